@@ -54,7 +54,7 @@ type settings struct {
 // planeFlags are the flags that the server and its sandbox share, which differ in what they log by default.
 func planeFlags(f *pflag.FlagSet, logLevel string) {
 	f.String("config", "", "a YAML file with these settings by their names")
-	f.String("tofu", "", "the OpenTofu 1.12.x program (default: the one on PATH, else the one that make built)")
+	f.String("tofu", "", "path to OpenTofu 1.9 or later (default: the one on PATH, else the one that make built)")
 	f.String("provider-mirror", "", "a folder with the providers for OpenTofu that clouds need, for want of a way to the registry")
 	f.String("provider-defaults", "", "a YAML file with defaults for the providerConfig of node groups, by provider class")
 	f.Duration("apply-debounce", 2*time.Second, "how long a tenant's declarations have to be quiet before they are applied")

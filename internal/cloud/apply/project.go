@@ -44,7 +44,7 @@ type stateJSON struct {
 func readHeld(raw []byte, machines Machines) (*held, error) {
 	var v stateJSON
 	if err := json.Unmarshal(raw, &v); err != nil || v.Version != 4 {
-		return nil, errors.New("the state is not in the format that OpenTofu 1.12 writes")
+		return nil, errors.New("the state is not in OpenTofu's format version 4")
 	}
 	h := &held{addresses: map[string]string{}}
 	for _, r := range v.Resources {

@@ -3,18 +3,21 @@ package tofu
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"k8s.io/apimachinery/pkg/util/version"
 )
 
-// Version that Freehold builds when the machine has none that fits, and Series that it works with.
 const (
+	// Version is the OpenTofu release that "make tofu" builds when none is installed.
 	Version = "1.12.6"
-	Series  = "1.12."
+	// MinVersion is the oldest supported release, the first with "plan -exclude". tools/need.sh
+	// reads it.
+	MinVersion = "1.9"
 )
 
 // Binary is an OpenTofu program.
@@ -23,38 +26,25 @@ type Binary struct {
 	Version string
 }
 
-// Find answers the OpenTofu program to use: the explicit one if given (any failure is an error then), else the one on
-// PATH if it is of Series, else the cached build. ErrNoTofu tells what to do.
+// Find returns the OpenTofu binary to use: explicit if it is set, otherwise the one on PATH or else
+// the cached build. It returns ErrNoTofu unless a candidate runs and is at least [MinVersion].
 func Find(ctx context.Context, explicit string) (Binary, error) {
-	if explicit != "" {
-		b, err := inspect(ctx, explicit)
-		if err == nil && !strings.HasPrefix(b.Version, Series) {
-			err = fmt.Errorf("it is version %s", b.Version)
-		}
-		if err != nil {
-			return Binary{}, fmt.Errorf("%w: %s has to be OpenTofu %sx: %w", ErrNoTofu, explicit, Series, err)
-		}
-		return b, nil
-	}
-	var tried []string
 	candidates := []string{CachedPath()}
-	if p, err := exec.LookPath("tofu"); err == nil {
+	if explicit != "" {
+		candidates = []string{explicit}
+	} else if p, err := exec.LookPath("tofu"); err == nil {
 		candidates = []string{p, CachedPath()}
 	}
+	var tried []string
 	for _, p := range candidates {
 		b, err := inspect(ctx, p)
-		switch {
-		case errors.Is(err, os.ErrNotExist):
-			tried = append(tried, p+" is not there")
-		case err != nil:
-			tried = append(tried, fmt.Sprintf("%s does not run: %v", p, err))
-		case !strings.HasPrefix(b.Version, Series):
-			tried = append(tried, fmt.Sprintf("%s is version %s", p, b.Version))
-		default:
+		if err == nil {
 			return b, nil
 		}
+		tried = append(tried, err.Error())
 	}
-	return Binary{}, fmt.Errorf("%w %sx (%s): run \"make tofu\", or name one with FREEHOLD_TOFU", ErrNoTofu, Series, strings.Join(tried, "; "))
+	return Binary{}, fmt.Errorf(`%w (%s): install OpenTofu %s or later, run "make tofu", or set FREEHOLD_TOFU`,
+		ErrNoTofu, strings.Join(tried, "; "), MinVersion)
 }
 
 // CachedPath is where the build of [Version] is kept.
@@ -86,6 +76,9 @@ func inspect(ctx context.Context, path string) (Binary, error) {
 	}
 	if err := json.Unmarshal(out, &v); err != nil || v.Version == "" {
 		return Binary{}, fmt.Errorf("%s version: its answer is not OpenTofu's", path)
+	}
+	if parsed, err := version.ParseGeneric(v.Version); err != nil || parsed.LessThan(version.MustParseGeneric(MinVersion)) {
+		return Binary{}, fmt.Errorf("%s is version %s", path, v.Version)
 	}
 	return Binary{Path: path, Version: v.Version}, nil
 }

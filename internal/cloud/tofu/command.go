@@ -10,9 +10,9 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
-	"slices"
 	"strings"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -72,16 +72,11 @@ func (s *supervisor) capture(ctx context.Context, args ...string) ([]byte, error
 	return out, nil
 }
 
-// outputFD is the descriptor of the pipe that tofu's output comes by.
-const outputFD = lockFD + 1
-
-// jsonLines makes tofu plan and apply report in JSON lines, by a descriptor that is not its standard output: the Go
-// runtime ends a program that writes to a broken standard output or error, and a tofu that outlives its supervisor
-// still has its state to save. By any other descriptor it gets an error, which it ignores.
-var jsonLines = fmt.Sprintf("-json-into=/proc/self/fd/%d", outputFD)
-
 // command starts tofu with the folder's lock as a descriptor, so that the lock is held until tofu is gone even if
 // this process dies, and in a process group of its own, so that what it started can be killed with it.
+//
+// Its output goes to in-memory files, not pipes: a tofu that outlives this process still has to save
+// its state, and writing to a broken pipe would kill it.
 func (s *supervisor) command(ctx context.Context, args []string, read func(io.Reader) error) (code int, err error) {
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), s.req.Tofu, args...)
 	cmd.Dir = s.folder.work()
@@ -90,30 +85,28 @@ func (s *supervisor) command(ctx context.Context, args []string, read func(io.Re
 		CLIConfig: rcFile(s.req.Template), Backend: s.proxy.url, Username: "run", Password: s.proxy.password,
 		Passphrase: s.req.Passphrase, Reattach: s.served.reattach,
 	}.list()
-	output, into, err := os.Pipe()
+	stdout, err := memoryFile("stdout")
 	if err != nil {
 		return 0, err
 	}
-	defer output.Close() //nolint:errcheck // it was read
-	defer into.Close()   //nolint:errcheck // tofu has its own
+	defer stdout.Close() //nolint:errcheck // it is in memory only
 	stderr, err := memoryFile("stderr")
 	if err != nil {
 		return 0, err
 	}
 	defer stderr.Close() //nolint:errcheck // it is in memory only
-	cmd.Stderr, cmd.ExtraFiles = stderr, []*os.File{s.lock, into}
-	if !slices.Contains(args, jsonLines) {
-		cmd.Stdout = into
-	}
+	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = stdout, stderr, []*os.File{s.lock}
 	if err := s.start(cmd); err != nil {
 		return 0, err
 	}
-	_ = into.Close() // so that the output ends when tofu does
-	readErr := read(output)
+	exited, result := make(chan struct{}), make(chan error, 1)
+	go func() { result <- read(&followReader{file: stdout, done: exited}) }()
 	err = cmd.Wait()
 	s.mu.Lock()
 	s.tofuPID = 0
 	s.mu.Unlock()
+	close(exited)
+	readErr := <-result
 	s.proxy.released()
 	code = cmd.ProcessState.ExitCode()
 	if err != nil && code == exitChanges && args[0] == "plan" {
@@ -123,6 +116,31 @@ func (s *supervisor) command(ctx context.Context, args []string, read func(io.Re
 		return code, fmt.Errorf("%w: %s", err, strings.TrimSpace(lastBytes(stderr, 16<<10)))
 	}
 	return code, readErr
+}
+
+// followReader reads a growing file. It returns io.EOF only after done is closed.
+type followReader struct {
+	file   io.ReaderAt
+	done   <-chan struct{}
+	offset int64
+}
+
+func (r *followReader) Read(p []byte) (int, error) {
+	for last := false; ; {
+		n, err := r.file.ReadAt(p, r.offset)
+		r.offset += int64(n)
+		if n > 0 {
+			return n, nil
+		}
+		if last || !errors.Is(err, io.EOF) {
+			return 0, err
+		}
+		select {
+		case <-r.done:
+			last = true
+		case <-time.After(waitTick):
+		}
+	}
 }
 
 // memoryFile is a file that is on no disk and stays while anybody has it open: what is written to it breaks no pipe.

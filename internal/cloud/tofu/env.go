@@ -12,13 +12,11 @@ import (
 const Iterations = 200000
 
 // Encryption is the terraform.encryption block of a configuration: state and plan are encrypted or refused. The
-// passphrase comes by the environment; in the configuration it is empty.
+// passphrase is passed in the environment. In the configuration it is empty, because
+// OpenTofu 1.9 rejects a missing one.
 func Encryption(passphrase string) map[string]any {
 	const method = "method.aes_gcm.state"
-	key := map[string]any{"iterations": Iterations, "hash_function": "sha256"}
-	if passphrase != "" {
-		key["passphrase"] = passphrase
-	}
+	key := map[string]any{"iterations": Iterations, "hash_function": "sha256", "passphrase": passphrase}
 	return map[string]any{
 		"key_provider": map[string]any{"pbkdf2": map[string]any{"tenant": key}},
 		"method":       map[string]any{"aes_gcm": map[string]any{"state": map[string]any{"keys": "${key_provider.pbkdf2.tenant}"}}},

@@ -33,16 +33,10 @@ func main() { os.Exit(run(os.Args[1:])) }
 func run(args []string) int {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT)
 	defer stop()
-	p := &program{out: os.Stdout}
+	p := &program{}
 	var files []string
 	for _, a := range args {
 		switch name, value, _ := strings.Cut(a, "="); {
-		case name == "-json-into":
-			f, err := os.OpenFile(value, os.O_WRONLY, 0)
-			if err != nil {
-				return p.fail(err)
-			}
-			p.out = f
 		case name == "-out":
 			p.to = value
 		case name == "-exclude":
@@ -61,7 +55,6 @@ func run(args []string) int {
 }
 
 type program struct {
-	out     io.Writer
 	mu      sync.Mutex
 	to      string
 	exclude []string
@@ -81,7 +74,7 @@ func (p *program) say(kind, message string, more map[string]any) {
 	raw, _ := json.Marshal(line)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, _ = p.out.Write(append(raw, '\n'))
+	_, _ = os.Stdout.Write(append(raw, '\n'))
 }
 
 func (p *program) run(ctx context.Context, words []string) (code int, err error) {
