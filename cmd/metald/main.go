@@ -16,6 +16,8 @@ import (
 var version = "unknown"
 
 func main() {
+	// QEMU runs unprivileged. A stricter inherited umask would lock it out of the VM directories.
+	syscall.Umask(0o022)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := rootCommand().ExecuteContext(ctx); err != nil {

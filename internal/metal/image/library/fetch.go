@@ -145,6 +145,9 @@ func makeFolder(path string, gid int) error {
 	if err := os.Mkdir(path, 0o750); err != nil && !errors.Is(err, os.ErrExist) {
 		return withoutPath(err)
 	}
+	if err := os.Chmod(path, 0o750); err != nil { // Mkdir applies the umask.
+		return withoutPath(err)
+	}
 	if os.Geteuid() != 0 {
 		return nil
 	}
