@@ -6,7 +6,9 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -130,16 +132,16 @@ func (p *port) drain(conn net.Conn) {
 	}()
 	defer func() { close(gone); <-wrote }()
 
-	first := p.first(conn)
-	if log, _, err := readLog(path, p.seen); err == nil {
-		p.publish(missed(log, first))
-	}
-	p.publish(first)
+	joined := p.join(conn, path, nil)
 	p.trim(path)
 	buf, since := make([]byte, chunk), 0
 	for {
 		n, err := conn.Read(buf)
-		p.publish(buf[:n])
+		if joined {
+			p.publish(buf[:n])
+		} else {
+			joined = p.join(conn, path, buf[:n])
+		}
 		if since += n; since >= trimEvery {
 			since = 0
 			p.trim(path)
@@ -148,6 +150,35 @@ func (p *port) drain(conn net.Conn) {
 			return
 		}
 	}
+}
+
+// join publishes the output that only the log has, then the connection's first output, of which
+// received was already read. It reports whether the connection had any. If not, QEMU may not have
+// accepted it yet and may log more that it never sends, so the caller must join again.
+func (p *port) join(conn net.Conn, path string, received []byte) bool {
+	first := slices.Concat(received, p.first(conn))
+	if log, end, err := readLog(path, p.seen); err == nil {
+		// QEMU writes to the socket before the log, so all output that is in both has arrived by now.
+		first = append(first, buffered(conn)...)
+		p.publish(missed(log, first))
+		p.seen = end
+	}
+	p.publish(first)
+	return len(first) > 0
+}
+
+// buffered returns the data that can be read from conn without blocking.
+func buffered(conn net.Conn) []byte {
+	socket, ok := conn.(syscall.Conn)
+	if !ok {
+		return nil
+	}
+	buf, n := make([]byte, Scrollback), 0
+	if raw, err := socket.SyscallConn(); err == nil {
+		// The next Read notices a broken connection.
+		_ = raw.Control(func(fd uintptr) { n, _ = syscall.Read(int(fd), buf) })
+	}
+	return buf[:max(n, 0)]
 }
 
 // first is what the port says in the first moment.
