@@ -216,6 +216,10 @@ func (p *Process) drain(readers *sync.WaitGroup, ends []*os.File) {
 
 func (p *Process) finish(gone bool) {
 	usage := p.group.usage()
+	if state := p.shim.ProcessState; usage == (Usage{}) && state != nil {
+		// There is no cgroup. The shim's CPU time includes that of the processes it reaped.
+		usage.CPUSeconds = (state.UserTime() + state.SystemTime()).Seconds()
+	}
 	oom := p.group.outOfMemory()
 	p.group.remove()
 	p.mu.Lock()
