@@ -1,6 +1,6 @@
 version: "2"
 run:
-  timeout: 10m
+  build-tags: [integration, soak]
 linters:
   default: none
   enable:

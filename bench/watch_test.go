@@ -35,6 +35,7 @@ func BenchmarkHTTPFanOut(b *testing.B) {
 		ctx, cancel := context.WithCancel(b.Context())
 		var events atomic.Int64
 		var watching sync.WaitGroup
+		// reach ends timed sections, so it polls at a fixed rate: the backoff of wait.Until would be measured.
 		reach := func(count int64) {
 			for events.Load() < count && b.Context().Err() == nil {
 				select {

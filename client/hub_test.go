@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"net/http"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func hubServer(t *testing.T) (*clienttest.Server, client.Hub) {
@@ -165,13 +165,8 @@ func seen(ctx context.Context, h client.Hub, o client.StreamWatch) <-chan string
 func expect(t *testing.T, events <-chan string, want ...string) {
 	t.Helper()
 	for _, w := range want {
-		select {
-		case got := <-events:
-			if got != w {
-				t.Fatalf("%q, expected %q", got, w)
-			}
-		case <-time.After(60 * time.Second):
-			t.Fatalf("waited in vain for %q", w)
+		if got := wait.Receive(t, w, events); got != w {
+			t.Fatalf("%q, expected %q", got, w)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func machine(s *clienttest.Server, name, tenant string, stage cloud.Stage) {
@@ -53,17 +54,12 @@ func follow(t *testing.T, r client.Collection[client.MachineSpec, cloud.MachineS
 func (f follower) expect(t *testing.T, want ...string) {
 	t.Helper()
 	var got []string
-	deadline := time.After(60 * time.Second)
-	for len(got) < len(want) {
-		select {
-		case e, ok := <-f.events:
-			if !ok {
-				t.Fatalf("the watch ended: %v; after %q", <-f.err, got)
-			}
-			got = append(got, e)
-		case <-deadline:
-			t.Fatalf("got %q, want %q", got, want)
+	for range want {
+		e := wait.Receive(t, fmt.Sprintf("events %q; got %q", want, got), f.events)
+		if e == "" {
+			t.Fatalf("the watch ended: %v; after %q", <-f.err, got)
 		}
+		got = append(got, e)
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Fatal(diff)
@@ -72,22 +68,7 @@ func (f follower) expect(t *testing.T, want ...string) {
 
 func (f follower) ends(t *testing.T) error {
 	t.Helper()
-	select {
-	case err := <-f.err:
-		return err
-	case <-time.After(60 * time.Second):
-		t.Fatal("the watch did not end")
-		return nil
-	}
-}
-
-func await(t *testing.T, met func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(60 * time.Second); !met(); <-time.After(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("waited in vain")
-		}
-	}
+	return wait.Receive(t, "the watch ends", f.err)
 }
 
 func TestWatchReportsWhatIsThereAndWhatChanges(t *testing.T) {
@@ -165,7 +146,7 @@ func TestWatchOfOneSurvivesCompaction(t *testing.T) {
 	s.Compact()
 	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{Name: "m1"})
 	f.expect(t, "ADDED m1 ready", "BOOKMARK")
-	await(t, func() bool { return s.Streams() == 1 })
+	s.UntilStreams(t, 1)
 	s.FailNext(503)
 	s.DropStreams()
 	machine(s, "m1", "", cloud.StageOff)

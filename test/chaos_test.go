@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -14,6 +16,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestClientsFaultsAndKillsEndAsDeclared lets several users change tenants at random, while machines misbehave and the
@@ -22,12 +26,12 @@ import (
 // there are, how many things each user does, and how often the plane is killed.
 func TestClientsFaultsAndKillsEndAsDeclared(t *testing.T) {
 	t.Parallel()
+	testChaos(t, 3, 6, 4)
+}
+
+func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
-	tenants, rounds, crashes := 3, 6, 4
-	if !testing.Short() {
-		tenants, rounds, crashes = 8, 30, 30
-	}
 	if much := os.Getenv("FREEHOLD_CHAOS"); much != "" {
 		if _, err := fmt.Sscan(much, &tenants, &rounds, &crashes); err != nil {
 			t.Fatal(err)
@@ -36,13 +40,13 @@ func TestClientsFaultsAndKillsEndAsDeclared(t *testing.T) {
 	sim := startSim(t, 8*tenants)
 	p := startPlane(t, t.TempDir(), "--unreachable-after", "2s")
 	p.register(t, sim.addresses)
-	eventually(t, "all machines known", func() string {
+	wait.Until(t, "all machines known", func() (string, bool) {
 		for _, m := range p.want(http.StatusOK, "GET", "/api/v1/machines?limit=500", "").items() {
 			if !m.bool("spec.connected") {
-				return m.json()
+				return m.json(), false
 			}
 		}
-		return ""
+		return "", true
 	})
 	goroutines := p.metric(t, "go_goroutines")
 	for i := range tenants {
@@ -102,11 +106,11 @@ func TestClientsFaultsAndKillsEndAsDeclared(t *testing.T) {
 	for i := range tenants {
 		p.untilGone(t, fmt.Sprintf("t%d", i))
 	}
-	eventually(t, "no goroutine is left of what is gone", func() string {
+	wait.Until(t, "no goroutine is left of what is gone", func() (string, bool) {
 		if now := p.metric(t, "go_goroutines"); now > goroutines+25 {
-			return fmt.Sprintf("%v, and %v at the start", now, goroutines)
+			return fmt.Sprintf("%v, and %v at the start", now, goroutines), false
 		}
-		return ""
+		return "", true
 	})
 	assertNothingLeaked(t, p)
 }
@@ -140,13 +144,13 @@ func (p *plane) untilAsDeclared(t *testing.T, tenant string) {
 	}
 	p.whileItGoesOn(t, tenant)
 	o := p.untilActive(t, tenant, want)
-	eventually(t, "the machines of "+tenant+" have the declared configuration and versions", func() string {
+	wait.Until(t, "the machines of "+tenant+" have the declared configuration and versions", func() (string, bool) {
 		for _, m := range p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant+"/machines", "").items() {
 			if !m.bool("status.configUpToDate") || m.str("status.kubernetesVersion") != o.str("spec.kubernetesVersion") {
-				return m.json()
+				return m.json(), false
 			}
 		}
-		return ""
+		return "", true
 	})
 }
 
@@ -157,14 +161,14 @@ func (p *plane) whileItGoesOn(t *testing.T, tenant string) {
 	const most = 100
 	last, active := "", false
 	for range most {
-		eventually(t, "the next step of "+tenant, func() string {
+		wait.Until(t, "the next step of "+tenant, func() (string, bool) {
 			o := p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant, "")
 			now := fmt.Sprint(o.at("status.conditions"))
 			if active = o.str("status.phase") == "active"; active || now != last {
 				last = now
-				return ""
+				return "", true
 			}
-			return now
+			return now, false
 		})
 		if active {
 			return
@@ -294,33 +298,33 @@ func (u *user) put(path string, f func(spec map[string]any)) {
 // answer is younger than since; only then is a kill no excuse for the audit log.
 func (u *user) do(method, path, body string, since int) (status int, answer []byte) {
 	tries := 0
-	eventually(u.t, method+" "+path, func() string {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+	wait.Until(u.t, method+" "+path, func() (string, bool) {
+		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 		defer cancel()
 		tries++
 		req, err := http.NewRequestWithContext(ctx, method, u.address.Load().(string)+path, strings.NewReader(body))
 		if err != nil {
-			return err.Error()
+			return err.Error(), false
 		}
 		req.Header.Set("Content-Type", "application/json")
 		req.Header.Set("Authorization", "Bearer "+u.token)
 		res, err := u.client.Do(req)
 		if err != nil {
-			return err.Error()
+			return err.Error(), false
 		}
 		defer res.Body.Close()
 		status = res.StatusCode
 		if answer, err = io.ReadAll(res.Body); err != nil {
-			return err.Error()
+			return err.Error(), false
 		}
 		if status >= 500 {
-			return res.Status + " " + string(answer)
+			return res.Status + " " + string(answer), false
 		}
 		var o object
 		if method != "GET" && status < 300 && tries == 1 && json.Unmarshal(answer, &o) == nil && o.num("metadata.resourceVersion") > since {
 			u.changed = append(u.changed, change{method, path, res.Header.Get("X-Request-Id")})
 		}
-		return ""
+		return "", true
 	})
 	return status, answer
 }

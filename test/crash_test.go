@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -12,18 +14,14 @@ import (
 	"time"
 )
 
-// kills is how often the plane is killed in one test: a few in a short run.
-func kills(short, long int) int {
-	if testing.Short() {
-		return short
-	}
-	return long
-}
-
 // TestPlaneKilledAtRandomContinuesToWhatWasDeclared kills the plane again and again while it creates, scales and
 // deletes tenants. Machines and supervisors live on, as they do when a plane crashes.
 func TestPlaneKilledAtRandomContinuesToWhatWasDeclared(t *testing.T) {
 	t.Parallel()
+	testRandomKills(t, 2)
+}
+
+func testRandomKills(t *testing.T, kills int) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
@@ -37,11 +35,11 @@ func TestPlaneKilledAtRandomContinuesToWhatWasDeclared(t *testing.T) {
 	}
 
 	p.create(t, "a", 1, 2)
-	for range kills(2, 20) {
+	for range kills {
 		crash(1200 * time.Millisecond)
 	}
 	p.create(t, "b", 1, 1)
-	for range kills(2, 20) {
+	for range kills {
 		crash(800 * time.Millisecond)
 	}
 	p.untilActive(t, "a", 3)
@@ -49,12 +47,12 @@ func TestPlaneKilledAtRandomContinuesToWhatWasDeclared(t *testing.T) {
 
 	p.change(t, "/api/v1/tenants/a/node-groups/a-control-plane", func(spec map[string]any) { spec["count"] = 3 })
 	p.change(t, "/api/v1/tenants/a/node-groups/a-worker", func(spec map[string]any) { spec["count"] = 1 })
-	for range kills(2, 20) {
+	for range kills {
 		crash(1200 * time.Millisecond)
 	}
 	p.untilActive(t, "a", 4)
 	p.change(t, "/api/v1/tenants/a/node-groups/a-control-plane", func(spec map[string]any) { spec["count"] = 1 })
-	for range kills(2, 20) {
+	for range kills {
 		crash(1200 * time.Millisecond)
 	}
 	p.untilActive(t, "a", 2)
@@ -65,7 +63,7 @@ func TestPlaneKilledAtRandomContinuesToWhatWasDeclared(t *testing.T) {
 
 	p.want(http.StatusOK, "DELETE", "/api/v1/tenants/a", "")
 	p.want(http.StatusOK, "DELETE", "/api/v1/tenants/b", "")
-	for range kills(2, 20) {
+	for range kills {
 		crash(800 * time.Millisecond)
 	}
 	p.untilGone(t, "a")

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -10,7 +12,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // demo starts the demo in a temporary folder of the test's own.
@@ -38,34 +41,27 @@ func demo(t *testing.T) (cmd *exec.Cmd, lines <-chan string, folder string) {
 	go func() {
 		defer close(all)
 		for s := bufio.NewScanner(out); s.Scan(); {
-			all <- s.Text()
+			all <- s.Text() + "\n"
 		}
 	}()
 	return cmd, all, folder
 }
 
-// until reads lines up to one that contains the text; "" reads all.
-func until(t *testing.T, lines <-chan string, text string) string {
+// readTo reads lines up to the first that contains text. If text is empty, it reads all of them.
+func readTo(t *testing.T, lines <-chan string, text string) string {
 	t.Helper()
-	var seen strings.Builder
-	late := time.After(2 * patience)
-	for {
-		select {
-		case line, ok := <-lines:
-			if !ok {
-				if text != "" {
-					t.Fatalf("the demo ended before it said %q:\n%s", text, seen.String())
-				}
-				return seen.String()
-			}
-			seen.WriteString(line + "\n")
-			if text != "" && strings.Contains(line, text) {
-				return seen.String()
-			}
-		case <-late:
-			t.Fatalf("the demo does not go on:\n%s", seen.String())
+	seen := ""
+	for text == "" || !strings.Contains(seen, text) {
+		line := wait.Receive(t, "the demo's next line after:\n"+seen, lines)
+		if line == "" {
+			break
 		}
+		seen += line
 	}
+	if !strings.Contains(seen, text) {
+		t.Fatalf("the demo exited before it printed %q:\n%s", text, seen)
+	}
+	return seen
 }
 
 // nothingOf makes sure that no file in the folder and no process that works with it is left.
@@ -89,7 +85,7 @@ func nothingOf(t *testing.T, folder string) {
 func TestDemoShowsTheMainJobAndLeavesNothing(t *testing.T) {
 	t.Parallel()
 	cmd, lines, folder := demo(t)
-	out := until(t, lines, "")
+	out := readTo(t, lines, "")
 	if err := cmd.Wait(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
@@ -104,11 +100,11 @@ func TestDemoShowsTheMainJobAndLeavesNothing(t *testing.T) {
 func TestInterruptedDemoCleansUp(t *testing.T) {
 	t.Parallel()
 	cmd, lines, folder := demo(t)
-	until(t, lines, "apply started")
+	readTo(t, lines, "apply started")
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}
-	out := until(t, lines, "")
+	out := readTo(t, lines, "")
 	err := cmd.Wait()
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 130 {
@@ -120,14 +116,14 @@ func TestInterruptedDemoCleansUp(t *testing.T) {
 func TestFailedDemoTellsWhy(t *testing.T) {
 	t.Parallel()
 	cmd, lines, folder := demo(t)
-	until(t, lines, "apply started")
+	readTo(t, lines, "apply started")
 	// Its plane is the child whose command line names the folder.
 	for _, pid := range childrenOf(cmd.Process.Pid) {
 		if p, err := os.FindProcess(pid); err == nil {
 			_ = p.Signal(syscall.SIGKILL)
 		}
 	}
-	out := until(t, lines, "")
+	out := readTo(t, lines, "")
 	err := cmd.Wait()
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 1 || !strings.Contains(out, "freehold dev ended by itself") {

@@ -37,34 +37,3 @@ func (s *sandbox) cli(t *testing.T, args ...string) string {
 	}
 	return string(out)
 }
-
-// A sandbox needs no configuration, is there for the client in the next terminal, stops cleanly, and comes back as it
-// was: after a clean stop as well as after a crash that takes the machines with it.
-func TestSandboxKeepsWhatItHas(t *testing.T) {
-	t.Parallel()
-	home := t.TempDir()
-	s := startSandbox(t, home)
-	s.cli(t, "create", "tenant", "prod", "--control-planes", "1", "--workers", "1", "--wait", "--timeout", "2m")
-	before := s.cli(t, "get", "machines", "-t", "prod", "-o", "name")
-
-	if code := s.stop(); code != 0 {
-		t.Errorf("stopped with exit code %d", code)
-	}
-	s = startSandbox(t, home)
-	s.cli(t, "wait", "tenant/prod", "--for=ready", "--timeout", "2m")
-	if after := s.cli(t, "get", "machines", "-t", "prod", "-o", "name"); after != before {
-		t.Errorf("other machines than before:\n%s\n%s", before, after)
-	}
-
-	s.cli(t, "scale", "node-group", "prod-worker", "--count", "2", "-t", "prod")
-	s.kill()
-	s = startSandbox(t, home)
-	s.cli(t, "wait", "tenant/prod", "--for=ready", "--timeout", "2m")
-	s.cli(t, "delete", "tenant", "prod", "--timeout", "2m")
-	if out := s.cli(t, "get", "tenants"); strings.Contains(out, "prod") {
-		t.Errorf("the tenant is still there:\n%s", out)
-	}
-	if code := s.stop(); code != 0 {
-		t.Errorf("stopped with exit code %d", code)
-	}
-}

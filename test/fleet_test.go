@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -10,6 +12,7 @@ import (
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
 	"freehold.dev/freehold/test/fleet"
 )
 
@@ -30,15 +33,12 @@ type crowd struct {
 	accepted []client.StreamAccepted
 }
 
-// startCrowd starts 60 nodes in a short run, 1,000 otherwise, with ten streams each. Their engines take a moment to start.
-func startCrowd(t *testing.T) *crowd {
+// startCrowd starts nodes with ten streams each. Their engines take a moment to start.
+func startCrowd(t *testing.T, nodes int) *crowd {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), fleetPatience)
 	t.Cleanup(cancel)
-	c := &crowd{t: t, ctx: ctx, nodes: 1000, streams: 10}
-	if testing.Short() {
-		c.nodes = 60
-	}
+	c := &crowd{t: t, ctx: ctx, nodes: nodes, streams: 10}
 	c.server = fleet.StartServer(t, filepath.Join(bin, "freehold"))
 	c.operators = c.server.Operators(ctx, 4)
 	c.Fleet = fleet.New(t, c.server, c.operators, fleet.Options{Nodes: c.nodes, Start: 50 * time.Millisecond, Heartbeat: 3 * time.Second})
@@ -116,9 +116,9 @@ func (c *crowd) runAll(round, config string) {
 
 func (c *crowd) converge() {
 	c.t.Helper()
-	if err := c.Await(c.ctx, 0); err != nil {
-		c.t.Fatal(err, c.Faults())
-	}
+	wait.Until(c.t, "all streams converge", func() (string, bool) {
+		return fmt.Sprintf("%d behind; faults: %v", c.Behind(), c.Faults()), c.Behind() <= 0
+	})
 }
 
 // verify asks the server for every stream and every operation: nothing is lost, and nothing is under way.
@@ -176,7 +176,11 @@ func (c *crowd) verify() {
 // Every stream of a fleet converges after a mass change, and a fleet at rest writes nothing.
 func TestAFleetConvergesAndThenIsQuiet(t *testing.T) {
 	t.Parallel()
-	c := startCrowd(t)
+	testFleetConverges(t, 60)
+}
+
+func testFleetConverges(t *testing.T, nodes int) {
+	c := startCrowd(t, nodes)
 	c.runAll("first", c.publish("1000"))
 	c.runAll("second", c.publish("1001"))
 	c.verify()
@@ -184,11 +188,11 @@ func TestAFleetConvergesAndThenIsQuiet(t *testing.T) {
 	c.Traffic.Reset()
 	quiet := func() bool {
 		before, beats := c.server.Footprint(), c.Traffic.Total("reports")
-		eventually(t, "two heartbeats of every node", func() string {
+		wait.Until(t, "two heartbeats of every node", func() (string, bool) {
 			if got := c.Traffic.Total("reports") - beats; got < 3*c.nodes {
-				return fmt.Sprint(got, " reports")
+				return fmt.Sprint(got, " reports"), false
 			}
-			return ""
+			return "", true
 		})
 		return c.server.Footprint() == before
 	}
@@ -205,7 +209,11 @@ func TestAFleetConvergesAndThenIsQuiet(t *testing.T) {
 // to it: every accepted change is there and converges, no stream was restarted twice, and no node asks more than it has to.
 func TestAFleetOutlivesAKilledServer(t *testing.T) {
 	t.Parallel()
-	c := startCrowd(t)
+	testFleetServerKill(t, 60)
+}
+
+func testFleetServerKill(t *testing.T, nodes int) {
+	c := startCrowd(t, nodes)
 	first, second := c.publish("1000"), c.publish("1001")
 	c.runAll("first", first)
 
@@ -220,13 +228,13 @@ func TestAFleetOutlivesAKilledServer(t *testing.T) {
 		})
 	}()
 	total := c.nodes * c.streams
-	eventually(t, "half of the changes accepted", func() string {
+	wait.Until(t, "half of the changes accepted", func() (string, bool) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if done := len(c.accepted) - total; done < total/2 {
-			return fmt.Sprint(done)
+			return fmt.Sprint(done), false
 		}
-		return ""
+		return "", true
 	})
 	c.server.Kill()
 	c.Traffic.Reset()

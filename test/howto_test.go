@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -45,9 +47,6 @@ func TestHowToPagesWork(t *testing.T) {
 		}
 		for _, block := range blocks {
 			script := string(block[1])
-			if kubectl == "" {
-				script = regexp.MustCompile(`(?m)^kubectl .*$`).ReplaceAllString(script, "")
-			}
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 			cmd := exec.CommandContext(ctx, "bash", "-euo", "pipefail", "-c", script)
 			cmd.Dir = work
@@ -90,13 +89,6 @@ func cached(pattern string) string {
 		return ""
 	}
 	return found[len(found)-1]
-}
-
-func builtTofu() string {
-	if given := os.Getenv("FREEHOLD_TOFU"); given != "" {
-		return given
-	}
-	return cached("tofu-1.12.*/tofu")
 }
 
 func findKubectl() string {

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -8,6 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestTenantLifecycleEndToEnd follows the API design's section of that name, request by request.
@@ -65,17 +69,17 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 
 	// Every object that was read can be sent back as it is.
 	for _, path := range []string{"/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker", "/api/v1/tenants/prod/node-groups/prod-control-plane"} {
-		eventually(t, "PUT "+path+" unchanged", func() string {
+		wait.Until(t, "PUT "+path+" unchanged", func() (string, bool) {
 			before := p.want(http.StatusOK, "GET", path, "")
 			status, data := p.call("PUT", path, before.json())
 			switch status {
 			case http.StatusOK:
-				return ""
+				return "", true
 			case http.StatusConflict: // a status was written in between
-				return string(data)
+				return string(data), false
 			}
 			t.Fatalf("PUT of what was read: %d %s", status, data)
-			return ""
+			return "", true
 		})
 	}
 
@@ -113,11 +117,11 @@ func restartOnce(t *testing.T, p *plane, sim *simulator, machines []object) {
 	}
 	p.crash(t)
 	for i, m := range machines {
-		eventually(t, "restart", func() string {
+		wait.Until(t, "restart", func() (string, bool) {
 			if now := p.want(http.StatusOK, "GET", path(m), ""); now.str("spec.restart.finishedAt") == "" {
-				return now.json()
+				return now.json(), false
 			}
-			return ""
+			return "", true
 		})
 		if i == 0 {
 			p.crash(t)

@@ -2,11 +2,14 @@
 package test
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
 // bin is the folder of the binaries under test: $FREEHOLD_BIN, or built here.
@@ -23,10 +26,12 @@ func TestMain(m *testing.M) {
 
 func setUpAndRun(m *testing.M) (int, error) {
 	// A HOME of its own hides from a server what was built into the cache.
-	if tofu := builtTofu(); tofu != "" {
-		if err := os.Setenv("FREEHOLD_TOFU", tofu); err != nil {
-			return 1, err
-		}
+	binary, err := tofu.Find(context.Background(), os.Getenv("FREEHOLD_TOFU"))
+	if err != nil {
+		return 1, err
+	}
+	if err := os.Setenv("FREEHOLD_TOFU", binary.Path); err != nil {
+		return 1, err
 	}
 	// There are many planes at once.
 	if err := os.Setenv("FREEHOLD_NATS_LISTEN", "127.0.0.1:0"); err != nil {

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -9,12 +11,17 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"freehold.dev/freehold/internal/servertest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestMessagesSurviveTheAgentsDeath moves messages from JetStream to PostgreSQL, and kills the agent while they are on
 // their way: each of them arrives, at least once.
 func TestMessagesSurviveTheAgentsDeath(t *testing.T) {
 	t.Parallel()
+	testAgentKills(t, 3)
+}
+
+func testAgentKills(t *testing.T, kills int) {
 	js, db := servertest.NATS(t), servertest.Postgres(t)
 	if _, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: "ORDERS", Subjects: []string{"orders.>"}}); err != nil {
 		t.Fatal(err)
@@ -62,23 +69,23 @@ output:
 `)
 	p.declare("edge-1", "orders", "running", version)
 	p.untilInSync(t, "edge-1", "orders", 1)
-	for range kills(3, 10) {
+	for range kills {
 		before := arrived()
 		publish(200)
-		eventually(t, "messages on their way", func() string {
+		wait.Until(t, "messages on their way", func() (string, bool) {
 			if got := arrived(); got < before+20 {
-				return fmt.Sprintf("%d arrived, %d before", got, before)
+				return fmt.Sprintf("%d arrived, %d before", got, before), false
 			}
-			return ""
+			return "", true
 		})
 		n.kill()
 		n.run()
 	}
-	eventually(t, "every message", func() string {
+	wait.Until(t, "every message", func() (string, bool) {
 		if got := arrived(); got != published {
-			return fmt.Sprintf("%d of %d arrived", got, published)
+			return fmt.Sprintf("%d of %d arrived", got, published), false
 		}
-		return ""
+		return "", true
 	})
 	t.Logf("%d messages, %d deliveries", published, db.Count("SELECT count(*) FROM orders"))
 }

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -119,101 +121,4 @@ func TestTenantOnOpenStackFromNothingAndAwayAgain(t *testing.T) {
 	if err != nil {
 		t.Error(err)
 	}
-}
-
-func TestServerThatNobodyRecordedIsTakenOver(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test")
-	}
-	t.Parallel()
-	for _, wanted := range []bool{true, false} {
-		t.Run(fmt.Sprintf("wanted=%v", wanted), func(t *testing.T) {
-			s := startStack(t)
-			s.cloud.Hold()
-			s.create(t, "prod", 1, 0)
-			eventually(t, "a server", func() string {
-				if s.cloud.Booted() == 1 {
-					return ""
-				}
-				return s.want(http.StatusOK, "GET", "/api/v1/tenants/prod", "").json()
-			})
-			s.kill()
-			s.killRuns(t)
-			s.cloud.Release()
-			s.boot(t)
-			if wanted {
-				s.untilActive(t, "prod", 1)
-				s.wantServers(t, "prod-c-0")
-			}
-			s.want(http.StatusOK, "DELETE", "/api/v1/tenants/prod", "")
-			s.untilGone(t, "prod")
-			s.wantServers(t)
-			if n := s.cloud.Booted(); n != 1 {
-				t.Errorf("%d servers were made, want the one", n)
-			}
-		})
-	}
-}
-
-func TestControlPlaneOnOpenStackShrinksOneByOne(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test")
-	}
-	t.Parallel()
-	s := startStack(t)
-	s.cloud.Fail(1) // one server is never made whole; another comes in its place
-	s.create(t, "prod", 3, 0)
-	s.untilActive(t, "prod", 3)
-	if n := s.cloud.Booted(); n != 4 {
-		t.Errorf("%d servers were made, want 4", n)
-	}
-	s.scale(t, "prod", "c", 1)
-	s.untilActive(t, "prod", 1)
-	s.wantServers(t, "prod-c-0")
-}
-
-func TestServersAreReplacedWhenTheyAreToBeOthers(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test")
-	}
-	t.Parallel()
-	s := startStack(t)
-	s.create(t, "prod", 1, 2)
-	s.untilActive(t, "prod", 3)
-	const workers = "/api/v1/tenants/prod/node-groups/w"
-	s.change(t, workers, func(spec map[string]any) { spec["providerConfig"].(map[string]any)["flavor"] = openstack.LargeFlavor })
-	s.scale(t, "prod", "w", 3)
-	s.untilActive(t, "prod", 4)
-	small, large := openstack.Flavor, openstack.LargeFlavor
-	if got := strings.Join(s.cloud.Flavors(), " "); got != strings.Join([]string{small, small, small, large}, " ") {
-		t.Errorf("flavors %s: the new one is for new servers", got)
-	}
-	eventually(t, "annotate", func() string {
-		o := s.want(http.StatusOK, "GET", workers, "")
-		o["metadata"].(map[string]any)["annotations"] = map[string]any{"rezuscloud.io/replace-machines": "true"}
-		if status, data := s.call("PUT", workers, o.json()); status != http.StatusOK {
-			return string(data)
-		}
-		return ""
-	})
-	eventually(t, "all workers are large", func() string {
-		if got := strings.Join(s.cloud.Flavors(), " "); got != strings.Join([]string{small, large, large, large}, " ") {
-			return got
-		}
-		return ""
-	})
-	s.untilActive(t, "prod", 4)
-
-	// A server that is deleted through the plane is replaced.
-	list := s.want(http.StatusOK, "GET", "/api/v1/tenants/prod/machines?labelSelector=rezuscloud.io/role%3Dworker", "").items()
-	gone := list[0].str("metadata.name")
-	booted := s.cloud.Booted()
-	s.want(http.StatusOK, "DELETE", "/api/v1/tenants/prod/machines/"+gone, "")
-	eventually(t, "another server", func() string {
-		if status, data := s.call("GET", "/api/v1/machines/"+gone, ""); status != http.StatusNotFound || s.cloud.Booted() != booted+1 {
-			return string(data)
-		}
-		return ""
-	})
-	s.untilActive(t, "prod", 4)
 }

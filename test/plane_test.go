@@ -17,14 +17,11 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-const (
-	adminPassword = "correct horse battery staple"
-	// patience bounds every wait of these tests; nothing is expected to take this long.
-	patience = 10 * time.Minute
-)
+const adminPassword = "correct horse battery staple"
 
 // process is a binary under test.
 type process struct {
@@ -71,13 +68,8 @@ func launch(t *testing.T, env []string, name string, args ...string) (p *process
 func start(t *testing.T, env []string, name string, args ...string) *process {
 	t.Helper()
 	p, first := launch(t, env, name, args...)
-	select {
-	case p.line = <-first:
-		if p.line == "" {
-			t.Fatalf("%s ended before it was ready:\n%s", name, p.log.String())
-		}
-	case <-time.After(patience):
-		t.Fatalf("%s did not become ready:\n%s", name, p.log.String())
+	if p.line = wait.Receive(t, name+" is ready", first); p.line == "" {
+		t.Fatalf("%s exited before it was ready", name)
 	}
 	return p
 }
@@ -94,11 +86,7 @@ func (p *process) stop() int {
 	if err := p.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		p.t.Fatal(err)
 	}
-	select {
-	case <-p.done:
-	case <-time.After(patience):
-		p.t.Fatalf("%s did not stop on SIGTERM", p.cmd.Path)
-	}
+	wait.Receive(p.t, p.cmd.Path+" exits on SIGTERM", p.done)
 	return p.cmd.ProcessState.ExitCode()
 }
 
@@ -166,7 +154,7 @@ func (p *plane) boot(t *testing.T) {
 	p.client = trusting(t, filepath.Join(p.dir, "tls.crt"))
 	p.token = ""
 	// A server that has just started on a machine whose disk is busy may give up the first answers.
-	eventually(t, "log in", func() string {
+	wait.Until(t, "log in", func() (string, bool) {
 		status, data, err := p.try("POST", "/api/v1/auth/login", `{"username":"admin","password":"`+adminPassword+`"}`)
 		var login object
 		if err == nil && status == http.StatusOK {
@@ -174,9 +162,9 @@ func (p *plane) boot(t *testing.T) {
 		}
 		p.token = login.str("token")
 		if p.token == "" {
-			return fmt.Sprintf("%d %s %v", status, data, err)
+			return fmt.Sprintf("%d %s %v", status, data, err), false
 		}
-		return ""
+		return "", true
 	})
 }
 
@@ -246,7 +234,7 @@ func (p *plane) call(method, path, body string) (int, []byte) {
 
 // try is call where the server may not answer.
 func (p *plane) try(method, path, body string) (int, []byte, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, p.url+path, strings.NewReader(body))
 	if err != nil {
@@ -284,34 +272,13 @@ func (p *plane) want(status int, method, path, body string) object {
 	return o
 }
 
-// eventually polls until f answers "" (reached); what it answers else is why not.
-func eventually(t *testing.T, what string, f func() string) {
-	t.Helper()
-	deadline := time.Now().Add(patience)
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		why := f()
-		if why == "" {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("%s: not within %v: %s", what, patience, why)
-		}
-		<-tick.C
-	}
-}
-
 // untilActive waits until a tenant is active and ready with n machines.
 func (p *plane) untilActive(t *testing.T, tenant string, n int) object {
 	t.Helper()
 	var got object
-	eventually(t, "tenant "+tenant+" active", func() string {
+	wait.Until(t, "tenant "+tenant+" active", func() (string, bool) {
 		got = p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant, "")
-		if got.str("status.phase") == "active" && got.bool("status.ready") && got.num("status.machines.healthy") == n && got.num("status.machines.total") == n {
-			return ""
-		}
-		return fmt.Sprint(got.at("status"))
+		return fmt.Sprint(got.at("status")), got.str("status.phase") == "active" && got.bool("status.ready") && got.num("status.machines.healthy") == n && got.num("status.machines.total") == n
 	})
 	return got
 }
@@ -319,12 +286,9 @@ func (p *plane) untilActive(t *testing.T, tenant string, n int) object {
 // untilGone waits until a tenant is not found and none of its machines is left to it.
 func (p *plane) untilGone(t *testing.T, tenant string) {
 	t.Helper()
-	eventually(t, "tenant "+tenant+" gone", func() string {
+	wait.Until(t, "tenant "+tenant+" gone", func() (string, bool) {
 		status, data := p.call("GET", "/api/v1/tenants/"+tenant, "")
-		if status == http.StatusNotFound {
-			return ""
-		}
-		return string(data)
+		return string(data), status == http.StatusNotFound
 	})
 	list := p.want(http.StatusOK, "GET", "/api/v1/machines?labelSelector=rezuscloud.io/tenant%3D"+tenant, "")
 	if list.num("total") != 0 {

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -7,6 +9,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // simulator is a running talosim: machines that outlive the plane.
@@ -70,7 +74,7 @@ func (s *simulator) fault(t *testing.T, address, fault string) {
 
 func (s *simulator) ask(t *testing.T, method, path, body string, out any) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, s.control+path, strings.NewReader(body))
 	if err != nil {

@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -14,6 +16,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // road leads agents to a plane that gets another address each time it starts.
@@ -122,12 +126,9 @@ func (p *plane) declare(node, stream, state, version string) object {
 func (p *plane) untilInSync(t *testing.T, node, stream string, generation int) object {
 	t.Helper()
 	var got object
-	eventually(t, "stream "+stream+" in sync", func() string {
+	wait.Until(t, "stream "+stream+" in sync", func() (string, bool) {
 		got = p.want(http.StatusOK, "GET", streamPath(node, stream), "")
-		if got.str("convergence") == "in_sync" && got.num("observed.generation") == generation {
-			return ""
-		}
-		return got.json()
+		return got.json(), got.str("convergence") == "in_sync" && got.num("observed.generation") == generation
 	})
 	return got
 }
@@ -174,13 +175,10 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 		mu.Lock()
 		before := len(arrived)
 		mu.Unlock()
-		eventually(t, what, func() string {
+		wait.Until(t, what, func() (string, bool) {
 			mu.Lock()
 			defer mu.Unlock()
-			if len(arrived) > before+5 {
-				return ""
-			}
-			return fmt.Sprintf("%d messages, %d before", len(arrived), before)
+			return fmt.Sprintf("%d messages, %d before", len(arrived), before), len(arrived) > before+5
 		})
 	}
 
@@ -192,11 +190,11 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 	// A run that is in sync may not have come to its first line yet.
 	started := func(when string, n int) {
 		t.Helper()
-		eventually(t, "starts "+when, func() string {
+		wait.Until(t, "starts "+when, func() (string, bool) {
 			if got := starts(); len(got) != n {
-				return fmt.Sprint(got)
+				return fmt.Sprint(got), false
 			}
-			return ""
+			return "", true
 		})
 	}
 	job, pipe := p.publish(t, "process", program), p.publish(t, "benthos", pipeline)
@@ -235,12 +233,9 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 	p.declare("edge-1", "pipe", "stopped", pipe)
 	p.untilInSync(t, "edge-1", "pipe", 2)
 	p.want(http.StatusAccepted, "DELETE", "/api/v1/nodes/edge-1", "")
-	eventually(t, "node gone", func() string {
+	wait.Until(t, "node gone", func() (string, bool) {
 		status, data := p.call("GET", "/api/v1/nodes/edge-1", "")
-		if status == http.StatusNotFound {
-			return ""
-		}
-		return string(data)
+		return string(data), status == http.StatusNotFound
 	})
 	got := starts()
 	if alive(got[len(got)-1]) {

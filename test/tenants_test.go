@@ -1,3 +1,5 @@
+//go:build integration
+
 package test
 
 import (
@@ -8,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // create declares a tenant with its control-plane and worker groups.
@@ -26,18 +30,18 @@ func (p *plane) create(t *testing.T, name string, controlPlanes, workers int) {
 // change reads an object, changes its spec, and puts it, until nobody came in between.
 func (p *plane) change(t *testing.T, path string, change func(spec map[string]any)) {
 	t.Helper()
-	eventually(t, "PUT "+path, func() string {
+	wait.Until(t, "PUT "+path, func() (string, bool) {
 		o := p.want(http.StatusOK, "GET", path, "")
 		change(o["spec"].(map[string]any))
 		status, data := p.call("PUT", path, o.json())
 		switch status {
 		case http.StatusOK:
-			return ""
+			return "", true
 		case http.StatusConflict:
-			return string(data)
+			return string(data), false
 		}
 		t.Fatalf("PUT %s: %d %s", path, status, data)
-		return ""
+		return "", true
 	})
 }
 
@@ -64,10 +68,10 @@ func (p *plane) applies(t *testing.T, tenant string) []apply {
 
 func TestTenantsConvergeAtOnce(t *testing.T) {
 	t.Parallel()
-	tenants := 10
-	if testing.Short() {
-		tenants = 3
-	}
+	testConcurrentTenants(t, 3)
+}
+
+func testConcurrentTenants(t *testing.T, tenants int) {
 	sim := startSim(t, 3*tenants)
 	p := startPlane(t, t.TempDir())
 	p.register(t, sim.addresses)
@@ -194,14 +198,14 @@ func (p *plane) bootIDs(t *testing.T, sim *simulator, tenant string) map[string]
 // untilApplied waits until every machine of a tenant has the endpoint in its configuration.
 func (p *plane) untilApplied(t *testing.T, sim *simulator, tenant, endpoint string) {
 	t.Helper()
-	eventually(t, "machines have the endpoint "+endpoint, func() string {
+	wait.Until(t, "machines have the endpoint "+endpoint, func() (string, bool) {
 		mine := p.bootIDs(t, sim, tenant)
 		for _, m := range sim.machines(t) {
 			if _, ok := mine[m.Address]; ok && m.Endpoint != endpoint {
-				return fmt.Sprintf("%s has %q", m.Address, m.Endpoint)
+				return fmt.Sprintf("%s has %q", m.Address, m.Endpoint), false
 			}
 		}
-		return ""
+		return "", true
 	})
 }
 
@@ -232,13 +236,10 @@ func TestAMachineThatNeverAnswersHoldsUpNobodyElse(t *testing.T) {
 	p.register(t, sim.addresses[1:])
 	p.create(t, "well", 1, 2)
 	p.untilActive(t, "well", 3)
-	eventually(t, "the condition names the machine", func() string {
+	wait.Until(t, "the condition names the machine", func() (string, bool) {
 		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/stuck", "")
 		conditions, _ := json.Marshal(o.at("status.conditions"))
-		if o.str("status.phase") == "forming" && strings.Contains(string(conditions), "MachinesUnreachable") && strings.Contains(string(conditions), dead) {
-			return ""
-		}
-		return o.json()
+		return o.json(), o.str("status.phase") == "forming" && strings.Contains(string(conditions), "MachinesUnreachable") && strings.Contains(string(conditions), dead)
 	})
 	sim.fault(t, dead, "")
 	p.untilActive(t, "stuck", 1)

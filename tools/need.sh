@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building it first from its pinned module where this machine has none.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|postgres|versitygw|openstack|qemu|guest
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|versitygw|openstack|qemu|guest
 # postgres is the folder of a PostgreSQL server's programs, from Debian's package; guest that of a guest to boot in tests;
 # openstack is a folder that mirrors the OpenStack provider for OpenTofu, as --provider-mirror takes it;
 # qemu is QEMU, with its tools, firmware and all else that a VM host has.
@@ -18,10 +18,10 @@ pinned() { sed -n "s|^\(require \)\{0,1\}[[:space:]]*$2 v\([^ ]*\).*|\2|p" "$roo
 build() {
 	bin=$cache/$1-$2/$1
 	if [ ! -x "$bin" ]; then
-		echo "building $1 $2 (once; it goes to $bin)" >&2
 		mkdir -p "$cache/$1-$2"
 		for try in 1 2 3; do
-			if (cd "$root/tools/$1" && CGO_ENABLED=0 GOFLAGS=-buildvcs=false go build -trimpath -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.$$" "$3") >&2; then
+			if (cd "$root/tools/$1" && CGO_ENABLED=0 GOFLAGS=-buildvcs=false ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
+				-tags "${5:-}" -ldflags "-s -w $4" -o "$bin.$$"); then
 				mv "$bin.$$" "$bin"
 				break
 			fi
@@ -68,10 +68,10 @@ install_postgres() {
 
 # qemu: QEMU's path. What a VM host has beside it is installed with it.
 qemu() {
-	for need in qemu-system-x86_64 qemu-img mke2fs nft ip /usr/share/OVMF/OVMF_CODE_4M.fd; do
+	for need in qemu-system-x86_64 qemu-img mke2fs nft ip sysctl script openssl curl python3 /usr/share/OVMF/OVMF_CODE_4M.fd; do
 		if ! { PATH=$PATH:/usr/sbin:/sbin command -v "$need" || [ -e "$need" ]; } >/dev/null; then
-			install "QEMU for x86-64, qemu-img, OVMF, e2fsprogs, nftables and iproute2" \
-				qemu-system-x86 qemu-utils ovmf seabios e2fsprogs nftables iproute2
+			install "QEMU for x86-64, qemu-img, OVMF, e2fsprogs, nftables, iproute2, sysctl, script, openssl, curl and python3" \
+				qemu-system-x86 qemu-utils ovmf seabios e2fsprogs nftables iproute2 procps bsdutils openssl curl python3
 			break
 		fi
 	done
@@ -108,13 +108,23 @@ postgres)
 	echo "$found"
 	;;
 tofu)
-	version=$(pinned tofu github.com/opentofu/opentofu)
-	minor=${version%.*}
-	if found=$(command -v tofu) && TF_CLI_CONFIG_FILE=/dev/null tofu version 2>/dev/null | grep -q "^OpenTofu v$minor\."; then
-		echo "$found"
-	else
-		build tofu "$version" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
+	if [ -n "${FREEHOLD_TOFU:-}" ]; then
+		realpath -es "$FREEHOLD_TOFU"
+		exit
 	fi
+	if found=$(command -v tofu); then
+		minimum=$(sed -n 's/.*MinVersion *= "\(.*\)"/\1/p' "$root/internal/cloud/tofu/binary.go")
+		version=$(TF_CLI_CONFIG_FILE=/dev/null "$found" version 2>/dev/null | sed -n 's/^OpenTofu v//p')
+		if printf '%s\n' "$minimum" "$version" | sort -CV; then
+			realpath -s "$found"
+			exit
+		fi
+		echo "Ignoring $found: its version is ${version:-unknown}, and Freehold needs $minimum or later." >&2
+	fi
+	build tofu "$(pinned tofu github.com/opentofu/opentofu)" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
+	;;
+gotestsum)
+	build gotestsum "$(pinned gotestsum gotest.tools/gotestsum)" gotest.tools/gotestsum ""
 	;;
 kubectl)
 	version=$(pinned kubectl k8s.io/kubectl)
@@ -147,7 +157,7 @@ guest)
 	guest
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|postgres|versitygw|openstack|qemu|guest" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|versitygw|openstack|qemu|guest" >&2
 	exit 2
 	;;
 esac

@@ -15,11 +15,15 @@ import (
 	"time"
 
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/memnet"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // Server is an operator API in memory. Its one account is User with Password, its one token Token.
 type Server struct {
 	URL string
+	// HTTPClient connects to a server from [NewInMemory]. It is nil otherwise.
+	HTTPClient *http.Client
 	// Now stamps what is created; tests may fix it.
 	Now func() time.Time
 	// Events: false takes the events endpoints away.
@@ -67,13 +71,30 @@ type entry struct {
 }
 
 // New starts a server that ends with the test.
-func New(t testing.TB) *Server {
+func New(t testing.TB) *Server { return start(t, httptest.NewUnstartedServer(nil)) }
+
+// NewInMemory is like [New] but opens no socket, so it works in a [testing/synctest] bubble. The
+// server is reachable only through its HTTPClient.
+func NewInMemory(t testing.TB) *Server {
+	var network memnet.Network
+	l, err := network.Listen("tcp", "127.0.0.1:80")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := start(t, &httptest.Server{Listener: l, Config: &http.Server{}})
+	s.HTTPClient = &http.Client{Transport: &http.Transport{DialContext: network.Dial}}
+	return s
+}
+
+func start(t testing.TB, server *httptest.Server) *Server {
 	s := &Server{
 		Now: time.Now, Events: true, objects: map[key]*client.Object{}, rev: 100,
 		kube: map[string]string{}, applies: map[string]json.RawMessage{}, answers: map[string]cannedAnswer{}, hub: newHubState(),
 	}
 	s.cond = sync.NewCond(&s.mu)
-	s.http = httptest.NewServer(s.handler())
+	s.http = server
+	s.http.Config.Handler = s.handler()
+	s.http.Start()
 	s.URL = s.http.URL
 	t.Cleanup(s.stop)
 	return s
@@ -88,9 +109,18 @@ func (s *Server) stop() {
 	s.http.Close()
 }
 
+// UntilStreams waits until exactly n watch streams are open.
+func (s *Server) UntilStreams(t testing.TB, n int) {
+	t.Helper()
+	wait.Until(t, fmt.Sprintf("%d open watch streams", n), func() (int, bool) {
+		open := s.Streams()
+		return open, open == n
+	})
+}
+
 // Client of the server, with its token.
 func (s *Server) Client(t testing.TB) *client.Client {
-	c, err := client.New(client.Config{Server: s.URL, Token: Token})
+	c, err := client.New(client.Config{Server: s.URL, Token: Token, HTTPClient: s.HTTPClient})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,16 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -26,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/hubtest"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // The test's binary is the agent too, and the program that its streams run.
@@ -63,8 +61,9 @@ func program(folder string) {
 	if err != nil {
 		os.Exit(2)
 	}
+	defer lock.Close() // keeps the garbage collector from releasing the lock
 	name := "starts"
-	if unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB) != nil {
+	if unix.FcntlFlock(lock.Fd(), unix.F_SETLK, &unix.Flock_t{Type: unix.F_WRLCK}) != nil {
 		name = "clashes"
 	}
 	f, err := os.OpenFile(filepath.Join(folder, name), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
@@ -76,34 +75,20 @@ func program(folder string) {
 	select {}
 }
 
-// free tells whether no program of the folder is alive.
-func free(t *testing.T, folder string) bool {
+// programPID returns the process that holds the lock in folder, or 0. It only queries the lock:
+// taking it would look like a clash to a program that is starting.
+func programPID(t *testing.T, folder string) int {
 	t.Helper()
 	lock, err := os.OpenFile(filepath.Join(folder, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = lock.Close() }()
-	return unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil
-}
-
-func starts(folder string) int {
-	raw, _ := os.ReadFile(filepath.Join(folder, "starts"))
-	return bytes.Count(raw, []byte("\n"))
-}
-
-func eventually(t *testing.T, what string, f func() bool) {
-	t.Helper()
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	over := time.After(time.Minute)
-	for !f() {
-		select {
-		case <-tick.C:
-		case <-over:
-			t.Fatalf("waited in vain: %s", what)
-		}
+	query := unix.Flock_t{Type: unix.F_WRLCK}
+	if err := unix.FcntlFlock(lock.Fd(), unix.F_GETLK, &query); err != nil {
+		t.Fatal(err)
 	}
+	return int(query.Pid)
 }
 
 func executable(t *testing.T) string {
@@ -118,7 +103,7 @@ func executable(t *testing.T) string {
 // run runs a command of the agent to its end.
 func run(t *testing.T, args ...string) (string, error) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, executable(t), args...).CombinedOutput()
 	return string(out), err
@@ -156,13 +141,7 @@ func (p *agentProcess) end(t *testing.T, signal os.Signal) error {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- p.Wait() }()
-	select {
-	case err := <-ended:
-		return err
-	case <-time.After(2 * time.Minute):
-		t.Fatal("the agent does not end")
-		return nil
-	}
+	return wait.Receive(t, "the agent exits", ended)
 }
 
 func enrolled(t *testing.T) (h *hubtest.Hub, data string) {
@@ -199,7 +178,7 @@ func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
 	if err := p.end(t, unix.SIGTERM); err != nil {
 		t.Errorf("the agent ended with %v", err)
 	}
-	if !free(t, folder) {
+	if programPID(t, folder) != 0 {
 		t.Error("the program outlived its agent")
 	}
 	var s agent.Status
@@ -207,68 +186,6 @@ func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
 	if err != nil || json.Unmarshal([]byte(out), &s) != nil || s.Running || s.NodeID != "node-a" || len(s.Streams) != 1 {
 		t.Errorf("%v:\n%s", err, out)
 	}
-}
-
-func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
-	h, data := enrolled(t)
-	folder := t.TempDir()
-	h.Publish("cfg-1", hub.EngineProcess, content(t, folder))
-	generation := int64(1)
-	kills := 12
-	if testing.Short() {
-		kills = 4
-	}
-	for i := range kills {
-		before, boot := starts(folder), h.Boot()
-		p := startAgent(t, data)
-		if i == 0 {
-			h.Send("orders", generation, hub.Running, "cfg-1", "")
-		}
-		// It dies while it begins, when its stream runs, or while it restarts it.
-		switch rand.IntN(4) {
-		case 0:
-			eventually(t, "the agent has opened its data", func() bool { return holder(data) == p.Process.Pid })
-		case 1:
-			eventually(t, "the program is started", func() bool { return starts(folder) > before })
-		case 2:
-			h.AwaitState("orders", hub.Running, generation)
-		case 3:
-			h.AwaitBoot(boot + 1)
-			generation++
-			h.Send("orders", generation, hub.Running, "cfg-1", fmt.Sprintf("act-%d", generation))
-		}
-		_ = p.end(t, unix.SIGKILL)
-		if rand.IntN(2) == 0 {
-			eventually(t, "the program has gone with its agent", func() bool { return free(t, folder) })
-		}
-	}
-	p := startAgent(t, data)
-	generation++
-	if a := h.AwaitAttempt(h.Send("orders", generation, hub.Running, "cfg-1", "")); a.State != hub.Succeeded {
-		t.Errorf("%+v", a)
-	}
-	eventually(t, "the program holds its lock", func() bool { return !free(t, folder) })
-	if clashes, err := os.ReadFile(filepath.Join(folder, "clashes")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("two programs of the stream met: %s %v", clashes, err)
-	}
-	h.Send("orders", generation+1, hub.Stopped, "cfg-1", "")
-	h.AwaitState("orders", hub.Stopped, generation+1)
-	if !free(t, folder) {
-		t.Error("a program runs that nobody wants")
-	}
-	if err := p.end(t, unix.SIGTERM); err != nil {
-		t.Errorf("the agent ended with %v", err)
-	}
-	if starts(folder) == 0 {
-		t.Error("nothing was started")
-	}
-}
-
-// holder is the process that has the data open, or had it last.
-func holder(data string) int {
-	raw, _ := os.ReadFile(filepath.Join(data, "agent.db.lock"))
-	pid, _ := strconv.Atoi(strings.TrimSpace(string(raw)))
-	return pid
 }
 
 func TestAPipelineRunsAndIsLogged(t *testing.T) {

@@ -13,13 +13,13 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // trail waits until the audit has as many entries as the filter is to select, and tells them, oldest first.
 func trail(t *testing.T, admin *client.Client, f client.AuditFilter, n int) (out []string) {
 	t.Helper()
-	testkit.Eventually(t, fmt.Sprintf("%d entries of %+v", n, f), func() bool {
+	wait.Until(t, fmt.Sprintf("%d entries of %+v", n, f), func() ([]string, bool) {
 		entries, err := admin.Audit(t.Context(), f, 0)
 		if err != nil {
 			t.Fatal(err)
@@ -31,7 +31,7 @@ func trail(t *testing.T, admin *client.Client, f client.AuditFilter, n int) (out
 			}
 			out = append(out, strings.TrimSpace(fmt.Sprintf("%s %s %s %s %s", e.Principal, e.Action, e.Resource, first(e.Code, e.Outcome), e.Detail)))
 		}
-		return len(out) >= n
+		return out, len(out) >= n
 	})
 	return out
 }
@@ -57,7 +57,7 @@ func TestEveryRefusedChangeIsAudited(t *testing.T) {
 		}
 	}
 	var got []string
-	testkit.Eventually(t, "an entry for each", func() bool {
+	wait.Until(t, "an entry for each", func() ([]string, bool) {
 		entries, err := admin.Audit(t.Context(), client.AuditFilter{Outcome: "rejected"}, 0)
 		if err != nil {
 			t.Fatal(err)
@@ -69,7 +69,7 @@ func TestEveryRefusedChangeIsAudited(t *testing.T) {
 				t.Errorf("%+v", e)
 			}
 		}
-		return len(got) >= len(want)
+		return got, len(got) >= len(want)
 	})
 	slices.Sort(got)
 	slices.Sort(want)

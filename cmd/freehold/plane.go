@@ -25,6 +25,7 @@ import (
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/cloud/controller"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/events"
 	"freehold.dev/freehold/internal/hub"
@@ -181,7 +182,7 @@ func (p *plane) build(ctx context.Context) error {
 		return err
 	}
 
-	credentials := controller.NewCredentials(p.apply)
+	credentials := controller.NewCredentials(p.apply, machineapi.TCP())
 	p.prober = controller.NewProber(controller.ProberConfig{
 		Store: p.store, Credentials: credentials, Logger: p.logger, UnreachableAfter: p.settings.UnreachableFor,
 		Wake: func(machine string) { p.controllers.Wake(controller.ProberName, machine) },

@@ -7,9 +7,12 @@ import (
 	"time"
 
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/system"
 )
+
+func TestMain(m *testing.M) { os.Exit(tofutest.Run(m)) }
 
 const testPassword = "correct horse battery staple"
 
@@ -23,7 +26,7 @@ func served(t *testing.T) (p *plane, admin *client.Client) {
 func servedFrom(t *testing.T, data string) (p *plane, admin *client.Client) {
 	t.Helper()
 	p = &plane{settings: settings{
-		Data: data, Tofu: os.Getenv("FREEHOLD_TOFU"), ApplyDeadline: 1, UnreachableFor: 1, LogLevel: "error",
+		Data: data, Tofu: tofutest.Double, ApplyDeadline: 1, UnreachableFor: 1, LogLevel: "error",
 	}}
 	var err error
 	if p.logger, err = p.settings.logger(); err != nil {

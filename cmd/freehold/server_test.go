@@ -3,9 +3,10 @@ package main
 import (
 	"context"
 	"net"
-	"os"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 )
 
 // The first password is told once, when the server is ready.
@@ -16,7 +17,7 @@ func TestAServerThatDoesNotStartMakesNoAdministrator(t *testing.T) {
 	}
 	defer taken.Close()
 	s := settings{
-		Data: t.TempDir(), Listen: taken.Addr().String(), PlainHTTP: true, Tofu: os.Getenv("FREEHOLD_TOFU"), ApplyDeadline: 1, UnreachableFor: 1, LogLevel: "error",
+		Data: t.TempDir(), Listen: taken.Addr().String(), PlainHTTP: true, Tofu: tofutest.Double, ApplyDeadline: 1, UnreachableFor: 1, LogLevel: "error",
 	}
 	err = runPlane(t.Context(), s, func(context.Context, *plane) error { return nil })
 	if err == nil || !strings.Contains(err.Error(), "another program does already") {

@@ -8,7 +8,8 @@ import (
 	"os/exec"
 	"syscall"
 	"testing"
-	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestMain runs the command itself when a test starts this binary as one.
@@ -50,13 +51,8 @@ func stop(t *testing.T, cmd *exec.Cmd) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- cmd.Wait() }()
-	select {
-	case err := <-done:
-		if err != nil {
-			t.Fatalf("after SIGTERM: %v", err)
-		}
-	case <-time.After(60 * time.Second):
-		t.Fatal("it does not stop on SIGTERM")
+	if err := wait.Receive(t, "exit on SIGTERM", done); err != nil {
+		t.Fatalf("after SIGTERM: %v", err)
 	}
 }
 

@@ -3,12 +3,14 @@ package agent_test
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -25,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // plane is the Hub plane as agents meet it: the real store, ledger, controllers and API.
@@ -68,9 +71,7 @@ func (p *plane) start() {
 	server := httptest.NewUnstartedServer(api.Handler())
 	if p.addr != "" {
 		_ = server.Listener.Close()
-		if server.Listener, err = net.Listen("tcp", p.addr); err != nil {
-			p.t.Fatal(err)
-		}
+		server.Listener = p.listenAgain()
 	}
 	server.Start()
 	p.addr = server.Listener.Addr().String()
@@ -80,10 +81,22 @@ func (p *plane) start() {
 	work.Go(func() { _ = workers.Run(ctx) })
 	p.stop = func() {
 		cancel()
-		server.CloseClientConnections()
+		// This closes the listener before the connections. Otherwise the agent could reconnect, and
+		// server.Close would wait for its long poll.
+		_ = server.Config.Close()
 		server.Close()
 		work.Wait()
 	}
+}
+
+// listenAgain listens on the previous address, whose port another socket may have taken briefly.
+func (p *plane) listenAgain() (l net.Listener) {
+	p.t.Helper()
+	wait.NoError(p.t, "the port is free", func() (err error) {
+		l, err = net.Listen("tcp", p.addr)
+		return err
+	})
+	return l
 }
 
 func (p *plane) update(f func(store.Tx) error) {
@@ -123,29 +136,19 @@ func (p *plane) declare(verb hub.Verb, state hub.State, version string) {
 	})
 }
 
-// await waits for the convergence of the newest generation.
-func (p *plane) await(state hub.ConvergenceState, reason string) *hub.Stream {
+// untilConvergence waits for the convergence of the newest generation.
+func (p *plane) untilConvergence(state hub.ConvergenceState, reason string) *hub.Stream {
 	p.t.Helper()
-	var got *hub.Stream
-	over := time.After(time.Minute)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for {
+	return wait.Until(p.t, fmt.Sprintf("the stream is %s %s", state, reason), func() (got *hub.Stream, ok bool) {
 		if err := p.store.View(p.t.Context(), func(r store.Reader) (err error) {
 			got, err = hub.Streams.Get(r, hub.StreamName("node-a", "orders"))
 			return err
 		}); err != nil {
 			p.t.Fatal(err)
 		}
-		if c := got.Status.Convergence; c.State == state && (reason == "" || c.Reason == reason) {
-			return got
-		}
-		select {
-		case <-tick.C:
-		case <-over:
-			p.t.Fatalf("waited in vain for %s %s: desired %+v, observed %+v, %+v", state, reason, got.Spec.Desired, got.Status.Observed, got.Status.Convergence)
-		}
-	}
+		c := got.Status.Convergence
+		return got, c.State == state && (reason == "" || c.Reason == reason)
+	})
 }
 
 func (p *plane) agent(n *node, token string) agent.Config {
@@ -169,33 +172,33 @@ func TestAnAgentAndTheRealHubConverge(t *testing.T) {
 	n.runOn(p, p.register("node-a"))
 	one, two, bad := p.publish("one"), p.publish("two"), p.publish("bad")
 	p.declare(hub.SetState, hub.Running, one)
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	p.declare(hub.SetState, "", two)
-	if s := p.await(hub.InSync, ""); s.Status.Observed.ConfigVersion != two {
+	if s := p.untilConvergence(hub.InSync, ""); s.Status.Observed.ConfigVersion != two {
 		t.Errorf("observed: %+v", s.Status.Observed)
 	}
 	p.declare(hub.Restart, "", "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	p.declare(hub.SetState, "", bad)
-	if s := p.await(hub.ConvergenceBlocked, "invalid_config"); s.Status.Observed.ConfigVersion != two || s.Status.Observed.State != hub.Running {
+	if s := p.untilConvergence(hub.ConvergenceBlocked, "invalid_config"); s.Status.Observed.ConfigVersion != two || s.Status.Observed.State != hub.Running {
 		t.Errorf("the old version does not go on: %+v", s.Status.Observed)
 	}
 	p.declare(hub.ConfigRollback, "", "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	p.declare(hub.SetState, hub.Stopped, "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	p.declare(hub.SetState, hub.Running, "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 
 	p.stop() // the hub goes, and a stream fails meanwhile
 	n.engine.run("orders").end(&hub.Failure{Class: hub.Transient, Code: "exit_status", Message: "it broke"})
-	testkit.Eventually(t, "the stream runs again", func() bool { return n.engine.run("orders") != nil })
+	n.untilRunning("orders")
 	p.declare(hub.Restart, "", "")
 	p.start()
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 
 	p.declare(hub.SetState, hub.Absent, "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	if n.engine.run("orders") != nil || n.engine.overlap {
 		t.Errorf("runs: %+v, overlap %v", n.engine.run("orders"), n.engine.overlap)
 	}
@@ -207,35 +210,35 @@ func TestAClonedNodeIsNoticedAndSaid(t *testing.T) {
 	n.runOn(p, token)
 	one := p.publish("one")
 	p.declare(hub.SetState, hub.Running, one)
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	n.mustStop()
 	clone := newNode(t)
 	if err := os.CopyFS(clone.data, os.DirFS(n.data)); err != nil {
 		t.Fatal(err)
 	}
 	n.runOn(p, token)
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	clone.runOn(p, token)
-	testkit.Eventually(t, "the hub says that there are two", func() bool {
-		var node *hub.Node
+	wait.Until(t, "the hub reports an identity conflict", func() (node *hub.Node, ok bool) {
 		if err := p.store.View(t.Context(), func(r store.Reader) (err error) {
 			node, err = hub.Nodes.Get(r, "node-a")
 			return err
 		}); err != nil {
 			t.Fatal(err)
 		}
-		return len(node.Status.Conditions) == 1 && node.Status.Conditions[0].Type == hub.ConditionIdentityConflict
+		return node, len(node.Status.Conditions) == 1 && node.Status.Conditions[0].Type == hub.ConditionIdentityConflict
 	})
-	testkit.Eventually(t, "one of them is told", func() bool {
+	wait.Until(t, "one of the agents is refused", func() (states []string, refused bool) {
 		for _, data := range []string{n.data, clone.data} {
-			if s, err := agent.ReadStatus(t.Context(), data); err == nil && !s.Hub.Connected && s.Hub.Code != "" && s.Hub.Code != "unreachable" {
-				return true
-			}
+			s, err := agent.ReadStatus(t.Context(), data)
+			states = append(states, fmt.Sprintf("%+v, %v", s, err))
+			refused = refused || err == nil && !s.Hub.Connected && s.Hub.Code != "" && s.Hub.Code != "unreachable"
 		}
-		return false
+		return states, refused
 	})
-	testkit.Eventually(t, "and it says so loudly", func() bool {
-		return bytes.Contains([]byte(n.logs.String()+clone.logs.String()), []byte("level=ERROR"))
+	wait.Until(t, "an error is logged", func() (string, bool) {
+		logs := n.logs.String() + clone.logs.String()
+		return logs, strings.Contains(logs, "level=ERROR")
 	})
 }
 
@@ -244,12 +247,9 @@ func TestAnAgentOutlivesAHubThatAnswersNonsense(t *testing.T) {
 	p, n := newPlane(t), newNode(t)
 	n.runOn(p, p.register("node-a"))
 	p.declare(hub.SetState, hub.Running, p.publish("one"))
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 	p.stop()
-	listener, err := net.Listen("tcp", p.addr)
-	if err != nil {
-		t.Fatal(err)
-	}
+	listener := p.listenAgain()
 	asked := make(chan struct{}, 1)
 	odd := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, "<html>it works</html>")
@@ -261,11 +261,7 @@ func TestAnAgentOutlivesAHubThatAnswersNonsense(t *testing.T) {
 	served := make(chan struct{})
 	go func() { defer close(served); _ = odd.Serve(listener) }()
 	for range 5 {
-		select {
-		case <-asked:
-		case <-time.After(time.Minute):
-			t.Fatal("the agent gave up")
-		}
+		wait.Receive(t, "the agent retries", asked)
 	}
 	_ = odd.Close()
 	<-served
@@ -274,5 +270,5 @@ func TestAnAgentOutlivesAHubThatAnswersNonsense(t *testing.T) {
 	}
 	p.start()
 	p.declare(hub.SetState, hub.Stopped, "")
-	p.await(hub.InSync, "")
+	p.untilConvergence(hub.InSync, "")
 }

@@ -18,7 +18,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/hubtest"
 	"freehold.dev/freehold/internal/hub"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // fakeEngine runs streams in memory. A content that starts with "bad" is refused.
@@ -153,11 +153,7 @@ func (n *node) runWith(config agent.Config) {
 	n.stop = func() (err error) {
 		once.Do(func() {
 			cancel()
-			select {
-			case err = <-ended:
-			case <-time.After(time.Minute):
-				err = errors.New("the agent does not end")
-			}
+			err = wait.Receive(n.t, "the agent exits", ended)
 		})
 		return err
 	}
@@ -166,6 +162,16 @@ func (n *node) runWith(config agent.Config) {
 			n.t.Errorf("the agent ended with: %v\n%s", err, n.logs)
 		}
 	})
+}
+
+// untilRunning waits until the engine runs the stream, and returns the run.
+func (n *node) untilRunning(stream string) (r *fakeRun) {
+	n.t.Helper()
+	wait.Until(n.t, stream+" is running", func() (*syncBuffer, bool) {
+		r = n.engine.run(stream)
+		return n.logs, r != nil
+	})
+	return r
 }
 
 func (n *node) mustStop() {
@@ -231,21 +237,14 @@ func TestStreamsGoOnWithoutTheHubAndStartWithoutIt(t *testing.T) {
 	n.start(h)
 	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
 	h.Refuse(503, agentapi.CodeRepositoryUnavailable)
-	testkit.Eventually(t, "the failure of the stream is dealt with", func() bool {
-		r := n.engine.run("orders")
-		if r == nil {
-			return false
-		}
-		r.end(&hub.Failure{Class: hub.Transient, Code: "exit_status", Message: "it broke"})
-		return true
-	})
-	testkit.Eventually(t, "the stream runs again", func() bool { return n.engine.run("orders") != nil })
+	n.untilRunning("orders").end(&hub.Failure{Class: hub.Transient, Code: "exit_status", Message: "it broke"})
+	n.untilRunning("orders")
 	n.mustStop()
 	if n.engine.run("orders") != nil {
 		t.Fatal("the agent left a run behind")
 	}
 	n.start(h) // it cannot reach its hub, and starts what it has
-	testkit.Eventually(t, "the stream is started without the hub", func() bool { return n.engine.run("orders") != nil })
+	n.untilRunning("orders")
 	h.Refuse(0, "")
 	h.AwaitBoot(3) // the enrolment was the first
 	h.AwaitState("orders", hub.Running, 1)
@@ -295,9 +294,9 @@ func TestTheLogOfAStreamThatIsAbsentIsRemoved(t *testing.T) {
 		}
 		h.Send(stream, generation+1, hub.Absent, "", "")
 		h.AwaitState(stream, hub.Absent, generation+1)
-		testkit.Eventually(t, "the log of "+stream+" is gone", func() bool {
-			_, err := os.Stat(filepath.Join(n.data, "logs", stream+".log"))
-			return errors.Is(err, os.ErrNotExist)
+		wait.Until(t, "the log of "+stream+" is gone", func() ([]byte, bool) {
+			log, err := os.ReadFile(filepath.Join(n.data, "logs", stream+".log"))
+			return log, errors.Is(err, os.ErrNotExist)
 		})
 	}
 }
@@ -359,9 +358,9 @@ func TestAStolenIdentityIsSaidLoudlyAndStreamsGoOn(t *testing.T) {
 	n.start(h)
 	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
 	h.Refuse(409, agentapi.CodeIdentityConflict)
-	testkit.Eventually(t, "the conflict is said", func() bool {
+	wait.Until(t, "the conflict is said", func() (string, bool) {
 		s, err := agent.ReadStatus(t.Context(), n.data)
-		return err == nil && !s.Hub.Connected && s.Hub.Code == agentapi.CodeIdentityConflict
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && !s.Hub.Connected && s.Hub.Code == agentapi.CodeIdentityConflict
 	})
 	if log := n.logs.String(); !strings.Contains(log, "level=ERROR") || !strings.Contains(log, "another agent uses this node's identity") {
 		t.Errorf("the log does not say it:\n%s", log)
@@ -371,8 +370,8 @@ func TestAStolenIdentityIsSaidLoudlyAndStreamsGoOn(t *testing.T) {
 	}
 	sessions := h.Sessions()
 	h.Refuse(0, "")
-	testkit.Eventually(t, "the node is back with a new session", func() bool {
+	wait.Until(t, "the node is back with a new session", func() (string, bool) {
 		s, err := agent.ReadStatus(t.Context(), n.data)
-		return err == nil && s.Hub.Connected && h.Sessions() > sessions
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Connected && h.Sessions() > sessions
 	})
 }

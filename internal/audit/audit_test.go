@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -15,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/audit"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 var start = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
@@ -160,42 +162,32 @@ func (b *brittle) Update(ctx context.Context, f func(store.Tx) error) error {
 }
 
 func TestTheRecorderOutlastsAFullStoreAndItsOwnEnd(t *testing.T) {
-	b := &brittle{Store: open(t), refused: make(chan struct{}, 1)}
-	b.broken.Store(true)
-	r := audit.NewRecorder(b, slog.New(slog.DiscardHandler), func() time.Time { return start })
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- r.Run(ctx) }()
-	r.Record(entry(0, "ann", "set", "stream", "a/b", audit.Rejected))
-	deadline := time.NewTimer(time.Minute)
-	defer deadline.Stop()
-	select {
-	case <-b.refused:
-	case <-deadline.C:
-		t.Fatal("the entry was not tried to be recorded")
-	}
-	b.broken.Store(false)
-	for {
-		if _, total := ids(t, b, audit.Filter{}, 0, 10); total == 1 {
-			break
+	synctest.Test(t, func(t *testing.T) {
+		b := &brittle{Store: open(t), refused: make(chan struct{}, 1)}
+		b.broken.Store(true)
+		r := audit.NewRecorder(b, slog.New(slog.DiscardHandler), func() time.Time { return start })
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan error, 1)
+		go func() { ended <- r.Run(ctx) }()
+		r.Record(entry(0, "ann", "set", "stream", "a/b", audit.Rejected))
+		wait.Receive(t, "the store refuses the entry", b.refused)
+		b.broken.Store(false)
+		wait.Until(t, "the entry is recorded", func() ([]string, bool) {
+			recorded, total := ids(t, b, audit.Filter{}, 0, 10)
+			return recorded, total == 1
+		})
+		cancel()
+		if err := <-ended; err != nil {
+			t.Fatal(err)
 		}
-		select {
-		case <-deadline.C:
-			t.Fatal("the entry was not recorded")
-		case <-time.After(10 * time.Millisecond):
+		r.Record(entry(1, "ann", "set", "stream", "a/b", audit.Rejected))
+		if err := r.Run(ctx); err != nil { // its context has ended: what waits is recorded all the same
+			t.Fatal(err)
 		}
-	}
-	cancel()
-	if err := <-ended; err != nil {
-		t.Fatal(err)
-	}
-	r.Record(entry(1, "ann", "set", "stream", "a/b", audit.Rejected))
-	if err := r.Run(ctx); err != nil { // its context has ended: what waits is recorded all the same
-		t.Fatal(err)
-	}
-	if _, total := ids(t, b, audit.Filter{}, 0, 10); total != 2 {
-		t.Errorf("%d entries", total)
-	}
+		if _, total := ids(t, b, audit.Filter{}, 0, 10); total != 2 {
+			t.Errorf("%d entries", total)
+		}
+	})
 }
 
 func TestStrangersAreRecordedAtABoundedRate(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"strings"
 	"time"
@@ -30,6 +31,8 @@ type Options struct {
 	Now func() time.Time
 	// brief: the server ends with the program, so that nothing is to be said of what it goes on with.
 	brief bool
+	// httpClient, if set, replaces the client that connects to the server.
+	httpClient *http.Client
 }
 
 // Groups of the root's help.
@@ -264,7 +267,7 @@ func (a *app) client() (*client.Client, error) {
 func (a *app) clientFor(x config.Context) (*client.Client, error) {
 	return client.New(client.Config{
 		Server: x.Server, Token: x.Token, CAFile: x.CertificateAuthority, Fingerprint: x.Fingerprint,
-		UserAgent: "freehold/" + first(a.Version, "dev"), Timeout: a.flags.timeout,
+		UserAgent: "freehold/" + first(a.Version, "dev"), Timeout: a.flags.timeout, HTTPClient: a.httpClient,
 		Warn: func(text string) { a.notef("Warning: %s\n", text) },
 	})
 }

@@ -34,8 +34,10 @@ type shell struct {
 	stdin  string
 }
 
-func newShell(t *testing.T) *shell {
-	s := clienttest.New(t)
+// newShell opens no socket, so it works in a synctest bubble.
+func newShell(t *testing.T) *shell { return newShellOn(t, clienttest.NewInMemory(t)) }
+
+func newShellOn(t *testing.T, s *clienttest.Server) *shell {
 	s.Now = func() time.Time { return epoch }
 	home := t.TempDir()
 	return &shell{t: t, server: s, home: home, now: epoch.Add(90 * time.Second), env: map[string]string{
@@ -59,7 +61,7 @@ func (s *shell) runContext(ctx context.Context, args ...string) result {
 func (s *shell) start(ctx context.Context, out, errs interface{ Write([]byte) (int, error) }, args ...string) int {
 	root := &cobra.Command{Use: "freehold"}
 	Attach(root, Options{
-		Version: "test", In: strings.NewReader(s.stdin), Out: out, Err: errs,
+		Version: "test", In: strings.NewReader(s.stdin), Out: out, Err: errs, httpClient: s.server.HTTPClient,
 		Getenv: func(k string) string { return s.env[k] }, Now: func() time.Time { return s.now },
 	})
 	root.SetArgs(args)
@@ -212,13 +214,13 @@ func TestCreateScaleDelete(t *testing.T) {
 }
 
 func TestErrorsSayWhatToDo(t *testing.T) {
-	s := newShell(t)
+	s := newShellOn(t, clienttest.New(t))
 	text := s.transcript("get tenant prod", "kubeconfig prod", "wait tenant/prod --for=active", "wait tenant/prod --for=x=y", "wait tenants",
 		"get tenants -o xml", "apply", "apply -f /no/such/file", "login -u admin", "logout --token x --server http://127.0.0.1:1", "whoami --context nowhere")
 	s.env["FREEHOLD_TOKEN"] = "stale"
 	text += s.transcript("get tenants")
 	// Requests of the wait that was given up may still be on their way to that server, and one of them would fail instead.
-	s = newShell(t)
+	s = newShellOn(t, clienttest.New(t))
 	s.server.FailNext(500)
 	text += s.transcript("whoami")
 	s.server.FailNext(403)

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -14,6 +15,7 @@ import (
 	"freehold.dev/freehold/client/agentapi"
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const (
@@ -136,41 +138,43 @@ func TestOperationsAtTheTerminal(t *testing.T) {
 }
 
 func TestRunWaitsAndShowsConvergence(t *testing.T) {
-	s := newHubShell(t)
-	b := s.background("stream", "run", "orders", "--node", "local", "-f", "orders.yaml", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(b.err.String(), "pending") })
-	s.server.Observe("local", "orders", func(v *client.Stream, o *client.Operation) {
-		v.Convergence, o.State, o.AttemptID, o.Attempts = hub.Applying, hub.Converging, "attempt-1", 1
-		o.Attempt = &client.OperationAttempt{State: hub.Acknowledged}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		b := s.background("stream", "run", "orders", "--node", "local", "-f", "orders.yaml", "--wait")
+		b.err.untilContains(t, "pending")
+		s.server.Observe("local", "orders", func(v *client.Stream, o *client.Operation) {
+			v.Convergence, o.State, o.AttemptID, o.Attempts = hub.Applying, hub.Converging, "attempt-1", 1
+			o.Attempt = &client.OperationAttempt{State: hub.Acknowledged}
+		})
+		b.err.untilContains(t, "accepted by the node")
+		s.server.DropStreams()
+		s.server.Observe("local", "orders", func(v *client.Stream, o *client.Operation) {
+			v.Observed = &hub.Observed{State: hub.Starting, Generation: 1, ConfigVersion: "cfg-1"}
+		})
+		b.err.untilContains(t, "the node reports: starting, generation 1, cfg-1")
+		s.server.Converge("local", "orders")
+		if code := b.ends(t); code != 0 {
+			t.Fatalf("exit %d\n%s", code, b.err.String())
+		}
+		want(t, b.out.String(), "config cfg-1: benthos, from orders.yaml", "stream local/orders: intent-1-1 accepted: running, generation 1, cfg-1", "stream local/orders: in_sync")
+		has(t, b.err.String(), "0.0s  pending", "applying", "in_sync")
 	})
-	await(t, "the attempt", func() bool { return strings.Contains(b.err.String(), "accepted by the node") })
-	s.server.DropStreams()
-	s.server.Observe("local", "orders", func(v *client.Stream, o *client.Operation) {
-		v.Observed = &hub.Observed{State: hub.Starting, Generation: 1, ConfigVersion: "cfg-1"}
-	})
-	await(t, "the report", func() bool {
-		return strings.Contains(b.err.String(), "the node reports: starting, generation 1, cfg-1")
-	})
-	s.server.Converge("local", "orders")
-	if code := b.ends(t); code != 0 {
-		t.Fatalf("exit %d\n%s", code, b.err.String())
-	}
-	want(t, b.out.String(), "config cfg-1: benthos, from orders.yaml", "stream local/orders: intent-1-1 accepted: running, generation 1, cfg-1", "stream local/orders: in_sync")
-	has(t, b.err.String(), "0.0s  pending", "applying", "in_sync")
 }
 
 func TestRunFailsWithTheReasonWhenItIsBlocked(t *testing.T) {
-	s := newHubShell(t)
-	b := s.background("stream", "run", "local/ticker", "-f", "ticker.yaml", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(b.err.String(), "pending") })
-	block(s, "local", "ticker")
-	if code := b.ends(t); code != 1 {
-		t.Fatalf("exit %d\n%s", code, b.err.String())
-	}
-	has(t, b.err.String(), "error: stream local/ticker is blocked: exited with status 3 (exit_status, permanent)", "freehold operation show intent-1-1")
-	if strings.Contains(b.out.String(), "in_sync") {
-		t.Fatal(b.out.String())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		b := s.background("stream", "run", "local/ticker", "-f", "ticker.yaml", "--wait")
+		b.err.untilContains(t, "pending")
+		block(s, "local", "ticker")
+		if code := b.ends(t); code != 1 {
+			t.Fatalf("exit %d\n%s", code, b.err.String())
+		}
+		has(t, b.err.String(), "error: stream local/ticker is blocked: exited with status 3 (exit_status, permanent)", "freehold operation show intent-1-1")
+		if strings.Contains(b.out.String(), "in_sync") {
+			t.Fatal(b.out.String())
+		}
+	})
 }
 
 func block(s *shell, node, stream string) {
@@ -181,109 +185,119 @@ func block(s *shell, node, stream string) {
 }
 
 func TestAWaitEndsWhenTheOperationIsOvertaken(t *testing.T) {
-	s := newHubShell(t)
-	b := s.background("stream", "run", "far/orders", "-f", "orders.yaml", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(b.err.String(), "pending") })
-	s.ok("stream", "stop", "far/orders")
-	if code := b.ends(t); code != 1 || !strings.Contains(b.err.String(), "stream far/orders was changed again meanwhile: intent-1-1 is superseded") {
-		t.Fatalf("exit %d\n%s", code, b.err.String())
-	}
-	c := s.background("stream", "restart", "far/orders", "--wait")
-	if code := c.ends(t); code != 1 || !strings.Contains(c.err.String(), "code stream_not_running") {
-		t.Fatalf("exit %d\n%s", code, c.err.String())
-	}
-	d := s.background("stream", "start", "far/orders", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(d.err.String(), "pending") })
-	s.ok("operation", "cancel", "intent-3-3")
-	if code := d.ends(t); code != 1 || !strings.Contains(d.err.String(), "intent-3-3 was cancelled before stream far/orders came to it") {
-		t.Fatalf("exit %d\n%s", code, d.err.String())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		b := s.background("stream", "run", "far/orders", "-f", "orders.yaml", "--wait")
+		b.err.untilContains(t, "pending")
+		s.ok("stream", "stop", "far/orders")
+		if code := b.ends(t); code != 1 || !strings.Contains(b.err.String(), "stream far/orders was changed again meanwhile: intent-1-1 is superseded") {
+			t.Fatalf("exit %d\n%s", code, b.err.String())
+		}
+		c := s.background("stream", "restart", "far/orders", "--wait")
+		if code := c.ends(t); code != 1 || !strings.Contains(c.err.String(), "code stream_not_running") {
+			t.Fatalf("exit %d\n%s", code, c.err.String())
+		}
+		d := s.background("stream", "start", "far/orders", "--wait")
+		d.err.untilContains(t, "pending")
+		s.ok("operation", "cancel", "intent-3-3")
+		if code := d.ends(t); code != 1 || !strings.Contains(d.err.String(), "intent-3-3 was cancelled before stream far/orders came to it") {
+			t.Fatalf("exit %d\n%s", code, d.err.String())
+		}
+	})
 }
 
 func TestAWaitHasADeadlineAndSaysWhatItWaitedFor(t *testing.T) {
-	s := newHubShell(t)
-	s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
-	s.server.Observe("far", "orders", func(v *client.Stream, _ *client.Operation) { v.ConvergenceReason = "node_offline" })
-	if e := s.fails("stream", "run", "far/orders", "-f", "orders.yaml", "--wait", "--timeout", "300ms"); !strings.Contains(e, "error: stream far/orders: gave up after 300ms: it is pending") {
-		t.Fatal(e)
-	}
-	b := s.background("stream", "run", "far/orders", "-f", "orders.yaml", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(b.err.String(), "pending") })
-	b.stop()
-	if code := b.ends(t); code != 130 || !strings.Contains(b.err.String(), "The server goes on without you. To look again:\n  freehold operation show intent-3-3") {
-		t.Fatalf("exit %d\n%s", code, b.err.String())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
+		s.server.Observe("far", "orders", func(v *client.Stream, _ *client.Operation) { v.ConvergenceReason = "node_offline" })
+		if e := s.fails("stream", "run", "far/orders", "-f", "orders.yaml", "--wait", "--timeout", "300ms"); !strings.Contains(e, "error: stream far/orders: gave up after 300ms: it is pending") {
+			t.Fatal(e)
+		}
+		b := s.background("stream", "run", "far/orders", "-f", "orders.yaml", "--wait")
+		b.err.untilContains(t, "pending")
+		b.stop()
+		if code := b.ends(t); code != 130 || !strings.Contains(b.err.String(), "The server goes on without you. To look again:\n  freehold operation show intent-3-3") {
+			t.Fatalf("exit %d\n%s", code, b.err.String())
+		}
+	})
 }
 
 // A server that is away for a moment is waited for.
 func TestAWaitOutlivesTheServersRestart(t *testing.T) {
-	s := newHubShell(t)
-	b := s.background("stream", "run", "local/orders", "-f", "orders.yaml", "--wait")
-	await(t, "the acceptance", func() bool { return strings.Contains(b.err.String(), "pending") })
-	s.server.FailNext(503, 503, 503, 503, 503, 503, 503, 503)
-	s.server.DropStreams()
-	await(t, "the trouble", func() bool { return strings.Contains(b.err.String(), "trying again") })
-	s.server.Converge("local", "orders")
-	if code := b.ends(t); code != 0 {
-		t.Fatalf("exit %d\n%s", code, b.err.String())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		b := s.background("stream", "run", "local/orders", "-f", "orders.yaml", "--wait")
+		b.err.untilContains(t, "pending")
+		s.server.FailNext(503, 503, 503, 503, 503, 503, 503, 503)
+		s.server.DropStreams()
+		b.err.untilContains(t, "trying again")
+		s.server.Converge("local", "orders")
+		if code := b.ends(t); code != 0 {
+			t.Fatalf("exit %d\n%s", code, b.err.String())
+		}
+	})
 }
 
 // Several lines are written at once, and none is lost or told twice.
 func TestLogsAreFollowed(t *testing.T) {
-	s := newHubShell(t)
-	s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
-	line := func(source, text string) agentapi.LogLine {
-		return agentapi.LogLine{Time: epoch, Source: source, Text: text}
-	}
-	s.server.AppendLog("local", "orders", line("stdout", "one"), line("stderr", "two"), line("agent", "started again"))
-	if out := s.ok("stream", "logs", "local/orders", "--tail", "2"); out != "two\nagent: started again\n" {
-		t.Fatalf("%q", out)
-	}
-	if out := s.ok("stream", "logs", "local/orders", "--tail", "1", "--timestamps"); out != "2026-05-28T09:00:00.000Z agent  started again\n" {
-		t.Fatalf("%q", out)
-	}
-	b := s.background("stream", "logs", "local/orders", "-f", "--tail", "1")
-	await(t, "the last line", func() bool { return b.out.String() == "agent: started again\n" })
-	s.server.FailNext(500)
-	s.server.AppendLog("local", "orders", line("stdout", "three"), line("stdout", "four"))
-	await(t, "what came", func() bool { return b.out.String() == "agent: started again\nthree\nfour\n" })
-	b.stop()
-	if code := b.ends(t); code != 130 {
-		t.Fatalf("exit %d: %s", code, b.err.String())
-	}
-	s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
-	if e := s.fails("stream", "logs", "far/orders"); !strings.Contains(e, "code node_unavailable, request corr-1") {
-		t.Fatal(e)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
+		line := func(source, text string) agentapi.LogLine {
+			return agentapi.LogLine{Time: epoch, Source: source, Text: text}
+		}
+		s.server.AppendLog("local", "orders", line("stdout", "one"), line("stderr", "two"), line("agent", "started again"))
+		if out := s.ok("stream", "logs", "local/orders", "--tail", "2"); out != "two\nagent: started again\n" {
+			t.Fatalf("%q", out)
+		}
+		if out := s.ok("stream", "logs", "local/orders", "--tail", "1", "--timestamps"); out != "2026-05-28T09:00:00.000Z agent  started again\n" {
+			t.Fatalf("%q", out)
+		}
+		b := s.background("stream", "logs", "local/orders", "-f", "--tail", "1")
+		wait.Until(t, "the last line", func() (*screen, bool) { return &b.out, b.out.String() == "agent: started again\n" })
+		s.server.FailNext(500)
+		s.server.AppendLog("local", "orders", line("stdout", "three"), line("stdout", "four"))
+		wait.Until(t, "what came", func() (*screen, bool) { return &b.out, b.out.String() == "agent: started again\nthree\nfour\n" })
+		b.stop()
+		if code := b.ends(t); code != 130 {
+			t.Fatalf("exit %d: %s", code, b.err.String())
+		}
+		s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
+		if e := s.fails("stream", "logs", "far/orders"); !strings.Contains(e, "code node_unavailable, request corr-1") {
+			t.Fatal(e)
+		}
+	})
 }
 
 func TestStreamWatchTellsWhatHappens(t *testing.T) {
-	s := newHubShell(t)
-	s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
-	b := s.background("stream", "watch")
-	j := s.background("stream", "watch", "local/orders", "-o", "jsonpath={.type} {.object.convergence}")
-	await(t, "the watches", func() bool { return s.server.Streams() == 2 })
-	s.server.Converge("local", "orders")
-	s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
-	await(t, "the changes", func() bool { return strings.Count(b.out.String(), "\n") == 4 })
-	await(t, "the change of the one", func() bool { return j.out.String() == "ADDED pending\nMODIFIED in_sync\n" })
-	b.stop()
-	b.ends(t)
-	golden(t, "stream-watch", b.out.String())
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
+		b := s.background("stream", "watch")
+		j := s.background("stream", "watch", "local/orders", "-o", "jsonpath={.type} {.object.convergence}")
+		s.server.UntilStreams(t, 2)
+		s.server.Converge("local", "orders")
+		s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
+		wait.Until(t, "the changes", func() (*screen, bool) { return &b.out, strings.Count(b.out.String(), "\n") == 4 })
+		wait.Until(t, "the change of the one", func() (*screen, bool) { return &j.out, j.out.String() == "ADDED pending\nMODIFIED in_sync\n" })
+		b.stop()
+		b.ends(t)
+		golden(t, "stream-watch", b.out.String())
+	})
 }
 
 func TestANodesDeletionIsWaitedFor(t *testing.T) {
-	s := newHubShell(t)
-	s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
-	b := s.background("node", "delete", "local")
-	await(t, "the deletion", func() bool {
-		return strings.Contains(b.err.String(), "node/local is being deleted: 1 stream to be stopped")
+	synctest.Test(t, func(t *testing.T) {
+		s := newHubShell(t)
+		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
+		b := s.background("node", "delete", "local")
+		b.err.untilContains(t, "node/local is being deleted: 1 stream to be stopped")
+		s.server.RemoveNode("local")
+		if code := b.ends(t); code != 0 || b.out.String() != "node/local deleted\n" {
+			t.Fatalf("exit %d: %s%s", code, b.out.String(), b.err.String())
+		}
 	})
-	s.server.RemoveNode("local")
-	if code := b.ends(t); code != 0 || b.out.String() != "node/local deleted\n" {
-		t.Fatalf("exit %d: %s%s", code, b.out.String(), b.err.String())
-	}
 }
 
 func TestEnginesAreRecognised(t *testing.T) {

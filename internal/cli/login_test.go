@@ -4,13 +4,14 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cli/config"
 )
 
 func loggedOutShell(t *testing.T) *shell {
-	s := newShell(t)
+	s := newShellOn(t, clienttest.New(t))
 	delete(s.env, "FREEHOLD_SERVER")
 	delete(s.env, "FREEHOLD_TOKEN")
 	return s
@@ -64,7 +65,7 @@ func TestWrongPasswordIsSaidSo(t *testing.T) {
 
 func TestATokenGoesToItsOwnServerOnly(t *testing.T) {
 	s := loggedOutShell(t)
-	other := newShell(t)
+	other := newShellOn(t, clienttest.New(t))
 	s.stdin = clienttest.Password
 	s.ok("login", s.server.URL, "-u", "admin", "--password-stdin")
 	if e := s.fails("whoami", "--server", other.server.URL); !strings.Contains(e, "to log in") {
@@ -92,29 +93,31 @@ func TestTokensAreShownOnce(t *testing.T) {
 }
 
 func TestCompletionKnowsTypesAndNames(t *testing.T) {
-	s := newShell(t)
-	populate(s.server)
-	for typed, want := range map[string]string{
-		"__complete get te":                         "tenants",
-		"__complete get tenants pr":                 "prod",
-		"__complete get tenant/":                    "tenant/lab",
-		"__complete kubeconfig ":                    "lab",
-		"__complete get ng -t ":                     "prod",
-		"__complete delete node-group -t prod prod": "prod-control-plane",
-		"__complete get tenants -o ":                "yaml",
-	} {
-		args := strings.Fields(typed)
-		if strings.HasSuffix(typed, " ") {
-			args = append(args, "")
+	synctest.Test(t, func(t *testing.T) {
+		s := newShell(t)
+		populate(s.server)
+		for typed, want := range map[string]string{
+			"__complete get te":                         "tenants",
+			"__complete get tenants pr":                 "prod",
+			"__complete get tenant/":                    "tenant/lab",
+			"__complete kubeconfig ":                    "lab",
+			"__complete get ng -t ":                     "prod",
+			"__complete delete node-group -t prod prod": "prod-control-plane",
+			"__complete get tenants -o ":                "yaml",
+		} {
+			args := strings.Fields(typed)
+			if strings.HasSuffix(typed, " ") {
+				args = append(args, "")
+			}
+			if got := s.ok(args...); !strings.Contains(got, want+"\n") {
+				t.Errorf("%s: %s, want %s", typed, got, want)
+			}
 		}
-		if got := s.ok(args...); !strings.Contains(got, want+"\n") {
-			t.Errorf("%s: %s, want %s", typed, got, want)
+		for _, shell := range []string{"bash", "zsh", "fish"} {
+			if out := s.ok("completion", shell); !strings.Contains(out, "freehold") {
+				t.Errorf("%s: %.80s", shell, out)
+			}
 		}
-	}
-	for _, shell := range []string{"bash", "zsh", "fish"} {
-		if out := s.ok("completion", shell); !strings.Contains(out, "freehold") {
-			t.Errorf("%s: %.80s", shell, out)
-		}
-	}
-	s.fails("completion", "tcsh")
+		s.fails("completion", "tcsh")
+	})
 }

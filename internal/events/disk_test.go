@@ -1,3 +1,5 @@
+//go:build integration
+
 package events
 
 import (
@@ -7,14 +9,14 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestAFullDiskHoldsUpNothing(t *testing.T) {
 	f := newFixture(t)
 	disk := t.TempDir()
 	if err := unix.Mount("tmpfs", disk, "tmpfs", 0, "size=6m"); err != nil {
-		t.Skipf("mounting a small disk needs root: %v", err)
+		t.Fatalf("mount a tmpfs (requires root): %v", err)
 	}
 	t.Cleanup(func() {
 		if err := unix.Unmount(disk, 0); err != nil {
@@ -29,14 +31,15 @@ func TestAFullDiskHoldsUpNothing(t *testing.T) {
 	if err := os.WriteFile(ballast, make([]byte, 6<<20), 0o600); err == nil {
 		t.Fatal("the disk is not full")
 	}
-	testkit.Eventually(t, "word of the full disk", func() bool {
+	wait.Until(t, "the publisher notices the full disk", func() (string, bool) {
 		f.touch("tenant", "a", "b", "c") // which goes on
-		return f.trouble() != nil
+		health, _ := f.service.Health()
+		return health, f.trouble() != nil
 	})
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
 	f.touch("tenant", "with room again")
-	testkit.Eventually(t, "a running publisher", func() bool { return f.trouble() == nil })
+	wait.NoError(t, "the publisher is running", f.trouble)
 	f.same(f.follow(f.connect()))
 }

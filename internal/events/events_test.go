@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestChangesArePublishedInOrder(t *testing.T) {
@@ -42,20 +43,16 @@ func TestChangesArePublishedInOrder(t *testing.T) {
 		return errors.Join(err, touch(tx, "session", "s"))
 	})
 	f.same(f.follow(nc))
-	select {
-	case m := <-live:
-		var c client.Change
-		if err := json.Unmarshal(m.Data, &c); err != nil {
-			t.Fatal(err)
-		}
-		if m.Subject != "freehold.nodegroup.prod.workers" || c.Type != client.Added || c.Kind != "NodeGroup" || c.Scope != "prod" || c.Name != "workers" || c.UID == "" {
-			t.Errorf("%s: %s", m.Subject, m.Data)
-		}
-		if strings.Contains(string(m.Data), "secret") {
-			t.Errorf("the object's spec is told: %s", m.Data)
-		}
-	case <-time.After(testkit.Patience):
-		t.Fatal("a subscriber is told nothing")
+	m := wait.Receive(t, "a message for the subscriber", live)
+	var c client.Change
+	if err := json.Unmarshal(m.Data, &c); err != nil {
+		t.Fatal(err)
+	}
+	if m.Subject != "freehold.nodegroup.prod.workers" || c.Type != client.Added || c.Kind != "NodeGroup" || c.Scope != "prod" || c.Name != "workers" || c.UID == "" {
+		t.Errorf("%s: %s", m.Subject, m.Data)
+	}
+	if strings.Contains(string(m.Data), "secret") {
+		t.Errorf("the object's spec is told: %s", m.Data)
 	}
 	if err := sub.Unsubscribe(); err != nil {
 		t.Error(err)
@@ -89,7 +86,7 @@ func TestOnlyWhoThePlaneKnowsFollowsIt(t *testing.T) {
 		"the plane's name":  nats.UserInfo(planeUser, ""),
 		"an empty password": nats.UserInfo("ann", ""),
 	} {
-		if c, err := nats.Connect(url, o, nats.Timeout(testkit.Patience)); !errors.Is(err, nats.ErrAuthorization) {
+		if c, err := nats.Connect(url, o, nats.Timeout(wait.Timeout)); !errors.Is(err, nats.ErrAuthorization) {
 			t.Errorf("%s: %v, want ErrAuthorization", name, err)
 			if c != nil {
 				c.Close()
@@ -106,24 +103,16 @@ func TestOnlyWhoThePlaneKnowsFollowsIt(t *testing.T) {
 		if err := errors.Join(nc.Publish(subject, []byte("{}")), nc.Flush()); err != nil {
 			t.Fatal(err)
 		}
-		select {
-		case err := <-refused:
-			if !errors.Is(err, nats.ErrPermissionViolation) || !strings.Contains(err.Error(), subject) {
-				t.Errorf("%s: %v", subject, err)
-			}
-		case <-time.After(testkit.Patience):
-			t.Fatalf("a follower may publish on %s", subject)
+		err := wait.Receive(t, "publishing on "+subject+" is refused", refused)
+		if !errors.Is(err, nats.ErrPermissionViolation) || !strings.Contains(err.Error(), subject) {
+			t.Errorf("%s: %v", subject, err)
 		}
 	}
 	if _, err := js.CreateOrUpdateConsumer(t.Context(), client.EventStream, jetstream.ConsumerConfig{Durable: "mine", FilterSubject: "freehold.tenant.>"}); err != nil {
 		t.Errorf("a follower may not have a consumer: %v", err)
 	}
 	revoked.Store(true)
-	select {
-	case <-gone:
-	case <-time.After(testkit.Patience):
-		t.Error("the token is revoked, and its connection goes on")
-	}
+	wait.Receive(t, "the connection of the revoked token is closed", gone)
 }
 
 func TestACompactedLogIsToldToFollowers(t *testing.T) {
@@ -164,7 +153,7 @@ func TestAnOldStoreGoesOnBehindItsStream(t *testing.T) {
 	f.touch("tenant", "a")
 	f.start()
 	nc := f.connect()
-	testkit.Eventually(t, "a running publisher", func() bool { return f.trouble() == nil })
+	wait.NoError(t, "the publisher is running", f.trouble)
 	restored := f.revision()
 	f.touch("tenant", "b")
 	got := f.follow(nc)
@@ -247,7 +236,10 @@ func TestALongSilenceIsNoGap(t *testing.T) {
 	for i := range 2*bookmarkEvery + 10 {
 		f.touch("session", fmt.Sprint("s-", i%3))
 	}
-	testkit.Eventually(t, "the publisher to keep up", func() bool { return f.service.publisher.revision.Load() == f.revision() })
+	wait.Until(t, fmt.Sprint("revision ", f.revision(), " is published"), func() (int64, bool) {
+		published := f.service.publisher.revision.Load()
+		return published, published == f.revision()
+	})
 	f.stop()
 	if err := f.Compact(t.Context(), -time.Hour, bookmarkEvery+1); err != nil {
 		t.Fatal(err)
@@ -301,7 +293,7 @@ func TestALostOrDamagedFolderIsMadeAgainFromTheLog(t *testing.T) {
 			}
 			f.touch("tenant", "after")
 			f.start()
-			testkit.Eventually(t, "a running publisher", func() bool { return f.trouble() == nil })
+			wait.NoError(t, "the publisher is running", f.trouble)
 			f.same(f.follow(f.connect()))
 		})
 	}
@@ -316,9 +308,9 @@ func TestAPortThatIsTakenHoldsUpNothing(t *testing.T) {
 	f := newFixture(t)
 	f.config.Embedded.Listen = l.Addr().String()
 	f.start()
-	testkit.Eventually(t, "word of the port", func() bool {
-		err := f.trouble()
-		return err != nil && strings.Contains(err.Error(), "in use")
+	wait.Until(t, "the publisher reports that the port is in use", func() (string, bool) {
+		failure := fmt.Sprint(f.trouble())
+		return failure, strings.Contains(failure, "in use")
 	})
 	f.touch("tenant", "a")
 	if err := l.Close(); err != nil {

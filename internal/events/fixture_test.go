@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -24,6 +23,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // childOf, in the environment, makes the test binary a process to be killed: "plane FOLDER", "nats FOLDER PORT", "follow URL TOKEN".
@@ -165,14 +165,14 @@ func read(t testing.TB, nc *nats.Conn, until client.Change) (all []client.Change
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), testkit.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	var c jetstream.Consumer
-	testkit.Eventually(t, "the stream", func() bool {
-		once, cancel := context.WithTimeout(ctx, testkit.Patience/10) // a server that is killed leaves requests without an answer
+	wait.NoError(t, "the stream exists", func() error {
+		once, cancel := context.WithTimeout(ctx, wait.Timeout/3) // a server that is killed leaves requests without an answer
 		defer cancel()
 		c, err = js.OrderedConsumer(once, client.EventStream, jetstream.OrderedConsumerConfig{})
-		return err == nil
+		return err
 	})
 	ms, err := c.Messages()
 	if err != nil {
@@ -209,13 +209,13 @@ func subjectOf(c client.Change) string {
 func (f *fixture) connect(o ...nats.Option) *nats.Conn {
 	f.t.Helper()
 	var nc *nats.Conn
-	testkit.Eventually(f.t, "a connection", func() (ok bool) {
-		var err error
-		if address := f.service.Address(); address != "" {
-			nc, err = nats.Connect("nats://"+address, append([]nats.Option{nats.Token(pass), nats.Timeout(testkit.Patience)}, o...)...)
-			return err == nil
+	wait.NoError(f.t, "a connection", func() (err error) {
+		address := f.service.Address()
+		if address == "" {
+			return errors.Join(errors.New("not listening"), f.trouble())
 		}
-		return false
+		nc, err = nats.Connect("nats://"+address, append([]nats.Option{nats.Token(pass), nats.Timeout(wait.Timeout)}, o...)...)
+		return err
 	})
 	f.t.Cleanup(nc.Close)
 	return nc
@@ -287,20 +287,12 @@ func serveNATS(folder, port string) error {
 	if _, err := fmt.Sscan(port, &o.Port); err != nil {
 		return err
 	}
-	for o.Port > 0 { // one that was served before can be the near end of somebody's connection meanwhile
-		l, err := net.Listen("tcp", net.JoinHostPort(o.Host, port))
-		if err == nil {
-			_ = l.Close()
-			break
-		}
-		<-time.After(10 * time.Millisecond)
-	}
 	s, err := server.NewServer(o)
 	if err != nil {
 		return err
 	}
 	s.Start()
-	if !s.ReadyForConnections(testkit.Patience) {
+	if !s.ReadyForConnections(wait.Timeout) {
 		return errors.New("it does not start")
 	}
 	_, port, _ = strings.Cut(s.Addr().String(), ":")

@@ -11,6 +11,8 @@ import (
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // follow prints what happens to tenants and their machines.
@@ -73,7 +75,7 @@ func TestTheHowToPageFollows(t *testing.T) {
 	f := newFixture(t)
 	f.touch("tenant", "a")
 	f.start()
-	f.connect()
+	wait.NoError(t, "the publisher has created the stream", f.trouble)
 	c := startChild(t, "follow", "nats://"+f.service.Address(), strings.ReplaceAll(pass, " ", "+"))
 	for _, want := range []string{"ADDED Tenant  a", "MODIFIED Tenant  a"} {
 		if line := c.line(t); !strings.HasSuffix(line, want) {

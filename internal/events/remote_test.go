@@ -13,7 +13,7 @@ import (
 	"github.com/nats-io/nkeys"
 
 	"freehold.dev/freehold/internal/kernel/pki"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestAClusterIsNamedWithoutItsSecrets(t *testing.T) {
@@ -46,7 +46,7 @@ func TestAClusterWithTLSKnowsThePlane(t *testing.T) {
 			t.Parallel()
 			o := &server.Options{
 				Host: "127.0.0.1", Port: server.RANDOM_PORT, JetStream: true, StoreDir: t.TempDir(), NoLog: true, NoSigs: true,
-				TLS: true, TLSConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, MinVersion: tls.VersionTLS13}, TLSTimeout: testkit.Patience.Seconds(),
+				TLS: true, TLSConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, MinVersion: tls.VersionTLS13}, TLSTimeout: wait.Timeout.Seconds(),
 			}
 			credentials := c.access(t, o)
 			address := serve(t, o)
@@ -118,7 +118,7 @@ func serve(t *testing.T, o *server.Options) (address string) {
 		s.WaitForShutdown()
 	})
 	s.Start()
-	if !s.ReadyForConnections(testkit.Patience) {
+	if !s.ReadyForConnections(wait.Timeout) {
 		t.Fatal("the operator's NATS does not start")
 	}
 	return s.Addr().String()

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
@@ -277,71 +278,66 @@ func TestTokenExpiry(t *testing.T) {
 }
 
 func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
-	f := newFixture(t)
-	f.user("ann", identity.RoleView)
-	_, text, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(f.ctx)
-	done := make(chan error, 1)
-	go func() { done <- f.svc.Run(ctx) }()
-	defer func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Error(err)
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.user("ann", identity.RoleView)
+		_, text, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
+		if err != nil {
+			t.Fatal(err)
 		}
-	}()
-	lastUsed := func(want time.Time) int64 {
-		t.Helper()
-		deadline := time.Now().Add(60 * time.Second)
-		for {
+		ctx, cancel := context.WithCancel(f.ctx)
+		done := make(chan error, 1)
+		go func() { done <- f.svc.Run(ctx) }()
+		defer func() {
+			cancel()
+			if err := <-done; err != nil {
+				t.Error(err)
+			}
+		}()
+		lastUsed := func(want time.Time) int64 {
+			t.Helper()
 			f.works(text)
+			synctest.Wait()
 			tok, err := f.svc.Token(f.ctx, "ann", "ci")
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := tok.Status.LastUsed; got != nil && got.Equal(want) {
-				return tok.Revision
+			if got := tok.Status.LastUsed; got == nil || !got.Equal(want) {
+				t.Fatalf("last used is %v, not %v", got, want)
 			}
-			if time.Now().After(deadline) {
-				t.Fatalf("last used is %v, not %v", tok.Status.LastUsed, want)
-			}
+			return tok.Revision
 		}
-	}
-	first := f.clock.Now()
-	revision := lastUsed(first)
-	f.clock.Advance(59 * time.Second)
-	if again := lastUsed(first); again != revision {
-		t.Error("a second use within a minute was written")
-	}
-	f.clock.Advance(time.Second)
-	lastUsed(f.clock.Now())
+		first := f.clock.Now()
+		revision := lastUsed(first)
+		f.clock.Advance(59 * time.Second)
+		if again := lastUsed(first); again != revision {
+			t.Error("a second use within a minute was written")
+		}
+		f.clock.Advance(time.Second)
+		lastUsed(f.clock.Now())
+	})
 }
 
 func TestChangesBySomebodyElseAreNoticed(t *testing.T) {
-	f := newFixture(t)
-	f.user("ann", identity.RoleView)
-	token := f.login("ann")
-	ctx, cancel := context.WithCancel(f.ctx)
-	done := make(chan error, 1)
-	go func() { done <- f.svc.Run(ctx) }()
-	defer func() { cancel(); <-done }()
-	f.works(token)
-	other := f.service(deploymentKey) // another replica on the same store
-	if _, err := other.Verify(f.ctx, token); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := other.DeleteUser(f.ctx, "ann"); err != nil {
-		t.Fatal(err)
-	}
-	deadline := time.Now().Add(60 * time.Second)
-	for {
-		if _, err := f.svc.Verify(f.ctx, token); err != nil {
-			return
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.user("ann", identity.RoleView)
+		token := f.login("ann")
+		ctx, cancel := context.WithCancel(f.ctx)
+		done := make(chan error, 1)
+		go func() { done <- f.svc.Run(ctx) }()
+		defer func() { cancel(); <-done }()
+		f.works(token)
+		other := f.service(deploymentKey) // another replica on the same store
+		if _, err := other.Verify(f.ctx, token); err != nil {
+			t.Fatal(err)
 		}
-		if time.Now().After(deadline) {
+		if _, err := other.DeleteUser(f.ctx, "ann"); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if _, err := f.svc.Verify(f.ctx, token); err == nil {
 			t.Fatal("the deletion was not noticed")
 		}
-	}
+	})
 }

@@ -3,15 +3,13 @@ package servertest
 
 import (
 	"testing"
-	"time"
 
 	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
-)
 
-// patience bounds every wait; nothing is expected to take this long.
-const patience = 60 * time.Second
+	"freehold.dev/freehold/internal/testkit/wait"
+)
 
 // The credentials of the NATS server: what quotes and expansions could get wrong is in the password.
 const (
@@ -34,7 +32,7 @@ func NATS(t testing.TB) jetstream.JetStream {
 		s.Shutdown()
 		s.WaitForShutdown()
 	})
-	if !s.ReadyForConnections(patience) {
+	if !s.ReadyForConnections(wait.Timeout) {
 		t.Fatal("the NATS server does not start")
 	}
 	nc, err := nats.Connect(s.ClientURL(), nats.UserInfo(NATSUser, NATSPassword))

@@ -7,18 +7,16 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// postgresFolder is where PostgreSQL's programs are; "" when this machine is to do without.
+// postgresFolder returns the directory of the PostgreSQL binaries.
 func postgresFolder(t testing.TB) string {
 	t.Helper()
 	folder := os.Getenv("FREEHOLD_POSTGRES")
-	if folder == "none" {
-		t.Skip("FREEHOLD_POSTGRES=none")
-	}
 	if folder == "" {
 		found, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
 		if len(found) > 0 {
@@ -28,7 +26,7 @@ func postgresFolder(t testing.TB) string {
 		}
 	}
 	if _, err := os.Stat(filepath.Join(folder, "initdb")); folder == "" || err != nil {
-		t.Fatal("PostgreSQL's programs are not here: install Debian's package postgresql, set FREEHOLD_POSTGRES to their folder, or to none to skip")
+		t.Fatal("initdb not found: install PostgreSQL, or set FREEHOLD_POSTGRES to the directory of its binaries")
 	}
 	return folder
 }
@@ -84,20 +82,13 @@ func (db *Database) Start() {
 	if err := db.running.Start(); err != nil {
 		db.t.Fatal(err)
 	}
-	deadline := time.Now().Add(patience)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for !db.answers() {
-		if time.Now().After(deadline) {
-			db.t.Fatal("PostgreSQL does not start")
+	wait.NoError(db.t, "PostgreSQL accepts connections", func() error {
+		c, err := pgx.Connect(db.t.Context(), db.DSN)
+		if err != nil {
+			return err
 		}
-		<-tick.C
-	}
-}
-
-func (db *Database) answers() bool {
-	c, err := pgx.Connect(db.t.Context(), db.DSN)
-	return err == nil && c.Close(db.t.Context()) == nil
+		return c.Close(db.t.Context())
+	})
 }
 
 // Stop ends all sessions at once.

@@ -23,6 +23,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // edit changes the v1alpha1 document of a config.
@@ -116,7 +117,7 @@ func TestChangeInPlaceKeepsTheBoot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the node's new label", func() error {
+	wait.NoError(t, "the node's new label", func() error {
 		nodes, err := clientset(t, kc).CoreV1().Nodes().List(short(t), metav1.ListOptions{LabelSelector: "zone=a"})
 		if err == nil && len(nodes.Items) != 1 {
 			err = fmt.Errorf("%d nodes", len(nodes.Items))
@@ -150,7 +151,7 @@ func TestChangeThatNeedsARebootRebootsOnlyWhenAllowed(t *testing.T) {
 	if err != nil || r.Mode != machineapi.ApplyConfigurationRequest_REBOOT || !strings.Contains(r.ModeDetails, "udev") {
 		t.Fatalf("auto: %v, %v; want a reboot because of udev", r, err)
 	}
-	eventually(t, "a new boot", func() error {
+	wait.NoError(t, "a new boot", func() error {
 		if m.State().BootID == boot {
 			return fmt.Errorf("still the old boot")
 		}
@@ -171,20 +172,15 @@ func TestTriedConfigIsRolledBack(t *testing.T) {
 	}
 	inForce := func(zone string) {
 		t.Helper()
-		for late := time.After(deadline); ; {
-			select {
-			case e := <-changes:
-				r, err := e.Resource()
-				if err != nil {
-					t.Fatal(err)
-				}
-				if r.Provider().Machine().NodeLabels()["zone"] == zone {
-					return
-				}
-			case <-late:
-				t.Fatalf("the config of zone %q does not come into force", zone)
+		wait.Until(t, "active config in zone "+zone, func() (string, bool) {
+			e := wait.Receive(t, "a config change", changes)
+			r, err := e.Resource()
+			if err != nil {
+				t.Fatal(err)
 			}
-		}
+			got := r.Provider().Machine().NodeLabels()["zone"]
+			return got, got == zone
+		})
 	}
 	inForce("")
 	next := edit(t, data, func(c *v1alpha1.Config) { c.MachineConfig.MachineNodeLabels = map[string]string{"zone": "b"} })

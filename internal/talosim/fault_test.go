@@ -24,6 +24,7 @@ import (
 	"k8s.io/client-go/kubernetes"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func clientTLS(t *testing.T, te *tenant, pem *cx509.PEMEncodedCertificateAndKey) *tls.Config {
@@ -38,7 +39,7 @@ func clientTLS(t *testing.T, te *tenant, pem *cx509.PEMEncodedCertificateAndKey)
 }
 
 func dialTalos(addr netip.Addr) (net.Conn, error) {
-	return net.DialTimeout("tcp", fmt.Sprintf("%s:%d", addr, talosim.TalosPort), deadline)
+	return net.DialTimeout("tcp", fmt.Sprintf("%s:%d", addr, talosim.TalosPort), wait.Timeout)
 }
 
 func readyz(t *testing.T, cs *kubernetes.Clientset) error {
@@ -94,13 +95,13 @@ func TestQuorumIsLostAndComesBackWithTheMembers(t *testing.T) {
 		t.Fatal(err)
 	}
 	cs := clientset(t, kc)
-	eventually(t, "readyz", func() error { return readyz(t, cs) })
+	wait.NoError(t, "readyz", func() error { return readyz(t, cs) })
 	machines[1].Inject(talosim.Fault{Kind: talosim.NetworkRefuse})
 	if err := readyz(t, cs); err != nil {
 		t.Errorf("readyz with two members of three: %v", err)
 	}
 	machines[2].PowerOff()
-	eventually(t, "readyz fails without quorum", func() error {
+	wait.NoError(t, "readyz fails without quorum", func() error {
 		if readyz(t, cs) == nil {
 			return errors.New("it is ready")
 		}
@@ -112,7 +113,7 @@ func TestQuorumIsLostAndComesBackWithTheMembers(t *testing.T) {
 	waitStage(t, c, runtime.MachineStageRunning, false)
 	machines[1].Clear("")
 	machines[2].PowerOn()
-	eventually(t, "readyz with quorum", func() error { return readyz(t, cs) })
+	wait.NoError(t, "readyz with quorum", func() error { return readyz(t, cs) })
 	r, err := c.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{})
 	if err != nil || len(r.Messages[0].Members) != 3 {
 		t.Errorf("members: %v, %v", r, err)
@@ -134,9 +135,9 @@ func TestLastMemberCannotLeaveEtcd(t *testing.T) {
 	}
 	// Without grace it is wiped, and the cluster's data with it: the same config can be bootstrapped anew.
 	data := m.Config()
-	eventually(t, "reset", func() error { return c.Reset(short(t), false, true) })
+	wait.NoError(t, "reset", func() error { return c.Reset(short(t), false, true) })
 	applyMaintenance(t, m, data)
-	eventually(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
+	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
@@ -144,7 +145,7 @@ func TestCrashLoopBootsAgainAndAgain(t *testing.T) {
 	m, _, c, _ := single(t)
 	boots := m.State().Boots
 	m.Inject(talosim.Fault{Kind: talosim.CrashLoop})
-	eventually(t, "three more boots", func() error {
+	wait.NoError(t, "three more boots", func() error {
 		if n := m.State().Boots; n < boots+3 {
 			return fmt.Errorf("%d boots", n)
 		}
@@ -159,7 +160,7 @@ func TestSlowBootKeepsThePortClosed(t *testing.T) {
 	m.Inject(talosim.Fault{Kind: talosim.SlowBoot, Delay: time.Hour})
 	boot := m.State().BootID
 	m.PowerCycle()
-	eventually(t, "a new boot", func() error {
+	wait.NoError(t, "a new boot", func() error {
 		if id := m.State().BootID; id == boot || id == "" {
 			return errors.New("not yet")
 		}
@@ -180,7 +181,7 @@ func TestCorruptMemberIsReplacedAfterItIsRemoved(t *testing.T) {
 	c := te.dial(t, machines[0].Address())
 	machines[2].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
 	broken := te.dial(t, machines[2].Address())
-	eventually(t, "etcd fails", func() error {
+	wait.NoError(t, "etcd fails", func() error {
 		r, err := broken.ServiceInfo(short(t), "etcd")
 		if err != nil {
 			return err
@@ -248,7 +249,7 @@ func TestControlAPIBreaksAndMendsMachines(t *testing.T) {
 		t.Errorf("list: %s", out)
 	}
 	do("POST", at+"/power/off", "", 200)
-	eventually(t, "off", func() error {
+	wait.NoError(t, "off", func() error {
 		if s := m.State().Stage; s != "off" {
 			return errors.New(s)
 		}
@@ -280,9 +281,5 @@ func TestCloseEndsHungConnections(t *testing.T) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- sim.Close() }()
-	select {
-	case <-done:
-	case <-time.After(deadline):
-		t.Fatal("Close waits for a connection that hangs")
-	}
+	wait.Receive(t, "Close returns despite a hung connection", done)
 }

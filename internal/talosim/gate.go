@@ -22,6 +22,7 @@ const (
 // below TLS.
 type gate struct {
 	addr netip.AddrPort
+	bind ListenFunc
 
 	mu       sync.Mutex
 	reach    reach
@@ -30,8 +31,8 @@ type gate struct {
 	listener *gateListener
 }
 
-func newGate(addr netip.Addr, port uint16) *gate {
-	return &gate{addr: netip.AddrPortFrom(addr, port), changed: make(chan struct{}), conns: map[*gateConn]struct{}{}}
+func newGate(bind ListenFunc, addr netip.Addr, port uint16) *gate {
+	return &gate{bind: bind, addr: netip.AddrPortFrom(addr, port), changed: make(chan struct{}), conns: map[*gateConn]struct{}{}}
 }
 
 // listen opens the port. There is one listener at a time; connections outlive it until cut.
@@ -77,14 +78,14 @@ func (g *gate) state() (reach, <-chan struct{}) {
 
 type gateListener struct {
 	gate  *gate
-	tcp   *net.TCPListener // guarded by gate.mu; nil while refusing
+	tcp   net.Listener // guarded by gate.mu; nil while refusing
 	conns chan net.Conn
 	done  chan struct{}
 	once  sync.Once
 }
 
 func (l *gateListener) open() error {
-	tcp, err := net.ListenTCP("tcp4", net.TCPAddrFromAddrPort(l.gate.addr))
+	tcp, err := l.gate.bind("tcp4", l.gate.addr.String())
 	if err != nil {
 		return fmt.Errorf("open a port of the simulated machine: %w", err)
 	}

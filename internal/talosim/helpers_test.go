@@ -24,35 +24,14 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-const deadline = 60 * time.Second
 
 // impatient makes a client try again soon after a connection failed.
 var impatient = client.WithGRPCDialOptions(grpc.WithConnectParams(grpc.ConnectParams{
 	Backoff:           backoff.Config{BaseDelay: 5 * time.Millisecond, Multiplier: 1.2, Jitter: 0.1, MaxDelay: 50 * time.Millisecond},
 	MinConnectTimeout: 5 * time.Second,
 }))
-
-// eventually polls until f is satisfied.
-func eventually(t *testing.T, what string, f func() error) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), deadline)
-	defer cancel()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		err := f()
-		if err == nil {
-			return
-		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			t.Fatalf("%s: %v", what, err)
-		}
-	}
-}
 
 func newSim(t *testing.T, folder string) *talosim.Sim {
 	t.Helper()
@@ -152,7 +131,7 @@ func insecure(t *testing.T, addr netip.Addr) *client.Client {
 }
 
 func short(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -167,7 +146,7 @@ func stage(t *testing.T, c *client.Client) (*runtime.MachineStatusSpec, error) {
 
 func waitStage(t *testing.T, c *client.Client, want runtime.MachineStage, ready bool) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("stage %s ready=%t", want, ready), func() error {
+	wait.NoError(t, fmt.Sprintf("stage %s ready=%t", want, ready), func() error {
 		st, err := stage(t, c)
 		if err != nil {
 			return err
@@ -200,7 +179,7 @@ func form(t *testing.T, machines []*talosim.Machine, controlPlanes int) *tenant 
 		applyMaintenance(t, m, te.config(t, typ))
 	}
 	c := te.dial(t, machines[0].Address())
-	eventually(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
+	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
 	for _, m := range machines {
 		waitStage(t, te.dial(t, m.Address()), runtime.MachineStageRunning, true)
 	}

@@ -1,3 +1,5 @@
+//go:build integration
+
 package talosim_test
 
 import (
@@ -16,7 +18,7 @@ func findKubectl(t *testing.T) string {
 	}
 	p, err := exec.LookPath("kubectl")
 	if err != nil {
-		t.Skip("no kubectl on PATH and FREEHOLD_KUBECTL is not set")
+		t.Fatal("no kubectl on PATH and FREEHOLD_KUBECTL is not set")
 	}
 	return p
 }

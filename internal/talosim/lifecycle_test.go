@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/emptypb"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func applyRequest(data []byte) *machineapi.ApplyConfigurationRequest {
@@ -63,7 +65,7 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 	if err := worker.Bootstrap(short(t), bootstrapRequest()); client.StatusCode(err) != codes.FailedPrecondition {
 		t.Errorf("bootstrap of a worker: %v, want FailedPrecondition", err)
 	}
-	eventually(t, "three voters in etcd", func() error {
+	wait.NoError(t, "three voters in etcd", func() error {
 		r, err := cp.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{})
 		if err != nil {
 			return err
@@ -85,7 +87,7 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	cs := clientset(t, kubeconfig)
-	eventually(t, "four ready nodes", func() error {
+	wait.NoError(t, "four ready nodes", func() error {
 		nodes, err := cs.CoreV1().Nodes().List(short(t), metav1.ListOptions{})
 		if err != nil {
 			return err
@@ -126,7 +128,7 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 	if err := te.dial(t, machines[1].Address()).Reboot(short(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the loss of quorum is counted", func() error {
+	wait.NoError(t, "the loss of quorum is counted", func() error {
 		if n := machines[1].State().QuorumLosses; n != 1 {
 			return fmt.Errorf("%d losses", n)
 		}

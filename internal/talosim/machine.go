@@ -41,8 +41,8 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 		sim:       s,
 		addr:      r.Address,
 		log:       s.log.With("machine", r.Address.String()),
-		talosGate: newGate(r.Address, TalosPort),
-		kubeGate:  newGate(r.Address, KubernetesPort),
+		talosGate: newGate(s.listen, r.Address, TalosPort),
+		kubeGate:  newGate(s.listen, r.Address, KubernetesPort),
 		rec:       r,
 		faults:    map[FaultKind]Fault{},
 	}

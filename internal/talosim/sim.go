@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
 	"net/netip"
 	"slices"
 	"sync"
@@ -34,12 +35,18 @@ type Options struct {
 	Logger *slog.Logger
 	// Timing of the machines; the zero value is Demo.
 	Timing Timing
+	// Listen opens the machines' ports. The default is [net.Listen].
+	Listen ListenFunc
 }
+
+// ListenFunc has the signature of [net.Listen].
+type ListenFunc func(network, address string) (net.Listener, error)
 
 // Sim is a set of simulated machines, and of the clusters that they form.
 type Sim struct {
 	log    *slog.Logger
 	timing Timing
+	listen ListenFunc
 	disks  folder
 	meta   state.CoreState
 	api    *services
@@ -62,6 +69,9 @@ func New(opts Options) (*Sim, error) {
 	if opts.Timing == (Timing{}) {
 		opts.Timing = Demo
 	}
+	if opts.Listen == nil {
+		opts.Listen = net.Listen
+	}
 	meta, err := sharedMeta()
 	if err != nil {
 		return nil, fmt.Errorf("register Talos resource types: %w", err)
@@ -69,6 +79,7 @@ func New(opts Options) (*Sim, error) {
 	s := &Sim{
 		log:      opts.Logger,
 		timing:   opts.Timing,
+		listen:   opts.Listen,
 		disks:    folder(opts.Folder),
 		meta:     meta,
 		machines: map[netip.Addr]*Machine{},

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func bootID(t *testing.T, c *client.Client) (string, error) {
@@ -47,7 +48,7 @@ func TestRebootIsSeenInEventsAndBootID(t *testing.T) {
 	if got := seen; got != "reboot START, REBOOTING, reboot STOP" {
 		t.Errorf("events of the reboot: %s", got)
 	}
-	eventually(t, "a new boot id", func() error {
+	wait.NoError(t, "a new boot id", func() error {
 		after, err := bootID(t, c)
 		if err == nil && after == before {
 			err = errors.New("still the old one")
@@ -126,7 +127,7 @@ func TestShutdownStaysOffUntilPoweredOn(t *testing.T) {
 	if err := c.Shutdown(short(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "off", func() error {
+	wait.NoError(t, "off", func() error {
 		if s := m.State().Stage; s != "off" {
 			return errors.New(s)
 		}
@@ -200,7 +201,7 @@ func TestClusterHealthIsCheckedByTheServer(t *testing.T) {
 			fmt.Fprintln(&out, p.Message)
 		}
 	}
-	if out, err := check(deadline); err != nil || !strings.Contains(out, "waiting for all k8s nodes to report ready: OK") {
+	if out, err := check(wait.Timeout); err != nil || !strings.Contains(out, "waiting for all k8s nodes to report ready: OK") {
 		t.Errorf("health: %v\n%s", err, out)
 	}
 	if _, err := check(500*time.Millisecond, "127.1.1.1"); client.StatusCode(err) != codes.DeadlineExceeded {

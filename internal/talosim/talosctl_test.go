@@ -1,3 +1,5 @@
+//go:build integration
+
 package talosim_test
 
 import (
@@ -14,13 +16,14 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestTalosctlWorksOnACluster drives machines with the real talosctl, which FREEHOLD_TALOSCTL names.
 func TestTalosctlWorksOnACluster(t *testing.T) {
 	talosctl := os.Getenv("FREEHOLD_TALOSCTL")
 	if talosctl == "" {
-		t.Skip("FREEHOLD_TALOSCTL is not set")
+		t.Fatal("FREEHOLD_TALOSCTL is not set: run make test-integration")
 	}
 	// talosctl looks every second, and takes a machine that rebooted between two looks for one that never did.
 	timing := talosim.Fast
@@ -78,7 +81,7 @@ func TestTalosctlWorksOnACluster(t *testing.T) {
 	run("apply-config --insecure -n " + cp + " -f " + cpFile)
 	run("apply-config --insecure -n " + worker + " -f " + workerFile)
 	waitStage(t, te.dial(t, machines[0].Address()), runtime.MachineStageBooting, false)
-	eventually(t, "etcd prepares", func() error {
+	wait.NoError(t, "etcd prepares", func() error {
 		_, err := te.dial(t, machines[0].Address()).ServiceInfo(short(t), "etcd")
 		return err
 	})

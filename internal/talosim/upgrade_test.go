@@ -13,6 +13,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const nextInstaller = "ghcr.io/siderolabs/installer:v1.12.7"
@@ -28,7 +29,7 @@ func upgrade(t *testing.T, c *client.Client, in *machineapi.UpgradeRequest) stri
 
 func waitBoots(t *testing.T, m *talosim.Machine, n int) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("boot %d", n), func() error {
+	wait.NoError(t, fmt.Sprintf("boot %d", n), func() error {
 		if b := m.State().Boots; b < n {
 			return fmt.Errorf("%d boots", b)
 		}
@@ -86,7 +87,7 @@ func TestUpgradeIsRefusedBeforeItDoesHarm(t *testing.T) {
 	machines[1].Inject(talosim.Fault{Kind: talosim.UnknownImage})
 	refused(worker, nextInstaller, "not found")
 	machines[0].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
-	eventually(t, "etcd fails", func() error {
+	wait.NoError(t, "etcd fails", func() error {
 		if machines[0].State().Ready {
 			return errors.New("it is ready")
 		}
@@ -141,7 +142,7 @@ func TestKubernetesRunsTheVersionsThatTheConfigNames(t *testing.T) {
 		}
 		return nil
 	}
-	eventually(t, "v1.35.0", func() error { return running("v1.35.0") })
+	wait.NoError(t, "v1.35.0", func() error { return running("v1.35.0") })
 	boot := m.State().BootID
 	te.input.KubernetesVersion = "1.35.1"
 	next := te.config(t, machine.TypeControlPlane)
@@ -156,7 +157,7 @@ func TestKubernetesRunsTheVersionsThatTheConfigNames(t *testing.T) {
 	}
 	m.Clear(talosim.UnknownImage)
 	waitStage(t, c, runtime.MachineStageRunning, true)
-	eventually(t, "v1.35.1", func() error { return running("v1.35.1") })
+	wait.NoError(t, "v1.35.1", func() error { return running("v1.35.1") })
 	if m.State().BootID != boot {
 		t.Error("the machine rebooted for another version of Kubernetes")
 	}

@@ -1,5 +1,5 @@
-// Package testkit is what tests of many packages need: a clock that is moved by hand, a store that ends with the test,
-// and a patient wait.
+// Package testkit provides fixtures shared by tests: a manual clock, a temporary store and network
+// namespaces.
 package testkit
 
 import (
@@ -12,9 +12,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
-
-// Patience is how long a test waits for what has to come, on a machine that is busy with others.
-const Patience = 5 * time.Minute
 
 // Clock stands still until it is moved.
 type Clock struct {
@@ -54,20 +51,4 @@ func StoreIn(t testing.TB, folder string, kinds ...store.Kind) store.Store {
 	}
 	t.Cleanup(func() { _ = s.Close() })
 	return s
-}
-
-// Eventually waits until ok, and fails the test when that does not come.
-func Eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	over := time.NewTimer(Patience)
-	defer over.Stop()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-over.C:
-			t.Fatalf("waited %s in vain for: %s", Patience, what)
-		case <-tick.C:
-		}
-	}
 }

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -15,6 +17,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // BenchmarkStart compares the time from when a VM is accepted until its guest runs, with the image at hand and another VM on
@@ -34,6 +37,7 @@ func BenchmarkStart(b *testing.B) {
 		h.call(http.StatusAccepted, http.MethodPut, vm(id), spec)
 		start := time.Now()
 		// The log tells without taking part of the processors, as requests would.
+		// Poll at a fixed interval: the backoff of package wait would skew the measurement.
 		poll := time.NewTicker(time.Millisecond)
 		for !strings.Contains(h.logs.String(), fmt.Sprintf(`"vm":%q,"from":"created","to":"running"`, id)) {
 			select {
@@ -117,12 +121,12 @@ func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	}()
-	ctx, cancel := context.WithTimeout(b.Context(), patience)
+	ctx, cancel := context.WithTimeout(b.Context(), wait.Timeout)
 	defer cancel()
 	poll := time.NewTicker(time.Millisecond)
 	defer poll.Stop()
 	for {
-		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, patience, func(qmp.Event) {})
+		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, wait.Timeout, func(qmp.Event) {})
 		if err == nil {
 			defer monitor.Close()
 			if err := monitor.Execute(ctx, "cont", nil, nil); err != nil {

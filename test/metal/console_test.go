@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -22,6 +24,8 @@ import (
 
 	"github.com/coder/websocket"
 	"github.com/golang-jwt/jwt/v5"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // minter is who signs console tokens, as the region's controller does.
@@ -72,7 +76,7 @@ func (h *host) trust(minters ...minter) {
 // openConsole answers the connection, or the status of the refusal.
 func (h *host) openConsole(client *http.Client, id, mode, token string) (*websocket.Conn, int) {
 	h.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	header := http.Header{}
 	if token != "" {
@@ -132,7 +136,7 @@ func (v *viewer) screen() string {
 // typed sends a line.
 func (v *viewer) typed(line string) {
 	v.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	if err := v.conn.Write(ctx, websocket.MessageBinary, []byte(line+"\n")); err != nil {
 		v.t.Fatalf("type %q: %v", line, err)
@@ -144,7 +148,7 @@ func (v *viewer) sees(pattern string) []string {
 	v.t.Helper()
 	var found []string
 	exp := regexp.MustCompile(pattern)
-	eventually(v.t, "the console shows "+pattern, func() error {
+	wait.NoError(v.t, "the console shows "+pattern, func() error {
 		screen := v.screen()
 		if found = exp.FindStringSubmatch(screen); found == nil {
 			v.mu.Lock()
@@ -234,13 +238,11 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 		if got := r.bootID(address); got != boot {
 			t.Errorf("booted anew: %s", got)
 		}
-		eventually(t, "who read nothing is cut off", func() error {
-			if !strings.Contains(h.logs.String(), "the viewer reads too slowly") {
-				return errors.New("no such line in the log")
-			}
-			return nil
+		wait.Until(t, "the stalled viewer is disconnected", func() (string, bool) {
+			log := h.logs.String()
+			return tail(log, 2000), strings.Contains(log, "the viewer reads too slowly")
 		})
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 		defer cancel()
 		var err error
 		for err == nil {
@@ -258,7 +260,7 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 		shell.typed("id; tty")
 		shell.sees(`uid=0\(root\)`)
 		shell.sees("/dev/pts/")
-		eventually(t, "the session's key is gone", func() error {
+		wait.NoError(t, "the session's key is gone", func() error {
 			keys, err := r.guestPage(address, "/keys")
 			if err == nil && keys != declared {
 				err = fmt.Errorf("the guest has the keys %q", keys)
@@ -267,7 +269,7 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 		})
 		shell.asks("goes-on-without")
 		shell.typed("exit")
-		eventually(t, "the console ends with its shell", func() error {
+		wait.NoError(t, "the console ends with its shell", func() error {
 			shell.mu.Lock()
 			defer shell.mu.Unlock()
 			if websocket.CloseStatus(shell.ended) != websocket.StatusNormalClosure {
@@ -278,7 +280,7 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 	})
 	t.Run("a viewer stays when the VM restarts", func(t *testing.T) {
 		h.call(http.StatusAccepted, http.MethodPost, vm("web")+"/restart", nil)
-		eventually(t, "another boot", func() error {
+		wait.NoError(t, "another boot", func() error {
 			got, err := r.guestPage(address, "/boot-id")
 			if err == nil && got == boot {
 				err = errors.New("the same boot")
@@ -351,7 +353,7 @@ func (h *host) personLooks(t *testing.T, boot string) {
 	defer func() { _ = cmd.Process.Signal(syscall.SIGKILL) }()
 	sees := func(text string) {
 		t.Helper()
-		eventually(t, "the terminal shows "+text, func() error {
+		wait.NoError(t, "the terminal shows "+text, func() error {
 			if s := screen.String(); !strings.Contains(s, text) {
 				return fmt.Errorf("%q", tail(s, 2000))
 			}
@@ -366,12 +368,7 @@ func (h *host) personLooks(t *testing.T, boot string) {
 	if _, err := io.WriteString(keyboard, "\x1d"); err != nil {
 		t.Fatal(err)
 	}
-	select {
-	case err := <-ended:
-		if err != nil {
-			t.Errorf("metald vm console ends with %v", err)
-		}
-	case <-time.After(patience):
-		t.Error("Ctrl-] does not leave")
+	if err := wait.Receive(t, "Ctrl-] ends metald vm console", ended); err != nil {
+		t.Errorf("metald vm console ends with %v", err)
 	}
 }

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -6,6 +8,8 @@ import (
 	"maps"
 	"net/http"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
@@ -23,7 +27,7 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 
 	keys := func(want string) {
 		t.Helper()
-		eventually(t, "the guest has the keys "+want, func() error {
+		wait.NoError(t, "the guest has the keys "+want, func() error {
 			got, err := r.guestPage(address, "/keys")
 			if err == nil && got != want {
 				err = fmt.Errorf("it has %q", got)
@@ -33,7 +37,7 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 	}
 	metadata := func(want map[string]string) {
 		t.Helper()
-		eventually(t, fmt.Sprint("the guest has read ", want), func() error {
+		wait.NoError(t, fmt.Sprint("the guest has read ", want), func() error {
 			page, err := r.guestPage(address, "/metadata")
 			if err != nil {
 				return err
@@ -51,7 +55,7 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 	// put is answered with 202 where the guest takes longer than two seconds, which a machine with other work may need.
 	put := func(path string, body any) (status int) {
 		t.Helper()
-		eventually(t, "the guest has it in time", func() error {
+		wait.NoError(t, "the guest has it in time", func() error {
 			a, err := h.try(http.MethodPut, vm("web")+path, body)
 			if err != nil {
 				return err

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -25,6 +27,8 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // host is a machine with metald on it.
@@ -51,20 +55,20 @@ type host struct {
 }
 
 type lockedBuffer struct {
-	mu sync.Mutex
-	bytes.Buffer
+	mu  sync.Mutex
+	buf bytes.Buffer // Not embedded: io.Copy would bypass the lock through ReadFrom.
 }
 
 func (b *lockedBuffer) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.Buffer.Write(p)
+	return b.buf.Write(p)
 }
 
 func (b *lockedBuffer) String() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.Buffer.String()
+	return b.buf.String()
 }
 
 // newHost starts a host. At the end of the test its VMs are deleted through its API, and nothing of them may be left.
@@ -156,10 +160,11 @@ func (h *host) startAndKill(delay time.Duration) {
 
 func (h *host) launch() (*exec.Cmd, io.Reader, error) {
 	args := append([]string{
+		"-c", `umask 077; exec "$0" "$@"`, binary(h.t, "metald"), // metald must work under any umask.
 		"dev", "--data", h.base, "--listen", "127.0.0.1:0", "--coordination-listen", "127.0.0.1:0", "--stream-listen", "127.0.0.1:0",
 		"--name-prefix", h.prefix, "--log-level", "debug",
 	}, h.flags...)
-	cmd := exec.Command(binary(h.t, "metald"), args...)
+	cmd := exec.Command("sh", args...)
 	cmd.Stderr = h.logs
 	cmd.Env = append(os.Environ(), h.env...)
 	out, err := cmd.StdoutPipe()
@@ -226,7 +231,7 @@ func (h *host) client(name string) *http.Client {
 	}
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM(authority)
-	c := &http.Client{Timeout: patience, Transport: &http.Transport{
+	c := &http.Client{Timeout: wait.Timeout, Transport: &http.Transport{
 		DialContext: h.dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: pool},
 	}}
 	if h.clients == nil {
@@ -335,7 +340,7 @@ func (h *host) settled(id string) *answer {
 // until waits until the VM is what f accepts.
 func (h *host) until(id, what string, f func(*answer) bool) (last *answer) {
 	h.t.Helper()
-	eventually(h.t, id+": "+what, func() error {
+	wait.NoError(h.t, id+": "+what, func() error {
 		a, err := h.try(http.MethodGet, vm(id), nil)
 		if err != nil {
 			return err
@@ -352,7 +357,7 @@ func (h *host) until(id, what string, f func(*answer) bool) (last *answer) {
 // gone waits until there is no such VM.
 func (h *host) gone(id string) {
 	h.t.Helper()
-	eventually(h.t, id+": gone", func() error {
+	wait.NoError(h.t, id+": gone", func() error {
 		a, err := h.try(http.MethodGet, vm(id), nil)
 		if err != nil {
 			return err
@@ -398,7 +403,7 @@ func (r *region) guestPage(address, path string) (string, error) {
 // page waits for the guest to answer.
 func (r *region) page(address, path string) (text string) {
 	r.t.Helper()
-	eventually(r.t, "the guest at "+address+" answers "+path, func() (err error) {
+	wait.NoError(r.t, "the guest at "+address+" answers "+path, func() (err error) {
 		text, err = r.guestPage(address, path)
 		return err
 	})
@@ -418,7 +423,7 @@ func (h *host) end() {
 			h.t.Errorf("delete %s: %v %+v", id, err, a)
 		}
 	}
-	eventually(h.t, "all VMs are gone", func() error {
+	wait.NoError(h.t, "all VMs are gone", func() error {
 		if ids := h.ids(); len(ids) > 0 {
 			return fmt.Errorf("left: %v", ids)
 		}
@@ -436,7 +441,7 @@ func (h *host) end() {
 func (h *host) endMesh() {
 	h.t.Helper()
 	h.meshKey()
-	eventually(h.t, "the mesh ends", func() error {
+	wait.NoError(h.t, "the mesh ends", func() error {
 		if _, err := os.Stat("/var/run/wireguard/fhm" + h.prefix + ".sock"); !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("its socket is there: %w", err)
 		}

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -8,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // Public addresses of VMs in the world.
@@ -80,7 +84,7 @@ func TestAVirtualMachinesLife(t *testing.T) {
 	t.Run("a restart happens once", func(t *testing.T) {
 		h.call(http.StatusAccepted, http.MethodPost, vm("web")+"/restart", nil)
 		h.settled("web")
-		eventually(t, "another boot", func() error {
+		wait.NoError(t, "another boot", func() error {
 			if got, err := r.guestPage(address, "/boot-id"); err != nil || got == boot {
 				return fmt.Errorf("%s, %w", got, err)
 			}
@@ -98,7 +102,7 @@ func TestAVirtualMachinesLife(t *testing.T) {
 		if err := syscall.Kill(h.onlyProcess(), syscall.SIGKILL); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "another boot", func() error {
+		wait.NoError(t, "another boot", func() error {
 			if got, err := r.guestPage(address, "/boot-id"); err != nil || got == boot {
 				return fmt.Errorf("%s, %w", got, err)
 			}
@@ -129,7 +133,7 @@ func TestAVirtualMachinesLife(t *testing.T) {
 		h.until("web", "it has to be restarted", func(a *answer) bool { return a.at("observed", "restart_required") == true })
 		h.call(http.StatusAccepted, http.MethodPost, vm("web")+"/restart", nil)
 		h.settled("web")
-		eventually(t, "more memory", func() error {
+		wait.NoError(t, "more memory", func() error {
 			page, err := r.guestPage(address, "/")
 			if err != nil || !strings.Contains(page, `"memory_kib"`) {
 				return fmt.Errorf("%s %w", page, err)

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -20,6 +22,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // fails waits until the VM says why it is not as declared.
@@ -122,7 +126,7 @@ func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
 	boot := r.bootID(public(1))
 	post := func(path string) {
 		t.Helper()
-		eventually(t, "POST "+path, func() error {
+		wait.NoError(t, "POST "+path, func() error {
 			response, err := r.world.client().Post("http://"+public(1)+path, "text/plain", nil)
 			if err != nil {
 				return err
@@ -139,7 +143,7 @@ func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
 	filler := filepath.Join(h.base, "filler")
 	fill(t, filler)
 	// metald cannot record it, but the guest stands still.
-	eventually(t, "the guest is held", func() error {
+	wait.NoError(t, "the guest is held", func() error {
 		if _, err := r.guestPage(public(1), "/boot-id"); err == nil {
 			return errors.New("it answers")
 		}
@@ -197,10 +201,10 @@ func TestAQEMUThatDiesAgainAndAgainComesBackLessAndLessOften(t *testing.T) {
 	failed := 0
 	for range 4 {
 		pid := h.onlyProcess()
+		began := time.Now()
 		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 			t.Fatal(err)
 		}
-		began := time.Now()
 		h.until("web", "it is back", func(a *answer) bool {
 			if a.word("observed", "state") == "failed" {
 				failed++

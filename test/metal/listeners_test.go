@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -15,6 +17,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // knock makes a request by a client of the host's, over TLS with the certificates, and answers the status, or "" and why
@@ -24,7 +27,7 @@ func (h *host) knock(url string, config *tls.Config) (string, error) {
 		// Also where the server says that it is of no use.
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &config.Certificates[0], nil }
 	}
-	client := &http.Client{Timeout: patience, Transport: &http.Transport{DialContext: h.dial, TLSClientConfig: config, DisableKeepAlives: true}}
+	client := &http.Client{Timeout: wait.Timeout, Transport: &http.Transport{DialContext: h.dial, TLSClientConfig: config, DisableKeepAlives: true}}
 	response, err := client.Get(url)
 	if err != nil {
 		return "", err

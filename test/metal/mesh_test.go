@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -6,6 +8,8 @@ import (
 	"net/url"
 	"strings"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // meshKey is the host's own key, which it tells in a sync without peers.
@@ -48,7 +52,7 @@ func (r *region) reaches(public, protocol, address string) (bool, string) {
 // now waits until the guest does or does not reach the other end.
 func (r *region) now(want bool, public, protocol, address string) {
 	r.t.Helper()
-	eventually(r.t, fmt.Sprintf("%s reaches %s %s: %t", public, protocol, address, want), func() error {
+	wait.NoError(r.t, fmt.Sprintf("%s reaches %s %s: %t", public, protocol, address, want), func() error {
 		if got, why := r.reaches(public, protocol, address); got != want {
 			return fmt.Errorf("%s", why)
 		}
@@ -125,49 +129,4 @@ func TestGuestsOfTwoHostsReachEachOtherByTheMeshAsTheirFirewallsAllow(t *testing
 		b.meshKey() // a sync without peers
 		r.now(false, publicB, "tcp", a4+":7")
 	})
-}
-
-func TestAChangeOfRulesKeepsConnections(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: the tests of the firewall keep a connection over a change of its rules")
-	}
-	t.Parallel()
-	r := newRegion(t)
-	h := r.newHost()
-	address := public(1)
-	control := allow("tcp", "80", world4+"/32")
-	spec := h.spec(address)
-	spec["network"] = meshed(address, "", "", "uplink", []any{control, allow("tcp", "7", "0.0.0.0/0")}, []any{})
-	h.call(http.StatusAccepted, http.MethodPut, vm("a"), spec)
-	h.settled("a")
-	r.bootID(address)
-	connection, err := r.world.dial(t.Context(), "tcp", address+":7")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer connection.Close()
-	say := func(word string) {
-		t.Helper()
-		if _, err := fmt.Fprintln(connection, word); err != nil {
-			t.Fatal(err)
-		}
-		got := make([]byte, len(word)+1)
-		if _, err := readFull(connection, got); err != nil || string(got) != word+"\n" {
-			t.Fatalf("%q came back for %q: %v", got, word, err)
-		}
-	}
-	say("before")
-	h.call(http.StatusAccepted, http.MethodPut, vm("a")+"/network", meshed(address, "", "", "uplink", []any{control}, []any{}))
-	h.settled("a")
-	say("after")
-	if c, err := r.world.dial(t.Context(), "tcp", address+":7"); err == nil {
-		c.Close()
-		t.Error("a new connection is let in that no rule allows")
-	}
-	// Nothing may be begun from inside.
-	for _, to := range []string{world4 + ":80", "[" + world6 + "]:80"} {
-		if ok, why := r.reaches(address, "tcp", to); ok {
-			t.Errorf("the guest reaches %s: %s", to, why)
-		}
-	}
 }

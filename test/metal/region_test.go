@@ -1,3 +1,5 @@
+//go:build integration
+
 // Package metal tests metald as its users meet it: the real program, real QEMU, real guests, real packets. Everything is in
 // network namespaces that the test makes: a world with servers in it, and hosts whose uplinks end there.
 package metal
@@ -26,9 +28,6 @@ import (
 
 	"freehold.dev/freehold/internal/testkit"
 )
-
-// patience is how long anything may take on a machine that has other work.
-const patience = 3 * time.Minute
 
 // region is a world with hosts in it.
 type region struct {
@@ -273,29 +272,3 @@ func binary(t testing.TB, name string) string {
 
 // start runs a program inside the namespace.
 func (s *space) start(cmd *exec.Cmd) error { return s.in(cmd.Start) }
-
-// eventually waits until f answers no error.
-func eventually(t testing.TB, what string, f func() error) {
-	t.Helper()
-	deadline := time.Now().Add(patience)
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		err := f()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("%s: not after %s: %v", what, patience, err)
-		}
-		<-tick.C
-	}
-}
-
-// readFull reads all of p, or fails within the patience of the tests.
-func readFull(c net.Conn, p []byte) (int, error) {
-	if err := c.SetReadDeadline(time.Now().Add(patience)); err != nil {
-		return 0, err
-	}
-	return io.ReadFull(c, p)
-}

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -21,6 +23,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"freehold.dev/freehold/internal/metal/snapshot/s3/s3test"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // partBytes is the least that S3 takes.
@@ -117,7 +120,7 @@ func (a *answer) artifacts(t testing.TB) (all []artifact) {
 // snapshotUntil waits until the snapshot is what f accepts.
 func (h *host) snapshotUntil(path, what string, f func(*answer) bool) (last *answer) {
 	h.t.Helper()
-	eventually(h.t, path+": "+what, func() error {
+	wait.NoError(h.t, path+": "+what, func() error {
 		a, err := h.try(http.MethodGet, path, nil)
 		if err != nil {
 			return err
@@ -151,7 +154,7 @@ func (b *bucket) upload(artifacts []artifact) map[string]any {
 func (r *region) logged(address string, atLeast int) int {
 	r.t.Helper()
 	var last int
-	eventually(r.t, "the guest's log grows", func() error {
+	wait.NoError(r.t, "the guest's log grows", func() error {
 		page, err := r.guestPage(address, "/log")
 		if err != nil {
 			return err
@@ -220,7 +223,7 @@ func TestASnapshotOfARunningGuestBecomesAnotherVirtualMachine(t *testing.T) {
 	hold := b.holdPart("kernel", 2)
 	asked := b.upload(staged)
 	h.call(http.StatusAccepted, http.MethodPost, path+"/upload", asked)
-	<-hold.came
+	wait.Receive(t, "part 2 of the kernel arrives", hold.came)
 	if a := h.call(http.StatusConflict, http.MethodDelete, path, nil); a.word("error", "code") != "conflict" {
 		t.Errorf("%s", a.text)
 	}

@@ -1,3 +1,5 @@
+//go:build integration
+
 package metal
 
 import (
@@ -17,17 +19,18 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestSoak kills metald again and again while VMs are made, changed and deleted, and holds all that is seen of the host
+// TestRandomKills kills metald again and again while VMs are made, changed and deleted, and holds all that is seen of the host
 // and of the guests against what was declared.
 //
 // SOAK_SEED repeats the requests and the times of an earlier run, as far as a busy machine does.
-func TestSoak(t *testing.T) {
-	kills, vms := 100, 5
-	if testing.Short() {
-		kills, vms = 4, 2
-	}
+func TestRandomKills(t *testing.T) { runSoak(t, 4, 2) }
+
+func runSoak(t *testing.T, kills, vms int) {
+	t.Helper()
 	s := newSoak(t, vms)
 	for s.kills < kills && !t.Failed() {
 		s.round()
@@ -366,7 +369,7 @@ func (s *soak) resolve(v *subject) {
 	case "snapshot":
 		return // its id was never told: it expires
 	case "create", "delete": // the same again is the same
-		eventually(s.t, q.name+" again", func() error {
+		wait.NoError(s.t, q.name+" again", func() error {
 			a, err := s.h.try(q.method, q.path, q.body)
 			switch {
 			case err != nil:
@@ -509,7 +512,7 @@ func (s *soak) guest(v *subject) {
 	}
 	v.boot = boot
 	open := v.want.ports != "80"
-	eventually(s.t, fmt.Sprintf("%s is open at port 8080: %v", v.id, open), func() error {
+	wait.NoError(s.t, fmt.Sprintf("%s is open at port 8080: %v", v.id, open), func() error {
 		if _, err := s.r.guestPage(v.address+":8080", "/"); (err == nil) != open {
 			return fmt.Errorf("asked, it answers %w", err)
 		}
@@ -518,7 +521,7 @@ func (s *soak) guest(v *subject) {
 	if v.want.note == "" {
 		return
 	}
-	eventually(s.t, v.id+" knows its metadata", func() error {
+	wait.NoError(s.t, v.id+" knows its metadata", func() error {
 		text, err := s.r.guestPage(v.address, "/metadata")
 		if err == nil && !strings.Contains(text, v.want.note) {
 			err = fmt.Errorf("%s, without %s", text, v.want.note)
@@ -542,7 +545,7 @@ func (s *soak) processesOf(id string) (all []string) {
 // disk answers the size of a VM's disk.
 func (s *soak) disk(id string) (bytes int64) {
 	s.t.Helper()
-	eventually(s.t, "the disk of "+id, func() error {
+	wait.NoError(s.t, "the disk of "+id, func() error {
 		layers, err := filepath.Glob(filepath.Join(s.h.base, "vms", id, "disk.*.qcow2"))
 		if err != nil || len(layers) == 0 {
 			return fmt.Errorf("it has no disk: %w", err)
@@ -578,7 +581,7 @@ func (s *soak) deleteSnapshots() {
 		s.snapshots[filepath.Base(f)] = true
 	}
 	for id := range s.snapshots {
-		eventually(s.t, "the snapshot "+id+" is deleted", func() error {
+		wait.NoError(s.t, "the snapshot "+id+" is deleted", func() error {
 			a, err := s.h.try(http.MethodDelete, "/v1/snapshots/"+id, nil)
 			if err == nil && a.status != http.StatusNoContent && a.status != http.StatusNotFound {
 				err = fmt.Errorf("%d %s", a.status, a.text)

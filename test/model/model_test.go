@@ -16,11 +16,10 @@ import (
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// Runs of the property, unless -rapid.checks says how many; and for how long new ones are begun with -short.
+// Runs of the property, unless -rapid.checks says how many.
 const (
 	checks      = 1500
-	shortChecks = 2000 // of which rapid makes a fifth
-	shortBudget = 10 * time.Second
+	shortChecks = 100 // rapid runs a fifth of these under -short
 )
 
 func TestMain(m *testing.M) {
@@ -43,13 +42,9 @@ func TestMain(m *testing.M) {
 // (see [world.check]); when the faults stop, everything converges, or is blocked for a reason that the history explains,
 // and then converges with the next write.
 func TestWhateverHappensTheHubKeepsItsPromises(t *testing.T) {
-	begun := time.Now()
 	runs := 0
 	tally := map[string]int{}
 	property.Check(t, func(rt *rapid.T) {
-		if testing.Short() && runs >= 20 && time.Since(begun) > shortBudget {
-			return
-		}
 		runs++
 		dir := scratch(t)
 		defer func() { _ = os.RemoveAll(dir) }()

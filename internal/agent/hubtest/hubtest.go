@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/client/agentapi"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // Token enrols a node.
@@ -38,7 +39,7 @@ type Hub struct {
 	// newest command of each stream; a new boot that has not answered it gets it again.
 	newest   map[string]agentapi.Command
 	requests []agentapi.Request
-	answers  map[string]agentapi.LogAnswer
+	answers  map[string]chan agentapi.LogAnswer
 	refusal  *agentapi.Error
 	reports  int
 	full     int
@@ -51,7 +52,7 @@ func New(t testing.TB) *Hub {
 	t.Helper()
 	h := &Hub{
 		t: t, changed: make(chan struct{}), streams: map[string]agentapi.StreamReport{}, attempts: map[string]agentapi.AttemptReport{},
-		configs: map[string]agentapi.ConfigContent{}, answers: map[string]agentapi.LogAnswer{},
+		configs: map[string]agentapi.ConfigContent{}, answers: map[string]chan agentapi.LogAnswer{},
 		newest: map[string]agentapi.Command{},
 	}
 	mux := http.NewServeMux()
@@ -158,13 +159,12 @@ func (h *Hub) report(w http.ResponseWriter, r *http.Request) {
 	for _, a := range in.Attempts {
 		h.attempts[a.AttemptID] = a
 	}
-	h.change()
 	answer(w, agentapi.ReportAnswer{AcceptedSeq: in.ReportSeq})
 }
 
 func (h *Hub) commands(w http.ResponseWriter, r *http.Request) {
-	wait, _ := time.ParseDuration(r.URL.Query().Get("wait"))
-	over := time.NewTimer(wait)
+	timeout, _ := time.ParseDuration(r.URL.Query().Get("wait"))
+	over := time.NewTimer(timeout)
 	defer over.Stop()
 	for {
 		h.mu.Lock()
@@ -205,8 +205,10 @@ func (h *Hub) answer(w http.ResponseWriter, r *http.Request) {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.answers[r.PathValue("id")] = in
-	h.change()
+	select {
+	case h.answers[r.PathValue("id")] <- in:
+	default: // an unknown request or a duplicate response
+	}
 	w.WriteHeader(http.StatusNoContent)
 }
 
@@ -244,41 +246,23 @@ func (h *Hub) Refuse(status int, code string) {
 	h.change()
 }
 
-// deadline of what a test waits for. It is not a measure: slow machines exist.
-const deadline = time.Minute
-
-// await waits until f says so; what is for the message.
-func (h *Hub) await(what string, f func() bool, state func() any) {
+// until is [wait.Until] with h.mu held during each observation.
+func until[T any](h *Hub, what string, observe func() (T, bool)) T {
 	h.t.Helper()
-	over := time.NewTimer(deadline)
-	defer over.Stop()
-	for {
+	return wait.Until(h.t, what, func() (T, bool) {
 		h.mu.Lock()
-		done, next := f(), h.changed
-		h.mu.Unlock()
-		if done {
-			return
-		}
-		select {
-		case <-next:
-		case <-over.C:
-			h.mu.Lock()
-			defer h.mu.Unlock()
-			h.t.Fatalf("waited in vain for %s; there is %+v", what, state())
-		}
-	}
+		defer h.mu.Unlock()
+		return observe()
+	})
 }
 
 // AwaitStream waits for a report of a stream that f accepts, and answers it.
 func (h *Hub) AwaitStream(stream, what string, f func(agentapi.StreamReport) bool) agentapi.StreamReport {
 	h.t.Helper()
-	var got agentapi.StreamReport
-	h.await(stream+" "+what, func() bool {
+	return until(h, stream+" "+what, func() (agentapi.StreamReport, bool) {
 		s, known := h.streams[stream]
-		got = s
-		return known && f(s)
-	}, func() any { raw, _ := json.Marshal(h.streams); return string(raw) })
-	return got
+		return s, known && f(s)
+	})
 }
 
 // AwaitState waits until a stream is reported in a state and a generation.
@@ -292,18 +276,16 @@ func (h *Hub) AwaitState(stream string, state hub.State, generation int64) agent
 // AwaitAttempt waits until an attempt has ended, and answers it.
 func (h *Hub) AwaitAttempt(id string) agentapi.AttemptReport {
 	h.t.Helper()
-	var got agentapi.AttemptReport
-	h.await("the end of "+id, func() bool {
-		got = h.attempts[id]
-		return got.State == hub.Succeeded || got.State == hub.AttemptFail
-	}, func() any { return h.attempts[id] })
-	return got
+	return until(h, "the end of "+id, func() (agentapi.AttemptReport, bool) {
+		a := h.attempts[id]
+		return a, a.State == hub.Succeeded || a.State == hub.AttemptFail
+	})
 }
 
 // AwaitBoot waits for a full report of a boot.
 func (h *Hub) AwaitBoot(seq int64) {
 	h.t.Helper()
-	h.await(fmt.Sprintf("boot %d", seq), func() bool { return h.boot.Seq >= seq && h.seq > 0 }, func() any { return h.boot })
+	until(h, fmt.Sprintf("a report of boot %d", seq), func() (hub.Boot, bool) { return h.boot, h.boot.Seq >= seq && h.seq > 0 })
 }
 
 // Boot is the number of the newest boot that the hub knows.
@@ -319,7 +301,7 @@ func (h *Hub) AwaitReports(more int) {
 	h.mu.Lock()
 	wanted := h.reports + more
 	h.mu.Unlock()
-	h.await("reports", func() bool { return h.reports >= wanted }, func() any { return h.reports })
+	until(h, fmt.Sprintf("%d reports", wanted), func() (int, bool) { return h.reports, h.reports >= wanted })
 }
 
 // Logs follows a stream's log until it contains a text, and answers it as far as that.
@@ -327,43 +309,32 @@ func (h *Hub) Logs(stream, text string) agentapi.LogAnswer {
 	h.t.Helper()
 	var all agentapi.LogAnswer
 	var said strings.Builder
-	for i := 0; ; i++ {
+	i := 0
+	return wait.Until(h.t, fmt.Sprintf("the log of %s contains %q", stream, text), func() (agentapi.LogAnswer, bool) {
+		i++
 		r := agentapi.Request{RequestID: fmt.Sprintf("request-%s-%d", stream, i), Kind: "logs", StreamID: stream, After: all.Next, Limit: 100}
 		if text != "" {
-			r.WaitMS = deadline.Milliseconds()
+			r.WaitMS = wait.Timeout.Milliseconds() / 2
 		}
 		got := h.ask(r)
 		all.Lines, all.Next, all.Error = append(all.Lines, got.Lines...), got.Next, got.Error
 		for _, l := range got.Lines {
 			said.WriteString(l.Text + "\n")
 		}
-		if text == "" || all.Error != "" || strings.Contains(said.String(), text) {
-			return all
-		}
-		if i > 1000 {
-			h.t.Fatalf("the log of %s has no %q:\n%s", stream, text, said.String())
-		}
-		if all.Next == 0 {
-			h.AwaitReports(1) // there is no log yet: the stream is still to be started, and the node tells of that
-		}
-	}
+		return all, text == "" || all.Error != "" || strings.Contains(said.String(), text)
+	})
 }
 
 // ask waits for the node's answer.
 func (h *Hub) ask(r agentapi.Request) agentapi.LogAnswer {
 	h.t.Helper()
 	h.mu.Lock()
-	delete(h.answers, r.RequestID)
+	response := make(chan agentapi.LogAnswer, 1)
+	h.answers[r.RequestID] = response
 	h.requests = append(h.requests, r)
 	h.change()
 	h.mu.Unlock()
-	var got agentapi.LogAnswer
-	h.await("the log of "+r.StreamID, func() bool {
-		a, there := h.answers[r.RequestID]
-		got = a
-		return there
-	}, func() any { return nil })
-	return got
+	return wait.Receive(h.t, "the log of "+r.StreamID, response)
 }
 
 // Sessions counts the sessions that were made.

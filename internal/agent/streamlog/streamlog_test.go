@@ -12,6 +12,7 @@ import (
 
 	"freehold.dev/freehold/client/agentapi"
 	"freehold.dev/freehold/internal/agent/streamlog"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func open(t *testing.T, folder string, boot int64) *streamlog.Book {
@@ -70,7 +71,7 @@ func TestAReaderWaitsForTheNextLine(t *testing.T) {
 	b.Append("a", "stdout", "old")
 	last := now(t, b, "a", 0, 10)
 	got := make(chan agentapi.LogAnswer, 1)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	go func() {
 		out, _ := b.Read(ctx, "a", last.Next, 10)

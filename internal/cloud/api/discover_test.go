@@ -2,18 +2,16 @@ package api_test
 
 import (
 	"bufio"
-	"context"
 	"encoding/json"
 	"math/rand/v2"
 	"net/netip"
 	"testing"
-	"time"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // network is a small one on loopback that nothing listens in, with simulated machines.
@@ -47,24 +45,8 @@ func (n *network) add(spec talosim.MachineSpec) *talosim.Machine {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	until(n.t, "maintenance mode", func() bool { return m.State().Stage == "maintenance" })
+	wait.Until(n.t, "maintenance mode", func() (any, bool) { return m.State(), m.State().Stage == "maintenance" })
 	return m
-}
-
-// until waits for something to be so.
-func until(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), testkit.Patience)
-	defer cancel()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			t.Fatalf("%s did not come", what)
-		}
-	}
 }
 
 func (p *plane) discover(body object) client.Discovery {

@@ -8,12 +8,12 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // stream is a watch in progress.
@@ -41,7 +41,7 @@ func (p *plane) watch(path string, header ...string) *stream {
 			if err != nil {
 				return
 			}
-			s.lines <- strings.TrimSuffix(line, "\n")
+			s.lines <- line
 		}
 	}()
 	return s
@@ -49,16 +49,11 @@ func (p *plane) watch(path string, header ...string) *stream {
 
 func (s *stream) line() string {
 	s.t.Helper()
-	select {
-	case l, ok := <-s.lines:
-		if !ok {
-			s.t.Fatal("the stream ended")
-		}
-		return l
-	case <-time.After(60 * time.Second):
-		s.t.Fatal("nothing came")
+	line, ok := strings.CutSuffix(wait.Receive(s.t, "the next line of the watch", s.lines), "\n")
+	if !ok {
+		s.t.Fatal("the stream ended")
 	}
-	return ""
+	return line
 }
 
 // told renders an event as "TYPE kind/name", with the kind only where it is told.

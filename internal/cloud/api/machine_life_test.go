@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // seen writes a machine's status as the prober does.
@@ -81,7 +82,7 @@ func TestRestartIsAskedForOnceABoot(t *testing.T) {
 }
 
 // withMachines lets the API ask tenants' machines, as the server does.
-func withMachines(c *api.Config) { c.Machines = controller.NewCredentials(c.Secrets) }
+func withMachines(c *api.Config) { c.Machines = controller.NewCredentials(c.Secrets, machineapi.TCP()) }
 
 // configured makes the tenant's control-plane machine a simulated one that runs.
 func configured(t *testing.T, p *plane) (id string, m *talosim.Machine) {
@@ -102,18 +103,18 @@ func configured(t *testing.T, p *plane) (id string, m *talosim.Machine) {
 	if err := m.Configure(config); err != nil {
 		t.Fatal(err)
 	}
-	until(t, "its secured API", func() bool {
+	wait.Until(t, "its secured API", func() (string, bool) {
 		ca, cert, key, err := secrets.ClientCredentials(time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
-		c, err := machineapi.DialSecured(m.Address().String(), machineapi.Credentials{CA: ca, Certificate: cert, Key: key})
+		c, err := machineapi.TCP().DialSecured(m.Address().String(), machineapi.Credentials{CA: ca, Certificate: cert, Key: key})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
 		names, err := c.LogNames(t.Context())
-		return err == nil && len(names) > 5
+		return fmt.Sprint(names, err), err == nil && len(names) > 5
 	})
 	return id, m
 }
@@ -134,7 +135,7 @@ func TestLogOfAMachineIsReadAndFollowed(t *testing.T) {
 	p.get(path+"?tail=-2").refused(400, "BadRequest", "tail")
 	p.get("/api/v1/tenants/prod/machines/none/logs").refused(404, "NotFound")
 
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	resp := p.open(ctx, "view", "GET", path+"?follow=true&tail=0", nil)
 	defer resp.Body.Close()

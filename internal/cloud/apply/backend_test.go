@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -21,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestMain lets the test binary be the supervisor, as the server's binary is.
@@ -84,7 +84,7 @@ func (d *desk) open(s store.Store) {
 }
 
 func (d *desk) close() {
-	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	if err := d.Service.Close(ctx); err != nil {
 		d.Error(err)
@@ -284,52 +284,6 @@ func TestLockTellsItsHolder(t *testing.T) {
 	rec := d.record()
 	if rec.Lock != nil || rec.Run != nil || rec.Last.Result != string(tofu.Killed) {
 		t.Errorf("after the run was settled: %+v", rec)
-	}
-}
-
-// TestTofuSpeaksToTheBackendItself drives the handler with OpenTofu, as an operator with a run's credential would.
-func TestTofuSpeaksToTheBackendItself(t *testing.T) {
-	d := newDesk(t)
-	pw := d.lend("run-1")
-	binary, err := tofu.Find(t.Context(), os.Getenv("FREEHOLD_TOFU"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	work := t.TempDir()
-	write := func(text string) {
-		if err := os.WriteFile(filepath.Join(work, "main.tf.json"), []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	enc, _ := json.Marshal(tofu.Encryption("a passphrase of some length"))
-	url := d.url + "/api/v1/tenants/prod/state"
-	run := func(encryption string, args ...string) (string, error) {
-		cmd := exec.Command(binary.Path, args...)
-		cmd.Dir = work
-		cmd.Env = []string{
-			"TF_CLI_CONFIG_FILE=" + filepath.Join(d.Folder, "tofurc"), "TF_HTTP_ADDRESS=" + url, "TF_HTTP_LOCK_ADDRESS=" + url + "/lock",
-			"TF_HTTP_UNLOCK_ADDRESS=" + url + "/lock", "TF_HTTP_USERNAME=run", "TF_HTTP_PASSWORD=" + pw, "TF_ENCRYPTION=" + encryption,
-			"TF_HTTP_RETRY_MAX=0", "HOME=" + work, "PATH=" + os.Getenv("PATH"),
-		}
-		out, err := cmd.CombinedOutput()
-		return string(out), err
-	}
-	write(`{"terraform":{"backend":{"http":{}}},"resource":{"terraform_data":{"a":{"input":"x"}}}}`)
-	for _, args := range [][]string{{"init", "-input=false", "-no-color"}, {"apply", "-auto-approve", "-no-color"}, {"apply", "-auto-approve", "-no-color"}} {
-		if out, err := run(string(enc), args...); err != nil {
-			t.Fatalf("tofu %v: %v\n%s", args, err, out)
-		}
-	}
-	rec := d.record()
-	if rec.State == nil || rec.State.Version != 1 || rec.Lock.Taken {
-		t.Errorf("record %+v, lock %+v", rec.State, rec.Lock)
-	}
-	write(`{"terraform":{"backend":{"http":{}}},"resource":{"terraform_data":{"a":{"input":"y"}}}}`)
-	if out, err := run("", "apply", "-auto-approve", "-no-color"); err == nil {
-		t.Errorf("an unencrypted state was taken or an encrypted one read: %s", out)
-	}
-	if d.record().State.Version != 1 {
-		t.Error("the state was replaced")
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // things is the spec of an apply that makes them.
@@ -30,14 +30,14 @@ func (d *desk) things(things map[string]tofutest.Thing) Spec {
 // apply runs to the end and answers how it ended; the next one may begin then.
 func (d *desk) apply(spec Spec) Ended {
 	d.Helper()
-	testkit.Eventually(d.T, "the run before gives its place back", func() bool {
+	wait.NoError(d.T, "the run before gives its place back", func() error {
 		err := d.Begin(d.Context(), spec)
 		if err != nil && !errors.Is(err, ErrRunning) {
 			d.Fatal(err)
 		}
-		return err == nil
+		return err
 	})
-	testkit.Eventually(d.T, "the apply ends and gives its place back", func() bool { return d.record().Run == nil && !d.Watched(spec.UID) })
+	wait.Until(d.T, "the apply ends and gives its place back", func() (*Record, bool) { return d.record(), d.record().Run == nil && !d.Watched(spec.UID) })
 	return *d.record().Last
 }
 
@@ -49,8 +49,11 @@ func TestDriftIsFoundAndForgottenWhenItIsRepaired(t *testing.T) {
 	}
 	look := func() []string {
 		before := d.record().Check
-		testkit.Eventually(t, "there is a place for a check", func() bool { return d.Check(spec) })
-		testkit.Eventually(t, "the check ends", func() bool { c := d.record().Check; return c != nil && (before == nil || c.At.After(before.At)) })
+		wait.Until(t, "there is a place for a check", func() (*Record, bool) { return d.record(), d.Check(spec) })
+		wait.Until(t, "the check ends", func() (*Record, bool) {
+			c := d.record().Check
+			return d.record(), c != nil && (before == nil || c.At.After(before.At))
+		})
 		return d.record().Check.Differs
 	}
 	if differs := look(); len(differs) > 0 {
@@ -84,8 +87,8 @@ func TestBlockedPlanIsFreeWhenItTakesNothingAwayAnyMore(t *testing.T) {
 	if err := os.Remove(filepath.Join(d.world, "b")); err != nil {
 		t.Fatal(err)
 	}
-	testkit.Eventually(t, "there is a place for a check", func() bool { return d.Check(less) })
-	testkit.Eventually(t, "it is free", func() bool { return d.record().Failures == 0 })
+	wait.Until(t, "there is a place for a check", func() (*Record, bool) { return d.record(), d.Check(less) })
+	wait.Until(t, "it is free", func() (*Record, bool) { return d.record(), d.record().Failures == 0 })
 	if last := d.record().Last; len(last.Blocked) > 0 || last.Plan == blocked.Plan {
 		t.Errorf("still %+v", last)
 	}

@@ -30,6 +30,7 @@ type Secrets interface {
 // or when the tenant has other secrets than before (a tenant made again under an old name).
 type Credentials struct {
 	source Secrets
+	dialer machineapi.Dialer
 	// now is the clock that certificates live by.
 	now func() time.Time
 
@@ -57,9 +58,10 @@ type tenantCredentials struct {
 	authority talos.Authority
 }
 
-// NewCredentials answers an empty cache in front of the source.
-func NewCredentials(source Secrets) *Credentials {
-	return &Credentials{source: source, now: time.Now, tenants: map[string]*credentialEntry{}}
+// NewCredentials returns an empty cache in front of source. The controllers that share it open all
+// connections to machines and Kubernetes APIs through dialer.
+func NewCredentials(source Secrets, dialer machineapi.Dialer) *Credentials {
+	return &Credentials{source: source, dialer: dialer, now: time.Now, tenants: map[string]*credentialEntry{}}
 }
 
 func (c *Credentials) entry(tenant string) *credentialEntry {
@@ -68,7 +70,7 @@ func (c *Credentials) entry(tenant string) *credentialEntry {
 	e := c.tenants[tenant]
 	if e == nil {
 		e = &credentialEntry{configs: map[string]wantedConfig{}}
-		e.machine.Now = c.now
+		e.machine.Now, e.kube.Dial = c.now, c.dialer
 		c.tenants[tenant] = e
 	}
 	return e

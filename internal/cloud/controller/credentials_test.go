@@ -2,60 +2,61 @@ package controller
 
 import (
 	"errors"
-	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestCertificatesAreRenewedBeforeTheyEnd lets time pass for the plane and a machine alike: both have certificates that
 // the other takes, long after the first ones have ended.
 func TestCertificatesAreRenewedBeforeTheyEnd(t *testing.T) {
-	r := newRig(t)
-	c := r.declare("prod", r.machines(1), 1)
-	var passed atomic.Int64
-	now := func() time.Time { return time.Now().Add(time.Duration(passed.Load())) }
-	r.secrets.publish("prod", c.secrets.WithClock(now))
-	r.configure(c)
-	creds := NewCredentials(r.secrets)
-	creds.now = now
-	m := r.machine(c.cp[0])
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		c := r.declare("prod", r.machines(1), 1)
+		var passed atomic.Int64
+		now := func() time.Time { return time.Now().Add(time.Duration(passed.Load())) }
+		r.secrets.publish("prod", c.secrets.WithClock(now))
+		r.configure(c)
+		creds := NewCredentials(r.secrets, r.dialer)
+		creds.now = now
+		m := r.machine(c.cp[0])
 
-	first, err := creds.talos(t.Context(), "prod")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, age := range []time.Duration{0, credentialsTTL * 3 / 4, credentialsTTL * 3 / 2, 30 * time.Hour, 400 * 24 * time.Hour} {
-		passed.Store(int64(age))
-		if err := c.cp[0].Inject(talosim.Fault{Kind: talosim.WrongClock, Delay: age}); err != nil {
-			t.Fatal(err)
-		}
-		client, err := creds.Client(t.Context(), m)
+		first, err := creds.talos(t.Context(), "prod")
 		if err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, func() string {
-			if _, err := client.Status(t.Context()); err != nil {
-				return fmt.Sprintf("after %s: %v", age, err)
+		for _, age := range []time.Duration{0, credentialsTTL * 3 / 4, credentialsTTL * 3 / 2, 30 * time.Hour, 400 * 24 * time.Hour} {
+			passed.Store(int64(age))
+			if err := c.cp[0].Inject(talosim.Fault{Kind: talosim.WrongClock, Delay: age}); err != nil {
+				t.Fatal(err)
 			}
-			return ""
-		})
-		client.Close()
-	}
-	old, err := machineapi.DialSecured(m.Spec.ManagementAddress, first)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer old.Close()
-	if _, err := old.Status(t.Context()); !errors.Is(err, machineapi.ErrUnauthorized) {
-		t.Errorf("the first certificate after a year: %v, want it refused", err)
-	}
+			client, err := creds.Client(t.Context(), m)
+			if err != nil {
+				t.Fatal(err)
+			}
+			wait.NoError(t, "a call succeeds after "+age.String(), func() error {
+				_, err := client.Status(t.Context())
+				return err
+			})
+			client.Close()
+		}
+		old, err := r.dialer.DialSecured(m.Spec.ManagementAddress, first)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer old.Close()
+		if _, err := old.Status(t.Context()); !errors.Is(err, machineapi.ErrUnauthorized) {
+			t.Errorf("the first certificate after a year: %v, want it refused", err)
+		}
+	})
 }
 
 func TestAuthorityThatEndsIsTold(t *testing.T) {

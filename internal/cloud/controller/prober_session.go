@@ -169,10 +169,10 @@ func (p *Prober) connect(ctx context.Context, m *cloud.Machine) (*machineapi.Cli
 			p.cfg.Logger.Debug("no credentials for the machine", "machine", m.Name, "tenant", tenant, "error", err)
 			return nil, errLocked
 		}
-		return answered(ctx, func() (*machineapi.Client, error) { return machineapi.DialSecured(address, c) })
+		return answered(ctx, func() (*machineapi.Client, error) { return p.cfg.Credentials.dialer.DialSecured(address, c) })
 	}
 	maintenance := func() (*machineapi.Client, error) {
-		return answered(ctx, func() (*machineapi.Client, error) { return machineapi.DialMaintenance(address) })
+		return answered(ctx, func() (*machineapi.Client, error) { return p.cfg.Credentials.dialer.DialMaintenance(address) })
 	}
 	switch {
 	case tenant == "":

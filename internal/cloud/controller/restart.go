@@ -32,7 +32,6 @@ type RestartConfig struct {
 	Patience time.Duration
 	// Queue is how long a restart may wait for its turn. Default 1 h.
 	Queue time.Duration
-	Now   func() time.Time
 }
 
 // Restart carries out the restarts that were asked for. A restart ends one boot, whose id is on record before the machine
@@ -54,9 +53,6 @@ func NewRestart(cfg RestartConfig) *Restart {
 	def(&cfg.Queue, time.Hour)
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
 	}
 	return &Restart{cfg: cfg, told: map[string]time.Time{}}
 }
@@ -94,7 +90,7 @@ func (c *Restart) Reconcile(ctx context.Context, name string) (reconcile.Result,
 		next.Message = plain(err)
 	}
 	if why := c.gaveUp(m, next); why != "" {
-		next.FailedAt, next.Message = second(c.cfg.Now()), why
+		next.FailedAt, next.Message = second(time.Now()), why
 		c.tell(name, time.Time{})
 		c.cfg.Logger.Warn("a restart is given up", "machine", name, "tenant", m.Labels[cloud.LabelTenant], "cause", why)
 	}
@@ -114,7 +110,7 @@ func (c *Restart) step(ctx context.Context, m *cloud.Machine) (cloud.Restart, er
 	if err != nil {
 		return r, err
 	}
-	now := c.cfg.Now()
+	now := time.Now()
 	switch due, why := dueRestart(r, boot, now.Sub(c.toldAt(m.Name)) < c.cfg.Insist); due {
 	case restartWaits:
 		r.Message = why
@@ -142,7 +138,7 @@ func (c *Restart) step(ctx context.Context, m *cloud.Machine) (cloud.Restart, er
 // gaveUp says why a restart is not waited for any longer; "" while it is. One that was asked for long ago is no longer
 // what anybody expects of a machine that comes back.
 func (c *Restart) gaveUp(m *cloud.Machine, r cloud.Restart) string {
-	now := c.cfg.Now()
+	now := time.Now()
 	since := func(t time.Time) time.Duration { return now.Sub(t).Truncate(time.Second) }
 	silent := m.Status.DisconnectedAt
 	switch {
@@ -257,7 +253,7 @@ func (c *Restart) needed(ctx context.Context, m *cloud.Machine) (string, error) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, 3*inspectTimeout)
 	defer cancel()
-	return ask(ctx, talosMembers{secrets: c.cfg.Credentials.source}, tenant, members).needs(members[i]), nil
+	return ask(ctx, c.cfg.Credentials.members(), tenant, members).needs(members[i]), nil
 }
 
 func sameRestart(a, b *cloud.Machine) bool {

@@ -1,10 +1,10 @@
 package controller
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestRestartNeedsWhatTheBootSays(t *testing.T) {
@@ -37,48 +38,37 @@ func TestRestartNeedsWhatTheBootSays(t *testing.T) {
 }
 
 func TestRestartIsGivenUpInTheEnd(t *testing.T) {
-	now := time.Unix(100000, 0)
-	ago := func(d time.Duration) *time.Time { at := now.Add(-d); return &at }
-	c := NewRestart(RestartConfig{Now: func() time.Time { return now }})
-	for name, r := range map[string]struct {
-		asked, began, silent *time.Time
-		why                  string
-	}{
-		"asked a moment ago":             {asked: ago(time.Minute), silent: ago(time.Hour)},
-		"silent for a moment":            {asked: ago(30 * time.Minute), silent: ago(time.Minute)},
-		"silent for long":                {asked: ago(11 * time.Minute), silent: ago(time.Hour), why: "does not answer"},
-		"waits for its turn":             {asked: ago(30 * time.Minute)},
-		"waits for its turn for long":    {asked: ago(time.Hour), why: "could not begin"},
-		"told a moment ago, after long":  {asked: ago(3 * time.Hour), began: ago(time.Minute), silent: ago(time.Minute)},
-		"told, and not back after long":  {asked: ago(time.Hour), began: ago(10 * time.Minute), why: "not ready again"},
-		"told, and silent ever since it": {asked: ago(time.Hour), began: ago(10 * time.Minute), silent: ago(10 * time.Minute), why: "not ready again"},
-	} {
-		m := &cloud.Machine{}
-		m.Status.Connected, m.Status.DisconnectedAt = r.silent == nil, r.silent
-		why := c.gaveUp(m, cloud.Restart{RequestedAt: *r.asked, StartedAt: r.began, Message: "the cause"})
-		if (why == "") != (r.why == "") || !strings.Contains(why, r.why) || why != "" && !strings.Contains(why, "the cause") {
-			t.Errorf("%s: %q, want %q", name, why, r.why)
+	synctest.Test(t, func(t *testing.T) {
+		now := time.Now()
+		ago := func(d time.Duration) *time.Time { at := now.Add(-d); return &at }
+		c := NewRestart(RestartConfig{})
+		for name, r := range map[string]struct {
+			asked, began, silent *time.Time
+			why                  string
+		}{
+			"asked a moment ago":             {asked: ago(time.Minute), silent: ago(time.Hour)},
+			"silent for a moment":            {asked: ago(30 * time.Minute), silent: ago(time.Minute)},
+			"silent for long":                {asked: ago(11 * time.Minute), silent: ago(time.Hour), why: "does not answer"},
+			"waits for its turn":             {asked: ago(30 * time.Minute)},
+			"waits for its turn for long":    {asked: ago(time.Hour), why: "could not begin"},
+			"told a moment ago, after long":  {asked: ago(3 * time.Hour), began: ago(time.Minute), silent: ago(time.Minute)},
+			"told, and not back after long":  {asked: ago(time.Hour), began: ago(10 * time.Minute), why: "not ready again"},
+			"told, and silent ever since it": {asked: ago(time.Hour), began: ago(10 * time.Minute), silent: ago(10 * time.Minute), why: "not ready again"},
+		} {
+			m := &cloud.Machine{}
+			m.Status.Connected, m.Status.DisconnectedAt = r.silent == nil, r.silent
+			why := c.gaveUp(m, cloud.Restart{RequestedAt: *r.asked, StartedAt: r.began, Message: "the cause"})
+			if (why == "") != (r.why == "") || !strings.Contains(why, r.why) || why != "" && !strings.Contains(why, "the cause") {
+				t.Errorf("%s: %q, want %q", name, why, r.why)
+			}
 		}
-	}
+	})
 }
 
 // restarts runs a restart controller until stop is called.
 func (r *rig) restarts() (stop func()) {
-	r.t.Helper()
-	manager := reconcile.New(r.store, nil, nil)
-	c := NewRestart(RestartConfig{Store: r.store, Credentials: NewCredentials(r.secrets), Interval: 20 * time.Millisecond})
-	if err := manager.Add(c.Controller()); err != nil {
-		r.t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- manager.Run(ctx) }()
-	return func() {
-		cancel()
-		if err := <-done; err != nil {
-			r.t.Errorf("manager: %v", err)
-		}
-	}
+	c := NewRestart(RestartConfig{Store: r.store, Credentials: NewCredentials(r.secrets, r.dialer)})
+	return runControllers(r.t, reconcile.New(r.store, nil, nil), c.Controller())
 }
 
 func (r *rig) askRestart(m *talosim.Machine, id string) {
@@ -97,59 +87,56 @@ func (r *rig) askRestart(m *talosim.Machine, id string) {
 // TestRestartIsDoneOnceWhateverIsKilled kills the controller again and again while three machines restart: each has one
 // boot more in the end, and never two of them were down at once.
 func TestRestartIsDoneOnceWhateverIsKilled(t *testing.T) {
-	r := newRig(t)
-	c := r.declare("prod", r.machines(3), 3)
-	r.secrets.publish("prod", c.secrets)
-	r.configure(c)
-	boots := map[*talosim.Machine]int{}
-	for _, m := range c.cp {
-		eventually(t, func() string {
-			if st := m.State(); !st.Ready || st.Stage != "running" {
-				return fmt.Sprintf("not running: %+v", st)
-			}
-			return ""
-		})
-		boots[m] = m.State().Boots
-	}
-	for _, m := range c.cp {
-		r.askRestart(m, "once")
-	}
-	pending := func() (n, started int) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		c := r.declare("prod", r.machines(3), 3)
+		r.secrets.publish("prod", c.secrets)
+		r.configure(c)
+		boots := map[*talosim.Machine]int{}
 		for _, m := range c.cp {
-			if s := r.machine(m).Spec.Restart; s.Pending() {
-				n++
-				if s.StartedAt != nil {
-					started++
+			wait.Until(t, "the machine is running", func() (any, bool) {
+				st := m.State()
+				return st, st.Ready && st.Stage == "running"
+			})
+			boots[m] = m.State().Boots
+		}
+		for _, m := range c.cp {
+			r.askRestart(m, "once")
+		}
+		pending := func() (n, started int) {
+			for _, m := range c.cp {
+				if s := r.machine(m).Spec.Restart; s.Pending() {
+					n++
+					if s.StartedAt != nil {
+						started++
+					}
 				}
 			}
+			return n, started
 		}
-		return n, started
-	}
-	for lives := 0; ; lives++ {
-		before, _ := pending()
-		if before == 0 {
-			if lives < 3 {
-				t.Errorf("%d controllers were enough", lives)
+		for lives := 0; ; lives++ {
+			before, _ := pending()
+			if before == 0 {
+				if lives < 3 {
+					t.Errorf("%d controllers were enough", lives)
+				}
+				break
 			}
-			break
+			stop := r.restarts()
+			// It is killed when it has begun with a machine, and the next one when that is done.
+			wait.Until(t, "a restart begins or ends", func() (string, bool) {
+				n, started := pending()
+				if started > 1 {
+					t.Errorf("%d control-plane machines restart at once", started)
+				}
+				return fmt.Sprintf("%d restarts are pending, %d begun", n, started), n < before || lives%2 == 0 && started > 0
+			})
+			stop()
 		}
-		stop := r.restarts()
-		// It is killed when it has begun with a machine, and the next one when that is done.
-		eventually(t, func() string {
-			n, started := pending()
-			if started > 1 {
-				t.Errorf("%d control-plane machines restart at once", started)
+		for m, n := range boots {
+			if st := m.State(); st.Boots != n+1 || !st.Ready {
+				t.Errorf("%s has booted %d times for one restart, and is %s", m.Address(), st.Boots-n, st.Stage)
 			}
-			if n < before || lives%2 == 0 && started > 0 {
-				return ""
-			}
-			return fmt.Sprintf("%d restarts are pending, %d begun", n, started)
-		})
-		stop()
-	}
-	for m, n := range boots {
-		if st := m.State(); st.Boots != n+1 || !st.Ready {
-			t.Errorf("%s has booted %d times for one restart, and is %s", m.Address(), st.Boots-n, st.Stage)
 		}
-	}
+	})
 }

@@ -3,38 +3,45 @@ package controller
 import (
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
+	"net"
 	"net/netip"
-	"path/filepath"
 	"sync"
 	"testing"
 	"time"
 
 	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/client"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/memnet"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// rig is a store, simulated machines, and the two observing controllers at work.
+// virtualTimeout bounds waits in virtual time, where controllers run with their default intervals.
+const virtualTimeout = 5 * time.Minute
+
+// secretsVersion is the last Talos version whose secrets have no RSA key, which is slow to generate.
+const secretsVersion = "1.6.0"
+
+// rig is a real store and simulated machines on an in-memory network. It runs in a synctest bubble.
 type rig struct {
 	t       *testing.T
 	store   store.Store
 	sim     *talosim.Sim
+	dialer  machineapi.Dialer
 	secrets *fakeSecrets
-	manager *reconcile.Manager
 	prober  *Prober
-	// timeout of one probe, long where no machine hangs: one that is slow is none that does not answer; interval and fast
-	// between probes.
-	timeout, interval, fast time.Duration
 }
 
 // fakeSecrets knows the secrets that a test gives it.
@@ -51,7 +58,7 @@ func (f *fakeSecrets) TenantSecrets(_ context.Context, tenant string) (*talos.Se
 	if s := f.tenants[tenant]; s != nil {
 		return s, nil
 	}
-	return nil, errors.New("nothing was applied yet")
+	return nil, apply.ErrNoSecrets
 }
 
 func (f *fakeSecrets) publish(tenant string, s *talos.Secrets) {
@@ -60,69 +67,61 @@ func (f *fakeSecrets) publish(tenant string, s *talos.Secrets) {
 	f.tenants[tenant] = s
 }
 
-// rounds waits until the secrets were asked for n more times: until as many probes were made.
-func (r *rig) rounds(n int) {
-	r.t.Helper()
-	asked := func() int {
-		r.secrets.mu.Lock()
-		defer r.secrets.mu.Unlock()
-		return r.secrets.asked
-	}
-	until := asked() + n
-	eventually(r.t, func() string {
-		if asked() >= until {
-			return ""
-		}
-		return "the machines are not probed"
-	})
+// count returns the number of calls to TenantSecrets. Every probe makes at least one.
+func (f *fakeSecrets) count() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.asked
 }
-
-// unreachableAfter of the rig's controllers.
-const unreachableAfter = 300 * time.Millisecond
 
 func newRig(t *testing.T) *rig {
 	t.Helper()
-	r := &rig{t: t, timeout: 30 * time.Second, interval: 200 * time.Millisecond, fast: 50 * time.Millisecond, secrets: &fakeSecrets{tenants: map[string]*talos.Secrets{}}}
-	var err error
-	if r.store, err = sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "store.db"), sqlite.Options{Kinds: cloud.Kinds()}); err != nil {
-		t.Fatal(err)
+	network := new(memnet.Network)
+	return &rig{
+		t: t, store: testkit.Store(t, cloud.Kinds()...), dialer: network.Dial,
+		sim:     newSim(t, talosim.Options{Timing: talosim.Demo, Listen: network.Listen}),
+		secrets: &fakeSecrets{tenants: map[string]*talos.Secrets{}},
 	}
-	t.Cleanup(func() { r.store.Close() })
-	if r.sim, err = talosim.New(talosim.Options{Timing: talosim.Fast}); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { r.sim.Close() })
-	return r
 }
 
-// start runs the controllers until the end of the test.
-func (r *rig) start() {
-	r.t.Helper()
-	creds := NewCredentials(r.secrets)
-	r.manager = reconcile.New(r.store, nil, nil)
-	r.prober = NewProber(ProberConfig{
-		Store: r.store, Credentials: creds, Wake: func(m string) { r.manager.Wake(ProberName, m) },
-		Interval: r.interval, FastInterval: r.fast, Timeout: r.timeout, UnreachableAfter: unreachableAfter,
-	})
-	status := NewStatus(StatusConfig{
-		Store: r.store, Credentials: creds, Interval: 200 * time.Millisecond, FastInterval: 50 * time.Millisecond,
-		Timeout: r.timeout, UnreachableAfter: unreachableAfter,
-	})
-	for _, c := range []reconcile.Controller{r.prober.Controller(), status.Controller()} {
-		if err := r.manager.Add(c); err != nil {
-			r.t.Fatal(err)
+func newSim(t *testing.T, options talosim.Options) *talosim.Sim {
+	t.Helper()
+	sim, err := talosim.New(options)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { sim.Close() })
+	return sim
+}
+
+// runControllers runs the controllers until stop is called or the test ends.
+func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile.Controller) (stop func()) {
+	t.Helper()
+	for _, c := range controllers {
+		if err := m.Add(c); err != nil {
+			t.Fatal(err)
 		}
 	}
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
-	go func() { done <- r.manager.Run(ctx) }()
-	r.t.Cleanup(func() {
+	go func() { done <- m.Run(ctx) }()
+	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
-			r.t.Errorf("manager: %v", err)
+			t.Errorf("run controllers: %v", err)
 		}
-		r.prober.Close()
 	})
+	t.Cleanup(stop)
+	return stop
+}
+
+// start runs the prober and the status controller until the test ends.
+func (r *rig) start() {
+	r.t.Helper()
+	creds, m := NewCredentials(r.secrets, r.dialer), reconcile.New(r.store, nil, nil)
+	r.prober = NewProber(ProberConfig{Store: r.store, Credentials: creds, Wake: func(id string) { m.Wake(ProberName, id) }})
+	r.t.Cleanup(r.prober.Close)
+	runControllers(r.t, m, r.prober.Controller(), NewStatus(StatusConfig{Store: r.store, Credentials: creds}).Controller())
 }
 
 func (r *rig) update(f func(store.Tx) error) {
@@ -192,48 +191,21 @@ func (r *rig) revision() (rev int64) {
 	return rev
 }
 
-// eventually waits until ok answers "", or fails with what it last answered.
-func eventually(t *testing.T, ok func() string) {
-	t.Helper()
-	deadline := time.Now().Add(testkit.Patience)
-	for {
-		missing := ok()
-		if missing == "" {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("it did not happen: %s", missing)
-		}
-		select {
-		case <-t.Context().Done():
-		case <-time.After(10 * time.Millisecond):
-		}
-	}
-}
-
 // untilMachine waits until the machine's status is as wanted.
 func (r *rig) untilMachine(m *talosim.Machine, what string, ok func(cloud.MachineStatus) bool) cloud.MachineStatus {
 	r.t.Helper()
-	var last cloud.MachineStatus
-	eventually(r.t, func() string {
-		if last = r.machine(m).Status; ok(last) {
-			return ""
-		}
-		return fmt.Sprintf("machine %s: %s; its status is %+v", m.Address(), what, last)
+	return wait.Within(r.t, virtualTimeout, "machine "+m.Address().String()+": "+what, func() (cloud.MachineStatus, bool) {
+		s := r.machine(m).Status
+		return s, ok(s)
 	})
-	return last
 }
 
 func (r *rig) untilTenant(name, what string, ok func(cloud.TenantStatus) bool) cloud.TenantStatus {
 	r.t.Helper()
-	var last cloud.TenantStatus
-	eventually(r.t, func() string {
-		if last = r.tenant(name).Status; ok(last) {
-			return ""
-		}
-		return fmt.Sprintf("tenant %s: %s; its status is %+v", name, what, last)
+	return wait.Within(r.t, virtualTimeout, "tenant "+name+": "+what, func() (cloud.TenantStatus, bool) {
+		s := r.tenant(name).Status
+		return s, ok(s)
 	})
-	return last
 }
 
 // cluster is a tenant with one control-plane group "cp" and one worker group "w" of the given machines.
@@ -243,34 +215,13 @@ type cluster struct {
 	cp, w   []*talosim.Machine
 }
 
-// madeSecrets are the secrets of clusters by name. They take seconds to make: tests share them.
-var madeSecrets struct {
-	mu sync.Mutex
-	of map[string]*talos.Secrets
-}
-
-func secretsOf(t testing.TB, cluster string) *talos.Secrets {
-	t.Helper()
-	madeSecrets.mu.Lock()
-	defer madeSecrets.mu.Unlock()
-	if s := madeSecrets.of[cluster]; s != nil {
-		return s
-	}
-	s, err := talos.NewSecrets("1.12.6")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if madeSecrets.of == nil {
-		madeSecrets.of = map[string]*talos.Secrets{}
-	}
-	madeSecrets.of[cluster] = s
-	return s
-}
-
 // declare stores the tenant and binds the machines to it.
 func (r *rig) declare(name string, machines []*talosim.Machine, controlPlanes int) *cluster {
 	r.t.Helper()
-	secrets := secretsOf(r.t, name)
+	secrets, err := talos.NewSecrets(secretsVersion)
+	if err != nil {
+		r.t.Fatal(err)
+	}
 	c := &cluster{name: name, secrets: secrets, cp: machines[:controlPlanes], w: machines[controlPlanes:]}
 	r.update(func(tx store.Tx) error {
 		t := &cloud.Tenant{Spec: cloud.TenantSpec{
@@ -320,51 +271,13 @@ func (r *rig) configure(c *cluster) {
 			r.t.Fatal(err)
 		}
 		for _, m := range machines {
-			r.apply(m, text)
+			wait.NoError(r.t, "the machine accepts its configuration", func() error {
+				return r.call(r.t.Context(), at(m.Address()), c.secrets, applyConfig(text))
+			})
 		}
 	}
-	r.bootstrap(c)
-}
-
-func (r *rig) apply(m *talosim.Machine, text []byte) {
-	r.t.Helper()
-	api, err := client.New(r.t.Context(), client.WithEndpoints(at(m.Address())), client.WithTLSConfig(&tls.Config{InsecureSkipVerify: true}))
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	defer api.Close()
-	eventually(r.t, func() string {
-		_, err := api.ApplyConfiguration(r.t.Context(), &machinepb.ApplyConfigurationRequest{Data: text})
-		if err != nil {
-			return "apply: " + err.Error()
-		}
-		return ""
-	})
-}
-
-func (r *rig) bootstrap(c *cluster) {
-	r.t.Helper()
-	ca, cert, key, err := c.secrets.ClientCredentials(time.Hour)
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	pair, err := tls.X509KeyPair(cert, key)
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	eventually(r.t, func() string {
-		api, err := client.New(r.t.Context(), client.WithEndpoints(at(c.cp[0].Address())),
-			client.WithTLSConfig(&tls.Config{RootCAs: certPool(ca), Certificates: []tls.Certificate{pair}}))
-		if err != nil {
-			return err.Error()
-		}
-		defer api.Close()
-		ctx, cancel := context.WithTimeout(r.t.Context(), 30*time.Second)
-		defer cancel()
-		if err := api.Bootstrap(ctx, &machinepb.BootstrapRequest{}); err != nil {
-			return "bootstrap: " + err.Error()
-		}
-		return ""
+	wait.NoError(r.t, "etcd is bootstrapped", func() error {
+		return r.call(r.t.Context(), at(c.cp[0].Address()), c.secrets, bootstrapEtcd)
 	})
 }
 
@@ -376,10 +289,52 @@ func (r *rig) secured(c *cluster, m *talosim.Machine) *machineapi.Client {
 	if creds.CA, creds.Certificate, creds.Key, err = c.secrets.ClientCredentials(time.Hour); err != nil {
 		r.t.Fatal(err)
 	}
-	api, err := machineapi.DialSecured(at(m.Address()), creds)
+	api, err := r.dialer.DialSecured(at(m.Address()), creds)
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	r.t.Cleanup(api.Close)
 	return api
+}
+
+// talosCall is a request that the OpenTofu provider sends in production.
+type talosCall func(context.Context, machinepb.MachineServiceClient) error
+
+func applyConfig(text []byte) talosCall {
+	return func(ctx context.Context, c machinepb.MachineServiceClient) error {
+		_, err := c.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO})
+		return err
+	}
+}
+
+func bootstrapEtcd(ctx context.Context, c machinepb.MachineServiceClient) error {
+	_, err := c.Bootstrap(ctx, &machinepb.BootstrapRequest{})
+	if client.StatusCode(err) == codes.AlreadyExists {
+		return nil
+	}
+	return err
+}
+
+// call sends one request as the cluster's administrator, whether or not the machine is configured.
+func (r *rig) call(ctx context.Context, address string, secrets *talos.Secrets, request talosCall) error {
+	_, cert, key, err := secrets.ClientCredentials(time.Hour)
+	if err != nil {
+		return err
+	}
+	pair, err := tls.X509KeyPair(cert, key)
+	if err != nil {
+		return err
+	}
+	target, err := cloud.ParseMachineAddress(address)
+	if err != nil {
+		return err
+	}
+	conn, err := grpc.NewClient("passthrough:///"+target.String(),
+		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}})),
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) { return r.dialer(ctx, "tcp", address) }))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return request(ctx, machinepb.NewMachineServiceClient(conn))
 }

@@ -62,7 +62,7 @@ func (c *Status) askEtcd(ctx context.Context, v *View, creds machineapi.Credenti
 	}
 	candidates := append(healthy, connected...)
 	for _, m := range candidates[:min(len(candidates), maxEtcdTries)] {
-		members, err := etcdMembers(ctx, m.Spec.ManagementAddress, creds)
+		members, err := c.etcdMembers(ctx, m.Spec.ManagementAddress, creds)
 		if err == nil {
 			return members
 		}
@@ -71,8 +71,8 @@ func (c *Status) askEtcd(ctx context.Context, v *View, creds machineapi.Credenti
 	return nil
 }
 
-func etcdMembers(ctx context.Context, address string, creds machineapi.Credentials) ([]machineapi.EtcdMember, error) {
-	client, err := machineapi.DialSecured(address, creds)
+func (c *Status) etcdMembers(ctx context.Context, address string, creds machineapi.Credentials) ([]machineapi.EtcdMember, error) {
+	client, err := c.cfg.Credentials.dialer.DialSecured(address, creds)
 	if err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -59,11 +60,8 @@ type TenantConfig struct {
 	ChangeRetry time.Duration
 	// Workers is how many tenants are looked at at once. Default 16. How many applies run is the applier's to limit.
 	Workers int
-	// Members asks and changes etcd; nil: over the Talos API.
-	Members Members
 	// Credentials of the tenants' machines; nil: made of the applier's secrets.
 	Credentials *Credentials
-	Now         func() time.Time
 }
 
 // Tenant makes tenants what they are declared to be: it binds machines to slots, has the configuration applied that
@@ -85,17 +83,10 @@ func NewTenant(cfg TenantConfig) *Tenant {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
 	if cfg.Credentials == nil {
-		cfg.Credentials = NewCredentials(cfg.Applier)
+		cfg.Credentials = NewCredentials(cfg.Applier, machineapi.TCP())
 	}
-	c := &Tenant{cfg: cfg}
-	if c.cfg.Members == nil {
-		c.cfg.Members = talosMembers{secrets: cfg.Applier}
-	}
-	return c
+	return &Tenant{cfg: cfg}
 }
 
 // Controller is the tenant controller, with tenants as its keys.
@@ -196,7 +187,7 @@ func (c *Tenant) attend(ctx context.Context, w *world) (reconcile.Result, error)
 	var result reconcile.Result
 	if lost := w.lostDuring(run); lost != nil {
 		result.After = max(time.Second, c.cfg.Patience/3)
-		if c.cfg.Now().Sub(*lost.Status.DisconnectedAt) >= c.cfg.Patience && c.cfg.Applier.Crowded() {
+		if time.Since(*lost.Status.DisconnectedAt) >= c.cfg.Patience && c.cfg.Applier.Crowded() {
 			// It waits for a machine while others wait for its place. What it did is saved, and it goes on without the
 			// machine.
 			return result, c.cfg.Applier.Interrupt(ctx, w.tenant.UID)
@@ -229,7 +220,7 @@ func (c *Tenant) converge(ctx context.Context, w *world, waits []string) (reconc
 			c.condition(s, cloud.ConditionApplied, cloud.ConditionFalse, "NotRenderable", err.Error())
 		}))
 	}
-	verdict := w.verdict(p, waits, c.cfg.Now())
+	verdict := w.verdict(p, waits, time.Now())
 	c.lookForDrift(w, p, &verdict)
 	var result reconcile.Result
 	if verdict.apply {

@@ -105,7 +105,7 @@ func (c *Tenant) arranged(w *world) bool {
 
 // listRemovals puts the machines to remove on the durable list and shows them as such.
 func (c *Tenant) listRemovals(tx store.Tx, w *world) error {
-	for _, r := range w.removals(c.claims(w), c.cfg.Now()) {
+	for _, r := range w.removals(c.claims(w), time.Now()) {
 		w.record.Removing = append(w.record.Removing, r)
 		m := w.machine(r.Machine)
 		m.Status.Stage, m.Status.Ready, m.Status.LastError = cloud.StageRemoving, false, ""

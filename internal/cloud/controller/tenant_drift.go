@@ -59,7 +59,7 @@ func (c *Tenant) lookForDrift(w *world, p *plan, v *verdict) {
 	if v.apply || p.waits != "" {
 		return
 	}
-	now := c.cfg.Now()
+	now := time.Now()
 	applied := w.record.Applied == p.digest || w.record.Applied == p.goal()
 	every := c.cfg.Resync
 	if w.mayBeDeleted(2*c.cfg.Resync, now) {

@@ -1,25 +1,13 @@
 package controller
 
 import (
-	"encoding/json"
-	"fmt"
-	"os"
-	"path/filepath"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
-	"k8s.io/apimachinery/pkg/labels"
-	"k8s.io/apimachinery/pkg/util/validation/field"
 
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/tofu"
-	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestWhatToDoAboutDrift(t *testing.T) {
@@ -64,110 +52,5 @@ func TestWhatToDoAboutDrift(t *testing.T) {
 				t.Errorf("(-want +got):\n%s", d)
 			}
 		})
-	}
-}
-
-// cloudModule is a provider class whose machines are things in a world: a stand-in for a cloud's VMs, beside the
-// registered machines that do their work.
-type cloudModule struct {
-	provider.Metal
-	world string
-}
-
-func (cloudModule) Type() string { return "cloud" }
-
-func (cloudModule) Validate(json.RawMessage, int, *field.Path) field.ErrorList { return nil }
-
-func (cloudModule) Claim(json.RawMessage) (provider.Claim, error) {
-	return provider.Claim{Selector: labels.Everything()}, nil
-}
-
-func (m cloudModule) Render(g provider.Group) (provider.Fragment, error) {
-	f, err := m.Metal.Render(g)
-	var vm tofutest.Thing
-	if err == nil {
-		err = json.Unmarshal(g.Config, &vm)
-	}
-	things := map[string]tofutest.Thing{}
-	for _, s := range g.Slots {
-		things[s.Key] = vm
-	}
-	f.Resources = tofutest.Resources(m.world, things)
-	return f, err
-}
-
-func (cloudModule) Requires() map[string]provider.Required {
-	return map[string]provider.Required{"world": {Source: tofutest.Source}}
-}
-
-// TestWorldIsKeptAsDeclaredAndNothingGoesUnasked is the whole way, with the real OpenTofu: somebody changes what was made, and it
-// is repaired; a declaration would replace a machine, and waits until that is approved.
-func TestWorldIsKeptAsDeclaredAndNothingGoesUnasked(t *testing.T) {
-	world := t.TempDir()
-	r := newRegion(t, settings{resync: 4 * time.Second, module: cloudModule{world: world}})
-	r.register(1)
-	r.createTenant("prod", 0, 0)
-	r.update(func(tx store.Tx) error {
-		g := &cloud.NodeGroup{Spec: cloud.NodeGroupSpec{Count: 1, ProviderClass: "cloud", ProviderConfig: json.RawMessage(`{"text":"small"}`)}}
-		g.Name, g.Finalizers = cloud.SubName("prod", "vms"), cloud.NodeGroupFinalizers
-		g.Labels = map[string]string{cloud.LabelTenant: "prod", cloud.LabelRole: string(cloud.RoleControlPlane)}
-		return cloud.NodeGroups.Create(tx, g)
-	})
-	r.until("prod is active", r.settled("prod", 1))
-	vm := filepath.Join(world, "vms-0")
-	has := func(text string) func() bool {
-		return func() bool {
-			raw, err := os.ReadFile(vm)
-			return err == nil && string(raw) == text
-		}
-	}
-	condition := func(kind string) cloud.Condition {
-		for _, c := range r.look("prod").tenant.Status.Conditions {
-			if c.Type == kind {
-				return c
-			}
-		}
-		return cloud.Condition{}
-	}
-
-	if err := os.WriteFile(vm, []byte("somebody else's"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	r.until("it is repaired", has("small"))
-	r.until("the drift is over", func() bool { return condition(cloud.ConditionDrifted).Status == cloud.ConditionFalse })
-	applies, _, err := r.applier.Applies(t.Context(), "prod", 0, 10)
-	if err != nil || !slices.ContainsFunc(applies, func(a apply.Apply) bool {
-		return strings.HasPrefix(a.Trigger, "repair "+tofutest.AddressOf("vms-0")) && a.Plan == tofu.Summary{Change: 1}
-	}) {
-		t.Errorf("no repair among %+v, %v", applies, err)
-	}
-
-	r.update(func(tx store.Tx) error {
-		g, err := cloud.NodeGroups.Get(tx, cloud.SubName("prod", "vms"))
-		if err != nil {
-			return err
-		}
-		g.Spec.ProviderConfig = json.RawMessage(`{"text":"large","kind":"other"}`)
-		return cloud.NodeGroups.Update(tx, g)
-	})
-	planned, err := r.tenants.Plan(t.Context(), "prod")
-	if err != nil || len(planned.Changes) != 1 || planned.Changes[0].Action != "replace" || !planned.Changes[0].Blocked {
-		t.Errorf("the plan before it is applied: %+v, %v", planned, err)
-	}
-	r.until("it is blocked", func() bool { return condition(cloud.ConditionBlocked).Status == cloud.ConditionTrue })
-	if c := condition(cloud.ConditionBlocked); !strings.Contains(c.Message, tofutest.AddressOf("vms-0")) || !strings.Contains(c.Message, planned.ID) || !has("small")() {
-		t.Errorf("condition %+v", c)
-	}
-	if _, err := r.applier.Approve(t.Context(), "prod", planned.ID, "alice"); err != nil {
-		t.Fatal(err)
-	}
-	r.until("it is replaced", func() bool { return has("large")() && r.settled("prod", 1)() })
-	if c := condition(cloud.ConditionBlocked); c.Status != cloud.ConditionFalse {
-		t.Errorf("condition %+v", c)
-	}
-	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("prod is gone", func() bool { return r.look("prod") == nil })
-	if _, err := os.Stat(vm); !os.IsNotExist(err) {
-		t.Errorf("its VM is still there: %v", fmt.Sprint(err))
 	}
 }

@@ -33,7 +33,10 @@ type Members interface {
 }
 
 // talosMembers goes over the Talos API.
-type talosMembers struct{ secrets Secrets }
+type talosMembers struct {
+	secrets Secrets
+	dialer  machineapi.Dialer
+}
 
 // memberCredentials live for one call.
 const memberCredentials = 10 * time.Minute
@@ -47,7 +50,7 @@ func (t talosMembers) with(ctx context.Context, tenant string, m *cloud.Machine,
 	if creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(memberCredentials); err != nil {
 		return err
 	}
-	c, err := machineapi.DialSecured(m.Spec.ManagementAddress, creds)
+	c, err := t.dialer.DialSecured(m.Spec.ManagementAddress, creds)
 	if err != nil {
 		return err
 	}
@@ -97,7 +100,7 @@ func (t talosMembers) Retire(ctx context.Context, tenant string, m *cloud.Machin
 	ctx, cancel := context.WithTimeout(ctx, retireWatch)
 	defer cancel()
 	for {
-		switch maintenance, err := inMaintenance(ctx, m); {
+		switch maintenance, err := t.inMaintenance(ctx, m); {
 		case maintenance, stranger && errors.Is(err, machineapi.ErrUnauthorized): // the latter is another cluster's
 			return nil
 		case stranger && err != nil:
@@ -135,8 +138,8 @@ func (t talosMembers) halt(ctx context.Context, tenant string, m *cloud.Machine)
 }
 
 // inMaintenance asks a machine without showing who asks.
-func inMaintenance(ctx context.Context, m *cloud.Machine) (bool, error) {
-	c, err := machineapi.DialMaintenance(m.Spec.ManagementAddress)
+func (t talosMembers) inMaintenance(ctx context.Context, m *cloud.Machine) (bool, error) {
+	c, err := t.dialer.DialMaintenance(m.Spec.ManagementAddress)
 	if err != nil {
 		return false, err
 	}
@@ -162,16 +165,16 @@ func (t talosMembers) ResetIfOurs(ctx context.Context, tenant string, m *cloud.M
 	case errors.Is(err, store.ErrNotFound):
 		return nil // without secrets no machine was configured with them
 	case errors.Is(err, machineapi.ErrUnauthorized):
-		return settledElsewhere(ctx, m)
+		return t.settledElsewhere(ctx, m)
 	}
 	return err
 }
 
 // settledElsewhere makes sure that a machine which does not know the tenant's certificates is in maintenance mode and
 // stays there: one that has just taken its configuration still answers like that for a moment.
-func settledElsewhere(ctx context.Context, m *cloud.Machine) error {
+func (t talosMembers) settledElsewhere(ctx context.Context, m *cloud.Machine) error {
 	for range 2 {
-		maintenance, err := inMaintenance(ctx, m)
+		maintenance, err := t.inMaintenance(ctx, m)
 		switch {
 		case errors.Is(err, machineapi.ErrUnauthorized):
 			return nil // another cluster's

@@ -10,7 +10,10 @@ import (
 )
 
 func TestConfigPatchReachesRunningMachinesOfItsRole(t *testing.T) {
-	r := newRegion(t, settings{})
+	inVirtualTime(t, 0, configPatchReachesRunningMachinesOfItsRole)
+}
+
+func configPatchReachesRunningMachinesOfItsRole(r *region) {
 	r.register(2)
 	r.createTenant("prod", 1, 1)
 	r.until("prod is active", r.settled("prod", 2))
@@ -28,10 +31,10 @@ func TestConfigPatchReachesRunningMachinesOfItsRole(t *testing.T) {
 	r.until("every configuration is up to date", func() bool { return r.settled("prod", 2)() && r.upToDate("prod") })
 	for _, m := range r.look("prod").machines {
 		if slotOf(m) == "cp-0" && m.Status.BootID != boots["cp-0"] {
-			t.Error("a control-plane machine was started again for a patch of the workers")
+			r.Error("a control-plane machine was started again for a patch of the workers")
 		}
 		if slotOf(m) == "w-0" && m.Status.BootID != boots["w-0"] {
-			t.Error("the worker was started again for a sysctl")
+			r.Error("the worker was started again for a sysctl")
 		}
 	}
 
@@ -46,7 +49,7 @@ func TestConfigPatchReachesRunningMachinesOfItsRole(t *testing.T) {
 	r.delete(cloud.Tenants.Kind.Name, "prod")
 	r.until("the tenant and its patches are gone", func() bool {
 		var left []*cloud.ConfigPatch
-		err := r.store.View(t.Context(), func(tx store.Reader) (err error) {
+		err := r.store.View(r.Context(), func(tx store.Reader) (err error) {
 			left, _, err = cloud.ConfigPatches.List(tx, store.Query{})
 			return err
 		})

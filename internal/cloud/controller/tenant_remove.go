@@ -77,7 +77,7 @@ func (c *Tenant) prepareRemoval(ctx context.Context, w *world, m *cloud.Machine)
 	err := c.resetStray(ctx, w, m)
 	if w.inState(m) && !away(m) {
 		// A boot would make it join again, and a member that is wiped then counts against quorum for ever.
-		err = c.cfg.Members.Retire(ctx, w.tenant.Name, m)
+		err = c.cfg.Credentials.members().Retire(ctx, w.tenant.Name, m)
 	}
 	if err != nil {
 		return "", err
@@ -155,12 +155,12 @@ func (c *Tenant) leaveEtcd(ctx context.Context, w *world, m *cloud.Machine, heir
 		return fmt.Sprintf("of the %d etcd members that would be left only %d are healthy, and that is no quorum; bring the others back first", voters, healthy), nil
 	}
 	if !gone {
-		err := c.cfg.Members.Leave(ctx, w.tenant.Name, m)
+		err := c.cfg.Credentials.members().Leave(ctx, w.tenant.Name, m)
 		if !errors.Is(err, errSilent) && !errors.Is(err, machineapi.ErrUnauthorized) {
 			return "", err
 		}
 	}
-	return "", c.cfg.Members.Remove(ctx, w.tenant.Name, seen.asked, seen.members[i].ID)
+	return "", c.cfg.Credentials.members().Remove(ctx, w.tenant.Name, seen.asked, seen.members[i].ID)
 }
 
 // survey is what the control-plane machines say of etcd.
@@ -197,7 +197,7 @@ func (s survey) needs(m *cloud.Machine) string {
 }
 
 func (c *Tenant) survey(ctx context.Context, tenant string, machines []*cloud.Machine) survey {
-	return ask(ctx, c.cfg.Members, tenant, machines)
+	return ask(ctx, c.cfg.Credentials.members(), tenant, machines)
 }
 
 func ask(ctx context.Context, etcd Members, tenant string, machines []*cloud.Machine) survey {
@@ -226,7 +226,7 @@ func (c *Tenant) resetStray(ctx context.Context, w *world, m *cloud.Machine) err
 	if away(m) {
 		return errSilent
 	}
-	if err := c.cfg.Members.ResetIfOurs(ctx, w.tenant.Name, m); err != nil {
+	if err := c.cfg.Credentials.members().ResetIfOurs(ctx, w.tenant.Name, m); err != nil {
 		return fmt.Errorf("reset it: %w", err)
 	}
 	return nil

@@ -93,7 +93,7 @@ func (c *Tenant) wantsOf(ctx context.Context, w *world) (map[string]wantedConfig
 
 // rollOf is the roll as far as the machines' statuses tell.
 func (c *Tenant) rollOf(w *world, running []*cloud.Machine, wants map[string]wantedConfig) *roll {
-	r := &roll{now: c.cfg.Now(), maxUnavailable: map[string]int{}, settle: c.cfg.Settle, patience: c.cfg.MachineTimeout}
+	r := &roll{now: time.Now(), maxUnavailable: map[string]int{}, settle: c.cfg.Settle, patience: c.cfg.MachineTimeout}
 	for _, g := range w.groups {
 		_, name := cloud.SplitName(g.Name)
 		r.maxUnavailable[name] = g.Spec.MaxUnavailable
@@ -185,7 +185,7 @@ func (c *Tenant) talk(ctx context.Context, tenant string, m *cloud.Machine, f fu
 	if err != nil {
 		return err
 	}
-	api, err := machineapi.DialSecured(m.Spec.ManagementAddress, creds)
+	api, err := c.cfg.Credentials.dialer.DialSecured(m.Spec.ManagementAddress, creds)
 	if err != nil {
 		return err
 	}
@@ -283,7 +283,7 @@ func (c *Tenant) fail(rec *apply.Record, f failure, status func(*subject, func(*
 		return
 	}
 	step.Error, step.Failures = f.why, step.Failures+1
-	step.RetryAt = c.cfg.Now().UTC().Add(min(c.cfg.ChangeRetry<<min(step.Failures-1, 6), maxChangeRetry))
+	step.RetryAt = time.Now().UTC().Add(min(c.cfg.ChangeRetry<<min(step.Failures-1, 6), maxChangeRetry))
 	status(f.subject, func(m *cloud.MachineStatus) {
 		if m.Stage == cloud.StageUpdating {
 			m.LastError = f.why
@@ -316,7 +316,7 @@ func (c *Tenant) change(ctx context.Context, w *world, wants map[string]wantedCo
 			switch {
 			case step == nil:
 			case a.err == nil:
-				step.Sent, step.Reboots, step.Settle = c.cfg.Now().UTC(), a.reboots, a.settle
+				step.Sent, step.Reboots, step.Settle = time.Now().UTC(), a.reboots, a.settle
 			case errors.Is(a.err, machineapi.ErrUnreachable):
 				// It may have heard it or not: whoever looks next finds out.
 			default:

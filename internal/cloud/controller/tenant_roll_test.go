@@ -38,9 +38,9 @@ func (r *region) updating(tenant string) cloud.Condition {
 }
 
 // mostDown counts, until it is asked, how many of the machines were not running at one time.
-func mostDown(t *testing.T, machines []*talosim.Machine) func() int {
+func (r *region) mostDown(machines []*talosim.Machine) func() int {
 	var most atomic.Int64
-	ctx, stop := context.WithCancel(t.Context())
+	ctx, stop := context.WithCancel(r.Context())
 	var watching sync.WaitGroup
 	watching.Go(func() {
 		for ctx.Err() == nil {
@@ -53,7 +53,7 @@ func mostDown(t *testing.T, machines []*talosim.Machine) func() int {
 			most.Store(max(most.Load(), down))
 			select {
 			case <-ctx.Done():
-			case <-time.After(time.Millisecond):
+			case <-time.After(r.sampleInterval):
 			}
 		}
 	})
@@ -65,49 +65,47 @@ func mostDown(t *testing.T, machines []*talosim.Machine) func() int {
 }
 
 func TestUpgradeGoesOnWhenThePlaneIsKilled(t *testing.T) {
-	kubernetes := "1.34.0"
-	if testing.Short() {
-		kubernetes = "1.35.0" // how a tenant's Kubernetes is upgraded, the how-to pages show
-	}
-	r := newRegion(t, settings{})
+	inVirtualTime(t, 0, upgradeGoesOnWhenThePlaneIsKilled)
+}
+
+func upgradeGoesOnWhenThePlaneIsKilled(r *region) {
 	r.register(4)
-	r.createTenantAt("prod", "1.12.5", kubernetes, 3, 1)
+	r.createTenantAt("prod", "1.12.5", "1.34.0", 3, 1)
 	r.until("prod is active", r.settled("prod", 4))
 	var controlPlane []*talosim.Machine
 	for _, m := range r.look("prod").members("cp") {
 		controlPlane = append(controlPlane, r.simulated(m))
 	}
-	most := mostDown(t, controlPlane)
+	most := r.mostDown(controlPlane)
 	r.declare("prod", func(s *cloud.TenantSpec) { s.TalosVersion, s.KubernetesVersion = "1.12.6", "1.35.0" })
 	r.until("the first machine is told", func() bool {
 		w := r.look("prod")
 		return len(w.record.Steps) == 1 && w.machine(w.record.Steps[0].Machine).Status.Stage == cloud.StageUpdating
 	})
-	r.end()
-	for _, after := range []time.Duration{700 * time.Millisecond, 1500 * time.Millisecond} {
-		r.killPlane(after, false)
-	}
-	r.start()
+	r.crash()
 	r.until("every machine has the new versions", func() bool {
 		s := r.look("prod").tenant.Status
 		return s.TalosVersion == "1.12.6" && s.KubernetesVersion == "1.35.0" && r.settled("prod", 4)() && r.upToDate("prod")
 	})
 	if n := most(); n > 1 {
-		t.Errorf("%d control-plane machines were down at one time", n)
+		r.Errorf("%d control-plane machines were down at one time", n)
 	}
 	if c := r.updating("prod"); c.Status != cloud.ConditionFalse || len(r.look("prod").record.Steps) > 0 {
-		t.Errorf("the upgrade is over, and the condition says %+v", c)
+		r.Errorf("the upgrade is over, and the condition says %+v", c)
 	}
 }
 
 func TestMachineThatRefusesStopsTheChangeAndIsNamed(t *testing.T) {
-	r := newRegion(t, settings{})
+	inVirtualTime(t, 0, machineThatRefusesStopsTheChangeAndIsNamed)
+}
+
+func machineThatRefusesStopsTheChangeAndIsNamed(r *region) {
 	r.register(3)
 	r.createTenant("prod", 1, 2)
 	r.until("prod is active", r.settled("prod", 3))
 	first, second := r.look("prod").members("w")[0], r.look("prod").members("w")[1]
 	if err := r.simulated(first).Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "no room"}); err != nil {
-		t.Fatal(err)
+		r.Fatal(err)
 	}
 	patch := func(value int) {
 		r.declare("prod", func(s *cloud.TenantSpec) {
@@ -120,10 +118,10 @@ func TestMachineThatRefusesStopsTheChangeAndIsNamed(t *testing.T) {
 		return c.Reason == reasonStopped && strings.Contains(c.Message, first.Name) && strings.Contains(c.Message, "no room")
 	})
 	if hasSysctl(r.simulated(second)) {
-		t.Error("the next machine was changed all the same")
+		r.Error("the next machine was changed all the same")
 	}
 	if err := r.simulated(first).Clear(""); err != nil {
-		t.Fatal(err)
+		r.Fatal(err)
 	}
 	r.until("it goes on by itself", func() bool { return r.settled("prod", 3)() && r.upToDate("prod") && r.patched() == 3 })
 }

@@ -68,7 +68,10 @@ func (r *region) clear(m *cloud.Machine) {
 }
 
 func TestSilentMachineIsLeftAsItIsUntilItAnswers(t *testing.T) {
-	r := newRegion(t, settings{probe: 6 * time.Second})
+	inVirtualTime(t, 0, silentMachineIsLeftAsItIsUntilItAnswers)
+}
+
+func silentMachineIsLeftAsItIsUntilItAnswers(r *region) {
 	r.register(3)
 	r.createTenant("prod", 1, 2)
 	r.until("prod is active", r.settled("prod", 3))
@@ -81,7 +84,7 @@ func TestSilentMachineIsLeftAsItIsUntilItAnswers(t *testing.T) {
 		return r.has(cp, "7") && r.says("prod", "Waiting", silent.Name)()
 	})
 	if r.look("prod").record.Failures > 0 {
-		t.Error("the apply waited for the silent machine, and failed")
+		r.Error("the apply waited for the silent machine, and failed")
 	}
 	r.clear(silent)
 	r.until("the change is everywhere", func() bool { return r.settled("prod", 3)() && r.has(silent, "7") })
@@ -90,7 +93,7 @@ func TestSilentMachineIsLeftAsItIsUntilItAnswers(t *testing.T) {
 	r.scale("prod", "w", 1)
 	r.until("the removal waits for the silent machine", r.says("prod", "Waiting", silent.Name))
 	if len(r.look("prod").machines) != 3 {
-		t.Error("a machine was let go that was not reset")
+		r.Error("a machine was let go that was not reset")
 	}
 	r.clear(silent)
 	r.until("it is removed", func() bool { return r.settled("prod", 2)() && r.simulated(silent).Config() == nil })
@@ -107,11 +110,14 @@ func TestSilentMachineIsLeftAsItIsUntilItAnswers(t *testing.T) {
 }
 
 func TestRunThatWaitsForAMachineGivesItsPlaceToOthers(t *testing.T) {
-	r := newRegion(t, settings{parallel: 1, probe: 6 * time.Second})
+	inVirtualTime(t, 1, runThatWaitsForAMachineGivesItsPlaceToOthers)
+}
+
+func runThatWaitsForAMachineGivesItsPlaceToOthers(r *region) {
 	addrs := r.register(2)
 	slow := r.sim.Machine(addrs[0])
 	if err := slow.Inject(talosim.Fault{Kind: talosim.SlowBoot, Delay: 5 * time.Second}); err != nil {
-		t.Fatal(err)
+		r.Fatal(err)
 	}
 	group := func(tenant string, a netip.Addr) {
 		r.createTenant(tenant, 0, 0)
@@ -122,12 +128,12 @@ func TestRunThatWaitsForAMachineGivesItsPlaceToOthers(t *testing.T) {
 	group("slow", addrs[0])
 	r.until("slow has the only place, and its machine boots", func() bool { return r.look("slow").record.Run != nil && slow.Config() != nil })
 	if err := slow.Inject(talosim.Fault{Kind: talosim.NetworkHang}); err != nil {
-		t.Fatal(err)
+		r.Fatal(err)
 	}
 	group("fast", addrs[1])
 	r.until("fast is active", r.settled("fast", 1))
 	if err := slow.Clear(""); err != nil {
-		t.Fatal(err)
+		r.Fatal(err)
 	}
 	r.until("slow is active", r.settled("slow", 1))
 }

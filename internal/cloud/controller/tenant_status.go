@@ -47,7 +47,7 @@ func changes(s *cloud.TenantStatus, f func(*cloud.TenantStatus)) bool {
 }
 
 func (c *Tenant) condition(s *cloud.TenantStatus, kind string, status cloud.ConditionStatus, reason, message string) {
-	cloud.SetCondition(&s.Conditions, cloud.Condition{Type: kind, Status: status, Reason: reason, Message: message}, c.cfg.Now().UTC())
+	cloud.SetCondition(&s.Conditions, cloud.Condition{Type: kind, Status: status, Reason: reason, Message: message}, time.Now().UTC())
 }
 
 // clearCondition turns a condition False that was True; one that never was True does not show.

@@ -44,7 +44,7 @@ func (c *Tenant) destroy(ctx context.Context, w *world) (done bool, result recon
 	}
 	const digest = "destroy"
 	if last := rec.Last; last != nil && last.Destroy && rec.Failures > 0 {
-		if wait := rec.RetryAt.Sub(c.cfg.Now()); wait > 0 {
+		if wait := time.Until(rec.RetryAt); wait > 0 {
 			return false, reconcile.Result{After: wait}, c.report(ctx, w.tenant, func(s *cloud.TenantStatus) {
 				c.condition(s, cloud.ConditionApplied, cloud.ConditionFalse, "TeardownFailed", last.Message)
 			})

@@ -107,7 +107,7 @@ func look(ctx context.Context, a cloud.MachineAddress) Sighting {
 		return found
 	}
 	_ = conn.Close()
-	client, err := machineapi.DialMaintenance(a.String())
+	client, err := machineapi.TCP().DialMaintenance(a.String())
 	if err != nil {
 		return found
 	}

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 	"time"
@@ -20,6 +21,8 @@ type Target struct {
 	Endpoint string
 	// CA, Certificate and Key are PEM.
 	CA, Certificate, Key []byte
+	// Dial opens the connection. If nil, the host's network is used.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // Result of a probe.
@@ -49,6 +52,7 @@ func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
 	}
 	transport := &http.Transport{
 		Proxy:           http.ProxyFromEnvironment,
+		DialContext:     t.Dial,
 		TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12},
 	}
 	defer transport.CloseIdleConnections()

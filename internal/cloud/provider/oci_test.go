@@ -3,7 +3,6 @@ package provider
 import (
 	"encoding/json"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -101,51 +100,4 @@ func is(value any, kind string) bool {
 		_, ok = value.(map[string]any)
 	}
 	return ok
-}
-
-// TestOCIInstanceIsFoundByItsTags evaluates the expressions that tell which instances are taken over.
-func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
-	tofu := os.Getenv("FREEHOLD_TOFU")
-	if tofu == "" {
-		t.Skip("FREEHOLD_TOFU names no OpenTofu; make test does")
-	}
-	m, _ := Default().Maker("oci")
-	f, err := m.Render(Group{
-		Name: "w", Tenant: "prod", UID: anID, UserData: `"x"`, Slots: []Slot{{Key: "w-0"}, {Key: "w-1", Lost: true}, {Key: "w-2", Lost: true, Surplus: true}, {Key: "w-3", Lost: true, Surplus: true}},
-		Config: json.RawMessage(`{"shape":"s","image":"i","compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"}`),
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	instance := func(id, state, tenant, slot string) map[string]any {
-		tags := map[string]any{"other": "x"}
-		if tenant != "" {
-			tags[markTenant], tags[markSlot] = tenant, slot
-		}
-		return map[string]any{"id": id, "state": state, "freeform_tags": tags}
-	}
-	world, err := json.Marshal(map[string]any{"locals": map[string]any{"cloud": map[string]any{"oci_core_instances": map[string]any{"w": map[string]any{"instances": []any{
-		instance("a", "RUNNING", anID, "w-0"), instance("b", "PROVISIONING", anID, "w-1"), instance("c", "TERMINATED", anID, "w-2"),
-		instance("d", "STOPPED", anID, "w-3"), instance("e", "RUNNING", "another", "w-1"), instance("f", "RUNNING", "", ""),
-	}}}}}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "main.tf.json"), world, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	taken := f.Imports[0].(map[string]any)["for_each"].(string)
-	made := f.Resources["oci_core_instance"]["w"].(map[string]any)["for_each"].(string)
-	for expression, want := range map[string]string{taken: `{"w-1":"b","w-3":"d"}`, made: `["w-0","w-1","w-3"]`} {
-		expression = strings.ReplaceAll(strings.TrimSuffix(strings.TrimPrefix(expression, "${"), "}"), "data.oci", "local.cloud.oci")
-		cmd := exec.Command(tofu, "console")
-		cmd.Dir, cmd.Stdin = folder, strings.NewReader("jsonencode("+expression+")\n")
-		cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+os.DevNull)
-		out, err := cmd.CombinedOutput()
-		var got string
-		if err != nil || json.Unmarshal(out, &got) != nil || got != want {
-			t.Errorf("%s is %s, want %s (%v)", expression, out, want, err)
-		}
-	}
 }

@@ -1,12 +1,8 @@
 package provider
 
 import (
-	"bytes"
 	"encoding/json"
 	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -123,36 +119,6 @@ func configuration(t *testing.T, m Maker, groups []Group) []byte {
 		t.Fatal(err)
 	}
 	return raw
-}
-
-// TestOpenStackRenderingIsValid asks the real provider.
-func TestOpenStackRenderingIsValid(t *testing.T) {
-	mirror, tofu := os.Getenv("FREEHOLD_OPENSTACK"), os.Getenv("FREEHOLD_TOFU")
-	if mirror == "" || tofu == "" {
-		t.Skip("FREEHOLD_OPENSTACK and FREEHOLD_TOFU name no provider and no OpenTofu; make test does")
-	}
-	m, _ := Default().Maker("openstack")
-	config := configuration(t, m, groups(
-		`{"image":"talos ${x}","flavor":"m1","network":"net"}`,
-		`{"image":"`+anID+`","flavor":"m1","network":"`+anID+`","securityGroups":["`+anID+`"],"availabilityZone":"az1"}`,
-		`{"image":"talos","flavor":"m1","network":"net","securityGroups":["a","b","`+anID+`"],"bootVolumeGiB":20,"bootVolumeType":"ssd"}`,
-		`{"image":"`+anID+`","flavor":"m1","network":"net","bootVolumeGiB":20}`,
-	))
-	folder := t.TempDir()
-	rc := fmt.Sprintf("disable_checkpoint = true\nprovider_installation {\n  filesystem_mirror {\n    path = %q\n  }\n}\n", mirror)
-	for name, text := range map[string][]byte{"main.tf.json": config, "tofurc": []byte(rc)} {
-		if err := os.WriteFile(filepath.Join(folder, name), text, 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for _, args := range [][]string{{"init", "-input=false", "-no-color"}, {"validate", "-no-color"}} {
-		cmd := exec.Command(tofu, args...)
-		cmd.Dir = folder
-		cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+filepath.Join(folder, "tofurc"))
-		if out, err := cmd.CombinedOutput(); err != nil || args[0] == "validate" && bytes.Contains(out, []byte("Warning")) {
-			t.Fatalf("tofu %s: %v\n%s\n%s", args[0], err, out, config)
-		}
-	}
 }
 
 func TestOpenStackServerIsReadFromTheState(t *testing.T) {

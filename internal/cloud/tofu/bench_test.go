@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // workbench is a tenant's folder, a plane that takes its state, and a world that tofu changes.
@@ -35,16 +36,6 @@ type workbench struct {
 	posts   int
 	badPost []string
 	plane   *httptest.Server
-}
-
-// newWorkbench has the real OpenTofu.
-func newWorkbench(t testing.TB) *workbench {
-	t.Helper()
-	b, err := Find(t.Context(), os.Getenv("FREEHOLD_TOFU"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return workbenchWith(t, b)
 }
 
 // newQuickWorkbench has a program that stands in for OpenTofu: for what only the plane's own part is in question.
@@ -71,7 +62,7 @@ func workbenchWith(t testing.TB, b Binary) *workbench {
 	}
 	t.Cleanup(func() {
 		_ = w.folder.signal(9)
-		ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 		defer cancel()
 		if err := w.folder.Wait(ctx, time.Now().Add(time.Hour), time.Hour); err != nil {
 			t.Errorf("something is still alive: %v", err)
@@ -154,7 +145,7 @@ func (w *workbench) start(req Request) {
 
 func (w *workbench) wait(req Request) {
 	w.Helper()
-	ctx, cancel := context.WithTimeout(w.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(w.Context(), wait.Timeout)
 	defer cancel()
 	if err := w.folder.Wait(ctx, req.Deadline, req.Grace); err != nil {
 		w.Fatal(err)
@@ -221,17 +212,6 @@ func (w *workbench) inState() map[string]bool {
 		}
 	}
 	return keys
-}
-
-func (w *workbench) until(what string, ok func() bool) {
-	w.Helper()
-	deadline := time.Now().Add(60 * time.Second)
-	for !ok() {
-		if time.Now().After(deadline) {
-			w.Fatalf("not within a minute: %s", what)
-		}
-		<-time.After(5 * time.Millisecond)
-	}
 }
 
 func (w *workbench) exists(name string) bool {

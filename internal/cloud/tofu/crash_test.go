@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -12,9 +11,9 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // alive finds what lives in the folder.
@@ -148,24 +147,6 @@ func (w *workbench) made(run string) map[string]bool {
 	return keys
 }
 
-// The supervisor dies while tofu is at work, and what it has made already is not lost with it.
-func TestTofuOutlivesItsSupervisorAndSavesItsState(t *testing.T) {
-	w := newWorkbench(t)
-	w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"z-0": {}})}))
-	for i, things := range []map[string]tofutest.Thing{
-		{"z-0": {}, "a-0": {}, "b-0": {Delay: 120000}},
-		{"z-0": {}, "a-0": {}, "a-1": {}, "a-2": {}, "b-0": {Delay: 120000}},
-	} {
-		made := func(req Request) {
-			w.until("tofu made it", func() bool { return w.made(req.Run)[fmt.Sprintf("a-%d", i)] })
-		}
-		w.crash(things, false, made, true, false)
-	}
-	if got := w.inState(); !got["z-0"] || !got["a-0"] || !got["a-1"] {
-		t.Errorf("in state: %v", got)
-	}
-}
-
 // finish runs to the end, and everything has to be there.
 func (w *workbench) finish(things map[string]tofutest.Thing) {
 	w.Helper()
@@ -184,20 +165,11 @@ func (w *workbench) finish(things map[string]tofutest.Thing) {
 	}
 }
 
-// newCrashWorkbench has the real OpenTofu in the deep tests. What it does itself when it loses its supervisor,
-// [TestTofuOutlivesItsSupervisorAndSavesItsState] tells always.
-func newCrashWorkbench(t *testing.T) *workbench {
-	if testing.Short() {
-		return newQuickWorkbench(t)
-	}
-	return newWorkbench(t)
+func TestKilledInEveryPhaseLosesNothing(t *testing.T) {
+	testKilledInPhases(t, newQuickWorkbench, PhasePlanning, PhaseApplying)
 }
 
-func TestKilledInEveryPhaseLosesNothing(t *testing.T) {
-	phases := []Phase{"", PhasePreparing, PhasePlanning, PhaseChecking, PhaseApplying, PhaseSaving}
-	if testing.Short() {
-		phases = []Phase{PhasePlanning, PhaseApplying}
-	}
+func testKilledInPhases(t *testing.T, open func(testing.TB) *workbench, phases ...Phase) {
 	for _, c := range []struct {
 		name             string
 		supervisor, tofu bool
@@ -205,7 +177,7 @@ func TestKilledInEveryPhaseLosesNothing(t *testing.T) {
 		{"supervisor", true, false}, {"tofu", false, true}, {"both", true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			w := newCrashWorkbench(t)
+			w := open(t)
 			things := map[string]tofutest.Thing{}
 			for i, phase := range phases {
 				things[fmt.Sprintf("a-%d", i)] = tofutest.Thing{Delay: 30 * i}
@@ -232,31 +204,11 @@ func (w *workbench) reached(req Request, phase Phase) {
 		}
 		return -1
 	}
-	w.until("phase "+string(phase), func() bool {
-		if busy, err := w.folder.Busy(); err == nil && !busy {
-			return true
-		}
+	wait.Until(w, "phase "+string(phase), func() (Progress, bool) {
+		busy, err := w.folder.Busy()
 		p, _ := w.folder.Progress(req.Run)
-		return at(p.Phase) >= at(phase)
+		return p, err == nil && !busy || at(p.Phase) >= at(phase)
 	})
-}
-
-func TestKilledAtRandomLosesNothing(t *testing.T) {
-	rounds := 12
-	if testing.Short() {
-		rounds = 4
-	}
-	w := newCrashWorkbench(t)
-	things := map[string]tofutest.Thing{}
-	for i := range rounds {
-		for j := range 3 {
-			things[fmt.Sprintf("%c-%d", 'a'+j, i)] = tofutest.Thing{Delay: rand.IntN(200)}
-		}
-		moment := time.Duration(rand.IntN(2000)) * time.Millisecond
-		target := 1 + rand.IntN(3)
-		w.crash(things, rand.IntN(2) == 0, func(Request) { <-time.After(moment) }, target&1 != 0, target&2 != 0)
-	}
-	w.finish(things)
 }
 
 func TestStatesOfARunWithoutAPlaneAreKeptForIt(t *testing.T) {

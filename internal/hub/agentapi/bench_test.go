@@ -19,7 +19,7 @@ import (
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // To hold on two cores: 2,000 streams a second, which is 1,000 microseconds of CPU a stream.
@@ -127,7 +127,10 @@ func BenchmarkConvergence(b *testing.B) {
 			}
 		})
 	}
-	testkit.Eventually(b, "all to poll", func() bool { return w.presence.Polls() == fleetNodes })
+	wait.Within(b, 5*time.Minute, "all to poll", func() (int, bool) {
+		n := w.presence.Polls()
+		return n, n == fleetNodes
+	})
 	version := w.publish(content(1))
 	b.ResetTimer()
 	for range b.N {
@@ -143,7 +146,10 @@ func BenchmarkConvergence(b *testing.B) {
 				}
 			}
 		})
-		testkit.Eventually(b, "all to report", func() bool { return f.acted.Load() >= before+fleetNodes*fleetStreams })
+		wait.Within(b, 5*time.Minute, "all to report", func() (int64, bool) {
+			n := f.acted.Load()
+			return n, n >= before+fleetNodes*fleetStreams
+		})
 		took := time.Since(start)
 		b.ReportMetric(fleetNodes*fleetStreams/took.Seconds(), "streams/s")
 		b.ReportMetric((cpuTime(b)-cpu).Seconds()*1e6/(fleetNodes*fleetStreams), "cpu-us/stream")
@@ -190,7 +196,10 @@ func BenchmarkIdlePolls(b *testing.B) {
 		for _, a := range f.agents {
 			wg.Go(func() { _, _ = a.client.Commands(ctx, 30*time.Second) })
 		}
-		testkit.Eventually(b, "all to poll", func() bool { return f.w.presence.Polls() == fleetNodes })
+		wait.Within(b, 5*time.Minute, "all to poll", func() (int, bool) {
+			n := f.w.presence.Polls()
+			return n, n == fleetNodes
+		})
 		b.ReportMetric(float64(inUse()-before)/fleetNodes, "B/poll")
 		stop()
 		wg.Wait()

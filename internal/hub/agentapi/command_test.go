@@ -15,14 +15,17 @@ import (
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // waiting polls beside the test and answers when the hub holds the poll.
-func (a *agent) waiting(ctx context.Context, wait time.Duration) <-chan result[*protocol.Commands] {
+func (a *agent) waiting(ctx context.Context, timeout time.Duration) <-chan result[*protocol.Commands] {
 	a.w.t.Helper()
-	ch := later(func() (*protocol.Commands, error) { return a.client.Commands(ctx, wait) })
-	testkit.Eventually(a.w.t, "the poll to be held", func() bool { return a.w.presence.Polls() > 0 })
+	ch := later(func() (*protocol.Commands, error) { return a.client.Commands(ctx, timeout) })
+	wait.Until(a.w.t, "the poll to be held", func() (int, bool) {
+		n := a.w.presence.Polls()
+		return n, n > 0
+	})
 	return ch
 }
 
@@ -32,7 +35,7 @@ func TestAPollWakesOnAWrite(t *testing.T) {
 	version := w.publish(content(1))
 	ch := a.waiting(t.Context(), time.Hour) // no longer than the server allows; this test ends before
 	i := w.declare(mutation("node-a", "orders", hub.Running, version))
-	got := soon(t, "the poll's answer", ch)
+	got := wait.Receive(t, "the poll's answer", ch)
 	if got.err != nil || len(got.v.Commands) != 1 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
@@ -71,10 +74,13 @@ func TestThePollEndsWithItsClient(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ch := a.waiting(ctx, time.Hour)
 	cancel()
-	if got := soon(t, "the client's end", ch); !errors.Is(got.err, context.Canceled) {
+	if got := wait.Receive(t, "the client's end", ch); !errors.Is(got.err, context.Canceled) {
 		t.Errorf("%v", got.err)
 	}
-	testkit.Eventually(t, "the poll to be let go", func() bool { return w.presence.Polls() == 0 })
+	wait.Until(t, "the poll to be let go", func() (int, bool) {
+		n := w.presence.Polls()
+		return n, n == 0
+	})
 }
 
 func TestALaterPollReplacesAnEarlier(t *testing.T) {
@@ -82,11 +88,11 @@ func TestALaterPollReplacesAnEarlier(t *testing.T) {
 	a := w.online("node-a")
 	first := a.waiting(t.Context(), time.Hour)
 	second := later(func() (*protocol.Commands, error) { return a.client.Commands(t.Context(), time.Hour) })
-	if got := soon(t, "the first poll's end", first); got.err != nil || len(got.v.Commands) != 0 {
+	if got := wait.Receive(t, "the first poll's end", first); got.err != nil || len(got.v.Commands) != 0 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
 	w.declare(mutation("node-a", "orders", hub.Running, w.publish(content(1))))
-	if got := soon(t, "the second poll's answer", second); got.err != nil || len(got.v.Commands) != 1 {
+	if got := wait.Receive(t, "the second poll's answer", second); got.err != nil || len(got.v.Commands) != 1 {
 		t.Errorf("%+v, %v", got.v, got.err)
 	}
 }
@@ -100,7 +106,7 @@ func TestAPollOfABootThatEndedIsTold(t *testing.T) {
 	if err := next.renew(); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, soon(t, "the old poll's end", old).err, http.StatusConflict, protocol.CodeSessionSuperseded)
+	wantCode(t, wait.Receive(t, "the old poll's end", old).err, http.StatusConflict, protocol.CodeSessionSuperseded)
 }
 
 func TestWhatIsNotAcknowledgedIsSentAgain(t *testing.T) {
@@ -159,7 +165,7 @@ func TestAfterALeaseRanOutAFullReportIsAskedForAndNothingIsSent(t *testing.T) {
 		return err
 	})
 	w.presence.Wake("node-a")
-	got := soon(t, "the poll's answer", ch)
+	got := wait.Receive(t, "the poll's answer", ch)
 	if got.err != nil || !got.v.FullRequired || len(got.v.Commands) != 0 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
@@ -226,20 +232,20 @@ func TestHeldPollsDoNotHoldUpTheServersEnd(t *testing.T) {
 	defer stop()
 	stopped := make(chan error, 1)
 	go func() {
-		stopped <- rest.Serve(ctx, l, w.handler, rest.Serving{Logger: w.config.Logger, Grace: patience})
+		stopped <- rest.Serve(ctx, l, w.handler, rest.Serving{Logger: w.config.Logger, Grace: time.Hour})
 	}()
 	token := a.client.SessionToken()
-	if a.client, err = protocol.New(protocol.Options{Server: "http://" + l.Addr().String(), Timeout: patience}); err != nil {
+	if a.client, err = protocol.New(protocol.Options{Server: "http://" + l.Addr().String(), Timeout: wait.Timeout}); err != nil {
 		t.Fatal(err)
 	}
 	defer a.client.Close()
 	a.client.SetSessionToken(token)
 	ch := a.waiting(t.Context(), time.Hour)
 	stop()
-	if got := soon(t, "the poll's answer", ch); got.err != nil || len(got.v.Commands) != 0 {
+	if got := wait.Receive(t, "the poll's answer", ch); got.err != nil || len(got.v.Commands) != 0 {
 		t.Errorf("the poll ended with %+v, %v", got.v, got.err)
 	}
-	if err := soon(t, "the server's end", stopped); err != nil {
+	if err := wait.Receive(t, "the server's end", stopped); err != nil {
 		t.Error(err)
 	}
 }
@@ -252,7 +258,7 @@ func TestLogsAreFetchedFromTheNode(t *testing.T) {
 	logs := later(func() (protocol.LogAnswer, error) {
 		return live.Logs(t.Context(), "node-a", "orders", api.LogQuery{After: 7, Limit: 10, Wait: time.Minute})
 	})
-	got := soon(t, "the request", poll)
+	got := wait.Receive(t, "the request", poll)
 	if got.err != nil || len(got.v.Requests) != 1 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
@@ -266,7 +272,7 @@ func TestLogsAreFetchedFromTheNode(t *testing.T) {
 	if err := a.client.AnswerRequest(t.Context(), q.RequestID, answer); err != nil {
 		t.Fatal(err)
 	}
-	if l := soon(t, "the log", logs); l.err != nil || len(l.v.Lines) != 1 || l.v.Lines[0].Text != "hello" || l.v.Next != 8 {
+	if l := wait.Receive(t, "the log", logs); l.err != nil || len(l.v.Lines) != 1 || l.v.Lines[0].Text != "hello" || l.v.Next != 8 {
 		t.Errorf("%+v, %v", l.v, l.err)
 	}
 	wantCode(t, a.client.AnswerRequest(t.Context(), q.RequestID, answer), http.StatusNotFound, protocol.CodeNotFound)
@@ -282,11 +288,11 @@ func TestLogsOfNodesThatCannotAnswer(t *testing.T) {
 	logs := later(func() (protocol.LogAnswer, error) {
 		return w.presence.Logs(t.Context(), "node-a", "no", api.LogQuery{Wait: time.Minute})
 	})
-	id := soon(t, "the request", poll).v.Requests[0].RequestID
+	id := wait.Receive(t, "the request", poll).v.Requests[0].RequestID
 	if err := a.client.AnswerRequest(t.Context(), id, protocol.LogAnswer{Error: "there is no such stream"}); err != nil {
 		t.Fatal(err)
 	}
-	if l := soon(t, "the refusal", logs); !errors.Is(l.err, api.ErrNoLog) {
+	if l := wait.Receive(t, "the refusal", logs); !errors.Is(l.err, api.ErrNoLog) {
 		t.Errorf("an unknown stream: %v", l.err)
 	}
 
@@ -294,9 +300,12 @@ func TestLogsOfNodesThatCannotAnswer(t *testing.T) {
 	logs = later(func() (protocol.LogAnswer, error) {
 		return w.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
 	})
-	testkit.Eventually(t, "the request", func() bool { return len(a.poll().Requests) == 1 })
+	wait.Until(t, "the request", func() (*protocol.Commands, bool) {
+		got := a.poll()
+		return got, len(got.Requests) == 1
+	})
 	cancel() // who asked has gone
-	if l := soon(t, "the end", logs); !errors.Is(l.err, context.Canceled) {
+	if l := wait.Receive(t, "the end", logs); !errors.Is(l.err, context.Canceled) {
 		t.Error(l.err)
 	}
 
@@ -319,13 +328,13 @@ func TestQuestionsForANodeAreBounded(t *testing.T) {
 	}
 	for range cap(refused) - 32 {
 		var p *rest.Problem
-		if err := soon(t, "a refusal", refused); !errors.As(err, &p) || p.Status != http.StatusTooManyRequests {
+		if err := wait.Receive(t, "a refusal", refused); !errors.As(err, &p) || p.Status != http.StatusTooManyRequests {
 			t.Error(err)
 		}
 	}
 	cancel()
 	for range 32 {
-		if err := soon(t, "the end", refused); !errors.Is(err, context.Canceled) {
+		if err := wait.Receive(t, "the end", refused); !errors.Is(err, context.Canceled) {
 			t.Error(err)
 		}
 	}

@@ -33,10 +33,8 @@ import (
 	"freehold.dev/freehold/internal/hub/presence"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// patience is how long a test waits for what has to come.
-const patience = 5 * time.Minute
 
 // counting counts the transactions that a store is asked for, and can be made to refuse them.
 type counting struct {
@@ -228,7 +226,7 @@ type agent struct {
 
 func (w *world) client() *protocol.Client {
 	w.t.Helper()
-	c, err := protocol.New(protocol.Options{Server: w.url, CAFile: w.caFile, Timeout: patience})
+	c, err := protocol.New(protocol.Options{Server: w.url, CAFile: w.caFile, Timeout: wait.Timeout})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -379,17 +377,6 @@ func later[T any](f func() (T, error)) <-chan result[T] {
 type result[T any] struct {
 	v   T
 	err error
-}
-
-func soon[T any](t testing.TB, what string, ch <-chan T) T {
-	t.Helper()
-	select {
-	case v := <-ch:
-		return v
-	case <-time.After(patience):
-		t.Fatal("in vain: " + what)
-		panic("unreachable")
-	}
 }
 
 func running(stream string, generation int64, version string) protocol.StreamReport {

@@ -7,15 +7,15 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // audited renders the audit trail, oldest first, when it has n entries of the filter.
 func (p *plane) audited(query string, n int) []string {
 	p.t.Helper()
-	var lines []string
-	p.eventually(fmt.Sprintf("%d audit entries of %s", n, query), func() bool {
+	return wait.Until(p.t, fmt.Sprintf("%d audit entries of %s", n, query), func() (lines []string, ok bool) {
 		a := p.send("admin", "GET", "/audit?page_size=100&"+query, nil).want(200)
-		lines = nil
 		items, _ := a.field("items").([]any)
 		for _, item := range items {
 			o := item.(object)
@@ -29,9 +29,8 @@ func (p *plane) audited(query string, n int) []string {
 			lines = append(lines, fmt.Sprint(o["principal"], " ", o["action"], " ", o["resource"], " ", o["outcome"], " ", code))
 		}
 		slices.Reverse(lines)
-		return len(lines) >= n
+		return lines, len(lines) >= n
 	})
-	return lines
 }
 
 func TestEveryMutationIsAudited(t *testing.T) {

@@ -8,10 +8,10 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func roleOf(name string) identity.Role { return identity.Role(name) }
@@ -39,7 +39,7 @@ func (p *plane) watch(query string, header ...string) *stream {
 			if err != nil {
 				return
 			}
-			s.lines <- strings.TrimSuffix(line, "\n")
+			s.lines <- line
 		}
 	}()
 	return s
@@ -47,16 +47,11 @@ func (p *plane) watch(query string, header ...string) *stream {
 
 func (s *stream) line() string {
 	s.t.Helper()
-	select {
-	case l, ok := <-s.lines:
-		if !ok {
-			s.t.Fatal("the stream ended")
-		}
-		return l
-	case <-time.After(patience):
-		s.t.Fatal("nothing came")
+	line, ok := strings.CutSuffix(wait.Receive(s.t, "a line of the watch", s.lines), "\n")
+	if !ok {
+		s.t.Fatal("the stream ended")
 	}
-	return ""
+	return line
 }
 
 // told renders an event as "TYPE node/stream convergence".

@@ -30,9 +30,6 @@ import (
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// patience is how long a test waits for what has to happen.
-const patience = time.Minute
-
 // live answers what a test says that a node would.
 type live struct {
 	reported map[string]time.Time
@@ -427,18 +424,4 @@ func (p *plane) obey(id string) {
 func (p *plane) run(node, stream, config string) *answer {
 	p.t.Helper()
 	return p.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": config}).want(202)
-}
-
-// eventually waits for a condition.
-func (p *plane) eventually(what string, ok func() bool) {
-	p.t.Helper()
-	deadline := time.NewTimer(patience)
-	defer deadline.Stop()
-	for !ok() {
-		select {
-		case <-deadline.C:
-			p.t.Fatalf("waited in vain: %s", what)
-		case <-time.After(5 * time.Millisecond):
-		}
-	}
 }

@@ -1,3 +1,5 @@
+//go:build integration
+
 package api_test
 
 import (
@@ -6,13 +8,15 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // On a real disk that is full a mutation is refused whole, and accepted again when there is room.
 func TestAFullDiskRefusesMutationsWholeUntilThereIsRoom(t *testing.T) {
 	dir := t.TempDir()
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=8m"); err != nil {
-		t.Skipf("mounting a small disk needs root: %v", err)
+		t.Fatalf("mount a tmpfs (requires root): %v", err)
 	}
 	t.Cleanup(func() {
 		if err := unix.Unmount(dir, 0); err != nil {
@@ -52,10 +56,14 @@ func TestAFullDiskRefusesMutationsWholeUntilThereIsRoom(t *testing.T) {
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
-	p.eventually("a mutation is accepted again", func() bool { return p.put(path, body).status == 202 })
+	wait.Until(t, "a mutation is accepted again", func() ([]byte, bool) {
+		a := p.put(path, body)
+		return a.body, a.status == 202
+	})
 	// What was refused is audited when there is room again.
-	p.eventually("the refusal is audited", func() bool {
-		return p.send("admin", "GET", "/audit?outcome=rejected", nil).want(200).field("total").(float64) > 0
+	wait.Until(t, "the refusal is audited", func() ([]byte, bool) {
+		a := p.send("admin", "GET", "/audit?outcome=rejected", nil).want(200)
+		return a.body, a.field("total").(float64) > 0
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -21,9 +22,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-const patience = 5 * time.Minute
 
 // plane is the controllers on the real store and ledger, with a clock that is moved by hand.
 type plane struct {
@@ -311,7 +311,13 @@ func TestAConflictWithoutAnotherSignPasses(t *testing.T) {
 	}
 }
 
-// run runs the whole plane until the test ends.
+// settle advances virtual time past the debounce periods and waits until the controllers are idle.
+func settle() {
+	<-time.After(5 * time.Second)
+	synctest.Wait()
+}
+
+// run starts the controllers and returns once they are idle. It requires a synctest bubble.
 func (p *plane) run() {
 	p.t.Helper()
 	m := reconcile.New(p.store, slog.New(slog.DiscardHandler), p.registry)
@@ -328,6 +334,7 @@ func (p *plane) run() {
 		})
 	}
 	p.t.Cleanup(func() { cancel(); wg.Wait() })
+	settle()
 }
 
 func (p *plane) exists(name string) bool {
@@ -343,142 +350,128 @@ func (p *plane) exists(name string) bool {
 }
 
 func TestADeletedNodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
-	p := newPlane(t)
-	p.run()
-	a := p.online("node-a")
-	for i := range 3 {
-		p.declare("node-a", fmt.Sprintf("s-%d", i), hub.Running)
-	}
-	a.dispatch()
-	p.update(func(tx store.Tx) error {
-		gone, err := p.ledger.DeleteNode(tx, ledger.Deletion{Node: "node-a", Principal: "ann"})
-		if gone {
-			t.Error("a node with streams went at once")
+	synctest.Test(t, func(t *testing.T) {
+		p := newPlane(t)
+		p.run()
+		a := p.online("node-a")
+		for i := range 3 {
+			p.declare("node-a", fmt.Sprintf("s-%d", i), hub.Running)
 		}
-		return err
-	})
-	poll := p.presence.Poll("node-a", a.uid)
-	for i := range 3 {
-		if !p.exists("node-a") {
-			t.Fatalf("the node went before its streams, %d of 3 were absent", i)
-		}
-		a.report(agentapi.Report{Streams: []agentapi.StreamReport{{StreamID: fmt.Sprintf("s-%d", i), State: hub.Absent, Generation: 2}}})
-	}
-	testkit.Eventually(t, "the node to go", func() bool { return !p.exists("node-a") })
-	testkit.Eventually(t, "the node to be forgotten", func() bool { return !p.presence.Knows("node-a", a.uid) })
-	if !woken(poll) {
-		t.Error("the poll of a node that is gone is not told")
-	}
-}
-
-// runs of a controller that have ended.
-func (p *plane) runs(controller string) (n float64) {
-	p.t.Helper()
-	families, err := p.registry.Gather()
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	for _, f := range families {
-		for _, m := range f.GetMetric() {
-			if f.GetName() == "freehold_reconcile_runs_total" && m.GetLabel()[0].GetValue() == controller {
-				n += m.GetCounter().GetValue()
+		a.dispatch()
+		p.update(func(tx store.Tx) error {
+			gone, err := p.ledger.DeleteNode(tx, ledger.Deletion{Node: "node-a", Principal: "ann"})
+			if gone {
+				t.Error("a node with streams went at once")
 			}
+			return err
+		})
+		poll := p.presence.Poll("node-a", a.uid)
+		for i := range 3 {
+			settle()
+			if !p.exists("node-a") {
+				t.Fatalf("the node went before its streams, %d of 3 were absent", i)
+			}
+			a.report(agentapi.Report{Streams: []agentapi.StreamReport{{StreamID: fmt.Sprintf("s-%d", i), State: hub.Absent, Generation: 2}}})
 		}
-	}
-	return n
+		settle()
+		if stored, known := p.exists("node-a"), p.presence.Knows("node-a", a.uid); stored || known {
+			t.Errorf("the deleted node remains: in the store %t, in the presence registry %t", stored, known)
+		}
+		if !woken(poll) {
+			t.Error("the poll of a node that is gone is not told")
+		}
+	})
 }
 
 func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
-	p := newPlane(t)
-	a := p.online("node-a")
-	p.declare("node-a", "orders", hub.Running)
-	a.dispatch()
-	p.update(func(tx store.Tx) error {
-		_, err := p.ledger.SetPresence(tx, "node-a", hub.PresenceOffline) // nothing looks at the node again by itself
-		return err
-	})
-	p.update(func(tx store.Tx) error {
-		_, err := p.ledger.DeleteNode(tx, ledger.Deletion{Node: "node-a", Principal: "ann"})
-		return err
-	})
-	stream := func() (s *hub.Stream) {
-		t.Helper()
-		if err := p.store.View(t.Context(), func(r store.Reader) (err error) {
-			s, err = hub.Streams.Get(r, hub.StreamName("node-a", "orders"))
+	synctest.Test(t, func(t *testing.T) {
+		p := newPlane(t)
+		a := p.online("node-a")
+		p.declare("node-a", "orders", hub.Running)
+		a.dispatch()
+		p.update(func(tx store.Tx) error {
+			_, err := p.ledger.SetPresence(tx, "node-a", hub.PresenceOffline) // nothing looks at the node again by itself
 			return err
-		}); err != nil {
-			t.Fatal(err)
+		})
+		p.update(func(tx store.Tx) error {
+			_, err := p.ledger.DeleteNode(tx, ledger.Deletion{Node: "node-a", Principal: "ann"})
+			return err
+		})
+		stream := func() (s *hub.Stream) {
+			t.Helper()
+			if err := p.store.View(t.Context(), func(r store.Reader) (err error) {
+				s, err = hub.Streams.Get(r, hub.StreamName("node-a", "orders"))
+				return err
+			}); err != nil {
+				t.Fatal(err)
+			}
+			return s
 		}
-		return s
-	}
-	p.run()
-	testkit.Eventually(t, "a look at the node", func() bool { return p.runs(controller.NodesName) > 0 })
-	leaving := stream().Spec.IntentID
-	p.update(func(tx store.Tx) error {
-		_, err := p.ledger.Cancel(tx, leaving)
-		return err
-	})
-	testkit.Eventually(t, "the stream to be declared absent again", func() bool {
-		s := stream()
-		return s.Spec.IntentID != leaving && s.Spec.Desired.State == hub.Absent && s.Status.IntentState == hub.Accepted
+		p.run()
+		leaving := stream().Spec.IntentID
+		p.update(func(tx store.Tx) error {
+			_, err := p.ledger.Cancel(tx, leaving)
+			return err
+		})
+		wait.Until(t, "the stream to be declared absent again", func() (*hub.Stream, bool) {
+			s := stream()
+			return s, s.Spec.IntentID != leaving && s.Spec.Desired.State == hub.Absent && s.Status.IntentState == hub.Accepted
+		})
 	})
 }
 
 func TestAWriteWakesThePollOfItsNodeOnly(t *testing.T) {
-	p := newPlane(t)
-	a, b := p.online("node-a"), p.online("node-b")
-	p.run()
-	pollA, pollB := p.presence.Poll("node-a", a.uid), p.presence.Poll("node-b", b.uid)
-	p.declare("node-a", "orders", hub.Running)
-	select {
-	case <-pollA.Wake():
-	case <-time.After(patience):
-		t.Fatal("the poll was not woken")
-	}
-	if woken(pollB) {
-		t.Error("another node's poll was woken")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		p := newPlane(t)
+		a, b := p.online("node-a"), p.online("node-b")
+		p.run()
+		pollA, pollB := p.presence.Poll("node-a", a.uid), p.presence.Poll("node-b", b.uid)
+		p.declare("node-a", "orders", hub.Running)
+		synctest.Wait()
+		if !woken(pollA) {
+			t.Fatal("the poll was not woken")
+		}
+		if woken(pollB) {
+			t.Error("another node's poll was woken")
+		}
+	})
 }
 
 func TestMetricsTellWhatHappened(t *testing.T) {
-	p := newPlane(t)
-	p.run()
-	a := p.online("node-a")
-	done := p.declare("node-a", "done", hub.Running)
-	p.declare("node-a", "waits", hub.Running)
-	failing := p.declare("node-a", "fails", hub.Running)
-	var attempts []agentapi.AttemptReport
-	for _, c := range a.dispatch() {
-		switch c.IntentID {
-		case done.ID:
-			attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded})
-		case failing.ID:
-			attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.AttemptFail,
-				Failure: &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"}})
+	synctest.Test(t, func(t *testing.T) {
+		p := newPlane(t)
+		p.run()
+		a := p.online("node-a")
+		done := p.declare("node-a", "done", hub.Running)
+		p.declare("node-a", "waits", hub.Running)
+		failing := p.declare("node-a", "fails", hub.Running)
+		var attempts []agentapi.AttemptReport
+		for _, c := range a.dispatch() {
+			switch c.IntentID {
+			case done.ID:
+				attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded})
+			case failing.ID:
+				attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.AttemptFail,
+					Failure: &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"}})
+			}
 		}
-	}
-	p.clock.Advance(3 * time.Second)
-	a.report(agentapi.Report{Attempts: attempts, Streams: []agentapi.StreamReport{
-		{StreamID: "done", State: hub.Running, Generation: 1, ConfigVersion: done.Desired.ConfigVersion},
-	}})
-	p.clock.Advance(20 * time.Second)
-	reconciled(t, p.Intents, "node-a") // "waits" was fetched, and not answered
-	want := map[string]float64{
-		"attempts_total failed": 1, "attempts_total succeeded": 1,
-		"intents accepted": 0, "intents blocked": 0, "intents converging": 1, "intents retrying": 1,
-		"intents_ended_total converged": 1, "outbox_depth": 1, "convergence_seconds": 1, "command_seconds": 2,
-		"nodes offline": 0, "nodes online": 1, "nodes pending": 0, "identity_conflicts": 0, "polls": 0, "report_age_max_seconds": 20,
-		"streams applying": 1, "streams blocked": 0, "streams degraded": 1, "streams in_sync": 1, "streams pending": 0, "streams unknown": 0,
-	}
-	diff := ""
-	defer func() {
-		if t.Failed() {
-			t.Log(diff)
+		p.clock.Advance(3 * time.Second)
+		a.report(agentapi.Report{Attempts: attempts, Streams: []agentapi.StreamReport{
+			{StreamID: "done", State: hub.Running, Generation: 1, ConfigVersion: done.Desired.ConfigVersion},
+		}})
+		p.clock.Advance(20 * time.Second)
+		reconciled(t, p.Intents, "node-a") // "waits" was fetched, and not answered
+		want := map[string]float64{
+			"attempts_total failed": 1, "attempts_total succeeded": 1,
+			"intents accepted": 0, "intents blocked": 0, "intents converging": 1, "intents retrying": 1,
+			"intents_ended_total converged": 1, "outbox_depth": 1, "convergence_seconds": 1, "command_seconds": 2,
+			"nodes offline": 0, "nodes online": 1, "nodes pending": 0, "identity_conflicts": 0, "polls": 0, "report_age_max_seconds": 20,
+			"streams applying": 1, "streams blocked": 0, "streams degraded": 1, "streams in_sync": 1, "streams pending": 0, "streams unknown": 0,
 		}
-	}()
-	testkit.Eventually(t, "the metrics to tell it", func() bool {
-		diff = cmp.Diff(want, p.metrics())
-		return diff == ""
+		settle()
+		if diff := cmp.Diff(want, p.metrics()); diff != "" {
+			t.Errorf("metrics (-want +got):\n%s", diff)
+		}
 	})
 }
 

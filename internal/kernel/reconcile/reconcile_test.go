@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -457,46 +456,47 @@ func TestIncompleteControllersAreRefused(t *testing.T) {
 }
 
 func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
-	reg := prometheus.NewRegistry()
-	m := New(newFakeStore(), nil, reg)
-	fail := true
-	ran := make(chan struct{})
-	c := Controller{Name: "c", BackoffMin: time.Millisecond, Reconciler: Func(func(context.Context, string) (Result, error) {
-		if fail {
-			fail = false
-			return Result{}, errors.New("first")
+	synctest.Test(t, func(t *testing.T) {
+		reg := prometheus.NewRegistry()
+		m := New(newFakeStore(), nil, reg)
+		fail := true
+		ran := make(chan struct{})
+		c := Controller{Name: "c", BackoffMin: time.Millisecond, Reconciler: Func(func(context.Context, string) (Result, error) {
+			if fail {
+				fail = false
+				return Result{}, errors.New("first")
+			}
+			close(ran)
+			return Result{}, nil
+		})}
+		if err := m.Add(c); err != nil {
+			t.Fatal(err)
 		}
-		close(ran)
-		return Result{}, nil
-	})}
-	if err := m.Add(c); err != nil {
-		t.Fatal(err)
-	}
-	m.Wake("c", "a")
-	if got := gathered(t, reg)["freehold_reconcile_depth"]; got != 1 {
-		t.Errorf("depth %v, want 1", got)
-	}
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error, 1)
-	go func() { done <- m.Run(ctx) }()
-	<-ran
-	for gathered(t, reg)["freehold_reconcile_runs_total ok"] != 1 {
-		runtime.Gosched()
-	}
-	got := gathered(t, reg)
-	if got["freehold_reconcile_runs_total error"] != 1 || got["freehold_reconcile_retries_total"] != 1 || got["freehold_reconcile_duration_seconds"] != 2 {
-		t.Errorf("got %v, want one error, one retry, two durations", got)
-	}
-	if got["freehold_reconcile_last_success_timestamp_seconds"] == 0 {
-		t.Error("no last success")
-	}
-	cancel()
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
-	if left := gathered(t, reg); len(left) != 0 {
-		t.Errorf("after Run these are left: %v", left)
-	}
+		m.Wake("c", "a")
+		if got := gathered(t, reg)["freehold_reconcile_depth"]; got != 1 {
+			t.Errorf("depth %v, want 1", got)
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan error, 1)
+		go func() { done <- m.Run(ctx) }()
+		<-ran
+		synctest.Wait()
+		got := gathered(t, reg)
+		if got["freehold_reconcile_runs_total ok"] != 1 || got["freehold_reconcile_runs_total error"] != 1 ||
+			got["freehold_reconcile_retries_total"] != 1 || got["freehold_reconcile_duration_seconds"] != 2 {
+			t.Errorf("got %v, want one success, one error, one retry, two durations", got)
+		}
+		if got["freehold_reconcile_last_success_timestamp_seconds"] == 0 {
+			t.Error("no last success")
+		}
+		cancel()
+		if err := <-done; err != nil {
+			t.Fatal(err)
+		}
+		if left := gathered(t, reg); len(left) != 0 {
+			t.Errorf("after Run these are left: %v", left)
+		}
+	})
 }
 
 // gathered answers the registry's values by family name and, if there is one, outcome.

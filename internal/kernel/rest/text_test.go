@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"net/http"
 	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestTextIsStreamedLineByLineToItsEnd(t *testing.T) {
@@ -45,5 +47,5 @@ func TestTextIsStreamedLineByLineToItsEnd(t *testing.T) {
 	if rest, err := io.ReadAll(r.Body); err != nil || string(rest) != "two\n" {
 		t.Errorf("%q, %v", rest, err)
 	}
-	await(t, "close", closed)
+	wait.Receive(t, "close", closed)
 }

@@ -16,6 +16,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // feed is a watch's source that the test fills.
@@ -110,15 +112,6 @@ func watchAPI(t *testing.T, w Watch) (*http.ServeMux, *API) {
 	return mux, api
 }
 
-func await(t *testing.T, what string, done <-chan struct{}) {
-	t.Helper()
-	select {
-	case <-done:
-	case <-time.After(60 * time.Second):
-		t.Fatalf("%s did not happen", what)
-	}
-}
-
 func readLines(t *testing.T, r *bufio.Reader, n int) []string {
 	t.Helper()
 	var lines []string
@@ -159,7 +152,7 @@ func TestWatchesInBothFormats(t *testing.T) {
 		if err != nil || string(b) != c.want {
 			t.Errorf("%q, %v", b, err)
 		}
-		await(t, "closing the source", f.closed)
+		wait.Receive(t, "closing the source", f.closed)
 	}
 }
 
@@ -176,7 +169,7 @@ func TestWatchesBeat(t *testing.T) {
 			t.Errorf("%q", got)
 		}
 		r.Body.Close()
-		await(t, "closing the source after its client left", f.closed)
+		wait.Receive(t, "closing the source after its client left", f.closed)
 	}
 }
 
@@ -239,7 +232,7 @@ func TestAReaderThatStopsIsCutOff(t *testing.T) {
 	}
 	defer c.Close()
 	fmt.Fprintf(c, "GET /events HTTP/1.1\r\nHost: x\r\n\r\n")
-	await(t, "cutting off", closed)
+	wait.Receive(t, "cutting off", closed)
 }
 
 func TestAStreamEndsWhenItsReaderLeaves(t *testing.T) {
@@ -263,7 +256,7 @@ func TestAStreamEndsWhenItsReaderLeaves(t *testing.T) {
 		r.Body.Close()
 	}
 	for _, f := range feeds {
-		await(t, "closing the source", f.closed)
+		wait.Receive(t, "closing the source", f.closed)
 	}
 }
 
@@ -281,7 +274,7 @@ func TestStoppingDoesNotWaitForReadersThatDoNotRead(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Body.Close()
-	await(t, "the first event", reached)
+	wait.Receive(t, "the first event", reached)
 	if err := stop(); err != nil {
 		t.Error(err)
 	}
@@ -314,13 +307,13 @@ func TestStoppingEndsStreamsAndFinishesRequests(t *testing.T) {
 		b, _ := io.ReadAll(r.Body)
 		slow <- string(b)
 	}()
-	await(t, "the slow request's arrival", arrived)
+	wait.Receive(t, "the slow request's arrival", arrived)
 	stopped := make(chan error, 1)
 	go func() { stopped <- stop() }()
 	if b, err := io.ReadAll(watch.Body); err != nil || len(b) != 0 {
 		t.Errorf("the watch ended with %q, %v", b, err)
 	}
-	await(t, "closing the source", f.closed)
+	wait.Receive(t, "closing the source", f.closed)
 	close(release)
 	if got := <-slow; got != "done" {
 		t.Errorf("the slow request got %q", got)
@@ -387,7 +380,7 @@ func TestRequestsThatOutlastTheGraceAreCutOff(t *testing.T) {
 	})
 	addr, stop := server(t, mux, Serving{Grace: time.Millisecond})
 	go http.Get("http://" + addr + "/")
-	await(t, "the request's arrival", arrived)
+	wait.Receive(t, "the request's arrival", arrived)
 	if err := stop(); err != nil {
 		t.Error(err)
 	}
@@ -401,7 +394,7 @@ func TestWatchesCannotBeHeldByHEAD(t *testing.T) {
 	if err != nil || r.StatusCode != 200 {
 		t.Fatal(r, err)
 	}
-	await(t, "closing the source", f.closed)
+	wait.Receive(t, "closing the source", f.closed)
 }
 
 func TestWhereAWatchResumes(t *testing.T) {
@@ -440,7 +433,7 @@ func TestHugeBodiesAreNotRead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_ = c.SetDeadline(time.Now().Add(60 * time.Second))
+		_ = c.SetDeadline(time.Now().Add(wait.Timeout))
 		fmt.Fprintf(c, "POST /api/v1/widgets HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer edit\r\n%s\r\n\r\n", header)
 		if strings.HasPrefix(header, "Transfer") {
 			fmt.Fprintf(c, "%x\r\n%s\r\n", DefaultMaxBody+2, strings.Repeat("x", DefaultMaxBody+2))
@@ -477,7 +470,7 @@ func TestBodiesThatEndEarlyChangeNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	_ = c.SetDeadline(time.Now().Add(60 * time.Second))
+	_ = c.SetDeadline(time.Now().Add(wait.Timeout))
 	fmt.Fprintf(c, "POST /api/v1/widgets HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer edit\r\nContent-Length: 100\r\n\r\n{\"name\":\"a\"}")
 	_ = c.(*net.TCPConn).CloseWrite()
 	r, err := http.ReadResponse(bufio.NewReader(c), nil)
@@ -511,8 +504,7 @@ func TestAWatchOutlivesTheWriteTimeoutOfOrdinaryAnswers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const ordinary = time.Second
-	s := &http.Server{Handler: mux, WriteTimeout: ordinary}
+	s := &http.Server{Handler: mux, WriteTimeout: time.Nanosecond}
 	go s.Serve(l)
 	defer s.Close()
 	r, err := http.Get("http://" + l.Addr().String() + "/events")
@@ -521,7 +513,6 @@ func TestAWatchOutlivesTheWriteTimeoutOfOrdinaryAnswers(t *testing.T) {
 	}
 	defer r.Body.Close()
 	in := bufio.NewReader(r.Body)
-	<-time.After(ordinary) // of the server's deadline, which has passed then
 	for i := range 20 {
 		f.frames <- Frames{Events: [][]byte{fmt.Appendf(nil, "%d", i)}}
 		if got := readLines(t, in, 1)[0]; got != fmt.Sprint(i) {

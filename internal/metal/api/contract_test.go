@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestEveryDomainErrorHasItsAnswer(t *testing.T) {
@@ -310,7 +311,7 @@ func TestConsoleNeedsAToken(t *testing.T) {
 		if a != nil {
 			t.Fatalf("%d %s", a.status, a.body)
 		}
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 		defer cancel()
 		if err := conn.Write(ctx, websocket.MessageBinary, []byte("hello")); err != nil {
 			t.Fatal(err)
@@ -333,7 +334,7 @@ func TestConsoleNeedsAToken(t *testing.T) {
 // dial opens a console; the answer is a refusal's.
 func (r *rig) dial(path, text string) (*websocket.Conn, *answer) {
 	r.t.Helper()
-	ctx, cancel := context.WithTimeout(r.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(r.t.Context(), wait.Timeout)
 	defer cancel()
 	conn, resp, err := websocket.Dial(ctx, r.atlas+path, &websocket.DialOptions{HTTPClient: r.client("atlas"), HTTPHeader: http.Header{api.ConsoleTokenHeader: {text}}})
 	if err == nil {

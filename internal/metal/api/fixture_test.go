@@ -10,6 +10,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -32,10 +33,8 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// patience is how long a test waits for what has to happen.
-const patience = time.Minute
 
 var noon = time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)
 
@@ -543,17 +542,15 @@ func (b *logBuffer) text() string {
 // line waits for the log's line that has all of the words.
 func (b *logBuffer) line(t *testing.T, words ...string) string {
 	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); <-tick.C {
-		for line := range strings.Lines(b.text()) {
+	return wait.Until(t, fmt.Sprintf("a log line contains %q", words), func() (string, bool) {
+		log := b.text()
+		for line := range strings.Lines(log) {
 			if all(words, func(w string) bool { return strings.Contains(line, w) }) {
-				return line
+				return line, true
 			}
 		}
-	}
-	t.Fatalf("the log has no line with %q:\n%s", words, b.text())
-	return ""
+		return log, false
+	})
 }
 
 func all[E any](list []E, is func(E) bool) bool {

@@ -2,7 +2,10 @@ package console
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
+	"io"
+	"net"
 	"os"
 	"strconv"
 	"strings"
@@ -15,6 +18,7 @@ import (
 
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/testkit/property"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestViewerSeesWhatWasSaidThenWhatIs(t *testing.T) {
@@ -40,10 +44,10 @@ func TestViewersShareTheInput(t *testing.T) {
 	d.attached(m)
 	one, two := d.watch("a", token.TTY), d.watch("a", token.TTY)
 	one.send(websocket.MessageBinary, "ls")
-	eventually(t, "the guest hears", func() bool { return m.heard() == "ls" })
+	m.untilHeard("ls")
 	two.send(websocket.MessageText, `{"resize":{"cols":120,"rows":40}}`)
 	two.send(websocket.MessageBinary, "\r\x00\xff")
-	eventually(t, "the guest hears both", func() bool { return m.heard() == "ls\r\x00\xff" })
+	m.untilHeard("ls\r\x00\xff")
 }
 
 // TestInputWaitsForAPort: a viewer may be there before the broker is at the port, after a restart of the host daemon.
@@ -55,7 +59,7 @@ func TestInputWaitsForAPort(t *testing.T) {
 	w := d.watch("a", token.TTY)
 	w.send(websocket.MessageBinary, "hello")
 	m.start()
-	eventually(t, "the guest hears", func() bool { return m.heard() == "hello" })
+	m.untilHeard("hello")
 }
 
 func TestWhatIsNoMessageEndsTheViewer(t *testing.T) {
@@ -80,37 +84,6 @@ func TestWhatIsNoMessageEndsTheViewer(t *testing.T) {
 	}
 }
 
-// TestGuestDoesNotWaitForAViewer: one that never reads is cut off; the guest's own pace is the host's.
-func TestGuestDoesNotWaitForAViewer(t *testing.T) {
-	d := newDesk(t)
-	d.config.Stall = time.Second
-	d.restart()
-	m := d.machine("a", 1)
-	d.broker.Attach("a")
-	d.attached(m)
-	stuck, good := d.watch("a", token.TTY), d.watch("a", token.TTY)
-	block := strings.Repeat(strings.Repeat("x", 1023)+"\n", 64)
-	go func() {
-		for range 24 << 4 { // 24 MiB: more than all buffers on the way
-			m.say(block)
-		}
-		m.say("done")
-	}()
-	// The other viewer may be cut off too where the machine is busy; it is the guest that must go on.
-	go good.end()
-	eventually(t, "the guest says all", func() bool {
-		data, err := os.ReadFile(m.log)
-		return err == nil && bytes.HasSuffix(data, []byte("done"))
-	})
-	eventually(t, "the viewer is cut off", func() bool {
-		return d.metric("freehold_console_viewers_dropped_total") >= 1
-	})
-	if end := stuck.end(); end.Code != websocket.StatusPolicyViolation && end.Code != -1 {
-		t.Errorf("%v", end)
-	}
-	d.watch("a", token.TTY).until("done")
-}
-
 func TestViewerStaysWhenTheMachineRestarts(t *testing.T) {
 	d := newDesk(t)
 	m := d.machine("a", 1)
@@ -122,7 +95,11 @@ func TestViewerStaysWhenTheMachineRestarts(t *testing.T) {
 	m.stop()
 	w.send(websocket.MessageBinary, "lost") // there is nobody to hear it
 	p := d.broker.port("a")
-	eventually(t, "the broker sees the end", func() bool { p.mu.Lock(); defer p.mu.Unlock(); return !p.connected })
+	wait.Until(t, "the broker sees the end", func() (string, bool) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return fmt.Sprintf("connected: %t", p.connected), !p.connected
+	})
 	m.say("said before anyone listened\n")
 	m.start()
 	d.broker.Attach("a")
@@ -132,7 +109,10 @@ func TestViewerStaysWhenTheMachineRestarts(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 	w.send(websocket.MessageBinary, "x")
-	eventually(t, "the guest hears", func() bool { return strings.HasSuffix(m.heard(), "x") })
+	wait.Until(t, "the guest hears", func() (string, bool) {
+		got := m.heard()
+		return got, strings.HasSuffix(got, "x")
+	})
 }
 
 // TestNothingIsLostOrSeenTwice restarts the broker while a guest counts.
@@ -270,10 +250,8 @@ func TestSilentViewerIsLetGo(t *testing.T) {
 	d.broker.Attach("a")
 	d.attached(m)
 	d.watch("a", token.TTY) // does not read, and so does not answer
-	gone := func() bool { return d.metric("freehold_console_viewers") == 0 }
-	eventually(t, "the viewer is let go", func() bool {
-		return d.metric("freehold_console_sessions_total") == 1 && gone()
-	})
+	d.untilMetric("freehold_console_sessions_total", 1)
+	d.untilMetric("freehold_console_viewers", 0)
 }
 
 func TestClosedBrokerTellsViewers(t *testing.T) {
@@ -325,5 +303,60 @@ func TestMissedIsWhatThePortDoesNotSay(t *testing.T) {
 	}
 	if got := missed([]byte("abc"), nil); string(got) != "abc" {
 		t.Errorf("a silent port: %q", got)
+	}
+}
+
+// scriptedConn calls step before each Read. An error from step replaces the read.
+type scriptedConn struct {
+	*net.UnixConn
+	reads int
+	step  func(read int) error
+}
+
+func (c *scriptedConn) Read(p []byte) (int, error) {
+	c.reads++
+	if err := c.step(c.reads); err != nil {
+		return 0, err
+	}
+	return c.UnixConn.Read(p)
+}
+
+func TestOutputAfterASilentStartIsShownOnce(t *testing.T) {
+	for name, c := range map[string]struct {
+		read int    // the read before which the guest writes
+		sent string // the part of the output that also reaches the socket
+	}{
+		"output as the settle period ends": {1, "one two"},
+		"QEMU accepts the connection late": {2, "two"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := newDesk(t)
+			m := d.machine("a", 1)
+			conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: m.socket})
+			if err != nil {
+				t.Fatal(err)
+			}
+			qemu := wait.Until(t, "the connection is accepted", func() (net.Conn, bool) {
+				m.mu.Lock()
+				defer m.mu.Unlock()
+				return m.client, m.client != nil
+			})
+			p := newPort(d.broker, "a")
+			p.drain(&scriptedConn{UnixConn: conn, step: func(read int) error {
+				if read == c.read {
+					_, err := io.WriteString(qemu, c.sent)
+					if err := errors.Join(err, os.WriteFile(m.log, []byte("one two"), 0o600), qemu.Close()); err != nil {
+						t.Error(err)
+					}
+				}
+				if read == 1 {
+					return os.ErrDeadlineExceeded
+				}
+				return nil
+			}})
+			if got := string(p.scrollback.bytes()); got != "one two" {
+				t.Errorf("scrollback = %q, want %q", got, "one two")
+			}
+		})
 	}
 }

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/coder/websocket"
 	"github.com/prometheus/client_golang/prometheus"
@@ -22,10 +21,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// patience is how long a test waits for what has to happen.
-const patience = 2 * time.Minute
 
 // desk is a host's folder and store, with a broker over them.
 type desk struct {
@@ -83,6 +80,14 @@ func (d *desk) metric(name string) (sum float64) {
 	return sum
 }
 
+func (d *desk) untilMetric(name string, want float64) {
+	d.t.Helper()
+	wait.Until(d.t, fmt.Sprint(name, " is ", want), func() (float64, bool) {
+		got := d.metric(name)
+		return got, got == want
+	})
+}
+
 // record stores a VM that runs.
 func (d *desk) record(id string, slot int) {
 	d.t.Helper()
@@ -115,12 +120,12 @@ func (d *desk) machine(id string, slot int) *machine {
 func (d *desk) attached(m *machine) {
 	d.t.Helper()
 	p := d.broker.port(m.id)
-	eventually(d.t, "the port is drained", func() bool {
+	wait.Until(d.t, "the port is drained", func() (string, bool) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		return p.connected && m.client != nil
+		return fmt.Sprintf("connected: %t, accepted: %t", p.connected, m.client != nil), p.connected && m.client != nil
 	})
 }
 
@@ -201,6 +206,14 @@ func (m *machine) heard() string {
 	return m.received.String()
 }
 
+func (m *machine) untilHeard(want string) {
+	m.t.Helper()
+	wait.Until(m.t, fmt.Sprintf("the guest receives %q", want), func() (string, bool) {
+		got := m.heard()
+		return got, got == want
+	})
+}
+
 // watcher is a viewer.
 type watcher struct {
 	t    *testing.T
@@ -227,7 +240,7 @@ func (d *desk) serve() string {
 
 func (d *desk) watch(id string, mode token.Mode) *watcher {
 	d.t.Helper()
-	ctx, cancel := context.WithTimeout(d.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(d.t.Context(), wait.Timeout)
 	d.t.Cleanup(cancel)
 	conn, resp, err := websocket.Dial(ctx, d.serve()+"/"+id+"?mode="+string(mode), nil)
 	if err != nil {
@@ -276,18 +289,6 @@ func (w *watcher) send(kind websocket.MessageType, data string) {
 }
 
 func tail(s string) string { return s[max(0, len(s)-200):] }
-
-// eventually waits for a condition.
-func eventually(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(patience); !is(); <-tick.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %s", what)
-		}
-	}
-}
 
 // keyring is a guest's agent that takes keys, or does not.
 type keyring struct {

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/coder/websocket"
@@ -22,6 +23,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // sshd is a guest's SSH server: it lets root in with the keys that the keyring has for the VM. Its shell says what size it
@@ -69,18 +71,17 @@ func (s *sshd) dial(_ context.Context, slot, port int) (net.Conn, error) {
 		return nil, err
 	}
 	defer l.Close()
-	go func() {
-		conn, err := l.Accept()
-		if err == nil {
-			s.serve(conn)
-		}
-	}()
 	conn, err := net.Dial("tcp", l.Addr().String())
-	if err == nil {
-		// The connection is made; Accept has it.
-		s.t.Cleanup(func() { conn.Close() })
+	if err != nil {
+		return nil, err
 	}
-	return conn, err
+	s.t.Cleanup(func() { conn.Close() })
+	accepted, err := l.Accept()
+	if err != nil {
+		return nil, err
+	}
+	go s.serve(accepted)
+	return conn, nil
 }
 
 func (s *sshd) serve(conn net.Conn) {
@@ -190,7 +191,10 @@ func TestShellIsTheViewersOwn(t *testing.T) {
 	w.send(websocket.MessageBinary, "hello")
 	w.until("heard hello\n")
 	// The key was needed for the login only.
-	eventually(t, "the guest has lost the key", func() bool { return len(guest.of("a")) == 0 && len(d.marks()) == 0 })
+	wait.Until(t, "the guest has lost the key", func() ([]string, bool) {
+		left := append(d.marks(), guest.of("a")...)
+		return left, len(left) == 0
+	})
 	other := d.watch("a", token.SSH)
 	other.send(websocket.MessageBinary, "exit")
 	if end := other.end(); end.Code != websocket.StatusNormalClosure {
@@ -206,45 +210,48 @@ func TestShellIsTheViewersOwn(t *testing.T) {
 }
 
 func TestShellNeedsAGuestThatLetsItIn(t *testing.T) {
-	d := newDesk(t)
-	d.config.LoginTimeout = 300 * time.Millisecond
-	s, guest := d.withSSHD("a")
-	d.machine("a", 1)
-	open := func() error {
-		_, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: token.SSH})
-		return err
-	}
-	guest.deaf = true
-	var problem *rest.Problem
-	if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
-		t.Errorf("a guest that takes no keys: %v", err)
-	}
-	d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { return nil, io.ErrUnexpectedEOF }
-	if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
-		t.Errorf("a guest without an SSH server: %v", err)
-	}
-	d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { c, _ := net.Pipe(); return c, nil }
-	if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
-		t.Errorf("a guest that says nothing: %v", err)
-	}
-	d.broker.cfg.Dial = s.dial
-	err := d.store.Update(t.Context(), func(tx store.Tx) error {
-		r, err := vm.Records.Get(tx, "a")
-		if err != nil {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDesk(t)
+		d.config.LoginTimeout = 300 * time.Millisecond
+		s, guest := d.withSSHD("a")
+		// No listener may stay open: virtual time stands still while a goroutine blocks on a socket.
+		d.record("a", 1)
+		open := func() error {
+			_, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: token.SSH})
 			return err
 		}
-		r.Status.State = vm.StateStopped
-		return vm.Records.Update(tx, r)
+		guest.deaf = true
+		var problem *rest.Problem
+		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
+			t.Errorf("a guest that takes no keys: %v", err)
+		}
+		d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { return nil, io.ErrUnexpectedEOF }
+		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
+			t.Errorf("a guest without an SSH server: %v", err)
+		}
+		d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { c, _ := net.Pipe(); return c, nil }
+		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
+			t.Errorf("a guest that says nothing: %v", err)
+		}
+		d.broker.cfg.Dial = s.dial
+		err := d.store.Update(t.Context(), func(tx store.Tx) error {
+			r, err := vm.Records.Get(tx, "a")
+			if err != nil {
+				return err
+			}
+			r.Status.State = vm.StateStopped
+			return vm.Records.Update(tx, r)
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := open(); !errors.Is(err, vm.ErrConflict) {
+			t.Errorf("a machine that does not run: %v", err)
+		}
+		if _, err := d.broker.Open(t.Context(), token.Grant{VM: "none", Mode: token.SSH}); !errors.Is(err, vm.ErrNotFound) {
+			t.Errorf("no machine: %v", err)
+		}
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := open(); !errors.Is(err, vm.ErrConflict) {
-		t.Errorf("a machine that does not run: %v", err)
-	}
-	if _, err := d.broker.Open(t.Context(), token.Grant{VM: "none", Mode: token.SSH}); !errors.Is(err, vm.ErrNotFound) {
-		t.Errorf("no machine: %v", err)
-	}
 }
 
 // TestKeysOfACrashAreSwept: what a killed host daemon left is taken away by the next one, when the guest can be told.
@@ -294,7 +301,7 @@ func TestHostsOwnConsole(t *testing.T) {
 	d := newDesk(t)
 	s, _ := d.withSSHD("a")
 	m := d.machine("a", 1)
-	ctx, cancel := context.WithTimeout(t.Context(), 2*patience)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	served := make(chan error, 1)
 	go func() { served <- d.broker.Run(ctx) }()
 	defer func() {
@@ -304,9 +311,12 @@ func TestHostsOwnConsole(t *testing.T) {
 		}
 	}()
 	path := SocketPath(d.base)
-	eventually(t, "the socket is there", func() bool {
+	wait.Until(t, "the socket is there", func() (any, bool) {
 		info, err := os.Stat(path)
-		return err == nil && info.Mode().Perm() == 0o600
+		if err != nil {
+			return err, false
+		}
+		return info.Mode(), info.Mode().Perm() == 0o600
 	})
 	d.broker.Attach("a")
 	d.attached(m)
@@ -315,18 +325,21 @@ func TestHostsOwnConsole(t *testing.T) {
 	out := &lockedBuffer{}
 	left := make(chan error, 1)
 	go func() { left <- AttachTerminal(ctx, path, "a", in, out) }()
-	eventually(t, "the console shows", func() bool { return out.String() == "login: " })
+	wait.Until(t, "the console shows", func() (string, bool) {
+		got := out.String()
+		return got, got == "login: "
+	})
 	if _, err := io.WriteString(typed, "root\r"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the guest hears", func() bool { return m.heard() == "root\r" })
+	m.untilHeard("root\r")
 	if _, err := io.WriteString(typed, "x\x1d"); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-left; err != nil {
 		t.Errorf("leaving: %v", err)
 	}
-	eventually(t, "the guest hears what came before", func() bool { return m.heard() == "root\rx" })
+	m.untilHeard("root\rx")
 	if err := AttachTerminal(ctx, path, "none", strings.NewReader(""), out); err == nil || !strings.Contains(err.Error(), "no such virtual machine") {
 		t.Errorf("%v", err)
 	}
@@ -335,10 +348,9 @@ func TestHostsOwnConsole(t *testing.T) {
 		t.Errorf("%v %q", err, shell.String())
 	}
 	// A machine that goes away ends its console.
-	viewers := func(n float64) func() bool { return func() bool { return d.metric("freehold_console_viewers") == n } }
-	eventually(t, "all have left", viewers(0))
+	d.untilMetric("freehold_console_viewers", 0)
 	go func() { left <- AttachTerminal(ctx, path, "a", strings.NewReader(""), out) }()
-	eventually(t, "the console is open", viewers(1))
+	d.untilMetric("freehold_console_viewers", 1)
 	if err := d.broker.Remove(ctx, "a"); err != nil {
 		t.Fatal(err)
 	}

@@ -2,24 +2,26 @@ package controller_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"freehold.dev/freehold/internal/kernel/reconcile"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // daemon is a controller that is run by the manager of controllers, on a simulated host.
 type daemon struct {
 	*vm.Manager
 	world *metaltest.World
-	store store.Store
 	c     *controller.Controller
 }
 
@@ -28,7 +30,7 @@ func startDaemon(t *testing.T) *daemon {
 	s := openStore(t, memoryDir(t))
 	manager := reconcile.New(s, nil, prometheus.NewRegistry())
 	wake := func(id string) { manager.Wake(controller.Name, id) }
-	d := &daemon{world: metaltest.New(), store: s}
+	d := &daemon{world: metaltest.New()}
 	ports := d.world.Ports(wake)
 	d.c = controller.New(controller.Config{Store: s, Ports: ports, Wake: wake, UIDBase: uidBase})
 	d.Manager = vm.NewManager(vm.ManagerConfig{Store: s, Host: ports.Host, Guest: ports.Guest, UIDBase: uidBase, Architecture: "amd64", Wake: wake})
@@ -48,38 +50,17 @@ func startDaemon(t *testing.T) *daemon {
 	return d
 }
 
-// await waits until the VM's record is as is asked, or gone where that is asked for.
-func (d *daemon) await(t *testing.T, id string, f func(*vm.Record) bool) {
+// until waits until ok accepts the record of each VM. The record of a deleted VM is nil.
+func (d *daemon) until(t *testing.T, ids []string, ok func(*vm.Record) bool) {
 	t.Helper()
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	w, err := d.store.Watch(ctx, 0, store.Query{Kind: vm.Records.Kind.Name, Name: id})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer w.Close()
-	for {
-		b, err := w.Next(ctx)
-		if err != nil {
-			r, _ := d.Get(t.Context(), id)
-			t.Fatalf("waiting for %s, which is %s: %v", id, describe(r.Status), err)
-		}
-		if b.Initial && len(b.Events) == 0 && f(nil) {
-			return
-		}
-		for _, e := range b.Events {
-			r, err := vm.Records.Decode(e.Object)
-			if err != nil {
+	for _, id := range ids {
+		wait.Until(t, id+" reaches the expected state", func() (*vm.Record, bool) {
+			r, err := d.Get(t.Context(), id)
+			if err != nil && !errors.Is(err, vm.ErrNotFound) {
 				t.Fatal(err)
 			}
-			if e.Type == store.Deleted {
-				r = nil
-			}
-			if f(r) {
-				return
-			}
-		}
+			return r, ok(r)
+		})
 	}
 }
 
@@ -92,49 +73,51 @@ func ready(state vm.State) func(*vm.Record) bool {
 
 // TestManyVMsLiveTheirLives goes through a life of several VMs at once, each woken by what happens to it.
 func TestManyVMsLiveTheirLives(t *testing.T) {
-	d := startDaemon(t)
-	d.world.Have(declared().Image)
-	for i := range 6 {
-		id := fmt.Sprint("vm-", i)
-		t.Run(id, func(t *testing.T) {
-			t.Parallel()
-			ctx := t.Context()
-			r, err := d.Create(ctx, id, declared())
-			if err != nil {
+	synctest.Test(t, func(t *testing.T) {
+		d, ctx := startDaemon(t), t.Context()
+		d.world.Have(declared().Image)
+		ids := []string{"vm-0", "vm-1", "vm-2", "vm-3", "vm-4", "vm-5"}
+		each := func(change func(id string) error) {
+			t.Helper()
+			var all sync.WaitGroup
+			errs := make([]error, len(ids))
+			for i, id := range ids {
+				all.Go(func() { errs[i] = change(id) })
+			}
+			all.Wait()
+			if err := errors.Join(errs...); err != nil {
 				t.Fatal(err)
 			}
-			for step := range 2 {
-				d.await(t, id, ready(vm.StateRunning))
-				d.world.PowerOff(id)
-				d.await(t, id, ready(vm.StateStopped))
-				if _, err := d.Restart(ctx, id); err != nil {
-					t.Fatal(err)
-				}
-				d.await(t, id, ready(vm.StateRunning))
-				d.world.Die(id)
-				d.await(t, id, func(r *vm.Record) bool { return r.Status.State == vm.StateFailed })
-				if _, err := d.SetPower(ctx, id, vm.PowerPaused); err != nil {
-					t.Fatal(err)
-				}
-				d.await(t, id, ready(vm.StatePaused))
-				if _, err := d.SetPower(ctx, id, vm.PowerRunning); err != nil {
-					t.Fatal(err)
-				}
-				if _, _, err := d.SetMetadata(ctx, id, map[string]string{"step": fmt.Sprint(step)}); err != nil {
-					t.Fatal(err)
-				}
+		}
+		each(func(id string) error { _, err := d.Create(ctx, id, declared()); return err })
+		for step := range 2 {
+			d.until(t, ids, ready(vm.StateRunning))
+			each(func(id string) error { d.world.PowerOff(id); return nil })
+			d.until(t, ids, ready(vm.StateStopped))
+			each(func(id string) error { _, err := d.Restart(ctx, id); return err })
+			d.until(t, ids, ready(vm.StateRunning))
+			each(func(id string) error { d.world.Die(id); return nil })
+			d.until(t, ids, func(r *vm.Record) bool { return r.Status.State == vm.StateFailed })
+			each(func(id string) error { _, err := d.SetPower(ctx, id, vm.PowerPaused); return err })
+			d.until(t, ids, ready(vm.StatePaused))
+			each(func(id string) error { _, err := d.SetPower(ctx, id, vm.PowerRunning); return err })
+			each(func(id string) error {
+				_, _, err := d.SetMetadata(ctx, id, map[string]string{"step": fmt.Sprint(step)})
+				return err
+			})
+		}
+		d.until(t, ids, ready(vm.StateRunning))
+		records, err := d.List(ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		each(func(id string) error { return d.Delete(ctx, id) })
+		d.until(t, ids, func(r *vm.Record) bool { return r == nil })
+		for _, r := range records {
+			if left := d.world.Left(r.Name, r.Spec.Slot); len(left) > 0 {
+				t.Errorf("left: %v", left)
 			}
-			d.await(t, id, ready(vm.StateRunning))
-			if err := d.Delete(ctx, id); err != nil {
-				t.Fatal(err)
-			}
-			d.await(t, id, func(r *vm.Record) bool { return r == nil })
-			if left := d.world.Left(id, r.Spec.Slot); len(left) > 0 {
-				t.Fatalf("left: %v", left)
-			}
-		})
-	}
-	t.Cleanup(func() {
+		}
 		if v := d.world.Violations(); len(v) > 0 {
 			t.Fatalf("it happened that %v", v)
 		}

@@ -13,9 +13,10 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // fakeAgent speaks as qemu-ga does, over the socket of slot 3. It begins with what an earlier client has left.
@@ -113,9 +114,10 @@ func (a *fakeAgent) last() []string {
 	return a.sets[len(a.sets)-1]
 }
 
-func soon(t *testing.T) context.Context {
+// bounded returns a context that expires after wait.Timeout.
+func bounded(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -134,14 +136,14 @@ func TestTheAgentSetsTheKeys(t *testing.T) {
 			agent.stale = stale
 			agent.run()
 			data := fullData()
-			if !guests.Apply(soon(t), data) {
+			if !guests.Apply(bounded(t), data) {
 				t.Fatal("the keys are not applied")
 			}
 			if diff := cmp.Diff(data.SSHKeys, agent.last()); diff != "" {
 				t.Errorf("keys (-want +got):\n%s", diff)
 			}
 			data.Version, data.SSHKeys = 8, nil
-			if !guests.Apply(soon(t), data) || len(agent.last()) != 0 {
+			if !guests.Apply(bounded(t), data) || len(agent.last()) != 0 {
 				t.Errorf("no keys are %q", agent.last())
 			}
 		})
@@ -151,17 +153,17 @@ func TestTheAgentSetsTheKeys(t *testing.T) {
 func TestSessionKeysAreBesideTheDeclaredOnes(t *testing.T) {
 	guests, base := newGuests(t)
 	agent := startAgent(t, base).run()
-	if guests.SetSessionKeys(soon(t), "web-1", []string{"ssh-ed25519 early"}) {
+	if guests.SetSessionKeys(bounded(t), "web-1", []string{"ssh-ed25519 early"}) {
 		t.Error("a VM that is not known has keys")
 	}
 	data := fullData()
-	if !guests.Apply(soon(t), data) {
+	if !guests.Apply(bounded(t), data) {
 		t.Fatal("the keys are not applied")
 	}
 	if want := append(data.SSHKeys[:2:2], "ssh-ed25519 early"); !cmp.Equal(agent.last(), want) {
 		t.Errorf("keys %q", agent.last())
 	}
-	if !guests.SetSessionKeys(soon(t), "web-1", nil) || !cmp.Equal(agent.last(), data.SSHKeys) {
+	if !guests.SetSessionKeys(bounded(t), "web-1", nil) || !cmp.Equal(agent.last(), data.SSHKeys) {
 		t.Errorf("keys after the session %q", agent.last())
 	}
 }
@@ -187,8 +189,11 @@ func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
 			read(s)
 			data.Version, data.SSHKeys = 8, append(data.SSHKeys, "ssh-ed25519 new")[1:]
 			applied := make(chan bool)
-			go func() { applied <- guests.Apply(soon(t), data) }()
-			waitFor(t, func() bool { _, body := s.get("/v1/generation"); return body == "8\n" })
+			go func() { applied <- guests.Apply(bounded(t), data) }()
+			wait.Until(t, "generation 8 is served", func() (string, bool) {
+				_, body := s.get("/v1/generation")
+				return body, body == "8\n"
+			})
 			select {
 			case <-applied:
 				t.Fatal("applied before the guest has read it")
@@ -202,29 +207,16 @@ func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
 	}
 }
 
-func waitFor(t *testing.T, f func() bool) {
-	t.Helper()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for ctx := soon(t); !f(); {
-		select {
-		case <-ctx.Done():
-			t.Fatal("waited in vain")
-		case <-tick.C:
-		}
-	}
-}
-
 func TestNobodyIsWaitedForWhereNothingRuns(t *testing.T) {
 	guests, base := newGuests(t)
-	if guests.Apply(soon(t), fullData()) {
+	if guests.Apply(bounded(t), fullData()) {
 		t.Error("applied without a process")
 	}
 	// A socket without a process behind it is what a killed one leaves.
 	agent := startAgent(t, base)
 	agent.l.(*net.UnixListener).SetUnlinkOnClose(false)
 	_ = agent.l.Close()
-	if guests.Apply(soon(t), fullData()) {
+	if guests.Apply(bounded(t), fullData()) {
 		t.Error("applied by a dead process")
 	}
 }
@@ -274,11 +266,11 @@ func TestRemoveEndsTheWaiting(t *testing.T) {
 	agent.refuse = "no"
 	agent.run()
 	applied := make(chan bool)
-	go func() { applied <- guests.Apply(soon(t), fullData()) }()
-	waitFor(t, func() bool {
+	go func() { applied <- guests.Apply(bounded(t), fullData()) }()
+	wait.Until(t, "the agent refuses a command", func() (int, bool) {
 		agent.mu.Lock()
 		defer agent.mu.Unlock()
-		return agent.refused > 0
+		return agent.refused, agent.refused > 0
 	})
 	if err := guests.Remove(t.Context(), "web-1"); err != nil {
 		t.Fatal(err)

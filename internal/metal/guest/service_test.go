@@ -9,13 +9,12 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"time"
+
+	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/metal/guest"
-	"github.com/google/go-cmp/cmp"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-const patience = 90 * time.Second
 
 // served is the metadata service as the guest of one VM reaches it.
 type served struct {
@@ -42,7 +41,7 @@ func serve(t *testing.T, guests *guest.Guests, id string) served {
 
 func (s served) do(method, path string, header map[string]string) (*http.Response, string) {
 	s.t.Helper()
-	ctx, cancel := context.WithTimeout(s.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(s.t.Context(), wait.Timeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, method, s.base+path, nil)
 	if err != nil {

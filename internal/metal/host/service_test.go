@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
@@ -17,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const peerKey = "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA="
@@ -119,28 +121,31 @@ func request(t *testing.T) SyncRequest {
 }
 
 func TestSyncIsInForceAfterFailuresAndRestarts(t *testing.T) {
-	s := openStore(t)
-	w := &world{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
-	service := newService(t, s, w, nil)
-	run(t, service)
-	if _, err := service.Sync(t.Context(), request(t)); err != nil {
-		t.Fatal(err)
-	}
-	for range 3 {
-		<-w.calls
-	}
-	w.mu.Lock()
-	w.fail = nil
-	w.mu.Unlock()
-	for len(w.names()) == 0 {
-		<-w.calls
-	}
-	again := &world{calls: make(chan struct{}, 1000)}
-	run(t, newService(t, s, again, nil))
-	<-again.calls
-	if got := again.names(); len(got) != 1 || got[0] != "host-2" {
-		t.Errorf("after a restart the peers are %v", got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := openStore(t)
+		w := &world{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
+		service := newService(t, s, w, nil)
+		run(t, service)
+		if _, err := service.Sync(t.Context(), request(t)); err != nil {
+			t.Fatal(err)
+		}
+		for range 3 {
+			wait.Receive(t, "the service configures the mesh", w.calls)
+		}
+		w.mu.Lock()
+		w.fail = nil
+		w.mu.Unlock()
+		wait.Until(t, "the peers are applied", func() ([]string, bool) {
+			names := w.names()
+			return names, len(names) > 0
+		})
+		again := &world{calls: make(chan struct{}, 1000)}
+		run(t, newService(t, s, again, nil))
+		wait.Receive(t, "the service configures the mesh", again.calls)
+		if got := again.names(); len(got) != 1 || got[0] != "host-2" {
+			t.Errorf("after a restart the peers are %v", got)
+		}
+	})
 }
 
 func TestRefusedSyncChangesNothing(t *testing.T) {
@@ -173,7 +178,7 @@ func TestRefusedSyncChangesNothing(t *testing.T) {
 		})
 	}
 	run(t, service)
-	<-w.calls
+	wait.Receive(t, "the service configures the mesh", w.calls)
 	if got := w.names(); len(got) != 1 {
 		t.Errorf("the peers are %v", got)
 	}

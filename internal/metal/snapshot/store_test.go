@@ -1,3 +1,5 @@
+//go:build integration
+
 package snapshot_test
 
 import (
@@ -35,6 +37,7 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot/s3/s3test"
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const (
@@ -273,19 +276,13 @@ func (w *world) create() snapshot.Snapshot {
 // wait waits until the snapshot is as it should be.
 func (w *world) wait(id string, cond func(snapshot.Snapshot) bool) snapshot.Snapshot {
 	w.t.Helper()
-	for deadline := time.Now().Add(3 * time.Minute); ; {
+	return wait.Until(w.t, "snapshot "+id+" reaches the expected state", func() (snapshot.Snapshot, bool) {
 		s, err := w.snapshots.Get(w.t.Context(), id)
 		if err != nil {
 			w.t.Fatal(err)
 		}
-		if cond(s) {
-			return s
-		}
-		if time.Now().After(deadline) {
-			w.t.Fatalf("the snapshot is %+v, error %+v", s, s.Error)
-		}
-		<-time.After(10 * time.Millisecond)
-	}
+		return s, cond(s)
+	})
 }
 
 func staged(s snapshot.Snapshot) bool {
@@ -471,7 +468,7 @@ func (w *world) gone(id string) {
 	if _, err := w.snapshots.Get(w.t.Context(), id); !errors.Is(err, snapshot.ErrNotFound) {
 		w.t.Errorf("a deleted snapshot: %v", err)
 	}
-	for deadline := time.Now().Add(2 * time.Minute); ; {
+	wait.Until(w.t, "no snapshot records remain", func() (int, bool) {
 		n := 0
 		err := w.db.View(w.t.Context(), func(r store.Reader) error {
 			l, err := r.List(store.Query{Kind: snapshot.Records.Kind.Name})
@@ -481,14 +478,8 @@ func (w *world) gone(id string) {
 		if err != nil {
 			w.t.Fatal(err)
 		}
-		if n == 0 {
-			break
-		}
-		if time.Now().After(deadline) {
-			w.t.Fatal("its record stays")
-		}
-		<-time.After(10 * time.Millisecond)
-	}
+		return n, n == 0
+	})
 	entries, err := os.ReadDir(filepath.Join(w.base, "snapshots"))
 	if err != nil || len(entries) != 0 || w.held() != 0 || w.pool.Held("snapshot/"+id) != 0 {
 		w.t.Errorf("left: %v, %d holders, %d bytes, %v", entries, w.held(), w.pool.Held("snapshot/"+id), err)
@@ -558,22 +549,19 @@ func TestUploadGoesOnAfterKills(t *testing.T) {
 	w := newWorld(t)
 	s := w.create()
 	w.upload(s.ID, w.begin())
-	kills := 6
-	if testing.Short() {
-		kills = 3
-	}
+	const kills = 6
 	for i := 0; i < kills; i++ {
 		w.end()
 		// The daemon is killed while it sends, or when the server has answered and it may or may not know.
 		request, answered := 1+rand.IntN(3), rand.IntN(2) == 0
-		cmd := exec.Command(os.Args[0])
+		cmd := exec.CommandContext(t.Context(), os.Args[0])
 		cmd.Env = append(os.Environ(), childBase+"="+w.base)
 		var out bytes.Buffer
 		cmd.Stderr = &out
 		killed := make(chan struct{})
 		var once sync.Once
 		seen := 0
-		strike := func() { once.Do(func() { cmd.Process.Kill(); close(killed) }) }
+		strike := func() { once.Do(func() { close(killed); cmd.Process.Kill() }) }
 		w.proxy.set(func() {
 			w.proxy.meddle = func(_ http.ResponseWriter, r *http.Request) bool {
 				if r.Method != http.MethodPut {
@@ -600,6 +588,7 @@ func TestUploadGoesOnAfterKills(t *testing.T) {
 				}
 			}
 		})
+		completed := w.completed(strike)
 		w.proxy.mu.Lock()
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
@@ -607,18 +596,16 @@ func TestUploadGoesOnAfterKills(t *testing.T) {
 		w.proxy.mu.Unlock()
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
+		err := wait.Receive(t, fmt.Sprintf("round %d: the daemon uploads and is killed", i), ended)
 		select {
 		case <-killed:
-			<-ended
-		case err := <-ended:
+		default:
 			t.Fatalf("the daemon ended by itself: %v %s", err, &out)
-		case <-w.completed():
-			cmd.Process.Kill()
-			<-ended
+		}
+		select {
+		case <-completed:
 			i = kills // nothing is left to be sent
-		case <-time.After(3 * time.Minute):
-			cmd.Process.Kill()
-			t.Fatalf("round %d: the daemon does not send: %s", i, &out)
+		default:
 		}
 		w.proxy.set(func() { w.proxy.meddle, w.proxy.after = nil, nil })
 		w.start()
@@ -644,8 +631,9 @@ func TestUploadGoesOnAfterKills(t *testing.T) {
 	w.verify(got)
 }
 
-// completed tells when the object is whole, which may be before the last kill.
-func (w *world) completed() <-chan struct{} {
+// completed closes the returned channel and calls then once the last object is complete, which may
+// be before the last kill.
+func (w *world) completed(then func()) <-chan struct{} {
 	done := make(chan struct{})
 	w.proxy.set(func() {
 		w.proxy.answer = func(r *http.Response) error {
@@ -654,6 +642,7 @@ func (w *world) completed() <-chan struct{} {
 				case <-done:
 				default:
 					close(done)
+					then()
 				}
 			}
 			return nil
@@ -906,15 +895,10 @@ func TestUnusedSnapshotIsRemovedAfterTwoDays(t *testing.T) {
 	w.mu.Unlock()
 	w.start()
 	w.launch()
-	for deadline := time.Now().Add(2 * time.Minute); ; {
-		if _, err := w.snapshots.Get(t.Context(), s.ID); errors.Is(err, snapshot.ErrNotFound) {
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatal("it stays")
-		}
-		<-time.After(10 * time.Millisecond)
-	}
+	wait.Until(t, "the snapshot expires", func() (snapshot.Snapshot, bool) {
+		got, err := w.snapshots.Get(t.Context(), s.ID)
+		return got, errors.Is(err, snapshot.ErrNotFound)
+	})
 	w.gone(s.ID)
 }
 

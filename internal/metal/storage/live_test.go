@@ -1,3 +1,5 @@
+//go:build integration
+
 package storage_test
 
 import (
@@ -11,12 +13,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestMain(m *testing.M) { qemutest.Main(m, nil) }
@@ -70,13 +72,11 @@ func TestDiskOfALivingGuestIsSealedAndFlattenedWhileItWrites(t *testing.T) {
 	}
 	flat := func() {
 		t.Helper()
-		for deadline := time.Now().Add(qemutest.Patience); ensure().Depth != 1; {
-			if time.Now().After(deadline) {
-				t.Fatal("the chain stays long")
-			}
+		wait.Until(t, "the chain is flat", func() (vm.Disk, bool) {
 			disks.Flatten(t.Context())
-			<-time.After(10 * time.Millisecond)
-		}
+			d := ensure()
+			return d, d.Depth == 1
+		})
 	}
 	var sealed []storage.Sealed
 	for seed := range 3 {

@@ -19,6 +19,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"freehold.dev/freehold/internal/talosim/kubeapi"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 type api struct {
@@ -161,13 +162,9 @@ func TestWatchTellsEveryChangeOnceInOrder(t *testing.T) {
 	update(cm)
 	update(old)
 	for _, want := range []string{"ADDED mine", "MODIFIED mine", "DELETED mine", "DELETED old"} {
-		select {
-		case ev := <-w.ResultChan():
-			if got := string(ev.Type) + " " + ev.Object.(*corev1.ConfigMap).Name; got != want {
-				t.Errorf("event %s, want %s", got, want)
-			}
-		case <-time.After(60 * time.Second):
-			t.Fatalf("no %s", want)
+		ev := wait.Receive(t, want, w.ResultChan())
+		if got := string(ev.Type) + " " + ev.Object.(*corev1.ConfigMap).Name; got != want {
+			t.Errorf("event %s, want %s", got, want)
 		}
 	}
 	if _, err := cms.Watch(t.Context(), metav1.ListOptions{ResourceVersion: "1"}); err != nil && !apierrors.IsResourceExpired(err) && !apierrors.IsGone(err) {
@@ -181,7 +178,7 @@ func TestInformersSync(t *testing.T) {
 	informer := factory.Core().V1().Namespaces()
 	lister := informer.Lister()
 	informer.Informer()
-	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	factory.Start(ctx.Done())
 	for typ, ok := range factory.WaitForCacheSync(ctx.Done()) {

@@ -18,7 +18,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
+
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // Kind is a way to boot.
@@ -31,9 +32,6 @@ const (
 	UEFI    Kind = "uefi"    // the boot disk, by OVMF
 	BIOS    Kind = "bios"    // the boot disk, by SeaBIOS
 )
-
-// deadline bounds each wait: emulation on a busy machine is slow.
-const deadline = 5 * time.Minute
 
 // Options are what differs from a guest without a seed.
 type Options struct {
@@ -96,7 +94,7 @@ func Start(t testing.TB, o Options) *Machine {
 			t.Logf("console:\n%s\nqemu: %s", m.Console(), complaints.String())
 		}
 	})
-	m.until("the guest is ready", func() error {
+	m.Until("the guest is ready", func() error {
 		if !strings.Contains(m.Console(), " is ready: ") {
 			return errors.New("it has not said so")
 		}
@@ -191,7 +189,7 @@ func (m *Machine) Console() string {
 func (m *Machine) Get(path string) string {
 	m.t.Helper()
 	var body string
-	m.until("GET "+path, func() error {
+	m.Until("GET "+path, func() error {
 		request, err := http.NewRequestWithContext(m.t.Context(), http.MethodGet, "http://"+m.http+path, nil)
 		if err != nil {
 			return err
@@ -232,37 +230,23 @@ func (m *Machine) SSH() string { return m.ssh }
 func (m *Machine) PowerOff() {
 	m.t.Helper()
 	m.execute(filepath.Join(filepath.Dir(m.AgentSocket), "qmp.sock"), `{"execute":"system_powerdown"}`)
-	select {
-	case <-m.ended:
-	case <-time.After(deadline):
-		m.t.Fatal("the guest ignores the power button")
-	}
+	wait.Receive(m.t, "the guest powers off", m.ended)
 }
 
-// Until waits until f answers nil.
+// Until waits until f returns nil. It fails the test at once if QEMU exits.
 func (m *Machine) Until(what string, f func() error) {
 	m.t.Helper()
-	m.until(what, f)
-}
-
-func (m *Machine) until(what string, f func() error) {
-	m.t.Helper()
-	limit := time.After(deadline)
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-	for {
+	wait.NoError(m.t, what, func() error {
 		err := f()
-		if err == nil {
-			return
-		}
 		select {
 		case <-m.ended:
-			m.t.Fatalf("%s: %v; qemu has ended", what, err)
-		case <-limit:
-			m.t.Fatalf("%s: %v", what, err)
-		case <-tick.C:
+			if err != nil {
+				m.t.Fatalf("%s: %v; QEMU has exited", what, err)
+			}
+		default:
 		}
-	}
+		return err
+	})
 }
 
 // findPorts asks QEMU which ports of the host lead to the guest's.

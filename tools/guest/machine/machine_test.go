@@ -1,17 +1,15 @@
+//go:build integration
+
 package machine_test
 
 import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
-	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
 
 	"freehold.dev/freehold/tools/guest/machine"
-	"golang.org/x/crypto/ssh"
 )
 
 type description struct {
@@ -30,13 +28,13 @@ func describe(t *testing.T, m *machine.Machine) description {
 	return d
 }
 
-// Each way to boot comes to the same guest. That of a kernel on PCI is the one that goes on after a reboot; how a hypervisor
-// boots the disk by its own loader is among the tests of that.
-func TestEveryWayToBootComesToTheSameGuest(t *testing.T) {
-	kinds := []machine.Kind{machine.MicroVM, machine.BIOS, machine.UEFI}
-	if testing.Short() {
-		kinds = kinds[:1]
-	}
+// The soak tier covers the other boot methods.
+func TestMicroVMBootsTheGuest(t *testing.T) {
+	bootEach(t, machine.MicroVM)
+}
+
+func bootEach(t *testing.T, kinds ...machine.Kind) {
+	t.Helper()
 	for _, kind := range kinds {
 		t.Run(string(kind), func(t *testing.T) {
 			t.Parallel()
@@ -76,76 +74,6 @@ func check(t *testing.T, m *machine.Machine) {
 	m.Until("a shell on the console", func() error {
 		if !strings.Contains(m.Console(), "root@guest:~# ") {
 			return errors.New("no prompt")
-		}
-		return nil
-	})
-}
-
-// hostKey is the key that the guest's SSH server shows.
-func hostKey(t *testing.T, m *machine.Machine) string {
-	t.Helper()
-	var shown string
-	m.Until("the SSH server's key", func() error {
-		_, err := ssh.Dial("tcp", m.SSH(), &ssh.ClientConfig{User: "root", HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
-			shown = ssh.FingerprintSHA256(key)
-			return nil
-		}})
-		if err == nil {
-			t.Fatal("the guest lets everybody in")
-		}
-		if shown == "" {
-			return err
-		}
-		return nil
-	})
-	return shown
-}
-
-// What a guest keeps over a reboot: its log goes on where it was, numbered without a gap, and its SSH server is the same.
-func TestAGuestGoesOnAfterAReboot(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal starts such guests again")
-	}
-	t.Parallel()
-	disk := filepath.Join(t.TempDir(), "disk.qcow2")
-	first := machine.Start(t, machine.Options{Kind: machine.Q35, Disk: disk})
-	check(t, first)
-	first.Post("/log?interval=1ms")
-	waitForLines(t, first, 10)
-	key := hostKey(t, first)
-	first.PowerOff()
-
-	second := machine.Start(t, machine.Options{Kind: machine.Q35, Disk: disk})
-	waitForLines(t, second, 30)
-	if again := hostKey(t, second); again != key {
-		t.Errorf("the SSH server's key was %s, and is %s", key, again)
-	}
-	boots := map[string]bool{}
-	for i, line := range strings.Split(second.Get("/log/lines"), "\n") {
-		fields := strings.Fields(line)
-		if len(fields) != 3 || fields[0] != strconv.Itoa(i+1) {
-			t.Fatalf("line %d is %q", i+1, line)
-		}
-		boots[fields[1]] = true
-	}
-	if len(boots) != 2 || !boots[describe(t, second).BootID] {
-		t.Errorf("boots in the log: %v", boots)
-	}
-}
-
-func waitForLines(t *testing.T, m *machine.Machine, n int64) {
-	t.Helper()
-	m.Until("lines in the log", func() error {
-		var status struct {
-			On    bool
-			Last  int64
-			Error string
-		}
-		if err := json.Unmarshal([]byte(m.Get("/log")), &status); err != nil {
-			return err
-		}
-		if status.Last < n || !status.On {
-			return fmt.Errorf("%+v", status)
 		}
 		return nil
 	})

@@ -10,13 +10,13 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // The test program is also the supervisor and the host of streams.
@@ -31,8 +31,6 @@ func TestMain(m *testing.M) {
 	}
 	os.Exit(m.Run())
 }
-
-const patience = 5 * time.Minute
 
 // runLog is what a run said.
 type runLog struct {
@@ -108,22 +106,21 @@ func (n *node) start(content string) engine.Run {
 
 func (n *node) ready(r engine.Run) {
 	n.t.Helper()
-	select {
-	case <-r.Ready():
-	case <-r.Done():
-		n.t.Fatalf("the stream ended: %+v", r.Err())
-	case <-time.After(patience):
-		n.t.Fatal("the stream does not get ready")
-	}
+	wait.Until(n.t, "the stream is ready", func() (*runLog, bool) {
+		select {
+		case <-r.Ready():
+			return &n.log, true
+		case <-r.Done():
+			n.t.Fatalf("the stream ended: %+v", r.Err())
+		default:
+		}
+		return &n.log, false
+	})
 }
 
 func (n *node) ended(r engine.Run) {
 	n.t.Helper()
-	select {
-	case <-r.Done():
-	case <-time.After(patience):
-		n.t.Fatal("the stream does not end")
-	}
+	wait.Receive(n.t, "the stream ends", r.Done())
 }
 
 func (n *node) stop(r engine.Run) {

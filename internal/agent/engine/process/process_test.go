@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestMain(m *testing.M) {
@@ -24,8 +26,6 @@ func TestMain(m *testing.M) {
 	}
 	os.Exit(m.Run())
 }
-
-const patience = 5 * time.Minute
 
 type log struct {
 	mu    sync.Mutex
@@ -38,16 +38,13 @@ func (l *log) add(source, line string) {
 	l.lines = append(l.lines, source+" "+line)
 }
 
-func (l *log) has(line string) bool {
+func (l *log) get() []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, got := range l.lines {
-		if got == line {
-			return true
-		}
-	}
-	return false
+	return slices.Clone(l.lines)
 }
+
+func (l *log) has(line string) bool { return slices.Contains(l.get(), line) }
 
 func newEngine(t *testing.T) *process.Engine {
 	t.Helper()
@@ -85,26 +82,18 @@ func start(t *testing.T, content string, out *log) engine.Run {
 	return r
 }
 
-func wait(t *testing.T, c <-chan struct{}, what string) {
-	t.Helper()
-	select {
-	case <-c:
-	case <-time.After(patience):
-		t.Fatal("waited in vain for ", what)
-	}
-}
-
 func TestProgramRunsUntilItIsStopped(t *testing.T) {
 	var out log
-	r := start(t, `{"command": "sh", "args": ["-c", "trap 'echo drained; exit 0' INT; while :; do sleep 0.05; done"], "stop_signal": "INT", "ready_after": "100ms"}`, &out)
-	wait(t, r.Ready(), "ready")
+	r := start(t, `{"command": "sh", "args": ["-c", "trap 'echo drained; exit 0' INT; echo up; while :; do sleep 0.05; done"], "stop_signal": "INT", "ready_after": "100ms"}`, &out)
+	wait.Receive(t, "ready", r.Ready())
+	wait.Until(t, "the signal handler is installed", func() ([]string, bool) { return out.get(), out.has("stdout up") })
 	if m := r.Metrics(); m.UptimeSeconds <= 0 || m.LagMessages != -1 || m.MemoryBytes <= 0 {
 		t.Errorf("metrics = %+v", m)
 	}
 	if err := r.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	wait(t, r.Done(), "the end")
+	wait.Receive(t, "the end", r.Done())
 	if f := r.Err(); f != nil {
 		t.Errorf("a stopped run failed: %+v", f)
 	}
@@ -118,16 +107,16 @@ func TestSecretsReachTheEnvironmentAndTheAgentsOwnDoNot(t *testing.T) {
 	folder := t.TempDir()
 	r := start(t, `
 command: /bin/sh
-args: ["-c", 'printf %s "$PASSWORD" > password; env | grep -c ^FREEHOLD_SECRET; echo in $(pwd) $PORT']
+args: ["-c", 'printf %s "$PASSWORD" > password; case $(env) in *FREEHOLD_SECRET*) ;; *) echo no secrets;; esac; echo in $(pwd) $PORT']
 env: {PASSWORD: "${secret:password}", PORT: 8080}
 workdir: `+folder+`
 restart: never
 `, &out)
-	wait(t, r.Done(), "the end")
+	wait.Receive(t, "the end", r.Done())
 	if got, err := os.ReadFile(filepath.Join(folder, "password")); err != nil || string(got) != "hunter2 \"$x\"\nline" {
 		t.Errorf("the secret arrived as %q, %v", got, err)
 	}
-	if !out.has("stdout 0") || !out.has("stdout in "+folder+" 8080") {
+	if !out.has("stdout no secrets") || !out.has("stdout in "+folder+" 8080") {
 		t.Errorf("output: %v", out.lines)
 	}
 	if f := r.Err(); f != nil {
@@ -159,7 +148,7 @@ func TestEndOfAProgramIsJudgedByItsRestartPolicy(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			wait(t, r.Done(), "the end")
+			wait.Receive(t, "the end", r.Done())
 			switch f := r.Err(); {
 			case tt.class == finished && f != nil, tt.class != finished && (f == nil || f.Class != tt.class || f.Code != tt.code):
 				t.Errorf("failure = %+v, want %s %s", f, tt.class, tt.code)

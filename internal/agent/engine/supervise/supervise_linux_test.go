@@ -1,12 +1,12 @@
 package supervise_test
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // The test program is also the shim, and an agent that gets killed.
@@ -24,14 +25,17 @@ func TestMain(m *testing.M) {
 		switch os.Args[1] {
 		case "supervise":
 			os.Exit(supervise.Main())
+		case "setsid": // setsid(1) is not part of coreutils
+			if _, err := syscall.Setsid(); err == nil {
+				_ = syscall.Exec(os.Args[2], os.Args[2:], os.Environ())
+			}
+			os.Exit(1)
 		case "agent", "stopping agent":
 			os.Exit(agent(os.Args[2], os.Args[3], os.Args[1] != "agent"))
 		}
 	}
 	os.Exit(m.Run())
 }
-
-const patience = 5 * time.Minute
 
 func newSupervisor() (*supervise.Supervisor, error) {
 	return supervise.New(supervise.Config{Command: testkit.Again("supervise")})
@@ -67,7 +71,7 @@ func agent(token, script string, stop bool) int {
 func shell(token, script string, output func(source, line string)) supervise.Program {
 	return supervise.Program{
 		Token: token, Argv: []string{"/bin/sh", "-c", script}, Env: []string{"PATH=" + os.Getenv("PATH")},
-		StopSignal: syscall.SIGTERM, StopTimeout: patience, StopGroup: true, Output: output,
+		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Output: output,
 	}
 }
 
@@ -89,20 +93,16 @@ func (l *lines) get() []string {
 	return append([]string(nil), l.all...)
 }
 
-// await answers the rest of the first line with a prefix.
-func (l *lines) await(t *testing.T, prefix string) string {
+// untilLine waits for a line with the prefix and returns the rest of it.
+func (l *lines) untilLine(t *testing.T, prefix string) string {
 	t.Helper()
-	var rest string
-	testkit.Eventually(t, "output "+prefix, func() bool {
-		for _, line := range l.get() {
-			if r, ok := strings.CutPrefix(line, prefix); ok {
-				rest = strings.TrimSpace(r)
-				return true
-			}
-		}
-		return false
+	var i int
+	all := wait.Until(t, "output "+prefix, func() ([]string, bool) {
+		all := l.get()
+		i = slices.IndexFunc(all, func(line string) bool { return strings.HasPrefix(line, prefix) })
+		return all, i >= 0
 	})
-	return rest
+	return strings.TrimSpace(all[i][len(prefix):])
 }
 
 func start(t *testing.T, program supervise.Program) (*supervise.Supervisor, *supervise.Process) {
@@ -124,11 +124,7 @@ func start(t *testing.T, program supervise.Program) (*supervise.Supervisor, *sup
 
 func done(t *testing.T, p *supervise.Process) supervise.Exit {
 	t.Helper()
-	select {
-	case <-p.Done():
-	case <-time.After(patience):
-		t.Fatal("the run does not end")
-	}
+	wait.Receive(t, "the run ends", p.Done())
 	return p.Exit()
 }
 
@@ -155,14 +151,22 @@ func alive(t *testing.T, pid string) bool {
 	return state != "" && state[0] != 'Z' && state[0] != 'X'
 }
 
+func untilProcContains(t *testing.T, file, text string) {
+	t.Helper()
+	wait.Until(t, "/proc/"+file+" contains "+text, func() ([]byte, bool) {
+		content, _ := os.ReadFile("/proc/" + file)
+		return content, strings.Contains(string(content), text)
+	})
+}
+
 func TestOutputAndStatusOfAProgramAreSeen(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), "echo to out; echo to err >&2; exit 7", out.add))
 	if exit := done(t, p); exit.Code != 7 || exit.Signal != 0 || exit.Stopped || exit.Lost {
 		t.Errorf("exit = %+v", exit)
 	}
-	out.await(t, "stdout to out")
-	out.await(t, "stderr to err")
+	out.untilLine(t, "stdout to out")
+	out.untilLine(t, "stderr to err")
 }
 
 func TestInputAndStatusPipeReachTheProgram(t *testing.T) {
@@ -172,9 +176,9 @@ func TestInputAndStatusPipeReachTheProgram(t *testing.T) {
 	program.Status = func(line []byte) { status.add("status", string(line)) }
 	_, p := start(t, program)
 	done(t, p)
-	out.await(t, "stdout a secret")
-	out.await(t, "stdout another")
-	status.await(t, "status told")
+	out.untilLine(t, "stdout a secret")
+	out.untilLine(t, "stdout another")
+	status.untilLine(t, "status told")
 }
 
 func TestLongLinesAreCut(t *testing.T) {
@@ -234,11 +238,11 @@ func TestSupervisorThatDoesNotStartIsSaid(t *testing.T) {
 func TestStopLetsTheProgramFinish(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), `trap 'echo drained; exit 0' TERM; echo up; while :; do sleep 0.05; done`, out.add))
-	out.await(t, "stdout up")
+	out.untilLine(t, "stdout up")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	out.await(t, "stdout drained")
+	out.untilLine(t, "stdout drained")
 	if exit := p.Exit(); exit.Code != 0 || !exit.Stopped {
 		t.Errorf("exit = %+v", exit)
 	}
@@ -249,7 +253,7 @@ func TestStopKillsAfterTheTimeout(t *testing.T) {
 	program := shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.add)
 	program.StopTimeout = 100 * time.Millisecond
 	_, p := start(t, program)
-	out.await(t, "stdout up")
+	out.untilLine(t, "stdout up")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -261,7 +265,7 @@ func TestStopKillsAfterTheTimeout(t *testing.T) {
 func TestStopByForceWhenItsContextEnds(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.add))
-	out.await(t, "stdout up")
+	out.untilLine(t, "stdout up")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := p.Stop(ctx); err != nil {
@@ -273,14 +277,14 @@ func TestStopByForceWhenItsContextEnds(t *testing.T) {
 }
 
 // A process in a session of its own, whose parent has ended, that does not care for signals.
-const detach = `(setsid sh -c 'trap "" TERM; echo detached $$; while :; do sleep 0.05; done' &)`
+var detach = `('` + strings.Join(testkit.Again("setsid"), "' '") + `' /bin/sh -c 'trap "" TERM; echo detached $$; while :; do sleep 0.05; done' &)`
 
 func TestDetachedProcessesEndWithTheProgram(t *testing.T) {
 	var out lines
 	program := shell(token(t), detach+"; while :; do sleep 0.05; done", out.add)
 	program.StopTimeout = 100 * time.Millisecond
 	_, p := start(t, program)
-	pid := out.await(t, "stdout detached")
+	pid := out.untilLine(t, "stdout detached")
 	if err := p.Stop(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -296,7 +300,7 @@ func TestDetachedProcessesEndWhenTheProgramEndsByItself(t *testing.T) {
 	program.Argv = append(program.Argv, goOn)
 	program.StopTimeout = 500 * time.Millisecond
 	_, p := start(t, program)
-	pid := out.await(t, "stdout detached")
+	pid := out.untilLine(t, "stdout detached")
 	if err := os.WriteFile(goOn, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -306,57 +310,6 @@ func TestDetachedProcessesEndWhenTheProgramEndsByItself(t *testing.T) {
 	if alive(t, pid) {
 		t.Error("the detached process outlived the program")
 	}
-}
-
-func TestNothingOutlivesAKilledAgent(t *testing.T) {
-	t.Parallel() // it waits for seconds, as the others that are
-	killedAgent(t, "agent", detach+`; echo main $$; while :; do sleep 0.05; done`)
-}
-
-// An agent that waits for a stop, for as long as the program may take, is killed meanwhile.
-func TestNothingOutlivesAnAgentThatIsKilledWhileItStops(t *testing.T) {
-	t.Parallel()
-	killedAgent(t, "stopping agent", `trap 'echo main $$' TERM; `+detach+`; while :; do sleep 0.05; done`)
-}
-
-// killedAgent kills an agent whose script has told the numbers of its two processes.
-func killedAgent(t *testing.T, kind, script string) {
-	t.Helper()
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
-	agent := exec.Command(self, kind, token(t), script)
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		// As the next agent does; only the run's cgroup is left, if the test passed.
-		if err := s.Clean(context.Background(), []string{token(t)}); err != nil {
-			t.Error(err)
-		}
-	})
-	output, err := agent.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := agent.Start(); err != nil {
-		t.Fatal(err)
-	}
-	pids := map[string]string{}
-	for scanner := bufio.NewScanner(output); len(pids) < 2 && scanner.Scan(); {
-		if name, pid, ok := strings.Cut(scanner.Text(), " "); ok {
-			pids[name] = pid
-		}
-	}
-	if len(pids) != 2 {
-		t.Fatalf("processes: %v", pids)
-	}
-	_ = agent.Process.Kill()
-	_ = agent.Wait()
-	testkit.Eventually(t, "the main process' end", func() bool { return !alive(t, pids["main"]) })
-	testkit.Eventually(t, "the detached process' end", func() bool { return !alive(t, pids["detached"]) })
 }
 
 func parent(t *testing.T, pid int) int {
@@ -376,7 +329,7 @@ func parent(t *testing.T, pid int) int {
 func TestNothingOutlivesAKilledSupervisor(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), detach+"; while :; do sleep 0.05; done", out.add))
-	pid := out.await(t, "stdout detached")
+	pid := out.untilLine(t, "stdout detached")
 	if err := syscall.Kill(parent(t, p.Pid()), syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
@@ -388,34 +341,6 @@ func TestNothingOutlivesAKilledSupervisor(t *testing.T) {
 	}
 }
 
-func TestProgramThatStopsItsSupervisorCanBeStopped(t *testing.T) {
-	t.Parallel()
-	var out lines
-	started := filepath.Join(t.TempDir(), "started")
-	program := shell(token(t), `trap '' TERM; echo $PPID >&2; echo $$
-		until [ -e `+started+` ]; do sleep 0.05; done
-		while :; do kill -STOP $PPID; done`, out.add)
-	program.StopTimeout = 10 * time.Millisecond
-	_, p := start(t, program)
-	pid := out.await(t, "stdout ")
-	if err := os.WriteFile(started, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	shim := out.await(t, "stderr ")
-	testkit.Eventually(t, "the supervisor is stopped", func() bool {
-		stat, err := os.ReadFile("/proc/" + shim + "/stat")
-		return err == nil && strings.Contains(string(stat), ") T ")
-	})
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	if err := p.Stop(ctx); err != nil || ctx.Err() != nil {
-		t.Fatal(err, ctx.Err())
-	}
-	if exit := p.Exit(); !exit.Stopped || alive(t, pid) || alive(t, shim) {
-		t.Fatalf("%+v, and the program or its supervisor is alive", exit)
-	}
-}
-
 func TestSurvivorsOfEarlierAgentsAreCleaned(t *testing.T) {
 	mine, other := token(t), token(t)+"-other"
 	survivor := func(token string) *exec.Cmd {
@@ -424,6 +349,8 @@ func TestSurvivorsOfEarlierAgentsAreCleaned(t *testing.T) {
 		if err := c.Start(); err != nil {
 			t.Fatal(err)
 		}
+		// Start can return before the kernel has set up the environment of the new process.
+		untilProcContains(t, strconv.Itoa(c.Process.Pid)+"/environ", token)
 		return c
 	}
 	killed, spared := survivor(mine), survivor(other)
@@ -449,28 +376,8 @@ func TestSurvivorsOfEarlierAgentsAreCleaned(t *testing.T) {
 func TestUsageIsMeasured(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done; echo worked; while :; do sleep 0.05; done", out.add))
-	out.await(t, "stdout worked")
+	out.untilLine(t, "stdout worked")
 	if u := p.Usage(); u.CPUSeconds <= 0 || u.MemoryBytes <= 0 {
 		t.Errorf("usage = %+v", u)
-	}
-}
-
-func TestMemoryLimitEndsTheRun(t *testing.T) {
-	var out lines
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.LimitsError(); err != nil {
-		t.Skip("no limits on this machine: ", err)
-	}
-	program := shell(token(t), `x=$(head -c 300000000 /dev/zero | tr '\0' x); echo survived`, out.add)
-	program.Limits.MemoryMiB = 32
-	p, err := s.Start(t.Context(), program)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if exit := done(t, p); !exit.OutOfMemory {
-		t.Errorf("exit = %+v, output %v", exit, out.get())
 	}
 }

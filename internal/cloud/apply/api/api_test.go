@@ -17,7 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // refused checks the server's reason, and that its message says what is given.
@@ -76,7 +76,7 @@ func TestLogGoesOnUntilTheApplyEnds(t *testing.T) {
 			t.Errorf("the log has no %q:\n%s", want, &log)
 		}
 	}
-	testkit.Eventually(t, "it is settled", func() bool { return d.newest().Ended() })
+	wait.Until(t, "it is settled", func() (any, bool) { return d.newest(), d.newest().Ended() })
 	var again bytes.Buffer
 	if err := c.ApplyLog(t.Context(), "prod", running.ID, &again); err != nil || again.String() != log.String() {
 		t.Errorf("read again: %v\n%s", err, &again)
@@ -133,11 +133,11 @@ func TestCancelledApplyIsHeldUntilSomebodyAsksForIt(t *testing.T) {
 	things := map[string]tofutest.Thing{"a": {}, "slow": {Delay: 600000}}
 	d.declare(things)
 	running := d.begin()
-	testkit.Eventually(t, "it is at work", func() bool { return d.exists("a") })
+	wait.Until(t, "it is at work", func() (any, bool) { return d.newest(), d.exists("a") })
 	if _, err := c.CancelApply(t.Context(), "prod", running.ID); err != nil {
 		t.Fatal(err)
 	}
-	testkit.Eventually(t, "it has ended", func() bool { return d.newest().Ended() })
+	wait.Until(t, "it has ended", func() (any, bool) { return d.newest(), d.newest().Ended() })
 	if got := d.newest(); got.Result != "cancelled" || got.Error != "Cancelled by edit-user" {
 		t.Errorf("%+v", got)
 	}

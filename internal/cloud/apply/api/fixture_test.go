@@ -31,6 +31,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestMain lets the test binary be the supervisor, as the server's binary is.
@@ -119,7 +120,7 @@ func (d *desk) openApplies() {
 		d.Fatal(err)
 	}
 	d.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), testkit.Patience)
+		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 		defer cancel()
 		if err := d.applies.Close(ctx); err != nil {
 			d.Error(err)
@@ -163,12 +164,12 @@ func (d *desk) RestoreState(ctx context.Context, tenant string, version int64, b
 // begin starts an apply of what is declared and answers it.
 func (d *desk) begin() *client.Apply {
 	d.Helper()
-	testkit.Eventually(d, "the run before gives its place back", func() bool {
+	wait.NoError(d, "the run before gives its place back", func() error {
 		err := d.applies.Begin(d.Context(), d.spec())
 		if err != nil && !errors.Is(err, apply.ErrRunning) {
 			d.Fatal(err)
 		}
-		return err == nil
+		return err
 	})
 	return d.newest()
 }
@@ -188,12 +189,12 @@ func (d *desk) apply(things map[string]tofutest.Thing) *client.Apply {
 	d.declare(things)
 	id := d.begin().ID
 	var done *client.Apply
-	testkit.Eventually(d, "the apply ends", func() bool {
+	wait.Until(d, "the apply ends", func() (any, bool) {
 		var err error
 		if done, err = d.clients["view"].Apply(d.Context(), "prod", id); err != nil {
 			d.Fatal(err)
 		}
-		return done.Ended()
+		return done, done.Ended()
 	})
 	return done
 }

@@ -52,38 +52,44 @@ type Client struct {
 	cosi    state.State
 }
 
-// DialMaintenance answers a client for a machine in maintenance mode. The machine's certificate is self-signed and
+// Dialer creates clients that connect through it. It has the signature of [net.Dialer.DialContext].
+type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
+
+// TCP returns a Dialer for the host's network.
+func TCP() Dialer { return new(net.Dialer).DialContext }
+
+// DialMaintenance returns a client for a machine in maintenance mode. The machine's certificate is self-signed and
 // cannot be verified, and the client shows none: whoever answers at the address is believed, so nothing secret may
 // be sent and nothing that it says proves an identity. A machine that has a configuration refuses it
 // (ErrUnauthorized).
-func DialMaintenance(address string) (*Client, error) {
-	return dial(address, false, &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS12}, dialAlways)
+func (d Dialer) DialMaintenance(address string) (*Client, error) {
+	return dial(address, false, &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS12}, d)
 }
 
-// DialSecured answers a client for a configured machine of the cluster that the credentials belong to. Both sides
+// DialSecured returns a client for a configured machine of the cluster that the credentials belong to. Both sides
 // are verified.
-func DialSecured(address string, c Credentials) (*Client, error) {
+func (d Dialer) DialSecured(address string, c Credentials) (*Client, error) {
 	t, err := c.tls()
 	if err != nil {
 		return nil, err
 	}
-	return dial(address, true, t, dialAlways)
+	return dial(address, true, t, d)
 }
 
 // DialBoot is DialSecured for one boot of the machine. The client connects once, and a connection does not outlive a
 // boot: all that it is told and all that it commands concerns the one that it first reached. When that has ended, its
 // calls fail (ErrUnreachable).
-func DialBoot(address string, c Credentials) (*Client, error) {
+func (d Dialer) DialBoot(address string, c Credentials) (*Client, error) {
 	t, err := c.tls()
 	if err != nil {
 		return nil, err
 	}
 	var connected atomic.Bool
-	return dial(address, true, t, func(ctx context.Context, address string) (net.Conn, error) {
+	return dial(address, true, t, func(ctx context.Context, network, address string) (net.Conn, error) {
 		if connected.Load() {
 			return nil, errors.New("the boot that was asked has ended")
 		}
-		conn, err := dialAlways(ctx, address)
+		conn, err := d(ctx, network, address)
 		connected.Store(err == nil)
 		return conn, err
 	})
@@ -101,13 +107,7 @@ func (c Credentials) tls() (*tls.Config, error) {
 	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12, Time: c.Now}, nil
 }
 
-type dialer func(ctx context.Context, address string) (net.Conn, error)
-
-func dialAlways(ctx context.Context, address string) (net.Conn, error) {
-	return (&net.Dialer{}).DialContext(ctx, "tcp", address)
-}
-
-func dial(address string, secured bool, t *tls.Config, connect dialer) (*Client, error) {
+func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client, error) {
 	a, err := cloud.ParseMachineAddress(address)
 	if err != nil {
 		return nil, fmt.Errorf("machine address %q: %w", address, err)
@@ -116,7 +116,7 @@ func dial(address string, secured bool, t *tls.Config, connect dialer) (*Client,
 	c.conn, err = grpc.NewClient("passthrough:///"+c.address,
 		grpc.WithTransportCredentials(recordingCredentials(t, c.last)),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			conn, err := connect(ctx, address)
+			conn, err := connect(ctx, "tcp", address)
 			c.last.set(err)
 			return conn, err
 		}),

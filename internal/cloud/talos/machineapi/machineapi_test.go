@@ -25,6 +25,7 @@ import (
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // authority is a certificate authority of a test.
@@ -132,7 +133,7 @@ func two(context.Context) (*machinepb.EtcdMemberListResponse, error) {
 func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 	ours, theirs := newAuthority(t), newAuthority(t)
 	later := time.Now().Add(time.Hour)
-	secured := func(address string) (*Client, error) { return DialSecured(address, ours.credentials()) }
+	secured := func(address string) (*Client, error) { return TCP().DialSecured(address, ours.credentials()) }
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -142,7 +143,6 @@ func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	closed.Close()
 	answers := func(code codes.Code, text string) func(context.Context) (*machinepb.EtcdMemberListResponse, error) {
 		return func(context.Context) (*machinepb.EtcdMemberListResponse, error) { return nil, status.Error(code, text) }
 	}
@@ -160,7 +160,7 @@ func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 		{"it accepts another cluster's clients only", secured, serve(t, ours, theirs, "127.0.0.1", later, two), ErrUnauthorized, "does not accept this cluster's client certificate"},
 		{"its certificate is for another address", secured, serve(t, ours, ours, "127.0.0.9", later, two), ErrUnauthorized, "certSANs"},
 		{"its certificate has expired", secured, serve(t, ours, ours, "127.0.0.1", time.Now().Add(-time.Hour), two), ErrUnauthorized, "clocks"},
-		{"it has a configuration already", DialMaintenance, serve(t, ours, ours, "127.0.0.1", later, two), ErrUnauthorized, "not in maintenance mode"},
+		{"it has a configuration already", TCP().DialMaintenance, serve(t, ours, ours, "127.0.0.1", later, two), ErrUnauthorized, "not in maintenance mode"},
 		{"it does not grant it", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.PermissionDenied, "not authorized")), ErrUnauthorized, "not authorized"},
 		{"it declines", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.FailedPrecondition, "etcd is not running")), ErrRefused, "etcd is not running"},
 		{"it is busy starting", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.Unavailable, "starting")), ErrUnreachable, "starting"},
@@ -169,6 +169,7 @@ func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 			return nil, ctx.Err()
 		}), ErrUnreachable, "in time"},
 	}
+	closed.Close() // Last, so that none of the servers above gets its port.
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -177,7 +178,11 @@ func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer c.Close()
-			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+			timeout := wait.Timeout
+			if tt.says == "in time" {
+				timeout = 100 * time.Millisecond // This call never completes.
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			_, err = c.EtcdMembers(ctx)
 			if !errors.Is(err, tt.reason) || !strings.Contains(err.Error(), tt.says) || !strings.Contains(err.Error(), tt.address) {
@@ -195,7 +200,7 @@ func TestAContextThatWasGivenUpIsNotTheMachinesFault(t *testing.T) {
 		<-inner.Done()
 		return nil, inner.Err()
 	})
-	c, err := DialSecured(address, ours.credentials())
+	c, err := TCP().DialSecured(address, ours.credentials())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -207,7 +212,7 @@ func TestAContextThatWasGivenUpIsNotTheMachinesFault(t *testing.T) {
 
 func TestEtcdMembersAreOrdered(t *testing.T) {
 	ours := newAuthority(t)
-	c, err := DialSecured(serve(t, ours, ours, "127.0.0.1", time.Now().Add(time.Hour), two), ours.credentials())
+	c, err := TCP().DialSecured(serve(t, ours, ours, "127.0.0.1", time.Now().Add(time.Hour), two), ours.credentials())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -222,15 +227,15 @@ func TestEtcdMembersAreOrdered(t *testing.T) {
 }
 
 func TestBadAddressesAndCredentialsAreRefused(t *testing.T) {
-	if _, err := DialMaintenance(""); err == nil {
+	if _, err := TCP().DialMaintenance(""); err == nil {
 		t.Error("an empty address was accepted")
 	}
-	if _, err := DialSecured("10.0.0.1", Credentials{}); err == nil {
+	if _, err := TCP().DialSecured("10.0.0.1", Credentials{}); err == nil {
 		t.Error("empty credentials were accepted")
 	}
 	c := newAuthority(t).credentials()
 	c.CA = []byte("nonsense")
-	if _, err := DialSecured("10.0.0.1", c); err == nil {
+	if _, err := TCP().DialSecured("10.0.0.1", c); err == nil {
 		t.Error("a nonsense CA was accepted")
 	}
 }

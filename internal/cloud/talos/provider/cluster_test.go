@@ -1,3 +1,5 @@
+//go:build integration
+
 package provider_test
 
 import (
@@ -13,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/talosim"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // simulate makes n machines in maintenance mode.
@@ -141,9 +143,9 @@ func (c cluster) config(t *testing.T) string {
 func wantRunning(t *testing.T, machines ...*talosim.Machine) {
 	t.Helper()
 	for _, m := range machines {
-		testkit.Eventually(t, m.Address().String()+" runs and is ready", func() bool {
+		wait.Until(t, m.Address().String()+" runs and is ready", func() (any, bool) {
 			s := m.State()
-			return s.Stage == "running" && s.Ready
+			return s, s.Stage == "running" && s.Ready
 		})
 	}
 }
@@ -167,9 +169,6 @@ func applies(machines ...*talosim.Machine) (counts []int) {
 func TestAClusterFromNothingToNothing(t *testing.T) {
 	for name, open := range map[string]func(*testing.T) *workspace{"reattached": reattached, "installed": mirrored} {
 		t.Run(name, func(t *testing.T) {
-			if name == "installed" {
-				deep(t) // the example of the reference page is applied with the built program too
-			}
 			w := open(t)
 			machines := simulate(t, 4)
 			cp, first, second, third := machines[0], machines[1], machines[2], machines[3]

@@ -1,3 +1,5 @@
+//go:build integration
+
 package provider_test
 
 import (
@@ -12,15 +14,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"freehold.dev/freehold/internal/talosim"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestAMachineThatDoesNotAnswerIsNamedAndHoldsUpNoOther(t *testing.T) {
 	for _, fault := range []talosim.FaultKind{talosim.NetworkRefuse, talosim.NetworkHang} {
 		t.Run(string(fault), func(t *testing.T) {
-			if fault == talosim.NetworkRefuse {
-				deep(t)
-			}
 			w := reattached(t)
 			machines := simulate(t, 3)
 			if err := machines[2].Inject(talosim.Fault{Kind: fault}); err != nil {
@@ -40,8 +39,8 @@ func TestAMachineThatDoesNotAnswerIsNamedAndHoldsUpNoOther(t *testing.T) {
 					}
 				}
 			}
-			testkit.Eventually(t, "the other machines are configured", func() bool {
-				return machines[0].State().Installed && machines[1].State().Installed
+			wait.Until(t, "the other machines are configured", func() ([]any, bool) {
+				return []any{machines[0].State(), machines[1].State()}, machines[0].State().Installed && machines[1].State().Installed
 			})
 
 			// When it is back, the same apply completes the rest, and only that.
@@ -148,7 +147,7 @@ func TestDestroyOfAMachineThatIsGoneGivesUpAndSaysSo(t *testing.T) {
 		t.Errorf("exit code %d: %s", code, out)
 	}
 	machines[1].PowerOn()
-	testkit.Eventually(t, "the machine is back", func() bool { return machines[1].State().Stage == "running" })
+	wait.Until(t, "the machine is back", func() (any, bool) { return machines[1].State(), machines[1].State().Stage == "running" })
 	// One that answers is reset, given the time that it takes.
 	c.Slots, c.Delete = append(c.Slots, worker(0, machines[1])), ""
 	w.apply(c.config(t))
@@ -169,7 +168,7 @@ func TestAnInterruptedApplyEndsSoonAndCanBeContinued(t *testing.T) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	testkit.Eventually(t, "one machine is configured", func() bool { return machines[0].State().Applies > 0 })
+	wait.Until(t, "one machine is configured", func() (any, bool) { return machines[0].State(), machines[0].State().Applies > 0 })
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}
@@ -193,9 +192,6 @@ func TestAnApplyThatWasKilledIsContinued(t *testing.T) {
 		"when it is bootstrapped":          func(m *talosim.Machine) bool { return m.State().EtcdMember != "" },
 	} {
 		t.Run(moment, func(t *testing.T) {
-			if moment != "when it is installed" {
-				deep(t)
-			}
 			w := mirrored(t)
 			machines := simulate(t, 2)
 			c := cluster{Slots: []slot{controlPlane(machines[0]), worker(0, machines[1])}}
@@ -206,7 +202,7 @@ func TestAnApplyThatWasKilledIsContinued(t *testing.T) {
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			testkit.Eventually(t, moment, func() bool { return reached(machines[0]) })
+			wait.Until(t, moment, func() (any, bool) { return machines[0].State(), reached(machines[0]) })
 			if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL); err != nil {
 				t.Fatal(err)
 			}

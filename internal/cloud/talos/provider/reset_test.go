@@ -1,3 +1,5 @@
+//go:build integration
+
 package provider_test
 
 import (
@@ -11,7 +13,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/role"
 
 	"freehold.dev/freehold/internal/talosim"
-	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // resetBehindOurBack resets a machine as its owner would with talosctl. The CA's key comes from the cluster's control
@@ -44,5 +46,5 @@ func resetBehindOurBack(t *testing.T, m *talosim.Machine, controlPlanes ...*talo
 	if err := c.ResetGeneric(t.Context(), &machineapi.ResetRequest{Reboot: true}); err != nil {
 		t.Fatal(err)
 	}
-	testkit.Eventually(t, "the machine is reset", func() bool { return m.State().Stage == "maintenance" })
+	wait.Until(t, "the machine is reset", func() (any, bool) { return m.State(), m.State().Stage == "maintenance" })
 }

@@ -1,3 +1,5 @@
+//go:build integration
+
 package provider_test
 
 import (
@@ -28,14 +30,6 @@ import (
 var findTofu = sync.OnceValues(func() (tofu.Binary, error) {
 	return tofu.Find(context.Background(), os.Getenv("FREEHOLD_TOFU"))
 })
-
-// deep marks a test that a short run leaves out.
-func deep(t *testing.T) {
-	t.Helper()
-	if testing.Short() {
-		t.Skip("a deep variant: it runs without -short")
-	}
-}
 
 // workspace is a folder in which tofu runs with this package's provider.
 type workspace struct {

@@ -26,7 +26,7 @@ func Run(m *testing.M) int {
 	Double = filepath.Join(folder, "tofu-double")
 	// Never with race detection: it is started hundreds of times.
 	build := exec.CommandContext(context.Background(), "go", "build", "-o", Double, "freehold.dev/freehold/internal/cloud/tofu/tofutest/double")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false")
 	if out, err := build.CombinedOutput(); err != nil {
 		fmt.Fprintf(os.Stderr, "build the program that stands in for OpenTofu: %v\n%s", err, out)
 		return 1

@@ -10,6 +10,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/storetest"
 )
 
+var tenants = []store.Kind{{Name: "tenant", Version: 1}}
+
 func backend(o sqlite.Options) storetest.Backend {
 	return storetest.Backend{
 		Open: func(ctx context.Context, folder string, kinds []store.Kind) (store.Store, error) {

@@ -1,3 +1,5 @@
+//go:build integration
+
 package sqlite_test
 
 import (
@@ -16,14 +18,12 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
 
-var tenants = []store.Kind{{Name: "tenant", Version: 1}}
-
-// smallDisk mounts a file system of a few MiB, or skips the test.
+// smallDisk mounts a file system of a few MiB.
 func smallDisk(t *testing.T, size string) string {
 	t.Helper()
 	dir := t.TempDir()
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size="+size); err != nil {
-		t.Skipf("mounting a small disk needs root: %v", err)
+		t.Fatalf("mount a tmpfs (requires root): %v", err)
 	}
 	t.Cleanup(func() {
 		if err := unix.Unmount(dir, 0); err != nil {

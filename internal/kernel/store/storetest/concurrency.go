@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func testConcurrency(t *testing.T, b Backend) {
@@ -45,7 +46,7 @@ func testConcurrency(t *testing.T, b Backend) {
 			}
 			won := 0
 			for range writers {
-				switch err := await(t, outcomes); {
+				switch err := wait.Receive(t, "an update returns", outcomes); {
 				case err == nil:
 					won++
 				case !errors.Is(err, store.ErrConflict):
@@ -230,7 +231,7 @@ func (r *replica) follow() {
 }
 
 func (r *replica) read(w store.Watcher) (ended bool) {
-	patient, cancel := context.WithTimeout(ctx, patience)
+	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
 	for range 25 {
 		batch, err := w.Next(patient)

@@ -16,30 +16,25 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const (
 	// writerFolder, in the environment, makes the test binary a writer to be killed.
 	writerFolder = "FREEHOLD_STORETEST_WRITER"
 
-	crashes      = 200
-	crashesShort = 10
 	crashWriters = 8
 )
 
-// testCrashes kills a writer process with SIGKILL again and again, and checks that each update it had answered is
+// RunCrashes kills a writer process with SIGKILL n times, and checks that each update it had answered is
 // there, that none is there by half, and that the change log tells of each once. It shows what the store does when
 // its process dies; what it does when the machine loses power rests on the flush before each answer.
-func testCrashes(t *testing.T, b Backend) {
+func RunCrashes(t *testing.T, b Backend, n int) {
 	if folder := os.Getenv(writerFolder); folder != "" {
 		_, _ = fmt.Fprintln(os.Stdout, "error", writeUntilKilled(b, folder))
 		return
 	}
 	f := newFixture(t, b)
-	n := crashes
-	if testing.Short() {
-		n = crashesShort
-	}
 	c := crash{fixture: f, seen: make([]int, crashWriters), logged: f.revision()}
 	for i := range n {
 		if err := f.Close(); err != nil {
@@ -143,7 +138,7 @@ func (c *crash) killWriter(after int) []int {
 	}
 	var once sync.Once
 	kill := func() { once.Do(func() { _ = cmd.Process.Kill() }) }
-	defer time.AfterFunc(patience, kill).Stop()
+	defer time.AfterFunc(wait.Timeout, kill).Stop()
 	answered := make([]int, crashWriters)
 	lines := bufio.NewReader(out)
 	for i := 0; ; i++ {

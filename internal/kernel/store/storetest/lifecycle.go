@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func testKinds(t *testing.T, b Backend) {
@@ -109,7 +110,7 @@ func testLifecycle(t *testing.T, b Backend) {
 			if err := errors.Join(f.Close(), f.Close()); err != nil {
 				t.Fatalf("close: %v", err)
 			}
-			if err := await(t, waiting); !errors.Is(err, store.ErrClosed) {
+			if err := wait.Receive(t, "Next returns", waiting); !errors.Is(err, store.ErrClosed) {
 				t.Errorf("a waiting watcher: %v, want ErrClosed", err)
 			}
 			_, watched := f.Watch(ctx, 0, store.Query{Kind: "tenant"})
@@ -144,11 +145,11 @@ func testLifecycle(t *testing.T, b Backend) {
 					return tx.Create(tenant("a"))
 				})
 			}()
-			await(t, running)
-			await(t, running)
+			wait.Receive(t, "a transaction starts", running)
+			wait.Receive(t, "a transaction starts", running)
 			go func() { closed <- f.Close() }()
 			close(proceed)
-			if err := errors.Join(await(t, updated), await(t, viewed), await(t, closed)); err != nil {
+			if err := errors.Join(wait.Receive(t, "Update returns", updated), wait.Receive(t, "View returns", viewed), wait.Receive(t, "Close returns", closed)); err != nil {
 				t.Error(err)
 			}
 			f.open()

@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/property"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // testProperties walks a store at random: transactions, restarts, compactions, lists, and watchers that come, lag,
@@ -262,7 +263,7 @@ func (w *walk) step(t *rapid.T, f *follower) (more bool) {
 	if expectedAt == 0 {
 		return false
 	}
-	patient, cancel := context.WithTimeout(ctx, patience)
+	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
 	batch, err := f.Next(patient)
 	if errors.Is(err, store.ErrCompacted) && f.seen != 0 && f.seen < w.model.compacted {

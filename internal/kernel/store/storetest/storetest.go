@@ -8,11 +8,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // Backend is what the suite tests.
@@ -20,9 +20,6 @@ type Backend struct {
 	// Open opens the store that lives in a folder, and makes it if there is none.
 	Open func(ctx context.Context, folder string, kinds []store.Kind) (store.Store, error)
 }
-
-// patience is how long a test waits for what must come.
-const patience = 30 * time.Second
 
 // group is a part of the contract.
 type group struct {
@@ -46,7 +43,7 @@ func Run(t *testing.T, b Backend) {
 		{"Lifecycle", testLifecycle},
 		{"Concurrency", testConcurrency},
 		{"Properties", testProperties},
-		{"Crashes", testCrashes},
+		{"Crashes", func(t *testing.T, b Backend) { RunCrashes(t, b, 10) }},
 	})
 }
 
@@ -225,7 +222,7 @@ func (f *fixture) watch(since int64, queries ...store.Query) store.Watcher {
 // next reads a batch that must come.
 func (f *fixture) next(w store.Watcher) store.Batch {
 	f.t.Helper()
-	patient, cancel := context.WithTimeout(ctx, patience)
+	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
 	b, err := w.Next(patient)
 	if err != nil {

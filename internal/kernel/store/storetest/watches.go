@@ -12,6 +12,7 @@ import (
 	"github.com/google/go-cmp/cmp/cmpopts"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func testWatches(t *testing.T, b Backend) {
@@ -339,7 +340,7 @@ func testWatches(t *testing.T, b Backend) {
 			}()
 			w.Close()
 			w.Close()
-			if err := await(t, ended); !errors.Is(err, store.ErrClosed) {
+			if err := wait.Receive(t, "Next returns", ended); !errors.Is(err, store.ErrClosed) {
 				t.Errorf("got %v, want ErrClosed", err)
 			}
 		},
@@ -416,7 +417,7 @@ func testCompaction(t *testing.T, b Backend) {
 			f.change("tenant", "t-00", func(o *store.Object) { o.Labels = map[string]string{"a": "b"} })
 			f.change("tenant", "t-00", func(o *store.Object) { o.Labels = map[string]string{"a": "c"} })
 			compact(f, old, 0)
-			patient, cancel := context.WithTimeout(ctx, patience)
+			patient, cancel := context.WithTimeout(ctx, wait.Timeout)
 			defer cancel()
 			// What is still in memory may be delivered; nothing may be left out.
 			batch, err := w.Next(patient)
@@ -453,17 +454,6 @@ func seen(b store.Batch) []string {
 		events = append(events, fmt.Sprintf("%s %s", e.Type, e.Object.Name))
 	}
 	return events
-}
-
-func await[T any](t testing.TB, c <-chan T) T {
-	t.Helper()
-	select {
-	case v := <-c:
-		return v
-	case <-time.After(patience):
-		t.Fatal("nothing came")
-		panic("unreachable")
-	}
 }
 
 func diff(want, got any) string { return cmp.Diff(want, got, cmpopts.EquateEmpty()) }

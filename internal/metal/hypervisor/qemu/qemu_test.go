@@ -1,3 +1,5 @@
+//go:build integration
+
 package qemu_test
 
 import (
@@ -26,9 +28,9 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestMain(m *testing.M) {
@@ -136,6 +138,7 @@ func launch(arguments []string) {
 	plan.Config.Supervisor, plan.Config.Logger = supervisor.Detached{}, slog.New(slog.NewTextHandler(os.Stdout, nil))
 	h, err := qemu.New(plan.Config)
 	fail(err)
+	fmt.Println("launching") //nolint:forbidigo // to the test that runs it
 	fail(h.Launch(context.Background(), plan.Machine))
 	fmt.Println("launched") //nolint:forbidigo // to the test that runs it
 	select {}
@@ -162,13 +165,15 @@ func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) (*exec.Cmd, *b
 		cmd.Process.Kill()
 		cmd.Wait()
 	})
-	return cmd, bufio.NewReader(out)
+	// Return as the launch begins, so that callers poll its progress before their wait backs off.
+	lines := bufio.NewReader(out)
+	if line, err := lines.ReadString('\n'); line != "launching\n" {
+		t.Fatalf("%s: %v", line, err)
+	}
+	return cmd, lines
 }
 
 func TestAMachineOutlivesTheDeathOfTheDaemonThatLaunchedIt(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal kills metald itself")
-	}
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
@@ -205,15 +210,14 @@ func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
-	rounds := 12
-	if testing.Short() {
-		rounds = 4
-	}
-	for round := range rounds {
+	for round := range 12 {
 		daemon, _ := launcherProcess(t, r, m)
 		// What has to be there before it is killed: each is later than the one before.
 		marks := []string{"vms/a/lock", "vms/a/launch.json", "vms/a/qemu.log", "run/1/qmp.sock"}
-		awaitFile(t, filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
+		wait.NoError(t, "the launch reaches its mark", func() error {
+			_, err := os.Lstat(filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
+			return err
+		})
 		if err := daemon.Process.Kill(); err != nil {
 			t.Fatal(err)
 		}
@@ -226,10 +230,8 @@ func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
 			if err := r.Remove(t.Context(), "a"); err != nil {
 				t.Fatal(err)
 			}
-			if left := processesNaming(t, r.Config.BaseDir+"/vms/a"); len(left) > 0 {
-				// A launcher that comes late ends by itself.
-				awaitNoProcess(t, r.Config.BaseDir+"/vms/a")
-			}
+			// A launcher that comes late ends by itself.
+			untilProcesses(t, 0, r.Config.BaseDir+"/vms/a")
 			if i := r.Look("a"); i.State != vm.Absent {
 				t.Fatalf("round %d: it is %+v", round, i)
 			}
@@ -244,7 +246,7 @@ func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
 		if i := r.Look("a"); i.State != vm.Running && i.State != vm.Paused {
 			t.Fatalf("round %d: it is %+v", round, i)
 		}
-		awaitOneProcess(t, "guest=a", r.Config.BaseDir)
+		untilProcesses(t, 1, "guest=a", r.Config.BaseDir)
 		if err := r.Kill(t.Context(), "a"); err != nil {
 			t.Fatal(err)
 		}
@@ -284,7 +286,7 @@ func TestOfLaunchesAtOnceOneSucceeds(t *testing.T) {
 	if i := r.Look("a"); i.State != vm.Running {
 		t.Fatalf("it is %+v", i)
 	}
-	awaitOneProcess(t, "guest=a", r.Config.BaseDir)
+	untilProcesses(t, 1, "guest=a", r.Config.BaseDir)
 }
 
 func TestBothMachinesHaveWhatAGuestNeeds(t *testing.T) {
@@ -329,58 +331,6 @@ func TestBothMachinesHaveWhatAGuestNeeds(t *testing.T) {
 	}
 }
 
-func TestADiskBootsByItsOwnLoader(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal does it through metald")
-	}
-	t.Parallel()
-	for _, uefi := range []bool{true, false} {
-		t.Run(fmt.Sprintf("uefi=%v", uefi), func(t *testing.T) {
-			t.Parallel()
-			r := qemutest.New(t)
-			if r.Config.Host.Firmware == nil {
-				t.Fatal("this machine has no UEFI firmware: install ovmf")
-			}
-			template := r.Config.Host.Firmware.Vars
-			if !uefi {
-				r.Close()
-				r.Config.Host.Firmware = nil
-				r.Open()
-			}
-			m := r.Machine("a", 1, diskBytes)
-			m.Boot, m.Kernel, m.Initrd, m.Cmdline, m.Compute.MemoryMiB = image.BootDisk, "", "", "", 256
-			content, err := os.ReadFile(filepath.Join(os.Getenv("FREEHOLD_GUEST"), "disk.qcow2"))
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := os.WriteFile(m.Disk.Path, content, 0o600); err != nil {
-				t.Fatal(err)
-			}
-			if err := r.Launch(t.Context(), m); err != nil {
-				t.Fatal(err)
-			}
-			serial := filepath.Join(filepath.Dir(m.Disk.Path), "serial.log")
-			await(t, "a guest that is ready", func() bool {
-				log, err := os.ReadFile(serial)
-				return err == nil && bytes.Contains(log, []byte(" is ready: "))
-			})
-			vars, err := os.ReadFile(filepath.Join(filepath.Dir(m.Disk.Path), "vars.fd"))
-			if !uefi {
-				if !errors.Is(err, os.ErrNotExist) {
-					t.Errorf("firmware variables without firmware: %v", err)
-				}
-				return
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			if fresh, err := os.ReadFile(template); err != nil || bytes.Equal(fresh, vars) {
-				t.Errorf("the firmware keeps nothing: %v", err)
-			}
-		})
-	}
-}
-
 func TestAKilledProcessIsNoticed(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
@@ -399,9 +349,6 @@ func TestAKilledProcessIsNoticed(t *testing.T) {
 }
 
 func TestPauseStopsAndResumeContinues(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal does it through metald")
-	}
 	t.Parallel()
 	r := qemutest.New(t)
 	g := r.Start(r.Machine("a", 1, diskBytes))
@@ -429,9 +376,6 @@ func TestPauseStopsAndResumeContinues(t *testing.T) {
 }
 
 func TestADiskGrowsUnderItsGuest(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal does it through metald")
-	}
 	t.Parallel()
 	r := qemutest.New(t)
 	g := r.Start(r.Machine("a", 1, diskBytes))
@@ -440,109 +384,17 @@ func TestADiskGrowsUnderItsGuest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	await(t, "a larger disk", func() bool { return g.Ask("size") == strconv.Itoa(2*diskBytes) })
+	wait.Until(t, "the guest sees the larger disk", func() (string, bool) {
+		size := g.Ask("size")
+		return size, size == strconv.Itoa(2*diskBytes)
+	})
 	g.Ask("write %d %d 1", 2*diskBytes-mib, mib)
 	if g.Ask("sum %d %d", 2*diskBytes-mib, mib) != qemutest.Sum(1, mib) {
 		t.Fatal("what was written at the end of the disk is not there")
 	}
 }
 
-// overlay makes the next file of the chain.
-func overlay(r *qemutest.Rig, m vm.Machine, n int) string {
-	below := fmt.Sprintf("disk.%d.qcow2", n-1)
-	path := filepath.Join(filepath.Dir(m.Disk.Path), fmt.Sprintf("disk.%d.qcow2", n))
-	r.QEMUImg("create", "-q", "-f", "qcow2", "-u", "-b", below, "-F", "qcow2", path, strconv.FormatInt(m.Disk.Bytes, 10))
-	r.Own(path, m.Slot)
-	return path
-}
-
-func TestOverlaysAreSwitchedAndFlattenedWhileTheGuestWrites(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: package storage does it with disks of its own")
-	}
-	t.Parallel()
-	r := qemutest.New(t)
-	m := r.Machine("a", 1, diskBytes)
-	g := r.Start(m)
-	g.Ask("write 0 %d 1", 4*mib)
-	g.Send(fmt.Sprintf("write %d %d 2", 8*mib, 12*mib))
-	const layers = 4
-	var top string
-	for n := 1; n <= layers; n++ {
-		top = overlay(r, m, n)
-		for range 2 {
-			if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if i := r.Look("a"); i.Disk != top || i.State != vm.Running {
-			t.Fatalf("switched, it is %+v", i)
-		}
-	}
-	// Killed in the middle of a switch: the file was added, and nothing else.
-	if err := os.Remove(overlay(r, m, layers+1)); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.SwitchOverlay(t.Context(), "a", filepath.Join(filepath.Dir(top), "disk.5.qcow2")); err == nil {
-		t.Fatal("switched to a file that is not there")
-	}
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("it writes to %s", i.Disk)
-	}
-	r.Close()
-	r.Open()
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("seen anew, it writes to %s", i.Disk)
-	}
-	flattened := func(backing string) bool {
-		done, err := r.Flatten(t.Context(), "a", m.Disk.Path, backing)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return done
-	}
-	if flattened("disk.0.qcow2") {
-		t.Fatal("four layers are no flat chain")
-	}
-	// A switch ends the flattening; the chain is whole, and flattened again.
-	top = overlay(r, m, layers+1)
-	if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
-		t.Fatal(err)
-	}
-	await(t, "a flat chain", func() bool { return flattened("disk.0.qcow2") })
-	if g.Answer() != "written" {
-		t.Fatal("the guest could not write")
-	}
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("flat, it writes to %s", i.Disk)
-	}
-	for n := 1; n <= layers; n++ {
-		if err := os.Remove(filepath.Join(filepath.Dir(top), fmt.Sprintf("disk.%d.qcow2", n))); err != nil {
-			t.Fatal(err)
-		}
-	}
-	check := func(g *qemutest.Guest) {
-		t.Helper()
-		if g.Ask("sum 0 %d", 4*mib) != qemutest.Sum(1, 4*mib) || g.Ask("sum %d %d", 8*mib, 12*mib) != qemutest.Sum(2, 12*mib) {
-			t.Fatal("the disk does not have what the guest wrote")
-		}
-	}
-	check(g)
-	// And on the host: the files that are left are the disk.
-	if err := r.Kill(t.Context(), "a"); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Remove(filepath.Join(filepath.Dir(top), "serial.log")); err != nil {
-		t.Fatal(err)
-	}
-	m.Disk.Path = top
-	check(r.Start(m))
-}
-
 func TestAFullHostStopsTheGuestUntilThereIsRoom(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal does it through metald")
-	}
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
@@ -594,7 +446,7 @@ func TestAHungProcessIsNoticedAndCanBeKilled(t *testing.T) {
 		t.Fatalf("instances: %v %v", ids, err)
 	}
 	r.Close()
-	r.Config.CommandTimeout = qemutest.Patience
+	r.Config.CommandTimeout = wait.Timeout
 	r.Open()
 	if err := r.Kill(t.Context(), "a"); err != nil {
 		t.Fatal(err)
@@ -730,8 +582,9 @@ func TestNothingLeaks(t *testing.T) {
 			before, goroutines = descriptors(), runtime.NumGoroutine()
 		}
 		// What was told to end may take a moment to.
-		await(t, fmt.Sprintf("round %d: %d open files and %d goroutines, as after the first", round, before, goroutines), func() bool {
-			return descriptors() <= before && runtime.NumGoroutine() <= goroutines
+		wait.Until(t, fmt.Sprintf("round %d: %d open files and %d goroutines, as after the first", round, before, goroutines), func() ([]int, bool) {
+			files, running := descriptors(), runtime.NumGoroutine()
+			return []int{files, running}, files <= before && running <= goroutines
 		})
 		r.Open()
 	}

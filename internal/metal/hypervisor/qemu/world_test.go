@@ -1,43 +1,22 @@
+//go:build integration
+
 package qemu_test
 
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
 	"strconv"
 	"testing"
-	"time"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// await waits until the condition holds.
-func await(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(qemutest.Patience); !holds(); {
-		if time.Now().After(deadline) {
-			t.Fatal("in vain: " + what)
-		}
-		select {
-		case <-t.Context().Done():
-			t.Fatal(t.Context().Err())
-		case <-time.After(time.Millisecond):
-		}
-	}
-}
-
-func awaitFile(t *testing.T, path string) {
-	t.Helper()
-	await(t, path, func() bool {
-		_, err := os.Lstat(path)
-		return err == nil
-	})
-}
 
 // processesNaming answers the processes whose command line has all the texts.
 func processesNaming(t *testing.T, texts ...string) []int {
@@ -67,15 +46,13 @@ next:
 	return found
 }
 
-func awaitNoProcess(t *testing.T, texts ...string) {
+// untilProcesses waits until exactly n processes have all the texts in their command line.
+func untilProcesses(t *testing.T, n int, texts ...string) {
 	t.Helper()
-	await(t, "no process", func() bool { return len(processesNaming(t, texts...)) == 0 })
-}
-
-// awaitOneProcess waits until launchers that come late have gone.
-func awaitOneProcess(t *testing.T, texts ...string) {
-	t.Helper()
-	await(t, "one process", func() bool { return len(processesNaming(t, texts...)) == 1 })
+	wait.Until(t, fmt.Sprintf("%d processes match %q", n, texts), func() ([]int, bool) {
+		pids := processesNaming(t, texts...)
+		return pids, len(pids) == n
+	})
 }
 
 // makeNamespace makes a network namespace with a tap device, kept by a file.

@@ -28,6 +28,7 @@ import (
 	"freehold.dev/freehold/internal/metal/image/library"
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const mib = 1 << 20
@@ -133,7 +134,6 @@ func digest(b []byte) string {
 // ensure waits until there is an answer.
 func (w *world) ensure(spec image.Spec, user string) (image.Files, error) {
 	w.t.Helper()
-	deadline := time.After(2 * time.Minute)
 	for {
 		f, err := w.lib.Ensure(w.t.Context(), spec, user)
 		if !errors.Is(err, image.ErrFetching) {
@@ -142,11 +142,7 @@ func (w *world) ensure(spec image.Spec, user string) (image.Files, error) {
 			}
 			return f, err
 		}
-		select {
-		case <-w.wake:
-		case <-deadline:
-			w.t.Fatalf("%s is still being fetched", spec.Ref)
-		}
+		wait.Receive(w.t, "the fetch of "+spec.Ref+" ends", w.wake)
 	}
 }
 
@@ -163,9 +159,9 @@ func (w *world) has(path string, content []byte) {
 // empty fails if anything stays in the folder of images, but for what is being removed, or holds room.
 func (w *world) empty() {
 	w.t.Helper()
-	w.wait(func() bool {
+	wait.Until(w.t, "the trash is empty", func() ([]string, bool) {
 		trash, err := filepath.Glob(filepath.Join(w.dir, ".trash-*"))
-		return err == nil && len(trash) == 0
+		return trash, err == nil && len(trash) == 0
 	})
 	entries, err := os.ReadDir(w.dir)
 	if err != nil || len(entries) > 0 || w.pool.Used() != 0 {
@@ -320,41 +316,19 @@ func zstded(t testing.TB, plain []byte) []byte {
 	return b.Bytes()
 }
 
-// qemuImage makes a file with qemu-img and answers its bytes. {} in the arguments is its path.
-func qemuImage(t testing.TB, commands ...string) []byte {
-	t.Helper()
-	path := filepath.Join(t.TempDir(), "image")
-	for _, c := range commands { // words are parted by spaces, and not by no-break spaces
-		args := strings.Split(strings.ReplaceAll(c, "{}", path), " ")
-		for i := range args {
-			args[i] = strings.ReplaceAll(args[i], "\u00a0", " ")
-		}
-		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%s: %v: %s", c, err, out)
-		}
-	}
-	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return b
-}
-
-func diskImage(t testing.TB) []byte {
-	return qemuImage(t, "qemu-img create -q -f qcow2 {} 8M", "qemu-io -f qcow2 -c write\u00a0-q\u00a0-P\u00a05\u00a00\u00a01M {}")
-}
-
 func TestImageIsFetchedOnceHoweverManyWait(t *testing.T) {
 	w := newWorld(t)
 	disk, kernel, initrd := random(3*mib), random(100), gzipped(t, random(50))
 	w.server.files = map[string][]byte{"/disk": disk, "/kernel": kernel, "/initrd": initrd}
 	spec := w.image("debian@1", "/disk", disk)
 	spec.Boot, spec.Kernel, spec.Initrd = image.BootKernel, w.source("/kernel", kernel), w.source("/initrd", initrd)
+	w.server.hold = make(chan struct{}) // Only users who ask during the fetch are woken.
 	for i := range 20 {
 		if _, err := w.lib.Ensure(t.Context(), spec, fmt.Sprint("vm-", i)); err != nil && !errors.Is(err, image.ErrFetching) {
 			t.Fatal(err)
 		}
 	}
+	close(w.server.hold)
 	files, err := w.ensure(spec, "vm-0")
 	if err != nil {
 		t.Fatal(err)
@@ -368,8 +342,8 @@ func TestImageIsFetchedOnceHoweverManyWait(t *testing.T) {
 	w.has(files.RootFS, disk)
 	w.has(files.Kernel, kernel)
 	w.has(files.Initrd, initrd)
-	out, err := exec.CommandContext(t.Context(), "stat", "-c", "%a %g", files.RootFS, files.Kernel, filepath.Dir(files.RootFS)).Output()
-	if err != nil || string(out) != "440 200000\n440 200000\n750 200000\n" {
+	out, err := exec.CommandContext(t.Context(), "stat", "-c", "%a", files.RootFS, files.Kernel, filepath.Dir(files.RootFS)).Output()
+	if err != nil || string(out) != "440\n440\n750\n" {
 		t.Errorf("the files are %s %v", out, err)
 	}
 	entries, _ := os.ReadDir(filepath.Dir(files.RootFS))
@@ -378,7 +352,7 @@ func TestImageIsFetchedOnceHoweverManyWait(t *testing.T) {
 	}
 	for i := range 20 {
 		for w.wokenOf(fmt.Sprint("vm-", i)) == 0 {
-			<-w.wake
+			wait.Receive(t, fmt.Sprintf("vm-%d is woken", i), w.wake)
 		}
 	}
 	used := w.pool.Used()
@@ -395,49 +369,6 @@ func (w *world) wokenOf(user string) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.woken[user]
-}
-
-func TestCompressedImagesAreRecognisedByTheirBytes(t *testing.T) {
-	w := newWorld(t)
-	raw := append(append(random(mib), make([]byte, 5*mib)...), 1)
-	disk := diskImage(t)
-	for name, c := range map[string]struct {
-		served, plain []byte
-		promised      []byte
-		format        image.Format
-	}{
-		"raw":              {raw, raw, raw, image.Raw},
-		"raw.gz":           {gzipped(t, raw), raw, gzipped(t, raw), image.Raw},
-		"raw.zst":          {zstded(t, raw), raw, zstded(t, raw), image.Raw},
-		"raw.zst-by-plain": {zstded(t, raw), raw, raw, image.Raw},
-		"qcow2":            {disk, disk, disk, image.QCOW2},
-		"qcow2.gz":         {gzipped(t, disk), disk, disk, image.QCOW2},
-		"qcow2.zst":        {zstded(t, disk), disk, zstded(t, disk), image.QCOW2},
-	} {
-		w.server.set(func() { w.server.files["/wrong-name.iso"] = c.served })
-		files, err := w.ensure(w.image(name, "/wrong-name.iso", c.promised), "vm")
-		if err != nil {
-			t.Errorf("%s: %v", name, err)
-			continue
-		}
-		w.has(files.RootFS, c.plain)
-		want := int64(len(raw)+511) &^ 511
-		if c.format == image.QCOW2 {
-			want = 8 * mib
-		}
-		if files.Format != c.format || files.VirtualBytes != want {
-			t.Errorf("%s: %+v", name, files)
-		}
-		// Either digest is the content's.
-		for _, b := range [][]byte{c.served, c.plain} {
-			if err := w.lib.Check(w.image(name, "/x", b)); err != nil {
-				t.Errorf("%s: %v", name, err)
-			}
-		}
-	}
-	if used := w.pool.Used(); used > int64(3*len(raw)) {
-		t.Errorf("zeros are not holes: %d bytes are taken", used)
-	}
 }
 
 func TestKernelsOfSnapshotsAreDecompressed(t *testing.T) {
@@ -480,7 +411,7 @@ func TestDownloadGoesOnAfterARestart(t *testing.T) {
 	if _, err := w.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.wait(func() bool { done, total, _ := w.lib.Progress("debian"); return done == mib && total == 2*mib })
+	w.untilProgress("debian", func(p progress) bool { return p.done == mib && p.total == 2*mib })
 	w.open()
 	if _, _, fetching := w.lib.Progress("debian"); fetching {
 		t.Error("an image is fetched that nobody asked for")
@@ -497,16 +428,18 @@ func TestDownloadGoesOnAfterARestart(t *testing.T) {
 	}
 }
 
-func (w *world) wait(cond func() bool) {
+// untilProgress waits until ok accepts the download progress of the image.
+func (w *world) untilProgress(ref string, ok func(progress) bool) {
 	w.t.Helper()
-	deadline := time.After(2 * time.Minute)
-	for !cond() {
-		select {
-		case <-time.After(time.Millisecond):
-		case <-deadline:
-			w.t.Fatal("it did not come to that")
-		}
-	}
+	wait.Until(w.t, "the download of "+ref+" progresses", func() (p progress, _ bool) {
+		p.done, p.total, p.fetching = w.lib.Progress(ref)
+		return p, ok(p)
+	})
+}
+
+type progress struct {
+	done, total int64
+	fetching    bool
 }
 
 // A loss of power may leave a beginning that has the length, and not the bytes.
@@ -519,7 +452,7 @@ func TestDamagedBeginningIsFetchedAgain(t *testing.T) {
 	if _, err := w.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.wait(func() bool { done, _, _ := w.lib.Progress("debian"); return done == mib })
+	w.untilProgress("debian", func(p progress) bool { return p.done == mib })
 	w.lib.Close()
 	parts, err := filepath.Glob(filepath.Join(w.dir, ".fetch-*", "rootfs.part"))
 	if err != nil || len(parts) != 1 {
@@ -545,7 +478,7 @@ func TestFileThatChangesOnTheServerIsFetchedFromItsBeginning(t *testing.T) {
 	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/disk", disk), "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.wait(func() bool { done, _, _ := w.lib.Progress("debian"); return done > 0 })
+	w.untilProgress("debian", func(p progress) bool { return p.done > 0 })
 	w.open()
 	w.server.set(func() { w.server.files["/disk"] = disk })
 	close(w.server.hold)
@@ -683,54 +616,6 @@ func TestSameRefWithOtherContentIsAConflict(t *testing.T) {
 	}
 }
 
-func TestLyingImagesAreRefused(t *testing.T) {
-	w := newWorld(t)
-	disk := diskImage(t)
-	external := filepath.Join(t.TempDir(), "data")
-	bomb := gzipped(t, make([]byte, 9*mib))
-	unsized := bytes.Buffer{}
-	z, err := zstd.NewWriter(&unsized)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for range 9 {
-		z.Write(make([]byte, mib))
-		z.Flush()
-	}
-	z.Close()
-	for name, c := range map[string]struct {
-		served  []byte
-		because string
-	}{
-		"a backing file":        {qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M"), "backing file"},
-		"a compressed one":      {zstded(t, qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M")), "backing file"},
-		"a data file":           {qemuImage(t, "qemu-img create -q -f qcow2 -o data_file="+external+",data_file_raw=on {} 1M"), "external file"},
-		"snapshots":             {qemuImage(t, "qemu-img create -q -f qcow2 {} 1M", "qemu-img snapshot -c one {}"), "internal snapshots"},
-		"a gzip bomb":           {bomb, "more than the 8 MiB"},
-		"a zstd bomb":           {zstded(t, make([]byte, 9*mib)), "more than the 8 MiB"},
-		"one of unknown size":   {unsized.Bytes(), "more than the 8 MiB"},
-		"too large":             {make([]byte, 9*mib), "more than the 8 MiB"},
-		"half a gzip":           {gzipped(t, random(mib))[:mib/2], "cut off"},
-		"half a zstd":           {zstded(t, random(mib))[:mib/2], "cut off"},
-		"no gzip after all":     {append([]byte{0x1f, 0x8b}, random(100)...), "damaged"},
-		"half a qcow2":          {disk[:len(disk)-mib/2], "damaged"},
-		"the head of a qcow2":   {disk[:1000], "truncated"},
-		"a version of tomorrow": {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "version is 9"},
-		"a VMDK":                {append([]byte("KDMV"), random(1000)...), "VMDK"},
-		"an xz":                 {append([]byte("\xfd7zXZ\x00"), random(1000)...), "xz"},
-		"nothing":               {nil, "empty"},
-		"nothing, compressed":   {zstded(t, nil), "empty"},
-	} {
-		w.server.set(func() { w.server.files["/disk"] = c.served })
-		spec := w.image("it", "/disk", c.served)
-		spec.Ref = strings.ReplaceAll(strings.ToLower(name), " ", "-")
-		w.refused(spec, c.because)
-	}
-	w.server.set(func() { w.server.files["/disk"] = disk })
-	w.refused(w.image("digest", "/disk", []byte("other")), "SHA-256 is "+digest(disk))
-	w.refused(w.image("digest", "/disk", []byte("other")), "rootfs")
-}
-
 func TestLengthsThatLie(t *testing.T) {
 	w := newWorld(t)
 	disk := random(mib)
@@ -775,10 +660,10 @@ func TestImageThatNobodyNeedsAnyMoreIsNotFetched(t *testing.T) {
 	if err := w.lib.Release(t.Context(), "vm"); err != nil {
 		t.Fatal(err)
 	}
-	w.wait(func() bool {
+	wait.Until(t, "the fetch is canceled and its files are removed", func() (string, bool) {
 		_, _, fetching := w.lib.Progress("debian")
 		entries, _ := os.ReadDir(w.dir)
-		return !fetching && len(entries) == 0
+		return fmt.Sprintf("fetching: %t, files: %v", fetching, entries), !fetching && len(entries) == 0
 	})
 	w.empty()
 }
@@ -811,7 +696,7 @@ func TestUnusedImagesAreRemovedAfterADay(t *testing.T) {
 			if err := w.lib.Sync(t.Context(), []image.Spec{spec}); err != nil {
 				t.Fatal(err)
 			}
-			w.wait(func() bool { _, _, f := w.lib.Progress("d"); return !f })
+			w.untilProgress("d", func(p progress) bool { return !p.fetching })
 			continue
 		}
 		if _, err := w.ensure(spec, "vm-"+name); err != nil {

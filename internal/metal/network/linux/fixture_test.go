@@ -1,3 +1,5 @@
+//go:build integration
+
 package linux
 
 import (
@@ -17,14 +19,14 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"golang.org/x/net/icmp"
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
-)
 
-const patience = 90 * time.Second
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
 
 // machine is a host in a namespace of its own, with an outside that it reaches by its uplink.
 type machine struct {
@@ -297,13 +299,13 @@ func (n *namespace) call(address string, port int) (string, error) {
 }
 
 func (n *namespace) connect(address string, port int) (net.Conn, string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	c, err := n.dial(ctx, "tcp", net.JoinHostPort(address, fmt.Sprint(port)))
 	if err != nil {
 		return nil, "", err
 	}
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(wait.Timeout))
 	who, err := bufio.NewReaderSize(c, 64).ReadString('\n')
 	return c, strings.TrimSpace(who), err
 }
@@ -332,25 +334,8 @@ func (n *namespace) blocked(t testing.TB, address string, port int) {
 	}
 }
 
-func eventually(t testing.TB, what string, f func() error) {
-	t.Helper()
-	deadline := time.Now().Add(patience)
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		err := f()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("%s: %v", what, err)
-		}
-		<-tick.C
-	}
-}
-
 // ping sends an echo request and waits for the answer.
-func (n *namespace) ping(to string, wait time.Duration) error {
+func (n *namespace) ping(to string, timeout time.Duration) error {
 	a := netip.MustParseAddr(to)
 	kind, protocol := "ip4:icmp", 1
 	var m icmp.Message
@@ -371,7 +356,7 @@ func (n *namespace) ping(to string, wait time.Duration) error {
 		if _, err := c.WriteTo(b, &net.IPAddr{IP: a.AsSlice()}); err != nil {
 			return err
 		}
-		_ = c.SetReadDeadline(time.Now().Add(wait))
+		_ = c.SetReadDeadline(time.Now().Add(timeout))
 		for {
 			b := make([]byte, 1500)
 			size, from, err := c.ReadFrom(b)

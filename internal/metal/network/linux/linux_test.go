@@ -1,3 +1,5 @@
+//go:build integration
+
 package linux
 
 import (
@@ -20,9 +22,11 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/google/go-cmp/cmp"
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func prefixes(s ...string) []netip.Prefix {
@@ -271,7 +275,7 @@ func TestFirewall(t *testing.T) {
 	gp.blocked(t, "fd77::1", 22)
 	gp.blocked(t, "fd77::1", 8101)
 	for _, to := range []string{"10.77.0.1", "fd77::1"} {
-		if err := gp.ping(to, patience); err != nil {
+		if err := gp.ping(to, wait.Timeout); err != nil {
 			t.Errorf("ping of %s: %v", to, err)
 		}
 	}
@@ -359,7 +363,7 @@ func TestEnsureRepairs(t *testing.T) {
 	}
 	inside := "ip netns exec " + m.net.namespace(1) + " "
 	table, veth := m.net.table(), m.net.veth(1)
-	for i, damage := range []string{
+	for _, damage := range []string{
 		inside + "ip link del tap0",
 		inside + "ip link set tap0 down",
 		inside + "ip link set tap0 mtu 900",
@@ -395,9 +399,6 @@ func TestEnsureRepairs(t *testing.T) {
 		"umount -l " + m.net.path(1) + "; rm " + m.net.path(1),
 		"umount -l " + m.net.path(1) + "; : > " + m.net.path(1),
 	} {
-		if testing.Short() && i%3 != 0 {
-			continue
-		}
 		m.host.run(t, damage)
 		m.ensure(1, spec)
 		if got := m.picture(1); got != want {
@@ -515,11 +516,7 @@ func TestKilledAtAnyMoment(t *testing.T) {
 	empty := left()
 	m.ensure(1, fullSpec())
 	want := m.picture(1)
-	rounds := 25
-	if testing.Short() {
-		rounds = 6
-	}
-	for i := range rounds {
+	for i := range 25 {
 		// One daemon serves a guest at a time.
 		m.net.Close()
 		c := exec.Command(os.Args[0], "churn", m.prefix, m.hostPath)
@@ -599,11 +596,11 @@ func TestEnsureOfWhatIsChangesNothing(t *testing.T) {
 		monitors = append(monitors, c)
 	}
 	sees := func(ns *namespace, name string) {
-		eventually(t, "a change is seen", func() error {
+		wait.NoError(t, "a change is seen", func() error {
 			ns.run(t, "ip link set "+name+" alias "+letters(5))
 			b, err := os.ReadFile(log)
 			if err == nil && !strings.Contains(string(b), name) {
-				err = errors.New("not yet")
+				err = fmt.Errorf("%s is not in the output of ip monitor: %q", name, b)
 			}
 			return err
 		})

@@ -1,3 +1,5 @@
+//go:build integration
+
 package linux
 
 import (
@@ -13,6 +15,7 @@ import (
 
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/network/mesh"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestMain(m *testing.M) {
@@ -41,7 +44,7 @@ func (m *machine) mesh() *mesh.Mesh {
 	// The process has to have ended before its folder goes.
 	m.t.Cleanup(func() {
 		m.peers(own)
-		eventually(m.t, "user space WireGuard ends", func() error {
+		wait.NoError(m.t, "user space WireGuard ends", func() error {
 			_, err := os.Stat(filepath.Join("/var/run/wireguard", MeshLink(m.prefix)+".sock"))
 			if errors.Is(err, fs.ErrNotExist) {
 				return nil

@@ -1,9 +1,10 @@
+//go:build integration
+
 package linux
 
 import (
 	"context"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -16,17 +17,19 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/insomniacslk/dhcp/dhcpv4"
 	"github.com/miekg/dns"
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // dhcp sends a message and answers what comes back, which the guest's own stack would not take yet.
 func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 	g.t.Helper()
 	var answer *dhcpv4.DHCPv4
-	err := g.do(func() error {
+	exchange := func() error {
 		fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM, int(bigEndian(unix.ETH_P_IP)))
 		if err != nil {
 			return err
@@ -48,30 +51,25 @@ func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 			return err
 		}
 		defer c.Close()
-		for until := time.Now().Add(patience); time.Now().Before(until); {
-			if _, err := c.WriteTo(ask.ToBytes(), &net.UDPAddr{IP: net.IPv4bcast, Port: 67}); err != nil {
-				return err
+		if _, err := c.WriteTo(ask.ToBytes(), &net.UDPAddr{IP: net.IPv4bcast, Port: 67}); err != nil {
+			return err
+		}
+		b := make([]byte, 1500)
+		for {
+			n, err := unix.Read(fd, b)
+			if err != nil {
+				return fmt.Errorf("read reply: %w", err)
 			}
-			b := make([]byte, 1500)
-			for {
-				n, err := unix.Read(fd, b)
-				if err != nil {
-					break
-				}
-				if n < 28 || b[9] != unix.IPPROTO_UDP || binary.BigEndian.Uint16(b[22:]) != 68 {
-					continue
-				}
-				if a, err := dhcpv4.FromBytes(b[28:n]); err == nil && a.TransactionID == ask.TransactionID {
-					answer = a
-					return nil
-				}
+			if n < 28 || b[9] != unix.IPPROTO_UDP || binary.BigEndian.Uint16(b[22:]) != 68 {
+				continue
+			}
+			if a, err := dhcpv4.FromBytes(b[28:n]); err == nil && a.TransactionID == ask.TransactionID {
+				answer = a
+				return nil
 			}
 		}
-		return errors.New("no answer")
-	})
-	if err != nil {
-		g.t.Fatal(err)
 	}
+	wait.NoError(g.t, "the DHCP server replies", func() error { return g.do(exchange) })
 	return answer
 }
 
@@ -121,7 +119,7 @@ func TestGuestLearnsItsNetwork(t *testing.T) {
 	}
 	// IPv6 by advertisement: address, way out, name server.
 	g.run(t, "sysctl -qw net.ipv6.conf.eth0.forwarding=0 net.ipv6.conf.eth0.accept_ra=1 net.ipv6.conf.eth0.autoconf=1; ip link set eth0 down; ip link set eth0 up")
-	eventually(t, "the guest has an address and a route", func() error {
+	wait.NoError(t, "the guest has an address and a route", func() error {
 		out := g.run(t, "ip -6 addr show dev eth0 scope global; ip -6 route")
 		if !strings.Contains(out, "fd5e:1f0e:ffff:0:5054:ff:fe00:1/64") || !strings.Contains(out, "default via fe80::1 dev eth0") || !strings.Contains(out, "mtu 1500") {
 			return fmt.Errorf("has only\n%s", out)
@@ -132,7 +130,7 @@ func TestGuestLearnsItsNetwork(t *testing.T) {
 
 	// What changes is advertised at once.
 	m.ensure(1, network.Spec{Egress: network.EgressNone})
-	eventually(t, "the way out is gone", func() error {
+	wait.NoError(t, "the way out is gone", func() error {
 		if out := g.run(t, "ip -6 route"); strings.Contains(out, "default") {
 			return fmt.Errorf("has\n%s", out)
 		}
@@ -145,7 +143,7 @@ func TestGuestLearnsItsNetwork(t *testing.T) {
 	if _, a := g.lease(link); len(a.DNS()) > 0 || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
 		t.Errorf("lease: %s", a.Summary())
 	}
-	eventually(t, "the way to the mesh is there", func() error {
+	wait.NoError(t, "the way to the mesh is there", func() error {
 		if out := g.run(t, "ip -6 route"); !strings.Contains(out, "default via fe80::1") || !strings.Contains(out, "mtu 1420") {
 			return fmt.Errorf("has\n%s", out)
 		}
@@ -194,15 +192,15 @@ func nameServer(t *testing.T, ns *namespace, address string) {
 	}
 }
 
-func (g *guest) ask(kind, server, name string, of uint16, wait time.Duration) (*dns.Msg, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), wait)
+func (g *guest) ask(kind, server, name string, of uint16, timeout time.Duration) (*dns.Msg, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	raw, err := g.dial(ctx, kind, net.JoinHostPort(server, "53"))
 	if err != nil {
 		return nil, err
 	}
 	defer raw.Close()
-	_ = raw.SetDeadline(time.Now().Add(wait))
+	_ = raw.SetDeadline(time.Now().Add(timeout))
 	q := new(dns.Msg).SetQuestion(name, of)
 	c := &dns.Conn{Conn: raw}
 	if err := c.WriteMsg(q); err != nil {
@@ -233,20 +231,20 @@ func TestNamesAreAskedOfTheHostsServers(t *testing.T) {
 	g := m.guest(1, link).static(link.Guest)
 	for _, server := range link.Guest.DNS {
 		for _, kind := range []string{"udp", "tcp"} {
-			a, err := g.ask(kind, server.String(), "freehold.example.", dns.TypeA, patience)
+			a, err := g.ask(kind, server.String(), "freehold.example.", dns.TypeA, wait.Timeout)
 			if err != nil || len(a.Answer) != 1 || a.Answer[0].(*dns.A).A.String() != "203.0.113.5" {
 				t.Errorf("%s by %s: %v, %v", server, kind, a, err)
 			}
 		}
 	}
 	server := link.Guest.DNS[0].String()
-	if a, err := g.ask("udp", server, "missing.example.", dns.TypeA, patience); err != nil || a.Rcode != dns.RcodeNameError {
+	if a, err := g.ask("udp", server, "missing.example.", dns.TypeA, wait.Timeout); err != nil || a.Rcode != dns.RcodeNameError {
 		t.Errorf("a name that does not exist: %v, %v", a, err)
 	}
-	if a, err := g.ask("udp", server, "long.example.", dns.TypeTXT, patience); err != nil || !a.Truncated {
+	if a, err := g.ask("udp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || !a.Truncated {
 		t.Errorf("a long answer by UDP: %v, %v", a, err)
 	}
-	if a, err := g.ask("tcp", server, "long.example.", dns.TypeTXT, patience); err != nil || len(a.Answer) != 20 {
+	if a, err := g.ask("tcp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || len(a.Answer) != 20 {
 		t.Errorf("a long answer by TCP: %v, %v", a, err)
 	}
 	// Without the uplink there are no names: they would be a way out.
@@ -283,7 +281,7 @@ func TestMetadataIsServedInEachNamespace(t *testing.T) {
 				g = m.guest(slot, link).static(link.Guest)
 				m.guests[slot] = g
 			}
-			c := http.Client{Timeout: patience, Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, kind, address string) (net.Conn, error) {
+			c := http.Client{Timeout: wait.Timeout, Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, kind, address string) (net.Conn, error) {
 				return g.dial(ctx, kind, address)
 			}}}
 			r, err := c.Get("http://169.254.169.254/")

@@ -1,3 +1,5 @@
+//go:build integration
+
 package mesh
 
 import (
@@ -21,9 +23,8 @@ import (
 
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-const patience = 90 * time.Second
 
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "mesh-run" {
@@ -171,7 +172,7 @@ func (s *site) call(from netip.Addr, to string, timeout time.Duration) (c net.Co
 
 func say(t *testing.T, c net.Conn, word string) {
 	t.Helper()
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(wait.Timeout))
 	if _, err := fmt.Fprintln(c, word); err != nil {
 		t.Fatal(err)
 	}
@@ -185,7 +186,7 @@ func TestHostsReachEachOther(t *testing.T) {
 	a.ensure(b.peer())
 	b.ensure(a.peer())
 	for _, way := range []struct{ from, to netip.Addr }{{a.inner4, b.inner4}, {a.inner6, b.inner6}} {
-		c, err := a.call(way.from, b.echo(way.to), patience)
+		c, err := a.call(way.from, b.echo(way.to), wait.Timeout)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -198,7 +199,7 @@ func TestConnectionsOutliveTheDaemonAndChangesOfOtherPeers(t *testing.T) {
 	a, b := sites(t)
 	a.ensure(b.peer())
 	b.ensure(a.peer())
-	c, err := a.call(a.inner4, b.echo(b.inner4), patience)
+	c, err := a.call(a.inner4, b.echo(b.inner4), wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -235,7 +236,7 @@ func TestAPeerThatIsGoneIsNotReached(t *testing.T) {
 	a.ensure(b.peer())
 	b.ensure(a.peer())
 	to := b.echo(b.inner4)
-	c, err := a.call(a.inner4, to, patience)
+	c, err := a.call(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -247,7 +248,7 @@ func TestAPeerThatIsGoneIsNotReached(t *testing.T) {
 	}
 	// Its prefixes can go back to it: removing comes first.
 	b.ensure(a.peer())
-	c, err = a.call(a.inner4, to, patience)
+	c, err = a.call(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -271,16 +272,10 @@ func TestWithoutPeersThereIsNoInterface(t *testing.T) {
 	if !userSpace {
 		return // the kernel's needs no process
 	}
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(patience); ; <-tick.C {
-		if _, err := os.Stat(socket); errors.Is(err, fs.ErrNotExist) {
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatal("the process of the mesh goes on without its interface")
-		}
-	}
+	wait.Until(t, "the mesh process removes its socket", func() (string, bool) {
+		_, err := os.Stat(socket)
+		return fmt.Sprintf("stat %s: %v", socket, err), errors.Is(err, fs.ErrNotExist)
+	})
 }
 
 func TestAnEndedProcessIsReplaced(t *testing.T) {
@@ -296,7 +291,7 @@ func TestAnEndedProcessIsReplaced(t *testing.T) {
 		return netlink.LinkDel(link)
 	})
 	a.ensure(b.peer())
-	c, err := a.call(a.inner4, to, patience)
+	c, err := a.call(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}

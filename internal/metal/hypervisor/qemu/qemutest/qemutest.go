@@ -26,10 +26,8 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// Patience is how long anything may take. The machine may be busy with much else.
-const Patience = 3 * time.Minute
 
 // UIDBase is the user base of test VMs.
 const UIDBase = 200000
@@ -131,9 +129,7 @@ func New(t testing.TB, adjust ...func(*qemu.Config)) *Rig {
 	if os.Geteuid() != 0 {
 		t.Fatal("virtual machines need root")
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), Patience)
-	defer cancel()
-	shared.once.Do(func() { shared.err = prepare(ctx) })
+	shared.once.Do(func() { shared.err = prepare(t.Context()) })
 	if shared.err != nil {
 		t.Fatal(shared.err)
 	}
@@ -152,14 +148,14 @@ func New(t testing.TB, adjust ...func(*qemu.Config)) *Rig {
 	r := &Rig{t: t, changes: map[string]chan struct{}{}, Config: qemu.Config{
 		BaseDir: base, NamePrefix: prefix, UIDBase: UIDBase, Host: shared.host, LaunchCommand: []string{filepath.Join(shared.dir, "metald-launch")},
 		Supervisor: supervisor.Detached{}, Groups: groups, Logger: slog.New(slog.NewTextHandler(t.Output(), nil)),
-		CommandTimeout: Patience, LaunchTimeout: Patience,
+		CommandTimeout: wait.Timeout, LaunchTimeout: wait.Timeout,
 	}}
 	for _, f := range adjust {
 		f(&r.Config)
 	}
 	r.Open()
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), Patience)
+		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 		defer cancel()
 		entries, err := os.ReadDir(filepath.Join(base, "vms"))
 		if err != nil {
@@ -250,7 +246,6 @@ func (r *Rig) Start(m vm.Machine) *Guest {
 // Await waits until the VM is in the state. It looks again when it is told of a change, and not otherwise.
 func (r *Rig) Await(id string, want vm.InstanceState) vm.Instance {
 	r.t.Helper()
-	limit := time.After(Patience)
 	for {
 		r.mu.Lock()
 		changed := r.changes[id]
@@ -263,11 +258,7 @@ func (r *Rig) Await(id string, want vm.InstanceState) vm.Instance {
 		if i.State == want {
 			return i
 		}
-		select {
-		case <-changed:
-		case <-limit:
-			r.t.Fatalf("%s is %s, want %s", id, i.State, want)
-		}
+		wait.Receive(r.t, fmt.Sprintf("%s changes from %s to %s", id, i.State, want), changed)
 	}
 }
 
@@ -306,20 +297,13 @@ func (r *Rig) Attach(m vm.Machine) *Guest {
 // AwaitBoots waits until the guest has said n times or more that it is ready.
 func (g *Guest) AwaitBoots(n int) {
 	g.t.Helper()
-	for deadline := time.Now().Add(Patience); ; {
+	wait.Until(g.t, fmt.Sprintf("the serial log shows %d boots", n), func() (any, bool) {
 		log, err := os.ReadFile(g.log)
-		if err == nil && bytes.Count(log, []byte("ready ")) >= n {
-			return
+		if err != nil {
+			return err, false
 		}
-		if time.Now().After(deadline) {
-			g.t.Fatalf("the guest is not ready: %v: %s", err, log)
-		}
-		select {
-		case <-g.t.Context().Done():
-			g.t.Fatal(g.t.Context().Err())
-		case <-time.After(10 * time.Millisecond):
-		}
-	}
+		return log, bytes.Count(log, []byte("ready ")) >= n
+	})
 }
 
 // Send asks the guest for something, and does not wait for an answer.
@@ -333,7 +317,7 @@ func (g *Guest) Send(command string) {
 // Answer waits for the next answer.
 func (g *Guest) Answer() string {
 	g.t.Helper()
-	if err := g.conn.SetReadDeadline(time.Now().Add(Patience)); err != nil {
+	if err := g.conn.SetReadDeadline(time.Now().Add(wait.Timeout)); err != nil {
 		g.t.Fatal(err)
 	}
 	for {

@@ -5,16 +5,18 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
-)
 
-const patience = time.Minute
+	"freehold.dev/freehold/internal/testkit/wait"
+)
 
 // monitor serves one client at a time, as QEMU does. Answer is what it says to a command, without the id.
 func monitor(t *testing.T, answer func(command string, say func(string)) string) string {
@@ -59,9 +61,9 @@ func monitor(t *testing.T, answer func(command string, say func(string)) string)
 	return path
 }
 
-func dial(t *testing.T, path string, timeout time.Duration, events func(Event)) *Client {
+func dial(t *testing.T, path string, events func(Event)) *Client {
 	t.Helper()
-	c, err := Dial(t.Context(), path, os.Getpid(), timeout, events)
+	c, err := Dial(t.Context(), path, os.Getpid(), wait.Timeout, events)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +84,7 @@ func TestAnswersErrorsAndEventsAreToldApart(t *testing.T) {
 		return `"error": {"class": "GenericError", "desc": "it does not like it"}`
 	})
 	events := 0
-	c := dial(t, path, patience, func(e Event) {
+	c := dial(t, path, func(e Event) {
 		if e.Name != "STOP" || string(e.Data) != `{"n": 1}` {
 			t.Errorf("event %+v", e)
 		}
@@ -100,7 +102,7 @@ func TestAnswersErrorsAndEventsAreToldApart(t *testing.T) {
 
 func TestCommandsOfManyGoEachToItsOwn(t *testing.T) {
 	path := monitor(t, func(command string, _ func(string)) string { return fmt.Sprintf(`"return": %q`, command) })
-	c := dial(t, path, patience, func(Event) {})
+	c := dial(t, path, func(Event) {})
 	var all sync.WaitGroup
 	for i := range 20 {
 		all.Go(func() {
@@ -121,10 +123,19 @@ func TestAMonitorThatDoesNotAnswerIsLeft(t *testing.T) {
 		}
 		return `"return": {}`
 	})
-	c := dial(t, path, 100*time.Millisecond, func(Event) {})
-	if err := c.Execute(t.Context(), "hang", nil, nil); !errors.Is(err, ErrUnresponsive) {
-		t.Fatalf("%v", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		ours, theirs := net.Pipe()
+		defer ours.Close()
+		go func() { _, _ = io.Copy(io.Discard, theirs) }()
+		c := &Client{conn: ours, timeout: time.Second, waiting: map[uint64]chan message{}}
+		if err := c.Execute(t.Context(), "hang", nil, nil); !errors.Is(err, ErrUnresponsive) {
+			t.Fatalf("%v", err)
+		}
+		if err := c.write("stop", nil, 2); err != nil {
+			t.Fatalf("write after a timeout: %v", err)
+		}
+	})
+	c := dial(t, path, func(Event) {})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := c.Execute(ctx, "hang", nil, nil); !errors.Is(err, context.Canceled) {
@@ -138,15 +149,15 @@ func TestAMonitorThatDoesNotAnswerIsLeft(t *testing.T) {
 	if err := c.Execute(t.Context(), "stop", nil, nil); !errors.Is(err, ErrClosed) {
 		t.Fatalf("closed: %v", err)
 	}
-	dial(t, path, patience, func(Event) {})
+	dial(t, path, func(Event) {})
 }
 
 func TestOnlyTheProcessItselfIsSpokenTo(t *testing.T) {
 	path := monitor(t, func(string, func(string)) string { return `"return": {}` })
-	if _, err := Dial(t.Context(), path, os.Getpid()+1, patience, func(Event) {}); !errors.Is(err, ErrImpostor) {
+	if _, err := Dial(t.Context(), path, os.Getpid()+1, wait.Timeout, func(Event) {}); !errors.Is(err, ErrImpostor) {
 		t.Fatalf("%v", err)
 	}
-	if _, err := Dial(t.Context(), path+".none", os.Getpid(), patience, func(Event) {}); err == nil {
+	if _, err := Dial(t.Context(), path+".none", os.Getpid(), wait.Timeout, func(Event) {}); err == nil {
 		t.Fatal("connected to nothing")
 	}
 }
@@ -160,7 +171,7 @@ func TestWhatIsNoProtocolEndsTheConnection(t *testing.T) {
 				say(text)
 				return ""
 			})
-			c := dial(t, path, patience, func(Event) {})
+			c := dial(t, path, func(Event) {})
 			if err := c.Execute(t.Context(), "query-status", nil, nil); !errors.Is(err, ErrClosed) {
 				t.Fatalf("%v", err)
 			}
@@ -178,7 +189,7 @@ func FuzzMessages(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		ours, theirs := net.Pipe()
-		c := &Client{conn: ours, timeout: patience, events: func(Event) {}, done: make(chan struct{}), waiting: map[uint64]chan message{1: make(chan message, 1)}}
+		c := &Client{conn: ours, timeout: wait.Timeout, events: func(Event) {}, done: make(chan struct{}), waiting: map[uint64]chan message{1: make(chan message, 1)}}
 		go c.read(make(chan struct{}))
 		// An error means that it has hung up.
 		_, _ = theirs.Write([]byte(text + "\n"))

@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/cgroup"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // systemd is as much of a service manager as a transient unit needs, on a socket of its own.
@@ -32,6 +33,8 @@ type systemd struct {
 	// process of the unit.
 	result, refusal string
 	main            uint32
+	// stalled is called after starting a job that never finishes.
+	stalled func()
 
 	mu    sync.Mutex
 	conns []net.Conn
@@ -57,7 +60,8 @@ func newSystemd(t *testing.T) *systemd {
 			s.mu.Unlock()
 			running.Go(func() {
 				defer conn.Close()
-				if err := s.serve(conn); err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) && !errors.Is(err, unix.ECONNRESET) {
+				if err := s.serve(conn); err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) &&
+					!errors.Is(err, unix.ECONNRESET) && !errors.Is(err, unix.EPIPE) {
 					t.Error(err)
 				}
 			})
@@ -145,7 +149,11 @@ func (s *systemd) answer(conn net.Conn, call *godbus.Message, serial uint32) err
 	if err := send(conn, reply, serial); err != nil {
 		return err
 	}
-	if member != "StartTransientUnit" || s.result == "" {
+	if member != "StartTransientUnit" || s.refusal != "" {
+		return nil
+	}
+	if s.result == "" {
+		s.stalled()
 		return nil
 	}
 	s.mu.Lock()
@@ -223,8 +231,10 @@ func TestAUnitThatDoesNotStartIsAnError(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newSystemd(t)
 			spoil(s)
-			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 			defer cancel()
+			// The delay lets Start reach its wait for the job; the outcome does not depend on it.
+			s.stalled = func() { time.AfterFunc(20*time.Millisecond, cancel) }
 			if pid, err := (Systemd{Connect: s.connect}).Start(ctx, service); err == nil {
 				t.Fatalf("started as %d", pid)
 			}

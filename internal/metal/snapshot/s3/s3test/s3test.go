@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/metal/snapshot"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const (
@@ -28,7 +29,6 @@ const (
 	secret = "freehold-secret"
 	region = "us-east-1"
 	bucket = "snapshots"
-	wait   = 2 * time.Minute
 )
 
 // Server has one bucket.
@@ -44,7 +44,7 @@ func New(t testing.TB) *Server {
 	t.Helper()
 	program := os.Getenv("FREEHOLD_VERSITYGW")
 	if program == "" {
-		t.Fatal("FREEHOLD_VERSITYGW is not set: run this by make test, or with FREEHOLD_VERSITYGW=$(tools/need.sh versitygw)")
+		t.Fatal("FREEHOLD_VERSITYGW is not set: run this by make test-integration, or with FREEHOLD_VERSITYGW=$(tools/need.sh versitygw)")
 	}
 	dir := t.TempDir()
 	data, meta := filepath.Join(dir, "data"), filepath.Join(dir, "meta")
@@ -63,17 +63,11 @@ func New(t testing.TB) *Server {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
-	s := &Server{t: t}
-	for deadline := time.Now().Add(wait); ; {
-		if port := listening(cmd.Process.Pid); port != 0 {
-			s.URL = "http://127.0.0.1:" + strconv.Itoa(port)
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatal("versitygw does not listen")
-		}
-		<-time.After(10 * time.Millisecond)
-	}
+	port := wait.Until(t, "versitygw listens on a port", func() (int, bool) {
+		port := listening(cmd.Process.Pid)
+		return port, port != 0
+	})
+	s := &Server{t: t, URL: "http://127.0.0.1:" + strconv.Itoa(port)}
 	s.do(http.MethodPut, "/"+bucket, nil)
 	return s
 }
@@ -164,7 +158,7 @@ func (s *Server) Abort(object, uploadID string) {
 
 func (s *Server) do(method, path string, query url.Values) []byte {
 	s.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), wait)
+	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, s.signed(method, "", path, query, time.Now(), time.Hour), http.NoBody)
 	if err != nil {

@@ -1,3 +1,5 @@
+//go:build integration && soak
+
 package guest_test
 
 import (
@@ -14,10 +16,11 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/crypto/ssh"
+
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/tools/guest/machine"
-	"golang.org/x/crypto/ssh"
 )
 
 // bridgeCommand makes this test's program join its standard input and output to a socket: so QEMU's own network leads a
@@ -105,9 +108,6 @@ func dial(m *machine.Machine, key ssh.Signer) (*ssh.Client, error) {
 // A real guest boots from a seed, is what the seed says, and learns of changes while it runs: by its agent, and by the
 // metadata service alone.
 func TestARealGuestLearnsOfItsVM(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal changes a running guest through metald")
-	}
 	guests, base := newGuests(t, "web-1")
 	first, firstKey := newKey(t)
 	data := vm.GuestData{
@@ -188,7 +188,7 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 	second, secondKey := newKey(t)
 	data.Version, data.SSHKeys, data.Metadata = 2, []string{secondKey}, map[string]string{"role": "two"}
 	m.Until("the guest takes another key", func() error {
-		if !guests.Apply(soon(t), data) {
+		if !guests.Apply(bounded(t), data) {
 			return errors.New("it did not in time")
 		}
 		return nil
@@ -203,12 +203,12 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 
 	// A session's key comes and goes.
 	session, sessionKey := newKey(t)
-	if !guests.SetSessionKeys(soon(t), data.ID, []string{sessionKey}) {
+	if !guests.SetSessionKeys(bounded(t), data.ID, []string{sessionKey}) {
 		t.Fatal("the guest does not take a session's key")
 	}
 	expectKeys(t, m, session)
 	expectKeys(t, m, second)
-	if !guests.SetSessionKeys(soon(t), data.ID, nil) {
+	if !guests.SetSessionKeys(bounded(t), data.ID, nil) {
 		t.Fatal("the guest does not give up a session's key")
 	}
 	expectKeys(t, m, second, session)
@@ -222,7 +222,7 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 	refusing.run()
 	third, thirdKey := newKey(t)
 	data.Version, data.SSHKeys = 3, []string{thirdKey}
-	if !guests.Apply(soon(t), data) {
+	if !guests.Apply(bounded(t), data) {
 		t.Fatal("the guest does not read the metadata service")
 	}
 	expectKeys(t, m, third, second)

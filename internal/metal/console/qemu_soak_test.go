@@ -1,3 +1,5 @@
+//go:build integration && soak
+
 package console
 
 import (
@@ -47,9 +49,6 @@ func (w *watcher) read() {
 
 // TestConsoleOfARealMachine follows one guest through restarts of the host daemon and of itself.
 func TestConsoleOfARealMachine(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a deep test: freehold.dev/freehold/test/metal follows a console through restarts")
-	}
 	rig := qemutest.New(t)
 	d := newDesk(t)
 	d.config.BaseDir = rig.Config.BaseDir

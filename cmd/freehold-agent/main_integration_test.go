@@ -1,0 +1,96 @@
+//go:build integration
+
+package main
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
+	h, data := enrolled(t)
+	folder := t.TempDir()
+	h.Publish("cfg-1", hub.EngineProcess, content(t, folder))
+	generation := int64(1)
+	const kills = 12
+	for i := range kills {
+		before, boot := starts(folder), h.Boot()
+		p := startAgent(t, data)
+		if i == 0 {
+			h.Send("orders", generation, hub.Running, "cfg-1", "")
+		}
+		// It dies while it begins, when its stream runs, or while it restarts it.
+		switch rand.IntN(4) {
+		case 0:
+			wait.Until(t, "the agent has opened its data", func() (int, bool) {
+				pid := holder(data)
+				return pid, pid == p.Process.Pid
+			})
+		case 1:
+			wait.Until(t, "the program is started", func() (int, bool) {
+				n := starts(folder)
+				return n, n > before
+			})
+		case 2:
+			h.AwaitState("orders", hub.Running, generation)
+		case 3:
+			h.AwaitBoot(boot + 1)
+			generation++
+			h.Send("orders", generation, hub.Running, "cfg-1", fmt.Sprintf("act-%d", generation))
+		}
+		_ = p.end(t, unix.SIGKILL)
+		if rand.IntN(2) == 0 {
+			wait.Until(t, "the program has gone with its agent", func() (int, bool) {
+				pid := programPID(t, folder)
+				return pid, pid == 0
+			})
+		}
+	}
+	p := startAgent(t, data)
+	generation++
+	if a := h.AwaitAttempt(h.Send("orders", generation, hub.Running, "cfg-1", "")); a.State != hub.Succeeded {
+		t.Errorf("%+v", a)
+	}
+	wait.Until(t, "the program holds its lock", func() (int, bool) {
+		pid := programPID(t, folder)
+		return pid, pid != 0
+	})
+	if clashes, err := os.ReadFile(filepath.Join(folder, "clashes")); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("two programs of the stream met: %s %v", clashes, err)
+	}
+	h.Send("orders", generation+1, hub.Stopped, "cfg-1", "")
+	h.AwaitState("orders", hub.Stopped, generation+1)
+	if programPID(t, folder) != 0 {
+		t.Error("a program runs that nobody wants")
+	}
+	if err := p.end(t, unix.SIGTERM); err != nil {
+		t.Errorf("the agent ended with %v", err)
+	}
+	if starts(folder) == 0 {
+		t.Error("nothing was started")
+	}
+}
+
+func starts(folder string) int {
+	raw, _ := os.ReadFile(filepath.Join(folder, "starts"))
+	return bytes.Count(raw, []byte("\n"))
+}
+
+// holder is the process that has the data open, or had it last.
+func holder(data string) int {
+	raw, _ := os.ReadFile(filepath.Join(data, "agent.db.lock"))
+	pid, _ := strconv.Atoi(strings.TrimSpace(string(raw)))
+	return pid
+}

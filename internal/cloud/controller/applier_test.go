@@ -1,0 +1,260 @@
+package controller
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// fakeApplier applies rendered configurations to simulated machines in process, so that the tenant
+// controller can run in virtual time. It supports the metal provider only, and does not plan.
+// TestScenariosWithOpenTofu runs the same scenarios against the real applier.
+type fakeApplier struct {
+	Applier     // nil: Plan and RestoreState are not implemented
+	rig         *rig
+	maxParallel int
+	running     sync.WaitGroup
+
+	mu      sync.Mutex
+	manager *reconcile.Manager            // runs the tenant controller
+	runs    map[string]context.CancelFunc // by tenant UID
+	states  map[string]*fakeState         // by tenant UID
+	queued  []string                      // tenant names
+}
+
+// fakeState is the OpenTofu state of a tenant. Only the tenant's current run uses it.
+type fakeState struct {
+	secrets      *talos.Secrets
+	machines     map[string]fakeMachine // by slot
+	bootstrapped bool
+}
+
+type fakeMachine struct{ Group, Endpoint, config string }
+
+// fakeConfig is the part of a main.tf.json that fakeApplier reads.
+type fakeConfig struct {
+	Locals struct {
+		Machines map[string]fakeMachine
+		Groups   map[string]struct {
+			Cluster           string     `json:"cluster_name"`
+			Endpoint          string     `json:"cluster_endpoint"`
+			Role              cloud.Role `json:"machine_type"`
+			TalosVersion      string     `json:"talos_version"`
+			KubernetesVersion string     `json:"kubernetes_version"`
+			Patches           []string   `json:"config_patches"`
+			Docs, Examples    bool
+		}
+	}
+	Resource struct {
+		Bootstrap *struct{ Cluster fakeMachine } `json:"talos_machine_bootstrap"`
+	}
+}
+
+func newFakeApplier(r *rig, maxParallel int) *fakeApplier {
+	a := &fakeApplier{rig: r, maxParallel: maxParallel, runs: map[string]context.CancelFunc{}, states: map[string]*fakeState{}}
+	r.t.Cleanup(a.running.Wait)
+	return a
+}
+
+func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
+	ctx, state, err := a.acquire(spec)
+	if err != nil {
+		return err
+	}
+	err = a.updateRecord(spec.UID, func(tx store.Tx, rec *apply.Record) error {
+		rec.Tenant = spec.Tenant
+		rec.Run = &apply.Run{Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Started: time.Now()}
+		rec.Touched = slices.Compact(slices.Sorted(slices.Values(append(rec.Touched, spec.Slots...))))
+		if spec.May != nil {
+			return spec.May(tx)
+		}
+		return nil
+	})
+	if err != nil {
+		a.release(spec)
+		return err
+	}
+	a.running.Go(func() {
+		defer a.wake(spec.Tenant)
+		defer a.release(spec)
+		// The earlier stages are subsets of the last.
+		err := a.run(ctx, spec, spec.Stages[len(spec.Stages)-1], state)
+		if err != nil && !errors.Is(err, context.Canceled) {
+			a.rig.t.Errorf("apply tenant %s: %v", spec.Tenant, err)
+		}
+		if err := a.finish(spec, state, err == nil); err != nil {
+			a.rig.t.Error(err)
+		}
+	})
+	return nil
+}
+
+func (a *fakeApplier) acquire(spec apply.Spec) (context.Context, *fakeState, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.runs[spec.UID] != nil {
+		return nil, nil, apply.ErrRunning
+	}
+	if a.maxParallel > 0 && len(a.runs) >= a.maxParallel {
+		a.queued = append(a.queued, spec.Tenant)
+		return nil, nil, apply.ErrSaturated
+	}
+	if a.states[spec.UID] == nil {
+		made, err := talos.NewSecrets(secretsVersion)
+		if err != nil {
+			return nil, nil, err
+		}
+		a.rig.secrets.publish(spec.Tenant, made)
+		a.states[spec.UID] = &fakeState{secrets: made, machines: map[string]fakeMachine{}}
+	}
+	// A run that times out fails the test: the controller must exclude unreachable machines.
+	ctx, cancel := context.WithTimeout(a.rig.t.Context(), virtualTimeout/2)
+	a.runs[spec.UID] = cancel
+	return ctx, a.states[spec.UID], nil
+}
+
+func (a *fakeApplier) release(spec apply.Spec) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.runs[spec.UID]()
+	delete(a.runs, spec.UID)
+	for _, tenant := range a.queued {
+		a.manager.Wake(TenantName, tenant)
+	}
+	a.queued = nil
+}
+
+func (a *fakeApplier) wake(tenant string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.manager.Wake(TenantName, tenant)
+}
+
+// run resets the machines that the stage no longer has, configures the others, and bootstraps etcd.
+func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage, state *fakeState) error {
+	var want fakeConfig
+	if err := json.Unmarshal(stage.Config, &want); err != nil {
+		return err
+	}
+	members := talosMembers{a, a.rig.dialer}
+	for slot, m := range state.machines {
+		if _, keep := want.Locals.Machines[slot]; keep || slices.Contains(stage.Exclude, machineAddress(slot)) {
+			continue
+		}
+		if !spec.Guard.All && !slices.Contains(spec.Guard.Slots, slot) {
+			return fmt.Errorf("the plan guard does not allow destroying %s", slot)
+		}
+		target := &cloud.Machine{Spec: cloud.MachineSpec{ManagementAddress: m.Endpoint}}
+		if err := retry(ctx, func() error { return members.ResetIfOurs(ctx, spec.Tenant, target) }); err != nil {
+			return err
+		}
+		delete(state.machines, slot)
+	}
+	send := func(m fakeMachine, request talosCall) error {
+		return retry(ctx, func() error { return a.rig.call(ctx, m.Endpoint, state.secrets, request) })
+	}
+	for slot, m := range want.Locals.Machines {
+		text, err := talos.Generate(talos.ConfigInput(want.Locals.Groups[m.Group]), state.secrets)
+		if err != nil {
+			return err
+		}
+		if m.config = string(text); m == state.machines[slot] || slices.Contains(stage.Exclude, machineAddress(slot)) {
+			continue
+		}
+		if err := send(m, applyConfig(text)); err != nil {
+			return err
+		}
+		state.machines[slot] = m
+	}
+	switch b := want.Resource.Bootstrap; {
+	case b == nil:
+		state.bootstrapped = false
+	case !state.bootstrapped && !slices.Contains(stage.Exclude, bootstrapAddress):
+		if err := send(b.Cluster, bootstrapEtcd); err != nil {
+			return err
+		}
+		state.bootstrapped = true
+	}
+	return nil
+}
+
+// retry repeats an operation until it succeeds or the run is interrupted, as the provider does.
+func retry(ctx context.Context, operation func() error) error {
+	for operation() != nil {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(time.Second):
+		}
+	}
+	return nil
+}
+
+// finish records the end of a run that either succeeded or was interrupted.
+func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) error {
+	return a.updateRecord(spec.UID, func(_ store.Tx, rec *apply.Record) error {
+		rec.Run, rec.Applied, rec.State = nil, "", &apply.StateInfo{}
+		rec.Slots, rec.Bootstrapped = slices.Sorted(maps.Keys(state.machines)), state.bootstrapped
+		rec.Last = &apply.Ended{Destroy: spec.Destroy, Digest: spec.Digest, Result: string(tofu.Succeeded), At: time.Now()}
+		switch {
+		case !succeeded:
+			rec.Last.Result = string(tofu.Interrupted)
+		case !spec.Destroy:
+			rec.Applied = spec.Digest
+		case !spec.Partial:
+			rec.Touched, rec.Removing = nil, nil
+		}
+		return nil
+	})
+}
+
+func (a *fakeApplier) updateRecord(uid string, change func(store.Tx, *apply.Record) error) error {
+	return a.rig.store.Update(context.Background(), func(tx store.Tx) error {
+		rec, err := apply.ReadRecord(tx, uid)
+		if err != nil {
+			return err
+		}
+		return errors.Join(change(tx, rec), rec.Write(tx))
+	})
+}
+
+func (a *fakeApplier) Interrupt(_ context.Context, uid string) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if cancel := a.runs[uid]; cancel != nil {
+		cancel()
+	}
+	return nil
+}
+
+func (a *fakeApplier) Watched(uid string) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.runs[uid] != nil
+}
+
+func (a *fakeApplier) Crowded() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return len(a.queued) > 0
+}
+
+func (a *fakeApplier) TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error) {
+	return a.rig.secrets.TenantSecrets(ctx, tenant)
+}
+
+func (*fakeApplier) Settle(context.Context, string, string) error { return nil }
+func (*fakeApplier) Erase(context.Context, string) error          { return nil }
+func (*fakeApplier) Check(apply.Spec) bool                        { return false }

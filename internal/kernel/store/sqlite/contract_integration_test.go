@@ -1,0 +1,13 @@
+//go:build integration
+
+package sqlite_test
+
+import (
+	"testing"
+
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/kernel/store/storetest"
+)
+
+// TestManyCrashes is TestContract/Crashes at full size.
+func TestManyCrashes(t *testing.T) { storetest.RunCrashes(t, backend(sqlite.Options{}), 200) }

@@ -1,0 +1,150 @@
+//go:build integration
+
+package library_test
+
+import (
+	"bytes"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/klauspost/compress/zstd"
+
+	"freehold.dev/freehold/internal/metal/image"
+)
+
+// qemuImage makes a file with qemu-img and answers its bytes. {} in the arguments is its path.
+func qemuImage(t testing.TB, commands ...string) []byte {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "image")
+	for _, c := range commands { // words are parted by spaces, and not by no-break spaces
+		args := strings.Split(strings.ReplaceAll(c, "{}", path), " ")
+		for i := range args {
+			args[i] = strings.ReplaceAll(args[i], "\u00a0", " ")
+		}
+		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v: %s", c, err, out)
+		}
+	}
+	b, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+func diskImage(t testing.TB) []byte {
+	return qemuImage(t, "qemu-img create -q -f qcow2 {} 8M", "qemu-io -f qcow2 -c write\u00a0-q\u00a0-P\u00a05\u00a00\u00a01M {}")
+}
+
+func TestCompressedImagesAreRecognisedByTheirBytes(t *testing.T) {
+	w := newWorld(t)
+	raw := append(append(random(mib), make([]byte, 5*mib)...), 1)
+	disk := diskImage(t)
+	for name, c := range map[string]struct {
+		served, plain []byte
+		promised      []byte
+		format        image.Format
+	}{
+		"raw":              {raw, raw, raw, image.Raw},
+		"raw.gz":           {gzipped(t, raw), raw, gzipped(t, raw), image.Raw},
+		"raw.zst":          {zstded(t, raw), raw, zstded(t, raw), image.Raw},
+		"raw.zst-by-plain": {zstded(t, raw), raw, raw, image.Raw},
+		"qcow2":            {disk, disk, disk, image.QCOW2},
+		"qcow2.gz":         {gzipped(t, disk), disk, disk, image.QCOW2},
+		"qcow2.zst":        {zstded(t, disk), disk, zstded(t, disk), image.QCOW2},
+	} {
+		w.server.set(func() { w.server.files["/wrong-name.iso"] = c.served })
+		files, err := w.ensure(w.image(name, "/wrong-name.iso", c.promised), "vm")
+		if err != nil {
+			t.Errorf("%s: %v", name, err)
+			continue
+		}
+		w.has(files.RootFS, c.plain)
+		want := int64(len(raw)+511) &^ 511
+		if c.format == image.QCOW2 {
+			want = 8 * mib
+		}
+		if files.Format != c.format || files.VirtualBytes != want {
+			t.Errorf("%s: %+v", name, files)
+		}
+		// Either digest is the content's.
+		for _, b := range [][]byte{c.served, c.plain} {
+			if err := w.lib.Check(w.image(name, "/x", b)); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+	}
+	if used := w.pool.Used(); used > int64(3*len(raw)) {
+		t.Errorf("zeros are not holes: %d bytes are taken", used)
+	}
+}
+
+func TestLyingImagesAreRefused(t *testing.T) {
+	w := newWorld(t)
+	disk := diskImage(t)
+	external := filepath.Join(t.TempDir(), "data")
+	bomb := gzipped(t, make([]byte, 9*mib))
+	unsized := bytes.Buffer{}
+	z, err := zstd.NewWriter(&unsized)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 9 {
+		z.Write(make([]byte, mib))
+		z.Flush()
+	}
+	z.Close()
+	for name, c := range map[string]struct {
+		served  []byte
+		because string
+	}{
+		"a backing file":        {qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M"), "backing file"},
+		"a compressed one":      {zstded(t, qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M")), "backing file"},
+		"a data file":           {qemuImage(t, "qemu-img create -q -f qcow2 -o data_file="+external+",data_file_raw=on {} 1M"), "external file"},
+		"snapshots":             {qemuImage(t, "qemu-img create -q -f qcow2 {} 1M", "qemu-img snapshot -c one {}"), "internal snapshots"},
+		"a gzip bomb":           {bomb, "more than the 8 MiB"},
+		"a zstd bomb":           {zstded(t, make([]byte, 9*mib)), "more than the 8 MiB"},
+		"one of unknown size":   {unsized.Bytes(), "more than the 8 MiB"},
+		"too large":             {make([]byte, 9*mib), "more than the 8 MiB"},
+		"half a gzip":           {gzipped(t, random(mib))[:mib/2], "cut off"},
+		"half a zstd":           {zstded(t, random(mib))[:mib/2], "cut off"},
+		"no gzip after all":     {append([]byte{0x1f, 0x8b}, random(100)...), "damaged"},
+		"half a qcow2":          {disk[:len(disk)-mib/2], "damaged"},
+		"the head of a qcow2":   {disk[:1000], "truncated"},
+		"a version of tomorrow": {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "version is 9"},
+		"a VMDK":                {append([]byte("KDMV"), random(1000)...), "VMDK"},
+		"an xz":                 {append([]byte("\xfd7zXZ\x00"), random(1000)...), "xz"},
+		"nothing":               {nil, "empty"},
+		"nothing, compressed":   {zstded(t, nil), "empty"},
+	} {
+		w.server.set(func() { w.server.files["/disk"] = c.served })
+		spec := w.image("it", "/disk", c.served)
+		spec.Ref = strings.ReplaceAll(strings.ToLower(name), " ", "-")
+		w.refused(spec, c.because)
+	}
+	w.server.set(func() { w.server.files["/disk"] = disk })
+	w.refused(w.image("digest", "/disk", []byte("other")), "SHA-256 is "+digest(disk))
+	w.refused(w.image("digest", "/disk", []byte("other")), "rootfs")
+}
+
+func TestImageFilesBelongToTheVMGroup(t *testing.T) {
+	if os.Getuid() != 0 {
+		t.Fatal("this test needs root to change file ownership")
+	}
+	w := newWorld(t)
+	content := random(1000)
+	w.server.files["/file"] = content
+	spec := w.image("debian", "/file", content)
+	spec.Boot, spec.Kernel = image.BootKernel, w.source("/file", content)
+	files, err := w.ensure(spec, "vm")
+	if err != nil {
+		t.Fatal(err)
+	}
+	out, err := exec.CommandContext(t.Context(), "stat", "-c", "%g", files.RootFS, files.Kernel, filepath.Dir(files.RootFS)).Output()
+	if err != nil || string(out) != "200000\n200000\n200000\n" {
+		t.Errorf("groups: %s %v", out, err)
+	}
+}

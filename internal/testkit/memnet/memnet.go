@@ -1,0 +1,56 @@
+// Package memnet is an in-memory network. Unlike a socket, a blocked connection does not stop the
+// clock of a [testing/synctest] bubble, so real TLS, HTTP and gRPC can run in virtual time.
+package memnet
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"sync"
+	"syscall"
+
+	"google.golang.org/grpc/test/bufconn"
+)
+
+// bufferSize is how many bytes a connection buffers in each direction.
+const bufferSize = 32 << 10
+
+// Network connects dialers to listeners by address. The zero value is an empty network.
+type Network struct {
+	listeners sync.Map // address to *listener
+}
+
+// Listen is like [net.Listen] for an "ip:port". It returns EADDRINUSE if address has a listener.
+func (n *Network) Listen(network, address string) (net.Listener, error) {
+	addr, err := netip.ParseAddrPort(address)
+	if err != nil {
+		return nil, err
+	}
+	l := &listener{Listener: bufconn.Listen(bufferSize), network: n, addr: addr}
+	if _, taken := n.listeners.LoadOrStore(addr.String(), l); taken {
+		return nil, &net.OpError{Op: "listen", Net: network, Err: syscall.EADDRINUSE}
+	}
+	return l, nil
+}
+
+// Dial is like [net.Dialer.DialContext]. It returns ECONNREFUSED if address has no listener.
+func (n *Network) Dial(ctx context.Context, network, address string) (net.Conn, error) {
+	l, ok := n.listeners.Load(address)
+	if !ok {
+		return nil, &net.OpError{Op: "dial", Net: network, Err: syscall.ECONNREFUSED}
+	}
+	return l.(*listener).DialContext(ctx)
+}
+
+type listener struct {
+	*bufconn.Listener
+	network *Network
+	addr    netip.AddrPort
+}
+
+func (l *listener) Addr() net.Addr { return net.TCPAddrFromAddrPort(l.addr) }
+
+func (l *listener) Close() error {
+	l.network.listeners.CompareAndDelete(l.addr.String(), l)
+	return l.Listener.Close()
+}
