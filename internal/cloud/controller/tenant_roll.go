@@ -69,12 +69,20 @@ func (c *Tenant) roll(ctx context.Context, w *world) (*rolling, error) {
 	return out, c.reportRoll(ctx, w.tenant, out)
 }
 
-// running are the machines that were configured, and are not on their way out. One that lost its configuration gets it
-// from an apply, like a new one.
+// running returns the machines that rolling changes apply to.
 func (w *world) running() []*cloud.Machine {
-	return slices.DeleteFunc(slices.Clone(w.machines), func(m *cloud.Machine) bool {
-		return !w.configured(m) || !w.stays(m) || m.Status.Maintenance || w.group(m.Labels[cloud.LabelNodeGroup]) == nil
-	})
+	return slices.DeleteFunc(slices.Clone(w.machines), func(m *cloud.Machine) bool { return !w.inRoll(m) })
+}
+
+// inRoll reports whether rolling changes apply to m. A machine that lost its configuration gets it
+// from an apply, like a new one. A deleted machine that is queued behind another removal finishes
+// its current step, because that removal waits for the step.
+func (w *world) inRoll(m *cloud.Machine) bool {
+	if !w.configured(m) || m.Status.Maintenance || w.record.IsRemoving(slotOf(m)) || w.group(m.Labels[cloud.LabelNodeGroup]) == nil {
+		return false
+	}
+	step := w.record.StepOf(m.Name)
+	return !m.Deleting() || step != nil && step.Error == ""
 }
 
 // wantsOf answers what the machines of each group should have.
@@ -221,7 +229,7 @@ func (c *Tenant) record(ctx context.Context, w *world, r *roll, d *decision) err
 		}
 		begun = nil
 		for _, s := range d.begin {
-			if m := now.machine(s.machine.Name); m == nil || !now.stays(m) || now.turn(m, changing) != "" {
+			if m := now.machine(s.machine.Name); m == nil || !now.inRoll(m) || now.turn(m, changing) != "" {
 				continue
 			}
 			begun = append(begun, s)

@@ -125,3 +125,23 @@ func machineThatRefusesStopsTheChangeAndIsNamed(r *region) {
 	}
 	r.until("it goes on by itself", func() bool { return r.settled("prod", 3)() && r.upToDate("prod") && r.patched() == 3 })
 }
+
+// A deleted machine waits for the removal ahead of it, which waits for that machine's upgrade.
+func TestMachineDeletedDuringItsUpgradeDoesNotBlockRemovals(t *testing.T) {
+	inVirtualTime(t, 0, func(r *region) {
+		r.register(5)
+		r.createTenantAt("prod", "1.12.5", "1.35.0", 3, 0)
+		r.until("prod is active", r.settled("prod", 3))
+		r.declare("prod", func(s *cloud.TenantSpec) { s.TalosVersion = "1.12.6" })
+		machines := r.look("prod").machines
+		r.until("cp-2 is upgrading", func() bool { return r.look("prod").record.StepOf(machines[2].Name) != nil })
+		r.delete(cloud.Machines.Kind.Name, machines[1].Name)
+		r.delete(cloud.Machines.Kind.Name, machines[2].Name)
+		r.until("both are replaced", func() bool { return r.settled("prod", 3)() && r.look("prod").machine(machines[2].Name) == nil })
+		for _, m := range r.sim.Machines() {
+			if s := m.State(); s.QuorumLosses > 0 {
+				r.Errorf("etcd lost its quorum: %+v", s)
+			}
+		}
+	})
+}

@@ -25,7 +25,7 @@ func (w *world) underway(m *cloud.Machine) operation {
 		return removing
 	case m.Spec.Restart.Begun():
 		return restarting
-	case removal == nil && step != nil && step.Error == "": // nobody looks after that of a machine that goes
+	case step != nil && step.Error == "" && w.inRoll(m): // Only the roll can finish a step.
 		return changing
 	}
 	return ""

@@ -44,6 +44,8 @@ func TestControlPlaneMachinesAreTakenAwayOneAtATime(t *testing.T) {
 		"the restart of another has failed":        {restart("cp-1", cloud.Restart{StartedAt: &at, FailedAt: &at}), "restart change remove worker-restart worker-change"},
 		"another gets a configuration":             {step("cp-1", apply.Step{Kind: workConfigure}), "worker-restart worker-change"},
 		"another refused its configuration":        {step("cp-1", apply.Step{Kind: workConfigure, Error: "no"}), "restart change remove worker-restart worker-change"},
+		"another was deleted during its change":    {all(step("cp-1", apply.Step{}), func(s stage) { s.at("cp-1").DeletionTimestamp = &at }), "worker-restart worker-change"},
+		"another was reset during its change":      {all(step("cp-1", apply.Step{}), ill("cp-1"), func(s stage) { s.at("cp-1").Status.Maintenance = true }), "change remove worker-restart worker-change"},
 		"another leaves etcd":                      {remove("cp-1", true), "worker-restart worker-change"},
 		"another waits to leave":                   {remove("cp-1", false), "change remove worker-restart worker-change"},
 		"another waits to leave, and this is ill":  {all(remove("cp-1", false), ill("cp-0")), "restart change remove worker-restart worker-change"},
@@ -61,6 +63,7 @@ func TestControlPlaneMachinesAreTakenAwayOneAtATime(t *testing.T) {
 			s := newStage().with("cp", cloud.RoleControlPlane, 3, 0, 1, 2).with("w", cloud.RoleWorker, 1, 0)
 			for _, m := range s.machines {
 				m.Status.Ready = true
+				s.record.Slots = append(s.record.Slots, slotOf(m))
 			}
 			c.change(s)
 			var may []string
