@@ -36,8 +36,8 @@ $(TOOLS):
 guest:
 	@mkdir -p build && dir=$$(tools/need.sh guest) && ln -sfn "$$dir" build/guest
 
-demo dev: bin/freehold tofu
-	@FREEHOLD_TOFU=$$(tools/need.sh tofu) exec bin/freehold $@
+demo dev: bin/freehold
+	@tofu=$$(tools/need.sh tofu) && echo "==> Using $$tofu" >&2 && FREEHOLD_TOFU=$$tofu exec bin/freehold $@
 
 # Each generated file has a hermetic test that fails when the file is out of date.
 test: bin/freehold $(if $(PKG)$(RUN),,lint)

@@ -114,7 +114,8 @@ tofu)
 	fi
 	if found=$(command -v tofu); then
 		minimum=$(sed -n 's/.*MinVersion *= "\(.*\)"/\1/p' "$root/internal/cloud/tofu/binary.go")
-		version=$(TF_CLI_CONFIG_FILE=/dev/null "$found" version 2>/dev/null | sed -n 's/^OpenTofu v//p')
+		# The server also runs it with a minimal environment.
+		version=$(env -i PATH="$PATH" HOME="$HOME" TF_CLI_CONFIG_FILE=/dev/null "$found" version 2>/dev/null | sed -n 's/^OpenTofu v//p')
 		if printf '%s\n' "$minimum" "$version" | sort -CV; then
 			realpath -s "$found"
 			exit

@@ -20,6 +20,16 @@ die() {
 	exit 1
 }
 
+for part; do
+	case $part in
+	fast | integration | chaos | guests | random | fuzz) ;;
+	*) die "unknown PART \"$part\"; use chaos, guests, random or fuzz" ;;
+	esac
+done
+if echo "$RUN" | grep -q '/[^(]*|'; then
+	die "put the alternatives in RUN in parentheses, as in '(TestA|TestB)/(x|y)'"
+fi
+
 # The test files of the selected packages, in all tiers, relative to the root.
 module=$(go list -m)
 files=$(go list -find -tags integration,soak -f '{{range .TestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}{{range .XTestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}' $PKG)
@@ -78,13 +88,9 @@ run_tagged() {
 	need gotestsum
 	names=$(echo "$tests" | cut -d: -f2 | paste -sd'|')
 	"$FREEHOLD_GOTESTSUM" --format testname --jsonfile "build/$part.json" --packages "$packages" "$@" -- \
-		$flags -tags "$tags" -p 1 -timeout "$timeout" -run "^($names)\$${RUN#"${RUN%%/*}"}" $TEST_FLAGS || return
-	# After a test binary dies, gotestsum reruns only the tests that had started.
-	for test in $tests; do
-		directory=${test%:*}
-		grep -qE "\"(pass|skip)\",\"Package\":\"$module${directory#.}\",\"Test\":\"${test#*:}\"" "build/$part.json" ||
-			die "$test did not run; see build/$part.json"
-	done
+		$flags -tags "$tags" -p 1 -timeout "$timeout" -run "^($names)\$${RUN#"${RUN%%/*}"}" $TEST_FLAGS
+	result=$?
+	TESTS=$(echo "$tests" | sed "s|^\.|$module|") awk -f tools/summary.awk "build/$part.json" && return $result
 }
 
 run_part() {
@@ -96,15 +102,7 @@ run_part() {
 		;;
 	integration)
 		find_tests Test $(tagged integration) || return 0
-		: >build/reruns.txt
-		run_tagged integration 20m --rerun-fails=1 --rerun-fails-run-root-test \
-			--rerun-fails-abort-on-data-race --rerun-fails-report build/reruns.txt
-		result=$?
-		echo "Flaky tests (failed, then passed alone):"
-		# Each line is "TEST: N runs, M failures". No runs means that a package failed outside its tests.
-		awk '$2 > $4 { print "    " $0 }' build/reruns.txt | grep . || echo "    none"
-		! grep ': 0 runs' build/reruns.txt || result=1
-		return $result
+		run_tagged integration 20m --rerun-fails=1 --rerun-fails-run-root-test --rerun-fails-abort-on-data-race
 		;;
 	chaos)
 		find_tests Test $(tagged 'integration && soak' | grep -vE 'metal|guest') || return 0
@@ -128,7 +126,6 @@ run_part() {
 		done
 		return $result
 		;;
-	*) die "unknown PART \"$part\"; use chaos, guests, random or fuzz" ;;
 	esac
 }
 
@@ -137,5 +134,5 @@ found= failed=
 for part; do
 	run_part || failed="$failed $part"
 done
-[ -n "$found" ] || die "no test in \"$*\" matches PKG=$PKG RUN=$RUN; it may be in another tier"
+[ -n "$found" ] || die "no test in \"$*\" matches PKG=$PKG RUN=$RUN; check the spelling and the tier"
 [ -z "$failed" ] || die "failed:$failed"

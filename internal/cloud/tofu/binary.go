@@ -3,6 +3,7 @@ package tofu
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -68,6 +69,9 @@ func inspect(ctx context.Context, path string) (Binary, error) {
 	cmd := exec.CommandContext(ctx, path, "version", "-json")
 	cmd.Env = append(baseEnv(), "TF_CLI_CONFIG_FILE="+os.DevNull)
 	out, err := cmd.Output()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		err = fmt.Errorf("%w: %s", err, plain(string(exit.Stderr)))
+	}
 	if err != nil {
 		return Binary{}, fmt.Errorf("%s version: %w", path, err)
 	}
