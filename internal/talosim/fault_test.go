@@ -126,9 +126,12 @@ func TestLastMemberCannotLeaveEtcd(t *testing.T) {
 	if err := c.EtcdLeaveCluster(short(t), &machineapi.EtcdLeaveClusterRequest{}); err == nil || !strings.Contains(err.Error(), "not enough started members") {
 		t.Errorf("leave: %v", err)
 	}
+	boots := m.State().Boots
 	if err := c.Reset(short(t), true, true); err != nil {
 		t.Fatal(err)
 	}
+	// The failed reset reboots the machine. Until then it can still report that it is running.
+	waitBoots(t, m, boots+1)
 	waitStage(t, te.dial(t, m.Address()), runtime.MachineStageRunning, true)
 	if m.State().Resets != 0 {
 		t.Error("the graceful reset of the last member wiped it")
