@@ -57,12 +57,18 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	w.address.Store(p.url)
 	var clients, others sync.WaitGroup
 	var ended atomic.Bool
+	stop := func() {
+		ended.Store(true)
+		clients.Wait()
+		others.Wait()
+	}
+	defer stop() // The goroutines use t, so they must not outlive a failed test.
 	var all []*user
 	for i := range min(tenants, 5) {
 		u := newUser(t, p, w, fmt.Sprintf("user-%d", i), rand.New(rand.NewPCG(seed, uint64(i))))
 		all = append(all, u)
 		clients.Go(func() {
-			for range rounds {
+			for n := 0; n < rounds && !ended.Load(); n++ {
 				u.change()
 			}
 		})
@@ -78,8 +84,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		data.look(p, fmt.Sprintf("t%d", i%tenants))
 	}
 	clients.Wait()
-	ended.Store(true)
-	others.Wait()
+	stop()
 
 	for i := range tenants {
 		p.untilAsDeclared(t, fmt.Sprintf("t%d", i))

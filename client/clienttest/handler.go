@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
@@ -43,6 +44,7 @@ func (s *Server) handler() http.Handler {
 }
 
 func (s *Server) outer(next http.Handler) http.Handler {
+	var beforeMu sync.Mutex // Separate from s.mu, because the hook may call methods of s.
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.mu.Lock()
 		before := s.before
@@ -54,7 +56,9 @@ func (s *Server) outer(next http.Handler) http.Handler {
 		canned, known := s.answers[r.Method+" "+r.URL.Path]
 		s.mu.Unlock()
 		if before != nil {
+			beforeMu.Lock()
 			before(r)
+			beforeMu.Unlock()
 		}
 		w.Header().Set("X-Request-ID", "req-1")
 		switch {

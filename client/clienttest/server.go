@@ -134,7 +134,7 @@ func (s *Server) FailNext(statuses ...int) {
 	s.fail = append(s.fail, statuses...)
 }
 
-// Before is called ahead of every request, in its order. It may change objects.
+// Before sets a hook that runs before each request. Calls are serialized. It may change objects.
 func (s *Server) Before(f func(*http.Request)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -21,12 +21,12 @@ import (
 
 func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 	h, data := enrolled(t)
-	folder := t.TempDir()
-	h.Publish("cfg-1", hub.EngineProcess, content(t, folder))
+	dir := t.TempDir()
+	h.Publish("cfg-1", hub.EngineProcess, content(t, dir))
 	generation := int64(1)
 	const kills = 12
 	for i := range kills {
-		before, boot := starts(folder), h.Boot()
+		before, boot := starts(dir), h.Boot()
 		p := startAgent(t, data)
 		if i == 0 {
 			h.Send("orders", generation, hub.Running, "cfg-1", "")
@@ -40,7 +40,7 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 			})
 		case 1:
 			wait.Until(t, "the program is started", func() (int, bool) {
-				n := starts(folder)
+				n := starts(dir)
 				return n, n > before
 			})
 		case 2:
@@ -53,7 +53,7 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 		_ = p.end(t, unix.SIGKILL)
 		if rand.IntN(2) == 0 {
 			wait.Until(t, "the program has gone with its agent", func() (int, bool) {
-				pid := programPID(t, folder)
+				pid := programPID(t, dir)
 				return pid, pid == 0
 			})
 		}
@@ -64,27 +64,27 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 		t.Errorf("%+v", a)
 	}
 	wait.Until(t, "the program holds its lock", func() (int, bool) {
-		pid := programPID(t, folder)
+		pid := programPID(t, dir)
 		return pid, pid != 0
 	})
-	if clashes, err := os.ReadFile(filepath.Join(folder, "clashes")); !errors.Is(err, os.ErrNotExist) {
+	if clashes, err := os.ReadFile(filepath.Join(dir, "clashes")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("two programs of the stream met: %s %v", clashes, err)
 	}
 	h.Send("orders", generation+1, hub.Stopped, "cfg-1", "")
 	h.AwaitState("orders", hub.Stopped, generation+1)
-	if programPID(t, folder) != 0 {
+	if programPID(t, dir) != 0 {
 		t.Error("a program runs that nobody wants")
 	}
 	if err := p.end(t, unix.SIGTERM); err != nil {
 		t.Errorf("the agent ended with %v", err)
 	}
-	if starts(folder) == 0 {
+	if starts(dir) == 0 {
 		t.Error("nothing was started")
 	}
 }
 
-func starts(folder string) int {
-	raw, _ := os.ReadFile(filepath.Join(folder, "starts"))
+func starts(dir string) int {
+	raw, _ := os.ReadFile(filepath.Join(dir, "starts"))
 	return bytes.Count(raw, []byte("\n"))
 }
 

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -56,8 +57,8 @@ func rootHas(name string) bool {
 }
 
 // program is a stream that must not run twice: it holds a lock, and notes each start and each clash.
-func program(folder string) {
-	lock, err := os.OpenFile(filepath.Join(folder, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
+func program(dir string) {
+	lock, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		os.Exit(2)
 	}
@@ -66,7 +67,7 @@ func program(folder string) {
 	if unix.FcntlFlock(lock.Fd(), unix.F_SETLK, &unix.Flock_t{Type: unix.F_WRLCK}) != nil {
 		name = "clashes"
 	}
-	f, err := os.OpenFile(filepath.Join(folder, name), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	f, err := os.OpenFile(filepath.Join(dir, name), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		os.Exit(2)
 	}
@@ -75,11 +76,11 @@ func program(folder string) {
 	select {}
 }
 
-// programPID returns the process that holds the lock in folder, or 0. It only queries the lock:
+// programPID returns the process that holds the lock in dir, or 0. It only queries the lock:
 // taking it would look like a clash to a program that is starting.
-func programPID(t *testing.T, folder string) int {
+func programPID(t *testing.T, dir string) int {
 	t.Helper()
-	lock, err := os.OpenFile(filepath.Join(folder, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
+	lock, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -112,21 +113,21 @@ func run(t *testing.T, args ...string) (string, error) {
 // agentProcess is an agent that runs.
 type agentProcess struct {
 	*exec.Cmd
-	log *bytes.Buffer
+	log  *bytes.Buffer
+	wait func() error // Cmd.Wait, safe for repeated and concurrent calls.
 }
 
 func startAgent(t *testing.T, data string) *agentProcess {
 	t.Helper()
-	p := &agentProcess{exec.Command(executable(t), "run", "--data", data, "--log-level", "debug"), &bytes.Buffer{}}
+	p := &agentProcess{Cmd: exec.Command(executable(t), "run", "--data", data, "--log-level", "debug"), log: &bytes.Buffer{}}
+	p.wait = sync.OnceValue(p.Wait)
 	p.Stderr = p.log
 	if err := p.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		if p.ProcessState == nil {
-			_ = p.Process.Kill()
-			_ = p.Wait()
-		}
+		_ = p.Process.Kill()
+		_ = p.wait()
 		if t.Failed() {
 			t.Logf("agent %d:\n%s", p.Process.Pid, p.log)
 		}
@@ -140,7 +141,7 @@ func (p *agentProcess) end(t *testing.T, signal os.Signal) error {
 		t.Fatal(err)
 	}
 	ended := make(chan error, 1)
-	go func() { ended <- p.Wait() }()
+	go func() { ended <- p.wait() }()
 	return wait.Receive(t, "the agent exits", ended)
 }
 
@@ -153,9 +154,9 @@ func enrolled(t *testing.T) (h *hubtest.Hub, data string) {
 	return h, data
 }
 
-func content(t *testing.T, folder string) string {
+func content(t *testing.T, dir string) string {
 	t.Helper()
-	raw, err := json.Marshal(map[string]any{"command": executable(t), "args": []string{"program", folder}, "ready_after": "10ms"})
+	raw, err := json.Marshal(map[string]any{"command": executable(t), "args": []string{"program", dir}, "ready_after": "10ms"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -164,8 +165,8 @@ func content(t *testing.T, folder string) string {
 
 func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
 	h, data := enrolled(t)
-	folder := t.TempDir()
-	h.Publish("cfg-1", hub.EngineProcess, content(t, folder))
+	dir := t.TempDir()
+	h.Publish("cfg-1", hub.EngineProcess, content(t, dir))
 	p := startAgent(t, data)
 	if a := h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", "")); a.State != hub.Succeeded {
 		t.Fatalf("%+v", a)
@@ -178,7 +179,7 @@ func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
 	if err := p.end(t, unix.SIGTERM); err != nil {
 		t.Errorf("the agent ended with %v", err)
 	}
-	if programPID(t, folder) != 0 {
+	if programPID(t, dir) != 0 {
 		t.Error("the program outlived its agent")
 	}
 	var s agent.Status

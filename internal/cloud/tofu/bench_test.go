@@ -107,6 +107,12 @@ func (w *workbench) takeLocked(body []byte) error {
 	return nil
 }
 
+func (w *workbench) storedSerial() int64 {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.serial
+}
+
 func (w *workbench) setAway(away bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

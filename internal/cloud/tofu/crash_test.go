@@ -78,7 +78,7 @@ func (w *workbench) kill(supervisor, tofu bool) {
 // crash is one run that is killed, and what has to hold afterwards.
 func (w *workbench) crash(things map[string]tofutest.Thing, away bool, when func(Request), supervisor, tofu bool) {
 	w.Helper()
-	before := w.serial
+	before := w.storedSerial()
 	known := map[string]bool{}
 	if before > 0 {
 		known = w.inState()
@@ -99,10 +99,10 @@ func (w *workbench) crash(things map[string]tofutest.Thing, away bool, when func
 	}
 	w.setAway(false)
 	w.collect()
-	if w.serial < before {
-		w.Errorf("the state went back from serial %d to %d", before, w.serial)
+	if w.storedSerial() < before {
+		w.Errorf("the state went back from serial %d to %d", before, w.storedSerial())
 	}
-	if w.serial == 0 {
+	if w.storedSerial() == 0 {
 		return
 	}
 	now := w.inState()
@@ -160,6 +160,8 @@ func (w *workbench) finish(things map[string]tofutest.Thing) {
 			w.Errorf("%s: exists %v, in the state %v", key, w.exists(key), now[key])
 		}
 	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	if len(w.badPost) > 0 {
 		w.Errorf("the plane refused states: %v", w.badPost)
 	}
@@ -218,7 +220,7 @@ func TestStatesOfARunWithoutAPlaneAreKeptForIt(t *testing.T) {
 	if o.Result != Succeeded {
 		t.Fatalf("outcome %+v, %v", o, o.Error)
 	}
-	if w.serial != 0 {
+	if w.storedSerial() != 0 {
 		t.Fatal("the plane was away")
 	}
 	w.setAway(false)

@@ -131,14 +131,14 @@ func TestWrongPassphraseSaysSoAndChangesNothing(t *testing.T) {
 	w := newWorkbench(t)
 	config := w.things(map[string]tofutest.Thing{"a-0": {}})
 	w.do(w.request(Stage{Config: config}))
-	before := w.serial
+	before := w.storedSerial()
 	req := w.request(Stage{Config: config})
 	req.Passphrase = "another passphrase of the same length"
 	o := w.do(req)
 	if o.Result != Failed || o.Error == nil || !o.Error.WrongPassphrase || !strings.Contains(o.Error.String(), "root.key") {
 		t.Fatalf("outcome %+v, error %v", o, o.Error)
 	}
-	if w.serial != before {
+	if w.storedSerial() != before {
 		t.Error("the state was replaced")
 	}
 	if _, err := Pull(t.Context(), w.tofu, w.template, w.plane.URL+"/state", "r", "r", "another passphrase of the same length"); !errors.Is(err, ErrPassphrase) {

@@ -589,11 +589,11 @@ func TestUploadGoesOnAfterKills(t *testing.T) {
 			}
 		})
 		completed := w.completed(strike)
-		w.proxy.mu.Lock()
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
-		w.proxy.mu.Unlock()
+		w.proxy.set(func() {
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+		})
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
 		err := wait.Receive(t, fmt.Sprintf("round %d: the daemon uploads and is killed", i), ended)
@@ -654,15 +654,15 @@ func (w *world) completed(then func()) <-chan struct{} {
 func TestPartIsSentThreeTimesAtMost(t *testing.T) {
 	w := newWorld(t)
 	s := w.create()
-	fails := map[string]int{"2": 2, "4": 3}
+	fails := map[int]int{2: 2, 4: 3}
 	w.proxy.set(func() {
 		w.proxy.meddle = func(rw http.ResponseWriter, r *http.Request) bool {
-			n := r.URL.Query().Get("partNumber")
-			if !strings.HasSuffix(r.URL.Path, "/rootfs") || fails[n] == 0 {
+			n, _ := strconv.Atoi(r.URL.Query().Get("partNumber"))
+			attempt := w.proxy.sent(n)
+			if !strings.HasSuffix(r.URL.Path, "/rootfs") || fails[n] == 0 || attempt > fails[n] {
 				return false
 			}
-			fails[n]--
-			if fails[n] == 1 { // an answer that never comes
+			if attempt == fails[n]-1 { // Drop the connection without a response.
 				io.CopyN(io.Discard, r.Body, mib)
 				panic(http.ErrAbortHandler)
 			}
