@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"testing"
 )
@@ -17,6 +18,11 @@ var Double string
 
 // Run builds the double, runs a package's tests, and takes it away. It answers the exit code.
 func Run(m *testing.M) int {
+	// A shell starts background jobs with SIGINT ignored. A supervisor would inherit that and miss an
+	// interrupt during startup. Catching the signal, as the server does, gives children the default.
+	if signal.Ignored(os.Interrupt) {
+		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
+	}
 	folder, err := os.MkdirTemp("", "double")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
