@@ -112,7 +112,7 @@ func (s *session) sync() {
 	for {
 		changed := s.cluster.notify.wait()
 		s.putCluster()
-		s.publishStatus("")
+		s.publishStatus()
 		select {
 		case <-changed:
 		case <-s.ctx.Done():

@@ -118,17 +118,23 @@ func (s *session) currentStage() runtime.MachineStage {
 func (s *session) setStage(stage runtime.MachineStage) { s.setStageBy("", stage) }
 
 func (s *session) setStageBy(actor string, stage runtime.MachineStage) {
+	s.statusMu.Lock() // Otherwise publishStatus could announce the stage first, without the actor.
 	s.m.mu.Lock()
 	s.stage = stage
 	s.m.mu.Unlock()
-	s.publishStatus(actor)
+	s.publishStatusLocked(actor)
+	s.statusMu.Unlock()
 	s.m.changed()
 }
 
 // publishStatus recomputes readiness and publishes the machine's status, if it changed.
-func (s *session) publishStatus(actor string) {
+func (s *session) publishStatus() {
 	s.statusMu.Lock()
 	defer s.statusMu.Unlock()
+	s.publishStatusLocked("")
+}
+
+func (s *session) publishStatusLocked(actor string) {
 	unmet := s.unmetConditions()
 	s.m.mu.Lock()
 	stage := s.stage
