@@ -76,7 +76,7 @@ func TestEveryDomainErrorHasItsAnswer(t *testing.T) {
 			a := c.fails(err)
 			a.refused(c.status, c.code, c.retryable)
 			if c.status == 500 {
-				if strings.Contains(string(a.body), "4711") {
+				if strings.Contains(string(a.body), "pid 4711") {
 					t.Errorf("%s", a.body)
 				}
 				if line := r.logs.line(t, a.header.Get("X-Request-ID"), `"status":500`); !strings.Contains(line, "pid 4711") {

@@ -3,6 +3,7 @@ package api_test
 import (
 	"encoding/json"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -333,11 +334,11 @@ func TestAnswersTellNoSecrets(t *testing.T) {
 	keep(r.get("/v1/vms/web-1").refused(500, "internal", true))
 	r.vms.fail = fmt.Errorf("reading %w: %w", errSecret, vm.ErrConflict)
 	keep(r.put("/v1/vms/web-3", d).refused(409, "conflict", false))
+	// Numbers match only as whole words, because random IDs and timestamps can contain their digits.
+	secrets := regexp.MustCompile(`SECRET|://|/var/lib|\b(54321|254321|987654|2099|4711)\b`)
 	for what, body := range answers {
-		for _, secret := range []string{"SECRET", "://", "54321", "254321", "987654", "2099", "/var/lib", "4711"} {
-			if strings.Contains(body, secret) {
-				t.Errorf("%s answers %q: %s", what, secret, body)
-			}
+		if secret := secrets.FindString(body); secret != "" {
+			t.Errorf("%s returned %q: %s", what, secret, body)
 		}
 	}
 	r.logs.line(t, "get-vm", `"status":500`)
