@@ -121,6 +121,8 @@ linters:
       forbid:
         - pattern: ^time\.Sleep$
           msg: wait on a condition with a deadline
+        - pattern: ^synctest\.Test$
+          msg: use bubble.Test, which avoids a crash in the race detector
         - pattern: ^fmt\.Print(|f|ln)$
           msg: write to an injected writer, or log with slog
     revive:

@@ -6,11 +6,12 @@ import (
 	"time"
 
 	"freehold.dev/freehold/client/agentapi"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 // The poll that took commands over is held up until they are told, but not for a report that nothing calls for.
 func TestThePollGoesOnWhenTheReportOnItsWayToldEverything(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		core := newWorld(t, openTestStore(t)).core
 		c := Config{Network: Network{Request: time.Hour}}
 		a := &agent{config: &c, core: core, report: make(chan struct{}, 1), reported: make(chan struct{})}

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -16,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/audit"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -162,7 +162,7 @@ func (b *brittle) Update(ctx context.Context, f func(store.Tx) error) error {
 }
 
 func TestTheRecorderOutlastsAFullStoreAndItsOwnEnd(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		b := &brittle{Store: open(t), refused: make(chan struct{}, 1)}
 		b.broken.Store(true)
 		r := audit.NewRecorder(b, slog.New(slog.DiscardHandler), func() time.Time { return start })

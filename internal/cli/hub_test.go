@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -15,6 +14,7 @@ import (
 	"freehold.dev/freehold/client/agentapi"
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -138,7 +138,7 @@ func TestOperationsAtTheTerminal(t *testing.T) {
 }
 
 func TestRunWaitsAndShowsConvergence(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		b := s.background("stream", "run", "orders", "--node", "local", "-f", "orders.yaml", "--wait")
 		b.err.untilContains(t, "pending")
@@ -162,7 +162,7 @@ func TestRunWaitsAndShowsConvergence(t *testing.T) {
 }
 
 func TestRunFailsWithTheReasonWhenItIsBlocked(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		b := s.background("stream", "run", "local/ticker", "-f", "ticker.yaml", "--wait")
 		b.err.untilContains(t, "pending")
@@ -185,7 +185,7 @@ func block(s *shell, node, stream string) {
 }
 
 func TestAWaitEndsWhenTheOperationIsOvertaken(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		b := s.background("stream", "run", "far/orders", "-f", "orders.yaml", "--wait")
 		b.err.untilContains(t, "pending")
@@ -207,7 +207,7 @@ func TestAWaitEndsWhenTheOperationIsOvertaken(t *testing.T) {
 }
 
 func TestAWaitHasADeadlineAndSaysWhatItWaitedFor(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		s.ok("stream", "run", "far/orders", "-f", "orders.yaml")
 		s.server.Observe("far", "orders", func(v *client.Stream, _ *client.Operation) { v.ConvergenceReason = "node_offline" })
@@ -225,7 +225,7 @@ func TestAWaitHasADeadlineAndSaysWhatItWaitedFor(t *testing.T) {
 
 // A server that is away for a moment is waited for.
 func TestAWaitOutlivesTheServersRestart(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		b := s.background("stream", "run", "local/orders", "-f", "orders.yaml", "--wait")
 		b.err.untilContains(t, "pending")
@@ -241,7 +241,7 @@ func TestAWaitOutlivesTheServersRestart(t *testing.T) {
 
 // Several lines are written at once, and none is lost or told twice.
 func TestLogsAreFollowed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
 		line := func(source, text string) agentapi.LogLine {
@@ -271,7 +271,7 @@ func TestLogsAreFollowed(t *testing.T) {
 }
 
 func TestStreamWatchTellsWhatHappens(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
 		b := s.background("stream", "watch")
@@ -288,7 +288,7 @@ func TestStreamWatchTellsWhatHappens(t *testing.T) {
 }
 
 func TestANodesDeletionIsWaitedFor(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newHubShell(t)
 		s.ok("stream", "run", "local/orders", "-f", "orders.yaml")
 		b := s.background("node", "delete", "local")

@@ -4,10 +4,10 @@ import (
 	"os"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 func loggedOutShell(t *testing.T) *shell {
@@ -93,7 +93,7 @@ func TestTokensAreShownOnce(t *testing.T) {
 }
 
 func TestCompletionKnowsTypesAndNames(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		populate(s.server)
 		for typed, want := range map[string]string{

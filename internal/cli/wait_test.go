@@ -7,10 +7,10 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -64,7 +64,7 @@ func tenantIs(s *shell, name string, status cloud.TenantStatus) {
 }
 
 func TestWatchPrintsRowsAsThingsHappen(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		populate(s.server)
 		b := s.background("get", "tenants", "-w")
@@ -83,7 +83,7 @@ func TestWatchPrintsRowsAsThingsHappen(t *testing.T) {
 }
 
 func TestWatchCommandTellsWhatHappened(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		b := s.background("watch", "machines", "-o", "wide")
 		s.server.UntilStreams(t, 1)
@@ -103,7 +103,7 @@ func TestWatchCommandTellsWhatHappened(t *testing.T) {
 }
 
 func TestCreateWaitsAndShowsProgress(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		b := s.background("create", "tenant", "prod", "--control-planes", "1", "--wait")
 		b.err.untilContains(t, "tenant prod: forming")
@@ -131,7 +131,7 @@ func TestCreateWaitsAndShowsProgress(t *testing.T) {
 }
 
 func TestDeleteWaitsUntilItIsGone(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		populate(s.server)
 		b := s.background("delete", "tenant", "prod")
@@ -163,7 +163,7 @@ func (s *shell) givesUp(why string, args ...string) {
 }
 
 func TestWaitGivesUpAndTellsWhy(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		tenantIs(s, "prod", cloud.TenantStatus{Phase: cloud.PhaseForming, Machines: cloud.MachineCounts{Total: 2, Healthy: 1}, Conditions: []cloud.Condition{
 			{Type: cloud.ConditionMachinesMissing, Status: cloud.ConditionTrue, Message: "1 machine is missing: register one"},
@@ -178,7 +178,7 @@ func TestWaitGivesUpAndTellsWhy(t *testing.T) {
 }
 
 func TestWaitDoesNotTakeAStatusFromBeforeAScaling(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		group(s.server, "prod-worker", cloud.RoleWorker)
 		tenantIs(s, "prod", cloud.TenantStatus{Phase: cloud.PhaseActive, Ready: true, Machines: cloud.MachineCounts{Total: 1, Healthy: 1}})
@@ -194,7 +194,7 @@ func TestWaitDoesNotTakeAStatusFromBeforeAScaling(t *testing.T) {
 }
 
 func TestInterruptEndsAWait(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newShell(t)
 		tenantIs(s, "prod", cloud.TenantStatus{Phase: cloud.PhaseForming})
 		b := s.background("wait", "tenant/prod")

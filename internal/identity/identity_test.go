@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 var home = netip.MustParseAddr("192.0.2.1")
@@ -278,7 +279,7 @@ func TestTokenExpiry(t *testing.T) {
 }
 
 func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.user("ann", identity.RoleView)
 		_, text, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
@@ -319,7 +320,7 @@ func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
 }
 
 func TestChangesBySomebodyElseAreNoticed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.user("ann", identity.RoleView)
 		token := f.login("ann")

@@ -5,20 +5,20 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // TestCertificatesAreRenewedBeforeTheyEnd lets time pass for the plane and a machine alike: both have certificates that
 // the other takes, long after the first ones have ended.
 func TestCertificatesAreRenewedBeforeTheyEnd(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		c := r.declare("prod", r.machines(1), 1)
 		var passed atomic.Int64

@@ -5,13 +5,13 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -20,7 +20,7 @@ func ready(s cloud.MachineStatus) bool {
 }
 
 func TestAnUnassignedMachineTellsItsHardware(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		m := r.machines(1)[0]
 		r.start()
@@ -42,7 +42,7 @@ func TestAnUnassignedMachineTellsItsHardware(t *testing.T) {
 }
 
 func TestATenantFormsServesAndNoticesLostMachines(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		c := r.declare("prod", r.machines(3), 1)
 		r.start()
@@ -99,7 +99,7 @@ func TestATenantFormsServesAndNoticesLostMachines(t *testing.T) {
 }
 
 func TestNothingIsWrittenWhenNothingChanges(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		machines := r.machines(4)
 		c := r.declare("prod", machines[:2], 1)
@@ -126,7 +126,7 @@ func TestNothingIsWrittenWhenNothingChanges(t *testing.T) {
 }
 
 func TestAMachineOfAnotherClusterIsNotTaken(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		machines := r.machines(2)
 		theirs := r.declare("theirs", machines[:1], 1)
@@ -155,7 +155,7 @@ func TestAMachineOfAnotherClusterIsNotTaken(t *testing.T) {
 }
 
 func TestResetAndRestartShowInStageAndBootID(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		c := r.declare("prod", r.machines(2), 1)
 		r.secrets.publish("prod", c.secrets)
@@ -182,7 +182,7 @@ func TestResetAndRestartShowInStageAndBootID(t *testing.T) {
 }
 
 func TestADifferentConfigurationIsNotUpToDate(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		c := r.declare("prod", r.machines(2), 1)
 		r.secrets.publish("prod", c.secrets)
@@ -207,7 +207,7 @@ func TestADifferentConfigurationIsNotUpToDate(t *testing.T) {
 }
 
 func TestAForgottenMachineLeavesNothingBehind(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		m := r.machines(1)[0]
 		r.start()
@@ -233,7 +233,7 @@ func inUse() int64 {
 }
 
 func TestManyMachinesTakeBoundedGoroutinesAndMemory(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		n := 100
 		if testing.Short() {
 			n = 30

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/google/uuid"
@@ -18,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -37,8 +37,7 @@ type region struct {
 // inVirtualTime runs a scenario in a synctest bubble, with a fake applier.
 // maxApplies limits concurrent applies; 0 means no limit.
 func inVirtualTime(t *testing.T, maxApplies int, scenario func(*region)) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		rig := newRig(t)
 		rig.start()
 		applier := newFakeApplier(rig, maxApplies)

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -12,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -38,7 +38,7 @@ func TestRestartNeedsWhatTheBootSays(t *testing.T) {
 }
 
 func TestRestartIsGivenUpInTheEnd(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		now := time.Now()
 		ago := func(d time.Duration) *time.Time { at := now.Add(-d); return &at }
 		c := NewRestart(RestartConfig{})
@@ -87,7 +87,7 @@ func (r *rig) askRestart(m *talosim.Machine, id string) {
 // TestRestartIsDoneOnceWhateverIsKilled kills the controller again and again while three machines restart: each has one
 // boot more in the end, and never two of them were down at once.
 func TestRestartIsDoneOnceWhateverIsKilled(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRig(t)
 		c := r.declare("prod", r.machines(3), 3)
 		r.secrets.publish("prod", c.secrets)

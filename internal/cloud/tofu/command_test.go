@@ -3,12 +3,13 @@ package tofu
 import (
 	"io"
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 func TestFollowReaderReadsUntilTheWriterIsDone(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		file, err := memoryFile("test")
 		if err != nil {
 			t.Fatal(err)

@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -350,7 +351,7 @@ func (p *plane) exists(name string) bool {
 }
 
 func TestADeletedNodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		p := newPlane(t)
 		p.run()
 		a := p.online("node-a")
@@ -384,7 +385,7 @@ func TestADeletedNodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
 }
 
 func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		p := newPlane(t)
 		a := p.online("node-a")
 		p.declare("node-a", "orders", hub.Running)
@@ -421,7 +422,7 @@ func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
 }
 
 func TestAWriteWakesThePollOfItsNodeOnly(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		p := newPlane(t)
 		a, b := p.online("node-a"), p.online("node-b")
 		p.run()
@@ -438,7 +439,7 @@ func TestAWriteWakesThePollOfItsNodeOnly(t *testing.T) {
 }
 
 func TestMetricsTellWhatHappened(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		p := newPlane(t)
 		p.run()
 		a := p.online("node-a")

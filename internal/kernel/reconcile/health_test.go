@@ -4,10 +4,12 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 func TestOnlyWorkersThatAreStuckAreATrouble(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		runs := newRecorder(func(string, int) (Result, error) {
 			pass(2 * stuckAfter)
 			return Result{}, nil

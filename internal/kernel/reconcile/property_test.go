@@ -11,6 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
@@ -81,7 +82,7 @@ func TestNoChangeIsMissedAndNoKeyRunsTwiceAtOnce(t *testing.T) {
 		faults := rapid.SliceOfN(rapid.IntRange(0, 4), 0, 30).Draw(rt, "faults")
 		debounce := time.Duration(rapid.SampledFrom([]int{0, 50}).Draw(rt, "debounce")) * time.Millisecond
 		var broke string
-		synctest.Test(t, func(t *testing.T) { broke = history(t, steps, faults, debounce) })
+		bubble.Test(t, func(t *testing.T) { broke = history(t, steps, faults, debounce) })
 		if broke != "" {
 			rt.Fatal(broke)
 		}

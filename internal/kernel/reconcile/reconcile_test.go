@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 // pass lets time pass in a synctest bubble, where it is not real.
@@ -88,7 +89,7 @@ func expectRuns(t *testing.T, r *recorder, want string) {
 }
 
 func TestEveryExistingObjectRunsAtStartAndChangesRunLater(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		s.set("a", nil)
 		r := newRecorder(nil)
@@ -102,7 +103,7 @@ func TestEveryExistingObjectRunsAtStartAndChangesRunLater(t *testing.T) {
 }
 
 func TestErrorsBackOffAndSuccessStartsAfresh(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		s.set("a", nil)
 		r := newRecorder(func(_ string, n int) (Result, error) {
@@ -123,7 +124,7 @@ func TestErrorsBackOffAndSuccessStartsAfresh(t *testing.T) {
 }
 
 func TestResultAfterAndRetryAfterRunAgainThen(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(_ string, n int) (Result, error) {
 			switch n {
 			case 1:
@@ -143,7 +144,7 @@ func TestResultAfterAndRetryAfterRunAgainThen(t *testing.T) {
 }
 
 func TestTerminalErrorsWaitForAChange(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(string, int) (Result, error) { return Result{}, Terminal(errors.New("no use")) })
 		s := newFakeStore()
 		s.set("a", nil)
@@ -156,7 +157,7 @@ func TestTerminalErrorsWaitForAChange(t *testing.T) {
 }
 
 func TestAPanicIsContainedAndRetried(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(key string, n int) (Result, error) {
 			if key == "bad" && n == 1 {
 				panic("boom")
@@ -173,7 +174,7 @@ func TestAPanicIsContainedAndRetried(t *testing.T) {
 }
 
 func TestDebounceWaitsForQuietButNotForEver(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		m := running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, Debounce: 2 * time.Second, MaxDebounce: 5500 * time.Millisecond})
@@ -197,7 +198,7 @@ func TestDebounceWaitsForQuietButNotForEver(t *testing.T) {
 }
 
 func TestWhatIsGoneWhileItWaitsForQuietNeedsNoRun(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		sources := things()
@@ -219,7 +220,7 @@ func TestWhatIsGoneWhileItWaitsForQuietNeedsNoRun(t *testing.T) {
 }
 
 func TestAKeyThatAnotherObjectHasIsNotForgotten(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		sources := things()
@@ -240,7 +241,7 @@ func TestAKeyThatAnotherObjectHasIsNotForgotten(t *testing.T) {
 }
 
 func TestWakeRunsAtOnceAndOnceMoreWhileRunning(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(_ string, n int) (Result, error) {
 			if n == 1 {
 				pass(5 * time.Second)
@@ -259,7 +260,7 @@ func TestWakeRunsAtOnceAndOnceMoreWhileRunning(t *testing.T) {
 }
 
 func TestWakeBeforeTheControllerIsAddedIsKept(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		var logged bytes.Buffer
 		m := New(newFakeStore(), slog.New(slog.NewTextHandler(&logged, nil)), nil)
 		m.Wake("c", "a")
@@ -289,7 +290,7 @@ func TestWakeBeforeTheControllerIsAddedIsKept(t *testing.T) {
 }
 
 func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		for i := range 20 {
@@ -325,7 +326,7 @@ func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
 }
 
 func TestAnObjectThatMovesWakesBothKeys(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		byOwner := []Source{{Query: store.Query{Kind: "thing"}, Keys: func(e store.Event) []string {
 			return []string{e.Object.Labels["owner"]}
 		}}}
@@ -342,7 +343,7 @@ func TestAnObjectThatMovesWakesBothKeys(t *testing.T) {
 }
 
 func TestDeletionsHiddenByCompactionStillWake(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		s.set("a", nil)
@@ -358,7 +359,7 @@ func TestDeletionsHiddenByCompactionStillWake(t *testing.T) {
 }
 
 func TestAClosedStoreEndsRunWithItsError(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		m := New(s, nil, nil)
 		if err := m.Add(Controller{Name: "c", Sources: things(), Reconciler: newRecorder(nil)}); err != nil {
@@ -379,7 +380,7 @@ func TestAClosedStoreEndsRunWithItsError(t *testing.T) {
 }
 
 func TestRunWaitsForRunningReconcilers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		for i := range 5 {
 			s.set(fmt.Sprint(i), nil)
@@ -417,7 +418,7 @@ func TestRunWaitsForRunningReconcilers(t *testing.T) {
 }
 
 func TestTimeoutEndsARun(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		var got error
 		running(t, newFakeStore(), Controller{Name: "c", Timeout: time.Second, Reconciler: Func(func(ctx context.Context, _ string) (Result, error) {
 			<-ctx.Done()
@@ -456,7 +457,7 @@ func TestIncompleteControllersAreRefused(t *testing.T) {
 }
 
 func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		reg := prometheus.NewRegistry()
 		m := New(newFakeStore(), nil, reg)
 		fail := true

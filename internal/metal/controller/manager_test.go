@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -73,7 +73,7 @@ func ready(state vm.State) func(*vm.Record) bool {
 
 // TestManyVMsLiveTheirLives goes through a life of several VMs at once, each woken by what happens to it.
 func TestManyVMsLiveTheirLives(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		d, ctx := startDaemon(t), t.Context()
 		d.world.Have(declared().Image)
 		ids := []string{"vm-0", "vm-1", "vm-2", "vm-3", "vm-4", "vm-5"}

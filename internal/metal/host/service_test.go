@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
@@ -18,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -121,7 +121,7 @@ func request(t *testing.T) SyncRequest {
 }
 
 func TestSyncIsInForceAfterFailuresAndRestarts(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		s := openStore(t)
 		w := &world{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
 		service := newService(t, s, w, nil)

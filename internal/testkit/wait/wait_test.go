@@ -5,8 +5,9 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 type recorder struct{ failure string }
@@ -23,7 +24,7 @@ func TestUntilReturnsTheMatchingState(t *testing.T) {
 }
 
 func TestUntilObservesAgainAfterAStall(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		n := 0
 		Until(t, "two polls", func() (int, bool) {
 			<-time.After(2 * Timeout)
@@ -44,7 +45,7 @@ func TestTimeoutPrintsTheLastState(t *testing.T) {
 		"ready\nlast state: refused":     func(t TB) { NoError(t, "ready", func() error { return errors.New("refused") }) },
 		"waiting for: a value":           func(t TB) { Receive(t, "a value", make(chan int)) },
 	} {
-		synctest.Test(t, func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
 			var r recorder
 			if run(&r); !strings.HasSuffix(r.failure, want) {
 				t.Errorf("failure = %q, want suffix %q", r.failure, want)

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	sidero "github.com/siderolabs/crypto/x509"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 var clusters = sync.OnceValues(func() (pair [2]*talos.Secrets, err error) {
@@ -218,7 +218,7 @@ func TestAttemptsEndAsTheyShould(t *testing.T) {
 		}
 	})
 	t.Run("deadline", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
 			var over *gaveUpError
 			err := attempts(t.Context(), time.Minute, func(context.Context) error { return transient })
 			if !errors.As(err, &over) || !errors.Is(over.last, transient) || over.attempts == 0 {
@@ -227,7 +227,7 @@ func TestAttemptsEndAsTheyShould(t *testing.T) {
 		})
 	})
 	t.Run("the deadline does not hide what was wrong before", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
+		bubble.Test(t, func(t *testing.T) {
 			var over *gaveUpError
 			n := 0
 			err := attempts(t.Context(), time.Minute, func(ctx context.Context) error {
