@@ -166,7 +166,13 @@ func Extract(path, passphrase, folder string) (*Manifest, error) {
 		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 	}
 	defer packed.Close()
-	return extract(tar.NewReader(packed), folder)
+	m, err := extract(tar.NewReader(packed), folder)
+	// Only the checksum at the end of the stream protects the manifest. A mismatch takes precedence,
+	// because a corrupt manifest can cause any other error.
+	if _, err := io.Copy(io.Discard, packed); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
+	}
+	return m, err
 }
 
 func decrypt(in io.Reader, passphrase string) (io.Reader, error) {

@@ -1,9 +1,11 @@
 package backup
 
 import (
+	"bytes"
 	"errors"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -17,12 +19,12 @@ func write(t *testing.T, path, text string) string {
 	return path
 }
 
-// made is a backup of two files.
+// made returns the path of a backup of two files that spans several zstd blocks.
 func made(t *testing.T, passphrase string) string {
 	t.Helper()
 	folder := t.TempDir()
 	m := &Manifest{Program: "test", CreatedAt: time.Now().UTC()}
-	for name, text := range map[string]string{"a.db": strings.Repeat("content ", 5000), "deep/er/key": "secret"} {
+	for name, text := range map[string]string{"a.db": strings.Repeat("content ", 20000), "deep/er/key": "secret"} {
 		if err := m.Add(name, write(t, filepath.Join(folder, filepath.Base(name)), text)); err != nil {
 			t.Fatal(err)
 		}
@@ -59,7 +61,8 @@ func TestWhatIsPutInComesOut(t *testing.T) {
 }
 
 func TestDamageIsFound(t *testing.T) {
-	whole, err := os.ReadFile(made(t, ""))
+	original := made(t, "")
+	whole, err := os.ReadFile(original)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,10 +79,17 @@ func TestDamageIsFound(t *testing.T) {
 			t.Errorf("cut off after %d bytes of %d: %v", cut, len(whole), err)
 		}
 	}
-	for at := 0; at < len(whole); at += 41 {
-		// A bit of the frame's last checksum may be the only one that changes; the content's digests are checked.
-		if err := broken(func(b []byte) []byte { b[at] ^= 4; return b }); err != nil && !errors.Is(err, ErrDamaged) {
-			t.Errorf("byte %d: %v", at, err)
+	want, err := Extract(original, "", t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for at := range whole {
+		flipped := bytes.Clone(whole)
+		flipped[at] ^= 4
+		got, err := Extract(write(t, original, string(flipped)), "", t.TempDir())
+		// Some bits, such as those of the window size, do not affect the content.
+		if !errors.Is(err, ErrDamaged) && (err != nil || !reflect.DeepEqual(got, want)) {
+			t.Errorf("byte %d: got %+v, %v", at, got, err)
 		}
 	}
 }
