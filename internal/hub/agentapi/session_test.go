@@ -89,7 +89,7 @@ func TestChallengesAreForOneBootOfOneNodeAndForAShortTime(t *testing.T) {
 	if status, body := w.session(b.sign(b.sessionRequest(), challenge)); status != 401 || body["code"] != protocol.CodeChallenge {
 		t.Errorf("another node's challenge: %d %v", status, body)
 	}
-	if status, body := w.session(a.sign(a.sessionRequest(), challenge[:len(challenge)-2]+"AA")); status != 401 || body["code"] != protocol.CodeChallenge {
+	if status, body := w.session(a.sign(a.sessionRequest(), challenge[:len(challenge)-16]+strings.Repeat("A", 16))); status != 401 || body["code"] != protocol.CodeChallenge {
 		t.Errorf("a forged challenge: %d %v", status, body)
 	}
 	bad := a.sign(a.sessionRequest(), challenge)
