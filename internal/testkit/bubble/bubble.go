@@ -11,6 +11,7 @@ import (
 //
 // The timers of a bubble share one race detector context, and a timer that is already due fires on
 // the calling thread. Two threads doing so at once crash the process: https://go.dev/issue/78156.
+// Until that is fixed, the goroutines of f interleave but never run simultaneously.
 func Test(t *testing.T, f func(*testing.T)) {
 	t.Helper()
 	t.Setenv("GOMAXPROCS", "1") // Rejects parallel tests, which would undo each other's limit.
