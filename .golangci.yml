@@ -33,90 +33,89 @@ linters:
           deny:
             - pkg: log$
               desc: log with an injected slog.Logger
-        kernel-imports-no-plane:
-          files: ["**/internal/kernel/**"]
+        # Each rule lists the packages of this module that a layer may import.
+        api:
+          files: ["${base-path}/api/**", "!$test"]
+          list-mode: lax
+          deny: &module
+            - pkg: freehold.dev/freehold
+              desc: see "Dependencies" in docs/explanation/architecture.md
+          allow:
+            - freehold.dev/freehold/api
+        client:
+          files: ["${base-path}/client/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/client
+        cli:
+          files: ["**/internal/cli/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/client
+            - freehold.dev/freehold/internal/cli
+        kernel:
+          files: ["**/internal/kernel/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api/meta
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+        identity:
+          files: ["**/internal/identity/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/internal/identity
+        cloud:
+          files: ["**/internal/cloud/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/internal/cloud
+        hub:
+          files: ["**/internal/hub/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/internal/hub
+        metal:
+          files: ["**/internal/metal/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/internal/metal
+        agent:
+          files: ["**/internal/agent/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/client/agent
+            - freehold.dev/freehold/internal/agent
+        domain-logic:
+          files: ["**/internal/hub/*.go", "**/internal/metal/vm/*.go", "**/internal/metal/image/*.go", "**/internal/metal/network/*.go", "!$test"]
           deny:
-            - pkg: freehold.dev/freehold/internal/cloud
-              desc: the kernel imports no plane
-            - pkg: freehold.dev/freehold/internal/hub
-              desc: the kernel imports no plane
-            - pkg: freehold.dev/freehold/internal/metal
-              desc: the kernel imports no plane
-            - pkg: freehold.dev/freehold/internal/atlas
-              desc: the kernel imports no plane
-            - pkg: freehold.dev/freehold/internal/identity
-              desc: the kernel knows no users
-            - pkg: freehold.dev/freehold/client
-              desc: the kernel is no client
-        cloud-imports-no-other-plane:
-          files: ["**/internal/cloud/**"]
-          deny:
-            - pkg: freehold.dev/freehold/internal/hub
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/metal
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/atlas
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/agent
-              desc: planes meet in the kernel, in client and in cmd
-        hub-imports-no-other-plane:
-          files: ["**/internal/hub/**"]
-          deny:
-            - pkg: freehold.dev/freehold/internal/cloud
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/metal
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/atlas
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/agent
-              desc: the agent is another process; they share client/agentapi
-        agent-imports-no-plane:
-          files: ["**/internal/agent/**", "!**/*_test.go"]
-          deny:
-            - pkg: freehold.dev/freehold/internal/cloud
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/metal
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/atlas
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/identity
-              desc: the agent knows no users
-            - pkg: freehold.dev/freehold/internal/hub/
-              desc: the agent knows the hub's nouns and protocol, not its insides
-        metal-imports-no-other-plane:
-          files: ["**/internal/metal/**"]
-          deny:
-            - pkg: freehold.dev/freehold/internal/cloud
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/hub
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/atlas
-              desc: planes meet in the kernel, in client and in cmd
-            - pkg: freehold.dev/freehold/internal/agent
-              desc: the agent is another process
-            - pkg: freehold.dev/freehold/internal/identity
-              desc: a host knows certificates, no users
-            - pkg: freehold.dev/freehold/client
-              desc: a host is called, it does not call
-        metal-nouns-do-no-io:
-          files: ["**/internal/metal/vm/*.go", "**/internal/metal/image/*.go", "**/internal/metal/network/*.go", "!**/*_test.go"]
-          deny:
-            - pkg: net/http
-              desc: the nouns are pure
-            - pkg: os
-              desc: the nouns are pure
-        hub-nouns-do-no-io:
-          files: ["**/internal/hub/*.go", "!**/*_test.go"]
-          deny:
-            - pkg: net/http
-              desc: package hub is pure
-            - pkg: os
-              desc: package hub is pure
-        simulator-stays-out-of-the-plane:
-          files: ["**/internal/cloud/**", "**/internal/kernel/**", "!**/*_test.go"]
-          deny:
-            - pkg: freehold.dev/freehold/internal/talosim
-              desc: only dev, tests and cmd/talosim know the simulator
+            - {pkg: net/http, desc: domain logic does no I/O}
+            - {pkg: os, desc: domain logic does no I/O}
     forbidigo:
       forbid:
         - pattern: ^time\.Sleep$
@@ -125,6 +124,10 @@ linters:
           msg: use bubble.Test, which avoids a crash in the race detector
         - pattern: ^fmt\.Print(|f|ln)$
           msg: write to an injected writer, or log with slog
+    misspell:
+      locale: US
+      # These are part of the wire format.
+      ignore-rules: [cancelled, enrolment, enrol]
     revive:
       rules:
         - name: exported
@@ -146,7 +149,7 @@ linters:
     generated: strict
     presets: [std-error-handling]
     rules:
-      # A Problem is what an answer to a request calls it (RFC 9457).
+      # "Problem" is the term of RFC 9457.
       - path: internal/kernel/rest/problem\.go
         linters: [errname]
       - path: _test\.go

@@ -1,5 +1,5 @@
-// Package api holds the OpenAPI documents of the operator API and of a VM host's, generated from the handlers' types: what
-// a client may rely on.
+// Package api contains the generated OpenAPI documents of the operator API and the Metal API. Its
+// subpackages define the wire types.
 package api
 
-//go:generate go test -count=1 -run TestCommittedDocumentIsWhatIsServed -update .
+//go:generate go test -count=1 -run TestDocumentsAreCurrent -update .

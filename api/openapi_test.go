@@ -5,47 +5,31 @@ import (
 	"encoding/json"
 	"flag"
 	"log/slog"
-	"net/http"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
 
-	auditapi "freehold.dev/freehold/internal/audit/api"
-	cloudapi "freehold.dev/freehold/internal/cloud/api"
-	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
-	hubapi "freehold.dev/freehold/internal/hub/api"
-	"freehold.dev/freehold/internal/identity"
-	identityapi "freehold.dev/freehold/internal/identity/api"
-	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	metalapi "freehold.dev/freehold/internal/metal/api"
-	"freehold.dev/freehold/internal/system"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
-var update = flag.Bool("update", false, "write the documents anew")
+var update = flag.Bool("update", false, "regenerate the documents")
 
-// document is the OpenAPI document of every operation.
+func TestMain(m *testing.M) { os.Exit(tofutest.Run(m)) }
+
+// document returns the OpenAPI document of the operator API.
 func document(t *testing.T) []byte {
 	t.Helper()
-	mux, logger := http.NewServeMux(), slog.New(slog.DiscardHandler)
-	a := rest.New(mux, rest.Config{
-		Title: "Freehold", Version: "v1", Description: "The operator API of Freehold, a private cloud that its owner holds outright.",
-		Prefixes: []string{"/api/v1"}, Logger: logger,
-	})
-	identityapi.New(&identity.Service{}).Register(a)
-	cloudapi.Register(a, cloudapi.Config{})
-	applyapi.Register(a, applyapi.Config{})
-	system.Register(a, system.Config{})
-	auditapi.Register(a, nil)
-	hubapi.Register(rest.New(mux, hubapi.Configure(rest.Config{Logger: logger, Document: a}, nil)), hubapi.Config{})
-	doc, err := a.Document()
+	doc, err := servertest.New(t).API.Document()
 	if err != nil {
 		t.Fatal(err)
 	}
 	return doc
 }
 
-// metalDocument is that of a VM host.
+// metalDocument returns the OpenAPI document of the Metal API.
 func metalDocument(t *testing.T) []byte {
 	t.Helper()
 	doc, err := metalapi.New(metalapi.Config{Version: "v1", AtlasName: "atlas", Logger: slog.New(slog.DiscardHandler)}, metalapi.Dependencies{}).Document()
@@ -55,7 +39,7 @@ func metalDocument(t *testing.T) []byte {
 	return doc
 }
 
-func TestCommittedDocumentIsWhatIsServed(t *testing.T) {
+func TestDocumentsAreCurrent(t *testing.T) {
 	for file, got := range map[string][]byte{"openapi.json": document(t), "metal.json": metalDocument(t)} {
 		if *update {
 			if err := os.WriteFile(file, got, 0o644); err != nil {
@@ -67,12 +51,12 @@ func TestCommittedDocumentIsWhatIsServed(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(got, want) {
-			t.Errorf("api/%s is not what the server serves: run go generate ./api", file)
+			t.Errorf("api/%s is out of date; run make generate", file)
 		}
 	}
 }
 
-// operation is what the checks below read of one.
+// operation is the subset of an OpenAPI operation that the tests check.
 type operation struct {
 	OperationID string `json:"operationId"`
 	Summary     string
@@ -122,14 +106,14 @@ func describesEveryOperation(t *testing.T, render func(*testing.T) []byte) {
 			}
 			envelope := "schemas/Failure"
 			if hubPath.MatchString(path) {
-				envelope = "schemas/HubProblem"
+				envelope = "schemas/Problem"
 			}
 			if failure := string(op.Responses["default"].Content["application/json"].Schema); !strings.Contains(failure, envelope) {
 				t.Errorf("%s: its errors are described as %s", where, failure)
 			}
 			for status, r := range op.Responses {
 				if strings.HasPrefix(status, "2") && status != "204" && len(r.Content) == 0 {
-					t.Errorf("%s: nothing describes the answer %s", where, status)
+					t.Errorf("%s: response %s has no schema", where, status)
 				}
 			}
 		}
@@ -140,11 +124,11 @@ func describesEveryOperation(t *testing.T, render func(*testing.T) []byte) {
 		}
 	}
 	if !bytes.Equal(data, render(t)) {
-		t.Error("the document is not the same twice")
+		t.Error("the document is not deterministic")
 	}
 	for _, foreign := range []string{"$schema", "problem+json", "ErrorModel"} {
 		if bytes.Contains(data, []byte(foreign)) {
-			t.Errorf("the document has %s in it", foreign)
+			t.Errorf("the document contains %s", foreign)
 		}
 	}
 }

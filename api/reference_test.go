@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// TestReferenceListsEveryRouteWithItsTests reads the tables of the reference pages: each route has a row with its role, and
-// the tests that it names exist.
+// TestReferenceListsEveryRouteWithItsTests checks that each route has a row with its role, and that
+// the tests in the row exist. A resource kind may omit all its rows, since its routes are generic.
 func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 	var doc struct {
 		Paths map[string]map[string]operation
@@ -23,10 +23,18 @@ func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 	if err := json.Unmarshal(data, &doc); err != nil {
 		t.Fatal(err)
 	}
-	want := map[string]string{}
+	want := map[string]operation{}
+	optional := map[string]bool{} // by tag
 	for path, methods := range doc.Paths {
 		for method, op := range methods {
-			want[strings.ToUpper(method)+" "+path] = op.Access
+			want[strings.ToUpper(method)+" "+path] = op
+			if len(op.Tags) == 0 {
+				t.Fatalf("%s has no tag", op.OperationID)
+			}
+			// Every kind has a watch operation that is named after its tag.
+			if strings.EqualFold(op.Summary, "Watch "+op.Tags[0]) {
+				optional[op.Tags[0]] = true
+			}
 		}
 	}
 
@@ -40,11 +48,15 @@ func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 		}
 		for _, m := range row.FindAllStringSubmatch(string(text), -1) {
 			route, role := m[1], m[2]
-			if access, ok := want[route]; !ok {
-				t.Errorf("%s: %s is no route, or has a row already", page, route)
-			} else if access != role {
-				t.Errorf("%s: %s needs the role %s, not %s", page, route, access, role)
+			op, ok := want[route]
+			if !ok {
+				t.Errorf("%s: unknown or duplicate route %s", page, route)
+				continue
 			}
+			if op.Access != role {
+				t.Errorf("%s: %s needs the role %s, not %s", page, route, op.Access, role)
+			}
+			delete(optional, op.Tags[0])
 			delete(want, route)
 			if !name.MatchString(m[3]) {
 				t.Errorf("%s: %s has no test", page, route)
@@ -56,16 +68,18 @@ func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 			}
 		}
 	}
-	for route, role := range want {
-		t.Errorf("docs/reference has no row for %s (%s)", route, role)
+	for route, op := range want {
+		if !optional[op.Tags[0]] {
+			t.Errorf("docs/reference has no row for %s (%s)", route, op.Access)
+		}
 	}
 }
 
-// testNames are those of all tests below a folder.
-func testNames(t *testing.T, folder string) map[string]bool {
+// testNames returns the names of all tests under dir.
+func testNames(t *testing.T, dir string) map[string]bool {
 	t.Helper()
 	names, declared := map[string]bool{}, regexp.MustCompile(`(?m)^func (Test\w+)\(`)
-	err := filepath.WalkDir(folder, func(path string, e fs.DirEntry, err error) error {
+	err := filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(path, "_test.go") {
 			return err
 		}

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// measurement is what drive saw.
+// measurement is the result of drive.
 type measurement struct {
-	// rate in operations a second.
+	// rate is in operations per second.
 	rate     float64
 	p50, p99 time.Duration
 }
@@ -23,7 +23,7 @@ func (m measurement) report(b *testing.B, unit string) {
 	b.ReportMetric(float64(m.p99.Microseconds())/1000, "p99-ms")
 }
 
-// drive calls f again and again from n goroutines for the span.
+// drive calls f in a loop from n goroutines for the duration span.
 func drive(n int, f func()) measurement {
 	var done sync.WaitGroup
 	latencies := make([][]time.Duration, n)
@@ -47,7 +47,7 @@ func drive(n int, f func()) measurement {
 	}
 }
 
-// rawLog appends bodies to a file and flushes it, all that wait at one moment together.
+// rawLog is the baseline for durable writes: an append-only file with group commit.
 type rawLog struct {
 	queue  chan chan struct{}
 	closed chan struct{}
@@ -55,7 +55,7 @@ type rawLog struct {
 
 func startRawLog(b *testing.B) *rawLog {
 	b.Helper()
-	f, err := os.Create(filepath.Join(folder(b), "raw"))
+	f, err := os.Create(filepath.Join(diskDir(b), "raw"))
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -101,7 +101,7 @@ func (l *rawLog) append() {
 	<-flushed
 }
 
-// stop ends the log, which has no callers left.
+// stop must be called after the last append.
 func (l *rawLog) stop() {
 	close(l.queue)
 	<-l.closed

@@ -33,7 +33,7 @@ const (
 	passwordHash = "$2a$12$R9h/cIPz0gi.URNNX3kh2OPST9/PgBkqquzi.Ss7KIUgO2t0jWMUW"
 )
 
-// server is a `freehold server` with TLS, as it is shipped, and an administrator's session.
+// server is a `freehold server` process with TLS, and an administrator's session.
 type server struct {
 	tb     testing.TB
 	cmd    *exec.Cmd
@@ -42,14 +42,14 @@ type server struct {
 	token  string
 }
 
-// startServer starts the binary of $FREEHOLD_BIN on an empty folder.
+// startServer starts the binary in $FREEHOLD_BIN with an empty data directory.
 func startServer(tb testing.TB) *server {
 	tb.Helper()
 	bin := os.Getenv("FREEHOLD_BIN")
 	if bin == "" {
-		tb.Fatal("FREEHOLD_BIN names the folder of the binaries to measure; make bench sets it")
+		tb.Fatal("FREEHOLD_BIN must be the directory of the binaries to measure; make bench sets it")
 	}
-	dir := folder(tb)
+	dir := diskDir(tb)
 	certFile, keyFile, roots := selfSigned(tb, dir)
 	s := &server{tb: tb, client: &http.Client{Transport: &http.Transport{
 		TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: writers, MaxConnsPerHost: writers,
@@ -112,7 +112,7 @@ func (s *server) post(path string, body []byte, want int, out any) {
 	}
 }
 
-// residentMiB is the server's resident memory.
+// residentMiB returns the server's resident memory.
 func (s *server) residentMiB() float64 {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.cmd.Process.Pid))
 	if err != nil {
@@ -126,14 +126,14 @@ func (s *server) residentMiB() float64 {
 	return float64(kib) / 1024
 }
 
-// worked is how much processor time the server took so far. Unlike what a clock tells, it is much the same on a busy machine.
-func (s *server) worked() time.Duration {
+// cpuTime returns the server's CPU time, which is less sensitive to load than wall time.
+func (s *server) cpuTime() time.Duration {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.cmd.Process.Pid))
 	if err != nil {
 		s.tb.Fatal(err)
 	}
 	fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
-	const user, system = 14 - 3, 15 - 3 // proc(5) counts from 1, and two fields are cut off
+	const user, system = 14 - 3, 15 - 3 // proc(5) counts from 1, and two fields were skipped
 	var ticks int64
 	for _, field := range []string{fields[user], fields[system]} {
 		n, err := strconv.ParseInt(field, 10, 64)
@@ -145,22 +145,22 @@ func (s *server) worked() time.Duration {
 	return time.Duration(ticks) * 10 * time.Millisecond
 }
 
-// create makes one durable object of 1 KiB: a user whose password's hash is imported, on which no controller acts.
+// create creates a 1 KiB user with a precomputed password hash. No controller watches users.
 func (s *server) create(i int64) {
 	s.post("/api/v1/users", fmt.Appendf(nil, `{"metadata":{"name":"u-%07d","annotations":{"pad":"%s"}},"spec":{"role":"view","passwordHash":"%s"}}`,
 		i, strings.Repeat("x", bodySize-200), passwordHash), http.StatusCreated, nil)
 }
 
-// BenchmarkHTTPCreates measures durable creates through HTTPS, with authentication and validation, the client on the
-// same machine. Baseline: a bare TLS server that reads the same bodies and answers them.
+// BenchmarkHTTPCreates measures durable creates over HTTPS, including authentication and
+// validation. Baseline: a TLS echo server.
 func BenchmarkHTTPCreates(b *testing.B) {
 	for b.Loop() {
 		s := startServer(b)
 		idle := s.residentMiB()
 		var next atomic.Int64
-		before := s.worked()
+		before := s.cpuTime()
 		got := drive(writers, func() { s.create(next.Add(1)) })
-		cost := s.worked() - before
+		cost := s.cpuTime() - before
 
 		echo := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			w.WriteHeader(http.StatusCreated)

@@ -29,7 +29,6 @@ const (
 
 var machines = store.Kind{Name: "machine", Version: 1}
 
-// open opens a store in a folder of the working directory: a temporary folder may not be on a disk.
 func open(tb testing.TB, path string) store.Store {
 	tb.Helper()
 	s, err := sqlite.Open(context.Background(), path, sqlite.Options{Kinds: []store.Kind{machines}})
@@ -44,7 +43,8 @@ func open(tb testing.TB, path string) store.Store {
 	return s
 }
 
-func folder(tb testing.TB) string {
+// diskDir returns a temporary directory under the working directory, because /tmp may be a tmpfs.
+func diskDir(tb testing.TB) string {
 	tb.Helper()
 	dir, err := os.MkdirTemp(".", "bench-*.test")
 	if err != nil {
@@ -88,11 +88,11 @@ func fill(tb testing.TB, s store.Store, n int64) {
 	}
 }
 
-// BenchmarkStoreCreates measures durable creates by concurrent writers. Baseline: as many writers whose bodies are
-// appended to a file and flushed together, whenever some wait.
+// BenchmarkStoreCreates measures concurrent durable creates. Baseline: appends to a file with group
+// commit.
 func BenchmarkStoreCreates(b *testing.B) {
 	for b.Loop() {
-		s := open(b, filepath.Join(folder(b), "store.db"))
+		s := open(b, filepath.Join(diskDir(b), "store.db"))
 		var next atomic.Int64
 		got := drive(writers, func() { create(b, s, machine(next.Add(1))) })
 
@@ -108,7 +108,7 @@ func BenchmarkStoreCreates(b *testing.B) {
 // BenchmarkStoreList measures one page of 500 out of 10,000 objects. Baseline: 500 reads of single objects.
 func BenchmarkStoreList(b *testing.B) {
 	const objects, page = 10_000, 500
-	s := open(b, filepath.Join(folder(b), "store.db"))
+	s := open(b, filepath.Join(diskDir(b), "store.db"))
 	fill(b, s, objects)
 	view := func(f func(store.Reader) error) {
 		if err := s.View(context.Background(), f); err != nil {
@@ -141,11 +141,11 @@ func BenchmarkStoreList(b *testing.B) {
 	}
 }
 
-// BenchmarkStoreFanOut measures how many changes a second reach 1,000 watchers of one kind, each change reaching
-// each. Baseline: as many goroutines that receive from a channel each.
+// BenchmarkStoreFanOut measures event deliveries per second to 1,000 watchers of one kind.
+// Baseline: 1,000 goroutines receiving from channels.
 func BenchmarkStoreFanOut(b *testing.B) {
 	for b.Loop() {
-		s := open(b, filepath.Join(folder(b), "store.db"))
+		s := open(b, filepath.Join(diskDir(b), "store.db"))
 		var delivered atomic.Int64
 		var done sync.WaitGroup
 		for range watchers {
@@ -154,20 +154,21 @@ func BenchmarkStoreFanOut(b *testing.B) {
 		}
 		var next atomic.Int64
 		start := time.Now()
-		made := drive(writers, func() { create(b, s, machine(next.Add(1))) })
+		creates := drive(writers, func() { create(b, s, machine(next.Add(1))) })
 		create(b, s, &store.Object{Kind: "machine", Name: "last"})
 		done.Wait()
 		rate := float64(delivered.Load()) / time.Since(start).Seconds()
 
 		b.ReportMetric(rate, "deliveries/s")
-		b.ReportMetric(made.rate, "creates/s")
+		b.ReportMetric(creates.rate, "creates/s")
 		b.ReportMetric(rate/channelFanOut(), "x-channels")
 	}
 }
 
-// BenchmarkStoreWatcherMemory measures what one idle watcher costs. Baseline: a goroutine that waits for a channel.
+// BenchmarkStoreWatcherMemory measures the memory of an idle watcher. Baseline: a blocked
+// goroutine.
 func BenchmarkStoreWatcherMemory(b *testing.B) {
-	s := open(b, filepath.Join(folder(b), "store.db"))
+	s := open(b, filepath.Join(diskDir(b), "store.db"))
 	for b.Loop() {
 		ctx, cancel := context.WithCancel(context.Background())
 		var waiting, done sync.WaitGroup
@@ -208,7 +209,7 @@ func BenchmarkStoreWatcherMemory(b *testing.B) {
 // listed them all page by page. Baseline: the same process before it opened the store.
 func BenchmarkStoreMemory(b *testing.B) {
 	const objects = 100_000
-	path := filepath.Join(folder(b), "store.db")
+	path := filepath.Join(diskDir(b), "store.db")
 	for b.Loop() {
 		debug.FreeOSMemory()
 		base := resident(b)
@@ -261,7 +262,7 @@ func readUntil(b *testing.B, w store.Watcher, name string) (n int64) {
 	}
 }
 
-// channelFanOut answers how many values a second reach one goroutine per watcher, each by a channel.
+// channelFanOut returns the deliveries per second with one channel per watcher.
 func channelFanOut() float64 {
 	var delivered atomic.Int64
 	var done sync.WaitGroup
@@ -287,7 +288,7 @@ func channelFanOut() float64 {
 	return float64(delivered.Load()) / time.Since(start).Seconds()
 }
 
-// memory is what the process's heap and stacks hold.
+// memory returns the bytes in use by the heap and stacks.
 func memory() int64 {
 	runtime.GC()
 	runtime.GC()
@@ -296,7 +297,7 @@ func memory() int64 {
 	return int64(m.HeapInuse + m.StackInuse)
 }
 
-// resident is the memory of the process in bytes, as the system counts it.
+// resident returns the resident set size in bytes.
 func resident(tb testing.TB) int64 {
 	tb.Helper()
 	var pages, residentPages int64

@@ -13,14 +13,13 @@ import (
 	"time"
 )
 
-// BenchmarkHTTPFanOut measures 1,000 watchers of one kind through HTTPS, their client on the same machine: how many
-// events a second reach them, what one costs while nothing happens, and how much longer a write takes because of them.
-// Baseline: the same writes without watchers.
+// BenchmarkHTTPFanOut measures 1,000 HTTPS watchers of one kind: delivery rate, idle memory and the
+// effect on write latency. Baseline: the same writes without watchers.
 func BenchmarkHTTPFanOut(b *testing.B) {
-	const sequential, burst, hands = 200, 800, 16
+	const sequential, burst, concurrency = 200, 800, 16
 	for b.Loop() {
 		s := startServer(b)
-		var machines [hands]string
+		var machines [concurrency]string
 		for i := range machines {
 			machines[i] = s.machine(i)
 		}
@@ -46,26 +45,26 @@ func BenchmarkHTTPFanOut(b *testing.B) {
 		}
 		for i := range int64(watchers) {
 			watching.Go(func() { s.watch(ctx, "/api/v1/machines/events?watch=true", &events) })
-			reach((i + 1 - hands) * hands) // a thousand handshakes at a time would be what is measured
+			reach((i + 1 - concurrency) * concurrency) // limit concurrent TLS handshakes
 		}
-		reach(watchers * hands)
+		reach(watchers * concurrency)
 		idle := s.residentMiB() - resident
 
 		watched := seconds(func() { repeat(sequential, touch) })
-		reach(watchers * (hands + sequential))
+		reach(watchers * (concurrency + sequential))
 		seen := events.Load()
-		before := s.worked()
+		before := s.cpuTime()
 		took := seconds(func() {
 			var writing sync.WaitGroup
 			for _, id := range machines {
-				writing.Go(func() { repeat(burst/hands, func() { s.touch(id, n.Add(1)) }) })
+				writing.Go(func() { repeat(burst/concurrency, func() { s.touch(id, n.Add(1)) }) })
 			}
 			writing.Wait()
 			reach(seen + watchers*burst)
 		})
 		deliveries := float64(events.Load() - seen)
 		b.ReportMetric(deliveries/took, "deliveries/s")
-		b.ReportMetric(float64((s.worked()-before).Nanoseconds())/deliveries, "cpu-ns/delivery")
+		b.ReportMetric(float64((s.cpuTime()-before).Nanoseconds())/deliveries, "cpu-ns/delivery")
 		b.ReportMetric(idle*1024/watchers, "KiB/watcher")
 		b.ReportMetric(watched/sequential*1000, "ms/write")
 		b.ReportMetric(watched/alone, "x-unwatched-write")
@@ -86,7 +85,7 @@ func repeat(n int, f func()) {
 	}
 }
 
-// machine registers one that nobody answers for.
+// machine registers an unreachable machine and returns its name.
 func (s *server) machine(i int) string {
 	var m struct{ Metadata struct{ Name string } }
 	s.post("/api/v1/machines", fmt.Appendf(nil, `{"spec":{"managementAddress":"127.0.1.%d:1"}}`, i), http.StatusCreated, &m)
@@ -111,7 +110,7 @@ func (s *server) touch(id string, n int64) {
 	}
 }
 
-// watch counts the events of a watch, one a line, until ctx ends.
+// watch counts events until ctx is done.
 func (s *server) watch(ctx context.Context, path string, events *atomic.Int64) {
 	transport := s.client.Transport.(*http.Transport).Clone()
 	transport.ReadBufferSize = 16 << 10
@@ -124,7 +123,7 @@ func (s *server) watch(ctx context.Context, path string, events *atomic.Int64) {
 	defer res.Body.Close()
 	for buf := make([]byte, 16<<10); ; {
 		n, err := res.Body.Read(buf)
-		if n > len("\n") { // that alone is a heartbeat
+		if n > len("\n") { // a lone newline is a heartbeat
 			events.Add(int64(bytes.Count(buf[:n], []byte("\n"))))
 		}
 		if err != nil {

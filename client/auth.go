@@ -3,15 +3,16 @@ package client
 import (
 	"context"
 	"net/http"
+
+	identityv1 "freehold.dev/freehold/api/identity"
 )
 
-// Login exchanges a name and password for a session; [Client.WithToken] uses its token. IsUnauthorized tells that
-// they do not match.
-func (c *Client) Login(ctx context.Context, username, password string) (*Session, error) {
-	out := new(Session)
-	in := Credentials{Username: username, Password: password}
-	// A token that is no longer good must not stand in the way of a new one.
-	return result(out, c.WithToken("").do(ctx, request{method: http.MethodPost, path: api + "/auth/login", body: in}, out))
+// Login creates a session; pass its token to [Client.WithToken]. If the credentials are wrong, the
+// error satisfies [IsUnauthorized].
+func (c *Client) Login(ctx context.Context, username, password string) (*identityv1.Session, error) {
+	in := identityv1.Credentials{Username: username, Password: password}
+	// Omit the current token, which may have expired.
+	return call[identityv1.Session](ctx, c.WithToken(""), request{method: http.MethodPost, path: api + "/auth/login", body: in})
 }
 
 // Logout ends the session of the client's token.
@@ -19,19 +20,12 @@ func (c *Client) Logout(ctx context.Context) error {
 	return c.do(ctx, request{method: http.MethodPost, path: api + "/auth/logout"}, nil)
 }
 
-// Whoami answers whom the client's token belongs to.
-func (c *Client) Whoami(ctx context.Context) (*Identity, error) {
-	out := new(Identity)
-	return result(out, c.do(ctx, request{method: http.MethodGet, path: api + "/auth/whoami"}, out))
+// Whoami returns the user and role of the client's token.
+func (c *Client) Whoami(ctx context.Context) (*identityv1.Identity, error) {
+	return fetch[identityv1.Identity](ctx, c, api+"/auth/whoami", nil)
 }
 
-// CreateToken makes an API token of a user. Its text is a secret that the server does not show again.
-func (c *Client) CreateToken(ctx context.Context, user string, in *APIToken) (*CreatedToken, error) {
-	body, err := writable(in)
-	if err != nil {
-		return nil, err
-	}
-	path, _ := place(KindToken, user)
-	out := new(CreatedToken)
-	return result(out, c.do(ctx, request{method: http.MethodPost, path: path, body: body}, out))
+// CreateToken creates an API token for user. The server returns the secret only once.
+func (c *Client) CreateToken(ctx context.Context, user string, in *identityv1.APIToken) (*identityv1.CreatedToken, error) {
+	return call[identityv1.CreatedToken](ctx, c, request{method: http.MethodPost, path: Tokens(c, user).path, body: writable(in)})
 }

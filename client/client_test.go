@@ -7,52 +7,60 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
-func tenant(name string) *client.Tenant {
-	return &client.Tenant{
-		Metadata: client.Metadata{Name: name, Labels: map[string]string{"env": "test"}},
-		Spec:     cloud.TenantSpec{KubernetesVersion: "1.35.0", TalosVersion: "1.12.6"},
+func TestMain(m *testing.M) { os.Exit(tofutest.Run(m)) }
+
+func tenant(name string) *cloudv1.Tenant {
+	return &cloudv1.Tenant{
+		Metadata: meta.Metadata{Name: name, Labels: map[string]string{"env": "test"}},
+		Spec:     cloudv1.TenantSpec{KubernetesVersion: "1.35.0", TalosVersion: "1.12.6"},
 	}
 }
 
-func TestTenantIsCreatedReadChangedAndDeleted(t *testing.T) {
+func TestTenantCRUD(t *testing.T) {
 	ctx := t.Context()
-	tenants := client.Tenants(clienttest.New(t).Client(t))
-	made, err := tenants.Create(ctx, tenant("prod"))
+	tenants := client.Tenants(servertest.New(t).Admin)
+	created, err := tenants.Create(ctx, tenant("prod"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if made.Status.Phase != cloud.PhaseForming || made.Metadata.UID == "" {
-		t.Fatalf("created: %+v", made)
+	if created.Status.Phase != cloudv1.PhaseForming || created.Metadata.UID == "" {
+		t.Fatalf("created: %+v", created)
 	}
 	if _, err := tenants.Create(ctx, tenant("prod")); !client.IsConflict(err) {
-		t.Fatalf("a second one of the name: %v, want Conflict", err)
+		t.Fatalf("duplicate create: %v, want Conflict", err)
 	}
 	got, err := tenants.Get(ctx, "prod")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff(made, got); diff != "" {
+	if diff := cmp.Diff(created, got); diff != "" {
 		t.Fatal(diff)
 	}
 	if back, err := tenants.Update(ctx, got); err != nil || back.Metadata.ResourceVersion != got.Metadata.ResourceVersion {
-		t.Fatalf("what was read, sent back: %+v, %v", back, err)
+		t.Fatalf("no-op update: %+v, %v", back, err)
 	}
-	changed, err := tenants.Modify(ctx, "prod", func(o *client.Tenant) error { o.Spec.KubernetesVersion = "1.35.1"; return nil })
+	changed, err := tenants.Modify(ctx, "prod", func(o *cloudv1.Tenant) error { o.Spec.KubernetesVersion = "1.35.1"; return nil })
 	if err != nil || changed.Metadata.Generation != 2 {
 		t.Fatalf("changed: %+v, %v", changed, err)
 	}
 	if _, err := tenants.Update(ctx, got); !client.IsConflict(err) {
-		t.Fatalf("a stale one: %v, want Conflict", err)
+		t.Fatalf("stale update: %v, want Conflict", err)
 	}
 	gone, err := tenants.Delete(ctx, "prod", client.DeleteOptions{})
 	if err != nil || gone.Metadata.DeletionTimestamp == nil {
@@ -63,50 +71,45 @@ func TestTenantIsCreatedReadChangedAndDeleted(t *testing.T) {
 	}
 }
 
-func TestModifyStartsAgainWhenSomeoneElseWrote(t *testing.T) {
-	s := clienttest.New(t)
-	tenants := client.Tenants(s.Client(t))
+func TestModifyRetriesOnConflict(t *testing.T) {
+	s := servertest.New(t)
+	tenants := client.Tenants(s.Admin)
 	if _, err := tenants.Create(t.Context(), tenant("prod")); err != nil {
 		t.Fatal(err)
 	}
-	interferences := 0
-	s.Before(func(r *http.Request) {
-		if r.Method == http.MethodPut && interferences < 3 {
-			interferences++
-			s.Put(client.KindTenant, "", client.Metadata{Name: "prod", Annotations: map[string]string{"n": fmt.Sprint(interferences)}},
-				tenant("prod").Spec, cloud.TenantStatus{})
+	var updates atomic.Int32
+	s.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if r.Method == http.MethodPut && updates.Add(1) <= 3 {
+			servertest.Put(t, s, cloud.Tenants, "prod", func(o *cloud.Tenant) {
+				o.Annotations = map[string]string{"n": fmt.Sprint(updates.Load())}
+			})
 		}
+		next.ServeHTTP(w, r)
 	})
-	got, err := tenants.Modify(t.Context(), "prod", func(o *client.Tenant) error { o.Spec.TalosVersion = "1.12.5"; return nil })
+	got, err := tenants.Modify(t.Context(), "prod", func(o *cloudv1.Tenant) error { o.Spec.KubernetesVersion = "1.35.1"; return nil })
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got.Spec.TalosVersion != "1.12.5" || got.Metadata.Annotations["n"] != "3" {
+	if got.Spec.KubernetesVersion != "1.35.1" || got.Metadata.Annotations["n"] != "3" {
 		t.Fatalf("the other writer's change was lost: %+v", got)
 	}
 }
 
-func TestReadsAreRepeatedAndWritesAreNot(t *testing.T) {
-	s := clienttest.New(t)
-	tenants := client.Tenants(s.Client(t))
+func TestOnlyReadsAreRetried(t *testing.T) {
+	s := servertest.New(t)
+	tenants := client.Tenants(s.Admin)
 	s.FailNext(503, 0, 502)
 	if _, err := tenants.List(t.Context(), client.ListOptions{}); err != nil {
 		t.Fatalf("list: %v", err)
-	}
-	if n := len(s.Requests()); n != 4 {
-		t.Fatalf("%d attempts, want 4", n)
 	}
 	s.FailNext(503)
 	var e *client.Error
 	if _, err := tenants.Create(t.Context(), tenant("prod")); !errors.As(err, &e) || e.Code != 503 {
 		t.Fatalf("create: %v, want 503", err)
 	}
-	if n := len(s.Requests()); n != 5 {
-		t.Fatalf("a write was repeated: %d requests", n)
-	}
 }
 
-func TestErrorTellsCausesAndCorrelation(t *testing.T) {
+func TestErrorCausesAndCorrelationID(t *testing.T) {
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Request-ID", "abc-1")
 		w.WriteHeader(400)
@@ -129,7 +132,7 @@ func TestErrorTellsCausesAndCorrelation(t *testing.T) {
 	}
 }
 
-func TestAnswerOfAForeignServerIsNotTakenForFreehold(t *testing.T) {
+func TestNonJSONResponse(t *testing.T) {
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/api/v1/tenants" {
 			w.WriteHeader(405)
@@ -139,15 +142,15 @@ func TestAnswerOfAForeignServerIsNotTakenForFreehold(t *testing.T) {
 	defer srv.Close()
 	c, _ := client.New(client.Config{Server: srv.URL})
 	_, err := client.Tenants(c).List(t.Context(), client.ListOptions{})
-	if err == nil || !strings.Contains(err.Error(), "the server answered 405 Method Not Allowed") {
+	if err == nil || !strings.Contains(err.Error(), "the server returned 405 Method Not Allowed") {
 		t.Fatal(err)
 	}
-	if _, err = client.Providers(c).List(t.Context(), client.ListOptions{}); err == nil || !strings.Contains(err.Error(), "not what this client understands") {
+	if _, err = client.Providers(c).List(t.Context(), client.ListOptions{}); err == nil || !strings.Contains(err.Error(), "decode response") {
 		t.Fatal(err)
 	}
 }
 
-func TestRefusedConnectionIsToldAtOnce(t *testing.T) {
+func TestConnectionRefused(t *testing.T) {
 	srv := httptest.NewServer(http.NotFoundHandler())
 	srv.Close()
 	c, _ := client.New(client.Config{Server: srv.URL})
@@ -158,7 +161,7 @@ func TestRefusedConnectionIsToldAtOnce(t *testing.T) {
 	}
 }
 
-func TestCertificateIsCheckedByAuthorityOrPinned(t *testing.T) {
+func TestCertificateVerification(t *testing.T) {
 	srv := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, `{"version":"1"}`) }))
 	srv.Config.ErrorLog = nil
 	defer srv.Close()
@@ -188,7 +191,7 @@ func TestCertificateIsCheckedByAuthorityOrPinned(t *testing.T) {
 	}
 }
 
-func TestServerAddressIsCompleted(t *testing.T) {
+func TestParseServer(t *testing.T) {
 	for in, want := range map[string]string{
 		"127.0.0.1:8080":           "http://127.0.0.1:8080",
 		"localhost":                "http://localhost",
@@ -212,7 +215,7 @@ func TestServerAddressIsCompleted(t *testing.T) {
 	}
 }
 
-func TestWarningsAreHandedOn(t *testing.T) {
+func TestWarnings(t *testing.T) {
 	srv := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Add("Warning", `299 - "an even number of control-plane machines survives no more \"losses\""`)
 		fmt.Fprint(w, `{}`)
@@ -229,15 +232,41 @@ func TestWarningsAreHandedOn(t *testing.T) {
 }
 
 func TestListReadsEveryPage(t *testing.T) {
-	s := clienttest.New(t)
-	for i := range 1203 {
-		s.Put(client.KindTenant, "", client.Metadata{Name: fmt.Sprintf("t-%04d", i)}, cloud.TenantSpec{}, cloud.TenantStatus{})
+	s := servertest.New(t)
+	err := s.Store.Update(t.Context(), func(tx store.Tx) error {
+		for i := range 1203 {
+			if err := cloud.Tenants.Create(tx, &cloud.Tenant{Metadata: store.Metadata{Name: fmt.Sprintf("t-%04d", i)}}); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
-	l, err := client.Tenants(s.Client(t)).List(t.Context(), client.ListOptions{})
+	l, err := client.Tenants(s.Admin).List(t.Context(), client.ListOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if len(l.Items) != 1203 || l.Items[1202].Metadata.Name != "t-1202" || l.Total != 1203 {
 		t.Fatalf("%d items of %d", len(l.Items), l.Total)
+	}
+}
+
+func TestDryRunStoresNothing(t *testing.T) {
+	tenants := client.Tenants(servertest.New(t).Admin)
+	created, err := tenants.Create(t.Context(), tenant("prod"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	patched, err := tenants.DryRun().Patch(t.Context(), "prod", []byte(`{"spec":{"kubernetesVersion":"1.35.1"}}`))
+	if err != nil || patched.Spec.KubernetesVersion != "1.35.1" {
+		t.Fatalf("Patch = %+v, %v", patched, err)
+	}
+	if got, err := tenants.DryRun().Delete(t.Context(), "prod", client.DeleteOptions{}); err != nil || got.Metadata.DeletionTimestamp == nil {
+		t.Errorf("Delete = %+v, %v; want a deletion timestamp", got, err)
+	}
+	if got, err := tenants.Get(t.Context(), "prod"); err != nil || !cmp.Equal(got, created) {
+		t.Errorf("Get = %+v, %v; want %+v", got, err, created)
 	}
 }

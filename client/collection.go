@@ -3,61 +3,58 @@ package client
 import (
 	"context"
 	"encoding/json"
-	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
-	"strconv"
+
+	"freehold.dev/freehold/api/meta"
 )
 
-// Collection is one kind of resource of a server: every tenant, or the node groups of one tenant.
+// Collection gives access to the objects at one path, such as all tenants or one tenant's node
+// groups. S and T are the spec and status types.
 type Collection[S, T any] struct {
-	c    *Client
-	path string // "/api/v1/tenants"
-	feed feed
+	c      *Client
+	path   string // "/api/v1/tenants"
+	dryRun bool
 }
 
-// ListOptions restrict a list.
+// ListOptions filters a list.
 type ListOptions struct {
-	// Selector is a label selector in Kubernetes' grammar.
+	// Selector is a Kubernetes label selector.
 	Selector string
 }
 
-// pageLimit is the most that a server answers at once.
+// pageLimit is the server's maximum page size.
 const pageLimit = 500
 
-// Get answers one resource. IsNotFound tells that there is none of that name.
-func (r Collection[S, T]) Get(ctx context.Context, name string) (*Resource[S, T], error) {
-	out := new(Resource[S, T])
-	return result(out, r.c.do(ctx, request{method: http.MethodGet, path: r.one(name)}, out))
+// Get returns the named object. If there is none, the error satisfies [IsNotFound].
+func (r Collection[S, T]) Get(ctx context.Context, name string) (*meta.Resource[S, T], error) {
+	out, err := fetch[meta.Resource[S, T]](ctx, r.c, r.one(name), nil)
+	if err == nil && name == "events" && out.Metadata.Name == "" {
+		// Without an object of this name, the path serves the collection's events.
+		return nil, &Error{Code: http.StatusNotFound, Reason: "NotFound", Message: `"events" not found`}
+	}
+	return out, err
 }
 
-// Page answers at most limit (0: the server's default) resources from the offset on, in the order of their names.
-func (r Collection[S, T]) Page(ctx context.Context, o ListOptions, offset, limit int) (*List[Resource[S, T]], error) {
-	q := url.Values{}
-	if o.Selector != "" {
-		q.Set("labelSelector", o.Selector)
-	}
-	if offset > 0 {
-		q.Set("offset", strconv.Itoa(offset))
-	}
-	if limit > 0 {
-		q.Set("limit", strconv.Itoa(limit))
-	}
-	out := new(List[Resource[S, T]])
-	return result(out, r.c.do(ctx, request{method: http.MethodGet, path: r.path, query: q}, out))
+// Page returns up to limit objects from offset, ordered by name. A limit of 0 selects the server's
+// default.
+func (r Collection[S, T]) Page(ctx context.Context, o ListOptions, offset, limit int) (*meta.List[meta.Resource[S, T]], error) {
+	q := params{"labelSelector": o.Selector, "offset": positive(offset), "limit": positive(limit)}
+	return fetch[meta.List[meta.Resource[S, T]]](ctx, r.c, r.path, q)
 }
 
-// List answers all resources, page by page. What exists from its beginning to its end is in it, once, although
-// others come and go meanwhile; its Metadata.ResourceVersion is that of its first page.
-func (r Collection[S, T]) List(ctx context.Context, o ListOptions) (*List[Resource[S, T]], error) {
-	return collect(func(offset int) (*List[Resource[S, T]], error) {
+// List reads all pages. Every object that exists throughout the call appears exactly once. The
+// list's resource version is that of its first page.
+func (r Collection[S, T]) List(ctx context.Context, o ListOptions) (*meta.List[meta.Resource[S, T]], error) {
+	return collect(func(offset int) (*meta.List[meta.Resource[S, T]], error) {
 		return r.Page(ctx, o, offset, pageLimit)
-	}, func(i Resource[S, T]) string { return i.Metadata.Name })
+	}, func(i meta.Resource[S, T]) string { return i.Metadata.Name })
 }
 
-// collect joins pages that are ordered by key. A page overlaps the one before by an item: when the overlap is not
-// there, items before it vanished and others slid in front of the offset unseen, so it steps back.
-func collect[R any](page func(offset int) (*List[R], error), key func(R) string) (*List[R], error) {
+// collect joins pages that are ordered by key. Consecutive pages overlap by one item. A missing
+// overlap means that deletions shifted unread items before the offset, so collect steps back.
+func collect[R any](page func(offset int) (*meta.List[R], error), key func(R) string) (*meta.List[R], error) {
 	all, err := page(0)
 	if err != nil {
 		return nil, err
@@ -88,48 +85,42 @@ func collect[R any](page func(offset int) (*List[R], error), key func(R) string)
 	return all, nil
 }
 
-// Create stores a new resource and answers it as stored. IsConflict tells that the name is taken.
-func (r Collection[S, T]) Create(ctx context.Context, in *Resource[S, T]) (*Resource[S, T], error) {
-	body, err := writable(in)
-	if err != nil {
-		return nil, err
-	}
-	out := new(Resource[S, T])
-	return result(out, r.c.do(ctx, request{method: http.MethodPost, path: r.path, body: body}, out))
+// DryRun returns a collection whose writes validate a change and return its result without storing
+// it. Servers that predate [Client.APIResources] execute some of these writes regardless.
+func (r Collection[S, T]) DryRun() Collection[S, T] {
+	r.dryRun = true
+	return r
 }
 
-// Update replaces a resource that was read before. IsConflict tells that it was changed since.
-func (r Collection[S, T]) Update(ctx context.Context, in *Resource[S, T]) (*Resource[S, T], error) {
-	body, err := json.Marshal(in)
-	if err != nil {
-		return nil, fmt.Errorf("encode %s: %w", in.Metadata.Name, err)
-	}
-	out := new(Resource[S, T])
-	return result(out, r.c.do(ctx, request{method: http.MethodPut, path: r.one(in.Metadata.Name), body: body}, out))
+// Create creates an object and returns it. If the name is taken, the error satisfies [IsConflict].
+func (r Collection[S, T]) Create(ctx context.Context, in *meta.Resource[S, T]) (*meta.Resource[S, T], error) {
+	return r.write(ctx, request{method: http.MethodPost, path: r.path, body: writable(in)})
 }
 
-// Try answers what Create (for a resource without a resourceVersion) or Update would: the resource as it would be, with
-// DryRun. The server validates the change as if it were made, and makes none.
-func (r Collection[S, T]) Try(ctx context.Context, in *Resource[S, T]) (*Resource[S, T], error) {
-	req := request{method: http.MethodPost, path: r.path, query: url.Values{"dryRun": {"true"}}}
-	var err error
-	if in.Metadata.ResourceVersion == 0 {
-		req.body, err = writable(in)
-	} else {
-		req.method, req.path = http.MethodPut, r.one(in.Metadata.Name)
-		req.body, err = json.Marshal(in)
-	}
-	if err != nil {
-		return nil, err
-	}
-	out := new(Resource[S, T])
-	return result(out, r.c.do(ctx, req, out))
+// Update replaces an object. If its resource version is stale, the error satisfies [IsConflict].
+func (r Collection[S, T]) Update(ctx context.Context, in *meta.Resource[S, T]) (*meta.Resource[S, T], error) {
+	return r.write(ctx, request{method: http.MethodPut, path: r.one(in.Metadata.Name), body: in})
 }
 
-// Modify reads a resource, lets change alter it, and writes it back; again from the start when someone else wrote
-// it meanwhile. An error of change ends it.
-func (r Collection[S, T]) Modify(ctx context.Context, name string, change func(*Resource[S, T]) error) (*Resource[S, T], error) {
-	for n := 1; ; n++ {
+// Patch applies a JSON merge patch (RFC 7386) to the named object and returns the result.
+func (r Collection[S, T]) Patch(ctx context.Context, name string, patch []byte) (*meta.Resource[S, T], error) {
+	header := http.Header{"Content-Type": {"application/merge-patch+json"}}
+	return r.write(ctx, request{method: http.MethodPatch, path: r.one(name), header: header, body: json.RawMessage(patch)})
+}
+
+func (r Collection[S, T]) write(ctx context.Context, req request) (*meta.Resource[S, T], error) {
+	if r.dryRun {
+		query := params{"dryRun": "true"}
+		maps.Copy(query, req.query)
+		req.query = query
+	}
+	return call[meta.Resource[S, T]](ctx, r.c, req)
+}
+
+// Modify reads an object, calls change on it, and updates it. It starts over after a conflict, up
+// to ten times. An error from change is returned as is.
+func (r Collection[S, T]) Modify(ctx context.Context, name string, change func(*meta.Resource[S, T]) error) (*meta.Resource[S, T], error) {
+	for n, delays := 1, newBackOff(); ; n++ {
 		got, err := r.Get(ctx, name)
 		if err != nil {
 			return nil, err
@@ -141,52 +132,38 @@ func (r Collection[S, T]) Modify(ctx context.Context, name string, change func(*
 		if err == nil || !IsConflict(err) || got.Metadata.DeletionTimestamp != nil || n == 10 {
 			return out, err
 		}
-		if sleep(ctx, retryDelay(n, nil)) != nil {
+		if sleep(ctx, delays.NextBackOff()) != nil {
 			return nil, err
 		}
 	}
 }
 
-// DeleteOptions of a deletion.
+// DeleteOptions configures [Collection.Delete].
 type DeleteOptions struct {
-	// ScaleDown, for a machine of a tenant: lower its node group's count too, so that no replacement comes.
+	// ScaleDown also decrements the count of a machine's node group, so that the machine is not
+	// replaced.
 	ScaleDown bool
 }
 
-// Delete asks for deletion and answers the resource as it then is: with a DeletionTimestamp while finalizers hold
-// it. Deleting what is being deleted is no error.
-func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptions) (*Resource[S, T], error) {
-	q := url.Values{}
+// Delete requests deletion and returns the object, which remains until its finalizers are removed.
+// Repeating the request meanwhile is not an error.
+func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptions) (*meta.Resource[S, T], error) {
+	q := params{}
 	if o.ScaleDown {
-		q.Set("scaleDown", "true")
+		q["scaleDown"] = "true"
 	}
-	out := new(Resource[S, T])
-	return result(out, r.c.do(ctx, request{method: http.MethodDelete, path: r.one(name), query: q}, out))
+	return r.write(ctx, request{method: http.MethodDelete, path: r.one(name), query: q})
 }
 
 func (r Collection[S, T]) one(name string) string { return r.path + "/" + url.PathEscape(name) }
 
-func result[R any](out *R, err error) (*R, error) {
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-// writable is the JSON of what a client declares: without the fields that are the server's.
-func writable[S, T any](in *Resource[S, T]) ([]byte, error) {
+// writable returns an object without its server-owned fields.
+func writable[S, T any](in *meta.Resource[S, T]) any {
 	type metadata struct {
 		Name        string            `json:"name,omitempty"`
 		Labels      map[string]string `json:"labels,omitempty"`
 		Annotations map[string]string `json:"annotations,omitempty"`
 	}
 	m := in.Metadata
-	data, err := json.Marshal(struct {
-		Metadata metadata `json:"metadata"`
-		Spec     S        `json:"spec"`
-	}{metadata{m.Name, m.Labels, m.Annotations}, in.Spec})
-	if err != nil {
-		return nil, fmt.Errorf("encode %s: %w", m.Name, err)
-	}
-	return data, nil
+	return map[string]any{"metadata": metadata{m.Name, m.Labels, m.Annotations}, "spec": in.Spec}
 }

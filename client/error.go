@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -12,36 +13,31 @@ import (
 	"syscall"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client/internal/dial"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// Error is the server's refusal of a request.
+// Error is an error response from the server.
 type Error struct {
-	// Code is the HTTP status, Reason its word ("NotFound", "Conflict", "BadRequest", …; "generation_conflict", … in the
-	// Hub's API).
-	Code    int
+	// Code is the HTTP status code.
+	Code int
+	// Reason is a machine-readable cause, such as "NotFound" or, from the Hub, "generation_conflict".
 	Reason  string
 	Message string
-	// Causes name each fault of a refused body, with the path of its field.
-	Causes []Cause
-	// CorrelationID finds the request in the server's log.
+	// Causes lists the invalid fields of a rejected request.
+	Causes []meta.Cause
+	// CorrelationID identifies the request in the server's log.
 	CorrelationID string
-	// RetryAfter is how long the server asked to wait; 0 when it did not.
+	// RetryAfter is the value of the Retry-After header, or 0.
 	RetryAfter time.Duration
-	// Details are for programs, as JSON; nil when there are none.
+	// Details is the raw details object of the response, or nil.
 	Details json.RawMessage
 
-	lints []hub.Lint
+	lints []hubv1.Lint
 }
 
-// Cause is one fault of a request.
-type Cause struct {
-	Field   string `json:"field,omitempty"`
-	Message string `json:"message"`
-}
-
-// Error is the server's message, with the causes that the message does not tell.
+// Error returns the server's message, followed by any causes that it does not already include.
 func (e *Error) Error() string {
 	text := e.Message
 	sep := ": "
@@ -59,30 +55,30 @@ func (e *Error) Error() string {
 	return text
 }
 
-// ConnectError tells that the server could not be asked, or that its answer did not arrive. A request that changes
-// something may have been carried out all the same.
+// ConnectError means that no response was received. The server may still have processed the
+// request.
 type ConnectError struct {
 	Server string
 	Err    error
 }
 
 func (e *ConnectError) Error() string {
-	return fmt.Sprintf("no answer from the server at %s: %v", e.Server, e.Err)
+	return fmt.Sprintf("cannot reach the server at %s: %v", e.Server, e.Err)
 }
 
 func (e *ConnectError) Unwrap() error { return e.Err }
 
-// Refused tells that nobody listens at the server's address.
+// Refused reports whether the connection was refused.
 func (e *ConnectError) Refused() bool { return errors.Is(e.Err, syscall.ECONNREFUSED) }
 
-// Untrusted tells that the server's certificate was not accepted.
+// Untrusted reports whether the server's certificate failed verification.
 func (e *ConnectError) Untrusted() bool {
 	var verify *tls.CertificateVerificationError
 	var pinned *FingerprintError
 	return errors.As(e.Err, &verify) || errors.As(e.Err, &pinned)
 }
 
-// Certificate is the certificate that was not accepted, if it is known.
+// Certificate returns the certificate that failed verification, or nil if it is unknown.
 func (e *ConnectError) Certificate() *x509.Certificate {
 	var verify *tls.CertificateVerificationError
 	if errors.As(e.Err, &verify) && len(verify.UnverifiedCertificates) > 0 {
@@ -91,7 +87,7 @@ func (e *ConnectError) Certificate() *x509.Certificate {
 	return nil
 }
 
-// FingerprintError tells that the server showed another certificate than the pinned one.
+// FingerprintError means that the server's key does not match the pinned fingerprint.
 type FingerprintError = dial.FingerprintError
 
 func hasReason(err error, reason string) bool {
@@ -104,38 +100,36 @@ func hasCode(err error, code int) bool {
 	return errors.As(err, &e) && e.Code == code
 }
 
-// IsNotFound tells that the object, or the route, does not exist.
+// IsNotFound reports whether the object or route does not exist.
 func IsNotFound(err error) bool { return hasCode(err, http.StatusNotFound) }
 
-// IsConflict tells that the object was changed in the meantime, exists already, or is being deleted.
+// IsConflict reports whether the object was modified concurrently, already exists, or is being
+// deleted.
 func IsConflict(err error) bool { return hasCode(err, http.StatusConflict) }
 
-// IsGone tells that the revision to resume a watch from was compacted.
+// IsGone reports whether the revision that a watch resumes from was compacted.
 func IsGone(err error) bool { return hasCode(err, http.StatusGone) }
 
-// IsUnauthorized tells that the token is missing, expired or revoked, or that the password is wrong.
+// IsUnauthorized reports whether the token is missing, expired or revoked, or the password is
+// wrong.
 func IsUnauthorized(err error) bool { return hasCode(err, http.StatusUnauthorized) }
 
-// IsForbidden tells that the user's role does not allow the request.
+// IsForbidden reports whether the user's role does not permit the request.
 func IsForbidden(err error) bool { return hasCode(err, http.StatusForbidden) }
 
-// IsInvalid tells that the request's content was refused; see [Error.Causes].
+// IsInvalid reports whether the request failed validation; see [Error.Causes].
 func IsInvalid(err error) bool { return hasCode(err, http.StatusBadRequest) }
 
-// IsMethodNotAllowed tells that the route does not offer the method.
-func IsMethodNotAllowed(err error) bool { return hasCode(err, http.StatusMethodNotAllowed) }
-
-// IsConnect tells that the server could not be asked.
+// IsConnect reports whether err is a [*ConnectError].
 func IsConnect(err error) bool {
 	var e *ConnectError
 	return errors.As(err, &e)
 }
 
-// envelope is the server's form of an error: {status, message, reason, code: 409, details: {causes}}, or the Hub's
-// {code: "generation_conflict", message, correlation_id, details}.
+// envelope decodes both a [meta.Failure] and a [hubv1.Problem], whose code and details have
+// different types.
 type envelope struct {
-	Message       string          `json:"message"`
-	Reason        string          `json:"reason"`
+	meta.Failure
 	Code          json.RawMessage `json:"code"`
 	CorrelationID string          `json:"correlation_id"`
 	Details       json.RawMessage `json:"details"`
@@ -147,9 +141,9 @@ func (e envelope) toError() *Error {
 		_ = json.Unmarshal(e.Code, &out.Reason)
 	}
 	var details struct {
-		Causes []Cause    `json:"causes"`
-		Fields []Cause    `json:"fields"`
-		Lints  []hub.Lint `json:"lints"`
+		meta.FailureDetails
+		Fields []meta.Cause `json:"fields"`
+		Lints  []hubv1.Lint `json:"lints"`
 	}
 	if json.Unmarshal(e.Details, &details) == nil {
 		out.Causes, out.lints = append(details.Causes, details.Fields...), details.Lints
@@ -163,21 +157,17 @@ func decodeError(r request, resp *http.Response, body []byte) error {
 	if json.Unmarshal(body, &env) == nil && env.Message != "" {
 		e = env.toError()
 	} else {
-		// A proxy, or a server that is not Freehold, answers in its own way.
-		e.Message = fmt.Sprintf("%s %s: the server answered %s", r.method, r.path, resp.Status)
+		// The response came from a proxy or another kind of server.
+		e.Message = fmt.Sprintf("%s %s: the server returned %s", r.method, r.path, resp.Status)
 		if strings.Contains(string(body), "HTTP request to an HTTPS server") {
-			e.Message = "the server takes HTTPS only: log in to https://" + resp.Request.URL.Host
+			e.Message = "the server requires HTTPS; log in to https://" + resp.Request.URL.Host
 		}
 	}
 	e.Code = resp.StatusCode
 	if e.Reason == "" {
 		e.Reason = strings.ReplaceAll(http.StatusText(e.Code), " ", "")
 	}
-	for _, name := range []string{headerCorrelation, "X-Request-ID"} {
-		if e.CorrelationID == "" {
-			e.CorrelationID = resp.Header.Get(name)
-		}
-	}
+	e.CorrelationID = cmp.Or(e.CorrelationID, resp.Header.Get(headerCorrelation), resp.Header.Get("X-Request-ID"))
 	if s, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && s > 0 {
 		e.RetryAfter = time.Duration(s) * time.Second
 	}

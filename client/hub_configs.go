@@ -5,38 +5,28 @@ import (
 	"net/http"
 	"net/url"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// ConfigValidation answers a validation.
-type ConfigValidation struct {
-	Valid bool `json:"valid"`
-	// Lints are the faults, in the order of the content.
-	Lints []hub.Lint `json:"lints"`
+// PublishConfig stores a config version, or returns the existing one with the same content. Use
+// [Lints] to inspect the error for invalid content.
+func (h Hub) PublishConfig(ctx context.Context, in hubv1.ConfigContent, o MutationOptions) (*hubv1.ConfigPublished, error) {
+	return mutate[hubv1.ConfigPublished](ctx, h, http.MethodPost, api+"/config-versions", in, o)
 }
 
-// PublishConfig stores a config version; content that was published before answers the version that it became then.
-// Content with faults is refused: see [Lints].
-func (h Hub) PublishConfig(ctx context.Context, in ConfigContent, o MutationOptions) (*ConfigPublished, error) {
-	return mutate[ConfigPublished](ctx, h, http.MethodPost, api+"/config-versions", in, o)
+// ValidateConfig checks a configuration without storing it.
+func (h Hub) ValidateConfig(ctx context.Context, in hubv1.ConfigContent) (*hubv1.ConfigValidation, error) {
+	return call[hubv1.ConfigValidation](ctx, h.c, request{method: http.MethodPost, path: api + "/config-versions/validate", body: in})
 }
 
-// ValidateConfig tells the faults of a content, and stores nothing.
-func (h Hub) ValidateConfig(ctx context.Context, in ConfigContent) (*ConfigValidation, error) {
-	out := new(ConfigValidation)
-	return result(out, h.c.do(ctx, request{method: http.MethodPost, path: api + "/config-versions/validate", body: in}, out))
+// Configs lists config versions without their content, newest first. An empty engine matches all
+// engines, and a limit of 0 means no limit.
+func (h Hub) Configs(ctx context.Context, engine hubv1.Engine, limit int) ([]hubv1.ConfigVersion, error) {
+	q := params{"engine": string(engine)}
+	return pages(ctx, h, api+"/config-versions", q, limit, func(v hubv1.ConfigVersion) string { return v.ConfigVersion })
 }
 
-// Configs lists config versions without their content, those of one engine (or "": all), at most limit (0: all).
-func (h Hub) Configs(ctx context.Context, engine hub.Engine, limit int) ([]ConfigVersion, error) {
-	q := url.Values{}
-	if engine != "" {
-		q.Set("engine", string(engine))
-	}
-	return pages(ctx, h, api+"/config-versions", q, limit, func(v ConfigVersion) string { return v.ConfigVersion })
-}
-
-// Config answers one config version with its content.
-func (h Hub) Config(ctx context.Context, version string) (*ConfigVersion, error) {
-	return fetch[ConfigVersion](ctx, h, api+"/config-versions/"+url.PathEscape(version), nil)
+// Config returns a config version with its content.
+func (h Hub) Config(ctx context.Context, version string) (*hubv1.ConfigVersion, error) {
+	return fetch[hubv1.ConfigVersion](ctx, h.c, api+"/config-versions/"+url.PathEscape(version), nil)
 }

@@ -4,37 +4,28 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// OperationFilter restricts a list of operations. Empty fields do not.
+// OperationFilter selects operations. Empty fields match everything.
 type OperationFilter struct {
 	Node, Resource, Operation, State, CorrelationID string
 }
 
-func (f OperationFilter) query() url.Values {
-	q := url.Values{}
-	for name, value := range map[string]string{
-		"node_id": f.Node, "resource_id": f.Resource, "operation": f.Operation, "state": f.State, "correlation_id": f.CorrelationID,
-	} {
-		if value != "" {
-			q.Set(name, value)
-		}
-	}
-	return q
+// Operations lists operations, newest first. A limit of 0 means no limit.
+func (h Hub) Operations(ctx context.Context, f OperationFilter, limit int) ([]hubv1.Operation, error) {
+	q := params{"node_id": f.Node, "resource_id": f.Resource, "operation": f.Operation, "state": f.State, "correlation_id": f.CorrelationID}
+	return pages(ctx, h, api+"/operations", q, limit, func(o hubv1.Operation) string { return o.IntentID })
 }
 
-// Operations lists operations, newest first, at most limit (0: all that are kept).
-func (h Hub) Operations(ctx context.Context, f OperationFilter, limit int) ([]Operation, error) {
-	return pages(ctx, h, api+"/operations", f.query(), limit, func(o Operation) string { return o.IntentID })
+// Operation returns the operation with the given intent ID.
+func (h Hub) Operation(ctx context.Context, intent string) (*hubv1.Operation, error) {
+	return fetch[hubv1.Operation](ctx, h.c, api+"/operations/"+url.PathEscape(intent), nil)
 }
 
-// Operation answers the record of an intent.
-func (h Hub) Operation(ctx context.Context, intent string) (*Operation, error) {
-	return fetch[Operation](ctx, h, api+"/operations/"+url.PathEscape(intent), nil)
-}
-
-// CancelOperation cancels an intent: what was not sent to the node is not sent any more. What was sent may have an
-// effect all the same, which the operation goes on to show.
-func (h Hub) CancelOperation(ctx context.Context, intent string, o MutationOptions) (*Operation, error) {
-	return mutate[Operation](ctx, h, http.MethodDelete, api+"/operations/"+url.PathEscape(intent), nil, o)
+// CancelOperation prevents further attempts. An attempt that was already dispatched may still take
+// effect, and the operation records its outcome.
+func (h Hub) CancelOperation(ctx context.Context, intent string, o MutationOptions) (*hubv1.Operation, error) {
+	return mutate[hubv1.Operation](ctx, h, http.MethodDelete, api+"/operations/"+url.PathEscape(intent), nil, o)
 }

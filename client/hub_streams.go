@@ -4,73 +4,63 @@ import (
 	"context"
 	"net/http"
 	"net/url"
-	"strconv"
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
 func streamPath(node, stream string) string {
 	return nodePath(node) + "/streams/" + url.PathEscape(stream)
 }
 
-// Streams lists the streams of a node by name.
-func (h Hub) Streams(ctx context.Context, node string) ([]Stream, error) {
-	return pages(ctx, h, nodePath(node)+"/streams", nil, 0, func(s Stream) string { return s.StreamID })
+// Streams lists a node's streams, sorted by name.
+func (h Hub) Streams(ctx context.Context, node string) ([]hubv1.Stream, error) {
+	return pages(ctx, h, nodePath(node)+"/streams", params{}, 0, func(s hubv1.Stream) string { return s.StreamID })
 }
 
-// AllStreams lists the streams of all nodes by NODE/STREAM.
-func (h Hub) AllStreams(ctx context.Context) ([]Stream, error) {
-	return pages(ctx, h, api+"/streams", nil, 0, func(s Stream) string { return hub.StreamName(s.NodeID, s.StreamID) })
+// AllStreams lists all streams, sorted by node and name.
+func (h Hub) AllStreams(ctx context.Context) ([]hubv1.Stream, error) {
+	return pages(ctx, h, api+"/streams", params{}, 0, func(s hubv1.Stream) string { return hubv1.StreamName(s.NodeID, s.StreamID) })
 }
 
-// Stream answers what is desired of a stream, what was observed of it, and how the two compare.
-func (h Hub) Stream(ctx context.Context, node, stream string) (*Stream, error) {
-	return fetch[Stream](ctx, h, streamPath(node, stream), nil)
+// Stream returns a stream.
+func (h Hub) Stream(ctx context.Context, node, stream string) (*hubv1.Stream, error) {
+	return fetch[hubv1.Stream](ctx, h.c, streamPath(node, stream), nil)
 }
 
-// SetDesiredState declares what a stream is to be; it creates the stream, too.
-func (h Hub) SetDesiredState(ctx context.Context, node, stream string, want DesiredState, o MutationOptions) (*StreamAccepted, error) {
-	return mutate[StreamAccepted](ctx, h, http.MethodPut, streamPath(node, stream)+"/desired-state", want, o)
+// SetDesiredState creates or updates a stream.
+func (h Hub) SetDesiredState(ctx context.Context, node, stream string, want hubv1.DesiredState, o MutationOptions) (*hubv1.StreamAccepted, error) {
+	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPut, streamPath(node, stream)+"/desired-state", want, o)
 }
 
-// RestartStream restarts a stream once. An empty actionID lets the server make one.
-func (h Hub) RestartStream(ctx context.Context, node, stream, actionID string, o MutationOptions) (*StreamAccepted, error) {
-	body := RestartAction{ActionID: actionID}
-	return mutate[StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/actions/restart", body, o)
+// RestartStream restarts a stream at most once. If actionID is empty, the server generates one.
+func (h Hub) RestartStream(ctx context.Context, node, stream, actionID string, o MutationOptions) (*hubv1.StreamAccepted, error) {
+	body := hubv1.RestartAction{ActionID: actionID}
+	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/actions/restart", body, o)
 }
 
-// RollbackConfig declares the config version that converged before the present one.
-func (h Hub) RollbackConfig(ctx context.Context, node, stream string, o MutationOptions) (*StreamAccepted, error) {
-	return mutate[StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/config/rollback", nil, o)
+// RollbackConfig reverts a stream to its previously converged config version.
+func (h Hub) RollbackConfig(ctx context.Context, node, stream string, o MutationOptions) (*hubv1.StreamAccepted, error) {
+	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/config/rollback", nil, o)
 }
 
-// LogOptions choose a part of a stream's log.
+// LogOptions select a range of a stream's log.
 type LogOptions struct {
-	// After is the cursor to go on from, as [StreamLogs] told it. 0: the last Limit lines.
+	// After is the Next cursor of a previous response. Zero selects the last Limit lines.
 	After int64
-	// Limit is the most lines to answer. 0: the server's default.
+	// Limit is the maximum number of lines. Zero selects the server's default.
 	Limit int
 	// Wait is how long to wait for a line when there is none after the cursor.
 	Wait time.Duration
 }
 
-// Logs reads a stream's log on its node. [IsNodeUnavailable] tells that the node is not connected.
-func (h Hub) Logs(ctx context.Context, node, stream string, o LogOptions) (*StreamLogs, error) {
-	q := url.Values{}
-	if o.After > 0 {
-		q.Set("after", strconv.FormatInt(o.After, 10))
-	}
-	if o.Limit > 0 {
-		q.Set("limit", strconv.Itoa(o.Limit))
-	}
-	if o.Wait > 0 {
-		q.Set("wait", o.Wait.String())
-	}
-	return fetch[StreamLogs](ctx, h, streamPath(node, stream)+"/logs", q)
+// Logs fetches a stream's log from its node. See also [IsNodeUnavailable].
+func (h Hub) Logs(ctx context.Context, node, stream string, o LogOptions) (*hubv1.StreamLogs, error) {
+	q := params{"after": positive(o.After), "limit": positive(o.Limit), "wait": positive(o.Wait)}
+	return call[hubv1.StreamLogs](ctx, h.c, request{method: http.MethodGet, path: streamPath(node, stream) + "/logs", query: q, wait: o.Wait})
 }
 
-// Metrics answers a stream's counters, as its node reported them last.
-func (h Hub) Metrics(ctx context.Context, node, stream string) (*StreamMetrics, error) {
-	return fetch[StreamMetrics](ctx, h, streamPath(node, stream)+"/metrics", nil)
+// Metrics returns a stream's latest reported metrics.
+func (h Hub) Metrics(ctx context.Context, node, stream string) (*hubv1.StreamMetrics, error) {
+	return fetch[hubv1.StreamMetrics](ctx, h.c, streamPath(node, stream)+"/metrics", nil)
 }

@@ -5,71 +5,83 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 
-	"github.com/google/go-cmp/cmp"
-
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func hubServer(t *testing.T) (*clienttest.Server, client.Hub) {
-	s := clienttest.New(t)
-	s.AddNode(client.HubNode{NodeID: "edge", State: hub.PresenceOnline})
-	return s, s.Client(t).Hub()
+// hubServer returns a server with the node "edge" and the config version cfg-1.
+func hubServer(t *testing.T) (*servertest.Server, client.Hub) {
+	s := servertest.NewInMemory(t)
+	h := s.Admin.Hub()
+	addNode(t, s, "edge")
+	if _, err := h.PublishConfig(t.Context(), processConfig("command: /bin/true"), client.MutationOptions{}); err != nil {
+		t.Fatal(err)
+	}
+	return s, h
 }
 
-func run(t *testing.T, h client.Hub, stream string, o client.MutationOptions) *client.StreamAccepted {
+func processConfig(content string) hubv1.ConfigContent {
+	return hubv1.ConfigContent{Engine: hubv1.EngineProcess, Content: content}
+}
+
+func addNode(t *testing.T, s *servertest.Server, name string) {
+	servertest.Put(t, s, hub.Nodes, name, func(n *hub.Node) { n.Status.Presence = hubv1.PresenceOnline })
+}
+
+func converge(t *testing.T, s *servertest.Server, name string) {
+	servertest.Put(t, s, hub.Streams, hubv1.StreamName("edge", name), func(stream *hub.Stream) {
+		stream.Status.Convergence.State = hubv1.ConvergenceInSync
+		stream.Labels = hub.StreamLabels(&stream.Spec, &stream.Status)
+	})
+}
+
+func run(t *testing.T, h client.Hub, stream string, o client.MutationOptions) *hubv1.StreamAccepted {
 	t.Helper()
-	a, err := h.SetDesiredState(t.Context(), "edge", stream, client.DesiredState{State: hub.Running, ConfigVersion: "cfg-1"}, o)
+	a, err := h.SetDesiredState(t.Context(), "edge", stream, hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: "cfg-1"}, o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return a
 }
 
-// An answer that is lost, and a server that cannot serve for a moment, make a mutation neither fail nor happen twice.
-func TestAMutationIsRepeatedUnderItsKey(t *testing.T) {
+// A mutation takes effect exactly once despite a 503 and a lost response.
+func TestMutationRetryIsIdempotent(t *testing.T) {
 	s, h := hubServer(t)
-	var keys []string
-	lost := false
-	s.Before(func(r *http.Request) {
-		if r.Method == http.MethodPut {
-			keys = append(keys, r.Header.Get("Idempotency-Key"))
-			if !lost {
-				lost = true
-				s.FailNext(0)
-			}
-		}
-	})
 	s.FailNext(503)
-	if a := run(t, h, "orders", client.MutationOptions{}); a.Generation != 1 {
-		t.Fatalf("generation %d", a.Generation)
-	}
-	if len(keys) < 2 || keys[0] == "" || keys[0] != keys[1] {
-		t.Fatalf("keys of the tries: %q", keys)
-	}
-	run(t, h, "orders", client.MutationOptions{})
-	if keys[len(keys)-1] == keys[0] {
-		t.Fatal("another call has the same key")
+	s.Intercept(func(_ http.ResponseWriter, r *http.Request, next http.Handler) {
+		s.Intercept(nil)
+		next.ServeHTTP(httptest.NewRecorder(), r)
+		panic(http.ErrAbortHandler)
+	})
+	for want := int64(1); want <= 2; want++ {
+		if a := run(t, h, "orders", client.MutationOptions{}); a.Generation != want {
+			t.Fatalf("generation = %d, want %d", a.Generation, want)
+		}
 	}
 	a := run(t, h, "orders", client.MutationOptions{IdempotencyKey: "mine"})
 	if again := run(t, h, "orders", client.MutationOptions{IdempotencyKey: "mine"}); again.IntentID != a.IntentID {
-		t.Fatalf("the key's second use made %s, the first %s", again.IntentID, a.IntentID)
+		t.Fatalf("replay returned intent %s, want %s", again.IntentID, a.IntentID)
 	}
 }
 
-func TestAMutationIsForTheGenerationThatItNames(t *testing.T) {
+func TestGenerationPrecondition(t *testing.T) {
 	_, h := hubServer(t)
 	zero, one := int64(0), int64(1)
 	run(t, h, "orders", client.MutationOptions{IfGeneration: &zero})
 	run(t, h, "orders", client.MutationOptions{IfGeneration: &one})
-	_, err := h.SetDesiredState(t.Context(), "edge", "orders", client.DesiredState{State: hub.Stopped}, client.MutationOptions{IfGeneration: &one})
+	_, err := h.SetDesiredState(t.Context(), "edge", "orders", hubv1.DesiredState{State: hubv1.StateStopped}, client.MutationOptions{IfGeneration: &one})
 	var e *client.Error
 	if !client.IsGenerationConflict(err) || !errors.As(err, &e) || e.Code != http.StatusPreconditionFailed ||
-		e.CorrelationID != "corr-1" || string(e.Details) != `{"current_generation":2}` {
+		e.CorrelationID == "" || !strings.Contains(string(e.Details), `"current_generation":2`) {
 		t.Fatalf("%v: %+v", err, e)
 	}
 }
@@ -77,7 +89,7 @@ func TestAMutationIsForTheGenerationThatItNames(t *testing.T) {
 func TestListsSpanPages(t *testing.T) {
 	s, h := hubServer(t)
 	for i := range 230 {
-		s.AddNode(client.HubNode{NodeID: fmt.Sprintf("n-%03d", i), State: hub.PresenceOnline})
+		addNode(t, s, fmt.Sprintf("n-%03d", i))
 	}
 	nodes, err := h.Nodes(t.Context())
 	if err != nil || len(nodes) != 231 || nodes[230].NodeID != "n-229" {
@@ -86,7 +98,7 @@ func TestListsSpanPages(t *testing.T) {
 	for range 5 {
 		run(t, h, "orders", client.MutationOptions{})
 	}
-	ops, err := h.Operations(t.Context(), client.OperationFilter{Node: "edge", State: string(hub.Accepted)}, 3)
+	ops, err := h.Operations(t.Context(), client.OperationFilter{Node: "edge", State: string(hubv1.IntentAccepted)}, 3)
 	if err != nil || len(ops) != 1 || ops[0].Generation != 5 {
 		t.Fatalf("%+v: %v", ops, err)
 	}
@@ -95,18 +107,18 @@ func TestListsSpanPages(t *testing.T) {
 	}
 }
 
-// A node that comes and goes between two pages makes the list be read again: none of the others is missing.
-func TestAListThatMovesIsReadAgain(t *testing.T) {
+// Deleting a node between two pages must not hide another node.
+func TestHubListUnderConcurrentDeletion(t *testing.T) {
 	s, h := hubServer(t)
 	for i := range 150 {
-		s.AddNode(client.HubNode{NodeID: fmt.Sprintf("n-%03d", i)})
+		addNode(t, s, fmt.Sprintf("n-%03d", i))
 	}
-	moved := false
-	s.Before(func(r *http.Request) {
-		if r.URL.Query().Get("page") == "2" && !moved {
-			moved = true
-			s.RemoveNode("n-000")
+	s.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if r.URL.Query().Get("page") == "2" {
+			s.Intercept(nil)
+			servertest.Remove(t, s, hub.Nodes, "n-000")
 		}
+		next.ServeHTTP(w, r)
 	})
 	nodes, err := h.Nodes(t.Context())
 	if err != nil || len(nodes) != 150 {
@@ -114,37 +126,31 @@ func TestAListThatMovesIsReadAgain(t *testing.T) {
 	}
 }
 
-func TestFaultsOfAConfigurationHaveTheirPlace(t *testing.T) {
-	s, h := hubServer(t)
-	faults := []hub.Lint{{Line: 3, Column: 5, Message: "field inptu not recognised"}}
-	s.LintWith(func(c client.ConfigContent) []hub.Lint {
-		if c.Content == "bad" {
-			return faults
-		}
-		return nil
-	})
-	_, err := h.PublishConfig(t.Context(), client.ConfigContent{Engine: hub.EngineBenthos, Content: "bad"}, client.MutationOptions{})
-	if diff := cmp.Diff(faults, client.Lints(err)); diff != "" {
-		t.Error(diff)
+func TestPublishAndValidateConfig(t *testing.T) {
+	_, h := hubServer(t)
+	bad, good := processConfig("command: /bin/true\nunknown: 1"), processConfig("command: /bin/false")
+	_, err := h.PublishConfig(t.Context(), bad, client.MutationOptions{})
+	if lints := client.Lints(err); len(lints) != 1 || lints[0].Line != 2 {
+		t.Errorf("Lints = %+v, want one on line 2", lints)
 	}
-	v, err := h.ValidateConfig(t.Context(), client.ConfigContent{Engine: hub.EngineBenthos, Content: "bad"})
+	v, err := h.ValidateConfig(t.Context(), bad)
 	if err != nil || v.Valid || len(v.Lints) != 1 {
 		t.Fatalf("%+v: %v", v, err)
 	}
-	first, err := h.PublishConfig(t.Context(), client.ConfigContent{Engine: hub.EngineBenthos, Content: "good"}, client.MutationOptions{})
+	first, err := h.PublishConfig(t.Context(), good, client.MutationOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if again, err := h.PublishConfig(t.Context(), client.ConfigContent{Engine: hub.EngineBenthos, Content: "good"}, client.MutationOptions{}); err != nil || again.ConfigVersion != first.ConfigVersion {
+	if again, err := h.PublishConfig(t.Context(), good, client.MutationOptions{}); err != nil || again.ConfigVersion != first.ConfigVersion {
 		t.Fatalf("%+v: %v", again, err)
 	}
-	if got, err := h.Config(t.Context(), first.ConfigVersion); err != nil || got.Content != "good" {
+	if got, err := h.Config(t.Context(), first.ConfigVersion); err != nil || got.Content != good.Content {
 		t.Fatalf("%+v: %v", got, err)
 	}
 }
 
-// seen follows a watch in the background.
-func seen(ctx context.Context, h client.Hub, o client.StreamWatch) <-chan string {
+// watchStreams follows a watch in the background.
+func watchStreams(ctx context.Context, h client.Hub, o client.StreamWatch) <-chan string {
 	out := make(chan string, 100)
 	go func() {
 		defer close(out)
@@ -152,7 +158,7 @@ func seen(ctx context.Context, h client.Hub, o client.StreamWatch) <-chan string
 			switch {
 			case err != nil:
 				out <- "error"
-			case e.Type == client.Bookmark:
+			case e.Type == meta.Bookmark:
 				out <- e.Type
 			default:
 				out <- e.Type + " " + e.Object.StreamID + " " + string(e.Object.Convergence)
@@ -171,38 +177,32 @@ func expect(t *testing.T, events <-chan string, want ...string) {
 	}
 }
 
-func TestStreamWatchSurvivesTheConnection(t *testing.T) {
-	s, h := hubServer(t)
-	run(t, h, "orders", client.MutationOptions{})
-	events := seen(t.Context(), h, client.StreamWatch{Node: "edge"})
-	expect(t, events, "ADDED orders pending", "BOOKMARK")
-	s.Converge("edge", "orders")
-	expect(t, events, "MODIFIED orders in_sync")
-	s.DropStreams()
-	run(t, h, "other", client.MutationOptions{})
-	expect(t, events, "ADDED other pending")
-	s.Before(func(*http.Request) { // while nobody watches
-		s.Before(nil)
-		s.Converge("edge", "other")
-		s.Compact()
+func TestStreamWatchReconnects(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s, h := hubServer(t)
+		run(t, h, "orders", client.MutationOptions{})
+		events := watchStreams(t.Context(), h, client.StreamWatch{Node: "edge"})
+		expect(t, events, "ADDED orders pending", "BOOKMARK")
+		converge(t, s, "orders")
+		expect(t, events, "MODIFIED orders in_sync")
+		s.CancelRequests()
+		run(t, h, "other", client.MutationOptions{})
+		expect(t, events, "ADDED other pending")
+		missChanges(t, s, func() { converge(t, s, "other") })
+		expect(t, events, "MODIFIED orders in_sync", "MODIFIED other in_sync", "BOOKMARK")
 	})
-	s.DropStreams()
-	expect(t, events, "MODIFIED orders in_sync", "MODIFIED other in_sync", "BOOKMARK")
 }
 
-func TestStreamWatchForgetsWhatLeavesIt(t *testing.T) {
-	s, h := hubServer(t)
-	run(t, h, "orders", client.MutationOptions{})
-	run(t, h, "other", client.MutationOptions{})
-	events := seen(t.Context(), h, client.StreamWatch{Convergence: hub.Pending})
-	expect(t, events, "ADDED orders pending", "ADDED other pending", "BOOKMARK")
-	s.Converge("edge", "orders")
-	expect(t, events, "DELETED orders in_sync")
-	s.Before(func(*http.Request) { // while nobody watches
-		s.Before(nil)
-		s.Converge("edge", "other")
-		s.Compact()
+func TestStreamWatchWithFilter(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s, h := hubServer(t)
+		run(t, h, "orders", client.MutationOptions{})
+		run(t, h, "other", client.MutationOptions{})
+		events := watchStreams(t.Context(), h, client.StreamWatch{Convergence: hubv1.ConvergencePending})
+		expect(t, events, "ADDED orders pending", "ADDED other pending", "BOOKMARK")
+		converge(t, s, "orders")
+		expect(t, events, "DELETED orders in_sync")
+		missChanges(t, s, func() { converge(t, s, "other") })
+		expect(t, events, "DELETED other pending", "BOOKMARK")
 	})
-	s.DropStreams()
-	expect(t, events, "DELETED other pending", "BOOKMARK")
 }

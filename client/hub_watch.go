@@ -2,142 +2,92 @@ package client
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
 	"iter"
-	"net/url"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 )
 
-// StreamWatch restricts a watch of streams. Empty fields do not.
+// StreamWatch selects the streams to watch. Empty fields match everything.
 type StreamWatch struct {
-	// Node and Stream are the streams to watch. What does not exist yet is reported when it does.
+	// Node and Stream do not have to exist yet.
 	Node, Stream string
-	// Convergence: a stream that leaves it is reported as deleted.
-	Convergence hub.ConvergenceState
-	// OnRetry is told why a connection ended, before the watch connects again.
+	// Convergence filters by state. A stream that stops matching is reported as deleted.
+	Convergence hubv1.ConvergenceState
+	// OnRetry, if set, is called with the cause before each reconnect.
 	OnRetry func(error)
 }
 
-// Watch reports the streams that exist, a Bookmark (of which nothing but its type is set), and then every change, until
-// ctx ends or the server refuses; an error is its last item. Connections that end are resumed where they ended. When the
-// server no longer knows what changed meanwhile, everything is reported again: as MODIFIED what was known before, as
-// DELETED what is no longer there.
-func (h Hub) Watch(ctx context.Context, o StreamWatch) iter.Seq2[Event[Stream], error] {
-	return func(yield func(Event[Stream], error) bool) {
-		w := &streamWatch{h: h, o: o, yield: yield, known: map[string]Stream{}, fresh: map[string]bool{}}
-		if err := w.run(ctx); err != nil && !errors.Is(err, errStopped) {
-			yield(Event[Stream]{}, err)
-		}
+// Watch yields the existing streams, an empty Bookmark, and then every change, until ctx is done or
+// the server rejects the watch. An error is always the last item.
+//
+// Watch resumes after a lost connection. If the server has compacted the missed changes, it
+// relists, yielding Modified for known streams and Deleted for those that are gone.
+func (h Hub) Watch(ctx context.Context, o StreamWatch) iter.Seq2[meta.Event[hubv1.Stream], error] {
+	return func(yield func(meta.Event[hubv1.Stream], error) bool) {
+		w := &streamWatch{h: h, o: o, known: map[string]hubv1.Stream{}, fresh: map[string]bool{}}
+		w.run(ctx, yield, o.OnRetry, w.once, func() { w.since = 0 })
 	}
 }
 
 type streamWatch struct {
-	h     Hub
-	o     StreamWatch
-	yield func(Event[Stream], error) bool
-	// known are the streams as they were reported, by node and name.
-	known map[string]Stream
-	// since is the revision to resume after; 0: the server tells first what there is, and fresh is what it told so far.
+	h Hub
+	o StreamWatch
+	// known holds the last yielded state of each stream.
+	known map[string]hubv1.Stream
+	// since is the revision to resume after. It is 0 during a list, whose streams fresh collects.
 	since int64
 	fresh map[string]bool
-	resuming
+	watcher[hubv1.Stream]
 }
 
-func (w *streamWatch) run(ctx context.Context) error {
-	return w.resuming.run(ctx, w.o.OnRetry, w.once, func() { w.since = 0 })
-}
-
-// once follows the changes until the connection ends.
+// once watches until the connection ends.
 func (w *streamWatch) once(ctx context.Context) error {
-	q := url.Values{"allowWatchBookmarks": {"true"}}
-	if w.o.Node != "" {
-		q.Set("node_id", w.o.Node)
-	}
-	if w.o.Stream != "" {
-		q.Set("stream_id", w.o.Stream)
-	}
-	if w.o.Convergence != "" {
-		q.Set("convergence", string(w.o.Convergence))
-	}
+	q := params{"allowWatchBookmarks": "true", "node_id": w.o.Node, "stream_id": w.o.Stream, "convergence": string(w.o.Convergence)}
 	clear(w.fresh)
 	return w.h.c.stream(ctx, api+"/streams/events", q, w.since, func(m message) error {
-		w.fails, w.started = 0, true
-		if len(m.data) > 0 {
-			if err := w.receive(m.data); err != nil {
-				return err
-			}
-		}
-		if m.id == 0 {
-			return nil
+		w.started = true
+		if err := w.dispatch(m, w.report); err != nil || m.id == 0 {
+			return err
 		}
 		initial := w.since == 0
 		w.since = max(w.since, m.id)
 		if initial {
-			return w.listed()
+			return w.finishList()
 		}
 		return nil
 	})
 }
 
-// listed: what exists was told, and nothing of what was known and not told is left.
-func (w *streamWatch) listed() error {
+// finishList yields Deleted for known streams that the list omitted, then a Bookmark.
+func (w *streamWatch) finishList() error {
 	for key, s := range w.known {
 		if !w.fresh[key] {
 			delete(w.known, key)
-			if !w.yield(Event[Stream]{Type: Deleted, Object: s}, nil) {
-				return errStopped
+			if err := w.emit(meta.Deleted, s); err != nil {
+				return err
 			}
 		}
 	}
-	if !w.yield(Event[Stream]{Type: Bookmark}, nil) {
-		return errStopped
-	}
-	return nil
+	return w.emit(meta.Bookmark, hubv1.Stream{})
 }
 
-func (w *streamWatch) receive(data []byte) error {
-	var e Event[json.RawMessage]
-	if err := json.Unmarshal(data, &e); err != nil {
-		return err
-	}
-	switch e.Type {
-	case "ERROR":
-		var env envelope
-		if err := json.Unmarshal(e.Object, &env); err != nil {
-			return err
-		}
-		return env.toError()
-	case Bookmark:
-		return nil // its id tells the same
-	}
-	var s Stream
-	if err := json.Unmarshal(e.Object, &s); err != nil {
-		return err
-	}
-	return w.report(e.Type, s)
-}
-
-// report hands a change on, and calls it Added exactly when the stream was not known.
-func (w *streamWatch) report(kind string, s Stream) error {
-	key := hub.StreamName(s.NodeID, s.StreamID)
+// report yields a change. The type is Added only if the stream was not known.
+func (w *streamWatch) report(kind string, s hubv1.Stream) error {
+	key := hubv1.StreamName(s.NodeID, s.StreamID)
 	_, known := w.known[key]
 	switch {
-	case kind == Deleted && !known:
+	case kind == meta.Deleted && !known:
 		return nil
-	case kind == Deleted:
+	case kind == meta.Deleted:
 		delete(w.known, key)
 	case known:
-		kind = Modified
+		kind = meta.Modified
 	default:
-		kind = Added
+		kind = meta.Added
 	}
-	if kind != Deleted {
+	if kind != meta.Deleted {
 		w.known[key], w.fresh[key] = s, true
 	}
-	if !w.yield(Event[Stream]{Type: kind, Object: s}, nil) {
-		return errStopped
-	}
-	return nil
+	return w.emit(kind, s)
 }

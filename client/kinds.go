@@ -1,93 +1,71 @@
 package client
 
 import (
+	"context"
 	"encoding/json"
+	"net/http"
 	"net/url"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
 )
 
 const api = "/api/v1"
 
 func tenantPath(tenant string) string { return api + "/tenants/" + url.PathEscape(tenant) }
 
-// Tenants of the server.
-func Tenants(c *Client) Collection[cloud.TenantSpec, cloud.TenantStatus] {
-	return collection[cloud.TenantSpec, cloud.TenantStatus](c, KindTenant, "")
+// APIResources returns the kinds that the server serves.
+func (c *Client) APIResources(ctx context.Context) ([]meta.APIResource, error) {
+	return fetchItems[meta.APIResource](ctx, c, meta.DiscoveryPath, nil)
 }
 
-// NodeGroups of a tenant.
-func NodeGroups(c *Client, tenant string) Collection[cloud.NodeGroupSpec, cloud.NodeGroupStatus] {
-	return collection[cloud.NodeGroupSpec, cloud.NodeGroupStatus](c, KindNodeGroup, tenant)
+// Schema decodes the JSON Schema of a kind into out.
+func (c *Client) Schema(ctx context.Context, kind *meta.APIResource, out any) error {
+	return c.do(ctx, request{method: http.MethodGet, path: kind.SchemaPath}, out)
 }
 
-// ConfigPatches of a tenant.
-func ConfigPatches(c *Client, tenant string) Collection[cloud.ConfigPatchSpec, cloud.ConfigPatchStatus] {
-	return collection[cloud.ConfigPatchSpec, cloud.ConfigPatchStatus](c, KindConfigPatch, tenant)
+// Objects returns the untyped collection at path; see [meta.APIResource.CollectionPath].
+func Objects(c *Client, path string) Collection[json.RawMessage, json.RawMessage] {
+	return Collection[json.RawMessage, json.RawMessage]{c: c, path: path}
 }
 
-// Machines of the server, of every tenant and of none. Creating one registers it; only unassigned ones can be
-// deleted here.
-func Machines(c *Client) Collection[MachineSpec, cloud.MachineStatus] {
-	return collection[MachineSpec, cloud.MachineStatus](c, KindMachine, "")
+// Tenants returns the collection of tenants.
+func Tenants(c *Client) Collection[cloudv1.TenantSpec, cloudv1.TenantStatus] {
+	return Collection[cloudv1.TenantSpec, cloudv1.TenantStatus]{c: c, path: api + "/tenants"}
 }
 
-// TenantMachines are the machines of one tenant.
-func TenantMachines(c *Client, tenant string) Collection[MachineSpec, cloud.MachineStatus] {
-	return collection[MachineSpec, cloud.MachineStatus](c, KindMachine, tenant)
+// NodeGroups returns the collection of a tenant's node groups.
+func NodeGroups(c *Client, tenant string) Collection[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus] {
+	return Collection[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus]{c: c, path: tenantPath(tenant) + "/node-groups"}
 }
 
-// Providers are the server's compiled-in modules.
-func Providers(c *Client) Collection[cloud.ProviderSpec, cloud.ProviderStatus] {
-	return collection[cloud.ProviderSpec, cloud.ProviderStatus](c, KindProvider, "")
+// ConfigPatches returns the collection of a tenant's config patches.
+func ConfigPatches(c *Client, tenant string) Collection[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus] {
+	return Collection[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus]{c: c, path: tenantPath(tenant) + "/patches"}
 }
 
-// Kind names a kind of resource.
-type Kind string
-
-// The kinds.
-const (
-	KindTenant      Kind = "Tenant"
-	KindNodeGroup   Kind = "NodeGroup"
-	KindMachine     Kind = "Machine"
-	KindConfigPatch Kind = "ConfigPatch"
-	KindProvider    Kind = "Provider"
-	KindUser        Kind = "User"
-	KindToken       Kind = "APIToken"
-)
-
-// Objects gives untyped access to a kind. The parent is the tenant of node groups and config patches (and, if not empty, of
-// machines), the user of tokens, and ignored for others.
-func Objects(c *Client, kind Kind, parent string) Collection[json.RawMessage, json.RawMessage] {
-	return collection[json.RawMessage, json.RawMessage](c, kind, parent)
+// Machines returns the collection of all machines. It can delete only unassigned ones.
+func Machines(c *Client) Collection[cloudv1.MachineSpec, cloudv1.MachineStatus] {
+	return Collection[cloudv1.MachineSpec, cloudv1.MachineStatus]{c: c, path: machinesPath}
 }
 
-func collection[S, T any](c *Client, kind Kind, parent string) Collection[S, T] {
-	path, f := place(kind, parent)
-	return Collection[S, T]{c: c, path: path, feed: f}
+// TenantMachines returns the collection of a tenant's machines.
+func TenantMachines(c *Client, tenant string) Collection[cloudv1.MachineSpec, cloudv1.MachineStatus] {
+	return Collection[cloudv1.MachineSpec, cloudv1.MachineStatus]{c: c, path: tenantPath(tenant) + "/machines"}
 }
 
-// place tells where a kind is served, and which changes are offered there.
-func place(kind Kind, parent string) (path string, f feed) {
-	switch kind {
-	case KindTenant:
-		return api + "/tenants", feed{all: true, one: true}
-	case KindNodeGroup:
-		return tenantPath(parent) + "/node-groups", feed{all: true, one: true}
-	case KindConfigPatch:
-		return tenantPath(parent) + "/patches", feed{all: true, one: true}
-	case KindMachine:
-		if parent == "" {
-			return api + "/machines", feed{all: true, one: true}
-		}
-		return tenantPath(parent) + "/machines", feed{all: true, one: true}
-	case KindProvider:
-		return api + "/providers", feed{one: true}
-	case KindUser:
-		return api + "/users", feed{}
-	case KindToken:
-		return api + "/users/" + url.PathEscape(parent) + "/tokens", feed{}
-	default:
-		panic("client: unknown kind " + string(kind))
-	}
+// Providers returns the read-only collection of provider modules.
+func Providers(c *Client) Collection[cloudv1.ProviderSpec, cloudv1.ProviderStatus] {
+	return Collection[cloudv1.ProviderSpec, cloudv1.ProviderStatus]{c: c, path: api + "/providers"}
+}
+
+// Users returns the collection of users.
+func Users(c *Client) Collection[identityv1.UserSpec, identityv1.UserStatus] {
+	return Collection[identityv1.UserSpec, identityv1.UserStatus]{c: c, path: api + "/users"}
+}
+
+// Tokens returns the collection of a user's API tokens. Use [Client.CreateToken] to create one.
+func Tokens(c *Client, user string) Collection[identityv1.APITokenSpec, identityv1.APITokenStatus] {
+	return Collection[identityv1.APITokenSpec, identityv1.APITokenStatus]{c: c, path: api + "/users/" + url.PathEscape(user) + "/tokens"}
 }

@@ -6,62 +6,51 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
-	"net/url"
 	"strconv"
 	"time"
 )
 
-// silence after which a watch's connection is taken for dead: the server sends a heartbeat every 15 s.
-const silence = 50 * time.Second
+// heartbeatTimeout ends an idle watch connection. The server sends a heartbeat every 15 seconds.
+const heartbeatTimeout = 50 * time.Second
 
-// message of a server-sent event stream. id is 0 where none was sent.
+// message is a server-sent event. id is 0 if the event has none.
 type message struct {
 	id   int64
 	data []byte
 }
 
-// stream follows an events endpoint after a revision (0: from what exists) and hands each message on, an empty one
-// when it begins, until handle answers an error, the connection ends (errEnded) or breaks (a ConnectError), or ctx
-// ends.
-func (c *Client) stream(ctx context.Context, path string, q url.Values, since int64, handle func(message) error) error {
-	q.Set("watch", "true")
-	q.Set("sse", "true")
-	if since > 0 {
-		q.Set("resourceVersion", strconv.FormatInt(since, 10))
-	}
+// stream reads events after revision since, or from the current state if it is 0. It calls handle
+// with an empty message once connected, then with each event. It returns errEnded if the server
+// closes the stream.
+func (c *Client) stream(ctx context.Context, path string, q params, since int64, handle func(message) error) error {
+	maps.Copy(q, params{"watch": "true", "sse": "true", "resourceVersion": positive(since)})
 	r := request{method: http.MethodGet, path: path, query: q, header: http.Header{"Accept": {"text/event-stream"}}}
 
-	streamCtx, cancel := context.WithCancelCause(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	dead := time.AfterFunc(silence, func() { cancel(errors.New("the connection fell silent")) })
+	dead := time.AfterFunc(heartbeatTimeout, func() {
+		cancel(&ConnectError{Server: c.Server(), Err: errors.New("watch heartbeat timed out")})
+	})
 	defer dead.Stop()
 
-	resp, err := c.send(streamCtx, r, nil)
+	body, err := c.open(ctx, r)
 	if err != nil {
-		return c.sendError(ctx, err)
+		return err
 	}
-	defer func() { _ = resp.Body.Close() }()
-	if resp.StatusCode >= 300 {
-		data, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
-		return decodeError(r, resp, data)
-	}
+	defer func() { _ = body.Close() }()
 	if err := handle(message{}); err != nil {
 		return err
 	}
-	messages := &messageReader{r: bufio.NewReader(resp.Body), alive: func() { dead.Reset(silence) }}
+	messages := &messageReader{r: bufio.NewReader(body), alive: func() { dead.Reset(heartbeatTimeout) }}
 	for {
 		m, err := messages.next()
 		switch {
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
 		case errors.Is(err, io.EOF):
 			return errEnded
-		case err != nil:
-			if cause := context.Cause(streamCtx); cause != nil {
-				err = cause
-			}
-			return &ConnectError{Server: c.Server(), Err: err}
+		case err != nil, ctx.Err() != nil:
+			return c.sendError(ctx, err)
 		}
 		if err := handle(m); err != nil {
 			return err
@@ -69,8 +58,7 @@ func (c *Client) stream(ctx context.Context, path string, q url.Values, since in
 	}
 }
 
-// messageReader splits a server-sent event stream. An unfinished message at the end is dropped, as it was never
-// sent whole.
+// messageReader parses server-sent events. It drops a truncated final event.
 type messageReader struct {
 	r     *bufio.Reader
 	alive func()

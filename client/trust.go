@@ -2,33 +2,37 @@ package client
 
 import (
 	"context"
+	"crypto/sha256"
 	"crypto/x509"
+	"fmt"
 
 	"freehold.dev/freehold/client/internal/dial"
-	"freehold.dev/freehold/internal/kernel/pki"
 )
 
-// Shown is what a server shows of itself to whoever connects.
-type Shown struct {
-	// Fingerprint of its key, for [Config].Fingerprint.
+// ServerCertificate describes the certificate that a server presents.
+type ServerCertificate struct {
+	// Fingerprint identifies the server's key; see [Config].
 	Fingerprint string
-	// Untrusted is why the system's authorities do not vouch for the server; nil if they do.
+	// Untrusted is the error from verifying the certificate against the system CAs, or nil.
 	Untrusted error
 }
 
-// Look connects to a server by TLS, without telling it anything. A [*ConnectError] tells that it does not answer, or not
-// by TLS.
-func Look(ctx context.Context, server string) (*Shown, error) {
+// InspectCertificate performs a TLS handshake with server and sends no request. It returns a
+// [*ConnectError] if the handshake fails.
+func InspectCertificate(ctx context.Context, server string) (*ServerCertificate, error) {
 	u, err := ParseServer(server)
 	if err != nil {
 		return nil, err
 	}
-	certificate, untrusted, err := dial.Look(ctx, u)
+	certificate, untrusted, err := dial.InspectCertificate(ctx, u)
 	if err != nil {
 		return nil, &ConnectError{Server: u.String(), Err: err}
 	}
-	return &Shown{Fingerprint: Fingerprint(certificate), Untrusted: untrusted}, nil
+	return &ServerCertificate{Fingerprint: Fingerprint(certificate), Untrusted: untrusted}, nil
 }
 
-// Fingerprint of a certificate's key: "sha256:" and 64 hexadecimal digits.
-func Fingerprint(c *x509.Certificate) string { return pki.Fingerprint(c) }
+// Fingerprint returns the SHA-256 of a certificate's public key, as "sha256:" and 64 hexadecimal
+// digits.
+func Fingerprint(c *x509.Certificate) string {
+	return fmt.Sprintf("sha256:%x", sha256.Sum256(c.RawSubjectPublicKeyInfo))
+}

@@ -5,48 +5,39 @@ import (
 	"encoding/json"
 	"errors"
 	"iter"
-	"net/url"
-	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"k8s.io/apimachinery/pkg/labels"
+
+	"freehold.dev/freehold/api/meta"
 )
 
-// The types of a watch's events.
-const (
-	Added    = "ADDED"
-	Modified = "MODIFIED"
-	Deleted  = "DELETED"
-	// Bookmark: everything that existed when the watch began (or began again) was reported. Only the object's
-	// ResourceVersion is set.
-	Bookmark = "BOOKMARK"
-)
-
-// WatchOptions restrict a watch.
+// WatchOptions configures [Collection.Watch].
 type WatchOptions struct {
-	// Selector is a label selector in Kubernetes' grammar. What leaves it is reported as deleted.
+	// Selector is a Kubernetes label selector. An object that stops matching is reported as
+	// deleted.
 	Selector string
-	// Name watches one resource only. It must exist; the watch ends when it is gone.
+	// Name limits the watch to one existing object. The watch ends when that object is deleted.
 	Name string
-	// OnRetry is told why a connection ended, before the watch connects again.
+	// OnRetry, if set, is called with the error before each reconnection.
 	OnRetry func(error)
-	// Poll is how often a kind is read again whose changes the server does not offer. Default: 1 s.
-	Poll time.Duration
 }
 
-// feed tells which changes of a collection a server offers: at path/events, at path/NAME/events. Where it offers
-// none, the collection is read again and again.
-type feed struct{ all, one bool }
-
-// Watch reports what exists, a Bookmark, and then every change, until ctx ends, the watched resource is gone, or the
-// server refuses; an error is its last item. Connections that end are resumed where they ended. When the server no longer
-// knows what changed meanwhile, the watch reads everything again and reports the differences: a consumer sees the
-// latest state of each resource, though not each state between.
-func (r Collection[S, T]) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Event[Resource[S, T]], error] {
-	return func(yield func(Event[Resource[S, T]], error) bool) {
-		w := &watch[S, T]{r: r, o: o, yield: yield, seen: map[string]Resource[S, T]{}}
-		if err := w.run(ctx); err != nil && !errors.Is(err, errStopped) {
-			yield(Event[Resource[S, T]]{}, err)
+// Watch yields the existing objects, a bookmark, and then each change. An error, including the
+// cancellation of ctx, ends the sequence.
+//
+// The watch resumes after a lost connection. If the server has compacted the missed changes, it
+// lists again and yields the differences and another bookmark, so intermediate states can be
+// skipped.
+func (r Collection[S, T]) Watch(ctx context.Context, o WatchOptions) iter.Seq2[meta.Event[meta.Resource[S, T]], error] {
+	return func(yield func(meta.Event[meta.Resource[S, T]], error) bool) {
+		selector, err := labels.Parse(o.Selector)
+		if err != nil {
+			yield(meta.Event[meta.Resource[S, T]]{}, &Error{Code: 400, Reason: "BadRequest", Message: "label selector: " + err.Error()})
+			return
 		}
+		w := &watch[S, T]{r: r, o: o, selector: selector, seen: map[string]meta.Resource[S, T]{}}
+		w.run(ctx, yield, o.OnRetry, w.once, func() { w.listed = false })
 	}
 }
 
@@ -55,110 +46,106 @@ var (
 	errEnded   = errors.New("the server closed the watch")
 )
 
-// resuming is what a watch that goes on across connections remembers of them.
-type resuming struct {
-	// started: the server has answered; from then on failures pass.
+// watcher keeps a watch of objects of type R running across connections.
+type watcher[R any] struct {
+	yield func(meta.Event[R], error) bool
+	// started is set after the first response. Earlier errors are not retried.
 	started bool
-	// fails since something was received.
-	fails int
+	// delays is reset whenever a message arrives.
+	delays backoff.BackOff
 }
 
-// run does once, over and over, until the consumer stops, ctx ends or the server refuses. gone is called when the server no
-// longer knows what changed.
-func (r *resuming) run(ctx context.Context, onRetry func(error), once func(context.Context) error, gone func()) error {
-	for {
+// run calls once repeatedly until ctx is canceled or an error is permanent, and yields the cause.
+// It calls gone when the watch's revision was compacted.
+func (w *watcher[R]) run(ctx context.Context, yield func(meta.Event[R], error) bool, onRetry func(error), once func(context.Context) error, gone func()) {
+	w.yield, w.delays = yield, newBackOff()
+	for ctx.Err() == nil {
 		err := once(ctx)
 		switch {
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		case err == nil:
-			continue
 		case errors.Is(err, errStopped):
-			return err
+			return
+		case err == nil, ctx.Err() != nil:
+			continue
 		case IsGone(err):
 			gone()
-		case !retryable(err) || !r.started:
-			return err
-		}
-		if onRetry != nil && !errors.Is(err, errEnded) && !IsGone(err) {
+		case errors.Is(err, errEnded):
+		case !IsTransient(err) || !w.started:
+			yield(meta.Event[R]{}, err)
+			return
+		case onRetry != nil:
 			onRetry(err)
 		}
-		r.fails++
-		if err := sleep(ctx, retryDelay(r.fails, err)); err != nil {
+		_ = sleep(ctx, retryDelay(w.delays, err))
+	}
+	yield(meta.Event[R]{}, context.Cause(ctx))
+}
+
+func (w *watcher[R]) emit(kind string, object R) error {
+	if !w.yield(meta.Event[R]{Type: kind, Object: object}, nil) {
+		return errStopped
+	}
+	return nil
+}
+
+// dispatch passes the change in m, if there is one, to handle.
+func (w *watcher[R]) dispatch(m message, handle func(kind string, object R) error) error {
+	w.delays.Reset()
+	if len(m.data) == 0 {
+		return nil
+	}
+	var e meta.Event[json.RawMessage]
+	if err := json.Unmarshal(m.data, &e); err != nil || e.Type == meta.Bookmark {
+		return err
+	}
+	if e.Type == "ERROR" {
+		var env envelope
+		if err := json.Unmarshal(e.Object, &env); err != nil {
 			return err
 		}
+		return env.toError()
 	}
+	var object R
+	if err := json.Unmarshal(e.Object, &object); err != nil {
+		return err
+	}
+	return handle(e.Type, object)
 }
 
 type watch[S, T any] struct {
 	r        Collection[S, T]
 	o        WatchOptions
-	yield    func(Event[Resource[S, T]], error) bool
 	selector labels.Selector
-	// seen holds the resources by name, as they were reported.
-	seen map[string]Resource[S, T]
-	// listed: seen is what there was at the revision since, which is 0 where that is not known: the server then
-	// tells again what there is.
+	// seen holds the last reported state of each object, by name.
+	seen map[string]meta.Resource[S, T]
+	// listed is true if seen is current as of revision since. If since is 0, the server resends the
+	// current state.
 	listed bool
 	since  int64
-	resuming
-	// blind: this server does not offer the changes of the collection.
-	blind bool
+	watcher[meta.Resource[S, T]]
 }
 
-func (w *watch[S, T]) run(ctx context.Context) (err error) {
-	if w.selector, err = labels.Parse(w.o.Selector); err != nil {
-		return &Error{Code: 400, Reason: "BadRequest", Message: "label selector: " + err.Error()}
-	}
-	return w.resuming.run(ctx, w.o.OnRetry, w.once, func() { w.listed = false })
-}
-
-// once reads everything, or follows the changes, until there is something else to do.
+// once performs one list, or follows one connection.
 func (w *watch[S, T]) once(ctx context.Context) error {
 	if !w.listed {
 		return w.relist(ctx)
 	}
-	path := w.feed()
-	if path == "" {
-		every := w.o.Poll
-		if every == 0 {
-			every = time.Second
-		}
-		w.listed = false
-		return sleep(ctx, every)
-	}
-	q := url.Values{}
-	if w.o.Selector != "" && w.o.Name == "" {
-		q.Set("labelSelector", w.o.Selector)
+	path, q := w.r.path+"/events", params{"labelSelector": w.o.Selector}
+	if w.o.Name != "" {
+		path, q = w.r.one(w.o.Name)+"/events", params{}
 	}
 	err := w.r.c.stream(ctx, path, q, w.since, func(m message) error {
-		w.fails = 0
-		if len(m.data) > 0 {
-			if err := w.receive(m.data); err != nil {
-				return err
-			}
+		if err := w.dispatch(m, w.receive); err != nil {
+			return err
 		}
 		w.since = max(w.since, m.id)
 		return nil
 	})
-	if IsNotFound(err) {
-		// What is watched is gone, which reading tells; or there are no changes to be had here.
-		w.blind = w.o.Name == ""
+	if IsNotFound(err) && w.o.Name != "" {
+		// The object may have been deleted since it was read.
 		w.listed = false
-		return nil
+		return errEnded
 	}
 	return err
-}
-
-// feed is the path of the changes to follow, "" if there is none.
-func (w *watch[S, T]) feed() string {
-	switch {
-	case w.o.Name != "" && w.r.feed.one:
-		return w.r.one(w.o.Name) + "/events"
-	case w.o.Name == "" && w.r.feed.all && !w.blind:
-		return w.r.path + "/events"
-	}
-	return ""
 }
 
 func (w *watch[S, T]) relist(ctx context.Context) error {
@@ -169,27 +156,22 @@ func (w *watch[S, T]) relist(ctx context.Context) error {
 	now := map[string]bool{}
 	for _, item := range items {
 		now[item.Metadata.Name] = true
-		if err := w.report(Modified, item); err != nil {
+		if err := w.report(meta.Modified, item); err != nil {
 			return err
 		}
 	}
 	for name, item := range w.seen {
 		if !now[name] {
-			if err := w.report(Deleted, item); err != nil {
+			if err := w.report(meta.Deleted, item); err != nil {
 				return err
 			}
 		}
 	}
 	w.listed, w.since, w.started = true, revision, true
-	var mark Resource[S, T]
-	mark.Metadata.ResourceVersion = revision
-	if !w.yield(Event[Resource[S, T]]{Type: Bookmark, Object: mark}, nil) {
-		return errStopped
-	}
-	return nil
+	return w.emit(meta.Bookmark, meta.Resource[S, T]{Metadata: meta.Metadata{ResourceVersion: revision}})
 }
 
-func (w *watch[S, T]) read(ctx context.Context) ([]Resource[S, T], int64, error) {
+func (w *watch[S, T]) read(ctx context.Context) ([]meta.Resource[S, T], int64, error) {
 	if w.o.Name == "" {
 		l, err := w.r.List(ctx, ListOptions{Selector: w.o.Selector})
 		if err != nil {
@@ -200,7 +182,7 @@ func (w *watch[S, T]) read(ctx context.Context) ([]Resource[S, T], int64, error)
 	item, err := w.r.Get(ctx, w.o.Name)
 	switch {
 	case IsNotFound(err) && len(w.seen) > 0:
-		if err := w.report(Deleted, w.seen[w.o.Name]); err != nil {
+		if err := w.report(meta.Deleted, w.seen[w.o.Name]); err != nil {
 			return nil, 0, err
 		}
 		return nil, 0, errStopped
@@ -209,73 +191,51 @@ func (w *watch[S, T]) read(ctx context.Context) ([]Resource[S, T], int64, error)
 	case !w.selector.Matches(labels.Set(item.Metadata.Labels)):
 		return nil, 0, nil
 	}
-	return []Resource[S, T]{*item}, 0, nil
+	return []meta.Resource[S, T]{*item}, 0, nil
 }
 
-func (w *watch[S, T]) receive(data []byte) error {
-	var e Event[json.RawMessage]
-	if err := json.Unmarshal(data, &e); err != nil {
-		return err
-	}
-	if e.Type == "ERROR" {
-		var env envelope
-		if err := json.Unmarshal(e.Object, &env); err != nil {
-			return err
-		}
-		return env.toError()
-	}
-	if e.Type == Bookmark {
-		return nil
-	}
-	var item Resource[S, T]
-	if err := json.Unmarshal(e.Object, &item); err != nil {
-		return err
-	}
+func (w *watch[S, T]) receive(kind string, item meta.Resource[S, T]) error {
 	if w.o.Name != "" && item.Metadata.Name != w.o.Name {
 		return nil
 	}
-	if e.Type != Deleted && !w.selector.Matches(labels.Set(item.Metadata.Labels)) {
-		e.Type = Deleted
+	if !w.selector.Matches(labels.Set(item.Metadata.Labels)) {
+		kind = meta.Deleted
 	}
-	if err := w.report(e.Type, item); err != nil {
+	if err := w.report(kind, item); err != nil {
 		return err
 	}
-	if e.Type == Deleted && w.o.Name != "" {
+	if kind == meta.Deleted && w.o.Name != "" {
 		return errStopped
 	}
 	return nil
 }
 
-// report hands an event on unless it is known already, and calls it Added exactly when the resource was not known.
-func (w *watch[S, T]) report(kind string, item Resource[S, T]) error {
+// report yields an event unless it is a duplicate. The type is Added if the object is new to this
+// watch.
+func (w *watch[S, T]) report(kind string, item meta.Resource[S, T]) error {
 	name := item.Metadata.Name
 	known, ok := w.seen[name]
 	same := ok && known.Metadata.UID == item.Metadata.UID
 	switch {
-	case kind == Deleted && !same, kind != Deleted && same && item.Metadata.ResourceVersion <= known.Metadata.ResourceVersion:
+	case kind == meta.Deleted && !same, kind != meta.Deleted && same && item.Metadata.ResourceVersion <= known.Metadata.ResourceVersion:
 		return nil
-	case kind == Deleted:
+	case kind == meta.Deleted:
 		delete(w.seen, name)
 	case same:
-		kind, w.seen[name] = Modified, item
-	case ok: // made again under the old name, its deletion unseen
-		if err := w.report(Deleted, known); err != nil {
+		kind, w.seen[name] = meta.Modified, item
+	case ok: // deleted and recreated while disconnected
+		if err := w.report(meta.Deleted, known); err != nil {
 			return err
 		}
-		kind, w.seen[name] = Added, item
+		kind, w.seen[name] = meta.Added, item
 	default:
-		kind, w.seen[name] = Added, item
+		kind, w.seen[name] = meta.Added, item
 	}
-	if !w.yield(Event[Resource[S, T]]{Type: kind, Object: item}, nil) {
-		return errStopped
-	}
-	return nil
+	return w.emit(kind, item)
 }
 
-func retryable(err error) bool {
-	if errors.Is(err, errEnded) {
-		return true
-	}
+// IsTransient reports whether a failed request may succeed later.
+func IsTransient(err error) bool {
 	var connect *ConnectError
 	if errors.As(err, &connect) {
 		return !connect.Untrusted()

@@ -4,32 +4,57 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/google/go-cmp/cmp"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func machine(s *clienttest.Server, name, tenant string, stage cloud.Stage) {
-	labels := map[string]string{}
-	if tenant != "" {
-		labels[cloud.LabelTenant] = tenant
-	}
-	s.Put(client.KindMachine, "", client.Metadata{Name: name, Labels: labels}, client.MachineSpec{}, cloud.MachineStatus{Stage: stage})
+func putMachine(t *testing.T, s *servertest.Server, name, tenant string, stage cloudv1.Stage) {
+	servertest.Put(t, s, cloud.Machines, name, func(m *cloud.Machine) {
+		m.Labels, m.Status.Stage = nil, stage
+		if tenant != "" {
+			m.Labels = map[string]string{cloudv1.LabelTenant: tenant}
+		}
+	})
 }
 
-// follow runs a watch and tells its events as text: "ADDED m1 ready".
+// missChanges disconnects the watch, calls change, and makes the server refuse to resume, as it
+// does after a compaction. It must run in a bubble.
+func missChanges(t *testing.T, s *servertest.Server, change func()) {
+	t.Helper()
+	resume := make(chan struct{})
+	defer close(resume)
+	synctest.Wait()
+	s.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		<-resume
+		s.Intercept(nil)
+		query := r.URL.Query()
+		query.Set("resourceVersion", "1000000") // not in the change log
+		r.URL.RawQuery = query.Encode()
+		next.ServeHTTP(w, r)
+	})
+	s.CancelRequests()
+	synctest.Wait()
+	change()
+}
+
+// follower receives the events of a watch as text, such as "ADDED m1 ready".
 type follower struct {
 	events chan string
 	err    chan error
 }
 
-func follow(t *testing.T, r client.Collection[client.MachineSpec, cloud.MachineStatus], o client.WatchOptions) follower {
+func follow(t *testing.T, r client.Collection[cloudv1.MachineSpec, cloudv1.MachineStatus], o client.WatchOptions) follower {
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
 	f := follower{make(chan string, 1000), make(chan error, 1)}
@@ -40,8 +65,8 @@ func follow(t *testing.T, r client.Collection[client.MachineSpec, cloud.MachineS
 				f.err <- err
 				return
 			}
-			if e.Type == client.Bookmark {
-				f.events <- client.Bookmark
+			if e.Type == meta.Bookmark {
+				f.events <- meta.Bookmark
 				continue
 			}
 			f.events <- fmt.Sprintf("%s %s %s", e.Type, e.Object.Metadata.Name, e.Object.Status.Stage)
@@ -71,173 +96,134 @@ func (f follower) ends(t *testing.T) error {
 	return wait.Receive(t, "the watch ends", f.err)
 }
 
-func TestWatchReportsWhatIsThereAndWhatChanges(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageInitializing)
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{})
-	f.expect(t, "ADDED m1 initializing", "BOOKMARK")
-	machine(s, "m2", "", cloud.StageReady)
-	machine(s, "m1", "", cloud.StageReady)
-	s.Remove(client.KindMachine, "", "m2")
-	f.expect(t, "ADDED m2 ready", "MODIFIED m1 ready", "DELETED m2 ready")
+func TestWatch(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageInitializing)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{})
+		f.expect(t, "ADDED m1 initializing", "BOOKMARK")
+		putMachine(t, s, "m2", "", cloudv1.StageReady)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		servertest.Remove(t, s, cloud.Machines, "m2")
+		f.expect(t, "ADDED m2 ready", "MODIFIED m1 ready", "DELETED m2 ready")
+	})
 }
 
-func TestWatchResumesWhereItsConnectionEnded(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageInitializing)
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{})
-	f.expect(t, "ADDED m1 initializing", "BOOKMARK")
-	s.FailNext(503, 0, 0)
-	s.DropStreams()
-	machine(s, "m1", "", cloud.StageInstalling)
-	machine(s, "m1", "", cloud.StageReady)
-	f.expect(t, "MODIFIED m1 installing", "MODIFIED m1 ready")
+func TestWatchResumes(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageInitializing)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{})
+		f.expect(t, "ADDED m1 initializing", "BOOKMARK")
+		s.FailNext(503, 0, 0)
+		s.CancelRequests()
+		putMachine(t, s, "m1", "", cloudv1.StageInstalling)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		f.expect(t, "MODIFIED m1 installing", "MODIFIED m1 ready")
+	})
 }
 
-func TestWatchReadsAgainWhatWasCompacted(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageInitializing)
-	machine(s, "m2", "", cloud.StageInitializing)
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{})
-	f.expect(t, "ADDED m1 initializing", "ADDED m2 initializing", "BOOKMARK")
-	s.FailNext(503)
-	s.DropStreams()
-	machine(s, "m2", "", cloud.StageReady)
-	machine(s, "m3", "", cloud.StageReady)
-	s.Remove(client.KindMachine, "", "m1")
-	s.Compact()
-	f.expect(t, "MODIFIED m2 ready", "ADDED m3 ready", "DELETED m1 initializing", "BOOKMARK")
-	machine(s, "m3", "", cloud.StageOff)
-	f.expect(t, "MODIFIED m3 off")
+func TestWatchRelistsAfterCompaction(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageInitializing)
+		putMachine(t, s, "m2", "", cloudv1.StageInitializing)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{})
+		f.expect(t, "ADDED m1 initializing", "ADDED m2 initializing", "BOOKMARK")
+		missChanges(t, s, func() {
+			putMachine(t, s, "m2", "", cloudv1.StageReady)
+			putMachine(t, s, "m3", "", cloudv1.StageReady)
+			servertest.Remove(t, s, cloud.Machines, "m1")
+		})
+		f.expect(t, "MODIFIED m2 ready", "ADDED m3 ready", "DELETED m1 initializing", "BOOKMARK")
+		putMachine(t, s, "m3", "", cloudv1.StageOff)
+		f.expect(t, "MODIFIED m3 off")
+	})
 }
 
-func TestWatchOfATenantsMachinesSeesThemComeAndLeave(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "prod", cloud.StageReady)
-	machine(s, "m2", "", cloud.StageReady)
-	f := follow(t, client.TenantMachines(s.Client(t), "prod"), client.WatchOptions{})
-	f.expect(t, "ADDED m1 ready", "BOOKMARK")
-	machine(s, "m2", "prod", cloud.StageReady)
-	machine(s, "m1", "", cloud.StageReady)
-	f.expect(t, "ADDED m2 ready", "DELETED m1 ready")
+func TestWatchTenantMachines(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		servertest.Put(t, s, cloud.Tenants, "prod", func(*cloud.Tenant) {})
+		putMachine(t, s, "m1", "prod", cloudv1.StageReady)
+		putMachine(t, s, "m2", "", cloudv1.StageReady)
+		f := follow(t, client.TenantMachines(s.Admin, "prod"), client.WatchOptions{})
+		f.expect(t, "ADDED m1 ready", "BOOKMARK")
+		putMachine(t, s, "m2", "prod", cloudv1.StageReady)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		f.expect(t, "ADDED m2 ready", "DELETED m1 ready")
+	})
 }
 
-func TestWatchOfOneEndsWithIt(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageReady)
-	machine(s, "m2", "", cloud.StageReady)
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{Name: "m1"})
-	f.expect(t, "ADDED m1 ready", "BOOKMARK")
-	machine(s, "m2", "", cloud.StageOff)
-	s.Remove(client.KindMachine, "", "m1")
-	f.expect(t, "DELETED m1 ready")
-	if err := f.ends(t); err != nil {
-		t.Fatal(err)
-	}
-	f = follow(t, client.Machines(s.Client(t)), client.WatchOptions{Name: "m1"})
-	if err := f.ends(t); !client.IsNotFound(err) {
-		t.Fatalf("a missing one: %v, want NotFound", err)
-	}
-}
-
-func TestWatchOfOneSurvivesCompaction(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageReady)
-	s.Compact()
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{Name: "m1"})
-	f.expect(t, "ADDED m1 ready", "BOOKMARK")
-	s.UntilStreams(t, 1)
-	s.FailNext(503)
-	s.DropStreams()
-	machine(s, "m1", "", cloud.StageOff)
-	s.Compact()
-	f.expect(t, "MODIFIED m1 off", "BOOKMARK")
-	s.Remove(client.KindMachine, "", "m1")
-	f.expect(t, "DELETED m1 off")
-}
-
-func TestWatchWithoutEventsReadsAgain(t *testing.T) {
-	s := clienttest.New(t)
-	s.Events = false
-	c := s.Client(t)
-	s.Put(client.KindTenant, "", client.Metadata{Name: "a"}, cloud.TenantSpec{}, cloud.TenantStatus{})
-	seen := make(chan string, 100)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	go func() {
-		for e, err := range client.Tenants(c).Watch(ctx, client.WatchOptions{Poll: time.Millisecond}) {
-			if err == nil && e.Type != client.Bookmark {
-				seen <- e.Type + " " + e.Object.Metadata.Name
-			}
+func TestWatchByNameEndsOnDeletion(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		putMachine(t, s, "m2", "", cloudv1.StageReady)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{Name: "m1"})
+		f.expect(t, "ADDED m1 ready", "BOOKMARK")
+		putMachine(t, s, "m2", "", cloudv1.StageOff)
+		servertest.Remove(t, s, cloud.Machines, "m1")
+		f.expect(t, "DELETED m1 ready")
+		if err := f.ends(t); err != nil {
+			t.Fatal(err)
 		}
-	}()
-	if got := <-seen; got != "ADDED a" {
-		t.Fatal(got)
-	}
-	s.Put(client.KindTenant, "", client.Metadata{Name: "a"}, cloud.TenantSpec{TalosVersion: "1.12.6"}, cloud.TenantStatus{})
-	if got := <-seen; got != "MODIFIED a" {
-		t.Fatal(got)
-	}
-	s.Remove(client.KindTenant, "", "a")
-	if got := <-seen; got != "DELETED a" {
-		t.Fatal(got)
-	}
+		f = follow(t, client.Machines(s.Admin), client.WatchOptions{Name: "m1"})
+		if err := f.ends(t); !client.IsNotFound(err) {
+			t.Fatalf("missing object: %v, want NotFound", err)
+		}
+	})
 }
 
-func TestWatchWithASelectorSeesWhatEntersAndLeavesIt(t *testing.T) {
-	s := clienttest.New(t)
-	s.Put(client.KindTenant, "", client.Metadata{Name: "prod"}, cloud.TenantSpec{}, cloud.TenantStatus{})
-	seen := make(chan string, 100)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	c := s.Client(t)
-	go func() {
-		for e, err := range client.NodeGroups(c, "prod").Watch(ctx, client.WatchOptions{Selector: "a=b"}) {
+func TestWatchByNameSurvivesCompaction(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{Name: "m1"})
+		f.expect(t, "ADDED m1 ready", "BOOKMARK")
+		missChanges(t, s, func() {
+			putMachine(t, s, "m1", "", cloudv1.StageOff)
+		})
+		f.expect(t, "MODIFIED m1 off", "BOOKMARK")
+		servertest.Remove(t, s, cloud.Machines, "m1")
+		f.expect(t, "DELETED m1 off")
+	})
+}
+
+func TestWatchWithSelector(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{Selector: cloudv1.LabelTenant + "=b"})
+		f.expect(t, "BOOKMARK")
+		putMachine(t, s, "m1", "a", cloudv1.StageOff)
+		putMachine(t, s, "m1", "b", cloudv1.StageReady)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		f.expect(t, "ADDED m1 ready", "DELETED m1 ready")
+	})
+}
+
+func TestWatchEndsOnCancelOrPermanentError(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := servertest.NewInMemory(t)
+		putMachine(t, s, "m1", "", cloudv1.StageReady)
+		ctx, cancel := context.WithCancelCause(t.Context())
+		defer cancel(nil)
+		why := errors.New("enough")
+		for _, err := range client.Machines(s.Admin).Watch(ctx, client.WatchOptions{}) {
 			if err != nil {
-				seen <- err.Error()
-				return
+				if !errors.Is(err, why) {
+					t.Fatal(err)
+				}
+				break
 			}
-			seen <- e.Type + " " + e.Object.Metadata.Name
+			cancel(why)
 		}
-	}()
-	if got := <-seen; got != "BOOKMARK " {
-		t.Fatal(got)
-	}
-	machine(s, "m1", "prod", cloud.StageReady)
-	group := func(labels map[string]string) {
-		s.Put(client.KindNodeGroup, "prod", client.Metadata{Name: "workers", Labels: labels}, cloud.NodeGroupSpec{}, cloud.NodeGroupStatus{})
-	}
-	group(map[string]string{"a": "c"})
-	group(map[string]string{"a": "b"})
-	if got := <-seen; got != "ADDED workers" {
-		t.Fatal(got)
-	}
-	group(map[string]string{})
-	if got := <-seen; got != "DELETED workers" {
-		t.Fatal(got)
-	}
-}
-
-func TestWatchEndsWithItsContextOrRefusal(t *testing.T) {
-	s := clienttest.New(t)
-	machine(s, "m1", "", cloud.StageReady)
-	ctx, cancel := context.WithCancelCause(t.Context())
-	defer cancel(nil)
-	why := errors.New("enough")
-	for _, err := range client.Machines(s.Client(t)).Watch(ctx, client.WatchOptions{}) {
-		if err != nil {
-			if !errors.Is(err, why) {
-				t.Fatal(err)
-			}
-			break
+		f := follow(t, client.Machines(s.Admin), client.WatchOptions{})
+		f.expect(t, "ADDED m1 ready", "BOOKMARK")
+		s.FailNext(401)
+		s.CancelRequests()
+		if err := f.ends(t); !client.IsUnauthorized(err) {
+			t.Fatal(err)
 		}
-		cancel(why)
-	}
-	f := follow(t, client.Machines(s.Client(t)), client.WatchOptions{})
-	f.expect(t, "ADDED m1 ready", "BOOKMARK")
-	s.FailNext(401)
-	s.DropStreams()
-	if err := f.ends(t); !client.IsUnauthorized(err) {
-		t.Fatal(err)
-	}
+	})
 }

@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// run runs a command of the freehold program to its end.
+// run runs freehold and returns its output.
 func run(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := exec.Command(filepath.Join(bin, "freehold"), args...).CombinedOutput()
@@ -22,11 +22,11 @@ func run(t *testing.T, args ...string) string {
 	return string(out)
 }
 
-// A plane that comes back from a backup knows less than there is. It goes on from what it knows, and leaves the rest be.
-func TestARestoredPlaneDestroysNothing(t *testing.T) {
+// A restored server does not know about machines added after the backup. It must not touch them.
+func TestRestoredServerDestroysNothing(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 4)
-	lost := startPlane(t, t.TempDir())
+	lost := startServer(t, t.TempDir())
 	lost.register(t, sim.addresses)
 	lost.create(t, "prod", 1, 1)
 	lost.untilActive(t, "prod", 2)
@@ -53,17 +53,17 @@ func TestARestoredPlaneDestroysNothing(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	run(t, "restore", file, "--data", dir)
 	if out, err := exec.Command(filepath.Join(bin, "freehold"), "restore", file, "--data", dir).CombinedOutput(); err == nil {
-		t.Errorf("restored over a used folder: %s", out)
+		t.Errorf("restore into a used directory succeeded: %s", out)
 	}
-	p := startPlane(t, dir)
+	p := startServer(t, dir)
 	if p.fingerprint != lost.fingerprint {
-		t.Error("clients that trust the server's key do not trust the restored one")
+		t.Error("the restored server has a different TLS key")
 	}
 	if status, data := p.call("GET", fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", revision), ""); status != http.StatusGone {
-		t.Errorf("a watch from the lost plane: %d %s", status, data)
+		t.Errorf("watch from a revision of the lost server: %d %s", status, data)
 	}
 	p.untilActive(t, "prod", 2)
-	// The plane works, and takes a machine that is free: not the one that it does not know to be the tenant's.
+	// Scaling up must allocate a free machine, not the worker that the backup predates.
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 2 })
 	p.untilActive(t, "prod", 3)
 	for _, m := range sim.machines(t) {

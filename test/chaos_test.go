@@ -20,11 +20,11 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestClientsFaultsAndKillsEndAsDeclared lets several users change tenants at random, while machines misbehave and the
-// plane is killed. When that ends, every tenant is as declared, no etcd lost its quorum or its data by our doing, the audit
-// log knows each change, and the plane holds nothing of what is gone. FREEHOLD_CHAOS="12 40 40" sets how many tenants
-// there are, how many things each user does, and how often the plane is killed.
-func TestClientsFaultsAndKillsEndAsDeclared(t *testing.T) {
+// TestChaos has several users change tenants at random while machines fail and the server is
+// killed. Afterward every tenant must match its spec, no etcd may have lost quorum or data, every
+// change must be audited, and nothing may leak. FREEHOLD_CHAOS="12 40 40" sets the number of
+// tenants, changes per user, and kills.
+func TestChaos(t *testing.T) {
 	t.Parallel()
 	testChaos(t, 3, 6, 4)
 }
@@ -32,15 +32,15 @@ func TestClientsFaultsAndKillsEndAsDeclared(t *testing.T) {
 func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)
-	if much := os.Getenv("FREEHOLD_CHAOS"); much != "" {
-		if _, err := fmt.Sscan(much, &tenants, &rounds, &crashes); err != nil {
+	if sizes := os.Getenv("FREEHOLD_CHAOS"); sizes != "" {
+		if _, err := fmt.Sscan(sizes, &tenants, &rounds, &crashes); err != nil {
 			t.Fatal(err)
 		}
 	}
 	sim := startSim(t, 8*tenants)
-	p := startPlane(t, t.TempDir(), "--unreachable-after", "2s")
+	p := startServer(t, t.TempDir(), "--unreachable-after", "2s")
 	p.register(t, sim.addresses)
-	wait.Until(t, "all machines known", func() (string, bool) {
+	wait.Until(t, "all machines are connected", func() (string, bool) {
 		for _, m := range p.want(http.StatusOK, "GET", "/api/v1/machines?limit=500", "").items() {
 			if !m.bool("spec.connected") {
 				return m.json(), false
@@ -53,7 +53,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		p.create(t, fmt.Sprintf("t%d", i), 1+2*(i%2), 1)
 	}
 
-	w := &world{t: t, sim: sim, tenants: tenants}
+	w := &chaosEnv{t: t, sim: sim, tenants: tenants}
 	w.address.Store(p.url)
 	var clients, others sync.WaitGroup
 	var ended atomic.Bool
@@ -75,24 +75,24 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	}
 	others.Go(func() { w.breakMachines(rand.New(rand.NewPCG(seed, 100)), &ended) })
 	rng := rand.New(rand.NewPCG(seed, 101))
-	data := clusters{}
+	data := clusterUIDs{}
 	for i := range crashes {
 		pause(t, time.Duration(rng.Int64N(int64(1500*time.Millisecond))))
 		assertOneTofuPerTenant(t, p.dir)
 		p.crash(t)
 		w.address.Store(p.url)
-		data.look(p, fmt.Sprintf("t%d", i%tenants))
+		data.check(p, fmt.Sprintf("t%d", i%tenants))
 	}
 	clients.Wait()
 	stop()
 
 	for i := range tenants {
-		p.untilAsDeclared(t, fmt.Sprintf("t%d", i))
-		data.look(p, fmt.Sprintf("t%d", i))
+		p.untilConverged(t, fmt.Sprintf("t%d", i))
+		data.check(p, fmt.Sprintf("t%d", i))
 	}
 	for _, m := range sim.machines(t) {
 		if m.QuorumLosses != 0 {
-			t.Errorf("machine %s was taken down though its etcd needed it: %+v", m.Address, m)
+			t.Errorf("stopping machine %s cost etcd its quorum: %+v", m.Address, m)
 		}
 	}
 	changes := 0
@@ -101,7 +101,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		u.assertAudited(p)
 	}
 	if changes == 0 {
-		t.Error("no change was accepted: nothing was tried")
+		t.Error("no change was accepted")
 	}
 	t.Logf("%d changes", changes)
 
@@ -111,7 +111,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	for i := range tenants {
 		p.untilGone(t, fmt.Sprintf("t%d", i))
 	}
-	wait.Until(t, "no goroutine is left of what is gone", func() (string, bool) {
+	wait.Until(t, "the goroutine count returns to its baseline", func() (string, bool) {
 		if now := p.metric(t, "go_goroutines"); now > goroutines+25 {
 			return fmt.Sprintf("%v, and %v at the start", now, goroutines), false
 		}
@@ -120,11 +120,11 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	assertNothingLeaked(t, p)
 }
 
-// clusters are the tenants' clusters by what was in their etcd when they were first looked at.
-type clusters map[string]string
+// clusterUIDs maps each tenant to the UID of its kube-system namespace.
+type clusterUIDs map[string]string
 
-// look finds out whether a tenant's cluster still holds the data that it held before. One that does not answer is not judged.
-func (c clusters) look(p *plane, tenant string) {
+// check verifies that a tenant's etcd kept its data. It skips an unreachable cluster.
+func (c clusterUIDs) check(p *server, tenant string) {
 	p.t.Helper()
 	status, kubeconfig := p.call("GET", "/api/v1/tenants/"+tenant+"/kubeconfig", "")
 	if status != http.StatusOK {
@@ -135,19 +135,19 @@ func (c clusters) look(p *plane, tenant string) {
 		return
 	}
 	if first := c[tenant]; first != "" && first != uid {
-		p.t.Errorf("etcd of %s was started anew: its data is gone", tenant)
+		p.t.Errorf("etcd of %s lost its data", tenant)
 	}
 	c[tenant] = uid
 }
 
-// untilAsDeclared waits until a tenant is what its objects say.
-func (p *plane) untilAsDeclared(t *testing.T, tenant string) {
+// untilConverged waits until a tenant's machines match its spec.
+func (p *server) untilConverged(t *testing.T, tenant string) {
 	t.Helper()
 	want := 0
 	for _, g := range p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant+"/node-groups", "").items() {
 		want += g.num("spec.count")
 	}
-	p.whileItGoesOn(t, tenant)
+	p.untilRolledOut(t, tenant)
 	o := p.untilActive(t, tenant, want)
 	wait.Until(t, "the machines of "+tenant+" have the declared configuration and versions", func() (string, bool) {
 		for _, m := range p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant+"/machines", "").items() {
@@ -159,13 +159,13 @@ func (p *plane) untilAsDeclared(t *testing.T, tenant string) {
 	})
 }
 
-// whileItGoesOn waits until a tenant is active, as long as its conditions tell of steps: changing three control-plane
-// machines one after the other takes minutes.
-func (p *plane) whileItGoesOn(t *testing.T, tenant string) {
+// untilRolledOut waits until a tenant is active. A rollout can take minutes, so each change of the
+// conditions restarts the timeout.
+func (p *server) untilRolledOut(t *testing.T, tenant string) {
 	t.Helper()
-	const most = 100
+	const limit = 100
 	last, active := "", false
-	for range most {
+	for range limit {
 		wait.Until(t, "the next step of "+tenant, func() (string, bool) {
 			o := p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant, "")
 			now := fmt.Sprint(o.at("status.conditions"))
@@ -179,11 +179,11 @@ func (p *plane) whileItGoesOn(t *testing.T, tenant string) {
 			return
 		}
 	}
-	t.Fatalf("%s is not active after %d steps: %s", tenant, most, last)
+	t.Fatalf("%s is not active after %d steps: %s", tenant, limit, last)
 }
 
-// metric reads a gauge without labels from the plane's metrics.
-func (p *plane) metric(t *testing.T, name string) float64 {
+// metric returns the value of an unlabeled gauge.
+func (p *server) metric(t *testing.T, name string) float64 {
 	t.Helper()
 	_, data := p.call("GET", "/metrics", "")
 	for line := range strings.Lines(string(data)) {
@@ -199,18 +199,18 @@ func (p *plane) metric(t *testing.T, name string) float64 {
 	return 0
 }
 
-// world is what the users and the faults share.
-type world struct {
+// chaosEnv is the state that the users and the fault injector share.
+type chaosEnv struct {
 	t       *testing.T
 	sim     *simulator
 	tenants int
-	// address is the plane's, another one after each start.
+	// address is the server's URL, which changes at each start.
 	address atomic.Value
 }
 
-// breakMachines cuts workers off and lets them come back, and makes control planes slow, until ended.
-// No fault of its own takes an etcd member down: whatever does is the plane's doing.
-func (w *world) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
+// breakMachines partitions and heals workers and slows control plane boots until ended. It never
+// stops an etcd member, so any quorum loss is the server's fault.
+func (w *chaosEnv) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
 	broken := map[string]bool{}
 	for !ended.Load() {
 		machines := w.sim.machines(w.t)
@@ -233,26 +233,26 @@ func (w *world) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
 	}
 }
 
-// user changes tenants with rights of his own.
+// user makes random changes with its own session.
 type user struct {
-	*world
+	*chaosEnv
 	name, token string
 	client      *http.Client
 	rng         *rand.Rand
 	changed     []change
 }
 
-// change is one that the plane accepted.
+// change is a request that the server accepted.
 type change struct{ method, path, requestID string }
 
-func newUser(t *testing.T, p *plane, w *world, name string, rng *rand.Rand) *user {
+func newUser(t *testing.T, p *server, w *chaosEnv, name string, rng *rand.Rand) *user {
 	t.Helper()
 	p.want(http.StatusCreated, "POST", "/api/v1/users", fmt.Sprintf(`{"metadata":{"name":%q},"spec":{"role":"edit","password":%q}}`, name, adminPassword))
 	login := p.want(http.StatusOK, "POST", "/api/v1/auth/login", fmt.Sprintf(`{"username":%q,"password":%q}`, name, adminPassword))
-	return &user{world: w, name: name, token: login.str("token"), client: p.client, rng: rng}
+	return &user{chaosEnv: w, name: name, token: login.str("token"), client: p.client, rng: rng}
 }
 
-// change does one thing at random to one tenant.
+// change makes one random change to one tenant.
 func (u *user) change() {
 	tenant := fmt.Sprintf("t%d", u.rng.IntN(u.tenants))
 	path := "/api/v1/tenants/" + tenant
@@ -266,7 +266,7 @@ func (u *user) change() {
 		u.put(path, func(spec map[string]any) {
 			spec["configPatches"] = []any{map[string]any{"name": "round", "patch": patch}}
 		})
-	case 4: // refused where the tenant has a later one
+	case 4: // rejected if it is a downgrade
 		u.put(path, func(spec map[string]any) { spec["kubernetesVersion"] = fmt.Sprintf("1.35.%d", u.rng.IntN(4)) })
 	case 5, 6:
 		status, data := u.do("GET", path+"/machines", "", 0)
@@ -283,7 +283,7 @@ func (u *user) change() {
 	}
 }
 
-// put changes an object's spec, again and again while others come in between.
+// put updates an object's spec, retrying on conflict.
 func (u *user) put(path string, f func(spec map[string]any)) {
 	for range 20 {
 		status, data := u.do("GET", path, "", 0)
@@ -299,9 +299,9 @@ func (u *user) put(path string, f func(spec map[string]any)) {
 	}
 }
 
-// do sends a request until the plane answers it: one that a kill cut off may be done twice. It has changed something if the
-// answer is younger than since; only then is a kill no excuse for the audit log.
-func (u *user) do(method, path, body string, since int) (status int, answer []byte) {
+// do retries a request until the server responds. If the first attempt returns a revision after
+// since, the request changed an object, so its audit record must survive any kill.
+func (u *user) do(method, path, body string, since int) (status int, response []byte) {
 	tries := 0
 	wait.Until(u.t, method+" "+path, func() (string, bool) {
 		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
@@ -319,28 +319,28 @@ func (u *user) do(method, path, body string, since int) (status int, answer []by
 		}
 		defer res.Body.Close()
 		status = res.StatusCode
-		if answer, err = io.ReadAll(res.Body); err != nil {
+		if response, err = io.ReadAll(res.Body); err != nil {
 			return err.Error(), false
 		}
 		if status >= 500 {
-			return res.Status + " " + string(answer), false
+			return res.Status + " " + string(response), false
 		}
 		var o object
-		if method != "GET" && status < 300 && tries == 1 && json.Unmarshal(answer, &o) == nil && o.num("metadata.resourceVersion") > since {
+		if method != "GET" && status < 300 && tries == 1 && json.Unmarshal(response, &o) == nil && o.num("metadata.resourceVersion") > since {
 			u.changed = append(u.changed, change{method, path, res.Header.Get("X-Request-Id")})
 		}
 		return "", true
 	})
-	return status, answer
+	return status, response
 }
 
 // assertAudited finds each change of the user in the audit log.
-func (u *user) assertAudited(p *plane) {
+func (u *user) assertAudited(p *server) {
 	u.t.Helper()
 	for _, c := range u.changed {
 		list := p.want(http.StatusOK, "GET", "/api/v1/audit?principal="+u.name+"&correlation_id="+url.QueryEscape(c.requestID), "")
 		if len(list.items()) == 0 {
-			u.t.Errorf("the audit log does not know %s's %s %s (request %s)", u.name, c.method, c.path, c.requestID)
+			u.t.Errorf("no audit record of %s's %s %s (request %s)", u.name, c.method, c.path, c.requestID)
 		}
 	}
 }

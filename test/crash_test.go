@@ -14,9 +14,9 @@ import (
 	"time"
 )
 
-// TestPlaneKilledAtRandomContinuesToWhatWasDeclared kills the plane again and again while it creates, scales and
-// deletes tenants. Machines and supervisors live on, as they do when a plane crashes.
-func TestPlaneKilledAtRandomContinuesToWhatWasDeclared(t *testing.T) {
+// TestRandomServerKills kills the server repeatedly while it creates, scales and deletes tenants.
+// Machines and OpenTofu supervisors keep running, as in a real crash.
+func TestRandomServerKills(t *testing.T) {
 	t.Parallel()
 	testRandomKills(t, 2)
 }
@@ -26,10 +26,10 @@ func testRandomKills(t *testing.T, kills int) {
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	sim := startSim(t, 8)
-	p := startPlane(t, t.TempDir())
+	p := startServer(t, t.TempDir())
 	p.register(t, sim.addresses)
-	crash := func(most time.Duration) {
-		pause(t, time.Duration(rng.Int64N(int64(most))))
+	crash := func(limit time.Duration) {
+		pause(t, time.Duration(rng.Int64N(int64(limit))))
 		assertOneTofuPerTenant(t, p.dir)
 		p.crash(t)
 	}
@@ -58,7 +58,7 @@ func testRandomKills(t *testing.T, kills int) {
 	p.untilActive(t, "a", 2)
 	_, kubeconfig := p.call("GET", "/api/v1/tenants/a/kubeconfig", "")
 	if out := kubectl(t, kubeconfig, "get", "--raw", "/readyz"); strings.TrimSpace(out) != "ok" {
-		t.Errorf("the cluster kept its quorum: %s", out)
+		t.Errorf("/readyz = %s, want ok", out)
 	}
 
 	p.want(http.StatusOK, "DELETE", "/api/v1/tenants/a", "")
@@ -76,7 +76,7 @@ func testRandomKills(t *testing.T, kills int) {
 	assertNothingLeaked(t, p)
 }
 
-// pause lets a random time go by: it decides when the plane is killed, nothing waits for anything.
+// pause delays the next fault. Do not use it to wait for a condition.
 func pause(t *testing.T, d time.Duration) {
 	t.Helper()
 	select {
@@ -97,7 +97,7 @@ func parentOf(pid string) string {
 	return parent
 }
 
-// assertOneTofuPerTenant looks at the processes of this machine: no two of tofu work in one tenant's folder.
+// assertOneTofuPerTenant checks that no two tofu processes share a tenant's working directory.
 func assertOneTofuPerTenant(t *testing.T, dir string) {
 	t.Helper()
 	seen := map[string]string{}
@@ -109,16 +109,16 @@ func assertOneTofuPerTenant(t *testing.T, dir string) {
 		if _, err := strconv.Atoi(d.Name()); err != nil {
 			continue
 		}
-		// One that tofu starts is a tofu too until it has become what it is to be.
+		// A child of tofu looks like tofu between fork and exec.
 		if !isTofu(d.Name()) || isTofu(parentOf(d.Name())) {
 			continue
 		}
 		cwd, err := os.Readlink(filepath.Join("/proc", d.Name(), "cwd"))
 		if err != nil || !strings.HasPrefix(cwd, dir) || strings.HasPrefix(filepath.Base(cwd), "template-") {
-			continue // states are read in the template's folder, also of several tenants at once
+			continue // All tenants read their state in the template directory.
 		}
 		if other, ok := seen[cwd]; ok {
-			t.Errorf("two tofu work in %s: %s", cwd, fmt.Sprint(other, " and ", d.Name()))
+			t.Errorf("two tofu processes in %s: %s", cwd, fmt.Sprint(other, " and ", d.Name()))
 		}
 		seen[cwd] = d.Name()
 	}

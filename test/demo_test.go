@@ -16,13 +16,13 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// demo starts the demo in a temporary folder of the test's own.
-func demo(t *testing.T) (cmd *exec.Cmd, lines <-chan string, folder string) {
+// demo starts the demo with its own TMPDIR.
+func demo(t *testing.T) (cmd *exec.Cmd, lines <-chan string, dir string) {
 	t.Helper()
-	folder = t.TempDir()
+	dir = t.TempDir()
 	home := t.TempDir()
 	cmd = exec.Command(filepath.Join(bin, "freehold"), "demo")
-	cmd.Env = append(os.Environ(), "TMPDIR="+folder, "HOME="+home, "XDG_CONFIG_HOME=")
+	cmd.Env = append(os.Environ(), "TMPDIR="+dir, "HOME="+home, "XDG_CONFIG_HOME=")
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -44,7 +44,7 @@ func demo(t *testing.T) (cmd *exec.Cmd, lines <-chan string, folder string) {
 			all <- s.Text() + "\n"
 		}
 	}()
-	return cmd, all, folder
+	return cmd, all, dir
 }
 
 // readTo reads lines up to the first that contains text. If text is empty, it reads all of them.
@@ -64,42 +64,42 @@ func readTo(t *testing.T, lines <-chan string, text string) string {
 	return seen
 }
 
-// nothingOf makes sure that no file in the folder and no process that works with it is left.
-func nothingOf(t *testing.T, folder string) {
+// assertCleanedUp checks that dir is empty and that no process refers to it.
+func assertCleanedUp(t *testing.T, dir string) {
 	t.Helper()
-	entries, err := os.ReadDir(folder)
+	entries, err := os.ReadDir(dir)
 	if err != nil || len(entries) > 0 {
-		t.Errorf("left in the temporary folder: %v, %v", entries, err)
+		t.Errorf("leftover temporary files: %v, %v", entries, err)
 	}
 	processes, err := filepath.Glob("/proc/[0-9]*/cmdline")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, p := range processes {
-		if line, err := os.ReadFile(p); err == nil && strings.Contains(string(line), folder) {
+		if line, err := os.ReadFile(p); err == nil && strings.Contains(string(line), dir) {
 			t.Errorf("still running: %s", strings.ReplaceAll(string(line), "\x00", " "))
 		}
 	}
 }
 
-func TestDemoShowsTheMainJobAndLeavesNothing(t *testing.T) {
+func TestDemo(t *testing.T) {
 	t.Parallel()
-	cmd, lines, folder := demo(t)
+	cmd, lines, dir := demo(t)
 	out := readTo(t, lines, "")
 	if err := cmd.Wait(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	for _, want := range []string{"/readyz: ok", "v1.12.6", "tenant/demo deleted", "nothing left of it"} {
+	for _, want := range []string{"/readyz: ok", "v1.12.6", "tenant/demo deleted", "used its kubeconfig and deleted it"} {
 		if !strings.Contains(out, want) {
-			t.Errorf("it does not say %q:\n%s", want, out)
+			t.Errorf("output lacks %q:\n%s", want, out)
 		}
 	}
-	nothingOf(t, folder)
+	assertCleanedUp(t, dir)
 }
 
 func TestInterruptedDemoCleansUp(t *testing.T) {
 	t.Parallel()
-	cmd, lines, folder := demo(t)
+	cmd, lines, dir := demo(t)
 	readTo(t, lines, "apply started")
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
@@ -110,14 +110,14 @@ func TestInterruptedDemoCleansUp(t *testing.T) {
 	if !errors.As(err, &exit) || exit.ExitCode() != 130 {
 		t.Errorf("%v, want exit status 130\n%s", err, out)
 	}
-	nothingOf(t, folder)
+	assertCleanedUp(t, dir)
 }
 
-func TestFailedDemoTellsWhy(t *testing.T) {
+func TestFailedDemoReportsCause(t *testing.T) {
 	t.Parallel()
-	cmd, lines, folder := demo(t)
+	cmd, lines, dir := demo(t)
 	readTo(t, lines, "apply started")
-	// Its plane is the child whose command line names the folder.
+	// Kill the demo's server.
 	for _, pid := range childrenOf(cmd.Process.Pid) {
 		if p, err := os.FindProcess(pid); err == nil {
 			_ = p.Signal(syscall.SIGKILL)
@@ -126,10 +126,10 @@ func TestFailedDemoTellsWhy(t *testing.T) {
 	out := readTo(t, lines, "")
 	err := cmd.Wait()
 	var exit *exec.ExitError
-	if !errors.As(err, &exit) || exit.ExitCode() != 1 || !strings.Contains(out, "freehold dev ended by itself") {
+	if !errors.As(err, &exit) || exit.ExitCode() != 1 || !strings.Contains(out, "freehold dev exited unexpectedly") {
 		t.Errorf("%v, want exit status 1 and the reason\n%s", err, out)
 	}
-	nothingOf(t, folder)
+	assertCleanedUp(t, dir)
 }
 
 func childrenOf(pid int) []int {

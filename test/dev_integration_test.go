@@ -7,9 +7,8 @@ import (
 	"testing"
 )
 
-// A sandbox needs no configuration, is there for the client in the next terminal, stops cleanly, and comes back as it
-// was: after a clean stop as well as after a crash that takes the machines with it.
-func TestSandboxKeepsWhatItHas(t *testing.T) {
+// A sandbox keeps its tenants and machines across both a clean stop and a crash.
+func TestSandboxPersistsState(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
 	s := startSandbox(t, home)
@@ -22,7 +21,7 @@ func TestSandboxKeepsWhatItHas(t *testing.T) {
 	s = startSandbox(t, home)
 	s.cli(t, "wait", "tenant/prod", "--for=ready", "--timeout", "2m")
 	if after := s.cli(t, "get", "machines", "-t", "prod", "-o", "name"); after != before {
-		t.Errorf("other machines than before:\n%s\n%s", before, after)
+		t.Errorf("machines changed across the restart:\n%s\n%s", before, after)
 	}
 
 	s.cli(t, "scale", "node-group", "prod-worker", "--count", "2", "-t", "prod")

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// sandbox is a `freehold dev` with a home of its own.
+// sandbox is a "freehold dev" process with its own HOME.
 type sandbox struct {
 	*process
 	home string
@@ -26,7 +26,7 @@ func (s *sandbox) env() []string {
 	return []string{"HOME=" + s.home, "XDG_CONFIG_HOME=", "FREEHOLD_SERVER=", "FREEHOLD_TOKEN=", "FREEHOLD_CONTEXT="}
 }
 
-// cli runs a client command as it would be typed in the next terminal, and insists that it works.
+// cli runs a client command against the sandbox and requires it to succeed.
 func (s *sandbox) cli(t *testing.T, args ...string) string {
 	t.Helper()
 	cmd := exec.Command(filepath.Join(bin, "freehold"), args...)

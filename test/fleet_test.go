@@ -10,17 +10,17 @@ import (
 	"testing"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit/wait"
 	"freehold.dev/freehold/test/fleet"
 )
 
-// fleetPatience bounds a whole test with a fleet.
-const fleetPatience = 8 * time.Minute
+// fleetTimeout limits a whole fleet test.
+const fleetTimeout = 8 * time.Minute
 
-// crowd is a server with a fleet, and what was asked of it.
-type crowd struct {
+// fleetFixture is a server with simulated agents. It records the accepted mutations.
+type fleetFixture struct {
 	t         *testing.T
 	ctx       context.Context
 	nodes     int
@@ -30,26 +30,26 @@ type crowd struct {
 	*fleet.Fleet
 
 	mu       sync.Mutex
-	accepted []client.StreamAccepted
+	accepted []hubv1.StreamAccepted
 }
 
-// startCrowd starts nodes with ten streams each. Their engines take a moment to start.
-func startCrowd(t *testing.T, nodes int) *crowd {
+// startFleet starts nodes with ten streams each.
+func startFleet(t *testing.T, nodes int) *fleetFixture {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), fleetPatience)
+	ctx, cancel := context.WithTimeout(context.Background(), fleetTimeout)
 	t.Cleanup(cancel)
-	c := &crowd{t: t, ctx: ctx, nodes: nodes, streams: 10}
+	c := &fleetFixture{t: t, ctx: ctx, nodes: nodes, streams: 10}
 	c.server = fleet.StartServer(t, filepath.Join(bin, "freehold"))
 	c.operators = c.server.Operators(ctx, 4)
 	c.Fleet = fleet.New(t, c.server, c.operators, fleet.Options{Nodes: c.nodes, Start: 50 * time.Millisecond, Heartbeat: 3 * time.Second})
 	return c
 }
 
-func (c *crowd) publish(name string) (version string) {
+func (c *fleetFixture) publish(name string) (version string) {
 	c.t.Helper()
-	err := c.insist(func() error {
-		published, err := c.operators[0].PublishConfig(c.ctx, client.ConfigContent{
-			Engine: hub.EngineProcess, Content: "command: sleep\nargs: [\"" + name + "\"]\n",
+	err := c.retry(func() error {
+		published, err := c.operators[0].PublishConfig(c.ctx, hubv1.ConfigContent{
+			Engine: hubv1.EngineProcess, Content: "command: sleep\nargs: [\"" + name + "\"]\n",
 		}, client.MutationOptions{IdempotencyKey: "publish-" + name})
 		if err == nil {
 			version = published.ConfigVersion
@@ -62,10 +62,10 @@ func (c *crowd) publish(name string) (version string) {
 	return version
 }
 
-// insist asks again while the server cannot be asked: it is away, or its disk is busy for longer than a client waits.
-func (c *crowd) insist(ask func() error) error {
+// retry repeats a request while the server is unreachable.
+func (c *fleetFixture) retry(request func() error) error {
 	for {
-		err := ask()
+		err := request()
 		if err == nil || !client.IsConnect(err) {
 			return err
 		}
@@ -77,59 +77,59 @@ func (c *crowd) insist(ask func() error) error {
 	}
 }
 
-// ask makes one change to every stream, and asks again under the same key while the server is away.
-func (c *crowd) ask(round string, change func(h client.Hub, node, stream string, i int, o client.MutationOptions) (*client.StreamAccepted, error)) error {
+// mutateAll applies change to every stream, retrying with the same idempotency key.
+func (c *fleetFixture) mutateAll(round string, change func(h client.Hub, node, stream string, i int, o client.MutationOptions) (*hubv1.StreamAccepted, error)) error {
 	return fleet.Each(c.nodes*c.streams, 32, func(n int) error {
 		i, name := n%c.nodes, fmt.Sprint("stream-", n/c.nodes)
 		o := client.MutationOptions{IdempotencyKey: fmt.Sprint(round, "-", n)}
-		return c.insist(func() error {
+		return c.retry(func() error {
 			got, err := change(c.operators[i%len(c.operators)], fleet.Name(i), name, n, o)
 			if err == nil {
-				c.note(i, got)
+				c.record(i, got)
 			}
 			return err
 		})
 	})
 }
 
-func (c *crowd) note(i int, a *client.StreamAccepted) {
+func (c *fleetFixture) record(i int, a *hubv1.StreamAccepted) {
 	c.Want(i, a.StreamID, a.Generation)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.accepted = append(c.accepted, *a)
 }
 
-func (c *crowd) run(config string) func(client.Hub, string, string, int, client.MutationOptions) (*client.StreamAccepted, error) {
-	return func(h client.Hub, node, stream string, _ int, o client.MutationOptions) (*client.StreamAccepted, error) {
-		return h.SetDesiredState(c.ctx, node, stream, client.DesiredState{State: hub.Running, ConfigVersion: config}, o)
+func (c *fleetFixture) run(config string) func(client.Hub, string, string, int, client.MutationOptions) (*hubv1.StreamAccepted, error) {
+	return func(h client.Hub, node, stream string, _ int, o client.MutationOptions) (*hubv1.StreamAccepted, error) {
+		return h.SetDesiredState(c.ctx, node, stream, hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: config}, o)
 	}
 }
 
-// runAll runs a config version on every stream, and waits until the hub knows that it runs.
-func (c *crowd) runAll(round, config string) {
+// runAll runs a config version on every stream and waits for convergence.
+func (c *fleetFixture) runAll(round, config string) {
 	c.t.Helper()
-	if err := c.ask(round, c.run(config)); err != nil {
+	if err := c.mutateAll(round, c.run(config)); err != nil {
 		c.t.Fatal(err)
 	}
 	c.converge()
 }
 
-func (c *crowd) converge() {
+func (c *fleetFixture) converge() {
 	c.t.Helper()
 	wait.Until(c.t, "all streams converge", func() (string, bool) {
 		return fmt.Sprintf("%d behind; faults: %v", c.Behind(), c.Faults()), c.Behind() <= 0
 	})
 }
 
-// verify asks the server for every stream and every operation: nothing is lost, and nothing is under way.
-func (c *crowd) verify() {
+// verify checks that every stream is in sync and every accepted operation has finished.
+func (c *fleetFixture) verify() {
 	c.t.Helper()
 	for _, f := range c.Faults() {
 		c.t.Error(f)
 	}
 	err := fleet.Each(c.nodes, 16, func(i int) error {
-		var all []client.Stream
-		err := c.insist(func() (err error) {
+		var all []hubv1.Stream
+		err := c.retry(func() (err error) {
 			all, err = c.operators[0].Streams(c.ctx, fleet.Name(i))
 			return err
 		})
@@ -137,7 +137,7 @@ func (c *crowd) verify() {
 			err = fmt.Errorf("%s has %d streams", fleet.Name(i), len(all))
 		}
 		for _, s := range all {
-			if s.Convergence != hub.InSync {
+			if s.Convergence != hubv1.ConvergenceInSync {
 				c.t.Errorf("%s/%s is %s: %s", s.NodeID, s.StreamID, s.Convergence, s.ConvergenceReason)
 			}
 		}
@@ -153,16 +153,16 @@ func (c *crowd) verify() {
 	}
 	err = fleet.Each(len(c.accepted), 16, func(n int) error {
 		a := c.accepted[n]
-		var op *client.Operation
-		err := c.insist(func() (err error) {
+		var op *hubv1.Operation
+		err := c.retry(func() (err error) {
 			op, err = c.operators[n%len(c.operators)].Operation(c.ctx, a.IntentID)
 			return err
 		})
 		switch {
 		case err != nil:
 			return fmt.Errorf("%s of %s/%s is lost: %w", a.IntentID, a.NodeID, a.StreamID, err)
-		case op.State == hub.Converged:
-		case op.State == hub.Superseded && a.Generation < newest[a.NodeID+"/"+a.StreamID]:
+		case op.State == hubv1.IntentConverged:
+		case op.State == hubv1.IntentSuperseded && a.Generation < newest[a.NodeID+"/"+a.StreamID]:
 		default:
 			c.t.Errorf("%s of %s/%s is %s", a.IntentID, a.NodeID, a.StreamID, op.State)
 		}
@@ -173,14 +173,14 @@ func (c *crowd) verify() {
 	}
 }
 
-// Every stream of a fleet converges after a mass change, and a fleet at rest writes nothing.
-func TestAFleetConvergesAndThenIsQuiet(t *testing.T) {
+// Every stream converges after a bulk change, and an idle fleet causes no writes.
+func TestFleetConverges(t *testing.T) {
 	t.Parallel()
 	testFleetConverges(t, 60)
 }
 
 func testFleetConverges(t *testing.T, nodes int) {
-	c := startCrowd(t, nodes)
+	c := startFleet(t, nodes)
 	c.runAll("first", c.publish("1000"))
 	c.runAll("second", c.publish("1001"))
 	c.verify()
@@ -196,31 +196,31 @@ func testFleetConverges(t *testing.T, nodes int) {
 		})
 		return c.server.Footprint() == before
 	}
-	// What came before may still have been on its way into the files.
+	// Earlier writes may still be checkpointed during the first interval.
 	if quiet() {
 		return
 	}
 	if !quiet() {
-		t.Errorf("%d nodes that only beat make the server write", c.nodes)
+		t.Errorf("heartbeats of %d idle nodes cause writes", c.nodes)
 	}
 }
 
-// A server that is killed amid a mass change, with restarts of streams under way, comes back to a fleet that comes back
-// to it: every accepted change is there and converges, no stream was restarted twice, and no node asks more than it has to.
-func TestAFleetOutlivesAKilledServer(t *testing.T) {
+// The server is killed during a bulk change. Every accepted change must converge, each restart must
+// run once, and the agents must not flood the server when it returns.
+func TestFleetSurvivesServerKill(t *testing.T) {
 	t.Parallel()
 	testFleetServerKill(t, 60)
 }
 
 func testFleetServerKill(t *testing.T, nodes int) {
-	c := startCrowd(t, nodes)
+	c := startFleet(t, nodes)
 	first, second := c.publish("1000"), c.publish("1001")
 	c.runAll("first", first)
 
-	asked := make(chan error, 1)
+	done := make(chan error, 1)
 	go func() {
 		apply := c.run(second)
-		asked <- c.ask("second", func(h client.Hub, node, stream string, n int, o client.MutationOptions) (*client.StreamAccepted, error) {
+		done <- c.mutateAll("second", func(h client.Hub, node, stream string, n int, o client.MutationOptions) (*hubv1.StreamAccepted, error) {
 			if n%2 == 0 {
 				return h.RestartStream(c.ctx, node, stream, "", o)
 			}
@@ -240,35 +240,35 @@ func testFleetServerKill(t *testing.T, nodes int) {
 	c.Traffic.Reset()
 	c.server.Start()
 	back := time.Now()
-	if err := <-asked; err != nil {
+	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
 	c.converge()
-	c.returnedInOrder(time.Since(back))
+	c.assertBoundedTraffic(time.Since(back))
 	c.verify()
 	c.restartsRanOnce()
 }
 
-// returnedInOrder bounds what the fleet asked since the server is back: a poll, an acknowledgement and a result for each
-// change, a few of each for a node, and what comes with time.
-func (c *crowd) returnedInOrder(since time.Duration) {
+// assertBoundedTraffic limits the requests since the restart to a poll, an acknowledgment and a
+// result per change, plus a few per node and the periodic ones.
+func (c *fleetFixture) assertBoundedTraffic(since time.Duration) {
 	c.t.Helper()
 	total := c.nodes * c.streams
 	polls, reports, sessions := c.Traffic.Total("commands"), c.Traffic.Total("reports"), c.Traffic.Total("session")
 	c.t.Logf("%d nodes are in sync %v after the restart: %d polls, %d reports, %d sessions, %d requests in the busiest second",
 		c.nodes, since, polls, reports, sessions, c.Traffic.Peak())
-	if most := total + c.nodes*(10+int(since/(20*time.Second))); polls > most {
-		c.t.Errorf("%d nodes polled %d times after the restart, want at most %d", c.nodes, polls, most)
+	if limit := total + c.nodes*(10+int(since/(20*time.Second))); polls > limit {
+		c.t.Errorf("%d nodes polled %d times after the restart, want at most %d", c.nodes, polls, limit)
 	}
-	if most := 2*total + c.nodes*(10+int(since/(2*time.Second))); reports > most {
-		c.t.Errorf("%d nodes reported %d times after the restart, want at most %d", c.nodes, reports, most)
+	if limit := 2*total + c.nodes*(10+int(since/(2*time.Second))); reports > limit {
+		c.t.Errorf("%d nodes reported %d times after the restart, want at most %d", c.nodes, reports, limit)
 	}
 	if sessions > c.nodes {
-		c.t.Errorf("%d nodes asked for %d sessions: theirs are good", c.nodes, sessions)
+		c.t.Errorf("%d nodes opened %d sessions, although theirs were valid", c.nodes, sessions)
 	}
 }
 
-func (c *crowd) restartsRanOnce() {
+func (c *fleetFixture) restartsRanOnce() {
 	c.t.Helper()
 	index := map[string]int{}
 	for i := range c.nodes {
@@ -287,7 +287,7 @@ func (c *crowd) restartsRanOnce() {
 		}
 	}
 	if restarts < c.nodes*c.streams/2 {
-		c.t.Errorf("only %d restarts were asked for", restarts)
+		c.t.Errorf("only %d restarts were requested", restarts)
 	}
-	c.t.Logf("%d restarts, %d asked for again", restarts, again)
+	c.t.Logf("%d restarts, %d redelivered", restarts, again)
 }

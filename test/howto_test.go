@@ -16,14 +16,14 @@ import (
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
-// Every command of the how-to pages works as printed, one page after the other.
+// TestHowToPagesWork runs the sh blocks of the how-to pages, in order, against one sandbox.
 func TestHowToPagesWork(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
 	env := []string{"HOME=" + home, "XDG_CONFIG_HOME=" + filepath.Join(home, ".config"), "FREEHOLD_ADMIN_PASSWORD=" + adminPassword}
-	plane := start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "5", "--machine-timing", "fast")
-	if !strings.HasPrefix(plane.line, "freehold ready") {
-		t.Fatalf("dev is not ready: %q", plane.line)
+	server := start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0", "--machines", "5", "--machine-timing", "fast")
+	if !strings.HasPrefix(server.line, "freehold ready") {
+		t.Fatalf("dev is not ready: %q", server.line)
 	}
 	path := bin + string(os.PathListSeparator) + os.Getenv("PATH")
 	kubectl := findKubectl()
@@ -33,9 +33,9 @@ func TestHowToPagesWork(t *testing.T) {
 	work := t.TempDir()
 	env = append(env, "FREEHOLD_DATA="+filepath.Join(home, "data"), "NETWORK="+networkOfMachines(t, env))
 	for _, page := range []string{
-		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "bring-bare-machines-in",
-		"../tutorial/first-stream", "run-a-process", "give-a-stream-secrets", "enrol-a-node",
-		"see-who-changed-what", "back-up-a-server",
+		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
+		"../tutorial/first-stream", "run-a-process", "give-a-stream-secrets", "enroll-a-node", "manage-resources",
+		"read-the-audit-log", "back-up-a-server",
 	} {
 		text, err := os.ReadFile("../docs/how-to/" + page + ".md")
 		if err != nil {
@@ -61,7 +61,7 @@ func TestHowToPagesWork(t *testing.T) {
 	}
 }
 
-// networkOfMachines answers a network that one of the sandbox' machines is in.
+// networkOfMachines returns a CIDR that contains one of the sandbox's machines.
 func networkOfMachines(t *testing.T, env []string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "freehold"), "get", "machines", "-o", "jsonpath={.items[0].spec.managementAddress}")
@@ -78,7 +78,7 @@ func networkOfMachines(t *testing.T, env []string) string {
 	return netip.PrefixFrom(address, 29).Masked().String()
 }
 
-// cached is what make built into the user's cache, "" if it is not there.
+// cached returns the path of a tool that make built, or "".
 func cached(pattern string) string {
 	cache, err := os.UserCacheDir()
 	if err != nil {

@@ -14,11 +14,11 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestTenantLifecycleEndToEnd follows the API design's section of that name, request by request.
+// TestTenantLifecycleEndToEnd follows the lifecycle in the API specification, request by request.
 func TestTenantLifecycleEndToEnd(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 8)
-	p := startPlane(t, t.TempDir())
+	p := startServer(t, t.TempDir())
 	p.register(t, sim.addresses)
 
 	// 1. User creates tenant.
@@ -28,18 +28,18 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 		"plugins":{"cni":{"type":"flannel"},"csi":{"type":"none"}},
 		"configPatches":[{"name":"label","patch":"machine:\n  nodeLabels:\n    tier: gold\n"}]}}`)
 	if tenant.str("status.phase") != "forming" || tenant.bool("status.available") {
-		t.Fatalf("a new tenant is forming and not available: %s", tenant.json())
+		t.Fatalf("want a forming, unavailable tenant: %s", tenant.json())
 	}
 
 	// 2. User creates node groups.
 	cp := p.want(http.StatusCreated, "POST", "/api/v1/tenants/prod/node-groups",
 		`{"metadata":{"labels":{"rezuscloud.io/role":"controlplane"}},"spec":{"count":3,"providerClass":"metal"}}`)
 	if cp.str("metadata.name") != "prod-control-plane" {
-		t.Fatalf("the default name of a control-plane group: %s", cp.json())
+		t.Fatalf("want the default control plane group name: %s", cp.json())
 	}
 	labels, _ := cp.at("metadata.labels").(map[string]any)
 	if labels["rezuscloud.io/tenant"] != "prod" {
-		t.Fatalf("the server labels node groups with their tenant: %s", cp.json())
+		t.Fatalf("want the tenant label: %s", cp.json())
 	}
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants/prod/node-groups",
 		`{"metadata":{"labels":{"rezuscloud.io/role":"worker"}},"spec":{"count":5,"providerClass":"metal","providerConfig":{}}}`)
@@ -48,7 +48,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 	p.untilActive(t, "prod", 8)
 	machines := p.want(http.StatusOK, "GET", "/api/v1/tenants/prod/machines?labelSelector=rezuscloud.io/role%3Dcontrolplane", "")
 	if machines.num("total") != 3 {
-		t.Fatalf("three control-plane machines: %s", machines.json())
+		t.Fatalf("want three control plane machines: %s", machines.json())
 	}
 
 	// 6. User retrieves kubeconfig, and the cluster accepts it.
@@ -58,7 +58,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 	}
 	out := kubectl(t, kubeconfig, "get", "nodes", "--no-headers")
 	if n := strings.Count(out, " Ready "); n != 8 {
-		t.Fatalf("eight nodes are Ready, kubectl sees:\n%s", out)
+		t.Fatalf("want eight Ready nodes:\n%s", out)
 	}
 	if out := kubectl(t, kubeconfig, "get", "--raw", "/readyz"); strings.TrimSpace(out) != "ok" {
 		t.Fatalf("/readyz: %s", out)
@@ -67,7 +67,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 		t.Fatalf("kubectl version: %s", out)
 	}
 
-	// Every object that was read can be sent back as it is.
+	// The result of a GET is a valid PUT body.
 	for _, path := range []string{"/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker", "/api/v1/tenants/prod/node-groups/prod-control-plane"} {
 		wait.Until(t, "PUT "+path+" unchanged", func() (string, bool) {
 			before := p.want(http.StatusOK, "GET", path, "")
@@ -78,7 +78,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 			case http.StatusConflict: // a status was written in between
 				return string(data), false
 			}
-			t.Fatalf("PUT of what was read: %d %s", status, data)
+			t.Fatalf("no-op PUT: %d %s", status, data)
 			return "", true
 		})
 	}
@@ -89,7 +89,7 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 	deleted := p.want(http.StatusOK, "DELETE", "/api/v1/tenants/prod", "")
 	finalizers := fmt.Sprint(deleted.at("metadata.finalizers"))
 	if deleted.str("metadata.deletionTimestamp") == "" || !strings.Contains(finalizers, "rezuscloud.io/machines") || !strings.Contains(finalizers, "rezuscloud.io/secrets") {
-		t.Fatalf("deletion waits for the finalizers: %s", deleted.json())
+		t.Fatalf("want a deletion timestamp and finalizers: %s", deleted.json())
 	}
 	p.untilGone(t, "prod")
 	for _, m := range sim.machines(t) {
@@ -100,8 +100,8 @@ func TestTenantLifecycleEndToEnd(t *testing.T) {
 	assertNothingLeaked(t, p)
 }
 
-// restartOnce restarts machines of the tenant prod while the plane is killed: each boots once for it.
-func restartOnce(t *testing.T, p *plane, sim *simulator, machines []object) {
+// restartOnce restarts machines of prod while the server crashes. Each must boot exactly once.
+func restartOnce(t *testing.T, p *server, sim *simulator, machines []object) {
 	t.Helper()
 	boots := func() map[string]int {
 		out := map[string]int{}
@@ -135,7 +135,7 @@ func restartOnce(t *testing.T, p *plane, sim *simulator, machines []object) {
 	}
 }
 
-// kubectl runs the real one with a kubeconfig and answers what it prints.
+// kubectl runs kubectl and returns its output.
 func kubectl(t *testing.T, kubeconfig []byte, args ...string) string {
 	t.Helper()
 	out, err := tryKubectl(t, kubeconfig, args...)
@@ -149,7 +149,7 @@ func tryKubectl(t *testing.T, kubeconfig []byte, args ...string) (string, error)
 	t.Helper()
 	program := findKubectl()
 	if program == "" {
-		t.Fatal("no kubectl: run make kubectl, or name one with FREEHOLD_KUBECTL")
+		t.Fatal("kubectl not found: run make kubectl, or set FREEHOLD_KUBECTL")
 	}
 	file := filepath.Join(t.TempDir(), "kubeconfig")
 	if err := os.WriteFile(file, kubeconfig, 0o600); err != nil {

@@ -1,4 +1,4 @@
-// Package test starts the binaries that users start, and speaks the API that they speak.
+// Package test contains end-to-end tests of the built binaries.
 package test
 
 import (
@@ -12,7 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
-// bin is the folder of the binaries under test: $FREEHOLD_BIN, or built here.
+// bin is the directory of the binaries under test. They are built if FREEHOLD_BIN is not set.
 var bin string
 
 func TestMain(m *testing.M) {
@@ -25,7 +25,7 @@ func TestMain(m *testing.M) {
 }
 
 func setUpAndRun(m *testing.M) (int, error) {
-	// A HOME of its own hides from a server what was built into the cache.
+	// Servers run with their own HOME, where they would not find the cached OpenTofu.
 	binary, err := tofu.Find(context.Background(), os.Getenv("FREEHOLD_TOFU"))
 	if err != nil {
 		return 1, err
@@ -33,7 +33,7 @@ func setUpAndRun(m *testing.M) (int, error) {
 	if err := os.Setenv("FREEHOLD_TOFU", binary.Path); err != nil {
 		return 1, err
 	}
-	// There are many planes at once.
+	// Several servers run in parallel.
 	if err := os.Setenv("FREEHOLD_NATS_LISTEN", "127.0.0.1:0"); err != nil {
 		return 1, err
 	}

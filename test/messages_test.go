@@ -10,19 +10,19 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"freehold.dev/freehold/internal/servertest"
+	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestMessagesSurviveTheAgentsDeath moves messages from JetStream to PostgreSQL, and kills the agent while they are on
-// their way: each of them arrives, at least once.
-func TestMessagesSurviveTheAgentsDeath(t *testing.T) {
+// TestMessagesSurviveAgentKills kills the agent while it copies messages from JetStream to
+// PostgreSQL. Every message must arrive at least once.
+func TestMessagesSurviveAgentKills(t *testing.T) {
 	t.Parallel()
 	testAgentKills(t, 3)
 }
 
 func testAgentKills(t *testing.T, kills int) {
-	js, db := servertest.NATS(t), servertest.Postgres(t)
+	js, db := services.NATS(t), services.Postgres(t)
 	if _, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: "ORDERS", Subjects: []string{"orders.>"}}); err != nil {
 		t.Fatal(err)
 	}
@@ -39,22 +39,22 @@ func testAgentKills(t *testing.T, kills int) {
 	}
 	arrived := func() int { return db.Count("SELECT count(DISTINCT id) FROM orders") }
 
-	p := startPlane(t, t.TempDir())
-	n := p.join(t, openRoad(t, p), "edge-1")
+	p := startServer(t, t.TempDir())
+	n := p.join(t, startProxy(t, p), "edge-1")
 	if err := os.MkdirAll(filepath.Join(n.data, "secrets"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	for name, value := range map[string]string{"dsn": db.DSN, "nats": servertest.NATSPassword} {
+	for name, value := range map[string]string{"dsn": db.DSN, "nats": services.NATSPassword} {
 		if err := os.WriteFile(filepath.Join(n.data, "secrets", name), []byte(value), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	// Slowly, so that there is something on its way.
+	// Slow inserts keep messages in flight.
 	version := p.publish(t, "benthos", `
 input:
   nats_jetstream:
     urls: ["`+js.Conn().ConnectedUrl()+`"]
-    user: `+servertest.NATSUser+`
+    user: `+services.NATSUser+`
     password: "${secret:nats}"
     stream: ORDERS
     durable: orders
@@ -67,12 +67,12 @@ output:
     max_in_flight: 4
     batching: {count: 10, period: 20ms}
 `)
-	p.declare("edge-1", "orders", "running", version)
+	p.setDesiredState("edge-1", "orders", "running", version)
 	p.untilInSync(t, "edge-1", "orders", 1)
 	for range kills {
 		before := arrived()
 		publish(200)
-		wait.Until(t, "messages on their way", func() (string, bool) {
+		wait.Until(t, "messages are flowing", func() (string, bool) {
 			if got := arrived(); got < before+20 {
 				return fmt.Sprintf("%d arrived, %d before", got, before), false
 			}

@@ -12,7 +12,7 @@ import (
 	"freehold.dev/freehold/test/openstack"
 )
 
-func TestServerThatNobodyRecordedIsTakenOver(t *testing.T) {
+func TestUntrackedInstanceIsImported(t *testing.T) {
 	t.Parallel()
 	for _, wanted := range []bool{true, false} {
 		t.Run(fmt.Sprintf("wanted=%v", wanted), func(t *testing.T) {
@@ -34,7 +34,7 @@ func TestServerThatNobodyRecordedIsTakenOver(t *testing.T) {
 			s.untilGone(t, "prod")
 			s.wantServers(t)
 			if n := s.cloud.Booted(); n != 1 {
-				t.Errorf("%d servers were made, want the one", n)
+				t.Errorf("%d instances were created, want 1", n)
 			}
 		})
 	}
@@ -43,18 +43,18 @@ func TestServerThatNobodyRecordedIsTakenOver(t *testing.T) {
 func TestControlPlaneOnOpenStackShrinksOneByOne(t *testing.T) {
 	t.Parallel()
 	s := startStack(t)
-	s.cloud.Fail(1) // one server is never made whole; another comes in its place
+	s.cloud.Fail(1) // One instance fails to build and is replaced.
 	s.create(t, "prod", 3, 0)
 	s.untilActive(t, "prod", 3)
 	if n := s.cloud.Booted(); n != 4 {
-		t.Errorf("%d servers were made, want 4", n)
+		t.Errorf("%d instances were created, want 4", n)
 	}
 	s.scale(t, "prod", "c", 1)
 	s.untilActive(t, "prod", 1)
 	s.wantServers(t, "prod-c-0")
 }
 
-func TestServersAreReplacedWhenTheyAreToBeOthers(t *testing.T) {
+func TestInstancesAreReplacedOnRequest(t *testing.T) {
 	t.Parallel()
 	s := startStack(t)
 	s.create(t, "prod", 1, 2)
@@ -65,7 +65,7 @@ func TestServersAreReplacedWhenTheyAreToBeOthers(t *testing.T) {
 	s.untilActive(t, "prod", 4)
 	small, large := openstack.Flavor, openstack.LargeFlavor
 	if got := strings.Join(s.cloud.Flavors(), " "); got != strings.Join([]string{small, small, small, large}, " ") {
-		t.Errorf("flavors %s: the new one is for new servers", got)
+		t.Errorf("flavors %s; want the new flavor only on the new instance", got)
 	}
 	wait.Until(t, "annotate", func() (string, bool) {
 		o := s.want(http.StatusOK, "GET", workers, "")
@@ -83,7 +83,7 @@ func TestServersAreReplacedWhenTheyAreToBeOthers(t *testing.T) {
 	})
 	s.untilActive(t, "prod", 4)
 
-	// A server that is deleted through the plane is replaced.
+	// A machine that is deleted through the API is replaced.
 	list := s.want(http.StatusOK, "GET", "/api/v1/tenants/prod/machines?labelSelector=rezuscloud.io/role%3Dworker", "").items()
 	gone := list[0].str("metadata.name")
 	booted := s.cloud.Booted()
@@ -97,18 +97,17 @@ func TestServersAreReplacedWhenTheyAreToBeOthers(t *testing.T) {
 	s.untilActive(t, "prod", 4)
 }
 
-// TestServerThatSomebodyDeletedInTheCloudIsMadeAgain takes servers away behind the plane's back. It looks whether
-// servers that fell silent still exist.
-func TestServerThatSomebodyDeletedInTheCloudIsMadeAgain(t *testing.T) {
+// Instances are deleted directly in OpenStack. The server must notice and recreate them.
+func TestExternallyDeletedInstanceIsRecreated(t *testing.T) {
 	t.Parallel()
 	s := startStack(t)
 	s.create(t, "prod", 3, 1)
 	s.untilActive(t, "prod", 4)
 	s.cloud.Delete("prod-w-0")
 	s.cloud.Delete("prod-c-1")
-	wait.Until(t, "two other servers", func() (string, bool) {
+	wait.Until(t, "two replacement instances", func() (string, bool) {
 		if n := s.cloud.Booted(); n != 6 {
-			return fmt.Sprintf("%d were made", n), false
+			return fmt.Sprintf("%d were created", n), false
 		}
 		return "", true
 	})

@@ -16,9 +16,9 @@ import (
 	"freehold.dev/freehold/test/openstack"
 )
 
-// stack is a plane whose tenants' machines are servers of an OpenStack cloud.
+// stack is a server with a simulated OpenStack cloud.
 type stack struct {
-	*plane
+	*server
 	cloud *openstack.Cloud
 }
 
@@ -29,20 +29,20 @@ func startStack(t *testing.T) *stack {
 		mirror = cached("openstack-*/mirror")
 	}
 	if mirror == "" {
-		t.Fatal("no OpenStack provider: run make openstack, or name a mirror that has it with FREEHOLD_OPENSTACK")
+		t.Fatal("OpenStack provider not found: run make openstack, or set FREEHOLD_OPENSTACK to a mirror")
 	}
 	cloud, err := openstack.New()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(cloud.Close)
-	s := &stack{cloud: cloud, plane: &plane{dir: t.TempDir(), args: []string{"--provider-mirror", mirror}, env: cloud.Env()}}
+	s := &stack{cloud: cloud, server: &server{dir: t.TempDir(), args: []string{"--provider-mirror", mirror}, env: cloud.Env()}}
 	s.boot(t)
 	t.Cleanup(func() { s.killRuns(t) })
 	return s
 }
 
-// create declares a tenant on servers. Nobody says where its endpoint is.
+// create creates a tenant on OpenStack, without a control plane endpoint.
 func (s *stack) create(t *testing.T, name string, controlPlanes, workers int) {
 	t.Helper()
 	s.want(http.StatusCreated, "POST", "/api/v1/tenants",
@@ -69,12 +69,13 @@ func (s *stack) wantServers(t *testing.T, names ...string) {
 	if got := s.cloud.Ports(); got != len(names) {
 		t.Errorf("%d ports for %d servers", got, len(names))
 	}
-	if strange := s.cloud.Unknown(); len(strange) > 0 {
-		t.Errorf("the cloud of this test does not know: %v", strange)
+	if unknown := s.cloud.Unknown(); len(unknown) > 0 {
+		t.Errorf("requests that the simulated cloud does not implement: %v", unknown)
 	}
 }
 
-// killRuns kills what works in the plane's folder, without a word.
+// killRuns sends SIGKILL to every process whose working directory is in the server's data
+// directory.
 func (s *stack) killRuns(t *testing.T) {
 	t.Helper()
 	procs, err := filepath.Glob("/proc/[0-9]*")
@@ -91,7 +92,7 @@ func (s *stack) killRuns(t *testing.T) {
 	}
 }
 
-func TestTenantOnOpenStackFromNothingAndAwayAgain(t *testing.T) {
+func TestOpenStackTenantLifecycle(t *testing.T) {
 	t.Parallel()
 	s := startStack(t)
 	s.create(t, "prod", 1, 1)
@@ -107,11 +108,11 @@ func TestTenantOnOpenStackFromNothingAndAwayAgain(t *testing.T) {
 	s.untilGone(t, "prod")
 	s.wantServers(t)
 	if n := s.want(http.StatusOK, "GET", "/api/v1/machines", "").num("total"); n != 0 {
-		t.Errorf("%d machines are known that do not exist any more", n)
+		t.Errorf("%d machines remain after their instances were deleted", n)
 	}
 	err := filepath.WalkDir(s.dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
-			return nil //nolint:nilerr // what is gone tells nothing
+			return nil //nolint:nilerr // Files can disappear during the walk.
 		}
 		if text, _ := os.ReadFile(path); strings.Contains(string(text), "that no log may show") {
 			t.Errorf("%s has the cloud's password", path)

@@ -12,8 +12,7 @@ import (
 	"testing"
 )
 
-// markers are texts that only secrets contain: keys of a Talos secrets bundle in PEM, base64 or YAML, and the
-// administrator's password.
+// markers are strings that occur only in secrets.
 var markers = []string{
 	"PRIVATE KEY",
 	"LS0tLS1CRUdJTiBFRDI1NTE5IFBSSVZBVEUgS0VZ", // -----BEGIN ED25519 PRIVATE KEY
@@ -24,13 +23,13 @@ var markers = []string{
 	adminPassword,
 }
 
-// assertNothingLeaked looks for secrets in everything that the plane wrote, and at the modes of its files.
-func assertNothingLeaked(t *testing.T, p *plane) {
+// assertNothingLeaked checks the server's logs and files for secrets and loose permissions.
+func assertNothingLeaked(t *testing.T, p *server) {
 	t.Helper()
-	assertNoMarker(t, "the plane's output", []byte(p.log.String()))
+	assertNoMarker(t, "the server's output", []byte(p.log.String()))
 	err := filepath.WalkDir(p.dir, func(path string, d fs.DirEntry, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // of a run that was just pruned
+			return nil // A run directory was just pruned.
 		}
 		if err != nil {
 			return err
@@ -44,7 +43,7 @@ func assertNothingLeaked(t *testing.T, p *plane) {
 		}
 		if d.IsDir() {
 			if path != p.dir && info.Mode().Perm()&0o077 != 0 {
-				t.Errorf("folder %s has mode %v", path, info.Mode().Perm())
+				t.Errorf("directory %s has mode %v", path, info.Mode().Perm())
 			}
 			return nil
 		}
@@ -52,13 +51,13 @@ func assertNothingLeaked(t *testing.T, p *plane) {
 			return nil
 		}
 		if path == filepath.Join(p.dir, "tls.crt") {
-			return nil // for everybody to trust
+			return nil // public
 		}
 		if info.Mode().Perm()&0o077 != 0 {
 			t.Errorf("file %s has mode %v", path, info.Mode().Perm())
 		}
 		if path == filepath.Join(p.dir, "tls.key") {
-			return nil // the listener's own
+			return nil // the serving key
 		}
 		data, err := os.ReadFile(path)
 		if errors.Is(err, fs.ErrNotExist) {

@@ -13,14 +13,14 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// simulator is a running talosim: machines that outlive the plane.
+// simulator is a talosim process. Its machines keep running when the server stops.
 type simulator struct {
 	*process
 	control   string
 	addresses []string
 }
 
-// simMachine is what a simulated machine knows of itself.
+// simMachine is the simulator's view of a machine.
 type simMachine struct {
 	Address string `json:"address"`
 	UUID    string `json:"uuid"`
@@ -32,7 +32,7 @@ type simMachine struct {
 	Applies  int    `json:"applies"`
 	Resets   int    `json:"resets"`
 	Role     string `json:"role"`
-	// QuorumLosses counts how often the machine went down on request though its etcd needed it.
+	// QuorumLosses counts the requested shutdowns that cost etcd its quorum.
 	QuorumLosses int `json:"quorumLosses"`
 }
 
@@ -58,21 +58,21 @@ func startSim(t *testing.T, n int, args ...string) *simulator {
 func (s *simulator) machines(t *testing.T) []simMachine {
 	t.Helper()
 	var list struct{ Machines []simMachine }
-	s.ask(t, "GET", "/machines", "", &list)
+	s.request(t, "GET", "/machines", "", &list)
 	return list.Machines
 }
 
-// fault injects a fault into a machine; the empty one heals it.
+// fault injects a fault into a machine. An empty fault clears all faults.
 func (s *simulator) fault(t *testing.T, address, fault string) {
 	t.Helper()
 	if fault == "" {
-		s.ask(t, "DELETE", "/machines/"+address+"/faults", "", nil)
+		s.request(t, "DELETE", "/machines/"+address+"/faults", "", nil)
 		return
 	}
-	s.ask(t, "POST", "/machines/"+address+"/faults", fault, nil)
+	s.request(t, "POST", "/machines/"+address+"/faults", fault, nil)
 }
 
-func (s *simulator) ask(t *testing.T, method, path, body string, out any) {
+func (s *simulator) request(t *testing.T, method, path, body string, out any) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
@@ -95,8 +95,8 @@ func (s *simulator) ask(t *testing.T, method, path, body string, out any) {
 	}
 }
 
-// register makes machines known to the plane.
-func (p *plane) register(t *testing.T, addresses []string) {
+// register registers machines with the server.
+func (p *server) register(t *testing.T, addresses []string) {
 	t.Helper()
 	for _, a := range addresses {
 		p.want(http.StatusCreated, "POST", "/api/v1/machines", `{"spec":{"managementAddress":"`+a+`:50000"}}`)

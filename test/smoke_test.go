@@ -20,7 +20,7 @@ func TestSmokeTenant(t *testing.T) {
 	s := startSandbox(t, t.TempDir())
 	s.cli(t, "create", "tenant", "prod", "--control-planes", "1", "--workers", "1", "--wait", "--timeout", "2m")
 	kubeconfig := filepath.Join(s.home, "kubeconfig")
-	s.cli(t, "kubeconfig", "prod", "-o", kubeconfig)
+	s.cli(t, "kubeconfig", "prod", "--file", kubeconfig)
 	config, err := clientcmd.BuildConfigFromFlags("", kubeconfig)
 	if err != nil {
 		t.Fatal(err)
@@ -47,7 +47,7 @@ output: {file: {path: %q, codec: lines}}
 	if err := os.WriteFile(config, pipeline, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	s.cli(t, "stream", "run", "hello", "--node", "local", "-f", config, "--wait", "--timeout", wait.Timeout.String())
+	s.cli(t, "run", "stream", "hello", "--node", "local", "-f", config, "--wait", "--timeout", wait.Timeout.String())
 	wait.Until(t, "a message in "+output, func() ([]byte, bool) {
 		data, _ := os.ReadFile(output)
 		return data, bytes.HasPrefix(data, []byte("HELLO\n"))

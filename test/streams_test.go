@@ -20,21 +20,21 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// road leads agents to a plane that gets another address each time it starts.
-type road struct {
+// proxy gives agents a stable address for a server whose port changes at each start.
+type proxy struct {
 	listener net.Listener
 	mu       sync.Mutex
 	to       string
 }
 
-func openRoad(t *testing.T, p *plane) *road {
+func startProxy(t *testing.T, p *server) *proxy {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &road{listener: l}
-	r.leadTo(t, p)
+	r := &proxy{listener: l}
+	r.setTarget(t, p)
 	t.Cleanup(func() { l.Close() })
 	go func() {
 		for {
@@ -42,15 +42,15 @@ func openRoad(t *testing.T, p *plane) *road {
 			if err != nil {
 				return
 			}
-			go r.carry(conn)
+			go r.forward(conn)
 		}
 	}()
 	return r
 }
 
-func (r *road) url() string { return "https://" + r.listener.Addr().String() }
+func (r *proxy) url() string { return "https://" + r.listener.Addr().String() }
 
-func (r *road) leadTo(t *testing.T, p *plane) {
+func (r *proxy) setTarget(t *testing.T, p *server) {
 	t.Helper()
 	u, err := url.Parse(p.url)
 	if err != nil {
@@ -61,7 +61,7 @@ func (r *road) leadTo(t *testing.T, p *plane) {
 	r.to = u.Host
 }
 
-func (r *road) carry(in net.Conn) {
+func (r *proxy) forward(in net.Conn) {
 	defer in.Close()
 	r.mu.Lock()
 	to := r.to
@@ -86,13 +86,13 @@ type node struct {
 	data string
 }
 
-// join registers a node, enrols its agent, and runs it.
-func (p *plane) join(t *testing.T, r *road, name string) *node {
+// join registers a node, then enrolls and starts its agent.
+func (p *server) join(t *testing.T, r *proxy, name string) *node {
 	t.Helper()
 	n := &node{t: t, name: name, data: t.TempDir()}
 	token := p.want(http.StatusCreated, "POST", "/api/v1/nodes", `{"node_id":"`+name+`"}`).str("enrolment_token")
-	enrol := exec.Command(filepath.Join(bin, "freehold-agent"), "enroll", "--server", r.url(), "--fingerprint", p.fingerprint, "--node", name, "--token", token, "--data", n.data)
-	if out, err := enrol.CombinedOutput(); err != nil {
+	enroll := exec.Command(filepath.Join(bin, "freehold-agent"), "enroll", "--server", r.url(), "--fingerprint", p.fingerprint, "--node", name, "--token", token, "--data", n.data)
+	if out, err := enroll.CombinedOutput(); err != nil {
 		t.Fatalf("enroll: %v\n%s", err, out)
 	}
 	n.run()
@@ -104,8 +104,8 @@ func (n *node) run() {
 	n.process, _ = launch(n.t, nil, "freehold-agent", "run", "--data", n.data, "--log-level", "debug")
 }
 
-// publish answers the version of a content.
-func (p *plane) publish(t *testing.T, engine, content string) string {
+// publish publishes content and returns its config version.
+func (p *server) publish(t *testing.T, engine, content string) string {
 	t.Helper()
 	body, err := json.Marshal(map[string]string{"engine": engine, "content": content})
 	if err != nil {
@@ -116,14 +116,14 @@ func (p *plane) publish(t *testing.T, engine, content string) string {
 
 func streamPath(node, stream string) string { return "/api/v1/nodes/" + node + "/streams/" + stream }
 
-func (p *plane) declare(node, stream, state, version string) object {
+func (p *server) setDesiredState(node, stream, state, version string) object {
 	p.t.Helper()
 	body := fmt.Sprintf(`{"state":%q,"config_version":%q}`, state, version)
 	return p.want(http.StatusAccepted, "PUT", streamPath(node, stream)+"/desired-state", body)
 }
 
-// untilInSync waits until a generation of a stream is what the node reports.
-func (p *plane) untilInSync(t *testing.T, node, stream string, generation int) object {
+// untilInSync waits until the node reports the given generation of a stream.
+func (p *server) untilInSync(t *testing.T, node, stream string, generation int) object {
 	t.Helper()
 	var got object
 	wait.Until(t, "stream "+stream+" in sync", func() (string, bool) {
@@ -133,8 +133,9 @@ func (p *plane) untilInSync(t *testing.T, node, stream string, generation int) o
 	return got
 }
 
-// single is a program that notes each of its starts, and whether another run of it was alive then.
-func single(t *testing.T) (content string, starts func() []string) {
+// singletonProcess returns the config of a process that logs each start and detects a concurrent
+// instance of itself.
+func singletonProcess(t *testing.T) (content string, starts func() []string) {
 	t.Helper()
 	dir := t.TempDir()
 	log := filepath.Join(dir, "starts")
@@ -158,8 +159,8 @@ func single(t *testing.T) (content string, starts func() []string) {
 	}
 }
 
-// TestStreamsOutliveCrashesOfBothSides kills the agent and the plane around a program and a pipeline.
-func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
+// TestStreamsSurviveCrashes kills the agent and the server while a process and a pipeline run.
+func TestStreamsSurviveCrashes(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
 	arrived := map[string]int{}
@@ -182,12 +183,12 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 		})
 	}
 
-	p := startPlane(t, t.TempDir())
-	r := openRoad(t, p)
+	p := startServer(t, t.TempDir())
+	r := startProxy(t, p)
 	n := p.join(t, r, "edge-1")
-	program, starts := single(t)
+	program, starts := singletonProcess(t)
 	pipeline := "input:\n  generate:\n    interval: 20ms\n    mapping: 'root = uuid_v4()'\noutput:\n  http_client:\n    url: " + sink.URL + "\n    verb: POST\n"
-	// A run that is in sync may not have come to its first line yet.
+	// A process can be in sync before it has logged its start.
 	started := func(when string, n int) {
 		t.Helper()
 		wait.Until(t, "starts "+when, func() (string, bool) {
@@ -198,39 +199,39 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 		})
 	}
 	job, pipe := p.publish(t, "process", program), p.publish(t, "benthos", pipeline)
-	p.declare("edge-1", "job", "running", job)
-	p.declare("edge-1", "pipe", "running", pipe)
+	p.setDesiredState("edge-1", "job", "running", job)
+	p.setDesiredState("edge-1", "pipe", "running", pipe)
 	p.untilInSync(t, "edge-1", "job", 1)
 	p.untilInSync(t, "edge-1", "pipe", 1)
 	flowing("messages")
 	started("at first", 1)
 
-	// The agent dies, and comes back.
+	// Restart the agent.
 	n.kill()
 	n.run()
-	started("after the agent's death", 2)
-	flowing("messages after the agent's death")
+	started("after the agent's crash", 2)
+	flowing("messages after the agent's crash")
 
-	// The plane dies; a change is declared to its next life, and reaches the agent there.
+	// A change reaches the agent after the server restarts.
 	p.crash(t)
-	r.leadTo(t, p)
+	r.setTarget(t, p)
 	p.want(http.StatusAccepted, "POST", streamPath("edge-1", "job")+"/actions/restart", `{"action_id":"once"}`)
 	p.untilInSync(t, "edge-1", "job", 2)
 	started("after one restart", 3)
 
-	// Without a plane the agent goes on, across its own death too.
+	// The agent restores its streams even while the server is down.
 	p.kill()
 	n.kill()
 	n.run()
-	flowing("messages without a plane")
-	started("after the agent's second death", 4)
+	flowing("messages while the server is down")
+	started("after the agent's second crash", 4)
 	p.boot(t)
-	r.leadTo(t, p)
+	r.setTarget(t, p)
 	p.untilInSync(t, "edge-1", "job", 2)
 	p.untilInSync(t, "edge-1", "pipe", 1)
 
-	// Stopped is stopped, and a deleted node leaves nothing running.
-	p.declare("edge-1", "pipe", "stopped", pipe)
+	// Deleting the node stops its remaining streams.
+	p.setDesiredState("edge-1", "pipe", "stopped", pipe)
 	p.untilInSync(t, "edge-1", "pipe", 2)
 	p.want(http.StatusAccepted, "DELETE", "/api/v1/nodes/edge-1", "")
 	wait.Until(t, "node gone", func() (string, bool) {
@@ -239,7 +240,7 @@ func TestStreamsOutliveCrashesOfBothSides(t *testing.T) {
 	})
 	got := starts()
 	if alive(got[len(got)-1]) {
-		t.Error("the program of a deleted node is alive")
+		t.Error("the process of a deleted node is still running")
 	}
 	if len(got) != 4 {
 		t.Errorf("starts at the end: %v", got)

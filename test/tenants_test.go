@@ -14,8 +14,8 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// create declares a tenant with its control-plane and worker groups.
-func (p *plane) create(t *testing.T, name string, controlPlanes, workers int) {
+// create creates a tenant with control plane and worker groups.
+func (p *server) create(t *testing.T, name string, controlPlanes, workers int) {
 	t.Helper()
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants",
 		fmt.Sprintf(`{"metadata":{"name":%q},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`, name))
@@ -27,8 +27,8 @@ func (p *plane) create(t *testing.T, name string, controlPlanes, workers int) {
 	}
 }
 
-// change reads an object, changes its spec, and puts it, until nobody came in between.
-func (p *plane) change(t *testing.T, path string, change func(spec map[string]any)) {
+// change updates an object's spec, retrying on conflict.
+func (p *server) change(t *testing.T, path string, change func(spec map[string]any)) {
 	t.Helper()
 	wait.Until(t, "PUT "+path, func() (string, bool) {
 		o := p.want(http.StatusOK, "GET", path, "")
@@ -53,7 +53,7 @@ type apply struct {
 	Finished time.Time `json:"finishedAt"`
 }
 
-func (p *plane) applies(t *testing.T, tenant string) []apply {
+func (p *server) applies(t *testing.T, tenant string) []apply {
 	t.Helper()
 	status, data := p.call("GET", "/api/v1/tenants/"+tenant+"/applies", "")
 	if status != http.StatusOK {
@@ -66,14 +66,14 @@ func (p *plane) applies(t *testing.T, tenant string) []apply {
 	return list.Items
 }
 
-func TestTenantsConvergeAtOnce(t *testing.T) {
+func TestConcurrentTenants(t *testing.T) {
 	t.Parallel()
 	testConcurrentTenants(t, 3)
 }
 
 func testConcurrentTenants(t *testing.T, tenants int) {
 	sim := startSim(t, 3*tenants)
-	p := startPlane(t, t.TempDir())
+	p := startServer(t, t.TempDir())
 	p.register(t, sim.addresses)
 	for i := range tenants {
 		p.create(t, fmt.Sprintf("t%d", i), 1, 2)
@@ -116,16 +116,16 @@ func testConcurrentTenants(t *testing.T, tenants int) {
 	}
 }
 
-func TestScalingAndEndpointTouchOnlyWhatTheyMust(t *testing.T) {
+func TestScalingAndEndpointChange(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 6)
-	p := startPlane(t, t.TempDir())
+	p := startServer(t, t.TempDir())
 	p.register(t, sim.addresses)
 	p.create(t, "prod", 1, 2)
 	p.untilActive(t, "prod", 3)
 	boots := p.bootIDs(t, sim, "prod")
 
-	// Up: the machines that were there are not touched.
+	// Scaling up must not restart the existing machines.
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 3 })
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-control-plane", func(spec map[string]any) { spec["count"] = 3 })
 	p.untilActive(t, "prod", 6)
@@ -136,7 +136,7 @@ func TestScalingAndEndpointTouchOnlyWhatTheyMust(t *testing.T) {
 		}
 	}
 
-	// Another endpoint: no machine is reset or replaced.
+	// Changing the endpoint must not reset or replace any machine.
 	resets := 0
 	for _, m := range sim.machines(t) {
 		resets += m.Resets
@@ -150,10 +150,10 @@ func TestScalingAndEndpointTouchOnlyWhatTheyMust(t *testing.T) {
 		var status int
 		status, kubeconfig = p.call("GET", "/api/v1/tenants/prod/kubeconfig", "")
 		if status != http.StatusOK || !strings.Contains(string(kubeconfig), endpoint) {
-			t.Errorf("the kubeconfig names the endpoint %s: %d", endpoint, status)
+			t.Errorf("want a kubeconfig for %s; status %d", endpoint, status)
 		}
 		if out := kubectl(t, kubeconfig, "get", "nodes", "--no-headers"); strings.Count(out, " Ready ") != 6 {
-			t.Errorf("six nodes are Ready at %s, kubectl sees:\n%s", endpoint, out)
+			t.Errorf("want six Ready nodes at %s:\n%s", endpoint, out)
 		}
 	}
 	now := 0
@@ -164,7 +164,7 @@ func TestScalingAndEndpointTouchOnlyWhatTheyMust(t *testing.T) {
 		t.Errorf("%d machines were reset by a change of the endpoint", now-resets)
 	}
 
-	// Down: the highest slots go, control planes one at a time, and are reset once each.
+	// Scaling down resets each removed machine once.
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-control-plane", func(spec map[string]any) { spec["count"] = 1 })
 	p.change(t, "/api/v1/tenants/prod/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 1 })
 	p.untilActive(t, "prod", 2)
@@ -176,12 +176,12 @@ func TestScalingAndEndpointTouchOnlyWhatTheyMust(t *testing.T) {
 		t.Errorf("four machines were removed, and %d were reset", now-resets)
 	}
 	if out := kubectl(t, kubeconfig, "get", "--raw", "/readyz"); strings.TrimSpace(out) != "ok" {
-		t.Errorf("the cluster is well after the scale-down: %s", out)
+		t.Errorf("/readyz = %s after the scale-down, want ok", out)
 	}
 }
 
-// bootIDs of a tenant's machines by address.
-func (p *plane) bootIDs(t *testing.T, sim *simulator, tenant string) map[string]string {
+// bootIDs returns the boot IDs of a tenant's machines, by address.
+func (p *server) bootIDs(t *testing.T, sim *simulator, tenant string) map[string]string {
 	t.Helper()
 	all := map[string]string{}
 	for _, m := range sim.machines(t) {
@@ -196,7 +196,7 @@ func (p *plane) bootIDs(t *testing.T, sim *simulator, tenant string) map[string]
 }
 
 // untilApplied waits until every machine of a tenant has the endpoint in its configuration.
-func (p *plane) untilApplied(t *testing.T, sim *simulator, tenant, endpoint string) {
+func (p *server) untilApplied(t *testing.T, sim *simulator, tenant, endpoint string) {
 	t.Helper()
 	wait.Until(t, "machines have the endpoint "+endpoint, func() (string, bool) {
 		mine := p.bootIDs(t, sim, tenant)
@@ -209,8 +209,8 @@ func (p *plane) untilApplied(t *testing.T, sim *simulator, tenant, endpoint stri
 	})
 }
 
-// addressOf is the address of a tenant's machine of a role in a slot.
-func (p *plane) addressOf(t *testing.T, tenant, role, slot string) string {
+// addressOf returns the address of the machine with the given role and slot.
+func (p *server) addressOf(t *testing.T, tenant, role, slot string) string {
 	t.Helper()
 	list := p.want(http.StatusOK, "GET", "/api/v1/tenants/"+tenant+"/machines?labelSelector=rezuscloud.io/role%3D"+role, "").items()
 	for _, m := range list {
@@ -224,18 +224,18 @@ func (p *plane) addressOf(t *testing.T, tenant, role, slot string) string {
 	return ""
 }
 
-func TestAMachineThatNeverAnswersHoldsUpNobodyElse(t *testing.T) {
+func TestUnreachableMachineBlocksOnlyItsTenant(t *testing.T) {
 	t.Parallel()
 	sim := startSim(t, 6)
-	p := startPlane(t, t.TempDir(), "--unreachable-after", "1s", "--apply-parallel", "1") // with one place, whoever waits in it holds up all others
+	p := startServer(t, t.TempDir(), "--unreachable-after", "1s", "--apply-parallel", "1") // A stuck run would block all others.
 	dead := sim.addresses[0]
 	sim.fault(t, dead, `{"kind":"network-hang"}`)
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants", `{"metadata":{"name":"stuck"},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`)
 	p.want(http.StatusCreated, "POST", "/api/v1/tenants/stuck/node-groups",
 		fmt.Sprintf(`{"metadata":{"labels":{"rezuscloud.io/role":"controlplane"}},"spec":{"count":1,"providerClass":"metal","providerConfig":{"address":%q}}}`, dead+":50000"))
 	p.register(t, sim.addresses[1:])
-	p.create(t, "well", 1, 2)
-	p.untilActive(t, "well", 3)
+	p.create(t, "healthy", 1, 2)
+	p.untilActive(t, "healthy", 3)
 	wait.Until(t, "the condition names the machine", func() (string, bool) {
 		o := p.want(http.StatusOK, "GET", "/api/v1/tenants/stuck", "")
 		conditions, _ := json.Marshal(o.at("status.conditions"))

@@ -1,20 +1,19 @@
 #!/bin/sh
-# Prints the path of a build or test tool, building it first from its pinned module where this machine has none.
+# Prints the path of a build or test tool, building or installing it if necessary.
 #   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|versitygw|openstack|qemu|guest
-# postgres is the folder of a PostgreSQL server's programs, from Debian's package; guest that of a guest to boot in tests;
-# openstack is a folder that mirrors the OpenStack provider for OpenTofu, as --provider-mirror takes it;
-# qemu is QEMU, with its tools, firmware and all else that a VM host has.
-# Built tools live in a cache outside the tree, keyed by version: `git clean` does not lose them.
+# Three of these are directories: postgres (the server binaries), guest (the test guest's image) and
+# openstack (a mirror for --provider-mirror).
+# Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/freehold
 
-# pinned MODULE-FOLDER MODULE: the version that the tool's go.mod requires, without the v.
+# pinned DIR MODULE prints the version in the tool's go.mod, without the "v".
 pinned() { sed -n "s|^\(require \)\{0,1\}[[:space:]]*$2 v\([^ ]*\).*|\2|p" "$root/tools/$1/go.mod" | head -n 1; }
 
-# build NAME VERSION PACKAGE LDFLAGS [TAGS]: the cached binary's path. Built under a temporary name, so that an
-# interrupted build leaves nothing that looks whole.
+# build NAME VERSION PACKAGE LDFLAGS [TAGS] prints the cached binary's path. It builds under a
+# temporary name, so an interrupted build leaves no partial binary.
 build() {
 	bin=$cache/$1-$2/$1
 	if [ ! -x "$bin" ]; then
@@ -32,7 +31,7 @@ build() {
 	echo "$bin"
 }
 
-# postgres_bin: the newest PostgreSQL server's programs on this machine, or nothing.
+# postgres_bin prints the binary directory of the newest installed PostgreSQL, if any.
 postgres_bin() {
 	for bin in $(ls -d /usr/lib/postgresql/*/bin 2>/dev/null | sort -rV) "$(dirname "$(command -v initdb || echo /none/initdb)")"; do
 		if [ -x "$bin/initdb" ] && [ -x "$bin/postgres" ]; then
@@ -42,7 +41,7 @@ postgres_bin() {
 	done
 }
 
-# install HINT PACKAGE…: installs Debian's packages, or says what to do where that is not possible.
+# install HINT PACKAGE... installs Debian packages, or prints HINT and fails.
 install() {
 	hint=$1
 	shift
@@ -57,7 +56,7 @@ install() {
 	done
 }
 
-# install_postgres installs the programs alone: no cluster is made, and none is started.
+# install_postgres installs the binaries without creating or starting a cluster.
 install_postgres() {
 	if [ "$(id -u)" = 0 ] && [ ! -e /etc/postgresql-common/createcluster.conf ]; then
 		mkdir -p /etc/postgresql-common
@@ -66,7 +65,7 @@ install_postgres() {
 	install "a PostgreSQL server (initdb and postgres); no cluster has to run" postgresql
 }
 
-# qemu: QEMU's path. What a VM host has beside it is installed with it.
+# qemu prints QEMU's path. It also installs the other prerequisites of a VM host.
 qemu() {
 	for need in qemu-system-x86_64 qemu-img mke2fs nft ip sysctl script openssl curl python3 /usr/share/OVMF/OVMF_CODE_4M.fd; do
 		if ! { PATH=$PATH:/usr/sbin:/sbin command -v "$need" || [ -e "$need" ]; } >/dev/null; then
@@ -78,13 +77,13 @@ qemu() {
 	command -v qemu-system-x86_64
 }
 
-# guest: the folder of the guest that VM tests boot, built where it is not in the cache. The key is everything that it is
-# built from but Debian's packages, which the mirror replaces by newer ones.
+# guest prints the directory of the test guest, building it if necessary. The cache key covers all
+# inputs except Debian packages, whose versions change on the mirror.
 guest() {
 	key=$(cd "$root" && {
-		find tools/guest/build tools/guest/init -type f -name '*.go' ! -name '*_test.go' | LC_ALL=C sort | xargs sha256sum
+		find tools/guest/build tools/guest/init internal/kernel/atomicfile -type f -name '*.go' ! -name '*_test.go' | LC_ALL=C sort | xargs sha256sum
 		go env GOVERSION
-		grep -E 'go-diskfs|netlink |yaml/v4|x/sys' go.mod
+		grep -E 'backoff/v5|go-diskfs|renameio|netlink |yaml/v4|x/sys' go.mod
 	} | sha256sum | cut -c 1-16)
 	dir=$cache/guest-$key
 	if [ ! -e "$dir/SHA256SUMS" ]; then
@@ -154,7 +153,7 @@ qemu)
 	qemu
 	;;
 guest)
-	qemu >/dev/null # which makes disk images, and boots them
+	qemu >/dev/null # needed to build and boot the image
 	guest
 	;;
 *)

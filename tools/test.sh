@@ -71,7 +71,7 @@ prepare() {
 			;;
 		./test) need tofu kubectl postgres openstack ;;
 		./internal/cloud/provider) need tofu openstack ;;
-		./internal/cloud/*) need tofu ;;
+		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/talosim) need kubectl talosctl ;;
 		./internal/agent/engine/benthos) need postgres ;;
 		esac

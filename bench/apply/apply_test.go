@@ -1,5 +1,6 @@
-// Package apply measures what the plane adds to, or saves of, an OpenTofu run: the same main.tf.json against the same
-// simulated machines, once by hand (tofu init, tofu apply, the provider's binary from a mirror) and once by the plane.
+// Package apply measures the overhead of the apply service. It applies the same main.tf.json to
+// simulated machines manually (tofu init and apply, with the provider from a mirror) and through
+// the service.
 package apply
 
 import (
@@ -21,12 +22,12 @@ import (
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
-	talosprovider "freehold.dev/freehold/internal/cloud/talos/provider"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/talosim"
+	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
 )
 
 func TestMain(m *testing.M) {
@@ -36,7 +37,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// rounds of each measurement; by hand and by the plane alternate, so that the machine's other load meets both.
+// rounds is the number of samples. The methods alternate, so that background load affects them
+// equally.
 const rounds = 5
 
 func BenchmarkApply(b *testing.B) {
@@ -45,14 +47,14 @@ func BenchmarkApply(b *testing.B) {
 		b.Fatal(err)
 	}
 	for b.Loop() {
-		// The .tf.json is the same; the key derivation is what whoever runs tofu asks for in TF_ENCRYPTION. By hand that is
-		// OpenTofu's default, or, to see the rest alone, as few rounds as the plane asks for.
-		ways := []way{newHand(b, binary, true), newHand(b, binary, false), newPlane(b, binary)}
+		// Manual runs are measured with OpenTofu's default key derivation and, to isolate the
+		// remaining overhead, with the service's iteration count.
+		appliers := []applier{newManual(b, binary, true), newManual(b, binary, false), newManaged(b, binary)}
 		times := map[string]*[3][]time.Duration{}
 		for i := range rounds {
-			for j, way := range ways {
+			for j, applier := range appliers {
 				sim, addrs := machines(b, 3)
-				way.fresh(fmt.Sprintf("t%d", i))
+				applier.fresh(fmt.Sprintf("t%d", i))
 				for _, step := range []struct {
 					name   string
 					config []byte
@@ -60,7 +62,7 @@ func BenchmarkApply(b *testing.B) {
 					{"create", config(addrs, "1")}, {"nothing", config(addrs, "1")}, {"change", config(addrs, "2")},
 				} {
 					started := time.Now()
-					way.apply(step.config)
+					applier.apply(step.config)
 					if times[step.name] == nil {
 						times[step.name] = new([3][]time.Duration)
 					}
@@ -73,7 +75,7 @@ func BenchmarkApply(b *testing.B) {
 			h, few, p := median(all[0]), median(all[1]), median(all[2])
 			b.ReportMetric(float64(h.Milliseconds()), name+"-hand-ms")
 			b.ReportMetric(float64(few.Milliseconds()), name+"-hand-few-rounds-ms")
-			b.ReportMetric(float64(p.Milliseconds()), name+"-plane-ms")
+			b.ReportMetric(float64(p.Milliseconds()), name+"-server-ms")
 			b.ReportMetric(float64(p)/float64(h), name+"-ratio")
 			b.ReportMetric(float64(p)/float64(few), name+"-ratio-few-rounds")
 		}
@@ -104,8 +106,8 @@ func machines(b *testing.B, n int) (*talosim.Sim, []netip.Addr) {
 	return sim, addrs
 }
 
-// config is a tenant of one control plane and two workers, as the plane renders it. With no machines it is the
-// secrets alone.
+// config renders a tenant with one control plane machine and two workers, or only its secrets if
+// addrs is empty.
 func config(addrs []netip.Addr, sysctl string) []byte {
 	resources := map[string]any{"talos_machine_secrets": map[string]any{"cluster": map[string]any{"talos_version": "v1.12.6"}}}
 	root := map[string]any{
@@ -148,28 +150,28 @@ func config(addrs []netip.Addr, sysctl string) []byte {
 	return raw
 }
 
-// way is one way to apply a configuration to a tenant.
-type way interface {
+// applier is a method of applying a configuration.
+type applier interface {
 	fresh(tenant string)
 	apply(config []byte)
 }
 
-// hand is what people do without the plane.
-type hand struct {
+// manual runs tofu directly.
+type manual struct {
 	*testing.B
 	tofu string
 	// encryption is TF_ENCRYPTION.
 	encryption string
 	mirror     string
-	folder     string
+	dir        string
 	url        string
 	mu         sync.Mutex
 	states     map[string][]byte
 	first      bool
 }
 
-func newHand(b *testing.B, binary tofu.Binary, defaults bool) *hand {
-	h := &hand{B: b, tofu: binary.Path, mirror: b.TempDir(), states: map[string][]byte{}}
+func newManual(b *testing.B, binary tofu.Binary, defaults bool) *manual {
+	h := &manual{B: b, tofu: binary.Path, mirror: b.TempDir(), states: map[string][]byte{}}
 	encryption := tofu.Encryption(strings.Repeat("passphrase", 3))
 	if defaults {
 		encryption["key_provider"] = map[string]any{"pbkdf2": map[string]any{"tenant": map[string]any{"passphrase": strings.Repeat("passphrase", 3)}}}
@@ -183,16 +185,16 @@ func newHand(b *testing.B, binary tofu.Binary, defaults bool) *hand {
 	if err := os.MkdirAll(at, 0o700); err != nil {
 		b.Fatal(err)
 	}
-	program := filepath.Join(at, "terraform-provider-talos_v0.0.1")
-	if built := filepath.Join(os.Getenv("FREEHOLD_BIN"), "terraform-provider-talos"); os.Getenv("FREEHOLD_BIN") != "" && os.Symlink(built, program) == nil {
-		if _, err := os.Stat(program); err == nil {
-			program = ""
+	executable := filepath.Join(at, "terraform-provider-talos_v0.0.1")
+	if built := filepath.Join(os.Getenv("FREEHOLD_BIN"), "terraform-provider-talos"); os.Getenv("FREEHOLD_BIN") != "" && os.Symlink(built, executable) == nil {
+		if _, err := os.Stat(executable); err == nil {
+			executable = ""
 		} else {
-			_ = os.Remove(program)
+			_ = os.Remove(executable)
 		}
 	}
-	if program != "" {
-		build := exec.Command("go", "build", "-trimpath", "-ldflags=-s -w", "-o", program, "freehold.dev/freehold/cmd/terraform-provider-talos")
+	if executable != "" {
+		build := exec.Command("go", "build", "-trimpath", "-ldflags=-s -w", "-o", executable, "freehold.dev/freehold/cmd/terraform-provider-talos")
 		if out, err := build.CombinedOutput(); err != nil {
 			b.Fatalf("build the provider: %v\n%s", err, out)
 		}
@@ -207,7 +209,7 @@ func newHand(b *testing.B, binary tofu.Binary, defaults bool) *hand {
 	return h
 }
 
-func (h *hand) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (h *manual) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -221,17 +223,17 @@ func (h *hand) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (h *hand) fresh(string) {
-	h.folder = h.TempDir()
+func (h *manual) fresh(string) {
+	h.dir = h.TempDir()
 	h.first = true
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.states = map[string][]byte{}
 }
 
-func (h *hand) apply(config []byte) {
+func (h *manual) apply(config []byte) {
 	h.Helper()
-	if err := os.WriteFile(filepath.Join(h.folder, "main.tf.json"), config, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(h.dir, "main.tf.json"), config, 0o600); err != nil {
 		h.Fatal(err)
 	}
 	if h.first {
@@ -241,10 +243,10 @@ func (h *hand) apply(config []byte) {
 	h.run("apply", "-input=false", "-auto-approve")
 }
 
-func (h *hand) run(args ...string) {
+func (h *manual) run(args ...string) {
 	h.Helper()
 	cmd := exec.Command(h.tofu, args...)
-	cmd.Dir = h.folder
+	cmd.Dir = h.dir
 	cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+filepath.Join(h.mirror, "rc"), "TF_ENCRYPTION="+h.encryption,
 		"TF_HTTP_ADDRESS="+h.url+"/s", "TF_HTTP_LOCK_ADDRESS="+h.url+"/lock", "TF_HTTP_UNLOCK_ADDRESS="+h.url+"/lock")
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -252,8 +254,8 @@ func (h *hand) run(args ...string) {
 	}
 }
 
-// plane is the apply service, as the server runs it.
-type plane struct {
+// managed uses the apply service.
+type managed struct {
 	*testing.B
 	service *apply.Service
 	store   store.Store
@@ -261,24 +263,24 @@ type plane struct {
 	tenant  *cloud.Tenant
 }
 
-func newPlane(b *testing.B, binary tofu.Binary) *plane {
-	p := &plane{B: b, ended: make(chan string, 10)}
-	folder := b.TempDir()
+func newManaged(b *testing.B, binary tofu.Binary) *managed {
+	p := &managed{B: b, ended: make(chan string, 10)}
+	dir := b.TempDir()
 	var err error
-	if p.store, err = sqlite.Open(b.Context(), filepath.Join(folder, "db"), sqlite.Options{Kinds: cloud.Kinds()}); err != nil {
+	if p.store, err = sqlite.Open(b.Context(), filepath.Join(dir, "db"), sqlite.Options{Kinds: cloud.Kinds()}); err != nil {
 		b.Fatal(err)
 	}
 	self, err := os.Executable()
 	if err != nil {
 		b.Fatal(err)
 	}
-	root, err := secrets.Open(b.Context(), p.store, filepath.Join(folder, "root.key"))
+	root, err := secrets.Open(b.Context(), p.store, filepath.Join(dir, "root.key"))
 	if err != nil {
 		b.Fatal(err)
 	}
 	p.service, err = apply.New(b.Context(), apply.Config{
-		Store: p.store, Folder: filepath.Join(folder, "tofu"), Root: root, Tofu: binary,
-		Self: []string{self, "tofu-run"}, Wake: func(t string) { p.ended <- t },
+		Store: p.store, Dir: filepath.Join(dir, "tofu"), Root: root, Tofu: binary,
+		Supervisor: []string{self, "tofu-run"}, Wake: func(t string) { p.ended <- t },
 	})
 	if err != nil {
 		b.Fatal(err)
@@ -290,7 +292,7 @@ func newPlane(b *testing.B, binary tofu.Binary) *plane {
 	return p
 }
 
-func (p *plane) fresh(name string) {
+func (p *managed) fresh(name string) {
 	p.tenant = &cloud.Tenant{}
 	p.tenant.Name = name
 	if err := p.store.Update(p.Context(), func(tx store.Tx) error { return cloud.Tenants.Create(tx, p.tenant) }); err != nil {
@@ -298,7 +300,7 @@ func (p *plane) fresh(name string) {
 	}
 }
 
-func (p *plane) apply(text []byte) {
+func (p *managed) apply(text []byte) {
 	p.Helper()
 	rec, err := p.service.Record(p.Context(), p.tenant.UID)
 	if err != nil {

@@ -1,5 +1,4 @@
-// Package hub measures the Hub plane with a fleet: a thousand simulated agents, each on a connection of its own, against
-// the server as it is shipped, all on one machine.
+// Package hub benchmarks the server binary with 1,000 simulated agents on the same machine.
 package hub
 
 import (
@@ -16,31 +15,31 @@ import (
 	"testing"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/test/fleet"
 )
 
-// nodes is how large the fleet is; fewer are for a first look.
 var nodes = flag.Int("nodes", 1000, "the number of simulated nodes")
 
 const (
 	streams = 10
-	// writers are the operators' requests at one time.
+	// writers is the number of concurrent operator requests.
 	writers = 64
-	// rounds of the measurement of one stream's latency.
-	rounds = 100
-	// patience bounds each wait: nothing is expected to take this long.
-	patience = 10 * time.Minute
-	// heartbeat is shorter than the real agent's, to see several.
+	// rounds is the number of latency samples.
+	rounds  = 100
+	timeout = 10 * time.Minute
+	// heartbeat is shorter than the real agent's, to keep the idle phase short.
 	heartbeat = 4 * time.Second
 )
 
-// binary is the server's: of $FREEHOLD_BIN, or built here.
+// binary is the path of the server, from $FREEHOLD_BIN or built on demand.
 var binary string
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(400) // the fleet shares the machine with what is measured, and should take little of it
+	debug.SetGCPercent(400) // reduces the load generator's CPU use; the server is unaffected
 	code, err := setUpAndRun(m)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -50,7 +49,7 @@ func TestMain(m *testing.M) {
 }
 
 func setUpAndRun(m *testing.M) (int, error) {
-	if os.Getenv("FREEHOLD_TOFU") == "" { // the server does not start without
+	if os.Getenv("FREEHOLD_TOFU") == "" { // required by the server
 		out, err := exec.Command("../../tools/need.sh", "tofu").Output()
 		if err != nil {
 			return 1, fmt.Errorf("find tofu: %w", err)
@@ -75,8 +74,7 @@ func setUpAndRun(m *testing.M) (int, error) {
 	return m.Run(), nil
 }
 
-// world is a server with a fleet, and those who write to it.
-type world struct {
+type fixture struct {
 	b         *testing.B
 	ctx       context.Context
 	server    *fleet.Server
@@ -85,85 +83,84 @@ type world struct {
 	configs   []string
 }
 
-func newWorld(b *testing.B, o fleet.Options) *world {
+func newFixture(b *testing.B, o fleet.Options) *fixture {
 	b.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	b.Cleanup(cancel)
-	w := &world{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
-	// The allowance of changes is each user's own.
-	w.operators = w.server.Operators(ctx, 4)
-	b.ReportMetric(w.server.ResidentMiB(), "idle-MiB")
-	w.fleet = fleet.New(b, w.server, w.operators, o)
+	fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
+	// Mutations are rate limited per user.
+	fx.operators = fx.server.Operators(ctx, 4)
+	b.ReportMetric(fx.server.ResidentMiB(), "idle-MiB")
+	fx.fleet = fleet.New(b, fx.server, fx.operators, o)
 	for i := range 2 {
-		content := client.ConfigContent{Engine: hub.EngineProcess, Content: fmt.Sprintf("command: sleep\nargs: [\"%d\"]\n", 1000+i)}
-		published, err := w.operators[0].PublishConfig(ctx, content, client.MutationOptions{})
+		content := hubv1.ConfigContent{Engine: hubv1.EngineProcess, Content: fmt.Sprintf("command: sleep\nargs: [\"%d\"]\n", 1000+i)}
+		published, err := fx.operators[0].PublishConfig(ctx, content, client.MutationOptions{})
 		if err != nil {
 			b.Fatal(err)
 		}
-		w.configs = append(w.configs, published.ConfigVersion)
+		fx.configs = append(fx.configs, published.ConfigVersion)
 	}
-	return w
+	return fx
 }
 
 func streamName(i int) string { return fmt.Sprintf("stream-%d", i) }
 
 // put declares one stream to run a config version.
-func (w *world) put(node, stream int, config string) error {
-	got, err := w.operators[node%len(w.operators)].SetDesiredState(w.ctx, fleet.Name(node), streamName(stream),
-		client.DesiredState{State: hub.Running, ConfigVersion: config}, client.MutationOptions{})
+func (fx *fixture) put(node, stream int, config string) error {
+	got, err := fx.operators[node%len(fx.operators)].SetDesiredState(fx.ctx, fleet.Name(node), streamName(stream),
+		hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: config}, client.MutationOptions{})
 	if err == nil {
-		w.fleet.Want(node, streamName(stream), got.Generation)
+		fx.fleet.Want(node, streamName(stream), got.Generation)
 	}
 	return err
 }
 
-// putAll declares every stream: the first of each node, then the second.
-func (w *world) putAll(config string) {
-	w.b.Helper()
-	if err := fleet.Each(*nodes*streams, writers, func(i int) error { return w.put(i%*nodes, i / *nodes, config) }); err != nil {
-		w.b.Fatal(err)
+// putAll updates every stream, round-robin across the nodes.
+func (fx *fixture) putAll(config string) {
+	fx.b.Helper()
+	if err := fleet.Each(*nodes*streams, writers, func(i int) error { return fx.put(i%*nodes, i / *nodes, config) }); err != nil {
+		fx.b.Fatal(err)
 	}
 }
 
-func (w *world) converge() {
-	w.b.Helper()
-	if err := w.fleet.Await(w.ctx, 0); err != nil {
-		w.b.Fatal(err, w.fleet.Faults())
+func (fx *fixture) converge() {
+	fx.b.Helper()
+	if err := fx.fleet.Await(fx.ctx, 0); err != nil {
+		fx.b.Fatal(err, fx.fleet.Faults())
 	}
 }
 
 // verify asks the server whether all streams are in sync.
-func (w *world) verify() {
-	w.b.Helper()
-	if faults := w.fleet.Faults(); len(faults) > 0 {
-		w.b.Error(faults)
+func (fx *fixture) verify() {
+	fx.b.Helper()
+	if faults := fx.fleet.Faults(); len(faults) > 0 {
+		fx.b.Error(faults)
 	}
 	var inSync atomic.Int64
 	err := fleet.Each(*nodes, writers, func(i int) error {
-		all, err := w.operators[0].Streams(w.ctx, fleet.Name(i))
+		all, err := fx.operators[0].Streams(fx.ctx, fleet.Name(i))
 		for _, s := range all {
-			if s.Convergence == hub.InSync {
+			if s.Convergence == hubv1.ConvergenceInSync {
 				inSync.Add(1)
 			}
 		}
 		return err
 	})
 	if err != nil || int(inSync.Load()) != *nodes*streams {
-		w.b.Errorf("%d streams are in sync, want %d: %v", inSync.Load(), *nodes*streams, err)
+		fx.b.Errorf("%d streams are in sync, want %d: %v", inSync.Load(), *nodes*streams, err)
 	}
 }
 
-// phase is what a part of the work took: time, and processor time of the server, for each stream.
+// phase is the wall time and server CPU time of one benchmark phase.
 type phase struct {
 	wall   time.Duration
 	server time.Duration
 }
 
-// measure does something to every stream.
-func (w *world) measure(do func()) phase {
-	cpu, began := w.server.CPU(), time.Now()
+func (fx *fixture) measure(do func()) phase {
+	cpu, began := fx.server.CPU(), time.Now()
 	do()
-	return phase{wall: time.Since(began), server: w.server.CPU() - cpu}
+	return phase{wall: time.Since(began), server: fx.server.CPU() - cpu}
 }
 
 func (p phase) report(b *testing.B, name string) {
@@ -171,131 +168,131 @@ func (p phase) report(b *testing.B, name string) {
 	b.ReportMetric(float64(p.server.Microseconds())/float64(*nodes*streams), name+"-server-cpu-µs")
 }
 
-// BenchmarkFleet measures a mass change of 10,000 streams on 1,000 connected nodes. converged: from the first write until the
-// last is in sync. dispatched: from when nodes that took no commands take them again, all writes being done; acknowledged: the
-// same with engines that need 20 ms to start, so that acknowledgements and results travel apart. Baseline: the writes
-// alone.
+// BenchmarkFleet changes 10,000 streams on 1,000 connected nodes. It measures these phases:
+//   - writes: the writes alone, as the baseline.
+//   - converged: from the first write until all streams are in sync.
+//   - dispatched: convergence of writes that were made while polling was paused.
+//   - acknowledged: the same with a 20 ms engine startup, which adds a report per command.
 func BenchmarkFleet(b *testing.B) {
 	for b.Loop() {
-		w := newWorld(b, fleet.Options{Nodes: *nodes, Heartbeat: heartbeat})
-		w.putAll(w.configs[0])
-		w.converge()
-		w.verify()
-		w.idle()
-		w.fleet.SetHeartbeat(hub.HeartbeatEvery)
-		b.ReportMetric(w.server.ResidentMiB(), "fleet-MiB")
+		fx := newFixture(b, fleet.Options{Nodes: *nodes, Heartbeat: heartbeat})
+		fx.putAll(fx.configs[0])
+		fx.converge()
+		fx.verify()
+		fx.idle()
+		fx.fleet.SetHeartbeat(agentv1.HeartbeatInterval)
+		b.ReportMetric(fx.server.ResidentMiB(), "fleet-MiB")
 
-		converged := w.measure(func() {
-			w.putAll(w.configs[1])
-			w.converge()
+		converged := fx.measure(func() {
+			fx.putAll(fx.configs[1])
+			fx.converge()
 		})
-		w.fleet.Hold()
-		writes := w.measure(func() { w.putAll(w.configs[0]) })
-		dispatched := w.measure(w.release)
-		w.fleet.SetStart(20 * time.Millisecond)
-		w.fleet.Hold()
-		w.putAll(w.configs[1])
-		acknowledged := w.measure(w.release)
-		w.verify()
+		fx.fleet.Hold()
+		writes := fx.measure(func() { fx.putAll(fx.configs[0]) })
+		dispatched := fx.measure(fx.release)
+		fx.fleet.SetStart(20 * time.Millisecond)
+		fx.fleet.Hold()
+		fx.putAll(fx.configs[1])
+		acknowledged := fx.measure(fx.release)
+		fx.verify()
 
 		writes.report(b, "writes")
 		converged.report(b, "converged")
 		dispatched.report(b, "dispatched")
 		acknowledged.report(b, "acknowledged")
 		b.ReportMetric(float64(writes.wall)/float64(converged.wall), "x-writes")
-		b.ReportMetric(w.server.ResidentMiB(), "loaded-MiB")
+		b.ReportMetric(fx.server.ResidentMiB(), "loaded-MiB")
 		b.ReportMetric(0, "ns/op")
-		w.end()
+		fx.stop()
 	}
 }
 
-func (w *world) release() {
-	w.fleet.Release()
-	w.converge()
+func (fx *fixture) release() {
+	fx.fleet.Release()
+	fx.converge()
 }
 
-// end stops the world, so that the next has the machine for itself.
-func (w *world) end() {
-	w.fleet.Stop()
-	w.server.Kill()
+// stop frees the machine for the next iteration.
+func (fx *fixture) stop() {
+	fx.fleet.Stop()
+	fx.server.Kill()
 }
 
-// idle lets every node beat three times and reports what that wrote: it should be nothing.
-func (w *world) idle() {
-	w.fleet.Traffic.Reset()
-	files, written := w.server.Footprint(), w.server.WrittenKiB()
+// idle measures the disk writes during three heartbeats, which should be zero.
+func (fx *fixture) idle() {
+	fx.fleet.Traffic.Reset()
+	files, written := fx.server.Footprint(), fx.server.WrittenKiB()
 	over := time.NewTimer(3*heartbeat + heartbeat/2)
 	defer over.Stop()
 	<-over.C
-	w.b.ReportMetric(w.server.WrittenKiB()-written, "idle-written-KiB")
+	fx.b.ReportMetric(fx.server.WrittenKiB()-written, "idle-written-KiB")
 	changed := 0.0
-	if w.server.Footprint() != files {
+	if fx.server.Footprint() != files {
 		changed = 1
 	}
-	w.b.ReportMetric(changed, "idle-store-changed")
-	w.b.ReportMetric(float64(w.fleet.Traffic.Total("reports"))/float64(*nodes), "idle-heartbeats/node")
+	fx.b.ReportMetric(changed, "idle-store-changed")
+	fx.b.ReportMetric(float64(fx.fleet.Traffic.Total("reports"))/float64(*nodes), "idle-heartbeats/node")
 }
 
-// BenchmarkRestart kills the server when half of 10,000 changes are accepted, every second of them a restart of a stream, and
-// starts it again: how long until all is in sync, and what the fleet that comes back asks of it. Baseline: the same
-// changes with nothing killed.
+// BenchmarkRestart kills and restarts the server halfway through 10,000 changes, half of them
+// restarts. It measures recovery time and request load against a run without the crash.
 func BenchmarkRestart(b *testing.B) {
 	for b.Loop() {
-		w := newWorld(b, fleet.Options{Nodes: *nodes, Start: 20 * time.Millisecond})
-		w.putAll(w.configs[0])
-		w.converge()
+		fx := newFixture(b, fleet.Options{Nodes: *nodes, Start: 20 * time.Millisecond})
+		fx.putAll(fx.configs[0])
+		fx.converge()
 		began := time.Now()
-		w.changeAll("undisturbed", nil)
-		w.converge()
+		fx.changeAll("undisturbed", nil)
+		fx.converge()
 		base := time.Since(began)
 
 		var accepted atomic.Int64
-		half, asked := make(chan struct{}), make(chan struct{})
+		half, done := make(chan struct{}), make(chan struct{})
 		began = time.Now()
 		go func() {
-			defer close(asked)
-			w.changeAll("disturbed", func() {
+			defer close(done)
+			fx.changeAll("disturbed", func() {
 				if accepted.Add(1) == int64(*nodes*streams/2) {
 					close(half)
 				}
 			})
 		}()
 		<-half
-		w.server.Kill()
-		w.fleet.Traffic.Reset()
+		fx.server.Kill()
+		fx.fleet.Traffic.Reset()
 		killed := time.Now()
-		w.server.Start()
+		fx.server.Start()
 		ready := time.Since(killed)
-		<-asked
-		w.converge()
+		<-done
+		fx.converge()
 		b.ReportMetric(ready.Seconds(), "ready-s")
 		b.ReportMetric(time.Since(killed).Seconds(), "in_sync-s")
 		b.ReportMetric(time.Since(began).Seconds()/base.Seconds(), "x-undisturbed")
-		b.ReportMetric(float64(w.fleet.Traffic.Peak()), "peak-requests/s")
-		b.ReportMetric(float64(w.fleet.Traffic.Total(""))/float64(*nodes), "requests/node")
-		b.ReportMetric(w.server.ResidentMiB(), "returned-MiB")
-		w.verify()
+		b.ReportMetric(float64(fx.fleet.Traffic.Peak()), "peak-requests/s")
+		b.ReportMetric(float64(fx.fleet.Traffic.Total(""))/float64(*nodes), "requests/node")
+		b.ReportMetric(fx.server.ResidentMiB(), "returned-MiB")
+		fx.verify()
 		b.ReportMetric(0, "ns/op")
-		w.end()
+		fx.stop()
 	}
 }
 
-// changeAll restarts every second stream and applies another version to the others. While the server is away it asks
-// again.
-func (w *world) changeAll(round string, accepted func()) {
+// changeAll restarts half of the streams and reconfigures the rest, retrying while the server is
+// down.
+func (fx *fixture) changeAll(round string, accepted func()) {
 	err := fleet.Each(*nodes*streams, writers, func(n int) error {
 		i, name := n%*nodes, streamName(n / *nodes)
-		h, o := w.operators[i%len(w.operators)], client.MutationOptions{IdempotencyKey: fmt.Sprint(round, n)}
+		h, o := fx.operators[i%len(fx.operators)], client.MutationOptions{IdempotencyKey: fmt.Sprint(round, n)}
 		for {
-			var got *client.StreamAccepted
+			var got *hubv1.StreamAccepted
 			var err error
 			if n%2 == 0 {
-				got, err = h.RestartStream(w.ctx, fleet.Name(i), name, "", o)
+				got, err = h.RestartStream(fx.ctx, fleet.Name(i), name, "", o)
 			} else {
-				got, err = h.SetDesiredState(w.ctx, fleet.Name(i), name, client.DesiredState{State: hub.Running, ConfigVersion: w.configs[1]}, o)
+				got, err = h.SetDesiredState(fx.ctx, fleet.Name(i), name, hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: fx.configs[1]}, o)
 			}
 			if err == nil {
-				w.fleet.Want(i, name, got.Generation)
+				fx.fleet.Want(i, name, got.Generation)
 				if accepted != nil {
 					accepted()
 				}
@@ -306,33 +303,33 @@ func (w *world) changeAll(round string, accepted func()) {
 			}
 			select {
 			case <-time.After(20 * time.Millisecond):
-			case <-w.ctx.Done():
+			case <-fx.ctx.Done():
 				return err
 			}
 		}
 	})
 	if err != nil {
-		w.b.Error(err)
+		fx.b.Error(err)
 	}
 }
 
-// BenchmarkLatency measures the time from a write to the event that says in_sync, for a connected node whose engine needs
-// no time. Baseline: the write alone.
+// BenchmarkLatency measures the time from a write to its in_sync event, with an engine that starts
+// instantly. The baseline is the write alone.
 func BenchmarkLatency(b *testing.B) {
 	for b.Loop() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
-		w := &world{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
-		w.operators = w.server.Operators(ctx, 1)
-		w.fleet = fleet.New(b, w.server, w.operators, fleet.Options{Nodes: 1})
-		published, err := w.operators[0].PublishConfig(ctx, client.ConfigContent{Engine: hub.EngineProcess, Content: "command: sleep\nargs: [\"1000\"]\n"}, client.MutationOptions{})
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
+		fx := &fixture{b: b, ctx: ctx, server: fleet.StartServer(b, binary)}
+		fx.operators = fx.server.Operators(ctx, 1)
+		fx.fleet = fleet.New(b, fx.server, fx.operators, fleet.Options{Nodes: 1})
+		published, err := fx.operators[0].PublishConfig(ctx, hubv1.ConfigContent{Engine: hubv1.EngineProcess, Content: "command: sleep\nargs: [\"1000\"]\n"}, client.MutationOptions{})
 		if err != nil {
 			b.Fatal(err)
 		}
-		w.configs = []string{published.ConfigVersion}
-		events := w.watch(fleet.Name(0))
+		fx.configs = []string{published.ConfigVersion}
+		events := fx.watch(fleet.Name(0))
 		var puts, syncs []time.Duration
 		for range rounds {
-			put, sync := w.round(events)
+			put, sync := fx.round(events)
 			puts, syncs = append(puts, put), append(syncs, sync)
 		}
 		put, sync := median(puts), median(syncs)
@@ -341,21 +338,21 @@ func BenchmarkLatency(b *testing.B) {
 		b.ReportMetric(ms(syncs[len(syncs)*99/100]), "in_sync-p99-ms")
 		b.ReportMetric(float64(sync)/float64(put), "x-write")
 		b.ReportMetric(0, "ns/op")
-		w.end()
+		fx.stop()
 		cancel()
 	}
 }
 
 // watch follows the streams of a node.
-func (w *world) watch(node string) <-chan client.Stream {
-	out := make(chan client.Stream, 1000)
+func (fx *fixture) watch(node string) <-chan hubv1.Stream {
+	out := make(chan hubv1.Stream, 1000)
 	go func() {
 		defer close(out)
-		for e, err := range w.operators[0].Watch(w.ctx, client.StreamWatch{Node: node}) {
+		for e, err := range fx.operators[0].Watch(fx.ctx, client.StreamWatch{Node: node}) {
 			if err != nil {
 				return
 			}
-			if e.Type != client.Bookmark {
+			if e.Type != meta.Bookmark {
 				out <- e.Object
 			}
 		}
@@ -364,20 +361,20 @@ func (w *world) watch(node string) <-chan client.Stream {
 }
 
 // round writes once and waits until the stream is in sync.
-func (w *world) round(events <-chan client.Stream) (put, sync time.Duration) {
+func (fx *fixture) round(events <-chan hubv1.Stream) (put, sync time.Duration) {
 	began := time.Now()
-	got, err := w.operators[0].SetDesiredState(w.ctx, fleet.Name(0), streamName(0),
-		client.DesiredState{State: hub.Running, ConfigVersion: w.configs[0]}, client.MutationOptions{})
+	got, err := fx.operators[0].SetDesiredState(fx.ctx, fleet.Name(0), streamName(0),
+		hubv1.DesiredState{State: hubv1.StateRunning, ConfigVersion: fx.configs[0]}, client.MutationOptions{})
 	if err != nil {
-		w.b.Fatal(err)
+		fx.b.Fatal(err)
 	}
 	put = time.Since(began)
 	for s := range events {
-		if s.Desired != nil && s.Desired.Generation == got.Generation && s.Convergence == hub.InSync {
+		if s.Desired != nil && s.Desired.Generation == got.Generation && s.Convergence == hubv1.ConvergenceInSync {
 			return put, time.Since(began)
 		}
 	}
-	w.b.Fatal("the watch has ended")
+	fx.b.Fatal("the watch has ended")
 	return 0, 0
 }
 

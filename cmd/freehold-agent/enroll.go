@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -12,27 +13,30 @@ import (
 	"freehold.dev/freehold/internal/agent"
 )
 
-// tokenVariable has the enrolment token where a flag would show it to every user of the machine.
-const tokenVariable = "FREEHOLD_ENROLMENT_TOKEN"
+// tokenVariable keeps the enrollment token off the command line, which other users can see.
+const (
+	tokenVariable       = "FREEHOLD_ENROLLMENT_TOKEN"
+	legacyTokenVariable = "FREEHOLD_ENROLMENT_TOKEN"
+)
 
 func enrollCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "enroll", Aliases: []string{"enrol"}, Short: "Make this machine a node of a server", Args: cobra.NoArgs,
-		Long: `Makes a key for this node and makes it known to the server, with a token that "freehold node register" printed. The token
-is good once; when the answer is lost, the same command may be repeated. A running agent of the same folder has to be
-stopped before.`,
+		Use: "enroll", Aliases: []string{"enrol"}, Short: "Enroll this machine as a node", Args: cobra.NoArgs,
+		Long: `Generate a key for this node and register it with the server, using the token printed by
+"freehold create node". The token is single-use, but the command can be retried if it fails.
+Stop any agent that uses the same data directory first.`,
 		Example: `  freehold-agent enroll --server https://hub.example.com:8080 --node node-a --token TOKEN
   echo "$TOKEN" | freehold-agent enroll --server https://hub.example.com:8080 --node node-a --token -`,
 		RunE: enroll,
 	}
 	dataFlag(cmd)
 	f := cmd.Flags()
-	f.String("server", "", "the base URL of the Freehold server")
-	f.String("node", "", "the node's id, as it was registered")
-	f.String("token", "", "the enrolment token; - reads it from the standard input; default: $"+tokenVariable)
-	f.String("certificate-authority", "", "a PEM file of the authorities that the server's certificate is checked against")
-	f.String("fingerprint", "", "the SHA-256 of the server's own certificate, instead of asking any authority")
-	f.StringToString("labels", nil, "labels of the node, as KEY=VALUE")
+	f.String("server", "", "base URL of the Freehold server")
+	f.String("node", "", "ID of the node")
+	f.String("token", "", "enrollment token, or - to read it from standard input; default: $"+tokenVariable)
+	f.String("certificate-authority", "", "PEM file of CAs to trust for the server certificate")
+	f.String("fingerprint", "", "SHA-256 fingerprint of the server certificate, to trust instead of a CA")
+	f.StringToString("labels", nil, "node labels, as KEY=VALUE")
 	return cmd
 }
 
@@ -43,7 +47,7 @@ func enroll(cmd *cobra.Command, _ []string) error {
 	}
 	f := cmd.Flags()
 	text := func(name string) string { value, _ := f.GetString(name); return value }
-	e := agent.Enrolment{
+	e := agent.Enrollment{
 		Server: text("server"), NodeID: text("node"), Token: text("token"),
 		CAFile: text("certificate-authority"), Fingerprint: text("fingerprint"),
 	}
@@ -52,9 +56,9 @@ func enroll(cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	if e.Server == "" || e.NodeID == "" {
-		return errors.New("--server and --node are needed: freehold node register prints the whole command")
+		return errors.New("--server and --node are required: freehold create node prints the full command")
 	}
-	id, err := agent.Enrol(cmd.Context(), c, e)
+	id, err := agent.Enroll(cmd.Context(), c, e)
 	if err != nil {
 		return err
 	}
@@ -65,7 +69,7 @@ func enroll(cmd *cobra.Command, _ []string) error {
 func readToken(given string, in io.Reader) (string, error) {
 	switch given {
 	case "":
-		given = os.Getenv(tokenVariable)
+		given = cmp.Or(os.Getenv(tokenVariable), os.Getenv(legacyTokenVariable))
 	case "-":
 		raw, err := io.ReadAll(io.LimitReader(in, 4<<10))
 		if err != nil {
@@ -74,7 +78,7 @@ func readToken(given string, in io.Reader) (string, error) {
 		given = string(raw)
 	}
 	if given = strings.TrimSpace(given); given == "" {
-		return "", errors.New("an enrolment token is needed: freehold node register makes one")
+		return "", errors.New("an enrollment token is required: get one with freehold create node")
 	}
 	return given, nil
 }

@@ -9,7 +9,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
-// superviseCommand is the process between the agent and a run's program.
+// superviseCommand runs the shim that supervises one stream.
 func superviseCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "supervise", Hidden: true, DisableFlagParsing: true,
@@ -17,7 +17,7 @@ func superviseCommand() *cobra.Command {
 	}
 }
 
-// streamHostCommand is the process that runs one pipeline.
+// streamHostCommand runs one Benthos pipeline.
 func streamHostCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "stream-host", Hidden: true, DisableFlagParsing: true,

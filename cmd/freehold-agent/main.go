@@ -1,5 +1,4 @@
-// Command freehold-agent keeps the streams of a node true: it dials the hub, takes over what is declared for the node,
-// and runs it, with the hub or without.
+// Command freehold-agent runs the streams that the hub assigns to a node.
 package main
 
 import (
@@ -32,7 +31,7 @@ func main() {
 
 func rootCommand() *cobra.Command {
 	root := &cobra.Command{
-		Use: "freehold-agent", Short: "Keeps the streams of a node true", Version: version,
+		Use: "freehold-agent", Short: "Run Freehold streams on this node", Version: version,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return fromEnvironment(cmd.Flags()) },
 	}
@@ -43,7 +42,7 @@ func rootCommand() *cobra.Command {
 
 const envPrefix = "FREEHOLD_AGENT_"
 
-// fromEnvironment takes what is not given as a flag from FREEHOLD_AGENT_<NAME>.
+// fromEnvironment sets unset flags from FREEHOLD_AGENT_<NAME>.
 func fromEnvironment(f *pflag.FlagSet) (err error) {
 	f.VisitAll(func(flag *pflag.Flag) {
 		name := envPrefix + strings.ToUpper(strings.ReplaceAll(flag.Name, "-", "_"))
@@ -57,10 +56,10 @@ func fromEnvironment(f *pflag.FlagSet) (err error) {
 }
 
 func dataFlag(cmd *cobra.Command) {
-	cmd.Flags().String("data", "/var/lib/freehold-agent", "the folder that holds everything of this node; it is as secret as the node's identity")
+	cmd.Flags().String("data", "/var/lib/freehold-agent", "data directory; contains the node's credentials")
 }
 
-// config is what each command needs to know of the agent.
+// config returns the agent configuration shared by all commands.
 func config(cmd *cobra.Command) (agent.Config, error) {
 	exe, err := os.Executable()
 	if err != nil {
@@ -77,8 +76,9 @@ func config(cmd *cobra.Command) (agent.Config, error) {
 func runCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "run", Short: "Run the agent", Args: cobra.NoArgs,
-		Long: `Runs the streams of this node until it is stopped by SIGINT or SIGTERM; they are drained then. The node has to be
-enrolled. What was accepted runs with the server gone, too, and after a reboot. Logs go to the standard error, as JSON.`,
+		Long: `Run the streams of an enrolled node. On SIGINT or SIGTERM, drain them and exit.
+Streams keep running while the server is unreachable and resume after a reboot.
+Logs are written to standard error as JSON.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c, err := config(cmd)
 			if err != nil {
@@ -94,7 +94,7 @@ enrolled. What was accepted runs with the server gone, too, and after a reboot. 
 		},
 	}
 	dataFlag(cmd)
-	cmd.Flags().String("log-level", "info", "debug, info, warn or error; the node-wide configuration may change it")
+	cmd.Flags().String("log-level", "info", "debug, info, warn or error; the node configuration overrides it")
 	return cmd
 }
 

@@ -15,23 +15,23 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
+func TestCrashLeavesNoOrphansOrDuplicates(t *testing.T) {
 	h, data := enrolled(t)
 	dir := t.TempDir()
-	h.Publish("cfg-1", hub.EngineProcess, content(t, dir))
+	h.Publish("cfg-1", hubv1.EngineProcess, content(t, dir))
 	generation := int64(1)
 	const kills = 12
 	for i := range kills {
 		before, boot := starts(dir), h.Boot()
 		p := startAgent(t, data)
 		if i == 0 {
-			h.Send("orders", generation, hub.Running, "cfg-1", "")
+			h.Send("orders", generation, hubv1.StateRunning, "cfg-1", "")
 		}
-		// It dies while it begins, when its stream runs, or while it restarts it.
+		// Kill the agent during startup, while the stream runs, or during a restart.
 		switch rand.IntN(4) {
 		case 0:
 			wait.Until(t, "the agent has opened its data", func() (int, bool) {
@@ -44,15 +44,15 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 				return n, n > before
 			})
 		case 2:
-			h.AwaitState("orders", hub.Running, generation)
+			h.AwaitState("orders", hubv1.StateRunning, generation)
 		case 3:
 			h.AwaitBoot(boot + 1)
 			generation++
-			h.Send("orders", generation, hub.Running, "cfg-1", fmt.Sprintf("act-%d", generation))
+			h.Send("orders", generation, hubv1.StateRunning, "cfg-1", fmt.Sprintf("act-%d", generation))
 		}
 		_ = p.end(t, unix.SIGKILL)
 		if rand.IntN(2) == 0 {
-			wait.Until(t, "the program has gone with its agent", func() (int, bool) {
+			wait.Until(t, "the program exits with its agent", func() (int, bool) {
 				pid := programPID(t, dir)
 				return pid, pid == 0
 			})
@@ -60,7 +60,7 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 	}
 	p := startAgent(t, data)
 	generation++
-	if a := h.AwaitAttempt(h.Send("orders", generation, hub.Running, "cfg-1", "")); a.State != hub.Succeeded {
+	if a := h.AwaitAttempt(h.Send("orders", generation, hubv1.StateRunning, "cfg-1", "")); a.State != hubv1.AttemptSucceeded {
 		t.Errorf("%+v", a)
 	}
 	wait.Until(t, "the program holds its lock", func() (int, bool) {
@@ -68,12 +68,12 @@ func TestAnAgentThatIsKilledLeavesNoOrphanAndStartsNothingTwice(t *testing.T) {
 		return pid, pid != 0
 	})
 	if clashes, err := os.ReadFile(filepath.Join(dir, "clashes")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("two programs of the stream met: %s %v", clashes, err)
+		t.Errorf("two runs overlapped: %s %v", clashes, err)
 	}
-	h.Send("orders", generation+1, hub.Stopped, "cfg-1", "")
-	h.AwaitState("orders", hub.Stopped, generation+1)
+	h.Send("orders", generation+1, hubv1.StateStopped, "cfg-1", "")
+	h.AwaitState("orders", hubv1.StateStopped, generation+1)
 	if programPID(t, dir) != 0 {
-		t.Error("a program runs that nobody wants")
+		t.Error("stopped stream is still running")
 	}
 	if err := p.end(t, unix.SIGTERM); err != nil {
 		t.Errorf("the agent ended with %v", err)
@@ -88,7 +88,7 @@ func starts(dir string) int {
 	return bytes.Count(raw, []byte("\n"))
 }
 
-// holder is the process that has the data open, or had it last.
+// holder returns the PID that last locked the database.
 func holder(data string) int {
 	raw, _ := os.ReadFile(filepath.Join(data, "agent.db.lock"))
 	pid, _ := strconv.Atoi(strings.TrimSpace(string(raw)))

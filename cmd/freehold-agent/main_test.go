@@ -18,23 +18,23 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/hubtest"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// The test's binary is the agent too, and the program that its streams run.
+// The test binary also acts as the agent and as a stream's program.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch {
 		case os.Args[1] == "program":
 			program(os.Args[2])
 			return
-		case os.Args[1] == "supervise": // there are many, and with os.Exit each would wait a second for races to be told
+		case os.Args[1] == "supervise": // syscall.Exit skips the race detector's one-second delay
 			syscall.Exit(supervise.Main())
 		case os.Args[1] == "stream-host":
 			syscall.Exit(benthos.Host())
@@ -56,7 +56,7 @@ func rootHas(name string) bool {
 	return false
 }
 
-// program is a stream that must not run twice: it holds a lock, and notes each start and each clash.
+// program holds a lock to detect overlapping runs, and records each start and overlap.
 func program(dir string) {
 	lock, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -101,7 +101,7 @@ func executable(t *testing.T) string {
 	return exe
 }
 
-// run runs a command of the agent to its end.
+// run runs a freehold-agent command and returns its output.
 func run(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
@@ -110,7 +110,6 @@ func run(t *testing.T, args ...string) (string, error) {
 	return string(out), err
 }
 
-// agentProcess is an agent that runs.
 type agentProcess struct {
 	*exec.Cmd
 	log  *bytes.Buffer
@@ -163,12 +162,12 @@ func content(t *testing.T, dir string) string {
 	return string(raw)
 }
 
-func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
+func TestRunProcessAndStatus(t *testing.T) {
 	h, data := enrolled(t)
 	dir := t.TempDir()
-	h.Publish("cfg-1", hub.EngineProcess, content(t, dir))
+	h.Publish("cfg-1", hubv1.EngineProcess, content(t, dir))
 	p := startAgent(t, data)
-	if a := h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", "")); a.State != hub.Succeeded {
+	if a := h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", "")); a.State != hubv1.AttemptSucceeded {
 		t.Fatalf("%+v", a)
 	}
 	h.Logs("orders", "the program runs")
@@ -189,21 +188,21 @@ func TestANodeRunsAProcessAndTellsItsStatus(t *testing.T) {
 	}
 }
 
-func TestAPipelineRunsAndIsLogged(t *testing.T) {
+func TestRunPipeline(t *testing.T) {
 	h, data := enrolled(t)
 	in, out := filepath.Join(t.TempDir(), "in.txt"), filepath.Join(t.TempDir(), "out.txt")
 	if err := os.WriteFile(in, []byte("one\ntwo\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	h.Publish("cfg-1", hub.EngineBenthos, fmt.Sprintf("input:\n  file: {paths: [%s], scanner: {lines: {}}}\noutput:\n  file: {path: %s, codec: lines}\n", in, out))
-	h.Publish("cfg-2", hub.EngineBenthos, "input:\n  nothing_like_it: {}\n")
+	h.Publish("cfg-1", hubv1.EngineBenthos, fmt.Sprintf("input:\n  file: {paths: [%s], scanner: {lines: {}}}\noutput:\n  file: {path: %s, codec: lines}\n", in, out))
+	h.Publish("cfg-2", hubv1.EngineBenthos, "input:\n  nothing_like_it: {}\n")
 	p := startAgent(t, data)
-	h.Send("copy", 1, hub.Running, "cfg-1", "")
-	h.AwaitStream("copy", "to finish", func(s agentapi.StreamReport) bool { return s.Error != nil && s.Error.Code == "finished" })
+	h.Send("copy", 1, hubv1.StateRunning, "cfg-1", "")
+	h.AwaitStream("copy", "to finish", func(s agentv1.StreamReport) bool { return s.Error != nil && s.Error.Code == "finished" })
 	if got, err := os.ReadFile(out); err != nil || string(got) != "one\ntwo\n" {
 		t.Errorf("%q %v", got, err)
 	}
-	if a := h.AwaitAttempt(h.Send("copy", 2, hub.Running, "cfg-2", "")); a.State != hub.AttemptFail || a.Failure.Class != hub.ConfigRejected {
+	if a := h.AwaitAttempt(h.Send("copy", 2, hubv1.StateRunning, "cfg-2", "")); a.State != hubv1.AttemptFailed || a.Failure.Class != hubv1.ClassConfigRejected {
 		t.Errorf("%+v", a)
 	}
 	if err := p.end(t, unix.SIGTERM); err != nil {
@@ -211,7 +210,7 @@ func TestAPipelineRunsAndIsLogged(t *testing.T) {
 	}
 }
 
-func TestTheTokenIsTakenFromWhereNobodySeesIt(t *testing.T) {
+func TestReadToken(t *testing.T) {
 	if got, err := readToken("-", strings.NewReader("token\n")); err != nil || got != "token" {
 		t.Errorf("%q %v", got, err)
 	}
@@ -221,7 +220,11 @@ func TestTheTokenIsTakenFromWhereNobodySeesIt(t *testing.T) {
 	}
 	t.Setenv(tokenVariable, "")
 	if _, err := readToken("", nil); err == nil {
-		t.Error("there is no token")
+		t.Error("readToken succeeded without a token")
+	}
+	t.Setenv(legacyTokenVariable, "legacy")
+	if got, err := readToken("", nil); err != nil || got != "legacy" {
+		t.Errorf("readToken = %q, %v", got, err)
 	}
 }
 

@@ -10,14 +10,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
-	"freehold.dev/freehold/internal/hub"
 )
 
 func statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "status", Short: "Show the node's streams and its connection to the server", Args: cobra.NoArgs,
-		Long: `Shows what the agent knows, from the agent when it runs, else from what it left in its data folder.`,
+		Long: `Show the status of the running agent, or the state in its data directory if it is stopped.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			data, _ := cmd.Flags().GetString("data")
 			s, err := agent.ReadStatus(cmd.Context(), data)
@@ -32,7 +32,7 @@ func statusCommand() *cobra.Command {
 			case "table":
 				return printStatus(cmd.OutOrStdout(), s)
 			default:
-				return fmt.Errorf("--output: %q is neither table nor json", output)
+				return fmt.Errorf("--output must be table or json, not %q", output)
 			}
 		},
 	}
@@ -51,9 +51,9 @@ func printStatus(out io.Writer, s *agent.Status) error {
 		line("PROBLEM\t%s", s.Problem)
 	}
 	line("")
-	line("STREAM\tSTATE\tWANTED\tGENERATION\tCONFIG\tRESTARTS\tPROBLEM")
+	line("STREAM\tSTATE\tDESIRED\tGENERATION\tCONFIG\tRESTARTS\tPROBLEM")
 	for _, st := range s.Streams {
-		if st.State == hub.Absent {
+		if st.State == hubv1.StateAbsent {
 			continue
 		}
 		line("%s\t%s\t%s\t%d\t%s\t%d\t%s", st.StreamID, st.State, st.Target.State, st.Generation, st.ConfigVersion, st.Restarts, describeError(st.Error))
@@ -80,7 +80,7 @@ func describeHub(s *agent.Status) string {
 	return fmt.Sprintf("%s, not connected since %s: %s (%s)", s.Hub.Server, s.Hub.Since.Format(time.RFC3339), s.Hub.Error, s.Hub.Code)
 }
 
-func describeError(f *hub.Failure) string {
+func describeError(f *hubv1.Failure) string {
 	if f == nil {
 		return ""
 	}

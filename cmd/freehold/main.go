@@ -1,5 +1,5 @@
-// Command freehold is the management plane and its client: one program, as the server, as a sandbox on one computer,
-// and on an operator's laptop.
+// Command freehold is the Freehold server and its command-line client. The server runs only on
+// Linux.
 package main
 
 import (
@@ -26,17 +26,16 @@ func main() {
 func rootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:     "freehold",
-		Short:   "A private cloud that its owner holds outright",
+		Short:   "Run and manage a self-hosted private cloud",
 		Version: version,
 	}
 	root.SetVersionTemplate("freehold {{.Version}}\n")
 	cli.Attach(root, cli.Options{Version: version})
-	for _, c := range []*cobra.Command{serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand()} {
+	for _, c := range serverCommands() {
 		c.GroupID = cli.GroupServer
 		root.AddCommand(c)
 	}
-	root.AddCommand(versionCommand(), tofuRunCommand())
-	root.AddCommand(agentCommands()...)
+	root.AddCommand(versionCommand())
 	return root
 }
 

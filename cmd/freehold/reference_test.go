@@ -1,6 +1,6 @@
 package main
 
-//go:generate go test . -run TestReferenceIsWhatTheCommandsSay -update
+//go:generate go test . -run TestCLIReferenceIsCurrent -update
 
 import (
 	"flag"
@@ -9,13 +9,14 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/cli"
+	"freehold.dev/freehold/internal/server/sandbox"
 )
 
-var update = flag.Bool("update", false, "write docs/reference/cli.md anew")
+var update = flag.Bool("update", false, "regenerate docs/reference/cli.md")
 
-func TestReferenceIsWhatTheCommandsSay(t *testing.T) {
+func TestCLIReferenceIsCurrent(t *testing.T) {
 	const path = "../../docs/reference/cli.md"
-	got := strings.ReplaceAll(cli.Reference(rootCommand()), devFolder(), "~/.local/share/freehold-dev")
+	got := strings.ReplaceAll(cli.Reference(rootCommand()), sandbox.DefaultDataDir(), "~/.local/share/freehold-dev")
 	if *update {
 		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
 			t.Fatal(err)
@@ -26,6 +27,6 @@ func TestReferenceIsWhatTheCommandsSay(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(want) != got {
-		t.Error("docs/reference/cli.md is not what the commands say: run go test ./cmd/freehold -run Reference -update")
+		t.Error("docs/reference/cli.md is out of date; run make generate")
 	}
 }

@@ -1,5 +1,5 @@
-// Command metald-launch is the first step of a virtual machine's process, as `metald vm-exec` is. It does the same in a
-// tenth of the time, because it is small: a start of QEMU should not take much longer than QEMU's own.
+// Command metald-launch sets up a VM's sandbox and then executes QEMU. It is equivalent to "metald
+// vm-exec", but starts about ten times faster because the binary is small.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Command metald keeps the virtual machines of a host true: what its controller declares is stored, made so with QEMU, and
-// kept so, with the controller or without. Its virtual machines outlive it.
+// Command metald runs the virtual machines of one host. It stores their desired state and
+// reconciles it with QEMU. VMs keep running when metald stops.
 package main
 
 import (
@@ -10,6 +10,10 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
+
+	"freehold.dev/freehold/internal/metal/daemon"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
+	"freehold.dev/freehold/internal/metal/network/mesh"
 )
 
 // version is set by the linker.
@@ -28,13 +32,23 @@ func main() {
 
 func rootCommand() *cobra.Command {
 	root := &cobra.Command{
-		Use: "metald", Short: "Keeps the virtual machines of a host true", Version: version,
+		Use: "metald", Short: "Run and manage the virtual machines of a host", Version: version,
 		SilenceErrors: true, SilenceUsage: true,
 	}
 	root.SetVersionTemplate("metald {{.Version}}\n")
 	root.AddCommand(serveCommand(), devCommand(), checkCommand(), vmCommand(), versionCommand())
-	root.AddCommand(hiddenCommands()...)
+	root.AddCommand(
+		hiddenCommand(daemon.VMExecCommand, func(args []string) int { return launcher.Main(args, os.Stderr) }),
+		hiddenCommand(daemon.MeshRunCommand, func(args []string) int { return mesh.Main(args, os.Stdout, os.Stderr) }),
+	)
 	return root
+}
+
+func hiddenCommand(name string, main func(args []string) int) *cobra.Command {
+	return &cobra.Command{
+		Use: name, Hidden: true, DisableFlagParsing: true,
+		Run: func(_ *cobra.Command, args []string) { os.Exit(main(args)) },
+	}
 }
 
 func versionCommand() *cobra.Command {

@@ -1,136 +1,116 @@
 package main
 
 import (
-	"crypto/sha256"
+	"context"
 	"fmt"
-	"path/filepath"
-	"strings"
-	"time"
+	"io"
+	"net"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/metal/daemon"
 )
+
+const defaultBaseDir = "/var/lib/freehold/metald"
 
 func serveCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
-		Short: "Keep this host's virtual machines true",
-		Long: `Serves the host's APIs over mutual TLS 1.3 and keeps its virtual machines as they are declared, until it is stopped by
-SIGINT or SIGTERM. The virtual machines go on: the next metald finds them. Logs go to the standard error, as JSON.
+		Short: "Run the host daemon",
+		Long: `Serve the host APIs over mutual TLS 1.3 and reconcile virtual machines until SIGINT or SIGTERM.
+Virtual machines keep running after metald exits, and it adopts them when it starts again.
+Logs are written to standard error as JSON.
 
-It needs root, QEMU, nftables, and the credentials of the host; "metald check" tells what is missing.`,
+metald requires root, QEMU, nftables and TLS credentials. Run "metald check" to verify them.`,
 		Example: `  metald serve --config /etc/freehold/metald.yaml`,
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			s, err := loadSettings(cmd)
-			if err != nil {
-				return err
-			}
-			began := time.Now()
-			return runHost(cmd.Context(), s, func(d *daemon) error {
-				d.started(cmd.Context(), began)
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "metald ready  atlas=%s  coordination=%s  base=%s\n", d.atlasAddress, d.coordinationAddress, s.BaseDir)
+		RunE: withConfig(func(ctx context.Context, cfg daemon.Config, out io.Writer) error {
+			return daemon.Run(ctx, cfg, func(atlas, coordination net.Addr) error {
+				_, err := fmt.Fprintf(out, "metald ready  atlas=%s  coordination=%s  base=%s\n", atlas, coordination, cfg.BaseDir)
 				return err
 			})
-		},
+		}),
 	}
 	serveFlags(cmd.Flags())
 	return cmd
 }
 
-// serveFlags are those of a host that is not a sandbox.
-func serveFlags(f *pflag.FlagSet) {
-	hostFlags(f)
-	f.String("base-dir", defaultBaseDir, "the folder that holds everything of this host's VMs")
-	f.String("listen", ":9000", "the address of the API for the region's controller")
-	f.String("coordination-listen", ":9001", "the address of the API for the region's other hosts")
-	f.String("stream-listen", ":9002", "the address that a migration's data comes to")
-	f.String("tls-cert", "", "a PEM file with this host's certificate")
-	f.String("tls-key", "", "a PEM file with its key")
-	f.String("tls-ca", "", "a PEM file with the region's authority")
-	f.String("atlas-name", "atlas", "the common name of the region's controller; no other is served")
-	f.Int("mesh-port", 51820, "the UDP port of the mesh between hosts")
-	f.String("name-prefix", "", "what the names of devices begin with, where one host runs several metalds: up to 8 of a-z0-9, the last a letter")
+func checkCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "check",
+		Short: "Check whether this host can run virtual machines",
+		Long: `Test each prerequisite and report "ok", "warn" (metald uses a fallback) or "fail" (VMs cannot run).
+The exit status is 1 if any check fails.`,
+		Args: cobra.NoArgs,
+		RunE: withConfig(daemon.Check),
+	}
+	serveFlags(cmd.Flags()) // check accepts the same configuration file as serve
+	return cmd
 }
 
 func devCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev",
-		Short: "Run a host to try things out, with certificates of its own",
-		Long: `Runs a host as "metald serve" does, without set-up: its authority, its certificate and that of a controller are made under
-DATA/pki (ca.crt, atlas.crt, atlas.key, node.crt, node.key), and it listens on loopback. One line on the standard output tells
-when it is ready.`,
+		Short: "Run a development host with generated certificates",
+		Long: `Run a host like "metald serve", but on loopback and without any setup. A CA, a host certificate and
+a client certificate are generated in DATA/pki (ca.crt, node.crt, node.key, atlas.crt, atlas.key).
+One line is printed to standard output when the host is ready.`,
 		Example: `  metald dev --data /tmp/metal
   curl --cacert /tmp/metal/pki/ca.crt --cert /tmp/metal/pki/atlas.crt --key /tmp/metal/pki/atlas.key https://127.0.0.1:9000/v1/vms`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			s, err := loadSettings(cmd)
-			if err != nil {
+		RunE: withConfig(func(ctx context.Context, cfg daemon.Config, out io.Writer) error {
+			if err := cfg.PrepareDev(); err != nil {
 				return err
 			}
-			if err := s.sandbox(); err != nil {
-				return err
-			}
-			began := time.Now()
-			return runHost(cmd.Context(), s, func(d *daemon) error {
-				d.started(cmd.Context(), began)
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "metald ready  api=https://%s  coordination=https://%s  pki=%s\n",
-					d.atlasAddress, d.coordinationAddress, s.pki())
+			return daemon.Run(ctx, cfg, func(atlas, coordination net.Addr) error {
+				_, err := fmt.Fprintf(out, "metald ready  api=https://%s  coordination=https://%s  pki=%s\n", atlas, coordination, cfg.PKIDir())
 				return err
 			})
-		},
+		}),
 	}
 	f := cmd.Flags()
-	hostFlags(f)
-	f.String("data", "", "the folder that holds everything (needed)")
-	f.String("listen", "127.0.0.1:9000", "the address of the API for the region's controller")
-	f.String("coordination-listen", "127.0.0.1:9001", "the address of the API for the region's other hosts")
-	f.String("stream-listen", "127.0.0.1:9002", "the address that a migration's data comes to")
-	f.Int("mesh-port", 51820, "the UDP port of the mesh between hosts")
-	f.String("name-prefix", "", "what the names of devices begin with (default: made from the folder's name)")
+	commonFlags(f, "127.0.0.1")
+	f.String("data", "", "data directory (required)")
+	f.String("name-prefix", "", "prefix for network device names (default: derived from --data)")
 	return cmd
 }
 
-func (s *settings) pki() string { return filepath.Join(s.BaseDir, "pki") }
-
-// sandbox completes the settings of "metald dev", and makes its certificates.
-func (s *settings) sandbox() error {
-	if s.Data == "" {
-		return fmt.Errorf("--data: a folder is needed")
+// withConfig calls run with the configuration. Flags take precedence over METALD_* environment
+// variables, which take precedence over the --config file.
+func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, _ []string) error {
+		var cfg daemon.Config
+		if err := settings.Load(cmd, "METALD_", &cfg); err != nil {
+			return err
+		}
+		cfg.Version = version
+		return run(cmd.Context(), cfg, cmd.OutOrStdout())
 	}
-	base, err := filepath.Abs(s.Data)
-	if err != nil {
-		return fmt.Errorf("--data: %w", err)
-	}
-	s.BaseDir, s.AtlasName = base, "atlas"
-	if s.NamePrefix == "" {
-		s.NamePrefix = prefixOf(base)
-	}
-	// Nothing is made of what will not start.
-	if err := s.check(); err != nil {
-		return err
-	}
-	if err := root(); err != nil {
-		return err
-	}
-	if err := s.makeBaseDir(); err != nil {
-		return err
-	}
-	s.TLSCert, s.TLSKey, s.TLSCA = filepath.Join(s.pki(), "node.crt"), filepath.Join(s.pki(), "node.key"), filepath.Join(s.pki(), "ca.crt")
-	return pki.Folder(s.pki(), time.Now(), map[string]pki.Subject{
-		"atlas": {Name: s.AtlasName, Role: pki.Atlas},
-		"node":  {Name: "dev", Role: pki.Node, Hosts: []string{"127.0.0.1", "::1", "localhost"}},
-	})
 }
 
-// prefixOf tells the devices of one sandbox from those of another.
-func prefixOf(folder string) string {
-	sum := sha256.Sum256([]byte(folder))
-	var b strings.Builder
-	for _, c := range sum[:5] {
-		b.WriteByte('a' + c%26)
-	}
-	return b.String()
+func serveFlags(f *pflag.FlagSet) {
+	commonFlags(f, "")
+	f.String("base-dir", defaultBaseDir, "directory for the database, disks, images and snapshots")
+	f.String("tls-cert", "", "PEM file with the host certificate")
+	f.String("tls-key", "", "PEM file with the host's private key")
+	f.String("tls-ca", "", "PEM file with the regional CA certificate")
+	f.String("atlas-name", "atlas", "required common name of the regional controller's client certificate")
+	f.String("name-prefix", "", "prefix for network device names, to run several daemons on one host: up to 8 characters of a-z and 0-9, ending with a letter")
+}
+
+func commonFlags(f *pflag.FlagSet, listenHost string) {
+	f.String("config", "", "YAML configuration file whose keys are flag names")
+	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
+	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
+	f.String("stream-listen", listenHost+":9002", "listen address for migration data (not used yet)")
+	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
+	f.String("uplink", "", "external network interface (default: the interface of the default route)")
+	f.Int64("memory-reserve-mib", 1024, "memory reserved for the host, in MiB")
+	f.Int64("storage-reserve-mib", 2048, "storage reserved for the host, in MiB")
+	f.Int64("storage-mib", 0, "storage limit for VMs and images, in MiB (default: everything but the reserve)")
+	f.Int64("max-vms", 500, "maximum number of VMs")
+	f.Int("vm-uid-base", 200000, "start of the UID range for VM processes")
+	f.String("log-level", "info", "log level: debug, info, warn or error")
 }

@@ -1,5 +1,5 @@
-// Command talosim runs simulated Talos machines: each on its own loopback address, with the Talos API on port 50000
-// and, on control planes, the Kubernetes API on port 6443.
+// Command talosim runs simulated Talos machines. Each has its own loopback address, with the Talos
+// API on port 50000 and, on control planes, the Kubernetes API on port 6443.
 package main
 
 import (
@@ -14,7 +14,6 @@ import (
 	"net/netip"
 	"os"
 	"os/signal"
-	"runtime/debug"
 	"strings"
 	"syscall"
 	"time"
@@ -32,7 +31,7 @@ func main() {
 type options struct {
 	machines  int
 	addresses string
-	folder    string
+	dir       string
 	timing    string
 	control   string
 	verbose   bool
@@ -41,26 +40,25 @@ type options struct {
 func run(args []string) error {
 	var o options
 	flags := flag.NewFlagSet("talosim", flag.ContinueOnError)
-	flags.IntVar(&o.machines, "machines", 3, "how many machines there are to be; more are kept if the folder has more")
-	flags.StringVar(&o.addresses, "addresses", "", "comma-separated 127.0.0.0/8 addresses of the machines (default: free ones at random)")
-	flags.StringVar(&o.folder, "folder", "", "folder that keeps the machines' disks over a restart (default: none)")
-	flags.StringVar(&o.timing, "timing", "demo", `how long things take: "demo" or "fast"`)
+	flags.IntVar(&o.machines, "machines", 3, "minimum number of machines, including those restored from --dir")
+	flags.StringVar(&o.addresses, "addresses", "", "comma-separated machine addresses in 127.0.0.0/8 (default: random free addresses)")
+	flags.StringVar(&o.dir, "dir", "", "directory for persistent machine state (default: in memory)")
+	flags.StringVar(&o.dir, "folder", "", "deprecated alias for --dir")
+	flags.StringVar(&o.timing, "timing", "demo", `simulation speed: "demo" or "fast"`)
 	flags.StringVar(&o.control, "control", "127.0.0.1:0", "loopback address of the HTTP control API")
-	flags.BoolVar(&o.verbose, "verbose", false, "log the life of the machines to standard error")
+	flags.BoolVar(&o.verbose, "verbose", false, "log power events to standard error")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
 	if flags.NArg() > 0 {
 		return fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	}
-	// Machines are many and mostly idle: less garbage is worth more than fewer collections.
-	debug.SetGCPercent(40)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	return serve(ctx, o)
 }
 
-// serve runs the machines until the context ends. It prints one line when they are there.
+// serve runs the machines until ctx is canceled. It prints one JSON line once they are created.
 func serve(ctx context.Context, o options) error {
 	timing, err := talosim.ParseTiming(o.timing)
 	if err != nil {
@@ -71,7 +69,7 @@ func serve(ctx context.Context, o options) error {
 		level = slog.LevelDebug
 	}
 	sim, err := talosim.New(talosim.Options{
-		Folder: o.folder, Timing: timing,
+		Dir: o.dir, Timing: timing,
 		Logger: slog.New(slog.NewJSONHandler(os.Stderr, &slog.HandlerOptions{Level: level})),
 	})
 	if err != nil {
@@ -100,7 +98,7 @@ func serve(ctx context.Context, o options) error {
 	}
 }
 
-// addMachines brings the simulation to the asked machines; those that the folder had are kept.
+// addMachines adds the requested machines that do not exist yet.
 func addMachines(sim *talosim.Sim, o options) error {
 	var addrs []netip.Addr
 	if o.addresses != "" {
@@ -132,7 +130,7 @@ func listenLoopback(ctx context.Context, address string) (net.Listener, error) {
 	}
 	if ip := l.Addr().(*net.TCPAddr).IP; !ip.IsLoopback() {
 		l.Close()
-		return nil, fmt.Errorf("--control: %s is not a loopback address, and the control API knows no users", ip)
+		return nil, fmt.Errorf("--control: %s is not a loopback address; the control API is unauthenticated", ip)
 	}
 	return l, nil
 }

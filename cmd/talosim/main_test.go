@@ -12,7 +12,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestMain runs the command itself when a test starts this binary as one.
+// TestMain runs main when a test re-executes this binary.
 func TestMain(m *testing.M) {
 	if os.Getenv("TALOSIM_TEST_MAIN") != "" {
 		main()
@@ -56,9 +56,9 @@ func stop(t *testing.T, cmd *exec.Cmd) {
 	}
 }
 
-func TestCommandKeepsItsMachinesAndStopsCleanly(t *testing.T) {
-	folder := t.TempDir()
-	cmd, first := start(t, "--machines", "2", "--timing", "fast", "--folder", folder)
+func TestRestartKeepsMachines(t *testing.T) {
+	dir := t.TempDir()
+	cmd, first := start(t, "--machines", "2", "--timing", "fast", "--dir", dir)
 	if len(first.Machines) != 2 {
 		t.Fatalf("ready: %+v", first)
 	}
@@ -78,7 +78,7 @@ func TestCommandKeepsItsMachinesAndStopsCleanly(t *testing.T) {
 		t.Errorf("list: %+v, %v", list, err)
 	}
 	stop(t, cmd)
-	cmd, second := start(t, "--machines", "3", "--timing", "fast", "--folder", folder)
+	cmd, second := start(t, "--machines", "3", "--timing", "fast", "--folder", dir)
 	if len(second.Machines) != 3 {
 		t.Fatalf("ready after a restart: %+v", second)
 	}
@@ -88,13 +88,13 @@ func TestCommandKeepsItsMachinesAndStopsCleanly(t *testing.T) {
 	}
 	for _, m := range first.Machines {
 		if !known[m] {
-			t.Errorf("machine %+v did not come back", m)
+			t.Errorf("machine %+v was not restored", m)
 		}
 	}
 	stop(t, cmd)
 }
 
-func TestBadFlagsAreRefused(t *testing.T) {
+func TestInvalidFlags(t *testing.T) {
 	for _, args := range [][]string{
 		{"--timing", "slow"}, {"--addresses", "10.0.0.1"}, {"--addresses", "x"}, {"--control", "0.0.0.0:0", "--machines", "0"}, {"stray"},
 	} {

@@ -1,4 +1,4 @@
-// Command terraform-provider-talos is the Talos provider as a program, for OpenTofu that is run by hand.
+// Command terraform-provider-talos is the Talos provider as a standalone OpenTofu plugin.
 package main
 
 import (
@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/providerserver"
 
-	"freehold.dev/freehold/internal/cloud/talos/provider"
+	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
 )
 
 // version is set by the linker.
@@ -19,7 +19,7 @@ func main() {
 		fmt.Fprintln(os.Stdout, "terraform-provider-talos", version)
 		return
 	}
-	err := providerserver.Serve(context.Background(), provider.New(version), providerserver.ServeOpts{Address: provider.Address, ProtocolVersion: 6})
+	err := providerserver.Serve(context.Background(), talosprovider.New(version), providerserver.ServeOpts{Address: talosprovider.Address, ProtocolVersion: 6})
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "terraform-provider-talos:", err)
 		os.Exit(1)

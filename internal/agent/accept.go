@@ -1,82 +1,70 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
+	"strings"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/retry"
 )
 
-// Accept takes commands over, durably, in one transaction; receivedAt is when they arrived. Those that cannot be taken
-// over are refused in the next report. A command that has expired is dropped: the hub knows that it did.
-func (c *Core) Accept(ctx context.Context, commands []agentapi.Command, receivedAt time.Time) error {
+// Accept durably records commands in one transaction. Rejected commands are reported as failed
+// attempts. Commands that have expired since receivedAt are dropped, because the hub expires them
+// too.
+func (c *Core) Accept(ctx context.Context, commands []agentv1.Command, receivedAt time.Time) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	b := batch{core: c, undo: map[*stream]stream{}, added: map[string]*stream{}}
 	for i := range commands {
 		cmd := &commands[i]
-		waited := c.config.Now().Sub(receivedAt)
-		if waited < 0 || waited >= time.Duration(cmd.ExpiresInMS)*time.Millisecond {
-			c.config.Logger.InfoContext(ctx, "a command has expired", "stream", cmd.StreamID, "attempt", cmd.AttemptID)
+		age := c.config.Now().Sub(receivedAt)
+		if age < 0 || age >= time.Duration(cmd.ExpiresInMS)*time.Millisecond {
+			c.config.Logger.InfoContext(ctx, "command expired", "stream", cmd.StreamID, "attempt", cmd.AttemptID)
 			continue
 		}
-		if why := b.consider(cmd); why != nil {
-			c.config.Logger.WarnContext(ctx, "a command was refused", "stream", cmd.StreamID, "attempt", cmd.AttemptID, "code", why.Code, "reason", why.Message)
-			c.reporting.refuse(cmd.AttemptID, why)
+		if cause := b.add(cmd); cause != nil {
+			c.config.Logger.WarnContext(ctx, "command rejected", "stream", cmd.StreamID, "attempt", cmd.AttemptID, "code", cause.Code, "reason", cause.Message)
+			c.reporting.reject(cmd.AttemptID, cause)
 		}
 	}
-	return b.store(ctx)
+	return b.commit(ctx)
 }
 
-// batch is commands that are taken over together.
+// batch is a set of commands that are accepted atomically.
 type batch struct {
-	core  *Core
-	taken []*agentapi.Command
-	// undo has the streams as they were; added those that are new.
+	core     *Core
+	accepted []*agentv1.Command
+	// undo holds the previous state of each changed stream, and added the new streams.
 	undo  map[*stream]stream
 	added map[string]*stream
 }
 
-func (b *batch) store(ctx context.Context) error {
-	var changed []*stream
-	for s := range b.undo {
-		changed = append(changed, s)
-	}
-	if err := b.core.saveThese(ctx, changed...); err != nil {
+func (b *batch) commit(ctx context.Context) error {
+	if err := b.core.saveStreams(ctx, slices.Collect(maps.Keys(b.undo))...); err != nil {
 		for s, before := range b.undo {
 			*s = before
 		}
-		for _, cmd := range b.taken {
-			b.core.reporting.refuse(cmd.AttemptID, storeFailure(err))
+		for _, cmd := range b.accepted {
+			b.core.reporting.reject(cmd.AttemptID, storeFailure(err))
 		}
-		return fmt.Errorf("take over %d commands: %w", len(b.taken), err)
+		return fmt.Errorf("accept %d commands: %w", len(b.accepted), err)
 	}
-	for _, s := range b.added {
-		b.core.add(s)
-	}
+	maps.Copy(b.core.streams, b.added)
 	return nil
 }
 
-// stream is the one of that name, which is made when there is none.
-func (b *batch) stream(id string) *stream {
-	s := b.core.streams[id]
-	if s == nil {
-		s = b.added[id]
+// add applies cmd to its stream's record, or returns the reason for rejecting it.
+func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
+	if cause := validateCommand(cmd); cause != nil {
+		return cause
 	}
-	if s == nil {
-		s = &stream{id: id, attemptsTold: map[string]hub.AttemptState{}}
-	}
-	return s
-}
-
-// consider takes a command into the record of its stream, or answers why not.
-func (b *batch) consider(cmd *agentapi.Command) *hub.Failure {
-	if why := invalid(cmd); why != nil {
-		return why
-	}
-	s := b.stream(cmd.StreamID)
+	s := cmp.Or(b.core.streams[cmd.StreamID], b.added[cmd.StreamID], &stream{id: cmd.StreamID})
 	if s.rec.knownAttempt(cmd.AttemptID) != nil {
 		if stored := s.saved.knownAttempt(cmd.AttemptID); stored != nil {
 			b.core.reporting.put(stored.report())
@@ -90,10 +78,10 @@ func (b *batch) consider(cmd *agentapi.Command) *hub.Failure {
 	known := &s.rec.Target
 	switch {
 	case target.Generation < known.Generation:
-		return failure(hub.Incompatible, "stale_generation",
-			fmt.Sprintf("the node has accepted generation %d, and does not go back to %d", known.Generation, target.Generation))
-	case target.Generation == known.Generation && !known.again(&target):
-		return failure(hub.Incompatible, "generation_conflict", fmt.Sprintf("the node has accepted generation %d with another content", known.Generation))
+		return failure(hubv1.ClassIncompatible, "stale_generation",
+			fmt.Sprintf("node has already accepted generation %d, which is newer than %d", known.Generation, target.Generation))
+	case target.Generation == known.Generation && !known.matches(&target):
+		return failure(hubv1.ClassIncompatible, "generation_conflict", fmt.Sprintf("node has already accepted generation %d with a different spec", known.Generation))
 	}
 	if _, before := b.undo[s]; !before {
 		b.undo[s] = s.copy()
@@ -101,23 +89,23 @@ func (b *batch) consider(cmd *agentapi.Command) *hub.Failure {
 	if known.Generation == 0 {
 		b.added[s.id] = s
 	}
-	s.tryAgain(b.core.config.Now().Add(b.core.timing.ReadyWithin))
+	s.retryNow(b.core.config.Now().Add(b.core.timing.ReadyWithin))
 	if target.Generation > known.Generation {
 		s.rec.Target = target
 		s.interruptActions()
 	}
 	s.rec.addAttempt(cmd.AttemptID, cmd.Generation)
 	s.dirty = true
-	b.taken = append(b.taken, cmd)
+	b.accepted = append(b.accepted, cmd)
 	return nil
 }
 
-// again tells whether o asks for t once more. One without the restart asks for what else there is to it.
-func (t *Target) again(o *Target) bool {
+// matches reports whether o is a redelivery of t. A redelivery may omit the restart action.
+func (t *Target) matches(o *Target) bool {
 	return t.State == o.State && t.sameVersion(o) && (o.ActionID == "" || o.ActionID == t.ActionID)
 }
 
-// copy is the stream as it is, to return to.
+// copy returns a snapshot of s for rollback.
 func (s *stream) copy() stream {
 	c := *s
 	c.rec = s.rec.clone()
@@ -128,76 +116,67 @@ func (s *stream) copy() stream {
 	return c
 }
 
-func invalid(cmd *agentapi.Command) *hub.Failure {
-	var why string
+func validateCommand(cmd *agentv1.Command) *hubv1.Failure {
+	var cause string
 	switch {
-	case cmd.StreamID != hub.NodeConfig && (!validStream.MatchString(cmd.StreamID) || len(cmd.StreamID) > 1 && cmd.StreamID[:2] == "__"):
-		why = fmt.Sprintf("%q is not the name of a stream", cmd.StreamID)
+	case cmd.StreamID != hubv1.NodeConfig && (!validStream.MatchString(cmd.StreamID) || strings.HasPrefix(cmd.StreamID, "__")):
+		cause = fmt.Sprintf("invalid stream ID %q", cmd.StreamID)
 	case cmd.Generation < 1:
-		why = fmt.Sprintf("%d is not a generation", cmd.Generation)
-	case cmd.State != hub.Running && cmd.State != hub.Stopped && cmd.State != hub.Absent:
-		why = fmt.Sprintf("%q is not a state that a stream can be asked to have", cmd.State)
-	case cmd.State == hub.Running && (cmd.ConfigVersion == "" || cmd.Digest == ""):
-		why = "a stream that is to run needs a config version with its digest"
+		cause = fmt.Sprintf("invalid generation %d", cmd.Generation)
+	case !cmd.State.ValidDesired():
+		cause = fmt.Sprintf("invalid desired state %q", cmd.State)
+	case cmd.State == hubv1.StateRunning && (cmd.ConfigVersion == "" || cmd.Digest == ""):
+		cause = "a running stream requires a config version and digest"
 	case cmd.AttemptID == "":
-		why = "it has no attempt id"
+		cause = "missing attempt ID"
 	default:
 		return nil
 	}
-	return failure(hub.Permanent, "invalid_command", "the hub's command is not understood: "+why)
+	return failure(hubv1.ClassPermanent, "invalid_command", "invalid command from the hub: "+cause)
 }
 
-// tryAgain gives a target that was given up, or waits, another chance at once. It has until the deadline to be ready.
-func (s *stream) tryAgain(deadline time.Time) {
-	s.rec.Failure, s.last, s.check = nil, nil, nil
-	s.forgive()
+// retryNow clears any failure and backoff, supersedes the open attempt and sets a new readiness
+// deadline.
+func (s *stream) retryNow(deadline time.Time) {
+	s.rec.Failure, s.lastFailure, s.check = nil, nil, nil
+	s.resetBackoff()
 	if s.run != nil && s.run.phase != ready {
 		s.run.deadline = deadline
 	}
-	s.closeAttempt(superseded())
+	s.closeAttempt(failure(hubv1.ClassTransient, "superseded", "superseded by a newer command"))
 }
 
-// forgive forgets that runs failed.
-func (s *stream) forgive() {
+func (s *stream) resetBackoff() {
 	s.failures, s.retryAt, s.halted, s.failing = 0, time.Time{}, false, Target{}
 }
 
-func superseded() *hub.Failure {
-	return failure(hub.Transient, "superseded", "a newer command took its place")
-}
-
-// closeAttempt ends the newest attempt when it is open: failed, or, without a failure, succeeded.
-func (s *stream) closeAttempt(why *hub.Failure) {
+// closeAttempt finishes the latest attempt if it is open. A nil cause means success.
+func (s *stream) closeAttempt(cause *hubv1.Failure) {
 	a := s.rec.attempt()
 	if !a.open() {
 		return
 	}
-	a.State, a.Failure = hub.Succeeded, cloneFailure(why)
-	if why != nil {
-		a.State = hub.AttemptFail
+	a.State, a.Failure = hubv1.AttemptSucceeded, cloneFailure(cause)
+	if cause != nil {
+		a.State = hubv1.AttemptFailed
 	}
 	s.dirty = true
 }
 
-// interruptActions gives up the restarts that nothing goes on for.
+// interruptActions marks begun restarts as interrupted unless they belong to the target or the
+// active run.
 func (s *stream) interruptActions() {
-	goes := ""
+	active := ""
 	if s.run != nil && s.run.phase != stopping {
-		goes = s.run.action
+		active = s.run.action
 	}
-	if s.rec.interruptActions(s.rec.Target.ActionID, goes) {
+	if s.rec.interruptActions(s.rec.Target.ActionID, active) {
 		s.dirty = true
 	}
 }
 
-// backoff is the delay after some failures, with up to a fifth of jitter.
-func (c *Core) backoff(failures int, least, most time.Duration) time.Duration {
-	d := least
-	for range failures {
-		if d *= 2; d >= most {
-			d = most
-			break
-		}
-	}
+// backoff returns the delay after the given number of earlier failures, less up to 20% jitter.
+func (c *Core) backoff(failures int, initial, maxDelay time.Duration) time.Duration {
+	d := retry.Delay(failures+1, initial, maxDelay)
 	return d - time.Duration(c.config.Rand()*float64(d)/5)
 }

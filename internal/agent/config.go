@@ -1,80 +1,77 @@
 package agent
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"path/filepath"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// Config of an agent. Data is required, and either the commands or Engines.
+// Config configures an agent. Data is required, as is either Engines or both commands.
 type Config struct {
-	// Data is the folder that holds everything: the database, secrets, logs. It is its owner's alone.
+	// Data is the private directory that holds the database, secrets and logs.
 	Data    string
 	Version string
 	Logger  *slog.Logger
-	// LogLevel, when given, follows the node-wide configuration.
+	// LogLevel, if set, is updated from the node configuration.
 	LogLevel *slog.LevelVar
-	// Enrolment is used when the data folder has no identity yet, or one that was made with another token.
-	Enrolment *Enrolment
-	// SuperviseCommand and HostCommand are the programs, with their first arguments, that are this agent's hidden
-	// sub-commands "supervise" and "stream-host".
+	// Enrollment is used unless the node is already enrolled with the same token.
+	Enrollment *Enrollment
+	// SuperviseCommand and HostCommand are the argv of the hidden "supervise" and "stream-host"
+	// subcommands.
 	SuperviseCommand, HostCommand []string
-	// Environment looks up variables with secrets; nil: there are none.
+	// Environment, if set, looks up secrets in environment variables.
 	Environment func(name string) (string, bool)
-	// BaseEnvironment is what streams may see of the agent's environment.
+	// BaseEnvironment is the environment inherited by streams.
 	BaseEnvironment []string
-	// Engines replace the ones that the program has.
-	Engines map[hub.Engine]engine.Engine
-	// Capabilities are told to the hub beside the names of the engines.
-	Capabilities []string
+	// Engines, if set, replaces the built-in engines.
+	Engines map[hubv1.Engine]engine.Engine
+	// capabilities is set by the engines method and advertised to the hub.
+	capabilities []string
 
 	Timing  Timing
 	Network Network
 }
 
-// Network is the timing of the connection to the hub. The zero value of a field takes the default.
+// Network holds the timing of the hub connection. Zero fields use the default in parentheses.
 type Network struct {
-	// Heartbeat is the time between reports when nothing changes (15 s).
+	// Heartbeat is the interval between reports when nothing changes (15s).
 	Heartbeat time.Duration
-	// Poll is how long one question for commands may wait (30 s).
+	// Poll is the duration of a long poll for commands (30s).
 	Poll time.Duration
-	// RetryMin and RetryMax bound the delay after a failed request (2 s, 30 s); it doubles, and is drawn at random from
-	// zero on, so that a thousand agents do not come back at one moment.
+	// RetryMin and RetryMax bound the backoff after a failed request (2s, 30s). Full jitter keeps a
+	// fleet from reconnecting all at once.
 	RetryMin, RetryMax time.Duration
-	// RefusedRetry is the delay after a refusal that only an operator can end (1 min).
-	RefusedRetry time.Duration
-	// Request bounds one request, beside what a poll waits (30 s).
+	// RejectedRetry is the delay after an error that requires operator action (1m).
+	RejectedRetry time.Duration
+	// Request is the request timeout, excluding the long poll (30s).
 	Request time.Duration
-	// Drain bounds the stop of all streams when the agent ends (30 s).
+	// Drain is how long streams have to stop when the agent shuts down (30s).
 	Drain time.Duration
 }
 
 func (n Network) withDefaults() Network {
-	def := func(d *time.Duration, v time.Duration) {
-		if *d == 0 {
-			*d = v
-		}
-	}
-	def(&n.Heartbeat, hub.HeartbeatEvery)
-	def(&n.Poll, 30*time.Second)
-	def(&n.RetryMin, 2*time.Second)
-	def(&n.RetryMax, 30*time.Second)
-	def(&n.RefusedRetry, time.Minute)
-	def(&n.Request, 30*time.Second)
-	def(&n.Drain, 30*time.Second)
+	n.Heartbeat = cmp.Or(n.Heartbeat, agentv1.HeartbeatInterval)
+	n.Poll = cmp.Or(n.Poll, 30*time.Second)
+	n.RetryMin = cmp.Or(n.RetryMin, 2*time.Second)
+	n.RetryMax = cmp.Or(n.RetryMax, 30*time.Second)
+	n.RejectedRetry = cmp.Or(n.RejectedRetry, time.Minute)
+	n.Request = cmp.Or(n.Request, 30*time.Second)
+	n.Drain = cmp.Or(n.Drain, 30*time.Second)
 	return n
 }
 
 func (c *Config) prepare() error {
 	if c.Data == "" {
-		return errors.New("the agent needs a data folder")
+		return errors.New("data directory is required")
 	}
 	if c.Engines == nil && (len(c.SuperviseCommand) == 0 || len(c.HostCommand) == 0) {
-		return errors.New("the agent needs the commands of its sub-processes")
+		return errors.New("supervise and stream-host commands are required")
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -87,5 +84,5 @@ func (c *Config) database() string { return filepath.Join(c.Data, "agent.db") }
 func (c *Config) secrets() string  { return filepath.Join(c.Data, "secrets") }
 func (c *Config) logs() string     { return filepath.Join(c.Data, "logs") }
 
-// socketName is in the data folder.
+// socketName is the status socket in the data directory.
 const socketName = "agent.sock"

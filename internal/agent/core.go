@@ -1,115 +1,118 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	mathrand "math/rand/v2"
 	"slices"
 	"strconv"
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Timing of the core. The zero value of a field takes the default.
+// Timing holds the delays used by Core. Zero fields use the default in parentheses.
 type Timing struct {
-	// RestartMin and RestartMax bound the delay before a stream that failed is started again (1 s, 1 min); it doubles
-	// with each failure, and starts afresh when a run was ready for StableAfter (1 min).
+	// RestartMin and RestartMax bound the backoff for restarting a failed stream (1s, 1m). It
+	// resets once a run has been ready for StableAfter (1m).
 	RestartMin, RestartMax, StableAfter time.Duration
-	// ReadyWithin is how long a start may take before its attempt fails (30 s). The run goes on.
+	// ReadyWithin is how long a run has to become ready before its attempt fails (30s). The run is
+	// not stopped.
 	ReadyWithin time.Duration
-	// FetchMin and FetchMax bound the delay before a content that could not be fetched is asked for again (1 s, 30 s).
+	// FetchMin and FetchMax bound the backoff for config downloads (1s, 30s).
 	FetchMin, FetchMax time.Duration
-	// StoreRetry is the delay before a write that the store refused is tried again (2 s).
+	// StoreRetry is the delay after a failed database write (2s).
 	StoreRetry time.Duration
 }
 
 func (t Timing) withDefaults() Timing {
-	def := func(d *time.Duration, v time.Duration) {
-		if *d == 0 {
-			*d = v
-		}
-	}
-	def(&t.RestartMin, time.Second)
-	def(&t.RestartMax, time.Minute)
-	def(&t.StableAfter, time.Minute)
-	def(&t.ReadyWithin, 30*time.Second)
-	def(&t.FetchMin, time.Second)
-	def(&t.FetchMax, 30*time.Second)
-	def(&t.StoreRetry, 2*time.Second)
+	t.RestartMin = cmp.Or(t.RestartMin, time.Second)
+	t.RestartMax = cmp.Or(t.RestartMax, time.Minute)
+	t.StableAfter = cmp.Or(t.StableAfter, time.Minute)
+	t.ReadyWithin = cmp.Or(t.ReadyWithin, 30*time.Second)
+	t.FetchMin = cmp.Or(t.FetchMin, time.Second)
+	t.FetchMax = cmp.Or(t.FetchMax, 30*time.Second)
+	t.StoreRetry = cmp.Or(t.StoreRetry, 2*time.Second)
 	return t
 }
 
-// CoreConfig of a [Core]. Store is required, opened with [Kinds].
+// CoreConfig configures a [Core]. Only Store is required; it must be opened with [Kinds].
 type CoreConfig struct {
 	Store  store.Store
 	Logger *slog.Logger
 	// Now is the node's monotonic clock.
 	Now func() time.Time
-	// Rand answers numbers in [0, 1), for jitter.
+	// Rand returns numbers in [0, 1) for jitter.
 	Rand func() float64
-	// NewID answers unique ids of runs and boots.
+	// NewID returns unique IDs for runs and boots.
 	NewID  func() string
 	Timing Timing
 }
 
-// Core is what the node knows and decides. It is safe for concurrent use, and calls nothing but the store.
+// Boot identifies one start of the agent. Seq increases with every start.
+type Boot struct {
+	ID  string
+	Seq int64
+}
+
+// Core is the agent's state machine. It is safe for concurrent use, and its only I/O is the store.
 type Core struct {
 	config CoreConfig
 	timing Timing
-	boot   hub.Boot
+	boot   Boot
 
 	mu        sync.Mutex
 	streams   map[string]*stream
-	order     []string
-	contents  map[contentKey]hub.Engine
+	contents  map[contentKey]hubv1.Engine
 	fetches   map[contentKey]*fetch
 	leftovers []string
-	cleaned   bool
-	// storeRetryAt is when the store is asked again after it refused a write.
+	// storeRetryAt is the earliest retry after a failed write.
 	storeRetryAt time.Time
 	storeErr     error
 	reporting    reporting
 }
 
-// stream is a record with what goes on around it.
+// stream is a stream's durable record and its in-memory state.
 type stream struct {
 	id string
-	// rec is the record as it should be stored, saved as it is.
+	// rec is the current record, and saved the last one written to the store.
 	rec, saved Record
 	dirty      bool
-	run        *running
+	run        *activeRun
 	check      *check
 	failures   int
 	retryAt    time.Time
 	halted     bool
-	// failing is what failures, retryAt and halted are about: another version is not held up by them.
+	// failing is the config to which failures, retryAt and halted apply. They do not delay other
+	// configs.
 	failing Target
-	// last is what went wrong last, until a run is ready.
-	last   *hub.Failure
-	starts int64
-	// told is what the hub has acknowledged.
-	told *agentapi.StreamReport
-	// attemptsTold are the stored attempts as they were put up for a report.
-	attemptsTold map[string]hub.AttemptState
+	// lastFailure is cleared when a run becomes ready.
+	lastFailure *hubv1.Failure
+	starts      int64
+	// acked is the last report that the hub acknowledged.
+	acked *agentv1.StreamReport
+	// queuedAttempts holds the state in which each attempt was last queued for reporting.
+	queuedAttempts map[string]hubv1.AttemptState
 }
 
-// check is a question to an engine about a content.
+// check is a pending or passed config validation.
 type check struct {
 	token  string
 	target Target
 	passed bool
 }
 
-// OpenCore begins a boot on what the store has: the boot counter is raised, and restarts that were begun and not
-// proven to be finished are interrupted.
+// OpenCore loads the stored state and starts a new boot. Restarts that the previous boot did not
+// complete are marked as interrupted.
 func OpenCore(ctx context.Context, config CoreConfig) (*Core, error) {
 	if config.Logger == nil {
 		config.Logger = slog.New(slog.DiscardHandler)
@@ -125,31 +128,29 @@ func OpenCore(ctx context.Context, config CoreConfig) (*Core, error) {
 	}
 	c := &Core{
 		config: config, timing: config.Timing.withDefaults(),
-		boot: hub.Boot{ID: config.NewID()},
+		boot: Boot{ID: config.NewID()},
 	}
-	if err := config.Store.Update(ctx, c.begin); err != nil {
-		return nil, fmt.Errorf("begin a boot: %w", err)
+	if err := config.Store.Update(ctx, c.load); err != nil {
+		return nil, fmt.Errorf("load agent state: %w", err)
 	}
 	c.reporting = newReporting(config.Now())
-	for _, id := range c.order {
+	for _, id := range c.streamIDs() {
 		s := c.streams[id]
 		c.leftovers = append(c.leftovers, s.rec.Runs...)
-		c.putUpAttempts(s)
+		c.queueAttempts(s)
 	}
-	c.cleaned = len(c.leftovers) == 0
 	return c, nil
 }
 
 func newID() string {
 	raw := make([]byte, 16)
-	_, _ = rand.Read(raw) // does not fail
+	_, _ = rand.Read(raw) // never fails
 	return hex.EncodeToString(raw)
 }
 
 const bootBlob = "agent/boot"
 
-// begin is the transaction that begins a boot.
-func (c *Core) begin(tx store.Tx) error {
+func (c *Core) load(tx store.Tx) error {
 	seq, err := nextBoot(tx)
 	if err != nil {
 		return err
@@ -159,22 +160,22 @@ func (c *Core) begin(tx store.Tx) error {
 		return err
 	}
 	c.fetches = map[contentKey]*fetch{}
-	c.streams, c.order = map[string]*stream{}, nil
+	c.streams = map[string]*stream{}
 	all, _, err := records.List(tx, store.Query{})
 	if err != nil {
 		return err
 	}
 	for _, r := range all {
-		if afterCrash(&r.Spec) {
+		if recoverRecord(&r.Spec) {
 			if err := records.Update(tx, r); err != nil {
 				return err
 			}
 		}
-		s := &stream{id: r.Name, rec: r.Spec, saved: r.Spec.clone(), attemptsTold: map[string]hub.AttemptState{}}
+		s := &stream{id: r.Name, rec: r.Spec, saved: r.Spec.clone(), queuedAttempts: map[string]hubv1.AttemptState{}}
 		for _, a := range s.saved.Attempts[:max(0, len(s.saved.Attempts)-1)] {
-			s.attemptsTold[a.ID] = a.State // another one followed: the hub has its answer
+			s.queuedAttempts[a.ID] = a.State // superseded, so the hub no longer needs the result
 		}
-		c.add(s)
+		c.streams[s.id] = s
 	}
 	return nil
 }
@@ -187,50 +188,46 @@ func nextBoot(tx store.Tx) (int64, error) {
 	seq := int64(0)
 	if err == nil {
 		if seq, err = strconv.ParseInt(string(raw), 10, 64); err != nil {
-			return 0, fmt.Errorf("the boot counter is damaged: %w", err)
+			return 0, fmt.Errorf("corrupt boot counter: %w", err)
 		}
 	}
 	seq++
 	return seq, tx.PutBlob(bootBlob, strconv.AppendInt(nil, seq, 10))
 }
 
-// afterCrash settles what the end of the agent left open.
-func afterCrash(r *Record) (changed bool) {
+// recoverRecord interrupts unfinished restarts and fails the attempt that was waiting for one.
+func recoverRecord(r *Record) (changed bool) {
 	changed = r.interruptActions()
 	if a := r.attempt(); a.open() && r.interrupted() {
-		a.State, a.Failure = hub.AttemptFail, interruptedFailure(r.Target.ActionID)
+		a.State, a.Failure = hubv1.AttemptFailed, interruptedFailure(r.Target.ActionID)
 		changed = true
 	}
 	return changed
 }
 
-// interrupted tells whether the target's restart was begun and is not proven to be finished.
+// interrupted reports whether the target's restart was interrupted.
 func (r *Record) interrupted() bool {
 	a := r.action(r.Target.ActionID)
 	return a != nil && a.State == ActionInterrupted
 }
 
-func interruptedFailure(action string) *hub.Failure {
-	return failure(hub.Permanent, "action_interrupted", "the restart "+action+" was begun and is not proven to be finished; it is not run again")
+func interruptedFailure(action string) *hubv1.Failure {
+	return failure(hubv1.ClassPermanent, "action_interrupted", "restart "+action+" was interrupted with an unknown outcome and will not be repeated")
 }
 
-func (c *Core) add(s *stream) {
-	c.streams[s.id] = s
-	at, _ := slices.BinarySearch(c.order, s.id)
-	c.order = slices.Insert(c.order, at, s.id)
-}
+func (c *Core) streamIDs() []string { return slices.Sorted(maps.Keys(c.streams)) }
 
-// Boot is the present run of the agent.
-func (c *Core) Boot() hub.Boot { return c.boot }
+// Boot returns the current boot.
+func (c *Core) Boot() Boot { return c.boot }
 
-// Leftovers are tokens of runs of earlier boots that may still have processes.
+// Leftovers returns the tokens of runs from earlier boots that may still have processes.
 func (c *Core) Leftovers() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.leftovers)
 }
 
-// Cleaned tells that the leftovers are gone. Nothing is started before.
+// Cleaned records that all leftover processes have exited. No run starts until then.
 func (c *Core) Cleaned(ctx context.Context) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -241,28 +238,28 @@ func (c *Core) Cleaned(ctx context.Context) error {
 			return old
 		})
 	}
-	c.leftovers, c.cleaned = nil, true
+	c.leftovers = nil
 	return c.save(ctx)
 }
 
-// save stores the records that changed. What could not be stored stays to be stored, and nothing is told of it.
+// save writes all dirty records. On failure they stay dirty and their attempts are not reported.
 func (c *Core) save(ctx context.Context) error {
 	var changed []*stream
-	for _, id := range c.order {
+	for _, id := range c.streamIDs() {
 		if s := c.streams[id]; s.dirty {
 			changed = append(changed, s)
 		}
 	}
-	return c.saveThese(ctx, changed...)
+	return c.saveStreams(ctx, changed...)
 }
 
-func (c *Core) saveThese(ctx context.Context, changed ...*stream) error {
+func (c *Core) saveStreams(ctx context.Context, changed ...*stream) error {
 	if len(changed) == 0 {
 		return nil
 	}
 	err := c.config.Store.Update(ctx, func(tx store.Tx) error {
 		for _, s := range changed {
-			if err := putRecord(tx, s.id, s.rec); err != nil {
+			if err := put(tx, records, s.id, s.rec); err != nil {
 				return err
 			}
 		}
@@ -270,29 +267,30 @@ func (c *Core) saveThese(ctx context.Context, changed ...*stream) error {
 	})
 	if err != nil {
 		c.storeRetryAt, c.storeErr = c.config.Now().Add(c.timing.StoreRetry), err
-		return fmt.Errorf("store what the node knows: %w", err)
+		return fmt.Errorf("save stream records: %w", err)
 	}
 	c.storeErr, c.storeRetryAt = nil, time.Time{}
 	for _, s := range changed {
 		s.saved, s.dirty = s.rec.clone(), false
-		c.putUpAttempts(s)
+		c.queueAttempts(s)
 	}
 	return nil
 }
 
-func putRecord(tx store.Tx, id string, rec Record) error {
-	r, err := records.Get(tx, id)
+// put creates or replaces the named object.
+func put[S any](tx store.Tx, kind store.Type[S, struct{}], name string, spec S) error {
+	r, err := kind.Get(tx, name)
 	if errors.Is(err, store.ErrNotFound) {
-		return records.Create(tx, &store.Resource[Record, struct{}]{Metadata: store.Metadata{Name: id}, Spec: rec})
+		return kind.Create(tx, &store.Resource[S, struct{}]{Metadata: store.Metadata{Name: name}, Spec: spec})
 	}
 	if err != nil {
 		return err
 	}
-	r.Spec = rec
-	return records.Update(tx, r)
+	r.Spec = spec
+	return kind.Update(tx, r)
 }
 
-// StoreError is why the store refused the last write, or nil.
+// StoreError returns the error of the last write, or nil if it succeeded.
 func (c *Core) StoreError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()

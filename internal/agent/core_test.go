@@ -7,12 +7,12 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func want(t *testing.T, w *world, stream string, state hub.State, generation int64, version, code string) {
+func want(t *testing.T, w *simulator, stream string, state hubv1.State, generation int64, version, code string) {
 	t.Helper()
 	got := w.state(stream)
 	gotCode := ""
@@ -25,7 +25,7 @@ func want(t *testing.T, w *world, stream string, state hub.State, generation int
 	}
 }
 
-func wantAttempt(t *testing.T, w *world, stream string, state hub.AttemptState, code string) {
+func wantAttempt(t *testing.T, w *simulator, stream string, state hubv1.AttemptState, code string) {
 	t.Helper()
 	a := w.attempt(stream)
 	got := ""
@@ -37,63 +37,63 @@ func wantAttempt(t *testing.T, w *world, stream string, state hub.AttemptState, 
 	}
 }
 
-func mustAccept(t *testing.T, w *world, commands ...agentapi.Command) {
+func mustAccept(t *testing.T, w *simulator, commands ...agentv1.Command) {
 	t.Helper()
 	if err := w.accept(commands...); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestAStreamRunsStopsAndIsForgottenButForItsGeneration(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestStreamLifecycle(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
-	wantAttempt(t, w, "orders", hub.Succeeded, "")
-	mustAccept(t, w, command("orders", 2, hub.Stopped, "cfg-1", ""))
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
+	wantAttempt(t, w, "orders", hubv1.AttemptSucceeded, "")
+	mustAccept(t, w, command("orders", 2, hubv1.StateStopped, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Stopped, 2, "cfg-1", "")
-	mustAccept(t, w, command("orders", 3, hub.Absent, "cfg-1", ""))
+	want(t, w, "orders", hubv1.StateStopped, 2, "cfg-1", "")
+	mustAccept(t, w, command("orders", 3, hubv1.StateAbsent, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Absent, 3, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateAbsent, 3, "cfg-1", "")
 	w.boot()
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Absent, 3, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateAbsent, 3, "cfg-1", "")
 	if len(w.runs) > 0 {
-		t.Fatalf("a forgotten stream runs: %+v", w.runs)
+		t.Fatalf("deleted stream is running: %+v", w.runs)
 	}
-	if r := w.report(false, true); !r.Full || len(r.Streams) != 1 || r.Streams[0].State != hub.Absent {
+	if r := w.report(false, true); !r.Full || len(r.Streams) != 1 || r.Streams[0].State != hubv1.StateAbsent {
 		t.Fatalf("the first report of a boot is %+v, want a full one with the tombstone", r)
 	}
 }
 
-func TestAnOlderGenerationIsRefusedAndSaidSo(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 5, hub.Running, "cfg-1", ""))
+func TestStaleGenerationIsRejected(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 5, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.report(false, true)
-	late := command("orders", 4, hub.Stopped, "cfg-1", "")
+	late := command("orders", 4, hubv1.StateStopped, "cfg-1", "")
 	mustAccept(t, w, late)
-	other := command("orders", 5, hub.Stopped, "cfg-1", "")
+	other := command("orders", 5, hubv1.StateStopped, "cfg-1", "")
 	other.AttemptID = "other"
 	mustAccept(t, w, other)
 	w.settle()
-	want(t, w, "orders", hub.Running, 5, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 5, "cfg-1", "")
 	codes := map[string]string{}
 	for _, a := range w.report(false, true).Attempts {
 		codes[a.AttemptID] = a.Failure.Code
 	}
 	if codes[late.AttemptID] != "stale_generation" || codes["other"] != "generation_conflict" {
-		t.Fatalf("refusals: %v", codes)
+		t.Fatalf("failure codes = %v", codes)
 	}
 }
 
-func TestAnExpiredCommandIsNotRun(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestExpiredCommand(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	received := w.now
 	w.now = w.now.Add(30 * time.Second)
-	if err := w.core.Accept(ctx, []agentapi.Command{command("orders", 1, hub.Running, "cfg-1", "")}, received); err != nil {
+	if err := w.core.Accept(ctx, []agentv1.Command{command("orders", 1, hubv1.StateRunning, "cfg-1", "")}, received); err != nil {
 		t.Fatal(err)
 	}
 	w.settle()
@@ -102,9 +102,9 @@ func TestAnExpiredCommandIsNotRun(t *testing.T) {
 	}
 }
 
-func TestARedeliveredAttemptAnswersItsResultAndChangesNothing(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	cmd := command("orders", 1, hub.Running, "cfg-1", "act")
+func TestRedeliveryIsIdempotent(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	cmd := command("orders", 1, hubv1.StateRunning, "cfg-1", "act")
 	mustAccept(t, w, cmd)
 	w.settle()
 	w.report(false, true)
@@ -116,79 +116,79 @@ func TestARedeliveredAttemptAnswersItsResultAndChangesNothing(t *testing.T) {
 	mustAccept(t, w, cmd)
 	w.settle()
 	if !slices.Equal(runs, w.tokens()) {
-		t.Fatalf("runs were %v and are %v", runs, w.tokens())
+		t.Fatalf("runs changed from %v to %v", runs, w.tokens())
 	}
-	if r := w.report(false, true); len(r.Attempts) != 1 || r.Attempts[0].State != hub.Succeeded {
+	if r := w.report(false, true); len(r.Attempts) != 1 || r.Attempts[0].State != hubv1.AttemptSucceeded {
 		t.Fatalf("attempts: %+v", r.Attempts)
 	}
 }
 
-func TestAChangeOfConfigDrainsTheOldRunBeforeTheNewOneStarts(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestConfigChangeDrainsOldRun(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-2", ""))
-	w.settle() // the world fails the test when two runs of a stream meet
-	want(t, w, "orders", hub.Running, 2, "cfg-2", "")
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-2", ""))
+	w.settle() // fails the test if two runs overlap
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
 	if len(w.runs) != 1 {
 		t.Fatalf("runs: %+v", w.runs)
 	}
 }
 
-func TestARejectedConfigLeavesTheOldRunGoing(t *testing.T) {
-	for _, how := range []string{"rejected", "rejected late"} {
-		t.Run(how, func(t *testing.T) {
-			w := newWorld(t, openTestStore(t))
-			mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestRejectedConfigKeepsOldRun(t *testing.T) {
+	for _, behavior := range []string{"rejected", "rejected late"} {
+		t.Run(behavior, func(t *testing.T) {
+			w := newSimulator(t, openTestStore(t))
+			mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 			w.settle()
 			runs := w.tokens()
-			w.engine["cfg-2"] = how
-			mustAccept(t, w, command("orders", 2, hub.Running, "cfg-2", ""))
+			w.engine["cfg-2"] = behavior
+			mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-2", ""))
 			w.settle()
-			want(t, w, "orders", hub.Running, 2, "cfg-1", "invalid_config")
-			wantAttempt(t, w, "orders", hub.AttemptFail, "invalid_config")
-			if how == "rejected" && !slices.Equal(runs, w.tokens()) {
-				t.Fatalf("the old run was touched: %v became %v", runs, w.tokens())
+			want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "invalid_config")
+			wantAttempt(t, w, "orders", hubv1.AttemptFailed, "invalid_config")
+			if behavior == "rejected" && !slices.Equal(runs, w.tokens()) {
+				t.Fatalf("runs changed from %v to %v", runs, w.tokens())
 			}
 			w.boot()
 			w.clean()
 			w.settle()
-			want(t, w, "orders", hub.Running, 2, "cfg-1", "invalid_config")
-			again := command("orders", 2, hub.Running, "cfg-2", "")
+			want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "invalid_config")
+			again := command("orders", 2, hubv1.StateRunning, "cfg-2", "")
 			again.AttemptID = "again"
 			w.engine["cfg-2"] = "ok"
 			mustAccept(t, w, again)
 			w.settle()
-			want(t, w, "orders", hub.Running, 2, "cfg-2", "")
-			wantAttempt(t, w, "orders", hub.Succeeded, "")
+			want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
+			wantAttempt(t, w, "orders", hubv1.AttemptSucceeded, "")
 		})
 	}
 }
 
-func TestTheOldRunGoesOnWhileTheNewConfigWaitsForItsSecret(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestMissingSecretKeepsOldRun(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.engine["cfg-2"] = "no secret"
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-2", ""))
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-2", ""))
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-1", "secret_missing")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "secret_missing")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "secret_missing")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "secret_missing")
 	w.engine["cfg-2"] = "ok"
 	_, wake := w.core.Effects(ctx)
 	if w.now = wake; wake.IsZero() {
-		t.Fatal("it is not asked again")
+		t.Fatal("no retry is scheduled")
 	}
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-2", "")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
 }
 
-func TestARestartIsDoneOnceAndProved(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestRestart(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	before := w.tokens()
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-1", "act"))
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", "act"))
 	w.settle()
 	if slices.Equal(before, w.tokens()) {
 		t.Fatal("nothing was restarted")
@@ -196,48 +196,48 @@ func TestARestartIsDoneOnceAndProved(t *testing.T) {
 	if got := w.state("orders"); !slices.Equal(got.CompletedActions, []string{"act"}) {
 		t.Fatalf("completed: %v", got.CompletedActions)
 	}
-	wantAttempt(t, w, "orders", hub.Succeeded, "")
+	wantAttempt(t, w, "orders", hubv1.AttemptSucceeded, "")
 }
 
-func TestARestartThatACrashInterruptedIsNotRunAgain(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestInterruptedRestartIsNotRepeated(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-1", "act"))
-	w.look() // the restart is recorded, and the old run is told to stop
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", "act"))
+	w.reconcile() // records the restart and stops the old run
 	w.boot()
 	w.clean()
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-1", "")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "action_interrupted")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "action_interrupted")
 	if got := w.state("orders"); len(got.CompletedActions) > 0 || !slices.Equal(got.InterruptedActions, []string{"act"}) {
 		t.Fatalf("completed %v, interrupted %v", got.CompletedActions, got.InterruptedActions)
 	}
 	runs := w.tokens()
-	again := command("orders", 2, hub.Running, "cfg-1", "act")
+	again := command("orders", 2, hubv1.StateRunning, "cfg-1", "act")
 	again.AttemptID = "again"
 	mustAccept(t, w, again)
 	w.settle()
-	wantAttempt(t, w, "orders", hub.AttemptFail, "action_interrupted")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "action_interrupted")
 	if !slices.Equal(runs, w.tokens()) {
-		t.Fatal("it was run again")
+		t.Fatal("restart was repeated")
 	}
 }
 
-func TestAStreamThatFailsIsTriedAgainWithAGrowingDelay(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestRestartBackoff(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-1"] = "fails"
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Failed, 1, "cfg-1", "exit_status")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "exit_status")
+	want(t, w, "orders", hubv1.StateFailed, 1, "cfg-1", "exit_status")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "exit_status")
 	var delays []time.Duration
 	for range 8 {
 		_, wake := w.core.Effects(ctx)
 		delays = append(delays, wake.Sub(w.now))
 		w.now = wake
 		w.settle()
-		want(t, w, "orders", hub.Failed, 1, "cfg-1", "exit_status")
+		want(t, w, "orders", hubv1.StateFailed, 1, "cfg-1", "exit_status")
 	}
 	wanted := []int{1, 2, 4, 8, 16, 32, 60, 60}
 	for i := range wanted {
@@ -248,71 +248,71 @@ func TestAStreamThatFailsIsTriedAgainWithAGrowingDelay(t *testing.T) {
 	w.engine["cfg-1"] = "ok"
 	w.now = w.now.Add(time.Minute)
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
 	w.now = w.now.Add(time.Minute)
 	w.engine["cfg-1"] = "fails"
 	w.settle()
 	if _, wake := w.core.Effects(ctx); wake.Sub(w.now) != time.Second {
-		t.Fatalf("after a stable run the delay is %v, want it to start afresh", wake.Sub(w.now))
+		t.Fatalf("delay after a stable run = %v, want 1s", wake.Sub(w.now))
 	}
 }
 
-func TestAStreamThatFailedForGoodWaitsForTheHubsWord(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestPermanentFailureWaitsForCommand(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.engine["cfg-1"] = "rejected late"
 	w.settle()
 	w.now = w.now.Add(time.Hour)
 	w.settle()
-	want(t, w, "orders", hub.Failed, 1, "cfg-1", "invalid_config")
+	want(t, w, "orders", hubv1.StateFailed, 1, "cfg-1", "invalid_config")
 	if w.core.starts() != 1 {
-		t.Fatalf("it was started %d times", w.core.starts())
+		t.Fatalf("starts = %d, want 1", w.core.starts())
 	}
-	again := command("orders", 1, hub.Running, "cfg-1", "")
+	again := command("orders", 1, hubv1.StateRunning, "cfg-1", "")
 	again.AttemptID, w.engine["cfg-1"] = "again", "ok"
 	mustAccept(t, w, again)
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
 }
 
-func TestAStreamThatFinishedIsNotRunAgainUnlessAsked(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestFinishedStreamStaysStopped(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-1"] = "finishes"
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Stopped, 1, "cfg-1", "finished")
+	want(t, w, "orders", hubv1.StateStopped, 1, "cfg-1", "finished")
 	w.boot()
 	w.clean()
 	w.settle()
-	again := command("orders", 1, hub.Running, "cfg-1", "")
+	again := command("orders", 1, hubv1.StateRunning, "cfg-1", "")
 	again.AttemptID = "again"
 	mustAccept(t, w, again)
 	w.settle()
-	want(t, w, "orders", hub.Stopped, 1, "cfg-1", "finished")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "finished")
+	want(t, w, "orders", hubv1.StateStopped, 1, "cfg-1", "finished")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "finished")
 	w.engine["cfg-1"] = "ok"
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-1", "act"))
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", "act"))
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-1", "")
-	wantAttempt(t, w, "orders", hub.Succeeded, "")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "")
+	wantAttempt(t, w, "orders", hubv1.AttemptSucceeded, "")
 }
 
-func TestAStartThatTakesTooLongFailsItsAttemptAndGoesOn(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestReadinessTimeout(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-1"] = "slow"
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
-	want(t, w, "orders", hub.Starting, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateStarting, 1, "cfg-1", "")
 	w.now = w.now.Add(30 * time.Second)
 	w.settle()
-	want(t, w, "orders", hub.Starting, 1, "cfg-1", "not_ready")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "not_ready")
+	want(t, w, "orders", hubv1.StateStarting, 1, "cfg-1", "not_ready")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "not_ready")
 	w.engine["cfg-1"] = "ok"
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
 	if w.core.starts() != 1 {
-		t.Fatalf("it was started %d times", w.core.starts())
+		t.Fatalf("starts = %d, want 1", w.core.starts())
 	}
 }
 
@@ -323,52 +323,52 @@ func (c *Core) starts() (n int64) {
 	return n
 }
 
-func TestANodeWithoutItsHubStartsWhatItHas(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestOfflineBootUsesCachedConfig(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.offline = true
-	mustAccept(t, w, command("orders", 2, hub.Running, "cfg-2", "")) // the hub went away before the content came
+	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-2", "")) // cfg-2 cannot be downloaded
 	w.boot()
 	w.clean()
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-1", "config_unavailable")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "config_unavailable")
 	w.offline = false
 	w.now = w.now.Add(time.Minute)
 	w.settle()
-	want(t, w, "orders", hub.Running, 2, "cfg-2", "")
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
 }
 
-func TestAFullDiskRefusesCommandsAndRecovers(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+func TestFullDiskRejectsCommands(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.report(false, true)
 	w.store.Full = true
-	if err := w.accept(command("orders", 2, hub.Stopped, "cfg-1", ""), command("new", 1, hub.Running, "cfg-1", "")); !errors.Is(err, store.ErrFull) {
+	if err := w.accept(command("orders", 2, hubv1.StateStopped, "cfg-1", ""), command("new", 1, hubv1.StateRunning, "cfg-1", "")); !errors.Is(err, store.ErrFull) {
 		t.Fatalf("accepted with a full disk: %v", err)
 	}
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
 	r := w.report(false, true)
-	if len(r.Attempts) != 2 || r.Attempts[0].Failure.Class != hub.Capacity || r.Attempts[1].Failure.Code != "disk_full" {
+	if len(r.Attempts) != 2 || r.Attempts[0].Failure.Class != hubv1.ClassCapacity || r.Attempts[1].Failure.Code != "disk_full" {
 		t.Fatalf("attempts: %+v", r.Attempts)
 	}
 	w.store.Full = false
-	again := command("orders", 2, hub.Stopped, "cfg-1", "")
+	again := command("orders", 2, hubv1.StateStopped, "cfg-1", "")
 	again.AttemptID = "again"
 	mustAccept(t, w, again)
 	w.settle()
-	want(t, w, "orders", hub.Stopped, 2, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateStopped, 2, "cfg-1", "")
 	if n := len(w.core.Streams()); n != 1 {
 		t.Fatalf("%d streams", n)
 	}
 }
 
-func TestAFullDiskStopsNoRunAndStartsNone(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestFullDiskBlocksStarts(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-1"] = "fails"
-	mustAccept(t, w, command("orders", 1, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.store.Full = true
 	w.engine["cfg-1"] = "ok"
@@ -377,41 +377,41 @@ func TestAFullDiskStopsNoRunAndStartsNone(t *testing.T) {
 	if len(w.runs) > 0 {
 		t.Fatal("a run was started that could not be recorded")
 	}
-	want(t, w, "orders", hub.Failed, 1, "cfg-1", "disk_full")
+	want(t, w, "orders", hubv1.StateFailed, 1, "cfg-1", "disk_full")
 	w.store.Full = false
 	w.now = w.now.Add(time.Minute)
 	w.settle()
-	want(t, w, "orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "orders", hubv1.StateRunning, 1, "cfg-1", "")
 }
 
-func TestAContentThatIsNotWhatItsDigestSaysIsRefused(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	cmd := command("orders", 1, hub.Running, "cfg-1", "")
-	cmd.Digest = digestOf("something else")
+func TestDigestMismatch(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	cmd := command("orders", 1, hubv1.StateRunning, "cfg-1", "")
+	cmd.Digest = hubv1.Digest("something else")
 	mustAccept(t, w, cmd)
 	w.settle()
-	want(t, w, "orders", hub.Failed, 1, "cfg-1", "digest_mismatch")
-	wantAttempt(t, w, "orders", hub.AttemptFail, "digest_mismatch")
+	want(t, w, "orders", hubv1.StateFailed, 1, "cfg-1", "digest_mismatch")
+	wantAttempt(t, w, "orders", hubv1.AttemptFailed, "digest_mismatch")
 }
 
-func TestACommandThatCannotBeMeantIsRefused(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	for _, bad := range []agentapi.Command{
-		command("../etc", 1, hub.Running, "cfg-1", ""), command(".x", 1, hub.Stopped, "", ""), command("__x", 1, hub.Stopped, "", ""),
-		command(strings.Repeat("a", 129), 1, hub.Stopped, "", ""), command("a", 0, hub.Stopped, "", ""),
-		command("a", 1, hub.Starting, "cfg-1", ""), command("a", 1, hub.Running, "", ""),
+func TestInvalidCommands(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	for _, bad := range []agentv1.Command{
+		command("../etc", 1, hubv1.StateRunning, "cfg-1", ""), command(".x", 1, hubv1.StateStopped, "", ""), command("__x", 1, hubv1.StateStopped, "", ""),
+		command(strings.Repeat("a", 129), 1, hubv1.StateStopped, "", ""), command("a", 0, hubv1.StateStopped, "", ""),
+		command("a", 1, hubv1.StateStarting, "cfg-1", ""), command("a", 1, hubv1.StateRunning, "", ""),
 	} {
 		mustAcceptNothing(t, w, bad)
 	}
 }
 
-func mustAcceptNothing(t *testing.T, w *world, cmd agentapi.Command) {
+func mustAcceptNothing(t *testing.T, w *simulator, cmd agentv1.Command) {
 	t.Helper()
-	if err := w.core.Accept(ctx, []agentapi.Command{cmd}, w.now); err != nil {
+	if err := w.core.Accept(ctx, []agentv1.Command{cmd}, w.now); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(w.core.Streams()); n > 0 {
-		t.Fatalf("%+v was taken over", cmd)
+		t.Fatalf("%+v was accepted", cmd)
 	}
 	r := w.report(false, true)
 	if len(r.Attempts) != 1 || r.Attempts[0].Failure.Code != "invalid_command" {
@@ -419,23 +419,23 @@ func mustAcceptNothing(t *testing.T, w *world, cmd agentapi.Command) {
 	}
 }
 
-func TestReportsTellEachChangeUntilItIsAnswered(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestReportsRepeatUntilAcknowledged(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	if !w.core.Dirty() {
-		t.Fatal("the first report of a boot is due at once")
+		t.Fatal("Dirty = false after boot")
 	}
 	w.report(false, true)
-	mustAccept(t, w, command("a", 1, hub.Running, "cfg-1", ""), command("b", 1, hub.Stopped, "", ""))
+	mustAccept(t, w, command("a", 1, hubv1.StateRunning, "cfg-1", ""), command("b", 1, hubv1.StateStopped, "", ""))
 	w.settle()
 	lost := w.report(false, false)
 	if lost.Full || len(lost.Streams) != 2 || len(lost.Attempts) != 2 {
 		t.Fatalf("report: %+v", lost)
 	}
 	if again := w.report(false, true); again.ReportSeq != lost.ReportSeq+1 || len(again.Streams) != 2 || len(again.Attempts) != 2 {
-		t.Fatalf("after a lost answer: %+v", again)
+		t.Fatalf("report after a lost response = %+v", again)
 	}
 	if w.core.Dirty() {
-		t.Fatal("there is nothing left to tell")
+		t.Fatal("Dirty = true after an acknowledged report")
 	}
 	if beat := w.report(true, true); len(beat.Streams) != 1 || beat.Streams[0].Metrics == nil || len(beat.Attempts) > 0 {
 		t.Fatalf("heartbeat: %+v", beat)
@@ -446,53 +446,53 @@ func TestReportsTellEachChangeUntilItIsAnswered(t *testing.T) {
 	}
 }
 
-func TestAHeartbeatRepeatsTheAcknowledgementsOfWhatGoesOn(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestHeartbeatIncludesOpenAttempts(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-1"] = "slow"
-	mustAccept(t, w, command("a", 1, hub.Running, "cfg-1", ""))
+	mustAccept(t, w, command("a", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	w.report(false, true)
 	for range 2 {
-		if r := w.report(true, true); len(r.Attempts) != 1 || r.Attempts[0].State != hub.Acknowledged {
+		if r := w.report(true, true); len(r.Attempts) != 1 || r.Attempts[0].State != hubv1.AttemptAcknowledged {
 			t.Fatalf("heartbeat: %+v", r.Attempts)
 		}
 	}
 }
 
-func TestAStaleReportIsGonePastUnlessANewerBootIsKnown(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
+func TestStaleReport(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
 	w.report(false, true)
 	seq := w.core.Boot().Seq
 	if w.core.Stale(seq, 41) {
-		t.Fatal("the hub knows this boot")
+		t.Fatal("Stale = true for the current boot")
 	}
 	if r := w.report(false, true); r.ReportSeq != 42 || !r.Full {
 		t.Fatalf("report: %+v", r)
 	}
 	if !w.core.Stale(seq+1, 1) {
-		t.Fatal("the hub knows a newer boot")
+		t.Fatal("Stale = false for a newer boot")
 	}
 }
 
-func TestTheNodesConfigurationIsAppliedBeforeStreamsStart(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	mustAccept(t, w, command("Orders", 1, hub.Running, "cfg-1", ""), command(hub.NodeConfig, 1, hub.Running, "cfg-2", ""))
+func TestNodeConfigIsAppliedFirst(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	mustAccept(t, w, command("Orders", 1, hubv1.StateRunning, "cfg-1", ""), command(hubv1.NodeConfig, 1, hubv1.StateRunning, "cfg-2", ""))
 	w.settle()
 	w.boot()
 	w.clean()
-	w.look()
-	if len(w.pending) != 1 || w.pending[0].Stream != hub.NodeConfig {
+	w.reconcile()
+	if len(w.pending) != 1 || w.pending[0].Stream != hubv1.NodeConfig {
 		t.Fatalf("first: %+v", w.pending)
 	}
 	w.settle()
-	want(t, w, "Orders", hub.Running, 1, "cfg-1", "")
+	want(t, w, "Orders", hubv1.StateRunning, 1, "cfg-1", "")
 }
 
-func TestContentsThatNothingNamesAreForgotten(t *testing.T) {
-	w := newWorld(t, openTestStore(t))
-	for i := range int64(spareContents + 20) {
+func TestConfigCacheEviction(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	for i := range int64(maxUnusedContents + 20) {
 		w.now = w.now.Add(time.Second)
-		mustAccept(t, w, command("a", i+1, hub.Running, "cfg-"+string(rune('a'+i%26))+string(rune('a'+i/26)), ""))
+		mustAccept(t, w, command("a", i+1, hubv1.StateRunning, "cfg-"+string(rune('a'+i%26))+string(rune('a'+i/26)), ""))
 		w.settle()
 	}
 	var kept int
@@ -503,7 +503,7 @@ func TestContentsThatNothingNamesAreForgotten(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if kept > spareContents+2 || kept != len(w.core.contents) {
-		t.Fatalf("%d contents are kept, %d known", kept, len(w.core.contents))
+	if kept > maxUnusedContents+2 || kept != len(w.core.contents) {
+		t.Fatalf("%d configs stored, %d indexed", kept, len(w.core.contents))
 	}
 }

@@ -3,101 +3,100 @@ package agent
 import (
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// runPhase is how far a run is.
 type runPhase string
 
 const (
-	// launching: the engine was asked to start it and did not answer.
+	// launching means that Engine.Start has not returned yet.
 	launching runPhase = "launching"
-	// starting: it goes, and is not ready.
+	// starting means that the run has started but is not ready.
 	starting runPhase = "starting"
 	ready    runPhase = "ready"
-	// stopping: the engine was asked to drain it.
+	// stopping means that the run is draining.
 	stopping runPhase = "stopping"
 )
 
-// running is a run of the present boot.
-type running struct {
+// activeRun is a run started by the current boot.
+type activeRun struct {
 	token  string
 	target Target
-	engine hub.Engine
-	// action is the restart that the run is for, or "".
+	engine hubv1.Engine
+	// action is the ID of the restart that this run carries out, if any.
 	action string
 	phase  runPhase
-	// deadline is when the attempt that waits for the run fails.
+	// deadline is when the open attempt fails if the run is not ready.
 	deadline time.Time
 	readyAt  time.Time
 }
 
-// stepKind is what a stream needs next.
+// stepKind is the next step for a stream.
 type stepKind int
 
 const (
 	stepNone stepKind = iota
-	// stepCheck: the engine is to look at the goal's content while the old run goes on.
+	// stepCheck validates the new config while the old run continues.
 	stepCheck
 	stepStart
-	// stepReplace drains a run that another follows, stepEnd one that none follows.
+	// stepReplace drains a run to make way for another. stepStop drains it with no successor.
 	stepReplace
-	stepEnd
-	// stepSettle: the goal is reached.
-	stepSettle
+	stepStop
+	// stepMarkApplied records that the goal is reached.
+	stepMarkApplied
 )
 
-// situation is all that decides what a stream needs.
-type situation struct {
+// decisionInput holds everything that determines a stream's next step.
+type decisionInput struct {
 	rec *Record
-	run *running
-	// goal is what to run, or to be, now; nil: nothing can be done.
+	run *activeRun
+	// goal is the target to work toward, or nil if none is usable.
 	goal *Target
-	// checked: the goal's engine would take its content.
+	// checked means that the goal's config passed validation.
 	checked bool
-	// halted: the last failure is not one to try again after.
+	// halted means that the last failure is not retryable.
 	halted bool
-	// retryAt is when the next start after a failed one is due.
+	// retryAt is the earliest next start after a failure.
 	retryAt time.Time
 	now     time.Time
 }
 
-// goal is what is wanted, when its content is here; until then what was reached before goes on.
+// goal returns the desired target or, until its config is cached, the last applied one.
 func goal(rec *Record, have func(*Target) bool) *Target {
-	want := rec.wanted()
+	want := rec.desired()
 	switch {
-	case want == nil || want.State != hub.Running || have(want):
+	case want == nil || want.State != hubv1.StateRunning || have(want):
 		return want
-	case rec.Applied != nil && rec.Applied.State == hub.Running && have(rec.Applied):
+	case rec.Applied != nil && rec.Applied.State == hubv1.StateRunning && have(rec.Applied):
 		return rec.Applied
 	}
 	return nil
 }
 
-func (s *situation) decide() stepKind {
+func (s *decisionInput) decide() stepKind {
 	if s.run != nil {
 		return s.decideRunning()
 	}
 	switch {
 	case s.goal == nil:
 		return stepNone
-	case s.goal.State != hub.Running:
-		return stepSettle
+	case s.goal.State != hubv1.StateRunning:
+		return stepMarkApplied
 	case s.rec.Finished == s.goal.Generation, s.halted, s.now.Before(s.retryAt):
 		return stepNone
 	}
 	return stepStart
 }
 
-func (s *situation) decideRunning() stepKind {
-	want := s.rec.wanted()
+func (s *decisionInput) decideRunning() stepKind {
+	want := s.rec.desired()
 	switch {
 	case s.run.phase == launching || s.run.phase == stopping:
 		return stepNone
-	case want == nil || want.State != hub.Running:
-		return stepEnd
+	case want == nil || want.State != hubv1.StateRunning:
+		return stepStop
 	case s.goal == nil:
-		return stepNone // it goes on until the content is here
+		return stepNone // keep running until the new config is downloaded
 	case !s.goal.sameVersion(&s.run.target) && !s.checked:
 		return stepCheck
 	case !s.goal.sameVersion(&s.run.target):
@@ -107,38 +106,33 @@ func (s *situation) decideRunning() stepKind {
 	case s.rec.actionDue():
 		return stepReplace
 	case s.run.phase == ready:
-		return stepSettle
+		return stepMarkApplied
 	}
 	return stepNone
 }
 
-// observed is the state to report.
-func observed(rec *Record, run *running, failures int) hub.State {
+// observed returns the state to report.
+func observed(rec *Record, run *activeRun, failures int) hubv1.State {
 	if run != nil {
 		switch {
 		case run.phase == stopping:
-			return hub.Stopping
+			return hubv1.StateStopping
 		case run.phase == ready:
-			return hub.Running
+			return hubv1.StateRunning
 		case failures > 0:
-			return hub.Failed // between its tries too: the state tells what an operator has to know
+			return hubv1.StateFailed // stay failed during retries instead of flapping
 		}
-		return hub.Starting
+		return hubv1.StateStarting
 	}
 	switch {
-	case rec.Failure != nil && (rec.Applied == nil || rec.Applied.State != hub.Running):
-		return hub.Failed
-	case rec.Failure == nil && rec.Target.State != hub.Running:
+	case rec.Failure != nil && (rec.Applied == nil || rec.Applied.State != hubv1.StateRunning):
+		return hubv1.StateFailed
+	case rec.Failure == nil && rec.Target.State != hubv1.StateRunning:
 		return rec.Target.State
 	case rec.finished():
-		return hub.Stopped
+		return hubv1.StateStopped
 	case failures > 0:
-		return hub.Failed
+		return hubv1.StateFailed
 	}
-	return hub.Starting
-}
-
-// hopeless tells whether trying the same again would fail again.
-func hopeless(c hub.Class) bool {
-	return c == hub.Permanent || c == hub.Incompatible || c == hub.ConfigRejected
+	return hubv1.StateStarting
 }

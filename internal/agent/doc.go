@@ -1,6 +1,7 @@
-// Package agent keeps the streams of one node true: it takes generations over from the hub, runs them with its
-// engines, and tells what is.
+// Package agent runs a node's streams. It accepts desired state from the hub, applies it through
+// engines and reports the observed state. Accepted streams keep running while the hub is
+// unreachable and resume after a reboot.
 //
-// [Core] is the node's local truth, a state machine on a store without goroutines. [Run] is the program around it: the
-// connection to the hub, the engines, the logs. What was accepted goes on with the hub gone, and after a reboot.
+// [Core] is the state machine and has no goroutines. [Run] connects it to the hub, the engines and
+// the stream logs.
 package agent

@@ -9,85 +9,83 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/secrets"
 	"freehold.dev/freehold/internal/agent/streamlog"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// driver does what the core asks for, and tells it what became of it.
+// driver executes the core's effects and reports their results back to it.
 type driver struct {
 	core    *Core
-	engines map[hub.Engine]engine.Engine
+	engines map[hubv1.Engine]engine.Engine
 	node    *nodeEngine
-	logs    *streamlog.Book
-	fetch   func(ctx context.Context, version string) (*agentapi.ConfigContent, *hub.Failure)
+	logs    *streamlog.Store
+	fetch   func(ctx context.Context, version string) (*agentv1.ConfigContent, *hubv1.Failure)
 	logger  *slog.Logger
-	// told is called when there may be something to report.
-	told func()
+	// notify is called when there may be something to report.
+	notify func()
 
-	kick chan struct{}
-	work sync.WaitGroup
+	wakeCh chan struct{}
+	wg     sync.WaitGroup
 
-	// mask hides secrets in what streams log, and in what is told of their failures.
-	mask secrets.Mask
+	// redactor removes secrets from stream logs and failure messages.
+	redactor secrets.Redactor
 
 	mu   sync.Mutex
 	runs map[string]*liveRun
-	// ending: the agent ends, and what ends with it is no news for the core.
-	ending bool
+	// draining is set at shutdown. Runs that exit afterward are not reported to the core.
+	draining bool
 }
 
-// liveRun is a run of an engine.
 type liveRun struct {
 	engine.Run
 	stream string
 }
 
 const (
-	startLimit = time.Minute
-	checkLimit = 30 * time.Second
-	// stopLimit is beyond what any content may ask for.
-	stopLimit = time.Hour + time.Minute
-	// cleanLimit bounds one try to end what is left of earlier runs.
-	cleanLimit = time.Minute
+	startTimeout = time.Minute
+	checkTimeout = 30 * time.Second
+	// stopTimeout exceeds the longest stop_timeout of a process stream.
+	stopTimeout = time.Hour + time.Minute
+	// cleanTimeout bounds one attempt to kill leftover processes.
+	cleanTimeout = time.Minute
 )
 
-// wake makes the driver look at the core.
+// wake triggers a reconcile.
 func (d *driver) wake() {
 	select {
-	case d.kick <- struct{}{}:
+	case d.wakeCh <- struct{}{}:
 	default:
 	}
-	d.told()
+	d.notify()
 }
 
-// run works until ctx ends. Runs go on after it; see [driver.drain].
+// run reconciles until ctx is canceled. It leaves streams running; see [driver.drain].
 func (d *driver) run(ctx context.Context) {
 	for {
 		effects, at := d.core.Effects(ctx)
-		d.forgetGone(ctx)
+		d.pruneLogs(ctx)
 		for _, e := range effects {
-			d.work.Go(func() { d.do(ctx, e) })
+			d.wg.Go(func() { d.do(ctx, e) })
 		}
-		d.told()
-		if d.rest(ctx, at); ctx.Err() != nil {
+		d.notify()
+		if waitUntil(ctx, at, d.wakeCh); ctx.Err() != nil {
 			return
 		}
 	}
 }
 
-// rest waits for an event, for the time (zero: none), or for the end.
-func (d *driver) rest(ctx context.Context, until time.Time) {
+// waitUntil blocks until the deadline passes, wake receives or ctx is done. A zero deadline never
+// passes.
+func waitUntil(ctx context.Context, deadline time.Time, wake <-chan struct{}) {
 	var due <-chan time.Time
-	if !until.IsZero() {
-		t := time.NewTimer(time.Until(until))
-		defer t.Stop()
-		due = t.C
+	if !deadline.IsZero() {
+		due = time.After(time.Until(deadline))
 	}
 	select {
-	case <-d.kick:
+	case <-wake:
 	case <-due:
 	case <-ctx.Done():
 	}
@@ -96,8 +94,8 @@ func (d *driver) rest(ctx context.Context, until time.Time) {
 func (d *driver) do(ctx context.Context, e Effect) {
 	switch e.Kind {
 	case EffectFetch:
-		content, why := d.fetch(ctx, e.ConfigVersion)
-		d.core.Fetched(ctx, e.ConfigVersion, e.Digest, content, why)
+		content, cause := d.fetch(ctx, e.ConfigVersion)
+		d.core.Fetched(ctx, e.ConfigVersion, e.Digest, content, cause)
 	case EffectCheck:
 		d.core.Checked(ctx, e.Stream, e.Token, d.check(ctx, e))
 	case EffectStart:
@@ -108,13 +106,13 @@ func (d *driver) do(ctx context.Context, e Effect) {
 	d.wake()
 }
 
-func (d *driver) engine(e Effect) (engine.Engine, *hub.Failure) {
+func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 	found := d.engines[e.Engine]
-	if (e.Engine == hub.EngineNode) != (e.Stream == hub.NodeConfig) {
-		return nil, failure(hub.ConfigRejected, "invalid_config", fmt.Sprintf("a config version of engine %q is not for %s", e.Engine, e.Stream))
+	if (e.Engine == hubv1.EngineNode) != (e.Stream == hubv1.NodeConfig) {
+		return nil, failure(hubv1.ClassConfigRejected, "invalid_config", fmt.Sprintf("a config for engine %q cannot be applied to %s", e.Engine, e.Stream))
 	}
 	if found == nil {
-		return nil, failure(hub.Incompatible, "engine_unknown", fmt.Sprintf("this agent has no engine %q: install a newer one", e.Engine))
+		return nil, failure(hubv1.ClassIncompatible, "engine_unknown", fmt.Sprintf("unsupported engine %q: upgrade the agent", e.Engine))
 	}
 	return found, nil
 }
@@ -122,80 +120,76 @@ func (d *driver) engine(e Effect) (engine.Engine, *hub.Failure) {
 func (d *driver) spec(e Effect) engine.Spec {
 	c := d.node.current.Load()
 	return engine.Spec{
-		Stream: e.Stream, Token: e.Token, Content: e.Content, Secret: d.mask.Over(d.node.secret), Limits: c.EngineLimits(),
-		Log: func(source, line string) { d.logs.Append(e.Stream, source, d.mask.Hide(line)) },
+		Stream: e.Stream, Token: e.Token, Content: e.Content, Secret: d.redactor.Track(d.node.secret), Limits: c.EngineLimits(),
+		Log: func(source, line string) { d.logs.Append(e.Stream, source, d.redactor.Redact(line)) },
 	}
 }
 
-// hide takes secrets out of a failure's message. It changes the failure.
-func (d *driver) hide(why *hub.Failure) *hub.Failure {
-	if why != nil {
-		why.Message = d.mask.Hide(why.Message)
+// redact removes secrets from the failure's message in place.
+func (d *driver) redact(cause *hubv1.Failure) *hubv1.Failure {
+	if cause != nil {
+		cause.Message = d.redactor.Redact(cause.Message)
 	}
-	return why
+	return cause
 }
 
-func (d *driver) say(e Effect, format string, args ...any) {
-	if e.Stream != hub.NodeConfig {
+func (d *driver) logf(e Effect, format string, args ...any) {
+	if e.Stream != hubv1.NodeConfig {
 		d.logs.Append(e.Stream, "agent", fmt.Sprintf(format, args...))
 	}
 }
 
-func (d *driver) check(ctx context.Context, e Effect) *hub.Failure {
-	eng, why := d.engine(e)
-	if why != nil {
-		return why
+func (d *driver) check(ctx context.Context, e Effect) *hubv1.Failure {
+	eng, cause := d.engine(e)
+	if cause != nil {
+		return cause
 	}
-	checker, can := eng.(engine.Checker)
-	if !can {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, checkLimit)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	if why = d.hide(failureOf(checker.Check(ctx, d.spec(e)))); why != nil {
-		d.say(e, "%s is refused: %s", e.ConfigVersion, why.Message)
+	if cause = d.redact(failureOf(eng.Check(ctx, d.spec(e)))); cause != nil {
+		d.logf(e, "config %s rejected: %s", e.ConfigVersion, cause.Message)
 	}
-	return why
+	return cause
 }
 
 func (d *driver) start(ctx context.Context, e Effect) {
-	eng, why := d.engine(e)
-	if why != nil {
-		d.core.Started(ctx, e.Stream, e.Token, why)
+	eng, cause := d.engine(e)
+	if cause != nil {
+		d.core.Started(ctx, e.Stream, e.Token, cause)
 		return
 	}
-	d.say(e, "starting generation %d with %s", e.Generation, e.ConfigVersion)
-	limited, cancel := context.WithTimeout(ctx, startLimit)
-	run, err := eng.Start(limited, d.spec(e))
+	d.logf(e, "starting generation %d with %s", e.Generation, e.ConfigVersion)
+	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
+	run, err := eng.Start(timeoutCtx, d.spec(e))
 	cancel()
 	if err != nil {
-		why := d.hide(failureOf(err))
-		d.say(e, "cannot start: %s", why.Message)
-		d.core.Started(ctx, e.Stream, e.Token, why)
+		cause := d.redact(failureOf(err))
+		d.logf(e, "failed to start: %s", cause.Message)
+		d.core.Started(ctx, e.Stream, e.Token, cause)
 		return
 	}
 	if !d.add(e, run) {
-		_ = run.Stop(ctx) // the agent is ending: ctx has ended, and there is no grace
+		_ = run.Stop(ctx) // ctx is already canceled, so this kills the run
 		return
 	}
 	d.core.Started(ctx, e.Stream, e.Token, nil)
-	d.work.Go(func() { d.watch(ctx, e, run) })
+	d.wg.Go(func() { d.watch(ctx, e, run) })
 }
 
 func (d *driver) add(e Effect, run engine.Run) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !d.ending {
+	if !d.draining {
 		d.runs[e.Token] = &liveRun{run, e.Stream}
 	}
-	return !d.ending
+	return !d.draining
 }
 
-// watch tells the core how a run goes. It ends with the run.
+// watch reports the run's readiness and exit to the core.
 func (d *driver) watch(ctx context.Context, e Effect, run engine.Run) {
 	select {
 	case <-run.Ready():
-		d.say(e, "running")
+		d.logf(e, "running")
 		d.core.Ready(ctx, e.Stream, e.Token)
 		d.wake()
 	case <-run.Done():
@@ -203,29 +197,29 @@ func (d *driver) watch(ctx context.Context, e Effect, run engine.Run) {
 	<-run.Done()
 	d.mu.Lock()
 	delete(d.runs, e.Token)
-	ending := d.ending
+	draining := d.draining
 	d.mu.Unlock()
-	if ending {
+	if draining {
 		return
 	}
-	why := d.hide(cloneFailure(run.Err()))
-	if why != nil {
-		d.say(e, "ended: %s", why.Message)
+	cause := d.redact(cloneFailure(run.Err()))
+	if cause != nil {
+		d.logf(e, "exited: %s", cause.Message)
 	} else {
-		d.say(e, "ended")
+		d.logf(e, "exited")
 	}
-	d.core.Ended(ctx, e.Stream, e.Token, why)
+	d.core.Ended(ctx, e.Stream, e.Token, cause)
 	d.wake()
 }
 
-// forgetGone removes the logs of streams that were told to be absent and have no run any more.
-func (d *driver) forgetGone(ctx context.Context) {
+// pruneLogs removes the logs of deleted streams that have stopped.
+func (d *driver) pruneLogs(ctx context.Context) {
 	for _, stream := range d.logs.Streams() {
 		if d.core.Known(stream) || d.live(stream) {
 			continue
 		}
-		if err := d.logs.Forget(stream); err != nil {
-			d.logger.WarnContext(ctx, "cannot remove the log of a stream that is gone", "stream", stream, "error", err)
+		if err := d.logs.Remove(stream); err != nil {
+			d.logger.WarnContext(ctx, "failed to remove the log of a deleted stream", "stream", stream, "error", err)
 		}
 	}
 }
@@ -246,35 +240,36 @@ func (d *driver) stop(ctx context.Context, e Effect) {
 	run := d.runs[e.Token]
 	d.mu.Unlock()
 	if run == nil {
-		return // it has ended by itself, which is being told
+		return // already exited; watch reports it
 	}
-	if e.Engine == hub.EngineNode && e.Final {
+	if e.Engine == hubv1.EngineNode && e.Final {
 		d.node.reset()
 	}
-	d.say(e, "stopping")
-	limited, cancel := context.WithTimeout(ctx, stopLimit)
+	d.logf(e, "stopping")
+	timeoutCtx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
-	if err := run.Stop(limited); err != nil && ctx.Err() == nil {
-		d.logger.WarnContext(ctx, "a stream was stopped by force", "stream", e.Stream, "error", err)
-		d.say(e, "stopped by force: %v", err)
+	if err := run.Stop(timeoutCtx); err != nil && ctx.Err() == nil {
+		d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", e.Stream, "error", err)
+		d.logf(e, "did not stop cleanly: %v", err)
 	}
 }
 
-// clean ends what is left of the runs of earlier boots. It tries until it is done: nothing may run twice.
+// clean kills processes from earlier boots. It retries until it succeeds, so that no stream runs
+// twice.
 func (d *driver) clean(ctx context.Context, retry time.Duration) {
 	for {
 		err := d.cleanOnce(ctx)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
-		d.logger.ErrorContext(ctx, "cannot end what earlier runs of the agent left; streams are not started before", "error", err)
+		d.logger.ErrorContext(ctx, "failed to kill processes from an earlier boot; streams will not start until they exit", "error", err)
 		wait(ctx, retry)
 	}
 }
 
 func (d *driver) cleanOnce(ctx context.Context) error {
 	tokens := d.core.Leftovers()
-	ctx, cancel := context.WithTimeout(ctx, cleanLimit)
+	ctx, cancel := context.WithTimeout(ctx, cleanTimeout)
 	defer cancel()
 	for name, eng := range d.engines {
 		if err := eng.Clean(ctx, tokens); err != nil {
@@ -284,15 +279,15 @@ func (d *driver) cleanOnce(ctx context.Context) error {
 	return d.core.Cleaned(ctx)
 }
 
-// drain stops all runs, by force when ctx ends. What is started from then on is stopped at once.
+// drain stops all runs, killing them if ctx expires, and prevents new ones.
 func (d *driver) drain(ctx context.Context) {
 	d.mu.Lock()
-	d.ending = true
+	d.draining = true
 	var stops sync.WaitGroup
 	for _, run := range d.runs {
 		stops.Go(func() {
 			if err := run.Stop(ctx); err != nil {
-				d.logger.WarnContext(ctx, "a stream was stopped by force", "stream", run.stream, "error", err)
+				d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", run.stream, "error", err)
 			}
 		})
 	}
@@ -300,24 +295,16 @@ func (d *driver) drain(ctx context.Context) {
 	stops.Wait()
 }
 
-// metrics answers those of all runs, by stream.
-func (d *driver) metrics() map[string]agentapi.Metrics {
+// metrics returns the metrics of all runs by stream ID.
+func (d *driver) metrics() map[string]*hubv1.Metrics {
 	d.mu.Lock()
 	runs := slices.Collect(maps.Values(d.runs))
 	d.mu.Unlock()
-	out := make(map[string]agentapi.Metrics, len(runs))
+	out := make(map[string]*hubv1.Metrics, len(runs))
 	for _, run := range runs {
-		out[run.stream] = run.Metrics()
+		out[run.stream] = new(run.Metrics())
 	}
 	return out
 }
 
-// wait waits for a time, or for ctx to end.
-func wait(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
-}
+func wait(ctx context.Context, d time.Duration) { waitUntil(ctx, time.Now().Add(d), nil) }

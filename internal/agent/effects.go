@@ -5,131 +5,131 @@ import (
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// EffectKind is what the world is asked to do.
+// EffectKind is the type of an Effect.
 type EffectKind string
 
-// The effects.
+// Effect kinds.
 const (
-	// EffectFetch asks for the content of ConfigVersion; [Core.Fetched] answers.
+	// EffectFetch downloads ConfigVersion. Report the result to [Core.Fetched].
 	EffectFetch EffectKind = "fetch"
-	// EffectCheck asks the engine whether it would take the content; [Core.Checked] answers.
+	// EffectCheck validates Content. Report the result to [Core.Checked].
 	EffectCheck EffectKind = "check"
-	// EffectStart starts a run; [Core.Started] answers, then [Core.Ready] and [Core.Ended] tell.
+	// EffectStart starts a run. Report to [Core.Started], then [Core.Ready] and [Core.Ended].
 	EffectStart EffectKind = "start"
-	// EffectStop drains a run; [Core.Ended] answers.
+	// EffectStop drains a run. Report its exit to [Core.Ended].
 	EffectStop EffectKind = "stop"
 )
 
-// Effect is something to do. Each is told once.
+// Effect is an action that the caller of [Core.Effects] must perform. Each is returned only once.
 type Effect struct {
 	Kind   EffectKind
 	Stream string
-	// Token names the run, or the check.
+	// Token identifies the run or check.
 	Token         string
 	Generation    int64
 	ConfigVersion string
 	Digest        string
-	Engine        hub.Engine
+	Engine        hubv1.Engine
 	Content       string
-	// Final: no run is to follow the one that is stopped.
+	// Final means that no run will replace the one being stopped.
 	Final bool
 }
 
-// Effects answers what to do now, and when to ask again at the latest (zero: after the next event). What it answers
-// is durable before it is answered.
+// Effects returns the actions to perform now and the time by which to call it again. A zero time
+// means after the next event. Starts and restarts are recorded durably before they are returned.
 func (c *Core) Effects(ctx context.Context) ([]Effect, time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	p := &pass{ctx: ctx, core: c, now: c.config.Now(), undo: map[*stream]stream{}}
 	for _, id := range c.passOrder() {
-		p.look(c.streams[id])
+		p.reconcile(c.streams[id])
 	}
 	p.commit()
 	return p.effects, p.wake
 }
 
-// passOrder is all streams, the node's own configuration first.
+// passOrder returns all stream IDs, with the node configuration first.
 func (c *Core) passOrder() []string {
-	order := slices.Clone(c.order)
-	if at := slices.Index(order, hub.NodeConfig); at > 0 {
-		order = slices.Insert(slices.Delete(order, at, at+1), 0, hub.NodeConfig)
+	order := c.streamIDs()
+	if at := slices.Index(order, hubv1.NodeConfig); at > 0 {
+		order = slices.Insert(slices.Delete(order, at, at+1), 0, hubv1.NodeConfig)
 	}
 	return order
 }
 
-// pass is one look at all streams.
+// pass is one reconcile of all streams.
 type pass struct {
 	ctx  context.Context
 	core *Core
 	now  time.Time
-	// hold: the node's own configuration is being applied, and streams start after it.
+	// hold delays stream starts while the node configuration is being applied.
 	hold    bool
 	effects []Effect
-	// undo has the streams whose next step must be durable before it is taken, as they were.
+	// undo holds the previous state of streams whose step must be rolled back if the write fails.
 	undo map[*stream]stream
 	wake time.Time
 }
 
-func (p *pass) wakeAt(t time.Time) {
+// deferUntil reports whether t is in the future and, if so, schedules another pass by then.
+func (p *pass) deferUntil(t time.Time) bool {
 	if t.After(p.now) && (p.wake.IsZero() || t.Before(p.wake)) {
 		p.wake = t
 	}
+	return t.After(p.now)
 }
 
-func (p *pass) look(s *stream) {
+func (p *pass) reconcile(s *stream) {
 	c := p.core
 	have := func(t *Target) bool { _, ok := c.contents[t.content()]; return ok }
-	if want := s.rec.wanted(); want != nil && want.State == hub.Running && !have(want) {
+	if want := s.rec.desired(); want != nil && want.State == hubv1.StateRunning && !have(want) {
 		p.fetch(s, want)
 	}
-	now := situation{rec: &s.rec, run: s.run, goal: goal(&s.rec, have), now: p.now}
-	if now.goal != nil && s.failing.sameVersion(now.goal) {
-		now.halted, now.retryAt = s.halted, s.retryAt
+	in := decisionInput{rec: &s.rec, run: s.run, goal: goal(&s.rec, have), now: p.now}
+	if in.goal != nil && s.failing.sameVersion(in.goal) {
+		in.halted, in.retryAt = s.halted, s.retryAt
 	}
-	now.checked = s.check != nil && s.check.passed && now.goal != nil && s.check.target.sameVersion(now.goal)
-	switch now.decide() {
+	in.checked = s.check != nil && s.check.passed && in.goal != nil && s.check.target.sameVersion(in.goal)
+	switch in.decide() {
 	case stepCheck:
-		p.check(s, now.goal)
+		p.check(s, in.goal)
 	case stepStart:
-		p.start(s, now.goal)
+		p.start(s, in.goal)
 	case stepReplace:
 		p.replace(s)
-	case stepEnd:
+	case stepStop:
 		p.stop(s, true)
-	case stepSettle:
-		s.settle()
+	case stepMarkApplied:
+		s.markApplied()
 	case stepNone:
 		p.wait(s)
 	}
-	if s.id == hub.NodeConfig {
+	if s.id == hubv1.NodeConfig {
 		p.hold = s.run != nil && s.run.phase == launching
 	}
 }
 
-// wait looks after what does not come.
+// wait schedules the next retry and enforces the readiness deadline.
 func (p *pass) wait(s *stream) {
 	switch {
 	case s.run == nil:
-		p.wakeAt(s.retryAt)
+		p.deferUntil(s.retryAt)
 		if s.rec.finished() {
 			s.closeAttempt(finishedFailure())
 		}
 	case s.run.phase != starting || s.run.deadline.IsZero():
-	case p.now.Before(s.run.deadline):
-		p.wakeAt(s.run.deadline)
-	default:
+	case !p.deferUntil(s.run.deadline):
 		s.run.deadline = time.Time{}
-		s.last = failure(hub.Timeout, "not_ready", "the stream was started, and is not ready yet")
-		s.closeAttempt(s.last)
+		s.lastFailure = failure(hubv1.ClassTimeout, "not_ready", "stream started but is not ready yet")
+		s.closeAttempt(s.lastFailure)
 	}
 }
 
-func finishedFailure() *hub.Failure {
-	return failure(hub.Permanent, "finished", "the stream came to its end by itself; a restart runs it once more")
+func finishedFailure() *hubv1.Failure {
+	return failure(hubv1.ClassPermanent, "finished", "stream ran to completion; restart it to run it again")
 }
 
 func (p *pass) fetch(s *stream, want *Target) {
@@ -139,23 +139,18 @@ func (p *pass) fetch(s *stream, want *Target) {
 		f = &fetch{}
 		p.core.fetches[key] = f
 	}
-	if f.asked {
+	if f.inFlight || p.deferUntil(f.retryAt) {
 		return
 	}
-	if p.now.Before(f.retryAt) {
-		p.wakeAt(f.retryAt)
-		return
-	}
-	f.asked = true
+	f.inFlight = true
 	p.effects = append(p.effects, Effect{Kind: EffectFetch, Stream: s.id, Generation: want.Generation, ConfigVersion: want.ConfigVersion, Digest: want.Digest})
 }
 
 func (p *pass) check(s *stream, goal *Target) {
 	if s.check != nil && s.check.target.sameVersion(goal) {
-		return // it is being asked
+		return // already in progress
 	}
-	if p.now.Before(s.retryAt) {
-		p.wakeAt(s.retryAt)
+	if p.deferUntil(s.retryAt) {
 		return
 	}
 	content, ok := p.content(goal)
@@ -175,14 +170,10 @@ func (c *Core) effect(kind EffectKind, s *stream, token string, t *Target) Effec
 	}
 }
 
-// start records the run, and the restart that it is for, before it begins.
+// start records a new run, and the restart that it carries out, and emits its effect.
 func (p *pass) start(s *stream, goal *Target) {
 	c := p.core
-	if !c.cleaned || p.hold {
-		return
-	}
-	if p.now.Before(c.storeRetryAt) {
-		p.wakeAt(c.storeRetryAt)
+	if len(c.leftovers) > 0 || p.hold || p.deferUntil(c.storeRetryAt) {
 		return
 	}
 	content, ok := p.content(goal)
@@ -191,9 +182,9 @@ func (p *pass) start(s *stream, goal *Target) {
 	}
 	p.undo[s] = s.copy()
 	if !s.failing.sameVersion(goal) {
-		s.forgive()
+		s.resetBackoff()
 	}
-	run := &running{
+	run := &activeRun{
 		token: c.config.NewID(), target: *goal, engine: c.contents[goal.content()],
 		phase: launching, deadline: p.now.Add(c.timing.ReadyWithin),
 	}
@@ -213,11 +204,10 @@ func (p *pass) start(s *stream, goal *Target) {
 	p.effects = append(p.effects, e)
 }
 
-// replace drains a run for another. A restart is recorded before.
+// replace drains the current run, first recording any restart that is due.
 func (p *pass) replace(s *stream) {
 	if s.rec.actionDue() {
-		if p.now.Before(p.core.storeRetryAt) {
-			p.wakeAt(p.core.storeRetryAt)
+		if p.deferUntil(p.core.storeRetryAt) {
 			return
 		}
 		p.undo[s] = s.copy()
@@ -235,11 +225,10 @@ func (p *pass) stop(s *stream, final bool) {
 	p.effects = append(p.effects, e)
 }
 
-// commit stores what the pass changed. The steps that had to be durable are not taken when it cannot be.
+// commit saves the pass's changes. On failure it rolls back the steps that require durability.
 func (p *pass) commit() {
 	c := p.core
-	if p.now.Before(c.storeRetryAt) && len(p.undo) == 0 {
-		p.wakeAt(c.storeRetryAt)
+	if len(p.undo) == 0 && p.deferUntil(c.storeRetryAt) {
 		return
 	}
 	err := c.save(p.ctx)
@@ -248,13 +237,13 @@ func (p *pass) commit() {
 	}
 	for s, before := range p.undo {
 		*s = before
-		s.last = storeFailure(err)
+		s.lastFailure = storeFailure(err)
 		p.effects = slices.DeleteFunc(p.effects, func(e Effect) bool { return e.Stream == s.id && e.Kind != EffectFetch })
 	}
-	p.wakeAt(c.storeRetryAt)
+	p.deferUntil(c.storeRetryAt)
 }
 
-// content reads what the goal needs from the cache. One that cannot be read is fetched anew.
+// content reads the goal's config from the cache. An unreadable entry is evicted and refetched.
 func (p *pass) content(goal *Target) (string, bool) {
 	c, key := p.core, goal.content()
 	var out string
@@ -267,22 +256,21 @@ func (p *pass) content(goal *Target) (string, bool) {
 	})
 	if err != nil {
 		delete(c.contents, key)
-		p.wakeAt(p.now.Add(c.timing.FetchMin))
-		c.config.Logger.ErrorContext(p.ctx, "cannot read a config version from the node's cache", "config_version", key.version, "error", err)
+		p.deferUntil(p.now.Add(c.timing.FetchMin))
+		c.config.Logger.ErrorContext(p.ctx, "failed to read cached config", "config_version", key.version, "error", err)
 	}
 	return out, err == nil
 }
 
-// settle records that the target is reached.
-func (s *stream) settle() {
+// markApplied records that the target is reached and closes its attempt.
+func (s *stream) markApplied() {
 	if s.rec.Failure != nil {
 		return
 	}
 	if !s.rec.reached() {
-		applied := s.rec.Target
-		s.rec.Applied, s.dirty = &applied, true
+		s.rec.Applied, s.dirty = new(s.rec.Target), true
 	}
-	if s.rec.interrupted() && s.rec.Target.State == hub.Running {
+	if s.rec.interrupted() && s.rec.Target.State == hubv1.StateRunning {
 		s.closeAttempt(interruptedFailure(s.rec.Target.ActionID))
 		return
 	}

@@ -4,35 +4,35 @@ import (
 	"maps"
 	"slices"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// engines makes the engines of this program, and completes what the agent can. Streams see the node's id as FREEHOLD_NODE.
-func (c *Config) engines(node string) (map[hub.Engine]engine.Engine, error) {
-	if c.Engines != nil {
-		engines := maps.Clone(c.Engines)
-		c.Capabilities = capabilities(engines, c.Capabilities...)
-		return engines, nil
+// engines returns the stream engines and sets c.capabilities.
+func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) {
+	engines := maps.Clone(c.Engines)
+	if engines == nil {
+		s, err := supervise.New(supervise.Config{Command: c.SuperviseCommand, Logger: c.Logger})
+		if err != nil {
+			return nil, err
+		}
+		if err := s.LimitsError(); err != nil {
+			c.Logger.Warn("stream resource limits are not enforced", "error", err)
+		} else {
+			c.capabilities = append(c.capabilities, "cgroup")
+		}
+		env := append(slices.Clone(c.BaseEnvironment), "FREEHOLD_NODE="+nodeID)
+		engines = map[hubv1.Engine]engine.Engine{
+			hubv1.EngineProcess: process.New(process.Config{Supervisor: s, Env: env}),
+			hubv1.EngineBenthos: benthos.New(benthos.Config{Supervisor: s, Command: c.HostCommand, Env: env}),
+		}
 	}
-	s, err := supervise.New(supervise.Config{Command: c.SuperviseCommand, Logger: c.Logger})
-	if err != nil {
-		return nil, err
+	for name := range engines {
+		c.capabilities = append(c.capabilities, string(name))
 	}
-	more := c.Capabilities
-	if err := s.LimitsError(); err != nil {
-		c.Logger.Warn("limits of streams cannot be enforced here", "error", err)
-	} else {
-		more = append(more, "cgroup")
-	}
-	env := append(slices.Clone(c.BaseEnvironment), "FREEHOLD_NODE="+node)
-	engines := map[hub.Engine]engine.Engine{
-		hub.EngineProcess: process.New(process.Config{Supervisor: s, Env: env}),
-		hub.EngineBenthos: benthos.New(benthos.Config{Supervisor: s, Command: c.HostCommand, Env: env}),
-	}
-	c.Capabilities = capabilities(engines, more...)
+	slices.Sort(c.capabilities)
 	return engines, nil
 }

@@ -4,94 +4,80 @@ import (
 	"context"
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// event finds the stream whose run the token names; f tells what happened to it.
-func (c *Core) event(id, token string, f func(*stream)) {
-	s := c.streams[id]
-	if s == nil || s.run == nil || s.run.token != token {
-		return
+// updateRun calls f and saves the result, unless token is no longer the stream's current run.
+func (c *Core) updateRun(ctx context.Context, id, token string, f func(*stream)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.streams[id]; s != nil && s.run != nil && s.run.token == token {
+		f(s)
+		_ = c.save(ctx) // Effects retries failed writes
 	}
-	f(s)
 }
 
-// Checked answers an [EffectCheck]; why is what the engine has against the content.
-func (c *Core) Checked(ctx context.Context, id, token string, why *hub.Failure) {
+// Checked records the result of an [EffectCheck]. A nil cause means that the config is valid.
+func (c *Core) Checked(ctx context.Context, id, token string, cause *hubv1.Failure) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.streams[id]
 	if s == nil || s.check == nil || s.check.token != token {
 		return
 	}
-	if why == nil {
+	if cause == nil {
 		s.check.passed = true
 		s.failures, s.retryAt = 0, time.Time{}
 		return
 	}
-	ofTarget := s.rec.Failure == nil && s.check.target.Generation == s.rec.Target.Generation
+	isTarget := s.rec.Failure == nil && s.check.target.Generation == s.rec.Target.Generation
 	s.check = nil
-	if ofTarget {
-		c.failed(s, why, s.rec.Target, true) // what may pass (a secret that is missing) is asked again; the old run goes on
+	if isTarget {
+		c.handleFailure(s, cause, s.rec.Target, true) // the old run continues
 	}
 	_ = c.save(ctx)
 }
 
-// Started answers an [EffectStart]; why is what kept the run from starting, which then is over.
-func (c *Core) Started(ctx context.Context, id, token string, why *hub.Failure) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.event(id, token, func(s *stream) {
-		if why == nil {
+// Started records the result of an [EffectStart]. A non-nil cause ends the run.
+func (c *Core) Started(ctx context.Context, id, token string, cause *hubv1.Failure) {
+	c.updateRun(ctx, id, token, func(s *stream) {
+		if cause == nil {
 			s.run.phase = starting
 			return
 		}
-		c.ended(s, why)
+		c.handleExit(s, cause)
 	})
-	_ = c.save(ctx) // what could not be stored stays to be stored
 }
 
-// Ready tells that a run is up.
+// Ready records that a run has become ready.
 func (c *Core) Ready(ctx context.Context, id, token string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.event(id, token, func(s *stream) {
+	c.updateRun(ctx, id, token, func(s *stream) {
 		if s.run.phase == stopping {
 			return
 		}
 		s.run.phase, s.run.readyAt = ready, c.config.Now()
-		if want := s.rec.wanted(); want == nil || want.sameVersion(&s.run.target) {
-			s.last = nil
+		if want := s.rec.desired(); want == nil || want.sameVersion(&s.run.target) {
+			s.lastFailure = nil
 		}
 		if a := s.rec.action(s.run.action); a != nil && a.State == ActionBegun {
 			a.State, s.dirty = ActionCompleted, true
 		}
-		if s.rec.Failure == nil && s.rec.Target.State == hub.Running && s.run.target.sameVersion(&s.rec.Target) && !s.rec.actionDue() {
-			s.settle()
+		if s.rec.Failure == nil && s.rec.Target.State == hubv1.StateRunning && s.run.target.sameVersion(&s.rec.Target) && !s.rec.actionDue() {
+			s.markApplied()
 		}
 	})
-	_ = c.save(ctx)
 }
 
-// Ended tells that everything of a run is over. why is nil for one that was stopped, and for one that finished its
-// work.
-func (c *Core) Ended(ctx context.Context, id, token string, why *hub.Failure) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	stopped := false
-	c.event(id, token, func(s *stream) {
-		stopped = s.run.phase == stopping
-		c.ended(s, why)
-	})
-	if !stopped {
-		_ = c.save(ctx)
-	} // else the next step's write carries it: the gap between two runs holds none of its own
+// Ended records that all processes of a run have exited. The cause is nil if the run was stopped or
+// ran to completion.
+func (c *Core) Ended(ctx context.Context, id, token string, cause *hubv1.Failure) {
+	c.updateRun(ctx, id, token, func(s *stream) { c.handleExit(s, cause) })
 }
 
-func (c *Core) ended(s *stream, why *hub.Failure) {
+func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	run := s.run
 	s.run, s.dirty = nil, true
-	s.rec.forgetRun(run.token)
+	s.rec.removeRun(run.token)
 	if run.phase == stopping {
 		s.retryAt = time.Time{}
 		return
@@ -99,37 +85,37 @@ func (c *Core) ended(s *stream, why *hub.Failure) {
 	if run.phase == ready && c.config.Now().Sub(run.readyAt) >= c.timing.StableAfter {
 		s.failures = 0
 	}
-	ofTarget := s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target)
-	if why != nil {
-		c.failed(s, why, run.target, ofTarget)
+	isTarget := s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target)
+	if cause != nil {
+		c.handleFailure(s, cause, run.target, isTarget)
 		return
 	}
 	s.rec.Finished = run.target.Generation
-	if want := s.rec.wanted(); want != nil && want.sameVersion(&run.target) {
+	if want := s.rec.desired(); want != nil && want.sameVersion(&run.target) {
 		s.rec.Finished = want.Generation
 	}
 	s.interruptActions()
 }
 
-// failed deals with what went wrong with a generation. When trying again would not help, a target that was never reached is given up for
-// what was reached before it, and one that was reached waits for the hub's next word, or the next boot. Everything
-// else is tried again, with a growing delay.
-func (c *Core) failed(s *stream, why *hub.Failure, of Target, ofTarget bool) {
-	if ofTarget {
-		s.closeAttempt(why)
+// handleFailure records a failure of config. After a permanent failure, a target that was never
+// reached falls back to the last applied one, and one that was reached halts until the next command
+// or boot. Other failures are retried with backoff.
+func (c *Core) handleFailure(s *stream, cause *hubv1.Failure, config Target, isTarget bool) {
+	if isTarget {
+		s.closeAttempt(cause)
 	}
-	if ofTarget && hopeless(why.Class) && !s.rec.reached() {
-		s.rec.Failure, s.dirty = cloneFailure(why), true
-		s.last = nil
-		s.forgive()
+	if isTarget && cause.Class.Blocks() && !s.rec.reached() {
+		s.rec.Failure, s.dirty = cloneFailure(cause), true
+		s.lastFailure = nil
+		s.resetBackoff()
 		s.interruptActions()
 		return
 	}
-	if !s.failing.sameVersion(&of) {
-		s.forgive()
+	if !s.failing.sameVersion(&config) {
+		s.resetBackoff()
 	}
-	s.failing = of
-	s.last, s.halted = cloneFailure(why), hopeless(why.Class)
+	s.failing = config
+	s.lastFailure, s.halted = cloneFailure(cause), cause.Class.Blocks()
 	s.retryAt = c.config.Now().Add(c.backoff(s.failures, c.timing.RestartMin, c.timing.RestartMax))
 	s.failures++
 }

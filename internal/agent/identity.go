@@ -9,36 +9,35 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// ErrNotEnrolled means that the data folder has no node's identity.
-var ErrNotEnrolled = errors.New("this node is not enrolled: run freehold-agent enroll, as freehold node register prints it")
+// ErrNotEnrolled means that the data directory contains no node identity.
+var ErrNotEnrolled = errors.New("this node is not enrolled: run the freehold-agent enroll command printed by freehold create node")
 
-// Identity is who the node is to its hub. The store's file is as secret as it.
+// Identity holds the node's credentials. It is stored unencrypted in the agent's database.
 type Identity struct {
-	NodeID string `json:"node_id"`
-	// Server, CAFile and Fingerprint are how to reach the hub.
+	NodeID      string `json:"node_id"`
 	Server      string `json:"server"`
 	CAFile      string `json:"ca_file,omitempty"`
 	Fingerprint string `json:"fingerprint,omitempty"`
-	// Seed of the node's Ed25519 key.
+	// Seed is the seed of the node's Ed25519 key.
 	Seed              []byte `json:"seed"`
 	RefreshCredential string `json:"refresh_credential"`
-	// TokenHash is of the enrolment token that it was made with.
+	// TokenHash is the SHA-256 of the token used to enroll.
 	TokenHash  string    `json:"token_hash,omitempty"`
 	EnrolledAt time.Time `json:"enrolled_at"`
 }
 
-// Key is the node's key.
+// Key returns the node's private key.
 func (i *Identity) Key() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(i.Seed) }
 
 var identities = store.Type[Identity, struct{}]{Kind: store.Kind{Name: "agentidentity", Version: 1}}
 
 const (
 	identityName = "node"
-	// pendingName has the key of an enrolment whose answer was not kept yet.
+	// pendingName holds the key of an enrollment that may not have completed.
 	pendingName = "pending"
 )
 
-// loadIdentity answers who the node is, or ErrNotEnrolled.
+// loadIdentity returns the node's identity, or ErrNotEnrolled.
 func loadIdentity(ctx context.Context, s store.Store) (*Identity, error) {
 	var out *Identity
 	err := s.View(ctx, func(r store.Reader) error {
@@ -52,20 +51,4 @@ func loadIdentity(ctx context.Context, s store.Store) (*Identity, error) {
 		return nil, ErrNotEnrolled
 	}
 	return out, err
-}
-
-func saveIdentity(ctx context.Context, s store.Store, name string, id Identity) error {
-	return s.Update(ctx, func(tx store.Tx) error { return putIdentity(tx, name, id) })
-}
-
-func putIdentity(tx store.Tx, name string, id Identity) error {
-	found, err := identities.Get(tx, name)
-	if errors.Is(err, store.ErrNotFound) {
-		return identities.Create(tx, &store.Resource[Identity, struct{}]{Metadata: store.Metadata{Name: name}, Spec: id})
-	}
-	if err != nil {
-		return err
-	}
-	found.Spec = id
-	return identities.Update(tx, found)
 }

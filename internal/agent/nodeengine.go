@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -9,14 +10,13 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"freehold.dev/freehold/client/agentapi"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/nodeconfig"
 	"freehold.dev/freehold/internal/agent/secrets"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// nodeEngine applies the node-wide configuration. A run of it is the configuration being in force.
+// nodeEngine applies the node configuration. Its runs have no processes.
 type nodeEngine struct {
 	current  atomic.Pointer[nodeconfig.Config]
 	config   *Config
@@ -32,8 +32,6 @@ func newNodeEngine(c *Config) *nodeEngine {
 	return n
 }
 
-var _ engine.Checker = (*nodeEngine)(nil)
-
 func (n *nodeEngine) Check(_ context.Context, s engine.Spec) error {
 	_, err := parseNode(s.Content)
 	return err
@@ -48,7 +46,7 @@ func parseNode(content string) (*nodeconfig.Config, error) {
 	for _, l := range lints {
 		texts = append(texts, l.Message)
 	}
-	return nil, &engine.Error{Failure: hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: strings.Join(texts, "; ")}}
+	return nil, engine.InvalidConfig("%s", strings.Join(texts, "; "))
 }
 
 func (n *nodeEngine) Start(_ context.Context, s engine.Spec) (engine.Run, error) {
@@ -71,18 +69,15 @@ func (n *nodeEngine) apply(c *nodeconfig.Config) {
 	}
 }
 
-// reset goes back to what holds without a configuration.
+// reset restores the default configuration.
 func (n *nodeEngine) reset() { n.apply(&nodeconfig.Config{}) }
 
 func (n *nodeEngine) Clean(context.Context, []string) error { return nil }
 
-// secret looks a secret up where the configuration says.
+// secret looks up a secret in the configured sources.
 func (n *nodeEngine) secret(name string) (string, error) {
 	c := n.current.Load()
-	s := secrets.Store{Folder: c.Secrets.Folder}
-	if s.Folder == "" {
-		s.Folder = n.config.secrets()
-	}
+	s := secrets.Store{Dir: cmp.Or(c.Secrets.Dir, n.config.secrets())}
 	if c.Secrets.Environment == nil || *c.Secrets.Environment {
 		s.Environment = n.config.Environment
 	}
@@ -100,17 +95,17 @@ func newNodeRun() *nodeRun {
 	return r
 }
 
-func (r *nodeRun) Ready() <-chan struct{}    { return r.ready }
-func (r *nodeRun) Done() <-chan struct{}     { return r.done }
-func (r *nodeRun) Err() *hub.Failure         { return nil }
-func (r *nodeRun) Metrics() agentapi.Metrics { return agentapi.Metrics{LagMessages: -1} }
+func (r *nodeRun) Ready() <-chan struct{} { return r.ready }
+func (r *nodeRun) Done() <-chan struct{}  { return r.done }
+func (r *nodeRun) Err() *hubv1.Failure    { return nil }
+func (r *nodeRun) Metrics() hubv1.Metrics { return hubv1.Metrics{LagMessages: -1} }
 func (r *nodeRun) Stop(context.Context) error {
 	r.once.Do(func() { close(r.done) })
 	return nil
 }
 
-// failureOf is what an engine's error tells the hub.
-func failureOf(err error) *hub.Failure {
+// failureOf converts an engine error to a failure for the hub.
+func failureOf(err error) *hubv1.Failure {
 	if err == nil {
 		return nil
 	}
@@ -119,7 +114,7 @@ func failureOf(err error) *hub.Failure {
 		return cloneFailure(&known.Failure)
 	}
 	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) {
-		return failure(hub.Timeout, "start_failed", "the engine did not answer in time: "+err.Error())
+		return failure(hubv1.ClassTimeout, "start_failed", "engine timed out: "+err.Error())
 	}
-	return failure(hub.Transient, "start_failed", err.Error())
+	return failure(hubv1.ClassTransient, "start_failed", err.Error())
 }

@@ -9,17 +9,17 @@ import (
 
 	"pgregory.net/rapid"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// TestWhateverHappensTheNodeKeepsItsPromises lets commands come late, twice and out of order, runs fail, finish and
-// hang, the disk fill up, the hub go away, and the agent die at any write, before or after it became durable. The world
-// checks each step (see world); in the end everything that can converge has.
-func TestWhateverHappensTheNodeKeepsItsPromises(t *testing.T) {
+// This test injects late, duplicate and reordered commands, failing and hanging runs, a full disk,
+// hub outages and crashes at any write. The simulator checks invariants at each step, and every
+// stream must converge once the faults stop.
+func TestInvariantsUnderRandomFaults(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "agent.db")
 	open := func() store.Store {
 		s, err := sqlite.Open(ctx, path, sqlite.Options{Kinds: Kinds(), Readers: 1})
@@ -32,8 +32,8 @@ func TestWhateverHappensTheNodeKeepsItsPromises(t *testing.T) {
 	defer func() { _ = s.Close() }()
 	property.Check(t, func(t *rapid.T) {
 		wipe(t, s)
-		w := newWorld(t, s)
-		c := &chance{world: w, t: t, next: map[string]int64{}}
+		w := newSimulator(t, s)
+		c := &randomWalk{simulator: w, t: t, next: map[string]int64{}}
 		for range rapid.IntRange(10, 80).Draw(t, "steps") {
 			c.step()
 			if w.store.Dead {
@@ -48,25 +48,25 @@ func TestWhateverHappensTheNodeKeepsItsPromises(t *testing.T) {
 			w.store.Store = s
 			w.boot()
 		}
-		c.calm()
+		c.converge()
 	})
 }
 
-// chance draws what happens to a world.
-type chance struct {
-	*world
+// randomWalk applies random events to a simulator.
+type randomWalk struct {
+	*simulator
 	t    *rapid.T
-	sent []agentapi.Command
+	sent []agentv1.Command
 	next map[string]int64
 }
 
 var (
 	propStreams  = []string{"a", "b"}
 	propVersions = []string{"cfg-1", "cfg-2", "cfg-3"}
-	behaviours   = []string{"ok", "ok", "rejected", "rejected late", "fails", "finishes", "slow", "no secret"}
+	behaviors    = []string{"ok", "ok", "rejected", "rejected late", "fails", "finishes", "slow", "no secret"}
 )
 
-func (c *chance) step() {
+func (c *randomWalk) step() {
 	switch rapid.SampledFrom([]string{
 		"command", "command", "redeliver", "look", "look", "look", "act", "act", "act", "progress", "progress", "progress",
 		"report", "clock", "engine", "hub", "disk", "crash", "doom", "clean", "clean",
@@ -76,7 +76,7 @@ func (c *chance) step() {
 	case "redeliver":
 		c.redeliver()
 	case "look":
-		c.look()
+		c.reconcile()
 	case "act":
 		if len(c.pending) > 0 {
 			c.act(rapid.IntRange(0, len(c.pending)-1).Draw(c.t, "which"))
@@ -84,11 +84,11 @@ func (c *chance) step() {
 	case "progress":
 		c.someRun()
 	case "report":
-		c.report(rapid.Bool().Draw(c.t, "heartbeat"), rapid.Bool().Draw(c.t, "answered"))
+		c.report(rapid.Bool().Draw(c.t, "heartbeat"), rapid.Bool().Draw(c.t, "acked"))
 	case "clock":
 		c.now = c.now.Add(time.Duration(rapid.SampledFrom([]int{1, 10, 100}).Draw(c.t, "seconds")) * time.Second)
 	case "engine":
-		c.engine[rapid.SampledFrom(propVersions).Draw(c.t, "version")] = rapid.SampledFrom(behaviours).Draw(c.t, "behaviour")
+		c.engine[rapid.SampledFrom(propVersions).Draw(c.t, "version")] = rapid.SampledFrom(behaviors).Draw(c.t, "behavior")
 	case "hub":
 		c.offline = !c.offline
 	case "disk":
@@ -102,22 +102,22 @@ func (c *chance) step() {
 	}
 }
 
-func (c *chance) command() {
+func (c *randomWalk) command() {
 	stream := rapid.SampledFrom(propStreams).Draw(c.t, "stream")
 	c.next[stream]++
 	generation := c.next[stream]
-	state := rapid.SampledFrom([]hub.State{hub.Running, hub.Running, hub.Running, hub.Stopped, hub.Absent}).Draw(c.t, "state")
+	state := rapid.SampledFrom([]hubv1.State{hubv1.StateRunning, hubv1.StateRunning, hubv1.StateRunning, hubv1.StateStopped, hubv1.StateAbsent}).Draw(c.t, "state")
 	version, action := rapid.SampledFrom(propVersions).Draw(c.t, "version"), ""
-	if state == hub.Running && rapid.IntRange(0, 2).Draw(c.t, "restart") == 0 {
+	if state == hubv1.StateRunning && rapid.IntRange(0, 2).Draw(c.t, "restart") == 0 {
 		action = fmt.Sprintf("act-%s-%d", stream, generation)
-		if prev := c.accepted[stream]; prev.State == hub.Running {
+		if prev := c.accepted[stream]; prev.State == hubv1.StateRunning {
 			version = prev.ConfigVersion
 		}
 	}
 	c.deliver(command(stream, generation, state, version, action))
 }
 
-func (c *chance) redeliver() {
+func (c *randomWalk) redeliver() {
 	if len(c.sent) == 0 {
 		return
 	}
@@ -128,25 +128,25 @@ func (c *chance) redeliver() {
 	c.deliver(cmd)
 }
 
-// deliver hands a command over, or lets it arrive too late, when it must change nothing.
-func (c *chance) deliver(cmd agentapi.Command) {
+// deliver delivers a command, sometimes after it has expired, in which case nothing may change.
+func (c *randomWalk) deliver(cmd agentv1.Command) {
 	c.sent = append(c.sent, cmd)
 	if rapid.IntRange(0, 5).Draw(c.t, "late") > 0 {
 		_ = c.accept(cmd)
 		return
 	}
 	before := c.core.Streams()
-	_ = c.core.Accept(ctx, []agentapi.Command{cmd}, c.now.Add(-time.Minute))
+	_ = c.core.Accept(ctx, []agentv1.Command{cmd}, c.now.Add(-time.Minute))
 	after := c.core.Streams()
 	if len(before) != len(after) || slices.ContainsFunc(after, func(s StreamStatus) bool {
 		return s.Attempt != nil && !slices.ContainsFunc(before, func(b StreamStatus) bool { return b.Attempt != nil && b.Attempt.ID == s.Attempt.ID })
 	}) {
-		c.t.Fatalf("an expired command was taken over: %+v", cmd)
+		c.t.Fatalf("expired command was accepted: %+v", cmd)
 	}
 }
 
-func (c *chance) someRun() {
-	var live []*worldRun
+func (c *randomWalk) someRun() {
+	var live []*simRun
 	for _, token := range c.tokens() {
 		if r := c.runs[token]; r.boot == c.core.Boot().Seq {
 			live = append(live, r)
@@ -157,11 +157,11 @@ func (c *chance) someRun() {
 	}
 }
 
-// calm ends all faults, and checks that what was accepted last is so, or is given up for a reason.
-func (c *chance) calm() {
+// converge removes all faults and checks that each stream reaches its target or reports an error.
+func (c *randomWalk) converge() {
 	c.store.Full, c.offline, c.store.Writes = false, false, 0
-	for version, how := range c.engine {
-		if how == "fails" || how == "slow" || how == "finishes" || how == "no secret" {
+	for version, behavior := range c.engine {
+		if behavior == "fails" || behavior == "slow" || behavior == "finishes" || behavior == "no secret" {
 			c.engine[version] = "ok"
 		}
 	}
@@ -177,58 +177,58 @@ func (c *chance) calm() {
 		c.t.Fatalf("there is something left to report: %+v", c.core.Report(false, nil))
 	}
 	for _, s := range c.core.Streams() {
-		c.checkCalm(s)
+		c.checkConverged(s)
 	}
 }
 
-func (c *chance) checkCalm(s StreamStatus) {
+func (c *randomWalk) checkConverged(s StreamStatus) {
 	rec := c.stored(s.StreamID)
 	if rec.attempt().open() {
 		c.t.Fatalf("%s: the attempt is still open: %+v", s.StreamID, rec)
 	}
 	rejected := c.engine[s.Target.ConfigVersion] == "rejected" || c.engine[s.Target.ConfigVersion] == "rejected late"
 	switch {
-	case s.Target.State == hub.Running && rec.finished():
-		if s.State != hub.Stopped {
+	case s.Target.State == hubv1.StateRunning && rec.finished():
+		if s.State != hubv1.StateStopped {
 			c.t.Fatalf("%s has finished, and is %s", s.StreamID, s.State)
 		}
 		return
-	case s.Target.State == hub.Running && (rejected || rec.Failure != nil):
-		if s.State == hub.Running && s.ConfigVersion == s.Target.ConfigVersion && rejected {
-			return // it ran before its engine changed its mind
+	case s.Target.State == hubv1.StateRunning && (rejected || rec.Failure != nil):
+		if s.State == hubv1.StateRunning && s.ConfigVersion == s.Target.ConfigVersion && rejected {
+			return // started before the engine began to reject it
 		}
 		if s.Error == nil {
-			c.t.Fatalf("%s does not run what it should, and says nothing: %+v", s.StreamID, rec)
+			c.t.Fatalf("%s missed its target without reporting an error: %+v", s.StreamID, rec)
 		}
 		return
 	}
 	if s.State != s.Target.State || s.ConfigVersion != s.Target.ConfigVersion || !rec.reached() {
 		c.t.Fatalf("%s is %s %s, and should be %+v", s.StreamID, s.State, s.ConfigVersion, s.Target)
 	}
-	if id := s.Target.ActionID; id != "" && s.Target.State == hub.Running {
+	if id := s.Target.ActionID; id != "" && s.Target.State == hubv1.StateRunning {
 		if a := rec.action(id); a == nil || a.State == ActionBegun {
-			c.t.Fatalf("%s: the restart %s came to nothing: %+v", s.StreamID, id, rec)
+			c.t.Fatalf("%s: restart %s was never resolved: %+v", s.StreamID, id, rec)
 		}
 	}
 }
 
-// TestACrashAtAnyWriteOfAnyPathLosesNothingAndRepeatsNothing walks one path with all kinds of writes, and dies at each.
-func TestACrashAtAnyWriteOfAnyPathLosesNothingAndRepeatsNothing(t *testing.T) {
-	path := []agentapi.Command{
-		command("a", 1, hub.Running, "cfg-1", ""), command("a", 2, hub.Running, "cfg-2", ""), command("a", 3, hub.Running, "cfg-2", "act-1"),
-		command("a", 4, hub.Running, "cfg-bad", ""), command("a", 5, hub.Running, "cfg-1", "act-2"), command("a", 6, hub.Stopped, "cfg-1", ""),
-		command("a", 7, hub.Running, "cfg-1", ""), command("a", 8, hub.Absent, "cfg-1", ""),
+// This test crashes at each write of a fixed command sequence. Nothing may be lost or repeated.
+func TestCrashAtEveryWrite(t *testing.T) {
+	path := []agentv1.Command{
+		command("a", 1, hubv1.StateRunning, "cfg-1", ""), command("a", 2, hubv1.StateRunning, "cfg-2", ""), command("a", 3, hubv1.StateRunning, "cfg-2", "act-1"),
+		command("a", 4, hubv1.StateRunning, "cfg-bad", ""), command("a", 5, hubv1.StateRunning, "cfg-1", "act-2"), command("a", 6, hubv1.StateStopped, "cfg-1", ""),
+		command("a", 7, hubv1.StateRunning, "cfg-1", ""), command("a", 8, hubv1.StateAbsent, "cfg-1", ""),
 	}
 	writes, s := 0, openTestStore(t)
 	for at := 1; at == 1 || at <= writes; at++ {
 		for _, durable := range []bool{false, true} {
 			wipe(t, s)
-			w := newWorld(t, s)
+			w := newSimulator(t, s)
 			w.engine["cfg-bad"] = "rejected late"
 			w.store.Writes, w.store.Durable = at, durable
 			for _, cmd := range path {
 				for w.accept(cmd) != nil || w.store.Dead {
-					w.boot() // the hub sends it again
+					w.boot() // the hub redelivers the command
 					w.clean()
 				}
 				w.settle()
@@ -240,8 +240,8 @@ func TestACrashAtAnyWriteOfAnyPathLosesNothingAndRepeatsNothing(t *testing.T) {
 				w.report(true, true)
 			}
 			last := w.state("a")
-			if last.State != hub.Absent || last.Generation != 8 || len(w.runs) > 0 {
-				t.Fatalf("death at write %d (durable %v): %+v, runs %+v", at, durable, last, w.runs)
+			if last.State != hubv1.StateAbsent || last.Generation != 8 || len(w.runs) > 0 {
+				t.Fatalf("crash at write %d (durable %v): %+v, runs %+v", at, durable, last, w.runs)
 			}
 			if at == 1 && !durable {
 				writes = countWrites(t, path)
@@ -253,8 +253,8 @@ func TestACrashAtAnyWriteOfAnyPathLosesNothingAndRepeatsNothing(t *testing.T) {
 	}
 }
 
-func countWrites(t *testing.T, path []agentapi.Command) int {
-	w := newWorld(t, openTestStore(t))
+func countWrites(t *testing.T, path []agentv1.Command) int {
+	w := newSimulator(t, openTestStore(t))
 	w.engine["cfg-bad"] = "rejected late"
 	n := 0
 	check := w.store.Written

@@ -5,18 +5,17 @@ import (
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Target is a generation that the node accepted.
+// Target is an accepted generation of a stream's desired state.
 type Target struct {
-	Generation    int64     `json:"generation"`
-	State         hub.State `json:"state"`
-	ConfigVersion string    `json:"config_version,omitempty"`
-	// Digest of the config version's content.
-	Digest string `json:"digest,omitempty"`
-	// ActionID is the restart that the generation asks for, or "".
+	Generation    int64       `json:"generation"`
+	State         hubv1.State `json:"state"`
+	ConfigVersion string      `json:"config_version,omitempty"`
+	Digest        string      `json:"digest,omitempty"`
+	// ActionID identifies the requested restart, if any.
 	ActionID   string    `json:"action_id,omitempty"`
 	AcceptedAt time.Time `json:"accepted_at"`
 }
@@ -25,46 +24,46 @@ func (t *Target) sameVersion(o *Target) bool {
 	return t.ConfigVersion == o.ConfigVersion && t.Digest == o.Digest
 }
 
-// Attempt is what the node knows of the hub's try to bring a generation here: acknowledged, succeeded or failed.
+// Attempt is the node's record of one delivery of a generation.
 type Attempt struct {
-	ID         string           `json:"id"`
-	Generation int64            `json:"generation"`
-	State      hub.AttemptState `json:"state"`
-	Failure    *hub.Failure     `json:"failure,omitempty"`
+	ID         string             `json:"id"`
+	Generation int64              `json:"generation"`
+	State      hubv1.AttemptState `json:"state"`
+	Failure    *hubv1.Failure     `json:"failure,omitempty"`
 }
 
-func (a *Attempt) open() bool { return a != nil && a.State == hub.Acknowledged }
+func (a *Attempt) open() bool { return a != nil && a.State == hubv1.AttemptAcknowledged }
 
-// ActionState is how far a restart got.
+// ActionState is the progress of a restart.
 type ActionState string
 
-// The states of a restart. It is begun in the record before anything is done for it.
+// Restart states. ActionBegun is recorded before the restart has any effect.
 const (
 	ActionBegun       ActionState = "begun"
 	ActionCompleted   ActionState = "completed"
 	ActionInterrupted ActionState = "interrupted"
 )
 
-// Action is a restart that the node began. One that is in the record is not begun again.
+// Action records a restart so that it runs at most once.
 type Action struct {
 	ID    string      `json:"id"`
 	State ActionState `json:"state"`
 }
 
-// Record is the durable truth of one stream.
+// Record is the durable state of one stream.
 type Record struct {
-	// Target is the newest generation that was accepted. Its generation does not fall while the record exists, and the
-	// record of an absent stream stays.
+	// Target is the latest accepted generation, which never decreases. The record of a deleted
+	// stream remains as a tombstone.
 	Target Target `json:"target"`
-	// Applied is the newest generation that was reached. It runs on, or again, when Target cannot.
+	// Applied is the latest generation that was reached. It is the fallback if Target fails.
 	Applied *Target `json:"applied,omitempty"`
-	// Failure is why Target was given up, before it was reached.
-	Failure *hub.Failure `json:"failure,omitempty"`
-	// Finished is the generation whose run came to its end by itself, as it was meant to; it is not run again.
+	// Failure is set if Target failed permanently before it was reached.
+	Failure *hubv1.Failure `json:"failure,omitempty"`
+	// Finished is the generation that ran to completion. It is not run again.
 	Finished int64 `json:"finished,omitempty"`
-	// Attempts are the newest ones, latest last; the last is Target's.
+	// Attempts holds the most recent attempts, oldest first.
 	Attempts []Attempt `json:"attempts,omitempty"`
-	// Actions are the newest ones, latest last.
+	// Actions holds the most recent restarts, oldest first.
 	Actions []Action `json:"actions,omitempty"`
 	// Runs are the tokens of runs that may have processes.
 	Runs []string `json:"runs,omitempty"`
@@ -73,56 +72,53 @@ type Record struct {
 const (
 	keptAttempts = 8
 	keptActions  = 64
-	// toldActions of each kind are in a report.
-	toldActions = 16
+	// reportedActions limits the actions per state in a report.
+	reportedActions = 16
 )
 
-// records are named by stream.
+// records is keyed by stream ID.
 var records = store.Type[Record, struct{}]{Kind: store.Kind{Name: "agentstream", Version: 1}}
 
-// Kinds are the kinds of the agent's store.
+// Kinds returns the kinds in the agent's store.
 func Kinds() []store.Kind { return []store.Kind{records.Kind, identities.Kind} }
 
 func (r *Record) clone() Record {
 	c := *r
 	if r.Applied != nil {
-		applied := *r.Applied
-		c.Applied = &applied
+		c.Applied = new(*r.Applied)
 	}
 	c.Failure = cloneFailure(r.Failure)
 	c.Attempts, c.Actions, c.Runs = slices.Clone(r.Attempts), slices.Clone(r.Actions), slices.Clone(r.Runs)
 	return c
 }
 
-func cloneFailure(f *hub.Failure) *hub.Failure {
+func cloneFailure(f *hubv1.Failure) *hubv1.Failure {
 	if f == nil {
 		return nil
 	}
-	c := *f
-	return &c
+	return new(*f)
 }
 
-// wanted is the generation to work for: the target, or what was reached before when the target was given up. nil:
-// nothing was ever reached.
-func (r *Record) wanted() *Target {
+// desired returns Target or, if that failed permanently, Applied, which may be nil.
+func (r *Record) desired() *Target {
 	if r.Failure == nil {
 		return &r.Target
 	}
 	return r.Applied
 }
 
-// finished tells whether what is wanted has run to its end.
+// finished reports whether the desired generation ran to completion.
 func (r *Record) finished() bool {
-	want := r.wanted()
-	return want != nil && want.State == hub.Running && r.Finished == want.Generation
+	want := r.desired()
+	return want != nil && want.State == hubv1.StateRunning && r.Finished == want.Generation
 }
 
-// reached tells whether the target was reached once.
+// reached reports whether Target was ever applied.
 func (r *Record) reached() bool {
 	return r.Applied != nil && r.Applied.Generation == r.Target.Generation
 }
 
-// attempt is the newest one, or nil.
+// attempt returns the latest attempt, or nil.
 func (r *Record) attempt() *Attempt {
 	if len(r.Attempts) == 0 {
 		return nil
@@ -140,7 +136,7 @@ func (r *Record) knownAttempt(id string) *Attempt {
 }
 
 func (r *Record) addAttempt(id string, generation int64) {
-	r.Attempts = append(r.Attempts, Attempt{ID: id, Generation: generation, State: hub.Acknowledged})
+	r.Attempts = append(r.Attempts, Attempt{ID: id, Generation: generation, State: hubv1.AttemptAcknowledged})
 	r.Attempts = r.Attempts[max(0, len(r.Attempts)-keptAttempts):]
 }
 
@@ -153,9 +149,9 @@ func (r *Record) action(id string) *Action {
 	return nil
 }
 
-// actionDue tells whether the target asks for a restart that was not begun.
+// actionDue reports whether Target requests a restart that has not begun.
 func (r *Record) actionDue() bool {
-	return r.Failure == nil && r.Target.State == hub.Running && r.Target.ActionID != "" && r.action(r.Target.ActionID) == nil
+	return r.Failure == nil && r.Target.State == hubv1.StateRunning && r.Target.ActionID != "" && r.action(r.Target.ActionID) == nil
 }
 
 func (r *Record) beginAction() {
@@ -163,10 +159,10 @@ func (r *Record) beginAction() {
 	r.Actions = r.Actions[max(0, len(r.Actions)-keptActions):]
 }
 
-// interruptActions gives up the restarts that were begun, but those that still go on.
-func (r *Record) interruptActions(but ...string) (changed bool) {
+// interruptActions marks begun restarts as interrupted, other than those in except.
+func (r *Record) interruptActions(except ...string) (changed bool) {
 	for i := range r.Actions {
-		if a := &r.Actions[i]; a.State == ActionBegun && !slices.Contains(but, a.ID) {
+		if a := &r.Actions[i]; a.State == ActionBegun && !slices.Contains(except, a.ID) {
 			a.State, changed = ActionInterrupted, true
 		}
 	}
@@ -180,16 +176,16 @@ func (r *Record) actions(state ActionState) []string {
 			ids = append(ids, a.ID)
 		}
 	}
-	return ids[max(0, len(ids)-toldActions):]
+	return ids[max(0, len(ids)-reportedActions):]
 }
 
-func (r *Record) forgetRun(token string) {
+func (r *Record) removeRun(token string) {
 	r.Runs = slices.DeleteFunc(r.Runs, func(t string) bool { return t == token })
 }
 
-// validStream is the form of a stream's id. It is also a file's name.
+// validStream matches stream IDs, which must be safe to use as file names.
 var validStream = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}$`)
 
-func failure(class hub.Class, code, message string) *hub.Failure {
-	return &hub.Failure{Class: class, Code: code, Message: message}
+func failure(class hubv1.FailureClass, code, message string) *hubv1.Failure {
+	return &hubv1.Failure{Class: class, Code: code, Message: message}
 }

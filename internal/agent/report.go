@@ -1,36 +1,39 @@
 package agent
 
 import (
+	"cmp"
+	"maps"
 	"reflect"
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// reporting is what the hub is still to be told, beside the streams.
+// reporting tracks unacknowledged attempt results and full reports.
 type reporting struct {
 	seq int64
-	// fullWanted counts the times that a full report became due; fullGiven is how many of them were answered.
-	fullWanted, fullGiven int64
-	attempts              map[string]agentapi.AttemptReport
-	order                 []string
-	// fullAt is when the last full report was answered.
+	// fullRequested counts requests for a full report. fullAcked is the count covered by the last
+	// acknowledged one.
+	fullRequested, fullAcked int64
+	attempts                 map[string]agentv1.AttemptReport
+	order                    []string
+	// fullAt is when the last full report was acknowledged.
 	fullAt time.Time
-	// inFull is fullWanted when the report of that sequence was made.
-	inFull map[int64]int64
+	// fullInFlight maps the sequence number of each full report to fullRequested at that time.
+	fullInFlight map[int64]int64
 }
 
-// maxOutbox bounds the answers to attempts that wait to be told. The hub finds out about a lost one from a full report.
+// maxOutbox limits queued attempt results. The hub recovers dropped ones from a full report.
 const maxOutbox = 4096
 
 func newReporting(now time.Time) reporting {
-	return reporting{fullWanted: 1, fullAt: now, attempts: map[string]agentapi.AttemptReport{}, inFull: map[int64]int64{}}
+	return reporting{fullRequested: 1, fullAt: now, attempts: map[string]agentv1.AttemptReport{}, fullInFlight: map[int64]int64{}}
 }
 
-func (r *reporting) put(a agentapi.AttemptReport) {
-	if _, waits := r.attempts[a.AttemptID]; !waits {
+func (r *reporting) put(a agentv1.AttemptReport) {
+	if _, queued := r.attempts[a.AttemptID]; !queued {
 		r.order = append(r.order, a.AttemptID)
 	}
 	r.attempts[a.AttemptID] = a
@@ -40,71 +43,60 @@ func (r *reporting) put(a agentapi.AttemptReport) {
 	}
 }
 
-func (r *reporting) refuse(attempt string, why *hub.Failure) {
+func (r *reporting) reject(attempt string, cause *hubv1.Failure) {
 	if attempt != "" {
-		r.put(agentapi.AttemptReport{AttemptID: attempt, State: hub.AttemptFail, Failure: why})
+		r.put(agentv1.AttemptReport{AttemptID: attempt, State: hubv1.AttemptFailed, Failure: cause})
 	}
 }
 
-func (r *reporting) answered(a agentapi.AttemptReport) {
-	if waits, ok := r.attempts[a.AttemptID]; ok && waits.State == a.State {
+func (r *reporting) ack(a agentv1.AttemptReport) {
+	if queued, ok := r.attempts[a.AttemptID]; ok && queued.State == a.State {
 		delete(r.attempts, a.AttemptID)
 		r.order = slices.DeleteFunc(r.order, func(id string) bool { return id == a.AttemptID })
 	}
 }
 
-func (a *Attempt) report() agentapi.AttemptReport {
-	return agentapi.AttemptReport{AttemptID: a.ID, State: a.State, Failure: cloneFailure(a.Failure)}
+func (a *Attempt) report() agentv1.AttemptReport {
+	return agentv1.AttemptReport{AttemptID: a.ID, State: a.State, Failure: cloneFailure(a.Failure)}
 }
 
-// putUpAttempts puts what was stored of the stream's attempts up for the next report.
-func (c *Core) putUpAttempts(s *stream) {
-	known := map[string]hub.AttemptState{}
+// queueAttempts queues the stream's saved attempts whose state changed.
+func (c *Core) queueAttempts(s *stream) {
+	known := map[string]hubv1.AttemptState{}
 	for i := range s.saved.Attempts {
 		a := &s.saved.Attempts[i]
 		known[a.ID] = a.State
-		if s.attemptsTold[a.ID] != a.State {
+		if s.queuedAttempts[a.ID] != a.State {
 			c.reporting.put(a.report())
 		}
 	}
-	s.attemptsTold = known
+	s.queuedAttempts = known
 }
 
-// report tells what is of a stream.
-func (s *stream) report() agentapi.StreamReport {
-	out := agentapi.StreamReport{
+// report returns the stream's observed state.
+func (s *stream) report() agentv1.StreamReport {
+	out := agentv1.StreamReport{
 		StreamID: s.id, State: observed(&s.rec, s.run, s.failures), Generation: s.saved.Target.Generation,
 		CompletedActions:   s.saved.actions(ActionCompleted),
 		InterruptedActions: s.saved.actions(ActionInterrupted),
-		Error:              cloneFailure(s.rec.Failure),
 	}
-	out.ConfigVersion, out.ConfigDigest = s.config()
-	if out.Error == nil {
-		out.Error = cloneFailure(s.last)
+	out.Error = cloneFailure(cmp.Or(s.rec.Failure, s.lastFailure))
+	config := cmp.Or(s.rec.desired(), &s.rec.Target)
+	if s.run != nil {
+		config = &s.run.target
 	}
+	out.ConfigVersion, out.ConfigDigest = config.ConfigVersion, config.Digest
 	if out.Error == nil && s.run == nil && s.rec.finished() {
 		out.Error = finishedFailure()
 	}
 	return out
 }
 
-// config is what runs, or what is to.
-func (s *stream) config() (version, digest string) {
-	t := s.rec.wanted()
-	switch {
-	case s.run != nil:
-		t = &s.run.target
-	case t == nil:
-		t = &s.rec.Target
-	}
-	return t.ConfigVersion, t.Digest
-}
-
-// Dirty tells whether there is something to report before the next heartbeat.
+// Dirty reports whether a report is needed before the next heartbeat.
 func (c *Core) Dirty() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.reporting.fullWanted > c.reporting.fullGiven || len(c.reporting.order) > 0 {
+	if c.reporting.fullRequested > c.reporting.fullAcked || len(c.reporting.order) > 0 {
 		return true
 	}
 	for _, s := range c.streams {
@@ -115,45 +107,45 @@ func (c *Core) Dirty() bool {
 	return false
 }
 
-func (s *stream) changed(r agentapi.StreamReport) bool {
-	return s.told == nil || !reflect.DeepEqual(*s.told, r)
+func (s *stream) changed(r agentv1.StreamReport) bool {
+	return s.acked == nil || !reflect.DeepEqual(*s.acked, r)
 }
 
-// Report makes the next report: a full one when one is due, else what changed since the last one that was answered. A
-// heartbeat repeats the acknowledgements of attempts that go on, and has the metrics of what runs.
-func (c *Core) Report(heartbeat bool, metrics func(stream string) *agentapi.Metrics) agentapi.Report {
+// Report builds the next report: a full one if due, and otherwise the unacknowledged changes. A
+// heartbeat also includes open attempts and the metrics of running streams.
+func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics) agentv1.Report {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := &c.reporting
-	if heartbeat && r.fullWanted == r.fullGiven && c.config.Now().Sub(r.fullAt) >= hub.FullReportEvery {
-		r.fullWanted++
+	if heartbeat && r.fullRequested == r.fullAcked && c.config.Now().Sub(r.fullAt) >= agentv1.FullReportInterval {
+		r.fullRequested++
 	}
 	r.seq++
-	out := agentapi.Report{BootID: c.boot.ID, BootSeq: c.boot.Seq, ReportSeq: r.seq, Full: r.fullWanted > r.fullGiven}
+	out := agentv1.Report{BootID: c.boot.ID, BootSeq: c.boot.Seq, ReportSeq: r.seq, Full: r.fullRequested > r.fullAcked}
 	if out.Full {
-		r.inFull[r.seq] = r.fullWanted
+		r.fullInFlight[r.seq] = r.fullRequested
 	}
 	for _, id := range r.order {
 		out.Attempts = append(out.Attempts, r.attempts[id])
 	}
-	for _, id := range c.order {
+	for _, id := range c.streamIDs() {
 		s := c.streams[id]
 		if a := s.saved.attempt(); a != nil && (out.Full || heartbeat && a.open()) {
-			if _, there := r.attempts[a.ID]; !there {
+			if _, queued := r.attempts[a.ID]; !queued {
 				out.Attempts = append(out.Attempts, a.report())
 			}
 		}
-		told := s.report()
+		current := s.report()
 		runs := s.run != nil && s.run.phase == ready
-		if !out.Full && !s.changed(told) && !(heartbeat && runs && metrics != nil) {
+		if !out.Full && !s.changed(current) && !(heartbeat && runs && metrics != nil) {
 			continue
 		}
 		if metrics != nil && s.run != nil {
-			if told.Metrics = metrics(id); told.Metrics != nil {
-				told.Metrics.Restarts = max(0, s.starts-1)
+			if current.Metrics = metrics(id); current.Metrics != nil {
+				current.Metrics.Restarts = max(0, s.starts-1)
 			}
 		}
-		out.Streams = append(out.Streams, told)
+		out.Streams = append(out.Streams, current)
 	}
 	return out
 }
@@ -162,11 +154,11 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *agentapi.Metr
 func (c *Core) RequireFull() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.reporting.fullWanted++
+	c.reporting.fullRequested++
 }
 
-// Reported tells that the hub has taken a report in. A report without an answer stays to be told.
-func (c *Core) Reported(in agentapi.Report, answer agentapi.ReportAnswer) {
+// Reported records that the hub acknowledged a report. Until then, its contents are resent.
+func (c *Core) Reported(in agentv1.Report, resp agentv1.ReportResponse) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r := &c.reporting
@@ -174,32 +166,28 @@ func (c *Core) Reported(in agentapi.Report, answer agentapi.ReportAnswer) {
 		return
 	}
 	for i := range in.Attempts {
-		r.answered(in.Attempts[i])
+		r.ack(in.Attempts[i])
 	}
 	for i := range in.Streams {
 		if s := c.streams[in.Streams[i].StreamID]; s != nil {
-			told := in.Streams[i]
-			told.Metrics = nil
-			s.told = &told
+			current := in.Streams[i]
+			current.Metrics = nil
+			s.acked = &current
 		}
 	}
 	if in.Full {
 		r.fullAt = c.config.Now()
-		r.fullGiven = max(r.fullGiven, r.inFull[in.ReportSeq])
+		r.fullAcked = max(r.fullAcked, r.fullInFlight[in.ReportSeq])
 	}
-	for seq := range r.inFull {
-		if seq <= in.ReportSeq {
-			delete(r.inFull, seq)
-		}
-	}
-	if answer.FullRequired {
-		r.fullWanted++
+	maps.DeleteFunc(r.fullInFlight, func(seq, _ int64) bool { return seq <= in.ReportSeq })
+	if resp.FullRequired {
+		r.fullRequested++
 	}
 }
 
-// Stale tells that the hub knows a newer report than the last one. One of this boot is gone past, with a full report.
-// It answers whether the hub knows a newer boot of this node: another agent uses its identity, or the node's data is
-// older than the hub's.
+// Stale handles a stale-report error by skipping past the hub's cursor and requiring a full report.
+// It returns true if the hub has seen a newer boot, which means that the data directory was copied
+// or restored.
 func (c *Core) Stale(bootSeq, reportSeq int64) (newerBoot bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -209,41 +197,40 @@ func (c *Core) Stale(bootSeq, reportSeq int64) (newerBoot bool) {
 	if bootSeq == c.boot.Seq {
 		c.reporting.seq = max(c.reporting.seq, reportSeq)
 	}
-	c.reporting.fullWanted++
+	c.reporting.fullRequested++
 	return false
 }
 
-// StreamStatus is a stream as the node knows it.
+// StreamStatus is the local status of a stream.
 type StreamStatus struct {
-	agentapi.StreamReport
-	Target   Target     `json:"target"`
-	Engine   hub.Engine `json:"engine,omitempty"`
-	Attempt  *Attempt   `json:"attempt,omitempty"`
-	Restarts int64      `json:"restarts"`
+	agentv1.StreamReport
+	Target   Target       `json:"target"`
+	Engine   hubv1.Engine `json:"engine,omitempty"`
+	Attempt  *Attempt     `json:"attempt,omitempty"`
+	Restarts int64        `json:"restarts"`
 }
 
-// Streams answers all streams by name, those that are gone too.
+// Streams returns all streams, including deleted ones, sorted by ID.
 func (c *Core) Streams() []StreamStatus {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	out := make([]StreamStatus, 0, len(c.order))
-	for _, id := range c.order {
+	out := make([]StreamStatus, 0, len(c.streams))
+	for _, id := range c.streamIDs() {
 		s := c.streams[id]
 		st := StreamStatus{StreamReport: s.report(), Target: s.saved.Target, Restarts: max(0, s.starts-1)}
 		st.Engine = c.contents[s.saved.Target.content()]
 		if a := s.saved.attempt(); a != nil {
-			attempt := *a
-			st.Attempt = &attempt
+			st.Attempt = new(*a)
 		}
 		out = append(out, st)
 	}
 	return out
 }
 
-// Known tells whether the node has the stream, and has not been told to forget it.
+// Known reports whether the stream exists and is not deleted.
 func (c *Core) Known(stream string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.streams[stream]
-	return s != nil && s.saved.Target.State != hub.Absent
+	return s != nil && s.saved.Target.State != hubv1.StateAbsent
 }

@@ -4,19 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"math/rand/v2"
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	agentapi "freehold.dev/freehold/client/agent"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/streamlog"
-	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Run is the agent: it keeps the node's streams true until ctx ends, and stops them then. It answers nil after that,
-// and an error for what keeps it from working at all: a data folder that is in use, damaged, or not enrolled.
+// Run runs the agent until ctx is canceled, then drains all streams and returns nil. It returns an
+// error if the data directory is in use, corrupt or not enrolled.
 func Run(ctx context.Context, c Config) (err error) {
 	if err := c.prepare(); err != nil {
 		return err
@@ -32,11 +34,11 @@ func Run(ctx context.Context, c Config) (err error) {
 	}
 	id, err := c.identity(ctx, s)
 	if err != nil {
-		return unlessEnded(ctx, err)
+		return ignoreIfCanceled(ctx, err)
 	}
-	core, err := openCoreWithRoom(ctx, &c, s)
+	core, err := openCoreWithRetry(ctx, &c, s)
 	if err != nil {
-		return unlessEnded(ctx, err)
+		return ignoreIfCanceled(ctx, err)
 	}
 	a, err := newAgent(&c, core, id, engines)
 	if err != nil {
@@ -45,8 +47,8 @@ func Run(ctx context.Context, c Config) (err error) {
 	return a.run(ctx)
 }
 
-// unlessEnded forgets an error of an agent that was stopped while it began.
-func unlessEnded(ctx context.Context, err error) error {
+// ignoreIfCanceled drops a startup error that was caused by shutdown.
+func ignoreIfCanceled(ctx context.Context, err error) error {
 	select {
 	case <-ctx.Done():
 		return nil
@@ -55,94 +57,94 @@ func unlessEnded(ctx context.Context, err error) error {
 	}
 }
 
-// nodeID is the node's id, as far as it is known.
+// nodeID returns the node's ID, or "" if it is unknown.
 func (c *Config) nodeID(ctx context.Context, s store.Store) string {
 	if id, err := loadIdentity(ctx, s); err == nil {
 		return id.NodeID
 	}
-	if c.Enrolment != nil {
-		return c.Enrolment.NodeID
+	if c.Enrollment != nil {
+		return c.Enrollment.NodeID
 	}
 	return ""
 }
 
-// identity answers who the node is, and enrols it when it has to be.
+// identity returns the node's identity, enrolling first if necessary.
 func (c *Config) identity(ctx context.Context, s store.Store) (*Identity, error) {
 	id, err := loadIdentity(ctx, s)
-	if c.Enrolment == nil || err == nil && id.TokenHash == tokenHash(c.Enrolment.Token) {
+	if c.Enrollment == nil || err == nil && id.TokenHash == tokenHash(c.Enrollment.Token) {
 		return id, err
 	}
 	if err != nil && !errors.Is(err, ErrNotEnrolled) {
 		return nil, err
 	}
 	for failures := 0; ; failures++ {
-		id, err := enrol(ctx, s, *c, *c.Enrolment)
+		id, err := enroll(ctx, s, *c, *c.Enrollment)
 		var unreachable *agentapi.ConnectError
 		if err == nil || ctx.Err() != nil || !errors.As(err, &unreachable) {
 			return id, err
 		}
-		c.Logger.WarnContext(ctx, "cannot enrol yet", "error", err)
-		wait(ctx, backoffLimit(failures, c.Network.RetryMin/4, c.Network.RetryMax))
+		c.Logger.WarnContext(ctx, "enrollment failed; retrying", "error", err)
+		wait(ctx, retry.Delay(failures+1, c.Network.RetryMin/4, c.Network.RetryMax))
 	}
 }
 
-// openCoreWithRoom waits for room on a full disk: without the boot's number nothing can be told or started.
-func openCoreWithRoom(ctx context.Context, c *Config, s store.Store) (*Core, error) {
+// openCoreWithRetry retries while the disk is full. The agent cannot work until it has stored its
+// boot number.
+func openCoreWithRetry(ctx context.Context, c *Config, s store.Store) (*Core, error) {
 	for {
 		core, err := OpenCore(ctx, CoreConfig{Store: s, Logger: c.Logger, Timing: c.Timing})
 		if !errors.Is(err, store.ErrFull) {
 			return core, err
 		}
-		c.Logger.ErrorContext(ctx, "the disk is full: no stream is started before there is room", "folder", c.Data)
+		c.Logger.ErrorContext(ctx, "disk is full; streams will not start until space is freed", "dir", c.Data)
 		if wait(ctx, c.Network.RetryMin); ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
 }
 
-// agent is a running agent.
 type agent struct {
 	config   *Config
 	core     *Core
 	identity *Identity
 	link     *link
-	logs     *streamlog.Book
+	logs     *streamlog.Store
 	driver   *driver
 	// report wakes the reporter.
 	report chan struct{}
-	// answers are log requests that are being answered.
-	answers chan struct{}
-	began   time.Time
+	// logSlots limits concurrent log requests.
+	logSlots  chan struct{}
+	startedAt time.Time
 
 	mu sync.Mutex
-	// made and answered are the last reports of their kind; reported is closed and replaced with each answer.
-	made, answered int64
-	reported       chan struct{}
+	// sentSeq and ackedSeq are report sequence numbers. reported is closed and replaced on each
+	// acknowledgment.
+	sentSeq, ackedSeq int64
+	reported          chan struct{}
 }
 
-// maxAnswers is how many log requests are answered at one time.
-const maxAnswers = 16
+const maxLogRequests = 16
 
-func newAgent(c *Config, core *Core, id *Identity, engines map[hub.Engine]engine.Engine) (*agent, error) {
+func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engine.Engine) (*agent, error) {
 	client, err := agentapi.New(agentapi.Options{
 		Server: id.Server, CAFile: id.CAFile, Fingerprint: id.Fingerprint, UserAgent: userAgent(c.Version), Timeout: c.Network.Request,
 	})
 	if err != nil {
 		return nil, err
 	}
-	logs, err := streamlog.Open(c.logs(), core.Boot().Seq, time.Now)
+	logs, err := streamlog.Open(c.logs(), core.Boot().Seq)
 	if err != nil {
 		return nil, err
 	}
 	a := &agent{
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
-		report: make(chan struct{}, 1), answers: make(chan struct{}, maxAnswers), began: time.Now().UTC(), reported: make(chan struct{}),
+		report: make(chan struct{}, 1), logSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
 	node := newNodeEngine(c)
-	engines[hub.EngineNode] = node
+	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
-		core: core, engines: engines, node: node, logs: logs, fetch: a.link.content, logger: c.Logger,
-		told: a.wakeReporter, kick: make(chan struct{}, 1), runs: map[string]*liveRun{},
+		core: core, engines: engines, node: node, logs: logs, fetch: a.link.fetchConfig, logger: c.Logger,
+		notify: a.wakeReporter, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
 	}
 	return a, nil
 }
@@ -155,29 +157,29 @@ func (a *agent) run(ctx context.Context) (err error) {
 		return err
 	}
 	boot := a.core.Boot()
-	a.config.Logger.InfoContext(ctx, "the agent runs", "node", a.identity.NodeID, "server", a.identity.Server,
-		"boot", boot.Seq, "version", a.config.Version, "capabilities", a.config.Capabilities)
-	var work sync.WaitGroup
-	work.Go(func() { a.serve(ctx, socket) })
-	work.Go(func() {
+	a.config.Logger.InfoContext(ctx, "agent started", "node", a.identity.NodeID, "server", a.identity.Server,
+		"boot", boot.Seq, "version", a.config.Version, "capabilities", a.config.capabilities)
+	var wg sync.WaitGroup
+	wg.Go(func() { a.serve(ctx, socket) })
+	wg.Go(func() {
 		a.driver.clean(ctx, a.config.Network.RetryMin)
 		a.driver.run(ctx)
 	})
-	work.Go(func() { a.reportLoop(ctx) })
-	work.Go(func() { a.pollLoop(ctx) })
+	wg.Go(func() { a.reportLoop(ctx) })
+	wg.Go(func() { a.pollLoop(ctx) })
 	<-ctx.Done()
 	_ = socket.Close()
 	a.drain(ctx)
-	work.Wait()
-	a.driver.work.Wait() // only now that nobody begins more
+	wg.Wait()
+	a.driver.wg.Wait() // only after the loops that add to it have exited
 	return nil
 }
 
 func (a *agent) drain(ctx context.Context) {
-	limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), a.config.Network.Drain)
+	timeoutCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), a.config.Network.Drain)
 	defer cancel()
-	a.config.Logger.InfoContext(limited, "the agent stops its streams")
-	a.driver.drain(limited)
+	a.config.Logger.InfoContext(timeoutCtx, "stopping streams")
+	a.driver.drain(timeoutCtx)
 }
 
 func (a *agent) wakeReporter() {
@@ -187,108 +189,92 @@ func (a *agent) wakeReporter() {
 	}
 }
 
-// reportLoop tells the hub of changes at once, one report at a time: what happens meanwhile is in the next.
+// reportLoop sends heartbeats and reports changes immediately, with one report in flight at a time.
 func (a *agent) reportLoop(ctx context.Context) {
-	beat, refusals := time.Now(), 0
+	beat, failures := time.Now(), 0
 	for ctx.Err() == nil {
 		due := !time.Now().Before(beat)
 		if !due && !a.core.Dirty() {
-			a.awaitNews(ctx, beat)
+			waitUntil(ctx, beat, a.report)
 			continue
 		}
-		err := a.link.do(ctx, func(ctx context.Context) error { return a.tell(ctx, due) })
+		err := a.link.do(ctx, func(ctx context.Context) error { return a.sendReport(ctx, due) })
 		if err != nil {
-			a.afterRefusal(ctx, refusals)
-			refusals++
+			a.backOff(ctx, failures)
+			failures++
 			continue
 		}
-		refusals = 0
+		failures = 0
 		if due {
-			beat = time.Now().Add(a.nextBeat())
+			beat = time.Now().Add(a.heartbeatInterval())
 		}
 	}
 }
 
-// afterRefusal waits before what was refused for its own sake is sent again: that would be refused again at once. The link
-// has its own pause for what the connection is to blame for.
-func (a *agent) afterRefusal(ctx context.Context, before int) {
+// backOff delays the retry of a failed request. The link's own backoff covers only connection
+// failures.
+func (a *agent) backOff(ctx context.Context, failures int) {
 	n := a.config.Network
-	wait(ctx, time.Duration(a.link.rand()*float64(backoffLimit(before, n.RetryMin/4, n.RetryMax))))
+	wait(ctx, rand.N(retry.Delay(failures+1, n.RetryMin/4, n.RetryMax)))
 }
 
-// nextBeat spreads the heartbeats of many nodes.
-func (a *agent) nextBeat() time.Duration {
+// heartbeatInterval adds 10% jitter to spread the load of a fleet.
+func (a *agent) heartbeatInterval() time.Duration {
 	every := float64(a.config.Network.Heartbeat)
-	return time.Duration(every * (0.9 + 0.2*a.link.rand()))
+	return time.Duration(every * (0.9 + 0.2*rand.Float64()))
 }
 
-func (a *agent) awaitNews(ctx context.Context, beat time.Time) {
-	t := time.NewTimer(time.Until(beat))
-	defer t.Stop()
-	select {
-	case <-a.report:
-	case <-t.C:
-	case <-ctx.Done():
-	}
-}
-
-// tell makes a report and deals with the answer.
-func (a *agent) tell(ctx context.Context, heartbeat bool) error {
+func (a *agent) sendReport(ctx context.Context, heartbeat bool) error {
 	metrics := a.driver.metrics()
-	r := a.core.Report(heartbeat, func(stream string) *agentapi.Metrics {
-		if m, runs := metrics[stream]; runs {
-			return &m
-		}
-		return nil
-	})
+	r := a.core.Report(heartbeat, func(stream string) *hubv1.Metrics { return metrics[stream] })
 	a.noteReport(r.ReportSeq, false)
-	answer, err := a.link.client.Report(ctx, r)
-	var refused *agentapi.Error
+	resp, err := a.link.client.Report(ctx, r)
+	var apiErr *agentapi.Error
 	switch {
 	case err == nil:
-		a.core.Reported(r, *answer)
+		a.core.Reported(r, *resp)
 		a.noteReport(r.ReportSeq, true)
-	case agentapi.HasCode(err, agentapi.CodeFullReportRequired):
+	case agentapi.HasCode(err, agentv1.CodeFullReportRequired):
 		a.core.RequireFull()
-	case agentapi.HasCode(err, agentapi.CodeStaleReport) && errors.As(err, &refused):
-		cursor := refused.Cursor()
+	case agentapi.HasCode(err, agentv1.CodeStaleReport) && errors.As(err, &apiErr):
+		cursor := apiErr.Cursor()
 		if a.core.Stale(cursor.BootSeq, cursor.ReportSeq) {
-			return &agentapi.Error{Status: refused.Status, Code: agentapi.CodeSessionSuperseded, Message: refused.Message}
+			return &agentapi.Error{Status: apiErr.Status, Code: agentv1.CodeSessionSuperseded, Message: apiErr.Message}
 		}
 	}
 	return err
 }
 
-// noteReport keeps which reports were made, and which of them answered.
-func (a *agent) noteReport(seq int64, answered bool) {
+// noteReport records that a report was sent or acknowledged.
+func (a *agent) noteReport(seq int64, acked bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if !answered {
-		a.made = seq
+	if !acked {
+		a.sentSeq = seq
 		return
 	}
-	a.answered = seq
+	a.ackedSeq = seq
 	close(a.reported)
 	a.reported = make(chan struct{})
 }
 
-// afterReport waits for the answer to a report that is made from now on. It gives up after a while: the hub sends
-// again what it was not told about.
-func (a *agent) afterReport(ctx context.Context) {
+// flushReport waits, with a timeout, until the hub has acknowledged the current state. Polling
+// sooner would make the hub redeliver the same commands.
+func (a *agent) flushReport(ctx context.Context) {
 	if !a.core.Dirty() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.config.Network.Request)
 	defer cancel()
 	a.mu.Lock()
-	after := a.made
+	after := a.sentSeq
 	a.mu.Unlock()
 	a.wakeReporter()
 	for {
 		a.mu.Lock()
-		next, done := a.reported, a.answered > after
+		next, done := a.reported, a.ackedSeq > after
 		a.mu.Unlock()
-		// The one that was on its way may have told all there was, and none follows it.
+		// If the report in flight covered everything, no other will follow.
 		if done || !a.core.Dirty() {
 			return
 		}
@@ -300,85 +286,75 @@ func (a *agent) afterReport(ctx context.Context) {
 	}
 }
 
-// pollLoop takes commands over as they come.
+// pollLoop long-polls the hub for commands.
 func (a *agent) pollLoop(ctx context.Context) {
-	for refusals := 0; ctx.Err() == nil; {
-		var got *agentapi.Commands
+	for failures := 0; ctx.Err() == nil; {
+		var got *agentv1.Commands
 		err := a.link.do(ctx, func(ctx context.Context) (err error) {
 			got, err = a.link.client.Commands(ctx, a.config.Network.Poll)
 			return err
 		})
 		if err != nil {
-			a.afterRefusal(ctx, refusals)
-			refusals++
+			a.backOff(ctx, failures)
+			failures++
 			continue
 		}
-		refusals = 0
-		a.take(ctx, got, time.Now())
+		failures = 0
+		a.handlePoll(ctx, got, time.Now())
 	}
 }
 
-func (a *agent) take(ctx context.Context, got *agentapi.Commands, receivedAt time.Time) {
+func (a *agent) handlePoll(ctx context.Context, got *agentv1.Commands, receivedAt time.Time) {
 	for _, r := range got.Requests {
-		a.answer(ctx, r)
+		a.serveLogRequest(ctx, r)
 	}
 	if got.FullRequired {
 		a.core.RequireFull()
 	}
 	if len(got.Commands) > 0 {
 		if err := a.core.Accept(ctx, got.Commands, receivedAt); err != nil {
-			a.config.Logger.ErrorContext(ctx, "commands were refused", "error", err)
+			a.config.Logger.ErrorContext(ctx, "failed to accept commands", "error", err)
 		}
 		a.driver.wake()
 	}
 	if len(got.Commands) > 0 || got.FullRequired {
-		a.afterReport(ctx)
+		a.flushReport(ctx)
 	}
 }
 
-// answer answers a request for a log, beside the poll. One too many is not answered: the hub tells who asked.
-func (a *agent) answer(ctx context.Context, r agentapi.Request) {
+// serveLogRequest handles a log request in the background. Requests over the limit are dropped and
+// time out at the hub.
+func (a *agent) serveLogRequest(ctx context.Context, r agentv1.Request) {
 	select {
-	case a.answers <- struct{}{}:
+	case a.logSlots <- struct{}{}:
 	default:
 		return
 	}
-	a.driver.work.Go(func() {
-		defer func() { <-a.answers }()
+	a.driver.wg.Go(func() {
+		defer func() { <-a.logSlots }()
 		out := a.readLog(ctx, r)
-		limited, cancel := context.WithTimeout(ctx, a.config.Network.Request)
+		timeoutCtx, cancel := context.WithTimeout(ctx, a.config.Network.Request)
 		defer cancel()
-		if err := a.link.client.AnswerRequest(limited, r.RequestID, out); err != nil && ctx.Err() == nil {
-			a.config.Logger.DebugContext(ctx, "a request was answered in vain", "request", r.RequestID, "error", err)
+		if err := a.link.client.SendLogs(timeoutCtx, r.RequestID, out); err != nil && ctx.Err() == nil {
+			a.config.Logger.DebugContext(ctx, "failed to send log response", "request", r.RequestID, "error", err)
 		}
 	})
 }
 
-// maxLogWait is how long a request may wait for a line.
 const maxLogWait = 30 * time.Second
 
-func (a *agent) readLog(ctx context.Context, r agentapi.Request) agentapi.LogAnswer {
+func (a *agent) readLog(ctx context.Context, r agentv1.Request) agentv1.LogResponse {
 	if r.Kind != "logs" {
-		return agentapi.LogAnswer{Lines: []agentapi.LogLine{}, Error: fmt.Sprintf("this agent does not know requests of kind %q", r.Kind)}
+		return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("unsupported request kind %q", r.Kind)}
 	}
-	limited, cancel := context.WithTimeout(ctx, min(max(time.Duration(r.WaitMS)*time.Millisecond, 0), maxLogWait))
+	timeoutCtx, cancel := context.WithTimeout(ctx, min(max(time.Duration(r.WaitMS)*time.Millisecond, 0), maxLogWait))
 	defer cancel()
-	out, err := a.logs.Read(limited, r.StreamID, r.After, r.Limit)
+	out, err := a.logs.Read(timeoutCtx, r.StreamID, r.After, r.Limit)
 	if err != nil {
 		if a.core.Known(r.StreamID) {
-			return agentapi.LogAnswer{Lines: []agentapi.LogLine{}, Next: max(r.After, 0)} // it has not said anything yet
+			return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Next: max(r.After, 0)} // no output yet
 		}
-		return agentapi.LogAnswer{Lines: []agentapi.LogLine{}, Error: fmt.Sprintf("there is no stream %s on this node", r.StreamID)}
+		return agentv1.LogResponse{Lines: []hubv1.LogLine{}, Error: fmt.Sprintf("stream %s not found on this node", r.StreamID)}
 	}
 	return out
-}
-
-// capabilities are the names of the engines, and what else was said.
-func capabilities(engines map[hub.Engine]engine.Engine, more ...string) []string {
-	out := slices.Clone(more)
-	for name := range engines {
-		out = append(out, string(name))
-	}
-	slices.Sort(out)
-	return slices.Compact(out)
 }

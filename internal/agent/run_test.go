@@ -13,20 +13,20 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/hubtest"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// fakeEngine runs streams in memory. A content that starts with "bad" is refused.
+// fakeEngine runs streams in memory. It rejects configs that start with "bad".
 type fakeEngine struct {
 	mu   sync.Mutex
 	runs map[string]*fakeRun
 	log  []string
-	// overlap is set when two runs of a stream met.
+	// overlap is set if a stream ever has two runs at once.
 	overlap bool
 }
 
@@ -36,14 +36,14 @@ type fakeRun struct {
 	ready  chan struct{}
 	done   chan struct{}
 	once   sync.Once
-	err    *hub.Failure
+	err    *hubv1.Failure
 }
 
 func newFakeEngine() *fakeEngine { return &fakeEngine{runs: map[string]*fakeRun{}} }
 
 func (e *fakeEngine) Check(_ context.Context, s engine.Spec) error {
 	if strings.HasPrefix(s.Content, "bad") {
-		return &engine.Error{Failure: hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: "bad content"}}
+		return &engine.Error{Failure: hubv1.Failure{Class: hubv1.ClassConfigRejected, Code: "invalid_config", Message: "bad content"}}
 	}
 	return nil
 }
@@ -55,7 +55,7 @@ func (e *fakeEngine) Start(ctx context.Context, s engine.Spec) (engine.Run, erro
 	if name, found := strings.CutPrefix(s.Content, "secret "); found {
 		value, err := s.Secret(name)
 		if err != nil {
-			return nil, &engine.Error{Failure: hub.Failure{Class: hub.Transient, Code: "secret_missing", Message: err.Error()}}
+			return nil, &engine.Error{Failure: hubv1.Failure{Class: hubv1.ClassTransient, Code: "secret_missing", Message: err.Error()}}
 		}
 		s.Log("engine", "the secret has "+fmt.Sprint(len(value))+" letters: "+value)
 	}
@@ -78,7 +78,7 @@ func (e *fakeEngine) run(stream string) *fakeRun {
 	return e.runs[stream]
 }
 
-func (r *fakeRun) end(err *hub.Failure) {
+func (r *fakeRun) end(err *hubv1.Failure) {
 	r.once.Do(func() {
 		r.engine.mu.Lock()
 		delete(r.engine.runs, r.spec.Stream)
@@ -91,10 +91,10 @@ func (r *fakeRun) end(err *hub.Failure) {
 
 func (r *fakeRun) Ready() <-chan struct{}     { return r.ready }
 func (r *fakeRun) Done() <-chan struct{}      { return r.done }
-func (r *fakeRun) Err() *hub.Failure          { return r.err }
+func (r *fakeRun) Err() *hubv1.Failure        { return r.err }
 func (r *fakeRun) Stop(context.Context) error { r.end(nil); return nil }
-func (r *fakeRun) Metrics() agentapi.Metrics {
-	return agentapi.Metrics{InputMessages: 7, LagMessages: -1}
+func (r *fakeRun) Metrics() hubv1.Metrics {
+	return hubv1.Metrics{InputMessages: 7, LagMessages: -1}
 }
 
 // node is an agent in this process.
@@ -126,10 +126,10 @@ func (s *syncBuffer) String() string {
 func (n *node) config(h *hubtest.Hub) agent.Config {
 	return agent.Config{
 		Data: n.data, Version: "v1", Logger: slog.New(slog.NewTextHandler(n.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
-		Enrolment: &agent.Enrolment{Server: h.URL, NodeID: "node-a", Token: hubtest.Token},
-		Engines:   map[hub.Engine]engine.Engine{hub.EngineBenthos: n.engine},
-		Timing:    agent.Timing{RestartMin: time.Millisecond, RestartMax: 10 * time.Millisecond, FetchMin: time.Millisecond, FetchMax: 10 * time.Millisecond},
-		Network:   agent.Network{Heartbeat: 50 * time.Millisecond, RetryMin: time.Millisecond, RetryMax: 20 * time.Millisecond, RefusedRetry: 20 * time.Millisecond},
+		Enrollment: &agent.Enrollment{Server: h.URL, NodeID: "node-a", Token: hubtest.Token},
+		Engines:    map[hubv1.Engine]engine.Engine{hubv1.EngineBenthos: n.engine},
+		Timing:     agent.Timing{RestartMin: time.Millisecond, RestartMax: 10 * time.Millisecond, FetchMin: time.Millisecond, FetchMax: 10 * time.Millisecond},
+		Network:    agent.Network{Heartbeat: 50 * time.Millisecond, RetryMin: time.Millisecond, RetryMax: 20 * time.Millisecond, RejectedRetry: 20 * time.Millisecond},
 	}
 }
 
@@ -137,7 +137,7 @@ func newNode(t *testing.T) *node {
 	return &node{t: t, data: t.TempDir(), logs: &syncBuffer{}}
 }
 
-// start starts the agent with an engine that knows of no runs. It ends with the test, if not before.
+// start starts the agent with a new engine and stops it when the test ends.
 func (n *node) start(h *hubtest.Hub) {
 	n.t.Helper()
 	n.engine = newFakeEngine()
@@ -159,7 +159,7 @@ func (n *node) runWith(config agent.Config) {
 	}
 	n.t.Cleanup(func() {
 		if err := n.stop(); err != nil {
-			n.t.Errorf("the agent ended with: %v\n%s", err, n.logs)
+			n.t.Errorf("Run = %v\n%s", err, n.logs)
 		}
 	})
 }
@@ -177,94 +177,96 @@ func (n *node) untilRunning(stream string) (r *fakeRun) {
 func (n *node) mustStop() {
 	n.t.Helper()
 	if err := n.stop(); err != nil {
-		n.t.Fatalf("the agent ended with: %v\n%s", err, n.logs)
+		n.t.Fatalf("Run = %v\n%s", err, n.logs)
 	}
 }
 
-func TestAStreamConvergesThroughTheHub(t *testing.T) {
+func TestStreamConverges(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
-	h.Publish("cfg-2", hub.EngineBenthos, "two")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
+	h.Publish("cfg-2", hubv1.EngineBenthos, "two")
 	n.start(h)
-	first := h.Send("orders", 1, hub.Running, "cfg-1", "")
-	if a := h.AwaitAttempt(first); a.State != hub.Succeeded {
+	first := h.Send("orders", 1, hubv1.StateRunning, "cfg-1", "")
+	if a := h.AwaitAttempt(first); a.State != hubv1.AttemptSucceeded {
 		t.Fatalf("%+v", a)
 	}
-	h.AwaitStream("orders", "to have metrics", func(s agentapi.StreamReport) bool { return s.Metrics != nil && s.Metrics.InputMessages == 7 })
-	h.Send("orders", 2, hub.Running, "cfg-2", "")
-	h.AwaitStream("orders", "to run cfg-2", func(s agentapi.StreamReport) bool { return s.State == hub.Running && s.ConfigVersion == "cfg-2" })
-	h.Send("orders", 3, hub.Running, "cfg-2", "act")
-	h.AwaitStream("orders", "to be restarted", func(s agentapi.StreamReport) bool { return s.State == hub.Running && len(s.CompletedActions) == 1 })
+	h.AwaitStream("orders", "to have metrics", func(s agentv1.StreamReport) bool { return s.Metrics != nil && s.Metrics.InputMessages == 7 })
+	h.Send("orders", 2, hubv1.StateRunning, "cfg-2", "")
+	h.AwaitStream("orders", "to run cfg-2", func(s agentv1.StreamReport) bool { return s.State == hubv1.StateRunning && s.ConfigVersion == "cfg-2" })
+	h.Send("orders", 3, hubv1.StateRunning, "cfg-2", "act")
+	h.AwaitStream("orders", "to be restarted", func(s agentv1.StreamReport) bool {
+		return s.State == hubv1.StateRunning && len(s.CompletedActions) == 1
+	})
 	log := h.Logs("orders", "output of two")
 	if log.Error != "" || log.Next == 0 {
 		t.Errorf("log: %+v", log)
 	}
-	h.Send("orders", 4, hub.Absent, "", "")
-	h.AwaitState("orders", hub.Absent, 4)
+	h.Send("orders", 4, hubv1.StateAbsent, "", "")
+	h.AwaitState("orders", hubv1.StateAbsent, 4)
 	if n.engine.overlap {
-		t.Error("two runs of the stream met")
+		t.Error("two runs overlapped")
 	}
 	if want := "start one,end one,start two,end two,start two,end two"; strings.Join(n.engine.log, ",") != want {
 		t.Errorf("the engine saw %v", n.engine.log)
 	}
 }
 
-func TestARejectedConfigLeavesTheOldRunGoing(t *testing.T) {
+func TestAgentReportsRejectedConfig(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
-	h.Publish("cfg-2", hub.EngineBenthos, "bad")
-	h.Publish("cfg-3", hub.EngineNode, "labels: {}")
-	h.Publish("cfg-4", hub.EngineProcess, "command: true")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
+	h.Publish("cfg-2", hubv1.EngineBenthos, "bad")
+	h.Publish("cfg-3", hubv1.EngineNode, "labels: {}")
+	h.Publish("cfg-4", hubv1.EngineProcess, "command: true")
 	n.start(h)
-	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
+	h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	run := n.engine.run("orders")
 	for i, want := range []string{"invalid_config", "invalid_config", "engine_unknown"} {
 		generation := int64(i + 2)
-		a := h.AwaitAttempt(h.Send("orders", generation, hub.Running, fmt.Sprintf("cfg-%d", generation), ""))
-		if a.State != hub.AttemptFail || a.Failure.Code != want {
+		a := h.AwaitAttempt(h.Send("orders", generation, hubv1.StateRunning, fmt.Sprintf("cfg-%d", generation), ""))
+		if a.State != hubv1.AttemptFailed || a.Failure.Code != want {
 			t.Fatalf("%+v", a)
 		}
-		s := h.AwaitState("orders", hub.Running, generation)
+		s := h.AwaitState("orders", hubv1.StateRunning, generation)
 		if s.ConfigVersion != "cfg-1" || s.Error == nil || s.Error.Code != want || n.engine.run("orders") != run {
 			t.Fatalf("%+v", s)
 		}
 	}
 }
 
-func TestStreamsGoOnWithoutTheHubAndStartWithoutIt(t *testing.T) {
+func TestStreamsSurviveHubOutage(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
 	n.start(h)
-	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
-	h.Refuse(503, agentapi.CodeRepositoryUnavailable)
-	n.untilRunning("orders").end(&hub.Failure{Class: hub.Transient, Code: "exit_status", Message: "it broke"})
+	h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
+	h.FailWith(503, hubv1.CodeRepositoryUnavailable)
+	n.untilRunning("orders").end(&hubv1.Failure{Class: hubv1.ClassTransient, Code: "exit_status", Message: "it broke"})
 	n.untilRunning("orders")
 	n.mustStop()
 	if n.engine.run("orders") != nil {
 		t.Fatal("the agent left a run behind")
 	}
-	n.start(h) // it cannot reach its hub, and starts what it has
+	n.start(h) // starts cached streams without the hub
 	n.untilRunning("orders")
-	h.Refuse(0, "")
-	h.AwaitBoot(3) // the enrolment was the first
-	h.AwaitState("orders", hub.Running, 1)
+	h.FailWith(0, "")
+	h.AwaitBoot(3) // enrollment was boot 1
+	h.AwaitState("orders", hubv1.StateRunning, 1)
 }
 
-func TestASecretAndTheNodesConfigurationReachAStream(t *testing.T) {
+func TestSecretsAndNodeConfig(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	folder := t.TempDir()
-	h.Publish("cfg-1", hub.EngineBenthos, "secret db")
-	h.Publish("cfg-2", hub.EngineNode, "secrets: {folder: "+folder+"}\nlimits: {memory: 64Mi}\nlabels: {site: berlin}\n")
+	dir := t.TempDir()
+	h.Publish("cfg-1", hubv1.EngineBenthos, "secret db")
+	h.Publish("cfg-2", hubv1.EngineNode, "secrets: {folder: "+dir+"}\nlimits: {memory: 64Mi}\nlabels: {site: berlin}\n")
 	n.start(h)
-	h.Send("orders", 1, hub.Running, "cfg-1", "")
-	h.AwaitStream("orders", "to miss its secret", func(s agentapi.StreamReport) bool { return s.Error != nil && s.Error.Code == "secret_missing" })
-	if err := os.WriteFile(filepath.Join(folder, "db"), []byte("hush\n"), 0o600); err != nil {
+	h.Send("orders", 1, hubv1.StateRunning, "cfg-1", "")
+	h.AwaitStream("orders", "to miss its secret", func(s agentv1.StreamReport) bool { return s.Error != nil && s.Error.Code == "secret_missing" })
+	if err := os.WriteFile(filepath.Join(dir, "db"), []byte("hush\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if a := h.AwaitAttempt(h.Send(hub.NodeConfig, 1, hub.Running, "cfg-2", "")); a.State != hub.Succeeded {
+	if a := h.AwaitAttempt(h.Send(hubv1.NodeConfig, 1, hubv1.StateRunning, "cfg-2", "")); a.State != hubv1.AttemptSucceeded {
 		t.Fatalf("%+v", a)
 	}
-	h.AwaitState("orders", hub.Running, 1)
+	h.AwaitState("orders", hubv1.StateRunning, 1)
 	if got := n.engine.run("orders").spec.Limits.MemoryMiB; got != 64 {
 		t.Errorf("the limit is %d MiB", got)
 	}
@@ -272,28 +274,28 @@ func TestASecretAndTheNodesConfigurationReachAStream(t *testing.T) {
 	if s, err := agent.ReadStatus(t.Context(), n.data); err != nil || s.Labels["site"] != "berlin" {
 		t.Errorf("%+v %v", s, err)
 	}
-	h.Send(hub.NodeConfig, 2, hub.Absent, "", "")
-	h.AwaitState(hub.NodeConfig, hub.Absent, 2)
+	h.Send(hubv1.NodeConfig, 2, hubv1.StateAbsent, "", "")
+	h.AwaitState(hubv1.NodeConfig, hubv1.StateAbsent, 2)
 	if s, err := agent.ReadStatus(t.Context(), n.data); err != nil || len(s.Labels) > 0 {
 		t.Errorf("%+v %v", s, err)
 	}
 }
 
-func TestTheLogOfAStreamThatIsAbsentIsRemoved(t *testing.T) {
+func TestDeleteRemovesLog(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
 	n.start(h)
-	for _, before := range []hub.State{hub.Running, hub.Stopped} {
+	for _, before := range []hubv1.State{hubv1.StateRunning, hubv1.StateStopped} {
 		stream, generation := "was-"+string(before), int64(1)
-		h.AwaitAttempt(h.Send(stream, generation, hub.Running, "cfg-1", ""))
+		h.AwaitAttempt(h.Send(stream, generation, hubv1.StateRunning, "cfg-1", ""))
 		h.Logs(stream, "output of one")
-		if before != hub.Running {
+		if before != hubv1.StateRunning {
 			generation++
 			h.Send(stream, generation, before, "cfg-1", "")
 			h.AwaitState(stream, before, generation)
 		}
-		h.Send(stream, generation+1, hub.Absent, "", "")
-		h.AwaitState(stream, hub.Absent, generation+1)
+		h.Send(stream, generation+1, hubv1.StateAbsent, "", "")
+		h.AwaitState(stream, hubv1.StateAbsent, generation+1)
 		wait.Until(t, "the log of "+stream+" is gone", func() ([]byte, bool) {
 			log, err := os.ReadFile(filepath.Join(n.data, "logs", stream+".log"))
 			return log, errors.Is(err, os.ErrNotExist)
@@ -301,37 +303,37 @@ func TestTheLogOfAStreamThatIsAbsentIsRemoved(t *testing.T) {
 	}
 }
 
-func TestTheStatusIsThereWhetherTheAgentRunsOrNot(t *testing.T) {
+func TestReadStatus(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	n.data = filepath.Join(t.TempDir(), strings.Repeat("long", 40), "folder") // longer than a socket's name may be
+	n.data = filepath.Join(t.TempDir(), strings.Repeat("long", 40), "folder") // longer than a socket path allows
 	if _, err := agent.ReadStatus(t.Context(), n.data); !errors.Is(err, agent.ErrNotEnrolled) {
 		t.Fatalf("before: %v", err)
 	}
 	socket := filepath.Join(n.data, "agent.sock")
-	if err := os.MkdirAll(filepath.Join(socket+".new", "left"), 0o700); err != nil { // of an agent that was killed as it started
+	if err := os.MkdirAll(filepath.Join(socket+".new", "left"), 0o700); err != nil { // left by a crash during startup
 		t.Fatal(err)
 	}
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
 	n.start(h)
-	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
+	h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	s, err := agent.ReadStatus(t.Context(), n.data)
-	if err != nil || !s.Running || !s.Hub.Connected || s.NodeID != "node-a" || len(s.Streams) != 1 || s.Streams[0].State != hub.Running {
+	if err != nil || !s.Running || !s.Hub.Connected || s.NodeID != "node-a" || len(s.Streams) != 1 || s.Streams[0].State != hubv1.StateRunning {
 		t.Fatalf("%+v %v", s, err)
 	}
 	if info, err := os.Lstat(socket); err != nil || info.Mode() != os.ModeSocket|0o600 {
 		t.Errorf("the socket is %v, %v", info, err)
 	}
 	if _, err := os.Lstat(socket + ".new"); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("the folder that it was made in: %v", err)
+		t.Errorf("staging directory was not removed: %v", err)
 	}
 	n.mustStop()
 	s, err = agent.ReadStatus(t.Context(), n.data)
-	if err != nil || s.Running || s.Hub.Connected || len(s.Streams) != 1 || s.Streams[0].State != hub.Stopped || s.Streams[0].Target.State != hub.Running {
+	if err != nil || s.Running || s.Hub.Connected || len(s.Streams) != 1 || s.Streams[0].State != hubv1.StateStopped || s.Streams[0].Target.State != hubv1.StateRunning {
 		t.Fatalf("%+v %v", s, err)
 	}
 }
 
-func TestADataFolderHasOneAgentAndOneNode(t *testing.T) {
+func TestDataDirectoryIsExclusive(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
 	n.start(h)
 	h.AwaitReports(1)
@@ -340,36 +342,36 @@ func TestADataFolderHasOneAgentAndOneNode(t *testing.T) {
 	}
 	n.mustStop()
 	other := n.config(h)
-	other.Enrolment = &agent.Enrolment{Server: h.URL, NodeID: "node-b", Token: hubtest.Token}
+	other.Enrollment = &agent.Enrollment{Server: h.URL, NodeID: "node-b", Token: hubtest.Token}
 	var taken *agent.OtherNodeError
-	if _, err := agent.Enrol(t.Context(), other, *other.Enrolment); !errors.As(err, &taken) || taken.Node != "node-a" {
+	if _, err := agent.Enroll(t.Context(), other, *other.Enrollment); !errors.As(err, &taken) || taken.Node != "node-a" {
 		t.Errorf("another node: %v", err)
 	}
 	none := n.config(h)
-	none.Data, none.Enrolment = t.TempDir(), nil
+	none.Data, none.Enrollment = t.TempDir(), nil
 	if err := agent.Run(t.Context(), none); !errors.Is(err, agent.ErrNotEnrolled) {
-		t.Errorf("without enrolment: %v", err)
+		t.Errorf("without enrollment: %v", err)
 	}
 }
 
-func TestAStolenIdentityIsSaidLoudlyAndStreamsGoOn(t *testing.T) {
+func TestIdentityConflict(t *testing.T) {
 	h, n := hubtest.New(t), newNode(t)
-	h.Publish("cfg-1", hub.EngineBenthos, "one")
+	h.Publish("cfg-1", hubv1.EngineBenthos, "one")
 	n.start(h)
-	h.AwaitAttempt(h.Send("orders", 1, hub.Running, "cfg-1", ""))
-	h.Refuse(409, agentapi.CodeIdentityConflict)
-	wait.Until(t, "the conflict is said", func() (string, bool) {
+	h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", ""))
+	h.FailWith(409, agentv1.CodeIdentityConflict)
+	wait.Until(t, "the conflict is reported", func() (string, bool) {
 		s, err := agent.ReadStatus(t.Context(), n.data)
-		return fmt.Sprintf("%+v, %v", s, err), err == nil && !s.Hub.Connected && s.Hub.Code == agentapi.CodeIdentityConflict
+		return fmt.Sprintf("%+v, %v", s, err), err == nil && !s.Hub.Connected && s.Hub.Code == agentv1.CodeIdentityConflict
 	})
 	if log := n.logs.String(); !strings.Contains(log, "level=ERROR") || !strings.Contains(log, "another agent uses this node's identity") {
-		t.Errorf("the log does not say it:\n%s", log)
+		t.Errorf("conflict was not logged:\n%s", log)
 	}
 	if n.engine.run("orders") == nil {
 		t.Error("the stream was stopped")
 	}
 	sessions := h.Sessions()
-	h.Refuse(0, "")
+	h.FailWith(0, "")
 	wait.Until(t, "the node is back with a new session", func() (string, bool) {
 		s, err := agent.ReadStatus(t.Context(), n.data)
 		return fmt.Sprintf("%+v, %v", s, err), err == nil && s.Hub.Connected && h.Sessions() > sessions

@@ -5,28 +5,28 @@ import (
 	"testing/synctest"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
-// The poll that took commands over is held up until they are told, but not for a report that nothing calls for.
-func TestThePollGoesOnWhenTheReportOnItsWayToldEverything(t *testing.T) {
+// flushReport must not wait for another report if the one in flight covered everything.
+func TestFlushReportWithReportInFlight(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		core := newWorld(t, openTestStore(t)).core
+		core := newSimulator(t, openTestStore(t)).core
 		c := Config{Network: Network{Request: time.Hour}}
 		a := &agent{config: &c, core: core, report: make(chan struct{}, 1), reported: make(chan struct{})}
-		onItsWay := core.Report(true, nil)
-		a.noteReport(onItsWay.ReportSeq, false)
-		told := make(chan struct{})
-		go func() { defer close(told); a.afterReport(t.Context()) }()
-		<-a.report // it waits now
-		core.Reported(onItsWay, agentapi.ReportAnswer{AcceptedSeq: onItsWay.ReportSeq})
-		a.noteReport(onItsWay.ReportSeq, true)
+		inFlight := core.Report(true, nil)
+		a.noteReport(inFlight.ReportSeq, false)
+		done := make(chan struct{})
+		go func() { defer close(done); a.flushReport(t.Context()) }()
+		<-a.report // flushReport is now waiting
+		core.Reported(inFlight, agentv1.ReportResponse{AcceptedSeq: inFlight.ReportSeq})
+		a.noteReport(inFlight.ReportSeq, true)
 		synctest.Wait()
 		select {
-		case <-told:
+		case <-done:
 		default:
-			t.Error("the poll waits for a report that nobody will make")
+			t.Error("flushReport is still waiting")
 		}
 	})
 }

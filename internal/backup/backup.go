@@ -1,7 +1,7 @@
-// Package backup puts files into one file, and takes them out again whole or not at all.
+// Package backup writes and extracts backup archives.
 //
-// The file is a tar archive, compressed with Zstandard and, with a passphrase, encrypted by age. Its first entry tells
-// what else is in it, with a digest of each.
+// A backup is a Zstandard-compressed tar archive, optionally encrypted with age. Its first entry is
+// a manifest with the digest of every other file.
 package backup
 
 import (
@@ -21,24 +21,25 @@ import (
 
 	"filippo.io/age"
 	"github.com/klauspost/compress/zstd"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 var (
 	// ErrPassphrase means that the backup is encrypted, and the passphrase is missing or wrong.
 	ErrPassphrase = errors.New("the backup is encrypted")
-	// ErrDamaged means that the file is no backup, or not a whole one.
-	ErrDamaged = errors.New("the file is not a whole backup")
-	// ErrNewer means that a newer program made the backup.
-	ErrNewer = errors.New("the backup was made by a newer program")
+	// ErrCorrupt means that the file is truncated, corrupt or not a backup.
+	ErrCorrupt = errors.New("file is corrupt or not a backup")
+	// ErrNewer means that the archive format is too new for this release.
+	ErrNewer = errors.New("the backup was created by a newer release")
 )
 
-// format of the archive that this program writes.
+// format is the current archive format version.
 const format = 1
 
-// manifestName is the first entry's.
 const manifestName = "manifest.json"
 
-// Manifest tells what is in a backup.
+// Manifest lists the contents of a backup.
 type Manifest struct {
 	Format    int       `json:"format"`
 	Program   string    `json:"program"`
@@ -46,18 +47,18 @@ type Manifest struct {
 	Files     []File    `json:"files"`
 }
 
-// File in a backup.
+// File is a manifest entry.
 type File struct {
-	// Name is a path with slashes, relative to the folder that was backed up.
+	// Name is a slash-separated path relative to the data directory.
 	Name   string `json:"name"`
 	Size   int64  `json:"size"`
 	SHA256 string `json:"sha256"`
 
-	// source is where the content is read.
+	// source is the path that Write reads.
 	source string
 }
 
-// Add puts a file that does not change any more into the manifest.
+// Add adds the file at source under name. The file must not change until Write returns.
 func (m *Manifest) Add(name, source string) error {
 	f, err := os.Open(source)
 	if err != nil {
@@ -73,23 +74,14 @@ func (m *Manifest) Add(name, source string) error {
 	return nil
 }
 
-// Write makes the backup at path, which is there whole or not at all, and readable by its owner alone. An empty
-// passphrase encrypts nothing.
+// Write atomically creates the backup at path with mode 0600. An empty passphrase disables
+// encryption.
 func (m *Manifest) Write(path, passphrase string) error {
 	m.Format = format
-	draft, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*") // mode 0600
-	if err != nil {
+	if err := atomicfile.WriteFunc(path, 0o600, func(w io.Writer) error { return m.stream(w, passphrase) }); err != nil {
 		return fmt.Errorf("write the backup: %w", err)
 	}
-	defer func() { _ = os.Remove(draft.Name()) }()
-	err = m.stream(draft, passphrase)
-	if err := errors.Join(err, draft.Sync(), draft.Close()); err != nil {
-		return fmt.Errorf("write the backup: %w", err)
-	}
-	if err := os.Rename(draft.Name(), path); err != nil {
-		return fmt.Errorf("write the backup: %w", err)
-	}
-	return SyncFolder(filepath.Dir(path))
+	return nil
 }
 
 func (m *Manifest) stream(w io.Writer, passphrase string) error {
@@ -103,12 +95,12 @@ func (m *Manifest) stream(w io.Writer, passphrase string) error {
 			return err
 		}
 	}
-	packed, err := zstd.NewWriter(sealed)
+	compressed, err := zstd.NewWriter(sealed)
 	if err != nil {
 		return err
 	}
-	archive := tar.NewWriter(packed)
-	return errors.Join(m.pack(archive), archive.Close(), packed.Close(), sealed.Close())
+	archive := tar.NewWriter(compressed)
+	return errors.Join(m.pack(archive), archive.Close(), compressed.Close(), sealed.Close())
 }
 
 func (m *Manifest) pack(archive *tar.Writer) error {
@@ -143,12 +135,12 @@ type nopCloser struct{ io.Writer }
 
 func (nopCloser) Close() error { return nil }
 
-// encrypted is how age's files begin.
-const encrypted = "age-encryption.org/"
+// ageHeader starts every age-encrypted file.
+const ageHeader = "age-encryption.org/"
 
-// Extract puts the files of the backup at path into an existing folder, and answers what they are. What it finds wrong
-// leaves some of them there.
-func Extract(path, passphrase, folder string) (*Manifest, error) {
+// Extract verifies and extracts the backup at path into an existing directory. On error, it may
+// leave files there.
+func Extract(path, passphrase, dir string) (*Manifest, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the backup: %w", err)
@@ -156,28 +148,28 @@ func Extract(path, passphrase, folder string) (*Manifest, error) {
 	defer func() { _ = f.Close() }()
 	in := bufio.NewReader(f)
 	content := io.Reader(in)
-	if head, _ := in.Peek(len(encrypted)); string(head) == encrypted {
+	if head, _ := in.Peek(len(ageHeader)); string(head) == ageHeader {
 		if content, err = decrypt(in, passphrase); err != nil {
 			return nil, err
 		}
 	}
-	packed, err := zstd.NewReader(content)
+	compressed, err := zstd.NewReader(content)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
+		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
-	defer packed.Close()
-	m, err := extract(tar.NewReader(packed), folder)
+	defer compressed.Close()
+	m, err := extract(tar.NewReader(compressed), dir)
 	// Only the checksum at the end of the stream protects the manifest. A mismatch takes precedence,
 	// because a corrupt manifest can cause any other error.
-	if _, err := io.Copy(io.Discard, packed); err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
+	if _, err := io.Copy(io.Discard, compressed); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 	return m, err
 }
 
 func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 	if passphrase == "" {
-		return nil, fmt.Errorf("%w: give its passphrase", ErrPassphrase)
+		return nil, fmt.Errorf("%w: a passphrase is required", ErrPassphrase)
 	}
 	identity, err := age.NewScryptIdentity(passphrase)
 	if err != nil {
@@ -186,47 +178,47 @@ func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 	out, err := age.Decrypt(in, identity)
 	var none *age.NoIdentityMatchError
 	if errors.As(err, &none) {
-		return nil, fmt.Errorf("%w with another passphrase", ErrPassphrase)
+		return nil, fmt.Errorf("%w: incorrect passphrase", ErrPassphrase)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
+		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 	return out, nil
 }
 
-func extract(archive *tar.Reader, folder string) (*Manifest, error) {
+func extract(archive *tar.Reader, dir string) (*Manifest, error) {
 	head, err := archive.Next()
 	if err != nil || head.Name != manifestName {
-		return nil, fmt.Errorf("%w: it does not begin with a list of its files", ErrDamaged)
+		return nil, fmt.Errorf("%w: missing manifest", ErrCorrupt)
 	}
 	m := new(Manifest)
 	if err := json.NewDecoder(io.LimitReader(archive, 64<<20)).Decode(m); err != nil {
-		return nil, fmt.Errorf("%w: its list of files: %w", ErrDamaged, err)
+		return nil, fmt.Errorf("%w: decode manifest: %w", ErrCorrupt, err)
 	}
 	if m.Format > format {
-		return nil, fmt.Errorf("%w (%s): restore it with that one", ErrNewer, m.Program)
+		return nil, fmt.Errorf("%w (%s): restore it with that release", ErrNewer, m.Program)
 	}
 	for _, want := range m.Files {
 		if head, err := archive.Next(); err != nil || head.Name != want.Name || head.Size != want.Size {
-			return nil, fmt.Errorf("%w: %s is missing", ErrDamaged, want.Name)
+			return nil, fmt.Errorf("%w: %s is missing", ErrCorrupt, want.Name)
 		}
-		if err := want.extract(archive, folder); err != nil {
+		if err := want.extract(archive, dir); err != nil {
 			return nil, err
 		}
 	}
-	return m, filepath.WalkDir(folder, func(path string, e fs.DirEntry, err error) error {
+	return m, filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !e.IsDir() {
 			return err
 		}
-		return SyncFolder(path)
+		return atomicfile.SyncDir(path)
 	})
 }
 
-func (want File) extract(content io.Reader, folder string) error {
+func (want File) extract(content io.Reader, dir string) error {
 	if !filepath.IsLocal(filepath.FromSlash(want.Name)) {
-		return fmt.Errorf("%w: %q leads out of the folder", ErrDamaged, want.Name)
+		return fmt.Errorf("%w: path %q escapes the target directory", ErrCorrupt, want.Name)
 	}
-	path := filepath.Join(folder, filepath.FromSlash(want.Name))
+	path := filepath.Join(dir, filepath.FromSlash(want.Name))
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
@@ -238,22 +230,13 @@ func (want File) extract(content io.Reader, folder string) error {
 	_, err = io.Copy(io.MultiWriter(f, sum), content)
 	var disk *os.PathError
 	if err != nil && !errors.As(err, &disk) {
-		err = fmt.Errorf("%w: %s: %w", ErrDamaged, want.Name, err)
+		err = fmt.Errorf("%w: %s: %w", ErrCorrupt, want.Name, err)
 	}
 	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return err
 	}
 	if hex.EncodeToString(sum.Sum(nil)) != want.SHA256 {
-		return fmt.Errorf("%w: the content of %s is not what was backed up", ErrDamaged, want.Name)
+		return fmt.Errorf("%w: checksum mismatch for %s", ErrCorrupt, want.Name)
 	}
 	return nil
-}
-
-// SyncFolder has what was created in a folder, or renamed, survive a power loss.
-func SyncFolder(path string) error {
-	f, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
 }

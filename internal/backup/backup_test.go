@@ -19,26 +19,26 @@ func write(t *testing.T, path, text string) string {
 	return path
 }
 
-// made returns the path of a backup of two files that spans several zstd blocks.
-func made(t *testing.T, passphrase string) string {
+// newBackup returns the path of a backup of two files that spans several zstd blocks.
+func newBackup(t *testing.T, passphrase string) string {
 	t.Helper()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	m := &Manifest{Program: "test", CreatedAt: time.Now().UTC()}
 	for name, text := range map[string]string{"a.db": strings.Repeat("content ", 20000), "deep/er/key": "secret"} {
-		if err := m.Add(name, write(t, filepath.Join(folder, filepath.Base(name)), text)); err != nil {
+		if err := m.Add(name, write(t, filepath.Join(dir, filepath.Base(name)), text)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	path := filepath.Join(folder, "backup")
+	path := filepath.Join(dir, "backup")
 	if err := m.Write(path, passphrase); err != nil {
 		t.Fatal(err)
 	}
 	return path
 }
 
-func TestWhatIsPutInComesOut(t *testing.T) {
+func TestRoundTrip(t *testing.T) {
 	for _, passphrase := range []string{"", "correct horse"} {
-		path, into := made(t, passphrase), t.TempDir()
+		path, into := newBackup(t, passphrase), t.TempDir()
 		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("mode %v, %v", info.Mode(), err)
 		}
@@ -60,8 +60,8 @@ func TestWhatIsPutInComesOut(t *testing.T) {
 	}
 }
 
-func TestDamageIsFound(t *testing.T) {
-	original := made(t, "")
+func TestExtractDetectsCorruption(t *testing.T) {
+	original := newBackup(t, "")
 	whole, err := os.ReadFile(original)
 	if err != nil {
 		t.Fatal(err)
@@ -71,12 +71,12 @@ func TestDamageIsFound(t *testing.T) {
 		_, err := Extract(path, "", t.TempDir())
 		return err
 	}
-	if err := broken(func(b []byte) []byte { return []byte("no backup") }); !errors.Is(err, ErrDamaged) {
-		t.Errorf("another file: %v", err)
+	if err := broken(func(b []byte) []byte { return []byte("no backup") }); !errors.Is(err, ErrCorrupt) {
+		t.Errorf("not a backup: %v", err)
 	}
 	for cut := 1; cut < len(whole); cut += 41 {
-		if err := broken(func(b []byte) []byte { return b[:cut] }); !errors.Is(err, ErrDamaged) {
-			t.Errorf("cut off after %d bytes of %d: %v", cut, len(whole), err)
+		if err := broken(func(b []byte) []byte { return b[:cut] }); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("truncated to %d of %d bytes: %v", cut, len(whole), err)
 		}
 	}
 	want, err := Extract(original, "", t.TempDir())
@@ -88,30 +88,30 @@ func TestDamageIsFound(t *testing.T) {
 		flipped[at] ^= 4
 		got, err := Extract(write(t, original, string(flipped)), "", t.TempDir())
 		// Some bits, such as those of the window size, do not affect the content.
-		if !errors.Is(err, ErrDamaged) && (err != nil || !reflect.DeepEqual(got, want)) {
+		if !errors.Is(err, ErrCorrupt) && (err != nil || !reflect.DeepEqual(got, want)) {
 			t.Errorf("byte %d: got %+v, %v", at, got, err)
 		}
 	}
 }
 
-func TestNothingIsWrittenOutsideTheFolder(t *testing.T) {
-	folder := t.TempDir()
+func TestExtractRejectsPathTraversal(t *testing.T) {
+	dir := t.TempDir()
 	m := &Manifest{}
-	if err := m.Add("../escaped", write(t, filepath.Join(folder, "x"), "x")); err != nil {
+	if err := m.Add("../escaped", write(t, filepath.Join(dir, "x"), "x")); err != nil {
 		t.Fatal(err)
 	}
-	path := filepath.Join(folder, "backup")
+	path := filepath.Join(dir, "backup")
 	if err := m.Write(path, ""); err != nil {
 		t.Fatal(err)
 	}
-	into := filepath.Join(folder, "into")
+	into := filepath.Join(dir, "into")
 	if err := os.Mkdir(into, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Extract(path, "", into); !errors.Is(err, ErrDamaged) {
+	if _, err := Extract(path, "", into); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("%v", err)
 	}
-	if _, err := os.Stat(filepath.Join(folder, "escaped")); err == nil {
-		t.Error("it was written")
+	if _, err := os.Stat(filepath.Join(dir, "escaped")); err == nil {
+		t.Error("a file was written outside the directory")
 	}
 }

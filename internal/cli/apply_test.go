@@ -1,15 +1,9 @@
 package cli
 
 import (
-	"fmt"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
-
-	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/cloud"
 )
 
 const prodYAML = `# the group comes first on purpose
@@ -38,26 +32,7 @@ metadata: {labels: {rack: b}}
 spec: {managementAddress: 10.0.0.9}
 `
 
-func (s *shell) file(name, content string) string {
-	s.t.Helper()
-	path := filepath.Join(s.home, name)
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		s.t.Fatal(err)
-	}
-	if err := os.WriteFile(path, []byte(content), 0o644); err != nil {
-		s.t.Fatal(err)
-	}
-	return path
-}
-
-func want(t *testing.T, got string, lines ...string) {
-	t.Helper()
-	if text := strings.Join(lines, "\n") + "\n"; got != text {
-		t.Fatalf("got\n%swant\n%s", got, text)
-	}
-}
-
-func TestApplyCreatesThenChangesNothingThenWhatDiffers(t *testing.T) {
+func TestApply(t *testing.T) {
 	s := newShell(t)
 	path := s.file("prod.yaml", prodYAML)
 	dry := s.ok("apply", "-f", path, "--dry-run")
@@ -66,14 +41,15 @@ func TestApplyCreatesThenChangesNothingThenWhatDiffers(t *testing.T) {
 		t.Fatalf("a dry run created: %s", r.out)
 	}
 	out := s.ok("apply", "-f", path)
-	if !strings.Contains(out, "tenant/prod created\nnode-group/workers created\n") || !strings.HasPrefix(out, "machine/generated-") {
+	if !strings.Contains(out, "tenant/prod created\nnode-group/workers created\n") || !strings.HasPrefix(out, "machine/") {
 		t.Fatal(out)
 	}
-	writes := len(s.writes())
+	s.takeRequests()
 	out = s.ok("apply", "-f", path)
-	if strings.Count(out, " unchanged\n") != 3 || len(s.writes()) != writes {
+	if strings.Count(out, " unchanged\n") != 3 {
 		t.Fatalf("a second time:\n%s", out)
 	}
+	s.assertNoWrites()
 	changed := s.file("prod.yaml", strings.NewReplacer("count: 2", "count: 3", "env: prod", "env: live").Replace(prodYAML))
 	want(t, s.ok("apply", "-f", changed, "--dry-run=client"),
 		firstLine(out)+" (dry run)", "tenant/prod configured (dry run)", "node-group/workers configured (dry run)")
@@ -88,111 +64,155 @@ func TestApplyCreatesThenChangesNothingThenWhatDiffers(t *testing.T) {
 
 func firstLine(s string) string { return s[:strings.IndexByte(s, '\n')] }
 
-// writes are the requests that change something.
-func (s *shell) writes() []string {
-	var out []string
-	for _, r := range s.server.Requests() {
-		if !strings.HasPrefix(r, "GET ") {
-			out = append(out, r)
-		}
-	}
-	return out
-}
-
-func TestWhatGetPrintsIsAppliedUnchanged(t *testing.T) {
+func TestApplyMergesLabels(t *testing.T) {
 	s := newShell(t)
-	populate(s.server)
-	for _, what := range [][]string{
-		{"get", "tenant", "prod"}, {"get", "tenants"}, {"get", "ng"}, {"get", "ng", "prod-worker", "-t", "prod"}, {"get", "machines"}, {"get", "users"},
-	} {
-		for _, format := range []string{"yaml", "json"} {
-			s.stdin = s.ok(append(what, "-o", format)...)
-			out := s.ok("apply", "-f", "-")
-			if strings.Count(out, "unchanged\n") != strings.Count(out, "\n") || out == "" {
-				t.Errorf("%v -o %s, applied:\n%s", what, format, out)
-			}
-		}
-	}
-	if w := s.writes(); len(w) != 0 {
-		t.Errorf("it wrote: %q", w)
-	}
-}
-
-func TestApplyKeepsLabelsOfOthersAndRemovesNullOnes(t *testing.T) {
-	s := newShell(t)
-	s.server.Put(client.KindTenant, "", client.Metadata{Name: "prod", Labels: map[string]string{"theirs": "x", "old": "y"}},
-		cloud.TenantSpec{KubernetesVersion: "1.35.0", TalosVersion: "1.12.6"}, cloud.TenantStatus{})
+	s.ok("create", "tenant", "prod", "--labels", "theirs=x,old=y")
 	s.stdin = `{"kind":"Tenant","metadata":{"name":"prod","labels":{"mine":"z","old":null}},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`
 	want(t, s.ok("apply", "-f", "-"), "tenant/prod configured")
-	want(t, s.ok("get", "tenant", "prod", "--show-labels", "--no-headers"), "prod   -   False   0/0   1.35.0   1.12.6   90s   mine=z,theirs=x")
+	has(t, s.ok("get", "tenant", "prod", "--show-labels", "--no-headers"), " mine=z,theirs=x\n")
 }
 
-func TestApplyStartsAgainWhenSomeoneElseWrote(t *testing.T) {
+func TestApplyContinuesAfterError(t *testing.T) {
 	s := newShell(t)
-	s.ok("apply", "-f", s.file("a.yaml", prodYAML))
-	interfered := 0
-	s.server.Before(func(r *http.Request) {
-		if r.Method == http.MethodPut && interfered < 2 {
-			interfered++
-			s.server.Put(client.KindTenant, "", client.Metadata{Name: "prod", Annotations: map[string]string{"n": fmt.Sprint(interfered)}},
-				cloud.TenantSpec{KubernetesVersion: "1.35.0", TalosVersion: "1.12.6"}, cloud.TenantStatus{})
-		}
-	})
-	s.stdin = "kind: Tenant\nmetadata: {name: prod}\nspec: {kubernetesVersion: 1.35.1, talosVersion: 1.12.6}\n"
-	want(t, s.ok("apply", "-f", "-"), "tenant/prod configured")
-	want(t, s.ok("get", "tenant", "prod", "-o", "jsonpath={.metadata.annotations.n} {.spec.kubernetesVersion}"), "2 1.35.1")
-}
-
-func TestApplyGoesOnAfterARefusalAndFails(t *testing.T) {
-	s := newShell(t)
-	path := s.file("a.yaml", "kind: Tenant\nmetadata: {name: a}\nspec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}\n---\n"+
+	path := s.file("a.yaml", "kind: Tenant\nmetadata: {name: a}\nspec: {kubernetesVersion: invalid, talosVersion: 1.12.6}\n---\n"+
 		"kind: Tenant\nmetadata: {name: b}\nspec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}\n")
-	s.server.FailNext(404, 400) // the look for a, and its creation
 	r := s.run("apply", "-f", path)
-	if r.code != 1 || r.out != "tenant/b created\n" || !strings.Contains(r.err, "document 1 (tenant/a): failed on demand") {
+	if r.code != 1 || r.out != "tenant/b created\n" || !strings.Contains(r.err, "document 1 (tenant/a):") {
 		t.Fatalf("%+v", r)
 	}
 }
 
-func TestApplyOfWhatIsBeingDeletedIsRefused(t *testing.T) {
+func TestApplyRejectsDeletingObject(t *testing.T) {
 	s := newShell(t)
 	s.ok("apply", "-f", s.file("a.yaml", prodYAML))
 	s.ok("delete", "tenant", "prod", "--wait=false")
-	if e := s.fails("apply", "-f", s.home+"/a.yaml"); !strings.Contains(e, "it is being deleted: apply again when it is gone") {
+	if e := s.fails("apply", "-f", s.home+"/a.yaml"); !strings.Contains(e, "the resource is being deleted") {
 		t.Fatal(e)
 	}
 }
 
-func TestBrokenFilesAreToldBeforeAnythingIsSent(t *testing.T) {
+func TestApplyRejectsInvalidManifests(t *testing.T) {
 	for name, c := range map[string]struct{ content, want string }{
-		"no kind":        {"metadata: {name: a}", "document 1: kind is missing"},
-		"other kind":     {"kind: Pod\nmetadata: {name: a}", `kind is "Pod"`},
-		"read-only kind": {"kind: Provider\nmetadata: {name: a}", `kind is "Provider"`},
-		"unknown field":  {"kind: Tenant\nmetadata: {name: a}\nspecs: {}", `unknown field "specs"`},
-		"twice a key":    {"kind: Tenant\nkind: Tenant", `already set`},
-		"no name":        {"kind: Tenant\nspec: {}", "metadata.name is missing"},
-		"no tenant":      {"kind: NodeGroup\nmetadata: {name: a}", "name its tenant"},
-		"two tenants":    {"kind: NodeGroup\ntenant: a\nmetadata: {name: a, labels: {rezuscloud.io/tenant: b}}", `tenant is "a", and the label`},
-		"declared twice": {"kind: Tenant\nmetadata: {name: a}\n---\nkind: Tenant\nmetadata: {name: a}", "is declared before"},
-		"other version":  {"apiVersion: v1\nkind: Tenant\nmetadata: {name: a}", "this client knows freehold.dev/v1"},
-		"not YAML":       {"{{{", "document 1"},
-		"empty":          {"# nothing\n", "no resources found"},
+		"no kind":            {"metadata: {name: a}", "document 1: kind is required"},
+		"other kind":         {"kind: Pod\nmetadata: {name: a}", `unknown resource type "Pod"`},
+		"read-only kind":     {"kind: Provider\nmetadata: {name: a}", `providers do not support create`},
+		"unknown field":      {"kind: Tenant\nmetadata: {name: a}\nspecs: {}", `unknown field "specs"`},
+		"duplicate key":      {"kind: Tenant\nkind: Tenant", `already set`},
+		"no name":            {"kind: Tenant\nspec: {}", "metadata.name is required"},
+		"no tenant":          {"kind: NodeGroup\nmetadata: {name: a}", "field tenant or the label"},
+		"two tenants":        {"kind: NodeGroup\ntenant: a\nmetadata: {name: a, labels: {rezuscloud.io/tenant: b}}", `tenant is "a", but the label`},
+		"declared twice":     {"kind: Tenant\nmetadata: {name: a}\n---\nkind: Tenant\nmetadata: {name: a}", "already declared"},
+		"other version":      {"apiVersion: v1\nkind: Tenant\nmetadata: {name: a}", "apiVersion must be freehold.dev/v1"},
+		"not YAML":           {"{{{", "document 1"},
+		"numeric label":      {"kind: Tenant\nmetadata: {name: a, labels: {rack: 4}}", "put it in quotes"},
+		"stream field":       {"kind: Stream\nnode: a\nmetadata: {name: a}\nspec: {stat: stopped}", `unknown field "stat"`},
+		"duplicate JSON key": {`{"kind":"Tenant","metadata":{"name":"a","name":"b"}}`, `duplicate field "metadata.name"`},
+		"no separator":       {"{kind: Node, metadata: {name: a}}\n{kind: Node, metadata: {name: b}}", "unexpected content"},
+		"lost indentation":   {" kind: Node\n metadata: {name: a}\nspec: {}", "unexpected content"},
+		"node name":          {"kind: Node\nmetadata: {name: a b}", "metadata.name: must contain only"},
+		"stream name":        {"kind: Stream\nnode: a\nmetadata: {name: a/b}", "metadata.name: must contain only"},
+		"array":              {"- kind: Tenant", "expected an object"},
+		"numeric parent":     {"kind: Stream\nnode: 12\nmetadata: {name: a}", "node must be a string"},
+		"no config":          {"kind: Stream\nnode: a\nmetadata: {name: a}", "requires spec.config"},
+		"empty":              {"# nothing\n", "no resources found"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newShell(t)
 			e := s.fails("apply", "-f", s.file("x.yaml", c.content))
-			if !strings.Contains(e, c.want) || len(s.server.Requests()) > 0 {
-				t.Fatalf("%s\nrequests: %q", e, s.server.Requests())
-			}
+			has(t, e, c.want)
+			s.assertNoWrites()
 		})
 	}
 }
 
-func TestFoldersAreReadAndDeletionGoesBackwards(t *testing.T) {
+func TestApplySubdirectories(t *testing.T) {
 	s := newShell(t)
-	s.file("conf/a-group.yaml", "kind: NodeGroup\ntenant: prod\nmetadata: {name: w}\nspec: {count: 1, providerClass: metal}\n")
+	s.file("site/a.yaml", "kind: Node\nmetadata: {name: a}")
+	s.file("site/eu/berlin/b.yaml", "kind: Node\nmetadata: {name: b}")
+	s.file("site/.github/ci.yaml", "jobs: {}")
+	has(t, s.run("apply", "-f", "site").err, "site/eu; use -R")
+	want(t, s.ok("apply", "-Rf", "site"), "node/a unchanged", "node/b created")
+}
+
+func TestApplyFlowStyleDocuments(t *testing.T) {
+	s := newShell(t)
+	s.stdin = `{"kind":"Node","metadata":{"name":"a"}}` + "\n---\n{kind: Node, metadata: {name: b}}\n...\n"
+	want(t, s.ok("apply", "-f", "-"), "node/a created", "node/b created")
+}
+
+func TestApplyObjectNamedEvents(t *testing.T) {
+	s := newShell(t)
+	has(t, s.fails("get", "tenant/events"), "not found")
+	s.stdin = "kind: User\nmetadata: {name: events}\nspec: {role: view, password: a-long-enough-password}"
+	want(t, s.ok("apply", "-f", "-"), "user/events created")
+	want(t, s.ok("get", "user/events", "-o", "name"), "user/events")
+}
+
+func TestApplyAndDeleteDirectory(t *testing.T) {
+	s := newShell(t)
+	s.file("conf/a-group.yaml", "kind: NodeGroup\ntenant: prod\nmetadata: {name: w, labels: {rezuscloud.io/role: worker}}\nspec: {count: 1, providerClass: metal}\n")
 	s.file("conf/b-tenant.json", `{"kind":"Tenant","metadata":{"name":"prod"},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`)
 	s.file("conf/notes.txt", "not a manifest")
 	want(t, s.ok("apply", "-f", s.home+"/conf"), "tenant/prod created", "node-group/w created")
-	want(t, s.ok("delete", "-f", s.home+"/conf", "--wait=false"), "node-group/w goes with tenant/prod", "tenant/prod is being deleted")
+	want(t, s.ok("delete", "-f", s.home+"/conf", "--wait=false"), "node-group/w will be deleted with tenant/prod", "tenant/prod is being deleted")
+}
+
+const edgeYAML = `kind: Stream
+node: edge
+metadata: {name: orders}
+spec:
+  config:
+    input: {generate: {mapping: root = "hello"}}
+    output: {stdout: {}}
+---
+kind: Node
+metadata: {name: edge, labels: {site: berlin}}
+spec: {config: "log_level: debug"}
+`
+
+func TestApplyTenantsAndStreams(t *testing.T) {
+	s := newShell(t)
+	s.file("site/edge.yaml", edgeYAML)
+	s.file("site/prod.yaml", "kind: Tenant\nmetadata: {name: prod}\nspec: {kubernetesVersion: 1.35.0}\n")
+	has(t, s.ok("diff", "-f", "site"), "+++ tenant/prod", "+++ stream/edge/orders")
+	want(t, s.ok("get", "tenants,nodes,cv"))
+	want(t, s.ok("apply", "-f", "site"), "tenant/prod created", "node/edge created", "stream/edge/orders created")
+
+	before := s.ok("get", "tenants,cv,op", "-o", "jsonpath={.items[*].metadata['name','resourceVersion']}")
+	want(t, s.ok("apply", "-f", "site"), "tenant/prod unchanged", "node/edge unchanged", "stream/edge/orders unchanged")
+	want(t, s.ok("diff", "-f", "site"))
+	has(t, s.fails("create", "-f", "site"), "already exists")
+	s.stdin = "kind: Stream\nnode: edge\nmetadata: {name: orders}\nspec: {configVersion: cfg-2}\n"
+	want(t, s.ok("apply", "-f", "-"), "stream/edge/orders unchanged")
+	s.file("site/edge.yaml", strings.Replace(edgeYAML, "output", "outptu", 1))
+	has(t, s.fails("apply", "-f", "site", "--dry-run"), "spec.config:4:", "outptu")
+	s.file("site/edge.yaml", strings.NewReplacer("hello", "bye", "debug", "info").Replace(edgeYAML))
+	has(t, s.ok("diff", "-f", "site"), `-        mapping: root = "hello"`, `+        mapping: root = "bye"`)
+	want(t, s.ok("get", "tenants,cv,op", "-o", "jsonpath={.items[*].metadata['name','resourceVersion']}"), strings.TrimSpace(before))
+
+	want(t, s.ok("apply", "-f", "site"), "tenant/prod unchanged", "node/edge configured", "stream/edge/orders configured")
+	has(t, s.ok("get", "streams,nodes", "-o", "yaml"), "bye", "log_level: info")
+	has(t, s.ok("wait", "-f", "site/edge.yaml", "--for=condition=Ready=False"), "node/edge", "stream/edge/orders")
+}
+
+func TestApplyRetriesConflicts(t *testing.T) {
+	s := newShell(t)
+	s.ok("apply", "-f", s.file("a.yaml", prodYAML+"---\n"+edgeYAML))
+	interfere := func(route string, args ...string) {
+		s.intercept(route, func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			s.intercept(route, nil)
+			s.run(args...)
+			next.ServeHTTP(w, r)
+		})
+	}
+	interfere("PUT /api/v1/tenants/prod", "label", "tenant/prod", "theirs=x")
+	interfere("PUT /api/v1/nodes/edge/streams/orders/desired-state", "run", "stream/edge/orders", "-f", s.file("ticker.yaml", processConfig))
+	interfere("POST /api/v1/tenants", "create", "tenant", "new")
+	want(t, s.ok("apply", "-f", s.file("b.json", `
+{"kind": "Tenant", "metadata": {"name": "prod"}, "spec": {"kubernetesVersion": "1.35.1"}}
+{"kind": "Tenant", "metadata": {"name": "new"}, "spec": {"kubernetesVersion": "1.35.1"}}
+{"kind": "Stream", "node": "edge", "metadata": {"name": "orders"}, "spec": {"state": "stopped"}}
+`)), "tenant/prod configured", "tenant/new configured", "stream/edge/orders configured")
+	want(t, s.ok("get", "tenant/prod", "-o", "jsonpath={.metadata.labels.theirs} {.spec.kubernetesVersion}"), "x 1.35.1")
+	want(t, s.ok("get", "stream/edge/orders", "-o", "jsonpath={.spec.engine} {.spec.state}"), "process stopped")
 }

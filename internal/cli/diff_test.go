@@ -1,13 +1,16 @@
 package cli
 
 import (
+	"encoding/json"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/api/meta"
 )
 
-func TestDiffShowsWhatWouldChangeAndChangesNothing(t *testing.T) {
+func TestDiff(t *testing.T) {
 	s := newShell(t)
 	path := s.file("prod.yaml", prodYAML)
 	out := s.ok("diff", "-f", path)
@@ -21,18 +24,26 @@ func TestDiffShowsWhatWouldChangeAndChangesNothing(t *testing.T) {
 	}
 	s.ok("apply", "-f", path)
 	if out := s.ok("diff", "-f", path); out != "" {
-		t.Errorf("nothing differs, and it says\n%s", out)
+		t.Errorf("unexpected diff:\n%s", out)
 	}
-	s.server.Differences = []client.MachineDifference{
-		{Name: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {Name: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
-	}
+	// Machine diffs need the secrets of an applied tenant, so add some to the real response.
+	s.intercept("PUT /api/v1/tenants/prod", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		recorder := httptest.NewRecorder()
+		next.ServeHTTP(recorder, r)
+		var o meta.Object
+		_ = json.Unmarshal(recorder.Body.Bytes(), &o)
+		o.DryRun = &meta.DryRun{Machines: []meta.MachineDifference{
+			{Name: "m1", NodeGroup: "workers", Diff: "-a\n+b\n"}, {Name: "m2", NodeGroup: "workers", Diff: "-a\n+b\n"},
+		}}
+		_ = json.NewEncoder(w).Encode(o)
+	})
 	path = s.file("prod.yaml", strings.Replace(prodYAML, "kubernetesVersion: 1.35.0", "kubernetesVersion: 1.35.1", 1))
 	out = s.ok("diff", "-f", path)
 	if !strings.Contains(out, "-  kubernetesVersion: 1.35.0\n+  kubernetesVersion: 1.35.1\n") ||
-		!strings.HasSuffix(out, "# the configuration of these machines of node group workers: m1, m2\n-a\n+b\n") {
-		t.Errorf("of one version:\n%s", out)
+		!strings.HasSuffix(out, "# machine configuration in node group workers: m1, m2\n-a\n+b\n") {
+		t.Errorf("diff of a version change:\n%s", out)
 	}
 	if got := s.ok("get", "tenant", "prod", "-o", "jsonpath={.spec.kubernetesVersion}"); got != "1.35.0\n" {
-		t.Errorf("the diff made it %s", got)
+		t.Errorf("diff changed the version to %s", got)
 	}
 }

@@ -20,7 +20,7 @@ users: [{name: admin@prod, user: {client-certificate-data: Y2VydA==, client-key-
 `, server, user)
 }
 
-const mine = `apiVersion: v1
+const existingKubeconfig = `apiVersion: v1
 kind: Config
 clusters:
 - {name: work, cluster: {server: "https://work:6443", certificate-authority: ca.crt}}
@@ -35,10 +35,10 @@ users:
 - {name: freehold-prod, user: {token: keep}}
 `
 
-func TestKubeconfigIsMergedWithoutHarmToOthers(t *testing.T) {
+func TestKubeconfigMergePreservesOtherEntries(t *testing.T) {
 	s := newShell(t)
-	path := s.file(".kube/config", mine)
-	s.server.SetKubeconfig("prod", kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
+	path := s.file(".kube/config", existingKubeconfig)
+	s.stub("GET /api/v1/tenants/prod/kubeconfig", 200, kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
 	if r := s.run("kubeconfig", "prod", "--merge"); r.code != 0 || r.out != "" {
 		t.Fatalf("%+v", r)
 	}
@@ -48,10 +48,10 @@ func TestKubeconfigIsMergedWithoutHarmToOthers(t *testing.T) {
 	}
 	if got.CurrentContext != "prod" || got.Contexts["work"].Namespace != "team" || got.Clusters["work"].CertificateAuthority != "ca.crt" ||
 		got.AuthInfos["me"].Exec.Command != "login" {
-		t.Errorf("others were harmed: %+v", got)
+		t.Errorf("other entries changed: %+v", got)
 	}
 	if got.Clusters["prod"].Server != "https://old:6443" || got.AuthInfos["freehold-prod"].Token != "keep" || got.Contexts["other"].Cluster != "prod" {
-		t.Errorf("what another context uses was replaced")
+		t.Errorf("entries of another context were replaced")
 	}
 	c := got.Contexts["prod"]
 	if got.Clusters[c.Cluster].Server != "https://10.0.0.5:6443" || string(got.AuthInfos[c.AuthInfo].ClientKeyData) != "key" {
@@ -61,8 +61,8 @@ func TestKubeconfigIsMergedWithoutHarmToOthers(t *testing.T) {
 	if err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("mode %v, %v", info.Mode(), err)
 	}
-	// Again, with a new certificate and endpoint: replaced in place, nothing piles up.
-	s.server.SetKubeconfig("prod", kubeconfigOf("https://prod.example:6443", "bmV3"))
+	// A second merge replaces the entries instead of adding more.
+	s.stub("GET /api/v1/tenants/prod/kubeconfig", 200, kubeconfigOf("https://prod.example:6443", "bmV3"))
 	s.ok("kubeconfig", "prod", "--merge")
 	again, err := clientcmd.LoadFromFile(path)
 	if err != nil {
@@ -77,14 +77,14 @@ func TestKubeconfigIsMergedWithoutHarmToOthers(t *testing.T) {
 	}
 }
 
-func TestKubeconfigDoesNotTakeAnotherClustersContext(t *testing.T) {
+func TestKubeconfigMergeConflict(t *testing.T) {
 	s := newShell(t)
-	s.env["KUBECONFIG"] = s.file("kc", mine) + string(os.PathListSeparator) + "/else/where"
-	s.server.SetKubeconfig("work", kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
-	if e := s.fails("kubeconfig", "work", "--merge"); !strings.Contains(e, `context "work" of another cluster`) {
+	s.env["KUBECONFIG"] = s.file("kc", existingKubeconfig) + string(os.PathListSeparator) + "/else/where"
+	s.stub("GET /api/v1/tenants/work/kubeconfig", 200, kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
+	if e := s.fails("kubeconfig", "work", "--merge"); !strings.Contains(e, "points to another cluster") {
 		t.Fatal(e)
 	}
-	if data, _ := os.ReadFile(s.home + "/kc"); string(data) != mine {
+	if data, _ := os.ReadFile(s.home + "/kc"); string(data) != existingKubeconfig {
 		t.Fatal("the file was changed")
 	}
 	s.ok("kubeconfig", "work", "--merge", "--context-name", "work2")
@@ -95,28 +95,35 @@ func TestKubeconfigDoesNotTakeAnotherClustersContext(t *testing.T) {
 	}
 }
 
-func TestDamagedKubeconfigIsLeftAlone(t *testing.T) {
+func TestKubeconfigMergePreservesCorruptFile(t *testing.T) {
 	s := newShell(t)
 	path := s.file(".kube/config", "clusters: {{{")
-	s.server.SetKubeconfig("prod", kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
+	s.stub("GET /api/v1/tenants/prod/kubeconfig", 200, kubeconfigOf("https://10.0.0.5:6443", "a2V5"))
 	s.fails("kubeconfig", "prod", "--merge")
 	if data, _ := os.ReadFile(path); string(data) != "clusters: {{{" {
 		t.Fatal("the file was changed")
 	}
 }
 
-func TestArtifactsArePrintedOrWrittenPrivately(t *testing.T) {
+func TestCredentialOutput(t *testing.T) {
 	s := newShell(t)
 	content := kubeconfigOf("https://10.0.0.5:6443", "a2V5")
-	s.server.SetKubeconfig("prod", content)
+	s.stub("GET /api/v1/tenants/prod/kubeconfig", 200, content)
 	if out := s.ok("kubeconfig", "prod", "--ttl", "8h"); out != content {
 		t.Fatal(out)
 	}
-	if got := s.server.Requests()[0]; got != "GET /api/v1/tenants/prod/kubeconfig?ttl=8h0m0s" {
+	if got := s.takeRequests()[0]; got != "GET /api/v1/tenants/prod/kubeconfig?ttl=8h0m0s" {
 		t.Fatal(got)
 	}
+	s.stub("GET /api/v1/tenants/prod/talosconfig", 200, content)
+	has(t, s.ok("kubeconfig", "tenant/prod", "-o", "yaml"), "kind: Config")
+	has(t, s.ok("talosconfig", "tenant", "prod", "-o", "json"), `"kind": "Config"`)
+	has(t, s.fails("kubeconfig", "prod", "-o", "prod.kubeconfig"), "--file")
+	if files, _ := os.ReadDir("."); len(files) > 0 {
+		t.Errorf("-o created files: %v", files)
+	}
 	path := s.file("out", "old")
-	s.ok("talosconfig", "prod", "-o", path)
+	s.ok("talosconfig", "prod", "--file", path)
 	info, err := os.Stat(path)
 	if data, _ := os.ReadFile(path); err != nil || info.Mode().Perm() != 0o600 || string(data) != content {
 		t.Fatalf("%v, %v", info.Mode(), err)

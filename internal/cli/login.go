@@ -2,11 +2,11 @@ package cli
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -15,10 +15,11 @@ import (
 	"golang.org/x/term"
 
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// defaultServer is where a server listens unless told otherwise.
 const defaultServer = "http://127.0.0.1:8080"
 
 func (a *app) loginCommand() *cobra.Command {
@@ -26,95 +27,88 @@ func (a *app) loginCommand() *cobra.Command {
 	var fromStdin bool
 	cmd := &cobra.Command{
 		Use:   "login [SERVER]",
-		Short: "Log in to a server and remember it as a context",
-		Long: "Log in to a server and remember the session, valid for 12 hours, as a context in ~/.config/freehold/config.yaml.\n" +
-			"Without SERVER: the current context's, or " + defaultServer + ".\n\n" +
-			"A server that no authority vouches for is trusted by the fingerprint of its key, which is shown and remembered: compare it\n" +
-			"with the one that the server prints when it is ready, or give that one with --fingerprint.",
+		Short: "Log in to a server and save the session as a context",
+		Long: `Log in to a server and save the session, which lasts 12 hours, in ~/.config/freehold/config.yaml.
+SERVER defaults to that of the current context, or to ` + defaultServer + `.
+
+If no trusted CA signed the server's certificate, its key is pinned. Compare the fingerprint with the
+one that the server prints at startup, or pass that one with --fingerprint.`,
 		Example: "  freehold login https://cloud.example.com:8080 --username admin\n" +
 			"  printf %s \"$PASSWORD\" | freehold login cloud.example.com:8080 --username ci --password-stdin",
-		Args: atMost(1),
+		Args: cmdutil.MaxArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			x, err := a.loginTarget(args)
+			conn, err := a.loginTarget(args)
 			if err != nil {
 				return err
 			}
-			if name != "" {
-				x.Name = name
-			}
-			if err := a.trust(cmd.Context(), &x); err != nil {
+			conn.Name = cmp.Or(name, conn.Name)
+			if err := a.trust(cmd.Context(), &conn); err != nil {
 				return err
 			}
 			password, err := a.credentials(&username, fromStdin)
 			if err != nil {
 				return err
 			}
-			return a.login(cmd.Context(), x, username, password)
+			return a.login(cmd.Context(), conn, username, password)
 		},
 	}
 	cmd.Flags().StringVarP(&username, "username", "u", "", "user name")
-	cmd.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from the standard input")
+	cmd.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from standard input")
 	cmd.Flags().StringVar(&name, "name", "", "name of the context; default: the server's host and port")
 	return cmd
 }
 
-// loginTarget is the context to log in to: without a token, and with trust that was given or is known already.
+// loginTarget returns the context to log in to, with its TLS settings but without a token.
 func (a *app) loginTarget(args []string) (config.Context, error) {
 	if len(args) == 1 {
-		a.flags.server = args[0]
+		a.Flags.Server = args[0]
 	}
-	x, err := a.resolve()
-	if errors.Is(err, errNoServer) {
-		x, err = config.Context{Server: defaultServer}, nil
+	conn, err := a.Connection()
+	if errors.Is(err, cmdutil.ErrNoServer) {
+		conn.Server, err = defaultServer, nil
 	}
 	if err != nil {
-		return x, err
+		return conn, err
 	}
-	u, err := client.ParseServer(x.Server)
+	u, err := client.ParseServer(conn.Server)
 	if err != nil {
-		return x, err
+		return conn, err
 	}
-	x.Server, x.Token = u.String(), ""
-	if x.Name == "" {
-		x.Name = u.Host + u.Path
+	conn.Server, conn.Token = u.String(), ""
+	if conn.Name == "" {
+		conn.Name = u.Host + u.Path
 	}
-	if x.CertificateAuthority != "" {
-		if x.CertificateAuthority, err = filepath.Abs(x.CertificateAuthority); err != nil {
-			return x, err
-		}
+	if conn.CertificateAuthority != "" {
+		conn.CertificateAuthority, err = filepath.Abs(conn.CertificateAuthority)
 	}
-	return x, nil
+	return conn, err
 }
 
 func (a *app) credentials(username *string, fromStdin bool) (string, error) {
-	lines := bufio.NewReader(a.in)
-	tty, interactive := a.in.(*os.File)
-	interactive = interactive && term.IsTerminal(int(tty.Fd()))
 	if *username == "" {
-		if fromStdin || !interactive {
-			return "", errors.New("name the user with --username")
+		tty, ok := ui.Terminal(a.In)
+		if fromStdin || !ok {
+			return "", errors.New("--username is required")
 		}
-		a.notef("Username: ")
-		line, err := lines.ReadString('\n')
+		a.Notef("Username: ")
+		line, err := bufio.NewReader(tty).ReadString('\n')
 		if *username = strings.TrimSpace(line); err != nil || *username == "" {
-			return "", errors.New("no user name given")
+			return "", errors.New("a user name is required")
 		}
 	}
-	if fromStdin {
-		data, err := io.ReadAll(io.LimitReader(a.in, 1<<16))
-		if err != nil {
-			return "", fmt.Errorf("read the password: %w", err)
-		}
-		return strings.TrimRight(string(data), "\r\n"), nil
-	}
-	if !interactive {
-		return "", errors.New("there is no terminal to ask for the password on: use --password-stdin")
-	}
-	return readPassword(a.err, tty, "Password: ")
+	return a.readPassword(fromStdin, "Password: ")
 }
 
-// readPassword asks without echo: what is typed ahead of the prompt does not show either.
-func readPassword(w io.Writer, tty *os.File, prompt string) (string, error) {
+// readPassword reads standard input, or prompts in raw mode so that type-ahead is not echoed.
+func (a *app) readPassword(fromStdin bool, prompt string) (string, error) {
+	if fromStdin {
+		_, data, err := a.ReadFile("-", 1<<16)
+		return strings.TrimRight(string(data), "\r\n"), err
+	}
+	tty, ok := ui.Terminal(a.In)
+	if !ok {
+		return "", errors.New("cannot prompt for a password without a terminal; use --password-stdin")
+	}
 	old, err := term.MakeRaw(int(tty.Fd()))
 	if err != nil {
 		return "", fmt.Errorf("read the password: %w", err)
@@ -123,9 +117,9 @@ func readPassword(w io.Writer, tty *os.File, prompt string) (string, error) {
 	password, err := term.NewTerminal(struct {
 		io.Reader
 		io.Writer
-	}{tty, w}, "").ReadPassword(prompt)
+	}{tty, a.Err}, "").ReadPassword(prompt)
 	if errors.Is(err, io.EOF) { // Ctrl-C, Ctrl-D
-		_, _ = io.WriteString(w, "\r\n")
+		a.Notef("\r\n")
 		return "", errInterrupted
 	}
 	if err != nil {
@@ -134,81 +128,75 @@ func readPassword(w io.Writer, tty *os.File, prompt string) (string, error) {
 	return password, nil
 }
 
-func (a *app) login(ctx context.Context, x config.Context, username, password string) error {
-	c, err := a.clientFor(x)
+func (a *app) login(ctx context.Context, conn config.Context, username, password string) error {
+	c, err := a.ClientFor(conn)
 	if err != nil {
 		return err
 	}
 	session, err := c.Login(ctx, username, password)
-	if err != nil {
-		return loginError(x.Server, err)
+	if client.IsUnauthorized(err) {
+		// Do not wrap the error, which would be printed with the advice to log in.
+		return fmt.Errorf("login to %s failed: %s", conn.Server, err.Error())
 	}
-	x.User, x.Token = username, session.Token
-	path, err := a.configPath()
 	if err != nil {
 		return err
 	}
-	if err := config.Save(path, x); err != nil {
+	conn.User, conn.Token = username, session.Token
+	path, err := config.Path(a.Getenv)
+	if err != nil {
 		return err
 	}
-	a.printf("Logged in to %s as %s until %s (context %q).\n", x.Server, username,
-		session.ExpiresAt.Local().Format(time.DateTime), x.Name)
+	if err := config.Save(path, conn); err != nil {
+		return err
+	}
+	a.Printf("Logged in to %s as %s until %s (context %q).\n", conn.Server, username,
+		session.ExpiresAt.Local().Format(time.DateTime), conn.Name)
 	return nil
-}
-
-// loginError leaves out the advice to log in.
-func loginError(server string, err error) error {
-	var refused *client.Error
-	if errors.As(err, &refused) && client.IsUnauthorized(err) {
-		return fmt.Errorf("%s refused the login: %s", server, refused.Message)
-	}
-	return err
 }
 
 func (a *app) logoutCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "logout",
-		Short: "End the session and forget its token",
-		Args:  atMost(0),
+		Short: "End the session and remove its token",
+		Args:  cmdutil.MaxArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			x, err := a.resolve()
+			conn, err := a.Connection()
 			if err != nil {
 				return err
 			}
-			if x.Token == "" {
-				return fmt.Errorf("not logged in to %s", x.Server)
+			if conn.Token == "" {
+				return fmt.Errorf("not logged in to %s", conn.Server)
 			}
-			c, err := a.clientFor(x)
+			c, err := a.ClientFor(conn)
 			if err != nil {
 				return err
 			}
-			revoked := c.Logout(cmd.Context())
+			revokeErr := c.Logout(cmd.Context())
 			switch {
-			case client.IsUnauthorized(revoked):
-				revoked = nil // it ended before
-			case revoked != nil && !client.IsConnect(revoked):
-				return fmt.Errorf("%w; to forget it here: freehold context delete %s", revoked, first(x.Name, "NAME"))
+			case client.IsUnauthorized(revokeErr):
+				revokeErr = nil // the session has already ended
+			case revokeErr != nil && !client.IsConnect(revokeErr):
+				return fmt.Errorf("%w; to remove the token locally, run 'freehold context delete %s'", revokeErr, cmp.Or(conn.Name, "NAME"))
 			}
-			// The token is forgotten even when the server cannot be told: it is of no more use here.
-			if err := a.forget(x); err != nil {
-				return errors.Join(revoked, err)
+			// Remove the token even if the server is unreachable.
+			if err := a.removeToken(conn); err != nil {
+				return errors.Join(revokeErr, err)
 			}
-			if revoked != nil {
-				return fmt.Errorf("the token is forgotten here, but the session is not ended: %w", revoked)
+			if revokeErr != nil {
+				return fmt.Errorf("the token was removed locally, but the session is still valid: %w", revokeErr)
 			}
-			a.printf("Logged out of %s.\n", x.Server)
+			a.Printf("Logged out of %s.\n", conn.Server)
 			return nil
 		},
 	}
 }
 
-func (a *app) forget(x config.Context) error {
-	path, err := a.configPath()
-	if err != nil || x.Name == "" {
-		return err
+func (a *app) removeToken(conn config.Context) error {
+	if conn.Name == "" {
+		return nil
 	}
-	return config.Edit(path, func(c *config.Config) error {
-		if stored, ok := c.Get(x.Name); ok && stored.Token == x.Token {
+	return a.EditConfig(func(c *config.Config) error {
+		if stored, ok := c.Get(conn.Name); ok && stored.Token == conn.Token {
 			stored.Token = ""
 			c.Set(stored)
 		}
@@ -217,43 +205,18 @@ func (a *app) forget(x config.Context) error {
 }
 
 func (a *app) whoamiCommand() *cobra.Command {
-	var format string
-	cmd := &cobra.Command{
-		Use:   "whoami",
-		Short: "Tell who you are to the server, and what you may do",
-		Args:  atMost(0),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, err := a.client()
-			if err != nil {
-				return err
-			}
-			me, err := c.Whoami(cmd.Context())
-			if err != nil {
-				return err
-			}
-			switch format {
-			case "":
-				_, err = fmt.Fprintf(a.out, "%s (role %s) at %s\n", me.User, me.Role, c.Server())
-			case "json":
-				err = a.print(toJSON, me)
-			case "yaml":
-				err = a.print(toYAML, me)
-			default:
-				err = fmt.Errorf("-o %s: choose json or yaml", format)
-			}
+	cmd := &cobra.Command{Use: "whoami", Short: "Show the current user and role", Args: cmdutil.MaxArgs(0)}
+	output := a.FormatFlag(cmd)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
+		me, err := c.Whoami(ctx)
+		if err != nil {
 			return err
-		},
-	}
-	cmd.Flags().StringVarP(&format, "output", "o", "", "output format: json or yaml")
-	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
+		}
+		if output.Structured() {
+			return output.Print(me)
+		}
+		a.Printf("%s (role %s) at %s\n", me.User, me.Role, c.Server())
+		return nil
+	})
 	return cmd
-}
-
-func (a *app) print(encode func(any) ([]byte, error), v any) error {
-	data, err := encode(v)
-	if err != nil {
-		return err
-	}
-	_, err = a.out.Write(data)
-	return err
 }

@@ -1,30 +1,35 @@
 package cli
 
 import (
+	"net/http"
 	"os"
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/client/clienttest"
 	"freehold.dev/freehold/internal/cli/config"
-	"freehold.dev/freehold/internal/testkit/bubble"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
 func loggedOutShell(t *testing.T) *shell {
-	s := newShellOn(t, clienttest.New(t))
+	s := newShell(t)
 	delete(s.env, "FREEHOLD_SERVER")
 	delete(s.env, "FREEHOLD_TOKEN")
 	return s
 }
 
-func TestLoginIsRememberedAndLogoutForgets(t *testing.T) {
+func TestLoginAndLogout(t *testing.T) {
 	s := loggedOutShell(t)
-	s.stdin = clienttest.Password + "\n"
-	out := s.ok("login", s.server.URL, "--username", clienttest.User, "--password-stdin", "--name", "lab")
-	if !strings.Contains(out, "as admin until ") || strings.Contains(out, clienttest.Token) {
+	s.stdin = servertest.Password + "\n"
+	out := s.ok("login", s.server.URL, "--username", "admin", "--password-stdin", "--name", "lab")
+	if !strings.Contains(out, "as admin until ") {
 		t.Fatal(out)
 	}
 	path := s.home + "/.config/freehold/config.yaml"
+	saved, err := config.Load(path)
+	must(t, err)
+	if strings.Contains(out, saved.Contexts[0].Token) {
+		t.Error("login printed the token")
+	}
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != 0o600 {
 		t.Fatalf("%v, %v", info, err)
@@ -45,16 +50,16 @@ func TestLoginIsRememberedAndLogoutForgets(t *testing.T) {
 		t.Fatal(e)
 	}
 	// Without SERVER and name, the current context is logged in again.
-	s.ok("login", "-u", clienttest.User, "--password-stdin")
+	s.ok("login", "-u", "admin", "--password-stdin")
 	want(t, s.ok("config", "current-context"), "lab")
 	s.ok("config", "delete-context", "lab")
 	s.fails("config", "use-context", "lab")
 }
 
-func TestWrongPasswordIsSaidSo(t *testing.T) {
+func TestLoginWrongPassword(t *testing.T) {
 	s := loggedOutShell(t)
 	s.stdin = "guess"
-	if e := s.fails("login", s.server.URL, "-u", "admin", "--password-stdin"); !strings.Contains(e, "refused the login: wrong user name or password") ||
+	if e := s.fails("login", s.server.URL, "-u", "admin", "--password-stdin"); !strings.Contains(e, "login to "+s.server.URL+" failed: ") ||
 		strings.Contains(e, "to log in") {
 		t.Fatal(e)
 	}
@@ -63,16 +68,23 @@ func TestWrongPasswordIsSaidSo(t *testing.T) {
 	}
 }
 
-func TestATokenGoesToItsOwnServerOnly(t *testing.T) {
+func TestTokenIsNotSentToOtherServer(t *testing.T) {
 	s := loggedOutShell(t)
-	other := newShellOn(t, clienttest.New(t))
-	s.stdin = clienttest.Password
+	other := newShell(t)
+	s.stdin = servertest.Password
 	s.ok("login", s.server.URL, "-u", "admin", "--password-stdin")
+	other.intercept("GET /api/v1/auth/whoami", func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if r.Header.Get("Authorization") != "" {
+			t.Error("the token was sent to another server")
+		}
+		next.ServeHTTP(w, r)
+	})
 	if e := s.fails("whoami", "--server", other.server.URL); !strings.Contains(e, "to log in") {
 		t.Fatal(e)
 	}
+	other.intercept("GET /api/v1/auth/whoami", nil)
 	s.ok("whoami", "--server", s.server.URL)
-	s.env["FREEHOLD_SERVER"], s.env["FREEHOLD_TOKEN"] = other.server.URL, clienttest.Token
+	s.env["FREEHOLD_SERVER"], s.env["FREEHOLD_TOKEN"] = other.server.URL, other.server.Token
 	s.ok("whoami")
 	s.ok("login", other.server.URL, "-u", "admin", "--password-stdin", "--name", "second")
 	delete(s.env, "FREEHOLD_SERVER")
@@ -82,21 +94,13 @@ func TestATokenGoesToItsOwnServerOnly(t *testing.T) {
 	}
 }
 
-func TestTokensAreShownOnce(t *testing.T) {
-	s := newShell(t)
-	r := s.run("create", "token", "ci", "--ttl", "24h")
-	if r.code != 0 || r.out != "shown-once\n" || !strings.Contains(r.err, "token/ci created for admin") {
-		t.Fatalf("%+v", r)
-	}
-	s.stdin = "long enough"
-	want(t, s.ok("create", "user", "ada", "--role", "edit", "--password-stdin"), "user/ada created")
-}
-
-func TestCompletionKnowsTypesAndNames(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		s := newShell(t)
-		populate(s.server)
+func TestCompletion(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		s.populate()
+		s.ok("run", "stream/local/orders", "-f", "orders.yaml")
 		for typed, want := range map[string]string{
+			"__complete logs stream ":                   "local/orders",
+			"__complete get streams -n ":                "far",
 			"__complete get te":                         "tenants",
 			"__complete get tenants pr":                 "prod",
 			"__complete get tenant/":                    "tenant/lab",

@@ -5,9 +5,7 @@ import (
 	"testing"
 )
 
-func TestConfigPatchesAreAppliedListedAndDeletedLikeOtherObjects(t *testing.T) {
-	s := newShell(t)
-	s.file("prod.yaml", `kind: ConfigPatch
+const patchYAML = `kind: ConfigPatch
 tenant: prod
 metadata: {name: swap}
 spec:
@@ -16,7 +14,11 @@ spec:
     machine:
       sysctls:
         vm.swappiness: "1"
----
+`
+
+func TestConfigPatches(t *testing.T) {
+	s := newShell(t)
+	s.file("prod.yaml", patchYAML+`---
 kind: Tenant
 metadata: {name: prod}
 spec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}
@@ -36,7 +38,7 @@ spec: {kubernetesVersion: 1.35.0, talosVersion: 1.12.6}
 	}
 	want(t, s.ok("delete", "patch", "swap", "-t", "prod"), "patch/swap deleted")
 	s.ok("apply", "-f", file)
-	if out := s.ok("delete", "-f", file, "--wait=false"); !strings.HasPrefix(out, "patch/swap goes with tenant/prod\n") {
+	if out := s.ok("delete", "-f", file, "--wait=false"); !strings.HasPrefix(out, "patch/swap will be deleted with tenant/prod\n") {
 		t.Errorf("deleted with its tenant:\n%s", out)
 	}
 }

@@ -4,59 +4,57 @@ import (
 	"bufio"
 	"context"
 	"fmt"
-	"os"
 	"strings"
-
-	"golang.org/x/term"
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// trust decides whom a password may be sent to. The key of a server that no authority vouches for is pinned: on this
-// computer at once, elsewhere when the user says so.
-func (a *app) trust(ctx context.Context, x *config.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, a.flags.timeout)
+// trust verifies the server before a password is sent to it. If no trusted CA signed its
+// certificate, trust pins its key: automatically on loopback, otherwise after confirmation.
+func (a *app) trust(ctx context.Context, conn *config.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, a.RequestTimeout)
 	defer cancel()
-	u, err := client.ParseServer(x.Server)
+	u, err := client.ParseServer(conn.Server)
 	if err != nil {
 		return err
 	}
 	local := client.IsLoopback(u.Hostname())
 	if u.Scheme == "http" {
 		if !local {
-			a.notef("Warning: %s is not encrypted: password and token can be read on the way.\n", x.Server)
+			a.Notef("Warning: %s does not use TLS; the password and token are sent in cleartext.\n", conn.Server)
 			return nil
 		}
-		// Without a scheme, a server on this computer is taken for one without TLS.
+		// A loopback address without a scheme defaults to HTTP. Prefer TLS if the server offers it.
 		u.Scheme = "https"
-		if _, err := client.Look(ctx, u.String()); err != nil {
+		if _, err := client.InspectCertificate(ctx, u.String()); err != nil {
 			return nil
 		}
-		x.Server = u.String()
+		conn.Server = u.String()
 	}
-	if x.Fingerprint != "" || x.CertificateAuthority != "" {
+	if conn.Fingerprint != "" || conn.CertificateAuthority != "" {
 		return nil
 	}
-	shown, err := client.Look(ctx, x.Server)
-	if err != nil || shown.Untrusted == nil {
+	cert, err := client.InspectCertificate(ctx, conn.Server)
+	if err != nil || cert.Untrusted == nil {
 		return err
 	}
-	if !local && !a.agreed(x.Server, shown) {
-		return fmt.Errorf("%s is not trusted: %w\n  if it shows the same fingerprint when it starts, add --fingerprint %s", x.Server, shown.Untrusted, shown.Fingerprint)
+	if !local && !a.confirmKey(conn.Server, cert) {
+		return fmt.Errorf("%s is not trusted: %w\n  if the server prints this fingerprint at startup, add --fingerprint %s", conn.Server, cert.Untrusted, cert.Fingerprint)
 	}
-	x.Fingerprint = shown.Fingerprint
-	a.notef("From now on, %s is trusted by its key, %s.\n", x.Server, shown.Fingerprint)
+	conn.Fingerprint = cert.Fingerprint
+	a.Notef("Pinned the key of %s: %s.\n", conn.Server, cert.Fingerprint)
 	return nil
 }
 
-// agreed asks whether the key is the server's, where there is somebody to ask.
-func (a *app) agreed(server string, shown *client.Shown) bool {
-	tty, ok := a.in.(*os.File)
-	if !ok || !term.IsTerminal(int(tty.Fd())) {
+// confirmKey asks the user to verify the fingerprint. Without a terminal it returns false.
+func (a *app) confirmKey(server string, cert *client.ServerCertificate) bool {
+	tty, ok := ui.Terminal(a.In)
+	if !ok {
 		return false
 	}
-	a.notef("No authority vouches for %s. Its key has the fingerprint\n  %s\nIs that the one that the server prints when it is ready? [y/N] ", server, shown.Fingerprint)
+	a.Notef("The certificate of %s is not signed by a trusted CA. Its key fingerprint is\n  %s\nDoes it match the one that the server prints at startup? [y/N] ", server, cert.Fingerprint)
 	line, _ := bufio.NewReader(tty).ReadString('\n')
 	answer := strings.ToLower(strings.TrimSpace(line))
 	return answer == "y" || answer == "yes"

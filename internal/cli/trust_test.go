@@ -9,11 +9,11 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/clienttest"
+	"freehold.dev/freehold/internal/server/servertest"
 )
 
-// encrypted is the shell's server behind a certificate that no authority vouches for, and its key's fingerprint.
-func encrypted(t *testing.T, s *shell) (server *url.URL, fingerprint string) {
+// tlsProxy puts a TLS proxy with a self-signed certificate in front of the shell's server.
+func tlsProxy(t *testing.T, s *shell) (server *url.URL, fingerprint string) {
 	t.Helper()
 	plain, err := url.Parse(s.server.URL)
 	if err != nil {
@@ -27,13 +27,13 @@ func encrypted(t *testing.T, s *shell) (server *url.URL, fingerprint string) {
 	return server, client.Fingerprint(front.Certificate())
 }
 
-func TestTheKeyOfAServerOnThisComputerIsPinnedAtLogin(t *testing.T) {
+func TestLoginPinsLoopbackKey(t *testing.T) {
 	s := loggedOutShell(t)
-	server, fingerprint := encrypted(t, s)
-	s.stdin = clienttest.Password
-	// It is found to speak TLS where nobody says so.
-	r := s.run("login", server.Host, "-u", clienttest.User, "--password-stdin")
-	if r.code != 0 || !strings.Contains(r.err, "trusted by its key, "+fingerprint) {
+	server, fingerprint := tlsProxy(t, s)
+	s.stdin = servertest.Password
+	// TLS is detected although the address has no scheme.
+	r := s.run("login", server.Host, "-u", "admin", "--password-stdin")
+	if r.code != 0 || !strings.Contains(r.err, "Pinned the key of "+server.String()+": "+fingerprint) {
 		t.Fatalf("%+v", r)
 	}
 	if got := s.ok("whoami"); got != "admin (role admin) at "+server.String()+"\n" {
@@ -41,21 +41,21 @@ func TestTheKeyOfAServerOnThisComputerIsPinnedAtLogin(t *testing.T) {
 	}
 	other := "sha256:" + strings.Repeat("0", 64)
 	if e := s.fails("whoami", "--fingerprint", other); !strings.Contains(e, fingerprint) {
-		t.Errorf("another key is not told: %s", e)
+		t.Errorf("the error omits the actual fingerprint: %s", e)
 	}
 }
 
-func TestNoPasswordGoesToAServerThatIsNotTrusted(t *testing.T) {
+func TestLoginRejectsUntrustedServer(t *testing.T) {
 	s := loggedOutShell(t)
-	server, fingerprint := encrypted(t, s)
-	s.stdin = clienttest.Password
-	elsewhere := "https://0.0.0.0:" + server.Port() // leads here, and is not known to
-	login := []string{"login", elsewhere, "-u", clienttest.User, "--password-stdin"}
+	server, fingerprint := tlsProxy(t, s)
+	s.stdin = servertest.Password
+	elsewhere := "https://0.0.0.0:" + server.Port() // reaches this host, but is not a loopback address
+	login := []string{"login", elsewhere, "-u", "admin", "--password-stdin"}
 	if e := s.fails(login...); !strings.Contains(e, "--fingerprint "+fingerprint) {
-		t.Errorf("what to do is not told: %s", e)
+		t.Errorf("the error omits the remedy: %s", e)
 	}
 	s.fails(append(login, "--fingerprint", "sha256:"+strings.Repeat("0", 64))...)
-	if slices.Contains(s.server.Requests(), "POST /api/v1/auth/login") {
+	if slices.Contains(s.takeRequests(), "POST /api/v1/auth/login") {
 		t.Error("the password was sent")
 	}
 	s.ok(append(login, "--fingerprint", fingerprint)...)

@@ -5,36 +5,40 @@ import (
 	"testing"
 )
 
-func TestUsersAtTheTerminal(t *testing.T) {
+func TestUsers(t *testing.T) {
 	s := newShell(t)
-	populate(s.server)
-	s.stdin = "long enough"
-	want(t, s.ok("user", "create", "ada", "--role", "edit", "--password-stdin"), "user/ada created")
-	want(t, s.ok("user", "set-role", "ada", "view"), "user/ada has the role view")
-	want(t, s.ok("user", "set-password", "ada", "--password-stdin"), "user/ada has a new password")
-	if got := s.ok("user", "list"); !strings.Contains(got, "admin") || !strings.Contains(got, "ada") || strings.Contains(got, "long enough") {
+	s.stdin = "the first password"
+	want(t, s.ok("create", "user", "ada", "--role", "edit", "--password-stdin"), "user/ada created")
+	want(t, s.ok("set", "role", "user/ada", "view"), "user/ada role updated")
+	s.server.Login(t, "ada", s.stdin)
+	s.stdin = "the second password"
+	want(t, s.ok("set", "password", "user", "ada", "--password-stdin"), "user/ada password updated")
+	s.server.Login(t, "ada", s.stdin)
+	if got := s.ok("get", "users", "-o", "yaml"); !strings.Contains(got, "ada") || strings.Contains(got, "password") {
 		t.Error(got)
 	}
-	if got := s.ok("user", "show", "ada"); !strings.Contains(got, "view") {
-		t.Error(got)
-	}
-	s.ok("user", "delete", "ada")
-	if e := s.fails("user", "show", "ada"); !strings.Contains(e, "not found") {
-		t.Error(e)
-	}
-	s.fails("user", "set-role", "ada", "view")
+	has(t, s.ok("describe", "user", "ada"), "role: view")
+	s.stdin = "kind: User\nmetadata: {name: ada}\nspec: {role: view, password: the third password}"
+	want(t, s.ok("apply", "-f", "-"), "user/ada configured")
+	s.server.Login(t, "ada", "the third password")
+	want(t, s.ok("delete", "user", "ada"), "user/ada deleted")
+	has(t, s.fails("describe", "user", "ada"), "not found")
+	s.fails("set", "role", "ada", "view")
+	has(t, s.ok("audit", "user/ada"), "create-user", "spec.role")
 }
 
-func TestTokensAtTheTerminal(t *testing.T) {
+func TestTokens(t *testing.T) {
 	s := newShell(t)
-	populate(s.server)
-	want(t, s.ok("token", "create", "nightly", "--ttl", "24h"), "shown-once")
-	if got := s.ok("token", "list"); !strings.Contains(got, "ci") || !strings.Contains(got, "nightly") || strings.Contains(got, "shown-once") {
-		t.Error(got)
+	r := s.run("create", "token", "nightly", "--ttl", "24h")
+	has(t, r.err, "token/nightly created for admin")
+	token := strings.TrimSpace(r.out)
+	s.ok("whoami", "--token", token)
+	if s.stdin = s.ok("get", "tokens", "-o", "yaml"); !strings.Contains(s.stdin, "nightly") || strings.Contains(s.stdin, token) {
+		t.Error(s.stdin)
 	}
-	want(t, s.ok("token", "revoke", "nightly"), "token/nightly of admin revoked")
-	if got := s.ok("token", "list", "--user", "admin"); strings.Contains(got, "nightly") {
-		t.Error(got)
-	}
-	s.fails("token", "revoke", "nightly")
+	want(t, s.ok("delete", "token", "nightly"), "token/admin/nightly deleted")
+	has(t, s.fails("apply", "-f", "-"), "freehold create token")
+	want(t, s.ok("get", "tokens", "--user", "admin"))
+	s.fails("whoami", "--token", token)
+	s.fails("delete", "token", "nightly")
 }

@@ -3,32 +3,34 @@ package cloud
 import (
 	"errors"
 	"fmt"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// ErrRefused is wrapped by refusals of a deletion that would take more away than what was asked. The text says what,
-// and what to do instead.
+// ErrRefused is wrapped by errors for operations that the current state does not allow. The message
+// gives the reason and the remedy.
 var ErrRefused = errors.New("refused")
 
-// MayDeleteNodeGroup refuses to take the control plane away from under workers. Others are the tenant's other node
-// groups, workers the number of worker machines that are bound to it.
-func MayDeleteNodeGroup(g *NodeGroup, tenant *Tenant, others []*NodeGroup, workers int) error {
-	if tenant.Deleting() || g.Deleting() || GroupRole(g) != RoleControlPlane {
+// CheckNodeGroupDeletion returns [ErrRefused] if deleting g would leave workers without a control
+// plane. others are the tenant's other node groups, and workers is its number of worker machines.
+func CheckNodeGroupDeletion(g *NodeGroup, tenant *Tenant, others []*NodeGroup, workers int) error {
+	if tenant.Deleting() || g.Deleting() || GroupRole(g) != cloudv1.RoleControlPlane {
 		return nil
 	}
-	var left string
+	var workerGroup string
 	for _, o := range others {
 		switch {
-		case GroupRole(o) == RoleControlPlane && !o.Deleting():
+		case GroupRole(o) == cloudv1.RoleControlPlane && !o.Deleting():
 			return nil
-		case GroupRole(o) == RoleWorker:
-			_, left = SplitName(o.Name)
+		case GroupRole(o) == cloudv1.RoleWorker:
+			_, workerGroup = SplitName(o.Name)
 		}
 	}
 	_, name := SplitName(g.Name)
 	switch {
-	case left != "":
-		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and its worker node group %q would be left without one; delete the workers first, or the tenant",
-			ErrRefused, name, tenant.Name, left)
+	case workerGroup != "":
+		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and worker node group %q depends on it; delete the workers first, or delete the tenant",
+			ErrRefused, name, tenant.Name, workerGroup)
 	case workers > 0:
 		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and %d of its workers are still being removed; wait for them, or delete the tenant",
 			ErrRefused, name, tenant.Name, workers)
@@ -36,17 +38,17 @@ func MayDeleteNodeGroup(g *NodeGroup, tenant *Tenant, others []*NodeGroup, worke
 	return nil
 }
 
-// MayDeleteMachine refuses to take away the only control-plane machine of a living tenant, whose etcd data would be
-// lost with it. Siblings are the tenant's machines.
-func MayDeleteMachine(m *Machine, tenant *Tenant, siblings []*Machine) error {
-	if tenant == nil || tenant.Deleting() || m.Deleting() || Role(m.Labels[LabelRole]) != RoleControlPlane {
+// CheckMachineDeletion returns [ErrRefused] if m is the last control-plane machine of a tenant that
+// is not being deleted, because the etcd data would be lost. siblings are the tenant's machines.
+func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error {
+	if tenant == nil || tenant.Deleting() || m.Deleting() || cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
 		return nil
 	}
 	for _, s := range siblings {
-		if s.Name != m.Name && !s.Deleting() && Role(s.Labels[LabelRole]) == RoleControlPlane {
+		if s.Name != m.Name && !s.Deleting() && cloudv1.Role(s.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane {
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, and the cluster's data would be lost with it; raise the node group's count first, or delete the tenant",
+	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; scale the node group up first, or delete the tenant",
 		ErrRefused, m.Name, tenant.Name)
 }

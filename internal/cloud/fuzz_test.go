@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"testing"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	. "freehold.dev/freehold/internal/cloud"
 )
 
@@ -12,11 +13,11 @@ func FuzzParseMachineAddress(f *testing.F) {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
-		a, err := ParseMachineAddress(s)
+		a, err := cloudv1.ParseMachineAddress(s)
 		if err != nil {
 			return
 		}
-		if again, err := ParseMachineAddress(a.String()); err != nil || again != a {
+		if again, err := cloudv1.ParseMachineAddress(a.String()); err != nil || again != a {
 			t.Errorf("%q became %q, which becomes %q, %v", s, a, again, err)
 		}
 	})
@@ -38,7 +39,8 @@ func FuzzCanonicalConfig(f *testing.F) {
 	})
 }
 
-// FuzzTenantSpec: whatever decodes is judged without a panic, and what is accepted is accepted again.
+// FuzzTenantSpec checks that validation never panics and that a spec valid on create is valid on
+// update.
 func FuzzTenantSpec(f *testing.F) {
 	seed, err := json.Marshal(tenant().Spec)
 	if err != nil {
@@ -47,7 +49,7 @@ func FuzzTenantSpec(f *testing.F) {
 	f.Add(seed)
 	f.Add([]byte(`{"podNetwork":["::/0","0.0.0.0/0"],"controlPlaneEndpoint":"https://[::1%25a]:1"}`))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		var spec TenantSpec
+		var spec cloudv1.TenantSpec
 		if json.Unmarshal(data, &spec) != nil {
 			return
 		}
@@ -56,7 +58,7 @@ func FuzzTenantSpec(f *testing.F) {
 			return
 		}
 		if errs := (TenantChange{New: next, Old: tenant()}).Validate(rules); len(errs) > 0 {
-			t.Errorf("accepted when new, refused when changed: %v", errs)
+			t.Errorf("accepted on create but rejected on update: %v", errs)
 		}
 	})
 }

@@ -4,47 +4,50 @@ import (
 	"encoding/json"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// TalosRules is what validation asks of Talos' own machinery. Answers depend on the arguments alone.
+// TalosRules holds the checks that need the Talos machinery library. They are pure functions.
 type TalosRules interface {
-	// CheckTalosVersion: the machinery knows the version.
+	// CheckTalosVersion checks that the version is supported.
 	CheckTalosVersion(version string) error
-	// CheckVersions: the machinery knows both versions and supports the pair.
+	// CheckVersions checks that both versions are supported and compatible.
 	CheckVersions(talosVersion, kubernetesVersion string) error
-	// CheckTalosUpgrade and CheckKubernetesUpgrade: a running machine or cluster can go from one version to the other.
+	// CheckTalosUpgrade and CheckKubernetesUpgrade check that an upgrade path is supported.
 	CheckTalosUpgrade(from, to string) error
 	CheckKubernetesUpgrade(from, to string) error
-	// CheckPatch: the patch parses as a Talos config patch. It never opens a file.
+	// CheckPatch checks the syntax of a patch. It never opens a file.
 	CheckPatch(patch string) error
-	// CheckConfig: the machine configuration that comes of it, patched in that order, is one that Talos accepts.
+	// CheckConfig generates and validates a machine configuration.
 	CheckConfig(ConfigCheck) error
 }
 
-// ConfigCheck is the input of [TalosRules].CheckConfig. Patches lists all that are applied: those of Spec are
-// applied only where they are listed.
+// ConfigCheck is the input of [TalosRules.CheckConfig]. Only Patches are applied, in order;
+// Spec.ConfigPatches is ignored.
 type ConfigCheck struct {
 	Tenant       string
-	Spec         TenantSpec
-	Role         Role
+	Spec         cloudv1.TenantSpec
+	Role         cloudv1.Role
 	TalosVersion string
 	Patches      []string
 }
 
-// ProviderRules is what validation asks of the provider modules.
+// ProviderRules holds the checks that depend on the provider modules.
 type ProviderRules interface {
 	// Classes lists the compiled-in modules, sorted.
 	Classes() []string
-	// CheckConfig answers every fault of a node group's providerConfig (a JSON object or empty), with paths below
-	// at. Class is one of Classes.
+	// CheckConfig validates a providerConfig, which is a JSON object or empty. class is one of
+	// Classes.
 	CheckConfig(class string, config json.RawMessage, count int, at *field.Path) field.ErrorList
-	// NeedsEndpoint: a control plane of the class needs a declared controlPlaneEndpoint.
+	// NeedsEndpoint reports whether control planes of the class require spec.controlPlaneEndpoint.
 	NeedsEndpoint(class string) bool
-	// Notes are what a client should know of the class; changed: of a providerConfig that changes while there are machines.
-	Notes(class string, changed bool) []string
+	// Warnings returns warnings for a new node group or, if changed is set, for a change to the
+	// providerConfig of a group that has machines.
+	Warnings(class string, changed bool) []string
 }
 
-// Rules are the rules that live outside this package.
+// Rules holds the validation rules that other packages implement.
 type Rules struct {
 	Talos     TalosRules
 	Providers ProviderRules

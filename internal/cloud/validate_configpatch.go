@@ -5,88 +5,73 @@ import (
 	"slices"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// ConfigPatchChange is a config patch about to be stored or deleted, with what its rules depend on.
+// ConfigPatchChange holds the inputs for validating a config patch or its deletion.
 type ConfigPatchChange struct {
-	// New is nil at deletion, Old at creation.
+	// New is nil on delete, and Old is nil on create.
 	New, Old *ConfigPatch
 	Tenant   *Tenant
 	// Others are the tenant's other config patches, Groups its node groups.
 	Others []*ConfigPatch
 	Groups []*NodeGroup
-	// Force lets the plane's finalizers be removed.
-	Force bool
 }
 
-// Validate answers every fault of a patch to be stored, each with its path. A patch that is as it was has none.
-func (c ConfigPatchChange) Validate(rules Rules) field.ErrorList {
-	meta := metadataRules{labels: owned{LabelTenant: c.Tenant.Name}, force: c.Force}
-	var errs field.ErrorList
-	if c.Old == nil {
-		_, name := SplitName(c.New.Name)
-		errs = append(ValidateName(name, field.NewPath("metadata", "name")), validateMetadata(&c.New.Metadata, nil, meta)...)
-	} else {
-		errs = validateMetadata(&c.New.Metadata, &c.Old.Metadata, meta)
-	}
+// Validate returns all errors in the spec. An unchanged spec is always valid.
+func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	if c.Old != nil && c.New.Spec == c.Old.Spec {
-		return errs
+		return nil
 	}
 	at := field.NewPath("spec")
-	if c.Old != nil && (c.Old.Deleting() || c.Tenant.Deleting()) {
-		what := "config patch"
-		if c.Tenant.Deleting() {
-			what = "tenant"
-		}
-		return append(errs, field.Forbidden(at, fmt.Sprintf("the %s is being deleted: the patch can no longer change", what)))
-	}
 	s := &c.New.Spec
 	switch s.TargetRole {
-	case "", RoleControlPlane, RoleWorker:
+	case "", cloudv1.RoleControlPlane, cloudv1.RoleWorker:
 	default:
-		errs = append(errs, field.NotSupported(at.Child("targetRole"), Role(clip(string(s.TargetRole))), []Role{RoleControlPlane, RoleWorker}))
+		errs = append(errs, field.NotSupported(at.Child("targetRole"), cloudv1.Role(resource.Truncate(string(s.TargetRole))), []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker}))
 	}
 	errs = append(errs, validatePatch(s.Patch, rules, at.Child("patch"))...)
 	if len(errs) > 0 {
 		return errs
 	}
-	if err := c.fits(rules); err != nil {
+	if err := c.checkConfigs(rules); err != nil {
 		errs = append(errs, field.Invalid(at.Child("patch"), field.OmitValueType{}, err.Error()))
 	}
 	return errs
 }
 
-// MayDelete refuses to take a patch away that others build upon.
-func (c ConfigPatchChange) MayDelete(rules Rules) error {
+// CheckDeletion returns [ErrRefused] if other patches depend on the patch.
+func (c ConfigPatchChange) CheckDeletion(rules Rules) error {
 	if c.Tenant.Deleting() || c.Old.Deleting() {
 		return nil
 	}
-	if err := c.fits(rules); err != nil {
+	if err := c.checkConfigs(rules); err != nil {
 		_, name := SplitName(c.Old.Name)
-		return fmt.Errorf("%w: other patches build upon config patch %q; without it, %w", ErrRefused, name, err)
+		return fmt.Errorf("%w: other patches depend on config patch %q; without it: %w", ErrRefused, name, err)
 	}
 	return nil
 }
 
-// fits checks the configurations that come of the change: of both roles, and of the node groups that differ from them.
-// A role that the change does not touch is not looked at.
-func (c ConfigPatchChange) fits(rules Rules) error {
+// checkConfigs validates the resulting configuration of each affected role and node group.
+func (c ConfigPatchChange) checkConfigs(rules Rules) error {
 	objects := slices.Clone(c.Others)
 	if c.New != nil {
 		objects = append(objects, c.New)
 	}
-	for _, role := range []Role{RoleControlPlane, RoleWorker} {
-		if !c.touches(role) {
+	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
+		if !c.affects(role) {
 			continue
 		}
-		if err := rolePatchesFit(rules, c.Tenant.Name, &c.Tenant.Spec, objects, role); err != nil {
+		if err := checkRoleConfig(rules, c.Tenant.Name, &c.Tenant.Spec, objects, role); err != nil {
 			return err
 		}
 		for _, g := range c.Groups {
 			if GroupRole(g) != role {
 				continue
 			}
-			if err := groupPatchesFit(rules, c.Tenant.Name, &c.Tenant.Spec, objects, g); err != nil {
+			if err := checkGroupConfig(rules, c.Tenant.Name, &c.Tenant.Spec, objects, g); err != nil {
 				return err
 			}
 		}
@@ -94,7 +79,7 @@ func (c ConfigPatchChange) fits(rules Rules) error {
 	return nil
 }
 
-func (c ConfigPatchChange) touches(role Role) bool {
+func (c ConfigPatchChange) affects(role cloudv1.Role) bool {
 	for _, p := range []*ConfigPatch{c.New, c.Old} {
 		if p != nil && (p.Spec.TargetRole == "" || p.Spec.TargetRole == role) {
 			return true
@@ -103,8 +88,8 @@ func (c ConfigPatchChange) touches(role Role) bool {
 	return false
 }
 
-// rolePatchesFit checks the configuration that a role's machines have before the node group's own patches.
-func rolePatchesFit(rules Rules, tenant string, spec *TenantSpec, objects []*ConfigPatch, role Role) error {
+// checkRoleConfig validates the configuration of a role, without any node group's patches.
+func checkRoleConfig(rules Rules, tenant string, spec *cloudv1.TenantSpec, objects []*ConfigPatch, role cloudv1.Role) error {
 	check := ConfigCheck{
 		Tenant: tenant, Spec: *spec, Role: role, TalosVersion: spec.TalosVersion, Patches: Layers(spec, objects, role, nil),
 	}
@@ -112,13 +97,13 @@ func rolePatchesFit(rules Rules, tenant string, spec *TenantSpec, objects []*Con
 		return nil
 	}
 	if err := rules.Talos.CheckConfig(check); err != nil {
-		return fmt.Errorf("the configuration of a %s machine is not valid: %s", role, clipError(err))
+		return fmt.Errorf("invalid %s configuration: %s", role, truncateError(err))
 	}
 	return nil
 }
 
-// groupPatchesFit checks the configuration of a node group that has patches or a version of its own.
-func groupPatchesFit(rules Rules, tenant string, spec *TenantSpec, objects []*ConfigPatch, g *NodeGroup) error {
+// checkGroupConfig validates the configuration of a node group that has its own patches or version.
+func checkGroupConfig(rules Rules, tenant string, spec *cloudv1.TenantSpec, objects []*ConfigPatch, g *NodeGroup) error {
 	if len(g.Spec.ConfigPatches) == 0 && (g.Spec.TalosVersion == "" || g.Spec.TalosVersion == spec.TalosVersion) {
 		return nil
 	}
@@ -129,7 +114,7 @@ func groupPatchesFit(rules Rules, tenant string, spec *TenantSpec, objects []*Co
 	}
 	if err := rules.Talos.CheckConfig(check); err != nil {
 		_, name := SplitName(g.Name)
-		return fmt.Errorf("does not fit node group %q: %s", name, clipError(err))
+		return fmt.Errorf("invalid configuration for node group %q: %s", name, truncateError(err))
 	}
 	return nil
 }

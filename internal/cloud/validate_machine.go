@@ -2,88 +2,41 @@ package cloud
 
 import (
 	"fmt"
-	"strings"
 
 	"github.com/google/uuid"
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// MachineChange is a machine about to be registered, or changed by a client.
-type MachineChange struct {
-	New *Machine
-	// Old is nil at registration.
-	Old *Machine
-	// Force lets the plane's finalizers be removed.
-	Force bool
-}
+// MachineChange holds the inputs for validating a machine. Old is nil on create.
+type MachineChange struct{ New, Old *Machine }
 
-// Validate answers every fault, each with its path. A machine that is as it was has none.
+// Validate returns all errors in the spec. An unchanged spec is always valid.
 func (c MachineChange) Validate() field.ErrorList {
-	name, address := field.NewPath("metadata", "name"), field.NewPath("spec", "managementAddress")
-	rules := metadataRules{labels: owned{}, annotations: owned{}, force: c.Force}
-	keep(rules.labels, c.Old, LabelTenant, LabelRole, LabelNodeGroup, LabelProvider)
-	rules.annotations[AnnotationSlot] = ""
-	if c.Old != nil {
-		rules.annotations[AnnotationSlot] = c.Old.Annotations[AnnotationSlot]
-		errs := validateMetadata(&c.New.Metadata, &c.Old.Metadata, rules)
-		is, was := c.New.Spec.ManagementAddress, c.Old.Spec.ManagementAddress
-		switch {
-		case is == was:
-		case c.Old.Deleting():
-			errs = append(errs, field.Forbidden(address, "the machine is being deleted: its address can no longer change"))
-		case Assigned(c.Old):
-			errs = append(errs, field.Forbidden(address, fmt.Sprintf("the machine belongs to tenant %q, whose state says that its address is %s", c.Old.Labels[LabelTenant], was)))
-		default:
-			errs = append(errs, validateMachineAddress(is, address)...)
-		}
-		return errs
+	path, address := field.NewPath("spec", "managementAddress"), c.New.Spec.ManagementAddress
+	switch {
+	case c.Old != nil && address == c.Old.Spec.ManagementAddress:
+		return nil
+	case c.Old != nil && Assigned(c.Old):
+		return field.ErrorList{field.Forbidden(path, fmt.Sprintf("cannot be changed while the machine belongs to tenant %q", c.Old.Labels[cloudv1.LabelTenant]))}
+	case address == "":
+		return field.ErrorList{field.Required(path, "the address of the machine's Talos API, such as 10.0.0.9:50000")}
 	}
-	errs := validateMetadata(&c.New.Metadata, nil, rules)
-	if id, err := uuid.Parse(c.New.Name); err != nil || id.String() != c.New.Name {
-		errs = append(errs, field.Invalid(name, clip(c.New.Name), "must be a UUID in lower case; leave it out to get one"))
-	}
-	return append(errs, validateMachineAddress(c.New.Spec.ManagementAddress, address)...)
-}
-
-// Assigned tells whether a tenant owns the machine.
-func Assigned(m *Machine) bool { return m.Labels[LabelTenant] != "" }
-
-func keep(labels owned, old *Machine, keys ...string) {
-	for _, k := range keys {
-		labels[k] = ""
-		if old != nil {
-			labels[k] = old.Labels[k]
-		}
-	}
-}
-
-func validateMachineAddress(s string, at *field.Path) field.ErrorList {
-	if s == "" {
-		return field.ErrorList{field.Required(at, "tell where the machine's Talos API listens, such as 10.0.0.9:50000")}
-	}
-	if s != strings.TrimSpace(s) {
-		return field.ErrorList{field.Invalid(at, clip(s), "has spaces around it")}
-	}
-	if _, err := ParseMachineAddress(s); err != nil {
-		return field.ErrorList{field.Invalid(at, clip(s), err.Error())}
+	if _, err := cloudv1.ParseMachineAddress(address); err != nil {
+		return field.ErrorList{field.Invalid(path, resource.Truncate(address), err.Error())}
 	}
 	return nil
 }
 
-// KeepServerLabels fills in the server-owned labels and annotations that a client left out of a machine.
-func KeepServerLabels(m, old *Machine) {
-	for _, k := range []string{LabelTenant, LabelRole, LabelNodeGroup, LabelProvider} {
-		fill(&m.Labels, k, old.Labels[k])
+// ValidateMachineName checks that name is a canonical UUID.
+func ValidateMachineName(name string, path *field.Path) field.ErrorList {
+	if id, err := uuid.Parse(name); err != nil || id.String() != name {
+		return field.ErrorList{field.Invalid(path, resource.Truncate(name), "must be a lowercase UUID; omit it to generate one")}
 	}
-	fill(&m.Annotations, AnnotationSlot, old.Annotations[AnnotationSlot])
+	return nil
 }
 
-func fill(m *map[string]string, key, value string) {
-	if _, given := (*m)[key]; given || value == "" {
-		return
-	}
-	if *m == nil {
-		*m = map[string]string{}
-	}
-	(*m)[key] = value
-}
+// Assigned reports whether the machine belongs to a tenant.
+func Assigned(m *Machine) bool { return m.Labels[cloudv1.LabelTenant] != "" }

@@ -1,39 +1,44 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
+	"net"
 	"net/netip"
 	"net/url"
+	"slices"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// The networks of a tenant that declares none: Talos' own defaults.
+// Default networks, the same as in Talos.
 const (
 	DefaultPodNetwork     = "10.244.0.0/16"
 	DefaultServiceNetwork = "10.96.0.0/12"
 )
 
-// prefixRange bounds the prefix lengths that Kubernetes takes for a network.
+// prefixRange holds the prefix lengths that Kubernetes accepts for a network.
 type prefixRange struct{ v4min, v4max, v6min, v6max int }
 
 var (
-	// Each node gets a /24 (IPv6: /64) of the pod network, which may be split into 2^16 at most.
+	// Each node gets a /24 (IPv6: /64), and Kubernetes allows at most 2^16 such subnets.
 	podPrefixes = prefixRange{8, 24, 48, 64}
-	// The API server takes at most 20 host bits, and the cluster's DNS service is the tenth address.
+	// The API server allows at most 20 host bits, and cluster DNS uses the tenth address.
 	servicePrefixes = prefixRange{12, 28, 108, 124}
 )
 
-// network is a tenant's declared or default network.
+// network is a parsed pod or service network.
 type network struct {
 	prefixes []netip.Prefix
-	at       []*field.Path // of each prefix; the list's path where the prefix is a default
-	isV4     []bool
+	at       []*field.Path // the field of each prefix; for a default, the list itself
 }
 
-// networks checks the pod and service networks, and answers those that are well formed.
-func networks(spec *TenantSpec, at *field.Path) (pods, services network, errs field.ErrorList) {
+// parseNetworks validates the pod and service networks and returns their well-formed prefixes.
+func parseNetworks(spec *cloudv1.TenantSpec, at *field.Path) (pods, services network, errs field.ErrorList) {
 	pods, errs = parseNetwork(spec.PodNetwork, DefaultPodNetwork, podPrefixes, at.Child("podNetwork"))
 	services, more := parseNetwork(spec.ServiceNetwork, DefaultServiceNetwork, servicePrefixes, at.Child("serviceNetwork"))
 	errs = append(errs, more...)
@@ -42,7 +47,7 @@ func networks(spec *TenantSpec, at *field.Path) (pods, services network, errs fi
 			if !s.Overlaps(p) {
 				continue
 			}
-			// Blame what was declared, not a default.
+			// Report the field that the user set rather than the default.
 			where, other, what := services.at[i], p, "podNetwork"
 			value := s
 			if len(spec.ServiceNetwork) == 0 {
@@ -69,7 +74,7 @@ func parseNetwork(cidrs []string, def string, bounds prefixRange, at *field.Path
 	for i, s := range cidrs {
 		p, err := parseCIDR(s)
 		if err != nil {
-			errs = append(errs, field.Invalid(at.Index(i), clip(s), err.Error()))
+			errs = append(errs, field.Invalid(at.Index(i), resource.Truncate(s), err.Error()))
 			continue
 		}
 		lo, hi := bounds.v4min, bounds.v4max
@@ -77,13 +82,13 @@ func parseNetwork(cidrs []string, def string, bounds prefixRange, at *field.Path
 			lo, hi = bounds.v6min, bounds.v6max
 		}
 		if p.Bits() < lo || p.Bits() > hi {
-			errs = append(errs, field.Invalid(at.Index(i), s, fmt.Sprintf("Kubernetes takes prefix lengths from /%d to /%d here", lo, hi)))
+			errs = append(errs, field.Invalid(at.Index(i), s, fmt.Sprintf("prefix length must be from /%d to /%d", lo, hi)))
 		}
 		for _, earlier := range n.prefixes {
 			if earlier.Overlaps(p) {
-				errs = append(errs, field.Invalid(at.Index(i), s, fmt.Sprintf("overlaps %s of the same list", earlier)))
+				errs = append(errs, field.Invalid(at.Index(i), s, fmt.Sprintf("overlaps %s", earlier)))
 			} else if earlier.Addr().Is4() == p.Addr().Is4() {
-				errs = append(errs, field.Invalid(at.Index(i), s, "is the second of its address family: give at most one IPv4 and one IPv6 network"))
+				errs = append(errs, field.Invalid(at.Index(i), s, "at most one IPv4 and one IPv6 network are allowed"))
 			}
 		}
 		n.add(p, at.Index(i))
@@ -94,7 +99,6 @@ func parseNetwork(cidrs []string, def string, bounds prefixRange, at *field.Path
 func (n *network) add(p netip.Prefix, at *field.Path) {
 	n.prefixes = append(n.prefixes, p)
 	n.at = append(n.at, at)
-	n.isV4 = append(n.isV4, p.Addr().Is4())
 }
 
 func parseCIDR(s string) (netip.Prefix, error) {
@@ -103,19 +107,19 @@ func parseCIDR(s string) (netip.Prefix, error) {
 		return p, fmt.Errorf("must be a network such as %s", DefaultPodNetwork)
 	}
 	if p.Addr().Is4In6() {
-		return p, fmt.Errorf("is an IPv4 network written as IPv6: write it as IPv4")
+		return p, fmt.Errorf("must not be an IPv4-mapped IPv6 network")
 	}
 	if m := p.Masked(); m != p {
-		return p, fmt.Errorf("has bits set beyond its prefix: write %s", m)
+		return p, fmt.Errorf("has host bits set; use %s", m)
 	}
 	if a := p.Addr(); a.IsMulticast() || a.IsLoopback() || a.IsLinkLocalUnicast() {
-		return p, fmt.Errorf("is not a range that can be routed (multicast, loopback or link-local)")
+		return p, fmt.Errorf("must not be a multicast, loopback or link-local range")
 	}
 	return p, nil
 }
 
-// checkFamilies: a service of a family needs pods of that family.
-func checkFamilies(spec *TenantSpec, pods, services network, at *field.Path) field.ErrorList {
+// checkFamilies checks that the pod network covers each IP family of the service network.
+func checkFamilies(spec *cloudv1.TenantSpec, pods, services network, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	for i, s := range services.prefixes {
 		if pods.has(s.Addr().Is4()) {
@@ -126,33 +130,30 @@ func checkFamilies(spec *TenantSpec, pods, services network, at *field.Path) fie
 			family = "IPv4"
 		}
 		if len(spec.ServiceNetwork) == 0 {
-			errs = append(errs, field.Required(at.Child("serviceNetwork"), fmt.Sprintf("podNetwork has no %s, which the default %s needs", family, s)))
+			errs = append(errs, field.Required(at.Child("serviceNetwork"), fmt.Sprintf("the default, %[2]s, requires an %[1]s podNetwork", family, s)))
 			continue
 		}
-		errs = append(errs, field.Invalid(services.at[i], s.String(), fmt.Sprintf("podNetwork has no %s network for it", family)))
+		errs = append(errs, field.Invalid(services.at[i], s.String(), fmt.Sprintf("requires an %s podNetwork", family)))
 	}
 	return errs
 }
 
 func (n network) has(v4 bool) bool {
-	for _, is := range n.isV4 {
-		if is == v4 {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(n.prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == v4 })
 }
 
-func (n network) contains(ip netip.Addr) (netip.Prefix, bool) {
-	for _, p := range n.prefixes {
+// validateOutside rejects a host that is an IP address in one of the cluster's networks.
+func validateOutside(host string, pods, services network, at *field.Path) field.ErrorList {
+	ip, _ := netip.ParseAddr(host) // a DNS name yields the zero Addr, which no prefix contains
+	for _, p := range slices.Concat(pods.prefixes, services.prefixes) {
 		if p.Contains(ip) {
-			return p, true
+			return field.ErrorList{field.Invalid(at, host, fmt.Sprintf("must be outside the cluster network %s", p))}
 		}
 	}
-	return netip.Prefix{}, false
+	return nil
 }
 
-// parseEndpoint reads a control-plane endpoint: https, a host, perhaps a port, nothing else.
+// parseEndpoint parses a control-plane endpoint of the form https://host[:port].
 func parseEndpoint(s string) (host string, err error) {
 	u, err := url.Parse(s)
 	if err != nil || u.Opaque != "" {
@@ -162,18 +163,14 @@ func parseEndpoint(s string) (host string, err error) {
 	case u.Scheme != "https":
 		return "", fmt.Errorf("must start with https://")
 	case u.User != nil:
-		return "", fmt.Errorf("must not carry a user name or password")
+		return "", fmt.Errorf("must not contain a username or password")
 	case u.Host == "" || u.Hostname() == "":
 		return "", fmt.Errorf("has no host")
 	case u.Path != "" || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.HasSuffix(s, "#"):
-		return "", fmt.Errorf("must end after the host and port: write https://%s", u.Host)
+		return "", fmt.Errorf("must not have a path, query or fragment; use https://%s", u.Host)
 	case strings.HasSuffix(u.Host, ":"):
-		return "", fmt.Errorf("has a colon and no port")
+		return "", fmt.Errorf("has an empty port")
 	}
-	if p := u.Port(); p != "" {
-		if _, err := parsePort(p); err != nil {
-			return "", err
-		}
-	}
-	return canonicalHost(u.Hostname())
+	address, err := cloudv1.ParseMachineAddress(net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443")))
+	return address.Host, err
 }

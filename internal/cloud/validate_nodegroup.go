@@ -6,54 +6,49 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// maxCount is the most machines that one node group may declare.
+// maxCount limits the size of a node group.
 const maxCount = 1000
 
-// maxControlPlanes beyond which etcd gets slower with each member.
+// maxControlPlanes is the largest recommended etcd cluster.
 const maxControlPlanes = 7
 
 // NodeGroupFinalizers are added to a node group at creation.
-var NodeGroupFinalizers = []string{FinalizerMachines}
+var NodeGroupFinalizers = []string{cloudv1.FinalizerMachines}
 
-// NodeGroupChange is a node group about to be stored, with what its rules depend on.
+// NodeGroupChange holds the inputs for validating a node group.
 type NodeGroupChange struct {
 	New *NodeGroup
-	// Old is nil at creation.
+	// Old is nil on create.
 	Old    *NodeGroup
 	Tenant *Tenant
 	// Others are the tenant's other node groups.
 	Others []*NodeGroup
 	// Patches are the tenant's config patches.
 	Patches []*ConfigPatch
-	// Machines are the ones bound to this group.
+	// Machines are the group's machines.
 	Machines []*Machine
-	// Taken: for each address (canonical) that New names, the stored name of another node group that names it too,
-	// or to which the machine at that address is bound.
+	// Taken maps each canonical address in New to the stored name of another node group that lists
+	// it or owns the machine that has it, if any.
 	Taken map[string]string
-	// Force lets the plane's finalizers be removed.
-	Force bool
 }
 
-// Validate answers every fault, each with its path. A node group that is as it was has none.
+// Validate returns all errors in the role label and the spec. An unchanged spec is always valid.
 func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
-	errs := c.validateMetadata()
-	if c.Old != nil && equalJSON(c.New.Spec, c.Old.Spec) {
+	errs := c.validateRole()
+	if c.Old != nil && resource.EqualJSON(c.New.Spec, c.Old.Spec) {
 		return errs
 	}
 	at := field.NewPath("spec")
-	if c.Old != nil && (c.Old.Deleting() || c.Tenant.Deleting()) {
-		what := "node group"
-		if c.Tenant.Deleting() {
-			what = "tenant"
-		}
-		return append(errs, field.Forbidden(at, fmt.Sprintf("the %s is being deleted: the node group's spec can no longer change", what)))
-	}
 	s := &c.New.Spec
 	errs = append(errs, c.validateCount(at.Child("count"))...)
 	errs = append(errs, c.validateProvider(rules, at)...)
@@ -68,19 +63,19 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	return errs
 }
 
-// Warnings are what the client should know of a node group that is accepted.
+// Warnings returns warnings about a valid node group.
 func (c NodeGroupChange) Warnings(rules Rules) []string {
-	changed := c.Old != nil && len(c.Machines) > 0 && !equalJSON(c.New.Spec.ProviderConfig, c.Old.Spec.ProviderConfig)
+	changed := c.Old != nil && len(c.Machines) > 0 && !resource.EqualJSON(c.New.Spec.ProviderConfig, c.Old.Spec.ProviderConfig)
 	var out []string
 	if c.Old == nil || changed {
-		out = rules.Providers.Notes(c.New.Spec.ProviderClass, changed)
+		out = rules.Providers.Warnings(c.New.Spec.ProviderClass, changed)
 	}
-	if GroupRole(c.New) != RoleControlPlane {
+	if GroupRole(c.New) != cloudv1.RoleControlPlane {
 		return out
 	}
 	total := c.New.Spec.Count
 	for _, o := range c.Others {
-		if GroupRole(o) == RoleControlPlane && !o.Deleting() {
+		if GroupRole(o) == cloudv1.RoleControlPlane && !o.Deleting() {
 			total += o.Spec.Count
 		}
 	}
@@ -93,17 +88,14 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 	return out
 }
 
-// OwnNodeGroup fills in the server-owned label that a client left out.
-func OwnNodeGroup(g *NodeGroup, tenant string) { fill(&g.Labels, LabelTenant, tenant) }
+// GroupRole returns the role of a node group's machines.
+func GroupRole(g *NodeGroup) cloudv1.Role { return cloudv1.Role(g.Labels[cloudv1.LabelRole]) }
 
-// GroupRole is the role of a node group's machines.
-func GroupRole(g *NodeGroup) Role { return Role(g.Labels[LabelRole]) }
-
-// DefaultGroupName is the name of a node group that was given none: "<tenant>-control-plane" or "<tenant>-worker",
-// then "-2", "-3", … where taken tells that a name is in use.
-func DefaultGroupName(tenant string, role Role, taken func(name string) bool) string {
+// DefaultGroupName returns "<tenant>-control-plane" or "<tenant>-worker", with a suffix "-2", "-3"
+// and so on if that name is taken.
+func DefaultGroupName(tenant string, role cloudv1.Role, taken func(name string) bool) string {
 	suffix := "-worker"
-	if role == RoleControlPlane {
+	if role == cloudv1.RoleControlPlane {
 		suffix = "-control-plane"
 	}
 	for n := 1; ; n++ {
@@ -112,8 +104,8 @@ func DefaultGroupName(tenant string, role Role, taken func(name string) bool) st
 			end += "-" + strconv.Itoa(n)
 		}
 		base := tenant
-		if most := 63 - len(end); len(base) > most {
-			base = strings.TrimRight(base[:most], "-")
+		if limit := 63 - len(end); len(base) > limit {
+			base = strings.TrimRight(base[:limit], "-")
 		}
 		if !taken(base + end) {
 			return base + end
@@ -121,8 +113,9 @@ func DefaultGroupName(tenant string, role Role, taken func(name string) bool) st
 	}
 }
 
-// CanonicalConfig is a providerConfig in one form (sorted keys, no space), so that a client which writes the same
-// object differently changes nothing. Empty and null are nil; anything but an object is an error.
+// CanonicalConfig returns a providerConfig as compact JSON with sorted keys, so that reformatting
+// it is not a change. It returns nil for empty input or null, and an error for anything else that
+// is not an object.
 func CanonicalConfig(config json.RawMessage) (json.RawMessage, error) {
 	config = bytes.TrimSpace(config)
 	if len(config) == 0 || bytes.Equal(config, []byte("null")) {
@@ -133,7 +126,7 @@ func CanonicalConfig(config json.RawMessage) (json.RawMessage, error) {
 		return config, notObject
 	}
 	d := json.NewDecoder(bytes.NewReader(config))
-	d.UseNumber() // a number keeps the digits that the client wrote
+	d.UseNumber() // preserve numbers exactly
 	var object map[string]any
 	if err := d.Decode(&object); err != nil {
 		return config, notObject
@@ -141,9 +134,9 @@ func CanonicalConfig(config json.RawMessage) (json.RawMessage, error) {
 	return json.Marshal(object)
 }
 
-// ConfigAddresses lists the machine addresses that a providerConfig names ("address", "addresses"), each with its
-// path below at. Those that do not parse are left out: the module's own rules report them.
-func ConfigAddresses(config json.RawMessage, at *field.Path) ([]MachineAddress, []*field.Path) {
+// ConfigAddresses returns the "address" and "addresses" of a providerConfig with their field paths.
+// It skips invalid addresses, which the provider module reports.
+func ConfigAddresses(config json.RawMessage, at *field.Path) ([]cloudv1.MachineAddress, []*field.Path) {
 	var named struct {
 		Address   any `json:"address"`
 		Addresses any `json:"addresses"`
@@ -151,11 +144,11 @@ func ConfigAddresses(config json.RawMessage, at *field.Path) ([]MachineAddress, 
 	if json.Unmarshal(config, &named) != nil {
 		return nil, nil
 	}
-	var addrs []MachineAddress
+	var addrs []cloudv1.MachineAddress
 	var paths []*field.Path
 	add := func(v any, p *field.Path) {
 		s, _ := v.(string)
-		if a, err := ParseMachineAddress(s); err == nil {
+		if a, err := cloudv1.ParseMachineAddress(s); err == nil {
 			addrs, paths = append(addrs, a), append(paths, p)
 		}
 	}
@@ -167,28 +160,17 @@ func ConfigAddresses(config json.RawMessage, at *field.Path) ([]MachineAddress, 
 	return addrs, paths
 }
 
-func (c NodeGroupChange) validateMetadata() field.ErrorList {
-	labels := field.NewPath("metadata", "labels")
-	rules := metadataRules{labels: owned{LabelTenant: c.Tenant.Name}, finalizers: NodeGroupFinalizers, force: c.Force}
-	var errs field.ErrorList
-	var old = c.Old
-	if old == nil {
-		_, name := SplitName(c.New.Name)
-		errs = append(errs, ValidateName(name, field.NewPath("metadata", "name"))...)
-		errs = append(errs, validateMetadata(&c.New.Metadata, nil, rules)...)
-	} else {
-		errs = append(errs, validateMetadata(&c.New.Metadata, &old.Metadata, rules)...)
+func (c NodeGroupChange) validateRole() field.ErrorList {
+	path := field.NewPath("metadata", "labels").Key(cloudv1.LabelRole)
+	switch role := GroupRole(c.New); {
+	case role == "":
+		return field.ErrorList{field.Required(path, "must be controlplane or worker")}
+	case role != cloudv1.RoleControlPlane && role != cloudv1.RoleWorker:
+		return field.ErrorList{field.NotSupported(path, resource.Truncate(string(role)), []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker})}
+	case c.Old != nil && GroupRole(c.Old) != role:
+		return field.ErrorList{field.Forbidden(path, fmt.Sprintf("cannot be changed from %s; create another node group", GroupRole(c.Old)))}
 	}
-	role, given := c.New.Labels[LabelRole]
-	switch {
-	case !given || role == "":
-		errs = append(errs, field.Required(labels.Key(LabelRole), "a node group's role is controlplane or worker"))
-	case Role(role) != RoleControlPlane && Role(role) != RoleWorker:
-		errs = append(errs, field.NotSupported(labels.Key(LabelRole), clip(role), []Role{RoleControlPlane, RoleWorker}))
-	case old != nil && GroupRole(old) != Role(role):
-		errs = append(errs, field.Forbidden(labels.Key(LabelRole), fmt.Sprintf("a node group's role cannot change: it is %s; make another node group", GroupRole(old))))
-	}
-	return errs
+	return nil
 }
 
 func (c NodeGroupChange) validateCount(at *field.Path) field.ErrorList {
@@ -197,9 +179,9 @@ func (c NodeGroupChange) validateCount(at *field.Path) field.ErrorList {
 	case n < 0:
 		return field.ErrorList{field.Invalid(at, n, "must not be negative")}
 	case n > maxCount:
-		return field.ErrorList{field.Invalid(at, n, fmt.Sprintf("a node group has at most %d machines: make several", maxCount))}
-	case n == 0 && GroupRole(c.New) == RoleControlPlane:
-		return field.ErrorList{field.Invalid(at, n, "a control-plane node group has at least one machine: delete the node group instead")}
+		return field.ErrorList{field.Invalid(at, n, fmt.Sprintf("must be at most %d; use several node groups", maxCount))}
+	case n == 0 && GroupRole(c.New) == cloudv1.RoleControlPlane:
+		return field.ErrorList{field.Invalid(at, n, "must be at least 1 for a control plane; delete the node group instead")}
 	}
 	return nil
 }
@@ -209,23 +191,20 @@ func (c NodeGroupChange) validateProvider(rules Rules, at *field.Path) field.Err
 	var errs field.ErrorList
 	class, config := at.Child("providerClass"), at.Child("providerConfig")
 	if c.Old != nil && s.ProviderClass != c.Old.Spec.ProviderClass {
-		errs = append(errs, field.Forbidden(class, fmt.Sprintf("cannot change: it is %s; make another node group", c.Old.Spec.ProviderClass)))
+		errs = append(errs, field.Forbidden(class, fmt.Sprintf("cannot be changed from %s; create another node group", c.Old.Spec.ProviderClass)))
 	}
-	known := false
-	for _, k := range rules.Providers.Classes() {
-		known = known || k == s.ProviderClass
-	}
+	known := slices.Contains(rules.Providers.Classes(), s.ProviderClass)
 	canonical, err := CanonicalConfig(s.ProviderConfig)
 	switch {
 	case s.ProviderClass == "":
-		errs = append(errs, field.Required(class, "name the provider module: one of "+strings.Join(rules.Providers.Classes(), ", ")))
+		errs = append(errs, field.Required(class, "must be one of "+strings.Join(rules.Providers.Classes(), ", ")))
 	case !known:
-		errs = append(errs, field.NotSupported(class, clip(s.ProviderClass), rules.Providers.Classes()))
+		errs = append(errs, field.NotSupported(class, resource.Truncate(s.ProviderClass), rules.Providers.Classes()))
 	case err == nil:
 		errs = append(errs, rules.Providers.CheckConfig(s.ProviderClass, canonical, s.Count, config)...)
 	}
-	if known && GroupRole(c.New) == RoleControlPlane && c.Tenant.Spec.ControlPlaneEndpoint == "" && rules.Providers.NeedsEndpoint(s.ProviderClass) {
-		errs = append(errs, field.Invalid(class, s.ProviderClass, "a control plane of this class needs a tenant with a controlPlaneEndpoint: declare that first"))
+	if known && GroupRole(c.New) == cloudv1.RoleControlPlane && c.Tenant.Spec.ControlPlaneEndpoint == "" && rules.Providers.NeedsEndpoint(s.ProviderClass) {
+		errs = append(errs, field.Invalid(class, s.ProviderClass, "a control plane on this provider requires the tenant's spec.controlPlaneEndpoint; set it first"))
 	}
 	if err != nil {
 		return append(errs, field.Invalid(config, field.OmitValueType{}, err.Error()))
@@ -236,8 +215,8 @@ func (c NodeGroupChange) validateProvider(rules Rules, at *field.Path) field.Err
 func (c NodeGroupChange) validateAddresses(config json.RawMessage, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	addrs, paths := ConfigAddresses(config, at)
-	pods, services, _ := networks(&c.Tenant.Spec, field.NewPath("spec"))
-	seen := map[MachineAddress]bool{}
+	pods, services, _ := parseNetworks(&c.Tenant.Spec, field.NewPath("spec"))
+	seen := map[cloudv1.MachineAddress]bool{}
 	for i, a := range addrs {
 		if seen[a] {
 			errs = append(errs, field.Duplicate(paths[i], a.String()))
@@ -248,13 +227,7 @@ func (c NodeGroupChange) validateAddresses(config json.RawMessage, at *field.Pat
 			tenant, group := SplitName(owner)
 			errs = append(errs, field.Invalid(paths[i], a.String(), fmt.Sprintf("belongs to node group %q of tenant %q", group, tenant)))
 		}
-		if ip, ok := a.IP(); ok {
-			for _, n := range []network{pods, services} {
-				if p, in := n.contains(ip); in {
-					errs = append(errs, field.Invalid(paths[i], a.String(), fmt.Sprintf("lies inside the tenant's own network %s", p)))
-				}
-			}
-		}
+		errs = append(errs, validateOutside(a.Host, pods, services, paths[i])...)
 	}
 	return errs
 }
@@ -266,21 +239,17 @@ func (c NodeGroupChange) validateTalosVersion(rules Rules, at *field.Path) field
 			return errs
 		}
 		if err := rules.Talos.CheckVersions(v, c.Tenant.Spec.KubernetesVersion); err != nil {
-			return field.ErrorList{field.Invalid(at, v, fmt.Sprintf("does not fit the tenant's Kubernetes version: %v", err))}
+			return field.ErrorList{field.Invalid(at, v, fmt.Sprintf("is incompatible with the tenant's Kubernetes version: %v", err))}
 		}
 	}
 	if c.Old == nil || v == c.Old.Spec.TalosVersion {
 		return nil
 	}
-	was, is := cmp.Or(c.Old.Spec.TalosVersion, c.Tenant.Spec.TalosVersion), cmp.Or(v, c.Tenant.Spec.TalosVersion)
-	return validateUpgrade(rules.Talos.CheckTalosUpgrade, c.Machines, talosOf, was, is, at)
+	before, after := cmp.Or(c.Old.Spec.TalosVersion, c.Tenant.Spec.TalosVersion), cmp.Or(v, c.Tenant.Spec.TalosVersion)
+	return validateUpgrade(rules.Talos.CheckTalosUpgrade, c.Machines, talosOf, before, after, at)
 }
 
-// groupConfigCheck is the check of a group's machine configuration, without patches.
-func groupConfigCheck(tenant string, spec *TenantSpec, g *NodeGroup) ConfigCheck {
-	check := ConfigCheck{Tenant: tenant, Spec: *spec, Role: GroupRole(g), TalosVersion: spec.TalosVersion}
-	if g.Spec.TalosVersion != "" {
-		check.TalosVersion = g.Spec.TalosVersion
-	}
-	return check
+// groupConfigCheck describes a group's machine configuration without any patches.
+func groupConfigCheck(tenant string, spec *cloudv1.TenantSpec, g *NodeGroup) ConfigCheck {
+	return ConfigCheck{Tenant: tenant, Spec: *spec, Role: GroupRole(g), TalosVersion: cmp.Or(g.Spec.TalosVersion, spec.TalosVersion)}
 }

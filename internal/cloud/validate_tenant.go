@@ -2,16 +2,18 @@ package cloud
 
 import (
 	"fmt"
-	"net/netip"
 	"regexp"
 	"slices"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 	"sigs.k8s.io/yaml"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// The plugins that a tenant may declare.
+// Supported plugin types.
 const (
 	CNIFlannel   = "flannel" // the default
 	CNICilium    = "cilium"
@@ -21,42 +23,31 @@ const (
 )
 
 // TenantFinalizers are added to a tenant at creation.
-var TenantFinalizers = []string{FinalizerMachines, FinalizerSecrets}
+var TenantFinalizers = []string{cloudv1.FinalizerMachines, cloudv1.FinalizerSecrets}
 
-// semanticVersion without "v" and without build metadata.
+// semanticVersion matches a version without a leading "v" or build metadata.
 var semanticVersion = regexp.MustCompile(`^(0|[1-9]\d{0,8})\.(0|[1-9]\d{0,8})\.(0|[1-9]\d{0,8})(-[0-9A-Za-z]+([.-][0-9A-Za-z]+)*)?$`)
 
-// TenantChange is a tenant about to be stored, with what its rules depend on.
+// TenantChange holds the inputs for validating a tenant.
 type TenantChange struct {
 	New *Tenant
-	// Old is nil at creation.
+	// Old is nil on create.
 	Old *Tenant
-	// Groups are the tenant's node groups, Machines the ones bound to it.
+	// Groups, Machines and Patches belong to the tenant.
 	Groups   []*NodeGroup
 	Machines []*Machine
-	// Patches are the tenant's config patches.
-	Patches []*ConfigPatch
-	// Force lets the plane's finalizers be removed.
-	Force bool
+	Patches  []*ConfigPatch
 }
 
-// Validate answers every fault, each with its path. A tenant that is as it was has none.
-func (c TenantChange) Validate(rules Rules) field.ErrorList {
-	var old *TenantSpec
-	if c.Old != nil {
-		old = &c.Old.Spec
-	}
-	errs := c.validateMetadata()
-	if old != nil && equalJSON(c.New.Spec, *old) {
-		return errs
+// Validate returns all errors in the spec. An unchanged spec is always valid.
+func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
+	if c.Old != nil && resource.EqualJSON(c.New.Spec, c.Old.Spec) {
+		return nil
 	}
 	at := field.NewPath("spec")
-	if c.Old != nil && c.Old.Deleting() {
-		return append(errs, field.Forbidden(at, "the tenant is being deleted: its spec can no longer change"))
-	}
 	s := &c.New.Spec
 	errs = append(errs, c.validateVersions(rules, at)...)
-	pods, services, more := networks(s, at)
+	pods, services, more := parseNetworks(s, at)
 	errs = append(errs, more...)
 	errs = append(errs, validateEndpoint(s.ControlPlaneEndpoint, pods, services, at.Child("controlPlaneEndpoint"))...)
 	errs = append(errs, validatePlugins(s.Plugins, at.Child("plugins"))...)
@@ -66,14 +57,6 @@ func (c TenantChange) Validate(rules Rules) field.ErrorList {
 		errs = append(errs, c.validateConfigs(rules)...)
 	}
 	return errs
-}
-
-func (c TenantChange) validateMetadata() field.ErrorList {
-	if c.Old == nil {
-		errs := ValidateName(c.New.Name, field.NewPath("metadata", "name"))
-		return append(errs, validateMetadata(&c.New.Metadata, nil, metadataRules{finalizers: TenantFinalizers})...)
-	}
-	return validateMetadata(&c.New.Metadata, &c.Old.Metadata, metadataRules{force: c.Force})
 }
 
 func (c TenantChange) validateVersions(rules Rules, at *field.Path) field.ErrorList {
@@ -97,7 +80,7 @@ func (c TenantChange) validateVersions(rules Rules, at *field.Path) field.ErrorL
 		if err := rules.Talos.CheckVersions(g.Spec.TalosVersion, s.KubernetesVersion); err != nil {
 			_, name := SplitName(g.Name)
 			errs = append(errs, field.Invalid(at.Child("kubernetesVersion"), s.KubernetesVersion,
-				fmt.Sprintf("does not fit node group %q: %v", name, err)))
+				fmt.Sprintf("is incompatible with node group %q: %v", name, err)))
 		}
 	}
 	if len(errs) > 0 {
@@ -109,13 +92,13 @@ func (c TenantChange) validateVersions(rules Rules, at *field.Path) field.ErrorL
 func validateVersion(v string, at *field.Path) field.ErrorList {
 	switch {
 	case v == "":
-		return field.ErrorList{field.Required(at, "give a version such as 1.12.6")}
+		return field.ErrorList{field.Required(at, "must be a version such as 1.12.6")}
 	case semanticVersion.MatchString(v):
 		return nil
 	case semanticVersion.MatchString(strings.TrimPrefix(v, "v")):
-		return field.ErrorList{field.Invalid(at, v, "is written without the v: "+v[1:])}
+		return field.ErrorList{field.Invalid(at, v, "must not have a leading v; use "+v[1:])}
 	}
-	return field.ErrorList{field.Invalid(at, clip(v), "must be a semantic version such as 1.12.6")}
+	return field.ErrorList{field.Invalid(at, resource.Truncate(v), "must be a semantic version such as 1.12.6")}
 }
 
 func validateEndpoint(s string, pods, services network, at *field.Path) field.ErrorList {
@@ -124,20 +107,13 @@ func validateEndpoint(s string, pods, services network, at *field.Path) field.Er
 	}
 	host, err := parseEndpoint(s)
 	if err != nil {
-		return field.ErrorList{field.Invalid(at, hideUserinfo(clip(s)), err.Error())}
+		return field.ErrorList{field.Invalid(at, resource.Truncate(redactUserinfo(s)), err.Error())}
 	}
-	if ip, err := netip.ParseAddr(host); err == nil {
-		for _, n := range []network{pods, services} {
-			if p, in := n.contains(ip); in {
-				return field.ErrorList{field.Invalid(at, s, fmt.Sprintf("lies inside the tenant's own network %s", p))}
-			}
-		}
-	}
-	return nil
+	return validateOutside(host, pods, services, at)
 }
 
-// hideUserinfo: a password that was put into a URL is not echoed.
-func hideUserinfo(s string) string {
+// redactUserinfo removes credentials from a URL that may be malformed.
+func redactUserinfo(s string) string {
 	scheme, rest, ok := strings.Cut(s, "://")
 	if !ok {
 		return s
@@ -148,12 +124,12 @@ func hideUserinfo(s string) string {
 	return s
 }
 
-func validatePlugins(p Plugins, at *field.Path) field.ErrorList {
+func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	cni := at.Child("cni")
 	switch p.CNI.Type {
 	case "", CNIFlannel, CNINone:
-		const only = "is only used with the type cilium: leave it out"
+		const only = "is only allowed with type cilium"
 		if p.CNI.Version != "" {
 			errs = append(errs, field.Forbidden(cni.Child("version"), only))
 		}
@@ -165,21 +141,21 @@ func validatePlugins(p Plugins, at *field.Path) field.ErrorList {
 			errs = append(errs, validateVersion(p.CNI.Version, cni.Child("version"))...)
 		}
 		var values map[string]any
-		// A document's end mark alone is an empty document; the parser does not take it.
+		// A lone end-of-document marker is valid YAML, but the parser rejects it.
 		text := strings.TrimPrefix(strings.TrimSpace(p.CNI.Values), "...")
 		if err := yaml.Unmarshal([]byte(text), &values); err != nil {
-			errs = append(errs, field.Invalid(cni.Child("values"), field.OmitValueType{}, "must be a YAML mapping of Helm values: "+clip(err.Error())))
+			errs = append(errs, field.Invalid(cni.Child("values"), field.OmitValueType{}, "must be a YAML mapping of Helm values: "+resource.Truncate(err.Error())))
 		}
 	default:
-		errs = append(errs, field.NotSupported(cni.Child("type"), clip(p.CNI.Type), []string{CNIFlannel, CNICilium, CNINone}))
+		errs = append(errs, field.NotSupported(cni.Child("type"), resource.Truncate(p.CNI.Type), []string{CNIFlannel, CNICilium, CNINone}))
 	}
 	if t := p.CSI.Type; t != "" && t != CSINone && t != CSILocalPath {
-		errs = append(errs, field.NotSupported(at.Child("csi", "type"), clip(t), []string{CSINone, CSILocalPath}))
+		errs = append(errs, field.NotSupported(at.Child("csi", "type"), resource.Truncate(t), []string{CSINone, CSILocalPath}))
 	}
 	return errs
 }
 
-// validateImmutable refuses what cannot be changed under running machines.
+// validateImmutable rejects network changes once the tenant has machines.
 func (c TenantChange) validateImmutable(at *field.Path) field.ErrorList {
 	if c.Old == nil || len(c.Machines) == 0 {
 		return nil
@@ -194,10 +170,10 @@ func (c TenantChange) validateImmutable(at *field.Path) field.ErrorList {
 		{"podNetwork", s.PodNetwork, old.PodNetwork, DefaultPodNetwork},
 		{"serviceNetwork", s.ServiceNetwork, old.ServiceNetwork, DefaultServiceNetwork},
 	} {
-		was, is := orDefault(n.old, n.def), orDefault(n.new, n.def)
-		if !slices.Equal(was, is) {
+		before, after := orDefault(n.old, n.def), orDefault(n.new, n.def)
+		if !slices.Equal(before, after) {
 			errs = append(errs, field.Forbidden(at.Child(n.name),
-				fmt.Sprintf("cannot change while the tenant has machines, which were set up with %s", strings.Join(was, ", "))))
+				fmt.Sprintf("cannot be changed from %s while the tenant has machines", strings.Join(before, ", "))))
 		}
 	}
 	return errs
@@ -210,28 +186,28 @@ func orDefault(list []string, def string) []string {
 	return list
 }
 
-// validateConfigs checks the configuration of every machine that the tenant has or may get. It runs only for specs
-// that are sound in themselves.
+// validateConfigs validates the machine configuration of every role and node group. The spec must
+// otherwise be valid.
 func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 	s := &c.New.Spec
 	check := ConfigCheck{Tenant: c.New.Name, Spec: *s, TalosVersion: s.TalosVersion}
-	own := field.NewPath("spec", "configPatches")
-	for _, role := range []Role{RoleControlPlane, RoleWorker} {
+	patchesPath := field.NewPath("spec", "configPatches")
+	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
 		check.Role = role
-		if errs := validateConfig(rules, check, s.ConfigPatches, own); len(errs) > 0 {
+		if errs := validateConfig(rules, check, s.ConfigPatches, patchesPath); len(errs) > 0 {
 			return errs
 		}
 		if len(c.Patches) == 0 {
 			continue
 		}
-		if err := rolePatchesFit(rules, c.New.Name, s, c.Patches, role); err != nil {
-			return field.ErrorList{field.Invalid(own, field.OmitValueType{}, "with the tenant's ConfigPatch objects, "+err.Error())}
+		if err := checkRoleConfig(rules, c.New.Name, s, c.Patches, role); err != nil {
+			return field.ErrorList{field.Invalid(patchesPath, field.OmitValueType{}, "combined with the tenant's ConfigPatch objects: "+err.Error())}
 		}
 	}
 	var errs field.ErrorList
 	for _, g := range c.Groups {
-		if err := groupPatchesFit(rules, c.New.Name, s, c.Patches, g); err != nil {
-			errs = append(errs, field.Invalid(own, field.OmitValueType{}, err.Error()))
+		if err := checkGroupConfig(rules, c.New.Name, s, c.Patches, g); err != nil {
+			errs = append(errs, field.Invalid(patchesPath, field.OmitValueType{}, err.Error()))
 		}
 	}
 	return errs

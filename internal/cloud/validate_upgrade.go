@@ -5,9 +5,11 @@ import (
 	"slices"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// validateUpgrades refuses versions that the tenant's machines cannot go to from where they are.
+// validateUpgrades rejects versions that the tenant's machines cannot be upgraded to.
 func (c TenantChange) validateUpgrades(rules Rules, at *field.Path) field.ErrorList {
 	if c.Old == nil || len(c.Machines) == 0 {
 		return nil
@@ -18,7 +20,7 @@ func (c TenantChange) validateUpgrades(rules Rules, at *field.Path) field.ErrorL
 		machines := slices.DeleteFunc(slices.Clone(c.Machines), func(m *Machine) bool {
 			return slices.ContainsFunc(c.Groups, func(g *NodeGroup) bool {
 				_, name := SplitName(g.Name)
-				return name == m.Labels[LabelNodeGroup] && g.Spec.TalosVersion != ""
+				return name == m.Labels[cloudv1.LabelNodeGroup] && g.Spec.TalosVersion != ""
 			})
 		})
 		errs = append(errs, validateUpgrade(rules.Talos.CheckTalosUpgrade, machines, talosOf, old.TalosVersion, s.TalosVersion, at.Child("talosVersion"))...)
@@ -32,18 +34,18 @@ func (c TenantChange) validateUpgrades(rules Rules, at *field.Path) field.ErrorL
 func talosOf(m *Machine) string      { return m.Status.TalosVersion }
 func kubernetesOf(m *Machine) string { return m.Status.KubernetesVersion }
 
-// validateUpgrade asks for each machine whether it can go to a version: from the one that it runs, and from the one that
-// was declared while that is on its way to it, or nothing is known.
-func validateUpgrade(check func(from, to string) error, machines []*Machine, version func(*Machine) string, declared, to string, at *field.Path) field.ErrorList {
+// validateUpgrade checks the upgrade from each machine's running version. If that is unknown or the
+// machine is being updated, it also checks the upgrade from the previous spec's version.
+func validateUpgrade(check func(from, to string) error, machines []*Machine, version func(*Machine) string, previous, to string, at *field.Path) field.ErrorList {
 	for _, m := range machines {
-		runs := version(m)
-		if runs != "" && !m.Status.Maintenance {
-			if err := check(runs, to); err != nil {
-				return field.ErrorList{field.Invalid(at, to, fmt.Sprintf("machine %s runs %s: %v", m.Name, runs, err))}
+		running := version(m)
+		if running != "" && !m.Status.Maintenance {
+			if err := check(running, to); err != nil {
+				return field.ErrorList{field.Invalid(at, to, fmt.Sprintf("machine %s runs %s: %v", m.Name, running, err))}
 			}
 		}
-		if runs == "" || m.Status.Stage == StageUpdating {
-			if err := check(declared, to); err != nil {
+		if running == "" || m.Status.Stage == cloudv1.StageUpdating {
+			if err := check(previous, to); err != nil {
 				return field.ErrorList{field.Invalid(at, to, err.Error())}
 			}
 		}
@@ -55,8 +57,8 @@ func validateMaxUnavailable(g *NodeGroup, at *field.Path) field.ErrorList {
 	switch n := g.Spec.MaxUnavailable; {
 	case n < 0:
 		return field.ErrorList{field.Invalid(at, n, "must not be negative")}
-	case n > 1 && GroupRole(g) == RoleControlPlane:
-		return field.ErrorList{field.Forbidden(at, "a control plane is changed one machine at a time: leave it out")}
+	case n > 1 && GroupRole(g) == cloudv1.RoleControlPlane:
+		return field.ErrorList{field.Forbidden(at, "must be at most 1 for a control plane")}
 	}
 	return nil
 }

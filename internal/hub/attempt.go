@@ -1,32 +1,35 @@
 package hub
 
-import "time"
+import (
+	"time"
 
-// RedeliverAfter is how long after it was sent an unacknowledged attempt may be sent again to the same boot.
+	hubv1 "freehold.dev/freehold/api/hub"
+)
+
+// RedeliverAfter is how long the hub waits for an acknowledgment before it resends a command.
 const RedeliverAfter = 2 * time.Second
 
-// sent tells whether the attempt may have reached its node, and its outcome is not known.
-func (a *Attempt) sent() bool {
-	return a != nil && (a.State == Dispatched || a.State == Acknowledged || a.State == Ambiguous)
+// inFlight reports whether the attempt may have reached its node and has no known outcome.
+func (a *Attempt) inFlight() bool {
+	return a != nil && (a.State == hubv1.AttemptDispatched || a.State == hubv1.AttemptAcknowledged || a.State == hubv1.AttemptAmbiguous)
 }
 
-// doubtful tells whether nobody answered the attempt in time.
-func (a *Attempt) doubtful() bool { return a != nil && a.State == Ambiguous }
+func (a *Attempt) ambiguous() bool { return a != nil && a.State == hubv1.AttemptAmbiguous }
 
-// Expired tells whether the lease of an active attempt has run out.
+// Expired reports whether the attempt is active and its lease has expired.
 func (a *Attempt) Expired(now time.Time) bool {
 	return a.Active() && due(now, a.LeaseExpiresAt, AckLease)
 }
 
-// accepted notes that the node has the attempt, and starts its lease afresh.
-func (a *Attempt) accepted(now time.Time) {
-	a.State = Acknowledged
+// acknowledge marks the attempt as acknowledged and renews its lease.
+func (a *Attempt) acknowledge(now time.Time) {
+	a.State = hubv1.AttemptAcknowledged
 	if a.AcknowledgedAt == nil {
 		a.AcknowledgedAt = &now
 	}
 	a.LeaseExpiresAt = now.Add(AckLease)
 }
 
-func (a *Attempt) finish(s AttemptState, now time.Time, result *Failure) {
+func (a *Attempt) finish(s hubv1.AttemptState, now time.Time, result *hubv1.Failure) {
 	a.State, a.Result, a.FinishedAt = s, result, &now
 }

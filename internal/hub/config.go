@@ -1,52 +1,33 @@
 package hub
 
-import "freehold.dev/freehold/internal/kernel/store"
-
-// Engine runs config versions of one form.
-type Engine string
-
-// The engines.
-const (
-	EngineBenthos Engine = "benthos"
-	EngineProcess Engine = "process"
-	// EngineNode is the node-wide configuration.
-	EngineNode Engine = "node"
+import (
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// ConfigSpec is an immutable config version. Its content is the blob [ConfigBlob].
+// ConfigSpec describes an immutable config version. The content is stored in [ConfigBlob].
 type ConfigSpec struct {
-	Engine Engine `json:"engine"`
-	// Digest is "sha256:" and the hexadecimal SHA-256 of the content.
+	Engine hubv1.Engine `json:"engine"`
+	// Digest is the digest of the content, as "sha256:HEX".
 	Digest      string `json:"digest"`
 	Size        int    `json:"size"`
 	Description string `json:"description,omitempty"`
 	Principal   string `json:"principal"`
 }
 
-// LabelEngine is the label of a stored config version with its engine.
+// LabelEngine holds the engine of a stored config version.
 const LabelEngine = "engine"
 
 // Config is a stored config version.
 type Config = store.Resource[ConfigSpec, struct{}]
 
-// Configs is the kind of config versions, named "cfg-N".
+// Configs is the store type of config versions, which are named "cfg-N".
 var Configs = store.Type[ConfigSpec, struct{}]{Kind: store.Kind{Name: "configversion", Version: 1}}
 
-// MaxConfig is the largest content of a config version, in bytes.
-const MaxConfig = 1 << 20
-
-// ConfigBlob is the blob with a config version's content, kept once for each digest.
+// ConfigBlob returns the name of the blob that holds the content with the given digest.
 func ConfigBlob(digest string) string { return "hub/config/" + digest }
 
-// Lint is one fault of a config version's content.
-type Lint struct {
-	// Line and Column start at 1; 0: not known.
-	Line    int    `json:"line"`
-	Column  int    `json:"column"`
-	Message string `json:"message"`
-}
-
-// Kinds are all kinds of this package, for opening a store.
+// Kinds returns the store kinds that the Hub uses.
 func Kinds() []store.Kind {
 	return []store.Kind{Nodes.Kind, Streams.Kind, Operations.Kind, Configs.Kind}
 }

@@ -1,42 +1,23 @@
 package hub
 
-import "time"
+import (
+	"time"
 
-// ConvergenceState compares desired and observed.
-type ConvergenceState string
-
-// The convergence states.
-const (
-	Unknown  ConvergenceState = "unknown"
-	Pending  ConvergenceState = "pending"
-	Applying ConvergenceState = "applying"
-	InSync   ConvergenceState = "in_sync"
-	Degraded ConvergenceState = "degraded"
-	// ConvergenceBlocked needs the operator.
-	ConvergenceBlocked ConvergenceState = "blocked"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// Reasons of a convergence, beside the codes of failures and the states that a node may report.
-const (
-	ReasonNoDesired     = "no_desired_state"
-	ReasonNeverObserved = "never_observed"
-	ReasonNodeOffline   = "node_offline"
-	ReasonCancelled     = "cancelled"
-	ReasonAmbiguous     = "ambiguous"
-)
-
-// Convergence is computed, never written by hand.
+// Convergence is the result of [Converge].
 type Convergence struct {
-	State ConvergenceState `json:"state"`
-	// Reason is a word: one of the reasons, a failure's code, or the observed state; "" when there is nothing to add.
+	State hubv1.ConvergenceState `json:"state"`
+	// Reason is empty, a hubv1 Reason constant, a failure code or the observed state.
 	Reason string `json:"reason,omitempty"`
-	// Since is when the state began; another reason does not change it.
+	// Since is when State last changed.
 	Since time.Time `json:"since"`
 }
 
-// Converge compares what is desired of a stream with what was observed. intent is that of the desired generation. previous is
-// the comparison before, whose Since stays while the state does.
-func Converge(o *Observed, intent *Intent, p Presence, now time.Time, previous Convergence) Convergence {
+// Converge compares a stream's observed state with its current intent. Either may be nil. The
+// result keeps previous.Since if the state is unchanged.
+func Converge(o *hubv1.Observed, intent *Intent, p hubv1.Presence, now time.Time, previous Convergence) Convergence {
 	c := Convergence{Since: now}
 	c.State, c.Reason = compare(o, intent, p)
 	if c.State == previous.State {
@@ -45,64 +26,63 @@ func Converge(o *Observed, intent *Intent, p Presence, now time.Time, previous C
 	return c
 }
 
-func compare(o *Observed, intent *Intent, p Presence) (ConvergenceState, string) {
+func compare(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hubv1.ConvergenceState, string) {
 	switch {
 	case intent == nil:
-		return Unknown, ReasonNoDesired
-	case Proves(&intent.Desired, o, intent.ActionDone):
-		if p != PresenceOnline {
-			return Unknown, ReasonNodeOffline
+		return hubv1.ConvergenceUnknown, hubv1.ReasonNoDesired
+	case Satisfies(&intent.Desired, o, intent.ActionDone):
+		if p != hubv1.PresenceOnline {
+			return hubv1.ConvergenceUnknown, hubv1.ReasonNodeOffline
 		}
-		return InSync, ""
+		return hubv1.ConvergenceInSync, ""
 	}
 	switch intent.State {
-	case Blocked:
-		return ConvergenceBlocked, code(intent.Failure)
-	case Cancelled, Superseded:
-		return ConvergenceBlocked, ReasonCancelled
-	case Retrying:
-		return Degraded, code(intent.Failure)
-	case Converged:
-		return Degraded, trouble(o)
+	case hubv1.IntentBlocked:
+		return hubv1.ConvergenceBlocked, failureCode(intent.Failure)
+	case hubv1.IntentCanceled, hubv1.IntentSuperseded:
+		return hubv1.ConvergenceBlocked, hubv1.ReasonCanceled
+	case hubv1.IntentRetrying:
+		return hubv1.ConvergenceDegraded, failureCode(intent.Failure)
+	case hubv1.IntentConverged:
+		return hubv1.ConvergenceDegraded, degradedReason(o)
 	}
-	return underway(o, intent, p)
+	return compareInProgress(o, intent, p)
 }
 
-// underway is the comparison for an intent that is accepted or converging.
-func underway(o *Observed, intent *Intent, p Presence) (ConvergenceState, string) {
-	offline := p != PresenceOnline
+// compareInProgress handles intents that are accepted or converging.
+func compareInProgress(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hubv1.ConvergenceState, string) {
+	offline := p != hubv1.PresenceOnline
 	switch {
-	case intent.AwaitReport != nil && intent.Attempt.doubtful():
-		return Degraded, ReasonAmbiguous
+	case intent.AwaitReport != nil && intent.Attempt.ambiguous():
+		return hubv1.ConvergenceDegraded, hubv1.ReasonAmbiguous
 	case intent.Attempt.Active() && offline:
-		return Applying, ReasonNodeOffline
+		return hubv1.ConvergenceApplying, hubv1.ReasonNodeOffline
 	case intent.Attempt.Active():
-		return Applying, ""
+		return hubv1.ConvergenceApplying, ""
 	case offline && o == nil:
-		return Unknown, ReasonNeverObserved
+		return hubv1.ConvergenceUnknown, hubv1.ReasonNeverObserved
 	case offline:
-		return Pending, ReasonNodeOffline
-	case intent.State == Accepted:
-		return Pending, ""
+		return hubv1.ConvergencePending, hubv1.ReasonNodeOffline
+	case intent.State == hubv1.IntentAccepted:
+		return hubv1.ConvergencePending, ""
 	case o != nil && o.Generation == intent.Generation && o.Settled() && o.Failure != nil:
-		return Degraded, trouble(o)
+		return hubv1.ConvergenceDegraded, degradedReason(o)
 	}
-	// The node has taken it over, and is at it.
-	return Applying, ""
+	// The node has accepted the generation and is working on it.
+	return hubv1.ConvergenceApplying, ""
 }
 
-func code(f *Failure) string {
+func failureCode(f *hubv1.Failure) string {
 	if f == nil {
 		return ""
 	}
 	return f.Code
 }
 
-// trouble says what is wrong with a stream that is not as it was.
-func trouble(o *Observed) string {
+func degradedReason(o *hubv1.Observed) string {
 	switch {
 	case o == nil:
-		return ReasonNeverObserved
+		return hubv1.ReasonNeverObserved
 	case o.Settled() && o.Failure != nil:
 		return o.Failure.Code
 	}

@@ -1,5 +1,7 @@
-// Package hub is the domain of streams on nodes: what was declared (desired), what a node reported (observed), and the
-// comparison of the two (convergence), with the state machines of intents and attempts between them.
+// Package hub defines the Hub's stored records and state machines. It does no I/O; package ledger
+// persists the records.
 //
-// Everything here is pure: it looks at values and a clock reading, and does no I/O. Package ledger keeps the records.
+// Each accepted mutation of a stream creates an intent, which the API calls an operation. The hub
+// makes attempts to deliver the intent to the stream's node. The intent converges when the node
+// reports the desired state.
 package hub

@@ -3,90 +3,76 @@ package hub
 import (
 	"errors"
 	"fmt"
-	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
+// Errors of operator requests.
 var (
-	// ErrNotRunning means that a restart was asked of a stream that is not desired running.
-	ErrNotRunning = errors.New("the stream is not desired running: only a running stream can be restarted")
-	// ErrNodeDeleting means that the node is being deleted and takes no more writes.
-	ErrNodeDeleting = errors.New("the node is being deleted")
-	// ErrNodeExists means that a node of that id was registered before.
-	ErrNodeExists = errors.New("a node with this id exists already")
-	// ErrNoRollback means that no other config version of the stream ever converged.
-	ErrNoRollback = errors.New("there is no config version to roll back to: none but the present one has converged")
-
-	// ErrEnrolment means that the enrolment token is wrong, expired, or was used with another key; which of these is not told.
-	ErrEnrolment = errors.New("the enrolment token is not valid (any more): make a new one with freehold node enrol")
-	// ErrNotEnrolled means that the node does not exist (any more), or the credential is not its current one.
-	ErrNotEnrolled = errors.New("this agent is not enrolled as that node: enrol it again")
-	// ErrSessionSuperseded means that a newer boot of the node is known.
-	ErrSessionSuperseded = errors.New("a newer boot of this node is known to the hub")
-	// ErrIdentityConflict means that another agent has the node's identity (a boot of the same number has another id).
-	ErrIdentityConflict = errors.New("another agent uses this node's identity: enrol one of the two as another node")
-	// ErrFullReportRequired means that the first report of a boot has to be full.
-	ErrFullReportRequired = errors.New("the first report of a boot has to be full")
+	ErrNotRunning   = errors.New("cannot restart a stream whose desired state is not running")
+	ErrNodeDeleting = errors.New("node is being deleted")
+	ErrNodeExists   = errors.New("node already exists")
+	ErrNoRollback   = errors.New("cannot roll back: no other config version has converged")
 )
 
-// NotFoundError tells what does not exist.
+// Errors of agent requests.
+var (
+	// ErrInvalidEnrollment deliberately does not reveal why the token was rejected.
+	ErrInvalidEnrollment = errors.New("enrollment token is invalid, expired or already used; create a new one with freehold enroll node")
+	// ErrNotEnrolled means that the node was deleted or has a newer credential.
+	ErrNotEnrolled = errors.New("agent is not enrolled as this node; enroll it again")
+	// ErrSessionSuperseded means that the hub has seen a higher boot sequence number.
+	ErrSessionSuperseded = errors.New("session superseded by a newer boot of this node")
+	// ErrIdentityConflict means that two boots have the same sequence number but different IDs.
+	ErrIdentityConflict   = errors.New("another agent is using this node's identity; enroll one of them as a different node")
+	ErrFullReportRequired = errors.New("the first report of a boot must be a full report")
+)
+
+// NotFoundError reports a missing object.
 type NotFoundError struct {
 	// Kind is "node", "stream", "operation" or "config version".
 	Kind, ID string
 }
 
-func (e *NotFoundError) Error() string { return fmt.Sprintf("there is no %s %q", e.Kind, e.ID) }
+func (e *NotFoundError) Error() string { return fmt.Sprintf("%s %q not found", e.Kind, e.ID) }
 
-// GenerationConflictError refuses a write whose precondition does not hold.
+// GenerationConflictError reports a failed precondition.
 type GenerationConflictError struct {
 	Node, Resource string
-	// Expected generation; 0: the stream was to be new; -1: it was to exist.
+	// Expected is 0 if the stream had to be new, and -1 if it only had to exist.
 	Expected, Current int64
 }
 
 func (e *GenerationConflictError) Error() string {
-	switch {
-	case e.Expected < 0:
-		return "Expected an existing stream, and it was never declared"
-	default:
-		return fmt.Sprintf("Expected generation %d, current generation %d", e.Expected, e.Current)
+	if e.Expected < 0 {
+		return "Expected an existing stream, but it was never declared"
 	}
+	return fmt.Sprintf("Expected generation %d, current generation %d", e.Expected, e.Current)
 }
 
-// TerminalError refuses to cancel what has ended.
+// TerminalError reports an attempt to cancel an intent that has ended.
 type TerminalError struct {
 	IntentID string
-	State    IntentState
+	State    hubv1.IntentState
 }
 
 func (e *TerminalError) Error() string {
-	return fmt.Sprintf("operation %s has ended: it is %s", e.IntentID, e.State)
+	return fmt.Sprintf("cannot cancel operation %s: it is already %s", e.IntentID, e.State)
 }
 
-// StaleReportError refuses a report that is not newer than the newest.
+// StaleReportError rejects a report that is not newer than Cursor.
 type StaleReportError struct{ Cursor Cursor }
 
 func (e *StaleReportError) Error() string {
-	return fmt.Sprintf("the report is not newer than report %d of boot %d", e.Cursor.ReportSeq, e.Cursor.Boot.Seq)
+	return fmt.Sprintf("stale report: already received report %d of boot %d", e.Cursor.ReportSeq, e.Cursor.Boot.Seq)
 }
 
-// FieldError is one fault of an input.
-type FieldError struct {
-	Field   string `json:"field"`
-	Message string `json:"message"`
-}
+// ValidationError reports an invalid field in a well-formed request.
+type ValidationError struct{ Field, Message string }
 
-// ValidationError lists the faults of an input that is well-formed.
-type ValidationError struct{ Fields []FieldError }
+func (e *ValidationError) Error() string { return e.Field + " " + e.Message }
 
-func (e *ValidationError) Error() string {
-	parts := make([]string, len(e.Fields))
-	for i, f := range e.Fields {
-		parts[i] = f.Field + " " + f.Message
-	}
-	return strings.Join(parts, "; ")
-}
-
-// Invalid makes a ValidationError of one fault.
+// Invalid returns a ValidationError with a formatted message.
 func Invalid(field, format string, args ...any) *ValidationError {
-	return &ValidationError{Fields: []FieldError{{field, fmt.Sprintf(format, args...)}}}
+	return &ValidationError{Field: field, Message: fmt.Sprintf(format, args...)}
 }

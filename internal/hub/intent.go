@@ -1,69 +1,10 @@
 package hub
 
 import (
-	"strings"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
-)
-
-// Verb is what an intent does.
-type Verb string
-
-// The verbs.
-const (
-	SetState       Verb = "set_state"
-	Restart        Verb = "restart"
-	ConfigApply    Verb = "config_apply"
-	ConfigRollback Verb = "config_rollback"
-)
-
-// IntentState is where an intent is on its way.
-type IntentState string
-
-// The intent states. Superseded and Cancelled are final; Converged is final unless the node forgets (it then goes
-// back to Accepted); Blocked waits for the operator's next write.
-const (
-	Accepted   IntentState = "accepted"
-	Converging IntentState = "converging"
-	Converged  IntentState = "converged"
-	Retrying   IntentState = "retrying"
-	Blocked    IntentState = "blocked"
-	Superseded IntentState = "superseded"
-	Cancelled  IntentState = "cancelled"
-)
-
-// AttemptState is where an attempt is on its way.
-type AttemptState string
-
-// The attempt states.
-const (
-	Claimed      AttemptState = "claimed"
-	Dispatched   AttemptState = "dispatched"
-	Acknowledged AttemptState = "acknowledged"
-	Succeeded    AttemptState = "succeeded"
-	AttemptFail  AttemptState = "failed"
-	Ambiguous    AttemptState = "ambiguous"
-	Suppressed   AttemptState = "suppressed"
-)
-
-// Class of a failure decides what follows from it.
-type Class string
-
-// The classes.
-const (
-	// NodeUnavailable waits for the node, however long, and costs no budget.
-	NodeUnavailable Class = "node_unavailable"
-	// Timeout, Transient and Capacity are retried with a growing delay until the budget is spent.
-	Timeout   Class = "timeout"
-	Transient Class = "transient"
-	Capacity  Class = "capacity"
-	// Permanent, Incompatible and ConfigRejected block.
-	Permanent      Class = "permanent"
-	Incompatible   Class = "incompatible"
-	ConfigRejected Class = "config_rejected"
-	// ClassAmbiguous waits for a fresh full report.
-	ClassAmbiguous Class = "ambiguous"
 )
 
 // Retry limits.
@@ -71,117 +12,98 @@ const (
 	RetryMin    = time.Second
 	RetryMax    = 5 * time.Minute
 	RetryBudget = 10
-	// DispatchLease is how long a dispatched attempt may stay unacknowledged, AckLease how long an acknowledged one may
-	// stay without a result; each further acknowledgement starts it afresh.
+	// DispatchLease is the time allowed from dispatch to acknowledgment. AckLease is the time
+	// allowed from the latest acknowledgment to a result.
 	DispatchLease = 30 * time.Second
 	AckLease      = 2 * time.Minute
 )
 
-// Failure is why an attempt, or a stream, failed.
-type Failure struct {
-	Class Class `json:"class"`
-	// Code is a word for programs: "invalid_config", "start_failed", "exit_status", "secret_missing", "engine_unknown",
-	// "action_interrupted", "disk_full", "budget_spent", …
-	Code    string `json:"code"`
-	Message string `json:"message"`
-}
-
-// Attempt is one try to bring a generation to its node.
+// Attempt is one delivery of an intent to its node.
 type Attempt struct {
-	ID             string       `json:"id"`
-	State          AttemptState `json:"state"`
-	DispatchedAt   *time.Time   `json:"dispatched_at,omitempty"`
-	AcknowledgedAt *time.Time   `json:"acknowledged_at,omitempty"`
-	FinishedAt     *time.Time   `json:"finished_at,omitempty"`
-	LeaseExpiresAt time.Time    `json:"lease_expires_at"`
-	// Boot is the id of the boot that it was sent to.
+	ID             string             `json:"id"`
+	State          hubv1.AttemptState `json:"state"`
+	DispatchedAt   *time.Time         `json:"dispatched_at,omitempty"`
+	AcknowledgedAt *time.Time         `json:"acknowledged_at,omitempty"`
+	FinishedAt     *time.Time         `json:"finished_at,omitempty"`
+	LeaseExpiresAt time.Time          `json:"lease_expires_at"`
+	// Boot is the ID of the boot that the attempt was sent to.
 	Boot string `json:"boot_id,omitempty"`
-	// Result of an attempt that failed.
-	Result *Failure `json:"result,omitempty"`
+	// Result is set if the attempt failed or is ambiguous.
+	Result *hubv1.Failure `json:"result,omitempty"`
 }
 
-// Active tells whether the attempt may still have an effect that was not answered.
+// Active reports whether the attempt holds a lease and awaits a result. It is false for nil.
 func (a *Attempt) Active() bool {
-	return a != nil && (a.State == Claimed || a.State == Dispatched || a.State == Acknowledged)
+	return a != nil && (a.State == hubv1.AttemptDispatched || a.State == hubv1.AttemptAcknowledged)
 }
 
-// RetryState counts the tries that cost budget.
-type RetryState struct {
-	Count  int        `json:"count"`
-	Budget int        `json:"budget"`
-	NextAt *time.Time `json:"next_retry_at,omitempty"`
-}
-
-// Intent is one accepted mutation: the record that operations show.
+// Intent records one accepted mutation and its progress.
 type Intent struct {
-	// ID is "intent-<generation>-<sequence>"; the sequence is unique in the hub.
-	ID            string      `json:"id"`
-	Sequence      int64       `json:"sequence"`
-	Node          string      `json:"node"`
-	Resource      string      `json:"resource"`
-	Verb          Verb        `json:"operation"`
-	Generation    int64       `json:"generation"`
-	State         IntentState `json:"state"`
-	Desired       Desired     `json:"desired"`
-	Attempt       *Attempt    `json:"attempt,omitempty"`
-	Attempts      int         `json:"attempts"`
-	Retry         RetryState  `json:"retry"`
-	Failure       *Failure    `json:"failure,omitempty"`
-	Observed      *Observed   `json:"observed,omitempty"`
-	CorrelationID string      `json:"correlation_id"`
-	Principal     string      `json:"principal"`
-	CreatedAt     time.Time   `json:"created_at"`
-	UpdatedAt     time.Time   `json:"updated_at"`
-	FinishedAt    *time.Time  `json:"finished_at,omitempty"`
-	// AwaitReport is since when nothing is sent before a full report has come (an attempt became ambiguous).
+	// ID is "intent-<generation>-<sequence>". The sequence is unique across the hub.
+	ID            string            `json:"id"`
+	Sequence      int64             `json:"sequence"`
+	Node          string            `json:"node"`
+	Resource      string            `json:"resource"`
+	Verb          hubv1.Verb        `json:"operation"`
+	Generation    int64             `json:"generation"`
+	State         hubv1.IntentState `json:"state"`
+	Desired       hubv1.Desired     `json:"desired"`
+	Attempt       *Attempt          `json:"attempt,omitempty"`
+	Attempts      int               `json:"attempts"`
+	Retry         hubv1.RetryState  `json:"retry"`
+	Failure       *hubv1.Failure    `json:"failure,omitempty"`
+	Observed      *hubv1.Observed   `json:"observed,omitempty"`
+	CorrelationID string            `json:"correlation_id"`
+	Principal     string            `json:"principal"`
+	CreatedAt     time.Time         `json:"created_at"`
+	UpdatedAt     time.Time         `json:"updated_at"`
+	FinishedAt    *time.Time        `json:"finished_at,omitempty"`
+	// AwaitReport is when the intent began to wait for a full report. It suspends dispatch.
 	AwaitReport *time.Time `json:"await_report,omitempty"`
-	// ActionDone: the node proved the restart. A node that forgot its streams is not asked to run it again.
+	// ActionDone records that the restart completed, so that it is not repeated if the node loses
+	// its state.
 	ActionDone bool `json:"action_done,omitempty"`
-	// Convergence of the stream as this intent saw it last; the current intent's is the stream's.
+	// Convergence is the stream's convergence when the intent last changed.
 	Convergence Convergence `json:"convergence"`
 }
 
-// Live tells whether the intent is still to be worked on.
-func (i *Intent) Live() bool {
-	return i.State == Accepted || i.State == Converging || i.State == Retrying
+// InProgress reports whether the hub is still trying to apply the intent.
+func (i *Intent) InProgress() bool {
+	return i.State == hubv1.IntentAccepted || i.State == hubv1.IntentConverging || i.State == hubv1.IntentRetrying
 }
 
-// Open tells whether something is still to be done or waited for: the intent is live, or its attempt is active.
-func (i *Intent) Open() bool { return i.Live() || i.Attempt.Active() }
+// Open reports whether the intent is in progress or has an active attempt.
+func (i *Intent) Open() bool { return i.InProgress() || i.Attempt.Active() }
 
-// Ended tells whether the intent will not be worked on again, unless a node forgets what converged.
+// Ended reports whether the intent is converged, superseded or canceled.
 func (i *Intent) Ended() bool { return i.State.Ended() }
 
-// Ended tells whether an intent in this state can no longer be cancelled.
-func (s IntentState) Ended() bool { return s == Converged || s == Superseded || s == Cancelled }
-
-// Operations is the kind of intents, named by intent id. The intent is the status; the spec is empty. Labels
-// carry what operations are filtered by.
+// Operations is the store type of intents, which are named by ID and stored as the status.
 var Operations = store.Type[struct{}, Intent]{Kind: store.Kind{Name: "operation", Version: 1}}
 
-// Labels of stored operations. Their values are not restricted to what Kubernetes allows: select by
-// labels.SelectorFromValidatedSet.
+// Operation is a stored intent.
+type Operation = store.Resource[struct{}, Intent]
+
+// Labels of stored operations. The values may not be valid Kubernetes label values, so select them
+// with labels.SelectorFromValidatedSet.
 const (
 	LabelNode        = "node_id"
 	LabelResource    = "resource_id"
 	LabelOperation   = "operation"
 	LabelState       = "state"
 	LabelCorrelation = "correlation_id"
-	// LabelOpen is the node of an intent that is open, and missing on others.
+	// LabelOpen holds the node ID. Only open intents have it.
 	LabelOpen = "open"
 )
 
-// Labels are those that the stored operation has. They outlive the record, and do not keep the text that it was read from.
+// Labels returns the labels to store with the intent.
 func (i *Intent) Labels() map[string]string {
-	node := strings.Clone(i.Node)
-	l := map[string]string{
-		LabelNode: node, LabelResource: strings.Clone(i.Resource), LabelOperation: strings.Clone(string(i.Verb)), LabelState: strings.Clone(string(i.State)),
-	}
+	l := map[string]string{LabelNode: i.Node, LabelResource: i.Resource, LabelOperation: string(i.Verb), LabelState: string(i.State)}
 	if i.CorrelationID != "" {
-		l[LabelCorrelation] = strings.Clone(i.CorrelationID)
+		l[LabelCorrelation] = i.CorrelationID
 	}
 	if i.Open() {
-		l[LabelOpen] = node
+		l[LabelOpen] = i.Node
 	}
 	return l
 }

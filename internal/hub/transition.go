@@ -2,59 +2,60 @@ package hub
 
 import (
 	"fmt"
-	"math"
 	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/retry"
 )
 
-// The transitions of an intent and its attempt. Each answers whether it changed something, and does nothing where it
-// does not apply: answers come late, twice, and out of order.
+// Messages from agents can be late, duplicated or reordered, so a transition that does not apply is
+// a no-op. Transitions that return a bool report whether they changed the intent.
 
-// Dispatchable tells whether an attempt is due. A generation that the node is known to have overtaken is not sent:
-// [Intent.Observe] has blocked its intent.
+// Dispatchable reports whether a new attempt is due.
 func (i *Intent) Dispatchable(now time.Time) bool {
 	if i.AwaitReport != nil || i.Attempt.Active() {
 		return false
 	}
 	switch i.State {
-	case Accepted:
+	case hubv1.IntentAccepted:
 		return true
-	case Retrying:
+	case hubv1.IntentRetrying:
 		return i.Retry.NextAt == nil || due(now, *i.Retry.NextAt, RetryMax)
 	}
 	return false
 }
 
-// due tells whether a stored moment has come. One that is farther away than it was when it was set was set before the
-// clock was put back: waiting until the clock is there again could take for ever.
-func due(now, at time.Time, farthest time.Duration) bool {
-	return !now.Before(at) || at.Sub(now) > farthest
+// due reports whether a stored deadline has passed. A deadline more than maxDelay away means that
+// the clock was set back; it counts as due so that the wait stays bounded.
+func due(now, at time.Time, maxDelay time.Duration) bool {
+	return !now.Before(at) || at.Sub(now) > maxDelay
 }
 
-// Redeliverable tells whether the attempt should be sent again to the boot, which may have missed it.
+// Redeliverable reports whether the unacknowledged attempt should be resent to boot.
 func (i *Intent) Redeliverable(now time.Time, boot string) bool {
 	a := i.Attempt
-	return i.Live() && a != nil && a.State == Dispatched && a.Boot == boot &&
+	return i.InProgress() && a != nil && a.State == hubv1.AttemptDispatched && a.Boot == boot &&
 		now.Before(a.LeaseExpiresAt) && !now.Before(a.DispatchedAt.Add(RedeliverAfter))
 }
 
-// Dispatch sends a new attempt to a boot. It is for an intent that is [Intent.Dispatchable].
+// Dispatch starts a new attempt. The intent must be [Intent.Dispatchable].
 func (i *Intent) Dispatch(now time.Time, attemptID string, boot Boot) {
-	i.Attempt = &Attempt{ID: attemptID, State: Dispatched, DispatchedAt: &now, LeaseExpiresAt: now.Add(DispatchLease), Boot: boot.ID}
+	i.Attempt = &Attempt{ID: attemptID, State: hubv1.AttemptDispatched, DispatchedAt: &now, LeaseExpiresAt: now.Add(DispatchLease), Boot: boot.ID}
 	i.Attempts++
-	i.State = Converging
+	i.State = hubv1.IntentConverging
 	i.Retry.NextAt = nil
 	i.UpdatedAt = now
 }
 
-// Acknowledge notes that the node durably accepted the attempt. One that is ambiguous stays so: a full report decides.
+// Acknowledge records that the node has stored the command. An ambiguous attempt stays ambiguous.
 func (i *Intent) Acknowledge(now time.Time) bool {
 	a := i.Attempt
 	switch {
 	case a == nil:
 		return false
-	case a.State == Dispatched || a.State == Acknowledged:
-		a.accepted(now)
-	case a.State == Ambiguous && a.AcknowledgedAt == nil:
+	case a.State == hubv1.AttemptDispatched || a.State == hubv1.AttemptAcknowledged:
+		a.acknowledge(now)
+	case a.State == hubv1.AttemptAmbiguous && a.AcknowledgedAt == nil:
 		a.AcknowledgedAt = &now
 	default:
 		return false
@@ -63,16 +64,16 @@ func (i *Intent) Acknowledge(now time.Time) bool {
 	return true
 }
 
-// Succeed notes that the node did what the attempt asked for. The intent converges by [Intent.Observe] only; where no
-// report has shown its generation yet, a full one is awaited.
+// Succeed records that the attempt succeeded. Only [Intent.Observe] can make the intent converge,
+// so a full report is requested if the node has not yet reported this generation.
 func (i *Intent) Succeed(now time.Time) bool {
-	if !i.Attempt.sent() {
+	if !i.Attempt.inFlight() {
 		return false
 	}
-	i.Attempt.finish(Succeeded, now, nil)
+	i.Attempt.finish(hubv1.AttemptSucceeded, now, nil)
 	i.UpdatedAt = now
-	if i.Live() {
-		i.State, i.Failure, i.AwaitReport, i.Retry.NextAt = Converging, nil, nil, nil
+	if i.InProgress() {
+		i.State, i.Failure, i.AwaitReport, i.Retry.NextAt = hubv1.IntentConverging, nil, nil, nil
 		if i.Observed == nil || i.Observed.Generation < i.Generation {
 			i.AwaitReport = &now
 		}
@@ -80,82 +81,74 @@ func (i *Intent) Succeed(now time.Time) bool {
 	return true
 }
 
-// Fail notes that the attempt failed. jitter in [0,1) spreads the next try.
-func (i *Intent) Fail(now time.Time, f Failure, jitter float64) bool {
-	if !i.Attempt.sent() {
+// Fail records that the attempt failed. jitter, in [0, 1), randomizes the retry delay.
+func (i *Intent) Fail(now time.Time, f hubv1.Failure, jitter float64) bool {
+	if !i.Attempt.inFlight() {
 		return false
 	}
-	if f.Class == ClassAmbiguous {
-		return i.doubt(now, f)
+	if f.Class == hubv1.ClassAmbiguous {
+		return i.markAmbiguous(now, f)
 	}
-	i.Attempt.finish(AttemptFail, now, &f)
+	i.Attempt.finish(hubv1.AttemptFailed, now, &f)
 	i.UpdatedAt = now
-	if i.Live() {
+	if i.InProgress() {
 		i.AwaitReport = nil
-		i.failed(now, f, jitter)
+		i.retryOrBlock(now, f, jitter)
 	}
 	return true
 }
 
-// failed decides what follows from a failure of a live intent.
-func (i *Intent) failed(now time.Time, f Failure, jitter float64) {
+func (i *Intent) retryOrBlock(now time.Time, f hubv1.Failure, jitter float64) {
 	if f.Class.Blocks() {
 		i.block(now, f)
 		return
 	}
 	tries := i.Attempts
-	if f.Class != NodeUnavailable {
+	if f.Class != hubv1.ClassNodeUnavailable {
 		i.Retry.Count++
 		tries = i.Retry.Count
 		if i.Retry.Count >= i.Retry.Budget {
-			i.block(now, Failure{f.Class, "budget_spent", fmt.Sprintf("given up after %d tries; the last: %s", i.Retry.Count, f.Message)})
+			i.block(now, hubv1.Failure{Class: f.Class, Code: "budget_spent", Message: fmt.Sprintf("retry budget exhausted after %d attempts; last error: %s", i.Retry.Count, f.Message)})
 			return
 		}
 	}
 	next := now.Add(RetryDelay(tries, jitter))
-	i.State, i.Failure, i.Retry.NextAt = Retrying, &f, &next
+	i.State, i.Failure, i.Retry.NextAt = hubv1.IntentRetrying, &f, &next
 }
 
-// Blocks tells whether a failure of the class waits for the operator. A class that this program does not know is
-// retried.
-func (c Class) Blocks() bool { return c == Permanent || c == Incompatible || c == ConfigRejected }
-
-// RetryDelay is how long to wait after the n-th failed try: from [RetryMin] to twice that after the first, doubling up to
-// [RetryMax], the upper half of it spread by jitter in [0,1).
+// RetryDelay returns the delay after the nth failure, between [RetryMin] and [RetryMax]. The base
+// delay doubles with each failure, and jitter, in [0, 1), adds that fraction of it.
 func RetryDelay(n int, jitter float64) time.Duration {
-	d := RetryMax
-	if doublings := max(n, 1); doublings < 20 {
-		d = min(RetryMin<<doublings, RetryMax)
-	}
-	return d/2 + time.Duration(math.Max(0, math.Min(jitter, 1))*float64(d/2))
+	half := retry.Delay(n, RetryMin, RetryMax/2)
+	return half + time.Duration(max(0, min(jitter, 1))*float64(half))
 }
 
-// Expire makes an attempt whose lease ran out ambiguous.
+// Expire marks the attempt as ambiguous if its lease has expired.
 func (i *Intent) Expire(now time.Time) bool {
 	if !i.Attempt.Expired(now) {
 		return false
 	}
-	return i.doubt(now, Failure{ClassAmbiguous, "no_answer", "the node did not answer in time; its next full report decides"})
+	return i.markAmbiguous(now, hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "no_answer", Message: "timed out waiting for the node; its next full report will determine the outcome"})
 }
 
-func (i *Intent) doubt(now time.Time, f Failure) bool {
-	if i.Attempt.State == Ambiguous {
+func (i *Intent) markAmbiguous(now time.Time, f hubv1.Failure) bool {
+	if i.Attempt.State == hubv1.AttemptAmbiguous {
 		return false
 	}
-	i.Attempt.finish(Ambiguous, now, &f)
+	i.Attempt.finish(hubv1.AttemptAmbiguous, now, &f)
 	i.UpdatedAt = now
-	if i.Live() {
-		i.State, i.Failure, i.AwaitReport = Converging, &f, &now
+	if i.InProgress() {
+		i.State, i.Failure, i.AwaitReport = hubv1.IntentConverging, &f, &now
 	}
 	return true
 }
 
-// Cancel ends the intent for the operator, or answers a [TerminalError].
+// Cancel cancels the intent. It returns a [TerminalError] if the intent has already ended.
 func (i *Intent) Cancel(now time.Time) error {
 	if i.Ended() {
 		return &TerminalError{IntentID: i.ID, State: i.State}
 	}
-	i.end(Cancelled, now)
+	i.end(hubv1.IntentCanceled, now)
 	return nil
 }
 
@@ -164,28 +157,25 @@ func (i *Intent) Supersede(now time.Time) bool {
 	if i.Ended() {
 		return false
 	}
-	i.end(Superseded, now)
+	i.end(hubv1.IntentSuperseded, now)
 	return true
 }
 
-// end suppresses what was not dispatched; an attempt that was keeps its lease, and may still be answered.
-func (i *Intent) end(s IntentState, now time.Time) {
-	if i.Attempt != nil && i.Attempt.State == Claimed {
-		i.Attempt.finish(Suppressed, now, nil)
-	}
+// end moves the intent to a final state. A dispatched attempt keeps its lease and may still finish.
+func (i *Intent) end(s hubv1.IntentState, now time.Time) {
 	i.State, i.FinishedAt, i.UpdatedAt = s, &now, now
 	i.AwaitReport, i.Retry.NextAt = nil, nil
 }
 
-// Abandon ends everything of an intent whose node is gone: nobody will answer any more.
+// Abandon ends the intent and its attempt because the node was deleted.
 func (i *Intent) Abandon(now time.Time) bool {
 	changed := false
 	if i.Attempt.Active() {
-		i.Attempt.finish(Ambiguous, now, &Failure{NodeUnavailable, "node_deleted", "the node was deleted"})
+		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassNodeUnavailable, Code: "node_deleted", Message: "the node was deleted"})
 		changed = true
 	}
 	if !i.Ended() {
-		i.end(Cancelled, now)
+		i.end(hubv1.IntentCanceled, now)
 		changed = true
 	}
 	if changed {
@@ -194,23 +184,22 @@ func (i *Intent) Abandon(now time.Time) bool {
 	return changed
 }
 
-// LoseNode is for a node that was enrolled with another key: what it was told and did not answer is unknown for good. A
-// restart that it may have run is blocked rather than run twice.
-func (i *Intent) LoseNode(now time.Time) bool {
-	if !i.Live() || i.Desired.ActionID == "" || i.ActionDone || i.Attempts == 0 {
+// HandleReenrollment blocks an unconfirmed restart when the node enrolls with a new key. The
+// previous agent may have run it, and it must not run twice.
+func (i *Intent) HandleReenrollment(now time.Time) bool {
+	if !i.InProgress() || i.Desired.ActionID == "" || i.ActionDone || i.Attempts == 0 {
 		return false
 	}
 	if i.Attempt.Active() {
-		i.Attempt.finish(Ambiguous, now, &Failure{ClassAmbiguous, "node_enrolled_anew", "the node was enrolled with another key"})
+		i.Attempt.finish(hubv1.AttemptAmbiguous, now, &hubv1.Failure{Class: hubv1.ClassAmbiguous, Code: "node_enrolled_anew", Message: "node was re-enrolled with a different key"})
 	}
-	i.block(now, interrupted)
+	i.block(now, failureInterrupted)
 	return true
 }
 
-func (i *Intent) block(now time.Time, f Failure) {
-	i.State, i.Failure, i.UpdatedAt = Blocked, &f, now
+func (i *Intent) block(now time.Time, f hubv1.Failure) {
+	i.State, i.Failure, i.UpdatedAt = hubv1.IntentBlocked, &f, now
 	i.AwaitReport, i.Retry.NextAt = nil, nil
 }
 
-// interrupted blocks a restart of which nobody can prove whether it ran.
-var interrupted = Failure{Permanent, "action_interrupted", "the node cannot prove whether the restart ran; it is not run a second time: ask for another"}
+var failureInterrupted = hubv1.Failure{Class: hubv1.ClassPermanent, Code: "action_interrupted", Message: "the outcome of the restart is unknown and it will not be retried; request a new restart"}

@@ -4,18 +4,20 @@ import (
 	"errors"
 	"testing"
 	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// fresh is an intent of generation 4 that was just accepted.
-func fresh(action string) *Intent {
+// newIntent returns an accepted intent of generation 4.
+func newIntent(action string) *Intent {
 	d := want
 	d.ActionID = action
-	return &Intent{ID: "intent-4-9", Generation: 4, State: Accepted, Desired: d, Retry: RetryState{Budget: RetryBudget}}
+	return &Intent{ID: "intent-4-9", Generation: 4, State: hubv1.IntentAccepted, Desired: d, Retry: hubv1.RetryState{Budget: RetryBudget}}
 }
 
 var boot1, boot2 = Boot{ID: "one", Seq: 1}, Boot{ID: "two", Seq: 2}
 
-// step changes an intent; the tests below read as what happened to it.
+// step applies one event to an intent.
 type step func(*Intent)
 
 func sent(i *Intent)         { i.Dispatch(noon, "attempt-4-9-x", boot1) }
@@ -23,23 +25,23 @@ func acknowledged(i *Intent) { i.Acknowledge(noon) }
 func succeeded(i *Intent)    { i.Succeed(noon) }
 func expired(i *Intent)      { i.Expire(noon.Add(time.Hour)) }
 func superseded(i *Intent)   { i.Supersede(noon) }
-func cancelled(i *Intent)    { _ = i.Cancel(noon) }
-func enrolledAnew(i *Intent) { i.LoseNode(noon) }
+func canceled(i *Intent)     { _ = i.Cancel(noon) }
+func reenrolled(i *Intent)   { i.HandleReenrollment(noon) }
 func nodeDeleted(i *Intent)  { i.Abandon(noon) }
-func fails(c Class) step {
-	return func(i *Intent) { i.Fail(noon, Failure{Class: c, Code: "start_failed"}, 0.5) }
+func fails(c hubv1.FailureClass) step {
+	return func(i *Intent) { i.Fail(noon, hubv1.Failure{Class: c, Code: "start_failed"}, 0.5) }
 }
-func reports(o *Observed) step {
-	return func(i *Intent) { i.Observe(noon, o, Evidence{Boot: boot1.ID}) }
+func reports(o *hubv1.Observed) step {
+	return func(i *Intent) { i.Observe(noon, o, ReportInfo{Boot: boot1.ID}) }
 }
-func reportsFully(o *Observed) step {
-	return func(i *Intent) { i.Observe(noon, o, Evidence{Boot: boot1.ID, Full: true}) }
+func reportsFully(o *hubv1.Observed) step {
+	return func(i *Intent) { i.Observe(noon, o, ReportInfo{Boot: boot1.ID, Full: true}) }
 }
-func nextBootReports(o *Observed) step {
-	return func(i *Intent) { i.Observe(noon, o, Evidence{Boot: boot2.ID, Full: true}) }
+func nextBootReports(o *hubv1.Observed) step {
+	return func(i *Intent) { i.Observe(noon, o, ReportInfo{Boot: boot2.ID, Full: true}) }
 }
 
-func withActions(o *Observed, completed, interrupted string) *Observed {
+func withActions(o *hubv1.Observed, completed, interrupted string) *hubv1.Observed {
 	if completed != "" {
 		o.CompletedActions = []string{completed}
 	}
@@ -49,113 +51,113 @@ func withActions(o *Observed, completed, interrupted string) *Observed {
 	return o
 }
 
-func failing(c Class) *Observed {
-	o := seen(Failed, 4, "cfg-2")
-	o.Failure = &Failure{Class: c, Code: "start_failed"}
+func failing(c hubv1.FailureClass) *hubv1.Observed {
+	o := observed(hubv1.StateFailed, 4, "cfg-2")
+	o.Failure = &hubv1.Failure{Class: c, Code: "start_failed"}
 	return o
 }
 
-func TestWhatBecomesOfAnIntent(t *testing.T) {
-	rejected := seen(Running, 4, "cfg-1")
-	rejected.Failure = &Failure{Class: ConfigRejected, Code: "invalid_config"}
-	finished := seen(Stopped, 4, "cfg-2")
-	finished.Failure = &Failure{Class: Permanent, Code: "finished"}
-	away := seen(Stopping, 4, "cfg-2")
-	away.Failure = &Failure{Class: Permanent, Code: "old_trouble"}
-	older, reached, gone := seen(Running, 3, "cfg-1"), seen(Running, 4, "cfg-2"), seen(Absent, 0, "")
-	starting, ahead := seen(Starting, 4, "cfg-2"), seen(Running, 7, "cfg-2")
+func TestIntentTransitions(t *testing.T) {
+	rejected := observed(hubv1.StateRunning, 4, "cfg-1")
+	rejected.Failure = &hubv1.Failure{Class: hubv1.ClassConfigRejected, Code: "invalid_config"}
+	finished := observed(hubv1.StateStopped, 4, "cfg-2")
+	finished.Failure = &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "finished"}
+	stopping := observed(hubv1.StateStopping, 4, "cfg-2")
+	stopping.Failure = &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "old_trouble"}
+	older, reached, gone := observed(hubv1.StateRunning, 3, "cfg-1"), observed(hubv1.StateRunning, 4, "cfg-2"), observed(hubv1.StateAbsent, 0, "")
+	starting, ahead := observed(hubv1.StateStarting, 4, "cfg-2"), observed(hubv1.StateRunning, 7, "cfg-2")
 	for _, c := range []struct {
 		name    string
 		action  string
 		steps   []step
-		state   IntentState
-		attempt AttemptState
+		state   hubv1.IntentState
+		attempt hubv1.AttemptState
 		failure string
 		awaits  bool
 		due     bool
 	}{
-		{name: "accepted", state: Accepted, due: true},
-		{name: "sent", steps: []step{sent}, state: Converging, attempt: Dispatched},
-		{name: "acknowledgement is transport only", steps: []step{sent, acknowledged}, state: Converging, attempt: Acknowledged},
-		{name: "a proof converges", steps: []step{sent, acknowledged, reports(reached)}, state: Converged, attempt: Succeeded},
-		{name: "a proof needs no acknowledgement", steps: []step{sent, reports(reached)}, state: Converged, attempt: Succeeded},
-		{name: "success alone is no proof", steps: []step{sent, reports(starting), succeeded}, state: Converging, attempt: Succeeded},
-		{name: "success without any report of the generation asks for one", steps: []step{sent, succeeded}, state: Converging, attempt: Succeeded, awaits: true},
-		{name: "success that a full report does not show is retried", steps: []step{sent, succeeded, reportsFully(older)}, state: Retrying, attempt: Succeeded, failure: "not_kept"},
-		{name: "the older generation while sent decides nothing", steps: []step{sent, reportsFully(older)}, state: Converging, attempt: Dispatched},
-		{name: "a node that has the generation has accepted it", steps: []step{sent, reports(starting)}, state: Converging, attempt: Acknowledged},
-		{name: "a transient failure is retried", steps: []step{sent, fails(Transient)}, state: Retrying, attempt: AttemptFail, failure: "start_failed"},
-		{name: "an unknown class is retried", steps: []step{sent, fails("quantum")}, state: Retrying, attempt: AttemptFail, failure: "start_failed"},
-		{name: "a permanent failure blocks", steps: []step{sent, fails(Permanent)}, state: Blocked, attempt: AttemptFail, failure: "start_failed"},
-		{name: "a rejected config blocks", steps: []step{sent, fails(ConfigRejected)}, state: Blocked, attempt: AttemptFail, failure: "start_failed"},
-		{name: "an incompatible command blocks", steps: []step{sent, fails(Incompatible)}, state: Blocked, attempt: AttemptFail, failure: "start_failed"},
-		{name: "a blocked intent converges by proof", steps: []step{sent, fails(Permanent), reports(reached)}, state: Converged, attempt: AttemptFail},
-		{name: "a retrying intent converges by proof", steps: []step{sent, fails(Timeout), reports(reached)}, state: Converged, attempt: AttemptFail},
-		{name: "a lease that ran out is ambiguous", steps: []step{sent, expired}, state: Converging, attempt: Ambiguous, failure: "no_answer", awaits: true},
-		{name: "a node that says it cannot tell is ambiguous", steps: []step{sent, fails(ClassAmbiguous)}, state: Converging, attempt: Ambiguous, failure: "start_failed", awaits: true},
-		{name: "a partial report does not decide", steps: []step{sent, expired, reports(older)}, state: Converging, attempt: Ambiguous, failure: "no_answer", awaits: true},
-		{name: "a full report without it: send again", steps: []step{sent, expired, reportsFully(older)}, state: Accepted, attempt: Ambiguous, due: true},
-		{name: "a report with it: wait", steps: []step{sent, expired, reports(starting)}, state: Converging, attempt: Ambiguous, awaits: true, failure: "no_answer"},
-		{name: "a report that proves it", steps: []step{sent, expired, reports(reached)}, state: Converged, attempt: Succeeded},
-		{name: "a late acknowledgement does not decide", steps: []step{sent, expired, acknowledged}, state: Converging, attempt: Ambiguous, failure: "no_answer", awaits: true},
-		{name: "a late failure does", steps: []step{sent, expired, fails(Transient)}, state: Retrying, attempt: AttemptFail, failure: "start_failed"},
-		{name: "a late success is looked for", steps: []step{sent, expired, reportsFully(older), succeeded}, state: Converging, attempt: Succeeded, awaits: true},
-		{name: "the next boot does not have it: send again", steps: []step{sent, nextBootReports(older)}, state: Accepted, attempt: AttemptFail, due: true},
-		{name: "the next boot has it", steps: []step{sent, nextBootReports(starting)}, state: Converging, attempt: Acknowledged},
-		{name: "the next boot lost what was acknowledged", steps: []step{sent, acknowledged, nextBootReports(gone)}, state: Accepted, attempt: AttemptFail, due: true},
-		{name: "a node that forgets what converged gets it again", steps: []step{sent, reports(reached), reportsFully(gone)}, state: Accepted, attempt: Succeeded, due: true},
-		{name: "a crash after it converged is the agent's", steps: []step{sent, reports(reached), reports(failing(Transient))}, state: Converged, attempt: Succeeded},
-		{name: "a node that is ahead blocks", steps: []step{reportsFully(ahead)}, state: Blocked, failure: CodeNodeAhead},
-		{name: "a node that is ahead of what converged blocks", steps: []step{sent, reports(reached), reportsFully(ahead)}, state: Blocked, attempt: Succeeded, failure: CodeNodeAhead},
-		{name: "a node that was ahead and forgot", steps: []step{reportsFully(ahead), reportsFully(gone)}, state: Accepted, due: true},
-		{name: "nobody answered, and the node has the generation", steps: []step{sent, expired, reports(starting)}, state: Converging, attempt: Ambiguous, awaits: true, failure: "no_answer"},
-		{name: "and is on its way", steps: []step{sent, expired, reportsFully(starting)}, state: Converging, attempt: Ambiguous, awaits: true, failure: "no_answer"},
-		{name: "or rests: it is asked again, for it may have another target of that number", steps: []step{sent, expired, reportsFully(seen(Stopped, 4, "cfg-1"))}, state: Accepted, attempt: Ambiguous, due: true},
-		{name: "but not for a restart", action: "r1", steps: []step{sent, expired, reportsFully(seen(Running, 4, "cfg-2"))}, state: Blocked, attempt: Ambiguous, failure: "action_interrupted"},
-		{name: "an observed failure waits for the attempt's result", steps: []step{sent, reports(failing(Permanent))}, state: Converging, attempt: Acknowledged},
-		{name: "an observed permanent failure blocks", steps: []step{sent, reports(starting), succeeded, reports(failing(Permanent))}, state: Blocked, attempt: Succeeded, failure: "start_failed"},
-		{name: "an observed transient failure is the agent's", steps: []step{sent, reports(starting), succeeded, reports(failing(Transient))}, state: Converging, attempt: Succeeded, failure: "start_failed"},
+		{name: "accepted", state: hubv1.IntentAccepted, due: true},
+		{name: "sent", steps: []step{sent}, state: hubv1.IntentConverging, attempt: hubv1.AttemptDispatched},
+		{name: "acknowledgment is transport only", steps: []step{sent, acknowledged}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
+		{name: "matching report converges", steps: []step{sent, acknowledged, reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "converges without an acknowledgment", steps: []step{sent, reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "success alone does not converge", steps: []step{sent, reports(starting), succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded},
+		{name: "success without an observation awaits a report", steps: []step{sent, succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded, awaits: true},
+		{name: "success that a full report does not show is retried", steps: []step{sent, succeeded, reportsFully(older)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptSucceeded, failure: "not_kept"},
+		{name: "older generation is ignored while dispatched", steps: []step{sent, reportsFully(older)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptDispatched},
+		{name: "reported generation implies acknowledgment", steps: []step{sent, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
+		{name: "a transient failure is retried", steps: []step{sent, fails(hubv1.ClassTransient)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "an unknown class is retried", steps: []step{sent, fails("quantum")}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "a permanent failure blocks", steps: []step{sent, fails(hubv1.ClassPermanent)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "a rejected config blocks", steps: []step{sent, fails(hubv1.ClassConfigRejected)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "an incompatible command blocks", steps: []step{sent, fails(hubv1.ClassIncompatible)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "blocked intent converges on a matching report", steps: []step{sent, fails(hubv1.ClassPermanent), reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptFailed},
+		{name: "retrying intent converges on a matching report", steps: []step{sent, fails(hubv1.ClassTimeout), reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptFailed},
+		{name: "expired lease is ambiguous", steps: []step{sent, expired}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "node reports an ambiguous failure", steps: []step{sent, fails(hubv1.ClassAmbiguous)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "start_failed", awaits: true},
+		{name: "ambiguous: partial report is ignored", steps: []step{sent, expired, reports(older)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "ambiguous: full report without the generation requeues", steps: []step{sent, expired, reportsFully(older)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptAmbiguous, due: true},
+		{name: "ambiguous: report with the generation waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
+		{name: "ambiguous: matching report converges", steps: []step{sent, expired, reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "ambiguous: late acknowledgment is not a result", steps: []step{sent, expired, acknowledged}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, failure: "no_answer", awaits: true},
+		{name: "ambiguous: late failure is retried", steps: []step{sent, expired, fails(hubv1.ClassTransient)}, state: hubv1.IntentRetrying, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "ambiguous: late success awaits a report", steps: []step{sent, expired, reportsFully(older), succeeded}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded, awaits: true},
+		{name: "next boot without the generation requeues", steps: []step{sent, nextBootReports(older)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
+		{name: "next boot has the generation", steps: []step{sent, nextBootReports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
+		{name: "next boot lost an acknowledged generation", steps: []step{sent, acknowledged, nextBootReports(gone)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
+		{name: "state loss after convergence requeues", steps: []step{sent, reports(reached), reportsFully(gone)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptSucceeded, due: true},
+		{name: "crash after convergence is left to the agent", steps: []step{sent, reports(reached), reports(failing(hubv1.ClassTransient))}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "a node that is ahead blocks", steps: []step{reportsFully(ahead)}, state: hubv1.IntentBlocked, failure: CodeNodeAhead},
+		{name: "node ahead of a converged intent blocks", steps: []step{sent, reports(reached), reportsFully(ahead)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: CodeNodeAhead},
+		{name: "node no longer ahead requeues", steps: []step{reportsFully(ahead), reportsFully(gone)}, state: hubv1.IntentAccepted, due: true},
+		{name: "ambiguous: partial report of a starting stream waits", steps: []step{sent, expired, reports(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
+		{name: "ambiguous: full report of a starting stream waits", steps: []step{sent, expired, reportsFully(starting)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAmbiguous, awaits: true, failure: "no_answer"},
+		{name: "ambiguous: full report of a different settled state requeues", steps: []step{sent, expired, reportsFully(observed(hubv1.StateStopped, 4, "cfg-1"))}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptAmbiguous, due: true},
+		{name: "ambiguous: unconfirmed restart blocks", action: "r1", steps: []step{sent, expired, reportsFully(observed(hubv1.StateRunning, 4, "cfg-2"))}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptAmbiguous, failure: "action_interrupted"},
+		{name: "an observed failure waits for the attempt's result", steps: []step{sent, reports(failing(hubv1.ClassPermanent))}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
+		{name: "an observed permanent failure blocks", steps: []step{sent, reports(starting), succeeded, reports(failing(hubv1.ClassPermanent))}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "start_failed"},
+		{name: "observed transient failure is left to the agent", steps: []step{sent, reports(starting), succeeded, reports(failing(hubv1.ClassTransient))}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded, failure: "start_failed"},
 
-		{name: "a rejected config blocks, while the one before runs on", steps: []step{sent, reports(starting), succeeded, reports(rejected)}, state: Blocked, attempt: Succeeded, failure: "invalid_config"},
-		{name: "what finished before it was seen running blocks", steps: []step{sent, reports(starting), succeeded, reports(finished)}, state: Blocked, attempt: Succeeded, failure: "finished"},
-		{name: "what finished after it converged does not", steps: []step{sent, reports(reached), reports(finished)}, state: Converged, attempt: Succeeded},
-		{name: "what is on its way is not judged", steps: []step{sent, reports(starting), succeeded, reports(away)}, state: Converging, attempt: Succeeded},
+		{name: "rejected config blocks while the previous one runs", steps: []step{sent, reports(starting), succeeded, reports(rejected)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "invalid_config"},
+		{name: "finishing before convergence blocks", steps: []step{sent, reports(starting), succeeded, reports(finished)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "finished"},
+		{name: "finishing after convergence does not block", steps: []step{sent, reports(reached), reports(finished)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "failure is ignored until the stream settles", steps: []step{sent, reports(starting), succeeded, reports(stopping)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded},
 
-		{name: "running proves no restart", action: "r1", steps: []step{sent, reports(reached)}, state: Converging, attempt: Acknowledged},
-		{name: "a completed restart and running", action: "r1", steps: []step{sent, reports(withActions(seen(Running, 4, "cfg-2"), "r1", ""))}, state: Converged, attempt: Succeeded},
-		{name: "a completed restart, not running yet", action: "r1", steps: []step{sent, reports(withActions(seen(Starting, 4, "cfg-2"), "r1", "")), reports(reached)}, state: Converged, attempt: Succeeded},
-		{name: "an interrupted restart blocks", action: "r1", steps: []step{sent, reports(withActions(seen(Running, 4, "cfg-2"), "", "r1"))}, state: Blocked, attempt: Dispatched, failure: "action_interrupted"},
-		{name: "a restart that was not taken is sent again", action: "r1", steps: []step{sent, nextBootReports(older)}, state: Accepted, attempt: AttemptFail, due: true},
-		{name: "a restart that was taken and forgotten is not", action: "r1", steps: []step{sent, acknowledged, nextBootReports(gone)}, state: Blocked, attempt: AttemptFail, failure: "action_interrupted"},
-		{name: "nor one that was adopted, and forgotten", action: "r1", steps: []step{sent, expired, reports(reached), reportsFully(gone)}, state: Blocked, attempt: Ambiguous, failure: "action_interrupted"},
-		{name: "nor one that succeeded, and was forgotten", action: "r1", steps: []step{sent, reports(starting), succeeded, reportsFully(gone)}, state: Blocked, attempt: Succeeded, failure: "action_interrupted"},
-		{name: "nor one on its way to a node that was enrolled anew", action: "r1", steps: []step{sent, enrolledAnew}, state: Blocked, attempt: Ambiguous, failure: "action_interrupted"},
-		{name: "a restart not sent yet outlives an enrolment", action: "r1", steps: []step{enrolledAnew}, state: Accepted, due: true},
-		{name: "a state outlives an enrolment", steps: []step{sent, enrolledAnew}, state: Converging, attempt: Dispatched},
+		{name: "running does not confirm a restart", action: "r1", steps: []step{sent, reports(reached)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},
+		{name: "a completed restart and running", action: "r1", steps: []step{sent, reports(withActions(observed(hubv1.StateRunning, 4, "cfg-2"), "r1", ""))}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "a completed restart, not running yet", action: "r1", steps: []step{sent, reports(withActions(observed(hubv1.StateStarting, 4, "cfg-2"), "r1", "")), reports(reached)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "an interrupted restart blocks", action: "r1", steps: []step{sent, reports(withActions(observed(hubv1.StateRunning, 4, "cfg-2"), "", "r1"))}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptDispatched, failure: "action_interrupted"},
+		{name: "unacknowledged restart is requeued", action: "r1", steps: []step{sent, nextBootReports(older)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
+		{name: "acknowledged then lost restart blocks", action: "r1", steps: []step{sent, acknowledged, nextBootReports(gone)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "action_interrupted"},
+		{name: "observed then lost restart blocks", action: "r1", steps: []step{sent, expired, reports(reached), reportsFully(gone)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptAmbiguous, failure: "action_interrupted"},
+		{name: "succeeded then lost restart blocks", action: "r1", steps: []step{sent, reports(starting), succeeded, reportsFully(gone)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "action_interrupted"},
+		{name: "re-enrollment blocks a dispatched restart", action: "r1", steps: []step{sent, reenrolled}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptAmbiguous, failure: "action_interrupted"},
+		{name: "re-enrollment keeps an undispatched restart", action: "r1", steps: []step{reenrolled}, state: hubv1.IntentAccepted, due: true},
+		{name: "re-enrollment keeps a state change", steps: []step{sent, reenrolled}, state: hubv1.IntentConverging, attempt: hubv1.AttemptDispatched},
 
-		{name: "superseded before it was sent", steps: []step{superseded}, state: Superseded},
-		{name: "superseded after it was sent", steps: []step{sent, superseded}, state: Superseded, attempt: Dispatched},
-		{name: "the late result is the attempt's only", steps: []step{sent, superseded, fails(Permanent)}, state: Superseded, attempt: AttemptFail},
-		{name: "the late lease too", steps: []step{sent, superseded, expired}, state: Superseded, attempt: Ambiguous},
-		{name: "what converged is not superseded", steps: []step{sent, reports(reached), superseded}, state: Converged, attempt: Succeeded},
-		{name: "cancelled before it was sent", steps: []step{cancelled}, state: Cancelled},
-		{name: "cancelled after it was sent, outcome shown", steps: []step{sent, cancelled, acknowledged, succeeded}, state: Cancelled, attempt: Succeeded},
-		{name: "cancelled while ambiguous", steps: []step{sent, expired, cancelled}, state: Cancelled, attempt: Ambiguous, failure: "no_answer"},
-		{name: "blocked can be cancelled", steps: []step{sent, fails(Permanent), cancelled}, state: Cancelled, attempt: AttemptFail, failure: "start_failed"},
-		{name: "cancelled stays cancelled", steps: []step{cancelled, reports(reached)}, state: Cancelled},
-		{name: "the node was deleted", steps: []step{sent, nodeDeleted}, state: Cancelled, attempt: Ambiguous},
+		{name: "superseded before it was sent", steps: []step{superseded}, state: hubv1.IntentSuperseded},
+		{name: "superseded after it was sent", steps: []step{sent, superseded}, state: hubv1.IntentSuperseded, attempt: hubv1.AttemptDispatched},
+		{name: "superseded: late result changes only the attempt", steps: []step{sent, superseded, fails(hubv1.ClassPermanent)}, state: hubv1.IntentSuperseded, attempt: hubv1.AttemptFailed},
+		{name: "superseded: lease expiry changes only the attempt", steps: []step{sent, superseded, expired}, state: hubv1.IntentSuperseded, attempt: hubv1.AttemptAmbiguous},
+		{name: "converged intent is not superseded", steps: []step{sent, reports(reached), superseded}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "canceled before it was sent", steps: []step{canceled}, state: hubv1.IntentCanceled},
+		{name: "canceled after it was sent, outcome shown", steps: []step{sent, canceled, acknowledged, succeeded}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptSucceeded},
+		{name: "canceled while ambiguous", steps: []step{sent, expired, canceled}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptAmbiguous, failure: "no_answer"},
+		{name: "blocked can be canceled", steps: []step{sent, fails(hubv1.ClassPermanent), canceled}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptFailed, failure: "start_failed"},
+		{name: "canceled stays canceled", steps: []step{canceled, reports(reached)}, state: hubv1.IntentCanceled},
+		{name: "the node was deleted", steps: []step{sent, nodeDeleted}, state: hubv1.IntentCanceled, attempt: hubv1.AttemptAmbiguous},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			i := fresh(c.action)
+			i := newIntent(c.action)
 			for _, s := range c.steps {
 				s(i)
 			}
-			var attempt AttemptState
+			var attempt hubv1.AttemptState
 			if i.Attempt != nil {
 				attempt = i.Attempt.State
 			}
-			if i.State != c.state || attempt != c.attempt || code(i.Failure) != c.failure {
-				t.Errorf("got intent %s, attempt %q, failure %q", i.State, attempt, code(i.Failure))
+			if i.State != c.state || attempt != c.attempt || failureCode(i.Failure) != c.failure {
+				t.Errorf("got intent %s, attempt %q, failure %q", i.State, attempt, failureCode(i.Failure))
 			}
 			if (i.AwaitReport != nil) != c.awaits || i.Dispatchable(noon) != c.due {
 				t.Errorf("awaits a report: %v, due: %v", i.AwaitReport != nil, i.Dispatchable(noon))
@@ -167,9 +169,9 @@ func TestWhatBecomesOfAnIntent(t *testing.T) {
 	}
 }
 
-func TestEndedIntentsCannotBeCancelled(t *testing.T) {
-	for _, end := range []step{superseded, cancelled, func(i *Intent) { sent(i); reports(seen(Running, 4, "cfg-2"))(i) }} {
-		i := fresh("")
+func TestCancelEndedIntent(t *testing.T) {
+	for _, end := range []step{superseded, canceled, func(i *Intent) { sent(i); reports(observed(hubv1.StateRunning, 4, "cfg-2"))(i) }} {
+		i := newIntent("")
 		end(i)
 		var terminal *TerminalError
 		if err := i.Cancel(noon); !errors.As(err, &terminal) || terminal.State != i.State {
@@ -178,63 +180,63 @@ func TestEndedIntentsCannotBeCancelled(t *testing.T) {
 	}
 }
 
-func TestRetriesGrowUntilTheBudgetIsSpent(t *testing.T) {
-	i, now := fresh(""), noon
-	for try := 1; i.State != Blocked; try++ {
+func TestRetryBudget(t *testing.T) {
+	i, now := newIntent(""), noon
+	for try := 1; i.State != hubv1.IntentBlocked; try++ {
 		if try > RetryBudget {
-			t.Fatal("the budget was overdrawn")
+			t.Fatal("retry budget exceeded")
 		}
 		i.Dispatch(now, "a", boot1)
-		i.Fail(now, Failure{Class: Capacity, Code: "disk_full", Message: "no space"}, 0.999)
-		if i.State == Retrying {
+		i.Fail(now, hubv1.Failure{Class: hubv1.ClassCapacity, Code: "disk_full", Message: "no space"}, 0.999)
+		if i.State == hubv1.IntentRetrying {
 			if i.Dispatchable(now) {
-				t.Fatalf("try %d is followed by another at once", try)
+				t.Fatalf("retry %d is not delayed", try)
 			}
 			now = *i.Retry.NextAt
 			if !i.Dispatchable(now) {
-				t.Fatalf("try %d is not followed by another", try)
+				t.Fatalf("retry %d is not due at NextAt", try)
 			}
 		}
 	}
-	if i.Retry.Count != RetryBudget || code(i.Failure) != "budget_spent" || i.Failure.Class != Capacity {
+	if i.Retry.Count != RetryBudget || failureCode(i.Failure) != "budget_spent" || i.Failure.Class != hubv1.ClassCapacity {
 		t.Errorf("blocked after %d: %+v", i.Retry.Count, i.Failure)
 	}
 	if waited := now.Sub(noon); waited < 4*time.Minute || waited > 20*time.Minute {
-		t.Errorf("all tries took %v", waited)
+		t.Errorf("total retry delay = %v", waited)
 	}
 }
 
-func TestAnUnavailableNodeCostsNoBudget(t *testing.T) {
-	i, now := fresh(""), noon
+func TestNodeUnavailableUsesNoBudget(t *testing.T) {
+	i, now := newIntent(""), noon
 	for range 3 * RetryBudget {
 		i.Dispatch(now, "a", boot1)
-		i.Fail(now, Failure{Class: NodeUnavailable, Code: "shutting_down"}, 0)
-		if i.State != Retrying {
-			t.Fatalf("it is %s", i.State)
+		i.Fail(now, hubv1.Failure{Class: hubv1.ClassNodeUnavailable, Code: "shutting_down"}, 0)
+		if i.State != hubv1.IntentRetrying {
+			t.Fatalf("got %s", i.State)
 		}
 		now = *i.Retry.NextAt
 	}
 	if i.Retry.Count != 0 {
-		t.Errorf("it cost %d", i.Retry.Count)
+		t.Errorf("retry count = %d, want 0", i.Retry.Count)
 	}
 }
 
-func TestANodeThatForgetsHasTheWholeBudgetAgain(t *testing.T) {
-	i := fresh("")
+func TestStateLossResetsBudget(t *testing.T) {
+	i := newIntent("")
 	for range RetryBudget - 1 {
 		i.Dispatch(noon, "attempt", Boot{ID: "boot"})
-		i.Fail(noon, Failure{Class: Transient, Code: "start_failed"}, 0)
+		i.Fail(noon, hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed"}, 0)
 	}
 	i.Dispatch(noon, "attempt", Boot{ID: "boot"})
-	i.Observe(noon, seen(Running, 4, "cfg-2"), Evidence{Boot: "boot"})
-	if i.State != Converged || i.Retry.Count != RetryBudget-1 {
-		t.Fatalf("it is %s after %d tries", i.State, i.Retry.Count)
+	i.Observe(noon, observed(hubv1.StateRunning, 4, "cfg-2"), ReportInfo{Boot: "boot"})
+	if i.State != hubv1.IntentConverged || i.Retry.Count != RetryBudget-1 {
+		t.Fatalf("state is %s after %d failures", i.State, i.Retry.Count)
 	}
-	i.Observe(noon, seen(Absent, 0, ""), Evidence{Boot: "boot", Full: true})
+	i.Observe(noon, observed(hubv1.StateAbsent, 0, ""), ReportInfo{Boot: "boot", Full: true})
 	i.Dispatch(noon, "attempt", Boot{ID: "boot"})
-	i.Fail(noon, Failure{Class: Transient, Code: "start_failed"}, 0)
-	if i.State != Retrying || i.Retry.Count != 1 {
-		t.Errorf("it is %s after %d tries: what it took months ago is of another failure", i.State, i.Retry.Count)
+	i.Fail(noon, hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed"}, 0)
+	if i.State != hubv1.IntentRetrying || i.Retry.Count != 1 {
+		t.Errorf("state %s, retry count %d; want retrying with a fresh budget", i.State, i.Retry.Count)
 	}
 }
 
@@ -251,27 +253,27 @@ func TestRetryDelayIsBounded(t *testing.T) {
 	}
 }
 
-func TestAnUnacknowledgedAttemptIsSentAgainToItsBootOnly(t *testing.T) {
-	i := fresh("")
+func TestRedeliverable(t *testing.T) {
+	i := newIntent("")
 	sent(i)
 	soon, late := noon.Add(RedeliverAfter), noon.Add(DispatchLease)
 	if i.Redeliverable(noon, boot1.ID) || !i.Redeliverable(soon, boot1.ID) || i.Redeliverable(soon, boot2.ID) || i.Redeliverable(late, boot1.ID) {
-		t.Error("it is sent again to the same boot, after a while, within its lease")
+		t.Error("want redelivery only to the same boot, after the delay and within the lease")
 	}
 	acknowledged(i)
 	if i.Redeliverable(soon, boot1.ID) {
-		t.Error("what was acknowledged is not sent again")
+		t.Error("acknowledged attempt is redeliverable")
 	}
-	j := fresh("")
+	j := newIntent("")
 	sent(j)
 	superseded(j)
 	if j.Redeliverable(soon, boot1.ID) {
-		t.Error("what was superseded is not sent again")
+		t.Error("superseded attempt is redeliverable")
 	}
 }
 
-func TestEachAcknowledgementStartsTheLeaseAfresh(t *testing.T) {
-	i := fresh("")
+func TestAcknowledgeRenewsLease(t *testing.T) {
+	i := newIntent("")
 	sent(i)
 	i.Acknowledge(noon.Add(time.Second))
 	i.Acknowledge(noon.Add(time.Minute))
@@ -279,41 +281,41 @@ func TestEachAcknowledgementStartsTheLeaseAfresh(t *testing.T) {
 		t.Errorf("lease until %v, acknowledged at %v", i.Attempt.LeaseExpiresAt, i.Attempt.AcknowledgedAt)
 	}
 	if i.Expire(noon.Add(AckLease)) || !i.Expire(noon.Add(time.Minute+AckLease)) {
-		t.Error("it expires at the end of its lease, not before")
+		t.Error("want expiry exactly at the end of the renewed lease")
 	}
 }
 
-func TestRepeatedNewsChangeNothing(t *testing.T) {
-	i := fresh("")
+func TestDuplicateEventsAreIgnored(t *testing.T) {
+	i := newIntent("")
 	sent(i)
 	succeeded(i)
 	for name, again := range map[string]bool{
-		"success": i.Succeed(noon), "failure": i.Fail(noon, Failure{Class: Permanent}, 0), "acknowledgement": i.Acknowledge(noon), "expiry": i.Expire(noon.Add(time.Hour)),
+		"success": i.Succeed(noon), "failure": i.Fail(noon, hubv1.Failure{Class: hubv1.ClassPermanent}, 0), "acknowledgment": i.Acknowledge(noon), "expiry": i.Expire(noon.Add(time.Hour)),
 	} {
 		if again {
 			t.Errorf("%s after success changed something", name)
 		}
 	}
-	o := seen(Running, 4, "cfg-2")
-	e := Evidence{Boot: boot1.ID, Full: true}
+	o := observed(hubv1.StateRunning, 4, "cfg-2")
+	e := ReportInfo{Boot: boot1.ID, Full: true}
 	if !i.Observe(noon, o, e) || i.Observe(noon.Add(time.Second), o, e) {
-		t.Error("the proof changes the intent once")
+		t.Error("want only the first of two identical reports to change the intent")
 	}
 }
 
-func TestAClockThatWasPutBackHoldsNothingUp(t *testing.T) {
+func TestClockSetBack(t *testing.T) {
 	set := time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC)
 	back := set.Add(-2 * time.Hour)
 	next := set.Add(RetryMin)
-	i := &Intent{State: Retrying, Generation: 1, Retry: RetryState{Count: 1, Budget: RetryBudget, NextAt: &next}}
+	i := &Intent{State: hubv1.IntentRetrying, Generation: 1, Retry: hubv1.RetryState{Count: 1, Budget: RetryBudget, NextAt: &next}}
 	if i.Dispatchable(set) || !i.Dispatchable(next) || !i.Dispatchable(back) {
-		t.Error("a retry is due when its time has come, or when that is farther away than it can have been set")
+		t.Error("want the retry to be due only at NextAt or after the clock is set back")
 	}
 	i.Dispatch(set, "attempt", Boot{ID: "boot", Seq: 1})
 	if i.Expire(set) || i.Expire(set.Add(DispatchLease-time.Second)) {
-		t.Error("the lease has not run out")
+		t.Error("lease expired early")
 	}
-	if !i.Expire(back) || i.Attempt.State != Ambiguous {
-		t.Error("nobody knows how long ago an attempt was sent that was sent in the future")
+	if !i.Expire(back) || i.Attempt.State != hubv1.AttemptAmbiguous {
+		t.Error("lease did not expire after the clock was set back")
 	}
 }

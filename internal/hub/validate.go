@@ -2,64 +2,33 @@ package hub
 
 import (
 	"errors"
-	"fmt"
+	"slices"
 	"strconv"
 	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// maxID is the longest node, stream or action id.
-const maxID = 128
-
-// ValidID checks a node, stream or action id: 1 to 128 of A-Za-z0-9._-, not starting with a dot or "__".
-func ValidID(id string) error {
-	switch {
-	case id == "":
-		return errors.New("must not be empty")
-	case len(id) > maxID:
-		return fmt.Errorf("must not be longer than %d characters", maxID)
-	case id[0] == '.' || strings.HasPrefix(id, "__"):
-		return errors.New("must not start with a dot or two underscores")
-	}
-	for i := range len(id) {
-		if !idByte(id[i]) {
-			return errors.New("may contain letters, digits, dots, underscores and hyphens only")
-		}
-	}
-	return nil
-}
-
-func idByte(b byte) bool {
-	return b >= 'a' && b <= 'z' || b >= 'A' && b <= 'Z' || b >= '0' && b <= '9' || b == '.' || b == '_' || b == '-'
-}
-
-// ValidResource checks a stream id, or the reserved [NodeConfig].
-func ValidResource(id string) error {
-	if id == NodeConfig {
+// ValidateResource is like [hubv1.ValidateID] but also accepts [hubv1.NodeConfig].
+func ValidateResource(id string) error {
+	if id == hubv1.NodeConfig {
 		return nil
 	}
-	return ValidID(id)
+	return hubv1.ValidateID(id)
 }
 
-// Desirable tells whether an operator may ask for the state.
-func (s State) Desirable() bool { return s == Running || s == Stopped || s == Absent }
-
-// Observable tells whether a node may report the state.
-func (s State) Observable() bool {
-	return s.Desirable() || s == Starting || s == Stopping || s == Failed
-}
-
-// Match is a precondition on the generation that a resource has. The zero value asks for nothing.
+// Match is a precondition on a stream's generation. The zero value always holds.
 type Match struct {
-	// Generations of which the resource must have one; 0 is a resource that was never declared.
+	// Generations lists the acceptable generations. Zero matches an undeclared stream.
 	Generations []int64
-	// Exists: any generation but 0.
+	// Exists requires a declared stream.
 	Exists bool
 }
 
-// ErrBadMatch is a precondition that cannot be read.
+// ErrBadMatch reports a malformed precondition header.
 var ErrBadMatch = errors.New(`malformed precondition: If-Match takes "generation-N" (quoted) or *, If-None-Match takes *`)
 
-// ParseMatch reads the values of If-Match and If-None-Match, "" when they are missing.
+// ParseMatch parses the If-Match and If-None-Match headers. Either may be empty.
 func ParseMatch(ifMatch, ifNoneMatch string) (Match, error) {
 	var m Match
 	switch strings.TrimSpace(ifNoneMatch) {
@@ -89,9 +58,6 @@ func ParseMatch(ifMatch, ifNoneMatch string) (Match, error) {
 	return m, nil
 }
 
-// ETag of a generation, as ParseMatch reads it.
-func ETag(generation int64) string { return `"generation-` + strconv.FormatInt(generation, 10) + `"` }
-
 func parseTag(tag string) (int64, bool) {
 	number, found := strings.CutPrefix(tag, `"generation-`)
 	number, closed := strings.CutSuffix(number, `"`)
@@ -99,19 +65,14 @@ func parseTag(tag string) (int64, bool) {
 	return g, found && closed && err == nil && g >= 0 && strconv.FormatInt(g, 10) == number
 }
 
-// Check answers the conflict of the precondition with the generation that node/resource has, or nil.
+// Check returns a [GenerationConflictError] unless the current generation satisfies m.
 func (m Match) Check(node, resource string, current int64) error {
 	conflict := &GenerationConflictError{Node: node, Resource: resource, Expected: -1, Current: current}
 	if m.Exists && current == 0 {
 		return conflict
 	}
-	if len(m.Generations) == 0 {
+	if len(m.Generations) == 0 || slices.Contains(m.Generations, current) {
 		return nil
-	}
-	for _, g := range m.Generations {
-		if g == current {
-			return nil
-		}
 	}
 	conflict.Expected = m.Generations[0]
 	return conflict

@@ -7,22 +7,23 @@ import (
 
 	"pgregory.net/rapid"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-func TestIDs(t *testing.T) {
+func TestValidateID(t *testing.T) {
 	for _, good := range []string{"a", "node-1", "A.b_c-9", "0", "_x", strings.Repeat("a", 128), "a__b"} {
-		if err := ValidID(good); err != nil {
+		if err := hubv1.ValidateID(good); err != nil {
 			t.Errorf("%q: %v", good, err)
 		}
 	}
 	for _, bad := range []string{"", ".", ".a", "__x", "__configuration__", "a/b", "a b", "ä", "a\n", strings.Repeat("a", 129)} {
-		if ValidID(bad) == nil {
-			t.Errorf("%q is taken", bad)
+		if hubv1.ValidateID(bad) == nil {
+			t.Errorf("%q was accepted", bad)
 		}
 	}
-	if ValidResource(NodeConfig) != nil || ValidResource("__other") == nil {
-		t.Error("one reserved resource exists")
+	if ValidateResource(hubv1.NodeConfig) != nil || ValidateResource("__other") == nil {
+		t.Error("want NodeConfig to be the only valid reserved name")
 	}
 }
 
@@ -76,19 +77,19 @@ func TestPreconditions(t *testing.T) {
 	}
 }
 
-func TestAConflictSaysWhatWasExpected(t *testing.T) {
-	m, _ := ParseMatch(ETag(3), "")
+func TestGenerationConflictMessage(t *testing.T) {
+	m, _ := ParseMatch(hubv1.ETag(3), "")
 	if got := m.Check("node-a", "orders", 4).Error(); got != "Expected generation 3, current generation 4" {
 		t.Error(got)
 	}
 }
 
-func TestAnETagMatchesItself(t *testing.T) {
+func TestETagRoundTrip(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		g := rapid.Int64Min(0).Draw(t, "generation")
-		m, err := ParseMatch(ETag(g), "")
+		m, err := ParseMatch(hubv1.ETag(g), "")
 		if err != nil || m.Check("n", "s", g) != nil || m.Check("n", "s", g+1) == nil {
-			t.Fatalf("%s: %v", ETag(g), err)
+			t.Fatalf("%s: %v", hubv1.ETag(g), err)
 		}
 	})
 }
@@ -97,20 +98,20 @@ func FuzzParseMatch(f *testing.F) {
 	f.Add(`"generation-3", *`, "*")
 	f.Fuzz(func(t *testing.T, match, noneMatch string) {
 		m, err := ParseMatch(match, noneMatch)
-		if err == nil && len(m.Generations) == 1 && m.Generations[0] != 0 && strings.TrimSpace(match) != ETag(m.Generations[0]) {
+		if err == nil && len(m.Generations) == 1 && m.Generations[0] != 0 && strings.TrimSpace(match) != hubv1.ETag(m.Generations[0]) {
 			t.Errorf("%q was read as %v", match, m)
 		}
 	})
 }
 
-func TestRollbackGoesToWhatConvergedLast(t *testing.T) {
+func TestRollbackTarget(t *testing.T) {
 	for _, c := range []struct{ desired, last, previous, target string }{
 		{"cfg-3", "cfg-2", "cfg-1", "cfg-2"},
 		{"cfg-2", "cfg-2", "cfg-1", "cfg-1"},
 		{"cfg-2", "cfg-2", "", ""},
 		{"cfg-2", "", "", ""},
 	} {
-		s := StreamSpec{Desired: &Desired{ConfigVersion: c.desired}, LastConverged: c.last, PreviousConverged: c.previous}
+		s := StreamSpec{Desired: &hubv1.Desired{ConfigVersion: c.desired}, LastConverged: c.last, PreviousConverged: c.previous}
 		if got := s.RollbackTarget(); got != c.target {
 			t.Errorf("%+v: %q", c, got)
 		}

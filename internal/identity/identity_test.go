@@ -16,7 +16,11 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 	"golang.org/x/crypto/bcrypt"
 
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/testkit"
@@ -68,11 +72,54 @@ func (f *fixture) service(key []byte) *identity.Service {
 
 func (f *fixture) user(name string, role identity.Role) *identity.User {
 	f.t.Helper()
-	u, err := f.svc.CreateUser(f.ctx, identity.UserInput{Name: name, Role: role, Password: "pw-" + name})
+	u, err := f.svc.CreateUser(f.ctx, name, role, "pw-"+name)
 	if err != nil {
 		f.t.Fatal(err)
 	}
 	return u
+}
+
+func (f *fixture) createToken(ctx context.Context, user string, expiresAt *time.Time) (*identityv1.CreatedToken, error) {
+	return f.svc.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: user}},
+		identityv1.APIToken{Metadata: meta.Metadata{Name: "ci"}, Spec: identityv1.APITokenSpec{ExpiresAt: expiresAt}})
+}
+
+// token creates the token "ci", valid for an hour, and returns its secret.
+func (f *fixture) token(user string) string {
+	f.t.Helper()
+	created, err := f.createToken(f.ctx, user, new(f.clock.Now().Add(time.Hour)))
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return created.Token
+}
+
+func (f *fixture) getToken(user string) (identityv1.APIToken, error) {
+	return f.svc.Tokens().Read(f.ctx, f.store, resource.Ref{Parent: user, Name: "ci"})
+}
+
+func (f *fixture) demote(name string) error {
+	ref := resource.Ref{Name: name}
+	user, err := f.svc.Users().Read(f.ctx, f.store, ref)
+	if err != nil {
+		return err
+	}
+	user.Spec.Role = "view"
+	_, err = f.svc.Users().Update(f.ctx, f.store, resource.Request{Ref: ref}, &user)
+	return err
+}
+
+func (f *fixture) deleteUser(ctx context.Context, name string) error {
+	_, err := f.svc.Users().Delete(ctx, f.store, resource.Request{Ref: resource.Ref{Name: name}})
+	return err
+}
+
+// invalidField returns the first field of a validation error, or "".
+func invalidField(err error) string {
+	if p, ok := errors.AsType[*rest.Problem](err); ok && len(p.Causes) > 0 {
+		return p.Causes[0].Field
+	}
+	return ""
 }
 
 func (f *fixture) login(name string) string {
@@ -93,14 +140,14 @@ func (f *fixture) as(token string) context.Context {
 	return identity.NewContext(f.ctx, p)
 }
 
-func (f *fixture) refused(token string) {
+func (f *fixture) wantInvalid(token string) {
 	f.t.Helper()
 	if p, err := f.svc.Verify(f.ctx, token); !errors.Is(err, identity.ErrUnauthenticated) {
 		f.t.Errorf("the credential still works: %+v, %v", p, err)
 	}
 }
 
-func (f *fixture) works(token string) {
+func (f *fixture) wantValid(token string) {
 	f.t.Helper()
 	if _, err := f.svc.Verify(f.ctx, token); err != nil {
 		f.t.Errorf("the credential does not work: %v", err)
@@ -118,15 +165,15 @@ func TestCredentialsAndRevocationsSurviveARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	f.open()
-	f.works(kept)
-	f.refused(ended)
+	f.wantValid(kept)
+	f.wantInvalid(ended)
 }
 
-func TestTokensOfAnotherDeploymentAreRefused(t *testing.T) {
+func TestForeignTokensRejected(t *testing.T) {
 	a, b := newFixture(t), newFixture(t)
 	a.user("ann", identity.RoleAdmin)
 	b.user("ann", identity.RoleAdmin)
-	b.refused(a.login("ann"))
+	b.wantInvalid(a.login("ann"))
 	one, two := a.service([]byte("one key")), a.service([]byte("another key"))
 	l, err := one.Login(a.ctx, "ann", "pw-ann", home)
 	if err != nil {
@@ -144,7 +191,7 @@ func TestForgedTokensAreRefused(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	good := f.login("ann")
-	f.works(good)
+	f.wantValid(good)
 	parts := strings.Split(good, ".")
 	claims := jwt.MapClaims{}
 	if _, _, err := jwt.NewParser().ParseUnverified(good, claims); err != nil {
@@ -184,10 +231,7 @@ func TestTheStoreHoldsNoCredential(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	session := f.login("ann")
-	_, token, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	token := f.token("ann")
 	for _, text := range []string{session, token} {
 		var c jwt.RegisteredClaims
 		if _, _, err := jwt.NewParser().ParseUnverified(text, &c); err != nil {
@@ -220,10 +264,7 @@ func TestRevocationsRaceWithUse(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	for range 50 {
-		_, token, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		token := f.token("ann")
 		var wg sync.WaitGroup
 		for range 4 {
 			wg.Go(func() {
@@ -232,12 +273,12 @@ func TestRevocationsRaceWithUse(t *testing.T) {
 				}
 			})
 		}
-		if _, err := f.svc.RevokeToken(f.ctx, "ann", "ci"); err != nil {
+		if err := f.svc.RevokeToken(f.ctx, "ann", "ci"); err != nil {
 			t.Fatal(err)
 		}
-		f.refused(token)
+		f.wantInvalid(token)
 		wg.Wait()
-		f.refused(token)
+		f.wantInvalid(token)
 	}
 }
 
@@ -245,24 +286,20 @@ func TestTokenExpiry(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	now := f.clock.Now()
-	var invalid *identity.InvalidError
 	for _, at := range []time.Time{now, now.Add(-time.Hour), now.Add(11 * 365 * 24 * time.Hour)} {
-		if _, _, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci", ExpiresAt: at}); !errors.As(err, &invalid) || invalid.Faults[0].Field != "spec.expiresAt" {
+		if _, err := f.createToken(f.ctx, "ann", &at); invalidField(err) != "spec.expiresAt" {
 			t.Errorf("%s: %v", at, err)
 		}
 	}
-	if _, _, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "nobody"}); !errors.Is(err, store.ErrNotFound) {
-		t.Errorf("a token of nobody: %v", err)
+	if _, err := f.createToken(f.ctx, "nobody", nil); !errors.Is(err, store.ErrNotFound) {
+		t.Errorf("unknown user: %v", err)
 	}
-	_, text, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci", ExpiresAt: now.Add(time.Hour)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, _, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"}); !errors.Is(err, store.ErrExists) {
-		t.Errorf("the same name again: %v", err)
+	text := f.token("ann")
+	if _, err := f.createToken(f.ctx, "ann", nil); !errors.Is(err, store.ErrExists) {
+		t.Errorf("duplicate name: %v", err)
 	}
 	active := func() int {
-		u, err := f.svc.User(f.ctx, "ann")
+		u, err := f.svc.Users().Read(f.ctx, f.store, resource.Ref{Name: "ann"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -272,20 +309,20 @@ func TestTokenExpiry(t *testing.T) {
 		t.Errorf("%d active", n)
 	}
 	f.clock.Advance(time.Hour)
-	f.refused(text)
+	f.wantInvalid(text)
 	if n := active(); n != 0 {
 		t.Errorf("%d active after the expiry", n)
 	}
+	if token, err := f.getToken("ann"); err != nil || meta.FindCondition(token.Status.Conditions, meta.ConditionReady).Status != meta.ConditionFalse {
+		t.Errorf("expired token = %+v, %v; want Ready=False", token, err)
+	}
 }
 
-func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
+func TestTokenLastUsed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.user("ann", identity.RoleView)
-		_, text, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann", Name: "ci"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		text := f.token("ann")
 		ctx, cancel := context.WithCancel(f.ctx)
 		done := make(chan error, 1)
 		go func() { done <- f.svc.Run(ctx) }()
@@ -297,16 +334,16 @@ func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
 		}()
 		lastUsed := func(want time.Time) int64 {
 			t.Helper()
-			f.works(text)
+			f.wantValid(text)
 			synctest.Wait()
-			tok, err := f.svc.Token(f.ctx, "ann", "ci")
+			tok, err := f.getToken("ann")
 			if err != nil {
 				t.Fatal(err)
 			}
 			if got := tok.Status.LastUsed; got == nil || !got.Equal(want) {
-				t.Fatalf("last used is %v, not %v", got, want)
+				t.Fatalf("lastUsed = %v, want %v", got, want)
 			}
-			return tok.Revision
+			return tok.Metadata.ResourceVersion
 		}
 		first := f.clock.Now()
 		revision := lastUsed(first)
@@ -319,7 +356,7 @@ func TestUseOfTokensIsRecordedOnceAMinute(t *testing.T) {
 	})
 }
 
-func TestChangesBySomebodyElseAreNoticed(t *testing.T) {
+func TestExternalChangeInvalidatesCache(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.user("ann", identity.RoleView)
@@ -328,12 +365,12 @@ func TestChangesBySomebodyElseAreNoticed(t *testing.T) {
 		done := make(chan error, 1)
 		go func() { done <- f.svc.Run(ctx) }()
 		defer func() { cancel(); <-done }()
-		f.works(token)
+		f.wantValid(token)
 		other := f.service(deploymentKey) // another replica on the same store
 		if _, err := other.Verify(f.ctx, token); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := other.DeleteUser(f.ctx, "ann"); err != nil {
+		if _, err := other.Users().Delete(f.ctx, f.store, resource.Request{Ref: resource.Ref{Name: "ann"}}); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()

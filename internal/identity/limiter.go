@@ -5,86 +5,53 @@ import (
 	"strings"
 	"time"
 
-	"freehold.dev/freehold/internal/allowance"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
+	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// Limits of failed logins. Each failure takes one from an allowance that refills over time; a login that finds its
-// allowance empty is refused unseen.
-type Limits struct {
-	// PerUser failures of one user name from one address (default 5), one back every PerUserEvery (default 20 s).
-	PerUser      int
-	PerUserEvery time.Duration
-	// PerAddress failures from one address, whatever the name (default 50), one back every PerAddressEvery (default 2 s).
-	PerAddress      int
-	PerAddressEvery time.Duration
+// Token bucket parameters for failed logins.
+const (
+	userBurst, userInterval       = 5, 20 * time.Second // per username and client address
+	addressBurst, addressInterval = 50, 2 * time.Second // per client address
+)
+
+// loginLimiter limits failed logins. Each attempt takes its tokens before the password is checked,
+// so that concurrent guesses cannot exceed the limit.
+type loginLimiter struct {
+	users     *ratelimit.Keyed[loginKey]
+	addresses *ratelimit.Keyed[netip.Prefix]
 }
 
-func (l *Limits) defaults() {
-	if l.PerUser == 0 {
-		l.PerUser = 5
-	}
-	if l.PerUserEvery == 0 {
-		l.PerUserEvery = 20 * time.Second
-	}
-	if l.PerAddress == 0 {
-		l.PerAddress = 50
-	}
-	if l.PerAddressEvery == 0 {
-		l.PerAddressEvery = 2 * time.Second
-	}
+type loginKey struct {
+	user    string
+	address netip.Prefix
 }
 
-// limiter keeps the allowances of user names, each from one address, and of addresses.
-type limiter struct {
-	users *allowance.Table[userKey]
-	addrs *allowance.Table[netip.Prefix]
+func newLoginKey(user string, address netip.Addr) loginKey {
+	return loginKey{strings.ToLower(resource.Truncate(user)), ratelimit.ClientPrefix(address)}
 }
 
-type userKey struct {
-	user string
-	addr netip.Prefix
-}
-
-func newLimiter(limits Limits, now func() time.Time) *limiter {
-	limits.defaults()
-	return &limiter{
-		users: allowance.New[userKey](limits.PerUser, limits.PerUserEvery, now),
-		addrs: allowance.New[netip.Prefix](limits.PerAddress, limits.PerAddressEvery, now),
+func newLoginLimiter(now func() time.Time) loginLimiter {
+	return loginLimiter{
+		users:     ratelimit.New[loginKey](userBurst, userInterval, now),
+		addresses: ratelimit.New[netip.Prefix](addressBurst, addressInterval, now),
 	}
 }
 
-// attempt is a login that took a failure from both allowances before its password was looked at, so that guesses
-// made at once do not share one.
-type attempt struct {
-	l    *limiter
-	user userKey
-}
-
-// take answers nil and when to try again if an allowance is empty.
-func (l *limiter) take(user string, addr netip.Addr) (a *attempt, after time.Duration) {
-	// A long name is only a name that does not exist.
-	if len(user) > 64 {
-		user = user[:64]
-	}
-	key := userKey{strings.ToLower(user), allowance.Network(addr)}
+// take returns zero if the attempt is allowed, or else the time to wait.
+func (l loginLimiter) take(key loginKey) time.Duration {
 	if wait := l.users.Take(key); wait > 0 {
-		return nil, wait
+		return wait
 	}
-	if wait := l.addrs.Take(key.addr); wait > 0 {
-		l.users.Return(key)
-		return nil, wait
+	wait := l.addresses.Take(key.address)
+	if wait > 0 {
+		l.users.Refund(key)
 	}
-	return &attempt{l, key}, 0
+	return wait
 }
 
-// undo gives back what the attempt took: it came to nothing, by no fault of the caller.
-func (a *attempt) undo() {
-	a.l.users.Return(a.user)
-	a.l.addrs.Return(a.user.addr)
-}
-
-// succeed lets the user start afresh from this address.
-func (a *attempt) succeed() {
-	a.l.users.Reset(a.user)
-	a.l.addrs.Return(a.user.addr)
+// refund returns the tokens of an attempt that was not a wrong guess.
+func (l loginLimiter) refund(key loginKey) {
+	l.users.Refund(key)
+	l.addresses.Refund(key.address)
 }

@@ -6,45 +6,37 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
-	"slices"
 	"time"
 
-	"github.com/golang-jwt/jwt/v5"
 	"golang.org/x/crypto/bcrypt"
 
-	"freehold.dev/freehold/internal/audit"
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// maxSessions of one user; the oldest ones end when there are more.
+// maxSessions is per user. Further logins end the oldest sessions.
 const maxSessions = 500
 
-// Login is a session that was just opened.
-type Login struct {
-	Token     string
-	ExpiresAt time.Time
-	User      string
-	Role      Role
-}
-
-// Login opens a session. ErrUnauthenticated does not tell whether the user exists, nor does the time it takes;
-// *LimitedError when too many attempts failed.
-func (s *Service) Login(ctx context.Context, name, password string, from netip.Addr) (*Login, error) {
-	attempt, after := s.limits.take(name, from)
-	if attempt == nil {
-		return nil, &LimitedError{After: after}
+// Login creates a session. It returns a [*WrongPasswordError], whose timing does not reveal whether
+// the user exists, or a [*LimitedError] after too many failures.
+func (s *Service) Login(ctx context.Context, name, password string, from netip.Addr) (*identityv1.Session, error) {
+	key := newLoginKey(name, from)
+	if wait := s.limiter.take(key); wait > 0 {
+		return nil, &LimitedError{After: wait}
 	}
 	user, err := s.checkPassword(ctx, name, password)
-	if err != nil {
-		if !errors.Is(err, ErrUnauthenticated) {
-			attempt.undo()
-		} else {
-			s.config.Logger.Warn("login failed", slog.String("user", clip(name)), slog.String("remote", from.String()))
-		}
+	if errors.Is(err, ErrUnauthenticated) {
+		s.config.Logger.Warn("login failed", slog.String("user", resource.Truncate(name)), slog.String("remote", from.String()))
 		return nil, err
 	}
-	attempt.succeed()
-	login, err := s.open(ctx, user)
+	s.limiter.refund(key)
+	if err != nil {
+		return nil, err
+	}
+	s.limiter.users.Reset(key)
+	login, err := s.createSession(ctx, user)
 	if err != nil {
 		return nil, err
 	}
@@ -52,22 +44,13 @@ func (s *Service) Login(ctx context.Context, name, password string, from netip.A
 	return login, nil
 }
 
-// record audits what a user did to its own sessions.
-func (s *Service) record(ctx context.Context, tx store.Tx, action, user, uid string) error {
-	e := audit.Of(ctx, user)
+func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, uid string) error {
+	e := audit.NewEntry(ctx, user)
 	e.Time, e.Action, e.Kind, e.Name, e.UID = s.config.Now().UTC(), action, Users.Kind.Name, user, uid
 	return audit.Append(tx, e)
 }
 
-func clip(s string) string {
-	const most = 64
-	if len(s) > most {
-		return s[:most] + "…"
-	}
-	return s
-}
-
-// checkPassword compares one hash, whether or not the user exists.
+// checkPassword always performs one bcrypt comparison, whether or not the user exists.
 func (s *Service) checkPassword(ctx context.Context, name, password string) (*User, error) {
 	var user *User
 	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
@@ -75,22 +58,21 @@ func (s *Service) checkPassword(ctx context.Context, name, password string) (*Us
 		return err
 	})
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
-		return nil, fmt.Errorf("look up a user: %w", err)
+		return nil, fmt.Errorf("look up user: %w", err)
 	}
-	hash, possible := s.decoy, false
+	hash, canMatch := s.decoy, false
 	if user != nil {
-		hash, possible = []byte(user.Spec.PasswordHash), true
+		hash, canMatch = []byte(user.Spec.PasswordHash), true
 	}
-	if len(password) > maxPassword || password == "" {
-		// bcrypt would ignore the rest.
-		password, possible = "", false
+	if len(password) > maxPasswordBytes || password == "" {
+		// bcrypt would ignore the excess bytes and accept a wrong password.
+		password, canMatch = "", false
 	}
-	release, err := s.acquire(ctx)
-	if err != nil {
+	if err := s.hashing.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
-	defer release()
-	if err := bcrypt.CompareHashAndPassword(hash, []byte(password)); err != nil || !possible {
+	defer s.hashing.Release(1)
+	if err := bcrypt.CompareHashAndPassword(hash, []byte(password)); err != nil || !canMatch {
 		wrong := &WrongPasswordError{}
 		if user != nil {
 			wrong.User = user.Name
@@ -100,15 +82,15 @@ func (s *Service) checkPassword(ctx context.Context, name, password string) (*Us
 	return user, nil
 }
 
-// open stores a session for the user, unless the account changed since its password was checked.
-func (s *Service) open(ctx context.Context, checked *User) (*Login, error) {
-	now := s.config.Now().UTC()
+// createSession fails if the user was replaced or the password changed after it was checked.
+func (s *Service) createSession(ctx context.Context, checked *User) (*identityv1.Session, error) {
+	now := s.config.Now().UTC().Truncate(time.Second)
 	id, hash := newID()
-	sn := &Session{Metadata: store.Metadata{
-		Name:   tokenName(checked.Name, hash[:32]),
-		Labels: map[string]string{LabelUser: checked.Name},
-	}, Spec: SessionSpec{ExpiresAt: now.Add(s.config.SessionTTL).Truncate(time.Second), UserUID: checked.UID, IDHash: hash}}
-	var role Role
+	session := &Session{
+		Metadata: store.Metadata{Name: checked.Name + "/" + hash[:32], Labels: map[string]string{LabelUser: checked.Name}},
+		Spec:     identityv1.APITokenSpec{ExpiresAt: new(now.Add(SessionTTL)), UserUID: checked.UID, IDHash: hash},
+	}
+	var role string
 	err := s.config.Store.Update(ctx, func(tx store.Tx) error {
 		user, err := Users.Get(tx, checked.Name)
 		if err != nil {
@@ -118,58 +100,48 @@ func (s *Service) open(ctx context.Context, checked *User) (*Login, error) {
 			return ErrUnauthenticated
 		}
 		role = user.Spec.Role
-		if err := makeRoom(tx, user.Name, now); err != nil {
+		if err := s.pruneSessions(tx, user.Name); err != nil {
 			return err
 		}
-		created := *sn
+		created := *session
 		if err := Sessions.Create(tx, &created); err != nil {
 			return err
 		}
-		at := now.Truncate(time.Second)
-		user.Status.LastLogin = &at
+		user.Status.LastLogin = &now
 		if err := Users.Update(tx, user); err != nil {
 			return err
 		}
-		return s.record(ctx, tx, "login", user.Name, user.UID)
+		return s.auditSession(ctx, tx, "login", user.Name, user.UID)
 	})
 	if errors.Is(err, store.ErrNotFound) || errors.Is(err, ErrUnauthenticated) {
 		return nil, &WrongPasswordError{User: checked.Name}
 	}
 	if err != nil {
-		return nil, fmt.Errorf("open a session: %w", err)
+		return nil, fmt.Errorf("create session: %w", err)
 	}
-	token, err := s.signer.sign(claims{UserUID: checked.UID, Kind: KindSession, Record: sn.Name, RegisteredClaims: jwt.RegisteredClaims{
-		Subject: checked.Name, ID: id, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(sn.Spec.ExpiresAt),
-	}})
+	token, err := s.signer.sign(KindSession, session.Name, id, session.Spec)
 	if err != nil {
 		return nil, err
 	}
-	return &Login{Token: token, ExpiresAt: sn.Spec.ExpiresAt, User: checked.Name, Role: role}, nil
+	return &identityv1.Session{Token: token, ExpiresAt: expiry(session.Spec), User: checked.Name, Role: role}, nil
 }
 
-// makeRoom ends the user's expired sessions, and the oldest ones where there are too many.
-func makeRoom(tx store.Tx, user string, now time.Time) error {
-	sessions, _, err := Sessions.List(tx, store.Query{Prefix: user + "/"})
+// pruneSessions deletes a user's expired sessions, and the oldest ones to make room for a new one.
+func (s *Service) pruneSessions(tx store.Tx, user string) error {
+	sessions, _, err := Sessions.List(tx, store.Query{Prefix: user + "/", NewestFirst: true})
 	if err != nil {
 		return err
 	}
-	var ended []string
-	sessions = slices.DeleteFunc(sessions, func(sn *Session) bool {
-		expired := !now.Before(sn.Spec.ExpiresAt)
-		if expired {
-			ended = append(ended, sn.Name)
+	var names []string
+	for i, session := range sessions {
+		if i >= maxSessions-1 || s.expired(session.Spec) {
+			names = append(names, session.Name)
 		}
-		return expired
-	})
-	slices.SortFunc(sessions, func(a, b *Session) int { return a.CreatedAt.Compare(b.CreatedAt) })
-	for len(sessions) >= maxSessions {
-		ended = append(ended, sessions[0].Name)
-		sessions = sessions[1:]
 	}
-	return deleteAll(tx, Sessions.Kind.Name, ended)
+	return deleteAll(tx, Sessions.Kind.Name, names)
 }
 
-// Logout ends the caller's session at once. ErrNotSession for an API token.
+// Logout ends the caller's session immediately. It returns [ErrNotSession] for an API token.
 func (s *Service) Logout(ctx context.Context, p *Principal) error {
 	if p.Kind != KindSession {
 		return ErrNotSession
@@ -178,11 +150,11 @@ func (s *Service) Logout(ctx context.Context, p *Principal) error {
 		if err := deleteAll(tx, Sessions.Kind.Name, []string{p.TokenID}); err != nil {
 			return err
 		}
-		return s.record(ctx, tx, "logout", p.User, p.UID)
+		return s.auditSession(ctx, tx, "logout", p.User, p.UID)
 	})
 	if err != nil {
-		return fmt.Errorf("end the session: %w", err)
+		return fmt.Errorf("delete session: %w", err)
 	}
-	s.live.forgetToken(Sessions.Kind.Name, p.TokenID)
+	s.invalidate()
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 	"freehold.dev/freehold/internal/identity"
 )
 
-func TestWrongPasswordsAndNamesAreTheSame(t *testing.T) {
+func TestLoginErrorsIndistinguishable(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	for _, c := range [][2]string{
@@ -29,7 +29,7 @@ func TestWrongPasswordsAndNamesAreTheSame(t *testing.T) {
 func TestLongPasswordsAreNotTruncated(t *testing.T) {
 	f := newFixture(t)
 	full := strings.Repeat("p", 72)
-	if _, err := f.svc.CreateUser(f.ctx, identity.UserInput{Name: "ann", Role: identity.RoleView, Password: full}); err != nil {
+	if _, err := f.svc.CreateUser(f.ctx, "ann", identity.RoleView, full); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.svc.Login(f.ctx, "ann", full, home); err != nil {
@@ -57,18 +57,18 @@ func TestFailedLoginsAreLimited(t *testing.T) {
 		t.Fatalf("not limited: %v", err)
 	}
 	if _, err := f.svc.Login(f.ctx, "ann", "pw-ann", home); !errors.As(err, &limited) {
-		t.Errorf("the right password was looked at: %v", err)
+		t.Errorf("correct password was not rate limited: %v", err)
 	}
 	if _, err := f.svc.Login(f.ctx, "ann", "pw-ann", netip.MustParseAddr("192.0.2.2")); err != nil {
 		t.Errorf("another address is locked out: %v", err)
 	}
 	f.clock.Advance(limited.After)
 	if _, err := f.svc.Login(f.ctx, "ann", "pw-ann", home); err != nil {
-		t.Errorf("after the time that was told: %v", err)
+		t.Errorf("login after the advertised delay: %v", err)
 	}
 	for range 5 {
 		if err := fail(home); errors.As(err, &limited) {
-			t.Error("a success did not start afresh")
+			t.Error("a successful login did not reset the limit")
 		}
 	}
 }
@@ -83,10 +83,10 @@ func TestOneAddressCannotTryManyNames(t *testing.T) {
 			return
 		}
 	}
-	t.Error("sixty names were tried")
+	t.Error("60 usernames were tried without a rate limit")
 }
 
-func TestGuessesAtOnceShareNoAllowance(t *testing.T) {
+func TestConcurrentGuessesLimited(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	var wg sync.WaitGroup
@@ -104,35 +104,35 @@ func TestGuessesAtOnceShareNoAllowance(t *testing.T) {
 	}
 	wg.Wait()
 	if tried > 5 {
-		t.Errorf("%d guesses were looked at", tried)
+		t.Errorf("%d guesses were checked, want at most 5", tried)
 	}
 }
 
-func TestLogoutEndsTheSessionAtOnce(t *testing.T) {
+func TestLogout(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	one, two := f.login("ann"), f.login("ann")
-	f.works(one)
+	f.wantValid(one)
 	if err := f.svc.Logout(f.ctx, identity.FromContext(f.as(one))); err != nil {
 		t.Fatal(err)
 	}
-	f.refused(one)
-	f.works(two)
+	f.wantInvalid(one)
+	f.wantValid(two)
 }
 
 func TestSessionsExpire(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleView)
 	token := f.login("ann")
-	f.clock.Advance(identity.DefaultSessionTTL - time.Second)
-	f.works(token)
+	f.clock.Advance(identity.SessionTTL - time.Second)
+	f.wantValid(token)
 	f.clock.Advance(time.Second)
-	f.refused(token)
+	f.wantInvalid(token)
 	f.login("ann")
 	if n, err := f.svc.Sweep(f.ctx); err != nil || n != 0 {
 		t.Errorf("the login left %d expired sessions, %v", n, err)
 	}
-	f.clock.Advance(identity.DefaultSessionTTL)
+	f.clock.Advance(identity.SessionTTL)
 	if n, err := f.svc.Sweep(f.ctx); err != nil || n != 1 {
 		t.Errorf("swept %d, %v", n, err)
 	}

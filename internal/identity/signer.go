@@ -7,37 +7,41 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
+
+	identityv1 "freehold.dev/freehold/api/identity"
 )
 
 const issuer = "freehold"
 
-// claims of a token. Subject is the user, ID the random id.
+// claims are the JWT claims. Subject is the username, and ID is the credential's random ID.
 type claims struct {
 	jwt.RegisteredClaims
-	// UserUID tells users of one name, at different times, apart.
+	// UserUID distinguishes the user from a deleted user with the same name.
 	UserUID string         `json:"uid"`
 	Kind    CredentialKind `json:"kind"`
 	// Record is the stored name of the session or API token.
 	Record string `json:"rec"`
 }
 
-// signer makes and checks tokens: JWTs, HS256 and nothing else.
+// signer signs and verifies JWTs. It accepts only HS256.
 type signer struct {
 	key    []byte
+	now    func() time.Time
 	parser *jwt.Parser
 }
 
 func newSigner(key []byte, now func() time.Time) *signer {
-	return &signer{key: key, parser: jwt.NewParser(
+	return &signer{key: key, now: now, parser: jwt.NewParser(
 		jwt.WithValidMethods([]string{jwt.SigningMethodHS256.Alg()}), jwt.WithIssuer(issuer),
 		jwt.WithExpirationRequired(), jwt.WithStrictDecoding(), jwt.WithTimeFunc(now),
 	)}
 }
 
-// newID makes a random token id and the hash of it that is stored.
+// newID returns a random credential ID and the hash to store.
 func newID() (id, hash string) {
 	id = rand.Text() + rand.Text()
 	return id, hashID(id)
@@ -50,26 +54,26 @@ func hashID(id string) string {
 
 func sameHash(a, b string) bool { return subtle.ConstantTimeCompare([]byte(a), []byte(b)) == 1 }
 
-func (s *signer) sign(c claims) (string, error) {
-	c.Issuer = issuer
-	text, err := jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(s.key)
-	if err != nil {
-		return "", fmt.Errorf("sign a token: %w", err)
-	}
-	return text, nil
+// sign returns the JWT for the session or API token with the stored name record.
+func (s *signer) sign(kind CredentialKind, record, id string, spec identityv1.APITokenSpec) (string, error) {
+	user, _, _ := strings.Cut(record, "/")
+	c := claims{UserUID: spec.UserUID, Kind: kind, Record: record, RegisteredClaims: jwt.RegisteredClaims{
+		Issuer: issuer, Subject: user, ID: id, IssuedAt: jwt.NewNumericDate(s.now()), ExpiresAt: jwt.NewNumericDate(expiry(spec)),
+	}}
+	return jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(s.key)
 }
 
-// verify answers the claims of a token that this plane signed and that is not expired.
+// verify checks a token's signature and expiry and returns its claims.
 func (s *signer) verify(text string) (*claims, error) {
 	var c claims
 	_, err := s.parser.ParseWithClaims(text, &c, func(*jwt.Token) (any, error) { return s.key, nil })
 	switch {
 	case errors.Is(err, jwt.ErrTokenExpired):
-		return nil, fmt.Errorf("%w: the credential is expired", ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: credential expired", ErrUnauthenticated)
 	case err != nil:
-		return nil, fmt.Errorf("%w: the credential is not valid here", ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: invalid credential", ErrUnauthenticated)
 	case c.Subject == "" || c.ID == "" || c.Record == "":
-		return nil, fmt.Errorf("%w: the credential is incomplete", ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: credential has missing claims", ErrUnauthenticated)
 	}
 	return &c, nil
 }

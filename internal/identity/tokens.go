@@ -1,179 +1,131 @@
 package identity
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
-	"log/slog"
 	"strings"
 	"time"
 
-	"github.com/golang-jwt/jwt/v5"
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 const (
-	// DefaultTokenTTL of API tokens that were asked for without an expiry.
-	DefaultTokenTTL = 365 * 24 * time.Hour
-	// MaxTokenTTL of API tokens.
-	MaxTokenTTL = 10 * 365 * 24 * time.Hour
-	// maxTokens of one user.
-	maxTokens = 500
+	defaultTokenTTL  = 365 * 24 * time.Hour
+	maxTokenTTL      = 10 * defaultTokenTTL
+	maxTokensPerUser = 500
 )
 
-// TokenInput is what an administrator declares of an API token.
-type TokenInput struct {
-	User string
-	// Name inside the user's tokens; empty: made up.
-	Name                string
-	Labels, Annotations map[string]string
-	// ExpiresAt, if not zero, lies in the future.
-	ExpiresAt time.Time
+type tokenChange = resource.Change[identityv1.APITokenSpec, identityv1.APITokenStatus]
+
+// Tokens defines the APIToken kind. Create tokens with [Service.CreateToken].
+func (s *Service) Tokens() *resource.Definition[identityv1.APITokenSpec, identityv1.APITokenStatus] {
+	return &resource.Definition[identityv1.APITokenSpec, identityv1.APITokenStatus]{
+		Info: &resource.Info{
+			Kind: "APIToken", Singular: "token", Plural: "tokens", ShortNames: []string{"apitoken", "apitokens"},
+			Description:     "An API token is a long-lived credential with the permissions of its user.",
+			Storage:         Tokens.Kind,
+			Parent:          userInfo,
+			ParentLabel:     LabelUser,
+			ReadRole:        rest.Admin,
+			WriteRole:       rest.Admin,
+			Verbs:           []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbDelete},
+			CustomVerbs:     []meta.Verb{meta.VerbCreate}, // the response also carries the secret
+			NoFinalizers:    true,
+			AllowEventsName: true,
+			Columns: []meta.Column{
+				{Name: "EXPIRES", JSONPath: "{.spec.expiresAt}", Format: meta.FormatTime},
+				{Name: "LAST-USED", JSONPath: "{.status.lastUsed}", Format: meta.FormatTime, Default: "never"},
+			},
+			OperationIDs: strings.NewReplacer("delete-token", "revoke-token"),
+		},
+		GenerateName: func(*tokenChange) (string, error) { return "token-" + strings.ToLower(rand.Text()[:10]), nil },
+		Default:      s.defaultToken,
+		Validate:     s.validateToken,
+		BeforeDelete: func(ctx context.Context, c *tokenChange) error { return requireAdmin(ctx, c.Tx) },
+		AfterCommit:  s.invalidate,
+		Redact:       func(spec *identityv1.APITokenSpec) { spec.UserUID, spec.IDHash = "", "" },
+		Derive:       s.deriveTokenStatus,
+	}
 }
 
-func (in TokenInput) faults(now time.Time) []Fault {
-	var faults []Fault
-	for _, m := range validation.IsDNS1123Label(in.Name) {
-		faults = append(faults, Fault{"metadata.name", m})
-	}
-	faults = append(faults, metadataFaults(in.Labels, in.Annotations)...)
-	if v, ok := in.Labels[LabelUser]; ok && v != in.User {
-		faults = append(faults, Fault{"metadata.labels[" + LabelUser + "]", "is set by the server: leave it out"})
-	}
-	switch {
-	case !in.ExpiresAt.After(now):
-		faults = append(faults, Fault{"spec.expiresAt", "must lie in the future"})
-	case in.ExpiresAt.Sub(now) > MaxTokenTTL:
-		faults = append(faults, Fault{"spec.expiresAt", "must not be more than ten years away"})
-	}
-	return faults
-}
-
-// CreateToken makes an API token for a user and answers its text: the only time that it can be had. *InvalidError,
-// store.ErrNotFound (the user), store.ErrExists.
-func (s *Service) CreateToken(ctx context.Context, in TokenInput) (*Token, string, error) {
-	now := s.config.Now().UTC()
-	if in.Name == "" {
-		in.Name = "token-" + strings.ToLower(rand.Text()[:10])
-	}
-	if in.ExpiresAt.IsZero() {
-		in.ExpiresAt = now.Add(DefaultTokenTTL)
-	}
-	if err := invalid(in.faults(now)); err != nil {
-		return nil, "", err
-	}
-	id, hash := newID()
-	labels := map[string]string{LabelUser: in.User}
-	for k, v := range in.Labels {
-		labels[k] = v
-	}
-	var token *Token
-	err := s.config.Store.Update(ctx, func(tx store.Tx) error {
-		if err := mayAdminister(ctx, tx); err != nil {
-			return err
-		}
-		user, err := Users.Get(tx, in.User)
-		if err != nil {
-			return about(userText(in.User), err)
-		}
-		have, err := tx.List(store.Query{Kind: Tokens.Kind.Name, Prefix: in.User + "/", Limit: 1})
-		if err != nil {
-			return err
-		}
-		if have.Total >= maxTokens {
-			return &InvalidError{Faults: []Fault{{"metadata.name", fmt.Sprintf("the user has %d tokens already: revoke some first", maxTokens)}}}
-		}
-		token = &Token{
-			Metadata: store.Metadata{Name: tokenName(in.User, in.Name), Labels: labels, Annotations: in.Annotations},
-			Spec:     TokenSpec{ExpiresAt: in.ExpiresAt.UTC().Truncate(time.Second), UserUID: user.UID, IDHash: hash},
-		}
-		if err := Tokens.Create(tx, token); err != nil {
-			return about(tokenText(in.User, in.Name), err)
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, "", err
-	}
-	text, err := s.signer.sign(claims{UserUID: token.Spec.UserUID, Kind: KindToken, Record: token.Name, RegisteredClaims: jwt.RegisteredClaims{
-		Subject: in.User, ID: id, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(token.Spec.ExpiresAt),
-	}})
-	if err != nil {
-		return nil, "", err
-	}
-	s.config.Logger.Info("made an API token", slog.String("token", token.Name))
-	return token, text, nil
-}
-
-// RevokeToken removes an API token, which stops working at once, and answers it as it was. store.ErrNotFound.
-func (s *Service) RevokeToken(ctx context.Context, user, name string) (*Token, error) {
-	var token *Token
-	err := s.config.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if err = mayAdminister(ctx, tx); err != nil {
-			return err
-		}
-		if token, err = Tokens.Get(tx, tokenName(user, name)); err != nil {
-			return err
-		}
-		_, err = tx.Delete(Tokens.Kind.Name, token.Name, 0)
+func (s *Service) defaultToken(ctx context.Context, c *tokenChange) error {
+	if err := requireAdmin(ctx, c.Tx); err != nil {
 		return err
-	})
-	if err != nil {
-		return nil, about(tokenText(user, name), err)
 	}
-	s.live.forgetToken(Tokens.Kind.Name, token.Name)
-	s.config.Logger.Info("revoked an API token", slog.String("token", token.Name))
-	return token, nil
-}
-
-// Token answers one API token of a user. store.ErrNotFound.
-func (s *Service) Token(ctx context.Context, user, name string) (*Token, error) {
-	var token *Token
-	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
-		token, err = Tokens.Get(r, tokenName(user, name))
-		return err
-	})
-	if err != nil {
-		return nil, about(tokenText(user, name), err)
-	}
-	return token, nil
-}
-
-// Tokens answers one page of a user's API tokens. store.ErrNotFound (the user).
-func (s *Service) Tokens(ctx context.Context, user string, q store.Query) (*Page[*Token], error) {
-	q.Prefix = user + "/"
-	page := &Page[*Token]{}
-	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
-		if _, err = r.Get(Users.Kind.Name, user); err != nil {
-			return about(userText(user), err)
-		}
-		page.Items, page.Total, err = Tokens.List(r, q)
-		page.Revision = r.Revision()
-		return err
-	})
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, err
-	}
-	if err != nil {
-		return nil, fmt.Errorf("list tokens: %w", err)
-	}
-	return page, nil
-}
-
-// countTokens fills in how many API tokens of a user work.
-func countTokens(r store.Reader, now time.Time, u *User) error {
-	tokens, _, err := Tokens.List(r, store.Query{Prefix: u.Name + "/"})
+	user, err := Users.Get(c.Tx, c.Parent)
 	if err != nil {
 		return err
 	}
+	expiresAt := cmp.Or(c.New.Spec.ExpiresAt, new(s.config.Now().Add(defaultTokenTTL)))
+	c.New.Spec.ExpiresAt = new(expiresAt.UTC().Truncate(time.Second))
+	c.New.Spec.UserUID = user.UID
+	return nil
+}
+
+func (s *Service) validateToken(c *tokenChange) (errs field.ErrorList, _ error) {
+	if ttl := c.New.Spec.ExpiresAt.Sub(s.config.Now()); ttl <= 0 || ttl > maxTokenTTL {
+		errs = append(errs, field.Invalid(field.NewPath("spec", "expiresAt"), field.OmitValueType{}, "must be in the future, and at most ten years from now"))
+	}
+	_, total, err := Tokens.List(c.Tx, store.Query{Prefix: c.Parent + "/", Limit: 1})
+	if total >= maxTokensPerUser {
+		errs = append(errs, field.Forbidden(field.NewPath("metadata", "name"), fmt.Sprintf("the user already has %d tokens; revoke some first", total)))
+	}
+	return errs, err
+}
+
+// expiry treats a record without an expiry as expired.
+func expiry(spec identityv1.APITokenSpec) time.Time { return *cmp.Or(spec.ExpiresAt, &time.Time{}) }
+
+func (s *Service) expired(spec identityv1.APITokenSpec) bool {
+	return !s.config.Now().Before(expiry(spec))
+}
+
+func (s *Service) deriveTokenStatus(t *identityv1.APIToken) {
+	t.Status.Readiness = resource.Ready(t.Metadata)
+	if s.expired(t.Spec) {
+		expired := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: "Expired"}
+		meta.SetCondition(&t.Status.Conditions, expired, expiry(t.Spec))
+	}
+}
+
+func (s *Service) countTokens(r store.Reader, u *identityv1.User) error {
+	tokens, _, err := Tokens.List(r, store.Query{Prefix: u.Metadata.Name + "/"})
 	u.Status.ActiveTokens = 0
 	for _, t := range tokens {
-		if now.Before(t.Spec.ExpiresAt) && t.Spec.UserUID == u.UID {
+		if !s.expired(t.Spec) && t.Spec.UserUID == u.Metadata.UID {
 			u.Status.ActiveTokens++
 		}
 	}
-	return nil
+	return err
+}
+
+// CreateToken creates an API token for the user req.Parent and returns it with its secret, which
+// cannot be retrieved again. A dry run returns no secret.
+func (s *Service) CreateToken(ctx context.Context, req resource.Request, in identityv1.APIToken) (*identityv1.CreatedToken, error) {
+	id, hash := newID()
+	in.Spec.IDHash = hash
+	result, err := s.Tokens().Create(ctx, s.config.Store, req, &in)
+	if err != nil {
+		return nil, err
+	}
+	created := &identityv1.CreatedToken{APIToken: result.Object}
+	if !req.DryRun {
+		created.Token, err = s.signer.sign(KindToken, result.Stored.Name, id, result.Stored.Spec)
+	}
+	return created, err
+}
+
+// RevokeToken deletes an API token, with immediate effect. It returns [store.ErrNotFound] if there
+// is none.
+func (s *Service) RevokeToken(ctx context.Context, user, name string) error {
+	_, err := s.Tokens().Delete(ctx, s.config.Store, resource.Request{Ref: resource.Ref{Parent: user, Name: name}})
+	return err
 }

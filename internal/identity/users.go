@@ -1,276 +1,198 @@
 package identity
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 
 	"golang.org/x/crypto/bcrypt"
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// UserInput is what an administrator declares of a user.
-type UserInput struct {
-	Name string
-	// UID, if given, must be that of the user to update.
-	UID string
-	// Revision that an update was made from.
-	Revision            int64
-	Labels, Annotations map[string]string
-	Role                Role
-	// Password, or PasswordHash (bcrypt). An update with neither keeps the password.
-	Password, PasswordHash string
+const (
+	// maxPasswordBytes is the length beyond which bcrypt ignores its input.
+	maxPasswordBytes = 72
+	// maxBcryptCost limits imported hashes, because each increment doubles the time of a login.
+	maxBcryptCost = 15
+)
+
+type userChange = resource.Change[identityv1.UserSpec, identityv1.UserStatus]
+
+var userInfo = &resource.Info{
+	Kind: "User", Singular: "user", Plural: "users", ShortNames: []string{"u"},
+	Description:     "A user is a person or service account with one role.",
+	Storage:         Users.Kind,
+	ReadRole:        rest.Admin,
+	WriteRole:       rest.Admin,
+	Verbs:           []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+	NoFinalizers:    true,
+	AllowEventsName: true,
+	Columns: []meta.Column{
+		{Name: "ROLE", JSONPath: "{.spec.role}"},
+		{Name: "TOKENS", JSONPath: "{.status.activeTokens}"},
+		{Name: "LAST-LOGIN", JSONPath: "{.status.lastLogin}", Format: meta.FormatTime, Default: "never"},
+	},
 }
 
-func (in UserInput) faults() []Fault {
-	var faults []Fault
-	add := func(field, message string) { faults = append(faults, Fault{field, message}) }
-	for _, m := range validation.IsDNS1123Label(in.Name) {
-		add("metadata.name", m)
+// Users defines the User kind. Changes affect existing credentials immediately.
+func (s *Service) Users() *resource.Definition[identityv1.UserSpec, identityv1.UserStatus] {
+	return &resource.Definition[identityv1.UserSpec, identityv1.UserStatus]{
+		Info:         userInfo,
+		Default:      s.defaultUser,
+		Validate:     validateUser,
+		BeforeDelete: func(ctx context.Context, c *userChange) error { return requireAdmin(ctx, c.Tx) },
+		AfterWrite:   afterUserWrite,
+		AfterCommit:  s.invalidate,
+		Redact:       func(spec *identityv1.UserSpec) { spec.PasswordHash = "" },
+		Derive:       func(u *identityv1.User) { u.Status.Readiness = resource.Ready(u.Metadata) },
+		Join:         s.countTokens,
 	}
-	faults = append(faults, metadataFaults(in.Labels, in.Annotations)...)
-	if !in.Role.Valid() {
-		add("spec.role", "must be one of view, edit, admin")
-	}
-	switch cost, err := bcrypt.Cost([]byte(in.PasswordHash)); {
-	case in.Password != "" && in.PasswordHash != "":
-		add("spec.passwordHash", "give either a password or its hash, not both")
-	case in.PasswordHash != "" && (err != nil || len(in.PasswordHash) != 60):
-		add("spec.passwordHash", "must be a bcrypt hash (60 characters, beginning with $2a$, $2b$ or $2y$)")
-	case in.PasswordHash != "" && cost > maxBcryptCost:
-		add("spec.passwordHash", fmt.Sprintf("must not have a cost above %d", maxBcryptCost))
-	case len(in.Password) > maxPassword:
-		add("spec.password", fmt.Sprintf("must not be longer than %d bytes", maxPassword))
-	}
-	return faults
 }
 
-func metadataFaults(labels, annotations map[string]string) []Fault {
-	var faults []Fault
-	for k, v := range labels {
-		for _, m := range validation.IsQualifiedName(k) {
-			faults = append(faults, Fault{"metadata.labels[" + clip(k) + "]", m})
-		}
-		for _, m := range validation.IsValidLabelValue(v) {
-			faults = append(faults, Fault{"metadata.labels[" + clip(k) + "]", m})
-		}
+// defaultUser replaces the password with its hash, or keeps the stored hash if neither is given.
+func (s *Service) defaultUser(ctx context.Context, c *userChange) error {
+	if err := requireAdmin(ctx, c.Tx); err != nil {
+		return err
 	}
-	for k := range annotations {
-		for _, m := range validation.IsQualifiedName(k) {
-			faults = append(faults, Fault{"metadata.annotations[" + clip(k) + "]", m})
-		}
+	// Check this before hashing, because a merge patch retries conflicts.
+	if uid := c.Input.Metadata.UID; c.Old != nil && uid != "" && uid != c.Old.UID {
+		return store.ErrConflict
 	}
-	return faults
-}
-
-func invalid(faults []Fault) error {
-	if len(faults) == 0 {
+	spec, password := &c.New.Spec, c.Input.Spec.Password
+	spec.Password = ""
+	if c.Old != nil {
+		spec.PasswordHash = cmp.Or(spec.PasswordHash, c.Old.Spec.PasswordHash)
+	}
+	if password == "" || len(password) > maxPasswordBytes {
 		return nil
 	}
-	return &InvalidError{Faults: faults}
+	type result struct {
+		hash []byte
+		err  error
+	}
+	r := resource.Compute(c.Tx, "password", func() result {
+		hash, err := s.hashPassword(ctx, password)
+		return result{hash, err}
+	})
+	spec.PasswordHash = string(r.hash)
+	return r.err
 }
 
-// mayAdminister checks again, inside the transaction, that the caller is still an administrator.
-func mayAdminister(ctx context.Context, r store.Reader) error {
+func (s *Service) hashPassword(ctx context.Context, password string) ([]byte, error) {
+	if err := s.hashing.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer s.hashing.Release(1)
+	return bcrypt.GenerateFromPassword([]byte(password), s.config.BcryptCost)
+}
+
+func validateUser(c *userChange) (errs field.ErrorList, _ error) {
+	in := c.Input.Spec
+	invalid := func(name, message string) {
+		errs = append(errs, field.Invalid(field.NewPath("spec", name), field.OmitValueType{}, message))
+	}
+	if !Role(in.Role).Valid() {
+		invalid("role", "must be one of view, edit, admin")
+	}
+	switch cost, err := bcrypt.Cost([]byte(in.PasswordHash)); {
+	case c.Old == nil && in.Password == "" && in.PasswordHash == "":
+		errs = append(errs, field.Required(field.NewPath("spec", "password"), ""))
+	case len(in.Password) > maxPasswordBytes:
+		invalid("password", fmt.Sprintf("must be at most %d bytes", maxPasswordBytes))
+	case in.PasswordHash == "":
+	case in.Password != "":
+		invalid("passwordHash", "cannot be combined with password")
+	case err != nil || len(in.PasswordHash) != 60:
+		invalid("passwordHash", "must be a bcrypt hash (60 characters, starting with $2a$, $2b$ or $2y$)")
+	case cost > maxBcryptCost:
+		invalid("passwordHash", fmt.Sprintf("must have a cost of at most %d", maxBcryptCost))
+	}
+	return errs, nil
+}
+
+// afterUserWrite ensures that an admin remains, and revokes credentials: all of a deleted user's,
+// and after a password change all sessions except the caller's.
+func afterUserWrite(ctx context.Context, c *userChange) error {
+	if c.Old == nil {
+		return nil
+	}
+	admins, err := c.Tx.List(store.Query{Kind: Users.Kind.Name, Index: "role", Value: string(RoleAdmin), Limit: 1})
+	switch {
+	case err != nil:
+		return err
+	case admins.Total == 0 && Role(c.Old.Spec.Role) == RoleAdmin:
+		return ErrLastAdmin
+	case c.Removed:
+		return errors.Join(deleteCredentials(c.Tx, Tokens.Kind, c.Name, ""), deleteCredentials(c.Tx, Sessions.Kind, c.Name, ""))
+	case c.New.Spec.PasswordHash == c.Old.Spec.PasswordHash:
+		return nil
+	}
+	current := ""
+	if p := FromContext(ctx); p != nil && p.Kind == KindSession {
+		current = p.TokenID
+	}
+	return deleteCredentials(c.Tx, Sessions.Kind, c.Name, current)
+}
+
+// deleteCredentials deletes a user's tokens or sessions, except the one with the stored name keep.
+func deleteCredentials(tx store.Tx, kind store.Kind, user, keep string) error {
+	list, err := tx.List(store.Query{Kind: kind.Name, Prefix: user + "/"})
+	if err != nil {
+		return err
+	}
+	var names []string
+	for _, obj := range list.Objects {
+		if obj.Name != keep {
+			names = append(names, obj.Name)
+		}
+	}
+	return deleteAll(tx, kind.Name, names)
+}
+
+// requireAdmin repeats the role check inside the transaction, so that an admin who was just demoted
+// cannot create a credential with a request that was already in flight.
+func requireAdmin(ctx context.Context, r store.Reader) error {
 	p := FromContext(ctx)
 	if p == nil {
-		return nil // the plane itself
+		return nil // an internal call
 	}
 	u, err := Users.Get(r, p.User)
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return err
 	}
-	if err != nil || u.UID != p.UID || u.Spec.Role != RoleAdmin {
+	if err != nil || u.UID != p.UID || Role(u.Spec.Role) != RoleAdmin {
 		return ErrForbidden
 	}
 	return nil
 }
 
-// CreateUser stores a new user. *InvalidError, store.ErrExists.
-func (s *Service) CreateUser(ctx context.Context, in UserInput) (*User, error) {
-	faults := in.faults()
-	if in.Password == "" && in.PasswordHash == "" {
-		faults = append(faults, Fault{"spec.password", "give the user a password"})
-	}
-	if err := invalid(faults); err != nil {
-		return nil, err
-	}
-	hash, err := s.hash(ctx, in)
-	if err != nil {
-		return nil, err
-	}
-	var user *User
-	err = s.config.Store.Update(ctx, func(tx store.Tx) error {
-		if err := mayAdminister(ctx, tx); err != nil {
-			return err
-		}
-		user = &User{
-			Metadata: store.Metadata{Name: in.Name, Labels: in.Labels, Annotations: in.Annotations},
-			Spec:     UserSpec{Role: in.Role, PasswordHash: hash},
-		}
-		return Users.Create(tx, user)
+// CreateUser creates a user. It returns [store.ErrExists] if the name is taken.
+func (s *Service) CreateUser(ctx context.Context, name string, role Role, password string) (*User, error) {
+	result, err := s.Users().Create(ctx, s.config.Store, resource.Request{}, &identityv1.User{
+		Metadata: meta.Metadata{Name: name},
+		Spec:     identityv1.UserSpec{Role: string(role), Password: password},
 	})
 	if err != nil {
-		return nil, about(userText(in.Name), err)
-	}
-	return user, nil
-}
-
-// UpdateUser replaces role, password, labels and annotations. A new role, and a new password's end of the user's
-// other sessions, take effect at once. *InvalidError, ErrLastAdmin, store.ErrConflict, store.ErrNotFound.
-func (s *Service) UpdateUser(ctx context.Context, in UserInput) (*User, error) {
-	if err := invalid(in.faults()); err != nil {
 		return nil, err
 	}
-	hash, err := s.hash(ctx, in)
-	if err != nil {
-		return nil, err
-	}
-	var user *User
-	err = s.config.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if err = mayAdminister(ctx, tx); err != nil {
-			return err
-		}
-		if user, err = Users.Get(tx, in.Name); err != nil {
-			return err
-		}
-		if user.Revision != in.Revision || in.UID != "" && in.UID != user.UID {
-			return store.ErrConflict
-		}
-		if user.Spec.Role == RoleAdmin && in.Role != RoleAdmin {
-			if err = anotherAdmin(tx, user.Name); err != nil {
-				return err
-			}
-		}
-		user.Spec.Role = in.Role
-		user.Labels, user.Annotations = in.Labels, in.Annotations
-		if hash != "" && hash != user.Spec.PasswordHash {
-			user.Spec.PasswordHash = hash
-			if err = endSessions(ctx, tx, user.Name); err != nil {
-				return err
-			}
-		}
-		if err = Users.Update(tx, user); err != nil {
-			return err
-		}
-		return countTokens(tx, s.config.Now(), user)
-	})
-	if err != nil {
-		return nil, about(userText(in.Name), err)
-	}
-	s.live.forgetUser(in.Name)
-	return user, nil
+	return result.Stored, nil
 }
 
-// endSessions ends a user's sessions, but for the one that asks for it.
-func endSessions(ctx context.Context, tx store.Tx, user string) error {
-	sessions, err := tx.List(store.Query{Kind: Sessions.Kind.Name, Prefix: user + "/"})
+// SetPassword changes a user's password and ends the user's sessions, except the caller's.
+func (s *Service) SetPassword(ctx context.Context, name, password string) error {
+	ref := resource.Ref{Name: name}
+	user, err := s.Users().Read(ctx, s.config.Store, ref)
 	if err != nil {
 		return err
 	}
-	var names []string
-	for _, o := range sessions.Objects {
-		if p := FromContext(ctx); p == nil || p.Kind != KindSession || p.TokenID != o.Name {
-			names = append(names, o.Name)
-		}
-	}
-	return deleteAll(tx, Sessions.Kind.Name, names)
-}
-
-// anotherAdmin answers ErrLastAdmin unless there is an administrator beside the named one.
-func anotherAdmin(r store.Reader, name string) error {
-	admins, err := r.List(store.Query{Kind: Users.Kind.Name, Index: "role", Value: string(RoleAdmin)})
-	if err != nil {
-		return err
-	}
-	for _, o := range admins.Objects {
-		if o.Name != name && !o.Deleting() {
-			return nil
-		}
-	}
-	return ErrLastAdmin
-}
-
-// DeleteUser removes a user with its tokens and sessions; all stop working at once. It answers the user as it was.
-// ErrLastAdmin, store.ErrNotFound.
-func (s *Service) DeleteUser(ctx context.Context, name string) (*User, error) {
-	var user *User
-	err := s.config.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if err = mayAdminister(ctx, tx); err != nil {
-			return err
-		}
-		if user, err = Users.Get(tx, name); err != nil {
-			return err
-		}
-		if user.Spec.Role == RoleAdmin {
-			if err = anotherAdmin(tx, name); err != nil {
-				return err
-			}
-		}
-		for _, kind := range []string{Tokens.Kind.Name, Sessions.Kind.Name} {
-			l, err := tx.List(store.Query{Kind: kind, Prefix: name + "/"})
-			if err != nil {
-				return err
-			}
-			for _, o := range l.Objects {
-				if _, err := tx.Delete(kind, o.Name, 0); err != nil {
-					return err
-				}
-			}
-		}
-		_, err = tx.Delete(Users.Kind.Name, name, 0)
-		return err
-	})
-	if err != nil {
-		return nil, about(userText(name), err)
-	}
-	s.live.forgetUser(name)
-	s.config.Logger.Info("deleted a user", slog.String("user", name))
-	return user, nil
-}
-
-// User answers one user. store.ErrNotFound.
-func (s *Service) User(ctx context.Context, name string) (*User, error) {
-	var user *User
-	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
-		if user, err = Users.Get(r, name); err != nil {
-			return err
-		}
-		return countTokens(r, s.config.Now(), user)
-	})
-	if err != nil {
-		return nil, about(userText(name), err)
-	}
-	return user, nil
-}
-
-// Page is one page of a list, as of a revision.
-type Page[R any] struct {
-	Items    []R
-	Total    int
-	Revision int64
-}
-
-// Users answers one page of the users that q selects.
-func (s *Service) Users(ctx context.Context, q store.Query) (*Page[*User], error) {
-	page := &Page[*User]{}
-	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
-		if page.Items, page.Total, err = Users.List(r, q); err != nil {
-			return err
-		}
-		page.Revision = r.Revision()
-		for _, u := range page.Items {
-			if err = countTokens(r, s.config.Now(), u); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	if err != nil {
-		return nil, fmt.Errorf("list users: %w", err)
-	}
-	return page, nil
+	user.Spec.Password = password
+	_, err = s.Users().Update(ctx, s.config.Store, resource.Request{Ref: ref}, &user)
+	return err
 }

@@ -7,17 +7,20 @@ import (
 
 	"golang.org/x/crypto/bcrypt"
 
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestTheFirstAdministratorIsMadeOnce(t *testing.T) {
+func TestBootstrap(t *testing.T) {
 	f := newFixture(t)
 	generated, err := f.svc.Bootstrap(f.ctx, "")
 	if err != nil || len(generated) < 20 {
 		t.Fatalf("%q, %v", generated, err)
 	}
-	if l, err := f.svc.Login(f.ctx, "admin", generated, home); err != nil || l.Role != identity.RoleAdmin {
+	if l, err := f.svc.Login(f.ctx, "admin", generated, home); err != nil || l.Role != "admin" {
 		t.Errorf("%+v, %v", l, err)
 	}
 	for _, password := range []string{"", "other"} {
@@ -33,7 +36,7 @@ func TestTheFirstAdministratorIsMadeOnce(t *testing.T) {
 	}
 }
 
-func TestTheFirstAdministratorsPasswordIsGiven(t *testing.T) {
+func TestBootstrapWithPassword(t *testing.T) {
 	f := newFixture(t)
 	if generated, err := f.svc.Bootstrap(f.ctx, "given"); generated != "" || err != nil {
 		t.Fatal(generated, err)
@@ -43,26 +46,19 @@ func TestTheFirstAdministratorsPasswordIsGiven(t *testing.T) {
 	}
 	other := newFixture(t)
 	if _, err := other.svc.Bootstrap(other.ctx, strings.Repeat("x", 73)); err == nil {
-		t.Error("a password of 73 bytes was taken")
+		t.Error("a 73-byte password was accepted")
 	}
 }
 
-func TestDemotionAndDeletionTakeEffectAtOnce(t *testing.T) {
+func TestDemotionAndDeletionImmediate(t *testing.T) {
 	f := newFixture(t)
 	f.user("root", identity.RoleAdmin)
 	ann := f.user("ann", identity.RoleAdmin)
 	session := f.login("ann")
-	_, token, err := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	f.works(session)
-	f.works(token)
-	now, err := f.svc.User(f.ctx, "ann")
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := f.svc.UpdateUser(f.ctx, identity.UserInput{Name: "ann", Role: identity.RoleView, Revision: now.Revision}); err != nil {
+	token := f.token("ann")
+	f.wantValid(session)
+	f.wantValid(token)
+	if err := f.demote("ann"); err != nil {
 		t.Fatal(err)
 	}
 	for _, text := range []string{session, token} {
@@ -70,80 +66,72 @@ func TestDemotionAndDeletionTakeEffectAtOnce(t *testing.T) {
 			t.Errorf("after the demotion: %+v, %v", p, err)
 		}
 	}
-	if _, err := f.svc.DeleteUser(f.ctx, "ann"); err != nil {
+	if err := f.deleteUser(f.ctx, "ann"); err != nil {
 		t.Fatal(err)
 	}
-	f.refused(session)
-	f.refused(token)
+	f.wantInvalid(session)
+	f.wantInvalid(token)
 	if again := f.user("ann", identity.RoleAdmin); again.UID == ann.UID {
 		t.Error("the new user has the old one's uid")
 	}
-	f.refused(session)
-	f.refused(token)
-	if _, err := f.svc.Token(f.ctx, "ann", "ci"); !errors.Is(err, store.ErrNotFound) {
+	f.wantInvalid(session)
+	f.wantInvalid(token)
+	if _, err := f.getToken("ann"); !errors.Is(err, store.ErrNotFound) {
 		t.Errorf("the new user has the old one's token: %v", err)
 	}
 }
 
-func TestANewPasswordEndsTheOtherSessions(t *testing.T) {
+func TestPasswordChangeEndsSessions(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleAdmin)
 	mine, other := f.login("ann"), f.login("ann")
-	_, token, _ := f.svc.CreateToken(f.ctx, identity.TokenInput{User: "ann"})
-	u, err := f.svc.User(f.ctx, "ann")
-	if err != nil {
+	token := f.token("ann")
+	if err := f.svc.SetPassword(f.as(mine), "ann", "new"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.svc.UpdateUser(f.as(mine), identity.UserInput{Name: "ann", Role: identity.RoleAdmin, Password: "new", Revision: u.Revision}); err != nil {
-		t.Fatal(err)
-	}
-	f.works(mine)
-	f.works(token)
-	f.refused(other)
+	f.wantValid(mine)
+	f.wantValid(token)
+	f.wantInvalid(other)
 	if _, err := f.svc.Login(f.ctx, "ann", "new", home); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestSomebodyAlwaysAdministers(t *testing.T) {
+func TestLastAdmin(t *testing.T) {
 	f := newFixture(t)
-	ann := f.user("ann", identity.RoleAdmin)
-	demote := func(u *identity.User) error {
-		_, err := f.svc.UpdateUser(f.ctx, identity.UserInput{Name: u.Name, Role: identity.RoleEdit, Revision: u.Revision})
-		return err
-	}
-	if err := demote(ann); !errors.Is(err, identity.ErrLastAdmin) {
+	f.user("ann", identity.RoleAdmin)
+	if err := f.demote("ann"); !errors.Is(err, identity.ErrLastAdmin) {
 		t.Errorf("demoted: %v", err)
 	}
-	if _, err := f.svc.DeleteUser(f.ctx, "ann"); !errors.Is(err, identity.ErrLastAdmin) {
+	if err := f.deleteUser(f.ctx, "ann"); !errors.Is(err, identity.ErrLastAdmin) {
 		t.Errorf("deleted: %v", err)
 	}
-	// Two administrators who remove each other at once: one stays.
-	bob := f.user("bob", identity.RoleAdmin)
+	// If both admins are demoted concurrently, exactly one request fails.
+	f.user("bob", identity.RoleAdmin)
 	errs := make(chan error, 2)
-	go func() { errs <- demote(ann) }()
-	go func() { errs <- demote(bob) }()
+	go func() { errs <- f.demote("ann") }()
+	go func() { errs <- f.demote("bob") }()
 	a, b := <-errs, <-errs
 	if (a == nil) == (b == nil) {
 		t.Errorf("%v, %v", a, b)
 	}
 }
 
-func TestACallerWhoLostItsRightMeanwhileChangesNothing(t *testing.T) {
+func TestRoleRecheckedInTransaction(t *testing.T) {
 	f := newFixture(t)
 	f.user("root", identity.RoleAdmin)
 	f.user("ann", identity.RoleAdmin)
 	inFlight := f.as(f.login("ann")) // authenticated, not yet in its transaction
-	if _, err := f.svc.DeleteUser(f.ctx, "ann"); err != nil {
+	if err := f.deleteUser(f.ctx, "ann"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.svc.CreateUser(inFlight, identity.UserInput{Name: "eve", Role: identity.RoleAdmin, Password: "x"}); !errors.Is(err, identity.ErrForbidden) {
+	if _, err := f.svc.CreateUser(inFlight, "eve", identity.RoleAdmin, "x"); !errors.Is(err, identity.ErrForbidden) {
 		t.Errorf("created a user: %v", err)
 	}
-	if _, _, err := f.svc.CreateToken(inFlight, identity.TokenInput{User: "root"}); !errors.Is(err, identity.ErrForbidden) {
+	if _, err := f.createToken(inFlight, "root", nil); !errors.Is(err, identity.ErrForbidden) {
 		t.Errorf("created a token: %v", err)
 	}
-	if _, err := f.svc.DeleteUser(inFlight, "root"); !errors.Is(err, identity.ErrForbidden) {
+	if err := f.deleteUser(inFlight, "root"); !errors.Is(err, identity.ErrForbidden) {
 		t.Errorf("deleted a user: %v", err)
 	}
 }
@@ -158,29 +146,38 @@ func TestInvalidUsers(t *testing.T) {
 		return string(b)
 	}
 	ok := hash(bcrypt.MinCost)
+	type input struct {
+		Name, Role, Password, PasswordHash string
+		Labels                             map[string]string
+	}
+	create := func(in input) error {
+		_, err := f.svc.Users().Create(f.ctx, f.store, resource.Request{}, &identityv1.User{
+			Metadata: meta.Metadata{Name: in.Name, Labels: in.Labels},
+			Spec:     identityv1.UserSpec{Role: in.Role, Password: in.Password, PasswordHash: in.PasswordHash},
+		})
+		return err
+	}
 	for name, c := range map[string]struct {
-		in    identity.UserInput
+		in    input
 		field string
 	}{
-		"name":      {identity.UserInput{Name: "Ann!", Role: "view", Password: "x"}, "metadata.name"},
-		"no name":   {identity.UserInput{Role: "view", Password: "x"}, "metadata.name"},
-		"path":      {identity.UserInput{Name: "a/b", Role: "view", Password: "x"}, "metadata.name"},
-		"role":      {identity.UserInput{Name: "ann", Role: "root", Password: "x"}, "spec.role"},
-		"empty":     {identity.UserInput{Name: "ann", Role: "view"}, "spec.password"},
-		"long":      {identity.UserInput{Name: "ann", Role: "view", Password: strings.Repeat("ä", 37)}, "spec.password"},
-		"both":      {identity.UserInput{Name: "ann", Role: "view", Password: "x", PasswordHash: ok}, "spec.passwordHash"},
-		"no hash":   {identity.UserInput{Name: "ann", Role: "view", PasswordHash: "secret"}, "spec.passwordHash"},
-		"long hash": {identity.UserInput{Name: "ann", Role: "view", PasswordHash: ok + "x"}, "spec.passwordHash"},
-		"slow hash": {identity.UserInput{Name: "ann", Role: "view", PasswordHash: "$2a$31$" + ok[7:]}, "spec.passwordHash"},
-		"label":     {identity.UserInput{Name: "ann", Role: "view", Password: "x", Labels: map[string]string{"a b": "c"}}, "metadata.labels[a b]"},
+		"name":      {input{Name: "Ann!", Role: "view", Password: "x"}, "metadata.name"},
+		"no name":   {input{Role: "view", Password: "x"}, "metadata.name"},
+		"path":      {input{Name: "a/b", Role: "view", Password: "x"}, "metadata.name"},
+		"role":      {input{Name: "ann", Role: "root", Password: "x"}, "spec.role"},
+		"empty":     {input{Name: "ann", Role: "view"}, "spec.password"},
+		"long":      {input{Name: "ann", Role: "view", Password: strings.Repeat("ä", 37)}, "spec.password"},
+		"both":      {input{Name: "ann", Role: "view", Password: "x", PasswordHash: ok}, "spec.passwordHash"},
+		"no hash":   {input{Name: "ann", Role: "view", PasswordHash: "secret"}, "spec.passwordHash"},
+		"long hash": {input{Name: "ann", Role: "view", PasswordHash: ok + "x"}, "spec.passwordHash"},
+		"slow hash": {input{Name: "ann", Role: "view", PasswordHash: "$2a$31$" + ok[7:]}, "spec.passwordHash"},
+		"label":     {input{Name: "ann", Role: "view", Password: "x", Labels: map[string]string{"a b": "c"}}, "metadata.labels"},
 	} {
-		var invalid *identity.InvalidError
-		_, err := f.svc.CreateUser(f.ctx, c.in)
-		if !errors.As(err, &invalid) || invalid.Faults[0].Field != c.field {
+		if err := create(c.in); invalidField(err) != c.field {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := f.svc.CreateUser(f.ctx, identity.UserInput{Name: "imported", Role: "view", PasswordHash: ok}); err != nil {
+	if err := create(input{Name: "imported", Role: "view", PasswordHash: ok}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.svc.Login(f.ctx, "imported", "x", home); err != nil {

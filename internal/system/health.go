@@ -5,63 +5,54 @@ import (
 	"log/slog"
 	"sync"
 	"time"
+
+	"freehold.dev/freehold/api/meta"
 )
 
 const (
-	// checkTimeout bounds one look at all parts.
-	checkTimeout = 5 * time.Second
-	// checkEvery is how often Run looks.
-	checkEvery = 30 * time.Second
+	checkTimeout  = 5 * time.Second
+	checkInterval = 30 * time.Second
 )
 
-// Part of a server, with a check whether it can do its work. The check tells in a few words how it does, and its error
-// why it does not.
-type Part struct {
+// Checker checks the health of one server component. Check returns a short status message, or an
+// error if the component is unhealthy.
+type Checker struct {
 	Name  string
 	Check func(context.Context) (string, error)
-	// Needed: the server cannot serve without it.
-	Needed bool
-	// Writes: the check writes to disk, and is made only when somebody asks.
+	// Required makes readiness depend on this check.
+	Required bool
+	// Writes marks a check that writes to disk. It runs only on request.
 	Writes bool
 }
 
-// Component is what became of a part.
-type Component struct {
-	Name    string    `json:"name"`
-	Status  string    `json:"status" enum:"ok,failing"`
-	Since   time.Time `json:"since" doc:"When the status was first seen."`
-	Message string    `json:"message,omitempty" doc:"How it does, or what is wrong."`
-}
-
-// Health knows the parts of a server, and since when each does as it does.
+// Health runs health checks and tracks their transitions.
 type Health struct {
 	logger *slog.Logger
 	now    func() time.Time
 
-	mu    sync.Mutex
-	parts []Part
-	seen  map[string]Component
+	mu       sync.Mutex
+	checkers []Checker
+	seen     map[string]meta.ComponentStatus
 }
 
-// NewHealth knows no parts yet.
+// NewHealth returns a Health with no checkers.
 func NewHealth(logger *slog.Logger, now func() time.Time) *Health {
-	return &Health{logger: logger, now: now, seen: map[string]Component{}}
+	return &Health{logger: logger, now: now, seen: map[string]meta.ComponentStatus{}}
 }
 
-// Add makes a part known.
-func (h *Health) Add(p Part) {
+// Add registers a checker.
+func (h *Health) Add(p Checker) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.parts = append(h.parts, p)
+	h.checkers = append(h.checkers, p)
 }
 
-// Run looks at the parts that can be looked at without a write from time to time, so that it is known since when one fails, until
-// ctx ends.
+// Run periodically runs the read-only checks to keep transition times accurate, until ctx is done.
 func (h *Health) Run(ctx context.Context) error {
-	tick := time.NewTicker(checkEvery)
+	tick := time.NewTicker(checkInterval)
 	defer tick.Stop()
 	for {
-		h.Look(ctx, func(p Part) bool { return !p.Writes })
+		h.Check(ctx, func(p Checker) bool { return !p.Writes })
 		select {
 		case <-ctx.Done():
 			return nil
@@ -70,36 +61,36 @@ func (h *Health) Run(ctx context.Context) error {
 	}
 }
 
-// Look checks the parts that are wanted, at one time.
-func (h *Health) Look(ctx context.Context, wanted func(Part) bool) []Component {
+// Check concurrently runs the checkers for which wanted returns true.
+func (h *Health) Check(ctx context.Context, wanted func(Checker) bool) []meta.ComponentStatus {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	h.mu.Lock()
-	var parts []Part
-	for _, p := range h.parts {
+	var checkers []Checker
+	for _, p := range h.checkers {
 		if wanted(p) {
-			parts = append(parts, p)
+			checkers = append(checkers, p)
 		}
 	}
 	h.mu.Unlock()
-	out := make([]Component, len(parts))
+	out := make([]meta.ComponentStatus, len(checkers))
 	var wg sync.WaitGroup
-	for i, p := range parts {
+	for i, p := range checkers {
 		wg.Go(func() {
 			message, err := p.Check(ctx)
-			out[i] = Component{Name: p.Name, Status: ok, Message: message}
+			out[i] = meta.ComponentStatus{Name: p.Name, Status: ok, Message: message}
 			if err != nil {
 				out[i].Status, out[i].Message = failing, err.Error()
 			}
 		})
 	}
 	wg.Wait()
-	h.remember(out)
+	h.recordTransitions(out)
 	return out
 }
 
-// remember completes the components with the time of their last change.
-func (h *Health) remember(found []Component) {
+// recordTransitions logs status changes and sets Since on each component.
+func (h *Health) recordTransitions(found []meta.ComponentStatus) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for i := range found {
@@ -109,9 +100,9 @@ func (h *Health) remember(found []Component) {
 			c.Since = h.now().UTC().Truncate(time.Second)
 			switch {
 			case c.Status == failing:
-				h.logger.Error("a part of the server fails", slog.String("part", c.Name), slog.String("error", c.Message))
+				h.logger.Error("component is unhealthy", slog.String("component", c.Name), slog.String("error", c.Message))
 			case known:
-				h.logger.Info("a part of the server works again", slog.String("part", c.Name))
+				h.logger.Info("component recovered", slog.String("component", c.Name))
 			}
 		}
 		h.seen[c.Name] = *c

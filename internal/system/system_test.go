@@ -14,11 +14,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// serve answers what a path says; as "" is nobody.
+// serve returns the response to a GET of path. An empty as sends no credentials.
 func serve(t *testing.T, c Config, as, path string) (int, string) {
 	t.Helper()
 	mux := http.NewServeMux()
@@ -42,39 +43,39 @@ func serve(t *testing.T, c Config, as, path string) (int, string) {
 	return w.Code, w.Body.String()
 }
 
-// health has a part that is needed and fails when broken, and one that is not needed and does.
-func health(clock *testkit.Clock, broken, spare *error) *Health {
+// health has one required and one optional checker, which return the given errors.
+func health(clock *testkit.Clock, requiredErr, optionalErr *error) *Health {
 	h := NewHealth(slog.New(slog.DiscardHandler), clock.Now)
-	h.Add(Part{Name: "store", Needed: true, Check: func(context.Context) (string, error) { return "", *broken }})
-	h.Add(Part{Name: "applies", Check: func(context.Context) (string, error) { return "2 run", *spare }})
+	h.Add(Checker{Name: "store", Required: true, Check: func(context.Context) (string, error) { return "", *requiredErr }})
+	h.Add(Checker{Name: "applies", Check: func(context.Context) (string, error) { return "2 run", *optionalErr }})
 	return h
 }
 
-func TestReadyWhenWhatIsNeededWorks(t *testing.T) {
-	var broken, spare error
-	c := Config{Health: health(testkit.NewClock(time.Now()), &broken, &spare)}
-	spare = errors.New("too many")
+func TestReadiness(t *testing.T) {
+	var requiredErr, optionalErr error
+	c := Config{Health: health(testkit.NewClock(time.Now()), &requiredErr, &optionalErr)}
+	optionalErr = errors.New("too many")
 	if code, body := serve(t, c, "", "/readyz"); code != 200 || !strings.Contains(body, `"checks":{"store":"ok"}`) {
 		t.Errorf("%d %s", code, body)
 	}
-	broken = errors.New("the disk is full")
+	requiredErr = errors.New("the disk is full")
 	if code, body := serve(t, c, "", "/readyz"); code != 503 || !strings.Contains(body, "not ready: store: the disk is full") {
 		t.Errorf("%d %s", code, body)
 	}
 	if code, _ := serve(t, c, "", "/healthz"); code != 200 {
-		t.Errorf("a server that cannot serve is alive all the same: %d", code)
+		t.Errorf("/healthz = %d while not ready, want 200", code)
 	}
 }
 
-func TestStatusTellsWhatIsWrongAndSinceWhen(t *testing.T) {
-	var broken, spare error
+func TestStatusTransitions(t *testing.T) {
+	var requiredErr, optionalErr error
 	start := time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 	clock := testkit.NewClock(start)
-	c := Config{Version: "1.2", OpenTofu: "1.12.6", Health: health(clock, &broken, &spare)}
+	c := Config{Version: "1.2", OpenTofu: "1.12.6", Health: health(clock, &requiredErr, &optionalErr)}
 	if code, _ := serve(t, c, "", "/api/v1/status"); code != 401 {
-		t.Errorf("nobody may ask: %d", code)
+		t.Errorf("anonymous request: got %d, want 401", code)
 	}
-	ask := func() (s Status) {
+	getStatus := func() (s meta.ServerStatus) {
 		t.Helper()
 		code, body := serve(t, c, "someone", "/api/v1/status")
 		if err := json.Unmarshal([]byte(body), &s); err != nil || code != 200 {
@@ -82,41 +83,41 @@ func TestStatusTellsWhatIsWrongAndSinceWhen(t *testing.T) {
 		}
 		return s
 	}
-	if s := ask(); s.Status != "ok" || s.Version.Version != "1.2" || s.Version.OpenTofu != "1.12.6" || s.StartedAt.IsZero() {
+	if s := getStatus(); s.Status != "ok" || s.Version.Version != "1.2" || s.Version.OpenTofu != "1.12.6" || s.StartedAt.IsZero() {
 		t.Errorf("%+v", s)
 	}
 	clock.Advance(time.Hour)
-	spare = errors.New("not found")
-	ask()
+	optionalErr = errors.New("not found")
+	getStatus()
 	clock.Advance(time.Hour)
-	want := []Component{
+	want := []meta.ComponentStatus{
 		{Name: "store", Status: "ok", Since: start},
 		{Name: "applies", Status: "failing", Since: start.Add(time.Hour), Message: "not found"},
 	}
-	if s := ask(); s.Status != "degraded" {
+	if s := getStatus(); s.Status != "degraded" {
 		t.Errorf("%+v", s)
 	} else if diff := cmp.Diff(want, s.Components); diff != "" {
 		t.Error(diff)
 	}
-	spare = nil
-	if s := ask(); s.Status != "ok" || !s.Components[1].Since.Equal(start.Add(2*time.Hour)) || s.Components[1].Message != "2 run" {
+	optionalErr = nil
+	if s := getStatus(); s.Status != "ok" || !s.Components[1].Since.Equal(start.Add(2*time.Hour)) || s.Components[1].Message != "2 run" {
 		t.Errorf("%+v", s)
 	}
 }
 
-func TestVersionIsForEverybody(t *testing.T) {
-	var v Version
+func TestVersionIsPublic(t *testing.T) {
+	var v meta.ServerVersion
 	code, body := serve(t, Config{Version: "1.2", OpenTofu: "1.12.6"}, "", "/version")
 	if err := json.Unmarshal([]byte(body), &v); err != nil || code != 200 || v.Version != "1.2" || v.OpenTofu != "1.12.6" {
 		t.Errorf("%d %s", code, body)
 	}
 }
 
-func TestMetricsAreForWhoIsLetIn(t *testing.T) {
+func TestMetricsRequireAuthentication(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(prometheus.NewGauge(prometheus.GaugeOpts{Name: "freehold_test"}))
 	if code, _ := serve(t, Config{Metrics: registry}, "", "/metrics"); code != 401 {
-		t.Errorf("nobody may read them: %d", code)
+		t.Errorf("anonymous request: got %d, want 401", code)
 	}
 	if code, body := serve(t, Config{Metrics: registry}, "someone", "/metrics"); code != 200 || !strings.Contains(body, "freehold_test 0") {
 		t.Errorf("%d %s", code, body)

@@ -24,33 +24,18 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// services are the gRPC services of every machine; which one is asked is in the context of a call.
-type services struct {
-	machine *machineService
-	cluster *clusterService
-	storage *storageService
-	time    *timeService
-	inspect *inspectService
-	state   *stateService
+// registerServices registers the Talos gRPC services. They are stateless: the target machine is in
+// the request context, which lets one machine proxy a call to another.
+func registerServices(server *grpc.Server) {
+	machineapi.RegisterMachineServiceServer(server, &machineService{})
+	clusterapi.RegisterClusterServiceServer(server, &clusterService{})
+	storageapi.RegisterStorageServiceServer(server, &storageService{})
+	timeapi.RegisterTimeServiceServer(server, &timeService{})
+	inspectapi.RegisterInspectServiceServer(server, &inspectService{})
+	cosiv1alpha1.RegisterStateServer(server, &stateService{})
 }
 
-func newServices() *services {
-	return &services{
-		machine: &machineService{}, cluster: &clusterService{}, storage: &storageService{}, time: &timeService{},
-		inspect: &inspectService{}, state: &stateService{},
-	}
-}
-
-func (s *services) register(server *grpc.Server) {
-	machineapi.RegisterMachineServiceServer(server, s.machine)
-	clusterapi.RegisterClusterServiceServer(server, s.cluster)
-	storageapi.RegisterStorageServiceServer(server, s.storage)
-	timeapi.RegisterTimeServiceServer(server, s.time)
-	inspectapi.RegisterInspectServiceServer(server, s.inspect)
-	cosiv1alpha1.RegisterStateServer(server, s.state)
-}
-
-// call is one request to one machine, authenticated.
+// call holds the target and the caller's roles of an authorized request.
 type call struct {
 	s     *session
 	roles role.Set
@@ -58,18 +43,17 @@ type call struct {
 
 type callKey struct{}
 
-func withCall(ctx context.Context, c call) context.Context {
-	return context.WithValue(ctx, callKey{}, c)
-}
-
-// callFrom returns the call of a handler's context; the interceptors put it there.
+// callFrom returns the call that [session.authorize] stored in ctx.
 func callFrom(ctx context.Context) call {
 	c, _ := ctx.Value(callKey{}).(call)
 	return c
 }
 
-// maintenance tells whether the machine has no config yet.
-func (c call) maintenance() bool { return c.s.cluster == nil }
+// sessionFrom returns the session of the machine that a request targets.
+func sessionFrom(ctx context.Context) *session { return callFrom(ctx).s }
+
+// inMaintenance reports whether the machine booted without a config.
+func (s *session) inMaintenance() bool { return s.cluster == nil }
 
 // openAPI serves the Talos API on the machine's address until the session ends or closeAPI is called.
 func (s *session) openAPI(tlsConfig *tls.Config) error {
@@ -78,26 +62,24 @@ func (s *session) openAPI(tlsConfig *tls.Config) error {
 	if s.apiClosed {
 		return nil
 	}
-	listener, err := s.m.talosGate.listen()
+	listener, err := s.m.talosPort.listen()
 	if err != nil {
 		return err
 	}
 	server := grpc.NewServer(
 		grpc.Creds(credentials.NewTLS(tlsConfig)),
 		grpc.MaxRecvMsgSize(constants.GRPCMaxMessageSize),
-		grpc.SharedWriteBuffer(true),
-		grpc.ReadBufferSize(4096), grpc.WriteBufferSize(4096),
-		grpc.UnaryInterceptor(s.unary),
-		grpc.StreamInterceptor(s.stream),
+		grpc.UnaryInterceptor(s.interceptUnary),
+		grpc.StreamInterceptor(s.interceptStream),
 	)
-	s.m.sim.api.register(server)
+	registerServices(server)
 	s.api = server
 	s.wg.Go(func() { _ = server.Serve(listener) })
 	return nil
 }
 
-// closeAPI ends the API as a machine that goes down in order does: streams of events and logs are sent to their end,
-// watches end, calls are answered, then connections are closed.
+// closeAPI stops the API gracefully. Event and log streams get a moment to drain before all streams
+// are canceled, and pending calls get longer before connections are closed.
 func (s *session) closeAPI() {
 	server := s.takeAPI()
 	if server == nil {
@@ -105,37 +87,24 @@ func (s *session) closeAPI() {
 	}
 	s.events.close()
 	s.logs.close()
+	defer time.AfterFunc(50*time.Millisecond, s.cancelStreams).Stop()
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		server.GracefulStop()
 	}()
-	for _, step := range []struct {
-		patience time.Duration
-		then     func()
-	}{{50 * time.Millisecond, s.endStreams}, {2 * time.Second, func() { s.cut(server) }}} {
-		t := time.NewTimer(step.patience)
-		select {
-		case <-done:
-			t.Stop()
-			return
-		case <-t.C:
-			step.then()
-		}
-	}
-	<-done
-}
-
-// cutAPI ends the API as a power cut does.
-func (s *session) cutAPI() {
-	if server := s.takeAPI(); server != nil {
-		s.cut(server)
+	select {
+	case <-done:
+	case <-time.After(2 * time.Second):
+		s.killAPI(server)
+		<-done
 	}
 }
 
-// cut closes connections below the server first: one that is still in its TLS handshake would hold the server up.
-func (s *session) cut(server *grpc.Server) {
-	s.m.talosGate.close()
+// killAPI stops the API immediately. It closes the TCP connections first, because one that is still
+// in its TLS handshake would block Stop.
+func (s *session) killAPI(server *grpc.Server) {
+	s.m.talosPort.close()
 	server.Stop()
 }
 
@@ -148,9 +117,10 @@ func (s *session) takeAPI() *grpc.Server {
 	return server
 }
 
-// callerRoles are those of the client's certificate; without a config everyone is a reader.
+// callerRoles returns the roles in the client certificate. In maintenance mode every caller is a
+// reader.
 func (s *session) callerRoles(ctx context.Context) (role.Set, error) {
-	if s.cluster == nil {
+	if s.inMaintenance() {
 		return role.MakeSet(role.Reader), nil
 	}
 	p, _ := peer.FromContext(ctx)
@@ -172,8 +142,8 @@ var (
 	admins    = role.MakeSet(role.Admin)
 )
 
-// allowed lists who may call what, as Talos does; what is not listed is for admins.
-var allowed = func() map[string]role.Set {
+// methodRoles maps gRPC methods to the roles that Talos allows. Other methods require os:admin.
+var methodRoles = func() map[string]role.Set {
 	rules := map[string]role.Set{
 		"/cluster.ClusterService/HealthCheck":                   readers,
 		"/inspect.InspectService/ControllerRuntimeDependencies": readers,
@@ -204,68 +174,74 @@ var allowed = func() map[string]role.Set {
 	return rules
 }()
 
-var errNotAuthorized = status.Error(codes.PermissionDenied, "not authorized")
+var (
+	errNotAuthorized = status.Error(codes.PermissionDenied, "not authorized")
+	errMaintenance   = status.Error(codes.Unimplemented, "API is not implemented in maintenance mode")
+)
 
-func authorize(c call, method string) error {
-	if c.maintenance() {
-		// The maintenance API decides by itself what it serves.
-		return nil
-	}
-	set, ok := allowed[method]
+// authorize checks that this machine serves method to a caller with the given roles, and returns
+// the context for the handler.
+func (s *session) authorize(ctx context.Context, method string, roles role.Set) (context.Context, error) {
+	required, ok := methodRoles[method]
 	if !ok {
-		set = admins
+		required = admins
 	}
-	if !set.IncludesAny(c.roles) {
-		return errNotAuthorized
+	if s.inMaintenance() {
+		if !servedInMaintenance(method) {
+			return nil, errMaintenance
+		}
+	} else if !required.IncludesAny(roles) {
+		return nil, errNotAuthorized
 	}
-	return nil
+	return context.WithValue(ctx, callKey{}, call{s: s, roles: roles}), nil
 }
 
-// route tells which nodes a request is for; none: the machine that was called.
-func (s *session) route(ctx context.Context, method string) (nodes []string, many bool, err error) {
-	if s.cluster == nil {
+func servedInMaintenance(method string) bool {
+	return strings.HasPrefix(method, "/cosi.") ||
+		method == machineapi.MachineService_ApplyConfiguration_FullMethodName ||
+		method == storageapi.StorageService_Disks_FullMethodName
+}
+
+// route returns the nodes that a request targets, or none for this machine. fanOut is true for the
+// "nodes" metadata key, whose responses are merged, and false for "node".
+func (s *session) route(ctx context.Context, method string) (nodes []string, fanOut bool, err error) {
+	if s.inMaintenance() {
 		return nil, false, nil
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
-	nodes, many = md["nodes"], len(md["nodes"]) > 0
-	if !many {
+	nodes, fanOut = md["nodes"], len(md["nodes"]) > 0
+	if !fanOut {
 		nodes = md["node"]
 		if len(nodes) > 1 {
 			return nil, false, status.Error(codes.InvalidArgument, "node metadata must be single-valued")
 		}
 	}
-	if len(nodes) == 0 {
+	worker := !s.machineType().IsControlPlane()
+	switch {
+	case len(nodes) == 0, worker && len(nodes) == 1 && nodes[0] == s.m.addr.String():
 		return nil, false, nil
-	}
-	if !s.machineType().IsControlPlane() {
-		// A worker's certificate is good for serving only, so it cannot call others.
-		if len(nodes) == 1 && nodes[0] == s.m.addr.String() {
-			return nil, false, nil
-		}
-		if many && strings.HasPrefix(method, "/cosi.") {
-			return nil, false, status.Error(codes.InvalidArgument, "one-2-many proxying is not supported for COSI methods")
-		}
-		return nil, false, status.Error(codes.PermissionDenied, "no request forwarding")
-	}
-	if many && strings.HasPrefix(method, "/cosi.") {
+	case fanOut && strings.HasPrefix(method, "/cosi."):
 		return nil, false, status.Error(codes.InvalidArgument, "one-2-many proxying is not supported for COSI methods")
-	}
-	if slices.Contains(nodes, "") {
+	case worker:
+		// A worker has no client certificate, so it cannot call other machines.
+		return nil, false, status.Error(codes.PermissionDenied, "no request forwarding")
+	case slices.Contains(nodes, ""):
 		return nil, false, status.Error(codes.Internal, `invalid target ""`)
 	}
-	return nodes, many, nil
+	return nodes, fanOut, nil
 }
 
-// peerSession finds the running machine that a node name means, as this machine's apid would reach it.
+// peerSession resolves an address or hostname to a running machine, or returns the error that apid
+// would get when dialing it.
 func (s *session) peerSession(node string) (*session, error) {
-	unreachable := func(why string) error {
-		return status.Errorf(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp %s:50000: %s"`, node, why)
+	unreachable := func(reason string) error {
+		return status.Errorf(codes.Unavailable, `connection error: desc = "transport: Error while dialing: dial tcp %s:50000: %s"`, node, reason)
 	}
 	for _, m := range s.m.sim.Machines() {
 		m.mu.Lock()
 		t := m.session
 		named := m.addr.String() == node || (t != nil && t.cluster == s.cluster && t.hostname == node)
-		open := t != nil && m.reach == reachOpen && !t.ended
+		open := t != nil && m.link == linkUp && !t.ended
 		up := open && t.apid && t.cluster != nil
 		maintenance := open && t.cluster == nil && t.stage == runtime.MachineStageMaintenance
 		m.mu.Unlock()

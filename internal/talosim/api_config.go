@@ -18,21 +18,21 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// machineService is Talos' machine API.
+// machineService implements the Talos machine API.
 type machineService struct {
 	machineapi.UnimplementedMachineServiceServer
 }
 
 // ApplyConfiguration implements the machine API.
 func (*machineService) ApplyConfiguration(ctx context.Context, in *machineapi.ApplyConfigurationRequest) (*machineapi.ApplyConfigurationResponse, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return c.s.applyMaintenance(ctx, in)
+	s := sessionFrom(ctx)
+	if s.inMaintenance() {
+		return s.applyMaintenance(ctx, in)
 	}
-	return c.s.apply(ctx, in)
+	return s.apply(ctx, in)
 }
 
-// apply changes the config of a machine that has one.
+// apply replaces the config of a configured machine.
 func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRequest) (*machineapi.ApplyConfigurationResponse, error) {
 	invalid := func(err error) error { return status.Error(codes.InvalidArgument, err.Error()) }
 	cfg, err := configloader.NewFromBytes(in.GetData())
@@ -42,12 +42,12 @@ func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRe
 	if cfg.RawV1Alpha1() == nil {
 		return nil, invalid(errors.New("the applied machine configuration doesn't contain v1alpha1 config, did you mean to patch the machine config instead?"))
 	}
-	mode := metal{installed: true}
+	mode := metalMode{installed: true}
 	warnings, err := cfg.Validate(mode)
 	if err != nil {
 		return nil, invalid(err)
 	}
-	more, err := cfg.RuntimeValidate(ctx, s.res, mode)
+	runtimeWarnings, err := cfg.RuntimeValidate(ctx, s.res, mode)
 	if err != nil {
 		return nil, invalid(err)
 	}
@@ -93,39 +93,40 @@ func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRe
 		s.persist(data)
 	case machineapi.ApplyConfigurationRequest_REBOOT:
 		s.persist(data)
-		if err := s.submit(command{kind: commandReboot, actor: newActor()}); err != nil {
+		if err := s.submit(command{kind: commandReboot, actor: newActorID()}); err != nil {
 			return nil, err
 		}
 	}
-	s.m.countApply()
+	s.m.update(func(r *record) { r.Applies++ })
 	return &machineapi.ApplyConfigurationResponse{Messages: []*machineapi.ApplyConfiguration{{
-		Mode: decided, Warnings: slices.Concat(warnings, more), ModeDetails: details,
+		Mode: decided, Warnings: slices.Concat(warnings, runtimeWarnings), ModeDetails: details,
 	}}}, nil
 }
 
-// decideMode turns the asked mode into the one that happens.
-func decideMode(asked machineapi.ApplyConfigurationRequest_Mode, current, next config.Provider) (machineapi.ApplyConfigurationRequest_Mode, string, error) {
+// decideMode resolves the requested apply mode and returns it with Talos' description of it.
+func decideMode(requested machineapi.ApplyConfigurationRequest_Mode, current, next config.Provider) (machineapi.ApplyConfigurationRequest_Mode, string, error) {
 	const reboot, live = "Applied configuration with a reboot", "Applied configuration without a reboot"
-	switch asked {
+	switch requested {
 	case machineapi.ApplyConfigurationRequest_TRY, machineapi.ApplyConfigurationRequest_NO_REBOOT:
-		if why := rebootReason(current, next); why != "" {
-			return asked, "", errors.New(why)
+		if reason := rebootReason(current, next); reason != "" {
+			return requested, "", errors.New(reason)
 		}
-		return asked, live, nil
+		return requested, live, nil
 	case machineapi.ApplyConfigurationRequest_STAGED:
-		return asked, "Staged configuration to be applied after the next reboot", nil
+		return requested, "Staged configuration to be applied after the next reboot", nil
 	case machineapi.ApplyConfigurationRequest_REBOOT:
-		return asked, reboot, nil
+		return requested, reboot, nil
 	case machineapi.ApplyConfigurationRequest_AUTO:
-		if why := rebootReason(current, next); why != "" {
-			return machineapi.ApplyConfigurationRequest_REBOOT, reboot + ": " + why, nil
+		if reason := rebootReason(current, next); reason != "" {
+			return machineapi.ApplyConfigurationRequest_REBOOT, reboot + ": " + reason, nil
 		}
 		return machineapi.ApplyConfigurationRequest_NO_REBOOT, live, nil
 	}
-	return asked, "", fmt.Errorf("incorrect mode '%s' specified for the apply config call", asked)
+	return requested, "", fmt.Errorf("incorrect mode '%s' specified for the apply config call", requested)
 }
 
-// Fields of .machine, and of .machine.features, that Talos changes in place; .debug and all of .cluster are too.
+// Fields of .machine and .machine.features that Talos applies without a reboot. It does the same
+// for .debug and all of .cluster.
 var (
 	liveMachineFields = []string{
 		"MachineCA", "MachineAcceptedCAs", "MachineTime", "MachineCertSANs", "MachineInstall", "MachineNetwork", "MachineSysfs",
@@ -137,8 +138,8 @@ var (
 	}
 )
 
-// rebootReason tells in which ways a config differs from the current one that cannot be changed in place; empty when
-// there are none. Documents beside v1alpha1 always can.
+// rebootReason describes the changes that require a reboot, or returns "" if there are none. Only
+// the v1alpha1 document can require one.
 func rebootReason(current, next config.Provider) string {
 	a, b := current.RawV1Alpha1(), next.RawV1Alpha1()
 	if a == nil || b == nil {
@@ -170,11 +171,11 @@ func copyFields(to, from any, names []string) {
 }
 
 func (s *session) persist(data []byte) {
-	s.m.onDisk(func(d *disk) { d.Config = data })
+	s.m.updateDisk(func(d *disk) { d.Config = data })
 	s.putConfig()
 }
 
-// activate puts a config in force.
+// activate makes cfg the active config without persisting it.
 func (s *session) activate(cfg config.Provider) {
 	s.m.mu.Lock()
 	s.cfg = cfg

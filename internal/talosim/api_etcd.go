@@ -14,36 +14,33 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// etcdCall checks that the call is to a control plane.
-func etcdCall(ctx context.Context, api string) (*session, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
-	if !c.s.machineType().IsControlPlane() {
+// controlPlaneSession is like [sessionFrom], but fails if the target is a worker.
+func controlPlaneSession(ctx context.Context, api string) (*session, error) {
+	s := sessionFrom(ctx)
+	if !s.machineType().IsControlPlane() {
 		return nil, status.Errorf(codes.Unimplemented, "%s is only available on control plane nodes", api)
 	}
-	return c.s, nil
+	return s, nil
 }
 
 // EtcdMemberList implements the machine API.
 func (*machineService) EtcdMemberList(ctx context.Context, in *machineapi.EtcdMemberListRequest) (*machineapi.EtcdMemberListResponse, error) {
-	s, err := etcdCall(ctx, "member list")
+	s, err := controlPlaneSession(ctx, "member list")
 	if err != nil {
 		return nil, err
 	}
 	views := s.cluster.views()
 	if in.GetQueryLocal() {
-		if !runs(views, s.m.etcdData()) || s.m.etcdData() == 0 {
+		if !memberUp(views, s.m.etcdMemberID()) || s.m.etcdMemberID() == 0 {
 			return nil, status.Error(codes.Unavailable, "failed to list etcd members: dial tcp 127.0.0.1:2379: connect: connection refused")
 		}
-	} else if !s.cluster.quorate(views) {
+	} else if !s.cluster.hasQuorum(views) {
 		return nil, fmt.Errorf("failed to list etcd members: %w", errNoQuorum)
 	}
 	reply := &machineapi.EtcdMembers{}
 	for _, m := range s.cluster.memberList() {
 		em := &machineapi.EtcdMember{Id: m.ID, Hostname: m.Name, PeerUrls: []string{m.PeerURL}, IsLearner: m.Learner}
-		if runs(views, m.ID) || !m.Learner {
+		if memberUp(views, m.ID) || !m.Learner {
 			em.ClientUrls = []string{m.ClientURL}
 		}
 		reply.Members = append(reply.Members, em)
@@ -54,7 +51,7 @@ func (*machineService) EtcdMemberList(ctx context.Context, in *machineapi.EtcdMe
 
 // EtcdRemoveMemberByID implements the machine API.
 func (*machineService) EtcdRemoveMemberByID(ctx context.Context, in *machineapi.EtcdRemoveMemberByIDRequest) (*machineapi.EtcdRemoveMemberByIDResponse, error) {
-	s, err := etcdCall(ctx, "etcd remove member")
+	s, err := controlPlaneSession(ctx, "etcd remove member")
 	if err != nil {
 		return nil, err
 	}
@@ -71,11 +68,11 @@ func (*machineService) EtcdRemoveMemberByID(ctx context.Context, in *machineapi.
 
 // EtcdLeaveCluster implements the machine API.
 func (*machineService) EtcdLeaveCluster(ctx context.Context, _ *machineapi.EtcdLeaveClusterRequest) (*machineapi.EtcdLeaveClusterResponse, error) {
-	s, err := etcdCall(ctx, "etcd leave")
+	s, err := controlPlaneSession(ctx, "etcd leave")
 	if err != nil {
 		return nil, err
 	}
-	if s.m.etcdData() == 0 {
+	if s.m.etcdMemberID() == 0 {
 		return nil, errors.New("failed to leave cluster: etcd is not running")
 	}
 	if err := s.leaveEtcd(); err != nil {
@@ -86,11 +83,11 @@ func (*machineService) EtcdLeaveCluster(ctx context.Context, _ *machineapi.EtcdL
 
 // EtcdForfeitLeadership implements the machine API.
 func (*machineService) EtcdForfeitLeadership(ctx context.Context, _ *machineapi.EtcdForfeitLeadershipRequest) (*machineapi.EtcdForfeitLeadershipResponse, error) {
-	s, err := etcdCall(ctx, "etcd forfeit leadership")
+	s, err := controlPlaneSession(ctx, "etcd forfeit leadership")
 	if err != nil {
 		return nil, err
 	}
-	if !s.cluster.quorate(s.cluster.views()) {
+	if !s.cluster.hasQuorum(s.cluster.views()) {
 		return nil, fmt.Errorf("failed to forfeit leadership: %w", errNoQuorum)
 	}
 	return &machineapi.EtcdForfeitLeadershipResponse{Messages: []*machineapi.EtcdForfeitLeadership{{}}}, nil
@@ -98,14 +95,14 @@ func (*machineService) EtcdForfeitLeadership(ctx context.Context, _ *machineapi.
 
 // EtcdStatus implements the machine API.
 func (*machineService) EtcdStatus(ctx context.Context, _ *emptypb.Empty) (*machineapi.EtcdStatusResponse, error) {
-	s, err := etcdCall(ctx, "etcd status")
+	s, err := controlPlaneSession(ctx, "etcd status")
 	if err != nil {
 		return nil, err
 	}
 	views := s.cluster.views()
-	id := s.m.etcdData()
+	id := s.m.etcdMemberID()
 	m, ok := s.cluster.member(id)
-	if id == 0 || !ok || !runs(views, id) {
+	if id == 0 || !ok || !memberUp(views, id) {
 		return nil, errors.New("failed to query etcd status: dial tcp 127.0.0.1:2379: connect: connection refused")
 	}
 	revision := s.cluster.kube.Revision()
@@ -121,7 +118,7 @@ func (*machineService) EtcdStatus(ctx context.Context, _ *emptypb.Empty) (*machi
 
 // EtcdAlarmList implements the machine API.
 func (*machineService) EtcdAlarmList(ctx context.Context, _ *emptypb.Empty) (*machineapi.EtcdAlarmListResponse, error) {
-	if _, err := etcdCall(ctx, "etcd alarm list"); err != nil {
+	if _, err := controlPlaneSession(ctx, "etcd alarm list"); err != nil {
 		return nil, err
 	}
 	return &machineapi.EtcdAlarmListResponse{Messages: []*machineapi.EtcdAlarm{{}}}, nil
@@ -129,7 +126,7 @@ func (*machineService) EtcdAlarmList(ctx context.Context, _ *emptypb.Empty) (*ma
 
 // EtcdAlarmDisarm implements the machine API.
 func (*machineService) EtcdAlarmDisarm(ctx context.Context, _ *emptypb.Empty) (*machineapi.EtcdAlarmDisarmResponse, error) {
-	if _, err := etcdCall(ctx, "etcd alarm disarm"); err != nil {
+	if _, err := controlPlaneSession(ctx, "etcd alarm disarm"); err != nil {
 		return nil, err
 	}
 	return &machineapi.EtcdAlarmDisarmResponse{Messages: []*machineapi.EtcdAlarmDisarm{{}}}, nil
@@ -137,19 +134,19 @@ func (*machineService) EtcdAlarmDisarm(ctx context.Context, _ *emptypb.Empty) (*
 
 // EtcdDefragment implements the machine API.
 func (*machineService) EtcdDefragment(ctx context.Context, _ *emptypb.Empty) (*machineapi.EtcdDefragmentResponse, error) {
-	if _, err := etcdCall(ctx, "etcd defragment"); err != nil {
+	if _, err := controlPlaneSession(ctx, "etcd defragment"); err != nil {
 		return nil, err
 	}
 	return &machineapi.EtcdDefragmentResponse{Messages: []*machineapi.EtcdDefragment{{}}}, nil
 }
 
-// EtcdSnapshot implements the machine API: the snapshot is the simulation's own, not a bolt database.
+// EtcdSnapshot implements the machine API. The snapshot is JSON, not a bbolt database.
 func (*machineService) EtcdSnapshot(_ *machineapi.EtcdSnapshotRequest, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := etcdCall(out.Context(), "etcd snapshot")
+	s, err := controlPlaneSession(out.Context(), "etcd snapshot")
 	if err != nil {
 		return err
 	}
-	if !s.cluster.quorate(s.cluster.views()) {
+	if !s.cluster.hasQuorum(s.cluster.views()) {
 		return fmt.Errorf("failed reading etcd snapshot: %w", errNoQuorum)
 	}
 	return sendData(out, s.cluster.kube.Snapshot())

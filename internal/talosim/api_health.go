@@ -17,7 +17,7 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// healthCheck is one thing that must hold in a healthy cluster.
+// healthCheck is one step of "talosctl health".
 type healthCheck struct {
 	name  string
 	check func(*cluster, []view) error
@@ -25,13 +25,13 @@ type healthCheck struct {
 
 var healthChecks = []healthCheck{
 	{"etcd to be healthy", func(c *cluster, views []view) error {
-		if !c.quorate(views) {
+		if !c.hasQuorum(views) {
 			return errors.New("etcd has no quorum")
 		}
 		return nil
 	}},
 	{"etcd members to be consistent across nodes", func(c *cluster, views []view) error {
-		return everyView(views, func(v view) error {
+		return checkAll(views, func(v view) error {
 			if _, ok := c.member(v.etcd); v.role.IsControlPlane() && !ok {
 				return errors.New("is not a member of etcd")
 			}
@@ -39,13 +39,13 @@ var healthChecks = []healthCheck{
 		})
 	}},
 	{"apid to be ready", func(_ *cluster, views []view) error {
-		return everyView(views, func(v view) error { return v.session.serviceHealthy("apid") })
+		return checkAll(views, func(v view) error { return v.session.serviceHealthy("apid") })
 	}},
 	{"kubelet to be healthy", func(_ *cluster, views []view) error {
-		return everyView(views, func(v view) error { return v.session.serviceHealthy("kubelet") })
+		return checkAll(views, func(v view) error { return v.session.serviceHealthy("kubelet") })
 	}},
 	{"all nodes to finish boot sequence", func(_ *cluster, views []view) error {
-		return everyView(views, func(v view) error {
+		return checkAll(views, func(v view) error {
 			if stage := v.session.currentStage(); stage != runtime.MachineStageRunning {
 				return fmt.Errorf("is %s", stage)
 			}
@@ -53,24 +53,24 @@ var healthChecks = []healthCheck{
 		})
 	}},
 	{"all k8s nodes to report ready", func(c *cluster, views []view) error {
-		return everyView(views, func(v view) error {
+		return checkAll(views, func(v view) error {
 			o, ok := c.kube.Get(kubeapi.Nodes, "", v.hostname)
 			if !ok {
 				return errors.New("has no Node")
 			}
-			if kubeapi.Condition(o, "Ready") != "True" {
-				return errors.New("its Node is not ready")
+			if !isReady(o) {
+				return errors.New("has a Node that is not ready")
 			}
 			return nil
 		})
 	}},
 }
 
-// everyView tells which machines fail a check.
-func everyView(views []view, check func(view) error) error {
+// checkAll returns an error that lists the machines that are unreachable or fail check.
+func checkAll(views []view, check func(view) error) error {
 	var failed []string
 	for _, v := range views {
-		err := errors.New("cannot be reached")
+		err := errors.New("is unreachable")
 		if v.online {
 			err = check(v)
 		}
@@ -94,12 +94,9 @@ func (s *session) serviceHealthy(id string) error {
 	return nil
 }
 
-// HealthCheck implements the cluster API: it waits for each check in turn and tells how it goes.
+// HealthCheck implements the cluster API. It waits for each check in order and streams progress.
 func (*clusterService) HealthCheck(in *clusterapi.HealthCheckRequest, out grpc.ServerStreamingServer[clusterapi.HealthCheckProgress]) error {
-	s, err := secure(out.Context())
-	if err != nil {
-		return err
-	}
+	s := sessionFrom(out.Context())
 	wait := in.GetWaitTimeout().AsDuration()
 	if wait <= 0 {
 		wait = 20 * time.Minute
@@ -117,38 +114,34 @@ func (*clusterService) HealthCheck(in *clusterapi.HealthCheckRequest, out grpc.S
 	return nil
 }
 
-// waitHealthy waits until a check holds for the wanted machines, or for all of the cluster.
-func (s *session) waitHealthy(ctx context.Context, c healthCheck, wanted []string, tell func(string) error) error {
-	said := ""
-	for msg := "..."; ; {
-		changed := s.cluster.notify.wait()
-		if msg != said {
-			if err := tell(msg); err != nil {
+// waitHealthy waits until c passes on the given nodes, or on all machines if nodes is empty.
+func (s *session) waitHealthy(ctx context.Context, c healthCheck, nodes []string, report func(string) error) error {
+	last := "..."
+	if err := report(last); err != nil {
+		return err
+	}
+	for range s.cluster.notify.changes(ctx) {
+		err := c.run(s.cluster, nodes)
+		if err == nil {
+			return report("OK")
+		}
+		if err.Error() != last {
+			last = err.Error()
+			if err := report(last); err != nil {
 				return err
 			}
-			said = msg
-		}
-		views := s.cluster.views()
-		if len(wanted) > 0 {
-			views = slices.DeleteFunc(views, func(v view) bool { return !slices.Contains(wanted, v.addr.String()) })
-			if len(views) < len(wanted) {
-				msg = fmt.Sprintf("%d of %d nodes are there", len(views), len(wanted))
-			}
-		}
-		if len(views) >= len(wanted) {
-			err := c.check(s.cluster, views)
-			if err == nil {
-				return tell("OK")
-			}
-			msg = err.Error()
-		}
-		if msg != said {
-			continue
-		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return status.Errorf(codes.DeadlineExceeded, "healthcheck error: waiting for %s: %s", c.name, msg)
 		}
 	}
+	return status.Errorf(codes.DeadlineExceeded, "healthcheck error: waiting for %s: %s", c.name, last)
+}
+
+func (h healthCheck) run(c *cluster, nodes []string) error {
+	views := c.views()
+	if len(nodes) > 0 {
+		views = slices.DeleteFunc(views, func(v view) bool { return !slices.Contains(nodes, v.addr.String()) })
+	}
+	if len(views) < len(nodes) {
+		return fmt.Errorf("found %d of %d nodes", len(views), len(nodes))
+	}
+	return h.check(c, views)
 }

@@ -17,25 +17,11 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// secure refuses calls that the maintenance API does not have.
-func secure(ctx context.Context) (*session, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
-	return c.s, nil
-}
-
 // Version implements the machine API.
 func (*machineService) Version(ctx context.Context, _ *emptypb.Empty) (*machineapi.VersionResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	info := version.NewVersion()
-	s.m.mu.Lock()
-	info.Tag = s.m.versionLocked()
-	s.m.mu.Unlock()
+	info.Tag = s.m.version()
 	info.GoVersion = constants.GoVersion
 	return &machineapi.VersionResponse{Messages: []*machineapi.Version{{
 		Version:  info,
@@ -46,23 +32,17 @@ func (*machineService) Version(ctx context.Context, _ *emptypb.Empty) (*machinea
 
 // Hostname implements the machine API.
 func (*machineService) Hostname(ctx context.Context, _ *emptypb.Empty) (*machineapi.HostnameResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	return &machineapi.HostnameResponse{Messages: []*machineapi.Hostname{{Hostname: s.nodename()}}}, nil
 }
 
 // ServiceList implements the machine API.
 func (*machineService) ServiceList(ctx context.Context, _ *emptypb.Empty) (*machineapi.ServiceListResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	return &machineapi.ServiceListResponse{Messages: []*machineapi.ServiceList{{Services: s.serviceInfos()}}}, nil
 }
 
-// restartable names the services that the API may restart.
+// restartable is the set of services that can be restarted through the API.
 var restartable = map[string]bool{"cri": true, "etcd": true, "kubelet": true, "trustd": true}
 
 func (s *session) checkService(id string) error {
@@ -77,10 +57,7 @@ func (s *session) checkService(id string) error {
 
 // ServiceRestart implements the machine API.
 func (*machineService) ServiceRestart(ctx context.Context, in *machineapi.ServiceRestartRequest) (*machineapi.ServiceRestartResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	if err := s.checkService(in.GetId()); err != nil {
 		return nil, err
 	}
@@ -99,10 +76,7 @@ func (*machineService) ServiceRestart(ctx context.Context, in *machineapi.Servic
 
 // Memory implements the machine API; values are in KiB, as in /proc/meminfo.
 func (*machineService) Memory(ctx context.Context, _ *emptypb.Empty) (*machineapi.MemoryResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	total := uint64(s.m.rec.MemoryMiB) << 10
 	return &machineapi.MemoryResponse{Messages: []*machineapi.Memory{{Meminfo: &machineapi.MemInfo{
 		Memtotal: total, Memfree: total / 2, Memavailable: total * 3 / 4, Cached: total / 8, Buffers: total / 64,
@@ -112,22 +86,16 @@ func (*machineService) Memory(ctx context.Context, _ *emptypb.Empty) (*machineap
 
 // LoadAvg implements the machine API.
 func (*machineService) LoadAvg(ctx context.Context, _ *emptypb.Empty) (*machineapi.LoadAvgResponse, error) {
-	if _, err := secure(ctx); err != nil {
-		return nil, err
-	}
 	return &machineapi.LoadAvgResponse{Messages: []*machineapi.LoadAvg{{Load1: 0.21, Load5: 0.18, Load15: 0.12}}}, nil
 }
 
 // SystemStat implements the machine API.
 func (*machineService) SystemStat(ctx context.Context, _ *emptypb.Empty) (*machineapi.SystemStatResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
-	up := time.Since(s.since).Seconds()
+	s := sessionFrom(ctx)
+	up := time.Since(s.startTime).Seconds()
 	cores := s.m.rec.Cores
 	stat := &machineapi.SystemStat{
-		BootTime: uint64(s.boot.Unix()), ProcessCreated: 4000, ProcessRunning: 1, ContextSwitches: uint64(up * 2000),
+		BootTime: uint64(s.bootTime.Unix()), ProcessCreated: 4000, ProcessRunning: 1, ContextSwitches: uint64(up * 2000),
 		CpuTotal: &machineapi.CPUStat{User: up * float64(cores) * 0.03, System: up * float64(cores) * 0.02, Idle: up * float64(cores) * 0.95},
 	}
 	for range cores {
@@ -138,14 +106,11 @@ func (*machineService) SystemStat(ctx context.Context, _ *emptypb.Empty) (*machi
 
 // CPUInfo implements the machine API.
 func (*machineService) CPUInfo(ctx context.Context, _ *emptypb.Empty) (*machineapi.CPUInfoResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	info := &machineapi.CPUsInfo{}
 	for i := range s.m.rec.Cores {
 		info.CpuInfo = append(info.CpuInfo, &machineapi.CPUInfo{
-			Processor: uint32(i), VendorId: "Simulated", ModelName: processorName, CpuMhz: 2600, CpuCores: uint32(s.m.rec.Cores), Siblings: uint32(s.m.rec.Cores),
+			Processor: uint32(i), VendorId: "Simulated", ModelName: cpuModel, CpuMhz: 2600, CpuCores: uint32(s.m.rec.Cores), Siblings: uint32(s.m.rec.Cores),
 		})
 	}
 	return &machineapi.CPUInfoResponse{Messages: []*machineapi.CPUsInfo{info}}, nil
@@ -153,10 +118,7 @@ func (*machineService) CPUInfo(ctx context.Context, _ *emptypb.Empty) (*machinea
 
 // Mounts implements the machine API.
 func (*machineService) Mounts(ctx context.Context, _ *emptypb.Empty) (*machineapi.MountsResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	size := uint64(s.m.rec.DiskGiB) << 30
 	return &machineapi.MountsResponse{Messages: []*machineapi.Mounts{{Stats: []*machineapi.MountStat{
 		{Filesystem: "/dev/sda5", Size: 100 << 20, Available: 90 << 20, MountedOn: "/system/state"},
@@ -166,10 +128,7 @@ func (*machineService) Mounts(ctx context.Context, _ *emptypb.Empty) (*machineap
 
 // Processes implements the machine API.
 func (*machineService) Processes(ctx context.Context, _ *emptypb.Empty) (*machineapi.ProcessesResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	out := &machineapi.Process{Processes: []*machineapi.ProcessInfo{
 		{Pid: 1, State: "S", Threads: 20, Command: "init", Executable: "/sbin/init", Args: "/sbin/init", ResidentMemory: 80 << 20, VirtualMemory: 2 << 30},
 	}}
@@ -184,12 +143,10 @@ func (*machineService) Processes(ctx context.Context, _ *emptypb.Empty) (*machin
 	return &machineapi.ProcessesResponse{Messages: []*machineapi.Process{out}}, nil
 }
 
-// Containers implements the machine API: those of the system namespace are the services.
+// Containers implements the machine API. The system namespace has one container per running
+// service; other namespaces are empty.
 func (*machineService) Containers(ctx context.Context, in *machineapi.ContainersRequest) (*machineapi.ContainersResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	out := &machineapi.Container{}
 	if in.GetNamespace() == constants.SystemContainerdNamespace {
 		for i, info := range s.serviceInfos() {
@@ -203,14 +160,14 @@ func (*machineService) Containers(ctx context.Context, in *machineapi.Containers
 	return &machineapi.ContainersResponse{Messages: []*machineapi.Container{out}}, nil
 }
 
-// storageService is Talos' storage API; it works in maintenance mode too.
+// storageService implements the Talos storage API.
 type storageService struct {
 	storageapi.UnimplementedStorageServiceServer
 }
 
 // Disks implements the storage API.
 func (*storageService) Disks(ctx context.Context, _ *emptypb.Empty) (*storageapi.DisksResponse, error) {
-	s := callFrom(ctx).s
+	s := sessionFrom(ctx)
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	return &storageapi.DisksResponse{Messages: []*storageapi.Disks{{Disks: []*storageapi.Disk{{
@@ -219,7 +176,7 @@ func (*storageService) Disks(ctx context.Context, _ *emptypb.Empty) (*storageapi
 	}}}}}, nil
 }
 
-// timeService is Talos' time API.
+// timeService implements the Talos time API.
 type timeService struct {
 	timeapi.UnimplementedTimeServiceServer
 }
@@ -231,39 +188,30 @@ func (t *timeService) Time(ctx context.Context, _ *emptypb.Empty) (*timeapi.Time
 
 // TimeCheck implements the time API.
 func (*timeService) TimeCheck(ctx context.Context, in *timeapi.TimeRequest) (*timeapi.TimeResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	return &timeapi.TimeResponse{Messages: []*timeapi.Time{{
 		Server: in.GetServer(), Localtime: timestamppb.New(s.m.now()), Remotetime: timestamppb.New(time.Now()),
 	}}}, nil
 }
 
-// clusterService is Talos' cluster API.
+// clusterService implements the Talos cluster API.
 type clusterService struct {
 	clusterapi.UnimplementedClusterServiceServer
 }
 
-// inspectService is Talos' inspection API.
+// inspectService implements the Talos inspect API.
 type inspectService struct {
 	inspectapi.UnimplementedInspectServiceServer
 }
 
-// ControllerRuntimeDependencies implements the inspection API: a simulated machine has no controllers.
+// ControllerRuntimeDependencies implements the inspect API. The graph is always empty.
 func (*inspectService) ControllerRuntimeDependencies(ctx context.Context, _ *emptypb.Empty) (*inspectapi.ControllerRuntimeDependenciesResponse, error) {
-	if _, err := secure(ctx); err != nil {
-		return nil, err
-	}
 	return &inspectapi.ControllerRuntimeDependenciesResponse{Messages: []*inspectapi.ControllerRuntimeDependency{{}}}, nil
 }
 
-// LogsContainers implements the machine API: it lists whose logs there are.
+// LogsContainers implements the machine API.
 func (*machineService) LogsContainers(ctx context.Context, _ *emptypb.Empty) (*machineapi.LogsContainersResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	out := &machineapi.LogsContainer{}
 	for _, info := range s.serviceInfos() {
 		out.Ids = append(out.Ids, info.Id)
@@ -273,22 +221,16 @@ func (*machineService) LogsContainers(ctx context.Context, _ *emptypb.Empty) (*m
 
 // NetworkDeviceStats implements the machine API.
 func (*machineService) NetworkDeviceStats(ctx context.Context, _ *emptypb.Empty) (*machineapi.NetworkDeviceStatsResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
-	bytes := uint64(time.Since(s.since).Seconds() * 2000)
+	s := sessionFrom(ctx)
+	bytes := uint64(time.Since(s.startTime).Seconds() * 2000)
 	device := &machineapi.NetDev{Name: linkName, RxBytes: bytes, TxBytes: bytes, RxPackets: bytes / 500, TxPackets: bytes / 500}
 	return &machineapi.NetworkDeviceStatsResponse{Messages: []*machineapi.NetworkDeviceStats{{Total: device, Devices: []*machineapi.NetDev{device}}}}, nil
 }
 
 // DiskStats implements the machine API.
 func (*machineService) DiskStats(ctx context.Context, _ *emptypb.Empty) (*machineapi.DiskStatsResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
-	done := uint64(time.Since(s.since).Seconds() * 10)
+	s := sessionFrom(ctx)
+	done := uint64(time.Since(s.startTime).Seconds() * 10)
 	disk := &machineapi.DiskStat{Name: "sda", ReadCompleted: done, WriteCompleted: done, ReadSectors: done * 8, WriteSectors: done * 8}
 	return &machineapi.DiskStatsResponse{Messages: []*machineapi.DiskStats{{Total: disk, Devices: []*machineapi.DiskStat{disk}}}}, nil
 }

@@ -10,16 +10,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-var errMaintenance = status.Error(codes.Unimplemented, "API is not implemented in maintenance mode")
-
 // Reboot implements the machine API.
 func (*machineService) Reboot(ctx context.Context, in *machineapi.RebootRequest) (*machineapi.RebootResponse, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
-	actor := newActor()
-	if err := c.s.submit(command{kind: commandReboot, actor: actor}); err != nil {
+	actor := newActorID()
+	if err := sessionFrom(ctx).submit(command{kind: commandReboot, actor: actor}); err != nil {
 		return nil, err
 	}
 	return &machineapi.RebootResponse{Messages: []*machineapi.Reboot{{ActorId: actor}}}, nil
@@ -27,12 +21,8 @@ func (*machineService) Reboot(ctx context.Context, in *machineapi.RebootRequest)
 
 // Shutdown implements the machine API.
 func (*machineService) Shutdown(ctx context.Context, in *machineapi.ShutdownRequest) (*machineapi.ShutdownResponse, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
-	actor := newActor()
-	if err := c.s.submit(command{kind: commandShutdown, actor: actor}); err != nil {
+	actor := newActorID()
+	if err := sessionFrom(ctx).submit(command{kind: commandShutdown, actor: actor}); err != nil {
 		return nil, err
 	}
 	return &machineapi.ShutdownResponse{Messages: []*machineapi.Shutdown{{ActorId: actor}}}, nil
@@ -40,14 +30,10 @@ func (*machineService) Shutdown(ctx context.Context, in *machineapi.ShutdownRequ
 
 // Reset implements the machine API.
 func (*machineService) Reset(ctx context.Context, in *machineapi.ResetRequest) (*machineapi.ResetResponse, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
 	if in.UserDisksToWipe != nil && in.Mode == machineapi.ResetRequest_SYSTEM_DISK {
 		return nil, errors.New("reset failed: invalid input, wipe mode SYSTEM_DISK doesn't support UserDisksToWipe parameter")
 	}
-	cmd := command{kind: commandReset, actor: newActor(), graceful: in.GetGraceful(), reboot: in.GetReboot()}
+	cmd := command{kind: commandReset, actor: newActorID(), graceful: in.GetGraceful(), reboot: in.GetReboot()}
 	for _, p := range in.GetSystemPartitionsToWipe() {
 		switch p.GetLabel() {
 		case constants.StatePartitionLabel:
@@ -62,19 +48,15 @@ func (*machineService) Reset(ctx context.Context, in *machineapi.ResetRequest) (
 	if len(in.GetSystemPartitionsToWipe()) == 0 && in.Mode != machineapi.ResetRequest_USER_DISKS {
 		cmd.wipeState, cmd.wipeEphemeral = true, true
 	}
-	if err := c.s.submit(cmd); err != nil {
+	if err := sessionFrom(ctx).submit(cmd); err != nil {
 		return nil, err
 	}
 	return &machineapi.ResetResponse{Messages: []*machineapi.Reset{{ActorId: cmd.actor}}}, nil
 }
 
-// Bootstrap implements the machine API: it makes this control plane the first etcd member of its cluster.
+// Bootstrap implements the machine API. It makes this machine the cluster's first etcd member.
 func (*machineService) Bootstrap(ctx context.Context, in *machineapi.BootstrapRequest) (*machineapi.BootstrapResponse, error) {
-	c := callFrom(ctx)
-	if c.maintenance() {
-		return nil, errMaintenance
-	}
-	s := c.s
+	s := sessionFrom(ctx)
 	if !s.machineType().IsControlPlane() {
 		return nil, status.Error(codes.FailedPrecondition, "bootstrap can only be performed on a control plane node")
 	}
@@ -87,18 +69,18 @@ func (*machineService) Bootstrap(ctx context.Context, in *machineapi.BootstrapRe
 	if in.GetRecoverEtcd() {
 		return nil, status.Error(codes.FailedPrecondition, "etcd recovery is not simulated")
 	}
-	if s.m.etcdData() != 0 {
+	if s.m.etcdMemberID() != 0 {
 		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
 	v, ok := s.m.view()
 	if !ok {
-		return nil, status.Error(codes.Unavailable, "the machine is going down")
+		return nil, status.Error(codes.Unavailable, "machine is shutting down")
 	}
 	id, err := s.cluster.bootstrap(v)
 	if err != nil {
 		return nil, status.Error(codes.AlreadyExists, err.Error())
 	}
-	s.m.setEtcdData(id)
+	s.m.setEtcdMemberID(id)
 	s.cluster.save()
 	s.m.changed()
 	return &machineapi.BootstrapResponse{Messages: []*machineapi.Bootstrap{{}}}, nil

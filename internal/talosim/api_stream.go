@@ -6,6 +6,7 @@ import (
 	"compress/gzip"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -19,45 +20,34 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-const chunk = 32 << 10
+const chunkSize = 32 << 10
 
 func sendData(out grpc.ServerStreamingServer[common.Data], data []byte) error {
-	for len(data) > 0 {
-		n := min(len(data), chunk)
-		if err := out.Send(&common.Data{Bytes: data[:n]}); err != nil {
+	for part := range slices.Chunk(data, chunkSize) {
+		if err := out.Send(&common.Data{Bytes: part}); err != nil {
 			return err
 		}
-		data = data[n:]
 	}
 	return nil
 }
 
-// Events implements the machine API: an empty message first, then past events as asked, then new ones.
+// Events implements the machine API. It sends an empty message, the requested backlog, and then new
+// events.
 func (*machineService) Events(in *machineapi.EventsRequest, out grpc.ServerStreamingServer[machineapi.Event]) error {
-	s, err := secure(out.Context())
-	if err != nil {
-		return err
-	}
+	s := sessionFrom(out.Context())
 	if err := out.Send(&machineapi.Event{Data: &anypb.Any{TypeUrl: "talos/runtime/google.protobuf.Empty"}, ActorId: in.GetWithActorId()}); err != nil {
 		return err
 	}
-	past, next, _ := s.events.since(0)
+	backlog, next, _ := s.events.since(0)
 	from := next
-	first := next - len(past)
+	first := next - len(backlog)
 	switch {
 	case in.GetTailId() != "":
-		found := false
-		for i, e := range past {
-			if e.id == in.GetTailId() {
-				from, found = first+i+1, true
-			}
-		}
-		if !found {
-			from = first
-		}
+		// An unknown ID replays the whole backlog.
+		from = first + 1 + slices.IndexFunc(backlog, func(e event) bool { return e.id == in.GetTailId() })
 	case in.GetTailSeconds() != 0:
 		since := time.Now().Add(-time.Duration(in.GetTailSeconds()) * time.Second)
-		for i := len(past) - 1; i >= 0 && past[i].at.After(since); i-- {
+		for i := len(backlog) - 1; i >= 0 && backlog[i].at.After(since); i-- {
 			from = first + i
 		}
 	case in.GetTailEvents() < 0:
@@ -75,10 +65,7 @@ func (*machineService) Events(in *machineapi.EventsRequest, out grpc.ServerStrea
 
 // Logs implements the machine API.
 func (*machineService) Logs(in *machineapi.LogsRequest, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := secure(out.Context())
-	if err != nil {
-		return err
-	}
+	s := sessionFrom(out.Context())
 	if in.GetNamespace() != "" && in.GetNamespace() != constants.SystemContainerdNamespace {
 		return status.Errorf(codes.NotFound, "log \"%s-%s\" was not registered", in.GetNamespace(), in.GetId())
 	}
@@ -88,73 +75,50 @@ func (*machineService) Logs(in *machineapi.LogsRequest, out grpc.ServerStreaming
 	return s.sendLog(out, in.GetId(), in.GetTailLines(), in.GetFollow())
 }
 
-// sendLog streams the last lines of a log (all for a negative number, as in Talos), and new ones when asked.
+// sendLog streams the last tail lines of a log, or all of them if tail is negative, and then new
+// lines if follow is set.
 func (s *session) sendLog(out grpc.ServerStreamingServer[common.Data], id string, tail int32, follow bool) error {
-	n := 0
-	_, end, _ := s.logs.since(id, 0)
+	log := s.logs.open(id)
+	lines, next, _ := log.since(0)
 	if tail >= 0 {
-		n = max(0, end-int(tail))
+		lines = lines[max(0, len(lines)-int(tail)):]
 	}
-	for {
-		changed := s.logs.notify.wait()
-		lines, next, closed := s.logs.since(id, n)
-		n = next
-		if len(lines) > 0 {
-			if err := sendData(out, []byte(strings.Join(lines, "\n")+"\n")); err != nil {
-				return err
-			}
-		}
-		if closed || !follow {
-			return nil
-		}
-		select {
-		case <-changed:
-		case <-out.Context().Done():
-			return out.Context().Err()
-		}
+	send := func(text string) error { return sendData(out, []byte(text)) }
+	if err := send(strings.Join(lines, "")); err != nil || !follow {
+		return err
 	}
+	return log.follow(out.Context(), next, send)
 }
 
 // Dmesg implements the machine API.
 func (*machineService) Dmesg(in *machineapi.DmesgRequest, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := secure(out.Context())
-	if err != nil {
-		return err
-	}
-	at := s.boot.UTC().Format(time.RFC3339Nano)
+	s := sessionFrom(out.Context())
+	at := s.bootTime.UTC().Format(time.RFC3339Nano)
 	boot := fmt.Sprintf("kern:  notice: [%s]: Linux version %s (simulated)\nkern:    info: [%s]: DMI: %s %s\n",
 		at, constants.DefaultKernelVersion, at, manufacturer, productName)
-	if !in.GetTail() {
-		if err := sendData(out, []byte(boot)); err != nil {
-			return err
-		}
-	}
-	tail := int32(-1)
 	if in.GetTail() {
-		tail = 0
+		return s.sendLog(out, "machined", 0, in.GetFollow())
 	}
-	return s.sendLog(out, "machined", tail, in.GetFollow())
-}
-
-// Read implements the machine API: a few files are there, the boot id above all.
-func (*machineService) Read(in *machineapi.ReadRequest, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := secure(out.Context())
-	if err != nil {
+	if err := sendData(out, []byte(boot)); err != nil {
 		return err
 	}
+	return s.sendLog(out, "machined", -1, in.GetFollow())
+}
+
+// Read implements the machine API for the few files that clients rely on, such as the boot ID.
+func (*machineService) Read(in *machineapi.ReadRequest, out grpc.ServerStreamingServer[common.Data]) error {
+	s := sessionFrom(out.Context())
 	var content string
 	switch in.GetPath() {
 	case "/proc/sys/kernel/random/boot_id":
 		content = s.bootID + "\n"
 	case "/proc/uptime":
-		up := time.Since(s.since).Seconds()
+		up := time.Since(s.startTime).Seconds()
 		content = fmt.Sprintf("%.2f %.2f\n", up, up)
 	case "/etc/hostname", "/proc/sys/kernel/hostname":
 		content = s.nodename() + "\n"
 	case "/etc/os-release":
-		s.m.mu.Lock()
-		content = fmt.Sprintf("NAME=\"Talos\"\nID=talos\nVERSION_ID=%s\nPRETTY_NAME=\"Talos (%[1]s)\"\n", s.m.versionLocked())
-		s.m.mu.Unlock()
+		content = fmt.Sprintf("NAME=\"Talos\"\nID=talos\nVERSION_ID=%s\nPRETTY_NAME=\"Talos (%[1]s)\"\n", s.m.version())
 	case "/system/state/config.yaml":
 		content = string(s.m.Config())
 	default:
@@ -163,9 +127,9 @@ func (*machineService) Read(in *machineapi.ReadRequest, out grpc.ServerStreaming
 	return sendData(out, []byte(content))
 }
 
-// Kubeconfig implements the machine API: a tar of one file, compressed.
+// Kubeconfig implements the machine API. The response is a gzipped tar archive with one file.
 func (*machineService) Kubeconfig(_ *emptypb.Empty, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := etcdCall(out.Context(), "kubeconfig")
+	s, err := controlPlaneSession(out.Context(), "kubeconfig")
 	if err != nil {
 		return err
 	}
@@ -177,24 +141,15 @@ func (*machineService) Kubeconfig(_ *emptypb.Empty, out grpc.ServerStreamingServ
 	var b bytes.Buffer
 	z := gzip.NewWriter(&b)
 	t := tar.NewWriter(z)
-	if err := errors.Join(
-		t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: "kubeconfig", Size: int64(len(data)), ModTime: s.m.now(), Mode: 0o600}),
-		write(t, data), t.Close(), z.Close(),
-	); err != nil {
+	headerErr := t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: "kubeconfig", Size: int64(len(data)), ModTime: s.m.now(), Mode: 0o600})
+	_, err = t.Write(data)
+	if err := errors.Join(headerErr, err, t.Close(), z.Close()); err != nil {
 		return err
 	}
 	return sendData(out, b.Bytes())
 }
 
-func write(t *tar.Writer, data []byte) error {
-	_, err := t.Write(data)
-	return err
-}
-
-// List implements the machine API: a simulated machine has no files to list.
+// List implements the machine API. It always fails, because there is no file system.
 func (*machineService) List(in *machineapi.ListRequest, out grpc.ServerStreamingServer[machineapi.FileInfo]) error {
-	if _, err := secure(out.Context()); err != nil {
-		return err
-	}
 	return status.Errorf(codes.Unknown, "lstat %s: no such file or directory", in.GetRoot())
 }

@@ -8,33 +8,24 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 )
 
-// run is the machine's life: one boot after the other.
+// run boots the machine whenever it is powered on, until it is removed or the Sim is closed.
 func (m *Machine) run() {
 	defer close(m.done)
-	defer m.unplug()
-	for m.ctx.Err() == nil {
-		changed := m.notify.wait()
-		if !m.off() {
+	defer m.cancel()
+	for range m.notify.changes(m.ctx) {
+		for m.ctx.Err() == nil && !m.off() {
 			m.boot()
-			continue
-		}
-		select {
-		case <-changed:
-		case <-m.ctx.Done():
 		}
 	}
 }
 
-// boot lives from power-on to power-off.
+// boot runs one session and returns when the machine reboots or powers off.
 func (m *Machine) boot() {
-	m.mu.Lock()
-	m.rec.Boots++
-	m.mu.Unlock()
-	m.saveLogged()
+	m.update(func(r *record) { r.Boots++ })
 	s := newSession(m)
 	defer s.end()
 	slow, _ := m.fault(SlowBoot)
-	// The plug may have been pulled just before there was a session to end.
+	// PowerOff may have been called before there was a session for it to cancel.
 	if !sleep(s.ctx, m.sim.timing.Boot+slow.Delay) || m.off() {
 		return
 	}
@@ -42,47 +33,41 @@ func (m *Machine) boot() {
 	if s.installStaged() {
 		return
 	}
-	m.acquire()
+	m.update((*record).applyUserData)
 	if config := m.Config(); config != nil {
 		cfg, err := configloader.NewFromBytes(config)
 		if err != nil {
-			m.log.Error("the config on the simulated machine's disk cannot be read", "error", err)
+			m.log.Error("failed to parse the stored machine config", "error", err)
 			<-s.ctx.Done()
 			return
 		}
-		s.secured(cfg)
+		s.bootConfigured(cfg)
 	} else {
-		s.maintain()
+		s.bootMaintenance()
 	}
-	if cmd, ok := s.await(); ok {
+	if cmd, ok := s.awaitCommand(); ok {
 		s.execute(cmd)
 	}
 }
 
-// acquire takes the platform's config where the disk has none.
-func (m *Machine) acquire() {
-	m.mu.Lock()
-	r := m.rec
+// applyUserData installs the user data as the config if the disk has none.
+func (r *record) applyUserData() {
 	if r.UserData != "" && (r.Disk == nil || r.Disk.Config == nil) {
 		if r.Disk == nil {
 			r.Disk = &disk{TalosVersion: r.TalosVersion}
 		}
 		r.Disk.Config, r.Disk.NodeID = []byte(r.UserData), newNodeID()
 	}
-	m.mu.Unlock()
-	m.saveLogged()
 }
 
-// await waits for the command that ends this boot.
-func (s *session) await() (command, bool) {
-	crashAt := s.since.Add(s.m.sim.timing.Boot + s.m.sim.timing.Crash)
+// awaitCommand waits for the command that ends this boot. It returns false on power loss.
+func (s *session) awaitCommand() (command, bool) {
+	crashAt := s.startTime.Add(s.m.sim.timing.Boot + s.m.sim.timing.Crash)
 	for {
 		changed := s.m.notify.wait()
 		var crash <-chan time.Time
 		if _, ok := s.m.fault(CrashLoop); ok {
-			t := time.NewTimer(time.Until(crashAt))
-			defer t.Stop()
-			crash = t.C
+			crash = time.After(time.Until(crashAt))
 		}
 		select {
 		case <-s.ctx.Done():
@@ -96,7 +81,7 @@ func (s *session) await() (command, bool) {
 	}
 }
 
-// execute runs the sequence of a command. The boot ends with it.
+// execute runs the Talos sequence for cmd, after which the session ends.
 func (s *session) execute(cmd command) {
 	switch cmd.kind {
 	case commandCrash:
@@ -104,14 +89,14 @@ func (s *session) execute(cmd command) {
 	case commandInstall:
 		s.install(cmd)
 	case commandReboot:
-		s.sequence(cmd, "reboot", runtime.MachineStageRebooting)
+		s.startSequence(cmd, "reboot", runtime.MachineStageRebooting)
 		s.stopEverything(cmd)
-		s.finish(cmd, "reboot")
+		s.finishSequence(cmd, "reboot")
 	case commandShutdown:
-		s.sequence(cmd, "shutdown", runtime.MachineStageShuttingDown)
+		s.startSequence(cmd, "shutdown", runtime.MachineStageShuttingDown)
 		s.stopEverything(cmd)
-		s.finish(cmd, "shutdown")
-		s.m.switchOff()
+		s.finishSequence(cmd, "shutdown")
+		s.m.update(func(r *record) { r.Off = true })
 	case commandUpgrade:
 		s.upgrade(cmd)
 	case commandReset:
@@ -119,9 +104,9 @@ func (s *session) execute(cmd command) {
 	}
 }
 
-// install writes an applied config, and Talos if it is not there yet, to the disk, and reboots.
+// install writes the config to disk, installing Talos first if necessary, and reboots.
 func (s *session) install(cmd command) {
-	s.sequence(cmd, "install", runtime.MachineStageInstalling)
+	s.startSequence(cmd, "install", runtime.MachineStageInstalling)
 	s.closeAPI()
 	s.m.mu.Lock()
 	installed := s.m.rec.Disk != nil
@@ -129,16 +114,15 @@ func (s *session) install(cmd command) {
 	if !installed && !sleep(s.ctx, s.m.sim.timing.Install) {
 		return
 	}
-	s.m.mu.Lock()
-	if s.m.rec.Disk == nil {
-		s.m.rec.Disk = &disk{TalosVersion: cmd.version}
-	}
-	if s.m.rec.Disk.NodeID == "" {
-		s.m.rec.Disk.NodeID = newNodeID()
-	}
-	s.m.rec.Disk.Config = cmd.config
-	s.m.mu.Unlock()
-	s.m.saveLogged()
+	s.m.update(func(r *record) {
+		if r.Disk == nil {
+			r.Disk = &disk{TalosVersion: cmd.version}
+		}
+		if r.Disk.NodeID == "" {
+			r.Disk.NodeID = newNodeID()
+		}
+		r.Disk.Config = cmd.config
+	})
 	s.setStage(runtime.MachineStageRebooting)
 }
 
@@ -149,21 +133,22 @@ func (s *session) stopEverything(cmd command) {
 	})
 }
 
-// finish tells that a sequence is done, and that the machine goes down.
-func (s *session) finish(cmd command, sequence string) {
+// finishSequence emits the sequence's STOP event and closes the API.
+func (s *session) finishSequence(cmd command, sequence string) {
 	s.emit(cmd.actor, &machineapi.SequenceEvent{Sequence: sequence, Action: machineapi.SequenceEvent_STOP})
 	s.closeAPI()
 }
 
-// reset leaves etcd if asked, wipes the disk, and reboots into maintenance mode or switches off.
+// reset wipes the disk and then reboots or powers off. A graceful reset first drains the node and
+// leaves etcd.
 func (s *session) reset(cmd command) {
-	s.sequence(cmd, "reset", runtime.MachineStageResetting)
+	s.startSequence(cmd, "reset", runtime.MachineStageResetting)
 	if cmd.graceful && s.cluster != nil {
 		s.phase(cmd, "drain", "cordonAndDrainNode", s.drain)
 		var err error
 		s.phase(cmd, "leave", "leaveEtcd", func() { err = s.leaveEtcd() })
 		if err != nil {
-			s.fail(cmd, "reset", err)
+			s.failSequence(cmd, "reset", err)
 			return
 		}
 	}
@@ -173,40 +158,28 @@ func (s *session) reset(cmd command) {
 	})
 	s.wipe(cmd)
 	if s.cluster != nil {
-		s.cluster.forget()
+		s.cluster.discardIfOrphaned()
 	}
-	s.finish(cmd, "reset")
+	s.finishSequence(cmd, "reset")
 }
 
-// wipe empties the asked parts of the disk.
+// wipe erases the partitions that cmd selects.
 func (s *session) wipe(cmd command) {
 	s.etcdMu.Lock()
 	defer s.etcdMu.Unlock()
-	s.m.mu.Lock()
-	rec := s.m.rec
-	rec.Resets++
-	switch {
-	case rec.Disk == nil:
-	case cmd.wipeState && cmd.wipeEphemeral:
-		rec.Disk = nil
-	case cmd.wipeState:
-		rec.Disk.Config, rec.Disk.NodeID = nil, ""
-	case cmd.wipeEphemeral:
-		rec.Disk.EtcdMember = 0
-	}
-	rec.Off = !cmd.reboot
-	s.m.mu.Unlock()
-	s.m.saveLogged()
-}
-
-// onDisk changes what is installed, if anything is.
-func (m *Machine) onDisk(change func(*disk)) {
-	m.mu.Lock()
-	if m.rec.Disk != nil {
-		change(m.rec.Disk)
-	}
-	m.mu.Unlock()
-	m.saveLogged()
+	s.m.update(func(rec *record) {
+		rec.Resets++
+		switch {
+		case rec.Disk == nil:
+		case cmd.wipeState && cmd.wipeEphemeral:
+			rec.Disk = nil
+		case cmd.wipeState:
+			rec.Disk.Config, rec.Disk.NodeID = nil, ""
+		case cmd.wipeEphemeral:
+			rec.Disk.EtcdMember = 0
+		}
+		rec.Off = !cmd.reboot
+	})
 }
 
 func (m *Machine) off() bool {
@@ -215,20 +188,13 @@ func (m *Machine) off() bool {
 	return m.rec.Off
 }
 
-func (m *Machine) switchOff() {
-	m.mu.Lock()
-	m.rec.Off = true
-	m.mu.Unlock()
-	m.saveLogged()
-}
-
-func (s *session) sequence(cmd command, name string, stage runtime.MachineStage) {
+func (s *session) startSequence(cmd command, name string, stage runtime.MachineStage) {
 	s.logf("machined", "%s sequence: started", name)
 	s.emit(cmd.actor, &machineapi.SequenceEvent{Sequence: name, Action: machineapi.SequenceEvent_START})
 	s.setStageBy(cmd.actor, stage)
 }
 
-// phase runs one phase of a sequence, which has one task.
+// phase runs do as a phase with a single task, and emits the surrounding events.
 func (s *session) phase(cmd command, name, task string, do func()) {
 	s.emit(cmd.actor, &machineapi.PhaseEvent{Phase: name, Action: machineapi.PhaseEvent_START})
 	s.emit(cmd.actor, &machineapi.TaskEvent{Task: task, Action: machineapi.TaskEvent_START})

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"slices"
 	"sync"
 	"time"
 
@@ -13,20 +14,20 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// clusterRecord is what a cluster's etcd holds: its membership, and the objects of Kubernetes.
+// clusterRecord is the persisted state of a cluster: its etcd members and Kubernetes objects.
 type clusterRecord struct {
 	ID      string          `json:"id"`
 	Members []member        `json:"members,omitempty"`
 	Objects json.RawMessage `json:"objects,omitempty"`
 }
 
-// cluster is what machines with the same OS certificate authority share. It stands for the data that their etcd
-// members replicate, so it lives as long as one of the members' disks does.
+// cluster is the state shared by machines with the same OS CA. It represents the data that etcd
+// replicates, which survives as long as any member's disk does.
 type cluster struct {
 	sim  *Sim
 	id   string
 	kube *kubeapi.Store
-	// notify wakes whoever waits for anything in the cluster: membership, a machine's state, a node.
+	// notify signals any change to the membership, a machine or a Kubernetes object.
 	notify notifier
 
 	mu      sync.Mutex
@@ -35,7 +36,7 @@ type cluster struct {
 	saveMu  sync.Mutex
 }
 
-// clusterID names the cluster of a config by its OS certificate authority, which control planes and workers share.
+// clusterID returns a fingerprint of the OS CA, which control planes and workers share.
 func clusterID(ca *x509.PEMEncodedCertificateAndKey) string {
 	sum := sha256.Sum256(ca.Crt)
 	return hex.EncodeToString(sum[:12])
@@ -43,33 +44,29 @@ func clusterID(ca *x509.PEMEncodedCertificateAndKey) string {
 
 func newCluster(s *Sim, r *clusterRecord) *cluster {
 	c := &cluster{sim: s, id: r.ID, members: r.Members, pending: map[string]time.Time{}}
-	c.kube = kubeapi.NewStore(r.Objects, func() {
-		c.notify.broadcast()
-	})
+	c.kube = kubeapi.NewStore(r.Objects, c.notify.broadcast)
 	s.wg.Go(func() { c.run(s.ctx) })
 	return c
 }
 
-// save writes what the members' disks hold; c.mu must not be held.
+// save persists the cluster, or deletes its file if it has no members. c.mu must not be held.
 func (c *cluster) save() {
 	c.saveMu.Lock()
 	defer c.saveMu.Unlock()
-	c.mu.Lock()
-	r := &clusterRecord{ID: c.id, Members: append([]member(nil), c.members...)}
-	c.mu.Unlock()
+	r := &clusterRecord{ID: c.id, Members: c.memberList()}
 	var err error
 	if len(r.Members) == 0 {
-		err = c.sim.disks.removeCluster(c.id)
+		err = c.sim.dir.remove(clustersDir, c.id)
 	} else {
 		r.Objects = c.kube.Snapshot()
-		err = c.sim.disks.saveCluster(r)
+		err = c.sim.dir.save(clustersDir, c.id, r)
 	}
 	if err != nil {
-		c.sim.log.Error("cannot save the simulated cluster", "cluster", c.id, "error", err)
+		c.sim.log.Error("failed to save simulated cluster", "cluster", c.id, "error", err)
 	}
 }
 
-// views lists what the cluster's machines show of themselves.
+// views returns a snapshot of each booted machine in the cluster.
 func (c *cluster) views() []view {
 	var list []view
 	for _, m := range c.sim.Machines() {
@@ -80,7 +77,7 @@ func (c *cluster) views() []view {
 	return list
 }
 
-// run is the cluster's node lifecycle: it makes Nodes of machines whose kubelet runs, and keeps their conditions.
+// run reconciles Nodes and persists changes until ctx is canceled.
 func (c *cluster) run(ctx context.Context) {
 	defer c.save()
 	var saved uint64
@@ -91,38 +88,18 @@ func (c *cluster) run(ctx context.Context) {
 			saved = rev
 			c.save()
 		}
-		if !waitUntil(ctx, changed, next) || !sleep(ctx, c.sim.timing.settle()) {
+		select {
+		case <-changed:
+		case <-timerAt(next):
+		case <-ctx.Done():
+		}
+		if !sleep(ctx, c.sim.timing.debounce()) {
 			return
 		}
 	}
 }
 
-// waitUntil waits for a change or a time (zero: none), and tells whether the context lives.
-func waitUntil(ctx context.Context, changed <-chan struct{}, at time.Time) bool {
-	var due <-chan time.Time
-	if !at.IsZero() {
-		t := time.NewTimer(time.Until(at))
-		defer t.Stop()
-		due = t.C
-	}
-	select {
-	case <-ctx.Done():
-		return false
-	case <-changed:
-	case <-due:
-	}
-	return true
-}
-
-// serving tells whether the Kubernetes API can read and write: etcd has quorum and an API server runs.
+// serving reports whether etcd has quorum and an API server is reachable.
 func (c *cluster) serving(views []view) bool {
-	if !c.quorate(views) {
-		return false
-	}
-	for _, v := range views {
-		if v.online && v.apiserver {
-			return true
-		}
-	}
-	return false
+	return c.hasQuorum(views) && slices.ContainsFunc(views, func(v view) bool { return v.online && v.apiserverImage != "" })
 }

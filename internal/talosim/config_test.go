@@ -2,6 +2,7 @@ package talosim_test
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -26,8 +27,8 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// edit changes the v1alpha1 document of a config.
-func edit(t *testing.T, data []byte, f func(*v1alpha1.Config)) []byte {
+// patchConfig applies f to the v1alpha1 document of a config.
+func patchConfig(t *testing.T, data []byte, f func(*v1alpha1.Config)) []byte {
 	t.Helper()
 	cfg, err := configloader.NewFromBytes(data)
 	if err != nil {
@@ -49,38 +50,38 @@ func edit(t *testing.T, data []byte, f func(*v1alpha1.Config)) []byte {
 
 func activeConfig(t *testing.T, c *client.Client) config.Provider {
 	t.Helper()
-	r, err := safe.StateGetByID[*configres.MachineConfig](short(t), c.COSI, configres.ActiveID)
+	r, err := safe.StateGetByID[*configres.MachineConfig](timeoutCtx(t), c.COSI, configres.ActiveID)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return r.Provider()
 }
 
-func single(t *testing.T) (*talosim.Machine, *tenant, *client.Client, []byte) {
+func singleNodeCluster(t *testing.T) (*talosim.Machine, *tenant, *client.Client, []byte) {
 	t.Helper()
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 1)
-	te := form(t, machines, 1)
+	te := createCluster(t, machines, 1)
 	return machines[0], te, te.dial(t, machines[0].Address()), machines[0].Config()
 }
 
 func apply(t *testing.T, c *client.Client, data []byte, mode machineapi.ApplyConfigurationRequest_Mode) (*machineapi.ApplyConfiguration, error) {
 	t.Helper()
-	r, err := c.ApplyConfiguration(short(t), &machineapi.ApplyConfigurationRequest{Data: data, Mode: mode, TryModeTimeout: durationpb.New(50 * time.Millisecond)})
+	r, err := c.ApplyConfiguration(timeoutCtx(t), &machineapi.ApplyConfigurationRequest{Data: data, Mode: mode, TryModeTimeout: durationpb.New(50 * time.Millisecond)})
 	if err != nil {
 		return nil, err
 	}
 	return r.Messages[0], nil
 }
 
-func TestConfigIsReadByAdminsOnlyAndIsWhatWasApplied(t *testing.T) {
-	m, te, c, data := single(t)
+func TestConfigAccessByRole(t *testing.T) {
+	m, te, c, data := singleNodeCluster(t)
 	got, err := activeConfig(t, c).Bytes()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(got, data) {
-		t.Error("the config that is read differs from the one that was applied")
+		t.Error("active config differs from the applied config")
 	}
 	reader, err := te.input.Options.SecretsBundle.GenerateTalosAPIClientCertificateWithTTL(role.MakeSet(role.Reader), time.Hour)
 	if err != nil {
@@ -91,48 +92,48 @@ func TestConfigIsReadByAdminsOnlyAndIsWhatWasApplied(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer rc.Close()
-	if _, err := safe.StateGetByID[*configres.MachineConfig](short(t), rc.COSI, configres.ActiveID); client.StatusCode(err) != codes.PermissionDenied {
-		t.Errorf("config for a reader: %v, want PermissionDenied", err)
+	if _, err := safe.StateGetByID[*configres.MachineConfig](timeoutCtx(t), rc.COSI, configres.ActiveID); client.StatusCode(err) != codes.PermissionDenied {
+		t.Errorf("get config as reader: %v, want PermissionDenied", err)
 	}
-	if _, err := rc.Version(short(t)); err != nil {
-		t.Errorf("version for a reader: %v", err)
+	if _, err := rc.Version(timeoutCtx(t)); err != nil {
+		t.Errorf("get version as reader: %v", err)
 	}
-	if _, err := rc.MachineClient.Reboot(short(t), &machineapi.RebootRequest{}); client.StatusCode(err) != codes.PermissionDenied {
-		t.Errorf("reboot by a reader: %v, want PermissionDenied", err)
+	if _, err := rc.MachineClient.Reboot(timeoutCtx(t), &machineapi.RebootRequest{}); client.StatusCode(err) != codes.PermissionDenied {
+		t.Errorf("reboot as reader: %v, want PermissionDenied", err)
 	}
 }
 
-func TestChangeInPlaceKeepsTheBoot(t *testing.T) {
-	m, _, c, data := single(t)
+func TestApplyWithoutReboot(t *testing.T) {
+	m, _, c, data := singleNodeCluster(t)
 	boot := m.State().BootID
-	next := edit(t, data, func(c *v1alpha1.Config) {
+	next := patchConfig(t, data, func(c *v1alpha1.Config) {
 		c.MachineConfig.MachineNodeLabels = map[string]string{"zone": "a"}
 		c.ClusterConfig.APIServerConfig.CertSANs = append(c.ClusterConfig.APIServerConfig.CertSANs, "api.example.org")
 	})
 	r, err := apply(t, c, next, machineapi.ApplyConfigurationRequest_AUTO)
 	if err != nil || r.Mode != machineapi.ApplyConfigurationRequest_NO_REBOOT {
-		t.Fatalf("apply: %v, %v; want it without a reboot", r, err)
+		t.Fatalf("apply: %v, %v; want mode NO_REBOOT", r, err)
 	}
-	kc, err := c.Kubeconfig(short(t))
+	kc, err := c.Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 	wait.NoError(t, "the node's new label", func() error {
-		nodes, err := clientset(t, kc).CoreV1().Nodes().List(short(t), metav1.ListOptions{LabelSelector: "zone=a"})
+		nodes, err := clientset(t, kc).CoreV1().Nodes().List(timeoutCtx(t), metav1.ListOptions{LabelSelector: "zone=a"})
 		if err == nil && len(nodes.Items) != 1 {
 			err = fmt.Errorf("%d nodes", len(nodes.Items))
 		}
 		return err
 	})
 	if m.State().BootID != boot || !bytes.Equal(m.Config(), next) {
-		t.Error("the change in place rebooted the machine or was not kept")
+		t.Error("live change rebooted the machine or was not persisted")
 	}
 }
 
-func TestChangeThatNeedsARebootRebootsOnlyWhenAllowed(t *testing.T) {
-	m, _, c, data := single(t)
+func TestApplyRequiringReboot(t *testing.T) {
+	m, _, c, data := singleNodeCluster(t)
 	boot := m.State().BootID
-	next := edit(t, data, func(c *v1alpha1.Config) {
+	next := patchConfig(t, data, func(c *v1alpha1.Config) {
 		c.MachineConfig.MachineUdev = &v1alpha1.UdevConfig{UdevRules: []string{`SUBSYSTEM=="drm", GROUP="44"`}}
 	})
 	if _, err := apply(t, c, next, machineapi.ApplyConfigurationRequest_NO_REBOOT); client.StatusCode(err) != codes.InvalidArgument {
@@ -145,7 +146,7 @@ func TestChangeThatNeedsARebootRebootsOnlyWhenAllowed(t *testing.T) {
 		t.Error("a staged config rebooted the machine")
 	}
 	if len(activeConfig(t, c).RawV1Alpha1().MachineConfig.Udev().Rules()) != 0 {
-		t.Error("a staged config is in force before a reboot")
+		t.Error("staged config is active before the reboot")
 	}
 	r, err := apply(t, c, next, machineapi.ApplyConfigurationRequest_AUTO)
 	if err != nil || r.Mode != machineapi.ApplyConfigurationRequest_REBOOT || !strings.Contains(r.ModeDetails, "udev") {
@@ -153,24 +154,24 @@ func TestChangeThatNeedsARebootRebootsOnlyWhenAllowed(t *testing.T) {
 	}
 	wait.NoError(t, "a new boot", func() error {
 		if m.State().BootID == boot {
-			return fmt.Errorf("still the old boot")
+			return errors.New("boot ID unchanged")
 		}
 		return nil
 	})
 	waitStage(t, c, runtime.MachineStageRunning, true)
 	if len(activeConfig(t, c).RawV1Alpha1().MachineConfig.Udev().Rules()) != 1 {
-		t.Error("the config is not in force after the reboot")
+		t.Error("config is not active after the reboot")
 	}
 }
 
-func TestTriedConfigIsRolledBack(t *testing.T) {
-	m, _, c, data := single(t)
+func TestApplyTryModeRollsBack(t *testing.T) {
+	m, _, c, data := singleNodeCluster(t)
 	changes := make(chan safe.WrappedStateEvent[*configres.MachineConfig])
 	active := resource.NewMetadata(configres.NamespaceName, configres.MachineConfigType, configres.ActiveID, resource.VersionUndefined)
 	if err := safe.StateWatch(t.Context(), c.COSI, active, changes); err != nil {
 		t.Fatal(err)
 	}
-	inForce := func(zone string) {
+	waitActive := func(zone string) {
 		t.Helper()
 		wait.Until(t, "active config in zone "+zone, func() (string, bool) {
 			e := wait.Receive(t, "a config change", changes)
@@ -182,47 +183,47 @@ func TestTriedConfigIsRolledBack(t *testing.T) {
 			return got, got == zone
 		})
 	}
-	inForce("")
-	next := edit(t, data, func(c *v1alpha1.Config) { c.MachineConfig.MachineNodeLabels = map[string]string{"zone": "b"} })
+	waitActive("")
+	next := patchConfig(t, data, func(c *v1alpha1.Config) { c.MachineConfig.MachineNodeLabels = map[string]string{"zone": "b"} })
 	if _, err := apply(t, c, next, machineapi.ApplyConfigurationRequest_TRY); err != nil {
 		t.Fatal(err)
 	}
-	inForce("b")
-	inForce("")
+	waitActive("b")
+	waitActive("")
 	if !bytes.Equal(m.Config(), data) {
-		t.Error("a tried config was kept")
+		t.Error("config applied in try mode was persisted")
 	}
 }
 
-func TestRefusedConfigTellsWhy(t *testing.T) {
+func TestRefuseConfigFault(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
 	data := newTenant(t, "a", m.Address()).config(t, machine.TypeControlPlane)
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
 	if err := m.Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "the disk is too small"}); err != nil {
 		t.Fatal(err)
 	}
-	_, err := c.ApplyConfiguration(short(t), applyRequest(data))
+	_, err := c.ApplyConfiguration(timeoutCtx(t), applyRequest(data))
 	if client.StatusCode(err) != codes.InvalidArgument || !strings.Contains(err.Error(), "the disk is too small") {
 		t.Errorf("refused config: %v", err)
 	}
 	if err := m.Clear(talosim.RefuseConfig); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.ApplyConfiguration(short(t), applyRequest(data)); err != nil {
+	if _, err := c.ApplyConfiguration(timeoutCtx(t), applyRequest(data)); err != nil {
 		t.Errorf("after the fault is cleared: %v", err)
 	}
 }
 
-func TestConfigWithUnsupportedKubernetesIsRefused(t *testing.T) {
+func TestApplyRejectsUnsupportedKubernetes(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
 	data := newTenant(t, "a", m.Address()).config(t, machine.TypeControlPlane)
 	data = bytes.ReplaceAll(data, []byte(":v1.35.0"), []byte(":v1.99.0"))
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
-	if _, err := c.ApplyConfiguration(short(t), applyRequest(data)); client.StatusCode(err) != codes.InvalidArgument {
+	if _, err := c.ApplyConfiguration(timeoutCtx(t), applyRequest(data)); client.StatusCode(err) != codes.InvalidArgument {
 		t.Errorf("Kubernetes 1.99: %v, want InvalidArgument", err)
 	}
 }

@@ -7,68 +7,56 @@ import (
 	"net/netip"
 )
 
-// Control is the HTTP API that tests and people use to look at the machines and to break them:
+// Control returns an HTTP API for inspecting machines and injecting faults:
 //
-//	GET    /machines                                  {"machines": [State…]}
-//	POST   /machines                                  a MachineSpec, or {"count": N} for N at free addresses
-//	GET    /machines/{address}                        State
-//	DELETE /machines/{address}                        the machine and its disk are gone
-//	POST   /machines/{address}/faults                 a Fault
-//	DELETE /machines/{address}/faults[/{kind}]        clears one, or all
-//	POST   /machines/{address}/power/{on|off|cycle}   the button and the plug
+//	GET    /machines                                  list: {"machines": [State...]}
+//	POST   /machines                                  add a MachineSpec, or {"count": N} machines
+//	GET    /machines/{address}                        get the State
+//	DELETE /machines/{address}                        delete the machine and its disk
+//	POST   /machines/{address}/faults                 inject a Fault
+//	DELETE /machines/{address}/faults[/{kind}]        clear all faults, or one
+//	POST   /machines/{address}/power/{on|off|cycle}   control power
 //
-// Errors are {"error": "…"}. It knows no users: serve it on loopback only.
+// Errors are {"error": "..."}. The API is unauthenticated, so serve it on loopback only.
 func (s *Sim) Control() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /machines", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, http.StatusOK, machineList{s.states(s.Machines())})
+		writeJSON(w, http.StatusOK, machineList{s.states(s.Machines())})
 	})
-	mux.HandleFunc("POST /machines", s.controlAdd)
-	machine := func(pattern string, f func(w http.ResponseWriter, r *http.Request, m *Machine) error) {
+	mux.HandleFunc("POST /machines", s.handleAdd)
+	// handle registers an action on one machine. The response is its state, if it still exists.
+	handle := func(pattern string, action func(*http.Request, *Machine) error) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			addr, err := netip.ParseAddr(r.PathValue("address"))
 			m := s.Machine(addr)
 			if err != nil || m == nil {
-				answer(w, http.StatusNotFound, controlError{"there is no machine at " + r.PathValue("address")})
+				writeJSON(w, http.StatusNotFound, controlError{"no machine at " + r.PathValue("address")})
 				return
 			}
-			if err := f(w, r, m); err != nil {
-				answer(w, http.StatusBadRequest, controlError{err.Error()})
+			switch err := action(r, m); {
+			case err != nil:
+				writeJSON(w, http.StatusBadRequest, controlError{err.Error()})
+			case s.Machine(addr) != m:
+				w.WriteHeader(http.StatusNoContent)
+			default:
+				writeJSON(w, http.StatusOK, m.State())
 			}
 		})
 	}
-	state := func(w http.ResponseWriter, m *Machine) error {
-		answer(w, http.StatusOK, m.State())
-		return nil
-	}
-	machine("GET /machines/{address}", func(w http.ResponseWriter, _ *http.Request, m *Machine) error { return state(w, m) })
-	machine("DELETE /machines/{address}", func(w http.ResponseWriter, _ *http.Request, m *Machine) error {
-		if err := s.Remove(m.addr); err != nil {
-			return err
-		}
-		w.WriteHeader(http.StatusNoContent)
-		return nil
-	})
-	machine("POST /machines/{address}/faults", func(w http.ResponseWriter, r *http.Request, m *Machine) error {
+	handle("GET /machines/{address}", func(*http.Request, *Machine) error { return nil })
+	handle("DELETE /machines/{address}", func(_ *http.Request, m *Machine) error { return s.Remove(m.addr) })
+	handle("POST /machines/{address}/faults", func(r *http.Request, m *Machine) error {
 		var f Fault
 		if err := decodeStrict(r, &f); err != nil {
 			return err
 		}
-		if err := m.Inject(f); err != nil {
-			return err
-		}
-		return state(w, m)
+		return m.Inject(f)
 	})
-	unbreak := func(w http.ResponseWriter, r *http.Request, m *Machine) error {
-		if err := m.Clear(FaultKind(r.PathValue("kind"))); err != nil {
-			return err
-		}
-		return state(w, m)
-	}
-	machine("DELETE /machines/{address}/faults", unbreak)
-	machine("DELETE /machines/{address}/faults/{kind}", unbreak)
-	machine("POST /machines/{address}/power/{button}", func(w http.ResponseWriter, r *http.Request, m *Machine) error {
-		switch r.PathValue("button") {
+	clearFaults := func(r *http.Request, m *Machine) error { return m.Clear(FaultKind(r.PathValue("kind"))) }
+	handle("DELETE /machines/{address}/faults", clearFaults)
+	handle("DELETE /machines/{address}/faults/{kind}", clearFaults)
+	handle("POST /machines/{address}/power/{action}", func(r *http.Request, m *Machine) error {
+		switch r.PathValue("action") {
 		case "on":
 			m.PowerOn()
 		case "off":
@@ -76,9 +64,9 @@ func (s *Sim) Control() http.Handler {
 		case "cycle":
 			m.PowerCycle()
 		default:
-			return errors.New("the buttons are on, off and cycle")
+			return errors.New("power action must be on, off or cycle")
 		}
-		return state(w, m)
+		return nil
 	})
 	return mux
 }
@@ -99,42 +87,45 @@ func (s *Sim) states(machines []*Machine) []State {
 	return list
 }
 
-// controlAdd makes one machine as specified, or several at free addresses.
-func (s *Sim) controlAdd(w http.ResponseWriter, r *http.Request) {
+func (s *Sim) handleAdd(w http.ResponseWriter, r *http.Request) {
 	var in struct {
 		MachineSpec
 		Count int `json:"count"`
 	}
-	err := decodeStrict(r, &in)
-	specs := []MachineSpec{in.MachineSpec}
-	if err == nil && (in.Count > 0 || !in.Address.IsValid()) {
-		specs = nil
-		var addrs []netip.Addr
-		addrs, err = FreeAddresses(max(in.Count, 1))
-		for _, a := range addrs {
-			spec := in.MachineSpec
-			spec.Address, spec.UUID = a, ""
-			specs = append(specs, spec)
-		}
-	}
 	var added []*Machine
-	for _, spec := range specs {
-		if err != nil {
-			break
-		}
-		var m *Machine
-		if m, err = s.Add(spec); err == nil {
-			added = append(added, m)
-		}
+	err := decodeStrict(r, &in)
+	if err == nil {
+		added, err = s.addMany(in.MachineSpec, in.Count)
 	}
 	switch {
 	case errors.Is(err, ErrExists):
-		answer(w, http.StatusConflict, controlError{err.Error()})
+		writeJSON(w, http.StatusConflict, controlError{err.Error()})
 	case err != nil:
-		answer(w, http.StatusBadRequest, controlError{err.Error()})
+		writeJSON(w, http.StatusBadRequest, controlError{err.Error()})
 	default:
-		answer(w, http.StatusCreated, machineList{s.states(added)})
+		writeJSON(w, http.StatusCreated, machineList{s.states(added)})
 	}
+}
+
+// addMany adds the machine at spec.Address. If count is positive or there is no address, it instead
+// adds count copies, at least one, at free addresses.
+func (s *Sim) addMany(spec MachineSpec, count int) (added []*Machine, err error) {
+	addrs := []netip.Addr{spec.Address}
+	if count > 0 || !spec.Address.IsValid() {
+		spec.UUID = ""
+		if addrs, err = FreeAddresses(max(count, 1)); err != nil {
+			return nil, err
+		}
+	}
+	for _, addr := range addrs {
+		spec.Address = addr
+		m, err := s.Add(spec)
+		if err != nil {
+			return nil, err
+		}
+		added = append(added, m)
+	}
+	return added, nil
 }
 
 func decodeStrict(r *http.Request, v any) error {
@@ -143,7 +134,7 @@ func decodeStrict(r *http.Request, v any) error {
 	return d.Decode(v)
 }
 
-func answer(w http.ResponseWriter, code int, v any) {
+func writeJSON(w http.ResponseWriter, code int, v any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(code)
 	_ = json.NewEncoder(w).Encode(v)

@@ -21,8 +21,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// sharedMeta has every namespace and resource type of Talos. All machines of the process share it, read-only: there are hundreds of
-// types, and describing them takes longer than a machine boots.
+// sharedMeta returns the read-only definitions of all Talos namespaces and resource types. Machines
+// share them because registering hundreds of types takes longer than a simulated boot.
 var sharedMeta = sync.OnceValues(newMetaState)
 
 func newMetaState() (state.CoreState, error) {
@@ -50,7 +50,7 @@ func newMetaState() (state.CoreState, error) {
 	return core, nil
 }
 
-// newResources makes the resource state of one boot, and its API with Talos' access rules.
+// newResources returns the COSI state for one boot and a server that enforces [accessPolicy] on it.
 func newResources(metaState state.CoreState) (state.State, *cosiserver.State) {
 	build := inmem.NewStateWithOptions(inmem.WithHistoryInitialCapacity(4), inmem.WithHistoryMaxCapacity(64), inmem.WithHistoryGap(4))
 	st := state.WrapCore(namespaced.NewState(func(ns resource.Namespace) state.CoreState {
@@ -62,8 +62,8 @@ func newResources(metaState state.CoreState) (state.State, *cosiserver.State) {
 	return st, cosiserver.NewState(state.WrapCore(state.Filter(st, accessPolicy(st))))
 }
 
-// accessPolicy is Talos': everything can be read that is registered, what is sensitive by admins only; nothing can be
-// written.
+// accessPolicy implements the Talos rules: registered resources are read-only, and sensitive ones
+// require os:admin.
 func accessPolicy(st state.State) state.FilteringRule {
 	return func(ctx context.Context, access state.Access) error {
 		if !access.Verb.Readonly() {
@@ -89,37 +89,37 @@ func accessPolicy(st state.State) state.FilteringRule {
 	}
 }
 
-// stateService is the COSI API; each call goes to its machine's state.
+// stateService implements the COSI API by delegating to the target machine's state.
 type stateService struct {
 	cosiv1alpha1.UnimplementedStateServer
 }
 
 // Get implements the COSI API.
 func (*stateService) Get(ctx context.Context, in *cosiv1alpha1.GetRequest) (*cosiv1alpha1.GetResponse, error) {
-	return callFrom(ctx).s.cosi.Get(ctx, in)
+	return sessionFrom(ctx).cosi.Get(ctx, in)
 }
 
 // List implements the COSI API.
 func (*stateService) List(in *cosiv1alpha1.ListRequest, out grpc.ServerStreamingServer[cosiv1alpha1.ListResponse]) error {
-	return callFrom(out.Context()).s.cosi.List(in, out)
+	return sessionFrom(out.Context()).cosi.List(in, out)
 }
 
 // Watch implements the COSI API.
 func (*stateService) Watch(in *cosiv1alpha1.WatchRequest, out grpc.ServerStreamingServer[cosiv1alpha1.WatchResponse]) error {
-	return callFrom(out.Context()).s.cosi.Watch(in, out)
+	return sessionFrom(out.Context()).cosi.Watch(in, out)
 }
 
-// Create implements the COSI API, which refuses it.
+// Create implements the COSI API. The access policy denies it.
 func (*stateService) Create(ctx context.Context, in *cosiv1alpha1.CreateRequest) (*cosiv1alpha1.CreateResponse, error) {
-	return callFrom(ctx).s.cosi.Create(ctx, in)
+	return sessionFrom(ctx).cosi.Create(ctx, in)
 }
 
-// Update implements the COSI API, which refuses it.
+// Update implements the COSI API. The access policy denies it.
 func (*stateService) Update(ctx context.Context, in *cosiv1alpha1.UpdateRequest) (*cosiv1alpha1.UpdateResponse, error) {
-	return callFrom(ctx).s.cosi.Update(ctx, in)
+	return sessionFrom(ctx).cosi.Update(ctx, in)
 }
 
-// Destroy implements the COSI API, which refuses it.
+// Destroy implements the COSI API. The access policy denies it.
 func (*stateService) Destroy(ctx context.Context, in *cosiv1alpha1.DestroyRequest) (*cosiv1alpha1.DestroyResponse, error) {
-	return callFrom(ctx).s.cosi.Destroy(ctx, in)
+	return sessionFrom(ctx).cosi.Destroy(ctx, in)
 }

@@ -22,7 +22,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/resources/v1alpha1"
 )
 
-// talosNamespaces are the namespaces of Talos' resources.
+// talosNamespaces maps the Talos resource namespaces to their descriptions.
 var talosNamespaces = map[resource.Namespace]string{
 	v1alpha1.NamespaceName:        "Talos v1alpha1 subsystems.",
 	clusterres.NamespaceName:      "Cluster configuration and discovery.",
@@ -41,7 +41,8 @@ var talosNamespaces = map[resource.Namespace]string{
 	perf.NamespaceName:            "Performance counters.",
 }
 
-// talosTypes are Talos' resource types. A type that a simulated machine has nothing of lists empty.
+// talosTypes returns all Talos resource types, so that listing one that is not simulated returns an
+// empty list instead of an error.
 func talosTypes() []meta.ResourceWithRD {
 	return []meta.ResourceWithRD{
 		&block.Device{}, &block.DiscoveredVolume{}, &block.DiscoveryRefreshRequest{}, &block.DiscoveryRefreshStatus{},

@@ -7,7 +7,7 @@ import (
 	"slices"
 )
 
-// member of an etcd cluster.
+// member is an etcd cluster member.
 type member struct {
 	ID        uint64 `json:"id"`
 	Name      string `json:"name"`
@@ -16,7 +16,7 @@ type member struct {
 	Learner   bool   `json:"learner,omitempty"`
 }
 
-// Errors of etcd, in its words.
+// Errors that reach clients use the exact text of etcd or Talos.
 var (
 	errNotEnoughStarted = errors.New("etcdserver: re-configuration failed due to not enough started members")
 	errTooManyLearners  = errors.New("etcdserver: too many learner members in cluster")
@@ -26,17 +26,17 @@ var (
 	errNotBootstrapped  = errors.New("etcd is not bootstrapped")
 )
 
-// quorate tells whether a majority of the voting members runs.
-func (c *cluster) quorate(views []view) bool {
-	return majority(c.memberList(), views)
+// hasQuorum reports whether a majority of the cluster's voting members is up.
+func (c *cluster) hasQuorum(views []view) bool {
+	return majorityUp(c.memberList(), views)
 }
 
-// majority tells whether more than half of the voters among some members run.
-func majority(members []member, views []view) bool {
+// majorityUp reports whether more than half of the voters in members are up.
+func majorityUp(members []member, views []view) bool {
 	all := voters(members)
 	alive := 0
 	for _, m := range all {
-		if runs(views, m.ID) {
+		if memberUp(views, m.ID) {
 			alive++
 		}
 	}
@@ -47,26 +47,27 @@ func voters(members []member) []member {
 	return slices.DeleteFunc(slices.Clone(members), func(m member) bool { return m.Learner })
 }
 
-// needs tells whether an etcd of several voters has quorum now and would not have it without this one.
-func (c *cluster) needs(id uint64) bool {
+// quorumDependsOn reports whether a cluster with several voters would lose quorum if member id
+// stopped.
+func (c *cluster) quorumDependsOn(id uint64) bool {
 	members, views := c.memberList(), c.views()
 	without := slices.DeleteFunc(slices.Clone(views), func(v view) bool { return v.etcd == id })
-	return len(voters(members)) > 1 && majority(members, views) && !majority(members, without)
+	return len(voters(members)) > 1 && majorityUp(members, views) && !majorityUp(members, without)
 }
 
-func runs(views []view, id uint64) bool {
+func memberUp(views []view, id uint64) bool {
 	return slices.ContainsFunc(views, func(v view) bool { return v.online && v.etcd == id })
 }
 
-// leader is the running voter with the lowest id; 0 without quorum.
+// leader returns the lowest ID among the running voters, or 0 without quorum.
 func (c *cluster) leader(views []view) uint64 {
 	members := c.memberList()
-	if !majority(members, views) {
+	if !majorityUp(members, views) {
 		return 0
 	}
 	var id uint64
 	for _, m := range voters(members) {
-		if runs(views, m.ID) && (id == 0 || m.ID < id) {
+		if memberUp(views, m.ID) && (id == 0 || m.ID < id) {
 			id = m.ID
 		}
 	}
@@ -98,7 +99,7 @@ func newMember(v view, learner bool) member {
 	}
 }
 
-// bootstrap makes the first member.
+// bootstrap creates the first member and returns its ID.
 func (c *cluster) bootstrap(v view) (uint64, error) {
 	c.mu.Lock()
 	if len(c.members) > 0 {
@@ -112,24 +113,24 @@ func (c *cluster) bootstrap(v view) (uint64, error) {
 	return m.ID, nil
 }
 
-// makeRoom returns the members that stay when a machine with an empty data directory joins: a member of its name is
-// gone for good. The error tells why it cannot join now.
-func makeRoom(members []member, views []view, name string) ([]member, error) {
-	stay := slices.DeleteFunc(slices.Clone(members), func(m member) bool { return m.Name == name })
+// prepareJoin returns the members that remain when the named machine joins with an empty data
+// directory, replacing any member of the same name. It fails if the machine cannot join yet.
+func prepareJoin(members []member, views []view, name string) ([]member, error) {
+	remaining := slices.DeleteFunc(slices.Clone(members), func(m member) bool { return m.Name == name })
 	switch {
 	case len(members) == 0:
 		return nil, errNotBootstrapped
-	case !majority(members, views):
+	case !majorityUp(members, views):
 		return nil, errNoQuorum
-	case len(voters(stay)) < len(stay):
+	case len(voters(remaining)) < len(remaining):
 		return nil, errTooManyLearners
 	}
-	return stay, nil
+	return remaining, nil
 }
 
-// joinable tells whether a machine could become a member now.
-func (c *cluster) joinable(name string) bool {
-	_, err := makeRoom(c.memberList(), c.views(), name)
+// canJoin reports whether the named machine can join now.
+func (c *cluster) canJoin(name string) bool {
+	_, err := prepareJoin(c.memberList(), c.views(), name)
 	return err == nil
 }
 
@@ -138,12 +139,12 @@ func (c *cluster) join(v view) (uint64, error) {
 	views := c.views()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	stay, err := makeRoom(c.members, views, v.hostname)
+	remaining, err := prepareJoin(c.members, views, v.hostname)
 	if err != nil {
 		return 0, err
 	}
 	m := newMember(v, true)
-	c.members = append(stay, m)
+	c.members = append(remaining, m)
 	return m.ID, nil
 }
 
@@ -158,7 +159,7 @@ func (c *cluster) promote(id uint64) {
 	}
 }
 
-// remove takes a member out, if the others keep quorum without it.
+// remove removes a member, unless the remaining members would not have quorum.
 func (c *cluster) remove(id uint64) error {
 	views := c.views()
 	c.mu.Lock()
@@ -167,65 +168,65 @@ func (c *cluster) remove(id uint64) error {
 	if i < 0 {
 		return errMemberNotFound
 	}
-	if !majority(c.members, views) {
+	if !majorityUp(c.members, views) {
 		return errNoQuorum
 	}
 	rest := slices.Delete(slices.Clone(c.members), i, i+1)
-	if !majority(rest, views) {
+	if !majorityUp(rest, views) {
 		return errNotEnoughStarted
 	}
 	c.members = rest
 	return nil
 }
 
-// forget drops the cluster's data when no disk holds a member's any more.
-func (c *cluster) forget() {
+// discardIfOrphaned deletes the cluster's data if no member's data directory exists anymore.
+func (c *cluster) discardIfOrphaned() {
 	held := map[uint64]bool{}
 	for _, m := range c.sim.Machines() {
-		held[m.etcdData()] = true
+		held[m.etcdMemberID()] = true
 	}
 	c.mu.Lock()
-	gone := len(c.members) > 0
+	orphaned := len(c.members) > 0
 	for _, m := range c.members {
-		gone = gone && !held[m.ID]
+		orphaned = orphaned && !held[m.ID]
 	}
-	if gone {
+	if orphaned {
 		c.members = nil
 	}
 	c.mu.Unlock()
-	if gone {
+	if orphaned {
 		c.kube.Reset()
 	}
 	c.save()
 	c.notify.broadcast()
 }
 
-// etcdService runs the machine's etcd: it waits for bootstrap or for a cluster to join, runs the member, and keeps
-// its health.
+// etcdService waits to be bootstrapped or to join a cluster, then runs the member and reports its
+// health.
 func (s *session) etcdService() {
 	c := s.cluster
 	s.setService("etcd", statePreparing, "Running pre state")
-	nagged := false
+	logged := false
 	for {
 		changed := c.notify.wait()
 		if s.isStopping() {
 			return
 		}
-		id := s.m.etcdData()
+		id := s.m.etcdMemberID()
 		if _, corrupt := s.m.fault(CorruptEtcd); corrupt {
 			s.stopEtcd(stateFailed, "Failed to run: etcdserver: walpb: crc mismatch")
 		} else if s.hasLeftEtcd() {
 			s.stopEtcd(stateFinished, "Service finished successfully")
 		} else if id == 0 {
-			if c.joinable(s.nodename()) {
+			if c.canJoin(s.nodename()) {
 				if !sleep(s.ctx, s.m.sim.timing.Etcd) {
 					return
 				}
 				s.joinEtcd()
 				continue
 			}
-			if !nagged {
-				nagged = true
+			if !logged {
+				logged = true
 				s.logf("etcd", "etcd is waiting to join the cluster, if this node is the first node in the cluster, please run `talosctl bootstrap` against one of the following IPs: [%s]", s.m.addr)
 			}
 		} else if m, ok := c.member(id); !ok {
@@ -233,9 +234,7 @@ func (s *session) etcdService() {
 		} else if !s.runEtcd(m) {
 			return
 		}
-		select {
-		case <-changed:
-		case <-s.ctx.Done():
+		if !await(s.ctx, changed) {
 			return
 		}
 	}
@@ -256,7 +255,7 @@ func (s *session) joinEtcd() {
 		s.logf("etcd", "error adding member: %s", err)
 		return
 	}
-	s.m.setEtcdData(id)
+	s.m.setEtcdMemberID(id)
 	s.cluster.save()
 	s.cluster.notify.broadcast()
 }
@@ -282,7 +281,7 @@ func (s *session) runEtcd(m member) bool {
 		s.cluster.notify.broadcast()
 		return true
 	}
-	if s.cluster.quorate(s.cluster.views()) {
+	if s.cluster.hasQuorum(s.cluster.views()) {
 		s.setHealth("etcd", true, "Health check successful")
 		s.startAPIServer()
 	} else {
@@ -302,23 +301,23 @@ func (s *session) stopEtcd(state, msg string) {
 	}
 }
 
-// leaveEtcd takes this machine's member out of the cluster and empties its data directory.
+// leaveEtcd removes this machine's member and clears its data directory.
 func (s *session) leaveEtcd() error {
 	s.etcdMu.Lock()
 	defer s.etcdMu.Unlock()
-	id := s.m.etcdData()
+	id := s.m.etcdMemberID()
 	if id == 0 {
 		return nil
 	}
 	if err := s.cluster.remove(id); err != nil && !errors.Is(err, errMemberNotFound) {
 		return fmt.Errorf("failed to remove member %d: %w", id, err)
 	}
-	// A member that left stays out until the machine boots again or the service is restarted.
+	// Do not rejoin until the next boot or service restart.
 	s.m.mu.Lock()
 	s.etcdLeft = true
 	s.m.mu.Unlock()
 	s.stopEtcd(stateFinished, "Service finished successfully")
-	s.m.setEtcdData(0)
+	s.m.setEtcdMemberID(0)
 	s.cluster.save()
 	s.cluster.notify.broadcast()
 	return nil

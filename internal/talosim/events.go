@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"encoding/base32"
 	"encoding/binary"
+	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -12,7 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/anypb"
 )
 
-// How much a machine remembers.
+// Retention limits for one boot. maxLogLines applies to each service.
 const (
 	maxEvents   = 256
 	maxLogLines = 200
@@ -25,16 +27,7 @@ type event struct {
 	data  *anypb.Any
 }
 
-// eventLog is the ring of a boot's events.
-type eventLog struct {
-	mu     sync.Mutex
-	first  int // sequence number of list[0]
-	list   []event
-	closed bool
-	notify notifier
-}
-
-// newEventID makes an id in the form of Talos' event ids: 4 bytes of time and 8 others, in base 32.
+// newEventID returns an ID in the Talos format: a 4-byte timestamp and 8 random bytes, in base32.
 func newEventID() string {
 	var b [12]byte
 	binary.BigEndian.PutUint32(b[:4], uint32(time.Now().Unix()))
@@ -42,119 +35,104 @@ func newEventID() string {
 	return base32.NewEncoding("0123456789abcdefghijklmnopqrstuv").WithPadding(base32.NoPadding).EncodeToString(b[:])
 }
 
-func (l *eventLog) publish(actor string, payload proto.Message) {
+// emit publishes an event. actor identifies the API call that caused it, if any.
+func (s *session) emit(actor string, payload proto.Message) {
 	data, err := anypb.New(payload)
 	if err != nil {
 		return
 	}
-	// The type URLs of Talos' events are their own.
+	// Talos uses a nonstandard type URL prefix.
 	data.TypeUrl = "talos/runtime/" + string(payload.ProtoReflect().Descriptor().FullName())
-	l.mu.Lock()
-	l.list = append(l.list, event{id: newEventID(), actor: actor, at: time.Now(), data: data})
-	if over := len(l.list) - maxEvents; over > 0 {
-		l.first += over
-		l.list = append([]event(nil), l.list[over:]...)
+	s.events.add(event{id: newEventID(), actor: actor, at: time.Now(), data: data})
+}
+
+// logf appends a line to a service's log.
+func (s *session) logf(service, format string, args ...any) {
+	timestamp := s.m.now().UTC().Format("2006/01/02 15:04:05.000000")
+	s.logs.open(service).add(timestamp + " " + fmt.Sprintf(format, args...) + "\n")
+}
+
+// ring retains the last limit entries of a sequence that is numbered from 0.
+type ring[T any] struct {
+	limit  int
+	notify notifier
+
+	mu      sync.Mutex
+	first   int // sequence number of entries[0]
+	entries []T
+	closed  bool
+}
+
+func (r *ring[T]) add(entry T) {
+	r.mu.Lock()
+	r.entries = append(r.entries, entry)
+	if len(r.entries) > r.limit {
+		r.first++
+		r.entries = r.entries[1:]
 	}
-	l.mu.Unlock()
-	l.notify.broadcast()
+	r.mu.Unlock()
+	r.notify.broadcast()
 }
 
-func (l *eventLog) close() {
-	l.mu.Lock()
-	l.closed = true
-	l.mu.Unlock()
-	l.notify.broadcast()
+func (r *ring[T]) close() {
+	r.mu.Lock()
+	r.closed = true
+	r.mu.Unlock()
+	r.notify.broadcast()
 }
 
-// since returns the events from a sequence number on, and the next number.
-func (l *eventLog) since(n int) (list []event, next int, closed bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	i := max(n-l.first, 0)
-	if i < len(l.list) {
-		list = append(list, l.list[i:]...)
-	}
-	return list, l.first + len(l.list), l.closed
+// since returns the retained entries from sequence number n, and the next sequence number.
+func (r *ring[T]) since(n int) (entries []T, next int, closed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.entries[max(n-r.first, 0):]), r.first + len(r.entries), r.closed
 }
 
-// follow calls f for every event from a sequence number on.
-func (l *eventLog) follow(ctx context.Context, n int, f func(event) error) error {
-	for {
-		changed := l.notify.wait()
-		list, next, closed := l.since(n)
-		for _, e := range list {
-			if err := f(e); err != nil {
+// follow calls f for each entry from sequence number n until the ring is closed or ctx is canceled.
+func (r *ring[T]) follow(ctx context.Context, n int, f func(T) error) error {
+	for range r.notify.changes(ctx) {
+		entries, next, closed := r.since(n)
+		for _, entry := range entries {
+			if err := f(entry); err != nil {
 				return err
 			}
 		}
-		n = next
 		if closed {
 			return nil
 		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+		n = next
 	}
+	return ctx.Err()
 }
 
-// logBook keeps the last lines of every service's log.
-type logBook struct {
+// serviceLogs holds the recent log lines of each service.
+type serviceLogs struct {
 	mu     sync.Mutex
-	lines  map[string]*logFile
+	rings  map[string]*ring[string]
 	closed bool
-	notify notifier
 }
 
-type logFile struct {
-	first int
-	lines []string
-}
-
-func newLogBook() *logBook { return &logBook{lines: map[string]*logFile{}} }
-
-func (b *logBook) add(service string, at time.Time, line string) {
-	b.mu.Lock()
-	f := b.lines[service]
-	if f == nil {
-		f = &logFile{}
-		b.lines[service] = f
+// open returns a service's log, creating it if necessary.
+func (l *serviceLogs) open(service string) *ring[string] {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.rings[service] == nil {
+		l.rings[service] = &ring[string]{limit: maxLogLines, closed: l.closed}
 	}
-	f.lines = append(f.lines, at.UTC().Format("2006/01/02 15:04:05.000000")+" "+line)
-	if over := len(f.lines) - maxLogLines; over > 0 {
-		f.first += over
-		f.lines = append([]string(nil), f.lines[over:]...)
-	}
-	b.mu.Unlock()
-	b.notify.broadcast()
+	return l.rings[service]
 }
 
-func (b *logBook) close() {
-	b.mu.Lock()
-	b.closed = true
-	b.mu.Unlock()
-	b.notify.broadcast()
+func (l *serviceLogs) has(service string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.rings[service] != nil
 }
 
-// since returns a service's lines from a number on, and the next number.
-func (b *logBook) since(service string, n int) (lines []string, next int, closed bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	f := b.lines[service]
-	if f == nil {
-		return nil, 0, b.closed
+func (l *serviceLogs) close() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.closed = true
+	for _, r := range l.rings {
+		r.close()
 	}
-	i := max(n-f.first, 0)
-	if i < len(f.lines) {
-		lines = append(lines, f.lines[i:]...)
-	}
-	return lines, f.first + len(f.lines), b.closed
-}
-
-// has tells whether a service has written anything.
-func (b *logBook) has(service string) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.lines[service] != nil
 }

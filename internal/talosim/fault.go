@@ -3,54 +3,55 @@ package talosim
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 )
 
-// FaultKind names a fault.
+// FaultKind identifies a type of fault.
 type FaultKind string
 
-// The faults.
+// Supported fault kinds.
 const (
 	// SlowBoot adds Fault.Delay to every boot.
 	SlowBoot FaultKind = "slow-boot"
-	// RefuseConfig makes ApplyConfiguration answer InvalidArgument with Fault.Reason.
+	// RefuseConfig makes ApplyConfiguration return InvalidArgument with Fault.Reason.
 	RefuseConfig FaultKind = "refuse-config"
-	// NetworkRefuse cuts the machine off: connections are refused, living ones are reset.
+	// NetworkRefuse refuses new connections and closes established ones.
 	NetworkRefuse FaultKind = "network-refuse"
-	// NetworkHang cuts the machine off silently: connections are made and nothing is ever answered.
+	// NetworkHang accepts connections but blocks all traffic on them.
 	NetworkHang FaultKind = "network-hang"
-	// CrashLoop reboots the machine Timing.Crash after each boot, for ever.
+	// CrashLoop reboots the machine Timing.Crash after every boot.
 	CrashLoop FaultKind = "crash-loop"
-	// CorruptEtcd keeps the machine's etcd member from starting.
+	// CorruptEtcd prevents the machine's etcd member from running.
 	CorruptEtcd FaultKind = "corrupt-etcd"
-	// WrongClock shifts the machine's clock by Fault.Delay: time is not synced, clients' certificates are judged by it,
-	// and certificates that the machine makes from then on carry the shifted validity.
+	// WrongClock offsets the machine's clock by Fault.Delay. The machine reports that time is not
+	// synced, and uses the skewed clock to verify and issue certificates.
 	WrongClock FaultKind = "wrong-clock"
-	// UnknownImage keeps every image from being pulled: upgrades are refused, and a kubelet or Kubernetes API of
-	// another version does not start.
+	// UnknownImage fails all image pulls: upgrades are rejected, and a new kubelet or API server
+	// does not start.
 	UnknownImage FaultKind = "unknown-image"
-	// FailUpgrade makes an upgrade of Talos fail after it was accepted: the machine reboots with the old version. The
-	// log says Fault.Reason.
+	// FailUpgrade fails a Talos upgrade after it is accepted. The machine logs Fault.Reason and
+	// reboots into the old version.
 	FailUpgrade FaultKind = "fail-upgrade"
 )
 
 // FaultKinds lists every kind of fault.
 var FaultKinds = []FaultKind{SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd, WrongClock, UnknownImage, FailUpgrade}
 
-// Fault is something wrong with a machine, until it is cleared. Faults are not kept over a restart of the simulation.
+// Fault is an injected failure. It lasts until it is cleared or the simulator restarts.
 type Fault struct {
 	Kind FaultKind `json:"kind"`
-	// Delay of SlowBoot, shift of WrongClock; in nanoseconds on the wire.
+	// Delay is the SlowBoot delay or the WrongClock offset. In JSON it is in nanoseconds.
 	Delay time.Duration `json:"delay,omitempty"`
-	// Reason that RefuseConfig and FailUpgrade give.
+	// Reason is the error message for RefuseConfig and FailUpgrade.
 	Reason string `json:"reason,omitempty"`
 }
 
-// Inject makes a fault act at once; one of the same kind is replaced.
+// Inject activates a fault immediately, replacing any fault of the same kind.
 func (m *Machine) Inject(f Fault) error {
 	if !slices.Contains(FaultKinds, f.Kind) {
-		return fmt.Errorf("unknown fault %q; there are %q", f.Kind, FaultKinds)
+		return fmt.Errorf("unknown fault %q: must be one of %q", f.Kind, FaultKinds)
 	}
 	m.mu.Lock()
 	m.faults[f.Kind] = f
@@ -58,7 +59,7 @@ func (m *Machine) Inject(f Fault) error {
 	return m.faultsChanged()
 }
 
-// Clear ends a fault; an empty kind ends all of them.
+// Clear removes the fault of the given kind, or all faults if kind is empty.
 func (m *Machine) Clear(kind FaultKind) error {
 	m.mu.Lock()
 	if kind == "" {
@@ -70,18 +71,13 @@ func (m *Machine) Clear(kind FaultKind) error {
 	return m.faultsChanged()
 }
 
-// Faults lists what is wrong with the machine, by kind.
+// Faults returns the active faults in the order of [FaultKinds].
 func (m *Machine) Faults() []Fault {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	list := make([]Fault, 0, len(m.faults))
-	for _, f := range m.faults {
-		list = append(list, f)
-	}
-	slices.SortFunc(list, func(a, b Fault) int {
+	return slices.SortedFunc(maps.Values(m.faults), func(a, b Fault) int {
 		return slices.Index(FaultKinds, a.Kind) - slices.Index(FaultKinds, b.Kind)
 	})
-	return list
 }
 
 func (m *Machine) fault(kind FaultKind) (Fault, bool) {
@@ -93,25 +89,32 @@ func (m *Machine) fault(kind FaultKind) (Fault, bool) {
 
 func (m *Machine) faultsChanged() error {
 	m.mu.Lock()
-	r := reachOpen
+	link := linkUp
 	if _, ok := m.faults[NetworkHang]; ok {
-		r = reachHang
+		link = linkHang
 	}
 	if _, ok := m.faults[NetworkRefuse]; ok {
-		r = reachRefuse
+		link = linkRefuse
 	}
-	m.reach = r
+	m.link = link
 	m.mu.Unlock()
-	err := errors.Join(m.talosGate.set(r), m.kubeGate.set(r))
-	if r == reachRefuse {
-		m.talosGate.cut()
-		m.kubeGate.cut()
+	err := errors.Join(m.talosPort.setLink(link), m.kubePort.setLink(link))
+	if link == linkRefuse {
+		m.talosPort.closeConns()
+		m.kubePort.closeConns()
 	}
 	m.changed()
 	return err
 }
 
-// now is the machine's own clock.
+// online reports whether the machine has no network fault.
+func (m *Machine) online() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.link == linkUp
+}
+
+// now returns the time on the machine's clock.
 func (m *Machine) now() time.Time {
 	f, _ := m.fault(WrongClock)
 	return time.Now().Add(f.Delay)

@@ -43,19 +43,19 @@ func dialTalos(addr netip.Addr) (net.Conn, error) {
 }
 
 func readyz(t *testing.T, cs *kubernetes.Clientset) error {
-	return cs.Discovery().RESTClient().Get().AbsPath("/readyz").Do(short(t)).Error()
+	return cs.Discovery().RESTClient().Get().AbsPath("/readyz").Do(timeoutCtx(t)).Error()
 }
 
-func TestRefusedNetworkCutsConnectionsAndComesBack(t *testing.T) {
+func TestNetworkRefuseFault(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
 	if err := m.Inject(talosim.Fault{Kind: talosim.NetworkRefuse}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := dialTalos(m.Address()); !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Errorf("dial: %v, want it refused", err)
+		t.Errorf("dial: %v, want ECONNREFUSED", err)
 	}
 	if _, err := stage(t, c); client.StatusCode(err) != codes.Unavailable {
 		t.Errorf("call: %v, want Unavailable", err)
@@ -66,10 +66,10 @@ func TestRefusedNetworkCutsConnectionsAndComesBack(t *testing.T) {
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
 }
 
-func TestHangingNetworkAnswersNothingAndComesBack(t *testing.T) {
+func TestNetworkHangFault(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
 	if err := m.Inject(talosim.Fault{Kind: talosim.NetworkHang}); err != nil {
 		t.Fatal(err)
@@ -85,12 +85,12 @@ func TestHangingNetworkAnswersNothingAndComesBack(t *testing.T) {
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
 }
 
-func TestQuorumIsLostAndComesBackWithTheMembers(t *testing.T) {
+func TestQuorumLossAndRecovery(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 3)
-	te := form(t, machines, 3)
+	te := createCluster(t, machines, 3)
 	c := te.dial(t, machines[0].Address())
-	kc, err := c.Kubeconfig(short(t))
+	kc, err := c.Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,23 +98,23 @@ func TestQuorumIsLostAndComesBackWithTheMembers(t *testing.T) {
 	wait.NoError(t, "readyz", func() error { return readyz(t, cs) })
 	machines[1].Inject(talosim.Fault{Kind: talosim.NetworkRefuse})
 	if err := readyz(t, cs); err != nil {
-		t.Errorf("readyz with two members of three: %v", err)
+		t.Errorf("readyz with two of three members: %v", err)
 	}
 	machines[2].PowerOff()
 	wait.NoError(t, "readyz fails without quorum", func() error {
 		if readyz(t, cs) == nil {
-			return errors.New("it is ready")
+			return errors.New("still ready")
 		}
 		return nil
 	})
-	if _, err := c.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{}); err == nil {
-		t.Error("the member list is answered without quorum")
+	if _, err := c.EtcdMemberList(timeoutCtx(t), &machineapi.EtcdMemberListRequest{}); err == nil {
+		t.Error("EtcdMemberList succeeded without quorum")
 	}
 	waitStage(t, c, runtime.MachineStageRunning, false)
 	machines[1].Clear("")
 	machines[2].PowerOn()
 	wait.NoError(t, "readyz with quorum", func() error { return readyz(t, cs) })
-	r, err := c.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{})
+	r, err := c.EtcdMemberList(timeoutCtx(t), &machineapi.EtcdMemberListRequest{})
 	if err != nil || len(r.Messages[0].Members) != 3 {
 		t.Errorf("members: %v, %v", r, err)
 	}
@@ -122,12 +122,12 @@ func TestQuorumIsLostAndComesBackWithTheMembers(t *testing.T) {
 }
 
 func TestLastMemberCannotLeaveEtcd(t *testing.T) {
-	m, te, c, _ := single(t)
-	if err := c.EtcdLeaveCluster(short(t), &machineapi.EtcdLeaveClusterRequest{}); err == nil || !strings.Contains(err.Error(), "not enough started members") {
+	m, te, c, _ := singleNodeCluster(t)
+	if err := c.EtcdLeaveCluster(timeoutCtx(t), &machineapi.EtcdLeaveClusterRequest{}); err == nil || !strings.Contains(err.Error(), "not enough started members") {
 		t.Errorf("leave: %v", err)
 	}
 	boots := m.State().Boots
-	if err := c.Reset(short(t), true, true); err != nil {
+	if err := c.Reset(timeoutCtx(t), true, true); err != nil {
 		t.Fatal(err)
 	}
 	// The failed reset reboots the machine. Until then it can still report that it is running.
@@ -136,16 +136,17 @@ func TestLastMemberCannotLeaveEtcd(t *testing.T) {
 	if m.State().Resets != 0 {
 		t.Error("the graceful reset of the last member wiped it")
 	}
-	// Without grace it is wiped, and the cluster's data with it: the same config can be bootstrapped anew.
+	// An ungraceful reset also wipes the cluster's data, so the same config can be bootstrapped
+	// again.
 	data := m.Config()
-	wait.NoError(t, "reset", func() error { return c.Reset(short(t), false, true) })
+	wait.NoError(t, "reset", func() error { return c.Reset(timeoutCtx(t), false, true) })
 	applyMaintenance(t, m, data)
-	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
+	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(timeoutCtx(t), bootstrapRequest()) })
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-func TestCrashLoopBootsAgainAndAgain(t *testing.T) {
-	m, _, c, _ := single(t)
+func TestCrashLoopFault(t *testing.T) {
+	m, _, c, _ := singleNodeCluster(t)
 	boots := m.State().Boots
 	m.Inject(talosim.Fault{Kind: talosim.CrashLoop})
 	wait.NoError(t, "three more boots", func() error {
@@ -158,34 +159,34 @@ func TestCrashLoopBootsAgainAndAgain(t *testing.T) {
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-func TestSlowBootKeepsThePortClosed(t *testing.T) {
-	m, _, c, _ := single(t)
+func TestSlowBootFault(t *testing.T) {
+	m, _, c, _ := singleNodeCluster(t)
 	m.Inject(talosim.Fault{Kind: talosim.SlowBoot, Delay: time.Hour})
 	boot := m.State().BootID
 	m.PowerCycle()
 	wait.NoError(t, "a new boot", func() error {
 		if id := m.State().BootID; id == boot || id == "" {
-			return errors.New("not yet")
+			return errors.New("boot ID unchanged")
 		}
 		return nil
 	})
 	if _, err := dialTalos(m.Address()); !errors.Is(err, syscall.ECONNREFUSED) {
-		t.Errorf("dial while booting: %v, want it refused", err)
+		t.Errorf("dial while booting: %v, want ECONNREFUSED", err)
 	}
 	m.Clear("")
 	m.PowerCycle()
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-func TestCorruptMemberIsReplacedAfterItIsRemoved(t *testing.T) {
+func TestReplaceCorruptEtcdMember(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 3)
-	te := form(t, machines, 3)
+	te := createCluster(t, machines, 3)
 	c := te.dial(t, machines[0].Address())
 	machines[2].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
 	broken := te.dial(t, machines[2].Address())
 	wait.NoError(t, "etcd fails", func() error {
-		r, err := broken.ServiceInfo(short(t), "etcd")
+		r, err := broken.ServiceInfo(timeoutCtx(t), "etcd")
 		if err != nil {
 			return err
 		}
@@ -197,27 +198,27 @@ func TestCorruptMemberIsReplacedAfterItIsRemoved(t *testing.T) {
 	waitStage(t, broken, runtime.MachineStageRunning, false)
 	var id uint64
 	fmt.Sscanf(machines[2].State().EtcdMember, "%x", &id)
-	if err := c.EtcdRemoveMemberByID(short(t), &machineapi.EtcdRemoveMemberByIDRequest{MemberId: id}); err != nil {
+	if err := c.EtcdRemoveMemberByID(timeoutCtx(t), &machineapi.EtcdRemoveMemberByIDRequest{MemberId: id}); err != nil {
 		t.Fatal(err)
 	}
 	machines[2].Clear("")
 	data := machines[2].Config()
-	if err := broken.Reset(short(t), false, true); err != nil {
+	if err := broken.Reset(timeoutCtx(t), false, true); err != nil {
 		t.Fatal(err)
 	}
 	applyMaintenance(t, machines[2], data)
 	waitStage(t, broken, runtime.MachineStageRunning, true)
 }
 
-func TestWrongClockIsNotSynced(t *testing.T) {
-	m, _, c, _ := single(t)
+func TestWrongClockFault(t *testing.T) {
+	m, _, c, _ := singleNodeCluster(t)
 	m.Inject(talosim.Fault{Kind: talosim.WrongClock, Delay: time.Hour})
 	waitStage(t, c, runtime.MachineStageRunning, false)
 	m.Clear("")
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-func TestControlAPIBreaksAndMendsMachines(t *testing.T) {
+func TestControlAPI(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
 	server := httptest.NewServer(sim.Control())
@@ -242,12 +243,12 @@ func TestControlAPIBreaksAndMendsMachines(t *testing.T) {
 	at := "/machines/" + m.Address().String()
 	do("POST", at+"/faults", `{"kind":"network-refuse"}`, 200)
 	if _, err := dialTalos(m.Address()); err == nil {
-		t.Error("the network works after the fault")
+		t.Error("dial succeeded despite the network fault")
 	}
 	do("POST", at+"/faults", `{"kind":"earthquake"}`, 400)
 	do("POST", at+"/faults", `{"kind":"slow-boot","color":"red"}`, 400)
 	do("DELETE", at+"/faults", "", 200)
-	waitStage(t, insecure(t, m.Address()), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, m.Address()), runtime.MachineStageMaintenance, true)
 	if out := do("GET", "/machines", "", 200); !strings.Contains(out, `"stage":"maintenance"`) {
 		t.Errorf("list: %s", out)
 	}
@@ -259,7 +260,7 @@ func TestControlAPIBreaksAndMendsMachines(t *testing.T) {
 		return nil
 	})
 	do("POST", at+"/power/on", "", 200)
-	waitStage(t, insecure(t, m.Address()), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, m.Address()), runtime.MachineStageMaintenance, true)
 	if out := do("POST", "/machines", `{"count":2}`, 201); strings.Count(out, `"address"`) != 2 {
 		t.Errorf("added: %s", out)
 	}
@@ -272,7 +273,7 @@ func TestControlAPIBreaksAndMendsMachines(t *testing.T) {
 func TestCloseEndsHungConnections(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
-	waitStage(t, insecure(t, m.Address()), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, m.Address()), runtime.MachineStageMaintenance, true)
 	m.Inject(talosim.Fault{Kind: talosim.NetworkHang})
 	conn, err := dialTalos(m.Address())
 	if err != nil {

@@ -27,15 +27,15 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// impatient makes a client try again soon after a connection failed.
-var impatient = client.WithGRPCDialOptions(grpc.WithConnectParams(grpc.ConnectParams{
+// fastReconnect shortens the gRPC reconnect backoff.
+var fastReconnect = client.WithGRPCDialOptions(grpc.WithConnectParams(grpc.ConnectParams{
 	Backoff:           backoff.Config{BaseDelay: 5 * time.Millisecond, Multiplier: 1.2, Jitter: 0.1, MaxDelay: 50 * time.Millisecond},
 	MinConnectTimeout: 5 * time.Second,
 }))
 
-func newSim(t *testing.T, folder string) *talosim.Sim {
+func newSim(t *testing.T, dir string) *talosim.Sim {
 	t.Helper()
-	sim, err := talosim.New(talosim.Options{Folder: folder, Timing: talosim.Fast, Logger: slog.New(slog.NewTextHandler(t.Output(), nil))})
+	sim, err := talosim.New(talosim.Options{Dir: dir, Timing: talosim.Fast, Logger: slog.New(slog.NewTextHandler(t.Output(), nil))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,7 +60,7 @@ func addMachines(t *testing.T, sim *talosim.Sim, n int) []*talosim.Machine {
 	return list
 }
 
-// tenant is a cluster's secrets and configs.
+// tenant holds a cluster's secrets and generates its configs.
 type tenant struct {
 	name     string
 	input    *generate.Input
@@ -73,7 +73,7 @@ func newTenant(t *testing.T, name string, endpoint netip.Addr) *tenant {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Later versions have a large RSA key in it, which takes longer to make than a test.
+	// Later versions include a large RSA key, which is slow to generate.
 	bundle, err := secrets.NewBundle(secrets.NewClock(), config.TalosVersion1_6)
 	if err != nil {
 		t.Fatal(err)
@@ -109,10 +109,10 @@ func (te *tenant) talosconfig(t *testing.T) *clientconfig.Config {
 	return tc
 }
 
-// dial connects to one machine's secured API.
+// dial connects to a machine with the tenant's admin certificate.
 func (te *tenant) dial(t *testing.T, addr netip.Addr) *client.Client {
 	t.Helper()
-	c, err := client.New(t.Context(), client.WithConfig(te.talosconfig(t)), client.WithEndpoints(addr.String()), impatient)
+	c, err := client.New(t.Context(), client.WithConfig(te.talosconfig(t)), client.WithEndpoints(addr.String()), fastReconnect)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,9 +120,9 @@ func (te *tenant) dial(t *testing.T, addr netip.Addr) *client.Client {
 	return c
 }
 
-func insecure(t *testing.T, addr netip.Addr) *client.Client {
+func dialInsecure(t *testing.T, addr netip.Addr) *client.Client {
 	t.Helper()
-	c, err := client.New(t.Context(), client.WithTLSConfig(&tls.Config{InsecureSkipVerify: true}), client.WithEndpoints(addr.String()), impatient)
+	c, err := client.New(t.Context(), client.WithTLSConfig(&tls.Config{InsecureSkipVerify: true}), client.WithEndpoints(addr.String()), fastReconnect)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,14 +130,14 @@ func insecure(t *testing.T, addr netip.Addr) *client.Client {
 	return c
 }
 
-func short(t *testing.T) context.Context {
+func timeoutCtx(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
 func stage(t *testing.T, c *client.Client) (*runtime.MachineStatusSpec, error) {
-	r, err := safe.StateGetByID[*runtime.MachineStatus](short(t), c.COSI, runtime.MachineStatusID)
+	r, err := safe.StateGetByID[*runtime.MachineStatus](timeoutCtx(t), c.COSI, runtime.MachineStatusID)
 	if err != nil {
 		return nil, err
 	}
@@ -160,15 +160,16 @@ func waitStage(t *testing.T, c *client.Client, want runtime.MachineStage, ready 
 
 func applyMaintenance(t *testing.T, m *talosim.Machine, data []byte) {
 	t.Helper()
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
-	if _, err := c.ApplyConfiguration(short(t), applyRequest(data)); err != nil {
+	if _, err := c.ApplyConfiguration(timeoutCtx(t), applyRequest(data)); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// form makes a cluster of machines: the first n are control planes, the others workers.
-func form(t *testing.T, machines []*talosim.Machine, controlPlanes int) *tenant {
+// createCluster bootstraps a cluster and waits until it is ready. The first controlPlanes machines
+// are control planes and the rest are workers.
+func createCluster(t *testing.T, machines []*talosim.Machine, controlPlanes int) *tenant {
 	t.Helper()
 	te := newTenant(t, "prod", machines[0].Address())
 	for i, m := range machines {
@@ -179,7 +180,7 @@ func form(t *testing.T, machines []*talosim.Machine, controlPlanes int) *tenant 
 		applyMaintenance(t, m, te.config(t, typ))
 	}
 	c := te.dial(t, machines[0].Address())
-	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(short(t), bootstrapRequest()) })
+	wait.NoError(t, "bootstrap", func() error { return c.Bootstrap(timeoutCtx(t), bootstrapRequest()) })
 	for _, m := range machines {
 		waitStage(t, te.dial(t, m.Address()), runtime.MachineStageRunning, true)
 	}
@@ -201,11 +202,11 @@ func clientset(t *testing.T, kubeconfig []byte) *kubernetes.Clientset {
 
 func nodeUID(t *testing.T, te *tenant, addr netip.Addr, name string) string {
 	t.Helper()
-	kc, err := te.dial(t, addr).Kubeconfig(short(t))
+	kc, err := te.dial(t, addr).Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
-	n, err := clientset(t, kc).CoreV1().Nodes().Get(short(t), name, metav1.GetOptions{})
+	n, err := clientset(t, kc).CoreV1().Nodes().Get(timeoutCtx(t), name, metav1.GetOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}

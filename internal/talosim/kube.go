@@ -18,24 +18,21 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// kubeServer serves the cluster's Kubernetes API on one control plane, until the context ends.
-func (s *session) kubeServer(ctx context.Context, image string) (*http.Server, error) {
-	cache := &certificateCache{make: s.kubeCertificate}
-	handler, err := kubeapi.NewServer(kubeapi.Config{
+// kubeServer returns this control plane's Kubernetes API server. Canceling ctx ends its watches.
+func (s *session) kubeServer(ctx context.Context, image string) *http.Server {
+	cache := &certificateCache{issue: s.kubeCertificate}
+	handler := kubeapi.NewServer(kubeapi.Config{
 		Store:        s.cluster.kube,
-		Version:      kubeletVersion(image),
+		Version:      kubernetesVersion(image),
 		Authenticate: s.authenticateKube,
 		Available: func() error {
-			if !s.cluster.quorate(s.cluster.views()) {
+			if !s.cluster.hasQuorum(s.cluster.views()) {
 				return errors.New("etcd failed: reason withheld")
 			}
 			return nil
 		},
 		Done: ctx.Done(),
 	})
-	if err != nil {
-		return nil, err
-	}
 	return &http.Server{
 		Handler:           handler,
 		ReadHeaderTimeout: 30 * time.Second,
@@ -49,41 +46,38 @@ func (s *session) kubeServer(ctx context.Context, image string) (*http.Server, e
 				return cache.get(s)
 			},
 		},
-	}, nil
+	}
 }
 
-// authenticateKube knows who calls by a client certificate of the cluster's Kubernetes authority.
+// authenticateKube identifies the caller by a client certificate from the cluster's Kubernetes CA.
 func (s *session) authenticateKube(r *http.Request) (kubeapi.User, bool) {
 	if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
 		return kubeapi.User{}, false
 	}
 	cfg, _ := s.config()
-	cas := [][]byte{cfg.Cluster().IssuingCA().Crt}
-	for _, ca := range cfg.Cluster().AcceptedCAs() {
-		cas = append(cas, ca.Crt)
-	}
+	roots := certPool(cfg.Cluster().IssuingCA(), cfg.Cluster().AcceptedCAs())
 	intermediates := stdx509.NewCertPool()
 	for _, c := range r.TLS.PeerCertificates[1:] {
 		intermediates.AddCert(c)
 	}
 	leaf := r.TLS.PeerCertificates[0]
 	if _, err := leaf.Verify(stdx509.VerifyOptions{
-		Roots: pool(cas...), Intermediates: intermediates, CurrentTime: s.m.now(), KeyUsages: []stdx509.ExtKeyUsage{stdx509.ExtKeyUsageClientAuth},
+		Roots: roots, Intermediates: intermediates, CurrentTime: s.m.now(), KeyUsages: []stdx509.ExtKeyUsage{stdx509.ExtKeyUsageClientAuth},
 	}); err != nil {
 		return kubeapi.User{}, false
 	}
 	return kubeapi.User{Name: leaf.Subject.CommonName, Groups: leaf.Subject.Organization}, true
 }
 
-// adminKubeconfig is what Talos generates for its admins.
+// adminKubeconfig generates the kubeconfig that "talosctl kubeconfig" downloads.
 func adminKubeconfig(cfg config.Provider, now time.Time) ([]byte, error) {
 	cluster := cfg.Cluster()
-	authority, err := x509.NewCertificateAuthorityFromCertificateAndKey(cluster.IssuingCA())
+	issuer, err := x509.NewCertificateAuthorityFromCertificateAndKey(cluster.IssuingCA())
 	if err != nil {
 		return nil, err
 	}
 	admin := cluster.AdminKubeconfig()
-	pair, err := x509.NewKeyPair(authority,
+	pair, err := x509.NewKeyPair(issuer,
 		x509.CommonName(admin.CommonName()), x509.Organization(admin.CertOrganization()),
 		x509.NotBefore(now.Add(-10*time.Second)), x509.NotAfter(now.Add(admin.CertLifetime())),
 		x509.KeyUsage(stdx509.KeyUsageDigitalSignature|stdx509.KeyUsageKeyEncipherment),

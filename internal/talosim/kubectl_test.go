@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// findKubectl prefers the one named by the environment.
+// findKubectl returns $FREEHOLD_KUBECTL, or else kubectl on PATH.
 func findKubectl(t *testing.T) string {
 	if p := os.Getenv("FREEHOLD_KUBECTL"); p != "" {
 		return p
@@ -23,12 +23,12 @@ func findKubectl(t *testing.T) string {
 	return p
 }
 
-func TestKubectlWorksOnACluster(t *testing.T) {
+func TestKubectl(t *testing.T) {
 	kubectl := findKubectl(t)
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 2)
-	te := form(t, machines, 1)
-	data, err := te.dial(t, machines[0].Address()).Kubeconfig(short(t))
+	te := createCluster(t, machines, 1)
+	data, err := te.dial(t, machines[0].Address()).Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +74,7 @@ func TestKubectlWorksOnACluster(t *testing.T) {
 		}
 		for _, want := range step.want {
 			if !strings.Contains(out.String(), want) {
-				t.Errorf("kubectl %s misses %q:\n%s", step.args, want, out.String())
+				t.Errorf("kubectl %s: output does not contain %q:\n%s", step.args, want, out.String())
 			}
 		}
 	}

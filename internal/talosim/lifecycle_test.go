@@ -23,50 +23,50 @@ func applyRequest(data []byte) *machineapi.ApplyConfigurationRequest {
 
 func bootstrapRequest() *machineapi.BootstrapRequest { return &machineapi.BootstrapRequest{} }
 
-func TestMachineWithoutConfigIsInMaintenance(t *testing.T) {
+func TestMaintenanceMode(t *testing.T) {
 	sim := newSim(t, "")
 	m := addMachines(t, sim, 1)[0]
-	c := insecure(t, m.Address())
+	c := dialInsecure(t, m.Address())
 	waitStage(t, c, runtime.MachineStageMaintenance, true)
-	if _, err := c.Version(short(t)); client.StatusCode(err) != codes.Unimplemented {
+	if _, err := c.Version(timeoutCtx(t)); client.StatusCode(err) != codes.Unimplemented {
 		t.Errorf("Version in maintenance: %v, want Unimplemented", err)
 	}
-	if _, err := c.Disks(short(t)); err != nil {
+	if _, err := c.Disks(timeoutCtx(t)); err != nil {
 		t.Errorf("Disks in maintenance: %v", err)
 	}
-	_, err := c.ApplyConfiguration(short(t), applyRequest([]byte("version: v1alpha1\nmachine:\n  type: worker\n")))
+	_, err := c.ApplyConfiguration(timeoutCtx(t), applyRequest([]byte("version: v1alpha1\nmachine:\n  type: worker\n")))
 	if client.StatusCode(err) != codes.InvalidArgument {
-		t.Errorf("a config without cluster: %v, want InvalidArgument", err)
+		t.Errorf("config without a cluster section: %v, want InvalidArgument", err)
 	}
 	req := applyRequest(newTenant(t, "a", m.Address()).config(t, machine.TypeControlPlane))
 	req.DryRun = true
-	if _, err := c.ApplyConfiguration(short(t), req); err != nil {
+	if _, err := c.ApplyConfiguration(timeoutCtx(t), req); err != nil {
 		t.Errorf("dry run: %v", err)
 	}
 	req.DryRun, req.Mode = false, machineapi.ApplyConfigurationRequest_NO_REBOOT
-	if _, err := c.ApplyConfiguration(short(t), req); client.StatusCode(err) != codes.Unimplemented {
+	if _, err := c.ApplyConfiguration(timeoutCtx(t), req); client.StatusCode(err) != codes.Unimplemented {
 		t.Errorf("mode no-reboot: %v, want Unimplemented", err)
 	}
 	if st := m.State(); st.Applies != 0 || st.Installed {
-		t.Errorf("after no apply the machine has state %+v", st)
+		t.Errorf("state changed although no config was applied: %+v", st)
 	}
 }
 
-func TestClusterFromNothingToNodesAndBack(t *testing.T) {
+func TestClusterLifecycle(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 4)
-	te := form(t, machines, 3)
+	te := createCluster(t, machines, 3)
 
 	cp := te.dial(t, machines[0].Address())
-	if err := cp.Bootstrap(short(t), bootstrapRequest()); client.StatusCode(err) != codes.AlreadyExists {
+	if err := cp.Bootstrap(timeoutCtx(t), bootstrapRequest()); client.StatusCode(err) != codes.AlreadyExists {
 		t.Errorf("second bootstrap: %v, want AlreadyExists", err)
 	}
 	worker := te.dial(t, machines[3].Address())
-	if err := worker.Bootstrap(short(t), bootstrapRequest()); client.StatusCode(err) != codes.FailedPrecondition {
+	if err := worker.Bootstrap(timeoutCtx(t), bootstrapRequest()); client.StatusCode(err) != codes.FailedPrecondition {
 		t.Errorf("bootstrap of a worker: %v, want FailedPrecondition", err)
 	}
 	wait.NoError(t, "three voters in etcd", func() error {
-		r, err := cp.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{})
+		r, err := cp.EtcdMemberList(timeoutCtx(t), &machineapi.EtcdMemberListRequest{})
 		if err != nil {
 			return err
 		}
@@ -82,13 +82,13 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 		return nil
 	})
 
-	kubeconfig, err := cp.Kubeconfig(short(t))
+	kubeconfig, err := cp.Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 	cs := clientset(t, kubeconfig)
 	wait.NoError(t, "four ready nodes", func() error {
-		nodes, err := cs.CoreV1().Nodes().List(short(t), metav1.ListOptions{})
+		nodes, err := cs.CoreV1().Nodes().List(timeoutCtx(t), metav1.ListOptions{})
 		if err != nil {
 			return err
 		}
@@ -109,23 +109,23 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 		t.Errorf("server version %v, %v", v, err)
 	}
 
-	// A graceful reset of a control plane leaves etcd and ends in maintenance, with a new boot.
+	// A gracefully reset control plane leaves etcd and reboots into maintenance mode.
 	before := machines[2].State()
-	if err := te.dial(t, machines[2].Address()).Reset(short(t), true, true); err != nil {
+	if err := te.dial(t, machines[2].Address()).Reset(timeoutCtx(t), true, true); err != nil {
 		t.Fatal(err)
 	}
-	waitStage(t, insecure(t, machines[2].Address()), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, machines[2].Address()), runtime.MachineStageMaintenance, true)
 	after := machines[2].State()
 	if after.BootID == before.BootID || after.Installed || after.Resets != 1 {
 		t.Errorf("state after reset: %+v", after)
 	}
-	members, err := cp.EtcdMemberList(short(t), &machineapi.EtcdMemberListRequest{})
+	members, err := cp.EtcdMemberList(timeoutCtx(t), &machineapi.EtcdMemberListRequest{})
 	if err != nil || len(members.Messages[0].Members) != 2 {
 		t.Errorf("members after reset: %v, %v", members, err)
 	}
 
-	// Of two members none can be spared: whoever reboots one is told on.
-	if err := te.dial(t, machines[1].Address()).Reboot(short(t)); err != nil {
+	// Rebooting one of two members loses quorum.
+	if err := te.dial(t, machines[1].Address()).Reboot(timeoutCtx(t)); err != nil {
 		t.Fatal(err)
 	}
 	wait.NoError(t, "the loss of quorum is counted", func() error {
@@ -136,35 +136,35 @@ func TestClusterFromNothingToNodesAndBack(t *testing.T) {
 	})
 	for _, i := range []int{0, 2, 3} {
 		if machines[i].State().QuorumLosses != 0 {
-			t.Errorf("machine %d cost no quorum: %+v", i, machines[i].State())
+			t.Errorf("machine %d has unexpected quorum losses: %+v", i, machines[i].State())
 		}
 	}
 }
 
-func TestNodesFanOutAndNodeGoesToOne(t *testing.T) {
+func TestProxy(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 2)
-	te := form(t, machines, 1)
+	te := createCluster(t, machines, 1)
 	c := te.dial(t, machines[0].Address())
 	gone := "127.255.255.254"
-	reply, err := c.ServiceList(client.WithNodes(short(t), machines[0].Address().String(), machines[1].Address().String(), gone))
+	reply, err := c.ServiceList(client.WithNodes(timeoutCtx(t), machines[0].Address().String(), machines[1].Address().String(), gone))
 	var nodeErrs *client.NodeError
 	if err == nil || (!errors.As(err, &nodeErrs) && client.StatusCode(err) != codes.Unavailable) {
-		t.Errorf("fan-out with a node that is not there: %v", err)
+		t.Errorf("fan-out to a missing node: %v", err)
 	}
 	if reply == nil || len(reply.Messages) != 2 || reply.Messages[0].Metadata.GetHostname() == "" {
-		t.Errorf("fan-out answers %v", reply)
+		t.Errorf("fan-out response: %v", reply)
 	}
-	h, err := c.MachineClient.Hostname(client.WithNode(short(t), machines[1].Address().String()), &emptypb.Empty{})
+	h, err := c.MachineClient.Hostname(client.WithNode(timeoutCtx(t), machines[1].Address().String()), &emptypb.Empty{})
 	if err != nil || h.Messages[0].Hostname != machines[1].State().Hostname {
 		t.Errorf("hostname by node: %v, %v", h, err)
 	}
-	nodes := client.WithNodes(short(t), machines[0].Address().String())
+	nodes := client.WithNodes(timeoutCtx(t), machines[0].Address().String())
 	if _, err := safe.StateGetByID[*runtime.MachineStatus](nodes, c.COSI, runtime.MachineStatusID); client.StatusCode(err) != codes.InvalidArgument {
 		t.Errorf("COSI with nodes: %v, want InvalidArgument", err)
 	}
 	w := te.dial(t, machines[1].Address())
-	if _, err := w.Version(client.WithNodes(short(t), machines[0].Address().String())); client.StatusCode(err) != codes.PermissionDenied {
+	if _, err := w.Version(client.WithNodes(timeoutCtx(t), machines[0].Address().String())); client.StatusCode(err) != codes.PermissionDenied {
 		t.Errorf("proxying by a worker: %v, want PermissionDenied", err)
 	}
 }

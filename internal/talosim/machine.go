@@ -20,17 +20,17 @@ type Machine struct {
 	sim       *Sim
 	addr      netip.Addr
 	log       *slog.Logger
-	talosGate *gate
-	kubeGate  *gate
+	talosPort *tcpPort
+	kubePort  *tcpPort
 	ctx       context.Context
-	unplug    context.CancelFunc
+	cancel    context.CancelFunc
 	done      chan struct{}
 
 	saveMu  sync.Mutex
 	mu      sync.Mutex
 	rec     *record
 	faults  map[FaultKind]Fault
-	reach   reach
+	link    linkState
 	session *session
 	removed bool
 	notify  notifier
@@ -41,38 +41,38 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 		sim:       s,
 		addr:      r.Address,
 		log:       s.log.With("machine", r.Address.String()),
-		talosGate: newGate(s.listen, r.Address, TalosPort),
-		kubeGate:  newGate(s.listen, r.Address, KubernetesPort),
+		talosPort: newTCPPort(s.listen, r.Address, TalosPort),
+		kubePort:  newTCPPort(s.listen, r.Address, KubernetesPort),
 		rec:       r,
 		faults:    map[FaultKind]Fault{},
 	}
 	for _, port := range []uint16{TalosPort, KubernetesPort} {
-		if !free(r.Address, port) {
+		if !portFree(r.Address, port) {
 			return nil, fmt.Errorf("%s:%d is in use; choose another address for the simulated machine", r.Address, port)
 		}
 	}
-	m.ctx, m.unplug = context.WithCancel(s.ctx)
+	m.ctx, m.cancel = context.WithCancel(s.ctx)
 	m.done = make(chan struct{})
 	return m, nil
 }
 
-// destroy ends the machine for good; nothing is saved any more.
+// destroy stops the machine permanently and disables further saves.
 func (m *Machine) destroy() {
 	m.mu.Lock()
 	m.removed = true
 	m.mu.Unlock()
-	m.unplug()
+	m.cancel()
 	<-m.done
 }
 
-// Address is the machine's own loopback address.
+// Address returns the machine's loopback address.
 func (m *Machine) Address() netip.Addr { return m.addr }
 
-// State is what an observer with X-ray eyes sees of a machine.
+// State is a machine's internal state, which is available even if its API is unreachable.
 type State struct {
 	Address netip.Addr `json:"address"`
 	UUID    string     `json:"uuid"`
-	// Stage is Talos' machine stage, or "off".
+	// Stage is the Talos machine stage, or "off".
 	Stage string `json:"stage"`
 	Ready bool   `json:"ready"`
 	// Role is "controlplane", "worker", or "" without a config.
@@ -80,23 +80,24 @@ type State struct {
 	Hostname     string `json:"hostname"`
 	TalosVersion string `json:"talosVersion"`
 	Installed    bool   `json:"installed"`
-	// Cluster is the fingerprint of the OS certificate authority; machines of one cluster share it.
+	// Cluster is the fingerprint of the OS CA, which identifies the cluster.
 	Cluster     string `json:"cluster,omitempty"`
 	ClusterName string `json:"clusterName,omitempty"`
-	// Endpoint of the cluster, from the config in force.
+	// Endpoint is the cluster endpoint in the active config.
 	Endpoint string `json:"endpoint,omitempty"`
-	// EtcdMember is the id of the member whose data is on the disk, in hexadecimal.
+	// EtcdMember is the hexadecimal ID of the etcd member whose data is on the disk.
 	EtcdMember string `json:"etcdMember,omitempty"`
 	BootID     string `json:"bootId,omitempty"`
 	Boots      int    `json:"boots"`
 	Applies    int    `json:"applies"`
 	Resets     int    `json:"resets"`
-	// QuorumLosses counts how often the machine was asked to go down while an etcd of several members needed it.
+	// QuorumLosses counts the times that a requested reboot, shutdown, reset or upgrade of this
+	// machine cost a multi-member etcd cluster its quorum.
 	QuorumLosses int     `json:"quorumLosses,omitempty"`
 	Faults       []Fault `json:"faults,omitempty"`
 }
 
-// State tells how the machine is right now.
+// State returns the machine's current state.
 func (m *Machine) State() State {
 	faults := m.Faults()
 	m.mu.Lock()
@@ -119,6 +120,13 @@ func (m *Machine) State() State {
 	return st
 }
 
+// version returns the installed Talos version, or that of the boot image if none is installed.
+func (m *Machine) version() string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.versionLocked()
+}
+
 func (m *Machine) versionLocked() string {
 	if m.rec.Disk != nil {
 		return m.rec.Disk.TalosVersion
@@ -126,7 +134,7 @@ func (m *Machine) versionLocked() string {
 	return m.rec.TalosVersion
 }
 
-// Config is the persistent machine config on the disk, nil without one.
+// Config returns the machine config on the disk, or nil if there is none.
 func (m *Machine) Config() []byte {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -136,16 +144,13 @@ func (m *Machine) Config() []byte {
 	return m.rec.Disk.Config
 }
 
-// PowerOn presses the button of a machine that is off.
+// PowerOn boots the machine if it is off. It does not wait for the boot.
 func (m *Machine) PowerOn() {
-	m.mu.Lock()
-	m.rec.Off = false
-	m.mu.Unlock()
-	m.saveLogged()
+	m.update(func(r *record) { r.Off = false })
 	m.notify.broadcast()
 }
 
-// PowerCycle pulls the plug and puts it back: a boot without any shutdown before it.
+// PowerCycle reboots the machine without a graceful shutdown. It does not wait for the reboot.
 func (m *Machine) PowerCycle() {
 	m.mu.Lock()
 	s := m.session
@@ -155,9 +160,9 @@ func (m *Machine) PowerCycle() {
 	}
 }
 
-// PowerOff pulls the plug. The machine stays off until PowerOn, over restarts of the simulation too.
+// PowerOff cuts the power. The machine stays off until PowerOn, even across simulator restarts.
 func (m *Machine) PowerOff() {
-	m.switchOff()
+	m.update(func(r *record) { r.Off = true })
 	m.PowerCycle()
 }
 
@@ -172,7 +177,7 @@ const (
 	commandUpgrade
 )
 
-// command ends the present boot.
+// command is a request for a sequence that ends the current boot.
 type command struct {
 	kind  commandKind
 	actor string
@@ -180,14 +185,14 @@ type command struct {
 	config []byte
 	// reset
 	graceful, reboot, wipeState, wipeEphemeral bool
-	// upgrade
+	// install and upgrade
 	version string
 	staged  bool
 }
 
-func newActor() string { return uuid.NewString() }
+func newActorID() string { return uuid.NewString() }
 
-// submit hands a command to the machine; one at a time.
+// submit queues a command. It fails if one is already queued.
 func (s *session) submit(c command) error {
 	select {
 	case s.commands <- c:
@@ -197,7 +202,7 @@ func (s *session) submit(c command) error {
 	}
 }
 
-// view is what a machine shows to the others of its cluster.
+// view is a snapshot of a machine as the rest of its cluster sees it.
 type view struct {
 	m        *Machine
 	cluster  *cluster
@@ -206,21 +211,20 @@ type view struct {
 	nodeID   string
 	role     machine.Type
 	version  string
-	// online: the others reach it.
+	// online is true if other machines can reach this one.
 	online bool
-	// trustd signs certificates for workers with this authority, once it runs.
+	// trustd is the CA that signs worker certificates, or nil if trustd is not running.
 	trustd *x509.PEMEncodedCertificateAndKey
 	token  string
-	// etcd is the id of the member that runs, 0 when none does.
+	// etcd is the ID of the running member, or 0.
 	etcd    uint64
 	stage   runtime.MachineStage
 	session *session
-	// kubelet and apiserver run; their images may be others than the config's, for a while.
-	kubelet, apiserver           bool
+	// Images of the running components, or "" if they are stopped. They can lag the config.
 	kubeletImage, apiserverImage string
 }
 
-// view tells what the machine shows, if it is booted with a config.
+// view returns a snapshot of the machine, or false if it has not booted with a config.
 func (m *Machine) view() (view, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -230,9 +234,9 @@ func (m *Machine) view() (view, bool) {
 	}
 	v := view{
 		m: m, cluster: s.cluster, addr: m.addr, hostname: s.hostname, nodeID: s.nodeID,
-		role: s.cfg.Machine().Type(), version: m.versionLocked(), online: m.reach == reachOpen && !s.ended,
+		role: s.cfg.Machine().Type(), version: m.versionLocked(), online: m.link == linkUp && !s.ended,
 		token: s.cfg.Machine().Security().Token(), etcd: s.etcd, stage: s.stage, session: s,
-		kubelet: s.kubelet, kubeletImage: s.kubeletImage, apiserver: s.apiserver, apiserverImage: s.apiserverImage,
+		kubeletImage: s.kubeletImage, apiserverImage: s.apiserverImage,
 	}
 	if s.trustd {
 		v.trustd = s.cfg.Machine().Security().IssuingCA()
@@ -240,7 +244,7 @@ func (m *Machine) view() (view, bool) {
 	return v, true
 }
 
-// changed wakes who waits for this machine, or for anything in its cluster.
+// changed notifies waiters on this machine and on its cluster.
 func (m *Machine) changed() {
 	m.mu.Lock()
 	var c *cluster
@@ -254,7 +258,7 @@ func (m *Machine) changed() {
 	}
 }
 
-func (m *Machine) etcdData() uint64 {
+func (m *Machine) etcdMemberID() uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.rec.Disk == nil {
@@ -263,8 +267,8 @@ func (m *Machine) etcdData() uint64 {
 	return m.rec.Disk.EtcdMember
 }
 
-func (m *Machine) setEtcdData(id uint64) {
-	m.onDisk(func(d *disk) { d.EtcdMember = id })
+func (m *Machine) setEtcdMemberID(id uint64) {
+	m.updateDisk(func(d *disk) { d.EtcdMember = id })
 }
 
 func (m *Machine) save() error {
@@ -281,11 +285,24 @@ func (m *Machine) save() error {
 	if removed {
 		return nil
 	}
-	return m.sim.disks.saveMachine(&r)
+	return m.sim.dir.save(machinesDir, m.addr.String(), &r)
 }
 
-func (m *Machine) saveLogged() {
+// update modifies the machine's record under m.mu and persists it. A failure to save is logged.
+func (m *Machine) update(change func(*record)) {
+	m.mu.Lock()
+	change(m.rec)
+	m.mu.Unlock()
 	if err := m.save(); err != nil {
-		m.log.Error("cannot save the simulated machine's disk", "error", err)
+		m.log.Error("failed to save simulated machine", "error", err)
 	}
+}
+
+// updateDisk is like update, but calls change only if Talos is installed.
+func (m *Machine) updateDisk(change func(*disk)) {
+	m.update(func(r *record) {
+		if r.Disk != nil {
+			change(r.Disk)
+		}
+	})
 }

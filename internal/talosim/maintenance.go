@@ -18,11 +18,11 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// maintain opens the maintenance API: there is no config yet.
-func (s *session) maintain() {
+// bootMaintenance starts a machine without a config in maintenance mode.
+func (s *session) bootMaintenance() {
 	s.putHardware()
 	s.putNetwork(s.hostname)
-	for _, id := range []string{"machined", "auditd", "syslogd", "udevd", "containerd", "dashboard"} {
+	for _, id := range baseServices {
 		s.runService(id)
 	}
 	tlsConfig, err := maintenanceTLS(s.m)
@@ -30,23 +30,23 @@ func (s *session) maintain() {
 		err = s.openAPI(tlsConfig)
 	}
 	if err != nil {
-		s.m.log.Error("cannot open the simulated maintenance API", "error", err)
+		s.m.log.Error("failed to start simulated maintenance API", "error", err)
 		return
 	}
-	// Whoever sees a machine in maintenance mode can talk to it.
+	// Set the stage last, so that it implies that the API is listening.
 	s.setStage(runtime.MachineStageMaintenance)
 	s.logf("machined", "this machine is reachable at: %s", s.m.addr)
 	s.logf("machined", "upload configuration using talosctl: talosctl apply-config --insecure --nodes %s --file <config.yaml>", s.m.addr)
 }
 
-// metal is the runtime mode of simulated machines, as far as validation asks.
-type metal struct{ installed bool }
+// metalMode is the runtime mode used for config validation.
+type metalMode struct{ installed bool }
 
-func (metal) String() string          { return "metal" }
-func (m metal) RequiresInstall() bool { return !m.installed }
-func (metal) InContainer() bool       { return false }
+func (metalMode) String() string          { return "metal" }
+func (m metalMode) RequiresInstall() bool { return !m.installed }
+func (metalMode) InContainer() bool       { return false }
 
-// applyMaintenance takes a machine's first config.
+// applyMaintenance validates a machine's first config and starts the installation.
 func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConfigurationRequest) (*machineapi.ApplyConfigurationResponse, error) {
 	switch in.Mode {
 	case machineapi.ApplyConfigurationRequest_TRY, machineapi.ApplyConfigurationRequest_REBOOT, machineapi.ApplyConfigurationRequest_AUTO:
@@ -58,12 +58,12 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 	if err != nil {
 		return nil, fmt.Errorf("failed to parse config: %w", err)
 	}
-	mode := metal{}
+	mode := metalMode{}
 	warnings, err := cfg.Validate(mode)
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "configuration validation failed: %s", err)
 	}
-	more, err := cfg.RuntimeValidate(ctx, s.res, mode)
+	runtimeWarnings, err := cfg.RuntimeValidate(ctx, s.res, mode)
 	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "runtime configuration validation failed: %s", err)
 	}
@@ -71,10 +71,11 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 		return nil, status.Errorf(codes.InvalidArgument, "configuration validation failed: %s", f.Reason)
 	}
 	if cfg.RawV1Alpha1() == nil {
-		// Talos waits for the rest of the config then; there is nothing that would bring it here.
+		// Talos would wait for the rest of the config, but the simulator has no other source for
+		// it.
 		return nil, status.Error(codes.InvalidArgument, "configuration validation failed: the v1alpha1 document is missing")
 	}
-	reply := &machineapi.ApplyConfigurationResponse{Messages: []*machineapi.ApplyConfiguration{{Warnings: slices.Concat(warnings, more)}}}
+	reply := &machineapi.ApplyConfigurationResponse{Messages: []*machineapi.ApplyConfiguration{{Warnings: slices.Concat(warnings, runtimeWarnings)}}}
 	if in.DryRun {
 		reply.Messages[0].ModeDetails = "Dry run summary:\nNode is running in maintenance mode and does not have a config yet."
 		return reply, nil
@@ -92,30 +93,24 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 	if err := s.submit(command{kind: commandInstall, config: data, version: v}); err != nil {
 		return nil, err
 	}
-	s.m.countApply()
+	s.m.update(func(r *record) { r.Applies++ })
 	return reply, nil
 }
 
-// Configure gives a machine in maintenance mode its first config, as a client of its API would.
+// Configure applies the first config without going through gRPC. It fails unless the machine is in
+// maintenance mode.
 func (m *Machine) Configure(config []byte) error {
 	m.mu.Lock()
 	s := m.session
 	m.mu.Unlock()
 	if s == nil || s.currentStage() != runtime.MachineStageMaintenance {
-		return fmt.Errorf("the machine at %s is not in maintenance mode", m.addr)
+		return fmt.Errorf("machine %s is not in maintenance mode", m.addr)
 	}
 	_, err := s.applyMaintenance(s.ctx, &machineapi.ApplyConfigurationRequest{Data: config})
 	return err
 }
 
-func (m *Machine) countApply() {
-	m.mu.Lock()
-	m.rec.Applies++
-	m.mu.Unlock()
-	m.saveLogged()
-}
-
-// imageTag is the version of an installer image.
+// imageTag returns the tag of an image reference, if it has one that starts with "v".
 func imageTag(ref string) (string, bool) {
 	ref, _, _ = strings.Cut(ref, "@")
 	i := strings.LastIndex(ref, ":")
@@ -125,16 +120,14 @@ func imageTag(ref string) (string, bool) {
 	return ref[i+1:], true
 }
 
-func maintenanceHostname(r *record) string { return stableHostname(r.UUID) }
-
-// stableHostname is the name of a machine whose config names none.
+// stableHostname derives a default hostname from seed.
 func stableHostname(seed string) string {
 	sum := sha256.Sum256([]byte(seed))
 	h := hex.EncodeToString(sum[:])
 	return "talos-" + h[:3] + "-" + h[3:6]
 }
 
-// hostnameOf is the name that a config gives to a machine with a discovery identity.
+// hostnameOf returns the configured hostname, or a default derived from nodeID.
 func hostnameOf(cfg config.Provider, nodeID string) string {
 	if h := cfg.NetworkHostnameConfig(); h != nil && h.Hostname() != "" {
 		return h.Hostname()

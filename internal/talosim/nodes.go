@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"reflect"
 	"strings"
 	"time"
 
@@ -14,32 +15,23 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// nodeState is what a machine cares about in its Node.
-type nodeState struct {
-	ready, unschedulable bool
-	labels, annotations  map[string]string
-}
-
-// node reads the session's Node.
-func (s *session) node() (nodeState, bool) {
+// node returns the machine's Node, or false if it is not registered.
+func (s *session) node() (kubeapi.Object, bool) {
 	s.m.mu.Lock()
 	c, name := s.cluster, s.hostname
 	s.m.mu.Unlock()
 	if c == nil {
-		return nodeState{}, false
+		return nil, false
 	}
-	o, ok := c.kube.Get(kubeapi.Nodes, "", name)
-	if !ok {
-		return nodeState{}, false
-	}
-	return nodeState{
-		ready: kubeapi.Condition(o, "Ready") == "True", unschedulable: kubeapi.Bool(o, "spec", "unschedulable"),
-		labels: kubeapi.Strings(o, "metadata", "labels"), annotations: kubeapi.Strings(o, "metadata", "annotations"),
-	}, true
+	return c.kube.Get(kubeapi.Nodes, "", name)
 }
 
-// reconcileNodes takes the Nodes one step nearer to their machines, and tells when the next step is due (zero: when
-// something changes).
+func isReady(node kubeapi.Object) bool { return kubeapi.Condition(node, "Ready") == "True" }
+
+func isCordoned(node kubeapi.Object) bool { return kubeapi.Bool(node, "spec", "unschedulable") }
+
+// reconcileNodes updates Nodes and system pods to match the machines. It returns the time of the
+// next pending transition, or the zero time if there is none.
 func (c *cluster) reconcileNodes(now time.Time) time.Time {
 	views := c.views()
 	if !c.serving(views) {
@@ -49,7 +41,8 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 	timing := c.sim.timing
 	var next time.Time
 	used := map[string]bool{}
-	// due starts a timer of a node's transition, or tells that it ran out.
+	// due reports whether the delay for key has elapsed, counting from the first call with that
+	// key.
 	due := func(key string, after time.Duration) bool {
 		used[key] = true
 		at, ok := c.pending[key]
@@ -68,7 +61,7 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 	}
 	alive := map[string]bool{}
 	for _, v := range views {
-		if !v.kubelet || !v.online {
+		if v.kubeletImage == "" || !v.online {
 			continue
 		}
 		alive[v.hostname] = true
@@ -83,14 +76,14 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 		if c.updateNode(o, v) {
 			c.kube.Put(kubeapi.Nodes, o)
 		}
-		if kubeapi.Condition(o, "Ready") != "True" && due("ready/"+v.hostname, timing.NodeReady) {
+		if !isReady(o) && due("ready/"+v.hostname, timing.NodeReady) {
 			setReady(o, "True", "KubeletReady", "kubelet is posting ready status", now)
 			c.kube.Put(kubeapi.Nodes, o)
 		}
 	}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
 		name := o.GetName()
-		if alive[name] || kubeapi.Condition(o, "Ready") != "True" {
+		if alive[name] || !isReady(o) {
 			continue
 		}
 		if due("lost/"+name, timing.NodeLost) {
@@ -99,11 +92,7 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 		}
 	}
 	c.reconcilePods(views, now)
-	for key := range c.pending {
-		if !used[key] {
-			delete(c.pending, key)
-		}
-	}
+	maps.DeleteFunc(c.pending, func(key string, _ time.Time) bool { return !used[key] })
 	return next
 }
 
@@ -135,12 +124,10 @@ func setReady(o kubeapi.Object, status, reason, message string, now time.Time) {
 	kubeapi.SetCondition(o, "Ready", status, reason, message, now)
 }
 
-// updateNode brings what the kubelet and Talos keep on a Node up to date, and tells whether anything changed.
+// updateNode sets the fields that the kubelet and Talos own, and reports whether any changed.
 func (c *cluster) updateNode(o kubeapi.Object, v view) bool {
 	cfg, _ := v.session.config()
-	v.m.mu.Lock()
-	rec := v.m.rec
-	v.m.mu.Unlock()
+	rec := v.m.rec.MachineSpec
 	labels := map[string]string{
 		"beta.kubernetes.io/arch": "amd64", "beta.kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64", "kubernetes.io/os": "linux",
 		"kubernetes.io/hostname": v.hostname,
@@ -152,73 +139,58 @@ func (c *cluster) updateNode(o kubeapi.Object, v view) bool {
 	info := map[string]any{
 		"machineID": strings.ReplaceAll(uuid.NewSHA1(uuid.NameSpaceOID, []byte(v.nodeID)).String(), "-", ""), "systemUUID": rec.UUID, "bootID": v.session.bootID,
 		"kernelVersion": constants.DefaultKernelVersion, "osImage": fmt.Sprintf("Talos (%s)", v.version),
-		"containerRuntimeVersion": "containerd://" + constants.DefaultContainerdVersion, "kubeletVersion": kubeletVersion(v.kubeletImage), "kubeProxyVersion": "",
+		"containerRuntimeVersion": "containerd://" + constants.DefaultContainerdVersion, "kubeletVersion": kubernetesVersion(v.kubeletImage), "kubeProxyVersion": "",
 		"operatingSystem": "linux", "architecture": "amd64",
 	}
 	resources := map[string]any{
 		"cpu": fmt.Sprint(rec.Cores), "memory": fmt.Sprintf("%dMi", rec.MemoryMiB), "pods": "110", "ephemeral-storage": fmt.Sprintf("%dGi", rec.DiskGiB),
 	}
-	changed := kubeapi.MergeLabels(o, labels)
-	changed = kubeapi.MergeAnnotations(o, cfg.Machine().NodeAnnotations()) || changed
-	changed = cordon(o, v.stage) || changed
-	for _, f := range []struct {
-		value any
-		path  []string
-	}{
-		{info, []string{"status", "nodeInfo"}},
-		{resources, []string{"status", "capacity"}},
-		{resources, []string{"status", "allocatable"}},
-		{[]any{
-			map[string]any{"type": "InternalIP", "address": v.addr.String()},
-			map[string]any{"type": "Hostname", "address": v.hostname},
-		}, []string{"status", "addresses"}},
-	} {
-		changed = kubeapi.Set(o, f.value, f.path...) || changed
-	}
-	return changed
+	before := o.DeepCopy()
+	kubeapi.MergeLabels(o, labels)
+	kubeapi.MergeAnnotations(o, cfg.Machine().NodeAnnotations())
+	syncCordon(o, v.stage)
+	kubeapi.Set(o, info, "status", "nodeInfo")
+	kubeapi.Set(o, resources, "status", "capacity")
+	kubeapi.Set(o, resources, "status", "allocatable")
+	kubeapi.Set(o, []any{
+		map[string]any{"type": "InternalIP", "address": v.addr.String()},
+		map[string]any{"type": "Hostname", "address": v.hostname},
+	}, "status", "addresses")
+	return !reflect.DeepEqual(before, o)
 }
 
-// cordon keeps a Node unschedulable while its machine goes down, as Talos does; what others cordoned stays so.
-func cordon(o kubeapi.Object, stage runtime.MachineStage) bool {
+// syncCordon cordons a Node while its machine shuts down and uncordons it at boot. Like Talos, it
+// does not uncordon a Node that someone else cordoned.
+func syncCordon(o kubeapi.Object, stage runtime.MachineStage) {
 	switch stage {
 	case runtime.MachineStageUpgrading, runtime.MachineStageResetting, runtime.MachineStageShuttingDown:
-		if kubeapi.Bool(o, "spec", "unschedulable") {
-			return false
+		if !isCordoned(o) {
+			kubeapi.MergeAnnotations(o, map[string]string{constants.AnnotationCordonedKey: constants.AnnotationCordonedValue})
+			kubeapi.Set(o, true, "spec", "unschedulable")
 		}
-		kubeapi.MergeAnnotations(o, map[string]string{constants.AnnotationCordonedKey: constants.AnnotationCordonedValue})
-		return kubeapi.Set(o, true, "spec", "unschedulable")
 	case runtime.MachineStageBooting, runtime.MachineStageRunning:
 		annotations := o.GetAnnotations()
-		if _, ours := annotations[constants.AnnotationCordonedKey]; !ours {
-			return false
+		if _, ok := annotations[constants.AnnotationCordonedKey]; ok {
+			delete(annotations, constants.AnnotationCordonedKey)
+			o.SetAnnotations(annotations)
+			kubeapi.Set(o, false, "spec", "unschedulable")
 		}
-		delete(annotations, constants.AnnotationCordonedKey)
-		o.SetAnnotations(annotations)
-		kubeapi.Set(o, false, "spec", "unschedulable")
-		return true
 	}
-	return false
 }
 
-// drain waits until the machine's Node is cordoned, if the cluster can do that.
+// drain waits briefly for the machine's Node to be cordoned, unless the Kubernetes API is down.
 func (s *session) drain() {
 	ctx, cancel := context.WithTimeout(s.ctx, s.m.sim.timing.Shutdown+time.Second)
 	defer cancel()
-	for {
-		changed := s.cluster.notify.wait()
-		if n, ok := s.node(); !ok || n.unschedulable || !s.cluster.serving(s.cluster.views()) {
-			return
-		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
+	for range s.cluster.notify.changes(ctx) {
+		if n, ok := s.node(); !ok || isCordoned(n) || !s.cluster.serving(s.cluster.views()) {
 			return
 		}
 	}
 }
 
-// kubeletVersion is the version of the kubelet's image, with its "v".
-func kubeletVersion(image string) string {
+// kubernetesVersion returns the version of a Kubernetes component image, with the "v" prefix.
+func kubernetesVersion(image string) string {
 	if tag, ok := imageTag(image); ok {
 		return tag
 	}

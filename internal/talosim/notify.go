@@ -2,17 +2,19 @@ package talosim
 
 import (
 	"context"
+	"iter"
 	"sync"
 	"time"
 )
 
-// notifier wakes everyone who waits for something to change.
+// notifier broadcasts change notifications. The zero value is ready to use.
 type notifier struct {
 	mu sync.Mutex
 	ch chan struct{}
 }
 
-// wait returns a channel that the next broadcast closes. Take it before looking at the state it is about.
+// wait returns a channel that the next broadcast closes. To avoid missing a change, call it before
+// reading the state.
 func (n *notifier) wait() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -31,17 +33,38 @@ func (n *notifier) broadcast() {
 	}
 }
 
-// sleep waits, and tells whether the time passed before the context ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	if d <= 0 {
-		return ctx.Err() == nil
+// changes yields immediately and then after broadcasts, until ctx is canceled. A broadcast during
+// an iteration causes another iteration.
+func (n *notifier) changes(ctx context.Context) iter.Seq[struct{}] {
+	return func(yield func(struct{}) bool) {
+		for {
+			changed := n.wait()
+			if !yield(struct{}{}) || !await(ctx, changed) {
+				return
+			}
+		}
 	}
-	t := time.NewTimer(d)
-	defer t.Stop()
+}
+
+// await reports whether ch became ready before ctx was canceled.
+func await[T any](ctx context.Context, ch <-chan T) bool {
 	select {
-	case <-t.C:
-		return true
+	case <-ch:
+		return ctx.Err() == nil
 	case <-ctx.Done():
 		return false
 	}
+}
+
+// timerAt returns a channel that fires at t, or never if t is zero.
+func timerAt(t time.Time) <-chan time.Time {
+	if t.IsZero() {
+		return nil
+	}
+	return time.After(time.Until(t))
+}
+
+// sleep reports whether d elapsed before ctx was canceled.
+func sleep(ctx context.Context, d time.Duration) bool {
+	return await(ctx, time.After(d))
 }

@@ -4,7 +4,6 @@ import (
 	"crypto/tls"
 	stdx509 "crypto/x509"
 	"errors"
-	"fmt"
 	"net"
 	"sync"
 	"time"
@@ -13,13 +12,12 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 )
 
-// certificateTTL is how long the server certificates of a simulated machine live; Talos renews its own in time, and
-// these are renewed when half of it has passed.
+// certificateTTL is the lifetime of server certificates.
 const certificateTTL = 24 * time.Hour
 
-var errNoTrustd = errors.New("no control plane of the cluster signs certificates yet")
+var errNoTrustd = errors.New("no trustd is available to sign the certificate")
 
-// maintenanceTLS is the API's side of TLS without a config: a certificate of its own making, and no client's asked for.
+// maintenanceTLS returns a TLS config with a throwaway CA and no client authentication.
 func maintenanceTLS(m *Machine) (*tls.Config, error) {
 	now := m.now()
 	ca, err := x509.NewSelfSignedCertificateAuthority(x509.NotBefore(now.Add(-time.Minute)), x509.NotAfter(now.Add(certificateTTL)), x509.Organization("talos"))
@@ -35,11 +33,11 @@ func maintenanceTLS(m *Machine) (*tls.Config, error) {
 }
 
 func serverCertificate(ca *x509.PEMEncodedCertificateAndKey, now time.Time, name string, dns []string, ips []net.IP, opts ...x509.Option) (*tls.Certificate, error) {
-	authority, err := x509.NewCertificateAuthorityFromCertificateAndKey(ca)
+	issuer, err := x509.NewCertificateAuthorityFromCertificateAndKey(ca)
 	if err != nil {
 		return nil, err
 	}
-	pair, err := x509.NewKeyPair(authority, append([]x509.Option{
+	pair, err := x509.NewKeyPair(issuer, append([]x509.Option{
 		x509.CommonName(name), x509.DNSNames(dns), x509.IPAddresses(ips),
 		x509.NotBefore(now.Add(-time.Minute)), x509.NotAfter(now.Add(certificateTTL)),
 		x509.KeyUsage(stdx509.KeyUsageDigitalSignature),
@@ -51,45 +49,47 @@ func serverCertificate(ca *x509.PEMEncodedCertificateAndKey, now time.Time, name
 	return pair.Certificate, nil
 }
 
-// certificateCache makes a certificate when the config changed or half of its life is over.
+// certificateCache reissues a certificate after a config change or at half of its lifetime.
 type certificateCache struct {
-	make func(cfg config.Provider) (*tls.Certificate, error)
+	issue func(cfg config.Provider) (*tls.Certificate, error)
 
-	mu   sync.Mutex
-	rev  int
-	at   time.Time
-	cert *tls.Certificate
+	mu       sync.Mutex
+	rev      int
+	issuedAt time.Time
+	cert     *tls.Certificate
 }
 
 func (c *certificateCache) get(s *session) (*tls.Certificate, error) {
 	cfg, rev := s.config()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cert != nil && c.rev == rev && s.m.now().Before(c.at.Add(certificateTTL/2)) {
+	if c.cert != nil && c.rev == rev && s.m.now().Before(c.issuedAt.Add(certificateTTL/2)) {
 		return c.cert, nil
 	}
-	cert, err := c.make(cfg)
+	cert, err := c.issue(cfg)
 	if err != nil {
 		if c.cert != nil {
 			return c.cert, nil
 		}
 		return nil, err
 	}
-	c.cert, c.rev, c.at = cert, rev, s.m.now()
+	c.cert, c.rev, c.issuedAt = cert, rev, s.m.now()
 	return cert, nil
 }
 
-func pool(certs ...[]byte) *stdx509.CertPool {
+func certPool(issuing *x509.PEMEncodedCertificateAndKey, accepted []*x509.PEMEncodedCertificate) *stdx509.CertPool {
 	p := stdx509.NewCertPool()
-	for _, c := range certs {
-		p.AppendCertsFromPEM(c)
+	p.AppendCertsFromPEM(issuing.Crt)
+	for _, ca := range accepted {
+		p.AppendCertsFromPEM(ca.Crt)
 	}
 	return p
 }
 
-// apidTLS is the secured API's side of TLS. The first certificate must be there before the API opens.
+// apidTLS returns the mutual TLS config of the machine API. It returns errNoTrustd if a worker
+// cannot get its first certificate yet.
 func (s *session) apidTLS() (*tls.Config, error) {
-	cache := &certificateCache{make: s.apidCertificate}
+	cache := &certificateCache{issue: s.apidCertificate}
 	if _, err := cache.get(s); err != nil {
 		return nil, err
 	}
@@ -101,15 +101,12 @@ func (s *session) apidTLS() (*tls.Config, error) {
 				return nil, err
 			}
 			cfg, _ := s.config()
-			cas := [][]byte{cfg.Machine().Security().IssuingCA().Crt}
-			for _, ca := range cfg.Machine().Security().AcceptedCAs() {
-				cas = append(cas, ca.Crt)
-			}
+			security := cfg.Machine().Security()
 			return &tls.Config{
 				MinVersion:   tls.VersionTLS13,
 				Certificates: []tls.Certificate{*cert},
 				ClientAuth:   tls.RequireAndVerifyClientCert,
-				ClientCAs:    pool(cas...),
+				ClientCAs:    certPool(security.IssuingCA(), security.AcceptedCAs()),
 				Time:         s.m.now,
 				NextProtos:   []string{"h2"},
 			}, nil
@@ -126,16 +123,13 @@ func (s *session) apidCertificate(cfg config.Provider) (*tls.Certificate, error)
 		}
 	}
 	name := s.nodename()
-	dns, ips := sans(cfg.Machine().Security().CertSANs())
+	dns, ips := splitSANs(cfg.Machine().Security().CertSANs())
 	return serverCertificate(ca, s.m.now(), name, append(dns, name), append(ips, s.m.addr.AsSlice(), net.IPv4(127, 0, 0, 1)))
 }
 
-// trustdCA is the authority of a reachable control plane that knows the worker's token.
+// trustdCA returns the CA of a reachable control plane that accepts token, or nil.
 func (s *session) trustdCA(token string) *x509.PEMEncodedCertificateAndKey {
-	s.m.mu.Lock()
-	online := s.m.reach == reachOpen
-	s.m.mu.Unlock()
-	if !online {
+	if !s.m.online() {
 		return nil
 	}
 	for _, v := range s.cluster.views() {
@@ -146,15 +140,15 @@ func (s *session) trustdCA(token string) *x509.PEMEncodedCertificateAndKey {
 	return nil
 }
 
-// kubeCertificate is the Kubernetes API's.
+// kubeCertificate issues the serving certificate of the Kubernetes API.
 func (s *session) kubeCertificate(cfg config.Provider) (*tls.Certificate, error) {
 	cluster := cfg.Cluster()
 	if cluster.IssuingCA() == nil || len(cluster.IssuingCA().Key) == 0 {
-		return nil, fmt.Errorf("the config has no Kubernetes certificate authority")
+		return nil, errors.New("machine config has no Kubernetes CA")
 	}
 	name := s.nodename()
 	domain := cluster.Network().DNSDomain()
-	dns, ips := sans(append(cluster.CertSANs(), cluster.Endpoint().Hostname()))
+	dns, ips := splitSANs(append(cluster.CertSANs(), cluster.Endpoint().Hostname()))
 	dns = append(dns, name, "kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc."+domain, "localhost")
 	ips = append(ips, s.m.addr.AsSlice(), net.IPv4(127, 0, 0, 1))
 	service, err := cluster.Network().APIServerIPs()
@@ -167,7 +161,7 @@ func (s *session) kubeCertificate(cfg config.Provider) (*tls.Certificate, error)
 	return serverCertificate(cluster.IssuingCA(), s.m.now(), "kube-apiserver", dns, ips, x509.Organization("kube-master"))
 }
 
-func sans(list []string) (dns []string, ips []net.IP) {
+func splitSANs(list []string) (dns []string, ips []net.IP) {
 	for _, s := range list {
 		if ip := net.ParseIP(s); ip != nil {
 			ips = append(ips, ip)
@@ -178,7 +172,7 @@ func sans(list []string) (dns []string, ips []net.IP) {
 	return dns, ips
 }
 
-// config returns the active config, and a number that grows with every change of it.
+// config returns the active config and its revision, which increases with every change.
 func (s *session) config() (config.Provider, int) {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()

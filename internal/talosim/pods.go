@@ -10,25 +10,30 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-// pod is one that Talos itself brings to a cluster.
+// pod is a system pod that Talos deploys.
 type pod struct {
 	name, node, image, ip string
 	labels                map[string]string
 }
 
-// podsOf lists what runs on a machine: static pods on a control plane, kube-proxy and flannel unless they are off.
+// staticPodImages maps the control plane's static pods to their images.
+func staticPodImages(cfg config.Provider, apiserverImage string) map[string]string {
+	return map[string]string{
+		"kube-apiserver":          apiserverImage,
+		"kube-controller-manager": cfg.Cluster().ControllerManager().Image(),
+		"kube-scheduler":          cfg.Cluster().Scheduler().Image(),
+	}
+}
+
+// podsOf returns a machine's static pods, plus kube-proxy and flannel if they are enabled.
 func podsOf(v view, cfg config.Provider) []pod {
 	ip := v.addr.String()
 	var list []pod
 	add := func(name, image string, labels map[string]string) {
 		list = append(list, pod{name: name, node: v.hostname, image: image, ip: ip, labels: labels})
 	}
-	if v.apiserver {
-		for name, image := range map[string]string{
-			"kube-apiserver":          v.apiserverImage,
-			"kube-controller-manager": cfg.Cluster().ControllerManager().Image(),
-			"kube-scheduler":          cfg.Cluster().Scheduler().Image(),
-		} {
+	if v.apiserverImage != "" {
+		for name, image := range staticPodImages(cfg, v.apiserverImage) {
 			add(name+"-"+v.hostname, image, map[string]string{"k8s-app": name, "tier": "control-plane", "component": name})
 		}
 	}
@@ -42,11 +47,11 @@ func podsOf(v view, cfg config.Provider) []pod {
 	return list
 }
 
-// reconcilePods keeps the pods of machines whose Node is ready, and removes those whose Node is gone.
+// reconcilePods maintains the system pods on ready Nodes and deletes pods that have no Node.
 func (c *cluster) reconcilePods(views []view, now time.Time) {
 	nodes := map[string]bool{}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
-		nodes[o.GetName()] = kubeapi.Condition(o, "Ready") == "True"
+		nodes[o.GetName()] = isReady(o)
 	}
 	dns := 0
 	for _, o := range c.kube.List(kubeapi.Pods, "") {

@@ -13,89 +13,76 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 )
 
-// unary authenticates a call and hands it to the machines it is for. Several nodes' answers become one, each marked
-// with its node, failures included.
-func (s *session) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+// interceptUnary authenticates a call and dispatches it to its target machines. In a fan-out, the
+// responses and errors are merged and tagged with their nodes.
+func (s *session) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	roles, err := s.callerRoles(ctx)
 	if err != nil {
 		return nil, err
 	}
-	nodes, many, err := s.route(ctx, info.FullMethod)
+	nodes, fanOut, err := s.route(ctx, info.FullMethod)
 	if err != nil {
 		return nil, err
 	}
-	ask := func(t *session) (any, error) {
-		c := call{s: t, roles: roles}
-		if err := authorize(c, info.FullMethod); err != nil {
-			return nil, err
-		}
-		return handler(withCall(ctx, c), req)
-	}
-	switch {
-	case len(nodes) == 0:
-		return ask(s)
-	case !many:
-		t, err := s.peerSession(nodes[0])
+	invoke := func(target *session) (any, error) {
+		ctx, err := target.authorize(ctx, info.FullMethod, roles)
 		if err != nil {
 			return nil, err
 		}
-		return ask(t)
+		return handler(ctx, req)
+	}
+	switch {
+	case len(nodes) == 0:
+		return invoke(s)
+	case !fanOut:
+		target, err := s.peerSession(nodes[0])
+		if err != nil {
+			return nil, err
+		}
+		return invoke(target)
 	}
 	out, err := newReply(info.FullMethod)
 	if err != nil {
 		return nil, err
 	}
-	replies := make([]proto.Message, len(nodes))
-	errs := make([]error, len(nodes))
-	var wg sync.WaitGroup
-	for i, node := range nodes {
-		wg.Go(func() {
-			t, err := s.peerSession(node)
-			var reply any
-			if err == nil {
-				reply, err = ask(t)
-			}
-			if errs[i] = err; err == nil {
-				replies[i], _ = reply.(proto.Message)
-			}
-		})
-	}
-	wg.Wait()
-	for i, node := range nodes {
-		appendReply(out, node, replies[i], errs[i])
+	// Handlers do no network I/O, so there is nothing to gain from calling them concurrently.
+	for _, node := range nodes {
+		var reply any
+		target, err := s.peerSession(node)
+		if err == nil {
+			reply, err = invoke(target)
+		}
+		msg, _ := reply.(proto.Message)
+		appendReply(out, node, msg, err)
 	}
 	return out, nil
 }
 
-// newReply makes an empty answer of a method.
+// newReply returns an empty response message for a gRPC method.
 func newReply(fullMethod string) (proto.Message, error) {
 	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service).Append(protoreflect.Name(method)))
 	if err != nil {
 		return nil, err
 	}
-	t, err := protoregistry.GlobalTypes.FindMessageByName(d.(protoreflect.MethodDescriptor).Output().FullName())
+	typ, err := protoregistry.GlobalTypes.FindMessageByName(d.(protoreflect.MethodDescriptor).Output().FullName())
 	if err != nil {
 		return nil, err
 	}
-	return t.New().Interface(), nil
+	return typ.New().Interface(), nil
 }
 
-func nodeMetadata(node string, err error) *common.Metadata {
+func setMetadata(m protoreflect.Message, node string, err error) {
 	md := &common.Metadata{Hostname: node}
 	if err != nil {
 		md.Error, md.Status = err.Error(), status.Convert(err).Proto()
 	}
-	return md
-}
-
-func setMetadata(m protoreflect.Message, node string, err error) {
 	if f := m.Descriptor().Fields().ByName("metadata"); f != nil {
-		m.Set(f, protoreflect.ValueOfMessage(nodeMetadata(node, err).ProtoReflect()))
+		m.Set(f, protoreflect.ValueOfMessage(md.ProtoReflect()))
 	}
 }
 
-// appendReply adds a node's answer, or its error, to the "messages" of the joint one.
+// appendReply appends a node's response or error to the "messages" field of out.
 func appendReply(out proto.Message, node string, reply proto.Message, err error) {
 	f := out.ProtoReflect().Descriptor().Fields().ByName("messages")
 	if f == nil {
@@ -115,48 +102,48 @@ func appendReply(out proto.Message, node string, reply proto.Message, err error)
 	}
 }
 
-// stream does for streams what unary does for calls.
-func (s *session) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// interceptStream is the streaming counterpart of interceptUnary.
+func (s *session) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	roles, err := s.callerRoles(ss.Context())
 	if err != nil {
 		return err
 	}
-	nodes, many, err := s.route(ss.Context(), info.FullMethod)
+	nodes, fanOut, err := s.route(ss.Context(), info.FullMethod)
 	if err != nil {
 		return err
 	}
-	// A stream ends with the API of the machine that was called.
+	// A proxied stream ends when either the proxy or the target shuts down.
 	ctx, cancel := context.WithCancel(ss.Context())
 	defer cancel()
-	defer context.AfterFunc(s.streams, cancel)()
-	ask := func(t *session, stream *nodeStream) error {
-		c := call{s: t, roles: roles}
-		if err := authorize(c, info.FullMethod); err != nil {
+	defer context.AfterFunc(s.streamCtx, cancel)()
+	invoke := func(target *session, stream *nodeStream) error {
+		ctx, err := target.authorize(ctx, info.FullMethod, roles)
+		if err != nil {
 			return err
 		}
-		tctx, tcancel := context.WithCancel(ctx)
-		defer tcancel()
-		defer context.AfterFunc(t.streams, tcancel)()
-		stream.ctx = withCall(tctx, c)
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		defer context.AfterFunc(target.streamCtx, cancel)()
+		stream.ctx = ctx
 		return handler(srv, stream)
 	}
 	switch {
 	case len(nodes) == 0:
-		return ask(s, &nodeStream{ServerStream: ss})
-	case !many:
-		t, err := s.peerSession(nodes[0])
+		return invoke(s, &nodeStream{ServerStream: ss})
+	case !fanOut:
+		target, err := s.peerSession(nodes[0])
 		if err != nil {
 			return err
 		}
-		return ask(t, &nodeStream{ServerStream: ss})
+		return invoke(target, &nodeStream{ServerStream: ss})
 	}
 	shared := &sharedStream{}
 	var wg sync.WaitGroup
 	for _, node := range nodes {
 		wg.Go(func() {
-			t, err := s.peerSession(node)
+			target, err := s.peerSession(node)
 			if err == nil {
-				err = ask(t, &nodeStream{ServerStream: ss, shared: shared, node: node})
+				err = invoke(target, &nodeStream{ServerStream: ss, shared: shared, node: node})
 			}
 			if err == nil || ctx.Err() != nil {
 				return
@@ -173,15 +160,15 @@ func (s *session) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerI
 	return nil
 }
 
-// sharedStream is what the nodes of a joint stream share.
+// sharedStream serializes the sends of a fan-out and replays its single request to every node.
 type sharedStream struct {
 	send    sync.Mutex
-	recv    sync.Mutex
+	recv    sync.Once
 	request proto.Message
 	err     error
 }
 
-// nodeStream is one node's part of a stream.
+// nodeStream is the stream passed to one node's handler. shared is nil except in a fan-out.
 type nodeStream struct {
 	grpc.ServerStream
 	ctx    context.Context
@@ -206,21 +193,14 @@ func (n *nodeStream) SendMsg(m any) error {
 }
 
 func (n *nodeStream) RecvMsg(m any) error {
-	if n.shared == nil {
-		return n.ServerStream.RecvMsg(m)
-	}
 	pm, ok := m.(proto.Message)
-	if !ok {
+	if n.shared == nil || !ok {
 		return n.ServerStream.RecvMsg(m)
 	}
-	n.shared.recv.Lock()
-	defer n.shared.recv.Unlock()
-	if n.shared.request == nil && n.shared.err == nil {
-		if n.shared.err = n.ServerStream.RecvMsg(m); n.shared.err == nil {
-			n.shared.request = proto.Clone(pm)
-		}
-		return n.shared.err
-	}
+	n.shared.recv.Do(func() {
+		n.shared.request = pm.ProtoReflect().New().Interface()
+		n.shared.err = n.ServerStream.RecvMsg(n.shared.request)
+	})
 	if n.shared.err != nil {
 		return n.shared.err
 	}

@@ -24,19 +24,19 @@ import (
 	timeres "github.com/siderolabs/talos/pkg/machinery/resources/time"
 )
 
-// What simulated hardware calls itself.
+// Identifiers reported for the simulated hardware.
 const (
-	manufacturer  = "Simulated"
-	productName   = "talosim"
-	processorName = "Simulated CPU @ 2.60GHz"
-	diskModel     = "Simulated SSD"
-	diskBus       = "/pci0000:00/0000:00:05.0/virtio1/"
-	linkName      = "eth0"
+	manufacturer = "Simulated"
+	productName  = "talosim"
+	cpuModel     = "Simulated CPU @ 2.60GHz"
+	diskModel    = "Simulated SSD"
+	diskBus      = "/pci0000:00/0000:00:05.0/virtio1/"
+	linkName     = "eth0"
 )
 
 func diskSerial(r *record) string { return "SIM" + r.UUID[:8] }
 
-// putHardware publishes what a machine knows of itself at any stage.
+// putHardware publishes the hardware, platform and version resources.
 func (s *session) putHardware() {
 	s.m.mu.Lock()
 	rec := s.m.rec
@@ -50,7 +50,7 @@ func (s *session) putHardware() {
 	s.put(info)
 	cpu := hardware.NewProcessorInfo("CPU-0")
 	*cpu.TypedSpec() = hardware.ProcessorSpec{
-		Socket: "CPU 0", Manufacturer: manufacturer, ProductName: processorName, MaxSpeed: 2600, BootSpeed: 2600, Status: 65,
+		Socket: "CPU 0", Manufacturer: manufacturer, ProductName: cpuModel, MaxSpeed: 2600, BootSpeed: 2600, Status: 65,
 		CoreCount: uint32(rec.Cores), CoreEnabled: uint32(rec.Cores), ThreadCount: uint32(rec.Cores),
 	}
 	s.put(cpu)
@@ -99,7 +99,7 @@ func (s *session) putVolumes(diskSize uint64) {
 	}
 }
 
-// putNetwork publishes the machine's one link and address.
+// putNetwork publishes the network and time resources.
 func (s *session) putNetwork(hostname string) {
 	addr := s.m.addr
 	prefix := netip.PrefixFrom(addr, 8)
@@ -147,7 +147,7 @@ func (s *session) putTime() {
 	s.put(t)
 }
 
-// putConfig publishes the active and the persistent config, and what follows from them.
+// putConfig publishes the active and persistent configs and the resources derived from them.
 func (s *session) putConfig() {
 	cfg, _ := s.config()
 	s.put(configres.NewMachineConfigWithID(cfg, configres.ActiveID))
@@ -168,7 +168,8 @@ func (s *session) putConfig() {
 	s.put(info)
 }
 
-// persistentConfig is the one on the disk, which is the active one unless something is staged or tried.
+// persistentConfig returns the config on the disk. It differs from active after an apply in staged
+// or try mode.
 func (s *session) persistentConfig(active config.Provider) config.Provider {
 	data := s.m.Config()
 	if same, err := active.Bytes(); data == nil || (err == nil && bytes.Equal(same, data)) {
@@ -187,14 +188,11 @@ func (s *session) putEtcdMember(id uint64) {
 	s.put(m)
 }
 
-// putCluster publishes what the machine learns of its cluster: its members and its own Node. A machine that is cut
-// off learns nothing new.
+// putCluster publishes the cluster members, the Node status and the static pods. They go stale
+// while the machine is offline.
 func (s *session) putCluster() {
 	s.putTime()
-	s.m.mu.Lock()
-	online := s.m.reach == reachOpen
-	s.m.mu.Unlock()
-	if !online {
+	if !s.m.online() {
 		return
 	}
 	known := map[resource.ID]bool{}
@@ -224,7 +222,7 @@ func (s *session) putCluster() {
 	s.putStaticPods()
 }
 
-// putNode publishes the machine's own Node, as its kubelet sees it.
+// putNode publishes the status of the machine's Node.
 func (s *session) putNode() {
 	name := s.nodename()
 	n, ok := s.node()
@@ -234,24 +232,22 @@ func (s *session) putNode() {
 		return
 	}
 	*r.TypedSpec() = k8s.NodeStatusSpec{
-		Nodename: name, NodeReady: n.ready, Unschedulable: n.unschedulable, Labels: n.labels, Annotations: n.annotations,
+		Nodename: name, NodeReady: isReady(n), Unschedulable: isCordoned(n), Labels: n.GetLabels(), Annotations: n.GetAnnotations(),
 	}
 	s.put(r)
 }
 
-// putStaticPods publishes the control plane's pods, while they run.
+// putStaticPods publishes the status of the running control plane pods.
 func (s *session) putStaticPods() {
 	s.m.mu.Lock()
-	cfg, up, name, apiserver := s.cfg, s.apiserver, s.hostname, s.apiserverImage
+	cfg, name, apiserver := s.cfg, s.hostname, s.apiserverImage
 	s.m.mu.Unlock()
 	if cfg.Machine().Type() != machine.TypeControlPlane {
 		return
 	}
-	for pod, image := range map[string]string{
-		"kube-apiserver": apiserver, "kube-controller-manager": cfg.Cluster().ControllerManager().Image(), "kube-scheduler": cfg.Cluster().Scheduler().Image(),
-	} {
+	for pod, image := range staticPodImages(cfg, apiserver) {
 		r := k8s.NewStaticPodStatus(k8s.NamespaceName, fmt.Sprintf("kube-system/%s-%s", pod, name))
-		if !up {
+		if apiserver == "" {
 			s.drop(r.Metadata())
 			continue
 		}

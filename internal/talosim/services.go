@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// States of a service, in Talos' words.
+// Service states, as Talos reports them.
 const (
 	stateWaiting   = "Waiting"
 	statePreparing = "Preparing"
@@ -19,7 +19,7 @@ const (
 	stateFailed    = "Failed"
 )
 
-// service is one of Talos' services on a machine.
+// service is the state of a Talos system service.
 type service struct {
 	id        string
 	state     string
@@ -27,14 +27,17 @@ type service struct {
 	health    string
 	healthAt  time.Time
 	history   []*machineapi.ServiceEvent
-	unwatched bool // has no health check
+	unchecked bool
 }
 
-// noHealthCheck names the services whose health Talos does not know.
-var noHealthCheck = []string{"auditd", "dashboard", "syslogd"}
+// baseServices run on every machine, including in maintenance mode.
+var baseServices = []string{"machined", "auditd", "syslogd", "udevd", "containerd", "dashboard"}
 
-// firstLines is what services say when they start.
-var firstLines = map[string]string{
+// uncheckedServices have no health check in Talos.
+var uncheckedServices = []string{"auditd", "dashboard", "syslogd"}
+
+// startupLogs holds the line that each service logs when it starts.
+var startupLogs = map[string]string{
 	"apid":       "started apid on :50000",
 	"auditd":     "audit daemon started",
 	"containerd": "containerd successfully booted in 0.052s",
@@ -54,7 +57,7 @@ func (s *service) info() *machineapi.ServiceInfo {
 		Id:     s.id,
 		State:  s.state,
 		Events: &machineapi.ServiceEvents{Events: slices.Clone(s.history)},
-		Health: &machineapi.ServiceHealth{Unknown: s.unwatched || s.health == "", Healthy: s.healthy, LastMessage: s.health},
+		Health: &machineapi.ServiceHealth{Unknown: s.unchecked || s.health == "", Healthy: s.healthy, LastMessage: s.health},
 	}
 	if !s.healthAt.IsZero() {
 		info.Health.LastChange = timestamppb.New(s.healthAt)
@@ -62,7 +65,7 @@ func (s *service) info() *machineapi.ServiceInfo {
 	return info
 }
 
-// serviceInfos lists the services by name.
+// serviceInfos returns the services, sorted by ID.
 func (s *session) serviceInfos() []*machineapi.ServiceInfo {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
@@ -80,7 +83,7 @@ func (s *session) serviceLocked(id string) *service {
 			return svc
 		}
 	}
-	svc := &service{id: id, unwatched: slices.Contains(noHealthCheck, id)}
+	svc := &service{id: id, unchecked: slices.Contains(uncheckedServices, id)}
 	s.services = append(s.services, svc)
 	return svc
 }
@@ -91,15 +94,7 @@ func (s *session) hasService(id string) bool {
 	return slices.ContainsFunc(s.services, func(svc *service) bool { return svc.id == id })
 }
 
-var serviceActions = map[string]machineapi.ServiceStateEvent_Action{
-	stateWaiting:   machineapi.ServiceStateEvent_WAITING,
-	statePreparing: machineapi.ServiceStateEvent_PREPARING,
-	stateRunning:   machineapi.ServiceStateEvent_RUNNING,
-	stateFinished:  machineapi.ServiceStateEvent_FINISHED,
-	stateFailed:    machineapi.ServiceStateEvent_FAILED,
-}
-
-// setService brings a service into a state and tells everyone.
+// setService changes a service's state and publishes the log line, event and resource.
 func (s *session) setService(id, state, msg string) {
 	now := s.m.now()
 	s.m.mu.Lock()
@@ -119,32 +114,32 @@ func (s *session) setService(id, state, msg string) {
 	health := svc.info().Health
 	s.m.mu.Unlock()
 	s.logf("machined", "service[%s](%s): %s", id, state, msg)
-	if line, ok := firstLines[id]; ok && state == stateRunning {
+	if line, ok := startupLogs[id]; ok && state == stateRunning {
 		s.logf(id, "%s", line)
 	}
-	s.emit("", &machineapi.ServiceStateEvent{Service: id, Action: serviceActions[state], Message: msg, Health: health})
+	action := machineapi.ServiceStateEvent_Action(machineapi.ServiceStateEvent_Action_value[strings.ToUpper(state)])
+	s.emit("", &machineapi.ServiceStateEvent{Service: id, Action: action, Message: msg, Health: health})
 	s.putService(id)
 	s.m.changed()
 }
 
-// setHealth records the outcome of a health check, if it is news.
+// setHealth records a health check result if it differs from the previous one.
 func (s *session) setHealth(id string, healthy bool, msg string) {
+	now := s.m.now()
 	s.m.mu.Lock()
 	svc := s.serviceLocked(id)
-	if svc.unwatched || svc.state != stateRunning || (svc.health == msg && svc.healthy == healthy) {
+	if svc.unchecked || svc.state != stateRunning || (svc.health == msg && svc.healthy == healthy) {
 		s.m.mu.Unlock()
 		return
 	}
-	svc.healthy, svc.health, svc.healthAt = healthy, msg, s.m.timeLocked()
+	svc.healthy, svc.health, svc.healthAt = healthy, msg, now
 	s.m.mu.Unlock()
 	s.logf("machined", "service[%s](%s): %s", id, stateRunning, msg)
 	s.putService(id)
 	s.m.changed()
 }
 
-func (m *Machine) timeLocked() time.Time { return time.Now().Add(m.faults[WrongClock].Delay) }
-
-// putService publishes the resource of a service: it exists while the service runs.
+// putService publishes a service's resource, which exists only while the service is running.
 func (s *session) putService(id string) {
 	s.m.mu.Lock()
 	svc := *s.serviceLocked(id)
@@ -156,11 +151,11 @@ func (s *session) putService(id string) {
 	}
 	r.TypedSpec().Running = true
 	r.TypedSpec().Healthy = svc.healthy
-	r.TypedSpec().Unknown = svc.unwatched || svc.health == ""
+	r.TypedSpec().Unknown = svc.unchecked || svc.health == ""
 	s.put(r)
 }
 
-// startService starts a service that works, taking Timing.Service; false when the boot ended meanwhile.
+// startService starts a service after Timing.Service. It returns false if the session ends first.
 func (s *session) startService(id string) bool {
 	s.setService(id, statePreparing, "Running pre state")
 	if !sleep(s.ctx, s.m.sim.timing.Service) {
@@ -175,11 +170,11 @@ func (s *session) runService(id string) {
 	s.setHealth(id, true, "Health check successful")
 }
 
-// stopServices ends all services but machined and those that the API needs to say good-bye.
+// stopServices stops all services except machined and apid, which deliver the final events.
 func (s *session) stopServices() {
-	needed := s.cluster != nil && s.cluster.needs(s.m.etcdData())
+	losesQuorum := s.cluster != nil && s.cluster.quorumDependsOn(s.m.etcdMemberID())
 	s.m.mu.Lock()
-	if needed {
+	if losesQuorum {
 		s.m.rec.QuorumLosses++
 	}
 	var ids []string
@@ -189,7 +184,7 @@ func (s *session) stopServices() {
 		}
 	}
 	s.stopping = true
-	s.etcd, s.kubelet, s.apiserver, s.trustd = 0, false, false, false
+	s.etcd, s.kubeletImage, s.apiserverImage, s.trustd = 0, "", "", false
 	s.m.mu.Unlock()
 	slices.Reverse(ids)
 	for _, id := range ids {

@@ -2,7 +2,6 @@ package talosim
 
 import (
 	"context"
-	"fmt"
 	"reflect"
 	"sync"
 	"time"
@@ -15,19 +14,18 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 )
 
-// session is one boot of a machine: everything that a power cut forgets.
+// session is the volatile state of one boot of a machine.
 type session struct {
-	m      *Machine
-	ctx    context.Context
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
-	boot   time.Time // by the machine's clock
-	since  time.Time // by ours
-	bootID string
-	// commands are asked for by the API; the first one ends the boot.
+	m         *Machine
+	ctx       context.Context
+	cancel    context.CancelFunc
+	wg        sync.WaitGroup
+	bootTime  time.Time // on the machine's clock
+	startTime time.Time // on the real clock
+	bootID    string
+	// commands receives requests from the API. The first one ends the session.
 	commands chan command
 
 	res   state.State
@@ -35,18 +33,18 @@ type session struct {
 	putMu sync.Mutex
 	// statusMu is held from reading the stage until it is published.
 	statusMu sync.Mutex
-	events   *eventLog
-	logs     *logBook
+	events   *ring[event]
+	logs     *serviceLogs
 
-	// streams ends before ctx, when the API is closed in order.
-	streams    context.Context
-	endStreams context.CancelFunc
+	// streamCtx bounds streaming RPCs. A graceful shutdown cancels it before ctx.
+	streamCtx     context.Context
+	cancelStreams context.CancelFunc
 
 	apiMu     sync.Mutex
 	api       *grpc.Server
 	apiClosed bool
 	kubeUp    sync.Once
-	// etcdMu is held while membership and data directory change together.
+	// etcdMu makes a change to both the membership and the data directory atomic.
 	etcdMu sync.Mutex
 
 	// Guarded by Machine.mu.
@@ -66,38 +64,39 @@ type session struct {
 	stopping bool
 	etcdLeft bool
 
-	kubelet, apiserver           bool
+	// Images of the running components, or "" if they are stopped. They can lag the config.
 	kubeletImage, apiserverImage string
 }
 
 func newSession(m *Machine) *session {
 	s := &session{
-		m: m, boot: m.now(), since: time.Now(), bootID: uuid.NewString(), commands: make(chan command, 1),
-		events: &eventLog{}, logs: newLogBook(), stage: runtime.MachineStageBooting,
+		m: m, bootTime: m.now(), startTime: time.Now(), bootID: uuid.NewString(), commands: make(chan command, 1),
+		events: &ring[event]{limit: maxEvents}, logs: &serviceLogs{rings: map[string]*ring[string]{}},
+		stage: runtime.MachineStageBooting,
 	}
 	s.ctx, s.cancel = context.WithCancel(m.ctx)
-	s.streams, s.endStreams = context.WithCancel(s.ctx)
+	s.streamCtx, s.cancelStreams = context.WithCancel(s.ctx)
 	s.res, s.cosi = newResources(m.sim.meta)
 	m.mu.Lock()
-	s.hostname = maintenanceHostname(m.rec)
+	s.hostname = stableHostname(m.rec.UUID)
 	m.session = s
 	m.mu.Unlock()
 	m.log.Debug("power on", "boot", s.bootID)
 	return s
 }
 
-// end is the power cut.
+// end stops the session abruptly, like a power loss, and waits for its goroutines.
 func (s *session) end() {
 	s.m.mu.Lock()
 	s.ended = true
-	if s.rollback != nil {
-		s.rollback.Stop()
-	}
 	s.m.mu.Unlock()
+	s.cancelRollback()
 	s.cancel()
 	s.events.close()
 	s.logs.close()
-	s.cutAPI()
+	if server := s.takeAPI(); server != nil {
+		s.killAPI(server)
+	}
 	s.wg.Wait()
 	s.m.mu.Lock()
 	s.m.session = nil
@@ -158,13 +157,7 @@ func (s *session) publishStatusLocked(actor string) {
 	s.emit(actor, ev)
 }
 
-func (s *session) emit(actor string, payload proto.Message) { s.events.publish(actor, payload) }
-
-func (s *session) logf(service, format string, args ...any) {
-	s.logs.add(service, s.m.now(), fmt.Sprintf(format, args...))
-}
-
-// put creates or updates a resource, and tells whether anything changed.
+// put creates or updates a resource and reports whether it changed.
 func (s *session) put(r resource.Resource) bool {
 	s.putMu.Lock()
 	defer s.putMu.Unlock()
@@ -181,16 +174,16 @@ func (s *session) put(r resource.Resource) bool {
 		err = s.res.Update(ctx, r)
 	}
 	if err != nil {
-		s.m.log.Error("cannot publish a simulated resource", "resource", r.Metadata().String(), "error", err)
+		s.m.log.Error("failed to publish simulated resource", "resource", r.Metadata().String(), "error", err)
 	}
 	return err == nil
 }
 
-// drop removes a resource, if it is there.
+// drop deletes a resource if it exists.
 func (s *session) drop(md resource.Pointer) {
 	s.putMu.Lock()
 	defer s.putMu.Unlock()
 	if err := s.res.Destroy(context.Background(), md); err != nil && !state.IsNotFoundError(err) {
-		s.m.log.Error("cannot remove a simulated resource", "resource", md.ID(), "error", err)
+		s.m.log.Error("failed to delete simulated resource", "resource", md.ID(), "error", err)
 	}
 }

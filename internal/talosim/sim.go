@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,26 +15,26 @@ import (
 	"github.com/cosi-project/runtime/pkg/state"
 )
 
-// Ports of a simulated machine; they are Talos' own.
+// Simulated machines listen on the standard ports.
 const (
 	TalosPort      = 50000
 	KubernetesPort = 6443
 )
 
-// ErrExists is returned by Add for an address that has a machine already.
-var ErrExists = errors.New("a machine with this address exists already")
+// ErrExists is returned by [Sim.Add] if another machine has the address.
+var ErrExists = errors.New("machine already exists")
 
-// ErrClosed is returned once the Sim is closed.
-var ErrClosed = errors.New("the simulation is closed")
+// ErrClosed is returned by [Sim.Add] after [Sim.Close].
+var ErrClosed = errors.New("simulator is closed")
 
-// Options of a simulation.
+// Options configures a [Sim].
 type Options struct {
-	// Folder keeps the disks of the machines and their clusters' etcd, so that a simulation opened on it again has
-	// the same machines, each starting with a fresh boot. Empty: everything is in memory.
-	Folder string
-	// Logger gets the life of the machines at debug level; nil discards it.
+	// Dir is the directory in which machine disks and etcd data persist across restarts. If it is
+	// empty, state is kept in memory only.
+	Dir string
+	// Logger receives errors and, at debug level, power events. The default discards them.
 	Logger *slog.Logger
-	// Timing of the machines; the zero value is Demo.
+	// Timing sets the simulated delays. The default is [Demo].
 	Timing Timing
 	// Listen opens the machines' ports. The default is [net.Listen].
 	Listen ListenFunc
@@ -42,14 +43,13 @@ type Options struct {
 // ListenFunc has the signature of [net.Listen].
 type ListenFunc func(network, address string) (net.Listener, error)
 
-// Sim is a set of simulated machines, and of the clusters that they form.
+// Sim runs simulated machines and the clusters that they form. It is safe for concurrent use.
 type Sim struct {
 	log    *slog.Logger
 	timing Timing
 	listen ListenFunc
-	disks  folder
+	dir    stateDir
 	meta   state.CoreState
-	api    *services
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -61,13 +61,10 @@ type Sim struct {
 	clusters map[string]*cluster
 }
 
-// New starts a simulation. With Options.Folder the machines found there are switched on again, unless they were off.
+// New starts a simulator. It restores the machines in opts.Dir and boots those that were on.
 func New(opts Options) (*Sim, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
-	}
-	if opts.Timing == (Timing{}) {
-		opts.Timing = Demo
 	}
 	if opts.Listen == nil {
 		opts.Listen = net.Listen
@@ -76,22 +73,25 @@ func New(opts Options) (*Sim, error) {
 	if err != nil {
 		return nil, fmt.Errorf("register Talos resource types: %w", err)
 	}
+	dir := stateDir(opts.Dir)
+	records, err := loadAll[record](dir, machinesDir)
+	if err != nil {
+		return nil, fmt.Errorf("load simulated machines: %w", err)
+	}
+	clusters, err := loadAll[clusterRecord](dir, clustersDir)
+	if err != nil {
+		return nil, fmt.Errorf("load simulated clusters: %w", err)
+	}
 	s := &Sim{
 		log:      opts.Logger,
-		timing:   opts.Timing,
+		timing:   cmp.Or(opts.Timing, Demo),
 		listen:   opts.Listen,
-		disks:    folder(opts.Folder),
+		dir:      dir,
 		meta:     meta,
 		machines: map[netip.Addr]*Machine{},
 		clusters: map[string]*cluster{},
 	}
-	s.api = newServices()
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	records, clusters, err := s.disks.load()
-	if err != nil {
-		s.cancel()
-		return nil, err
-	}
 	for _, c := range clusters {
 		s.clusters[c.ID] = newCluster(s, c)
 	}
@@ -104,7 +104,8 @@ func New(opts Options) (*Sim, error) {
 	return s, nil
 }
 
-// Add makes a machine and switches it on. Its API answers after Timing.Boot, in maintenance mode.
+// Add creates a machine and powers it on. Without user data, it enters maintenance mode after
+// Timing.Boot.
 func (s *Sim) Add(spec MachineSpec) (*Machine, error) {
 	r, err := newRecord(spec)
 	if err != nil {
@@ -134,45 +135,40 @@ func (s *Sim) start(r *record) (*Machine, error) {
 	return m, nil
 }
 
-// Remove pulls a machine's plug and throws its disk away.
+// Remove powers a machine off and deletes its disk.
 func (s *Sim) Remove(addr netip.Addr) error {
 	s.mu.Lock()
 	m, ok := s.machines[addr]
 	delete(s.machines, addr)
 	s.mu.Unlock()
 	if !ok {
-		return fmt.Errorf("there is no machine at %s", addr)
+		return fmt.Errorf("no machine at %s", addr)
 	}
 	m.destroy()
 	s.mu.Lock()
 	clusters := slices.Collect(maps.Values(s.clusters))
 	s.mu.Unlock()
 	for _, c := range clusters {
-		c.forget()
+		c.discardIfOrphaned()
 	}
-	return s.disks.removeMachine(addr)
+	return s.dir.remove(machinesDir, addr.String())
 }
 
-// Machine returns the machine at an address, nil when there is none.
+// Machine returns the machine at addr, or nil.
 func (s *Sim) Machine(addr netip.Addr) *Machine {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.machines[addr]
 }
 
-// Machines lists the machines, by address.
+// Machines returns all machines, sorted by address.
 func (s *Sim) Machines() []*Machine {
 	s.mu.Lock()
-	list := make([]*Machine, 0, len(s.machines))
-	for _, m := range s.machines {
-		list = append(list, m)
-	}
-	s.mu.Unlock()
-	slices.SortFunc(list, func(a, b *Machine) int { return a.addr.Compare(b.addr) })
-	return list
+	defer s.mu.Unlock()
+	return slices.SortedFunc(maps.Values(s.machines), func(a, b *Machine) int { return a.addr.Compare(b.addr) })
 }
 
-// Close pulls the plug of every machine and returns when nothing of them is left running. Disks stay in the folder.
+// Close stops all machines and waits for them to exit. It keeps the persisted state.
 func (s *Sim) Close() error {
 	s.mu.Lock()
 	s.closed = true
@@ -182,7 +178,7 @@ func (s *Sim) Close() error {
 	return nil
 }
 
-// cluster returns the cluster of an OS certificate authority, made when it is seen first.
+// cluster returns the cluster with the given [clusterID], creating it if necessary.
 func (s *Sim) cluster(id string) *cluster {
 	s.mu.Lock()
 	defer s.mu.Unlock()

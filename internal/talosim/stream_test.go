@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -23,7 +25,7 @@ import (
 )
 
 func bootID(t *testing.T, c *client.Client) (string, error) {
-	r, err := c.Read(short(t), "/proc/sys/kernel/random/boot_id")
+	r, err := c.Read(timeoutCtx(t), "/proc/sys/kernel/random/boot_id")
 	if err != nil {
 		return "", err
 	}
@@ -32,36 +34,36 @@ func bootID(t *testing.T, c *client.Client) (string, error) {
 	return strings.TrimSpace(string(data)), err
 }
 
-func TestRebootIsSeenInEventsAndBootID(t *testing.T) {
-	m, _, c, _ := single(t)
+func TestReboot(t *testing.T) {
+	m, _, c, _ := singleNodeCluster(t)
 	before, err := bootID(t, c)
 	if err != nil || before != m.State().BootID {
-		t.Fatalf("boot id %q, %v; the machine's is %q", before, err, m.State().BootID)
+		t.Fatalf("boot ID = %q, %v; want %q", before, err, m.State().BootID)
 	}
 	seen := eventsOf(t, c, func() string {
-		r, err := c.MachineClient.Reboot(short(t), &machineapi.RebootRequest{})
+		r, err := c.MachineClient.Reboot(timeoutCtx(t), &machineapi.RebootRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return r.Messages[0].ActorId
 	})
 	if got := seen; got != "reboot START, REBOOTING, reboot STOP" {
-		t.Errorf("events of the reboot: %s", got)
+		t.Errorf("reboot events: %s", got)
 	}
 	wait.NoError(t, "a new boot id", func() error {
 		after, err := bootID(t, c)
 		if err == nil && after == before {
-			err = errors.New("still the old one")
+			err = errors.New("boot ID unchanged")
 		}
 		return err
 	})
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-// eventsOf tells the sequences and stages that an action goes through, until its machine's API closes.
+// eventsOf runs do and returns the sequence and stage events that it causes until the API closes.
 func eventsOf(t *testing.T, c *client.Client, do func() (actor string)) string {
 	t.Helper()
-	stream, err := c.MachineClient.Events(short(t), &machineapi.EventsRequest{TailEvents: -1})
+	stream, err := c.MachineClient.Events(timeoutCtx(t), &machineapi.EventsRequest{TailEvents: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,10 +93,10 @@ func eventsOf(t *testing.T, c *client.Client, do func() (actor string)) string {
 	}
 }
 
-func TestLogsAreTailedPerService(t *testing.T) {
-	_, _, c, _ := single(t)
+func TestLogs(t *testing.T) {
+	_, _, c, _ := singleNodeCluster(t)
 	read := func(id string, tail int32) (string, error) {
-		stream, err := c.Logs(short(t), constants.SystemContainerdNamespace, common.ContainerDriver_CONTAINERD, id, false, tail)
+		stream, err := c.Logs(timeoutCtx(t), constants.SystemContainerdNamespace, common.ContainerDriver_CONTAINERD, id, false, tail)
 		if err != nil {
 			return "", err
 		}
@@ -123,8 +125,8 @@ func TestLogsAreTailedPerService(t *testing.T) {
 }
 
 func TestShutdownStaysOffUntilPoweredOn(t *testing.T) {
-	m, _, c, _ := single(t)
-	if err := c.Shutdown(short(t)); err != nil {
+	m, _, c, _ := singleNodeCluster(t)
+	if err := c.Shutdown(timeoutCtx(t)); err != nil {
 		t.Fatal(err)
 	}
 	wait.NoError(t, "off", func() error {
@@ -137,18 +139,18 @@ func TestShutdownStaysOffUntilPoweredOn(t *testing.T) {
 	waitStage(t, c, runtime.MachineStageRunning, true)
 }
 
-func TestFolderBringsMachinesBackAsTheyWere(t *testing.T) {
-	folder := t.TempDir()
-	sim := newSim(t, folder)
+func TestStatePersistsAcrossRestart(t *testing.T) {
+	dir := t.TempDir()
+	sim := newSim(t, dir)
 	machines := addMachines(t, sim, 3)
-	te := form(t, machines[:2], 1)
+	te := createCluster(t, machines[:2], 1)
 	before := machines[0].State()
 	addr, worker, spare := machines[0].Address(), machines[1].Address(), machines[2].Address()
 	uid := nodeUID(t, te, addr, before.Hostname)
 	if err := sim.Close(); err != nil {
 		t.Fatal(err)
 	}
-	err := filepath.WalkDir(folder, func(path string, d os.DirEntry, err error) error {
+	err := filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
 			return err
 		}
@@ -160,29 +162,29 @@ func TestFolderBringsMachinesBackAsTheyWere(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	sim = newSim(t, folder)
+	sim = newSim(t, dir)
 	if n := len(sim.Machines()); n != 3 {
-		t.Fatalf("%d machines came back", n)
+		t.Fatalf("restored %d machines, want 3", n)
 	}
 	waitStage(t, te.dial(t, addr), runtime.MachineStageRunning, true)
 	waitStage(t, te.dial(t, worker), runtime.MachineStageRunning, true)
-	waitStage(t, insecure(t, spare), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, spare), runtime.MachineStageMaintenance, true)
 	after := sim.Machine(addr).State()
 	if after.EtcdMember != before.EtcdMember || after.BootID == before.BootID || after.Hostname != before.Hostname || after.Applies != before.Applies {
 		t.Errorf("before %+v\nafter %+v", before, after)
 	}
 	if got := nodeUID(t, te, addr, before.Hostname); got != uid {
-		t.Errorf("the Node was made anew: uid %s, was %s", got, uid)
+		t.Errorf("Node was recreated: UID %s, want %s", got, uid)
 	}
 	if _, err := sim.Add(talosim.MachineSpec{Address: addr}); !errors.Is(err, talosim.ErrExists) {
-		t.Errorf("adding it again: %v, want ErrExists", err)
+		t.Errorf("duplicate Add: %v, want ErrExists", err)
 	}
 }
 
-func TestClusterHealthIsCheckedByTheServer(t *testing.T) {
+func TestClusterHealthCheck(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 2)
-	te := form(t, machines, 1)
+	te := createCluster(t, machines, 1)
 	c := te.dial(t, machines[0].Address())
 	check := func(limit time.Duration, nodes ...string) (string, error) {
 		stream, err := c.ClusterHealthCheck(t.Context(), limit, &clusterapi.ClusterInfo{ControlPlaneNodes: nodes})
@@ -205,6 +207,31 @@ func TestClusterHealthIsCheckedByTheServer(t *testing.T) {
 		t.Errorf("health: %v\n%s", err, out)
 	}
 	if _, err := check(500*time.Millisecond, "127.1.1.1"); client.StatusCode(err) != codes.DeadlineExceeded {
-		t.Errorf("health with a node that is not there: %v", err)
+		t.Errorf("health check with a missing node: %v, want DeadlineExceeded", err)
+	}
+}
+
+func TestStreamFanOut(t *testing.T) {
+	machines := addMachines(t, newSim(t, ""), 2)
+	c := createCluster(t, machines, 1).dial(t, machines[0].Address())
+	want := map[string]string{}
+	for _, m := range machines {
+		want[m.Address().String()] = m.State().Hostname + "\n"
+	}
+	ctx := client.WithNodes(timeoutCtx(t), slices.Collect(maps.Keys(want))...)
+	stream, err := c.MachineClient.Read(ctx, &machineapi.ReadRequest{Path: "/etc/hostname"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := map[string]string{}
+	for range machines {
+		data, err := stream.Recv()
+		if err != nil {
+			t.Fatal(err)
+		}
+		got[data.GetMetadata().GetHostname()] = string(data.GetBytes())
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("hostnames = %q, want %q", got, want)
 	}
 }

@@ -19,13 +19,12 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestTalosctlWorksOnACluster drives machines with the real talosctl, which FREEHOLD_TALOSCTL names.
-func TestTalosctlWorksOnACluster(t *testing.T) {
+func TestTalosctl(t *testing.T) {
 	talosctl := os.Getenv("FREEHOLD_TALOSCTL")
 	if talosctl == "" {
 		t.Fatal("FREEHOLD_TALOSCTL is not set: run make test-integration")
 	}
-	// talosctl looks every second, and takes a machine that rebooted between two looks for one that never did.
+	// talosctl polls once a second and would miss a faster reboot.
 	timing := talosim.Fast
 	timing.Boot = 3 * time.Second
 	sim, err := talosim.New(talosim.Options{Timing: timing})
@@ -66,7 +65,7 @@ func TestTalosctlWorksOnACluster(t *testing.T) {
 		}
 		for _, w := range want {
 			if !strings.Contains(out.String(), w) {
-				t.Errorf("talosctl %s misses %q:\n%s", args, w, out.String())
+				t.Errorf("talosctl %s: output does not contain %q:\n%s", args, w, out.String())
 			}
 		}
 		t.Logf("talosctl %s\n%s", args, out.String())
@@ -74,15 +73,15 @@ func TestTalosctlWorksOnACluster(t *testing.T) {
 	run := func(args string, want ...string) { t.Helper(); call(false, args, want...) }
 	refused := func(args string, want ...string) { t.Helper(); call(true, args, want...) }
 	for _, m := range machines {
-		waitStage(t, insecure(t, m.Address()), runtime.MachineStageMaintenance, true)
+		waitStage(t, dialInsecure(t, m.Address()), runtime.MachineStageMaintenance, true)
 	}
 	run("get disks --insecure -n "+cp, "sda", "64 GiB")
 	run("get machinestatus --insecure -n "+cp, "maintenance", "true")
 	run("apply-config --insecure -n " + cp + " -f " + cpFile)
 	run("apply-config --insecure -n " + worker + " -f " + workerFile)
 	waitStage(t, te.dial(t, machines[0].Address()), runtime.MachineStageBooting, false)
-	wait.NoError(t, "etcd prepares", func() error {
-		_, err := te.dial(t, machines[0].Address()).ServiceInfo(short(t), "etcd")
+	wait.NoError(t, "etcd service is registered", func() error {
+		_, err := te.dial(t, machines[0].Address()).ServiceInfo(timeoutCtx(t), "etcd")
 		return err
 	})
 	run("bootstrap -n " + cp)
@@ -127,7 +126,7 @@ func TestTalosctlWorksOnACluster(t *testing.T) {
 	waitStage(t, te.dial(t, machines[1].Address()), runtime.MachineStageRunning, true)
 	run("version -n "+worker, "v1.12.6")
 	run("reset --graceful=false --reboot --wait --timeout 30s -n " + worker)
-	waitStage(t, insecure(t, machines[1].Address()), runtime.MachineStageMaintenance, true)
+	waitStage(t, dialInsecure(t, machines[1].Address()), runtime.MachineStageMaintenance, true)
 	run("shutdown --force --wait --timeout 30s -n " + cp)
 	if st := machines[0].State(); st.Stage != "off" {
 		t.Errorf("after shutdown: %+v", st)

@@ -5,33 +5,33 @@ import (
 	"time"
 )
 
-// Timing tells how long the parts of a machine's life take.
+// Timing holds the durations of simulated operations.
 type Timing struct {
-	// Boot: from power-on until Talos starts its services; no port is open meanwhile.
+	// Boot is the time from power-on until services start. All ports are closed during it.
 	Boot time.Duration
-	// Install: writing Talos to the disk after a config was applied in maintenance mode.
+	// Install is the time to write Talos to disk during an installation or upgrade.
 	Install time.Duration
-	// Service: the start of one service; a boot starts about ten of them, one after the other.
+	// Service is the time to start each of trustd, cri and the kubelet.
 	Service time.Duration
-	// Etcd: bootstrapping etcd, and joining it.
+	// Etcd is the time to join etcd as a learner, and again to be promoted.
 	Etcd time.Duration
-	// APIServer: from etcd being up until the Kubernetes API serves.
+	// APIServer is the time from a healthy etcd until the Kubernetes API is available.
 	APIServer time.Duration
-	// NodeRegister: from the kubelet and the Kubernetes API being up until the Node exists.
+	// NodeRegister is the time to create a Node once the kubelet and Kubernetes API are up.
 	NodeRegister time.Duration
-	// NodeReady: from there until the Node is Ready.
+	// NodeReady is the time from a Node's registration until it is Ready.
 	NodeReady time.Duration
-	// NodeLost: how long a Node stays Ready after its machine went away.
+	// NodeLost is how long a Node stays Ready after its machine becomes unreachable.
 	NodeLost time.Duration
-	// Shutdown: stopping services before a reboot, shutdown, reset or upgrade.
+	// Shutdown is the time to stop services before a reboot, shutdown, reset or upgrade.
 	Shutdown time.Duration
-	// Wipe: the disk, in a reset.
+	// Wipe is the time to erase the disk during a reset.
 	Wipe time.Duration
-	// Crash: how long a crash-looping machine lives after each boot.
+	// Crash is how long a crash-looping machine stays up after each boot.
 	Crash time.Duration
 }
 
-// Fast is for tests: everything in a few milliseconds.
+// Fast is the timing for tests. Operations take milliseconds.
 var Fast = Timing{
 	Boot:         5 * time.Millisecond,
 	Install:      5 * time.Millisecond,
@@ -46,7 +46,7 @@ var Fast = Timing{
 	Crash:        50 * time.Millisecond,
 }
 
-// Demo is pleasant to watch: a machine is installed, booted and part of its cluster in about ten seconds.
+// Demo is the timing for interactive use. A new machine joins its cluster in about ten seconds.
 var Demo = Timing{
 	Boot:         1500 * time.Millisecond,
 	Install:      2 * time.Second,
@@ -61,10 +61,10 @@ var Demo = Timing{
 	Crash:        3 * time.Second,
 }
 
-// settle is how long to wait for more changes after one: they come in flocks.
-func (t Timing) settle() time.Duration { return min(t.Service, 20*time.Millisecond) }
+// debounce returns the delay used to coalesce a burst of changes.
+func (t Timing) debounce() time.Duration { return min(t.Service, 20*time.Millisecond) }
 
-// ParseTiming returns the timing of a name: "fast" or "demo".
+// ParseTiming returns the timing named "fast" or "demo".
 func ParseTiming(name string) (Timing, error) {
 	switch name {
 	case "fast":
@@ -72,5 +72,5 @@ func ParseTiming(name string) (Timing, error) {
 	case "demo":
 		return Demo, nil
 	}
-	return Timing{}, fmt.Errorf("unknown timing %q; there are \"fast\" and \"demo\"", name)
+	return Timing{}, fmt.Errorf(`unknown timing %q: must be "fast" or "demo"`, name)
 }

@@ -13,13 +13,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Upgrade implements the machine API: the version is the tag of the installer image. The answer only says that the
-// image is there and that etcd can do without this machine: whether the upgrade came to be, the next boot tells.
+// Upgrade implements the machine API. The target version is the tag of the installer image. Success
+// means only that the image and etcd checks passed; the installation can still fail.
 func (*machineService) Upgrade(ctx context.Context, in *machineapi.UpgradeRequest) (*machineapi.UpgradeResponse, error) {
-	s, err := secure(ctx)
-	if err != nil {
-		return nil, err
-	}
+	s := sessionFrom(ctx)
 	tag, err := s.m.pullInstaller(in.GetImage())
 	if err != nil {
 		return nil, status.Errorf(codes.Unknown, "error validating installer image %q: %s", in.GetImage(), err)
@@ -29,14 +26,14 @@ func (*machineService) Upgrade(ctx context.Context, in *machineapi.UpgradeReques
 			return nil, status.Errorf(codes.Unknown, "error validating etcd for upgrade: %s", err)
 		}
 	}
-	cmd := command{kind: commandUpgrade, actor: newActor(), version: tag, staged: in.GetStage()}
+	cmd := command{kind: commandUpgrade, actor: newActorID(), version: tag, staged: in.GetStage()}
 	if err := s.submit(cmd); err != nil {
 		return nil, err
 	}
 	return &machineapi.UpgradeResponse{Messages: []*machineapi.Upgrade{{Ack: "Upgrade request received", ActorId: cmd.actor}}}, nil
 }
 
-// pullImage fails where a registry would not have the image.
+// pullImage simulates a pull. It fails if ref has no version tag or [UnknownImage] is active.
 func (m *Machine) pullImage(ref string) error {
 	if _, ok := imageTag(ref); ok {
 		if _, unknown := m.fault(UnknownImage); !unknown {
@@ -46,8 +43,8 @@ func (m *Machine) pullImage(ref string) error {
 	return fmt.Errorf("failed to pull image %q: failed to resolve reference %[1]q: %[1]s: not found", ref)
 }
 
-// pullInstaller answers the version of an installer image. The registries of the simulation have the installers of
-// all releases up to the machinery's minor version.
+// pullInstaller returns the version of an installer image. Installers exist for every release that
+// the machinery module supports.
 func (m *Machine) pullInstaller(ref string) (string, error) {
 	if err := m.pullImage(ref); err != nil {
 		return "", err
@@ -63,31 +60,32 @@ func (m *Machine) pullInstaller(ref string) (string, error) {
 	return tag, nil
 }
 
-// validateForUpgrade tells what keeps etcd from doing without one more member.
+// validateForUpgrade returns an error if etcd cannot safely have a member restarted.
 func (c *cluster) validateForUpgrade() error {
 	views, members := c.views(), c.memberList()
-	if !c.quorate(views) {
+	if !c.hasQuorum(views) {
 		return errNoQuorum
 	}
 	if len(members) == 2 {
 		return fmt.Errorf("etcd member count(%d) is insufficient to maintain quorum if upgrade commences", len(members))
 	}
 	for _, m := range members {
-		if !runs(views, m.ID) {
+		if !memberUp(views, m.ID) {
 			return fmt.Errorf("etcd member %016x is not healthy; all members must be healthy to perform an upgrade: %w", m.ID, errNoQuorum)
 		}
 	}
 	return nil
 }
 
-// upgrade installs another version of Talos and reboots into it; a staged one is installed in the next boot.
+// upgrade installs a Talos version and reboots into it. A staged upgrade defers the installation to
+// the next boot.
 func (s *session) upgrade(cmd command) {
 	name := "upgrade"
 	if cmd.staged {
 		name = "stageUpgrade"
-		s.m.onDisk(func(d *disk) { d.StagedVersion = cmd.version })
+		s.m.updateDisk(func(d *disk) { d.StagedVersion = cmd.version })
 	}
-	s.sequence(cmd, name, runtime.MachineStageUpgrading)
+	s.startSequence(cmd, name, runtime.MachineStageUpgrading)
 	if !cmd.staged {
 		s.phase(cmd, "drain", "cordonAndDrainNode", s.drain)
 	}
@@ -97,40 +95,37 @@ func (s *session) upgrade(cmd command) {
 	})
 	if !cmd.staged {
 		var err error
-		s.phase(cmd, "upgrade", "upgrade", func() { err = s.writeVersion(cmd.version) })
+		s.phase(cmd, "upgrade", "upgrade", func() { err = s.runInstaller(cmd.version) })
 		if err != nil {
-			s.fail(cmd, name, err)
+			s.failSequence(cmd, name, err)
 			return
 		}
 	}
 	s.phase(cmd, "kexec", "kexecPrepare", func() { s.setStageBy(cmd.actor, runtime.MachineStageRebooting) })
-	s.finish(cmd, name)
+	s.finishSequence(cmd, name)
 }
 
-// installStaged carries out a staged upgrade before anything else is started, and tells whether there was one: the
-// machine boots again then, into the old version if it failed.
+// installStaged runs a staged upgrade and reports whether there was one. If so, the machine must
+// reboot, even if the upgrade failed.
 func (s *session) installStaged() bool {
 	var version string
-	s.m.onDisk(func(d *disk) { version, d.StagedVersion = d.StagedVersion, "" })
+	s.m.updateDisk(func(d *disk) { version, d.StagedVersion = d.StagedVersion, "" })
 	if version == "" {
 		return false
 	}
 	s.setStage(runtime.MachineStageInstalling)
-	if err := s.writeVersion(version); err != nil {
-		s.m.log.Info("a staged upgrade failed", "version", version, "error", err)
+	if err := s.runInstaller(version); err != nil {
+		s.m.log.Info("staged upgrade failed", "version", version, "error", err)
 	}
 	return true
 }
 
-// writeVersion runs the installer.
-func (s *session) writeVersion(tag string) error {
+// runInstaller checks version compatibility and writes the new version to disk.
+func (s *session) runInstaller(tag string) error {
 	if !sleep(s.ctx, s.m.sim.timing.Install) {
 		return s.ctx.Err()
 	}
-	s.m.mu.Lock()
-	present := s.m.versionLocked()
-	s.m.mu.Unlock()
-	host, err := compatibility.ParseTalosVersion(&machineapi.VersionInfo{Tag: present})
+	host, err := compatibility.ParseTalosVersion(&machineapi.VersionInfo{Tag: s.m.version()})
 	if err != nil {
 		return err
 	}
@@ -146,12 +141,12 @@ func (s *session) writeVersion(tag string) error {
 		s.logf("machined", "installation failed: %s", f.Reason)
 		return fmt.Errorf("task failed: exit code 1")
 	}
-	s.m.onDisk(func(d *disk) { d.TalosVersion = tag })
+	s.m.updateDisk(func(d *disk) { d.TalosVersion = tag })
 	return nil
 }
 
-// fail ends a sequence that cannot go on, as Talos does: the machine reboots into what is on its disk.
-func (s *session) fail(cmd command, sequence string, err error) {
+// failSequence reports a fatal sequence error. As in Talos, the machine then reboots.
+func (s *session) failSequence(cmd command, sequence string, err error) {
 	s.logf("machined", "%s sequence: failed", sequence)
 	s.emit(cmd.actor, &machineapi.SequenceEvent{
 		Sequence: sequence, Action: machineapi.SequenceEvent_NOOP,

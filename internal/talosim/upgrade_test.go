@@ -20,7 +20,7 @@ const nextInstaller = "ghcr.io/siderolabs/installer:v1.12.7"
 
 func upgrade(t *testing.T, c *client.Client, in *machineapi.UpgradeRequest) string {
 	t.Helper()
-	r, err := c.MachineClient.Upgrade(short(t), in)
+	r, err := c.MachineClient.Upgrade(timeoutCtx(t), in)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,24 +37,24 @@ func waitBoots(t *testing.T, m *talosim.Machine, n int) {
 	})
 }
 
-func TestUpgradeBootsTheImagesVersionAndKeepsTheData(t *testing.T) {
+func TestUpgrade(t *testing.T) {
 	for _, test := range []struct {
 		name   string
 		staged bool
 		boots  int
 		events string
 	}{
-		{"at once", false, 1, "upgrade START, UPGRADING, REBOOTING, upgrade STOP"},
+		{"immediate", false, 1, "upgrade START, UPGRADING, REBOOTING, upgrade STOP"},
 		{"staged", true, 2, "stageUpgrade START, UPGRADING, REBOOTING, stageUpgrade STOP"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			m, _, c, _ := single(t)
+			m, _, c, _ := singleNodeCluster(t)
 			before := m.State()
 			seen := eventsOf(t, c, func() string {
 				return upgrade(t, c, &machineapi.UpgradeRequest{Image: nextInstaller, Stage: test.staged})
 			})
 			if seen != test.events {
-				t.Errorf("events of the upgrade: %s, want %s", seen, test.events)
+				t.Errorf("upgrade events: %s, want %s", seen, test.events)
 			}
 			waitBoots(t, m, before.Boots+test.boots)
 			waitStage(t, c, runtime.MachineStageRunning, true)
@@ -62,7 +62,7 @@ func TestUpgradeBootsTheImagesVersionAndKeepsTheData(t *testing.T) {
 			if after.TalosVersion != "v1.12.7" || after.EtcdMember != before.EtcdMember || after.BootID == before.BootID || after.Boots != before.Boots+test.boots {
 				t.Errorf("before %+v\nafter %+v", before, after)
 			}
-			v, err := c.Version(short(t))
+			v, err := c.Version(timeoutCtx(t))
 			if err != nil || v.Messages[0].Version.Tag != "v1.12.7" {
 				t.Errorf("version %v, %v", v, err)
 			}
@@ -70,15 +70,15 @@ func TestUpgradeBootsTheImagesVersionAndKeepsTheData(t *testing.T) {
 	}
 }
 
-func TestUpgradeIsRefusedBeforeItDoesHarm(t *testing.T) {
+func TestUpgradeValidation(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 2)
-	te := form(t, machines, 1)
+	te := createCluster(t, machines, 1)
 	cp, worker := te.dial(t, machines[0].Address()), te.dial(t, machines[1].Address())
-	refused := func(c *client.Client, image, why string) {
+	refused := func(c *client.Client, image, reason string) {
 		t.Helper()
-		if _, err := c.MachineClient.Upgrade(short(t), &machineapi.UpgradeRequest{Image: image}); err == nil || !strings.Contains(err.Error(), why) {
-			t.Errorf("upgrade to %s: %v, want %q", image, err, why)
+		if _, err := c.MachineClient.Upgrade(timeoutCtx(t), &machineapi.UpgradeRequest{Image: image}); err == nil || !strings.Contains(err.Error(), reason) {
+			t.Errorf("upgrade to %s: %v, want %q", image, err, reason)
 		}
 	}
 	refused(worker, "ghcr.io/siderolabs/installer", "not found")
@@ -89,7 +89,7 @@ func TestUpgradeIsRefusedBeforeItDoesHarm(t *testing.T) {
 	machines[0].Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
 	wait.NoError(t, "etcd fails", func() error {
 		if machines[0].State().Ready {
-			return errors.New("it is ready")
+			return errors.New("still ready")
 		}
 		return nil
 	})
@@ -101,8 +101,8 @@ func TestUpgradeIsRefusedBeforeItDoesHarm(t *testing.T) {
 	}
 }
 
-func TestFailedUpgradeBootsTheOldVersion(t *testing.T) {
-	m, _, c, _ := single(t)
+func TestFailedUpgradeKeepsOldVersion(t *testing.T) {
+	m, _, c, _ := singleNodeCluster(t)
 	before := m.State()
 	m.Inject(talosim.Fault{Kind: talosim.FailUpgrade, Reason: "no space left on device"})
 	seen := eventsOf(t, c, func() string { return upgrade(t, c, &machineapi.UpgradeRequest{Image: nextInstaller}) })
@@ -116,15 +116,15 @@ func TestFailedUpgradeBootsTheOldVersion(t *testing.T) {
 	}
 }
 
-func TestKubernetesRunsTheVersionsThatTheConfigNames(t *testing.T) {
-	m, te, c, _ := single(t)
-	kc, err := c.Kubeconfig(short(t))
+func TestKubernetesUpgrade(t *testing.T) {
+	m, te, c, _ := singleNodeCluster(t)
+	kc, err := c.Kubeconfig(timeoutCtx(t))
 	if err != nil {
 		t.Fatal(err)
 	}
 	cs := clientset(t, kc)
 	running := func(want string) error {
-		n, err := cs.CoreV1().Nodes().Get(short(t), m.State().Hostname, metav1.GetOptions{})
+		n, err := cs.CoreV1().Nodes().Get(timeoutCtx(t), m.State().Hostname, metav1.GetOptions{})
 		if err != nil {
 			return err
 		}
@@ -132,13 +132,13 @@ func TestKubernetesRunsTheVersionsThatTheConfigNames(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		p, err := cs.CoreV1().Pods("kube-system").Get(short(t), "kube-apiserver-"+m.State().Hostname, metav1.GetOptions{})
+		p, err := cs.CoreV1().Pods("kube-system").Get(timeoutCtx(t), "kube-apiserver-"+m.State().Hostname, metav1.GetOptions{})
 		if err != nil {
 			return err
 		}
 		image := p.Spec.Containers[0].Image
 		if n.Status.NodeInfo.KubeletVersion != want || v.GitVersion != want || !strings.HasSuffix(image, ":"+want) {
-			return fmt.Errorf("kubelet %s, API server %s, pod of %s", n.Status.NodeInfo.KubeletVersion, v.GitVersion, image)
+			return fmt.Errorf("kubelet %s, API server %s, pod image %s", n.Status.NodeInfo.KubeletVersion, v.GitVersion, image)
 		}
 		return nil
 	}
@@ -152,13 +152,13 @@ func TestKubernetesRunsTheVersionsThatTheConfigNames(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitStage(t, c, runtime.MachineStageRunning, false)
-	if s, err := c.ServiceInfo(short(t), "kubelet"); err != nil || s[0].Service.State != "Preparing" {
+	if s, err := c.ServiceInfo(timeoutCtx(t), "kubelet"); err != nil || s[0].Service.State != "Preparing" {
 		t.Errorf("kubelet without an image: %v, %v", s, err)
 	}
 	m.Clear(talosim.UnknownImage)
 	waitStage(t, c, runtime.MachineStageRunning, true)
 	wait.NoError(t, "v1.35.1", func() error { return running("v1.35.1") })
 	if m.State().BootID != boot {
-		t.Error("the machine rebooted for another version of Kubernetes")
+		t.Error("Kubernetes upgrade rebooted the machine")
 	}
 }

@@ -8,12 +8,12 @@ import (
 	"github.com/vishvananda/netns"
 )
 
-// Namespace makes a network namespace that ends with the test, which has to run as root. It is made by ip, as an
-// operator's are: mounts below /run/netns that are not shared can be hidden by others.
+// Namespace creates a network namespace for the duration of the test. It requires root. It uses
+// ip(8), which makes /run/netns a shared mount so that namespaces cannot hide each other.
 func Namespace(t testing.TB, name string) netns.NsHandle {
 	t.Helper()
 	if out, err := exec.CommandContext(t.Context(), "ip", "netns", "add", name).CombinedOutput(); err != nil {
-		t.Fatalf("make the network namespace %s (as root): %v\n%s", name, err, out)
+		t.Fatalf("create network namespace %s (requires root): %v\n%s", name, err, out)
 	}
 	t.Cleanup(func() {
 		if out, err := exec.CommandContext(context.WithoutCancel(t.Context()), "ip", "netns", "delete", name).CombinedOutput(); err != nil {

@@ -13,39 +13,39 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
 
-// Clock stands still until it is moved.
+// Clock is a manual clock. It is safe for concurrent use.
 type Clock struct {
 	mu  sync.Mutex
 	now time.Time
 }
 
-// NewClock makes a clock that shows a time.
+// NewClock returns a clock set to now.
 func NewClock(now time.Time) *Clock { return &Clock{now: now} }
 
-// Now is what the clock shows.
+// Now returns the clock's time.
 func (c *Clock) Now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.now
 }
 
-// Advance moves the clock on.
+// Advance moves the clock forward by d.
 func (c *Clock) Advance(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.now = c.now.Add(d)
 }
 
-// Store opens a new store of the kinds, and closes it at the end of the test.
+// Store opens a temporary store that is closed when the test ends.
 func Store(t testing.TB, kinds ...store.Kind) store.Store {
 	t.Helper()
 	return StoreIn(t, t.TempDir(), kinds...)
 }
 
-// StoreIn is [Store] in a folder of the caller's.
-func StoreIn(t testing.TB, folder string, kinds ...store.Kind) store.Store {
+// StoreIn is like [Store] but uses the given directory.
+func StoreIn(t testing.TB, dir string, kinds ...store.Kind) store.Store {
 	t.Helper()
-	s, err := sqlite.Open(t.Context(), filepath.Join(folder, "store.db"), sqlite.Options{Kinds: kinds, Logger: slog.New(slog.DiscardHandler)})
+	s, err := sqlite.Open(t.Context(), filepath.Join(dir, "store.db"), sqlite.Options{Kinds: kinds, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}

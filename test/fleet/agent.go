@@ -7,16 +7,19 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	agentapi "freehold.dev/freehold/client/agent"
+	"freehold.dev/freehold/internal/kernel/retry"
 )
 
-// agent speaks for a node, with the delays of the real one.
+// agent runs the protocol loops of a simulated node.
 type agent struct {
 	*node
 	fleet   *Fleet
 	client  *agentapi.Client
 	key     ed25519.PrivateKey
-	request agentapi.SessionRequest
+	request agentv1.SessionRequest
 }
 
 // Delays of the real agent.
@@ -28,71 +31,69 @@ const (
 
 func (a *agent) reportLoop(ctx context.Context) {
 	failures := 0
-	beat := time.Now().Add(a.spread())
+	beat := time.Now().Add(a.jitteredHeartbeat())
 	for ctx.Err() == nil {
 		due := !time.Now().Before(beat)
 		if !due && !a.dirty() {
-			a.awaitNews(ctx, beat)
+			a.waitForChange(ctx, beat)
 			continue
 		}
-		if err := a.tellHub(ctx); err != nil {
+		if err := a.sendReport(ctx); err != nil {
 			pause(ctx, backoff(failures))
 			failures++
 			continue
 		}
 		failures = 0
 		if due {
-			beat = time.Now().Add(a.spread())
+			beat = time.Now().Add(a.jitteredHeartbeat())
 		}
 	}
 }
 
-func (a *agent) spread() time.Duration {
+func (a *agent) jitteredHeartbeat() time.Duration {
 	return time.Duration(float64(a.fleet.beat.Load()) * (0.9 + 0.2*rand.Float64()))
 }
 
-func (a *agent) awaitNews(ctx context.Context, beat time.Time) {
-	t := time.NewTimer(time.Until(beat))
-	defer t.Stop()
+func (a *agent) waitForChange(ctx context.Context, beat time.Time) {
 	select {
 	case <-a.wake:
-	case <-t.C:
+	case <-time.After(time.Until(beat)):
 	case <-ctx.Done():
 	}
 }
 
-func (a *agent) tellHub(ctx context.Context) error {
+func (a *agent) sendReport(ctx context.Context) error {
 	r := a.report()
-	answer, err := a.client.Report(ctx, r)
-	var refused *agentapi.Error
+	resp, err := a.client.Report(ctx, r)
+	var apiErr *agentapi.Error
 	switch {
 	case err == nil:
-		a.taken(&r, answer.FullRequired)
-	case agentapi.HasCode(err, agentapi.CodeStaleReport) && errors.As(err, &refused):
-		a.lost(&r, refused.Cursor().ReportSeq, false)
-		return nil // the next has a higher number
+		a.reportAccepted(&r, resp.FullRequired)
+	case agentapi.HasCode(err, agentv1.CodeStaleReport) && errors.As(err, &apiErr):
+		a.reportFailed(&r, apiErr.Cursor().ReportSeq, false)
+		return nil // retry with the higher sequence number
 	default:
-		a.lost(&r, 0, agentapi.HasCode(err, agentapi.CodeFullReportRequired))
+		a.reportFailed(&r, 0, agentapi.HasCode(err, agentv1.CodeFullReportRequired))
 		a.renew(ctx, err)
 	}
 	return err
 }
 
-// renew gets another session when that is what is missing.
+// renew renews the session if err calls for it, and records unexpected rejections.
 func (a *agent) renew(ctx context.Context, err error) {
-	if agentapi.HasCode(err, agentapi.CodeSessionExpired, agentapi.CodeUnauthorized) {
+	if agentapi.HasCode(err, agentv1.CodeSessionExpired, hubv1.CodeUnauthorized) {
 		_, err = a.client.Session(ctx, a.request, a.key)
 	}
-	var refused *agentapi.Error
-	if errors.As(err, &refused) && refused.Status < 500 && !agentapi.HasCode(err, agentapi.CodeFullReportRequired) {
-		a.fleet.fault("%s was refused: %s: %s", a.request.NodeID, refused.Code, refused.Message)
+	var apiErr *agentapi.Error
+	if errors.As(err, &apiErr) && apiErr.Status < 500 && !agentapi.HasCode(err, agentv1.CodeFullReportRequired) {
+		a.fleet.fault("%s: request rejected: %s: %s", a.request.NodeID, apiErr.Code, apiErr.Message)
 	}
 }
 
 func (a *agent) pollLoop(ctx context.Context) {
 	failures := 0
 	for ctx.Err() == nil {
-		polls := a.fleet.polls(ctx)
+		polls := a.fleet.pollContext(ctx)
 		if polls == nil {
 			return
 		}
@@ -100,7 +101,7 @@ func (a *agent) pollLoop(ctx context.Context) {
 		switch {
 		case err == nil:
 			failures = 0
-			a.take(ctx, got)
+			a.handleCommands(ctx, got)
 		case polls.Err() != nil:
 		default:
 			a.renew(ctx, err)
@@ -110,32 +111,30 @@ func (a *agent) pollLoop(ctx context.Context) {
 	}
 }
 
-// take takes commands over, and waits until the hub was told.
-func (a *agent) take(ctx context.Context, got *agentapi.Commands) {
-	told := a.next()
-	news := a.accept(got.Commands)
+// handleCommands accepts commands and waits until they have been reported.
+func (a *agent) handleCommands(ctx context.Context, got *agentv1.Commands) {
+	reported := a.nextReport()
+	hasResults := a.accept(got.Commands)
 	if got.FullRequired {
 		a.requireFull()
 	}
-	if !news && !got.FullRequired {
+	if !hasResults && !got.FullRequired {
 		return
 	}
 	select {
-	case <-told:
+	case <-reported:
 	case <-ctx.Done():
 	}
 }
 
-// backoff is drawn from a range that doubles with each failure.
+// backoff returns an exponential delay with full jitter.
 func backoff(failures int) time.Duration {
-	return time.Duration(rand.Float64() * float64(min(retryMin<<min(failures, 8), retryMax)))
+	return rand.N(retry.Delay(failures+1, retryMin, retryMax))
 }
 
 func pause(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
 	select {
-	case <-t.C:
+	case <-time.After(d):
 	case <-ctx.Done():
 	}
 }

@@ -7,26 +7,30 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/http"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentapi "freehold.dev/freehold/client/agent"
 )
 
-// Options of a [Fleet].
+// Options configure a [Fleet].
 type Options struct {
 	Nodes int
-	// Start is what an engine needs to start; 0: no time, so that an acknowledgement and the result travel together.
+	// Start is the simulated engine startup time. If it is 0, agents report only the result.
 	Start time.Duration
-	// Heartbeat is the real agent's by default.
+	// Heartbeat defaults to the real agent's interval.
 	Heartbeat time.Duration
 }
 
-// Fleet is the agents of many nodes.
+// Fleet is a set of simulated agents.
 type Fleet struct {
 	Traffic Traffic
 
@@ -39,23 +43,23 @@ type Fleet struct {
 
 	mu     sync.Mutex
 	faults []string
-	// held is closed when polls may go on, nil while they may; poll ends when they may not any more.
+	// held is non-nil from Hold until Release closes it. Hold cancels poll.
 	held    chan struct{}
 	poll    context.Context
 	endPoll context.CancelFunc
 }
 
-// Name of a node.
+// Name returns the name of node i.
 func Name(i int) string { return fmt.Sprintf("node-%04d", i) }
 
-// parallel is how many nodes enrol at a time.
+// parallel is the number of concurrent enrollments.
 const parallel = 16
 
-// New registers and enrols nodes, and runs their agents until the test ends.
+// New registers and enrolls the nodes, and runs their agents until the test ends.
 func New(tb testing.TB, s *Server, operators []client.Hub, o Options) *Fleet {
 	tb.Helper()
 	if o.Heartbeat == 0 {
-		o.Heartbeat = hub.HeartbeatEvery
+		o.Heartbeat = agentv1.HeartbeatInterval
 	}
 	f := &Fleet{agents: make([]*agent, o.Nodes)}
 	f.Traffic.Reset()
@@ -66,7 +70,7 @@ func New(tb testing.TB, s *Server, operators []client.Hub, o Options) *Fleet {
 	f.poll, f.endPoll = context.WithCancel(ctx)
 	tb.Cleanup(f.Stop)
 	err := Each(o.Nodes, parallel, func(i int) (err error) {
-		f.agents[i], err = f.enrol(ctx, s, operators[i%len(operators)], Name(i))
+		f.agents[i], err = f.enroll(ctx, s, operators[i%len(operators)], Name(i))
 		return err
 	})
 	if err != nil {
@@ -79,8 +83,8 @@ func New(tb testing.TB, s *Server, operators []client.Hub, o Options) *Fleet {
 	return f
 }
 
-func (f *Fleet) enrol(ctx context.Context, s *Server, h client.Hub, name string) (*agent, error) {
-	registered, err := h.RegisterNode(ctx, client.NodeRegistration{NodeID: name}, client.MutationOptions{})
+func (f *Fleet) enroll(ctx context.Context, s *Server, h client.Hub, name string) (*agent, error) {
+	registered, err := h.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: name}, client.MutationOptions{})
 	if err != nil {
 		return nil, err
 	}
@@ -92,25 +96,25 @@ func (f *Fleet) enrol(ctx context.Context, s *Server, h client.Hub, name string)
 	t.ForceAttemptHTTP2 = true
 	t.HTTP2 = &http.HTTP2Config{SendPingTimeout: 15 * time.Second, PingTimeout: 10 * time.Second}
 	a := &agent{node: newNode(&f.start, &f.behind), fleet: f, key: key}
-	a.client, err = agentapi.New(agentapi.Options{Server: base, HTTPClient: &http.Client{Transport: &counted{t, &f.Traffic}}, Timeout: time.Minute})
+	a.client, err = agentapi.New(agentapi.Options{Server: base, HTTPClient: &http.Client{Transport: &countingTransport{t, &f.Traffic}}, Timeout: time.Minute})
 	if err != nil {
 		return nil, err
 	}
-	answer, err := a.client.Enrol(ctx, agentapi.EnrolRequest{
-		NodeID: name, EnrolmentToken: registered.EnrolmentToken, ProtocolVersion: agentapi.ProtocolVersion, AgentVersion: "simulated",
+	resp, err := a.client.Enroll(ctx, agentv1.EnrollRequest{
+		NodeID: name, EnrollmentToken: registered.EnrollmentToken, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "simulated",
 		PublicKey: base64.StdEncoding.EncodeToString(public), Capabilities: []string{"process"}, BootID: a.boot.ID, BootSeq: a.boot.Seq,
 	})
 	if err != nil {
 		return nil, err
 	}
-	a.request = agentapi.SessionRequest{
-		NodeID: name, RefreshCredential: answer.RefreshCredential, BootID: a.boot.ID, BootSeq: a.boot.Seq,
-		ProtocolVersion: agentapi.ProtocolVersion, AgentVersion: "simulated", Capabilities: []string{"process"},
+	a.request = agentv1.SessionRequest{
+		NodeID: name, RefreshCredential: resp.RefreshCredential, BootID: a.boot.ID, BootSeq: a.boot.Seq,
+		ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "simulated", Capabilities: []string{"process"},
 	}
 	return a, nil
 }
 
-// Stop ends the agents.
+// Stop stops the agents.
 func (f *Fleet) Stop() {
 	f.stop()
 	f.Release()
@@ -122,13 +126,13 @@ func (f *Fleet) Stop() {
 	}
 }
 
-// SetStart changes what engines need to start.
+// SetStart sets the simulated engine startup time.
 func (f *Fleet) SetStart(d time.Duration) { f.start.Store(int64(d)) }
 
-// SetHeartbeat changes what is between two reports of a node when nothing changes, after its next.
+// SetHeartbeat sets the heartbeat interval, starting after each agent's next heartbeat.
 func (f *Fleet) SetHeartbeat(d time.Duration) { f.beat.Store(int64(d)) }
 
-// Hold ends the agents' polls: they report, and take no commands.
+// Hold pauses polling. The agents keep reporting.
 func (f *Fleet) Hold() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -138,7 +142,7 @@ func (f *Fleet) Hold() {
 	}
 }
 
-// Release lets them poll again.
+// Release resumes polling.
 func (f *Fleet) Release() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -149,8 +153,9 @@ func (f *Fleet) Release() {
 	}
 }
 
-// polls answers the context of the next poll, when there may be one; nil when ctx has ended.
-func (f *Fleet) polls(ctx context.Context) context.Context {
+// pollContext blocks while polling is paused, then returns the context for the next poll. It
+// returns nil if ctx is done first.
+func (f *Fleet) pollContext(ctx context.Context) context.Context {
 	for {
 		f.mu.Lock()
 		held, poll := f.held, f.poll
@@ -166,18 +171,18 @@ func (f *Fleet) polls(ctx context.Context) context.Context {
 	}
 }
 
-// Want notes a generation that was accepted for a stream of a node.
+// Want records that a stream of node i is expected to reach generation.
 func (f *Fleet) Want(i int, stream string, generation int64) {
 	n := f.agents[i].node
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.follow(stream, func() { n.wanted[stream] = max(n.wanted[stream], generation) })
+	n.trackBehind(stream, func() { n.wanted[stream] = max(n.wanted[stream], generation) })
 }
 
-// Behind counts the streams whose wanted generation the hub does not know to be there, by answered reports.
+// Behind returns the number of streams that have not yet reported their expected generation.
 func (f *Fleet) Behind() int { return int(f.behind.Load()) }
 
-// Await waits until no more than that many streams are behind.
+// Await waits until [Fleet.Behind] is at most behind.
 func (f *Fleet) Await(ctx context.Context, behind int) error {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
@@ -194,7 +199,7 @@ func (f *Fleet) Await(ctx context.Context, behind int) error {
 	}
 }
 
-// Runs tells how often the node began a restart, and how many commands asked for one that it had begun.
+// Runs returns how often node i ran an action, and how many duplicate actions the stream received.
 func (f *Fleet) Runs(i int, stream, action string) (runs, repeats int) {
 	n := f.agents[i].node
 	n.mu.Lock()
@@ -206,7 +211,6 @@ func (f *Fleet) Runs(i int, stream, action string) (runs, repeats int) {
 	return s.runs[action], s.repeats
 }
 
-// fault notes something that should not have happened.
 func (f *Fleet) fault(format string, args ...any) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -215,10 +219,10 @@ func (f *Fleet) fault(format string, args ...any) {
 	}
 }
 
-// Faults are what should not have happened: refusals, and commands that contradict each other.
+// Faults returns the unexpected rejections and conflicting commands that the agents saw.
 func (f *Fleet) Faults() []string {
 	f.mu.Lock()
-	all := f.faults[:len(f.faults):len(f.faults)]
+	all := slices.Clone(f.faults)
 	f.mu.Unlock()
 	for _, a := range f.agents {
 		a.mu.Lock()
@@ -228,33 +232,12 @@ func (f *Fleet) Faults() []string {
 	return all
 }
 
-// Each calls do with 0 to n-1, width at a time, and answers the first error.
+// Each calls do for 0 through n-1, with up to width concurrent calls, and returns the first error.
 func Each(n, width int, do func(i int) error) error {
-	var (
-		work  sync.WaitGroup
-		mu    sync.Mutex
-		next  int
-		first error
-	)
-	take := func() (int, bool) {
-		mu.Lock()
-		defer mu.Unlock()
-		next++
-		return next - 1, next <= n && first == nil
+	group, ctx := errgroup.WithContext(context.Background())
+	group.SetLimit(width)
+	for i := 0; i < n && ctx.Err() == nil; i++ {
+		group.Go(func() error { return do(i) })
 	}
-	for range width {
-		work.Go(func() {
-			for i, more := take(); more; i, more = take() {
-				if err := do(i); err != nil {
-					mu.Lock()
-					if first == nil {
-						first = err
-					}
-					mu.Unlock()
-				}
-			}
-		})
-	}
-	work.Wait()
-	return first
+	return group.Wait()
 }

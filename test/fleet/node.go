@@ -7,13 +7,14 @@ import (
 	"sync/atomic"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 )
 
-// node is what an agent keeps: of each stream the newest generation that it accepted, and what became of it.
+// node is the state that a real agent would keep on disk.
 type node struct {
-	// start is what an engine needs to start.
+	// start is the engine startup time in nanoseconds.
 	start *atomic.Int64
 	wake  chan struct{}
 
@@ -21,25 +22,25 @@ type node struct {
 	boot     hub.Boot
 	seq      int64
 	streams  map[string]*stream
-	attempts map[string]agentapi.AttemptReport
-	// outbox are the attempts, and changed the streams, that the hub is to be told of; full: of all.
+	attempts map[string]agentv1.AttemptReport
+	// outbox and changed hold the unreported attempts and streams.
 	outbox  map[string]bool
 	changed map[string]bool
 	full    bool
-	// answered is closed and replaced when a report was answered.
-	answered chan struct{}
-	// wanted and proven are the newest generations of each stream that were asked for, and that the hub knows to be there.
-	wanted, proven map[string]int64
-	// behind counts the streams of the fleet that are wanted newer than they are proven.
+	// reported is closed and replaced whenever the hub accepts a report.
+	reported chan struct{}
+	// wanted and confirmed hold each stream's expected and successfully reported generation.
+	wanted, confirmed map[string]int64
+	// behind is the fleet-wide number of streams with confirmed < wanted.
 	behind *atomic.Int64
 	faults []string
 }
 
 type stream struct {
-	accepted agentapi.Command
-	state    hub.State
+	accepted agentv1.Command
+	state    hubv1.State
 	done     []string
-	// runs counts how often each restart was begun; repeats, how often another command asked for one that was.
+	// runs counts executions per action. repeats counts new attempts for actions that already ran.
 	runs    map[string]int
 	repeats int
 }
@@ -47,27 +48,27 @@ type stream struct {
 func newNode(start, behind *atomic.Int64) *node {
 	return &node{
 		start: start, behind: behind, wake: make(chan struct{}, 1), boot: hub.Boot{ID: "boot-1", Seq: 1}, full: true,
-		streams: map[string]*stream{}, attempts: map[string]agentapi.AttemptReport{}, outbox: map[string]bool{},
-		changed: map[string]bool{}, answered: make(chan struct{}), wanted: map[string]int64{}, proven: map[string]int64{},
+		streams: map[string]*stream{}, attempts: map[string]agentv1.AttemptReport{}, outbox: map[string]bool{},
+		changed: map[string]bool{}, reported: make(chan struct{}), wanted: map[string]int64{}, confirmed: map[string]int64{},
 	}
 }
 
-// accept takes commands over as the protocol asks: a known attempt is answered as it was, generations never go back, and
-// a restart is begun once. It answers whether there is something to tell of them.
-func (n *node) accept(commands []agentapi.Command) bool {
+// accept applies commands and reports whether there are results to send. Like the real agent, it
+// deduplicates attempts and restarts, and rejects older generations.
+func (n *node) accept(commands []agentv1.Command) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range commands {
-		n.take(&commands[i])
+		n.acceptOne(&commands[i])
 	}
-	n.kick()
+	n.wakeReporter()
 	return len(n.outbox) > 0
 }
 
-func (n *node) take(c *agentapi.Command) {
+func (n *node) acceptOne(c *agentv1.Command) {
 	s := n.streams[c.StreamID]
 	if s == nil {
-		s = &stream{state: hub.Absent, runs: map[string]int{}}
+		s = &stream{state: hubv1.StateAbsent, runs: map[string]int{}}
 		n.streams[c.StreamID] = s
 	}
 	_, known := n.attempts[c.AttemptID]
@@ -78,15 +79,15 @@ func (n *node) take(c *agentapi.Command) {
 	case c.ExpiresInMS <= 0:
 		return
 	case c.Generation < s.accepted.Generation:
-		n.end(c, &hub.Failure{Class: hub.Incompatible, Code: "stale_generation", Message: "a newer generation was accepted"})
+		n.finishAttempt(c, &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: "stale_generation", Message: "a newer generation was accepted"})
 		return
 	case c.Generation == s.accepted.Generation && (c.State != s.accepted.State || c.ConfigVersion != s.accepted.ConfigVersion):
-		n.end(c, &hub.Failure{Class: hub.Incompatible, Code: "generation_conflict", Message: "the generation has another content"})
-		n.faults = append(n.faults, fmt.Sprintf("%s: two contents of generation %d", c.StreamID, c.Generation))
+		n.finishAttempt(c, &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: "generation_conflict", Message: "generation was already accepted with a different target"})
+		n.faults = append(n.faults, fmt.Sprintf("%s: conflicting commands for generation %d", c.StreamID, c.Generation))
 		return
 	}
-	if before := s.accepted.AttemptID; before != "" && n.attempts[before].State == hub.Acknowledged {
-		n.end(&s.accepted, &hub.Failure{Class: hub.Transient, Code: "superseded", Message: "a newer command came"})
+	if before := s.accepted.AttemptID; before != "" && n.attempts[before].State == hubv1.AttemptAcknowledged {
+		n.finishAttempt(&s.accepted, &hubv1.Failure{Class: hubv1.ClassTransient, Code: "superseded", Message: "superseded by a newer command"})
 	}
 	if c.ActionID != "" {
 		if s.runs[c.ActionID] > 0 {
@@ -96,26 +97,26 @@ func (n *node) take(c *agentapi.Command) {
 		}
 	}
 	s.accepted = *c
-	n.tell(c.AttemptID, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Acknowledged})
+	n.queueResult(c.AttemptID, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptAcknowledged})
 	n.changed[c.StreamID] = true
 	start := time.Duration(n.start.Load())
-	if start == 0 || c.State != hub.Running {
+	if start == 0 || c.State != hubv1.StateRunning {
 		n.settle(s)
 		return
 	}
-	s.state = hub.Starting
+	s.state = hubv1.StateStarting
 	attempt := c.AttemptID
 	time.AfterFunc(start, func() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if s.accepted.AttemptID == attempt {
 			n.settle(s)
-			n.kick()
+			n.wakeReporter()
 		}
 	})
 }
 
-// settle: the stream is as it was asked for.
+// settle moves the stream to its desired state.
 func (n *node) settle(s *stream) {
 	c := &s.accepted
 	s.state = c.State
@@ -123,24 +124,24 @@ func (n *node) settle(s *stream) {
 		s.done = append(s.done, c.ActionID)
 	}
 	n.changed[c.StreamID] = true
-	n.end(c, nil)
+	n.finishAttempt(c, nil)
 }
 
-func (n *node) end(c *agentapi.Command, why *hub.Failure) {
-	a := agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded, Failure: why}
-	if why != nil {
-		a.State = hub.AttemptFail
+func (n *node) finishAttempt(c *agentv1.Command, failure *hubv1.Failure) {
+	a := agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptSucceeded, Failure: failure}
+	if failure != nil {
+		a.State = hubv1.AttemptFailed
 	}
-	n.tell(c.AttemptID, a)
+	n.queueResult(c.AttemptID, a)
 }
 
-func (n *node) tell(attempt string, a agentapi.AttemptReport) {
+func (n *node) queueResult(attempt string, a agentv1.AttemptReport) {
 	n.attempts[attempt] = a
 	n.outbox[attempt] = true
 }
 
-// kick wakes the reporter.
-func (n *node) kick() {
+// wakeReporter wakes the reporter.
+func (n *node) wakeReporter() {
 	select {
 	case n.wake <- struct{}{}:
 	default:
@@ -151,7 +152,7 @@ func (n *node) requireFull() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.full = true
-	n.kick()
+	n.wakeReporter()
 }
 
 func (n *node) dirty() bool {
@@ -160,12 +161,12 @@ func (n *node) dirty() bool {
 	return n.full || len(n.outbox) > 0 || len(n.changed) > 0
 }
 
-// report makes the next report. What it tells counts as told until it is known that it was not.
-func (n *node) report() agentapi.Report {
+// report builds the next report and clears the outbox. reportFailed restores it.
+func (n *node) report() agentv1.Report {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.seq++
-	r := agentapi.Report{BootID: n.boot.ID, BootSeq: n.boot.Seq, ReportSeq: n.seq, Full: n.full}
+	r := agentv1.Report{BootID: n.boot.ID, BootSeq: n.boot.Seq, ReportSeq: n.seq, Full: n.full}
 	for id := range n.outbox {
 		r.Attempts = append(r.Attempts, n.attempts[id])
 	}
@@ -180,32 +181,31 @@ func (n *node) report() agentapi.Report {
 	return r
 }
 
-func (s *stream) report(id string) agentapi.StreamReport {
-	return agentapi.StreamReport{
+func (s *stream) report(id string) agentv1.StreamReport {
+	return agentv1.StreamReport{
 		StreamID: id, State: s.state, Generation: s.accepted.Generation, ConfigVersion: s.accepted.ConfigVersion,
 		ConfigDigest: s.accepted.Digest, CompletedActions: slices.Clone(s.done),
 	}
 }
 
-// taken: the hub has the report.
-func (n *node) taken(r *agentapi.Report, fullRequired bool) {
+func (n *node) reportAccepted(r *agentv1.Report, fullRequired bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range r.Streams {
-		if s := &r.Streams[i]; s.State.Desirable() {
-			n.follow(s.StreamID, func() { n.proven[s.StreamID] = s.Generation })
+		if s := &r.Streams[i]; s.State.ValidDesired() {
+			n.trackBehind(s.StreamID, func() { n.confirmed[s.StreamID] = s.Generation })
 		}
 	}
 	n.full = n.full || fullRequired
-	close(n.answered)
-	n.answered = make(chan struct{})
+	close(n.reported)
+	n.reported = make(chan struct{})
 }
 
-// follow counts whether a stream is behind anew when what is wanted or proven of it changes.
-func (n *node) follow(stream string, change func()) {
-	was := n.proven[stream] < n.wanted[stream]
+// trackBehind runs change, which modifies wanted or confirmed, and adjusts the behind counter.
+func (n *node) trackBehind(stream string, change func()) {
+	was := n.confirmed[stream] < n.wanted[stream]
 	change()
-	switch is := n.proven[stream] < n.wanted[stream]; {
+	switch is := n.confirmed[stream] < n.wanted[stream]; {
 	case is && !was:
 		n.behind.Add(1)
 	case was && !is:
@@ -213,8 +213,8 @@ func (n *node) follow(stream string, change func()) {
 	}
 }
 
-// lost: what became of the report is not known, or it was not taken. Seq is the newest that the hub knows, 0 if unknown.
-func (n *node) lost(r *agentapi.Report, seq int64, full bool) {
+// reportFailed requeues the contents of r. seq is the hub's latest sequence number, or 0.
+func (n *node) reportFailed(r *agentv1.Report, seq int64, full bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for i := range r.Attempts {
@@ -227,8 +227,8 @@ func (n *node) lost(r *agentapi.Report, seq int64, full bool) {
 	n.full = n.full || r.Full || full
 }
 
-func (n *node) next() <-chan struct{} {
+func (n *node) nextReport() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.answered
+	return n.reported
 }

@@ -3,40 +3,38 @@ package fleet
 import (
 	"bufio"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"math/big"
 	"net"
 	"net/http"
 	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
+
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/kernel/pki"
 )
 
 const (
 	password = "only for a simulated fleet"
-	// passwordHash is a bcrypt hash of some password: the operators use tokens.
+	// passwordHash is a placeholder; the operators authenticate with tokens.
 	passwordHash = "$2a$12$R9h/cIPz0gi.URNNX3kh2OPST9/PgBkqquzi.Ss7KIUgO2t0jWMUW"
 	host         = "freehold.test"
 	base         = "https://" + host
 )
 
-// Server is a `freehold server` with TLS, as it is shipped. Its clients find it by name, whatever port it has after a
-// restart.
+// Server is a `freehold server` process with TLS. Its clients follow port changes across restarts.
 type Server struct {
 	tb      testing.TB
 	bin     string
@@ -46,8 +44,8 @@ type Server struct {
 	tls     *tls.Config
 }
 
-// StartServer runs bin on an empty folder, which is removed at the end. The folder is made where the working directory
-// is: a temporary folder may not be on a disk.
+// StartServer runs bin with an empty data directory until the test ends. The directory is created
+// in the working directory, because the temporary directory may be in memory.
 func StartServer(tb testing.TB, bin string) *Server {
 	tb.Helper()
 	dir, err := os.MkdirTemp(".", "fleet-*.test")
@@ -55,16 +53,16 @@ func StartServer(tb testing.TB, bin string) *Server {
 		tb.Fatal(err)
 	}
 	s := &Server{tb: tb, bin: bin, dir: dir}
-	s.tls = s.certify()
+	s.tls = s.setUpTLS()
 	tb.Cleanup(func() {
-		s.end(syscall.SIGTERM)
+		s.stop(syscall.SIGTERM)
 		_ = os.RemoveAll(dir)
 	})
 	s.Start()
 	return s
 }
 
-// Start runs the server on the data that it has, and answers when it is ready.
+// Start starts the server on its existing data and waits until it is ready.
 func (s *Server) Start() {
 	s.tb.Helper()
 	s.cmd = exec.CommandContext(context.Background(), s.bin, "server", "--data", s.data(), "--listen", "127.0.0.1:0",
@@ -80,7 +78,7 @@ func (s *Server) Start() {
 	}
 	line, err := bufio.NewReader(out).ReadString('\n')
 	if err != nil {
-		s.tb.Fatalf("the server is not ready: %v", err)
+		s.tb.Fatalf("wait for server: %v", err)
 	}
 	for word := range strings.FieldsSeq(line) {
 		if api, ok := strings.CutPrefix(word, "api="); ok {
@@ -93,10 +91,10 @@ func (s *Server) Start() {
 	}
 }
 
-// Kill ends the server as a power cut would.
-func (s *Server) Kill() { s.end(syscall.SIGKILL) }
+// Kill stops the server with SIGKILL.
+func (s *Server) Kill() { s.stop(syscall.SIGKILL) }
 
-func (s *Server) end(by os.Signal) {
+func (s *Server) stop(by os.Signal) {
 	if s.cmd == nil {
 		return
 	}
@@ -105,45 +103,32 @@ func (s *Server) end(by os.Signal) {
 	s.cmd = nil
 }
 
-// ResidentMiB is the server's resident memory.
-func (s *Server) ResidentMiB() float64 { return s.proc("status", "VmRSS:") / 1024 }
+// ResidentMiB returns the server's resident memory.
+func (s *Server) ResidentMiB() float64 {
+	return float64(readProc(s, procfs.Proc.Stat).ResidentMemory()) / (1 << 20)
+}
 
-// WrittenKiB is how much the server has written to disks since it started.
-func (s *Server) WrittenKiB() float64 { return s.proc("io", "\nwrite_bytes:") / 1024 }
+// WrittenKiB returns how much the server has written to disk since it started.
+func (s *Server) WrittenKiB() float64 { return float64(readProc(s, procfs.Proc.IO).WriteBytes) / 1024 }
 
-// CPU is the processor time that the server has used.
+// CPU returns the server's user and system CPU time.
 func (s *Server) CPU() time.Duration {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.cmd.Process.Pid))
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	_, rest, _ := strings.Cut(string(text), ") ")
-	fields := strings.Fields(rest)
-	ticks := 0
-	for _, field := range fields[11:13] { // in user mode, and in the kernel for it
-		n, err := strconv.Atoi(field)
-		if err != nil {
-			s.tb.Fatal(err)
-		}
-		ticks += n
-	}
-	return time.Duration(ticks) * 10 * time.Millisecond
+	return time.Duration(readProc(s, procfs.Proc.Stat).CPUTime() * float64(time.Second))
 }
 
-func (s *Server) proc(file, field string) float64 {
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", s.cmd.Process.Pid, file))
+func readProc[T any](s *Server, read func(procfs.Proc) (T, error)) T {
+	proc, err := procfs.NewProc(s.cmd.Process.Pid)
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	_, rest, _ := strings.Cut(string(text), field)
-	n, err := strconv.ParseFloat(strings.Fields(rest)[0], 64)
+	v, err := read(proc)
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	return n
+	return v
 }
 
-// Footprint describes the store's files: it is the same as long as nothing is written to them.
+// Footprint returns a string that changes whenever the store's files are written.
 func (s *Server) Footprint() string {
 	files, err := filepath.Glob(filepath.Join(s.data(), "*.db*"))
 	if err != nil || len(files) == 0 {
@@ -155,7 +140,7 @@ func (s *Server) Footprint() string {
 		if err != nil {
 			s.tb.Fatal(err)
 		}
-		if !strings.HasSuffix(f, "-shm") { // readers leave their marks in it
+		if !strings.HasSuffix(f, "-shm") { // readers also modify the -shm file
 			fmt.Fprintln(&b, filepath.Base(f), info.Size(), info.ModTime().UnixNano())
 		}
 	}
@@ -166,7 +151,7 @@ func (s *Server) data() string     { return filepath.Join(s.dir, "data") }
 func (s *Server) certFile() string { return filepath.Join(s.dir, "tls.crt") }
 func (s *Server) keyFile() string  { return filepath.Join(s.dir, "tls.key") }
 
-// transport makes connections to wherever the server is.
+// transport returns a transport that dials the server's current address.
 func (s *Server) transport() *http.Transport {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	return &http.Transport{
@@ -177,64 +162,53 @@ func (s *Server) transport() *http.Transport {
 	}
 }
 
-// Operators makes clients of n users who may edit, each with a token of its own.
+// Operators creates n users with the edit role and returns a client for each.
 func (s *Server) Operators(ctx context.Context, n int) []client.Hub {
 	s.tb.Helper()
 	t := s.transport()
 	t.MaxIdleConnsPerHost, t.MaxConnsPerHost = 64, 64
-	anyone, err := client.New(client.Config{Server: base, HTTPClient: &http.Client{Transport: t}, Timeout: time.Minute})
+	anonymous, err := client.New(client.Config{Server: base, HTTPClient: &http.Client{Transport: t}, Timeout: time.Minute})
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	session, err := anyone.Login(ctx, "admin", password)
+	session, err := anonymous.Login(ctx, "admin", password)
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	admin := anyone.WithToken(session.Token)
+	admin := anonymous.WithToken(session.Token)
 	operators := make([]client.Hub, n)
 	for i := range operators {
 		name := fmt.Sprintf("operator-%d", i)
-		user := &client.User{Metadata: client.Metadata{Name: name}, Spec: client.UserSpec{Role: "edit", PasswordHash: passwordHash}}
+		user := &identityv1.User{Metadata: meta.Metadata{Name: name}, Spec: identityv1.UserSpec{Role: "edit", PasswordHash: passwordHash}}
 		if _, err := client.Users(admin).Create(ctx, user); err != nil {
 			s.tb.Fatal(err)
 		}
-		token, err := admin.CreateToken(ctx, name, &client.APIToken{Metadata: client.Metadata{Name: name}})
+		token, err := admin.CreateToken(ctx, name, &identityv1.APIToken{Metadata: meta.Metadata{Name: name}})
 		if err != nil {
 			s.tb.Fatal(err)
 		}
-		operators[i] = anyone.WithToken(token.Token).Hub()
+		operators[i] = anonymous.WithToken(token.Token).Hub()
 	}
 	return operators
 }
 
-// certify makes the server's certificate, and the configuration of clients that trust it.
-func (s *Server) certify() *tls.Config {
+// setUpTLS writes the server's certificate and returns a client configuration that trusts it.
+func (s *Server) setUpTLS() *tls.Config {
 	s.tb.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	ca, err := pki.NewCA(host, time.Now())
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(24 * time.Hour), DNSNames: []string{host},
-		IsCA: true, BasicConstraintsValid: true,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	pair, err := ca.Issue(pki.Subject{Name: host, Role: pki.Node, Hosts: []string{host}}, time.Now())
 	if err != nil {
 		s.tb.Fatal(err)
 	}
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	for path, data := range map[string][]byte{
-		s.certFile(): certPEM, s.keyFile(): pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
-	} {
+	for path, data := range map[string][]byte{s.certFile(): pair.Certificate, s.keyFile(): pair.Key} {
 		if err := os.WriteFile(path, data, 0o600); err != nil {
 			s.tb.Fatal(err)
 		}
 	}
 	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(certPEM)
+	roots.AppendCertsFromPEM(pair.Certificate)
 	return &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
 }

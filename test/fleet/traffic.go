@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// slot is the grain of the record of requests.
+// slot is the time resolution of the request counts.
 const slot = 100 * time.Millisecond
 
-// Traffic counts the requests of a fleet that were answered.
+// Traffic counts the fleet's completed requests.
 type Traffic struct {
 	mu    sync.Mutex
 	since time.Time
@@ -18,21 +18,21 @@ type Traffic struct {
 	total map[string]int
 }
 
-// Reset forgets what was counted.
+// Reset clears the counts.
 func (t *Traffic) Reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.since, t.slots, t.total = time.Now(), map[int]int{}, map[string]int{}
 }
 
-func (t *Traffic) count(kind string, answered time.Time) {
+func (t *Traffic) count(kind string, at time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.slots[int(answered.Sub(t.since)/slot)]++
+	t.slots[int(at.Sub(t.since)/slot)]++
 	t.total[kind]++
 }
 
-// Total counts the requests by the last word of their path ("reports", "commands", "session"), "" all.
+// Total returns the number of requests whose last path segment is kind, or of all if kind is empty.
 func (t *Traffic) Total(kind string) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -46,7 +46,7 @@ func (t *Traffic) Total(kind string) int {
 	return n
 }
 
-// Peak is the most requests in any second.
+// Peak returns the highest number of requests in any one-second window.
 func (t *Traffic) Peak() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -61,13 +61,14 @@ func (t *Traffic) Peak() int {
 	return peak
 }
 
-// counted is a transport whose answers are counted: a connection that was refused cost the server nothing.
-type counted struct {
+// countingTransport counts only requests that got a response, since the others put no load on the
+// server.
+type countingTransport struct {
 	*http.Transport
 	traffic *Traffic
 }
 
-func (c *counted) RoundTrip(r *http.Request) (*http.Response, error) {
+func (c *countingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := c.Transport.RoundTrip(r)
 	if err == nil {
 		c.traffic.count(r.URL.Path[strings.LastIndexByte(r.URL.Path, '/')+1:], time.Now())

@@ -5,7 +5,6 @@ package metal
 import (
 	"context"
 	"fmt"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,48 +15,49 @@ import (
 	"testing"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// BenchmarkStart compares the time from when a VM is accepted until its guest runs, with the image at hand and another VM on
-// the host, which is held, with that of the same QEMU started by hand. QEMU greets long before it has made the machine: what
-// is waited for is its answer to being told to go on.
+// BenchmarkStart compares the time from an accepted request to a running guest with starting QEMU
+// directly. The image is cached and one paused VM already exists. QEMU sends its greeting before
+// the machine is ready, so the baseline waits for the response to "cont".
 func BenchmarkStart(b *testing.B) {
 	r := newRegion(b)
 	h := r.newHost("--log-level", "info")
-	h.call(http.StatusAccepted, http.MethodPut, vm("first"), h.spec(""))
-	h.settled("first")
-	h.call(http.StatusAccepted, http.MethodPut, vm("first")+"/power", map[string]any{"state": "paused"})
-	h.settled("first")
+	h.create("first", h.spec(""))
+	h.waitConverged("first")
+	h.setPower("first", metalv1.PowerPaused)
+	h.waitConverged("first")
 	var accepted, byHand []time.Duration
 	for i := range 9 {
 		id := fmt.Sprintf("vm-%d", i)
 		spec := h.spec("")
-		h.call(http.StatusAccepted, http.MethodPut, vm(id), spec)
+		h.create(id, spec)
 		start := time.Now()
-		// The log tells without taking part of the processors, as requests would.
-		// Poll at a fixed interval: the backoff of package wait would skew the measurement.
+		// Watch the log, because API requests would compete for CPU. Poll at a fixed interval: the
+		// backoff of package wait would skew the measurement.
 		poll := time.NewTicker(time.Millisecond)
 		for !strings.Contains(h.logs.String(), fmt.Sprintf(`"vm":%q,"from":"created","to":"running"`, id)) {
 			select {
 			case <-poll.C:
 			case <-b.Context().Done():
-				b.Fatal("the log does not say that the guest runs")
+				b.Fatal("the VM was never logged as running")
 			}
 		}
 		poll.Stop()
 		accepted = append(accepted, time.Since(start))
-		h.settled(id)
+		h.waitConverged(id)
 		arguments, err := os.ReadFile("/proc/" + h.processOf(id) + "/cmdline")
 		if err != nil {
 			b.Fatal(err)
 		}
-		h.call(http.StatusAccepted, http.MethodPut, vm(id)+"/power", map[string]any{"state": "stopped"})
-		h.settled(id)
+		h.setPower(id, metalv1.PowerStopped)
+		h.waitConverged(id)
 		byHand = append(byHand, h.startByHand(b, strings.Split(strings.TrimRight(string(arguments), "\x00"), "\x00")))
-		h.call(http.StatusAccepted, http.MethodDelete, vm(id), nil)
-		h.gone(id)
+		h.must(h.atlas().DeleteVM(b.Context(), id))
+		h.waitDeleted(id)
 	}
 	b.ReportMetric(median(accepted).Seconds()*1000, "ms/accepted-to-running")
 	b.ReportMetric(median(byHand).Seconds()*1000, "ms/by-hand")
@@ -65,7 +65,7 @@ func BenchmarkStart(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
 }
 
-// processOf is the id of a VM's only process.
+// processOf returns the PID of a VM's only process.
 func (h *host) processOf(id string) string {
 	h.t.Helper()
 	for path, pids := range h.processes() {
@@ -73,7 +73,7 @@ func (h *host) processOf(id string) string {
 			return pids[0]
 		}
 	}
-	h.t.Fatalf("not one QEMU of %s: %v", id, h.processes())
+	h.t.Fatalf("want exactly one QEMU for %s, got %v", id, h.processes())
 	return ""
 }
 
@@ -87,19 +87,19 @@ var (
 	tapFD    = regexp.MustCompile(`tap,id=(\w+),fd=\d+(,vhost=\w+)?`)
 )
 
-// startByHand starts QEMU with the arguments of a VM, on its disk, with sockets of its own and QEMU's own network.
+// startByHand times QEMU with a VM's arguments and disk, but with new sockets and user networking.
 func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 	b.Helper()
-	folder, err := os.MkdirTemp("", "hand")
+	dir, err := os.MkdirTemp("", "hand")
 	if err != nil {
 		b.Fatal(err)
 	}
-	defer os.RemoveAll(folder)
+	defer os.RemoveAll(dir)
 	monitor := ""
 	for i, a := range arguments {
 		a = tapFD.ReplaceAllString(a, "user,id=$1")
 		if strings.HasPrefix(a, "socket,") && socketFD.MatchString(a) {
-			path := filepath.Join(folder, strconv.Itoa(i))
+			path := filepath.Join(dir, strconv.Itoa(i))
 			a = socketFD.ReplaceAllString(a, ",path="+path+",")
 			if strings.Contains(a, "qmp") || strings.Contains(a, "monitor") || strings.Contains(a, "mon") {
 				monitor = path
@@ -114,7 +114,7 @@ func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 	cmd := exec.Command(arguments[0], arguments[1:]...)
 	cmd.Stderr = &stderr
 	start := time.Now()
-	if err := h.space.start(cmd); err != nil {
+	if err := h.namespace.start(cmd); err != nil {
 		b.Fatal(err)
 	}
 	defer func() {
@@ -126,7 +126,7 @@ func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 	poll := time.NewTicker(time.Millisecond)
 	defer poll.Stop()
 	for {
-		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, wait.Timeout, func(qmp.Event) {})
+		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, wait.Timeout, func(string) {})
 		if err == nil {
 			defer monitor.Close()
 			if err := monitor.Execute(ctx, "cont", nil, nil); err != nil {
@@ -137,50 +137,50 @@ func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 		select {
 		case <-poll.C:
 		case <-ctx.Done():
-			b.Fatalf("QEMU's monitor does not greet: %v\n%s", err, stderr.String())
+			b.Fatalf("connect to the QEMU monitor: %v\n%s", err, stderr.String())
 		}
 	}
 }
 
-// BenchmarkIdle measures the host daemon with many VMs that are as they are declared.
+// BenchmarkIdle measures metald with many converged VMs.
 func BenchmarkIdle(b *testing.B) {
 	const known, idle, running = 50, 200, 3
 	r := newRegion(b)
 	h := r.newHost("--log-level", "info", "--storage-reserve-mib", "0")
-	declare := func(from, to int, power string) {
+	createRange := func(from, to int, power metalv1.PowerState) {
 		for i := from; i < to; i++ {
 			spec := h.spec("")
-			spec["power"], spec["disk_mib"], spec["memory_mib"] = power, 64, 64
+			spec.Power, spec.DiskMiB, spec.MemoryMiB = power, 64, 64
 			if power == "running" {
-				spec["memory_mib"] = 128
+				spec.MemoryMiB = 128
 			}
-			h.call(http.StatusAccepted, http.MethodPut, vm(fmt.Sprintf("vm-%03d", i)), spec)
+			h.create(fmt.Sprintf("vm-%03d", i), spec)
 		}
 		for i := from; i < to; i++ {
-			h.settled(fmt.Sprintf("vm-%03d", i))
+			h.waitConverged(fmt.Sprintf("vm-%03d", i))
 		}
 	}
-	declare(0, running, "running")
-	declare(running, known, "stopped")
+	createRange(0, running, "running")
+	createRange(running, known, "stopped")
 	h.stop()
 	h.start()
-	h.settled("vm-000")
+	h.waitConverged("vm-000")
 	b.ReportMetric(float64(h.residentMiB(b)), "MiB/50-known")
-	declare(known, idle, "stopped")
+	createRange(known, idle, "stopped")
 	h.stop()
 	h.start()
-	h.settled("vm-000")
-	h.settled(fmt.Sprintf("vm-%03d", idle-1))
-	// Over some minutes each VM was looked at some times.
+	h.waitConverged("vm-000")
+	h.waitConverged(fmt.Sprintf("vm-%03d", idle-1))
+	// Long enough for several resyncs.
 	const span = 3 * time.Minute
-	before := h.processorTime(b)
+	before := h.cpuTime(b)
 	<-time.After(span)
-	b.ReportMetric(100*(h.processorTime(b)-before).Seconds()/span.Seconds(), "%core/200-idle")
+	b.ReportMetric(100*(h.cpuTime(b)-before).Seconds()/span.Seconds(), "%core/200-idle")
 	b.ReportMetric(float64(h.residentMiB(b)), "MiB/200-known")
 	b.ReportMetric(0, "ns/op")
 }
 
-// residentMiB is the memory that metald has resident.
+// residentMiB returns the RSS of metald.
 func (h *host) residentMiB(b *testing.B) int {
 	b.Helper()
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.cmd.Process.Pid))
@@ -200,8 +200,8 @@ func (h *host) residentMiB(b *testing.B) int {
 	return 0
 }
 
-// processorTime is what metald has taken so far.
-func (h *host) processorTime(b *testing.B) time.Duration {
+// cpuTime returns the CPU time that metald has used.
+func (h *host) cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", h.cmd.Process.Pid))
 	if err != nil {

@@ -25,31 +25,27 @@ import (
 	"github.com/coder/websocket"
 	"github.com/golang-jwt/jwt/v5"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// minter is who signs console tokens, as the region's controller does.
-type minter struct {
+// signer issues console tokens, as Atlas does.
+type signer struct {
 	kid string
 	key ed25519.PrivateKey
 }
 
-func newMinter(t testing.TB, kid string) minter {
+func newSigner(t testing.TB, kid string) signer {
 	t.Helper()
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return minter{kid, key}
+	return signer{kid, key}
 }
 
-// trusted is the public half, as a sync has it.
-func (m minter) trusted() map[string]any {
-	x := base64.RawURLEncoding.EncodeToString(m.key.Public().(ed25519.PublicKey))
-	return map[string]any{"kid": m.kid, "kty": "OKP", "crv": "Ed25519", "x": x}
-}
-
-func (m minter) token(t testing.TB, vm, mode string) string {
+func (m signer) token(t testing.TB, vm, mode string) string {
 	t.Helper()
 	now := time.Now()
 	token := jwt.NewWithClaims(jwt.SigningMethodEdDSA, jwt.MapClaims{
@@ -63,38 +59,31 @@ func (m minter) token(t testing.TB, vm, mode string) string {
 	return text
 }
 
-// trust makes the keys those that console tokens are signed with.
-func (h *host) trust(minters ...minter) {
+// trust makes the host accept the signer's tokens.
+func (h *host) trust(m signer) {
 	h.t.Helper()
-	keys := []any{}
-	for _, m := range minters {
-		keys = append(keys, m.trusted())
-	}
-	h.call(http.StatusOK, http.MethodPost, "/v1/sync", map[string]any{"wireguard_peers": []any{}, "images": []any{}, "trusted_keys": keys})
+	x := base64.RawURLEncoding.EncodeToString(m.key.Public().(ed25519.PublicKey))
+	h.sync(metalv1.Sync{TrustedKeys: []metalv1.TrustedKey{{ID: m.kid, Type: "OKP", Curve: "Ed25519", X: x}}})
 }
 
-// openConsole answers the connection, or the status of the refusal.
+// openConsole returns a connection, or the status of the error response.
 func (h *host) openConsole(client *http.Client, id, mode, token string) (*websocket.Conn, int) {
 	h.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
-	header := http.Header{}
-	if token != "" {
-		header.Set("X-Console-Token", token)
+	conn, err := metalclient.New(h.api, client).OpenConsole(ctx, id, metalv1.ConsoleMode(mode), token)
+	var rejected *metalclient.Error
+	if errors.As(err, &rejected) {
+		return nil, rejected.StatusCode
 	}
-	conn, response, err := websocket.Dial(ctx, h.api+vm(id)+"/console?mode="+mode, &websocket.DialOptions{HTTPClient: client, HTTPHeader: header})
-	switch {
-	case err == nil:
-		conn.SetReadLimit(1 << 20)
-		h.t.Cleanup(func() { _ = conn.CloseNow() })
-		return conn, http.StatusSwitchingProtocols
-	case response == nil:
-		h.t.Fatalf("open a console: %v", err)
+	if err != nil {
+		h.t.Fatal(err)
 	}
-	return nil, response.StatusCode
+	h.t.Cleanup(func() { _ = conn.CloseNow() })
+	return conn, http.StatusSwitchingProtocols
 }
 
-// viewer is a person at a console: all that it showed.
+// viewer is a console client that records all output.
 type viewer struct {
 	t    testing.TB
 	conn *websocket.Conn
@@ -104,12 +93,12 @@ type viewer struct {
 	ended error
 }
 
-// look opens a console, and reads it all the time.
-func (h *host) look(m minter, id, mode string) *viewer {
+// attach opens a console and reads it in the background.
+func (h *host) attach(m signer, id, mode string) *viewer {
 	h.t.Helper()
 	conn, status := h.openConsole(h.client("atlas"), id, mode, m.token(h.t, id, mode))
 	if conn == nil {
-		h.t.Fatalf("no console: %d", status)
+		h.t.Fatalf("open console: status %d", status)
 	}
 	v := &viewer{t: h.t, conn: conn}
 	go func() {
@@ -133,8 +122,7 @@ func (v *viewer) screen() string {
 	return v.shown.String()
 }
 
-// typed sends a line.
-func (v *viewer) typed(line string) {
+func (v *viewer) typeLine(line string) {
 	v.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
@@ -143,8 +131,8 @@ func (v *viewer) typed(line string) {
 	}
 }
 
-// sees waits until the screen has it, and answers what it found.
-func (v *viewer) sees(pattern string) []string {
+// expect waits until the output matches pattern and returns the submatches.
+func (v *viewer) expect(pattern string) []string {
 	v.t.Helper()
 	var found []string
 	exp := regexp.MustCompile(pattern)
@@ -160,62 +148,62 @@ func (v *viewer) sees(pattern string) []string {
 	return found
 }
 
-// asks types a command whose answer cannot be taken for its echo.
-func (v *viewer) asks(word string) {
+// echo runs a command that prints word. The quotes keep the terminal's own echo from matching.
+func (v *viewer) echo(word string) {
 	v.t.Helper()
-	v.typed("echo " + word[:1] + "''" + word[1:])
-	v.sees(word)
+	v.typeLine("echo " + word[:1] + "''" + word[1:])
+	v.expect(word)
 }
 
-func TestConsolesOfARunningGuest(t *testing.T) {
+func TestConsoles(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
 	address := public(1)
-	atlas, stranger := newMinter(t, "atlas-1"), newMinter(t, "atlas-1")
+	atlas, untrusted := newSigner(t, "atlas-1"), newSigner(t, "atlas-1")
 	h.trust(atlas)
 	spec := h.spec(address)
-	const declared = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPzVfYtPs4QX3Vv0l3zSoVx0IcsNbGD9Sr1oHVLqXBPc ada"
-	spec["ssh_keys"] = []string{declared}
-	h.call(http.StatusAccepted, http.MethodPut, vm("web"), spec)
-	h.settled("web")
+	const specKey = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPzVfYtPs4QX3Vv0l3zSoVx0IcsNbGD9Sr1oHVLqXBPc ada"
+	spec.SSHKeys = []string{specKey}
+	h.create("web", spec)
+	h.waitConverged("web")
 	boot := r.bootID(address)
 
-	t.Run("needs a token that is good once, for this console", func(t *testing.T) {
+	t.Run("requires a matching single-use token", func(t *testing.T) {
 		used := atlas.token(t, "web", "tty")
 		conn, _ := h.openConsole(h.client("atlas"), "web", "tty", used)
 		if conn == nil {
-			t.Fatal("a good token is refused")
+			t.Fatal("valid token was rejected")
 		}
 		_ = conn.CloseNow()
 		for name, c := range map[string]struct {
 			id, mode, token string
 			want            int
 		}{
-			"none":                 {"web", "tty", "", 401},
-			"no token at all":      {"web", "tty", "open sesame", 401},
-			"signed by a stranger": {"web", "tty", stranger.token(t, "web", "tty"), 401},
-			"used twice":           {"web", "tty", used, 401},
-			"for another VM":       {"web", "tty", atlas.token(t, "db", "tty"), 403},
-			"for another mode":     {"web", "ssh", atlas.token(t, "web", "tty"), 403},
-			"no such VM":           {"db", "tty", atlas.token(t, "db", "tty"), 404},
+			"none":             {"web", "tty", "", 401},
+			"malformed":        {"web", "tty", "open sesame", 401},
+			"untrusted key":    {"web", "tty", untrusted.token(t, "web", "tty"), 401},
+			"used twice":       {"web", "tty", used, 401},
+			"for another VM":   {"web", "tty", atlas.token(t, "db", "tty"), 403},
+			"for another mode": {"web", "ssh", atlas.token(t, "web", "tty"), 403},
+			"no such VM":       {"db", "tty", atlas.token(t, "db", "tty"), 404},
 		} {
 			if _, got := h.openConsole(h.client("atlas"), c.id, c.mode, c.token); got != c.want {
 				t.Errorf("%s: %d, want %d", name, got, c.want)
 			}
 		}
 	})
-	first, second := h.look(atlas, "web", "tty"), h.look(atlas, "web", "tty")
-	t.Run("shows what was, then what is, to all viewers", func(t *testing.T) {
-		first.sees("freehold: web is ready: instance web, boot " + boot)
-		second.sees("boot " + boot)
-		first.asks("hello-of-the-first")
-		second.sees("hello-of-the-first")
-		second.asks("hello-of-the-second")
-		first.sees("hello-of-the-second")
+	first, second := h.attach(atlas, "web", "tty"), h.attach(atlas, "web", "tty")
+	t.Run("all viewers get scrollback and live output", func(t *testing.T) {
+		first.expect("freehold: web is ready: instance web, boot " + boot)
+		second.expect("boot " + boot)
+		first.echo("hello-of-the-first")
+		second.expect("hello-of-the-first")
+		second.echo("hello-of-the-second")
+		first.expect("hello-of-the-second")
 	})
-	t.Run("a viewer who reads nothing slows nobody", func(t *testing.T) {
-		// Small buffers, that it is metald who has to wait for it, and not they.
+	t.Run("stalled viewer does not block others", func(t *testing.T) {
+		// Shrink the socket buffers, so that metald's writes block.
 		if err := h.in(func() error { return os.WriteFile("/proc/sys/net/ipv4/tcp_wmem", []byte("4096 16384 16384"), 0) }); err != nil {
 			t.Fatal(err)
 		}
@@ -232,11 +220,11 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 			t.Fatal(status)
 		}
 		// Far more than those buffers hold.
-		first.typed("head -c 200000 /dev/zero | tr '\\0' x | fold -w 100; echo written''-all")
-		first.sees("written-all")
-		second.sees("written-all")
+		first.typeLine("head -c 200000 /dev/zero | tr '\\0' x | fold -w 100; echo written''-all")
+		first.expect("written-all")
+		second.expect("written-all")
 		if got := r.bootID(address); got != boot {
-			t.Errorf("booted anew: %s", got)
+			t.Errorf("rebooted: %s", got)
 		}
 		wait.Until(t, "the stalled viewer is disconnected", func() (string, bool) {
 			log := h.logs.String()
@@ -250,25 +238,25 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 		}
 		var closed websocket.CloseError
 		if errors.As(err, &closed) && closed.Code != websocket.StatusPolicyViolation || ctx.Err() != nil {
-			t.Errorf("who read nothing is not cut off as such: %v", err)
+			t.Errorf("stalled viewer ended with %v, want a policy violation", err)
 		}
-		first.asks("still-here")
-		second.sees("still-here")
+		first.echo("still-here")
+		second.expect("still-here")
 	})
-	t.Run("a shell over SSH, whose key is gone afterwards", func(t *testing.T) {
-		shell := h.look(atlas, "web", "ssh")
-		shell.typed("id; tty")
-		shell.sees(`uid=0\(root\)`)
-		shell.sees("/dev/pts/")
+	t.Run("SSH key is revoked after login", func(t *testing.T) {
+		shell := h.attach(atlas, "web", "ssh")
+		shell.typeLine("id; tty")
+		shell.expect(`uid=0\(root\)`)
+		shell.expect("/dev/pts/")
 		wait.NoError(t, "the session's key is gone", func() error {
 			keys, err := r.guestPage(address, "/keys")
-			if err == nil && keys != declared {
+			if err == nil && keys != specKey {
 				err = fmt.Errorf("the guest has the keys %q", keys)
 			}
 			return err
 		})
-		shell.asks("goes-on-without")
-		shell.typed("exit")
+		shell.echo("goes-on-without")
+		shell.typeLine("exit")
 		wait.NoError(t, "the console ends with its shell", func() error {
 			shell.mu.Lock()
 			defer shell.mu.Unlock()
@@ -278,8 +266,8 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 			return nil
 		})
 	})
-	t.Run("a viewer stays when the VM restarts", func(t *testing.T) {
-		h.call(http.StatusAccepted, http.MethodPost, vm("web")+"/restart", nil)
+	t.Run("viewer survives VM restart", func(t *testing.T) {
+		h.must(h.atlas().RestartVM(t.Context(), "web"))
 		wait.NoError(t, "another boot", func() error {
 			got, err := r.guestPage(address, "/boot-id")
 			if err == nil && got == boot {
@@ -290,25 +278,25 @@ func TestConsolesOfARunningGuest(t *testing.T) {
 			}
 			return err
 		})
-		first.sees("boot " + boot)
-		first.asks("after-the-restart")
-		second.sees("after-the-restart")
+		first.expect("boot " + boot)
+		first.echo("after-the-restart")
+		second.expect("after-the-restart")
 	})
-	t.Run("what was shown survives the host daemon", func(t *testing.T) {
+	t.Run("scrollback survives daemon restart", func(t *testing.T) {
 		h.kill()
 		h.start()
-		v := h.look(atlas, "web", "tty")
-		v.sees("after-the-restart")
-		v.asks("after-the-daemon")
+		v := h.attach(atlas, "web", "tty")
+		v.expect("after-the-restart")
+		v.echo("after-the-daemon")
 		if got := r.bootID(address); got != boot {
-			t.Errorf("booted anew: %s", got)
+			t.Errorf("rebooted: %s", got)
 		}
 	})
-	t.Run("for a person on the host", func(t *testing.T) { h.personLooks(t, boot) })
+	t.Run("local commands", func(t *testing.T) { h.checkLocalCommands(t, boot) })
 }
 
-// personLooks uses the commands for a person who is root on the host.
-func (h *host) personLooks(t *testing.T, boot string) {
+// checkLocalCommands tests the "metald vm" commands.
+func (h *host) checkLocalCommands(t *testing.T, boot string) {
 	t.Helper()
 	metald := func(args ...string) string {
 		out, err := exec.Command(binary(t, "metald"), append(args, "--base-dir", h.base)...).CombinedOutput()
@@ -318,7 +306,7 @@ func (h *host) personLooks(t *testing.T, boot string) {
 		return string(out)
 	}
 	list := metald("vm", "list")
-	want := `^ID +DECLARED +STATE +PHASE +CPU +MEMORY +DISK +AGE +ERROR\nweb +running +running +ready +1000m +128Mi +256Mi +\d+[sm] +-\n$`
+	want := `^ID +DESIRED +STATE +PHASE +CPU +MEMORY +DISK +AGE +ERROR\nweb +running +running +ready +1000m +128Mi +256Mi +\d+[sm] +-\n$`
 	if !regexp.MustCompile(want).MatchString(list) {
 		t.Errorf("metald vm list:\n%s", list)
 	}
@@ -330,11 +318,11 @@ func (h *host) personLooks(t *testing.T, boot string) {
 	}
 	for _, secret := range []string{"http://", h.base, "SECRET"} {
 		if strings.Contains(described, secret) {
-			t.Errorf("metald vm describe tells %s:\n%s", secret, described)
+			t.Errorf("metald vm describe leaks %s:\n%s", secret, described)
 		}
 	}
-	if out, err := exec.Command(binary(t, "metald"), "vm", "console", "db", "--base-dir", h.base).CombinedOutput(); err == nil || !strings.Contains(string(out), `there is no virtual machine "db"`) {
-		t.Errorf("a console of no VM: %v: %s", err, out)
+	if out, err := exec.Command(binary(t, "metald"), "vm", "console", "db", "--base-dir", h.base).CombinedOutput(); err == nil || !strings.Contains(string(out), `virtual machine "db" not found`) {
+		t.Errorf("console of a missing VM: %v: %s", err, out)
 	}
 
 	// script gives the command a terminal.
@@ -351,7 +339,7 @@ func (h *host) personLooks(t *testing.T, boot string) {
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
 	defer func() { _ = cmd.Process.Signal(syscall.SIGKILL) }()
-	sees := func(text string) {
+	expect := func(text string) {
 		t.Helper()
 		wait.NoError(t, "the terminal shows "+text, func() error {
 			if s := screen.String(); !strings.Contains(s, text) {
@@ -360,15 +348,15 @@ func (h *host) personLooks(t *testing.T, boot string) {
 			return nil
 		})
 	}
-	sees("after-the-daemon")
+	expect("after-the-daemon")
 	if _, err := io.WriteString(keyboard, "echo in-a''-terminal $(cat /proc/sys/kernel/random/boot_id)\r"); err != nil {
 		t.Fatal(err)
 	}
-	sees("in-a-terminal " + boot)
+	expect("in-a-terminal " + boot)
 	if _, err := io.WriteString(keyboard, "\x1d"); err != nil {
 		t.Fatal(err)
 	}
 	if err := wait.Receive(t, "Ctrl-] ends metald vm console", ended); err != nil {
-		t.Errorf("metald vm console ends with %v", err)
+		t.Errorf("metald vm console: %v", err)
 	}
 }

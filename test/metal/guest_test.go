@@ -9,10 +9,11 @@ import (
 	"net/http"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
+func TestUpdateKeysAndMetadata(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
@@ -20,9 +21,9 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 	const ada = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPzVfYtPs4QX3Vv0l3zSoVx0IcsNbGD9Sr1oHVLqXBPc ada"
 	const grace = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHUKlWrqN9gFQ6vuGHHWnT8RjJIXALLdhTbqCUFzbgSW grace"
 	spec := h.spec(address)
-	spec["ssh_keys"], spec["metadata"] = []string{ada}, map[string]string{"role": "web"}
-	h.call(http.StatusAccepted, http.MethodPut, vm("web"), spec)
-	h.settled("web")
+	spec.SSHKeys, spec.Metadata = []string{ada}, map[string]string{"role": "web"}
+	h.create("web", spec)
+	h.waitConverged("web")
 	r.bootID(address)
 
 	keys := func(want string) {
@@ -30,7 +31,7 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 		wait.NoError(t, "the guest has the keys "+want, func() error {
 			got, err := r.guestPage(address, "/keys")
 			if err == nil && got != want {
-				err = fmt.Errorf("it has %q", got)
+				err = fmt.Errorf("got %q", got)
 			}
 			return err
 		})
@@ -52,11 +53,11 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 	keys(ada)
 	metadata(map[string]string{"role": "web"})
 
-	// put is answered with 202 where the guest takes longer than two seconds, which a machine with other work may need.
+	// put retries until it gets 200. On a busy machine, the guest can miss the two-second timeout.
 	put := func(path string, body any) (status int) {
 		t.Helper()
-		wait.NoError(t, "the guest has it in time", func() error {
-			a, err := h.try(http.MethodPut, vm("web")+path, body)
+		wait.NoError(t, "the guest acknowledges the update", func() error {
+			a, err := h.try(http.MethodPut, vmPath("web")+path, body)
 			if err != nil {
 				return err
 			}
@@ -68,23 +69,23 @@ func TestKeysAndMetadataChangeInARunningGuest(t *testing.T) {
 		return status
 	}
 	put("/ssh-keys", map[string]any{"ssh_keys": []string{grace, ada}})
-	// 200: it has them, and nobody has to wait.
+	// A 200 response guarantees that the guest already has the keys.
 	if got, err := r.guestPage(address, "/keys"); err != nil || got != grace+"\n"+ada {
-		t.Errorf("answered with 200, the guest has the keys %q, %v", got, err)
+		t.Errorf("guest keys after a 200 response = %q, %v", got, err)
 	}
 	put("/metadata", map[string]any{"metadata": map[string]string{"role": "database", "tier": "1"}})
 	metadata(map[string]string{"role": "database", "tier": "1"})
 	put("/ssh-keys", map[string]any{"ssh_keys": []string{}})
 	keys("")
-	h.settled("web")
+	h.waitConverged("web")
 
-	h.call(http.StatusAccepted, http.MethodPut, vm("web")+"/power", map[string]any{"state": "stopped"})
-	h.settled("web")
-	h.call(http.StatusAccepted, http.MethodPut, vm("web")+"/ssh-keys", map[string]any{"ssh_keys": []string{grace}})
-	h.call(http.StatusAccepted, http.MethodPut, vm("web")+"/metadata", map[string]any{"metadata": map[string]string{"role": "none"}})
-	h.settled("web")
-	h.call(http.StatusAccepted, http.MethodPut, vm("web")+"/power", map[string]any{"state": "running"})
-	h.settled("web")
+	h.setPower("web", metalv1.PowerStopped)
+	h.waitConverged("web")
+	h.call(http.StatusAccepted, http.MethodPut, vmPath("web")+"/ssh-keys", map[string]any{"ssh_keys": []string{grace}})
+	h.call(http.StatusAccepted, http.MethodPut, vmPath("web")+"/metadata", map[string]any{"metadata": map[string]string{"role": "none"}})
+	h.waitConverged("web")
+	h.setPower("web", metalv1.PowerRunning)
+	h.waitConverged("web")
 	keys(grace)
 	metadata(map[string]string{"role": "none"})
 }

@@ -28,19 +28,21 @@ import (
 
 	"github.com/vishvananda/netlink"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// host is a machine with metald on it.
+// host is a network namespace that runs metald.
 type host struct {
-	*space
+	*namespace
 	t       testing.TB
 	region  *region
 	address netip.Addr
 	base    string
 	prefix  string
 	flags   []string
-	// env is metald's beside the test's own, temp its folder for temporary files.
+	// env is added to metald's environment. temp is its TMPDIR.
 	env  []string
 	temp string
 
@@ -71,17 +73,17 @@ func (b *lockedBuffer) String() string {
 	return b.buf.String()
 }
 
-// newHost starts a host. At the end of the test its VMs are deleted through its API, and nothing of them may be left.
+// newHost starts a host. When the test ends, it deletes the host's VMs and checks for leaks.
 func (r *region) newHost(flags ...string) *host { r.t.Helper(); return r.newHostWith("", flags...) }
 
-// newHostWith starts one with a variable in metald's environment.
+// newHostWith is like newHost, but sets an environment variable for metald.
 func (r *region) newHostWith(variable string, flags ...string) *host {
 	r.t.Helper()
 	base, err := os.MkdirTemp("", "metal")
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	// QEMU, which is not root, reaches its files through it.
+	// Unprivileged QEMU processes must be able to traverse it.
 	if err := os.Chmod(base, 0o711); err != nil {
 		r.t.Fatal(err)
 	}
@@ -93,9 +95,9 @@ func (r *region) newHostWith(variable string, flags ...string) *host {
 	if variable != "" {
 		h.env = append(h.env, variable)
 	}
-	h.space, h.address = r.newHostSpace()
+	h.namespace, h.address = r.newHostNamespace()
 	r.t.Cleanup(func() {
-		defer func() { // whatever ends the end
+		defer func() { // runs even if cleanup calls Fatal
 			h.stop()
 			if r.t.Failed() {
 				r.t.Logf("logs of %s:\n%s", h.base, tail(h.logs.String(), 20000))
@@ -103,7 +105,7 @@ func (r *region) newHostWith(variable string, flags ...string) *host {
 			_ = os.RemoveAll(base)
 			_ = os.RemoveAll(h.temp)
 		}()
-		h.end()
+		h.cleanup()
 	})
 	h.start()
 	return h
@@ -137,7 +139,7 @@ func (h *host) tryStart() error {
 	if match == nil {
 		_ = cmd.Process.Kill()
 		<-exited
-		return fmt.Errorf("metald did not get ready: %q, %w", line, readErr)
+		return fmt.Errorf("metald did not become ready: %q, %w", line, readErr)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -145,7 +147,7 @@ func (h *host) tryStart() error {
 	return nil
 }
 
-// startAndKill starts metald and kills it after the delay, wherever its start has come to.
+// startAndKill starts metald and kills it after delay, whether or not it is ready.
 func (h *host) startAndKill(delay time.Duration) {
 	h.t.Helper()
 	cmd, out, err := h.launch()
@@ -171,13 +173,11 @@ func (h *host) launch() (*exec.Cmd, io.Reader, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	return cmd, out, h.space.start(cmd)
+	return cmd, out, h.namespace.start(cmd)
 }
 
-// kill ends metald at once, wherever it is.
 func (h *host) kill() { h.signal(syscall.SIGKILL) }
 
-// stop ends metald as an operator does.
 func (h *host) stop() { h.signal(syscall.SIGTERM) }
 
 func (h *host) signal(s syscall.Signal) {
@@ -190,7 +190,7 @@ func (h *host) signal(s syscall.Signal) {
 	}
 }
 
-// send does not wait for the end.
+// send signals metald without waiting for it to exit.
 func (h *host) send(s syscall.Signal) {
 	h.mu.Lock()
 	cmd := h.cmd
@@ -212,7 +212,7 @@ func (h *host) running() bool {
 	}
 }
 
-// client holds the certificate of that name ("atlas", "node").
+// client returns an HTTP client with the named certificate, "atlas" or "node".
 func (h *host) client(name string) *http.Client {
 	h.t.Helper()
 	h.mu.Lock()
@@ -225,12 +225,12 @@ func (h *host) client(name string) *http.Client {
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	authority, err := os.ReadFile(filepath.Join(pki, "ca.crt"))
+	ca, err := os.ReadFile(filepath.Join(pki, "ca.crt"))
 	if err != nil {
 		h.t.Fatal(err)
 	}
 	pool := x509.NewCertPool()
-	pool.AppendCertsFromPEM(authority)
+	pool.AppendCertsFromPEM(ca)
 	c := &http.Client{Timeout: wait.Timeout, Transport: &http.Transport{
 		DialContext: h.dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: pool},
 	}}
@@ -241,8 +241,8 @@ func (h *host) client(name string) *http.Client {
 	return c
 }
 
-// answer is what the API said.
-type answer struct {
+// rawResponse is an HTTP response, for tests that check status codes or headers.
+type rawResponse struct {
 	status int
 	header http.Header
 	text   string
@@ -250,7 +250,7 @@ type answer struct {
 }
 
 // at finds a value by its path: at("observed", "state").
-func (a *answer) at(path ...string) any {
+func (a *rawResponse) at(path ...string) any {
 	var v any = a.body
 	for _, name := range path {
 		m, ok := v.(map[string]any)
@@ -262,18 +262,13 @@ func (a *answer) at(path ...string) any {
 	return v
 }
 
-func (a *answer) number(path ...string) int64 {
-	f, _ := a.at(path...).(float64)
-	return int64(f)
-}
-
-func (a *answer) word(path ...string) string {
+func (a *rawResponse) str(path ...string) string {
 	s, _ := a.at(path...).(string)
 	return s
 }
 
-// try makes a request as the region's controller. It fails while metald is away.
-func (h *host) try(method, path string, body any) (*answer, error) {
+// try sends a raw request as Atlas. It returns an error while metald is down.
+func (h *host) try(method, path string, body any) (*rawResponse, error) {
 	var reader io.Reader
 	if body != nil {
 		data, err := json.Marshal(body)
@@ -301,7 +296,7 @@ func (h *host) try(method, path string, body any) (*answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &answer{status: response.StatusCode, header: response.Header, text: string(data)}
+	a := &rawResponse{status: response.StatusCode, header: response.Header, text: string(data)}
 	if len(data) > 0 && data[0] == '{' {
 		if err := json.Unmarshal(data, &a.body); err != nil {
 			return nil, err
@@ -310,8 +305,8 @@ func (h *host) try(method, path string, body any) (*answer, error) {
 	return a, nil
 }
 
-// call makes a request that has to be answered with the status.
-func (h *host) call(status int, method, path string, body any) *answer {
+// call sends a raw request and checks its status.
+func (h *host) call(status int, method, path string, body any) *rawResponse {
 	h.t.Helper()
 	a, err := h.try(method, path, body)
 	if err != nil {
@@ -323,72 +318,96 @@ func (h *host) call(status int, method, path string, body any) *answer {
 	return a
 }
 
-// vm is a VM's resource path.
-func vm(id string) string { return "/v1/vms/" + id }
+func vmPath(id string) string { return "/v1/vms/" + id }
 
-// settled waits until the VM is as it is declared, and answers it.
-func (h *host) settled(id string) *answer {
+// atlas returns a typed client for the current metald process.
+func (h *host) atlas() *metalclient.Client { return metalclient.New(h.api, h.client("atlas")) }
+
+func (h *host) must(v *metalv1.VM, err error) *metalv1.VM {
 	h.t.Helper()
-	return h.until(id, "it is as declared", func(a *answer) bool {
-		state := map[string]string{"running": "running", "stopped": "stopped", "paused": "paused"}[a.word("desired", "power")]
-		return a.number("observed", "generation") == a.number("desired", "generation") &&
-			a.number("observed", "restart_generation") == a.number("desired", "restart_generation") &&
-			a.word("observed", "state") == state && a.at("observed", "error") == nil
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	return v
+}
+
+func (h *host) create(id string, spec metalv1.VMSpec) *metalv1.VM {
+	h.t.Helper()
+	return h.must(h.atlas().CreateVM(h.t.Context(), id, spec))
+}
+
+func (h *host) setPower(id string, state metalv1.PowerState) *metalv1.VM {
+	h.t.Helper()
+	return h.must(h.atlas().SetPower(h.t.Context(), id, state))
+}
+
+// sync is also called during cleanup, when the test's context is already canceled.
+func (h *host) sync(s metalv1.Sync) *metalv1.HostReport {
+	h.t.Helper()
+	report, err := h.atlas().Sync(context.Background(), s)
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	return report
+}
+
+func toJSON(v any) string {
+	data, _ := json.Marshal(v)
+	return string(data)
+}
+
+// waitConverged waits until the VM has reached its desired state.
+func (h *host) waitConverged(id string) *metalv1.VM {
+	h.t.Helper()
+	return h.until(id, "converged", func(v *metalv1.VM) bool {
+		return v.Observed.Generation == v.Desired.Generation && v.Observed.RestartGeneration == v.Desired.RestartGeneration &&
+			string(v.Observed.State) == string(v.Desired.Power) && v.Observed.Error == nil
 	})
 }
 
-// until waits until the VM is what f accepts.
-func (h *host) until(id, what string, f func(*answer) bool) (last *answer) {
+// until waits until the VM satisfies cond.
+func (h *host) until(id, what string, cond func(*metalv1.VM) bool) (last *metalv1.VM) {
 	h.t.Helper()
-	wait.NoError(h.t, id+": "+what, func() error {
-		a, err := h.try(http.MethodGet, vm(id), nil)
-		if err != nil {
-			return err
+	wait.NoError(h.t, id+": "+what, func() (err error) {
+		if last, err = h.atlas().GetVM(h.t.Context(), id); err == nil && !cond(last) {
+			return errors.New(toJSON(last))
 		}
-		if a.status != http.StatusOK || !f(a) {
-			return fmt.Errorf("%d %s", a.status, a.text)
-		}
-		last = a
-		return nil
+		return err
 	})
 	return last
 }
 
-// gone waits until there is no such VM.
-func (h *host) gone(id string) {
+func (h *host) waitDeleted(id string) {
 	h.t.Helper()
-	wait.NoError(h.t, id+": gone", func() error {
-		a, err := h.try(http.MethodGet, vm(id), nil)
-		if err != nil {
-			return err
-		}
-		if a.status != http.StatusNotFound {
-			return fmt.Errorf("%d %s", a.status, a.text)
-		}
-		return nil
+	wait.Until(h.t, id+": deleted", func() (string, bool) {
+		v, err := h.atlas().GetVM(h.t.Context(), id)
+		return fmt.Sprint(toJSON(v), err), metalclient.ErrorCode(err) == metalv1.CodeNotFound
 	})
 }
 
-// spec is a small VM that boots the guest, with the public address, unless it is "".
-func (h *host) spec(public string) map[string]any {
-	return map[string]any{
-		"cpu_millicores": 1000, "memory_mib": 128, "disk_mib": 256,
-		"image": map[string]any{
-			"ref": "guest@1", "architecture": "amd64", "boot": "kernel", "cmdline": "", "cache_image": false,
-			"rootfs": h.region.images.source("rootfs.qcow2"), "kernel": h.region.images.source("vmlinuz"), "initrd": h.region.images.source("initrd"),
+// spec returns a small VM that boots the test guest. public may be empty.
+func (h *host) spec(public string) metalv1.VMSpec {
+	images := h.region.images
+	return metalv1.VMSpec{
+		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 128}, DiskMiB: 256,
+		Image: metalv1.ImageSpec{
+			Ref: "guest@1", Architecture: "amd64", Boot: metalv1.BootKernel,
+			RootFS: images.source("rootfs.qcow2"), Kernel: images.source("vmlinuz"), Initrd: images.source("initrd"),
 		},
-		"hostname": "", "ssh_keys": []string{}, "user_data": "", "metadata": map[string]string{},
-		"network": map[string]any{
-			"egress": "uplink", "public_ipv4": public, "mesh_ipv4": "", "mesh_ipv6": "", "private_mbps": 0, "public_mbps": 0,
-			"firewall": map[string]any{"enabled": false, "ingress": []any{}, "egress": []any{}},
-		},
-		"power": "running",
+		Network: metalv1.NetworkSpec{PublicIPv4: optionalAddr(public), Firewall: metalv1.Firewall{Ingress: rules{}, Egress: rules{}}},
 	}
 }
 
-// guestPage asks the guest's HTTP server at a public address, from the world.
+func optionalAddr(s string) netip.Addr {
+	if s == "" {
+		return netip.Addr{}
+	}
+	return netip.MustParseAddr(s)
+}
+
+// guestPage fetches a page from the guest's HTTP server over the external network.
 func (r *region) guestPage(address, path string) (string, error) {
-	response, err := r.world.client().Get("http://" + address + path)
+	response, err := r.outside.client().Get("http://" + address + path)
 	if err != nil {
 		return "", err
 	}
@@ -400,27 +419,27 @@ func (r *region) guestPage(address, path string) (string, error) {
 	return strings.TrimSpace(string(data)), err
 }
 
-// page waits for the guest to answer.
+// page is like guestPage, but retries until it succeeds.
 func (r *region) page(address, path string) (text string) {
 	r.t.Helper()
-	wait.NoError(r.t, "the guest at "+address+" answers "+path, func() (err error) {
+	wait.NoError(r.t, "the guest at "+address+" serves "+path, func() (err error) {
 		text, err = r.guestPage(address, path)
 		return err
 	})
 	return text
 }
 
-// end deletes all VMs, stops metald, and looks for what is left.
-func (h *host) end() {
+// cleanup deletes all VMs, stops metald and checks for leaks.
+func (h *host) cleanup() {
 	if !h.running() {
 		if err := h.tryStart(); err != nil {
-			h.t.Errorf("metald does not start to clean up: %v", err)
+			h.t.Errorf("restart metald for cleanup: %v", err)
 			return
 		}
 	}
 	for _, id := range h.ids() {
-		if a, err := h.try(http.MethodDelete, vm(id), nil); err != nil || a.status != http.StatusAccepted {
-			h.t.Errorf("delete %s: %v %+v", id, err, a)
+		if _, err := h.atlas().DeleteVM(context.Background(), id); err != nil {
+			h.t.Errorf("delete %s: %v", id, err)
 		}
 	}
 	wait.NoError(h.t, "all VMs are gone", func() error {
@@ -430,44 +449,42 @@ func (h *host) end() {
 		return nil
 	})
 	h.noLeaks()
-	h.endMesh()
+	h.stopMesh()
 	h.stop()
-	if left := findControlGroups(func(path string) bool { return filepath.Base(path) == "freehold-"+h.prefix }); len(left) > 0 {
-		h.t.Errorf("left over control groups: %v", left)
+	if left := findCgroups(func(path string) bool { return filepath.Base(path) == "freehold-"+h.prefix }); len(left) > 0 {
+		h.t.Errorf("leaked cgroups: %v", left)
 	}
 }
 
-// endMesh ends what outlives metald as long as there are peers.
-func (h *host) endMesh() {
+// stopMesh removes all peers, which stops the WireGuard process that would outlive metald.
+func (h *host) stopMesh() {
 	h.t.Helper()
 	h.meshKey()
-	wait.NoError(h.t, "the mesh ends", func() error {
+	wait.NoError(h.t, "the mesh process exits", func() error {
 		if _, err := os.Stat("/var/run/wireguard/fhm" + h.prefix + ".sock"); !errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("its socket is there: %w", err)
+			return fmt.Errorf("socket still exists: %w", err)
 		}
 		return nil
 	})
 }
 
 func (h *host) ids() (ids []string) {
-	a, err := h.try(http.MethodGet, "/v1/vms", nil)
-	if err != nil || a.status != http.StatusOK {
+	list, err := h.atlas().ListVMs(context.Background())
+	if err != nil {
 		return []string{fmt.Sprint("unknown: ", err)}
 	}
-	list, _ := a.at("vms").([]any)
 	for _, v := range list {
-		id, _ := v.(map[string]any)["id"].(string)
-		ids = append(ids, id)
+		ids = append(ids, v.ID)
 	}
 	return ids
 }
 
-// noLeaks fails where the host has anything of a VM.
+// noLeaks checks that no VM resources remain on the host.
 func (h *host) noLeaks() {
 	h.t.Helper()
 	for what, pattern := range map[string]string{
-		"namespaces": "/run/netns/fh-" + h.prefix + "*", "folders of VMs": filepath.Join(h.base, "vms", "*"),
-		"folders of sockets": filepath.Join(h.base, "run", "*"), "snapshots": filepath.Join(h.base, "snapshots", "*"),
+		"namespaces": "/run/netns/fh-" + h.prefix + "*", "VM directories": filepath.Join(h.base, "vms", "*"),
+		"socket directories": filepath.Join(h.base, "run", "*"), "snapshots": filepath.Join(h.base, "snapshots", "*"),
 		"temporary files": filepath.Join(h.temp, "*"),
 	} {
 		found, err := filepath.Glob(pattern)
@@ -475,20 +492,20 @@ func (h *host) noLeaks() {
 			h.t.Fatal(err)
 		}
 		if len(found) > 0 {
-			h.t.Errorf("left over %s: %v", what, found)
+			h.t.Errorf("leaked %s: %v", what, found)
 		}
 	}
 	if pids := h.processes(); len(pids) > 0 {
-		h.t.Errorf("left over processes: %v", pids)
+		h.t.Errorf("leaked processes: %v", pids)
 	}
 	for _, p := range h.strays() {
-		h.t.Errorf("left over process: %s", p)
+		h.t.Errorf("leaked process: %s", p)
 	}
-	if left := findControlGroups(func(path string) bool { return filepath.Base(filepath.Dir(path)) == "freehold-"+h.prefix }); len(left) > 0 {
-		h.t.Errorf("left over control groups: %v", left)
+	if left := findCgroups(func(path string) bool { return filepath.Base(filepath.Dir(path)) == "freehold-"+h.prefix }); len(left) > 0 {
+		h.t.Errorf("leaked cgroups: %v", left)
 	}
-	h.noNetwork()
-	// Images stay for a day, whole.
+	h.noNetworkLeaks()
+	// Complete images stay cached for a day.
 	files, err := filepath.Glob(filepath.Join(h.base, "images", "*", "*"))
 	if err != nil {
 		h.t.Fatal(err)
@@ -496,13 +513,13 @@ func (h *host) noLeaks() {
 	hidden, _ := filepath.Glob(filepath.Join(h.base, "images", ".*"))
 	for _, f := range append(files, hidden...) {
 		if !slices.Contains([]string{"rootfs", "kernel", "initrd", "image.json"}, filepath.Base(f)) {
-			h.t.Errorf("left over of images: %s", f)
+			h.t.Errorf("leaked image file: %s", f)
 		}
 	}
 }
 
-// noNetwork fails where the host's own network has anything of a VM.
-func (h *host) noNetwork() {
+// noNetworkLeaks checks that the host namespace has no VM devices or rules.
+func (h *host) noNetworkLeaks() {
 	h.t.Helper()
 	_ = h.in(func() error {
 		links, err := netlink.LinkList()
@@ -511,7 +528,7 @@ func (h *host) noNetwork() {
 		}
 		for _, l := range links {
 			if name := l.Attrs().Name; strings.HasPrefix(name, "fh") && name != "fhm"+h.prefix {
-				h.t.Errorf("left over device: %s", name)
+				h.t.Errorf("leaked device: %s", name)
 			}
 		}
 		rules, err := exec.Command("nft", "list", "ruleset").CombinedOutput()
@@ -520,14 +537,14 @@ func (h *host) noNetwork() {
 		}
 		for line := range strings.Lines(string(rules)) {
 			if strings.Contains(line, "192.0.2.") || strings.HasPrefix(line, "table") && !strings.Contains(line, "freehold_"+h.prefix) {
-				h.t.Errorf("left over in the host's rules: %s", line)
+				h.t.Errorf("leaked nftables rule: %s", line)
 			}
 		}
 		return nil
 	})
 }
 
-// strays are processes about this host but metald itself, and the mesh's.
+// strays returns the processes, other than metald, whose arguments mention the base directory.
 func (h *host) strays() (found []string) {
 	entries, _ := filepath.Glob("/proc/[0-9]*/cmdline")
 	for _, path := range entries {
@@ -540,7 +557,7 @@ func (h *host) strays() (found []string) {
 	return found
 }
 
-func findControlGroups(is func(path string) bool) (found []string) {
+func findCgroups(is func(path string) bool) (found []string) {
 	_ = filepath.WalkDir("/sys/fs/cgroup", func(path string, d fs.DirEntry, err error) error {
 		if err == nil && d.IsDir() && is(path) {
 			found = append(found, path)
@@ -550,7 +567,7 @@ func findControlGroups(is func(path string) bool) (found []string) {
 	return found
 }
 
-// processes are the QEMUs of this host, by the files that they have open: path of the disk → process ids.
+// processes maps each disk file to the PIDs of the QEMU processes that have it open.
 func (h *host) processes() map[string][]string {
 	found := map[string][]string{}
 	names, _ := filepath.Glob("/proc/[0-9]*/comm")

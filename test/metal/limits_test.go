@@ -23,43 +23,44 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// fails waits until the VM says why it is not as declared.
-func (h *host) fails(id, code string) *answer {
+// waitError waits until the VM reports an error with the given code.
+func (h *host) waitError(id, code string) *metalv1.VM {
 	h.t.Helper()
-	return h.until(id, code, func(a *answer) bool { return a.word("observed", "error", "code") == code })
+	return h.until(id, code, func(v *metalv1.VM) bool { return v.Observed.Error != nil && v.Observed.Error.Code == code })
 }
 
-// secretless checks that what was said and logged has nothing that only the host may know.
-func (h *host) secretless(texts ...string) {
+// noSecrets checks that texts and the log contain no secrets or host details.
+func (h *host) noSecrets(texts ...string) {
 	h.t.Helper()
 	for _, text := range append(texts, h.logs.String()) {
 		for line := range strings.Lines(text) {
 			for _, word := range []string{"SECRET", h.base, h.temp, "/proc/", "qemu-img:", "qemu-system"} {
 				if strings.Contains(line, word) {
-					h.t.Errorf("%q is told: %s", word, line)
+					h.t.Errorf("leaked %q: %s", word, line)
 				}
 			}
 		}
 	}
 }
 
-func TestAFullHostRefusesAndItsGuestsGoOn(t *testing.T) {
+func TestInsufficientCapacity(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		flags  []string
-		second func(spec map[string]any)
+		second func(spec *metalv1.VMSpec)
 		grow   string
 		body   map[string]any
 	}{
 		"storage": {
-			[]string{"--storage-reserve-mib=0", "--storage-mib=600"}, func(spec map[string]any) { spec["disk_mib"] = 400 },
+			[]string{"--storage-reserve-mib=0", "--storage-mib=600"}, func(spec *metalv1.VMSpec) { spec.DiskMiB = 400 },
 			"/disk", map[string]any{"disk_mib": 1024},
 		},
 		"memory": {
-			[]string{"--storage-reserve-mib=0", fmt.Sprintf("--memory-reserve-mib=%d", memoryMiB(t)-300)}, func(spec map[string]any) { spec["memory_mib"] = 200 },
+			[]string{"--storage-reserve-mib=0", fmt.Sprintf("--memory-reserve-mib=%d", memoryMiB(t)-300)}, func(spec *metalv1.VMSpec) { spec.MemoryMiB = 200 },
 			"/compute", map[string]any{"cpu_millicores": 1000, "memory_mib": 320},
 		},
 	} {
@@ -67,32 +68,32 @@ func TestAFullHostRefusesAndItsGuestsGoOn(t *testing.T) {
 			t.Parallel()
 			r := newRegion(t)
 			h := r.newHost(c.flags...)
-			h.call(http.StatusAccepted, http.MethodPut, vm("first"), h.spec(public(1)))
-			h.settled("first")
+			h.create("first", h.spec(public(1)))
+			h.waitConverged("first")
 			boot := r.bootID(public(1))
 
 			second := h.spec(public(2))
-			c.second(second)
-			h.call(http.StatusAccepted, http.MethodPut, vm("second"), second)
-			refused := h.fails("second", "insufficient_capacity")
-			a := h.call(http.StatusConflict, http.MethodPut, vm("first")+c.grow, c.body)
-			if a.word("error", "code") != "insufficient_capacity" || a.at("error", "retryable") != false {
+			c.second(&second)
+			h.create("second", second)
+			refused := h.waitError("second", "insufficient_capacity")
+			a := h.call(http.StatusConflict, http.MethodPut, vmPath("first")+c.grow, c.body)
+			if a.str("error", "code") != "insufficient_capacity" || a.at("error", "retryable") != false {
 				t.Errorf("%s", a.text)
 			}
-			h.settled("first")
+			h.waitConverged("first")
 			if got := r.bootID(public(1)); got != boot {
-				t.Errorf("the guest booted: %s, before %s", got, boot)
+				t.Errorf("the guest rebooted: %s, was %s", got, boot)
 			}
-			h.secretless(refused.text, a.text)
+			h.noSecrets(toJSON(refused), a.text)
 
-			h.call(http.StatusAccepted, http.MethodDelete, vm("first"), nil)
-			h.settled("second")
+			h.must(h.atlas().DeleteVM(t.Context(), "first"))
+			h.waitConverged("second")
 			r.bootID(public(2))
 		})
 	}
 }
 
-// memoryMiB is the machine's.
+// memoryMiB returns the machine's total memory.
 func memoryMiB(t *testing.T) int64 {
 	t.Helper()
 	var info unix.Sysinfo_t
@@ -102,8 +103,8 @@ func memoryMiB(t *testing.T) int64 {
 	return int64(info.Totalram) * int64(info.Unit) >> 20
 }
 
-// TestAFileSystemThatIsFullHoldsTheGuest: something else has filled the disk of the host.
-func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
+// Another process fills the host's file system.
+func TestFullFileSystemPausesGuest(t *testing.T) {
 	small, err := os.MkdirTemp("", "small")
 	if err != nil {
 		t.Fatal(err)
@@ -120,14 +121,14 @@ func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
 	r := newRegion(t)
 	h := r.newHost("--storage-reserve-mib=0")
 	spec := h.spec(public(1))
-	spec["user_data"] = "#!/bin/sh\ni=0; while [ $i -lt 20 ]; do i=$((i+1)); sleep 3; dd if=/dev/zero of=/blob$i bs=1M count=8; sync; done\n"
-	h.call(http.StatusAccepted, http.MethodPut, vm("web"), spec)
-	h.settled("web")
+	spec.UserData = "#!/bin/sh\ni=0; while [ $i -lt 20 ]; do i=$((i+1)); sleep 3; dd if=/dev/zero of=/blob$i bs=1M count=8; sync; done\n"
+	h.create("web", spec)
+	h.waitConverged("web")
 	boot := r.bootID(public(1))
 	post := func(path string) {
 		t.Helper()
 		wait.NoError(t, "POST "+path, func() error {
-			response, err := r.world.client().Post("http://"+public(1)+path, "text/plain", nil)
+			response, err := r.outside.client().Post("http://"+public(1)+path, "text/plain", nil)
 			if err != nil {
 				return err
 			}
@@ -142,25 +143,25 @@ func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
 
 	filler := filepath.Join(h.base, "filler")
 	fill(t, filler)
-	// metald cannot record it, but the guest stands still.
-	wait.NoError(t, "the guest is held", func() error {
+	// The guest is paused, but metald has no space to record that.
+	wait.NoError(t, "the guest is paused", func() error {
 		if _, err := r.guestPage(public(1), "/boot-id"); err == nil {
-			return errors.New("it answers")
+			return errors.New("the guest still responds")
 		}
 		return nil
 	})
-	a := h.call(http.StatusServiceUnavailable, http.MethodPut, vm("web")+"/metadata", map[string]any{"metadata": map[string]string{"k": "v"}})
+	a := h.call(http.StatusServiceUnavailable, http.MethodPut, vmPath("web")+"/metadata", map[string]any{"metadata": map[string]string{"k": "v"}})
 	h.kill()
 	fill(t, filler)
 	if err := os.Remove(filler); err != nil {
 		t.Fatal(err)
 	}
 	h.start()
-	h.settled("web")
+	h.waitConverged("web")
 	if got := r.bootID(public(1)); got != boot {
-		t.Errorf("the guest booted: %s, before %s", got, boot)
+		t.Errorf("the guest rebooted: %s, was %s", got, boot)
 	}
-	// Its log is whole: lines are numbered, and each was synced before the next.
+	// The guest syncs each numbered line, so its log must have no gaps.
 	var last, lines int
 	for line := range strings.Lines(r.page(public(1), "/log/lines")) {
 		fields := strings.Fields(line)
@@ -173,10 +174,10 @@ func TestAFileSystemThatIsFullHoldsTheGuest(t *testing.T) {
 	if lines == 0 {
 		t.Error("the guest has written nothing")
 	}
-	h.secretless(a.text)
+	h.noSecrets(a.text)
 }
 
-// fill makes the file take all that is left.
+// fill grows a file until the file system is full.
 func fill(t *testing.T, path string) {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
@@ -191,12 +192,12 @@ func fill(t *testing.T, path string) {
 	}
 }
 
-func TestAQEMUThatDiesAgainAndAgainComesBackLessAndLessOften(t *testing.T) {
+func TestCrashBackoff(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
-	h.call(http.StatusAccepted, http.MethodPut, vm("web"), h.spec(public(1)))
-	h.settled("web")
+	h.create("web", h.spec(public(1)))
+	h.waitConverged("web")
 	var waits []time.Duration
 	failed := 0
 	for range 4 {
@@ -205,13 +206,13 @@ func TestAQEMUThatDiesAgainAndAgainComesBackLessAndLessOften(t *testing.T) {
 		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 			t.Fatal(err)
 		}
-		h.until("web", "it is back", func(a *answer) bool {
-			if a.word("observed", "state") == "failed" {
+		h.until("web", "restarted", func(v *metalv1.VM) bool {
+			if v.Observed.State == metalv1.StateFailed {
 				failed++
-				if a.word("observed", "error", "code") != "internal" {
-					t.Errorf("killed, it is %s", a.text)
+				if v.Observed.Error == nil || v.Observed.Error.Code != metalv1.CodeInternal {
+					t.Errorf("VM after the kill: %s", toJSON(v))
 				}
-				h.secretless(a.text)
+				h.noSecrets(toJSON(v))
 			}
 			found := h.processes()
 			for _, pids := range found {
@@ -222,62 +223,58 @@ func TestAQEMUThatDiesAgainAndAgainComesBackLessAndLessOften(t *testing.T) {
 			return len(found) > 0
 		})
 		waits = append(waits, time.Since(began))
-		h.settled("web")
+		h.waitConverged("web")
 	}
 	if failed == 0 {
-		t.Error("it was never said to have failed")
+		t.Error("the VM was never reported as failed")
 	}
-	// Each is at least the delay of that failure; the upper bounds are the machine's.
+	// Check only lower bounds: upper bounds depend on machine load.
 	for i, w := range waits {
 		if least := time.Second << i; w < least-200*time.Millisecond {
-			t.Errorf("death %d: back after %s, want at least %s", i+1, w, least)
+			t.Errorf("crash %d: restarted after %s, want at least %s", i+1, w, least)
 		}
 	}
 	r.bootID(public(1))
 }
 
-func TestAGuestThatPowersItselfOffStaysOffUntilItIsToRun(t *testing.T) {
+func TestGuestPowerOff(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
 	spec := h.spec(public(1))
 	// User data runs once, so the next boot stays up.
-	spec["user_data"] = "#!/bin/sh\npoweroff\n"
-	h.call(http.StatusAccepted, http.MethodPut, vm("web"), spec)
-	off := func(a *answer) bool {
-		return a.word("observed", "state") == "stopped" && a.at("observed", "error") == nil
-	}
-	h.until("web", "it is off", off)
+	spec.UserData = "#!/bin/sh\npoweroff\n"
+	h.create("web", spec)
+	off := func(v *metalv1.VM) bool { return v.Observed.State == metalv1.StateStopped && v.Observed.Error == nil }
+	h.until("web", "stopped", off)
 	h.kill()
 	h.start()
-	a := h.until("web", "it is off", off)
-	if a.word("desired", "power") != "running" || a.number("desired", "generation") != 1 || len(h.processes()) > 0 {
-		t.Errorf("off, with %v: %s", h.processes(), a.text)
+	v := h.until("web", "stopped", off)
+	if v.Desired.Power != metalv1.PowerRunning || v.Desired.Generation != 1 || len(h.processes()) > 0 {
+		t.Errorf("powered-off VM has processes %v: %s", h.processes(), toJSON(v))
 	}
-	a = h.call(http.StatusAccepted, http.MethodPut, vm("web")+"/power", map[string]any{"state": "running"})
-	if a.number("desired", "generation") != 2 {
-		t.Errorf("declared running again: %s", a.text)
+	if v = h.setPower("web", metalv1.PowerRunning); v.Desired.Generation != 2 {
+		t.Errorf("generation = %d after powering on, want 2", v.Desired.Generation)
 	}
-	h.settled("web")
+	h.waitConverged("web")
 	r.bootID(public(1))
 }
 
-// TestImagesThatLie: whatever a file is in truth, it is refused, that is said, and nothing of it stays.
-func TestImagesThatLie(t *testing.T) {
+func TestInvalidImages(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost("--storage-reserve-mib=0", "--storage-mib=600")
-	folder := t.TempDir()
-	l := r.world.listen(t, net.JoinHostPort(world4, "0"))
-	serve(t, l, http.FileServer(http.Dir(folder)))
-	guest := guestFolder(t)
+	dir := t.TempDir()
+	l := r.outside.listen(t, net.JoinHostPort(outside4, "0"))
+	serve(t, l, http.FileServer(http.Dir(dir)))
+	guest := guestDir(t)
 	whole, err := os.ReadFile(filepath.Join(guest, "rootfs.qcow2"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	put := func(name string, data []byte) string {
 		t.Helper()
-		if err := os.WriteFile(filepath.Join(folder, name), data, 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, name), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		sum := sha256.Sum256(data)
@@ -285,7 +282,7 @@ func TestImagesThatLie(t *testing.T) {
 	}
 	qcow2 := func(name string, arguments ...string) string {
 		t.Helper()
-		path := filepath.Join(folder, name)
+		path := filepath.Join(dir, name)
 		if out, err := exec.Command("qemu-img", append(append([]string{"create", "-q", "-u", "-f", "qcow2"}, arguments...), path, "64M")...).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
@@ -298,7 +295,7 @@ func TestImagesThatLie(t *testing.T) {
 	const wrong = "00000000000000000000000000000000000000000000000000000000000000ff"
 	put("wrong", whole)
 	put("page", []byte("<html>sign in</html>"))
-	external := filepath.Join(folder, "external-data")
+	external := filepath.Join(dir, "external-data")
 	for name, digest := range map[string]string{
 		"wrong":     wrong,
 		"truncated": put("truncated", whole[:len(whole)/2]),
@@ -308,33 +305,32 @@ func TestImagesThatLie(t *testing.T) {
 		"page":      r.images.digests["rootfs.qcow2"],
 	} {
 		spec := h.spec("")
-		image, _ := spec["image"].(map[string]any)
-		image["ref"] = name + "@1"
-		image["rootfs"] = map[string]any{"url": fmt.Sprintf("http://%s/%s?signature=%s", l.Addr(), name, secretOf("signature")), "sha256": digest}
-		h.call(http.StatusAccepted, http.MethodPut, vm(name), spec)
-		a := h.until(name, "it is refused", func(a *answer) bool { return a.at("observed", "error") != nil })
-		code, message := a.word("observed", "error", "code"), a.word("observed", "error", "message")
+		spec.Image.Ref = name + "@1"
+		spec.Image.RootFS = &metalv1.ImageSource{URL: fmt.Sprintf("http://%s/%s?signature=%s", l.Addr(), name, newSecret("signature")), SHA256: digest}
+		h.create(name, spec)
+		v := h.until(name, "failed", func(v *metalv1.VM) bool { return v.Observed.Error != nil })
+		code, message := v.Observed.Error.Code, v.Observed.Error.Message
 		want := "image_integrity_failed"
 		if name == "bomb" {
-			want = "insufficient_capacity" // it may be what it says, but not here
+			want = "insufficient_capacity" // valid, but too large for this host
 		}
 		if code != want {
 			t.Errorf("%s: %s: %s", name, code, message)
 		}
 		t.Logf("%s: %s", name, message)
-		h.secretless(a.text)
+		h.noSecrets(toJSON(v))
 		if strings.Contains(message, "/etc") || strings.Contains(message, external) {
-			t.Errorf("%s: what the file names is told: %s", name, message)
+			t.Errorf("%s: error leaks a path from the image: %s", name, message)
 		}
 		if left, _ := filepath.Glob(filepath.Join(h.base, "images", "*")); len(left) > 0 {
-			t.Errorf("%s: left over of the image: %v", name, left)
+			t.Errorf("%s: leaked image files: %v", name, left)
 		}
-		h.call(http.StatusAccepted, http.MethodDelete, vm(name), nil)
-		h.gone(name)
+		h.must(h.atlas().DeleteVM(t.Context(), name))
+		h.waitDeleted(name)
 	}
 }
 
-// bomb is a small file that is 4 GiB when it is unpacked.
+// bomb returns a small gzip file that expands to 4 GiB.
 func bomb(t *testing.T) []byte {
 	t.Helper()
 	var inner bytes.Buffer
@@ -348,6 +344,6 @@ func bomb(t *testing.T) []byte {
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}
-	// Members of a gzip file follow each other.
+	// Concatenated gzip members form a valid file.
 	return bytes.Repeat(inner.Bytes(), 256)
 }

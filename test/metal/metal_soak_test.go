@@ -6,30 +6,29 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/http"
 	"testing"
 	"time"
 
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestAChangeOfRulesKeepsConnections(t *testing.T) {
+func TestFirewallUpdateKeepsConnections(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
 	address := public(1)
-	control := allow("tcp", "80", world4+"/32")
+	control := allow("tcp", "80", outside4+"/32")
 	spec := h.spec(address)
-	spec["network"] = meshed(address, "", "", "uplink", []any{control, allow("tcp", "7", "0.0.0.0/0")}, []any{})
-	h.call(http.StatusAccepted, http.MethodPut, vm("a"), spec)
-	h.settled("a")
+	spec.Network = firewalled(address, "", "", "uplink", rules{control, allow("tcp", "7", "0.0.0.0/0")}, rules{})
+	h.create("a", spec)
+	h.waitConverged("a")
 	r.bootID(address)
-	connection, err := r.world.dial(t.Context(), "tcp", address+":7")
+	connection, err := r.outside.dial(t.Context(), "tcp", address+":7")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer connection.Close()
-	say := func(word string) {
+	roundTrip := func(word string) {
 		t.Helper()
 		if _, err := fmt.Fprintln(connection, word); err != nil {
 			t.Fatal(err)
@@ -39,16 +38,16 @@ func TestAChangeOfRulesKeepsConnections(t *testing.T) {
 			t.Fatalf("%q came back for %q: %v", got, word, err)
 		}
 	}
-	say("before")
-	h.call(http.StatusAccepted, http.MethodPut, vm("a")+"/network", meshed(address, "", "", "uplink", []any{control}, []any{}))
-	h.settled("a")
-	say("after")
-	if c, err := r.world.dial(t.Context(), "tcp", address+":7"); err == nil {
+	roundTrip("before")
+	h.must(h.atlas().SetNetwork(t.Context(), "a", firewalled(address, "", "", "uplink", rules{control}, rules{})))
+	h.waitConverged("a")
+	roundTrip("after")
+	if c, err := r.outside.dial(t.Context(), "tcp", address+":7"); err == nil {
 		c.Close()
-		t.Error("a new connection is let in that no rule allows")
+		t.Error("new connection was accepted after its rule was removed")
 	}
-	// Nothing may be begun from inside.
-	for _, to := range []string{world4 + ":80", "[" + world6 + "]:80"} {
+	// All egress is blocked.
+	for _, to := range []string{outside4 + ":80", "[" + outside6 + "]:80"} {
 		if ok, why := r.reaches(address, "tcp", to); ok {
 			t.Errorf("the guest reaches %s: %s", to, why)
 		}

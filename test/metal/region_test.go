@@ -1,7 +1,7 @@
 //go:build integration
 
-// Package metal tests metald as its users meet it: the real program, real QEMU, real guests, real packets. Everything is in
-// network namespaces that the test makes: a world with servers in it, and hosts whose uplinks end there.
+// Package metal tests the metald binary end to end, with real QEMU guests. Each test creates
+// network namespaces for its hosts and for the external network that their uplinks connect to.
 package metal
 
 import (
@@ -26,26 +26,27 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// region is a world with hosts in it.
+// region is an external network and the hosts attached to it.
 type region struct {
 	t       testing.TB
-	world   *space
+	outside *namespace
 	images  *imageServer
 	hosts   int
-	bridges netlink.Link
+	bridge  netlink.Link
 }
 
-// Addresses of the world's own side, and the prefixes that its hosts are in.
+// Addresses of the external servers, and the prefix that contains the hosts.
 const (
-	world4, world6 = "192.0.2.1", "2001:db8:1::1"
-	worldPrefix4   = "192.0.2.0/24"
+	outside4, outside6 = "192.0.2.1", "2001:db8:1::1"
+	outsidePrefix4     = "192.0.2.0/24"
 )
 
-// space is a network namespace of the test's.
-type space struct {
+// namespace is a network namespace.
+type namespace struct {
 	handle netns.NsHandle
 }
 
@@ -57,10 +58,10 @@ func letters(n int) string {
 	return string(b)
 }
 
-// newSpace makes a namespace that is gone after the test.
-func newSpace(t testing.TB, purpose string) *space {
+// newNamespace creates a namespace that is deleted when the test ends.
+func newNamespace(t testing.TB, purpose string) *namespace {
 	t.Helper()
-	s := &space{handle: testkit.Namespace(t, "t-"+purpose+"-"+letters(5))}
+	s := &namespace{handle: testkit.Namespace(t, "t-"+purpose+"-"+letters(5))}
 	err := s.in(func() error {
 		lo, err := netlink.LinkByName("lo")
 		if err != nil {
@@ -75,7 +76,7 @@ func newSpace(t testing.TB, purpose string) *space {
 }
 
 // in runs f inside the namespace.
-func (s *space) in(f func() error) error {
+func (s *namespace) in(f func() error) error {
 	failed := make(chan error, 1)
 	go func() {
 		runtime.LockOSThread()
@@ -89,7 +90,7 @@ func (s *space) in(f func() error) error {
 }
 
 // dial connects from inside the namespace.
-func (s *space) dial(ctx context.Context, network, address string) (conn net.Conn, err error) {
+func (s *namespace) dial(ctx context.Context, network, address string) (conn net.Conn, err error) {
 	err = s.in(func() error {
 		conn, err = (&net.Dialer{Timeout: 10 * time.Second}).DialContext(ctx, network, address)
 		return err
@@ -97,12 +98,12 @@ func (s *space) dial(ctx context.Context, network, address string) (conn net.Con
 	return conn, err
 }
 
-// client makes requests from inside the namespace, each on a connection of its own.
-func (s *space) client() *http.Client {
+// client returns a client that opens a new connection from the namespace for each request.
+func (s *namespace) client() *http.Client {
 	return &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DialContext: s.dial, DisableKeepAlives: true}}
 }
 
-func (s *space) listen(t testing.TB, address string) (l net.Listener) {
+func (s *namespace) listen(t testing.TB, address string) (l net.Listener) {
 	t.Helper()
 	err := s.in(func() (err error) {
 		l, err = net.Listen("tcp", address)
@@ -115,29 +116,30 @@ func (s *space) listen(t testing.TB, address string) (l net.Listener) {
 	return l
 }
 
-// newRegion makes a world with an image server and an echo of callers' addresses.
+// newRegion creates an external network with an image server and a server that echoes client
+// addresses.
 func newRegion(t testing.TB) *region {
 	t.Helper()
-	r := &region{t: t, world: newSpace(t, "world")}
-	err := r.world.in(func() error {
+	r := &region{t: t, outside: newNamespace(t, "world")}
+	err := r.outside.in(func() error {
 		if err := netlink.LinkAdd(&netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "br0"}}); err != nil {
 			return err
 		}
 		var err error
-		if r.bridges, err = netlink.LinkByName("br0"); err != nil {
+		if r.bridge, err = netlink.LinkByName("br0"); err != nil {
 			return err
 		}
-		return configure(r.bridges, world4+"/24", world6+"/64")
+		return configure(r.bridge, outside4+"/24", outside6+"/64")
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, address := range []string{world4, world6} {
-		serve(t, r.world.listen(t, net.JoinHostPort(address, "80")), http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
+	for _, address := range []string{outside4, outside6} {
+		serve(t, r.outside.listen(t, net.JoinHostPort(address, "80")), http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 			_, _ = io.WriteString(w, "hello "+q.RemoteAddr)
 		}))
 	}
-	r.images = newImageServer(t, r.world)
+	r.images = newImageServer(t, r.outside)
 	return r
 }
 
@@ -148,7 +150,7 @@ func serve(t testing.TB, l net.Listener, h http.Handler) {
 	t.Cleanup(func() { _ = server.Close() })
 }
 
-// configure gives a link addresses that are good at once, and sets it up.
+// configure adds addresses without duplicate address detection and brings the link up.
 func configure(link netlink.Link, addresses ...string) error {
 	for _, a := range addresses {
 		address, err := netlink.ParseAddr(a)
@@ -164,16 +166,16 @@ func configure(link netlink.Link, addresses ...string) error {
 	return netlink.LinkSetUp(link)
 }
 
-// newHostSpace makes a namespace that is a host's, with an uplink to the world.
-func (r *region) newHostSpace() (s *space, address netip.Addr) {
+// newHostNamespace creates a namespace with an uplink to the external network.
+func (r *region) newHostNamespace() (s *namespace, address netip.Addr) {
 	r.t.Helper()
 	r.hosts++
-	s = newSpace(r.t, "host")
+	s = newNamespace(r.t, "host")
 	ours := fmt.Sprintf("up%d", r.hosts)
 	address = netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", 10+r.hosts))
-	err := r.world.in(func() error {
+	err := r.outside.in(func() error {
 		pair := &netlink.Veth{
-			LinkAttrs: netlink.LinkAttrs{Name: ours, MasterIndex: r.bridges.Attrs().Index},
+			LinkAttrs: netlink.LinkAttrs{Name: ours, MasterIndex: r.bridge.Attrs().Index},
 			PeerName:  "eth0", PeerNamespace: netlink.NsFd(s.handle),
 		}
 		if err := netlink.LinkAdd(pair); err != nil {
@@ -194,9 +196,9 @@ func (r *region) newHostSpace() (s *space, address netip.Addr) {
 			if err := configure(link, address.String()+"/24", fmt.Sprintf("2001:db8:1::%x/64", 10+r.hosts)); err != nil {
 				return err
 			}
-			for _, gateway := range []string{world4, world6} {
+			for _, gateway := range []string{outside4, outside6} {
 				if err := netlink.RouteAdd(&netlink.Route{LinkIndex: link.Attrs().Index, Gw: net.ParseIP(gateway)}); err != nil {
-					return fmt.Errorf("route by %s: %w", gateway, err)
+					return fmt.Errorf("add route via %s: %w", gateway, err)
 				}
 			}
 			return nil
@@ -208,7 +210,7 @@ func (r *region) newHostSpace() (s *space, address netip.Addr) {
 	return s, address
 }
 
-// imageServer serves the guest's files in the world.
+// imageServer serves the test guest's files on the external network.
 type imageServer struct {
 	url     string
 	digests map[string]string
@@ -216,20 +218,20 @@ type imageServer struct {
 	served  map[string]int
 }
 
-func guestFolder(t testing.TB) string {
+func guestDir(t testing.TB) string {
 	t.Helper()
-	folder := os.Getenv("FREEHOLD_GUEST")
-	if folder == "" {
-		t.Fatal("FREEHOLD_GUEST is not set: make guest builds the guest of these tests, tools/need.sh guest tells its folder")
+	dir := os.Getenv("FREEHOLD_GUEST")
+	if dir == "" {
+		t.Fatal("FREEHOLD_GUEST is not set: use make test-integration, or set it to $(tools/need.sh guest)")
 	}
-	return folder
+	return dir
 }
 
-func newImageServer(t testing.TB, world *space) *imageServer {
+func newImageServer(t testing.TB, outside *namespace) *imageServer {
 	t.Helper()
-	folder := guestFolder(t)
+	dir := guestDir(t)
 	s := &imageServer{digests: map[string]string{}, served: map[string]int{}}
-	sums, err := os.ReadFile(filepath.Join(folder, "SHA256SUMS"))
+	sums, err := os.ReadFile(filepath.Join(dir, "SHA256SUMS"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,8 +240,8 @@ func newImageServer(t testing.TB, world *space) *imageServer {
 			s.digests[strings.TrimPrefix(fields[1], "*")] = fields[0]
 		}
 	}
-	files := http.FileServer(http.Dir(folder))
-	l := world.listen(t, net.JoinHostPort(world4, "0"))
+	files := http.FileServer(http.Dir(dir))
+	l := outside.listen(t, net.JoinHostPort(outside4, "0"))
 	serve(t, l, http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 		s.mu.Lock()
 		s.served[strings.TrimPrefix(q.URL.Path, "/")]++
@@ -250,25 +252,25 @@ func newImageServer(t testing.TB, world *space) *imageServer {
 	return s
 }
 
-// source describes one of the guest's files, by a URL that is signed anew each time.
-func (s *imageServer) source(name string) map[string]any {
-	return map[string]any{"url": fmt.Sprintf("%s/%s?signature=%s", s.url, name, secretOf("signature")), "sha256": s.digests[name]}
+// source returns the source of a guest file, with a new URL signature on each call.
+func (s *imageServer) source(name string) *metalv1.ImageSource {
+	return &metalv1.ImageSource{URL: fmt.Sprintf("%s/%s?signature=%s", s.url, name, newSecret("signature")), SHA256: s.digests[name]}
 }
 
-// secretOf is a value that is nowhere to be seen.
-func secretOf(what string) string {
+// newSecret returns a random marker that must not appear in responses or logs.
+func newSecret(what string) string {
 	sum := sha256.Sum256([]byte(what + letters(8)))
 	return "SECRET" + hex.EncodeToString(sum[:8])
 }
 
 func binary(t testing.TB, name string) string {
 	t.Helper()
-	folder := os.Getenv("FREEHOLD_BIN")
-	if folder == "" {
-		t.Fatal("FREEHOLD_BIN is not set: make build builds the programs; it names their folder")
+	dir := os.Getenv("FREEHOLD_BIN")
+	if dir == "" {
+		t.Fatal("FREEHOLD_BIN is not set: run make build and set it to the bin directory")
 	}
-	return filepath.Join(folder, name)
+	return filepath.Join(dir, name)
 }
 
-// start runs a program inside the namespace.
-func (s *space) start(cmd *exec.Cmd) error { return s.in(cmd.Start) }
+// start starts cmd inside the namespace.
+func (s *namespace) start(cmd *exec.Cmd) error { return s.in(cmd.Start) }

@@ -16,8 +16,8 @@ import (
 	"testing"
 )
 
-// metald runs the program on the host until it ends, and answers all that it says.
-func (s *space) metald(t *testing.T, args ...string) (string, error) {
+// metald runs metald in the namespace and returns its combined output.
+func (s *namespace) metald(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	var out lockedBuffer
 	cmd := exec.CommandContext(t.Context(), binary(t, "metald"), args...)
@@ -29,12 +29,12 @@ func (s *space) metald(t *testing.T, args ...string) (string, error) {
 	return out.String(), err
 }
 
-// A host with the certificates and the file that the how-to shows is checked, then served.
-func TestAHostIsCheckedAndServedByItsFile(t *testing.T) {
+// TestHostHowTo runs check and serve with the certificates and configuration from the how-to guide.
+func TestHostHowTo(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := &host{t: t, region: r, prefix: letters(5)}
-	h.space, h.address = r.newHostSpace()
+	h.namespace, h.address = r.newHostNamespace()
 	var err error
 	if h.base, err = os.MkdirTemp("", "serve"); err != nil {
 		t.Fatal(err)
@@ -43,8 +43,8 @@ func TestAHostIsCheckedAndServedByItsFile(t *testing.T) {
 	if err := os.Chmod(h.base, 0o711); err != nil {
 		t.Fatal(err)
 	}
-	folder := filepath.Join(h.base, "pki")
-	if err := os.Mkdir(folder, 0o700); err != nil {
+	dir := filepath.Join(h.base, "pki")
+	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
 	page, err := os.ReadFile("../../docs/how-to/run-a-vm-host.md")
@@ -62,43 +62,43 @@ func TestAHostIsCheckedAndServedByItsFile(t *testing.T) {
 		return ""
 	}
 	certify := exec.CommandContext(t.Context(), "sh", "-ec", strings.ReplaceAll(block("sh", "issue node"), "192.0.2.11", "127.0.0.1"))
-	certify.Dir = folder
+	certify.Dir = dir
 	if out, err := certify.CombinedOutput(); err != nil {
 		t.Fatalf("certificates: %v\n%s", err, out)
 	}
 	file := filepath.Join(h.base, "metald.yaml")
-	settings := strings.ReplaceAll(block("yaml", "tls-cert"), "/etc/freehold/pki", folder) + fmt.Sprintf(
+	settings := strings.ReplaceAll(block("yaml", "tls-cert"), "/etc/freehold/pki", dir) + fmt.Sprintf(
 		"base-dir: %s\nname-prefix: %s\nlisten: 127.0.0.1:0\ncoordination-listen: 127.0.0.1:0\n", filepath.Join(h.base, "data"), h.prefix)
 	if err := os.WriteFile(file, []byte(settings), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	told, err := h.metald(t, "check", "--config", file)
-	if err != nil || regexp.MustCompile(`(?m)^no `).MatchString(told) {
-		t.Errorf("metald check: %v\n%s", err, told)
+	output, err := h.metald(t, "check", "--config", file)
+	if err != nil || regexp.MustCompile(`(?m)^fail `).MatchString(output) {
+		t.Errorf("metald check: %v\n%s", err, output)
 	}
 	for _, name := range []string{
-		"QEMU", "KVM", "UEFI", "qemu-img", "control groups", "VM processes", "namespaces", "tap devices", "device pairs", "nftables", "rate limits",
-		"WireGuard", "uplink .*eth0", "IPv6", "forwarding", "memory", "disk", "processors", "credentials +host-1, until ",
+		"QEMU", "KVM", "UEFI", "qemu-img", "cgroups", "VM processes", "namespaces", "tap devices", "veth pairs", "nftables", "rate limits",
+		"WireGuard", "uplink .*eth0", "IPv6", "forwarding", "memory", "disk", "CPUs", "credentials +host-1, valid until ",
 	} {
-		if !regexp.MustCompile(`(?m)^(ok|less) +` + name).MatchString(told) {
-			t.Errorf("metald check says nothing of %s:\n%s", name, told)
+		if !regexp.MustCompile(`(?m)^(ok|warn) +` + name).MatchString(output) {
+			t.Errorf("metald check does not report %s:\n%s", name, output)
 		}
 	}
 	var exit *exec.ExitError
-	if told, err := h.metald(t, "check", "--config", file, "--uplink", "wan7"); !errors.As(err, &exit) || !strings.Contains(told, "there is no interface wan7") {
-		t.Errorf("metald check of an uplink that is not there: %v\n%s", err, told)
+	if output, err := h.metald(t, "check", "--config", file, "--uplink", "wan7"); !errors.As(err, &exit) || !strings.Contains(output, "interface wan7 not found") {
+		t.Errorf("metald check with a missing uplink: %v\n%s", err, output)
 	}
-	if told, err := h.metald(t, "serve", "--config", file, "--tls-key", ""); err == nil || !strings.Contains(told, "does not start without its credentials") {
-		t.Errorf("metald serve without a key: %v\n%s", err, told)
+	if output, err := h.metald(t, "serve", "--config", file, "--tls-key", ""); err == nil || !strings.Contains(output, "--tls-key is required") {
+		t.Errorf("metald serve without a key: %v\n%s", err, output)
 	}
 
 	nowhere := filepath.Join(h.base, "nowhere")
-	if told, err := h.metald(t, "dev", "--data", nowhere, "--log-level", "loud"); err == nil || !strings.Contains(told, "--log-level") {
-		t.Errorf("metald dev with a wrong setting: %v\n%s", err, told)
+	if output, err := h.metald(t, "dev", "--data", nowhere, "--log-level", "loud"); err == nil || !strings.Contains(output, "--log-level") {
+		t.Errorf("metald dev with a wrong setting: %v\n%s", err, output)
 	}
 	if _, err := os.Stat(nowhere); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("metald dev, which did not start, has made its folder: %v", err)
+		t.Errorf("failed metald dev created its directory: %v", err)
 	}
 
 	cmd := exec.Command(binary(t, "metald"), "serve", "--config", file)
@@ -108,14 +108,14 @@ func TestAHostIsCheckedAndServedByItsFile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := h.space.start(cmd); err != nil {
+	if err := h.namespace.start(cmd); err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = cmd.Process.Kill() }()
 	line, _ := bufio.NewReader(out).ReadString('\n')
 	ready := regexp.MustCompile(`^metald ready  atlas=(\S+)  coordination=\S+  base=`).FindStringSubmatch(line)
 	if ready == nil {
-		t.Fatalf("metald serve says %q\n%s", line, log.String())
+		t.Fatalf("metald serve printed %q\n%s", line, log.String())
 	}
 	h.api = "https://" + ready[1]
 	h.call(http.StatusOK, http.MethodGet, "/v1/vms", nil)
@@ -123,6 +123,6 @@ func TestAHostIsCheckedAndServedByItsFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err != nil {
-		t.Errorf("metald serve ends with %v\n%s", err, log.String())
+		t.Errorf("metald serve: %v\n%s", err, log.String())
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -22,36 +23,36 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/snapshot/s3/s3test"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// partBytes is the least that S3 takes.
+// partBytes is the minimum part size of S3.
 const partBytes = 5 << 20
 
-// bucket is the S3 server as the world sees it.
+// bucket is an S3 server behind a proxy on the external network.
 type bucket struct {
 	*s3test.Server
 	url string
 
 	mu   sync.Mutex
-	puts []string // object and number of each part that came, as often as it came
-	hold map[string]*held
+	puts []string // object and part number of each request
+	hold map[string]*heldPart
 }
 
-// held is a part that is kept from the server.
-type held struct{ came, release chan struct{} }
+// heldPart is a part upload that the proxy blocks.
+type heldPart struct{ arrived, release chan struct{} }
 
-// newBucket starts an S3 server that is reached in the world only.
 func (r *region) newBucket() *bucket {
 	r.t.Helper()
-	b := &bucket{Server: s3test.New(r.t), hold: map[string]*held{}}
+	b := &bucket{Server: s3test.New(r.t), hold: map[string]*heldPart{}}
 	to, err := url.Parse(b.URL)
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	forward := &httputil.ReverseProxy{Rewrite: func(p *httputil.ProxyRequest) { p.SetURL(to) }}
-	l := r.world.listen(r.t, net.JoinHostPort(world4, "0"))
+	l := r.outside.listen(r.t, net.JoinHostPort(outside4, "0"))
 	b.url = "http://" + l.Addr().String()
 	serve(r.t, l, http.HandlerFunc(func(w http.ResponseWriter, q *http.Request) {
 		if q.Method == http.MethodPut {
@@ -62,7 +63,7 @@ func (r *region) newBucket() *bucket {
 			delete(b.hold, name)
 			b.mu.Unlock()
 			if h != nil {
-				close(h.came)
+				close(h.arrived)
 				<-h.release
 				return
 			}
@@ -72,17 +73,17 @@ func (r *region) newBucket() *bucket {
 	return b
 }
 
-// holdPart keeps the first try of that part from the server, until it is released.
-func (b *bucket) holdPart(object string, number int) *held {
-	h := &held{make(chan struct{}), make(chan struct{})}
+// holdPart blocks the first upload of a part until it is released, and then drops it.
+func (b *bucket) holdPart(object string, number int) *heldPart {
+	h := &heldPart{make(chan struct{}), make(chan struct{})}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.hold["/snapshots/"+object+" "+strconv.Itoa(number)] = h
 	return h
 }
 
-// tries of a part.
-func (b *bucket) tries(object string, number int) (n int) {
+// attempts returns how many times a part was uploaded.
+func (b *bucket) attempts(object string, number int) (n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, put := range b.puts {
@@ -93,64 +94,35 @@ func (b *bucket) tries(object string, number int) (n int) {
 	return n
 }
 
-// urlOf is a signed URL of the object for hosts.
+// urlOf returns a presigned URL that hosts can reach.
 func (b *bucket) urlOf(object string) string {
 	return b.url + strings.TrimPrefix(b.URLOf(object), b.URL)
 }
 
-// artifact as the API tells it.
-type artifact struct {
-	Name            string
-	SizeBytes       int64 `json:"size_bytes"`
-	StoredSizeBytes int64 `json:"stored_size_bytes"`
-	SHA256          string
-	Parts           []struct{ Number int }
-	Progress        float64
-}
-
-func (a *answer) artifacts(t testing.TB) (all []artifact) {
-	t.Helper()
-	var s struct{ Artifacts []artifact }
-	if err := json.Unmarshal([]byte(a.text), &s); err != nil {
-		t.Fatal(err)
-	}
-	return s.Artifacts
-}
-
-// snapshotUntil waits until the snapshot is what f accepts.
-func (h *host) snapshotUntil(path, what string, f func(*answer) bool) (last *answer) {
+// snapshotUntil waits until the snapshot satisfies cond and has not failed.
+func (h *host) snapshotUntil(id, what string, cond func(*metalv1.Snapshot) bool) (last *metalv1.Snapshot) {
 	h.t.Helper()
-	wait.NoError(h.t, path+": "+what, func() error {
-		a, err := h.try(http.MethodGet, path, nil)
-		if err != nil {
-			return err
+	wait.NoError(h.t, id+": "+what, func() (err error) {
+		last, err = h.atlas().GetSnapshot(h.t.Context(), id)
+		if err == nil && (last.Status == metalv1.SnapshotFailed || !cond(last)) {
+			return errors.New(toJSON(last))
 		}
-		if a.status != http.StatusOK || a.word("status") == "failed" || !f(a) {
-			return fmt.Errorf("%d %s", a.status, a.text)
-		}
-		last = a
-		return nil
+		return err
 	})
 	return last
 }
 
-// upload is what is asked for to send all artifacts, each to an object of its name.
-func (b *bucket) upload(artifacts []artifact) map[string]any {
-	var list []any
+// upload returns a request that uploads each artifact to an object of the same name.
+func (b *bucket) upload(artifacts []metalv1.Artifact) (upload metalv1.SnapshotUpload) {
 	for _, a := range artifacts {
 		u := b.Begin(a.Name, b.url, partBytes, int(a.StoredSizeBytes/partBytes)+1, time.Hour)
-		var parts []any
-		for _, p := range u.Parts {
-			parts = append(parts, map[string]any{"number": p.Number, "url": p.URL})
-		}
-		list = append(list, map[string]any{
-			"name": a.Name, "upload_id": u.UploadID, "part_size_bytes": u.PartSizeBytes, "parts": parts, "complete_url": u.CompleteURL,
-		})
+		u.Name = a.Name
+		upload.Artifacts = append(upload.Artifacts, u)
 	}
-	return map[string]any{"artifacts": list}
+	return upload
 }
 
-// logged is the number of the last line that the guest has synced.
+// logged waits until the guest has synced atLeast log lines, and returns the last line number.
 func (r *region) logged(address string, atLeast int) int {
 	r.t.Helper()
 	var last int
@@ -171,7 +143,7 @@ func (r *region) logged(address string, atLeast int) int {
 	return last
 }
 
-// loggedBy are the numbers of the lines that a boot has written.
+// loggedBy returns the line numbers written during one boot.
 func loggedBy(page, boot string) (numbers []int) {
 	for line := range strings.Lines(page) {
 		if f := strings.Fields(line); len(f) == 3 && f[1] == boot {
@@ -182,37 +154,38 @@ func loggedBy(page, boot string) (numbers []int) {
 	return numbers
 }
 
-func TestASnapshotOfARunningGuestBecomesAnotherVirtualMachine(t *testing.T) {
+func TestSnapshotAndRestore(t *testing.T) {
 	t.Parallel()
 	r := newRegion(t)
 	h := r.newHost()
 	b := r.newBucket()
 	address, other := public(1), public(2)
-	h.call(http.StatusAccepted, http.MethodPut, vm("source"), h.spec(address))
-	h.settled("source")
+	h.create("source", h.spec(address))
+	h.waitConverged("source")
 	boot := r.bootID(address)
-	response, err := r.world.client().Post("http://"+address+"/log?interval=20ms", "", nil)
+	response, err := r.outside.client().Post("http://"+address+"/log?interval=20ms", "", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	response.Body.Close()
 	synced := r.logged(address, 20)
 
-	if a := h.call(http.StatusNotImplemented, http.MethodPost, vm("source")+"/snapshots", map[string]any{"memory": true}); a.word("error", "code") != "not_implemented" {
+	if a := h.call(http.StatusNotImplemented, http.MethodPost, vmPath("source")+"/snapshots", map[string]any{"memory": true}); a.str("error", "code") != "not_implemented" {
 		t.Errorf("%s", a.text)
 	}
-	taken := h.call(http.StatusCreated, http.MethodPost, vm("source")+"/snapshots", nil)
+	taken := h.call(http.StatusCreated, http.MethodPost, vmPath("source")+"/snapshots", nil)
 	path := taken.header.Get("Location")
-	if path != "/v1/snapshots/"+taken.word("id") || taken.word("virtual_machine_id") != "source" || taken.word("status") != "staged" {
+	if path != "/v1/snapshots/"+taken.str("id") || taken.str("virtual_machine_id") != "source" || taken.str("status") != "staged" {
 		t.Errorf("Location %q of %s", path, taken.text)
 	}
-	r.logged(address, synced+20) // it has not been held up
+	r.logged(address, synced+20) // the guest keeps running
 	if got := r.bootID(address); got != boot {
-		t.Errorf("the guest booted anew for the snapshot")
+		t.Errorf("the guest rebooted for the snapshot")
 	}
-	staged := h.snapshotUntil(path, "staged", func(a *answer) bool {
-		return !slices.ContainsFunc(a.artifacts(t), func(a artifact) bool { return a.SHA256 == "" })
-	}).artifacts(t)
+	id := taken.str("id")
+	staged := h.snapshotUntil(id, "staged", func(s *metalv1.Snapshot) bool {
+		return !slices.ContainsFunc(s.Artifacts, func(a metalv1.Artifact) bool { return a.SHA256 == "" })
+	}).Artifacts
 	if names := []string{staged[0].Name, staged[1].Name, staged[2].Name}; !slices.Equal(names, []string{"rootfs", "kernel", "initrd"}) {
 		t.Errorf("artifacts %v", names)
 	}
@@ -221,48 +194,51 @@ func TestASnapshotOfARunningGuestBecomesAnotherVirtualMachine(t *testing.T) {
 	}
 
 	hold := b.holdPart("kernel", 2)
-	asked := b.upload(staged)
-	h.call(http.StatusAccepted, http.MethodPost, path+"/upload", asked)
-	wait.Receive(t, "part 2 of the kernel arrives", hold.came)
-	if a := h.call(http.StatusConflict, http.MethodDelete, path, nil); a.word("error", "code") != "conflict" {
+	upload := b.upload(staged)
+	h.call(http.StatusAccepted, http.MethodPost, path+"/upload", upload)
+	wait.Receive(t, "part 2 of the kernel arrives", hold.arrived)
+	if a := h.call(http.StatusConflict, http.MethodDelete, path, nil); a.str("error", "code") != "conflict" {
 		t.Errorf("%s", a.text)
 	}
-	if a := h.call(http.StatusConflict, http.MethodPost, path+"/upload", b.upload(staged)); a.word("error", "code") != "conflict" {
-		t.Errorf("another upload meanwhile: %s", a.text)
+	if a := h.call(http.StatusConflict, http.MethodPost, path+"/upload", b.upload(staged)); a.str("error", "code") != "conflict" {
+		t.Errorf("concurrent upload: %s", a.text)
 	}
-	half := h.call(http.StatusOK, http.MethodGet, path, nil)
-	if p := half.artifacts(t)[1]; half.word("status") != "uploading" || len(p.Parts) != 1 || p.Progress <= 0 || p.Progress >= 1 {
-		t.Errorf("in the middle: %s", half.text)
+	half, err := h.atlas().GetSnapshot(t.Context(), id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if p := half.Artifacts[1]; half.Status != metalv1.SnapshotUploading || len(p.Parts) != 1 || p.Progress <= 0 || p.Progress >= 1 {
+		t.Errorf("snapshot during the upload: %s", toJSON(half))
 	}
 	h.kill()
 	close(hold.release)
 	h.start()
-	done := h.snapshotUntil(path, "sent", func(a *answer) bool { return a.word("status") == "completed" })
-	if before, cut := b.tries("rootfs", 1)+b.tries("kernel", 1), b.tries("kernel", 2); before != 2 || cut != 2 {
-		t.Errorf("two parts before the kill were sent %d times, the one that was cut off %d times", before, cut)
+	done := h.snapshotUntil(id, "uploaded", func(s *metalv1.Snapshot) bool { return s.Status == metalv1.SnapshotCompleted })
+	if before, cut := b.attempts("rootfs", 1)+b.attempts("kernel", 1), b.attempts("kernel", 2); before != 2 || cut != 2 {
+		t.Errorf("got %d requests for the two finished parts and %d for the interrupted one, want 2 and 2", before, cut)
 	}
-	for _, a := range done.artifacts(t) {
+	for _, a := range done.Artifacts {
 		if a.Progress != 1 {
 			t.Errorf("%+v", a)
 		}
-		whatIsStored(t, b.Object(a.Name), a)
+		checkObject(t, b.Object(a.Name), a)
 	}
 	for _, word := range []string{"X-Amz-Signature", b.url} {
-		if strings.Contains(done.text, word) || strings.Contains(h.logs.String(), word) {
-			t.Errorf("%q is told", word)
+		if strings.Contains(toJSON(done), word) || strings.Contains(h.logs.String(), word) {
+			t.Errorf("leaked %q", word)
 		}
 	}
 
 	spec := h.spec(other)
-	image := map[string]any{"ref": "snapshot@1", "architecture": "amd64", "boot": "kernel", "cmdline": "", "cache_image": false}
-	for _, a := range done.artifacts(t) {
-		image[a.Name] = map[string]any{"url": b.urlOf(a.Name), "sha256": a.SHA256}
+	source := func(i int) *metalv1.ImageSource {
+		return &metalv1.ImageSource{URL: b.urlOf(done.Artifacts[i].Name), SHA256: done.Artifacts[i].SHA256}
 	}
-	spec["image"] = image
-	h.call(http.StatusAccepted, http.MethodPut, vm("copy"), spec)
-	h.settled("copy")
+	spec.Image.Ref = "snapshot@1"
+	spec.Image.RootFS, spec.Image.Kernel, spec.Image.Initrd = source(0), source(1), source(2)
+	h.create("copy", spec)
+	h.waitConverged("copy")
 	if r.bootID(other) == boot {
-		t.Error("the copy is the source")
+		t.Error("the copy has the boot ID of its source")
 	}
 	lines := loggedBy(r.page(other, "/log/lines"), boot)
 	for i, n := range lines {
@@ -274,20 +250,20 @@ func TestASnapshotOfARunningGuestBecomesAnotherVirtualMachine(t *testing.T) {
 		t.Errorf("the copy has %d lines of its source, which had synced %d before the snapshot", len(lines), synced)
 	}
 	if got := r.bootID(address); got != boot {
-		t.Errorf("the source booted anew")
+		t.Errorf("the source rebooted")
 	}
 
 	h.call(http.StatusNoContent, http.MethodDelete, path, nil)
 	h.call(http.StatusNotFound, http.MethodGet, path, nil)
 	h.call(http.StatusNotFound, http.MethodDelete, path, nil)
-	h.call(http.StatusNotFound, http.MethodPost, path+"/upload", asked)
+	h.call(http.StatusNotFound, http.MethodPost, path+"/upload", upload)
 }
 
-// whatIsStored is what the snapshot says of it.
-func whatIsStored(t *testing.T, stored []byte, a artifact) {
+// checkObject compares an uploaded object with its artifact.
+func checkObject(t *testing.T, stored []byte, a metalv1.Artifact) {
 	t.Helper()
 	if int64(len(stored)) != a.StoredSizeBytes {
-		t.Errorf("%s: %d bytes are stored, %d were told", a.Name, len(stored), a.StoredSizeBytes)
+		t.Errorf("%s: stored size = %d, want %d", a.Name, len(stored), a.StoredSizeBytes)
 	}
 	plain, err := zstd.NewReader(bytes.NewReader(stored))
 	if err != nil {
@@ -297,6 +273,6 @@ func whatIsStored(t *testing.T, stored []byte, a artifact) {
 	sum := sha256.New()
 	n, err := io.Copy(sum, plain)
 	if got := hex.EncodeToString(sum.Sum(nil)); err != nil || n != a.SizeBytes || got != a.SHA256 {
-		t.Errorf("%s: %d bytes with the digest %s, %v; told were %d and %s", a.Name, n, got, err, a.SizeBytes, a.SHA256)
+		t.Errorf("%s: got %d bytes with digest %s, %v; want %d and %s", a.Name, n, got, err, a.SizeBytes, a.SHA256)
 	}
 }

@@ -20,13 +20,14 @@ import (
 	"testing"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestRandomKills kills metald again and again while VMs are made, changed and deleted, and holds all that is seen of the host
-// and of the guests against what was declared.
+// TestRandomKills repeatedly kills metald while VMs are created, updated and deleted, and compares
+// the host and its guests with a model.
 //
-// SOAK_SEED repeats the requests and the times of an earlier run, as far as a busy machine does.
+// Set SOAK_SEED to repeat the requests and delays of an earlier run.
 func TestRandomKills(t *testing.T) { runSoak(t, 4, 2) }
 
 func runSoak(t *testing.T, kills, vms int) {
@@ -39,50 +40,49 @@ func runSoak(t *testing.T, kills, vms int) {
 		}
 	}
 	s.settle()
-	s.ready()
+	s.finish()
 	t.Logf("%d kills of metald, %d of QEMU, %d stops of metald; %v; %d starts of QEMU", s.kills, s.qemuKills, s.pauses, s.sent, len(s.starts()))
 }
 
-// soak is a host under requests and kills, and what is known of it.
+// soak is the state of one run.
 type soak struct {
-	t        *testing.T
-	r        *region
-	h        *host
-	rng      *rand.Rand
-	subjects []*subject
-	log      string // of QEMU's starts
+	t      *testing.T
+	r      *region
+	h      *host
+	rng    *rand.Rand
+	models []*vmModel
+	log    string // path of the QEMU launch log
 
 	rounds, kills, qemuKills, pauses int
 
 	mu        sync.Mutex
 	sent      map[string]int
-	snapshots map[string]bool // that were answered, and not deleted
+	snapshots map[string]bool // created and not yet deleted
 }
 
-// subject is a VM, and what it is to be.
-type subject struct {
+// vmModel is the expected state of one VM.
+type vmModel struct {
 	id, address string
 	rng         *rand.Rand
 
 	exists bool
-	want   wanted
-	spec   map[string]any
-	// open is a request without an answer.
-	open *request
+	want   desiredState
+	spec   metalv1.VMSpec
+	// pending is a request that got no response.
+	pending *request
 
-	// boot is the guest's, "" where it may be another than that which was seen last.
+	// boot is the last boot ID, or empty if the guest may have rebooted since.
 	boot string
-	// counted are the starts of its QEMU that were there when it was settled last, causes how many may have come since,
-	// restarted that one has to have come.
-	counted, causes int
-	restarted       bool
+	// counted is the number of QEMU launches at the last check, and maxStarts is how many more are
+	// allowed. restarted requires at least one more.
+	counted, maxStarts int
+	restarted          bool
 }
 
-// wanted is a declaration.
-type wanted struct {
+type desiredState struct {
 	power                string
 	memory, disk         int64
-	ports                string // that the firewall lets in; 80 is always one of them
+	ports                string // allowed by the firewall; always includes 80
 	note                 string
 	generation, restarts int64
 }
@@ -90,16 +90,17 @@ type wanted struct {
 type request struct {
 	name, method, path string
 	body               any
-	// status is what it is answered with where it is accepted; others are those that refuse it rightly.
+	// status is the success status. others lists the other acceptable ones.
 	status int
 	others []int
-	apply  func(*subject)
-	// causes a start of QEMU; disturbs: the guest may boot.
-	causes   int
-	disturbs bool
+	apply  func(*vmModel)
+	// maxStarts is how many QEMU launches the request may cause.
+	maxStarts int
+	mayReboot bool
 }
 
-// newSoak starts a host whose QEMU tells of each of its starts, as the kernel's scheduler may be too quick for who looks.
+// newSoak starts a host that logs each QEMU launch, because polling could miss a short-lived
+// process.
 func newSoak(t *testing.T, vms int) *soak {
 	t.Helper()
 	seed := uint64(time.Now().UnixNano())
@@ -111,11 +112,11 @@ func newSoak(t *testing.T, vms int) *soak {
 	}
 	t.Logf("SOAK_SEED=%d", seed)
 	s := &soak{t: t, r: newRegion(t), rng: rand.New(rand.NewPCG(seed, 1)), sent: map[string]int{}, snapshots: map[string]bool{}}
-	path, log := tellingQEMU(t)
+	path, log := loggingQEMU(t)
 	s.log = log
 	s.h = s.r.newHostWith("PATH="+path+":"+os.Getenv("PATH"), "--storage-reserve-mib=0")
 	for i := range vms {
-		s.subjects = append(s.subjects, &subject{
+		s.models = append(s.models, &vmModel{
 			id: fmt.Sprintf("vm-%d", i), address: public(10 + i), rng: rand.New(rand.NewPCG(seed, uint64(2+i))),
 		})
 	}
@@ -123,31 +124,31 @@ func newSoak(t *testing.T, vms int) *soak {
 	return s
 }
 
-// tellingQEMU answers a folder with a QEMU that writes a line to the log for each VM that it is started for.
-func tellingQEMU(t *testing.T) (folder, log string) {
+// loggingQEMU returns a directory with a QEMU wrapper that logs each VM launch.
+func loggingQEMU(t *testing.T) (dir, log string) {
 	t.Helper()
 	real, err := exec.LookPath("qemu-system-x86_64")
 	if err != nil {
 		t.Fatal(err)
 	}
-	folder, err = os.MkdirTemp("", "qemu")
+	dir, err = os.MkdirTemp("", "qemu")
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = os.RemoveAll(folder) })
-	log = filepath.Join(folder, "starts")
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	log = filepath.Join(dir, "starts")
 	script := "#!/bin/sh\ncase \"$*\" in *guest=*) echo \"$*\" >>" + log + ";; esac\nexec " + real + " \"$@\"\n"
 	err = errors.Join(
-		os.WriteFile(filepath.Join(folder, "qemu-system-x86_64"), []byte(script), 0o755), os.WriteFile(log, nil, 0o600),
-		os.Chmod(folder, 0o711), os.Chmod(log, 0o666), //nolint:gosec // VMs' users write there
+		os.WriteFile(filepath.Join(dir, "qemu-system-x86_64"), []byte(script), 0o755), os.WriteFile(log, nil, 0o600),
+		os.Chmod(dir, 0o711), os.Chmod(log, 0o666), //nolint:gosec // written by unprivileged VM users
 	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return folder, log
+	return dir, log
 }
 
-// starts are QEMU's, by the id of the VM.
+// starts returns the VM ID of each QEMU launch.
 func (s *soak) starts() (ids []string) {
 	s.t.Helper()
 	data, err := os.ReadFile(s.log)
@@ -172,7 +173,7 @@ func (s *soak) startsOf(id string) (n int) {
 	return n
 }
 
-// watch looks for a disk with two QEMUs until the test ends.
+// watch checks continuously that no disk is open in two QEMU processes.
 func (s *soak) watch() {
 	stop, done := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -198,7 +199,7 @@ func (s *soak) watch() {
 	})
 }
 
-// round sends requests, and does something bad to metald meanwhile, or at rest.
+// round kills or pauses metald, usually while requests are in flight.
 func (s *soak) round() {
 	s.rounds++
 	switch dice := s.rng.IntN(10); {
@@ -214,51 +215,51 @@ func (s *soak) round() {
 		s.pause()
 		return
 	}
-	s.undisturbed("while metald was dead")
+	s.checkNoReboots("while metald was dead")
 	for s.rng.IntN(3) == 0 {
 		s.h.startAndKill(time.Duration(s.rng.IntN(1500)) * time.Millisecond)
 		s.kills++
 	}
 	s.h.start()
-	for _, v := range s.subjects {
+	for _, v := range s.models {
 		s.resolve(v)
 	}
-	s.undisturbed("when metald was back")
+	s.checkNoReboots("when metald was back")
 }
 
-// requests makes some of each VM, some at once, and kills metald after the delay.
+// requests sends concurrent random requests and kills metald after delay.
 func (s *soak) requests(delay time.Duration) {
 	var group sync.WaitGroup
-	for _, v := range s.subjects {
+	for _, v := range s.models {
 		n := s.rng.IntN(3)
 		group.Go(func() {
 			for range n {
-				if v.open != nil || !s.send(v, s.choose(v)) {
+				if v.pending != nil || !s.send(v, s.choose(v)) {
 					return
 				}
 			}
 		})
 	}
-	<-time.After(delay) // when metald dies is what is tried here
+	<-time.After(delay) // the random kill time is the test input
 	s.h.kill()
 	s.kills++
 	group.Wait()
 }
 
-// choose draws a request that is right for the VM as it is declared.
-func (s *soak) choose(v *subject) request {
-	path := vm(v.id)
+// choose returns a random request that is valid in the VM's desired state.
+func (s *soak) choose(v *vmModel) request {
+	path := vmPath(v.id)
 	if !v.exists {
 		spec := s.h.spec(v.address)
 		return request{name: "create", method: http.MethodPut, path: path, body: spec, status: http.StatusAccepted, others: []int{http.StatusConflict},
-			causes: 1, disturbs: true, apply: func(v *subject) {
+			maxStarts: 1, mayReboot: true, apply: func(v *vmModel) {
 				v.exists, v.spec = true, spec
-				v.want = wanted{power: "running", memory: 128, disk: 256, generation: 1}
+				v.want = desiredState{power: "running", memory: 128, disk: 256, generation: 1}
 			}}
 	}
-	change := func(name string, body any, apply func(*wanted)) request {
+	change := func(name string, body any, apply func(*desiredState)) request {
 		return request{name: name, method: http.MethodPut, path: path + "/" + name, body: body, status: http.StatusAccepted, others: []int{http.StatusOK},
-			apply: func(v *subject) {
+			apply: func(v *vmModel) {
 				apply(&v.want)
 				v.want.generation++
 			}}
@@ -271,79 +272,75 @@ func (s *soak) choose(v *subject) request {
 			if v.want.power != "running" {
 				continue
 			}
-			return request{name: "restart", method: http.MethodPost, path: path + "/restart", status: http.StatusAccepted, causes: 1, disturbs: true,
-				apply: func(v *subject) { v.want.restarts++; v.restarted = true }}
+			return request{name: "restart", method: http.MethodPost, path: path + "/restart", status: http.StatusAccepted, maxStarts: 1, mayReboot: true,
+				apply: func(v *vmModel) { v.want.restarts++; v.restarted = true }}
 		case 4:
 			memory := 288 - v.want.memory // 128 or 160
-			return change("compute", map[string]any{"cpu_millicores": 1000, "memory_mib": memory}, func(w *wanted) { w.memory = memory })
+			return change("compute", map[string]any{"cpu_millicores": 1000, "memory_mib": memory}, func(w *desiredState) { w.memory = memory })
 		case 5:
 			disk := v.want.disk + 16
-			return change("disk", map[string]any{"disk_mib": disk}, func(w *wanted) { w.disk = disk })
+			return change("disk", map[string]any{"disk_mib": disk}, func(w *desiredState) { w.disk = disk })
 		case 6, 7:
 			return s.firewall(v, change)
 		case 8:
 			note := letters(8)
-			return change("metadata", map[string]any{"metadata": map[string]string{"note": note}}, func(w *wanted) { w.note = note })
+			return change("metadata", map[string]any{"metadata": map[string]string{"note": note}}, func(w *desiredState) { w.note = note })
 		case 9, 10:
 			return request{name: "snapshot", method: http.MethodPost, path: path + "/snapshots", status: http.StatusCreated, others: []int{http.StatusConflict},
-				apply: func(*subject) {}}
+				apply: func(*vmModel) {}}
 		default:
-			return request{name: "delete", method: http.MethodDelete, path: path, status: http.StatusAccepted, disturbs: true,
-				apply: func(v *subject) { v.exists, v.restarted = false, false }}
+			return request{name: "delete", method: http.MethodDelete, path: path, status: http.StatusAccepted, mayReboot: true,
+				apply: func(v *vmModel) { v.exists, v.restarted = false, false }}
 		}
 	}
 }
 
-type changer func(name string, body any, apply func(*wanted)) request
+type changer func(name string, body any, apply func(*desiredState)) request
 
-func (s *soak) power(v *subject, change changer) request {
+func (s *soak) power(v *vmModel, change changer) request {
 	states := []string{"running", "stopped", "paused"}
 	to := states[v.rng.IntN(3)]
 	for to == v.want.power {
 		to = states[v.rng.IntN(3)]
 	}
-	q := change("power", map[string]any{"state": to}, func(w *wanted) { w.power = to })
+	q := change("power", map[string]any{"state": to}, func(w *desiredState) { w.power = to })
 	if to == "stopped" || v.want.power == "stopped" {
-		q.disturbs = true
+		q.mayReboot = true
 		apply := q.apply
-		q.apply = func(v *subject) { apply(v); v.restarted = false }
+		q.apply = func(v *vmModel) { apply(v); v.restarted = false }
 	}
 	if v.want.power == "stopped" {
-		q.causes = 1
+		q.maxStarts = 1
 	}
 	return q
 }
 
-func (s *soak) firewall(v *subject, change changer) request {
+func (s *soak) firewall(v *vmModel, change changer) request {
 	ports := map[string]string{"": "80", "80": "80-8080", "80-8080": "80"}[v.want.ports]
-	network, _ := s.h.spec(v.address)["network"].(map[string]any)
-	network["firewall"] = map[string]any{
-		"enabled": true, "egress": []any{},
-		"ingress": []any{map[string]any{"protocol": "tcp", "ports": ports, "prefixes": []string{worldPrefix4}}},
-	}
-	return change("network", network, func(w *wanted) { w.ports = ports })
+	network := firewalled(v.address, "", "", metalv1.EgressUplink, rules{allow("tcp", ports, outsidePrefix4)}, rules{})
+	return change("network", network, func(w *desiredState) { w.ports = ports })
 }
 
-// send makes the request, and tells whether it was answered.
-func (s *soak) send(v *subject, q request) bool {
+// send sends a request and reports whether it got a response.
+func (s *soak) send(v *vmModel, q request) bool {
 	s.mu.Lock()
 	s.sent[q.name]++
 	s.mu.Unlock()
-	// What may happen counts from before it was asked for.
-	v.causes += q.causes
-	if q.disturbs {
+	// The request can take effect even if its response is lost.
+	v.maxStarts += q.maxStarts
+	if q.mayReboot {
 		v.boot = ""
 	}
 	a, err := s.h.try(q.method, q.path, q.body)
 	switch {
 	case err != nil:
-		v.open = &q
+		v.pending = &q
 		return false
 	case a.status == q.status || q.method == http.MethodPut && a.status == http.StatusOK:
 		q.apply(v)
 		if q.name == "snapshot" {
 			s.mu.Lock()
-			s.snapshots[a.word("id")] = true
+			s.snapshots[a.str("id")] = true
 			s.mu.Unlock()
 		}
 	default:
@@ -357,18 +354,18 @@ func (s *soak) send(v *subject, q request) bool {
 	return true
 }
 
-// resolve finds out whether the request without an answer was carried out: only by what the API says.
-func (s *soak) resolve(v *subject) {
+// resolve uses the API to determine whether the pending request took effect.
+func (s *soak) resolve(v *vmModel) {
 	s.t.Helper()
-	q := v.open
-	v.open = nil
+	q := v.pending
+	v.pending = nil
 	if q == nil {
 		return
 	}
 	switch q.name {
 	case "snapshot":
-		return // its id was never told: it expires
-	case "create", "delete": // the same again is the same
+		return // its ID is unknown, so it is left to expire
+	case "create", "delete": // idempotent
 		wait.NoError(s.t, q.name+" again", func() error {
 			a, err := s.h.try(q.method, q.path, q.body)
 			switch {
@@ -382,14 +379,14 @@ func (s *soak) resolve(v *subject) {
 		})
 		return
 	}
-	a := s.h.call(http.StatusOK, http.MethodGet, vm(v.id), nil)
+	a := s.h.must(s.h.atlas().GetVM(s.t.Context(), v.id))
 	before := v.want
 	q.apply(v)
-	if err := v.declared(a); err != nil {
+	if err := v.checkDesired(a); err != nil {
 		happened := err
 		v.want = before
-		if err := v.declared(a); err != nil {
-			s.t.Errorf("%s of %s was either carried out or not: %v, %v", q.name, v.id, happened, err)
+		if err := v.checkDesired(a); err != nil {
+			s.t.Errorf("%s of %s was partially applied: %v, %v", q.name, v.id, happened, err)
 		}
 		if q.name == "restart" {
 			v.restarted = false
@@ -397,47 +394,45 @@ func (s *soak) resolve(v *subject) {
 	}
 }
 
-// declared tells how the declaration differs from what was asked for.
-func (v *subject) declared(a *answer) error {
-	network, _ := a.at("desired", "network", "firewall", "ingress").([]any)
-	ports := ""
-	if len(network) > 0 {
-		rule, _ := network[0].(map[string]any)
-		ports, _ = rule["ports"].(string)
+// checkDesired compares a VM's desired state with the model.
+func (v *vmModel) checkDesired(actual *metalv1.VM) error {
+	d := actual.Desired
+	got := desiredState{
+		power: string(d.Power), memory: int64(d.MemoryMiB), disk: d.DiskMiB,
+		note: d.Metadata["note"], generation: d.Generation, restarts: d.RestartGeneration,
 	}
-	got := wanted{
-		power: a.word("desired", "power"), memory: a.number("desired", "memory_mib"), disk: a.number("desired", "disk_mib"), ports: ports,
-		note: a.word("desired", "metadata", "note"), generation: a.number("desired", "generation"), restarts: a.number("desired", "restart_generation"),
+	if ingress := d.Network.Firewall.Ingress; len(ingress) > 0 {
+		got.ports = ingress[0].Ports
 	}
 	if got != v.want {
-		return fmt.Errorf("declared is %+v, want %+v", got, v.want)
+		return fmt.Errorf("desired state = %+v, want %+v", got, v.want)
 	}
 	return nil
 }
 
-// undisturbed checks that guests that nobody asked to boot have not.
-func (s *soak) undisturbed(when string) {
+// checkNoReboots checks that no guest has rebooted unexpectedly.
+func (s *soak) checkNoReboots(when string) {
 	s.t.Helper()
-	for _, v := range s.subjects {
-		if v.boot == "" || v.want.power == "paused" || v.open != nil {
+	for _, v := range s.models {
+		if v.boot == "" || v.want.power == "paused" || v.pending != nil {
 			continue
 		}
 		if a, err := s.r.guestPage(v.address, "/boot-id"); err == nil && a != v.boot {
-			s.t.Errorf("%s booted %s: %s, before %s", v.id, when, a, v.boot)
+			s.t.Errorf("%s rebooted %s: %s, was %s", v.id, when, a, v.boot)
 		}
 	}
 }
 
 // killQEMU kills one of the VMs' processes.
 func (s *soak) killQEMU() {
-	for _, v := range s.subjects {
+	for _, v := range s.models {
 		for _, text := range s.processesOf(v.id) {
 			pid, err := strconv.Atoi(text)
 			if err != nil {
 				continue
 			}
 			v.boot = ""
-			v.causes++
+			v.maxStarts++
 			s.qemuKills++
 			if err := syscall.Kill(pid, syscall.SIGKILL); err != nil && !errors.Is(err, syscall.ESRCH) {
 				s.t.Error(err)
@@ -451,18 +446,18 @@ func (s *soak) killQEMU() {
 func (s *soak) pause() {
 	s.pauses++
 	s.h.send(syscall.SIGSTOP)
-	<-time.After(time.Duration(s.rng.IntN(2000)) * time.Millisecond) // how long it is away is what is tried here
-	s.undisturbed("while metald stood still")
+	<-time.After(time.Duration(s.rng.IntN(2000)) * time.Millisecond) // the random pause length is the test input
+	s.checkNoReboots("while metald was paused")
 	s.h.send(syscall.SIGCONT)
 }
 
-// settle waits until all is as declared, and checks that it really is.
+// settle waits for all VMs to converge and verifies them on the host.
 func (s *soak) settle() {
 	s.t.Helper()
-	for _, v := range s.subjects {
+	for _, v := range s.models {
 		if !v.exists {
-			s.h.gone(v.id)
-			v.counted, v.causes, v.boot = s.startsOf(v.id), 0, ""
+			s.h.waitDeleted(v.id)
+			v.counted, v.maxStarts, v.boot = s.startsOf(v.id), 0, ""
 			continue
 		}
 		if s.t.Failed() {
@@ -473,48 +468,48 @@ func (s *soak) settle() {
 	s.deleteSnapshots()
 }
 
-func (s *soak) check(v *subject) {
+func (s *soak) check(v *vmModel) {
 	s.t.Helper()
-	a := s.h.until(v.id, "it is as declared", func(a *answer) bool {
-		return a.word("observed", "state") == v.want.power && a.at("observed", "error") == nil &&
-			a.number("observed", "restart_generation") == v.want.restarts &&
-			(a.number("observed", "generation") == v.want.generation || a.at("observed", "restart_required") == true && a.word("observed", "phase") == "ready")
+	a := s.h.until(v.id, "converged", func(actual *metalv1.VM) bool {
+		o := actual.Observed
+		return string(o.State) == v.want.power && o.Error == nil && o.RestartGeneration == v.want.restarts &&
+			(o.Generation == v.want.generation || o.RestartRequired && o.Phase == metalv1.PhaseReady)
 	})
-	if err := v.declared(a); err != nil {
+	if err := v.checkDesired(a); err != nil {
 		s.t.Errorf("%s: %v", v.id, err)
 	}
 	if size := s.disk(v.id); size != v.want.disk<<20 {
 		s.t.Errorf("%s has a disk of %d MiB, want %d", v.id, size>>20, v.want.disk)
 	}
 	if pids := s.processesOf(v.id); len(pids) == 1 != (v.want.power != "stopped") {
-		s.t.Errorf("%s is declared %s and has the processes %v", v.id, v.want.power, pids)
+		s.t.Errorf("%s: desired power %s, processes %v", v.id, v.want.power, pids)
 	}
 	if v.want.power == "running" {
-		s.guest(v)
+		s.checkGuest(v)
 	}
-	// The starts are those that were asked for.
+	// Every launch must have a cause.
 	n, least := s.startsOf(v.id)-v.counted, 0
 	if v.restarted {
 		least = 1
 	}
-	if n < least || n > v.causes {
-		s.t.Errorf("%s was started %d times, want %d to %d", v.id, n, least, v.causes)
+	if n < least || n > v.maxStarts {
+		s.t.Errorf("%s was started %d times, want %d to %d", v.id, n, least, v.maxStarts)
 	}
-	v.counted, v.causes, v.restarted = v.counted+n, 0, false
+	v.counted, v.maxStarts, v.restarted = v.counted+n, 0, false
 }
 
-// guest asks the guest itself.
-func (s *soak) guest(v *subject) {
+// checkGuest verifies the VM from inside the guest.
+func (s *soak) checkGuest(v *vmModel) {
 	s.t.Helper()
 	boot := s.r.bootID(v.address)
 	if v.boot != "" && boot != v.boot {
-		s.t.Errorf("%s booted: %s, before %s", v.id, boot, v.boot)
+		s.t.Errorf("%s rebooted: %s, was %s", v.id, boot, v.boot)
 	}
 	v.boot = boot
 	open := v.want.ports != "80"
 	wait.NoError(s.t, fmt.Sprintf("%s is open at port 8080: %v", v.id, open), func() error {
 		if _, err := s.r.guestPage(v.address+":8080", "/"); (err == nil) != open {
-			return fmt.Errorf("asked, it answers %w", err)
+			return fmt.Errorf("request error: %w", err)
 		}
 		return nil
 	})
@@ -530,7 +525,8 @@ func (s *soak) guest(v *subject) {
 	})
 }
 
-// processesOf are a VM's QEMUs. A snapshot that was cut off leaves an overlay that none has open yet, so any layer counts.
+// processesOf returns the PIDs that have any of a VM's layers open. After an interrupted snapshot,
+// the top layer may not be open yet.
 func (s *soak) processesOf(id string) (all []string) {
 	for disk, pids := range s.h.processes() {
 		for _, pid := range pids {
@@ -542,7 +538,7 @@ func (s *soak) processesOf(id string) (all []string) {
 	return all
 }
 
-// disk answers the size of a VM's disk.
+// disk returns the virtual size of a VM's disk.
 func (s *soak) disk(id string) (bytes int64) {
 	s.t.Helper()
 	wait.NoError(s.t, "the disk of "+id, func() error {
@@ -570,14 +566,14 @@ func (s *soak) disk(id string) (bytes int64) {
 	return bytes
 }
 
-// deleteSnapshots deletes the ones that are known, and looks for what is of none.
+// deleteSnapshots deletes all snapshots on the host.
 func (s *soak) deleteSnapshots() {
 	s.t.Helper()
-	folders, err := filepath.Glob(filepath.Join(s.h.base, "snapshots", "*"))
+	dirs, err := filepath.Glob(filepath.Join(s.h.base, "snapshots", "*"))
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	for _, f := range folders { // some were never answered, so nobody knows them
+	for _, f := range dirs { // include those whose create response was lost
 		s.snapshots[filepath.Base(f)] = true
 	}
 	for id := range s.snapshots {
@@ -592,16 +588,16 @@ func (s *soak) deleteSnapshots() {
 	}
 }
 
-// ready ends with all VMs running, so that all of them are seen to be well.
-func (s *soak) ready() {
+// finish starts every VM, so that each guest is verified at the end.
+func (s *soak) finish() {
 	s.t.Helper()
-	for _, v := range s.subjects {
+	for _, v := range s.models {
 		switch {
 		case !v.exists:
 			s.send(v, s.choose(v))
 		case v.want.power != "running":
-			s.send(v, request{name: "power", method: http.MethodPut, path: vm(v.id) + "/power", body: map[string]any{"state": "running"},
-				status: http.StatusAccepted, causes: 1, apply: func(v *subject) {
+			s.send(v, request{name: "power", method: http.MethodPut, path: vmPath(v.id) + "/power", body: map[string]any{"state": "running"},
+				status: http.StatusAccepted, maxStarts: 1, apply: func(v *vmModel) {
 					if v.want.power == "stopped" {
 						v.boot = ""
 					}

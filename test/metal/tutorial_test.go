@@ -16,7 +16,7 @@ import (
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
-// The tutorial's commands, in their order, do what it says.
+// TestFirstVMTutorial runs the tutorial's commands in order.
 func TestFirstVMTutorial(t *testing.T) {
 	t.Parallel()
 	root, err := filepath.Abs("../..")
@@ -33,32 +33,32 @@ func TestFirstVMTutorial(t *testing.T) {
 		script.WriteString(block[1])
 	}
 	script.WriteString("echo tutorial is done\n")
-	folder, err := os.MkdirTemp("", "tutorial")
+	dir, err := os.MkdirTemp("", "tutorial")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		// A script that was cut off leaves what it has started.
+		// Kill any processes that a failed script left behind.
 		lines, _ := filepath.Glob("/proc/[0-9]*/cmdline")
 		for _, path := range lines {
-			if line, _ := os.ReadFile(path); bytes.Contains(line, []byte(folder)) {
+			if line, _ := os.ReadFile(path); bytes.Contains(line, []byte(dir)) {
 				if pid, err := strconv.Atoi(strings.Split(path, "/")[2]); err == nil {
 					_ = syscall.Kill(pid, syscall.SIGKILL)
 				}
 			}
 		}
-		_ = os.RemoveAll(folder)
+		_ = os.RemoveAll(dir)
 	})
-	if err := os.Chmod(folder, 0o711); err != nil {
+	if err := os.Chmod(dir, 0o711); err != nil {
 		t.Fatal(err)
 	}
-	// The programs and the guest are built already, and /tmp is the reader's own.
+	// Use the prebuilt binaries and guest, and a private directory instead of /tmp.
 	text := strings.ReplaceAll(script.String(), "make build guest\n", "")
-	text = strings.ReplaceAll(text, "/tmp/", folder+"/")
+	text = strings.ReplaceAll(text, "/tmp/", dir+"/")
 	text = strings.ReplaceAll(text, "bin/metald ", binary(t, "metald")+" ")
-	text = strings.ReplaceAll(text, "build/guest/", guestFolder(t)+"/")
+	text = strings.ReplaceAll(text, "build/guest/", guestDir(t)+"/")
 	r := newRegion(t)
-	host, _ := r.newHostSpace()
+	host, _ := r.newHostNamespace()
 	cmd := exec.CommandContext(t.Context(), "timeout", "-k", "10", "240", "bash", "-c", text)
 	var out lockedBuffer
 	cmd.Stdout, cmd.Stderr = &out, &out
@@ -66,7 +66,7 @@ func TestFirstVMTutorial(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err != nil || !strings.Contains(out.String(), "tutorial is done") {
-		log, _ := os.ReadFile(filepath.Join(folder, "metal.log"))
+		log, _ := os.ReadFile(filepath.Join(dir, "metal.log"))
 		t.Fatalf("%v\n%s\n%s", err, out.String(), tail(string(log), 5000))
 	}
 	if !strings.Contains(out.String(), "running   ready") {

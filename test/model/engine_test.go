@@ -6,18 +6,18 @@ import (
 	"slices"
 	"strings"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// What a content does is its first word.
+// The first word of a config selects its behavior.
 const (
-	runsWell     = "well"
-	rejected     = "rejected"      // told by the engine before it starts
-	rejectedLate = "rejected-late" // told by a run that ends
+	healthy      = "healthy"
+	rejected     = "rejected"      // fails validation
+	rejectedLate = "rejected-late" // starts, then exits with a config error
 	fails        = "fails"         // until the faults stop
 	slow         = "slow"          // not ready until the faults stop
-	finishes     = "finishes"      // by itself, when it was ready
+	finishes     = "finishes"      // exits after becoming ready
 )
 
 func digestOf(content string) string {
@@ -25,10 +25,10 @@ func digestOf(content string) string {
 	return "sha256:" + hex.EncodeToString(sum[:])
 }
 
-// run is a pipeline with processes, whoever remembers it.
+// run is a running pipeline, which the agent may have lost track of.
 type run struct {
 	stream, token, version, digest string
-	behaviour                      string
+	behavior                       string
 	core                           *agent.Core
 	started, ready, stopping       bool
 }
@@ -41,7 +41,7 @@ type engine struct {
 
 func newEngine() *engine { return &engine{runs: map[string]*run{}} }
 
-// tokens of the runs of a boot, in order.
+// tokens returns the sorted tokens of the runs that core started.
 func (e *engine) tokens(core *agent.Core) []string {
 	var out []string
 	for token, r := range e.runs {
@@ -53,33 +53,33 @@ func (e *engine) tokens(core *agent.Core) []string {
 	return out
 }
 
-func behaviourOf(content string) string {
+func behaviorOf(content string) string {
 	first, _, _ := strings.Cut(content, " ")
 	return first
 }
 
-func invalidConfig() *hub.Failure {
-	return &hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: "the engine does not take it"}
+func invalidConfig() *hubv1.Failure {
+	return &hubv1.Failure{Class: hubv1.ClassConfigRejected, Code: "invalid_config", Message: "rejected by the engine"}
 }
 
-// act does one thing that the core asked for.
+// act executes the pending effect at index i.
 func (n *node) act(i int) {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	e := n.pending[i]
 	n.pending = slices.Delete(n.pending, i, i+1)
 	switch e.Kind {
 	case agent.EffectFetch:
 		n.fetch(e)
 	case agent.EffectCheck:
-		if behaviourOf(e.Content) == rejected {
-			n.w.note("%s: engine rejects %s for %s", n.name, e.ConfigVersion, e.Stream)
+		if behaviorOf(e.Content) == rejected {
+			n.sim.logf("%s: engine rejects %s for %s", n.name, e.ConfigVersion, e.Stream)
 			n.core.Checked(ctx, e.Stream, e.Token, invalidConfig())
 			return
 		}
 		n.core.Checked(ctx, e.Stream, e.Token, nil)
 	case agent.EffectStart:
-		if behaviourOf(e.Content) == rejected {
-			n.w.note("%s: engine cannot start %s with %s", n.name, e.Stream, e.ConfigVersion)
+		if behaviorOf(e.Content) == rejected {
+			n.sim.logf("%s: engine cannot start %s with %s", n.name, e.Stream, e.ConfigVersion)
 			delete(n.engine.runs, e.Token)
 			n.core.Started(ctx, e.Stream, e.Token, invalidConfig())
 			return
@@ -87,18 +87,18 @@ func (n *node) act(i int) {
 		n.engine.runs[e.Token].started = true
 		n.core.Started(ctx, e.Stream, e.Token, nil)
 	case agent.EffectStop:
-		if r := n.engine.runs[e.Token]; r != nil { // it may have ended by itself meanwhile
+		if r := n.engine.runs[e.Token]; r != nil { // it may already have exited
 			r.stopping = true
 		}
 	}
 }
 
-// progress lets a run get on by itself, and tells whether it did.
+// progress advances a run by one step and reports whether anything happened.
 func (n *node) progress(r *run) bool {
-	n.w.t.Helper()
-	end := func(why *hub.Failure) bool {
+	n.sim.t.Helper()
+	end := func(why *hubv1.Failure) bool {
 		delete(n.engine.runs, r.token)
-		n.w.note("%s: run of %s with %s ends: %v", n.name, r.stream, r.version, why)
+		n.sim.logf("%s: run of %s with %s ends: %v", n.name, r.stream, r.version, why)
 		n.core.Ended(ctx, r.stream, r.token, why)
 		return true
 	}
@@ -108,19 +108,19 @@ func (n *node) progress(r *run) bool {
 		return false
 	case r.stopping:
 		return end(nil)
-	case r.behaviour == rejectedLate:
+	case r.behavior == rejectedLate:
 		return end(invalidConfig())
-	case r.behaviour == fails && !healed:
-		return end(&hub.Failure{Class: hub.Transient, Code: "exit_status", Message: "it ended with status 1"})
-	case r.behaviour == slow && !healed:
+	case r.behavior == fails && !healed:
+		return end(&hubv1.Failure{Class: hubv1.ClassTransient, Code: "exit_status", Message: "exit status 1"})
+	case r.behavior == slow && !healed:
 		return false
-	case r.behaviour == finishes && r.ready:
+	case r.behavior == finishes && r.ready:
 		return end(nil)
 	case r.ready:
 		return false
 	}
 	r.ready = true
-	n.w.note("%s: run of %s with %s is ready", n.name, r.stream, r.version)
+	n.sim.logf("%s: run of %s with %s is ready", n.name, r.stream, r.version)
 	n.core.Ready(ctx, r.stream, r.token)
 	return true
 }

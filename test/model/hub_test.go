@@ -12,15 +12,14 @@ import (
 	"strings"
 	"time"
 
-	"k8s.io/apimachinery/pkg/labels"
-
-	"freehold.dev/freehold/internal/audit"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/agentapi"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
+	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -29,24 +28,24 @@ import (
 
 var discard = slog.New(slog.DiscardHandler)
 
-// hubProcess is the hub's program: what is in memory goes with each start, the file stays.
+// hubProcess is the simulated server. Only its database survives a restart.
 type hubProcess struct {
-	w     *world
-	path  string
-	store *storetest.Mortal
-	plane *controller.Plane
-	live  *presence.Registry
-	book  *ledger.Ledger
-	// drift is by how much the wall clock is wrong.
+	sim         *simulation
+	path        string
+	store       *storetest.FaultyStore
+	controllers *controller.Set
+	live        *presence.Registry
+	ledger      *ledger.Ledger
+	// drift is the error of the wall clock.
 	drift            time.Duration
 	operators, agent http.Handler
 	starts           int
-	// restored: its records went back in time.
+	// restored is set once the database has been restored from a backup.
 	restored bool
 }
 
-func newHub(w *world) *hubProcess {
-	h := &hubProcess{w: w, path: filepath.Join(w.dir, "hub.db")}
+func newHub(sim *simulation) *hubProcess {
+	h := &hubProcess{sim: sim, path: filepath.Join(sim.dir, "hub.db")}
 	h.start()
 	return h
 }
@@ -54,30 +53,30 @@ func newHub(w *world) *hubProcess {
 func (h *hubProcess) close() { _ = h.store.Close() }
 
 // now is the wall clock.
-func (h *hubProcess) now() time.Time { return h.w.steady().Add(h.drift) }
+func (h *hubProcess) now() time.Time { return h.sim.monotonic().Add(h.drift) }
 
-// start is as cmd/freehold wires it, but for who operators are.
+// start assembles the Hub like internal/server does, with fake operator authentication.
 func (h *hubProcess) start() {
-	w := h.w
-	w.t.Helper()
+	sim := h.sim
+	sim.t.Helper()
 	h.starts++
-	h.store = openStore(w, h.path, hub.Kinds())
-	root, err := secrets.Open(ctx, h.store.Store, filepath.Join(w.dir, "root"))
+	h.store = openStore(sim, h.path, hub.Kinds())
+	root, err := secrets.Open(ctx, h.store.Store, filepath.Join(sim.dir, "root"))
 	if err != nil {
-		w.t.Fatalf("open the root secret: %v", err)
+		sim.t.Fatalf("open the root secret: %v", err)
 	}
-	// What is not stored is measured with a clock that nobody sets.
-	h.live = presence.New(w.steady)
-	h.book = ledger.New(ledger.Config{Now: h.now, Jitter: func() float64 { return 0.5 }, NewID: func() string { return w.id("h") }})
-	if h.plane, err = controller.New(controller.Config{Store: h.store, Ledger: h.book, Presence: h.live, Logger: discard, Now: h.now}); err != nil {
-		w.t.Fatalf("make the controllers: %v", err)
+	// In-memory state uses the monotonic clock.
+	h.live = presence.New(sim.monotonic)
+	h.ledger = ledger.New(ledger.Config{Now: h.now, Jitter: func() float64 { return 0.5 }, NewID: func() string { return sim.id("h") }})
+	if h.controllers, err = controller.New(controller.Config{Store: h.store, Ledger: h.ledger, Presence: h.live, Logger: discard, Now: h.now}); err != nil {
+		sim.t.Fatalf("create controllers: %v", err)
 	}
 	agents, err := agentapi.New(http.NewServeMux(), agentapi.Config{
-		Store: h.store, Ledger: h.book, Presence: h.live, Key: root.Key(agentapi.SessionKeyPurpose), Version: "1.0.0", Logger: discard, Now: h.now,
-		Limits: agentapi.Limits{Failures: 1 << 60, Every: 1}, Spread: -1, // its allowances are not what is tested, and need a steady clock
+		Store: h.store, Ledger: h.ledger, Presence: h.live, Key: root.Key(agentapi.SessionKeyPurpose), Version: "1.0.0", Logger: discard, Now: h.now,
+		Limits: agentapi.Limits{Failures: 1 << 60, Every: 1}, // disabled: limits need a monotonic clock
 	})
 	if err != nil {
-		w.t.Fatalf("make the agents' API: %v", err)
+		sim.t.Fatalf("create agent API: %v", err)
 	}
 	h.agent = agents.Handler()
 	api := rest.New(http.NewServeMux(), hubapi.Configure(rest.Config{
@@ -85,7 +84,7 @@ func (h *hubProcess) start() {
 		Authorize: func(context.Context, rest.Access) error { return nil },
 	}, func(audit.Entry) {}))
 	hubapi.Register(api, hubapi.Config{
-		Store: h.store, Ledger: h.book, Linter: tolerant{}, Live: h.live, Sealer: root, Now: h.now,
+		Store: h.store, Ledger: h.ledger, Linter: noopLinter{}, Live: h.live, Sealer: root, Now: h.now,
 		Caller: func(context.Context) hubapi.Caller { return hubapi.Caller{User: "ann", Admin: true} },
 		Limit:  hubapi.Limit{Burst: 1 << 60, PerSecond: float64(time.Second)},
 	})
@@ -94,73 +93,71 @@ func (h *hubProcess) start() {
 
 func authenticate(r *http.Request) (context.Context, error) {
 	if r.Header.Get("Authorization") != "Bearer operator" {
-		return nil, &rest.Problem{Status: http.StatusUnauthorized, Reason: "unauthorized", Message: "who are you?"}
+		return nil, &rest.Problem{Status: http.StatusUnauthorized, Reason: "unauthorized", Message: "invalid token"}
 	}
 	return r.Context(), nil
 }
 
-// tolerant lets every content pass: what is wrong with it is found out on the node.
-type tolerant struct{}
+// noopLinter accepts everything, so that invalid configs reach the node.
+type noopLinter struct{}
 
-func (tolerant) Lint(context.Context, hub.Engine, string) ([]hub.Lint, error) { return nil, nil }
+func (noopLinter) Lint(context.Context, hubv1.Engine, string) ([]hubv1.Lint, error) { return nil, nil }
 
-// crash ends the process at once, and starts another.
+// crash kills and restarts the process.
 func (h *hubProcess) crash() {
-	h.w.t.Helper()
+	h.sim.t.Helper()
 	full := h.store.Full
 	h.close()
 	h.start()
 	h.store.Full = full
 }
 
-func (h *hubProcess) backup() string { return filepath.Join(h.w.dir, "backup.db") }
+func (h *hubProcess) backup() string { return filepath.Join(h.sim.dir, "backup.db") }
 
-// snapshot copies the records away.
+// snapshot backs up the database.
 func (h *hubProcess) snapshot() {
 	h.close()
-	copyStore(h.w, h.path, h.backup())
+	copyStore(h.sim, h.path, h.backup())
 	h.start()
 }
 
-// restore brings the copied records back.
+// restore replaces the database with the backup.
 func (h *hubProcess) restore() {
 	h.close()
-	copyStore(h.w, h.backup(), h.path)
+	copyStore(h.sim, h.backup(), h.path)
 	h.start()
 	h.restored = true
 }
 
-// request is what goes over the network to the hub.
 type request struct {
 	method, path string
 	header       map[string]string
 	body         []byte
 }
 
-// served is what became of a request, whoever learns of it.
-type served struct {
+// result is the outcome of a request on the hub, whether or not the client receives it.
+type result struct {
 	status int
 	header http.Header
 	body   []byte
-	// died: the hub died over it, and there is no answer. committed: something of it is durable.
+	// died means that the hub crashed before responding. committed means that a write is durable.
 	died, committed bool
 }
 
-func (s *served) ok() bool { return !s.died && s.status < 300 }
+func (s *result) ok() bool { return !s.died && s.status < 300 }
 
-// done tells whether the hub took the request in, answered or not.
-func (s *served) done() bool { return s.ok() || s.died && s.committed }
+// done reports whether the request took effect.
+func (s *result) done() bool { return s.ok() || s.died && s.committed }
 
-func (s *served) code() string {
+func (s *result) code() string {
 	var e struct {
 		Code string `json:"code"`
 	}
-	_ = json.Unmarshal(s.body, &e) // what is no problem has no code
+	_ = json.Unmarshal(s.body, &e) // successful responses have no code
 	return e.Code
 }
 
-// String is for the history.
-func (s *served) String() string {
+func (s *result) String() string {
 	switch {
 	case s.died && s.committed:
 		return "the hub dies after the write"
@@ -172,9 +169,9 @@ func (s *served) String() string {
 	return http.StatusText(s.status) + " " + s.code()
 }
 
-// serve lets the hub handle a request. If it dies over it, it is started again.
-func (h *hubProcess) serve(in *request) *served {
-	h.w.t.Helper()
+// serve handles a request, and restarts the hub if it crashed.
+func (h *hubProcess) serve(in *request) *result {
+	h.sim.t.Helper()
 	r := httptest.NewRequest(in.method, in.path, bytes.NewReader(in.body))
 	for k, v := range in.header {
 		r.Header.Set(k, v)
@@ -189,41 +186,23 @@ func (h *hubProcess) serve(in *request) *served {
 	before := h.store.Commits
 	rec := httptest.NewRecorder()
 	handler.ServeHTTP(rec, r)
-	out := &served{status: rec.Code, header: rec.Header(), body: rec.Body.Bytes(), died: h.store.Dead, committed: h.store.Commits > before}
+	out := &result{status: rec.Code, header: rec.Header(), body: rec.Body.Bytes(), died: h.store.Dead, committed: h.store.Commits > before}
 	if out.status >= 500 && out.status != http.StatusServiceUnavailable && !out.died {
-		h.w.t.Fatalf("%s %s was answered %d: %s", in.method, in.path, out.status, out.body)
+		h.sim.t.Fatalf("%s %s returned %d: %s", in.method, in.path, out.status, out.body)
 	}
-	h.revive()
-	if out.committed {
-		h.follow()
-	}
+	h.restartIfDead()
 	return out
 }
 
-// follow wakes the nodes that something is to be sent to, as [controller.Plane.Run] does, which follows the change log.
-func (h *hubProcess) follow() {
-	h.w.t.Helper()
-	var accepted *store.List
-	h.view(func(r store.Reader) (err error) {
-		accepted, err = r.List(store.Query{
-			Kind: hub.Operations.Kind.Name, Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelState: string(hub.Accepted)}),
-		})
-		return err
-	})
-	for _, o := range accepted.Objects {
-		h.live.Wake(o.Labels[hub.LabelNode])
-	}
-}
-
-func (h *hubProcess) revive() {
+func (h *hubProcess) restartIfDead() {
 	if h.store.Dead {
 		h.crash()
 	}
 }
 
-// reconcile lets the controllers look at everything once.
+// reconcile runs the controllers once for every key.
 func (h *hubProcess) reconcile() {
-	h.w.t.Helper()
+	h.sim.t.Helper()
 	keys := map[string][]string{}
 	h.view(func(r store.Reader) error {
 		for _, kind := range []string{hub.Operations.Kind.Name, hub.Nodes.Kind.Name} {
@@ -243,33 +222,33 @@ func (h *hubProcess) reconcile() {
 		return nil
 	})
 	for _, id := range keys[hub.Operations.Kind.Name] {
-		_, err := h.plane.Intents.Reconcile(ctx, id)
+		_, err := h.controllers.Intents.Reconcile(ctx, id)
 		h.reconciled("intents of "+id, err)
 	}
 	for _, id := range keys[hub.Nodes.Kind.Name] {
-		_, err := h.plane.Nodes.Reconcile(ctx, id)
+		_, err := h.controllers.Nodes.Reconcile(ctx, id)
 		h.reconciled("node "+id, err)
 	}
 }
 
-func (h *hubProcess) tidy() {
-	_, err := h.plane.Janitor.Reconcile(ctx, "retention")
+func (h *hubProcess) runJanitor() {
+	_, err := h.controllers.Janitor.Reconcile(ctx, "retention")
 	h.reconciled("retention", err)
 }
 
 func (h *hubProcess) reconciled(what string, err error) {
-	h.w.t.Helper()
+	h.sim.t.Helper()
 	if err != nil && !h.store.Dead && !h.store.Full {
-		h.w.t.Fatalf("the controller of %s: %v", what, err)
+		h.sim.t.Fatalf("reconcile %s: %v", what, err)
 	}
-	h.revive()
+	h.restartIfDead()
 }
 
-// view looks at the records, whatever goes on.
+// view reads the store, bypassing fault injection.
 func (h *hubProcess) view(f func(store.Reader) error) {
-	h.w.t.Helper()
+	h.sim.t.Helper()
 	if err := h.store.Store.View(ctx, f); err != nil {
-		h.w.t.Fatalf("look at the hub's records: %v", err)
+		h.sim.t.Fatalf("read hub store: %v", err)
 	}
 }
 
@@ -278,16 +257,16 @@ func (h *hubProcess) revision() (revision int64) {
 	return revision
 }
 
-// get reads from the operators' API, without a network between.
-func get[T any](w *world, path string) T {
-	w.t.Helper()
-	out := w.hub.serve(&request{method: http.MethodGet, path: path, header: operatorHeader()})
+// get reads from the operator API, bypassing the simulated network.
+func get[T any](sim *simulation, path string) T {
+	sim.t.Helper()
+	out := sim.hub.serve(&request{method: http.MethodGet, path: path, header: operatorHeader()})
 	var v T
 	if out.status != http.StatusOK {
-		w.t.Fatalf("GET %s: %d %s", path, out.status, out.body)
+		sim.t.Fatalf("GET %s: %d %s", path, out.status, out.body)
 	}
 	if err := json.Unmarshal(out.body, &v); err != nil {
-		w.t.Fatalf("GET %s: %v", path, err)
+		sim.t.Fatalf("GET %s: %v", path, err)
 	}
 	return v
 }

@@ -11,12 +11,13 @@ import (
 
 	"pgregory.net/rapid"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// Runs of the property, unless -rapid.checks says how many.
+// Default number of runs; -rapid.checks overrides it.
 const (
 	checks      = 1500
 	shortChecks = 100 // rapid runs a fifth of these under -short
@@ -36,33 +37,32 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// TestWhateverHappensTheHubKeepsItsPromises lets operators write, requests and answers come late, twice, out of order
-// and not at all, agents and the hub die at any write, disks fill up, clocks jump, runs fail, finish and hang, machines
-// stand still and lose their disks, and the hub's records go back to an older copy. The world is checked after each step
-// (see [world.check]); when the faults stop, everything converges, or is blocked for a reason that the history explains,
-// and then converges with the next write.
-func TestWhateverHappensTheHubKeepsItsPromises(t *testing.T) {
+// TestModel interleaves operator writes with random faults: delayed, duplicated, reordered and lost
+// messages, crashes at any write, full and lost disks, clock jumps, suspended machines, failing
+// engines and restores from backup. It checks the invariants after each step. Once the faults stop,
+// every stream must converge, or be blocked for a valid reason and converge after the next write.
+func TestModel(t *testing.T) {
 	runs := 0
 	tally := map[string]int{}
 	property.Check(t, func(rt *rapid.T) {
 		runs++
 		dir := scratch(t)
 		defer func() { _ = os.RemoveAll(dir) }()
-		w := newWorld(rt, dir, 2)
-		defer w.close()
-		w.tally = tally
-		c := &chance{world: w, t: rt}
+		sim := newSimulation(rt, dir, 2)
+		defer sim.close()
+		sim.tally = tally
+		c := &driver{simulation: sim, t: rt}
 		c.begin()
 		for range rapid.IntRange(10, 150).Draw(rt, "steps") {
 			c.step()
-			w.check()
+			sim.check()
 		}
-		c.calm()
+		c.heal()
 	})
-	t.Logf("%d runs met with %v", runs, tally)
+	t.Logf("coverage of %d runs: %v", runs, tally)
 }
 
-// scratch is a folder in memory where there is one: what is tested is the death of processes, not of machines.
+// scratch returns a temporary directory, in memory if possible. The model does not test power loss.
 func scratch(t *testing.T) string {
 	t.Helper()
 	base := "/dev/shm"
@@ -80,30 +80,31 @@ func scratch(t *testing.T) string {
 	return dir
 }
 
-// chance draws what happens to a world.
-type chance struct {
-	*world
+// driver applies random events to a simulation.
+type driver struct {
+	*simulation
 	t *rapid.T
-	// copied is what the hub's copied records are compared with.
-	copied  *seen
-	answers map[string]kept
-	// wiped: a machine lost its disk since the copy. With both, nobody remembers what was done.
+	// copied is the oracle's state at the time of the backup.
+	copied    *oracle
+	responses map[string]storedResponse
+	// wiped is set if a node lost its disk since the backup. A restore would then erase all
+	// evidence of past restarts, so the two are not combined.
 	wiped bool
 }
 
 var streams = []string{"orders", "rides"}
 
-// kinds of steps, by how often they come.
-var kinds = []string{
-	"write", "write", "write", "write", "retry", "deliver", "deliver", "deliver", "deliver", "deliver", "double", "lose", "answer", "answer", "answer", "answer",
-	"lose answer", "talk", "talk", "talk", "talk", "look", "look", "look", "act", "act", "act", "progress", "progress", "progress",
-	"work", "work", "work", "work", "wait", "wait", "wait", "wait", "settle", "settle", "exchange", "exchange", "exchange", "exchange", "reconcile", "reconcile", "reconcile", "time", "time", "time", "time",
-	"agent crash", "agent crash", "agent crash", "agent doom", "agent doom", "agent disk", "clean", "clean", "suspend", "hub crash", "hub doom", "hub disk", "hub clock",
-	"tidy", "rare",
+// stepKinds lists the events, repeated by weight.
+var stepKinds = []string{
+	"write", "write", "write", "write", "retry", "deliver", "deliver", "deliver", "deliver", "deliver", "duplicate", "lose", "respond", "respond", "respond", "respond",
+	"lose response", "send", "send", "send", "send", "plan", "plan", "plan", "act", "act", "act", "progress", "progress", "progress",
+	"work", "work", "work", "work", "exchange", "exchange", "exchange", "exchange", "settle", "settle", "exchange", "exchange", "exchange", "exchange", "reconcile", "reconcile", "reconcile", "time", "time", "time", "time",
+	"agent crash", "agent crash", "agent crash", "agent crash on write", "agent crash on write", "agent disk", "clean", "clean", "suspend", "hub crash", "hub crash on write", "hub disk", "hub clock",
+	"janitor", "rare",
 }
 
-func (c *chance) step() {
-	kind := rapid.SampledFrom(kinds).Draw(c.t, "step")
+func (c *driver) step() {
+	kind := rapid.SampledFrom(stepKinds).Draw(c.t, "step")
 	switch kind {
 	case "write":
 		c.write()
@@ -111,33 +112,33 @@ func (c *chance) step() {
 		if o := c.operator; len(o.writes) > 0 {
 			c.send(packet{write: o.writes[c.below(len(o.writes), "which")]})
 		}
-	case "deliver", "double", "lose", "answer", "lose answer":
+	case "deliver", "duplicate", "lose", "respond", "lose response":
 		c.networkStep(kind)
 	case "time":
-		c.pass(rapid.SampledFrom([]time.Duration{10 * time.Millisecond, time.Second, 3 * time.Second, 16 * time.Second, 50 * time.Second, 3 * time.Minute}).Draw(c.t, "time"))
+		c.advance(rapid.SampledFrom([]time.Duration{10 * time.Millisecond, time.Second, 3 * time.Second, 16 * time.Second, 50 * time.Second, 3 * time.Minute}).Draw(c.t, "time"))
 	case "reconcile":
 		c.hub.reconcile()
-	case "tidy":
-		c.hub.tidy()
+	case "janitor":
+		c.hub.runJanitor()
 	case "rare":
 		c.rare()
-	case "hub crash", "hub doom", "hub disk", "hub clock":
+	case "hub crash", "hub crash on write", "hub disk", "hub clock":
 		c.hubStep(kind)
 	default:
 		n := c.nodes[c.below(len(c.nodes), "node")]
 		c.nodeStep(kind, n)
-		n.revive()
+		n.restartIfDead()
 	}
 }
 
-// begin lets streams run before the faults begin, more often than not.
-func (c *chance) begin() {
+// begin usually starts some streams before the first fault.
+func (c *driver) begin() {
 	if rapid.IntRange(0, 3).Draw(c.t, "empty") == 0 {
 		return
 	}
 	for _, n := range c.nodes {
 		for _, stream := range streams {
-			c.operator.do(c.operator.put(n.name, stream, hub.Running, c.operator.wells[0]))
+			c.operator.do(c.operator.put(n.name, stream, hubv1.StateRunning, c.operator.healthyVersions[0]))
 		}
 		for range 3 {
 			n.exchange()
@@ -146,32 +147,32 @@ func (c *chance) begin() {
 	}
 }
 
-func (c *chance) below(n int, label string) int { return rapid.IntRange(0, n-1).Draw(c.t, label) }
+func (c *driver) below(n int, label string) int { return rapid.IntRange(0, n-1).Draw(c.t, label) }
 
-func (c *chance) networkStep(kind string) {
+func (c *driver) networkStep(kind string) {
 	switch up, down := len(c.network.toHub), len(c.network.toNode); {
-	case kind == "answer" && down > 0:
+	case kind == "respond" && down > 0:
 		i := c.below(down, "which")
 		n := c.network.toNode[i].call.node
-		c.deliverAnswer(i)
-		n.revive()
-	case kind == "lose answer" && down > 0:
-		c.loseAnswer(c.below(down, "which"))
+		c.deliverResponse(i)
+		n.restartIfDead()
+	case kind == "lose response" && down > 0:
+		c.loseResponse(c.below(down, "which"))
 	case kind == "deliver" && up > 0:
 		c.deliver(c.below(up, "which"), false)
-	case kind == "double" && up > 0:
+	case kind == "duplicate" && up > 0:
 		c.deliver(c.below(up, "which"), true)
 	case kind == "lose" && up > 0:
 		c.lose(c.below(up, "which"))
 	}
 }
 
-func (c *chance) nodeStep(kind string, n *node) {
+func (c *driver) nodeStep(kind string, n *node) {
 	switch kind {
-	case "talk":
-		n.talk()
-	case "look":
-		n.look()
+	case "send":
+		n.sendRequests()
+	case "plan":
+		n.plan()
 	case "act":
 		if len(n.pending) > 0 {
 			n.act(c.below(len(n.pending), "which"))
@@ -187,76 +188,74 @@ func (c *chance) nodeStep(kind string, n *node) {
 	case "work":
 		n.exchange()
 		n.settle()
-	case "wait":
-		n.wait()
 	case "agent crash":
 		if rapid.IntRange(0, 3).Draw(c.t, "reopen") == 0 {
 			n.reopen()
 			break
 		}
 		n.crash()
-	case "agent doom":
+	case "agent crash on write":
 		n.store.Writes, n.store.Durable = rapid.IntRange(1, 4).Draw(c.t, "writes"), rapid.Bool().Draw(c.t, "durable")
 	case "agent disk":
 		n.store.Full = !n.store.Full
-		c.note("%s: disk full %v", n.label, n.store.Full)
+		c.logf("%s: disk full %v", n.label, n.store.Full)
 	case "clean":
 		n.clean()
 	case "suspend":
 		n.suspended += rapid.SampledFrom([]time.Duration{time.Second, 40 * time.Second, 10 * time.Minute}).Draw(c.t, "for")
-		c.pass(rapid.SampledFrom([]time.Duration{time.Second, 40 * time.Second, 10 * time.Minute}).Draw(c.t, "away"))
+		c.advance(rapid.SampledFrom([]time.Duration{time.Second, 40 * time.Second, 10 * time.Minute}).Draw(c.t, "away"))
 		n.suspended = min(n.suspended, c.elapsed)
 	}
 }
 
-func (c *chance) hubStep(kind string) {
+func (c *driver) hubStep(kind string) {
 	switch kind {
 	case "hub crash":
-		c.note("the hub crashes")
+		c.logf("the hub crashes")
 		c.hub.crash()
-	case "hub doom":
+	case "hub crash on write":
 		c.hub.store.Writes, c.hub.store.Durable = rapid.IntRange(1, 4).Draw(c.t, "writes"), rapid.Bool().Draw(c.t, "durable")
 	case "hub disk":
 		c.hub.store.Full = !c.hub.store.Full
-		c.note("hub: disk full %v", c.hub.store.Full)
+		c.logf("hub: disk full %v", c.hub.store.Full)
 	case "hub clock":
 		by := rapid.SampledFrom([]time.Duration{-2 * time.Hour, -5 * time.Minute, -20 * time.Second, 20 * time.Second, 5 * time.Minute, 2 * time.Hour}).Draw(c.t, "by")
 		c.hub.drift += by
-		c.note("the hub's clock jumps by %s", by)
+		c.logf("the hub's clock jumps by %s", by)
 	}
 }
 
-// rare is what happens seldom.
-func (c *chance) rare() {
+// rare performs an infrequent administrative event.
+func (c *driver) rare() {
 	if c.hub.store.Full || c.hub.store.Writes > 0 {
-		return // people are at work here, and look after the hub first
+		return // these need a healthy hub
 	}
 	switch rapid.SampledFrom([]string{"publish", "publish", "wipe", "snapshot", "snapshot", "restore"}).Draw(c.t, "rare") {
 	case "publish":
-		c.operator.publish(runsWell)
+		c.operator.publish(healthy)
 	case "wipe":
 		if !c.hub.restored {
 			c.wiped = true
 			c.nodes[c.below(len(c.nodes), "node")].wipe()
 		}
 	case "snapshot":
-		c.note("the hub's records are copied")
+		c.logf("hub: backup")
 		c.hub.snapshot()
-		part := c.seen.hubPart()
-		c.copied, c.answers, c.wiped = &part, maps.Clone(c.operator.answers), false
+		part := c.oracle.snapshot()
+		c.copied, c.responses, c.wiped = &part, maps.Clone(c.operator.responses), false
 	case "restore":
 		if c.copied != nil && !c.wiped {
-			c.note("the hub's records go back to the copy")
+			c.logf("hub: restore")
 			c.hub.restore()
-			c.seen.goBack(*c.copied)
-			c.operator.answers = maps.Clone(c.answers)
+			c.oracle.restore(*c.copied)
+			c.operator.responses = maps.Clone(c.responses)
 			c.operator.readAll()
 		}
 	}
 }
 
-// write lets an operator send something.
-func (c *chance) write() {
+// write sends a random operator mutation.
+func (c *driver) write() {
 	o := c.operator
 	node, stream := c.nodes[c.below(len(c.nodes), "node")].name, rapid.SampledFrom(streams).Draw(c.t, "stream")
 	p := c.draw(node, stream)
@@ -276,14 +275,14 @@ func (c *chance) write() {
 	}
 }
 
-func (c *chance) draw(node, stream string) *write {
+func (c *driver) draw(node, stream string) *write {
 	o := c.operator
 	post := func(action string) *write {
 		return &write{method: http.MethodPost, path: streamPath(node, stream) + action, node: node, stream: stream, match: -1}
 	}
 	switch rapid.SampledFrom([]string{"put", "put", "put", "restart", "restart", "restart", "cancel", "stop", "start", "apply", "rollback"}).Draw(c.t, "verb") {
 	case "put":
-		state := rapid.SampledFrom([]hub.State{hub.Running, hub.Running, hub.Running, hub.Stopped, hub.Absent}).Draw(c.t, "state")
+		state := rapid.SampledFrom([]hubv1.State{hubv1.StateRunning, hubv1.StateRunning, hubv1.StateRunning, hubv1.StateStopped, hubv1.StateAbsent}).Draw(c.t, "state")
 		return o.put(node, stream, state, c.version())
 	case "restart":
 		return o.restart(node, stream)
@@ -295,11 +294,11 @@ func (c *chance) draw(node, stream string) *write {
 		return &write{method: http.MethodDelete, path: "/api/v1/operations/" + id, cancel: id, match: -1}
 	case "stop":
 		p := post("/stop")
-		p.state, p.existing = hub.Stopped, true
+		p.state, p.existing = hubv1.StateStopped, true
 		return p
 	case "start":
 		p := post("/start")
-		p.state, p.existing = hub.Running, true
+		p.state, p.existing = hubv1.StateRunning, true
 		return p
 	case "apply":
 		p := post("/config/apply")
@@ -313,16 +312,16 @@ func (c *chance) draw(node, stream string) *write {
 	}
 }
 
-// version is one of all, more often one that runs well.
-func (c *chance) version() string {
-	if rapid.IntRange(0, 1).Draw(c.t, "well") == 0 {
-		return rapid.SampledFrom(c.operator.wells).Draw(c.t, "version")
+// version draws a config version, favoring healthy ones.
+func (c *driver) version() string {
+	if rapid.IntRange(0, 1).Draw(c.t, "healthy") == 0 {
+		return rapid.SampledFrom(c.operator.healthyVersions).Draw(c.t, "version")
 	}
 	return rapid.SampledFrom(c.operator.versions()).Draw(c.t, "version")
 }
 
-// someIntent is one that can still be cancelled, or, sometimes, any.
-func (c *chance) someIntent() string {
+// someIntent draws an intent, usually one that can still be canceled.
+func (c *driver) someIntent() string {
 	var ids []string
 	any := rapid.IntRange(0, 4).Draw(c.t, "any") == 0
 	c.hub.view(func(r store.Reader) error {

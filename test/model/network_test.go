@@ -4,26 +4,26 @@ import (
 	"bytes"
 	"slices"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/agent"
 )
 
-// call is a request that an agent has sent. Its answer counts while that boot of the agent waits for it.
+// call is an agent request. Its response is ignored once the agent has restarted or timed out.
 type call struct {
 	node    *node
 	core    *agent.Core
 	kind    string
 	request *request
-	// sent is when, by the node's clock.
+	// sent is the send time on the node's clock.
 	sent int64
-	// report, with what was true on the node when it was made.
-	report *agentapi.Report
-	truth  map[string]truth
-	// version and digest of a content that is fetched.
+	// For a report: its body and the engine state when it was made.
+	report      *agentv1.Report
+	engineState map[string]engineState
+	// For a config fetch: the requested version and digest.
 	version, digest string
 }
 
-// packet is on its way to the hub.
+// packet is a request in flight to the hub.
 type packet struct {
 	call  *call
 	write *write
@@ -36,70 +36,69 @@ func (p packet) String() string {
 	return p.call.String()
 }
 
-// answer is on its way back to a node.
-type answer struct {
+// response is a response in flight to a node.
+type response struct {
 	call *call
-	out  *served
+	out  *result
 }
 
-// network holds what is on its way. What is sent arrives once, twice or not at all, in any order.
+// network holds the messages in flight, which may be duplicated, reordered or dropped.
 type network struct {
 	toHub  []packet
-	toNode []answer
+	toNode []response
 }
 
-func (w *world) send(p packet) { w.network.toHub = append(w.network.toHub, p) }
+func (sim *simulation) send(p packet) { sim.network.toHub = append(sim.network.toHub, p) }
 
-// lose drops what is on its way to the hub.
-func (w *world) lose(i int) {
-	w.note("lost: %s", w.network.toHub[i])
-	w.network.toHub = slices.Delete(w.network.toHub, i, i+1)
+// lose drops a request.
+func (sim *simulation) lose(i int) {
+	sim.logf("lost: %s", sim.network.toHub[i])
+	sim.network.toHub = slices.Delete(sim.network.toHub, i, i+1)
 }
 
-// deliver lets something arrive at the hub; twice: it will arrive once more.
-func (w *world) deliver(i int, twice bool) {
-	w.t.Helper()
-	p := w.network.toHub[i]
+// deliver delivers a request. If twice is set, a duplicate stays in flight.
+func (sim *simulation) deliver(i int, twice bool) {
+	sim.t.Helper()
+	p := sim.network.toHub[i]
 	if !twice {
-		w.network.toHub = slices.Delete(w.network.toHub, i, i+1)
+		sim.network.toHub = slices.Delete(sim.network.toHub, i, i+1)
 	}
-	out := w.arrive(p)
+	out := sim.arrive(p)
 	if p.call != nil && !out.died {
-		w.network.toNode = append(w.network.toNode, answer{p.call, out})
+		sim.network.toNode = append(sim.network.toNode, response{p.call, out})
 	}
 }
 
-// arrive lets the hub handle what arrived, and looks at what it does.
-func (w *world) arrive(p packet) *served {
-	w.t.Helper()
+// arrive serves a request and checks the outcome.
+func (sim *simulation) arrive(p packet) *result {
+	sim.t.Helper()
 	if p.write != nil {
-		return w.operator.arrived(p.write)
+		return sim.operator.serve(p.write)
 	}
-	out := w.hub.serve(p.call.request)
+	out := sim.hub.serve(p.call.request)
 	if !out.ok() || !p.call.idle(out) {
-		w.note("hub: %s: %s", p.call, out)
+		sim.logf("hub: %s: %s", p.call, out)
 	}
-	w.seen.agentServed(w, p.call, out)
+	sim.oracle.agentServed(sim, p.call, out)
 	return out
 }
 
-// idle tells whether a request and its answer say nothing new.
-func (c *call) idle(out *served) bool {
+// idle reports whether the call was a heartbeat or an empty poll.
+func (c *call) idle(out *result) bool {
 	if c.report != nil {
 		return !c.report.Full && len(c.report.Streams)+len(c.report.Attempts) == 0
 	}
 	return c.kind == "poll" && bytes.Contains(out.body, []byte(`"commands":[],"full_required":false`))
 }
 
-// loseAnswer drops what is on its way back.
-func (w *world) loseAnswer(i int) {
-	w.note("lost: the answer to %s", w.network.toNode[i].call)
-	w.network.toNode = slices.Delete(w.network.toNode, i, i+1)
+func (sim *simulation) loseResponse(i int) {
+	sim.logf("lost: the response to %s", sim.network.toNode[i].call)
+	sim.network.toNode = slices.Delete(sim.network.toNode, i, i+1)
 }
 
-func (w *world) deliverAnswer(i int) {
-	w.t.Helper()
-	a := w.network.toNode[i]
-	w.network.toNode = slices.Delete(w.network.toNode, i, i+1)
-	a.call.node.answered(a.call, a.out)
+func (sim *simulation) deliverResponse(i int) {
+	sim.t.Helper()
+	a := sim.network.toNode[i]
+	sim.network.toNode = slices.Delete(sim.network.toNode, i, i+1)
+	a.call.node.handleResponse(a.call, a.out)
 }

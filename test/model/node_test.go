@@ -10,72 +10,68 @@ import (
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
-	"freehold.dev/freehold/internal/hub"
-	"freehold.dev/freehold/internal/hub/ledger"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/storetest"
 )
 
-// patience of an agent with one request.
-const patience = 30 * time.Second
+const requestTimeout = 30 * time.Second
 
-// node is a machine with an agent: the core on a store of its own, and around it what the agent's program does, in steps.
+// node is a simulated machine: the real agent core and store, driven one step at a time.
 type node struct {
-	w    *world
+	sim  *simulation
 	name string
-	// label tells two machines with one identity apart.
+	// label distinguishes a machine from its clone.
 	label string
 	disks int
 	path  string
-	store *storetest.Mortal
+	store *storetest.FaultyStore
 	core  *agent.Core
-	// key and refresh are the identity, which is kept beside the store.
+	// key and refresh are the credentials, which are kept outside the store.
 	key     ed25519.PrivateKey
 	refresh string
 
 	engine  *engine
 	pending []agent.Effect
 	token   string
-	// challenge is what the next request for a session signs.
+	// challenge is signed in the next session request.
 	challenge string
 	calls     map[string]*call
-	// reportedAt is when it reported last, by its clock.
+	// reportedAt is the time of the last report on the node's clock.
 	reportedAt time.Duration
-	// suspended is for how long the machine stood still, its clock too.
+	// suspended is the total time that the machine and its clock were stopped.
 	suspended time.Duration
-	// disowned: the hub says that it is not enrolled (any more). conflicts counts how often it was told of another agent.
-	disowned  bool
-	conflicts int
+	// unenrolled is set by a not_enrolled error. conflicts counts identity conflict errors.
+	unenrolled bool
+	conflicts  int
 }
 
-// newNode registers a node and enrols its agent.
-func newNode(w *world, name string) *node {
-	w.t.Helper()
-	n := &node{w: w, name: name, label: name, engine: newEngine()}
-	out := w.hub.serve(&request{
-		method: http.MethodPost, path: "/api/v1/nodes", header: operatorHeader(), body: encode(client.NodeRegistration{NodeID: name}),
+// newNode registers a node and enrolls its agent.
+func newNode(sim *simulation, name string) *node {
+	sim.t.Helper()
+	n := &node{sim: sim, name: name, label: name, engine: newEngine()}
+	out := sim.hub.serve(&request{
+		method: http.MethodPost, path: "/api/v1/nodes", header: operatorHeader(), body: encode(hubv1.NodeRegistration{NodeID: name}),
 	})
 	n.install()
-	n.enrol(out)
+	n.enroll(out)
 	return n
 }
 
 func encode(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
-		panic(err) // what the model makes can be encoded
+		panic(err) // unreachable for the model's types
 	}
 	return b
 }
 
-func decode[T any](w *world, body []byte) T {
-	w.t.Helper()
+func decode[T any](sim *simulation, body []byte) T {
+	sim.t.Helper()
 	var v T
 	if err := json.Unmarshal(body, &v); err != nil {
-		w.t.Fatalf("decode %s: %v", body, err)
+		sim.t.Fatalf("decode %s: %v", body, err)
 	}
 	return v
 }
@@ -85,59 +81,59 @@ func (n *node) close() { _ = n.store.Close() }
 // install gives the node an empty disk.
 func (n *node) install() {
 	n.disks++
-	n.path = filepath.Join(n.w.dir, fmt.Sprintf("%s-%d.db", n.label, n.disks))
-	n.store = openStore(n.w, n.path, agent.Kinds())
+	n.path = filepath.Join(n.sim.dir, fmt.Sprintf("%s-%d.db", n.label, n.disks))
+	n.store = openStore(n.sim, n.path, agent.Kinds())
 	n.boot()
 }
 
-// now is the node's clock, which stands still while the machine does.
-func (n *node) now() time.Time { return n.w.steady().Add(-n.suspended) }
+// now returns the node's clock, which stops while the machine is suspended.
+func (n *node) now() time.Time { return n.sim.monotonic().Add(-n.suspended) }
 
-func (n *node) clock() time.Duration { return n.w.elapsed - n.suspended }
+func (n *node) clock() time.Duration { return n.sim.elapsed - n.suspended }
 
 // boot starts the agent, as after a crash: the engine's runs are still there.
 func (n *node) boot() {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	full := n.store.Full
-	// One that cannot begin waits for room.
+	// A real agent waits for disk space before it starts.
 	n.store.Dead, n.store.Writes, n.store.Full = false, 0, false
 	core, err := agent.OpenCore(ctx, agent.CoreConfig{
-		Store: n.store, Now: n.now, Rand: func() float64 { return 0.5 }, NewID: func() string { return n.w.id("n") },
+		Store: n.store, Now: n.now, Rand: func() float64 { return 0.5 }, NewID: func() string { return n.sim.id("n") },
 	})
 	n.store.Full = full
 	if err != nil {
-		n.w.t.Fatalf("%s: open the core: %v", n.label, err)
+		n.sim.t.Fatalf("%s: open the core: %v", n.label, err)
 	}
 	n.core, n.pending, n.calls, n.token, n.challenge = core, nil, map[string]*call{}, "", ""
 }
 
-// crash ends the agent at once and starts it again.
+// crash kills and restarts the agent.
 func (n *node) crash() {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	n.boot()
-	n.w.note("%s: the agent is boot %d now", n.label, n.core.Boot().Seq)
+	n.sim.logf("%s: agent restarted as boot %d", n.label, n.core.Boot().Seq)
 }
 
-// reopen ends the agent and opens its file anew.
+// reopen is like crash, but also reopens the database.
 func (n *node) reopen() {
 	full := n.store.Full
 	n.close()
-	n.store = openStore(n.w, n.path, agent.Kinds())
+	n.store = openStore(n.sim, n.path, agent.Kinds())
 	n.store.Full = full
 	n.boot()
-	n.w.note("%s: the agent is boot %d now, on its file opened anew", n.label, n.core.Boot().Seq)
+	n.sim.logf("%s: agent restarted as boot %d and reopened its database", n.label, n.core.Boot().Seq)
 }
 
-func (n *node) revive() {
+func (n *node) restartIfDead() {
 	if n.store.Dead {
-		n.w.note("%s: the agent died at a write", n.label)
+		n.sim.logf("%s: the agent died at a write", n.label)
 		n.crash()
 	}
 }
 
-// clean ends what earlier boots left over.
+// clean kills the runs left by earlier boots.
 func (n *node) clean() {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	for _, token := range n.core.Leftovers() {
 		delete(n.engine.runs, token)
 	}
@@ -146,74 +142,73 @@ func (n *node) clean() {
 	}
 	for _, r := range n.engine.runs {
 		if r.core != n.core {
-			n.w.t.Fatalf("%s: run %s of %s was left over, and nobody knows of it", n.label, r.token, r.stream)
+			n.sim.t.Fatalf("%s: run %s of %s was leaked", n.label, r.token, r.stream)
 		}
 	}
 }
 
-// enrol makes the agent known with a key of its own. The operator carries the token over.
-func (n *node) enrol(registered *served) {
-	n.w.t.Helper()
+// enroll enrolls the agent with a new key and the token in registered.
+func (n *node) enroll(registered *result) {
+	n.sim.t.Helper()
 	if registered.status != http.StatusCreated {
-		n.w.t.Fatalf("register %s: %d %s", n.name, registered.status, registered.body)
+		n.sim.t.Fatalf("register %s: %d %s", n.name, registered.status, registered.body)
 	}
-	token := decode[client.NodeEnrolment](n.w, registered.body).EnrolmentToken
+	token := decode[hubv1.NodeEnrollment](n.sim, registered.body).EnrollmentToken
 	public, key, err := ed25519.GenerateKey(nil)
 	if err != nil {
-		n.w.t.Fatalf("make a key: %v", err)
+		n.sim.t.Fatalf("generate key: %v", err)
 	}
 	boot := n.core.Boot()
-	out := n.w.hub.serve(&request{method: http.MethodPost, path: "/agent/v1/enroll", body: encode(agentapi.EnrolRequest{
-		NodeID: n.name, EnrolmentToken: token, ProtocolVersion: agentapi.ProtocolVersion, AgentVersion: "1.0.0",
+	out := n.sim.hub.serve(&request{method: http.MethodPost, path: "/agent/v1/enroll", body: encode(agentv1.EnrollRequest{
+		NodeID: n.name, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0",
 		PublicKey: base64.StdEncoding.EncodeToString(public), Capabilities: []string{"process"}, BootID: boot.ID, BootSeq: boot.Seq,
 	})})
 	if out.status != http.StatusOK {
-		n.w.t.Fatalf("enrol %s: %d %s", n.name, out.status, out.body)
+		n.sim.t.Fatalf("enroll %s: %d %s", n.name, out.status, out.body)
 	}
-	answer := decode[agentapi.EnrolAnswer](n.w, out.body)
-	n.key, n.refresh, n.token, n.disowned, n.challenge = key, answer.RefreshCredential, answer.SessionToken, false, ""
+	resp := decode[agentv1.EnrollResponse](n.sim, out.body)
+	n.key, n.refresh, n.token, n.unenrolled, n.challenge = key, resp.RefreshCredential, resp.SessionToken, false, ""
 	n.calls = map[string]*call{}
-	n.w.seen.enrolled(n.name)
+	n.sim.oracle.enrolled(n.name)
 }
 
-// reenrol is what an operator does about a node that lost its disk, or that the hub does not know any more.
-func (n *node) reenrol() {
-	n.w.t.Helper()
-	n.w.note("%s is enrolled anew", n.label)
+// reenroll enrolls the node again with a new token.
+func (n *node) reenroll() {
+	n.sim.t.Helper()
+	n.sim.logf("%s is re-enrolled", n.label)
 	n.core.RequireFull()
-	n.enrol(n.w.hub.serve(&request{method: http.MethodPost, path: "/api/v1/nodes/" + n.name + "/enrolment", header: operatorHeader()}))
+	n.enroll(n.sim.hub.serve(&request{method: http.MethodPost, path: "/api/v1/nodes/" + n.name + "/enrolment", header: operatorHeader()}))
 }
 
-// wipe loses the disk, and all processes with the machine.
+// wipe erases the disk and kills all runs.
 func (n *node) wipe() {
-	n.w.note("%s loses its disk", n.label)
+	n.sim.logf("%s loses its disk", n.label)
 	n.close()
 	n.engine.runs = map[string]*run{}
-	n.w.seen.wiped(n)
+	n.sim.oracle.wiped(n)
 	n.install()
-	n.reenrol()
+	n.reenroll()
 }
 
-// ask sends a request to the hub, unless one of the kind is under way.
-func (n *node) ask(c *call) {
+// send sends a request unless one of the same kind is outstanding.
+func (n *node) send(c *call) {
 	if n.calls[c.kind] != nil {
 		return
 	}
 	c.node, c.core, c.sent = n, n.core, int64(n.clock())
 	n.calls[c.kind] = c
-	n.w.send(packet{call: c})
+	n.sim.send(packet{call: c})
 }
 
 func (c *call) String() string {
 	s := fmt.Sprintf("%s of %s (boot %d)", c.kind, c.node.label, c.core.Boot().Seq)
 	if c.report != nil {
-		s += " " + sketch(c.report)
+		s += " " + formatReport(c.report)
 	}
 	return s
 }
 
-// sketch is a report in the history.
-func sketch(r *agentapi.Report) string {
+func formatReport(r *agentv1.Report) string {
 	s := fmt.Sprintf("#%d", r.ReportSeq)
 	if r.Full {
 		s += " full"
@@ -242,10 +237,10 @@ func (n *node) authorized() map[string]string {
 	return map[string]string{"Authorization": "Bearer " + n.token}
 }
 
-// timeOut gives up requests that are not answered.
+// timeOut abandons overdue requests.
 func (n *node) timeOut() {
 	for kind, c := range n.calls {
-		if n.clock()-time.Duration(c.sent) >= patience {
+		if n.clock()-time.Duration(c.sent) >= requestTimeout {
 			delete(n.calls, kind)
 			if c.version != "" {
 				n.fetched(c, nil)
@@ -254,43 +249,43 @@ func (n *node) timeOut() {
 	}
 }
 
-// talk sends what the agent has to say now.
-func (n *node) talk() {
-	n.w.t.Helper()
+// sendRequests sends the session request, report and poll that are due.
+func (n *node) sendRequests() {
+	n.sim.t.Helper()
 	n.timeOut()
 	switch {
-	case n.disowned:
+	case n.unenrolled:
 		return
 	case n.token == "":
-		n.ask(n.session())
+		n.send(n.session())
 		return
 	}
-	if n.calls["report"] == nil && (n.core.Dirty() || n.clock()-n.reportedAt >= hub.HeartbeatEvery) {
-		n.ask(n.report())
+	if n.calls["report"] == nil && (n.core.Dirty() || n.clock()-n.reportedAt >= agentv1.HeartbeatInterval) {
+		n.send(n.report())
 	}
-	n.ask(&call{kind: "poll", request: &request{method: http.MethodGet, path: "/agent/v1/commands", header: n.authorized()}})
+	n.send(&call{kind: "poll", request: &request{method: http.MethodGet, path: "/agent/v1/commands", header: n.authorized()}})
 }
 
 func (n *node) session() *call {
 	boot := n.core.Boot()
-	in := agentapi.SessionRequest{
+	in := agentv1.SessionRequest{
 		NodeID: n.name, RefreshCredential: n.refresh, BootID: boot.ID, BootSeq: boot.Seq,
-		ProtocolVersion: agentapi.ProtocolVersion, AgentVersion: "1.0.0", Capabilities: []string{"process"},
+		ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0.0", Capabilities: []string{"process"},
 	}
 	if n.challenge != "" {
 		in.Challenge = n.challenge
-		in.Signature = base64.StdEncoding.EncodeToString(ed25519.Sign(n.key, agentapi.SessionStatement(n.name, boot.ID, n.challenge)))
+		in.Signature = base64.StdEncoding.EncodeToString(ed25519.Sign(n.key, agentv1.SessionStatement(n.name, boot.ID, n.challenge)))
 	}
 	return &call{kind: "session", request: &request{method: http.MethodPost, path: "/agent/v1/session", body: encode(in)}}
 }
 
 func (n *node) report() *call {
-	heartbeat := n.clock()-n.reportedAt >= hub.HeartbeatEvery
+	heartbeat := n.clock()-n.reportedAt >= agentv1.HeartbeatInterval
 	n.reportedAt = n.clock()
-	r := n.core.Report(heartbeat, func(string) *agentapi.Metrics { return &agentapi.Metrics{} })
-	c := &call{kind: "report", report: &r, truth: map[string]truth{}}
+	r := n.core.Report(heartbeat, func(string) *hubv1.Metrics { return &hubv1.Metrics{} })
+	c := &call{kind: "report", report: &r, engineState: map[string]engineState{}}
 	for _, s := range r.Streams {
-		c.truth[s.StreamID] = n.truth(s.StreamID)
+		c.engineState[s.StreamID] = n.engineState(s.StreamID)
 	}
 	c.request = &request{method: http.MethodPost, path: "/agent/v1/reports", header: n.authorized(), body: encode(r)}
 	return c
@@ -305,44 +300,44 @@ func (n *node) fetch(e agent.Effect) {
 		n.fetched(c, nil)
 		return
 	}
-	n.ask(c)
+	n.send(c)
 }
 
-// fetched tells the core what became of a content; nil: it did not come.
-func (n *node) fetched(c *call, content *agentapi.ConfigContent) {
-	var why *hub.Failure
+// fetched passes the result of a config fetch to the core. content is nil on failure.
+func (n *node) fetched(c *call, content *agentv1.ConfigContent) {
+	var why *hubv1.Failure
 	if content == nil {
-		why = &hub.Failure{Class: hub.Transient, Code: "config_unavailable", Message: "the hub did not answer"}
+		why = &hubv1.Failure{Class: hubv1.ClassTransient, Code: "config_unavailable", Message: "no response from the hub"}
 	}
 	n.core.Fetched(ctx, c.version, c.digest, content, why)
 }
 
-// answered takes in what the hub said, if this boot still waits for it.
-func (n *node) answered(c *call, out *served) {
-	n.w.t.Helper()
+// handleResponse processes a response if this boot is still waiting for it.
+func (n *node) handleResponse(c *call, out *result) {
+	n.sim.t.Helper()
 	if n.core != c.core || n.calls[c.kind] != c {
 		return
 	}
 	delete(n.calls, c.kind)
 	if !out.ok() {
-		n.refused(c, out)
+		n.handleError(c, out)
 		return
 	}
 	switch {
 	case c.kind == "session":
-		n.token, n.challenge = decode[agentapi.Session](n.w, out.body).SessionToken, ""
+		n.token, n.challenge = decode[agentv1.Session](n.sim, out.body).SessionToken, ""
 	case c.report != nil:
-		n.core.Reported(*c.report, decode[agentapi.ReportAnswer](n.w, out.body))
+		n.core.Reported(*c.report, decode[agentv1.ReportResponse](n.sim, out.body))
 	case c.version != "":
-		content := decode[agentapi.ConfigContent](n.w, out.body)
+		content := decode[agentv1.ConfigContent](n.sim, out.body)
 		n.fetched(c, &content)
 	default:
-		n.polled(decode[agentapi.Commands](n.w, out.body))
+		n.handleCommands(decode[agentv1.Commands](n.sim, out.body))
 	}
 }
 
-func (n *node) polled(in agentapi.Commands) {
-	n.w.t.Helper()
+func (n *node) handleCommands(in agentv1.Commands) {
+	n.sim.t.Helper()
 	if in.FullRequired {
 		n.core.RequireFull()
 	}
@@ -351,70 +346,70 @@ func (n *node) polled(in agentapi.Commands) {
 	}
 	err := n.core.Accept(ctx, in.Commands, n.now())
 	for _, c := range in.Commands {
-		n.w.note("%s: takes %s: %s gen %d %s %s %s: %v", n.label, c.AttemptID, c.StreamID, c.Generation, c.State, c.ConfigVersion, c.ActionID, err)
+		n.sim.logf("%s: accepts %s: %s gen %d %s %s %s: %v", n.label, c.AttemptID, c.StreamID, c.Generation, c.State, c.ConfigVersion, c.ActionID, err)
 	}
 }
 
-// refused is what the agent's program does about each code.
-func (n *node) refused(c *call, out *served) {
+// handleError mirrors the real agent's handling of error codes.
+func (n *node) handleError(c *call, out *result) {
 	if c.version != "" {
 		n.fetched(c, nil)
 	}
 	switch out.code() {
-	case agentapi.CodeChallenge:
+	case agentv1.CodeChallenge:
 		var details struct{ Details struct{ Challenge string } }
 		_ = json.Unmarshal(out.body, &details)
 		n.challenge = details.Details.Challenge
-	case agentapi.CodeStaleReport:
-		var details struct{ Details agentapi.Cursor }
+	case agentv1.CodeStaleReport:
+		var details struct{ Details agentv1.Cursor }
 		_ = json.Unmarshal(out.body, &details)
 		if n.core.Stale(details.Details.BootSeq, details.Details.ReportSeq) {
 			n.conflicts++
 		}
-	case agentapi.CodeFullReportRequired:
+	case agentv1.CodeFullReportRequired:
 		n.core.RequireFull()
-	case agentapi.CodeNotEnrolled:
-		n.disowned, n.token = true, ""
-	case agentapi.CodeSessionSuperseded, agentapi.CodeIdentityConflict:
+	case agentv1.CodeNotEnrolled:
+		n.unenrolled, n.token = true, ""
+	case agentv1.CodeSessionSuperseded, agentv1.CodeIdentityConflict:
 		n.conflicts++
 		n.token, n.challenge = "", ""
-	case agentapi.CodeSessionExpired, agentapi.CodeUnauthorized:
+	case agentv1.CodeSessionExpired, hubv1.CodeUnauthorized:
 		n.token, n.challenge = "", ""
 	}
 }
 
-// look asks the core what is to be done, and checks that it may be.
-func (n *node) look() {
-	n.w.t.Helper()
+// plan checks and queues the core's next effects.
+func (n *node) plan() {
+	n.sim.t.Helper()
 	effects, _ := n.core.Effects(ctx)
 	if n.store.Dead {
-		return // it died before anything was done
+		return // crashed before executing any effect
 	}
 	for _, e := range effects {
-		n.w.seen.effect(n, e)
+		n.sim.oracle.effect(n, e)
 		if e.Kind == agent.EffectStart {
-			n.w.note("%s: starts %s gen %d with %s", n.label, e.Stream, e.Generation, e.ConfigVersion)
+			n.sim.logf("%s: starts %s gen %d with %s", n.label, e.Stream, e.Generation, e.ConfigVersion)
 			n.engine.runs[e.Token] = &run{
 				stream: e.Stream, token: e.Token, version: e.ConfigVersion, digest: digestOf(e.Content),
-				behaviour: behaviourOf(e.Content), core: n.core,
+				behavior: behaviorOf(e.Content), core: n.core,
 			}
 		}
 		if e.Kind == agent.EffectStop {
-			n.w.note("%s: stops %s gen %d (final %v)", n.label, e.Stream, e.Generation, e.Final)
+			n.sim.logf("%s: stops %s gen %d (final %v)", n.label, e.Stream, e.Generation, e.Final)
 		}
 	}
 	n.pending = append(n.pending, effects...)
 }
 
-// truth is what a node knows better than its reports.
-type truth struct {
-	// live are the digests of what runs and is ready; pending counts the other runs.
+// engineState is what actually runs for a stream, regardless of what is reported.
+type engineState struct {
+	// live holds the digests of the ready runs. pending counts the other runs.
 	live    []string
 	pending int
 }
 
-func (n *node) truth(stream string) truth {
-	var t truth
+func (n *node) engineState(stream string) engineState {
+	var t engineState
 	for _, token := range n.engine.tokens(n.core) {
 		r := n.engine.runs[token]
 		switch {
@@ -428,84 +423,62 @@ func (n *node) truth(stream string) truth {
 	return t
 }
 
-// settle lets everything happen on the node that can, the hub aside.
+// settle runs the node until it can make no more progress without the hub.
 func (n *node) settle() {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	for range 200 {
-		n.look()
-		n.revive()
+		n.plan()
+		n.restartIfDead()
 		moved := len(n.pending) > 0
 		for len(n.pending) > 0 {
 			n.act(0)
-			n.revive()
+			n.restartIfDead()
 		}
 		for _, token := range n.engine.tokens(n.core) {
 			if r := n.engine.runs[token]; r != nil && r.core == n.core {
 				moved = n.progress(r) || moved
-				n.revive()
+				n.restartIfDead()
 			}
 		}
 		if !moved {
 			return
 		}
 	}
-	n.w.t.Fatalf("%s does not come to rest", n.label)
+	n.sim.t.Fatalf("%s did not settle", n.label)
 }
 
-// exchange lets the node talk with the hub without any fault, once.
+// exchange performs one fault-free round trip with the hub.
 func (n *node) exchange() {
-	n.w.t.Helper()
+	n.sim.t.Helper()
 	for range 2 { // a session takes two requests
-		n.talk()
-		n.w.flush(n)
+		n.sendRequests()
+		n.sim.flush(n)
 		if n.token != "" {
 			break
 		}
 	}
-	n.talk()
-	n.w.flush(n)
-	n.revive()
+	n.sendRequests()
+	n.sim.flush(n)
+	n.restartIfDead()
 }
 
-// wait has the agent's poll find nothing and wait at the hub: what is written meanwhile may be handed to it, and is in the answer to
-// the next poll, which takes its place.
-func (n *node) wait() {
-	n.w.t.Helper()
-	n.exchange()
-	h := n.w.hub
-	var speaker hub.Session
-	var work ledger.Work
-	h.view(func(r store.Reader) error {
-		record, err := hub.Nodes.Get(r, n.name)
-		if err != nil {
-			return err
-		}
-		speaker = hub.SessionOf(record)
-		work, err = h.book.Work(r, n.name, speaker.Boot)
-		return err
-	})
-	if n.token != "" && speaker.Boot == n.core.Boot() && !work.Due && !work.FullRequired {
-		h.live.Poll(n.name, speaker.NodeUID).Listen(speaker)
-	}
-}
-
-// flush lets what a node has sent arrive, and the answers too.
-func (w *world) flush(n *node) {
-	w.t.Helper()
+// flush delivers all of a node's requests and responses.
+func (sim *simulation) flush(n *node) {
+	sim.t.Helper()
 	for {
-		i := slices.IndexFunc(w.network.toHub, func(p packet) bool { return p.call != nil && p.call.node == n })
+		i := slices.IndexFunc(sim.network.toHub, func(p packet) bool { return p.call != nil && p.call.node == n })
 		if i < 0 {
 			break
 		}
-		w.deliver(i, false)
-		w.check()
+		sim.deliver(i, false)
+		sim.check()
 	}
 	for {
-		i := slices.IndexFunc(w.network.toNode, func(a answer) bool { return a.call.node == n })
+		i := slices.IndexFunc(sim.network.toNode, func(a response) bool { return a.call.node == n })
 		if i < 0 {
 			return
 		}
-		w.deliverAnswer(i)
-		n.revive()
+		sim.deliverResponse(i)
+		n.restartIfDead()
 	}
 }

@@ -9,15 +9,16 @@ import (
 	"strings"
 	"time"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/idempotency"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// target is what the operators last declared of a stream, by the hub's own answers.
+// target is the last accepted desired state of a stream.
 type target struct {
-	desired hub.Desired
+	desired hubv1.Desired
 	intent  string
 }
 
@@ -26,13 +27,13 @@ type write struct {
 	method, path string
 	body         any
 	node, stream string
-	// state and version are what it asks for; "" keeps.
-	state   hub.State
+	// An empty state or version keeps the current value.
+	state   hubv1.State
 	version string
 	restart bool
-	// existing: the stream has to be there. rollback: to where, is not asked.
+	// existing requires a declared stream. rollback leaves the version to the hub.
 	existing, rollback bool
-	// match is the generation of If-Match, -1 without.
+	// match is the If-Match generation, or -1 for none.
 	match int64
 	key   string
 	// cancel is the intent to cancel.
@@ -59,7 +60,7 @@ func (p *write) request() *request {
 		r.body = encode(p.body)
 	}
 	if p.match >= 0 {
-		r.header["If-Match"] = hub.ETag(p.match)
+		r.header["If-Match"] = hubv1.ETag(p.match)
 	}
 	if p.key != "" {
 		r.header[idempotency.Header] = p.key
@@ -67,77 +68,77 @@ func (p *write) request() *request {
 	return r
 }
 
-// kept is an answer that a retry must get again; nil: nobody has seen it.
-type kept struct {
-	out *served
+// storedResponse is the response that a retry must get. out is nil if the hub crashed before
+// sending it.
+type storedResponse struct {
+	out *result
 	at  time.Time
 }
 
-// operator is all that people do to the hub.
+// operator sends mutations and tracks their expected effects.
 type operator struct {
-	w       *world
+	sim     *simulation
 	targets map[string]target
-	// contents of the config versions.
+	// contents maps config versions to their content.
 	contents map[string]string
-	// wells are the versions that run well.
-	wells   []string
-	answers map[string]kept
-	writes  []*write
-	// cancels are the intents that were cancelled.
-	cancels map[string]bool
+	// healthyVersions are the versions that run without failing.
+	healthyVersions []string
+	responses       map[string]storedResponse
+	writes          []*write
+	cancels         map[string]bool
 }
 
-func newOperator(w *world) *operator {
-	return &operator{w: w, targets: map[string]target{}, contents: map[string]string{}, answers: map[string]kept{}, cancels: map[string]bool{}}
+func newOperator(sim *simulation) *operator {
+	return &operator{sim: sim, targets: map[string]target{}, contents: map[string]string{}, responses: map[string]storedResponse{}, cancels: map[string]bool{}}
 }
 
 func (o *operator) publishAll() {
-	for _, behaviour := range []string{runsWell, runsWell, rejected, rejectedLate, fails, slow, finishes} {
-		o.publish(behaviour)
+	for _, behavior := range []string{healthy, healthy, rejected, rejectedLate, fails, slow, finishes} {
+		o.publish(behavior)
 	}
 }
 
-// publish makes a config version of a content that there was not before.
-func (o *operator) publish(behaviour string) string {
-	o.w.t.Helper()
-	content := o.w.id(behaviour + " ")
-	out := o.w.hub.serve(&request{
+// publish creates a config version with unique content.
+func (o *operator) publish(behavior string) string {
+	o.sim.t.Helper()
+	content := o.sim.id(behavior + " ")
+	out := o.sim.hub.serve(&request{
 		method: http.MethodPost, path: "/api/v1/config-versions", header: operatorHeader(),
-		body: encode(client.ConfigContent{Engine: hub.EngineProcess, Content: content}),
+		body: encode(hubv1.ConfigContent{Engine: hubv1.EngineProcess, Content: content}),
 	})
 	switch {
-	case out.died || o.w.hub.store.Full:
+	case out.died || o.sim.hub.store.Full:
 		o.readConfigs()
 		return ""
 	case out.status != http.StatusCreated:
-		o.w.t.Fatalf("publish: %d %s", out.status, out.body)
+		o.sim.t.Fatalf("publish: %d %s", out.status, out.body)
 	}
-	version := decode[client.ConfigPublished](o.w, out.body).ConfigVersion
-	o.w.note("operator: %s is %q", version, content)
+	version := decode[hubv1.ConfigPublished](o.sim, out.body).ConfigVersion
+	o.sim.logf("operator: %s is %q", version, content)
 	o.readConfigs()
 	return version
 }
 
-// readConfigs takes over what the hub has.
+// readConfigs reloads the config versions from the hub.
 func (o *operator) readConfigs() {
 	clear(o.contents)
-	o.wells = nil
-	for _, c := range get[client.HubPage[client.ConfigVersion]](o.w, "/api/v1/config-versions?page_size=100").Items {
-		full := get[client.ConfigVersion](o.w, "/api/v1/config-versions/"+c.ConfigVersion)
+	o.healthyVersions = nil
+	for _, c := range get[meta.Page[hubv1.ConfigVersion]](o.sim, "/api/v1/config-versions?page_size=100").Items {
+		full := get[hubv1.ConfigVersion](o.sim, "/api/v1/config-versions/"+c.ConfigVersion)
 		o.contents[c.ConfigVersion] = full.Content
-		if behaviourOf(full.Content) == runsWell {
-			o.wells = append(o.wells, c.ConfigVersion)
+		if behaviorOf(full.Content) == healthy {
+			o.healthyVersions = append(o.healthyVersions, c.ConfigVersion)
 		}
 	}
-	slices.Sort(o.wells)
+	slices.Sort(o.healthyVersions)
 }
 
 func (o *operator) versions() []string { return slices.Sorted(maps.Keys(o.contents)) }
 
-func (o *operator) put(node, stream string, state hub.State, version string) *write {
+func (o *operator) put(node, stream string, state hubv1.State, version string) *write {
 	return &write{
 		method: http.MethodPut, path: streamPath(node, stream) + "/desired-state", node: node, stream: stream, state: state, version: version,
-		body: client.DesiredState{State: state, ConfigVersion: version}, match: -1,
+		body: hubv1.DesiredState{State: state, ConfigVersion: version}, match: -1,
 	}
 }
 
@@ -147,73 +148,74 @@ func (o *operator) restart(node, stream string) *write {
 
 func streamPath(node, stream string) string { return "/api/v1/nodes/" + node + "/streams/" + stream }
 
-// do sends a write that arrives.
-func (o *operator) do(p *write) *served {
-	o.w.t.Helper()
-	out := o.arrived(p)
-	o.w.check()
+// do sends a write, bypassing the simulated network.
+func (o *operator) do(p *write) *result {
+	o.sim.t.Helper()
+	out := o.serve(p)
+	o.sim.check()
 	return out
 }
 
-// arrived lets the hub handle a write, and compares what it answers with what it must.
-func (o *operator) arrived(p *write) *served {
-	o.w.t.Helper()
-	w := o.w
-	allowed, full := o.refusals(p), w.hub.store.Full
-	at := w.hub.now()
-	out := w.hub.serve(p.request())
-	w.note("hub: operator: %s: %s %s", p, out, generationOf(out))
-	if k, again := o.answers[p.key]; p.key != "" && again && at.Sub(k.at) < idempotency.Kept {
-		o.replayed(p, k, out, full)
+// serve serves a write and checks the response.
+func (o *operator) serve(p *write) *result {
+	o.sim.t.Helper()
+	sim := o.sim
+	allowed, full := o.expectedErrors(p), sim.hub.store.Full
+	at := sim.hub.now()
+	out := sim.hub.serve(p.request())
+	sim.logf("hub: operator: %s: %s %s", p, out, generationOf(out))
+	if k, again := o.responses[p.key]; p.key != "" && again && at.Sub(k.at) < idempotency.TTL {
+		o.checkReplay(p, k, out, full)
 		return out
 	}
 	switch {
 	case out.done() && p.cancel != "":
 		o.cancels[p.cancel] = true
 	case out.done():
-		o.adopt(p, out)
+		o.recordAccepted(p, out)
 	case out.died:
 	case full:
 		if out.status != http.StatusServiceUnavailable {
-			w.t.Fatalf("%s: the hub's disk is full, and it answered %s", p, out)
+			sim.t.Fatalf("%s: got %s with a full disk, want 503", p, out)
 		}
 	case !slices.Contains(allowed, out.status):
-		w.t.Fatalf("%s was answered %d %s, allowed refusals are %v", p, out.status, out.body, allowed)
+		sim.t.Fatalf("%s: got %d %s, want one of %v", p, out.status, out.body, allowed)
 	}
 	if out.ok() && len(allowed) > 0 {
-		w.t.Fatalf("%s was accepted, and must be refused with one of %v", p, allowed)
+		sim.t.Fatalf("%s was accepted, want one of %v", p, allowed)
 	}
 	if p.key != "" && out.ok() {
-		o.answers[p.key] = kept{out, at}
+		o.responses[p.key] = storedResponse{out, at}
 	}
 	if p.key != "" && out.died && out.committed {
-		o.answers[p.key] = kept{nil, at}
+		o.responses[p.key] = storedResponse{nil, at}
 	}
 	return out
 }
 
-func generationOf(out *served) string { return out.header.Get("ETag") }
+func generationOf(out *result) string { return out.header.Get("ETag") }
 
-// replayed checks the answer to a retry.
-func (o *operator) replayed(p *write, k kept, out *served, full bool) {
-	o.w.t.Helper()
+// checkReplay checks the response to a retry.
+func (o *operator) checkReplay(p *write, k storedResponse, out *result, full bool) {
+	o.sim.t.Helper()
 	switch {
 	case out.died, full && out.status == http.StatusServiceUnavailable:
 	case k.out == nil:
 		if out.header.Get("Idempotency-Replayed") != "true" {
-			o.w.t.Fatalf("the retry of %s, which was done, was not recognized: %d %s", p, out.status, out.body)
+			o.sim.t.Fatalf("retry of committed %s was not replayed: %d %s", p, out.status, out.body)
 		}
-		o.answers[p.key] = kept{out, k.at}
+		o.responses[p.key] = storedResponse{out, k.at}
 	case out.status != k.out.status || !bytes.Equal(out.body, k.out.body) || out.header.Get("ETag") != k.out.header.Get("ETag") ||
 		out.header.Get("Idempotency-Replayed") != "true":
-		o.w.t.Fatalf("the retry of %s was answered %d %s, and %d %s before", p, out.status, out.body, k.out.status, k.out.body)
+		o.sim.t.Fatalf("retry of %s: got %d %s, want %d %s", p, out.status, out.body, k.out.status, k.out.body)
 	}
 }
 
-// refusals are the statuses with which the hub has to refuse a write; none: it has to accept it.
-func (o *operator) refusals(p *write) []int {
+// expectedErrors returns the statuses with which the hub may reject p, or none if it must accept
+// it.
+func (o *operator) expectedErrors(p *write) []int {
 	if p.cancel != "" {
-		return o.cancelRefusals(p.cancel)
+		return o.expectedCancelErrors(p.cancel)
 	}
 	var out []int
 	t, declared := o.targets[p.node+"/"+p.stream]
@@ -223,7 +225,7 @@ func (o *operator) refusals(p *write) []int {
 	if !declared && (p.restart || p.existing || p.rollback) {
 		return append(out, http.StatusNotFound)
 	}
-	if p.restart && t.desired.State != hub.Running {
+	if p.restart && t.desired.State != hubv1.StateRunning {
 		out = append(out, http.StatusConflict)
 	}
 	if p.rollback && !o.canRollBack(p) {
@@ -233,7 +235,7 @@ func (o *operator) refusals(p *write) []int {
 		if version == "" {
 			version = t.desired.ConfigVersion
 		}
-		if o.contents[version] == "" && (p.state == hub.Running || version != "") {
+		if o.contents[version] == "" && (p.state == hubv1.StateRunning || version != "") {
 			out = append(out, http.StatusUnprocessableEntity)
 		}
 	}
@@ -241,16 +243,16 @@ func (o *operator) refusals(p *write) []int {
 }
 
 func (o *operator) canRollBack(p *write) (can bool) {
-	o.w.hub.view(func(r store.Reader) error {
-		s, err := hub.Streams.Get(r, hub.StreamName(p.node, p.stream))
+	o.sim.hub.view(func(r store.Reader) error {
+		s, err := hub.Streams.Get(r, hubv1.StreamName(p.node, p.stream))
 		can = err == nil && s.Spec.RollbackTarget() != ""
 		return err
 	})
 	return can
 }
 
-func (o *operator) cancelRefusals(intent string) (out []int) {
-	o.w.hub.view(func(r store.Reader) error {
+func (o *operator) expectedCancelErrors(intent string) (out []int) {
+	o.sim.hub.view(func(r store.Reader) error {
 		i, err := hub.Operations.Get(r, intent)
 		switch {
 		case err != nil:
@@ -263,16 +265,16 @@ func (o *operator) cancelRefusals(intent string) (out []int) {
 	return out
 }
 
-// adopt takes over what the hub accepted, answered or not.
-func (o *operator) adopt(p *write, out *served) {
-	o.w.t.Helper()
+// recordAccepted checks and records a committed write.
+func (o *operator) recordAccepted(p *write, out *result) {
+	o.sim.t.Helper()
 	name := p.node + "/" + p.stream
 	before := o.targets[name]
 	now := o.read(p.node, p.stream)
-	want := hub.Desired{State: p.state, ConfigVersion: p.version, Generation: before.desired.Generation + 1, ActionID: now.desired.ActionID}
+	want := hubv1.Desired{State: p.state, ConfigVersion: p.version, Generation: before.desired.Generation + 1, ActionID: now.desired.ActionID}
 	if want.State == "" {
-		if want.State = before.desired.State; want.State == "" || want.State == hub.Absent {
-			want.State = hub.Running
+		if want.State = before.desired.State; want.State == "" || want.State == hubv1.StateAbsent {
+			want.State = hubv1.StateRunning
 		}
 	}
 	if want.ConfigVersion == "" {
@@ -284,37 +286,37 @@ func (o *operator) adopt(p *write, out *served) {
 	if want.ConfigVersion != "" {
 		want.ConfigDigest = digestOf(o.contents[want.ConfigVersion])
 	}
-	if o.w.hub.restored && now.desired.Generation > want.Generation {
-		want.Generation = now.desired.Generation // the node knew a higher one
+	if o.sim.hub.restored && now.desired.Generation > want.Generation {
+		want.Generation = now.desired.Generation // the node was ahead
 	}
 	if now.desired != want || p.restart != (want.ActionID != "") {
-		o.w.t.Fatalf("%s was accepted after %+v, and made %+v", p, before.desired, now.desired)
+		o.sim.t.Fatalf("%s changed %+v to unexpected %+v", p, before.desired, now.desired)
 	}
 	if out.ok() {
-		a := decode[client.StreamAccepted](o.w, out.body)
+		a := decode[hubv1.StreamAccepted](o.sim, out.body)
 		if a.Generation != now.desired.Generation || a.IntentID != now.intent || a.DesiredState != want.State ||
-			out.header.Get("ETag") != hub.ETag(a.Generation) || out.header.Get("Location") != "/api/v1/operations/"+a.IntentID {
-			o.w.t.Fatalf("%s was answered %s, ETag %s, Location %s, and made %+v", p, out.body, out.header.Get("ETag"), out.header.Get("Location"), now)
+			out.header.Get("ETag") != hubv1.ETag(a.Generation) || out.header.Get("Location") != "/api/v1/operations/"+a.IntentID {
+			o.sim.t.Fatalf("%s: response %s, ETag %s, Location %s does not match %+v", p, out.body, out.header.Get("ETag"), out.header.Get("Location"), now)
 		}
 	}
 	o.targets[name] = now
 }
 
-// read is what the hub has of a stream.
+// read returns a stream's current target.
 func (o *operator) read(node, stream string) target {
-	o.w.t.Helper()
-	s := get[client.Stream](o.w, streamPath(node, stream))
+	o.sim.t.Helper()
+	s := get[hubv1.Stream](o.sim, streamPath(node, stream))
 	if s.Desired == nil {
 		return target{}
 	}
 	return target{desired: *s.Desired, intent: s.IntentID}
 }
 
-// readAll takes over what the hub has, after its records went back in time.
+// readAll reloads the expected state after a restore.
 func (o *operator) readAll() {
 	clear(o.targets)
-	for _, n := range o.w.nodes {
-		for _, s := range get[client.HubPage[client.Stream]](o.w, "/api/v1/nodes/"+n.name+"/streams?page_size=100").Items {
+	for _, n := range o.sim.nodes {
+		for _, s := range get[meta.Page[hubv1.Stream]](o.sim, "/api/v1/nodes/"+n.name+"/streams?page_size=100").Items {
 			if s.Desired != nil {
 				o.targets[n.name+"/"+s.StreamID] = target{*s.Desired, s.IntentID}
 			}

@@ -9,30 +9,30 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/storetest"
 )
 
-func openStore(w *world, path string, kinds []store.Kind) *storetest.Mortal {
-	w.t.Helper()
+func openStore(sim *simulation, path string, kinds []store.Kind) *storetest.FaultyStore {
+	sim.t.Helper()
 	s, err := sqlite.Open(ctx, path, sqlite.Options{Kinds: kinds, Readers: 1})
 	if err != nil {
-		w.t.Fatalf("open %s: %v", path, err)
+		sim.t.Fatalf("open %s: %v", path, err)
 	}
-	return &storetest.Mortal{Store: s}
+	return &storetest.FaultyStore{Store: s}
 }
 
 // copyStore copies the files of a store that is closed.
-func copyStore(w *world, from, to string) {
-	w.t.Helper()
+func copyStore(sim *simulation, from, to string) {
+	sim.t.Helper()
 	old, err := filepath.Glob(to + "*")
 	if err != nil {
-		w.t.Fatalf("copy a store: %v", err)
+		sim.t.Fatalf("copy a store: %v", err)
 	}
 	for _, path := range old {
 		if err := os.Remove(path); err != nil {
-			w.t.Fatalf("copy a store: %v", err)
+			sim.t.Fatalf("copy a store: %v", err)
 		}
 	}
 	files, err := filepath.Glob(from + "*")
 	if err != nil || len(files) == 0 {
-		w.t.Fatalf("copy %s: %v", from, err)
+		sim.t.Fatalf("copy %s: %v", from, err)
 	}
 	for _, path := range files {
 		content, err := os.ReadFile(path)
@@ -40,7 +40,7 @@ func copyStore(w *world, from, to string) {
 			err = os.WriteFile(to+path[len(from):], content, 0o600)
 		}
 		if err != nil {
-			w.t.Fatalf("copy a store: %v", err)
+			sim.t.Fatalf("copy a store: %v", err)
 		}
 	}
 }

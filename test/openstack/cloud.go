@@ -1,5 +1,6 @@
-// Package openstack is a small OpenStack cloud for tests: Keystone, Nova, Neutron and Glance as far as servers, ports and
-// what they refer to by name go. Its servers are simulated Talos machines, which boot with their user data.
+// Package openstack is a fake OpenStack cloud for tests. It implements enough of Keystone, Nova,
+// Neutron and Glance to create servers and ports. Servers are simulated Talos machines that boot
+// from their user data.
 package openstack
 
 import (
@@ -18,7 +19,7 @@ import (
 	"freehold.dev/freehold/internal/talosim"
 )
 
-// What there is, by name.
+// Names of the predefined resources.
 const (
 	Network       = "talos-net"
 	Image         = "talos-1.12.6"
@@ -27,20 +28,20 @@ const (
 	SecurityGroup = "talos"
 )
 
-// Cloud is a running one. Close it.
+// Cloud is a running fake cloud. The caller must close it.
 type Cloud struct {
 	server *httptest.Server
 	sim    *talosim.Sim
-	ids    map[string]string // of what is there from the start, by name
+	ids    map[string]string // IDs of the predefined resources, by name
 
 	mu      sync.Mutex
 	ports   map[string]*port
 	servers map[string]*server
 	booted  int
 	held    chan struct{}
-	// Failures is how many servers, from the next one on, end in the status ERROR.
-	failures int
-	strange  []string
+	// failures is the number of upcoming servers that get the status ERROR.
+	failures  int
+	unhandled []string
 }
 
 // New starts a cloud without servers.
@@ -60,15 +61,15 @@ func New() (*Cloud, error) {
 	c.glance(mux)
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		c.mu.Lock()
-		c.strange = append(c.strange, r.Method+" "+r.URL.String())
+		c.unhandled = append(c.unhandled, r.Method+" "+r.URL.String())
 		c.mu.Unlock()
-		http.Error(w, `{"error":{"message":"this cloud does not know that"}}`, http.StatusNotFound)
+		http.Error(w, `{"error":{"message":"not implemented"}}`, http.StatusNotFound)
 	})
 	c.server = httptest.NewServer(mux)
 	return c, nil
 }
 
-// Close ends the cloud with all of its servers.
+// Close stops the cloud and its servers.
 func (c *Cloud) Close() {
 	c.Release()
 	c.server.CloseClientConnections()
@@ -76,7 +77,7 @@ func (c *Cloud) Close() {
 	_ = c.sim.Close()
 }
 
-// Env tells a client where the cloud is, and who asks.
+// Env returns the OS_* variables for connecting to the cloud.
 func (c *Cloud) Env() []string {
 	return []string{
 		"OS_AUTH_URL=" + c.server.URL + "/v3", "OS_REGION_NAME=RegionOne", "OS_USERNAME=freehold", "OS_PASSWORD=" + password,
@@ -84,14 +85,14 @@ func (c *Cloud) Env() []string {
 	}
 }
 
-// Booted counts the servers that were ever made.
+// Booted returns the number of servers ever created.
 func (c *Cloud) Booted() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.booted
 }
 
-// Servers are the names of the servers that there are, sorted.
+// Servers returns the sorted names of the existing servers.
 func (c *Cloud) Servers() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -103,7 +104,7 @@ func (c *Cloud) Servers() []string {
 	return out
 }
 
-// Flavors are the names of the servers' flavors, in the order of Servers.
+// Flavors returns the servers' flavor names, in the order of Servers.
 func (c *Cloud) Flavors() []string {
 	var out []string
 	for _, name := range c.Servers() {
@@ -120,21 +121,21 @@ func (c *Cloud) Flavors() []string {
 	return out
 }
 
-// Ports counts the ports that there are.
+// Ports returns the number of existing ports.
 func (c *Cloud) Ports() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.ports)
 }
 
-// Unknown are requests that the cloud could not answer.
+// Unknown returns the requests that matched no route.
 func (c *Cloud) Unknown() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Clone(c.strange)
+	return slices.Clone(c.unhandled)
 }
 
-// Hold makes servers from now on without telling who asks for them, until Release.
+// Hold delays the responses to create requests until Release. The servers are still created.
 func (c *Cloud) Hold() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -151,7 +152,7 @@ func (c *Cloud) Release() {
 	}
 }
 
-// Fail lets the next n servers end in the status ERROR.
+// Fail gives the next n servers the status ERROR.
 func (c *Cloud) Fail(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -171,7 +172,7 @@ func (c *Cloud) keystone(mux *http.ServeMux) {
 				}
 			}
 		}
-		if read(w, r, &in); in.Auth.Identity.Password.User.Password != password {
+		if readJSON(w, r, &in); in.Auth.Identity.Password.User.Password != password {
 			http.Error(w, `{"error":{"code":401,"message":"The request you have made requires authentication."}}`, http.StatusUnauthorized)
 			return
 		}
@@ -182,7 +183,7 @@ func (c *Cloud) keystone(mux *http.ServeMux) {
 			}}})
 		}
 		w.Header().Set("X-Subject-Token", uuid.NewString())
-		answer(w, http.StatusCreated, map[string]any{"token": map[string]any{
+		writeJSON(w, http.StatusCreated, map[string]any{"token": map[string]any{
 			"expires_at": time.Now().Add(time.Hour).UTC().Format("2006-01-02T15:04:05.000000Z"), "issued_at": time.Now().UTC().Format("2006-01-02T15:04:05.000000Z"),
 			"catalog": catalog, "methods": []string{"password"}, "roles": []any{map[string]any{"id": "member", "name": "member"}},
 			"user":    map[string]any{"id": "freehold", "name": "freehold", "domain": map[string]any{"id": "default", "name": "Default"}},
@@ -201,32 +202,32 @@ func (c *Cloud) glance(mux *http.ServeMux) {
 		if n := r.URL.Query().Get("name"); n == "" || n == Image {
 			list = append(list, image)
 		}
-		answer(w, http.StatusOK, map[string]any{"images": list})
+		writeJSON(w, http.StatusOK, map[string]any{"images": list})
 	})
 	mux.HandleFunc("GET /image/v2/images/{id}", func(w http.ResponseWriter, r *http.Request) {
 		if r.PathValue("id") != c.ids[Image] {
-			missing(w, "image")
+			notFound(w, "image")
 			return
 		}
-		answer(w, http.StatusOK, image)
+		writeJSON(w, http.StatusOK, image)
 	})
 }
 
-func read(w http.ResponseWriter, r *http.Request, into any) {
+func readJSON(w http.ResponseWriter, r *http.Request, into any) {
 	_ = json.NewDecoder(http.MaxBytesReader(w, r.Body, 1<<20)).Decode(into)
 }
 
-func answer(w http.ResponseWriter, status int, body any) {
+func writeJSON(w http.ResponseWriter, status int, body any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	_ = json.NewEncoder(w).Encode(body)
 }
 
-func missing(w http.ResponseWriter, what string) {
-	answer(w, http.StatusNotFound, map[string]any{"itemNotFound": map[string]any{"code": 404, "message": what + " could not be found."}})
+func notFound(w http.ResponseWriter, what string) {
+	writeJSON(w, http.StatusNotFound, map[string]any{"itemNotFound": map[string]any{"code": 404, "message": what + " could not be found."}})
 }
 
-// address is a free one for a new port.
+// address returns a free address for a new port.
 func address() (netip.Addr, error) {
 	free, err := talosim.FreeAddresses(1)
 	if err != nil {
@@ -237,7 +238,7 @@ func address() (netip.Addr, error) {
 
 func mac(id string) string { return fmt.Sprintf("fa:16:3e:%s:%s:%s", id[0:2], id[2:4], id[4:6]) }
 
-// matches tells whether a query names nothing else than the fields say.
+// matches reports whether fields satisfy the request's query filters.
 func matches(r *http.Request, fields map[string]string) bool {
 	for key, values := range r.URL.Query() {
 		if want, known := fields[strings.ToLower(key)]; known && !slices.Contains(values, want) {

@@ -35,7 +35,7 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			if matches(r, map[string]string{"name": name, "id": c.ids[name]}) {
 				out = append(out, map[string]any{"id": c.ids[name], "name": name, "status": "ACTIVE", "admin_state_up": true, "subnets": []string{}})
 			}
-			answer(w, http.StatusOK, map[string]any{list: out})
+			writeJSON(w, http.StatusOK, map[string]any{list: out})
 		})
 	}
 	named("networks", "networks", Network)
@@ -50,14 +50,14 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 				out = append(out, p)
 			}
 		}
-		answer(w, http.StatusOK, map[string]any{"ports": out})
+		writeJSON(w, http.StatusOK, map[string]any{"ports": out})
 	})
 	mux.HandleFunc("POST /network/v2.0/ports", func(w http.ResponseWriter, r *http.Request) {
 		var in struct{ Port port }
-		read(w, r, &in)
+		readJSON(w, r, &in)
 		p := &in.Port
 		if p.NetworkID != c.ids[Network] {
-			missing(w, "network")
+			notFound(w, "network")
 			return
 		}
 		ip, err := address()
@@ -73,7 +73,7 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.ports[p.ID] = p
-		answer(w, http.StatusCreated, map[string]any{"port": p})
+		writeJSON(w, http.StatusCreated, map[string]any{"port": p})
 	})
 	one := func(method string, f func(w http.ResponseWriter, r *http.Request, p *port)) {
 		mux.HandleFunc(method+" /network/v2.0/ports/{id}", func(w http.ResponseWriter, r *http.Request) {
@@ -81,19 +81,19 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			defer c.mu.Unlock()
 			p := c.ports[r.PathValue("id")]
 			if p == nil {
-				missing(w, "port")
+				notFound(w, "port")
 				return
 			}
 			f(w, r, p)
 		})
 	}
 	one("GET", func(w http.ResponseWriter, _ *http.Request, p *port) {
-		answer(w, http.StatusOK, map[string]any{"port": p})
+		writeJSON(w, http.StatusOK, map[string]any{"port": p})
 	})
 	one("PUT", func(w http.ResponseWriter, r *http.Request, p *port) {
 		in := struct{ Port *port }{p}
-		read(w, r, &in)
-		answer(w, http.StatusOK, map[string]any{"port": p})
+		readJSON(w, r, &in)
+		writeJSON(w, http.StatusOK, map[string]any{"port": p})
 	})
 	one("DELETE", func(w http.ResponseWriter, _ *http.Request, p *port) {
 		delete(c.ports, p.ID)

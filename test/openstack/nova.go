@@ -15,7 +15,7 @@ type server struct {
 	Metadata         map[string]string
 	image, flavor    string
 	port             *port
-	made             time.Time
+	created          time.Time
 }
 
 type serverRequest struct {
@@ -40,33 +40,33 @@ func (c *Cloud) nova(mux *http.ServeMux) {
 		flavor := map[string]any{"id": c.ids[name], "name": name, "vcpus": 2, "ram": 4096, "disk": 20, "swap": "", "os-flavor-access:is_public": true}
 		flavors = append(flavors, flavor)
 		mux.HandleFunc("GET /compute/v2.1/flavors/"+c.ids[name], func(w http.ResponseWriter, _ *http.Request) {
-			answer(w, http.StatusOK, map[string]any{"flavor": flavor})
+			writeJSON(w, http.StatusOK, map[string]any{"flavor": flavor})
 		})
 	}
 	mux.HandleFunc("GET /compute/v2.1/flavors/detail", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, http.StatusOK, map[string]any{"flavors": flavors})
+		writeJSON(w, http.StatusOK, map[string]any{"flavors": flavors})
 	})
-	mux.HandleFunc("POST /compute/v2.1/servers", c.makeServer)
+	mux.HandleFunc("POST /compute/v2.1/servers", c.createServer)
 	one := func(pattern string, f func(w http.ResponseWriter, r *http.Request, s *server)) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			s := c.servers[r.PathValue("id")]
 			if s == nil {
-				missing(w, "server")
+				notFound(w, "server")
 				return
 			}
 			f(w, r, s)
 		})
 	}
 	one("GET /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
-		answer(w, http.StatusOK, map[string]any{"server": s.wire()})
+		writeJSON(w, http.StatusOK, map[string]any{"server": s.wire()})
 	})
 	one("GET /compute/v2.1/servers/{id}/metadata", func(w http.ResponseWriter, _ *http.Request, s *server) {
-		answer(w, http.StatusOK, map[string]any{"metadata": s.Metadata})
+		writeJSON(w, http.StatusOK, map[string]any{"metadata": s.Metadata})
 	})
 	one("GET /compute/v2.1/servers/{id}/tags", func(w http.ResponseWriter, _ *http.Request, _ *server) {
-		answer(w, http.StatusOK, map[string]any{"tags": []string{}})
+		writeJSON(w, http.StatusOK, map[string]any{"tags": []string{}})
 	})
 	one("DELETE /compute/v2.1/servers/{id}", func(w http.ResponseWriter, _ *http.Request, s *server) {
 		c.remove(s)
@@ -74,7 +74,7 @@ func (c *Cloud) nova(mux *http.ServeMux) {
 	})
 }
 
-// Delete takes a server away, as somebody else with access to the cloud would. Its port stays.
+// Delete deletes a server out of band, leaving its port.
 func (c *Cloud) Delete(name string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -91,13 +91,13 @@ func (c *Cloud) remove(s *server) {
 	s.port.DeviceID, s.port.DeviceOwner, s.port.Status = "", "", "DOWN"
 }
 
-// makeServer boots a machine at the address of its port.
-func (c *Cloud) makeServer(w http.ResponseWriter, r *http.Request) {
+// createServer boots a machine at the address of its port.
+func (c *Cloud) createServer(w http.ResponseWriter, r *http.Request) {
 	var in serverRequest
-	read(w, r, &in)
+	readJSON(w, r, &in)
 	data, err := base64.StdEncoding.DecodeString(in.Server.UserData)
-	refuse := func(why string) {
-		answer(w, http.StatusBadRequest, map[string]any{"badRequest": map[string]any{"code": 400, "message": why}})
+	badRequest := func(message string) {
+		writeJSON(w, http.StatusBadRequest, map[string]any{"badRequest": map[string]any{"code": 400, "message": message}})
 	}
 	c.mu.Lock()
 	image := in.Server.ImageRef
@@ -110,23 +110,23 @@ func (c *Cloud) makeServer(w http.ResponseWriter, r *http.Request) {
 	}
 	switch {
 	case err != nil || !in.Server.Drive:
-		refuse("user_data is not base64, or there is no config drive")
+		badRequest("user_data is not base64, or there is no config drive")
 	case image != c.ids[Image] || in.Server.FlavorRef != c.ids[Flavor] && in.Server.FlavorRef != c.ids[LargeFlavor]:
-		refuse("no such image or flavor")
+		badRequest("no such image or flavor")
 	case p == nil:
-		refuse("a server has one port here")
+		badRequest("exactly one port is required")
 	case p.DeviceID != "":
-		refuse("Port " + p.ID + " is still in use.")
+		badRequest("Port " + p.ID + " is still in use.")
 	default:
 		s := &server{
 			ID: uuid.NewString(), Name: in.Server.Name, Status: "ACTIVE", Metadata: in.Server.Metadata,
-			image: in.Server.ImageRef, flavor: in.Server.FlavorRef, port: p, made: time.Now().UTC(),
+			image: in.Server.ImageRef, flavor: in.Server.FlavorRef, port: p, created: time.Now().UTC(),
 		}
 		if c.failures > 0 {
 			c.failures--
 			s.Status = "ERROR"
 		} else if _, err := c.sim.Add(talosim.MachineSpec{Address: p.FixedIPs[0].Address, UUID: s.ID, UserData: string(data)}); err != nil {
-			refuse(err.Error())
+			badRequest(err.Error())
 			break
 		}
 		p.DeviceID, p.DeviceOwner, p.Status = s.ID, "compute:nova", "ACTIVE"
@@ -140,7 +140,7 @@ func (c *Cloud) makeServer(w http.ResponseWriter, r *http.Request) {
 			}
 			c.mu.Lock()
 		}
-		answer(w, http.StatusAccepted, map[string]any{"server": map[string]any{"id": s.ID, "links": []any{}}})
+		writeJSON(w, http.StatusAccepted, map[string]any{"server": map[string]any{"id": s.ID, "links": []any{}}})
 	}
 	c.mu.Unlock()
 }
@@ -152,7 +152,7 @@ func (s *server) wire() map[string]any {
 	}
 	v := map[string]any{
 		"id": s.ID, "name": s.Name, "status": s.Status, "metadata": s.Metadata, "image": image, "flavor": map[string]any{"id": s.flavor},
-		"created": s.made.Format(time.RFC3339), "updated": s.made.Format(time.RFC3339), "tenant_id": "tenants", "user_id": "freehold",
+		"created": s.created.Format(time.RFC3339), "updated": s.created.Format(time.RFC3339), "tenant_id": "tenants", "user_id": "freehold",
 		"config_drive": "True", "security_groups": []any{map[string]any{"name": SecurityGroup}}, "OS-EXT-AZ:availability_zone": "nova",
 		"addresses": map[string]any{Network: []any{map[string]any{
 			"addr": s.port.FixedIPs[0].Address, "version": 4, "OS-EXT-IPS:type": "fixed", "OS-EXT-IPS-MAC:mac_addr": s.port.MAC,

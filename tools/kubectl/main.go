@@ -1,4 +1,4 @@
-// Command kubectl is the Kubernetes project's own, built from its modules: the tests use it as an operator would.
+// Command kubectl builds upstream kubectl from pinned modules for the integration tests.
 package main
 
 import (

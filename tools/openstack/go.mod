@@ -1,4 +1,4 @@
-// The OpenStack provider for OpenTofu, built as a tool: its dependencies are none of Freehold's.
+// The OpenStack provider for OpenTofu. A separate module keeps its dependencies out of Freehold.
 module freehold.dev/freehold/tools/openstack
 
 go 1.26

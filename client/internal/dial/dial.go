@@ -1,4 +1,4 @@
-// Package dial is how the clients of a Freehold server find it, and know that it is the right one.
+// Package dial parses server URLs and configures TLS verification for the clients.
 package dial
 
 import (
@@ -17,15 +17,15 @@ import (
 	"strings"
 )
 
-// FingerprintError tells that the server showed another certificate than the pinned one. Got is its key's fingerprint.
+// FingerprintError means that the server's key does not match the pinned fingerprint.
 type FingerprintError struct{ Want, Got string }
 
 func (e *FingerprintError) Error() string {
 	return fmt.Sprintf("the server's key has the fingerprint sha256:%s, expected sha256:%s", e.Got, e.Want)
 }
 
-// ParseServer checks a server's base URL and completes it: a missing scheme is https, or http for a loopback
-// address.
+// ParseServer validates a server's base URL. The scheme defaults to https, or to http for a
+// loopback address.
 func ParseServer(server string) (*url.URL, error) {
 	if server == "" {
 		return nil, errors.New("no server given")
@@ -48,16 +48,16 @@ func ParseServer(server string) (*url.URL, error) {
 	return u, nil
 }
 
-// IsLoopback tells whether a host name or address is this computer's own.
+// IsLoopback reports whether host is "localhost" or a loopback address.
 func IsLoopback(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// Transport is the default one of net/http, but for whom it trusts: the authorities in caFile (the system's when it is
-// empty), or, with a fingerprint, the one key or certificate that has it and nothing else.
+// Transport returns a copy of the default transport that trusts only the key or certificate with
+// fingerprint if it is set, else the CAs in caFile if it is set, else the system CAs.
 func Transport(caFile, fingerprint string) (*http.Transport, error) {
-	trust, err := trusting(caFile, fingerprint)
+	trust, err := tlsConfig(caFile, fingerprint)
 	if err != nil {
 		return nil, err
 	}
@@ -66,16 +66,16 @@ func Transport(caFile, fingerprint string) (*http.Transport, error) {
 	return transport, nil
 }
 
-func trusting(caFile, fingerprint string) (*tls.Config, error) {
+func tlsConfig(caFile, fingerprint string) (*tls.Config, error) {
 	t := &tls.Config{MinVersion: tls.VersionTLS12}
 	if caFile != "" {
 		pem, err := os.ReadFile(caFile)
 		if err != nil {
-			return nil, fmt.Errorf("read the certificate authority: %w", err)
+			return nil, fmt.Errorf("read CA file: %w", err)
 		}
 		t.RootCAs = x509.NewCertPool()
 		if !t.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s holds no PEM certificate", caFile)
+			return nil, fmt.Errorf("%s contains no PEM certificate", caFile)
 		}
 	}
 	if fingerprint != "" {
@@ -83,11 +83,11 @@ func trusting(caFile, fingerprint string) (*tls.Config, error) {
 		if err != nil {
 			return nil, err
 		}
-		// What is pinned is the trust itself: names and authorities are not asked.
+		// The pin replaces host name and chain verification.
 		t.InsecureSkipVerify = true
 		t.VerifyConnection = func(s tls.ConnectionState) error {
-			shown := s.PeerCertificates[0]
-			key, whole := sha256.Sum256(shown.RawSubjectPublicKeyInfo), sha256.Sum256(shown.Raw)
+			leaf := s.PeerCertificates[0]
+			key, whole := sha256.Sum256(leaf.RawSubjectPublicKeyInfo), sha256.Sum256(leaf.Raw)
 			if !bytes.Equal(key[:], want) && !bytes.Equal(whole[:], want) {
 				return &FingerprintError{Want: hex.EncodeToString(want), Got: hex.EncodeToString(key[:])}
 			}
@@ -107,24 +107,24 @@ func parseFingerprint(s string) ([]byte, error) {
 	return b, nil
 }
 
-// Look connects to a server by TLS, sends it nothing, and answers what it shows. Untrusted is why the system's authorities
-// do not vouch for it, or nil.
-func Look(ctx context.Context, server *url.URL) (shown *x509.Certificate, untrusted, err error) {
+// InspectCertificate performs a TLS handshake and returns the server's certificate. untrusted is
+// the error from verifying it against the system CAs.
+func InspectCertificate(ctx context.Context, server *url.URL) (leaf *x509.Certificate, untrusted, err error) {
 	address := server.Host
 	if server.Port() == "" {
 		address = net.JoinHostPort(server.Hostname(), "443")
 	}
-	dialer := tls.Dialer{Config: &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: true}} // nothing is told to it
+	dialer := tls.Dialer{Config: &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: true}} // verified below
 	conn, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer func() { _ = conn.Close() }()
 	chain := conn.(*tls.Conn).ConnectionState().PeerCertificates
-	others := x509.NewCertPool()
+	intermediates := x509.NewCertPool()
 	for _, c := range chain[1:] {
-		others.AddCert(c)
+		intermediates.AddCert(c)
 	}
-	_, untrusted = chain[0].Verify(x509.VerifyOptions{DNSName: server.Hostname(), Intermediates: others})
+	_, untrusted = chain[0].Verify(x509.VerifyOptions{DNSName: server.Hostname(), Intermediates: intermediates})
 	return chain[0], untrusted, nil
 }

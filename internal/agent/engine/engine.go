@@ -1,45 +1,42 @@
-// Package engine is what the agent asks of the things that run streams. Each engine is a sub-package.
+// Package engine defines the interface between the agent and the engines that run streams.
 package engine
 
 import (
 	"context"
+	"fmt"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
 // Engine runs streams of one kind.
 type Engine interface {
-	// Start begins a run and answers soon: what can be told from the content alone is told at once, as a [hub.Failure]
-	// inside an [Error]; whether the run works is told by the Run. ctx bounds the start only.
+	// Check returns the error that Start would return for an invalid spec, without starting
+	// anything. The agent calls it before it stops the stream's current run.
+	Check(ctx context.Context, s Spec) error
+	// Start starts a run without waiting for it to become ready. Classified failures are returned
+	// as an [*Error]. The run outlives ctx.
 	Start(ctx context.Context, s Spec) (Run, error)
-	// Clean ends whatever is left of runs of this node's earlier agents (tokens are those of Spec), and waits for its end.
+	// Clean kills the processes of earlier runs with the given tokens and waits for them to exit.
 	Clean(ctx context.Context, tokens []string) error
 }
 
-// Checker is an engine that can tell from the content alone what Start would refuse, while another run of the stream
-// goes on. One that is none is asked by Start, after the old run was drained.
-type Checker interface {
-	Check(ctx context.Context, s Spec) error
-}
-
-// Spec of a run.
+// Spec describes a run.
 type Spec struct {
 	Stream string
-	// Token is unique to the run, recorded durably before Start: every process of the run carries it.
+	// Token uniquely identifies the run and marks its processes. It is stored before Start.
 	Token string
-	// Content of the config version, with its references to secrets.
+	// Content is the config, with secret references unresolved.
 	Content string
 	// Secret resolves ${secret:name}.
 	Secret func(name string) (string, error)
-	// Limits of the node; zero values do not limit. The content may ask for lower ones.
+	// Limits are the node's limits. The config may set lower ones.
 	Limits Limits
-	// Log takes the run's output. It does not block for long and may be called at once from several goroutines.
+	// Log receives the run's output. It is safe for concurrent use and returns promptly.
 	Log func(source, line string)
 }
 
-// Limits of one stream's processes.
+// Limits are the resource limits of a stream. Zero means unlimited.
 type Limits struct {
 	CPUMillicores int
 	MemoryMiB     int
@@ -47,24 +44,33 @@ type Limits struct {
 
 // Run is one run of a stream.
 type Run interface {
-	// Ready is closed when the engine is up: inputs and outputs connected as far as the engine can tell, or the process
-	// alive for the time that its configuration asks for. It may never be, when Done is.
+	// Ready is closed when the pipeline is connected or the process has run for its ready_after
+	// period. It is never closed if the run exits first.
 	Ready() <-chan struct{}
-	// Done is closed when everything of the run has ended, by Stop or by itself.
+	// Done is closed when all processes of the run have exited.
 	Done() <-chan struct{}
-	// Err tells, after Done, why a run ended that nobody stopped; nil for one that was stopped, or that finished its
-	// work and was meant to end (a benthos stream whose input ended, a process with restart "never" and status 0).
-	Err() *hub.Failure
-	// Stop drains the run: in-flight messages are delivered or given back, the process gets its stop signal and its
-	// stop timeout. It ends the run by force when ctx ends. It answers when Done is closed.
+	// Err returns the failure once Done is closed, or nil if the run was stopped or ran to
+	// completion.
+	Err() *hubv1.Failure
+	// Stop drains the run and waits for it to exit. It kills the run if ctx is done first.
 	Stop(ctx context.Context) error
-	Metrics() agentapi.Metrics
+	Metrics() hubv1.Metrics
 }
 
-// Error is a failure as an error.
-type Error struct{ Failure hub.Failure }
+// Error is a failure that is reported to the hub with its class and code.
+type Error struct{ Failure hubv1.Failure }
 
 func (e *Error) Error() string { return e.Failure.Message }
 
-// StopGrace is how long a run may drain when its content does not say.
+// Errorf returns an Error with a formatted message.
+func Errorf(class hubv1.FailureClass, code, format string, args ...any) *Error {
+	return &Error{Failure: hubv1.Failure{Class: class, Code: code, Message: fmt.Sprintf(format, args...)}}
+}
+
+// InvalidConfig returns an Error that rejects the config.
+func InvalidConfig(format string, args ...any) *Error {
+	return Errorf(hubv1.ClassConfigRejected, "invalid_config", format, args...)
+}
+
+// StopGrace is the default drain timeout.
 const StopGrace = 30 * time.Second

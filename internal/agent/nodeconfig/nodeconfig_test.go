@@ -8,7 +8,7 @@ import (
 	"freehold.dev/freehold/internal/agent/nodeconfig"
 )
 
-func TestANodesConfigurationIsRead(t *testing.T) {
+func TestParse(t *testing.T) {
 	c, lints := nodeconfig.Parse(`
 labels: {site: berlin}
 limits: {cpu: 500m, memory: 256Mi}
@@ -24,17 +24,17 @@ log_level: debug
 	if level, given := c.LogLevel.Level(); !given || level != slog.LevelDebug {
 		t.Errorf("level: %v %v", level, given)
 	}
-	if c.Labels["site"] != "berlin" || c.Secrets.Folder != "/etc/freehold/secrets" || c.Secrets.Environment == nil || *c.Secrets.Environment {
+	if c.Labels["site"] != "berlin" || c.Secrets.Dir != "/etc/freehold/secrets" || c.Secrets.Environment == nil || *c.Secrets.Environment {
 		t.Errorf("%+v", c)
 	}
 }
 
-func TestAFaultyConfigurationIsToldByLine(t *testing.T) {
+func TestParseErrors(t *testing.T) {
 	for content, want := range map[string]struct {
 		line int
 		text string
 	}{
-		"labels:\n  a b: c\n":                 {2, "cannot be a label"},
+		"labels:\n  a b: c\n":                 {2, "invalid label key"},
 		"log_level: loud\n":                   {1, "log_level"},
 		"secrets:\n  folder: here\n":          {2, "absolute"},
 		"limits:\n  cpu: 1\n  memory: many\n": {3, "memory"},

@@ -1,5 +1,5 @@
-// Package secrets looks up what config versions refer to as ${secret:name}: in a folder on the node, or in the agent's
-// environment. The hub does not see the values.
+// Package secrets resolves ${secret:name} references from files or environment variables on the
+// node. The values are never sent to the hub.
 package secrets
 
 import (
@@ -13,25 +13,25 @@ import (
 	"strings"
 )
 
-// Store of a node's secrets.
+// Store looks up a node's secrets.
 type Store struct {
-	// Folder has one file for each secret, named after it. Nobody but its owner may read it.
-	Folder string
-	// Environment looks up FREEHOLD_SECRET_<NAME> for a secret without a file; nil: it is not looked at.
+	// Dir contains one file per secret, accessible only to its owner.
+	Dir string
+	// Environment, if set, looks up FREEHOLD_SECRET_<NAME> for secrets that have no file.
 	Environment func(name string) (string, bool)
 }
 
-// MaxSize of a secret, in bytes.
+// MaxSize is the maximum size of a secret file in bytes.
 const MaxSize = 64 << 10
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9._-]{0,127}$`)
 
-// Get answers a secret's value. One newline at the end of a file is not part of it.
+// Get returns a secret's value. One trailing newline is trimmed from a file.
 func (s Store) Get(name string) (string, error) {
 	if !validName.MatchString(name) {
-		return "", fmt.Errorf("%q is not the name of a secret", name)
+		return "", fmt.Errorf("invalid secret name %q", name)
 	}
-	value, err := s.fromFile(filepath.Join(s.Folder, name))
+	value, err := s.fromFile(filepath.Join(s.Dir, name))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return value, err
 	}
@@ -40,12 +40,13 @@ func (s Store) Get(name string) (string, error) {
 		if value, found := s.Environment(variable); found {
 			return value, nil
 		}
-		return "", fmt.Errorf("there is neither a file %s nor a variable %s in the agent's environment", filepath.Join(s.Folder, name), variable)
+		return "", fmt.Errorf("file %s does not exist and %s is not set", filepath.Join(s.Dir, name), variable)
 	}
-	return "", fmt.Errorf("there is no file %s", filepath.Join(s.Folder, name))
+	return "", fmt.Errorf("file %s does not exist", filepath.Join(s.Dir, name))
 }
 
-// Variable is the name of the environment's variable with a secret: "db.password" is FREEHOLD_SECRET_DB_PASSWORD.
+// Variable returns a secret's environment variable: "db.password" becomes
+// FREEHOLD_SECRET_DB_PASSWORD.
 func Variable(name string) string {
 	return "FREEHOLD_SECRET_" + strings.ToUpper(strings.NewReplacer(".", "_", "-", "_").Replace(name))
 }
@@ -61,9 +62,9 @@ func (s Store) fromFile(path string) (string, error) {
 	case err != nil:
 		return "", err
 	case !info.Mode().IsRegular():
-		return "", fmt.Errorf("%s is not a file", path)
+		return "", fmt.Errorf("%s is not a regular file", path)
 	case info.Mode().Perm()&0o077 != 0:
-		return "", fmt.Errorf("%s can be read or written by others than its owner: chmod 600 it", path)
+		return "", fmt.Errorf("%s is accessible to other users: run chmod 600 on it", path)
 	case info.Size() > MaxSize:
 		return "", fmt.Errorf("%s is larger than %d bytes", path, MaxSize)
 	}

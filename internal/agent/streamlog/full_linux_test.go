@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// limitFiles lets no file grow beyond size while f runs, as a disk that becomes full within a write.
+// limitFiles simulates a full disk by limiting file sizes while f runs.
 func limitFiles(t *testing.T, size uint64, f func()) {
 	t.Helper()
 	signal.Ignore(syscall.SIGXFSZ)
@@ -27,11 +27,11 @@ func limitFiles(t *testing.T, size uint64, f func()) {
 	}
 }
 
-func TestALineThatWasCutShortByAFullDiskTakesNoOtherWithIt(t *testing.T) {
-	folder := t.TempDir()
-	b := open(t, folder, 1)
+func TestPartialWrite(t *testing.T) {
+	dir := t.TempDir()
+	b := open(t, dir, 1)
 	b.Append("a", "stdout", "first")
-	info, err := os.Stat(filepath.Join(folder, "a.log"))
+	info, err := os.Stat(filepath.Join(dir, "a.log"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -40,10 +40,10 @@ func TestALineThatWasCutShortByAFullDiskTakesNoOtherWithIt(t *testing.T) {
 		b.Append("a", "stdout", "lost")
 	})
 	b.Append("a", "stdout", "second")
-	if raw := string(read(t, folder)); strings.Contains(raw, "cut") || strings.Count(raw, "{") != 3 {
-		t.Fatalf("no line was cut short: %s", raw)
+	if raw := string(read(t, dir)); strings.Contains(raw, "cut") || strings.Count(raw, "{") != 3 {
+		t.Fatalf("no line was truncated: %s", raw)
 	}
-	if out := now(t, open(t, folder, 2), "a", 0, 10); texts(out) != "first second" {
+	if out := readNow(t, open(t, dir, 2), "a", 0, 10); texts(out) != "first second" {
 		t.Errorf("%q", texts(out))
 	}
 }

@@ -1,8 +1,7 @@
-// Package streamlog keeps the newest lines that each stream of a node logged, bounded in memory and on disk.
+// Package streamlog stores the recent output of each stream, with bounded memory and disk use.
 //
-// A line's cursor is not given twice to a stream: it is above the number of the agent's boot, which is durable, and
-// above that of every line that is still there. Lines survive the death of the agent; those of the last moments before
-// a loss of power may be gone.
+// Cursors are never reused, because their high bits are the agent's boot number. Lines survive an
+// agent crash, but the most recent ones may be lost in a power failure.
 package streamlog
 
 import (
@@ -18,51 +17,51 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// Bounds of a stream's log.
+// Limits per stream.
 const (
-	// MaxLine is the longest line in bytes; what is longer is cut.
+	// MaxLine is the length in bytes at which a line is truncated.
 	MaxLine = 8 << 10
-	// keptLines and keptBytes are in memory, and can be read.
+	// keptLines and keptBytes limit the in-memory lines, from which reads are served.
 	keptLines = 2000
 	keptBytes = 512 << 10
-	// maxFile is the size at which a file is put aside; one that was put aside is kept.
+	// maxFile is the size at which the file is rotated. One old file is kept.
 	maxFile = 1 << 20
-	// MaxRead is the most lines that one read answers.
+	// MaxRead is the maximum number of lines per read.
 	MaxRead = 1000
 )
 
-// ErrUnknown means that the stream has logged nothing here.
+// ErrUnknown means that the stream has no log.
 var ErrUnknown = errors.New("the stream has no log on this node")
 
-// Book has the logs of all streams. It is safe for concurrent use.
-type Book struct {
-	folder string
-	boot   int64
-	now    func() time.Time
+// Store holds the logs of all streams. It is safe for concurrent use.
+type Store struct {
+	dir  string
+	boot int64
 
 	mu   sync.Mutex
 	logs map[string]*log
 }
 
-// Open reads what is in a folder, which it makes. bootSeq is the durable number of this run of the agent.
-func Open(folder string, bootSeq int64, now func() time.Time) (*Book, error) {
-	if err := os.MkdirAll(folder, 0o700); err != nil {
-		return nil, fmt.Errorf("open the streams' logs: %w", err)
+// Open loads the logs in dir, creating it if necessary. bootSeq must increase with every call.
+func Open(dir string, bootSeq int64) (*Store, error) {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, fmt.Errorf("open stream logs: %w", err)
 	}
-	b := &Book{folder: folder, boot: bootSeq << 32, now: now, logs: map[string]*log{}}
-	entries, err := os.ReadDir(folder)
+	s := &Store{dir: dir, boot: bootSeq << 32, logs: map[string]*log{}}
+	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return nil, fmt.Errorf("open the streams' logs: %w", err)
+		return nil, fmt.Errorf("open stream logs: %w", err)
 	}
 	for _, e := range entries {
 		if stream, found := strings.CutSuffix(e.Name(), suffix); found {
-			b.log(stream).load()
+			s.log(stream).load()
 		}
 	}
-	return b, nil
+	return s, nil
 }
 
 const (
@@ -70,10 +69,9 @@ const (
 	oldSuffix = ".log.old"
 )
 
-// log is one stream's.
+// log is the log of one stream.
 type log struct {
 	path string
-	now  func() time.Time
 
 	mu    sync.Mutex
 	lines []entry
@@ -81,46 +79,43 @@ type log struct {
 	next  int64
 	file  *os.File
 	size  int64
-	// torn: the file ends within a line, because the disk was full.
+	// torn means that the file may end with a partial line.
 	torn bool
-	// more is closed when a line comes.
-	more chan struct{}
+	// appended is closed and replaced when a line is added.
+	appended chan struct{}
 }
 
-// entry is a line with its cursor, as it is on disk.
+// entry is the on-disk form of a line.
 type entry struct {
 	Cursor int64 `json:"c"`
-	agentapi.LogLine
+	hubv1.LogLine
 }
 
-func (b *Book) log(stream string) *log {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	l := b.logs[stream]
+func (s *Store) log(stream string) *log {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	l := s.logs[stream]
 	if l == nil {
-		l = &log{path: filepath.Join(b.folder, stream), now: b.now, next: b.boot + 1, more: make(chan struct{})}
-		b.logs[stream] = l
+		l = &log{path: filepath.Join(s.dir, stream), next: s.boot + 1, appended: make(chan struct{})}
+		s.logs[stream] = l
 	}
 	return l
 }
 
-// Append adds a line. A disk that is full loses it for the next boot, not for those who read now.
-func (b *Book) Append(stream, source, text string) {
-	b.log(stream).append(source, text)
-}
-
-func (l *log) append(source, text string) {
+// Append adds a line. If the disk is full, the line is kept only in memory.
+func (s *Store) Append(stream, source, text string) {
+	l := s.log(stream)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	e := entry{Cursor: l.next, LogLine: agentapi.LogLine{Time: l.now().UTC(), Source: source, Text: cut(text)}}
+	e := entry{Cursor: l.next, LogLine: hubv1.LogLine{Time: time.Now().UTC(), Source: source, Text: truncate(text)}}
 	l.next++
 	l.keep(e)
 	l.write(e)
-	close(l.more)
-	l.more = make(chan struct{})
+	close(l.appended)
+	l.appended = make(chan struct{})
 }
 
-func cut(text string) string {
+func truncate(text string) string {
 	text = strings.TrimRight(text, "\r\n")
 	if len(text) > MaxLine {
 		text = strings.ToValidUTF8(text[:MaxLine], "") + "…"
@@ -131,18 +126,14 @@ func cut(text string) string {
 func (l *log) keep(e entry) {
 	l.lines = append(l.lines, e)
 	l.bytes += len(e.Text)
-	drop := 0
-	for len(l.lines)-drop > 1 && (len(l.lines)-drop > keptLines || l.bytes > keptBytes) {
-		l.bytes -= len(l.lines[drop].Text)
-		drop++
-	}
-	if drop > 0 {
-		clear(l.lines[:drop])
-		l.lines = l.lines[drop:]
+	for len(l.lines) > keptLines || l.bytes > keptBytes {
+		l.bytes -= len(l.lines[0].Text)
+		l.lines[0] = entry{}
+		l.lines = l.lines[1:]
 	}
 }
 
-// write is as good as the disk: a log is no reason to stop a stream.
+// write ignores errors: a logging failure must not stop a stream.
 func (l *log) write(e entry) {
 	raw, err := json.Marshal(e)
 	if err != nil {
@@ -150,7 +141,6 @@ func (l *log) write(e entry) {
 	}
 	if l.file == nil {
 		if l.file, err = os.OpenFile(l.path+suffix, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600); err != nil {
-			l.file = nil
 			return
 		}
 		if info, err := l.file.Stat(); err == nil {
@@ -159,7 +149,7 @@ func (l *log) write(e entry) {
 	}
 	raw = append(raw, '\n')
 	if l.torn {
-		raw = append([]byte{'\n'}, raw...) // what was cut short stays alone
+		raw = append([]byte{'\n'}, raw...) // terminate the partial line
 	}
 	n, _ := l.file.Write(raw)
 	if n > 0 {
@@ -172,7 +162,7 @@ func (l *log) write(e entry) {
 	}
 }
 
-// load reads the lines of earlier boots. What is damaged is left out.
+// load reads the lines of earlier boots, skipping corrupt ones.
 func (l *log) load() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -192,38 +182,36 @@ func (l *log) load() {
 		}
 		_ = f.Close()
 	}
-	if f, err := os.OpenFile(l.path+suffix, os.O_WRONLY|os.O_APPEND, 0o600); err == nil {
-		_, _ = f.WriteString("\n") // a line that was cut short stays alone
-		_ = f.Close()
-	}
+	l.torn = true // the last boot may have crashed during a write
 }
 
-// Read answers the lines after a cursor, up to limit (0 or less: [MaxRead]); after 0 it answers the last ones. When
-// there is none it waits until ctx ends, which is no error.
-func (b *Book) Read(ctx context.Context, stream string, after int64, limit int) (agentapi.LogAnswer, error) {
-	b.mu.Lock()
-	l := b.logs[stream]
-	b.mu.Unlock()
+// Read returns up to limit lines after a cursor, or the latest lines if after is 0. The limit
+// defaults to and is capped at [MaxRead]. If there are no lines, Read waits; when ctx is done it
+// returns an empty result, not an error.
+func (s *Store) Read(ctx context.Context, stream string, after int64, limit int) (agentv1.LogResponse, error) {
+	s.mu.Lock()
+	l := s.logs[stream]
+	s.mu.Unlock()
 	if l == nil {
-		return agentapi.LogAnswer{}, ErrUnknown
+		return agentv1.LogResponse{}, ErrUnknown
 	}
 	if limit <= 0 || limit > MaxRead {
 		limit = MaxRead
 	}
 	for {
-		out, more := l.read(after, limit)
+		out, appended := l.read(after, limit)
 		if len(out.Lines) > 0 {
 			return out, nil
 		}
 		select {
-		case <-more:
+		case <-appended:
 		case <-ctx.Done():
 			return out, nil
 		}
 	}
 }
 
-func (l *log) read(after int64, limit int) (agentapi.LogAnswer, <-chan struct{}) {
+func (l *log) read(after int64, limit int) (agentv1.LogResponse, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	from := len(l.lines)
@@ -234,38 +222,38 @@ func (l *log) read(after int64, limit int) (agentapi.LogAnswer, <-chan struct{})
 	if after <= 0 {
 		from, to = max(0, len(l.lines)-limit), len(l.lines)
 	}
-	out := agentapi.LogAnswer{Lines: []agentapi.LogLine{}, Next: max(after, 0)}
+	out := agentv1.LogResponse{Lines: []hubv1.LogLine{}, Next: max(after, 0)}
 	for _, e := range l.lines[from:to] {
 		out.Lines = append(out.Lines, e.LogLine)
 		out.Next = e.Cursor
 	}
-	return out, l.more
+	return out, l.appended
 }
 
-// Streams answers those that have lines.
-func (b *Book) Streams() []string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+// Streams returns the IDs of the streams that have log lines.
+func (s *Store) Streams() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	var out []string
-	for stream, l := range b.logs {
-		if l.has() {
+	for stream, l := range s.logs {
+		if l.hasLines() {
 			out = append(out, stream)
 		}
 	}
 	return out
 }
 
-func (l *log) has() bool {
+func (l *log) hasLines() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return len(l.lines) > 0
 }
 
-// Forget removes the log of a stream that is gone. Cursors go on from where they were.
-func (b *Book) Forget(stream string) error {
-	b.mu.Lock()
-	l := b.logs[stream]
-	b.mu.Unlock()
+// Remove deletes a stream's log. Its cursors are not reused.
+func (s *Store) Remove(stream string) error {
+	s.mu.Lock()
+	l := s.logs[stream]
+	s.mu.Unlock()
 	if l == nil {
 		return nil
 	}
@@ -285,11 +273,11 @@ func (b *Book) Forget(stream string) error {
 }
 
 // Close closes the files.
-func (b *Book) Close() error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (s *Store) Close() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	var errs []error
-	for _, l := range b.logs {
+	for _, l := range s.logs {
 		l.mu.Lock()
 		if l.file != nil {
 			errs = append(errs, l.file.Close())

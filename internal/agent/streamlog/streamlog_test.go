@@ -8,16 +8,15 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/agent/streamlog"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func open(t *testing.T, folder string, boot int64) *streamlog.Book {
+func open(t *testing.T, dir string, boot int64) *streamlog.Store {
 	t.Helper()
-	b, err := streamlog.Open(folder, boot, time.Now)
+	b, err := streamlog.Open(dir, boot)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -25,8 +24,8 @@ func open(t *testing.T, folder string, boot int64) *streamlog.Book {
 	return b
 }
 
-// now reads what there is, without waiting.
-func now(t *testing.T, b *streamlog.Book, stream string, after int64, limit int) agentapi.LogAnswer {
+// readNow reads without waiting.
+func readNow(t *testing.T, b *streamlog.Store, stream string, after int64, limit int) agentv1.LogResponse {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -37,7 +36,7 @@ func now(t *testing.T, b *streamlog.Book, stream string, after int64, limit int)
 	return out
 }
 
-func texts(a agentapi.LogAnswer) string {
+func texts(a agentv1.LogResponse) string {
 	var out []string
 	for _, l := range a.Lines {
 		out = append(out, l.Text)
@@ -50,27 +49,27 @@ func TestLinesAreReadOnceInOrder(t *testing.T) {
 	for i := range 5 {
 		b.Append("a", "stdout", fmt.Sprintf("%d\n", i))
 	}
-	first := now(t, b, "a", 0, 2)
+	first := readNow(t, b, "a", 0, 2)
 	if texts(first) != "3 4" {
 		t.Errorf("the last two: %q", texts(first))
 	}
 	b.Append("a", "stderr", "5")
 	b.Append("b", "stdout", "not a's")
 	b.Append("a", "stderr", "6")
-	next := now(t, b, "a", first.Next, 1)
+	next := readNow(t, b, "a", first.Next, 1)
 	if texts(next) != "5" || next.Lines[0].Source != "stderr" {
 		t.Errorf("next: %+v", next)
 	}
-	if rest := now(t, b, "a", next.Next, 0); texts(rest) != "6" {
+	if rest := readNow(t, b, "a", next.Next, 0); texts(rest) != "6" {
 		t.Errorf("rest: %q", texts(rest))
 	}
 }
 
-func TestAReaderWaitsForTheNextLine(t *testing.T) {
+func TestReadWaitsForLine(t *testing.T) {
 	b := open(t, t.TempDir(), 1)
 	b.Append("a", "stdout", "old")
-	last := now(t, b, "a", 0, 10)
-	got := make(chan agentapi.LogAnswer, 1)
+	last := readNow(t, b, "a", 0, 10)
+	got := make(chan agentv1.LogResponse, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	go func() {
@@ -83,51 +82,51 @@ func TestAReaderWaitsForTheNextLine(t *testing.T) {
 	}
 }
 
-func TestCursorsGoOnAcrossBootsAndLinesAreStillThere(t *testing.T) {
-	folder := t.TempDir()
-	b := open(t, folder, 1)
+func TestLogSurvivesRestart(t *testing.T) {
+	dir := t.TempDir()
+	b := open(t, dir, 1)
 	b.Append("a", "stdout", "first")
-	before := now(t, b, "a", 0, 10)
-	if err := os.WriteFile(filepath.Join(folder, "a.log"), append(read(t, folder), `{"c":`...), 0o600); err != nil { // cut short by a crash
+	before := readNow(t, b, "a", 0, 10)
+	if err := os.WriteFile(filepath.Join(dir, "a.log"), append(read(t, dir), `{"c":`...), 0o600); err != nil { // simulate a torn write
 		t.Fatal(err)
 	}
-	b = open(t, folder, 2)
+	b = open(t, dir, 2)
 	b.Append("a", "stdout", "second")
-	if out := now(t, b, "a", before.Next, 10); texts(out) != "second" || out.Next <= before.Next {
+	if out := readNow(t, b, "a", before.Next, 10); texts(out) != "second" || out.Next <= before.Next {
 		t.Errorf("%q at %d, after %d", texts(out), out.Next, before.Next)
 	}
-	b = open(t, folder, 3)
-	if out := now(t, b, "a", 0, 10); texts(out) != "first second" {
+	b = open(t, dir, 3)
+	if out := readNow(t, b, "a", 0, 10); texts(out) != "first second" {
 		t.Errorf("%q", texts(out))
 	}
-	if err := os.RemoveAll(folder); err != nil { // a loss of power took all lines
+	if err := os.RemoveAll(dir); err != nil { // simulate a power loss
 		t.Fatal(err)
 	}
-	last := now(t, b, "a", 0, 10).Next
-	b = open(t, folder, 4)
+	last := readNow(t, b, "a", 0, 10).Next
+	b = open(t, dir, 4)
 	b.Append("a", "stdout", "after")
-	if out := now(t, b, "a", last, 10); texts(out) != "after" {
+	if out := readNow(t, b, "a", last, 10); texts(out) != "after" {
 		t.Errorf("a cursor was used twice: %+v", out)
 	}
 }
 
-func read(t *testing.T, folder string) []byte {
+func read(t *testing.T, dir string) []byte {
 	t.Helper()
-	raw, err := os.ReadFile(filepath.Join(folder, "a.log"))
+	raw, err := os.ReadFile(filepath.Join(dir, "a.log"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return raw
 }
 
-func TestALogIsBounded(t *testing.T) {
-	folder := t.TempDir()
-	b := open(t, folder, 1)
+func TestSizeLimits(t *testing.T) {
+	dir := t.TempDir()
+	b := open(t, dir, 1)
 	line := strings.Repeat("é", streamlog.MaxLine)
 	for range 1000 {
 		b.Append("a", "stdout", line)
 	}
-	out := now(t, b, "a", 0, 10000)
+	out := readNow(t, b, "a", 0, 10000)
 	size := 0
 	for _, l := range out.Lines {
 		size += len(l.Text)
@@ -135,7 +134,7 @@ func TestALogIsBounded(t *testing.T) {
 	if size > 600<<10 || len(out.Lines[0].Text) > streamlog.MaxLine+4 {
 		t.Errorf("%d bytes in memory, lines of %d", size, len(out.Lines[0].Text))
 	}
-	files, err := os.ReadDir(folder)
+	files, err := os.ReadDir(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,15 +151,15 @@ func TestALogIsBounded(t *testing.T) {
 	}
 }
 
-func TestAForgottenLogIsGoneAndItsCursorsAreNotUsedAgain(t *testing.T) {
+func TestRemove(t *testing.T) {
 	b := open(t, t.TempDir(), 1)
 	b.Append("a", "stdout", "old")
-	last := now(t, b, "a", 0, 1).Next
-	if err := b.Forget("a"); err != nil {
+	last := readNow(t, b, "a", 0, 1).Next
+	if err := b.Remove("a"); err != nil {
 		t.Fatal(err)
 	}
 	b.Append("a", "stdout", "new")
-	if out := now(t, b, "a", 0, 10); texts(out) != "new" || out.Next <= last {
+	if out := readNow(t, b, "a", 0, 10); texts(out) != "new" || out.Next <= last {
 		t.Errorf("%+v after %d", out, last)
 	}
 	if _, err := b.Read(t.Context(), "other", 0, 1); !errors.Is(err, streamlog.ErrUnknown) {

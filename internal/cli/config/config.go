@@ -1,7 +1,8 @@
-// Package config keeps the contexts of the command line client: which servers it knows, and the tokens to use them.
+// Package config stores the CLI's contexts: servers and their credentials.
 package config
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -9,29 +10,33 @@ import (
 	"path/filepath"
 	"slices"
 
-	"golang.org/x/sys/unix"
+	"github.com/rogpeppe/go-internal/lockedfile"
 	"sigs.k8s.io/yaml"
 )
 
-// Context is one server, as one user.
+// Context is a server and the credentials for it.
 type Context struct {
 	Name   string `json:"name"`
 	Server string `json:"server"`
 	User   string `json:"user,omitempty"`
-	// Token is a secret.
-	Token string `json:"token,omitempty"`
-	// CertificateAuthority is a PEM file; Fingerprint pins the server's own certificate instead.
+	Token  string `json:"token,omitempty"`
+	// CertificateAuthority is the path of a PEM file. Fingerprint pins the server's key instead.
 	CertificateAuthority string `json:"certificate-authority,omitempty"`
 	Fingerprint          string `json:"fingerprint,omitempty"`
 }
 
-// Config is the content of the file.
+// Config is the configuration file.
 type Config struct {
 	CurrentContext string    `json:"current-context,omitempty"`
 	Contexts       []Context `json:"contexts,omitempty"`
 }
 
-// Get answers the named context, the current one for "".
+// NotFound returns the error for an unknown context.
+func NotFound(name string) error {
+	return fmt.Errorf("context %q not found; see 'freehold context list'", name)
+}
+
+// Get returns the named context, or the current one if name is empty.
 func (c *Config) Get(name string) (Context, bool) {
 	if name == "" {
 		name = c.CurrentContext
@@ -55,7 +60,7 @@ func (c *Config) Set(x Context) {
 	c.Contexts = append(c.Contexts, x)
 }
 
-// Delete removes a context and tells whether it was there.
+// Delete removes a context and reports whether it existed.
 func (c *Config) Delete(name string) bool {
 	n := len(c.Contexts)
 	c.Contexts = slices.DeleteFunc(c.Contexts, func(x Context) bool { return x.Name == name })
@@ -65,49 +70,48 @@ func (c *Config) Delete(name string) bool {
 	return len(c.Contexts) < n
 }
 
-// Path of the file: $XDG_CONFIG_HOME/freehold/config.yaml, or below ~/.config.
+// Home returns the user's home directory, or "" if it is unknown.
+func Home(getenv func(string) string) string { return cmp.Or(getenv("HOME"), getenv("USERPROFILE")) }
+
+// Path returns the path of freehold/config.yaml in $XDG_CONFIG_HOME or ~/.config.
 func Path(getenv func(string) string) (string, error) {
 	base := getenv("XDG_CONFIG_HOME")
 	if base == "" {
-		home := getenv("HOME")
+		home := Home(getenv)
 		if home == "" {
-			return "", errors.New("neither XDG_CONFIG_HOME nor HOME is set: there is no place for the client's configuration")
+			return "", errors.New("cannot locate the client configuration: neither XDG_CONFIG_HOME nor HOME is set")
 		}
 		base = filepath.Join(home, ".config")
 	}
 	return filepath.Join(base, "freehold", "config.yaml"), nil
 }
 
-// Load reads the file. A missing one is an empty configuration.
+// Load reads the file. A missing file yields an empty configuration.
 func Load(path string) (*Config, error) {
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &Config{}, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read the client's configuration: %w", err)
+		return nil, fmt.Errorf("read client configuration: %w", err)
 	}
 	c := new(Config)
 	if err := yaml.UnmarshalStrict(data, c); err != nil {
-		return nil, fmt.Errorf("%s is damaged: %w; repair or remove it, then log in again", path, err)
+		return nil, fmt.Errorf("parse %s: %w; fix or remove the file, then log in again", path, err)
 	}
 	return c, nil
 }
 
-// Edit changes the file in one step that no other Edit comes between. It is written whole or not at all, and
-// readable by its owner only.
+// Edit applies change to the file under a lock and writes it with [WriteSecret].
 func Edit(path string, change func(*Config) error) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return fmt.Errorf("make the folder of the client's configuration: %w", err)
+		return fmt.Errorf("create client configuration directory: %w", err)
 	}
-	lock, err := os.OpenFile(path+".lock", os.O_CREATE|os.O_RDWR, 0o600)
+	unlock, err := lockedfile.MutexAt(path + ".lock").Lock()
 	if err != nil {
-		return fmt.Errorf("lock the client's configuration: %w", err)
+		return fmt.Errorf("lock client configuration: %w", err)
 	}
-	defer func() { _ = lock.Close() }()
-	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
-		return fmt.Errorf("lock the client's configuration: %w", err)
-	}
+	defer unlock()
 	c, err := Load(path)
 	if err != nil {
 		return err
@@ -131,8 +135,8 @@ func Save(path string, x Context) error {
 	})
 }
 
-// WriteSecret replaces a file whole, with mode 0600: a reader sees the old content or the new. A symbolic link is
-// followed, not replaced.
+// WriteSecret atomically replaces a file and sets its mode to 0600. It follows symbolic links.
+// Unlike the server's atomicfile package, it works on Windows.
 func WriteSecret(path string, data []byte) error {
 	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target

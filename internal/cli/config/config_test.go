@@ -36,7 +36,7 @@ func TestSavedContextIsCurrentAndPrivate(t *testing.T) {
 	}
 }
 
-func TestConcurrentEditsAllCount(t *testing.T) {
+func TestConcurrentEdits(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "config.yaml")
 	var wg sync.WaitGroup
 	for i := range 20 {
@@ -53,7 +53,7 @@ func TestConcurrentEditsAllCount(t *testing.T) {
 	}
 }
 
-func TestDamagedFileIsToldAndKept(t *testing.T) {
+func TestCorruptFileIsPreserved(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "config.yaml")
 	if err := os.WriteFile(path, []byte("contexts: {"), 0o600); err != nil {
 		t.Fatal(err)
@@ -62,14 +62,14 @@ func TestDamagedFileIsToldAndKept(t *testing.T) {
 		t.Fatal("no error")
 	}
 	if err := Save(path, Context{Name: "x"}); err == nil {
-		t.Fatal("a damaged file was overwritten")
+		t.Fatal("a corrupt file was overwritten")
 	}
 	if data, _ := os.ReadFile(path); string(data) != "contexts: {" {
 		t.Fatal("changed")
 	}
 }
 
-func TestPathHonoursXDG(t *testing.T) {
+func TestPathHonorsXDG(t *testing.T) {
 	env := map[string]string{"XDG_CONFIG_HOME": "/x", "HOME": "/h"}
 	get := func(k string) string { return env[k] }
 	if p, _ := Path(get); p != "/x/freehold/config.yaml" {

@@ -1,76 +1,85 @@
-// Package api serves the Cloud plane over HTTP: tenants, node groups, machines and providers, their events, and the
-// kubeconfigs and talosconfigs of tenants. It translates; the rules are in package cloud.
+// Package api defines the resource kinds of the Cloud plane and serves their subresources, such as
+// kubeconfigs and machine logs. The validation rules are in package cloud.
 package api
 
 import (
 	"context"
-	"log/slog"
-	"time"
+	"errors"
+	"strings"
 
-	"freehold.dev/freehold/client"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/discovery"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/watch"
 )
 
-// Secrets hands out the secrets of a tenant. An error that wraps [store.ErrNotFound] means that the tenant has none
-// yet.
+// Secrets provides the secrets of tenants.
 type Secrets interface {
+	// TenantSecrets returns [store.ErrNotFound] if the tenant has no secrets yet.
 	TenantSecrets(ctx context.Context, tenantName string) (*talos.Secrets, error)
 }
 
-// Caller is who makes a request.
-type Caller struct {
-	User  string
-	Admin bool
-}
-
-// Config of the Cloud plane's API. All fields are needed.
+// Config holds the dependencies of the subresources. All fields are required.
 type Config struct {
-	Store   store.Store
-	Rules   cloud.Rules
-	Secrets Secrets
-	// Machines asks tenants' machines.
-	Machines Machines
-	// Caller finds the caller in the context of an authenticated request.
-	Caller func(context.Context) Caller
-	Logger *slog.Logger
+	Store    store.Store
+	Secrets  Secrets
+	Machines MachineDialer
+	// Caller returns the name of the authenticated user.
+	Caller func(context.Context) string
 }
 
 type service struct {
 	Config
-	tenantPatches    patcher[client.Tenant]
-	nodeGroupPatches patcher[NodeGroupInput]
-	machinePatches   patcher[client.Machine]
-	configPatches    patcher[client.ConfigPatch]
-	watches          *watch.Server
-	scanner          *discovery.Scanner
+	// machines is used only for reading and rendering, which need no validation rules.
+	machines *resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus]
+	scanner  *discovery.Scanner
 }
 
-// Register adds the plane's operations to an API that owns /api/v1.
+const (
+	tenantPath        = "/api/v1/tenants/{name}"
+	tenantMachinePath = tenantPath + "/machines/{id}"
+)
+
+// TenantPath holds the path parameter of a tenant's subresources.
+type TenantPath struct {
+	Name string `path:"name" doc:"The tenant's name."`
+}
+
+// MachinePath holds the path parameter of a machine's subresources.
+type MachinePath struct {
+	ID string `path:"id" doc:"The machine's name."`
+}
+
+// TenantMachinePath identifies a machine within a tenant.
+type TenantMachinePath struct {
+	TenantPath
+	MachinePath
+}
+
+func (p *TenantMachinePath) ref() resource.Ref { return resource.Ref{Parent: p.Name, Name: p.ID} }
+
+// Register adds the subresource routes to the API that owns /api/v1.
 func Register(a *rest.API, config Config) {
-	s := &service{
-		Config:           config,
-		tenantPatches:    newPatcher(func(t *client.Tenant) *client.Metadata { return &t.Metadata }),
-		nodeGroupPatches: newPatcher(func(g *NodeGroupInput) *client.Metadata { return &g.Metadata }),
-		machinePatches:   newPatcher(func(m *client.Machine) *client.Metadata { return &m.Metadata }),
-		configPatches:    newPatcher(func(p *client.ConfigPatch) *client.Metadata { return &p.Metadata }),
-		watches:          watch.NewServer(config.Store),
-		scanner:          discovery.NewScanner(),
-	}
-	s.registerTenants(a)
-	s.registerNodeGroups(a)
-	s.registerConfigPatches(a)
-	s.registerMachines(a)
-	s.registerMachineLife(a)
+	s := &service{Config: config, machines: Machines(cloud.Rules{}), scanner: discovery.NewScanner()}
+	s.registerCredentials(a)
+	s.registerMachineActions(a)
 	s.registerMachineConfig(a)
-	s.registerProviders(a)
-	s.registerAccess(a)
-	s.registerEvents(a)
-	describe(a)
+	s.registerDiscover(a)
 }
 
-func now() time.Time { return time.Now().UTC() }
+// ConflictIfRefused converts [cloud.ErrRefused] to a 409 response and returns other errors as is.
+func ConflictIfRefused(err error) error {
+	if errors.Is(err, cloud.ErrRefused) {
+		return rest.Conflict("%s", strings.TrimPrefix(err.Error(), cloud.ErrRefused.Error()+": "))
+	}
+	return err
+}
+
+func invalidField(name, message string) error {
+	return resource.Invalid(field.Invalid(field.NewPath(name), field.OmitValueType{}, message))
+}

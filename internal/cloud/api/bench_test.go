@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// BenchmarkWrites serves creations without a network: what a request costs beside HTTP itself.
+// BenchmarkWrites measures creates without the network.
 func BenchmarkWrites(b *testing.B) {
 	for name, c := range map[string]struct {
 		path string
@@ -23,7 +23,7 @@ func BenchmarkWrites(b *testing.B) {
 		}},
 	} {
 		b.Run(name, func(b *testing.B) {
-			p := newPlane(b)
+			p := newFixture(b)
 			var n atomic.Int64
 			b.SetParallelism(32)
 			b.ReportAllocs()

@@ -10,45 +10,45 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/identity"
 )
 
-// exchange is what an operation is asked, and what it refuses. Without a body, a PUT sends back what was read, and a PATCH
-// sets a label. Without a refusal, it is to refuse what is not there.
-type exchange struct {
+// contractCase is a valid and an invalid request for one operation. By default, a PUT sends back
+// the current object, a PATCH sets a label, and the invalid request names a nonexistent object.
+type contractCase struct {
 	id      string
 	body    any
-	machine string // in its path, if not the one that runs
-	refuses refusal
+	machine string // the machine in the path; defaults to the running one
+	invalid invalidRequest
 }
 
-type refusal struct {
+type invalidRequest struct {
 	query  string
 	body   any
 	status int
 	reason string
 }
 
-// TestEveryOperationServesAndRefuses asks each operation of the document for something that it does, checks the answer
-// against the document, and for something that it does not do. Whoever adds an operation adds its exchange.
-func TestEveryOperationServesAndRefuses(t *testing.T) {
-	p := newPlane(t, withMachines)
-	machine, sim := configured(t, p)
-	p.seen(machine, func(s *cloud.MachineStatus) {
-		s.Role, s.Stage, s.Ready, s.BootID = "controlplane", cloud.StageReady, true, "boot-1"
+// TestOperationContracts checks that every operation returns a documented response and rejects an
+// invalid request.
+func TestOperationContracts(t *testing.T) {
+	p := newFixture(t, withMachines)
+	machine, sim := startControlPlane(t, p)
+	p.setStatus(machine, func(s *cloudv1.MachineStatus) {
+		s.Role, s.Stage, s.Ready, s.BootID = "controlplane", cloudv1.StageReady, true, "boot-1"
 	})
 	free, worker := p.machine("10.0.0.8"), p.machine("10.0.0.9")
 	p.bind(worker, "prod", "prod-worker", "worker")
 	network := sim.Address().String() + "/32"
 	patch := object{"metadata": object{"name": "swap"}, "spec": object{"patch": "machine:\n  sysctls:\n    vm.swappiness: \"1\"\n"}}
-	limit := refusal{query: "?limit=x", status: 400, reason: "BadRequest"}
-	follow := refusal{query: "?watch=x", status: 400, reason: "BadRequest"}
+	limit := invalidRequest{query: "?limit=x", status: 400, reason: "BadRequest"}
+	follow := invalidRequest{query: "?watch=x", status: 400, reason: "BadRequest"}
 
-	exchanges := []exchange{
-		{id: "create-tenant", body: tenantBody("lab"), refuses: refusal{body: tenantBody("prod"), status: 409, reason: "Conflict"}},
-		{id: "list-tenants", refuses: limit},
-		{id: "watch-tenants", refuses: follow},
+	cases := []contractCase{
+		{id: "create-tenant", body: tenantBody("lab"), invalid: invalidRequest{body: tenantBody("prod"), status: 409, reason: "Conflict"}},
+		{id: "list-tenants", invalid: limit},
+		{id: "watch-tenants", invalid: follow},
 		{id: "get-tenant"}, {id: "update-tenant"}, {id: "patch-tenant"}, {id: "update-tenant-status"}, {id: "watch-tenant"},
 		{id: "get-kubeconfig"}, {id: "get-talosconfig"},
 		{id: "create-node-group", body: groupBody("worker", 1)},
@@ -57,25 +57,27 @@ func TestEveryOperationServesAndRefuses(t *testing.T) {
 		{id: "create-config-patch", body: patch},
 		{id: "list-config-patches"}, {id: "watch-config-patches"}, {id: "get-config-patch"}, {id: "update-config-patch"},
 		{id: "patch-config-patch"}, {id: "watch-config-patch"},
-		{id: "register-machine", body: object{"spec": object{"managementAddress": "10.0.0.10"}}, refuses: refusal{body: object{}, status: 400, reason: "BadRequest"}},
-		{id: "discover-machines", body: object{"cidr": network}, refuses: refusal{body: object{"cidr": "10.0.0.0/8"}, status: 400, reason: "BadRequest"}},
-		{id: "list-machines", refuses: limit},
-		{id: "watch-machines", refuses: follow},
+		{id: "register-machine", body: object{"spec": object{"managementAddress": "10.0.0.10"}}, invalid: invalidRequest{body: object{}, status: 400, reason: "BadRequest"}},
+		{id: "discover-machines", body: object{"cidr": network}, invalid: invalidRequest{body: object{"cidr": "10.0.0.0/8"}, status: 400, reason: "BadRequest"}},
+		{id: "list-machines", invalid: limit},
+		{id: "watch-machines", invalid: follow},
 		{id: "get-machine"}, {id: "update-machine"}, {id: "patch-machine"}, {id: "get-machine-config"}, {id: "watch-machine"},
 		{id: "list-tenant-machines"}, {id: "watch-tenant-machines"}, {id: "get-tenant-machine"}, {id: "update-tenant-machine"},
 		{id: "patch-tenant-machine"}, {id: "update-machine-status"}, {id: "get-tenant-machine-config"}, {id: "watch-tenant-machine"},
 		{id: "get-machine-log"}, {id: "restart-machine"},
-		{id: "list-providers", refuses: limit},
+		{id: "update-any-machine-status"},
+		{id: "list-providers", invalid: limit},
+		{id: "watch-providers", invalid: follow},
 		{id: "get-provider"}, {id: "watch-provider"},
 		{id: "forget-machine", machine: free}, {id: "delete-tenant-machine", machine: worker},
 		{id: "delete-config-patch"}, {id: "delete-node-group"}, {id: "delete-tenant"},
 	}
 
 	for _, schema := range p.rest.OpenAPI().Components.Schemas.Map() {
-		schema.PrecomputeMessages() // without it, nothing is required of an answer
+		schema.PrecomputeMessages() // otherwise required fields are not checked
 	}
 	operations := p.operations()
-	for _, x := range exchanges {
+	for _, x := range cases {
 		op := operations[x.id]
 		if op == nil {
 			t.Errorf("there is no operation %s", x.id)
@@ -92,35 +94,37 @@ func TestEveryOperationServesAndRefuses(t *testing.T) {
 			body = object{"metadata": object{"labels": object{"seen": "yes"}}}
 		}
 		as := identity.Role(op.Extensions["x-access"].(string))
-		ask := func(path string, body any) *answer {
+		send := func(path string, body any) *reply {
 			if op.Method == http.MethodPatch {
 				return p.send(as, op.Method, path, body, "Content-Type", "application/merge-patch+json")
 			}
 			return p.send(as, op.Method, path, body)
 		}
-		p.documented(op, ask(path, body))
+		p.checkDocumented(op, send(path, body))
 
-		r := x.refuses
+		r := x.invalid
 		if r.status != 0 {
 			if r.body != nil {
 				body = r.body
 			}
-			ask(path+r.query, body).refused(r.status, r.reason)
+			send(path+r.query, body).wantError(r.status, r.reason)
 			continue
 		}
 		nowhere := strings.NewReplacer("{name}", "none", "{ng}", "none", "{patch}", "none", "{id}", "none", "{type}", "none").Replace(op.Path)
 		if o, ok := body.(object); ok && op.Method == http.MethodPut {
 			delete(o["metadata"].(object), "name")
 		}
-		ask(nowhere, body).refused(404, "NotFound")
+		send(nowhere, body).wantError(404, "NotFound")
 	}
-	for id := range operations {
-		t.Errorf("%s has no exchange here", id)
+	for id, op := range operations {
+		if op.Tags[0] != "Discovery" { // tested in package resource
+			t.Errorf("operation %s has no test case", id)
+		}
 	}
 }
 
-// operations of the document, by their ids.
-func (p *plane) operations() map[string]*huma.Operation {
+// operations returns the OpenAPI operations by ID.
+func (p *fixture) operations() map[string]*huma.Operation {
 	all := map[string]*huma.Operation{}
 	for _, item := range p.rest.OpenAPI().Paths {
 		for _, op := range []*huma.Operation{item.Get, item.Put, item.Post, item.Patch, item.Delete} {
@@ -132,8 +136,8 @@ func (p *plane) operations() map[string]*huma.Operation {
 	return all
 }
 
-// documented checks that an answer is one that the document describes.
-func (p *plane) documented(op *huma.Operation, a *answer) {
+// checkDocumented validates a response against the OpenAPI document.
+func (p *fixture) checkDocumented(op *huma.Operation, a *reply) {
 	p.t.Helper()
 	response := op.Responses[strconv.Itoa(a.status)]
 	if a.status >= 300 || response == nil {
@@ -143,7 +147,7 @@ func (p *plane) documented(op *huma.Operation, a *answer) {
 	kind, _, _ := strings.Cut(a.header.Get("Content-Type"), ";")
 	content := response.Content[kind]
 	if content == nil {
-		p.t.Errorf("%s: the document has no answer of type %q", op.OperationID, kind)
+		p.t.Errorf("%s: undocumented content type %q", op.OperationID, kind)
 		return
 	}
 	if kind != "application/json" {
@@ -154,16 +158,16 @@ func (p *plane) documented(op *huma.Operation, a *answer) {
 		p.t.Errorf("%s: %v", op.OperationID, err)
 		return
 	}
-	var faults huma.ValidateResult
-	huma.Validate(p.rest.OpenAPI().Components.Schemas, content.Schema, huma.NewPathBuffer(nil, 0), huma.ModeReadFromServer, body, &faults)
-	for _, f := range faults.Errors {
-		p.t.Errorf("%s: the answer is not as documented: %v", op.OperationID, f)
+	var result huma.ValidateResult
+	huma.Validate(p.rest.OpenAPI().Components.Schemas, content.Schema, huma.NewPathBuffer(nil, 0), huma.ModeReadFromServer, body, &result)
+	for _, f := range result.Errors {
+		p.t.Errorf("%s: response does not match the schema: %v", op.OperationID, f)
 	}
 }
 
-// Clients with a type for each object send what they have not set, too.
-func TestEmptyFieldsOfTypedClientsAreUnset(t *testing.T) {
-	p := newPlane(t)
+// Typed clients send zero values for the fields that they have not set.
+func TestZeroValuesAccepted(t *testing.T) {
+	p := newFixture(t)
 	const unset = `"uid":"","resourceVersion":0,"createdAt":"0001-01-01T00:00:00Z","updatedAt":"0001-01-01T00:00:00Z","deletionTimestamp":null,"finalizers":null,"annotations":null`
 	p.post("/api/v1/tenants", `{"metadata":{"name":"prod","labels":null,`+unset+`},
 		"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6","controlPlaneEndpoint":"","podNetwork":null,"serviceNetwork":null,

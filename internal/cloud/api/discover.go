@@ -5,12 +5,15 @@ import (
 	"errors"
 	"io"
 	"maps"
+	"net/http"
+	"reflect"
 	"slices"
 	"time"
 
+	"github.com/danielgtaylor/huma/v2"
 	"github.com/google/uuid"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/discovery"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -18,38 +21,52 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// tellEvery is how often a scan tells how far it is.
-const tellEvery = 200 * time.Millisecond
+const progressInterval = 200 * time.Millisecond
 
 type discoverInput struct {
-	Watch bool `query:"watch" doc:"Tell what happens while it does, one JSON event a line, instead of answering once."`
-	Body  client.DiscoveryRequest
+	Watch bool `query:"watch" doc:"Stream progress events, one JSON object per line. The last event is DONE."`
+	Body  cloudv1.DiscoveryRequest
 }
 
-// discover scans a network, and registers what is new.
+func (s *service) registerDiscover(a *rest.API) {
+	const path = "/api/v1/machines/discover"
+	rest.Register(a, rest.Operation{
+		Method: http.MethodPost, Path: path, ID: "discover-machines", Access: rest.Edit, Status: http.StatusOK,
+		Summary: "Scan a network and register machines in maintenance mode", Tags: []string{"Machines"},
+		Description: "Probes port 50000 of every address, 256 at a time. Machines with a known address or hardware UUID are not registered again. " +
+			"Canceling the request stops the scan and keeps the machines registered so far.",
+	}, s.discover)
+	schemas := a.OpenAPI().Components.Schemas
+	a.OpenAPI().Paths[path].Post.Responses["200"].Content = map[string]*huma.MediaType{
+		"application/json": {Schema: &huma.Schema{OneOf: []*huma.Schema{
+			schemas.Schema(reflect.TypeFor[cloudv1.Discovery](), true, ""),
+			schemas.Schema(reflect.TypeFor[cloudv1.DiscoveryEvent](), true, ""),
+		}}},
+	}
+}
+
 func (s *service) discover(ctx context.Context, in *discoverInput) (*rest.Stream, error) {
 	network, err := discovery.ParseNetwork(in.Body.CIDR)
 	if err != nil {
-		return nil, fault("cidr", "Invalid value: "+err.Error())
+		return nil, invalidField("cidr", err.Error())
 	}
-	d := &discoveryRun{service: s, watched: in.Watch, labels: in.Body.Labels, met: map[string]bool{}}
-	d.result.Items, d.result.Configured = []client.Discovered{}, []string{}
-	if err := invalid(cloud.MachineChange{New: d.machine(uuid.NewString(), "10.0.0.1")}.Validate()); err != nil {
-		return nil, err // the labels
-	}
-	if d.known, err = s.hardware(ctx); err != nil {
+	d := &discoveryRun{service: s, streaming: in.Watch, labels: in.Body.Labels, reported: map[string]bool{}}
+	d.result.Items, d.result.Configured = []cloudv1.Discovered{}, []string{}
+	if err := s.machines.ValidateLabels(d.labels); err != nil {
 		return nil, err
 	}
-	scanning, cancel := context.WithCancel(ctx)
-	d.result.Total, d.sightings = s.scanner.Scan(scanning, network)
+	if d.known, err = s.namesByHardware(ctx); err != nil {
+		return nil, err
+	}
+	scanCtx, cancel := context.WithCancel(ctx)
+	d.result.Total, d.results = s.scanner.Scan(scanCtx, network)
 	return rest.WatchStream(rest.Watch{Next: d.next, Close: cancel}), nil
 }
 
-// hardware answers the names of the machines whose hardware is known, by its UUID.
-func (s *service) hardware(ctx context.Context) (map[string]string, error) {
+// namesByHardware maps hardware UUIDs to machine names.
+func (s *service) namesByHardware(ctx context.Context) (map[string]string, error) {
 	known := map[string]string{}
 	err := s.Store.View(ctx, func(r store.Reader) error {
-		clear(known)
 		all, _, err := cloud.Machines.List(r, store.Query{})
 		for _, m := range all {
 			if id := hardwareID(m.Status.Hardware.UUID); id != "" {
@@ -61,7 +78,7 @@ func (s *service) hardware(ctx context.Context) (map[string]string, error) {
 	return known, err
 }
 
-// hardwareID is the UUID of a machine's hardware, "" where its maker left one that others have, too.
+// hardwareID normalizes a hardware UUID. It returns "" for placeholder values that vendors reuse.
 func hardwareID(text string) string {
 	id, err := uuid.Parse(text)
 	if err != nil || id == uuid.Nil || id == uuid.Max || id.String() == "03000200-0400-0500-0006-000700080009" {
@@ -70,21 +87,21 @@ func hardwareID(text string) string {
 	return id.String()
 }
 
-// discoveryRun is a scan on its way to its reader.
+// discoveryRun streams the results of one scan to a client.
 type discoveryRun struct {
-	service   *service
-	sightings <-chan discovery.Sighting
-	watched   bool
-	labels    map[string]string
-	known     map[string]string // machines by hardware
-	met       map[string]bool   // machines that answered in this scan
-	scanned   int
-	told      time.Time
-	result    client.Discovery
-	done      bool
+	service      *service
+	results      <-chan discovery.Result
+	streaming    bool
+	labels       map[string]string
+	known        map[string]string // machine names by hardware UUID
+	reported     map[string]bool   // names of the machines found in this scan
+	scanned      int
+	lastProgress time.Time
+	result       cloudv1.Discovery
+	done         bool
 }
 
-// next waits for something to tell.
+// next blocks until there is an event to send.
 func (d *discoveryRun) next(ctx context.Context) (rest.Frames, error) {
 	if d.done {
 		return rest.Frames{}, io.EOF
@@ -93,41 +110,41 @@ func (d *discoveryRun) next(ctx context.Context) (rest.Frames, error) {
 		select {
 		case <-ctx.Done():
 			return rest.Frames{}, ctx.Err()
-		case seen, more := <-d.sightings:
+		case seen, more := <-d.results:
 			if !more {
 				return d.end()
 			}
 			d.scanned++
-			found, err := d.meet(ctx, seen)
+			found, err := d.record(ctx, seen)
 			if err != nil {
 				return rest.Frames{}, err
 			}
 			switch {
-			case !d.watched:
+			case !d.streaming:
 			case found != nil:
-				return frame(d.event(client.DiscoveryFound, found))
-			case time.Since(d.told) >= tellEvery:
-				d.told = time.Now()
-				return frame(d.event(client.DiscoveryProgress, nil))
+				return frame(d.event(cloudv1.DiscoveryFound, found))
+			case time.Since(d.lastProgress) >= progressInterval:
+				d.lastProgress = time.Now()
+				return frame(d.event(cloudv1.DiscoveryProgress, nil))
 			}
 		}
 	}
 }
 
-func (d *discoveryRun) event(kind string, found *client.Discovered) client.DiscoveryEvent {
-	return client.DiscoveryEvent{Type: kind, Scanned: d.scanned, Total: d.result.Total, Found: found}
+func (d *discoveryRun) event(kind string, found *cloudv1.Discovered) cloudv1.DiscoveryEvent {
+	return cloudv1.DiscoveryEvent{Type: kind, Scanned: d.scanned, Total: d.result.Total, Found: found}
 }
 
 func (d *discoveryRun) end() (rest.Frames, error) {
 	if d.scanned < d.result.Total {
-		return rest.Frames{}, errors.New("the scan was given up")
+		return rest.Frames{}, errors.New("scan canceled")
 	}
 	d.done = true
 	slices.Sort(d.result.Configured)
-	if !d.watched {
+	if !d.streaming {
 		return frame(d.result)
 	}
-	last := d.event(client.DiscoveryDone, nil)
+	last := d.event(cloudv1.DiscoveryDone, nil)
 	last.Result = &d.result
 	return frame(last)
 }
@@ -137,22 +154,23 @@ func frame(v any) (rest.Frames, error) {
 	return rest.Frames{Events: [][]byte{data}}, err
 }
 
-// meet takes note of what answered at an address.
-func (d *discoveryRun) meet(ctx context.Context, seen discovery.Sighting) (*client.Discovered, error) {
+// record adds a probe result. It returns the machine if this scan has not reported it yet.
+func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*cloudv1.Discovered, error) {
 	if seen.Configured {
 		d.result.Configured = append(d.result.Configured, seen.Address.Host)
 	}
 	if seen.Machine == nil {
 		return nil, nil
 	}
-	var found client.Discovered
-	// What is registered is: a reader that leaves, or a heartbeat, does not make half a machine of it.
+	var found cloudv1.Discovered
+	// ctx also ends when a heartbeat is due, which must not lose a result that was already
+	// received.
 	err := d.service.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
-		m, isNew, err := d.acquaint(tx, seen.Address, seen.Machine)
+		m, isNew, err := d.findOrRegister(tx, seen.Address, seen.Machine)
 		if err != nil {
 			return err
 		}
-		found = client.Discovered{Machine: wireMachine(m), New: isNew}
+		found = cloudv1.Discovered{Machine: d.service.machines.Render(m), New: isNew}
 		return nil
 	})
 	if err != nil {
@@ -162,24 +180,19 @@ func (d *discoveryRun) meet(ctx context.Context, seen discovery.Sighting) (*clie
 	if id := hardwareID(seen.Machine.Hardware.UUID); id != "" {
 		d.known[id] = name
 	}
-	if d.met[name] {
-		return nil, nil // by another of its addresses
+	if d.reported[name] {
+		return nil, nil // already reported at another address
 	}
-	d.met[name] = true
+	d.reported[name] = true
 	d.result.Items = append(d.result.Items, found)
 	return &found, nil
 }
 
-// acquaint answers the machine at an address, registered if it was not known. One whose hardware is known has only
-// moved, or has several addresses.
-func (d *discoveryRun) acquaint(tx store.Tx, at cloud.MachineAddress, o *machineapi.Observation) (*cloud.Machine, bool, error) {
-	owner, err := tx.Claimed(cloud.ClaimMachineAddress, at.String())
-	if err == nil {
-		m, err := cloud.Machines.Get(tx, owner)
+// findOrRegister returns the machine at an address and reports whether it was newly registered. A
+// machine with a known hardware UUID has moved or has several addresses.
+func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o *machineapi.Observation) (*cloud.Machine, bool, error) {
+	if m, err := machineAt(tx, at.String()); !errors.Is(err, store.ErrNotFound) {
 		return m, false, err
-	}
-	if !errors.Is(err, store.ErrNotFound) {
-		return nil, false, err
 	}
 	id := hardwareID(o.Hardware.UUID)
 	name := id
@@ -191,13 +204,14 @@ func (d *discoveryRun) acquaint(tx store.Tx, at cloud.MachineAddress, o *machine
 	}
 	switch m, err := cloud.Machines.Get(tx, name); {
 	case err == nil:
-		return m, false, d.follow(tx, m, at)
+		return m, false, d.updateAddress(tx, m, at)
 	case !errors.Is(err, store.ErrNotFound):
 		return nil, false, err
 	case id != "":
-		name = id // the machine that was known was forgotten meanwhile
+		name = id // the known machine was deleted during the scan
 	}
-	m := d.machine(name, at.String())
+	m := &cloud.Machine{Status: cloudv1.MachineStatus{Stage: cloudv1.StageInitializing}}
+	m.Name, m.Labels, m.Spec.ManagementAddress = name, maps.Clone(d.labels), at.String()
 	m.Status.Hardware, m.Status.Network, m.Status.TalosVersion = o.Hardware, o.Network, o.TalosVersion
 	m.Status.Connected, m.Status.Maintenance = true, true
 	if err := cloud.Machines.Create(tx, m); err != nil {
@@ -206,21 +220,15 @@ func (d *discoveryRun) acquaint(tx store.Tx, at cloud.MachineAddress, o *machine
 	return m, true, claimAddress(tx, m)
 }
 
-// follow lets an unassigned machine that does not answer any more where it was have the address at which it does.
-func (d *discoveryRun) follow(tx store.Tx, m *cloud.Machine, at cloud.MachineAddress) error {
-	if d.met[m.Name] || m.Status.Connected || cloud.Assigned(m) || m.Deleting() {
+// updateAddress moves an unassigned, unreachable machine to the address where it was found.
+func (d *discoveryRun) updateAddress(tx store.Tx, m *cloud.Machine, at cloudv1.MachineAddress) error {
+	if d.reported[m.Name] || m.Status.Connected || cloud.Assigned(m) || m.Deleting() {
 		return nil
 	}
 	old := *m
 	m.Spec.ManagementAddress = at.String()
-	if err := moveAddress(tx, m, &old); err != nil {
+	if err := moveAddress(tx, &old, m); err != nil {
 		return err
 	}
 	return cloud.Machines.Update(tx, m)
-}
-
-func (d *discoveryRun) machine(name, address string) *cloud.Machine {
-	m := &cloud.Machine{Status: cloud.MachineStatus{Stage: cloud.StageInitializing}}
-	m.Name, m.Labels, m.Spec.ManagementAddress = name, maps.Clone(d.labels), address
-	return m
 }

@@ -7,14 +7,14 @@ import (
 	"net/netip"
 	"testing"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// network is a small one on loopback that nothing listens in, with simulated machines.
+// network is an unused loopback subnet with simulated machines.
 type network struct {
 	t    *testing.T
 	sim  *talosim.Sim
@@ -49,9 +49,9 @@ func (n *network) add(spec talosim.MachineSpec) *talosim.Machine {
 	return m
 }
 
-func (p *plane) discover(body object) client.Discovery {
+func (p *fixture) discover(body object) cloudv1.Discovery {
 	p.t.Helper()
-	var out client.Discovery
+	var out cloudv1.Discovery
 	a := p.post("/api/v1/machines/discover", body).want(200)
 	if err := json.Unmarshal(a.body, &out); err != nil {
 		p.t.Fatalf("%v: %s", err, a.body)
@@ -59,8 +59,8 @@ func (p *plane) discover(body object) client.Discovery {
 	return out
 }
 
-func TestMachinesOfANetworkAreRegisteredOnce(t *testing.T) {
-	p, n := newPlane(t), newNetwork(t)
+func TestDiscover(t *testing.T) {
+	p, n := newFixture(t), newNetwork(t)
 	first := n.add(talosim.MachineSpec{Address: n.at(1)})
 	n.add(talosim.MachineSpec{Address: n.at(6)})
 	byHand := p.machine(n.at(6).String())
@@ -74,7 +74,7 @@ func TestMachinesOfANetworkAreRegisteredOnce(t *testing.T) {
 	for _, d := range got.Items {
 		m := d.Machine
 		switch m.Metadata.Name {
-		case uuid: // the hardware's own
+		case uuid: // named after its hardware UUID
 			if !d.New || m.Metadata.Labels["rack"] != "4" || !m.Status.Maintenance || len(m.Status.Hardware.Processors) == 0 {
 				t.Errorf("new machine %+v", d)
 			}
@@ -90,7 +90,7 @@ func TestMachinesOfANetworkAreRegisteredOnce(t *testing.T) {
 		t.Errorf("%v machines are registered", total)
 	}
 
-	// The same hardware at another address is the same machine, and has moved when it does not answer at the old one.
+	// An unreachable machine whose hardware appears at another address has moved.
 	if err := n.sim.Remove(first.Address()); err != nil {
 		t.Fatal(err)
 	}
@@ -107,43 +107,43 @@ func TestMachinesOfANetworkAreRegisteredOnce(t *testing.T) {
 		t.Errorf("after it moved: %+v", got)
 	}
 	if a := p.get("/api/v1/machines/" + uuid).field("spec.managementAddress"); a != n.at(3).String()+":50000" {
-		t.Errorf("it is at %v", a)
+		t.Errorf("address = %v", a)
 	}
-	p.machine(first.Address().String()) // is free again
+	p.machine(first.Address().String()) // the old address was released
 }
 
-func TestDiscoveryIsFollowed(t *testing.T) {
-	p, n := newPlane(t), newNetwork(t)
+func TestDiscoverWatch(t *testing.T) {
+	p, n := newFixture(t), newNetwork(t)
 	m := n.add(talosim.MachineSpec{Address: n.at(2)})
 	resp := p.open(t.Context(), "edit", "POST", "/api/v1/machines/discover?watch=true", object{"cidr": n.cidr.String()})
 	defer resp.Body.Close()
-	var events []client.DiscoveryEvent
+	var events []cloudv1.DiscoveryEvent
 	for lines := bufio.NewScanner(resp.Body); lines.Scan(); {
 		if len(lines.Bytes()) == 0 {
 			continue // a heartbeat
 		}
-		var e client.DiscoveryEvent
+		var e cloudv1.DiscoveryEvent
 		if err := json.Unmarshal(lines.Bytes(), &e); err != nil {
 			t.Fatalf("%v: %s", err, lines.Bytes())
 		}
-		if e.Type == client.DiscoveryFound && e.Found.Machine.Metadata.Name != m.State().UUID {
+		if e.Type == cloudv1.DiscoveryFound && e.Found.Machine.Metadata.Name != m.State().UUID {
 			t.Errorf("found %+v", e.Found)
 		}
-		if e.Type != client.DiscoveryProgress {
+		if e.Type != cloudv1.DiscoveryProgress {
 			events = append(events, e)
 		}
 	}
-	if len(events) != 2 || events[0].Type != client.DiscoveryFound || events[1].Type != client.DiscoveryDone ||
+	if len(events) != 2 || events[0].Type != cloudv1.DiscoveryFound || events[1].Type != cloudv1.DiscoveryDone ||
 		events[1].Scanned != 6 || len(events[1].Result.Items) != 1 {
 		t.Errorf("events %+v", events)
 	}
 }
 
-func TestDiscoveryOfNoNetworkIsRefused(t *testing.T) {
-	p := newPlane(t)
+func TestDiscoverErrors(t *testing.T) {
+	p := newFixture(t)
 	const path = "/api/v1/machines/discover"
-	p.post(path, object{"cidr": "10.0.0.0/8"}).refused(400, "BadRequest", "cidr")
-	p.post(path, object{}).refused(400, "BadRequest", "cidr")
-	p.post(path, object{"cidr": "127.0.0.0/30", "labels": object{"rezuscloud.io/tenant": "prod"}}).refused(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
-	p.send("view", "POST", path, object{"cidr": "127.0.0.0/30"}).refused(403, "Forbidden")
+	p.post(path, object{"cidr": "10.0.0.0/8"}).wantError(400, "BadRequest", "cidr")
+	p.post(path, object{}).wantError(400, "BadRequest", "cidr")
+	p.post(path, object{"cidr": "127.0.0.0/30", "labels": object{"rezuscloud.io/tenant": "prod"}}).wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
+	p.send("view", "POST", path, object{"cidr": "127.0.0.0/30"}).wantError(403, "Forbidden")
 }

@@ -1,25 +1,26 @@
 package api_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 )
 
-// newRunningPlane has the tenant "prod" with secrets, and a worker that answers its name.
-func newRunningPlane(t *testing.T) (*plane, string) {
+// newWorkerFixture creates the tenant "prod" with one worker and returns the worker's name.
+func newWorkerFixture(t *testing.T) (*fixture, string) {
 	t.Helper()
-	p := newPatchedPlane(t)
+	p := newTenantFixture(t)
 	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).want(201)
 	id := p.machine("10.0.0.9")
 	p.bind(id, "prod", "prod-worker", "worker")
 	return p, id
 }
 
-func TestDryRunTellsWhatChangesOnEachMachineAndChangesNothing(t *testing.T) {
-	p, id := newRunningPlane(t)
+func TestDryRunDiff(t *testing.T) {
+	p, id := newWorkerFixture(t)
 	before := p.revision()
 	const sysctl = "+        vm.swappiness: \"1\""
-	differs := func(a *answer, want string) {
+	differs := func(a *reply, want string) {
 		t.Helper()
 		list, _ := a.field("dryRun.machines").([]any)
 		if want == "" {
@@ -35,39 +36,40 @@ func TestDryRunTellsWhatChangesOnEachMachineAndChangesNothing(t *testing.T) {
 	a := p.post(patchesOfProd+"?dryRun=true", patchBody("swap", "worker", swappiness(1).Patch)).want(201)
 	differs(a, sysctl)
 	if a.header.Get("Location") != "" || a.field("metadata.resourceVersion") != nil {
-		t.Errorf("an answer as if it were there: %v %s", a.header, a.body)
+		t.Errorf("dry run returned a Location or resourceVersion: %v %s", a.header, a.body)
 	}
 	differs(p.post(patchesOfProd+"?dryRun=true", patchBody("swap", "controlplane", swappiness(1).Patch)).want(201), "")
-	p.post(patchesOfProd+"?dryRun=true", patchBody("swap", "", "machine: [")).refused(400, "BadRequest", "spec.patch")
+	p.post(patchesOfProd+"?dryRun=true", patchBody("swap", "", "machine: [")).wantError(400, "BadRequest", "spec.patch")
 
 	tenant := p.get("/api/v1/tenants/prod").want(200).object()
 	a = p.put("/api/v1/tenants/prod?dryRun=true", with(tenant, "spec/kubernetesVersion", "1.35.1")).want(200)
 	differs(a, "kubelet:v1.35.1")
 	if a.field("metadata.resourceVersion") != dig(tenant, "metadata.resourceVersion") {
-		t.Error("the answer has another version than the tenant")
+		t.Error("dry run changed the resourceVersion")
 	}
-	p.put("/api/v1/tenants/prod?dryRun=true", with(tenant, "spec/kubernetesVersion", "1.33.0")).refused(400, "BadRequest", "spec.kubernetesVersion")
+	p.put("/api/v1/tenants/prod?dryRun=true", with(tenant, "spec/kubernetesVersion", "1.33.0")).wantError(400, "BadRequest", "spec.kubernetesVersion")
 	p.post("/api/v1/tenants?dryRun=true", tenantBody("dev")).want(201)
-	p.post("/api/v1/tenants?dryRun=true", tenantBody("prod")).refused(409, "Conflict")
+	p.post("/api/v1/tenants?dryRun=true", tenantBody("prod")).wantError(409, "Conflict")
 
 	group := p.get("/api/v1/tenants/prod/node-groups/prod-worker").want(200).object()
-	differs(p.put("/api/v1/tenants/prod/node-groups/prod-worker?dryRun=true", with(group, "spec/configPatches", []object{
+	a = p.put("/api/v1/tenants/prod/node-groups/prod-worker?dryRun=true", with(group, "spec/configPatches", []object{
 		{"name": "swap", "patch": swappiness(1).Patch}, {"name": "login", "patch": "machine:\n  registries:\n    config:\n      r.example.com:\n        auth: {username: u, password: hunter2}\n"},
-	})).want(200), sysctl)
-	if strings.Contains(string(a.body), "hunter2") {
-		t.Error("a password shows")
+	})).want(200)
+	differs(a, sysctl)
+	if strings.Contains(fmt.Sprint(a.field("dryRun")), "hunter2") {
+		t.Error("the diff contains a password")
 	}
 	p.post("/api/v1/tenants/prod/node-groups?dryRun=true", groupBody("controlplane", 1)).want(201)
 	if p.revision() != before {
-		t.Error("something was stored")
+		t.Error("the store was modified")
 	}
-	p.send("view", "PUT", "/api/v1/tenants/prod?dryRun=true", tenant).refused(403, "Forbidden")
+	p.send("view", "PUT", "/api/v1/tenants/prod?dryRun=true", tenant).wantError(403, "Forbidden")
 }
 
-func TestMachineConfigIsServedWithoutSecrets(t *testing.T) {
-	p, id := newRunningPlane(t)
-	edit := func(path string) *answer { t.Helper(); return p.send("edit", "GET", path, nil) }
-	edit("/api/v1/machines/"+id+"/config").refused(409, "Conflict") // no secrets yet
+func TestMachineConfigRedacted(t *testing.T) {
+	p, id := newWorkerFixture(t)
+	edit := func(path string) *reply { t.Helper(); return p.send("edit", "GET", path, nil) }
+	edit("/api/v1/machines/"+id+"/config").wantError(409, "Conflict") // no secrets yet
 	secrets := p.secrets.apply(t, "prod")
 	a := edit("/api/v1/machines/" + id + "/config").want(200)
 	text := string(a.body)
@@ -81,11 +83,11 @@ func TestMachineConfigIsServedWithoutSecrets(t *testing.T) {
 		}
 	}
 	if same := edit("/api/v1/tenants/prod/machines/" + id + "/config").want(200); string(same.body) != text {
-		t.Error("the tenant's route answers another configuration")
+		t.Error("the tenant route returned a different configuration")
 	}
 	free := p.machine("10.0.0.8")
-	edit("/api/v1/machines/"+free+"/config").refused(409, "Conflict")
-	edit("/api/v1/tenants/prod/machines/"+free+"/config").refused(404, "NotFound")
-	edit("/api/v1/machines/none/config").refused(404, "NotFound")
-	p.send("view", "GET", "/api/v1/machines/"+id+"/config", nil).refused(403, "Forbidden")
+	edit("/api/v1/machines/"+free+"/config").wantError(409, "Conflict")
+	edit("/api/v1/tenants/prod/machines/"+free+"/config").wantError(404, "NotFound")
+	edit("/api/v1/machines/none/config").wantError(404, "NotFound")
+	p.send("view", "GET", "/api/v1/machines/"+id+"/config", nil).wantError(403, "Forbidden")
 }

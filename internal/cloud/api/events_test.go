@@ -11,6 +11,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -23,8 +24,8 @@ type stream struct {
 	closed func()
 }
 
-// watch opens a watch; its lines come as they are sent.
-func (p *plane) watch(path string, header ...string) *stream {
+// watch starts a watch.
+func (p *fixture) watch(path string, header ...string) *stream {
 	p.t.Helper()
 	ctx, cancel := context.WithCancel(p.t.Context())
 	resp := p.open(ctx, "view", "GET", path, nil, header...)
@@ -56,8 +57,8 @@ func (s *stream) line() string {
 	return line
 }
 
-// told renders an event as "TYPE kind/name", with the kind only where it is told.
-func told(t testing.TB, text string) string {
+// formatEvent returns "TYPE name", or "TYPE kind/name" if the event has a kind.
+func formatEvent(t testing.TB, text string) string {
 	t.Helper()
 	var e struct {
 		Type, Kind string
@@ -76,13 +77,13 @@ func told(t testing.TB, text string) string {
 func (s *stream) expect(want ...string) {
 	s.t.Helper()
 	for _, w := range want {
-		if got := told(s.t, s.line()); got != w {
+		if got := formatEvent(s.t, s.line()); got != w {
 			s.t.Fatalf("got %q, want %q", got, w)
 		}
 	}
 }
 
-// expectSSE reads one message, and answers its id.
+// expectSSE reads one message and returns its ID.
 func (s *stream) expectSSE(want string) (id string) {
 	s.t.Helper()
 	var data string
@@ -94,19 +95,19 @@ func (s *stream) expectSSE(want string) (id string) {
 			id = v
 		}
 	}
-	if got := told(s.t, data); got != want {
+	if got := formatEvent(s.t, data); got != want {
 		s.t.Fatalf("got %q, want %q", got, want)
 	}
 	return id
 }
 
-func (p *plane) touch(path string) {
+func (p *fixture) touch(path string) {
 	p.t.Helper()
 	p.patch(path, object{"metadata": object{"annotations": object{"touched": strconv.FormatInt(p.revision(), 10)}}}).want(200)
 }
 
-func TestWatchOfATenantTellsItsChanges(t *testing.T) {
-	p := newPlane(t)
+func TestWatchTenant(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
 	w := p.watch("/api/v1/tenants/prod/events?watch=true")
@@ -121,16 +122,16 @@ func TestWatchOfATenantTellsItsChanges(t *testing.T) {
 	w.expect("DELETED prod")
 }
 
-func TestWatchOfEverythingInATenant(t *testing.T) {
-	p := newPlane(t)
-	_, workers := running(p)
+func TestWatchScopeAll(t *testing.T) {
+	p := newFixture(t)
+	_, workers := createCluster(p)
 	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
 	p.post("/api/v1/tenants/dev/node-groups", groupBody("worker", 1)).want(201)
 	w := p.watch("/api/v1/tenants/prod/events?watch=true&scope=all&allowWatchBookmarks=true")
 	w.expect("ADDED Tenant/prod", "ADDED NodeGroup/prod-control-plane", "ADDED NodeGroup/prod-worker")
 	seen := map[string]bool{}
 	for range 3 {
-		seen[told(t, w.line())] = true
+		seen[formatEvent(t, w.line())] = true
 	}
 	if len(seen) != 3 || !seen["ADDED Machine/"+workers[0]] {
 		t.Errorf("machines: %v", seen)
@@ -138,7 +139,7 @@ func TestWatchOfEverythingInATenant(t *testing.T) {
 	w.expect("BOOKMARK")
 	p.touch("/api/v1/tenants/prod/node-groups/prod-worker")
 	w.expect("MODIFIED NodeGroup/prod-worker")
-	// A machine that leaves the tenant is gone from its watch.
+	// A machine that leaves the tenant is reported as deleted.
 	p.update(func(tx store.Tx) error {
 		m, err := cloud.Machines.Get(tx, workers[0])
 		if err != nil {
@@ -148,19 +149,19 @@ func TestWatchOfEverythingInATenant(t *testing.T) {
 		return cloud.Machines.Update(tx, m)
 	})
 	w.expect("DELETED Machine/" + workers[0])
-	p.get("/api/v1/tenants/prod/events?watch=true&scope=most").refused(400, "BadRequest", "scope")
+	p.get("/api/v1/tenants/prod/events?watch=true&scope=most").wantError(400, "BadRequest", "scope")
 }
 
-func TestWatchesOfCollectionsSelect(t *testing.T) {
-	p := newPlane(t)
-	_, workers := running(p)
-	loose := p.machine("10.0.0.9")
-	p.touch("/api/v1/machines/" + loose)
+func TestWatchSelectors(t *testing.T) {
+	p := newFixture(t)
+	_, workers := createCluster(p)
+	unassigned := p.machine("10.0.0.9")
+	p.touch("/api/v1/machines/" + unassigned)
 	selected := p.watch("/api/v1/machines/events?watch=true&labelSelector=rack")
-	p.patch("/api/v1/machines/"+loose, object{"metadata": object{"labels": object{"rack": "4"}}}).want(200)
-	selected.expect("ADDED " + loose)
-	p.patch("/api/v1/machines/"+loose, object{"metadata": object{"labels": object{"rack": nil}}}).want(200)
-	selected.expect("DELETED " + loose)
+	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": "4"}}}).want(200)
+	selected.expect("ADDED " + unassigned)
+	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": nil}}}).want(200)
+	selected.expect("DELETED " + unassigned)
 
 	tenants := p.watch("/api/v1/tenants/events?watch=true")
 	tenants.expect("ADDED prod")
@@ -202,7 +203,7 @@ func TestWatchesOfCollectionsSelect(t *testing.T) {
 }
 
 func TestWatchResumesAfterARevision(t *testing.T) {
-	p := newPlane(t)
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	rev := p.get("/api/v1/tenants").field("metadata.resourceVersion").(float64)
 	p.touch("/api/v1/tenants/prod")
@@ -210,7 +211,7 @@ func TestWatchResumesAfterARevision(t *testing.T) {
 	w.expect("MODIFIED prod")
 	p.touch("/api/v1/tenants/prod")
 	w.expect("MODIFIED prod")
-	p.get(fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", p.revision()+1000)).refused(410, "Gone")
+	p.get(fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", p.revision()+1000)).wantError(410, "Gone")
 
 	for range 20 {
 		p.touch("/api/v1/tenants/prod")
@@ -218,15 +219,15 @@ func TestWatchResumesAfterARevision(t *testing.T) {
 	if err := p.store.Compact(t.Context(), 0, 5); err != nil {
 		t.Fatal(err)
 	}
-	p.get("/api/v1/tenants/prod/events?watch=true&resourceVersion=1").refused(410, "Gone")
-	p.get("/api/v1/tenants/prod/events?resourceVersion=1").refused(410, "Gone")
+	p.get("/api/v1/tenants/prod/events?watch=true&resourceVersion=1").wantError(410, "Gone")
+	p.get("/api/v1/tenants/prod/events?resourceVersion=1").wantError(410, "Gone")
 	if n := p.get("/api/v1/tenants/prod/events").want(200).field("total").(float64); n == 0 {
-		t.Error("what is still kept is not listed")
+		t.Error("retained events are not listed")
 	}
 }
 
-func TestServerSentEventsResumeByTheirLastId(t *testing.T) {
-	p := newPlane(t)
+func TestSSEResume(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	const path = "/api/v1/tenants/prod/events?watch=true&sse=true"
 	w := p.watch(path)
@@ -237,10 +238,10 @@ func TestServerSentEventsResumeByTheirLastId(t *testing.T) {
 		t.Errorf("id %q, want %d", id, p.revision())
 	}
 	p.touch("/api/v1/tenants/prod")
-	// A browser repeats the address that it began with.
+	// A reconnecting browser repeats its original URL.
 	again := p.watch(path+"&resourceVersion=1", "Last-Event-ID", id)
 	if next := again.expectSSE("MODIFIED prod"); next == id {
-		t.Error("an event came twice")
+		t.Error("duplicate event")
 	}
 	resp := p.open(t.Context(), "view", "GET", path, nil)
 	defer resp.Body.Close()
@@ -249,12 +250,12 @@ func TestServerSentEventsResumeByTheirLastId(t *testing.T) {
 	}
 }
 
-func TestOnlyTheLastObjectOfALargeStateTellsWhereToResume(t *testing.T) {
-	p := newPlane(t)
+func TestSSEInitialStateID(t *testing.T) {
+	p := newFixture(t)
 	const n = 1200
 	p.update(func(tx store.Tx) error {
 		for i := range n {
-			m := &cloud.Machine{Spec: cloud.MachineSpec{ManagementAddress: fmt.Sprintf("10.1.%d.%d", i/250, i%250+1)}}
+			m := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: fmt.Sprintf("10.1.%d.%d", i/250, i%250+1)}}
 			m.Name = fmt.Sprintf("%08d-0000-4000-8000-000000000000", i)
 			if err := cloud.Machines.Create(tx, m); err != nil {
 				return err
@@ -273,7 +274,7 @@ func TestOnlyTheLastObjectOfALargeStateTellsWhereToResume(t *testing.T) {
 }
 
 func TestRecentChangesAreListed(t *testing.T) {
-	p := newPlane(t)
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	p.touch("/api/v1/tenants/prod")
 	rev := p.revision()
@@ -287,7 +288,7 @@ func TestRecentChangesAreListed(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			out = append(out, told(t, string(text)))
+			out = append(out, formatEvent(t, string(text)))
 		}
 		return out
 	}

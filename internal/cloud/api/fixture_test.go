@@ -14,19 +14,23 @@ import (
 	"sync"
 	"testing"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/identity"
 	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// plane is the API over real HTTP, with the real store, identity, provider modules and Talos machinery.
-type plane struct {
+// fixture serves the API over HTTP with the real store, identity service, providers and Talos
+// rules.
+type fixture struct {
 	t       testing.TB
 	url     string
 	store   store.Store
@@ -36,7 +40,7 @@ type plane struct {
 	handler http.Handler
 }
 
-// fakeSecrets hands out secrets of tenants that a test says to have been applied.
+// fakeSecrets returns secrets for the tenants that a test has marked as applied.
 type fakeSecrets struct {
 	mu      sync.Mutex
 	applied map[string]*talos.Secrets
@@ -51,12 +55,12 @@ func (f *fakeSecrets) TenantSecrets(_ context.Context, tenant string) (*talos.Se
 	return nil, store.ErrNotFound
 }
 
-// someSecrets take seconds to make: the tests share them.
-var someSecrets = sync.OnceValues(func() (*talos.Secrets, error) { return talos.NewSecrets("1.12.6") })
+// sharedSecrets are generated once, because that takes seconds.
+var sharedSecrets = sync.OnceValues(func() (*talos.Secrets, error) { return talos.NewSecrets("1.12.6") })
 
 func (f *fakeSecrets) apply(t testing.TB, tenant string) *talos.Secrets {
 	t.Helper()
-	s, err := someSecrets()
+	s, err := sharedSecrets()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,7 +70,12 @@ func (f *fakeSecrets) apply(t testing.TB, tenant string) *talos.Secrets {
 	return s
 }
 
-func newPlane(t testing.TB, options ...func(*api.Config)) *plane {
+type fixtureConfig struct {
+	api.Config
+	Rules cloud.Rules
+}
+
+func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	t.Helper()
 	ctx := t.Context()
 	quiet := slog.New(slog.DiscardHandler)
@@ -81,25 +90,25 @@ func newPlane(t testing.TB, options ...func(*api.Config)) *plane {
 		Title: "Freehold", Version: "test", Prefixes: []string{"/api/v1"}, Logger: quiet,
 		Authenticate: who.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 	})
-	p := &plane{t: t, store: st, tokens: map[identity.Role]string{}, secrets: &fakeSecrets{applied: map[string]*talos.Secrets{}}, rest: restAPI, handler: mux}
+	p := &fixture{t: t, store: st, tokens: map[identity.Role]string{}, secrets: &fakeSecrets{applied: map[string]*talos.Secrets{}}, rest: restAPI, handler: mux}
 	modules := provider.Default()
-	config := api.Config{
-		Store: st, Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: modules}, Secrets: p.secrets, Logger: quiet,
-		Caller: func(ctx context.Context) api.Caller {
-			c := identity.FromContext(ctx)
-			return api.Caller{User: c.User, Admin: c.Role == identity.RoleAdmin}
-		},
+	config := fixtureConfig{
+		Config: api.Config{Store: st, Secrets: p.secrets, Caller: identityapi.Caller},
+		Rules:  cloud.Rules{Talos: api.TalosRules{}, Providers: modules},
 	}
 	for _, o := range options {
 		o(&config)
 	}
-	api.Register(restAPI, config)
+	rules := config.Rules
+	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
+	kinds.Register(restAPI, resource.Config{Store: config.Store, Authorize: identityapi.Authorize})
+	api.Register(restAPI, config.Config)
 	if err := api.PublishProviders(ctx, st, modules.Objects()); err != nil {
 		t.Fatal(err)
 	}
 	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
 		name := string(role) + "-user"
-		if _, err := users.CreateUser(ctx, identity.UserInput{Name: name, Role: role, Password: "correct horse battery"}); err != nil {
+		if _, err := users.CreateUser(ctx, name, role, "correct horse battery"); err != nil {
 			t.Fatal(err)
 		}
 		login, err := users.Login(ctx, name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
@@ -114,8 +123,7 @@ func newPlane(t testing.TB, options ...func(*api.Config)) *plane {
 	return p
 }
 
-// answer is what a request got.
-type answer struct {
+type reply struct {
 	t      testing.TB
 	what   string
 	status int
@@ -126,7 +134,7 @@ type answer struct {
 type object = map[string]any
 
 // send makes a request; body is JSON text, or a value to encode.
-func (p *plane) send(role identity.Role, method, path string, body any, header ...string) *answer {
+func (p *fixture) send(role identity.Role, method, path string, body any, header ...string) *reply {
 	p.t.Helper()
 	resp := p.open(p.t.Context(), role, method, path, body, header...)
 	defer resp.Body.Close()
@@ -134,10 +142,10 @@ func (p *plane) send(role identity.Role, method, path string, body any, header .
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	return &answer{t: p.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
+	return &reply{t: p.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
 }
 
-func (p *plane) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
+func (p *fixture) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
 	p.t.Helper()
 	var content io.Reader
 	switch b := body.(type) {
@@ -171,22 +179,25 @@ func (p *plane) open(ctx context.Context, role identity.Role, method, path strin
 	return resp
 }
 
-func (p *plane) get(path string) *answer { p.t.Helper(); return p.send("view", "GET", path, nil) }
-func (p *plane) post(path string, body any) *answer {
+func (p *fixture) get(path string) *reply { p.t.Helper(); return p.send("view", "GET", path, nil) }
+func (p *fixture) post(path string, body any) *reply {
 	p.t.Helper()
 	return p.send("edit", "POST", path, body)
 }
-func (p *plane) put(path string, body any) *answer {
+func (p *fixture) put(path string, body any) *reply {
 	p.t.Helper()
 	return p.send("edit", "PUT", path, body)
 }
-func (p *plane) patch(path string, body any) *answer {
+func (p *fixture) patch(path string, body any) *reply {
 	p.t.Helper()
 	return p.send("edit", "PATCH", path, body, "Content-Type", "application/merge-patch+json")
 }
-func (p *plane) delete(path string) *answer { p.t.Helper(); return p.send("edit", "DELETE", path, nil) }
+func (p *fixture) delete(path string) *reply {
+	p.t.Helper()
+	return p.send("edit", "DELETE", path, nil)
+}
 
-func (a *answer) want(status int) *answer {
+func (a *reply) want(status int) *reply {
 	a.t.Helper()
 	if a.status != status {
 		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
@@ -194,7 +205,7 @@ func (a *answer) want(status int) *answer {
 	return a
 }
 
-func (a *answer) object() object {
+func (a *reply) object() object {
 	a.t.Helper()
 	var o object
 	if err := json.Unmarshal(a.body, &o); err != nil {
@@ -204,7 +215,7 @@ func (a *answer) object() object {
 }
 
 // field follows a dotted path.
-func (a *answer) field(path string) any { a.t.Helper(); return dig(a.object(), path) }
+func (a *reply) field(path string) any { a.t.Helper(); return dig(a.object(), path) }
 
 func dig(v any, path string) any {
 	for _, name := range strings.Split(path, ".") {
@@ -214,17 +225,11 @@ func dig(v any, path string) any {
 	return v
 }
 
-// refused checks the error envelope, and the fields that the causes name.
-func (a *answer) refused(status int, reason string, fields ...string) *answer {
+// wantError checks the error envelope and the fields of its causes.
+func (a *reply) wantError(status int, reason string, fields ...string) *reply {
 	a.t.Helper()
 	a.want(status)
-	var e struct {
-		Status, Message, Reason string
-		Code                    int
-		Details                 struct {
-			Causes []struct{ Field, Message string }
-		}
-	}
+	e := meta.Failure{Details: &meta.FailureDetails{}}
 	d := json.NewDecoder(bytes.NewReader(a.body))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&e); err != nil {
@@ -251,8 +256,8 @@ func (a *answer) refused(status int, reason string, fields ...string) *answer {
 	return a
 }
 
-// revision of the store: what does not change it stored no object.
-func (p *plane) revision() int64 {
+// revision returns the store's revision, which changes with every write.
+func (p *fixture) revision() int64 {
 	p.t.Helper()
 	var n int64
 	if err := p.store.View(p.t.Context(), func(r store.Reader) error { n = r.Revision(); return nil }); err != nil {
@@ -262,7 +267,7 @@ func (p *plane) revision() int64 {
 }
 
 // update changes stored objects as a controller does.
-func (p *plane) update(f func(store.Tx) error) {
+func (p *fixture) update(f func(store.Tx) error) {
 	p.t.Helper()
 	if err := p.store.Update(p.t.Context(), f); err != nil {
 		p.t.Fatal(err)
@@ -287,8 +292,8 @@ func groupBody(role string, count int) object {
 	}
 }
 
-// bind makes a stored machine one of a node group, as the tenant's controller does.
-func (p *plane) bind(id, tenant, group, role string) {
+// bind assigns a machine to a node group, as the tenant controller does.
+func (p *fixture) bind(id, tenant, group, role string) {
 	p.t.Helper()
 	p.update(func(tx store.Tx) error {
 		m, err := cloud.Machines.Get(tx, id)
@@ -298,16 +303,16 @@ func (p *plane) bind(id, tenant, group, role string) {
 		if m.Labels == nil {
 			m.Labels = map[string]string{}
 		}
-		m.Labels[cloud.LabelTenant], m.Labels[cloud.LabelNodeGroup] = tenant, group
-		m.Labels[cloud.LabelRole], m.Labels[cloud.LabelProvider] = role, "metal"
-		m.Annotations = map[string]string{cloud.AnnotationSlot: "0"}
-		m.Finalizers = []string{cloud.FinalizerTeardown}
+		m.Labels[cloudv1.LabelTenant], m.Labels[cloudv1.LabelNodeGroup] = tenant, group
+		m.Labels[cloudv1.LabelRole], m.Labels[cloudv1.LabelProvider] = role, "metal"
+		m.Annotations = map[string]string{cloudv1.AnnotationSlot: "0"}
+		m.Finalizers = []string{cloudv1.FinalizerTeardown}
 		return cloud.Machines.Update(tx, m)
 	})
 }
 
-// machine registers a machine and answers its name.
-func (p *plane) machine(address string) string {
+// machine registers a machine and returns its name.
+func (p *fixture) machine(address string) string {
 	p.t.Helper()
 	body := object{"spec": object{"managementAddress": address}}
 	return p.post("/api/v1/machines", body).want(201).field("metadata.name").(string)

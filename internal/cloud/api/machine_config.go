@@ -5,63 +5,63 @@ import (
 	"fmt"
 	"net/http"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func (s *service) registerMachineConfig(a *rest.API) {
 	op := rest.Operation{
-		Method: http.MethodGet, Path: machinesPath + "/{id}/config", ID: "get-machine-config", Access: rest.Edit,
+		Method: http.MethodGet, Path: "/api/v1/machines/{id}/config", ID: "get-machine-config", Access: rest.Edit,
 		Summary: "Get a machine's configuration", Tags: []string{"Machines"}, Produces: yamlType,
-		Description: "The Talos configuration that is generated for the machine, with each secret replaced. Whether the machine runs it tells its status.configUpToDate.",
+		Description: "Returns the generated Talos configuration with secrets redacted. The machine's status.configUpToDate reports whether it is in effect.",
 	}
 	rest.Register(a, op, func(ctx context.Context, in *MachinePath) (*fileOutput, error) {
-		return s.machineConfig(ctx, in.ID, "")
+		return s.machineConfig(ctx, resource.Ref{Name: in.ID})
 	})
-	op.Path, op.ID, op.Summary = tenantMachinesPath+"/{id}/config", "get-tenant-machine-config", "Get the configuration of a tenant's machine"
+	op.Path, op.ID, op.Summary = tenantMachinePath+"/config", "get-tenant-machine-config", "Get the configuration of a tenant's machine"
 	rest.Register(a, op, func(ctx context.Context, in *TenantMachinePath) (*fileOutput, error) {
-		return s.machineConfig(ctx, in.ID, in.Name)
+		return s.machineConfig(ctx, in.ref())
 	})
 }
 
-// machineConfig makes the configuration of a machine; of the tenant, unless that is "".
-func (s *service) machineConfig(ctx context.Context, id, tenant string) (*fileOutput, error) {
+func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOutput, error) {
 	var input talos.ConfigInput
 	err := s.Store.View(ctx, func(r store.Reader) error {
-		m, err := s.machine(r, id, tenant)
+		m, err := s.machines.Get(r, ref)
 		if err != nil {
 			return err
 		}
 		if !cloud.Assigned(m) {
-			return rest.Conflict("machine %s belongs to no tenant: there is no configuration for it", id)
+			return rest.Conflict("machine %s has no configuration because it is not assigned to a tenant", m.Name)
 		}
-		t, err := cloud.Tenants.Get(r, m.Labels[cloud.LabelTenant])
+		t, err := loadTenant(r, m.Labels[cloudv1.LabelTenant])
 		if err != nil {
-			return named(err, "tenant", m.Labels[cloud.LabelTenant])
+			return err
 		}
-		g, err := cloud.NodeGroups.Get(r, cloud.SubName(t.Name, m.Labels[cloud.LabelNodeGroup]))
-		if err != nil {
-			return named(err, "node group", m.Labels[cloud.LabelNodeGroup])
+		group := t.group(m.Labels[cloudv1.LabelNodeGroup])
+		if group == nil {
+			return rest.NotFound("node group %q not found", m.Labels[cloudv1.LabelNodeGroup])
 		}
-		patches, err := configPatches(r, t.Name)
-		input = talos.InputOf(t, patches, g)
-		return err
+		input = talos.InputOf(t.tenant, t.patches, group)
+		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
 	if input.Endpoint == "" {
-		return nil, rest.Conflict("tenant %q has no control-plane endpoint yet: it is known when the first control-plane machine is", input.Cluster)
+		return nil, errNoEndpoint(input.Cluster)
 	}
-	secrets, err := s.secrets(ctx, input.Cluster)
+	secrets, err := s.Secrets.TenantSecrets(ctx, input.Cluster)
 	if err != nil {
-		return nil, err
+		return nil, secretsError(input.Cluster, err)
 	}
-	text, err := talos.Redacted(input, secrets)
+	config, err := talos.Redacted(input, secrets)
 	if err != nil {
-		return nil, fmt.Errorf("make the configuration of machine %s: %w", id, err)
+		return nil, fmt.Errorf("generate configuration for machine %s: %w", ref.Name, err)
 	}
-	return &fileOutput{ContentType: yamlType, ContentDisposition: fmt.Sprintf(`attachment; filename="%s.yaml"`, id), Body: text}, nil
+	return yamlAttachment(ref.Name, config), nil
 }

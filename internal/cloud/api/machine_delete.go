@@ -2,114 +2,65 @@ package api
 
 import (
 	"context"
-	"errors"
 	"slices"
 
-	"freehold.dev/freehold/client"
+	"k8s.io/apimachinery/pkg/labels"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
-type tenantMachineDelete struct {
-	TenantMachinePath
-	Precondition
-	ScaleDown bool `query:"scaleDown" doc:"Lower the node group's count with it, so that no replacement comes."`
-}
+const flagScaleDown = "scaleDown"
 
-// deleteTenantMachine asks for a machine's teardown. The node group's count stands, so a replacement comes, unless
-// the count is lowered with it.
-func (s *service) deleteTenantMachine(ctx context.Context, in *tenantMachineDelete) (*output[client.Machine], error) {
-	var gone *cloud.Machine
-	err := s.change(ctx, func(tx store.Tx, rules cloud.Rules) error {
-		m, err := s.machine(tx, in.ID, in.Name)
-		if err != nil {
-			return err
-		}
-		if in.ResourceVersion != 0 && in.ResourceVersion != m.Revision {
-			return rest.Modified()
-		}
-		if m.Deleting() {
-			gone = m
-			return nil
-		}
-		tenant, err := cloud.Tenants.Get(tx, in.Name)
-		if err != nil {
-			return named(err, "tenant", in.Name)
-		}
-		siblings, err := machinesOf(tx, "tenant", in.Name)
-		if err != nil {
-			return err
-		}
-		if err := cloud.MayDeleteMachine(m, tenant, siblings); err != nil {
-			return refused(err)
-		}
-		if in.ScaleDown {
-			if err := scaleDown(tx, rules, m, tenant); err != nil {
-				return err
-			}
-		}
-		gone, err = tearDown(tx, m, in.ScaleDown)
-		return err
-	})
-	if err != nil {
-		return nil, err
+// beforeMachineDelete hands an assigned machine to its controller for teardown. Because teardown
+// wipes the machine, the request must name the tenant.
+func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) error {
+	m := *c.Old
+	tenant := m.Labels[cloudv1.LabelTenant]
+	if c.Parent != tenant {
+		return rest.Conflict("machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%[1]s", m.Name, tenant)
 	}
-	return &output[client.Machine]{Body: wireMachine(gone)}, nil
-}
-
-// tearDown marks a machine as deleting, held by the teardown of its controller. One that is not to be replaced is
-// the first that its node group lets go.
-func tearDown(tx store.Tx, m *cloud.Machine, scaledDown bool) (*cloud.Machine, error) {
-	changed := false
-	if !slices.Contains(m.Finalizers, cloud.FinalizerTeardown) {
-		m.Finalizers = append(m.Finalizers, cloud.FinalizerTeardown)
-		changed = true
-	}
-	if scaledDown {
-		if m.Annotations == nil {
-			m.Annotations = map[string]string{}
-		}
-		m.Annotations[cloud.AnnotationDeleteMachine] = "true"
-		changed = true
-	}
-	if changed {
-		if err := cloud.Machines.Update(tx, m); err != nil {
-			return nil, err
-		}
-	}
-	return deleteMachine(tx, m, 0)
-}
-
-// scaleDown lowers the count of the machine's node group by one.
-func scaleDown(tx store.Tx, rules cloud.Rules, m *cloud.Machine, tenant *cloud.Tenant) error {
-	name := m.Labels[cloud.LabelNodeGroup]
-	old, err := cloud.NodeGroups.Get(tx, cloud.SubName(tenant.Name, name))
-	if errors.Is(err, store.ErrNotFound) {
-		return rest.Conflict("machine %s has no node group whose count could be lowered: delete it without scaleDown", m.Name)
-	}
-	if err != nil {
-		return err
-	}
-	if old.Deleting() || tenant.Deleting() {
+	if tenant == "" || m.Deleting() {
 		return nil
 	}
-	g := *old
-	g.Spec.Count--
-	change, err := surround(tx, &g, old, tenant)
+	t, err := loadTenant(c.Tx, tenant)
 	if err != nil {
 		return err
 	}
-	if faults := change.Validate(rules); len(faults) > 0 {
-		return rest.Conflict("the count of node group %q cannot be lowered to %d: %s", name, g.Spec.Count, faults.ToAggregate().Error())
+	if err := cloud.CheckMachineDeletion(&m, t.tenant, t.machines); err != nil {
+		return ConflictIfRefused(err)
 	}
-	return cloud.NodeGroups.Update(tx, &g)
+	if c.Flags[flagScaleDown] {
+		if err := v.scaleDown(c.Tx, t, m.Labels[cloudv1.LabelNodeGroup]); err != nil {
+			return err
+		}
+		m.Annotations = labels.Merge(m.Annotations, labels.Set{cloudv1.AnnotationDeleteMachine: "true"})
+	}
+	if !slices.Contains(m.Finalizers, cloudv1.FinalizerTeardown) {
+		m.Finalizers = append(m.Finalizers, cloudv1.FinalizerTeardown)
+	}
+	return cloud.Machines.Update(c.Tx, &m)
 }
 
-func body[R any](out *output[R], err error) (R, error) {
-	if err != nil {
-		var none R
-		return none, err
+// scaleDown decrements the count of the named node group.
+func (v validator) scaleDown(tx *resource.Tx, t tenantSnapshot, name string) error {
+	old := t.group(name)
+	if old == nil {
+		return rest.Conflict("node group %q does not exist; delete the machine without scaleDown", name)
 	}
-	return out.Body, nil
+	if old.Deleting() || t.tenant.Deleting() {
+		return nil
+	}
+	group := *old
+	group.Spec.Count--
+	change, err := t.groupChange(tx, old, &group)
+	if err != nil {
+		return err
+	}
+	if errs := change.Validate(v.rulesIn(tx)); len(errs) > 0 {
+		return rest.Conflict("cannot scale node group %q down to %d: %v", name, group.Spec.Count, errs.ToAggregate())
+	}
+	return cloud.NodeGroups.Update(tx, &group)
 }

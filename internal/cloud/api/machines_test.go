@@ -9,25 +9,26 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestUnassignedMachinesAreRegisteredChangedAndForgotten(t *testing.T) {
-	p := newPlane(t)
-	made := p.post("/api/v1/machines", object{
+func TestUnassignedMachineLifecycle(t *testing.T) {
+	p := newFixture(t)
+	created := p.post("/api/v1/machines", object{
 		"metadata": object{"labels": object{"rack": "4"}}, "spec": object{"managementAddress": "10.0.0.9:50000"},
 	}).want(201)
-	id := made.field("metadata.name").(string)
+	id := created.field("metadata.name").(string)
 	if !regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`).MatchString(id) {
 		t.Errorf("name %q", id)
 	}
 	path := "/api/v1/machines/" + id
-	if made.header.Get("Location") != path || made.field("status.stage") != "initializing" || made.field("spec.connected") != false {
-		t.Errorf("%v %s", made.header, made.body)
+	if created.header.Get("Location") != path || created.field("status.stage") != "initializing" || created.field("spec.connected") != false {
+		t.Errorf("%v %s", created.header, created.body)
 	}
-	p.post("/api/v1/machines", object{"metadata": object{"name": id}, "spec": object{"managementAddress": "10.0.0.10"}}).refused(409, "Conflict")
-	p.post("/api/v1/machines", object{"spec": object{"managementAddress": "10.0.0.9"}}).refused(409, "Conflict", "spec.managementAddress")
+	p.post("/api/v1/machines", object{"metadata": object{"name": id}, "spec": object{"managementAddress": "10.0.0.10"}}).wantError(409, "Conflict")
+	p.post("/api/v1/machines", object{"spec": object{"managementAddress": "10.0.0.9"}}).wantError(409, "Conflict", "spec.managementAddress")
 
 	p.patch(path, object{"metadata": object{"labels": object{"rack": "5"}}, "spec": object{"managementAddress": "10.0.0.11", "connected": true}}).want(200)
 	got := p.get(path).want(200)
@@ -36,30 +37,30 @@ func TestUnassignedMachinesAreRegisteredChangedAndForgotten(t *testing.T) {
 	}
 	// The old address is free, the new one is taken.
 	other := p.machine("10.0.0.9")
-	p.patch("/api/v1/machines/"+other, object{"spec": object{"managementAddress": "10.0.0.11:50000"}}).refused(409, "Conflict", "spec.managementAddress")
+	p.patch("/api/v1/machines/"+other, object{"spec": object{"managementAddress": "10.0.0.11:50000"}}).wantError(409, "Conflict", "spec.managementAddress")
 
 	p.delete(path).want(200)
-	p.get(path).refused(404, "NotFound")
-	p.delete(path).refused(404, "NotFound")
+	p.get(path).wantError(404, "NotFound")
+	p.delete(path).wantError(404, "NotFound")
 	p.machine("10.0.0.11")
 }
 
-func TestForgottenMachineWithAFinalizerKeepsItsAddressUntilItIsGone(t *testing.T) {
-	p := newPlane(t)
+func TestAddressHeldUntilRemoval(t *testing.T) {
+	p := newFixture(t)
 	id := p.machine("10.0.0.9")
 	path := "/api/v1/machines/" + id
 	p.patch(path, object{"metadata": object{"finalizers": []string{"example.com/inventory"}}}).want(200)
 	if a := p.delete(path).want(200); a.field("metadata.deletionTimestamp") == nil {
 		t.Errorf("%s", a.body)
 	}
-	p.post("/api/v1/machines", object{"spec": object{"managementAddress": "10.0.0.9"}}).refused(409, "Conflict")
+	p.post("/api/v1/machines", object{"spec": object{"managementAddress": "10.0.0.9"}}).wantError(409, "Conflict")
 	p.patch(path, object{"metadata": object{"finalizers": nil}}).want(200)
-	p.get(path).refused(404, "NotFound")
+	p.get(path).wantError(404, "NotFound")
 	p.machine("10.0.0.9")
 }
 
-// running makes a tenant with a control plane of one machine and two workers.
-func running(p *plane) (cp string, workers []string) {
+// createCluster creates the tenant "prod" with one control-plane machine and two workers.
+func createCluster(p *fixture) (cp string, workers []string) {
 	p.t.Helper()
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	p.post("/api/v1/tenants/prod/node-groups", groupBody("controlplane", 1)).want(201)
@@ -74,10 +75,10 @@ func running(p *plane) (cp string, workers []string) {
 	return cp, workers
 }
 
-func TestMachinesOfATenant(t *testing.T) {
-	p := newPlane(t)
-	cp, workers := running(p)
-	loose := p.machine("10.0.0.9")
+func TestTenantMachines(t *testing.T) {
+	p := newFixture(t)
+	cp, workers := createCluster(p)
+	unassigned := p.machine("10.0.0.9")
 	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
 
 	var names []string
@@ -92,19 +93,19 @@ func TestMachinesOfATenant(t *testing.T) {
 		t.Errorf("total %v", total)
 	}
 	p.get("/api/v1/tenants/prod/machines/" + cp).want(200)
-	p.get("/api/v1/tenants/dev/machines/"+cp).refused(404, "NotFound")
-	p.get("/api/v1/tenants/prod/machines/"+loose).refused(404, "NotFound")
-	p.get("/api/v1/tenants/none/machines").refused(404, "NotFound")
-	p.get("/api/v1/tenants/none/machines/"+cp).refused(404, "NotFound")
+	p.get("/api/v1/tenants/dev/machines/"+cp).wantError(404, "NotFound")
+	p.get("/api/v1/tenants/prod/machines/"+unassigned).wantError(404, "NotFound")
+	p.get("/api/v1/tenants/none/machines").wantError(404, "NotFound")
+	p.get("/api/v1/tenants/none/machines/"+cp).wantError(404, "NotFound")
 
 	path := "/api/v1/tenants/prod/machines/" + workers[0]
 	done := p.patch(path, object{"metadata": object{"annotations": object{"rezuscloud.io/delete-machine": "true"}, "labels": object{"rezuscloud.io/tenant": nil}}}).want(200)
 	if done.field("metadata.labels").(object)["rezuscloud.io/tenant"] != "prod" || done.field("metadata.annotations").(object)["rezuscloud.io/slot"] != "0" {
 		t.Errorf("server-owned metadata: %s", done.body)
 	}
-	p.patch(path, object{"spec": object{"managementAddress": "10.9.9.9"}}).refused(400, "BadRequest", "spec.managementAddress")
-	p.patch(path, object{"metadata": object{"annotations": object{"rezuscloud.io/slot": "7"}}}).refused(400, "BadRequest", "metadata.annotations[rezuscloud.io/slot]")
-	p.patch(path, object{"metadata": object{"labels": object{"rezuscloud.io/tenant": "dev"}}}).refused(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
+	p.patch(path, object{"spec": object{"managementAddress": "10.9.9.9"}}).wantError(400, "BadRequest", "spec.managementAddress")
+	p.patch(path, object{"metadata": object{"annotations": object{"rezuscloud.io/slot": "7"}}}).wantError(400, "BadRequest", "metadata.annotations[rezuscloud.io/slot]")
+	p.patch(path, object{"metadata": object{"labels": object{"rezuscloud.io/tenant": "dev"}}}).wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
 
 	body := p.get(path).object()
 	body["status"] = object{"connected": true, "stage": "ready", "ready": true, "lastError": ""}
@@ -112,13 +113,13 @@ func TestMachinesOfATenant(t *testing.T) {
 	if status.field("status.stage") != "ready" || status.field("spec.connected") != true {
 		t.Errorf("%s", status.body)
 	}
-	p.send("admin", "PUT", "/api/v1/tenants/dev/machines/"+cp+"/status", body).refused(404, "NotFound")
+	p.send("admin", "PUT", "/api/v1/tenants/dev/machines/"+cp+"/status", body).wantError(404, "NotFound")
 }
 
-func TestDeletingATenantsMachineTearsItDown(t *testing.T) {
-	p := newPlane(t)
-	cp, workers := running(p)
-	p.delete("/api/v1/machines/"+workers[0]).refused(409, "Conflict")
+func TestDeleteTenantMachine(t *testing.T) {
+	p := newFixture(t)
+	cp, workers := createCluster(p)
+	p.delete("/api/v1/machines/"+workers[0]).wantError(409, "Conflict")
 	path := "/api/v1/tenants/prod/machines/" + workers[0]
 	gone := p.delete(path).want(200)
 	if gone.field("metadata.deletionTimestamp") == nil || !slices.Contains(gone.field("metadata.finalizers").([]any), any("rezuscloud.io/teardown")) {
@@ -133,14 +134,14 @@ func TestDeletingATenantsMachineTearsItDown(t *testing.T) {
 	if count() != 1.0 || gone.field("metadata.annotations").(object)["rezuscloud.io/delete-machine"] != "true" {
 		t.Errorf("count %v, %s", count(), gone.body)
 	}
-	p.delete("/api/v1/tenants/prod/machines/"+cp).refused(409, "Conflict")
+	p.delete("/api/v1/tenants/prod/machines/"+cp).wantError(409, "Conflict")
 	p.delete("/api/v1/tenants/prod").want(200)
 	p.delete("/api/v1/tenants/prod/machines/" + cp).want(200)
 }
 
-func TestMachineWithoutTeardownGetsIt(t *testing.T) {
-	p := newPlane(t)
-	_, workers := running(p)
+func TestDeleteAddsTeardownFinalizer(t *testing.T) {
+	p := newFixture(t)
+	_, workers := createCluster(p)
 	p.update(func(tx store.Tx) error {
 		m, err := cloud.Machines.Get(tx, workers[0])
 		if err != nil {
@@ -155,48 +156,47 @@ func TestMachineWithoutTeardownGetsIt(t *testing.T) {
 	}
 }
 
-func TestScaleDownThatCannotBeIsRefusedWhole(t *testing.T) {
-	p := newPlane(t)
+func TestInvalidScaleDownRollsBack(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	group := with(groupBody("worker", 2), "spec/providerConfig", object{"addresses": []string{"10.0.0.2", "10.0.0.3"}})
 	p.post("/api/v1/tenants/prod/node-groups", group).want(201)
 	id := p.machine("10.0.0.2")
 	p.bind(id, "prod", "prod-worker", "worker")
 	before := p.revision()
-	p.delete("/api/v1/tenants/prod/machines/"+id+"?scaleDown=true").refused(409, "Conflict")
+	p.delete("/api/v1/tenants/prod/machines/"+id+"?scaleDown=true").wantError(409, "Conflict")
 	if p.revision() != before {
-		t.Error("something was stored")
+		t.Error("the store was modified")
 	}
 }
 
-func TestAddressOfABoundMachineBelongsToItsNodeGroup(t *testing.T) {
-	p := newPlane(t)
-	_, workers := running(p)
+func TestAddressOwnership(t *testing.T) {
+	p := newFixture(t)
+	createCluster(p)
 	group := with(groupBody("worker", 1), "spec/providerConfig", object{"address": "10.0.0.2"})
-	p.post("/api/v1/tenants/prod/node-groups", group).refused(400, "BadRequest", "spec.providerConfig.address")
-	// Its own node group may name it, and keeps it.
+	p.post("/api/v1/tenants/prod/node-groups", group).wantError(400, "BadRequest", "spec.providerConfig.address")
+	// The machine's own node group may list its address.
 	path := "/api/v1/tenants/prod/node-groups/prod-worker"
 	p.patch(path, object{"spec": object{"providerConfig": object{"addresses": []string{"10.0.0.2", "10.0.0.3"}}}}).want(200)
 	p.patch(path, object{"metadata": object{"labels": object{"a": "b"}}}).want(200)
-	_ = workers
 }
 
-func TestLastControlPlaneStaysUnderWorkers(t *testing.T) {
-	p := newPlane(t)
-	running(p)
+func TestDeleteLastControlPlane(t *testing.T) {
+	p := newFixture(t)
+	createCluster(p)
 	groups := "/api/v1/tenants/prod/node-groups/"
-	p.delete(groups+"prod-control-plane").refused(409, "Conflict")
+	p.delete(groups+"prod-control-plane").wantError(409, "Conflict")
 	p.delete(groups + "prod-worker").want(200)
-	p.delete(groups+"prod-control-plane").refused(409, "Conflict")
+	p.delete(groups+"prod-control-plane").wantError(409, "Conflict")
 	p.post("/api/v1/tenants/prod/node-groups", groupBody("controlplane", 1)).want(201)
 	p.delete(groups + "prod-control-plane").want(200)
-	p.delete(groups+"prod-control-plane-2").refused(409, "Conflict")
+	p.delete(groups+"prod-control-plane-2").wantError(409, "Conflict")
 	p.delete("/api/v1/tenants/prod").want(200)
 	p.delete(groups + "prod-control-plane-2").want(200)
 }
 
 func TestProvidersAreListed(t *testing.T) {
-	p := newPlane(t)
+	p := newFixture(t)
 	list := p.get("/api/v1/providers").want(200)
 	if list.field("total") != 3.0 {
 		t.Errorf("%s", list.body)
@@ -208,21 +208,21 @@ func TestProvidersAreListed(t *testing.T) {
 	if metal.field("spec.type") != "metal" || metal.field("status.mappings") == nil || metal.field("status.configSchema.type") != "object" {
 		t.Errorf("%s", metal.body)
 	}
-	p.get("/api/v1/providers/aws").refused(404, "NotFound")
-	p.send("admin", "PUT", "/api/v1/providers/metal", "{}").refused(405, "MethodNotAllowed")
+	p.get("/api/v1/providers/aws").wantError(404, "NotFound")
+	p.send("admin", "PUT", "/api/v1/providers/metal", "{}").wantError(405, "MethodNotAllowed")
 }
 
-func TestNodeGroupInACloudIsCheckedAndCommentedOn(t *testing.T) {
-	p := newPlane(t)
+func TestCloudProviderValidation(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", object{"metadata": object{"name": "prod"}, "spec": object{"kubernetesVersion": "1.35.0", "talosVersion": "1.12.6"}}).want(201)
-	declare := func(role, class string, config object) *answer {
+	declare := func(role, class string, config object) *reply {
 		return p.post("/api/v1/tenants/prod/node-groups", object{
-			"metadata": object{"labels": object{cloud.LabelRole: role}}, "spec": object{"count": 1, "providerClass": class, "providerConfig": config},
+			"metadata": object{"labels": object{cloudv1.LabelRole: role}}, "spec": object{"count": 1, "providerClass": class, "providerConfig": config},
 		})
 	}
 	instance := object{"shape": "s", "image": "i", "compartmentId": "ocid1.compartment.oc1..a", "subnetId": "ocid1.subnet.oc1..a"}
-	declare("controlplane", "openstack", object{"image": "i", "flavor": 7}).refused(400, "BadRequest", "spec.providerConfig.flavor", "spec.providerConfig.network")
-	declare("controlplane", "oci", instance).refused(400, "BadRequest", "spec.providerClass") // its endpoint has to be declared
+	declare("controlplane", "openstack", object{"image": "i", "flavor": 7}).wantError(400, "BadRequest", "spec.providerConfig.flavor", "spec.providerConfig.network")
+	declare("controlplane", "oci", instance).wantError(400, "BadRequest", "spec.providerClass") // requires an endpoint
 	if w := declare("worker", "oci", instance).want(201).header.Get("Warning"); !strings.Contains(w, "experimental") {
 		t.Errorf("warning %q", w)
 	}

@@ -3,38 +3,38 @@ package api
 import (
 	"context"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-const providersPath = "/api/v1/providers"
-
-// ProviderPath names a provider module.
-type ProviderPath struct {
-	Type string `path:"type" doc:"The module's type, such as metal."`
-}
-
-func (s *service) registerProviders(a *rest.API) {
-	op := operations{tag: "Providers"}
-	rest.Register(a, op.get(providersPath, "list-providers", "List the provider modules"), s.listProviders)
-	rest.Register(a, op.get(providersPath+"/{type}", "get-provider", "Get a provider module"), s.getProvider)
-}
-
-func (s *service) listProviders(ctx context.Context, in *rest.ListInput) (*listOutput[client.Provider], error) {
-	return list(ctx, s, cloud.Providers, store.Query{}, in, wireProvider, nil)
-}
-
-func (s *service) getProvider(ctx context.Context, in *ProviderPath) (*output[client.Provider], error) {
-	p, err := get(ctx, s, cloud.Providers, nil, "provider", in.Type, in.Type)
-	if err != nil {
-		return nil, err
+// Providers defines the read-only Provider kind.
+func Providers() resource.Kind {
+	return &resource.Definition[cloudv1.ProviderSpec, cloudv1.ProviderStatus]{
+		Info: &resource.Info{
+			Kind: "Provider", Singular: "provider", Plural: "providers", ShortNames: []string{"pr"},
+			Description: "A provider is a built-in module that supplies machines to node groups.",
+			Storage:     cloud.Providers.Kind,
+			PathParam:   "type",
+			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch},
+			Columns: []meta.Column{
+				{Name: "TYPE", JSONPath: "{.spec.type}"},
+				{Name: "EXPERIMENTAL", JSONPath: "{.status.experimental}", Format: meta.FormatBool},
+				{Name: "MAPPINGS", JSONPath: "{.status.mappings[*].tfType}"},
+			},
+		},
+		Derive: func(p *cloudv1.Provider) {
+			p.Status.Readiness = resource.Ready(p.Metadata)
+			if p.Status.Mappings == nil {
+				p.Status.Mappings = []cloudv1.Mapping{}
+			}
+		},
 	}
-	return &output[client.Provider]{Body: wireProvider(p)}, nil
 }
 
-// PublishProviders makes the stored Provider objects those of this build: the server calls it when it starts.
+// PublishProviders replaces the stored providers with modules. The server calls it at startup.
 func PublishProviders(ctx context.Context, st store.Store, modules []*cloud.Provider) error {
 	return st.Update(ctx, func(tx store.Tx) error {
 		stored, _, err := cloud.Providers.List(tx, store.Query{})

@@ -12,17 +12,17 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"freehold.dev/freehold/internal/audit"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/api"
 	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestTenantLifecycleAsThePrintedSpecHasIt(t *testing.T) {
-	p := newPlane(t)
-	made := p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	if got := made.header.Get("Location"); got != "/api/v1/tenants/prod" {
+func TestTenantLifecycle(t *testing.T) {
+	p := newFixture(t)
+	created := p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	if got := created.header.Get("Location"); got != "/api/v1/tenants/prod" {
 		t.Errorf("Location %q", got)
 	}
 	for path, want := range map[string]any{
@@ -31,7 +31,7 @@ func TestTenantLifecycleAsThePrintedSpecHasIt(t *testing.T) {
 		"metadata.labels":     object{"rezuscloud.io/environment": "prod"},
 		"metadata.finalizers": []any{"rezuscloud.io/machines", "rezuscloud.io/secrets"},
 	} {
-		if diff := cmp.Diff(want, made.field(path)); diff != "" {
+		if diff := cmp.Diff(want, created.field(path)); diff != "" {
 			t.Errorf("%s: %s", path, diff)
 		}
 	}
@@ -53,13 +53,13 @@ func TestTenantLifecycleAsThePrintedSpecHasIt(t *testing.T) {
 
 	gone := p.delete("/api/v1/tenants/prod").want(200)
 	if gone.field("metadata.deletionTimestamp") == nil || gone.field("status.phase") != "removing" {
-		t.Errorf("answer to DELETE: %s", gone.body)
+		t.Errorf("DELETE response: %s", gone.body)
 	}
 	again := p.delete("/api/v1/tenants/prod").want(200)
 	if !cmp.Equal(gone.object(), again.object()) {
 		t.Error("deleting twice changed something")
 	}
-	p.post(groups, groupBody("worker", 1)).refused(409, "Conflict")
+	p.post(groups, groupBody("worker", 1)).wantError(409, "Conflict")
 	p.update(func(tx store.Tx) error {
 		for _, g := range []string{"prod-control-plane", "prod-worker", "prod-worker-2"} {
 			ng, err := cloud.NodeGroups.Get(tx, cloud.SubName("prod", g))
@@ -81,15 +81,15 @@ func TestTenantLifecycleAsThePrintedSpecHasIt(t *testing.T) {
 		tenant.Finalizers = nil
 		return cloud.Tenants.Update(tx, tenant)
 	})
-	p.get("/api/v1/tenants/prod").refused(404, "NotFound")
-	p.get(groups).refused(404, "NotFound")
+	p.get("/api/v1/tenants/prod").wantError(404, "NotFound")
+	p.get(groups).wantError(404, "NotFound")
 	if a := p.get("/api/v1/tenants/prod"); a.field("message") != `tenant "prod" not found` {
 		t.Errorf("message %v", a.field("message"))
 	}
 }
 
-func TestObjectsSentBackUnchangedChangeNothing(t *testing.T) {
-	p := newPlane(t)
+func TestNoOpUpdate(t *testing.T) {
+	p := newFixture(t)
 	tenant := tenantBody("prod")
 	tenant["spec"].(object)["configPatches"] = []object{{"name": "sysctl", "patch": "machine:\n  sysctls:\n    vm.swappiness: \"1\"\n"}}
 	p.post("/api/v1/tenants", tenant).want(201)
@@ -103,7 +103,7 @@ func TestObjectsSentBackUnchangedChangeNothing(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		m.Status.Connected, m.Status.Stage, m.Status.Hardware.Processors = true, cloud.StageReady, []cloud.Processor{{CoreCount: 4}}
+		m.Status.Connected, m.Status.Stage, m.Status.Hardware.Processors = true, cloudv1.StageReady, []cloudv1.Processor{{CoreCount: 4}}
 		return cloud.Machines.Update(tx, m)
 	})
 	check := func(withStatus bool) {
@@ -131,13 +131,13 @@ func TestObjectsSentBackUnchangedChangeNothing(t *testing.T) {
 		}
 	}
 	check(true)
-	// So it stays while the tenant is being deleted.
+	// The same holds while the tenant is being deleted.
 	p.delete("/api/v1/tenants/prod").want(200)
 	check(false)
 }
 
-func TestUpdatesOfTenants(t *testing.T) {
-	p := newPlane(t)
+func TestUpdateTenant(t *testing.T) {
+	p := newFixture(t)
 	path := "/api/v1/tenants/prod"
 	old := p.post("/api/v1/tenants", tenantBody("prod")).want(201).object()
 	next := p.get(path).object()
@@ -152,57 +152,57 @@ func TestUpdatesOfTenants(t *testing.T) {
 		t.Error("uid changed")
 	}
 	if !cmp.Equal(done.object(), p.get(path).object()) {
-		t.Error("the answer is not what is stored")
+		t.Error("the response differs from the stored object")
 	}
-	stale := p.put(path, next).refused(409, "Conflict")
+	stale := p.put(path, next).wantError(409, "Conflict")
 	if stale.field("message") != "the object has been modified; please apply your changes to the latest version" {
 		t.Errorf("message %v", stale.field("message"))
 	}
 	next["metadata"].(object)["resourceVersion"] = nil
-	p.put(path, next).refused(400, "BadRequest", "metadata.resourceVersion")
+	p.put(path, next).wantError(400, "BadRequest", "metadata.resourceVersion")
 	next["metadata"].(object)["resourceVersion"] = done.field("metadata.resourceVersion")
 	next["metadata"].(object)["name"] = "dev"
-	p.put(path, next).refused(400, "BadRequest", "metadata.name")
-	p.put("/api/v1/tenants/none", next).refused(404, "NotFound")
+	p.put(path, next).wantError(400, "BadRequest", "metadata.name")
+	p.put("/api/v1/tenants/none", next).wantError(404, "NotFound")
 
-	// Only the labels change: the generation stays.
+	// A label change does not increment the generation.
 	patched := p.patch(path, object{"metadata": object{"labels": object{"a": nil, "c": "d"}}}).want(200)
 	if diff := cmp.Diff(object{"c": "d"}, patched.field("metadata.labels")); diff != "" || patched.field("metadata.generation") != 2.0 {
 		t.Errorf("%s %s", diff, patched.body)
 	}
-	p.patch(path, object{"metadata": object{"resourceVersion": 1}, "spec": object{"podNetwork": nil}}).refused(409, "Conflict")
-	p.patch(path, object{"spec": object{"podNetwork": "x"}}).refused(400, "BadRequest", "spec.podNetwork")
-	p.patch(path, object{"spec": object{"nope": 1}}).refused(400, "BadRequest", "spec.nope")
+	p.patch(path, object{"metadata": object{"resourceVersion": 1}, "spec": object{"podNetwork": nil}}).wantError(409, "Conflict")
+	p.patch(path, object{"spec": object{"podNetwork": "x"}}).wantError(400, "BadRequest", "spec.podNetwork")
+	p.patch(path, object{"spec": object{"nope": 1}}).wantError(400, "BadRequest", "spec.nope")
 	for _, body := range []string{`[]`, `"x"`, ``, `{`, `{} {}`, `{"metadata":1}`} {
 		p.patch(path, body).want(400)
 	}
-	p.send("edit", "PATCH", path, "{}", "Content-Type", "application/json-patch+json").refused(400, "BadRequest")
+	p.send("edit", "PATCH", path, "{}", "Content-Type", "application/json-patch+json").wantError(400, "BadRequest")
 }
 
-func TestStatusIsWrittenAlone(t *testing.T) {
-	p := newPlane(t)
+func TestUpdateStatus(t *testing.T) {
+	p := newFixture(t)
 	path := "/api/v1/tenants/prod"
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	body := p.get(path).object()
 	body["spec"] = object{"kubernetesVersion": "0.0.1", "talosVersion": "x"}
 	body["metadata"].(object)["labels"] = object{"!": "?"}
 	body["status"] = object{"phase": "active", "available": true}
-	p.send("edit", "PUT", path+"/status", body).refused(403, "Forbidden")
+	p.send("edit", "PUT", path+"/status", body).wantError(403, "Forbidden")
 	done := p.send("admin", "PUT", path+"/status", body).want(200)
 	if done.field("status.phase") != "active" || done.field("spec.talosVersion") != "1.12.6" || done.field("metadata.generation") != 1.0 {
 		t.Errorf("%s", done.body)
 	}
-	p.send("admin", "PUT", path+"/status", body).refused(409, "Conflict")
+	p.send("admin", "PUT", path+"/status", body).wantError(409, "Conflict")
 	body["metadata"].(object)["resourceVersion"] = done.field("metadata.resourceVersion")
-	body["status"] = object{"colour": "red"}
-	p.send("admin", "PUT", path+"/status", body).refused(400, "BadRequest", "status.colour")
+	body["status"] = object{"color": "red"}
+	p.send("admin", "PUT", path+"/status", body).wantError(400, "BadRequest", "status.color")
 	delete(body["metadata"].(object), "resourceVersion")
 	body["status"] = object{}
-	p.send("admin", "PUT", path+"/status", body).refused(400, "BadRequest", "metadata.resourceVersion")
+	p.send("admin", "PUT", path+"/status", body).wantError(400, "BadRequest", "metadata.resourceVersion")
 }
 
 func TestPagesAndSelectors(t *testing.T) {
-	p := newPlane(t)
+	p := newFixture(t)
 	for i := range 7 {
 		b := tenantBody(fmt.Sprintf("t%d", 6-i))
 		b["metadata"].(object)["labels"] = object{"even": fmt.Sprint(i%2 == 0), "n": fmt.Sprint(6 - i)}
@@ -243,7 +243,7 @@ func TestPagesAndSelectors(t *testing.T) {
 		"?limit=99999999999999999999": "limit", "?labelSelector=a%20b": "labelSelector", "?labelSelector=a%3D%3D%3Db": "labelSelector",
 		"?labelSelector=a+in+()x": "labelSelector",
 	} {
-		p.get("/api/v1/tenants"+query).refused(400, "BadRequest", field)
+		p.get("/api/v1/tenants"+query).wantError(400, "BadRequest", field)
 	}
 	if a := p.get("/api/v1/machines").want(200); a.field("items") == nil || a.field("total") != 0.0 {
 		t.Errorf("an empty list: %s", a.body)
@@ -251,15 +251,15 @@ func TestPagesAndSelectors(t *testing.T) {
 }
 
 func TestForceIsForAdminsAndAudited(t *testing.T) {
-	p := newPlane(t, func(c *api.Config) {
+	p := newFixture(t, func(c *fixtureConfig) {
 		c.Store = audit.Recording{Caller: identityapi.Caller, Now: time.Now}.Store(c.Store)
 	})
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	body := p.get("/api/v1/tenants/prod").object()
 	body["metadata"].(object)["finalizers"] = []string{"rezuscloud.io/secrets"}
-	p.put("/api/v1/tenants/prod", body).refused(400, "BadRequest", "metadata.finalizers")
+	p.put("/api/v1/tenants/prod", body).wantError(400, "BadRequest", "metadata.finalizers")
 	p.patch("/api/v1/tenants/prod", object{"metadata": object{"finalizers": nil}}).want(400)
-	p.put("/api/v1/tenants/prod?force=true", body).refused(403, "Forbidden")
+	p.put("/api/v1/tenants/prod?force=true", body).wantError(403, "Forbidden")
 	a := p.send("admin", "PUT", "/api/v1/tenants/prod?force=true", body).want(200)
 	if diff := cmp.Diff([]any{"rezuscloud.io/secrets"}, a.field("metadata.finalizers")); diff != "" {
 		t.Error(diff)
@@ -275,8 +275,8 @@ func TestForceIsForAdminsAndAudited(t *testing.T) {
 	p.put("/api/v1/tenants/prod", b).want(200)
 }
 
-// audit is what was recorded, without the logins of the tests' users.
-func (p *plane) audit() []object {
+// audit returns the audit entries other than logins.
+func (p *fixture) audit() []object {
 	p.t.Helper()
 	var out []object
 	if err := p.store.View(p.t.Context(), func(r store.Reader) error {
@@ -297,18 +297,18 @@ func (p *plane) audit() []object {
 	return out
 }
 
-func TestDeletionWithAVersion(t *testing.T) {
-	p := newPlane(t)
+func TestDeletePrecondition(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	rev := p.get("/api/v1/tenants/prod").field("metadata.resourceVersion").(float64)
-	p.delete(fmt.Sprintf("/api/v1/tenants/prod?resourceVersion=%d", int(rev)+1)).refused(409, "Conflict")
-	p.delete("/api/v1/tenants/prod?resourceVersion=x").refused(400, "BadRequest", "resourceVersion")
+	p.delete(fmt.Sprintf("/api/v1/tenants/prod?resourceVersion=%d", int(rev)+1)).wantError(409, "Conflict")
+	p.delete("/api/v1/tenants/prod?resourceVersion=x").wantError(400, "BadRequest", "resourceVersion")
 	p.delete(fmt.Sprintf("/api/v1/tenants/prod?resourceVersion=%d", int(rev))).want(200)
-	p.delete("/api/v1/tenants/none").refused(404, "NotFound")
+	p.delete("/api/v1/tenants/none").wantError(404, "NotFound")
 }
 
-func TestOfConcurrentWritersOneWins(t *testing.T) {
-	p := newPlane(t)
+func TestConcurrentWriters(t *testing.T) {
+	p := newFixture(t)
 	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
 	const writers = 8
 	body := p.get("/api/v1/tenants/prod").object()
@@ -349,8 +349,8 @@ func TestOfConcurrentWritersOneWins(t *testing.T) {
 	}
 }
 
-func TestPluginsAreAcceptedAndEvenControlPlanesWarnedOf(t *testing.T) {
-	p := newPlane(t)
+func TestWarningHeader(t *testing.T) {
+	p := newFixture(t)
 	b := tenantBody("prod")
 	b["spec"].(object)["plugins"] = object{"cni": object{"type": "cilium", "version": "1.17.0", "values": "..."}, "csi": object{"type": "none"}}
 	if w := p.post("/api/v1/tenants", b).want(201).header.Get("Warning"); w != "" {
@@ -360,4 +360,51 @@ func TestPluginsAreAcceptedAndEvenControlPlanesWarnedOf(t *testing.T) {
 	if w := a.header.Get("Warning"); !strings.HasPrefix(w, `299 freehold "`) || !strings.Contains(w, "odd") {
 		t.Errorf("Warning %q", w)
 	}
+}
+
+func TestTalosVersionDefault(t *testing.T) {
+	p := newFixture(t)
+	const path = "/api/v1/tenants/prod"
+	created := p.post("/api/v1/tenants", with(tenantBody("prod"), "spec/talosVersion", nil)).want(201)
+	if got := created.field("spec.talosVersion"); got != cloudv1.DefaultTalosVersion {
+		t.Errorf("talosVersion = %v, want the default", got)
+	}
+	pinned := p.patch(path, object{"spec": object{"talosVersion": "1.12.1"}}).want(200).object()
+	if diff := cmp.Diff(pinned, p.put(path, with(pinned, "spec/talosVersion", nil)).want(200).object()); diff != "" {
+		t.Errorf("omitting talosVersion changed the tenant:\n%s", diff)
+	}
+}
+
+func TestWritesInvalidateReady(t *testing.T) {
+	p := newFixture(t, func(c *fixtureConfig) {
+		c.Store = audit.Recording{Caller: identityapi.Caller, Now: time.Now}.Store(c.Store)
+	})
+	cp, workers := createCluster(p)
+	p.setStatus(cp, func(s *cloudv1.MachineStatus) { s.Role = cloudv1.RoleControlPlane })
+	const path = "/api/v1/tenants/prod"
+	ready := func(a *reply) any { return dig(a.field("status.conditions").([]any)[0], "status") }
+	check := func(want string, write func() *reply) {
+		t.Helper()
+		status := with(p.get(path).object(), "status/conditions", []object{{"type": "Ready", "status": "True"}})
+		p.send("admin", "PUT", path+"/status", status).want(200)
+		entries := len(p.audit())
+		a := write()
+		if got := ready(p.get(path)); got != want || a.field("kind") == "Tenant" && ready(a) != want {
+			t.Errorf("%s: Ready = %v, want %s; response: %s", a.what, got, want, a.body)
+		}
+		if added := p.audit()[entries:]; len(added) != 1 {
+			t.Errorf("%s: audit entries = %v, want one", a.what, added)
+		}
+	}
+	check("True", func() *reply { return p.patch(path, `{"metadata":{"labels":{"a":"b"}}}`) })
+	check("False", func() *reply { return p.patch(path, `{"spec":{"kubernetesVersion":"1.35.1"}}`) })
+	check("False", func() *reply { return p.post(path+"/patches", patchBody("a", "", swappiness(1).Patch)) })
+	check("False", func() *reply { return p.delete(path + "/patches/a") })
+	check("False", func() *reply { return p.patch(path+"/node-groups/prod-worker", `{"spec":{"count":3}}`) })
+	check("False", func() *reply {
+		return p.patch(path+"/node-groups/prod-worker", `{"metadata":{"annotations":{"rezuscloud.io/replace-machines":"true"}}}`)
+	})
+	check("False", func() *reply { return p.post(path+"/machines/"+cp+"/restart", nil) })
+	check("False", func() *reply { return p.delete(path + "/machines/" + workers[0]) })
+	check("False", func() *reply { return p.delete(path) })
 }

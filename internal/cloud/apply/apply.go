@@ -1,9 +1,8 @@
-// Package apply makes configurations true through OpenTofu: it keeps each tenant's state, key and run records in the
-// store, starts runs and finds them again after a restart, and reads tenants' secrets and machines back from the
-// state. What is to be applied is decided elsewhere.
+// Package apply runs OpenTofu for tenants. It stores each tenant's state, encryption key and apply
+// history, resumes monitoring runs after a restart, and reads secrets and machines back from the
+// state. The tenant controller decides what to apply.
 //
-// Everything that belongs to a tenant is kept under its UID. A tenant that is made again under an old name inherits
-// nothing.
+// State and keys are stored by tenant UID, so a tenant that reuses a name inherits neither.
 package apply
 
 import (
@@ -11,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"runtime"
 	"time"
 
@@ -21,66 +21,74 @@ import (
 )
 
 var (
-	// ErrRunning means that a run of this tenant is alive, or has ended and was not settled yet.
-	ErrRunning = errors.New("a run of this tenant is going on")
-	// ErrSaturated means that as many runs as may be are going on. The tenant is woken when there is room.
-	ErrSaturated = errors.New("too many runs are going on")
-	// ErrHeld means that the apply of this configuration was cancelled meanwhile.
-	ErrHeld = errors.New("the apply of this configuration was cancelled")
-	// ErrNoSecrets means that no apply has made this tenant's secrets yet. It wraps store.ErrNotFound.
-	ErrNoSecrets = fmt.Errorf("the tenant has no secrets yet, its first apply makes them: %w", store.ErrNotFound)
-	// ErrDatabaseLost means that runs were made here which the database does not know.
-	ErrDatabaseLost = errors.New("the database is another one than before")
-	// ErrStateConflict means that a state is older than the stored one, or of another lineage.
-	ErrStateConflict = errors.New("the state is not a successor of the stored one")
+	// ErrRunning means that the tenant has a run that is active or not yet settled.
+	ErrRunning = errors.New("an apply is already running for this tenant")
+	// ErrSaturated means that [Config.MaxParallel] runs are active. The tenant is queued, and woken
+	// when there is capacity.
+	ErrSaturated = errors.New("too many concurrent applies")
+	// ErrHeld means that a user canceled the apply of this configuration.
+	ErrHeld = errors.New("the apply of this configuration was canceled")
+	// ErrNoSecrets means that no apply has generated the tenant's secrets yet. It wraps
+	// store.ErrNotFound.
+	ErrNoSecrets = fmt.Errorf("the tenant has no secrets until its first apply: %w", store.ErrNotFound)
+	// ErrDatabaseLost means that working directories exist but the database has no record of any.
+	ErrDatabaseLost = errors.New("the database does not match the data directory")
+	// ErrStateConflict means that a state is not newer than the stored one, or has a different
+	// lineage.
+	ErrStateConflict = errors.New("state conflicts with the stored state")
+
+	errClosed = errors.New("the apply service is shutting down")
 )
 
-// Config of a Service. Store, Folder, Root, Tofu and Self are required.
+// Config configures a [Service]. Store, Dir, Root, Tofu and Supervisor are required.
 type Config struct {
 	Store store.Store
-	// Folder holds the tenants' working folders; it belongs to the service alone (mode 0700).
-	Folder string
-	// Root wraps the tenants' passphrases.
+	// Dir holds the tenants' working directories. The service owns it and creates it with mode
+	// 0700.
+	Dir string
+	// Root encrypts the tenants' state passphrases.
 	Root *secrets.Root
 	Tofu tofu.Binary
-	// Mirror is a folder that holds the providers which are not served by this program; "": they come from the registry.
+	// Mirror is a filesystem mirror of external providers. If empty, they come from the registry.
 	Mirror string
-	// Machines reads the machines that providers made from their resources in the state; nil: there are none.
+	// Machines extracts provisioned machines from the state. It may be nil.
 	Machines Machines
-	// Self is the command that runs [tofu.RunMain]: this program and its hidden subcommand.
-	Self   []string
-	Logger *slog.Logger
-	// Wake is called with the name of a tenant that has something new: its run ended, or there is room for one.
+	// Supervisor is the command that calls [tofu.RunMain].
+	Supervisor []string
+	Logger     *slog.Logger
+	// Listen opens the loopback listener of the state backend. It defaults to [net.Listen].
+	Listen func(network, address string) (net.Listener, error)
+	// Wake is called with a tenant's name when the tenant needs to be reconciled, for example after
+	// a run.
 	Wake func(tenant string)
-	// Deadline of one run; default 30 min. Grace that it then has to save its state; default 1 min.
+	// Deadline limits a run (default 30m). Grace is the time it then has to save its state (default
+	// 1m).
 	Deadline, Grace time.Duration
-	// MaxParallel runs at once; default twice the cores, at least 8: a run mostly waits for machines.
+	// MaxParallel limits concurrent runs. Runs mostly wait for machines, so the default is twice
+	// the number of CPUs, and at least 8.
 	MaxParallel int
-	// BackoffMin and BackoffMax bound the delay after a failed run; defaults 10 s and 5 min.
+	// BackoffMin and BackoffMax bound the retry delay after a failed run (defaults 10s and 5m).
 	BackoffMin, BackoffMax time.Duration
-	// KeepStates and KeepRuns bound what is kept of each tenant; defaults 50 state versions and 10 run folders.
+	// KeepStates and KeepRuns are the numbers of state versions and run directories retained per
+	// tenant (defaults 50 and 10).
 	KeepStates, KeepRuns int
 	Now                  func() time.Time
 }
 
-// Machines reads a machine from a resource in the state; ok is false for what is none.
+// Machines decodes a machine from a resource in the state. ok is false for other resource types.
 type Machines interface {
 	Machine(tfType string, attributes json.RawMessage) (m provider.Machine, ok bool, err error)
 }
 
-func (c *Config) complete() error {
-	switch {
-	case c.Store == nil:
-		return errors.New("apply: a store is required")
-	case c.Folder == "" || c.Root == nil:
-		return errors.New("apply: a folder and a root secret are required")
-	case c.Tofu.Path == "":
-		return errors.New("apply: an OpenTofu program is required")
-	case len(c.Self) == 0:
-		return errors.New("apply: the command of the supervisor is required")
+func (c *Config) setDefaults() error {
+	if c.Store == nil || c.Dir == "" || c.Root == nil || c.Tofu.Path == "" || len(c.Supervisor) == 0 {
+		return errors.New("apply: Store, Dir, Root, Tofu and Supervisor are required")
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.Listen == nil {
+		c.Listen = net.Listen
 	}
 	if c.Wake == nil {
 		c.Wake = func(string) {}
@@ -88,19 +96,19 @@ func (c *Config) complete() error {
 	if c.Now == nil {
 		c.Now = time.Now
 	}
-	c.Deadline = orElse(c.Deadline, 30*time.Minute)
-	c.Grace = orElse(c.Grace, time.Minute)
-	c.BackoffMin = orElse(c.BackoffMin, 10*time.Second)
-	c.BackoffMax = orElse(c.BackoffMax, 5*time.Minute)
-	c.MaxParallel = orElse(c.MaxParallel, max(8, 2*runtime.NumCPU()))
-	c.KeepStates = orElse(c.KeepStates, 50)
-	c.KeepRuns = orElse(c.KeepRuns, 10)
+	c.Deadline = positiveOr(c.Deadline, 30*time.Minute)
+	c.Grace = positiveOr(c.Grace, time.Minute)
+	c.BackoffMin = positiveOr(c.BackoffMin, 10*time.Second)
+	c.BackoffMax = positiveOr(c.BackoffMax, 5*time.Minute)
+	c.MaxParallel = positiveOr(c.MaxParallel, max(8, 2*runtime.NumCPU()))
+	c.KeepStates = positiveOr(c.KeepStates, 50)
+	c.KeepRuns = positiveOr(c.KeepRuns, 10)
 	return nil
 }
 
-func orElse[T int | time.Duration](v, otherwise T) T {
+func positiveOr[T int | time.Duration](v, fallback T) T {
 	if v <= 0 {
-		return otherwise
+		return fallback
 	}
 	return v
 }

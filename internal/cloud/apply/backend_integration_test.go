@@ -12,10 +12,10 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
-// TestTofuSpeaksToTheBackendItself drives the handler with OpenTofu, as an operator with a run's credential would.
-func TestTofuSpeaksToTheBackendItself(t *testing.T) {
-	d := newDesk(t)
-	pw := d.lend("run-1")
+// The real OpenTofu talks to the handler directly, without the supervisor's proxy.
+func TestBackendWithOpenTofu(t *testing.T) {
+	d := newFixture(t)
+	pw := d.fakeRun("run-1")
 	binary, err := tofu.Find(t.Context(), os.Getenv("FREEHOLD_TOFU"))
 	if err != nil {
 		t.Fatal(err)
@@ -32,7 +32,7 @@ func TestTofuSpeaksToTheBackendItself(t *testing.T) {
 		cmd := exec.Command(binary.Path, args...)
 		cmd.Dir = work
 		cmd.Env = []string{
-			"TF_CLI_CONFIG_FILE=" + filepath.Join(d.Folder, "tofurc"), "TF_HTTP_ADDRESS=" + url, "TF_HTTP_LOCK_ADDRESS=" + url + "/lock",
+			"TF_CLI_CONFIG_FILE=" + filepath.Join(d.Dir, "tofurc"), "TF_HTTP_ADDRESS=" + url, "TF_HTTP_LOCK_ADDRESS=" + url + "/lock",
 			"TF_HTTP_UNLOCK_ADDRESS=" + url + "/lock", "TF_HTTP_USERNAME=run", "TF_HTTP_PASSWORD=" + pw, "TF_ENCRYPTION=" + encryption,
 			"TF_HTTP_RETRY_MAX=0", "HOME=" + work, "PATH=" + os.Getenv("PATH"),
 		}
@@ -51,7 +51,7 @@ func TestTofuSpeaksToTheBackendItself(t *testing.T) {
 	}
 	write(`{"terraform":{"backend":{"http":{}}},"resource":{"terraform_data":{"a":{"input":"y"}}}}`)
 	if out, err := run("", "apply", "-auto-approve", "-no-color"); err == nil {
-		t.Errorf("an unencrypted state was taken or an encrypted one read: %s", out)
+		t.Errorf("apply without encryption succeeded: %s", out)
 	}
 	if d.record().State.Version != 1 {
 		t.Error("the state was replaced")

@@ -16,34 +16,34 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
-	"freehold.dev/freehold/internal/cloud/tofu/tofutest/worldprovider"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestMain lets the test binary be the supervisor, as the server's binary is.
+// TestMain lets the test binary act as the supervisor.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
-		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{tofutest.Address: worldprovider.New}))
+		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{tofutest.Address: fakeprovider.New}))
 	}
 	os.Exit(tofutest.Run(m))
 }
 
-// desk is a service with one tenant, and a world for it to change.
-type desk struct {
+// fixture is a service with one tenant and a directory for its test resources.
+type fixture struct {
 	*testing.T
 	*Service
-	folder, world string
-	tenant        *cloud.Tenant
-	woken         chan string
+	dir, resourceDir string
+	tenant           *cloud.Tenant
+	woken            chan string
 }
 
-func newDesk(t *testing.T) *desk {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	d := &desk{T: t, folder: t.TempDir(), world: t.TempDir(), woken: make(chan string, 100)}
-	s, err := sqlite.Open(t.Context(), filepath.Join(d.folder, "freehold.db"), sqlite.Options{Kinds: cloud.Kinds()})
+	d := &fixture{T: t, dir: t.TempDir(), resourceDir: t.TempDir(), woken: make(chan string, 100)}
+	s, err := sqlite.Open(t.Context(), filepath.Join(d.dir, "freehold.db"), sqlite.Options{Kinds: cloud.Kinds()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,23 +58,23 @@ func newDesk(t *testing.T) *desk {
 	return d
 }
 
-func (d *desk) config(s store.Store) Config {
+func (d *fixture) config(s store.Store) Config {
 	supervisor, err := tofutest.Supervisor()
 	if err != nil {
 		d.Fatal(err)
 	}
-	root, err := secrets.Open(d.Context(), s, filepath.Join(d.folder, "root.key"))
+	root, err := secrets.Open(d.Context(), s, filepath.Join(d.dir, "root.key"))
 	if err != nil {
 		d.Fatal(err)
 	}
 	return Config{
-		Store: s, Folder: filepath.Join(d.folder, "tofu"), Root: root, Tofu: tofu.Binary{Path: tofutest.Double, Version: tofutest.Version},
-		Self: supervisor, KeepStates: 3, Grace: 5 * time.Second,
+		Store: s, Dir: filepath.Join(d.dir, "tofu"), Root: root, Tofu: tofu.Binary{Path: tofutest.Double, Version: tofutest.Version},
+		Supervisor: supervisor, KeepStates: 3, Grace: 5 * time.Second,
 		Wake: func(tenant string) { d.woken <- tenant },
 	}
 }
 
-func (d *desk) open(s store.Store) {
+func (d *fixture) open(s store.Store) {
 	d.Helper()
 	service, err := New(d.Context(), d.config(s))
 	if err != nil {
@@ -83,7 +83,7 @@ func (d *desk) open(s store.Store) {
 	d.Service = service
 }
 
-func (d *desk) close() {
+func (d *fixture) close() {
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	if err := d.Service.Close(ctx); err != nil {
@@ -91,8 +91,8 @@ func (d *desk) close() {
 	}
 }
 
-// lend makes the record of a run that is going on, without the run, and answers its credential.
-func (d *desk) lend(run string) string {
+// fakeRun records an active run without starting a process, and returns its credential.
+func (d *fixture) fakeRun(run string) string {
 	d.Helper()
 	credential := "credential of " + run
 	err := d.Store.Update(d.Context(), func(tx store.Tx) error {
@@ -101,9 +101,9 @@ func (d *desk) lend(run string) string {
 			return err
 		}
 		rec.Tenant = d.tenant.Name
-		rec.Run = &Run{ID: run, Credential: digest(credential), Started: time.Now()}
-		rec.Lock = reserved(rec.Run)
-		return rec.Write(tx)
+		rec.Run = &Run{ID: run, Credential: hashCredential(credential), Started: time.Now()}
+		rec.Lock = reservedLock(rec.Run)
+		return errors.Join(putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{})), rec.Write(tx))
 	})
 	if err != nil {
 		d.Fatal(err)
@@ -111,7 +111,7 @@ func (d *desk) lend(run string) string {
 	return credential
 }
 
-func (d *desk) record() *Record {
+func (d *fixture) record() *Record {
 	d.Helper()
 	rec, err := d.Record(d.Context(), d.tenant.UID)
 	if err != nil {
@@ -120,7 +120,7 @@ func (d *desk) record() *Record {
 	return rec
 }
 
-// envelope is what an encrypted state looks like from outside.
+// envelope returns a fake encrypted state.
 func envelope(serial int, lineage, text string) string {
 	raw, _ := json.Marshal(map[string]any{
 		"serial": serial, "lineage": lineage, "meta": map[string]any{"key_provider.pbkdf2.tenant": "e30="},
@@ -133,7 +133,7 @@ type call struct {
 	method, path, password, body, md5 string
 }
 
-func (d *desk) call(c call) (int, string) {
+func (d *fixture) call(c call) (int, string) {
 	d.Helper()
 	req := httptest.NewRequestWithContext(d.Context(), c.method, "/api/v1/tenants/prod/state"+c.path, strings.NewReader(c.body))
 	if c.password != "" {
@@ -148,12 +148,12 @@ func (d *desk) call(c call) (int, string) {
 	return w.Code, string(body)
 }
 
-func TestStateIsForTheLivingRunAlone(t *testing.T) {
-	d := newDesk(t)
+func TestBackendAuthorization(t *testing.T) {
+	d := newFixture(t)
 	if code, _ := d.call(call{method: "GET", password: "guess"}); code != http.StatusUnauthorized {
 		t.Errorf("without a run: %d", code)
 	}
-	pw := d.lend("run-1")
+	pw := d.fakeRun("run-1")
 	state := envelope(1, "l", "one")
 	for name, c := range map[string]struct {
 		call
@@ -176,7 +176,7 @@ func TestStateIsForTheLivingRunAlone(t *testing.T) {
 		}
 	}
 	if d.record().State != nil {
-		t.Fatal("something was stored")
+		t.Fatal("a rejected request stored a state")
 	}
 	if code, body := d.call(call{method: "POST", path: "?ID=run-1", password: pw, body: state, md5: tofu.ContentMD5([]byte(state))}); code != 200 {
 		t.Fatalf("%d %s", code, body)
@@ -184,29 +184,29 @@ func TestStateIsForTheLivingRunAlone(t *testing.T) {
 	if code, body := d.call(call{method: "GET", password: pw}); code != 200 || body != state {
 		t.Errorf("%d %s", code, body)
 	}
-	next := d.lend("run-2")
+	next := d.fakeRun("run-2")
 	if code, _ := d.call(call{method: "GET", password: pw}); code != http.StatusUnauthorized {
-		t.Errorf("the credential of a run that is over: %d", code)
+		t.Errorf("credential of a finished run: status %d", code)
 	}
-	reader, giveBack := d.lendReader(reader{uid: d.tenant.UID})
+	reader, revoke := d.grantRead(readGrant{uid: d.tenant.UID})
 	if code, _ := d.call(call{method: "GET", password: reader}); code != 200 {
-		t.Errorf("a reader: %d", code)
+		t.Errorf("read with a read-only credential: status %d", code)
 	}
 	if code, _ := d.call(call{method: "POST", path: "?ID=run-2", password: reader, body: envelope(2, "l", "two")}); code != http.StatusForbidden {
-		t.Errorf("a reader that writes: %d", code)
+		t.Errorf("write with a read-only credential: status %d", code)
 	}
-	giveBack()
+	revoke()
 	if code, _ := d.call(call{method: "GET", password: reader}); code != 401 {
-		t.Errorf("a reader that was given back: %d", code)
+		t.Errorf("revoked credential: status %d", code)
 	}
 	if code, _ := d.call(call{method: "GET", password: next}); code != 200 {
 		t.Errorf("the next run: %d", code)
 	}
 }
 
-func TestStateVersionsAreKeptAndNeverGoBack(t *testing.T) {
-	d := newDesk(t)
-	pw := d.lend("run-1")
+func TestStateVersioning(t *testing.T) {
+	d := newFixture(t)
+	pw := d.fakeRun("run-1")
 	post := func(body string) int {
 		code, _ := d.call(call{method: "POST", path: "?ID=run-1", password: pw, body: body})
 		return code
@@ -217,7 +217,7 @@ func TestStateVersionsAreKeptAndNeverGoBack(t *testing.T) {
 		}
 	}
 	if code := post(envelope(5, "l", "text")); code != 200 {
-		t.Errorf("the same again: %d", code)
+		t.Errorf("repeated write: status %d", code)
 	}
 	if code := post(envelope(5, "l", "other text")); code != 409 {
 		t.Errorf("another state with the same serial: %d", code)
@@ -230,7 +230,7 @@ func TestStateVersionsAreKeptAndNeverGoBack(t *testing.T) {
 	}
 	var kept []store.BlobInfo
 	err := d.Store.View(t.Context(), func(r store.Reader) (err error) {
-		kept, err = r.Blobs(blob(d.tenant.UID, "states/"))
+		kept, err = r.Blobs(blobName(d.tenant.UID, "states/"))
 		return err
 	})
 	if err != nil || len(kept) != 3 || d.record().State.Version != 5 {
@@ -247,9 +247,9 @@ func TestStateVersionsAreKeptAndNeverGoBack(t *testing.T) {
 	}
 }
 
-func TestLockTellsItsHolder(t *testing.T) {
-	d := newDesk(t)
-	pw := d.lend("run-1")
+func TestStateLock(t *testing.T) {
+	d := newFixture(t)
+	pw := d.fakeRun("run-1")
 	lock := func(method, id string) (int, string) {
 		return d.call(call{method: method, path: "/lock", password: pw, body: `{"ID":"` + id + `","Who":"` + id + `"}`})
 	}
@@ -260,13 +260,13 @@ func TestLockTellsItsHolder(t *testing.T) {
 		t.Errorf("%d %s", code, body)
 	}
 	if code, _ := lock("LOCK", "a"); code != 200 {
-		t.Errorf("again by its holder: %d", code)
+		t.Errorf("relock by the holder: status %d", code)
 	}
 	if code, body := lock("UNLOCK", "b"); code != 423 || !strings.Contains(body, `"Who":"a"`) {
 		t.Errorf("%d %s", code, body)
 	}
 	if code, _ := d.call(call{method: "POST", path: "?ID=run-1", password: pw, body: envelope(1, "l", "x")}); code != 423 {
-		t.Errorf("a write beside the lock: %d", code)
+		t.Errorf("write with the wrong lock ID: status %d", code)
 	}
 	if code, _ := lock("UNLOCK", "a"); code != 200 {
 		t.Error(code)
@@ -277,7 +277,7 @@ func TestLockTellsItsHolder(t *testing.T) {
 	if code, _ := d.call(call{method: "LOCK", path: "/lock", password: pw, body: "x"}); code != 400 {
 		t.Error(code)
 	}
-	// The run dies without a word; its lock dies with it.
+	// Settling a killed run releases its lock.
 	if err := d.Settle(t.Context(), d.tenant.UID, "prod"); err != nil {
 		t.Fatal(err)
 	}
@@ -287,12 +287,12 @@ func TestLockTellsItsHolder(t *testing.T) {
 	}
 }
 
-func TestEraseLeavesNothing(t *testing.T) {
-	d := newDesk(t)
-	pw := d.lend("run-1")
+func TestErase(t *testing.T) {
+	d := newFixture(t)
+	pw := d.fakeRun("run-1")
 	d.call(call{method: "POST", path: "?ID=run-1", password: pw, body: envelope(1, "l", "x")})
 	if err := d.Settle(t.Context(), d.tenant.UID, "prod"); err == nil {
-		t.Log("a state that cannot be read back was settled")
+		t.Log("settled a run whose state cannot be decrypted")
 	}
 	for range 2 {
 		if err := d.Erase(t.Context(), d.tenant.UID); err != nil {
@@ -300,7 +300,10 @@ func TestEraseLeavesNothing(t *testing.T) {
 		}
 	}
 	err := d.Store.View(t.Context(), func(r store.Reader) error {
-		left, err := r.Blobs(tenants)
+		if _, n, err := cloud.Applies.List(r, store.Query{}); err != nil || n != 0 {
+			t.Errorf("%d applies remain, error %v", n, err)
+		}
+		left, err := r.Blobs(blobPrefix)
 		if len(left) > 0 {
 			t.Errorf("left: %v", left)
 		}
@@ -313,36 +316,36 @@ func TestEraseLeavesNothing(t *testing.T) {
 		t.Errorf("secrets: %v", err)
 	}
 	if _, err := d.TenantSecrets(t.Context(), "nobody"); !errors.Is(err, store.ErrNotFound) {
-		t.Errorf("secrets of nobody: %v", err)
+		t.Errorf("secrets of an unknown tenant: %v", err)
 	}
 }
 
-func TestAPlaceThatIsGivenBackWakesAllWhoCanHaveOne(t *testing.T) {
-	d := newDesk(t)
+func TestReleaseWakesQueuedTenants(t *testing.T) {
+	d := newFixture(t)
 	d.MaxParallel = 2
 	for _, tenant := range []string{"a", "b"} {
-		if err := d.enter(tenant, tenant, false); err != nil {
+		if err := d.acquire(tenant, tenant, false); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for _, tenant := range []string{"c", "d", "e", "c"} {
-		if err := d.enter(tenant, tenant, false); !errors.Is(err, ErrSaturated) {
+		if err := d.acquire(tenant, tenant, false); !errors.Is(err, ErrSaturated) {
 			t.Fatal(err)
 		}
 	}
-	if !d.Crowded() {
-		t.Error("nobody waits")
+	if !d.HasBacklog() {
+		t.Error("HasBacklog() = false, want true")
 	}
-	d.Service.leave("a")
-	// It was woken and does not come: its place is for others.
-	d.Service.leave("b")
-	d.Service.leave("b")
+	d.Service.release("a")
+	// c is woken but never starts, which must not block d and e.
+	d.Service.release("b")
+	d.Service.release("b")
 	close(d.woken)
 	var woken []string
 	for tenant := range d.woken {
 		woken = append(woken, tenant)
 	}
-	if got := strings.Join(woken, " "); got != "c d e" || d.Crowded() {
+	if got := strings.Join(woken, " "); got != "c d e" || d.HasBacklog() {
 		t.Errorf("woken %s", got)
 	}
 	d.woken = make(chan string, 100)

@@ -10,65 +10,64 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// watched is a store that lets somebody in before and after each change, one at a time, and not for what he changes himself.
-type watched struct {
+// hookedStore calls a hook before and after each update. The hook is not reentered.
+type hookedStore struct {
 	store.Store
-	mu      sync.Mutex
-	between func()
+	mu   sync.Mutex
+	hook func()
 }
 
-func (w *watched) Update(ctx context.Context, f func(store.Tx) error) error {
-	w.look()
-	defer w.look()
+func (w *hookedStore) Update(ctx context.Context, f func(store.Tx) error) error {
+	w.runHook()
+	defer w.runHook()
 	return w.Store.Update(ctx, f)
 }
 
-func (w *watched) look() {
+func (w *hookedStore) runHook() {
 	if !w.mu.TryLock() {
 		return
 	}
 	defer w.mu.Unlock()
-	if w.between != nil {
-		w.between()
+	if w.hook != nil {
+		w.hook()
 	}
 }
 
-// let has f called from now on; nil: nobody is.
-func (w *watched) let(f func()) {
+func (w *hookedStore) setHook(f func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.between = f
+	w.hook = f
 }
 
-func newWatchedDesk(t *testing.T) (*desk, *watched) {
+func newHookedFixture(t *testing.T) (*fixture, *hookedStore) {
 	t.Helper()
-	d := newDesk(t)
+	d := newFixture(t)
 	d.close()
-	w := &watched{Store: d.Store}
+	w := &hookedStore{Store: d.Store}
 	d.open(w)
 	return d, w
 }
 
-// queueOne lets an apply wait for a place, and gives that back. The apply has not begun yet.
-func (d *desk) queueOne(spec Spec) (id string) {
+// queueOne queues an apply and then frees capacity for it, without starting it.
+func (d *fixture) queueOne(spec Spec) (id string) {
 	d.Helper()
 	d.MaxParallel = 1
-	if err := d.enter("other", "other", false); err != nil {
+	if err := d.acquire("other", "other", false); err != nil {
 		d.Fatal(err)
 	}
 	if err := d.Begin(d.Context(), spec); !errors.Is(err, ErrSaturated) {
 		d.Fatal(err)
 	}
-	list, _, err := d.Applies(d.Context(), "prod", 0, 1)
-	if err != nil || len(list) != 1 {
-		d.Fatalf("%+v, %v", list, err)
+	list := d.applies()
+	if len(list) != 1 {
+		d.Fatalf("got %+v, want one apply", list)
 	}
-	d.Service.leave("other")
+	d.Service.release("other")
 	return list[0].ID
 }
 
-func TestQueuedApplyIsThereAllTheWhileItBegins(t *testing.T) {
-	d, w := newWatchedDesk(t)
+func TestQueuedApplyVisibleDuringStart(t *testing.T) {
+	d, w := newHookedFixture(t)
 	spec := d.things(map[string]tofutest.Thing{"a": {}})
 	id := d.queueOne(spec)
 	log, err := d.Log(t.Context(), "prod", id)
@@ -76,48 +75,48 @@ func TestQueuedApplyIsThereAllTheWhileItBegins(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer log.Close()
-	looks := 0
-	w.let(func() {
+	calls := 0
+	w.setHook(func() {
 		if rec := d.record(); rec.Last != nil {
 			return
 		}
-		looks++
-		if a, err := d.Apply(t.Context(), "prod", id); err != nil || a.Finished != nil {
-			t.Errorf("look %d: %+v, %v", looks, a, err)
+		calls++
+		if a, err := d.Apply(t.Context(), "prod", id); err != nil || a.FinishedAt != nil {
+			t.Errorf("call %d: %+v, %v", calls, a, err)
 		}
-		if over, err := log.ended(t.Context()); err != nil || over {
-			t.Errorf("look %d: its log has ended: %v, %v", looks, over, err)
+		if done, err := log.finished(t.Context()); err != nil || done {
+			t.Errorf("call %d: log finished = %v, %v", calls, done, err)
 		}
 	})
 	last := d.apply(spec)
-	if w.let(nil); last.ID != id || looks < 2 {
-		t.Errorf("%+v after %d looks", last, looks)
+	if w.setHook(nil); last.ID != id || calls < 2 {
+		t.Errorf("%+v after %d calls", last, calls)
 	}
 }
 
-func TestApplyThatIsCancelledWhileItBeginsEnds(t *testing.T) {
-	for name, begun := range map[string]bool{"before it is on record": false, "before there is a process": true} {
+func TestCancelDuringStart(t *testing.T) {
+	for name, recorded := range map[string]bool{"before the run is recorded": false, "before the process starts": true} {
 		t.Run(name, func(t *testing.T) {
-			d, w := newWatchedDesk(t)
+			d, w := newHookedFixture(t)
 			spec := d.things(map[string]tofutest.Thing{"slow": {Delay: 600000}})
-			id, cancelled := d.queueOne(spec), false
-			w.let(func() {
-				if cancelled || (d.record().Run != nil) != begun {
+			id, canceled := d.queueOne(spec), false
+			w.setHook(func() {
+				if canceled || (d.record().Run != nil) != recorded {
 					return
 				}
-				cancelled = true
+				canceled = true
 				if _, err := d.Cancel(t.Context(), "prod", id, "alice"); err != nil {
 					t.Error(err)
 				}
 			})
-			if !begun {
+			if !recorded {
 				if err := d.Begin(t.Context(), spec); !errors.Is(err, ErrHeld) {
-					t.Errorf("it began: %v", err)
+					t.Errorf("Begin() = %v, want ErrHeld", err)
 				}
-			} else if last := d.apply(spec); last.Result != Cancelled {
+			} else if last := d.apply(spec); last.Result != Canceled {
 				t.Errorf("%+v", last)
 			}
-			w.let(nil)
+			w.setHook(nil)
 			if rec := d.record(); !rec.Holds(spec.Digest) || rec.Run != nil {
 				t.Errorf("%+v", rec)
 			}

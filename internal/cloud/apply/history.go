@@ -2,61 +2,49 @@ package apply
 
 import (
 	"context"
-	"encoding/json"
+	"errors"
 	"fmt"
-	"math"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// historyTable keeps the applies that ended, by the tenant's UID; keepHistory is how many of each tenant.
 const (
-	historyTable = "applies"
-	keepHistory  = 200
+	// keepHistory is the number of finished applies retained per tenant.
+	keepHistory = 200
+	// progressInterval limits how often a running apply adds to the change log.
+	progressInterval = time.Second
 )
 
-// Results of an apply beside those of a run.
-const (
-	// Queued: as many applies as may be are running.
-	Queued = "queued"
-	// Running: it has not ended.
-	Running = "running"
-	// Cancelled: somebody stopped it.
-	Cancelled = "cancelled"
-)
+// Canceled is the result of an apply that a user stopped. Its spelling is stored and served.
+const Canceled = "cancelled"
 
-// Apply is the record of one apply. It carries no secrets.
-type Apply struct {
-	ID       string     `json:"id"`
-	Trigger  string     `json:"trigger"`
-	Destroy  bool       `json:"destroy,omitempty"`
-	Started  time.Time  `json:"startedAt"`
-	Finished *time.Time `json:"finishedAt,omitempty"`
-	// Seconds that it took, or takes so far.
-	Seconds float64 `json:"seconds"`
-	// Result is queued, running, succeeded, failed, blocked, cancelled, interrupted, timedOut or killed.
-	Result string `json:"result"`
-	// Error is the first error, in plain words.
-	Error   string   `json:"error,omitempty"`
-	Blocked []string `json:"blocked,omitempty"`
-	// PlanID of a plan that was blocked, or that somebody had approved.
-	PlanID     string          `json:"planId,omitempty"`
-	ApprovedBy string          `json:"approvedBy,omitempty"`
-	Phase      tofu.Phase      `json:"phase,omitempty"`
-	Plan       tofu.Summary    `json:"plan"`
-	Resources  []tofu.Resource `json:"resources,omitempty"`
+// runningApply returns the API view of a run in progress.
+func runningApply(run Run, p tofu.Progress) cloudv1.Apply {
+	return cloudv1.Apply{
+		ID: run.ID, Trigger: run.Trigger, Destroy: run.Destroy, StartedAt: run.Started, Result: cloudv1.ApplyRunning,
+		Phase: string(p.Phase), Plan: p.Plan, Resources: applyResources(p.Resources),
+	}
 }
 
-func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
-	finished := o.Finished
-	a := Apply{
-		ID: run.ID, Trigger: run.Trigger, Destroy: run.Destroy, Started: run.Started, Finished: &finished,
-		Seconds: finished.Sub(run.Started).Seconds(), Result: string(o.Result), Error: message(o), Blocked: o.Blocked,
-		Phase: o.Progress.Phase, Plan: o.Progress.Plan, Resources: o.Progress.Resources,
+func applyResources(resources []tofu.Resource) []cloudv1.ApplyResource {
+	var out []cloudv1.ApplyResource
+	for _, r := range resources {
+		out = append(out, cloudv1.ApplyResource{
+			Address: r.Address, Action: r.Action, State: r.State, StartedAt: r.Started, Seconds: r.Duration.Seconds(),
+		})
 	}
+	return out
+}
+
+// appendHistory stores the result of a run and prunes the oldest applies.
+func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
+	a := runningApply(run, o.Progress)
+	a.FinishedAt, a.Seconds = &o.Finished, o.Finished.Sub(run.Started).Seconds()
+	a.Result, a.Error, a.Blocked = string(o.Result), errorMessage(o), o.Blocked
 	approved := run.Approval != nil && run.Approval.Plan == o.Plan
 	if approved {
 		a.ApprovedBy = run.Approval.By
@@ -64,127 +52,99 @@ func appendHistory(tx store.Tx, rec *Record, run Run, o tofu.Outcome) error {
 	if approved || len(o.Blocked) > 0 {
 		a.PlanID = o.Plan
 	}
-	raw, err := json.Marshal(a)
+	rec.FinishedRuns++
+	if err := putApply(tx, rec, a); err != nil {
+		return err
+	}
+	return pruneApplies(tx, rec, keepHistory)
+}
+
+// ownsName reports whether rec belongs to the tenant that now has its name. A run can outlive a
+// force-deleted tenant, and must not touch the applies of a successor.
+func ownsName(r store.Reader, rec *Record) (bool, error) {
+	t, err := r.Get(cloud.Tenants.Kind.Name, rec.Tenant)
+	if errors.Is(err, store.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil && t.UID == rec.UID, err
+}
+
+// putApply creates or updates the object for a.
+func putApply(tx store.Tx, rec *Record, a cloudv1.Apply) error {
+	if ok, err := ownsName(tx, rec); !ok {
+		return err
+	}
+	name := cloud.SubName(rec.Tenant, a.ID)
+	obj, err := cloud.Applies.Get(tx, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return cloud.Applies.Create(tx, &store.Resource[struct{}, cloudv1.Apply]{
+			Metadata: store.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelTenant: rec.Tenant}},
+			Status:   a,
+		})
+	}
 	if err != nil {
 		return err
 	}
-	if _, err := tx.Append(historyTable, rec.UID, raw); err != nil {
-		return err
-	}
-	rec.Ended++
-	rows, err := tx.Scan(historyTable, store.Scan{Key: rec.UID, NewestFirst: true, Limit: keepHistory + 1})
-	if err != nil || len(rows) <= keepHistory {
-		return err
-	}
-	return tx.Trim(historyTable, rec.UID, rows[keepHistory].ID+1)
+	obj.Status = a
+	return cloud.Applies.Update(tx, obj)
 }
 
-func trimHistory(tx store.Tx, uid string) error { return tx.Trim(historyTable, uid, math.MaxInt64) }
+// pruneApplies deletes all but the tenant's newest keep applies.
+func pruneApplies(tx store.Tx, rec *Record, keep int) error {
+	if ok, err := ownsName(tx, rec); !ok {
+		return err
+	}
+	old, err := tx.List(store.Query{Kind: cloud.Applies.Kind.Name, Prefix: cloud.SubName(rec.Tenant, ""), NewestFirst: true, Offset: keep})
+	if err != nil {
+		return err
+	}
+	for _, o := range old.Objects {
+		if _, err := tx.Delete(o.Kind, o.Name, 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
-// Applies lists a tenant's applies, newest first, those after offset and at most limit; the one that is queued or
-// running is among them, with its progress. total counts all that are kept. store.ErrNotFound without such a tenant.
-func (s *Service) Applies(ctx context.Context, tenant string, offset, limit int) (found []Apply, total int, err error) {
-	q := s.queuedOf(tenant)
+// publishProgress copies a run's progress to its apply whenever it has changed, at most once per
+// progressInterval, until ctx is done.
+func (s *Service) publishProgress(ctx context.Context, uid string, run Run) {
+	tick := time.NewTicker(progressInterval)
+	defer tick.Stop()
+	var published time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		p, err := s.dir(uid).Progress(run.ID)
+		if err != nil || p.Updated.Equal(published) {
+			continue
+		}
+		err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+			if rec.Run == nil || rec.Run.ID != run.ID {
+				return nil
+			}
+			return putApply(tx, rec, runningApply(run, p))
+		})
+		if err == nil { // Otherwise the next tick retries.
+			published = p.Updated
+		}
+	}
+}
+
+// Apply returns one of a tenant's applies, or store.ErrNotFound.
+func (s *Service) Apply(ctx context.Context, tenant, id string) (a *cloudv1.Apply, err error) {
 	err = s.Store.View(ctx, func(r store.Reader) error {
-		found = []Apply{}
-		rec, living, err := s.livingApply(r, tenant, q)
-		if err != nil {
-			return err
+		obj, err := cloud.Applies.Get(r, cloud.SubName(tenant, id))
+		if errors.Is(err, store.ErrNotFound) {
+			return fmt.Errorf("apply %q of tenant %q: %w", id, tenant, store.ErrNotFound)
 		}
-		total = min(rec.Ended, keepHistory)
-		from := offset
-		if living != nil {
-			if total++; offset == 0 && limit > 0 {
-				found = append(found, *living)
-			}
-			from = max(0, offset-1)
+		if err == nil {
+			a = &obj.Status
 		}
-		most := from + limit - len(found)
-		if most <= 0 {
-			return nil
-		}
-		rows, err := r.Scan(historyTable, store.Scan{Key: rec.UID, NewestFirst: true, Limit: most})
-		if err != nil {
-			return err
-		}
-		for _, row := range rows[min(from, len(rows)):] {
-			a, err := decodeApply(row, tenant)
-			if err != nil {
-				return err
-			}
-			found = append(found, *a)
-		}
-		return nil
+		return err
 	})
-	return found, total, err
-}
-
-// Apply answers one of a tenant's applies. store.ErrNotFound without such a tenant or apply.
-func (s *Service) Apply(ctx context.Context, tenant, id string) (a *Apply, err error) {
-	q := s.queuedOf(tenant)
-	err = s.Store.View(ctx, func(r store.Reader) error {
-		rec, living, err := s.livingApply(r, tenant, q)
-		if err != nil {
-			return err
-		}
-		if a = living; a != nil && a.ID == id {
-			return nil
-		}
-		rows, err := r.Scan(historyTable, store.Scan{Key: rec.UID, NewestFirst: true})
-		if err != nil {
-			return err
-		}
-		for _, row := range rows {
-			if a, err = decodeApply(row, tenant); err != nil || a.ID == id {
-				return err
-			}
-		}
-		return fmt.Errorf("apply %q of tenant %q: %w", id, tenant, store.ErrNotFound)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return a, nil
-}
-
-func decodeApply(row store.Entry, tenant string) (*Apply, error) {
-	a := new(Apply)
-	if err := json.Unmarshal(row.Data, a); err != nil {
-		return nil, fmt.Errorf("read apply %d of tenant %q: %w", row.ID, tenant, err)
-	}
-	return a, nil
-}
-
-// recordOf answers the record of the tenant that has a name. store.ErrNotFound without such a tenant.
-func recordOf(r store.Reader, tenant string) (*Record, error) {
-	t, err := cloud.Tenants.Get(r, tenant)
-	if err != nil {
-		return nil, err
-	}
-	return ReadRecord(r, t.UID)
-}
-
-// livingApply answers a tenant's record and the apply that is queued or running, nil without one. q is the queued one as it
-// was before r: an apply that begins is in the record before it leaves the queue.
-func (s *Service) livingApply(r store.Reader, tenant string, q *queued) (*Record, *Apply, error) {
-	rec, err := recordOf(r, tenant)
-	if err != nil {
-		return nil, nil, err
-	}
-	if rec.Run != nil {
-		return rec, s.current(rec.UID, *rec.Run), nil
-	}
-	if q != nil {
-		return rec, &Apply{ID: q.id, Trigger: q.trigger, Destroy: q.destroy, Started: q.since, Seconds: s.Now().Sub(q.since).Seconds(), Result: Queued}, nil
-	}
-	return rec, nil, nil
-}
-
-func (s *Service) current(uid string, run Run) *Apply {
-	a := &Apply{ID: run.ID, Trigger: run.Trigger, Destroy: run.Destroy, Started: run.Started, Result: Running}
-	a.Seconds = s.Now().Sub(run.Started).Seconds()
-	if p, err := s.folder(uid).Progress(run.ID); err == nil {
-		a.Phase, a.Plan, a.Resources = p.Phase, p.Plan, p.Resources
-	}
-	return a
+	return a, err
 }

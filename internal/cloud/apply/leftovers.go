@@ -10,10 +10,10 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Leftovers are the states below a folder of runs ([Config].Folder) that have not reached the store yet, by the UIDs of
-// their tenants. A living run may deliver them meanwhile.
-func Leftovers(folder string) (map[string][]tofu.Leftover, error) {
-	entries, err := os.ReadDir(folder)
+// Leftovers returns the states under dir ([Config.Dir]) that have not reached the store, by tenant
+// UID. An active run may upload them concurrently.
+func Leftovers(dir string) (map[string][]tofu.Leftover, error) {
+	entries, err := os.ReadDir(dir)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
@@ -22,10 +22,10 @@ func Leftovers(folder string) (map[string][]tofu.Leftover, error) {
 	}
 	left := map[string][]tofu.Leftover{}
 	for _, e := range entries {
-		if !isTenant(e) {
+		if !isTenantDir(e) {
 			continue
 		}
-		states, err := tofu.Folder(filepath.Join(folder, e.Name())).Leftovers()
+		states, err := tofu.Dir(filepath.Join(dir, e.Name())).Leftovers()
 		if err != nil {
 			return nil, err
 		}
@@ -36,13 +36,12 @@ func Leftovers(folder string) (map[string][]tofu.Leftover, error) {
 	return left, nil
 }
 
-// isTenant tells the working folders of tenants from what else is among them.
-func isTenant(e os.DirEntry) bool {
-	return e.IsDir() && !strings.HasPrefix(e.Name(), "template-") && e.Name() != plansFolder
+func isTenantDir(e os.DirEntry) bool {
+	return e.IsDir() && !strings.HasPrefix(e.Name(), "template-") && e.Name() != plansDir
 }
 
-// Known tells whether anything is recorded of the tenant with a UID.
-func Known(r store.Reader, uid string) (bool, error) {
-	infos, err := r.Blobs(blob(uid, ""))
+// HasRecords reports whether the store has any apply data for the tenant.
+func HasRecords(r store.Reader, uid string) (bool, error) {
+	infos, err := r.Blobs(blobName(uid, ""))
 	return len(infos) > 0, err
 }

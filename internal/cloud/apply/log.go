@@ -14,25 +14,24 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// ErrNoLog means that an apply's log is not kept any more.
-var ErrNoLog = errors.New("the log is not kept any more")
+// ErrNoLog means that the apply's log has been pruned.
+var ErrNoLog = errors.New("the log is no longer available")
 
-// logTick is how often the log of a living apply is looked at for more.
-const logTick = 100 * time.Millisecond
+const logPollInterval = 100 * time.Millisecond
 
-// Log is what an apply's OpenTofu says, line by line, while it says it.
+// Log follows the OpenTofu output of an apply.
 type Log struct {
-	service         *Service
-	tenant, uid, id string
-	path            string
-	file            *os.File
-	reader          *bufio.Reader
-	partial         []byte
-	over            bool
+	service *Service
+	uid, id string
+	path    string
+	file    *os.File
+	reader  *bufio.Reader
+	partial []byte
+	done    bool
 }
 
-// Log opens the log of one of a tenant's applies. store.ErrNotFound without such a tenant or apply; ErrNoLog when it is
-// not kept any more. Close it.
+// Log opens an apply's log, which the caller must close. It returns store.ErrNotFound if the tenant
+// or apply does not exist, and ErrNoLog if the log has been pruned.
 func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 	a, err := s.Apply(ctx, tenant, id)
 	if err != nil {
@@ -46,12 +45,12 @@ func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &Log{service: s, tenant: tenant, uid: rec.UID, id: id, path: s.folder(rec.UID).Log(id)}
+	l := &Log{service: s, uid: rec.UID, id: id, path: s.dir(rec.UID).Log(id)}
 	if err := l.open(); err != nil {
 		return nil, err
 	}
-	if l.over = a.Finished != nil; l.over && l.file == nil {
-		return nil, fmt.Errorf("apply %s: %w: those of the last %d applies are", id, ErrNoLog, s.KeepRuns)
+	if l.done = a.FinishedAt != nil; l.done && l.file == nil {
+		return nil, fmt.Errorf("apply %s: %w: only the last %d logs are retained", id, ErrNoLog, s.KeepRuns)
 	}
 	return l, nil
 }
@@ -59,7 +58,7 @@ func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 func (l *Log) open() error {
 	f, err := os.Open(l.path)
 	if errors.Is(err, os.ErrNotExist) {
-		return nil // it has not said anything yet
+		return nil // No output yet.
 	}
 	if err != nil {
 		return err
@@ -68,7 +67,7 @@ func (l *Log) open() error {
 	return nil
 }
 
-// Close gives the file back.
+// Close closes the log file.
 func (l *Log) Close() error {
 	if l.file == nil {
 		return nil
@@ -76,23 +75,24 @@ func (l *Log) Close() error {
 	return l.file.Close()
 }
 
-// Next waits for more lines. io.EOF: the apply has ended, and all was read.
+// Next blocks until more lines are available. It returns io.EOF once the apply has finished and all
+// lines have been read.
 func (l *Log) Next(ctx context.Context) ([][]byte, error) {
-	tick := time.NewTicker(logTick)
+	tick := time.NewTicker(logPollInterval)
 	defer tick.Stop()
 	for {
 		lines, err := l.read()
 		if err != nil || len(lines) > 0 {
 			return lines, err
 		}
-		if l.over {
+		if l.done {
 			return nil, io.EOF
 		}
-		if l.over, err = l.ended(ctx); err != nil {
+		if l.done, err = l.finished(ctx); err != nil {
 			return nil, err
 		}
-		if l.over {
-			continue // what it said last
+		if l.done {
+			continue // Read the final lines.
 		}
 		select {
 		case <-ctx.Done():
@@ -102,8 +102,8 @@ func (l *Log) Next(ctx context.Context) ([][]byte, error) {
 	}
 }
 
-// mostLines of one Next.
-const mostLines = 500
+// maxLines limits the lines returned by one call to Next.
+const maxLines = 500
 
 func (l *Log) read() ([][]byte, error) {
 	if l.file == nil {
@@ -112,7 +112,7 @@ func (l *Log) read() ([][]byte, error) {
 		}
 	}
 	var lines [][]byte
-	for len(lines) < mostLines {
+	for len(lines) < maxLines {
 		part, err := l.reader.ReadBytes('\n')
 		l.partial = append(l.partial, part...)
 		if errors.Is(err, io.EOF) {
@@ -129,11 +129,11 @@ func (l *Log) read() ([][]byte, error) {
 	return lines, nil
 }
 
-// ended tells whether the apply is over: it is neither queued nor, as the record was after that, on its way.
-func (l *Log) ended(ctx context.Context) (bool, error) {
-	if q := l.service.queuedOf(l.tenant); q != nil && q.id == l.id {
-		return false, nil
-	}
+// finished reports whether the apply is neither queued nor running.
+func (l *Log) finished(ctx context.Context) (bool, error) {
 	rec, err := l.service.Record(ctx, l.uid)
-	return err == nil && (rec.Run == nil || rec.Run.ID != l.id), err
+	if err != nil {
+		return false, err
+	}
+	return (rec.Queued == nil || rec.Queued.ID != l.id) && (rec.Run == nil || rec.Run.ID != l.id), nil
 }

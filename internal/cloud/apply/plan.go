@@ -10,58 +10,50 @@ import (
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// plansFolder is beside the tenants' folders: plans disturb no apply and are disturbed by none.
-const plansFolder = "plans"
+// plansDir holds the working directories of plan-only runs, which can therefore run concurrently
+// with applies.
+const plansDir = "plans"
 
-// planGrace is how long a plan that is given up may take to end. It has nothing to save.
+// planGrace is how long a canceled plan has to exit. It has no state to save.
 const planGrace = 5 * time.Second
 
-// Planned is what an apply would do.
-type Planned struct {
-	// ID identifies the plan while it takes something away: an approval names it.
+// Plan describes what an apply would do.
+type Plan struct {
+	// ID identifies the plan for approval.
 	ID      string
-	Summary tofu.Summary
-	Changes []tofu.Change
+	Summary cloudv1.PlanSummary
+	Changes []cloudv1.PlanChange
 }
 
-// losses lists what the plan would take away, allowed or not.
-func (p *Planned) losses() []string {
+// describe returns "address (action)" for each change that matches.
+func (p *Plan) describe(match func(cloudv1.PlanChange) bool) []string {
 	var out []string
-	for i := range p.Changes {
-		if c := &p.Changes[i]; c.TakesAway() {
+	for _, c := range p.Changes {
+		if match(c) {
 			out = append(out, fmt.Sprintf("%s (%s)", c.Address, c.Action))
 		}
 	}
 	return out
 }
 
-// blocked lists what the guard would not let go.
-func (p *Planned) blocked() []string {
-	var out []string
-	for i := range p.Changes {
-		if c := &p.Changes[i]; c.Blocked {
-			out = append(out, fmt.Sprintf("%s (%s)", c.Address, c.Action))
-		}
-	}
-	return out
-}
-
-// PlanError is a plan that could not be made. Its text tells the first error in plain words.
+// PlanError reports the first error of a failed plan.
 type PlanError struct{ Failure *tofu.Failure }
 
-func (e *PlanError) Error() string { return "the plan could not be made: " + e.Failure.String() }
+func (e *PlanError) Error() string { return "plan failed: " + e.Failure.String() }
 
-// Plan answers what an apply would do, and does nothing. It ends with ctx.
-func (s *Service) Plan(ctx context.Context, spec Spec) (*Planned, error) {
+// Plan returns what applying spec would do, without changing anything. OpenTofu errors are returned
+// as [*PlanError].
+func (s *Service) Plan(ctx context.Context, spec Spec) (*Plan, error) {
 	return s.plan(ctx, spec, nil)
 }
 
-// plan begins from a state, the stored one if that is nil.
-func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Planned, error) {
+// plan plans against state, or against the current state if state is nil.
+func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
@@ -73,7 +65,7 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Planned, 
 	}
 	req := tofu.Request{
 		Run: rand.Text()[:8], Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, PlanOnly: true,
-		// The stages before the last are parts of it.
+		// The last stage includes the earlier ones.
 		Stages: spec.Stages[len(spec.Stages)-1:], Guard: spec.Guard,
 		Credential: rand.Text(), Passphrase: rand.Text() + rand.Text(), Deadline: s.Now().Add(s.Deadline), Grace: planGrace, State: state,
 	}
@@ -87,66 +79,67 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Planned, 
 				return err
 			}
 		}
-		req.Passphrase, err = knownPassphrase(r, s.Root, spec.UID)
+		req.Passphrase, err = readPassphrase(r, s.Root, spec.UID)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	outcome, err := s.planIn(ctx, tofu.Folder(filepath.Join(s.Folder, plansFolder, req.Run)), s.folder(spec.UID), req)
+	outcome, err := s.planIn(ctx, tofu.Dir(filepath.Join(s.Dir, plansDir, req.Run)), s.dir(spec.UID), req)
 	if err != nil {
 		return nil, err
 	}
 	if outcome.Error != nil {
 		return nil, &PlanError{outcome.Error}
 	}
-	return &Planned{ID: outcome.Plan, Summary: outcome.Progress.Plan, Changes: outcome.Changes}, nil
+	return &Plan{ID: outcome.Plan, Summary: outcome.Progress.Plan, Changes: outcome.Changes}, nil
 }
 
-// planIn runs a plan in a folder of its own, which it takes away.
-func (s *Service) planIn(ctx context.Context, folder, tenant tofu.Folder, req tofu.Request) (*tofu.Outcome, error) {
-	if !s.join() {
-		return nil, errors.New("the service is closing")
+// planIn runs a plan in the temporary directory dir and then removes it.
+func (s *Service) planIn(ctx context.Context, dir, tenant tofu.Dir, req tofu.Request) (*tofu.Outcome, error) {
+	if !s.track() {
+		return nil, errClosed
 	}
-	tidy := func() {
-		defer s.running.Done()
+	cleanup := func() {
+		defer s.wg.Done()
 		end := time.Now().Add(planGrace)
 		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), 4*planGrace)
 		defer cancel()
-		if err := errors.Join(folder.Wait(bounded, end, planGrace), folder.RemoveAll()); err != nil {
-			s.Logger.Warn("the folder of a plan was not removed; the next start does it", "folder", string(folder), "error", err)
+		if err := errors.Join(dir.Wait(bounded, end, planGrace), dir.RemoveAll()); err != nil {
+			s.Logger.Warn("failed to remove plan directory; will retry at next startup", "dir", string(dir), "error", err)
 		}
 	}
-	err := folder.Borrow(tenant)
+	err := dir.ShareProviders(tenant)
 	if err == nil {
-		err = folder.Start(ctx, s.Self, req)
+		err = dir.Start(ctx, s.Supervisor, req)
 	}
 	if err == nil {
-		err = folder.Wait(ctx, req.Deadline, req.Grace)
+		err = dir.Wait(ctx, req.Deadline, req.Grace)
 	}
 	if err != nil {
-		_ = folder.Interrupt(req.Run)
-		go tidy()
+		_ = dir.Interrupt(req.Run)
+		go cleanup()
 		return nil, err
 	}
-	defer tidy()
-	outcome, err := folder.Outcome(req.Run)
+	defer cleanup()
+	outcome, err := dir.Outcome(req.Run)
 	return &outcome, err
 }
 
-// join makes Close wait for something; false when the service is closing. It is for the caller to call running.Done.
-func (s *Service) join() bool {
+// track registers work that Close waits for; the caller must call wg.Done. It returns false if the
+// service is closing.
+func (s *Service) track() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.closed {
-		s.running.Add(1)
+		s.wg.Add(1)
 	}
 	return !s.closed
 }
 
-// clearPlans removes what plans have left that a plane did not live to see the end of.
+// clearPlans removes plan directories left by a previous server process.
 func (s *Service) clearPlans() error {
-	root := filepath.Join(s.Folder, plansFolder)
+	root := filepath.Join(s.Dir, plansDir)
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return err
 	}
@@ -155,26 +148,26 @@ func (s *Service) clearPlans() error {
 		return err
 	}
 	for _, e := range entries {
-		if err := tofu.Folder(filepath.Join(root, e.Name())).RemoveAll(); err != nil && !errors.Is(err, tofu.ErrBusy) {
+		if err := tofu.Dir(filepath.Join(root, e.Name())).RemoveAll(); err != nil && !errors.Is(err, tofu.ErrBusy) {
 			return err
 		}
 	}
 	return nil
 }
 
-// Check is a look at whether an apply would find something to do although nothing was declared anew.
-type Check struct {
-	// Digest of what was planned, and when.
+// DriftCheck is the result of planning an unchanged configuration again.
+type DriftCheck struct {
+	// Digest is the [Spec.Digest] that was planned.
 	Digest string    `json:"digest"`
 	At     time.Time `json:"at"`
-	// Differs names the resources that are not as they were made, with what would be done about it.
-	Differs []string `json:"differs,omitempty"`
+	// Changes lists the drifted resources as "address (action)".
+	Changes []string `json:"differs,omitempty"`
 }
 
-// Check plans in the background; what comes of it is in the tenant's record, and the tenant is woken. false: there is no
-// place for it now, as those that have something to apply come first.
-func (s *Service) Check(spec Spec) bool {
-	if s.Crowded() {
+// CheckDrift plans in the background, stores the result in [Record.Drift] and wakes the tenant if
+// it needs an apply. It returns false if there is no spare capacity: applies have priority.
+func (s *Service) CheckDrift(spec Spec) bool {
+	if s.HasBacklog() {
 		return false
 	}
 	select {
@@ -182,71 +175,67 @@ func (s *Service) Check(spec Spec) bool {
 	default:
 		return false
 	}
-	if !s.join() {
+	if !s.track() {
 		<-s.checks
 		return false
 	}
 	go func() {
-		defer s.running.Done()
+		defer s.wg.Done()
 		defer func() { <-s.checks }()
-		if err := s.check(s.ctx, spec); err != nil && s.ctx.Err() == nil {
-			s.Logger.Warn("a tenant could not be checked for drift", "tenant", spec.Tenant, "error", err)
+		if err := s.checkDrift(s.ctx, spec); err != nil && s.ctx.Err() == nil {
+			s.Logger.Warn("drift check failed", "tenant", spec.Tenant, "error", err)
 		}
 	}()
 	return true
 }
 
-func (s *Service) check(ctx context.Context, spec Spec) error {
+func (s *Service) checkDrift(ctx context.Context, spec Spec) error {
 	before, err := s.Record(ctx, spec.UID)
 	if err != nil {
 		return err
 	}
-	planned, planErr := s.Plan(ctx, spec)
+	result, planErr := s.Plan(ctx, spec)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	differs := false
-	err = s.Store.Update(ctx, func(tx store.Tx) error {
-		rec, err := ReadRecord(tx, spec.UID)
-		if err != nil || !sameWorld(rec, before) {
-			return err // what was planned is not what is there now
+	drifted := false
+	err = s.withRecord(ctx, spec.UID, func(tx store.Tx, rec *Record) error {
+		if !sameState(rec, before) {
+			return nil // The plan is stale.
 		}
-		differs = planErr == nil && rec.learn(spec.Digest, planned, s.Now().UTC())
+		drifted = planErr == nil && rec.recordDrift(spec.Digest, result, s.Now().UTC())
 		if planErr != nil {
-			// Nothing is known; it is looked at again when the next check is due.
-			rec.Check = &Check{Digest: spec.Digest, At: s.Now().UTC()}
+			// Record the attempt, so that it is not repeated until the next check is due.
+			rec.Drift = &DriftCheck{Digest: spec.Digest, At: s.Now().UTC()}
 		}
 		return rec.Write(tx)
 	})
-	if differs {
+	if drifted {
 		s.Wake(spec.Tenant)
 	}
 	return errors.Join(planErr, err)
 }
 
-// sameWorld tells whether nothing was applied or stored between two records.
-func sameWorld(a, b *Record) bool {
+// sameState reports whether no run or state write happened between two reads of a record.
+func sameState(a, b *Record) bool {
 	state := func(r *Record) int64 {
 		if r.State == nil {
 			return 0
 		}
 		return r.State.Version
 	}
-	return a.Run == nil && b.Run == nil && a.UID == b.UID && a.Tenant == b.Tenant && a.Ended == b.Ended && state(a) == state(b)
+	return a.Run == nil && b.Run == nil && a.UID == b.UID && a.Tenant == b.Tenant && a.FinishedRuns == b.FinishedRuns && state(a) == state(b)
 }
 
-// learn takes in what a check has found, and tells whether there is something to do about it. What was blocked is so no
-// longer when the plan takes nothing away by now.
-func (rec *Record) learn(digest string, p *Planned, now time.Time) bool {
-	rec.Check = &Check{Digest: digest, At: now}
-	for i := range p.Changes {
-		rec.Check.Differs = append(rec.Check.Differs, fmt.Sprintf("%s (%s)", p.Changes[i].Address, p.Changes[i].Action))
-	}
+// recordDrift stores the result of a drift check and reports whether the tenant needs to be
+// reconciled. It unblocks a tenant whose plan is no longer destructive.
+func (rec *Record) recordDrift(digest string, p *Plan, now time.Time) bool {
+	rec.Drift = &DriftCheck{Digest: digest, At: now, Changes: p.describe(func(cloudv1.PlanChange) bool { return true })}
 	last := rec.Last
 	if last == nil || last.Result != string(tofu.Blocked) || last.Digest != digest {
-		return len(rec.Check.Differs) > 0
+		return len(rec.Drift.Changes) > 0
 	}
-	blocked := p.blocked()
+	blocked := p.describe(func(c cloudv1.PlanChange) bool { return c.Blocked })
 	if last.Plan == p.ID && slices.Equal(last.Blocked, blocked) {
 		return false
 	}

@@ -1,127 +1,131 @@
 package apply
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Record is what has to be remembered of a tenant between runs. It is durable, and changed only in transactions.
+// Record is the durable per-tenant data that is carried from one run to the next.
 type Record struct {
 	UID    string `json:"uid"`
 	Tenant string `json:"tenant"`
-	// Endpoint that was derived from the first control-plane machine, and is kept.
+	// Endpoint is the control plane endpoint derived from the first control plane machine.
 	Endpoint string `json:"endpoint,omitempty"`
-	// EndpointSlot is the slot at whose machine the endpoint is while that machine was not made yet.
+	// EndpointSlot is the slot that will supply Endpoint once its machine is provisioned.
 	EndpointSlot string `json:"endpointSlot,omitempty"`
-	// Bootstrap is the slot whose machine starts etcd. Once chosen it stays, so that etcd is not started twice.
+	// Bootstrap is the slot whose machine bootstraps etcd. It is fixed once chosen, so that etcd is
+	// never bootstrapped twice.
 	Bootstrap string `json:"bootstrap,omitempty"`
 	// BootstrapNode is that machine's address.
 	BootstrapNode string `json:"bootstrapNode,omitempty"`
-	// Bootstrapped: the state says that etcd was started.
+	// Bootstrapped is true if the state contains the bootstrap resource.
 	Bootstrapped bool `json:"bootstrapped,omitempty"`
-	// Applied is the digest of the configuration that was applied last with success.
+	// Applied is the digest of the applied configuration. It is empty after an unsuccessful run.
 	Applied string `json:"applied,omitempty"`
-	// Slots whose machine's configuration the state holds, sorted.
+	// Slots lists, sorted, the slots that have a machine configuration in the state.
 	Slots []string `json:"slots,omitempty"`
-	// Made are the machines in the state that a provider made, by slot.
-	Made []Made `json:"made,omitempty"`
-	// Touched are the slots whose machine a run may have changed, whatever the state says; sorted.
+	// Provisioned lists the provider-created machines in the state, sorted by slot.
+	Provisioned []ProvisionedMachine `json:"made,omitempty"`
+	// Touched lists, sorted, the slots that a run may have modified, even if the state does not
+	// show it.
 	Touched []string `json:"touched,omitempty"`
-	// Removing is the list of slots to remove: what the plan guard lets go.
+	// Removing lists the slots that the plan guard allows to be destroyed.
 	Removing []Removal `json:"removing,omitempty"`
-	// Steps that the plane has begun on running machines.
+	// Steps lists the rolling changes in progress.
 	Steps []Step `json:"steps,omitempty"`
-	// Run that is alive, or was not settled yet.
+	// Queued is the run that is waiting for capacity.
+	Queued *QueuedRun `json:"queued,omitempty"`
+	// Run is the run that is active or not yet settled.
 	Run *Run `json:"run,omitempty"`
-	// Last run that ended.
-	Last *Ended `json:"last,omitempty"`
-	// Failures in a row, and when to try again.
+	// Last is the result of the most recent finished run.
+	Last *RunResult `json:"last,omitempty"`
+	// Failures counts consecutive failed runs. The next attempt is due at RetryAt.
 	Failures int       `json:"failures,omitempty"`
 	RetryAt  time.Time `json:"retryAt,omitzero"`
-	// State that is stored.
+	// State describes the current state version.
 	State *StateInfo `json:"state,omitempty"`
-	// Projected is the version of the state that Slots and Bootstrapped were read from.
+	// Projected is the state version that Slots, Provisioned and Bootstrapped were read from.
 	Projected int64 `json:"projected,omitempty"`
-	// Lock of the state.
-	Lock *Lock `json:"lock,omitempty"`
-	// Hold keeps what is declared from being applied.
-	Hold *Hold `json:"hold,omitempty"`
-	// Approval of a plan that was blocked.
-	Approval *Approval `json:"approval,omitempty"`
-	// Check is the last look at whether the world still is as it was made.
-	Check *Check `json:"check,omitempty"`
-	// Ended counts the applies that have ended.
-	Ended int `json:"ended,omitempty"`
+	Lock      *Lock `json:"lock,omitempty"`
+	Hold      *Hold `json:"hold,omitempty"`
+	// Approval allows one blocked plan to run; see [tofu.Guard].
+	Approval *cloudv1.Approval `json:"approval,omitempty"`
+	// Drift is the result of the most recent drift check.
+	Drift *DriftCheck `json:"check,omitempty"`
+	// FinishedRuns counts all runs that have finished.
+	FinishedRuns int `json:"ended,omitempty"`
 }
 
-// Made is a machine that a provider made.
-type Made struct {
+// ProvisionedMachine is a machine created by a provider.
+type ProvisionedMachine struct {
 	Slot string `json:"slot"`
-	// ID is the provider's.
+	// ID is assigned by the provider.
 	ID      string `json:"id"`
 	Address string `json:"address,omitempty"`
-	// From is the fingerprint of the config that it was made from.
-	From string `json:"from,omitempty"`
-	// Broken: making it failed half-way. The next run makes another in its place.
-	Broken bool `json:"broken,omitempty"`
+	// Fingerprint identifies the provider config that the machine was created from.
+	Fingerprint string `json:"from,omitempty"`
+	// Tainted is true if creation failed partway. The next run replaces the machine.
+	Tainted bool `json:"broken,omitempty"`
 }
 
-// Removal is a slot that is being removed, with the machine that fills it.
+// Removal tracks the removal of a slot and its machine.
 type Removal struct {
 	Slot    string `json:"slot"`
 	Machine string `json:"machine"`
-	// Reason: scale-down, machine-deleted, group-deleted.
+	// Reason is the cause of the removal, such as scale-down.
 	Reason string    `json:"reason"`
 	Since  time.Time `json:"since"`
-	// Begun: its etcd member may be on its way out. Nothing else is taken from the control plane until the machine is gone.
-	Begun bool `json:"begun,omitempty"`
-	// Ready: its etcd member is gone, or there never was one.
+	// Started is true once the machine may have begun to leave etcd. No other control plane machine
+	// is disrupted until it is gone.
+	Started bool `json:"begun,omitempty"`
+	// Ready is true once the machine is not an etcd member.
 	Ready bool `json:"ready,omitempty"`
 }
 
-// Run is a run that was started.
+// Run describes a started run. See [Spec] for the fields they share.
 type Run struct {
 	ID      string `json:"id"`
 	Trigger string `json:"trigger"`
 	Destroy bool   `json:"destroy,omitempty"`
 	Partial bool   `json:"partial,omitempty"`
-	// Projected: the record told what the state held when the run began.
-	Projected bool `json:"projected,omitempty"`
-	// Sought are slots whose machines the run looks for, because an earlier one may have made them and nobody knows.
-	Sought []string `json:"sought,omitempty"`
-	// Digest of the configuration.
-	Digest     string        `json:"digest"`
-	Credential []byte        `json:"credential"` // SHA-256
-	Started    time.Time     `json:"started"`
-	Deadline   time.Time     `json:"deadline"`
-	Grace      time.Duration `json:"grace"`
-	// Approval that there was when it began.
-	Approval *Approval `json:"approval,omitempty"`
+	// Projected is true if the record reflected the current state when the run started.
+	Projected   bool          `json:"projected,omitempty"`
+	ImportSlots []string      `json:"sought,omitempty"`
+	Digest      string        `json:"digest"`
+	Credential  []byte        `json:"credential"` // SHA-256
+	Started     time.Time     `json:"started"`
+	Deadline    time.Time     `json:"deadline"`
+	Grace       time.Duration `json:"grace"`
+	// Approval is the approval in effect when the run started.
+	Approval *cloudv1.Approval `json:"approval,omitempty"`
 }
 
-// Ended is how the last run ended.
-type Ended struct {
+// RunResult summarizes a finished run.
+type RunResult struct {
 	ID      string   `json:"id"`
 	Destroy bool     `json:"destroy,omitempty"`
 	Digest  string   `json:"digest"`
 	Result  string   `json:"result"`
 	Message string   `json:"message,omitempty"`
 	Blocked []string `json:"blocked,omitempty"`
-	// Plan that was blocked.
+	// Plan is the ID of the blocked plan, if any.
 	Plan string    `json:"plan,omitempty"`
 	At   time.Time `json:"at,omitzero"`
-	// Repaired names what was found not to be as it was made when the run began.
+	// Repaired lists the drift that was known when the run started.
 	Repaired []string `json:"repaired,omitempty"`
 }
 
-// StateInfo describes the stored state.
+// StateInfo describes a stored state version.
 type StateInfo struct {
-	// Version counts what was stored, from 1.
+	// Version starts at 1 and increases with every write.
 	Version int64     `json:"version"`
 	Serial  int64     `json:"serial"`
 	Lineage string    `json:"lineage"`
@@ -129,27 +133,28 @@ type StateInfo struct {
 	Run     string    `json:"run"`
 	Stored  time.Time `json:"stored"`
 	Size    int64     `json:"size,omitempty"`
-	// From is the version that this one brought back.
-	From int64 `json:"from,omitempty"`
-	// Deleted: the state was deleted; its versions are still there.
+	// RestoredFrom is the version that this one is a restored copy of.
+	RestoredFrom int64 `json:"from,omitempty"`
+	// Deleted is true if the state was deleted through the backend. Its versions are retained.
 	Deleted bool `json:"deleted,omitempty"`
 }
 
-// Lock of a state.
+// Lock is a state lock.
 type Lock struct {
-	// Run that holds it.
+	// Run is the ID of the run that holds the lock.
 	Run string `json:"run"`
-	// ID that a writer has to name.
+	// ID is the lock ID that writers must present.
 	ID string `json:"id"`
-	// Info is what others are told of the holder.
+	// Info is returned to clients that conflict with the lock.
 	Info json.RawMessage `json:"info"`
-	// Taken by a LOCK request; otherwise the lock is only reserved for the run.
+	// Taken is true after an explicit LOCK request. Otherwise the lock is only reserved for the
+	// run.
 	Taken bool `json:"taken,omitempty"`
 }
 
-// ReadRecord answers a tenant's record, an empty one if nothing was recorded.
+// ReadRecord returns a tenant's record, or an empty record if none is stored.
 func ReadRecord(r store.Reader, uid string) (*Record, error) {
-	raw, err := r.Blob(blob(uid, "record"))
+	raw, err := r.Blob(blobName(uid, "record"))
 	if errors.Is(err, store.ErrNotFound) {
 		return &Record{UID: uid}, nil
 	}
@@ -163,21 +168,42 @@ func ReadRecord(r store.Reader, uid string) (*Record, error) {
 	return rec, nil
 }
 
+// recordOf returns the record of the named tenant, or store.ErrNotFound.
+func recordOf(r store.Reader, tenant string) (*Record, error) {
+	t, err := cloud.Tenants.Get(r, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return ReadRecord(r, t.UID)
+}
+
+// withRecord calls f with the tenant's record in a transaction. f must write the record if it
+// changes it.
+func (s *Service) withRecord(ctx context.Context, uid string, f func(store.Tx, *Record) error) error {
+	return s.Store.Update(ctx, func(tx store.Tx) error {
+		rec, err := ReadRecord(tx, uid)
+		if err != nil {
+			return err
+		}
+		return f(tx, rec)
+	})
+}
+
 // Write stores the record.
 func (rec *Record) Write(tx store.Tx) error {
 	raw, err := json.Marshal(rec)
 	if err != nil {
 		return err
 	}
-	return tx.PutBlob(blob(rec.UID, "record"), raw)
+	return tx.PutBlob(blobName(rec.UID, "record"), raw)
 }
 
-// IsRemoving tells whether the slot is on the list of those to remove.
+// IsRemoving reports whether the slot is being removed.
 func (rec *Record) IsRemoving(slot string) bool {
-	return slices.ContainsFunc(rec.Removing, func(r Removal) bool { return r.Slot == slot })
+	return rec.RemovalOf(slot) != nil
 }
 
-// RemovalOf answers the removal of a slot, nil if it stays.
+// RemovalOf returns the slot's removal, or nil.
 func (rec *Record) RemovalOf(slot string) *Removal {
 	for i := range rec.Removing {
 		if rec.Removing[i].Slot == slot {
@@ -187,19 +213,18 @@ func (rec *Record) RemovalOf(slot string) *Removal {
 	return nil
 }
 
-// HasSlot tells whether the state holds anything of a slot.
+// HasSlot reports whether the state contains a configuration or a machine for the slot.
 func (rec *Record) HasSlot(slot string) bool {
-	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Made, func(m Made) bool { return m.Slot == slot })
+	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Provisioned, func(m ProvisionedMachine) bool { return m.Slot == slot })
 }
 
-// touch remembers slots whose machines may be changed from now on.
 func (rec *Record) touch(slots []string) {
 	rec.Touched = append(rec.Touched, slots...)
 	slices.Sort(rec.Touched)
 	rec.Touched = slices.Compact(rec.Touched)
 }
 
-// Forget takes a slot out of everything: its machine is back as it was before.
+// Forget removes a slot from the record after its machine has been released.
 func (rec *Record) Forget(slot string) {
 	drop := func(s string) bool { return s == slot }
 	rec.Slots = slices.DeleteFunc(rec.Slots, drop)

@@ -7,90 +7,92 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Spec is a run to be started.
+// Spec describes a run.
 type Spec struct {
 	UID, Tenant string
-	// Trigger says in a few words why there is a run.
+	// Trigger is a short, human-readable reason for the run.
 	Trigger string
-	// Destroy: the run takes everything away; Partial: all but what does not answer, which is left to a later one.
+	// Destroy marks a run that destroys the tenant's resources. Partial marks one that leaves
+	// unreachable machines to a later run.
 	Destroy, Partial bool
-	// Digest of what is applied; it becomes Record.Applied when the run succeeds.
+	// Digest identifies the inputs. It becomes [Record.Applied] if the run succeeds.
 	Digest string
 	Stages []tofu.Stage
 	Guard  tofu.Guard
-	// Slots whose machines the run may change.
+	// Slots lists the slots that the run may modify.
 	Slots []string
-	// Sought are slots whose machines the run looks for; those that it does not find were never made.
-	Sought []string
-	// May is asked in the transaction that records the beginning; nil: it may. Begin answers its error.
-	May func(store.Reader) error
+	// ImportSlots lists the slots whose machines an earlier run may have created without recording
+	// them. The run imports those that exist.
+	ImportSlots []string
+	// Precondition, if set, is checked in the transaction that records the start. Begin returns its
+	// error.
+	Precondition func(store.Reader) error
 }
 
-// Begin starts a run and returns; the tenant is woken when it has ended and was settled. ErrRunning, ErrSaturated,
-// ErrHeld.
-// States that an earlier run left behind are delivered before.
+// Begin recovers any states left by earlier runs and starts a run in the background. The tenant is
+// woken once the run has been settled. Begin returns ErrRunning, ErrSaturated or ErrHeld if the run
+// cannot start now.
 func (s *Service) Begin(ctx context.Context, spec Spec) error {
-	if err := s.enter(spec.UID, spec.Tenant, false); err != nil {
+	if err := s.acquire(spec.UID, spec.Tenant, false); err != nil {
 		if errors.Is(err, ErrSaturated) {
-			s.queue(spec)
+			return cmp.Or(s.recordQueued(ctx, spec), err)
 		}
 		return err
 	}
 	run, err := s.begin(ctx, spec)
 	if err != nil {
-		s.leave(spec.UID)
+		s.release(spec.UID)
 		return err
 	}
-	s.follow(spec.UID, spec.Tenant, *run)
+	s.monitor(spec.UID, spec.Tenant, *run)
 	return nil
 }
 
 func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
-	folder := s.folder(spec.UID)
-	busy, err := folder.Busy()
+	dir := s.dir(spec.UID)
+	busy, err := dir.Busy()
 	if err != nil {
 		return nil, err
 	}
 	if busy {
-		return nil, fmt.Errorf("%w: something is alive in %s", ErrRunning, folder)
+		return nil, fmt.Errorf("%w: %s is locked", ErrRunning, dir)
 	}
-	if err := s.deliver(ctx, spec.UID, spec.Tenant); err != nil {
+	if err := s.recoverStates(ctx, spec.UID, spec.Tenant); err != nil {
 		return nil, err
 	}
 	credential, now := rand.Text(), s.Now()
 	run := &Run{
-		ID: cmp.Or(s.queuedID(spec.Tenant), newID()), Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Sought: spec.Sought, Credential: digest(credential),
+		Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest,
+		ImportSlots: spec.ImportSlots, Credential: hashCredential(credential),
 		Started: now, Deadline: now.Add(s.Deadline), Grace: s.Grace,
 	}
 	req := tofu.Request{
-		Run: run.ID, Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, Stages: spec.Stages, Guard: spec.Guard,
+		Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, Stages: spec.Stages, Guard: spec.Guard,
 		Credential: credential, Deadline: run.Deadline, Grace: run.Grace,
 	}
-	err = s.Store.Update(ctx, func(tx store.Tx) error {
-		rec, err := ReadRecord(tx, spec.UID)
-		if err != nil {
-			return err
-		}
+	err = s.withRecord(ctx, spec.UID, func(tx store.Tx, rec *Record) (err error) {
 		if rec.Run != nil {
 			return ErrRunning
 		}
-		if !spec.Destroy && rec.Holds(configOf(spec.Digest)) {
+		if !spec.Destroy && rec.Holds(configDigest(spec.Digest)) {
 			return ErrHeld
 		}
-		if spec.May != nil {
-			if err := spec.May(tx); err != nil {
+		if spec.Precondition != nil {
+			if err := spec.Precondition(tx); err != nil {
 				return err
 			}
 		}
-		if req.Passphrase, err = passphrase(tx, s.Root, spec.UID); err != nil {
+		if req.Passphrase, err = ensurePassphrase(tx, s.Root, spec.UID); err != nil {
 			return err
 		}
 		if req.State, err = readState(tx, rec); err != nil {
@@ -100,66 +102,68 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		if run.Approval = rec.Approval; run.Approval != nil {
 			req.Guard.Approved = run.Approval.Plan
 		}
-		rec.Tenant, rec.Run, rec.Lock, rec.Hold = spec.Tenant, run, reserved(run), nil
+		run.ID = newID()
+		if rec.Queued != nil {
+			run.ID = rec.Queued.ID
+		}
+		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
+		rec.Queued, rec.Hold = nil, nil
 		rec.touch(spec.Slots)
-		return rec.Write(tx)
+		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.Write(tx))
 	})
 	if err != nil {
 		return nil, err
 	}
-	s.unqueue(spec.Tenant) // not before the record has it: whoever asks for it finds it in one of the two
-	s.Logger.InfoContext(ctx, "apply starts", "tenant", spec.Tenant, "run", run.ID, "trigger", spec.Trigger)
-	if err := folder.Start(ctx, s.Self, req); err != nil {
+	req.Run = run.ID
+	s.Logger.InfoContext(ctx, "apply started", "tenant", spec.Tenant, "run", run.ID, "trigger", spec.Trigger)
+	if err := dir.Start(ctx, s.Supervisor, req); err != nil {
 		err = fmt.Errorf("start run %s of tenant %q: %w", run.ID, spec.Tenant, err)
 		return nil, errors.Join(err, s.settle(context.WithoutCancel(ctx), spec.UID))
 	}
 	if err := s.stopIfHeld(ctx, spec.UID, run.ID); err != nil {
-		s.Logger.WarnContext(ctx, "whether an apply was cancelled while it began is not known", "tenant", spec.Tenant, "run", run.ID, "error", err)
+		s.Logger.WarnContext(ctx, "failed to check whether the apply was canceled during startup", "tenant", spec.Tenant, "run", run.ID, "error", err)
 	}
 	return run, nil
 }
 
-// stopIfHeld interrupts a run that was cancelled when there was nothing to interrupt yet.
+// stopIfHeld interrupts a run that was canceled before its process existed.
 func (s *Service) stopIfHeld(ctx context.Context, uid, run string) error {
 	rec, err := s.Record(context.WithoutCancel(ctx), uid)
 	if err != nil || rec.Hold == nil || rec.Hold.Run != run {
 		return err
 	}
-	return s.folder(uid).Interrupt(run)
+	return s.dir(uid).Interrupt(run)
 }
 
-// watch follows a run that was started before, whether there is room or not.
-func (s *Service) watch(uid, tenant string, run Run) {
-	if s.enter(uid, tenant, true) == nil {
-		s.follow(uid, tenant, run)
-	}
-}
-
-// follow waits for the end of a run and settles it.
-func (s *Service) follow(uid, tenant string, run Run) {
-	s.running.Go(func() {
+// monitor waits in the background for a run to exit, then settles it and releases the tenant.
+func (s *Service) monitor(uid, tenant string, run Run) {
+	s.wg.Go(func() {
 		defer s.Wake(tenant)
-		defer s.leave(uid)
-		err := s.folder(uid).Wait(s.ctx, run.Deadline, run.Grace)
+		defer s.release(uid)
+		ctx, stop := context.WithCancel(s.ctx)
+		defer stop()
+		s.wg.Go(func() { s.publishProgress(ctx, uid, run) })
+		err := s.dir(uid).Wait(s.ctx, run.Deadline, run.Grace)
 		if s.ctx.Err() != nil {
-			return // the service is closing: the next one finds the run
+			return // The next server process adopts the run.
 		}
 		if err == nil {
 			err = s.settle(s.ctx, uid)
 		}
 		if err != nil && s.ctx.Err() == nil {
-			s.Logger.Error("a run could not be settled; it is tried again", "tenant", tenant, "run", run.ID, "error", err)
+			s.Logger.Error("failed to settle run; will retry", "tenant", tenant, "run", run.ID, "error", err)
 		}
 	})
 }
 
-// Settle records the end of a run that is dead, if there is one that nobody follows. It may be called at any time.
+// Settle records the result of a run that exited while it was not being monitored, if there is one.
+// It returns ErrRunning if a run is still active.
 func (s *Service) Settle(ctx context.Context, uid, tenant string) error {
-	if err := s.enter(uid, tenant, true); err != nil {
+	if err := s.acquire(uid, tenant, true); err != nil {
 		return err
 	}
-	defer s.leave(uid)
-	busy, err := s.folder(uid).Busy()
+	defer s.release(uid)
+	busy, err := s.dir(uid).Busy()
 	if err != nil {
 		return err
 	}
@@ -169,61 +173,60 @@ func (s *Service) Settle(ctx context.Context, uid, tenant string) error {
 	return s.settle(ctx, uid)
 }
 
-// settle delivers what a dead run left, learns its outcome and what the state holds now, and records all of it. Doing
-// it again after a crash does the rest.
+// settle recovers the states that an exited run left behind, and records its outcome and the new
+// projection. It is idempotent, so it can be repeated after a crash.
 func (s *Service) settle(ctx context.Context, uid string) error {
 	rec, err := s.Record(ctx, uid)
 	if err != nil || rec.Run == nil {
 		return err
 	}
 	run := *rec.Run
-	if err := s.deliver(ctx, uid, rec.Tenant); err != nil {
+	if err := s.recoverStates(ctx, uid, rec.Tenant); err != nil {
 		return err
 	}
-	folder := s.folder(uid)
-	outcome, err := folder.Outcome(run.ID)
+	dir := s.dir(uid)
+	outcome, err := dir.Outcome(run.ID)
 	if errors.Is(err, tofu.ErrNoOutcome) {
-		outcome, err = s.killed(folder, run)
+		outcome, err = s.killedOutcome(dir, run), nil
 	}
 	if err != nil {
 		return err
 	}
 	outcome.Run = run.ID
-	// What was read back before still holds if this run stored no state, or only changed what there was. What was taken over
-	// shows in no progress.
-	same := run.Projected && len(run.Sought) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
-	var held *held
+	// In-place updates cannot change the projection, so the pull can be skipped. Imports can, and
+	// they do not appear in the progress.
+	same := run.Projected && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
+	var projected *projection
 	var pullErr error
 	if after, err := s.Record(ctx, uid); err != nil {
 		return err
 	} else if !same && after.State != nil && after.State.Version != after.Projected {
-		held, pullErr = s.project(ctx, uid)
+		projected, pullErr = s.project(ctx, uid)
 	}
 	switch {
 	case errors.Is(pullErr, tofu.ErrPassphrase) || errors.Is(pullErr, secrets.ErrMismatch):
-		// Trying again does not help, and no other run can start from this state either.
+		// Retrying cannot help, and no later run can use this state either.
 		outcome.Result = tofu.Failed
-		outcome.Error = &tofu.Failure{Phase: tofu.PhaseSaving, Summary: "The state could not be read back", Detail: pullErr.Error()}
+		outcome.Error = &tofu.Failure{Phase: tofu.PhaseSaving, Summary: "Failed to decrypt the state", Detail: pullErr.Error()}
 	case pullErr != nil:
-		// What is decided next needs to know what the state holds.
+		// Leave the run unsettled: the controller must not act on a stale projection.
 		return pullErr
 	}
-	err = s.Store.Update(ctx, func(tx store.Tx) error {
-		rec, err := ReadRecord(tx, uid)
-		if err != nil || rec.Run == nil || rec.Run.ID != run.ID {
-			return err
+	err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+		if rec.Run == nil || rec.Run.ID != run.ID {
+			return nil
 		}
 		switch {
-		case held != nil:
-			rec.hold(held)
+		case projected != nil:
+			rec.setProjection(projected)
 		case same:
 			rec.Projected = rec.State.Version
 		}
 		if h := rec.Hold; h != nil && h.Run == run.ID && (outcome.Result == tofu.Interrupted || outcome.Result == tofu.Killed) {
-			outcome.Result = Cancelled
-			outcome.Error = &tofu.Failure{Summary: "Cancelled by " + h.By}
+			outcome.Result = Canceled
+			outcome.Error = &tofu.Failure{Summary: "Canceled by " + h.By}
 		}
-		s.conclude(rec, outcome)
+		s.finishRun(rec, outcome)
 		if err := appendHistory(tx, rec, run, outcome); err != nil {
 			return err
 		}
@@ -232,111 +235,102 @@ func (s *Service) settle(ctx context.Context, uid string) error {
 	if err != nil {
 		return err
 	}
-	s.Logger.InfoContext(ctx, "apply ended", "tenant", rec.Tenant, "run", run.ID, "result", outcome.Result, "error", message(outcome))
-	return folder.Prune(s.KeepRuns)
+	s.Logger.InfoContext(ctx, "apply finished", "tenant", rec.Tenant, "run", run.ID, "result", outcome.Result, "error", errorMessage(outcome))
+	return dir.Prune(s.KeepRuns)
 }
 
-// killed makes up the outcome of a run that left none.
-func (s *Service) killed(folder tofu.Folder, run Run) (tofu.Outcome, error) {
-	progress, err := folder.Progress(run.ID)
+// killedOutcome returns an outcome for a run that exited without writing one.
+func (s *Service) killedOutcome(dir tofu.Dir, run Run) tofu.Outcome {
+	progress, err := dir.Progress(run.ID)
 	if err != nil {
-		progress = tofu.Progress{} // half written when it was killed
+		progress = tofu.Progress{} // The file may be truncated.
 	}
 	return tofu.Outcome{
 		Run: run.ID, Result: tofu.Killed, Progress: progress, Started: run.Started, Finished: s.Now(),
-		Error: &tofu.Failure{Phase: progress.Phase, Summary: "The run was killed before it was done; it is tried again"},
-	}, nil
+		Error: &tofu.Failure{Phase: progress.Phase, Summary: "The run was killed and will be retried"},
+	}
 }
 
-// conclude ends the record's run.
-func (s *Service) conclude(rec *Record, o tofu.Outcome) {
-	rec.Last = &Ended{
+// finishRun moves rec.Run to rec.Last and schedules any retry.
+func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
+	rec.Last = &RunResult{
 		ID: rec.Run.ID, Destroy: rec.Run.Destroy, Digest: rec.Run.Digest,
-		Result: string(o.Result), Message: message(o), Blocked: o.Blocked, At: o.Finished,
+		Result: string(o.Result), Message: errorMessage(o), Blocked: o.Blocked, At: o.Finished,
 	}
 	if len(o.Blocked) > 0 {
 		rec.Last.Plan = o.Plan
 	}
-	if c := rec.Check; c != nil && c.Digest == rec.Run.Digest {
-		rec.Last.Repaired = c.Differs
+	if c := rec.Drift; c != nil && c.Digest == rec.Run.Digest {
+		rec.Last.Repaired = c.Changes
 	}
 	if o.Result == tofu.Succeeded || o.Result == tofu.Blocked {
-		rec.Approval = nil // it was made use of, or is for a plan that is another one by now
+		rec.Approval = nil // It has been used, or the plan has changed.
 	}
 	switch o.Result {
 	case tofu.Succeeded:
-		rec.Applied, rec.Failures, rec.RetryAt, rec.Check, rec.Hold = rec.Run.Digest, 0, time.Time{}, nil, nil
-		rec.Touched = slices.DeleteFunc(rec.Touched, func(s string) bool { return slices.Contains(rec.Run.Sought, s) && !rec.HasSlot(s) })
+		rec.Applied, rec.Failures, rec.RetryAt, rec.Drift, rec.Hold = rec.Run.Digest, 0, time.Time{}, nil, nil
+		rec.Touched = slices.DeleteFunc(rec.Touched, func(s string) bool { return slices.Contains(rec.Run.ImportSlots, s) && !rec.HasSlot(s) })
 		if rec.Run.Destroy {
 			rec.Applied = ""
 		}
 		if rec.Run.Destroy && !rec.Run.Partial {
 			rec.Touched, rec.Removing = nil, nil
 		}
-	case tofu.Interrupted, Cancelled:
-		rec.RetryAt = time.Time{} // not the configuration's fault: again at once
+	case tofu.Interrupted, Canceled:
+		rec.RetryAt = time.Time{} // Not a configuration error, so no backoff.
 	case tofu.Killed:
-		rec.backOff(s.Now(), s.BackoffMin/10, s.BackoffMax) // most likely not its fault
+		rec.backOff(s.Now(), s.BackoffMin/10, s.BackoffMax) // Probably transient.
 	default:
 		rec.backOff(s.Now(), s.BackoffMin, s.BackoffMax)
 	}
 	if o.Result != tofu.Succeeded {
-		rec.Applied = "" // the world may be half-way
+		rec.Applied = "" // The configuration may be partially applied.
 	}
 	rec.Run, rec.Lock = nil, nil
 }
 
-func (rec *Record) backOff(now time.Time, first, longest time.Duration) {
+func (rec *Record) backOff(now time.Time, initial, maxDelay time.Duration) {
 	rec.Failures++
-	rec.RetryAt = now.Add(min(longest, first<<min(rec.Failures-1, 16)))
+	rec.RetryAt = now.Add(retry.Delay(rec.Failures, initial, maxDelay))
 }
 
-func message(o tofu.Outcome) string {
+func errorMessage(o tofu.Outcome) string {
 	if o.Error == nil {
 		return ""
 	}
 	return o.Error.String()
 }
 
-// deliver takes in the states that runs left in the folder, oldest first. One that is damaged, or not a successor of
-// the stored state, is set aside: what it alone told of is found again by the slots that runs have touched.
-func (s *Service) deliver(ctx context.Context, uid, tenant string) error {
-	left, err := s.folder(uid).Leftovers()
+// recoverStates stores the states that runs left on disk, oldest first. Corrupt or conflicting
+// states are quarantined; machines recorded only there are found again through [Record.Touched].
+func (s *Service) recoverStates(ctx context.Context, uid, tenant string) error {
+	left, err := s.dir(uid).Leftovers()
 	if err != nil {
 		return err
 	}
 	for _, l := range left {
-		if l.Damage != nil {
-			to, err := l.SetAside()
-			if err != nil {
-				return err
-			}
-			s.Logger.ErrorContext(ctx, "a state that a run left behind is damaged; it was set aside, and the stored one stands", "tenant", tenant, "file", to, "error", l.Damage)
-			continue
+		err := l.Err
+		if err == nil {
+			err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+				rec.Tenant = tenant
+				by := "leftover"
+				if rec.Run != nil {
+					by = rec.Run.ID
+				}
+				return s.putState(tx, rec, by, l.Body)
+			})
 		}
-		err := s.Store.Update(ctx, func(tx store.Tx) error {
-			rec, err := ReadRecord(tx, uid)
-			if err != nil {
-				return err
-			}
-			rec.Tenant = tenant
-			by := "leftover"
-			if rec.Run != nil {
-				by = rec.Run.ID
-			}
-			return s.putState(tx, rec, by, l.Body)
-		})
 		switch {
-		case errors.Is(err, ErrStateConflict):
-			to, err := l.SetAside()
-			if err != nil {
-				return err
+		case l.Err != nil, errors.Is(err, ErrStateConflict):
+			path, moveErr := l.Quarantine()
+			if moveErr != nil {
+				return moveErr
 			}
-			s.Logger.WarnContext(ctx, "a state that a run left behind is older than the stored one; it was set aside", "tenant", tenant, "file", to)
+			s.Logger.ErrorContext(ctx, "quarantined unusable leftover state; keeping the stored state", "tenant", tenant, "file", path, "error", err)
 		case err != nil:
-			return fmt.Errorf("deliver the state that a run left in %s: %w", l.Path, err)
+			return fmt.Errorf("recover state from %s: %w", l.Path, err)
 		default:
-			s.Logger.InfoContext(ctx, "delivered a state that a run left behind", "tenant", tenant, "serial", l.Serial)
+			s.Logger.InfoContext(ctx, "recovered leftover state", "tenant", tenant, "serial", l.Serial)
 			if err := l.Remove(); err != nil {
 				return err
 			}
@@ -345,7 +339,7 @@ func (s *Service) deliver(ctx context.Context, uid, tenant string) error {
 	return nil
 }
 
-// Record answers what is remembered of a tenant.
+// Record returns the tenant's record; see [ReadRecord].
 func (s *Service) Record(ctx context.Context, uid string) (rec *Record, err error) {
 	err = s.Store.View(ctx, func(r store.Reader) (err error) {
 		rec, err = ReadRecord(r, uid)
@@ -354,22 +348,22 @@ func (s *Service) Record(ctx context.Context, uid string) (rec *Record, err erro
 	return rec, err
 }
 
-// Interrupt asks the tenant's living run to stop; it saves its state and ends.
+// Interrupt asks the tenant's active run, if any, to save its state and exit.
 func (s *Service) Interrupt(ctx context.Context, uid string) error {
 	rec, err := s.Record(ctx, uid)
 	if err != nil || rec.Run == nil {
 		return err
 	}
-	return s.folder(uid).Interrupt(rec.Run.ID)
+	return s.dir(uid).Interrupt(rec.Run.ID)
 }
 
-// Erase removes all that is kept of a tenant: folder, state, key, records, cached secrets. ErrRunning while a run is
-// alive. Erasing what is gone is not an error.
+// Erase deletes a tenant's working directory, state, key, record, applies and cached secrets. It is
+// idempotent, and returns ErrRunning while a run is active.
 func (s *Service) Erase(ctx context.Context, uid string) error {
-	if s.Watched(uid) {
+	if s.IsActive(uid) {
 		return ErrRunning
 	}
-	err := s.folder(uid).RemoveAll()
+	err := s.dir(uid).RemoveAll()
 	if errors.Is(err, tofu.ErrBusy) {
 		return ErrRunning
 	}
@@ -377,8 +371,8 @@ func (s *Service) Erase(ctx context.Context, uid string) error {
 		return err
 	}
 	s.secrets.Delete(uid)
-	return s.Store.Update(ctx, func(tx store.Tx) error {
-		infos, err := tx.Blobs(blob(uid, ""))
+	return s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+		infos, err := tx.Blobs(blobName(uid, ""))
 		if err != nil {
 			return err
 		}
@@ -387,11 +381,11 @@ func (s *Service) Erase(ctx context.Context, uid string) error {
 				return err
 			}
 		}
-		return errors.Join(trimHistory(tx, uid), trimVersions(tx, uid))
+		return errors.Join(pruneApplies(tx, rec, 0), tx.Trim(versionTable, uid, math.MaxInt64))
 	})
 }
 
-func digest(credential string) []byte {
+func hashCredential(credential string) []byte {
 	sum := sha256.Sum256([]byte(credential))
 	return sum[:]
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -15,83 +15,92 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Service starts runs, finds them again, and knows what came of them.
+// Service starts and monitors OpenTofu runs and records their results. It does no work for idle
+// tenants.
 type Service struct {
 	Config
 	template string
 	url      string
 	server   *http.Server
 
-	// running is everything that the service waits for when it closes.
-	running sync.WaitGroup
-	ctx     context.Context
-	cancel  context.CancelFunc
+	// wg tracks the goroutines that Close waits for.
+	wg     sync.WaitGroup
+	ctx    context.Context
+	cancel context.CancelFunc
 
-	readers sync.Map // SHA-256 of a password → reader
+	readers sync.Map // SHA-256 of a password → readGrant
 	secrets sync.Map // UID → *talos.Secrets
 	pulls   singleflight.Group
 
 	mu      sync.Mutex
 	closed  bool
-	alive   map[string]bool // UIDs whose run is watched
-	waiting []string        // tenants that found no room, oldest first
-	queued  map[string]*queued
-	plans   chan struct{} // places for plans
-	checks  chan struct{} // places for plans that nobody waits for
+	active  map[string]bool        // by tenant UID
+	waiting []string               // names of queued tenants, oldest first
+	expiry  map[string]*time.Timer // startTimeout timers by tenant name
+	plans   chan struct{}          // semaphore for all plans
+	checks  chan struct{}          // semaphore for drift checks
 }
 
-// New answers a service that listens on loopback for its runs' states and watches the runs that are alive from
-// before. Close it when nothing uses it any more.
+// New starts the state backend on loopback and adopts the runs of a previous server process. The
+// caller must call Close.
 func New(ctx context.Context, c Config) (*Service, error) {
-	if err := c.complete(); err != nil {
+	if err := c.setDefaults(); err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(c.Folder, 0o700); err != nil {
+	// Runs have their own working directories, so the paths passed to them must be absolute.
+	var err error
+	if c.Dir, err = filepath.Abs(c.Dir); err != nil {
 		return nil, err
 	}
-	template, err := tofu.Prepare(ctx, c.Folder, c.Tofu, c.Mirror)
+	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
+		return nil, err
+	}
+	template, err := tofu.Prepare(ctx, c.Dir, c.Tofu, c.Mirror)
 	if err != nil {
 		return nil, err
 	}
-	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", "127.0.0.1:0")
+	l, err := c.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
-		return nil, fmt.Errorf("listen for the states of runs: %w", err)
+		return nil, fmt.Errorf("listen for state backend: %w", err)
 	}
 	s := &Service{
-		Config: c, template: template, url: "http://" + l.Addr().String(), alive: map[string]bool{}, queued: map[string]*queued{},
+		Config: c, template: template, url: "http://" + l.Addr().String(), active: map[string]bool{}, expiry: map[string]*time.Timer{},
 		plans: make(chan struct{}, c.MaxParallel), checks: make(chan struct{}, max(1, c.MaxParallel/4)),
 	}
 	s.ctx, s.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	s.server = &http.Server{Handler: s.StateHandler(), ReadHeaderTimeout: 10 * time.Second}
-	s.running.Go(func() { _ = s.server.Serve(l) })
-	err = tofu.PublishBackend(c.Folder, s.url)
+	s.wg.Go(func() { _ = s.server.Serve(l) })
+	err = tofu.PublishBackend(c.Dir, s.url)
 	if err == nil {
 		err = s.adopt(ctx)
 	}
 	if err != nil {
 		s.cancel()
 		_ = s.server.Close()
-		s.running.Wait()
+		s.wg.Wait()
 		return nil, err
 	}
 	return s, nil
 }
 
-// Close asks the living runs to stop, takes what they save, and returns when nothing of the service is left. When
-// ctx ends first, what is still alive goes on by itself and is found again by the next service.
+// Close interrupts the active runs and waits until they have been settled. If ctx is done first,
+// the remaining runs continue, and the next server process adopts them.
 func (s *Service) Close(ctx context.Context) error {
 	s.mu.Lock()
 	s.closed = true
 	s.mu.Unlock()
 	var errs []error
-	for uid, id := range s.livingRuns(ctx) {
-		errs = append(errs, s.folder(uid).Interrupt(id))
+	for _, uid := range s.activeUIDs() {
+		if rec, err := s.Record(ctx, uid); err == nil && rec.Run != nil {
+			errs = append(errs, s.dir(uid).Interrupt(rec.Run.ID))
+		}
 	}
-	for len(s.living()) > 0 && ctx.Err() == nil {
+	for len(s.activeUIDs()) > 0 && ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
 		case <-time.After(20 * time.Millisecond):
@@ -99,47 +108,39 @@ func (s *Service) Close(ctx context.Context) error {
 	}
 	s.cancel()
 	errs = append(errs, s.server.Close())
-	s.running.Wait()
+	s.wg.Wait()
 	return errors.Join(errs...)
 }
 
-func (s *Service) living() []string {
+func (s *Service) activeUIDs() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var uids []string
-	for uid := range s.alive {
-		uids = append(uids, uid)
+	return slices.Collect(maps.Keys(s.active))
+}
+
+// Health summarizes the current load. It returns an error if the OpenTofu binary is missing.
+func (s *Service) Health() (string, error) {
+	if _, err := os.Stat(s.Tofu.Path); err != nil {
+		return "", fmt.Errorf("find OpenTofu binary: %w", err)
 	}
-	return uids
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return fmt.Sprintf("%d running, %d queued", len(s.active), len(s.waiting)), nil
 }
 
-func (s *Service) livingRuns(ctx context.Context) map[string]string {
-	runs := map[string]string{}
-	_ = s.Store.View(ctx, func(r store.Reader) error {
-		for _, uid := range s.living() {
-			if rec, err := ReadRecord(r, uid); err == nil && rec.Run != nil {
-				runs[uid] = rec.Run.ID
-			}
-		}
-		return nil
-	})
-	return runs
-}
+func (s *Service) dir(uid string) tofu.Dir { return tofu.Dir(filepath.Join(s.Dir, uid)) }
 
-func (s *Service) folder(uid string) tofu.Folder { return tofu.Folder(filepath.Join(s.Folder, uid)) }
-
-// adopt watches every run that is alive, and removes folders of tenants that are gone. Runs that ended while nobody
-// watched are settled when their tenants are looked at.
+// adopt resumes the work of the previous server process and removes orphaned directories.
 func (s *Service) adopt(ctx context.Context) error {
 	known := map[string]bool{}
-	var runs []*Record
+	var pending []*Record
 	err := s.Store.View(ctx, func(r store.Reader) error {
-		infos, err := r.Blobs(tenants)
+		infos, err := r.Blobs(blobPrefix)
 		if err != nil {
 			return err
 		}
 		for _, info := range infos {
-			uid, name, _ := strings.Cut(strings.TrimPrefix(info.Name, tenants), "/")
+			uid, name, _ := strings.Cut(strings.TrimPrefix(info.Name, blobPrefix), "/")
 			if known[uid] = true; name != "record" {
 				continue
 			}
@@ -147,8 +148,12 @@ func (s *Service) adopt(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			if rec.Run != nil {
-				runs = append(runs, rec)
+			legacy, err := r.Scan(legacyHistoryTable, store.Scan{Key: uid, Limit: 1})
+			if err != nil {
+				return err
+			}
+			if rec.Run != nil || rec.Queued != nil || len(legacy) > 0 {
+				pending = append(pending, rec)
 			}
 		}
 		return nil
@@ -156,102 +161,64 @@ func (s *Service) adopt(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, rec := range runs {
-		busy, err := s.folder(rec.UID).Busy()
-		if err != nil {
-			return err
+	for _, rec := range pending {
+		if err := s.adoptTenant(ctx, rec); err != nil {
+			return fmt.Errorf("resume applies of tenant %q: %w", rec.Tenant, err)
 		}
-		if !busy {
-			continue
-		}
-		s.Logger.InfoContext(ctx, "found a run from before", "tenant", rec.Tenant, "run", rec.Run.ID)
-		s.watch(rec.UID, rec.Tenant, *rec.Run)
 	}
-	return errors.Join(s.clearPlans(), s.sweep(known))
+	return errors.Join(s.clearPlans(), s.removeOrphans(known))
 }
 
-// sweep removes the folders of tenants that nothing is recorded of. One that holds a state which was not delivered
-// stays. ErrDatabaseLost if nothing is recorded of any tenant, and there are folders: a tenant's folder is made after
-// its record and goes before it.
-func (s *Service) sweep(known map[string]bool) error {
-	entries, err := os.ReadDir(s.Folder)
+// adoptTenant migrates the tenant's history and monitors its run if that is still active. The
+// controller settles a run that has exited, and queues an apply again if it is still needed.
+func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
+	err := s.withRecord(ctx, rec.UID, func(tx store.Tx, rec *Record) error {
+		if err := errors.Join(migrateHistory(tx, rec), dropQueued(tx, rec)); err != nil || rec.Run == nil {
+			return err
+		}
+		// A run started by an earlier release has no apply object yet.
+		if _, err := cloud.Applies.Get(tx, cloud.SubName(rec.Tenant, rec.Run.ID)); !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		return putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{}))
+	})
+	if err != nil || rec.Run == nil {
+		return err
+	}
+	busy, err := s.dir(rec.UID).Busy()
+	if busy && s.acquire(rec.UID, rec.Tenant, true) == nil {
+		s.Logger.InfoContext(ctx, "adopted running apply", "tenant", rec.Tenant, "run", rec.Run.ID)
+		s.monitor(rec.UID, rec.Tenant, *rec.Run)
+	}
+	return err
+}
+
+// removeOrphans removes the directories of unknown tenants, unless they contain leftover states. A
+// directory is created after its record and removed before it, so directories without any records
+// at all mean ErrDatabaseLost.
+func (s *Service) removeOrphans(known map[string]bool) error {
+	entries, err := os.ReadDir(s.Dir)
 	if err != nil {
 		return err
 	}
-	var strange []string
+	var orphans []string
 	for _, e := range entries {
-		if isTenant(e) && !known[e.Name()] {
-			strange = append(strange, e.Name())
+		if isTenantDir(e) && !known[e.Name()] {
+			orphans = append(orphans, e.Name())
 		}
 	}
-	if len(known) == 0 && len(strange) > 0 {
-		return fmt.Errorf("%w: %s has the working folders of %d tenants, and the database knows of none: restore the database from a backup, or move that folder away to start anew",
-			ErrDatabaseLost, s.Folder, len(strange))
+	if len(known) == 0 && len(orphans) > 0 {
+		return fmt.Errorf("%w: %s has working directories for %d tenants, but the database has none: restore the database from a backup, or move the directory away to start over",
+			ErrDatabaseLost, s.Dir, len(orphans))
 	}
-	for _, uid := range strange {
-		if left, err := s.folder(uid).Leftovers(); err != nil || len(left) > 0 {
-			s.Logger.Warn("the folder of a tenant that the database does not know holds a state that was not delivered; it is left alone", "folder", string(s.folder(uid)), "error", err)
+	for _, uid := range orphans {
+		if left, err := s.dir(uid).Leftovers(); err != nil || len(left) > 0 {
+			s.Logger.Warn("keeping directory of unknown tenant because it contains leftover state", "dir", string(s.dir(uid)), "error", err)
 			continue
 		}
-		if err := s.folder(uid).RemoveAll(); err != nil && !errors.Is(err, tofu.ErrBusy) {
+		if err := s.dir(uid).RemoveAll(); err != nil && !errors.Is(err, tofu.ErrBusy) {
 			return err
 		}
 	}
 	return nil
-}
-
-// enter takes a place among the runs, or puts the tenant in the queue for one.
-func (s *Service) enter(uid, tenant string, force bool) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	switch {
-	case s.closed:
-		return errors.New("the service is closing")
-	case s.alive[uid]:
-		return ErrRunning
-	case !force && len(s.alive) >= s.MaxParallel:
-		if !slices.Contains(s.waiting, tenant) {
-			s.waiting = append(s.waiting, tenant)
-		}
-		return ErrSaturated
-	}
-	s.waiting = slices.DeleteFunc(s.waiting, func(t string) bool { return t == tenant })
-	if q := s.queued[tenant]; q != nil {
-		q.woken = s.Now()
-	}
-	s.alive[uid] = true
-	return nil
-}
-
-// leave gives the place back and wakes the tenants that waited longest, as many as there are places: one that needs
-// its place no more must not leave the others waiting.
-func (s *Service) leave(uid string) {
-	s.mu.Lock()
-	delete(s.alive, uid)
-	n := min(len(s.waiting), max(0, s.MaxParallel-len(s.alive)))
-	next := s.waiting[:n:n]
-	s.waiting = s.waiting[n:]
-	for _, tenant := range next {
-		if q := s.queued[tenant]; q != nil {
-			q.woken = s.Now()
-		}
-	}
-	s.mu.Unlock()
-	for _, tenant := range next {
-		s.Wake(tenant)
-	}
-}
-
-// Crowded tells whether tenants wait for a place among the runs.
-func (s *Service) Crowded() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.waiting) > 0
-}
-
-// Watched tells whether a run of the tenant is being followed.
-func (s *Service) Watched(uid string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.alive[uid]
 }

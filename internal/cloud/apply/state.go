@@ -8,23 +8,23 @@ import (
 )
 
 func stateBlob(uid string, version int64) string {
-	return blob(uid, fmt.Sprintf("states/%010d", version))
+	return blobName(uid, fmt.Sprintf("states/%010d", version))
 }
 
-// readState answers the stored state, nil if there is none.
+// readState returns the current encrypted state, or nil if there is none.
 func readState(r store.Reader, rec *Record) ([]byte, error) {
 	if rec.State == nil || rec.State.Deleted {
 		return nil, nil
 	}
 	body, err := r.Blob(stateBlob(rec.UID, rec.State.Version))
 	if err != nil {
-		return nil, fmt.Errorf("read version %d of the state of tenant %q: %w", rec.State.Version, rec.Tenant, err)
+		return nil, fmt.Errorf("read state version %d of tenant %q: %w", rec.State.Version, rec.Tenant, err)
 	}
 	return body, nil
 }
 
-// putState stores a successor of the stored state as a new version, and drops the version that is too old to keep.
-// The same state again changes nothing. ErrStateConflict, tofu.ErrNotEncrypted.
+// putState stores body as a new state version. Storing the current state again is a no-op. It
+// returns ErrStateConflict or tofu.ErrNotEncrypted if body is not acceptable.
 func (s *Service) putState(tx store.Tx, rec *Record, run string, body []byte) error {
 	env, err := tofu.ReadEnvelope(body)
 	if err != nil {
@@ -37,10 +37,10 @@ func (s *Service) putState(tx store.Tx, rec *Record, run string, body []byte) er
 			return nil
 		}
 		if !have.Deleted && have.Lineage != env.Lineage {
-			return fmt.Errorf("%w: its lineage is %s, the stored one's is %s", ErrStateConflict, env.Lineage, have.Lineage)
+			return fmt.Errorf("%w: lineage %s does not match %s", ErrStateConflict, env.Lineage, have.Lineage)
 		}
 		if !have.Deleted && env.Serial <= have.Serial {
-			return fmt.Errorf("%w: its serial is %d, the stored one's is %d", ErrStateConflict, env.Serial, have.Serial)
+			return fmt.Errorf("%w: serial %d is not greater than %d", ErrStateConflict, env.Serial, have.Serial)
 		}
 		next.Version = have.Version + 1
 	}

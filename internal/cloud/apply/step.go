@@ -2,29 +2,30 @@ package apply
 
 import "time"
 
-// Step is one change that the plane makes on a running machine, from before the machine is told until it does its part
-// again. It is recorded first: a plane that is killed in between goes on with it.
+// Step tracks a change to a running machine until the machine is healthy again. It is stored before
+// the request is sent, so that the change resumes after a server crash.
 type Step struct {
 	Slot    string `json:"slot"`
 	Machine string `json:"machine"`
-	// Kind: upgrade, components, configure. Target is what the machine then has: a version, or a configuration's digest.
+	// Kind is upgrade, components or configure. Target is the desired version or configuration
+	// digest.
 	Kind   string    `json:"kind"`
 	Target string    `json:"target"`
 	Since  time.Time `json:"since"`
-	// Sent is when the machine accepted it; zero while that is not known.
+	// Sent is when the machine accepted the request, or zero if that is unconfirmed.
 	Sent time.Time `json:"sent,omitzero"`
-	// Reboots: the machine boots for it; BootID is that of the boot before.
+	// Reboots is true if the change needs a reboot. BootID is the boot ID before the change.
 	Reboots bool   `json:"reboots,omitempty"`
 	BootID  string `json:"bootId,omitempty"`
-	// Settle is how long the machine has to do its part before that is believed; 0: the usual time.
+	// Settle is how long the machine must stay healthy. Zero selects the default.
 	Settle time.Duration `json:"settle,omitempty"`
-	// Error is why it failed; it is tried again at RetryAt.
+	// Error is the last failure. The step is retried at RetryAt.
 	Error    string    `json:"error,omitempty"`
 	Failures int       `json:"failures,omitempty"`
 	RetryAt  time.Time `json:"retryAt,omitzero"`
 }
 
-// StepOf answers the step of a machine, nil without one.
+// StepOf returns the machine's step, or nil.
 func (rec *Record) StepOf(machine string) *Step {
 	for i := range rec.Steps {
 		if rec.Steps[i].Machine == machine {

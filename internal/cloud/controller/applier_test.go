@@ -10,8 +10,12 @@ import (
 	"sync"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/provision"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -23,7 +27,7 @@ import (
 // TestScenariosWithOpenTofu runs the same scenarios against the real applier.
 type fakeApplier struct {
 	Applier     // nil: Plan and RestoreState are not implemented
-	rig         *rig
+	fixture     *fixture
 	maxParallel int
 	running     sync.WaitGroup
 
@@ -48,12 +52,12 @@ type fakeConfig struct {
 	Locals struct {
 		Machines map[string]fakeMachine
 		Groups   map[string]struct {
-			Cluster           string     `json:"cluster_name"`
-			Endpoint          string     `json:"cluster_endpoint"`
-			Role              cloud.Role `json:"machine_type"`
-			TalosVersion      string     `json:"talos_version"`
-			KubernetesVersion string     `json:"kubernetes_version"`
-			Patches           []string   `json:"config_patches"`
+			Cluster           string       `json:"cluster_name"`
+			Endpoint          string       `json:"cluster_endpoint"`
+			Role              cloudv1.Role `json:"machine_type"`
+			TalosVersion      string       `json:"talos_version"`
+			KubernetesVersion string       `json:"kubernetes_version"`
+			Patches           []string     `json:"config_patches"`
 			Docs, Examples    bool
 		}
 	}
@@ -62,8 +66,8 @@ type fakeConfig struct {
 	}
 }
 
-func newFakeApplier(r *rig, maxParallel int) *fakeApplier {
-	a := &fakeApplier{rig: r, maxParallel: maxParallel, runs: map[string]context.CancelFunc{}, states: map[string]*fakeState{}}
+func newFakeApplier(r *fixture, maxParallel int) *fakeApplier {
+	a := &fakeApplier{fixture: r, maxParallel: maxParallel, runs: map[string]context.CancelFunc{}, states: map[string]*fakeState{}}
 	r.t.Cleanup(a.running.Wait)
 	return a
 }
@@ -77,8 +81,8 @@ func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
 		rec.Tenant = spec.Tenant
 		rec.Run = &apply.Run{Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Started: time.Now()}
 		rec.Touched = slices.Compact(slices.Sorted(slices.Values(append(rec.Touched, spec.Slots...))))
-		if spec.May != nil {
-			return spec.May(tx)
+		if spec.Precondition != nil {
+			return spec.Precondition(tx)
 		}
 		return nil
 	})
@@ -92,10 +96,10 @@ func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
 		// The earlier stages are subsets of the last.
 		err := a.run(ctx, spec, spec.Stages[len(spec.Stages)-1], state)
 		if err != nil && !errors.Is(err, context.Canceled) {
-			a.rig.t.Errorf("apply tenant %s: %v", spec.Tenant, err)
+			a.fixture.t.Errorf("apply tenant %s: %v", spec.Tenant, err)
 		}
 		if err := a.finish(spec, state, err == nil); err != nil {
-			a.rig.t.Error(err)
+			a.fixture.t.Error(err)
 		}
 	})
 	return nil
@@ -112,15 +116,15 @@ func (a *fakeApplier) acquire(spec apply.Spec) (context.Context, *fakeState, err
 		return nil, nil, apply.ErrSaturated
 	}
 	if a.states[spec.UID] == nil {
-		made, err := talos.NewSecrets(secretsVersion)
+		secrets, err := talos.NewSecrets(secretsVersion)
 		if err != nil {
 			return nil, nil, err
 		}
-		a.rig.secrets.publish(spec.Tenant, made)
-		a.states[spec.UID] = &fakeState{secrets: made, machines: map[string]fakeMachine{}}
+		a.fixture.secrets.publish(spec.Tenant, secrets)
+		a.states[spec.UID] = &fakeState{secrets: secrets, machines: map[string]fakeMachine{}}
 	}
 	// A run that times out fails the test: the controller must exclude unreachable machines.
-	ctx, cancel := context.WithTimeout(a.rig.t.Context(), virtualTimeout/2)
+	ctx, cancel := context.WithTimeout(a.fixture.t.Context(), virtualTimeout/2)
 	a.runs[spec.UID] = cancel
 	return ctx, a.states[spec.UID], nil
 }
@@ -148,29 +152,30 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 	if err := json.Unmarshal(stage.Config, &want); err != nil {
 		return err
 	}
-	members := talosMembers{a, a.rig.dialer}
+	remover := removal.Remover{Access: access.NewCache(a, a.fixture.dialer)}
 	for slot, m := range state.machines {
-		if _, keep := want.Locals.Machines[slot]; keep || slices.Contains(stage.Exclude, machineAddress(slot)) {
+		if _, keep := want.Locals.Machines[slot]; keep || slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
 			continue
 		}
 		if !spec.Guard.All && !slices.Contains(spec.Guard.Slots, slot) {
 			return fmt.Errorf("the plan guard does not allow destroying %s", slot)
 		}
-		target := &cloud.Machine{Spec: cloud.MachineSpec{ManagementAddress: m.Endpoint}}
-		if err := retry(ctx, func() error { return members.ResetIfOurs(ctx, spec.Tenant, target) }); err != nil {
+		target := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: m.Endpoint}}
+		target.Labels = map[string]string{cloudv1.LabelTenant: spec.Tenant}
+		if err := retry(ctx, func() error { return remover.ResetIfOwned(ctx, target) }); err != nil {
 			return err
 		}
 		delete(state.machines, slot)
 	}
 	send := func(m fakeMachine, request talosCall) error {
-		return retry(ctx, func() error { return a.rig.call(ctx, m.Endpoint, state.secrets, request) })
+		return retry(ctx, func() error { return a.fixture.call(ctx, m.Endpoint, state.secrets, request) })
 	}
 	for slot, m := range want.Locals.Machines {
 		text, err := talos.Generate(talos.ConfigInput(want.Locals.Groups[m.Group]), state.secrets)
 		if err != nil {
 			return err
 		}
-		if m.config = string(text); m == state.machines[slot] || slices.Contains(stage.Exclude, machineAddress(slot)) {
+		if m.config = string(text); m == state.machines[slot] || slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
 			continue
 		}
 		if err := send(m, applyConfig(text)); err != nil {
@@ -181,7 +186,7 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 	switch b := want.Resource.Bootstrap; {
 	case b == nil:
 		state.bootstrapped = false
-	case !state.bootstrapped && !slices.Contains(stage.Exclude, bootstrapAddress):
+	case !state.bootstrapped && !slices.Contains(stage.Exclude, provision.BootstrapAddress):
 		if err := send(b.Cluster, bootstrapEtcd); err != nil {
 			return err
 		}
@@ -207,7 +212,7 @@ func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) 
 	return a.updateRecord(spec.UID, func(_ store.Tx, rec *apply.Record) error {
 		rec.Run, rec.Applied, rec.State = nil, "", &apply.StateInfo{}
 		rec.Slots, rec.Bootstrapped = slices.Sorted(maps.Keys(state.machines)), state.bootstrapped
-		rec.Last = &apply.Ended{Destroy: spec.Destroy, Digest: spec.Digest, Result: string(tofu.Succeeded), At: time.Now()}
+		rec.Last = &apply.RunResult{Destroy: spec.Destroy, Digest: spec.Digest, Result: string(tofu.Succeeded), At: time.Now()}
 		switch {
 		case !succeeded:
 			rec.Last.Result = string(tofu.Interrupted)
@@ -221,7 +226,7 @@ func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) 
 }
 
 func (a *fakeApplier) updateRecord(uid string, change func(store.Tx, *apply.Record) error) error {
-	return a.rig.store.Update(context.Background(), func(tx store.Tx) error {
+	return a.fixture.store.Update(context.Background(), func(tx store.Tx) error {
 		rec, err := apply.ReadRecord(tx, uid)
 		if err != nil {
 			return err
@@ -239,22 +244,22 @@ func (a *fakeApplier) Interrupt(_ context.Context, uid string) error {
 	return nil
 }
 
-func (a *fakeApplier) Watched(uid string) bool {
+func (a *fakeApplier) IsActive(uid string) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.runs[uid] != nil
 }
 
-func (a *fakeApplier) Crowded() bool {
+func (a *fakeApplier) HasBacklog() bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return len(a.queued) > 0
 }
 
 func (a *fakeApplier) TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error) {
-	return a.rig.secrets.TenantSecrets(ctx, tenant)
+	return a.fixture.secrets.TenantSecrets(ctx, tenant)
 }
 
 func (*fakeApplier) Settle(context.Context, string, string) error { return nil }
 func (*fakeApplier) Erase(context.Context, string) error          { return nil }
-func (*fakeApplier) Check(apply.Spec) bool                        { return false }
+func (*fakeApplier) CheckDrift(apply.Spec) bool                   { return false }

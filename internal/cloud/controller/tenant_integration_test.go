@@ -17,10 +17,12 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/provider"
-	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -29,34 +31,35 @@ import (
 func TestScenariosWithOpenTofu(t *testing.T) {
 	t.Parallel()
 	for name, scenario := range map[string]struct {
-		run  func(*region)
+		run  func(*env)
 		with settings
 	}{
-		"MachineThatRebootsWhileItIsRemovedLeavesNoMemberBehind": {machineThatRebootsWhileItIsRemovedLeavesNoMemberBehind, settings{}},
-		"DeletedMachineIsReplaced":                               {deletedMachineIsReplaced, settings{}},
-		"ClusterMovesToAnotherAddressWithItsData":                {clusterMovesToAnotherAddressWithItsData, settings{}},
-		"SilentMachineHoldsUpNobody":                             {silentMachineHoldsUpNobody, settings{}},
-		"TenantWithoutMachinesWaitsAndGoesAtOnce":                {tenantWithoutMachinesWaitsAndGoesAtOnce, settings{}},
-		"UpgradeGoesOnWhenThePlaneIsKilled":                      {upgradeGoesOnWhenThePlaneIsKilled, settings{}},
-		"MachineThatRefusesStopsTheChangeAndIsNamed":             {machineThatRefusesStopsTheChangeAndIsNamed, settings{}},
-		"SilentMachineIsLeftAsItIsUntilItAnswers":                {silentMachineIsLeftAsItIsUntilItAnswers, settings{probe: 6 * time.Second}},
-		"RunThatWaitsForAMachineGivesItsPlaceToOthers":           {runThatWaitsForAMachineGivesItsPlaceToOthers, settings{parallel: 1, probe: 6 * time.Second}},
-		"ConfigPatchReachesRunningMachinesOfItsRole":             {configPatchReachesRunningMachinesOfItsRole, settings{}},
+		"RebootDuringRemoval":          {rebootDuringRemoval, settings{}},
+		"DeletedMachineIsReplaced":     {deletedMachineIsReplaced, settings{}},
+		"MoveControlPlaneAddress":      {moveControlPlaneAddress, settings{}},
+		"UnreachableMachineJoinsLater": {unreachableMachineJoinsLater, settings{}},
+		"TenantWithoutMachines":        {tenantWithoutMachines, settings{}},
+		"UpgradeResumesAfterCrash":     {upgradeResumesAfterCrash, settings{}},
+		"RejectedConfigStopsRollout":   {rejectedConfigStopsRollout, settings{}},
+		"UnreachableMachineIsDeferred": {unreachableMachineIsDeferred, settings{probe: 6 * time.Second}},
+		"StalledRunYields":             {stalledRunYields, settings{parallel: 1, probe: 6 * time.Second}},
+		"ConfigPatchTargetsRole":       {configPatchTargetsRole, settings{}},
+		"ReadyWaitsForInputs":          {readyWaitsForInputs, settings{}},
 	} {
-		t.Run(name, func(t *testing.T) { scenario.run(newTofuRegion(t, scenario.with).region) })
+		t.Run(name, func(t *testing.T) { scenario.run(newTofuEnv(t, scenario.with).env) })
 	}
 }
 
-func TestTenantLivesAndDies(t *testing.T) {
-	r := newTofuRegion(t, settings{})
+func TestTenantLifecycle(t *testing.T) {
+	r := newTofuEnv(t, settings{})
 	r.register(5)
 	r.createTenant("prod", 1, 2)
 	r.until("prod is active", r.settled("prod", 3))
-	r.scan("prod")
-	first := r.look("prod")
-	for _, m := range first.machines {
+	r.checkNoPlaintextSecrets("prod")
+	first := r.snapshot("prod")
+	for _, m := range first.Machines {
 		if !m.Status.ConfigUpToDate {
-			t.Errorf("%s: its configuration is not the one that is declared", slotOf(m))
+			t.Errorf("%s: configuration is not up to date", cluster.Slot(m))
 		}
 	}
 
@@ -65,12 +68,12 @@ func TestTenantLivesAndDies(t *testing.T) {
 
 	r.scale("prod", "w", 1)
 	r.until("prod has two machines", r.settled("prod", 2))
-	if w := r.look("prod"); slotOf(w.machines[1]) != "w-0" {
-		t.Errorf("the highest slots go first, but %s stays", slotOf(w.machines[1]))
+	if w := r.snapshot("prod"); cluster.Slot(w.Machines[1]) != "w-0" {
+		t.Errorf("remaining worker = %s, want w-0", cluster.Slot(w.Machines[1]))
 	}
-	r.until("three machines are unassigned and wait", func() bool {
+	r.until("three machines are back in the pool", func() bool {
 		free := r.unassigned()
-		return len(free) == 3 && !slices.ContainsFunc(free, func(m *cloud.Machine) bool { return rank(m) != waiting })
+		return len(free) == 3 && !slices.ContainsFunc(free, func(m *cloud.Machine) bool { return !m.Status.Connected || !m.Status.Maintenance })
 	})
 
 	boots := r.boots()
@@ -79,20 +82,20 @@ func TestTenantLivesAndDies(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		p.Spec.ControlPlaneEndpoint = fmt.Sprintf("https://%s:6443", strings.TrimSuffix(first.machines[0].Spec.ManagementAddress, ":50000"))
-		p.Spec.ConfigPatches = []cloud.InlinePatch{{Name: "sysctl", Patch: "machine:\n  sysctls:\n    vm.overcommit_memory: \"1\"\n"}}
+		p.Spec.ControlPlaneEndpoint = fmt.Sprintf("https://%s:6443", strings.TrimSuffix(first.Machines[0].Spec.ManagementAddress, ":50000"))
+		p.Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "sysctl", Patch: "machine:\n  sysctls:\n    vm.overcommit_memory: \"1\"\n"}}
 		g, err := cloud.NodeGroups.Get(tx, "prod/w")
 		if err != nil {
 			return err
 		}
-		g.Spec.ConfigPatches = []cloud.InlinePatch{{Name: "core", Patch: "machine:\n  sysctls:\n    kernel.core_pattern: \"${a}%{b}\"\n"}}
+		g.Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "core", Patch: "machine:\n  sysctls:\n    kernel.core_pattern: \"${a}%{b}\"\n"}}
 		return errors.Join(cloud.Tenants.Update(tx, p), cloud.NodeGroups.Update(tx, g))
 	})
 	r.until("the change is applied", func() bool {
-		w := r.look("prod")
-		return r.settled("prod", 2)() && w.record.Last.Digest != first.record.Applied && strings.Contains(string(r.sim.Machine(netip.MustParseAddr(w.machines[1].Spec.ManagementAddress)).Config()), "${a}%{b}")
+		w := r.snapshot("prod")
+		return r.settled("prod", 2)() && w.Record.Last.Digest != first.Record.Applied && strings.Contains(string(r.sim.Machine(netip.MustParseAddr(w.Machines[1].Spec.ManagementAddress)).Config()), "${a}%{b}")
 	})
-	applies, _, err := r.plane.applier.Applies(t.Context(), "prod", 0, 1)
+	applies, err := listApplies(t, r.server.applier.Store, 1)
 	if err != nil || len(applies) != 1 || applies[0].Plan.Destroy != 0 || applies[0].Plan.Add != 0 || applies[0].Plan.Change != 2 {
 		t.Errorf("the last apply: %+v, %v", applies, err)
 	}
@@ -103,19 +106,19 @@ func TestTenantLivesAndDies(t *testing.T) {
 	}
 
 	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("prod is gone", func() bool { return r.look("prod") == nil })
+	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
 	r.until("all machines are in maintenance mode", r.idle)
-	r.until("all machines are unassigned and wait", func() bool {
+	r.until("all machines are back in the pool", func() bool {
 		free := r.unassigned()
-		return len(free) == 5 && !slices.ContainsFunc(free, func(m *cloud.Machine) bool { return rank(m) != waiting })
+		return len(free) == 5 && !slices.ContainsFunc(free, func(m *cloud.Machine) bool { return !m.Status.Connected || !m.Status.Maintenance })
 	})
-	if left, _ := filepath.Glob(filepath.Join(r.folder, "tofu", first.tenant.UID)); len(left) > 0 {
-		t.Errorf("the tenant's folder is still there")
+	if left, _ := filepath.Glob(filepath.Join(r.dir, "tofu", first.Tenant.UID)); len(left) > 0 {
+		t.Errorf("the tenant's directory still exists")
 	}
 	err = r.store.View(t.Context(), func(tx store.Reader) error {
 		blobs, err := tx.Blobs("cloud/tenants/")
 		if len(blobs) > 0 {
-			t.Errorf("of the tenant is left: %v", blobs)
+			t.Errorf("leftover blobs: %v", blobs)
 		}
 		return err
 	})
@@ -124,11 +127,11 @@ func TestTenantLivesAndDies(t *testing.T) {
 	}
 }
 
-// boots answers the boot id of each machine that has one.
-func (r *tofuRegion) boots() map[string]string {
+// boots returns the boot ID of each machine, by address.
+func (r *tofuEnv) boots() map[string]string {
 	out := map[string]string{}
-	for _, w := range []*world{r.look("prod")} {
-		for _, m := range w.machines {
+	for _, w := range []*cluster.Snapshot{r.snapshot("prod")} {
+		for _, m := range w.Machines {
 			out[m.Spec.ManagementAddress] = m.Status.BootID
 		}
 	}
@@ -136,12 +139,12 @@ func (r *tofuRegion) boots() map[string]string {
 }
 
 func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
-	r := newTofuRegion(t, settings{})
+	r := newTofuEnv(t, settings{})
 	r.register(3)
 	r.createTenant("prod", 3, 0)
 	r.until("prod is active", r.settled("prod", 3))
-	bootstrap := r.look("prod").record.BootstrapNode
-	before, _, err := r.plane.applier.Applies(t.Context(), "prod", 0, 100)
+	bootstrap := r.snapshot("prod").Record.BootstrapNode
+	before, err := listApplies(t, r.server.applier.Store, 100)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -149,31 +152,31 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	r.scale("prod", "cp", 1)
 	most := 0
 	r.until("one control-plane machine is left", func() bool {
-		if w := r.look("prod"); w != nil {
-			most = max(most, len(w.record.Removing))
+		if w := r.snapshot("prod"); w != nil {
+			most = max(most, len(w.Record.Removing))
 		}
 		return r.settled("prod", 1)()
 	})
 	if most != 1 {
-		t.Errorf("%d control-plane machines were on the list at one time", most)
+		t.Errorf("%d concurrent control-plane removals, want 1", most)
 	}
-	w := r.look("prod")
-	if slotOf(w.machines[0]) != "cp-0" || w.machines[0].Spec.ManagementAddress != bootstrap {
-		t.Errorf("%s stays", slotOf(w.machines[0]))
+	w := r.snapshot("prod")
+	if cluster.Slot(w.Machines[0]) != "cp-0" || w.Machines[0].Spec.ManagementAddress != bootstrap {
+		t.Errorf("remaining machine = %s, want cp-0", cluster.Slot(w.Machines[0]))
 	}
-	members, err := r.members.List(t.Context(), "prod", w.machines[0])
-	if err != nil || len(members) != 1 {
-		t.Errorf("etcd has members %v, %v", members, err)
+	members := disruption.QueryEtcd(t.Context(), r.access, w.Machines).Members
+	if len(members) != 1 {
+		t.Errorf("etcd members = %v, want one", members)
 	}
-	applies, _, err := r.plane.applier.Applies(t.Context(), "prod", 0, 100)
+	applies, err := listApplies(t, r.server.applier.Store, 100)
 	if err != nil {
 		t.Fatal(err)
 	}
 	destroyed := 0
 	for _, a := range applies[:len(applies)-len(before)] {
-		// A machine that stays and was silent for a moment is the reason for one more, which finds nothing to do.
-		if again := a.Trigger == "other machines answer now"; a.Plan.Destroy > 1 || a.Plan.Destroy == 0 && !again || a.Plan.Add != 0 || a.Plan.Change != 0 {
-			t.Errorf("an apply of the scale-down: %+v", a)
+		// A brief disconnect of a remaining machine causes an extra, empty apply.
+		if again := a.Trigger == "machine availability changed"; a.Plan.Destroy > 1 || a.Plan.Destroy == 0 && !again || a.Plan.Add != 0 || a.Plan.Change != 0 {
+			t.Errorf("unexpected apply during scale-down: %+v", a)
 		}
 		destroyed += a.Plan.Destroy
 	}
@@ -182,11 +185,11 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	}
 }
 
-// cloudModule is a provider class whose machines are things in a world: a stand-in for a cloud's VMs, beside the
-// registered machines that do their work.
+// cloudModule is a provider class that binds registered machines, and also creates a file for each
+// as a stand-in for a cloud VM.
 type cloudModule struct {
 	provider.Metal
-	world string
+	dir string
 }
 
 func (cloudModule) Type() string { return "cloud" }
@@ -207,52 +210,51 @@ func (m cloudModule) Render(g provider.Group) (provider.Fragment, error) {
 	for _, s := range g.Slots {
 		things[s.Key] = vm
 	}
-	f.Resources = tofutest.Resources(m.world, things)
+	f.Resources = tofutest.Resources(m.dir, things)
 	return f, err
 }
 
-func (cloudModule) Requires() map[string]provider.Required {
-	return map[string]provider.Required{"world": {Source: tofutest.Source}}
+func (cloudModule) Requires() map[string]provider.RequiredProvider {
+	return map[string]provider.RequiredProvider{"fake": {Source: tofutest.Source}}
 }
 
-// TestWorldIsKeptAsDeclaredAndNothingGoesUnasked is the whole way, with the real OpenTofu: somebody changes what was made, and it
-// is repaired; a declaration would replace a machine, and waits until that is approved.
-func TestWorldIsKeptAsDeclaredAndNothingGoesUnasked(t *testing.T) {
-	world := t.TempDir()
-	r := newTofuRegion(t, settings{resync: 4 * time.Second, module: cloudModule{world: world}})
+// Drift is repaired automatically, but a spec change that would replace a machine needs approval.
+func TestDriftRepairAndPlanApproval(t *testing.T) {
+	dir := t.TempDir()
+	r := newTofuEnv(t, settings{resync: 4 * time.Second, module: cloudModule{dir: dir}})
 	r.register(1)
 	r.createTenant("prod", 0, 0)
 	r.update(func(tx store.Tx) error {
-		g := &cloud.NodeGroup{Spec: cloud.NodeGroupSpec{Count: 1, ProviderClass: "cloud", ProviderConfig: json.RawMessage(`{"text":"small"}`)}}
+		g := &cloud.NodeGroup{Spec: cloudv1.NodeGroupSpec{Count: 1, ProviderClass: "cloud", ProviderConfig: json.RawMessage(`{"text":"small"}`)}}
 		g.Name, g.Finalizers = cloud.SubName("prod", "vms"), cloud.NodeGroupFinalizers
-		g.Labels = map[string]string{cloud.LabelTenant: "prod", cloud.LabelRole: string(cloud.RoleControlPlane)}
+		g.Labels = map[string]string{cloudv1.LabelTenant: "prod", cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
 		return cloud.NodeGroups.Create(tx, g)
 	})
 	r.until("prod is active", r.settled("prod", 1))
-	vm := filepath.Join(world, "vms-0")
+	vm := filepath.Join(dir, "vms-0")
 	has := func(text string) func() bool {
 		return func() bool {
 			raw, err := os.ReadFile(vm)
 			return err == nil && string(raw) == text
 		}
 	}
-	condition := func(kind string) cloud.Condition {
-		for _, c := range r.look("prod").tenant.Status.Conditions {
+	condition := func(kind string) meta.Condition {
+		for _, c := range r.snapshot("prod").Tenant.Status.Conditions {
 			if c.Type == kind {
 				return c
 			}
 		}
-		return cloud.Condition{}
+		return meta.Condition{}
 	}
 
-	if err := os.WriteFile(vm, []byte("somebody else's"), 0o600); err != nil {
+	if err := os.WriteFile(vm, []byte("modified"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	r.until("it is repaired", has("small"))
-	r.until("the drift is over", func() bool { return condition(cloud.ConditionDrifted).Status == cloud.ConditionFalse })
-	applies, _, err := r.plane.applier.Applies(t.Context(), "prod", 0, 10)
-	if err != nil || !slices.ContainsFunc(applies, func(a apply.Apply) bool {
-		return strings.HasPrefix(a.Trigger, "repair "+tofutest.AddressOf("vms-0")) && a.Plan == tofu.Summary{Change: 1}
+	r.until("the drift is repaired", has("small"))
+	r.until("Drifted is False", func() bool { return condition(cloudv1.ConditionDrifted).Status == meta.ConditionFalse })
+	applies, err := listApplies(t, r.server.applier.Store, 10)
+	if err != nil || !slices.ContainsFunc(applies, func(a cloudv1.Apply) bool {
+		return strings.HasPrefix(a.Trigger, "repair "+tofutest.AddressOf("vms-0")) && a.Plan == cloudv1.PlanSummary{Change: 1}
 	}) {
 		t.Errorf("no repair among %+v, %v", applies, err)
 	}
@@ -265,24 +267,36 @@ func TestWorldIsKeptAsDeclaredAndNothingGoesUnasked(t *testing.T) {
 		g.Spec.ProviderConfig = json.RawMessage(`{"text":"large","kind":"other"}`)
 		return cloud.NodeGroups.Update(tx, g)
 	})
-	planned, err := r.plane.tenants.Plan(t.Context(), "prod")
+	planned, err := r.server.tenants.Plan(t.Context(), "prod")
 	if err != nil || len(planned.Changes) != 1 || planned.Changes[0].Action != "replace" || !planned.Changes[0].Blocked {
 		t.Errorf("the plan before it is applied: %+v, %v", planned, err)
 	}
-	r.until("it is blocked", func() bool { return condition(cloud.ConditionBlocked).Status == cloud.ConditionTrue })
-	if c := condition(cloud.ConditionBlocked); !strings.Contains(c.Message, tofutest.AddressOf("vms-0")) || !strings.Contains(c.Message, planned.ID) || !has("small")() {
+	r.until("the plan is blocked", func() bool { return condition(cloudv1.ConditionBlocked).Status == meta.ConditionTrue })
+	if c := condition(cloudv1.ConditionBlocked); !strings.Contains(c.Message, tofutest.AddressOf("vms-0")) || !strings.Contains(c.Message, planned.ID) || !has("small")() {
 		t.Errorf("condition %+v", c)
 	}
-	if _, err := r.plane.applier.Approve(t.Context(), "prod", planned.ID, "alice"); err != nil {
+	if _, err := r.server.applier.Approve(t.Context(), "prod", planned.ID, "alice"); err != nil {
 		t.Fatal(err)
 	}
-	r.until("it is replaced", func() bool { return has("large")() && r.settled("prod", 1)() })
-	if c := condition(cloud.ConditionBlocked); c.Status != cloud.ConditionFalse {
+	r.until("the VM is replaced", func() bool { return has("large")() && r.settled("prod", 1)() })
+	if c := condition(cloudv1.ConditionBlocked); c.Status != meta.ConditionFalse {
 		t.Errorf("condition %+v", c)
 	}
 	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("prod is gone", func() bool { return r.look("prod") == nil })
+	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
 	if _, err := os.Stat(vm); !os.IsNotExist(err) {
-		t.Errorf("its VM is still there: %v", fmt.Sprint(err))
+		t.Errorf("the VM still exists: %v", fmt.Sprint(err))
 	}
+}
+
+// listApplies returns the newest applies of the tenant "prod".
+func listApplies(t *testing.T, s store.Store, limit int) (applies []cloudv1.Apply, err error) {
+	err = s.View(t.Context(), func(r store.Reader) error {
+		objects, _, err := cloud.Applies.List(r, store.Query{Prefix: "prod/", NewestFirst: true, Limit: limit})
+		for _, o := range objects {
+			applies = append(applies, o.Status)
+		}
+		return err
+	})
+	return applies, err
 }

@@ -1,4 +1,4 @@
-// Package discovery finds machines that run Talos in maintenance mode in a network.
+// Package discovery scans networks for Talos machines in maintenance mode.
 package discovery
 
 import (
@@ -10,40 +10,40 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 const (
-	// MaxAddresses of one scan: a /20.
+	// MaxAddresses is the size of the largest network that can be scanned: an IPv4 /20.
 	MaxAddresses = 1 << 12
-	// maxAsked is how many addresses are asked at once, by all scans together.
-	maxAsked = 256
+	// maxConcurrent limits concurrent probes across all scans.
+	maxConcurrent = 256
 
-	// knockTimeout is how long an address has to take a connection, which is nearly all that a scan waits for.
-	knockTimeout = 3 * time.Second
-	askTimeout   = 10 * time.Second
+	// dialTimeout dominates the duration of a scan, because most addresses never respond.
+	dialTimeout    = 3 * time.Second
+	observeTimeout = 10 * time.Second
 )
 
-// ParseNetwork reads the network of a scan in CIDR notation, such as 10.0.0.0/24.
+// ParseNetwork parses a CIDR prefix and checks that it can be scanned.
 func ParseNetwork(text string) (netip.Prefix, error) {
 	p, err := netip.ParsePrefix(text)
 	switch {
 	case err != nil:
 		return p, errors.New("must be a network such as 10.0.0.0/24")
 	case p != p.Masked():
-		return p, fmt.Errorf("has bits set beyond its length: write %s", p.Masked())
+		return p, fmt.Errorf("has host bits set: write %s", p.Masked())
 	case p.Addr().Is4In6():
 		return p, errors.New("is an IPv4 network written as IPv6")
 	case p.Addr().IsMulticast() || p.Addr().IsUnspecified():
-		return p, errors.New("is not a network of machines")
+		return p, errors.New("must be a unicast network")
 	case p.Addr().BitLen()-p.Bits() > 12:
 		return p, fmt.Errorf("has more than %d addresses: scan it in parts, each at most a /%d", MaxAddresses, p.Addr().BitLen()-12)
 	}
 	return p, nil
 }
 
-// addresses of a network that can be a machine's: without the network's own and the broadcast address.
+// addresses returns the host addresses of p, excluding the IPv4 network and broadcast addresses.
 func addresses(p netip.Prefix) []netip.Addr {
 	var list []netip.Addr
 	for a := p.Addr(); p.Contains(a); a = a.Next() {
@@ -55,36 +55,36 @@ func addresses(p netip.Prefix) []netip.Addr {
 	return list
 }
 
-// Sighting is what was found at an address.
-type Sighting struct {
-	Address cloud.MachineAddress
-	// Machine is what a machine in maintenance mode tells of itself; nil where none answers.
+// Result is the outcome of probing one address.
+type Result struct {
+	Address cloudv1.MachineAddress
+	// Machine describes the machine at Address if it is in maintenance mode, and is nil otherwise.
 	Machine *machineapi.Observation
-	// Configured: a machine answers that has a configuration already, and is somebody's.
+	// Configured reports whether the machine at Address already belongs to a cluster.
 	Configured bool
 }
 
-// Scanner asks networks for machines.
+// Scanner scans networks. Its scans share one concurrency limit.
 type Scanner struct{ slots chan struct{} }
 
-// NewScanner answers a scanner whose scans share its limit.
-func NewScanner() *Scanner { return &Scanner{slots: make(chan struct{}, maxAsked)} }
+// NewScanner returns a Scanner.
+func NewScanner() *Scanner { return &Scanner{slots: make(chan struct{}, maxConcurrent)} }
 
-// Scan asks every address of a network. It answers how many there are, and tells of each one on a channel that closes
-// when all were asked, or ctx has ended. Whoever stops reading ends ctx.
-func (s *Scanner) Scan(ctx context.Context, network netip.Prefix) (total int, sightings <-chan Sighting) {
+// Scan probes every host address of network. It returns their number, and a channel that delivers
+// one result for each and is then closed. A caller that stops reading must cancel ctx.
+func (s *Scanner) Scan(ctx context.Context, network netip.Prefix) (total int, results <-chan Result) {
 	list := addresses(network)
-	out := make(chan Sighting)
-	var asking sync.WaitGroup
-	asking.Go(func() {
+	out := make(chan Result)
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for _, a := range list {
 			select {
 			case s.slots <- struct{}{}:
 			case <-ctx.Done():
 				return
 			}
-			asking.Go(func() {
-				found := look(ctx, cloud.MachineAddress{Host: a.String(), Port: cloud.DefaultTalosPort})
+			wg.Go(func() {
+				found := probe(ctx, cloudv1.MachineAddress{Host: a.String(), Port: cloudv1.DefaultTalosPort})
 				<-s.slots
 				select {
 				case out <- found:
@@ -94,15 +94,15 @@ func (s *Scanner) Scan(ctx context.Context, network netip.Prefix) (total int, si
 		}
 	})
 	go func() {
-		asking.Wait()
+		wg.Wait()
 		close(out)
 	}()
 	return len(list), out
 }
 
-func look(ctx context.Context, a cloud.MachineAddress) Sighting {
-	found := Sighting{Address: a}
-	conn, err := (&net.Dialer{Timeout: knockTimeout}).DialContext(ctx, "tcp", a.String())
+func probe(ctx context.Context, a cloudv1.MachineAddress) Result {
+	found := Result{Address: a}
+	conn, err := (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, "tcp", a.String())
 	if err != nil {
 		return found
 	}
@@ -112,7 +112,7 @@ func look(ctx context.Context, a cloud.MachineAddress) Sighting {
 		return found
 	}
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, observeTimeout)
 	defer cancel()
 	o, err := client.Observe(ctx)
 	switch {

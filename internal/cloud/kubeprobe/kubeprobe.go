@@ -1,4 +1,4 @@
-// Package kubeprobe asks a tenant's Kubernetes API whether it is there and ready.
+// Package kubeprobe checks whether a tenant's Kubernetes API is reachable and ready.
 package kubeprobe
 
 import (
@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// Target is a Kubernetes API and how to verify and be verified by it.
+// Target is a Kubernetes API endpoint with mutual TLS credentials.
 type Target struct {
 	// Endpoint is an https URL without a path.
 	Endpoint string
@@ -25,30 +25,30 @@ type Target struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// Result of a probe.
+// Result is the outcome of a probe.
 type Result struct {
-	// Available: something that holds a certificate of the tenant's CA answers HTTP at the endpoint.
+	// Available reports whether a server with a certificate from the tenant's CA responded.
 	Available bool
-	// Ready: /readyz says ok.
+	// Ready reports whether /readyz returned 200.
 	Ready bool
-	// Message says what is missing, in plain words; empty when Ready.
+	// Message explains why Ready is false.
 	Message string
 }
 
-// maxBody is how much of an answer is read.
+// maxBody limits how much of a response is read.
 const maxBody = 64 << 10
 
-// Probe asks /readyz. It ends with ctx, and after timeout.
+// Probe requests /readyz, waiting at most timeout.
 func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	pair, err := tls.X509KeyPair(t.Certificate, t.Key)
 	if err != nil {
-		return Result{Message: "the Kubernetes client certificate cannot be read: " + err.Error()}
+		return Result{Message: "invalid Kubernetes client certificate: " + err.Error()}
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(t.CA) {
-		return Result{Message: "the Kubernetes CA holds no certificate"}
+		return Result{Message: "invalid Kubernetes CA: no certificate found"}
 	}
 	transport := &http.Transport{
 		Proxy:           http.ProxyFromEnvironment,
@@ -61,7 +61,7 @@ func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
 
 	status, body, err := get(ctx, client, base+"/readyz")
 	if err != nil {
-		return Result{Message: fmt.Sprintf("no answer from %s: %s", t.Endpoint, explain(err))}
+		return Result{Message: fmt.Sprintf("cannot reach %s: %s", t.Endpoint, explain(err))}
 	}
 	if status != http.StatusOK {
 		return Result{Available: true, Message: notReady(status, body)}
@@ -90,20 +90,20 @@ func explain(err error) string {
 	)
 	switch {
 	case errors.As(err, &unknown):
-		return "its certificate is not from this tenant's CA; something else listens there"
+		return "the server certificate is not from this tenant's CA; another service may be using the address"
 	case errors.As(err, &hostname):
-		return fmt.Sprintf("its certificate is not valid for this name (%v)", hostname)
+		return fmt.Sprintf("the server certificate is not valid for this host: %v", hostname)
 	case errors.Is(err, context.DeadlineExceeded):
-		return "it did not answer in time"
+		return "request timed out"
 	}
 	return err.Error()
 }
 
-// notReady names the checks that failed: /readyz lists one a line, failed ones with "[-]".
+// notReady lists the failed checks, which /readyz prints one per line with the prefix "[-]".
 func notReady(status int, body []byte) string {
 	switch status {
 	case http.StatusUnauthorized, http.StatusForbidden:
-		return fmt.Sprintf("the Kubernetes API does not accept the tenant's client certificate (%d)", status)
+		return fmt.Sprintf("the Kubernetes API rejected the tenant's client certificate (%d)", status)
 	}
 	var failed []string
 	for lines := bufio.NewScanner(strings.NewReader(string(body))); lines.Scan(); {

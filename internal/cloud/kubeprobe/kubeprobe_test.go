@@ -15,10 +15,10 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-// cluster is the secrets of a cluster: they take seconds to make.
+// cluster returns shared secrets, because generating them takes seconds.
 var cluster = sync.OnceValues(func() (*talos.Secrets, error) { return talos.NewSecrets("1.12.6") })
 
-// target makes credentials of the cluster; its CA is replaced by that of the test server.
+// target returns client credentials that trust the test server.
 func target(t *testing.T, s *httptest.Server) Target {
 	t.Helper()
 	secrets, err := cluster()
@@ -44,7 +44,7 @@ func server(t *testing.T, h http.HandlerFunc) *httptest.Server {
 	return s
 }
 
-func TestProbeTellsAnswersFromReadiness(t *testing.T) {
+func TestProbe(t *testing.T) {
 	tests := []struct {
 		name   string
 		status int
@@ -54,14 +54,14 @@ func TestProbeTellsAnswersFromReadiness(t *testing.T) {
 		{"ready", 200, "ok", Result{Available: true, Ready: true}},
 		{"not ready", 500, "[+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed", Result{Available: true, Message: "the Kubernetes API is not ready (500): etcd"}},
 		{"no reason", 503, "", Result{Available: true, Message: "the Kubernetes API is not ready (503)"}},
-		{"refused", 401, "", Result{Available: true, Message: "the Kubernetes API does not accept the tenant's client certificate (401)"}},
+		{"refused", 401, "", Result{Available: true, Message: "the Kubernetes API rejected the tenant's client certificate (401)"}},
 		{"elsewhere", 302, "", Result{Available: true, Message: "the Kubernetes API is not ready (302)"}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			s := server(t, func(w http.ResponseWriter, r *http.Request) {
 				if r.URL.Path != "/readyz" {
-					t.Errorf("asked for %s", r.URL)
+					t.Errorf("unexpected request for %s", r.URL)
 				}
 				w.WriteHeader(tt.status)
 				_, _ = io.WriteString(w, tt.body)
@@ -73,7 +73,7 @@ func TestProbeTellsAnswersFromReadiness(t *testing.T) {
 	}
 }
 
-func TestSomethingElseAtTheEndpointIsNotAvailable(t *testing.T) {
+func TestProbeUnavailable(t *testing.T) {
 	s := server(t, func(http.ResponseWriter, *http.Request) {})
 	other := target(t, s)
 	secrets, err := cluster()
@@ -94,7 +94,7 @@ func TestSomethingElseAtTheEndpointIsNotAvailable(t *testing.T) {
 	}
 }
 
-func TestASilentEndpointCostsNoMoreThanTheTimeout(t *testing.T) {
+func TestProbeTimeout(t *testing.T) {
 	release := make(chan struct{})
 	s := server(t, func(_ http.ResponseWriter, r *http.Request) {
 		select {
@@ -103,7 +103,7 @@ func TestASilentEndpointCostsNoMoreThanTheTimeout(t *testing.T) {
 		}
 	})
 	defer close(release)
-	if got := Probe(t.Context(), target(t, s), 200*time.Millisecond); got.Available || !strings.Contains(got.Message, "in time") {
+	if got := Probe(t.Context(), target(t, s), 200*time.Millisecond); got.Available || !strings.Contains(got.Message, "timed out") {
 		t.Errorf("got %+v", got)
 	}
 }

@@ -7,70 +7,65 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// Metal is the class of machines that already run Talos in maintenance mode. Their configuration is pushed to them.
+// Metal is the provider class for existing machines in Talos maintenance mode.
 type Metal struct{}
 
 type metalConfig struct {
-	Address   string   `json:"address"`
-	Addresses []string `json:"addresses"`
-	Selector  string   `json:"selector"`
+	Address   string   `json:"address,omitempty" doc:"Talos API address of the group's only machine: host or host:port (default port 50000)"`
+	Addresses []string `json:"addresses,omitempty" doc:"Distinct Talos API addresses, one for each machine in the group"`
+	Selector  string   `json:"selector,omitempty" doc:"Label selector for the unassigned machines to allocate; empty matches all"`
 }
+
+var metalSchema = func() schema {
+	s := newSchema[metalConfig]("metal",
+		"Existing machines in Talos maintenance mode. If neither address nor addresses is set, unassigned machines are allocated.")
+	// Published only: Validate enforces it on the normalized addresses.
+	s.def.Properties["addresses"].Extensions = map[string]any{"uniqueItems": true}
+	return s
+}()
 
 // Type implements Module.
 func (Metal) Type() string { return "metal" }
 
 // Schema implements Module.
-func (Metal) Schema() json.RawMessage {
-	return json.RawMessage(`{
-  "$schema": "https://json-schema.org/draft/2020-12/schema",
-  "title": "metal",
-  "description": "Machines that run Talos in maintenance mode. Without address and addresses, unassigned machines are taken.",
-  "type": "object",
-  "additionalProperties": false,
-  "properties": {
-    "address": {"type": "string", "description": "Talos API of the group's only machine: host or host:port (default port 50000)"},
-    "addresses": {"type": "array", "items": {"type": "string"}, "uniqueItems": true, "description": "Talos APIs of the group's machines, as many as its count"},
-    "selector": {"type": "string", "description": "label selector of the unassigned machines that may be taken; empty: any"}
-  }
-}`)
-}
+func (Metal) Schema() json.RawMessage { return metalSchema.Schema() }
 
 // Mappings implements Module.
-func (Metal) Mappings() []cloud.Mapping {
-	return []cloud.Mapping{{TFType: "talos_machine_configuration_apply", Resource: "Machine"}}
+func (Metal) Mappings() []cloudv1.Mapping {
+	return []cloudv1.Mapping{{TFType: "talos_machine_configuration_apply", Resource: "Machine"}}
 }
 
 // Validate implements Module.
 func (Metal) Validate(config json.RawMessage, count int, at *field.Path) field.ErrorList {
+	errs := metalSchema.Validate(config, count, at)
 	var c metalConfig
-	if err := decode(config, &c, at); err != nil {
-		return field.ErrorList{err}
+	if len(errs) > 0 || metalSchema.decode(config, &c) != nil {
+		return errs
 	}
-	var errs field.ErrorList
 	switch {
 	case c.Address != "" && c.Addresses != nil:
-		errs = append(errs, field.Forbidden(at.Child("addresses"), "give either address or addresses"))
+		errs = append(errs, field.Forbidden(at.Child("addresses"), "address and addresses are mutually exclusive"))
 	case c.Selector != "" && (c.Address != "" || c.Addresses != nil):
-		errs = append(errs, field.Forbidden(at.Child("selector"), "has no effect beside address or addresses: leave it out"))
+		errs = append(errs, field.Forbidden(at.Child("selector"), "cannot be combined with address or addresses"))
 	}
 	if c.Address != "" {
-		if _, err := cloud.ParseMachineAddress(c.Address); err != nil {
+		if _, err := cloudv1.ParseMachineAddress(c.Address); err != nil {
 			errs = append(errs, field.Invalid(at.Child("address"), c.Address, err.Error()))
 		}
 		if count > 1 {
 			errs = append(errs, field.Invalid(at.Child("address"), c.Address, fmt.Sprintf(
-				"names one machine, but count is %d: use addresses, or leave it out to take unassigned machines", count)))
+				"specifies one machine, but count is %d: use addresses, or omit it to allocate unassigned machines", count)))
 		}
 	}
 	if c.Addresses != nil && len(c.Addresses) != count {
-		errs = append(errs, field.Invalid(at.Child("addresses"), len(c.Addresses), fmt.Sprintf("must name as many machines as count, %d", count)))
+		errs = append(errs, field.Invalid(at.Child("addresses"), len(c.Addresses), fmt.Sprintf("length must equal count (%d)", count)))
 	}
-	seen := map[cloud.MachineAddress]bool{}
+	seen := map[cloudv1.MachineAddress]bool{}
 	for i, s := range c.Addresses {
-		a, err := cloud.ParseMachineAddress(s)
+		a, err := cloudv1.ParseMachineAddress(s)
 		switch {
 		case err != nil:
 			errs = append(errs, field.Invalid(at.Child("addresses").Index(i), s, err.Error()))
@@ -88,7 +83,7 @@ func (Metal) Validate(config json.RawMessage, count int, at *field.Path) field.E
 // Claim implements Module.
 func (Metal) Claim(config json.RawMessage) (Claim, error) {
 	var c metalConfig
-	if err := decode(config, &c, field.NewPath("providerConfig")); err != nil {
+	if err := metalSchema.decode(config, &c); err != nil {
 		return Claim{}, err
 	}
 	if c.Address != "" {
@@ -108,7 +103,7 @@ func (Metal) Claim(config json.RawMessage) (Claim, error) {
 func (Metal) Render(g Group) (Fragment, error) {
 	f := Fragment{Nodes: make(map[string]Node, len(g.Slots))}
 	for _, s := range g.Slots {
-		a, err := cloud.ParseMachineAddress(s.Address)
+		a, err := cloudv1.ParseMachineAddress(s.Address)
 		if err != nil {
 			return Fragment{}, fmt.Errorf("address %q of the machine in slot %s: %w", s.Address, s.Key, err)
 		}
@@ -117,9 +112,9 @@ func (Metal) Render(g Group) (Fragment, error) {
 	return f, nil
 }
 
-// endpoint leaves out the port where it is Talos' own, as people write it by hand.
-func endpoint(a cloud.MachineAddress) string {
-	if a.Port == cloud.DefaultTalosPort {
+// endpoint formats an address, omitting the default Talos port.
+func endpoint(a cloudv1.MachineAddress) string {
+	if a.Port == cloudv1.DefaultTalosPort {
 		return a.Host
 	}
 	return a.String()

@@ -8,12 +8,10 @@ import (
 	"strconv"
 	"strings"
 
-	"k8s.io/apimachinery/pkg/util/validation/field"
-
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// The OCI provider for OpenTofu, and the version whose schema the rendering is checked against.
+// The OCI provider's source and pinned version.
 const (
 	ociSource  = "oracle/oci"
 	ociVersion = "7.32.0"
@@ -21,75 +19,54 @@ const (
 
 var ocidPattern = regexp.MustCompile(`^ocid1\.[a-z0-9]+\.[!-~]+$`)
 
-var ociSchema = schema{
-	title: "oci",
-	description: "EXPERIMENTAL: never run against the real cloud. Instances of Oracle Cloud Infrastructure. Each boots a Talos image with its machine " +
-		"configuration as user data. The server's environment (OCI_*) or ~/.oci/config has the credentials. A control plane of this class needs the tenant's controlPlaneEndpoint.",
-	fields: []property{
-		{name: "shape", kind: "string", required: true, description: "shape, such as VM.Standard.A1.Flex"},
-		{name: "image", kind: "string", required: true, description: "Talos image, by display name in the compartment, or by OCID"},
-		{name: "compartmentId", kind: "string", required: true, pattern: ocidPattern, shape: "an OCID", description: "compartment of the instances and of the image"},
-		{name: "subnetId", kind: "string", required: true, pattern: ocidPattern, shape: "an OCID", description: "subnet of the instances; the management plane has to reach it, unless they have public addresses"},
-		{name: "availabilityDomain", kind: "string", description: "availability domain of the instances; without one, the compartment's first"},
-		{name: "ocpus", kind: "number", min: 1, fallback: 2, description: "OCPUs of an instance, where the shape is flexible"},
-		{name: "memoryGiB", kind: "number", min: 1, fallback: 8, description: "memory of an instance, where the shape is flexible"},
-		{name: "bootVolumeGiB", kind: "integer", min: 50, fallback: 50, description: "size of the boot volume"},
-		{name: "publicAddress", kind: "boolean", fallback: false, description: "give each instance a public address, and reach it there"},
-		{name: "securityGroupIds", kind: "strings", pattern: ocidPattern, shape: "an OCID", description: "network security groups of the instances"},
-	},
-}
+// OCI is the provider class for Oracle Cloud Infrastructure instances.
+type OCI struct{ schema }
 
-// OCI is the class of instances in Oracle Cloud Infrastructure.
-type OCI struct{ schema schema }
+func newOCI() OCI {
+	const description = "EXPERIMENTAL: not tested against the real cloud. Oracle Cloud Infrastructure instances. " +
+		"Each boots a Talos image with its machine configuration as user data. " +
+		"Credentials come from the server's environment (OCI_*) or ~/.oci/config. " +
+		"A control plane of this class requires the tenant's controlPlaneEndpoint."
+	return OCI{newSchema[ociConfig]("oci", description).withShortStrings()}
+}
 
 type ociConfig struct {
-	Shape              string   `json:"shape,omitempty"`
-	Image              string   `json:"image,omitempty"`
-	CompartmentID      string   `json:"compartmentId,omitempty"`
-	SubnetID           string   `json:"subnetId,omitempty"`
-	AvailabilityDomain string   `json:"availabilityDomain,omitempty"`
-	OCPUs              float64  `json:"ocpus,omitempty"`
-	MemoryGiB          float64  `json:"memoryGiB,omitempty"`
-	BootVolumeGiB      int      `json:"bootVolumeGiB,omitempty"`
-	PublicAddress      bool     `json:"publicAddress,omitempty"`
-	SecurityGroupIDs   []string `json:"securityGroupIds,omitempty"`
+	Shape              string   `json:"shape,omitempty" required:"true" doc:"Instance shape, such as VM.Standard.A1.Flex"`
+	Image              string   `json:"image,omitempty" required:"true" doc:"Display name or OCID of the Talos image"`
+	CompartmentID      string   `json:"compartmentId,omitempty" required:"true" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Compartment of the instances and the image"`
+	SubnetID           string   `json:"subnetId,omitempty" required:"true" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Subnet; must be reachable from the Freehold server unless publicAddress is set"`
+	AvailabilityDomain string   `json:"availabilityDomain,omitempty" doc:"Availability domain; defaults to the compartment's first"`
+	OCPUs              float64  `json:"ocpus,omitempty" minimum:"1" default:"2" doc:"OCPUs per instance, for flexible shapes"`
+	MemoryGiB          float64  `json:"memoryGiB,omitempty" minimum:"1" default:"8" doc:"Memory per instance, for flexible shapes"`
+	BootVolumeGiB      int      `json:"bootVolumeGiB,omitempty" minimum:"50" default:"50" doc:"Boot volume size"`
+	PublicAddress      bool     `json:"publicAddress,omitempty" default:"false" doc:"Assign each instance a public address and connect to that"`
+	SecurityGroupIDs   []string `json:"securityGroupIds,omitempty" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Network security groups"`
 }
-
-// Type implements Module.
-func (OCI) Type() string { return "oci" }
-
-// Schema implements Module.
-func (o OCI) Schema() json.RawMessage { return o.schema.published() }
 
 // Mappings implements Module.
-func (OCI) Mappings() []cloud.Mapping {
-	return []cloud.Mapping{{TFType: "oci_core_instance", Resource: "Machine"}}
-}
-
-// Validate implements Module.
-func (o OCI) Validate(config json.RawMessage, _ int, at *field.Path) field.ErrorList {
-	return o.schema.check(config, at)
+func (OCI) Mappings() []cloudv1.Mapping {
+	return []cloudv1.Mapping{{TFType: "oci_core_instance", Resource: "Machine"}}
 }
 
 // Claim implements Module.
 func (o OCI) Claim(config json.RawMessage) (Claim, error) {
 	var c ociConfig
-	err := o.schema.decode(config, &c)
+	err := o.decode(config, &c)
 	return Claim{Fingerprint: fingerprint(c)}, err
 }
 
-// Experimental implements Maker.
+// Experimental implements Provisioner.
 func (OCI) Experimental() bool { return true }
 
 // Requires implements Requirer.
-func (OCI) Requires() map[string]Required {
-	return map[string]Required{"oci": {Source: ociSource, Version: ociVersion}}
+func (OCI) Requires() map[string]RequiredProvider {
+	return map[string]RequiredProvider{"oci": {Source: ociSource, Version: ociVersion}}
 }
 
-// Address implements Maker: an instance's address comes with the instance.
+// Address implements Provisioner. An instance's address is unknown until it is created.
 func (OCI) Address(string, string) string { return "" }
 
-// Machine implements Maker.
+// Machine implements Provisioner.
 func (OCI) Machine(_ string, attributes json.RawMessage) (Machine, error) {
 	var a struct {
 		ID      string            `json:"id"`
@@ -98,13 +75,13 @@ func (OCI) Machine(_ string, attributes json.RawMessage) (Machine, error) {
 		Tags    map[string]string `json:"freeform_tags"`
 	}
 	err := json.Unmarshal(attributes, &a)
-	return Machine{ID: a.ID, Address: cmp.Or(a.Public, a.Private), From: a.Tags[markFrom]}, err
+	return Machine{ID: a.ID, Address: cmp.Or(a.Public, a.Private), Fingerprint: a.Tags[tagFingerprint]}, err
 }
 
 // Render implements Module.
 func (o OCI) Render(g Group) (Fragment, error) {
 	var c ociConfig
-	if err := o.schema.decode(g.Config, &c); err != nil {
+	if err := o.decode(g.Config, &c); err != nil {
 		return Fragment{}, err
 	}
 	f := Fragment{Nodes: nodes(g), Data: map[string]map[string]any{}}
@@ -136,9 +113,9 @@ func (o OCI) Render(g Group) (Fragment, error) {
 		}},
 		"create_vnic_details": []any{vnic},
 		"metadata":            map[string]any{"user_data": "${base64encode(" + g.UserData + ")}"},
-		"freeform_tags":       map[string]any{markTenant: g.UID, markSlot: "${each.key}", markFrom: fingerprint(c)},
-		// What would make an instance anew, or restart all of them at once, is for new ones only. A changed configuration
-		// reaches those that run by the Talos API.
+		"freeform_tags":       map[string]any{tagTenant: g.UID, tagSlot: "${each.key}", tagFingerprint: fingerprint(c)},
+		// These attributes would replace or restart all instances at once, so they affect only new
+		// ones. Running instances receive configuration changes through the Talos API.
 		"lifecycle": map[string]any{"ignore_changes": []string{
 			"metadata", "shape", "shape_config", "source_details", "create_vnic_details", "availability_domain", "compartment_id", "freeform_tags",
 		}},
@@ -148,12 +125,12 @@ func (o OCI) Render(g Group) (Fragment, error) {
 	}
 	found := fmt.Sprintf("{for i in data.oci_core_instances.%s.instances : i.freeform_tags[%q] => i.id if "+
 		"lookup(i.freeform_tags, %q, \"\") == %q && contains(keys(i.freeform_tags), %q) && !contains([\"TERMINATING\", \"TERMINATED\"], i.state)}",
-		name, markSlot, markTenant, g.UID, markSlot)
+		name, tagSlot, tagTenant, g.UID, tagSlot)
 	instance["for_each"] = forEach(g.Slots, fmt.Sprintf("keys(%s)", found))
-	if lost := lostSlots(g.Slots); len(lost) > 0 {
+	if untracked := untrackedSlots(g.Slots); len(untracked) > 0 {
 		f.Data["oci_core_instances"] = map[string]any{name: map[string]any{"compartment_id": compartment}}
-		sought, _ := json.Marshal(lost)
-		f.Imports = []any{takeOver("oci_core_instance."+name, fmt.Sprintf("{for s, id in %s : s => id if contains(%s, s)}", found, sought))}
+		keys, _ := json.Marshal(untracked)
+		f.Imports = []any{importBlock("oci_core_instance."+name, fmt.Sprintf("{for s, id in %s : s => id if contains(%s, s)}", found, keys))}
 	}
 	f.Resources = map[string]map[string]any{"oci_core_instance": {name: instance}}
 	return f, nil

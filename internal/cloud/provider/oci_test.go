@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// TestOCIRenderingFitsThePublishedSchema stands in for the provider, which is not to be had where this is tested.
-func TestOCIRenderingFitsThePublishedSchema(t *testing.T) {
+// The real provider is unavailable in tests, so this checks against an extract of its schema.
+func TestOCIRenderMatchesSchema(t *testing.T) {
 	raw, err := os.ReadFile(filepath.Join("testdata", "oci_schema.json"))
 	if err != nil {
 		t.Fatal(err)
@@ -19,13 +19,13 @@ func TestOCIRenderingFitsThePublishedSchema(t *testing.T) {
 	if err := json.Unmarshal(raw, &published); err != nil {
 		t.Fatal(err)
 	}
-	const place = `"compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"`
-	m, _ := Default().Maker("oci")
+	const refs = `"compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"`
+	m, _ := Default().Provisioner("oci")
 	var config map[string]json.RawMessage
 	rendered := configuration(t, m, groups(
-		`{"shape":"VM.Standard.A1.Flex","image":"talos-1.12.6",`+place+`}`,
-		`{"shape":"VM.Standard2.1","image":"ocid1.image.oc1..a","availabilityDomain":"Uocm:PHX-AD-1",`+place+`}`,
-		`{"shape":"VM.Standard.A1.Flex","image":"talos","ocpus":1,"memoryGiB":6,"bootVolumeGiB":100,"publicAddress":true,"securityGroupIds":["ocid1.networksecuritygroup.oc1..a"],`+place+`}`,
+		`{"shape":"VM.Standard.A1.Flex","image":"talos-1.12.6",`+refs+`}`,
+		`{"shape":"VM.Standard2.1","image":"ocid1.image.oc1..a","availabilityDomain":"Uocm:PHX-AD-1",`+refs+`}`,
+		`{"shape":"VM.Standard.A1.Flex","image":"talos","ocpus":1,"memoryGiB":6,"bootVolumeGiB":100,"publicAddress":true,"securityGroupIds":["ocid1.networksecuritygroup.oc1..a"],`+refs+`}`,
 	))
 	if err := json.Unmarshal(rendered, &config); err != nil {
 		t.Fatal(err)
@@ -38,11 +38,11 @@ func TestOCIRenderingFitsThePublishedSchema(t *testing.T) {
 			}
 		}
 		if len(blocks) != len(schemas) {
-			t.Errorf("%s: rendered are %d types, and the schema is of %d", section, len(blocks), len(schemas))
+			t.Errorf("%s: rendered %d types, want %d", section, len(blocks), len(schemas))
 		}
 		for kind, named := range blocks {
 			for name, body := range named {
-				fits(t, section+"."+kind+"."+name, schemas[kind], body)
+				checkBlock(t, section+"."+kind+"."+name, schemas[kind], body)
 			}
 		}
 	}
@@ -51,17 +51,17 @@ func TestOCIRenderingFitsThePublishedSchema(t *testing.T) {
 	}
 }
 
-// fits checks a block against the arguments that there are.
-func fits(t *testing.T, at string, schema map[string]any, body any) {
+// checkBlock validates a block's arguments against schema.
+func checkBlock(t *testing.T, at string, schema map[string]any, body any) {
 	t.Helper()
 	block, ok := body.(map[string]any)
 	if !ok || schema == nil {
-		t.Errorf("%s is no block, or unknown: %v", at, body)
+		t.Errorf("%s is unknown or not a block: %v", at, body)
 		return
 	}
 	for argument, value := range block {
 		if slices.Contains([]string{"for_each", "lifecycle"}, argument) {
-			continue // OpenTofu's own
+			continue // meta-arguments
 		}
 		switch want := schema[argument].(type) {
 		case nil:
@@ -69,14 +69,14 @@ func fits(t *testing.T, at string, schema map[string]any, body any) {
 		case map[string]any:
 			list, _ := value.([]any)
 			if len(list) != 1 {
-				t.Errorf("%s.%s has to be one block: %v", at, argument, value)
+				t.Errorf("%s.%s must be a single block: %v", at, argument, value)
 				continue
 			}
-			fits(t, at+"."+argument, want, list[0])
+			checkBlock(t, at+"."+argument, want, list[0])
 		case string:
 			kind := strings.TrimPrefix(want, "required ")
 			if !is(value, kind) {
-				t.Errorf("%s.%s has to be a %s: %v", at, argument, kind, value)
+				t.Errorf("%s.%s must be a %s: %v", at, argument, kind, value)
 			}
 		}
 	}

@@ -9,10 +9,10 @@ import (
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// The OpenStack provider for OpenTofu, and the version that is used. tools/openstack builds the same.
+// The OpenStack provider's source and pinned version. Keep in sync with tools/openstack.
 const (
 	openStackSource  = "terraform-provider-openstack/openstack"
 	openStackVersion = "3.4.0"
@@ -20,54 +20,39 @@ const (
 
 var uuidPattern = regexp.MustCompile(`^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$`)
 
-var openStackSchema = schema{
-	title: "openstack",
-	description: "Servers of an OpenStack cloud. Each has a port of its own and boots a Talos image with its machine configuration as user data. " +
-		"The server's environment (OS_*) or clouds.yaml tells which cloud, and with which credentials.",
-	fields: []property{
-		{name: "image", kind: "string", required: true, description: "Talos image for OpenStack, by name or ID"},
-		{name: "flavor", kind: "string", required: true, description: "flavor, by name"},
-		{name: "network", kind: "string", required: true, description: "network that the servers' ports are on, by name or ID; the management plane has to reach it"},
-		{name: "securityGroups", kind: "strings", description: "security groups of the ports, by name or ID; without any, the project's default one"},
-		{name: "availabilityZone", kind: "string", description: "availability zone of the servers; without one, the cloud chooses"},
-		{name: "bootVolumeGiB", kind: "integer", min: 1, description: "boot from a new volume of this size, which goes with the server; without it, from the flavor's own disk"},
-		{name: "bootVolumeType", kind: "string", description: "type of the boot volume; without one, the cloud's default"},
-	},
-}
+// OpenStack is the provider class for OpenStack servers.
+type OpenStack struct{ schema }
 
-// OpenStack is the class of servers in an OpenStack cloud.
-type OpenStack struct{ schema schema }
+func newOpenStack() OpenStack {
+	const description = "OpenStack servers. Each has its own port and boots a Talos image with its machine configuration as user data. " +
+		"The cloud and its credentials come from the Freehold server's environment (OS_*) or clouds.yaml."
+	return OpenStack{newSchema[openStackConfig]("openstack", description).withShortStrings()}
+}
 
 type openStackConfig struct {
-	Image            string   `json:"image,omitempty"`
-	Flavor           string   `json:"flavor,omitempty"`
-	Network          string   `json:"network,omitempty"`
-	SecurityGroups   []string `json:"securityGroups,omitempty"`
-	AvailabilityZone string   `json:"availabilityZone,omitempty"`
-	BootVolumeGiB    int      `json:"bootVolumeGiB,omitempty"`
-	BootVolumeType   string   `json:"bootVolumeType,omitempty"`
+	Image            string   `json:"image,omitempty" required:"true" doc:"Name or ID of the Talos image"`
+	Flavor           string   `json:"flavor,omitempty" required:"true" doc:"Flavor name"`
+	Network          string   `json:"network,omitempty" required:"true" doc:"Name or ID of the network; must be reachable from the Freehold server"`
+	SecurityGroups   []string `json:"securityGroups,omitempty" doc:"Names or IDs of the ports' security groups; defaults to the project's default group"`
+	AvailabilityZone string   `json:"availabilityZone,omitempty" doc:"Availability zone; by default the cloud chooses"`
+	BootVolumeGiB    int      `json:"bootVolumeGiB,omitempty" minimum:"1" doc:"Boot from a new volume of this size instead of the flavor's disk; it is deleted with the server"`
+	BootVolumeType   string   `json:"bootVolumeType,omitempty" doc:"Boot volume type; by default the cloud chooses"`
 }
 
-// Type implements Module.
-func (OpenStack) Type() string { return "openstack" }
-
-// Schema implements Module.
-func (o OpenStack) Schema() json.RawMessage { return o.schema.published() }
-
 // Mappings implements Module.
-func (OpenStack) Mappings() []cloud.Mapping {
-	return []cloud.Mapping{{TFType: "openstack_compute_instance_v2", Resource: "Machine"}}
+func (OpenStack) Mappings() []cloudv1.Mapping {
+	return []cloudv1.Mapping{{TFType: "openstack_compute_instance_v2", Resource: "Machine"}}
 }
 
 // Validate implements Module.
-func (o OpenStack) Validate(config json.RawMessage, _ int, at *field.Path) field.ErrorList {
-	errs := o.schema.check(config, at)
+func (o OpenStack) Validate(config json.RawMessage, count int, at *field.Path) field.ErrorList {
+	errs := o.schema.Validate(config, count, at)
 	var c openStackConfig
-	if len(errs) > 0 || o.schema.decode(config, &c) != nil {
+	if len(errs) > 0 || o.decode(config, &c) != nil {
 		return errs
 	}
 	if c.BootVolumeType != "" && c.BootVolumeGiB == 0 {
-		errs = append(errs, field.Required(at.Child("bootVolumeGiB"), "a boot volume has a size"))
+		errs = append(errs, field.Required(at.Child("bootVolumeGiB"), "required when bootVolumeType is set"))
 	}
 	return errs
 }
@@ -75,54 +60,54 @@ func (o OpenStack) Validate(config json.RawMessage, _ int, at *field.Path) field
 // Claim implements Module.
 func (o OpenStack) Claim(config json.RawMessage) (Claim, error) {
 	var c openStackConfig
-	err := o.schema.decode(config, &c)
+	err := o.decode(config, &c)
 	return Claim{Fingerprint: c.fingerprint()}, err
 }
 
-// fingerprint leaves out what a server can change.
+// fingerprint excludes the fields that can be updated in place.
 func (c openStackConfig) fingerprint() string {
 	c.SecurityGroups = nil
 	return fingerprint(c)
 }
 
-// Experimental implements Maker.
+// Experimental implements Provisioner.
 func (OpenStack) Experimental() bool { return false }
 
 // Requires implements Requirer.
-func (OpenStack) Requires() map[string]Required {
-	return map[string]Required{"openstack": {Source: openStackSource, Version: openStackVersion}}
+func (OpenStack) Requires() map[string]RequiredProvider {
+	return map[string]RequiredProvider{"openstack": {Source: openStackSource, Version: openStackVersion}}
 }
 
-// Address implements Maker. A server's port is there before the server. Where it has addresses of both families, the
-// IPv4 one is the server's, as in Machine.
+// Address implements Provisioner. The port is created before the server, so its address is known in
+// advance. Like Machine, it prefers IPv4.
 func (OpenStack) Address(group, slot string) string {
 	ips := fmt.Sprintf("openstack_networking_port_v2.%s[%q].all_fixed_ips", identifier(group), slot)
 	return fmt.Sprintf(`concat([for ip in %s : ip if !strcontains(ip, ":")], [for ip in %s : "[${ip}]" if strcontains(ip, ":")])[0]`, ips, ips)
 }
 
-// Machine implements Maker.
+// Machine implements Provisioner.
 func (OpenStack) Machine(_ string, attributes json.RawMessage) (Machine, error) {
 	var a struct {
 		ID string `json:"id"`
 		V4 string `json:"access_ip_v4"`
 		V6 string `json:"access_ip_v6"`
-		// All, for one that was taken over.
+		// Unlike metadata, all_metadata is also set for imported servers.
 		Metadata map[string]string `json:"all_metadata"`
 	}
 	err := json.Unmarshal(attributes, &a)
-	return Machine{ID: a.ID, Address: cmp.Or(a.V4, strings.Trim(a.V6, "[]")), From: a.Metadata[markFrom]}, err
+	return Machine{ID: a.ID, Address: cmp.Or(a.V4, strings.Trim(a.V6, "[]")), Fingerprint: a.Metadata[tagFingerprint]}, err
 }
 
-// openStackPlace is what the servers of a group need to know of their surroundings: expressions, with the data that
-// they look up where something is given by its name.
-type openStackPlace struct {
+// openStackRefs holds expressions for the IDs that a group refers to, and the data sources that
+// resolve names to those IDs.
+type openStackRefs struct {
 	data           map[string]map[string]any
 	network, image string
 	securityGroups any
 }
 
-func (c openStackConfig) place(name string) openStackPlace {
-	p := openStackPlace{data: map[string]map[string]any{}, network: Literal(c.Network), image: Literal(c.Image)}
+func (c openStackConfig) refs(name string) openStackRefs {
+	p := openStackRefs{data: map[string]map[string]any{}, network: Literal(c.Network), image: Literal(c.Image)}
 	if !uuidPattern.MatchString(c.Network) {
 		p.data["openstack_networking_network_v2"] = map[string]any{name: map[string]any{"name": Literal(c.Network)}}
 		p.network = fmt.Sprintf("${data.openstack_networking_network_v2.%s.id}", name)
@@ -153,30 +138,30 @@ func (c openStackConfig) place(name string) openStackPlace {
 // Render implements Module.
 func (o OpenStack) Render(g Group) (Fragment, error) {
 	var c openStackConfig
-	if err := o.schema.decode(g.Config, &c); err != nil {
+	if err := o.decode(g.Config, &c); err != nil {
 		return Fragment{}, err
 	}
 	f := Fragment{Nodes: nodes(g)}
 	name := identifier(g.Name)
-	place := c.place(name)
-	f.Data = place.data
+	refs := c.refs(name)
+	f.Data = refs.data
 
 	port := map[string]any{
-		"name": Literal(g.Tenant) + "-${each.key}", "description": openStackMark(g.UID),
-		"network_id": place.network,
-		// A port that exists is not made anew because the group goes elsewhere.
+		"name": Literal(g.Tenant) + "-${each.key}", "description": portDescription(g.UID),
+		"network_id": refs.network,
+		// Changing the group's network must not replace existing ports.
 		"lifecycle": map[string]any{"ignore_changes": []string{"network_id", "fixed_ip"}},
 	}
-	if place.securityGroups != nil {
-		port["security_group_ids"] = place.securityGroups
+	if refs.securityGroups != nil {
+		port["security_group_ids"] = refs.securityGroups
 	}
 	server := map[string]any{
 		"name": Literal(g.Tenant) + "-${each.key}", "flavor_name": Literal(c.Flavor),
 		"network":   []any{map[string]any{"port": fmt.Sprintf("${openstack_networking_port_v2.%s[each.key].id}", name)}},
 		"user_data": "${" + g.UserData + "}", "config_drive": true,
-		"metadata": map[string]any{markTenant: g.UID, markSlot: "${each.key}", markFrom: c.fingerprint()},
-		// What would make a server anew, or resize all of them at once, is for new ones only. A changed configuration
-		// reaches those that run by the Talos API.
+		"metadata": map[string]any{tagTenant: g.UID, tagSlot: "${each.key}", tagFingerprint: c.fingerprint()},
+		// These attributes would replace or resize all servers at once, so they affect only new
+		// ones. Running servers receive configuration changes through the Talos API.
 		"lifecycle": map[string]any{"ignore_changes": []string{
 			"user_data", "config_drive", "image_id", "image_name", "flavor_id", "flavor_name", "block_device", "network", "availability_zone", "metadata",
 		}},
@@ -184,7 +169,7 @@ func (o OpenStack) Render(g Group) (Fragment, error) {
 	switch {
 	case c.BootVolumeGiB > 0:
 		volume := map[string]any{
-			"uuid": place.image, "source_type": "image", "destination_type": "volume", "boot_index": 0,
+			"uuid": refs.image, "source_type": "image", "destination_type": "volume", "boot_index": 0,
 			"volume_size": c.BootVolumeGiB, "delete_on_termination": true,
 		}
 		if c.BootVolumeType != "" {
@@ -207,20 +192,20 @@ func (o OpenStack) Render(g Group) (Fragment, error) {
 		"openstack_networking_port_v2":  {name: port},
 		"openstack_compute_instance_v2": {name: server},
 	}
-	if lost := lostSlots(g.Slots); len(lost) > 0 {
-		// A port has its description from its first moment, and knows its server.
-		f.Data[ports] = map[string]any{name: map[string]any{"for_each": setOf(lost), "description": openStackMark(g.UID)}}
+	if untracked := untrackedSlots(g.Slots); len(untracked) > 0 {
+		// A port's description is set at creation, and its device_id identifies the server.
+		f.Data[ports] = map[string]any{name: map[string]any{"for_each": setOf(untracked), "description": portDescription(g.UID)}}
 		f.Data[found] = map[string]any{name: map[string]any{
 			"for_each": fmt.Sprintf("${{for s, p in data.%s.%s : s => p.ids[0] if length(p.ids) > 0}}", ports, name),
 			"port_id":  "${each.value}",
 		}}
 		f.Imports = []any{
-			takeOver("openstack_networking_port_v2."+name, fmt.Sprintf("{for s, p in data.%s.%s : s => p.id}", found, name)),
-			takeOver("openstack_compute_instance_v2."+name, fmt.Sprintf(`{for s, p in data.%s.%s : s => p.device_id if p.device_id != ""}`, found, name)),
+			importBlock("openstack_networking_port_v2."+name, fmt.Sprintf("{for s, p in data.%s.%s : s => p.id}", found, name)),
+			importBlock("openstack_compute_instance_v2."+name, fmt.Sprintf(`{for s, p in data.%s.%s : s => p.device_id if p.device_id != ""}`, found, name)),
 		}
 	}
 	return f, nil
 }
 
-// openStackMark is the description by which a port is found again.
-func openStackMark(uid string) string { return "freehold " + uid + " ${each.key}" }
+// portDescription returns the description used to find a port that is missing from the state.
+func portDescription(uid string) string { return "freehold " + uid + " ${each.key}" }

@@ -10,24 +10,27 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 )
 
-const anID = "4d0e7e3c-5a0f-4c0e-9f0a-0d5d1f0e7c11"
+const testID = "4d0e7e3c-5a0f-4c0e-9f0a-0d5d1f0e7c11"
 
-func TestMadeMachinesFaultsAreNamedWithTheirFields(t *testing.T) {
+func TestProvisionerValidate(t *testing.T) {
 	for name, c := range map[string]struct {
 		class, config string
 		want          []string
 	}{
-		"least":             {"openstack", `{"image":"talos","flavor":"m1","network":"` + anID + `"}`, nil},
-		"nothing":           {"openstack", ``, []string{"c.image", "c.flavor", "c.network"}},
-		"null is not given": {"openstack", `{"image":null,"flavor":"m1","network":"n"}`, []string{"c.image"}},
-		"no such field":     {"openstack", `{"image":"i","flavor":"m1","network":"n","colour":"red"}`, []string{"c.colour"}},
+		"minimal":       {"openstack", `{"image":"talos","flavor":"m1","network":"` + testID + `"}`, nil},
+		"nothing":       {"openstack", ``, []string{"c.image", "c.flavor", "c.network"}},
+		"null is unset": {"openstack", `{"image":null,"flavor":"m1","network":"n"}`, []string{"c.image"}},
+		"no such field": {"openstack", `{"image":"i","flavor":"m1","network":"n","color":"red"}`, []string{"c.color"}},
 		"wrong types": {"openstack", `{"image":1,"flavor":["m1"],"network":"n","securityGroups":["a",2],"bootVolumeGiB":"20"}`,
 			[]string{"c.bootVolumeGiB", "c.flavor", "c.image", "c.securityGroups[1]"}},
-		"half a volume":     {"openstack", `{"image":"i","flavor":"m1","network":"n","bootVolumeGiB":0.5}`, []string{"c.bootVolumeGiB"}},
-		"type of no volume": {"openstack", `{"image":"i","flavor":"m1","network":"n","bootVolumeType":"ssd"}`, []string{"c.bootVolumeGiB"}},
-		"no object":         {"openstack", `[]`, []string{"c"}},
-		"an instance":       {"oci", `{"image":"talos-1.12.6","shape":"VM.Standard.A1.Flex","compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"}`, nil},
-		"no OCID":           {"oci", `{"image":"i","shape":"s","compartmentId":"main","subnetId":"ocid1.subnet.oc1..a","securityGroupIds":["x"]}`, []string{"c.compartmentId", "c.securityGroupIds[0]"}},
+		"fractional size":          {"openstack", `{"image":"i","flavor":"m1","network":"n","bootVolumeGiB":0.5}`, []string{"c.bootVolumeGiB"}},
+		"volume type without size": {"openstack", `{"image":"i","flavor":"m1","network":"n","bootVolumeType":"ssd"}`, []string{"c.bootVolumeGiB"}},
+		"not an object":            {"openstack", `[]`, []string{"c"}},
+		"wrong case":               {"openstack", `{"Image":"i","flavor":"m1","network":"n"}`, []string{"c.Image", "c.image"}},
+		"invalid strings":          {"openstack", `{"image":"a\n","flavor":"` + strings.Repeat("x", 256) + `","network":""}`, []string{"c.flavor", "c.image", "c.network"}},
+		"below minimum":            {"openstack", `{"image":"i","flavor":"m1","network":"n","bootVolumeGiB":0}`, []string{"c.bootVolumeGiB"}},
+		"an instance":              {"oci", `{"image":"talos-1.12.6","shape":"VM.Standard.A1.Flex","compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"}`, nil},
+		"invalid OCID":             {"oci", `{"image":"i","shape":"s","compartmentId":"main","subnetId":"ocid1.subnet.oc1..a","securityGroupIds":["x"]}`, []string{"c.compartmentId", "c.securityGroupIds[0]"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var got []string
@@ -35,20 +38,20 @@ func TestMadeMachinesFaultsAreNamedWithTheirFields(t *testing.T) {
 				got = append(got, e.Field)
 			}
 			if d := cmp.Diff(c.want, got); d != "" {
-				t.Errorf("faulty fields (-want +got):\n%s", d)
+				t.Errorf("invalid fields (-want +got):\n%s", d)
 			}
 		})
 	}
 }
 
-func TestOperatorsDefaultsFillInAndArePublished(t *testing.T) {
+func TestWithDefaults(t *testing.T) {
 	r, err := WithDefaults(map[string]json.RawMessage{"oci": json.RawMessage(`{"compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a","ocpus":4}`)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	least := json.RawMessage(`{"shape":"VM.Standard.A1.Flex","image":"talos-1.12.6"}`)
-	if errs := r.CheckConfig("oci", least, 1, field.NewPath("c")); len(errs) > 0 {
-		t.Errorf("with defaults for what it lacks: %v", errs)
+	minimal := json.RawMessage(`{"shape":"VM.Standard.A1.Flex","image":"talos-1.12.6"}`)
+	if errs := r.CheckConfig("oci", minimal, 1, field.NewPath("c")); len(errs) > 0 {
+		t.Errorf("config that relies on defaults: %v", errs)
 	}
 	m, _ := r.Get("oci")
 	var published struct {
@@ -62,7 +65,7 @@ func TestOperatorsDefaultsFillInAndArePublished(t *testing.T) {
 		t.Errorf("published: %s %v", d, published.Properties["ocpus"])
 	}
 	var c ociConfig
-	if err := m.(OCI).schema.decode(least, &c); err != nil || c.OCPUs != 4 || c.MemoryGiB != 8 || c.SubnetID == "" {
+	if err := m.(OCI).decode(minimal, &c); err != nil || c.OCPUs != 4 || c.MemoryGiB != 8 || c.SubnetID == "" {
 		t.Errorf("decoded %+v, %v", c, err)
 	}
 	for name, defaults := range map[string]string{"oci": `{"shapes":"x"}`, "metal": `{}`, "openstack": `{"flavor":1}`, "aws": `{}`} {
@@ -72,16 +75,16 @@ func TestOperatorsDefaultsFillInAndArePublished(t *testing.T) {
 	}
 }
 
-// groups are node groups that use everything that a module renders.
+// groups returns node groups that cover every kind of slot.
 func groups(configs ...string) []Group {
 	slots := [][]Slot{
 		{{Key: "%s-0"}},
-		{{Key: "%s-0", Address: "10.0.0.1"}, {Key: "%s-1", Lost: true}},
-		{{Key: "%s-0"}, {Key: "%s-1", Lost: true, Surplus: true}},
+		{{Key: "%s-0", Address: "10.0.0.1"}, {Key: "%s-1", Untracked: true}},
+		{{Key: "%s-0"}, {Key: "%s-1", Untracked: true, Surplus: true}},
 	}
 	var out []Group
 	for i, c := range configs {
-		g := Group{Name: fmt.Sprintf("%dg-%c", i%2, 'a'+i), Config: json.RawMessage(c), Tenant: "prod", UID: anID, UserData: `"machine: {}"`}
+		g := Group{Name: fmt.Sprintf("%dg-%c", i%2, 'a'+i), Config: json.RawMessage(c), Tenant: "prod", UID: testID, UserData: `"machine: {}"`}
 		for _, s := range slots[i%len(slots)] {
 			s.Key = fmt.Sprintf(s.Key, g.Name)
 			g.Slots = append(g.Slots, s)
@@ -91,8 +94,8 @@ func groups(configs ...string) []Group {
 	return out
 }
 
-// configuration is what comes of node groups, without anything else.
-func configuration(t *testing.T, m Maker, groups []Group) []byte {
+// configuration renders node groups as a standalone OpenTofu configuration.
+func configuration(t *testing.T, m Provisioner, groups []Group) []byte {
 	t.Helper()
 	resources, data, imports := map[string]map[string]any{}, map[string]map[string]any{}, []any{}
 	for _, g := range groups {
@@ -132,6 +135,6 @@ func TestOpenStackServerIsReadFromTheState(t *testing.T) {
 		}
 	}
 	if _, ok, err := Default().Machine("openstack_networking_port_v2", nil); ok || err != nil {
-		t.Error("a port is a machine")
+		t.Error("a port was decoded as a machine")
 	}
 }

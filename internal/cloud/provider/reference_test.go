@@ -1,6 +1,6 @@
 package provider
 
-//go:generate go test . -run TestReferenceIsWhatTheSchemasSay -update
+//go:generate go test . -run TestReferenceIsCurrent -update
 
 import (
 	"encoding/json"
@@ -13,18 +13,18 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "write docs/reference/providers.md anew")
+var update = flag.Bool("update", false, "regenerate docs/reference/providers.md")
 
 const referenceHead = `# Provider classes
 
-A node group names a provider class in ` + "`providerClass`" + `, and tells in ` + "`providerConfig`" + ` what its machines are to be. The fields are
-checked when the node group is declared; a fault names its field. ` + "`GET /api/v1/providers/{type}`" + ` and
-` + "`freehold describe provider TYPE`" + ` answer the same as a JSON schema, with the defaults of your server.
+A node group selects a provider class with ` + "`providerClass`" + ` and describes its machines in ` + "`providerConfig`" + `.
+The server validates these fields on every write, and errors name the invalid field.
+` + "`GET /api/v1/providers/{type}`" + ` returns them as a JSON schema, including your server's defaults.
 
 This page is generated from those schemas.
 `
 
-// reference is the page on all classes.
+// reference renders the reference page.
 func reference(t *testing.T) string {
 	var b strings.Builder
 	b.WriteString(referenceHead)
@@ -41,7 +41,7 @@ func reference(t *testing.T) string {
 		if err := json.Unmarshal(p.Status.ConfigSchema, &s); err != nil {
 			t.Fatal(err)
 		}
-		fmt.Fprintf(&b, "\n## %s\n\n%s\n\n| field | type | | what it is |\n| --- | --- | --- | --- |\n", p.Name, s.Description)
+		fmt.Fprintf(&b, "\n## %s\n\n%s\n\n| Field | Type | Notes | Description |\n| --- | --- | --- | --- |\n", p.Name, s.Description)
 		names := slices.SortedFunc(maps.Keys(s.Properties), func(a, b string) int {
 			if x, y := slices.Contains(s.Required, a), slices.Contains(s.Required, b); x != y {
 				return map[bool]int{true: -1, false: 1}[x]
@@ -62,7 +62,7 @@ func reference(t *testing.T) string {
 	return b.String()
 }
 
-func TestReferenceIsWhatTheSchemasSay(t *testing.T) {
+func TestReferenceIsCurrent(t *testing.T) {
 	const path = "../../../docs/reference/providers.md"
 	got := reference(t)
 	if *update {
@@ -75,6 +75,6 @@ func TestReferenceIsWhatTheSchemasSay(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(want) != got {
-		t.Error("docs/reference/providers.md is not what the schemas say: run go generate ./internal/cloud/provider")
+		t.Error("docs/reference/providers.md is out of date: run go generate ./internal/cloud/provider")
 	}
 }

@@ -13,15 +13,15 @@ import (
 	"testing"
 )
 
-// TestOCIInstanceIsFoundByItsTags evaluates the expressions that tell which instances are taken over.
+// The import expressions are evaluated with "tofu console".
 func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
 	tofu := os.Getenv("FREEHOLD_TOFU")
 	if tofu == "" {
 		t.Fatal("FREEHOLD_TOFU is not set: run make test-integration")
 	}
-	m, _ := Default().Maker("oci")
+	m, _ := Default().Provisioner("oci")
 	f, err := m.Render(Group{
-		Name: "w", Tenant: "prod", UID: anID, UserData: `"x"`, Slots: []Slot{{Key: "w-0"}, {Key: "w-1", Lost: true}, {Key: "w-2", Lost: true, Surplus: true}, {Key: "w-3", Lost: true, Surplus: true}},
+		Name: "w", Tenant: "prod", UID: testID, UserData: `"x"`, Slots: []Slot{{Key: "w-0"}, {Key: "w-1", Untracked: true}, {Key: "w-2", Untracked: true, Surplus: true}, {Key: "w-3", Untracked: true, Surplus: true}},
 		Config: json.RawMessage(`{"shape":"s","image":"i","compartmentId":"ocid1.compartment.oc1..a","subnetId":"ocid1.subnet.oc1..a"}`),
 	})
 	if err != nil {
@@ -30,27 +30,27 @@ func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
 	instance := func(id, state, tenant, slot string) map[string]any {
 		tags := map[string]any{"other": "x"}
 		if tenant != "" {
-			tags[markTenant], tags[markSlot] = tenant, slot
+			tags[tagTenant], tags[tagSlot] = tenant, slot
 		}
 		return map[string]any{"id": id, "state": state, "freeform_tags": tags}
 	}
-	world, err := json.Marshal(map[string]any{"locals": map[string]any{"cloud": map[string]any{"oci_core_instances": map[string]any{"w": map[string]any{"instances": []any{
-		instance("a", "RUNNING", anID, "w-0"), instance("b", "PROVISIONING", anID, "w-1"), instance("c", "TERMINATED", anID, "w-2"),
-		instance("d", "STOPPED", anID, "w-3"), instance("e", "RUNNING", "another", "w-1"), instance("f", "RUNNING", "", ""),
+	config, err := json.Marshal(map[string]any{"locals": map[string]any{"cloud": map[string]any{"oci_core_instances": map[string]any{"w": map[string]any{"instances": []any{
+		instance("a", "RUNNING", testID, "w-0"), instance("b", "PROVISIONING", testID, "w-1"), instance("c", "TERMINATED", testID, "w-2"),
+		instance("d", "STOPPED", testID, "w-3"), instance("e", "RUNNING", "another", "w-1"), instance("f", "RUNNING", "", ""),
 	}}}}}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "main.tf.json"), world, 0o600); err != nil {
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "main.tf.json"), config, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	taken := f.Imports[0].(map[string]any)["for_each"].(string)
-	made := f.Resources["oci_core_instance"]["w"].(map[string]any)["for_each"].(string)
-	for expression, want := range map[string]string{taken: `{"w-1":"b","w-3":"d"}`, made: `["w-0","w-1","w-3"]`} {
+	imported := f.Imports[0].(map[string]any)["for_each"].(string)
+	created := f.Resources["oci_core_instance"]["w"].(map[string]any)["for_each"].(string)
+	for expression, want := range map[string]string{imported: `{"w-1":"b","w-3":"d"}`, created: `["w-0","w-1","w-3"]`} {
 		expression = strings.ReplaceAll(strings.TrimSuffix(strings.TrimPrefix(expression, "${"), "}"), "data.oci", "local.cloud.oci")
 		cmd := exec.Command(tofu, "console")
-		cmd.Dir, cmd.Stdin = folder, strings.NewReader("jsonencode("+expression+")\n")
+		cmd.Dir, cmd.Stdin = dir, strings.NewReader("jsonencode("+expression+")\n")
 		cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+os.DevNull)
 		out, err := cmd.CombinedOutput()
 		var got string
@@ -60,30 +60,30 @@ func TestOCIInstanceIsFoundByItsTags(t *testing.T) {
 	}
 }
 
-// TestOpenStackRenderingIsValid asks the real provider.
+// The rendered configuration is validated by the real provider.
 func TestOpenStackRenderingIsValid(t *testing.T) {
 	mirror, tofu := os.Getenv("FREEHOLD_OPENSTACK"), os.Getenv("FREEHOLD_TOFU")
 	if mirror == "" || tofu == "" {
 		t.Fatal("FREEHOLD_OPENSTACK or FREEHOLD_TOFU is not set: run make test-integration")
 	}
-	m, _ := Default().Maker("openstack")
+	m, _ := Default().Provisioner("openstack")
 	config := configuration(t, m, groups(
 		`{"image":"talos ${x}","flavor":"m1","network":"net"}`,
-		`{"image":"`+anID+`","flavor":"m1","network":"`+anID+`","securityGroups":["`+anID+`"],"availabilityZone":"az1"}`,
-		`{"image":"talos","flavor":"m1","network":"net","securityGroups":["a","b","`+anID+`"],"bootVolumeGiB":20,"bootVolumeType":"ssd"}`,
-		`{"image":"`+anID+`","flavor":"m1","network":"net","bootVolumeGiB":20}`,
+		`{"image":"`+testID+`","flavor":"m1","network":"`+testID+`","securityGroups":["`+testID+`"],"availabilityZone":"az1"}`,
+		`{"image":"talos","flavor":"m1","network":"net","securityGroups":["a","b","`+testID+`"],"bootVolumeGiB":20,"bootVolumeType":"ssd"}`,
+		`{"image":"`+testID+`","flavor":"m1","network":"net","bootVolumeGiB":20}`,
 	))
-	folder := t.TempDir()
+	dir := t.TempDir()
 	rc := fmt.Sprintf("disable_checkpoint = true\nprovider_installation {\n  filesystem_mirror {\n    path = %q\n  }\n}\n", mirror)
 	for name, text := range map[string][]byte{"main.tf.json": config, "tofurc": []byte(rc)} {
-		if err := os.WriteFile(filepath.Join(folder, name), text, 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, name), text, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for _, args := range [][]string{{"init", "-input=false", "-no-color"}, {"validate", "-no-color"}} {
 		cmd := exec.Command(tofu, args...)
-		cmd.Dir = folder
-		cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+filepath.Join(folder, "tofurc"))
+		cmd.Dir = dir
+		cmd.Env = append(os.Environ(), "TF_CLI_CONFIG_FILE="+filepath.Join(dir, "tofurc"))
 		if out, err := cmd.CombinedOutput(); err != nil || args[0] == "validate" && bytes.Contains(out, []byte("Warning")) {
 			t.Fatalf("tofu %s: %v\n%s\n%s", args[0], err, out, config)
 		}

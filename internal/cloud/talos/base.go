@@ -3,13 +3,14 @@ package talos
 import (
 	"encoding/json"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// BasePatches are the patches that follow from a tenant's own fields; they come before all others. They are
-// deterministic, and none when the spec asks for nothing that differs from Talos' defaults. What runs in the cluster is
-// the control plane's business alone.
-func BasePatches(spec cloud.TenantSpec, role cloud.Role) []string {
+// BasePatches returns the patches derived from a tenant's spec, which are applied before all
+// others. The result is deterministic, and empty if the spec matches the Talos defaults. Only
+// control plane machines get plugin manifests.
+func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 	type name struct {
 		Name string `json:"name"`
 	}
@@ -34,7 +35,7 @@ func BasePatches(spec cloud.TenantSpec, role cloud.Role) []string {
 	if n.CNI != nil || len(n.PodSubnets) > 0 || len(n.ServiceSubnets) > 0 {
 		cluster.Network = &n
 	}
-	if role == cloud.RoleControlPlane {
+	if role == cloudv1.RoleControlPlane {
 		if cni.Type == cloud.CNICilium && replacesKubeProxy(cni.Values) {
 			cluster.Proxy = &disabled{true}
 		}
@@ -45,7 +46,7 @@ func BasePatches(spec cloud.TenantSpec, role cloud.Role) []string {
 	}
 	text, err := json.Marshal(map[string]any{"cluster": cluster})
 	if err != nil {
-		return nil // strings always marshal
+		return nil // Unreachable: strings always marshal.
 	}
 	return []string{string(text)}
 }

@@ -17,31 +17,32 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/constants"
 	"github.com/siderolabs/talos/pkg/machinery/gendata"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// DefaultKubernetesVersion is what a machine configuration gets when none is asked for.
+// DefaultKubernetesVersion is used when no version is specified.
 const DefaultKubernetesVersion = constants.DefaultKubernetesVersion
 
-// DefaultTalosVersion is the newest Talos version that is known here, as a contract ("v1.12").
+// DefaultTalosVersion is the newest supported Talos version contract.
 const DefaultTalosVersion = "v1.12"
 
 const (
-	// defaultInstallDisk holds until a patch names another disk or a disk selector, which has precedence.
+	// defaultInstallDisk applies unless a patch sets a disk or a disk selector.
 	defaultInstallDisk = "/dev/sda"
-	// placeholderEndpoint stands for an endpoint that is not known yet.
+	// placeholderEndpoint replaces an endpoint that is not known yet.
 	placeholderEndpoint = "https://control-plane.invalid:6443"
 )
 
-// ConfigInput is what a machine configuration is generated from, beside secrets.
+// ConfigInput holds the inputs of a machine configuration, except for the secrets.
 type ConfigInput struct {
 	Cluster string
-	// Endpoint of the control plane, an https URL. Empty is allowed for checking only.
+	// Endpoint is the https URL of the control plane. Only [Generate] requires it.
 	Endpoint string
-	Role     cloud.Role
-	// TalosVersion whose features are used, full ("1.12.6") or short ("v1.12"); empty: the newest known.
+	Role     cloudv1.Role
+	// TalosVersion selects the feature set, as "1.12.6" or "v1.12". It defaults to
+	// DefaultTalosVersion.
 	TalosVersion string
-	// KubernetesVersion without "v"; empty: DefaultKubernetesVersion.
+	// KubernetesVersion has no "v" prefix. It defaults to DefaultKubernetesVersion.
 	KubernetesVersion string
 	// Patches are applied in order (see CheckPatch).
 	Patches []string
@@ -49,31 +50,24 @@ type ConfigInput struct {
 	Docs, Examples bool
 }
 
-// CheckConfig generates the configuration with throw-away secrets and tells what Talos would refuse in it. Faults of
-// a patch come as *PatchError.
+// CheckConfig generates a configuration with placeholder secrets and runs Talos validation on it.
+// An invalid patch is reported as a [*PatchError].
 func CheckConfig(in ConfigInput) error {
-	if in.Endpoint == "" {
-		in.Endpoint = placeholderEndpoint
-	}
-	bundle, err := throwAway()
+	cfg, err := preview(in, nil)
 	if err != nil {
 		return err
 	}
-	cfg, err := build(in, bundle)
-	if err != nil {
-		return err
-	}
-	return validate(cfg, onMetal{})
+	return validate(cfg, metalMode{})
 }
 
-// Generate makes the text of a machine configuration: one or more YAML documents, secrets included. The same input
-// gives the same text. Faults of a patch come as *PatchError.
+// Generate returns a machine configuration as YAML, including secrets. The output is deterministic.
+// An invalid patch is reported as a [*PatchError].
 func Generate(in ConfigInput, s *Secrets) ([]byte, error) {
 	cfg, err := build(in, s.bundle)
 	if err != nil {
 		return nil, err
 	}
-	if err := validate(cfg, onCloud{}); err != nil {
+	if err := validate(cfg, cloudMode{}); err != nil {
 		return nil, err
 	}
 	comments := encoder.CommentsDisabled
@@ -86,8 +80,8 @@ func Generate(in ConfigInput, s *Secrets) ([]byte, error) {
 	return cfg.EncodeBytes(encoder.WithComments(comments))
 }
 
-// Patch applies patches in order to a machine configuration as text. Without patches it comes back as it is. Faults of
-// a patch come as *PatchError.
+// Patch applies patches in order to a YAML machine configuration. Without patches, it returns text
+// unchanged. An invalid patch is reported as a [*PatchError].
 func Patch(text []byte, patches []string) ([]byte, error) {
 	if len(patches) == 0 {
 		return text, nil
@@ -103,14 +97,14 @@ func Patch(text []byte, patches []string) ([]byte, error) {
 }
 
 func load(text []byte) (cfg config.Provider, err error) {
-	defer recovered(&err)
+	defer recoverPanic(&err)
 	if cfg, err = configloader.NewFromBytes(text); err != nil {
-		return nil, fmt.Errorf("the machine configuration cannot be read: %w", plainError(err))
+		return nil, fmt.Errorf("parse machine configuration: %w", sanitizeError(err))
 	}
 	return cfg, nil
 }
 
-// applyAll parses all patches before it applies any, so that the first broken one is named.
+// applyAll parses all patches before applying any, so that syntax errors are reported first.
 func applyAll(cfg config.Provider, texts []string) (config.Provider, error) {
 	patches := make([]*patch, len(texts))
 	for i, text := range texts {
@@ -128,6 +122,22 @@ func applyAll(cfg config.Provider, texts []string) (config.Provider, error) {
 		cfg = patched
 	}
 	return cfg, nil
+}
+
+// preview builds a configuration for validation or display, using placeholders for a missing
+// endpoint and nil secrets.
+func preview(in ConfigInput, s *Secrets) (config.Provider, error) {
+	if in.Endpoint == "" {
+		in.Endpoint = placeholderEndpoint
+	}
+	if s != nil {
+		return build(in, s.bundle)
+	}
+	bundle, err := placeholderSecrets()
+	if err != nil {
+		return nil, err
+	}
+	return build(in, bundle)
 }
 
 func build(in ConfigInput, bundle *secrets.Bundle) (config.Provider, error) {
@@ -155,26 +165,27 @@ func build(in ConfigInput, bundle *secrets.Bundle) (config.Provider, error) {
 		generate.WithVersionContract(contract), generate.WithSecretsBundle(bundle),
 		generate.WithInstallDisk(defaultInstallDisk), generate.WithInstallImage(installImage(in.TalosVersion)))
 	if err != nil {
-		return nil, plainError(err)
+		return nil, sanitizeError(err)
 	}
 	cfg, err := input.Config(machineType)
 	if err != nil {
-		return nil, plainError(err)
+		return nil, sanitizeError(err)
 	}
 	return applyAll(cfg, in.Patches)
 }
 
-func machineType(role cloud.Role) (machine.Type, error) {
+func machineType(role cloudv1.Role) (machine.Type, error) {
 	switch role {
-	case cloud.RoleControlPlane:
+	case cloudv1.RoleControlPlane:
 		return machine.TypeControlPlane, nil
-	case cloud.RoleWorker:
+	case cloudv1.RoleWorker:
 		return machine.TypeWorker, nil
 	}
-	return machine.TypeUnknown, fmt.Errorf("machine role %q is neither %q nor %q", role, cloud.RoleControlPlane, cloud.RoleWorker)
+	return machine.TypeUnknown, fmt.Errorf("machine role %q is neither %q nor %q", role, cloudv1.RoleControlPlane, cloudv1.RoleWorker)
 }
 
-// installImage is the installer of the very version where the version is a full one, else that of the machinery.
+// installImage returns the installer for a full version, or else for the version of the Talos
+// library.
 func installImage(talosVersion string) string {
 	tag := gendata.VersionTag
 	if v := strings.TrimPrefix(talosVersion, "v"); semanticVersion.MatchString(v) {
@@ -183,32 +194,31 @@ func installImage(talosVersion string) string {
 	return "ghcr.io/siderolabs/installer:" + tag
 }
 
-// validate applies Talos' own checks.
 func validate(cfg config.Provider, mode validation.RuntimeMode) (err error) {
-	defer recovered(&err)
+	defer recoverPanic(&err)
 	if _, err := cfg.Validate(mode, validation.WithLocal()); err != nil {
-		return fmt.Errorf("refused by Talos: %w", plainError(err))
+		return fmt.Errorf("rejected by Talos validation: %w", sanitizeError(err))
 	}
 	return nil
 }
 
-// onMetal validates for machines that install Talos to a disk, the stricter case.
-type onMetal struct{}
+// metalMode validates for machines that install Talos to a disk, the stricter case.
+type metalMode struct{}
 
-func (onMetal) String() string        { return "metal" }
-func (onMetal) RequiresInstall() bool { return true }
-func (onMetal) InContainer() bool     { return false }
+func (metalMode) String() string        { return "metal" }
+func (metalMode) RequiresInstall() bool { return true }
+func (metalMode) InContainer() bool     { return false }
 
-// onCloud validates for machines whose image is installed already.
-type onCloud struct{}
+// cloudMode validates for machines that boot a preinstalled image.
+type cloudMode struct{}
 
-func (onCloud) String() string        { return "cloud" }
-func (onCloud) RequiresInstall() bool { return false }
-func (onCloud) InContainer() bool     { return false }
+func (cloudMode) String() string        { return "cloud" }
+func (cloudMode) RequiresInstall() bool { return false }
+func (cloudMode) InContainer() bool     { return false }
 
-// throwAway is one bundle of secrets for checking, made once: what is checked does not depend on them. The old
-// contract spares an RSA key of 4096 bits.
-var throwAway = sync.OnceValues(func() (*secrets.Bundle, error) {
+// placeholderSecrets is generated once, because validation does not depend on the values. The 1.6
+// contract avoids generating a 4096-bit RSA key.
+var placeholderSecrets = sync.OnceValues(func() (*secrets.Bundle, error) {
 	bundle, err := secrets.NewBundle(secrets.NewFixedClock(time.Now()), config.TalosVersion1_6)
 	if err != nil {
 		return nil, err

@@ -9,17 +9,17 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-func input(role cloud.Role) talos.ConfigInput {
+func input(role cloudv1.Role) talos.ConfigInput {
 	return talos.ConfigInput{Cluster: "prod", Endpoint: "https://10.0.0.1:6443", Role: role, TalosVersion: "1.12.6", KubernetesVersion: "1.35.0"}
 }
 
 var sharedSecrets = sync.OnceValues(func() (*talos.Secrets, error) { return talos.NewSecrets("1.6.0") })
 
-// newSecrets are those of an older contract, which spares the tests an RSA key of 4096 bits.
+// newSecrets uses an older contract to avoid generating an RSA key.
 func newSecrets(t testing.TB) *talos.Secrets {
 	t.Helper()
 	s, err := sharedSecrets()
@@ -29,10 +29,10 @@ func newSecrets(t testing.TB) *talos.Secrets {
 	return s
 }
 
-func TestEveryKnownVersionGeneratesAValidConfiguration(t *testing.T) {
+func TestGenerateSupportedVersions(t *testing.T) {
 	for talosVersion, kubernetes := range map[string]string{"1.12.6": "1.35.0", "1.11.0": "1.34.0", "1.10.0": "1.33.0", "1.9.0": "1.32.0", "1.8.0": "1.31.0",
 		"1.7.0": "1.30.0", "1.6.0": "1.29.0", "1.5.0": "1.28.0", "1.4.0": "1.27.0", "1.3.0": "1.26.0", "1.2.0": "1.25.0"} {
-		for _, role := range []cloud.Role{cloud.RoleControlPlane, cloud.RoleWorker} {
+		for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
 			in := input(role)
 			in.TalosVersion, in.KubernetesVersion = talosVersion, kubernetes
 			if err := talos.CheckVersions(talosVersion, kubernetes); err != nil {
@@ -45,8 +45,8 @@ func TestEveryKnownVersionGeneratesAValidConfiguration(t *testing.T) {
 	}
 }
 
-func TestGeneratingTwiceGivesTheSameText(t *testing.T) {
-	in := input(cloud.RoleControlPlane)
+func TestGenerateIsDeterministic(t *testing.T) {
+	in := input(cloudv1.RoleControlPlane)
 	in.Patches = []string{"machine:\n  sysctls:\n    b: \"2\"\n    a: \"1\"\n", `[{"op":"add","path":"/machine/sysctls/c","value":"3"}]`}
 	first, err := talos.Generate(in, newSecrets(t))
 	if err != nil {
@@ -66,14 +66,14 @@ func TestGeneratingTwiceGivesTheSameText(t *testing.T) {
 	if got := cfg.Machine().Install().Image(); got != "ghcr.io/siderolabs/installer:v1.12.6" {
 		t.Errorf("install image %s", got)
 	}
-	if cfg.Cluster().ID() != newSecrets(t).ClusterID() {
-		t.Error("the configuration has another cluster's identity")
+	if cfg.Cluster().ID() != newSecrets(t).Bundle().Cluster.ID {
+		t.Error("the configuration has the wrong cluster ID")
 	}
 }
 
 func TestWorkersGetNoCAKey(t *testing.T) {
 	s := newSecrets(t)
-	text, err := talos.Generate(input(cloud.RoleWorker), s)
+	text, err := talos.Generate(input(cloudv1.RoleWorker), s)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -86,17 +86,17 @@ func TestWorkersGetNoCAKey(t *testing.T) {
 	}
 }
 
-func TestWhatTalosRefusesIsRefusedBeforehand(t *testing.T) {
+func TestCheckConfigErrors(t *testing.T) {
 	for want, change := range map[string]func(*talos.ConfigInput){
-		"install disk":     func(in *talos.ConfigInput) { in.Patches = []string{`[{"op":"remove","path":"/machine/install/disk"}]`} },
-		"has no name":      func(in *talos.ConfigInput) { in.Cluster = "" },
-		"not an https URL": func(in *talos.ConfigInput) { in.Endpoint = "http://x" },
-		"neither":          func(in *talos.ConfigInput) { in.Role = "boss" },
-		"not known here":   func(in *talos.ConfigInput) { in.TalosVersion = "1.99.0" },
-		"leading":          func(in *talos.ConfigInput) { in.KubernetesVersion = "v1.35.0" },
-		"node labels":      func(in *talos.ConfigInput) { in.Patches = []string{"machine:\n  nodeLabels:\n    \"a b\": c\n"} },
+		"install disk":              func(in *talos.ConfigInput) { in.Patches = []string{`[{"op":"remove","path":"/machine/install/disk"}]`} },
+		"has no name":               func(in *talos.ConfigInput) { in.Cluster = "" },
+		"not an https URL":          func(in *talos.ConfigInput) { in.Endpoint = "http://x" },
+		"neither":                   func(in *talos.ConfigInput) { in.Role = "boss" },
+		"unsupported Talos version": func(in *talos.ConfigInput) { in.TalosVersion = "1.99.0" },
+		"leading":                   func(in *talos.ConfigInput) { in.KubernetesVersion = "v1.35.0" },
+		"node labels":               func(in *talos.ConfigInput) { in.Patches = []string{"machine:\n  nodeLabels:\n    \"a b\": c\n"} },
 	} {
-		in := input(cloud.RoleControlPlane)
+		in := input(cloudv1.RoleControlPlane)
 		change(&in)
 		if err := talos.CheckConfig(in); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "\n") {
 			t.Errorf("got %v, want %q in one line", err, want)
@@ -104,8 +104,8 @@ func TestWhatTalosRefusesIsRefusedBeforehand(t *testing.T) {
 	}
 }
 
-func TestEndpointMayBeOpenWhileChecking(t *testing.T) {
-	in := input(cloud.RoleControlPlane)
+func TestCheckConfigAllowsEmptyEndpoint(t *testing.T) {
+	in := input(cloudv1.RoleControlPlane)
 	in.Endpoint = ""
 	if err := talos.CheckConfig(in); err != nil {
 		t.Error(err)
@@ -115,12 +115,12 @@ func TestEndpointMayBeOpenWhileChecking(t *testing.T) {
 	}
 }
 
-func TestTenantFieldsBecomePatches(t *testing.T) {
-	in := input(cloud.RoleControlPlane)
-	in.Patches = talos.BasePatches(cloud.TenantSpec{
+func TestBasePatches(t *testing.T) {
+	in := input(cloudv1.RoleControlPlane)
+	in.Patches = talos.BasePatches(cloudv1.TenantSpec{
 		PodNetwork: []string{"10.1.0.0/16", "fd01::/64"}, ServiceNetwork: []string{"10.2.0.0/16"},
-		Plugins: cloud.Plugins{CNI: cloud.CNI{Type: "none"}},
-	}, cloud.RoleControlPlane)
+		Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "none"}},
+	}, cloudv1.RoleControlPlane)
 	text, err := talos.Generate(in, newSecrets(t))
 	if err != nil {
 		t.Fatal(err)
@@ -139,14 +139,14 @@ func TestTenantFieldsBecomePatches(t *testing.T) {
 	if diff := cmp.Diff([]string{"10.2.0.0/16"}, network.ServiceCIDRs()); diff != "" {
 		t.Error(diff)
 	}
-	if got := talos.BasePatches(cloud.TenantSpec{Plugins: cloud.Plugins{CNI: cloud.CNI{Type: "flannel"}}}, cloud.RoleControlPlane); got != nil {
-		t.Errorf("nothing differs from the defaults, and yet: %v", got)
+	if got := talos.BasePatches(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "flannel"}}}, cloudv1.RoleControlPlane); got != nil {
+		t.Errorf("got patches for a default spec: %v", got)
 	}
 }
 
 func BenchmarkCheckConfig(b *testing.B) {
-	in := input(cloud.RoleControlPlane)
-	in.Patches = append(talos.BasePatches(cloud.TenantSpec{PodNetwork: []string{"10.1.0.0/16"}}, cloud.RoleControlPlane), "machine:\n  install:\n    disk: /dev/vda\n")
+	in := input(cloudv1.RoleControlPlane)
+	in.Patches = append(talos.BasePatches(cloudv1.TenantSpec{PodNetwork: []string{"10.1.0.0/16"}}, cloudv1.RoleControlPlane), "machine:\n  install:\n    disk: /dev/vda\n")
 	if err := talos.CheckConfig(in); err != nil {
 		b.Fatal(err)
 	}
@@ -159,7 +159,7 @@ func BenchmarkCheckConfig(b *testing.B) {
 }
 
 func BenchmarkCheckConfigWithJSONPatch(b *testing.B) {
-	in := input(cloud.RoleControlPlane)
+	in := input(cloudv1.RoleControlPlane)
 	in.Patches = []string{`[{"op":"replace","path":"/machine/install/disk","value":"/dev/vda"}]`}
 	for b.Loop() {
 		if err := talos.CheckConfig(in); err != nil {

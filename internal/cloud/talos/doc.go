@@ -1,3 +1,3 @@
-// Package talos turns what a tenant declares into Talos machine configurations, secrets and client credentials. It
-// is built on Talos' own machinery, reaches no network and opens no files.
+// Package talos generates Talos machine configurations, secrets and client credentials with the
+// Talos machinery library. It does no network or file I/O.
 package talos

@@ -13,30 +13,30 @@ const (
 	maxPaths    = 8
 )
 
-// plainError says what the machinery says in one line, and names unknown keys by path instead of printing what stands
-// below them, which may be secret.
-func plainError(err error) error {
+// sanitizeError flattens a machinery error into one line. It lists unknown keys by path and drops
+// their values, which may be secret.
+func sanitizeError(err error) error {
 	if err == nil {
 		return nil
 	}
 	text := err.Error()
-	var several interface {
+	var multi interface {
 		error
 		WrappedErrors() []error
 	}
-	if errors.As(err, &several) && len(several.WrappedErrors()) > 0 {
-		lines := make([]string, 0, len(several.WrappedErrors()))
-		for _, e := range several.WrappedErrors() {
-			if line := plainError(e); line != nil {
+	if errors.As(err, &multi) && len(multi.WrappedErrors()) > 0 {
+		lines := make([]string, 0, len(multi.WrappedErrors()))
+		for _, e := range multi.WrappedErrors() {
+			if line := sanitizeError(e); line != nil {
 				lines = append(lines, line.Error())
 			}
 		}
-		text = strings.Replace(text, several.Error(), strings.Join(lines, "; "), 1)
+		text = strings.Replace(text, multi.Error(), strings.Join(lines, "; "), 1)
 	}
 	if before, after, found := strings.Cut(text, unknownKeys); found {
 		return errors.New(before + "unknown keys: " + strings.Join(leafPaths(after), ", "))
 	}
-	return errors.New(oneLine(text))
+	return errors.New(strings.Join(strings.Fields(text), " "))
 }
 
 // leafPaths lists the paths of a YAML mapping's leaves ("machine.install.foo").
@@ -54,11 +54,7 @@ func leafPaths(text string) []string {
 			return
 		}
 		for k, child := range m {
-			p := k
-			if prefix != "" {
-				p = prefix + "." + k
-			}
-			walk(p, child)
+			walk(strings.TrimPrefix(prefix+"."+k, "."), child)
 		}
 	}
 	walk("", root)
@@ -67,8 +63,4 @@ func leafPaths(text string) []string {
 		paths = append(paths[:maxPaths], "…")
 	}
 	return paths
-}
-
-func oneLine(s string) string {
-	return strings.Join(strings.Fields(strings.ReplaceAll(s, "\n", " ")), " ")
 }

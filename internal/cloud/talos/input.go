@@ -11,7 +11,8 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// InputOf is what the configuration of a group's machines is generated from. Objects are the tenant's config patches.
+// InputOf returns the configuration input for a node group. objects are the tenant's config
+// patches.
 func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) ConfigInput {
 	version := t.Spec.TalosVersion
 	if g.Spec.TalosVersion != "" {
@@ -24,44 +25,33 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	}
 }
 
-// Redacted makes the text of a machine configuration with each secret in it replaced. Without secrets of a cluster,
-// throw-away ones stand for them.
+// Redacted returns a machine configuration as YAML with its secrets replaced. s may be nil.
 func Redacted(in ConfigInput, s *Secrets) ([]byte, error) {
-	return hidden(in, s, func(string) string { return redacted })
+	return renderRedacted(in, s, func(string) string { return redacted })
 }
 
-func hidden(in ConfigInput, s *Secrets, mark func(string) string) ([]byte, error) {
-	if in.Endpoint == "" {
-		in.Endpoint = placeholderEndpoint
-	}
-	bundle, err := throwAway()
+func renderRedacted(in ConfigInput, s *Secrets, placeholder func(string) string) ([]byte, error) {
+	cfg, err := preview(in, s)
 	if err != nil {
 		return nil, err
 	}
-	if s != nil {
-		bundle = s.bundle
-	}
-	cfg, err := build(in, bundle)
-	if err != nil {
-		return nil, err
-	}
-	return hider{mark}.hide(cfg)
+	return configRedactor{placeholder}.redact(cfg)
 }
 
-// Diff tells in unified form what changes from one configuration to another; "" when nothing does. Secrets are replaced in
-// both, each by a mark that tells it from others in this answer alone: that one changes does show.
+// Diff returns a unified diff of two configurations, or "" if they are equal. Secrets are replaced
+// by hashes under a one-time key, so the diff shows that a secret changed without revealing it.
 func Diff(from, to ConfigInput) (string, error) {
 	key := []byte(rand.Text())
-	mark := func(secret string) string {
+	placeholder := func(secret string) string {
 		sum := hmac.New(sha256.New, key)
 		sum.Write([]byte(secret))
 		return "[secret " + hex.EncodeToString(sum.Sum(nil)[:4]) + "]"
 	}
-	a, err := hidden(from, nil, mark)
+	a, err := renderRedacted(from, nil, placeholder)
 	if err != nil {
 		return "", err
 	}
-	b, err := hidden(to, nil, mark)
+	b, err := renderRedacted(to, nil, placeholder)
 	if err != nil {
 		return "", err
 	}

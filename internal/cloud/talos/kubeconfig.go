@@ -1,78 +1,54 @@
 package talos
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
-	"math/big"
 	"time"
 
+	sidero "github.com/siderolabs/crypto/x509"
+	clientcmdv1 "k8s.io/client-go/tools/clientcmd/api/v1"
 	"sigs.k8s.io/yaml"
 )
 
-// clockSkew is how far a client certificate reaches back, for machines whose clock is behind.
+// clockSkew is how far client certificates are backdated.
 const clockSkew = 5 * time.Minute
 
-// KubeconfigRequest asks for an administrator's kubeconfig.
+// KubeconfigRequest holds the parameters of an admin kubeconfig.
 type KubeconfigRequest struct {
-	// Tenant names cluster and context.
+	// Tenant is the cluster and context name.
 	Tenant string
-	// Endpoint of the control plane, an https URL.
+	// Endpoint is the https URL of the control plane.
 	Endpoint string
-	// User is who it is made for: the certificate's common name is "freehold:<user>".
+	// User sets the certificate's common name, "freehold:<user>".
 	User string
-	// TTL of the client certificate, from now.
+	// TTL is the lifetime of the client certificate.
 	TTL time.Duration
 }
 
-// KubernetesCredentials makes an administrator's credentials for the Kubernetes API: PEM CA certificate, client
-// certificate and key. The certificate carries commonName and the group system:masters.
+// KubernetesCredentials issues a client certificate for commonName in the group system:masters. The
+// results are PEM-encoded.
 func (s *Secrets) KubernetesCredentials(commonName string, ttl time.Duration) (ca, cert, key []byte, err error) {
-	ttl, err = s.clampTTL(ttl, s.bundle.Certs.K8s.Crt)
+	ttl, err = s.clampTTL(ttl, s.bundle.Certs.K8s)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	issuer, err := parseCertificate(s.bundle.Certs.K8s.Crt)
+	issuer, err := sidero.NewCertificateAuthorityFromCertificateAndKey(s.bundle.Certs.K8s)
 	if err != nil {
-		return nil, nil, nil, err
-	}
-	issuerKey, err := s.bundle.Certs.K8s.GetKey()
-	if err != nil {
-		return nil, nil, nil, errors.New("the Kubernetes CA's key cannot be read")
-	}
-	clientKey, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return nil, nil, nil, fmt.Errorf("make a client key: %w", err)
-	}
-	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
-	if err != nil {
-		return nil, nil, nil, fmt.Errorf("make a serial number: %w", err)
+		return nil, nil, nil, fmt.Errorf("load Kubernetes CA: %w", err)
 	}
 	now := s.bundle.Clock.Now()
-	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: serial,
-		Subject:      pkix.Name{CommonName: commonName, Organization: []string{"system:masters"}},
-		NotBefore:    now.Add(-clockSkew),
-		NotAfter:     now.Add(ttl),
-		KeyUsage:     x509.KeyUsageDigitalSignature,
-		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-	}, issuer, clientKey.Public(), issuerKey)
+	pair, err := sidero.NewKeyPair(issuer,
+		sidero.CommonName(commonName), sidero.Organization("system:masters"),
+		sidero.NotBefore(now.Add(-clockSkew)), sidero.NotAfter(now.Add(ttl)),
+		sidero.KeyUsage(x509.KeyUsageDigitalSignature), sidero.ExtKeyUsage([]x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}))
 	if err != nil {
-		return nil, nil, nil, fmt.Errorf("sign a Kubernetes client certificate: %w", err)
+		return nil, nil, nil, fmt.Errorf("issue Kubernetes client certificate: %w", err)
 	}
-	keyDER, err := x509.MarshalECPrivateKey(clientKey)
-	if err != nil {
-		return nil, nil, nil, fmt.Errorf("encode the client key: %w", err)
-	}
-	return s.KubernetesCA(), pemBytes("CERTIFICATE", der), pemBytes("EC PRIVATE KEY", keyDER), nil
+	return s.KubernetesCA(), pair.CrtPEM, pair.KeyPEM, nil
 }
 
-// Kubeconfig makes a kubeconfig with one cluster, one context and one user.
+// Kubeconfig returns an admin kubeconfig with one cluster, context and user.
 func Kubeconfig(s *Secrets, req KubeconfigRequest) ([]byte, error) {
 	if req.Tenant == "" || req.User == "" {
 		return nil, errors.New("a kubeconfig needs a tenant and a user")
@@ -85,67 +61,15 @@ func Kubeconfig(s *Secrets, req KubeconfigRequest) ([]byte, error) {
 		return nil, err
 	}
 	user := req.User + "@" + req.Tenant
-	text, err := yaml.Marshal(kubeconfig{
+	return yaml.Marshal(clientcmdv1.Config{
 		APIVersion:     "v1",
 		Kind:           "Config",
 		CurrentContext: req.Tenant,
-		Clusters: []namedCluster{{Name: req.Tenant, Cluster: kubeCluster{
+		Clusters: []clientcmdv1.NamedCluster{{Name: req.Tenant, Cluster: clientcmdv1.Cluster{
 			Server: req.Endpoint, CertificateAuthorityData: ca}}},
-		Contexts: []namedContext{{Name: req.Tenant, Context: kubeContext{
-			Cluster: req.Tenant, Namespace: "default", User: user}}},
-		Users: []namedUser{{Name: user, User: kubeUser{ClientCertificateData: cert, ClientKeyData: key}}},
+		Contexts: []clientcmdv1.NamedContext{{Name: req.Tenant, Context: clientcmdv1.Context{
+			Cluster: req.Tenant, Namespace: "default", AuthInfo: user}}},
+		AuthInfos: []clientcmdv1.NamedAuthInfo{{Name: user, AuthInfo: clientcmdv1.AuthInfo{
+			ClientCertificateData: cert, ClientKeyData: key}}},
 	})
-	if err != nil {
-		return nil, fmt.Errorf("encode the kubeconfig: %w", err)
-	}
-	return text, nil
-}
-
-// The parts of a kubeconfig that are written here; bytes are base64.
-type (
-	kubeconfig struct {
-		APIVersion     string         `json:"apiVersion"`
-		Kind           string         `json:"kind"`
-		Clusters       []namedCluster `json:"clusters"`
-		Contexts       []namedContext `json:"contexts"`
-		CurrentContext string         `json:"current-context"`
-		Users          []namedUser    `json:"users"`
-	}
-	namedCluster struct {
-		Name    string      `json:"name"`
-		Cluster kubeCluster `json:"cluster"`
-	}
-	kubeCluster struct {
-		Server                   string `json:"server"`
-		CertificateAuthorityData []byte `json:"certificate-authority-data"`
-	}
-	namedContext struct {
-		Name    string      `json:"name"`
-		Context kubeContext `json:"context"`
-	}
-	kubeContext struct {
-		Cluster   string `json:"cluster"`
-		Namespace string `json:"namespace"`
-		User      string `json:"user"`
-	}
-	namedUser struct {
-		Name string   `json:"name"`
-		User kubeUser `json:"user"`
-	}
-	kubeUser struct {
-		ClientCertificateData []byte `json:"client-certificate-data"`
-		ClientKeyData         []byte `json:"client-key-data"`
-	}
-)
-
-func parseCertificate(text []byte) (*x509.Certificate, error) {
-	block, _ := pem.Decode(text)
-	if block == nil {
-		return nil, errors.New("a CA certificate is not PEM")
-	}
-	cert, err := x509.ParseCertificate(block.Bytes)
-	if err != nil {
-		return nil, fmt.Errorf("a CA certificate cannot be read: %w", err)
-	}
-	return cert, nil
 }

@@ -1,7 +1,6 @@
 package talos
 
 import (
-	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -21,46 +20,46 @@ import (
 )
 
 const (
-	// maxPatchNodes bounds what a patch may unfold to (YAML aliases multiply).
+	// maxPatchNodes limits the size of a patch after YAML alias expansion.
 	maxPatchNodes = 200_000
-	// maxPatchCopies bounds, in bytes, what the copy operations of a JSON patch may add.
+	// maxPatchCopies limits the bytes that the copy operations of a JSON patch may add.
 	maxPatchCopies = 1 << 20
 )
 
-// PatchError tells which of several patches is at fault.
+// PatchError identifies the invalid patch in a list.
 type PatchError struct {
-	// Index into ConfigInput.Patches, from 0.
+	// Index is the zero-based position in the list.
 	Index int
 	Err   error
 }
 
-// Error counts patches from 1, as people do.
+// Error numbers patches from 1.
 func (e *PatchError) Error() string { return fmt.Sprintf("config patch %d: %v", e.Index+1, e.Err) }
 
-// Unwrap gives the fault itself.
+// Unwrap returns the underlying error.
 func (e *PatchError) Unwrap() error { return e.Err }
 
-// patch is a parsed config patch: one of the two is set.
+// patch is a parsed config patch. Exactly one field is set.
 type patch struct {
 	strategic configpatcher.StrategicMergePatch
 	json      jsonpatch.Patch
 }
 
-// CheckPatch tells why a config patch cannot be used, whatever it is applied to. A patch is YAML or JSON: one or more
-// partial Talos documents (strategic merge), or a list of JSON6902 operations. It is never a file name.
+// CheckPatch validates a config patch without applying it. A patch is YAML or JSON: either partial
+// Talos documents (strategic merge) or a list of JSON6902 operations. File references are rejected.
 func CheckPatch(text string) error {
 	_, err := parsePatch(text)
 	return err
 }
 
 func parsePatch(text string) (p *patch, err error) {
-	defer recovered(&err)
+	defer recoverPanic(&err)
 	trimmed := strings.TrimSpace(text)
 	switch {
 	case trimmed == "":
 		return nil, errors.New("the patch is empty")
 	case strings.HasPrefix(trimmed, "@"):
-		return nil, errors.New("a patch is the text itself: file references (\"@file\") are not followed")
+		return nil, errors.New("a patch must be inline: file references (\"@file\") are not followed")
 	}
 	isList, err := inspect(trimmed)
 	if err != nil {
@@ -72,12 +71,13 @@ func parsePatch(text string) (p *patch, err error) {
 	}
 	cfg, err := configloader.NewFromBytes([]byte(text), configloader.WithAllowPatchDelete())
 	if err != nil {
-		return nil, plainError(err)
+		return nil, sanitizeError(err)
 	}
 	return &patch{strategic: configpatcher.NewStrategicMergePatch(cfg)}, nil
 }
 
-// inspect tells whether a patch is a list of operations rather than documents, and refuses what is neither.
+// inspect reports whether a patch is a list of operations rather than documents. It returns an
+// error if it is neither.
 func inspect(text string) (isList bool, err error) {
 	dec := yaml.NewDecoder(strings.NewReader(text))
 	budget := maxPatchNodes
@@ -88,8 +88,8 @@ func inspect(text string) (isList bool, err error) {
 		} else if err != nil {
 			return false, fmt.Errorf("the patch is not YAML: %w", err)
 		}
-		if !unfold(&doc, &budget) {
-			return false, fmt.Errorf("the patch is too large: it unfolds to more than %d values", maxPatchNodes)
+		if !withinBudget(&doc, &budget) {
+			return false, fmt.Errorf("the patch is too large: it expands to more than %d values", maxPatchNodes)
 		}
 		if len(doc.Content) == 0 {
 			continue
@@ -108,16 +108,16 @@ func inspect(text string) (isList bool, err error) {
 	return isList, nil
 }
 
-// unfold counts nodes as often as aliases repeat them.
-func unfold(n *yaml.Node, budget *int) bool {
+// withinBudget subtracts n's expanded node count from budget and reports whether it fits.
+func withinBudget(n *yaml.Node, budget *int) bool {
 	if *budget--; *budget < 0 {
 		return false
 	}
-	if n.Alias != nil && !unfold(n.Alias, budget) {
+	if n.Alias != nil && !withinBudget(n.Alias, budget) {
 		return false
 	}
 	for _, c := range n.Content {
-		if !unfold(c, budget) {
+		if !withinBudget(c, budget) {
 			return false
 		}
 	}
@@ -129,7 +129,7 @@ func parseOperations(text string) (jsonpatch.Patch, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the patch is not YAML: %w", err)
 	}
-	var ops []map[string]json.RawMessage
+	var ops []map[string]any
 	if err := json.Unmarshal(data, &ops); err != nil {
 		return nil, errors.New("each JSON6902 operation must be a mapping with op and path")
 	}
@@ -148,66 +148,50 @@ func parseOperations(text string) (jsonpatch.Patch, error) {
 	return p, nil
 }
 
-func checkOperation(op map[string]json.RawMessage) error {
-	var name string
-	if !unmarshalString(op["op"], &name) {
-		return errors.New("op is missing")
-	}
-	needsFrom, needsValue := false, false
+// checkOperation validates a JSON6902 operation. The library's own errors quote the operation,
+// whose value may be secret.
+func checkOperation(op map[string]any) error {
+	name, _ := op["op"].(string)
+	required := []string{"path"}
 	switch name {
+	case "":
+		return errors.New("op is missing")
 	case "add", "replace", "test":
-		needsValue = true
+		required = append(required, "value")
 	case "move", "copy":
-		needsFrom = true
+		required = append(required, "from")
 	case "remove":
 	default:
-		return fmt.Errorf("op %q is none of add, copy, move, remove, replace, test", clip(name, 32))
+		return fmt.Errorf("op %q must be one of add, copy, move, remove, replace, test", truncate(name, 32))
 	}
-	if err := checkPointer(op, "path"); err != nil {
-		return err
-	}
-	if needsFrom {
-		return checkPointer(op, "from")
-	}
-	if _, ok := op["value"]; needsValue && !ok {
-		return errors.New("value is missing")
-	}
-	return nil
-}
-
-func checkPointer(op map[string]json.RawMessage, key string) error {
-	raw, ok := op[key]
-	if !ok {
-		return fmt.Errorf("%s is missing", key)
-	}
-	var s string
-	if !unmarshalString(raw, &s) || s != "" && !strings.HasPrefix(s, "/") {
-		return fmt.Errorf("%s must be a JSON pointer such as /machine/install/disk", key)
+	for _, key := range required {
+		v, ok := op[key]
+		if !ok {
+			return fmt.Errorf("%s is missing", key)
+		}
+		if s, ok := v.(string); key != "value" && (!ok || s != "" && s[0] != '/') {
+			return fmt.Errorf("%s must be a JSON pointer such as /machine/install/disk", key)
+		}
 	}
 	return nil
 }
 
-func unmarshalString(raw json.RawMessage, s *string) bool {
-	raw = bytes.TrimSpace(raw)
-	return len(raw) > 0 && raw[0] == '"' && json.Unmarshal(raw, s) == nil
-}
-
-// apply gives the patched configuration; the one it is given stays as it is.
+// apply returns a patched copy of cfg.
 func (p *patch) apply(cfg machineryconfig.Provider) (out machineryconfig.Provider, err error) {
-	defer recovered(&err)
+	defer recoverPanic(&err)
 	if p.strategic != nil {
 		out, err = configpatcher.StrategicMerge(cfg, p.strategic)
-		return out, plainError(err)
+		return out, sanitizeError(err)
 	}
 	return p.applyJSON(cfg)
 }
 
-// applyJSON patches the v1alpha1 document alone: the machinery refuses JSON6902 on configurations of several
-// documents, which is what Talos 1.12 generates.
+// applyJSON patches only the v1alpha1 document. The machinery rejects JSON6902 patches for
+// multi-document configurations, which Talos 1.12 generates.
 func (p *patch) applyJSON(cfg machineryconfig.Provider) (machineryconfig.Provider, error) {
 	raw := cfg.RawV1Alpha1()
 	if raw == nil {
-		return nil, errors.New("JSON6902 operations apply to the v1alpha1 document, and there is none")
+		return nil, errors.New("JSON6902 operations require a v1alpha1 document")
 	}
 	text, err := encoder.NewEncoder(raw, encoder.WithComments(encoder.CommentsDisabled)).Encode()
 	if err != nil {
@@ -222,11 +206,11 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider) (machineryconfig.Provide
 		AccumulatedCopySizeLimit: maxPatchCopies,
 	})
 	if err != nil {
-		return nil, plainError(err)
+		return nil, sanitizeError(err)
 	}
 	patched, err := configloader.NewFromBytes(doc)
 	if err != nil {
-		return nil, plainError(err)
+		return nil, sanitizeError(err)
 	}
 	replacement, ok := patched.Documents()[0].(*v1alpha1.Config)
 	if !ok {
@@ -242,9 +226,9 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider) (machineryconfig.Provide
 	return container.New(docs...)
 }
 
-// recovered turns a panic of a parser under input from outside into an error.
-func recovered(err *error) {
+// recoverPanic converts a parser panic caused by untrusted input into an error.
+func recoverPanic(err *error) {
 	if p := recover(); p != nil {
-		*err = fmt.Errorf("the patch cannot be read: %v", p)
+		*err = fmt.Errorf("invalid patch: %v", p)
 	}
 }

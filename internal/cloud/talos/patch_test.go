@@ -7,11 +7,11 @@ import (
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-func TestPatchesOfBothKindsAreAccepted(t *testing.T) {
+func TestCheckPatch(t *testing.T) {
 	for name, p := range map[string]string{
 		"strategic":    "machine:\n  install:\n    disk: /dev/vda\n",
 		"json":         `{"machine":{"install":{"disk":"/dev/vda"}}}`,
@@ -27,7 +27,7 @@ func TestPatchesOfBothKindsAreAccepted(t *testing.T) {
 	}
 }
 
-func TestBrokenPatchesSayWhatIsWrong(t *testing.T) {
+func TestCheckPatchErrors(t *testing.T) {
 	deep := "a: &a [x,x,x,x,x,x,x,x,x,x]\n"
 	for c := 'b'; c < 'j'; c++ {
 		deep += string(c) + ": &" + string(c) + " [" + strings.Repeat("*"+string(c-1)+",", 10) + "]\n"
@@ -40,7 +40,7 @@ func TestBrokenPatchesSayWhatIsWrong(t *testing.T) {
 		"file with blanks":  {"\n  @/etc/passwd\n", "not followed"},
 		"file name":         {"/etc/passwd", "either partial Talos documents or a list"},
 		"not yaml":          {"machine: [", "not YAML"},
-		"unknown key":       {"machine:\n  instal:\n    disk: geheim\n", "machine.instal.disk"},
+		"unknown key":       {"machine:\n  bogus:\n    disk: geheim\n", "machine.bogus.disk"},
 		"unknown document":  {"apiVersion: v1alpha1\nkind: Nonsense\n", "Nonsense"},
 		"wrong type":        {"machine:\n  install: 7\n", "line 2"},
 		"unknown operation": {`[{"op":"frob","path":"/machine"}]`, "operation 1"},
@@ -51,7 +51,7 @@ func TestBrokenPatchesSayWhatIsWrong(t *testing.T) {
 		"null operation":    {`[null]`, "op is missing"},
 		"scalar operation":  {`[7]`, "must be a mapping"},
 		"list and document": {"- op: remove\n  path: /machine/install\n---\nmachine: {}\n", "only document"},
-		"aliases":           {deep, "unfolds"},
+		"aliases":           {deep, "expands"},
 		"alias of itself":   {"a: &a [*a]", ""},
 	} {
 		err := talos.CheckPatch(c.patch)
@@ -76,8 +76,8 @@ func TestPatchNeverOpensAFile(t *testing.T) {
 	}
 }
 
-func TestBrokenPatchIsNamedByItsPlace(t *testing.T) {
-	in := input(cloud.RoleControlPlane)
+func TestPatchErrorIndex(t *testing.T) {
+	in := input(cloudv1.RoleControlPlane)
 	in.Patches = []string{"machine: {}", `[{"op":"remove","path":"/machine/nothing/here"}]`}
 	var at *talos.PatchError
 	if err := talos.CheckConfig(in); !errors.As(err, &at) || at.Index != 1 || !strings.Contains(err.Error(), "config patch 2") {
@@ -85,8 +85,8 @@ func TestBrokenPatchIsNamedByItsPlace(t *testing.T) {
 	}
 }
 
-func TestJSONPatchAppliesToAConfigurationOfSeveralDocuments(t *testing.T) {
-	in := input(cloud.RoleControlPlane)
+func TestJSONPatchMultiDocument(t *testing.T) {
+	in := input(cloudv1.RoleControlPlane)
 	in.Patches = []string{
 		"apiVersion: v1alpha1\nkind: HostnameConfig\nauto: \"off\"\nhostname: eins\n",
 		"- op: replace\n  path: /machine/install/disk\n  value: /dev/vdb\n- op: test\n  path: /machine/type\n  value: controlplane\n",
@@ -102,8 +102,8 @@ func TestJSONPatchAppliesToAConfigurationOfSeveralDocuments(t *testing.T) {
 	}
 }
 
-func TestJSONPatchCannotMultiplyItself(t *testing.T) {
-	in := input(cloud.RoleWorker)
+func TestJSONPatchCopyLimit(t *testing.T) {
+	in := input(cloudv1.RoleWorker)
 	ops := []string{`{"op":"add","path":"/machine/sysctls","value":{"a":"` + strings.Repeat("x", 1000) + `"}}`}
 	for range 64 {
 		ops = append(ops, `{"op":"copy","from":"/machine","path":"/machine/sysctls/b"}`)
@@ -119,13 +119,13 @@ func FuzzPatch(f *testing.F) {
 		"cluster:\n  network:\n    $patch: delete\n", "machine:\n  network:\n    interfaces:\n      - interface: eth0\n        $patch: delete\n"} {
 		f.Add(seed)
 	}
-	in := input(cloud.RoleControlPlane)
+	in := input(cloudv1.RoleControlPlane)
 	f.Fuzz(func(t *testing.T, p string) {
 		in := in
 		in.Patches = []string{p}
 		checked, built := talos.CheckPatch(p), talos.CheckConfig(in)
 		if checked != nil && built == nil {
-			t.Fatalf("CheckPatch refuses (%v) what CheckConfig takes: %q", checked, p)
+			t.Fatalf("CheckPatch rejected (%v) a patch that CheckConfig accepted: %q", checked, p)
 		}
 	})
 }

@@ -11,10 +11,11 @@ import (
 
 	"sigs.k8s.io/yaml"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// DefaultCiliumVersion is installed where none is declared.
+// DefaultCiliumVersion is used when the spec has no version.
 const DefaultCiliumVersion = "1.17.0"
 
 var (
@@ -24,14 +25,14 @@ var (
 	localPathManifest string
 )
 
-// manifest is one of Talos' inline manifests.
+// manifest is a Talos inline manifest.
 type manifest struct {
 	Name     string `json:"name"`
 	Contents string `json:"contents"`
 }
 
-// pluginManifests are what brings a tenant's plugins into its cluster.
-func pluginManifests(p cloud.Plugins) []manifest {
+// pluginManifests returns the manifests that install a tenant's plugins.
+func pluginManifests(p cloudv1.Plugins) []manifest {
 	var out []manifest
 	if p.CNI.Type == cloud.CNICilium {
 		out = append(out, manifest{"cilium", cilium(p.CNI)})
@@ -42,12 +43,13 @@ func pluginManifests(p cloud.Plugins) []manifest {
 	return out
 }
 
-// cilium is the job that installs it. Its name tells versions and values apart.
-func cilium(cni cloud.CNI) string {
+// cilium returns the manifest of the installer Job. Talos never updates existing objects, so the
+// Job's name includes a hash of the version and values.
+func cilium(cni cloudv1.CNI) string {
 	version := cmp.Or(cni.Version, DefaultCiliumVersion)
 	values, err := yaml.Marshal(ciliumValues(cni.Values))
 	if err != nil {
-		return "" // what was read from YAML can be written
+		return "" // Unreachable: the values were decoded from YAML.
 	}
 	quoted, _ := json.Marshal(string(values)) // a string always marshals
 	sum := sha256.Sum256([]byte(version + "\n" + string(values)))
@@ -56,9 +58,9 @@ func cilium(cni cloud.CNI) string {
 	).Replace(ciliumManifest)
 }
 
-// ciliumValues are the declared Helm values on top of those that Cilium needs on Talos: the cgroup and the addresses that
-// there are, and no capability to load kernel modules.
-func ciliumValues(declared string) map[string]any {
+// ciliumValues merges the user's Helm values over those that Talos requires: its existing cgroup
+// mount, Kubernetes IPAM and no SYS_MODULE capability.
+func ciliumValues(overrides string) map[string]any {
 	values := map[string]any{
 		"ipam":   map[string]any{"mode": "kubernetes"},
 		"cgroup": map[string]any{"autoMount": map[string]any{"enabled": false}, "hostRoot": "/sys/fs/cgroup"},
@@ -69,21 +71,21 @@ func ciliumValues(declared string) map[string]any {
 			"cleanCiliumState": []any{"NET_ADMIN", "SYS_ADMIN", "SYS_RESOURCE"},
 		}},
 	}
-	if replacesKubeProxy(declared) {
+	if replacesKubeProxy(overrides) {
 		values["k8sServiceHost"], values["k8sServicePort"] = "localhost", 7445
 	}
-	overlay(values, parseValues(declared))
+	overlay(values, parseValues(overrides))
 	return values
 }
 
 func parseValues(text string) map[string]any {
 	var values map[string]any
-	// Validation has refused what is no mapping.
+	// Validation has already rejected anything but a mapping.
 	_ = yaml.Unmarshal([]byte(strings.TrimPrefix(strings.TrimSpace(text), "...")), &values)
 	return values
 }
 
-// replacesKubeProxy: Cilium does what kube-proxy does otherwise. Older charts call that strict.
+// replacesKubeProxy reports whether kubeProxyReplacement is enabled. Older charts use "strict".
 func replacesKubeProxy(values string) bool {
 	switch fmt.Sprint(parseValues(values)["kubeProxyReplacement"]) {
 	case "true", "strict":

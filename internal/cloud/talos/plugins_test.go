@@ -7,15 +7,15 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"go.yaml.in/yaml/v4"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-// installs answers the inline manifests of a machine of a tenant with the plugins, and whether kube-proxy runs.
-func installs(t *testing.T, p cloud.Plugins, role cloud.Role) (manifests map[string]string, proxy bool) {
+// installs returns a machine's inline manifests and whether kube-proxy is enabled.
+func installs(t *testing.T, p cloudv1.Plugins, role cloudv1.Role) (manifests map[string]string, proxy bool) {
 	t.Helper()
 	in := input(role)
-	in.Patches = talos.BasePatches(cloud.TenantSpec{Plugins: p}, role)
+	in.Patches = talos.BasePatches(cloudv1.TenantSpec{Plugins: p}, role)
 	text, err := talos.Generate(in, newSecrets(t))
 	if err != nil {
 		t.Fatal(err)
@@ -31,7 +31,7 @@ func installs(t *testing.T, p cloud.Plugins, role cloud.Role) (manifests map[str
 	return manifests, cfg.Cluster().Proxy().Enabled()
 }
 
-// objectsOf reads the objects of a manifest by kind.
+// objectsOf returns a manifest's objects by kind.
 func objectsOf(t *testing.T, text string) map[string]map[string]any {
 	t.Helper()
 	out := map[string]map[string]any{}
@@ -48,10 +48,10 @@ func objectsOf(t *testing.T, text string) map[string]map[string]any {
 	}
 }
 
-func TestCiliumIsInstalledByAJobThatRunsAgainForOtherValues(t *testing.T) {
-	cni := cloud.CNI{Type: "cilium", Version: "1.18.1", Values: "hubble: {enabled: true}\ncgroup: {hostRoot: /elsewhere}\n"}
-	name := func(cni cloud.CNI) string {
-		manifests, _ := installs(t, cloud.Plugins{CNI: cni}, cloud.RoleControlPlane)
+func TestCiliumInstallJob(t *testing.T) {
+	cni := cloudv1.CNI{Type: "cilium", Version: "1.18.1", Values: "hubble: {enabled: true}\ncgroup: {hostRoot: /elsewhere}\n"}
+	name := func(cni cloudv1.CNI) string {
+		manifests, _ := installs(t, cloudv1.Plugins{CNI: cni}, cloudv1.RoleControlPlane)
 		objects := objectsOf(t, manifests["cilium"])
 		values := objects["ConfigMap"]["data"].(map[string]any)["values.yaml"].(string)
 		for _, want := range []string{"hubble:", "hostRoot: /elsewhere", "autoMount:", "SYS_RESOURCE"} {
@@ -60,13 +60,13 @@ func TestCiliumIsInstalledByAJobThatRunsAgainForOtherValues(t *testing.T) {
 			}
 		}
 		if !strings.Contains(manifests["cilium"], "--version="+cni.Version) {
-			t.Errorf("another version is installed")
+			t.Errorf("the wrong version is installed")
 		}
 		return objects["Job"]["metadata"].(map[string]any)["name"].(string)
 	}
 	first := name(cni)
 	if name(cni) != first {
-		t.Error("the same values make another job")
+		t.Error("the job name is not deterministic")
 	}
 	cni.Values += "debug: {enabled: true}\n"
 	second := name(cni)
@@ -74,25 +74,25 @@ func TestCiliumIsInstalledByAJobThatRunsAgainForOtherValues(t *testing.T) {
 	if third := name(cni); first == second || second == third {
 		t.Errorf("jobs %s, %s, %s", first, second, third)
 	}
-	if manifests, _ := installs(t, cloud.Plugins{CNI: cni}, cloud.RoleWorker); len(manifests) > 0 {
-		t.Error("a worker has the manifests, too")
+	if manifests, _ := installs(t, cloudv1.Plugins{CNI: cni}, cloudv1.RoleWorker); len(manifests) > 0 {
+		t.Error("a worker has inline manifests")
 	}
 }
 
-func TestKubeProxyIsOffWhereCiliumReplacesIt(t *testing.T) {
+func TestKubeProxyReplacement(t *testing.T) {
 	for values, proxy := range map[string]bool{"": true, "kubeProxyReplacement: false": true, "kubeProxyReplacement: true": false, "kubeProxyReplacement: \"true\"": false} {
-		if _, got := installs(t, cloud.Plugins{CNI: cloud.CNI{Type: "cilium", Values: values}}, cloud.RoleControlPlane); got != proxy {
+		if _, got := installs(t, cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: values}}, cloudv1.RoleControlPlane); got != proxy {
 			t.Errorf("%q: kube-proxy %t", values, got)
 		}
 	}
 }
 
-func TestLocalPathIsInstalledWhereItIsDeclared(t *testing.T) {
-	manifests, _ := installs(t, cloud.Plugins{CSI: cloud.CSI{Type: "local-path"}}, cloud.RoleControlPlane)
+func TestLocalPathManifest(t *testing.T) {
+	manifests, _ := installs(t, cloudv1.Plugins{CSI: cloudv1.CSI{Type: "local-path"}}, cloudv1.RoleControlPlane)
 	if objects := objectsOf(t, manifests["local-path"]); objects["StorageClass"]["provisioner"] != "rancher.io/local-path" || len(objects) != 7 {
-		t.Errorf("it has %d kinds of objects", len(objects))
+		t.Errorf("got %d kinds of objects", len(objects))
 	}
-	if manifests, _ := installs(t, cloud.Plugins{CSI: cloud.CSI{Type: "none"}}, cloud.RoleControlPlane); len(manifests) > 0 {
-		t.Errorf("none brings %v", manifests)
+	if manifests, _ := installs(t, cloudv1.Plugins{CSI: cloudv1.CSI{Type: "none"}}, cloudv1.RoleControlPlane); len(manifests) > 0 {
+		t.Errorf("unexpected manifests: %v", manifests)
 	}
 }

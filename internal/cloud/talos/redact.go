@@ -8,14 +8,14 @@ import (
 
 const redacted = "[secret]"
 
-// Redactor takes the secrets of a machine configuration out of texts, such as a machine's answer to it.
+// Redactor removes a machine configuration's secrets from text, such as an error from a machine.
 type Redactor struct {
 	replacer *strings.Replacer
-	// whole is set when the configuration cannot be read: then nothing is shown.
-	whole bool
+	// redactAll is set if the configuration could not be parsed, so its secrets are unknown.
+	redactAll bool
 }
 
-// NewRedactor knows every secret of the configuration, and the extra ones.
+// NewRedactor returns a Redactor for the secrets in config and any extra values.
 func NewRedactor(config []byte, extra ...string) *Redactor {
 	secrets, ok := secretValues(config)
 	secrets = append(secrets, extra...)
@@ -31,26 +31,26 @@ func NewRedactor(config []byte, extra ...string) *Redactor {
 			pairs = append(pairs, s, redacted)
 		}
 	}
-	return &Redactor{replacer: strings.NewReplacer(pairs...), whole: !ok}
+	return &Redactor{replacer: strings.NewReplacer(pairs...), redactAll: !ok}
 }
 
-// Redact gives the text with each secret replaced.
+// Redact returns text with each secret replaced.
 func (r *Redactor) Redact(text string) string {
-	if r.whole {
-		return "(not shown: the configuration that it answers cannot be read)"
+	if r.redactAll {
+		return "(redacted because the machine configuration could not be parsed)"
 	}
 	return r.replacer.Replace(text)
 }
 
-// secretValues are all that is hidden of the configuration when it is shown.
+// secretValues returns every value that [Redacted] would replace.
 func secretValues(text []byte) (values []string, ok bool) {
 	cfg, err := load(text)
 	if err != nil {
 		return nil, false
 	}
-	_, err = hider{func(secret string) string {
+	_, err = configRedactor{func(secret string) string {
 		values = append(values, secret)
 		return redacted
-	}}.hide(cfg)
+	}}.redact(cfg)
 	return values, err == nil
 }

@@ -4,33 +4,33 @@ import (
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-func TestMachineAnswersAreRedacted(t *testing.T) {
+func TestRedactor(t *testing.T) {
 	s := newSecrets(t)
-	text, err := talos.Generate(input(cloud.RoleControlPlane), s)
+	text, err := talos.Generate(input(cloudv1.RoleControlPlane), s)
 	if err != nil {
 		t.Fatal(err)
 	}
 	m := s.MachineSecrets()
-	answer := "no: token " + m.TrustdInfo.Token + " with " + m.Cluster.Secret + " and " + string(m.Certs.OS.Key) + " at /dev/sda, not " + "extra-secret"
-	got := talos.NewRedactor(text, "extra-secret").Redact(answer)
+	message := "no: token " + m.TrustdInfo.Token + " with " + m.Cluster.Secret + " and " + string(m.Certs.OS.Key) + " at /dev/sda, not " + "extra-secret"
+	got := talos.NewRedactor(text, "extra-secret").Redact(message)
 	for _, secret := range []string{m.TrustdInfo.Token, m.Cluster.Secret, string(m.Certs.OS.Key), "extra-secret"} {
 		if strings.Contains(got, secret) {
 			t.Errorf("%q is still in %q", secret, got)
 		}
 	}
 	if !strings.Contains(got, "at /dev/sda, not") {
-		t.Errorf("too much was taken out: %q", got)
+		t.Errorf("too much was redacted: %q", got)
 	}
-	if got := talos.NewRedactor([]byte("machine: [")).Redact(answer); strings.Contains(got, m.Cluster.Secret) {
-		t.Errorf("a configuration that cannot be read protects nothing: %q", got)
+	if got := talos.NewRedactor([]byte("machine: [")).Redact(message); strings.Contains(got, m.Cluster.Secret) {
+		t.Errorf("secret leaked with an unparsable configuration: %q", got)
 	}
 }
 
-func TestPatchingTextWithoutPatchesChangesNothing(t *testing.T) {
+func TestPatch(t *testing.T) {
 	text, err := talos.Patch([]byte("machine: {} # mine\n"), nil)
 	if err != nil || string(text) != "machine: {} # mine\n" {
 		t.Errorf("%q, %v", text, err)

@@ -18,7 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-func TestSecretsSurviveTheState(t *testing.T) {
+func TestSecretsStateRoundTrip(t *testing.T) {
 	s := newSecrets(t)
 	state, err := json.Marshal(s.MachineSecrets())
 	if err != nil {
@@ -33,11 +33,11 @@ func TestSecretsSurviveTheState(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !bytes.Equal(state, again) {
-		t.Error("the secrets changed on their way through the state")
+		t.Error("the secrets changed in the round trip")
 	}
 }
 
-func TestIncompleteStateIsNamedWithoutItsContent(t *testing.T) {
+func TestSecretsFromStateErrors(t *testing.T) {
 	good, err := json.Marshal(newSecrets(t).MachineSecrets())
 	if err != nil {
 		t.Fatal(err)
@@ -68,7 +68,7 @@ func TestSecretsNeverPrint(t *testing.T) {
 	}
 }
 
-func TestKubeconfigIsSignedByTheClusterAndNamedAfterTheTenant(t *testing.T) {
+func TestKubeconfig(t *testing.T) {
 	s := newSecrets(t)
 	text, err := talos.Kubeconfig(s, talos.KubeconfigRequest{Tenant: "prod", Endpoint: "https://10.0.0.1:6443", User: "alice", TTL: time.Hour})
 	if err != nil {
@@ -110,7 +110,7 @@ func TestKubeconfigIsSignedByTheClusterAndNamedAfterTheTenant(t *testing.T) {
 	}
 }
 
-func TestTalosconfigIsSignedByTheClusterAndCarriesTheRoles(t *testing.T) {
+func TestTalosconfig(t *testing.T) {
 	s := newSecrets(t)
 	text, err := talos.Talosconfig(s, talos.TalosconfigRequest{Tenant: "prod", Endpoints: []string{"10.0.0.1"}, Nodes: []string{"10.0.0.2"}, TTL: time.Hour, Roles: []string{"os:reader"}})
 	if err != nil {
@@ -152,7 +152,7 @@ func TestCertificatesDoNotOutliveTheirCA(t *testing.T) {
 		t.Errorf("valid until %s, its CA until %s", cert.NotAfter, issuer.NotAfter)
 	}
 	if _, _, _, err := s.ClientCredentials(0); err == nil {
-		t.Error("a certificate that is valid for no time was made")
+		t.Error("a zero TTL was accepted")
 	}
 }
 
@@ -172,7 +172,7 @@ func verify(t *testing.T, ca, certPEM, key []byte) *x509.Certificate {
 	return pair.Leaf
 }
 
-func TestServiceAccountTokensAreSignedAsTheTalosVersionExpects(t *testing.T) {
+func TestServiceAccountKeyType(t *testing.T) {
 	for version, want := range map[string]string{"1.6.0": "EC PRIVATE KEY", "1.12.6": "RSA PRIVATE KEY"} {
 		s, err := talos.NewSecrets(version)
 		if err != nil {
@@ -181,12 +181,12 @@ func TestServiceAccountTokensAreSignedAsTheTalosVersionExpects(t *testing.T) {
 		m := s.MachineSecrets()
 		block, _ := pem.Decode(m.Certs.K8sServiceAccount.Key)
 		if block == nil || block.Type != want {
-			t.Errorf("Talos %s: the service account key is no %s", version, want)
+			t.Errorf("Talos %s: the service account key is not of type %s", version, want)
 		}
 		if m.Secrets.SecretboxEncryptionSecret == "" || m.Secrets.AESCBCEncryptionSecret != "" {
 			t.Errorf("Talos %s: wrong encryption of Kubernetes secrets", version)
 		}
-		if _, err := m.ToSecrets(); err != nil {
+		if _, err := talos.FromBundle(s.Bundle()); err != nil {
 			t.Errorf("Talos %s: %v", version, err)
 		}
 	}

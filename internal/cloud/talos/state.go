@@ -9,8 +9,8 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/generate/secrets"
 )
 
-// MachineSecrets is the attribute machine_secrets of the resource talos_machine_secrets: certificates and keys are
-// PEM in base64.
+// MachineSecrets is the machine_secrets attribute of talos_machine_secrets. Certificates and keys
+// are base64-encoded PEM.
 type MachineSecrets struct {
 	Cluster struct {
 		ID     string `json:"id"`
@@ -41,20 +41,15 @@ type CertAndKey struct {
 	Key  []byte `json:"key"`
 }
 
-// SecretsFromState reads the attribute machine_secrets of talos_machine_secrets from a pulled state.
+// SecretsFromState decodes and validates the JSON form of [MachineSecrets].
 func SecretsFromState(machineSecrets json.RawMessage) (*Secrets, error) {
 	if len(machineSecrets) == 0 || string(machineSecrets) == "null" {
-		return nil, errors.New("the state holds no machine secrets yet")
+		return nil, errors.New("the state has no machine secrets yet")
 	}
 	var m MachineSecrets
 	if err := json.Unmarshal(machineSecrets, &m); err != nil {
-		return nil, errors.New("the state's machine_secrets have another shape than talos_machine_secrets writes")
+		return nil, errors.New("machine_secrets has an unexpected format")
 	}
-	return m.ToSecrets()
-}
-
-// ToSecrets makes usable secrets of the attribute.
-func (m MachineSecrets) ToSecrets() (*Secrets, error) {
 	pair := func(c CertAndKey) *x509.PEMEncodedCertificateAndKey {
 		return &x509.PEMEncodedCertificateAndKey{Crt: c.Cert, Key: c.Key}
 	}
@@ -80,7 +75,7 @@ func (m MachineSecrets) ToSecrets() (*Secrets, error) {
 	return s, nil
 }
 
-// MachineSecrets is the attribute that these secrets are stored as.
+// MachineSecrets returns s in the form that is stored in the state.
 func (s *Secrets) MachineSecrets() MachineSecrets {
 	b := s.bundle
 	pair := func(p *x509.PEMEncodedCertificateAndKey) CertAndKey { return CertAndKey{Cert: p.Crt, Key: p.Key} }

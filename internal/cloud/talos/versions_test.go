@@ -7,7 +7,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-func TestVersionsThatFitTogetherAreAccepted(t *testing.T) {
+func TestCheckVersions(t *testing.T) {
 	for _, v := range [][2]string{
 		{"1.12.6", "1.35.0"}, {"1.12.0", "1.30.0"}, {"1.11.5", "1.34.1"}, {"1.2.0", "1.25.0"}, {"1.12.0-beta.1", "1.35.2"},
 	} {
@@ -17,7 +17,7 @@ func TestVersionsThatFitTogetherAreAccepted(t *testing.T) {
 	}
 }
 
-func TestVersionsThatCannotBeUsedSayWhy(t *testing.T) {
+func TestCheckVersionsErrors(t *testing.T) {
 	for _, c := range []struct{ talos, kubernetes, want string }{
 		{"", "1.35.0", "Talos version is missing"},
 		{"1.12.6", "", "Kubernetes version is missing"},
@@ -26,8 +26,8 @@ func TestVersionsThatCannotBeUsedSayWhy(t *testing.T) {
 		{"1.12", "1.35.0", "not a semantic version"},
 		{"1.12.6", "1.35", "not a semantic version"},
 		{"1.13.0", "1.35.0", "1.2 to 1.12"},
-		{"2.0.0", "1.35.0", "not known here"},
-		{"1.1.0", "1.24.0", "not known here"},
+		{"2.0.0", "1.35.0", "unsupported Talos version"},
+		{"1.1.0", "1.24.0", "unsupported Talos version"},
 		{"1.12.6", "1.29.9", "too old"},
 		{"1.12.6", "1.36.0", "too new"},
 		{"01.12.6", "1.35.0", "not a semantic version"},
@@ -41,7 +41,7 @@ func TestVersionsThatCannotBeUsedSayWhy(t *testing.T) {
 	}
 }
 
-func TestEndpointIsAnHTTPSURLOfHostAndPort(t *testing.T) {
+func TestCheckEndpoint(t *testing.T) {
 	for _, good := range []string{"https://prod.k8s.example.com:6443", "https://10.0.0.1:6443", "https://[fd00::1]:6443", "https://cp", "https://cp:443/"} {
 		if err := talos.CheckEndpoint(good); err != nil {
 			t.Errorf("%s: %v", good, err)

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	tfjson "github.com/hashicorp/terraform-json"
 	"k8s.io/apimachinery/pkg/util/version"
 )
 
@@ -21,7 +22,7 @@ const (
 	MinVersion = "1.9"
 )
 
-// Binary is an OpenTofu program.
+// Binary is an OpenTofu executable.
 type Binary struct {
 	Path    string
 	Version string
@@ -48,7 +49,7 @@ func Find(ctx context.Context, explicit string) (Binary, error) {
 		ErrNoTofu, strings.Join(tried, "; "), MinVersion)
 }
 
-// CachedPath is where the build of [Version] is kept.
+// CachedPath returns the path of the cached build of [Version].
 func CachedPath() string {
 	cache := os.Getenv("XDG_CACHE_HOME")
 	if cache == "" {
@@ -70,16 +71,14 @@ func inspect(ctx context.Context, path string) (Binary, error) {
 	cmd.Env = append(baseEnv(), "TF_CLI_CONFIG_FILE="+os.DevNull)
 	out, err := cmd.Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		err = fmt.Errorf("%w: %s", err, plain(string(exit.Stderr)))
+		err = fmt.Errorf("%w: %s", err, plainText(string(exit.Stderr)))
 	}
 	if err != nil {
 		return Binary{}, fmt.Errorf("%s version: %w", path, err)
 	}
-	var v struct {
-		Version string `json:"terraform_version"`
-	}
+	var v tfjson.VersionOutput
 	if err := json.Unmarshal(out, &v); err != nil || v.Version == "" {
-		return Binary{}, fmt.Errorf("%s version: its answer is not OpenTofu's", path)
+		return Binary{}, fmt.Errorf("%s version: unrecognized output", path)
 	}
 	if parsed, err := version.ParseGeneric(v.Version); err != nil || parsed.LessThan(version.MustParseGeneric(MinVersion)) {
 		return Binary{}, fmt.Errorf("%s is version %s", path, v.Version)

@@ -17,14 +17,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// exitChanges is the exit code of "plan -detailed-exitcode" when there is something to do.
+// exitChanges is the exit code of "plan -detailed-exitcode" for a non-empty plan.
 const exitChanges = 2
 
-// maxLine of tofu's output that is looked at; a longer one is skipped.
+// maxLine is the longest line of output that can be parsed, in bytes.
 const maxLine = 4 << 20
 
-// tofu runs one tofu command in the working folder. Its JSON lines go, cleaned, to the log and to each. The error is
-// a [Failure] that tells the first error in plain words.
+// tofu runs a tofu command, logs its redacted output and calls each for every JSON line. If the
+// command fails, the error is a failedError with the first diagnostic.
 func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) (code int, err error) {
 	var first *Failure
 	var lines bytes.Buffer
@@ -52,14 +52,14 @@ func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) 
 	})
 	if err != nil {
 		if first == nil {
-			first = s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plain(lines.String())+" "+plain(err.Error()))
+			first = s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plainText(lines.String())+" "+plainText(err.Error()))
 		}
 		return code, failedError{first}
 	}
 	return code, nil
 }
 
-// capture runs one tofu command and answers its output, which is kept in memory only.
+// capture runs a tofu command and returns its output without logging it.
 func (s *supervisor) capture(ctx context.Context, args ...string) ([]byte, error) {
 	var out []byte
 	_, err := s.command(ctx, args, func(stdout io.Reader) (err error) {
@@ -67,34 +67,34 @@ func (s *supervisor) capture(ctx context.Context, args ...string) ([]byte, error
 		return err
 	})
 	if err != nil {
-		return nil, failedError{s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plain(err.Error()))}
+		return nil, failedError{s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plainText(err.Error()))}
 	}
 	return out, nil
 }
 
-// command starts tofu with the folder's lock as a descriptor, so that the lock is held until tofu is gone even if
-// this process dies, and in a process group of its own, so that what it started can be killed with it.
+// command runs tofu in its own process group, so that its children can be killed with it. tofu
+// inherits the directory lock, which therefore stays held even if this process dies.
 //
-// Its output goes to in-memory files, not pipes: a tofu that outlives this process still has to save
+// Output goes to in-memory files, not pipes: a tofu that outlives this process still has to save
 // its state, and writing to a broken pipe would kill it.
 func (s *supervisor) command(ctx context.Context, args []string, read func(io.Reader) error) (code int, err error) {
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), s.req.Tofu, args...)
-	cmd.Dir = s.folder.work()
+	cmd.Dir = s.dir.work()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Env = environment{
 		CLIConfig: rcFile(s.req.Template), Backend: s.proxy.url, Username: "run", Password: s.proxy.password,
-		Passphrase: s.req.Passphrase, Reattach: s.served.reattach,
+		Passphrase: s.req.Passphrase, Reattach: s.servers.reattach,
 	}.list()
 	stdout, err := memoryFile("stdout")
 	if err != nil {
 		return 0, err
 	}
-	defer stdout.Close() //nolint:errcheck // it is in memory only
+	defer stdout.Close() //nolint:errcheck // in-memory file
 	stderr, err := memoryFile("stderr")
 	if err != nil {
 		return 0, err
 	}
-	defer stderr.Close() //nolint:errcheck // it is in memory only
+	defer stderr.Close() //nolint:errcheck // in-memory file
 	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = stdout, stderr, []*os.File{s.lock}
 	if err := s.start(cmd); err != nil {
 		return 0, err
@@ -107,7 +107,7 @@ func (s *supervisor) command(ctx context.Context, args []string, read func(io.Re
 	s.mu.Unlock()
 	close(exited)
 	readErr := <-result
-	s.proxy.released()
+	s.proxy.unlock()
 	code = cmd.ProcessState.ExitCode()
 	if err != nil && code == exitChanges && args[0] == "plan" {
 		err = nil
@@ -138,37 +138,37 @@ func (r *followReader) Read(p []byte) (int, error) {
 		select {
 		case <-r.done:
 			last = true
-		case <-time.After(waitTick):
+		case <-time.After(pollInterval):
 		}
 	}
 }
 
-// memoryFile is a file that is on no disk and stays while anybody has it open: what is written to it breaks no pipe.
+// memoryFile returns an anonymous file that is never written to disk.
 func memoryFile(name string) (*os.File, error) {
 	fd, err := unix.MemfdCreate(name, unix.MFD_CLOEXEC)
 	if err != nil {
-		return nil, fmt.Errorf("make a file in memory: %w", err)
+		return nil, fmt.Errorf("create in-memory file: %w", err)
 	}
 	return os.NewFile(uintptr(fd), name), nil
 }
 
-// lastBytes are the last bytes of a file, most at most.
-func lastBytes(f *os.File, most int64) string {
+// lastBytes returns up to limit bytes from the end of f.
+func lastBytes(f *os.File, limit int64) string {
 	info, err := f.Stat()
 	if err != nil {
 		return ""
 	}
-	from := max(info.Size()-most, 0)
-	raw, _ := io.ReadAll(io.NewSectionReader(f, from, most))
+	from := max(info.Size()-limit, 0)
+	raw, _ := io.ReadAll(io.NewSectionReader(f, from, limit))
 	return string(raw)
 }
 
-// start starts tofu unless the run was asked to stop.
+// start starts tofu unless the run has been stopped.
 func (s *supervisor) start(cmd *exec.Cmd) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.stopped != "" {
-		return errors.New("the run was asked to stop")
+		return errors.New("the run was stopped")
 	}
 	if err := cmd.Start(); err != nil {
 		return err
@@ -187,9 +187,9 @@ func (s *supervisor) failure(address, summary, detail string) *Failure {
 	return f
 }
 
-// newFailure says in plain words what tofu reports.
+// newFailure converts a diagnostic to a Failure.
 func newFailure(summary, detail string) *Failure {
-	f := &Failure{Summary: plain(summary), Detail: plain(detail)}
+	f := &Failure{Summary: plainText(summary), Detail: plainText(detail)}
 	if wrongPassphrase(summary + " " + detail) {
 		f.WrongPassphrase = true
 		f.Summary = "The stored state cannot be decrypted with this tenant's key"
@@ -198,37 +198,23 @@ func newFailure(summary, detail string) *Failure {
 	return f
 }
 
-// wrongPassphrase recognises what OpenTofu says when a key does not fit.
+// wrongPassphrase reports whether text is an OpenTofu decryption error.
 func wrongPassphrase(text string) bool {
 	return strings.Contains(text, "decryption failed") || strings.Contains(text, "message authentication failed")
 }
 
 var ansi = regexp.MustCompile("\x1b\\[[0-9;]*m")
 
-// plain joins the lines of a message and takes out box drawing and colours.
-func plain(s string) string {
+// plainText joins a message into one line, strips box drawing and colors, and truncates it.
+func plainText(s string) string {
 	s = ansi.ReplaceAllString(s, "")
 	s = strings.NewReplacer("│", " ", "╷", " ", "╵", " ").Replace(s)
-	s = strings.Join(strings.Fields(s), " ")
-	const most = 2000
-	if len(s) > most {
-		s = strings.ToValidUTF8(s[:most], "") + "…"
+	return truncate(strings.Join(strings.Fields(s), " "), 2000)
+}
+
+func truncate(s string, maxBytes int) string {
+	if len(s) <= maxBytes {
+		return s
 	}
-	return s
+	return strings.ToValidUTF8(s[:maxBytes], "") + "…"
 }
-
-// tail keeps the last bytes written to it.
-type tail struct {
-	most int
-	buf  []byte
-}
-
-func (t *tail) Write(p []byte) (int, error) {
-	t.buf = append(t.buf, p...)
-	if extra := len(t.buf) - t.most; extra > 0 {
-		t.buf = append(t.buf[:0], t.buf[extra:]...)
-	}
-	return len(p), nil
-}
-
-func (t *tail) String() string { return string(t.buf) }

@@ -8,7 +8,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
-func TestFollowReaderReadsUntilTheWriterIsDone(t *testing.T) {
+func TestFollowReader(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		file, err := memoryFile("test")
 		if err != nil {

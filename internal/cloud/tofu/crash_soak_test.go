@@ -4,10 +4,10 @@ package tofu
 
 import "testing"
 
-func TestOpenTofuKilledInEveryPhaseLosesNothing(t *testing.T) {
-	testKilledInPhases(t, newWorkbench, "", PhasePreparing, PhasePlanning, PhaseChecking, PhaseApplying, PhaseSaving)
+func TestOpenTofuKillInEveryPhase(t *testing.T) {
+	testKilledInPhases(t, newRealFixture, "", PhasePreparing, PhasePlanning, PhaseChecking, PhaseApplying, PhaseSaving)
 }
 
-func TestOpenTofuKilledAtRandomLosesNothing(t *testing.T) {
-	testKilledAtRandom(newWorkbench(t), 12)
+func TestOpenTofuKillAtRandom(t *testing.T) {
+	testKilledAtRandom(newRealFixture(t), 12)
 }

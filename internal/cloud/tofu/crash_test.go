@@ -12,39 +12,40 @@ import (
 	"syscall"
 	"testing"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// alive finds what lives in the folder.
-func (w *workbench) alive() (supervisors, tofus []int) {
-	pids, err := w.folder.holders()
+// processes returns the PIDs that hold the directory lock.
+func (w *fixture) processes() (supervisors, tofus []int) {
+	pids, err := w.dir.holders()
 	if err != nil {
 		w.Fatal(err)
 	}
 	for _, pid := range pids {
-		exe := program(pid)
+		exe := executable(pid)
 		if exe == "" {
 			continue
 		}
-		// A child that is about to become another program still has its parent's.
+		// Between fork and exec, a child still has its parent's executable.
 		switch forked := slices.Contains(pids, parent(pid)); {
 		case exe != w.tofu.Path:
 			if !forked {
 				supervisors = append(supervisors, pid)
 			}
-		case !forked || program(parent(pid)) != w.tofu.Path:
+		case !forked || executable(parent(pid)) != w.tofu.Path:
 			tofus = append(tofus, pid)
 		}
 	}
 	if len(tofus) > 1 || len(supervisors) > 1 {
-		w.Errorf("%d supervisors and %d tofus live in one folder", len(supervisors), len(tofus))
+		w.Errorf("%d supervisors and %d tofu processes share one directory", len(supervisors), len(tofus))
 	}
 	return supervisors, tofus
 }
 
-// program is the file that a process runs, "" when it is gone.
-func program(pid int) string {
+// executable returns the path of a process's binary, or "" if it has exited.
+func executable(pid int) string {
 	exe, _ := os.Readlink(filepath.Join("/proc", strconv.Itoa(pid), "exe"))
 	return strings.TrimSuffix(exe, " (deleted)")
 }
@@ -60,9 +61,9 @@ func parent(pid int) int {
 	return ppid
 }
 
-// kill ends what lives in the folder, without a word.
-func (w *workbench) kill(supervisor, tofu bool) {
-	supervisors, tofus := w.alive()
+// kill sends SIGKILL to the selected processes.
+func (w *fixture) kill(supervisor, tofu bool) {
+	supervisors, tofus := w.processes()
 	if supervisor {
 		for _, pid := range supervisors {
 			_ = syscall.Kill(pid, syscall.SIGKILL)
@@ -75,8 +76,8 @@ func (w *workbench) kill(supervisor, tofu bool) {
 	}
 }
 
-// crash is one run that is killed, and what has to hold afterwards.
-func (w *workbench) crash(things map[string]tofutest.Thing, away bool, when func(Request), supervisor, tofu bool) {
+// crash starts a run, kills it and checks the invariants.
+func (w *fixture) crash(things map[string]tofutest.Thing, offline bool, when func(Request), supervisor, tofu bool) {
 	w.Helper()
 	before := w.storedSerial()
 	known := map[string]bool{}
@@ -84,20 +85,20 @@ func (w *workbench) crash(things map[string]tofutest.Thing, away bool, when func
 		known = w.inState()
 	}
 	req := w.request(Stage{Config: w.things(things)})
-	w.setAway(away)
+	w.setOffline(offline)
 	w.start(req)
 	when(req)
 	w.kill(supervisor, tofu)
-	if busy, err := w.folder.Busy(); err == nil && busy {
-		if err := w.folder.Start(w.Context(), w.self(), w.request()); err != nil && !errors.Is(err, ErrBusy) {
+	if busy, err := w.dir.Busy(); err == nil && busy {
+		if err := w.dir.Start(w.Context(), w.self(), w.request()); err != nil && !errors.Is(err, ErrBusy) {
 			w.Error(err)
 		}
 	}
 	w.wait(req)
-	if s, t := w.alive(); len(s)+len(t) > 0 {
-		w.Errorf("the lock is free, and %v %v are alive", s, t)
+	if s, t := w.processes(); len(s)+len(t) > 0 {
+		w.Errorf("the lock is free, but %v %v are still running", s, t)
 	}
-	w.setAway(false)
+	w.setOffline(false)
 	w.collect()
 	if w.storedSerial() < before {
 		w.Errorf("the state went back from serial %d to %d", before, w.storedSerial())
@@ -111,22 +112,21 @@ func (w *workbench) crash(things map[string]tofutest.Thing, away bool, when func
 			w.Errorf("%s was in the state and is lost", key)
 		}
 	}
-	// A tofu that was left alone ended in order: what it knew that it had made is in the state that it left. What exists
-	// besides was made by a tofu that was killed, now or in an earlier run, or by a provider that died with its
-	// supervisor before it could answer; the next run makes it again.
+	// If tofu itself was not killed, its state must contain every resource it reported as created.
+	// Other resources may exist, created by a killed tofu or provider; the next run recreates them.
 	if !tofu {
-		for key := range w.made(req.Run) {
+		for key := range w.created(req.Run) {
 			if !now[key] {
-				w.Errorf("tofu made %s, and the state that it left does not know it", key)
+				w.Errorf("tofu created %s, but it is missing from the state", key)
 			}
 		}
 	}
 }
 
-// made answers the slot keys of the things that tofu has reported as made in a run.
-func (w *workbench) made(run string) map[string]bool {
+// created returns the slot keys that tofu reported as created in a run.
+func (w *fixture) created(run string) map[string]bool {
 	w.Helper()
-	raw, err := os.ReadFile(w.folder.Log(run))
+	raw, err := os.ReadFile(w.dir.Log(run))
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		w.Fatal(err)
 	}
@@ -147,8 +147,8 @@ func (w *workbench) made(run string) map[string]bool {
 	return keys
 }
 
-// finish runs to the end, and everything has to be there.
-func (w *workbench) finish(things map[string]tofutest.Thing) {
+// finish runs to completion and checks that every resource exists and is in the state.
+func (w *fixture) finish(things map[string]tofutest.Thing) {
 	w.Helper()
 	o := w.do(w.request(Stage{Config: w.things(things)}))
 	if o.Result != Succeeded {
@@ -163,15 +163,15 @@ func (w *workbench) finish(things map[string]tofutest.Thing) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(w.badPost) > 0 {
-		w.Errorf("the plane refused states: %v", w.badPost)
+		w.Errorf("the server rejected states: %v", w.badPost)
 	}
 }
 
-func TestKilledInEveryPhaseLosesNothing(t *testing.T) {
-	testKilledInPhases(t, newQuickWorkbench, PhasePlanning, PhaseApplying)
+func TestKillInEveryPhase(t *testing.T) {
+	testKilledInPhases(t, newFakeFixture, PhasePlanning, PhaseApplying)
 }
 
-func testKilledInPhases(t *testing.T, open func(testing.TB) *workbench, phases ...Phase) {
+func testKilledInPhases(t *testing.T, open func(testing.TB) *fixture, phases ...Phase) {
 	for _, c := range []struct {
 		name             string
 		supervisor, tofu bool
@@ -184,18 +184,18 @@ func testKilledInPhases(t *testing.T, open func(testing.TB) *workbench, phases .
 			for i, phase := range phases {
 				things[fmt.Sprintf("a-%d", i)] = tofutest.Thing{Delay: 30 * i}
 				things[fmt.Sprintf("b-%d", i)] = tofutest.Thing{Delay: 300}
-				w.crash(things, i%2 == 1, func(req Request) { w.reached(req, phase) }, c.supervisor, c.tofu)
+				w.crash(things, i%2 == 1, func(req Request) { w.waitForPhase(req, phase) }, c.supervisor, c.tofu)
 			}
 			w.finish(things)
 		})
 	}
 }
 
-// reached waits until a run has come to a phase, or is over.
-func (w *workbench) reached(req Request, phase Phase) {
+// waitForPhase waits until a run reaches phase or exits.
+func (w *fixture) waitForPhase(req Request, phase Phase) {
 	w.Helper()
 	if phase == "" {
-		return // before it could do anything
+		return // immediately after the start
 	}
 	order := []Phase{PhasePreparing, PhasePlanning, PhaseChecking, PhaseApplying, PhaseSaving, PhaseDone}
 	at := func(p Phase) int {
@@ -207,30 +207,30 @@ func (w *workbench) reached(req Request, phase Phase) {
 		return -1
 	}
 	wait.Until(w, "phase "+string(phase), func() (Progress, bool) {
-		busy, err := w.folder.Busy()
-		p, _ := w.folder.Progress(req.Run)
+		busy, err := w.dir.Busy()
+		p, _ := w.dir.Progress(req.Run)
 		return p, err == nil && !busy || at(p.Phase) >= at(phase)
 	})
 }
 
-func TestStatesOfARunWithoutAPlaneAreKeptForIt(t *testing.T) {
-	w := newQuickWorkbench(t)
-	w.setAway(true)
+func TestStatesSpooledWhileServerOffline(t *testing.T) {
+	w := newFakeFixture(t)
+	w.setOffline(true)
 	o := w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}})}, Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}})}))
 	if o.Result != Succeeded {
 		t.Fatalf("outcome %+v, %v", o, o.Error)
 	}
 	if w.storedSerial() != 0 {
-		t.Fatal("the plane was away")
+		t.Fatal("a state was stored while the server was offline")
 	}
-	w.setAway(false)
+	w.setOffline(false)
 	if n := w.collect(); n != 2 {
-		t.Errorf("%d states were left, not 2", n)
+		t.Errorf("got %d leftover states, want 2", n)
 	}
 	if got := w.inState(); !got["a-0"] || !got["a-1"] {
 		t.Errorf("in state: %v", got)
 	}
-	if o := w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}})})); o.Progress.Plan != (Summary{}) {
-		t.Errorf("something was made twice: %+v", o.Progress)
+	if o := w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}})})); o.Progress.Plan != (cloudv1.PlanSummary{}) {
+		t.Errorf("a resource was created twice: %+v", o.Progress)
 	}
 }

@@ -7,13 +7,13 @@ import (
 	"strings"
 )
 
-// Iterations of the state's key derivation: the fewest that OpenTofu takes. The passphrase is 256 random bits, which
-// more rounds would not make harder to guess, and every tofu command pays for them.
+// Iterations is the PBKDF2 iteration count, the minimum that OpenTofu accepts. Every command pays
+// for it, and more would not strengthen a passphrase of 256 random bits.
 const Iterations = 200000
 
-// Encryption is the terraform.encryption block of a configuration: state and plan are encrypted or refused. The
-// passphrase is passed in the environment. In the configuration it is empty, because
-// OpenTofu 1.9 rejects a missing one.
+// Encryption returns a terraform.encryption block that enforces state and plan encryption. The real
+// passphrase is passed in the environment. Configurations use an empty one, because OpenTofu 1.9
+// rejects a missing one.
 func Encryption(passphrase string) map[string]any {
 	const method = "method.aes_gcm.state"
 	key := map[string]any{"iterations": Iterations, "hash_function": "sha256", "passphrase": passphrase}
@@ -25,23 +25,22 @@ func Encryption(passphrase string) map[string]any {
 	}
 }
 
-// passed are the variables of our own environment that tofu and its providers get.
-var passed = []string{
+// inheritedEnv lists the variables that tofu and its providers inherit.
+var inheritedEnv = []string{
 	"PATH", "HOME", "TMPDIR", "LANG", "SSL_CERT_FILE", "SSL_CERT_DIR",
 	"HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
 }
 
-// clouds are the beginnings of the variables that tell providers of clouds where they are, and who asks.
-var clouds = []string{"OS_", "OCI_"}
+// cloudEnvPrefixes match the variables that hold cloud endpoints and credentials.
+var cloudEnvPrefixes = []string{"OS_", "OCI_"}
 
-// cloudEnv are our own variables for providers of clouds.
 func cloudEnv() []string {
 	return slices.DeleteFunc(os.Environ(), func(v string) bool {
-		return !slices.ContainsFunc(clouds, func(prefix string) bool { return strings.HasPrefix(v, prefix) })
+		return !slices.ContainsFunc(cloudEnvPrefixes, func(prefix string) bool { return strings.HasPrefix(v, prefix) })
 	})
 }
 
-// cloudSecrets are the values among them that no log may show.
+// cloudSecrets returns the values in cloudEnv that must be redacted from logs.
 func cloudSecrets() []string {
 	var out []string
 	for _, v := range cloudEnv() {
@@ -60,7 +59,7 @@ func baseEnv() []string {
 		"TF_IN_AUTOMATION=1", "TF_INPUT=0", "CHECKPOINT_DISABLE=1",
 		"TF_LOG=off", "TF_LOG_SDK=off", "TF_LOG_SDK_PROTO=off", "TF_LOG_SDK_FRAMEWORK=off",
 	}
-	for _, name := range passed {
+	for _, name := range inheritedEnv {
 		if v, ok := os.LookupEnv(name); ok {
 			env = append(env, name+"="+v)
 		}
@@ -68,7 +67,7 @@ func baseEnv() []string {
 	return env
 }
 
-// environment is tofu's whole environment for one run.
+// environment holds the per-run settings of tofu's environment.
 type environment struct {
 	CLIConfig  string
 	Backend    string // URL of the state

@@ -1,74 +1,71 @@
 package tofu
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
+
+	tfjson "github.com/hashicorp/terraform-json"
 )
 
-// Guard tells what a plan may destroy or replace.
+// Guard lists what a plan is allowed to destroy or replace.
 type Guard struct {
-	// Slots that the plane itself has put on the durable list of machines to remove.
+	// Slots are the for_each keys of the machines that are being removed.
 	Slots []string `json:"slots,omitempty"`
-	// Addresses of single resources that may go.
+	// Addresses are individual resource addresses.
 	Addresses []string `json:"addresses,omitempty"`
-	// All: the whole tenant is being torn down.
+	// All allows everything, for tenant teardown.
 	All bool `json:"all,omitempty"`
-	// Approved is the plan that somebody has let through, whatever it takes away.
+	// Approved is the ID of a plan that a user has exempted from the guard.
 	Approved string `json:"approved,omitempty"`
 }
 
-// planned is what tofu says of a plan while it makes it.
-type planned struct {
-	summed    bool
-	takesAway bool
+// planScan inspects the streamed output of "tofu plan -json".
+type planScan struct {
+	sawSummary  bool
+	destructive bool
 }
 
-// follow takes in one line of the output of "tofu plan -json".
-func (p *planned) follow(l line) {
+func (p *planScan) observe(l line) {
 	switch {
 	case l.Type == "planned_change" && l.Change != nil:
-		if l.Change.Action != "noop" && takesAway([]string{l.Change.Action}) {
-			p.takesAway = true
+		if l.Change.Action != "noop" && destructive(tfjson.Actions{tfjson.Action(l.Change.Action)}) {
+			p.destructive = true
 		}
 	case l.Type == "change_summary" && l.Changes != nil && l.Changes.Operation == "plan":
-		p.summed = true
+		p.sawSummary = true
 		if l.Changes.Remove != 0 || l.Changes.Forget != 0 {
-			p.takesAway = true
+			p.destructive = true
 		}
 	}
 }
 
-// harmless: by the change list and by the sum, the plan takes nothing away. Then the guard has nothing to decide, and
-// showing the saved plan, which costs another tofu and its key derivation, is spared.
-func (p *planned) harmless() bool { return p.summed && !p.takesAway }
+// safe reports whether both the changes and the summary show that nothing is destroyed. A safe plan
+// skips "tofu show", which costs another process and key derivation.
+func (p *planScan) safe() bool { return p.sawSummary && !p.destructive }
 
-// harmless are the actions that take nothing away. Whatever is not known to be harmless has to be allowed.
-var harmless = []string{"no-op", "create", "read", "update"}
+// safeActions is an allowlist: unknown actions count as destructive.
+var safeActions = tfjson.Actions{tfjson.ActionNoop, tfjson.ActionCreate, tfjson.ActionRead, tfjson.ActionUpdate}
 
-// Check lists the resources that a plan would take away without leave, with what would happen to them.
+// Check returns the destructive changes that g does not allow, as "address (action)".
 func (g Guard) Check(p *Plan) []string {
-	var refused []string
+	var blocked []string
 	for i := range p.ResourceChanges {
-		if rc := &p.ResourceChanges[i]; g.refuses(rc) {
-			refused = append(refused, fmt.Sprintf("%s (%s)", rc.Address, actionOf(rc.Change.Actions)))
+		if rc := &p.ResourceChanges[i]; g.blocks(rc) {
+			blocked = append(blocked, fmt.Sprintf("%s (%s)", rc.Address, actionOf(rc.Change.Actions)))
 		}
 	}
-	return refused
+	return blocked
 }
 
-func (g Guard) refuses(rc *resourceChange) bool {
-	return rc.Mode != "data" && takesAway(rc.Change.Actions) && !g.allows(rc.Address, rc.Index)
+func (g Guard) blocks(rc *resourceChange) bool {
+	return rc.Mode != tfjson.DataResourceMode && destructive(rc.Change.Actions) && !g.allows(rc.Address, rc.Index)
 }
 
-func takesAway(actions []string) bool {
-	return slices.ContainsFunc(actions, func(a string) bool { return !slices.Contains(harmless, a) })
+func destructive(actions tfjson.Actions) bool {
+	return slices.ContainsFunc(actions, func(a tfjson.Action) bool { return !slices.Contains(safeActions, a) })
 }
 
-func (g Guard) allows(address string, index json.RawMessage) bool {
-	if g.All || slices.Contains(g.Addresses, address) {
-		return true
-	}
-	var key string
-	return json.Unmarshal(index, &key) == nil && key != "" && slices.Contains(g.Slots, key)
+func (g Guard) allows(address string, index any) bool {
+	key, _ := index.(string)
+	return g.All || slices.Contains(g.Addresses, address) || key != "" && slices.Contains(g.Slots, key)
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestGuardReadsThePlan(t *testing.T) {
+func TestGuardCheck(t *testing.T) {
 	change := func(address, mode, index string, actions ...string) string {
 		if index == "" {
 			index = "null"
@@ -20,22 +20,23 @@ func TestGuardReadsThePlan(t *testing.T) {
 	for name, c := range map[string]struct {
 		guard   Guard
 		plan    string
-		refused int
+		blocked int
 		broken  bool
 	}{
-		"harmless":               {Guard{}, plan(change("a", "managed", "", "create"), change("b", "managed", "", "update"), change("c", "managed", "", "no-op")), 0, false},
-		"delete":                 {Guard{}, plan(change("a", "managed", `"w-0"`, "delete")), 1, false},
-		"replace":                {Guard{}, plan(change("a", "managed", `"w-0"`, "delete", "create"), change("b", "managed", "", "create", "delete")), 2, false},
-		"forget":                 {Guard{}, plan(change("a", "managed", "", "forget")), 1, false},
-		"an action of tomorrow":  {Guard{}, plan(change("a", "managed", "", "teleport")), 1, false},
-		"a slot on the list":     {Guard{Slots: []string{"w-0"}}, plan(change("a", "managed", `"w-0"`, "delete"), change("a", "managed", `"w-1"`, "delete")), 1, false},
-		"an index is no slot":    {Guard{Slots: []string{"0"}}, plan(change("a", "managed", "0", "delete")), 1, false},
-		"an address on the list": {Guard{Addresses: []string{"a"}}, plan(change("a", "managed", "", "delete"), change("b", "managed", "", "delete")), 1, false},
-		"all":                    {Guard{All: true}, plan(change("a", "managed", "", "delete")), 0, false},
-		"data sources":           {Guard{}, plan(change("a", "data", "", "delete")), 0, false},
-		"no plan":                {Guard{}, `[]`, 0, true},
-		"another format":         {Guard{}, `{"format_version":"2.0"}`, 0, true},
-		"incomplete":             {Guard{All: true}, `{"format_version":"1.2","errored":true}`, 0, true},
+		"harmless":        {Guard{}, plan(change("a", "managed", "", "create"), change("b", "managed", "", "update"), change("c", "managed", "", "no-op")), 0, false},
+		"delete":          {Guard{}, plan(change("a", "managed", `"w-0"`, "delete")), 1, false},
+		"replace":         {Guard{}, plan(change("a", "managed", `"w-0"`, "delete", "create"), change("b", "managed", "", "create", "delete")), 2, false},
+		"forget":          {Guard{}, plan(change("a", "managed", "", "forget")), 1, false},
+		"unknown action":  {Guard{}, plan(change("a", "managed", "", "teleport")), 1, false},
+		"allowed slot":    {Guard{Slots: []string{"w-0"}}, plan(change("a", "managed", `"w-0"`, "delete"), change("a", "managed", `"w-1"`, "delete")), 1, false},
+		"numeric index":   {Guard{Slots: []string{"0"}}, plan(change("a", "managed", "0", "delete")), 1, false},
+		"allowed address": {Guard{Addresses: []string{"a"}}, plan(change("a", "managed", "", "delete"), change("b", "managed", "", "delete")), 1, false},
+		"all":             {Guard{All: true}, plan(change("a", "managed", "", "delete")), 0, false},
+		"data sources":    {Guard{}, plan(change("a", "data", "", "delete")), 0, false},
+		"no plan":         {Guard{}, `[]`, 0, true},
+		"unknown format":  {Guard{}, `{"format_version":"2.0"}`, 0, true},
+		"missing change":  {Guard{}, plan(`{"address":"a","mode":"managed"}`), 0, true},
+		"incomplete":      {Guard{All: true}, `{"format_version":"1.2","errored":true}`, 0, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p, err := ReadPlan([]byte(c.plan))
@@ -45,46 +46,46 @@ func TestGuardReadsThePlan(t *testing.T) {
 			if err != nil {
 				return
 			}
-			if refused := c.guard.Check(p); len(refused) != c.refused {
-				t.Errorf("refused %v", refused)
+			if blocked := c.guard.Check(p); len(blocked) != c.blocked {
+				t.Errorf("blocked %v", blocked)
 			}
 		})
 	}
 }
 
-func TestPlanIsShownUnlessItIsSurelyHarmless(t *testing.T) {
+func TestPlanScan(t *testing.T) {
 	const create = `{"type":"planned_change","change":{"resource":{"addr":"a"},"action":"create"}}`
 	const sum = `{"type":"change_summary","changes":{"add":1,"change":0,"remove":0,"operation":"plan"}}`
 	for name, c := range map[string]struct {
 		lines    []string
 		harmless bool
 	}{
-		"create":           {[]string{create, sum}, true},
-		"nothing was said": {nil, false},
-		"no sum":           {[]string{create}, false},
-		"delete":           {[]string{strings.Replace(create, "create", "delete", 1), sum}, false},
-		"replace":          {[]string{strings.Replace(create, "create", "replace", 1), sum}, false},
-		"unknown":          {[]string{strings.Replace(create, "create", "teleport", 1), sum}, false},
-		"sum of removals":  {[]string{create, strings.Replace(sum, `"remove":0`, `"remove":1`, 1)}, false},
-		"sum of forgotten": {[]string{create, strings.Replace(sum, `"remove":0`, `"remove":0,"forget":1`, 1)}, false},
+		"create":               {[]string{create, sum}, true},
+		"no output":            {nil, false},
+		"no summary":           {[]string{create}, false},
+		"delete":               {[]string{strings.Replace(create, "create", "delete", 1), sum}, false},
+		"replace":              {[]string{strings.Replace(create, "create", "replace", 1), sum}, false},
+		"unknown":              {[]string{strings.Replace(create, "create", "teleport", 1), sum}, false},
+		"summary has removals": {[]string{create, strings.Replace(sum, `"remove":0`, `"remove":1`, 1)}, false},
+		"summary has forgets":  {[]string{create, strings.Replace(sum, `"remove":0`, `"remove":0,"forget":1`, 1)}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var p planned
+			var p planScan
 			for _, raw := range c.lines {
 				l, ok := parseLine([]byte(raw))
 				if !ok {
 					t.Fatal(raw)
 				}
-				p.follow(l)
+				p.observe(l)
 			}
-			if p.harmless() != c.harmless {
-				t.Errorf("harmless: %v", p.harmless())
+			if p.safe() != c.harmless {
+				t.Errorf("safe() = %v", p.safe())
 			}
 		})
 	}
 }
 
-func TestSecretsAreTakenOutOfWhatTofuSays(t *testing.T) {
+func TestRedactor(t *testing.T) {
 	r := redactor{known: []string{"the passphrase"}}
 	long := strings.Repeat("QUJD", 20)
 	for _, c := range []struct{ in, want string }{
@@ -105,7 +106,7 @@ func TestSecretsAreTakenOutOfWhatTofuSays(t *testing.T) {
 	}
 }
 
-func FuzzOnlyAnEncryptedStateIsTaken(f *testing.F) {
+func FuzzReadEnvelope(f *testing.F) {
 	f.Add([]byte(`{"serial":1,"lineage":"l","meta":{"k":"e30="},"encrypted_data":"AAAA","encryption_version":"v0"}`))
 	f.Add([]byte(`{"version":4,"serial":1,"lineage":"l","resources":[]}`))
 	f.Add([]byte(`{"serial":1}{"serial":2}`))
@@ -116,11 +117,11 @@ func FuzzOnlyAnEncryptedStateIsTaken(f *testing.F) {
 		}
 		var v map[string]json.RawMessage
 		if err := json.Unmarshal(body, &v); err != nil {
-			t.Fatalf("taken, and no JSON: %s", body)
+			t.Fatalf("accepted invalid JSON: %s", body)
 		}
 		for key := range v {
 			if !slices.ContainsFunc(known, func(k string) bool { return strings.EqualFold(k, key) }) {
-				t.Errorf("taken with %q beside the ciphertext: %s", key, body)
+				t.Errorf("accepted plaintext field %q: %s", key, body)
 			}
 		}
 	})

@@ -17,32 +17,32 @@ import (
 	"github.com/hashicorp/go-plugin"
 )
 
-// Start starts a supervisor for the request. self is the command that calls [RunMain], without its two arguments.
-// ErrBusy: something is alive in the folder. The run goes on when ctx ends or this process dies; use [Folder.Wait].
-func (f Folder) Start(ctx context.Context, self []string, req Request) error {
-	if err := os.MkdirAll(f.run(req.Run), 0o700); err != nil {
+// Start launches a supervisor for req. self is the command that calls [RunMain]. Start returns
+// ErrBusy if another run is active. The run outlives both ctx and this process; see [Dir.Wait].
+func (d Dir) Start(ctx context.Context, self []string, req Request) error {
+	if err := os.MkdirAll(d.run(req.Run), 0o700); err != nil {
 		return err
 	}
-	lock, err := f.lock()
-	for deadline := time.Now().Add(lockPatience); errors.Is(err, ErrBusy) && time.Now().Before(deadline); lock, err = f.lock() {
-		<-time.After(waitTick / 5)
+	lock, err := d.lock()
+	for deadline := time.Now().Add(lockTimeout); errors.Is(err, ErrBusy) && time.Now().Before(deadline); lock, err = d.lock() {
+		<-time.After(pollInterval / 5)
 	}
 	if err != nil {
 		return err
 	}
-	defer lock.Close() //nolint:errcheck // the supervisor has its own
+	defer lock.Close() //nolint:errcheck // the supervisor has its own descriptor
 	raw, err := json.Marshal(req)
 	if err != nil {
 		return err
 	}
-	out, err := os.OpenFile(filepath.Join(f.run(req.Run), "stderr"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	out, err := os.OpenFile(filepath.Join(d.run(req.Run), "stderr"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
 	}
-	defer out.Close() //nolint:errcheck // the supervisor has its own
-	cmd := exec.CommandContext(context.WithoutCancel(ctx), self[0], append(slices.Clone(self[1:]), string(f), req.Run)...)
-	cmd.Dir = string(f)
-	if cmd.Env, err = f.environment(); err != nil {
+	defer out.Close() //nolint:errcheck // the supervisor has its own descriptor
+	cmd := exec.CommandContext(context.WithoutCancel(ctx), self[0], append(slices.Clone(self[1:]), string(d), req.Run)...)
+	cmd.Dir = string(d)
+	if cmd.Env, err = d.environment(); err != nil {
 		return err
 	}
 	cmd.Stdin = bytes.NewReader(raw)
@@ -52,50 +52,49 @@ func (f Folder) Start(ctx context.Context, self []string, req Request) error {
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start the supervisor of run %s: %w", req.Run, err)
 	}
-	go func() { _ = cmd.Wait() }() // reaps it; how it ended is in the outcome
+	go func() { _ = cmd.Wait() }() // Reap only. The result is in the outcome file.
 	return nil
 }
 
-// environment of a supervisor: this process's, without what is none of its business, and with a place for the sockets
-// of its providers. A supervisor that is killed leaves them there; the next run of the folder clears them away.
-func (f Folder) environment() ([]string, error) {
+// environment returns the supervisor's environment, without the admin password. It also recreates
+// the socket directory, where a killed supervisor may have left sockets.
+func (d Dir) environment() ([]string, error) {
 	env := slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FREEHOLD_ADMIN_PASSWORD=") })
-	// The longest path that a socket may have, less the name that go-plugin gives it.
-	const most = 107 - len("/plugin18446744073709551615")
-	if len(f.sockets()) > most {
-		return env, nil // they go where temporary files do
+	// The maximum socket path length, minus the file name that go-plugin adds.
+	const limit = 107 - len("/plugin18446744073709551615")
+	if len(d.sockets()) > limit {
+		return env, nil // Fall back to the temporary directory.
 	}
-	if err := os.RemoveAll(f.sockets()); err != nil {
+	if err := os.RemoveAll(d.sockets()); err != nil {
 		return nil, err
 	}
-	if err := os.Mkdir(f.sockets(), 0o700); err != nil {
+	if err := os.Mkdir(d.sockets(), 0o700); err != nil {
 		return nil, err
 	}
-	return append(env, plugin.EnvUnixSocketDir+"="+f.sockets()), nil
+	return append(env, plugin.EnvUnixSocketDir+"="+d.sockets()), nil
 }
 
-// lockPatience is how long a run that is to start waits for its folder's lock. Who has it may only be looking whether the folder is
-// busy, or be a child of this process that has not yet become the program that it is to run, and so still has what is open here.
-const lockPatience = 2 * time.Second
+// lockTimeout is how long Start waits for the lock. It can be held briefly by [Dir.Busy], or by a
+// forked child that has not called exec yet.
+const lockTimeout = 2 * time.Second
 
-// waitTick is how often a run is looked at. A file lock that is held by others cannot be waited for together with a
-// context.
-const waitTick = 50 * time.Millisecond
+// pollInterval is how often an active run is polled. A blocking flock cannot be canceled.
+const pollInterval = 50 * time.Millisecond
 
-// Wait waits until nothing is alive in the folder. A run that outlives its deadline, grace and some more is stopped:
-// its supervisor must be dead.
-func (f Folder) Wait(ctx context.Context, deadline time.Time, grace time.Duration) error {
-	tick := time.NewTicker(waitTick)
+// Wait blocks until every process of the run has exited. If the run overshoots its deadline and
+// grace period, its supervisor must have died, so Wait interrupts and then kills it.
+func (d Dir) Wait(ctx context.Context, deadline time.Time, grace time.Duration) error {
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	next := deadline.Add(grace + grace/2)
 	signals := []syscall.Signal{syscall.SIGINT, syscall.SIGKILL}
 	for {
-		busy, err := f.Busy()
+		busy, err := d.Busy()
 		if err != nil || !busy {
 			return err
 		}
 		if len(signals) > 0 && time.Now().After(next) {
-			if err := f.signal(signals[0]); err != nil {
+			if err := d.signal(signals[0]); err != nil {
 				return err
 			}
 			signals, next = signals[1:], time.Now().Add(grace)
@@ -108,53 +107,54 @@ func (f Folder) Wait(ctx context.Context, deadline time.Time, grace time.Duratio
 	}
 }
 
-// Interrupt asks a run to stop: tofu finishes what it is at and saves its state. Nothing alive is not an error.
-func (f Folder) Interrupt(run string) error {
-	pids, err := f.holders()
+// Interrupt asks a run to complete in-flight operations, save its state and exit. It does nothing
+// if no run is active.
+func (d Dir) Interrupt(run string) error {
+	pids, err := d.holders()
 	if err != nil {
 		return err
 	}
 	var supervisor int
-	if err := readJSON(filepath.Join(f.run(run), "supervisor.json"), &supervisor); err == nil && slices.Contains(pids, supervisor) {
-		return gone(syscall.Kill(supervisor, syscall.SIGTERM))
+	if err := readJSON(filepath.Join(d.run(run), "supervisor.json"), &supervisor); err == nil && slices.Contains(pids, supervisor) {
+		return ignoreESRCH(syscall.Kill(supervisor, syscall.SIGTERM))
 	}
-	return f.signal(syscall.SIGINT)
+	return d.signal(syscall.SIGINT)
 }
 
-// signal sends to everything that is alive in the folder.
-func (f Folder) signal(s syscall.Signal) error {
-	pids, err := f.holders()
+// signal sends s to every process that holds the lock.
+func (d Dir) signal(s syscall.Signal) error {
+	pids, err := d.holders()
 	for _, pid := range pids {
-		err = errors.Join(err, gone(syscall.Kill(pid, s)))
+		err = errors.Join(err, ignoreESRCH(syscall.Kill(pid, s)))
 	}
 	return err
 }
 
-func gone(err error) error {
+func ignoreESRCH(err error) error {
 	if errors.Is(err, syscall.ESRCH) {
 		return nil
 	}
 	return err
 }
 
-// Pull decrypts a state with "tofu state pull" in the template folder and answers it; it is kept in memory only.
-// backend is the URL of the state, with the credential of a reader. ErrPassphrase: the passphrase is another one.
+// Pull fetches the state at the URL backend with "tofu state pull" and returns the plaintext, which
+// is never written to disk. It returns ErrPassphrase if decryption fails.
 func Pull(ctx context.Context, b Binary, template, backend, username, password, passphrase string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, b.Path, "state", "pull")
 	cmd.Dir = template
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGINT) }
 	cmd.WaitDelay = 5 * time.Second
 	cmd.Env = environment{CLIConfig: rcFile(template), Backend: backend, Username: username, Password: password, Passphrase: passphrase}.list()
-	var out bytes.Buffer
-	stderr := &tail{most: 16 << 10}
-	cmd.Stdout, cmd.Stderr = &out, stderr
-	if err := cmd.Run(); err != nil {
-		text := stderr.String()
+	out, err := cmd.Output()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		text := string(exit.Stderr)
 		if wrongPassphrase(text) {
 			return nil, fmt.Errorf("%w: restore root.key and the database from the same backup", ErrPassphrase)
 		}
-		text = redactor{known: []string{passphrase, password}}.text(plain(text))
-		return nil, fmt.Errorf("tofu state pull: %w: %s", err, text)
+		err = fmt.Errorf("%w: %s", err, redactor{known: []string{passphrase, password}}.text(plainText(text)))
 	}
-	return out.Bytes(), nil
+	if err != nil {
+		return nil, fmt.Errorf("tofu state pull: %w", err)
+	}
+	return out, nil
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/go-plugin"
 )
 
-func TestSupervisorIsNotToldThePasswordAndClearsSocketsAway(t *testing.T) {
+func TestSupervisorEnvironment(t *testing.T) {
 	t.Setenv("FREEHOLD_ADMIN_PASSWORD", "hunter2")
 	t.Setenv("TMPDIR", "/tmp")
 	root, err := os.MkdirTemp("", "f")
@@ -18,7 +18,7 @@ func TestSupervisorIsNotToldThePasswordAndClearsSocketsAway(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(root) })
-	f := Folder(filepath.Join(root, "u"))
+	f := Dir(filepath.Join(root, "u"))
 	left := filepath.Join(f.sockets(), "plugin1")
 	if err := os.MkdirAll(left, 0o700); err != nil {
 		t.Fatal(err)
@@ -28,16 +28,16 @@ func TestSupervisorIsNotToldThePasswordAndClearsSocketsAway(t *testing.T) {
 		t.Fatal(err)
 	}
 	if strings.Contains(strings.Join(env, " "), "hunter2") {
-		t.Error("the administrator's password is in it")
+		t.Error("the environment contains the admin password")
 	}
 	if !slices.Contains(env, plugin.EnvUnixSocketDir+"="+f.sockets()) {
-		t.Error("sockets lie elsewhere")
+		t.Error("the socket directory is not set")
 	}
 	if _, err := os.Stat(left); !os.IsNotExist(err) {
-		t.Errorf("what a killed run left: %v", err)
+		t.Errorf("stale socket was not removed: %v", err)
 	}
-	long := Folder(filepath.Join(root, strings.Repeat("x", 100)))
+	long := Dir(filepath.Join(root, strings.Repeat("x", 100)))
 	if env, err := long.environment(); err != nil || slices.ContainsFunc(env, func(v string) bool { return strings.HasPrefix(v, plugin.EnvUnixSocketDir+"=/") }) {
-		t.Errorf("a folder whose sockets would have no name: %v", err)
+		t.Errorf("directory too long for socket paths: %v", err)
 	}
 }

@@ -9,13 +9,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lock takes the folder's lock, or answers ErrBusy. Closing the file gives it up, unless a child has inherited it.
-func (f Folder) lock() (*os.File, error) { return f.flock(unix.LOCK_EX) }
+// lock acquires the directory lock or returns ErrBusy. Closing the file releases it, unless a child
+// has inherited the descriptor.
+func (d Dir) lock() (*os.File, error) { return d.flock(unix.LOCK_EX) }
 
-// Busy tells whether anything runs here.
-func (f Folder) Busy() (bool, error) {
-	// A shared lock: two who ask at once do not see each other.
-	l, err := f.flock(unix.LOCK_SH)
+// Busy reports whether a run is active in the directory.
+func (d Dir) Busy() (bool, error) {
+	// Use a shared lock, so that concurrent callers do not see each other.
+	l, err := d.flock(unix.LOCK_SH)
 	switch {
 	case err == nil:
 		return false, l.Close()
@@ -27,12 +28,12 @@ func (f Folder) Busy() (bool, error) {
 	return false, err
 }
 
-func (f Folder) flock(how int) (*os.File, error) {
+func (d Dir) flock(how int) (*os.File, error) {
 	flags := os.O_RDWR
 	if how == unix.LOCK_EX {
 		flags |= os.O_CREATE
 	}
-	l, err := os.OpenFile(f.lockPath(), flags, 0o600)
+	l, err := os.OpenFile(d.lockPath(), flags, 0o600)
 	if err != nil {
 		return nil, err
 	}
@@ -41,15 +42,15 @@ func (f Folder) flock(how int) (*os.File, error) {
 		if errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, ErrBusy
 		}
-		return nil, &os.PathError{Op: "flock", Path: f.lockPath(), Err: err}
+		return nil, &os.PathError{Op: "flock", Path: d.lockPath(), Err: err}
 	}
 	return l, nil
 }
 
-// holders lists the processes, other than this one, that have the folder's lock file open: the supervisor, tofu, and
-// what tofu started.
-func (f Folder) holders() ([]int, error) {
-	want, err := filepath.EvalSymlinks(f.lockPath())
+// holders returns the PIDs of the other processes that have the lock file open: the supervisor,
+// tofu and tofu's children.
+func (d Dir) holders() ([]int, error) {
+	want, err := filepath.EvalSymlinks(d.lockPath())
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
@@ -77,7 +78,7 @@ func hasOpen(pid, path string) bool {
 	dir := filepath.Join("/proc", pid, "fd")
 	fds, err := os.ReadDir(dir)
 	if err != nil {
-		return false // gone, or another user's
+		return false // The process has exited or belongs to another user.
 	}
 	for _, fd := range fds {
 		if to, err := os.Readlink(filepath.Join(dir, fd.Name())); err == nil && to == path {

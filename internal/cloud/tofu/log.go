@@ -6,8 +6,7 @@ import (
 	"time"
 )
 
-// LogText is a line of a run's log as people read it: the time, and what is said; an error with its detail below it. ""
-// for a line that says nothing.
+// LogText formats a JSON log line for display. It returns "" for lines that should be omitted.
 func LogText(raw []byte) string {
 	var l struct {
 		Type       string      `json:"type"`
@@ -19,7 +18,7 @@ func LogText(raw []byte) string {
 		return strings.TrimSpace(string(raw))
 	}
 	if l.Type == "outputs" {
-		return "" // there are none to tell
+		return "" // Output values are removed from the log.
 	}
 	text := l.Message
 	if d := l.Diagnostic; d != nil && d.Detail != "" {

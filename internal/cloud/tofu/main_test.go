@@ -6,15 +6,15 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
-	"freehold.dev/freehold/internal/cloud/tofu/tofutest/worldprovider"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
 )
 
-// TestMain lets the test binary be the supervisor, as the server's binary is.
+// TestMain lets the test binary act as the supervisor.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
-		os.Exit(RunMain(context.Background(), os.Args[2:], worldProviders))
+		os.Exit(RunMain(context.Background(), os.Args[2:], fakeProviders))
 	}
 	os.Exit(tofutest.Run(m))
 }
 
-var worldProviders = Providers{tofutest.Address: worldprovider.New}
+var fakeProviders = Providers{tofutest.Address: fakeprovider.New}

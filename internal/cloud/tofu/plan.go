@@ -1,7 +1,6 @@
 package tofu
 
 import (
-	"bytes"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
@@ -11,10 +10,15 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"unicode/utf8"
+
+	tfjson "github.com/hashicorp/terraform-json"
+	kjson "sigs.k8s.io/json"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// Plan is what is read of the output of "tofu show -json <plan>".
+// Plan is a subset of the output of "tofu show -json <plan>". [tfjson.Plan] is not used because it
+// lacks the errored flag and the action reasons.
 type Plan struct {
 	FormatVersion   string           `json:"format_version"`
 	Errored         bool             `json:"errored"`
@@ -22,68 +26,31 @@ type Plan struct {
 }
 
 type resourceChange struct {
-	Address string          `json:"address"`
-	Mode    string          `json:"mode"`
-	Index   json.RawMessage `json:"index"`
-	Deposed string          `json:"deposed"`
-	Reason  string          `json:"action_reason"`
-	Change  struct {
-		Actions []string                   `json:"actions"`
-		Before  map[string]json.RawMessage `json:"before"`
-		After   map[string]json.RawMessage `json:"after"`
-		// Unknown and the sensitive ones mark attributes: true, or an object or list with a true somewhere inside. They are
-		// true themselves when all is marked.
-		Unknown         json.RawMessage `json:"after_unknown"`
-		BeforeSensitive json.RawMessage `json:"before_sensitive"`
-		AfterSensitive  json.RawMessage `json:"after_sensitive"`
-	} `json:"change"`
+	tfjson.ResourceChange
+	Reason string `json:"action_reason"`
 }
 
-// ReadPlan reads a plan. One that is incomplete, or of a format that is not known, is an error.
+// ReadPlan parses a plan. It rejects incomplete plans and unknown format versions.
 func ReadPlan(raw []byte) (*Plan, error) {
 	p := new(Plan)
-	if err := json.Unmarshal(raw, p); err != nil {
-		return nil, fmt.Errorf("read the plan: %w", err)
+	// This decoder preserves 64-bit integers, which may be resource IDs.
+	if err := kjson.UnmarshalCaseSensitivePreserveInts(raw, p); err != nil {
+		return nil, fmt.Errorf("parse plan: %w", err)
 	}
 	if !strings.HasPrefix(p.FormatVersion, "1.") {
-		return nil, fmt.Errorf("read the plan: its format %q is not known", p.FormatVersion)
+		return nil, fmt.Errorf("unsupported plan format version %q", p.FormatVersion)
 	}
-	if p.Errored {
+	if p.Errored || slices.ContainsFunc(p.ResourceChanges, func(rc resourceChange) bool { return rc.Change == nil }) {
 		return nil, errors.New("the plan is incomplete")
 	}
 	return p, nil
 }
 
-// Change is what a plan would do to one resource. It carries no secrets.
-type Change struct {
-	// Address of the resource.
-	Address string `json:"address"`
-	// Action is create, update, delete, replace or forget.
-	Action string `json:"action"`
-	// Reason is OpenTofu's word for why, where it gives one: replace_because_cannot_update.
-	Reason string `json:"reason,omitempty"`
-	// Blocked: the guard does not let it happen.
-	Blocked bool `json:"blocked,omitempty"`
-	// Attributes that differ, of a resource that is updated or replaced.
-	Attributes []AttributeChange `json:"attributes,omitempty"`
-}
+// identityAttributes distinguish a real object from a replacement at the same address.
+var identityAttributes = []string{"id", "node", "endpoint", "name", "path"}
 
-// TakesAway tells whether something that exists goes.
-func (c *Change) TakesAway() bool { return c.Action != "create" && c.Action != "update" }
-
-// AttributeChange is one attribute that differs. Values are JSON, shortened; those that are secret are not told.
-type AttributeChange struct {
-	Name   string `json:"name"`
-	Before string `json:"before,omitempty"`
-	After  string `json:"after,omitempty"`
-}
-
-// identity are attributes that tell one real thing from another that has taken its place.
-var identity = []string{"id", "node", "endpoint", "name", "path"}
-
-// id identifies what a plan of a configuration would do: to which resources, and, where something is taken away, to
-// which real things. The same situation gives the same id, however often it is planned. Without the key nobody can make
-// a plan that has the id of another one.
+// id returns a stable ID that covers the configuration, each resource's actions and the identity of
+// each object to be destroyed. It is an HMAC, so collisions cannot be constructed without key.
 func (p *Plan) id(key string, config []byte) string {
 	mac := hmac.New(sha256.New, []byte(key))
 	sum := sha256.Sum256(config)
@@ -91,13 +58,13 @@ func (p *Plan) id(key string, config []byte) string {
 	var lines []string
 	for i := range p.ResourceChanges {
 		rc := &p.ResourceChanges[i]
-		if rc.Mode == "data" || slices.Equal(rc.Change.Actions, []string{"no-op"}) {
+		if rc.Mode == tfjson.DataResourceMode || rc.Change.Actions.NoOp() {
 			continue
 		}
-		line := []string{rc.Address, rc.Deposed, strings.Join(rc.Change.Actions, ",")}
-		if takesAway(rc.Change.Actions) {
-			for _, name := range identity {
-				line = append(line, string(rc.Change.Before[name]))
+		line := []string{rc.Address, rc.DeposedKey, joinActions(rc.Change.Actions)}
+		if destructive(rc.Change.Actions) {
+			for _, name := range identityAttributes {
+				line = append(line, attributeJSON(rc.Change.Before, name))
 			}
 		}
 		raw, _ := json.Marshal(line)
@@ -108,16 +75,16 @@ func (p *Plan) id(key string, config []byte) string {
 	return hex.EncodeToString(mac.Sum(nil)[:8])
 }
 
-// changes lists what the plan would do, as the guard and the redactor leave it.
-func (p *Plan) changes(g Guard, r redactor) []Change {
-	var out []Change
+// changes returns the plan's redacted changes, marking those that g blocks.
+func (p *Plan) changes(g Guard, r redactor) []cloudv1.PlanChange {
+	var out []cloudv1.PlanChange
 	for i := range p.ResourceChanges {
 		rc := &p.ResourceChanges[i]
 		action := actionOf(rc.Change.Actions)
-		if rc.Mode == "data" || action == "" {
+		if rc.Mode == tfjson.DataResourceMode || action == "" {
 			continue
 		}
-		c := Change{Address: rc.Address, Action: action, Reason: rc.Reason, Blocked: g.refuses(rc)}
+		c := cloudv1.PlanChange{Address: rc.Address, Action: action, Reason: rc.Reason, Blocked: g.blocks(rc)}
 		if action == "update" || action == "replace" {
 			c.Attributes = rc.attributes(r)
 		}
@@ -126,95 +93,78 @@ func (p *Plan) changes(g Guard, r redactor) []Change {
 	return out
 }
 
-func actionOf(actions []string) string {
+// actionOf returns the API name of actions, or "" if they change nothing.
+func actionOf(actions tfjson.Actions) string {
 	switch {
-	case len(actions) == 2 && slices.Contains(actions, "delete") && slices.Contains(actions, "create"):
+	case actions.Replace():
 		return "replace"
-	case len(actions) != 1:
-		return strings.Join(actions, ",")
-	case actions[0] == "no-op" || actions[0] == "read":
+	case actions.NoOp(), actions.Read():
 		return ""
 	}
-	return actions[0]
+	return joinActions(actions)
+}
+
+func joinActions(actions tfjson.Actions) string {
+	var names []string
+	for _, a := range actions {
+		names = append(names, string(a))
+	}
+	return strings.Join(names, ",")
 }
 
 const (
-	secretValue  = "(secret)"
-	unknownValue = "(known after the apply)"
-	// mostShown of a value, in bytes.
-	mostShown = 120
+	secretValue   = "(secret)"
+	unknownValue  = "(known after apply)"
+	maxValueBytes = 120
 )
 
-func (rc *resourceChange) attributes(r redactor) []AttributeChange {
-	var out []AttributeChange
-	c := &rc.Change
-	names := maps.Clone(c.Before)
-	if names == nil {
-		names = map[string]json.RawMessage{}
+// attributes returns the top-level attributes that change, sorted by name.
+func (rc *resourceChange) attributes(r redactor) []cloudv1.PlanAttribute {
+	c := rc.Change
+	names := map[string]any{}
+	for _, v := range []any{c.Before, c.After, c.AfterUnknown} {
+		object, _ := v.(map[string]any)
+		maps.Copy(names, object)
 	}
-	maps.Copy(names, c.After)
-	unknown, secretBefore, secretAfter := marksOf(c.Unknown), marksOf(c.BeforeSensitive), marksOf(c.AfterSensitive)
-	for name := range unknown.names {
-		names[name] = nil
-	}
+	var out []cloudv1.PlanAttribute
 	for _, name := range slices.Sorted(maps.Keys(names)) {
-		before, after := c.Before[name], c.After[name]
-		if !unknown.has(name) && bytes.Equal(absent(before), absent(after)) {
+		before := strings.TrimPrefix(attributeJSON(c.Before, name), "null")
+		after := strings.TrimPrefix(attributeJSON(c.After, name), "null")
+		if marked(c.AfterUnknown, name) {
+			after = unknownValue
+		}
+		if before == after {
 			continue
 		}
-		a := AttributeChange{Name: name, Before: shown(before, r), After: shown(after, r)}
-		if unknown.has(name) {
-			a.After = unknownValue
+		if marked(c.BeforeSensitive, name) || marked(c.AfterSensitive, name) {
+			before, after = secretValue, secretValue
 		}
-		if secretBefore.has(name) || secretAfter.has(name) {
-			a.Before, a.After = secretValue, secretValue
-		}
-		out = append(out, a)
+		out = append(out, cloudv1.PlanAttribute{
+			Name: name, Before: truncate(r.text(before), maxValueBytes), After: truncate(r.text(after), maxValueBytes),
+		})
 	}
 	return out
 }
 
-func absent(v json.RawMessage) json.RawMessage {
-	if string(v) == "null" {
-		return nil
+// attributeJSON returns an attribute of a decoded JSON object as JSON, or "" if it is absent.
+func attributeJSON(object any, name string) string {
+	attributes, _ := object.(map[string]any)
+	v, ok := attributes[name]
+	if !ok {
+		return ""
 	}
-	return v
+	raw, _ := json.Marshal(v) // Cannot fail: v was decoded from JSON.
+	return string(raw)
 }
 
-func shown(v json.RawMessage, r redactor) string {
-	text := r.text(string(absent(v)))
-	if len(text) <= mostShown {
-		return text
+// marked reports whether a sensitive or unknown mask covers any part of an attribute. A mask of an
+// unexpected type covers everything.
+func marked(mask any, name string) bool {
+	switch mask := mask.(type) {
+	case map[string]any:
+		return strings.Contains(attributeJSON(mask, name), "true")
+	case bool:
+		return mask
 	}
-	cut := mostShown
-	for cut > 0 && !utf8.RuneStart(text[cut]) {
-		cut--
-	}
-	return text[:cut] + "…"
-}
-
-// marks are the attributes that are marked, as a whole or somewhere inside.
-type marks struct {
-	all   bool
-	names map[string]bool
-}
-
-func (m marks) has(name string) bool { return m.all || m.names[name] }
-
-// marksOf reads marks. Those that cannot be read mark all.
-func marksOf(raw json.RawMessage) marks {
-	var v map[string]json.RawMessage
-	if text := string(raw); text == "" || text == "null" || text == "false" {
-		return marks{}
-	}
-	if json.Unmarshal(raw, &v) != nil {
-		return marks{all: true}
-	}
-	m := marks{names: map[string]bool{}}
-	for name, mark := range v {
-		if bytes.Contains(mark, []byte("true")) {
-			m.names[name] = true
-		}
-	}
-	return m
+	return mask != nil
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestResourceThatIsSecretAsAWholeShowsNothing(t *testing.T) {
+func TestPlanRedactsSensitiveResource(t *testing.T) {
 	for _, mark := range []string{`"before_sensitive":true`, `"after_sensitive":true`, `"after_sensitive":[true]`, `"before_sensitive":{"a":{"b":[{"c":true}]}}`} {
 		plan := `{"format_version":"1.2","resource_changes":[{"address":"x.a","mode":"managed","change":{"actions":["update"],
 			"before":{"a":{"b":[{"c":"hunter2"}]}},"after":{"a":{"b":[{"c":"hunter3"}]}},` + mark + `}}]}`

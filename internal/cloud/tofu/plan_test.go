@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
 const replacement = `{"format_version":"1.2","resource_changes":[
@@ -26,12 +28,15 @@ func readPlan(t *testing.T, text string) *Plan {
 	return p
 }
 
-func TestPlanTellsWhatDiffersAndNoSecret(t *testing.T) {
-	want := []Change{
+func TestPlanChanges(t *testing.T) {
+	want := []cloudv1.PlanChange{
 		{
 			Address: "vm.a", Action: "replace", Reason: "replace_because_cannot_update", Blocked: true,
-			Attributes: []AttributeChange{
-				{"gone", "1", ""}, {"id", `"17"`, unknownValue}, {"size", `"small"`, `"large"`}, {"user_data", secretValue, secretValue},
+			Attributes: []cloudv1.PlanAttribute{
+				{Name: "gone", Before: "1"},
+				{Name: "id", Before: `"17"`, After: unknownValue},
+				{Name: "size", Before: `"small"`, After: `"large"`},
+				{Name: "user_data", Before: secretValue, After: secretValue},
 			},
 		},
 		{Address: "vm.b", Action: "create"},
@@ -40,30 +45,31 @@ func TestPlanTellsWhatDiffersAndNoSecret(t *testing.T) {
 		t.Errorf("changes (-want +got):\n%s", d)
 	}
 	if c := readPlan(t, replacement).changes(Guard{Slots: []string{"w-0"}}, redactor{}); c[0].Blocked {
-		t.Error("blocked though its slot is on the list")
+		t.Error("change to an allowed slot is blocked")
 	}
 }
 
-func TestAnApprovalIsForOnePlan(t *testing.T) {
+func TestPlanID(t *testing.T) {
 	id := readPlan(t, replacement).id("key", []byte("config"))
-	if again := readPlan(t, replacement).id("key", []byte("config")); again != id {
-		t.Errorf("the same plan is %s and %s", id, again)
+	// Approvals are stored, so the ID must not change between releases.
+	if want := "e78bc35aedafe886"; id != want {
+		t.Errorf("ID = %s, want %s", id, want)
 	}
 	for what, change := range map[string][2]string{
-		"another machine in its place": {`"id":"17"`, `"id":"18"`},
-		"another action":               {`["delete","create"]`, `["delete"]`},
-		"one more change":              {`["no-op"]`, `["update"]`},
-		"another resource":             {`"vm.a"`, `"vm.d"`},
+		"replaced machine": {`"id":"17"`, `"id":"18"`},
+		"another action":   {`["delete","create"]`, `["delete"]`},
+		"one more change":  {`["no-op"]`, `["update"]`},
+		"another resource": {`"vm.a"`, `"vm.d"`},
 	} {
 		if readPlan(t, strings.Replace(replacement, change[0], change[1], 1)).id("key", []byte("config")) == id {
 			t.Errorf("%s has the same id", what)
 		}
 	}
 	if readPlan(t, replacement).id("key", []byte("other")) == id || readPlan(t, replacement).id("yek", []byte("config")) == id {
-		t.Error("another declaration or key gives the same id")
+		t.Error("ID does not depend on the configuration and key")
 	}
-	// What only the provider knows may change from one plan to the next.
+	// Other attributes may vary between plans.
 	if readPlan(t, strings.Replace(replacement, `"hunter2"`, `"hunter4"`, 1)).id("key", []byte("config")) != id {
-		t.Error("an attribute that tells nothing apart changes the id")
+		t.Error("ID depends on a non-identity attribute")
 	}
 }

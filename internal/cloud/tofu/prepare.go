@@ -17,9 +17,12 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
-// cliConfig is the OpenTofu CLI configuration of every run. With a mirror, providers come from there alone.
+// cliConfig returns the OpenTofu CLI configuration. If mirror is set, it is the only source of
+// providers.
 func cliConfig(mirror string) (string, error) {
 	const always = "disable_checkpoint = true\n"
 	if mirror == "" {
@@ -30,7 +33,7 @@ func cliConfig(mirror string) (string, error) {
 		return "", err
 	}
 	if info, err := os.Stat(mirror); err != nil || !info.IsDir() {
-		return "", fmt.Errorf("the mirror of providers has to be a folder, and %s is none", mirror)
+		return "", fmt.Errorf("provider mirror %s is not a directory", mirror)
 	}
 	quoted := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "${", "$${", "%{", "%%{").Replace(mirror)
 	return always + "provider_installation {\n  filesystem_mirror {\n    path = \"" + quoted + "\"\n  }\n}\n", nil
@@ -39,10 +42,10 @@ func cliConfig(mirror string) (string, error) {
 // bareBackend is a configuration that has a state backend and nothing else.
 const bareBackend = `{"terraform":{"backend":{"http":{}}}}`
 
-// Prepare makes the folders below root (mode 0700) and a template: a working folder that is initialised for the bare
-// http backend. States are pulled in it, and tenants' folders that need no provider from elsewhere start as a copy.
-// mirror is a folder with the providers from elsewhere, laid out as OpenTofu's filesystem mirrors are; "": they come
-// from the registry.
+// Prepare creates a template under root and returns its path. The template is a working directory
+// initialized for just the HTTP backend. [Pull] runs in it, and tenants without external providers
+// copy it instead of running "tofu init". mirror is an optional filesystem mirror that replaces the
+// provider registry.
 func Prepare(ctx context.Context, root string, b Binary, mirror string) (template string, err error) {
 	template = filepath.Join(root, "template-"+b.Version)
 	if err := os.MkdirAll(template, 0o700); err != nil {
@@ -52,50 +55,50 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	if err != nil {
 		return "", err
 	}
-	// Not written without need: a server whose disk is full can start, and answer what it knows.
+	// Skip needless writes, so that the server can start on a full disk.
 	rc := filepath.Join(root, "tofurc")
-	if there, err := os.ReadFile(rc); err != nil || string(there) != config {
-		if err := writeFile(rc, []byte(config)); err != nil {
+	if current, err := os.ReadFile(rc); err != nil || string(current) != config {
+		if err := atomicfile.Write(rc, []byte(config), 0o600); err != nil {
 			return "", err
 		}
 	}
-	if initialised(template) {
+	if initialized(template) {
 		return template, nil
 	}
-	// What init left when it was cut off, by a full disk for one, would be taken for done.
+	// Remove the output of an interrupted init, which tofu would treat as complete.
 	if err := os.RemoveAll(filepath.Dir(backendFile(template))); err != nil {
 		return "", err
 	}
-	if err := writeFile(filepath.Join(template, "main.tf.json"), []byte(bareBackend)); err != nil {
+	if err := atomicfile.Write(filepath.Join(template, "main.tf.json"), []byte(bareBackend), 0o600); err != nil {
 		return "", err
 	}
-	// init looks for a state; there is none.
+	// init queries the backend, so serve an empty one.
 	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", err
 	}
 	empty := &http.Server{Handler: http.NotFoundHandler(), ReadHeaderTimeout: time.Minute}
 	go func() { _ = empty.Serve(l) }()
-	defer empty.Close() //nolint:errcheck // nothing of it is left to lose
+	defer empty.Close() //nolint:errcheck // nothing to flush
 	cmd := exec.CommandContext(ctx, b.Path, "init", "-input=false", "-no-color")
 	cmd.Dir = template
 	cmd.Env = environment{CLIConfig: rc, Backend: "http://" + l.Addr().String(), Passphrase: "no state is read here"}.list()
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("tofu init in %s: %w: %s", template, err, bytes.TrimSpace(out))
 	}
-	made, err := os.ReadFile(backendFile(template))
+	created, err := os.ReadFile(backendFile(template))
 	if err != nil {
 		return "", fmt.Errorf("tofu init in %s: %w", template, err)
 	}
-	// Written again durably: no power loss leaves it by half.
-	if err := writeFile(backendFile(template), made); err != nil {
+	// tofu does not fsync the file, so rewrite it durably.
+	if err := atomicfile.Write(backendFile(template), created, 0o600); err != nil {
 		return "", err
 	}
-	return template, private(template)
+	return template, restrictPermissions(template)
 }
 
-// initialised tells whether init has written all of the template's backend.
-func initialised(template string) bool {
+// initialized reports whether the template's backend file is complete.
+func initialized(template string) bool {
 	raw, err := os.ReadFile(backendFile(template))
 	var v struct {
 		Backend struct {
@@ -105,9 +108,9 @@ func initialised(template string) bool {
 	return err == nil && json.Unmarshal(raw, &v) == nil && v.Backend.Type == "http"
 }
 
-// private takes everybody else's rights away from what tofu made.
-func private(folder string) error {
-	return filepath.WalkDir(folder, func(path string, d fs.DirEntry, err error) error {
+// restrictPermissions makes everything under dir accessible only to its owner.
+func restrictPermissions(dir string) error {
+	return filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
@@ -124,8 +127,8 @@ func backendFile(work string) string { return filepath.Join(work, ".terraform", 
 
 func rcFile(template string) string { return filepath.Join(filepath.Dir(template), "tofurc") }
 
-// needs is what a configuration asks "tofu init" for.
-type needs struct {
+// requirements is the part of a configuration that "tofu init" depends on.
+type requirements struct {
 	Terraform struct {
 		Required map[string]struct {
 			Source  string `json:"source"`
@@ -134,23 +137,23 @@ type needs struct {
 	} `json:"terraform"`
 }
 
-// foreign tells whether the configuration needs a provider that we do not serve.
-func (n needs) foreign(providers Providers) bool {
+// hasExternal reports whether the configuration requires a provider that is not built in.
+func (n requirements) hasExternal(providers Providers) bool {
 	for _, r := range n.Terraform.Required {
-		if _, ours := providers[SourceAddress(r.Source)]; !ours {
+		if _, builtin := providers[SourceAddress(r.Source)]; !builtin {
 			return true
 		}
 	}
 	return false
 }
 
-// initialise makes the working folder ready for the configuration, unless it is already.
-func (s *supervisor) initialise(ctx context.Context, config []byte) error {
-	var n needs
+// initialize prepares the working directory for config, running "tofu init" only if necessary.
+func (s *supervisor) initialize(ctx context.Context, config []byte) error {
+	var n requirements
 	if err := json.Unmarshal(config, &n); err != nil {
 		return fmt.Errorf("read the configuration: %w", err)
 	}
-	if !n.foreign(s.providers) {
+	if !n.hasExternal(s.providers) {
 		return s.copyTemplate()
 	}
 	raw, err := json.Marshal(n)
@@ -163,36 +166,36 @@ func (s *supervisor) initialise(ctx context.Context, config []byte) error {
 	}
 	sum := sha256.Sum256(slices.Concat(raw, []byte(s.req.Template), installation))
 	want := hex.EncodeToString(sum[:])
-	marker := filepath.Join(s.folder.work(), ".terraform", "freehold-ready")
+	marker := filepath.Join(s.dir.work(), ".terraform", "freehold-ready")
 	if have, err := os.ReadFile(marker); err == nil && string(have) == want {
 		return nil
 	}
 	if _, err := s.tofu(ctx, nil, "init", "-input=false", "-no-color"); err != nil {
 		return err
 	}
-	return writeFile(marker, []byte(want))
+	return atomicfile.Write(marker, []byte(want), 0o600)
 }
 
-// copyTemplate initialises a folder that needs a backend and no provider: init would write the same.
+// copyTemplate is a faster equivalent of "tofu init" for configurations without external providers.
 func (s *supervisor) copyTemplate() error {
 	want, err := os.ReadFile(backendFile(s.req.Template))
 	if err != nil {
-		return fmt.Errorf("the template folder is not there: %w", err)
+		return fmt.Errorf("read template: %w", err)
 	}
-	file := backendFile(s.folder.work())
+	file := backendFile(s.dir.work())
 	if have, err := os.ReadFile(file); err == nil && bytes.Equal(have, want) {
 		return nil
 	}
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
 		return err
 	}
-	if err := os.Remove(filepath.Join(s.folder.work(), ".terraform.lock.hcl")); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := os.Remove(filepath.Join(s.dir.work(), ".terraform.lock.hcl")); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
 	return replaceFile(file, want)
 }
 
-// SourceAddress completes a provider's source address with OpenTofu's default host and namespace.
+// SourceAddress qualifies a provider source with OpenTofu's default host and namespace.
 func SourceAddress(source string) string {
 	switch bytes.Count([]byte(source), []byte("/")) {
 	case 0:

@@ -5,12 +5,12 @@ import (
 	"testing"
 )
 
-func TestMirrorHasToBeAFolder(t *testing.T) {
-	folder := t.TempDir()
-	if text, err := cliConfig(folder); err != nil || !strings.Contains(text, `path = "`+folder+`"`) {
+func TestMirrorMustBeDirectory(t *testing.T) {
+	dir := t.TempDir()
+	if text, err := cliConfig(dir); err != nil || !strings.Contains(text, `path = "`+dir+`"`) {
 		t.Errorf("%s, %v", text, err)
 	}
-	if _, err := cliConfig(folder + "/none"); err == nil {
-		t.Error("a folder that is not there is taken")
+	if _, err := cliConfig(dir + "/none"); err == nil {
+		t.Error("a missing directory was accepted")
 	}
 }

@@ -1,30 +1,26 @@
 package tofu
 
 import (
-	"bytes"
 	"encoding/json"
 	"slices"
 	"time"
+
+	tfjson "github.com/hashicorp/terraform-json"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// Progress is how far a run has come. It carries no secrets.
+// Progress is a snapshot of a run. It contains no secrets.
 type Progress struct {
 	Phase Phase  `json:"phase,omitempty"`
 	Stage string `json:"stage,omitempty"`
-	// Plan sums up what is to be done, over all stages so far.
-	Plan      Summary    `json:"plan"`
-	Resources []Resource `json:"resources,omitempty"`
-	Updated   time.Time  `json:"updated,omitzero"`
+	// Plan totals the changes of all stages planned so far.
+	Plan      cloudv1.PlanSummary `json:"plan"`
+	Resources []Resource          `json:"resources,omitempty"`
+	Updated   time.Time           `json:"updated,omitzero"`
 }
 
-// Summary counts resources.
-type Summary struct {
-	Add     int `json:"add"`
-	Change  int `json:"change"`
-	Destroy int `json:"destroy"`
-}
-
-// Resource is one resource that a run works on.
+// Resource is the progress of one resource.
 type Resource struct {
 	Address string `json:"address"`
 	// Action is create, update, delete or replace.
@@ -32,19 +28,19 @@ type Resource struct {
 	// State is pending, running, done or failed.
 	State    string        `json:"state"`
 	Started  time.Time     `json:"started,omitzero"`
-	Duration time.Duration `json:"duration,omitempty"` // in nanoseconds, once it is over
+	Duration time.Duration `json:"duration,omitempty"` // set once finished
 }
 
-// line is one line of tofu's -json output, as far as it is used.
+// line is a subset of one line of tofu's -json output.
 type line struct {
 	Type   string `json:"type"`
 	Change *struct {
-		Resource addressed `json:"resource"`
-		Action   string    `json:"action"`
+		Resource resourceAddr `json:"resource"`
+		Action   string       `json:"action"`
 	} `json:"change"`
 	Hook *struct {
-		Resource addressed `json:"resource"`
-		Action   string    `json:"action"`
+		Resource resourceAddr `json:"resource"`
+		Action   string       `json:"action"`
 	} `json:"hook"`
 	Changes *struct {
 		Add       int    `json:"add"`
@@ -56,25 +52,23 @@ type line struct {
 	Diagnostic *diagnostic `json:"diagnostic"`
 }
 
-type addressed struct {
+type diagnostic struct {
+	tfjson.Diagnostic
+	Address string `json:"address"`
+}
+
+type resourceAddr struct {
 	Addr string `json:"addr"`
 }
 
-type diagnostic struct {
-	Severity string `json:"severity"`
-	Summary  string `json:"summary"`
-	Detail   string `json:"detail"`
-	Address  string `json:"address"`
-}
-
-// follow takes in one line of tofu's output and tells whether the progress changed.
-func (p *Progress) follow(l line, now time.Time) bool {
+// observe applies one line of output and reports whether the progress changed.
+func (p *Progress) observe(l line, now time.Time) bool {
 	switch {
 	case l.Type == "planned_change" && l.Change != nil && p.Phase == PhasePlanning:
 		if l.Change.Action == "noop" || l.Change.Action == "read" {
 			return false
 		}
-		p.at(l.Change.Resource.Addr, l.Change.Action).State = "pending"
+		p.resource(l.Change.Resource.Addr, l.Change.Action).State = "pending"
 	case l.Type == "change_summary" && l.Changes != nil && l.Changes.Operation == "plan":
 		p.Plan.Add += l.Changes.Add
 		p.Plan.Change += l.Changes.Change
@@ -82,10 +76,10 @@ func (p *Progress) follow(l line, now time.Time) bool {
 	case l.Hook != nil && l.Hook.Action == "read":
 		return false
 	case l.Type == "apply_start" && l.Hook != nil:
-		r := p.at(l.Hook.Resource.Addr, l.Hook.Action)
+		r := p.resource(l.Hook.Resource.Addr, l.Hook.Action)
 		r.State, r.Started = "running", now
 	case (l.Type == "apply_complete" || l.Type == "apply_errored") && l.Hook != nil:
-		r := p.at(l.Hook.Resource.Addr, l.Hook.Action)
+		r := p.resource(l.Hook.Resource.Addr, l.Hook.Action)
 		r.State = "done"
 		if l.Type == "apply_errored" {
 			r.State = "failed"
@@ -100,13 +94,13 @@ func (p *Progress) follow(l line, now time.Time) bool {
 	return true
 }
 
-// OnlyUpdates tells whether nothing was made, replaced or destroyed.
+// OnlyUpdates reports whether every change was an in-place update.
 func (p *Progress) OnlyUpdates() bool {
 	return !slices.ContainsFunc(p.Resources, func(r Resource) bool { return r.Action != "update" })
 }
 
-// end: what was still running when tofu ended did not succeed.
-func (p *Progress) end() {
+// failUnfinished marks the resources that were still running when tofu exited as failed.
+func (p *Progress) failUnfinished() {
 	for i := range p.Resources {
 		if r := &p.Resources[i]; r.State == "running" {
 			r.State = "failed"
@@ -114,25 +108,22 @@ func (p *Progress) end() {
 	}
 }
 
-func (p *Progress) at(addr, action string) *Resource {
+func (p *Progress) resource(addr, action string) *Resource {
 	i := slices.IndexFunc(p.Resources, func(r Resource) bool { return r.Address == addr })
 	if i < 0 {
 		p.Resources = append(p.Resources, Resource{Address: addr})
 		i = len(p.Resources) - 1
 	}
 	r := &p.Resources[i]
-	// A replacement is planned as one and carried out as a delete and a create.
+	// A planned replacement is executed as a separate delete and create.
 	if r.Action != "replace" {
 		r.Action = action
 	}
 	return r
 }
 
-// parseLine reads a line of tofu's -json output; ok is false for anything else.
+// parseLine parses a line of tofu's -json output. ok is false for any other text.
 func parseLine(raw []byte) (l line, ok bool) {
-	raw = bytes.TrimSpace(raw)
-	if len(raw) == 0 || raw[0] != '{' {
-		return line{}, false
-	}
-	return l, json.Unmarshal(raw, &l) == nil && l.Type != ""
+	err := json.Unmarshal(raw, &l)
+	return l, err == nil && l.Type != ""
 }

@@ -18,36 +18,40 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
-// MaxStateBytes is the largest state that is taken.
+// MaxStateBytes is the maximum size of an encrypted state.
 const MaxStateBytes = 64 << 20
 
-// proxy is the state backend that one run's tofu talks to, on loopback. It answers from what it has, keeps each
-// state durably in the spool before it says so, and passes it on to the plane as soon as the plane is there.
+// proxy is the loopback state backend for one run. It serves reads from memory, spools each write
+// to disk before acknowledging it, and forwards the spool whenever the server is reachable.
 type proxy struct {
-	folder   Folder
+	dir      Dir
 	request  *Request
 	password string
 	url      string
 	server   *http.Server
 	served   chan struct{}
 
-	mu      sync.Mutex
-	current []byte
-	holder  json.RawMessage // the lock's info while tofu holds it
-	pending []string        // spooled and not delivered, oldest first
-	refusal error           // the plane refused a state: the rest waits for the plane's own judgement
-	wake    chan struct{}
+	mu       sync.Mutex
+	current  []byte
+	holder   json.RawMessage // lock info, while tofu holds the lock
+	pending  []string        // paths of unsent states, oldest first
+	rejected error           // stops forwarding; the server recovers the rest after the run
+	wake     chan struct{}
 }
 
-func newProxy(ctx context.Context, folder Folder, req *Request) (*proxy, error) {
+func newProxy(ctx context.Context, dir Dir, req *Request) (*proxy, error) {
 	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, fmt.Errorf("listen for tofu: %w", err)
 	}
 	p := &proxy{
-		folder: folder, request: req, password: rand.Text(), url: "http://" + l.Addr().String() + "/state",
+		dir: dir, request: req, password: rand.Text(), url: "http://" + l.Addr().String() + "/state",
 		served: make(chan struct{}), current: req.State, wake: make(chan struct{}, 1),
 	}
 	p.server = &http.Server{Handler: p, ReadHeaderTimeout: 10 * time.Second}
@@ -76,9 +80,9 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Path == "/state/lock" && r.Method == "LOCK":
 		p.lock(w, r)
 	case r.URL.Path == "/state/lock" && r.Method == "UNLOCK":
-		p.unlock(w)
+		p.unlock()
 	default:
-		http.Error(w, "not part of this run", http.StatusMethodNotAllowed)
+		http.Error(w, "unsupported request", http.StatusMethodNotAllowed)
 	}
 }
 
@@ -101,7 +105,7 @@ func (p *proxy) post(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if sum := r.Header.Get("Content-MD5"); sum != "" && sum != ContentMD5(body) {
-		http.Error(w, "the body is not what was sent", http.StatusBadRequest)
+		http.Error(w, "body does not match Content-MD5", http.StatusBadRequest)
 		return
 	}
 	env, err := ReadEnvelope(body)
@@ -109,8 +113,8 @@ func (p *proxy) post(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	path := filepath.Join(p.folder.spool(p.request.Run), fmt.Sprintf("%012d.tfstate", env.Serial))
-	if err := writeFile(path, body); err != nil {
+	path := filepath.Join(p.dir.spool(p.request.Run), fmt.Sprintf("%012d.tfstate", env.Serial))
+	if err := atomicfile.Write(path, body, 0o600); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
@@ -120,14 +124,14 @@ func (p *proxy) post(w http.ResponseWriter, r *http.Request) {
 		p.pending = append(p.pending, path)
 	}
 	p.mu.Unlock()
-	p.nudge()
+	p.notify()
 	w.WriteHeader(http.StatusOK)
 }
 
 func (p *proxy) lock(w http.ResponseWriter, r *http.Request) {
 	info, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 64<<10))
 	if err != nil || !json.Valid(info) {
-		http.Error(w, "a lock needs its info", http.StatusBadRequest)
+		http.Error(w, "lock info must be valid JSON", http.StatusBadRequest)
 		return
 	}
 	p.mu.Lock()
@@ -140,21 +144,14 @@ func (p *proxy) lock(w http.ResponseWriter, r *http.Request) {
 	p.holder = info
 }
 
-func (p *proxy) unlock(w http.ResponseWriter) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.holder = nil
-	w.WriteHeader(http.StatusOK)
-}
-
-// released forgets a lock that a killed tofu left behind. Call it only when no tofu is alive.
-func (p *proxy) released() {
+// unlock releases the state lock regardless of its holder, which may have been killed.
+func (p *proxy) unlock() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.holder = nil
 }
 
-func (p *proxy) nudge() {
+func (p *proxy) notify() {
 	select {
 	case p.wake <- struct{}{}:
 	default:
@@ -163,7 +160,7 @@ func (p *proxy) nudge() {
 
 const forwardRetry = 500 * time.Millisecond
 
-// forward delivers what is spooled until ctx ends. A delivery that has begun is not cut off.
+// forward sends spooled states until ctx is done. It lets an upload in progress finish.
 func (p *proxy) forward(ctx context.Context) {
 	for {
 		var retry <-chan time.Time
@@ -179,11 +176,11 @@ func (p *proxy) forward(ctx context.Context) {
 	}
 }
 
-// deliver sends the spooled states, oldest first, and stops at the first that the plane does not take.
+// deliver sends the spooled states, oldest first, and stops at the first error.
 func (p *proxy) deliver(ctx context.Context) error {
 	for {
 		p.mu.Lock()
-		if len(p.pending) == 0 || p.refusal != nil {
+		if len(p.pending) == 0 || p.rejected != nil {
 			defer p.mu.Unlock()
 			return nil
 		}
@@ -195,9 +192,9 @@ func (p *proxy) deliver(ctx context.Context) error {
 			return err
 		}
 		if err := p.send(ctx, body); err != nil {
-			if errors.Is(err, errRefused) {
+			if errors.Is(err, errRejected) {
 				p.mu.Lock()
-				p.refusal = err
+				p.rejected = err
 				p.mu.Unlock()
 			}
 			return err
@@ -212,13 +209,13 @@ func (p *proxy) deliver(ctx context.Context) error {
 	}
 }
 
-// errRefused: the plane is there and does not take the state from this run.
-var errRefused = errors.New("the plane refused the state")
+// errRejected is a permanent upload failure.
+var errRejected = errors.New("the server rejected the state")
 
 func (p *proxy) send(ctx context.Context, body []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	base, err := os.ReadFile(p.folder.backendURL())
+	base, err := os.ReadFile(p.dir.backendURL())
 	if err != nil {
 		return err
 	}
@@ -235,29 +232,24 @@ func (p *proxy) send(ctx context.Context, body []byte) error {
 	if err != nil {
 		return err
 	}
-	defer resp.Body.Close() //nolint:errcheck // it was read
+	defer resp.Body.Close() //nolint:errcheck // read-only
 	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 64<<10))
 	switch {
 	case resp.StatusCode/100 == 2:
 		return nil
 	case resp.StatusCode/100 == 4 && resp.StatusCode != http.StatusTooManyRequests && resp.StatusCode != http.StatusRequestTimeout:
-		return fmt.Errorf("%w: %s", errRefused, resp.Status)
+		return fmt.Errorf("%w: %s", errRejected, resp.Status)
 	}
-	return fmt.Errorf("the plane answered %s", resp.Status)
+	return fmt.Errorf("upload state: %s", resp.Status)
 }
 
-// direct never goes through a proxy: the plane listens on loopback.
+// direct ignores proxy settings, because the server listens on loopback.
 var direct = &http.Transport{DisableKeepAlives: true}
 
-// flush gives what is still spooled a last chance. What stays is the plane's to collect.
-func (p *proxy) flush(ctx context.Context, patience time.Duration) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// flush retries the remaining uploads until timeout. The server recovers any that fail from disk.
+func (p *proxy) flush(ctx context.Context, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	for p.deliver(ctx) != nil {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(forwardRetry / 5):
-		}
-	}
+	deliver := func() (struct{}, error) { return struct{}{}, p.deliver(ctx) }
+	_, _ = backoff.Retry(ctx, deliver, backoff.WithBackOff(backoff.NewConstantBackOff(forwardRetry/5)))
 }

@@ -8,18 +8,18 @@ import (
 
 const redacted = "[redacted]"
 
-// secretShapes are what keys, certificates and tokens look like wherever they turn up.
-var secretShapes = []*regexp.Regexp{
+// secretPatterns match keys, certificates and tokens.
+var secretPatterns = []*regexp.Regexp{
 	regexp.MustCompile(`(?s)-----BEGIN [A-Z0-9 ]+-----.*?(-----END [A-Z0-9 ]+-----|$)`),
-	// Base64 of some length: keys and certificates as Talos writes them.
+	// Long base64 strings: Talos keys and certificates.
 	regexp.MustCompile(`[A-Za-z0-9+/_-]{60,}={0,2}`),
-	// 32 bytes in base64: cluster secrets, keys of secretbox.
+	// 32 bytes in base64: cluster secrets and secretbox keys.
 	regexp.MustCompile(`\b[A-Za-z0-9+/]{43}=`),
 	// Bootstrap and trustd tokens.
 	regexp.MustCompile(`\b[a-z0-9]{6}\.[a-z0-9]{16}\b`),
 }
 
-// redactor takes secrets out of text.
+// redactor removes known secrets and matches of secretPatterns from text.
 type redactor struct{ known []string }
 
 func (r redactor) text(s string) string {
@@ -28,14 +28,14 @@ func (r redactor) text(s string) string {
 			s = strings.ReplaceAll(s, k, redacted)
 		}
 	}
-	for _, re := range secretShapes {
+	for _, re := range secretPatterns {
 		s = re.ReplaceAllString(s, redacted)
 	}
 	return s
 }
 
-// line cleans one line of tofu's -json output. Source snippets, values of outputs and of ids go whole: the
-// configuration carries the operator's patches, which may hold anything.
+// line redacts one line of tofu's -json output. Source snippets and outputs are dropped entirely,
+// because the configuration includes user patches that may contain any secret.
 func (r redactor) line(raw []byte) []byte {
 	var v map[string]any
 	if err := json.Unmarshal(raw, &v); err != nil {

@@ -16,27 +16,28 @@ import (
 	"testing"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// newWorkbench has the real OpenTofu.
-func newWorkbench(t testing.TB) *workbench {
+// newRealFixture uses the real OpenTofu.
+func newRealFixture(t testing.TB) *fixture {
 	t.Helper()
 	b, err := Find(t.Context(), os.Getenv("FREEHOLD_TOFU"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	return workbenchWith(t, b)
+	return newFixture(t, b)
 }
 
-func TestRunAppliesWhatIsDeclaredAndLeavesItsOutcome(t *testing.T) {
-	w := newWorkbench(t)
+func TestRunAppliesConfig(t *testing.T) {
+	w := newRealFixture(t)
 	o := w.do(w.request(
 		Stage{Name: "first", Config: w.things(map[string]tofutest.Thing{"a-0": {Text: "1"}})},
 		Stage{Name: "all", Config: w.things(map[string]tofutest.Thing{"a-0": {Text: "1"}, "a-1": {}})},
 	))
-	if o.Result != Succeeded || o.Error != nil || o.Progress.Plan != (Summary{Add: 2}) || o.Progress.Phase != PhaseDone {
+	if o.Result != Succeeded || o.Error != nil || o.Progress.Plan != (cloudv1.PlanSummary{Add: 2}) || o.Progress.Phase != PhaseDone {
 		t.Fatalf("outcome %+v, error %v", o, o.Error)
 	}
 	if len(o.Progress.Resources) != 2 || o.Progress.Resources[0].State != "done" || o.Progress.Resources[0].Action != "create" {
@@ -45,18 +46,18 @@ func TestRunAppliesWhatIsDeclaredAndLeavesItsOutcome(t *testing.T) {
 	if got := w.inState(); !got["a-0"] || !got["a-1"] {
 		t.Errorf("in state: %v", got)
 	}
-	if left, _ := w.folder.Leftovers(); len(left) != 0 {
-		t.Errorf("the plane was there, yet %d states are left", len(left))
+	if left, _ := w.dir.Leftovers(); len(left) != 0 {
+		t.Errorf("%d states were not uploaded", len(left))
 	}
 	posts := w.posts
 	o = w.do(w.request(Stage{Name: "all", Config: w.things(map[string]tofutest.Thing{"a-0": {Text: "1"}, "a-1": {}})}))
-	if o.Result != Succeeded || o.Progress.Plan != (Summary{}) || w.posts != posts {
-		t.Errorf("nothing was to be done, yet: %+v, %d posts more", o, w.posts-posts)
+	if o.Result != Succeeded || o.Progress.Plan != (cloudv1.PlanSummary{}) || w.posts != posts {
+		t.Errorf("no-op run: %+v, %d extra uploads", o, w.posts-posts)
 	}
 }
 
-func TestGuardStopsWhatNobodyAskedToRemove(t *testing.T) {
-	w := newWorkbench(t)
+func TestGuardBlocksDestructivePlan(t *testing.T) {
+	w := newRealFixture(t)
 	w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}, "a-2": {}})}))
 
 	req := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {Kind: "other"}})})
@@ -65,18 +66,18 @@ func TestGuardStopsWhatNobodyAskedToRemove(t *testing.T) {
 	if o.Result != Blocked || len(o.Blocked) != 2 {
 		t.Fatalf("outcome %+v", o)
 	}
-	for _, want := range []string{`world_thing.t["a-0"] (replace)`, `world_thing.t["a-1"] (delete)`} {
+	for _, want := range []string{`fake_thing.t["a-0"] (replace)`, `fake_thing.t["a-1"] (delete)`} {
 		if !slices.Contains(o.Blocked, want) {
 			t.Errorf("%s is not named in %v", want, o.Blocked)
 		}
 	}
 	if !w.exists("a-0") || !w.exists("a-1") || !w.exists("a-2") {
-		t.Error("a blocked run changed the world")
+		t.Error("a blocked run changed resources")
 	}
 	req = w.request(req.Stages...)
 	req.PlanOnly, req.Guard.Slots = true, []string{"a-2"}
 	if p := w.do(req); p.Result != Succeeded || p.Plan != o.Plan || p.Plan == "" || len(p.Changes) != 3 || !p.Changes[0].Blocked || p.Changes[2].Blocked || !w.exists("a-1") {
-		t.Errorf("the plan alone: %+v, not that of the run, %s", p, o.Plan)
+		t.Errorf("plan-only run: %+v, want plan ID %s", p, o.Plan)
 	}
 
 	req = w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}})})
@@ -86,7 +87,7 @@ func TestGuardStopsWhatNobodyAskedToRemove(t *testing.T) {
 	}
 	req = w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}}), Destroy: true})
 	if o := w.do(req); o.Result != Blocked {
-		t.Fatalf("a destroy without leave: %+v", o)
+		t.Fatalf("destroy was not blocked: %+v", o)
 	}
 	req = w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}}), Destroy: true})
 	req.Guard.All = true
@@ -95,14 +96,14 @@ func TestGuardStopsWhatNobodyAskedToRemove(t *testing.T) {
 	}
 }
 
-func TestExcludedResourcesStayAsTheyAre(t *testing.T) {
-	w := newWorkbench(t)
+func TestExclude(t *testing.T) {
+	w := newRealFixture(t)
 	w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {Text: "1"}, "a-1": {Text: "1"}, "a-2": {}})}))
 	stage := Stage{
 		Config:  w.things(map[string]tofutest.Thing{"a-0": {Text: "2"}, "a-1": {Text: "2"}}),
-		Exclude: []string{`world_thing.t["a-1"]`, `world_thing.t["a-2"]`},
+		Exclude: []string{`fake_thing.t["a-1"]`, `fake_thing.t["a-2"]`},
 	}
-	if o := w.do(w.request(stage)); o.Result != Succeeded || o.Progress.Plan != (Summary{Change: 1}) || !o.Progress.OnlyUpdates() {
+	if o := w.do(w.request(stage)); o.Result != Succeeded || o.Progress.Plan != (cloudv1.PlanSummary{Change: 1}) || !o.Progress.OnlyUpdates() {
 		t.Errorf("outcome %+v, %v", o, o.Error)
 	}
 	if got := w.inState(); !got["a-1"] || !got["a-2"] || !w.exists("a-2") {
@@ -110,16 +111,16 @@ func TestExcludedResourcesStayAsTheyAre(t *testing.T) {
 	}
 }
 
-func TestFirstErrorIsToldInPlainWordsWithoutSecrets(t *testing.T) {
-	w := newWorkbench(t)
+func TestFirstErrorIsRedacted(t *testing.T) {
+	w := newRealFixture(t)
 	secret := strings.Repeat("c2VjcmV0IHNlY3JldA", 5)
 	o := w.do(w.request(Stage{Name: "all", Config: w.things(map[string]tofutest.Thing{
 		"a-0": {}, "a-1": {Fail: "no room at " + secret},
 	})}))
-	if o.Result != Failed || o.Error == nil || o.Error.Summary != "The thing refuses to be made" || o.Error.Phase != PhaseApplying {
+	if o.Result != Failed || o.Error == nil || o.Error.Summary != "Injected failure" || o.Error.Phase != PhaseApplying {
 		t.Fatalf("outcome %+v, error %v", o, o.Error)
 	}
-	if o.Error.Detail != "no room at [redacted]" || o.Error.Address != `world_thing.t["a-1"]` {
+	if o.Error.Detail != "no room at [redacted]" || o.Error.Address != `fake_thing.t["a-1"]` {
 		t.Errorf("error %+v", o.Error)
 	}
 	if got := w.inState(); !got["a-0"] || got["a-1"] {
@@ -127,8 +128,8 @@ func TestFirstErrorIsToldInPlainWordsWithoutSecrets(t *testing.T) {
 	}
 }
 
-func TestWrongPassphraseSaysSoAndChangesNothing(t *testing.T) {
-	w := newWorkbench(t)
+func TestWrongPassphrase(t *testing.T) {
+	w := newRealFixture(t)
 	config := w.things(map[string]tofutest.Thing{"a-0": {}})
 	w.do(w.request(Stage{Config: config}))
 	before := w.storedSerial()
@@ -141,22 +142,22 @@ func TestWrongPassphraseSaysSoAndChangesNothing(t *testing.T) {
 	if w.storedSerial() != before {
 		t.Error("the state was replaced")
 	}
-	if _, err := Pull(t.Context(), w.tofu, w.template, w.plane.URL+"/state", "r", "r", "another passphrase of the same length"); !errors.Is(err, ErrPassphrase) {
+	if _, err := Pull(t.Context(), w.tofu, w.template, w.server.URL+"/state", "r", "r", "another passphrase of the same length"); !errors.Is(err, ErrPassphrase) {
 		t.Errorf("pull: %v", err)
 	}
 }
 
-func TestHangingTofuIsStoppedAtItsDeadlineWithItsStateSaved(t *testing.T) {
-	w := newWorkbench(t)
-	// A busy computer may need longer to come to the thing that hangs.
-	for patience := 2 * time.Second; !w.exists("a-1.hangs"); patience *= 2 {
+func TestDeadlineSavesState(t *testing.T) {
+	w := newRealFixture(t)
+	// A loaded host may need a longer deadline to reach the hanging resource.
+	for timeout := 2 * time.Second; !w.exists("a-1.hangs"); timeout *= 2 {
 		req := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {Hang: true}})})
-		req.Deadline, req.Grace = time.Now().Add(patience), 8*time.Second
+		req.Deadline, req.Grace = time.Now().Add(timeout), 8*time.Second
 		if o := w.do(req); o.Result != TimedOut || o.Error == nil {
 			t.Fatalf("outcome %+v, error %v", o, o.Error)
 		}
-		if patience > time.Minute {
-			t.Fatal("it did not come to the hanging thing")
+		if timeout > time.Minute {
+			t.Fatal("the run never reached the hanging resource")
 		}
 	}
 	if got := w.inState(); !got["a-0"] {
@@ -165,15 +166,15 @@ func TestHangingTofuIsStoppedAtItsDeadlineWithItsStateSaved(t *testing.T) {
 }
 
 func TestInterruptedRunSavesItsState(t *testing.T) {
-	w := newWorkbench(t)
+	w := newRealFixture(t)
 	req := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {Delay: 120000}})})
 	w.start(req)
 	w.untilExists(req, "a-0")
-	if err := w.folder.Interrupt(req.Run); err != nil {
+	if err := w.dir.Interrupt(req.Run); err != nil {
 		t.Fatal(err)
 	}
 	w.wait(req)
-	if o, err := w.folder.Outcome(req.Run); err != nil || o.Result != Interrupted {
+	if o, err := w.dir.Outcome(req.Run); err != nil || o.Result != Interrupted {
 		t.Fatalf("outcome %+v, %v", o, err)
 	}
 	if got := w.inState(); !got["a-0"] || got["a-1"] {
@@ -181,21 +182,21 @@ func TestInterruptedRunSavesItsState(t *testing.T) {
 	}
 }
 
-func TestFilesAreTheOwnersAloneAndHoldNoSecret(t *testing.T) {
-	w := newWorkbench(t)
-	w.setAway(true) // so that the spool is among them
+func TestFilesArePrivate(t *testing.T) {
+	w := newRealFixture(t)
+	w.setOffline(true) // Keep the spool files on disk.
 	req := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {Delay: 120000}, "a-1": {}})})
 	w.start(req)
 	w.untilExists(req, "a-1")
 	w.scan([]string{w.phrase, req.Credential})
-	if err := w.folder.Interrupt(req.Run); err != nil {
+	if err := w.dir.Interrupt(req.Run); err != nil {
 		t.Fatal(err)
 	}
 	w.wait(req)
 	w.scan([]string{w.phrase, req.Credential})
 }
 
-func (w *workbench) scan(secrets []string) {
+func (w *fixture) scan(secrets []string) {
 	w.Helper()
 	err := filepath.WalkDir(w.root, func(path string, d fs.DirEntry, err error) error {
 		if errors.Is(err, fs.ErrNotExist) {
@@ -206,7 +207,7 @@ func (w *workbench) scan(secrets []string) {
 		}
 		info, err := d.Info()
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // gone since
+			return nil // removed concurrently
 		}
 		if err != nil {
 			return err
@@ -234,40 +235,40 @@ func (w *workbench) scan(secrets []string) {
 }
 
 // untilExists waits until the run has created the named thing.
-func (w *workbench) untilExists(req Request, name string) {
+func (w *fixture) untilExists(req Request, name string) {
 	w.Helper()
 	wait.Until(w, name+" exists", func() (Progress, bool) {
-		p, _ := w.folder.Progress(req.Run)
+		p, _ := w.dir.Progress(req.Run)
 		return p, w.exists(name)
 	})
 }
 
-// The supervisor dies while tofu is at work, and what it has made already is not lost with it.
-func TestTofuOutlivesItsSupervisorAndSavesItsState(t *testing.T) {
-	w := newWorkbench(t)
+// Resources created before the supervisor dies must still reach the state.
+func TestTofuOutlivesSupervisor(t *testing.T) {
+	w := newRealFixture(t)
 	w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"z-0": {}})}))
 	for i, things := range []map[string]tofutest.Thing{
 		{"z-0": {}, "a-0": {}, "b-0": {Delay: 120000}},
 		{"z-0": {}, "a-0": {}, "a-1": {}, "a-2": {}, "b-0": {Delay: 120000}},
 	} {
-		made := func(req Request) {
+		created := func(req Request) {
 			wait.Until(w, "tofu reports the new thing", func() (map[string]bool, bool) {
-				made := w.made(req.Run)
-				return made, made[fmt.Sprintf("a-%d", i)]
+				created := w.created(req.Run)
+				return created, created[fmt.Sprintf("a-%d", i)]
 			})
 		}
-		w.crash(things, false, made, true, false)
+		w.crash(things, false, created, true, false)
 	}
 	if got := w.inState(); !got["z-0"] || !got["a-0"] || !got["a-1"] {
 		t.Errorf("in state: %v", got)
 	}
 }
 
-func TestKilledAtRandomLosesNothing(t *testing.T) {
-	testKilledAtRandom(newQuickWorkbench(t), 4)
+func TestKillAtRandom(t *testing.T) {
+	testKilledAtRandom(newFakeFixture(t), 4)
 }
 
-func testKilledAtRandom(w *workbench, rounds int) {
+func testKilledAtRandom(w *fixture, rounds int) {
 	things := map[string]tofutest.Thing{}
 	for i := range rounds {
 		for j := range 3 {
@@ -280,7 +281,7 @@ func testKilledAtRandom(w *workbench, rounds int) {
 	w.finish(things)
 }
 
-func TestTemplateThatWasCutOffIsMadeAgain(t *testing.T) {
+func TestTruncatedTemplateIsRebuilt(t *testing.T) {
 	b, err := Find(t.Context(), os.Getenv("FREEHOLD_TOFU"))
 	if err != nil {
 		t.Fatal(err)

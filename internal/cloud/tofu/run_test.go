@@ -7,8 +7,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 )
 
-func TestOnlyTheApprovedPlanIsLetThrough(t *testing.T) {
-	w := newQuickWorkbench(t)
+func TestApproval(t *testing.T) {
+	w := newFakeFixture(t)
 	w.do(w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}, "a-1": {}})}))
 	less := Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {}})}
 	blocked := w.do(w.request(less))
@@ -18,7 +18,7 @@ func TestOnlyTheApprovedPlanIsLetThrough(t *testing.T) {
 	other := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {Kind: "other"}})})
 	other.Guard.Approved = blocked.Plan
 	if o := w.do(other); o.Result != Blocked || o.Plan == blocked.Plan {
-		t.Errorf("the approval of another plan let it through: %+v", o)
+		t.Errorf("run with an approval for a different plan: %+v", o)
 	}
 	approved := w.request(less)
 	approved.Guard.Approved = blocked.Plan
@@ -27,14 +27,14 @@ func TestOnlyTheApprovedPlanIsLetThrough(t *testing.T) {
 	}
 }
 
-func TestTwoRunsNeverShareAFolder(t *testing.T) {
-	w := newQuickWorkbench(t)
+func TestRunsAreExclusive(t *testing.T) {
+	w := newFakeFixture(t)
 	req := w.request(Stage{Config: w.things(map[string]tofutest.Thing{"a-0": {Delay: 120000}})})
 	w.start(req)
-	if err := w.folder.Start(w.Context(), w.self(), w.request()); !errors.Is(err, ErrBusy) {
+	if err := w.dir.Start(w.Context(), w.self(), w.request()); !errors.Is(err, ErrBusy) {
 		t.Errorf("a second run: %v", err)
 	}
-	if err := w.folder.RemoveAll(); !errors.Is(err, ErrBusy) {
-		t.Errorf("removing the folder under a run: %v", err)
+	if err := w.dir.RemoveAll(); !errors.Is(err, ErrBusy) {
+		t.Errorf("RemoveAll during a run: %v", err)
 	}
 }

@@ -15,22 +15,22 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6/tf6server"
 )
 
-// Providers are the providers that the supervisor serves itself, by full source address
-// ("registry.opentofu.org/siderolabs/talos").
+// Providers maps full source addresses, such as "registry.opentofu.org/siderolabs/talos", to the
+// built-in providers that the supervisor serves in process.
 type Providers map[string]func() provider.Provider
 
-// goodbye bounds how long servers may take to end, and to take their sockets away, once they were stopped.
-const goodbye = time.Second
+// shutdownTimeout is how long stopped provider servers have to exit and remove their sockets.
+const shutdownTimeout = time.Second
 
-// served are provider servers of one run. tofu reaches them by reattaching.
-type served struct {
+// providerServers are the provider servers of one run. tofu finds them through
+// TF_REATTACH_PROVIDERS.
+type providerServers struct {
 	reattach string
 	stop     context.CancelFunc
 	done     sync.WaitGroup
 }
 
-// wait waits for the servers to end.
-func (s *served) wait() {
+func (s *providerServers) wait() {
 	ended := make(chan struct{})
 	go func() {
 		s.done.Wait()
@@ -38,7 +38,7 @@ func (s *served) wait() {
 	}()
 	select {
 	case <-ended:
-	case <-time.After(goodbye):
+	case <-time.After(shutdownTimeout):
 	}
 }
 
@@ -52,11 +52,11 @@ type reattachConfig struct {
 
 type reattachAddr struct{ Network, String string }
 
-// serve starts a server for each provider, for this run alone: a provider server holds one configuration, and
-// stopping one run must not stop another.
-func serve(ctx context.Context, providers Providers) (*served, error) {
+// serve starts a server for each provider. Runs cannot share servers: a server holds one provider
+// configuration, and stopping it would affect every run.
+func serve(ctx context.Context, providers Providers) (*providerServers, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	s := &served{}
+	s := &providerServers{}
 	s.stop = func() {
 		cancel()
 		s.wait()
@@ -83,7 +83,7 @@ func serve(ctx context.Context, providers Providers) (*served, error) {
 			return nil, fmt.Errorf("serve provider %s: %w", source, err)
 		case <-time.After(30 * time.Second):
 			cancel()
-			return nil, fmt.Errorf("serve provider %s: it did not start", source)
+			return nil, fmt.Errorf("serve provider %s: timed out waiting for startup", source)
 		}
 	}
 	if len(configs) > 0 {

@@ -8,14 +8,14 @@ import (
 	"fmt"
 )
 
-// Envelope is what can be read of an encrypted state without its key.
+// Envelope is the plaintext metadata of an encrypted state.
 type Envelope struct {
 	Serial  int64
 	Lineage string
 }
 
-// ReadEnvelope reads an encrypted state. A body that is anything else, or that has anything unencrypted beside the
-// ciphertext, is ErrNotEncrypted.
+// ReadEnvelope parses an encrypted state. It returns ErrNotEncrypted for anything else, including a
+// body with extra plaintext fields.
 func ReadEnvelope(body []byte) (Envelope, error) {
 	var v struct {
 		Serial  *int64                     `json:"serial"`
@@ -26,16 +26,13 @@ func ReadEnvelope(body []byte) (Envelope, error) {
 	}
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.DisallowUnknownFields()
-	if err := d.Decode(&v); err != nil {
-		return Envelope{}, fmt.Errorf("%w: it has to be what OpenTofu writes with state encryption enforced", ErrNotEncrypted)
-	}
-	if d.More() || len(v.Data) == 0 || len(v.Meta) == 0 || v.Serial == nil {
-		return Envelope{}, fmt.Errorf("%w: it has to be what OpenTofu writes with state encryption enforced", ErrNotEncrypted)
+	if d.Decode(&v) != nil || d.More() || len(v.Data) == 0 || len(v.Meta) == 0 || v.Serial == nil {
+		return Envelope{}, fmt.Errorf("%w: OpenTofu state encryption must be enforced", ErrNotEncrypted)
 	}
 	return Envelope{Serial: *v.Serial, Lineage: v.Lineage}, nil
 }
 
-// ContentMD5 is the header that OpenTofu sends with a state.
+// ContentMD5 returns the Content-MD5 header value for body.
 func ContentMD5(body []byte) string {
 	sum := md5.Sum(body)
 	return base64.StdEncoding.EncodeToString(sum[:])

@@ -13,36 +13,37 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// lockFD is the descriptor of the folder's lock in the supervisor and in tofu.
+// lockFD is the descriptor on which the supervisor and tofu inherit the directory lock.
 const lockFD = 3
 
-// flushPatience is how long a run that is over waits for the plane to take its last state.
-const flushPatience = 5 * time.Second
+// parallelism exceeds OpenTofu's default of 10, because operations mostly wait for machines.
+const parallelism = "-parallelism=32"
 
-// RunMain is the supervisor: the hidden subcommand "tofu-run <folder> <run>". It expects the folder's lock as
-// descriptor 3 and a [Request] on its standard input, and answers the exit code. It is to be started by
-// [Folder.Start] only.
+// flushTimeout is how long a finished run tries to upload its remaining states.
+const flushTimeout = 5 * time.Second
+
+// RunMain implements the supervisor, the hidden subcommand "tofu-run <dir> <run>", and returns its
+// exit code. It must be started by [Dir.Start], which passes the directory lock as descriptor 3 and
+// a [Request] on standard input.
 func RunMain(ctx context.Context, args []string, providers Providers) int {
 	if len(args) != 2 {
-		fmt.Fprintln(os.Stderr, "tofu-run is started by the server only")
+		fmt.Fprintln(os.Stderr, "tofu-run is an internal command of the server")
 		return 2
 	}
 	syscall.Umask(0o077)
-	// The plane may be gone: writing to its pipes or losing its session must not end the run.
+	// The run must survive the server's exit.
 	signal.Ignore(syscall.SIGHUP, syscall.SIGPIPE)
-	asked := make(chan os.Signal, 4)
-	signal.Notify(asked, syscall.SIGTERM, syscall.SIGINT)
-	defer signal.Stop(asked)
+	signals := make(chan os.Signal, 4)
+	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)
+	defer signal.Stop(signals)
 
 	s := &supervisor{
-		folder: Folder(args[0]), run: args[1], providers: providers, now: time.Now,
+		dir: Dir(args[0]), run: args[1], providers: providers,
 		lock: os.NewFile(lockFD, "run.lock"),
-	}
-	if s.lock == nil {
-		fmt.Fprintln(os.Stderr, "tofu-run was started without the folder's lock")
-		return 2
 	}
 	syscall.CloseOnExec(lockFD)
 	raw, err := io.ReadAll(os.Stdin)
@@ -50,11 +51,11 @@ func RunMain(ctx context.Context, args []string, providers Providers) int {
 		err = json.Unmarshal(raw, &s.req)
 	}
 	if err != nil || s.req.Run != s.run {
-		// The plane died before it had handed over the request. Nothing was done.
-		fmt.Fprintln(os.Stderr, "tofu-run got no request")
+		// The server died before sending the request. Nothing has run yet.
+		fmt.Fprintln(os.Stderr, "tofu-run: no request on standard input")
 		return 2
 	}
-	if err := s.main(ctx, asked); err != nil {
+	if err := s.main(ctx, signals); err != nil {
 		fmt.Fprintln(os.Stderr, s.redact.text(err.Error()))
 		return 1
 	}
@@ -62,90 +63,89 @@ func RunMain(ctx context.Context, args []string, providers Providers) int {
 }
 
 type supervisor struct {
-	folder    Folder
+	dir       Dir
 	run       string
 	providers Providers
-	now       func() time.Time
 	lock      *os.File
 	req       Request
 	redact    redactor
 	log       *os.File
 	proxy     *proxy
-	served    *served
+	servers   *providerServers
 	started   time.Time
-	// plan and changes are for the outcome.
+	// plan and changes are copied to the outcome.
 	plan    string
-	changes []Change
+	changes []cloudv1.PlanChange
 
 	mu       sync.Mutex
 	progress Progress
 	written  time.Time
-	// stopped tells why tofu was asked to stop; "" while it was not.
+	// stopped is the reason the run was stopped, if it was.
 	stopped Result
 	tofuPID int
 }
 
-// main runs the stages and writes the outcome. An error means that there is no outcome.
-func (s *supervisor) main(ctx context.Context, asked <-chan os.Signal) error {
-	s.started = s.now()
+// main runs the stages and writes the outcome. If it returns an error, no outcome was written.
+func (s *supervisor) main(ctx context.Context, signals <-chan os.Signal) error {
+	s.started = time.Now()
 	s.redact.known = append(cloudSecrets(), s.req.Passphrase, s.req.Credential)
 	if err := s.open(); err != nil {
 		return err
 	}
-	defer s.log.Close() //nolint:errcheck // a log line more or less
-	s.enter(PhasePreparing, "")
+	defer s.log.Close() //nolint:errcheck // logging is best effort
+	s.setPhase(PhasePreparing, "")
 
-	// The caller's context ends with the signals that are handled here.
+	// Signals cancel the caller's context, but the watchdog handles them gracefully.
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	var err error
-	if s.proxy, err = newProxy(ctx, s.folder, &s.req); err != nil {
+	if s.proxy, err = newProxy(ctx, s.dir, &s.req); err != nil {
 		return err
 	}
 	defer s.proxy.close()
 	s.redact.known = append(s.redact.known, s.proxy.password)
-	if s.served, err = serve(ctx, s.providers); err != nil {
+	if s.servers, err = serve(ctx, s.providers); err != nil {
 		return err
 	}
-	defer s.served.stop()
+	defer s.servers.stop()
 
 	var background sync.WaitGroup
 	background.Go(func() { s.proxy.forward(ctx) })
-	background.Go(func() { s.watchdog(ctx, asked) })
+	background.Go(func() { s.watchdog(ctx, signals) })
 
 	outcome := s.stages(ctx)
-	s.enter(PhaseSaving, "")
+	s.setPhase(PhaseSaving, "")
 	cancel()
 	background.Wait()
-	s.proxy.flush(context.Background(), flushPatience)
+	s.proxy.flush(context.Background(), flushTimeout)
 
-	s.enter(PhaseDone, "")
+	s.setPhase(PhaseDone, "")
 	s.mu.Lock()
-	s.progress.end()
+	s.progress.failUnfinished()
 	outcome.Progress = s.progress
 	s.mu.Unlock()
-	outcome.Run, outcome.Started, outcome.Finished = s.run, s.started, s.now()
+	outcome.Run, outcome.Started, outcome.Finished = s.run, s.started, time.Now()
 	outcome.Plan, outcome.Changes = s.plan, s.changes
-	return writeJSON(s.folder.outcome(s.run), outcome)
+	return writeJSON(s.dir.outcome(s.run), outcome)
 }
 
 func (s *supervisor) open() error {
-	if err := os.MkdirAll(s.folder.spool(s.run), 0o700); err != nil {
+	if err := os.MkdirAll(s.dir.spool(s.run), 0o700); err != nil {
 		return err
 	}
-	if err := os.MkdirAll(s.folder.work(), 0o700); err != nil {
+	if err := os.MkdirAll(s.dir.work(), 0o700); err != nil {
 		return err
 	}
-	// So that the plane, on its return, can tell the supervisor from tofu.
-	if err := replaceFile(filepath.Join(s.folder.run(s.run), "supervisor.json"), []byte(strconv.Itoa(os.Getpid()))); err != nil {
+	// The PID file lets the server distinguish the supervisor from tofu.
+	if err := replaceFile(filepath.Join(s.dir.run(s.run), "supervisor.json"), []byte(strconv.Itoa(os.Getpid()))); err != nil {
 		return err
 	}
-	log, err := os.OpenFile(s.folder.Log(s.run), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	log, err := os.OpenFile(s.dir.Log(s.run), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	s.log = log
 	return err
 }
 
-// stages carries out the run.
+// stages runs the stages in order until one fails or is blocked.
 func (s *supervisor) stages(ctx context.Context) Outcome {
 	for _, stage := range s.req.Stages {
 		blocked, err := s.stage(ctx, stage)
@@ -156,13 +156,13 @@ func (s *supervisor) stages(ctx context.Context) Outcome {
 		defer s.mu.Unlock()
 		o := Outcome{Result: Failed, Blocked: blocked}
 		var f *Failure
-		var told failedError
+		var failed failedError
 		switch {
 		case len(blocked) > 0:
 			o.Result = Blocked
-			f = &Failure{Phase: s.progress.Phase, Summary: "The plan would destroy or replace what nobody asked to remove"}
-		case errors.As(err, &told):
-			f = told.Failure
+			f = &Failure{Phase: s.progress.Phase, Summary: "The plan would destroy or replace resources that are not marked for removal"}
+		case errors.As(err, &failed):
+			f = failed.Failure
 		default:
 			f = &Failure{Phase: s.progress.Phase, Summary: s.redact.text(err.Error())}
 		}
@@ -180,26 +180,26 @@ type failedError struct{ *Failure }
 
 func (f failedError) Error() string { return f.String() }
 
-// stage plans, checks and applies one configuration. blocked names what the guard refused.
+// stage plans, checks and applies one configuration. It returns the changes that the guard blocked.
 func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, err error) {
-	s.enter(PhasePreparing, stage.Name)
-	config := filepath.Join(s.folder.work(), "main.tf.json")
+	s.setPhase(PhasePreparing, stage.Name)
+	config := filepath.Join(s.dir.work(), "main.tf.json")
 	if err := replaceFile(config, stage.Config); err != nil {
 		return nil, err
 	}
-	if err := s.initialise(ctx, stage.Config); err != nil {
+	if err := s.initialize(ctx, stage.Config); err != nil {
 		return nil, err
 	}
 
-	s.enter(PhasePlanning, stage.Name)
+	s.setPhase(PhasePlanning, stage.Name)
 	if len(s.req.State) == 0 && !s.req.PlanOnly {
-		return nil, s.make(ctx, stage)
+		return nil, s.applyInitial(ctx, stage)
 	}
-	plan := filepath.Join(s.folder.work(), "plan")
-	defer os.Remove(plan) //nolint:errcheck // the next one replaces it
-	args := []string{"plan", "-json", "-input=false", "-detailed-exitcode", "-lock-timeout=10s", s.parallelism(), "-out=" + plan}
-	var announced planned
-	code, err := s.tofu(ctx, func(l line) { s.followed(l); announced.follow(l) }, append(args, stage.flags()...)...)
+	plan := filepath.Join(s.dir.work(), "plan")
+	defer os.Remove(plan) //nolint:errcheck // the next plan overwrites it
+	args := []string{"plan", "-json", "-input=false", "-detailed-exitcode", "-lock-timeout=10s", parallelism, "-out=" + plan}
+	var scan planScan
+	code, err := s.tofu(ctx, func(l line) { s.observe(l); scan.observe(l) }, append(args, stage.flags()...)...)
 	if err != nil {
 		return nil, err
 	}
@@ -207,20 +207,20 @@ func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, 
 		return nil, nil
 	}
 
-	s.enter(PhaseChecking, stage.Name)
-	if s.req.PlanOnly || !announced.harmless() {
+	s.setPhase(PhaseChecking, stage.Name)
+	if s.req.PlanOnly || !scan.safe() {
 		if blocked, err := s.check(ctx, stage, plan); err != nil || len(blocked) > 0 || s.req.PlanOnly {
 			return blocked, err
 		}
 	}
 
-	s.enter(PhaseApplying, stage.Name)
-	_, err = s.tofu(ctx, s.followed, "apply", "-json", "-input=false", "-lock-timeout=10s", s.parallelism(), plan)
+	s.setPhase(PhaseApplying, stage.Name)
+	_, err = s.tofu(ctx, s.observe, "apply", "-json", "-input=false", "-lock-timeout=10s", parallelism, plan)
 	return nil, err
 }
 
-// check looks at a saved plan. It answers what the guard refuses, unless somebody has approved of just this plan; a run
-// that only plans is told of it in its changes.
+// check returns the changes in a saved plan that the guard blocks, unless that plan is approved. A
+// plan-only run records its changes instead.
 func (s *supervisor) check(ctx context.Context, stage Stage, plan string) (blocked []string, err error) {
 	shown, err := s.capture(ctx, "show", "-json", plan)
 	if err != nil {
@@ -241,20 +241,19 @@ func (s *supervisor) check(ctx context.Context, stage Stage, plan string) (block
 	return s.req.Guard.Check(p), nil
 }
 
-// make plans and applies in one command. It is for a run that began without a state: there is nothing that its plan
-// could take away, and a saved plan would cost another tofu and its key derivation.
-func (s *supervisor) make(ctx context.Context, stage Stage) error {
-	args := []string{"apply", "-json", "-input=false", "-auto-approve", "-lock-timeout=10s", s.parallelism()}
+// applyInitial plans and applies in one command, saving a process and a key derivation. It bypasses
+// the guard, which is safe only because the run started without a state.
+func (s *supervisor) applyInitial(ctx context.Context, stage Stage) error {
+	args := []string{"apply", "-json", "-input=false", "-auto-approve", "-lock-timeout=10s", parallelism}
 	_, err := s.tofu(ctx, func(l line) {
-		s.followed(l)
+		s.observe(l)
 		if l.Type == "change_summary" && l.Changes != nil && l.Changes.Operation == "plan" {
-			s.enter(PhaseApplying, stage.Name)
+			s.setPhase(PhaseApplying, stage.Name)
 		}
 	}, append(args, stage.flags()...)...)
 	return err
 }
 
-// flags of a plan of the stage.
 func (s Stage) flags() []string {
 	var flags []string
 	if s.Destroy {
@@ -266,61 +265,54 @@ func (s Stage) flags() []string {
 	return flags
 }
 
-func (s *supervisor) parallelism() string {
-	n := s.req.Parallelism
-	if n <= 0 {
-		n = 32
-	}
-	return fmt.Sprintf("-parallelism=%d", n)
-}
-
-func (s *supervisor) enter(phase Phase, stage string) {
+func (s *supervisor) setPhase(phase Phase, stage string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.progress.Phase, s.progress.Updated = phase, s.now()
+	s.progress.Phase, s.progress.Updated = phase, time.Now()
 	if stage != "" {
 		s.progress.Stage = stage
 	}
 	s.publish(true)
 }
 
-func (s *supervisor) followed(l line) {
+func (s *supervisor) observe(l line) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.progress.follow(l, s.now()) {
+	if s.progress.observe(l, time.Now()) {
 		s.publish(l.Type != "planned_change")
 	}
 }
 
-// publish writes the progress for the plane to read. It is not worth an fsync: the outcome carries it again.
+// publish writes the progress file, throttled unless now is set. It skips fsync because the outcome
+// includes the final progress.
 func (s *supervisor) publish(now bool) {
-	if !now && s.now().Sub(s.written) < 100*time.Millisecond {
+	if !now && time.Since(s.written) < 100*time.Millisecond {
 		return
 	}
-	s.written = s.now()
+	s.written = time.Now()
 	raw, err := json.Marshal(s.progress)
 	if err != nil {
 		return
 	}
-	_ = replaceFile(s.folder.progress(s.run), raw)
+	_ = replaceFile(s.dir.progress(s.run), raw)
 }
 
-// watchdog asks tofu to stop, at the deadline or when the supervisor itself is asked to.
-func (s *supervisor) watchdog(ctx context.Context, asked <-chan os.Signal) {
+// watchdog stops tofu at the deadline or when the supervisor receives a signal.
+func (s *supervisor) watchdog(ctx context.Context, signals <-chan os.Signal) {
 	deadline := time.NewTimer(time.Until(s.req.Deadline))
 	defer deadline.Stop()
-	why := TimedOut
+	reason := TimedOut
 	select {
 	case <-ctx.Done():
 		return
-	case <-asked:
-		why = Interrupted
+	case <-signals:
+		reason = Interrupted
 	case <-deadline.C:
 	}
-	s.stop(why)
-	// First tofu may finish what it is at; then its providers are taken away, which makes a hanging call fail and
-	// lets tofu save its state; only a tofu that does not even do that is killed.
-	for _, force := range []func(){s.served.stop, s.kill} {
+	s.stop(reason)
+	// Escalate if tofu does not exit. Stopping the providers fails any hung call, which still lets
+	// tofu save its state. Killing it is the last resort.
+	for _, force := range []func(){s.servers.stop, s.kill} {
 		select {
 		case <-ctx.Done():
 			return
@@ -330,10 +322,10 @@ func (s *supervisor) watchdog(ctx context.Context, asked <-chan os.Signal) {
 	}
 }
 
-func (s *supervisor) stop(why Result) {
+func (s *supervisor) stop(reason Result) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stopped = why
+	s.stopped = reason
 	if s.tofuPID > 0 {
 		_ = syscall.Kill(s.tofuPID, syscall.SIGINT)
 	}

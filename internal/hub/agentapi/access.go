@@ -7,7 +7,8 @@ import (
 	"net/http"
 	"strings"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -16,21 +17,21 @@ import (
 
 type contextKey struct{}
 
-// sessionOf answers the claims of the session that ctx's request carries, or nil.
+// sessionOf returns the request's session claims, or nil.
 func sessionOf(ctx context.Context) *claims {
 	c, _ := ctx.Value(contextKey{}).(*claims)
 	return c
 }
 
-// authenticate checks what a session says by itself. Whether it still stands is looked up where the request is served.
+// authenticate verifies the token. Handlers check for revocation in their own transaction.
 func (s *service) authenticate(r *http.Request) (context.Context, error) {
 	values := r.Header["Authorization"]
 	if len(values) != 1 {
-		return nil, unauthorized("send the session token as one header: Authorization: Bearer TOKEN")
+		return nil, unauthorized("exactly one Authorization header is required: Bearer TOKEN")
 	}
 	scheme, token, _ := strings.Cut(values[0], " ")
 	if !strings.EqualFold(scheme, "Bearer") {
-		return nil, unauthorized("send the session token as: Authorization: Bearer TOKEN")
+		return nil, unauthorized("Authorization header must have the form: Bearer TOKEN")
 	}
 	c, err := s.tokens.verifySession(strings.TrimSpace(token))
 	if err != nil {
@@ -39,23 +40,23 @@ func (s *service) authenticate(r *http.Request) (context.Context, error) {
 	return context.WithValue(r.Context(), contextKey{}, c), nil
 }
 
-// credentialed answers the record of the node that a credential was made for, while it is good.
-func credentialed(r store.Reader, c *claims) (*hub.Node, error) {
+// checkCredential returns the node that c was issued for, unless it was deleted or re-enrolled.
+func checkCredential(r store.Reader, c *claims) (*hub.Node, error) {
 	n, err := hub.Nodes.Get(r, c.Subject)
 	switch {
 	case errors.Is(err, store.ErrNotFound) || err == nil && n.UID != c.NodeUID:
-		return nil, notEnrolled("node %q was deleted: register it anew, and enrol it with the new enrolment token", c.Subject)
+		return nil, notEnrolled("node %q was deleted; register it again and enroll with the new token", c.Subject)
 	case err != nil:
 		return nil, err
 	case n.Status.Credential == nil || n.Status.Credential.ID != c.Credential:
-		return nil, notEnrolled("node %q was enrolled again since: only the agent of its last enrolment may speak for it", c.Subject)
+		return nil, notEnrolled("credential revoked: node %q was re-enrolled", c.Subject)
 	}
 	return n, nil
 }
 
-// standing is credentialed for a session: its boot is the newest.
-func standing(r store.Reader, c *claims) (*hub.Node, error) {
-	n, err := credentialed(r, c)
+// checkSession is like checkCredential, but also requires c to be from the node's latest boot.
+func checkSession(r store.Reader, c *claims) (*hub.Node, error) {
+	n, err := checkCredential(r, c)
 	if err != nil {
 		return nil, err
 	}
@@ -67,24 +68,24 @@ func standing(r store.Reader, c *claims) (*hub.Node, error) {
 	case newest.Seq == c.BootSeq:
 		return nil, conflicting(n.Name, newest)
 	}
-	// The records are older than the session: they were restored.
-	return nil, refused(http.StatusUnauthorized, protocol.CodeSessionExpired, "the hub does not know this boot: renew the session with POST "+Prefix+"/session", nil)
+	// The store is older than the session, so it was restored from a backup.
+	return nil, problem.New(http.StatusUnauthorized, agentv1.CodeSessionExpired, "unknown boot; renew the session with POST "+Prefix+"/session", nil)
 }
 
-// admit looks whether the session stands before anything is remembered of its node.
+// admit keeps a session of a deleted node from creating or replacing a presence entry.
 func (s *service) admit(ctx context.Context) error {
 	c := sessionOf(ctx)
-	if s.Presence.Knows(c.Subject, c.NodeUID) {
-		return nil // it is looked at again where the request is served
+	if s.Presence.Has(c.Subject, c.NodeUID) {
+		return nil // the handler's transaction checks the session
 	}
 	return s.view(ctx, func(store.Reader, *hub.Node) error { return nil })
 }
 
-// view serves a request of a node from a consistent view, if its session stands in it.
+// view checks the session and runs f in the same read transaction.
 func (s *service) view(ctx context.Context, f func(store.Reader, *hub.Node) error) error {
 	c := sessionOf(ctx)
 	return s.Store.View(ctx, func(r store.Reader) error {
-		n, err := standing(r, c)
+		n, err := checkSession(r, c)
 		if err != nil {
 			return err
 		}
@@ -92,11 +93,11 @@ func (s *service) view(ctx context.Context, f func(store.Reader, *hub.Node) erro
 	})
 }
 
-// update serves a request of a node in a transaction, if its session stands in it.
+// update checks the session and runs f in the same write transaction.
 func (s *service) update(ctx context.Context, f func(store.Tx, *hub.Node) error) error {
 	c := sessionOf(ctx)
 	return s.Store.Update(ctx, func(tx store.Tx) error {
-		n, err := standing(tx, c)
+		n, err := checkSession(tx, c)
 		if err != nil {
 			return err
 		}
@@ -104,31 +105,27 @@ func (s *service) update(ctx context.Context, f func(store.Tx, *hub.Node) error)
 	})
 }
 
-func refused(status int, code, message string, details any) *rest.Problem {
-	return problem.New(status, code, message, details)
-}
-
 func unauthorized(message string) *rest.Problem {
-	return refused(http.StatusUnauthorized, problem.CodeUnauthorized, message, nil)
+	return problem.New(http.StatusUnauthorized, hubv1.CodeUnauthorized, message, nil)
 }
 
 func notEnrolled(format string, args ...any) *rest.Problem {
-	return refused(http.StatusUnauthorized, protocol.CodeNotEnrolled, fmt.Sprintf(format, args...), nil)
+	return problem.New(http.StatusUnauthorized, agentv1.CodeNotEnrolled, fmt.Sprintf(format, args...), nil)
 }
 
-// bootDetails say which boot is the newest.
+// bootDetails identify the node's latest boot.
 type bootDetails struct {
 	BootSeq int64 `json:"boot_seq"`
 }
 
 func superseded(name string, newest hub.Boot) *rest.Problem {
-	return refused(http.StatusConflict, protocol.CodeSessionSuperseded, fmt.Sprintf(
-		"a later boot (%d) of node %q speaks to the hub: if this is not the same machine restarted, two agents use one identity: enrol one of them as another node", newest.Seq, name),
+	return problem.New(http.StatusConflict, agentv1.CodeSessionSuperseded, fmt.Sprintf(
+		"session superseded by boot %d of node %q; unless the agent was restarted, two agents share one identity: enroll one of them as a different node", newest.Seq, name),
 		bootDetails{newest.Seq})
 }
 
 func conflicting(name string, newest hub.Boot) *rest.Problem {
-	return refused(http.StatusConflict, protocol.CodeIdentityConflict, fmt.Sprintf(
-		"another agent with the same boot number (%d) speaks for node %q: two agents use one identity: enrol one of them as another node", newest.Seq, name),
+	return problem.New(http.StatusConflict, agentv1.CodeIdentityConflict, fmt.Sprintf(
+		"another agent is using boot number %d of node %q; two agents share one identity: enroll one of them as a different node", newest.Seq, name),
 		bootDetails{newest.Seq})
 }

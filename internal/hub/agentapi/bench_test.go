@@ -12,8 +12,9 @@ import (
 	"testing"
 	"time"
 
-	protocol "freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	protocol "freehold.dev/freehold/client/agent"
 	"freehold.dev/freehold/internal/hub/agentapi"
 	"freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/ledger"
@@ -22,31 +23,30 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// To hold on two cores: 2,000 streams a second, which is 1,000 microseconds of CPU a stream.
 const (
 	fleetNodes   = 1000
 	fleetStreams = 10
 )
 
-// fleet is many agents in this process that do at once what they are told.
+// fleet is a set of in-process agents that apply commands instantly.
 type fleet struct {
-	w      *world
+	fx     *fixture
 	agents []*agent
 	acted  atomic.Int64
 }
 
 func newFleet(b *testing.B, nodes int) *fleet {
 	b.Helper()
-	w := newWorld(b, func(c *agentapi.Config) { c.Now = time.Now })
-	w.ledger = ledger.New(ledger.Config{})
-	w.config.Ledger = w.ledger
-	w.restart()
-	f := &fleet{w: w, agents: make([]*agent, nodes)}
-	// One client's connections carry many agents: the handshakes are not what is measured.
-	shared := &http.Client{Transport: w.server.Client().Transport}
+	fx := newFixture(b, func(c *agentapi.Config) { c.Now = time.Now })
+	fx.ledger = ledger.New(ledger.Config{})
+	fx.config.Ledger = fx.ledger
+	fx.restart()
+	f := &fleet{fx: fx, agents: make([]*agent, nodes)}
+	// Share connections to keep TLS handshakes out of the measurement.
+	shared := &http.Client{Transport: fx.server.Client().Transport}
 	for i := range f.agents {
-		a := w.newAgent(fmt.Sprintf("node-%d", i))
-		client, err := protocol.New(protocol.Options{Server: w.url, HTTPClient: shared})
+		a := fx.newAgent(fmt.Sprintf("node-%d", i))
+		client, err := protocol.New(protocol.Options{Server: fx.url, HTTPClient: shared})
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -54,13 +54,13 @@ func newFleet(b *testing.B, nodes int) *fleet {
 		f.agents[i] = a
 	}
 	each(f.agents, func(a *agent) {
-		a.mustEnrol(w.register(a.name))
+		a.mustEnroll(fx.register(a.name))
 		a.report(true)
 	})
 	return f
 }
 
-// each runs f of all agents, some at once.
+// each calls f for every agent, with limited concurrency.
 func each(agents []*agent, f func(*agent)) {
 	var wg sync.WaitGroup
 	slots := make(chan struct{}, 64)
@@ -86,8 +86,8 @@ func (f *fleet) live(ctx context.Context, a *agent) error {
 		}
 		r := a.next(false)
 		for _, c := range out.Commands {
-			r.Streams = append(r.Streams, protocol.StreamReport{StreamID: c.StreamID, State: c.State, Generation: c.Generation, ConfigVersion: c.ConfigVersion})
-			r.Attempts = append(r.Attempts, protocol.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded})
+			r.Streams = append(r.Streams, agentv1.StreamReport{StreamID: c.StreamID, State: c.State, Generation: c.Generation, ConfigVersion: c.ConfigVersion})
+			r.Attempts = append(r.Attempts, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptSucceeded})
 		}
 		if _, err := a.client.Report(ctx, r); err != nil {
 			return errors.Join(err, ctx.Err())
@@ -97,15 +97,15 @@ func (f *fleet) live(ctx context.Context, a *agent) error {
 	return nil
 }
 
-// BenchmarkConvergence measures a mass change: every stream of every node is declared anew, sent, reported and proven.
+// BenchmarkConvergence measures changing every stream on every node until all converge.
 func BenchmarkConvergence(b *testing.B) {
 	f := newFleet(b, fleetNodes)
-	w := f.w
-	plane, err := controller.New(controller.Config{Store: w.store, Ledger: w.ledger, Presence: w.presence, Logger: w.config.Logger})
+	fx := f.fx
+	plane, err := controller.New(controller.Config{Store: fx.store, Ledger: fx.ledger, Presence: fx.presence, Logger: fx.config.Logger})
 	if err != nil {
 		b.Fatal(err)
 	}
-	manager := reconcile.New(w.store, w.config.Logger, nil)
+	manager := reconcile.New(fx.store, fx.config.Logger, nil)
 	if err := plane.Add(manager); err != nil {
 		b.Fatal(err)
 	}
@@ -128,18 +128,18 @@ func BenchmarkConvergence(b *testing.B) {
 		})
 	}
 	wait.Within(b, 5*time.Minute, "all to poll", func() (int, bool) {
-		n := w.presence.Polls()
+		n := fx.presence.Polls()
 		return n, n == fleetNodes
 	})
-	version := w.publish(content(1))
+	version := fx.publish(content(1))
 	b.ResetTimer()
 	for range b.N {
-		before, updates := f.acted.Load(), w.store.updates.Load()
+		before, updates := f.acted.Load(), fx.store.updates.Load()
 		start, cpu := time.Now(), cpuTime(b)
 		each(f.agents, func(a *agent) {
 			for s := range fleetStreams {
-				if err := w.store.Update(ctx, func(tx store.Tx) error {
-					_, err := w.ledger.Declare(tx, mutation(a.name, fmt.Sprintf("s-%d", s), hub.Running, version))
+				if err := fx.store.Update(ctx, func(tx store.Tx) error {
+					_, err := fx.ledger.Declare(tx, mutation(a.name, fmt.Sprintf("s-%d", s), hubv1.StateRunning, version))
 					return err
 				}); err != nil {
 					b.Error(err)
@@ -153,15 +153,15 @@ func BenchmarkConvergence(b *testing.B) {
 		took := time.Since(start)
 		b.ReportMetric(fleetNodes*fleetStreams/took.Seconds(), "streams/s")
 		b.ReportMetric((cpuTime(b)-cpu).Seconds()*1e6/(fleetNodes*fleetStreams), "cpu-us/stream")
-		b.ReportMetric(float64(w.store.updates.Load()-updates)/(fleetNodes*fleetStreams), "tx/stream")
+		b.ReportMetric(float64(fx.store.updates.Load()-updates)/(fleetNodes*fleetStreams), "tx/stream")
 		b.ReportMetric(float64(f.acted.Load()-before)/(fleetNodes*fleetStreams), "commands/stream")
-		if !w.convergedAll() {
-			b.Error("an intent is open after all of them were proven")
+		if !fx.convergedAll() {
+			b.Error("an intent is still open after all streams were reported")
 		}
 	}
 }
 
-// cpuTime is what this process has used, agents and hub together: it tells more than the clock on a machine that others use.
+// cpuTime returns the combined CPU time of the agents and the hub.
 func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
@@ -171,22 +171,22 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// convergedAll tells whether no intent is open.
-func (w *world) convergedAll() bool {
+// convergedAll reports whether no intent is open.
+func (fx *fixture) convergedAll() bool {
 	open := 0
-	if err := w.store.View(context.Background(), func(r store.Reader) error {
+	if err := fx.store.View(context.Background(), func(r store.Reader) error {
 		l, err := r.List(openQuery())
 		if err == nil {
 			open = l.Total
 		}
 		return err
 	}); err != nil {
-		w.t.Error(err)
+		fx.t.Error(err)
 	}
 	return open == 0
 }
 
-// BenchmarkIdlePolls measures what a held poll costs in memory, both ends of its HTTP/2 stream included.
+// BenchmarkIdlePolls measures the client and server memory of an open poll.
 func BenchmarkIdlePolls(b *testing.B) {
 	f := newFleet(b, fleetNodes)
 	for range b.N {
@@ -197,7 +197,7 @@ func BenchmarkIdlePolls(b *testing.B) {
 			wg.Go(func() { _, _ = a.client.Commands(ctx, 30*time.Second) })
 		}
 		wait.Within(b, 5*time.Minute, "all to poll", func() (int, bool) {
-			n := f.w.presence.Polls()
+			n := f.fx.presence.Polls()
 			return n, n == fleetNodes
 		})
 		b.ReportMetric(float64(inUse()-before)/fleetNodes, "B/poll")
@@ -214,20 +214,20 @@ func inUse() uint64 {
 	return m.HeapInuse + m.StackInuse
 }
 
-// BenchmarkHeartbeat measures a report that says nothing new.
+// BenchmarkHeartbeat measures a report without changes.
 func BenchmarkHeartbeat(b *testing.B) {
 	f := newFleet(b, 1)
 	a := f.agents[0]
-	streams := make([]protocol.StreamReport, fleetStreams)
+	streams := make([]agentv1.StreamReport, fleetStreams)
 	for i := range streams {
 		streams[i] = running(fmt.Sprintf("s-%d", i), 1, "cfg-1")
 	}
 	a.report(true, streams...)
-	updates := f.w.store.updates.Load()
+	updates := f.fx.store.updates.Load()
 	for b.Loop() {
 		a.report(false)
 	}
-	if u := f.w.store.updates.Load(); u != updates {
+	if u := f.fx.store.updates.Load(); u != updates {
 		b.Errorf("%d transactions", u-updates)
 	}
 }

@@ -9,188 +9,189 @@ import (
 	"testing"
 	"time"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	protocol "freehold.dev/freehold/client/agent"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/api"
-	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// waiting polls beside the test and answers when the hub holds the poll.
-func (a *agent) waiting(ctx context.Context, timeout time.Duration) <-chan result[*protocol.Commands] {
-	a.w.t.Helper()
-	ch := later(func() (*protocol.Commands, error) { return a.client.Commands(ctx, timeout) })
-	wait.Until(a.w.t, "the poll to be held", func() (int, bool) {
-		n := a.w.presence.Polls()
+// startPoll polls in the background and returns once the server has registered the poll.
+func (a *agent) startPoll(ctx context.Context, timeout time.Duration) <-chan result[*agentv1.Commands] {
+	a.fx.t.Helper()
+	ch := async(func() (*agentv1.Commands, error) { return a.client.Commands(ctx, timeout) })
+	wait.Until(a.fx.t, "the poll to be held", func() (int, bool) {
+		n := a.fx.presence.Polls()
 		return n, n > 0
 	})
 	return ch
 }
 
-func TestAPollWakesOnAWrite(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	version := w.publish(content(1))
-	ch := a.waiting(t.Context(), time.Hour) // no longer than the server allows; this test ends before
-	i := w.declare(mutation("node-a", "orders", hub.Running, version))
-	got := wait.Receive(t, "the poll's answer", ch)
+func TestPollWakesOnWrite(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	version := fx.publish(content(1))
+	ch := a.startPoll(t.Context(), time.Hour) // capped by the server
+	i := fx.declare(mutation("node-a", "orders", hubv1.StateRunning, version))
+	got := wait.Receive(t, "the poll response", ch)
 	if got.err != nil || len(got.v.Commands) != 1 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
 	c := got.v.Commands[0]
-	want := protocol.Command{
-		AttemptID: c.AttemptID, IntentID: i.ID, StreamID: "orders", Generation: 1, State: hub.Running, ConfigVersion: version, Digest: c.Digest,
-		ExpiresAt: w.clock.Now().Add(hub.DispatchLease), ExpiresInMS: hub.DispatchLease.Milliseconds(),
+	want := agentv1.Command{
+		AttemptID: c.AttemptID, IntentID: i.ID, StreamID: "orders", Generation: 1, State: hubv1.StateRunning, ConfigVersion: version, Digest: c.Digest,
+		ExpiresAt: fx.clock.Now().Add(hub.DispatchLease), ExpiresInMS: hub.DispatchLease.Milliseconds(),
 	}
 	if c != want || c.AttemptID == "" || c.Digest == "" {
-		t.Errorf("%+v, not %+v", c, want)
+		t.Errorf("got %+v, want %+v", c, want)
 	}
-	if got := w.intent(i.ID).Attempt.State; got != hub.Dispatched {
+	if got := fx.intent(i.ID).Attempt.State; got != hubv1.AttemptDispatched {
 		t.Errorf("the attempt is %s", got)
 	}
 }
 
-func TestAPollWithoutWorkEndsWithNothing(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	updates := w.store.updates.Load()
+func TestPollTimesOut(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	updates := fx.store.updates.Load()
 	out, err := a.client.Commands(t.Context(), 20*time.Millisecond)
 	if err != nil || out.Commands == nil || len(out.Commands) != 0 || out.FullRequired || out.Requests != nil {
 		t.Errorf("%+v, %v", out, err)
 	}
-	if u := w.store.updates.Load(); u != updates {
+	if u := fx.store.updates.Load(); u != updates {
 		t.Errorf("%d transactions", u-updates)
 	}
-	if n := w.presence.Polls(); n != 0 {
+	if n := fx.presence.Polls(); n != 0 {
 		t.Errorf("%d polls are held", n)
 	}
 }
 
-func TestThePollEndsWithItsClient(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestPollCancellation(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	ctx, cancel := context.WithCancel(t.Context())
-	ch := a.waiting(ctx, time.Hour)
+	ch := a.startPoll(ctx, time.Hour)
 	cancel()
-	if got := wait.Receive(t, "the client's end", ch); !errors.Is(got.err, context.Canceled) {
+	if got := wait.Receive(t, "the canceled poll to return", ch); !errors.Is(got.err, context.Canceled) {
 		t.Errorf("%v", got.err)
 	}
-	wait.Until(t, "the poll to be let go", func() (int, bool) {
-		n := w.presence.Polls()
+	wait.Until(t, "the poll to be closed", func() (int, bool) {
+		n := fx.presence.Polls()
 		return n, n == 0
 	})
 }
 
-func TestALaterPollReplacesAnEarlier(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	first := a.waiting(t.Context(), time.Hour)
-	second := later(func() (*protocol.Commands, error) { return a.client.Commands(t.Context(), time.Hour) })
-	if got := wait.Receive(t, "the first poll's end", first); got.err != nil || len(got.v.Commands) != 0 {
+func TestPollReplacesEarlierPoll(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	first := a.startPoll(t.Context(), time.Hour)
+	second := async(func() (*agentv1.Commands, error) { return a.client.Commands(t.Context(), time.Hour) })
+	if got := wait.Receive(t, "the first poll to return", first); got.err != nil || len(got.v.Commands) != 0 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
-	w.declare(mutation("node-a", "orders", hub.Running, w.publish(content(1))))
-	if got := wait.Receive(t, "the second poll's answer", second); got.err != nil || len(got.v.Commands) != 1 {
+	fx.declare(mutation("node-a", "orders", hubv1.StateRunning, fx.publish(content(1))))
+	if got := wait.Receive(t, "the second poll response", second); got.err != nil || len(got.v.Commands) != 1 {
 		t.Errorf("%+v, %v", got.v, got.err)
 	}
 }
 
-func TestAPollOfABootThatEndedIsTold(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	old := a.waiting(t.Context(), time.Hour)
+func TestPollOfSupersededBootFails(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	old := a.startPoll(t.Context(), time.Hour)
 	next := a.clone()
 	next.reboot("boot-2")
 	if err := next.renew(); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, wait.Receive(t, "the old poll's end", old).err, http.StatusConflict, protocol.CodeSessionSuperseded)
+	wantCode(t, wait.Receive(t, "the old poll to return", old).err, http.StatusConflict, agentv1.CodeSessionSuperseded)
 }
 
-func TestWhatIsNotAcknowledgedIsSentAgain(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	i := w.declare(mutation("node-a", "orders", hub.Running, w.publish(content(1))))
+func TestRedelivery(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	i := fx.declare(mutation("node-a", "orders", hubv1.StateRunning, fx.publish(content(1))))
 	first := a.poll().Commands
 	if len(first) != 1 {
 		t.Fatalf("%+v", first)
 	}
 	if again := a.poll().Commands; len(again) != 0 {
-		t.Fatalf("sent again at once: %+v", again)
+		t.Fatalf("redelivered immediately: %+v", again)
 	}
-	w.clock.Advance(hub.RedeliverAfter)
+	fx.clock.Advance(hub.RedeliverAfter)
 	again := a.poll().Commands
 	if len(again) != 1 || again[0].AttemptID != first[0].AttemptID || again[0].ExpiresInMS >= first[0].ExpiresInMS {
 		t.Fatalf("%+v after %+v", again, first)
 	}
 	if more := a.poll().Commands; len(more) != 0 {
-		t.Fatalf("a node that does not answer is sent the same in a loop: %+v", more)
+		t.Fatalf("redelivery is not rate limited: %+v", more)
 	}
 	r := a.next(false)
-	r.Attempts = []protocol.AttemptReport{{AttemptID: first[0].AttemptID, State: hub.Acknowledged}}
+	r.Attempts = []agentv1.AttemptReport{{AttemptID: first[0].AttemptID, State: hubv1.AttemptAcknowledged}}
 	a.send(r)
-	w.clock.Advance(hub.RedeliverAfter)
+	fx.clock.Advance(hub.RedeliverAfter)
 	if more := a.poll().Commands; len(more) != 0 {
 		t.Errorf("sent again after it was acknowledged: %+v", more)
 	}
-	if got := w.intent(i.ID); got.Attempts != 1 || got.Attempt.State != hub.Acknowledged {
+	if got := fx.intent(i.ID); got.Attempts != 1 || got.Attempt.State != hubv1.AttemptAcknowledged {
 		t.Errorf("%+v", got)
 	}
 }
 
-func TestARestartedServerSendsTheSameAttemptAgain(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	w.declare(mutation("node-a", "orders", hub.Running, w.publish(content(1))))
+func TestRedeliveryAfterRestart(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	fx.declare(mutation("node-a", "orders", hubv1.StateRunning, fx.publish(content(1))))
 	first := a.poll().Commands
-	w.restart()
+	fx.restart()
 	a.reconnect()
-	w.clock.Advance(hub.RedeliverAfter)
+	fx.clock.Advance(hub.RedeliverAfter)
 	if again := a.poll().Commands; len(again) != 1 || again[0].AttemptID != first[0].AttemptID {
 		t.Errorf("%+v after %+v", again, first)
 	}
 }
 
-func TestAfterALeaseRanOutAFullReportIsAskedForAndNothingIsSent(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	i := w.declare(mutation("node-a", "orders", hub.Running, w.publish(content(1))))
+func TestExpiredLeaseRequestsFullReport(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	i := fx.declare(mutation("node-a", "orders", hubv1.StateRunning, fx.publish(content(1))))
 	a.poll()
-	ch := a.waiting(t.Context(), time.Hour)
-	w.clock.Advance(hub.DispatchLease)
-	w.update(func(tx store.Tx) error {
-		_, err := w.ledger.Advance(tx, "node-a")
+	ch := a.startPoll(t.Context(), time.Hour)
+	fx.clock.Advance(hub.DispatchLease)
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.Advance(tx, "node-a")
 		return err
 	})
-	w.presence.Wake("node-a")
-	got := wait.Receive(t, "the poll's answer", ch)
+	fx.presence.Wake("node-a")
+	got := wait.Receive(t, "the poll response", ch)
 	if got.err != nil || !got.v.FullRequired || len(got.v.Commands) != 0 {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
-	updates := w.store.updates.Load()
+	updates := fx.store.updates.Load()
 	if again := a.poll(); again.FullRequired || len(again.Commands) != 0 {
-		t.Errorf("asked again at once, or sent blindly: %+v", again)
+		t.Errorf("got %+v, want no commands and no repeated full report request", again)
 	}
-	if u := w.store.updates.Load(); u != updates {
-		t.Errorf("a poll that only owes a full report took %d transactions", u-updates)
+	if u := fx.store.updates.Load(); u != updates {
+		t.Errorf("poll without commands used %d write transactions", u-updates)
 	}
-	w.clock.Advance(5 * time.Second)
+	fx.clock.Advance(5 * time.Second)
 	if again := a.poll(); !again.FullRequired {
-		t.Error("a full report that does not come is asked for again")
+		t.Error("overdue full report was not requested again")
 	}
-	a.report(true) // the node does not know the stream: the command never came
-	w.clock.Advance(time.Minute)
+	a.report(true) // shows that the command never arrived
+	fx.clock.Advance(time.Minute)
 	if again := a.poll().Commands; len(again) != 1 || again[0].IntentID != i.ID {
 		t.Errorf("%+v", again)
 	}
 }
 
-func TestManyNodesAreNotAskedForFullReportsAtOnce(t *testing.T) {
-	w := newWorld(t)
-	agents := []*agent{w.online("node-a"), w.online("node-b"), w.online("node-c")}
-	w.restart()
+func TestFullReportRequestsAreRateLimited(t *testing.T) {
+	fx := newFixture(t)
+	agents := []*agent{fx.online("node-a"), fx.online("node-b"), fx.online("node-c")}
+	fx.restart()
 	asked := func() (n int) {
 		for _, a := range agents {
 			if a.report(false).FullRequired {
@@ -203,27 +204,27 @@ func TestManyNodesAreNotAskedForFullReportsAtOnce(t *testing.T) {
 		a.reconnect()
 	}
 	if n := asked(); n != 1 {
-		t.Errorf("%d nodes were asked in one moment", n)
+		t.Errorf("%d nodes were asked simultaneously, want 1", n)
 	}
-	w.clock.Advance(10 * time.Millisecond)
+	fx.clock.Advance(10 * time.Millisecond)
 	if n := asked(); n != 1 {
-		t.Errorf("%d nodes were asked in the next", n)
+		t.Errorf("%d nodes were asked 10ms later, want 1", n)
 	}
 }
 
-func TestABadWaitIsRefused(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestPollRejectsInvalidWait(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	for _, wait := range []string{"x", "-1s", "30"} {
-		if status, body := w.raw("GET", "/agent/v1/commands?wait="+wait, w.tokenOf(a), ""); status != 400 || body["code"] != "bad_request" {
+		if status, body := fx.raw("GET", "/agent/v1/commands?wait="+wait, fx.tokenOf(a), ""); status != 400 || body["code"] != "bad_request" {
 			t.Errorf("%s: %d %v", wait, status, body)
 		}
 	}
 }
 
-func TestHeldPollsDoNotHoldUpTheServersEnd(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestPollDoesNotBlockShutdown(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -232,7 +233,7 @@ func TestHeldPollsDoNotHoldUpTheServersEnd(t *testing.T) {
 	defer stop()
 	stopped := make(chan error, 1)
 	go func() {
-		stopped <- rest.Serve(ctx, l, w.handler, rest.Serving{Logger: w.config.Logger, Grace: time.Hour})
+		stopped <- rest.Serve(ctx, l, fx.handler, rest.ServeOptions{Logger: fx.config.Logger, Grace: time.Hour})
 	}()
 	token := a.client.SessionToken()
 	if a.client, err = protocol.New(protocol.Options{Server: "http://" + l.Addr().String(), Timeout: wait.Timeout}); err != nil {
@@ -240,22 +241,22 @@ func TestHeldPollsDoNotHoldUpTheServersEnd(t *testing.T) {
 	}
 	defer a.client.Close()
 	a.client.SetSessionToken(token)
-	ch := a.waiting(t.Context(), time.Hour)
+	ch := a.startPoll(t.Context(), time.Hour)
 	stop()
-	if got := wait.Receive(t, "the poll's answer", ch); got.err != nil || len(got.v.Commands) != 0 {
+	if got := wait.Receive(t, "the poll response", ch); got.err != nil || len(got.v.Commands) != 0 {
 		t.Errorf("the poll ended with %+v, %v", got.v, got.err)
 	}
-	if err := wait.Receive(t, "the server's end", stopped); err != nil {
+	if err := wait.Receive(t, "the server to stop", stopped); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestLogsAreFetchedFromTheNode(t *testing.T) {
-	w := newWorld(t)
-	a, b := w.online("node-a"), w.online("node-b")
-	var live api.Live = w.presence
-	poll := a.waiting(t.Context(), time.Hour)
-	logs := later(func() (protocol.LogAnswer, error) {
+func TestLogRequest(t *testing.T) {
+	fx := newFixture(t)
+	a, b := fx.online("node-a"), fx.online("node-b")
+	var live api.Live = fx.presence
+	poll := a.startPoll(t.Context(), time.Hour)
+	logs := async(func() (agentv1.LogResponse, error) {
 		return live.Logs(t.Context(), "node-a", "orders", api.LogQuery{After: 7, Limit: 10, Wait: time.Minute})
 	})
 	got := wait.Receive(t, "the request", poll)
@@ -263,89 +264,89 @@ func TestLogsAreFetchedFromTheNode(t *testing.T) {
 		t.Fatalf("%+v, %v", got.v, got.err)
 	}
 	q := got.v.Requests[0]
-	if want := (protocol.Request{RequestID: q.RequestID, Kind: "logs", StreamID: "orders", After: 7, Limit: 10, WaitMS: 60_000}); q != want {
+	if want := (agentv1.Request{RequestID: q.RequestID, Kind: "logs", StreamID: "orders", After: 7, Limit: 10, WaitMS: 60_000}); q != want {
 		t.Errorf("%+v", q)
 	}
-	answer := protocol.LogAnswer{Lines: []protocol.LogLine{{Time: w.clock.Now(), Source: "stdout", Text: "hello"}}, Next: 8}
-	wantCode(t, b.client.AnswerRequest(t.Context(), q.RequestID, answer), http.StatusNotFound, protocol.CodeNotFound)
-	wantCode(t, a.client.AnswerRequest(t.Context(), q.RequestID, protocol.LogAnswer{Next: -1}), http.StatusUnprocessableEntity, problem.CodeValidationFailed)
-	if err := a.client.AnswerRequest(t.Context(), q.RequestID, answer); err != nil {
+	resp := agentv1.LogResponse{Lines: []hubv1.LogLine{{Time: fx.clock.Now(), Source: "stdout", Text: "hello"}}, Next: 8}
+	wantCode(t, b.client.SendLogs(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
+	wantCode(t, a.client.SendLogs(t.Context(), q.RequestID, agentv1.LogResponse{Next: -1}), http.StatusUnprocessableEntity, hubv1.CodeValidationFailed)
+	if err := a.client.SendLogs(t.Context(), q.RequestID, resp); err != nil {
 		t.Fatal(err)
 	}
 	if l := wait.Receive(t, "the log", logs); l.err != nil || len(l.v.Lines) != 1 || l.v.Lines[0].Text != "hello" || l.v.Next != 8 {
 		t.Errorf("%+v, %v", l.v, l.err)
 	}
-	wantCode(t, a.client.AnswerRequest(t.Context(), q.RequestID, answer), http.StatusNotFound, protocol.CodeNotFound)
+	wantCode(t, a.client.SendLogs(t.Context(), q.RequestID, resp), http.StatusNotFound, hubv1.CodeNotFound)
 }
 
-func TestLogsOfNodesThatCannotAnswer(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	if _, err := w.presence.Logs(t.Context(), "node-b", "orders", api.LogQuery{}); !errors.Is(err, api.ErrNodeUnavailable) {
+func TestLogRequestErrors(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	if _, err := fx.presence.Logs(t.Context(), "node-b", "orders", api.LogQuery{}); !errors.Is(err, api.ErrNodeUnavailable) {
 		t.Errorf("an unknown node: %v", err)
 	}
-	poll := a.waiting(t.Context(), time.Hour)
-	logs := later(func() (protocol.LogAnswer, error) {
-		return w.presence.Logs(t.Context(), "node-a", "no", api.LogQuery{Wait: time.Minute})
+	poll := a.startPoll(t.Context(), time.Hour)
+	logs := async(func() (agentv1.LogResponse, error) {
+		return fx.presence.Logs(t.Context(), "node-a", "no", api.LogQuery{Wait: time.Minute})
 	})
 	id := wait.Receive(t, "the request", poll).v.Requests[0].RequestID
-	if err := a.client.AnswerRequest(t.Context(), id, protocol.LogAnswer{Error: "there is no such stream"}); err != nil {
+	if err := a.client.SendLogs(t.Context(), id, agentv1.LogResponse{Error: "there is no such stream"}); err != nil {
 		t.Fatal(err)
 	}
-	if l := wait.Receive(t, "the refusal", logs); !errors.Is(l.err, api.ErrNoLog) {
+	if l := wait.Receive(t, "the error", logs); !errors.Is(l.err, api.ErrNoLog) {
 		t.Errorf("an unknown stream: %v", l.err)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
-	logs = later(func() (protocol.LogAnswer, error) {
-		return w.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
+	logs = async(func() (agentv1.LogResponse, error) {
+		return fx.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
 	})
-	wait.Until(t, "the request", func() (*protocol.Commands, bool) {
+	wait.Until(t, "the request", func() (*agentv1.Commands, bool) {
 		got := a.poll()
 		return got, len(got.Requests) == 1
 	})
-	cancel() // who asked has gone
-	if l := wait.Receive(t, "the end", logs); !errors.Is(l.err, context.Canceled) {
+	cancel()
+	if l := wait.Receive(t, "Logs to return", logs); !errors.Is(l.err, context.Canceled) {
 		t.Error(l.err)
 	}
 
-	w.clock.Advance(hub.OfflineAfter)
-	if _, err := w.presence.Logs(t.Context(), "node-a", "orders", api.LogQuery{}); !errors.Is(err, api.ErrNodeUnavailable) {
-		t.Errorf("a silent node: %v", err)
+	fx.clock.Advance(hub.OfflineAfter)
+	if _, err := fx.presence.Logs(t.Context(), "node-a", "orders", api.LogQuery{}); !errors.Is(err, api.ErrNodeUnavailable) {
+		t.Errorf("offline node: %v", err)
 	}
 }
 
-func TestQuestionsForANodeAreBounded(t *testing.T) {
-	w := newWorld(t)
-	w.online("node-a").poll()
+func TestLogRequestsAreBounded(t *testing.T) {
+	fx := newFixture(t)
+	fx.online("node-a").poll()
 	ctx, cancel := context.WithCancel(t.Context())
-	refused := make(chan error, 100)
-	for range cap(refused) {
+	errs := make(chan error, 100)
+	for range cap(errs) {
 		go func() {
-			_, err := w.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
-			refused <- err
+			_, err := fx.presence.Logs(ctx, "node-a", "orders", api.LogQuery{Wait: time.Minute})
+			errs <- err
 		}()
 	}
-	for range cap(refused) - 32 {
+	for range cap(errs) - 32 {
 		var p *rest.Problem
-		if err := wait.Receive(t, "a refusal", refused); !errors.As(err, &p) || p.Status != http.StatusTooManyRequests {
+		if err := wait.Receive(t, "a rate limit error", errs); !errors.As(err, &p) || p.Status != http.StatusTooManyRequests {
 			t.Error(err)
 		}
 	}
 	cancel()
 	for range 32 {
-		if err := wait.Receive(t, "the end", refused); !errors.Is(err, context.Canceled) {
+		if err := wait.Receive(t, "Logs to return", errs); !errors.Is(err, context.Canceled) {
 			t.Error(err)
 		}
 	}
 }
 
-func TestCommandsOfOneNodeComeTogether(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	version := w.publish(content(1))
+func TestCommandsAreBatched(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	version := fx.publish(content(1))
 	for i := range 130 {
-		w.declare(mutation("node-a", fmt.Sprintf("s-%d", i), hub.Running, version))
+		fx.declare(mutation("node-a", fmt.Sprintf("s-%d", i), hubv1.StateRunning, version))
 	}
 	if n, m := len(a.poll().Commands), len(a.poll().Commands); n != 100 || m != 30 {
 		t.Errorf("%d and %d commands", n, m)

@@ -6,7 +6,8 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -15,43 +16,43 @@ import (
 type configInput struct {
 	ID string `path:"id" doc:"The config version, such as cfg-17."`
 }
-type configOutput struct{ Body protocol.ConfigContent }
+type configOutput struct{ Body agentv1.ConfigContent }
 
 func (s *service) registerConfigs() {
 	rest.Register(s.api, rest.Operation{
 		Method: http.MethodGet, Path: Prefix + "/config-versions/{id}", ID: "fetch-config-version", Access: rest.View,
-		Summary: "Fetch a config version that one of the node's streams has", Tags: []string{"Config versions"},
+		Summary: "Get a config version assigned to the node", Tags: []string{"Config versions"},
 	}, s.fetchConfig)
 }
 
-// fetchConfig answers only what the node has to know: to any other, a version does not exist.
+// fetchConfig returns 404 for versions that were never assigned to the node.
 func (s *service) fetchConfig(ctx context.Context, in *configInput) (*configOutput, error) {
 	out := &configOutput{}
 	err := s.view(ctx, func(r store.Reader, n *hub.Node) error {
-		concerns, err := concerned(r, n.Name, in.ID)
+		assigned, err := assignedTo(r, n.Name, in.ID)
 		if err != nil {
 			return err
 		}
-		if !concerns {
+		if !assigned {
 			return &hub.NotFoundError{Kind: "config version", ID: in.ID}
 		}
 		c, content, err := s.Ledger.ConfigContent(r, in.ID)
 		if err != nil {
 			return err
 		}
-		out.Body = protocol.ConfigContent{ConfigVersion: c.Name, Engine: c.Spec.Engine, Digest: c.Spec.Digest, Content: content}
+		out.Body = agentv1.ConfigContent{ConfigVersion: c.Name, Engine: c.Spec.Engine, Digest: c.Spec.Digest, Content: content}
 		return nil
 	})
 	return out, err
 }
 
-// recent is how many of a node's operations are looked through for a version that no stream is at any more.
-const recent = 500
+// maxHistory limits how many of a node's operations assignedTo searches.
+const maxHistory = 500
 
-// concerned tells whether a stream of the node is declared to be at the version, or was. What the node itself reports
-// proves nothing.
-func concerned(r store.Reader, node, version string) (bool, error) {
-	streams, _, err := hub.Streams.List(r, store.Query{Prefix: hub.StreamName(node, "")})
+// assignedTo reports whether version is or was desired on the node. It ignores observed state,
+// which the node controls.
+func assignedTo(r store.Reader, node, version string) (bool, error) {
+	streams, _, err := hub.Streams.List(r, store.Query{Prefix: hubv1.StreamName(node, "")})
 	if err != nil {
 		return false, err
 	}
@@ -61,9 +62,9 @@ func concerned(r store.Reader, node, version string) (bool, error) {
 			return true, nil
 		}
 	}
-	// An agent that runs on with what came before a refused version may have lost its copy.
+	// After rejecting a new version, an agent may need to fetch the one it still runs.
 	intents, _, err := hub.Operations.List(r, store.Query{
-		Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelNode: node}), NewestFirst: true, Limit: recent,
+		Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelNode: node}), NewestFirst: true, Limit: maxHistory,
 	})
 	if err != nil {
 		return false, err

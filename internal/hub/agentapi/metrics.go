@@ -9,7 +9,7 @@ import (
 	"freehold.dev/freehold/internal/hub"
 )
 
-// Outcomes of requests, the values of metrics' labels.
+// Values of the outcome label.
 const (
 	outcomeAccepted  = "accepted"
 	outcomeRefused   = "refused"
@@ -21,8 +21,8 @@ const (
 )
 
 type metrics struct {
-	enrolments, sessions, reports *prometheus.CounterVec
-	commands                      prometheus.Counter
+	enrollments, sessions, reports *prometheus.CounterVec
+	commands                       prometheus.Counter
 }
 
 func newMetrics(r prometheus.Registerer) (*metrics, error) {
@@ -30,25 +30,25 @@ func newMetrics(r prometheus.Registerer) (*metrics, error) {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
 	}
 	m := &metrics{
-		enrolments: vec("freehold_hub_enrolments_total", "Enrolments of agents, by outcome."),
-		sessions:   vec("freehold_hub_sessions_total", "Sessions that agents asked for, by outcome."),
-		reports:    vec("freehold_hub_reports_total", "Reports of agents: heartbeats changed nothing."),
+		enrollments: vec("freehold_hub_enrolments_total", "Agent enrollments, by outcome."),
+		sessions:    vec("freehold_hub_sessions_total", "Agent session requests, by outcome."),
+		reports:     vec("freehold_hub_reports_total", "Agent reports, by outcome. A heartbeat is a report that changed nothing."),
 		commands: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "freehold_hub_commands_total", Help: "Commands handed to agents, those sent again included."}),
+			Name: "freehold_hub_commands_total", Help: "Commands sent to agents, including redeliveries."}),
 	}
 	if r == nil {
 		return m, nil
 	}
-	for _, c := range []prometheus.Collector{m.enrolments, m.sessions, m.reports, m.commands} {
+	for _, c := range []prometheus.Collector{m.enrollments, m.sessions, m.reports, m.commands} {
 		if err := r.Register(c); err != nil {
-			return nil, fmt.Errorf("register metrics of the agent API: %w", err)
+			return nil, fmt.Errorf("register agent API metrics: %w", err)
 		}
 	}
 	return m, nil
 }
 
-func (m *metrics) enrolment(outcome string) { m.enrolments.WithLabelValues(outcome).Inc() }
-func (m *metrics) session(outcome string)   { m.sessions.WithLabelValues(outcome).Inc() }
+func (m *metrics) enrollment(outcome string) { m.enrollments.WithLabelValues(outcome).Inc() }
+func (m *metrics) session(outcome string)    { m.sessions.WithLabelValues(outcome).Inc() }
 
 func (m *metrics) report(changed bool, err error) {
 	var stale *hub.StaleReportError

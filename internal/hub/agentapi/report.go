@@ -4,7 +4,7 @@ import (
 	"context"
 	"net/http"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
@@ -12,72 +12,64 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-type reportInput struct{ Body protocol.Report }
-type reportOutput struct{ Body protocol.ReportAnswer }
+type reportInput struct{ Body agentv1.Report }
+type reportOutput struct{ Body agentv1.ReportResponse }
 
-// maxReportBody is some 10,000 streams.
+// maxReportBody fits about 10,000 streams.
 const maxReportBody = 4 << 20
 
 func (s *service) registerReports() {
 	rest.Register(s.api, rest.Operation{
 		Method: http.MethodPost, Path: Prefix + "/reports", ID: "report", Access: rest.Edit, MaxBody: maxReportBody,
-		Summary: "Tell what the node observes, and what became of its commands", Tags: []string{"Reports"}, Routine: true,
+		Summary: "Report observed state and command results", Tags: []string{"Reports"}, Quiet: true,
 	}, s.report)
 }
 
-// report takes over what is new. A report that says nothing new takes no transaction: its cursor and counters are
-// remembered, and that is all.
+// report handles an agent report. Heartbeats are recorded only in memory.
 func (s *service) report(ctx context.Context, in *reportInput) (*reportOutput, error) {
 	b, c := &in.Body, sessionOf(ctx)
 	if err := validateReport(b); err != nil {
 		return nil, err
 	}
 	if b.BootID != c.BootID || b.BootSeq != c.BootSeq {
-		var f faults
-		f.add("boot_id", "is not the boot that the session was made for")
-		return nil, f.err()
+		return nil, hub.Invalid("boot_id", "does not match the session")
 	}
 	if err := s.admit(ctx); err != nil {
 		return nil, err
 	}
-	p := s.Presence.Reporting(c.Subject, c.NodeUID)
-	defer p.Close()
-	look := p.Look()
-	out, err := s.take(ctx, p, b)
+	lock := s.Presence.LockReports(c.Subject, c.NodeUID)
+	defer lock.Close()
+	out, err := s.applyReport(ctx, lock, b)
 	s.metrics.report(out.Changed, err)
 	if err != nil {
 		return nil, err
 	}
-	p.Accept(b)
-	switch {
-	case out.Wake:
+	lock.Accept(b)
+	if out.Wake {
 		s.Presence.Wake(c.Subject)
-	case out.Idle:
-		look.Nothing(c.session())
 	}
-	return &reportOutput{Body: protocol.ReportAnswer{
-		AcceptedSeq: b.ReportSeq, FullRequired: s.Presence.AskFull(c.Subject, c.NodeUID, out.FullRequired),
+	return &reportOutput{Body: agentv1.ReportResponse{
+		AcceptedSeq: b.ReportSeq, FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, out.FullRequired),
 	}}, nil
 }
 
-func (s *service) take(ctx context.Context, p *presence.Reporting, b *protocol.Report) (out ledger.Outcome, err error) {
-	cursor := protocol.Cursor{BootSeq: b.BootSeq, ReportSeq: b.ReportSeq}
-	if p.Known && !p.Cursor.Before(cursor) {
-		// It says so only to whom the session still belongs.
+func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, b *agentv1.Report) (out ledger.Outcome, err error) {
+	cursor := agentv1.Cursor{BootSeq: b.BootSeq, ReportSeq: b.ReportSeq}
+	if !lock.Cursor.Before(cursor) {
+		// Use a view so that a revoked session gets that error instead of the cursor.
 		return out, s.view(ctx, func(_ store.Reader, n *hub.Node) error {
-			return &hub.StaleReportError{Cursor: hub.Cursor{Boot: n.Status.Boot, ReportSeq: p.Cursor.ReportSeq}}
+			return &hub.StaleReportError{Cursor: hub.Cursor{Boot: n.Status.Boot, ReportSeq: lock.Cursor.ReportSeq}}
 		})
 	}
-	// What became of a command is new. Only full reports, and those of streams, may say again what is known. After a
-	// report that is missing the cursor is stored: should it arrive when this server has been restarted, it is old.
-	missing := p.Known && p.Cursor.BootSeq == b.BootSeq && b.ReportSeq > p.Cursor.ReportSeq+1
-	if !missing && (len(b.Attempts) == 0 || b.Full) {
-		changes := false
+	// Preview reports that may be heartbeats. After a sequence gap, always store the cursor, so
+	// that the missing report is rejected even if it arrives after a server restart.
+	gap := lock.Cursor.BootSeq == b.BootSeq && b.ReportSeq > lock.Cursor.ReportSeq+1
+	if !gap && (len(b.Attempts) == 0 || b.Full) {
 		err = s.view(ctx, func(r store.Reader, n *hub.Node) (err error) {
-			changes, out.FullRequired, err = s.Ledger.ReportChanges(r, n.Name, b)
+			out, err = s.Ledger.PreviewReport(r, n.Name, b)
 			return err
 		})
-		if err != nil || !changes {
+		if err != nil || !out.Changed {
 			return out, err
 		}
 	}

@@ -9,111 +9,113 @@ import (
 	"sync"
 	"testing"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	protocol "freehold.dev/freehold/client/agent"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestAReportShowsWhatIs(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	version := w.publish(content(1))
-	i := w.declare(mutation("node-a", "orders", hub.Running, version))
+func TestReportUpdatesStream(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	version := fx.publish(content(1))
+	i := fx.declare(mutation("node-a", "orders", hubv1.StateRunning, version))
 	c := a.poll().Commands[0]
 	r := a.next(false, running("orders", i.Generation, version))
-	r.Attempts = []protocol.AttemptReport{{AttemptID: c.AttemptID, State: hub.Succeeded}}
-	answer := a.send(r)
-	if answer.AcceptedSeq != r.ReportSeq || answer.FullRequired {
-		t.Errorf("%+v", answer)
+	r.Attempts = []agentv1.AttemptReport{{AttemptID: c.AttemptID, State: hubv1.AttemptSucceeded}}
+	resp := a.send(r)
+	if resp.AcceptedSeq != r.ReportSeq || resp.FullRequired {
+		t.Errorf("%+v", resp)
 	}
-	s := w.stream("node-a", "orders")
-	if s.Status.Convergence.State != hub.InSync || s.Status.Observed.ConfigVersion != version {
+	s := fx.stream("node-a", "orders")
+	if s.Status.Convergence.State != hubv1.ConvergenceInSync || s.Status.Observed.ConfigVersion != version {
 		t.Errorf("%+v", s.Status)
 	}
-	if got := w.intent(i.ID).State; got != hub.Converged {
+	if got := fx.intent(i.ID).State; got != hubv1.IntentConverged {
 		t.Errorf("the intent is %s", got)
 	}
 }
 
-func TestOldReportsAreRefusedWithTheCursor(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestStaleReportReturnsCursor(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	late := a.next(false, running("late", 1, ""))
 	a.report(false)
 	newest := a.next(false)
 	a.send(newest)
-	for name, r := range map[string]protocol.Report{"delayed": late, "repeated": newest} {
+	for name, r := range map[string]agentv1.Report{"delayed": late, "repeated": newest} {
 		_, err := a.client.Report(t.Context(), r)
-		e := wantCode(t, err, http.StatusConflict, protocol.CodeStaleReport)
-		if e.Cursor() != (protocol.Cursor{BootSeq: 1, ReportSeq: newest.ReportSeq}) {
+		e := wantCode(t, err, http.StatusConflict, agentv1.CodeStaleReport)
+		if e.Cursor() != (agentv1.Cursor{BootSeq: 1, ReportSeq: newest.ReportSeq}) {
 			t.Errorf("%s: the cursor is %+v", name, e.Cursor())
 		}
 	}
-	err := w.store.View(t.Context(), func(r store.Reader) error {
-		_, err := hub.Streams.Get(r, hub.StreamName("node-a", "late"))
+	err := fx.store.View(t.Context(), func(r store.Reader) error {
+		_, err := hub.Streams.Get(r, hubv1.StreamName("node-a", "late"))
 		return err
 	})
 	if !errors.Is(err, store.ErrNotFound) {
-		t.Errorf("what the delayed report said was stored: %v", err)
+		t.Errorf("stale report was stored: %v", err)
 	}
 	a.report(false)
 }
 
-func TestReportsInAnyOrderNeverTakeAnOlderStateForANewer(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestConcurrentReportsKeepNewest(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	const n = 24
-	reports := make([]protocol.Report, n)
+	reports := make([]agentv1.Report, n)
 	for i := range reports {
 		reports[i] = a.next(false, running("orders", int64(i+1), ""))
 	}
 	var wg sync.WaitGroup
 	for _, r := range reports {
 		wg.Go(func() {
-			if _, err := a.client.Report(t.Context(), r); err != nil && !protocol.HasCode(err, protocol.CodeStaleReport) {
+			if _, err := a.client.Report(t.Context(), r); err != nil && !protocol.HasCode(err, agentv1.CodeStaleReport) {
 				t.Error(err)
 			}
 		})
 	}
 	wg.Wait()
-	if got := w.stream("node-a", "orders").Status.Observed.Generation; got != n {
-		t.Errorf("after all reports the hub believes generation %d, not %d", got, n)
+	if got := fx.stream("node-a", "orders").Status.Observed.Generation; got != n {
+		t.Errorf("observed generation = %d, want %d", got, n)
 	}
 }
 
-func TestABootBeginsWithAFullReport(t *testing.T) {
-	w := newWorld(t)
-	a := w.enrolled("node-a")
+func TestFirstReportMustBeFull(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.enrolled("node-a")
 	_, err := a.client.Report(t.Context(), a.next(false))
-	wantCode(t, err, http.StatusConflict, protocol.CodeFullReportRequired)
+	wantCode(t, err, http.StatusConflict, agentv1.CodeFullReportRequired)
 	a.report(true)
 	a.reboot("boot-2")
 	if err := a.renew(); err != nil {
 		t.Fatal(err)
 	}
 	_, err = a.client.Report(t.Context(), a.next(false))
-	wantCode(t, err, http.StatusConflict, protocol.CodeFullReportRequired)
+	wantCode(t, err, http.StatusConflict, agentv1.CodeFullReportRequired)
 	a.report(true)
 }
 
-func TestAReportIsOfTheSessionsBoot(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestReportMustMatchSessionBoot(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	r := a.next(true)
 	r.BootSeq++
 	_, err := a.client.Report(t.Context(), r)
-	wantCode(t, err, http.StatusUnprocessableEntity, protocol.CodeValidationFailed)
+	wantCode(t, err, http.StatusUnprocessableEntity, hubv1.CodeValidationFailed)
 }
 
 func TestHeartbeatsWriteNothing(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	a.report(false, running("orders", 1, "cfg-1"))
-	revision, updates := w.revision(), w.store.updates.Load()
+	revision, updates := fx.revision(), fx.store.updates.Load()
 	for i := range 30 {
-		w.clock.Advance(hub.HeartbeatEvery)
+		fx.clock.Advance(agentv1.HeartbeatInterval)
 		s := running("orders", 1, "cfg-1")
-		s.Metrics = &protocol.Metrics{InputMessages: int64(i), LagMessages: -1}
+		s.Metrics = &hubv1.Metrics{InputMessages: int64(i), LagMessages: -1}
 		switch i % 3 {
 		case 0:
 			a.report(false)
@@ -123,150 +125,150 @@ func TestHeartbeatsWriteNothing(t *testing.T) {
 			a.report(true, s)
 		}
 	}
-	if r, u := w.revision(), w.store.updates.Load(); r != revision || u != updates {
+	if r, u := fx.revision(), fx.store.updates.Load(); r != revision || u != updates {
 		t.Errorf("heartbeats made %d revisions in %d transactions", r-revision, u-updates)
 	}
-	m, ok := w.presence.Metrics("node-a", "orders")
-	if !ok || m.Counters.InputMessages != 29 || m.Before.InputMessages != 28 || m.ReportedAt.Sub(m.BeforeAt) != hub.HeartbeatEvery {
+	m, ok := fx.presence.Metrics("node-a", "orders")
+	if !ok || m.Counters.InputMessages != 29 || m.Before.InputMessages != 28 || m.ReportedAt.Sub(m.BeforeAt) != agentv1.HeartbeatInterval {
 		t.Errorf("the counters are %+v", m)
 	}
-	if last, ok := w.presence.LastReport("node-a"); !ok || !last.Equal(w.clock.Now()) {
+	if last, ok := fx.presence.LastReport("node-a"); !ok || !last.Equal(fx.clock.Now()) {
 		t.Errorf("the last report was at %v", last)
 	}
 }
 
-func TestAfterARestartHeartbeatsWriteNothingAndOldReportsStayOld(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestReportsAfterRestart(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	old := a.next(false, running("orders", 1, ""))
 	a.report(false, running("orders", 2, ""))
 	a.report(false)
-	w.restart()
+	fx.restart()
 	a.reconnect()
-	updates := w.store.updates.Load()
+	updates := fx.store.updates.Load()
 	_, err := a.client.Report(t.Context(), old)
-	wantCode(t, err, http.StatusConflict, protocol.CodeStaleReport)
-	if answer := a.report(false); !answer.FullRequired {
-		t.Error("a new server asks each node for a full report")
+	wantCode(t, err, http.StatusConflict, agentv1.CodeStaleReport)
+	if resp := a.report(false); !resp.FullRequired {
+		t.Error("restarted server did not request a full report")
 	}
 	a.report(true, running("orders", 2, ""))
-	if answer := a.report(false); answer.FullRequired {
-		t.Error("it asks once")
+	if resp := a.report(false); resp.FullRequired {
+		t.Error("full report was requested twice")
 	}
-	if u := w.store.updates.Load(); u != updates {
+	if u := fx.store.updates.Load(); u != updates {
 		t.Errorf("%d transactions", u-updates)
 	}
 }
 
-func TestAReportThatWasMissingIsOldAfterARestart(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestSkippedReportIsStaleAfterRestart(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	a.report(false, running("orders", 1, ""))
 	failed := running("orders", 1, "")
-	failed.State = hub.Failed
+	failed.State = hubv1.StateFailed
 	late := a.next(false, failed)
 	a.report(false, running("orders", 1, ""))
-	w.restart()
+	fx.restart()
 	a.reconnect()
 	_, err := a.client.Report(t.Context(), late)
-	wantCode(t, err, http.StatusConflict, protocol.CodeStaleReport)
-	if got := w.stream("node-a", "orders").Status.Observed.State; got != hub.Running {
+	wantCode(t, err, http.StatusConflict, agentv1.CodeStaleReport)
+	if got := fx.stream("node-a", "orders").Status.Observed.State; got != hubv1.StateRunning {
 		t.Errorf("the stream is shown as %s", got)
 	}
 	a.report(false)
 }
 
-func TestAFullStoreRefusesChangesAndRecovers(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
-	w.store.full.Store(true)
+func TestReportWithFullStore(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	fx.store.full.Store(true)
 	r := a.next(false, running("orders", 1, ""))
 	_, err := a.client.Report(t.Context(), r)
-	wantCode(t, err, http.StatusServiceUnavailable, protocol.CodeRepositoryUnavailable)
-	w.store.full.Store(false)
-	a.send(r) // the same report, again: it was not taken for an old one
-	if got := w.stream("node-a", "orders").Status.Observed.Generation; got != 1 {
+	wantCode(t, err, http.StatusServiceUnavailable, hubv1.CodeRepositoryUnavailable)
+	fx.store.full.Store(false)
+	a.send(r) // the failed report must not have advanced the cursor
+	if got := fx.stream("node-a", "orders").Status.Observed.Generation; got != 1 {
 		t.Errorf("observed generation %d", got)
 	}
 }
 
-func TestReportsAreChecked(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestReportValidation(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	long := strings.Repeat("x", 1000)
-	for field, change := range map[string]func(*protocol.Report){
-		"boot_id":                         func(r *protocol.Report) { r.BootID = long },
-		"boot_seq":                        func(r *protocol.Report) { r.BootSeq = -1 },
-		"report_seq":                      func(r *protocol.Report) { r.ReportSeq = 0 },
-		"streams[0].stream_id":            func(r *protocol.Report) { r.Streams[0].StreamID = "__secret" },
-		"streams[1].stream_id":            func(r *protocol.Report) { r.Streams[1].StreamID = "a" },
-		"streams[0].state":                func(r *protocol.Report) { r.Streams[0].State = "sleeping" },
-		"streams[0].generation":           func(r *protocol.Report) { r.Streams[0].Generation = -4 },
-		"streams[1].generation":           func(r *protocol.Report) { r.Streams[1].Generation = math.MaxInt64 },
-		"streams[0].config_version":       func(r *protocol.Report) { r.Streams[0].ConfigVersion = long },
-		"streams[0].completed_actions":    func(r *protocol.Report) { r.Streams[0].CompletedActions = make([]string, 1000) },
-		"streams[0].interrupted_actions[": func(r *protocol.Report) { r.Streams[0].InterruptedActions = []string{"a b"} },
-		"streams[0].error.class":          func(r *protocol.Report) { r.Streams[0].Error = &hub.Failure{Class: "bad", Code: "x"} },
-		"streams[0].metrics":              func(r *protocol.Report) { r.Streams[0].Metrics = &protocol.Metrics{Errors: -1} },
-		"streams":                         func(r *protocol.Report) { r.Streams = make([]protocol.StreamReport, 6000) },
-		"attempts[0].state": func(r *protocol.Report) {
-			r.Attempts = []protocol.AttemptReport{{AttemptID: "x", State: hub.Claimed}}
+	for field, change := range map[string]func(*agentv1.Report){
+		"boot_id":                         func(r *agentv1.Report) { r.BootID = long },
+		"boot_seq":                        func(r *agentv1.Report) { r.BootSeq = -1 },
+		"report_seq":                      func(r *agentv1.Report) { r.ReportSeq = 0 },
+		"streams[0].stream_id":            func(r *agentv1.Report) { r.Streams[0].StreamID = "__secret" },
+		"streams[1].stream_id":            func(r *agentv1.Report) { r.Streams[1].StreamID = "a" },
+		"streams[0].state":                func(r *agentv1.Report) { r.Streams[0].State = "sleeping" },
+		"streams[0].generation":           func(r *agentv1.Report) { r.Streams[0].Generation = -4 },
+		"streams[1].generation":           func(r *agentv1.Report) { r.Streams[1].Generation = math.MaxInt64 },
+		"streams[0].config_version":       func(r *agentv1.Report) { r.Streams[0].ConfigVersion = long },
+		"streams[0].completed_actions":    func(r *agentv1.Report) { r.Streams[0].CompletedActions = make([]string, 1000) },
+		"streams[0].interrupted_actions[": func(r *agentv1.Report) { r.Streams[0].InterruptedActions = []string{"a b"} },
+		"streams[0].error.class":          func(r *agentv1.Report) { r.Streams[0].Error = &hubv1.Failure{Class: "bad", Code: "x"} },
+		"streams[0].metrics":              func(r *agentv1.Report) { r.Streams[0].Metrics = &hubv1.Metrics{Errors: -1} },
+		"streams":                         func(r *agentv1.Report) { r.Streams = make([]agentv1.StreamReport, 6000) },
+		"attempts[0].state": func(r *agentv1.Report) {
+			r.Attempts = []agentv1.AttemptReport{{AttemptID: "x", State: hubv1.AttemptClaimed}}
 		},
-		"attempts[0].failure": func(r *protocol.Report) {
-			r.Attempts = []protocol.AttemptReport{{AttemptID: "x", State: hub.AttemptFail}}
+		"attempts[0].failure": func(r *agentv1.Report) {
+			r.Attempts = []agentv1.AttemptReport{{AttemptID: "x", State: hubv1.AttemptFailed}}
 		},
-		"attempts[0].attempt_id": func(r *protocol.Report) { r.Attempts = []protocol.AttemptReport{{State: hub.Succeeded}} },
+		"attempts[0].attempt_id": func(r *agentv1.Report) { r.Attempts = []agentv1.AttemptReport{{State: hubv1.AttemptSucceeded}} },
 	} {
 		r := a.next(true, running("a", 1, ""), running("b", 1, ""))
 		change(&r)
 		_, err := a.client.Report(t.Context(), r)
-		if e := wantCode(t, err, http.StatusUnprocessableEntity, protocol.CodeValidationFailed); !strings.Contains(e.Message, field) {
+		if e := wantCode(t, err, http.StatusUnprocessableEntity, hubv1.CodeValidationFailed); !strings.Contains(e.Message, field) {
 			t.Errorf("%s: the message is %q", field, e.Message)
 		}
 	}
 	for name, body := range map[string]string{
-		"unknown field": `{"boot_id":"b","boot_seq":1,"report_seq":1,"colour":"red"}`,
+		"unknown field": `{"boot_id":"b","boot_seq":1,"report_seq":1,"color":"red"}`,
 		"not JSON":      `{"boot_id"`,
 		"two values":    `{"boot_id":"b","boot_seq":1,"report_seq":1} {}`,
 		"wrong type":    `{"boot_id":"b","boot_seq":"1","report_seq":1}`,
 		"nothing":       ``,
 	} {
-		if status, got := w.raw("POST", "/agent/v1/reports", w.tokenOf(a), body); status != 400 || got["code"] != "bad_request" {
+		if status, got := fx.raw("POST", "/agent/v1/reports", fx.tokenOf(a), body); status != 400 || got["code"] != "bad_request" {
 			t.Errorf("%s: %d %v", name, status, got)
 		}
 	}
-	if status, got := w.raw("POST", "/agent/v1/reports", w.tokenOf(a), `{"boot_id":"`+strings.Repeat("x", 5<<20)+`"}`); status != 413 {
+	if status, got := fx.raw("POST", "/agent/v1/reports", fx.tokenOf(a), `{"boot_id":"`+strings.Repeat("x", 5<<20)+`"}`); status != 413 {
 		t.Errorf("too large: %d %v", status, got)
 	}
 }
 
-func TestLongTextsAreCut(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("node-a")
+func TestLongMessagesAreTruncated(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
 	s := running("orders", 1, "")
-	s.State, s.Error = hub.Failed, &hub.Failure{Class: hub.Transient, Code: "exit_status", Message: strings.Repeat("é", 100_000)}
+	s.State, s.Error = hubv1.StateFailed, &hubv1.Failure{Class: hubv1.ClassTransient, Code: "exit_status", Message: strings.Repeat("é", 100_000)}
 	a.report(false, s)
-	if got := w.stream("node-a", "orders").Status.Observed.Failure.Message; len(got) > 3<<10 || !strings.HasPrefix(got, "éé") {
+	if got := fx.stream("node-a", "orders").Status.Observed.Failure.Message; len(got) > 3<<10 || !strings.HasPrefix(got, "éé") {
 		t.Errorf("%d bytes were kept", len(got))
 	}
 }
 
-func TestUnknownPathsAnswerInTheHubsEnvelope(t *testing.T) {
-	w := newWorld(t)
+func TestUnknownPathErrorFormat(t *testing.T) {
+	fx := newFixture(t)
 	for path, status := range map[string]int{"/agent/v1/nothing": 404, "/agent/v1": 404, "/agent/v1/reports": 405} {
-		got, body := w.raw("GET", path, "", "")
+		got, body := fx.raw("GET", path, "", "")
 		if got != status || body["code"] == "" || body["message"] == "" || body["correlation_id"] == "" {
 			t.Errorf("%s: %d %v", path, got, body)
 		}
 	}
 }
 
-func TestManyNodesReportAtOnce(t *testing.T) {
-	w := newWorld(t)
+func TestConcurrentNodeReports(t *testing.T) {
+	fx := newFixture(t)
 	const n = 20
 	agents := make([]*agent, n)
 	for i := range agents {
-		agents[i] = w.enrolled(fmt.Sprintf("node-%d", i))
+		agents[i] = fx.enrolled(fmt.Sprintf("node-%d", i))
 	}
 	var wg sync.WaitGroup
 	for _, a := range agents {
@@ -277,7 +279,7 @@ func TestManyNodesReportAtOnce(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if ages := w.presence.ReportAges(); len(ages) != n {
+	if ages := fx.presence.ReportAges(); len(ages) != n {
 		t.Errorf("%d nodes reported", len(ages))
 	}
 }

@@ -11,46 +11,46 @@ import (
 	"slices"
 	"time"
 
-	protocol "freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/audit"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
+	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-type sessionInput struct{ Body protocol.SessionRequest }
-type sessionOutput struct{ Body protocol.Session }
+type sessionInput struct{ Body agentv1.SessionRequest }
+type sessionOutput struct{ Body agentv1.Session }
 
-// challengeDetails come with [protocol.CodeChallenge].
+// challengeDetails are the details of [agentv1.CodeChallenge].
 type challengeDetails struct {
 	Challenge string `json:"challenge"`
 }
 
-// renew makes a session for who holds both the refresh credential and the node's key. Its boot must be the newest, or
-// becomes it.
+// renew issues a session to a caller that holds both the refresh credential and the node's key.
 func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, error) {
 	b := &in.Body
 	if err := validateSession(b); err != nil {
 		return nil, err
 	}
-	if err := s.speaks(b.ProtocolVersion); err != nil {
+	if err := s.checkProtocol(b.ProtocolVersion); err != nil {
 		return nil, err
 	}
-	c, refusal := s.tokens.verifyRefresh(b.RefreshCredential)
-	if refusal == nil && c.Subject != b.NodeID {
-		refusal = unauthorized("the refresh credential is another node's")
+	c, cause := s.tokens.verifyRefresh(b.RefreshCredential)
+	if cause == nil && c.Subject != b.NodeID {
+		cause = unauthorized("refresh credential belongs to a different node")
 	}
-	if refusal != nil {
-		return nil, s.unproven(ctx, refusal)
+	if cause != nil {
+		return nil, s.authFailure(ctx, cause)
 	}
-	asked, err := s.prove(ctx, c, b)
+	issuedAt, err := s.verifySignature(ctx, c, b)
 	if err != nil {
 		return nil, err
 	}
 	boot := hub.Boot{ID: b.BootID, Seq: b.BootSeq}
-	if err := s.opened(ctx, c, b, boot, asked); err != nil {
+	if err := s.recordBoot(ctx, c, b, boot, issuedAt); err != nil {
 		return nil, err
 	}
 	session, err := s.tokens.newSession(c.Subject, c.NodeUID, c.Credential, boot)
@@ -61,54 +61,54 @@ func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, 
 	return &sessionOutput{Body: session}, nil
 }
 
-// unproven counts a failure of the caller's address. Who proves to be a node is not held up by others behind its address who
-// fail; they are told to wait when they failed too often.
-func (s *service) unproven(ctx context.Context, refusal error) error {
+// authFailure counts a failure against the caller's address and returns cause or a rate limit
+// error. Only failures are limited, so a valid node behind the same address is unaffected.
+func (s *service) authFailure(ctx context.Context, cause error) error {
 	remote := rest.Request(ctx).RemoteAddr
-	if after := s.throttle.wait(remote); after > 0 {
+	if after := s.failures.Delay(clientPrefix(remote)); after > 0 {
 		s.metrics.session(outcomeLimited)
 		return tooMany(after)
 	}
-	s.throttle.failed(remote)
+	s.failures.Take(clientPrefix(remote))
 	s.metrics.session(outcomeRefused)
-	return refusal
+	return cause
 }
 
-// prove looks the node's key up and checks the signature with it. It answers when the signed challenge was asked for.
-func (s *service) prove(ctx context.Context, c *claims, b *protocol.SessionRequest) (asked time.Time, err error) {
+// verifySignature checks the signed challenge against the node's key and returns its issue time.
+func (s *service) verifySignature(ctx context.Context, c *claims, b *agentv1.SessionRequest) (issuedAt time.Time, err error) {
 	var key []byte
 	err = s.Store.View(ctx, func(r store.Reader) error {
-		n, err := credentialed(r, c)
+		n, err := checkCredential(r, c)
 		if err == nil {
 			key, err = base64.StdEncoding.DecodeString(n.Status.Credential.PublicKey)
 		}
 		return err
 	})
 	if err != nil {
-		return asked, err
+		return issuedAt, err
 	}
-	asked, ok := s.tokens.challenged(b.Challenge, c.NodeUID, b.BootID)
+	issuedAt, ok := s.tokens.verifyChallenge(b.Challenge, c.NodeUID, b.BootID)
 	if !ok {
-		return asked, refused(http.StatusUnauthorized, protocol.CodeChallenge,
-			"sign the challenge with the node's key and send the request again with both",
+		return issuedAt, problem.New(http.StatusUnauthorized, agentv1.CodeChallenge,
+			"sign the challenge with the node's key and retry with the challenge and signature",
 			challengeDetails{s.tokens.challenge(c.NodeUID, b.BootID)})
 	}
 	signature, err := base64.StdEncoding.DecodeString(b.Signature)
 	if err != nil || len(key) != ed25519.PublicKeySize ||
-		!ed25519.Verify(key, protocol.SessionStatement(b.NodeID, b.BootID, b.Challenge), signature) {
-		s.tellRefused(ctx, "renew-agent-session", c.Subject, problem.CodeUnauthorized)
-		return asked, s.unproven(ctx, unauthorized("the signature is not the node's: the key that it enrolled with has to sign"))
+		!ed25519.Verify(key, agentv1.SessionStatement(b.NodeID, b.BootID, b.Challenge), signature) {
+		s.auditRejection(ctx, "renew-agent-session", c.Subject, hubv1.CodeUnauthorized)
+		return issuedAt, s.authFailure(ctx, unauthorized("signature does not match the node's enrolled key"))
 	}
-	return asked, nil
+	return issuedAt, nil
 }
 
-// opened records a boot that opens its first session. A renewal by the same boot writes nothing. An older boot that still
-// asks is a sign of a second agent with the node's identity: it is refused, and the node's record tells. One that asked
-// before the newest began is the node's own, which died since: its request was late.
-func (s *service) opened(ctx context.Context, c *claims, b *protocol.SessionRequest, boot hub.Boot, asked time.Time) error {
+// recordBoot stores a new boot; renewals by the current boot write nothing. An older boot is
+// rejected and recorded as an identity conflict, unless its challenge predates the current boot. In
+// that case the request is merely a delayed one from before an agent restart.
+func (s *service) recordBoot(ctx context.Context, c *claims, b *agentv1.SessionRequest, boot hub.Boot, issuedAt time.Time) error {
 	known := false
 	err := s.Store.View(ctx, func(r store.Reader) error {
-		n, err := credentialed(r, c)
+		n, err := checkCredential(r, c)
 		known = err == nil && n.Status.Boot == boot && sameAgent(&n.Status, b)
 		return err
 	})
@@ -117,52 +117,52 @@ func (s *service) opened(ctx context.Context, c *claims, b *protocol.SessionRequ
 	}
 	var late bool
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
-		n, err := credentialed(tx, c)
+		n, err := checkCredential(tx, c)
 		if err != nil {
 			return err
 		}
-		late = asked.Before(n.Status.BootSince)
+		late = issuedAt.Before(n.Status.BootSince)
 		_, err = s.Ledger.NewBoot(tx, c.Subject, c.Credential, ledger.BootInfo{
 			Boot: boot, AgentVersion: b.AgentVersion, ProtocolVersion: b.ProtocolVersion, Capabilities: b.Capabilities,
 		})
 		return err
 	})
 	if errors.Is(err, hub.ErrSessionSuperseded) && !late || errors.Is(err, hub.ErrIdentityConflict) {
-		if note := s.conflict(ctx, c, boot, err); note != nil {
-			return note
+		if recordErr := s.recordConflict(ctx, c, boot, err); recordErr != nil {
+			return recordErr
 		}
 	}
 	if err != nil {
 		return err
 	}
-	// An earlier boot's poll may still be held: it has to see that its session no longer stands.
+	// Make the previous boot's poll notice that its session is superseded.
 	s.Presence.Wake(c.Subject)
 	return nil
 }
 
-// conflict notes that a second agent uses the node's identity, so that operators are told.
-func (s *service) conflict(ctx context.Context, c *claims, boot hub.Boot, sign error) error {
+// recordConflict sets the IdentityConflict condition and audits its first occurrence.
+func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, cause error) error {
 	remote := rest.Request(ctx).RemoteAddr
 	s.metrics.session(outcomeConflict)
-	s.Logger.WarnContext(ctx, "two agents seem to use one node's identity",
-		slog.String("node", c.Subject), slog.String("remote", remote), slog.Int64("boot_seq", boot.Seq), slog.Any("sign", sign))
-	message := fmt.Sprintf("an agent at %s asked for a session with boot %d while another one has it, or a later one: "+
-		"two agents use this node's identity (a copied disk?); enrol one of them as another node", audit.Address(remote), boot.Seq)
+	s.Logger.WarnContext(ctx, "node identity conflict",
+		slog.String("node", c.Subject), slog.String("remote", remote), slog.Int64("boot_seq", boot.Seq), slog.Any("error", cause))
+	message := fmt.Sprintf("agent at %s requested a session for boot %d, which is in use or superseded: "+
+		"two agents use this node's identity, possibly from a cloned disk; enroll one of them as a different node", audit.Address(remote), boot.Seq)
 	return s.Store.Update(ctx, func(tx store.Tx) error {
-		if _, err := credentialed(tx, c); err != nil {
+		if _, err := checkCredential(tx, c); err != nil {
 			return err
 		}
-		came, err := s.Ledger.NoteConflict(tx, c.Subject, message)
-		if err != nil || !came {
+		added, err := s.Ledger.RecordConflict(tx, c.Subject, message)
+		if err != nil || !added {
 			return err
 		}
-		entry := s.asked(ctx, "renew-agent-session", c.Subject)
+		entry := s.auditEntry(ctx, "renew-agent-session", c.Subject)
 		entry.Principal, entry.UID = principal(c.Subject), c.NodeUID
-		entry.Outcome, entry.Code = audit.Rejected, protocol.CodeIdentityConflict
+		entry.Outcome, entry.Code = audit.Rejected, agentv1.CodeIdentityConflict
 		return audit.Append(tx, entry)
 	})
 }
 
-func sameAgent(st *hub.NodeStatus, b *protocol.SessionRequest) bool {
+func sameAgent(st *hub.NodeStatus, b *agentv1.SessionRequest) bool {
 	return st.AgentVersion == b.AgentVersion && st.ProtocolVersion == b.ProtocolVersion && slices.Equal(st.Capabilities, b.Capabilities)
 }

@@ -7,12 +7,14 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
+	"net/http"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
@@ -21,15 +23,15 @@ const (
 	audienceSession = "freehold-agent"
 	audienceRefresh = "freehold-agent-refresh"
 	issuer          = "freehold-hub"
-	// maxToken is the longest credential, in bytes, that is looked at.
+	// maxToken is the maximum token length in bytes.
 	maxToken = 4096
-	// refreshTTL is longer than any node's life: the node's record ends a refresh credential.
-	refreshTTL = 100 * 365 * 24 * time.Hour
-	// challengeTTL is how long a challenge may be answered.
+	// refreshTTL is effectively unlimited. Deletion or re-enrollment revokes the credential.
+	refreshTTL   = 100 * 365 * 24 * time.Hour
 	challengeTTL = 2 * time.Minute
 )
 
-// claims of a session, or of a refresh credential (which names no boot). Subject is the node.
+// claims are the JWT claims of a session or, without a boot, of a refresh credential. Subject is
+// the node ID.
 type claims struct {
 	jwt.RegisteredClaims
 	NodeUID    string `json:"uid"`
@@ -40,17 +42,11 @@ type claims struct {
 
 func (c *claims) boot() hub.Boot { return hub.Boot{ID: c.BootID, Seq: c.BootSeq} }
 
-// session names all that is compared with the node's record.
-func (c *claims) session() hub.Session {
-	return hub.Session{NodeUID: c.NodeUID, Credential: c.Credential, Boot: c.boot()}
-}
-
-// tokens makes and checks what agents show. None of it is stored.
+// tokens issues and verifies stateless tokens and challenges.
 type tokens struct {
 	key              []byte
 	now              func() time.Time
 	session, refresh *jwt.Parser
-	verified         verified
 }
 
 func newTokens(key []byte, now func() time.Time) *tokens {
@@ -70,18 +66,16 @@ func (t *tokens) sign(c claims, audience string, ttl time.Duration) (string, tim
 	return text, now.Add(ttl), err
 }
 
-// newSession makes a session of a boot.
-func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (protocol.Session, error) {
+func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv1.Session, error) {
 	c := claims{NodeUID: uid, Credential: credential, BootID: boot.ID, BootSeq: boot.Seq}
 	c.Subject = node
 	text, expires, err := t.sign(c, audienceSession, hub.SessionTTL)
 	if err != nil {
-		return protocol.Session{}, err
+		return agentv1.Session{}, err
 	}
-	return protocol.Session{SessionToken: text, ExpiresAt: expires, ExpiresIn: int(hub.SessionTTL / time.Second)}, nil
+	return agentv1.Session{SessionToken: text, ExpiresAt: expires, ExpiresIn: int(hub.SessionTTL / time.Second)}, nil
 }
 
-// newRefresh makes the credential that sessions are renewed with.
 func (t *tokens) newRefresh(node, uid, credential string) (string, error) {
 	c := claims{NodeUID: uid, Credential: credential}
 	c.Subject = node
@@ -103,32 +97,26 @@ func (t *tokens) parse(parser *jwt.Parser, text string) (*claims, error) {
 	return &c, nil
 }
 
-// verifySession answers the claims of a session that this hub made and that is not expired.
 func (t *tokens) verifySession(text string) (*claims, error) {
-	if c := t.verified.get(text); c != nil && t.now().Before(c.ExpiresAt.Time) {
-		return c, nil
-	}
 	c, err := t.parse(t.session, text)
 	switch {
 	case errors.Is(err, jwt.ErrTokenExpired):
-		return nil, refused(401, protocol.CodeSessionExpired, "the session is expired: renew it with POST "+Prefix+"/session", nil)
+		return nil, problem.New(http.StatusUnauthorized, agentv1.CodeSessionExpired, "session expired; renew it with POST "+Prefix+"/session", nil)
 	case err != nil || c.BootID == "":
-		return nil, unauthorized("this is not a session of a node: an agent gets one with POST " + Prefix + "/session; an operator's token works only below /api/v1")
+		return nil, unauthorized("invalid session token; create a session with POST " + Prefix + "/session (operator tokens are valid only for /api/v1)")
 	}
-	t.verified.put(text, c)
 	return c, nil
 }
 
-// verifyRefresh answers the claims of a refresh credential that this hub made.
 func (t *tokens) verifyRefresh(text string) (*claims, *rest.Problem) {
 	c, err := t.parse(t.refresh, text)
 	if err != nil {
-		return nil, unauthorized("this is not a refresh credential of this hub: enrol the node again with a new enrolment token")
+		return nil, unauthorized("invalid refresh credential; enroll the node again with a new enrollment token")
 	}
 	return c, nil
 }
 
-// A challenge is when it was made, 16 random bytes, and the MAC of both with what it was made for. It is nowhere stored.
+// A challenge is a timestamp, a 16-byte nonce, and a MAC over both, the node UID and the boot ID.
 const challengeSize = 8 + 16 + sha256.Size
 
 func (t *tokens) challenge(uid, bootID string) string {
@@ -139,22 +127,20 @@ func (t *tokens) challenge(uid, bootID string) string {
 	return base64.RawURLEncoding.EncodeToString(append(b, t.challengeMAC(b, uid, bootID)...))
 }
 
-// challenged tells whether the challenge was made for this node and boot, and is not too old; and when it was made.
-func (t *tokens) challenged(challenge, uid, bootID string) (asked time.Time, ok bool) {
+// verifyChallenge returns a challenge's issue time and whether it is valid for this node and boot.
+func (t *tokens) verifyChallenge(challenge, uid, bootID string) (issuedAt time.Time, ok bool) {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(challenge)
 	if err != nil || len(b) != challengeSize || !hmac.Equal(b[24:], t.challengeMAC(b[:24], uid, bootID)) {
 		return time.Time{}, false
 	}
-	asked = time.UnixMicro(int64(binary.BigEndian.Uint64(b[:8])))
-	return asked, t.now().Before(asked.Add(challengeTTL))
+	issuedAt = time.UnixMicro(int64(binary.BigEndian.Uint64(b[:8])))
+	return issuedAt, t.now().Before(issuedAt.Add(challengeTTL))
 }
 
 func (t *tokens) challengeMAC(head []byte, uid, bootID string) []byte {
 	mac := hmac.New(sha256.New, t.key)
 	for _, part := range [][]byte{[]byte("challenge"), head, []byte(uid), []byte(bootID)} {
-		var size [4]byte
-		binary.BigEndian.PutUint32(size[:], uint32(len(part)))
-		mac.Write(size[:])
+		mac.Write(binary.BigEndian.AppendUint32(nil, uint32(len(part))))
 		mac.Write(part)
 	}
 	return mac.Sum(nil)

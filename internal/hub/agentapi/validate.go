@@ -7,13 +7,14 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	protocol "freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// Bounds of what an agent may send. Texts that are longer are cut, anything else is refused.
+// Limits on agent input. Long messages are truncated; other violations are rejected.
 const (
 	maxBootID     = 128
 	maxStreams    = 5000
@@ -24,37 +25,31 @@ const (
 	maxVersion    = 64
 	maxMessage    = 2 << 10
 	maxAttemptID  = 128
-	// maxNumber is what JSON numbers carry exactly. It leaves room to count on: a node that reported the largest
-	// generation there is could never be given another.
+	// maxNumber is the largest integer that JSON represents exactly. It also keeps a reported
+	// generation from overflowing when incremented.
 	maxNumber = 1<<53 - 1
 )
 
-// faults gathers what is wrong with an input, up to a number that helps.
-type faults []rest.Cause
+// fieldErrors collects up to maxFieldErrors validation errors.
+type fieldErrors []rest.Cause
 
-const maxFaults = 20
+const maxFieldErrors = 20
 
-func (f *faults) add(field, format string, args ...any) {
-	if len(*f) < maxFaults {
+func (f *fieldErrors) add(field, format string, args ...any) {
+	if len(*f) < maxFieldErrors {
 		*f = append(*f, rest.Cause{Field: field, Message: fmt.Sprintf(format, args...)})
 	}
 }
 
-func (f *faults) check(field string, err error) {
+func (f *fieldErrors) check(field string, err error) {
 	if err != nil {
 		f.add(field, "%s", err.Error())
 	}
 }
 
-// err is nil without faults.
-func (f faults) err() error {
-	if p := problem.Invalid(f...); p != nil {
-		return p
-	}
-	return nil
-}
+func (f fieldErrors) err() error { return problem.Invalid(f...) }
 
-func (f *faults) boot(id string, seq int64) {
+func (f *fieldErrors) boot(id string, seq int64) {
 	if id == "" || len(id) > maxBootID || !printable(id) {
 		f.add("boot_id", "must be 1 to %d printable ASCII characters", maxBootID)
 	}
@@ -63,12 +58,12 @@ func (f *faults) boot(id string, seq int64) {
 	}
 }
 
-func (f *faults) agent(version string, capabilities []string) {
+func (f *fieldErrors) agent(version string, capabilities []string) {
 	if len(version) > maxVersion || !printable(version) {
 		f.add("agent_version", "must be at most %d printable ASCII characters", maxVersion)
 	}
 	if len(capabilities) > maxCapability {
-		f.add("capabilities", "must not be more than %d", maxCapability)
+		f.add("capabilities", "must have at most %d items", maxCapability)
 	}
 	for i, c := range capabilities {
 		if c == "" || len(c) > maxLabelText || !printable(c) {
@@ -78,61 +73,56 @@ func (f *faults) agent(version string, capabilities []string) {
 }
 
 func printable(s string) bool {
-	for i := range len(s) {
-		if s[i] < ' ' || s[i] > '~' {
-			return false
-		}
-	}
-	return true
+	return !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' })
 }
 
-func validateEnrolment(in *protocol.EnrolRequest) error {
-	var f faults
-	f.check("node_id", hub.ValidID(in.NodeID))
+func validateEnrollment(in *agentv1.EnrollRequest) error {
+	var f fieldErrors
+	f.check("node_id", hubv1.ValidateID(in.NodeID))
 	f.boot(in.BootID, in.BootSeq)
 	f.agent(in.AgentVersion, in.Capabilities)
 	if key, err := base64.StdEncoding.Strict().DecodeString(in.PublicKey); err != nil || len(key) != ed25519.PublicKeySize {
-		f.add("public_key", "must be the base64 of an Ed25519 key, %d bytes", ed25519.PublicKeySize)
+		f.add("public_key", "must be a base64-encoded Ed25519 key of %d bytes", ed25519.PublicKeySize)
 	}
 	if len(in.Labels) > maxLabels {
-		f.add("labels", "must not be more than %d", maxLabels)
+		f.add("labels", "must have at most %d items", maxLabels)
 	}
 	for k, v := range in.Labels {
 		if k == "" || len(k) > maxLabelText || len(v) > maxLabelText || !printable(k) || !utf8.ValidString(v) {
-			f.add("labels", "names are 1 to %d printable ASCII characters, values at most %d", maxLabelText, maxLabelText)
+			f.add("labels", "keys must be 1 to %d printable ASCII characters, and values at most %d bytes", maxLabelText, maxLabelText)
 			break
 		}
 	}
 	return f.err()
 }
 
-func validateSession(in *protocol.SessionRequest) error {
-	var f faults
-	f.check("node_id", hub.ValidID(in.NodeID))
+func validateSession(in *agentv1.SessionRequest) error {
+	var f fieldErrors
+	f.check("node_id", hubv1.ValidateID(in.NodeID))
 	f.boot(in.BootID, in.BootSeq)
 	f.agent(in.AgentVersion, in.Capabilities)
 	return f.err()
 }
 
-// validateReport refuses what no agent should send, and cuts the texts that may be long.
-func validateReport(in *protocol.Report) error {
-	var f faults
+// validateReport validates a report and truncates its failure messages in place.
+func validateReport(in *agentv1.Report) error {
+	var f fieldErrors
 	f.boot(in.BootID, in.BootSeq)
 	if in.ReportSeq < 1 || in.ReportSeq > maxNumber {
 		f.add("report_seq", "must be 1 to %d", int64(maxNumber))
 	}
 	if len(in.Streams) > maxStreams {
-		f.add("streams", "must not be more than %d", maxStreams)
+		f.add("streams", "must have at most %d items", maxStreams)
 		return f.err()
 	}
 	if len(in.Attempts) > maxStreams {
-		f.add("attempts", "must not be more than %d", maxStreams)
+		f.add("attempts", "must have at most %d items", maxStreams)
 		return f.err()
 	}
 	seen := make(map[string]struct{}, len(in.Streams))
 	for i := range in.Streams {
 		s := &in.Streams[i]
-		if _, twice := seen[s.StreamID]; twice {
+		if _, duplicate := seen[s.StreamID]; duplicate {
 			f.add(fmt.Sprintf("streams[%d].stream_id", i), "%q is listed twice", s.StreamID)
 		}
 		seen[s.StreamID] = struct{}{}
@@ -144,13 +134,11 @@ func validateReport(in *protocol.Report) error {
 	return f.err()
 }
 
-func (f *faults) stream(i int, s *protocol.StreamReport) {
+func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 	field := func(name string) string { return fmt.Sprintf("streams[%d].%s", i, name) }
-	if err := hub.ValidResource(s.StreamID); err != nil {
-		f.add(field("stream_id"), "%s", err.Error())
-	}
-	if !s.State.Observable() {
-		f.add(field("state"), "%q is not a state", s.State)
+	f.check(field("stream_id"), hub.ValidateResource(s.StreamID))
+	if !s.State.ValidObserved() {
+		f.add(field("state"), "%q is not a valid state", s.State)
 	}
 	if s.Generation < 0 || s.Generation > maxNumber {
 		f.add(field("generation"), "must be 0 to %d", int64(maxNumber))
@@ -170,43 +158,41 @@ func (f *faults) stream(i int, s *protocol.StreamReport) {
 	}
 }
 
-func (f *faults) actions(field string, ids []string) {
+func (f *fieldErrors) actions(field string, ids []string) {
 	if len(ids) > maxActions {
-		f.add(field, "must not be more than %d", maxActions)
+		f.add(field, "must have at most %d items", maxActions)
 		return
 	}
 	for i, id := range ids {
-		if err := hub.ValidID(id); err != nil {
-			f.add(fmt.Sprintf("%s[%d]", field, i), "%s", err.Error())
-		}
+		f.check(fmt.Sprintf("%s[%d]", field, i), hubv1.ValidateID(id))
 	}
 }
 
-func (f *faults) failure(field string, failure *hub.Failure) {
+func (f *fieldErrors) failure(field string, failure *hubv1.Failure) {
 	if failure == nil {
 		return
 	}
 	switch failure.Class {
-	case hub.NodeUnavailable, hub.Timeout, hub.Transient, hub.Capacity, hub.Permanent, hub.Incompatible, hub.ConfigRejected:
+	case hubv1.ClassNodeUnavailable, hubv1.ClassTimeout, hubv1.ClassTransient, hubv1.ClassCapacity, hubv1.ClassPermanent, hubv1.ClassIncompatible, hubv1.ClassConfigRejected:
 	default:
-		f.add(field+".class", "%q is not a class that a node can tell", failure.Class)
+		f.add(field+".class", "%q is not a failure class that a node may report", failure.Class)
 	}
 	if failure.Code == "" || len(failure.Code) > maxLabelText || !printable(failure.Code) {
 		f.add(field+".code", "must be 1 to %d printable ASCII characters", maxLabelText)
 	}
-	failure.Message = cut(failure.Message)
+	failure.Message = truncate(failure.Message)
 }
 
-func (f *faults) attempt(i int, a *protocol.AttemptReport) {
+func (f *fieldErrors) attempt(i int, a *agentv1.AttemptReport) {
 	field := func(name string) string { return fmt.Sprintf("attempts[%d].%s", i, name) }
 	if a.AttemptID == "" || len(a.AttemptID) > maxAttemptID || !printable(a.AttemptID) {
 		f.add(field("attempt_id"), "must be 1 to %d printable ASCII characters", maxAttemptID)
 	}
 	switch a.State {
-	case hub.Acknowledged, hub.Succeeded:
-	case hub.AttemptFail:
+	case hubv1.AttemptAcknowledged, hubv1.AttemptSucceeded:
+	case hubv1.AttemptFailed:
 		if a.Failure == nil {
-			f.add(field("failure"), "must say why the attempt failed")
+			f.add(field("failure"), "is required for a failed attempt")
 		}
 	default:
 		f.add(field("state"), "must be acknowledged, succeeded or failed, not %q", a.State)
@@ -214,8 +200,7 @@ func (f *faults) attempt(i int, a *protocol.AttemptReport) {
 	f.failure(field("failure"), a.Failure)
 }
 
-// cut shortens a text that is shown to people.
-func cut(text string) string {
+func truncate(text string) string {
 	if len(text) > maxMessage {
 		text = text[:maxMessage] + " …"
 	}

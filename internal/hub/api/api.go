@@ -1,19 +1,21 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"strings"
 	"time"
 
-	"freehold.dev/freehold/internal/audit"
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub/idempotency"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/watch"
+	"freehold.dev/freehold/internal/kernel/watch"
 )
 
 const (
@@ -27,46 +29,51 @@ const (
 	eventsPath     = allStreamsPath + "/events"
 )
 
-// validateID is the operation that is posted and changes nothing.
+// validateID identifies the only POST operation that is not a mutation.
 const validateID = "validate-config-version"
 
-// Caller is who makes a request.
+// Caller is the authenticated user of a request.
 type Caller struct {
 	User  string
 	Admin bool
 }
 
-// Config of the Hub's operator API. All fields are needed, but for those with a default.
+// Config configures the operator API. Now and Limit are optional.
 type Config struct {
 	Store  store.Store
 	Ledger *ledger.Ledger
 	Linter Linter
 	Live   Live
-	// Sealer encrypts the answers that are kept for retries: some hold a token.
+	// Sealer encrypts responses stored for idempotent retries, which may contain tokens.
 	Sealer idempotency.Sealer
-	// Caller finds the caller in the context of an authenticated request.
+	// Caller returns the caller of an authenticated request.
 	Caller func(context.Context) Caller
 	// Now is the clock (default time.Now).
 	Now func() time.Time
-	// Limit bounds the mutations of one principal.
+	// Limit is the mutation rate limit per user.
 	Limit Limit
 }
 
-// Configure makes the configuration of the [rest.API] that this API is registered on: its paths, its envelope, its
-// correlation header, its errors. Record is told of refused mutations ([audit.Recorder.Record]).
+// Limit is a token bucket rate limit.
+type Limit struct {
+	Burst     int     // default 20,000
+	PerSecond float64 // default 500
+}
+
+// Configure returns c with the Hub's path prefixes, correlation header and error format. record
+// receives an audit entry for each rejected mutation.
 func Configure(c rest.Config, record func(audit.Entry)) rest.Config {
 	c.Prefixes = []string{nodesPath, allStreamsPath, operationsPath, configsPath}
-	c.CorrelationHeader, c.Envelope, c.Problem = problem.CorrelationHeader, problem.Envelope, problem.Of
-	c.Refused = func(r rest.Refusal) {
+	c.CorrelationHeader, c.Envelope, c.Problem = problem.CorrelationHeader, problem.Envelope, problem.FromError
+	c.OnRejected = func(r rest.Rejection) {
 		if r.Operation.ID != validateID {
-			record(refusal(r))
+			record(rejectionEntry(r))
 		}
 	}
 	return c
 }
 
-// refusal is the audit entry of a mutation that was refused.
-func refusal(r rest.Refusal) audit.Entry {
+func rejectionEntry(r rest.Rejection) audit.Entry {
 	e := audit.Entry{
 		Principal: r.Caller, CorrelationID: r.RequestID, Action: r.Operation.ID, Outcome: audit.Rejected,
 		Address: audit.Address(r.Request.RemoteAddr), Code: problem.Code(r.Problem),
@@ -74,9 +81,9 @@ func refusal(r rest.Refusal) audit.Entry {
 	node, stream := r.Request.PathValue("node_id"), r.Request.PathValue("stream_id")
 	switch {
 	case stream != "":
-		e.Kind, e.Name = kindStream, hub.StreamName(node, stream)
+		e.Kind, e.Name = kindStream, hubv1.StreamName(node, stream)
 	case strings.HasPrefix(r.Operation.Path, nodePath+"/config/"):
-		e.Kind, e.Name = kindStream, hub.StreamName(node, hub.NodeConfig)
+		e.Kind, e.Name = kindStream, hubv1.StreamName(node, hubv1.NodeConfig)
 	case strings.HasPrefix(r.Operation.Path, nodesPath):
 		e.Kind, e.Name = kindNode, node
 	case strings.HasPrefix(r.Operation.Path, operationsPath):
@@ -87,7 +94,7 @@ func refusal(r rest.Refusal) audit.Entry {
 	return e
 }
 
-// Kinds of what is audited.
+// Resource kinds in audit entries.
 const (
 	kindNode      = "node"
 	kindStream    = "stream"
@@ -97,7 +104,7 @@ const (
 
 type service struct {
 	Config
-	limiter limiter
+	limiter *ratelimit.Keyed[string]
 	records idempotency.Records
 	watches *watch.Server
 }
@@ -107,43 +114,46 @@ func Register(a *rest.API, config Config) {
 	if config.Now == nil {
 		config.Now = time.Now
 	}
+	interval := time.Duration(float64(time.Second) / cmp.Or(config.Limit.PerSecond, 500))
 	s := &service{
-		Config: config, limiter: newLimiter(config.Limit, config.Now), records: idempotency.Records{Sealer: config.Sealer},
+		Config:  config,
+		limiter: ratelimit.New[string](cmp.Or(config.Limit.Burst, 20_000), interval, config.Now),
+		records: idempotency.Records{Sealer: config.Sealer},
 		watches: watch.NewServer(config.Store),
 	}
 	s.registerNodes(a)
 	s.registerStreams(a)
-	s.registerAdapters(a)
+	s.registerCompat(a)
 	s.registerLive(a)
 	s.registerEvents(a)
 	s.registerOperations(a)
 	s.registerConfigs(a)
 }
 
-// op makes operations with one tag.
-type op string
+// routeGroup builds operations that share an OpenAPI tag.
+type routeGroup string
 
-func (tag op) get(path, id, summary string) rest.Operation {
+func (tag routeGroup) get(path, id, summary string) rest.Operation {
 	return rest.Operation{Method: http.MethodGet, Path: path, ID: id, Access: rest.View, Summary: summary, Tags: []string{string(tag)}}
 }
 
-func (tag op) write(method, path, id string, status int, summary, description string) rest.Operation {
+func (tag routeGroup) write(method, path, id string, status int, summary, description string) rest.Operation {
 	return rest.Operation{
 		Method: method, Path: path, ID: id, Access: rest.Edit, Summary: summary, Description: description,
 		Tags: []string{string(tag)}, Status: status,
 	}
 }
 
-// NodePath names the node.
+// NodePath holds the path parameters of a node.
 type NodePath struct {
-	Node string `path:"node_id" doc:"The node's id."`
+	Node string `path:"node_id" doc:"Name of the node."`
 }
 
-// StreamPath names the stream.
+// StreamPath holds the path parameters of a stream.
 type StreamPath struct {
 	NodePath
-	Stream string `path:"stream_id" doc:"The stream's id."`
+	Stream string `path:"stream_id" doc:"Name of the stream."`
 }
 
-// Empty is a body that says nothing.
+// Empty is a request body without fields.
 type Empty struct{}

@@ -14,9 +14,9 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// operations lists what the document says is served below the Hub's paths: method, path, access.
-func (p *plane) operations() (out [][3]string) {
-	for path, item := range p.rest.OpenAPI().Paths {
+// operations returns the method, path and role of each Hub route in the OpenAPI document.
+func (fx *fixture) operations() (out [][3]string) {
+	for path, item := range fx.rest.OpenAPI().Paths {
 		for method, op := range map[string]*huma.Operation{"GET": item.Get, "PUT": item.Put, "POST": item.Post, "PATCH": item.Patch, "DELETE": item.Delete} {
 			if op != nil && path != "/api/v1/audit" {
 				access, _ := op.Extensions["x-access"].(string)
@@ -27,10 +27,10 @@ func (p *plane) operations() (out [][3]string) {
 	return out
 }
 
-func TestViewReadsAndEditWrites(t *testing.T) {
-	p := newPlane(t)
+func TestRouteRoles(t *testing.T) {
+	fx := newFixture(t)
 	rank := map[string]int{"view": 1, "edit": 2, "admin": 3}
-	all := p.operations()
+	all := fx.operations()
 	if len(all) != 27 {
 		t.Errorf("%d operations", len(all))
 	}
@@ -40,12 +40,12 @@ func TestViewReadsAndEditWrites(t *testing.T) {
 			t.Errorf("%s %s needs %s", method, path, access)
 		}
 		path = strings.NewReplacer("{node_id}", "none", "{stream_id}", "none", "{intent_id}", "none", "{config_version}", "none").Replace(path)
-		p.send("", method, path, nil).refused(401, "unauthorized")
-		p.send("", method, path, nil, "Authorization", "Bearer nonsense").refused(401, "unauthorized")
+		fx.send("", method, path, nil).wantError(401, "unauthorized")
+		fx.send("", method, path, nil, "Authorization", "Bearer nonsense").wantError(401, "unauthorized")
 		for role := range rank {
-			a := p.send(identity.Role(role), method, path, nil)
+			a := fx.send(identity.Role(role), method, path, nil)
 			if rank[role] < rank[access] {
-				a.refused(403, "forbidden")
+				a.wantError(403, "forbidden")
 			} else if a.status == 401 || a.status == 403 {
 				t.Errorf("%s %s as %s: %d", method, path, role, a.status)
 			}
@@ -53,33 +53,33 @@ func TestViewReadsAndEditWrites(t *testing.T) {
 	}
 }
 
-func TestUnknownPathsAndMethodsHaveTheHubsEnvelope(t *testing.T) {
-	p := newPlane(t)
+func TestUnknownRouteErrorFormat(t *testing.T) {
+	fx := newFixture(t)
 	for _, path := range []string{
 		"/nodes/a/b", "/nodes/a/streams/b/c", "/nodes/", "/streams/", "/streams/x", "/operations/a/b", "/config-versions/a/b", "/nodes//x", "/nodes/a/../b",
 	} {
-		p.get(path).refused(404, "not_found")
+		fx.get(path).wantError(404, "not_found")
 	}
-	a := p.send("edit", "PATCH", "/nodes/a", nil).refused(405, "method_not_allowed")
+	a := fx.send("edit", "PATCH", "/nodes/a", nil).wantError(405, "method_not_allowed")
 	if got := a.header.Get("Allow"); got != "DELETE, GET, HEAD, OPTIONS" {
 		t.Errorf("Allow %q", got)
 	}
-	p.send("edit", "DELETE", "/streams/events", nil).refused(405, "method_not_allowed")
+	fx.send("edit", "DELETE", "/streams/events", nil).wantError(405, "method_not_allowed")
 }
 
-func TestTheCorrelationIdIsEchoedOrReplaced(t *testing.T) {
-	p := newPlane(t)
+func TestCorrelationID(t *testing.T) {
+	fx := newFixture(t)
 	for _, id := range []string{"request-123", "A.b_c-9", strings.Repeat("x", 128)} {
-		if got := p.send("view", "GET", "/nodes", nil, "X-Correlation-ID", id).want(200).header.Get("X-Correlation-ID"); got != id {
+		if got := fx.send("view", "GET", "/nodes", nil, "X-Correlation-ID", id).want(200).header.Get("X-Correlation-ID"); got != id {
 			t.Errorf("%q was replaced by %q", id, got)
 		}
-		if a := p.send("view", "GET", "/nodes/none", nil, "X-Correlation-ID", id).refused(404, "not_found"); a.text("correlation_id") != id {
+		if a := fx.send("view", "GET", "/nodes/none", nil, "X-Correlation-ID", id).wantError(404, "not_found"); a.text("correlation_id") != id {
 			t.Errorf("%s", a.body)
 		}
 	}
 	seen := map[string]bool{}
 	for _, id := range []string{"", "a b", `a"b`, "a/b", "é", "<script>", strings.Repeat("x", 129)} {
-		a := p.send("view", "GET", "/nodes/none", nil, "X-Correlation-ID", id).refused(404, "not_found")
+		a := fx.send("view", "GET", "/nodes/none", nil, "X-Correlation-ID", id).wantError(404, "not_found")
 		got := a.text("correlation_id")
 		if got == id || len(got) != 32 || seen[got] {
 			t.Errorf("%q was replaced by %q", id, got)
@@ -88,70 +88,70 @@ func TestTheCorrelationIdIsEchoedOrReplaced(t *testing.T) {
 	}
 }
 
-func TestAFullOrClosedStoreIsToldAndNothingIsHalfWritten(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	p.run("node-a", "orders", cfg)
+func TestUnavailableStore(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "orders", cfg)
 	for _, cause := range []error{store.ErrFull, store.ErrClosed} {
-		p.store.update.Store(&cause)
+		fx.store.update.Store(&cause)
 		key := []string{"Idempotency-Key", "k-" + cause.Error()}
-		p.put(orders+"/desired-state", object{"state": "stopped"}, key...).refused(503, "repository_unavailable")
-		p.post("/nodes", object{"node_id": "node-b"}).refused(503, "repository_unavailable")
-		p.post("/config-versions", object{"engine": "process", "content": "x"}).refused(503, "repository_unavailable")
-		p.delete("/nodes/node-a").refused(503, "repository_unavailable")
-		p.delete("/operations/intent-1-1").refused(503, "repository_unavailable")
-		p.get(orders).want(200)
-		p.store.update.Store(nil)
-		p.put(orders+"/desired-state", object{"state": "stopped"}, key...).want(202)
+		fx.put(orders+"/desired-state", object{"state": "stopped"}, key...).wantError(503, "repository_unavailable")
+		fx.post("/nodes", object{"node_id": "node-b"}).wantError(503, "repository_unavailable")
+		fx.post("/config-versions", object{"engine": "process", "content": "x"}).wantError(503, "repository_unavailable")
+		fx.delete("/nodes/node-a").wantError(503, "repository_unavailable")
+		fx.delete("/operations/intent-1-1").wantError(503, "repository_unavailable")
+		fx.get(orders).want(200)
+		fx.store.update.Store(nil)
+		fx.put(orders+"/desired-state", object{"state": "stopped"}, key...).want(202)
 	}
-	if g := p.get(orders).field("desired.generation"); g != 3.0 {
+	if g := fx.get(orders).field("desired.generation"); g != 3.0 {
 		t.Errorf("generation %v", g)
 	}
 	closed := store.ErrClosed
-	p.store.view.Store(&closed)
+	fx.store.view.Store(&closed)
 	for _, path := range []string{"/nodes", "/nodes/node-a", orders, "/operations", "/config-versions", "/config-versions/cfg-1", "/streams", "/streams/events"} {
-		p.get(path).refused(503, "repository_unavailable")
+		fx.get(path).wantError(503, "repository_unavailable")
 	}
 }
 
-func TestTheServersOwnFaultsAreNotTold(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	fault := errors.New("the disk said: secret=hunter2")
-	p.store.update.Store(&fault)
-	p.store.view.Store(&fault)
-	for _, a := range []*answer{p.put(orders+"/desired-state", object{"state": "stopped"}), p.get(orders)} {
-		if a.refused(500, "internal"); strings.Contains(string(a.body), "hunter2") {
+func TestInternalErrorsAreHidden(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	fault := errors.New("disk error: secret=hunter2")
+	fx.store.update.Store(&fault)
+	fx.store.view.Store(&fault)
+	for _, a := range []*response{fx.put(orders+"/desired-state", object{"state": "stopped"}), fx.get(orders)} {
+		if a.wantError(500, "internal"); strings.Contains(string(a.body), "hunter2") {
 			t.Errorf("%s", a.body)
 		}
 	}
 }
 
-func TestMutationsOfAPrincipalAreLimited(t *testing.T) {
-	p := newPlane(t, func(c *api.Config) { c.Limit = api.Limit{Burst: 3, PerSecond: 0.5} })
+func TestMutationRateLimit(t *testing.T) {
+	fx := newFixture(t, func(c *api.Config) { c.Limit = api.Limit{Burst: 3, PerSecond: 0.5} })
 	for range 3 {
-		p.post("/nodes", object{}).refused(422, "validation_failed", "node_id")
+		fx.post("/nodes", object{}).wantError(422, "validation_failed", "node_id")
 	}
-	a := p.post("/nodes", object{}).refused(429, "rate_limited")
+	a := fx.post("/nodes", object{}).wantError(429, "rate_limited")
 	if got := a.header.Get("Retry-After"); got != "2" {
 		t.Errorf("Retry-After %q", got)
 	}
-	p.get("/nodes").want(200)
-	p.send("admin", "POST", "/nodes", object{}).refused(422, "validation_failed")
-	p.clock.Advance(2 * time.Second)
-	p.post("/nodes", object{"node_id": "a"}).want(201)
-	p.post("/nodes", object{"node_id": "b"}).refused(429, "rate_limited")
-	p.post("/config-versions/validate", object{"engine": "process", "content": "x"}).want(200)
+	fx.get("/nodes").want(200)
+	fx.send("admin", "POST", "/nodes", object{}).wantError(422, "validation_failed")
+	fx.clock.Advance(2 * time.Second)
+	fx.post("/nodes", object{"node_id": "a"}).want(201)
+	fx.post("/nodes", object{"node_id": "b"}).wantError(429, "rate_limited")
+	fx.post("/config-versions/validate", object{"engine": "process", "content": "x"}).want(200)
 }
 
-func TestTheMediaTypeOfABodyIsChecked(t *testing.T) {
-	p := newPlane(t)
-	req, err := http.NewRequestWithContext(t.Context(), "POST", p.url+"/api/v1/nodes", strings.NewReader(`{"node_id":"a"}`))
+func TestContentTypeIsChecked(t *testing.T) {
+	fx := newFixture(t)
+	req, err := http.NewRequestWithContext(t.Context(), "POST", fx.url+"/api/v1/nodes", strings.NewReader(`{"node_id":"a"}`))
 	if err != nil {
 		t.Fatal(err)
 	}
-	req.Header.Set("Authorization", "Bearer "+p.tokens["edit"])
+	req.Header.Set("Authorization", "Bearer "+fx.tokens["edit"])
 	req.Header.Set("Content-Type", "text/plain")
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {

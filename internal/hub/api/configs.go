@@ -7,7 +7,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -15,71 +15,60 @@ import (
 )
 
 const (
-	// maxDescription of a config version, in bytes.
+	// maxDescription is in bytes.
 	maxDescription = 1024
-	// maxConfigBody is the largest request: as JSON, a byte of content takes six at most.
-	maxConfigBody = 6*hub.MaxConfig + 64<<10
+	// maxConfigBody allows for JSON escaping, which expands a byte to at most six.
+	maxConfigBody = 6*hubv1.MaxConfigSize + 64<<10
 )
 
-var engines = []hub.Engine{hub.EngineBenthos, hub.EngineProcess, hub.EngineNode}
+var engines = []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess, hubv1.EngineNode}
 
 type (
 	configList struct {
-		rest.Numbered
-		Engine string `query:"engine" doc:"benthos, process or node."`
+		rest.NumberedPage
+		Engine string `query:"engine" doc:"Filter by engine: benthos, process or node."`
 	}
 	configPath struct {
-		ID string `path:"config_version" doc:"The config version: cfg-N."`
+		ID string `path:"config_version" doc:"Name of the config version, such as cfg-17."`
 	}
-	configOutput struct{ Body client.ConfigVersion }
+	configOutput struct{ Body hubv1.ConfigVersion }
 	configCreate struct {
-		Retriable
-		Body client.ConfigContent
+		MutationHeaders
+		Body hubv1.ConfigContent
 	}
-	configValidate   struct{ Body client.ConfigContent }
-	validationOutput struct{ Body client.ConfigValidation }
+	configValidate   struct{ Body hubv1.ConfigContent }
+	validationOutput struct{ Body hubv1.ConfigValidation }
 )
 
-// lints are the details of a config version that was refused for its content.
-type lints struct {
-	Lints []hub.Lint `json:"lints"`
+// lintDetails are the error details for invalid content.
+type lintDetails struct {
+	Lints []hubv1.Lint `json:"lints"`
 }
 
 func (s *service) registerConfigs(a *rest.API) {
-	tag := op("ConfigVersions")
+	tag := routeGroup("ConfigVersions")
 	rest.Register(a, tag.get(configsPath, "list-config-versions", "List config versions, newest first"), s.listConfigs)
 	rest.Register(a, tag.get(configsPath+"/{config_version}", "get-config-version", "Get a config version with its content"), s.getConfig)
 	publish := tag.write(http.MethodPost, configsPath, "publish-config-version", http.StatusCreated, "Publish a config version",
-		"It is immutable. The same content again answers the version that it has, with 200. Content with faults is refused: details.lints has them with line and column.")
+		"Config versions are immutable. Publishing identical content returns the existing version with status 200. Invalid content is rejected with the errors in details.lints.")
 	publish.MaxBody = maxConfigBody
 	rest.Register(a, publish, s.publishConfig)
-	validate := tag.write(http.MethodPost, configsPath+"/validate", validateID, http.StatusOK, "Look for faults in a content", "Stores nothing.")
+	validate := tag.write(http.MethodPost, configsPath+"/validate", validateID, http.StatusOK, "Validate a configuration", "Stores nothing.")
 	validate.Access, validate.MaxBody = rest.View, maxConfigBody
 	rest.Register(a, validate, s.validateConfig)
 }
 
-func (s *service) listConfigs(ctx context.Context, in *configList) (*page[client.ConfigVersion], error) {
+func (s *service) listConfigs(ctx context.Context, in *configList) (*page[hubv1.ConfigVersion], error) {
 	q := store.Query{NewestFirst: true}
 	if in.Engine != "" {
-		if err := oneOf("engine", hub.Engine(in.Engine), engines); err != nil {
+		if err := oneOf("engine", hubv1.Engine(in.Engine), engines); err != nil {
 			return nil, err
 		}
 		q.Selector = labels.SelectorFromValidatedSet(labels.Set{hub.LabelEngine: in.Engine})
 	}
-	q.Offset, q.Limit = in.Bounds()
-	out := &page[client.ConfigVersion]{}
-	err := s.Store.View(ctx, func(r store.Reader) error {
-		found, total, err := hub.Configs.List(r, q)
-		if err != nil {
-			return err
-		}
-		out.Body = client.HubPage[client.ConfigVersion]{Items: make([]client.ConfigVersion, len(found)), Page: in.Page, PageSize: q.Limit, Total: total}
-		for i, c := range found {
-			out.Body.Items[i] = wireConfig(c)
-		}
-		return nil
+	return listPage(ctx, s.Store, hub.Configs, q, in.NumberedPage, func(_ store.Reader, c *hub.Config) (hubv1.ConfigVersion, error) {
+		return wireConfig(c), nil
 	})
-	return out, err
 }
 
 func (s *service) getConfig(ctx context.Context, in *configPath) (*configOutput, error) {
@@ -96,30 +85,27 @@ func (s *service) getConfig(ctx context.Context, in *configPath) (*configOutput,
 	return out, err
 }
 
-// wellFormed checks what no linter looks at.
-func wellFormed(in *client.ConfigContent) error {
-	faults := unknownWord("engine", in.Engine, engines)
+// validateContent checks the request fields. It does not lint the content.
+func validateContent(in *hubv1.ConfigContent) error {
+	causes := validateEnum("engine", in.Engine, engines)
 	switch {
 	case in.Content == "":
-		faults = append(faults, rest.Cause{Field: "content", Message: "is required"})
-	case len(in.Content) > hub.MaxConfig:
-		faults = append(faults, rest.Cause{Field: "content", Message: fmt.Sprintf("must not be longer than %d bytes", hub.MaxConfig)})
+		causes = append(causes, rest.Cause{Field: "content", Message: "is required"})
+	case len(in.Content) > hubv1.MaxConfigSize:
+		causes = append(causes, rest.Cause{Field: "content", Message: fmt.Sprintf("must not be longer than %d bytes", hubv1.MaxConfigSize)})
 	}
 	if len(in.Description) > maxDescription {
-		faults = append(faults, rest.Cause{Field: "description", Message: fmt.Sprintf("must not be longer than %d bytes", maxDescription)})
+		causes = append(causes, rest.Cause{Field: "description", Message: fmt.Sprintf("must not be longer than %d bytes", maxDescription)})
 	}
-	if p := problem.Invalid(faults...); p != nil {
-		return p
-	}
-	return nil
+	return problem.Invalid(causes...)
 }
 
-func (s *service) publishConfig(ctx context.Context, in *configCreate) (*answered[client.ConfigPublished], error) {
+func (s *service) publishConfig(ctx context.Context, in *configCreate) (*response[hubv1.ConfigPublished], error) {
 	m, err := s.begin(ctx, in.Body)
 	if err != nil {
 		return nil, err
 	}
-	if err := wellFormed(&in.Body); err != nil {
+	if err := validateContent(&in.Body); err != nil {
 		return nil, err
 	}
 	found, err := s.Linter.Lint(ctx, in.Body.Engine, in.Body.Content)
@@ -127,15 +113,15 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*answere
 		return nil, err
 	}
 	if len(found) > 0 {
-		return nil, problem.New(http.StatusUnprocessableEntity, problem.CodeValidationFailed, faulty(found), lints{found})
+		return nil, problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
 	}
-	return commit(ctx, m, http.StatusCreated, func(tx store.Tx) (*change[client.ConfigPublished], error) {
+	return commit(ctx, m, http.StatusCreated, func(tx store.Tx) (*change[hubv1.ConfigPublished], error) {
 		c, created, err := s.Ledger.PublishConfig(tx, in.Body.Engine, in.Body.Content, in.Body.Description, m.caller.User)
 		if err != nil {
 			return nil, err
 		}
-		out := &change[client.ConfigPublished]{
-			body:     client.ConfigPublished{ConfigVersion: c.Name, Digest: c.Spec.Digest, Engine: c.Spec.Engine},
+		out := &change[hubv1.ConfigPublished]{
+			body:     hubv1.ConfigPublished{ConfigVersion: c.Name, Digest: c.Spec.Digest, Engine: c.Spec.Engine},
 			location: configsPath + "/" + c.Name,
 			kind:     kindConfig, name: c.Name, uid: c.UID, detail: map[string]any{"digest": c.Spec.Digest, "created": created},
 		}
@@ -146,26 +132,25 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*answere
 	})
 }
 
-// faulty says the first fault.
-func faulty(found []hub.Lint) string {
+func lintSummary(found []hubv1.Lint) string {
 	first := found[0]
 	at := ""
 	if first.Line > 0 {
 		at = fmt.Sprintf("line %d, column %d: ", first.Line, first.Column)
 	}
 	if len(found) == 1 {
-		return "the content has a fault: " + at + first.Message
+		return "invalid configuration: " + at + first.Message
 	}
-	return fmt.Sprintf("the content has %d faults; the first: %s%s", len(found), at, first.Message)
+	return fmt.Sprintf("invalid configuration (%d errors); first error: %s%s", len(found), at, first.Message)
 }
 
 func (s *service) validateConfig(ctx context.Context, in *configValidate) (*validationOutput, error) {
-	if err := wellFormed(&in.Body); err != nil {
+	if err := validateContent(&in.Body); err != nil {
 		return nil, err
 	}
 	found, err := s.Linter.Lint(ctx, in.Body.Engine, in.Body.Content)
 	if err != nil {
 		return nil, err
 	}
-	return &validationOutput{client.ConfigValidation{Valid: len(found) == 0, Lints: never(found)}}, nil
+	return &validationOutput{hubv1.ConfigValidation{Valid: len(found) == 0, Lints: nonNil(found)}}, nil
 }

@@ -1,3 +1,2 @@
-// Package api serves the Hub plane to operators: nodes, their streams, operations and config versions. It translates;
-// the rules are in package hub, the records in package ledger.
+// Package api serves the Hub's operator API: nodes, streams, operations and config versions.
 package api

@@ -4,28 +4,29 @@ import (
 	"context"
 	"reflect"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/watch"
+	"freehold.dev/freehold/internal/kernel/watch"
 )
 
 type eventsInput struct {
 	watch.Options
-	Node        string `query:"node_id" doc:"Of this node only. It need not exist yet."`
-	Stream      string `query:"stream_id" doc:"Of streams with this id only."`
-	Convergence string `query:"convergence" doc:"Of streams with this convergence only; one that leaves it is DELETED to this watch."`
+	Node        string `query:"node_id" doc:"Filter by node. The node does not have to exist yet."`
+	Stream      string `query:"stream_id" doc:"Filter by stream name."`
+	Convergence string `query:"convergence" doc:"Filter by convergence state. A stream that stops matching is reported as DELETED."`
 }
 
 func (s *service) registerEvents(a *rest.API) {
-	events := op("Streams").get(eventsPath, "watch-streams", "Recent changes of streams, or a watch of them")
+	events := routeGroup("Streams").get(eventsPath, "watch-streams", "List or watch stream events")
 	events.Description = watch.Description
 	rest.Register(a, events, s.events)
 	const event = "StreamEvent"
 	schemas := a.OpenAPI().Components.Schemas
-	schemas.Map()[event] = watch.EventSchema("Change of a stream", schemas.Schema(reflect.TypeFor[client.Stream](), true, ""))
-	schemas.Map()[event+"List"] = watch.ListSchema(event, schemas.Schema(reflect.TypeFor[client.ListMetadata](), true, ""))
+	schemas.Map()[event] = watch.EventSchema("Stream event", schemas.Schema(reflect.TypeFor[hubv1.Stream](), true, ""))
+	schemas.Map()[event+"List"] = watch.ListSchema(event, schemas.Schema(reflect.TypeFor[meta.ListMetadata](), true, ""))
 	watch.Describe(a.OpenAPI().Paths[eventsPath].Get, event)
 }
 
@@ -37,9 +38,9 @@ func (s *service) events(ctx context.Context, in *eventsInput) (*rest.Stream, er
 	}
 	switch {
 	case in.Node != "" && in.Stream != "":
-		q.Name = hub.StreamName(in.Node, in.Stream)
+		q.Name = hubv1.StreamName(in.Node, in.Stream)
 	case in.Node != "":
-		q.Prefix = hub.StreamName(in.Node, "")
+		q.Prefix = hubv1.StreamName(in.Node, "")
 	}
 	part := watch.PartOf(hub.Streams, "Stream", q, wireStream)
 	if in.Stream != "" {

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
+
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -22,15 +24,15 @@ type stream struct {
 	lines chan string
 }
 
-func (p *plane) watch(query string, header ...string) *stream {
-	p.t.Helper()
-	ctx, cancel := context.WithCancel(p.t.Context())
-	resp := p.open(ctx, "view", "GET", "/streams/events?watch=true&"+query, nil, header...)
+func (fx *fixture) watch(query string, header ...string) *stream {
+	fx.t.Helper()
+	ctx, cancel := context.WithCancel(fx.t.Context())
+	resp := fx.open(ctx, "view", "GET", "/streams/events?watch=true&"+query, nil, header...)
 	if resp.StatusCode != 200 {
-		p.t.Fatalf("%s: %s", query, resp.Status)
+		fx.t.Fatalf("%s: %s", query, resp.Status)
 	}
-	s := &stream{t: p.t, lines: make(chan string, 1000)}
-	p.t.Cleanup(func() { cancel(); resp.Body.Close() })
+	s := &stream{t: fx.t, lines: make(chan string, 1000)}
+	fx.t.Cleanup(func() { cancel(); resp.Body.Close() })
 	go func() {
 		defer close(s.lines)
 		r := bufio.NewReader(resp.Body)
@@ -54,8 +56,8 @@ func (s *stream) line() string {
 	return line
 }
 
-// told renders an event as "TYPE node/stream convergence".
-func told(t testing.TB, text string) string {
+// formatEvent formats an event as "TYPE node/stream convergence".
+func formatEvent(t testing.TB, text string) string {
 	t.Helper()
 	var e struct {
 		Type   string
@@ -70,7 +72,7 @@ func told(t testing.TB, text string) string {
 	return fmt.Sprintf("%s %s/%s %s", e.Type, e.Object["node_id"], e.Object["stream_id"], e.Object["convergence"])
 }
 
-// next is the next line that is no heartbeat.
+// next returns the next line, skipping heartbeats.
 func (s *stream) next() string {
 	s.t.Helper()
 	for {
@@ -83,13 +85,13 @@ func (s *stream) next() string {
 func (s *stream) expect(want ...string) {
 	s.t.Helper()
 	for _, w := range want {
-		if got := told(s.t, s.next()); got != w {
+		if got := formatEvent(s.t, s.next()); got != w {
 			s.t.Fatalf("got %q, want %q", got, w)
 		}
 	}
 }
 
-// expectSSE reads one message, and answers its id.
+// expectSSE checks the next message and returns its ID.
 func (s *stream) expectSSE(want string) (id string) {
 	s.t.Helper()
 	data := ""
@@ -101,116 +103,116 @@ func (s *stream) expectSSE(want string) (id string) {
 			id = v
 		}
 	}
-	if got := told(s.t, data); got != want {
+	if got := formatEvent(s.t, data); got != want {
 		s.t.Fatalf("got %q, want %q", got, want)
 	}
 	return id
 }
 
-func (p *plane) revision() (n int64) {
-	p.t.Helper()
-	if err := p.store.Store.View(p.t.Context(), func(r store.Reader) error { n = r.Revision(); return nil }); err != nil {
-		p.t.Fatal(err)
+func (fx *fixture) revision() (n int64) {
+	fx.t.Helper()
+	if err := fx.store.Store.View(fx.t.Context(), func(r store.Reader) error { n = r.Revision(); return nil }); err != nil {
+		fx.t.Fatal(err)
 	}
 	return n
 }
 
-func TestAWatchTellsWhatBecomesOfStreams(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	p.node("node-b")
-	cfg := p.config("command: one")
-	p.run("node-a", "orders", cfg)
-	all := p.watch("allowWatchBookmarks=true")
+func TestWatchStreams(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	fx.node("node-b")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "orders", cfg)
+	all := fx.watch("allowWatchBookmarks=true")
 	all.expect("ADDED node-a/orders pending", "BOOKMARK")
-	ofB := p.watch("node_id=node-b")
-	ofOrders := p.watch("stream_id=orders")
+	ofB := fx.watch("node_id=node-b")
+	ofOrders := fx.watch("stream_id=orders")
 	ofOrders.expect("ADDED node-a/orders pending")
-	one := p.watch("node_id=node-b&stream_id=orders")
-	later := p.watch("node_id=node-c")
-	p.run("node-b", "invoices", cfg)
-	p.run("node-b", "orders", cfg)
+	one := fx.watch("node_id=node-b&stream_id=orders")
+	later := fx.watch("node_id=node-c")
+	fx.run("node-b", "invoices", cfg)
+	fx.run("node-b", "orders", cfg)
 	all.expect("ADDED node-b/invoices pending", "ADDED node-b/orders pending")
 	ofB.expect("ADDED node-b/invoices pending", "ADDED node-b/orders pending")
 	ofOrders.expect("ADDED node-b/orders pending")
 	one.expect("ADDED node-b/orders pending")
-	p.take("node-a")
+	fx.acknowledge("node-a")
 	all.expect("MODIFIED node-a/orders applying")
-	p.post("/nodes", object{"node_id": "node-c"}).want(201)
-	p.run("node-c", "orders", cfg)
+	fx.post("/nodes", object{"node_id": "node-c"}).want(201)
+	fx.run("node-c", "orders", cfg)
 	later.expect("ADDED node-c/orders unknown")
 	ofOrders.expect("MODIFIED node-a/orders applying", "ADDED node-c/orders unknown")
-	p.send("admin", "DELETE", "/nodes/node-b?force=true", nil).want(202)
+	fx.send("admin", "DELETE", "/nodes/node-b?force=true", nil).want(202)
 	one.expect("DELETED node-b/orders pending")
 }
 
-func TestAWatchByConvergenceTellsWhatEntersAndLeavesIt(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	p.run("node-a", "one", cfg)
-	pending := p.watch("convergence=pending")
+func TestWatchStreamsByConvergence(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "one", cfg)
+	pending := fx.watch("convergence=pending")
 	pending.expect("ADDED node-a/one pending")
-	synced := p.watch("convergence=in_sync&node_id=node-a")
-	p.obey("node-a")
-	pending.expect("DELETED node-a/one in_sync")
+	synced := fx.watch("convergence=in_sync&node_id=node-a")
+	fx.converge("node-a")
+	pending.expect("DELETED node-a/one applying")
 	synced.expect("ADDED node-a/one in_sync")
-	p.run("node-a", "one", cfg)
+	fx.run("node-a", "one", cfg)
 	pending.expect("ADDED node-a/one pending")
 	synced.expect("DELETED node-a/one pending")
-	p.get("/streams/events?watch=true&convergence=fine").refused(422, "validation_failed", "convergence")
+	fx.get("/streams/events?watch=true&convergence=fine").wantError(422, "validation_failed", "convergence")
 }
 
-func TestAWatchResumes(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	p.run("node-a", "one", cfg)
-	since := p.revision()
-	p.run("node-a", "two", cfg)
-	p.watch(fmt.Sprintf("resourceVersion=%d", since)).expect("ADDED node-a/two pending")
+func TestWatchStreamsResumes(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "one", cfg)
+	since := fx.revision()
+	fx.run("node-a", "two", cfg)
+	fx.watch(fmt.Sprintf("resourceVersion=%d", since)).expect("ADDED node-a/two pending")
 
-	w := p.watch("sse=true")
+	w := fx.watch("sse=true")
 	w.expectSSE("ADDED node-a/one pending")
 	id := w.expectSSE("ADDED node-a/two pending")
-	if n, err := strconv.ParseInt(id, 10, 64); err != nil || n != p.revision() {
-		t.Errorf("id %q, the revision is %d", id, p.revision())
+	if n, err := strconv.ParseInt(id, 10, 64); err != nil || n != fx.revision() {
+		t.Errorf("id %q, the revision is %d", id, fx.revision())
 	}
-	p.run("node-a", "three", cfg)
+	fx.run("node-a", "three", cfg)
 	w.expectSSE("ADDED node-a/three pending")
-	// A browser repeats the address that it began with.
-	p.watch("sse=true&resourceVersion=1", "Last-Event-ID", id).expectSSE("ADDED node-a/three pending")
+	// Browsers reconnect with the original URL, so Last-Event-ID takes precedence.
+	fx.watch("sse=true&resourceVersion=1", "Last-Event-ID", id).expectSSE("ADDED node-a/three pending")
 
 	for _, v := range []string{"-1", "x"} {
-		p.get("/streams/events?watch=true&resourceVersion="+v).refused(400, "bad_request", "resourceVersion")
+		fx.get("/streams/events?watch=true&resourceVersion="+v).wantError(400, "bad_request", "resourceVersion")
 	}
-	p.get(fmt.Sprintf("/streams/events?watch=true&resourceVersion=%d", p.revision()+1000)).refused(410, "gone")
+	fx.get(fmt.Sprintf("/streams/events?watch=true&resourceVersion=%d", fx.revision()+1000)).wantError(410, "gone")
 	for range 12 {
-		p.run("node-a", "one", cfg)
+		fx.run("node-a", "one", cfg)
 	}
-	if err := p.store.Compact(t.Context(), 0, 5); err != nil {
+	if err := fx.store.Compact(t.Context(), 0, 5); err != nil {
 		t.Fatal(err)
 	}
-	p.get("/streams/events?watch=true&resourceVersion=1").refused(410, "gone")
-	p.get("/streams/events?resourceVersion=1").refused(410, "gone")
+	fx.get("/streams/events?watch=true&resourceVersion=1").wantError(410, "gone")
+	fx.get("/streams/events?resourceVersion=1").wantError(410, "gone")
 }
 
-func TestRecentChangesAreListed(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	p.run("node-a", "one", cfg)
-	p.run("node-a", "two", cfg)
-	p.run("node-a", "one", cfg)
+func TestListStreamEvents(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "one", cfg)
+	fx.run("node-a", "two", cfg)
+	fx.run("node-a", "one", cfg)
 	list := func(query string) (out []string) {
 		t.Helper()
-		items, _ := p.get("/streams/events?" + query).want(200).field("items").([]any)
+		items, _ := fx.get("/streams/events?" + query).want(200).field("items").([]any)
 		for _, e := range items {
 			text, err := json.Marshal(e)
 			if err != nil {
 				t.Fatal(err)
 			}
-			out = append(out, told(t, string(text)))
+			out = append(out, formatEvent(t, string(text)))
 		}
 		return out
 	}
@@ -222,5 +224,38 @@ func TestRecentChangesAreListed(t *testing.T) {
 	}
 	if got := list("node_id=node"); len(got) != 0 {
 		t.Errorf("%v", got)
+	}
+}
+
+func TestGetListAndWatchAgreeAfterDispatch(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	id := fx.run("node-a", "orders", fx.config("command: one")).text("intent_id")
+	applying := fx.watch("convergence=applying")
+	fx.poll("node-a")
+
+	stream, operation := fx.get(orders).want(200).object(), fx.get("/operations/"+id).want(200).object()
+	for path, want := range map[string][]any{
+		"/streams":                      {stream},
+		"/nodes/node-a/streams":         {stream},
+		"/streams?convergence=applying": {stream},
+		"/streams?convergence=pending":  {},
+		"/operations":                   {operation},
+		"/operations?state=converging":  {operation},
+		"/operations?state=accepted":    {},
+	} {
+		if diff := cmp.Diff(want, fx.get(path).want(200).field("items")); diff != "" {
+			t.Fatalf("GET %s (-want +got):\n%s", path, diff)
+		}
+	}
+	if got := fx.get("/nodes/node-a").field("streams.applying"); got != 1.0 {
+		t.Errorf("node has %v applying streams, want 1", got)
+	}
+	var event struct{ Object object }
+	if err := json.Unmarshal([]byte(applying.next()), &event); err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(stream, event.Object); diff != "" {
+		t.Errorf("watch event (-want +got):\n%s", diff)
 	}
 }

@@ -16,83 +16,80 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/audit"
-	auditapi "freehold.dev/freehold/internal/audit/api"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/identity"
 	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/audit"
+	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// live answers what a test says that a node would.
+// live is a fake [api.Live].
 type live struct {
 	reported map[string]time.Time
 	metrics  map[string]api.StreamMetrics
-	logs     func(context.Context, string, string, api.LogQuery) (agentapi.LogAnswer, error)
+	logs     func(context.Context, string, string, api.LogQuery) (agentv1.LogResponse, error)
 }
 
 func (l *live) LastReport(node string) (time.Time, bool) { at, ok := l.reported[node]; return at, ok }
-
-func (l *live) Listener(string) *hub.Session { return nil }
-
-func (l *live) Hand(string, hub.Session, agentapi.Command) {}
 
 func (l *live) Metrics(node, stream string) (api.StreamMetrics, bool) {
 	m, ok := l.metrics[node+"/"+stream]
 	return m, ok
 }
 
-func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (agentapi.LogAnswer, error) {
+func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (agentv1.LogResponse, error) {
 	if l.logs == nil {
-		return agentapi.LogAnswer{}, api.ErrNodeUnavailable
+		return agentv1.LogResponse{}, api.ErrNodeUnavailable
 	}
 	return l.logs(ctx, node, stream, q)
 }
 
-// linter finds the fault "bad", and breaks over "broken".
+// linter reports lints for content that contains "bad", and fails on "broken".
 type linter struct{}
 
-func (linter) Lint(_ context.Context, _ hub.Engine, content string) ([]hub.Lint, error) {
+func (linter) Lint(_ context.Context, _ hubv1.Engine, content string) ([]hubv1.Lint, error) {
 	switch {
 	case strings.Contains(content, "broken"):
 		return nil, io.ErrUnexpectedEOF
 	case strings.Contains(content, "bad"):
-		return []hub.Lint{{Line: 2, Column: 3, Message: "bad is not recognised"}, {Line: 4, Column: 1, Message: "worse"}}, nil
+		return []hubv1.Lint{{Line: 2, Column: 3, Message: "bad is not recognized"}, {Line: 4, Column: 1, Message: "worse"}}, nil
 	}
 	return nil, nil
 }
 
-// faulty is a store that refuses updates, or views, with an error when it has one.
-type faulty struct {
+// faultyStore fails updates or views with an injected error.
+type faultyStore struct {
 	store.Store
 	update, view atomic.Pointer[error]
 }
 
-func (f *faulty) Update(ctx context.Context, do func(store.Tx) error) error {
+func (f *faultyStore) Update(ctx context.Context, do func(store.Tx) error) error {
 	if err := f.update.Load(); err != nil {
 		return *err
 	}
 	return f.Store.Update(ctx, do)
 }
 
-func (f *faulty) View(ctx context.Context, do func(store.Reader) error) error {
+func (f *faultyStore) View(ctx context.Context, do func(store.Reader) error) error {
 	if err := f.view.Load(); err != nil {
 		return *err
 	}
 	return f.Store.View(ctx, do)
 }
 
-// plane is the API over real HTTP, with the real store, ledger and identity.
-type plane struct {
+// fixture serves the API over HTTP with a real store, ledger and identity service.
+type fixture struct {
 	t       testing.TB
 	url     string
-	store   *faulty
+	store   *faultyStore
 	ledger  *ledger.Ledger
 	live    *live
 	clock   *testkit.Clock
@@ -101,12 +98,12 @@ type plane struct {
 	reports map[string]int64
 }
 
-func newPlane(t testing.TB, options ...func(*api.Config)) *plane {
+func newFixture(t testing.TB, options ...func(*api.Config)) *fixture {
 	t.Helper()
-	return newPlaneIn(t, t.TempDir(), options...)
+	return newFixtureIn(t, t.TempDir(), options...)
 }
 
-func newPlaneIn(t testing.TB, dir string, options ...func(*api.Config)) *plane {
+func newFixtureIn(t testing.TB, dir string, options ...func(*api.Config)) *fixture {
 	t.Helper()
 	ctx := t.Context()
 	quiet := slog.New(slog.DiscardHandler)
@@ -119,27 +116,27 @@ func newPlaneIn(t testing.TB, dir string, options ...func(*api.Config)) *plane {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := &plane{
-		t: t, store: &faulty{Store: st}, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)),
+	fx := &fixture{
+		t: t, store: &faultyStore{Store: st}, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)),
 		live:   &live{reported: map[string]time.Time{}, metrics: map[string]api.StreamMetrics{}},
 		tokens: map[identity.Role]string{}, reports: map[string]int64{},
 	}
-	p.ledger = ledger.New(ledger.Config{Now: p.clock.Now})
-	who := identityapi.New(users)
-	recorder := audit.NewRecorder(st, quiet, p.clock.Now)
-	p.background(recorder.Run)
+	fx.ledger = ledger.New(ledger.Config{Now: fx.clock.Now})
+	auth := identityapi.New(users)
+	recorder := audit.NewRecorder(st, quiet, fx.clock.Now)
+	fx.background(recorder.Run)
 
 	mux := http.NewServeMux()
 	base := rest.Config{
 		Title: "Freehold", Version: "test", Prefixes: []string{"/"}, Logger: quiet,
-		Authenticate: who.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
+		Authenticate: auth.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 	}
 	main := rest.New(mux, base)
 	auditapi.Register(main, st)
 	base.Document = main
-	p.rest = rest.New(mux, api.Configure(base, recorder.Record))
+	fx.rest = rest.New(mux, api.Configure(base, recorder.Record))
 	config := api.Config{
-		Store: p.store, Ledger: p.ledger, Linter: linter{}, Live: p.live, Sealer: root, Now: p.clock.Now,
+		Store: fx.store, Ledger: fx.ledger, Linter: linter{}, Live: fx.live, Sealer: root, Now: fx.clock.Now,
 		Caller: func(ctx context.Context) api.Caller {
 			c := identity.FromContext(ctx)
 			return api.Caller{User: c.User, Admin: c.Role == identity.RoleAdmin}
@@ -148,41 +145,40 @@ func newPlaneIn(t testing.TB, dir string, options ...func(*api.Config)) *plane {
 	for _, o := range options {
 		o(&config)
 	}
-	api.Register(p.rest, config)
+	api.Register(fx.rest, config)
 	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
-		p.addUser(users, role, string(role)+"-user")
+		fx.addUser(users, role, string(role)+"-user")
 	}
-	server := httptest.NewServer(main.Handler(p.rest))
+	server := httptest.NewServer(main.Handler(fx.rest))
 	t.Cleanup(server.Close)
-	p.url = server.URL
-	return p
+	fx.url = server.URL
+	return fx
 }
 
-func (p *plane) addUser(users *identity.Service, role identity.Role, name string) {
-	p.t.Helper()
-	ctx := p.t.Context()
-	if _, err := users.CreateUser(ctx, identity.UserInput{Name: name, Role: role, Password: "correct horse battery"}); err != nil {
-		p.t.Fatal(err)
+func (fx *fixture) addUser(users *identity.Service, role identity.Role, name string) {
+	fx.t.Helper()
+	ctx := fx.t.Context()
+	if _, err := users.CreateUser(ctx, name, role, "correct horse battery"); err != nil {
+		fx.t.Fatal(err)
 	}
 	login, err := users.Login(ctx, name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
 	if err != nil {
-		p.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
-	p.tokens[role] = login.Token
+	fx.tokens[role] = login.Token
 }
 
 // background runs until the test ends.
-func (p *plane) background(run func(context.Context) error) {
+func (fx *fixture) background(run func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() { defer close(done); _ = run(ctx) }()
-	p.t.Cleanup(func() { cancel(); <-done })
+	fx.t.Cleanup(func() { cancel(); <-done })
 }
 
 type object = map[string]any
 
-// answer is what a request got.
-type answer struct {
+type response struct {
 	t      testing.TB
 	what   string
 	status int
@@ -191,19 +187,19 @@ type answer struct {
 }
 
 // send makes a request; body is JSON text, or a value to encode.
-func (p *plane) send(role identity.Role, method, path string, body any, header ...string) *answer {
-	p.t.Helper()
-	resp := p.open(p.t.Context(), role, method, path, body, header...)
+func (fx *fixture) send(role identity.Role, method, path string, body any, header ...string) *response {
+	fx.t.Helper()
+	resp := fx.open(fx.t.Context(), role, method, path, body, header...)
 	defer resp.Body.Close()
 	data, err := io.ReadAll(resp.Body)
 	if err != nil {
-		p.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
-	return &answer{t: p.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
+	return &response{t: fx.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
 }
 
-func (p *plane) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
-	p.t.Helper()
+func (fx *fixture) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
+	fx.t.Helper()
 	var content io.Reader
 	switch b := body.(type) {
 	case nil:
@@ -212,48 +208,51 @@ func (p *plane) open(ctx context.Context, role identity.Role, method, path strin
 	default:
 		data, err := json.Marshal(b)
 		if err != nil {
-			p.t.Fatal(err)
+			fx.t.Fatal(err)
 		}
 		content = bytes.NewReader(data)
 	}
 	if !strings.HasPrefix(path, "/api/") {
 		path = "/api/v1" + path
 	}
-	req, err := http.NewRequestWithContext(ctx, method, p.url+path, content)
+	req, err := http.NewRequestWithContext(ctx, method, fx.url+path, content)
 	if err != nil {
-		p.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
 	if content != nil {
 		req.Header.Set("Content-Type", "application/json")
 	}
 	if role != "" {
-		req.Header.Set("Authorization", "Bearer "+p.tokens[role])
+		req.Header.Set("Authorization", "Bearer "+fx.tokens[role])
 	}
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Add(header[i], header[i+1])
 	}
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
-		p.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
 	return resp
 }
 
-func (p *plane) get(path string) *answer { p.t.Helper(); return p.send("view", "GET", path, nil) }
-func (p *plane) post(path string, body any, header ...string) *answer {
-	p.t.Helper()
-	return p.send("edit", "POST", path, body, header...)
+func (fx *fixture) get(path string) *response {
+	fx.t.Helper()
+	return fx.send("view", "GET", path, nil)
 }
-func (p *plane) put(path string, body any, header ...string) *answer {
-	p.t.Helper()
-	return p.send("edit", "PUT", path, body, header...)
+func (fx *fixture) post(path string, body any, header ...string) *response {
+	fx.t.Helper()
+	return fx.send("edit", "POST", path, body, header...)
 }
-func (p *plane) delete(path string, header ...string) *answer {
-	p.t.Helper()
-	return p.send("edit", "DELETE", path, nil, header...)
+func (fx *fixture) put(path string, body any, header ...string) *response {
+	fx.t.Helper()
+	return fx.send("edit", "PUT", path, body, header...)
+}
+func (fx *fixture) delete(path string, header ...string) *response {
+	fx.t.Helper()
+	return fx.send("edit", "DELETE", path, nil, header...)
 }
 
-func (a *answer) want(status int) *answer {
+func (a *response) want(status int) *response {
 	a.t.Helper()
 	if a.status != status {
 		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
@@ -261,7 +260,7 @@ func (a *answer) want(status int) *answer {
 	return a
 }
 
-func (a *answer) object() object {
+func (a *response) object() object {
 	a.t.Helper()
 	var o object
 	if err := json.Unmarshal(a.body, &o); err != nil {
@@ -270,9 +269,9 @@ func (a *answer) object() object {
 	return o
 }
 
-// field follows a dotted path; text is a field that is one.
-func (a *answer) field(path string) any   { a.t.Helper(); return dig(a.object(), path) }
-func (a *answer) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
+// field returns the value at a dotted path. text returns it as a string.
+func (a *response) field(path string) any   { a.t.Helper(); return dig(a.object(), path) }
+func (a *response) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
 
 func dig(v any, path string) any {
 	for _, name := range strings.Split(path, ".") {
@@ -283,7 +282,7 @@ func dig(v any, path string) any {
 }
 
 // column lists a field of the items.
-func (a *answer) column(path string) []string {
+func (a *response) column(path string) []string {
 	a.t.Helper()
 	out := []string{}
 	items, _ := a.field("items").([]any)
@@ -294,8 +293,8 @@ func (a *answer) column(path string) []string {
 	return out
 }
 
-// refused checks the problem envelope to the letter, and the fields that its details name.
-func (a *answer) refused(status int, code string, fields ...string) *answer {
+// wantError checks the error response strictly, including the fields named in its details.
+func (a *response) wantError(status int, code string, fields ...string) *response {
 	a.t.Helper()
 	a.want(status)
 	var e struct {
@@ -328,7 +327,7 @@ func (a *answer) refused(status int, code string, fields ...string) *answer {
 	for _, f := range details.Fields {
 		got = append(got, f.Field)
 		if f.Message == "" {
-			a.t.Errorf("%s: the fault of %s says nothing", a.what, f.Field)
+			a.t.Errorf("%s: error for field %s has no message", a.what, f.Field)
 		}
 	}
 	slices.Sort(got)
@@ -339,89 +338,86 @@ func (a *answer) refused(status int, code string, fields ...string) *answer {
 	return a
 }
 
-// update changes stored records as the hub's other parts do.
-func (p *plane) update(f func(store.Tx) error) {
-	p.t.Helper()
-	if err := p.store.Store.Update(p.t.Context(), f); err != nil {
-		p.t.Fatal(err)
+// update writes to the store directly.
+func (fx *fixture) update(f func(store.Tx) error) {
+	fx.t.Helper()
+	if err := fx.store.Store.Update(fx.t.Context(), f); err != nil {
+		fx.t.Fatal(err)
 	}
 }
 
-// config publishes a content, and answers its version.
-func (p *plane) config(content string) string {
-	p.t.Helper()
-	a := p.post("/config-versions", object{"engine": "process", "content": content})
+// config publishes content and returns its version.
+func (fx *fixture) config(content string) string {
+	fx.t.Helper()
+	a := fx.post("/config-versions", object{"engine": "process", "content": content})
 	if a.status != 200 {
 		a.want(201)
 	}
 	return a.text("config_version")
 }
 
-// boot of a test's agents.
 var boot = hub.Boot{ID: "boot-1", Seq: 1}
 
-// node registers and enrols a node; its agent has reported that it runs nothing.
-func (p *plane) node(id string) {
-	p.t.Helper()
-	token := p.post("/nodes", object{"node_id": id}).want(201).text("enrolment_token")
-	p.update(func(tx store.Tx) error {
-		_, err := p.ledger.Enrol(tx, &agentapi.EnrolRequest{
-			NodeID: id, EnrolmentToken: token, ProtocolVersion: agentapi.ProtocolVersion, AgentVersion: "1.0", PublicKey: "key-of-" + id,
+// node registers and enrolls a node, and sends an empty full report.
+func (fx *fixture) node(id string) {
+	fx.t.Helper()
+	token := fx.post("/nodes", object{"node_id": id}).want(201).text("enrolment_token")
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.Enroll(tx, &agentv1.EnrollRequest{
+			NodeID: id, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0", PublicKey: "key-of-" + id,
 			Labels: map[string]string{"arch": "amd64"}, Capabilities: []string{"process"}, BootID: boot.ID, BootSeq: boot.Seq,
 		})
 		return err
 	})
-	p.report(id, &agentapi.Report{Full: true})
+	fx.report(id, &agentv1.Report{Full: true})
 }
 
-// report is what the node's agent sends.
-func (p *plane) report(id string, r *agentapi.Report) {
-	p.t.Helper()
-	p.reports[id]++
-	r.BootID, r.BootSeq, r.ReportSeq = boot.ID, boot.Seq, p.reports[id]
-	p.update(func(tx store.Tx) error {
-		_, err := p.ledger.Report(tx, id, r)
+func (fx *fixture) report(id string, r *agentv1.Report) {
+	fx.t.Helper()
+	fx.reports[id]++
+	r.BootID, r.BootSeq, r.ReportSeq = boot.ID, boot.Seq, fx.reports[id]
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.Report(tx, id, r)
 		return err
 	})
 }
 
-// poll is what the node's agent is told to do.
-func (p *plane) poll(id string) (commands []agentapi.Command) {
-	p.t.Helper()
-	p.update(func(tx store.Tx) (err error) {
-		commands, _, err = p.ledger.Dispatch(tx, id, boot, 100)
+func (fx *fixture) poll(id string) (commands []agentv1.Command) {
+	fx.t.Helper()
+	fx.update(func(tx store.Tx) (err error) {
+		commands, _, err = fx.ledger.Dispatch(tx, id, boot, 100)
 		return err
 	})
 	return commands
 }
 
-// take polls, and reports that every command has arrived.
-func (p *plane) take(id string) {
-	p.t.Helper()
-	r := &agentapi.Report{}
-	for _, c := range p.poll(id) {
-		r.Attempts = append(r.Attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Acknowledged})
+// acknowledge polls and acknowledges every command.
+func (fx *fixture) acknowledge(id string) {
+	fx.t.Helper()
+	r := &agentv1.Report{}
+	for _, c := range fx.poll(id) {
+		r.Attempts = append(r.Attempts, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptAcknowledged})
 	}
-	p.report(id, r)
+	fx.report(id, r)
 }
 
-// obey polls, and reports that every command was carried out.
-func (p *plane) obey(id string) {
-	p.t.Helper()
-	r := &agentapi.Report{}
-	for _, c := range p.poll(id) {
-		s := agentapi.StreamReport{StreamID: c.StreamID, State: c.State, Generation: c.Generation, ConfigVersion: c.ConfigVersion}
+// converge polls and reports every command as applied.
+func (fx *fixture) converge(id string) {
+	fx.t.Helper()
+	r := &agentv1.Report{}
+	for _, c := range fx.poll(id) {
+		s := agentv1.StreamReport{StreamID: c.StreamID, State: c.State, Generation: c.Generation, ConfigVersion: c.ConfigVersion}
 		if c.ActionID != "" {
 			s.CompletedActions = []string{c.ActionID}
 		}
 		r.Streams = append(r.Streams, s)
-		r.Attempts = append(r.Attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded})
+		r.Attempts = append(r.Attempts, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptSucceeded})
 	}
-	p.report(id, r)
+	fx.report(id, r)
 }
 
-// run declares a stream running, and answers the declaration.
-func (p *plane) run(node, stream, config string) *answer {
-	p.t.Helper()
-	return p.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": config}).want(202)
+// run sets a stream's desired state to running.
+func (fx *fixture) run(node, stream, config string) *response {
+	fx.t.Helper()
+	return fx.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": config}).want(202)
 }

@@ -12,8 +12,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// On a real disk that is full a mutation is refused whole, and accepted again when there is room.
-func TestAFullDiskRefusesMutationsWholeUntilThereIsRoom(t *testing.T) {
+func TestMutationsOnFullDisk(t *testing.T) {
 	dir := t.TempDir()
 	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=8m"); err != nil {
 		t.Fatalf("mount a tmpfs (requires root): %v", err)
@@ -23,46 +22,46 @@ func TestAFullDiskRefusesMutationsWholeUntilThereIsRoom(t *testing.T) {
 			t.Errorf("unmount: %v", err)
 		}
 	})
-	p := newPlaneIn(t, dir)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	p.run("node-a", "orders", cfg)
-	before := p.get(orders).field("desired.generation").(float64)
+	fx := newFixtureIn(t, dir)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	fx.run("node-a", "orders", cfg)
+	before := fx.get(orders).field("desired.generation").(float64)
 
 	ballast := filepath.Join(dir, "ballast")
 	fill(t, ballast)
 	path, body := orders+"/desired-state", object{"state": "running", "config_version": cfg}
 	accepted := 0
-	var refused *answer
-	for refused == nil && accepted < 10_000 {
-		// The log of the database may have room that was taken before.
-		if a := p.put(path, body, "Idempotency-Key", "full"+string(rune('a'+accepted%26))+p.get(orders).text("intent_id")); a.status == 202 {
+	var rejected *response
+	for rejected == nil && accepted < 10_000 {
+		// The write-ahead log may still have allocated space.
+		if a := fx.put(path, body, "Idempotency-Key", "full"+string(rune('a'+accepted%26))+fx.get(orders).text("intent_id")); a.status == 202 {
 			accepted++
 		} else {
-			refused = a
+			rejected = a
 		}
 	}
-	if refused == nil {
+	if rejected == nil {
 		t.Fatal("the disk was not filled")
 	}
-	refused.refused(503, "repository_unavailable")
-	s := p.get(orders).want(200)
+	rejected.wantError(503, "repository_unavailable")
+	s := fx.get(orders).want(200)
 	if g := s.field("desired.generation"); g != before+float64(accepted) {
 		t.Errorf("generation %v after %d accepted mutations from %v", g, accepted, before)
 	}
-	if n := p.get("/operations?page_size=1").field("total"); n != before+float64(accepted) {
+	if n := fx.get("/operations?page_size=1").field("total"); n != before+float64(accepted) {
 		t.Errorf("%v operations for generation %v", n, s.field("desired.generation"))
 	}
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
 	wait.Until(t, "a mutation is accepted again", func() ([]byte, bool) {
-		a := p.put(path, body)
+		a := fx.put(path, body)
 		return a.body, a.status == 202
 	})
-	// What was refused is audited when there is room again.
-	wait.Until(t, "the refusal is audited", func() ([]byte, bool) {
-		a := p.send("admin", "GET", "/audit?outcome=rejected", nil).want(200)
+	// Rejections are audited once there is space again.
+	wait.Until(t, "the rejection to be audited", func() ([]byte, bool) {
+		a := fx.send("admin", "GET", "/audit?outcome=rejected", nil).want(200)
 		return a.body, a.field("total").(float64) > 0
 	})
 }

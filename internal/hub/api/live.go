@@ -2,49 +2,50 @@ package api
 
 import (
 	"context"
+	"errors"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
-	"freehold.dev/freehold/internal/hub"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// Live is what this server knows of nodes without storing it: when they reported last, the counters of their streams, and
-// the way to ask them for a log.
+// Live provides the node data that is not stored: heartbeats, metrics and logs.
 type Live interface {
-	// LastReport is when the node reported last to this server; false when it did not since the server started.
+	// LastReport returns the time of the node's latest report since the server started, if any.
 	LastReport(node string) (time.Time, bool)
-	// Metrics are the counters of a stream's latest reports; false when none came since the server started.
+	// Metrics returns the stream's latest metrics since the server started, if any.
 	Metrics(node, stream string) (StreamMetrics, bool)
-	// Logs asks the node for a part of a stream's log. The error is [ErrNodeUnavailable] when the node is offline or does
-	// not answer in time, and [ErrNoLog] when the node answers that it has none of that stream.
-	Logs(ctx context.Context, node, stream string, q LogQuery) (agentapi.LogAnswer, error)
-	// Listener answers the session that waits for the node's next command, nil when none does.
-	Listener(node string) *hub.Session
-	// Hand gives a command that was dispatched to the session to it.
-	Hand(node string, session hub.Session, c agentapi.Command)
+	// Logs fetches log lines from the node. It returns [ErrNodeUnavailable] if the node is offline
+	// or times out, and [ErrNoLog] if it has no log for the stream.
+	Logs(ctx context.Context, node, stream string, q LogQuery) (agentv1.LogResponse, error)
 }
 
-// StreamMetrics are the two latest counters of a stream that were reported by one run of its agent.
+// Errors returned by [Live.Logs].
+var (
+	ErrNodeUnavailable = errors.New("node is unreachable")
+	ErrNoLog           = errors.New("node has no log for this stream")
+)
+
+// StreamMetrics holds a stream's last two metric samples from the same boot.
 type StreamMetrics struct {
 	ReportedAt time.Time
-	Counters   agentapi.Metrics
-	// Before were the counters at BeforeAt; BeforeAt is zero when there are none to compare with.
+	Counters   hubv1.Metrics
+	// BeforeAt is the time of the previous sample, or zero if there is none.
 	BeforeAt time.Time
-	Before   agentapi.Metrics
+	Before   hubv1.Metrics
 }
 
-// LogQuery selects a part of a log.
+// LogQuery selects a range of a log.
 type LogQuery struct {
-	// After is the cursor to go on from; 0: the last Limit lines.
+	// After is the cursor to resume from. Zero selects the last Limit lines.
 	After int64
 	Limit int
 	// Wait is how long to wait for a line when there is none.
 	Wait time.Duration
 }
 
-// Linter finds the faults of a config version's content.
+// Linter statically checks configurations.
 type Linter interface {
-	// Lint answers every fault that can be told from the content alone, none for a good one. The error is of the linter,
-	// not of the content.
-	Lint(ctx context.Context, engine hub.Engine, content string) ([]hub.Lint, error)
+	// Lint returns the problems in content. An error means that the check itself failed.
+	Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error)
 }

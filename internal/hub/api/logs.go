@@ -6,36 +6,33 @@ import (
 	"net/http"
 	"time"
 
-	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/agentapi"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 const (
-	// maxLogLines of one answer.
 	maxLogLines = 1000
-	// maxLogWait is the longest that a request waits for a line.
-	maxLogWait = 30 * time.Second
+	maxLogWait  = 30 * time.Second
 )
 
 type (
 	logsInput struct {
 		StreamPath
-		After int64  `query:"after" minimum:"0" doc:"The cursor to go on from, as next told it; 0: the last lines."`
-		Limit int    `query:"limit" minimum:"1" default:"100" doc:"The most lines to answer; more than 1000 is taken as 1000."`
+		After int64  `query:"after" minimum:"0" doc:"Cursor from the next field of a previous response. 0 returns the most recent lines."`
+		Limit int    `query:"limit" minimum:"1" default:"100" doc:"Maximum number of lines to return, capped at 1000."`
 		Wait  string `query:"wait" doc:"How long to wait for a line when there is none: a duration such as 10s, at most 30s."`
 	}
-	logsOutput    struct{ Body client.StreamLogs }
-	metricsOutput struct{ Body client.StreamMetrics }
+	logsOutput    struct{ Body hubv1.StreamLogs }
+	metricsOutput struct{ Body hubv1.StreamMetrics }
 )
 
 func (s *service) registerLive(a *rest.API) {
-	tag := op("Streams")
-	logs := tag.get(streamPath+"/logs", "get-stream-logs", "Read a stream's recent log")
-	logs.Description = "It is fetched from the node: 503 node_unavailable when that is offline."
+	tag := routeGroup("Streams")
+	logs := tag.get(streamPath+"/logs", "get-stream-logs", "Get a stream's logs")
+	logs.Description = "Fetches the logs from the node. Returns 503 node_unavailable if the node is offline."
 	rest.Register(a, logs, s.logs)
-	rest.Register(a, tag.get(streamPath+"/metrics", "get-stream-metrics", "A stream's counters, as its node reported them last"), s.metrics)
+	rest.Register(a, tag.get(streamPath+"/metrics", "get-stream-metrics", "Get a stream's latest metrics"), s.metrics)
 }
 
 func (s *service) logs(ctx context.Context, in *logsInput) (*logsOutput, error) {
@@ -49,14 +46,14 @@ func (s *service) logs(ctx context.Context, in *logsInput) (*logsOutput, error) 
 	got, err := s.Live.Logs(ctx, in.Node, in.Stream, LogQuery{After: in.After, Limit: min(in.Limit, maxLogLines), Wait: wait})
 	switch {
 	case errors.Is(err, ErrNodeUnavailable):
-		return nil, problem.New(http.StatusServiceUnavailable, problem.CodeNodeUnavailable,
-			"node "+in.Node+" does not answer: its log can be read when it is online", map[string]string{"node_id": in.Node})
+		return nil, problem.New(http.StatusServiceUnavailable, hubv1.CodeNodeUnavailable,
+			"node "+in.Node+" is unreachable; logs are available only while it is online", map[string]string{"node_id": in.Node})
 	case errors.Is(err, ErrNoLog):
-		return nil, rest.NotFound("node %q has no log of stream %q", in.Node, in.Stream)
+		return nil, rest.NotFound("node %q has no log for stream %q", in.Node, in.Stream)
 	case err != nil:
 		return nil, err
 	}
-	return &logsOutput{client.StreamLogs{Items: never(got.Lines), Next: got.Next}}, nil
+	return &logsOutput{hubv1.StreamLogs{Items: nonNil(got.Lines), Next: got.Next}}, nil
 }
 
 func parseWait(text string) (time.Duration, error) {
@@ -74,19 +71,19 @@ func (s *service) metrics(ctx context.Context, in *StreamPath) (*metricsOutput, 
 	if _, err := s.stream(ctx, in); err != nil {
 		return nil, err
 	}
-	out := client.StreamMetrics{NodeID: in.Node, StreamID: in.Stream, Metrics: agentapi.Metrics{LagMessages: -1}}
+	out := hubv1.StreamMetrics{NodeID: in.Node, StreamID: in.Stream, Metrics: hubv1.Metrics{LagMessages: -1}}
 	if m, ok := s.Live.Metrics(in.Node, in.Stream); ok {
 		at := m.ReportedAt.UTC()
 		out.ReportedAt, out.Metrics = &at, m.Counters
-		out.InputPerSecond = rate(m, func(c *agentapi.Metrics) int64 { return c.InputMessages })
-		out.OutputPerSecond = rate(m, func(c *agentapi.Metrics) int64 { return c.OutputMessages })
-		out.ErrorsPerSecond = rate(m, func(c *agentapi.Metrics) int64 { return c.Errors })
+		out.InputPerSecond = rate(m, func(c *hubv1.Metrics) int64 { return c.InputMessages })
+		out.OutputPerSecond = rate(m, func(c *hubv1.Metrics) int64 { return c.OutputMessages })
+		out.ErrorsPerSecond = rate(m, func(c *hubv1.Metrics) int64 { return c.Errors })
 	}
 	return &metricsOutput{out}, nil
 }
 
-// rate of a counter between two reports. One that fell belongs to an engine that started in between: it counts from 0.
-func rate(m StreamMetrics, counter func(*agentapi.Metrics) int64) float64 {
+// rate returns a counter's increase per second. A decrease is treated as a reset to zero.
+func rate(m StreamMetrics, counter func(*hubv1.Metrics) int64) float64 {
 	elapsed := m.ReportedAt.Sub(m.BeforeAt).Seconds()
 	if m.BeforeAt.IsZero() || elapsed <= 0 {
 		return 0

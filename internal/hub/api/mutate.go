@@ -1,35 +1,37 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
 
-	"freehold.dev/freehold/internal/audit"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/idempotency"
+	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Retriable is embedded in the input of every mutation.
-type Retriable struct {
-	IdempotencyKey string `header:"Idempotency-Key" doc:"1 to 255 printable characters. The same request with the same key, within 24 hours, is answered as it was and changes nothing."`
-	CorrelationID  string `header:"X-Correlation-ID" doc:"1 to 128 letters, digits, dots, underscores and hyphens; kept in operations, the audit and the log. Another value is replaced."`
+// MutationHeaders are accepted by every mutation.
+type MutationHeaders struct {
+	IdempotencyKey string `header:"Idempotency-Key" doc:"1 to 255 printable characters. Repeating a request with the same key within 24 hours returns the original response and has no further effect."`
+	CorrelationID  string `header:"X-Correlation-ID" doc:"1 to 128 letters, digits, dots, underscores and hyphens. Recorded in the operation, the audit log and the server log. Invalid values are replaced."`
 }
 
-// Guarded is embedded in the input of mutations of a generation.
-type Guarded struct {
-	Retriable
-	IfMatch     string `header:"If-Match" doc:"The generation that the stream must have: \"generation-3\", in quotes. \"generation-0\": it must be new."`
-	IfNoneMatch string `header:"If-None-Match" doc:"*: the stream must be new."`
+// ConditionalHeaders are accepted by mutations that create a generation.
+type ConditionalHeaders struct {
+	MutationHeaders
+	IfMatch     string `header:"If-Match" doc:"Required current generation, quoted, such as \"generation-3\". Use \"generation-0\" to require a new stream."`
+	IfNoneMatch string `header:"If-None-Match" doc:"Set to * to require a new stream."`
 }
 
-// mutation is a request that changes something.
+// mutation is the per-request state of a write.
 type mutation struct {
 	*service
 	caller Caller
@@ -38,27 +40,27 @@ type mutation struct {
 	now   time.Time
 }
 
-// change is what a mutation did.
+// change is the result of a mutation.
 type change[R any] struct {
 	body           R
 	location, etag string
-	// status, where it is not the operation's own.
+	// status, if set, overrides the route's default status.
 	status int
-	// What is audited.
+	// Audit entry fields.
 	kind, name, uid string
 	detail          any
 }
 
-// answered is an answer that is kept for retries.
-type answered[R any] struct {
+// response is a mutation response that can be stored and replayed.
+type response[R any] struct {
 	Status   int
-	Location string `header:"Location" doc:"Where to see what becomes of it."`
+	Location string `header:"Location" doc:"URL of the created resource or operation."`
 	ETag     string `header:"ETag" doc:"The new generation."`
-	Replayed string `header:"Idempotency-Replayed" doc:"true: this is the answer to an earlier request with the same Idempotency-Key."`
+	Replayed string `header:"Idempotency-Replayed" doc:"Set to true if this is the stored response to an earlier request with the same Idempotency-Key."`
 	Body     encoded[R]
 }
 
-// encoded is a value of type R as it was sent the first time.
+// encoded is an R in JSON form, so that a replay is byte-identical.
 type encoded[R any] struct{ raw json.RawMessage }
 
 // MarshalJSON implements [json.Marshaler].
@@ -69,11 +71,12 @@ func (encoded[R]) Schema(r huma.Registry) *huma.Schema {
 	return r.Schema(reflect.TypeFor[R](), true, "")
 }
 
-// begin admits a mutation. Body is the decoded body, which a retry must have, too.
+// begin applies the rate limit and parses the idempotency key. body is the decoded request body,
+// which a retry must match.
 func (s *service) begin(ctx context.Context, body any) (*mutation, error) {
 	m := &mutation{service: s, caller: s.Caller(ctx), now: s.Now().UTC()}
-	if err := s.limiter.take(m.caller.User); err != nil {
-		return nil, err
+	if wait := s.limiter.Take(m.caller.User); wait > 0 {
+		return nil, rest.TooMany(wait, "mutation rate limit exceeded for user %q; try again later", m.caller.User)
 	}
 	r := rest.Request(ctx)
 	keys, ok := r.Header[idempotency.Header]
@@ -94,18 +97,18 @@ func (s *service) begin(ctx context.Context, body any) (*mutation, error) {
 	return m, nil
 }
 
-// commit makes the change durable, together with its audit entry and the answer for retries; or answers as it was
-// answered before. Status is the operation's own.
-func commit[R any](ctx context.Context, m *mutation, status int, do func(store.Tx) (*change[R], error)) (*answered[R], error) {
-	var out *answered[R]
+// commit runs do and stores its audit entry and idempotency record in one transaction. For a retry
+// it returns the stored response instead. status is the route's default status.
+func commit[R any](ctx context.Context, m *mutation, status int, do func(store.Tx) (*change[R], error)) (*response[R], error) {
+	var out *response[R]
 	err := m.Store.Update(ctx, func(tx store.Tx) error {
 		if m.retry != nil {
-			kept, err := m.records.Find(tx, m.retry, m.now)
+			stored, err := m.records.Find(tx, m.retry, m.now)
 			if err != nil {
 				return err
 			}
-			if kept != nil {
-				out = replay[R](kept)
+			if stored != nil {
+				out = replay[R](stored)
 				return nil
 			}
 		}
@@ -113,33 +116,30 @@ func commit[R any](ctx context.Context, m *mutation, status int, do func(store.T
 		if err != nil {
 			return err
 		}
-		if out, err = answer(c, status); err != nil {
+		if out, err = newResponse(c, status); err != nil {
 			return err
 		}
-		if err := record(ctx, tx, m, c); err != nil {
+		if err := appendAudit(ctx, tx, m, c); err != nil {
 			return err
 		}
 		if m.retry == nil {
 			return nil
 		}
-		return m.records.Keep(tx, m.retry, keep(out), m.now)
+		return m.records.Save(tx, m.retry, toStored(out), m.now)
 	})
 	return out, err
 }
 
-func answer[R any](c *change[R], status int) (*answered[R], error) {
+func newResponse[R any](c *change[R], status int) (*response[R], error) {
 	raw, err := rest.EncodeEvent(c.body)
 	if err != nil {
 		return nil, err
 	}
-	if c.status != 0 {
-		status = c.status
-	}
-	return &answered[R]{Status: status, Location: c.location, ETag: c.etag, Body: encoded[R]{raw}}, nil
+	return &response[R]{Status: cmp.Or(c.status, status), Location: c.location, ETag: c.etag, Body: encoded[R]{raw}}, nil
 }
 
-func record[R any](ctx context.Context, tx store.Tx, m *mutation, c *change[R]) error {
-	e, err := audit.Of(ctx, m.caller.User).WithDetail(c.detail)
+func appendAudit[R any](ctx context.Context, tx store.Tx, m *mutation, c *change[R]) error {
+	e, err := audit.NewEntry(ctx, m.caller.User).WithDetail(c.detail)
 	if err != nil {
 		return err
 	}
@@ -147,33 +147,33 @@ func record[R any](ctx context.Context, tx store.Tx, m *mutation, c *change[R]) 
 	return audit.Append(tx, e)
 }
 
-func keep[R any](a *answered[R]) *idempotency.Answer {
-	kept := &idempotency.Answer{Status: a.Status, Header: map[string]string{}, Body: a.Body.raw}
+func toStored[R any](a *response[R]) *idempotency.Response {
+	stored := &idempotency.Response{Status: a.Status, Header: map[string]string{}, Body: a.Body.raw}
 	for name, value := range map[string]string{"Location": a.Location, "ETag": a.ETag} {
 		if value != "" {
-			kept.Header[name] = value
+			stored.Header[name] = value
 		}
 	}
-	return kept
+	return stored
 }
 
-func replay[R any](kept *idempotency.Answer) *answered[R] {
-	return &answered[R]{
-		Status: kept.Status, Location: kept.Header["Location"], ETag: kept.Header["ETag"], Replayed: "true",
-		Body: encoded[R]{kept.Body},
+func replay[R any](stored *idempotency.Response) *response[R] {
+	return &response[R]{
+		Status: stored.Status, Location: stored.Header["Location"], ETag: stored.Header["ETag"], Replayed: "true",
+		Body: encoded[R]{stored.Body},
 	}
 }
 
-// precondition reads If-Match and If-None-Match, and tells whether there is one.
+// precondition parses If-Match and If-None-Match, and reports whether either is present.
 func precondition(ctx context.Context) (match hub.Match, conditional bool, err error) {
 	h := rest.Request(ctx).Header
-	ifMatch, one := h["If-Match"]
-	ifNoneMatch, two := h["If-None-Match"]
-	for _, value := range append(ifMatch[:len(ifMatch):len(ifMatch)], ifNoneMatch...) {
+	ifMatch, ifNoneMatch := h["If-Match"], h["If-None-Match"]
+	values := slices.Concat(ifMatch, ifNoneMatch)
+	for _, value := range values {
 		if strings.TrimSpace(value) == "" {
 			return match, true, hub.ErrBadMatch
 		}
 	}
 	match, err = hub.ParseMatch(strings.Join(ifMatch, ","), strings.Join(ifNoneMatch, ","))
-	return match, one || two, err
+	return match, len(values) > 0, err
 }

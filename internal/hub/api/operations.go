@@ -7,55 +7,54 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// OperationPath names the operation.
+// OperationPath holds the path parameters of an operation.
 type OperationPath struct {
-	Intent string `path:"intent_id" doc:"The intent's id."`
+	Intent string `path:"intent_id" doc:"ID of the operation."`
 }
 
 type (
 	operationList struct {
-		rest.Numbered
-		Node          string `query:"node_id" doc:"The node."`
-		Resource      string `query:"resource_id" doc:"The stream's id, or __configuration__."`
-		Operation     string `query:"operation" doc:"set_state, restart, config_apply or config_rollback."`
-		State         string `query:"state" doc:"accepted, converging, converged, retrying, blocked, superseded or cancelled."`
-		CorrelationID string `query:"correlation_id" doc:"The correlation id of the request that made it."`
+		rest.NumberedPage
+		Node          string `query:"node_id" doc:"Filter by node."`
+		Resource      string `query:"resource_id" doc:"Filter by stream name, or __configuration__."`
+		Operation     string `query:"operation" doc:"Filter by type: set_state, restart, config_apply or config_rollback."`
+		State         string `query:"state" doc:"Filter by state: accepted, converging, converged, retrying, blocked, superseded or cancelled."`
+		CorrelationID string `query:"correlation_id" doc:"Filter by the correlation ID of the originating request."`
 	}
-	operationOutput struct{ Body client.Operation }
+	operationOutput struct{ Body hubv1.Operation }
 	operationCancel struct {
 		OperationPath
-		Retriable
+		MutationHeaders
 	}
 )
 
 var (
-	verbs  = []hub.Verb{hub.SetState, hub.Restart, hub.ConfigApply, hub.ConfigRollback}
-	states = []hub.IntentState{hub.Accepted, hub.Converging, hub.Converged, hub.Retrying, hub.Blocked, hub.Superseded, hub.Cancelled}
+	verbs  = []hubv1.Verb{hubv1.VerbSetState, hubv1.VerbRestart, hubv1.VerbConfigApply, hubv1.VerbConfigRollback}
+	states = []hubv1.IntentState{hubv1.IntentAccepted, hubv1.IntentConverging, hubv1.IntentConverged, hubv1.IntentRetrying, hubv1.IntentBlocked, hubv1.IntentSuperseded, hubv1.IntentCanceled}
 )
 
 func (s *service) registerOperations(a *rest.API) {
-	tag := op("Operations")
+	tag := routeGroup("Operations")
 	rest.Register(a, tag.get(operationsPath, "list-operations", "List operations, newest first"), s.listOperations)
 	rest.Register(a, tag.get(operationsPath+"/{intent_id}", "get-operation", "Get an operation"), s.getOperation)
 	rest.Register(a, tag.write(http.MethodDelete, operationsPath+"/{intent_id}", "cancel-operation", http.StatusOK, "Cancel an intent",
-		"Before it was dispatched nothing is sent any more. Afterwards the attempt runs out and shows its outcome: what was done is not undone."), s.cancelOperation)
+		"Prevents further attempts. An attempt that was already dispatched is not undone, and its outcome remains visible."), s.cancelOperation)
 }
 
-// selector of the stored labels; nil for all.
 func (in *operationList) selector() (labels.Selector, error) {
 	if in.Operation != "" {
-		if err := oneOf("operation", hub.Verb(in.Operation), verbs); err != nil {
+		if err := oneOf("operation", hubv1.Verb(in.Operation), verbs); err != nil {
 			return nil, err
 		}
 	}
 	if in.State != "" {
-		if err := oneOf("state", hub.IntentState(in.State), states); err != nil {
+		if err := oneOf("state", hubv1.IntentState(in.State), states); err != nil {
 			return nil, err
 		}
 	}
@@ -71,27 +70,15 @@ func (in *operationList) selector() (labels.Selector, error) {
 	return labels.SelectorFromValidatedSet(set), nil
 }
 
-func (s *service) listOperations(ctx context.Context, in *operationList) (*page[client.Operation], error) {
+func (s *service) listOperations(ctx context.Context, in *operationList) (*page[hubv1.Operation], error) {
 	selector, err := in.selector()
 	if err != nil {
 		return nil, err
 	}
-	offset, limit := in.Bounds()
-	out := &page[client.Operation]{}
-	err = s.Store.View(ctx, func(r store.Reader) error {
-		found, total, err := hub.Operations.List(r, store.Query{Selector: selector, Offset: offset, Limit: limit, NewestFirst: true})
-		if err != nil {
-			return err
-		}
-		out.Body = client.HubPage[client.Operation]{Items: make([]client.Operation, len(found)), Page: in.Page, PageSize: limit, Total: total}
-		for i, o := range found {
-			if out.Body.Items[i], err = stored(r, &o.Status); err != nil {
-				return err
-			}
-		}
-		return nil
+	q := store.Query{Selector: selector, NewestFirst: true}
+	return listPage(ctx, s.Store, hub.Operations, q, in.NumberedPage, func(r store.Reader, o *hub.Operation) (hubv1.Operation, error) {
+		return renderOperation(r, &o.Status)
 	})
-	return out, err
 }
 
 func (s *service) getOperation(ctx context.Context, in *OperationPath) (*operationOutput, error) {
@@ -101,43 +88,36 @@ func (s *service) getOperation(ctx context.Context, in *OperationPath) (*operati
 		if err != nil {
 			return err
 		}
-		st, err := s.Ledger.Stream(r, i.Node, i.Resource)
-		out.Body, err = operation(i, st, err)
+		out.Body, err = renderOperation(r, i)
 		return err
 	})
 	return out, err
 }
 
-// stored renders an intent beside its stream as the store has it.
-func stored(r store.Reader, i *hub.Intent) (client.Operation, error) {
-	st, err := hub.Streams.Get(r, hub.StreamName(i.Node, i.Resource))
-	return operation(i, st, err)
-}
-
-// operation renders an intent beside its stream, or the error of reading that; it may have gone with its node.
-func operation(i *hub.Intent, st *hub.Stream, err error) (client.Operation, error) {
-	var gone *hub.NotFoundError
-	if err != nil && !errors.Is(err, store.ErrNotFound) && !errors.As(err, &gone) {
-		return client.Operation{}, err
+// renderOperation converts an intent to its wire form. Its stream may have been deleted.
+func renderOperation(r store.Reader, i *hub.Intent) (hubv1.Operation, error) {
+	st, err := hub.Streams.Get(r, hubv1.StreamName(i.Node, i.Resource))
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return hubv1.Operation{}, err
 	}
 	return wireOperation(i, st), nil
 }
 
-func (s *service) cancelOperation(ctx context.Context, in *operationCancel) (*answered[client.Operation], error) {
+func (s *service) cancelOperation(ctx context.Context, in *operationCancel) (*response[hubv1.Operation], error) {
 	m, err := s.begin(ctx, nil)
 	if err != nil {
 		return nil, err
 	}
-	return commit(ctx, m, http.StatusOK, func(tx store.Tx) (*change[client.Operation], error) {
+	return commit(ctx, m, http.StatusOK, func(tx store.Tx) (*change[hubv1.Operation], error) {
 		intent, err := s.Ledger.Cancel(tx, in.Intent)
 		if err != nil {
 			return nil, err
 		}
-		body, err := stored(tx, intent)
+		body, err := renderOperation(tx, intent)
 		if err != nil {
 			return nil, err
 		}
-		return &change[client.Operation]{
+		return &change[hubv1.Operation]{
 			body: body, kind: kindOperation, name: intent.ID,
 			detail: map[string]any{"node_id": intent.Node, "resource_id": intent.Resource, "generation": intent.Generation},
 		}, nil

@@ -8,28 +8,29 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 )
 
-func TestOperationsAreListedNewestFirstByEveryFilter(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	p.node("node-b")
-	cfg := p.config("command: one")
+func TestListOperations(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	fx.node("node-b")
+	cfg := fx.config("command: one")
 	declare := func(node, stream string, header ...string) string {
 		t.Helper()
-		return p.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": cfg}, header...).want(202).text("intent_id")
+		return fx.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": cfg}, header...).want(202).text("intent_id")
 	}
 	a1 := declare("node-a", "orders", "X-Correlation-ID", "c.1")
 	a2 := declare("node-a", "orders", "X-Correlation-ID", "c.1")
 	b1 := declare("node-b", "orders")
 	a3 := declare("node-a", "invoices")
-	p.obey("node-a")
-	r := p.post(orders+"/actions/restart", nil).want(202).text("intent_id")
+	fx.converge("node-a")
+	r := fx.post(orders+"/actions/restart", nil).want(202).text("intent_id")
 	list := func(query string) []string {
 		t.Helper()
-		return p.get("/operations?" + query).want(200).column("intent_id")
+		return fx.get("/operations?" + query).want(200).column("intent_id")
 	}
 	for query, want := range map[string][]string{
 		"":                                      {r, a3, b1, a2, a1},
@@ -51,22 +52,22 @@ func TestOperationsAreListedNewestFirstByEveryFilter(t *testing.T) {
 			t.Errorf("%s: %s", query, diff)
 		}
 	}
-	a := p.get("/operations?page_size=2&node_id=node-a")
+	a := fx.get("/operations?page_size=2&node_id=node-a")
 	if a.field("total") != 4.0 || a.field("page") != 1.0 || a.field("page_size") != 2.0 {
 		t.Errorf("%s", a.body)
 	}
-	p.get("/operations?state=done").refused(422, "validation_failed", "state")
-	p.get("/operations?operation=delete").refused(422, "validation_failed", "operation")
-	p.get("/operations/intent-9-9").refused(404, "not_found")
-	p.delete("/operations/intent-9-9").refused(404, "not_found")
+	fx.get("/operations?state=done").wantError(422, "validation_failed", "state")
+	fx.get("/operations?operation=delete").wantError(422, "validation_failed", "operation")
+	fx.get("/operations/intent-9-9").wantError(404, "not_found")
+	fx.delete("/operations/intent-9-9").wantError(404, "not_found")
 }
 
-func TestAnOperationShowsItsAttempt(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	id := p.run("node-a", "orders", cfg).text("intent_id")
-	get := func() *answer { t.Helper(); return p.get("/operations/" + id).want(200) }
+func TestGetOperation(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	id := fx.run("node-a", "orders", cfg).text("intent_id")
+	get := func() *response { t.Helper(); return fx.get("/operations/" + id).want(200) }
 	a := get()
 	var keys []string
 	for key := range a.object() {
@@ -83,16 +84,16 @@ func TestAnOperationShowsItsAttempt(t *testing.T) {
 	if a.field("attempt") != nil || a.field("attempts") != 0.0 || a.field("retry.budget") != float64(hub.RetryBudget) || a.field("retry.count") != 0.0 {
 		t.Errorf("%s", a.body)
 	}
-	commands := p.poll("node-a")
+	commands := fx.poll("node-a")
 	if a = get(); a.text("attempt_id") != commands[0].AttemptID || a.text("attempt.state") != "dispatched" || a.text("attempt.dispatched_at") == "" || a.text("convergence") != "applying" {
 		t.Errorf("%s", a.body)
 	}
-	p.report("node-a", &agentapi.Report{Attempts: []agentapi.AttemptReport{{AttemptID: commands[0].AttemptID, State: hub.Acknowledged}}})
+	fx.report("node-a", &agentv1.Report{Attempts: []agentv1.AttemptReport{{AttemptID: commands[0].AttemptID, State: hubv1.AttemptAcknowledged}}})
 	if a = get(); a.text("attempt.state") != "acknowledged" || a.text("attempt.acknowledged_at") == "" {
 		t.Errorf("%s", a.body)
 	}
-	p.report("node-a", &agentapi.Report{Attempts: []agentapi.AttemptReport{{AttemptID: commands[0].AttemptID, State: hub.AttemptFail,
-		Failure: &hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: "no such input"}}}})
+	fx.report("node-a", &agentv1.Report{Attempts: []agentv1.AttemptReport{{AttemptID: commands[0].AttemptID, State: hubv1.AttemptFailed,
+		Failure: &hubv1.Failure{Class: hubv1.ClassConfigRejected, Code: "invalid_config", Message: "no such input"}}}})
 	a = get()
 	failure := object{"class": "config_rejected", "code": "invalid_config", "message": "no such input"}
 	if diff := cmp.Diff(any(failure), a.field("failure")); diff != "" || a.text("state") != "blocked" || a.text("convergence") != "blocked" || a.text("attempt.state") != "failed" {
@@ -103,99 +104,99 @@ func TestAnOperationShowsItsAttempt(t *testing.T) {
 	}
 }
 
-func TestCancellationBeforeDispatchSuppressesTheWork(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	id := p.run("node-a", "orders", cfg).text("intent_id")
-	a := p.delete("/operations/"+id, "X-Correlation-ID", "stop-it").want(200)
+func TestCancelBeforeDispatch(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	id := fx.run("node-a", "orders", cfg).text("intent_id")
+	a := fx.delete("/operations/"+id, "X-Correlation-ID", "stop-it").want(200)
 	if a.text("state") != "cancelled" || a.text("convergence") != "blocked" || a.text("intent_id") != id {
 		t.Errorf("%s", a.body)
 	}
-	if commands := p.poll("node-a"); len(commands) != 0 {
-		t.Errorf("sent all the same: %v", commands)
+	if commands := fx.poll("node-a"); len(commands) != 0 {
+		t.Errorf("canceled intent was dispatched: %v", commands)
 	}
-	s := p.get(orders)
+	s := fx.get(orders)
 	if s.text("convergence") != "blocked" || s.text("convergence_reason") != "cancelled" || s.text("desired.state") != "running" {
 		t.Errorf("%s", s.body)
 	}
-	again := p.delete("/operations/"+id).refused(409, "operation_terminal")
+	again := fx.delete("/operations/"+id).wantError(409, "operation_terminal")
 	if again.text("details.state") != "cancelled" {
 		t.Errorf("%s", again.body)
 	}
-	// The next write goes on.
-	p.run("node-a", "orders", cfg)
-	p.obey("node-a")
-	if s := p.get(orders); s.text("convergence") != "in_sync" || s.field("desired.generation") != 2.0 {
+	// The next write unblocks the stream.
+	fx.run("node-a", "orders", cfg)
+	fx.converge("node-a")
+	if s := fx.get(orders); s.text("convergence") != "in_sync" || s.field("desired.generation") != 2.0 {
 		t.Errorf("%s", s.body)
 	}
 }
 
-func TestCancellationAfterDispatchShowsTheOutcome(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	id := p.run("node-a", "orders", cfg).text("intent_id")
-	commands := p.poll("node-a")
-	a := p.delete("/operations/" + id).want(200)
+func TestCancelAfterDispatch(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	id := fx.run("node-a", "orders", cfg).text("intent_id")
+	commands := fx.poll("node-a")
+	a := fx.delete("/operations/" + id).want(200)
 	if a.text("state") != "cancelled" || a.text("attempt.state") != "dispatched" || a.text("attempt_id") != commands[0].AttemptID {
 		t.Errorf("%s", a.body)
 	}
-	p.report("node-a", &agentapi.Report{
-		Streams:  []agentapi.StreamReport{{StreamID: "orders", State: hub.Running, Generation: 1, ConfigVersion: cfg}},
-		Attempts: []agentapi.AttemptReport{{AttemptID: commands[0].AttemptID, State: hub.Succeeded}},
+	fx.report("node-a", &agentv1.Report{
+		Streams:  []agentv1.StreamReport{{StreamID: "orders", State: hubv1.StateRunning, Generation: 1, ConfigVersion: cfg}},
+		Attempts: []agentv1.AttemptReport{{AttemptID: commands[0].AttemptID, State: hubv1.AttemptSucceeded}},
 	})
-	a = p.get("/operations/" + id).want(200)
+	a = fx.get("/operations/" + id).want(200)
 	if a.text("attempt.state") != "succeeded" || a.text("state") != "cancelled" {
 		t.Errorf("the outcome: %s", a.body)
 	}
-	// Nothing claims that it was undone: the stream shows what it is.
-	if s := p.get(orders); s.text("observed.state") != "running" || s.text("convergence") != "in_sync" {
+	// Cancellation does not undo the change.
+	if s := fx.get(orders); s.text("observed.state") != "running" || s.text("convergence") != "in_sync" {
 		t.Errorf("%s", s.body)
 	}
 }
 
-func TestEndedOperationsCannotBeCancelled(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
-	first := p.run("node-a", "orders", cfg).text("intent_id")
-	second := p.run("node-a", "orders", cfg).text("intent_id")
-	p.obey("node-a")
+func TestCancelEndedOperation(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
+	first := fx.run("node-a", "orders", cfg).text("intent_id")
+	second := fx.run("node-a", "orders", cfg).text("intent_id")
+	fx.converge("node-a")
 	for id, state := range map[string]string{first: "superseded", second: "converged"} {
-		a := p.delete("/operations/"+id).refused(409, "operation_terminal")
+		a := fx.delete("/operations/"+id).wantError(409, "operation_terminal")
 		if a.text("details.state") != state || a.text("details.intent_id") != id {
 			t.Errorf("%s", a.body)
 		}
 	}
 }
 
-func TestOperationsOutliveTheirNode(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	id := p.run("node-a", "orders", p.config("command: one")).text("intent_id")
-	p.send("admin", "DELETE", "/nodes/node-a?force=true", nil).want(202)
-	a := p.get("/operations/" + id).want(200)
+func TestOperationsOutliveNode(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	id := fx.run("node-a", "orders", fx.config("command: one")).text("intent_id")
+	fx.send("admin", "DELETE", "/nodes/node-a?force=true", nil).want(202)
+	a := fx.get("/operations/" + id).want(200)
 	if state := a.text("state"); state == "accepted" || a.text("node_id") != "node-a" {
 		t.Errorf("%s", a.body)
 	}
-	if n := len(p.get("/operations?node_id=node-a").column("intent_id")); n != 1 {
+	if n := len(fx.get("/operations?node_id=node-a").column("intent_id")); n != 1 {
 		t.Errorf("%d operations", n)
 	}
 }
 
-func TestOperationsAreInAStableOrder(t *testing.T) {
-	p := newPlane(t)
-	p.node("node-a")
-	cfg := p.config("command: one")
+func TestOperationOrderIsStable(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	cfg := fx.config("command: one")
 	var want []string
 	for i := range 25 {
-		want = append(want, p.run("node-a", fmt.Sprintf("s%d", i%3), cfg).text("intent_id"))
+		want = append(want, fx.run("node-a", fmt.Sprintf("s%d", i%3), cfg).text("intent_id"))
 	}
 	slices.Reverse(want)
 	var got []string
 	for page := 1; page <= 5; page++ {
-		a := p.get(fmt.Sprintf("/operations?page_size=6&page=%d", page))
+		a := fx.get(fmt.Sprintf("/operations?page_size=6&page=%d", page))
 		var items struct {
 			Items []struct {
 				ID string `json:"operation_id"`

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"slices"
@@ -8,8 +9,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
-	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/client/agentapi"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
@@ -20,39 +20,39 @@ import (
 type (
 	streamList struct {
 		NodePath
-		rest.Numbered
-		Convergence string `query:"convergence" doc:"unknown, pending, applying, in_sync, degraded or blocked."`
+		rest.NumberedPage
+		Convergence string `query:"convergence" doc:"Filter by convergence state: unknown, pending, applying, in_sync, degraded or blocked."`
 	}
 	allStreamList struct {
-		rest.Numbered
-		Node        string `query:"node_id" doc:"Of this node only. It need not exist."`
-		Convergence string `query:"convergence" doc:"unknown, pending, applying, in_sync, degraded or blocked."`
+		rest.NumberedPage
+		Node        string `query:"node_id" doc:"Filter by node. The node does not have to exist."`
+		Convergence string `query:"convergence" doc:"Filter by convergence state: unknown, pending, applying, in_sync, degraded or blocked."`
 	}
 	streamOutput struct {
 		ETag string `header:"ETag" doc:"The desired generation."`
-		Body client.Stream
+		Body hubv1.Stream
 	}
 	desiredStatePut struct {
 		StreamPath
-		Guarded
-		Body client.DesiredState
+		ConditionalHeaders
+		Body hubv1.DesiredState
 	}
 	restartPost struct {
 		StreamPath
-		Guarded
-		Body *client.RestartAction
+		ConditionalHeaders
+		Body *hubv1.RestartAction
 	}
 )
 
 func (s *service) registerStreams(a *rest.API) {
-	tag := op("Streams")
-	rest.Register(a, tag.get(streamsPath, "list-streams", "List a node's streams, by id"), s.listStreams)
-	rest.Register(a, tag.get(allStreamsPath, "list-all-streams", "List the streams of all nodes, by NODE/STREAM"), s.listAllStreams)
-	rest.Register(a, tag.get(streamPath, "get-stream", "What is desired of a stream, what was observed, and how they compare"), s.getStream)
-	rest.Register(a, tag.write(http.MethodPut, streamPath+"/desired-state", "set-desired-state", http.StatusAccepted, "Declare what a stream is to be",
-		"Creates the stream, too. 202 means that the target is durable; the operation and the stream's convergence tell what becomes of it. A node that is offline does not refuse it."), s.setDesiredState)
-	rest.Register(a, tag.write(http.MethodPost, streamPath+"/actions/restart", "restart-stream", http.StatusAccepted, "Restart a stream once",
-		"It has converged when the agent reported the action, and the stream is observed running."), s.restartStream)
+	tag := routeGroup("Streams")
+	rest.Register(a, tag.get(streamsPath, "list-streams", "List a node's streams, sorted by name"), s.listStreams)
+	rest.Register(a, tag.get(allStreamsPath, "list-all-streams", "List all streams, sorted by node and name"), s.listAllStreams)
+	rest.Register(a, tag.get(streamPath, "get-stream", "Get a stream"), s.getStream)
+	rest.Register(a, tag.write(http.MethodPut, streamPath+"/desired-state", "set-desired-state", http.StatusAccepted, "Set a stream's desired state",
+		"Creates the stream if it does not exist. 202 means that the desired state is stored, even if the node is offline. Follow the operation or the stream's convergence for the outcome."), s.setDesiredState)
+	rest.Register(a, tag.write(http.MethodPost, streamPath+"/actions/restart", "restart-stream", http.StatusAccepted, "Restart a stream",
+		"The operation converges once the agent reports the action as completed and the stream as running."), s.restartStream)
 }
 
 func splitStream(name string) (node, resource string) {
@@ -60,77 +60,59 @@ func splitStream(name string) (node, resource string) {
 	return node, resource
 }
 
-var convergences = []hub.ConvergenceState{hub.Unknown, hub.Pending, hub.Applying, hub.InSync, hub.Degraded, hub.ConvergenceBlocked}
+var convergences = []hubv1.ConvergenceState{hubv1.ConvergenceUnknown, hubv1.ConvergencePending, hubv1.ConvergenceApplying, hubv1.ConvergenceInSync, hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked}
 
-// convergenceSelector selects streams by convergence, "" all. The error names the parameter.
+// convergenceSelector returns the selector for a convergence filter, or nil if the filter is empty.
 func convergenceSelector(convergence string) (labels.Selector, error) {
 	if convergence == "" {
 		return nil, nil
 	}
-	if err := oneOf("convergence", hub.ConvergenceState(convergence), convergences); err != nil {
+	if err := oneOf("convergence", hubv1.ConvergenceState(convergence), convergences); err != nil {
 		return nil, err
 	}
 	return labels.SelectorFromValidatedSet(labels.Set{hub.LabelConvergence: convergence}), nil
 }
 
-// oneOf checks a word of a fixed vocabulary.
-func oneOf[T ~string](field string, value T, known []T) error {
-	if p := problem.Invalid(unknownWord(field, value, known)...); p != nil {
-		return p
-	}
-	return nil
+// oneOf returns a validation error unless value is in allowed.
+func oneOf[T ~string](field string, value T, allowed []T) error {
+	return problem.Invalid(validateEnum(field, value, allowed)...)
 }
 
-// unknownWord is the fault of a word that is not of the vocabulary, none otherwise.
-func unknownWord[T ~string](field string, value T, known []T) []rest.Cause {
-	if slices.Contains(known, value) {
+func validateEnum[T ~string](field string, value T, allowed []T) []rest.Cause {
+	if slices.Contains(allowed, value) {
 		return nil
 	}
-	words := make([]string, len(known))
-	for i, k := range known {
-		words[i] = string(k)
+	names := make([]string, len(allowed))
+	for i, k := range allowed {
+		names[i] = string(k)
 	}
-	return []rest.Cause{{Field: field, Message: "must be one of " + strings.Join(words, ", ")}}
+	return []rest.Cause{{Field: field, Message: "must be one of " + strings.Join(names, ", ")}}
 }
 
-func (s *service) listStreams(ctx context.Context, in *streamList) (*page[client.Stream], error) {
-	return s.streams(ctx, in.Numbered, hub.StreamName(in.Node, ""), in.Convergence, func(r store.Reader) error {
-		_, err := r.Get(hub.Nodes.Kind.Name, in.Node)
-		return missing(err, "node", in.Node)
+func (s *service) listStreams(ctx context.Context, in *streamList) (*page[hubv1.Stream], error) {
+	out, err := s.listAllStreams(ctx, &allStreamList{NumberedPage: in.NumberedPage, Node: in.Node, Convergence: in.Convergence})
+	if err != nil || out.Body.Total > 0 {
+		return out, err
+	}
+	// Distinguish a node without streams from one that does not exist.
+	return out, s.Store.View(ctx, func(r store.Reader) error {
+		_, err := s.Ledger.Node(r, in.Node)
+		return err
 	})
 }
 
-func (s *service) listAllStreams(ctx context.Context, in *allStreamList) (*page[client.Stream], error) {
-	prefix := ""
-	if in.Node != "" {
-		prefix = hub.StreamName(in.Node, "")
-	}
-	return s.streams(ctx, in.Numbered, prefix, in.Convergence, func(store.Reader) error { return nil })
-}
-
-// streams answers a page of the streams whose names begin with the prefix. The precondition is read in the same view.
-func (s *service) streams(ctx context.Context, in rest.Numbered, prefix, convergence string, precondition func(store.Reader) error) (*page[client.Stream], error) {
-	selector, err := convergenceSelector(convergence)
+func (s *service) listAllStreams(ctx context.Context, in *allStreamList) (*page[hubv1.Stream], error) {
+	selector, err := convergenceSelector(in.Convergence)
 	if err != nil {
 		return nil, err
 	}
-	offset, limit := in.Bounds()
-	out := &page[client.Stream]{}
-	err = s.Store.View(ctx, func(r store.Reader) error {
-		if err := precondition(r); err != nil {
-			return err
-		}
-		streams, total, err := hub.Streams.List(r, store.Query{Prefix: prefix, Selector: selector, Offset: offset, Limit: limit})
-		if err != nil {
-			return err
-		}
-		out.Body = client.HubPage[client.Stream]{Items: make([]client.Stream, len(streams)), Page: in.Page, PageSize: limit, Total: total}
-		for i, st := range streams {
-			out.Body.Items[i] = wireStream(st)
-		}
-		return nil
+	q := store.Query{Selector: selector}
+	if in.Node != "" {
+		q.Prefix = hubv1.StreamName(in.Node, "")
+	}
+	return listPage(ctx, s.Store, hub.Streams, q, in.NumberedPage, func(_ store.Reader, st *hub.Stream) (hubv1.Stream, error) {
+		return wireStream(st), nil
 	})
-	return out, err
 }
 
 func (s *service) getStream(ctx context.Context, in *StreamPath) (*streamOutput, error) {
@@ -138,10 +120,9 @@ func (s *service) getStream(ctx context.Context, in *StreamPath) (*streamOutput,
 	if err != nil {
 		return nil, err
 	}
-	return &streamOutput{ETag: hub.ETag(st.Spec.Generation()), Body: wireStream(st)}, nil
+	return &streamOutput{ETag: hubv1.ETag(st.Spec.Generation()), Body: wireStream(st)}, nil
 }
 
-// stream reads one; the error tells whether it is the node that does not exist.
 func (s *service) stream(ctx context.Context, in *StreamPath) (*hub.Stream, error) {
 	var st *hub.Stream
 	err := s.Store.View(ctx, func(r store.Reader) (err error) {
@@ -151,51 +132,47 @@ func (s *service) stream(ctx context.Context, in *StreamPath) (*hub.Stream, erro
 	return st, err
 }
 
-func (s *service) setDesiredState(ctx context.Context, in *desiredStatePut) (*answered[client.StreamAccepted], error) {
-	var faults []rest.Cause
+func (s *service) setDesiredState(ctx context.Context, in *desiredStatePut) (*response[hubv1.StreamAccepted], error) {
+	var causes []rest.Cause
 	switch {
 	case in.Body.State == "":
-		faults = append(faults, rest.Cause{Field: "state", Message: "is required: running, stopped or absent"})
-	case !in.Body.State.Desirable():
-		faults = append(faults, rest.Cause{Field: "state", Message: "must be running, stopped or absent"})
+		causes = append(causes, rest.Cause{Field: "state", Message: "is required: running, stopped or absent"})
+	case !in.Body.State.ValidDesired():
+		causes = append(causes, rest.Cause{Field: "state", Message: "must be running, stopped or absent"})
 	}
-	return s.declare(ctx, in.Body, faults, ledger.Mutation{
-		Node: in.Node, Resource: in.Stream, Verb: hub.SetState, State: in.Body.State, ConfigVersion: in.Body.ConfigVersion,
+	return s.declare(ctx, in.Body, causes, ledger.Mutation{
+		Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbSetState, State: in.Body.State, ConfigVersion: in.Body.ConfigVersion,
 	})
 }
 
-func (s *service) restartStream(ctx context.Context, in *restartPost) (*answered[client.StreamAccepted], error) {
-	action := client.RestartAction{}
-	if in.Body != nil {
-		action = *in.Body
-	}
-	var faults []rest.Cause
+func (s *service) restartStream(ctx context.Context, in *restartPost) (*response[hubv1.StreamAccepted], error) {
+	action := cmp.Or(in.Body, &hubv1.RestartAction{})
+	var causes []rest.Cause
 	if action.ActionID != "" {
-		if err := hub.ValidID(action.ActionID); err != nil {
-			faults = append(faults, rest.Cause{Field: "action_id", Message: err.Error()})
+		if err := hubv1.ValidateID(action.ActionID); err != nil {
+			causes = append(causes, rest.Cause{Field: "action_id", Message: err.Error()})
 		}
 	}
-	return s.declare(ctx, action, faults, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hub.Restart, ActionID: action.ActionID})
+	return s.declare(ctx, action, causes, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbRestart, ActionID: action.ActionID})
 }
 
-// declare writes a new generation of a stream, or of the node-wide configuration. Faults are those of the body.
-func (s *service) declare(ctx context.Context, body any, faults []rest.Cause, d ledger.Mutation, checks ...check) (*answered[client.StreamAccepted], error) {
+// declare creates a new generation of a stream or node configuration. causes are validation errors
+// that the caller found in the body.
+func (s *service) declare(ctx context.Context, body any, causes []rest.Cause, d ledger.Mutation, checks ...check) (*response[hubv1.StreamAccepted], error) {
 	m, err := s.begin(ctx, body)
 	if err != nil {
 		return nil, err
 	}
 	if stream := rest.Request(ctx).PathValue("stream_id"); stream != "" {
-		if err := hub.ValidID(stream); err != nil {
-			faults = append(faults, rest.Cause{Field: "stream_id", Message: err.Error()})
+		if err := hubv1.ValidateID(stream); err != nil {
+			causes = append(causes, rest.Cause{Field: "stream_id", Message: err.Error()})
 		}
 	}
-	if p := problem.Invalid(faults...); p != nil {
-		return nil, p
+	if err := problem.Invalid(causes...); err != nil {
+		return nil, err
 	}
 	d.Principal, d.CorrelationID = m.caller.User, rest.RequestID(ctx)
-	listener := s.Live.Listener(d.Node)
-	var command *agentapi.Command
-	out, err := commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[client.StreamAccepted], error) {
+	return commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[hubv1.StreamAccepted], error) {
 		match, conditional, err := precondition(ctx)
 		if err != nil {
 			return nil, err
@@ -206,36 +183,30 @@ func (s *service) declare(ctx context.Context, body any, faults []rest.Cause, d 
 				return nil, err
 			}
 		}
-		intent, sent, err := s.Ledger.DeclareAndSend(tx, d, listener)
+		intent, err := s.Ledger.Declare(tx, d)
 		if err != nil {
 			return nil, err
 		}
-		command = sent
-		return &change[client.StreamAccepted]{
-			body: wireAccepted(intent), location: operationsPath + "/" + intent.ID, etag: hub.ETag(intent.Generation),
-			kind: kindStream, name: hub.StreamName(intent.Node, intent.Resource),
-			detail: declared{
+		return &change[hubv1.StreamAccepted]{
+			body: wireAccepted(intent), location: operationsPath + "/" + intent.ID, etag: hubv1.ETag(intent.Generation),
+			kind: kindStream, name: hubv1.StreamName(intent.Node, intent.Resource),
+			detail: auditDetail{
 				IntentID: intent.ID, Generation: intent.Generation, State: intent.Desired.State,
 				ConfigVersion: intent.Desired.ConfigVersion, ActionID: intent.Desired.ActionID, Unconditional: !conditional,
 			},
 		}, nil
 	})
-	if err == nil && out.Replayed == "" && command != nil {
-		s.Live.Hand(d.Node, *listener, *command)
-	}
-	return out, err
 }
 
-// check refuses a mutation, in its transaction.
+// check validates a mutation inside its transaction.
 type check func(store.Reader, *ledger.Mutation) error
 
-// declared is what the audit tells of a mutation.
-type declared struct {
-	IntentID      string    `json:"intent_id"`
-	Generation    int64     `json:"generation"`
-	State         hub.State `json:"state"`
-	ConfigVersion string    `json:"config_version,omitempty"`
-	ActionID      string    `json:"action_id,omitempty"`
-	// Unconditional: whoever wrote named no generation.
+type auditDetail struct {
+	IntentID      string      `json:"intent_id"`
+	Generation    int64       `json:"generation"`
+	State         hubv1.State `json:"state"`
+	ConfigVersion string      `json:"config_version,omitempty"`
+	ActionID      string      `json:"action_id,omitempty"`
+	// Unconditional is set if the request had no precondition.
 	Unconditional bool `json:"unconditional,omitempty"`
 }

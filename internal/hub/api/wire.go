@@ -2,19 +2,15 @@ package api
 
 import (
 	"maps"
-	"slices"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// page of a collection.
-type page[R any] struct{ Body client.HubPage[R] }
-
-func wireStream(s *hub.Stream) client.Stream {
+func wireStream(s *hub.Stream) hubv1.Stream {
 	node, resource := splitStream(s.Name)
-	return client.Stream{
+	return hubv1.Stream{
 		NodeID: node, StreamID: resource, Desired: s.Spec.Desired, Observed: s.Status.Observed,
 		Convergence: s.Status.Convergence.State, ConvergenceReason: s.Status.Convergence.Reason, ConvergenceSince: s.Status.Convergence.Since,
 		IntentID: s.Spec.IntentID, OperationID: s.Spec.IntentID, AttemptID: s.Status.AttemptID,
@@ -22,35 +18,29 @@ func wireStream(s *hub.Stream) client.Stream {
 	}
 }
 
-// wireNode renders a node with its streams counted; what is live of it is added by the caller.
-func wireNode(n *hub.Node, streams map[hub.ConvergenceState]int) client.HubNode {
+func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
 	labels := map[string]string{}
 	maps.Copy(labels, n.Status.AgentLabels)
 	maps.Copy(labels, n.Labels)
-	return client.HubNode{
+	return hubv1.Node{
 		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: labels,
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
-		Capabilities: never(n.Status.Capabilities), Conditions: never(n.Status.Conditions),
+		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
 		Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,
 	}
 }
 
-// never is a list that is never null.
-func never[T any](list []T) []T {
-	if list == nil {
-		return []T{}
-	}
-	return slices.Clone(list)
-}
+// nonNil returns a copy of list that encodes as [] rather than null when empty.
+func nonNil[T any](list []T) []T { return append([]T{}, list...) }
 
-// wireOperation renders an intent. stream is its stream, nil when that is gone: the convergence of the stream's current
-// intent is the stream's.
-func wireOperation(i *hub.Intent, stream *hub.Stream) client.Operation {
+// wireOperation converts an intent. stream is nil if it was deleted. The current intent shows the
+// stream's convergence, which can change while the intent does not.
+func wireOperation(i *hub.Intent, stream *hub.Stream) hubv1.Operation {
 	convergence := i.Convergence
 	if stream != nil && stream.Spec.IntentID == i.ID {
 		convergence = stream.Status.Convergence
 	}
-	o := client.Operation{
+	o := hubv1.Operation{
 		OperationID: i.ID, IntentID: i.ID, NodeID: i.Node, ResourceID: i.Resource, StreamID: i.Resource,
 		Operation: i.Verb, State: i.State, Generation: i.Generation,
 		DesiredState: i.Desired.State, ConfigVersion: i.Desired.ConfigVersion, ActionID: i.Desired.ActionID,
@@ -59,12 +49,12 @@ func wireOperation(i *hub.Intent, stream *hub.Stream) client.Operation {
 		CorrelationID: i.CorrelationID, Principal: i.Principal,
 		CreatedAt: i.CreatedAt, UpdatedAt: i.UpdatedAt, FinishedAt: i.FinishedAt,
 	}
-	if i.Resource == hub.NodeConfig {
+	if i.Resource == hubv1.NodeConfig {
 		o.StreamID = ""
 	}
 	if a := i.Attempt; a != nil {
 		o.AttemptID = a.ID
-		o.Attempt = &client.OperationAttempt{
+		o.Attempt = &hubv1.OperationAttempt{
 			State: a.State, DispatchedAt: a.DispatchedAt, AcknowledgedAt: a.AcknowledgedAt, FinishedAt: a.FinishedAt,
 			LeaseExpiresAt: a.LeaseExpiresAt, Result: a.Result,
 		}
@@ -72,34 +62,34 @@ func wireOperation(i *hub.Intent, stream *hub.Stream) client.Operation {
 	return o
 }
 
-func wireAccepted(i *hub.Intent) client.StreamAccepted {
-	return client.StreamAccepted{
+func wireAccepted(i *hub.Intent) hubv1.StreamAccepted {
+	return hubv1.StreamAccepted{
 		OperationID: i.ID, IntentID: i.ID, NodeID: i.Node, StreamID: i.Resource, Generation: i.Generation,
 		DesiredState: i.Desired.State, ConfigVersion: i.Desired.ConfigVersion, ActionID: i.Desired.ActionID,
 		Convergence: i.Convergence.State,
 	}
 }
 
-func wireConfig(c *hub.Config) client.ConfigVersion {
-	return client.ConfigVersion{
+func wireConfig(c *hub.Config) hubv1.ConfigVersion {
+	return hubv1.ConfigVersion{
 		ConfigVersion: c.Name, Engine: c.Spec.Engine, Digest: c.Spec.Digest, Size: c.Spec.Size,
 		Description: c.Spec.Description, Principal: c.Spec.Principal, CreatedAt: c.CreatedAt,
 	}
 }
 
-// countStreams counts a node's streams by convergence, without those that were removed and the node's own configuration.
-// It looks at their labels only.
-func countStreams(r store.Reader, node string) (map[hub.ConvergenceState]int, error) {
-	list, err := r.List(store.Query{Kind: hub.Streams.Kind.Name, Prefix: hub.StreamName(node, "")})
+// countStreams counts a node's streams by convergence, excluding tombstones and the node
+// configuration.
+func countStreams(r store.Reader, node string) (map[hubv1.ConvergenceState]int, error) {
+	list, err := r.List(store.Query{Kind: hub.Streams.Kind.Name, Prefix: hubv1.StreamName(node, "")})
 	if err != nil {
 		return nil, err
 	}
-	counts := map[hub.ConvergenceState]int{}
+	counts := map[hubv1.ConvergenceState]int{}
 	for _, o := range list.Objects {
-		if o.Labels[hub.LabelRemoved] != "" || o.Name == hub.StreamName(node, hub.NodeConfig) {
+		if o.Labels[hub.LabelRemoved] != "" || o.Name == hubv1.StreamName(node, hubv1.NodeConfig) {
 			continue
 		}
-		counts[hub.ConvergenceState(o.Labels[hub.LabelConvergence])]++
+		counts[hubv1.ConvergenceState(o.Labels[hub.LabelConvergence])]++
 	}
 	return counts, nil
 }

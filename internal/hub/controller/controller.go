@@ -1,9 +1,9 @@
-// Package controller does what the Hub plane owes to the clock and to its own records: it wakes the polls of nodes that
-// have work, ends attempts whose lease ran out, retries, tells which nodes are offline, finishes deletions, and lets go of
-// what is kept long enough.
+// Package controller runs the Hub's background work: waking polls, expiring leases, scheduling
+// retries, detecting offline nodes, finalizing deletions and enforcing retention.
 package controller
 
 import (
+	"context"
 	"log/slog"
 	"time"
 
@@ -11,6 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/selection"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
@@ -25,30 +26,29 @@ const (
 	JanitorName = "hub-janitor"
 )
 
-// Config of the controllers. Fields without a default are needed.
+// Config configures the controllers. Registry and Now are optional.
 type Config struct {
 	Store    store.Store
 	Ledger   *ledger.Ledger
 	Presence *presence.Registry
 	Logger   *slog.Logger
-	// Registry of the plane's metrics, if any.
 	Registry prometheus.Registerer
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 }
 
-// Plane is the part of the Hub plane that works by itself.
-type Plane struct {
-	// Intents, Nodes and Janitor are the reconcilers, which a test may call by hand.
+// Set groups the Hub's controllers.
+type Set struct {
 	Intents *Intents
 	Nodes   *Nodes
 	Janitor *Janitor
 
-	feed *feed
+	config  Config
+	metrics *metrics
 }
 
-// New makes the controllers and registers the plane's metrics.
-func New(c Config) (*Plane, error) {
+// New creates the controllers and registers their metrics.
+func New(c Config) (*Set, error) {
 	if c.Now == nil {
 		c.Now = time.Now
 	}
@@ -56,31 +56,46 @@ func New(c Config) (*Plane, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Plane{
+	return &Set{
 		Intents: &Intents{Config: c},
 		Nodes:   &Nodes{Config: c},
 		Janitor: &Janitor{Config: c},
-		feed:    &feed{Config: c, metrics: m, retry: func(string) {}},
+		config:  c,
+		metrics: m,
 	}, nil
 }
 
 // Add adds the controllers to a manager.
-func (p *Plane) Add(m *reconcile.Manager) error {
-	for _, c := range []reconcile.Controller{p.Intents.Controller(), p.Nodes.Controller(), p.Janitor.Controller()} {
+func (s *Set) Add(m *reconcile.Manager) error {
+	for _, c := range []reconcile.Controller{s.Intents.Controller(), s.Nodes.Controller(), s.Janitor.Controller()} {
 		if err := m.Add(c); err != nil {
 			return err
 		}
 	}
 	m.Wake(JanitorName, janitorKey)
-	p.feed.retry = func(node string) { m.Wake(IntentsName, node) }
 	return nil
 }
 
-// openOperations selects the intents that are not through. Those that end leave it.
+// Run watches open intents until ctx is done or the store closes. It wakes a node's poll as soon as
+// an intent is accepted, ahead of the debounced [Intents] reconciler, and records metrics.
+func (s *Set) Run(ctx context.Context) error {
+	return reconcile.Follow(ctx, s.config.Store, openOperations(), s.config.Logger, func(b store.Batch) {
+		if b.Initial {
+			clear(s.metrics.counted)
+		}
+		for _, e := range b.Events {
+			if l := e.Object.Labels; l[hub.LabelState] == string(hubv1.IntentAccepted) {
+				s.config.Presence.Wake(l[hub.LabelNode])
+			}
+			s.metrics.observe(e)
+		}
+	})
+}
+
 func openOperations() store.Query {
 	open, err := labels.NewRequirement(hub.LabelOpen, selection.Exists, nil)
 	if err != nil {
-		panic(err) // the label's name is a constant
+		panic(err) // unreachable: the label is a valid constant
 	}
 	return store.Query{Kind: hub.Operations.Kind.Name, Selector: labels.NewSelector().Add(*open)}
 }

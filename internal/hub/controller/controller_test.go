@@ -14,7 +14,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/ledger"
@@ -26,25 +27,25 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// plane is the controllers on the real store and ledger, with a clock that is moved by hand.
-type plane struct {
+// fixture runs the controllers on a real store and ledger with a manual clock.
+type fixture struct {
 	t        *testing.T
 	clock    *testkit.Clock
 	store    store.Store
 	ledger   *ledger.Ledger
 	presence *presence.Registry
 	registry *prometheus.Registry
-	*controller.Plane
+	*controller.Set
 }
 
-func newPlane(t *testing.T) *plane {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	s := testkit.Store(t, hub.Kinds()...)
-	p := &plane{t: t, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)), store: s, registry: prometheus.NewPedanticRegistry()}
+	p := &fixture{t: t, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)), store: s, registry: prometheus.NewPedanticRegistry()}
 	p.ledger = ledger.New(ledger.Config{Now: p.clock.Now, Jitter: func() float64 { return 0 }})
 	p.presence = presence.New(p.clock.Now)
 	var err error
-	if p.Plane, err = controller.New(controller.Config{
+	if p.Set, err = controller.New(controller.Config{
 		Store: s, Ledger: p.ledger, Presence: p.presence, Logger: slog.New(slog.DiscardHandler), Registry: p.registry, Now: p.clock.Now,
 	}); err != nil {
 		t.Fatal(err)
@@ -52,14 +53,14 @@ func newPlane(t *testing.T) *plane {
 	return p
 }
 
-func (p *plane) update(f func(store.Tx) error) {
+func (p *fixture) update(f func(store.Tx) error) {
 	p.t.Helper()
 	if err := p.store.Update(p.t.Context(), f); err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-func (p *plane) node(name string) *hub.Node {
+func (p *fixture) node(name string) *hub.Node {
 	p.t.Helper()
 	var n *hub.Node
 	if err := p.store.View(p.t.Context(), func(r store.Reader) (err error) {
@@ -71,7 +72,7 @@ func (p *plane) node(name string) *hub.Node {
 	return n
 }
 
-func (p *plane) intent(id string) *hub.Intent {
+func (p *fixture) intent(id string) *hub.Intent {
 	p.t.Helper()
 	var i *hub.Intent
 	if err := p.store.View(p.t.Context(), func(r store.Reader) (err error) {
@@ -83,40 +84,40 @@ func (p *plane) intent(id string) *hub.Intent {
 	return i
 }
 
-// agent reports to the ledger as the agents' API does.
+// agent calls the ledger the way the agent API does.
 type agent struct {
-	p    *plane
+	p    *fixture
 	name string
 	uid  string
 	boot hub.Boot
 	seq  int64
 }
 
-func (p *plane) online(name string) *agent {
+func (p *fixture) online(name string) *agent {
 	p.t.Helper()
 	a := &agent{p: p, name: name, boot: hub.Boot{ID: "boot-" + name, Seq: 1}}
-	token, e := p.ledger.NewEnrolment(0)
+	token, e := p.ledger.NewEnrollment(0)
 	p.update(func(tx store.Tx) error {
 		if _, err := p.ledger.RegisterNode(tx, name, nil, e); err != nil {
 			return err
 		}
-		n, err := p.ledger.Enrol(tx, &agentapi.EnrolRequest{
-			NodeID: name, EnrolmentToken: token, ProtocolVersion: 1, PublicKey: "key-" + name, BootID: a.boot.ID, BootSeq: 1,
+		n, err := p.ledger.Enroll(tx, &agentv1.EnrollRequest{
+			NodeID: name, EnrollmentToken: token, ProtocolVersion: 1, PublicKey: "key-" + name, BootID: a.boot.ID, BootSeq: 1,
 		})
 		if err == nil {
 			a.uid = n.UID
 		}
 		return err
 	})
-	a.report(agentapi.Report{Full: true})
+	a.report(agentv1.Report{Full: true})
 	return a
 }
 
-func (a *agent) report(r agentapi.Report) {
+func (a *agent) report(r agentv1.Report) {
 	a.p.t.Helper()
 	a.seq++
 	r.BootID, r.BootSeq, r.ReportSeq = a.boot.ID, a.boot.Seq, a.seq
-	in := a.p.presence.Reporting(a.name, a.uid)
+	in := a.p.presence.LockReports(a.name, a.uid)
 	defer in.Close()
 	a.p.update(func(tx store.Tx) error {
 		_, err := a.p.ledger.Report(tx, a.name, &r)
@@ -125,9 +126,9 @@ func (a *agent) report(r agentapi.Report) {
 	in.Accept(&r)
 }
 
-func (a *agent) dispatch() []agentapi.Command {
+func (a *agent) dispatch() []agentv1.Command {
 	a.p.t.Helper()
-	var out []agentapi.Command
+	var out []agentv1.Command
 	a.p.update(func(tx store.Tx) (err error) {
 		out, _, err = a.p.ledger.Dispatch(tx, a.name, a.boot, 100)
 		return err
@@ -135,16 +136,16 @@ func (a *agent) dispatch() []agentapi.Command {
 	return out
 }
 
-func (p *plane) declare(node, stream string, state hub.State) *hub.Intent {
+func (p *fixture) declare(node, stream string, state hubv1.State) *hub.Intent {
 	p.t.Helper()
 	var out *hub.Intent
 	p.update(func(tx store.Tx) error {
-		c, _, err := p.ledger.PublishConfig(tx, hub.EngineProcess, "command: [true]", "", "ann")
+		c, _, err := p.ledger.PublishConfig(tx, hubv1.EngineProcess, "command: [true]", "", "ann")
 		if err != nil {
 			return err
 		}
 		out, err = p.ledger.Declare(tx, ledger.Mutation{
-			Node: node, Resource: stream, Verb: hub.SetState, State: state, ConfigVersion: c.Name, Principal: "ann",
+			Node: node, Resource: stream, Verb: hubv1.VerbSetState, State: state, ConfigVersion: c.Name, Principal: "ann",
 		})
 		return err
 	})
@@ -160,7 +161,7 @@ func reconciled(t *testing.T, r reconcile.Reconciler, key string) reconcile.Resu
 	return out
 }
 
-// woken tells whether the poll was woken since it was asked last.
+// woken reports whether the poll was woken since the last call.
 func woken(p *presence.Poll) bool {
 	select {
 	case <-p.Wake():
@@ -170,39 +171,39 @@ func woken(p *presence.Poll) bool {
 	}
 }
 
-func TestALeaseThatRanOutMakesTheAttemptAmbiguous(t *testing.T) {
-	p := newPlane(t)
+func TestExpiredLeaseIsAmbiguous(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
-	i := p.declare("node-a", "orders", hub.Running)
+	i := p.declare("node-a", "orders", hubv1.StateRunning)
 	a.dispatch()
 	poll := p.presence.Poll("node-a", a.uid)
 	for p.intent(i.ID).Attempt.Active() {
 		after := reconciled(t, p.Intents, "node-a").After
 		if p.intent(i.ID).Attempt.Active() && (after <= 0 || after > hub.DispatchLease) {
-			t.Fatalf("an attempt with a lease is looked at again after %v", after)
+			t.Fatalf("active attempt requeued after %v", after)
 		}
 		if p.clock.Advance(after); p.clock.Now().After(i.CreatedAt.Add(hub.DispatchLease + time.Second)) {
-			t.Fatal("the lease does not run out")
+			t.Fatal("lease did not expire")
 		}
 	}
-	if got := p.intent(i.ID); got.Attempt.State != hub.Ambiguous || got.AwaitReport == nil {
+	if got := p.intent(i.ID); got.Attempt.State != hubv1.AttemptAmbiguous || got.AwaitReport == nil {
 		t.Errorf("%+v", got.Attempt)
 	}
 	if !woken(poll) {
-		t.Error("the node is not asked for a full report")
+		t.Error("poll was not woken to request a full report")
 	}
 	if again := a.dispatch(); len(again) != 0 {
-		t.Errorf("sent blindly: %+v", again)
+		t.Errorf("dispatched before a full report: %+v", again)
 	}
 }
 
-func TestARetryComesWhenItIsDue(t *testing.T) {
-	p := newPlane(t)
+func TestRetryWakesPoll(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
-	i := p.declare("node-a", "orders", hub.Running)
+	i := p.declare("node-a", "orders", hubv1.StateRunning)
 	c := a.dispatch()[0]
-	a.report(agentapi.Report{Attempts: []agentapi.AttemptReport{{
-		AttemptID: c.AttemptID, State: hub.AttemptFail, Failure: &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"},
+	a.report(agentv1.Report{Attempts: []agentv1.AttemptReport{{
+		AttemptID: c.AttemptID, State: hubv1.AttemptFailed, Failure: &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: "no"},
 	}}})
 	due := p.intent(i.ID).Retry.NextAt
 	if due == nil {
@@ -211,7 +212,7 @@ func TestARetryComesWhenItIsDue(t *testing.T) {
 	poll := p.presence.Poll("node-a", a.uid)
 	after := reconciled(t, p.Intents, "node-a").After
 	if want := due.Sub(p.clock.Now()); after != want || woken(poll) {
-		t.Fatalf("looked at again after %v, not %v", after, want)
+		t.Fatalf("requeued after %v, want %v", after, want)
 	}
 	p.clock.Advance(after)
 	reconciled(t, p.Intents, "node-a")
@@ -220,92 +221,92 @@ func TestARetryComesWhenItIsDue(t *testing.T) {
 	}
 }
 
-func TestAnIntentThatIsThroughOrGoneNeedsNothing(t *testing.T) {
-	p := newPlane(t)
+func TestIdleNodeIsNotRequeued(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
-	i := p.declare("node-a", "orders", hub.Running)
+	i := p.declare("node-a", "orders", hubv1.StateRunning)
 	a.dispatch()
-	a.report(agentapi.Report{Streams: []agentapi.StreamReport{{StreamID: "orders", State: hub.Running, Generation: 1, ConfigVersion: i.Desired.ConfigVersion}}})
+	a.report(agentv1.Report{Streams: []agentv1.StreamReport{{StreamID: "orders", State: hubv1.StateRunning, Generation: 1, ConfigVersion: i.Desired.ConfigVersion}}})
 	for _, id := range []string{"node-a", "node-b"} {
 		if after := reconciled(t, p.Intents, id).After; after != 0 {
-			t.Errorf("%s is looked at again after %v", id, after)
+			t.Errorf("%s requeued after %v", id, after)
 		}
 	}
 }
 
-func TestASilentNodeIsOffline(t *testing.T) {
-	p := newPlane(t)
+func TestHeartbeatTimeout(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
 	p.clock.Advance(30 * time.Second)
 	if after := reconciled(t, p.Nodes, "node-a").After; after != 15*time.Second {
-		t.Errorf("looked at again after %v", after)
+		t.Errorf("requeued after %v, want 15s", after)
 	}
-	a.report(agentapi.Report{}) // a heartbeat
+	a.report(agentv1.Report{}) // a heartbeat
 	p.clock.Advance(15 * time.Second)
-	if after := reconciled(t, p.Nodes, "node-a").After; after != 30*time.Second || p.node("node-a").Status.Presence != hub.PresenceOnline {
+	if after := reconciled(t, p.Nodes, "node-a").After; after != 30*time.Second || p.node("node-a").Status.Presence != hubv1.PresenceOnline {
 		t.Errorf("after a heartbeat: %v, %s", after, p.node("node-a").Status.Presence)
 	}
 	p.clock.Advance(30 * time.Second)
-	if after := reconciled(t, p.Nodes, "node-a").After; after != 0 || p.node("node-a").Status.Presence != hub.PresenceOffline {
-		t.Errorf("after silence: %v, %s", after, p.node("node-a").Status.Presence)
+	if after := reconciled(t, p.Nodes, "node-a").After; after != 0 || p.node("node-a").Status.Presence != hubv1.PresenceOffline {
+		t.Errorf("after heartbeat timeout: %v, %s", after, p.node("node-a").Status.Presence)
 	}
-	a.report(agentapi.Report{})
-	if got := p.node("node-a").Status.Presence; got != hub.PresenceOnline {
-		t.Errorf("after its return: %s", got)
+	a.report(agentv1.Report{})
+	if got := p.node("node-a").Status.Presence; got != hubv1.PresenceOnline {
+		t.Errorf("after reconnecting: %s", got)
 	}
 }
 
-func TestAfterAStartNodesGetTheTimeToReport(t *testing.T) {
-	p := newPlane(t)
+func TestHeartbeatGraceAfterRestart(t *testing.T) {
+	p := newFixture(t)
 	p.online("node-a")
-	p.clock.Advance(24 * time.Hour) // the server was away
+	p.clock.Advance(24 * time.Hour) // server downtime
 	p.presence = presence.New(p.clock.Now)
 	nodes := &controller.Nodes{Config: p.Nodes.Config}
 	nodes.Presence = p.presence
-	if after := reconciled(t, nodes, "node-a").After; after != hub.OfflineAfter || p.node("node-a").Status.Presence != hub.PresenceOnline {
+	if after := reconciled(t, nodes, "node-a").After; after != hub.OfflineAfter || p.node("node-a").Status.Presence != hubv1.PresenceOnline {
 		t.Fatalf("%v, %s", after, p.node("node-a").Status.Presence)
 	}
 	p.clock.Advance(hub.OfflineAfter)
 	reconciled(t, nodes, "node-a")
-	if got := p.node("node-a").Status.Presence; got != hub.PresenceOffline {
+	if got := p.node("node-a").Status.Presence; got != hubv1.PresenceOffline {
 		t.Errorf("%s", got)
 	}
 }
 
-func TestANodeThatNeverEnrolledIsNotOffline(t *testing.T) {
-	p := newPlane(t)
-	_, e := p.ledger.NewEnrolment(0)
+func TestPendingNodeStaysPending(t *testing.T) {
+	p := newFixture(t)
+	_, e := p.ledger.NewEnrollment(0)
 	p.update(func(tx store.Tx) error {
 		_, err := p.ledger.RegisterNode(tx, "node-a", nil, e)
 		return err
 	})
 	p.clock.Advance(time.Hour)
-	if after := reconciled(t, p.Nodes, "node-a").After; after != 0 || p.node("node-a").Status.Presence != hub.PresencePending {
+	if after := reconciled(t, p.Nodes, "node-a").After; after != 0 || p.node("node-a").Status.Presence != hubv1.PresencePending {
 		t.Errorf("%v, %s", after, p.node("node-a").Status.Presence)
 	}
 }
 
-func TestAConflictWithoutAnotherSignPasses(t *testing.T) {
-	p := newPlane(t)
+func TestConflictExpires(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
 	note := func() {
 		p.update(func(tx store.Tx) error {
-			_, err := p.ledger.NoteConflict(tx, "node-a", "two agents")
+			_, err := p.ledger.RecordConflict(tx, "node-a", "two agents")
 			return err
 		})
 	}
 	note()
 	for range 3 {
 		p.clock.Advance(4 * time.Minute)
-		a.report(agentapi.Report{})
+		a.report(agentv1.Report{})
 		note()
 		reconciled(t, p.Nodes, "node-a")
 		if len(p.node("node-a").Status.Conditions) != 1 {
-			t.Fatal("the conflict is not noted any more")
+			t.Fatal("conflict cleared too early")
 		}
 	}
 	p.clock.Advance(10 * time.Minute)
-	a.report(agentapi.Report{})
+	a.report(agentv1.Report{})
 	reconciled(t, p.Nodes, "node-a")
 	if c := p.node("node-a").Status.Conditions; len(c) != 0 {
 		t.Errorf("%+v", c)
@@ -319,7 +320,7 @@ func settle() {
 }
 
 // run starts the controllers and returns once they are idle. It requires a synctest bubble.
-func (p *plane) run() {
+func (p *fixture) run() {
 	p.t.Helper()
 	m := reconcile.New(p.store, slog.New(slog.DiscardHandler), p.registry)
 	if err := p.Add(m); err != nil {
@@ -338,7 +339,7 @@ func (p *plane) run() {
 	settle()
 }
 
-func (p *plane) exists(name string) bool {
+func (p *fixture) exists(name string) bool {
 	p.t.Helper()
 	err := p.store.View(p.t.Context(), func(r store.Reader) error {
 		_, err := hub.Nodes.Get(r, name)
@@ -350,19 +351,19 @@ func (p *plane) exists(name string) bool {
 	return err == nil
 }
 
-func TestADeletedNodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
+func TestDeletionWaitsForStreams(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		p := newPlane(t)
+		p := newFixture(t)
 		p.run()
 		a := p.online("node-a")
 		for i := range 3 {
-			p.declare("node-a", fmt.Sprintf("s-%d", i), hub.Running)
+			p.declare("node-a", fmt.Sprintf("s-%d", i), hubv1.StateRunning)
 		}
 		a.dispatch()
 		p.update(func(tx store.Tx) error {
 			gone, err := p.ledger.DeleteNode(tx, ledger.Deletion{Node: "node-a", Principal: "ann"})
 			if gone {
-				t.Error("a node with streams went at once")
+				t.Error("node with streams was removed immediately")
 			}
 			return err
 		})
@@ -370,28 +371,28 @@ func TestADeletedNodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
 		for i := range 3 {
 			settle()
 			if !p.exists("node-a") {
-				t.Fatalf("the node went before its streams, %d of 3 were absent", i)
+				t.Fatalf("node removed with only %d of 3 streams absent", i)
 			}
-			a.report(agentapi.Report{Streams: []agentapi.StreamReport{{StreamID: fmt.Sprintf("s-%d", i), State: hub.Absent, Generation: 2}}})
+			a.report(agentv1.Report{Streams: []agentv1.StreamReport{{StreamID: fmt.Sprintf("s-%d", i), State: hubv1.StateAbsent, Generation: 2}}})
 		}
 		settle()
-		if stored, known := p.exists("node-a"), p.presence.Knows("node-a", a.uid); stored || known {
+		if stored, known := p.exists("node-a"), p.presence.Has("node-a", a.uid); stored || known {
 			t.Errorf("the deleted node remains: in the store %t, in the presence registry %t", stored, known)
 		}
 		if !woken(poll) {
-			t.Error("the poll of a node that is gone is not told")
+			t.Error("poll of the deleted node was not woken")
 		}
 	})
 }
 
-func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
+func TestDeletionSurvivesCancellation(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		p := newPlane(t)
+		p := newFixture(t)
 		a := p.online("node-a")
-		p.declare("node-a", "orders", hub.Running)
+		p.declare("node-a", "orders", hubv1.StateRunning)
 		a.dispatch()
 		p.update(func(tx store.Tx) error {
-			_, err := p.ledger.SetPresence(tx, "node-a", hub.PresenceOffline) // nothing looks at the node again by itself
+			_, err := p.ledger.SetPresence(tx, "node-a", hubv1.PresenceOffline) // offline nodes are not requeued
 			return err
 		})
 		p.update(func(tx store.Tx) error {
@@ -401,7 +402,7 @@ func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
 		stream := func() (s *hub.Stream) {
 			t.Helper()
 			if err := p.store.View(t.Context(), func(r store.Reader) (err error) {
-				s, err = hub.Streams.Get(r, hub.StreamName("node-a", "orders"))
+				s, err = hub.Streams.Get(r, hubv1.StreamName("node-a", "orders"))
 				return err
 			}); err != nil {
 				t.Fatal(err)
@@ -416,18 +417,18 @@ func TestADeletionWhoseStreamIsKeptByACancellationGoesOn(t *testing.T) {
 		})
 		wait.Until(t, "the stream to be declared absent again", func() (*hub.Stream, bool) {
 			s := stream()
-			return s, s.Spec.IntentID != leaving && s.Spec.Desired.State == hub.Absent && s.Status.IntentState == hub.Accepted
+			return s, s.Spec.IntentID != leaving && s.Spec.Desired.State == hubv1.StateAbsent && s.Status.IntentState == hubv1.IntentAccepted
 		})
 	})
 }
 
-func TestAWriteWakesThePollOfItsNodeOnly(t *testing.T) {
+func TestWriteWakesOnlyItsNode(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		p := newPlane(t)
+		p := newFixture(t)
 		a, b := p.online("node-a"), p.online("node-b")
 		p.run()
 		pollA, pollB := p.presence.Poll("node-a", a.uid), p.presence.Poll("node-b", b.uid)
-		p.declare("node-a", "orders", hub.Running)
+		p.declare("node-a", "orders", hubv1.StateRunning)
 		synctest.Wait()
 		if !woken(pollA) {
 			t.Fatal("the poll was not woken")
@@ -438,30 +439,29 @@ func TestAWriteWakesThePollOfItsNodeOnly(t *testing.T) {
 	})
 }
 
-func TestMetricsTellWhatHappened(t *testing.T) {
+func TestMetrics(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		p := newPlane(t)
+		p := newFixture(t)
 		p.run()
 		a := p.online("node-a")
-		done := p.declare("node-a", "done", hub.Running)
-		p.declare("node-a", "waits", hub.Running)
-		failing := p.declare("node-a", "fails", hub.Running)
-		var attempts []agentapi.AttemptReport
+		done := p.declare("node-a", "done", hubv1.StateRunning)
+		p.declare("node-a", "waits", hubv1.StateRunning)
+		failing := p.declare("node-a", "fails", hubv1.StateRunning)
+		var attempts []agentv1.AttemptReport
 		for _, c := range a.dispatch() {
 			switch c.IntentID {
 			case done.ID:
-				attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.Succeeded})
+				attempts = append(attempts, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptSucceeded})
 			case failing.ID:
-				attempts = append(attempts, agentapi.AttemptReport{AttemptID: c.AttemptID, State: hub.AttemptFail,
-					Failure: &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"}})
+				attempts = append(attempts, agentv1.AttemptReport{AttemptID: c.AttemptID, State: hubv1.AttemptFailed,
+					Failure: &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: "no"}})
 			}
 		}
 		p.clock.Advance(3 * time.Second)
-		a.report(agentapi.Report{Attempts: attempts, Streams: []agentapi.StreamReport{
-			{StreamID: "done", State: hub.Running, Generation: 1, ConfigVersion: done.Desired.ConfigVersion},
+		a.report(agentv1.Report{Attempts: attempts, Streams: []agentv1.StreamReport{
+			{StreamID: "done", State: hubv1.StateRunning, Generation: 1, ConfigVersion: done.Desired.ConfigVersion},
 		}})
 		p.clock.Advance(20 * time.Second)
-		reconciled(t, p.Intents, "node-a") // "waits" was fetched, and not answered
 		want := map[string]float64{
 			"attempts_total failed": 1, "attempts_total succeeded": 1,
 			"intents accepted": 0, "intents blocked": 0, "intents converging": 1, "intents retrying": 1,
@@ -476,8 +476,8 @@ func TestMetricsTellWhatHappened(t *testing.T) {
 	})
 }
 
-// metrics are the hub's, by name and label value; of a histogram, its count.
-func (p *plane) metrics() map[string]float64 {
+// metrics returns the Hub's metrics by name and label value. Histograms yield their count.
+func (p *fixture) metrics() map[string]float64 {
 	p.t.Helper()
 	families, err := p.registry.Gather()
 	if err != nil {
@@ -499,36 +499,36 @@ func (p *plane) metrics() map[string]float64 {
 	return out
 }
 
-func TestTheJanitorLetsGoOfWhatIsKeptLongEnough(t *testing.T) {
-	p := newPlane(t)
+func TestJanitorDeletesExpiredOperations(t *testing.T) {
+	p := newFixture(t)
 	a := p.online("node-a")
 	var ids []string
 	for g := range 3 {
-		i := p.declare("node-a", "orders", hub.Running)
+		i := p.declare("node-a", "orders", hubv1.StateRunning)
 		ids = append(ids, i.ID)
 		a.dispatch()
-		a.report(agentapi.Report{Streams: []agentapi.StreamReport{{
-			StreamID: "orders", State: hub.Running, Generation: int64(g + 1), ConfigVersion: i.Desired.ConfigVersion,
+		a.report(agentv1.Report{Streams: []agentv1.StreamReport{{
+			StreamID: "orders", State: hubv1.StateRunning, Generation: int64(g + 1), ConfigVersion: i.Desired.ConfigVersion,
 		}}})
 	}
 	p.clock.Advance(29 * 24 * time.Hour)
 	if after := reconciled(t, p.Janitor, "retention").After; after <= 0 {
-		t.Error("the janitor does not come back")
+		t.Error("janitor did not requeue itself")
 	}
 	if n := p.operations(); n != 3 {
-		t.Fatalf("%d operations are left before their time", n)
+		t.Fatalf("got %d operations before expiry, want 3", n)
 	}
 	p.clock.Advance(2 * 24 * time.Hour)
 	reconciled(t, p.Janitor, "retention")
 	if n := p.operations(); n != 1 {
 		t.Errorf("%d operations are left", n)
 	}
-	if got := p.intent(ids[2]).State; got != hub.Converged {
+	if got := p.intent(ids[2]).State; got != hubv1.IntentConverged {
 		t.Errorf("the current intent is %s", got)
 	}
 }
 
-func (p *plane) operations() int {
+func (p *fixture) operations() int {
 	p.t.Helper()
 	n := 0
 	if err := p.store.View(p.t.Context(), func(r store.Reader) error {

@@ -10,28 +10,23 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// intentsQuiet is how long a node's intents are left to change: most are through by then. A lease is longer by far, and for
-// what is to be tried again soon the feed does not wait.
-const intentsQuiet = 3 * time.Second
+// intentsDebounce batches changes to a node's intents. It must stay well below [hub.RetryMin].
+const intentsDebounce = 200 * time.Millisecond
 
-// Intents watches the deadlines of intents: leases that run out, retries that come due, commands that are not answered. Its key is a
-// node's id: a mass change opens many intents of a node at once.
+// Intents handles lease expiry, retries and redelivery. It is keyed by node ID.
 type Intents struct{ Config }
 
-// Controller declares what wakes it.
+// Controller returns the controller definition.
 func (c *Intents) Controller() reconcile.Controller {
 	return reconcile.Controller{
-		Name: IntentsName, Reconciler: c, Workers: 4, Debounce: intentsQuiet,
-		Sources: []reconcile.Source{
-			{Query: openOperations(), Keys: nodeOfOpen, ForgetGone: true},
-			{Query: store.Query{Kind: hub.Nodes.Kind.Name}}, // one that comes back fetches what has waited for it
-		},
+		Name: IntentsName, Reconciler: c, Workers: 4, Debounce: intentsDebounce,
+		Sources: []reconcile.Source{{Query: openOperations(), Keys: nodeOfOpen}},
 	}
 }
 
 func nodeOfOpen(e store.Event) []string { return []string{e.Object.Labels[hub.LabelNode]} }
 
-// Reconcile does what the clock asks of a node's intents, and comes back when it will ask again.
+// Reconcile handles a node's expired deadlines and requeues it for the next one.
 func (c *Intents) Reconcile(ctx context.Context, node string) (reconcile.Result, error) {
 	var step ledger.Step
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {

@@ -2,115 +2,78 @@ package controller
 
 import (
 	"fmt"
-	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// metrics of intents and attempts. Their labels come from the states of package hub.
+// metrics records how intents and attempts end. Only [Set.Run] updates it.
 type metrics struct {
 	intents, attempts *prometheus.CounterVec
 	converged         prometheus.Histogram
 	command           prometheus.Histogram
 
-	mu sync.Mutex
-	// states of the intents that are not through.
-	states map[string]hub.IntentState
-	// counted is the attempt of an intent that was counted last.
+	// counted maps each open intent to its last counted attempt.
 	counted map[string]string
 }
 
 func newMetrics(c Config) (*metrics, error) {
 	latencies := prometheus.ExponentialBuckets(0.005, 3, 12)
 	m := &metrics{
-		states: map[string]hub.IntentState{}, counted: map[string]string{},
+		counted: map[string]string{},
 		intents: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "freehold_hub_intents_ended_total",
-			Help: "Intents that were through, by their state then."}, []string{"state"}),
+			Help: "Intents that ended or became blocked, by state."}, []string{"state"}),
 		attempts: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "freehold_hub_attempts_total",
 			Help: "Attempts that ended, by outcome."}, []string{"outcome"}),
 		converged: prometheus.NewHistogram(prometheus.HistogramOpts{Name: "freehold_hub_convergence_seconds",
-			Help: "Time from the acceptance of an intent to the report that proved it.", Buckets: latencies}),
+			Help: "Time from accepting an intent to its convergence.", Buckets: latencies}),
 		command: prometheus.NewHistogram(prometheus.HistogramOpts{Name: "freehold_hub_command_seconds",
 			Help: "Time from the dispatch of a command to its outcome.", Buckets: latencies}),
 	}
 	if c.Registry == nil {
 		return m, nil
 	}
-	for _, collector := range []prometheus.Collector{m.intents, m.attempts, m.converged, m.command, newCensus(c, m)} {
+	for _, collector := range []prometheus.Collector{m.intents, m.attempts, m.converged, m.command, newCollector(c)} {
 		if err := c.Registry.Register(collector); err != nil {
-			return nil, fmt.Errorf("register metrics of the hub: %w", err)
+			return nil, fmt.Errorf("register hub metrics: %w", err)
 		}
 	}
 	return m, nil
 }
 
-// begin forgets which intents are open: the watch starts again.
-func (m *metrics) begin() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	clear(m.states)
-	clear(m.counted)
-}
-
-// open notes an intent that is not through.
-func (m *metrics) open(o *store.Object) {
-	state := hub.IntentState(o.Labels[hub.LabelState])
-	m.mu.Lock()
-	m.states[o.Name] = state
-	m.mu.Unlock()
-	if state == hub.Retrying {
-		if i, err := hub.Operations.Decode(o); err == nil {
-			m.attempt(o.Name, i.Status.Attempt)
-		}
+// observe records an event from the watch of open intents, where Deleted means no longer open.
+func (m *metrics) observe(e store.Event) {
+	closed := e.Type == store.Deleted
+	if !closed && e.Object.Labels[hub.LabelState] != string(hubv1.IntentRetrying) {
+		return
 	}
-}
-
-// ended counts an intent that is through.
-func (m *metrics) ended(o *store.Object) {
-	i, err := hub.Operations.Decode(o)
+	o, err := hub.Operations.Decode(e.Object)
 	if err != nil {
 		return
 	}
-	s := &i.Status
-	m.attempt(o.Name, s.Attempt)
-	m.mu.Lock()
-	delete(m.states, o.Name)
+	i := &o.Status
+	m.observeAttempt(o.Name, i.Attempt)
+	if !closed {
+		return
+	}
 	delete(m.counted, o.Name)
-	m.mu.Unlock()
-	m.intents.WithLabelValues(string(s.State)).Inc()
-	if s.State == hub.Converged && s.FinishedAt != nil {
-		m.converged.Observe(s.FinishedAt.Sub(s.CreatedAt).Seconds())
+	m.intents.WithLabelValues(string(i.State)).Inc()
+	if i.State == hubv1.IntentConverged && i.FinishedAt != nil {
+		m.converged.Observe(i.FinishedAt.Sub(i.CreatedAt).Seconds())
 	}
 }
 
-// attempt counts an attempt that ended, once.
-func (m *metrics) attempt(intent string, a *hub.Attempt) {
-	if a == nil || a.Active() {
+// observeAttempt counts a finished attempt once.
+func (m *metrics) observeAttempt(intent string, a *hub.Attempt) {
+	if a == nil || a.Active() || m.counted[intent] == a.ID {
 		return
 	}
-	m.mu.Lock()
-	before := m.counted[intent]
 	m.counted[intent] = a.ID
-	m.mu.Unlock()
-	if before == a.ID {
-		return
-	}
 	m.attempts.WithLabelValues(string(a.State)).Inc()
 	if a.DispatchedAt != nil && a.FinishedAt != nil {
 		m.command.Observe(a.FinishedAt.Sub(*a.DispatchedAt).Seconds())
 	}
-}
-
-// byState counts the intents that are not through.
-func (m *metrics) byState() map[hub.IntentState]int {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	counts := map[hub.IntentState]int{}
-	for _, s := range m.states {
-		counts[s]++
-	}
-	return counts
 }

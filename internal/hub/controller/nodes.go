@@ -11,26 +11,28 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/selection"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// conflictQuiet is how long a node's identity conflict stays noted after its last sign.
-const conflictQuiet = 10 * time.Minute
+// conflictTTL is how long the IdentityConflict condition remains after the last occurrence.
+const conflictTTL = 10 * time.Minute
 
-// nodesQuiet gathers the streams of a deleted node that become absent together.
-const nodesQuiet = 200 * time.Millisecond
+// nodesDebounce batches the stream changes of a node that is being deleted.
+const nodesDebounce = 200 * time.Millisecond
 
-// Nodes tells which nodes are offline, clears conflicts that have passed, and finishes deletions. Its key is a node's id.
+// Nodes marks nodes offline, clears old identity conflicts and finalizes deletions. It is keyed by
+// node ID.
 type Nodes struct{ Config }
 
-// Controller declares what wakes it.
+// Controller returns the controller definition.
 func (c *Nodes) Controller() reconcile.Controller {
-	// Streams that came to their end, or to one that was not asked for: cancelled, or overtaken by the node.
-	ended, _ := labels.NewRequirement(hub.LabelConvergence, selection.In, []string{string(hub.InSync), string(hub.ConvergenceBlocked)})
+	// A deletion needs attention when the removal of a stream converges or is blocked.
+	ended, _ := labels.NewRequirement(hub.LabelConvergence, selection.In, []string{string(hubv1.ConvergenceInSync), string(hubv1.ConvergenceBlocked)})
 	return reconcile.Controller{
-		Name: NodesName, Reconciler: c, Workers: 2, Debounce: nodesQuiet,
+		Name: NodesName, Reconciler: c, Workers: 2, Debounce: nodesDebounce,
 		Sources: []reconcile.Source{
 			{Query: store.Query{Kind: hub.Nodes.Kind.Name}},
 			{Query: store.Query{Kind: hub.Streams.Kind.Name, Selector: labels.NewSelector().Add(*ended)}, Keys: nodeOfAbsent},
@@ -38,107 +40,103 @@ func (c *Nodes) Controller() reconcile.Controller {
 	}
 }
 
-// nodeOfAbsent answers the node of a stream that is to be absent: it may be the last that held a deletion, or hold it still.
+// nodeOfAbsent returns the node of a stream that is desired absent.
 func nodeOfAbsent(e store.Event) []string {
 	var spec hub.StreamSpec
-	if json.Unmarshal(e.Object.Spec, &spec) != nil || spec.Desired == nil || spec.Desired.State != hub.Absent {
+	if json.Unmarshal(e.Object.Spec, &spec) != nil || spec.Desired == nil || spec.Desired.State != hubv1.StateAbsent {
 		return nil
 	}
 	node, _, _ := strings.Cut(e.Object.Name, "/")
 	return []string{node}
 }
 
-// Reconcile looks at one node.
+// Reconcile implements [reconcile.Reconciler].
 func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
-	n, err := c.load(ctx, name)
+	var n *hub.Node
+	err := c.Store.View(ctx, func(r store.Reader) (err error) {
+		n, err = hub.Nodes.Get(r, name)
+		return err
+	})
 	if errors.Is(err, store.ErrNotFound) {
-		c.Presence.Wake(name) // its agent may hold a poll, and is told
+		c.Presence.Wake(name) // make an open poll notice the deletion
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
 		return reconcile.Result{}, err
 	}
 	if n.Deleting() {
-		gone, err := c.finish(ctx, n)
+		gone, err := c.finalize(ctx, n)
 		if err != nil || gone {
 			return reconcile.Result{}, err
 		}
 	}
-	offlineIn, err := c.presence(ctx, n)
+	offlineIn, err := c.checkHeartbeat(ctx, n)
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	quietIn, err := c.conflict(ctx, n)
+	conflictExpiresIn, err := c.expireConflict(ctx, n)
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	return reconcile.Result{After: sooner(offlineIn, quietIn)}, nil
+	return reconcile.Result{After: sooner(offlineIn, conflictExpiresIn)}, nil
 }
 
-func (c *Nodes) load(ctx context.Context, name string) (n *hub.Node, err error) {
-	err = c.Store.View(ctx, func(r store.Reader) error {
-		n, err = hub.Nodes.Get(r, name)
-		return err
-	})
-	return n, err
-}
-
-// finish removes a node whose streams are gone.
-func (c *Nodes) finish(ctx context.Context, n *hub.Node) (gone bool, err error) {
+func (c *Nodes) finalize(ctx context.Context, n *hub.Node) (gone bool, err error) {
 	err = c.Store.Update(ctx, func(tx store.Tx) (err error) {
-		gone, err = c.Ledger.FinishNode(tx, n.Name)
+		gone, err = c.Ledger.FinalizeNode(tx, n.Name)
 		return err
 	})
 	if err == nil && gone {
 		c.Presence.Forget(n.Name, n.UID)
-		c.Logger.InfoContext(ctx, "deleted a node", slog.String("node", n.Name))
+		c.Logger.InfoContext(ctx, "node deleted", slog.String("node", n.Name))
 	}
 	return gone, err
 }
 
-// presence stores that a node is offline when it was silent for too long, and answers how long it still may be.
-func (c *Nodes) presence(ctx context.Context, n *hub.Node) (time.Duration, error) {
-	if n.Status.Presence != hub.PresenceOnline {
+// checkHeartbeat marks the node offline if its heartbeat has timed out. Otherwise it returns the
+// time remaining.
+func (c *Nodes) checkHeartbeat(ctx context.Context, n *hub.Node) (time.Duration, error) {
+	if n.Status.Presence != hubv1.PresenceOnline {
 		return 0, nil
 	}
-	if in := c.Presence.OfflineIn(n.Name); in > 0 {
-		return in, nil
+	if remaining := c.Presence.OfflineIn(n.Name); remaining > 0 {
+		return remaining, nil
 	}
-	var in time.Duration
+	var remaining time.Duration
 	changed := false
 	err := c.Store.Update(ctx, func(tx store.Tx) (err error) {
 		changed = false
-		if in = c.Presence.OfflineIn(n.Name); in > 0 {
-			return nil // it reported meanwhile
+		if remaining = c.Presence.OfflineIn(n.Name); remaining > 0 {
+			return nil // a report arrived in the meantime
 		}
-		changed, err = c.Ledger.SetPresence(tx, n.Name, hub.PresenceOffline)
+		changed, err = c.Ledger.SetPresence(tx, n.Name, hubv1.PresenceOffline)
 		return err
 	})
 	if err == nil && changed {
-		c.Presence.Wake(n.Name) // should it poll, it is asked to report
-		c.Logger.WarnContext(ctx, "a node does not report any more", slog.String("node", n.Name), slog.Duration("after", hub.OfflineAfter))
+		c.Presence.Wake(n.Name) // make an open poll request a full report
+		c.Logger.WarnContext(ctx, "node heartbeat timed out", slog.String("node", n.Name), slog.Duration("after", hub.OfflineAfter))
 	}
-	return max(in, 0), err
+	return max(remaining, 0), err
 }
 
-// conflict clears an identity conflict that has given no sign for a while, and answers how long that still takes.
-func (c *Nodes) conflict(ctx context.Context, n *hub.Node) (time.Duration, error) {
+// expireConflict clears an expired identity conflict, or returns the time until it expires.
+func (c *Nodes) expireConflict(ctx context.Context, n *hub.Node) (time.Duration, error) {
 	for _, cond := range n.Status.Conditions {
-		if cond.Type != hub.ConditionIdentityConflict {
+		if cond.Type != hubv1.ConditionIdentityConflict {
 			continue
 		}
-		if in := cond.LastSeen.Add(conflictQuiet).Sub(c.Now()); in > 0 {
-			return in, nil
+		if remaining := cond.LastSeen.Add(conflictTTL).Sub(c.Now()); remaining > 0 {
+			return remaining, nil
 		}
 		return 0, c.Store.Update(ctx, func(tx store.Tx) error {
-			_, err := c.Ledger.ClearConflict(tx, n.Name, conflictQuiet)
+			_, err := c.Ledger.ClearConflict(tx, n.Name, conflictTTL)
 			return err
 		})
 	}
 	return 0, nil
 }
 
-// sooner answers the smaller of two waits, of which 0 is none.
+// sooner returns the shorter of two delays, where 0 means never.
 func sooner(a, b time.Duration) time.Duration {
 	if a == 0 || b != 0 && b < a {
 		return b

@@ -1,5 +1,5 @@
-// Package idempotency keeps the answers of accepted mutations that carried an Idempotency-Key, so that a retry gets the
-// same answer and changes nothing.
+// Package idempotency stores the responses to mutations that carry an Idempotency-Key, so that a
+// retry gets the same response and has no further effect.
 package idempotency
 
 import (
@@ -9,7 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strconv"
+	"strings"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
@@ -18,53 +18,40 @@ import (
 const (
 	// Header carries the key.
 	Header = "Idempotency-Key"
-	// Kept is how long an answer is kept.
-	Kept = 24 * time.Hour
+	// TTL is how long a response is stored.
+	TTL = 24 * time.Hour
 	// MaxKey is the longest key, in bytes.
 	MaxKey = 255
 
 	table   = "idempotency"
 	purpose = "hub idempotency "
-	// trimChunk is how many rows one look at the table reads.
+	// trimChunk is the number of rows deleted per transaction.
 	trimChunk = 1000
 )
 
 // ErrReused means that the key was used for another request with the same principal, method and path.
-var ErrReused = errors.New("this Idempotency-Key was used with another request body")
+var ErrReused = errors.New("Idempotency-Key was already used with a different request body")
 
-// Valid tells whether a key may be used: 1 to 255 printable ASCII characters.
+// Valid reports whether key consists of 1 to 255 printable ASCII characters.
 func Valid(key string) bool {
-	if key == "" || len(key) > MaxKey {
-		return false
-	}
-	for i := range len(key) {
-		if key[i] < ' ' || key[i] > '~' {
-			return false
-		}
-	}
-	return true
+	return key != "" && len(key) <= MaxKey && !strings.ContainsFunc(key, func(r rune) bool { return r < ' ' || r > '~' })
 }
 
-// Request that may be a retry.
+// Request identifies a mutation that may be a retry.
 type Request struct {
 	Principal, Method, Path, Key string
-	// Body is what must be the same in a retry.
+	// Body must be identical in a retry.
 	Body []byte
-	// hashed is the scope, once it was asked for.
-	hashed string
 }
 
-// scope is the key of the table.
+// scope returns the row key.
 func (r *Request) scope() string {
-	if r.hashed == "" {
-		var all []byte
-		for _, part := range []string{r.Principal, r.Method, r.Path, r.Key} {
-			all = append(append(strconv.AppendInt(all, int64(len(part)), 10), ':'), part...)
-		}
-		sum := sha256.Sum256(all)
-		r.hashed = hex.EncodeToString(sum[:])
+	var parts []byte
+	for _, part := range []string{r.Principal, r.Method, r.Path, r.Key} {
+		parts = fmt.Appendf(parts, "%d:%s", len(part), part)
 	}
-	return r.hashed
+	sum := sha256.Sum256(parts)
+	return hex.EncodeToString(sum[:])
 }
 
 func (r *Request) digest() string {
@@ -72,20 +59,20 @@ func (r *Request) digest() string {
 	return hex.EncodeToString(sum[:])
 }
 
-// Answer as it was given.
-type Answer struct {
+// Response is a stored HTTP response.
+type Response struct {
 	Status int               `json:"status"`
 	Header map[string]string `json:"header"`
 	Body   []byte            `json:"body"`
 }
 
-// Sealer encrypts answers, which may hold a token that is shown once ([secrets.Root]).
+// Sealer encrypts responses, which may contain tokens.
 type Sealer interface {
 	Seal(plain []byte, purpose string) []byte
 	Unseal(sealed []byte, purpose string) ([]byte, error)
 }
 
-// Records of answers.
+// Records stores and looks up responses.
 type Records struct{ Sealer Sealer }
 
 type record struct {
@@ -94,51 +81,51 @@ type record struct {
 	Sealed []byte    `json:"sealed"`
 }
 
-// Find answers what the request was answered before, nil if it was not; [ErrReused] when the key belongs to another
-// request.
-func (r Records) Find(view store.Reader, req *Request, now time.Time) (*Answer, error) {
+// Find returns the stored response to req, or nil if there is none. It returns [ErrReused] if the
+// key was used with a different body.
+func (r Records) Find(view store.Reader, req *Request, now time.Time) (*Response, error) {
 	scope := req.scope()
 	rows, err := view.Scan(table, store.Scan{Key: scope, NewestFirst: true, Limit: 1})
 	if err != nil || len(rows) == 0 {
 		return nil, err
 	}
-	var kept record
-	if err := json.Unmarshal(rows[0].Data, &kept); err != nil {
-		return nil, fmt.Errorf("decode an idempotency record: %w", err)
+	var rec record
+	if err := json.Unmarshal(rows[0].Data, &rec); err != nil {
+		return nil, fmt.Errorf("decode idempotency record: %w", err)
 	}
-	if now.Sub(kept.Time) >= Kept {
+	if now.Sub(rec.Time) >= TTL {
 		return nil, nil
 	}
-	if kept.Digest != req.digest() {
+	if rec.Digest != req.digest() {
 		return nil, ErrReused
 	}
-	plain, err := r.Sealer.Unseal(kept.Sealed, purpose+scope)
+	plain, err := r.Sealer.Unseal(rec.Sealed, purpose+scope)
 	if err != nil {
-		return nil, fmt.Errorf("unseal an idempotency record: %w", err)
+		return nil, fmt.Errorf("unseal idempotency record: %w", err)
 	}
-	answer := &Answer{}
-	if err := json.Unmarshal(plain, answer); err != nil {
-		return nil, fmt.Errorf("decode a kept answer: %w", err)
+	resp := &Response{}
+	if err := json.Unmarshal(plain, resp); err != nil {
+		return nil, fmt.Errorf("decode stored response: %w", err)
 	}
-	return answer, nil
+	return resp, nil
 }
 
-// Keep records the answer of a request, in the transaction of what it answers.
-func (r Records) Keep(tx store.Tx, req *Request, answer *Answer, now time.Time) error {
-	plain, err := json.Marshal(answer)
+// Save stores the response to req. tx must be the transaction of the mutation.
+func (r Records) Save(tx store.Tx, req *Request, resp *Response, now time.Time) error {
+	plain, err := json.Marshal(resp)
 	if err != nil {
-		return fmt.Errorf("encode an answer to keep: %w", err)
+		return fmt.Errorf("encode response: %w", err)
 	}
 	scope := req.scope()
 	data, err := json.Marshal(record{Digest: req.digest(), Time: now, Sealed: r.Sealer.Seal(plain, purpose+scope)})
 	if err != nil {
-		return fmt.Errorf("encode an idempotency record: %w", err)
+		return fmt.Errorf("encode idempotency record: %w", err)
 	}
 	_, err = tx.Append(table, scope, data)
 	return err
 }
 
-// Trim removes the answers that are kept no longer.
+// Trim deletes expired responses.
 func Trim(ctx context.Context, s store.Store, now time.Time) error {
 	for {
 		below, more, err := expired(ctx, s, now)
@@ -151,7 +138,7 @@ func Trim(ctx context.Context, s store.Store, now time.Time) error {
 	}
 }
 
-// expired answers the id below which, among the oldest rows, nothing is kept any longer.
+// expired scans the oldest rows and returns the ID below which all have expired, or 0 if none has.
 func expired(ctx context.Context, s store.Store, now time.Time) (below int64, more bool, err error) {
 	err = s.View(ctx, func(r store.Reader) error {
 		below, more = 0, false
@@ -160,11 +147,11 @@ func expired(ctx context.Context, s store.Store, now time.Time) (below int64, mo
 			return err
 		}
 		for _, row := range rows {
-			var kept record
-			if err := json.Unmarshal(row.Data, &kept); err != nil {
-				return fmt.Errorf("decode an idempotency record: %w", err)
+			var rec record
+			if err := json.Unmarshal(row.Data, &rec); err != nil {
+				return fmt.Errorf("decode idempotency record: %w", err)
 			}
-			if now.Sub(kept.Time) < Kept {
+			if now.Sub(rec.Time) < TTL {
 				return nil
 			}
 			below = row.ID + 1

@@ -38,11 +38,11 @@ func request(key, body string) *idempotency.Request {
 	return &idempotency.Request{Principal: "ann", Method: "PUT", Path: "/x", Key: key, Body: []byte(body)}
 }
 
-func keep(t *testing.T, s store.Store, r idempotency.Records, at time.Time, requests ...*idempotency.Request) {
+func save(t *testing.T, s store.Store, r idempotency.Records, at time.Time, requests ...*idempotency.Request) {
 	t.Helper()
 	if err := s.Update(t.Context(), func(tx store.Tx) error {
 		for _, q := range requests {
-			if err := r.Keep(tx, q, &idempotency.Answer{Status: 202, Header: map[string]string{"ETag": "e"}, Body: q.Body}, at); err != nil {
+			if err := r.Save(tx, q, &idempotency.Response{Status: 202, Header: map[string]string{"ETag": "e"}, Body: q.Body}, at); err != nil {
 				return err
 			}
 		}
@@ -52,24 +52,24 @@ func keep(t *testing.T, s store.Store, r idempotency.Records, at time.Time, requ
 	}
 }
 
-func find(t *testing.T, s store.Store, r idempotency.Records, q *idempotency.Request, at time.Time) (a *idempotency.Answer, err error) {
+func find(t *testing.T, s store.Store, r idempotency.Records, q *idempotency.Request, at time.Time) (a *idempotency.Response, err error) {
 	t.Helper()
 	err = s.View(t.Context(), func(view store.Reader) (err error) { a, err = r.Find(view, q, at); return err })
 	return a, err
 }
 
-func TestAnAnswerIsFoundByItsRequestOnly(t *testing.T) {
+func TestFindMatchesScopeAndBody(t *testing.T) {
 	s, r := open(t)
 	first := request("k", "body")
-	keep(t, s, r, start, first)
+	save(t, s, r, start, first)
 	a, err := find(t, s, r, first, start)
-	if diff := cmp.Diff(&idempotency.Answer{Status: 202, Header: map[string]string{"ETag": "e"}, Body: []byte("body")}, a); diff != "" || err != nil {
+	if diff := cmp.Diff(&idempotency.Response{Status: 202, Header: map[string]string{"ETag": "e"}, Body: []byte("body")}, a); diff != "" || err != nil {
 		t.Errorf("%v %s", err, diff)
 	}
 	if _, err := find(t, s, r, request("k", "other"), start); !errors.Is(err, idempotency.ErrReused) {
 		t.Errorf("another body: %v", err)
 	}
-	// Parts of the scope do not run into each other.
+	// The boundaries between the parts of the scope must matter.
 	for _, q := range []idempotency.Request{
 		{Principal: "an", Method: "nPUT", Path: "/x", Key: "k"}, {Principal: "ann", Method: "PUT", Path: "/xk", Key: ""},
 		{Principal: "ann", Method: "PUT", Path: "/", Key: "xk"}, {Principal: "bob", Method: "PUT", Path: "/x", Key: "k"},
@@ -81,9 +81,9 @@ func TestAnAnswerIsFoundByItsRequestOnly(t *testing.T) {
 	}
 }
 
-func TestARecordThatWasMovedIsNotTakenForAnothers(t *testing.T) {
+func TestRecordsAreSealed(t *testing.T) {
 	s, r := open(t)
-	keep(t, s, r, start, request("k", "body"))
+	save(t, s, r, start, request("k", "body"))
 	var data []byte
 	if err := s.View(t.Context(), func(view store.Reader) error {
 		rows, err := view.Scan("idempotency", store.Scan{})
@@ -93,12 +93,12 @@ func TestARecordThatWasMovedIsNotTakenForAnothers(t *testing.T) {
 		t.Fatal(err)
 	}
 	if bytes.Contains(data, []byte("ETag")) {
-		t.Error("the answer is in the clear")
+		t.Error("the response is in the clear")
 	}
 	other, otherRecords := open(t)
 	if err := other.Update(t.Context(), func(tx store.Tx) error {
 		keepKey := request("k", "body")
-		if err := otherRecords.Keep(tx, keepKey, &idempotency.Answer{}, start); err != nil {
+		if err := otherRecords.Save(tx, keepKey, &idempotency.Response{}, start); err != nil {
 			return err
 		}
 		rows, err := tx.Scan("idempotency", store.Scan{})
@@ -115,15 +115,15 @@ func TestARecordThatWasMovedIsNotTakenForAnothers(t *testing.T) {
 	}
 }
 
-func TestAnswersAreKeptForADay(t *testing.T) {
+func TestResponsesExpire(t *testing.T) {
 	s, r := open(t)
 	const old = 2500
 	var requests []*idempotency.Request
 	for i := range old {
 		requests = append(requests, request(fmt.Sprint("old", i), ""))
 	}
-	keep(t, s, r, start, requests...)
-	keep(t, s, r, start.Add(time.Hour), request("new", ""))
+	save(t, s, r, start, requests...)
+	save(t, s, r, start.Add(time.Hour), request("new", ""))
 	rows := func() (n int) {
 		t.Helper()
 		if err := s.View(t.Context(), func(view store.Reader) error {
@@ -135,23 +135,23 @@ func TestAnswersAreKeptForADay(t *testing.T) {
 		}
 		return n
 	}
-	for at, left := range map[time.Duration]int{idempotency.Kept - 1: old + 1} {
+	for at, left := range map[time.Duration]int{idempotency.TTL - 1: old + 1} {
 		if err := idempotency.Trim(t.Context(), s, start.Add(at)); err != nil || rows() != left {
 			t.Fatalf("%s: %d rows, %v", at, rows(), err)
 		}
 	}
-	if a, err := find(t, s, r, requests[0], start.Add(idempotency.Kept)); a != nil || err != nil {
+	if a, err := find(t, s, r, requests[0], start.Add(idempotency.TTL)); a != nil || err != nil {
 		t.Errorf("after a day: %v, %v", a, err)
 	}
-	if err := idempotency.Trim(t.Context(), s, start.Add(idempotency.Kept)); err != nil || rows() != 1 {
+	if err := idempotency.Trim(t.Context(), s, start.Add(idempotency.TTL)); err != nil || rows() != 1 {
 		t.Fatalf("%d rows, %v", rows(), err)
 	}
-	if a, err := find(t, s, r, request("new", ""), start.Add(idempotency.Kept)); a == nil || err != nil {
-		t.Errorf("the younger is gone: %v", err)
+	if a, err := find(t, s, r, request("new", ""), start.Add(idempotency.TTL)); a == nil || err != nil {
+		t.Errorf("unexpired response was deleted: %v", err)
 	}
 }
 
-func TestKeysAreOneTo255PrintableCharacters(t *testing.T) {
+func TestValid(t *testing.T) {
 	for key, want := range map[string]bool{
 		"": false, "k": true, " ~": true, strings.Repeat("k", 255): true, strings.Repeat("k", 256): false, "a\x7f": false, "a\n": false, "é": false,
 	} {

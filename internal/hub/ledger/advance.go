@@ -4,25 +4,26 @@ import (
 	"errors"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Step is what the open intents of a node need next.
+// Step describes what a node's open intents need next.
 type Step struct {
-	// Advance: the clock has overtaken one of them, or it was fetched and is not answered; call Advance in a transaction.
+	// Advance means that the caller must call [Ledger.Advance].
 	Advance bool
-	// WakeNode: the node's poll has something to fetch.
+	// WakeNode means that a command is ready for the node.
 	WakeNode bool
-	// FullRequired: the node should report fully.
+	// FullRequired means that the node must send a full report.
 	FullRequired bool
-	// After: look again after this time; 0: when one of them changes, or the node.
+	// After is the time until the next deadline, or 0 if there is none.
 	After time.Duration
 }
 
-// Next tells what the open intents of a node need, without a transaction.
+// Next returns the next step for a node. It returns the zero Step if the node does not exist.
 func (l *Ledger) Next(r store.Reader, node string) (Step, error) {
-	b, err := l.bookOf(r, node)
+	nt, err := l.beginByID(r, node)
 	var gone *hub.NotFoundError
 	if errors.As(err, &gone) {
 		return Step{}, nil
@@ -30,23 +31,23 @@ func (l *Ledger) Next(r store.Reader, node string) (Step, error) {
 	if err != nil {
 		return Step{}, err
 	}
-	open, err := b.openIntents()
+	open, err := nt.openIntents()
 	if err != nil {
 		return Step{}, err
 	}
-	return b.next(open), nil
+	step := nt.next(open)
+	step.Advance = step.Advance || nt.cursorChanged // save migrated attempts
+	return step, nil
 }
 
-// next is what the intents need together.
-func (b *book) next(open []*operation) (all Step) {
+func (nt *nodeTxn) next(open []*operation) (all Step) {
 	for _, o := range open {
-		all = all.and(b.step(o))
+		all = all.merge(nt.step(o))
 	}
 	return all
 }
 
-// and is what two steps need together.
-func (s Step) and(t Step) Step {
+func (s Step) merge(t Step) Step {
 	after := max(s.After, t.After)
 	if s.After > 0 && t.After > 0 {
 		after = min(s.After, t.After)
@@ -57,55 +58,46 @@ func (s Step) and(t Step) Step {
 	}
 }
 
-func (b *book) step(o *operation) Step {
-	i, now := &o.Status, b.now
+func (nt *nodeTxn) step(o *operation) Step {
+	i, now := &o.Status, nt.now
 	s := Step{FullRequired: i.AwaitReport != nil}
 	switch a := i.Attempt; {
 	case a.Active():
-		left := a.LeaseExpiresAt.Sub(now)
-		s.After = max(left, 0)
+		remaining := a.LeaseExpiresAt.Sub(now)
+		s.After = max(remaining, 0)
 		if a.Expired(now) {
 			s.Advance = true
-		} else if i.Live() && a.State == hub.Dispatched {
-			if again := a.DispatchedAt.Add(hub.RedeliverAfter).Sub(now); again > 0 {
-				s.After = min(again, left)
+		} else if i.InProgress() && a.State == hubv1.AttemptDispatched {
+			if redeliverIn := a.DispatchedAt.Add(hub.RedeliverAfter).Sub(now); redeliverIn > 0 {
+				s.After = min(redeliverIn, remaining)
 			} else {
-				s.WakeNode, s.After = true, min(hub.RedeliverAfter, left)
-				s.Advance = o.unwritten
+				s.WakeNode, s.After = true, min(hub.RedeliverAfter, remaining)
 			}
 		}
 	case i.Dispatchable(now):
-		s.WakeNode = i.State == hub.Retrying // its time has come; who accepts an intent has woken the node
-		if b.presence == hub.PresenceOnline {
-			s.After = hub.RedeliverAfter // no change will tell that it was fetched
-		}
-	case i.State == hub.Retrying && i.Retry.NextAt != nil:
+		s.WakeNode = true
+	case i.State == hubv1.IntentRetrying && i.Retry.NextAt != nil:
 		s.After = i.Retry.NextAt.Sub(now)
 	}
 	return s
 }
 
-// Advance does what the clock asks of a node's open intents, and tells what comes next: it ends attempts whose lease ran out,
-// and writes those that were fetched and are not answered.
+// Advance expires a node's overdue attempts and returns the next step.
 func (l *Ledger) Advance(tx store.Tx, id string) (Step, error) {
-	b, err := l.bookOf(tx, id)
+	nt, err := l.beginByID(tx, id)
 	if err != nil {
 		return Step{}, err
 	}
-	open, err := b.openIntents()
+	open, err := nt.openIntents()
 	if err != nil {
 		return Step{}, err
 	}
 	for _, o := range open {
-		if o.Status.Expire(b.now) || b.step(o).Advance {
-			o.changed = true
-			if err := b.settleCurrent(o); err != nil {
+		if o.Status.Expire(nt.now) {
+			if err := nt.intentChanged(o); err != nil {
 				return Step{}, err
 			}
 		}
 	}
-	if _, err = b.save(tx); err != nil {
-		return Step{}, err
-	}
-	return b.next(open), nil
+	return nt.next(open), nt.save(tx)
 }

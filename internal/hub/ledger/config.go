@@ -1,31 +1,30 @@
 package ledger
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"strconv"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// claimConfig is the unique key of a content for an engine; its owner is the config version.
+// claimConfig is the claim namespace that maps an engine and a digest to a config version.
 const claimConfig = "hub/config"
 
-// PublishConfig stores content for an engine, and answers the version; the same content again answers the same one, created
-// false. The content was linted by the caller. Errors: [hub.ValidationError].
-func (l *Ledger) PublishConfig(tx store.Tx, engine hub.Engine, content, description, principal string) (c *hub.Config, created bool, err error) {
+// PublishConfig stores content as a new config version, or returns the existing version with the
+// same engine and content. The caller must lint the content. Errors: [hub.ValidationError].
+func (l *Ledger) PublishConfig(tx store.Tx, engine hubv1.Engine, content, description, principal string) (c *hub.Config, created bool, err error) {
 	switch engine {
-	case hub.EngineBenthos, hub.EngineProcess, hub.EngineNode:
+	case hubv1.EngineBenthos, hubv1.EngineProcess, hubv1.EngineNode:
 	default:
 		return nil, false, hub.Invalid("engine", "must be benthos, process or node")
 	}
-	if len(content) > hub.MaxConfig {
-		return nil, false, hub.Invalid("content", "must not be larger than %d bytes", hub.MaxConfig)
+	if len(content) > hubv1.MaxConfigSize {
+		return nil, false, hub.Invalid("content", "must not be larger than %d bytes", hubv1.MaxConfigSize)
 	}
-	digest := digestOfContent(content)
+	digest := hubv1.Digest(content)
 	key := string(engine) + "/" + digest
 	switch version, err := tx.Claimed(claimConfig, key); {
 	case err == nil:
@@ -34,7 +33,7 @@ func (l *Ledger) PublishConfig(tx store.Tx, engine hub.Engine, content, descript
 	case !errors.Is(err, store.ErrNotFound):
 		return nil, false, err
 	}
-	n, err := nextOf(tx, sequenceConfig)
+	n, err := nextSequence(tx, sequenceConfig)
 	if err != nil {
 		return nil, false, err
 	}
@@ -51,30 +50,23 @@ func (l *Ledger) PublishConfig(tx store.Tx, engine hub.Engine, content, descript
 	return c, true, hub.Configs.Create(tx, c)
 }
 
-func digestOfContent(content string) string {
-	sum := sha256.Sum256([]byte(content))
-	return "sha256:" + hex.EncodeToString(sum[:])
-}
-
-// ConfigContent answers a config version with its content, verified. Errors: [hub.NotFoundError].
+// ConfigContent returns a config version and its content, after verifying the digest. Errors:
+// [hub.NotFoundError].
 func (l *Ledger) ConfigContent(r store.Reader, version string) (*hub.Config, string, error) {
 	c, err := hub.Configs.Get(r, version)
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, "", &hub.NotFoundError{Kind: "config version", ID: version}
-	}
 	if err != nil {
-		return nil, "", err
+		return nil, "", mapNotFound(err, "config version", version)
 	}
 	content, err := r.Blob(hub.ConfigBlob(c.Spec.Digest))
 	if errors.Is(err, store.ErrNotFound) {
-		// Not wrapped: the version is there, and its content is not as it should be.
-		return nil, "", fmt.Errorf("the stored content of %s is missing: restore the database from a backup", version)
+		// Do not wrap ErrNotFound: this is corruption, not a 404.
+		return nil, "", fmt.Errorf("content of %s is missing; restore the database from a backup", version)
 	}
 	if err != nil {
 		return nil, "", err
 	}
-	if digestOfContent(string(content)) != c.Spec.Digest {
-		return nil, "", fmt.Errorf("the stored content of %s is damaged, its digest is not %s: restore the database from a backup", version, c.Spec.Digest)
+	if hubv1.Digest(string(content)) != c.Spec.Digest {
+		return nil, "", fmt.Errorf("content of %s is corrupt: digest does not match %s; restore the database from a backup", version, c.Spec.Digest)
 	}
 	return c, string(content), nil
 }

@@ -5,117 +5,112 @@ import (
 	"slices"
 	"strconv"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// claimAction is the unique key of a restart that an operator named.
+// claimAction is the claim namespace that keeps operator-supplied action IDs unique.
 const claimAction = "hub/action"
 
-// Mutation is an operator's write to a stream, or to the node-wide configuration (Resource [hub.NodeConfig]).
+// Mutation is a write to a stream or, if Resource is [hubv1.NodeConfig], to a node's configuration.
 type Mutation struct {
 	Node, Resource string
-	Verb           hub.Verb
-	// State is the target; "" keeps the desired one (running when there is none, or when it is absent).
-	State hub.State
-	// ConfigVersion is the target; "" keeps the one that the stream has.
+	Verb           hubv1.Verb
+	// State defaults to the current desired state, or to running for a new or absent stream.
+	State hubv1.State
+	// ConfigVersion defaults to the current one or, for a rollback, to the rollback target.
 	ConfigVersion string
-	// ActionID of a restart; "" makes one. It must not be one that the stream had before.
-	ActionID string
-	// Match is the precondition.
+	// ActionID identifies a restart and must be unique for the stream. It is generated if empty.
+	ActionID                 string
 	Match                    hub.Match
 	Principal, CorrelationID string
 }
 
-// Declare makes a write durable as a new generation with a new intent. It supersedes the intent before it, whose
-// attempt, if it was sent, runs out by itself: the node takes over higher generations only, so the new one need not wait. A
-// rollback (Verb ConfigRollback) without ConfigVersion goes to the stream's rollback target.
+// Declare creates a new generation and intent, superseding the previous intent. It does not wait
+// for an attempt in flight, because nodes never go back to an older generation.
 //
-// Errors: [hub.NotFoundError] (node; stream for Restart and ConfigRollback of one never declared),
-// [hub.GenerationConflictError], [hub.ValidationError], [hub.ErrNotRunning], [hub.ErrNodeDeleting],
-// [hub.ErrNoRollback].
+// Errors: [hub.NotFoundError], [hub.GenerationConflictError], [hub.ValidationError],
+// [hub.ErrNotRunning], [hub.ErrNodeDeleting], [hub.ErrNoRollback].
 func (l *Ledger) Declare(tx store.Tx, m Mutation) (*hub.Intent, error) {
-	i, _, err := l.DeclareAndSend(tx, m, nil)
-	return i, err
-}
-
-// declare makes the new intent, in a book that is still to be saved.
-func (l *Ledger) declare(tx store.Tx, m *Mutation) (*book, *operation, error) {
-	node, err := getNode(tx, m.Node)
+	node, err := l.Node(tx, m.Node)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if node.Deleting() {
-		return nil, nil, hub.ErrNodeDeleting
+		return nil, hub.ErrNodeDeleting
 	}
-	b, err := l.open(tx, node)
+	nt, err := l.begin(tx, node)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	s, err := b.stream(m.Resource)
+	s, err := nt.stream(m.Resource)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	var spec hub.StreamSpec
 	if s != nil {
 		spec = s.Spec
 	}
 	if err := m.Match.Check(m.Node, m.Resource, spec.Generation()); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	target, err := l.target(tx, s, m)
+	target, err := l.resolveTarget(tx, s, &m)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	o, err := b.declare(tx, s, target, m)
-	return b, o, err
+	o, err := nt.declare(tx, s, target, &m)
+	if err != nil {
+		return nil, err
+	}
+	return &o.Status, nt.save(tx)
 }
 
-// target is what the mutation asks for, but for its generation.
-func (l *Ledger) target(tx store.Tx, s *stream, m *Mutation) (hub.Desired, error) {
-	var was hub.Desired
+// resolveTarget returns the validated desired state for m, without a generation. s may be nil.
+func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desired, error) {
+	var prev hubv1.Desired
 	declared := s != nil && s.Spec.Desired != nil
 	if declared {
-		was = *s.Spec.Desired
+		prev = *s.Spec.Desired
 	}
-	if !declared && (m.Verb == hub.Restart || m.Verb == hub.ConfigRollback) {
-		return was, &hub.NotFoundError{Kind: "stream", ID: m.Node + "/" + m.Resource}
+	if !declared && (m.Verb == hubv1.VerbRestart || m.Verb == hubv1.VerbConfigRollback) {
+		return prev, &hub.NotFoundError{Kind: "stream", ID: m.Node + "/" + m.Resource}
 	}
-	d := hub.Desired{State: m.State, ConfigVersion: m.ConfigVersion}
-	if m.Verb == hub.ConfigRollback && d.ConfigVersion == "" {
+	d := hubv1.Desired{State: m.State, ConfigVersion: m.ConfigVersion}
+	if m.Verb == hubv1.VerbConfigRollback && d.ConfigVersion == "" {
 		if d.ConfigVersion = s.Spec.RollbackTarget(); d.ConfigVersion == "" {
-			return was, hub.ErrNoRollback
+			return prev, hub.ErrNoRollback
 		}
 	}
 	if d.State == "" {
-		if d.State = was.State; d.State == "" || d.State == hub.Absent {
-			d.State = hub.Running
+		if d.State = prev.State; d.State == "" || d.State == hubv1.StateAbsent {
+			d.State = hubv1.StateRunning
 		}
 	}
 	if d.ConfigVersion == "" {
-		d.ConfigVersion = was.ConfigVersion
+		d.ConfigVersion = prev.ConfigVersion
 	}
-	if m.Verb == hub.Restart {
-		if was.State != hub.Running {
-			return was, hub.ErrNotRunning
+	if m.Verb == hubv1.VerbRestart {
+		if prev.State != hubv1.StateRunning {
+			return prev, hub.ErrNotRunning
 		}
-		d.State, d.ConfigVersion, d.ConfigDigest = was.State, was.ConfigVersion, was.ConfigDigest
-		return d, l.nameAction(tx, s, m, &d)
+		d.State, d.ConfigVersion, d.ConfigDigest = prev.State, prev.ConfigVersion, prev.ConfigDigest
+		return d, l.assignActionID(tx, s, m, &d)
 	}
-	return d, check(tx, m.Resource, &d, &was)
+	return d, validateTarget(tx, m.Resource, &d, &prev)
 }
 
-// nameAction gives a restart its id, which is the stream's only one for ever: a node would take a second of the same
-// name for done.
-func (l *Ledger) nameAction(tx store.Tx, s *stream, m *Mutation, d *hub.Desired) error {
+// assignActionID sets d.ActionID. It rejects a reused ID, which the node would treat as already
+// done.
+func (l *Ledger) assignActionID(tx store.Tx, s *stream, m *Mutation, d *hubv1.Desired) error {
 	if d.ActionID = m.ActionID; d.ActionID == "" {
 		d.ActionID = "restart-" + l.cfg.NewID()
 		return nil
 	}
-	if err := hub.ValidID(d.ActionID); err != nil {
+	if err := hubv1.ValidateID(d.ActionID); err != nil {
 		return hub.Invalid("action_id", "%s", err)
 	}
-	used := hub.Invalid("action_id", "was used for this stream before: leave it out, or choose another")
+	used := hub.Invalid("action_id", "was already used for this stream; omit it or choose a different one")
 	if o := s.Status.Observed; o != nil && (slices.Contains(o.CompletedActions, d.ActionID) || slices.Contains(o.InterruptedActions, d.ActionID)) {
 		return used
 	}
@@ -127,27 +122,27 @@ func (l *Ledger) nameAction(tx store.Tx, s *stream, m *Mutation, d *hub.Desired)
 	return err
 }
 
-// actionKey names the node by its id, not by its UID: a machine that is registered anew may still know the actions that it ran.
+// actionKey uses the node's ID, not its UID: a re-registered machine may remember its past actions.
 func actionKey(node, resource, action string) string {
-	return hub.StreamName(node, resource) + "/" + action
+	return hubv1.StreamName(node, resource) + "/" + action
 }
 
-// check validates a target against the config versions that exist.
-func check(r store.Reader, resource string, d, was *hub.Desired) error {
-	if err := hub.ValidResource(resource); err != nil {
+// validateTarget validates d and sets its ConfigDigest.
+func validateTarget(r store.Reader, resource string, d, prev *hubv1.Desired) error {
+	if err := hub.ValidateResource(resource); err != nil {
 		return hub.Invalid("stream_id", "%s", err)
 	}
-	if !d.State.Desirable() {
+	if !d.State.ValidDesired() {
 		return hub.Invalid("state", "must be running, stopped or absent")
 	}
 	if d.ConfigVersion == "" {
-		if d.State == hub.Running {
-			return hub.Invalid("config_version", "is needed: the stream has none yet")
+		if d.State == hubv1.StateRunning {
+			return hub.Invalid("config_version", "is required because the stream has no config version yet")
 		}
 		return nil
 	}
-	if d.ConfigVersion == was.ConfigVersion {
-		d.ConfigDigest = was.ConfigDigest
+	if d.ConfigVersion == prev.ConfigVersion {
+		d.ConfigDigest = prev.ConfigDigest
 		return nil
 	}
 	o, err := hub.Configs.Get(r, d.ConfigVersion)
@@ -158,22 +153,22 @@ func check(r store.Reader, resource string, d, was *hub.Desired) error {
 		return err
 	}
 	d.ConfigDigest = o.Spec.Digest
-	forNode, wanted := o.Labels[hub.LabelEngine] == string(hub.EngineNode), resource == hub.NodeConfig
+	isNodeConfig, wantNodeConfig := o.Labels[hub.LabelEngine] == string(hubv1.EngineNode), resource == hubv1.NodeConfig
 	switch {
-	case forNode && !wanted:
-		return hub.Invalid("config_version", "%q is a node-wide configuration, and no stream's", d.ConfigVersion)
-	case wanted && !forNode:
-		return hub.Invalid("config_version", "%q is a stream's configuration, and not a node-wide one", d.ConfigVersion)
+	case isNodeConfig && !wantNodeConfig:
+		return hub.Invalid("config_version", "%q is a node configuration, not a stream configuration", d.ConfigVersion)
+	case wantNodeConfig && !isNodeConfig:
+		return hub.Invalid("config_version", "%q is a stream configuration, not a node configuration", d.ConfigVersion)
 	}
 	return nil
 }
 
-// declare records the next generation with its intent. s may be nil.
-func (b *book) declare(tx store.Tx, s *stream, d hub.Desired, m *Mutation) (*operation, error) {
+// declare adds the next generation and its intent. s is nil for a new stream.
+func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation) (*operation, error) {
 	if s == nil {
-		s = b.newStream(m.Resource)
+		s = nt.newStream(m.Resource)
 	}
-	if err := b.supersede(s); err != nil {
+	if err := nt.supersede(s); err != nil {
 		return nil, err
 	}
 	d.Generation = s.Spec.Generation()
@@ -181,76 +176,60 @@ func (b *book) declare(tx store.Tx, s *stream, d hub.Desired, m *Mutation) (*ope
 		d.Generation = max(d.Generation, o.Generation)
 	}
 	d.Generation++
-	sequence, err := nextOf(tx, sequenceIntent)
+	sequence, err := nextSequence(tx, sequenceIntent)
 	if err != nil {
 		return nil, err
 	}
-	o := &operation{Resource: &store.Resource[struct{}, hub.Intent]{}, created: true, changed: true}
+	o := &operation{Operation: &hub.Operation{}, created: true, changed: true}
 	o.Status = hub.Intent{
-		ID: intentID(d.Generation, sequence), Sequence: sequence, Node: b.node, Resource: s.resource, Verb: m.Verb,
-		Generation: d.Generation, State: hub.Accepted, Desired: d, Retry: hub.RetryState{Budget: hub.RetryBudget},
+		ID: intentID(d.Generation, sequence), Sequence: sequence, Node: nt.node, Resource: s.resource, Verb: m.Verb,
+		Generation: d.Generation, State: hubv1.IntentAccepted, Desired: d, Retry: hubv1.RetryState{Budget: hub.RetryBudget},
 		Observed:      s.Status.Observed,
-		CorrelationID: m.CorrelationID, Principal: m.Principal, CreatedAt: b.now, UpdatedAt: b.now,
+		CorrelationID: m.CorrelationID, Principal: m.Principal, CreatedAt: nt.now, UpdatedAt: nt.now,
 	}
 	o.Name = o.Status.ID
-	b.intents[o.Name] = o
+	nt.intents[o.Name] = o
 	s.Spec.Desired, s.Spec.IntentID, s.changed = &d, o.Name, true
-	b.settle(s, o)
+	nt.updateStatus(s, o)
 	return o, nil
 }
 
-// supersede ends the intent of the stream's generation so far, unless it has ended.
-func (b *book) supersede(s *stream) error {
+func (nt *nodeTxn) supersede(s *stream) error {
 	if s.Spec.Desired == nil || s.Status.IntentState.Ended() {
 		return nil
 	}
-	o, err := b.current(s)
+	o, err := nt.currentIntent(s)
 	if err != nil {
 		return err
 	}
 	o.Status.Convergence = s.Status.Convergence
-	o.changed = o.Status.Supersede(b.now) || o.changed
+	o.changed = o.Status.Supersede(nt.now) || o.changed
 	return nil
 }
 
-// Cancel ends an intent. What was not dispatched is not sent any more; an attempt that was runs out and shows its
-// outcome. Errors: [hub.NotFoundError], [hub.TerminalError].
+// Cancel cancels an intent. An attempt that was already dispatched still records its outcome.
+// Errors: [hub.NotFoundError], [hub.TerminalError].
 func (l *Ledger) Cancel(tx store.Tx, id string) (*hub.Intent, error) {
-	o, err := hub.Operations.Get(tx, id)
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, &hub.NotFoundError{Kind: "operation", ID: id}
-	}
+	i, err := l.Operation(tx, id)
 	if err != nil {
 		return nil, err
 	}
-	if o.Status.Ended() {
-		return nil, o.Status.Cancel(l.now()) // its node may be gone
+	if i.Ended() { // checked first, because the node may have been deleted
+		return nil, &hub.TerminalError{IntentID: i.ID, State: i.State}
 	}
-	b, err := l.bookOf(tx, o.Status.Node)
+	nt, err := l.beginByID(tx, i.Node)
 	if err != nil {
 		return nil, err
 	}
-	canceled, err := b.hold(o)
+	canceled, err := nt.intent(id)
 	if err != nil {
 		return nil, err
 	}
-	if err := canceled.Status.Cancel(b.now); err != nil {
+	if err := canceled.Status.Cancel(nt.now); err != nil {
 		return nil, err
 	}
-	canceled.changed = true
-	if err := b.settleCurrent(canceled); err != nil {
+	if err := nt.intentChanged(canceled); err != nil {
 		return nil, err
 	}
-	_, err = b.save(tx)
-	return &canceled.Status, err
-}
-
-// settleCurrent settles the stream of an intent that changed, if the intent is that of its desired generation.
-func (b *book) settleCurrent(o *operation) error {
-	s, err := b.stream(o.Status.Resource)
-	if err != nil || s == nil || s.Spec.IntentID != o.Name {
-		return err
-	}
-	b.settle(s, o)
-	return nil
+	return &canceled.Status, nt.save(tx)
 }

@@ -3,21 +3,23 @@ package ledger
 import (
 	"errors"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Deletion asks for a node's deletion.
+// Deletion is a request to delete a node.
 type Deletion struct {
 	Node                     string
 	Force                    bool
 	Principal, CorrelationID string
 }
 
-// DeleteNode declares all streams of a node absent, and the node deleting until they are; gone tells that it went at
-// once: it never enrolled, has nothing to stop, or Force. Deleting again is no error. Errors: [hub.NotFoundError].
+// DeleteNode marks a node as deleting and declares its streams absent. It removes the node
+// immediately, and returns true, if Force is set or the node has never enrolled or has nothing to
+// stop. It may be called again while deletion is pending. Errors: [hub.NotFoundError].
 func (l *Ledger) DeleteNode(tx store.Tx, d Deletion) (gone bool, err error) {
-	node, err := getNode(tx, d.Node)
+	node, err := l.Node(tx, d.Node)
 	if err != nil {
 		return false, err
 	}
@@ -27,12 +29,12 @@ func (l *Ledger) DeleteNode(tx store.Tx, d Deletion) (gone bool, err error) {
 	if _, err := tx.Delete(hub.Nodes.Kind.Name, node.Name, node.Revision); err != nil {
 		return false, err
 	}
-	return l.finish(tx, d)
+	return l.finalize(tx, d)
 }
 
-// FinishNode removes a deleting node whose streams are absent, with its streams and credentials, and answers whether it is gone.
-// Streams that turned up since, or whose way to absent ended otherwise, are declared absent again.
-func (l *Ledger) FinishNode(tx store.Tx, id string) (gone bool, err error) {
+// FinalizeNode removes a deleting node once its streams are absent, and reports whether it is gone.
+// It declares absent any stream that has appeared or whose removal was canceled in the meantime.
+func (l *Ledger) FinalizeNode(tx store.Tx, id string) (gone bool, err error) {
 	node, err := hub.Nodes.Get(tx, id)
 	if errors.Is(err, store.ErrNotFound) {
 		return true, nil
@@ -40,107 +42,105 @@ func (l *Ledger) FinishNode(tx store.Tx, id string) (gone bool, err error) {
 	if err != nil || !node.Deleting() {
 		return false, err
 	}
-	return l.finish(tx, Deletion{Node: id, Principal: "freehold"})
+	return l.finalize(tx, Deletion{Node: id, Principal: "freehold"})
 }
 
-func (l *Ledger) finish(tx store.Tx, d Deletion) (gone bool, err error) {
-	node, err := getNode(tx, d.Node)
+func (l *Ledger) finalize(tx store.Tx, d Deletion) (gone bool, err error) {
+	node, err := l.Node(tx, d.Node)
 	if err != nil {
 		return false, err
 	}
-	b, err := l.open(tx, node)
+	nt, err := l.begin(tx, node)
 	if err != nil {
 		return false, err
 	}
-	all, err := b.allStreams()
+	all, err := nt.allStreams()
 	if err != nil {
 		return false, err
 	}
-	left := false
+	remaining := false
 	for _, s := range all {
 		if s.absent() {
 			continue
 		}
-		left = true
-		if s.leaving() {
+		remaining = true
+		if s.removalPending() {
 			continue
 		}
-		m := Mutation{Node: d.Node, Resource: s.resource, Verb: hub.SetState, Principal: d.Principal, CorrelationID: d.CorrelationID}
-		target := hub.Desired{State: hub.Absent}
-		if was := s.Spec.Desired; was != nil {
-			target.ConfigVersion, target.ConfigDigest = was.ConfigVersion, was.ConfigDigest
+		m := Mutation{Node: d.Node, Resource: s.resource, Verb: hubv1.VerbSetState, Principal: d.Principal, CorrelationID: d.CorrelationID}
+		target := hubv1.Desired{State: hubv1.StateAbsent}
+		if prev := s.Spec.Desired; prev != nil {
+			target.ConfigVersion, target.ConfigDigest = prev.ConfigVersion, prev.ConfigDigest
 		}
-		if _, err := b.declare(tx, s, target, &m); err != nil {
+		if _, err := nt.declare(tx, s, target, &m); err != nil {
 			return false, err
 		}
 	}
-	if !left {
+	if !remaining {
 		return true, l.removeNode(tx, node)
 	}
-	_, err = b.save(tx)
-	return false, err
+	return false, nt.save(tx)
 }
 
-// absent tells whether nothing of the stream is left on its node, as far as the node has told. The node-wide
-// configuration is nothing that could be left.
+// absent reports whether the stream is gone from its node. The node configuration needs no cleanup.
 func (s *stream) absent() bool {
-	if s.resource == hub.NodeConfig {
+	if s.resource == hubv1.NodeConfig {
 		return true
 	}
 	o := s.Status.Observed
 	if s.Spec.Desired == nil {
-		return o == nil || o.State == hub.Absent
+		return o == nil || o.State == hubv1.StateAbsent
 	}
-	return s.Spec.Desired.State == hub.Absent && s.Status.IntentState == hub.Converged
+	return s.Spec.Desired.State == hubv1.StateAbsent && s.Status.IntentState == hubv1.IntentConverged
 }
 
-// leaving tells whether the stream is on its way to absent.
-func (s *stream) leaving() bool {
-	if s.Spec.Desired == nil || s.Spec.Desired.State != hub.Absent {
+// removalPending reports whether the current intent can still remove the stream.
+func (s *stream) removalPending() bool {
+	if s.Spec.Desired == nil || s.Spec.Desired.State != hubv1.StateAbsent {
 		return false
 	}
-	overtaken := s.Status.IntentState == hub.Blocked && s.Status.Convergence.Reason == hub.CodeNodeAhead
-	return s.Status.IntentState != hub.Cancelled && !overtaken
+	nodeAhead := s.Status.IntentState == hubv1.IntentBlocked && s.Status.Convergence.Reason == hub.CodeNodeAhead
+	return s.Status.IntentState != hubv1.IntentCanceled && !nodeAhead
 }
 
-// removeNode removes the node and all that is its own. Its operations stay until retention takes them.
+// removeNode deletes a node and its streams. Its operations remain until they expire.
 func (l *Ledger) removeNode(tx store.Tx, node *hub.Node) error {
-	b, err := l.open(tx, node)
+	nt, err := l.begin(tx, node)
 	if err != nil {
 		return err
 	}
-	open, err := b.openIntents()
+	open, err := nt.openIntents()
 	if err != nil {
 		return err
 	}
 	for _, o := range open {
-		o.changed = o.Status.Abandon(b.now)
+		o.changed = o.Status.Abandon(nt.now) || o.changed
 	}
-	all, err := b.allStreams()
+	all, err := nt.allStreams()
 	if err != nil {
 		return err
 	}
 	for _, s := range all {
-		if o, err := b.current(s); err != nil {
+		if o, err := nt.currentIntent(s); err != nil {
 			return err
 		} else if o != nil {
-			o.changed = o.Status.Abandon(b.now) || o.changed
+			o.changed = o.Status.Abandon(nt.now) || o.changed
 		}
-		s.gone, s.changed = true, true
-		if err := moveClaim(tx, s.Name, s.held, ""); err != nil {
+		s.deleted, s.changed = true, true
+		if err := moveClaim(tx, s.Name, s.claimedBy, ""); err != nil {
 			return err
 		}
 	}
-	if _, err := b.save(tx); err != nil {
+	if err := nt.save(tx); err != nil {
 		return err
 	}
-	if err := tx.DeleteBlob(exchangeBlob(node.UID)); err != nil {
+	if err := tx.DeleteBlob(cursorBlob(node.UID)); err != nil {
 		return err
 	}
 	return dropNode(tx, node)
 }
 
-// dropNode deletes the node itself, whatever holds it.
+// dropNode deletes the node object, ignoring finalizers.
 func dropNode(tx store.Tx, node *hub.Node) error {
 	deleting, err := tx.Delete(hub.Nodes.Kind.Name, node.Name, 0)
 	if err != nil || len(deleting.Finalizers) == 0 {

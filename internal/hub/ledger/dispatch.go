@@ -2,99 +2,90 @@ package ledger
 
 import (
 	"cmp"
-	"errors"
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Dispatch claims and sends what is due for the node, at most limit commands, and sends again what this boot has
-// not acknowledged for a while. Nothing is sent to a boot before its first full report, nor to a node that is
-// offline. fullRequired tells that the node should report fully, now.
+// Dispatch returns up to limit commands for the node: new attempts that are due, and redeliveries
+// of unacknowledged ones. It returns none while the node is offline or before the boot's first full
+// report. fullRequired means that the node must send a full report.
 //
-// Errors: [hub.ErrNotEnrolled] (no such node), [hub.ErrSessionSuperseded] (boot is not the node's newest).
-func (l *Ledger) Dispatch(tx store.Tx, node string, boot hub.Boot, limit int) (commands []agentapi.Command, fullRequired bool, err error) {
-	b, fullRequired, err := l.ready(tx, node, boot)
-	if err != nil || b == nil {
+// Errors: [hub.ErrNotEnrolled], [hub.ErrSessionSuperseded].
+func (l *Ledger) Dispatch(tx store.Tx, node string, boot hub.Boot, limit int) (commands []agentv1.Command, fullRequired bool, err error) {
+	nt, fullRequired, err := l.beginDispatch(tx, node, boot)
+	if err != nil || nt == nil {
 		return nil, fullRequired, err
 	}
-	due, fullRequired, err := b.due(boot)
+	due, fullRequired, err := nt.due(boot)
 	if err != nil || len(due) == 0 {
 		return nil, fullRequired, err
 	}
-	slices.SortFunc(due, inOrder)
+	slices.SortFunc(due, dispatchOrder)
 	for _, o := range due[:min(limit, len(due))] {
 		if !o.Status.Attempt.Active() {
-			b.fetch(o, boot)
+			o.Status.Dispatch(nt.now, attemptID(o.Name, l.cfg.NewID()), boot)
+			if err := nt.intentChanged(o); err != nil {
+				return nil, false, err
+			}
 		}
-		commands = append(commands, command(&o.Status, b.now))
+		commands = append(commands, command(&o.Status, nt.now))
 	}
-	_, err = b.save(tx)
-	return commands, fullRequired, err
+	return commands, fullRequired, nt.save(tx)
 }
 
-// Work is what there is for a node.
-type Work struct {
-	// Due: Dispatch would answer commands.
-	Due bool
-	// FullRequired tells that the node should report fully, now; only when nothing is due.
-	FullRequired bool
-	// Idle: nothing is there, nor waited for.
-	Idle bool
-}
-
-// Work tells, without a transaction, what there is for a node. Errors are those of Dispatch.
-func (l *Ledger) Work(r store.Reader, node string, boot hub.Boot) (Work, error) {
-	b, fullRequired, err := l.ready(r, node, boot)
-	if err != nil || b == nil {
-		return Work{FullRequired: fullRequired}, err
+// HasCommands is the read-only form of [Ledger.Dispatch]. It reports whether any command is due.
+func (l *Ledger) HasCommands(r store.Reader, node string, boot hub.Boot) (ok, fullRequired bool, err error) {
+	nt, fullRequired, err := l.beginDispatch(r, node, boot)
+	if err != nil || nt == nil {
+		return false, fullRequired, err
 	}
-	due, fullRequired, err := b.due(boot)
-	return Work{Due: len(due) > 0, FullRequired: fullRequired, Idle: len(b.intents) == 0}, err
+	due, fullRequired, err := nt.due(boot)
+	return len(due) > 0, fullRequired, err
 }
 
-// ready answers the book of a node that may be sent something; nil when it has to report fully first.
-func (l *Ledger) ready(r store.Reader, id string, boot hub.Boot) (b *book, fullRequired bool, err error) {
-	node, err := hub.Nodes.Get(r, id)
+// beginDispatch returns a nil nodeTxn if the node must send a full report first.
+func (l *Ledger) beginDispatch(r store.Reader, id string, boot hub.Boot) (nt *nodeTxn, fullRequired bool, err error) {
+	node, err := agentNode(r, id)
 	switch {
-	case errors.Is(err, store.ErrNotFound):
-		return nil, false, hub.ErrNotEnrolled
 	case err != nil:
 		return nil, false, err
 	case boot.Seq < node.Status.Boot.Seq || boot.Seq == node.Status.Boot.Seq && boot != node.Status.Boot:
 		return nil, false, hub.ErrSessionSuperseded
 	}
-	if b, err = l.open(r, node); err != nil {
+	if nt, err = l.begin(r, node); err != nil {
 		return nil, false, err
 	}
-	if b.exchange.Boot != boot || node.Status.Presence != hub.PresenceOnline {
+	if nt.cursor.Boot != boot || node.Status.Presence != hubv1.PresenceOnline {
 		return nil, true, nil
 	}
-	return b, false, nil
+	return nt, false, nil
 }
 
-// due answers the intents that have something to be sent to the boot.
-func (b *book) due(boot hub.Boot) (due []*operation, fullRequired bool, err error) {
-	open, err := b.openIntents()
+// due returns the intents that have a command for boot.
+func (nt *nodeTxn) due(boot hub.Boot) (due []*operation, fullRequired bool, err error) {
+	open, err := nt.openIntents()
 	if err != nil {
 		return nil, false, err
 	}
 	for _, o := range open {
 		i := &o.Status
 		fullRequired = fullRequired || i.AwaitReport != nil
-		if i.Dispatchable(b.now) || i.Redeliverable(b.now, boot.ID) {
+		if i.Dispatchable(nt.now) || i.Redeliverable(nt.now, boot.ID) {
 			due = append(due, o)
 		}
 	}
 	return due, fullRequired, nil
 }
 
-// inOrder: the node-wide configuration first, then as declared.
-func inOrder(a, b *operation) int {
-	if aFirst, bFirst := a.Status.Resource == hub.NodeConfig, b.Status.Resource == hub.NodeConfig; aFirst != bFirst {
+// dispatchOrder sorts the node configuration first, since streams may depend on it, then oldest
+// first.
+func dispatchOrder(a, b *operation) int {
+	if aFirst, bFirst := a.Status.Resource == hubv1.NodeConfig, b.Status.Resource == hubv1.NodeConfig; aFirst != bFirst {
 		if aFirst {
 			return -1
 		}
@@ -103,8 +94,8 @@ func inOrder(a, b *operation) int {
 	return cmp.Compare(a.Status.Sequence, b.Status.Sequence)
 }
 
-func command(i *hub.Intent, now time.Time) agentapi.Command {
-	c := agentapi.Command{
+func command(i *hub.Intent, now time.Time) agentv1.Command {
+	c := agentv1.Command{
 		AttemptID: i.Attempt.ID, IntentID: i.ID, StreamID: i.Resource, Generation: i.Generation,
 		State: i.Desired.State, ConfigVersion: i.Desired.ConfigVersion, Digest: i.Desired.ConfigDigest,
 		ExpiresAt: i.Attempt.LeaseExpiresAt, ExpiresInMS: i.Attempt.LeaseExpiresAt.Sub(now).Milliseconds(),

@@ -11,22 +11,23 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"pgregory.net/rapid"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// TestFaultsBreakNoPromise lets an operator, a node and the network between them do anything in any order, checks after
-// each step what must always hold, and at the end, when faults have stopped, that everything converges.
-func TestFaultsBreakNoPromise(t *testing.T) {
-	w := newWorld(t)
+// TestRandomFaults interleaves random operator, node and network events. It checks invariants after
+// each step, and convergence once the faults stop.
+func TestRandomFaults(t *testing.T) {
+	fx := newFixture(t)
 	runs := 0
 	property.Check(t, func(rt *rapid.T) {
 		runs++
-		w.fail = rt
-		defer func() { w.fail = t }()
-		s := newStorm(rt, w, fmt.Sprintf("node-%d", runs))
+		fx.fail = rt
+		defer func() { fx.fail = t }()
+		s := newFaultRun(rt, fx, fmt.Sprintf("node-%d", runs))
 		for range rapid.IntRange(5, 40).Draw(rt, "steps") {
 			s.step()
 			s.check()
@@ -37,34 +38,34 @@ func TestFaultsBreakNoPromise(t *testing.T) {
 
 var resources = []string{"orders", "payments"}
 
-// storm is one node under faults.
-type storm struct {
+// faultRun is the state of one randomized run against one node.
+type faultRun struct {
 	*rapid.T
-	w *world
-	a *agent
-	// commands and reports that are on their way, and may arrive late, or never.
-	commands []agentapi.Command
-	reports  []*agentapi.Report
-	// known is what the hub has taken over of each stream by the reports that it accepted.
-	known map[string]agentapi.StreamReport
-	// proven actions were reported as completed.
-	proven map[string]bool
-	// sent is the highest generation that was sent of each stream.
+	fx *fixture
+	a  *agent
+	// Messages in flight, which may arrive late or never.
+	commands []agentv1.Command
+	reports  []*agentv1.Report
+	// known holds the latest accepted report of each stream.
+	known map[string]agentv1.StreamReport
+	// completed holds the actions that were reported as completed.
+	completed map[string]bool
+	// sent holds the highest generation dispatched for each stream.
 	sent map[string]int64
-	// ended intents stay as they are.
-	ended map[string]hub.IntentState
-	// newest is the newest report that the hub took.
+	// ended holds the intents that reached a final state.
+	ended map[string]hubv1.IntentState
+	// newest identifies the latest accepted report.
 	newest hub.Cursor
 }
 
-func newStorm(t *rapid.T, w *world, node string) *storm {
-	s := &storm{
-		T: t, w: w, a: w.agent(node), known: map[string]agentapi.StreamReport{}, proven: map[string]bool{},
-		sent: map[string]int64{}, ended: map[string]hub.IntentState{},
+func newFaultRun(t *rapid.T, fx *fixture, node string) *faultRun {
+	s := &faultRun{
+		T: t, fx: fx, a: fx.agent(node), known: map[string]agentv1.StreamReport{}, completed: map[string]bool{},
+		sent: map[string]int64{}, ended: map[string]hubv1.IntentState{},
 	}
 	if rapid.Bool().Draw(t, "running") {
 		for _, r := range resources {
-			w.declare(node, r, hub.Running)
+			fx.declare(node, r, hubv1.StateRunning)
 		}
 		s.deliver(s.a.report(true))
 		s.round()
@@ -72,35 +73,35 @@ func newStorm(t *rapid.T, w *world, node string) *storm {
 	return s
 }
 
-// round is a poll, what follows from it, and a report, without faults.
-func (s *storm) round() {
+// round polls, applies the commands and reports, without faults.
+func (s *faultRun) round() {
 	commands, full := s.a.poll()
-	s.polled(commands)
+	s.checkCommands(commands)
 	for _, c := range commands {
-		s.a.take(c)
+		s.a.accept(c)
 	}
-	s.a.act()
+	s.a.apply()
 	s.deliver(s.a.report(full))
 }
 
-func (s *storm) resource() string { return rapid.SampledFrom(resources).Draw(s.T, "resource") }
+func (s *faultRun) resource() string { return rapid.SampledFrom(resources).Draw(s.T, "resource") }
 
-func (s *storm) step() {
+func (s *faultRun) step() {
 	switch what := rapid.SampledFrom([]string{
 		"declare", "declare", "restart", "restart", "restart", "cancel", "poll", "poll", "poll", "lose command", "late command", "late command", "act", "act",
 		"report", "report", "full report", "lose report", "round", "round", "late report", "time", "time", "offline", "reboot", "lose disk", "break", "repair",
 	}).Draw(s.T, "what"); what {
 	case "declare":
-		s.w.declare(s.a.id, s.resource(), rapid.SampledFrom([]hub.State{hub.Running, hub.Running, hub.Stopped, hub.Absent}).Draw(s.T, "state"))
+		s.fx.declare(s.a.id, s.resource(), rapid.SampledFrom([]hubv1.State{hubv1.StateRunning, hubv1.StateRunning, hubv1.StateStopped, hubv1.StateAbsent}).Draw(s.T, "state"))
 	case "restart":
-		_, err := s.w.tryDeclare(Mutation{Node: s.a.id, Resource: s.resource(), Verb: hub.Restart})
+		_, err := s.fx.tryDeclare(Mutation{Node: s.a.id, Resource: s.resource(), Verb: hubv1.VerbRestart})
 		var missing *hub.NotFoundError
 		if err != nil && !errors.Is(err, hub.ErrNotRunning) && !errors.As(err, &missing) {
 			s.Fatalf("restart: %v", err)
 		}
 	case "cancel":
 		if st := s.stream(s.resource()); st != nil && st.Spec.IntentID != "" {
-			_, err := s.w.cancel(st.Spec.IntentID)
+			_, err := s.fx.cancel(st.Spec.IntentID)
 			var terminal *hub.TerminalError
 			if err != nil && !errors.As(err, &terminal) {
 				s.Fatalf("cancel: %v", err)
@@ -108,23 +109,23 @@ func (s *storm) step() {
 		}
 	case "poll":
 		commands, _ := s.a.poll()
-		s.polled(commands)
+		s.checkCommands(commands)
 		if rapid.Bool().Draw(s.T, "arrives") {
 			for _, c := range commands {
-				s.a.take(c)
+				s.a.accept(c)
 			}
 		}
 		s.commands = append(s.commands, commands...)
 	case "late command":
 		if n := len(s.commands); n > 0 {
-			s.a.take(s.commands[rapid.IntRange(0, n-1).Draw(s.T, "which")])
+			s.a.accept(s.commands[rapid.IntRange(0, n-1).Draw(s.T, "which")])
 		}
 	case "round":
 		s.round()
 	case "lose command":
 		s.commands = nil
 	case "act":
-		s.a.act()
+		s.a.apply()
 	case "report", "full report":
 		s.deliver(s.a.report(what == "full report"))
 	case "lose report":
@@ -134,9 +135,9 @@ func (s *storm) step() {
 			s.deliver(s.reports[rapid.IntRange(0, n-1).Draw(s.T, "which")])
 		}
 	case "time":
-		s.pass(time.Duration(rapid.IntRange(1, 150).Draw(s.T, "seconds")) * time.Second)
+		s.advance(time.Duration(rapid.IntRange(1, 150).Draw(s.T, "seconds")) * time.Second)
 	case "offline":
-		s.w.presence(s.a.id, hub.PresenceOffline)
+		s.fx.presence(s.a.id, hubv1.PresenceOffline)
 	case "reboot":
 		s.crash()
 		s.a.reboot()
@@ -145,18 +146,18 @@ func (s *storm) step() {
 		s.a.loseDisk()
 		s.reports = nil
 	case "break":
-		s.a.broken = &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"}
+		s.a.broken = &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: "no"}
 	case "repair":
 		s.a.broken = nil
 	}
 }
 
-// crash ends the agent's process: what is on its way to it is lost, and an action that it had begun may have run.
-func (s *storm) crash() {
+// crash kills the agent. Commands in flight are lost, and a started action may have run.
+func (s *faultRun) crash() {
 	s.commands = nil
 	for _, t := range s.a.disk {
 		id := t.desired.ActionID
-		begun := t.state == hub.Starting && id != "" && !slices.Contains(t.completed, id) && !slices.Contains(t.interrupted, id)
+		begun := t.state == hubv1.StateStarting && id != "" && !slices.Contains(t.completed, id) && !slices.Contains(t.interrupted, id)
 		if begun && rapid.Bool().Draw(s.T, "begun") {
 			s.a.ran[id]++
 			t.interrupted = append(t.interrupted, id)
@@ -164,20 +165,19 @@ func (s *storm) crash() {
 	}
 }
 
-func (s *storm) pass(d time.Duration) {
-	s.w.now = s.w.now.Add(d)
-	s.w.advanceAll()
+func (s *faultRun) advance(d time.Duration) {
+	s.fx.now = s.fx.now.Add(d)
+	s.fx.advanceAll()
 }
 
-// polled checks what the node is sent.
-func (s *storm) polled(commands []agentapi.Command) {
+func (s *faultRun) checkCommands(commands []agentv1.Command) {
 	for _, c := range commands {
 		if c.Generation < s.sent[c.StreamID] {
 			s.Fatalf("%s was sent generation %d after %d", c.StreamID, c.Generation, s.sent[c.StreamID])
 		}
 		s.sent[c.StreamID] = c.Generation
-		i := s.w.intent(c.IntentID)
-		if !i.Live() || i.AwaitReport != nil || i.Attempt.ID != c.AttemptID || !i.Attempt.Active() {
+		i := s.fx.intent(c.IntentID)
+		if !i.InProgress() || i.AwaitReport != nil || i.Attempt.ID != c.AttemptID || !i.Attempt.Active() {
 			s.Fatalf("sent %+v of %+v", c, i)
 		}
 		if s.stream(c.StreamID).Spec.IntentID != c.IntentID {
@@ -186,9 +186,8 @@ func (s *storm) polled(commands []agentapi.Command) {
 	}
 }
 
-// deliver hands a report to the hub, and remembers what an accepted one says. The newest that said nothing new is held
-// in memory only, by the server.
-func (s *storm) deliver(r *agentapi.Report) {
+// deliver sends a report and records it if accepted. It emulates the server's in-memory cursor.
+func (s *faultRun) deliver(r *agentv1.Report) {
 	cursor := hub.Cursor{Boot: hub.Boot{ID: r.BootID, Seq: r.BootSeq}, ReportSeq: r.ReportSeq}
 	if cursor.Boot == s.newest.Boot && cursor.ReportSeq <= s.newest.ReportSeq {
 		return
@@ -203,21 +202,21 @@ func (s *storm) deliver(r *agentapi.Report) {
 	}
 	s.newest = cursor
 	if r.Full {
-		s.known = map[string]agentapi.StreamReport{}
+		s.known = map[string]agentv1.StreamReport{}
 	}
 	for _, sr := range r.Streams {
 		s.known[sr.StreamID] = sr
 		for _, id := range sr.CompletedActions {
-			s.proven[id] = true
+			s.completed[id] = true
 		}
 	}
 }
 
-// stream answers the stored stream, nil when there is none.
-func (s *storm) stream(resource string) *hub.Stream {
+// stream returns the stored stream, or nil.
+func (s *faultRun) stream(resource string) *hub.Stream {
 	var st *hub.Stream
-	s.w.view(func(r store.Reader) (err error) {
-		st, err = hub.Streams.Get(r, hub.StreamName(s.a.id, resource))
+	s.fx.view(func(r store.Reader) (err error) {
+		st, err = hub.Streams.Get(r, hubv1.StreamName(s.a.id, resource))
 		if errors.Is(err, store.ErrNotFound) {
 			st, err = nil, nil
 		}
@@ -226,14 +225,14 @@ func (s *storm) stream(resource string) *hub.Stream {
 	return st
 }
 
-// check is what must hold at any time.
-func (s *storm) check() {
+// check verifies the invariants.
+func (s *faultRun) check() {
 	for id, times := range s.a.ran {
 		if times > 1 {
 			s.Fatalf("action %s ran %d times", id, times)
 		}
 	}
-	s.w.view(func(r store.Reader) error {
+	s.fx.view(func(r store.Reader) error {
 		streams, _, err := hub.Streams.List(r, store.Query{Prefix: s.a.id + "/"})
 		if err != nil {
 			return err
@@ -250,7 +249,7 @@ func (s *storm) check() {
 	})
 }
 
-func (s *storm) checkStream(r store.Reader, st *hub.Stream) {
+func (s *faultRun) checkStream(r store.Reader, st *hub.Stream) {
 	resource := strings.TrimPrefix(st.Name, s.a.id+"/")
 	if st.Labels[hub.LabelConvergence] != string(st.Status.Convergence.State) {
 		s.Fatalf("label %q of %+v", st.Labels[hub.LabelConvergence], st.Status)
@@ -264,44 +263,43 @@ func (s *storm) checkStream(r store.Reader, st *hub.Stream) {
 	if owner != st.Status.AttemptID {
 		s.Fatalf("%s is claimed by %q, its active attempt is %q", st.Name, owner, st.Status.AttemptID)
 	}
-	if st.Status.Convergence.State != hub.InSync {
+	if st.Status.Convergence.State != hubv1.ConvergenceInSync {
 		return
 	}
-	said, d := s.known[resource], st.Spec.Desired
-	if said.State == "" {
-		said.State = hub.Absent
+	reported, d := s.known[resource], st.Spec.Desired
+	if reported.State == "" {
+		reported.State = hubv1.StateAbsent
 	}
-	if !hub.Proves(d, observed(&said), s.proven[d.ActionID]) {
-		s.Fatalf("%s is in sync: desired %+v, reported %+v", st.Name, d, said)
+	if !hub.Satisfies(d, observed(&reported), s.completed[d.ActionID]) {
+		s.Fatalf("%s is in sync: desired %+v, reported %+v", st.Name, d, reported)
 	}
 }
 
-func (s *storm) checkIntent(r store.Reader, i *hub.Intent) {
-	if was, ended := s.ended[i.ID]; ended && i.State != was {
-		s.Fatalf("%s was %s and is %s", i.ID, was, i.State)
+func (s *faultRun) checkIntent(r store.Reader, i *hub.Intent) {
+	if prev, ended := s.ended[i.ID]; ended && i.State != prev {
+		s.Fatalf("%s was %s and is %s", i.ID, prev, i.State)
 	}
-	if i.State == hub.Superseded || i.State == hub.Cancelled {
+	if i.State == hubv1.IntentSuperseded || i.State == hubv1.IntentCanceled {
 		s.ended[i.ID] = i.State
 	}
-	st, err := hub.Streams.Get(r, hub.StreamName(i.Node, i.Resource))
+	st, err := hub.Streams.Get(r, hubv1.StreamName(i.Node, i.Resource))
 	if err != nil {
 		s.Fatalf("%v", err)
 	}
 	current := st.Spec.IntentID == i.ID
-	if !current && (i.Live() || i.State == hub.Blocked) {
+	if !current && (i.InProgress() || i.State == hubv1.IntentBlocked) {
 		s.Fatalf("%s is %s and not the current intent", i.ID, i.State)
 	}
 	if current && (i.State != st.Status.IntentState || i.Attempt.Active() != (st.Status.AttemptID != "")) {
-		s.Fatalf("%s is %s, %+v; its stream says %+v", i.ID, i.State, i.Attempt, st.Status)
+		s.Fatalf("%s is %s with attempt %+v, but stream status is %+v", i.ID, i.State, i.Attempt, st.Status)
 	}
 }
 
-// settle lets the faults stop: what is on its way arrives, the node works, and everything converges, but for what was
-// cancelled, and for restarts that may have run.
-func (s *storm) settle() {
+// settle stops the faults and checks that every stream converges or is blocked for a valid reason.
+func (s *faultRun) settle() {
 	s.a.broken = nil
 	for _, c := range s.commands {
-		s.a.take(c)
+		s.a.accept(c)
 	}
 	for _, r := range s.reports {
 		s.deliver(r)
@@ -312,7 +310,7 @@ func (s *storm) settle() {
 	for range 8 {
 		s.round()
 		s.check()
-		s.pass(hub.RetryMax)
+		s.advance(hub.RetryMax)
 		s.deliver(s.a.report(true))
 	}
 	for _, resource := range resources {
@@ -321,10 +319,10 @@ func (s *storm) settle() {
 			continue
 		}
 		switch c := st.Status.Convergence; {
-		case c.State == hub.InSync:
-		case c.State == hub.ConvergenceBlocked && (c.Reason == hub.ReasonCancelled || c.Reason == "action_interrupted" || c.Reason == "budget_spent"):
+		case c.State == hubv1.ConvergenceInSync:
+		case c.State == hubv1.ConvergenceBlocked && (c.Reason == hubv1.ReasonCanceled || c.Reason == "action_interrupted" || c.Reason == "budget_spent"):
 		default:
-			s.Fatalf("%s does not converge: %+v, desired %+v, reported %+v, intent %+v", st.Name, c, st.Spec.Desired, s.known[resource], s.w.intent(st.Spec.IntentID))
+			s.Fatalf("%s does not converge: %+v, desired %+v, reported %+v, intent %+v", st.Name, c, st.Spec.Desired, s.known[resource], s.fx.intent(st.Spec.IntentID))
 		}
 	}
 }

@@ -5,30 +5,31 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func (w *world) expect(node, resource, convergence string) {
-	w.fail.Helper()
-	if got := w.convergence(node, resource); got != convergence {
-		w.fail.Fatalf("convergence is %q, want %q", got, convergence)
+func (fx *fixture) expect(node, resource, convergence string) {
+	fx.fail.Helper()
+	if got := fx.convergence(node, resource); got != convergence {
+		fx.fail.Fatalf("convergence is %q, want %q", got, convergence)
 	}
 }
 
-func (w *world) expectState(id string, s hub.IntentState) {
-	w.fail.Helper()
-	if i := w.intent(id); i.State != s {
-		w.fail.Fatalf("%s is %s, want %s (%+v)", id, i.State, s, i.Failure)
+func (fx *fixture) expectState(id string, s hubv1.IntentState) {
+	fx.fail.Helper()
+	if i := fx.intent(id); i.State != s {
+		fx.fail.Fatalf("%s is %s, want %s (%+v)", id, i.State, s, i.Failure)
 	}
 }
 
-func TestAStreamConverges(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	i := w.declare("n", "orders", hub.Running)
-	if i.ID != "intent-1-1" || i.Generation != 1 || i.Convergence.State != hub.Pending || i.CorrelationID != "c-1" {
+func TestStreamConverges(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	i := fx.declare("n", "orders", hubv1.StateRunning)
+	if i.ID != "intent-1-1" || i.Generation != 1 || i.Convergence.State != hubv1.ConvergencePending || i.CorrelationID != "c-1" {
 		t.Fatalf("accepted as %+v", i)
 	}
 	commands, full := a.poll()
@@ -36,26 +37,26 @@ func TestAStreamConverges(t *testing.T) {
 		t.Fatalf("polled %+v, full %v", commands, full)
 	}
 	c := commands[0]
-	if c.IntentID != i.ID || c.Generation != 1 || c.State != hub.Running || c.ConfigVersion != w.config || c.Digest == "" || c.ExpiresInMS != hub.DispatchLease.Milliseconds() {
+	if c.IntentID != i.ID || c.Generation != 1 || c.State != hubv1.StateRunning || c.ConfigVersion != fx.config || c.Digest == "" || c.ExpiresInMS != hub.DispatchLease.Milliseconds() {
 		t.Fatalf("command %+v", c)
 	}
-	w.expect("n", "orders", "applying")
-	if s := w.stream("n", "orders"); s.Status.AttemptID != c.AttemptID {
+	fx.expect("n", "orders", "applying")
+	if s := fx.stream("n", "orders"); s.Status.AttemptID != c.AttemptID {
 		t.Fatalf("the active attempt is %q", s.Status.AttemptID)
 	}
-	a.take(c)
-	a.tell(false)
-	w.expect("n", "orders", "applying")
-	w.expectState(i.ID, hub.Converging)
-	a.act()
-	a.tell(false)
-	w.expect("n", "orders", "in_sync")
-	w.expectState(i.ID, hub.Converged)
-	s := w.stream("n", "orders")
-	if s.Status.AttemptID != "" || s.Spec.LastConverged != w.config {
+	a.accept(c)
+	a.sendReport(false)
+	fx.expect("n", "orders", "applying")
+	fx.expectState(i.ID, hubv1.IntentConverging)
+	a.apply()
+	a.sendReport(false)
+	fx.expect("n", "orders", "in_sync")
+	fx.expectState(i.ID, hubv1.IntentConverged)
+	s := fx.stream("n", "orders")
+	if s.Status.AttemptID != "" || s.Spec.LastConverged != fx.config {
 		t.Fatalf("stream %+v %+v", s.Spec, s.Status)
 	}
-	w.view(func(r store.Reader) error {
+	fx.view(func(r store.Reader) error {
 		if _, err := r.Claimed(claimAttempt, "n/orders"); !errors.Is(err, store.ErrNotFound) {
 			t.Errorf("the claim outlived its attempt: %v", err)
 		}
@@ -63,43 +64,43 @@ func TestAStreamConverges(t *testing.T) {
 	})
 }
 
-func TestAnOfflineNodeDoesNotRejectAWriteAndGetsTheLatestOnly(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.presence("n", hub.PresenceOffline)
-	first := w.declare("n", "orders", hub.Running)
-	w.expect("n", "orders", "unknown never_observed")
-	second := w.declare("n", "orders", hub.Stopped)
-	third := w.declare("n", "orders", hub.Running)
-	w.now = w.now.Add(24 * time.Hour)
-	w.advanceAll()
+func TestOfflineNodeGetsLatestGeneration(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.presence("n", hubv1.PresenceOffline)
+	first := fx.declare("n", "orders", hubv1.StateRunning)
+	fx.expect("n", "orders", "unknown never_observed")
+	second := fx.declare("n", "orders", hubv1.StateStopped)
+	third := fx.declare("n", "orders", hubv1.StateRunning)
+	fx.now = fx.now.Add(24 * time.Hour)
+	fx.advanceAll()
 	if commands, full := a.poll(); len(commands) > 0 || !full {
 		t.Fatalf("an offline node got %v before its report", commands)
 	}
-	a.tell(true)
+	a.sendReport(true)
 	commands, _ := a.poll()
 	if len(commands) != 1 || commands[0].Generation != 3 {
-		t.Fatalf("it got %+v", commands)
+		t.Fatalf("got %+v", commands)
 	}
-	w.expectState(first.ID, hub.Superseded)
-	w.expectState(second.ID, hub.Superseded)
-	a.take(commands[0])
-	a.act()
-	a.tell(false)
-	w.expectState(third.ID, hub.Converged)
+	fx.expectState(first.ID, hubv1.IntentSuperseded)
+	fx.expectState(second.ID, hubv1.IntentSuperseded)
+	a.accept(commands[0])
+	a.apply()
+	a.sendReport(false)
+	fx.expectState(third.ID, hubv1.IntentConverged)
 }
 
-func TestNothingIsSentBeforeTheFirstFullReportOfABoot(t *testing.T) {
-	w := newWorld(t)
-	a := w.agent("n")
-	w.declare("n", "orders", hub.Running)
+func TestDispatchRequiresFullReport(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.agent("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	if commands, full := a.poll(); len(commands) > 0 || !full {
 		t.Fatalf("got %v, full required %v", commands, full)
 	}
 	if _, err := a.send(a.report(false)); !errors.Is(err, hub.ErrFullReportRequired) {
 		t.Fatalf("a partial first report: %v", err)
 	}
-	a.tell(true)
+	a.sendReport(true)
 	if commands, _ := a.poll(); len(commands) != 1 {
 		t.Fatalf("got %v", commands)
 	}
@@ -109,345 +110,345 @@ func TestNothingIsSentBeforeTheFirstFullReportOfABoot(t *testing.T) {
 	}
 }
 
-func TestALostAnswerIsSentAgain(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestLostCommandIsRedelivered(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	lost, _ := a.poll()
 	if again, _ := a.poll(); len(again) > 0 {
-		t.Fatal("it is sent again at once")
+		t.Fatal("command was redelivered immediately")
 	}
-	w.now = w.now.Add(hub.RedeliverAfter)
+	fx.now = fx.now.Add(hub.RedeliverAfter)
 	again, _ := a.poll()
 	if len(again) != 1 || again[0].AttemptID != lost[0].AttemptID || again[0].ExpiresInMS != (hub.DispatchLease-hub.RedeliverAfter).Milliseconds() {
 		t.Fatalf("sent again: %+v", again)
 	}
-	a.take(lost[0])
-	a.take(again[0])
-	a.act()
-	a.tell(false)
-	w.expect("n", "orders", "in_sync")
+	a.accept(lost[0])
+	a.accept(again[0])
+	a.apply()
+	a.sendReport(false)
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestAnAmbiguousAttemptWaitsForAFullReport(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	i := w.declare("n", "orders", hub.Running)
+func TestAmbiguousAttemptAwaitsFullReport(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	i := fx.declare("n", "orders", hubv1.StateRunning)
 	lost, _ := a.poll()
-	w.now = w.now.Add(hub.DispatchLease)
-	w.advanceAll()
-	w.expect("n", "orders", "degraded ambiguous")
+	fx.now = fx.now.Add(hub.DispatchLease)
+	fx.advanceAll()
+	fx.expect("n", "orders", "degraded ambiguous")
 	if commands, full := a.poll(); len(commands) > 0 || !full {
 		t.Fatalf("got %v, full required %v", commands, full)
 	}
-	if out := a.tell(false); !out.FullRequired {
-		t.Fatal("a partial report settled it")
+	if out := a.sendReport(false); !out.FullRequired {
+		t.Fatal("a partial report resolved the ambiguous attempt")
 	}
-	if out := a.tell(true); out.FullRequired || !out.Wake {
+	if out := a.sendReport(true); out.FullRequired || !out.Wake {
 		t.Fatalf("after the full report: %+v", out)
 	}
 	commands, _ := a.poll()
 	if len(commands) != 1 || commands[0].AttemptID == lost[0].AttemptID || commands[0].Generation != 1 {
-		t.Fatalf("then it got %+v", commands)
+		t.Fatalf("commands after the full report = %+v", commands)
 	}
-	a.take(commands[0])
-	a.take(lost[0])
-	a.act()
-	a.tell(false)
-	w.expectState(i.ID, hub.Converged)
+	a.accept(commands[0])
+	a.accept(lost[0])
+	a.apply()
+	a.sendReport(false)
+	fx.expectState(i.ID, hubv1.IntentConverged)
 }
 
-func TestANewerGenerationNeedNotWaitForTheOlderAttempt(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	older := w.declare("n", "orders", hub.Running)
+func TestNewGenerationDoesNotWait(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	older := fx.declare("n", "orders", hubv1.StateRunning)
 	first, _ := a.poll()
-	newer := w.declare("n", "orders", hub.Stopped)
+	newer := fx.declare("n", "orders", hubv1.StateStopped)
 	second, _ := a.poll()
 	if len(second) != 1 || second[0].Generation != 2 {
 		t.Fatalf("got %+v", second)
 	}
-	a.take(second[0])
-	a.take(first[0])
-	a.act()
-	a.tell(false)
-	w.expectState(newer.ID, hub.Converged)
-	w.expect("n", "orders", "in_sync")
-	old := w.intent(older.ID)
-	if old.State != hub.Superseded || old.Attempt.State != hub.AttemptFail || old.Attempt.Result.Code != "stale_generation" {
-		t.Errorf("the older is %s, its attempt %+v", old.State, old.Attempt)
+	a.accept(second[0])
+	a.accept(first[0])
+	a.apply()
+	a.sendReport(false)
+	fx.expectState(newer.ID, hubv1.IntentConverged)
+	fx.expect("n", "orders", "in_sync")
+	old := fx.intent(older.ID)
+	if old.State != hubv1.IntentSuperseded || old.Attempt.State != hubv1.AttemptFailed || old.Attempt.Result.Code != "stale_generation" {
+		t.Errorf("older intent is %s, attempt %+v", old.State, old.Attempt)
 	}
 }
 
-func TestALateResultOfASupersededAttemptChangesItsOwnRecordOnly(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	older := w.declare("n", "orders", hub.Running)
+func TestLateResultOfSupersededAttempt(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	older := fx.declare("n", "orders", hubv1.StateRunning)
 	first, _ := a.poll()
-	w.declare("n", "orders", hub.Stopped)
+	fx.declare("n", "orders", hubv1.StateStopped)
 	second, _ := a.poll()
-	w.now = w.now.Add(hub.RedeliverAfter)
-	w.advanceAll()
-	before := w.stream("n", "orders")
+	fx.now = fx.now.Add(hub.RedeliverAfter)
+	fx.advanceAll()
+	before := fx.stream("n", "orders")
 	r := a.report(false)
-	r.Attempts = []agentapi.AttemptReport{{AttemptID: first[0].AttemptID, State: hub.AttemptFail, Failure: &hub.Failure{Class: hub.Permanent, Code: "late"}}}
+	r.Attempts = []agentv1.AttemptReport{{AttemptID: first[0].AttemptID, State: hubv1.AttemptFailed, Failure: &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "late"}}}
 	if _, err := a.send(r); err != nil {
 		t.Fatal(err)
 	}
-	after := w.stream("n", "orders")
+	after := fx.stream("n", "orders")
 	if after.Revision != before.Revision || after.Status.AttemptID != second[0].AttemptID {
 		t.Errorf("the stream became %+v", after.Status)
 	}
-	if old := w.intent(older.ID); old.State != hub.Superseded || old.Attempt.Result.Code != "late" {
-		t.Errorf("the older is %+v", old)
+	if old := fx.intent(older.ID); old.State != hubv1.IntentSuperseded || old.Attempt.Result.Code != "late" {
+		t.Errorf("older intent = %+v", old)
 	}
-	w.view(func(r store.Reader) error {
+	fx.view(func(r store.Reader) error {
 		owner, err := r.Claimed(claimAttempt, "n/orders")
 		if err != nil || owner != second[0].AttemptID {
-			t.Errorf("the claim is %q's: %v", owner, err)
+			t.Errorf("claim owner = %q: %v", owner, err)
 		}
 		return nil
 	})
 }
 
-func TestSupersededBeforeDispatchIsNeverSent(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	older := w.declare("n", "orders", hub.Running)
-	w.declare("n", "orders", hub.Stopped)
+func TestSupersedeBeforeDispatch(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	older := fx.declare("n", "orders", hubv1.StateRunning)
+	fx.declare("n", "orders", hubv1.StateStopped)
 	commands, _ := a.poll()
 	if len(commands) != 1 || commands[0].Generation != 2 {
 		t.Fatalf("got %+v", commands)
 	}
-	if old := w.intent(older.ID); old.Attempt != nil || old.State != hub.Superseded {
-		t.Errorf("the older is %+v", old)
+	if old := fx.intent(older.ID); old.Attempt != nil || old.State != hubv1.IntentSuperseded {
+		t.Errorf("older intent = %+v", old)
 	}
 }
 
-func TestCancelBeforeDispatchSuppresses(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	i := w.declare("n", "orders", hub.Running)
-	if _, err := w.cancel(i.ID); err != nil {
+func TestCancelBeforeDispatch(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	i := fx.declare("n", "orders", hubv1.StateRunning)
+	if _, err := fx.cancel(i.ID); err != nil {
 		t.Fatal(err)
 	}
-	w.expect("n", "orders", "blocked cancelled")
+	fx.expect("n", "orders", "blocked cancelled")
 	if commands, _ := a.poll(); len(commands) > 0 {
 		t.Fatalf("got %v", commands)
 	}
-	if s := w.stream("n", "orders"); s.Spec.Desired.Generation != 1 || s.Spec.Desired.State != hub.Running {
+	if s := fx.stream("n", "orders"); s.Spec.Desired.Generation != 1 || s.Spec.Desired.State != hubv1.StateRunning {
 		t.Fatalf("the target is %+v", s.Spec.Desired)
 	}
 	var terminal *hub.TerminalError
-	if _, err := w.cancel(i.ID); !errors.As(err, &terminal) {
-		t.Fatalf("again: %v", err)
+	if _, err := fx.cancel(i.ID); !errors.As(err, &terminal) {
+		t.Fatalf("second cancel: %v", err)
 	}
 	var missing *hub.NotFoundError
-	if _, err := w.cancel("intent-9-9"); !errors.As(err, &missing) {
-		t.Fatalf("of nothing: %v", err)
+	if _, err := fx.cancel("intent-9-9"); !errors.As(err, &missing) {
+		t.Fatalf("cancel missing intent: %v", err)
 	}
-	next := w.declare("n", "orders", hub.Running)
+	next := fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	w.expectState(next.ID, hub.Converged)
-	w.expectState(i.ID, hub.Cancelled)
+	fx.expectState(next.ID, hubv1.IntentConverged)
+	fx.expectState(i.ID, hubv1.IntentCanceled)
 }
 
-func TestCancelAfterDispatchShowsTheOutcome(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	i := w.declare("n", "orders", hub.Running)
+func TestCancelAfterDispatch(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	i := fx.declare("n", "orders", hubv1.StateRunning)
 	commands, _ := a.poll()
-	if _, err := w.cancel(i.ID); err != nil {
+	if _, err := fx.cancel(i.ID); err != nil {
 		t.Fatal(err)
 	}
-	w.now = w.now.Add(hub.RedeliverAfter)
+	fx.now = fx.now.Add(hub.RedeliverAfter)
 	if again, _ := a.poll(); len(again) > 0 {
-		t.Fatal("what was cancelled is sent again")
+		t.Fatal("canceled command was redelivered")
 	}
-	a.take(commands[0])
-	a.act()
-	a.tell(false)
-	got := w.intent(i.ID)
-	if got.State != hub.Cancelled || got.Attempt.State != hub.Succeeded || got.Observed.State != hub.Running {
-		t.Fatalf("it is %+v, attempt %+v", got, got.Attempt)
+	a.accept(commands[0])
+	a.apply()
+	a.sendReport(false)
+	got := fx.intent(i.ID)
+	if got.State != hubv1.IntentCanceled || got.Attempt.State != hubv1.AttemptSucceeded || got.Observed.State != hubv1.StateRunning {
+		t.Fatalf("got %+v, attempt %+v", got, got.Attempt)
 	}
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestARestartConvergesByItsActionOnly(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestRestartRequiresCompletedAction(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	i := w.restart("n", "orders")
-	if i.Generation != 2 || i.Desired.ActionID == "" || i.Desired.ConfigVersion != w.config {
+	i := fx.restart("n", "orders")
+	if i.Generation != 2 || i.Desired.ActionID == "" || i.Desired.ConfigVersion != fx.config {
 		t.Fatalf("accepted as %+v", i)
 	}
 	commands, _ := a.poll()
-	a.take(commands[0])
-	a.disk["orders"].state = hub.Running
-	a.tell(false)
-	w.expectState(i.ID, hub.Converging)
-	a.disk["orders"].state = hub.Starting
-	a.act()
-	a.tell(false)
-	w.expectState(i.ID, hub.Converged)
+	a.accept(commands[0])
+	a.disk["orders"].state = hubv1.StateRunning
+	a.sendReport(false)
+	fx.expectState(i.ID, hubv1.IntentConverging)
+	a.disk["orders"].state = hubv1.StateStarting
+	a.apply()
+	a.sendReport(false)
+	fx.expectState(i.ID, hubv1.IntentConverged)
 	if a.ran[i.Desired.ActionID] != 1 {
-		t.Fatalf("it ran %d times", a.ran[i.Desired.ActionID])
+		t.Fatalf("restart ran %d times, want 1", a.ran[i.Desired.ActionID])
 	}
 }
 
-func TestOnlyWhatIsDesiredRunningIsRestarted(t *testing.T) {
-	w := newWorld(t)
-	w.online("n")
+func TestRestartRequiresRunningStream(t *testing.T) {
+	fx := newFixture(t)
+	fx.online("n")
 	var missing *hub.NotFoundError
-	if _, err := w.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hub.Restart}); !errors.As(err, &missing) || missing.Kind != "stream" {
-		t.Fatalf("restart of nothing: %v", err)
+	if _, err := fx.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hubv1.VerbRestart}); !errors.As(err, &missing) || missing.Kind != "stream" {
+		t.Fatalf("restart missing stream: %v", err)
 	}
-	w.declare("n", "orders", hub.Stopped)
-	if _, err := w.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hub.Restart}); !errors.Is(err, hub.ErrNotRunning) {
-		t.Fatalf("restart of a stopped one: %v", err)
+	fx.declare("n", "orders", hubv1.StateStopped)
+	if _, err := fx.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hubv1.VerbRestart}); !errors.Is(err, hub.ErrNotRunning) {
+		t.Fatalf("restart stopped stream: %v", err)
 	}
 }
 
-func TestANameOfARestartIsUsedOnce(t *testing.T) {
-	w := newWorld(t)
-	w.online("n")
-	w.declare("n", "orders", hub.Running)
-	named := Mutation{Node: "n", Resource: "orders", Verb: hub.Restart, ActionID: "nightly"}
-	if _, err := w.tryDeclare(named); err != nil {
+func TestActionIDMustBeUnique(t *testing.T) {
+	fx := newFixture(t)
+	fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
+	named := Mutation{Node: "n", Resource: "orders", Verb: hubv1.VerbRestart, ActionID: "nightly"}
+	if _, err := fx.tryDeclare(named); err != nil {
 		t.Fatal(err)
 	}
 	var invalid *hub.ValidationError
-	if _, err := w.tryDeclare(named); !errors.As(err, &invalid) || invalid.Fields[0].Field != "action_id" {
-		t.Fatalf("again: %v", err)
+	if _, err := fx.tryDeclare(named); !errors.As(err, &invalid) || invalid.Field != "action_id" {
+		t.Fatalf("reused action ID: %v", err)
 	}
-	w.declare("n", "payments", hub.Running)
+	fx.declare("n", "payments", hubv1.StateRunning)
 	named.Resource = "payments"
-	if _, err := w.tryDeclare(named); err != nil {
+	if _, err := fx.tryDeclare(named); err != nil {
 		t.Fatalf("for another stream: %v", err)
 	}
 }
 
-func TestANodeThatLostItsDiskGetsEverythingAgainButNoActionTwice(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
-	w.declare("n", "payments", hub.Running)
+func TestDiskLossDoesNotRepeatActions(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
+	fx.declare("n", "payments", hubv1.StateRunning)
 	a.work()
-	restart := w.restart("n", "orders")
+	restart := fx.restart("n", "orders")
 	a.work()
-	w.expectState(restart.ID, hub.Converged)
-	on := w.restart("n", "payments")
+	fx.expectState(restart.ID, hubv1.IntentConverged)
+	on := fx.restart("n", "payments")
 	commands, _ := a.poll()
-	a.take(commands[0])
-	a.tell(false)
-	a.act()
+	a.accept(commands[0])
+	a.sendReport(false)
+	a.apply()
 	a.loseDisk()
-	w.expectState(on.ID, hub.Blocked)
-	a.tell(true)
+	fx.expectState(on.ID, hubv1.IntentBlocked)
+	a.sendReport(true)
 	for range 3 {
 		a.work()
 	}
-	w.expect("n", "orders", "in_sync")
-	w.expect("n", "payments", "blocked action_interrupted")
+	fx.expect("n", "orders", "in_sync")
+	fx.expect("n", "payments", "blocked action_interrupted")
 	for _, i := range []*hub.Intent{restart, on} {
 		if a.ran[i.Desired.ActionID] != 1 {
 			t.Errorf("the restart %s ran %d times", i.ID, a.ran[i.Desired.ActionID])
 		}
 	}
-	w.declare("n", "payments", hub.Running)
+	fx.declare("n", "payments", hubv1.StateRunning)
 	a.work()
-	w.expect("n", "payments", "in_sync")
+	fx.expect("n", "payments", "in_sync")
 }
 
-func TestANodeAheadOfTheHubIsNotSentALowerGeneration(t *testing.T) {
-	w := newWorld(t)
-	a := w.agent("n")
-	a.disk["orders"] = &taken{desired: agentapi.Command{Generation: 7, ConfigVersion: w.config}, state: hub.Running}
-	w.declare("n", "orders", hub.Running)
-	a.tell(true)
-	w.expect("n", "orders", "blocked node_ahead")
+func TestNodeAheadBlocksDispatch(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.agent("n")
+	a.disk["orders"] = &agentStream{desired: agentv1.Command{Generation: 7, ConfigVersion: fx.config}, state: hubv1.StateRunning}
+	fx.declare("n", "orders", hubv1.StateRunning)
+	a.sendReport(true)
+	fx.expect("n", "orders", "blocked node_ahead")
 	if commands, _ := a.poll(); len(commands) > 0 {
-		t.Fatalf("it got %+v", commands)
+		t.Fatalf("got %+v", commands)
 	}
-	if i := w.declare("n", "orders", hub.Running); i.Generation != 8 {
+	if i := fx.declare("n", "orders", hubv1.StateRunning); i.Generation != 8 {
 		t.Fatalf("the next generation is %d", i.Generation)
 	}
 	a.work()
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestAReportedStreamThatNobodyDeclaredIsShown(t *testing.T) {
-	w := newWorld(t)
-	a := w.agent("n")
-	a.disk["old"] = &taken{desired: agentapi.Command{Generation: 3, ConfigVersion: "cfg-9"}, state: hub.Running}
-	a.tell(true)
-	w.expect("n", "old", "unknown no_desired_state")
-	if s := w.stream("n", "old"); s.Spec.Desired != nil || s.Status.Observed.Generation != 3 {
-		t.Fatalf("it is %+v", s)
+func TestUndeclaredStream(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.agent("n")
+	a.disk["old"] = &agentStream{desired: agentv1.Command{Generation: 3, ConfigVersion: "cfg-9"}, state: hubv1.StateRunning}
+	a.sendReport(true)
+	fx.expect("n", "old", "unknown no_desired_state")
+	if s := fx.stream("n", "old"); s.Spec.Desired != nil || s.Status.Observed.Generation != 3 {
+		t.Fatalf("got %+v", s)
 	}
-	if _, err := w.tryDeclare(Mutation{Node: "n", Resource: "old", State: hub.Absent, Match: hub.Match{Generations: []int64{0}}}); err != nil {
+	if _, err := fx.tryDeclare(Mutation{Node: "n", Resource: "old", State: hubv1.StateAbsent, Match: hub.Match{Generations: []int64{0}}}); err != nil {
 		t.Fatal(err)
 	}
 	a.work()
-	w.expect("n", "old", "in_sync")
-	if got := w.stream("n", "old").Spec.Generation(); got != 4 {
+	fx.expect("n", "old", "in_sync")
+	if got := fx.stream("n", "old").Spec.Generation(); got != 4 {
 		t.Errorf("generation %d", got)
 	}
 	delete(a.disk, "old")
-	a.disk["odd"] = &taken{desired: agentapi.Command{Generation: 1}, state: hub.Running}
-	a.tell(true)
+	a.disk["odd"] = &agentStream{desired: agentv1.Command{Generation: 1}, state: hubv1.StateRunning}
+	a.sendReport(true)
 	delete(a.disk, "odd")
-	a.tell(true)
-	w.view(func(r store.Reader) error {
+	a.sendReport(true)
+	fx.view(func(r store.Reader) error {
 		if _, err := hub.Streams.Get(r, "n/odd"); !errors.Is(err, store.ErrNotFound) {
-			t.Errorf("what nobody declared and the node does not know is still there: %v", err)
+			t.Errorf("undeclared stream missing from a full report was not deleted: %v", err)
 		}
 		return nil
 	})
 }
 
-func TestFailuresAreRetriedOrBlock(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	a.broken = &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: "no"}
-	i := w.declare("n", "orders", hub.Running)
+func TestFailuresRetryOrBlock(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	a.broken = &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: "no"}
+	i := fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	w.expect("n", "orders", "degraded start_failed")
+	fx.expect("n", "orders", "degraded start_failed")
 	if commands, _ := a.poll(); len(commands) > 0 {
-		t.Fatal("it is tried again at once")
+		t.Fatal("retry was not delayed")
 	}
-	w.now = w.now.Add(2 * hub.RetryMin)
+	fx.now = fx.now.Add(2 * hub.RetryMin)
 	a.work()
-	if got := w.intent(i.ID); got.State != hub.Retrying || got.Retry.Count != 2 || got.Attempts != 2 {
-		t.Fatalf("it is %+v", got)
+	if got := fx.intent(i.ID); got.State != hubv1.IntentRetrying || got.Retry.Count != 2 || got.Attempts != 2 {
+		t.Fatalf("got %+v", got)
 	}
-	a.broken = &hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: "no such input"}
-	w.now = w.now.Add(hub.RetryMax)
+	a.broken = &hubv1.Failure{Class: hubv1.ClassConfigRejected, Code: "invalid_config", Message: "no such input"}
+	fx.now = fx.now.Add(hub.RetryMax)
 	a.work()
-	w.expect("n", "orders", "blocked invalid_config")
+	fx.expect("n", "orders", "blocked invalid_config")
 	a.broken = nil
-	good := w.publish(hub.EngineProcess, "command: true")
-	if _, err := w.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hub.ConfigApply, ConfigVersion: good}); err != nil {
+	good := fx.publish(hubv1.EngineProcess, "command: true")
+	if _, err := fx.tryDeclare(Mutation{Node: "n", Resource: "orders", Verb: hubv1.VerbConfigApply, ConfigVersion: good}); err != nil {
 		t.Fatal(err)
 	}
 	a.work()
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestPresenceIsPartOfConvergence(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestPresenceAffectsConvergence(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	before := w.stream("n", "orders")
-	w.presence("n", hub.PresenceOffline)
-	w.expect("n", "orders", "unknown node_offline")
-	a.tell(false)
-	w.expect("n", "orders", "in_sync")
-	w.presence("n", hub.PresenceOnline)
-	if w.stream("n", "orders").Revision == before.Revision {
+	before := fx.stream("n", "orders")
+	fx.presence("n", hubv1.PresenceOffline)
+	fx.expect("n", "orders", "unknown node_offline")
+	a.sendReport(false)
+	fx.expect("n", "orders", "in_sync")
+	fx.presence("n", hubv1.PresenceOnline)
+	if fx.stream("n", "orders").Revision == before.Revision {
 		t.Error("the changes were not stored")
 	}
 }

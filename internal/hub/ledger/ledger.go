@@ -1,6 +1,6 @@
-// Package ledger keeps the records of the Hub: nodes, streams, intents with their attempts, config versions. Each
-// function is one step inside a transaction of the store; none does I/O of its own, and each may be repeated when
-// its transaction is. What is decided, package hub decides.
+// Package ledger persists the Hub's nodes, streams, intents and config versions by applying the
+// state machines of package hub. Its methods run inside the caller's store transaction and have no
+// other side effects, so the transaction can be retried.
 package ledger
 
 import (
@@ -10,20 +10,20 @@ import (
 	"time"
 )
 
-// Config of a Ledger. The zero value of each field takes the default.
+// Config configures a Ledger. All fields are optional.
 type Config struct {
 	// Now is the clock.
 	Now func() time.Time
-	// Jitter answers a number in [0,1) that spreads retries.
+	// Jitter returns a number in [0, 1) that randomizes retry delays.
 	Jitter func() float64
-	// NewID answers a random word of lower-case letters and digits, which no other call answers.
+	// NewID returns a unique string of lowercase letters and digits.
 	NewID func() string
 }
 
-// Ledger keeps records. It holds nothing itself and is safe for use by several goroutines.
+// Ledger reads and writes the Hub's records. It is stateless and safe for concurrent use.
 type Ledger struct{ cfg Config }
 
-// New makes a ledger.
+// New returns a Ledger.
 func New(cfg Config) *Ledger {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -37,7 +37,7 @@ func New(cfg Config) *Ledger {
 	return &Ledger{cfg}
 }
 
-// now is the clock's reading as it is stored.
+// now returns the current time at the precision that is stored.
 func (l *Ledger) now() time.Time { return l.cfg.Now().UTC().Truncate(time.Microsecond) }
 
 func randomID() string {

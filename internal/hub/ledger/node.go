@@ -7,22 +7,24 @@ import (
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
+	"slices"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// NewEnrolment makes an enrolment token and its record, good for ttl (0: [hub.EnrolmentTTL]).
-func (l *Ledger) NewEnrolment(ttl time.Duration) (token string, e hub.Enrolment) {
+// NewEnrollment generates an enrollment token and its record. ttl defaults to [hub.EnrollmentTTL].
+func (l *Ledger) NewEnrollment(ttl time.Duration) (token string, e hub.Enrollment) {
 	if ttl <= 0 {
-		ttl = hub.EnrolmentTTL
+		ttl = hub.EnrollmentTTL
 	}
 	var secret [24]byte
 	_, _ = rand.Read(secret[:])
 	token = "fhe_" + base64.RawURLEncoding.EncodeToString(secret[:])
-	return token, hub.Enrolment{Hash: hashOf(token), ExpiresAt: l.now().Add(ttl)}
+	return token, hub.Enrollment{Hash: hashOf(token), ExpiresAt: l.now().Add(ttl)}
 }
 
 func hashOf(token string) string {
@@ -30,14 +32,14 @@ func hashOf(token string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// RegisterNode makes a node that waits for its enrolment. Errors: [hub.ErrNodeExists], [hub.ValidationError].
-func (l *Ledger) RegisterNode(tx store.Tx, id string, labels map[string]string, e hub.Enrolment) (*hub.Node, error) {
-	if err := hub.ValidID(id); err != nil {
+// RegisterNode creates a pending node. Errors: [hub.ErrNodeExists], [hub.ValidationError].
+func (l *Ledger) RegisterNode(tx store.Tx, id string, labels map[string]string, e hub.Enrollment) (*hub.Node, error) {
+	if err := hubv1.ValidateID(id); err != nil {
 		return nil, hub.Invalid("node_id", "%s", err)
 	}
 	node := &hub.Node{}
 	node.Name, node.Labels, node.Finalizers = id, labels, []string{hub.NodeFinalizer}
-	node.Status = hub.NodeStatus{Presence: hub.PresencePending, Since: l.now(), Enrolment: &e}
+	node.Status = hub.NodeStatus{Presence: hubv1.PresencePending, Since: l.now(), Enrollment: &e}
 	err := hub.Nodes.Create(tx, node)
 	if errors.Is(err, store.ErrExists) {
 		return nil, hub.ErrNodeExists
@@ -45,80 +47,79 @@ func (l *Ledger) RegisterNode(tx store.Tx, id string, labels map[string]string, 
 	return node, err
 }
 
-// RenewEnrolment replaces the enrolment token of a node. Until it is used, the present agent stays enrolled.
-// Errors: [hub.NotFoundError], [hub.ErrNodeDeleting].
-func (l *Ledger) RenewEnrolment(tx store.Tx, id string, e hub.Enrolment) (*hub.Node, error) {
-	node, err := getNode(tx, id)
+// RenewEnrollment replaces a node's enrollment token. The current agent stays enrolled until the
+// token is used. Errors: [hub.NotFoundError], [hub.ErrNodeDeleting].
+func (l *Ledger) RenewEnrollment(tx store.Tx, id string, e hub.Enrollment) (*hub.Node, error) {
+	node, err := l.Node(tx, id)
 	if err != nil {
 		return nil, err
 	}
 	if node.Deleting() {
 		return nil, hub.ErrNodeDeleting
 	}
-	node.Status.Enrolment = &e
+	node.Status.Enrollment = &e
 	return node, hub.Nodes.Update(tx, node)
 }
 
-// Enrol binds a node to an agent's key. The same token with the same key, again, answers the same credential.
-// Otherwise the node starts afresh: cursor and boots are forgotten, restarts on their way are blocked because nobody
-// can tell whether they ran, and the identity conflict is cleared. The request's protocol version, labels and key
-// were validated by the caller. Errors: [hub.ErrEnrolment], [hub.ErrNodeDeleting].
-func (l *Ledger) Enrol(tx store.Tx, req *agentapi.EnrolRequest) (*hub.Node, error) {
+// Enroll binds a node to an agent's key. It resets the boot and report cursor, blocks unconfirmed
+// restarts and clears any identity conflict. A retry with the same token and key keeps the
+// credential. The caller must validate req.
+//
+// Errors: [hub.ErrInvalidEnrollment], [hub.ErrNodeDeleting].
+func (l *Ledger) Enroll(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, error) {
 	node, err := hub.Nodes.Get(tx, req.NodeID)
 	if errors.Is(err, store.ErrNotFound) {
-		return nil, hub.ErrEnrolment
+		return nil, hub.ErrInvalidEnrollment
 	}
 	if err != nil {
 		return nil, err
 	}
-	e, now := node.Status.Enrolment, l.now()
+	e, now := node.Status.Enrollment, l.now()
 	switch {
-	case e == nil || subtle.ConstantTimeCompare([]byte(e.Hash), []byte(hashOf(req.EnrolmentToken))) == 0 || !now.Before(e.ExpiresAt):
-		return nil, hub.ErrEnrolment
+	case e == nil || subtle.ConstantTimeCompare([]byte(e.Hash), []byte(hashOf(req.EnrollmentToken))) == 0 || !now.Before(e.ExpiresAt):
+		return nil, hub.ErrInvalidEnrollment
 	case e.UsedBy != "" && e.UsedBy != req.PublicKey:
-		return nil, hub.ErrEnrolment
+		return nil, hub.ErrInvalidEnrollment
 	case node.Deleting():
 		return nil, hub.ErrNodeDeleting
 	case e.UsedBy != "":
-		// The answer was lost: the agent asks again, perhaps in another boot.
+		// This is a retry after a lost response, possibly from a later boot.
 		if boot := (hub.Boot{ID: req.BootID, Seq: req.BootSeq}); boot.Seq > node.Status.Boot.Seq {
-			node.Status.Begin(boot, now)
+			node.Status.SetBoot(boot, now)
 		}
 		return node, hub.Nodes.Update(tx, node)
 	}
-	return node, l.enrol(tx, node, req)
+	return node, l.enroll(tx, node, req)
 }
 
-// enrol gives the node a new credential.
-func (l *Ledger) enrol(tx store.Tx, node *hub.Node, req *agentapi.EnrolRequest) error {
-	b, err := l.open(tx, node)
+func (l *Ledger) enroll(tx store.Tx, node *hub.Node, req *agentv1.EnrollRequest) error {
+	nt, err := l.begin(tx, node)
 	if err != nil {
 		return err
 	}
-	open, err := b.openIntents()
+	open, err := nt.openIntents()
 	if err != nil {
 		return err
 	}
 	for _, o := range open {
-		o.changed = o.Status.LoseNode(b.now)
+		o.changed = o.Status.HandleReenrollment(nt.now) || o.changed
 	}
-	b.exchange.Cursor, b.exchanged = hub.Cursor{}, true
+	nt.cursor, nt.cursorChanged = hub.Cursor{}, true
 	st := &node.Status
-	st.Enrolment.UsedBy = req.PublicKey
-	st.Credential = &hub.Credential{ID: l.cfg.NewID(), PublicKey: req.PublicKey, EnrolledAt: b.now}
-	st.Begin(hub.Boot{ID: req.BootID, Seq: req.BootSeq}, b.now)
+	st.Enrollment.UsedBy = req.PublicKey
+	st.Credential = &hub.Credential{ID: l.cfg.NewID(), PublicKey: req.PublicKey, EnrolledAt: nt.now}
+	st.SetBoot(hub.Boot{ID: req.BootID, Seq: req.BootSeq}, nt.now)
 	st.AgentVersion, st.ProtocolVersion, st.Capabilities, st.AgentLabels = req.AgentVersion, req.ProtocolVersion, req.Capabilities, req.Labels
-	if at := conflictOf(node); at >= 0 {
-		st.Conditions = append(st.Conditions[:at:at], st.Conditions[at+1:]...)
+	if idx := conflictIndex(node); idx >= 0 {
+		st.Conditions = slices.Delete(st.Conditions, idx, idx+1)
 	}
-	if err := b.setPresence(tx, node, hub.PresenceOffline); err != nil {
+	if err := nt.setPresence(tx, node, hubv1.PresenceOffline); err != nil {
 		return err
 	}
-	_, err = b.save(tx)
-	return err
+	return nt.save(tx)
 }
 
-// BootInfo is what an agent tells of itself when it asks for a session.
+// BootInfo describes an agent that requests a session.
 type BootInfo struct {
 	Boot            hub.Boot
 	AgentVersion    string
@@ -126,14 +127,12 @@ type BootInfo struct {
 	Capabilities    []string
 }
 
-// NewBoot makes a boot the node's newest, or finds that it is already. Errors: [hub.ErrNotEnrolled] (no node, or
-// credential is not its current one), [hub.ErrSessionSuperseded] (older than the newest), [hub.ErrIdentityConflict] (the number of the
-// newest, another id): for the last two the caller notes the conflict, in another transaction ([Ledger.NoteConflict]).
+// NewBoot records a boot as the node's latest. It is idempotent.
+//
+// Errors: [hub.ErrNotEnrolled], [hub.ErrSessionSuperseded], [hub.ErrIdentityConflict]. After the
+// last two, the caller may call [Ledger.RecordConflict] in a separate transaction.
 func (l *Ledger) NewBoot(tx store.Tx, id, credential string, info BootInfo) (*hub.Node, error) {
-	node, err := hub.Nodes.Get(tx, id)
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, hub.ErrNotEnrolled
-	}
+	node, err := agentNode(tx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -146,7 +145,7 @@ func (l *Ledger) NewBoot(tx store.Tx, id, credential string, info BootInfo) (*hu
 	case info.Boot.Seq == newest.Seq && info.Boot != newest:
 		return nil, hub.ErrIdentityConflict
 	}
-	st.Begin(info.Boot, l.now())
+	st.SetBoot(info.Boot, l.now())
 	st.AgentVersion, st.ProtocolVersion, st.Capabilities = info.AgentVersion, info.ProtocolVersion, info.Capabilities
 	return node, hub.Nodes.Update(tx, node)
 }

@@ -5,23 +5,24 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func (w *world) node(id string) (n *hub.Node) {
-	w.fail.Helper()
-	w.view(func(r store.Reader) (err error) {
+func (fx *fixture) node(id string) (n *hub.Node) {
+	fx.fail.Helper()
+	fx.view(func(r store.Reader) (err error) {
 		n, err = hub.Nodes.Get(r, id)
 		return err
 	})
 	return n
 }
 
-func (w *world) exists(kind, name string) (found bool) {
-	w.fail.Helper()
-	w.view(func(r store.Reader) error {
+func (fx *fixture) exists(kind, name string) (found bool) {
+	fx.fail.Helper()
+	fx.view(func(r store.Reader) error {
 		_, err := r.Get(kind, name)
 		found = err == nil
 		if errors.Is(err, store.ErrNotFound) {
@@ -32,74 +33,74 @@ func (w *world) exists(kind, name string) (found bool) {
 	return found
 }
 
-func (w *world) tryEnrol(token, key string, boot hub.Boot) (n *hub.Node, err error) {
-	err = w.try(func(tx store.Tx) (err error) {
-		n, err = w.ledger.Enrol(tx, &agentapi.EnrolRequest{NodeID: "n", EnrolmentToken: token, PublicKey: key, BootID: boot.ID, BootSeq: boot.Seq})
+func (fx *fixture) tryEnroll(token, key string, boot hub.Boot) (n *hub.Node, err error) {
+	err = fx.try(func(tx store.Tx) (err error) {
+		n, err = fx.ledger.Enroll(tx, &agentv1.EnrollRequest{NodeID: "n", EnrollmentToken: token, PublicKey: key, BootID: boot.ID, BootSeq: boot.Seq})
 		return err
 	})
 	return n, err
 }
 
-func TestEnrolmentTakesTheTokenOnceForOneKey(t *testing.T) {
-	w := newWorld(t)
-	if _, err := w.tryEnrol("guess", "key", hub.Boot{ID: "b", Seq: 1}); !errors.Is(err, hub.ErrEnrolment) {
+func TestEnrollmentTokenIsBoundToKey(t *testing.T) {
+	fx := newFixture(t)
+	if _, err := fx.tryEnroll("guess", "key", hub.Boot{ID: "b", Seq: 1}); !errors.Is(err, hub.ErrInvalidEnrollment) {
 		t.Fatalf("no node: %v", err)
 	}
-	token := w.register("n")
-	if n := w.node("n"); n.Status.Presence != hub.PresencePending {
+	token := fx.register("n")
+	if n := fx.node("n"); n.Status.Presence != hubv1.PresencePending {
 		t.Fatalf("registered as %+v", n.Status)
 	}
-	if _, err := w.tryEnrol("guess", "key", hub.Boot{ID: "b", Seq: 1}); !errors.Is(err, hub.ErrEnrolment) {
-		t.Fatalf("a guess: %v", err)
+	if _, err := fx.tryEnroll("guess", "key", hub.Boot{ID: "b", Seq: 1}); !errors.Is(err, hub.ErrInvalidEnrollment) {
+		t.Fatalf("wrong token: %v", err)
 	}
-	first, err := w.tryEnrol(token, "key", hub.Boot{ID: "b", Seq: 1})
-	if err != nil || first.Status.Presence != hub.PresenceOffline {
+	first, err := fx.tryEnroll(token, "key", hub.Boot{ID: "b", Seq: 1})
+	if err != nil || first.Status.Presence != hubv1.PresenceOffline {
 		t.Fatalf("%+v %v", first, err)
 	}
-	again, err := w.tryEnrol(token, "key", hub.Boot{ID: "c", Seq: 2})
+	again, err := fx.tryEnroll(token, "key", hub.Boot{ID: "c", Seq: 2})
 	if err != nil || again.Status.Credential.ID != first.Status.Credential.ID || again.Status.Boot.Seq != 2 {
-		t.Fatalf("again: %+v %v", again, err)
+		t.Fatalf("retry: %+v %v", again, err)
 	}
-	if _, err := w.tryEnrol(token, "another", hub.Boot{ID: "d", Seq: 1}); !errors.Is(err, hub.ErrEnrolment) {
+	if _, err := fx.tryEnroll(token, "another", hub.Boot{ID: "d", Seq: 1}); !errors.Is(err, hub.ErrInvalidEnrollment) {
 		t.Fatalf("another key: %v", err)
 	}
-	w.now = w.now.Add(hub.EnrolmentTTL)
-	if _, err := w.tryEnrol(token, "key", hub.Boot{ID: "c", Seq: 2}); !errors.Is(err, hub.ErrEnrolment) {
+	fx.now = fx.now.Add(hub.EnrollmentTTL)
+	if _, err := fx.tryEnroll(token, "key", hub.Boot{ID: "c", Seq: 2}); !errors.Is(err, hub.ErrInvalidEnrollment) {
 		t.Fatalf("expired: %v", err)
 	}
-	err = w.try(func(tx store.Tx) error {
-		_, err := w.ledger.RegisterNode(tx, "n", nil, hub.Enrolment{})
+	err = fx.try(func(tx store.Tx) error {
+		_, err := fx.ledger.RegisterNode(tx, "n", nil, hub.Enrollment{})
 		return err
 	})
 	if !errors.Is(err, hub.ErrNodeExists) {
 		t.Fatalf("registered twice: %v", err)
 	}
 	var invalid *hub.ValidationError
-	if err := w.try(func(tx store.Tx) error {
-		_, err := w.ledger.RegisterNode(tx, "__n", nil, hub.Enrolment{})
+	if err := fx.try(func(tx store.Tx) error {
+		_, err := fx.ledger.RegisterNode(tx, "__n", nil, hub.Enrollment{})
 		return err
 	}); !errors.As(err, &invalid) {
 		t.Fatalf("a bad name: %v", err)
 	}
 }
 
-func TestANewEnrolmentVoidsTheOldCredentialAndStartsAfresh(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestReenrollmentResetsNode(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
 	old := *a
-	w.update(func(tx store.Tx) error {
-		_, err := w.ledger.NoteConflict(tx, "n", "two agents")
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.RecordConflict(tx, "n", "two agents")
 		return err
 	})
 	a.loseDisk()
-	w.expect("n", "orders", "unknown node_offline")
-	if n := w.node("n"); len(n.Status.Conditions) > 0 {
+	fx.expect("n", "orders", "unknown node_offline")
+	if n := fx.node("n"); len(n.Status.Conditions) > 0 {
 		t.Errorf("conditions %+v", n.Status.Conditions)
 	}
-	err := w.try(func(tx store.Tx) error {
-		_, err := w.ledger.NewBoot(tx, "n", old.cred, BootInfo{Boot: hub.Boot{ID: "x", Seq: 9}})
+	err := fx.try(func(tx store.Tx) error {
+		_, err := fx.ledger.NewBoot(tx, "n", old.cred, BootInfo{Boot: hub.Boot{ID: "x", Seq: 9}})
 		return err
 	})
 	if !errors.Is(err, hub.ErrNotEnrolled) {
@@ -108,17 +109,17 @@ func TestANewEnrolmentVoidsTheOldCredentialAndStartsAfresh(t *testing.T) {
 	if _, err := a.send(a.report(false)); !errors.Is(err, hub.ErrFullReportRequired) {
 		t.Errorf("a partial first report: %v", err)
 	}
-	a.tell(true)
+	a.sendReport(true)
 	a.work()
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestTheNewestBootWins(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
+func TestNewestBootWins(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
 	boot := func(id string, seq int64) error {
-		return w.try(func(tx store.Tx) error {
-			_, err := w.ledger.NewBoot(tx, "n", a.cred, BootInfo{Boot: hub.Boot{ID: id, Seq: seq}, AgentVersion: "1.2.3"})
+		return fx.try(func(tx store.Tx) error {
+			_, err := fx.ledger.NewBoot(tx, "n", a.cred, BootInfo{Boot: hub.Boot{ID: id, Seq: seq}, AgentVersion: "1.2.3"})
 			return err
 		})
 	}
@@ -134,11 +135,11 @@ func TestTheNewestBootWins(t *testing.T) {
 	if err := boot("clone", 2); !errors.Is(err, hub.ErrIdentityConflict) {
 		t.Fatalf("another agent: %v", err)
 	}
-	if n := w.node("n"); n.Status.Boot.ID != "two" || n.Status.AgentVersion != "1.2.3" || n.Status.Presence != hub.PresenceOnline {
+	if n := fx.node("n"); n.Status.Boot.ID != "two" || n.Status.AgentVersion != "1.2.3" || n.Status.Presence != hubv1.PresenceOnline {
 		t.Fatalf("the node is %+v", n.Status)
 	}
-	err := w.try(func(tx store.Tx) error {
-		_, _, err := w.ledger.Dispatch(tx, "n", a.boot, 10)
+	err := fx.try(func(tx store.Tx) error {
+		_, _, err := fx.ledger.Dispatch(tx, "n", a.boot, 10)
 		return err
 	})
 	if !errors.Is(err, hub.ErrSessionSuperseded) {
@@ -146,138 +147,138 @@ func TestTheNewestBootWins(t *testing.T) {
 	}
 }
 
-func TestAConflictIsNotedUntilItIsQuiet(t *testing.T) {
-	w := newWorld(t)
-	w.online("n")
-	note := func(message string) (came bool) {
-		w.update(func(tx store.Tx) (err error) {
-			came, err = w.ledger.NoteConflict(tx, "n", message)
+func TestConflictExpires(t *testing.T) {
+	fx := newFixture(t)
+	fx.online("n")
+	note := func(message string) (added bool) {
+		fx.update(func(tx store.Tx) (err error) {
+			added, err = fx.ledger.RecordConflict(tx, "n", message)
 			return err
 		})
-		return came
+		return added
 	}
-	clearAfter := func(quiet time.Duration) (went bool) {
-		w.update(func(tx store.Tx) (err error) {
-			went, err = w.ledger.ClearConflict(tx, "n", quiet)
+	clearAfter := func(minAge time.Duration) (cleared bool) {
+		fx.update(func(tx store.Tx) (err error) {
+			cleared, err = fx.ledger.ClearConflict(tx, "n", minAge)
 			return err
 		})
-		return went
+		return cleared
 	}
 	if !note("first") || note("second") {
-		t.Fatal("it comes once")
+		t.Fatal("want only the first conflict to be reported as new")
 	}
-	w.now = w.now.Add(time.Minute)
+	fx.now = fx.now.Add(time.Minute)
 	note("third")
-	c := w.node("n").Status.Conditions
+	c := fx.node("n").Status.Conditions
 	if len(c) != 1 || c[0].Message != "third" || c[0].LastSeen.Sub(c[0].Since) != time.Minute {
 		t.Fatalf("conditions %+v", c)
 	}
-	w.now = w.now.Add(9 * time.Minute)
+	fx.now = fx.now.Add(9 * time.Minute)
 	if clearAfter(10 * time.Minute) {
-		t.Fatal("it went early")
+		t.Fatal("conflict cleared too early")
 	}
-	w.now = w.now.Add(time.Minute)
-	if !clearAfter(10*time.Minute) || clearAfter(0) || len(w.node("n").Status.Conditions) > 0 {
-		t.Fatal("it goes once")
+	fx.now = fx.now.Add(time.Minute)
+	if !clearAfter(10*time.Minute) || clearAfter(0) || len(fx.node("n").Status.Conditions) > 0 {
+		t.Fatal("want the conflict to be cleared exactly once")
 	}
 }
 
-func (w *world) delete(node string, force bool) (gone bool) {
-	w.fail.Helper()
-	w.update(func(tx store.Tx) (err error) {
-		gone, err = w.ledger.DeleteNode(tx, Deletion{Node: node, Force: force, Principal: "ann"})
+func (fx *fixture) delete(node string, force bool) (gone bool) {
+	fx.fail.Helper()
+	fx.update(func(tx store.Tx) (err error) {
+		gone, err = fx.ledger.DeleteNode(tx, Deletion{Node: node, Force: force, Principal: "ann"})
 		return err
 	})
 	return gone
 }
 
-func (w *world) finish(node string) (gone bool) {
-	w.fail.Helper()
-	w.update(func(tx store.Tx) (err error) {
-		gone, err = w.ledger.FinishNode(tx, node)
+func (fx *fixture) finish(node string) (gone bool) {
+	fx.fail.Helper()
+	fx.update(func(tx store.Tx) (err error) {
+		gone, err = fx.ledger.FinalizeNode(tx, node)
 		return err
 	})
 	return gone
 }
 
-func TestANodeGoesWhenItsStreamsAreAbsent(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
-	a.disk["stray"] = &taken{desired: agentapi.Command{Generation: 2}, state: hub.Running}
+func TestDeleteNodeWaitsForStreams(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
+	a.disk["stray"] = &agentStream{desired: agentv1.Command{Generation: 2}, state: hubv1.StateRunning}
 	a.work()
-	if w.finish("n") || w.delete("n", false) {
-		t.Fatal("it went with its streams running")
+	if fx.finish("n") || fx.delete("n", false) {
+		t.Fatal("node removed while its streams were running")
 	}
-	if _, err := w.tryDeclare(Mutation{Node: "n", Resource: "orders", State: hub.Running}); !errors.Is(err, hub.ErrNodeDeleting) {
-		t.Fatalf("a write meanwhile: %v", err)
+	if _, err := fx.tryDeclare(Mutation{Node: "n", Resource: "orders", State: hubv1.StateRunning}); !errors.Is(err, hub.ErrNodeDeleting) {
+		t.Fatalf("write during deletion: %v", err)
 	}
-	if w.delete("n", false) || w.finish("n") {
-		t.Fatal("it went before the node has told")
+	if fx.delete("n", false) || fx.finish("n") {
+		t.Fatal("node removed before it reported its streams absent")
 	}
-	leaving := w.stream("n", "orders").Spec
-	if leaving.Desired.State != hub.Absent || leaving.Desired.Generation != 2 || w.stream("n", "stray").Spec.Desired.Generation != 3 {
+	leaving := fx.stream("n", "orders").Spec
+	if leaving.Desired.State != hubv1.StateAbsent || leaving.Desired.Generation != 2 || fx.stream("n", "stray").Spec.Desired.Generation != 3 {
 		t.Fatalf("declared %+v", leaving.Desired)
 	}
-	if _, err := w.cancel(leaving.IntentID); err != nil {
+	if _, err := fx.cancel(leaving.IntentID); err != nil {
 		t.Fatal(err)
 	}
-	if w.finish("n") || w.stream("n", "orders").Spec.Desired.Generation != 3 {
-		t.Fatal("what was cancelled meanwhile is declared absent again")
+	if fx.finish("n") || fx.stream("n", "orders").Spec.Desired.Generation != 3 {
+		t.Fatal("canceled removal was not declared again")
 	}
 	a.work()
 	for range 2 {
-		if !w.finish("n") {
-			t.Fatal("it stays")
+		if !fx.finish("n") {
+			t.Fatal("node was not removed")
 		}
 	}
 	for _, s := range []string{"n/orders", "n/stray"} {
-		if w.exists(hub.Streams.Kind.Name, s) {
-			t.Errorf("%s stayed", s)
+		if fx.exists(hub.Streams.Kind.Name, s) {
+			t.Errorf("%s was not removed", s)
 		}
 	}
-	if w.exists(hub.Nodes.Kind.Name, "n") || w.intent(leaving.IntentID).State != hub.Cancelled {
-		t.Error("the node goes, its operations stay")
+	if fx.exists(hub.Nodes.Kind.Name, "n") || fx.intent(leaving.IntentID).State != hubv1.IntentCanceled {
+		t.Error("want the node removed and its operations kept")
 	}
 	if _, err := a.send(a.report(true)); !errors.Is(err, hub.ErrNotEnrolled) {
-		t.Errorf("its agent: %v", err)
+		t.Errorf("report after deletion: %v", err)
 	}
 }
 
-func TestWhatHasNothingToStopGoesAtOnce(t *testing.T) {
-	w := newWorld(t)
-	w.register("pending")
-	i := w.declare("pending", "orders", hub.Running)
-	w.online("idle")
-	if !w.delete("pending", false) || !w.delete("idle", false) {
-		t.Fatal("they stay")
+func TestDeleteIdleNode(t *testing.T) {
+	fx := newFixture(t)
+	fx.register("pending")
+	i := fx.declare("pending", "orders", hubv1.StateRunning)
+	fx.online("idle")
+	if !fx.delete("pending", false) || !fx.delete("idle", false) {
+		t.Fatal("nodes were not removed immediately")
 	}
-	w.expectState(i.ID, hub.Cancelled)
+	fx.expectState(i.ID, hubv1.IntentCanceled)
 	var missing *hub.NotFoundError
-	if err := w.try(func(tx store.Tx) error {
-		_, err := w.ledger.DeleteNode(tx, Deletion{Node: "idle"})
+	if err := fx.try(func(tx store.Tx) error {
+		_, err := fx.ledger.DeleteNode(tx, Deletion{Node: "idle"})
 		return err
 	}); !errors.As(err, &missing) {
-		t.Fatalf("again: %v", err)
+		t.Fatalf("second delete: %v", err)
 	}
 }
 
-func TestForceRemovesANodeThatWillNotAnswer(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestForceDeleteNode(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	i := w.restart("n", "orders")
+	i := fx.restart("n", "orders")
 	a.poll()
-	if w.delete("n", false) || !w.delete("n", true) {
-		t.Fatal("only force removes it")
+	if fx.delete("n", false) || !fx.delete("n", true) {
+		t.Fatal("want only forced deletion to remove the node")
 	}
-	got := w.intent(i.ID)
-	if got.State != hub.Superseded || got.Attempt.State != hub.Ambiguous || got.Open() {
-		t.Errorf("what was on its way is %s, attempt %+v", got.State, got.Attempt)
+	got := fx.intent(i.ID)
+	if got.State != hubv1.IntentSuperseded || got.Attempt.State != hubv1.AttemptAmbiguous || got.Open() {
+		t.Errorf("in-flight intent is %s, attempt %+v", got.State, got.Attempt)
 	}
-	b := w.online("n")
-	w.declare("n", "orders", hub.Running)
+	b := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	b.work()
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }

@@ -5,13 +5,14 @@ import (
 	"slices"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// SetPresence stores that a node went online or offline, and what follows for its streams. A node that never enrolled
-// stays pending. It answers whether anything changed.
-func (l *Ledger) SetPresence(tx store.Tx, id string, p hub.Presence) (bool, error) {
+// SetPresence marks a node online or offline, updates its streams, and reports whether anything
+// changed. It ignores nodes that are missing or pending.
+func (l *Ledger) SetPresence(tx store.Tx, id string, p hubv1.Presence) (bool, error) {
 	node, err := hub.Nodes.Get(tx, id)
 	if errors.Is(err, store.ErrNotFound) {
 		return false, nil
@@ -19,32 +20,30 @@ func (l *Ledger) SetPresence(tx store.Tx, id string, p hub.Presence) (bool, erro
 	if err != nil {
 		return false, err
 	}
-	if node.Status.Presence == p || node.Status.Presence == hub.PresencePending {
+	if node.Status.Presence == p || node.Status.Presence == hubv1.PresencePending {
 		return false, nil
 	}
-	b, err := l.open(tx, node)
+	nt, err := l.begin(tx, node)
 	if err != nil {
 		return false, err
 	}
-	if err := b.setPresence(tx, node, p); err != nil {
+	if err := nt.setPresence(tx, node, p); err != nil {
 		return false, err
 	}
-	_, err = b.save(tx)
-	return true, err
+	return true, nt.save(tx)
 }
 
-// setPresence writes the node, and settles its streams.
-func (b *book) setPresence(tx store.Tx, node *hub.Node, p hub.Presence) error {
-	node.Status.Presence, node.Status.Since = p, b.now
-	b.presence = p
+func (nt *nodeTxn) setPresence(tx store.Tx, node *hub.Node, p hubv1.Presence) error {
+	node.Status.Presence, node.Status.Since = p, nt.now
+	nt.presence = p
 	if err := hub.Nodes.Update(tx, node); err != nil {
 		return err
 	}
-	return b.settleAll()
+	return nt.updateAllStatuses()
 }
 
-// NoteConflict sets the node's condition IdentityConflict, or notes that it was seen again, and answers whether it came.
-func (l *Ledger) NoteConflict(tx store.Tx, id, message string) (bool, error) {
+// RecordConflict sets or refreshes the IdentityConflict condition and reports whether it is new.
+func (l *Ledger) RecordConflict(tx store.Tx, id, message string) (bool, error) {
 	node, err := hub.Nodes.Get(tx, id)
 	if errors.Is(err, store.ErrNotFound) {
 		return false, nil
@@ -53,19 +52,20 @@ func (l *Ledger) NoteConflict(tx store.Tx, id, message string) (bool, error) {
 		return false, err
 	}
 	now := l.now()
-	at := conflictOf(node)
-	if at < 0 {
-		node.Status.Conditions = append(node.Status.Conditions, hub.Condition{Type: hub.ConditionIdentityConflict, Since: now})
-		at = len(node.Status.Conditions) - 1
+	idx := conflictIndex(node)
+	added := idx < 0
+	if added {
+		node.Status.Conditions = append(node.Status.Conditions, hubv1.NodeCondition{Type: hubv1.ConditionIdentityConflict, Since: now})
+		idx = len(node.Status.Conditions) - 1
 	}
-	c := &node.Status.Conditions[at]
-	came := c.Since.Equal(now) && c.LastSeen.IsZero()
+	c := &node.Status.Conditions[idx]
 	c.Message, c.LastSeen = message, now
-	return came, hub.Nodes.Update(tx, node)
+	return added, hub.Nodes.Update(tx, node)
 }
 
-// ClearConflict removes the condition IdentityConflict when it was last noted at least quiet ago, and answers whether it went.
-func (l *Ledger) ClearConflict(tx store.Tx, id string, quiet time.Duration) (bool, error) {
+// ClearConflict removes the IdentityConflict condition if it was last seen at least minAge ago. It
+// reports whether it did.
+func (l *Ledger) ClearConflict(tx store.Tx, id string, minAge time.Duration) (bool, error) {
 	node, err := hub.Nodes.Get(tx, id)
 	if errors.Is(err, store.ErrNotFound) {
 		return false, nil
@@ -73,15 +73,15 @@ func (l *Ledger) ClearConflict(tx store.Tx, id string, quiet time.Duration) (boo
 	if err != nil {
 		return false, err
 	}
-	at := conflictOf(node)
-	if at < 0 || l.now().Sub(node.Status.Conditions[at].LastSeen) < quiet {
+	idx := conflictIndex(node)
+	if idx < 0 || l.now().Sub(node.Status.Conditions[idx].LastSeen) < minAge {
 		return false, nil
 	}
-	node.Status.Conditions = slices.Delete(node.Status.Conditions, at, at+1)
+	node.Status.Conditions = slices.Delete(node.Status.Conditions, idx, idx+1)
 	return true, hub.Nodes.Update(tx, node)
 }
 
-// conflictOf answers the place of the condition IdentityConflict, -1 when the node does not have it.
-func conflictOf(node *hub.Node) int {
-	return slices.IndexFunc(node.Status.Conditions, func(c hub.Condition) bool { return c.Type == hub.ConditionIdentityConflict })
+// conflictIndex returns the index of the IdentityConflict condition, or -1.
+func conflictIndex(node *hub.Node) int {
+	return slices.IndexFunc(node.Status.Conditions, func(c hubv1.NodeCondition) bool { return c.Type == hubv1.ConditionIdentityConflict })
 }

@@ -4,29 +4,31 @@ import (
 	"errors"
 	"testing"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func (w *world) changes(a *agent, r *agentapi.Report) (changes bool) {
-	w.fail.Helper()
-	w.view(func(reader store.Reader) (err error) {
-		changes, _, err = w.ledger.ReportChanges(reader, a.id, r)
+func (fx *fixture) changes(a *agent, r *agentv1.Report) (changes bool) {
+	fx.fail.Helper()
+	fx.view(func(reader store.Reader) (err error) {
+		out, err := fx.ledger.PreviewReport(reader, a.id, r)
+		changes = out.Changed
 		return err
 	})
 	return changes
 }
 
-func (w *world) revision() (n int64) {
-	w.view(func(r store.Reader) error { n = r.Revision(); return nil })
+func (fx *fixture) revision() (n int64) {
+	fx.view(func(r store.Reader) error { n = r.Revision(); return nil })
 	return n
 }
 
-func TestOldAndRepeatedReportsAreRefused(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	w.declare("n", "orders", hub.Running)
+func TestStaleReportsAreRejected(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	fx.declare("n", "orders", hubv1.StateRunning)
 	delayed := a.report(true)
 	a.work()
 	var stale *hub.StaleReportError
@@ -43,95 +45,95 @@ func TestOldAndRepeatedReportsAreRefused(t *testing.T) {
 	if _, err := a.send(clone); !errors.Is(err, hub.ErrIdentityConflict) {
 		t.Fatalf("a report of a clone: %v", err)
 	}
-	if _, err := (&agent{w: w, id: "other", boot: a.boot}).send(a.report(true)); !errors.Is(err, hub.ErrNotEnrolled) {
-		t.Fatalf("a report of no node: %v", err)
+	if _, err := (&agent{fx: fx, id: "other", boot: a.boot}).send(a.report(true)); !errors.Is(err, hub.ErrNotEnrolled) {
+		t.Fatalf("report from an unknown node: %v", err)
 	}
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
 func TestHeartbeatsStoreNothing(t *testing.T) {
-	w := newWorld(t)
-	a := w.agent("n")
-	if !w.changes(a, a.report(true)) {
-		t.Fatal("the first report is news")
+	fx := newFixture(t)
+	a := fx.agent("n")
+	if !fx.changes(a, a.report(true)) {
+		t.Fatal("first report not detected as a change")
 	}
-	a.tell(true)
-	w.declare("n", "orders", hub.Running)
+	a.sendReport(true)
+	fx.declare("n", "orders", hubv1.StateRunning)
 	commands, _ := a.poll()
-	a.take(commands[0])
+	a.accept(commands[0])
 	r := a.report(false)
 	r.Streams = nil
-	if !w.changes(a, r) {
-		t.Error("an acknowledgement is news")
+	if !fx.changes(a, r) {
+		t.Error("acknowledgment not detected as a change")
 	}
-	a.act()
-	a.tell(false)
-	a.tell(true)
-	before := w.revision()
+	a.apply()
+	a.sendReport(false)
+	a.sendReport(true)
+	before := fx.revision()
 	for _, full := range []bool{false, true} {
 		r := a.report(full)
-		r.Attempts = []agentapi.AttemptReport{{AttemptID: commands[0].AttemptID, State: hub.Succeeded}}
-		if w.changes(a, r) {
-			t.Errorf("the same again (full %v) is news", full)
+		r.Attempts = []agentv1.AttemptReport{{AttemptID: commands[0].AttemptID, State: hubv1.AttemptSucceeded}}
+		if fx.changes(a, r) {
+			t.Errorf("repeated report (full %v) detected as a change", full)
 		}
 		if out, err := a.send(r); err != nil || out.Changed {
-			t.Errorf("the same again (full %v) was stored: %+v %v", full, out, err)
+			t.Errorf("repeated report (full %v) was stored: %+v %v", full, out, err)
 		}
 	}
-	if w.revision() != before {
-		t.Error("heartbeats took revisions")
+	if fx.revision() != before {
+		t.Error("heartbeats changed the store revision")
 	}
-	a.disk["orders"].state = hub.Failed
-	if !w.changes(a, a.report(false)) {
-		t.Error("a failure is news")
+	a.disk["orders"].state = hubv1.StateFailed
+	if !fx.changes(a, a.report(false)) {
+		t.Error("failure not detected as a change")
 	}
 	a.disk = nil
-	if !w.changes(a, a.report(true)) || w.changes(a, a.report(false)) {
-		t.Error("what is missing is news in a full report only")
+	if !fx.changes(a, a.report(true)) || fx.changes(a, a.report(false)) {
+		t.Error("want a missing stream to be a change only in a full report")
 	}
 }
 
-func TestOneNodeCannotAnswerForAnother(t *testing.T) {
-	w := newWorld(t)
-	a, b := w.online("a"), w.online("b")
-	i := w.declare("a", "orders", hub.Running)
+func TestReportIgnoresOtherNodesAttempts(t *testing.T) {
+	fx := newFixture(t)
+	a, b := fx.online("a"), fx.online("b")
+	i := fx.declare("a", "orders", hubv1.StateRunning)
 	commands, _ := a.poll()
 	r := b.report(false)
 	for _, id := range []string{commands[0].AttemptID, "attempt-1-1-guess", "attempt-", "attempt-x", "intent-1-1", ""} {
-		r.Attempts = append(r.Attempts, agentapi.AttemptReport{AttemptID: id, State: hub.AttemptFail, Failure: &hub.Failure{Class: hub.Permanent}})
+		r.Attempts = append(r.Attempts, agentv1.AttemptReport{AttemptID: id, State: hubv1.AttemptFailed, Failure: &hubv1.Failure{Class: hubv1.ClassPermanent}})
 	}
 	if _, err := b.send(r); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.intent(i.ID); got.State != hub.Converging || got.Attempt.State != hub.Dispatched {
-		t.Errorf("it became %+v", got)
+	if got := fx.intent(i.ID); got.State != hubv1.IntentConverging || got.Attempt.State != hubv1.AttemptDispatched {
+		t.Errorf("intent changed to %+v", got)
 	}
 }
 
-func TestAFullReportTellsOfStreamsThatItLacks(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
-	i := w.declare("n", "orders", hub.Running)
+func TestFullReportMarksMissingStreams(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
+	i := fx.declare("n", "orders", hubv1.StateRunning)
 	a.work()
-	a.disk = map[string]*taken{}
-	a.tell(false)
-	w.expect("n", "orders", "in_sync")
-	a.tell(true)
-	w.expect("n", "orders", "pending")
-	w.expectState(i.ID, hub.Accepted)
+	a.disk = map[string]*agentStream{}
+	a.sendReport(false)
+	fx.expect("n", "orders", "in_sync")
+	a.sendReport(true)
+	fx.expect("n", "orders", "pending")
+	fx.expectState(i.ID, hubv1.IntentAccepted)
 	a.work()
-	w.expect("n", "orders", "in_sync")
+	fx.expect("n", "orders", "in_sync")
 }
 
-func TestAHubFromABackupLearnsOfANewerBoot(t *testing.T) {
-	w := newWorld(t)
-	a := w.online("n")
+func TestReportRecordsUnknownBoot(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("n")
 	a.boot = hub.Boot{ID: "later", Seq: a.boot.Seq + 5}
 	if commands, full := a.poll(); len(commands) > 0 || !full {
 		t.Fatalf("polled %v, full required %v", commands, full)
 	}
-	a.tell(true)
-	w.view(func(r store.Reader) error {
+	a.sendReport(true)
+	fx.view(func(r store.Reader) error {
 		n, err := hub.Nodes.Get(r, "n")
 		if err == nil && n.Status.Boot != a.boot {
 			t.Errorf("the newest boot is %+v", n.Status.Boot)

@@ -6,24 +6,24 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Retention of ended intents. That of a stream's desired generation stays.
+// Retention limits for ended intents. A stream's current intent is always kept.
 const (
-	KeepIntents = 30 * 24 * time.Hour
-	// MaxIntents of one node.
+	IntentRetention = 30 * 24 * time.Hour
+	// MaxIntents is the limit per node.
 	MaxIntents = 10_000
 )
 
-// page is how many operations are looked at together.
-const page = 500
+const sweepPageSize = 500
 
-// Expired answers up to limit names of operations that retention lets go.
+// Expired returns the names of up to limit operations that exceed the retention limits.
 func (l *Ledger) Expired(r store.Reader, limit int) ([]string, error) {
 	s := &sweep{l: l, r: r, limit: limit, seen: map[string]bool{}}
-	if err := s.old(); err != nil {
+	if err := s.collectOld(); err != nil {
 		return nil, err
 	}
 	nodes, err := r.List(store.Query{Kind: hub.Nodes.Kind.Name})
@@ -31,7 +31,7 @@ func (l *Ledger) Expired(r store.Reader, limit int) ([]string, error) {
 		return nil, err
 	}
 	for _, n := range nodes.Objects {
-		if err := s.surplus(n.Name); err != nil {
+		if err := s.collectExcess(n.Name); err != nil {
 			return nil, err
 		}
 	}
@@ -48,48 +48,49 @@ type sweep struct {
 
 func (s *sweep) full() bool { return len(s.names) >= s.limit }
 
-func (s *sweep) add(o *store.Resource[struct{}, hub.Intent]) {
+func (s *sweep) add(o *hub.Operation) {
 	if !s.full() && !s.seen[o.Name] {
 		s.seen[o.Name] = true
 		s.names = append(s.names, o.Name)
 	}
 }
 
-// old finds those that ended long ago, from the oldest on.
-func (s *sweep) old() error {
+// collectOld finds operations that ended more than [IntentRetention] ago.
+func (s *sweep) collectOld() error {
 	all := store.Query{Kind: hub.Operations.Kind.Name, NewestFirst: true}
-	before := s.l.now().Add(-KeepIntents)
-	return s.fromOldest(all, 0, func(o *store.Resource[struct{}, hub.Intent]) (bool, error) {
-		free, err := releasable(s.r, o)
-		if err == nil && free && o.Status.FinishedAt.Before(before) {
+	before := s.l.now().Add(-IntentRetention)
+	return s.fromOldest(all, 0, func(o *hub.Operation) (bool, error) {
+		ok, err := deletable(s.r, o)
+		if err == nil && ok && o.Status.FinishedAt.Before(before) {
 			s.add(o)
 		}
 		return o.Status.CreatedAt.Before(before), err
 	})
 }
 
-// surplus finds those of one node that are more than it may have.
-func (s *sweep) surplus(node string) error {
+// collectExcess finds a node's operations beyond [MaxIntents].
+func (s *sweep) collectExcess(node string) error {
 	own := store.Query{Kind: hub.Operations.Kind.Name, NewestFirst: true, Selector: labels.SelectorFromValidatedSet(labels.Set{hub.LabelNode: node})}
-	return s.fromOldest(own, MaxIntents, func(o *store.Resource[struct{}, hub.Intent]) (bool, error) {
-		free, err := releasable(s.r, o)
-		if err == nil && free {
+	return s.fromOldest(own, MaxIntents, func(o *hub.Operation) (bool, error) {
+		ok, err := deletable(s.r, o)
+		if err == nil && ok {
 			s.add(o)
 		}
 		return true, err
 	})
 }
 
-// fromOldest visits what the query selects from the oldest on, but for the newest spare, until visit answers false.
-func (s *sweep) fromOldest(q store.Query, spare int, visit func(*store.Resource[struct{}, hub.Intent]) (bool, error)) error {
+// fromOldest visits the matches of q, oldest first, until visit returns false. It skips the newest
+// keep matches.
+func (s *sweep) fromOldest(q store.Query, keep int, visit func(*hub.Operation) (bool, error)) error {
 	count := q
 	count.Limit = 1
 	_, total, err := hub.Operations.List(s.r, count)
 	if err != nil {
 		return err
 	}
-	for total > spare && !s.full() {
-		q.Offset = max(total-page, spare)
+	for total > keep && !s.full() {
+		q.Offset = max(total-sweepPageSize, keep)
 		q.Limit = total - q.Offset
 		got, _, err := hub.Operations.List(s.r, q)
 		if err != nil {
@@ -105,21 +106,21 @@ func (s *sweep) fromOldest(q store.Query, spare int, visit func(*store.Resource[
 	return nil
 }
 
-// releasable tells whether the intent has ended, nothing of it is awaited, and it is not that of its stream's desired generation.
-func releasable(r store.Reader, o *store.Resource[struct{}, hub.Intent]) (bool, error) {
+// deletable reports whether the intent has ended, has no active attempt and is no longer current.
+func deletable(r store.Reader, o *hub.Operation) (bool, error) {
 	i := &o.Status
 	if !i.Ended() || i.Open() || i.FinishedAt == nil {
 		return false, nil
 	}
-	s, err := hub.Streams.Get(r, hub.StreamName(i.Node, i.Resource))
+	s, err := hub.Streams.Get(r, hubv1.StreamName(i.Node, i.Resource))
 	if errors.Is(err, store.ErrNotFound) {
 		return true, nil
 	}
 	return err == nil && s.Spec.IntentID != o.Name, err
 }
 
-// Trim removes those of the named operations that retention lets go, and answers how many. The name that an operator
-// gave to a restart is free again then.
+// Trim deletes those of the named operations that are no longer needed, releases their action IDs,
+// and returns the number deleted.
 func (l *Ledger) Trim(tx store.Tx, names []string) (int, error) {
 	removed := 0
 	for _, name := range names {
@@ -130,11 +131,11 @@ func (l *Ledger) Trim(tx store.Tx, names []string) (int, error) {
 		if err != nil {
 			return removed, err
 		}
-		free, err := releasable(tx, o)
+		ok, err := deletable(tx, o)
 		if err != nil {
 			return removed, err
 		}
-		if !free {
+		if !ok {
 			continue
 		}
 		if _, err := tx.Delete(hub.Operations.Kind.Name, name, o.Revision); err != nil {

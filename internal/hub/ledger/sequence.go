@@ -9,14 +9,14 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The sequences.
+// Blob names of the sequence counters.
 const (
 	sequenceIntent = "hub/sequence/intent"
 	sequenceConfig = "hub/sequence/config"
 )
 
-// nextOf answers the next number of a sequence. They start at 1.
-func nextOf(tx store.Tx, sequence string) (int64, error) {
+// nextSequence increments a counter and returns its new value, starting at 1.
+func nextSequence(tx store.Tx, sequence string) (int64, error) {
 	stored, err := tx.Blob(sequence)
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return 0, err
@@ -35,13 +35,12 @@ func intentID(generation, sequence int64) string {
 	return "intent-" + strconv.FormatInt(generation, 10) + "-" + strconv.FormatInt(sequence, 10)
 }
 
-// attemptID of an intent: attempts of a hub that was restored from a backup must not be taken for others that had their
-// number, so it ends in a random word.
+// attemptID ends in a random suffix, because a hub restored from a backup reuses intent IDs.
 func attemptID(intent, random string) string {
 	return "attempt-" + strings.TrimPrefix(intent, "intent-") + "-" + random
 }
 
-// intentOf answers the intent that an attempt belongs to, "" when it is no attempt's id.
+// intentOf returns the intent ID embedded in an attempt ID, or "" if the ID is malformed.
 func intentOf(attempt string) string {
 	rest, ok := strings.CutPrefix(attempt, "attempt-")
 	end := strings.LastIndexByte(rest, '-')

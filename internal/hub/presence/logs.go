@@ -6,55 +6,52 @@ import (
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 const (
-	// RequestLogs is the kind of questions for a stream's log.
+	// RequestLogs is the request kind that fetches a stream's log.
 	RequestLogs = "logs"
-	// answerTimeout is how long a node has to answer, beside what it is asked to wait.
-	answerTimeout = 10 * time.Second
-	// maxQuestions of one node that are not answered.
-	maxQuestions = 32
+	// responseTimeout is how long a node has to respond, in addition to the requested wait.
+	responseTimeout = 10 * time.Second
+	// maxLogRequests limits the outstanding requests per node.
+	maxLogRequests = 32
 )
 
-// question is something that only the node can tell.
-type question struct {
-	node    *node
-	request agentapi.Request
-	answer  chan agentapi.LogAnswer
+type logRequest struct {
+	node     *node
+	request  agentv1.Request
+	response chan agentv1.LogResponse
 }
 
-// Logs asks the node for a part of a stream's log. It implements [api.Live].
-func (r *Registry) Logs(ctx context.Context, name, stream string, q api.LogQuery) (agentapi.LogAnswer, error) {
-	ask, err := r.ask(name, agentapi.Request{
+// Logs implements [api.Live].
+func (r *Registry) Logs(ctx context.Context, name, stream string, q api.LogQuery) (agentv1.LogResponse, error) {
+	req, err := r.enqueue(name, agentv1.Request{
 		RequestID: rand.Text(), Kind: RequestLogs, StreamID: stream,
 		After: q.After, Limit: q.Limit, WaitMS: q.Wait.Milliseconds(),
 	})
 	if err != nil {
-		return agentapi.LogAnswer{}, err
+		return agentv1.LogResponse{}, err
 	}
-	defer r.giveUp(ask)
-	timeout := time.NewTimer(answerTimeout + q.Wait)
-	defer timeout.Stop()
+	defer r.remove(req)
 	select {
-	case a := <-ask.answer:
+	case a := <-req.response:
 		if a.Error != "" {
-			return agentapi.LogAnswer{}, api.ErrNoLog
+			return agentv1.LogResponse{}, api.ErrNoLog
 		}
 		return a, nil
-	case <-timeout.C:
-		return agentapi.LogAnswer{}, api.ErrNodeUnavailable
+	case <-time.After(responseTimeout + q.Wait):
+		return agentv1.LogResponse{}, api.ErrNodeUnavailable
 	case <-ctx.Done():
-		return agentapi.LogAnswer{}, context.Cause(ctx)
+		return agentv1.LogResponse{}, context.Cause(ctx)
 	}
 }
 
-// ask hands a question to the node's poll. A node that neither holds one nor did lately is not there to be asked.
-func (r *Registry) ask(name string, request agentapi.Request) (*question, error) {
+// enqueue queues a request for the node's poll. It fails if the node has not polled recently.
+func (r *Registry) enqueue(name string, request agentv1.Request) (*logRequest, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := r.nodes[name]
@@ -62,39 +59,39 @@ func (r *Registry) ask(name string, request agentapi.Request) (*question, error)
 		return nil, api.ErrNodeUnavailable
 	}
 	waiting := 0
-	for _, q := range r.questions {
+	for _, q := range r.logRequests {
 		if q.node == n {
 			waiting++
 		}
 	}
-	if waiting >= maxQuestions {
-		return nil, rest.TooMany(time.Second, "%d requests wait for node %q already; try again", waiting, name)
+	if waiting >= maxLogRequests {
+		return nil, rest.TooMany(time.Second, "%d log requests are already pending for node %q; try again later", waiting, name)
 	}
-	q := &question{node: n, request: request, answer: make(chan agentapi.LogAnswer, 1)}
-	r.questions[request.RequestID] = q
-	n.questions = append(n.questions, q)
+	q := &logRequest{node: n, request: request, response: make(chan agentv1.LogResponse, 1)}
+	r.logRequests[request.RequestID] = q
+	n.logRequests = append(n.logRequests, q)
 	if n.poll != nil {
 		n.poll.signal()
 	}
 	return q, nil
 }
 
-func (r *Registry) giveUp(q *question) {
+func (r *Registry) remove(q *logRequest) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	delete(r.questions, q.request.RequestID)
-	q.node.questions = slices.DeleteFunc(q.node.questions, func(o *question) bool { return o == q })
+	delete(r.logRequests, q.request.RequestID)
+	q.node.logRequests = slices.DeleteFunc(q.node.logRequests, func(o *logRequest) bool { return o == q })
 }
 
-// Answer gives a node's answer to who asked; false when nobody of this node's askers waits for it.
-func (r *Registry) Answer(name, uid, requestID string, a agentapi.LogAnswer) bool {
+// Respond delivers a node's response. It returns false if the node has no such pending request.
+func (r *Registry) Respond(name, uid, requestID string, a agentv1.LogResponse) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q := r.questions[requestID]
+	q := r.logRequests[requestID]
 	if q == nil || q.node != r.nodes[name] || q.node.uid != uid {
 		return false
 	}
-	delete(r.questions, requestID)
-	q.answer <- a
+	delete(r.logRequests, requestID)
+	q.response <- a
 	return true
 }

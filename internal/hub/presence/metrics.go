@@ -3,21 +3,22 @@ package presence
 import (
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub/api"
 )
 
-// maxStreams is of how many streams of one node the counters are kept.
+// maxStreams limits the streams per node for which metrics are kept.
 const maxStreams = 2000
 
-// counters are the latest two of a stream.
-type counters struct {
-	at, beforeAt time.Time
-	now, before  agentapi.Metrics
+// samples holds the last two metric samples of a stream.
+type samples struct {
+	at, beforeAt   time.Time
+	latest, before hubv1.Metrics
 }
 
-// count takes the counters out of a report. A full report drops those of streams that it does not list.
-func (n *node) count(in *agentapi.Report, now time.Time) {
+// recordMetrics stores a report's metrics. A full report drops those of unlisted streams.
+func (n *node) recordMetrics(in *agentv1.Report, now time.Time) {
 	old := n.streams
 	if in.Full {
 		n.streams = nil
@@ -29,13 +30,13 @@ func (n *node) count(in *agentapi.Report, now time.Time) {
 		}
 		c := old[s.StreamID]
 		if c == nil {
-			c = &counters{}
+			c = &samples{}
 		} else {
-			c.before, c.beforeAt = c.now, c.at
+			c.before, c.beforeAt = c.latest, c.at
 		}
-		c.now, c.at = *s.Metrics, now
+		c.latest, c.at = *s.Metrics, now
 		if n.streams == nil {
-			n.streams = make(map[string]*counters, len(in.Streams))
+			n.streams = make(map[string]*samples, len(in.Streams))
 		}
 		if _, ok := n.streams[s.StreamID]; ok || len(n.streams) < maxStreams {
 			n.streams[s.StreamID] = c
@@ -43,7 +44,7 @@ func (n *node) count(in *agentapi.Report, now time.Time) {
 	}
 }
 
-// Metrics are the counters of a stream's latest reports to this server.
+// Metrics implements [api.Live].
 func (r *Registry) Metrics(name, stream string) (api.StreamMetrics, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -52,5 +53,5 @@ func (r *Registry) Metrics(name, stream string) (api.StreamMetrics, bool) {
 		return api.StreamMetrics{}, false
 	}
 	c := n.streams[stream]
-	return api.StreamMetrics{ReportedAt: c.at, Counters: c.now, BeforeAt: c.beforeAt, Before: c.before}, true
+	return api.StreamMetrics{ReportedAt: c.at, Counters: c.latest, BeforeAt: c.beforeAt, Before: c.before}, true
 }

@@ -3,25 +3,22 @@ package presence
 import (
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/hub"
 )
 
-// Poll is one request of a node that waits for work.
+// Poll is a node's long poll for work.
 type Poll struct {
 	registry *Registry
 	node     *node
 	wake     chan struct{}
-	// session that listens, nil before it does.
-	session *hub.Session
 }
 
-// Poll registers a waiting request. A node has one at a time: an earlier one, whose agent has most likely gone, is
-// woken and finds itself replaced. Close it.
+// Poll registers a poll, replacing and waking the node's previous one. The caller must close it.
 func (r *Registry) Poll(name, uid string) *Poll {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	n := r.of(name, uid)
+	n := r.entry(name, uid)
 	p := &Poll{registry: r, node: n, wake: make(chan struct{}, 1)}
 	if n.poll != nil {
 		n.poll.signal()
@@ -33,50 +30,38 @@ func (r *Registry) Poll(name, uid string) *Poll {
 func (p *Poll) signal() {
 	select {
 	case p.wake <- struct{}{}:
-	default: // it is awake already
+	default: // already signaled
 	}
 }
 
-// Wake receives when there may be work, or when another poll has replaced this one.
+// Wake returns a channel that receives when there may be work or the poll has been replaced.
 func (p *Poll) Wake() <-chan struct{} { return p.wake }
 
-// Expects tells whether [Registry.Wake] was called for the node, during this poll or before it, since a poll asked last.
-func (p *Poll) Expects() bool {
-	p.registry.mu.Lock()
-	defer p.registry.mu.Unlock()
-	if p.node.poll != p {
-		return false
-	}
-	expects := p.node.work
-	p.node.work = false
-	return expects
-}
-
-// Replaced tells that a later poll of the node has taken this one's place, or that the node is not known any more.
+// Replaced reports whether a newer poll has replaced p.
 func (p *Poll) Replaced() bool {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
 	return p.node.poll != p
 }
 
-// Requests takes the questions that wait for the node.
-func (p *Poll) Requests() []agentapi.Request {
+// Requests dequeues the node's pending requests.
+func (p *Poll) Requests() []agentv1.Request {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
-	if len(p.node.questions) == 0 || p.node.poll != p {
+	if len(p.node.logRequests) == 0 || p.node.poll != p {
 		return nil
 	}
-	out := make([]agentapi.Request, len(p.node.questions))
-	for i, q := range p.node.questions {
+	out := make([]agentv1.Request, len(p.node.logRequests))
+	for i, q := range p.node.logRequests {
 		out[i] = q.request
 	}
-	p.node.questions = nil
+	p.node.logRequests = nil
 	return out
 }
 
-// Deliver leaves out the commands that were handed to the node a moment ago: they are on their way, or their
-// acknowledgement is. It remembers the others.
-func (p *Poll) Deliver(commands []agentapi.Command) []agentapi.Command {
+// Deliver returns the commands that were not already sent within [hub.RedeliverAfter], and records
+// them as sent. This keeps redelivery from becoming a busy loop. The result is never nil.
+func (p *Poll) Deliver(commands []agentv1.Command) []agentv1.Command {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
 	now := p.registry.now()
@@ -86,9 +71,9 @@ func (p *Poll) Deliver(commands []agentapi.Command) []agentapi.Command {
 			recent[id] = at
 		}
 	}
-	fresh := make([]agentapi.Command, 0, len(commands))
+	fresh := make([]agentv1.Command, 0, len(commands))
 	for _, c := range commands {
-		if _, again := recent[c.AttemptID]; !again {
+		if _, sent := recent[c.AttemptID]; !sent {
 			recent[c.AttemptID] = now
 			fresh = append(fresh, c)
 		}
@@ -97,7 +82,7 @@ func (p *Poll) Deliver(commands []agentapi.Command) []agentapi.Command {
 	return fresh
 }
 
-// Close ends the wait.
+// Close unregisters the poll.
 func (p *Poll) Close() {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
@@ -107,58 +92,16 @@ func (p *Poll) Close() {
 	}
 }
 
-// Wake lets the node's poll look for work, if it holds one, else the next.
+// Wake makes the node's current poll, if any, check for work.
 func (r *Registry) Wake(name string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	n := r.nodes[name]
-	if n == nil {
-		return
-	}
-	n.wakes++
-	n.quiet, n.work = hub.Session{}, true
-	if n.poll != nil {
+	if n := r.nodes[name]; n != nil && n.poll != nil {
 		n.poll.signal()
 	}
 }
 
-// Look is a look at what is stored for a node, which begins.
-type Look struct {
-	registry *Registry
-	node     *node
-	wakes    int64
-}
-
-// Look begins a look.
-func (p *Poll) Look() Look { return p.registry.look(p.node) }
-
-// Look begins a look.
-func (p *Reporting) Look() Look { return p.registry.look(p.node) }
-
-func (r *Registry) look(n *node) Look {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return Look{registry: r, node: n, wakes: n.wakes}
-}
-
-// Nothing ends a look that found the session to stand, and nothing to be sent or waited for. Who was woken meanwhile has to look
-// again.
-func (l Look) Nothing(session hub.Session) {
-	l.registry.mu.Lock()
-	defer l.registry.mu.Unlock()
-	if l.node.wakes == l.wakes {
-		l.node.quiet = session
-	}
-}
-
-// Quiet tells that a look found nothing for the session, and that nobody has called [Registry.Wake] since.
-func (p *Poll) Quiet(session hub.Session) bool {
-	p.registry.mu.Lock()
-	defer p.registry.mu.Unlock()
-	return p.node.quiet == session
-}
-
-// Polls is how many nodes hold a poll now.
+// Polls returns the number of open polls.
 func (r *Registry) Polls() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()

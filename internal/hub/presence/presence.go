@@ -1,73 +1,64 @@
-// Package presence is what one server knows of nodes without storing it: when each reported last and how far its
-// reports got, the counters of its streams, the poll that it holds, and the questions that wait for it.
-//
-// All of it can be lost at any moment: a restarted server learns it again from the next reports, without asking.
+// Package presence holds a server's in-memory state about nodes: heartbeats, report cursors, stream
+// metrics, open polls and pending log requests. After a restart it is rebuilt from incoming
+// reports.
 package presence
 
 import (
+	"maps"
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/client/agentapi"
+	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/internal/hub"
 )
 
-// Registry of the nodes that speak to this server. It is safe for concurrent use.
+// Registry tracks the nodes connected to this server. It is safe for concurrent use.
 type Registry struct {
 	now     func() time.Time
 	started time.Time
 
 	mu    sync.Mutex
 	nodes map[string]*node
-	// questions by their ids, until they are answered or given up.
-	questions map[string]*question
-	// nextFull is when the next full report may be asked for.
+	// logRequests holds the outstanding requests by ID.
+	logRequests map[string]*logRequest
+	// nextFull is the earliest time at which to request another full report.
 	nextFull time.Time
 }
 
-// node is one incarnation of a node: another one of the same name begins anew.
+// node is the state for one node UID. A node recreated under the same name gets a new entry.
 type node struct {
 	uid string
-	// reporting is held while a report of the node is taken in, so that they are taken in one after the other.
+	// reporting serializes the node's reports. Registry.mu guards the other fields.
 	reporting sync.Mutex
 
-	cursor     agentapi.Cursor
-	known      bool // cursor is
-	lastReport time.Time
-	streams    map[string]*counters
-	poll       *Poll
-	polled     time.Time
-	questions  []*question
-	// wakes counts the calls of Wake. work: there was one that no poll has taken for its own yet. quiet is the session that
-	// nothing is there for: neither to be sent, nor to be waited for.
-	wakes int64
-	work  bool
-	quiet hub.Session
-	// handed are for the next poll of the session.
-	handed  []handed
-	session hub.Session
-	// delivered are the attempts that were handed out lately, and when.
+	cursor      agentv1.Cursor
+	lastReport  time.Time
+	streams     map[string]*samples
+	poll        *Poll
+	polled      time.Time
+	logRequests []*logRequest
+	// delivered maps recently sent attempts to their send time.
 	delivered map[string]time.Time
-	// fullSeen: a full report came since this server started.
-	fullSeen  bool
-	fullAsked time.Time
+	// fullSeen is set once this process has received a full report.
+	fullSeen      bool
+	fullRequested time.Time
 }
 
 const (
-	// fullEvery is the least time between two requests for full reports, to all nodes together: a thousand nodes that
-	// come back at once are not asked at once.
-	fullEvery = 5 * time.Millisecond
-	// fullAgain is how long a node that was asked for a full report may take.
-	fullAgain = 5 * time.Second
+	// fullReportSpacing is the minimum interval between requests for full reports across all nodes.
+	// It avoids a thundering herd after a restart.
+	fullReportSpacing = 5 * time.Millisecond
+	// fullReportTimeout is how long to wait for a full report before requesting it again.
+	fullReportTimeout = 5 * time.Second
 )
 
-// New makes a registry that knows nothing yet.
+// New returns an empty Registry.
 func New(now func() time.Time) *Registry {
-	return &Registry{now: now, started: now(), nodes: map[string]*node{}, questions: map[string]*question{}}
+	return &Registry{now: now, started: now(), nodes: map[string]*node{}, logRequests: map[string]*logRequest{}}
 }
 
-// of answers the node's entry, a new one for an incarnation that is seen first. r.mu is held.
-func (r *Registry) of(name, uid string) *node {
+// entry returns the node's entry, creating it if the UID is new. The caller must hold r.mu.
+func (r *Registry) entry(name, uid string) *node {
 	n := r.nodes[name]
 	if n == nil || n.uid != uid {
 		if n != nil {
@@ -83,14 +74,10 @@ func (r *Registry) drop(n *node) {
 	if n.poll != nil {
 		n.poll.signal()
 	}
-	for id, q := range r.questions {
-		if q.node == n {
-			delete(r.questions, id)
-		}
-	}
+	maps.DeleteFunc(r.logRequests, func(_ string, q *logRequest) bool { return q.node == n })
 }
 
-// Forget drops what is known of a node, unless it is a later incarnation than the one meant.
+// Forget removes the node's entry if its UID matches.
 func (r *Registry) Forget(name, uid string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -100,7 +87,7 @@ func (r *Registry) Forget(name, uid string) {
 	}
 }
 
-// LastReport is when the node reported last to this server.
+// LastReport implements [api.Live].
 func (r *Registry) LastReport(name string) (time.Time, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -111,8 +98,8 @@ func (r *Registry) LastReport(name string) (time.Time, bool) {
 	return n.lastReport, true
 }
 
-// OfflineIn is how long the node may still be silent before it counts as offline; negative or zero: it does. A node
-// that did not report since this server started is given the time from then.
+// OfflineIn returns the time until the node's heartbeat times out, which is not positive if it
+// already has. For a node that has not reported yet, the timeout runs from server startup.
 func (r *Registry) OfflineIn(name string) time.Duration {
 	last, ok := r.LastReport(name)
 	if !ok {
@@ -121,7 +108,7 @@ func (r *Registry) OfflineIn(name string) time.Duration {
 	return last.Add(hub.OfflineAfter).Sub(r.now())
 }
 
-// ReportAges are the times since the last report of each node that reported to this server and is not offline.
+// ReportAges returns the age of the latest report of each online node.
 func (r *Registry) ReportAges() []time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -135,68 +122,68 @@ func (r *Registry) ReportAges() []time.Duration {
 	return ages
 }
 
-// Knows tells whether something is known of this incarnation of a node.
-func (r *Registry) Knows(name, uid string) bool {
+// Has reports whether the registry has an entry with this name and UID.
+func (r *Registry) Has(name, uid string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := r.nodes[name]
 	return n != nil && n.uid == uid
 }
 
-// Reporting lets one report of a node in at a time. The cursor is that of the newest report that this server took in,
-// false when there was none: then what is stored decides.
-func (r *Registry) Reporting(name, uid string) *Reporting {
+// LockReports blocks until no other report of the node is being processed. The caller must close
+// the lock.
+func (r *Registry) LockReports(name, uid string) *ReportLock {
 	r.mu.Lock()
-	n := r.of(name, uid)
+	n := r.entry(name, uid)
 	r.mu.Unlock()
 	n.reporting.Lock()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return &Reporting{registry: r, node: n, Cursor: n.cursor, Known: n.known}
+	return &ReportLock{registry: r, node: n, Cursor: n.cursor}
 }
 
-// Reporting is a report that is being taken in. Close it.
-type Reporting struct {
+// ReportLock is held while a report is processed. Cursor identifies the latest report that this
+// process accepted, and is zero if there was none.
+type ReportLock struct {
 	registry *Registry
 	node     *node
 
-	Cursor agentapi.Cursor
-	Known  bool
+	Cursor agentv1.Cursor
 }
 
-// Close lets the next report in.
-func (p *Reporting) Close() { p.node.reporting.Unlock() }
+// Close releases the lock.
+func (p *ReportLock) Close() { p.node.reporting.Unlock() }
 
-// Accept remembers a report that was taken in.
-func (p *Reporting) Accept(in *agentapi.Report) {
+// Accept records the cursor, time and metrics of an accepted report.
+func (p *ReportLock) Accept(in *agentv1.Report) {
 	r, n := p.registry, p.node
 	now := r.now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	cursor := agentapi.Cursor{BootSeq: in.BootSeq, ReportSeq: in.ReportSeq}
-	if n.known && n.cursor.BootSeq != in.BootSeq {
+	cursor := agentv1.Cursor{BootSeq: in.BootSeq, ReportSeq: in.ReportSeq}
+	if n.cursor.BootSeq != in.BootSeq {
 		n.streams = nil
 	}
-	n.cursor, n.known, n.lastReport = cursor, true, now
+	n.cursor, n.lastReport = cursor, now
 	if in.Full {
-		n.fullSeen, n.fullAsked = true, time.Time{}
+		n.fullSeen, n.fullRequested = true, time.Time{}
 	}
-	n.count(in, now)
+	n.recordMetrics(in, now)
 }
 
-// AskFull tells whether a node is to be asked for a full report now: if it owes one, or sent none since this server
-// started; but not again while it may be on its way, and not many nodes at once.
-func (r *Registry) AskFull(name, uid string, owed bool) bool {
+// RequestFull reports whether to request a full report now. One is needed if required is set or the
+// node has sent none since startup. Requests are rate limited per node and globally.
+func (r *Registry) RequestFull(name, uid string, required bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := r.nodes[name]
-	if n == nil || n.uid != uid || !owed && n.fullSeen {
+	if n == nil || n.uid != uid || !required && n.fullSeen {
 		return false
 	}
 	now := r.now()
-	if !n.fullAsked.IsZero() && now.Sub(n.fullAsked) < fullAgain || now.Before(r.nextFull) {
+	if !n.fullRequested.IsZero() && now.Sub(n.fullRequested) < fullReportTimeout || now.Before(r.nextFull) {
 		return false
 	}
-	n.fullAsked, r.nextFull = now, now.Add(fullEvery)
+	n.fullRequested, r.nextFull = now, now.Add(fullReportSpacing)
 	return true
 }

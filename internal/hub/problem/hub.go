@@ -4,14 +4,16 @@ import (
 	"errors"
 	"net/http"
 
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/idempotency"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// conflict are the details of generation_conflict.
-type conflict struct {
-	// Expected is left out when any generation would have done.
+// conflictDetails are the details of generation_conflict.
+type conflictDetails struct {
+	// Expected is omitted for "If-Match: *".
 	Expected *int64   `json:"expected_generation,omitempty"`
 	Current  int64    `json:"current_generation"`
 	Resource resource `json:"resource"`
@@ -22,40 +24,49 @@ type resource struct {
 	Stream string `json:"stream_id"`
 }
 
-// Of maps the errors of package hub to what operators are told; nil for others. It is for [rest.Config].
-func Of(err error) *rest.Problem {
+// FromError maps a Hub error to an API error. It returns nil for other errors.
+func FromError(err error) *rest.Problem {
 	var (
-		notFound *hub.NotFoundError
-		stale    *hub.GenerationConflictError
-		terminal *hub.TerminalError
-		invalid  *hub.ValidationError
+		notFound    *hub.NotFoundError
+		stale       *hub.GenerationConflictError
+		terminal    *hub.TerminalError
+		staleReport *hub.StaleReportError
+		invalid     *hub.ValidationError
 	)
 	switch {
 	case errors.As(err, &notFound):
-		return New(http.StatusNotFound, CodeNotFound, notFound.Error(), nil)
+		return New(http.StatusNotFound, hubv1.CodeNotFound, notFound.Error(), nil)
 	case errors.As(err, &stale):
-		return New(http.StatusPreconditionFailed, CodeGenerationConflict, stale.Error(), conflictOf(stale))
+		return New(http.StatusPreconditionFailed, hubv1.CodeGenerationConflict, stale.Error(), conflictOf(stale))
 	case errors.As(err, &terminal):
-		return New(http.StatusConflict, CodeOperationTerminal, terminal.Error(),
+		return New(http.StatusConflict, hubv1.CodeOperationTerminal, terminal.Error(),
 			map[string]any{"intent_id": terminal.IntentID, "state": terminal.State})
+	case errors.As(err, &staleReport):
+		return New(http.StatusConflict, agentv1.CodeStaleReport, staleReport.Error(),
+			agentv1.Cursor{BootSeq: staleReport.Cursor.Boot.Seq, ReportSeq: staleReport.Cursor.ReportSeq})
 	case errors.As(err, &invalid):
-		return Invalid(faults(invalid)...)
+		return validationFailed([]rest.Cause{{Field: invalid.Field, Message: invalid.Message}})
 	}
-	return ofValue(err)
+	return fromSentinel(err)
 }
 
-func ofValue(err error) *rest.Problem {
+func fromSentinel(err error) *rest.Problem {
 	for _, known := range []struct {
 		err    error
 		status int
 		code   string
 	}{
-		{hub.ErrNotRunning, http.StatusConflict, CodeStreamNotRunning},
-		{hub.ErrNodeDeleting, http.StatusConflict, CodeNodeDeleting},
-		{hub.ErrNodeExists, http.StatusConflict, CodeConflict},
-		{hub.ErrNoRollback, http.StatusConflict, CodeConflict},
-		{hub.ErrBadMatch, http.StatusBadRequest, CodeBadRequest},
-		{idempotency.ErrReused, http.StatusConflict, CodeIdempotencyKeyReused},
+		{hub.ErrNotRunning, http.StatusConflict, hubv1.CodeStreamNotRunning},
+		{hub.ErrNodeDeleting, http.StatusConflict, hubv1.CodeNodeDeleting},
+		{hub.ErrNodeExists, http.StatusConflict, hubv1.CodeConflict},
+		{hub.ErrNoRollback, http.StatusConflict, hubv1.CodeConflict},
+		{hub.ErrBadMatch, http.StatusBadRequest, hubv1.CodeBadRequest},
+		{idempotency.ErrReused, http.StatusConflict, hubv1.CodeIdempotencyKeyReused},
+		{hub.ErrFullReportRequired, http.StatusConflict, agentv1.CodeFullReportRequired},
+		{hub.ErrInvalidEnrollment, http.StatusForbidden, agentv1.CodeEnrollmentRefused},
+		{hub.ErrNotEnrolled, http.StatusUnauthorized, agentv1.CodeNotEnrolled},
+		{hub.ErrSessionSuperseded, http.StatusConflict, agentv1.CodeSessionSuperseded},
+		{hub.ErrIdentityConflict, http.StatusConflict, agentv1.CodeIdentityConflict},
 	} {
 		if errors.Is(err, known.err) {
 			return New(known.status, known.code, known.err.Error(), nil)
@@ -64,18 +75,10 @@ func ofValue(err error) *rest.Problem {
 	return nil
 }
 
-func conflictOf(e *hub.GenerationConflictError) conflict {
-	c := conflict{Current: e.Current, Resource: resource{e.Node, e.Resource}}
+func conflictOf(e *hub.GenerationConflictError) conflictDetails {
+	c := conflictDetails{Current: e.Current, Resource: resource{e.Node, e.Resource}}
 	if e.Expected >= 0 {
 		c.Expected = &e.Expected
 	}
 	return c
-}
-
-func faults(e *hub.ValidationError) []rest.Cause {
-	causes := make([]rest.Cause, len(e.Fields))
-	for i, f := range e.Fields {
-		causes[i] = rest.Cause{Field: f.Field, Message: f.Message}
-	}
-	return causes
 }

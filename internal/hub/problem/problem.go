@@ -1,96 +1,77 @@
-// Package problem renders refusals of the Hub plane's APIs: a stable code, a message for people, the correlation id, and
-// details that belong to the code.
+// Package problem builds the error responses of the Hub's operator and agent APIs.
 package problem
 
 import (
 	"context"
 	"net/http"
 
-	"freehold.dev/freehold/client"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// CorrelationHeader carries the correlation id, in both directions.
+// CorrelationHeader carries the correlation ID in requests and responses.
 const CorrelationHeader = "X-Correlation-ID"
 
-// The codes of the Hub plane. A code belongs to one HTTP status.
-const (
-	CodeBadRequest            = "bad_request"
-	CodeValidationFailed      = "validation_failed"
-	CodeUnauthorized          = "unauthorized"
-	CodeForbidden             = "forbidden"
-	CodeNotFound              = "not_found"
-	CodeMethodNotAllowed      = "method_not_allowed"
-	CodeRequestTimeout        = "request_timeout"
-	CodeConflict              = "conflict"
-	CodeGenerationConflict    = "generation_conflict"
-	CodeIdempotencyKeyReused  = "idempotency_key_reused"
-	CodeOperationTerminal     = "operation_terminal"
-	CodeStreamNotRunning      = "stream_not_running"
-	CodeNodeDeleting          = "node_deleting"
-	CodeGone                  = "gone"
-	CodePayloadTooLarge       = "payload_too_large"
-	CodeRateLimited           = "rate_limited"
-	CodeRepositoryUnavailable = "repository_unavailable"
-	CodeNodeUnavailable       = "node_unavailable"
-	CodeInternal              = "internal"
-)
-
-// codes of problems that say no more than a status.
-var codes = map[int]string{
-	http.StatusBadRequest:            CodeBadRequest,
-	http.StatusUnauthorized:          CodeUnauthorized,
-	http.StatusForbidden:             CodeForbidden,
-	http.StatusNotFound:              CodeNotFound,
-	http.StatusMethodNotAllowed:      CodeMethodNotAllowed,
-	http.StatusRequestTimeout:        CodeRequestTimeout,
-	http.StatusConflict:              CodeConflict,
-	http.StatusGone:                  CodeGone,
-	http.StatusPreconditionFailed:    CodeGenerationConflict,
-	http.StatusRequestEntityTooLarge: CodePayloadTooLarge,
-	http.StatusUnprocessableEntity:   CodeValidationFailed,
-	http.StatusTooManyRequests:       CodeRateLimited,
-	http.StatusServiceUnavailable:    CodeRepositoryUnavailable,
+// defaultCodes apply to problems that have no Hub error code.
+var defaultCodes = map[int]string{
+	http.StatusBadRequest:            hubv1.CodeBadRequest,
+	http.StatusUnauthorized:          hubv1.CodeUnauthorized,
+	http.StatusForbidden:             hubv1.CodeForbidden,
+	http.StatusNotFound:              hubv1.CodeNotFound,
+	http.StatusMethodNotAllowed:      hubv1.CodeMethodNotAllowed,
+	http.StatusRequestTimeout:        hubv1.CodeRequestTimeout,
+	http.StatusConflict:              hubv1.CodeConflict,
+	http.StatusGone:                  hubv1.CodeGone,
+	http.StatusPreconditionFailed:    hubv1.CodeGenerationConflict,
+	http.StatusRequestEntityTooLarge: hubv1.CodePayloadTooLarge,
+	http.StatusUnprocessableEntity:   hubv1.CodeValidationFailed,
+	http.StatusTooManyRequests:       hubv1.CodeRateLimited,
+	http.StatusServiceUnavailable:    hubv1.CodeRepositoryUnavailable,
 }
 
-// New makes a problem with a code of this plane.
+// New returns a problem with a Hub error code.
 func New(status int, code, message string, details any) *rest.Problem {
 	return &rest.Problem{Status: status, Reason: code, Message: message, Details: details}
 }
 
-// Invalid is a request that is well formed and asks for what cannot be: every fault with its field. It is nil without
-// faults: do not assign it to an error variable unseen.
-func Invalid(faults ...rest.Cause) *rest.Problem {
-	p := rest.Invalid(faults...)
-	if p != nil {
-		p.Status, p.Reason = http.StatusUnprocessableEntity, CodeValidationFailed
+// Invalid returns a 422 error that lists the invalid fields, or nil if there are none.
+func Invalid(causes ...rest.Cause) error {
+	if len(causes) == 0 {
+		return nil
 	}
+	return validationFailed(causes)
+}
+
+func validationFailed(causes []rest.Cause) *rest.Problem {
+	p := rest.Invalid(causes...)
+	p.Status, p.Reason = http.StatusUnprocessableEntity, hubv1.CodeValidationFailed
 	return p
 }
 
-// Code of a problem: its own, or the one of its status where the kernel made it.
+// Code returns the Hub error code of p. Problems from package rest, whose reasons are capitalized,
+// get the default code for their status.
 func Code(p *rest.Problem) string {
 	if p.Reason != "" && p.Reason[0] >= 'a' && p.Reason[0] <= 'z' {
 		return p.Reason
 	}
-	if code, ok := codes[p.Status]; ok {
+	if code, ok := defaultCodes[p.Status]; ok {
 		return code
 	}
 	if p.Status >= 500 {
-		return CodeInternal
+		return hubv1.CodeInternal
 	}
-	return CodeBadRequest
+	return hubv1.CodeBadRequest
 }
 
-// Envelope is for [rest.Config].
+// Envelope returns the response body for p. It is the Envelope function of [rest.Config].
 func Envelope(ctx context.Context, p *rest.Problem) any {
-	e := &client.HubProblem{Code: Code(p), Message: p.Message, CorrelationID: rest.RequestID(ctx), Details: p.Details}
+	e := &hubv1.Problem{Code: Code(p), Message: p.Message, CorrelationID: rest.RequestID(ctx), Details: p.Details}
 	if e.Details == nil && len(p.Causes) > 0 {
-		fields := make([]client.Cause, len(p.Causes))
+		fields := make([]hubv1.FieldError, len(p.Causes))
 		for i, c := range p.Causes {
-			fields[i] = client.Cause{Field: c.Field, Message: c.Message}
+			fields[i] = hubv1.FieldError{Field: c.Field, Message: c.Message}
 		}
-		e.Details = client.HubFaults{Fields: fields}
+		e.Details = hubv1.ValidationDetails{Fields: fields}
 	}
 	return e
 }

@@ -1,35 +1,35 @@
-// Package api serves identity over HTTP: login, users, API tokens; and tells every other API who calls.
+// Package api serves login and token creation, and authenticates requests for the other APIs.
 package api
 
 import (
 	"context"
 	"net/http"
-	"time"
 
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// API of a service.
+// API exposes an [identity.Service] over HTTP.
 type API struct {
 	service *identity.Service
 	origins *http.CrossOriginProtection
 }
 
-// New makes the API of a service; its Authenticate, Authorize and Caller belong into every [rest.Config], its
-// Register on the API that serves /api/v1.
+// New returns the API of a service.
 func New(service *identity.Service) *API {
 	return &API{service: service, origins: http.NewCrossOriginProtection()}
 }
 
-// Register adds the operations of login, users and API tokens.
+// Register adds the routes to the API that owns /api/v1, which must map errors with [Problem].
 func (a *API) Register(api *rest.API) {
 	a.registerAuth(api)
-	a.registerUsers(api)
-	a.registerTokens(api)
+	rest.Register(api, rest.Operation{
+		Method: http.MethodPost, Path: "/api/v1/users/{name}/tokens", ID: "create-token", Access: rest.Admin, Status: http.StatusCreated,
+		Summary: "Create token", Description: "The response contains the secret, which cannot be retrieved again.", Tags: []string{"Tokens"},
+	}, a.createToken)
 }
 
-// Authorize tells whether the caller in ctx has the access. It is for [rest.Config].
+// Authorize returns an error unless the caller has the required role. It is for [rest.Config].
 func Authorize(ctx context.Context, access rest.Access) error {
 	p := identity.FromContext(ctx)
 	if p == nil {
@@ -39,16 +39,13 @@ func Authorize(ctx context.Context, access rest.Access) error {
 	if p.Role.Allows(needed) {
 		return nil
 	}
-	return rest.Forbidden("user %q has the role %q; this needs %q", p.User, p.Role, needed)
+	return rest.Forbidden("user %q has role %q, but this operation requires %q", p.User, p.Role, needed)
 }
 
-// Caller names the caller in ctx. It is for [rest.Config].
+// Caller returns the name of the authenticated user, or "". It is for [rest.Config].
 func Caller(ctx context.Context) string {
 	if p := identity.FromContext(ctx); p != nil {
 		return p.User
 	}
 	return ""
 }
-
-// utc is t without a fraction of a second or a zone, as it is stored.
-func utc(t time.Time) time.Time { return t.UTC().Truncate(time.Second) }

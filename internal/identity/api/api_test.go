@@ -15,9 +15,10 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"golang.org/x/crypto/bcrypt"
 
-	"freehold.dev/freehold/client"
+	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/testkit"
 )
@@ -43,7 +44,7 @@ func newFixture(t testing.TB) *fixture {
 		t.Fatal(err)
 	}
 	for _, role := range []identity.Role{identity.RoleView, identity.RoleEdit} {
-		if _, err := f.svc.CreateUser(t.Context(), identity.UserInput{Name: string(role), Role: role, Password: "pw-" + string(role)}); err != nil {
+		if _, err := f.svc.CreateUser(t.Context(), string(role), role, "pw-"+string(role)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -53,6 +54,7 @@ func newFixture(t testing.TB) *fixture {
 		Authenticate: a.Authenticate, Authorize: api.Authorize, Caller: api.Caller, Problem: api.Problem,
 	})
 	a.Register(f.rest)
+	resource.Registry{f.svc.Users(), f.svc.Tokens()}.Register(f.rest, resource.Config{Store: s, Authorize: api.Authorize})
 	return f
 }
 
@@ -83,7 +85,7 @@ func (f *fixture) do(c call) *http.Response {
 	return w.Result()
 }
 
-// want answers the decoded body of a call that must end with the status.
+// want makes a call, checks its status and returns the decoded body.
 func (f *fixture) want(status int, c call) map[string]any {
 	f.t.Helper()
 	r := f.do(c)
@@ -92,7 +94,7 @@ func (f *fixture) want(status int, c call) map[string]any {
 		f.t.Fatal(err)
 	}
 	if r.StatusCode != status {
-		f.t.Fatalf("%s %s: %d, not %d: %s", c.method, c.path, r.StatusCode, status, b)
+		f.t.Fatalf("%s %s: status %d, want %d: %s", c.method, c.path, r.StatusCode, status, b)
 	}
 	var out map[string]any
 	if len(b) > 0 {
@@ -123,7 +125,7 @@ func cause(out map[string]any) string {
 func TestLogin(t *testing.T) {
 	f := newFixture(t)
 	r := f.do(call{method: "POST", path: "/api/v1/auth/login", body: `{"username":"admin","password":"pw-admin"}`, tls: true})
-	var got client.Session
+	var got identityv1.Session
 	if err := json.NewDecoder(r.Body).Decode(&got); err != nil {
 		t.Fatal(err)
 	}
@@ -145,7 +147,7 @@ func TestLogin(t *testing.T) {
 	}
 }
 
-func TestLoginRefuses(t *testing.T) {
+func TestLoginErrors(t *testing.T) {
 	f := newFixture(t)
 	for _, c := range []struct {
 		body   string
@@ -189,13 +191,9 @@ func TestCookiesNeedTheSameOriginToWrite(t *testing.T) {
 		"null origin":         {map[string]string{"Origin": "null"}, 403},
 		"another port":        {map[string]string{"Origin": "https://example.com:8443"}, 403},
 		"same-origin":         {map[string]string{"Sec-Fetch-Site": "same-origin"}, 201},
-		"origin is the host":  {map[string]string{"Origin": "https://example.com"}, 409},
 		"authorization wins":  {map[string]string{"Authorization": "Bearer nonsense", "Sec-Fetch-Site": "same-origin"}, 401},
 		"basic authorization": {map[string]string{"Authorization": "Basic YWRtaW46cHctYWRtaW4=", "Sec-Fetch-Site": "same-origin"}, 401},
 	} {
-		if name == "origin is the host" {
-			continue // after its pair, below
-		}
 		header := map[string]string{"Cookie": cookie}
 		for k, v := range c.header {
 			header[k] = v
@@ -235,7 +233,7 @@ func TestUsers(t *testing.T) {
 	if status["activeTokens"] != 0.0 || status["lastLogin"] == nil {
 		t.Errorf("status %v", status)
 	}
-	// Sent back unchanged: accepted, the password stays, the session goes on.
+	// A no-op update keeps the password and the session.
 	same, err := json.Marshal(got)
 	if err != nil {
 		t.Fatal(err)
@@ -282,7 +280,7 @@ func TestUsers(t *testing.T) {
 		t.Errorf("%v", list)
 	}
 	if list := f.want(200, call{method: "GET", path: "/api/v1/users?labelSelector=team%3Da", token: admin}); list["total"] != 0.0 {
-		// The PUT above left the labels out: it replaced them.
+		// The PUT above removed the labels by omitting them.
 		t.Errorf("%v", list)
 	}
 	gone := f.want(200, call{method: "DELETE", path: "/api/v1/users/ann", token: admin})
@@ -293,7 +291,7 @@ func TestUsers(t *testing.T) {
 	f.want(409, call{method: "DELETE", path: "/api/v1/users/admin", token: admin})
 }
 
-func TestHashesNeverLeave(t *testing.T) {
+func TestHashesRedacted(t *testing.T) {
 	f := newFixture(t)
 	admin := f.login("admin")
 	hash, err := bcrypt.GenerateFromPassword([]byte("pw-ann"), bcrypt.MinCost)
@@ -304,6 +302,7 @@ func TestHashesNeverLeave(t *testing.T) {
 		{method: "POST", path: "/api/v1/users", body: fmt.Sprintf(`{"metadata":{"name":"ann"},"spec":{"role":"view","passwordHash":%q}}`, hash)},
 		{method: "GET", path: "/api/v1/users/ann"}, {method: "GET", path: "/api/v1/users"},
 		{method: "POST", path: "/api/v1/users", body: fmt.Sprintf(`{"metadata":{"name":"bob"},"spec":{"role":"view","password":"pw-ann","passwordHash":%q}}`, hash)},
+		{method: "GET", path: "/api/v1/users/events"}, {method: "GET", path: "/api/v1/users/ann/events"},
 		{method: "DELETE", path: "/api/v1/users/ann"},
 	}
 	for _, c := range calls {
@@ -323,19 +322,19 @@ func TestTokens(t *testing.T) {
 	admin := f.login("admin")
 	path := "/api/v1/users/view/tokens"
 	expires := time.Now().Add(time.Hour).UTC().Truncate(time.Second)
-	made := f.want(201, call{method: "POST", path: path, token: admin,
+	created := f.want(201, call{method: "POST", path: path, token: admin,
 		body: fmt.Sprintf(`{"metadata":{"name":"ci"},"spec":{"expiresAt":%q}}`, expires.Format(time.RFC3339))})
-	token := made["token"].(string)
-	meta := made["metadata"].(map[string]any)
-	if meta["name"] != "ci" || meta["labels"].(map[string]any)["rezuscloud.io/user"] != "view" || made["spec"].(map[string]any)["expiresAt"] != expires.Format(time.RFC3339) {
-		t.Errorf("%v", made)
+	token := created["token"].(string)
+	meta := created["metadata"].(map[string]any)
+	if meta["name"] != "ci" || meta["labels"].(map[string]any)["rezuscloud.io/user"] != "view" || created["spec"].(map[string]any)["expiresAt"] != expires.Format(time.RFC3339) {
+		t.Errorf("%v", created)
 	}
 	me := f.want(200, call{method: "GET", path: "/api/v1/auth/whoami", token: token})
 	if me["user"] != "view" || me["kind"] != "token" || me["token"] != "ci" {
 		t.Errorf("%v", me)
 	}
 	f.want(400, call{method: "POST", path: "/api/v1/auth/logout", token: token})
-	for _, p := range []string{path, path + "/ci"} {
+	for _, p := range []string{path, path + "/ci", path + "/events", path + "/ci/events"} {
 		b, _ := io.ReadAll(f.do(call{method: "GET", path: p, token: admin}).Body)
 		if strings.Contains(string(b), token) || strings.Contains(string(b), "Hash") || !strings.Contains(string(b), `"ci"`) {
 			t.Errorf("%s: %s", p, b)
@@ -360,15 +359,14 @@ func TestTokens(t *testing.T) {
 	f.want(409, call{method: "POST", path: path, token: admin, body: `{"metadata":{"name":"ci"}}`})
 	f.want(404, call{method: "POST", path: "/api/v1/users/none/tokens", token: admin, body: `{"metadata":{"name":"ci"}}`})
 	f.want(404, call{method: "GET", path: "/api/v1/users/none/tokens", token: admin})
-	if made := f.want(201, call{method: "POST", path: path, token: admin, body: `{}`}); !strings.HasPrefix(made["metadata"].(map[string]any)["name"].(string), "token-") {
-		t.Errorf("%v", made)
+	if created := f.want(201, call{method: "POST", path: path, token: admin, body: `{}`}); !strings.HasPrefix(created["metadata"].(map[string]any)["name"].(string), "token-") {
+		t.Errorf("%v", created)
 	}
 	f.want(200, call{method: "DELETE", path: path + "/ci", token: admin})
 	f.want(404, call{method: "DELETE", path: path + "/ci", token: admin})
 	f.want(401, call{method: "GET", path: "/api/v1/auth/whoami", token: token})
 }
 
-// TestEveryRouteAndRole goes through all operations of the document: nobody may do more than its access says.
 func TestEveryRouteAndRole(t *testing.T) {
 	f := newFixture(t)
 	rank := map[string]int{"public": 0, "view": 1, "edit": 2, "admin": 3}
@@ -376,6 +374,8 @@ func TestEveryRouteAndRole(t *testing.T) {
 		"login": "public", "logout": "view", "whoami": "view",
 		"list-users": "admin", "create-user": "admin", "get-user": "admin", "update-user": "admin", "delete-user": "admin",
 		"list-tokens": "admin", "create-token": "admin", "get-token": "admin", "revoke-token": "admin",
+		"patch-user": "admin", "watch-users": "admin", "watch-user": "admin", "watch-tokens": "admin", "watch-token": "admin",
+		"list-api-resources": "view", "get-api-resource-schema": "view",
 	}
 	seen := map[string]bool{}
 	for path, item := range f.rest.OpenAPI().Paths {

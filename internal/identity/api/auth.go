@@ -2,39 +2,42 @@ package api
 
 import (
 	"context"
-	"net"
+	"errors"
 	"net/http"
 	"net/netip"
 	"strings"
 
-	"freehold.dev/freehold/client"
+	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// CookieName of the console's session.
+// CookieName is the name of the browser session cookie.
 const CookieName = "freehold_session"
 
-// Authenticate finds out who calls, by bearer token or, from a browser, by cookie. It is for [rest.Config].
+// Authenticate identifies the caller by bearer token or session cookie. It is for [rest.Config].
 func (a *API) Authenticate(r *http.Request) (context.Context, error) {
 	token, cookie, err := credential(r)
 	if err != nil {
 		return nil, err
 	}
 	if cookie {
-		// A browser attaches the cookie by itself, whichever page asks.
-		if err := a.sameOrigin(r); err != nil {
+		// Browsers attach cookies to requests from any page, so guard against CSRF.
+		if err := a.checkSameOrigin(r); err != nil {
 			return nil, err
 		}
 	}
 	p, err := a.service.Verify(r.Context(), token)
+	if errors.Is(err, identity.ErrUnauthenticated) {
+		return nil, unauthenticated() // not every API that authenticates here uses Problem
+	}
 	if err != nil {
-		return nil, mapped(err)
+		return nil, err
 	}
 	return identity.NewContext(r.Context(), p), nil
 }
 
-// credential takes the bearer token, else the cookie. A header that is there and wrong is not made up for by a cookie.
+// credential returns the bearer token or, only if there is no Authorization header, the cookie.
 func credential(r *http.Request) (token string, cookie bool, err error) {
 	switch headers := r.Header["Authorization"]; {
 	case len(headers) > 1:
@@ -53,25 +56,25 @@ func credential(r *http.Request) (token string, cookie bool, err error) {
 	return c.Value, true, nil
 }
 
-// sameOrigin: what changes anything by the cookie comes from our own pages, and says so.
-func (a *API) sameOrigin(r *http.Request) error {
+// checkSameOrigin requires a mutating request to prove that it comes from the same origin.
+func (a *API) checkSameOrigin(r *http.Request) error {
 	switch r.Method {
 	case http.MethodGet, http.MethodHead, http.MethodOptions:
 		return nil
 	}
 	if r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == "" || a.origins.Check(r) != nil {
-		return rest.Forbidden("a change with the session cookie must come from the same origin; programs send the token as: Authorization: Bearer TOKEN")
+		return rest.Forbidden("cookie-authenticated writes must come from the same origin; API clients should send Authorization: Bearer TOKEN")
 	}
 	return nil
 }
 
 type loginInput struct {
-	Body client.Credentials
+	Body identityv1.Credentials
 }
 
 type loginOutput struct {
 	SetCookie http.Cookie `header:"Set-Cookie"`
-	Body      client.Session
+	Body      identityv1.Session
 }
 
 type logoutOutput struct {
@@ -80,47 +83,44 @@ type logoutOutput struct {
 
 func (a *API) registerAuth(api *rest.API) {
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/login", ID: "login", Tags: []string{"Auth"}, Access: rest.Public,
-		MaxBody: 16 << 10, Summary: "Exchange a name and password for a session",
+		MaxBody: 16 << 10, Summary: "Log in with a username and password",
 		Description: "The session's token is also set as a cookie for browsers."}, a.login)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/logout", ID: "logout", Tags: []string{"Auth"}, Access: rest.View,
 		Summary: "End the session"}, a.logout)
 	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View,
-		Summary: "Who the caller is"}, a.whoami)
+		Summary: "Get the authenticated user"}, a.whoami)
 }
 
 func (a *API) login(ctx context.Context, in *loginInput) (*loginOutput, error) {
 	r := rest.Request(ctx)
 	if err := a.origins.Check(r); err != nil {
-		return nil, rest.Forbidden("a login must come from the same origin")
+		return nil, rest.Forbidden("cross-origin login is not allowed")
 	}
-	login, err := a.service.Login(ctx, in.Body.Username, in.Body.Password, remote(r))
+	login, err := a.service.Login(ctx, in.Body.Username, in.Body.Password, remoteAddr(r))
 	if err != nil {
-		return nil, failedLogin(err)
+		return nil, err
 	}
 	cookie := sessionCookie(r, login.Token)
 	cookie.Expires = login.ExpiresAt
-	return &loginOutput{
-		SetCookie: cookie,
-		Body:      client.Session{Token: login.Token, ExpiresAt: login.ExpiresAt, User: login.User, Role: string(login.Role)},
-	}, nil
+	return &loginOutput{SetCookie: cookie, Body: *login}, nil
 }
 
 func (a *API) logout(ctx context.Context, _ *struct{}) (*logoutOutput, error) {
 	if err := a.service.Logout(ctx, identity.FromContext(ctx)); err != nil {
-		return nil, mapped(err)
+		return nil, err
 	}
 	cookie := sessionCookie(rest.Request(ctx), "")
 	cookie.MaxAge = -1
 	return &logoutOutput{SetCookie: cookie}, nil
 }
 
-func (a *API) whoami(ctx context.Context, _ *struct{}) (*struct{ Body client.Identity }, error) {
+func (a *API) whoami(ctx context.Context, _ *struct{}) (*struct{ Body identityv1.Identity }, error) {
 	p := identity.FromContext(ctx)
-	out := client.Identity{User: p.User, Role: string(p.Role), Kind: string(p.Kind), ExpiresAt: p.ExpiresAt}
+	out := identityv1.Identity{User: p.User, Role: string(p.Role), Kind: string(p.Kind), ExpiresAt: p.ExpiresAt}
 	if p.Kind == identity.KindToken {
 		_, out.Token, _ = strings.Cut(p.TokenID, "/")
 	}
-	return &struct{ Body client.Identity }{out}, nil
+	return &struct{ Body identityv1.Identity }{out}, nil
 }
 
 func sessionCookie(r *http.Request, value string) http.Cookie {
@@ -129,15 +129,8 @@ func sessionCookie(r *http.Request, value string) http.Cookie {
 	}
 }
 
-// remote is the address at the other end of the connection.
-func remote(r *http.Request) netip.Addr {
-	host, _, err := net.SplitHostPort(r.RemoteAddr)
-	if err != nil {
-		host = r.RemoteAddr
-	}
-	addr, err := netip.ParseAddr(host)
-	if err != nil {
-		return netip.IPv4Unspecified()
-	}
-	return addr
+// remoteAddr returns the peer's IP address, or the zero address if it has none.
+func remoteAddr(r *http.Request) netip.Addr {
+	peer, _ := netip.ParseAddrPort(r.RemoteAddr)
+	return peer.Addr()
 }

@@ -22,7 +22,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/crypto/bcrypt"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/identity/api"
@@ -31,8 +32,8 @@ import (
 	"freehold.dev/freehold/internal/testkit"
 )
 
-// BenchmarkAuthenticatedCreates is a durable create of 1 KiB through TLS, authentication, strict decoding and the
-// store, with its 64 clients on the same cores.
+// BenchmarkAuthenticatedCreates measures durable 1 KiB creates through TLS, authentication,
+// decoding and the store. The clients share the server's CPUs.
 func BenchmarkAuthenticatedCreates(b *testing.B) {
 	s := testkit.Store(b, append(identity.Kinds(), cloud.Kinds()...)...)
 	logger := slog.New(slog.NewJSONHandler(io.MultiWriter(), nil))
@@ -50,14 +51,14 @@ func BenchmarkAuthenticatedCreates(b *testing.B) {
 	a, mux := api.New(svc), http.NewServeMux()
 	r := rest.New(mux, rest.Config{Logger: logger, Metrics: metrics, Authenticate: a.Authenticate, Authorize: api.Authorize, Caller: api.Caller, Problem: api.Problem})
 	a.Register(r)
-	type tenantBody struct{ Body client.Tenant }
+	type tenantBody struct{ Body cloudv1.Tenant }
 	rest.Register(r, rest.Operation{Method: "POST", Path: "/api/v1/tenants", ID: "create-tenant", Access: rest.Edit, Status: 201},
 		func(ctx context.Context, in *tenantBody) (*tenantBody, error) {
 			t := &cloud.Tenant{Metadata: store.Metadata{Name: in.Body.Metadata.Name, Labels: in.Body.Metadata.Labels, Annotations: in.Body.Metadata.Annotations}, Spec: in.Body.Spec}
 			if err := s.Update(ctx, func(tx store.Tx) error { return cloud.Tenants.Create(tx, t) }); err != nil {
 				return nil, err
 			}
-			return &tenantBody{client.Tenant{Metadata: client.Metadata{Name: t.Name, UID: t.UID, ResourceVersion: t.Revision, CreatedAt: t.CreatedAt}, Spec: t.Spec}}, nil
+			return &tenantBody{cloudv1.Tenant{Metadata: meta.Metadata{Name: t.Name, UID: t.UID, ResourceVersion: t.Revision, CreatedAt: t.CreatedAt}, Spec: t.Spec}}, nil
 		})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -65,14 +66,14 @@ func BenchmarkAuthenticatedCreates(b *testing.B) {
 	}
 	ctx, stop := context.WithCancel(b.Context())
 	served := make(chan error, 1)
-	go func() { served <- rest.Serve(ctx, l, mux, rest.Serving{Logger: logger, TLS: selfSigned(b)}) }()
+	go func() { served <- rest.Serve(ctx, l, mux, rest.ServeOptions{Logger: logger, TLS: selfSigned(b)}) }()
 	defer func() {
 		stop()
 		if err := <-served; err != nil {
 			b.Error(err)
 		}
 	}()
-	// HTTP/1.1: one connection per client, as the comparison has it.
+	// Use HTTP/1.1 so that each client has its own connection.
 	hc := &http.Client{Transport: &http.Transport{
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, MaxIdleConnsPerHost: 64, TLSNextProto: map[string]func(string, *tls.Conn) http.RoundTripper{},
 	}}
@@ -81,10 +82,10 @@ func BenchmarkAuthenticatedCreates(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	spec, err := json.Marshal(cloud.TenantSpec{
+	spec, err := json.Marshal(cloudv1.TenantSpec{
 		KubernetesVersion: "1.35.0", TalosVersion: "1.12.6", ControlPlaneEndpoint: "https://prod.k8s.example.com:6443",
 		PodNetwork: []string{"10.244.0.0/16"}, ServiceNetwork: []string{"10.96.0.0/12"},
-		ConfigPatches: []cloud.InlinePatch{{Name: "p", Patch: string(bytes.Repeat([]byte("machine: {}\n"), 60))}},
+		ConfigPatches: []cloudv1.InlinePatch{{Name: "p", Patch: string(bytes.Repeat([]byte("machine: {}\n"), 60))}},
 	})
 	if err != nil {
 		b.Fatal(err)

@@ -1,7 +1,7 @@
-// Package pki is the certificate authority of a region, and mutual TLS between those who hold its certificates.
+// Package pki implements a region's certificate authority and mutual TLS.
 //
-// A certificate says who its holder is (the common name) and what it is (the organization, a [Role]). Keys are ECDSA
-// P-256; a certificate is good for both sides of a connection.
+// A certificate's common name identifies its holder, and its organization is a [Role]. Keys are
+// ECDSA P-256. Certificates are valid for both client and server authentication.
 package pki
 
 import (
@@ -13,13 +13,12 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"math/big"
 	"net"
 	"slices"
 	"time"
 )
 
-// Role is what the holder of a certificate is.
+// Role is the role of a certificate's holder.
 type Role string
 
 // The roles of a region.
@@ -30,107 +29,93 @@ const (
 	Node Role = "freehold:node"
 )
 
-// Validity of what is issued.
+// Certificate lifetimes.
 const (
-	AuthorityValidity   = 10 * 365 * 24 * time.Hour
+	CAValidity          = 10 * 365 * 24 * time.Hour
 	CertificateValidity = 90 * 24 * time.Hour
 )
 
 // clockSkew is how far a verifier's clock may be behind.
 const clockSkew = 5 * time.Minute
 
-// Authority signs certificates.
-type Authority struct {
+// CA is a certificate authority.
+type CA struct {
 	certificate *x509.Certificate
 	key         *ecdsa.PrivateKey
 }
 
-// Subject is who a certificate is for.
+// Subject identifies the holder of a certificate.
 type Subject struct {
 	// Name is the common name.
 	Name string
 	Role Role
-	// Hosts are the DNS names and IP addresses that it serves under.
+	// Hosts are the subject alternative names: DNS names and IP addresses.
 	Hosts []string
 }
 
-// Pair is a certificate with its key, in PEM.
+// Pair is a PEM-encoded certificate and key.
 type Pair struct{ Certificate, Key []byte }
 
-// NewAuthority makes an authority that is valid from now on.
-func NewAuthority(name string, now time.Time) (*Authority, error) {
+// NewCA creates a self-signed CA.
+func NewCA(name string, now time.Time) (*CA, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, fmt.Errorf("make the authority's key: %w", err)
-	}
-	serial, err := newSerial()
-	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("generate CA key: %w", err)
 	}
 	template := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: name},
-		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(AuthorityValidity),
+		Subject:   pkix.Name{CommonName: name},
+		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(CAValidity),
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("make the authority's certificate: %w", err)
+		return nil, fmt.Errorf("create CA certificate: %w", err)
 	}
 	certificate, err := x509.ParseCertificate(der)
 	if err != nil {
 		return nil, err
 	}
-	return &Authority{certificate: certificate, key: key}, nil
+	return &CA{certificate: certificate, key: key}, nil
 }
 
-// LoadAuthority reads an authority from its PEM.
-func LoadAuthority(p Pair) (*Authority, error) {
+// LoadCA parses a CA's certificate and key.
+func LoadCA(p Pair) (*CA, error) {
 	certificate, err := parseCertificate(p.Certificate)
 	if err != nil {
-		return nil, fmt.Errorf("the authority's certificate: %w", err)
+		return nil, fmt.Errorf("parse CA certificate: %w", err)
 	}
 	if !certificate.IsCA {
-		return nil, errors.New("the authority's certificate is not one of an authority")
+		return nil, errors.New("certificate is not a CA certificate")
 	}
 	key, err := parseKey(p.Key)
 	if err != nil {
-		return nil, fmt.Errorf("the authority's key: %w", err)
+		return nil, fmt.Errorf("parse CA key: %w", err)
 	}
 	if !key.PublicKey.Equal(certificate.PublicKey) {
-		return nil, errors.New("the authority's key does not belong to its certificate")
+		return nil, errors.New("CA key does not match its certificate")
 	}
-	return &Authority{certificate: certificate, key: key}, nil
+	return &CA{certificate: certificate, key: key}, nil
 }
 
-// PEM is the authority itself. Its key can sign anything: keep it apart from what it signs.
-func (a *Authority) PEM() (Pair, error) { return encode(a.certificate.Raw, a.key) }
+// PEM returns the CA's certificate and private key.
+func (a *CA) PEM() (Pair, error) { return encode(a.certificate.Raw, a.key) }
 
-// Issue makes a key, and a certificate for it that is valid from now on.
-func (a *Authority) Issue(s Subject, now time.Time) (Pair, error) {
+// Issue generates a key and a certificate for s.
+func (a *CA) Issue(s Subject, now time.Time) (Pair, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return Pair{}, fmt.Errorf("make a key for %s: %w", s.Name, err)
+		return Pair{}, fmt.Errorf("generate key for %s: %w", s.Name, err)
 	}
 	if s.Name == "" || s.Role == "" {
-		return Pair{}, errors.New("a certificate needs a name and a role")
-	}
-	serial, err := newSerial()
-	if err != nil {
-		return Pair{}, err
+		return Pair{}, errors.New("certificate name and role are required")
 	}
 	template := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: s.Name, Organization: []string{string(s.Role)}},
+		Subject:   pkix.Name{CommonName: s.Name, Organization: []string{string(s.Role)}},
 		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(CertificateValidity),
 		KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
-	for _, host := range s.Hosts {
-		if ip := net.ParseIP(host); ip != nil {
-			template.IPAddresses = append(template.IPAddresses, ip)
-		} else {
-			template.DNSNames = append(template.DNSNames, host)
-		}
-	}
+	addHosts(template, s.Hosts)
 	der, err := x509.CreateCertificate(rand.Reader, template, a.certificate, key.Public(), a.key)
 	if err != nil {
 		return Pair{}, fmt.Errorf("sign the certificate of %s: %w", s.Name, err)
@@ -138,13 +123,19 @@ func (a *Authority) Issue(s Subject, now time.Time) (Pair, error) {
 	return encode(der, key)
 }
 
-// HasRole tells whether the certificate was issued for the role.
+// HasRole reports whether c was issued for role.
 func HasRole(c *x509.Certificate, role Role) bool {
 	return slices.Contains(c.Subject.Organization, string(role))
 }
 
-func newSerial() (*big.Int, error) {
-	return rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
+func addHosts(template *x509.Certificate, hosts []string) {
+	for _, host := range hosts {
+		if ip := net.ParseIP(host); ip != nil {
+			template.IPAddresses = append(template.IPAddresses, ip)
+		} else {
+			template.DNSNames = append(template.DNSNames, host)
+		}
+	}
 }
 
 func encode(der []byte, key *ecdsa.PrivateKey) (Pair, error) {
@@ -161,7 +152,7 @@ func encode(der []byte, key *ecdsa.PrivateKey) (Pair, error) {
 func parseCertificate(data []byte) (*x509.Certificate, error) {
 	block, _ := pem.Decode(data)
 	if block == nil || block.Type != "CERTIFICATE" {
-		return nil, errors.New("no certificate in PEM")
+		return nil, errors.New("no PEM certificate found")
 	}
 	return x509.ParseCertificate(block.Bytes)
 }
@@ -169,7 +160,7 @@ func parseCertificate(data []byte) (*x509.Certificate, error) {
 func parseKey(data []byte) (*ecdsa.PrivateKey, error) {
 	block, _ := pem.Decode(data)
 	if block == nil {
-		return nil, errors.New("no key in PEM")
+		return nil, errors.New("no PEM key found")
 	}
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	if err != nil {

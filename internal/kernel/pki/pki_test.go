@@ -13,7 +13,7 @@ import (
 func region(t *testing.T, now time.Time) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "pki")
-	err := Folder(path, now, map[string]Subject{
+	err := EnsureDir(path, now, map[string]Subject{
 		"atlas": {Name: "atlas", Role: Atlas},
 		"node":  {Name: "host-1", Role: Node, Hosts: []string{"127.0.0.1", "localhost"}},
 	})
@@ -23,17 +23,17 @@ func region(t *testing.T, now time.Time) string {
 	return path
 }
 
-func load(t *testing.T, path, name, authority string) *Credentials {
+func load(t *testing.T, path, name, ca string) *Credentials {
 	t.Helper()
-	c, err := Load(Files{filepath.Join(path, name+".crt"), filepath.Join(path, name+".key"), filepath.Join(authority, "ca.crt")})
+	c, err := Load(Files{filepath.Join(path, name+".crt"), filepath.Join(path, name+".key"), filepath.Join(ca, "ca.crt")})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return c
 }
 
-// talk answers the client's error, and the server's.
-func talk(t *testing.T, server, client *tls.Config) (error, error) {
+// handshake returns the client's and the server's error.
+func handshake(t *testing.T, server, client *tls.Config) (error, error) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -60,7 +60,7 @@ func talk(t *testing.T, server, client *tls.Config) (error, error) {
 	return err, <-served
 }
 
-func TestOnlyTheNamedControllerIsAdmitted(t *testing.T) {
+func TestMutualTLS(t *testing.T) {
 	now := time.Now()
 	path, other := region(t, now), region(t, now)
 	server := load(t, path, "node", path)
@@ -78,7 +78,7 @@ func TestOnlyTheNamedControllerIsAdmitted(t *testing.T) {
 		{"another region's controller", load(t, other, "atlas", path), NamedAtlas("atlas"), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			clientErr, serverErr := talk(t, server.Server(c.admit), c.client.Client("localhost"))
+			clientErr, serverErr := handshake(t, server.Server(c.admit), c.client.Client("localhost"))
 			if got := clientErr == nil && serverErr == nil; got != c.want {
 				t.Errorf("admitted = %v: client: %v, server: %v", got, clientErr, serverErr)
 			}
@@ -87,25 +87,25 @@ func TestOnlyTheNamedControllerIsAdmitted(t *testing.T) {
 	t.Run("no certificate", func(t *testing.T) {
 		client := load(t, path, "atlas", path).Client("localhost")
 		client.Certificates = nil
-		if clientErr, serverErr := talk(t, server.Server(AnyNode), client); clientErr == nil || serverErr == nil {
+		if clientErr, serverErr := handshake(t, server.Server(AnyNode), client); clientErr == nil || serverErr == nil {
 			t.Error("admitted")
 		}
 	})
 	t.Run("TLS 1.2", func(t *testing.T) {
 		client := load(t, path, "atlas", path).Client("localhost")
 		client.MinVersion, client.MaxVersion = 0, tls.VersionTLS12
-		if clientErr, _ := talk(t, server.Server(NamedAtlas("atlas")), client); clientErr == nil {
+		if clientErr, _ := handshake(t, server.Server(NamedAtlas("atlas")), client); clientErr == nil {
 			t.Error("admitted")
 		}
 	})
 }
 
-func TestReplacedFilesServeNewConnections(t *testing.T) {
+func TestCredentialsReload(t *testing.T) {
 	now := time.Now()
 	path := region(t, now)
 	server, client := load(t, path, "node", path), load(t, path, "atlas", path)
 	config := server.Server(NamedAtlas("atlas"))
-	if err, serverErr := talk(t, config, client.Client("localhost")); err != nil || serverErr != nil {
+	if err, serverErr := handshake(t, config, client.Client("localhost")); err != nil || serverErr != nil {
 		t.Fatal(err, serverErr)
 	}
 	for _, name := range []string{"ca.crt", "ca.key"} {
@@ -113,17 +113,17 @@ func TestReplacedFilesServeNewConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := Folder(path, now, map[string]Subject{
+	if err := EnsureDir(path, now, map[string]Subject{
 		"atlas": {Name: "atlas", Role: Atlas}, "node": {Name: "host-1", Role: Node, Hosts: []string{"localhost"}},
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if err, serverErr := talk(t, config, client.Client("localhost")); err != nil || serverErr != nil {
+	if err, serverErr := handshake(t, config, client.Client("localhost")); err != nil || serverErr != nil {
 		t.Fatal(err, serverErr)
 	}
 }
 
-func TestFolderKeepsWhatIsGoodAndRenewsWhatEnds(t *testing.T) {
+func TestEnsureDirRenews(t *testing.T) {
 	now := time.Now()
 	path := region(t, now)
 	read := func(name string) string {
@@ -134,30 +134,30 @@ func TestFolderKeepsWhatIsGoodAndRenewsWhatEnds(t *testing.T) {
 		return string(data)
 	}
 	subjects := map[string]Subject{"atlas": {Name: "atlas", Role: Atlas}}
-	first, authority := read("atlas.crt"), read("ca.crt")
-	if err := Folder(path, now, subjects); err != nil {
+	first, ca := read("atlas.crt"), read("ca.crt")
+	if err := EnsureDir(path, now, subjects); err != nil {
 		t.Fatal(err)
 	}
 	if read("atlas.crt") != first {
-		t.Error("a good certificate was renewed")
+		t.Error("a current certificate was renewed")
 	}
-	if err := Folder(path, now.Add(CertificateValidity*3/4), subjects); err != nil {
+	if err := EnsureDir(path, now.Add(CertificateValidity*3/4), subjects); err != nil {
 		t.Fatal(err)
 	}
 	if read("atlas.crt") == first {
-		t.Error("a certificate near its end was kept")
+		t.Error("an expiring certificate was not renewed")
 	}
-	if read("ca.crt") != authority {
-		t.Error("the authority was replaced")
+	if read("ca.crt") != ca {
+		t.Error("the CA was replaced")
 	}
 }
 
-func TestDamagedAuthorityIsRefused(t *testing.T) {
-	a, err := NewAuthority("a", time.Now())
+func TestLoadCAErrors(t *testing.T) {
+	a, err := NewCA("a", time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
-	b, err := NewAuthority("b", time.Now())
+	b, err := NewCA("b", time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -168,9 +168,9 @@ func TestDamagedAuthorityIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, p := range map[string]Pair{
-		"another's key": {pa.Certificate, pb.Key}, "no key": {pa.Certificate, nil}, "no certificate": {nil, pa.Key}, "a leaf": leaf,
+		"wrong key": {pa.Certificate, pb.Key}, "no key": {pa.Certificate, nil}, "no certificate": {nil, pa.Key}, "a leaf": leaf,
 	} {
-		if _, err := LoadAuthority(p); err == nil {
+		if _, err := LoadCA(p); err == nil {
 			t.Errorf("%s: accepted", name)
 		}
 	}

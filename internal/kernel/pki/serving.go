@@ -13,49 +13,49 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 )
 
-// ServingValidity of self-signed certificates. They are renewed when a third of it is left.
+// ServingValidity is the lifetime of a self-signed certificate. It is renewed when a third remains.
 const ServingValidity = 365 * 24 * time.Hour
 
-// renewRetry is how long a renewal waits that failed.
+// renewRetry is the delay after a failed renewal.
 const renewRetry = time.Minute
 
-// Serving is the certificate that a server shows to whoever connects. Its files may be replaced at any time: new
-// connections get the new one. A pair that cannot be read, or does not belong together, leaves the old one in use.
-type Serving struct {
+// ServingCert is a TLS server certificate that is reloaded when its files change. If the new files
+// are unreadable or do not match, the previous certificate stays in use.
+type ServingCert struct {
 	certificate, key string
 	logger           *slog.Logger
-	// renew, for a self-signed certificate, replaces the files when it has to.
+	// renew rewrites the files if renewal is due. It is set only for a self-signed certificate.
 	renew func(*x509.Certificate) error
 
 	mu sync.Mutex
-	// renewAt is when a renewal that failed is tried again: not with each connection.
+	// renewAt is the earliest time to retry a failed renewal.
 	renewAt time.Time
 	seen    [2]stamp
 	pair    *tls.Certificate
 }
 
-// GivenServing shows the certificate of two PEM files.
-func GivenServing(certificate, key string, logger *slog.Logger) (*Serving, error) {
-	s := &Serving{certificate: certificate, key: key, logger: logger}
+// LoadServingCert loads a certificate and key from PEM files.
+func LoadServingCert(certificate, key string, logger *slog.Logger) (*ServingCert, error) {
+	s := &ServingCert{certificate: certificate, key: key, logger: logger}
 	return s, s.read()
 }
 
-// SelfSignedServing shows a certificate of its own making, for the hosts, that is kept as tls.crt and tls.key in a folder.
-// Its renewals have the same key: who trusts the key's [Fingerprint] need not care.
-func SelfSignedServing(folder string, hosts []string, logger *slog.Logger, now func() time.Time) (*Serving, error) {
-	s := &Serving{certificate: filepath.Join(folder, "tls.crt"), key: filepath.Join(folder, "tls.key"), logger: logger}
+// SelfSignedServingCert maintains a self-signed certificate for hosts as tls.crt and tls.key in
+// dir. Renewals keep the key, so the [Fingerprint] does not change.
+func SelfSignedServingCert(dir string, hosts []string, logger *slog.Logger, now func() time.Time) (*ServingCert, error) {
+	s := &ServingCert{certificate: filepath.Join(dir, "tls.crt"), key: filepath.Join(dir, "tls.key"), logger: logger}
 	s.renew = func(c *x509.Certificate) error {
-		if c != nil && c.NotAfter.Sub(now()) > ServingValidity/3 && serves(c, hosts) {
+		if c != nil && c.NotAfter.Sub(now()) > ServingValidity/3 && coversHosts(c, hosts) {
 			return nil
 		}
-		return selfSign(folder, hosts, now())
+		return selfSign(dir, hosts, now())
 	}
 	err := s.read()
 	if errors.Is(err, fs.ErrNotExist) {
@@ -69,46 +69,31 @@ func SelfSignedServing(folder string, hosts []string, logger *slog.Logger, now f
 	return s, s.read()
 }
 
-func serves(c *x509.Certificate, hosts []string) bool {
-	for _, host := range hosts {
-		if c.VerifyHostname(host) != nil {
-			return false
-		}
-	}
-	return true
+func coversHosts(c *x509.Certificate, hosts []string) bool {
+	return !slices.ContainsFunc(hosts, func(host string) bool { return c.VerifyHostname(host) != nil })
 }
 
-// selfSign makes a certificate for the key that is there, or for a new one.
-func selfSign(folder string, hosts []string, now time.Time) error {
-	key, err := servingKey(filepath.Join(folder, "tls.key"))
-	if err != nil {
-		return err
-	}
-	serial, err := newSerial()
+// selfSign issues a certificate for the existing key, generating one if needed.
+func selfSign(dir string, hosts []string, now time.Time) error {
+	key, err := servingKey(filepath.Join(dir, "tls.key"))
 	if err != nil {
 		return err
 	}
 	template := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: "freehold"},
+		Subject:   pkix.Name{CommonName: "freehold"},
 		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(ServingValidity),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, BasicConstraintsValid: true,
 	}
-	for _, host := range hosts {
-		if ip := net.ParseIP(host); ip != nil {
-			template.IPAddresses = append(template.IPAddresses, ip)
-		} else {
-			template.DNSNames = append(template.DNSNames, host)
-		}
-	}
+	addHosts(template, hosts)
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return fmt.Errorf("make the server's certificate: %w", err)
+		return fmt.Errorf("create server certificate: %w", err)
 	}
 	pair, err := encode(der, key)
 	if err != nil {
 		return err
 	}
-	return writePair(folder, "tls", pair)
+	return writePair(dir, "tls", pair)
 }
 
 func servingKey(path string) (*ecdsa.PrivateKey, error) {
@@ -121,27 +106,26 @@ func servingKey(path string) (*ecdsa.PrivateKey, error) {
 	}
 	key, err := parseKey(data)
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w; restore it from a backup, or remove it and tell everybody who trusts it the new fingerprint", path, err)
+		return nil, fmt.Errorf("read %s: %w; restore it from a backup, or delete it and give clients the new fingerprint", path, err)
 	}
 	return key, nil
 }
 
-// read takes the files as they are.
-func (s *Serving) read() error {
+func (s *ServingCert) read() error {
 	seen, err := s.stamps()
 	if err != nil {
-		return fmt.Errorf("read the server's certificate: %w", err)
+		return fmt.Errorf("read server certificate: %w", err)
 	}
 	s.seen = seen
 	pair, err := tls.LoadX509KeyPair(s.certificate, s.key)
 	if err != nil {
-		return fmt.Errorf("read the server's certificate %s: %w", s.certificate, err)
+		return fmt.Errorf("read server certificate %s: %w", s.certificate, err)
 	}
 	s.pair = &pair
 	return nil
 }
 
-func (s *Serving) stamps() (seen [2]stamp, err error) {
+func (s *ServingCert) stamps() (seen [2]stamp, err error) {
 	for i, path := range []string{s.certificate, s.key} {
 		info, err := os.Stat(path)
 		if err != nil {
@@ -152,53 +136,53 @@ func (s *Serving) stamps() (seen [2]stamp, err error) {
 	return seen, nil
 }
 
-// current is the certificate for a new connection.
-func (s *Serving) current(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+// current implements tls.Config.GetCertificate.
+func (s *ServingCert) current(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.renew != nil && !time.Now().Before(s.renewAt) {
 		if err := s.renew(s.pair.Leaf); err != nil {
 			s.renewAt = time.Now().Add(renewRetry)
-			s.logger.Error("the server's certificate cannot be renewed", slog.String("error", err.Error()))
+			s.logger.Error("renewing the server certificate failed", slog.String("error", err.Error()))
 		}
 	}
-	if seen, err := s.stamps(); err != nil || seen == s.seen { // being replaced, or not
+	if seen, err := s.stamps(); err != nil || seen == s.seen { // being replaced, or unchanged
 		return s.pair, nil
 	}
-	if err := s.read(); err != nil { // said once for each replacement
-		s.logger.Error("the new certificate is not used; the old one stays", slog.String("error", err.Error()))
+	if err := s.read(); err != nil { // logged once per change
+		s.logger.Error("reloading the server certificate failed; keeping the previous one", slog.String("error", err.Error()))
 		return s.pair, nil
 	}
-	s.logger.Info("the server has a new certificate", slog.String("fingerprint", Fingerprint(s.pair.Leaf)), slog.Time("until", s.pair.Leaf.NotAfter))
+	s.logger.Info("reloaded the server certificate", slog.String("fingerprint", Fingerprint(s.pair.Leaf)), slog.Time("until", s.pair.Leaf.NotAfter))
 	return s.pair, nil
 }
 
-// Config is TLS for a listener.
-func (s *Serving) Config() *tls.Config {
+// Config returns a TLS configuration that serves the current certificate.
+func (s *ServingCert) Config() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: s.current}
 }
 
-// endsSoon is how long before its end a given certificate is told to be replaced.
-const endsSoon = 10 * 24 * time.Hour
+// expiryWarning is how long before expiry Health starts to fail.
+const expiryWarning = 10 * 24 * time.Hour
 
-// Health is an error when the certificate ends soon: one that was given is not renewed by itself.
-func (s *Serving) Health() (string, error) {
+// Health returns an error if the certificate expires soon.
+func (s *ServingCert) Health() (string, error) {
 	pair, _ := s.current(nil)
 	until := pair.Leaf.NotAfter
-	if left := time.Until(until); left < endsSoon {
-		return "", fmt.Errorf("the certificate ends on %s: replace its files", until.UTC().Format(time.DateOnly))
+	if left := time.Until(until); left < expiryWarning {
+		return "", fmt.Errorf("the certificate expires on %s: replace its files", until.UTC().Format(time.DateOnly))
 	}
-	return "until " + until.UTC().Format(time.DateOnly), nil
+	return "valid until " + until.UTC().Format(time.DateOnly), nil
 }
 
-// Fingerprint of the certificate that is shown now.
-func (s *Serving) Fingerprint() string {
+// Fingerprint returns the [Fingerprint] of the current certificate.
+func (s *ServingCert) Fingerprint() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return Fingerprint(s.pair.Leaf)
 }
 
-// Fingerprint is the SHA-256 of a certificate's public key: "sha256:" and 64 hexadecimal digits.
+// Fingerprint returns the SHA-256 digest of the certificate's public key as "sha256:HEX".
 func Fingerprint(c *x509.Certificate) string {
 	sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
 	return "sha256:" + hex.EncodeToString(sum[:])

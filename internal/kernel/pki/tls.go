@@ -1,7 +1,6 @@
 package pki
 
 import (
-	"bytes"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -11,10 +10,10 @@ import (
 	"time"
 )
 
-// Files are the paths of a certificate, its key, and the authority that signs those of the other side.
-type Files struct{ Certificate, Key, Authority string }
+// Files holds the paths of a certificate, its key and the CA that verifies peers.
+type Files struct{ Certificate, Key, CA string }
 
-// Credentials are what is in [Files]. Their files may be replaced at any time: new connections take the new ones.
+// Credentials are mutual TLS credentials that are reloaded when their [Files] change.
 type Credentials struct {
 	files Files
 
@@ -24,13 +23,13 @@ type Credentials struct {
 	pool *x509.CertPool
 }
 
-// stamp tells whether a file was replaced.
+// stamp detects changes to a file.
 type stamp struct {
 	modified time.Time
 	size     int64
 }
 
-// Load reads the files. It fails when one is missing or malformed, or the key is not the certificate's.
+// Load reads the files. It fails if one is missing or malformed, or the key does not match.
 func Load(f Files) (*Credentials, error) {
 	c := &Credentials{files: f}
 	if err := c.refresh(); err != nil {
@@ -39,10 +38,10 @@ func Load(f Files) (*Credentials, error) {
 	return c, nil
 }
 
-// refresh reads the files if one was replaced. What cannot be read leaves what there was.
+// refresh reloads the files if any has changed. On error it keeps the previous credentials.
 func (c *Credentials) refresh() error {
 	var now [3]stamp
-	for i, path := range []string{c.files.Certificate, c.files.Key, c.files.Authority} {
+	for i, path := range []string{c.files.Certificate, c.files.Key, c.files.CA} {
 		info, err := os.Stat(path)
 		if err != nil {
 			return err
@@ -56,13 +55,13 @@ func (c *Credentials) refresh() error {
 	if err != nil {
 		return fmt.Errorf("read the certificate %s: %w", c.files.Certificate, err)
 	}
-	authority, err := os.ReadFile(c.files.Authority)
+	ca, err := os.ReadFile(c.files.CA)
 	if err != nil {
 		return err
 	}
 	pool := x509.NewCertPool()
-	if !bytes.Contains(authority, []byte("CERTIFICATE")) || !pool.AppendCertsFromPEM(authority) {
-		return fmt.Errorf("read the authority %s: no certificate in PEM", c.files.Authority)
+	if !pool.AppendCertsFromPEM(ca) {
+		return fmt.Errorf("read CA %s: no PEM certificate found", c.files.CA)
 	}
 	c.tls, c.pool, c.seen = pair, pool, now
 	return nil
@@ -71,21 +70,22 @@ func (c *Credentials) refresh() error {
 func (c *Credentials) current() (tls.Certificate, *x509.CertPool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	_ = c.refresh() // half replaced: the next connection sees the whole
+	_ = c.refresh() // the files may be mid-rotation; the next connection retries
 	return c.tls, c.pool
 }
 
-// Server is mutual TLS 1.3 for a listener: the other side needs a certificate of the authority that admit accepts.
+// Server returns a TLS 1.3 configuration that requires a client certificate signed by the CA and
+// accepted by admit.
 func (c *Credentials) Server(admit func(*x509.Certificate) error) *tls.Config {
 	config := func() *tls.Config {
 		pair, pool := c.current()
 		return &tls.Config{
 			MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair},
 			ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: pool, NextProtos: []string{"h2", "http/1.1"},
-			// Runs for resumed connections, too.
+			// Unlike VerifyPeerCertificate, this also runs for resumed sessions.
 			VerifyConnection: func(s tls.ConnectionState) error {
 				if len(s.VerifiedChains) == 0 {
-					return errors.New("a client certificate is needed")
+					return errors.New("client certificate required")
 				}
 				return admit(s.PeerCertificates[0])
 			},
@@ -96,17 +96,17 @@ func (c *Credentials) Server(admit func(*x509.Certificate) error) *tls.Config {
 	return base
 }
 
-// Client is mutual TLS 1.3 towards a server that has a certificate of the authority, for serverName.
+// Client returns a mutual TLS 1.3 configuration for connecting to serverName.
 func (c *Credentials) Client(serverName string) *tls.Config {
 	pair, pool := c.current()
 	return &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: pool, ServerName: serverName}
 }
 
-// NamedAtlas admits the one controller of that common name.
+// NamedAtlas admits only the Atlas controller with the given common name.
 func NamedAtlas(name string) func(*x509.Certificate) error {
 	return func(c *x509.Certificate) error {
 		if !HasRole(c, Atlas) || c.Subject.CommonName != name {
-			return fmt.Errorf("the certificate is not that of the controller %q", name)
+			return fmt.Errorf("certificate does not belong to controller %q", name)
 		}
 		return nil
 	}
@@ -115,7 +115,7 @@ func NamedAtlas(name string) func(*x509.Certificate) error {
 // AnyNode admits every host of the region.
 func AnyNode(c *x509.Certificate) error {
 	if !HasRole(c, Node) {
-		return errors.New("the certificate is not that of a host")
+		return errors.New("certificate does not belong to a host")
 	}
 	return nil
 }

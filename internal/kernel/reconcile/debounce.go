@@ -5,28 +5,28 @@ import (
 	"time"
 )
 
-// debouncer passes a key on once its touches have paused for quiet, or longest after the first of them.
+// debouncer enqueues a key once it has been untouched for delay, or maxDelay after its first touch.
 type debouncer struct {
-	quiet, longest time.Duration
-	add            func(key string)
+	delay, maxDelay time.Duration
+	add             func(key string)
 
 	mu      sync.Mutex
 	closed  bool
-	pending map[string]*postponed
+	pending map[string]*pendingKey
 }
 
-type postponed struct {
+type pendingKey struct {
 	since time.Time
 	timer *time.Timer
 }
 
-func newDebouncer(quiet, longest time.Duration, add func(string)) *debouncer {
-	return &debouncer{quiet: quiet, longest: longest, add: add, pending: map[string]*postponed{}}
+func newDebouncer(delay, maxDelay time.Duration, add func(string)) *debouncer {
+	return &debouncer{delay: delay, maxDelay: maxDelay, add: add, pending: map[string]*pendingKey{}}
 }
 
-// touch postpones the key, or passes it on at once when nothing is to be postponed.
+// touch starts or extends the key's delay.
 func (d *debouncer) touch(key string) {
-	if d.quiet <= 0 {
+	if d.delay <= 0 {
 		d.add(key)
 		return
 	}
@@ -36,38 +36,28 @@ func (d *debouncer) touch(key string) {
 		return
 	}
 	if p, ok := d.pending[key]; ok {
-		p.timer.Reset(max(0, min(d.quiet, d.longest-time.Since(p.since))))
+		p.timer.Reset(max(0, min(d.delay, d.maxDelay-time.Since(p.since))))
 		return
 	}
-	p := &postponed{since: time.Now()}
+	p := &pendingKey{since: time.Now()}
 	d.pending[key] = p
-	p.timer = time.AfterFunc(min(d.quiet, d.longest), func() { d.fire(key, p) })
+	p.timer = time.AfterFunc(min(d.delay, d.maxDelay), func() { d.fire(key, p) })
 }
 
-// now passes the key on at once; a postponed run of it would only repeat that.
+// now enqueues the key immediately and cancels its timer.
 func (d *debouncer) now(key string) {
-	d.mu.Lock()
-	if p, ok := d.pending[key]; ok {
-		p.timer.Stop()
-		delete(d.pending, key)
-	}
-	d.mu.Unlock()
-	d.add(key)
-}
-
-// drop forgets a key that is postponed.
-func (d *debouncer) drop(key string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if p, ok := d.pending[key]; ok {
 		p.timer.Stop()
 		delete(d.pending, key)
 	}
+	d.add(key)
 }
 
-func (d *debouncer) fire(key string, p *postponed) {
+func (d *debouncer) fire(key string, p *pendingKey) {
 	d.mu.Lock()
-	// A timer that was reset while it fired comes here twice; only the one that is still pending counts.
+	// A timer that is reset while it fires runs twice. Only the first call counts.
 	due := d.pending[key] == p
 	if due {
 		delete(d.pending, key)

@@ -62,7 +62,7 @@ func (s *fakeStore) delete(name string) {
 	s.commit(store.Deleted, o)
 }
 
-// get answers the revision of the object, 0 for one that is gone.
+// get returns the object's revision, or 0 if it does not exist.
 func (s *fakeStore) get(name string) int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -72,7 +72,7 @@ func (s *fakeStore) get(name string) int64 {
 	return 0
 }
 
-// compact forgets the whole log: every watcher that lags starts again.
+// compact drops the whole log, so lagging watchers get ErrCompacted.
 func (s *fakeStore) compact() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

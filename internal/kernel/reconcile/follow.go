@@ -6,52 +6,52 @@ import (
 	"log/slog"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Pauses between attempts to open a watch that fails.
+// Backoff bounds for reopening a failed watch.
 const (
 	rewatchMin = 100 * time.Millisecond
 	rewatchMax = 30 * time.Second
 )
 
-// Follow gives what a query selects to take, first as a snapshot and then change by change, until ctx ends (nil) or the store
-// is closed (its ErrClosed). A watch that fails is resumed where it was; one whose changes were compacted begins with a snapshot again.
-func Follow(ctx context.Context, s Store, q store.Query, log *slog.Logger, take func(store.Batch)) error {
+// Follow passes a snapshot of q and then every change to handle. It resumes a failed watch, and
+// restarts with a new snapshot after compaction. It returns nil when ctx is done, or
+// store.ErrClosed.
+func Follow(ctx context.Context, s Store, q store.Query, log *slog.Logger, handle func(store.Batch)) error {
 	var revision int64
-	pause := rewatchMin
+	backoff := retry.NewBackOff(rewatchMin, rewatchMax)
 	for {
-		next, err := follow(ctx, s, q, revision, take)
+		next, err := follow(ctx, s, q, revision, handle)
 		if next > revision {
-			pause = rewatchMin
+			backoff.Reset()
 		}
 		revision = next
 		switch {
-		case ended(ctx):
+		case isDone(ctx):
 			return nil
 		case errors.Is(err, store.ErrClosed):
 			return err
 		case errors.Is(err, store.ErrCompacted):
-			log.Info("the change log was compacted past this watch; starting again from a snapshot", "kind", q.Kind, "revision", revision)
+			log.Info("watch fell behind compaction; restarting from a snapshot", "kind", q.Kind, "revision", revision)
 			revision = 0
 			continue
 		}
-		log.Warn("watch failed; it will be resumed", "kind", q.Kind, "revision", revision, "error", err, "after", pause)
-		retry := time.NewTimer(pause)
+		delay := backoff.NextBackOff()
+		log.Warn("watch failed; will retry", "kind", q.Kind, "revision", revision, "error", err, "after", delay)
 		select {
 		case <-ctx.Done():
-			retry.Stop()
 			return nil
-		case <-retry.C:
+		case <-time.After(delay):
 		}
-		pause = min(2*pause, rewatchMax)
 	}
 }
 
-func ended(ctx context.Context) bool { return ctx.Err() != nil }
+func isDone(ctx context.Context) bool { return ctx.Err() != nil }
 
-// follow watches from the revision (0: a snapshot) until an error, and answers the revision it got to.
-func follow(ctx context.Context, s Store, q store.Query, revision int64, take func(store.Batch)) (int64, error) {
+// follow watches from revision until an error occurs, and returns the last revision handled.
+func follow(ctx context.Context, s Store, q store.Query, revision int64, handle func(store.Batch)) (int64, error) {
 	w, err := s.Watch(ctx, revision, q)
 	if err != nil {
 		return revision, err
@@ -62,7 +62,7 @@ func follow(ctx context.Context, s Store, q store.Query, revision int64, take fu
 		if err != nil {
 			return revision, err
 		}
-		take(b)
+		handle(b)
 		revision = b.Revision
 	}
 }

@@ -6,11 +6,11 @@ import (
 	"time"
 )
 
-// stuckAfter is how long keys may wait while no run begins or ends.
+// stuckAfter is how long keys may be queued while no reconcile starts or finishes.
 const stuckAfter = 5 * time.Minute
 
-// Health tells how many keys wait for the controllers. It is an error when a controller's keys wait and all of its
-// workers are stuck.
+// Health describes the queue depth. It returns an error if a controller has queued keys but makes
+// no progress.
 func (m *Manager) Health() (string, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -19,12 +19,12 @@ func (m *Manager) Health() (string, error) {
 	for _, r := range m.runners {
 		n := r.queue.Len()
 		waiting += n
-		if active := r.active.Load(); n > 0 && active > 0 && time.Since(time.Unix(active, 0)) > stuckAfter {
+		if active := r.lastActive.Load(); n > 0 && active > 0 && time.Since(time.Unix(active, 0)) > stuckAfter {
 			stuck = append(stuck, r.Name)
 		}
 	}
 	if len(stuck) > 0 {
-		return "", fmt.Errorf("nothing was done for %s by: %s", stuckAfter, strings.Join(stuck, ", "))
+		return "", fmt.Errorf("controllers made no progress for %s: %s", stuckAfter, strings.Join(stuck, ", "))
 	}
-	return fmt.Sprintf("%d controllers, %d objects wait", len(m.runners), waiting), nil
+	return fmt.Sprintf("%d controllers, %d keys queued", len(m.runners), waiting), nil
 }

@@ -8,13 +8,13 @@ import (
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
-func TestOnlyWorkersThatAreStuckAreATrouble(t *testing.T) {
+func TestHealthDetectsStuckWorkers(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		runs := newRecorder(func(string, int) (Result, error) {
-			pass(2 * stuckAfter)
+			advance(2 * stuckAfter)
 			return Result{}, nil
 		})
-		m := running(t, newFakeStore(), Controller{Name: "c", Sources: things(), Reconciler: runs, Workers: 1})
+		m := startManager(t, newFakeStore(), Controller{Name: "c", Sources: things(), Reconciler: runs, Workers: 1})
 		healthy := func(when string, want bool) {
 			t.Helper()
 			synctest.Wait()
@@ -22,14 +22,14 @@ func TestOnlyWorkersThatAreStuckAreATrouble(t *testing.T) {
 				t.Errorf("%s: %q, %v", when, text, err)
 			}
 		}
-		pass(2 * stuckAfter)
+		advance(2 * stuckAfter)
 		m.Wake("c", "a")
 		m.Wake("c", "b")
-		healthy("a key waits for the first run after a long rest", true)
-		pass(stuckAfter + time.Minute)
-		healthy("a key waits and nothing ends", false)
-		pass(stuckAfter)
+		healthy("a key is queued after a long idle period", true)
+		advance(stuckAfter + time.Minute)
+		healthy("a key is queued behind a stuck worker", false)
+		advance(stuckAfter)
 		healthy("the next run has begun", true)
-		pass(2 * stuckAfter)
+		advance(2 * stuckAfter)
 	})
 }

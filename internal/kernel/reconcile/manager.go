@@ -21,11 +21,11 @@ type Manager struct {
 	started bool
 	byName  map[string]*runner
 	runners []*runner
-	// early are the keys that were woken before their controller was added, by controller.
+	// early holds the keys passed to Wake before their controller was added.
 	early map[string][]string
 }
 
-// New answers a Manager without controllers. A nil registerer exports no metrics.
+// New returns a Manager with no controllers. log and registry may be nil.
 func New(s Store, log *slog.Logger, registry prometheus.Registerer) *Manager {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
@@ -33,18 +33,18 @@ func New(s Store, log *slog.Logger, registry prometheus.Registerer) *Manager {
 	return &Manager{store: s, log: log, registry: registry, byName: map[string]*runner{}, early: map[string][]string{}}
 }
 
-// Add adds a controller. It fails when the controller is incomplete, its name is taken, or Run was called.
+// Add registers a controller. It fails if c is invalid, its name is taken or Run has been called.
 func (m *Manager) Add(c Controller) error {
-	if err := c.complete(); err != nil {
+	if err := c.defaultAndValidate(); err != nil {
 		return err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.started {
-		return fmt.Errorf("controller %q comes too late: the manager is running", c.Name)
+		return fmt.Errorf("add controller %q: the manager has already started", c.Name)
 	}
 	if _, ok := m.byName[c.Name]; ok {
-		return fmt.Errorf("a controller named %q exists already", c.Name)
+		return fmt.Errorf("controller %q already exists", c.Name)
 	}
 	r := newRunner(c, m.store, m.log)
 	if err := r.metrics.register(m.registry); err != nil {
@@ -60,9 +60,9 @@ func (m *Manager) Add(c Controller) error {
 	return nil
 }
 
-// Wake queues a key of a controller at once, also before Run and while a run of the key is going on (then it runs
-// once more). Before Run the controller may be yet to be added. A controller that never is, is logged; a Manager that
-// has stopped ignores it.
+// Wake enqueues a key without debouncing. A key that is being reconciled is reconciled again. Wake
+// may be called before the controller is added, and does nothing after Run returns. An unknown
+// controller name is logged.
 func (m *Manager) Wake(controller, key string) {
 	m.mu.Lock()
 	r, ok := m.byName[controller]
@@ -75,28 +75,28 @@ func (m *Manager) Wake(controller, key string) {
 	case ok:
 		r.debounce.now(key)
 	case !early:
-		m.nobody(controller, key)
+		m.logUnknown(controller, key)
 	}
 }
 
-func (m *Manager) nobody(controller string, keys ...string) {
-	m.log.Error("no controller has this name; nothing was woken", "controller", controller, "keys", keys)
+func (m *Manager) logUnknown(controller string, keys ...string) {
+	m.log.Error("cannot wake unknown controller", "controller", controller, "keys", keys)
 }
 
-// Run runs all controllers until ctx ends, and answers when all workers and watches have stopped: nil if that was
-// because of ctx, the store's error if the store was closed. It can be called once.
+// Run runs the controllers until ctx is done, and waits for them to stop. It returns an error if
+// the store is closed first. It may be called only once.
 func (m *Manager) Run(ctx context.Context) error {
 	m.mu.Lock()
 	if m.started {
 		m.mu.Unlock()
-		return errors.New("the manager was already run")
+		return errors.New("the manager has already started")
 	}
 	m.started = true
 	runners, early := m.runners, m.early
 	m.early = nil
 	m.mu.Unlock()
 	for name, keys := range early {
-		m.nobody(name, keys...)
+		m.logUnknown(name, keys...)
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)

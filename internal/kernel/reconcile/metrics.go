@@ -6,16 +6,15 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Outcomes of a run, the label values of freehold_reconcile_runs_total.
+// Values of the outcome label of freehold_reconcile_runs_total.
 const (
-	outcomeOK       = "ok"
-	outcomeError    = "error"
-	outcomeRetry    = "retry_after"
-	outcomeTerminal = "terminal"
-	outcomePanic    = "panic"
+	outcomeOK    = "ok"
+	outcomeError = "error"
+	outcomeRetry = "retry_after"
+	outcomePanic = "panic"
 )
 
-// metrics of one controller; they carry its name as a constant label.
+// metrics holds the metrics of one controller.
 type metrics struct {
 	duration    prometheus.Histogram
 	runs        *prometheus.CounterVec
@@ -29,23 +28,23 @@ func newMetrics(controller string, depth func() float64) *metrics {
 	labels := prometheus.Labels{"controller": controller}
 	return &metrics{
 		duration: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "freehold_reconcile_duration_seconds", Help: "How long one run of a key took.",
+			Name: "freehold_reconcile_duration_seconds", Help: "Duration of reconciles.",
 			ConstLabels: labels, Buckets: prometheus.ExponentialBuckets(0.001, 4, 10),
 		}),
 		runs: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "freehold_reconcile_runs_total", Help: "Runs that ended, by outcome.", ConstLabels: labels,
+			Name: "freehold_reconcile_runs_total", Help: "Completed reconciles, by outcome.", ConstLabels: labels,
 		}, []string{"outcome"}),
 		retries: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "freehold_reconcile_retries_total", Help: "Runs that were queued again because one failed.", ConstLabels: labels,
+			Name: "freehold_reconcile_retries_total", Help: "Keys requeued after a failed reconcile.", ConstLabels: labels,
 		}),
 		lastSuccess: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "freehold_reconcile_last_success_timestamp_seconds", Help: "When a run last ended without error.", ConstLabels: labels,
+			Name: "freehold_reconcile_last_success_timestamp_seconds", Help: "Time of the last successful reconcile.", ConstLabels: labels,
 		}),
 		running: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "freehold_reconcile_running", Help: "Keys that are being run now.", ConstLabels: labels,
+			Name: "freehold_reconcile_running", Help: "Reconciles in progress.", ConstLabels: labels,
 		}),
 		depth: prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "freehold_reconcile_depth", Help: "Keys that wait for a worker.", ConstLabels: labels,
+			Name: "freehold_reconcile_depth", Help: "Keys waiting in the work queue.", ConstLabels: labels,
 		}, depth),
 	}
 }

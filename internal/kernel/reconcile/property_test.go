@@ -15,7 +15,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// step of a random history: something happens, then time passes.
+// step is an action followed by a delay.
 type step struct {
 	Do    string
 	Key   string
@@ -30,22 +30,22 @@ var stepGen = rapid.Custom(func(t *rapid.T) step {
 	}
 })
 
-// observer checks that no key runs twice at once, and remembers what each key's last run saw.
+// observer detects concurrent reconciles of a key, and records the revision that each key last saw.
 type observer struct {
 	s *fakeStore
 
-	mu      sync.Mutex
-	n       int
-	faults  []int
-	running map[string]bool
-	seen    map[string]int64
-	broke   string
+	mu        sync.Mutex
+	n         int
+	faults    []int
+	running   map[string]bool
+	seen      map[string]int64
+	violation string
 }
 
 func (o *observer) Reconcile(ctx context.Context, key string) (Result, error) {
 	o.mu.Lock()
 	if o.running[key] {
-		o.broke = fmt.Sprintf("%s ran twice at once", key)
+		o.violation = fmt.Sprintf("%s was reconciled concurrently", key)
 	}
 	o.running[key] = true
 	o.seen[key] = o.s.get(key)
@@ -60,31 +60,31 @@ func (o *observer) Reconcile(ctx context.Context, key string) (Result, error) {
 		delete(o.running, key)
 		o.mu.Unlock()
 	}()
-	pass(time.Duration(fault) * 7 * time.Millisecond)
+	advance(time.Duration(fault) * 7 * time.Millisecond)
 	switch fault {
 	case 1:
 		return Result{}, errors.New("failed")
 	case 2:
 		panic("failed badly")
 	case 3:
-		return Result{}, Terminal(errors.New("failed for good"))
+		return Result{}, RetryAfter(30*time.Millisecond, errors.New("not yet"))
 	case 4:
 		return Result{After: 20 * time.Millisecond}, nil
 	}
 	return Result{}, nil
 }
 
-// TestNoChangeIsMissedAndNoKeyRunsTwiceAtOnce: whatever the order of changes, wakes, compactions, broken watches,
-// restarts and failing runs, in the end each key's last run has seen the key's last state.
-func TestNoChangeIsMissedAndNoKeyRunsTwiceAtOnce(t *testing.T) {
+// After any sequence of changes, wakes, compactions, watch failures, restarts and reconcile errors,
+// the last reconcile of each key has seen its final state.
+func TestRandomHistories(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		steps := rapid.SliceOfN(stepGen, 1, 40).Draw(rt, "steps")
 		faults := rapid.SliceOfN(rapid.IntRange(0, 4), 0, 30).Draw(rt, "faults")
 		debounce := time.Duration(rapid.SampledFrom([]int{0, 50}).Draw(rt, "debounce")) * time.Millisecond
-		var broke string
-		bubble.Test(t, func(t *testing.T) { broke = history(t, steps, faults, debounce) })
-		if broke != "" {
-			rt.Fatal(broke)
+		var violation string
+		bubble.Test(t, func(t *testing.T) { violation = history(t, steps, faults, debounce) })
+		if violation != "" {
+			rt.Fatal(violation)
 		}
 	})
 }
@@ -127,7 +127,7 @@ func history(t *testing.T, steps []step, faults []int, debounce time.Duration) s
 			s.breakWatches(errors.New("broken"))
 		case "restart":
 			stop()
-			// A deletion that no run saw before the process ended is not seen by the next one: the object is gone.
+			// Deletions are not replayed after a restart.
 			for _, k := range []string{"a", "b", "c"} {
 				if s.get(k) == 0 {
 					deletedWhileAway[k] = true
@@ -136,22 +136,22 @@ func history(t *testing.T, steps []step, faults []int, debounce time.Duration) s
 			m, stop = start()
 			synctest.Wait()
 		}
-		pass(st.After)
+		advance(st.After)
 	}
-	pass(time.Hour)
+	advance(time.Hour)
 	synctest.Wait()
 	o.mu.Lock()
-	broke := o.broke
+	violation := o.violation
 	for _, k := range []string{"a", "b", "c"} {
 		if seen, now := o.seen[k], s.get(k); seen != now && !deletedWhileAway[k] {
-			broke = fmt.Sprintf("the last run of %s saw revision %d, the store has %d", k, seen, now)
+			violation = fmt.Sprintf("the last run of %s saw revision %d, the store has %d", k, seen, now)
 		}
 	}
 	o.mu.Unlock()
 	stop()
-	pass(time.Minute)
+	advance(time.Minute)
 	if s.open != 0 {
-		broke = fmt.Sprintf("%d watches were left open", s.open)
+		violation = fmt.Sprintf("%d watches were left open", s.open)
 	}
-	return broke
+	return violation
 }

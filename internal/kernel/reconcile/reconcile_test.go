@@ -19,20 +19,20 @@ import (
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
-// pass lets time pass in a synctest bubble, where it is not real.
-func pass(d time.Duration) { <-time.After(d) }
+// advance advances the virtual time of a bubble.
+func advance(d time.Duration) { <-time.After(d) }
 
-// recorder notes when which key was run, and answers as its script says.
+// recorder records each reconcile and returns a scripted result.
 type recorder struct {
 	mu     sync.Mutex
 	start  time.Time
 	runs   []string
-	answer func(key string, n int) (Result, error)
+	script func(key string, n int) (Result, error)
 	counts map[string]int
 }
 
-func newRecorder(answer func(key string, n int) (Result, error)) *recorder {
-	return &recorder{start: time.Now(), answer: answer, counts: map[string]int{}}
+func newRecorder(script func(key string, n int) (Result, error)) *recorder {
+	return &recorder{start: time.Now(), script: script, counts: map[string]int{}}
 }
 
 func (r *recorder) Reconcile(_ context.Context, key string) (Result, error) {
@@ -41,13 +41,13 @@ func (r *recorder) Reconcile(_ context.Context, key string) (Result, error) {
 	r.counts[key]++
 	n := r.counts[key]
 	r.mu.Unlock()
-	if r.answer == nil {
+	if r.script == nil {
 		return Result{}, nil
 	}
-	return r.answer(key, n)
+	return r.script(key, n)
 }
 
-// take answers the runs since the last call.
+// take returns the reconciles since the last call.
 func (r *recorder) take() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -56,8 +56,8 @@ func (r *recorder) take() string {
 	return out
 }
 
-// running starts a manager inside a synctest bubble, and stops it at the end of the test.
-func running(t *testing.T, s Store, c Controller) *Manager {
+// startManager runs a manager in a bubble until the test ends.
+func startManager(t *testing.T, s Store, c Controller) *Manager {
 	t.Helper()
 	m := New(s, nil, nil)
 	if err := m.Add(c); err != nil {
@@ -72,7 +72,7 @@ func running(t *testing.T, s Store, c Controller) *Manager {
 			t.Errorf("Run: %v", err)
 		}
 		// The queue's own goroutines end on their next tick.
-		pass(time.Minute)
+		advance(time.Minute)
 	})
 	synctest.Wait()
 	return m
@@ -88,12 +88,12 @@ func expectRuns(t *testing.T, r *recorder, want string) {
 	}
 }
 
-func TestEveryExistingObjectRunsAtStartAndChangesRunLater(t *testing.T) {
+func TestInitialSyncAndChanges(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		s.set("a", nil)
 		r := newRecorder(nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
 		expectRuns(t, r, "a@0s")
 		s.set("b", nil)
 		expectRuns(t, r, "b@0s")
@@ -102,7 +102,7 @@ func TestEveryExistingObjectRunsAtStartAndChangesRunLater(t *testing.T) {
 	})
 }
 
-func TestErrorsBackOffAndSuccessStartsAfresh(t *testing.T) {
+func TestBackoffResetsOnSuccess(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		s.set("a", nil)
@@ -114,16 +114,16 @@ func TestErrorsBackOffAndSuccessStartsAfresh(t *testing.T) {
 				return Result{}, nil
 			}
 		})
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, BackoffMax: 3 * time.Second})
-		pass(time.Minute)
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, BackoffMax: 3 * time.Second})
+		advance(time.Minute)
 		expectRuns(t, r, "a@0s a@1s a@3s a@6s a@9s")
 		s.set("a", nil)
-		pass(time.Minute)
+		advance(time.Minute)
 		expectRuns(t, r, "a@1m0s a@1m1s")
 	})
 }
 
-func TestResultAfterAndRetryAfterRunAgainThen(t *testing.T) {
+func TestRequeueAfter(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(_ string, n int) (Result, error) {
 			switch n {
@@ -137,26 +137,13 @@ func TestResultAfterAndRetryAfterRunAgainThen(t *testing.T) {
 		})
 		s := newFakeStore()
 		s.set("a", nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
-		pass(time.Minute)
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
+		advance(time.Minute)
 		expectRuns(t, r, "a@0s a@7s a@10s")
 	})
 }
 
-func TestTerminalErrorsWaitForAChange(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		r := newRecorder(func(string, int) (Result, error) { return Result{}, Terminal(errors.New("no use")) })
-		s := newFakeStore()
-		s.set("a", nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
-		pass(time.Hour)
-		expectRuns(t, r, "a@0s")
-		s.set("a", nil)
-		expectRuns(t, r, "a@1h0m0s")
-	})
-}
-
-func TestAPanicIsContainedAndRetried(t *testing.T) {
+func TestPanicIsRetried(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(key string, n int) (Result, error) {
 			if key == "bad" && n == 1 {
@@ -166,100 +153,57 @@ func TestAPanicIsContainedAndRetried(t *testing.T) {
 		})
 		s := newFakeStore()
 		s.set("bad", nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
 		s.set("good", nil)
-		pass(time.Minute)
+		advance(time.Minute)
 		expectRuns(t, r, "bad@0s good@0s bad@1s")
 	})
 }
 
-func TestDebounceWaitsForQuietButNotForEver(t *testing.T) {
+func TestDebounce(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
-		m := running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, Debounce: 2 * time.Second, MaxDebounce: 5500 * time.Millisecond})
+		m := startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, Debounce: 2 * time.Second, MaxDebounce: 5500 * time.Millisecond})
 		s.set("a", nil)
-		pass(time.Second)
+		advance(time.Second)
 		s.set("a", nil)
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		expectRuns(t, r, "a@3s")
-		for range 14 { // one a second: never quiet
+		for range 14 { // faster than the debounce delay
 			s.set("a", nil)
-			pass(time.Second)
+			advance(time.Second)
 		}
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		expectRuns(t, r, "a@16.5s a@22.5s a@26s")
 		s.set("a", nil)
 		synctest.Wait()
 		m.Wake("c", "a")
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		expectRuns(t, r, "a@35s")
 	})
 }
 
-func TestWhatIsGoneWhileItWaitsForQuietNeedsNoRun(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		r := newRecorder(nil)
-		s := newFakeStore()
-		sources := things()
-		sources[0].ForgetGone = true
-		running(t, s, Controller{Name: "c", Sources: sources, Reconciler: r, Debounce: 2 * time.Second})
-		s.set("a", nil)
-		s.set("b", nil)
-		pass(time.Second)
-		s.delete("a")
-		pass(10 * time.Second)
-		expectRuns(t, r, "b@2s")
-		s.set("a", nil) // it comes again
-		pass(10 * time.Second)
-		expectRuns(t, r, "a@13s")
-		s.delete("a")
-		pass(10 * time.Second)
-		expectRuns(t, r, "")
-	})
-}
-
-func TestAKeyThatAnotherObjectHasIsNotForgotten(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		r := newRecorder(nil)
-		s := newFakeStore()
-		sources := things()
-		sources[0].ForgetGone = true
-		sources[0].Keys = func(e store.Event) []string { return []string{e.Object.Name[:1]} }
-		running(t, s, Controller{Name: "c", Sources: sources, Reconciler: r, Debounce: 2 * time.Second})
-		s.set("a1", nil)
-		s.set("a2", nil)
-		s.delete("a1")
-		pass(10 * time.Second)
-		expectRuns(t, r, "a@2s")
-		s.set("a1", nil)
-		s.delete("a1")
-		s.delete("a2")
-		pass(10 * time.Second)
-		expectRuns(t, r, "")
-	})
-}
-
-func TestWakeRunsAtOnceAndOnceMoreWhileRunning(t *testing.T) {
+func TestWake(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(func(_ string, n int) (Result, error) {
 			if n == 1 {
-				pass(5 * time.Second)
+				advance(5 * time.Second)
 			}
 			return Result{}, nil
 		})
-		m := running(t, newFakeStore(), Controller{Name: "c", Reconciler: r, Workers: 4})
+		m := startManager(t, newFakeStore(), Controller{Name: "c", Reconciler: r, Workers: 4})
 		m.Wake("c", "a")
-		pass(time.Second)
+		advance(time.Second)
 		m.Wake("c", "a")
 		m.Wake("c", "a")
 		m.Wake("nobody", "a")
-		pass(time.Minute)
+		advance(time.Minute)
 		expectRuns(t, r, "a@0s a@5s")
 	})
 }
 
-func TestWakeBeforeTheControllerIsAddedIsKept(t *testing.T) {
+func TestWakeBeforeAdd(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		var logged bytes.Buffer
 		m := New(newFakeStore(), slog.New(slog.NewTextHandler(&logged, nil)), nil)
@@ -268,7 +212,7 @@ func TestWakeBeforeTheControllerIsAddedIsKept(t *testing.T) {
 		m.Wake("c", "a")
 		m.Wake("nobody", "x")
 		if logged.Len() > 0 {
-			t.Errorf("before the controllers are there it logs %s", &logged)
+			t.Errorf("unexpected log before Run: %s", &logged)
 		}
 		r := newRecorder(nil)
 		if err := m.Add(Controller{Name: "c", Reconciler: r}); err != nil {
@@ -284,12 +228,12 @@ func TestWakeBeforeTheControllerIsAddedIsKept(t *testing.T) {
 			t.Error(err)
 		}
 		if text := logged.String(); strings.Count(text, "nobody") != 1 || strings.Contains(text, "controller=c ") {
-			t.Errorf("it logs %s", text)
+			t.Errorf("unexpected log: %s", text)
 		}
 	})
 }
 
-func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
+func TestResync(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
@@ -297,12 +241,12 @@ func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
 			s.set(fmt.Sprint("k", i), nil)
 		}
 		s.set("gone", nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, Resync: 5 * time.Minute})
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r, Resync: 5 * time.Minute})
 		s.delete("gone")
 		synctest.Wait()
 		r.take()
 		// Ticks at 5, 10, … 30 min; each key follows within its tick's interval.
-		pass(30*time.Minute - time.Second)
+		advance(30*time.Minute - time.Second)
 		synctest.Wait()
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -311,7 +255,7 @@ func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
 			key, when, _ := strings.Cut(run, "@")
 			at[when]++
 			if key == "gone" {
-				t.Errorf("a key that is gone ran at %s", when)
+				t.Errorf("a deleted key was reconciled at %s", when)
 			}
 		}
 		for i := range 20 {
@@ -320,12 +264,12 @@ func TestResyncRunsEachKnownKeyOncePerInterval(t *testing.T) {
 			}
 		}
 		if len(at) < 50 {
-			t.Errorf("100 runs came at only %d moments", len(at))
+			t.Errorf("100 reconciles ran at only %d distinct times", len(at))
 		}
 	})
 }
 
-func TestAnObjectThatMovesWakesBothKeys(t *testing.T) {
+func TestKeyChangeEnqueuesBoth(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		byOwner := []Source{{Query: store.Query{Kind: "thing"}, Keys: func(e store.Event) []string {
 			return []string{e.Object.Labels["owner"]}
@@ -333,7 +277,7 @@ func TestAnObjectThatMovesWakesBothKeys(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		s.set("x", map[string]string{"owner": "one"})
-		running(t, s, Controller{Name: "c", Sources: byOwner, Reconciler: r})
+		startManager(t, s, Controller{Name: "c", Sources: byOwner, Reconciler: r})
 		expectRuns(t, r, "one@0s")
 		s.set("x", map[string]string{"owner": "two"})
 		expectRuns(t, r, "two@0s one@0s")
@@ -342,23 +286,23 @@ func TestAnObjectThatMovesWakesBothKeys(t *testing.T) {
 	})
 }
 
-func TestDeletionsHiddenByCompactionStillWake(t *testing.T) {
+func TestCompactedDeletion(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newRecorder(nil)
 		s := newFakeStore()
 		s.set("a", nil)
-		running(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
+		startManager(t, s, Controller{Name: "c", Sources: things(), Reconciler: r})
 		expectRuns(t, r, "a@0s")
 		s.breakWatches(errors.New("connection lost"))
 		synctest.Wait()
 		s.delete("a")
 		s.compact()
-		pass(time.Second)
+		advance(time.Second)
 		expectRuns(t, r, "a@100ms")
 	})
 }
 
-func TestAClosedStoreEndsRunWithItsError(t *testing.T) {
+func TestRunReturnsErrClosed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		s := newFakeStore()
 		m := New(s, nil, nil)
@@ -375,7 +319,7 @@ func TestAClosedStoreEndsRunWithItsError(t *testing.T) {
 		if s.open != 0 {
 			t.Errorf("%d watches are still open", s.open)
 		}
-		pass(time.Minute)
+		advance(time.Minute)
 	})
 }
 
@@ -393,7 +337,7 @@ func TestRunWaitsForRunningReconcilers(t *testing.T) {
 			started++
 			mu.Unlock()
 			<-ctx.Done()
-			pass(time.Second)
+			advance(time.Second)
 			mu.Lock()
 			ended++
 			mu.Unlock()
@@ -411,21 +355,21 @@ func TestRunWaitsForRunningReconcilers(t *testing.T) {
 			t.Fatal(err)
 		}
 		if started != 2 || ended != 2 {
-			t.Errorf("started %d, ended %d; want 2 and 2: queued keys must not start after the end", started, ended)
+			t.Errorf("started %d, ended %d; want 2 and 2: queued keys must not start during shutdown", started, ended)
 		}
-		pass(time.Minute)
+		advance(time.Minute)
 	})
 }
 
-func TestTimeoutEndsARun(t *testing.T) {
+func TestTimeout(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		var got error
-		running(t, newFakeStore(), Controller{Name: "c", Timeout: time.Second, Reconciler: Func(func(ctx context.Context, _ string) (Result, error) {
+		startManager(t, newFakeStore(), Controller{Name: "c", Timeout: time.Second, Reconciler: Func(func(ctx context.Context, _ string) (Result, error) {
 			<-ctx.Done()
 			got = ctx.Err()
 			return Result{}, nil
 		})}).Wake("c", "a")
-		pass(2 * time.Second)
+		advance(2 * time.Second)
 		synctest.Wait()
 		if !errors.Is(got, context.DeadlineExceeded) {
 			t.Errorf("got %v, want a deadline", got)
@@ -433,15 +377,15 @@ func TestTimeoutEndsARun(t *testing.T) {
 	})
 }
 
-func TestIncompleteControllersAreRefused(t *testing.T) {
+func TestAddValidates(t *testing.T) {
 	ok := Func(func(context.Context, string) (Result, error) { return Result{}, nil })
 	for name, c := range map[string]Controller{
-		"no name":          {Reconciler: ok},
-		"no reconciler":    {Name: "c"},
-		"source, no kind":  {Name: "c", Reconciler: ok, Sources: []Source{{}}},
-		"negative workers": {Name: "c", Reconciler: ok, Workers: -1},
-		"short postponing": {Name: "c", Reconciler: ok, Debounce: 2, MaxDebounce: 1},
-		"backoff reversed": {Name: "c", Reconciler: ok, BackoffMin: 2, BackoffMax: 1},
+		"no name":           {Reconciler: ok},
+		"no reconciler":     {Name: "c"},
+		"source, no kind":   {Name: "c", Reconciler: ok, Sources: []Source{{}}},
+		"negative workers":  {Name: "c", Reconciler: ok, Workers: -1},
+		"debounce reversed": {Name: "c", Reconciler: ok, Debounce: 2, MaxDebounce: 1},
+		"backoff reversed":  {Name: "c", Reconciler: ok, BackoffMin: 2, BackoffMax: 1},
 	} {
 		if err := New(newFakeStore(), nil, nil).Add(c); err == nil {
 			t.Errorf("%s: accepted", name)
@@ -456,7 +400,7 @@ func TestIncompleteControllersAreRefused(t *testing.T) {
 	}
 }
 
-func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
+func TestMetrics(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		reg := prometheus.NewRegistry()
 		m := New(newFakeStore(), nil, reg)
@@ -474,7 +418,7 @@ func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
 			t.Fatal(err)
 		}
 		m.Wake("c", "a")
-		if got := gathered(t, reg)["freehold_reconcile_depth"]; got != 1 {
+		if got := gather(t, reg)["freehold_reconcile_depth"]; got != 1 {
 			t.Errorf("depth %v, want 1", got)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -482,7 +426,7 @@ func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
 		go func() { done <- m.Run(ctx) }()
 		<-ran
 		synctest.Wait()
-		got := gathered(t, reg)
+		got := gather(t, reg)
 		if got["freehold_reconcile_runs_total ok"] != 1 || got["freehold_reconcile_runs_total error"] != 1 ||
 			got["freehold_reconcile_retries_total"] != 1 || got["freehold_reconcile_duration_seconds"] != 2 {
 			t.Errorf("got %v, want one success, one error, one retry, two durations", got)
@@ -494,14 +438,14 @@ func TestMetricsTellDepthRunsAndLastSuccess(t *testing.T) {
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}
-		if left := gathered(t, reg); len(left) != 0 {
-			t.Errorf("after Run these are left: %v", left)
+		if left := gather(t, reg); len(left) != 0 {
+			t.Errorf("metrics still registered after Run: %v", left)
 		}
 	})
 }
 
-// gathered answers the registry's values by family name and, if there is one, outcome.
-func gathered(t *testing.T, reg *prometheus.Registry) map[string]float64 {
+// gather returns the registry's values, keyed by metric name and outcome.
+func gather(t *testing.T, reg *prometheus.Registry) map[string]float64 {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {

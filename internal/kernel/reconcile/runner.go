@@ -16,17 +16,18 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// runner is a controller at work. The work queue guarantees that a key is with one worker at a time and that a key
-// which is added while it runs is queued again afterwards.
+// runner runs one controller. The work queue hands each key to one worker at a time, and requeues a
+// key that is added while it is being processed.
 type runner struct {
 	Controller
-	log       *slog.Logger
-	queue     workqueue.TypedRateLimitingInterface[string]
-	debounce  *debouncer
-	followers []*follower
-	metrics   *metrics
-	// active is when a run last began or ended, or the runner was started, in Unix seconds.
-	active atomic.Int64
+	log      *slog.Logger
+	queue    workqueue.TypedRateLimitingInterface[string]
+	debounce *debouncer
+	watchers []*sourceWatcher
+	metrics  *metrics
+	// lastActive is the Unix time at which the runner started, or a reconcile last started or
+	// finished.
+	lastActive atomic.Int64
 }
 
 func newRunner(c Controller, s Store, log *slog.Logger) *runner {
@@ -36,18 +37,18 @@ func newRunner(c Controller, s Store, log *slog.Logger) *runner {
 		workqueue.TypedRateLimitingQueueConfig[string]{})
 	r.debounce = newDebouncer(c.Debounce, c.MaxDebounce, r.queue.Add)
 	for _, src := range c.Sources {
-		r.followers = append(r.followers, &follower{
-			source: src, store: s, log: r.log, changed: r.debounce.touch, initial: r.debounce.now, gone: r.debounce.drop,
+		r.watchers = append(r.watchers, &sourceWatcher{
+			source: src, store: s, log: r.log, changed: r.debounce.touch, initial: r.debounce.now,
 		})
 	}
 	r.metrics = newMetrics(c.Name, func() float64 { return float64(r.queue.Len()) })
 	return r
 }
 
-// start starts everything on wg. fail is called when a source cannot be followed any more.
+// start starts the runner's goroutines in wg. It calls fail if a watch fails permanently.
 func (r *runner) start(ctx context.Context, wg *sync.WaitGroup, fail func(error)) {
-	r.active.Store(time.Now().Unix())
-	for _, f := range r.followers {
+	r.lastActive.Store(time.Now().Unix())
+	for _, f := range r.watchers {
 		wg.Go(func() {
 			if err := f.run(ctx); err != nil {
 				fail(err)
@@ -74,24 +75,24 @@ func (r *runner) work(ctx context.Context) {
 			return
 		}
 		if ctx.Err() == nil {
-			r.one(ctx, key)
+			r.process(ctx, key)
 		}
 		r.queue.Done(key)
 	}
 }
 
-// one runs a key and queues what is to follow.
-func (r *runner) one(ctx context.Context, key string) {
+// process reconciles a key and requeues it according to the result.
+func (r *runner) process(ctx context.Context, key string) {
 	r.metrics.running.Inc()
 	start := time.Now()
-	r.active.Store(start.Unix())
+	r.lastActive.Store(start.Unix())
 	result, panicked, err := r.call(ctx, key)
 	took := time.Since(start)
 	r.metrics.running.Dec()
-	r.active.Store(time.Now().Unix())
+	r.lastActive.Store(time.Now().Unix())
 
 	if ctx.Err() != nil {
-		// Cut off by shutdown, not failed: the next start looks at every key again.
+		// An interruption by shutdown is not a failure. Every key is reconciled on the next start.
 		return
 	}
 	log := r.log.With("key", key, "took", took.Round(time.Microsecond))
@@ -103,16 +104,12 @@ func (r *runner) one(ctx context.Context, key string) {
 		if result.After > 0 {
 			r.queue.AddAfter(key, result.After)
 		}
-	case IsTerminal(err):
-		r.metrics.observe(outcomeTerminal, took)
-		r.queue.Forget(key)
-		log.Error("reconcile failed for good; only a change helps", "error", err)
 	case retry:
 		r.metrics.observe(outcomeRetry, took)
 		r.metrics.retries.Inc()
 		r.queue.Forget(key)
 		r.queue.AddAfter(key, delay)
-		log.Debug("reconcile has to wait", "reason", err, "after", delay)
+		log.Debug("reconcile deferred", "reason", err, "after", delay)
 	default:
 		outcome := outcomeError
 		if panicked {
@@ -124,14 +121,14 @@ func (r *runner) one(ctx context.Context, key string) {
 		r.queue.AddRateLimited(key)
 		level := slog.LevelWarn
 		if errors.Is(err, store.ErrConflict) {
-			// Somebody else wrote first; the retry reads anew.
+			// Conflicts are routine; the retry reads the new state.
 			level = slog.LevelDebug
 		}
-		log.Log(ctx, level, "reconcile failed; it will be tried again", "error", err, "failures", failures)
+		log.Log(ctx, level, "reconcile failed; will retry", "error", err, "failures", failures)
 	}
 }
 
-// call runs the reconciler, with a panic as an error.
+// call runs the reconciler and converts a panic to an error.
 func (r *runner) call(ctx context.Context, key string) (result Result, panicked bool, err error) {
 	if r.Timeout > 0 {
 		var cancel context.CancelFunc
@@ -148,8 +145,7 @@ func (r *runner) call(ctx context.Context, key string) (result Result, panicked 
 	return result, false, err
 }
 
-// resync queues each known key once per interval, at an offset that is the key's own, so that they do not come
-// all at once.
+// resync enqueues every known key once per interval, at a per-key offset to spread the load.
 func (r *runner) resync(ctx context.Context) {
 	tick := time.NewTicker(r.Resync)
 	defer tick.Stop()
@@ -160,8 +156,8 @@ func (r *runner) resync(ctx context.Context) {
 		case <-tick.C:
 		}
 		due := map[string]struct{}{}
-		for _, f := range r.followers {
-			f.known(func(key string) { due[key] = struct{}{} })
+		for _, f := range r.watchers {
+			f.eachKey(func(key string) { due[key] = struct{}{} })
 		}
 		for key := range due {
 			r.queue.AddAfter(key, offset(key, r.Resync))
@@ -169,7 +165,7 @@ func (r *runner) resync(ctx context.Context) {
 	}
 }
 
-// offset is a stable share of the interval for a key.
+// offset hashes key to a duration within interval.
 func offset(key string, interval time.Duration) time.Duration {
 	h := fnv.New64a()
 	h.Write([]byte(key))

@@ -11,19 +11,17 @@ import (
 	"time"
 )
 
-// readBody reads a request's body into buf: 413 beyond limit, 400 when it ends early or takes too long.
+// readBody reads the request body into buf. It fails with 413 beyond limit bytes, 408 on a timeout
+// and 400 if the body is truncated.
 func readBody(w http.ResponseWriter, r *http.Request, buf *bytes.Buffer, limit int64) error {
 	if r.ContentLength > limit {
-		closeAfter(w, r)
+		closeAfterResponse(w, r)
 		return tooLarge(limit)
 	}
 	if r.Body == nil || r.Body == http.NoBody {
 		return nil
 	}
-	if r.ContentLength > 0 {
-		buf.Grow(int(r.ContentLength) + bytes.MinRead)
-	}
-	// The deadline is taken off again: it would otherwise end the request's context while it is being served.
+	// Clear the deadline afterwards, or it would cancel the request's context during the handler.
 	rc := http.NewResponseController(w)
 	if r.ProtoMajor == 1 {
 		if rc.SetReadDeadline(time.Now().Add(bodyTimeout)) == nil {
@@ -33,39 +31,39 @@ func readBody(w http.ResponseWriter, r *http.Request, buf *bytes.Buffer, limit i
 	_, err := buf.ReadFrom(io.LimitReader(r.Body, limit+1))
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		closeAfter(w, r)
+		closeAfterResponse(w, r)
 		return &Problem{Status: http.StatusRequestTimeout, Reason: ReasonBadRequest,
-			Message: "the request body did not arrive in time; send it again"}
+			Message: "timed out reading the request body"}
 	case err != nil:
-		return BadRequest("the request body ended early; send it again")
+		return BadRequest("read request body: %v", err)
 	case int64(buf.Len()) > limit:
-		closeAfter(w, r)
+		closeAfterResponse(w, r)
 		return tooLarge(limit)
 	}
 	return nil
 }
 
-// closeAfter ends the connection after the answer, instead of reading the rest of the body. With HTTP/2 it is the request alone
-// that ends; some clients would lose the answer with the connection.
-func closeAfter(w http.ResponseWriter, r *http.Request) {
+// closeAfterResponse closes an HTTP/1 connection instead of reading the rest of the body. HTTP/2
+// resets only the stream; closing its connection would make some clients lose the response.
+func closeAfterResponse(w http.ResponseWriter, r *http.Request) {
 	if r.ProtoMajor == 1 {
 		w.Header().Set("Connection", "close")
 	}
 }
 
 func tooLarge(limit int64) *Problem {
-	return problem(http.StatusRequestEntityTooLarge, ReasonPayloadTooLarge,
-		"the request body is larger than %d bytes", []any{limit})
+	return newProblem(http.StatusRequestEntityTooLarge, ReasonPayloadTooLarge,
+		"request body is larger than %d bytes", []any{limit})
 }
 
-// curlType is what curl -d says of any body when it is not told better. It is taken as no type at all: what browsers
-// post across sites is stopped by its origin, not by its type.
+// curlType is the default Content-Type of curl -d. It is treated like a missing header, which is
+// safe because cross-site requests are rejected by origin, not by media type.
 const curlType = "application/x-www-form-urlencoded"
 
-// checkMediaType accepts the wanted media type in UTF-8; without a Content-Type header the body is taken as such.
+// checkMediaType accepts the media type want in UTF-8, and assumes it if Content-Type is missing.
 func checkMediaType(r *http.Request, want string) error {
 	if e := r.Header.Get("Content-Encoding"); e != "" && !strings.EqualFold(e, "identity") {
-		return BadRequest("the Content-Encoding %q is not supported: send the body as it is", e)
+		return BadRequest("unsupported Content-Encoding %q: send the body uncompressed", e)
 	}
 	got := r.Header.Get("Content-Type")
 	if got == "" || got == want || got == curlType {
@@ -77,5 +75,5 @@ func checkMediaType(r *http.Request, want string) error {
 			return nil
 		}
 	}
-	return BadRequest("the Content-Type must be %s, not %q", want, got)
+	return BadRequest("Content-Type must be %s, not %q", want, got)
 }

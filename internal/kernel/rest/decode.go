@@ -2,395 +2,304 @@ package rest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding"
-	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
+	"maps"
 	"reflect"
+	"regexp"
+	"slices"
 	"strconv"
+	"strings"
+	"time"
 	"unicode/utf8"
+
+	"github.com/agnivade/levenshtein"
+	"github.com/go-json-experiment/json/jsontext"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 )
 
 const (
-	// maxDepth of nested objects and arrays.
-	maxDepth = 64
-	// maxCauses that one answer lists.
-	maxCauses = 64
+	maxDepth      = 64 // of nested objects and arrays
+	maxCauses     = 64 // in one response
+	maxNameLength = 80 // of a name that is echoed in an error
 )
 
-// check tells every way in which data is not one strict JSON value of the plan's type. It reads data once and
-// builds nothing, so that decoding afterwards stays the only costly pass. nil or a *Problem.
-func (p *plan) check(data []byte) error {
-	if !utf8.Valid(data) {
-		return BadRequest("the body is not valid UTF-8: %s", position(data, invalidAt(data)))
+// Decoder decodes JSON into values of type T strictly. It is safe for concurrent use.
+type Decoder[T any] struct{ schema *bodySchema }
+
+// NewDecoder returns a decoder for T. It panics if T cannot be decoded from JSON.
+func NewDecoder[T any]() *Decoder[T] {
+	return &Decoder[T]{newBodySchema(reflect.TypeFor[T](), map[reflect.Type]*bodySchema{})}
+}
+
+// Decode decodes exactly one JSON value. The error is a [*Problem] that gives the path of every
+// unknown, duplicate or mistyped field, and of every missing or null field tagged required:"true".
+func (d *Decoder[T]) Decode(data []byte, v *T) error {
+	if err := d.schema.validate(data); err != nil {
+		return err
 	}
-	c := checker{data: data}
-	c.space()
-	if c.i == len(data) {
-		return BadRequest("the request body is empty; send a JSON object")
-	}
-	root := c.i
-	c.value(p)
-	c.space()
-	if c.broken == "" && c.i < len(data) {
-		c.syntax("unexpected data after the JSON value")
-	}
-	if c.broken != "" {
-		return BadRequest("the body is not valid JSON: %s: %s", position(data, c.at), c.broken)
-	}
-	if bytes.HasPrefix(data[root:], []byte("null")) && p.shape != shapeAny && p.shape != shapeTree {
-		return BadRequest("the body must be %s, not null", expected(p))
-	}
-	if len(c.causes) > 0 {
-		return Invalid(c.causes...)
+	if err := json.Unmarshal(data, v); err != nil {
+		return BadRequest("decode request body: %s", err)
 	}
 	return nil
 }
 
-func invalidAt(data []byte) int {
-	for i := 0; i < len(data); {
-		r, n := utf8.DecodeRune(data[i:])
-		if r == utf8.RuneError && n == 1 {
-			return i
-		}
-		i += n
+// bodySchema describes the JSON that a Go type accepts. It exists because encoding/json stops at
+// the first type error, omits indexes and keys from its path, and ignores case and duplicates.
+type bodySchema struct {
+	typ reflect.Type
+	// kind is the expected kind of value, or 0 for any; want describes it in errors.
+	kind jsontext.Kind
+	want string
+	// elem describes the elements of a map, slice, array or arbitrary value.
+	elem     *bodySchema
+	fields   map[string]*bodySchema
+	required []string
+}
+
+// rawSchema accepts any JSON without duplicate names.
+var rawSchema = newBodySchema(reflect.TypeFor[json.RawMessage](), map[reflect.Type]*bodySchema{})
+
+func newBodySchema(t reflect.Type, seen map[reflect.Type]*bodySchema) *bodySchema {
+	t = deref(t)
+	if seen[t] != nil {
+		return seen[t]
 	}
-	return len(data)
+	s := &bodySchema{typ: t}
+	seen[t] = s
+	switch zero, kind := reflect.Zero(t), t.Kind(); {
+	case t == reflect.TypeFor[json.RawMessage](), kind == reflect.Interface && t.NumMethod() == 0:
+		s.elem = s
+	case t == reflect.TypeFor[time.Time]():
+		s.kind, s.want = '"', "an RFC 3339 time"
+	case reflect.PointerTo(t).Implements(reflect.TypeFor[json.Unmarshaler]()):
+	case reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):
+		s.kind, s.want = '"', "a string"
+	case zero.CanFloat(), t == reflect.TypeFor[json.Number]():
+		s.kind, s.want = '0', "a number"
+	case zero.CanInt(), zero.CanUint():
+		s.kind, s.want = '0', "an integer"
+	case kind == reflect.String:
+		s.kind, s.want = '"', "a string"
+	case kind == reflect.Bool:
+		s.kind, s.want = 't', "true or false"
+	case kind == reflect.Slice && t.Elem().Kind() == reflect.Uint8:
+		s.kind, s.want = '"', "a base64 string"
+	case kind == reflect.Slice, kind == reflect.Array:
+		s.kind, s.want, s.elem = '[', "a list", newBodySchema(t.Elem(), seen)
+	case kind == reflect.Map && t.Key().Kind() == reflect.String:
+		s.kind, s.want, s.elem = '{', "an object", newBodySchema(t.Elem(), seen)
+	case kind == reflect.Struct:
+		s.kind, s.want, s.fields = '{', "an object", map[string]*bodySchema{}
+		s.addFields(seen)
+	default:
+		panic(fmt.Sprintf("rest: %s cannot be decoded from JSON", t))
+	}
+	return s
 }
 
-func position(data []byte, at int) string {
-	before := data[:min(at, len(data))]
-	line := 1 + bytes.Count(before, []byte{'\n'})
-	column := 1 + utf8.RuneCount(before[bytes.LastIndexByte(before, '\n')+1:])
-	return fmt.Sprintf("line %d, column %d", line, column)
+// addFields visits embedded structs breadth first, so that outer fields hide promoted ones.
+func (s *bodySchema) addFields(seen map[reflect.Type]*bodySchema) {
+	for queue := []reflect.Type{s.typ}; len(queue) > 0; queue = queue[1:] {
+		for f := range queue[0].Fields() {
+			tag := strings.Split(f.Tag.Get("json"), ",")
+			switch name := cmp.Or(tag[0], f.Name); {
+			case f.Anonymous && tag[0] == "" && deref(f.Type).Kind() == reflect.Struct:
+				queue = append(queue, deref(f.Type))
+			case slices.Contains(tag[1:], "string"):
+				panic(fmt.Sprintf("rest: %s.%s: the JSON option \"string\" is not supported", s.typ, f.Name))
+			case f.IsExported() && name != "-" && s.fields[name] == nil:
+				s.fields[name] = newBodySchema(f.Type, seen)
+				if f.Tag.Get("required") == "true" {
+					s.required = append(s.required, name)
+				}
+			}
+		}
+	}
+	slices.Sort(s.required)
 }
 
-type checker struct {
+func deref(t reflect.Type) reflect.Type {
+	for t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	return t
+}
+
+// validate returns a *Problem unless data is exactly one JSON value that matches s.
+func (s *bodySchema) validate(data []byte) error {
+	if len(bytes.TrimSpace(data)) == 0 {
+		return BadRequest("request body is empty; send a JSON object")
+	}
+	v := &validator{data: data, dec: jsontext.NewDecoder(bytes.NewBuffer(data), jsontext.AllowDuplicateNames(true))}
+	null := v.dec.PeekKind() == 'n'
+	if err := v.value(s, nil); err != nil {
+		return v.syntaxProblem(err)
+	}
+	if _, err := v.dec.ReadToken(); !errors.Is(err, io.EOF) {
+		return v.syntaxProblem(errors.New("unexpected data after the JSON value"))
+	}
+	if null && s.elem != s {
+		return BadRequest("request body must be %s, not null", cmp.Or(s.want, "a value"))
+	}
+	if len(v.causes) > 0 {
+		return Invalid(v.causes...)
+	}
+	return nil
+}
+
+// validator collects field errors in causes. Its methods return only syntax errors.
+type validator struct {
 	data   []byte
-	i      int
-	depth  int
-	path   []step
+	dec    *jsontext.Decoder
 	causes []Cause
-	broken string // a syntax error: nothing more is read
-	at     int
 }
 
-func (c *checker) syntax(format string, args ...any) {
-	if c.broken == "" {
-		c.broken, c.at = fmt.Sprintf(format, args...), c.i
+func (v *validator) syntaxProblem(err error) *Problem {
+	offset := v.dec.InputOffset()
+	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
+		offset, err = e.ByteOffset, e.Err
 	}
+	before := v.data[:min(int(offset), len(v.data))]
+	line := 1 + bytes.Count(before, []byte("\n"))
+	column := 1 + utf8.RuneCount(before[bytes.LastIndexByte(before, '\n')+1:])
+	return BadRequest("request body is not valid JSON: line %d, column %d: %v", line, column, err)
 }
 
-func (c *checker) fault(format string, args ...any) {
-	if len(c.causes) < maxCauses {
-		c.causes = append(c.causes, Cause{Field: c.field(), Message: fmt.Sprintf(format, args...)})
-	}
-}
-
-// value checks the value that starts here.
-func (c *checker) value(p *plan) {
-	if c.i >= len(c.data) {
-		c.syntax("unexpected end")
+func (v *validator) errorf(path *field.Path, format string, args ...any) {
+	if len(v.causes) == maxCauses {
 		return
 	}
-	start := c.i
-	switch b := c.data[c.i]; b {
+	cause := Cause{Message: fmt.Sprintf(format, args...)}
+	if path != nil {
+		cause.Field = path.String()
+	}
+	v.causes = append(v.causes, cause)
+}
+
+var kindNames = map[jsontext.Kind]string{'{': "an object", '[': "a list", '"': "a string", '0': "a number", 't': "a boolean"}
+
+func (v *validator) value(s *bodySchema, path *field.Path) error {
+	start := v.dec.InputOffset()
+	token, err := v.dec.ReadToken()
+	if err != nil {
+		return err
+	}
+	if v.dec.StackDepth() > maxDepth {
+		return fmt.Errorf("nested deeper than %d levels", maxDepth)
+	}
+	kind := token.Kind()
+	if kind == 'f' {
+		kind = 't'
+	}
+	if s.kind != 0 && kind != s.kind && kind != 'n' {
+		v.errorf(path, "must be %s, not %s", s.want, kindNames[kind])
+		s = rawSchema
+	}
+	leaf := s.elem == nil && s.fields == nil
+	switch kind {
 	case '{':
-		switch p.shape {
-		case shapeObject, shapeMap, shapeAny, shapeTree, shapeCustom:
-			c.object(p)
-		default:
-			c.wrong(p, "an object")
-			c.object(anyPlan)
-		}
+		err = v.object(s, path)
 	case '[':
-		switch p.shape {
-		case shapeArray, shapeAny, shapeTree, shapeCustom:
-			c.array(p)
-		default:
-			c.wrong(p, "a list")
-			c.array(anyPlan)
-		}
-	case '"':
-		raw := c.str()
-		if c.broken == "" {
-			c.stringValue(p, raw)
-		}
-	case 't':
-		c.literal("true")
-		c.scalar(p, shapeBool, "a boolean")
-	case 'f':
-		c.literal("false")
-		c.scalar(p, shapeBool, "a boolean")
-	case 'n':
-		c.literal("null") // leaves the field unset, if a type that parses itself has no other idea
+		err = v.array(s, path)
 	default:
-		if b != '-' && (b < '0' || b > '9') {
-			c.syntax("unexpected %s", printable(c.data[c.i:]))
-			return
-		}
-		lit := c.number()
-		if c.broken == "" {
-			c.numberValue(p, lit)
-		}
+		leaf = true
 	}
-	if p.shape == shapeCustom && c.broken == "" {
-		v := reflect.New(p.typ).Interface().(json.Unmarshaler)
-		if err := v.UnmarshalJSON(c.data[start:c.i]); err != nil {
-			c.fault("%s", err)
-		}
+	if err == nil && leaf && s.typ != rawSchema.typ && s.typ != reflect.TypeFor[string]() {
+		v.leaf(s, path, bytes.TrimLeft(v.data[start:v.dec.InputOffset()], ",: \t\r\n"))
 	}
+	return err
 }
 
-func (c *checker) scalar(p *plan, is shape, what string) {
-	switch p.shape {
-	case is, shapeAny, shapeTree, shapeCustom:
+// leaf lets encoding/json check a scalar, or a value whose type unmarshals itself.
+func (v *validator) leaf(s *bodySchema, path *field.Path, raw []byte) {
+	switch err := json.Unmarshal(raw, reflect.New(s.typ).Interface()); {
+	case err == nil:
+	case s.want == "an integer" && bytes.ContainsAny(raw, ".eE"):
+		v.errorf(path, "must be an integer, not a fraction")
+	case s.kind == '0':
+		v.errorf(path, "is out of range")
 	default:
-		c.wrong(p, what)
+		v.errorf(path, "%.200s", err)
 	}
 }
 
-func (c *checker) wrong(p *plan, got string) { c.fault("must be %s, not %s", expected(p), got) }
-
-func expected(p *plan) string {
-	switch p.shape {
-	case shapeObject, shapeMap:
-		return "an object"
-	case shapeArray:
-		return "a list"
-	case shapeBool:
-		return "true or false"
-	case shapeInt, shapeUint:
-		return "an integer"
-	case shapeFloat:
-		return "a number"
-	case shapeBytes:
-		return "a base64 string"
+func (v *validator) array(s *bodySchema, path *field.Path) error {
+	for i := 0; v.dec.PeekKind() != ']'; i++ {
+		if s.typ.Kind() == reflect.Array && i == s.typ.Len() {
+			v.errorf(path.Index(i), "must have at most %d items", i)
+		}
+		if err := v.value(cmp.Or(s.elem, rawSchema), path.Index(i)); err != nil {
+			return err
+		}
 	}
-	return "a string"
+	_, err := v.dec.ReadToken()
+	return err
 }
 
-func (c *checker) stringValue(p *plan, raw []byte) {
-	switch p.shape {
-	case shapeString, shapeAny, shapeTree, shapeCustom:
-	case shapeBytes:
-		if _, err := base64.StdEncoding.DecodeString(unquote(raw)); err != nil {
-			c.fault("must be a base64 string")
+func (v *validator) object(s *bodySchema, path *field.Path) error {
+	seen := map[string]bool{}
+	for v.dec.PeekKind() != '}' {
+		token, err := v.dec.ReadToken()
+		if err != nil {
+			return err
 		}
-	case shapeText:
-		v := reflect.New(p.typ).Interface().(encoding.TextUnmarshaler)
-		if err := v.UnmarshalText([]byte(unquote(raw))); err != nil {
-			if p.typ == timeType {
-				c.fault("must be a time like 2006-01-02T15:04:05Z")
-				return
-			}
-			c.fault("%s", err)
+		name := token.String()
+		child := s.childPath(path, name)
+		switch {
+		case len(v.causes) == maxCauses:
+		case s.fields != nil && s.fields[name] == nil:
+			v.errorf(child, "unknown field%s", s.suggest(name))
+		case seen[name]:
+			v.errorf(child, "duplicate field")
+		case slices.Contains(s.required, name) && v.dec.PeekKind() == 'n':
+			v.errorf(child, "is required")
 		}
-	default:
-		c.wrong(p, "a string")
+		seen[name] = true
+		if err := v.value(cmp.Or(s.fields[name], s.elem, rawSchema), child); err != nil {
+			return err
+		}
 	}
+	for _, name := range s.required {
+		if !seen[name] {
+			v.errorf(path.Child(name), "is required")
+		}
+	}
+	_, err := v.dec.ReadToken()
+	return err
 }
 
-func (c *checker) numberValue(p *plan, lit []byte) {
-	s := string(lit)
-	whole := !bytes.ContainsAny(lit, ".eE")
-	switch p.shape {
-	case shapeAny, shapeCustom:
-	case shapeInt:
-		if _, err := strconv.ParseInt(s, 10, p.bits); err != nil {
-			if whole {
-				c.fault("is out of range")
-			} else {
-				c.wrong(p, "a fraction")
-			}
-		}
-	case shapeUint:
-		if _, err := strconv.ParseUint(s, 10, p.bits); err != nil {
-			switch {
-			case !whole:
-				c.wrong(p, "a fraction")
-			case lit[0] == '-':
-				c.fault("must not be negative")
-			default:
-				c.fault("is out of range")
-			}
-		}
-	case shapeFloat, shapeTree:
-		size := p.bits
-		if size == 0 {
-			size = 64
-		}
-		if _, err := strconv.ParseFloat(s, size); err != nil {
-			c.fault("is out of range")
-		}
-	default:
-		c.wrong(p, "a number")
+var plainName = regexp.MustCompile(`^[\w-]+$`)
+
+// childPath renders a field as "spec.size", and a map key or an unusual name as "labels[a/b]".
+func (s *bodySchema) childPath(path *field.Path, name string) *field.Path {
+	if len(name) > maxNameLength {
+		name = strings.ToValidUTF8(name[:maxNameLength], "") + "…"
 	}
+	if s.fields[name] != nil || s.typ.Kind() != reflect.Map && plainName.MatchString(name) {
+		return path.Child(name)
+	}
+	if quoted := strconv.Quote(name); name == "" || len(quoted) != len(name)+2 {
+		name = quoted
+	}
+	return path.Key(name)
 }
 
-func (c *checker) enter() bool {
-	if c.depth++; c.depth > maxDepth {
-		c.syntax("nested deeper than %d levels", maxDepth)
-		return false
+// suggest returns a "did you mean" hint for a misspelled field name, or "".
+func (s *bodySchema) suggest(unknown string) (hint string) {
+	if len(unknown) > maxNameLength {
+		return ""
 	}
-	c.i++
-	return true
-}
-
-func (c *checker) array(p *plan) {
-	if !c.enter() {
-		return
-	}
-	defer func() { c.depth-- }()
-	elem := p.elem
-	if p.shape != shapeArray {
-		elem = inner(p)
-	}
-	c.path = append(c.path, step{})
-	defer func() { c.path = c.path[:len(c.path)-1] }()
-	c.space()
-	if c.peek() == ']' {
-		c.i++
-		return
-	}
-	for n := 0; ; n++ {
-		c.path[len(c.path)-1] = step{index: n}
-		c.space()
-		if p.shape == shapeArray && p.length >= 0 && n == p.length {
-			c.fault("the list takes at most %d elements", p.length)
-		}
-		c.value(elem)
-		if !c.more(']') {
-			return
+	best := 3
+	for _, name := range slices.Sorted(maps.Keys(s.fields)) {
+		d := levenshtein.ComputeDistance(strings.ToLower(unknown), strings.ToLower(name))
+		if d < best && d <= 1+len(name)/4 {
+			best, hint = d, fmt.Sprintf("; did you mean %q?", name)
 		}
 	}
-}
-
-// more goes past the comma to the next element; false at the end, or when the text is broken.
-func (c *checker) more(end byte) bool {
-	if c.broken != "" {
-		return false
-	}
-	c.space()
-	switch c.peek() {
-	case ',':
-		c.i++
-		return true
-	case end:
-		if c.i < len(c.data) {
-			c.i++
-			return false
-		}
-	}
-	if c.i >= len(c.data) {
-		c.syntax("unexpected end")
-	} else {
-		c.syntax("expected ',' or '%c', not %s", end, printable(c.data[c.i:]))
-	}
-	return false
-}
-
-// inner is the plan of what lies inside a value that takes anything.
-func inner(p *plan) *plan {
-	if p.shape == shapeTree {
-		return p
-	}
-	return anyPlan
-}
-
-var anyPlan = &plan{shape: shapeAny}
-
-func (c *checker) object(p *plan) {
-	if !c.enter() {
-		return
-	}
-	defer func() { c.depth-- }()
-	var keys keySet
-	c.path = append(c.path, step{})
-	defer func() { c.path = c.path[:len(c.path)-1] }()
-	c.space()
-	if c.peek() == '}' {
-		c.i++
-		c.missing(p, &keys)
-		return
-	}
-	for {
-		c.space()
-		if c.peek() != '"' {
-			if c.i >= len(c.data) {
-				c.syntax("unexpected end")
-			} else {
-				c.syntax("expected a field name in quotes, not %s", printable(c.data[c.i:]))
-			}
-			return
-		}
-		key := c.str()
-		if c.broken != "" {
-			return
-		}
-		c.space()
-		if c.peek() != ':' {
-			c.syntax("expected ':' after a field name")
-			return
-		}
-		c.i++
-		c.space()
-		c.member(p, key, &keys)
-		if !c.more('}') {
-			c.missing(p, &keys)
-			return
-		}
-	}
-}
-
-// missing tells of the required fields that an object did not have.
-func (c *checker) missing(p *plan, keys *keySet) {
-	if p.shape != shapeObject || c.broken != "" {
-		return
-	}
-	for _, name := range p.names {
-		if f := p.fields[name]; f.required && keys.mark(f.index) {
-			c.path[len(c.path)-1] = step{name: name}
-			c.fault("is required")
-		}
-	}
-}
-
-// member checks one field of an object, whose value starts here.
-func (c *checker) member(p *plan, key []byte, keys *keySet) {
-	last := &c.path[len(c.path)-1]
-	if p.shape != shapeObject {
-		*last = step{key: key, quoted: p.shape == shapeMap}
-		if !keys.add(key) {
-			c.fault("the field is given twice")
-		}
-		if p.shape == shapeMap {
-			c.value(p.elem)
-		} else {
-			c.value(inner(p))
-		}
-		return
-	}
-	f := p.fields[string(key)]
-	if f == nil && bytes.IndexByte(key, '\\') >= 0 {
-		f = p.fields[unquote(key)]
-	}
-	if f == nil {
-		*last = step{key: key}
-		if near := nearest(unquote(key), p.names); near != "" {
-			c.fault("unknown field; did you mean %q?", near)
-		} else {
-			c.fault("unknown field")
-		}
-		c.value(anyPlan)
-		return
-	}
-	*last = step{name: f.name}
-	if !keys.mark(f.index) {
-		c.fault("the field is given twice")
-	}
-	if f.required && bytes.HasPrefix(c.data[c.i:], []byte("null")) {
-		c.fault("is required")
-	}
-	c.value(f.plan)
+	return hint
 }

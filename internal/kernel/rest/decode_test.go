@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 	"time"
+	"unicode/utf8"
 
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
@@ -15,8 +16,8 @@ import (
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
-// kitchen has every shape that a plan knows.
-type kitchen struct {
+// allTypes has a field of every supported type.
+type allTypes struct {
 	Str    string              `json:"str"`
 	Bool   bool                `json:"bool"`
 	Int    int8                `json:"int"`
@@ -28,10 +29,10 @@ type kitchen struct {
 	Raw    json.RawMessage     `json:"raw,omitempty"`
 	Any    any                 `json:"any"`
 	Bytes  []byte              `json:"bytes"`
-	List   []kitchen           `json:"list"`
+	List   []allTypes          `json:"list"`
 	Pair   [2]int              `json:"pair"`
-	Map    map[string]kitchen  `json:"map"`
-	Deep   *kitchen            `json:"deep"`
+	Map    map[string]allTypes `json:"map"`
+	Deep   *allTypes           `json:"deep"`
 	Words  map[string][]string `json:"words"`
 	Custom quarter             `json:"custom,omitzero"`
 	Embedded
@@ -44,7 +45,7 @@ type Embedded struct {
 	Str      string `json:"str"` // hidden by the outer one
 }
 
-// quarter parses itself from "Q1" to "Q4".
+// quarter unmarshals from "Q1" to "Q4".
 type quarter int
 
 func (q *quarter) UnmarshalJSON(b []byte) error {
@@ -59,10 +60,10 @@ func (q *quarter) UnmarshalJSON(b []byte) error {
 
 func (q quarter) MarshalJSON() ([]byte, error) { return fmt.Appendf(nil, `"Q%d"`, int(q)), nil }
 
-func faultsOf(t *testing.T, body string) []Cause {
+func causesOf(t *testing.T, body string) []Cause {
 	t.Helper()
-	var k kitchen
-	err := NewDecoder[kitchen]().Decode([]byte(body), &k)
+	var k allTypes
+	err := NewDecoder[allTypes]().Decode([]byte(body), &k)
 	if err == nil {
 		return nil
 	}
@@ -71,12 +72,12 @@ func faultsOf(t *testing.T, body string) []Cause {
 		t.Fatalf("%s: %v", body, err)
 	}
 	if len(p.Causes) == 0 {
-		return []Cause{{"", p.Message}}
+		return []Cause{{Message: p.Message}}
 	}
 	return p.Causes
 }
 
-func TestEveryShapeIsChecked(t *testing.T) {
+func TestDecodeTypes(t *testing.T) {
 	for body, want := range map[string]string{
 		`{"int":127}`: "", `{"int":128}`: "int", `{"int":1.0}`: "int", `{"int":1e1}`: "int", `{"int":-129}`: "int",
 		`{"uint":65535}`: "", `{"uint":-1}`: "uint", `{"uint":65536}`: "uint", `{"uint":"1"}`: "uint",
@@ -96,64 +97,64 @@ func TestEveryShapeIsChecked(t *testing.T) {
 		`{"STR":"x"}`: "STR", `{"s\u0074r":"x"}`: "",
 		`{"str":null,"bool":null,"int":null,"list":null,"map":null,"deep":null,"raw":null,"time":null,"pair":null,"custom":null}`: "",
 	} {
-		got := faultsOf(t, body)
+		got := causesOf(t, body)
 		if want == "" && len(got) > 0 || want != "" && (len(got) != 1 || got[0].Field != want) {
 			if body == `{"-":"x"}` && len(got) == 1 {
-				continue // a name of one dash is plain enough
+				continue // a dash needs no brackets
 			}
-			t.Errorf("%s: %+v, not at %q", body, got, want)
+			t.Errorf("%s: got %+v, want an error at %q", body, got, want)
 		}
 	}
 }
 
-func TestBrokenJSONSaysWhere(t *testing.T) {
+func TestDecodeSyntaxErrors(t *testing.T) {
 	for body, want := range map[string]string{
 		"{\n  \"str\": \"a\",\n  \"int\": 1,,\n}": "line 3, column 12",
 		`{"str":"ä","int":}`:                      "line 1, column 18",
-		`{"str":"a`:                               "unexpected end",
-		`{"int":-}`:                               "needs digits",
-		`{"int":1.}`:                              "after its point",
-		`{"int":1e}`:                              "exponent",
-		`{"int":+1}`:                              "unexpected '+'",
-		`{"bool":tru}`:                            "unexpected 't'",
-		`{'str':1}`:                               "field name in quotes",
-		`{"str":"\x"}`:                            "unknown escape",
+		`{"str":"a`:                               "unexpected EOF",
+		`{"int":-}`:                               "expecting digit",
+		`{"int":1.}`:                              "expecting digit",
+		`{"int":1e}`:                              "expecting digit",
+		`{"int":+1}`:                              "invalid character '+'",
+		`{"bool":tru}`:                            "literal true",
+		`{'str':1}`:                               "line 1, column 2: invalid character",
+		`{"str":"\x"}`:                            "invalid escape",
 		`{"str":"\u12"}`:                          "escape",
 		`{"str":"\udc00"}`:                        "surrogate",
 		`{"str":"\ud800\u0041"}`:                  "surrogate",
-		`{"a" 1}`:                                 "expected ':'",
-		"\ufeff{}":                                "unexpected",
-		`{"str":NaN}`:                             "unexpected 'N'",
+		`{"a" 1}`:                                 "expecting ':'",
+		"\ufeff{}":                                "invalid character",
+		`{"str":NaN}`:                             "invalid character 'N'",
 		`{} // done`:                              "unexpected data",
 		"{\"str\":\"\x01\"}":                      "control character",
 	} {
-		got := faultsOf(t, body)
+		got := causesOf(t, body)
 		if len(got) != 1 || got[0].Field != "" || !strings.Contains(got[0].Message, want) {
 			t.Errorf("%q: %+v", body, got)
 		}
 	}
-	if got := faultsOf(t, `{"str":"\ud83d\ude00"}`); got != nil {
+	if got := causesOf(t, `{"str":"\ud83d\ude00"}`); got != nil {
 		t.Errorf("a surrogate pair: %+v", got)
 	}
 }
 
-func TestFaultsAreBounded(t *testing.T) {
+func TestDecodeErrorsAreBounded(t *testing.T) {
 	var b strings.Builder
 	b.WriteByte('{')
 	for i := range 20_000 {
 		fmt.Fprintf(&b, "%q:1,", fmt.Sprintf("unknown-%d", i))
 	}
 	b.WriteString(`"str":""}`)
-	if got := len(faultsOf(t, b.String())); got != maxCauses {
+	if got := len(causesOf(t, b.String())); got != maxCauses {
 		t.Errorf("%d causes", got)
 	}
 	long := `{"` + strings.Repeat("k", 1<<20) + `":1}`
-	if got := faultsOf(t, long); len(got[0].Field) > 200 {
+	if got := causesOf(t, long); len(got[0].Field) > 200 {
 		t.Errorf("a field of %d bytes", len(got[0].Field))
 	}
 }
 
-func TestPlansOfImpossibleTypes(t *testing.T) {
+func TestNewDecoderRejectsUnsupportedTypes(t *testing.T) {
 	for name, f := range map[string]func(){
 		"channel":   func() { NewDecoder[struct{ C chan int }]() },
 		"int keys":  func() { NewDecoder[map[int]string]() },
@@ -175,12 +176,12 @@ func TestPlansOfImpossibleTypes(t *testing.T) {
 	}
 }
 
-// TestWhatEncodesDecodes: everything that encoding/json writes for a type is accepted, and comes back the same.
-func TestWhatEncodesDecodes(t *testing.T) {
-	var gen func(depth int) *rapid.Generator[kitchen]
-	gen = func(depth int) *rapid.Generator[kitchen] {
-		return rapid.Custom(func(t *rapid.T) kitchen {
-			k := kitchen{
+// The decoder accepts everything that encoding/json writes, and decodes it to the same value.
+func TestDecodeRoundTrip(t *testing.T) {
+	var gen func(depth int) *rapid.Generator[allTypes]
+	gen = func(depth int) *rapid.Generator[allTypes] {
+		return rapid.Custom(func(t *rapid.T) allTypes {
+			k := allTypes{
 				Str: strings.ToValidUTF8(rapid.String().Draw(t, "str"), ""), Bool: rapid.Bool().Draw(t, "bool"), Int: rapid.Int8().Draw(t, "int"),
 				Uint: rapid.Uint16().Draw(t, "uint"), Float: float32(rapid.Int16().Draw(t, "float")) / 4, Num: json.Number(fmt.Sprint(rapid.Int().Draw(t, "num"))),
 				Bytes: rapid.SliceOf(rapid.Byte()).Draw(t, "bytes"), Custom: quarter(rapid.IntRange(1, 4).Draw(t, "custom")),
@@ -195,28 +196,27 @@ func TestWhatEncodesDecodes(t *testing.T) {
 			return k
 		})
 	}
-	d := NewDecoder[kitchen]()
+	d := NewDecoder[allTypes]()
 	property.Check(t, func(t *rapid.T) {
 		in := gen(2).Draw(t, "in")
 		b, err := json.Marshal(in)
 		if err != nil {
 			t.Skip(err)
 		}
-		var plain, strict kitchen
+		var plain, strict allTypes
 		if err := json.Unmarshal(b, &plain); err != nil {
 			t.Fatal(err)
 		}
 		if err := d.Decode(b, &strict); err != nil {
 			t.Fatalf("%s: %v", b, err)
 		}
-		if diff := cmp.Diff(plain, strict, cmp.AllowUnexported(kitchen{})); diff != "" {
+		if diff := cmp.Diff(plain, strict, cmp.AllowUnexported(allTypes{})); diff != "" {
 			t.Fatal(diff)
 		}
 	})
 }
 
-// FuzzDecode: what the decoder accepts is JSON that encoding/json accepts too, without unknown fields; and nothing
-// makes it panic.
+// The decoder never panics, and accepts only what encoding/json accepts with DisallowUnknownFields.
 func FuzzDecode(f *testing.F) {
 	for _, s := range []string{
 		`{}`, `{"str":"a","int":1,"list":[{"raw":{"a":[1,2,{"b":null}]}}]}`, `{"any":{"a":1e5}}`, `{"map":{"a/b":{"deep":{}}}}`, `{"time":"2026-01-02T03:04:05Z"}`,
@@ -224,19 +224,19 @@ func FuzzDecode(f *testing.F) {
 	} {
 		f.Add([]byte(s))
 	}
-	d := NewDecoder[kitchen]()
+	d := NewDecoder[allTypes]()
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var k kitchen
+		var k allTypes
 		err := d.Decode(body, &k)
 		if err != nil {
 			var p *Problem
 			if !errors.As(err, &p) || p.Message == "" || p.Status != 400 || len(p.Message) > 4<<10 {
 				t.Fatalf("%v", err)
 			}
-			if strings.HasPrefix(p.Message, "the body cannot be decoded") {
-				t.Fatalf("%q passed the check and not the decoder: %s", body, p.Message)
+			if strings.HasPrefix(p.Message, "decode request body") {
+				t.Fatalf("%q passed validation but failed to decode: %s", body, p.Message)
 			}
-			if strings.HasPrefix(p.Message, "the body is not valid JSON") && json.Valid(body) &&
+			if strings.HasPrefix(p.Message, "request body is not valid JSON") && json.Valid(body) && utf8.Valid(body) &&
 				!strings.Contains(p.Message, "surrogate") && !strings.Contains(p.Message, "nested deeper") {
 				t.Fatalf("%q is valid: %s", body, p.Message)
 			}
@@ -244,14 +244,13 @@ func FuzzDecode(f *testing.F) {
 		}
 		dec := json.NewDecoder(bytes.NewReader(body))
 		dec.DisallowUnknownFields()
-		var again kitchen
+		var again allTypes
 		if err := dec.Decode(&again); err != nil {
 			t.Fatalf("accepted %q: %v", body, err)
 		}
 	})
 }
 
-// FuzzSelector: label selectors come from outside.
 func FuzzSelector(f *testing.F) {
 	for _, s := range []string{"a=b", "a in (b,c),!d", "x notin (y)", "a!=b,c", "((", ",,", "a==b==c"} {
 		f.Add(s)
@@ -263,7 +262,7 @@ func FuzzSelector(f *testing.F) {
 			t.Fatal(err)
 		}
 		if err == nil && !strings.Contains(sel.String(), "fixed=1") {
-			t.Fatalf("%q swallowed the other selector: %s", s, sel)
+			t.Fatalf("%q dropped the other selector: %s", s, sel)
 		}
 	})
 }
@@ -274,11 +273,11 @@ func BenchmarkStrictDecode(b *testing.B) {
 		b.Fatal(err)
 	}
 	b.Run("check", func(b *testing.B) {
-		p := newPlanner().plan(NewDecoder[widget]().plan.typ)
+		p := NewDecoder[widget]().schema
 		b.SetBytes(int64(len(body)))
 		b.ReportAllocs()
 		for b.Loop() {
-			if err := p.check(body); err != nil {
+			if err := p.validate(body); err != nil {
 				b.Fatal(err)
 			}
 		}

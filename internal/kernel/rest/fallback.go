@@ -7,13 +7,13 @@ import (
 	"strings"
 )
 
-// Handler serves the mux that the API is on. A path with "//", "/./" or "/../" in it, which the mux would redirect to a
-// page for browsers, is one that does not exist: the first of the others on this mux that has a prefix of it says so, or
-// this one.
+// Handler returns a handler for the API's mux. A path containing "//", "/./" or "/../" gets a 404
+// instead of the mux's redirect, in the envelope of the first of others that owns the path, or else
+// of a.
 func (a *API) Handler(others ...*API) http.Handler {
-	unknown := map[*API]*route{a: a.unknown("/")}
+	unknown := map[*API]*route{a: a.fallbackRoute("/")}
 	for _, o := range others {
-		unknown[o] = o.unknown("/")
+		unknown[o] = o.fallbackRoute("/")
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if canonical(r.URL.EscapedPath()) {
@@ -28,7 +28,7 @@ func (a *API) Handler(others ...*API) http.Handler {
 	})
 }
 
-// owns tells whether a path lies below one of the API's prefixes.
+// owns reports whether path is under one of the API's prefixes.
 func (a *API) owns(path string) bool {
 	return slices.ContainsFunc(a.config.Prefixes, func(prefix string) bool {
 		prefix = "/" + strings.Trim(prefix, "/")
@@ -43,7 +43,7 @@ func canonical(p string) bool {
 	return strings.HasPrefix(p, "/") && path.Clean(p) == p
 }
 
-func (a *API) unknown(path string) *route {
+func (a *API) fallbackRoute(path string) *route {
 	return a.route(Operation{ID: "unknown", Access: a.config.FallbackAccess, Path: path})
 }
 
@@ -51,16 +51,15 @@ func (a *API) notFound(w *response, r *http.Request) {
 	a.fail(w, r, NotFound("path %q not found", r.URL.Path))
 }
 
-// fallback answers what lies below prefix and is no operation: 404, or 405 with the methods that the path has, unless the
-// API hides them.
-func (a *API) fallback(prefix string) {
+// registerFallback handles requests under prefix that match no operation, with 404 or 405.
+func (a *API) registerFallback(prefix string) {
 	prefix = "/" + strings.Trim(prefix, "/")
-	rt := a.unknown(prefix)
+	rt := a.fallbackRoute(prefix)
 	serve := func(w http.ResponseWriter, r *http.Request) {
 		a.serve(rt, w, r, func(w *response, r *http.Request) {
 			var allowed []string
 			if !a.config.HideMethods {
-				allowed = a.allowed(r)
+				allowed = a.allowedMethods(r)
 			}
 			switch {
 			case len(allowed) == 0:
@@ -69,7 +68,7 @@ func (a *API) fallback(prefix string) {
 				w.Header().Set("Allow", strings.Join(allowed, ", "))
 				w.WriteHeader(http.StatusNoContent)
 			default:
-				p := problem(http.StatusMethodNotAllowed, ReasonMethodNotAllowed, "method %s is not allowed on %q; use %s",
+				p := newProblem(http.StatusMethodNotAllowed, ReasonMethodNotAllowed, "method %s is not allowed on %q; use %s",
 					[]any{r.Method, r.URL.Path, strings.Join(allowed, ", ")})
 				p.Header = http.Header{"Allow": {strings.Join(allowed, ", ")}}
 				a.fail(w, r, p)
@@ -85,8 +84,8 @@ func (a *API) fallback(prefix string) {
 	}
 }
 
-// allowed lists the methods that the path of r takes.
-func (a *API) allowed(r *http.Request) []string {
+// allowedMethods returns the methods registered for the path of r.
+func (a *API) allowedMethods(r *http.Request) []string {
 	var methods []string
 	for method := range a.methods {
 		probe := &http.Request{Method: method, URL: r.URL, Host: r.Host}

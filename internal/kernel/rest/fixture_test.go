@@ -12,10 +12,11 @@ import (
 	"strings"
 	"testing"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The fixture's resource has the shapes that real ones have.
+// widgetSpec uses the same kinds of fields as real resources.
 type widgetSpec struct {
 	Size    int               `json:"size"`
 	Plugins widgetPlugins     `json:"plugins,omitzero"`
@@ -43,7 +44,8 @@ type widget struct {
 
 type callerKey struct{}
 
-// newFixture is an API with one operation of each kind. A request says who it is with "Bearer <access>".
+// newFixture returns an API with one operation of each kind. Requests authenticate with "Bearer
+// <access>".
 func newFixture(t testing.TB, logs io.Writer, metrics *Metrics) (*API, *http.ServeMux) {
 	t.Helper()
 	if logs == nil {
@@ -63,7 +65,7 @@ func newFixture(t testing.TB, logs io.Writer, metrics *Metrics) (*API, *http.Ser
 		},
 		Authorize: func(ctx context.Context, access Access) error {
 			if rank[Access(ctx.Value(callerKey{}).(string))] < rank[access] {
-				return Forbidden("role %q is needed", access)
+				return Forbidden("role %q is required", access)
 			}
 			return nil
 		},
@@ -94,11 +96,11 @@ func newFixture(t testing.TB, logs io.Writer, metrics *Metrics) (*API, *http.Ser
 			case "panic":
 				panic("boom with secret=hunter2")
 			case "broken":
-				return nil, errors.New("the disk said: no")
+				return nil, errors.New("disk I/O error")
 			case "full":
 				return nil, fmt.Errorf("read the widget: %w", store.ErrFull)
 			case "away":
-				return nil, Unavailable("the machine of widget %q does not answer", in.Name)
+				return nil, Unavailable("the machine of widget %q is unreachable", in.Name)
 			case "none":
 				return nil, NotFound("widget %q not found", in.Name)
 			case "bad-output":
@@ -157,9 +159,9 @@ func text(t testing.TB, r *http.Response) string {
 	return string(b)
 }
 
-func failure(t testing.TB, r *http.Response) Failure {
+func failure(t testing.TB, r *http.Response) meta.Failure {
 	t.Helper()
-	var f Failure
+	var f meta.Failure
 	body := text(t, r)
 	d := json.NewDecoder(strings.NewReader(body))
 	d.DisallowUnknownFields()
@@ -170,7 +172,7 @@ func failure(t testing.TB, r *http.Response) Failure {
 		t.Fatalf("status %d with envelope %s", r.StatusCode, body)
 	}
 	if got := r.Header.Get("Content-Type"); got != "application/json" {
-		t.Fatalf("an error of type %q", got)
+		t.Fatalf("error has Content-Type %q", got)
 	}
 	return f
 }

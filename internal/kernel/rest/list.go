@@ -6,19 +6,19 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 )
 
-// Page is embedded in the input of lists: which part of the list is wanted.
+// Page holds the offset and limit parameters of a list. Embed it in the operation's input.
 type Page struct {
-	Offset int `query:"offset" minimum:"0" default:"0" doc:"How many of the matching objects to skip."`
-	Limit  int `query:"limit" minimum:"1" maximum:"500" default:"50" doc:"How many objects to answer at most."`
+	Offset int `query:"offset" minimum:"0" default:"0" doc:"Number of matching objects to skip."`
+	Limit  int `query:"limit" minimum:"1" maximum:"500" default:"50" doc:"Maximum number of objects to return."`
 }
 
-// Selectors is embedded in the input of lists and watches that select by labels.
+// Selectors holds the label selector parameters of a list or watch.
 type Selectors struct {
-	LabelSelector []string `query:"labelSelector,explode" doc:"A label selector in the Kubernetes grammar; several must all match."`
+	LabelSelector []string `query:"labelSelector,explode" doc:"Kubernetes label selector. If repeated, all must match."`
 }
 
-// Selector parses the label selectors and joins them. Without any it selects everything. The error is a *Problem
-// that names the parameter.
+// Selector returns the conjunction of the selectors, which matches everything if there are none.
+// The error is a *Problem that names the parameter.
 func (s Selectors) Selector() (labels.Selector, error) {
 	joined := labels.Everything()
 	var causes []Cause
@@ -47,17 +47,17 @@ type ListInput struct {
 	Selectors
 }
 
-// MaxPageSize is the largest page of a list that is read by page number.
+// MaxPageSize caps the page size of a [NumberedPage].
 const MaxPageSize = 100
 
-// Numbered is embedded in the input of lists that are read by page number.
-type Numbered struct {
-	Page     int `query:"page" minimum:"1" maximum:"1000000000" default:"1" doc:"Which page, from 1 on."`
-	PageSize int `query:"page_size" minimum:"1" default:"50" doc:"How many items a page has; a larger number than 100 is taken as 100."`
+// NumberedPage holds the parameters of a list that is paginated by page number.
+type NumberedPage struct {
+	Page     int `query:"page" minimum:"1" maximum:"1000000000" default:"1" doc:"Page number, starting at 1."`
+	PageSize int `query:"page_size" minimum:"1" default:"50" doc:"Number of items per page, capped at 100."`
 }
 
-// Bounds are how many items to skip and how many to answer. A page is no larger than [MaxPageSize], whatever was asked.
-func (n Numbered) Bounds() (offset, limit int) {
+// Bounds returns the page as an offset and a limit of at most [MaxPageSize].
+func (n NumberedPage) Bounds() (offset, limit int) {
 	limit = min(n.PageSize, MaxPageSize)
 	return (n.Page - 1) * limit, limit
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Metrics of HTTP operations. Their labels are bounded: operation ids, status classes, stream formats.
+// Metrics holds the HTTP metrics. Labels are limited to operation IDs and status classes.
 type Metrics struct {
 	requests *prometheus.CounterVec
 	duration *prometheus.HistogramVec
@@ -19,14 +19,14 @@ type Metrics struct {
 func NewMetrics(reg prometheus.Registerer) (*Metrics, error) {
 	m := &Metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "freehold_http_requests_total",
-			Help: "Requests served, by operation and class of status."}, []string{"operation", "class"}),
+			Help: "Requests served, by operation and status class."}, []string{"operation", "class"}),
 		duration: prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: "freehold_http_request_duration_seconds",
-			Help: "Time from the request's header to the end of its answer; watches are not counted.", Buckets: prometheus.ExponentialBuckets(0.0005, 2.5, 12)},
+			Help: "Request latency, excluding watches.", Buckets: prometheus.ExponentialBuckets(0.0005, 2.5, 12)},
 			[]string{"operation"}),
 		inflight: prometheus.NewGauge(prometheus.GaugeOpts{Name: "freehold_http_requests_in_flight",
-			Help: "Requests being served, watches included."}),
+			Help: "Requests in flight, including watches."}),
 		streams: prometheus.NewGauge(prometheus.GaugeOpts{Name: "freehold_http_watches",
-			Help: "Watches being served."}),
+			Help: "Open watches."}),
 	}
 	for _, c := range []prometheus.Collector{m.requests, m.duration, m.inflight, m.streams} {
 		if err := reg.Register(c); err != nil {
@@ -36,7 +36,7 @@ func NewMetrics(reg prometheus.Registerer) (*Metrics, error) {
 	return m, nil
 }
 
-// operationMetrics are one operation's, looked up once. The zero value records nothing.
+// operationMetrics holds the series of one operation. The zero value records nothing.
 type operationMetrics struct {
 	m        *Metrics
 	classes  [6]prometheus.Counter

@@ -7,8 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// gathered reads the counters and gauges of a registry, by name and label values.
-func gathered(t *testing.T, reg *prometheus.Registry) map[string]float64 {
+// gather returns the values in a registry, keyed by metric name and label values.
+func gather(t *testing.T, reg *prometheus.Registry) map[string]float64 {
 	t.Helper()
 	families, err := reg.Gather()
 	if err != nil {
@@ -34,16 +34,16 @@ func TestMetricsHaveBoundedLabels(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, mux := newFixture(t, nil, m)
-	before := len(gathered(t, reg))
+	before := len(gather(t, reg))
 	for _, name := range []string{"a", "b", "none", "panic"} {
 		do(t, mux, call{method: "GET", path: "/api/v1/widgets/" + name, as: "view"})
 	}
 	for _, path := range []string{"/api/v1/x", "/api/v1/y"} {
 		do(t, mux, call{method: "BREW", path: path})
 	}
-	got := gathered(t, reg)
+	got := gather(t, reg)
 	if len(got) != before {
-		t.Errorf("requests made %d new series", len(got)-before)
+		t.Errorf("requests created %d new series", len(got)-before)
 	}
 	for key, n := range map[string]float64{
 		"freehold_http_requests_total 2xx get-widget": 2, "freehold_http_requests_total 4xx get-widget": 1,

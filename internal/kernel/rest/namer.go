@@ -8,14 +8,13 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 )
 
-// newSchemaNamer names schemas, of types with the same name in two packages too: the second's has its package before it.
+// newSchemaNamer returns a schema namer that resolves a collision by prefixing the later type's
+// name with its package.
 func newSchemaNamer() func(reflect.Type, string) string {
 	taken := map[string]reflect.Type{}
 	return func(t reflect.Type, hint string) string {
 		name := schemaName(t, hint)
-		for t.Kind() == reflect.Pointer {
-			t = t.Elem()
-		}
+		t = deref(t)
 		if t.Name() == "" {
 			return name
 		}
@@ -28,24 +27,14 @@ func newSchemaNamer() func(reflect.Type, string) string {
 	}
 }
 
-// schemaName names the schema of a type. A resource generic in its spec and status is named after them: the schema of
-// Resource[TenantSpec, TenantStatus] is Tenant, that of a list of them TenantList, that of their events TenantEvent.
+// schemaName shortens the names of generic resources: Resource[TenantSpec, TenantStatus] becomes
+// Tenant, a list of them TenantList, and an event TenantEvent.
 func schemaName(t reflect.Type, hint string) string {
 	name := huma.DefaultSchemaNamer(t, hint)
 	prefix, parts, ok := strings.Cut(name, "Resource")
-	if !ok {
-		return name
-	}
-	for i := strings.Index(parts, "Spec"); i > 0; {
-		noun, rest := parts[:i], parts[i+len("Spec"):]
-		if rest == noun+"Status" {
-			return noun + prefix
-		}
-		next := strings.Index(parts[i+1:], "Spec")
-		if next < 0 {
-			break
-		}
-		i += 1 + next
+	noun := parts[:max(len(parts)-len("SpecStatus"), 0)/2]
+	if ok && noun != "" && parts == noun+"Spec"+noun+"Status" {
+		return noun + prefix
 	}
 	return name
 }

@@ -6,17 +6,17 @@ import (
 	"testing"
 )
 
-// Response has the name of a type of package http.
+// Response collides with http.Response.
 type Response struct{ Name string }
 
-func TestSchemasOfTheSameNameAreToldApart(t *testing.T) {
+func TestSchemaNameCollision(t *testing.T) {
 	name := newSchemaNamer()
 	for range 2 {
 		if got := name(reflect.TypeFor[http.Response](), ""); got != "Response" {
-			t.Errorf("the first is %s", got)
+			t.Errorf("first name = %s", got)
 		}
 		if got := name(reflect.TypeFor[*Response](), ""); got != "RestResponse" {
-			t.Errorf("the second is %s", got)
+			t.Errorf("second name = %s", got)
 		}
 	}
 }

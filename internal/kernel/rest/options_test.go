@@ -14,10 +14,12 @@ import (
 	"testing"
 
 	"github.com/danielgtaylor/huma/v2"
+
+	"freehold.dev/freehold/api/meta"
 )
 
-// newHost is an API that differs from the default in everything that may.
-func newHost(t *testing.T, logs io.Writer) (*API, string) {
+// newCustomAPI serves an API with non-default options.
+func newCustomAPI(t *testing.T, logs io.Writer) (*API, string) {
 	t.Helper()
 	a := New(http.NewServeMux(), Config{
 		Title: "Host", Version: "1", Prefixes: []string{"/"}, Logger: slog.New(slog.NewJSONHandler(logs, nil)),
@@ -25,7 +27,7 @@ func newHost(t *testing.T, logs io.Writer) (*API, string) {
 		SecuritySchemes: map[string]*huma.SecurityScheme{"mutualTLS": {Type: "mutualTLS"}},
 		Authenticate: func(r *http.Request) (context.Context, error) {
 			if r.Header.Get("Known") == "" {
-				return nil, Unauthorized("who are you?")
+				return nil, Unauthorized("unknown caller")
 			}
 			return r.Context(), nil
 		},
@@ -39,7 +41,7 @@ func newHost(t *testing.T, logs io.Writer) (*API, string) {
 		} `json:"part" required:"true"`
 	}
 	Register(a, Operation{Method: "PUT", Path: "/v1/things", ID: "put-thing", Access: Edit}, func(ctx context.Context, in *struct{ Body thing }) (*struct{ Body string }, error) {
-		return &struct{ Body string }{CallerOperation(ctx)}, nil
+		return &struct{ Body string }{ClientOperationID(ctx)}, nil
 	})
 	a.Handle(Operation{Method: "GET", Path: "/v1/raw", ID: "raw", Access: View}, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		conn, _, err := http.NewResponseController(w).Hijack()
@@ -55,7 +57,7 @@ func newHost(t *testing.T, logs io.Writer) (*API, string) {
 	return a, server.URL
 }
 
-func ask(t *testing.T, method, url, body string, header ...string) (*http.Response, Failure) {
+func send(t *testing.T, method, url, body string, header ...string) (*http.Response, meta.Failure) {
 	t.Helper()
 	req, err := http.NewRequest(method, url, strings.NewReader(body))
 	if err != nil {
@@ -73,7 +75,7 @@ func ask(t *testing.T, method, url, body string, header ...string) (*http.Respon
 	if err != nil {
 		t.Fatal(err)
 	}
-	var f Failure
+	var f meta.Failure
 	if resp.StatusCode >= 400 {
 		if err := json.Unmarshal(data, &f); err != nil {
 			t.Fatalf("%s: %v", data, err)
@@ -82,15 +84,15 @@ func ask(t *testing.T, method, url, body string, header ...string) (*http.Respon
 	return resp, f
 }
 
-func TestSecondIDIsKeptOrReplaced(t *testing.T) {
+func TestOperationHeader(t *testing.T) {
 	var logs bytes.Buffer
-	_, url := newHost(t, &logs)
+	_, url := newCustomAPI(t, &logs)
 	for given, kept := range map[string]bool{"op-7.a_B": true, "": false, "a b": false, strings.Repeat("x", 129): false, strings.Repeat("x", 128): true} {
 		logs.Reset()
-		resp, _ := ask(t, "PUT", url+"/v1/things", `{"size":1,"part":{"id":"a"}}`, "Known", "yes", "X-Operation-ID", given)
+		resp, _ := send(t, "PUT", url+"/v1/things", `{"size":1,"part":{"id":"a"}}`, "Known", "yes", "X-Operation-ID", given)
 		got := resp.Header.Get("X-Operation-ID")
 		if resp.StatusCode != 200 || got == "" || (got == given) != kept || got == resp.Header.Get("X-Request-ID") {
-			t.Errorf("%q: %d, answered %q", given, resp.StatusCode, got)
+			t.Errorf("%q: status %d, response header %q", given, resp.StatusCode, got)
 		}
 		if !strings.Contains(logs.String(), `"operation_id":"`+got+`"`) {
 			t.Errorf("the log has no %q: %s", got, logs.String())
@@ -98,8 +100,8 @@ func TestSecondIDIsKeptOrReplaced(t *testing.T) {
 	}
 }
 
-func TestHiddenMethodsAndGuardedPaths(t *testing.T) {
-	_, url := newHost(t, io.Discard)
+func TestHideMethodsAndFallbackAccess(t *testing.T) {
+	_, url := newCustomAPI(t, io.Discard)
 	for _, c := range []struct {
 		method, path string
 		known        string
@@ -114,7 +116,7 @@ func TestHiddenMethodsAndGuardedPaths(t *testing.T) {
 		{"GET", "/v1//things", "", 401},
 		{"PUT", "/v1/things", "", 401},
 	} {
-		resp, _ := ask(t, c.method, url+c.path, "", "Known", c.known)
+		resp, _ := send(t, c.method, url+c.path, "", "Known", c.known)
 		if resp.StatusCode != c.status || resp.Header.Get("Allow") != "" || resp.Header.Get("WWW-Authenticate") != "" {
 			t.Errorf("%s %s: %d %v", c.method, c.path, resp.StatusCode, resp.Header)
 		}
@@ -122,7 +124,7 @@ func TestHiddenMethodsAndGuardedPaths(t *testing.T) {
 }
 
 func TestRequiredFields(t *testing.T) {
-	a, url := newHost(t, io.Discard)
+	a, url := newCustomAPI(t, io.Discard)
 	for body, fields := range map[string]string{
 		`{}`:                        "part size",
 		`{"size":null,"part":null}`: "size part",
@@ -131,7 +133,7 @@ func TestRequiredFields(t *testing.T) {
 		`{"size":1,"size":2,"part":{"id":"","x":1}}`: "size part.x",
 		`{"size":1,"part":{"id":null}}`:              "part.id",
 	} {
-		_, f := ask(t, "PUT", url+"/v1/things", body, "Known", "yes")
+		_, f := send(t, "PUT", url+"/v1/things", body, "Known", "yes")
 		var got []string
 		if f.Details != nil {
 			for _, c := range f.Details.Causes {
@@ -147,8 +149,8 @@ func TestRequiredFields(t *testing.T) {
 	}
 }
 
-func TestHandlerTakesTheConnectionOver(t *testing.T) {
-	_, url := newHost(t, io.Discard)
+func TestHijack(t *testing.T) {
+	_, url := newCustomAPI(t, io.Discard)
 	req, err := http.NewRequest("GET", url+"/v1/raw", nil)
 	if err != nil {
 		t.Fatal(err)

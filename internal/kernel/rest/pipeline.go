@@ -5,16 +5,21 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"net/http"
+	"regexp"
 	"runtime/debug"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"github.com/danielgtaylor/huma/v2/queryparam"
 )
 
-// RequestIDHeader carries the correlation id, in both directions, where an API names no other.
+// RequestIDHeader is the default request and response header for the correlation ID.
 const RequestIDHeader = "X-Request-Id"
 
 type contextKey int
@@ -24,26 +29,25 @@ const (
 	drainKey
 )
 
-// request is what the pipeline knows about the request that a context belongs to.
+// request is the per-request state that is stored in the context.
 type request struct {
 	http      *http.Request
 	id        string
 	caller    string
 	operation string
-	// callerOperation is the second id, where the API has one.
-	callerOperation string
-	// failure is the server's own fault, to be logged.
+	// clientOperationID is set if the API has an OperationHeader.
+	clientOperationID string
+	// failure is a server-side error to add to the access log.
 	failure error
-	// refuse tells of a problem that is about to be answered; nil where nobody wants to know.
-	refuse func(*Problem)
-	// recorded: what the request changed is on record.
-	recorded atomic.Bool
+	// onRejected, if set, is called before an error response is sent.
+	onRejected func(*Problem)
+	// audited is set by MarkAudited.
+	audited atomic.Bool
 }
 
-// refused is called before a problem is answered.
-func (req *request) refused(p *Problem) {
-	if req.refuse != nil {
-		req.refuse(p)
+func (req *request) notifyRejected(p *Problem) {
+	if req.onRejected != nil {
+		req.onRejected(p)
 	}
 }
 
@@ -51,97 +55,61 @@ func (req *request) mutation(rt *route, r *http.Request) Mutation {
 	return Mutation{Operation: rt.op, Request: r, Caller: req.caller, RequestID: req.id}
 }
 
-// RequestID is the correlation id of the request that ctx belongs to, or "".
-func RequestID(ctx context.Context) string {
-	if r, ok := ctx.Value(requestKey).(*request); ok {
-		return r.id
+// requestFrom returns the request in ctx, or an empty one.
+func requestFrom(ctx context.Context) *request {
+	if req, found := ctx.Value(requestKey).(*request); found {
+		return req
 	}
-	return ""
+	return &request{}
 }
 
-// OperationID names the operation that ctx belongs to, or is "".
-func OperationID(ctx context.Context) string {
-	if r, ok := ctx.Value(requestKey).(*request); ok {
-		return r.operation
-	}
-	return ""
-}
+// RequestID returns the correlation ID of the request in ctx, or "".
+func RequestID(ctx context.Context) string { return requestFrom(ctx).id }
 
-// CallerOperation is the id that the request's caller, or this server for it, gave to what the request is part of, or "":
-// see [Config].OperationHeader.
-func CallerOperation(ctx context.Context) string {
-	if r, ok := ctx.Value(requestKey).(*request); ok {
-		return r.callerOperation
-	}
-	return ""
-}
+// OperationID returns the [Operation] ID of the request in ctx, or "".
+func OperationID(ctx context.Context) string { return requestFrom(ctx).operation }
 
-// Request is the HTTP request that ctx belongs to, for what no input field can carry (its address, its TLS state),
-// or nil. Its body was read.
-func Request(ctx context.Context) *http.Request {
-	if r, ok := ctx.Value(requestKey).(*request); ok {
-		return r.http
-	}
-	return nil
-}
+// ClientOperationID returns the ID that the request in ctx carries in [Config].OperationHeader, or
+// the one generated for it. It returns "" if the API has no such header.
+func ClientOperationID(ctx context.Context) string { return requestFrom(ctx).clientOperationID }
 
-// Changes tells whether ctx belongs to a request of a method that changes something.
-func Changes(ctx context.Context) bool {
+// Request returns the HTTP request in ctx, or nil. Its body has already been read.
+func Request(ctx context.Context) *http.Request { return requestFrom(ctx).http }
+
+// IsMutation reports whether the request in ctx is a POST, PUT, PATCH or DELETE.
+func IsMutation(ctx context.Context) bool {
 	r := Request(ctx)
-	return r != nil && changes(r.Method)
+	return r != nil && isMutating(r.Method)
 }
 
-// Recorded says that what the request of ctx did is on record, so that [Config].Accepted need not be told.
-func Recorded(ctx context.Context) {
-	if r, ok := ctx.Value(requestKey).(*request); ok {
-		r.recorded.Store(true)
+// MarkAudited notes that the request in ctx needs no further audit entry, which suppresses
+// [Config].OnAccepted.
+func MarkAudited(ctx context.Context) { requestFrom(ctx).audited.Store(true) }
+
+var validID = regexp.MustCompile(`^[\w.-]+$`)
+
+// headerID returns the ID in the given header, or a random one if it is missing or invalid.
+func headerID(r *http.Request, header string) string {
+	if id := r.Header.Get(header); len(id) <= 128 && validID.MatchString(id) {
+		return id
 	}
+	return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
 }
 
-// clientID keeps a client's id of 1 to 128 letters, digits, '.', '_' and '-', and makes one otherwise.
-func clientID(r *http.Request, header string) string {
-	id := ""
-	if values := r.Header[header]; len(values) > 0 {
-		id = values[0]
-	}
-	if id == "" || len(id) > 128 {
-		return newRequestID()
-	}
-	for i := range len(id) {
-		c := id[i]
-		if !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '.' || c == '_' || c == '-') {
-			return newRequestID()
-		}
-	}
-	return id
-}
-
-func newRequestID() string {
-	const digits = "0123456789abcdef"
-	var b [32]byte
-	for i := 0; i < len(b); i += 16 {
-		u := rand.Uint64()
-		for j := range 16 {
-			b[i+j] = digits[u&15]
-			u >>= 4
-		}
-	}
-	return string(b[:])
-}
-
-// route is a registered operation with what its requests need.
+// route is a registered operation.
 type route struct {
 	op        Operation
 	wildcards []string
 	metrics   operationMetrics
+	// dryRun is set if the operation supports dry runs.
+	dryRun bool
 }
 
 func (a *API) route(op Operation) *route {
 	return &route{op: op, wildcards: wildcards(op.Path), metrics: a.config.Metrics.operation(op.ID)}
 }
 
-// changes tells whether a method may change something.
-func changes(method string) bool {
+func isMutating(method string) bool {
 	switch method {
 	case http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete:
 		return true
@@ -149,7 +117,7 @@ func changes(method string) bool {
 	return false
 }
 
-// wildcards lists the single-segment wildcards of a path.
+// wildcards returns the names of the single-segment wildcards in a path pattern.
 func wildcards(path string) []string {
 	var names []string
 	for segment := range strings.SplitSeq(path, "/") {
@@ -160,55 +128,47 @@ func wildcards(path string) []string {
 	return names
 }
 
-// serve runs one request through the pipeline.
+// serve wraps next with correlation IDs, metrics, logging, panic recovery and access control.
 func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func(*response, *http.Request)) {
 	start := time.Now()
-	req := &request{http: r, id: clientID(r, a.config.CorrelationHeader), operation: rt.op.ID}
+	req := &request{http: r, id: headerID(r, a.config.CorrelationHeader), operation: rt.op.ID}
 	if a.config.OperationHeader != "" {
-		req.callerOperation = clientID(r, a.config.OperationHeader)
+		req.clientOperationID = headerID(r, a.config.OperationHeader)
 	}
 	r = r.WithContext(context.WithValue(r.Context(), requestKey, req))
-	if a.config.Refused != nil && changes(rt.op.Method) {
-		req.refuse = func(p *Problem) { a.config.Refused(Refusal{req.mutation(rt, r), p}) }
+	if a.config.OnRejected != nil && isMutating(rt.op.Method) {
+		req.onRejected = func(p *Problem) { a.config.OnRejected(Rejection{req.mutation(rt, r), p}) }
 	}
 	rw := &response{ResponseWriter: w, metrics: a.config.Metrics}
 	h := w.Header()
-	h[a.config.CorrelationHeader] = []string{req.id}
-	if req.callerOperation != "" {
-		h[a.config.OperationHeader] = []string{req.callerOperation}
+	h.Set(a.config.CorrelationHeader, req.id)
+	if req.clientOperationID != "" {
+		h.Set(a.config.OperationHeader, req.clientOperationID)
 	}
-	h["X-Content-Type-Options"] = nosniff
-	h["Cache-Control"] = noStore
-	if rt.op.Lasts > 0 {
-		_ = http.NewResponseController(w).SetWriteDeadline(start.Add(rt.op.Lasts + defaultStall))
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("Cache-Control", "no-store")
+	if rt.op.MaxDuration > 0 {
+		_ = http.NewResponseController(w).SetWriteDeadline(start.Add(rt.op.MaxDuration + defaultWriteTimeout))
 	}
 	rt.metrics.begin()
-	end := func() {
+	defer func() {
+		aborted := a.handlePanic(rw, r, recover())
 		elapsed := time.Since(start)
 		rt.metrics.end(rw.status, elapsed, rw.streamed)
 		a.log(rt, rw, r, req, elapsed)
-	}
-	defer func() {
-		aborted := a.recovered(rw, r, recover())
-		if later := rw.later; later != nil {
-			rw.later = nil
-			later(end)
-			return
-		}
-		end()
 		if aborted {
 			panic(http.ErrAbortHandler)
 		}
 	}()
 
 	for _, name := range rt.wildcards {
-		if !plainSegment(r.PathValue(name)) {
+		if !validSegment(r.PathValue(name)) {
 			a.fail(rw, r, NotFound("path %q not found", r.URL.Path))
 			return
 		}
 	}
 	if rt.op.Access != Public {
-		ctx, err := a.admit(r, rt.op.Access)
+		ctx, err := a.authorize(r, rt.op.Access)
 		if ctx != nil {
 			r = r.WithContext(ctx)
 			if a.config.Caller != nil {
@@ -220,31 +180,44 @@ func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func
 			return
 		}
 	}
+	if err := rt.checkDryRun(r); err != nil {
+		a.fail(rw, r, err)
+		return
+	}
 	next(rw, r)
 }
 
-var (
-	nosniff = []string{"nosniff"}
-	noStore = []string{"no-store"}
-)
+const dryRunParam = "dryRun"
 
-// plainSegment: an encoded slash or control character in a path segment is part of no name.
-func plainSegment(s string) bool {
-	if len(s) > 253 {
-		return false
+// checkDryRun rejects a mutation that asks for a dry run but would be executed.
+func (rt *route) checkDryRun(r *http.Request) error {
+	requested := isMutating(rt.op.Method) && slices.ContainsFunc(r.URL.Query()[dryRunParam], func(value string) bool {
+		enabled, err := strconv.ParseBool(value)
+		return enabled || err != nil
+	})
+	if !requested {
+		return nil
 	}
-	for i := range len(s) {
-		if c := s[i]; c == '/' || c < ' ' || c == 0x7f {
-			return false
-		}
+	if !rt.dryRun {
+		return Invalid(Cause{Field: dryRunParam, Message: "is not supported by this operation"})
 	}
-	return true
+	// This is how huma reads the parameter. It ignores empty and repeated values.
+	if enabled, _ := strconv.ParseBool(queryparam.Get(r.URL.RawQuery, dryRunParam)); !enabled {
+		return Invalid(Cause{Field: dryRunParam, Message: "must be either true or false"})
+	}
+	return nil
 }
 
-// admit authenticates and authorises. The context is that of the caller, where one is known.
-func (a *API) admit(r *http.Request, access Access) (context.Context, error) {
+// validSegment reports whether a decoded path segment could be the name of an object.
+func validSegment(s string) bool {
+	return len(s) <= 253 && !strings.ContainsFunc(s, func(c rune) bool { return c == '/' || c < ' ' || c == 0x7f })
+}
+
+// authorize authenticates r and checks its access. It returns the caller's context whenever
+// authentication succeeded, even with an error.
+func (a *API) authorize(r *http.Request, access Access) (context.Context, error) {
 	if a.config.Authenticate == nil || a.config.Authorize == nil {
-		return nil, Unauthorized("this API takes no credentials; only its public operations can be used")
+		return nil, Unauthorized("authentication is not configured; only public operations are available")
 	}
 	ctx, err := a.config.Authenticate(r)
 	if err != nil {
@@ -253,53 +226,47 @@ func (a *API) admit(r *http.Request, access Access) (context.Context, error) {
 	return ctx, a.config.Authorize(ctx, access)
 }
 
-// readmit tells whether the caller of a request that goes on for long would still be let in.
-func (a *API) readmit(r *http.Request, access Access) error {
+// reauthorize repeats the access check during a long-running request.
+func (a *API) reauthorize(r *http.Request, access Access) error {
 	if access == Public {
 		return nil
 	}
-	_, err := a.admit(r.WithContext(context.WithoutCancel(r.Context())), access) // the handler may have returned
+	_, err := a.authorize(r, access)
 	return err
 }
 
-// accepted tells of a change that was made, before it is answered.
-func (a *API) accepted(rt *route, r *http.Request) {
-	if a.config.Accepted == nil || !changes(rt.op.Method) {
+// notifyAccepted calls OnAccepted for a successful mutation that has not been audited.
+func (a *API) notifyAccepted(rt *route, r *http.Request) {
+	if a.config.OnAccepted == nil || !isMutating(rt.op.Method) {
 		return
 	}
-	if req, ok := r.Context().Value(requestKey).(*request); ok && !req.recorded.Load() {
-		a.config.Accepted(req.mutation(rt, r))
+	if req := requestFrom(r.Context()); !req.audited.Load() {
+		a.config.OnAccepted(req.mutation(rt, r))
 	}
 }
 
-// fail answers a problem in the API's envelope.
+// fail writes err in the API's error envelope.
 func (a *API) fail(w *response, r *http.Request, err error) {
-	p, fault := a.problemOf(r.Context(), err)
-	if req, ok := r.Context().Value(requestKey).(*request); ok {
-		if fault != nil {
-			req.failure = fault
-		}
-		req.refused(p)
-	}
+	p := a.toProblem(r.Context(), err)
+	requestFrom(r.Context()).notifyRejected(p)
 	if r.Context().Err() != nil {
-		w.abandon()
+		w.abort()
 	}
-	a.header(w, p)
+	a.setProblemHeaders(w, p)
 	w.writeJSON(p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
 }
 
-func (a *API) header(w http.ResponseWriter, p *Problem) {
+func (a *API) setProblemHeaders(w http.ResponseWriter, p *Problem) {
 	h := w.Header()
-	for k, v := range p.Header {
-		h[k] = v
-	}
+	maps.Copy(h, p.Header)
 	if p.Status == http.StatusUnauthorized && a.challenge != nil {
 		h["Www-Authenticate"] = a.challenge
 	}
 }
 
-// recovered answers a panic with 500, and tells whether the connection must be cut because an answer has begun.
-func (a *API) recovered(w *response, r *http.Request, reason any) (abort bool) {
+// handlePanic logs a recovered panic and responds with 500. It returns true if the response has
+// already started, so that the connection must be aborted.
+func (a *API) handlePanic(w *response, r *http.Request, reason any) (abort bool) {
 	if reason == nil {
 		return false
 	}
@@ -312,16 +279,14 @@ func (a *API) recovered(w *response, r *http.Request, reason any) (abort bool) {
 	if w.status != 0 {
 		return true
 	}
-	p := internal(r.Context())
-	if req, ok := r.Context().Value(requestKey).(*request); ok {
-		req.refused(p)
-	}
+	p := internalError(r.Context())
+	requestFrom(r.Context()).notifyRejected(p)
 	w.writeJSON(p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
 	return false
 }
 
-// log writes the access log: no header, query or body, which may carry secrets. Reads that succeed are debug
-// messages; that something else is not there to be asked, or not yet, is no fault of this server.
+// log writes the access log. It omits headers, query and body, which may contain secrets. A 503
+// caused by an unavailable dependency is only a warning.
 func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed time.Duration) {
 	level := slog.LevelInfo
 	switch {
@@ -329,20 +294,17 @@ func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed
 		level = slog.LevelWarn
 	case w.status >= 500:
 		level = slog.LevelError
-	case w.status < 400 && (rt.op.Routine || r.Method == http.MethodGet || r.Method == http.MethodHead):
+	case w.status < 400 && (rt.op.Quiet || r.Method == http.MethodGet || r.Method == http.MethodHead):
 		level = slog.LevelDebug
 	}
 	ctx := r.Context()
-	if !a.config.Logger.Enabled(ctx, level) {
-		return
-	}
-	attrs := make([]slog.Attr, 0, 11)
-	attrs = append(attrs,
+	attrs := []slog.Attr{
 		slog.String("request_id", req.id), slog.String("method", r.Method), slog.String("path", r.URL.Path),
 		slog.String("operation", rt.op.ID), slog.Int("status", w.status), slog.Int64("bytes", w.bytes),
-		slog.Float64("duration_ms", float64(elapsed.Microseconds())/1000), slog.String("remote", r.RemoteAddr))
-	if req.callerOperation != "" {
-		attrs = append(attrs, slog.String("operation_id", req.callerOperation))
+		slog.Float64("duration_ms", float64(elapsed.Microseconds())/1000), slog.String("remote", r.RemoteAddr),
+	}
+	if req.clientOperationID != "" {
+		attrs = append(attrs, slog.String("operation_id", req.clientOperationID))
 	}
 	if req.caller != "" {
 		attrs = append(attrs, slog.String("user", req.caller))
@@ -352,5 +314,3 @@ func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed
 	}
 	a.config.Logger.LogAttrs(ctx, level, "request", attrs...)
 }
-
-func contentLength(n int) []string { return []string{strconv.Itoa(n)} }

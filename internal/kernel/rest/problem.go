@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,11 +10,11 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Reasons of a [Problem]. The first seven are the operator API's standard ones; the others are used where none of
-// those fits.
+// Values of [Problem].Reason. The first seven are defined by the operator API specification.
 const (
 	ReasonBadRequest       = "BadRequest"
 	ReasonUnauthorized     = "Unauthorized"
@@ -29,76 +30,74 @@ const (
 	ReasonServiceUnavailable = "ServiceUnavailable"
 )
 
-// Cause is one fault of a request: the field's path ("spec.plugins.cni.type", a parameter's name) and what is
-// wrong with it.
-type Cause struct {
-	Field   string `json:"field"`
-	Message string `json:"message"`
-}
+// Cause is one validation error. Field is a path such as "spec.plugins.cni.type", or a parameter
+// name.
+type Cause = meta.Cause
 
-// Problem is why a request was not served. As an error it may come from any handler; each API renders it in its
-// own envelope. Its text is shown to clients.
+// Problem is an error that is shown to the client. Any handler may return one; each API renders it
+// in its own envelope.
 type Problem struct {
-	// Status is the HTTP status.
+	// Status is the HTTP status code.
 	Status int
-	// Reason is a word for programs. Empty: the one that belongs to Status.
+	// Reason is a machine-readable code. It defaults to the standard reason for Status.
 	Reason string
-	// Message tells a person what is wrong, and what to do next.
+	// Message describes the error and, if there is one, the remedy.
 	Message string
 	Causes  []Cause
-	// Details are for programs, in envelopes that have a place for them.
+	// Details is machine-readable data, for envelopes that support it.
 	Details any
-	// About names what the request was about, where its path does not. It is for [Refusal], and not answered.
-	About string
-	// Header is sent along (Retry-After, Allow).
+	// Subject names the target of the request in the audit log when the path does not. It is not
+	// sent to the client.
+	Subject string
+	// Header holds extra response headers, such as Retry-After.
 	Header http.Header
 }
 
 func (p *Problem) Error() string { return p.Message }
 
-// BadRequest is a request that cannot be understood or accepted.
+// BadRequest returns a 400 problem.
 func BadRequest(format string, args ...any) *Problem {
-	return problem(http.StatusBadRequest, ReasonBadRequest, format, args)
+	return newProblem(http.StatusBadRequest, ReasonBadRequest, format, args)
 }
 
-// Unauthorized is a request without valid credentials.
+// Unauthorized returns a 401 problem.
 func Unauthorized(format string, args ...any) *Problem {
-	return problem(http.StatusUnauthorized, ReasonUnauthorized, format, args)
+	return newProblem(http.StatusUnauthorized, ReasonUnauthorized, format, args)
 }
 
-// Forbidden is a request that its caller may not make.
+// Forbidden returns a 403 problem.
 func Forbidden(format string, args ...any) *Problem {
-	return problem(http.StatusForbidden, ReasonForbidden, format, args)
+	return newProblem(http.StatusForbidden, ReasonForbidden, format, args)
 }
 
-// NotFound is a request for something that does not exist.
+// NotFound returns a 404 problem.
 func NotFound(format string, args ...any) *Problem {
-	return problem(http.StatusNotFound, ReasonNotFound, format, args)
+	return newProblem(http.StatusNotFound, ReasonNotFound, format, args)
 }
 
-// Conflict is a request that the present state of the object does not allow.
+// Conflict returns a 409 problem.
 func Conflict(format string, args ...any) *Problem {
-	return problem(http.StatusConflict, ReasonConflict, format, args)
+	return newProblem(http.StatusConflict, ReasonConflict, format, args)
 }
 
-// Modified is the conflict of an update whose resource version is not the current one.
+// Modified returns the 409 problem for an update with a stale resource version.
 func Modified() *Problem { return Conflict("%s", store.ErrConflict.Error()) }
 
-// Unavailable is a request that cannot be served now.
+// Unavailable returns a 503 problem.
 func Unavailable(format string, args ...any) *Problem {
-	return problem(http.StatusServiceUnavailable, ReasonServiceUnavailable, format, args)
+	return newProblem(http.StatusServiceUnavailable, ReasonServiceUnavailable, format, args)
 }
 
-// TooMany is a request that may be repeated after a while.
+// TooMany returns a 429 problem with a Retry-After header of at least one second.
 func TooMany(after time.Duration, format string, args ...any) *Problem {
-	p := problem(http.StatusTooManyRequests, ReasonTooManyRequests, format, args)
+	p := newProblem(http.StatusTooManyRequests, ReasonTooManyRequests, format, args)
 	seconds := max(1, int64((after+time.Second-1)/time.Second))
 	p.Header = http.Header{"Retry-After": {strconv.FormatInt(seconds, 10)}}
 	return p
 }
 
-// Invalid is a request with faults, all of them, each with its field. It is nil without causes: do not assign it to
-// an error variable unseen.
+// Invalid returns a 400 problem that lists causes. It returns a nil *Problem if there are none, so
+// check the result before assigning it to an error.
 func Invalid(causes ...Cause) *Problem {
 	if len(causes) == 0 {
 		return nil
@@ -106,7 +105,7 @@ func Invalid(causes ...Cause) *Problem {
 	const shown = 3
 	var b strings.Builder
 	if len(causes) > 1 {
-		fmt.Fprintf(&b, "%d faults: ", len(causes))
+		fmt.Fprintf(&b, "%d errors: ", len(causes))
 	}
 	for i, c := range causes {
 		if i == shown {
@@ -125,124 +124,95 @@ func Invalid(causes ...Cause) *Problem {
 	return &Problem{Status: http.StatusBadRequest, Reason: ReasonBadRequest, Message: b.String(), Causes: causes}
 }
 
-func problem(status int, reason, format string, args []any) *Problem {
+func newProblem(status int, reason, format string, args []any) *Problem {
 	return &Problem{Status: status, Reason: reason, Message: fmt.Sprintf(format, args...)}
 }
 
-// ReasonOf a problem: its own, else the standard one of its status.
+var standardReasons = map[int]string{
+	http.StatusUnauthorized:          ReasonUnauthorized,
+	http.StatusForbidden:             ReasonForbidden,
+	http.StatusNotFound:              ReasonNotFound,
+	http.StatusMethodNotAllowed:      ReasonMethodNotAllowed,
+	http.StatusConflict:              ReasonConflict,
+	http.StatusGone:                  ReasonGone,
+	http.StatusRequestEntityTooLarge: ReasonPayloadTooLarge,
+	http.StatusTooManyRequests:       ReasonTooManyRequests,
+	http.StatusServiceUnavailable:    ReasonServiceUnavailable,
+}
+
+// ReasonOf returns p.Reason, or the standard reason for p.Status if that is empty.
 func ReasonOf(p *Problem) string {
-	if p.Reason != "" {
-		return p.Reason
+	fallback := ReasonBadRequest
+	if p.Status >= 500 {
+		fallback = ReasonInternalError
 	}
-	return reasonOf(p.Status)
+	return cmp.Or(p.Reason, standardReasons[p.Status], fallback)
 }
 
-// reasonOf is the standard reason of a status.
-func reasonOf(status int) string {
-	switch status {
-	case http.StatusUnauthorized:
-		return ReasonUnauthorized
-	case http.StatusForbidden:
-		return ReasonForbidden
-	case http.StatusNotFound:
-		return ReasonNotFound
-	case http.StatusMethodNotAllowed:
-		return ReasonMethodNotAllowed
-	case http.StatusConflict:
-		return ReasonConflict
-	case http.StatusGone:
-		return ReasonGone
-	case http.StatusRequestEntityTooLarge:
-		return ReasonPayloadTooLarge
-	case http.StatusTooManyRequests:
-		return ReasonTooManyRequests
-	case http.StatusServiceUnavailable:
-		return ReasonServiceUnavailable
-	}
-	if status >= 500 {
-		return ReasonInternalError
-	}
-	return ReasonBadRequest
-}
-
-// StoreProblem maps the store's errors; nil for any other error. What is not found or exists already is named by
-// the text that err was wrapped with.
+// StoreProblem converts a store error to a problem, and returns nil for any other error. The text
+// that err was wrapped with should name the object.
 func StoreProblem(err error) *Problem {
 	switch {
 	case errors.Is(err, store.ErrConflict):
 		return Modified()
 	case errors.Is(err, store.ErrNotFound):
-		return NotFound("%s", sentence(err, store.ErrNotFound))
+		return NotFound("%s", storeMessage(err, store.ErrNotFound))
 	case errors.Is(err, store.ErrExists):
-		return Conflict("%s", sentence(err, store.ErrExists))
+		return Conflict("%s", storeMessage(err, store.ErrExists))
 	case errors.Is(err, store.ErrClaimed):
-		return Conflict("%s", sentence(err, store.ErrClaimed))
+		return Conflict("%s", storeMessage(err, store.ErrClaimed))
 	case errors.Is(err, store.ErrCompacted):
 		return &Problem{Status: http.StatusGone, Reason: ReasonGone,
-			Message: "the asked resourceVersion is too old and no longer kept; start the watch again without resourceVersion"}
+			Message: "resourceVersion is too old; restart the watch without resourceVersion"}
 	case errors.Is(err, store.ErrFull):
-		return Unavailable("the server's disk is full: nothing was changed; free space in its data folder and try again")
+		return Unavailable("the server's disk is full: nothing was changed; free space in its data directory and try again")
 	case errors.Is(err, store.ErrClosed):
 		return Unavailable("the server is shutting down; try again")
 	}
 	return nil
 }
 
-// sentence reads `tenant "prod" not found`, where the store wrote `tenant "prod": not found`.
-func sentence(err, known error) string {
+// storeMessage rewrites `tenant "prod": not found` as `tenant "prod" not found`.
+func storeMessage(err, known error) string {
 	return strings.Replace(err.Error(), ": "+known.Error(), " "+known.Error(), 1)
 }
 
-// problemOf turns any error into a problem; the second value is the error to log, if it is the server's fault.
-func (a *API) problemOf(ctx context.Context, err error) (*Problem, error) {
-	var p *Problem
-	if errors.As(err, &p) && p != nil {
-		return p, nil
+// toProblem converts any error to a problem, and adds server-side failures to the access log.
+func (a *API) toProblem(ctx context.Context, err error) *Problem {
+	if p, _ := errors.AsType[*Problem](err); p != nil {
+		return p
 	}
 	if a.config.Problem != nil {
 		if p := a.config.Problem(err); p != nil {
-			return p, nil
+			return p
 		}
 	}
-	if p := StoreProblem(err); p != nil {
-		if errors.Is(err, store.ErrFull) {
-			return p, err // the operator has to know
-		}
-		return p, nil
-	}
+	p := StoreProblem(err)
 	switch {
+	case errors.Is(err, store.ErrFull): // the only store problem that is logged
+	case p != nil:
+		return p
 	case errors.Is(err, context.DeadlineExceeded):
-		return Unavailable("the request took too long and was given up; try again"), err
+		p = Unavailable("request timed out; try again")
 	case errors.Is(err, context.Canceled):
-		return Unavailable("the request was given up; try again"), nil
+		return Unavailable("request was canceled; try again")
+	default:
+		p = internalError(ctx)
 	}
-	return internal(ctx), err
+	requestFrom(ctx).failure = err
+	return p
 }
 
-func internal(ctx context.Context) *Problem {
-	return problem(http.StatusInternalServerError, ReasonInternalError,
-		"internal error; the server's log has the details under request id %s", []any{RequestID(ctx)})
+func internalError(ctx context.Context) *Problem {
+	return newProblem(http.StatusInternalServerError, ReasonInternalError,
+		"internal error; see the server log for request ID %s", []any{RequestID(ctx)})
 }
 
-// Failure is the operator API's envelope of a problem.
-type Failure struct {
-	Status  string          `json:"status" enum:"failure"`
-	Message string          `json:"message" doc:"What is wrong, for people."`
-	Reason  string          `json:"reason" doc:"What is wrong, for programs." enum:"NotFound,Conflict,BadRequest,Forbidden,Unauthorized,InternalError,MethodNotAllowed,Gone,PayloadTooLarge,TooManyRequests,ServiceUnavailable"`
-	Code    int             `json:"code" doc:"The HTTP status."`
-	Details *FailureDetails `json:"details,omitempty"`
-}
-
-// FailureDetails lists every fault of an invalid request.
-type FailureDetails struct {
-	Causes []Cause `json:"causes"`
-}
-
-// FailureEnvelope renders a problem as [Failure]. It is the default of [Config].
+// FailureEnvelope renders a problem as a [meta.Failure]. It is the default [Config].Envelope.
 func FailureEnvelope(_ context.Context, p *Problem) any {
-	f := &Failure{Status: "failure", Message: p.Message, Reason: ReasonOf(p), Code: p.Status}
+	f := &meta.Failure{Status: "failure", Message: p.Message, Reason: ReasonOf(p), Code: p.Status}
 	if len(p.Causes) > 0 {
-		f.Details = &FailureDetails{Causes: p.Causes}
+		f.Details = &meta.FailureDetails{Causes: p.Causes}
 	}
 	return f
 }

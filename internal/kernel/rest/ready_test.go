@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestWhatIsReadyIsSentBehindWhatWasAwaited(t *testing.T) {
+func TestWatchSendsReadyFrames(t *testing.T) {
 	ready := make(chan Frames, 2)
 	ready <- Frames{Revision: 8, Events: [][]byte{[]byte(`{"b":2}`)}}
 	ready <- Frames{Revision: 9, Events: [][]byte{[]byte(`{"c":3}`), []byte(`{"d":4}`)}}
@@ -29,7 +29,7 @@ func TestWhatIsReadyIsSentBehindWhatWasAwaited(t *testing.T) {
 			}
 		},
 	})
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	r, err := http.Get("http://" + addr + "/events?sse=true")
 	if err != nil {
 		t.Fatal(err)

@@ -2,46 +2,49 @@ package rest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
 	"net/url"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/danielgtaylor/huma/v2"
+	"github.com/danielgtaylor/huma/v2/adapters/humago"
 )
 
-// Register adds an operation. Fields of I are parameters by their tags (path, query, header) as in huma; a field
-// Body is decoded strictly from JSON, a field RawBody []byte takes the body as it is. Fields of O are headers by
-// their tags, and Body is the answer ([]byte: as it is). It panics on an operation that can never work.
+// Register adds an operation, and panics if it is invalid. As in huma, fields of I tagged path,
+// query or header are parameters. A Body field is decoded strictly from JSON; a RawBody []byte
+// field receives the unparsed body. Tagged fields of O are response headers, and its Body is
+// encoded as JSON unless it is a []byte. A mutation rejects ?dryRun=true unless I has that parameter.
 func Register[I, O any](a *API, op Operation, handler func(context.Context, *I) (*O, error)) {
-	a.check(&op)
-	gate := a.gate(op, reflect.TypeFor[I]())
-	gate.stream = reflect.TypeFor[O]() == reflect.TypeFor[Stream]()
+	a.prepareOperation(&op)
+	spec := a.newInputSpec(op, reflect.TypeFor[I]())
 	doc := a.document(op)
-	doc.Metadata = map[string]any{gateKey: gate}
-	if gate.body && gate.plan == nil && op.Consumes != "" {
+	doc.Metadata = map[string]any{inputSpecKey: spec}
+	if spec.hasBody && spec.schema == nil && op.Consumes != "" {
 		doc.RequestBody = &huma.RequestBody{Required: true, Content: map[string]*huma.MediaType{
 			op.Consumes: {Schema: &huma.Schema{Type: "string", Format: "binary"}},
 		}}
-		defer delete(doc.RequestBody.Content, "application/octet-stream") // huma's own idea of a raw body
+		defer delete(doc.RequestBody.Content, "application/octet-stream") // huma adds it to every raw body
 	}
 	huma.Register(a.huma, doc, func(ctx context.Context, in *I) (*O, error) {
 		out, err := handler(ctx, in)
 		if err != nil {
-			return nil, a.wire(ctx, err)
+			return nil, humaError{a.toProblem(ctx, err)}
 		}
 		return out, nil
 	})
-	a.forgetHumaErrors()
+	a.dropHumaErrorSchemas()
 }
 
-// Handle adds an operation whose handler does its own decoding and encoding. The body is limited to
-// op.MaxBody (an error from reading it is an *http.MaxBytesError).
+// Handle adds an operation whose handler does its own decoding and encoding. Reading more than
+// op.MaxBody bytes of the body returns an *http.MaxBytesError.
 func (a *API) Handle(op Operation, h http.Handler) {
-	a.check(&op)
+	a.prepareOperation(&op)
 	if !op.Hidden {
 		doc := a.document(op)
 		if op.Consumes != "" {
@@ -61,13 +64,13 @@ func (a *API) Handle(op Operation, h http.Handler) {
 			r.Body = http.MaxBytesReader(w, r.Body, op.MaxBody)
 			h.ServeHTTP(w, r)
 			if w.status < http.StatusBadRequest {
-				a.accepted(rt, r)
+				a.notifyAccepted(rt, r)
 			}
 		})
 	})
 }
 
-// Fail answers an error in the API's envelope, for handlers added with Handle.
+// Fail writes err in the API's error envelope. It is for handlers added with Handle.
 func (a *API) Fail(w http.ResponseWriter, r *http.Request, err error) {
 	rw, ok := w.(*response)
 	if !ok {
@@ -76,55 +79,54 @@ func (a *API) Fail(w http.ResponseWriter, r *http.Request, err error) {
 	a.fail(rw, r, err)
 }
 
-const gateKey = "rest.gate"
+const inputSpecKey = "rest.inputSpec"
 
-// gate is what happens to a request's body before huma sees it.
-type gate struct {
+// inputSpec describes how a request is read and validated before huma handles it.
+type inputSpec struct {
 	op       Operation
-	body     bool  // there is one
-	plan     *plan // nil: a raw body
+	hasBody  bool
+	schema   *bodySchema // nil for a raw body
 	required bool
-	stream   bool // the answer may last
 }
 
-func (a *API) gate(op Operation, input reflect.Type) *gate {
-	g := &gate{op: op}
+func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
+	g := &inputSpec{op: op}
 	if input.Kind() != reflect.Struct {
 		panic(fmt.Sprintf("rest: the input of %s must be a struct", op.ID))
 	}
 	for i := range input.NumField() {
 		if f := input.Field(i); f.Anonymous && !f.IsExported() {
-			panic(fmt.Sprintf("rest: the input of %s embeds the unexported type %s, whose parameters would not be seen: export it", op.ID, f.Type))
+			panic(fmt.Sprintf("rest: the input of %s embeds the unexported type %s, whose parameters huma ignores: export it", op.ID, f.Type))
 		}
 	}
 	if f, ok := input.FieldByName("Body"); ok {
-		g.body = true
-		g.plan = a.decoders.plan(f.Type)
+		g.hasBody = true
+		g.schema = newBodySchema(f.Type, map[reflect.Type]*bodySchema{})
 		g.required = f.Type.Kind() != reflect.Pointer || f.Tag.Get("required") == "true"
 	} else if _, ok := input.FieldByName("RawBody"); ok {
-		g.body = true
+		g.hasBody = true
 	}
 	return g
 }
 
-// pass reads and checks the body.
-func (g *gate) pass(w *response, r *http.Request, buf *bytes.Buffer) error {
+// read validates the request and reads its body into buf.
+func (g *inputSpec) read(w *response, r *http.Request, buf *bytes.Buffer) error {
 	if r.URL.RawQuery != "" {
 		if _, err := url.ParseQuery(r.URL.RawQuery); err != nil {
-			return BadRequest("the query string is malformed: percent-encode its values")
+			return BadRequest("malformed query string: percent-encode its values")
 		}
 	}
-	if !g.body {
+	if !g.hasBody {
 		return nil
 	}
 	want := g.op.Consumes
-	if g.plan != nil {
+	if g.schema != nil {
 		want = "application/json"
 	}
 	if err := readBody(w, r, buf, g.op.MaxBody); err != nil {
 		return err
 	}
-	if g.plan == nil {
+	if g.schema == nil {
 		if want != "" {
 			return checkMediaType(r, want)
 		}
@@ -132,99 +134,79 @@ func (g *gate) pass(w *response, r *http.Request, buf *bytes.Buffer) error {
 	}
 	if buf.Len() == 0 {
 		if g.required {
-			return BadRequest("the request body is empty; send a JSON object")
+			return BadRequest("request body is empty; send a JSON object")
 		}
 		return nil
 	}
 	if err := checkMediaType(r, want); err != nil {
 		return err
 	}
-	return g.plan.check(buf.Bytes())
+	return g.schema.validate(buf.Bytes())
 }
 
-// adapter joins huma to the mux.
+// adapter implements [huma.Adapter] on the API's mux.
 type adapter struct{ api *API }
 
 func (ad adapter) ServeHTTP(w http.ResponseWriter, r *http.Request) { ad.api.mux.ServeHTTP(w, r) }
 
 func (ad adapter) Handle(doc *huma.Operation, handler func(huma.Context)) {
 	a := ad.api
-	g := doc.Metadata[gateKey].(*gate)
+	g := doc.Metadata[inputSpecKey].(*inputSpec)
 	rt := a.route(g.op)
+	rt.dryRun = slices.ContainsFunc(doc.Parameters, func(p *huma.Param) bool { return p.In == "query" && p.Name == dryRunParam })
 	a.mux.HandleFunc(g.op.Method+" "+g.op.Path, func(w http.ResponseWriter, r *http.Request) {
 		a.serve(rt, w, r, func(w *response, r *http.Request) {
 			in, out := new(bytes.Buffer), new(bytes.Buffer)
-			if !g.stream { // what lasts holds no buffer that others need
-				in, out = getBuffer(), getBuffer()
-				defer putBuffer(in)
-				defer putBuffer(out)
-			}
-			if err := g.pass(w, r, in); err != nil {
+			if err := g.read(w, r, in); err != nil {
 				a.fail(w, r, err)
 				return
 			}
 			x := &exchange{
-				op: doc, r: r, w: w, body: in.Bytes(), out: out, admit: func() error { return a.readmit(r, g.op.Access) },
-				recovered: func(reason any) bool { return a.recovered(w, r, reason) },
+				humaContext: humago.NewContext(doc, r, w), r: r, w: w, body: in.Bytes(), out: out,
+				reauthorize: func() error { return a.reauthorize(r, g.op.Access) },
 			}
 			handler(x)
-			if x.failed == 0 {
-				a.accepted(rt, r)
+			if x.problemStatus == 0 {
+				a.notifyAccepted(rt, r)
 			}
 			if x.streamed {
 				return
 			}
 			if r.Context().Err() != nil {
-				w.abandon()
+				w.abort()
 			}
-			switch {
-			case x.failed != 0:
-				x.status = x.failed
-			case x.status == 0:
-				x.status = http.StatusOK
-			}
-			w.writeBody(x.status, out.Bytes())
+			w.writeBody(cmp.Or(x.problemStatus, x.status, http.StatusOK), out.Bytes())
 		})
 	})
 }
 
-// wireError is a problem on its way through huma.
-type wireError struct{ *Problem }
+// humaError carries a Problem through huma to transform.
+type humaError struct{ *Problem }
 
-func (e wireError) GetStatus() int          { return e.Status }
-func (e wireError) GetHeaders() http.Header { return e.Header }
+func (e humaError) GetStatus() int          { return e.Status }
+func (e humaError) GetHeaders() http.Header { return e.Header }
 
-func (a *API) wire(ctx context.Context, err error) error {
-	p, fault := a.problemOf(ctx, err)
-	if req, ok := ctx.Value(requestKey).(*request); ok && fault != nil {
-		req.failure = fault
-	}
-	return wireError{p}
-}
-
-// transform renders problems, ours and huma's own, in the API's envelope.
+// transform renders problems and huma's own errors in the API's envelope.
 func (a *API) transform(ctx huma.Context, _ string, v any) (any, error) {
 	var p *Problem
 	switch e := v.(type) {
-	case wireError:
+	case humaError:
 		p = e.Problem
 	case *huma.ErrorModel:
 		p = a.humaProblem(ctx.Context(), e)
 	default:
 		return v, nil
 	}
-	if req, ok := ctx.Context().Value(requestKey).(*request); ok {
-		req.refused(p)
-	}
+	requestFrom(ctx.Context()).notifyRejected(p)
 	ctx.SetHeader("Content-Type", a.config.ProblemType)
-	ctx.(*exchange).failed = p.Status
+	ctx.(*exchange).problemStatus = p.Status
 	return a.config.Envelope(ctx.Context(), p), nil
 }
 
-// humaProblem: huma refuses nothing but parameters here, and each such fault has its place.
+// humaProblem converts an error from huma, which validates only parameters here.
 func (a *API) humaProblem(ctx context.Context, e *huma.ErrorModel) *Problem {
 	if e.Status >= 500 {
-		return internal(ctx)
+		return internalError(ctx)
 	}
 	causes := make([]Cause, 0, len(e.Errors))
 	for _, d := range e.Errors {
@@ -240,12 +222,12 @@ func (a *API) humaProblem(ctx context.Context, e *huma.ErrorModel) *Problem {
 	return BadRequest("%s", e.Detail)
 }
 
-// document describes an operation to huma.
+// document returns the huma description of op.
 func (a *API) document(op Operation) huma.Operation {
 	doc := huma.Operation{
 		OperationID: op.ID, Method: op.Method, Path: op.Path, Summary: op.Summary, Description: op.Description,
 		Tags: op.Tags, DefaultStatus: op.Status, Hidden: op.Hidden,
-		// The gate has read, limited and checked the body.
+		// inputSpec.read has already limited and validated the body.
 		MaxBodyBytes: -1, BodyReadTimeout: -1, SkipValidateBody: true,
 		Extensions: map[string]any{"x-access": string(op.Access)},
 		Responses:  map[string]*huma.Response{},
@@ -257,16 +239,13 @@ func (a *API) document(op Operation) huma.Operation {
 	}
 	example := reflect.TypeOf(a.config.Envelope(context.Background(), &Problem{Status: http.StatusBadRequest}))
 	doc.Responses["default"] = &huma.Response{
-		Description: "The request was not served.",
+		Description: "The request failed.",
 		Content: map[string]*huma.MediaType{a.config.ProblemType: {
 			Schema: a.huma.OpenAPI().Components.Schemas.Schema(example, true, "Error"),
 		}},
 	}
 	if op.Produces != "" {
-		status := op.Status
-		if status == 0 {
-			status = http.StatusOK
-		}
+		status := cmp.Or(op.Status, http.StatusOK)
 		doc.Responses[strconv.Itoa(status)] = &huma.Response{
 			Description: http.StatusText(status),
 			Content:     map[string]*huma.MediaType{op.Produces: {Schema: &huma.Schema{Type: "string"}}},
@@ -275,8 +254,8 @@ func (a *API) document(op Operation) huma.Operation {
 	return doc
 }
 
-// forgetHumaErrors drops the schemas of the error model that is never sent.
-func (a *API) forgetHumaErrors() {
+// dropHumaErrorSchemas removes the schemas of huma's error model, which is never sent.
+func (a *API) dropHumaErrorSchemas() {
 	schemas := a.huma.OpenAPI().Components.Schemas.Map()
 	delete(schemas, "ErrorModel")
 	delete(schemas, "ErrorDetail")

@@ -2,30 +2,26 @@ package rest
 
 import (
 	"bufio"
-	"bytes"
-	"encoding/json"
 	"net"
 	"net/http"
-	"sync"
+	"strconv"
 )
 
-// response remembers what was answered.
+// response records the status and size of a response.
 type response struct {
 	http.ResponseWriter
 	status int
 	bytes  int64
-	// streamed: the answer lasted as long as its reader wanted.
+	// streamed excludes the request from the latency histogram.
 	streamed bool
-	// later goes on with the answer when the handler has returned, without holding it up, and calls end once.
-	later   func(end func())
-	metrics *Metrics
+	metrics  *Metrics
 }
 
-// statusClientGone is logged for requests whose client went away before the answer.
+// statusClientGone is logged when the client disconnects before the response.
 const statusClientGone = 499
 
-// abandon ends a request whose client is gone.
-func (w *response) abandon() {
+// abort ends a request whose client has disconnected.
+func (w *response) abort() {
 	if w.status == 0 {
 		w.status = statusClientGone
 	}
@@ -48,7 +44,7 @@ func (w *response) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Hijack hands the connection to a handler that speaks another protocol on it from now on.
+// Hijack implements [http.Hijacker] for protocol upgrades.
 func (w *response) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	conn, rw, err := http.NewResponseController(w.ResponseWriter).Hijack()
 	if err == nil {
@@ -57,45 +53,27 @@ func (w *response) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	return conn, rw, err
 }
 
-// Unwrap serves http.ResponseController.
+// Unwrap supports [http.ResponseController].
 func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// writeJSON answers a whole JSON body.
 func (w *response) writeJSON(status int, mediaType string, v any) {
-	buf := getBuffer()
-	defer putBuffer(buf)
-	enc := json.NewEncoder(buf)
-	enc.SetEscapeHTML(false)
-	if err := enc.Encode(v); err != nil {
+	body, err := EncodeEvent(v)
+	if err != nil {
 		panic(err)
 	}
 	w.Header().Set("Content-Type", mediaType)
-	w.writeBody(status, buf.Bytes())
+	w.writeBody(status, append(body, '\n'))
 }
 
 func (w *response) writeBody(status int, body []byte) {
 	if status != http.StatusNoContent && status != http.StatusNotModified {
-		w.Header()["Content-Length"] = contentLength(len(body))
+		w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	} else {
 		body = nil
 	}
 	w.WriteHeader(status)
 	if len(body) > 0 {
-		// An error here means that the client is gone: there is nobody to tell.
+		// A write fails only if the client has disconnected.
 		_, _ = w.Write(body)
-	}
-}
-
-// Buffers above this size go back to the garbage collector.
-const pooledBuffer = 256 << 10
-
-var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
-
-func getBuffer() *bytes.Buffer { return buffers.Get().(*bytes.Buffer) }
-
-func putBuffer(b *bytes.Buffer) {
-	if b.Cap() <= pooledBuffer {
-		b.Reset()
-		buffers.Put(b)
 	}
 }

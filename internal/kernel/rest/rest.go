@@ -1,11 +1,13 @@
-// Package rest serves typed HTTP operations. A handler's input and output types are the OpenAPI document; around
-// them every request gets, in this order: a correlation id, authentication, authorisation, strict decoding.
+// Package rest serves typed HTTP operations and derives an OpenAPI document from their input and
+// output types. Every request gets a correlation ID and is then authenticated, authorized and
+// strictly decoded, in that order.
 //
-// Several APIs may live in one process, each with its own error envelope. An operation that does not say who may
-// call it cannot be registered.
+// Several APIs can share a mux, each with its own error envelope. Every operation must declare the
+// access that it requires.
 package rest
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -17,10 +19,10 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 )
 
-// Access is what a caller must be allowed to do to call an operation.
+// Access is the permission level that an operation requires.
 type Access string
 
-// The accesses. Each includes those above it; Public asks for no credentials.
+// Access levels, each including the previous ones. Public requires no credentials.
 const (
 	Public Access = "public"
 	View   Access = "view"
@@ -29,136 +31,126 @@ const (
 )
 
 const (
-	// DefaultMaxBody is the largest request body, in bytes, unless an API or operation says otherwise.
+	// DefaultMaxBody is the default limit on request bodies, in bytes.
 	DefaultMaxBody = 1 << 20
 	bodyTimeout    = 30 * time.Second
 )
 
-// Config of an API. Only Title, Version and Logger are needed; without Authenticate every operation that is not
-// public is refused.
+// Config configures an API. Title, Version and Logger are required. Without Authenticate and
+// Authorize, only public operations can be called.
 type Config struct {
 	Title, Version, Description string
-	// Prefixes of the paths that this API owns ("/api/v1"): what is below and not an operation answers 404 or
-	// 405 in this API's envelope. A prefix may lie below another API's.
+	// Prefixes are the path prefixes that the API owns, such as "/api/v1". Unmatched requests under
+	// them get a 404 or 405 in its envelope. A prefix may be nested in another API's.
 	Prefixes []string
 	Logger   *slog.Logger
 	// Metrics may be shared by several APIs.
 	Metrics *Metrics
-	// MaxBody is the largest request body in bytes (default DefaultMaxBody).
+	// MaxBody limits request bodies, in bytes (default DefaultMaxBody).
 	MaxBody int64
-	// Envelope renders a problem as the JSON body of its answer (default FailureEnvelope).
+	// Envelope returns the response body for a problem (default FailureEnvelope).
 	Envelope func(context.Context, *Problem) any
 	// ProblemType is the media type of the envelope (default "application/json").
 	ProblemType string
-	// Problem maps domain errors; nil for those it does not know. Problems and the store's errors need no mapping.
+	// Problem converts domain errors, and returns nil for others. Store errors are converted by
+	// default.
 	Problem func(error) *Problem
-	// Authenticate finds out who calls. The context it answers is the handler's. An error that is not a Problem is logged and answered as 401.
+	// Authenticate identifies the caller and returns the context for the handler. Its errors are
+	// converted like those of a handler.
 	Authenticate func(*http.Request) (context.Context, error)
-	// Authorize tells whether the caller in ctx has the access.
+	// Authorize returns an error unless the caller in ctx has the given access.
 	Authorize func(ctx context.Context, access Access) error
-	// Caller names the caller in ctx for the access log.
+	// Caller returns the name of the caller in ctx, for the access and audit logs.
 	Caller func(context.Context) string
-	// CorrelationHeader carries the correlation id, in both directions (default RequestIDHeader).
+	// CorrelationHeader carries the correlation ID (default RequestIDHeader).
 	CorrelationHeader string
-	// OperationHeader carries a second id, by the same rules: that of what the caller is about, over several requests
-	// maybe ([CallerOperation]). Default: there is none.
+	// OperationHeader, if set, carries a second ID with which a client groups related requests. See
+	// [ClientOperationID].
 	OperationHeader string
-	// HideMethods answers a method that a path does not have as a path that does not exist: 404 instead of 405.
+	// HideMethods responds to an unsupported method with 404 instead of 405.
 	HideMethods bool
-	// FallbackAccess is needed to be told that a path below Prefixes does not exist (default Public).
+	// FallbackAccess is the access required for unmatched requests under Prefixes (default Public).
 	FallbackAccess Access
-	// Refused is told of every request to an operation that changes something (POST, PUT, PATCH, DELETE) and was
-	// answered with a problem, before the answer is sent. It does not block.
-	Refused func(Refusal)
-	// Accepted is told of every request to such an operation that was served, unless [Recorded] was told of it. It does not
-	// block.
-	Accepted func(Mutation)
-	// Document is the API whose OpenAPI document describes this one's operations too (default: a document of its own).
+	// OnRejected is called before the response to every failed mutation. It must not block.
+	OnRejected func(Rejection)
+	// OnAccepted is called after every successful mutation, unless the handler called
+	// [MarkAudited]. It must not block.
+	OnAccepted func(Mutation)
+	// Document, if set, is another API whose OpenAPI document this one shares.
 	Document *API
-	// SecuritySchemes are documented for operations that are not public (default: a bearer token, for which a 401 then
-	// asks in its WWW-Authenticate header).
+	// SecuritySchemes are documented for non-public operations. The default is a bearer token, with
+	// a matching WWW-Authenticate header on 401 responses.
 	SecuritySchemes map[string]*huma.SecurityScheme
 }
 
 // Operation is one method on one path.
 type Operation struct {
 	Method string
-	// Path in the syntax of http.ServeMux ("/api/v1/tenants/{name}").
+	// Path is an http.ServeMux pattern, such as "/api/v1/tenants/{name}".
 	Path string
 	// ID names the operation in the OpenAPI document, logs and metrics ("list-tenants").
 	ID string
-	// Access has no default.
+	// Access is required.
 	Access      Access
 	Summary     string
 	Description string
 	Tags        []string
-	// Status of success (default: 200 with a body, else 204).
+	// Status is the status code on success (default 200 with a body, 204 without).
 	Status int
-	// MaxBody overrides the API's.
+	// MaxBody overrides Config.MaxBody.
 	MaxBody int64
 	// Consumes is the media type of a RawBody input (default: any).
 	Consumes string
-	// Produces is the media type of a []byte or stream output in the document.
+	// Produces is the documented media type of a []byte or Stream output.
 	Produces string
 	// Hidden operations are not in the OpenAPI document.
 	Hidden bool
-	// Routine operations are logged as reads are: their successes are debug messages.
-	Routine bool
-	// Lasts is how long the answer may take to come, where that is longer than the server's usual minute.
-	Lasts time.Duration
+	// Quiet logs successful requests at debug level, like reads.
+	Quiet bool
+	// MaxDuration extends the server's one-minute write timeout for a slow operation.
+	MaxDuration time.Duration
 }
 
-// Mutation is a request to an operation that changes something.
+// Mutation describes a POST, PUT, PATCH or DELETE request.
 type Mutation struct {
 	Operation Operation
-	// Request with its path values. Its context is the caller's, where the caller is known.
+	// Request has its path values set and, if authenticated, the caller's context.
 	Request *http.Request
-	// Caller is "" for one who was not let in.
+	// Caller is empty if authentication failed.
 	Caller    string
 	RequestID string
 }
 
-// Refusal is a change that was asked for and not made.
-type Refusal struct {
+// Rejection is a failed mutation.
+type Rejection struct {
 	Mutation
 	Problem *Problem
 }
 
-// API is a set of operations on a mux with one envelope.
+// API is a set of operations that share an error envelope.
 type API struct {
 	config   Config
 	mux      *http.ServeMux
 	huma     huma.API
-	decoders *planner
 	security []map[string][]string
 	methods  map[string]bool
-	// challenge of a 401, if any.
+	// challenge is the WWW-Authenticate header of 401 responses, if any.
 	challenge []string
 }
 
-// New starts an API on a mux. It panics on a configuration that can never work.
+// New returns an API that registers its operations on mux. It panics if config is invalid.
 func New(mux *http.ServeMux, config Config) *API {
 	if config.Logger == nil {
-		panic("rest: an API needs a logger")
+		panic("rest: Config.Logger is required")
 	}
-	if config.MaxBody == 0 {
-		config.MaxBody = DefaultMaxBody
-	}
+	config.MaxBody = cmp.Or(config.MaxBody, DefaultMaxBody)
 	if config.Envelope == nil {
 		config.Envelope = FailureEnvelope
 	}
-	if config.CorrelationHeader == "" {
-		config.CorrelationHeader = RequestIDHeader
-	}
-	config.CorrelationHeader = http.CanonicalHeaderKey(config.CorrelationHeader)
-	config.OperationHeader = http.CanonicalHeaderKey(config.OperationHeader)
-	if config.FallbackAccess == "" {
-		config.FallbackAccess = Public
-	}
-	if config.ProblemType == "" {
-		config.ProblemType = "application/json"
-	}
-	a := &API{mux: mux, decoders: newPlanner(), methods: map[string]bool{}}
+	config.CorrelationHeader = cmp.Or(config.CorrelationHeader, RequestIDHeader)
+	config.FallbackAccess = cmp.Or(config.FallbackAccess, Public)
+	config.ProblemType = cmp.Or(config.ProblemType, "application/json")
+	a := &API{mux: mux, methods: map[string]bool{}}
 	if config.SecuritySchemes == nil {
 		a.challenge = []string{`Bearer realm="freehold"`}
 		config.SecuritySchemes = map[string]*huma.SecurityScheme{
@@ -173,14 +165,14 @@ func New(mux *http.ServeMux, config Config) *API {
 		OpenAPI: newDocument(config),
 		Formats: map[string]huma.Format{
 			"application/json": huma.DefaultJSONFormat,
-			// The media type of huma's own errors; the transformer replaces them.
+			// huma selects this format for its own errors, before transform replaces them.
 			"application/problem+json": huma.DefaultJSONFormat,
 		},
 		DefaultFormat: "application/json",
 		Transformers:  []huma.Transformer{a.transform},
 	}, adapter{a})
 	for _, prefix := range config.Prefixes {
-		a.fallback(prefix)
+		a.registerFallback(prefix)
 	}
 	return a
 }
@@ -199,10 +191,10 @@ func newDocument(config Config) *huma.OpenAPI {
 	}
 }
 
-// OpenAPI is the document of all registered operations.
+// OpenAPI returns the document that describes the registered operations.
 func (a *API) OpenAPI() *huma.OpenAPI { return a.huma.OpenAPI() }
 
-// Document renders the OpenAPI document as indented JSON: the same operations give the same bytes.
+// Document returns the OpenAPI document as deterministic, indented JSON.
 func (a *API) Document() ([]byte, error) {
 	b, err := json.MarshalIndent(a.huma.OpenAPI(), "", "  ")
 	if err != nil {
@@ -211,16 +203,14 @@ func (a *API) Document() ([]byte, error) {
 	return append(b, '\n'), nil
 }
 
-func (a *API) check(op *Operation) {
+func (a *API) prepareOperation(op *Operation) {
 	switch op.Access {
 	case Public, View, Edit, Admin:
-	case "":
-		panic(fmt.Sprintf("rest: %s %s does not say who may call it", op.Method, op.Path))
 	default:
-		panic(fmt.Sprintf("rest: %s %s has the unknown access %q", op.Method, op.Path, op.Access))
+		panic(fmt.Sprintf("rest: %s %s: invalid access level %q", op.Method, op.Path, op.Access))
 	}
 	if op.ID == "" {
-		op.ID = huma.GenerateOperationID(op.Method, op.Path, nil)
+		panic(fmt.Sprintf("rest: %s %s: ID is required", op.Method, op.Path))
 	}
 	if op.MaxBody == 0 {
 		op.MaxBody = a.config.MaxBody

@@ -11,7 +11,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func TestAnswersCarryNothingOfTheLibrary(t *testing.T) {
+func TestResponsesOmitHumaMetadata(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
 	r := do(t, mux, call{method: "POST", path: "/api/v1/widgets", as: "edit", body: `{"name":"a","spec":{"size":1,"config":{"x":[1]}}}`})
 	if got, want := text(t, r), `{"name":"a","spec":{"size":1,"plugins":{"cni":{"type":""}},"config":{"x":[1]},"ready":false}}`+"\n"; r.StatusCode != 201 || strings.Replace(got, `"plugins":{"cni":{"type":""}},`, "", 1) != strings.Replace(want, `"plugins":{"cni":{"type":""}},`, "", 1) {
@@ -22,7 +22,7 @@ func TestAnswersCarryNothingOfTheLibrary(t *testing.T) {
 	}
 	for _, h := range []string{"Link", "Schema"} {
 		if r.Header.Get(h) != "" {
-			t.Errorf("header %s shows", h)
+			t.Errorf("unexpected header %s", h)
 		}
 	}
 	if got := text(t, do(t, mux, call{method: "GET", path: "/api/v1/public"})); got != "\"<hello>\"\n" {
@@ -30,12 +30,12 @@ func TestAnswersCarryNothingOfTheLibrary(t *testing.T) {
 	}
 }
 
-func TestFaultsAreNamedByTheirField(t *testing.T) {
+func TestErrorsNameField(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
 	for _, c := range []struct {
-		body  string
-		field string // of the first cause; "": a fault of the whole
-		says  string
+		body    string
+		field   string // of the first cause; empty for a syntax error
+		message string
 	}{
 		{`{"spec":{"plugins":{"cni":{"typ":"x"}}}}`, "spec.plugins.cni.typ", `did you mean "type"?`},
 		{`{"Name":"a"}`, "Name", `did you mean "name"?`},
@@ -47,15 +47,15 @@ func TestFaultsAreNamedByTheirField(t *testing.T) {
 		{`{"spec":{"labels":["a"]}}`, "spec.labels", "must be an object, not a list"},
 		{`{"spec":[]}`, "spec", "must be an object"},
 		{`{"spec":{"ready":1}}`, "spec.ready", "must be true or false"},
-		{`{"name":"a","name":"b"}`, "name", "given twice"},
-		{`{"name":"a","\u006eame":"b"}`, "name", "given twice"},
-		{`{"spec":{"labels":{"a":"1","\u0061":"2"}}}`, "spec.labels[a]", "given twice"},
-		{`{"spec":{"config":{"a":1,"a":2}}}`, "spec.config.a", "given twice"},
+		{`{"name":"a","name":"b"}`, "name", "duplicate field"},
+		{`{"name":"a","\u006eame":"b"}`, "name", "duplicate field"},
+		{`{"spec":{"labels":{"a":"1","\u0061":"2"}}}`, "spec.labels[a]", "duplicate field"},
+		{`{"spec":{"config":{"a":1,"a":2}}}`, "spec.config.a", "duplicate field"},
 		{`{"":1}`, `[""]`, "unknown field"},
 		{`{"name":"a"} x`, "", "unexpected data"},
 		{`{"name":"a"}{}`, "", "unexpected data"},
-		{`{"name":"a",}`, "", "field name"},
-		{`{"name":"a"`, "", "unexpected end"},
+		{`{"name":"a",}`, "", "invalid character ','"},
+		{`{"name":"a"`, "", "unexpected EOF"},
 		{`{"name":"` + "\xff" + `"}`, "", "UTF-8"},
 		{`{"name":"\ud800"}`, "", "surrogate"},
 		{"{\"name\":\"a\nb\"}", "", "control character"},
@@ -63,7 +63,7 @@ func TestFaultsAreNamedByTheirField(t *testing.T) {
 		{`null`, "", "must be an object"},
 		{`[]`, "", "must be an object"},
 		{`"x"`, "", "must be an object"},
-		{`{"spec":{"config":01}}`, "", "expected ','"},
+		{`{"spec":{"config":01}}`, "", "expecting ','"},
 		{"   ", "", "empty"},
 	} {
 		r := do(t, mux, call{method: "POST", path: "/api/v1/widgets", as: "edit", body: c.body})
@@ -72,27 +72,27 @@ func TestFaultsAreNamedByTheirField(t *testing.T) {
 		if f.Details != nil {
 			field = f.Details.Causes[0].Field
 		}
-		if r.StatusCode != 400 || f.Reason != "BadRequest" || field != c.field || !strings.Contains(f.Message, c.says) {
+		if r.StatusCode != 400 || f.Reason != "BadRequest" || field != c.field || !strings.Contains(f.Message, c.message) {
 			t.Errorf("%.80s: %d %q: %s", c.body, r.StatusCode, field, f.Message)
 		}
 	}
 }
 
-func TestAllFaultsComeInOneAnswer(t *testing.T) {
+func TestAllFieldErrorsAreReported(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
 	f := failure(t, do(t, mux, call{method: "POST", path: "/api/v1/widgets", as: "edit",
 		body: `{"nam":"a","spec":{"size":"x","ready":"y","patches":[{"nme":1}]},"zzzzzz":{}}`}))
 	want := []Cause{
-		{"nam", `unknown field; did you mean "name"?`},
-		{"spec.size", "must be an integer, not a string"},
-		{"spec.ready", "must be true or false, not a string"},
-		{"spec.patches[0].nme", `unknown field; did you mean "name"?`},
-		{"zzzzzz", "unknown field"},
+		{Field: "nam", Message: `unknown field; did you mean "name"?`},
+		{Field: "spec.size", Message: "must be an integer, not a string"},
+		{Field: "spec.ready", Message: "must be true or false, not a string"},
+		{Field: "spec.patches[0].nme", Message: `unknown field; did you mean "name"?`},
+		{Field: "zzzzzz", Message: "unknown field"},
 	}
 	if diff := cmp.Diff(want, f.Details.Causes); diff != "" {
 		t.Error(diff)
 	}
-	if want := "5 faults: "; !strings.HasPrefix(f.Message, want) || !strings.HasSuffix(f.Message, "and 2 more") {
+	if want := "5 errors: "; !strings.HasPrefix(f.Message, want) || !strings.HasSuffix(f.Message, "and 2 more") {
 		t.Errorf("message %q", f.Message)
 	}
 }
@@ -169,7 +169,7 @@ func TestUnknownPathsAndMethods(t *testing.T) {
 	}
 }
 
-func TestEveryOperationSaysWhoMayCallIt(t *testing.T) {
+func TestRegisterRequiresAccess(t *testing.T) {
 	api, _ := newFixture(t, nil, nil)
 	for _, access := range []Access{"", "everyone"} {
 		func() {
@@ -236,7 +236,7 @@ func TestCorrelationIDIsKeptOrReplaced(t *testing.T) {
 	}
 }
 
-func TestPanicsAndFaultsStayInside(t *testing.T) {
+func TestInternalErrorsAreHidden(t *testing.T) {
 	var logs strings.Builder
 	_, mux := newFixture(t, &logs, nil)
 	for _, name := range []string{"panic", "broken", "bad-output"} {
@@ -252,7 +252,7 @@ func TestPanicsAndFaultsStayInside(t *testing.T) {
 	}
 }
 
-func TestWhatIsNotThereToBeAskedIsNoFaultOfTheServer(t *testing.T) {
+func TestUnavailableLogLevel(t *testing.T) {
 	var logs strings.Builder
 	_, mux := newFixture(t, &logs, nil)
 	for name, level := range map[string]string{"away": "WARN", "full": "ERROR"} {
@@ -300,7 +300,7 @@ func TestTwoAPIsKeepTheirEnvelopes(t *testing.T) {
 	}
 }
 
-func TestDocumentIsStableAndShowsTheEnvelope(t *testing.T) {
+func TestDocument(t *testing.T) {
 	a, _ := newFixture(t, nil, nil)
 	b, _ := newFixture(t, nil, nil)
 	one, err := a.Document()
@@ -309,7 +309,7 @@ func TestDocumentIsStableAndShowsTheEnvelope(t *testing.T) {
 	}
 	two, _ := b.Document()
 	if string(one) != string(two) {
-		t.Error("the same operations gave two documents")
+		t.Error("the document is not deterministic")
 	}
 	doc := string(one)
 	for _, want := range []string{`"#/components/schemas/Failure"`, `"x-access": "edit"`, `"application/merge-patch+json"`, `"maximum": 500`} {
@@ -319,12 +319,12 @@ func TestDocumentIsStableAndShowsTheEnvelope(t *testing.T) {
 	}
 	for _, not := range []string{"ErrorModel", "problem+json", "$schema"} {
 		if strings.Contains(doc, not) {
-			t.Errorf("the document shows %s", not)
+			t.Errorf("the document contains %s", not)
 		}
 	}
 }
 
-func TestUnknownPathsAnswerInTheEnvelope(t *testing.T) {
+func TestUnknownPathsUseEnvelope(t *testing.T) {
 	mux := http.NewServeMux()
 	api := New(mux, Config{Logger: slog.New(slog.DiscardHandler), Prefixes: []string{"/"}})
 	Register(api, Operation{Method: "GET", Path: "/api/v1/things", ID: "list-things", Access: Public},
@@ -341,5 +341,43 @@ func TestUnknownPathsAnswerInTheEnvelope(t *testing.T) {
 	}
 	if resp := do(t, api.Handler(), call{method: "GET", path: "/api/v1/things"}); resp.StatusCode != 200 {
 		t.Errorf("a path that exists: %s", resp.Status)
+	}
+}
+
+func TestDryRunIsNeverExecuted(t *testing.T) {
+	api, mux := newFixture(t, nil, nil)
+	type input struct {
+		DryRun bool `query:"dryRun"`
+	}
+	executed := false
+	Register(api, Operation{Method: "POST", Path: "/supported", ID: "supported", Access: Public}, func(_ context.Context, in *input) (*struct{}, error) {
+		executed = !in.DryRun
+		return nil, nil
+	})
+	Register(api, Operation{Method: "POST", Path: "/action", ID: "action", Access: Public}, func(context.Context, *struct{}) (*struct{}, error) {
+		executed = true
+		return nil, nil
+	})
+	api.Handle(Operation{Method: "POST", Path: "/raw", ID: "raw", Access: Public}, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { executed = true }))
+	for _, tt := range []struct {
+		path     string
+		status   int
+		executed bool
+	}{
+		{"/action?dryRun=true", 400, false},
+		{"/action?dryRun=All", 400, false},
+		{"/action?dryRun", 400, false},
+		{"/action?dryRun=false", 204, true},
+		{"/raw?dryRun=true", 400, false},
+		{"/supported?dryRun=true", 204, false},
+		{"/supported?dryRun=false", 204, true},
+		{"/supported?dryRun=", 400, false},
+		{"/supported?dryRun&force=true", 400, false},
+		{"/supported?dryRun=false&dryRun=true", 400, false},
+	} {
+		executed = false
+		if got := do(t, mux, call{method: "POST", path: tt.path}).StatusCode; got != tt.status || executed != tt.executed {
+			t.Errorf("%s: status %d, executed %t; want %d, %t", tt.path, got, executed, tt.status, tt.executed)
+		}
 	}
 }

@@ -2,115 +2,60 @@ package rest
 
 import (
 	"bytes"
+	"fmt"
 	"net/http"
-	"strconv"
 	"time"
 )
 
-// streamWriter gathers what belongs together and sends it under a deadline. It has a buffer only between begin and end.
+// streamWriter buffers the frames of a watch and writes them under a deadline. After the first
+// error it discards its input.
 type streamWriter struct {
-	to  sink
-	buf *bytes.Buffer
-	err error
-	// stall is how long one write may take.
-	stall time.Duration
-	// admit tells whether the reader would still be let in. It is asked before something is sent, every readmit at most.
-	admit    func() error
-	admitted time.Time
-	readmit  time.Duration
+	watch        *Watch
+	x            *exchange
+	buf          bytes.Buffer
+	err          error
+	authorizedAt time.Time
 }
 
-// headRoom bytes at the begin of a buffer are free for the head of a chunk.
-const headRoom = len("0000ffff\r\n")
-
-// sink is what leads to the reader of a stream.
-type sink interface {
-	// write sends what the buffer holds behind its head room, and may change it.
-	write(buf *bytes.Buffer, within time.Duration) error
-	// flush has all that was written on its way.
-	flush(within time.Duration) error
-}
-
-func (s *streamWriter) begin() {
-	s.buf = getBuffer()
-	s.clear()
-}
-
-func (s *streamWriter) clear() {
-	s.buf.Reset()
-	s.buf.Write(make([]byte, headRoom))
-}
-
-func (s *streamWriter) end() {
-	putBuffer(s.buf)
-	s.buf = nil
-}
-
-func (s *streamWriter) raw(text string) { s.buf.WriteString(text) }
-
-func (s *streamWriter) lines(f Frames) {
-	for _, e := range f.Events {
-		s.buf.Write(e)
-		s.buf.WriteByte('\n')
-		s.spill()
-	}
-}
-
-// events sends the frames of one revision; only the last carries its id, so that a reader resumes after a whole one.
-func (s *streamWriter) events(f Frames) {
-	for i, e := range f.Events {
-		if i == len(f.Events)-1 && f.Revision > 0 {
-			s.buf.WriteString("id: ")
-			s.buf.Write(strconv.AppendInt(s.buf.AvailableBuffer(), f.Revision, 10))
+func (s *streamWriter) writeFrames(f Frames) {
+	for i, event := range f.Events {
+		switch {
+		case !s.watch.SSE:
+			s.buf.Write(event)
 			s.buf.WriteByte('\n')
+		case i == len(f.Events)-1 && f.Revision > 0:
+			// Only the last event has an ID, so that a client never resumes within a revision.
+			fmt.Fprintf(&s.buf, "id: %d\ndata: %s\n\n", f.Revision, event)
+		default:
+			fmt.Fprintf(&s.buf, "data: %s\n\n", event)
 		}
-		s.buf.WriteString("data: ")
-		s.buf.Write(e)
-		s.buf.WriteString("\n\n")
-		s.spill()
+		if s.buf.Len() >= streamChunk {
+			s.flush()
+		}
 	}
 }
 
-func (s *streamWriter) spill() {
-	if s.buf.Len() >= streamChunk {
-		s.send()
+func (s *streamWriter) writeHeartbeat() {
+	switch {
+	case s.watch.text: // an empty line would change the text
+	case s.watch.SSE:
+		s.buf.WriteString(":\n\n")
+	default:
+		s.buf.WriteString("\n")
 	}
 }
 
-func (s *streamWriter) send() {
-	if s.buf.Len() == headRoom {
+func (s *streamWriter) flush() {
+	defer s.buf.Reset()
+	if s.err == nil && s.buf.Len() > 0 && time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat) {
+		s.err, s.authorizedAt = s.x.reauthorize(), time.Now()
+	}
+	if s.err != nil {
 		return
 	}
-	if now := time.Now(); s.err == nil && now.Sub(s.admitted) >= s.readmit {
-		s.err, s.admitted = s.admit(), now
+	rc := http.NewResponseController(s.x.w)
+	_ = rc.SetWriteDeadline(time.Now().Add(s.watch.WriteTimeout))
+	if _, s.err = s.buf.WriteTo(s.x.w); s.err == nil {
+		s.err = rc.Flush()
 	}
-	if s.err == nil {
-		s.err = s.to.write(s.buf, s.stall)
-	}
-	s.clear()
-}
-
-func (s *streamWriter) flush() error {
-	s.send()
-	if s.err == nil {
-		s.err = s.to.flush(s.stall)
-	}
-	return s.err
-}
-
-// attached is a stream in the handler of its request.
-type attached struct {
-	w  *response
-	rc *http.ResponseController
-}
-
-func (a attached) write(buf *bytes.Buffer, within time.Duration) error {
-	_ = a.rc.SetWriteDeadline(time.Now().Add(within))
-	_, err := a.w.Write(buf.Bytes()[headRoom:])
-	return err
-}
-
-func (a attached) flush(within time.Duration) error {
-	_ = a.rc.SetWriteDeadline(time.Now().Add(within))
-	return a.rc.Flush()
 }

@@ -10,7 +10,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestTextIsStreamedLineByLineToItsEnd(t *testing.T) {
+func TestTextStream(t *testing.T) {
 	mux := http.NewServeMux()
 	api := New(mux, Config{Logger: slog.New(slog.DiscardHandler), Prefixes: []string{"/"}})
 	lines, closed := make(chan string), make(chan struct{})
@@ -28,7 +28,7 @@ func TestTextIsStreamedLineByLineToItsEnd(t *testing.T) {
 				}
 			}, func() { close(closed) }), nil
 		})
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	r, err := http.Get("http://" + addr + "/log")
 	if err != nil {
 		t.Fatal(err)

@@ -2,6 +2,7 @@ package rest
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -13,41 +14,40 @@ import (
 )
 
 const (
-	// defaultHeartbeat of watches.
-	defaultHeartbeat = 15 * time.Second
-	// defaultStall is how long a reader of a stream may take nothing before it is cut off.
-	defaultStall = 30 * time.Second
-	// A batch is sent in writes of about this size.
+	defaultHeartbeat    = 15 * time.Second
+	defaultWriteTimeout = 30 * time.Second
+	// streamChunk is the approximate size of one write, in bytes.
 	streamChunk = 32 << 10
-	// readmitEvery is how long a stream sends without asking whether its caller would still be let in.
-	readmitEvery = time.Second
+	// reauthorizeInterval bounds how long a stream keeps sending after its caller loses access.
+	reauthorizeInterval = time.Second
 )
 
-// Stream is the output of an operation that streams. Make it with [WatchStream].
+// Stream is the output of a streaming operation. See [WatchStream] and [TextStream].
 type Stream struct {
 	Body func(huma.Context)
 }
 
-// Frames are the events of one revision, already encoded.
+// Frames holds the encoded events of one revision.
 type Frames struct {
-	// Revision to resume after; 0: the frames carry none.
+	// Revision is the revision to resume after, or 0 if the client cannot resume here.
 	Revision int64
 	// Events are JSON values without line breaks.
 	Events [][]byte
 }
 
-// WatchInput is embedded in the input of watches.
+// WatchInput holds the parameters of a watch. Embed it in the operation's input.
 type WatchInput struct {
-	Watch           bool   `query:"watch" doc:"Follow the changes instead of answering the recent ones."`
+	Watch           bool   `query:"watch" doc:"Stream changes instead of listing recent ones."`
 	SSE             bool   `query:"sse" doc:"Send Server-Sent Events instead of JSON lines."`
-	ResourceVersion string `query:"resourceVersion" doc:"Resume after this revision, without the objects that exist already."`
-	LastEventID     string `header:"Last-Event-ID" doc:"What a browser sends when it resumes; resourceVersion comes first."`
+	ResourceVersion string `query:"resourceVersion" doc:"Resume after this revision, without sending existing objects first."`
+	LastEventID     string `header:"Last-Event-ID" doc:"Sent by browsers when they reconnect. Takes precedence over resourceVersion."`
 }
 
-// Since is the revision to resume after, 0 for none. The error is a *Problem that names the parameter.
+// Since returns the revision to resume after, or 0. The error is a *Problem that names the
+// parameter.
 func (in WatchInput) Since() (int64, error) {
 	name, text := "resourceVersion", in.ResourceVersion
-	if text == "" && in.SSE {
+	if in.SSE && in.LastEventID != "" { // a reconnecting browser repeats its original URL
 		name, text = "Last-Event-ID", in.LastEventID
 	}
 	if text == "" {
@@ -55,79 +55,78 @@ func (in WatchInput) Since() (int64, error) {
 	}
 	n, err := strconv.ParseInt(text, 10, 64)
 	if err != nil || n < 0 {
-		return 0, Invalid(Cause{Field: name, Message: "must be a revision: a whole number that is not negative"})
+		return 0, Invalid(Cause{Field: name, Message: "must be a non-negative integer"})
 	}
 	return n, nil
 }
 
 // Watch is a source of frames for [WatchStream].
 type Watch struct {
-	// SSE sends Server-Sent Events with the revision as their id, instead of JSON lines.
+	// SSE selects Server-Sent Events, with the revision as their ID, instead of JSON lines.
 	SSE bool
-	// Next waits for frames. When its context ends it answers the context's error, and may be called again. Any
-	// other error ends the stream: its reader resumes, and is told what is wrong.
+	// Next blocks until frames are available. If its context is done it returns the context's
+	// error, and may be called again. Any other error ends the stream.
 	Next func(context.Context) (Frames, error)
-	// Ready answers frames that can be had without waiting, ok false for none. They are sent together with those that Next
-	// answered: what a busy watch costs is how often it sends. nil: there are none.
+	// Ready, if set, is a non-blocking Next. Frames that are ready share one flush.
 	Ready func() (f Frames, ok bool, err error)
 	// Close is called once, after the last Next.
 	Close func()
-	// Heartbeat (default 15 s) is how long nothing may happen before an empty line or an SSE comment
-	// is sent.
+	// Heartbeat is the idle time after which an empty line or an SSE comment is sent (default 15s).
 	Heartbeat time.Duration
-	// Stall (default 30 s) is how long the reader may take nothing before it is cut off.
-	Stall time.Duration
-	// Poll and Notify, if set, are asked instead of Next and Ready where the stream has a connection of its own, as with HTTP/1.1. It
-	// then waits without a goroutine, and without the request's handler and buffers, which take several times the memory of all
-	// else. Neither they nor Close may need anything of the request's context.
-	Poll func(context.Context) (f Frames, ok bool, err error)
-	// Notify has f called, which does not block, whenever Poll may have something new.
-	Notify func(f func())
+	// WriteTimeout disconnects a client that has stopped reading (default 30s).
+	WriteTimeout time.Duration
 
-	// text: the events are lines of plain text, see TextStream.
+	// text is set by TextStream.
 	text bool
 }
 
-// WatchStream sends a watch's frames until the client leaves, its credential ends, the source ends or the server
-// drains. A heartbeat (an empty line, an SSE comment) goes out when nothing happened for a while; a client that stops
-// reading is cut off. Call it last: whatever can fail, the first look at the source included, belongs before it.
+// WatchStream streams frames until the client disconnects or loses access, the source ends or the
+// server shuts down. A stream cannot report errors, so do everything that can fail before calling
+// it.
 func WatchStream(w Watch) *Stream {
-	if w.Heartbeat == 0 {
-		w.Heartbeat = defaultHeartbeat
-	}
-	if w.Stall == 0 {
-		w.Stall = defaultStall
-	}
+	w.Heartbeat = cmp.Or(w.Heartbeat, defaultHeartbeat)
+	w.WriteTimeout = cmp.Or(w.WriteTimeout, defaultWriteTimeout)
 	return &Stream{Body: func(hc huma.Context) { w.serve(hc.(*exchange)) }}
 }
 
+// TextStream is like [WatchStream] for lines of plain text, such as a log. next returns lines
+// without line breaks, and io.EOF at the end. onClose is called once, after the last call to next.
+func TextStream(next func(context.Context) ([][]byte, error), onClose func()) *Stream {
+	return WatchStream(Watch{text: true, Close: onClose, Next: func(ctx context.Context) (Frames, error) {
+		lines, err := next(ctx)
+		return Frames{Events: lines}, err
+	}})
+}
+
 func (w *Watch) serve(x *exchange) {
-	x.streamed, x.w.streamed = true, true
-	w.header(x.w.Header())
-	out := &streamWriter{stall: w.Stall, admit: x.admit, admitted: time.Now(), readmit: min(readmitEvery, w.Heartbeat)}
-	if w.Notify != nil && x.detach(w, out) {
-		return
-	}
 	if w.Close != nil {
 		defer w.Close()
 	}
+	x.streamed, x.w.streamed = true, true
+	w.setHeaders(x.w.Header())
 	x.w.WriteHeader(http.StatusOK)
 	if x.r.Method == http.MethodHead {
 		return
 	}
 	ctx, cancel := context.WithCancel(x.r.Context())
 	defer cancel()
-	if s := streamsOf(ctx); s != nil {
-		defer context.AfterFunc(s.drain, cancel)()
+	if drain, ok := ctx.Value(drainKey).(context.Context); ok {
+		defer context.AfterFunc(drain, cancel)()
 	}
-	out.to = attached{w: x.w, rc: http.NewResponseController(x.w)}
-	if out.to.flush(w.Stall) != nil {
-		return
+	if m := x.w.metrics; m != nil {
+		m.streams.Inc()
+		defer m.streams.Dec()
 	}
-	w.send(ctx, out, x.w.metrics)
+	out := &streamWriter{watch: w, x: x, authorizedAt: time.Now()}
+	out.flush()
+	for out.err == nil {
+		if err := w.sendNext(ctx, out); err != nil {
+			return // the client learns the reason when it resumes
+		}
+	}
 }
 
-func (w *Watch) header(h http.Header) {
+func (w *Watch) setHeaders(h http.Header) {
 	switch {
 	case w.SSE:
 		h.Set("Content-Type", "text/event-stream")
@@ -136,83 +135,29 @@ func (w *Watch) header(h http.Header) {
 	default:
 		h.Set("Content-Type", "application/json")
 	}
-	h.Set("X-Accel-Buffering", "no") // proxies that buffer would hold events back
+	h.Set("X-Accel-Buffering", "no") // a buffering proxy would delay events
 }
 
-// send sends until something ends the stream. Its reader learns why when it resumes.
-func (w *Watch) send(ctx context.Context, out *streamWriter, m *Metrics) {
-	if m != nil {
-		m.streams.Inc()
-		defer m.streams.Dec()
-	}
-	for w.sendNext(ctx, out) == nil {
-	}
-}
-
+// sendNext sends the next frames and those that are ready after them, or a heartbeat.
 func (w *Watch) sendNext(ctx context.Context, out *streamWriter) error {
-	frames, err := nextOrBeat(ctx, w.Heartbeat, w.Next)
-	out.begin()
-	defer out.end()
-	switch {
-	case errors.Is(err, errBeat):
-		w.heartbeat(out)
-	case err != nil:
-		return err
-	default:
-		if err := w.gather(frames, out); err != nil {
-			return err
-		}
-	}
-	return out.flush()
-}
-
-func (w *Watch) heartbeat(out *streamWriter) {
-	switch {
-	case w.text: // flushing is enough to keep the stream open
-	case w.SSE:
-		out.raw(":\n\n")
-	default:
-		out.raw("\n")
-	}
-}
-
-func (w *Watch) put(f Frames, out *streamWriter) {
-	if w.SSE {
-		out.events(f)
-	} else {
-		out.lines(f)
-	}
-}
-
-// gather writes frames and those that are ready behind them, as much as belongs into one sending.
-func (w *Watch) gather(frames Frames, out *streamWriter) error {
-	for more := true; more; {
-		w.put(frames, out)
-		if w.Ready == nil || out.err != nil || out.buf.Len() >= streamChunk/2 {
-			return out.err
-		}
-		var err error
-		if frames, more, err = w.Ready(); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-var errBeat = errors.New("nothing happened for a heartbeat")
-
-// nextOrBeat answers errBeat when it is time for a heartbeat.
-func nextOrBeat(ctx context.Context, heartbeat time.Duration, next func(context.Context) (Frames, error)) (Frames, error) {
-	waiting, cancel := context.WithTimeout(ctx, heartbeat)
+	defer out.flush()
+	idle, cancel := context.WithTimeout(ctx, w.Heartbeat)
 	defer cancel()
-	frames, err := next(waiting)
-	if err != nil && ctx.Err() == nil && errors.Is(err, context.DeadlineExceeded) {
-		return Frames{}, errBeat
+	frames, err := w.Next(idle)
+	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		out.writeHeartbeat()
+		return nil
 	}
-	return frames, err
+	for ok := true; ok && err == nil; frames, ok, err = w.Ready() {
+		out.writeFrames(frames)
+		if w.Ready == nil || out.err != nil || ctx.Err() != nil {
+			break
+		}
+	}
+	return err
 }
 
-// EncodeEvent renders one watch event as a frame.
+// EncodeEvent encodes v as one line of JSON, without HTML escaping or a trailing newline.
 func EncodeEvent(v any) ([]byte, error) {
 	var buf bytes.Buffer
 	enc := json.NewEncoder(&buf)

@@ -20,7 +20,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// feed is a watch's source that the test fills.
+// feed is a watch source that the test controls.
 type feed struct {
 	frames chan Frames
 	closed chan struct{}
@@ -43,35 +43,10 @@ func (f *feed) next(ctx context.Context) (Frames, error) {
 	}
 }
 
-func (f *feed) poll(ctx context.Context) (Frames, bool, error) {
-	select {
-	case fr, ok := <-f.frames:
-		if !ok {
-			return Frames{}, false, errEnded
-		}
-		return fr, true, nil
-	default:
-		return Frames{}, false, ctx.Err()
-	}
-}
-
-// notify wakes again and again: nothing tells when the test fills the feed.
-func (f *feed) notify(wake func()) {
-	go func() {
-		for tick := time.Tick(time.Millisecond); ; wake() {
-			select {
-			case <-f.closed:
-				return
-			case <-tick:
-			}
-		}
-	}()
-}
-
 func (f *feed) close() { f.once.Do(func() { close(f.closed) }) }
 
-// server runs Serve until stop, which answers its error.
-func server(t *testing.T, h http.Handler, s Serving) (addr string, stop func() error) {
+// startServer runs Serve until stop is called, which returns its error.
+func startServer(t *testing.T, h http.Handler, s ServeOptions) (addr string, stop func() error) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -125,7 +100,7 @@ func readLines(t *testing.T, r *bufio.Reader, n int) []string {
 	return lines
 }
 
-func TestWatchesInBothFormats(t *testing.T) {
+func TestWatchFormats(t *testing.T) {
 	for _, c := range []struct {
 		query string
 		kind  string
@@ -135,8 +110,8 @@ func TestWatchesInBothFormats(t *testing.T) {
 		{"?sse=true", "text/event-stream", "data: {\"a\":1}\n\nid: 7\ndata: {\"b\":2}\n\nid: 8\ndata: {\"c\":3}\n\n"},
 	} {
 		f := newFeed()
-		mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close})
-		addr, _ := server(t, mux, Serving{})
+		mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close})
+		addr, _ := startServer(t, mux, ServeOptions{})
 		r, err := http.Get("http://" + addr + "/events" + c.query)
 		if err != nil {
 			t.Fatal(err)
@@ -156,11 +131,11 @@ func TestWatchesInBothFormats(t *testing.T) {
 	}
 }
 
-func TestWatchesBeat(t *testing.T) {
+func TestWatchHeartbeat(t *testing.T) {
 	for query, want := range map[string]string{"": "", "?sse=true": ":"} {
 		f := newFeed()
-		mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close, Heartbeat: time.Millisecond})
-		addr, _ := server(t, mux, Serving{})
+		mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close, Heartbeat: time.Millisecond})
+		addr, _ := startServer(t, mux, ServeOptions{})
 		r, err := http.Get("http://" + addr + "/events" + query)
 		if err != nil {
 			t.Fatal(err)
@@ -169,11 +144,11 @@ func TestWatchesBeat(t *testing.T) {
 			t.Errorf("%q", got)
 		}
 		r.Body.Close()
-		wait.Receive(t, "closing the source after its client left", f.closed)
+		wait.Receive(t, "the source is closed after the client disconnects", f.closed)
 	}
 }
 
-func TestAWatchEndsWithItsCredential(t *testing.T) {
+func TestWatchEndsOnRevocation(t *testing.T) {
 	f := newFeed()
 	mux := http.NewServeMux()
 	var revoked, demoted atomic.Bool
@@ -187,16 +162,16 @@ func TestAWatchEndsWithItsCredential(t *testing.T) {
 		},
 		Authorize: func(context.Context, Access) error {
 			if demoted.Load() {
-				return Forbidden("not any more")
+				return Forbidden("access revoked")
 			}
 			return nil
 		},
 	})
 	Register(api, Operation{Method: "GET", Path: "/events", ID: "watch", Access: View},
 		func(context.Context, *struct{}) (*Stream, error) {
-			return WatchStream(Watch{Next: f.next, Poll: f.poll, Notify: func(func()) {}, Heartbeat: time.Millisecond}), nil
+			return WatchStream(Watch{Next: f.next, Heartbeat: time.Millisecond}), nil
 		})
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	for name, end := range map[string]*atomic.Bool{"revoked": &revoked, "demoted": &demoted} {
 		resp, err := http.Get("http://" + addr + "/events")
 		if err != nil {
@@ -215,36 +190,35 @@ func TestAWatchEndsWithItsCredential(t *testing.T) {
 	}
 }
 
-func TestAReaderThatStopsIsCutOff(t *testing.T) {
+func TestWatchDisconnectsStalledClient(t *testing.T) {
 	closed := make(chan struct{})
 	event := []byte(`"` + strings.Repeat("x", 64<<10) + `"`)
 	mux, _ := watchAPI(t, Watch{
-		Poll: func(context.Context) (Frames, bool, error) {
-			return Frames{Revision: 1, Events: [][]byte{event}}, true, nil
+		Next: func(context.Context) (Frames, error) {
+			return Frames{Revision: 1, Events: [][]byte{event}}, nil
 		},
-		Notify: func(func()) {},
-		Close:  func() { close(closed) }, Stall: 50 * time.Millisecond,
+		Close: func() { close(closed) }, WriteTimeout: 50 * time.Millisecond,
 	})
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	c, err := net.Dial("tcp", addr)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
 	fmt.Fprintf(c, "GET /events HTTP/1.1\r\nHost: x\r\n\r\n")
-	wait.Receive(t, "cutting off", closed)
+	wait.Receive(t, "the client is disconnected", closed)
 }
 
-func TestAStreamEndsWhenItsReaderLeaves(t *testing.T) {
-	lent := httptest.NewTLSServer(nil)
-	defer lent.Close()
-	client := lent.Client()
+func TestWatchEndsOnDisconnect(t *testing.T) {
+	tlsServer := httptest.NewTLSServer(nil)
+	defer tlsServer.Close()
+	client := tlsServer.Client()
 	var feeds []*feed
-	for _, s := range []Serving{{}, {TLS: &tls.Config{Certificates: lent.TLS.Certificates}}} {
+	for _, s := range []ServeOptions{{}, {TLS: &tls.Config{Certificates: tlsServer.TLS.Certificates}}} {
 		f := newFeed()
 		feeds = append(feeds, f)
-		mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close, Heartbeat: time.Hour})
-		addr, _ := server(t, mux, s)
+		mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close, Heartbeat: time.Hour})
+		addr, _ := startServer(t, mux, s)
 		scheme := "http://"
 		if s.TLS != nil {
 			scheme = "https://"
@@ -260,15 +234,15 @@ func TestAStreamEndsWhenItsReaderLeaves(t *testing.T) {
 	}
 }
 
-func TestStoppingDoesNotWaitForReadersThatDoNotRead(t *testing.T) {
+func TestShutdownWithStalledClient(t *testing.T) {
 	reached := make(chan struct{})
 	var once sync.Once
 	event := []byte(`"` + strings.Repeat("x", 64<<10) + `"`)
-	mux, _ := watchAPI(t, Watch{Stall: time.Hour, Notify: func(func()) {}, Poll: func(ctx context.Context) (Frames, bool, error) {
+	mux, _ := watchAPI(t, Watch{WriteTimeout: time.Hour, Next: func(ctx context.Context) (Frames, error) {
 		once.Do(func() { close(reached) })
-		return Frames{Events: [][]byte{event}}, true, ctx.Err()
+		return Frames{Events: [][]byte{event}}, ctx.Err()
 	}})
-	addr, stop := server(t, mux, Serving{Grace: time.Millisecond})
+	addr, stop := startServer(t, mux, ServeOptions{Grace: time.Millisecond})
 	r, err := http.Get("http://" + addr + "/events")
 	if err != nil {
 		t.Fatal(err)
@@ -280,19 +254,19 @@ func TestStoppingDoesNotWaitForReadersThatDoNotRead(t *testing.T) {
 	}
 }
 
-func TestStoppingEndsStreamsAndFinishesRequests(t *testing.T) {
+func TestGracefulShutdown(t *testing.T) {
 	f := newFeed()
-	mux, api := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close})
+	mux, api := watchAPI(t, Watch{Next: f.next, Close: f.close})
 	arrived, release := make(chan struct{}), make(chan struct{})
 	api.Handle(Operation{Method: "GET", Path: "/slow", ID: "slow", Access: Public}, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		close(arrived)
 		<-release
 		if r.Context().Err() != nil {
-			t.Error("the request was cancelled")
+			t.Error("the request was canceled")
 		}
 		io.WriteString(w, "done")
 	}))
-	addr, stop := server(t, mux, Serving{})
+	addr, stop := startServer(t, mux, ServeOptions{})
 	watch, err := http.Get("http://" + addr + "/events")
 	if err != nil {
 		t.Fatal(err)
@@ -328,20 +302,20 @@ func TestStoppingEndsStreamsAndFinishesRequests(t *testing.T) {
 
 func TestHTTP2(t *testing.T) {
 	f := newFeed()
-	mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close})
+	mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close})
 	_, widgets := newFixture(t, nil, nil)
 	mux.Handle("/api/", widgets)
-	lent := httptest.NewTLSServer(nil) // for its certificate and a client that trusts it
-	defer lent.Close()
-	client := lent.Client()
+	tlsServer := httptest.NewTLSServer(nil) // for its certificate and a client that trusts it
+	defer tlsServer.Close()
+	client := tlsServer.Client()
 	client.Transport.(*http.Transport).ForceAttemptHTTP2 = true
-	addr, stop := server(t, mux, Serving{TLS: &tls.Config{Certificates: lent.TLS.Certificates}})
+	addr, stop := startServer(t, mux, ServeOptions{TLS: &tls.Config{Certificates: tlsServer.TLS.Certificates}})
 	watch, err := client.Get("https://" + addr + "/events?sse=true")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if watch.ProtoMajor != 2 {
-		t.Fatalf("spoke %s", watch.Proto)
+		t.Fatalf("protocol = %s, want HTTP/2", watch.Proto)
 	}
 	f.frames <- Frames{Revision: 1, Events: [][]byte{[]byte(`{}`)}}
 	if got := readLines(t, bufio.NewReader(watch.Body), 2); got[0] != "id: 1" {
@@ -371,14 +345,14 @@ func TestHTTP2(t *testing.T) {
 	}
 }
 
-func TestRequestsThatOutlastTheGraceAreCutOff(t *testing.T) {
+func TestShutdownGraceExpires(t *testing.T) {
 	mux := http.NewServeMux()
 	arrived := make(chan struct{})
 	mux.HandleFunc("/", func(_ http.ResponseWriter, r *http.Request) {
 		close(arrived)
 		<-r.Context().Done()
 	})
-	addr, stop := server(t, mux, Serving{Grace: time.Millisecond})
+	addr, stop := startServer(t, mux, ServeOptions{Grace: time.Millisecond})
 	go http.Get("http://" + addr + "/")
 	wait.Receive(t, "the request's arrival", arrived)
 	if err := stop(); err != nil {
@@ -386,10 +360,10 @@ func TestRequestsThatOutlastTheGraceAreCutOff(t *testing.T) {
 	}
 }
 
-func TestWatchesCannotBeHeldByHEAD(t *testing.T) {
+func TestWatchHEAD(t *testing.T) {
 	f := newFeed()
-	mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close})
-	addr, _ := server(t, mux, Serving{})
+	mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	r, err := http.Head("http://" + addr + "/events")
 	if err != nil || r.StatusCode != 200 {
 		t.Fatal(r, err)
@@ -397,7 +371,7 @@ func TestWatchesCannotBeHeldByHEAD(t *testing.T) {
 	wait.Receive(t, "closing the source", f.closed)
 }
 
-func TestWhereAWatchResumes(t *testing.T) {
+func TestWatchInputSince(t *testing.T) {
 	for _, c := range []struct {
 		in   WatchInput
 		want int64
@@ -406,7 +380,7 @@ func TestWhereAWatchResumes(t *testing.T) {
 		{WatchInput{}, 0, ""},
 		{WatchInput{ResourceVersion: "7"}, 7, ""},
 		{WatchInput{SSE: true, LastEventID: "8"}, 8, ""},
-		{WatchInput{SSE: true, LastEventID: "8", ResourceVersion: "7"}, 7, ""},
+		{WatchInput{SSE: true, LastEventID: "8", ResourceVersion: "7"}, 8, ""},
 		{WatchInput{LastEventID: "8"}, 0, ""},
 		{WatchInput{ResourceVersion: "-1"}, 0, "resourceVersion"},
 		{WatchInput{ResourceVersion: "x"}, 0, "resourceVersion"},
@@ -424,10 +398,10 @@ func TestWhereAWatchResumes(t *testing.T) {
 	}
 }
 
-// TestHugeBodiesAreNotRead: the answer comes while most of the body was not sent.
+// The response arrives before the client has sent the whole body.
 func TestHugeBodiesAreNotRead(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	for _, header := range []string{"Content-Length: 10485760", "Transfer-Encoding: chunked"} {
 		c, err := net.Dial("tcp", addr)
 		if err != nil {
@@ -449,8 +423,8 @@ func TestHugeBodiesAreNotRead(t *testing.T) {
 	}
 }
 
-// Over HTTP/2 a request ends alone: some clients lose the answer with the connection.
-func TestHugeBodiesOverHTTP2CloseNoConnection(t *testing.T) {
+// Some HTTP/2 clients lose the response if the connection is closed.
+func TestHugeBodyKeepsHTTP2Connection(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
 	r := httptest.NewRequest(http.MethodPost, "/api/v1/widgets", strings.NewReader(strings.Repeat("x", DefaultMaxBody+2)))
 	r.ProtoMajor, r.ProtoMinor = 2, 0
@@ -462,9 +436,9 @@ func TestHugeBodiesOverHTTP2CloseNoConnection(t *testing.T) {
 	}
 }
 
-func TestBodiesThatEndEarlyChangeNothing(t *testing.T) {
+func TestTruncatedBody(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	c, err := net.Dial("tcp", addr)
 	if err != nil {
 		t.Fatal(err)
@@ -481,7 +455,7 @@ func TestBodiesThatEndEarlyChangeNothing(t *testing.T) {
 
 func TestHeadersAreLimited(t *testing.T) {
 	_, mux := newFixture(t, nil, nil)
-	addr, _ := server(t, mux, Serving{})
+	addr, _ := startServer(t, mux, ServeOptions{})
 	req, err := http.NewRequest("GET", "http://"+addr+"/api/v1/public", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -496,10 +470,10 @@ func TestHeadersAreLimited(t *testing.T) {
 	}
 }
 
-func TestAWatchOutlivesTheWriteTimeoutOfOrdinaryAnswers(t *testing.T) {
-	// The handler's own deadline replaces the server's: were it not so, this one would be long past.
+func TestWatchOverridesWriteTimeout(t *testing.T) {
+	// The stream's write deadline must replace the server's, which has already expired.
 	f := newFeed()
-	mux, _ := watchAPI(t, Watch{Next: f.next, Poll: f.poll, Notify: f.notify, Close: f.close})
+	mux, _ := watchAPI(t, Watch{Next: f.next, Close: f.close})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

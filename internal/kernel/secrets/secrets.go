@@ -1,4 +1,4 @@
-// Package secrets keeps one root secret outside the database, and protects with it what is in there.
+// Package secrets encrypts values in the database with a root secret that is kept outside it.
 package secrets
 
 import (
@@ -12,35 +12,35 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// ErrMismatch means that the root secret is missing, damaged, or another one than the database was written with.
-var ErrMismatch = errors.New("the root secret does not fit the database")
+// ErrMismatch means that the root secret is missing, malformed or not the database's.
+var ErrMismatch = errors.New("root secret does not match the database")
 
 const (
-	size = 32 // bytes of the secret, and of the keys that are derived for encryption
-	// check is a blob that only the right root secret opens. Its name and purpose are part of what is stored.
-	check        = "cloud/root-check"
+	size = 32 // of the secret and derived keys, in bytes
+	// checkBlob can be unsealed only with the right secret. These two values must not change.
+	checkBlob    = "cloud/root-check"
 	checkPurpose = "root"
 )
 
-// Root derives keys from the root secret, and encrypts with one of them.
+// Root derives keys from the root secret and seals values.
 type Root struct {
 	secret []byte
 	aead   cipher.AEAD
 }
 
-// Open reads the root secret from a file (64 hexadecimal digits). It makes the file if neither it nor a database that was
-// written with another one exists; ErrMismatch otherwise. A file that group or others have rights to, as after a restore
-// that lost its mode, is left to its owner alone.
+// Open reads the root secret, 64 hexadecimal digits, from path and removes any group and other
+// permissions from the file. It generates the file if neither it nor a database secret exists. It
+// returns ErrMismatch if the file does not match the database.
 func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	var sealed []byte
 	err := s.View(ctx, func(r store.Reader) (err error) {
-		sealed, err = r.Blob(check)
+		sealed, err = r.Blob(checkBlob)
 		if errors.Is(err, store.ErrNotFound) {
 			err = nil
 		}
@@ -52,7 +52,7 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	raw, err := os.ReadFile(path)
 	switch {
 	case errors.Is(err, os.ErrNotExist) && sealed != nil:
-		return nil, fmt.Errorf("%w: %s is missing, and without it nothing that it protects can be read: restore it from the backup that the database is from", ErrMismatch, path)
+		return nil, fmt.Errorf("%w: %s is missing: restore it from the same backup as the database", ErrMismatch, path)
 	case errors.Is(err, os.ErrNotExist):
 		if raw, err = generate(path); err != nil {
 			return nil, fmt.Errorf("write the root secret: %w", err)
@@ -60,47 +60,31 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	case err != nil:
 		return nil, fmt.Errorf("read the root secret: %w", err)
 	}
-	if err := tighten(path); err != nil {
-		return nil, fmt.Errorf("keep the root secret from other users: %w", err)
+	if err := restrictToOwner(path); err != nil {
+		return nil, fmt.Errorf("restrict permissions of the root secret: %w", err)
 	}
 	root, err := parse(raw)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s %w", ErrMismatch, path, err)
 	}
 	if sealed == nil {
-		return root, s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(check, root.Seal([]byte("freehold"), checkPurpose)) })
+		return root, s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(checkBlob, root.Seal([]byte("freehold"), checkPurpose)) })
 	}
 	if _, err := root.Unseal(sealed, checkPurpose); err != nil {
-		return nil, fmt.Errorf("%w: %s is another one than the database was written with: restore both from the same backup", ErrMismatch, path)
+		return nil, fmt.Errorf("%w: %s belongs to a different database: restore both from the same backup", ErrMismatch, path)
 	}
 	return root, nil
 }
 
-// generate writes a new secret. The file is there whole or not at all, and lasts before anything is protected with it.
+// generate writes a new secret, durably, before anything is sealed with it.
 func generate(path string) ([]byte, error) {
 	secret := make([]byte, size)
 	_, _ = rand.Read(secret)
 	raw := []byte(hex.EncodeToString(secret) + "\n")
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*") // mode 0600
-	if err != nil {
-		return nil, err
-	}
-	_, err = f.Write(raw)
-	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return nil, errors.Join(err, os.Remove(f.Name()))
-	}
-	if err := os.Rename(f.Name(), path); err != nil {
-		return nil, errors.Join(err, os.Remove(f.Name()))
-	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return nil, err
-	}
-	return raw, errors.Join(dir.Sync(), dir.Close())
+	return raw, atomicfile.Write(path, raw, 0o600)
 }
 
-// tighten leaves the file to its owner.
-func tighten(path string) error {
+func restrictToOwner(path string) error {
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm()&0o077 == 0 {
 		return err
@@ -111,7 +95,7 @@ func tighten(path string) error {
 func parse(raw []byte) (*Root, error) {
 	secret, err := hex.DecodeString(strings.TrimSpace(string(raw)))
 	if err != nil || len(secret) != size {
-		return nil, errors.New("is not a root secret: it has to be 64 hexadecimal digits")
+		return nil, errors.New("must contain 64 hexadecimal digits")
 	}
 	root := &Root{secret: secret}
 	block, err := aes.NewCipher(root.Key("freehold sealed values"))
@@ -122,21 +106,21 @@ func parse(raw []byte) (*Root, error) {
 	return root, err
 }
 
-// Key derives the 256-bit key of one use. The same use gets the same key as long as the root secret stays.
+// Key derives a 256-bit key that depends only on the root secret and use.
 func (r *Root) Key(use string) []byte {
 	key, err := hkdf.Key(sha256.New, r.secret, nil, use, size)
 	if err != nil {
-		panic("secrets: " + err.Error()) // only for a key of more than 255 hashes
+		panic("secrets: " + err.Error()) // only if size exceeds the HKDF limit
 	}
 	return key
 }
 
-// Seal encrypts for one purpose: the name of what it belongs to.
+// Seal encrypts plain and binds it to purpose, such as the name of its owner.
 func (r *Root) Seal(plain []byte, purpose string) []byte {
 	return r.aead.Seal(nil, nil, plain, []byte(purpose))
 }
 
-// Unseal decrypts what was sealed for the same purpose; anything else is an error.
+// Unseal decrypts a value. It fails unless the value was sealed for the same purpose.
 func (r *Root) Unseal(sealed []byte, purpose string) ([]byte, error) {
 	return r.aead.Open(nil, nil, sealed, []byte(purpose))
 }

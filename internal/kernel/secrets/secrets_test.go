@@ -24,7 +24,7 @@ func open(t *testing.T) (store.Store, string) {
 	return s, filepath.Join(dir, "root.key")
 }
 
-func TestTheSameSecretComesBack(t *testing.T) {
+func TestReopen(t *testing.T) {
 	s, path := open(t)
 	first, err := Open(t.Context(), s, path)
 	if err != nil {
@@ -36,13 +36,13 @@ func TestTheSameSecretComesBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	if plain, err := again.Unseal(sealed, "a"); err != nil || string(plain) != "plain" {
-		t.Errorf("sealed before, unsealed after: %q, %v", plain, err)
+		t.Errorf("Unseal after reopening = %q, %v", plain, err)
 	}
 	if _, err := again.Unseal(sealed, "b"); err == nil {
-		t.Error("what was sealed for one purpose was unsealed for another")
+		t.Error("Unseal succeeded with the wrong purpose")
 	}
 	if !bytes.Equal(first.Key("x"), again.Key("x")) || bytes.Equal(first.Key("x"), first.Key("y")) {
-		t.Error("a key belongs to its use and to the root secret")
+		t.Error("keys must be stable, and differ by use")
 	}
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != 0o600 {
@@ -53,7 +53,7 @@ func TestTheSameSecretComesBack(t *testing.T) {
 	}
 }
 
-func TestTheSecretIsLeftToItsOwner(t *testing.T) {
+func TestOpenRestrictsMode(t *testing.T) {
 	for mode, want := range map[os.FileMode]os.FileMode{0o644: 0o600, 0o660: 0o600, 0o440: 0o400, 0o400: 0o400} {
 		s, path := open(t)
 		if _, err := Open(t.Context(), s, path); err != nil {
@@ -71,7 +71,7 @@ func TestTheSecretIsLeftToItsOwner(t *testing.T) {
 	}
 }
 
-func TestASecretThatDoesNotFitIsRefused(t *testing.T) {
+func TestOpenMismatch(t *testing.T) {
 	for name, content := range map[string]string{"missing": "", "another": strings.Repeat("ab", size), "garbage": "x", "short": "abcd"} {
 		t.Run(name, func(t *testing.T) {
 			s, path := open(t)

@@ -3,14 +3,10 @@ package store
 import (
 	"encoding/json"
 	"fmt"
-	"maps"
-	"reflect"
-	"slices"
-	"sync"
 	"time"
 )
 
-// Metadata is what every resource has, apart from its spec and status.
+// Metadata holds the fields common to all resources. See [Object].
 type Metadata struct {
 	Name              string
 	UID               string
@@ -24,10 +20,10 @@ type Metadata struct {
 	Annotations       map[string]string
 }
 
-// Deleting tells whether deletion was asked for.
+// Deleting reports whether deletion has been requested.
 func (m *Metadata) Deleting() bool { return m.DeletionTimestamp != nil }
 
-// Resource is an object with a typed spec S and status T. It is the caller's own copy.
+// Resource is an object with a typed spec S and status T. The caller may modify it.
 type Resource[S, T any] struct {
 	Metadata
 	Spec   S
@@ -37,55 +33,23 @@ type Resource[S, T any] struct {
 // Type gives typed access to the objects of one kind.
 type Type[S, T any] struct{ Kind Kind }
 
-// Decode turns a stored object into a resource, which shares nothing with it.
+// Decode converts a stored object to a resource that shares no memory with it.
 func (t Type[S, T]) Decode(o *Object) (*Resource[S, T], error) {
-	r, err := t.take(o)
-	if err != nil {
-		return nil, err
-	}
-	r.Finalizers, r.Labels, r.Annotations = slices.Clone(o.Finalizers), maps.Clone(o.Labels), maps.Clone(o.Annotations)
-	if o.DeletionTimestamp != nil {
-		at := *o.DeletionTimestamp
-		r.DeletionTimestamp = &at
-	}
-	return r, nil
-}
-
-// take is Decode of an object that is the caller's own, and is given away.
-func (t Type[S, T]) take(o *Object) (*Resource[S, T], error) {
-	r := &Resource[S, T]{Metadata: metadataOf(o)}
+	r := &Resource[S, T]{Metadata: metadataOf(o.cloneMetadata())}
 	if len(o.Spec) > 0 {
-		if err := decode(o.Spec, &r.Spec); err != nil {
+		if err := json.Unmarshal(o.Spec, &r.Spec); err != nil {
 			return nil, fmt.Errorf("decode spec of %s %q: %w", t.Kind.Name, o.Name, err)
 		}
 	}
 	if len(o.Status) > 0 {
-		if err := decode(o.Status, &r.Status); err != nil {
+		if err := json.Unmarshal(o.Status, &r.Status); err != nil {
 			return nil, fmt.Errorf("decode status of %s %q: %w", t.Kind.Name, o.Name, err)
 		}
 	}
 	return r, nil
 }
 
-// Stored is implemented by specs and statuses that read their stored form faster than encoding/json does. It reads as
-// encoding/json would, or answers false: then that is asked, whatever was read.
-type Stored interface{ ReadStored(data []byte) bool }
-
-func decode[V any](data []byte, v *V) error {
-	if t := reflect.TypeFor[V](); t.Kind() == reflect.Struct && t.NumField() == 0 {
-		return nil // there is nothing to read
-	}
-	if s, ok := any(v).(Stored); ok {
-		if s.ReadStored(data) {
-			return nil
-		}
-		var zero V
-		*v = zero
-	}
-	return json.Unmarshal(data, v)
-}
-
-// metadataOf answers an object's metadata, shared with it.
+// metadataOf returns a shallow copy of the metadata of o.
 func metadataOf(o *Object) Metadata {
 	return Metadata{
 		Name: o.Name, UID: o.UID, Revision: o.Revision, Generation: o.Generation,
@@ -94,35 +58,13 @@ func metadataOf(o *Object) Metadata {
 	}
 }
 
-// Storing is implemented by specs and statuses that write their stored form faster than encoding/json does. It appends what
-// encoding/json would write, or answers false: then that is asked, whatever was appended.
-type Storing interface {
-	AppendStored(b []byte) ([]byte, bool)
-}
-
-// scratch holds buffers to encode in.
-var scratch = sync.Pool{New: func() any { return new([]byte) }}
-
-func encode[V any](v *V) (json.RawMessage, error) {
-	s, ok := any(v).(Storing)
-	if !ok {
-		return json.Marshal(*v)
-	}
-	buffer := scratch.Get().(*[]byte)
-	defer scratch.Put(buffer)
-	if *buffer, ok = s.AppendStored((*buffer)[:0]); !ok {
-		return json.Marshal(*v)
-	}
-	return slices.Clone(*buffer), nil
-}
-
-// Encode turns a resource into its stored form.
+// Encode converts a resource to its stored form.
 func (t Type[S, T]) Encode(r *Resource[S, T]) (*Object, error) {
-	spec, err := encode(&r.Spec)
+	spec, err := json.Marshal(r.Spec)
 	if err != nil {
 		return nil, fmt.Errorf("encode spec of %s %q: %w", t.Kind.Name, r.Name, err)
 	}
-	status, err := encode(&r.Status)
+	status, err := json.Marshal(r.Status)
 	if err != nil {
 		return nil, fmt.Errorf("encode status of %s %q: %w", t.Kind.Name, r.Name, err)
 	}
@@ -134,66 +76,38 @@ func (t Type[S, T]) Encode(r *Resource[S, T]) (*Object, error) {
 	}, nil
 }
 
-// Get answers the resource or ErrNotFound.
+// Get returns the named resource, or ErrNotFound.
 func (t Type[S, T]) Get(r Reader, name string) (*Resource[S, T], error) {
-	get := r.Get
-	if s, ok := r.(Sharing); ok {
-		get = s.GetShared
-	}
-	o, err := get(t.Kind.Name, name)
+	o, err := r.Get(t.Kind.Name, name)
 	if err != nil {
 		return nil, err
 	}
-	return t.take(o)
+	return t.Decode(o)
 }
 
-// List answers one page of resources and the total that the query selects.
+// List returns one page of resources and the total number that match q.
 func (t Type[S, T]) List(r Reader, q Query) ([]*Resource[S, T], int, error) {
 	q.Kind = t.Kind.Name
-	list := r.List
-	if s, ok := r.(Sharing); ok {
-		list = s.ListShared
-	}
-	l, err := list(q)
+	l, err := r.List(q)
 	if err != nil {
 		return nil, 0, err
 	}
 	out := make([]*Resource[S, T], len(l.Objects))
 	for i, o := range l.Objects {
-		if out[i], err = t.take(o); err != nil {
+		if out[i], err = t.Decode(o); err != nil {
 			return nil, 0, err
 		}
 	}
 	return out, l.Total, nil
 }
 
-// Sharing is implemented by a [Reader] that can answer objects without a copy of their specs and statuses: these are not to be
-// changed.
-type Sharing interface {
-	GetShared(kind, name string) (*Object, error)
-	ListShared(q Query) (*List, error)
-}
-
-// Encoded is implemented by a [Tx] that takes objects whose spec and status [Type.Encode] made, without a look whether they are
-// JSON, and keeps these two: they are not to be changed any more.
-type Encoded interface {
-	CreateEncoded(o *Object) error
-	UpdateEncoded(o *Object) error
-}
-
-// Create stores a new resource and completes its metadata in place.
+// Create is the typed form of [Tx.Create]. It updates the metadata of r in place.
 func (t Type[S, T]) Create(tx Tx, r *Resource[S, T]) error {
-	if e, ok := tx.(Encoded); ok {
-		return t.write(r, e.CreateEncoded)
-	}
 	return t.write(r, tx.Create)
 }
 
-// Update replaces the stored resource, whose revision must be r's, and completes r's metadata in place.
+// Update is the typed form of [Tx.Update]. It updates the metadata of r in place.
 func (t Type[S, T]) Update(tx Tx, r *Resource[S, T]) error {
-	if e, ok := tx.(Encoded); ok {
-		return t.write(r, e.UpdateEncoded)
-	}
 	return t.write(r, tx.Update)
 }
 

@@ -30,7 +30,7 @@ func openDisks(t *testing.T) store.Store {
 	return s
 }
 
-func TestResourcesComeBackAsTheyWereWritten(t *testing.T) {
+func TestResourceRoundTrip(t *testing.T) {
 	ctx := context.Background()
 	s := openDisks(t)
 	d := &disk{Spec: diskSpec{SizeGiB: 3}}
@@ -60,7 +60,7 @@ func TestResourcesComeBackAsTheyWereWritten(t *testing.T) {
 	}
 }
 
-func TestADecodedResourceIsTheCallersOwn(t *testing.T) {
+func TestDecodeCopies(t *testing.T) {
 	o := &store.Object{
 		Kind: "disk", Name: "a", Finalizers: []string{"x"},
 		Labels: map[string]string{"a": "b"}, Annotations: map[string]string{"c": "d"}, Spec: []byte(`{"SizeGiB":1}`),
@@ -72,11 +72,11 @@ func TestADecodedResourceIsTheCallersOwn(t *testing.T) {
 	}
 	d.Finalizers[0], d.Labels["a"], d.Annotations["c"] = "changed", "changed", "changed"
 	if diff := cmp.Diff(before, o); diff != "" {
-		t.Errorf("a change of the resource reached the object:\n%s", diff)
+		t.Errorf("modifying the resource changed the object:\n%s", diff)
 	}
 }
 
-func TestAResourceThatIsNotItsTypeIsAnError(t *testing.T) {
+func TestDecodeTypeMismatch(t *testing.T) {
 	for _, o := range []*store.Object{
 		{Kind: "disk", Name: "a", Spec: []byte(`{"SizeGiB":"three"}`)},
 		{Kind: "disk", Name: "a", Status: []byte(`[]`)},
@@ -87,7 +87,7 @@ func TestAResourceThatIsNotItsTypeIsAnError(t *testing.T) {
 	}
 }
 
-func TestARefusedWriteKeepsTheResource(t *testing.T) {
+func TestFailedUpdateKeepsResource(t *testing.T) {
 	ctx := context.Background()
 	s := openDisks(t)
 	d := &disk{Metadata: store.Metadata{Name: "a"}}

@@ -2,31 +2,28 @@ package api
 
 import (
 	"net/http"
-	"strings"
 
 	"github.com/danielgtaylor/huma/v2"
+	"golang.org/x/net/http/httpguts"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
-	"freehold.dev/freehold/internal/metal/token"
 )
-
-// ConsoleTokenHeader carries the token of a console request.
-const ConsoleTokenHeader = "X-Console-Token"
 
 func (s *Server) registerConsole() {
 	s.api.Handle(route("Virtual machines", http.MethodGet, vmPath+"/console", "open-console", http.StatusSwitchingProtocols, "Open a console",
-		"A WebSocket. Binary messages are bytes of the terminal, in both directions; text messages to the host are {\"resize\":{\"cols\":80,\"rows\":24}}."),
+		"Upgrades to a WebSocket. Binary messages carry terminal data in both directions. To resize the terminal, send a text message such as {\"resize\":{\"cols\":80,\"rows\":24}}."),
 		http.HandlerFunc(s.openConsole))
 	doc := s.api.OpenAPI().Paths[vmPath+"/console"].Get
 	doc.Parameters = append(doc.Parameters,
-		&huma.Param{Name: "mode", In: "query", Description: "tty (default): the serial console, with what it showed last; it outlives restarts. ssh: a new root shell.",
-			Schema: &huma.Schema{Type: "string", Enum: []any{token.TTY, token.SSH}, Default: token.TTY}},
-		&huma.Param{Name: ConsoleTokenHeader, In: "header", Required: true, Description: "A token for this VM and mode, good once.", Schema: &huma.Schema{Type: "string"}})
-	doc.Responses["101"] = &huma.Response{Description: "The connection is a WebSocket now."}
+		&huma.Param{Name: "mode", In: "query", Description: "tty attaches to the serial console, replays its scrollback and stays open across VM restarts. ssh opens a new root shell.",
+			Schema: &huma.Schema{Type: "string", Enum: []any{metalv1.ConsoleTTY, metalv1.ConsoleSSH}, Default: metalv1.ConsoleTTY}},
+		&huma.Param{Name: metalv1.ConsoleTokenHeader, In: "header", Required: true, Description: "A single-use token for this VM and mode.", Schema: &huma.Schema{Type: "string"}})
+	doc.Responses["101"] = &huma.Response{Description: "The connection was upgraded to a WebSocket."}
 }
 
 func (s *Server) openConsole(w http.ResponseWriter, r *http.Request) {
-	viewer, err := s.admitViewer(r)
+	viewer, err := s.consoleHandler(r)
 	if err != nil {
 		s.api.Fail(w, r, err)
 		return
@@ -34,17 +31,19 @@ func (s *Server) openConsole(w http.ResponseWriter, r *http.Request) {
 	viewer.ServeHTTP(w, r)
 }
 
-func (s *Server) admitViewer(r *http.Request) (http.Handler, error) {
+func (s *Server) consoleHandler(r *http.Request) (http.Handler, error) {
 	mode, err := consoleMode(r)
 	if err != nil {
 		return nil, err
 	}
-	grant, err := s.Tokens.Redeem(r.Context(), r.Header.Get(ConsoleTokenHeader), r.PathValue("id"), mode)
+	grant, err := s.Tokens.Redeem(r.Context(), r.Header.Get(metalv1.ConsoleTokenHeader), r.PathValue("id"), mode)
 	if err != nil {
 		return nil, err
 	}
-	if !headerHas(r, "Connection", "upgrade") || !headerHas(r, "Upgrade", "websocket") || r.ProtoMajor != 1 {
-		return nil, rest.BadRequest("the console is a WebSocket: connect with one, over HTTP/1.1")
+	if r.ProtoMajor != 1 ||
+		!httpguts.HeaderValuesContainsToken(r.Header["Connection"], "upgrade") ||
+		!httpguts.HeaderValuesContainsToken(r.Header["Upgrade"], "websocket") {
+		return nil, rest.BadRequest("the console requires a WebSocket upgrade over HTTP/1.1")
 	}
 	if _, err := s.VMs.Get(r.Context(), grant.VM); err != nil {
 		return nil, err
@@ -52,26 +51,14 @@ func (s *Server) admitViewer(r *http.Request) (http.Handler, error) {
 	return s.Consoles.Open(r.Context(), grant)
 }
 
-func consoleMode(r *http.Request) (token.Mode, error) {
+func consoleMode(r *http.Request) (metalv1.ConsoleMode, error) {
 	query := r.URL.Query()
 	if !query.Has("mode") {
-		return token.TTY, nil
+		return metalv1.ConsoleTTY, nil
 	}
-	switch mode := token.Mode(query.Get("mode")); mode {
-	case token.TTY, token.SSH:
+	switch mode := metalv1.ConsoleMode(query.Get("mode")); mode {
+	case metalv1.ConsoleTTY, metalv1.ConsoleSSH:
 		return mode, nil
 	}
 	return "", rest.Invalid(rest.Cause{Field: "mode", Message: "must be tty or ssh"})
-}
-
-// headerHas tells whether a header has the token in its comma-separated lists.
-func headerHas(r *http.Request, name, want string) bool {
-	for _, line := range r.Header.Values(name) {
-		for t := range strings.SplitSeq(line, ",") {
-			if strings.EqualFold(strings.TrimSpace(t), want) {
-				return true
-			}
-		}
-	}
-	return false
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/coder/websocket"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/image"
@@ -23,26 +24,26 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestEveryDomainErrorHasItsAnswer(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
-	vmFails := func(err error) *answer {
+func TestErrorMapping(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	vmFails := func(err error) *response {
 		r.vms.fail = err
 		defer func() { r.vms.fail = nil }()
 		return r.get("/v1/vms/web-1")
 	}
-	snapshotFails := func(err error) *answer {
+	snapshotFails := func(err error) *response {
 		r.snapshots.fail = err
 		defer func() { r.snapshots.fail = nil }()
 		return r.get("/v1/snapshots/snap-1")
 	}
-	syncFails := func(err error) *answer {
+	syncFails := func(err error) *response {
 		r.host.fail = err
 		defer func() { r.host.fail = nil }()
 		return r.post("/v1/sync", object{"wireguard_peers": []any{}, "images": []any{}, "trusted_keys": []any{}})
 	}
 	for _, c := range []struct {
-		fails     func(error) *answer
+		fails     func(error) *response
 		err       error
 		status    int
 		code      string
@@ -72,9 +73,9 @@ func TestEveryDomainErrorHasItsAnswer(t *testing.T) {
 		{syncFails, snapshot.ErrNotFound, 503, "unavailable", true},
 		{syncFails, store.ErrNotFound, 503, "unavailable", true},
 	} {
-		for _, err := range []error{c.err, fmt.Errorf("while at it: %w", c.err)} {
+		for _, err := range []error{c.err, fmt.Errorf("wrapped: %w", c.err)} {
 			a := c.fails(err)
-			a.refused(c.status, c.code, c.retryable)
+			a.wantError(c.status, c.code, c.retryable)
 			if c.status == 500 {
 				if strings.Contains(string(a.body), "pid 4711") {
 					t.Errorf("%s", a.body)
@@ -87,54 +88,54 @@ func TestEveryDomainErrorHasItsAnswer(t *testing.T) {
 	}
 }
 
-func TestUnknownPathsAndMethodsAreNotFound(t *testing.T) {
-	r := newRig(t)
+func TestUnknownRoutes(t *testing.T) {
+	r := newFixture(t)
 	for _, path := range []string{
 		"POST /v1/vms", "DELETE /v1/vms", "PATCH /v1/vms/web-1", "POST /v1/vms/web-1", "GET /v1/vms/web-1/power", "POST /v1/vms/web-1/power",
 		"PUT /v1/vms/web-1/restart", "POST /v1/vms/web-1/console", "GET /v1/sync", "PUT /v1/sync", "GET /v1/vms/web-1/snapshots",
 		"GET /v1/snapshots", "PUT /v1/snapshots/a", "GET /v1/snapshots/a/upload", "GET /v1", "GET /v1/", "GET /v1/nothing", "GET /v1/vms/", "GET /v1/vms/a/b/c",
 		"GET /v1//vms", "GET /v1/vms/..", "GET /v1/vms/a%2Fb", "OPTIONS /v1/vms", "DELETE /v1/migrations/m", "GET /", "POST /health", "GET /nothing",
-		// Those of the other listener.
+		// Routes of the coordination listener.
 		"PUT /v1/migrations/m/source?virtual_machine_id=a", "POST /v1/migrations/m/stop?virtual_machine_id=a",
 	} {
 		method, p, _ := strings.Cut(path, " ")
-		r.send("atlas", r.atlas, method, p, nil).refused(404, "not_found", false)
+		r.send("atlas", r.atlas, method, p, nil).wantError(404, "not_found", false)
 	}
 	for _, path := range []string{"GET /v1/vms", "GET /v1/migrations/m", "PUT /v1/migrations/m", "POST /v1/migrations/m/abort", "GET /health", "GET /docs"} {
 		method, p, _ := strings.Cut(path, " ")
-		r.send("node", r.coord, method, p, nil).refused(404, "not_found", false)
+		r.send("node", r.coord, method, p, nil).wantError(404, "not_found", false)
 	}
 }
 
-func TestCorrelationIDsAreKeptOrReplaced(t *testing.T) {
-	r := newRig(t)
+func TestCorrelationIDs(t *testing.T) {
+	r := newFixture(t)
 	safe := regexp.MustCompile(`^[A-Za-z0-9._-]{1,128}$`)
 	for _, header := range []string{"X-Request-ID", "X-Operation-ID"} {
 		for given, keep := range map[string]bool{
 			"a": true, "Az09._-": true, strings.Repeat("x", 128): true,
 			"": false, strings.Repeat("x", 129): false, "a b": false, "ä": false, "a,b": false, "<script>": false,
 		} {
-			for _, a := range []*answer{
+			for _, a := range []*response{
 				r.get("/v1/vms", header, given), r.get("/v1/vms/none", header, given), r.get("/health", header, given),
 				r.get("/nothing", header, given), r.put("/v1/vms/none", "{", header, given), r.send("node", r.coord, "GET", "/v1/none", nil, header, given),
 			} {
 				got := a.header.Get(header)
 				if !safe.MatchString(got) || (got == given) != keep {
-					t.Errorf("%s %s: %q was answered %q", a.what, header, given, got)
+					t.Errorf("%s %s: sent %q, got %q", a.what, header, given, got)
 				}
 			}
 		}
 	}
 	a := r.put("/v1/vms/none", "{", "X-Request-ID", "request-7", "X-Operation-ID", "operation-8")
-	a.refused(400, "invalid_request", false)
+	a.wantError(400, "invalid_request", false)
 	if a.text("error.request_id") != "request-7" || a.text("error.operation_id") != "operation-8" {
 		t.Errorf("%s", a.body)
 	}
 	r.logs.line(t, `"request_id":"request-7"`, `"operation_id":"operation-8"`, `"user":"atlas"`)
 }
 
-func TestOnlyTheRightCertificateIsServed(t *testing.T) {
-	r := newRig(t)
+func TestClientCertificates(t *testing.T) {
+	r := newFixture(t)
 	for _, c := range []struct {
 		client string
 		base   string
@@ -154,7 +155,7 @@ func TestOnlyTheRightCertificateIsServed(t *testing.T) {
 			}
 		}
 	}
-	// TLS 1.3 or nothing.
+	// Only TLS 1.3 is accepted.
 	old := r.credentials(r.pki, "atlas", r.pki).Client("127.0.0.1")
 	old.MinVersion, old.MaxVersion = tls.VersionTLS12, tls.VersionTLS12
 	transport := &http.Transport{TLSClientConfig: old}
@@ -165,17 +166,17 @@ func TestOnlyTheRightCertificateIsServed(t *testing.T) {
 	}
 }
 
-// TestRouterTrustsNoListener: a router that was put on a listener which does not verify serves nothing but what is public.
-func TestRouterTrustsNoListener(t *testing.T) {
-	r := newRig(t)
+// Behind a listener that does not verify certificates, the router serves only public routes.
+func TestRouterVerifiesCertificate(t *testing.T) {
+	r := newFixture(t)
 	router := api.New(api.Config{AtlasName: "atlas", Logger: discard()}, api.Dependencies{VMs: r.vms}).Handler()
 	coordination := api.NewCoordination(api.Config{Logger: discard()}, api.Dependencies{}).Handler()
-	ask := func(h http.Handler, method, path string, state *tls.ConnectionState) *answer {
+	request := func(h http.Handler, method, path string, state *tls.ConnectionState) *response {
 		req := httptest.NewRequest(method, path, strings.NewReader("{"))
 		req.TLS = state
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, req)
-		return &answer{t: t, what: method + " " + path, status: w.Code, header: w.Result().Header, body: w.Body.Bytes()}
+		return &response{t: t, what: method + " " + path, status: w.Code, header: w.Result().Header, body: w.Body.Bytes()}
 	}
 	chain := func(name string) *tls.ConnectionState {
 		return &tls.ConnectionState{VerifiedChains: [][]*certificate{{r.certificate(name)}}}
@@ -183,41 +184,41 @@ func TestRouterTrustsNoListener(t *testing.T) {
 	unverified := &tls.ConnectionState{PeerCertificates: []*certificate{r.certificate("atlas")}}
 	for _, path := range []string{"GET /v1/vms", "PUT /v1/vms/web-1", "POST /v1/sync", "GET /v1/vms/web-1/console", "GET /v1/nothing", "GET /nothing", "PUT /v1/migrations/a", "GET /v1//x"} {
 		method, p, _ := strings.Cut(path, " ")
-		ask(router, method, p, nil).refused(401, "unauthorized", false)
-		ask(router, method, p, unverified).refused(401, "unauthorized", false)
-		ask(router, method, p, chain("node")).refused(403, "forbidden", false)
-		ask(router, method, p, chain("posing")).refused(403, "forbidden", false)
+		request(router, method, p, nil).wantError(401, "unauthorized", false)
+		request(router, method, p, unverified).wantError(401, "unauthorized", false)
+		request(router, method, p, chain("node")).wantError(403, "forbidden", false)
+		request(router, method, p, chain("posing")).wantError(403, "forbidden", false)
 	}
-	ask(router, "GET", "/v1/nothing", chain("atlas")).refused(404, "not_found", false)
-	ask(router, "GET", "/health", nil).want(200)
+	request(router, "GET", "/v1/nothing", chain("atlas")).wantError(404, "not_found", false)
+	request(router, "GET", "/health", nil).want(200)
 	for _, path := range []string{"PUT /v1/migrations/a/source", "GET /v1/nothing"} {
 		method, p, _ := strings.Cut(path, " ")
-		ask(coordination, method, p, nil).refused(401, "unauthorized", false)
-		ask(coordination, method, p, chain("atlas")).refused(403, "forbidden", false)
+		request(coordination, method, p, nil).wantError(401, "unauthorized", false)
+		request(coordination, method, p, chain("atlas")).wantError(403, "forbidden", false)
 	}
 }
 
-func TestMigrationRoutesSayThatThereIsNone(t *testing.T) {
-	r := newRig(t)
+func TestMigrationsNotImplemented(t *testing.T) {
+	r := newFixture(t)
 	for _, route := range []string{"PUT /v1/migrations/m1", "GET /v1/migrations/m1", "POST /v1/migrations/m1/abort", "POST /v1/migrations/m1/finish"} {
 		method, path, _ := strings.Cut(route, " ")
-		r.send("atlas", r.atlas, method, path, nil).refused(501, "not_implemented", false)
+		r.send("atlas", r.atlas, method, path, nil).wantError(501, "not_implemented", false)
 	}
 	for _, route := range []string{"PUT /source", "POST /snapshot", "POST /stream", "POST /stop", "POST /start", "POST /destroy", "DELETE "} {
 		method, path, _ := strings.Cut(route, " ")
 		path = "/v1/migrations/m1" + path
-		r.send("node", r.coord, method, path+"?virtual_machine_id=web-1", nil).refused(501, "not_implemented", false)
-		r.send("node", r.coord, method, path, nil).refused(400, "invalid_request", false).names("virtual_machine_id")
-		r.send("node", r.coord, method, path+"?virtual_machine_id=", nil).refused(400, "invalid_request", false).names("virtual_machine_id")
+		r.send("node", r.coord, method, path+"?virtual_machine_id=web-1", nil).wantError(501, "not_implemented", false)
+		r.send("node", r.coord, method, path, nil).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
+		r.send("node", r.coord, method, path+"?virtual_machine_id=", nil).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
 	}
 }
 
-func TestSyncReplacesWhatTheHostKnows(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
-	r.observe("web-1", func(rec *vm.Record) { rec.Status.State = vm.StateRunning })
+func TestSync(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.observe("web-1", func(rec *vm.Record) { rec.Status.State = metalv1.StateRunning })
 	peer := object{"node": "host-2", "public_key": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAE=", "endpoint": "192.0.2.2:51820", "allowed_prefixes": []any{"10.64.1.0/24"}}
-	full := object{"wireguard_peers": []any{peer}, "images": []any{declaration()["image"]}, "trusted_keys": []any{}}
+	full := object{"wireguard_peers": []any{peer}, "images": []any{fullSpec()["image"]}, "trusted_keys": []any{}}
 	a := r.post("/v1/sync", full).want(200)
 	if a.number("capacity.total.memory_mib") != 4096 || a.number("capacity.available.virtual_machine_count") != 100 || a.number("capacity.total.cpu_millicores") != 4000 || a.number("capacity.total.storage_mib") != 65536 {
 		t.Errorf("%s", a.body)
@@ -234,21 +235,21 @@ func TestSyncReplacesWhatTheHostKnows(t *testing.T) {
 		t.Errorf("%+v", last)
 	}
 	for _, name := range []string{"wireguard_peers", "images", "trusted_keys"} {
-		r.post("/v1/sync", with(full, name, omit)).refused(400, "invalid_request", false).names(name)
-		r.post("/v1/sync", with(full, name, nil)).refused(400, "invalid_request", false).names(name)
+		r.post("/v1/sync", with(full, name, omit)).wantError(400, "invalid_request", false).mentions(name)
+		r.post("/v1/sync", with(full, name, nil)).wantError(400, "invalid_request", false).mentions(name)
 	}
-	r.post("/v1/sync", with(full, "wireguard_peers", []any{peer, peer})).refused(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "wireguard_peers", []any{peer, peer})).wantError(400, "invalid_request", false)
 	key := object{"kid": "k9", "kty": "OKP", "crv": "Ed25519", "x": strings.Repeat("A", 43)}
 	r.post("/v1/sync", with(full, "trusted_keys", []any{key})).want(200)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "x", "B"+strings.Repeat("A", 42))})).refused(409, "conflict", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{key, key})).refused(400, "invalid_request", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "kty", "RSA")})).refused(400, "invalid_request", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "d", "private")})).refused(400, "invalid_request", false).names("d")
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "x", "B"+strings.Repeat("A", 42))})).wantError(409, "conflict", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{key, key})).wantError(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "kty", "RSA")})).wantError(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "d", "private")})).wantError(400, "invalid_request", false).mentions("d")
 }
 
 func TestSnapshots(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	a := r.post("/v1/vms/web-1/snapshots", nil).want(201)
 	if a.header.Get("Location") != "/v1/snapshots/snap-1" || a.text("virtual_machine_id") != "web-1" || a.text("status") != "staged" || a.text("expires_at") != "2026-05-03T12:00:00Z" {
 		t.Errorf("%s %v", a.body, a.header)
@@ -256,8 +257,8 @@ func TestSnapshots(t *testing.T) {
 	if a := r.post("/v1/vms/web-1/snapshots", object{"memory": true}).want(201); len(a.field("artifacts").([]any)) != 2 {
 		t.Errorf("%s", a.body)
 	}
-	r.post("/v1/vms/web-1/snapshots", object{"disk": true}).refused(400, "invalid_request", false).names("disk")
-	r.post("/v1/vms/none/snapshots", nil).refused(404, "not_found", false)
+	r.post("/v1/vms/web-1/snapshots", object{"disk": true}).wantError(400, "invalid_request", false).mentions("disk")
+	r.post("/v1/vms/none/snapshots", nil).wantError(404, "not_found", false)
 	upload := object{"artifacts": []any{object{
 		"name": "rootfs", "upload_id": "u1", "part_size_bytes": 5 << 20, "complete_url": "https://s3.example/complete?sig=1",
 		"parts": []any{object{"number": 1, "url": "https://s3.example/1?sig=1"}},
@@ -273,39 +274,39 @@ func TestSnapshots(t *testing.T) {
 	if got["progress"] != 0.5 || got["stored_size_bytes"] != 4096.0 || got["parts"].([]any)[0].(object)["etag"] != `"e1"` {
 		t.Errorf("%v", got)
 	}
-	r.post("/v1/snapshots/snap-1/upload", object{}).refused(400, "invalid_request", false).names("artifacts")
-	r.post("/v1/snapshots/none/upload", upload).refused(404, "not_found", false)
-	r.delete("/v1/snapshots/none").refused(404, "not_found", false)
+	r.post("/v1/snapshots/snap-1/upload", object{}).wantError(400, "invalid_request", false).mentions("artifacts")
+	r.post("/v1/snapshots/none/upload", upload).wantError(404, "not_found", false)
+	r.delete("/v1/snapshots/none").wantError(404, "not_found", false)
 	if a := r.delete("/v1/snapshots/snap-1").want(204); len(a.body) != 0 {
 		t.Errorf("%s", a.body)
 	}
-	r.get("/v1/snapshots/snap-1").refused(404, "not_found", false)
+	r.get("/v1/snapshots/snap-1").wantError(404, "not_found", false)
 }
 
-func TestConsoleNeedsAToken(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestConsoleRequiresToken(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	path := "/v1/vms/web-1/console"
-	for _, bad := range []string{"", "x.y.z", r.consoleToken("web-1", token.TTY) + "x"} {
-		r.get(path, api.ConsoleTokenHeader, bad).refused(401, "unauthorized", false)
+	for _, bad := range []string{"", "x.y.z", r.consoleToken("web-1", metalv1.ConsoleTTY) + "x"} {
+		r.get(path, metalv1.ConsoleTokenHeader, bad).wantError(401, "unauthorized", false)
 	}
-	r.get(path, api.ConsoleTokenHeader, r.consoleToken("web-2", token.TTY)).refused(403, "forbidden", false)
-	r.get(path, api.ConsoleTokenHeader, r.consoleToken("web-1", token.SSH)).refused(403, "forbidden", false)
-	r.get(path+"?mode=vnc", api.ConsoleTokenHeader, r.consoleToken("web-1", token.TTY)).refused(400, "invalid_request", false).names("mode")
-	r.get(path, api.ConsoleTokenHeader, r.consoleToken("web-1", token.TTY)).refused(400, "invalid_request", false).names("WebSocket")
-	if _, a := r.dial("/v1/vms/none/console", r.consoleToken("none", token.TTY)); a != nil {
-		a.refused(404, "not_found", false)
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-2", metalv1.ConsoleTTY)).wantError(403, "forbidden", false)
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleSSH)).wantError(403, "forbidden", false)
+	r.get(path+"?mode=vnc", metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).wantError(400, "invalid_request", false).mentions("mode")
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).wantError(400, "invalid_request", false).mentions("WebSocket")
+	if _, a := r.dial("/v1/vms/none/console", r.consoleToken("none", metalv1.ConsoleTTY)); a != nil {
+		a.wantError(404, "not_found", false)
 	} else {
-		t.Error("a console of no VM")
+		t.Error("opened a console for a missing VM")
 	}
 	r.consoles.fail = vm.ErrConflict
-	if _, a := r.dial(path, r.consoleToken("web-1", token.TTY)); a != nil {
-		a.refused(409, "conflict", false)
+	if _, a := r.dial(path, r.consoleToken("web-1", metalv1.ConsoleTTY)); a != nil {
+		a.wantError(409, "conflict", false)
 	} else {
-		t.Error("a console that cannot be opened")
+		t.Error("opened a console despite a broker error")
 	}
 	r.consoles.fail = nil
-	for query, mode := range map[string]token.Mode{"": token.TTY, "?mode=tty": token.TTY, "?mode=ssh": token.SSH} {
+	for query, mode := range map[string]metalv1.ConsoleMode{"": metalv1.ConsoleTTY, "?mode=tty": metalv1.ConsoleTTY, "?mode=ssh": metalv1.ConsoleSSH} {
 		text := r.consoleToken("web-1", mode)
 		conn, a := r.dial(path+query, text)
 		if a != nil {
@@ -324,19 +325,19 @@ func TestConsoleNeedsAToken(t *testing.T) {
 		}
 		conn.CloseNow()
 		if _, a := r.dial(path+query, text); a == nil {
-			t.Error("a token was good twice")
+			t.Error("token was accepted twice")
 		} else {
-			a.refused(401, "unauthorized", false)
+			a.wantError(401, "unauthorized", false)
 		}
 	}
 }
 
-// dial opens a console; the answer is a refusal's.
-func (r *rig) dial(path, text string) (*websocket.Conn, *answer) {
+// dial opens a console. It returns a response only if the request is rejected.
+func (r *fixture) dial(path, text string) (*websocket.Conn, *response) {
 	r.t.Helper()
 	ctx, cancel := context.WithTimeout(r.t.Context(), wait.Timeout)
 	defer cancel()
-	conn, resp, err := websocket.Dial(ctx, r.atlas+path, &websocket.DialOptions{HTTPClient: r.client("atlas"), HTTPHeader: http.Header{api.ConsoleTokenHeader: {text}}})
+	conn, resp, err := websocket.Dial(ctx, r.atlas+path, &websocket.DialOptions{HTTPClient: r.client("atlas"), HTTPHeader: http.Header{metalv1.ConsoleTokenHeader: {text}}})
 	if err == nil {
 		return conn, nil
 	}
@@ -349,11 +350,11 @@ func (r *rig) dial(path, text string) (*websocket.Conn, *answer) {
 		n, _ := resp.Body.Read(buf)
 		body = buf[:n]
 	}
-	return nil, &answer{t: r.t, what: "console " + path, status: resp.StatusCode, header: resp.Header, body: body}
+	return nil, &response{t: r.t, what: "console " + path, status: resp.StatusCode, header: resp.Header, body: body}
 }
 
 func TestHealthAndDocumentation(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	if a := r.get("/health").want(200); a.text("status") != "ok" {
 		t.Errorf("%s", a.body)
 	}
@@ -379,13 +380,12 @@ func TestHealthAndDocumentation(t *testing.T) {
 			t.Errorf("the page does not describe %s", field)
 		}
 	}
-	// It works without a network: it has nothing in it that would be fetched.
+	// The page must work offline.
 	if found := regexp.MustCompile(`(?i)<script|<link|<img|<iframe|@import|url\(|(src|href)="[^#/]`).FindString(html); found != "" {
 		t.Errorf("the page refers to %q", found)
 	}
 }
 
-// TestDocumentHasEveryRoute compares the document with the routes that the API promises.
 func TestDocumentHasEveryRoute(t *testing.T) {
 	data, err := api.New(api.Config{AtlasName: "atlas", Logger: discard()}, api.Dependencies{}).Document()
 	if err != nil {
@@ -395,7 +395,7 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 	if err := json.Unmarshal(data, &doc); err != nil {
 		t.Fatal(err)
 	}
-	promised := strings.Fields(`GET/health GET/docs GET/docs/swagger.json POST/v1/sync PUT/v1/vms/{id} GET/v1/vms GET/v1/vms/{id} PUT/v1/vms/{id}/power
+	specified := strings.Fields(`GET/health GET/docs GET/docs/swagger.json POST/v1/sync PUT/v1/vms/{id} GET/v1/vms GET/v1/vms/{id} PUT/v1/vms/{id}/power
 		POST/v1/vms/{id}/restart PUT/v1/vms/{id}/compute PUT/v1/vms/{id}/disk PUT/v1/vms/{id}/network PUT/v1/vms/{id}/ssh-keys PUT/v1/vms/{id}/metadata
 		DELETE/v1/vms/{id} GET/v1/vms/{id}/console POST/v1/vms/{id}/snapshots POST/v1/snapshots/{id}/upload GET/v1/snapshots/{id} DELETE/v1/snapshots/{id}
 		PUT/v1/migrations/{id} GET/v1/migrations/{id} POST/v1/migrations/{id}/abort POST/v1/migrations/{id}/finish`)
@@ -403,10 +403,10 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 	for _, methods := range doc.Paths {
 		n += len(methods)
 	}
-	if n != len(promised) {
-		t.Errorf("the document has %d operations, promised are %d", n, len(promised))
+	if n != len(specified) {
+		t.Errorf("document has %d operations, want %d", n, len(specified))
 	}
-	for _, route := range promised {
+	for _, route := range specified {
 		method, path, _ := strings.Cut(route, "/")
 		if doc.Paths["/"+path][strings.ToLower(method)] == nil {
 			t.Errorf("the document does not have %s /%s", method, path)

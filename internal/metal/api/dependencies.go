@@ -4,73 +4,58 @@ import (
 	"context"
 	"net/http"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/host"
-	"freehold.dev/freehold/internal/metal/network"
-	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Dependencies are what the handlers translate for. The coordination API needs none of them yet.
+// Dependencies are the services behind the handlers. The coordination API uses none of them.
 type Dependencies struct {
 	VMs       VMs
 	Snapshots Snapshots
 	Host      Host
 	Consoles  Consoles
 	Tokens    Tokens
-	// Wake makes the reconciler look at a VM soon.
+	// Wake queues a VM for reconciliation.
 	Wake func(id string)
 }
 
-// VMs keeps what is declared of VMs. It validates and fills defaults in. Its errors are *[vm.InvalidError],
-// [vm.ErrNotFound], [vm.ErrConflict], [vm.ErrInsufficientCapacity] and image.ErrConflict; a *[vm.RefusedError] has a
-// message for clients.
+// VMs validates and stores the desired state of VMs. See [vm.Manager] for the contract.
 type VMs interface {
-	// Create is idempotent: the same declaration again, other query strings in URLs aside, answers the VM as it is.
-	Create(ctx context.Context, id string, spec vm.Spec) (*vm.Record, error)
+	Create(ctx context.Context, id string, spec metalv1.VMSpec) (*vm.Record, error)
 	Get(ctx context.Context, id string) (*vm.Record, error)
-	// List is ordered by id.
 	List(ctx context.Context) ([]*vm.Record, error)
-	SetPower(ctx context.Context, id string, power vm.Power) (*vm.Record, error)
+	SetPower(ctx context.Context, id string, power metalv1.PowerState) (*vm.Record, error)
 	Restart(ctx context.Context, id string) (*vm.Record, error)
-	SetCompute(ctx context.Context, id string, compute vm.Compute) (*vm.Record, error)
+	SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*vm.Record, error)
 	SetDisk(ctx context.Context, id string, diskMiB int64) (*vm.Record, error)
-	SetNetwork(ctx context.Context, id string, spec network.Spec) (*vm.Record, error)
-	// SetSSHKeys and SetMetadata tell whether the living guest has it already; they try for a short time.
+	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)
 	SetSSHKeys(ctx context.Context, id string, keys []string) (r *vm.Record, applied bool, err error)
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)
-	// Delete begins the VM's teardown; again, it changes nothing.
 	Delete(ctx context.Context, id string) error
 }
 
-// Snapshots keeps points in time of VMs.
+// Snapshots manages VM snapshots. See snapshot.Store for the contract.
 type Snapshots interface {
-	// Create takes one. With memory the VM has to run.
-	Create(ctx context.Context, vmID string, memory bool) (snapshot.Snapshot, error)
-	Get(ctx context.Context, id string) (snapshot.Snapshot, error)
-	// Upload begins to send it away. [snapshot.ErrInvalidUpload], [snapshot.ErrInUse].
-	Upload(ctx context.Context, id string, u snapshot.Upload) (snapshot.Snapshot, error)
-	// Delete removes it. [snapshot.ErrInUse].
+	Create(ctx context.Context, vmID string, memory bool) (metalv1.Snapshot, error)
+	Get(ctx context.Context, id string) (metalv1.Snapshot, error)
+	Upload(ctx context.Context, id string, u metalv1.SnapshotUpload) (metalv1.Snapshot, error)
 	Delete(ctx context.Context, id string) error
 }
 
-// Host is the host itself.
+// Host applies the regional configuration. See [host.Service] for the contract.
 type Host interface {
-	// Sync replaces what the host knows of its region. [network.ErrInvalidPeers], [token.ErrInvalidKeys],
-	// [token.ErrKeyConflict].
 	Sync(ctx context.Context, r host.SyncRequest) (host.SyncResponse, error)
 }
 
-// Consoles is the broker of VMs' consoles.
+// Consoles opens VM consoles.
 type Consoles interface {
-	// Open makes ready what a viewer sees. The handler takes the request's connection over as a WebSocket, and
-	// serves it until one side ends it. [vm.ErrNotFound], [vm.ErrConflict].
+	// Open returns a handler that upgrades its request to a WebSocket and serves the console.
 	Open(ctx context.Context, g token.Grant) (http.Handler, error)
 }
 
-// Tokens is the store of trusted keys.
+// Tokens verifies and consumes console tokens. See [token.Store] for the contract.
 type Tokens interface {
-	// Redeem checks that a console token is for the VM and the mode, and uses it up.
-	// [token.ErrUnauthorized], [token.ErrForbidden].
-	Redeem(ctx context.Context, text string, vmID string, mode token.Mode) (token.Grant, error)
+	Redeem(ctx context.Context, text string, vmID string, mode metalv1.ConsoleMode) (token.Grant, error)
 }

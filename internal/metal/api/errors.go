@@ -9,6 +9,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
@@ -17,45 +18,15 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// The codes of refusals, and of asynchronous failures in a VM's observed error.
-const (
-	CodeInvalidRequest       = "invalid_request"
-	CodeUnauthorized         = "unauthorized"
-	CodeForbidden            = "forbidden"
-	CodeNotFound             = "not_found"
-	CodeConflict             = "conflict"
-	CodeInsufficientCapacity = "insufficient_capacity"
-	CodeImageContentConflict = "image_content_conflict"
-	CodeImageIntegrityFailed = "image_integrity_failed"
-	CodeInternal             = "internal"
-	CodeNotImplemented       = "not_implemented"
-	CodeUnavailable          = "unavailable"
-)
-
-// Failure is the body of every refusal.
-type Failure struct {
-	Error FailureDetail `json:"error"`
-}
-
-// FailureDetail says what is wrong.
-type FailureDetail struct {
-	Code      string `json:"code" doc:"What is wrong, for programs." enum:"invalid_request,unauthorized,forbidden,not_found,conflict,insufficient_capacity,image_content_conflict,image_integrity_failed,internal,not_implemented,unavailable"`
-	Message   string `json:"message" doc:"What is wrong, for people."`
-	Retryable bool   `json:"retryable" doc:"Whether the same request may succeed later."`
-	RequestID string `json:"request_id"`
-	// OperationID is the caller's X-Operation-ID.
-	OperationID string `json:"operation_id"`
-}
-
-// envelope is for [rest.Config].
+// envelope builds the body of an error response.
 func envelope(ctx context.Context, p *rest.Problem) any {
-	return &Failure{FailureDetail{
-		Code: code(p), Message: p.Message, Retryable: retryable(p.Status),
-		RequestID: rest.RequestID(ctx), OperationID: rest.CallerOperation(ctx),
+	return &metalv1.Failure{Error: metalv1.FailureDetail{
+		Code: errorCode(p), Message: p.Message, Retryable: retryable(p.Status),
+		RequestID: rest.RequestID(ctx), OperationID: rest.ClientOperationID(ctx),
 	}}
 }
 
-// retryable: a 501 will not be answered otherwise, nor will what the request itself is at fault for.
+// retryable reports whether repeating a request could change its result.
 func retryable(status int) bool {
 	switch status {
 	case http.StatusTooManyRequests, http.StatusInternalServerError, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
@@ -64,69 +35,71 @@ func retryable(status int) bool {
 	return false
 }
 
-// code of a problem: its own, or the one of its status where the kernel made it.
-func code(p *rest.Problem) string {
+// errorCode returns a problem's Metal error code. Problems from package rest have a CamelCase
+// reason instead, so their code derives from the status.
+func errorCode(p *rest.Problem) string {
 	if p.Reason != "" && p.Reason[0] >= 'a' && p.Reason[0] <= 'z' {
 		return p.Reason
 	}
 	switch p.Status {
 	case http.StatusUnauthorized:
-		return CodeUnauthorized
+		return metalv1.CodeUnauthorized
 	case http.StatusForbidden:
-		return CodeForbidden
+		return metalv1.CodeForbidden
 	case http.StatusNotFound:
-		return CodeNotFound
+		return metalv1.CodeNotFound
 	case http.StatusConflict:
-		return CodeConflict
+		return metalv1.CodeConflict
 	case http.StatusNotImplemented:
-		return CodeNotImplemented
+		return metalv1.CodeNotImplemented
 	case http.StatusServiceUnavailable:
-		return CodeUnavailable
+		return metalv1.CodeUnavailable
 	}
 	if p.Status >= 500 {
-		return CodeInternal
+		return metalv1.CodeInternal
 	}
-	return CodeInvalidRequest
+	return metalv1.CodeInvalidRequest
 }
 
-// table is what a domain's errors are answered as. A message "" is the error's own text, where its package says that the
-// text is safe to show.
-var table = []struct {
+// domainErrors maps domain errors to responses. An empty message means that the error's own text is
+// safe to return.
+var domainErrors = []struct {
 	err     error
 	status  int
 	code    string
 	message string
 }{
-	{vm.ErrNotFound, http.StatusNotFound, CodeNotFound, "there is no virtual machine of that id"},
-	{snapshot.ErrNotFound, http.StatusNotFound, CodeNotFound, "there is no snapshot of that id"},
-	{vm.ErrInsufficientCapacity, http.StatusConflict, CodeInsufficientCapacity, "this host has no room for the increase"},
-	{image.ErrConflict, http.StatusConflict, CodeImageContentConflict, "the image ref is known with other content; give the new content a ref of its own"},
-	{vm.ErrConflict, http.StatusConflict, CodeConflict, "the request contradicts what the virtual machine is, or is being made to be"},
-	{snapshot.ErrInUse, http.StatusConflict, CodeConflict, "the snapshot is in use; wait until its upload has ended"},
-	{image.ErrIntegrity, http.StatusUnprocessableEntity, CodeImageIntegrityFailed, "the image is not what its digest promises"},
-	{image.ErrShuttingDown, http.StatusServiceUnavailable, CodeUnavailable, "the host daemon is shutting down; try again"},
-	{network.ErrInvalidPeers, http.StatusBadRequest, CodeInvalidRequest, ""},
-	{snapshot.ErrInvalidUpload, http.StatusBadRequest, CodeInvalidRequest, ""},
-	{snapshot.ErrNotImplemented, http.StatusNotImplemented, CodeNotImplemented, "snapshots of memory are not implemented yet; leave memory out"},
-	{token.ErrUnauthorized, http.StatusUnauthorized, CodeUnauthorized, "the console token is missing, malformed, expired, used before, or signed by no trusted key; get a new one"},
-	{token.ErrForbidden, http.StatusForbidden, CodeForbidden, "the console token is for another virtual machine or mode"},
-	{token.ErrInvalidKeys, http.StatusBadRequest, CodeInvalidRequest, ""},
-	{token.ErrKeyConflict, http.StatusConflict, CodeConflict, "a key id is known with another key; give the new key an id of its own"},
+	{vm.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "virtual machine not found"},
+	{snapshot.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "snapshot not found"},
+	{vm.ErrInsufficientCapacity, http.StatusConflict, metalv1.CodeInsufficientCapacity, "the host has insufficient capacity for the increase"},
+	{image.ErrConflict, http.StatusConflict, metalv1.CodeImageContentConflict, "the image ref already exists with different content; use a new ref"},
+	{vm.ErrConflict, http.StatusConflict, metalv1.CodeConflict, "the request conflicts with the state of the virtual machine"},
+	{snapshot.ErrInUse, http.StatusConflict, metalv1.CodeConflict, "the snapshot is in use; wait for its upload to finish"},
+	{image.ErrIntegrity, http.StatusUnprocessableEntity, metalv1.CodeImageIntegrityFailed, "the image failed its integrity check"},
+	{image.ErrShuttingDown, http.StatusServiceUnavailable, metalv1.CodeUnavailable, "the host daemon is shutting down; try again"},
+	{network.ErrInvalidPeers, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
+	{snapshot.ErrInvalidUpload, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
+	{snapshot.ErrNotImplemented, http.StatusNotImplemented, metalv1.CodeNotImplemented, "memory snapshots are not implemented; omit the memory field"},
+	{token.ErrUnauthorized, http.StatusUnauthorized, metalv1.CodeUnauthorized, "the console token is missing, malformed, expired, already used or not signed by a trusted key; request a new one"},
+	{token.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the console token was issued for a different virtual machine or mode"},
+	{token.ErrInvalidKeys, http.StatusBadRequest, metalv1.CodeInvalidRequest, ""},
+	{token.ErrKeyConflict, http.StatusConflict, metalv1.CodeConflict, "a key ID is already in use for a different key; use a new ID"},
 }
 
-// problemOf is for [rest.Config]: every error of a domain, once. What it does not know is answered 500, and logged.
+// problemOf maps a domain error to a response. It returns nil for other errors, which package rest
+// handles.
 func problemOf(err error) *rest.Problem {
 	var invalid *vm.InvalidError
 	if errors.As(err, &invalid) {
-		return invalidProblem(invalid.Faults)
+		return invalidProblem(invalid.Errors)
 	}
-	var refused *vm.RefusedError
-	for _, e := range table {
+	var rejected *vm.RejectedError
+	for _, e := range domainErrors {
 		if errors.Is(err, e.err) {
 			message := e.message
 			switch {
-			case errors.As(err, &refused):
-				message = refused.Message
+			case errors.As(err, &rejected):
+				message = rejected.Message
 			case message == "":
 				message = err.Error()
 			}
@@ -136,22 +109,22 @@ func problemOf(err error) *rest.Problem {
 	return nil
 }
 
-// invalidProblem names every fault by its field. What is too large is answered as a body that is.
-func invalidProblem(faults field.ErrorList) *rest.Problem {
-	causes := make([]rest.Cause, len(faults))
-	for i, f := range faults {
+// invalidProblem lists the invalid fields, with status 413 if guest data is too large.
+func invalidProblem(errs field.ErrorList) *rest.Problem {
+	causes := make([]rest.Cause, len(errs))
+	for i, f := range errs {
 		causes[i] = rest.Cause{Field: f.Field, Message: f.ErrorBody()}
 	}
 	p := rest.Invalid(causes...)
-	if slices.ContainsFunc(faults, oversize) {
+	if slices.ContainsFunc(errs, isOversize) {
 		p.Status = http.StatusRequestEntityTooLarge
 	}
-	p.Reason = CodeInvalidRequest
+	p.Reason = metalv1.CodeInvalidRequest
 	return p
 }
 
-// oversize tells whether a fault is of the guest's data, whose size is bounded as that of the body is.
-func oversize(f *field.Error) bool {
+// isOversize reports whether f is a size limit violation in user data, metadata or SSH keys.
+func isOversize(f *field.Error) bool {
 	if f.Type != field.ErrorTypeTooLong && f.Type != field.ErrorTypeTooMany {
 		return false
 	}

@@ -23,6 +23,7 @@ import (
 
 	"github.com/coder/websocket"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -38,8 +39,8 @@ import (
 
 var noon = time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)
 
-// rig is both APIs behind mutual TLS, over the real store, VM manager and token store; the host around them is fake.
-type rig struct {
+// fixture serves both APIs over mutual TLS, with a real store, VM manager and token store.
+type fixture struct {
 	t             *testing.T
 	pki           string
 	atlas, coord  string // base URLs
@@ -56,9 +57,9 @@ type rig struct {
 	clientsByName map[string]*http.Client
 }
 
-func newRig(t *testing.T) *rig {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	r := &rig{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &logBuffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
+	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &logBuffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
 	st, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "metald.db"), sqlite.Options{
@@ -70,7 +71,7 @@ func newRig(t *testing.T) *rig {
 	t.Cleanup(func() { _ = st.Close() })
 	r.store = st
 	tokens := &token.Store{Store: st}
-	r.host = &fakeHost{tokens: tokens, total: vm.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 65536, VirtualMachineCount: 100}}
+	r.host = &fakeHost{tokens: tokens, total: metalv1.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 65536, VirtualMachineCount: 100}}
 	r.vms = &faultyVMs{Manager: vm.NewManager(vm.ManagerConfig{Store: st, Host: r.host, Guest: r.guest, UIDBase: 200000, Architecture: "amd64"})}
 	r.host.vms = r.vms
 	r.snapshots = &fakeSnapshots{vms: r.vms}
@@ -86,7 +87,7 @@ func newRig(t *testing.T) *rig {
 	return r
 }
 
-// certificates makes a region's, and those of a stranger's region.
+// certificates creates the certificates of this region and of an untrusted one.
 func certificates(t *testing.T, path string) {
 	t.Helper()
 	subjects := map[string]pki.Subject{
@@ -96,16 +97,16 @@ func certificates(t *testing.T, path string) {
 		"posing": {Name: "atlas", Role: pki.Node},
 	}
 	for _, p := range []string{path, path + "-other"} {
-		if err := pki.Folder(p, time.Now(), subjects); err != nil {
+		if err := pki.EnsureDir(p, time.Now(), subjects); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-func (r *rig) credentials(folder, name, authority string) *pki.Credentials {
+func (r *fixture) credentials(dir, name, caDir string) *pki.Credentials {
 	r.t.Helper()
 	c, err := pki.Load(pki.Files{
-		Certificate: filepath.Join(folder, name+".crt"), Key: filepath.Join(folder, name+".key"), Authority: filepath.Join(authority, "ca.crt"),
+		Certificate: filepath.Join(dir, name+".crt"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(caDir, "ca.crt"),
 	})
 	if err != nil {
 		r.t.Fatal(err)
@@ -113,8 +114,8 @@ func (r *rig) credentials(folder, name, authority string) *pki.Credentials {
 	return c
 }
 
-// serve answers the base URL.
-func (r *rig) serve(h http.Handler, admit pkiAdmit) string {
+// serve starts a server and returns its base URL.
+func (r *fixture) serve(h http.Handler, admit pkiAdmit) string {
 	r.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -123,7 +124,7 @@ func (r *rig) serve(h http.Handler, admit pkiAdmit) string {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() {
-		done <- rest.Serve(ctx, l, h, rest.Serving{Logger: discard(), TLS: r.credentials(r.pki, "node", r.pki).Server(admit)})
+		done <- rest.Serve(ctx, l, h, rest.ServeOptions{Logger: discard(), TLS: r.credentials(r.pki, "node", r.pki).Server(admit)})
 	}()
 	r.t.Cleanup(func() {
 		for _, c := range r.clientsByName {
@@ -137,7 +138,7 @@ func (r *rig) serve(h http.Handler, admit pkiAdmit) string {
 	return "https://" + l.Addr().String()
 }
 
-func (r *rig) certificate(name string) *certificate {
+func (r *fixture) certificate(name string) *certificate {
 	r.t.Helper()
 	pair, err := tls.LoadX509KeyPair(filepath.Join(r.pki, name+".crt"), filepath.Join(r.pki, name+".key"))
 	if err != nil {
@@ -148,29 +149,30 @@ func (r *rig) certificate(name string) *certificate {
 
 func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
-// client has the certificate of that name: of the region, or of another with "other/", or none with "".
-func (r *rig) client(name string) *http.Client {
+// client returns a client with the named certificate. The prefix "other/" selects the untrusted
+// region, and an empty name selects no certificate.
+func (r *fixture) client(name string) *http.Client {
 	r.t.Helper()
 	if c, ok := r.clientsByName[name]; ok {
 		return c
 	}
-	folder, certificate := r.pki, name
+	dir, certificate := r.pki, name
 	if other, ok := strings.CutPrefix(name, "other/"); ok {
-		folder, certificate = r.pki+"-other", other
+		dir, certificate = r.pki+"-other", other
 	}
 	config := r.credentials(r.pki, "atlas", r.pki).Client("127.0.0.1")
 	if name == "" {
 		config.GetClientCertificate, config.Certificates = nil, nil
 	} else {
-		config = r.credentials(folder, certificate, r.pki).Client("127.0.0.1")
+		config = r.credentials(dir, certificate, r.pki).Client("127.0.0.1")
 	}
 	c := &http.Client{Transport: &http.Transport{TLSClientConfig: config, ForceAttemptHTTP2: true}}
 	r.clientsByName[name] = c
 	return c
 }
 
-// trust makes a console key, and tells the host of it.
-func (r *rig) trust() {
+// trust generates a console signing key and syncs it to the host.
+func (r *fixture) trust() {
 	r.t.Helper()
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -182,7 +184,7 @@ func (r *rig) trust() {
 	}}}).want(200)
 }
 
-func (r *rig) consoleToken(vmID string, mode token.Mode) string {
+func (r *fixture) consoleToken(vmID string, mode metalv1.ConsoleMode) string {
 	r.t.Helper()
 	text, err := token.Sign("k1", r.key, token.Grant{VM: vmID, Mode: mode, User: "ada"}, time.Now(), time.Minute)
 	if err != nil {
@@ -198,8 +200,7 @@ type (
 	certificate = x509.Certificate
 )
 
-// answer is what a request got.
-type answer struct {
+type response struct {
 	t      *testing.T
 	what   string
 	status int
@@ -208,7 +209,7 @@ type answer struct {
 }
 
 // send makes a request as the named client; body is JSON text, or a value to encode.
-func (r *rig) send(client, base, method, path string, body any, header ...string) *answer {
+func (r *fixture) send(client, base, method, path string, body any, header ...string) *response {
 	r.t.Helper()
 	a, err := r.try(client, base, method, path, body, header...)
 	if err != nil {
@@ -217,7 +218,7 @@ func (r *rig) send(client, base, method, path string, body any, header ...string
 	return a
 }
 
-func (r *rig) try(client, base, method, path string, body any, header ...string) (*answer, error) {
+func (r *fixture) try(client, base, method, path string, body any, header ...string) (*response, error) {
 	r.t.Helper()
 	var content io.Reader
 	switch b := body.(type) {
@@ -250,27 +251,27 @@ func (r *rig) try(client, base, method, path string, body any, header ...string)
 	if err != nil {
 		return nil, err
 	}
-	return &answer{t: r.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}, nil
+	return &response{t: r.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}, nil
 }
 
-func (r *rig) get(path string, header ...string) *answer {
+func (r *fixture) get(path string, header ...string) *response {
 	r.t.Helper()
 	return r.send("atlas", r.atlas, "GET", path, nil, header...)
 }
-func (r *rig) put(path string, body any, header ...string) *answer {
+func (r *fixture) put(path string, body any, header ...string) *response {
 	r.t.Helper()
 	return r.send("atlas", r.atlas, "PUT", path, body, header...)
 }
-func (r *rig) post(path string, body any, header ...string) *answer {
+func (r *fixture) post(path string, body any, header ...string) *response {
 	r.t.Helper()
 	return r.send("atlas", r.atlas, "POST", path, body, header...)
 }
-func (r *rig) delete(path string) *answer {
+func (r *fixture) delete(path string) *response {
 	r.t.Helper()
 	return r.send("atlas", r.atlas, "DELETE", path, nil)
 }
 
-func (a *answer) want(status int) *answer {
+func (a *response) want(status int) *response {
 	a.t.Helper()
 	if a.status != status {
 		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
@@ -278,8 +279,8 @@ func (a *answer) want(status int) *answer {
 	return a
 }
 
-// refused checks the envelope to the letter.
-func (a *answer) refused(status int, code string, retryable bool) *answer {
+// wantError checks the status and every field of the error body.
+func (a *response) wantError(status int, code string, retryable bool) *response {
 	a.t.Helper()
 	a.want(status)
 	var f struct {
@@ -312,18 +313,18 @@ func (a *answer) refused(status int, code string, retryable bool) *answer {
 	return a
 }
 
-// names checks that a refusal's message names what is wrong.
-func (a *answer) names(words ...string) {
+// mentions checks that the error message contains each word.
+func (a *response) mentions(words ...string) {
 	a.t.Helper()
 	message := a.text("error.message")
 	for _, w := range words {
 		if !strings.Contains(message, w) {
-			a.t.Errorf("%s: the message %q does not name %q", a.what, message, w)
+			a.t.Errorf("%s: message %q does not contain %q", a.what, message, w)
 		}
 	}
 }
 
-func (a *answer) object() object {
+func (a *response) object() object {
 	a.t.Helper()
 	var o object
 	if err := json.Unmarshal(a.body, &o); err != nil {
@@ -333,7 +334,7 @@ func (a *answer) object() object {
 }
 
 // field follows a dotted path.
-func (a *answer) field(path string) any {
+func (a *response) field(path string) any {
 	a.t.Helper()
 	var v any = a.object()
 	for _, name := range strings.Split(path, ".") {
@@ -343,10 +344,10 @@ func (a *answer) field(path string) any {
 	return v
 }
 
-func (a *answer) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
+func (a *response) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
 
-// number is a field that is one, or -1.
-func (a *answer) number(path string) int {
+// number returns a numeric field, or -1.
+func (a *response) number(path string) int {
 	a.t.Helper()
 	if n, ok := a.field(path).(float64); ok {
 		return int(n)
@@ -354,8 +355,8 @@ func (a *answer) number(path string) int {
 	return -1
 }
 
-// observe writes what a controller would.
-func (r *rig) observe(id string, f func(*vm.Record)) {
+// observe updates a record, as the controller would.
+func (r *fixture) observe(id string, f func(*vm.Record)) {
 	r.t.Helper()
 	err := r.store.Update(r.t.Context(), func(tx store.Tx) error {
 		rec, err := vm.Records.Get(tx, id)
@@ -370,22 +371,22 @@ func (r *rig) observe(id string, f func(*vm.Record)) {
 	}
 }
 
-// gone ends a VM's teardown.
-func (r *rig) gone(id string) {
+// finalize completes a VM's teardown.
+func (r *fixture) finalize(id string) {
 	r.t.Helper()
 	err := r.store.Update(r.t.Context(), func(tx store.Tx) error {
 		rec, err := vm.Records.Get(tx, id)
 		if err != nil {
 			return err
 		}
-		return vm.Forget(tx, rec)
+		return vm.Finalize(tx, rec)
 	})
 	if err != nil {
 		r.t.Fatal(err)
 	}
 }
 
-// faultyVMs is the real manager, until a test has it fail.
+// faultyVMs wraps the real manager with error injection.
 type faultyVMs struct {
 	*vm.Manager
 	fail error
@@ -398,7 +399,7 @@ func (f *faultyVMs) Get(ctx context.Context, id string) (*vm.Record, error) {
 	return f.Manager.Get(ctx, id)
 }
 
-func (f *faultyVMs) Create(ctx context.Context, id string, spec vm.Spec) (*vm.Record, error) {
+func (f *faultyVMs) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*vm.Record, error) {
 	if f.fail != nil {
 		return nil, f.fail
 	}
@@ -415,12 +416,12 @@ func (g *fakeGuest) Apply(context.Context, vm.GuestData) bool { return g.applies
 type fakeHost struct {
 	vms    *faultyVMs
 	tokens *token.Store
-	total  vm.Capacity
+	total  metalv1.Capacity
 	last   host.SyncRequest
 	fail   error
 }
 
-func (h *fakeHost) Total(context.Context) (vm.Capacity, error) { return h.total, nil }
+func (h *fakeHost) Total(context.Context) (metalv1.Capacity, error) { return h.total, nil }
 
 func (h *fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncResponse, error) {
 	if h.fail != nil {
@@ -442,45 +443,45 @@ func (h *fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespo
 
 type fakeSnapshots struct {
 	vms   *faultyVMs
-	taken *snapshot.Snapshot
-	last  snapshot.Upload
+	taken *metalv1.Snapshot
+	last  metalv1.SnapshotUpload
 	fail  error
 }
 
-func (s *fakeSnapshots) Create(ctx context.Context, vmID string, memory bool) (snapshot.Snapshot, error) {
+func (s *fakeSnapshots) Create(ctx context.Context, vmID string, memory bool) (metalv1.Snapshot, error) {
 	if s.fail != nil {
-		return snapshot.Snapshot{}, s.fail
+		return metalv1.Snapshot{}, s.fail
 	}
 	if _, err := s.vms.Get(ctx, vmID); err != nil {
-		return snapshot.Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
-	s.taken = &snapshot.Snapshot{
-		ID: "snap-1", VM: vmID, Status: snapshot.Staged, CreatedAt: noon, ExpiresAt: noon.Add(48 * time.Hour),
-		Artifacts: []snapshot.Artifact{{Name: "rootfs", SizeBytes: 1 << 20, SHA256: strings.Repeat("ab", 32)}},
+	s.taken = &metalv1.Snapshot{
+		ID: "snap-1", VirtualMachineID: vmID, Status: metalv1.SnapshotStaged, CreatedAt: noon, ExpiresAt: noon.Add(48 * time.Hour),
+		Artifacts: []metalv1.Artifact{{Name: "rootfs", SizeBytes: 1 << 20, SHA256: strings.Repeat("ab", 32), Parts: []metalv1.ArtifactPart{}}},
 	}
 	if memory {
-		s.taken.Artifacts = append(s.taken.Artifacts, snapshot.Artifact{Name: "memory", SizeBytes: 1 << 20, SHA256: strings.Repeat("cd", 32)})
+		s.taken.Artifacts = append(s.taken.Artifacts, metalv1.Artifact{Name: "memory", SizeBytes: 1 << 20, SHA256: strings.Repeat("cd", 32)})
 	}
 	return *s.taken, nil
 }
 
-func (s *fakeSnapshots) Get(_ context.Context, id string) (snapshot.Snapshot, error) {
+func (s *fakeSnapshots) Get(_ context.Context, id string) (metalv1.Snapshot, error) {
 	switch {
 	case s.fail != nil:
-		return snapshot.Snapshot{}, s.fail
+		return metalv1.Snapshot{}, s.fail
 	case s.taken == nil || s.taken.ID != id:
-		return snapshot.Snapshot{}, snapshot.ErrNotFound
+		return metalv1.Snapshot{}, snapshot.ErrNotFound
 	}
 	return *s.taken, nil
 }
 
-func (s *fakeSnapshots) Upload(ctx context.Context, id string, u snapshot.Upload) (snapshot.Snapshot, error) {
+func (s *fakeSnapshots) Upload(ctx context.Context, id string, u metalv1.SnapshotUpload) (metalv1.Snapshot, error) {
 	if _, err := s.Get(ctx, id); err != nil {
-		return snapshot.Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
-	s.last, s.taken.Status = u, snapshot.Uploading
+	s.last, s.taken.Status = u, metalv1.SnapshotUploading
 	s.taken.Artifacts[0].Progress, s.taken.Artifacts[0].StoredSizeBytes = 0.5, 4096
-	s.taken.Artifacts[0].Parts = []snapshot.Part{{Number: 1, ETag: `"e1"`, SizeBytes: 4096}}
+	s.taken.Artifacts[0].Parts = []metalv1.ArtifactPart{{Number: 1, ETag: `"e1"`, SizeBytes: 4096}}
 	return *s.taken, nil
 }
 
@@ -492,7 +493,7 @@ func (s *fakeSnapshots) Delete(ctx context.Context, id string) error {
 	return err
 }
 
-// fakeConsoles echo.
+// fakeConsoles opens consoles that echo their input.
 type fakeConsoles struct {
 	grants []token.Grant
 	fail   error
@@ -521,7 +522,7 @@ func (c *fakeConsoles) Open(_ context.Context, g token.Grant) (http.Handler, err
 	}), nil
 }
 
-// logBuffer takes what several goroutines log.
+// logBuffer is a buffer that is safe for concurrent use.
 type logBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -539,7 +540,7 @@ func (b *logBuffer) text() string {
 	return b.buf.String()
 }
 
-// line waits for the log's line that has all of the words.
+// line waits for a log line that contains all words.
 func (b *logBuffer) line(t *testing.T, words ...string) string {
 	t.Helper()
 	return wait.Until(t, fmt.Sprintf("a log line contains %q", words), func() (string, bool) {
@@ -562,8 +563,8 @@ func all[E any](list []E, is func(E) bool) bool {
 	return true
 }
 
-// declaration is a VM with everything in it.
-func declaration() object {
+// fullSpec returns a create request with every field set.
+func fullSpec() object {
 	return object{
 		"cpu_millicores": 2000, "memory_mib": 1024, "disk_mib": 8192,
 		"image": object{
@@ -590,7 +591,7 @@ func networkObject() object {
 	}
 }
 
-// with is a copy of an object with one field, by its dotted path, replaced, or taken out by omit.
+// with returns a copy of o with the field at a dotted path set to v, or removed if v is omit.
 func with(o object, path string, v any) object {
 	out := object{}
 	for k, val := range o {

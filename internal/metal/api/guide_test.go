@@ -11,17 +11,17 @@ import (
 	"strings"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/network"
-	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
 const guidePath = "../../../docs/reference/metal-api.md"
 
-// example is one block of the guide: a request or an answer, or what the test has to do between them.
+// example is one block of the guide: a request, a response or a test directive.
 type example struct {
-	line   string // the first
+	line   string // request or status line
 	header []string
 	body   string
 	test   string
@@ -42,7 +42,7 @@ func guide(t *testing.T) (examples []example) {
 		for _, l := range lines[1:] {
 			name, value, ok := strings.Cut(l, ": ")
 			if !ok {
-				t.Fatalf("what is %q?", l)
+				t.Fatalf("malformed header %q", l)
 			}
 			e.header = append(e.header, name, value)
 		}
@@ -51,38 +51,38 @@ func guide(t *testing.T) (examples []example) {
 	return examples
 }
 
-// TestGuideIsTrue sends every request of the guide, in order, and compares the answers with those that it shows.
-func TestGuideIsTrue(t *testing.T) {
-	r := newRig(t)
-	asked := map[string]bool{}
+// TestGuideExamples sends the guide's requests in order and checks the documented responses.
+func TestGuideExamples(t *testing.T) {
+	r := newFixture(t)
+	covered := map[string]bool{}
 	client, base := "atlas", r.atlas
 	examples := guide(t)
 	for i := 0; i < len(examples); i++ {
 		switch request := examples[i]; request.test {
 		case "":
 			method, path, _ := strings.Cut(request.line, " ")
-			asked[route(method, path)] = true
+			covered[route(method, path)] = true
 			i++
 			if i == len(examples) || examples[i].test != "" {
-				t.Fatalf("%s has no answer", request.line)
+				t.Fatalf("%s has no response", request.line)
 			}
 			compare(t, request.line, r.perform(client, base, method, path, request), examples[i])
 		case "web-1 runs":
 			r.guest.applies = true
 			r.observe("web-1", func(rec *vm.Record) {
 				started := noon
-				rec.Status.State, rec.Status.Phase, rec.Status.Generation, rec.Status.StartedAt = vm.StateRunning, vm.PhaseReady, 1, &started
+				rec.Status.State, rec.Status.Phase, rec.Status.Generation, rec.Status.StartedAt = metalv1.StateRunning, metalv1.PhaseReady, 1, &started
 				rec.Status.Addresses, rec.Status.DiskUsedMiB = []string{"10.64.0.5", "fd00:64::5"}, 180
-				rec.Status.Memory.Network = &network.GuestConfig{}
+				rec.Status.Checkpoint.Network = &network.GuestConfig{}
 			})
-		case "web-1 is deaf":
+		case "web-1 ignores updates":
 			r.guest.applies = false
 		case "web-1 is gone":
-			r.gone("web-1")
+			r.finalize("web-1")
 		case "port 9001":
 			client, base = "node", r.coord
 		default:
-			t.Fatalf("what is %q?", request.test)
+			t.Fatalf("unknown test directive %q", request.test)
 		}
 	}
 	config := api.Config{AtlasName: "atlas", Logger: discard()}
@@ -97,7 +97,7 @@ func TestGuideIsTrue(t *testing.T) {
 		}
 		for path, methods := range doc.Paths {
 			for method := range methods {
-				if want := strings.ToUpper(method) + " " + path; !asked[want] {
+				if want := strings.ToUpper(method) + " " + path; !covered[want] {
 					t.Errorf("the guide has no example of %s on %s", want, name)
 				}
 			}
@@ -107,23 +107,23 @@ func TestGuideIsTrue(t *testing.T) {
 
 var ids = regexp.MustCompile(`/(vms|snapshots|migrations)/[^/]+`)
 
-// route is a request's operation, as the document writes it.
+// route returns a request's method and OpenAPI path template.
 func route(method, path string) string {
 	path, _, _ = strings.Cut(path, "?")
 	return method + " " + ids.ReplaceAllString(path, "/$1/{id}")
 }
 
-func (r *rig) perform(client, base, method, path string, e example) *answer {
+func (r *fixture) perform(client, base, method, path string, e example) *response {
 	r.t.Helper()
 	for i := 0; i < len(e.header); i += 2 {
 		if e.header[i] == "Upgrade" {
 			r.trust() // the guide's sync has replaced the keys
-			conn, refused := r.dial(path, r.consoleToken("web-1", token.TTY))
-			if refused != nil {
-				return refused
+			conn, rejected := r.dial(path, r.consoleToken("web-1", metalv1.ConsoleTTY))
+			if rejected != nil {
+				return rejected
 			}
 			_ = conn.CloseNow()
-			return &answer{t: r.t, what: e.line, status: http.StatusSwitchingProtocols}
+			return &response{t: r.t, what: e.line, status: http.StatusSwitchingProtocols}
 		}
 	}
 	var body any
@@ -133,14 +133,14 @@ func (r *rig) perform(client, base, method, path string, e example) *answer {
 	return r.send(client, base, method, path, body, e.header...)
 }
 
-func compare(t *testing.T, what string, got *answer, want example) {
+func compare(t *testing.T, what string, got *response, want example) {
 	t.Helper()
 	status, text, _ := strings.Cut(want.line, " ")
 	if n, err := strconv.Atoi(status); err != nil || http.StatusText(n) != text {
-		t.Errorf("%s: what is the answer %q?", what, want.line)
+		t.Errorf("%s: malformed status line %q", what, want.line)
 	}
 	if fmt.Sprint(got.status) != status {
-		t.Errorf("%s: answered %d, the guide says %s: %s", what, got.status, status, got.body)
+		t.Errorf("%s: status %d, the guide says %s: %s", what, got.status, status, got.body)
 		return
 	}
 	for i := 0; i < len(want.header); i += 2 {
@@ -153,20 +153,20 @@ func compare(t *testing.T, what string, got *answer, want example) {
 		return
 	case "":
 		if len(got.body) > 0 {
-			t.Errorf("%s: the guide shows no body, answered %s", what, got.body)
+			t.Errorf("%s: the guide shows no body, got %s", what, got.body)
 		}
 		return
 	}
 	var shown any
 	if err := json.Unmarshal([]byte(want.body), &shown); err != nil {
-		t.Fatalf("%s: the guide's answer: %v", what, err)
+		t.Fatalf("%s: parse the guide's response: %v", what, err)
 	}
 	for _, diff := range differences("", shown, any(got.object())) {
 		t.Errorf("%s: %s", what, diff)
 	}
 }
 
-// differences between what the guide shows and what was answered. An object with the member "…" shows some of its members.
+// differences compares documented JSON with a response. An object with a "…" key is partial.
 func differences(at string, shown, got any) (diffs []string) {
 	switch s := shown.(type) {
 	case object:
@@ -174,19 +174,19 @@ func differences(at string, shown, got any) (diffs []string) {
 		if !ok {
 			return []string{fmt.Sprintf("%s is %v, the guide shows an object", at, got)}
 		}
-		_, partly := s["…"]
+		_, partial := s["…"]
 		for name, v := range s {
 			if name == "…" {
 				continue
 			}
 			if _, ok := g[name]; !ok {
-				diffs = append(diffs, fmt.Sprintf("%s.%s is not answered", at, name))
+				diffs = append(diffs, fmt.Sprintf("%s.%s is missing from the response", at, name))
 				continue
 			}
 			diffs = append(diffs, differences(at+"."+name, v, g[name])...)
 		}
 		for name, v := range g {
-			if _, ok := s[name]; !ok && !partly {
+			if _, ok := s[name]; !ok && !partial {
 				diffs = append(diffs, fmt.Sprintf("%s.%s is not in the guide: %v", at, name, v))
 			}
 		}

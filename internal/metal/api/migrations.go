@@ -4,25 +4,26 @@ import (
 	"context"
 	"net/http"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 const migrationPath = "/v1/migrations/{id}"
 
-// MigrationPath names the migration.
+// MigrationPath holds the path parameter of a migration route.
 type MigrationPath struct {
-	ID string `path:"id" doc:"The migration's id."`
+	ID string `path:"id" doc:"Migration ID."`
 }
 
-// SourcePath names the migration, and the VM that it moves.
+// SourcePath holds the parameters of a source-side migration route.
 type SourcePath struct {
 	MigrationPath
-	VirtualMachineID string `query:"virtual_machine_id" required:"true" minLength:"1" doc:"The VM that is moved."`
+	VirtualMachineID string `query:"virtual_machine_id" required:"true" minLength:"1" doc:"ID of the VM being migrated."`
 }
 
 const tagMigrations = "Migrations"
 
-// registerMigrations: the destination's side.
+// registerMigrations registers the destination-side routes.
 func (s *Server) registerMigrations() {
 	for _, op := range []rest.Operation{
 		route(tagMigrations, http.MethodPut, migrationPath, "create-migration", http.StatusNotImplemented, "Create or resume a migration to this host", ""),
@@ -30,27 +31,27 @@ func (s *Server) registerMigrations() {
 		route(tagMigrations, http.MethodPost, migrationPath+"/abort", "abort-migration", http.StatusNotImplemented, "Abort a migration to this host", ""),
 		route(tagMigrations, http.MethodPost, migrationPath+"/finish", "finish-migration", http.StatusNotImplemented, "Finish a migration to this host", ""),
 	} {
-		op.Description = "This version of the host daemon does not migrate: it answers 501 not_implemented."
+		op.Description = "Not implemented in this version. Returns 501 not_implemented."
 		rest.Register(s.api, op, func(context.Context, *MigrationPath) (*struct{}, error) { return nil, errNotImplemented() })
 	}
 }
 
-// registerCoordination: the source's side.
+// registerCoordination registers the source-side routes.
 func (s *Server) registerCoordination() {
 	for _, op := range []rest.Operation{
 		route(tagMigrations, http.MethodPut, migrationPath+"/source", "lock-source", http.StatusNotImplemented, "Lock the source", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/snapshot", "next-snapshot", http.StatusNotImplemented, "Ask for the next snapshot", ""),
+		route(tagMigrations, http.MethodPost, migrationPath+"/snapshot", "next-snapshot", http.StatusNotImplemented, "Request the next snapshot", ""),
 		route(tagMigrations, http.MethodPost, migrationPath+"/stream", "stream-snapshot", http.StatusNotImplemented, "Start the one-shot snapshot server", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/stop", "stop-source", http.StatusNotImplemented, "Stop the source, and take its last snapshot", ""),
+		route(tagMigrations, http.MethodPost, migrationPath+"/stop", "stop-source", http.StatusNotImplemented, "Stop the source and take the final snapshot", ""),
 		route(tagMigrations, http.MethodPost, migrationPath+"/start", "start-source", http.StatusNotImplemented, "Restore the source", ""),
 		route(tagMigrations, http.MethodPost, migrationPath+"/destroy", "destroy-source", http.StatusNotImplemented, "Destroy the stopped source", ""),
 		route(tagMigrations, http.MethodDelete, migrationPath, "unlock-source", http.StatusNotImplemented, "Unlock the source", ""),
 	} {
-		op.Description = "This version of the host daemon does not migrate: it answers 501 not_implemented."
+		op.Description = "Not implemented in this version. Returns 501 not_implemented."
 		rest.Register(s.api, op, func(context.Context, *SourcePath) (*struct{}, error) { return nil, errNotImplemented() })
 	}
 }
 
 func errNotImplemented() error {
-	return &rest.Problem{Status: http.StatusNotImplemented, Reason: CodeNotImplemented, Message: "this version of the host daemon does not migrate virtual machines"}
+	return &rest.Problem{Status: http.StatusNotImplemented, Reason: metalv1.CodeNotImplemented, Message: "migration is not implemented in this version of metald"}
 }

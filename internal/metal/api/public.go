@@ -1,21 +1,16 @@
 package api
 
 import (
-	"bytes"
 	"context"
 	"net/http"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// Health tells that the host daemon serves.
-type Health struct {
-	Status string `json:"status" enum:"ok"`
-}
+type healthOutput struct{ Body metalv1.Health }
 
-type healthOutput struct{ Body Health }
-
-// registerPublic comes last: the documentation is of what is registered before it.
+// registerPublic must be called last, because it renders the documentation of all routes.
 func (s *Server) registerPublic() {
 	const tag = "Host"
 	public := func(path, id, summary string) rest.Operation {
@@ -23,20 +18,20 @@ func (s *Server) registerPublic() {
 		op.Access = rest.Public
 		return op
 	}
-	rest.Register(s.api, public("/health", "health", "Tell that the host daemon serves"), func(context.Context, *struct{}) (*healthOutput, error) {
-		return &healthOutput{Health{"ok"}}, nil
+	rest.Register(s.api, public("/health", "health", "Check liveness"), func(context.Context, *struct{}) (*healthOutput, error) {
+		return &healthOutput{metalv1.Health{Status: "ok"}}, nil
 	})
-	page, document := public("/docs", "docs", "Read about this API"), public("/docs/swagger.json", "openapi", "This API's OpenAPI document")
+	page, document := public("/docs", "docs", "Get the API documentation"), public("/docs/swagger.json", "openapi", "Get the OpenAPI document")
 	page.Produces, document.Produces = "text/html", "application/json"
 	var pageBytes, documentBytes []byte
 	s.api.Handle(page, static("text/html; charset=utf-8", &pageBytes))
 	s.api.Handle(document, static("application/json", &documentBytes))
 	var err error
 	if documentBytes, err = s.Document(); err == nil {
-		pageBytes, err = renderPage(documentBytes)
+		pageBytes, err = renderPage(s.api.OpenAPI())
 	}
 	if err != nil {
-		panic("api: " + err.Error()) // the same for every start: a test finds it
+		panic("api: " + err.Error()) // a programming error: the input is static
 	}
 }
 
@@ -45,6 +40,6 @@ func static(mediaType string, body *[]byte) http.Handler {
 		h := w.Header()
 		h.Set("Content-Type", mediaType)
 		h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
-		_, _ = bytes.NewReader(*body).WriteTo(w)
+		_, _ = w.Write(*body)
 	})
 }

@@ -3,98 +3,43 @@ package api
 import (
 	"context"
 	"net/http"
-	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
-	"freehold.dev/freehold/internal/metal/snapshot"
-	"freehold.dev/freehold/internal/metal/vm"
 )
 
 const snapshotPath = "/v1/snapshots/{id}"
 
-// SnapshotPath names the snapshot.
+// SnapshotPath holds the path parameter of a snapshot route.
 type SnapshotPath struct {
-	ID string `path:"id" doc:"The snapshot's id."`
-}
-
-// Snapshot of a VM.
-type Snapshot struct {
-	ID               string     `json:"id"`
-	VirtualMachineID string     `json:"virtual_machine_id"`
-	Status           string     `json:"status" enum:"staged,uploading,completed,failed"`
-	CreatedAt        time.Time  `json:"created_at"`
-	ExpiresAt        time.Time  `json:"expires_at" doc:"When it is deleted if nothing uses it until then."`
-	Artifacts        []Artifact `json:"artifacts"`
-	Error            *vm.Fault  `json:"error" doc:"Why it failed."`
-}
-
-// SnapshotRequest is what a snapshot has in it beside the disk.
-type SnapshotRequest struct {
-	Memory bool `json:"memory" required:"false" doc:"The running VM's memory."`
-}
-
-// Artifact is one file of a snapshot.
-type Artifact struct {
-	Name            string         `json:"name" enum:"rootfs,kernel,initrd,memory"`
-	SizeBytes       int64          `json:"size_bytes"`
-	StoredSizeBytes int64          `json:"stored_size_bytes" doc:"What was uploaded, compressed."`
-	SHA256          string         `json:"sha256" doc:"Of the plain bytes."`
-	Parts           []ArtifactPart `json:"parts" doc:"Parts that were uploaded."`
-	Progress        float64        `json:"progress" doc:"Of the upload, from 0 to 1."`
-}
-
-// ArtifactPart is one part of a multipart upload.
-type ArtifactPart struct {
-	Number    int    `json:"number"`
-	ETag      string `json:"etag"`
-	SizeBytes int64  `json:"size_bytes"`
-}
-
-// SnapshotUpload is where a snapshot is sent.
-type SnapshotUpload struct {
-	Artifacts []ArtifactUpload `json:"artifacts" required:"true"`
-}
-
-// ArtifactUpload is an S3 multipart upload that was begun for one artifact.
-type ArtifactUpload struct {
-	Name          string       `json:"name" required:"true" enum:"rootfs,kernel,initrd,memory"`
-	UploadID      string       `json:"upload_id" required:"true"`
-	PartSizeBytes int64        `json:"part_size_bytes" required:"true"`
-	Parts         []PartTarget `json:"parts" required:"true" doc:"In order, enough for all of it."`
-	CompleteURL   string       `json:"complete_url" required:"true" doc:"Signed, for CompleteMultipartUpload."`
-}
-
-// PartTarget is where one part is put.
-type PartTarget struct {
-	Number int    `json:"number" required:"true"`
-	URL    string `json:"url" required:"true" doc:"Signed, for UploadPart."`
+	ID string `path:"id" doc:"Snapshot ID."`
 }
 
 type (
 	snapshotCreate struct {
 		VMPath
-		Body *SnapshotRequest
+		Body *metalv1.SnapshotRequest
 	}
 	uploadInput struct {
 		SnapshotPath
-		Body SnapshotUpload
+		Body metalv1.SnapshotUpload
 	}
 	snapshotCreated struct {
-		Location string `header:"Location" doc:"Where to fetch the snapshot."`
-		Body     Snapshot
+		Location string `header:"Location" doc:"Path of the new snapshot."`
+		Body     metalv1.Snapshot
 	}
-	snapshotOutput struct{ Body Snapshot }
+	snapshotOutput struct{ Body metalv1.Snapshot }
 )
 
 func (s *Server) registerSnapshots() {
 	const tag = "Snapshots"
 	rest.Register(s.api, route(tag, http.MethodPost, vmPath+"/snapshots", "create-snapshot", http.StatusCreated, "Take a snapshot",
-		"Of one point in time, while the VM runs on."), s.createSnapshot)
+		"Captures the disk at a point in time without stopping the VM."), s.createSnapshot)
 	rest.Register(s.api, route(tag, http.MethodGet, snapshotPath, "get-snapshot", 0, "Get a snapshot", ""), s.getSnapshot)
 	rest.Register(s.api, route(tag, http.MethodPost, snapshotPath+"/upload", "upload-snapshot", http.StatusAccepted, "Upload a snapshot",
-		"To signed URLs of S3 multipart uploads, compressed with zstd. The same again goes on where it was."), s.uploadSnapshot)
+		"Uploads the zstd-compressed artifacts to presigned S3 multipart URLs. Repeating the request resumes the upload."), s.uploadSnapshot)
 	rest.Register(s.api, route(tag, http.MethodDelete, snapshotPath, "delete-snapshot", http.StatusNoContent, "Delete a snapshot",
-		"One that is being uploaded is a conflict."), s.deleteSnapshot)
+		"Returns 409 while the snapshot is being uploaded."), s.deleteSnapshot)
 }
 
 func (s *Server) createSnapshot(ctx context.Context, in *snapshotCreate) (*snapshotCreated, error) {
@@ -102,51 +47,19 @@ func (s *Server) createSnapshot(ctx context.Context, in *snapshotCreate) (*snaps
 	if err != nil {
 		return nil, err
 	}
-	return &snapshotCreated{Location: "/v1/snapshots/" + snap.ID, Body: snapshotOf(snap)}, nil
+	return &snapshotCreated{Location: "/v1/snapshots/" + snap.ID, Body: snap}, nil
 }
 
 func (s *Server) getSnapshot(ctx context.Context, in *SnapshotPath) (*snapshotOutput, error) {
-	return answerSnapshot(s.Snapshots.Get(ctx, in.ID))
+	snap, err := s.Snapshots.Get(ctx, in.ID)
+	return &snapshotOutput{snap}, err
 }
 
 func (s *Server) uploadSnapshot(ctx context.Context, in *uploadInput) (*snapshotOutput, error) {
-	u := snapshot.Upload{Artifacts: make([]snapshot.ArtifactUpload, len(in.Body.Artifacts))}
-	for i, a := range in.Body.Artifacts {
-		parts := make([]snapshot.PartTarget, len(a.Parts))
-		for j, p := range a.Parts {
-			parts[j] = snapshot.PartTarget(p)
-		}
-		u.Artifacts[i] = snapshot.ArtifactUpload{
-			Name: a.Name, UploadID: a.UploadID, PartSizeBytes: a.PartSizeBytes, Parts: parts, CompleteURL: a.CompleteURL,
-		}
-	}
-	return answerSnapshot(s.Snapshots.Upload(ctx, in.ID, u))
+	snap, err := s.Snapshots.Upload(ctx, in.ID, in.Body)
+	return &snapshotOutput{snap}, err
 }
 
 func (s *Server) deleteSnapshot(ctx context.Context, in *SnapshotPath) (*struct{}, error) {
 	return nil, s.Snapshots.Delete(ctx, in.ID)
-}
-
-func answerSnapshot(snap snapshot.Snapshot, err error) (*snapshotOutput, error) {
-	if err != nil {
-		return nil, err
-	}
-	return &snapshotOutput{snapshotOf(snap)}, nil
-}
-
-func snapshotOf(s snapshot.Snapshot) Snapshot {
-	out := Snapshot{
-		ID: s.ID, VirtualMachineID: s.VM, Status: string(s.Status), CreatedAt: s.CreatedAt.UTC(), ExpiresAt: s.ExpiresAt.UTC(),
-		Artifacts: make([]Artifact, len(s.Artifacts)), Error: s.Error,
-	}
-	for i, a := range s.Artifacts {
-		parts := make([]ArtifactPart, len(a.Parts))
-		for j, p := range a.Parts {
-			parts[j] = ArtifactPart(p)
-		}
-		out.Artifacts[i] = Artifact{
-			Name: a.Name, SizeBytes: a.SizeBytes, StoredSizeBytes: a.StoredSizeBytes, SHA256: a.SHA256, Parts: parts, Progress: a.Progress,
-		}
-	}
-	return out
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -15,46 +16,21 @@ const (
 	vmPath  = vmsPath + "/{id}"
 )
 
-// VMPath names the VM.
+// VMPath holds the path parameter of a VM route.
 type VMPath struct {
-	ID string `path:"id" doc:"The VM's id: 1 to 64 of a-z, 0-9 and '-'."`
+	ID string `path:"id" doc:"VM ID: 1 to 64 characters of a-z, 0-9 and '-'."`
 }
 
 type (
-	vmCreate struct {
+	vmInput[B any] struct {
 		VMPath
-		Body VMSpec
+		Body B
 	}
-	powerInput struct {
-		VMPath
-		Body Power
-	}
-	computeInput struct {
-		VMPath
-		Body Compute
-	}
-	diskInput struct {
-		VMPath
-		Body Disk
-	}
-	networkInput struct {
-		VMPath
-		Body NetworkReplacement
-	}
-	sshKeysInput struct {
-		VMPath
-		Body SSHKeys
-	}
-	metadataInput struct {
-		VMPath
-		Body Metadata
-	}
-
 	vmOutput struct {
 		Status int
-		Body   VM
+		Body   metalv1.VM
 	}
-	vmList struct{ Body VMList }
+	vmList struct{ Body metalv1.VMList }
 )
 
 func (s *Server) registerVMs() {
@@ -62,21 +38,21 @@ func (s *Server) registerVMs() {
 	accept := func(method, path, id, summary, description string) rest.Operation {
 		return route(tag, method, path, id, http.StatusAccepted, summary, description)
 	}
-	rest.Register(s.api, route(tag, http.MethodGet, vmsPath, "list-vms", 0, "List virtual machines, by id", ""), s.listVMs)
+	rest.Register(s.api, route(tag, http.MethodGet, vmsPath, "list-vms", 0, "List virtual machines, sorted by ID", ""), s.listVMs)
 	rest.Register(s.api, route(tag, http.MethodGet, vmPath, "get-vm", 0, "Get a virtual machine", ""), s.getVM)
 	rest.Register(s.api, accept(http.MethodPut, vmPath, "create-vm", "Create a virtual machine",
-		"The same request again, other query strings in URLs aside, answers the VM as it is; another one is a conflict."), s.createVM)
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/power", "set-power", "Declare whether it runs",
-		"Running starts a VM again whose guest has powered itself off."), s.setPower)
-	rest.Register(s.api, accept(http.MethodPost, vmPath+"/restart", "restart-vm", "Restart once",
-		"Each accepted request is one restart. The VM has to be declared running."), s.restartVM)
+		"Repeating the request returns the current VM, even if URL query strings differ. A different request for the same ID returns 409."), s.createVM)
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/power", "set-power", "Set the power state",
+		"Setting running also starts a VM whose guest powered itself off."), s.setPower)
+	rest.Register(s.api, accept(http.MethodPost, vmPath+"/restart", "restart-vm", "Restart a virtual machine",
+		"Each accepted request causes one restart. The desired power state must be running."), s.restartVM)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/compute", "set-compute", "Replace CPU and memory",
-		"A VM that runs takes them up at its next start, and says so in observed.restart_required, unless it can at once. "+
-			"An increase of memory that the host cannot hold is refused with insufficient_capacity."), s.setCompute)
+		"A running VM applies the change at its next start and sets observed.restart_required until then. "+
+			"A memory increase that does not fit on the host is rejected with insufficient_capacity."), s.setCompute)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/disk", "set-disk", "Grow the disk",
-		"An increase that the host cannot hold is refused with insufficient_capacity."), s.setDisk)
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network, firewall included", ""), s.setNetwork)
-	const live = "200: the living guest has them. 202: it gets them as soon as it can."
+		"An increase that does not fit on the host is rejected with insufficient_capacity."), s.setDisk)
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall", ""), s.setNetwork)
+	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), s.setSSHKeys)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), s.setMetadata)
 	for _, part := range []string{"/ssh-keys", "/metadata"} {
@@ -84,7 +60,7 @@ func (s *Server) registerVMs() {
 		responses["200"] = &huma.Response{Description: "OK", Content: responses["202"].Content}
 	}
 	rest.Register(s.api, accept(http.MethodDelete, vmPath, "delete-vm", "Delete a virtual machine",
-		"Answered 202 while it is torn down, and 404 afterwards."), s.deleteVM)
+		"Returns 202 during teardown and 404 afterward."), s.deleteVM)
 }
 
 func (s *Server) listVMs(ctx context.Context, _ *struct{}) (*vmList, error) {
@@ -92,7 +68,7 @@ func (s *Server) listVMs(ctx context.Context, _ *struct{}) (*vmList, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := &vmList{VMList{make([]VM, len(records))}}
+	out := &vmList{metalv1.VMList{VMs: make([]metalv1.VM, len(records))}}
 	for i, r := range records {
 		out.Body.VMs[i] = View(r)
 	}
@@ -107,44 +83,36 @@ func (s *Server) getVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
 	return &vmOutput{Status: http.StatusOK, Body: View(r)}, nil
 }
 
-func (s *Server) createVM(ctx context.Context, in *vmCreate) (*vmOutput, error) {
-	r, err := s.VMs.Create(ctx, in.ID, in.Body.domain())
-	return s.accepted(r, err)
+func (s *Server) createVM(ctx context.Context, in *vmInput[metalv1.VMSpec]) (*vmOutput, error) {
+	return s.accepted(s.VMs.Create(ctx, in.ID, in.Body))
 }
 
-func (s *Server) setPower(ctx context.Context, in *powerInput) (*vmOutput, error) {
-	r, err := s.VMs.SetPower(ctx, in.ID, vm.Power(in.Body.State))
-	return s.accepted(r, err)
+func (s *Server) setPower(ctx context.Context, in *vmInput[metalv1.Power]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetPower(ctx, in.ID, in.Body.State))
 }
 
 func (s *Server) restartVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
-	r, err := s.VMs.Restart(ctx, in.ID)
-	return s.accepted(r, err)
+	return s.accepted(s.VMs.Restart(ctx, in.ID))
 }
 
-func (s *Server) setCompute(ctx context.Context, in *computeInput) (*vmOutput, error) {
-	r, err := s.VMs.SetCompute(ctx, in.ID, vm.Compute{CPUMillicores: in.Body.CPUMillicores, MemoryMiB: in.Body.MemoryMiB})
-	return s.accepted(r, err)
+func (s *Server) setCompute(ctx context.Context, in *vmInput[metalv1.Compute]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetCompute(ctx, in.ID, in.Body))
 }
 
-func (s *Server) setDisk(ctx context.Context, in *diskInput) (*vmOutput, error) {
-	r, err := s.VMs.SetDisk(ctx, in.ID, in.Body.DiskMiB)
-	return s.accepted(r, err)
+func (s *Server) setDisk(ctx context.Context, in *vmInput[metalv1.Disk]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetDisk(ctx, in.ID, in.Body.DiskMiB))
 }
 
-func (s *Server) setNetwork(ctx context.Context, in *networkInput) (*vmOutput, error) {
-	r, err := s.VMs.SetNetwork(ctx, in.ID, NetworkSpec(in.Body).domain())
-	return s.accepted(r, err)
+func (s *Server) setNetwork(ctx context.Context, in *vmInput[metalv1.NetworkReplacement]) (*vmOutput, error) {
+	return s.accepted(s.VMs.SetNetwork(ctx, in.ID, metalv1.NetworkSpec(in.Body)))
 }
 
-func (s *Server) setSSHKeys(ctx context.Context, in *sshKeysInput) (*vmOutput, error) {
-	r, applied, err := s.VMs.SetSSHKeys(ctx, in.ID, in.Body.SSHKeys)
-	return s.tried(r, applied, err)
+func (s *Server) setSSHKeys(ctx context.Context, in *vmInput[metalv1.SSHKeys]) (*vmOutput, error) {
+	return s.appliedOrAccepted(s.VMs.SetSSHKeys(ctx, in.ID, in.Body.SSHKeys))
 }
 
-func (s *Server) setMetadata(ctx context.Context, in *metadataInput) (*vmOutput, error) {
-	r, applied, err := s.VMs.SetMetadata(ctx, in.ID, in.Body.Metadata)
-	return s.tried(r, applied, err)
+func (s *Server) setMetadata(ctx context.Context, in *vmInput[metalv1.Metadata]) (*vmOutput, error) {
+	return s.appliedOrAccepted(s.VMs.SetMetadata(ctx, in.ID, in.Body.Metadata))
 }
 
 func (s *Server) deleteVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
@@ -155,7 +123,7 @@ func (s *Server) deleteVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
 	return s.accepted(r, err)
 }
 
-// accepted wakes the reconciler for what was stored.
+// accepted wakes the reconciler and returns 202.
 func (s *Server) accepted(r *vm.Record, err error) (*vmOutput, error) {
 	if err != nil {
 		return nil, err
@@ -164,8 +132,8 @@ func (s *Server) accepted(r *vm.Record, err error) (*vmOutput, error) {
 	return &vmOutput{Status: http.StatusAccepted, Body: View(r)}, nil
 }
 
-// tried is 200 where the living guest has it already.
-func (s *Server) tried(r *vm.Record, applied bool, err error) (*vmOutput, error) {
+// appliedOrAccepted is like accepted, but returns 200 if the guest already has the change.
+func (s *Server) appliedOrAccepted(r *vm.Record, applied bool, err error) (*vmOutput, error) {
 	out, err := s.accepted(r, err)
 	if err == nil && applied {
 		out.Status = http.StatusOK

@@ -9,13 +9,14 @@ import (
 	"testing"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-func TestVMIsCreatedOnce(t *testing.T) {
-	r := newRig(t)
-	a := r.put("/v1/vms/web-1", declaration()).want(202)
+func TestCreateIsIdempotent(t *testing.T) {
+	r := newFixture(t)
+	a := r.put("/v1/vms/web-1", fullSpec()).want(202)
 	if a.text("id") != "web-1" || a.number("desired.generation") != 1 || a.number("observed.generation") != 0 || a.text("observed.state") != "created" {
 		t.Errorf("%s", a.body)
 	}
@@ -25,8 +26,8 @@ func TestVMIsCreatedOnce(t *testing.T) {
 	if !slices.Contains(r.woken, "web-1") {
 		t.Error("the reconciler was not woken")
 	}
-	// The same again, with renewed signatures, is the same request.
-	renewed := with(declaration(), "image.rootfs.url", "https://images.example/rootfs?signature=2")
+	// A request with renewed signatures counts as a repeat.
+	renewed := with(fullSpec(), "image.rootfs.url", "https://images.example/rootfs?signature=2")
 	if again := r.put("/v1/vms/web-1", renewed).want(202); again.number("desired.generation") != 1 {
 		t.Errorf("%s", again.body)
 	}
@@ -37,18 +38,18 @@ func TestVMIsCreatedOnce(t *testing.T) {
 	for path, v := range map[string]any{
 		"image.rootfs.url": "https://images.example/other?signature=1", "memory_mib": 2048, "user_data": "", "power": "stopped", "network.egress": "none",
 	} {
-		r.put("/v1/vms/web-1", with(declaration(), path, v)).refused(409, "conflict", false)
+		r.put("/v1/vms/web-1", with(fullSpec(), path, v)).wantError(409, "conflict", false)
 	}
-	// It stays the request that it was, after changes too.
+	// The original request still matches after the VM is updated.
 	r.put("/v1/vms/web-1/compute", object{"cpu_millicores": 1000, "memory_mib": 1024}).want(202)
-	if again := r.put("/v1/vms/web-1", declaration()).want(202); again.number("desired.cpu_millicores") != 1000 || again.number("desired.generation") != 2 {
+	if again := r.put("/v1/vms/web-1", fullSpec()).want(202); again.number("desired.cpu_millicores") != 1000 || again.number("desired.generation") != 2 {
 		t.Errorf("%s", again.body)
 	}
 }
 
-func TestLittleIsEnough(t *testing.T) {
-	r := newRig(t)
-	d := declaration()
+func TestCreateDefaults(t *testing.T) {
+	r := newFixture(t)
+	d := fullSpec()
 	for _, name := range []string{"hostname", "ssh_keys", "user_data", "metadata", "network", "power", "image.initrd", "image.cmdline", "image.cache_image"} {
 		d = with(d, name, omit)
 	}
@@ -57,16 +58,16 @@ func TestLittleIsEnough(t *testing.T) {
 		t.Errorf("%s", a.body)
 	}
 	for _, name := range []string{"cpu_millicores", "memory_mib", "disk_mib", "image", "image.ref", "image.architecture", "image.boot", "image.rootfs", "image.rootfs.sha256"} {
-		r.put("/v1/vms/none", with(d, name, omit)).refused(400, "invalid_request", false).names(name)
+		r.put("/v1/vms/none", with(d, name, omit)).wantError(400, "invalid_request", false).mentions(name)
 	}
 }
 
-func TestVMsAreListedByID(t *testing.T) {
-	r := newRig(t)
+func TestListVMs(t *testing.T) {
+	r := newFixture(t)
 	if a := r.get("/v1/vms").want(200); string(a.body) != "{\"vms\":[]}\n" {
 		t.Errorf("%s", a.body)
 	}
-	plain := with(with(declaration(), "network.mesh_ipv4", ""), "network.mesh_ipv6", "")
+	plain := with(with(fullSpec(), "network.mesh_ipv4", ""), "network.mesh_ipv6", "")
 	for _, id := range []string{"b", "a", "c"} {
 		r.put("/v1/vms/"+id, plain).want(202)
 	}
@@ -82,9 +83,9 @@ func TestVMsAreListedByID(t *testing.T) {
 	}
 }
 
-func TestRealChangesRaiseTheGeneration(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestUpdateGenerations(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	generation := 1
 	for _, c := range []struct {
 		path  string
@@ -121,29 +122,29 @@ func TestRealChangesRaiseTheGeneration(t *testing.T) {
 	}
 }
 
-func TestObservedIsWhatTheControllerSaw(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestObservedState(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	started := noon
 	r.observe("web-1", func(rec *vm.Record) {
-		rec.Status.State, rec.Status.Phase, rec.Status.Generation = vm.StateRunning, vm.PhaseReady, 1
+		rec.Status.State, rec.Status.Phase, rec.Status.Generation = metalv1.StateRunning, metalv1.PhaseReady, 1
 		rec.Status.StartedAt, rec.Status.Addresses, rec.Status.DiskUsedMiB, rec.Status.RestartRequired = &started, []string{"10.64.0.5"}, 77, true
-		rec.Status.Error = &vm.Fault{Code: "insufficient_capacity", Message: "there is no room"}
+		rec.Status.Error = &metalv1.Fault{Code: "insufficient_capacity", Message: "insufficient memory"}
 	})
 	a := r.get("/v1/vms/web-1").want(200)
 	got, err := json.Marshal(a.field("observed"))
-	want := `{"addresses":["10.64.0.5"],"disk_used_mib":77,"error":{"code":"insufficient_capacity","message":"there is no room"},"generation":1,"phase":"ready","restart_generation":0,"restart_required":true,"started_at":"2026-05-01T12:00:00Z","state":"running"}`
+	want := `{"addresses":["10.64.0.5"],"disk_used_mib":77,"error":{"code":"insufficient_capacity","message":"insufficient memory"},"generation":1,"phase":"ready","restart_generation":0,"restart_required":true,"started_at":"2026-05-01T12:00:00Z","state":"running"}`
 	if err != nil || string(got) != want {
 		t.Errorf("%s", got)
 	}
 }
 
-func TestLivingGuestsGetKeysAndMetadataAtOnce(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestGuestUpdateStatusCode(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	r.observe("web-1", func(rec *vm.Record) {
-		rec.Status.State = vm.StateRunning
-		rec.Status.Memory.Network = &network.GuestConfig{}
+		rec.Status.State = metalv1.StateRunning
+		rec.Status.Checkpoint.Network = &network.GuestConfig{}
 	})
 	for _, c := range []struct {
 		applies bool
@@ -155,65 +156,65 @@ func TestLivingGuestsGetKeysAndMetadataAtOnce(t *testing.T) {
 	}
 }
 
-func TestDeletedVMIsThereUntilItIsGone(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestDeleteVM(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	r.delete("/v1/vms/web-1").want(202)
 	r.delete("/v1/vms/web-1").want(202)
 	r.get("/v1/vms/web-1").want(200)
-	r.put("/v1/vms/web-1", declaration()).refused(409, "conflict", false)
-	r.put("/v1/vms/web-1/power", object{"state": "stopped"}).refused(409, "conflict", false)
-	r.gone("web-1")
-	for _, a := range []*answer{
+	r.put("/v1/vms/web-1", fullSpec()).wantError(409, "conflict", false)
+	r.put("/v1/vms/web-1/power", object{"state": "stopped"}).wantError(409, "conflict", false)
+	r.finalize("web-1")
+	for _, a := range []*response{
 		r.delete("/v1/vms/web-1"), r.get("/v1/vms/web-1"), r.post("/v1/vms/web-1/restart", nil), r.put("/v1/vms/web-1/power", object{"state": "stopped"}),
 		r.put("/v1/vms/web-1/compute", object{"cpu_millicores": 500, "memory_mib": 512}), r.put("/v1/vms/web-1/disk", object{"disk_mib": 9000}),
 		r.put("/v1/vms/web-1/network", networkObject()), r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}),
 		r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}), r.post("/v1/vms/web-1/snapshots", nil),
 	} {
-		a.refused(404, "not_found", false)
+		a.wantError(404, "not_found", false)
 	}
-	r.put("/v1/vms/web-1", declaration()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 }
 
-func TestOnlyIncreasesAreCheckedAgainstTheHost(t *testing.T) {
-	r := newRig(t)
-	// More than the host has: accepted, since it is not an update; the controller will say what it cannot do.
-	r.put("/v1/vms/huge", with(with(declaration(), "memory_mib", 100_000), "network", omit)).want(202)
-	r.put("/v1/vms/web-1", declaration()).want(202)
-	admit := func(rec *vm.Record) { rec.Status.Memory.Admitted = true }
+func TestCapacityChecks(t *testing.T) {
+	r := newFixture(t)
+	// Create skips the capacity check; the controller reports the shortage later.
+	r.put("/v1/vms/huge", with(with(fullSpec(), "memory_mib", 100_000), "network", omit)).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	admit := func(rec *vm.Record) { rec.Status.Checkpoint.Admitted = true }
 	r.observe("web-1", admit)
-	compute := func(cpu, memory int) *answer {
+	compute := func(cpu, memory int) *response {
 		return r.put("/v1/vms/web-1/compute", object{"cpu_millicores": cpu, "memory_mib": memory})
 	}
-	compute(1000, 4096).want(202) // all that there is
-	compute(1000, 4097).refused(409, "insufficient_capacity", false).names("memory", "4096")
+	compute(1000, 4096).want(202) // all of the host's memory
+	compute(1000, 4097).wantError(409, "insufficient_capacity", false).mentions("memory", "4096")
 	compute(32000, 4096).want(202) // CPU is oversubscribed
 	for _, cpu := range []int{99, 32001, 0, -1} {
-		compute(cpu, 4096).refused(400, "invalid_request", false).names("cpu_millicores")
+		compute(cpu, 4096).wantError(400, "invalid_request", false).mentions("cpu_millicores")
 	}
 	compute(100, 64).want(202)
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65537}).refused(409, "insufficient_capacity", false).names("storage")
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65537}).wantError(409, "insufficient_capacity", false).mentions("storage")
 	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).want(202)
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65535}).refused(400, "invalid_request", false).names("disk_mib")
-	// What it holds already is not asked for again, even where the host has shrunk.
-	r.host.total = vm.Capacity{MemoryMiB: 10, StorageMiB: 10, VirtualMachineCount: 1}
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65535}).wantError(400, "invalid_request", false).mentions("disk_mib")
+	// Existing reservations are not checked again, even if the host has shrunk.
+	r.host.total = metalv1.Capacity{MemoryMiB: 10, StorageMiB: 10, VirtualMachineCount: 1}
 	compute(32000, 64).want(202)
 	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).want(202)
-	compute(32000, 65).refused(409, "insufficient_capacity", false)
-	// Other changes take nothing of the host.
+	compute(32000, 65).wantError(409, "insufficient_capacity", false)
+	// Other changes use no capacity.
 	r.put("/v1/vms/web-1/network", networkObject()).want(202)
 	r.put("/v1/vms/web-1/metadata", object{"metadata": object{"a": "b"}}).want(202)
 }
 
-func TestRestartNeedsAVMThatIsToRun(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", with(declaration(), "power", "stopped")).want(202)
-	r.post("/v1/vms/web-1/restart", nil).refused(409, "conflict", false).names("stopped")
+func TestRestartRequiresRunning(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", with(fullSpec(), "power", "stopped")).want(202)
+	r.post("/v1/vms/web-1/restart", nil).wantError(409, "conflict", false).mentions("stopped")
 }
 
-func TestBadBodiesAreRefusedByField(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+func TestInvalidBodies(t *testing.T) {
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	rule := func(r object) object {
 		return with(networkObject(), "firewall.ingress", []any{object{"protocol": "any", "prefixes": []any{"10.0.0.0/8"}}, r})
 	}
@@ -229,17 +230,17 @@ func TestBadBodiesAreRefusedByField(t *testing.T) {
 		body any
 		name string
 	}{
-		{"", with(declaration(), "cpu", 1), "cpu"},
-		{"", with(declaration(), "image.size", 1), "image.size"},
-		{"", with(declaration(), "memory_mib", "1024"), "memory_mib"},
-		{"", with(declaration(), "memory_mib", 1.5), "memory_mib"},
-		{"", with(declaration(), "power", "off"), "power"},
-		{"", with(declaration(), "hostname", "-"), "hostname"},
-		{"", with(declaration(), "image.boot", "pxe"), "image.boot"},
-		{"", with(declaration(), "image.rootfs.sha256", "abc"), "image.rootfs.sha256"},
-		{"", with(declaration(), "image.rootfs.url", "file:///etc/shadow"), "image.rootfs.url"},
-		{"", with(declaration(), "ssh_keys", []any{"nonsense"}), "ssh_keys[0]"},
-		{"", with(declaration(), "network.public_ipv4", "1.2.3"), "network.public_ipv4"},
+		{"", with(fullSpec(), "cpu", 1), "cpu"},
+		{"", with(fullSpec(), "image.size", 1), "image.size"},
+		{"", with(fullSpec(), "memory_mib", "1024"), "memory_mib"},
+		{"", with(fullSpec(), "memory_mib", 1.5), "memory_mib"},
+		{"", with(fullSpec(), "power", "off"), "power"},
+		{"", with(fullSpec(), "hostname", "-"), "hostname"},
+		{"", with(fullSpec(), "image.boot", "pxe"), "image.boot"},
+		{"", with(fullSpec(), "image.rootfs.sha256", "abc"), "image.rootfs.sha256"},
+		{"", with(fullSpec(), "image.rootfs.url", "file:///etc/shadow"), "image.rootfs.url"},
+		{"", with(fullSpec(), "ssh_keys", []any{"nonsense"}), "ssh_keys[0]"},
+		{"", with(fullSpec(), "network.public_ipv4", "1.2.3"), "network.public_ipv4"},
 		{"/power", object{"state": "off"}, "state"},
 		{"/power", object{}, "state"},
 		{"/power", `{"state":"running","state":"stopped"}`, "state"},
@@ -264,66 +265,66 @@ func TestBadBodiesAreRefusedByField(t *testing.T) {
 		{"/network", rule(object{"protocol": "tcp", "prefixes": []any{"10.0.0.1/8"}}), "firewall.ingress[1]"},
 		{"/network", rule(object{"protocol": "tcp", "prefixes": many(50)}), "50"},
 	} {
-		r.put("/v1/vms/web-1"+c.path, c.body).refused(400, "invalid_request", false).names(c.name)
+		r.put("/v1/vms/web-1"+c.path, c.body).wantError(400, "invalid_request", false).mentions(c.name)
 	}
 	r.put("/v1/vms/web-1/network", rule(object{"protocol": "tcp", "prefixes": many(48)})).want(202)
 	for _, id := range []string{"Web", "a_b", strings.Repeat("a", 65), "a.b"} {
-		r.put("/v1/vms/"+id, declaration()).refused(400, "invalid_request", false).names("id")
+		r.put("/v1/vms/"+id, fullSpec()).wantError(400, "invalid_request", false).mentions("id")
 	}
-	r.put("/v1/vms/web-1/power", object{"state": "running"}, "Content-Type", "text/plain").refused(400, "invalid_request", false)
+	r.put("/v1/vms/web-1/power", object{"state": "running"}, "Content-Type", "text/plain").wantError(400, "invalid_request", false)
 	if a := r.get("/v1/vms/web-1").want(200); a.number("desired.generation") != 2 {
-		t.Errorf("refused requests changed something: %s", a.body)
+		t.Errorf("rejected requests changed the VM: %s", a.body)
 	}
 }
 
 func TestOversizeIs413(t *testing.T) {
-	r := newRig(t)
-	r.put("/v1/vms/web-1", declaration()).want(202)
+	r := newFixture(t)
+	r.put("/v1/vms/web-1", fullSpec()).want(202)
 	long := strings.Repeat("x", 64<<10)
 	manyKeys := make([]any, 101)
 	for i := range manyKeys {
-		manyKeys[i] = declaration()["ssh_keys"].([]any)[0]
+		manyKeys[i] = fullSpec()["ssh_keys"].([]any)[0]
 	}
 	for path, body := range map[string]any{
-		"a":              with(with(declaration(), "user_data", long+"x"), "network", omit),
-		"b":              with(declaration(), "metadata", object{"k": long}),
-		"c":              with(declaration(), "ssh_keys", manyKeys),
-		"d":              with(declaration(), "ssh_keys", []any{"ssh-ed25519 " + strings.Repeat("A", 16<<10)}),
+		"a":              with(with(fullSpec(), "user_data", long+"x"), "network", omit),
+		"b":              with(fullSpec(), "metadata", object{"k": long}),
+		"c":              with(fullSpec(), "ssh_keys", manyKeys),
+		"d":              with(fullSpec(), "ssh_keys", []any{"ssh-ed25519 " + strings.Repeat("A", 16<<10)}),
 		"web-1/metadata": object{"metadata": object{"k": long}},
 		"web-1/ssh-keys": object{"ssh_keys": manyKeys},
 		"e":              `{"user_data":"` + strings.Repeat("x", 1<<20) + `"}`,
 		"web-1/power":    `{"state":"` + strings.Repeat("x", 1<<20) + `"}`,
 	} {
-		r.put("/v1/vms/"+path, body).refused(413, "invalid_request", false)
+		r.put("/v1/vms/"+path, body).wantError(413, "invalid_request", false)
 	}
-	r.put("/v1/vms/big", with(with(with(declaration(), "user_data", long), "metadata", object{"k": long[1:]}), "network", omit)).want(202)
+	r.put("/v1/vms/big", with(with(with(fullSpec(), "user_data", long), "metadata", object{"k": long[1:]}), "network", omit)).want(202)
 	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": manyKeys[:100]}).want(202)
 }
 
-// TestAnswersTellNoSecrets puts words that can be recognised wherever a controller must see nothing, and looks for them in
-// every answer and in the log.
-func TestAnswersTellNoSecrets(t *testing.T) {
-	r := newRig(t)
-	d := with(declaration(), "user_data", "SECRET-user-data")
+// TestResponsesOmitSecrets puts markers in every private field and searches responses and logs for
+// them.
+func TestResponsesOmitSecrets(t *testing.T) {
+	r := newFixture(t)
+	d := with(fullSpec(), "user_data", "SECRET-user-data")
 	for _, file := range []string{"rootfs", "kernel"} {
 		d = with(d, "image."+file+".url", "https://user:SECRET-password@SECRET-host.example/SECRET-path?sig=SECRET-query")
 	}
 	r.put("/v1/vms/web-1", d).want(202)
-	process := vm.Compute{CPUMillicores: 987654, MemoryMiB: 987654}
+	process := metalv1.Compute{CPUMillicores: 987654, MemoryMiB: 987654}
 	stop := time.Date(2099, 8, 7, 6, 5, 4, 0, time.UTC)
 	r.observe("web-1", func(rec *vm.Record) {
 		rec.Spec.Slot, rec.Spec.Fingerprint = 54321, "SECRET-fingerprint"
-		rec.Status.Memory.Process, rec.Status.Memory.Stop = &process, &stop
-		rec.Status.Memory.Network, rec.Status.Memory.NetworkDigest, rec.Status.Memory.Guest = &network.GuestConfig{MAC: "SECRET-mac"}, "SECRET-digest", "SECRET-guest"
+		rec.Status.Checkpoint.Process, rec.Status.Checkpoint.StopDeadline = &process, &stop
+		rec.Status.Checkpoint.Network, rec.Status.Checkpoint.NetworkDigest, rec.Status.Checkpoint.SeedDigest = &network.GuestConfig{MAC: "SECRET-mac"}, "SECRET-digest", "SECRET-guest"
 	})
-	answers := map[string]string{}
-	keep := func(a *answer) { answers[a.what] = string(a.body) }
+	responses := map[string]string{}
+	keep := func(a *response) { responses[a.what] = string(a.body) }
 	keep(r.get("/v1/vms").want(200))
 	keep(r.get("/v1/vms/web-1").want(200))
 	keep(r.put("/v1/vms/web-1/power", object{"state": "stopped"}).want(202))
 	keep(r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).want(202))
-	keep(r.put("/v1/vms/web-1", d).refused(409, "conflict", false))
-	keep(r.put("/v1/vms/web-2", with(d, "image.rootfs.sha256", "x")).refused(400, "invalid_request", false))
+	keep(r.put("/v1/vms/web-1", d).wantError(409, "conflict", false))
+	keep(r.put("/v1/vms/web-2", with(d, "image.rootfs.sha256", "x")).wantError(400, "invalid_request", false))
 	keep(r.post("/v1/sync", object{"wireguard_peers": []any{}, "trusted_keys": []any{}, "images": []any{d["image"]}}).want(200))
 	keep(r.post("/v1/vms/web-1/snapshots", nil).want(201))
 	keep(r.post("/v1/snapshots/snap-1/upload", object{"artifacts": []any{object{
@@ -331,12 +332,12 @@ func TestAnswersTellNoSecrets(t *testing.T) {
 		"parts": []any{object{"number": 1, "url": "https://SECRET"}},
 	}}}).want(202))
 	r.vms.fail = errSecret
-	keep(r.get("/v1/vms/web-1").refused(500, "internal", true))
+	keep(r.get("/v1/vms/web-1").wantError(500, "internal", true))
 	r.vms.fail = fmt.Errorf("reading %w: %w", errSecret, vm.ErrConflict)
-	keep(r.put("/v1/vms/web-3", d).refused(409, "conflict", false))
+	keep(r.put("/v1/vms/web-3", d).wantError(409, "conflict", false))
 	// Numbers match only as whole words, because random IDs and timestamps can contain their digits.
 	secrets := regexp.MustCompile(`SECRET|://|/var/lib|\b(54321|254321|987654|2099|4711)\b`)
-	for what, body := range answers {
+	for what, body := range responses {
 		if secret := secrets.FindString(body); secret != "" {
 			t.Errorf("%s returned %q: %s", what, secret, body)
 		}
@@ -345,7 +346,7 @@ func TestAnswersTellNoSecrets(t *testing.T) {
 	if log := r.logs.text(); strings.Contains(log, "SECRET") || strings.Contains(log, "://") {
 		t.Errorf("the log has a secret: %s", log)
 	}
-	// The answer has exactly these fields: a new one is decided on here.
+	// Pin the set of response fields, so that exposing a new one is deliberate.
 	var names []string
 	r.vms.fail = nil
 	walk(r.get("/v1/vms/web-1").want(200).object(), "", &names)

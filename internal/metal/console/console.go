@@ -1,21 +1,20 @@
-// Package console keeps VMs' serial ports drained, and shows them to people.
+// Package console serves the serial consoles and SSH shells of VMs over WebSockets.
 //
-// A guest waits for whoever reads its serial port, so the broker is the only client of each port, and always reads. What a
-// port said last is kept in memory; all of it goes to a log that QEMU writes, of which the broker keeps the end. A viewer
-// sees what was said last, then what is said; viewers share the port's input. One who does not read is cut off, so that
-// neither the guest nor others wait for it. A viewer stays when the VM's process ends, and sees the next one.
+// A guest blocks if its serial output is not read, so the broker is each port's only client and
+// always reads. It keeps a scrollback in memory and trims the log that QEMU writes. Viewers receive
+// the scrollback followed by live output, share the port's input, and stay connected across VM
+// restarts. A slow viewer is disconnected, so it cannot block the guest or other viewers.
 //
-// A shell (mode ssh) is each viewer's own: a session on the guest's SSH server with a key that was made for it.
+// In ssh mode, each viewer gets its own session, authenticated with a one-time key.
 package console
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strconv"
 	"sync"
@@ -23,7 +22,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -31,39 +32,37 @@ import (
 const (
 	// Scrollback is how much of a port's output is kept in memory, in bytes.
 	Scrollback = 256 << 10
-	// LogSize is how much of it is kept on disk.
+	// LogSize is how much output is kept on disk, in bytes.
 	LogSize = 8 << 20
 )
 
-// SessionKeys gives guests the keys of sessions.
+// SessionKeys installs one-time SSH keys in guests.
 type SessionKeys interface {
-	// SetSessionKeys replaces the keys that are root's beside the declared ones, and tells whether the living guest
-	// has them before ctx ended.
+	// SetSessionKeys replaces the keys that root accepts in addition to those in the VM spec. It
+	// reports whether the guest received them before ctx was done.
 	SetSessionKeys(ctx context.Context, id string, keys []string) bool
 }
 
-// Config of a broker. Fields without a default are needed.
+// Config configures a Broker.
 type Config struct {
 	Store store.Store
-	// BaseDir is the host daemon's folder: run/<slot>/serial.sock and vms/<id>/serial.log are in it.
+	// BaseDir contains run/<slot>/serial.sock and vms/<id>/serial.log.
 	BaseDir string
 	// Dial connects to a port of the guest in a slot.
 	Dial func(ctx context.Context, slot, port int) (net.Conn, error)
 	Keys SessionKeys
-	// Logger, by default none.
-	Logger *slog.Logger
-	// Registry of the broker's metrics, if any.
+	// Logger and Registry are optional.
+	Logger   *slog.Logger
 	Registry prometheus.Registerer
-	// LoginTimeout is how long a guest's SSH server may take to let a new session in (default 15 s).
+	// LoginTimeout limits the time to open an SSH session (default 15 s).
 	LoginTimeout time.Duration
-	// Stall is how long a viewer may take nothing (default 10 s).
-	Stall time.Duration
-	// PingInterval is how often a viewer is asked whether it is still there, and how long it may take to answer (default
-	// 30 s).
+	// WriteTimeout limits each write to a viewer (default 10 s).
+	WriteTimeout time.Duration
+	// PingInterval is both the interval and the timeout of keepalive pings (default 30 s).
 	PingInterval time.Duration
 }
 
-// Broker of all VMs' consoles. It implements [vm.Console].
+// Broker connects viewers to VM consoles. It implements [vm.Console].
 type Broker struct {
 	cfg     Config
 	metrics *metrics
@@ -75,47 +74,34 @@ type Broker struct {
 	closed bool
 	ports  map[string]*port
 
-	sessions sessions
+	sessions keyTracker
 }
 
 var _ vm.Console = (*Broker)(nil)
 
-// New makes a broker. It works until Close.
+// New returns a Broker. The caller must close it.
 func New(cfg Config) *Broker {
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.LoginTimeout == 0 {
-		cfg.LoginTimeout = 15 * time.Second
-	}
-	if cfg.Stall == 0 {
-		cfg.Stall = 10 * time.Second
-	}
-	if cfg.PingInterval == 0 {
-		cfg.PingInterval = 30 * time.Second
-	}
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	cfg.LoginTimeout = cmp.Or(cfg.LoginTimeout, 15*time.Second)
+	cfg.WriteTimeout = cmp.Or(cfg.WriteTimeout, 10*time.Second)
+	cfg.PingInterval = cmp.Or(cfg.PingInterval, 30*time.Second)
 	b := &Broker{cfg: cfg, metrics: newMetrics(cfg.Registry), ports: map[string]*port{}}
 	b.ctx, b.stop = context.WithCancel(context.Background())
-	b.sessions = sessions{store: cfg.Store, guests: cfg.Keys, open: map[string]*guestKeys{}}
+	b.sessions = keyTracker{store: cfg.Store, guests: cfg.Keys, open: map[string]*guestKeys{}}
 	return b
 }
 
-// Run serves the host's own socket, and takes session keys away that a crash has left in guests, until ctx ends.
+// Run serves the local console socket and revokes leftover session keys until ctx is done.
 func (b *Broker) Run(ctx context.Context) error {
+	var sweeper sync.WaitGroup
+	defer sweeper.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	swept := make(chan struct{})
-	go func() {
-		defer close(swept)
-		b.sessions.sweep(ctx, b.cfg.Logger)
-	}()
-	err := b.serveHost(ctx)
-	cancel()
-	<-swept
-	return err
+	sweeper.Go(func() { b.sessions.sweep(ctx, b.cfg.Logger) })
+	return b.serveLocal(ctx)
 }
 
-// Close ends all viewers and lets go of all ports.
+// Close disconnects all viewers and ports.
 func (b *Broker) Close() {
 	b.mu.Lock()
 	b.closed = true
@@ -139,16 +125,16 @@ func (b *Broker) Remove(_ context.Context, id string) error {
 	b.mu.Unlock()
 	if p != nil {
 		p.stop()
-		<-p.ended
+		<-p.done
 		b.metrics.ports.Dec()
 	}
-	if err := os.Remove(b.logPath(id)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("remove the console's log: %w", err)
+	if err := fsutil.Remove(b.logPath(id)); err != nil {
+		return fmt.Errorf("remove console log: %w", err)
 	}
 	return nil
 }
 
-// port answers the VM's, and makes it where there is none: nil when the broker was closed.
+// port returns a VM's port, creating it if needed. It returns nil if the broker is closed.
 func (b *Broker) port(id string) *port {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -161,22 +147,19 @@ func (b *Broker) port(id string) *port {
 	p := newPort(b, id)
 	b.ports[id] = p
 	b.metrics.ports.Inc()
-	b.running.Add(1)
-	go func() {
-		defer b.running.Done()
-		p.run()
-	}()
+	b.running.Go(p.run)
 	return p
 }
 
-// Open makes ready what a viewer sees: the handler takes a request's connection over as a WebSocket. [vm.ErrNotFound],
-// [vm.ErrConflict] for a shell of a VM that does not run, a problem for a guest that lets no session in.
+// Open returns a handler that upgrades one request to a WebSocket and serves the console, or
+// [vm.ErrNotFound]. In ssh mode it returns [vm.ErrConflict] if the VM is not running, and a 503
+// problem if the login fails.
 func (b *Broker) Open(ctx context.Context, g token.Grant) (http.Handler, error) {
-	r, err := b.record(ctx, g.VM)
+	r, err := vm.Load(ctx, b.cfg.Store, g.VM)
 	if err != nil {
 		return nil, err
 	}
-	if g.Mode == token.SSH {
+	if g.Mode == metalv1.ConsoleSSH {
 		return b.openShell(ctx, r, g.User)
 	}
 	p := b.port(g.VM)
@@ -184,17 +167,6 @@ func (b *Broker) Open(ctx context.Context, g token.Grant) (http.Handler, error) 
 		return nil, errClosed()
 	}
 	return b.handler(g, p.session()), nil
-}
-
-func (b *Broker) record(ctx context.Context, id string) (r *vm.Record, err error) {
-	err = b.cfg.Store.View(ctx, func(v store.Reader) error {
-		r, err = vm.Records.Get(v, id)
-		return err
-	})
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, vm.ErrNotFound
-	}
-	return r, err
 }
 
 func (b *Broker) serialPath(slot int) string {

@@ -9,37 +9,36 @@ import (
 
 	"github.com/coder/websocket"
 
-	"freehold.dev/freehold/internal/metal/token"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestGuestDoesNotWaitForAViewer: one that never reads is cut off; the guest's own pace is the host's.
-func TestGuestDoesNotWaitForAViewer(t *testing.T) {
-	d := newDesk(t)
-	d.config.Stall = time.Second
+func TestSlowViewerDoesNotBlockGuest(t *testing.T) {
+	d := newFixture(t)
+	d.config.WriteTimeout = time.Second
 	d.restart()
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	stuck, good := d.watch("a", token.TTY), d.watch("a", token.TTY)
+	d.waitAttached(m)
+	stuck, good := d.watch("a", metalv1.ConsoleTTY), d.watch("a", metalv1.ConsoleTTY)
 	block := strings.Repeat(strings.Repeat("x", 1023)+"\n", 64)
-	said := make(chan struct{})
+	output := make(chan struct{})
 	go func() {
-		defer close(said)
-		for range 24 << 4 { // 24 MiB: more than all buffers on the way
-			m.say(block)
+		defer close(output)
+		for range 24 << 4 { // 24 MiB, more than all buffers combined
+			m.print(block)
 		}
-		m.say("done")
+		m.print("done")
 	}()
-	// The other viewer may be cut off too where the machine is busy; it is the guest that must go on.
+	// On a busy machine the other viewer may be dropped too. Only the guest's progress matters.
 	go good.end()
-	wait.Receive(t, "the guest finishes writing", said)
-	wait.Until(t, "the viewer is cut off", func() (float64, bool) {
+	wait.Receive(t, "the guest finishes writing", output)
+	wait.Until(t, "the viewer is disconnected", func() (float64, bool) {
 		dropped := d.metric("freehold_console_viewers_dropped_total")
 		return dropped, dropped >= 1
 	})
 	if end := stuck.end(); end.Code != websocket.StatusPolicyViolation && end.Code != -1 {
 		t.Errorf("%v", end)
 	}
-	d.watch("a", token.TTY).until("done")
+	d.watch("a", metalv1.ConsoleTTY).until("done")
 }

@@ -16,108 +16,109 @@ import (
 	"github.com/coder/websocket"
 	"pgregory.net/rapid"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/testkit/property"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestViewerSeesWhatWasSaidThenWhatIs(t *testing.T) {
-	d := newDesk(t)
+func TestScrollbackThenLiveOutput(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
-	m.say("before anyone listened\n")
+	m.print("before anyone listened\n")
 	d.broker.Attach("a")
-	d.attached(m)
-	m.say("login: ")
-	one := d.watch("a", token.TTY)
+	d.waitAttached(m)
+	m.print("login: ")
+	one := d.watch("a", metalv1.ConsoleTTY)
 	one.until("before anyone listened\nlogin: ")
-	two := d.watch("a", token.TTY)
+	two := d.watch("a", metalv1.ConsoleTTY)
 	two.until("before anyone listened\nlogin: ")
-	m.say("hello\n")
+	m.print("hello\n")
 	one.until("login: hello\n")
 	two.until("login: hello\n")
 }
 
 func TestViewersShareTheInput(t *testing.T) {
-	d := newDesk(t)
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	one, two := d.watch("a", token.TTY), d.watch("a", token.TTY)
+	d.waitAttached(m)
+	one, two := d.watch("a", metalv1.ConsoleTTY), d.watch("a", metalv1.ConsoleTTY)
 	one.send(websocket.MessageBinary, "ls")
-	m.untilHeard("ls")
+	m.untilReceived("ls")
 	two.send(websocket.MessageText, `{"resize":{"cols":120,"rows":40}}`)
 	two.send(websocket.MessageBinary, "\r\x00\xff")
-	m.untilHeard("ls\r\x00\xff")
+	m.untilReceived("ls\r\x00\xff")
 }
 
-// TestInputWaitsForAPort: a viewer may be there before the broker is at the port, after a restart of the host daemon.
-func TestInputWaitsForAPort(t *testing.T) {
-	d := newDesk(t)
+// After a daemon restart, a viewer can connect before the broker has dialed the port.
+func TestInputQueuedWhileConnecting(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	m.stop()
 	d.broker.Attach("a")
-	w := d.watch("a", token.TTY)
+	w := d.watch("a", metalv1.ConsoleTTY)
 	w.send(websocket.MessageBinary, "hello")
 	m.start()
-	m.untilHeard("hello")
+	m.untilReceived("hello")
 }
 
-func TestWhatIsNoMessageEndsTheViewer(t *testing.T) {
-	d := newDesk(t)
+func TestInvalidMessageClosesConsole(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
+	d.waitAttached(m)
 	for _, text := range []string{"ls", "{}", `{"resize":{"cols":0,"rows":1}}`, `{"resize":{"cols":80}}`, `{"resize":{"cols":80,"rows":24},"x":1}`, `{"resize":{"cols":99999,"rows":24}}`} {
-		w := d.watch("a", token.TTY)
+		w := d.watch("a", metalv1.ConsoleTTY)
 		w.send(websocket.MessageText, text)
 		if end := w.end(); end.Code != websocket.StatusUnsupportedData {
 			t.Errorf("%s: %v", text, end)
 		}
 	}
-	w := d.watch("a", token.TTY)
+	w := d.watch("a", metalv1.ConsoleTTY)
 	w.send(websocket.MessageBinary, strings.Repeat("x", maxMessage+1))
 	if end := w.end(); end.Code != websocket.StatusMessageTooBig {
 		t.Errorf("%v", end)
 	}
-	if m.heard() != "" {
-		t.Errorf("the guest heard %.100q", m.heard())
+	if m.received() != "" {
+		t.Errorf("guest received %.100q", m.received())
 	}
 }
 
-func TestViewerStaysWhenTheMachineRestarts(t *testing.T) {
-	d := newDesk(t)
+func TestViewerSurvivesVMRestart(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	w := d.watch("a", token.TTY)
-	m.say("first life\n")
+	d.waitAttached(m)
+	w := d.watch("a", metalv1.ConsoleTTY)
+	m.print("first life\n")
 	w.until("first life\n")
 	m.stop()
-	w.send(websocket.MessageBinary, "lost") // there is nobody to hear it
+	w.send(websocket.MessageBinary, "lost") // dropped, because the VM is down
 	p := d.broker.port("a")
-	wait.Until(t, "the broker sees the end", func() (string, bool) {
+	wait.Until(t, "the broker notices the disconnect", func() (string, bool) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		return fmt.Sprintf("connected: %t", p.connected), !p.connected
 	})
-	m.say("said before anyone listened\n")
+	m.print("output before the first viewer\n")
 	m.start()
 	d.broker.Attach("a")
-	d.attached(m)
-	m.say("second life\n")
-	if got := w.until("second life\n"); got != "first life\nsaid before anyone listened\nsecond life\n" {
+	d.waitAttached(m)
+	m.print("second life\n")
+	if got := w.until("second life\n"); got != "first life\noutput before the first viewer\nsecond life\n" {
 		t.Errorf("%q", got)
 	}
 	w.send(websocket.MessageBinary, "x")
-	wait.Until(t, "the guest hears", func() (string, bool) {
-		got := m.heard()
+	wait.Until(t, "the guest receives input", func() (string, bool) {
+		got := m.received()
 		return got, strings.HasSuffix(got, "x")
 	})
 }
 
-// TestNothingIsLostOrSeenTwice restarts the broker while a guest counts.
-func TestNothingIsLostOrSeenTwice(t *testing.T) {
-	d := newDesk(t)
+// The broker restarts while the guest prints consecutive numbers.
+func TestOutputContiguousAcrossRestarts(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	stop, stopped := make(chan struct{}), make(chan int)
 	go func() {
@@ -128,7 +129,7 @@ func TestNothingIsLostOrSeenTwice(t *testing.T) {
 				stopped <- n
 				return
 			default:
-				m.say(strconv.Itoa(n) + "\n")
+				m.print(strconv.Itoa(n) + "\n")
 				n++
 			}
 		}
@@ -139,7 +140,7 @@ func TestNothingIsLostOrSeenTwice(t *testing.T) {
 	}
 	for range lives {
 		d.broker.Attach("a")
-		w := d.watch("a", token.TTY)
+		w := d.watch("a", metalv1.ConsoleTTY)
 		for w.seen.Len() < 64<<10 {
 			_, data, err := w.conn.Read(w.ctx)
 			if err != nil {
@@ -154,11 +155,11 @@ func TestNothingIsLostOrSeenTwice(t *testing.T) {
 	close(stop)
 	last := <-stopped
 	d.broker.Attach("a")
-	w := d.watch("a", token.TTY)
+	w := d.watch("a", metalv1.ConsoleTTY)
 	contiguous(t, w.until(fmt.Sprintf("\n%d\n", last-1)))
 }
 
-// contiguous checks that lines count on, the first and last aside, which may be cut.
+// contiguous checks that the lines are consecutive numbers. The first and last may be truncated.
 func contiguous(t *testing.T, text string) {
 	t.Helper()
 	lines := strings.Split(text, "\n")
@@ -167,67 +168,67 @@ func contiguous(t *testing.T, text string) {
 		before, err := strconv.Atoi(lines[i-1])
 		now, err2 := strconv.Atoi(lines[i])
 		if err != nil || err2 != nil || now != before+1 {
-			t.Fatalf("after %q comes %q", lines[i-1], lines[i])
+			t.Fatalf("%q is followed by %q", lines[i-1], lines[i])
 		}
 	}
 }
 
-func TestLogKeepsItsEnd(t *testing.T) {
-	d := newDesk(t)
+func TestTrimLog(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
+	d.waitAttached(m)
 	block := strings.Repeat(strings.Repeat("y", 1023)+"\n", 64)
 	for range 20 << 4 { // 20 MiB
-		m.say(block)
+		m.print(block)
 	}
-	m.say("the end")
-	d.watch("a", token.TTY).until("the end")
+	m.print("the end")
+	d.watch("a", metalv1.ConsoleTTY).until("the end")
 	info, err := os.Stat(m.log)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if taken := info.Sys().(*syscall.Stat_t).Blocks * 512; taken < LogSize || taken > LogSize+2*trimEvery {
-		t.Errorf("the log takes %d bytes", taken)
+		t.Errorf("log uses %d bytes", taken)
 	}
 	data, err := os.ReadFile(m.log)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if kept := data[len(data)-LogSize:]; bytes.IndexByte(kept, 0) >= 0 || !bytes.HasSuffix(kept, []byte("the end")) {
-		t.Error("the end of the log is not whole")
+		t.Error("end of the log is corrupt")
 	}
 }
 
 func TestConsoleWorksWithoutALog(t *testing.T) {
-	d := newDesk(t)
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	m.log = "/dev/null" // as on a full disk
 	d.broker.Attach("a")
-	d.attached(m)
-	w := d.watch("a", token.TTY)
-	m.say("hello")
+	d.waitAttached(m)
+	w := d.watch("a", metalv1.ConsoleTTY)
+	m.print("hello")
 	w.until("hello")
-	d.watch("a", token.TTY).until("hello")
+	d.watch("a", metalv1.ConsoleTTY).until("hello")
 }
 
-func TestStoppedMachineShowsWhatItSaidLast(t *testing.T) {
-	d := newDesk(t)
+func TestScrollbackOfStoppedVM(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
-	m.say("kernel panic")
+	m.print("kernel panic")
 	m.stop()
-	w := d.watch("a", token.TTY)
+	w := d.watch("a", metalv1.ConsoleTTY)
 	w.until("kernel panic")
 	w.send(websocket.MessageBinary, "hello?")
 }
 
-func TestRemovedConsoleIsGone(t *testing.T) {
-	d := newDesk(t)
+func TestRemove(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	m.say("x")
-	w := d.watch("a", token.TTY)
+	d.waitAttached(m)
+	m.print("x")
+	w := d.watch("a", metalv1.ConsoleTTY)
 	w.until("x")
 	for range 2 {
 		if err := d.broker.Remove(t.Context(), "a"); err != nil {
@@ -238,29 +239,29 @@ func TestRemovedConsoleIsGone(t *testing.T) {
 		t.Errorf("%v", end)
 	}
 	if _, err := os.Stat(m.log); !os.IsNotExist(err) {
-		t.Errorf("the log is there: %v", err)
+		t.Errorf("log was not removed: %v", err)
 	}
 }
 
-func TestSilentViewerIsLetGo(t *testing.T) {
-	d := newDesk(t)
+func TestPingTimeout(t *testing.T) {
+	d := newFixture(t)
 	d.config.PingInterval = 20 * time.Millisecond
 	d.restart()
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	d.watch("a", token.TTY) // does not read, and so does not answer
+	d.waitAttached(m)
+	d.watch("a", metalv1.ConsoleTTY) // never reads, so never responds to pings
 	d.untilMetric("freehold_console_sessions_total", 1)
 	d.untilMetric("freehold_console_viewers", 0)
 }
 
-func TestClosedBrokerTellsViewers(t *testing.T) {
-	d := newDesk(t)
+func TestCloseDisconnectsViewers(t *testing.T) {
+	d := newFixture(t)
 	m := d.machine("a", 1)
 	d.broker.Attach("a")
-	d.attached(m)
-	w := d.watch("a", token.TTY)
-	m.say("x")
+	d.waitAttached(m)
+	w := d.watch("a", metalv1.ConsoleTTY)
+	m.print("x")
 	w.until("x")
 	closed := make(chan struct{})
 	go func() { d.broker.Close(); close(closed) }()
@@ -269,12 +270,12 @@ func TestClosedBrokerTellsViewers(t *testing.T) {
 	}
 	<-closed
 	d.broker.Attach("a")
-	if _, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: token.TTY}); err == nil {
-		t.Error("a closed broker opens consoles")
+	if _, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: metalv1.ConsoleTTY}); err == nil {
+		t.Error("Open succeeded on a closed broker")
 	}
 }
 
-func TestRingKeepsTheLastBytes(t *testing.T) {
+func TestRing(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		limit := rapid.IntRange(1, 20).Draw(t, "limit")
 		r, all := ring{limit: limit}, []byte{}
@@ -289,20 +290,19 @@ func TestRingKeepsTheLastBytes(t *testing.T) {
 	})
 }
 
-// TestMissedIsWhatThePortDoesNotSay: the log goes on to any place around the first that the port says.
-func TestMissedIsWhatThePortDoesNotSay(t *testing.T) {
-	said := []byte("0123456789")
-	for from := range said {
-		for logged := from; logged <= len(said); logged++ {
-			for _, first := range [][]byte{said[from:], said[from:min(from+3, len(said))]} {
-				if got := missed(said[:logged], first); !bytes.Equal(got, said[:from]) {
-					t.Errorf("the port begins with %q, the log has %q: missed %q", first, said[:logged], got)
+func TestMissed(t *testing.T) {
+	output := []byte("0123456789")
+	for from := range output {
+		for logged := from; logged <= len(output); logged++ {
+			for _, first := range [][]byte{output[from:], output[from:min(from+3, len(output))]} {
+				if got := missed(output[:logged], first); !bytes.Equal(got, output[:from]) {
+					t.Errorf("the port begins with %q, the log has %q: missed %q", first, output[:logged], got)
 				}
 			}
 		}
 	}
 	if got := missed([]byte("abc"), nil); string(got) != "abc" {
-		t.Errorf("a silent port: %q", got)
+		t.Errorf("no initial output: missed %q", got)
 	}
 }
 
@@ -321,7 +321,7 @@ func (c *scriptedConn) Read(p []byte) (int, error) {
 	return c.UnixConn.Read(p)
 }
 
-func TestOutputAfterASilentStartIsShownOnce(t *testing.T) {
+func TestDelayedFirstOutput(t *testing.T) {
 	for name, c := range map[string]struct {
 		read int    // the read before which the guest writes
 		sent string // the part of the output that also reaches the socket
@@ -330,7 +330,7 @@ func TestOutputAfterASilentStartIsShownOnce(t *testing.T) {
 		"QEMU accepts the connection late": {2, "two"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := newDesk(t)
+			d := newFixture(t)
 			m := d.machine("a", 1)
 			conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: m.socket})
 			if err != nil {

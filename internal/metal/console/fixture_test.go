@@ -17,6 +17,7 @@ import (
 	"github.com/coder/websocket"
 	"github.com/prometheus/client_golang/prometheus"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/token"
@@ -24,18 +25,17 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// desk is a host's folder and store, with a broker over them.
-type desk struct {
-	t      *testing.T
-	base   string
-	store  store.Store
-	broker *Broker
-	config Config
-	// registry of the broker's metrics.
+// fixture is a broker with its base directory and store.
+type fixture struct {
+	t        *testing.T
+	base     string
+	store    store.Store
+	broker   *Broker
+	config   Config
 	registry *prometheus.Registry
 }
 
-func newDesk(t *testing.T) *desk {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	base, err := os.MkdirTemp("/tmp", "fh-console-") // t.TempDir is too long for a socket
 	if err != nil {
@@ -47,14 +47,14 @@ func newDesk(t *testing.T) *desk {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = st.Close() })
-	d := &desk{t: t, base: base, store: st, config: Config{Store: st, BaseDir: base, Keys: &keyring{}}}
+	d := &fixture{t: t, base: base, store: st, config: Config{Store: st, BaseDir: base, Keys: &keyring{}}}
 	d.restart()
 	t.Cleanup(func() { d.broker.Close() })
 	return d
 }
 
 // restart replaces the broker, as a restart of the host daemon does.
-func (d *desk) restart() {
+func (d *fixture) restart() {
 	if d.broker != nil {
 		d.broker.Close()
 	}
@@ -64,7 +64,7 @@ func (d *desk) restart() {
 }
 
 // metric is the sum of a metric's values.
-func (d *desk) metric(name string) (sum float64) {
+func (d *fixture) metric(name string) (sum float64) {
 	d.t.Helper()
 	families, err := d.registry.Gather()
 	if err != nil {
@@ -80,7 +80,7 @@ func (d *desk) metric(name string) (sum float64) {
 	return sum
 }
 
-func (d *desk) untilMetric(name string, want float64) {
+func (d *fixture) untilMetric(name string, want float64) {
 	d.t.Helper()
 	wait.Until(d.t, fmt.Sprint(name, " is ", want), func() (float64, bool) {
 		got := d.metric(name)
@@ -88,12 +88,12 @@ func (d *desk) untilMetric(name string, want float64) {
 	})
 }
 
-// record stores a VM that runs.
-func (d *desk) record(id string, slot int) {
+// record stores a running VM.
+func (d *fixture) record(id string, slot int) {
 	d.t.Helper()
 	err := d.store.Update(d.t.Context(), func(tx store.Tx) error {
 		r := &vm.Record{Metadata: store.Metadata{Name: id}}
-		r.Spec.Slot, r.Status.State = slot, vm.StateRunning
+		r.Spec.Slot, r.Status.State = slot, metalv1.StateRunning
 		return vm.Records.Create(tx, r)
 	})
 	if err != nil {
@@ -101,8 +101,8 @@ func (d *desk) record(id string, slot int) {
 	}
 }
 
-// machine records a VM, and starts what is at its serial port.
-func (d *desk) machine(id string, slot int) *machine {
+// machine stores a VM and starts its fake serial port.
+func (d *fixture) machine(id string, slot int) *machine {
 	d.t.Helper()
 	d.record(id, slot)
 	for _, dir := range []string{filepath.Dir(d.broker.logPath(id)), filepath.Dir(d.broker.serialPath(slot))} {
@@ -116,8 +116,8 @@ func (d *desk) machine(id string, slot int) *machine {
 	return m
 }
 
-// attached waits for the broker to be at the port.
-func (d *desk) attached(m *machine) {
+// waitAttached waits for the broker to connect to the port.
+func (d *fixture) waitAttached(m *machine) {
 	d.t.Helper()
 	p := d.broker.port(m.id)
 	wait.Until(d.t, "the port is drained", func() (string, bool) {
@@ -129,16 +129,16 @@ func (d *desk) attached(m *machine) {
 	})
 }
 
-// machine is a serial port as QEMU has it: one client, who is waited for; a log, which is written after the client was.
+// machine emulates QEMU's serial port: it has one client, and writes to the client before the log.
 type machine struct {
 	t           *testing.T
 	id          string
 	socket, log string
 	listener    net.Listener
 
-	mu       sync.Mutex
-	client   net.Conn
-	received bytes.Buffer
+	mu     sync.Mutex
+	client net.Conn
+	input  bytes.Buffer
 }
 
 func (m *machine) start() {
@@ -162,7 +162,7 @@ func (m *machine) start() {
 			for {
 				n, err := conn.Read(buf)
 				m.mu.Lock()
-				m.received.Write(buf[:n])
+				m.input.Write(buf[:n])
 				m.mu.Unlock()
 				if err != nil {
 					break
@@ -182,8 +182,8 @@ func (m *machine) stop() {
 	}
 }
 
-// say waits for the client to take it, as a guest does.
-func (m *machine) say(data string) {
+// print writes guest output. Like a real guest, it blocks until the client reads.
+func (m *machine) print(data string) {
 	m.mu.Lock()
 	client := m.client
 	m.mu.Unlock()
@@ -200,21 +200,21 @@ func (m *machine) say(data string) {
 	}
 }
 
-func (m *machine) heard() string {
+func (m *machine) received() string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.received.String()
+	return m.input.String()
 }
 
-func (m *machine) untilHeard(want string) {
+func (m *machine) untilReceived(want string) {
 	m.t.Helper()
 	wait.Until(m.t, fmt.Sprintf("the guest receives %q", want), func() (string, bool) {
-		got := m.heard()
+		got := m.received()
 		return got, got == want
 	})
 }
 
-// watcher is a viewer.
+// watcher is a console client.
 type watcher struct {
 	t    *testing.T
 	conn *websocket.Conn
@@ -222,11 +222,11 @@ type watcher struct {
 	seen strings.Builder
 }
 
-// serve answers the URL of a server that opens consoles to everyone.
-func (d *desk) serve() string {
+// serve returns the URL of a server that opens consoles without authentication.
+func (d *fixture) serve() string {
 	d.t.Helper()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		g := token.Grant{VM: strings.TrimPrefix(r.URL.Path, "/"), Mode: token.Mode(r.URL.Query().Get("mode")), User: "ada"}
+		g := token.Grant{VM: strings.TrimPrefix(r.URL.Path, "/"), Mode: metalv1.ConsoleMode(r.URL.Query().Get("mode")), User: "ada"}
 		h, err := d.broker.Open(r.Context(), g)
 		if err != nil {
 			http.Error(w, fmt.Sprintf("%T %v", err, err), http.StatusConflict)
@@ -238,7 +238,7 @@ func (d *desk) serve() string {
 	return server.URL
 }
 
-func (d *desk) watch(id string, mode token.Mode) *watcher {
+func (d *fixture) watch(id string, mode metalv1.ConsoleMode) *watcher {
 	d.t.Helper()
 	ctx, cancel := context.WithTimeout(d.t.Context(), wait.Timeout)
 	d.t.Cleanup(cancel)
@@ -256,7 +256,7 @@ func (d *desk) watch(id string, mode token.Mode) *watcher {
 	return &watcher{t: d.t, conn: conn, ctx: ctx}
 }
 
-// until reads until what was seen ends with the text.
+// until reads until the output ends with text.
 func (w *watcher) until(text string) string {
 	w.t.Helper()
 	for !strings.HasSuffix(w.seen.String(), text) {
@@ -290,19 +290,19 @@ func (w *watcher) send(kind websocket.MessageType, data string) {
 
 func tail(s string) string { return s[max(0, len(s)-200):] }
 
-// keyring is a guest's agent that takes keys, or does not.
+// keyring is a fake guest agent that can be set to ignore keys.
 type keyring struct {
-	mu     sync.Mutex
-	deaf   bool
-	keys   map[string][]string
-	called int
+	mu         sync.Mutex
+	ignoreKeys bool
+	keys       map[string][]string
+	called     int
 }
 
 func (k *keyring) SetSessionKeys(_ context.Context, id string, keys []string) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.called++
-	if k.deaf {
+	if k.ignoreKeys {
 		return false
 	}
 	if k.keys == nil {

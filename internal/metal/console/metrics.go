@@ -3,7 +3,7 @@ package console
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"freehold.dev/freehold/internal/metal/token"
+	metalv1 "freehold.dev/freehold/api/metal"
 )
 
 type metrics struct {
@@ -18,14 +18,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	gauge := func(name, help string) prometheus.GaugeOpts { return prometheus.GaugeOpts{Name: name, Help: help} }
 	count := func(name, help string) prometheus.CounterOpts { return prometheus.CounterOpts{Name: name, Help: help} }
 	m := &metrics{
-		ports:    prometheus.NewGauge(gauge("freehold_console_ports", "Serial ports that are looked after.")),
-		viewers:  prometheus.NewGaugeVec(gauge("freehold_console_viewers", "Consoles that are open, by mode."), []string{"mode"}),
-		sessions: prometheus.NewCounterVec(count("freehold_console_sessions_total", "Consoles that were opened, by mode."), []string{"mode"}),
-		dropped:  prometheus.NewCounter(count("freehold_console_viewers_dropped_total", "Viewers that were cut off because they read too slowly.")),
-		output:   prometheus.NewCounter(count("freehold_console_output_bytes_total", "Bytes that serial ports said.")),
-		input:    prometheus.NewCounter(count("freehold_console_input_bytes_total", "Bytes that serial ports were told.")),
+		ports:    prometheus.NewGauge(gauge("freehold_console_ports", "Number of serial ports tracked by the broker.")),
+		viewers:  prometheus.NewGaugeVec(gauge("freehold_console_viewers", "Number of open consoles, by mode."), []string{"mode"}),
+		sessions: prometheus.NewCounterVec(count("freehold_console_sessions_total", "Total consoles opened, by mode."), []string{"mode"}),
+		dropped:  prometheus.NewCounter(count("freehold_console_viewers_dropped_total", "Total viewers disconnected for reading too slowly.")),
+		output:   prometheus.NewCounter(count("freehold_console_output_bytes_total", "Total bytes read from serial ports.")),
+		input:    prometheus.NewCounter(count("freehold_console_input_bytes_total", "Total bytes written to serial ports.")),
 	}
-	for _, mode := range []token.Mode{token.TTY, token.SSH} {
+	for _, mode := range []metalv1.ConsoleMode{metalv1.ConsoleTTY, metalv1.ConsoleSSH} {
 		m.viewers.WithLabelValues(string(mode))
 		m.sessions.WithLabelValues(string(mode))
 	}
@@ -35,12 +35,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return m
 }
 
-func (m *metrics) opened(mode token.Mode) {
+func (m *metrics) opened(mode metalv1.ConsoleMode) {
 	m.sessions.WithLabelValues(string(mode)).Inc()
 	m.viewers.WithLabelValues(string(mode)).Inc()
 }
 
-func (m *metrics) closed(mode token.Mode, slow bool) {
+func (m *metrics) closed(mode metalv1.ConsoleMode, slow bool) {
 	m.viewers.WithLabelValues(string(mode)).Dec()
 	if slow {
 		m.dropped.Inc()

@@ -10,19 +10,21 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/retry"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 const (
-	// How long a port that cannot be connected to is tried after it was attached or lost, and how often.
+	// dialWindow is how long to keep dialing a port after an attach or a disconnect.
 	dialWindow               = 30 * time.Second
 	firstBackoff, maxBackoff = 10 * time.Millisecond, time.Second
-	// settle is how long a new connection is listened to before what it says is joined to the log.
-	settle = 100 * time.Millisecond
-	// inputTimeout is how long a guest may not take its input.
+	// settleTime is how long to read from a new connection before aligning its output with the log.
+	settleTime = 100 * time.Millisecond
+	// inputTimeout limits each write to the guest.
 	inputTimeout = 5 * time.Second
-	// chunk is what is read at once.
-	chunk = 32 << 10
-	// trimEvery is after how many bytes a log is trimmed again.
+	chunkSize    = 32 << 10
+	// trimEvery is the number of output bytes between log trims.
 	trimEvery = 1 << 20
 )
 
@@ -32,44 +34,44 @@ type port struct {
 	broker *Broker
 	ctx    context.Context
 	stop   context.CancelFunc
-	ended  chan struct{}
+	done   chan struct{}
 	kick   chan struct{}
 	input  chan []byte
-	// seen is how much of the log is in the scrollback while nothing is connected.
-	seen int64
+	// logOffset is how much of the log has been published. It is valid while disconnected.
+	logOffset int64
 
 	mu        sync.Mutex
 	connected bool
-	// awaited: it was attached, and will be connected to: input waits for that.
-	awaited    bool
+	// connecting is set between attach and the connection. Input is queued during that time.
+	connecting bool
 	scrollback ring
 	viewers    map[*viewer]struct{}
 }
 
 func newPort(b *Broker, id string) *port {
 	p := &port{
-		id: id, broker: b, ended: make(chan struct{}), kick: make(chan struct{}, 1), input: make(chan []byte, 16),
+		id: id, broker: b, done: make(chan struct{}), kick: make(chan struct{}, 1), input: make(chan []byte, 16),
 		scrollback: ring{limit: Scrollback}, viewers: map[*viewer]struct{}{},
 	}
 	p.ctx, p.stop = context.WithCancel(b.ctx)
-	// Before the first viewer looks.
+	// Load the scrollback before the first viewer arrives.
 	log, end, err := readLog(b.logPath(id), 0)
 	p.scrollback.write(log)
-	p.seen = end
+	p.logOffset = end
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		b.cfg.Logger.Warn("a console's log cannot be read", slog.String("vm", id), slog.String("error", reason(err)))
+		b.cfg.Logger.Warn("failed to read console log", slog.String("vm", id), slog.String("error", reason(err)))
 	}
 	return p
 }
 
-// attach has the port connected to, if it is not.
+// attach starts connecting to the port unless it is already connected.
 func (p *port) attach() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.connected {
 		return
 	}
-	p.awaited = true
+	p.connecting = true
 	select {
 	case p.kick <- struct{}{}:
 	default:
@@ -77,7 +79,7 @@ func (p *port) attach() {
 }
 
 func (p *port) run() {
-	defer close(p.ended)
+	defer close(p.done)
 	for {
 		select {
 		case <-p.ctx.Done():
@@ -89,52 +91,51 @@ func (p *port) run() {
 	}
 }
 
-// follow connects to the port, again and again, until there has been none for a while.
+// follow drains the port and reconnects, until dialing has failed for dialWindow.
 func (p *port) follow() {
-	backoff := firstBackoff
+	delays := retry.NewBackOff(firstBackoff, maxBackoff)
 	for waited := time.Duration(0); waited < dialWindow && p.ctx.Err() == nil; {
 		conn, err := p.dial()
 		if err == nil {
 			p.drain(conn)
-			backoff, waited = firstBackoff, 0
+			delays.Reset()
+			waited = 0
 		}
+		delay := delays.NextBackOff()
 		select {
 		case <-p.ctx.Done():
 			return
-		case <-time.After(backoff):
+		case <-time.After(delay):
 		}
-		waited += backoff
-		backoff = min(2*backoff, maxBackoff)
+		waited += delay
 	}
 }
 
 func (p *port) dial() (net.Conn, error) {
-	r, err := p.broker.record(p.ctx, p.id)
+	r, err := vm.Load(p.ctx, p.broker.cfg.Store, p.id)
 	if err != nil {
 		return nil, err
 	}
 	return (&net.Dialer{}).DialContext(p.ctx, "unix", p.broker.serialPath(r.Spec.Slot))
 }
 
-// drain reads all that the port says until it is gone.
+// drain publishes the port's output until the connection closes.
 func (p *port) drain(conn net.Conn) {
 	defer conn.Close()
 	defer context.AfterFunc(p.ctx, func() { _ = conn.Close() })()
 	p.setConnected(true)
 	defer p.setConnected(false)
 	path := p.broker.logPath(p.id)
-	defer func() { p.seen = logSize(path) }()
-	gone := make(chan struct{})
-	wrote := make(chan struct{})
-	go func() {
-		defer close(wrote)
-		p.feed(conn, gone)
-	}()
-	defer func() { close(gone); <-wrote }()
+	defer func() { p.logOffset = logSize(path) }()
+	closed := make(chan struct{})
+	var writer sync.WaitGroup
+	writer.Go(func() { p.writeInput(conn, closed) })
+	defer writer.Wait()
+	defer close(closed)
 
 	joined := p.join(conn, path, nil)
 	p.trim(path)
-	buf, since := make([]byte, chunk), 0
+	buf, since := make([]byte, chunkSize), 0
 	for {
 		n, err := conn.Read(buf)
 		if joined {
@@ -156,12 +157,12 @@ func (p *port) drain(conn net.Conn) {
 // received was already read. It reports whether the connection had any. If not, QEMU may not have
 // accepted it yet and may log more that it never sends, so the caller must join again.
 func (p *port) join(conn net.Conn, path string, received []byte) bool {
-	first := slices.Concat(received, p.first(conn))
-	if log, end, err := readLog(path, p.seen); err == nil {
+	first := slices.Concat(received, p.readInitial(conn))
+	if log, end, err := readLog(path, p.logOffset); err == nil {
 		// QEMU writes to the socket before the log, so all output that is in both has arrived by now.
 		first = append(first, buffered(conn)...)
 		p.publish(missed(log, first))
-		p.seen = end
+		p.logOffset = end
 	}
 	p.publish(first)
 	return len(first) > 0
@@ -181,27 +182,27 @@ func buffered(conn net.Conn) []byte {
 	return buf[:max(n, 0)]
 }
 
-// first is what the port says in the first moment.
-func (p *port) first(conn net.Conn) []byte {
-	var said []byte
-	_ = conn.SetReadDeadline(time.Now().Add(settle))
+// readInitial returns the output that arrives within settleTime.
+func (p *port) readInitial(conn net.Conn) []byte {
+	var output []byte
+	_ = conn.SetReadDeadline(time.Now().Add(settleTime))
 	defer func() { _ = conn.SetReadDeadline(time.Time{}) }()
-	buf := make([]byte, chunk)
-	for len(said) < 2*chunk {
+	buf := make([]byte, chunkSize)
+	for len(output) < 2*chunkSize {
 		n, err := conn.Read(buf)
-		said = append(said, buf[:n]...)
+		output = append(output, buf[:n]...)
 		if err != nil {
 			break
 		}
 	}
-	return said
+	return output
 }
 
-func (p *port) setConnected(to bool) {
+func (p *port) setConnected(connected bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.connected, p.awaited = to, false
-	for !to { // what nobody took is not for the next process
+	p.connected, p.connecting = connected, false
+	for !connected { // discard queued input, so that it does not reach the next process
 		select {
 		case <-p.input:
 		default:
@@ -212,15 +213,15 @@ func (p *port) setConnected(to bool) {
 
 func (p *port) trim(path string) {
 	if err := trimLog(path); err != nil && !errors.Is(err, os.ErrNotExist) {
-		p.broker.cfg.Logger.Warn("a console's log grows", slog.String("vm", p.id), slog.String("error", reason(err)))
+		p.broker.cfg.Logger.Warn("failed to trim console log", slog.String("vm", p.id), slog.String("error", reason(err)))
 	}
 }
 
-// feed writes viewers' input. A guest that does not take it loses it.
-func (p *port) feed(conn net.Conn, gone <-chan struct{}) {
+// writeInput forwards viewer input to the guest. Input that times out is dropped.
+func (p *port) writeInput(conn net.Conn, closed <-chan struct{}) {
 	for {
 		select {
-		case <-gone:
+		case <-closed:
 			return
 		case data := <-p.input:
 			_ = conn.SetWriteDeadline(time.Now().Add(inputTimeout))
@@ -230,7 +231,7 @@ func (p *port) feed(conn net.Conn, gone <-chan struct{}) {
 	}
 }
 
-// publish shows what the port said.
+// publish appends output to the scrollback and sends it to all viewers.
 func (p *port) publish(data []byte) {
 	if len(data) == 0 {
 		return
@@ -246,16 +247,15 @@ func (p *port) publish(data []byte) {
 	}
 }
 
-// session is a viewer's.
 func (p *port) session() session {
 	return session{
-		output: p.show, input: p.enter, close: func() {},
-		resize: func(size) error { return nil }, // a serial port has no size
+		output: p.streamOutput, input: p.queueInput, close: func() {},
+		resize: func(terminalSize) error { return nil }, // a serial port has no size
 	}
 }
 
-// show sends a viewer what the port said last, and then what it says.
-func (p *port) show(ctx context.Context, s *socket) error {
+// streamOutput sends a viewer the scrollback, followed by live output.
+func (p *port) streamOutput(ctx context.Context, s *socket) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(p.ctx, cancel)()
@@ -276,12 +276,12 @@ func (p *port) show(ctx context.Context, s *socket) error {
 	return err
 }
 
-// enter takes a viewer's input. Where there is no port it goes nowhere, as on a machine that is off.
-func (p *port) enter(ctx context.Context, data []byte) error {
+// queueInput queues a viewer's input. It drops the input if the VM is not running.
+func (p *port) queueInput(ctx context.Context, data []byte) error {
 	p.mu.Lock()
-	heard := p.connected || p.awaited
+	accepting := p.connected || p.connecting
 	p.mu.Unlock()
-	if !heard {
+	if !accepting {
 		return nil
 	}
 	select {

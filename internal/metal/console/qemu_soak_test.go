@@ -9,16 +9,16 @@ import (
 
 	"github.com/coder/websocket"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
-	"freehold.dev/freehold/internal/metal/token"
 )
 
 func TestMain(m *testing.M) { qemutest.Main(m, nil) }
 
 var boot = regexp.MustCompile(`(?m)^= (\S+)\r?\n`)
 
-// ask has the guest tell its boot id.
-func (w *watcher) ask() string {
+// bootID queries the guest's boot ID.
+func (w *watcher) bootID() string {
 	w.t.Helper()
 	from := w.seen.Len()
 	w.send(websocket.MessageBinary, "boot\n")
@@ -47,10 +47,9 @@ func (w *watcher) read() {
 	w.seen.Write(data)
 }
 
-// TestConsoleOfARealMachine follows one guest through restarts of the host daemon and of itself.
-func TestConsoleOfARealMachine(t *testing.T) {
+func TestConsoleWithQEMU(t *testing.T) {
 	rig := qemutest.New(t)
-	d := newDesk(t)
+	d := newFixture(t)
 	d.config.BaseDir = rig.Config.BaseDir
 	d.restart()
 	m := rig.Machine("a", 1, 64<<20)
@@ -59,29 +58,29 @@ func TestConsoleOfARealMachine(t *testing.T) {
 		t.Fatal(err)
 	}
 	d.broker.Attach("a")
-	w := d.watch("a", token.TTY)
+	w := d.watch("a", metalv1.ConsoleTTY)
 	w.boots(1)
-	first := w.ask()
-	stuck := d.watch("a", token.TTY) // reads nothing
-	if again := w.ask(); again != first {
+	first := w.bootID()
+	stuck := d.watch("a", metalv1.ConsoleTTY) // reads nothing
+	if again := w.bootID(); again != first {
 		t.Errorf("boot id %q became %q", first, again)
 	}
 	_ = stuck.conn.CloseNow()
 	_ = w.conn.CloseNow()
 
-	// Another host daemon finds the guest as it was, and what it said.
+	// The guest and its scrollback survive a daemon restart.
 	d.restart()
 	d.broker.Attach("a")
-	w = d.watch("a", token.TTY)
+	w = d.watch("a", metalv1.ConsoleTTY)
 	w.boots(1)
 	for strings.Count(w.seen.String(), "= "+first) < 2 {
 		w.read()
 	}
-	if again := w.ask(); again != first {
+	if again := w.bootID(); again != first {
 		t.Errorf("boot id %q became %q", first, again)
 	}
 
-	// The next process of the machine is at the same viewer.
+	// The viewer stays connected across a VM restart.
 	if err := rig.Kill(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
@@ -91,7 +90,7 @@ func TestConsoleOfARealMachine(t *testing.T) {
 	}
 	d.broker.Attach("a")
 	w.boots(2)
-	if second := w.ask(); second == first {
+	if second := w.bootID(); second == first {
 		t.Errorf("the boot id is still %q", second)
 	}
 }

@@ -3,8 +3,8 @@ package console
 // ring keeps the last bytes that were written to it.
 type ring struct {
 	buf []byte
-	// at is where the oldest byte is, once the ring is full.
-	at    int
+	// start is the index of the oldest byte once the ring is full.
+	start int
 	limit int
 }
 
@@ -18,13 +18,13 @@ func (r *ring) write(p []byte) {
 		p = p[n:]
 	}
 	for len(p) > 0 {
-		n := copy(r.buf[r.at:], p)
-		r.at = (r.at + n) % r.limit
+		n := copy(r.buf[r.start:], p)
+		r.start = (r.start + n) % r.limit
 		p = p[n:]
 	}
 }
 
-// bytes is a copy, oldest first.
+// bytes returns a copy of the contents, oldest first.
 func (r *ring) bytes() []byte {
-	return append(append(make([]byte, 0, len(r.buf)), r.buf[r.at:]...), r.buf[:r.at]...)
+	return append(append(make([]byte, 0, len(r.buf)), r.buf[r.start:]...), r.buf[:r.start]...)
 }

@@ -10,10 +10,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// page is what a file's space is freed in.
-const page = 4096
+// blockSize is the granularity of hole punching.
+const blockSize = 4096
 
-// logSize is 0 where there is no log.
+// logSize returns the size of the log, or 0 if it does not exist.
 func logSize(path string) int64 {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -22,7 +22,7 @@ func logSize(path string) int64 {
 	return info.Size()
 }
 
-// readLog answers what is in the log after offset from, Scrollback bytes at most of it, and where it ends.
+// readLog returns up to the last Scrollback bytes of the log after offset from, and the end offset.
 func readLog(path string, from int64) (data []byte, end int64, err error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -43,8 +43,8 @@ func readLog(path string, from int64) (data []byte, end int64, err error) {
 	return data[:n], from + int64(n), err
 }
 
-// trimLog frees the space of all but the end of a log, while QEMU goes on to append to it: its beginning becomes a hole.
-// Where the file system has no holes, the log starts anew.
+// trimLog punches a hole in all but the last LogSize bytes, which is safe while QEMU appends. If
+// the file system does not support holes, it truncates the log.
 func trimLog(path string) error {
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
 	if err != nil {
@@ -55,7 +55,7 @@ func trimLog(path string) error {
 	if err != nil {
 		return err
 	}
-	hole := (info.Size() - LogSize) / page * page
+	hole := (info.Size() - LogSize) / blockSize * blockSize
 	if hole <= 0 {
 		return nil
 	}
@@ -64,13 +64,13 @@ func trimLog(path string) error {
 		err = f.Truncate(0)
 	}
 	if err != nil {
-		return fmt.Errorf("trim the console's log: %w", err)
+		return fmt.Errorf("trim console log: %w", err)
 	}
 	return nil
 }
 
-// missed tells how much of the log comes before what the port said first: a port says nothing again that it said
-// before it was connected to, but the log has that, and some of what came after.
+// missed returns the part of log that precedes first, the initial output of a new connection. QEMU
+// does not replay earlier output to a new client, and the end of the log may overlap first.
 func missed(log, first []byte) []byte {
 	if i := bytes.LastIndex(log, first); i >= 0 {
 		return log[:i]

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/token"
@@ -24,39 +25,39 @@ import (
 
 const (
 	sshPort = 22
-	// sshBackoff is between tries to log in: a guest that has no agent takes a new key up when it looks.
-	sshBackoff = 250 * time.Millisecond
-	// keyTimeout is how long a guest is waited for that gets a key or loses one. Later it gets it while the login is tried
-	// on, or loses it with a sweep.
+	// loginRetryInterval allows for a guest without an agent, which polls for new keys.
+	loginRetryInterval = 250 * time.Millisecond
+	// keyTimeout is how long to wait for a guest to acknowledge a key change. After a timeout,
+	// login retries cover an added key and the sweep covers a removed one.
 	keyTimeout = 2 * time.Second
 	sweepEvery = time.Minute
-	// forgetAfter is when a key is given up that a guest could not be told to lose; no private half of it is left.
-	forgetAfter = 24 * time.Hour
-	// sessionsPrefix of the blobs that name VMs whose guests may have a session's key.
+	// revokeTimeout is when to stop trying to revoke a key. The private key is long gone by then.
+	revokeTimeout = 24 * time.Hour
+	// sessionsPrefix names the blobs that mark VMs whose guests may still have a session key.
 	sessionsPrefix = "metal/shells/"
 )
 
-// openShell logs in as root, and answers the handler that shows the shell.
+// openShell logs in as root and returns a handler that serves the shell.
 func (b *Broker) openShell(ctx context.Context, r *vm.Record, user string) (http.Handler, error) {
-	if r.Status.State != vm.StateRunning {
-		return nil, &vm.RefusedError{Err: vm.ErrConflict, Message: "the virtual machine does not run: a shell needs one that does"}
+	if r.Status.State != metalv1.StateRunning {
+		return nil, &vm.RejectedError{Err: vm.ErrConflict, Message: "cannot open a shell: the virtual machine is not running"}
 	}
-	opening, cancel := context.WithTimeout(ctx, b.cfg.LoginTimeout)
+	loginCtx, cancel := context.WithTimeout(ctx, b.cfg.LoginTimeout)
 	defer cancel()
-	client, err := b.login(opening, r)
+	client, err := b.login(loginCtx, r)
 	if err != nil {
 		return nil, err
 	}
-	inTime := context.AfterFunc(opening, func() { _ = client.Close() })
-	v, err := shell(client)
-	if !inTime() || err != nil {
+	stopTimeout := context.AfterFunc(loginCtx, func() { _ = client.Close() })
+	v, err := startShell(client)
+	if !stopTimeout() || err != nil {
 		_ = client.Close()
-		return nil, rest.Unavailable("the guest's SSH server opens no shell")
+		return nil, rest.Unavailable("the guest's SSH server failed to start a shell")
 	}
-	return b.handler(token.Grant{VM: r.Name, Mode: token.SSH, User: user}, v), nil
+	return b.handler(token.Grant{VM: r.Name, Mode: metalv1.ConsoleSSH, User: user}, v), nil
 }
 
-// login makes a key that the guest has for as long as the login takes.
+// login connects with a one-time key, which it revokes afterward.
 func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 	signer, line, err := sessionKey()
 	if err != nil {
@@ -66,7 +67,7 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		return nil, err
 	}
 	defer func() {
-		if b.enter() {
+		if b.track() {
 			go func() {
 				defer b.running.Done()
 				b.sessions.remove(r.Name, line, b.cfg.Logger)
@@ -75,7 +76,7 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 	}()
 	config := &ssh.ClientConfig{
 		User: "root", Auth: []ssh.AuthMethod{ssh.PublicKeys(signer)},
-		// The way to the guest is its own network device: nobody else can be at its end.
+		// The connection uses the VM's private link, so no other host can be at the far end.
 		HostKeyCallback: ssh.InsecureIgnoreHostKey(),
 		Timeout:         b.cfg.LoginTimeout,
 	}
@@ -86,14 +87,13 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		}
 		select {
 		case <-ctx.Done():
-			b.cfg.Logger.Info("a guest lets no session in", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
-			return nil, rest.Unavailable("the guest's SSH server lets no session in: it has to run on port 22, and take root's keys from the metadata or the guest agent")
-		case <-time.After(sshBackoff):
+			b.cfg.Logger.Info("SSH login to guest failed", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
+			return nil, rest.Unavailable("SSH login failed: the guest must run an SSH server on port 22 and load root's keys from the metadata service or the guest agent")
+		case <-time.After(loginRetryInterval):
 		}
 	}
 }
 
-// connect makes one try.
 func (b *Broker) connect(ctx context.Context, slot int, config *ssh.ClientConfig) (*ssh.Client, error) {
 	conn, err := b.cfg.Dial(ctx, slot, sshPort)
 	if err != nil {
@@ -109,23 +109,18 @@ func (b *Broker) connect(ctx context.Context, slot int, config *ssh.ClientConfig
 }
 
 func sessionKey() (ssh.Signer, string, error) {
-	public, private, err := ed25519.GenerateKey(rand.Reader)
+	_, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, "", fmt.Errorf("make a session's key: %w", err)
+		return nil, "", fmt.Errorf("generate session key: %w", err)
 	}
 	signer, err := ssh.NewSignerFromKey(private)
 	if err != nil {
 		return nil, "", err
 	}
-	key, err := ssh.NewPublicKey(public)
-	if err != nil {
-		return nil, "", err
-	}
-	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(key))) + " freehold-console", nil
+	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(signer.PublicKey()))) + " freehold-console", nil
 }
 
-// shell starts one.
-func shell(client *ssh.Client) (session, error) {
+func startShell(client *ssh.Client) (session, error) {
 	sh, err := client.NewSession()
 	if err != nil {
 		return session{}, err
@@ -146,19 +141,19 @@ func shell(client *ssh.Client) (session, error) {
 	}
 	return session{
 		output: func(ctx context.Context, s *socket) error {
-			// What blocks on the guest ends when the viewer does.
+			// Unblock reads from the guest when the viewer disconnects.
 			defer context.AfterFunc(ctx, func() { _ = client.Close() })()
 			return relay(ctx, out, s)
 		},
 		input:  func(_ context.Context, data []byte) error { _, err := in.Write(data); return err },
-		resize: func(to size) error { return sh.WindowChange(to.Rows, to.Cols) },
+		resize: func(to terminalSize) error { return sh.WindowChange(to.Rows, to.Cols) },
 		close:  func() { _ = client.Close() },
 	}, nil
 }
 
-// relay sends what the shell says: a viewer that reads slowly slows its own shell down.
+// relay copies shell output to the viewer. A slow viewer slows only its own shell.
 func relay(ctx context.Context, out io.Reader, s *socket) error {
-	buf := make([]byte, chunk)
+	buf := make([]byte, chunkSize)
 	for {
 		n, err := out.Read(buf)
 		if n > 0 {
@@ -175,9 +170,9 @@ func relay(ctx context.Context, out io.Reader, s *socket) error {
 	}
 }
 
-// sessions are the keys that guests have for logins that are being made. A crash forgets the keys, and remembers which
-// guests may still have one.
-type sessions struct {
+// keyTracker tracks the one-time keys of logins in progress. The keys are kept in memory; the store
+// records only which guests may have one, so that they can be revoked after a crash.
+type keyTracker struct {
 	store  store.Store
 	guests SessionKeys
 
@@ -185,13 +180,13 @@ type sessions struct {
 	open map[string]*guestKeys
 }
 
-// guestKeys are those of one guest. The lock is held while the guest is told.
+// guestKeys holds one guest's session keys. mu is held while they are pushed to the guest.
 type guestKeys struct {
 	mu   sync.Mutex
 	keys []string
 }
 
-func (s *sessions) of(id string) *guestKeys {
+func (s *keyTracker) of(id string) *guestKeys {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.open[id] == nil {
@@ -200,14 +195,14 @@ func (s *sessions) of(id string) *guestKeys {
 	return s.open[id]
 }
 
-// tell has the guest have the keys, and no others of sessions.
-func (s *sessions) tell(ctx context.Context, id string, g *guestKeys) bool {
+// push replaces the guest's session keys and reports whether it acknowledged them.
+func (s *keyTracker) push(ctx context.Context, id string, g *guestKeys) bool {
 	ctx, cancel := context.WithTimeout(ctx, keyTimeout)
 	defer cancel()
 	return s.guests.SetSessionKeys(ctx, id, slices.Clone(g.keys))
 }
 
-func (s *sessions) add(ctx context.Context, id, key string) error {
+func (s *keyTracker) add(ctx context.Context, id, key string) error {
 	g := s.of(id)
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -216,35 +211,35 @@ func (s *sessions) add(ctx context.Context, id, key string) error {
 		return err
 	}
 	g.keys = append(g.keys, key)
-	s.tell(ctx, id, g)
+	s.push(ctx, id, g)
 	return nil
 }
 
-// remove takes a key away, whatever became of its session's request.
-func (s *sessions) remove(id, key string, log *slog.Logger) {
+// remove revokes a key, even if its request was canceled.
+func (s *keyTracker) remove(id, key string, log *slog.Logger) {
 	ctx := context.Background()
 	g := s.of(id)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.keys = slices.DeleteFunc(g.keys, func(k string) bool { return k == key })
-	if s.tell(ctx, id, g) && len(g.keys) == 0 {
-		if err := s.forget(ctx, id); err != nil {
-			log.Warn("a session's key is not forgotten yet", slog.String("vm", id), slog.Any("error", err))
+	if s.push(ctx, id, g) && len(g.keys) == 0 {
+		if err := s.clearMarker(ctx, id); err != nil {
+			log.Warn("failed to clear session key marker", slog.String("vm", id), slog.Any("error", err))
 		}
 	}
 }
 
-func (s *sessions) forget(ctx context.Context, id string) error {
+func (s *keyTracker) clearMarker(ctx context.Context, id string) error {
 	return s.store.Update(ctx, func(tx store.Tx) error { return tx.DeleteBlob(sessionsPrefix + id) })
 }
 
-// sweep has guests lose keys of sessions that nobody looks after any more.
-func (s *sessions) sweep(ctx context.Context, log *slog.Logger) {
+// sweep periodically revokes leftover keys until ctx is done.
+func (s *keyTracker) sweep(ctx context.Context, log *slog.Logger) {
 	tick := time.NewTicker(sweepEvery)
 	defer tick.Stop()
 	for {
 		if err := s.sweepOnce(ctx); err != nil && ctx.Err() == nil {
-			log.Warn("session keys in guests were not swept", slog.Any("error", err))
+			log.Warn("failed to revoke leftover session keys", slog.Any("error", err))
 		}
 		select {
 		case <-ctx.Done():
@@ -254,7 +249,7 @@ func (s *sessions) sweep(ctx context.Context, log *slog.Logger) {
 	}
 }
 
-func (s *sessions) sweepOnce(ctx context.Context) error {
+func (s *keyTracker) sweepOnce(ctx context.Context) error {
 	var marks []store.BlobInfo
 	err := s.store.View(ctx, func(r store.Reader) (err error) {
 		marks, err = r.Blobs(sessionsPrefix)
@@ -265,12 +260,12 @@ func (s *sessions) sweepOnce(ctx context.Context) error {
 	}
 	for _, mark := range marks {
 		id := strings.TrimPrefix(mark.Name, sessionsPrefix)
-		lost, err := s.sweepOne(ctx, id, mark.CreatedAt)
+		done, err := s.sweepOne(ctx, id, mark.CreatedAt)
 		if err != nil {
 			return err
 		}
-		if lost {
-			if err := s.forget(ctx, id); err != nil {
+		if done {
+			if err := s.clearMarker(ctx, id); err != nil {
 				return err
 			}
 		}
@@ -278,23 +273,20 @@ func (s *sessions) sweepOnce(ctx context.Context) error {
 	return nil
 }
 
-// sweepOne tells whether there is nothing left to do for a VM.
-func (s *sessions) sweepOne(ctx context.Context, id string, since time.Time) (bool, error) {
+// sweepOne revokes a VM's leftover keys and reports whether its marker can be cleared.
+func (s *keyTracker) sweepOne(ctx context.Context, id string, since time.Time) (bool, error) {
 	g := s.of(id)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if len(g.keys) > 0 {
 		return false, nil
 	}
-	err := s.store.View(ctx, func(r store.Reader) error {
-		_, err := vm.Records.Get(r, id)
-		return err
-	})
-	if errors.Is(err, store.ErrNotFound) {
+	_, err := vm.Load(ctx, s.store, id)
+	if errors.Is(err, vm.ErrNotFound) {
 		return true, nil
 	}
 	if err != nil {
 		return false, err
 	}
-	return s.tell(ctx, id, g) || time.Since(since) > forgetAfter, nil
+	return s.push(ctx, id, g) || time.Since(since) > revokeTimeout, nil
 }

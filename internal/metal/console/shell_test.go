@@ -18,6 +18,8 @@ import (
 	"github.com/coder/websocket"
 	"golang.org/x/crypto/ssh"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/token"
@@ -26,16 +28,16 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// sshd is a guest's SSH server: it lets root in with the keys that the keyring has for the VM. Its shell says what size it
-// has when it is asked "size", ends at "exit", and says again what else it hears.
+// sshd is a fake guest SSH server that accepts the keyring's keys for root. Its shell reports
+// terminal size changes, exits on "exit" and echoes other input.
 type sshd struct {
-	t       *testing.T
-	guest   *keyring
-	id      string
-	config  *ssh.ServerConfig
-	mu      sync.Mutex
-	dialled []string
-	logins  int
+	t      *testing.T
+	guest  *keyring
+	id     string
+	config *ssh.ServerConfig
+	mu     sync.Mutex
+	dialed []string
+	logins int
 }
 
 func newSSHD(t *testing.T, guest *keyring, id string) *sshd {
@@ -64,7 +66,7 @@ func newSSHD(t *testing.T, guest *keyring, id string) *sshd {
 
 func (s *sshd) dial(_ context.Context, slot, port int) (net.Conn, error) {
 	s.mu.Lock()
-	s.dialled = append(s.dialled, fmt.Sprint(slot, ":", port))
+	s.dialed = append(s.dialed, fmt.Sprint(slot, ":", port))
 	s.mu.Unlock()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -131,7 +133,7 @@ func (s *sshd) session(channel ssh.Channel, requests <-chan *ssh.Request) {
 					if err != nil {
 						return
 					}
-					switch heard := string(buf[:n]); heard {
+					switch received := string(buf[:n]); received {
 					case "exit":
 						channel.Close()
 					case "size":
@@ -139,7 +141,7 @@ func (s *sshd) session(channel ssh.Channel, requests <-chan *ssh.Request) {
 						fmt.Fprintf(channel, "%dx%d\n", size.Cols, size.Rows)
 						mu.Unlock()
 					default:
-						fmt.Fprintf(channel, "heard %s\n", heard)
+						fmt.Fprintf(channel, "heard %s\n", received)
 					}
 				}
 			}()
@@ -150,7 +152,7 @@ func (s *sshd) session(channel ssh.Channel, requests <-chan *ssh.Request) {
 	}
 }
 
-func (d *desk) withSSHD(id string) (*sshd, *keyring) {
+func (d *fixture) withSSHD(id string) (*sshd, *keyring) {
 	d.t.Helper()
 	guest := &keyring{}
 	s := newSSHD(d.t, guest, id)
@@ -159,8 +161,8 @@ func (d *desk) withSSHD(id string) (*sshd, *keyring) {
 	return s, guest
 }
 
-// marks are the VMs whose guests may have a session's key.
-func (d *desk) marks() (names []string) {
+// marks returns the VMs that are marked as possibly having a session key.
+func (d *fixture) marks() (names []string) {
 	d.t.Helper()
 	err := d.store.View(d.t.Context(), func(r store.Reader) error {
 		blobs, err := r.Blobs(sessionsPrefix)
@@ -175,14 +177,14 @@ func (d *desk) marks() (names []string) {
 	return names
 }
 
-func TestShellIsTheViewersOwn(t *testing.T) {
-	d := newDesk(t)
+func TestShell(t *testing.T) {
+	d := newFixture(t)
 	s, guest := d.withSSHD("a")
 	d.machine("a", 7)
-	w := d.watch("a", token.SSH)
+	w := d.watch("a", metalv1.ConsoleSSH)
 	w.until("pty xterm-256color\n")
-	if s.dialled[0] != "7:22" {
-		t.Errorf("dialled %v", s.dialled)
+	if s.dialed[0] != "7:22" {
+		t.Errorf("dialed %v", s.dialed)
 	}
 	w.send(websocket.MessageBinary, "size")
 	w.until("80x24\n")
@@ -191,39 +193,39 @@ func TestShellIsTheViewersOwn(t *testing.T) {
 	w.send(websocket.MessageBinary, "hello")
 	w.until("heard hello\n")
 	// The key was needed for the login only.
-	wait.Until(t, "the guest has lost the key", func() ([]string, bool) {
-		left := append(d.marks(), guest.of("a")...)
-		return left, len(left) == 0
+	wait.Until(t, "the key is revoked", func() ([]string, bool) {
+		detached := append(d.marks(), guest.of("a")...)
+		return detached, len(detached) == 0
 	})
-	other := d.watch("a", token.SSH)
+	other := d.watch("a", metalv1.ConsoleSSH)
 	other.send(websocket.MessageBinary, "exit")
 	if end := other.end(); end.Code != websocket.StatusNormalClosure {
 		t.Errorf("%v", end)
 	}
 	w.send(websocket.MessageBinary, "still there?")
 	w.until("heard still there?\n")
-	bad := d.watch("a", token.SSH)
+	bad := d.watch("a", metalv1.ConsoleSSH)
 	bad.send(websocket.MessageText, "nonsense")
 	if end := bad.end(); end.Code != websocket.StatusUnsupportedData {
 		t.Errorf("%v", end)
 	}
 }
 
-func TestShellNeedsAGuestThatLetsItIn(t *testing.T) {
+func TestShellErrors(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		d := newDesk(t)
+		d := newFixture(t)
 		d.config.LoginTimeout = 300 * time.Millisecond
 		s, guest := d.withSSHD("a")
 		// No listener may stay open: virtual time stands still while a goroutine blocks on a socket.
 		d.record("a", 1)
 		open := func() error {
-			_, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: token.SSH})
+			_, err := d.broker.Open(t.Context(), token.Grant{VM: "a", Mode: metalv1.ConsoleSSH})
 			return err
 		}
-		guest.deaf = true
+		guest.ignoreKeys = true
 		var problem *rest.Problem
 		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
-			t.Errorf("a guest that takes no keys: %v", err)
+			t.Errorf("guest that ignores keys: %v", err)
 		}
 		d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { return nil, io.ErrUnexpectedEOF }
 		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
@@ -231,7 +233,7 @@ func TestShellNeedsAGuestThatLetsItIn(t *testing.T) {
 		}
 		d.broker.cfg.Dial = func(context.Context, int, int) (net.Conn, error) { c, _ := net.Pipe(); return c, nil }
 		if err := open(); !errors.As(err, &problem) || problem.Status != 503 {
-			t.Errorf("a guest that says nothing: %v", err)
+			t.Errorf("unresponsive guest: %v", err)
 		}
 		d.broker.cfg.Dial = s.dial
 		err := d.store.Update(t.Context(), func(tx store.Tx) error {
@@ -239,24 +241,23 @@ func TestShellNeedsAGuestThatLetsItIn(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			r.Status.State = vm.StateStopped
+			r.Status.State = metalv1.StateStopped
 			return vm.Records.Update(tx, r)
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if err := open(); !errors.Is(err, vm.ErrConflict) {
-			t.Errorf("a machine that does not run: %v", err)
+			t.Errorf("stopped VM: %v", err)
 		}
-		if _, err := d.broker.Open(t.Context(), token.Grant{VM: "none", Mode: token.SSH}); !errors.Is(err, vm.ErrNotFound) {
-			t.Errorf("no machine: %v", err)
+		if _, err := d.broker.Open(t.Context(), token.Grant{VM: "none", Mode: metalv1.ConsoleSSH}); !errors.Is(err, vm.ErrNotFound) {
+			t.Errorf("missing VM: %v", err)
 		}
 	})
 }
 
-// TestKeysOfACrashAreSwept: what a killed host daemon left is taken away by the next one, when the guest can be told.
-func TestKeysOfACrashAreSwept(t *testing.T) {
-	d := newDesk(t)
+func TestSweepRevokesLeftoverKeys(t *testing.T) {
+	d := newFixture(t)
 	_, guest := d.withSSHD("a")
 	d.machine("a", 1)
 	if err := d.broker.sessions.add(t.Context(), "a", "ssh-ed25519 AAAA left"); err != nil {
@@ -269,11 +270,11 @@ func TestKeysOfACrashAreSwept(t *testing.T) {
 		t.Errorf("keys in use were swept: %v %v %v", err, d.marks(), guest.of("a"))
 	}
 	d.restart()
-	guest.deaf = true
+	guest.ignoreKeys = true
 	if err := d.broker.sessions.sweepOnce(t.Context()); err != nil || strings.Join(d.marks(), " ") != "a" {
-		t.Errorf("only that of no VM has to be forgotten: %v %v", err, d.marks())
+		t.Errorf("want only the deleted VM's marker cleared: %v %v", err, d.marks())
 	}
-	guest.deaf = false
+	guest.ignoreKeys = false
 	if err := d.broker.sessions.sweepOnce(t.Context()); err != nil || len(d.marks()) != 0 || len(guest.of("a")) != 0 {
 		t.Errorf("%v %v %v", err, d.marks(), guest.of("a"))
 	}
@@ -297,8 +298,8 @@ func (b *lockedBuffer) String() string {
 	return b.buf.String()
 }
 
-func TestHostsOwnConsole(t *testing.T) {
-	d := newDesk(t)
+func TestLocalConsole(t *testing.T) {
+	d := newFixture(t)
 	s, _ := d.withSSHD("a")
 	m := d.machine("a", 1)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
@@ -311,7 +312,7 @@ func TestHostsOwnConsole(t *testing.T) {
 		}
 	}()
 	path := SocketPath(d.base)
-	wait.Until(t, "the socket is there", func() (any, bool) {
+	wait.Until(t, "the socket exists", func() (any, bool) {
 		info, err := os.Stat(path)
 		if err != nil {
 			return err, false
@@ -319,42 +320,49 @@ func TestHostsOwnConsole(t *testing.T) {
 		return info.Mode(), info.Mode().Perm() == 0o600
 	})
 	d.broker.Attach("a")
-	d.attached(m)
-	m.say("login: ")
+	d.waitAttached(m)
+	m.print("login: ")
 	in, typed := io.Pipe()
 	out := &lockedBuffer{}
-	left := make(chan error, 1)
-	go func() { left <- AttachTerminal(ctx, path, "a", in, out) }()
-	wait.Until(t, "the console shows", func() (string, bool) {
+	detached := make(chan error, 1)
+	attach := func(id string, mode metalv1.ConsoleMode, in io.Reader, out io.Writer) error {
+		conn, err := metal.OpenLocalConsole(ctx, path, id, mode)
+		if err != nil {
+			return err
+		}
+		return AttachTerminal(ctx, conn, in, out)
+	}
+	go func() { detached <- attach("a", metalv1.ConsoleTTY, in, out) }()
+	wait.Until(t, "the prompt appears", func() (string, bool) {
 		got := out.String()
 		return got, got == "login: "
 	})
 	if _, err := io.WriteString(typed, "root\r"); err != nil {
 		t.Fatal(err)
 	}
-	m.untilHeard("root\r")
+	m.untilReceived("root\r")
 	if _, err := io.WriteString(typed, "x\x1d"); err != nil {
 		t.Fatal(err)
 	}
-	if err := <-left; err != nil {
-		t.Errorf("leaving: %v", err)
+	if err := <-detached; err != nil {
+		t.Errorf("detach: %v", err)
 	}
-	m.untilHeard("root\rx")
-	if err := AttachTerminal(ctx, path, "none", strings.NewReader(""), out); err == nil || !strings.Contains(err.Error(), "no such virtual machine") {
+	m.untilReceived("root\rx")
+	if err := attach("none", metalv1.ConsoleTTY, strings.NewReader(""), out); err == nil || !strings.Contains(err.Error(), "virtual machine not found") {
 		t.Errorf("%v", err)
 	}
 	shell := &lockedBuffer{}
-	if err := Attach(ctx, path, "a", token.SSH, strings.NewReader("exit"), shell); err != nil || !strings.Contains(shell.String(), "pty") || s.logins != 1 {
+	if err := attach("a", metalv1.ConsoleSSH, strings.NewReader("exit"), shell); err != nil || !strings.Contains(shell.String(), "pty") || s.logins != 1 {
 		t.Errorf("%v %q", err, shell.String())
 	}
-	// A machine that goes away ends its console.
+	// Deleting the VM closes its console.
 	d.untilMetric("freehold_console_viewers", 0)
-	go func() { left <- AttachTerminal(ctx, path, "a", strings.NewReader(""), out) }()
+	go func() { detached <- attach("a", metalv1.ConsoleTTY, strings.NewReader(""), out) }()
 	d.untilMetric("freehold_console_viewers", 1)
 	if err := d.broker.Remove(ctx, "a"); err != nil {
 		t.Fatal(err)
 	}
-	if err := <-left; err != nil {
+	if err := <-detached; err != nil {
 		t.Errorf("%v", err)
 	}
 }

@@ -3,7 +3,6 @@ package console
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"net"
 	"net/http"
@@ -13,55 +12,52 @@ import (
 	"github.com/coder/websocket"
 
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/token"
 )
 
 const (
-	// maxPending is how much a viewer may be behind.
+	// maxPending is how many bytes a viewer may fall behind.
 	maxPending = 1 << 20
-	// maxMessage from a viewer.
+	// maxMessage is the maximum size of a message from a viewer.
 	maxMessage = 64 << 10
-	// farewell is how long a message may go on to be sent when the console ends.
-	farewell = time.Second
+	// closeGrace is how long a write in progress may continue after the console closes.
+	closeGrace = time.Second
 )
 
 var (
 	errSlow     = errors.New("the viewer reads too slowly")
 	errProtocol = errors.New(`send binary messages, or text messages like {"resize":{"cols":80,"rows":24}}`)
-	errRemoved  = errors.New("the virtual machine is gone")
+	errRemoved  = errors.New("the virtual machine was deleted")
 	errEnded    = errors.New("the session has ended")
 )
 
 func errClosed() error { return rest.Unavailable("the host daemon is shutting down; try again") }
 
-// reason is an error's text without paths.
+// reason returns an error's text without file or socket paths.
 func reason(err error) string {
-	var path *fs.PathError
-	if errors.As(err, &path) {
-		return path.Err.Error()
-	}
 	var op *net.OpError
 	if errors.As(err, &op) {
 		return op.Err.Error()
 	}
-	return err.Error()
+	return fsutil.StripPath(err).Error()
 }
 
-// viewer is what one viewer has not been sent yet.
+// viewer buffers the output that has not been sent to one client.
 type viewer struct {
-	wake    chan struct{}
-	mu      sync.Mutex
-	pending []byte
-	lost    bool
+	wake       chan struct{}
+	mu         sync.Mutex
+	pending    []byte
+	overflowed bool
 }
 
 func newViewer() *viewer { return &viewer{wake: make(chan struct{}, 1)} }
 
-// push is false when the viewer is too far behind, and is given up.
+// push queues data. It returns false if the viewer has fallen too far behind.
 func (v *viewer) push(data []byte) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.lost = v.lost || len(v.pending)+len(data) > maxPending; v.lost {
+	if v.overflowed = v.overflowed || len(v.pending)+len(data) > maxPending; v.overflowed {
 		v.pending = nil
 	} else {
 		v.pending = append(v.pending, data...)
@@ -70,7 +66,7 @@ func (v *viewer) push(data []byte) bool {
 	case v.wake <- struct{}{}:
 	default:
 	}
-	return !v.lost
+	return !v.overflowed
 }
 
 func (v *viewer) take() ([]byte, bool) {
@@ -78,10 +74,10 @@ func (v *viewer) take() ([]byte, bool) {
 	defer v.mu.Unlock()
 	data := v.pending
 	v.pending = nil
-	return data, v.lost
+	return data, v.overflowed
 }
 
-// pump sends what is pushed until ctx ends.
+// pump sends queued output until ctx is done.
 func (v *viewer) pump(ctx context.Context, s *socket) error {
 	for {
 		select {
@@ -89,12 +85,12 @@ func (v *viewer) pump(ctx context.Context, s *socket) error {
 			return ctx.Err()
 		case <-v.wake:
 		}
-		data, lost := v.take()
-		if lost {
+		data, overflowed := v.take()
+		if overflowed {
 			return errSlow
 		}
 		for len(data) > 0 {
-			n := min(len(data), chunk)
+			n := min(len(data), chunkSize)
 			if err := s.send(ctx, data[:n]); err != nil {
 				return err
 			}
@@ -103,39 +99,37 @@ func (v *viewer) pump(ctx context.Context, s *socket) error {
 	}
 }
 
-// size of a terminal.
-type size struct {
+type terminalSize struct {
 	Cols int `json:"cols" required:"true"`
 	Rows int `json:"rows" required:"true"`
 }
 
 type control struct {
-	Resize *size `json:"resize" required:"true"`
+	Resize *terminalSize `json:"resize" required:"true"`
 }
 
 var controls = rest.NewDecoder[control]()
 
 // socket is a viewer's connection.
 type socket struct {
-	conn *websocket.Conn
-	// stall is how long it may take nothing.
-	stall time.Duration
+	conn         *websocket.Conn
+	writeTimeout time.Duration
 }
 
 func (s *socket) send(ctx context.Context, data []byte) error {
-	writing, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.stall)
+	writeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.writeTimeout)
 	defer cancel()
-	// A write that is given up ends the connection, and nothing could be told any more.
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(farewell, cancel) })()
-	err := s.conn.Write(writing, websocket.MessageBinary, data)
-	if errors.Is(writing.Err(), context.DeadlineExceeded) {
+	// Canceling a write closes the connection, which would lose the close reason.
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(closeGrace, cancel) })()
+	err := s.conn.Write(writeCtx, websocket.MessageBinary, data)
+	if errors.Is(writeCtx.Err(), context.DeadlineExceeded) {
 		return errSlow
 	}
 	return err
 }
 
-// receive hands on what the viewer sends until the connection or ctx ends.
-func (s *socket) receive(ctx context.Context, input func([]byte) error, resize func(size) error) error {
+// receive dispatches the viewer's messages until the connection closes or ctx is done.
+func (s *socket) receive(ctx context.Context, input func([]byte) error, resize func(terminalSize) error) error {
 	for {
 		kind, data, err := s.conn.Read(ctx)
 		if err != nil {
@@ -156,8 +150,8 @@ func (s *socket) receive(ctx context.Context, input func([]byte) error, resize f
 	}
 }
 
-// keepAlive ends ctx when the viewer does not answer.
-func (s *socket) keepAlive(ctx context.Context, interval time.Duration, lose context.CancelFunc) {
+// keepAlive pings the viewer and calls onTimeout if it does not respond.
+func (s *socket) keepAlive(ctx context.Context, interval time.Duration, onTimeout context.CancelFunc) {
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for {
@@ -166,89 +160,91 @@ func (s *socket) keepAlive(ctx context.Context, interval time.Duration, lose con
 			return
 		case <-tick.C:
 		}
-		answered, cancel := context.WithTimeout(ctx, interval)
-		err := s.conn.Ping(answered)
+		pingCtx, cancel := context.WithTimeout(ctx, interval)
+		err := s.conn.Ping(pingCtx)
 		cancel()
 		if err != nil {
 			_ = s.conn.CloseNow()
-			lose()
+			onTimeout()
 			return
 		}
 	}
 }
 
-// session is what is behind a viewer's connection.
+// session is the guest's side of a console: a serial port or a shell.
 type session struct {
-	// output sends to the viewer until ctx or what is shown ends.
+	// output streams to the viewer until the session ends or ctx is done.
 	output func(ctx context.Context, s *socket) error
 	input  func(ctx context.Context, data []byte) error
-	resize func(size) error
-	// close frees what the session holds, whether or not it was shown. It may be called twice.
+	resize func(terminalSize) error
+	// close releases the session, even if output was never called. It is idempotent.
 	close func()
 }
 
-// handler takes a request's connection over, and serves it until one side ends it.
+// handler upgrades a request to a WebSocket and serves the session until either side closes it.
 func (b *Broker) handler(g token.Grant, v session) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer v.close()
-		if !b.enter() {
+		if !b.track() {
 			http.Error(w, errClosed().Error(), http.StatusServiceUnavailable)
 			return
 		}
 		defer b.running.Done()
 		conn, err := websocket.Accept(w, r, nil)
-		if err != nil { // answered
+		if err != nil { // Accept has written the response
 			return
 		}
 		conn.SetReadLimit(maxMessage)
 		log := b.cfg.Logger.With(slog.String("vm", g.VM), slog.String("mode", string(g.Mode)), slog.String("user", g.User),
-			slog.String("request_id", rest.RequestID(r.Context())), slog.String("operation_id", rest.CallerOperation(r.Context())))
-		log.Info("a console was opened")
+			slog.String("request_id", rest.RequestID(r.Context())), slog.String("operation_id", rest.ClientOperationID(r.Context())))
+		log.Info("console opened")
 		b.metrics.opened(g.Mode)
-		err = b.serve(r.Context(), &socket{conn, b.cfg.Stall}, v)
+		err = b.serve(r.Context(), &socket{conn, b.cfg.WriteTimeout}, v)
 		b.metrics.closed(g.Mode, errors.Is(err, errSlow))
-		log.Info("a console was closed", slog.String("reason", reason(err)))
+		log.Info("console closed", slog.String("reason", reason(err)))
 	})
 }
 
-// serve shows a session, and tells the viewer why it ended.
+// serve runs a session and sends the viewer a close reason when it ends.
 func (b *Broker) serve(ctx context.Context, s *socket, v session) error {
-	shown, cancel := context.WithCancel(ctx)
+	sessionCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(b.ctx, cancel)()
-	var others sync.WaitGroup
+	var wg sync.WaitGroup
 	if draining := rest.Draining(ctx); draining != nil {
-		others.Go(func() {
+		wg.Go(func() {
 			select {
 			case <-draining:
 				cancel()
-			case <-shown.Done():
+			case <-sessionCtx.Done():
 			}
 		})
 	}
-	others.Go(func() { s.keepAlive(shown, b.cfg.PingInterval, cancel) })
-	// Reading goes on while the end is told: a read that is given up ends the connection.
+	wg.Go(func() { s.keepAlive(sessionCtx, b.cfg.PingInterval, cancel) })
+	// Read with the outer context: canceling a read closes the connection, which would lose the
+	// close reason.
 	received := make(chan error, 1)
-	others.Go(func() {
+	wg.Go(func() {
 		defer cancel()
-		received <- s.receive(ctx, func(data []byte) error { return v.input(shown, data) }, v.resize)
+		received <- s.receive(ctx, func(data []byte) error { return v.input(sessionCtx, data) }, v.resize)
 	})
-	err := v.output(shown, s)
-	if errors.Is(err, context.Canceled) { // maybe because the viewer ended it
+	err := v.output(sessionCtx, s)
+	if errors.Is(err, context.Canceled) { // prefer the reader's error if it caused the cancellation
 		select {
 		case err = <-received:
 		default:
 		}
 	}
-	_ = s.conn.Close(ending(err), closing(err))
+	_ = s.conn.Close(closeStatus(err), closeReason(err))
 	_ = s.conn.CloseNow()
 	cancel()
 	v.close()
-	others.Wait()
+	wg.Wait()
 	return err
 }
 
-func (b *Broker) enter() bool {
+// track registers a goroutine that Close must wait for. It returns false if the broker is closed.
+func (b *Broker) track() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.closed {
@@ -258,8 +254,7 @@ func (b *Broker) enter() bool {
 	return true
 }
 
-// ending tells the viewer why.
-func ending(err error) websocket.StatusCode {
+func closeStatus(err error) websocket.StatusCode {
 	switch {
 	case errors.Is(err, errSlow):
 		return websocket.StatusPolicyViolation
@@ -271,7 +266,7 @@ func ending(err error) websocket.StatusCode {
 	return websocket.StatusGoingAway
 }
 
-func closing(err error) string {
+func closeReason(err error) string {
 	for _, known := range []error{errSlow, errProtocol, errRemoved, errEnded} {
 		if errors.Is(err, known) {
 			return known.Error()

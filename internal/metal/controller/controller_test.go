@@ -9,445 +9,445 @@ import (
 	"testing"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/metaltest"
-	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-func TestAVMIsBroughtUp(t *testing.T) {
-	r := newRig(t)
-	r.create("a", declared())
+func TestStartVM(t *testing.T) {
+	r := newFixture(t)
+	r.create("a", testSpec())
 	r.settle()
-	if rec := r.get("a"); rec.Status.State != vm.StateCreated || rec.Status.Phase != vm.PhaseImage || rec.Status.Generation != 0 {
-		t.Fatalf("while its image is fetched it is %s", describe(rec.Status))
+	if rec := r.get("a"); rec.Status.State != metalv1.StateCreated || rec.Status.Phase != metalv1.PhaseImage || rec.Status.Generation != 0 {
+		t.Fatalf("status during the download: %s", describe(rec.Status))
 	}
-	r.world.Arrive()
+	r.host.FinishDownloads()
 	r.settle()
 	rec := r.get("a")
-	r.want(rec, vm.StateRunning)
-	if !r.world.Console("a") || rec.Status.StartedAt == nil || !slices.Equal(rec.Status.Addresses, []string{"192.168.0.2"}) {
-		t.Fatalf("console %v, started %v, addresses %v", r.world.Console("a"), rec.Status.StartedAt, rec.Status.Addresses)
+	r.want(rec, metalv1.StateRunning)
+	if !r.host.Console("a") || rec.Status.StartedAt == nil || !slices.Equal(rec.Status.Addresses, []string{"192.168.0.2"}) {
+		t.Fatalf("console %v, started %v, addresses %v", r.host.Console("a"), rec.Status.StartedAt, rec.Status.Addresses)
 	}
-	if seed, served, _ := r.world.Told("a"); seed.Hostname != "a" || seed.UID != uidBase+1 || served.Digest() != seed.Digest() {
-		t.Fatalf("the guest is told %+v and %+v", seed, served)
+	if seed, served, _ := r.host.GuestData("a"); seed.Hostname != "a" || seed.UID != uidBase+1 || served.Digest() != seed.Digest() {
+		t.Fatalf("seed has %+v, metadata service has %+v", seed, served)
 	}
 }
 
-func TestAnIdleVMCostsNoWriteAndFewCalls(t *testing.T) {
-	r := newRig(t)
+func TestIdleVMCausesNoWrites(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Use("a", 1<<20)
-	r.pass(time.Minute)
+	r.host.SetDiskUsage("a", 1<<20)
+	r.advance(time.Minute)
 	rec := r.get("a")
-	calls, runs := r.world.Calls(), r.runs
-	r.world.Use("a", 16<<20)
-	r.pass(10 * time.Minute)
-	calls, runs = r.world.Calls()-calls, r.runs-runs
+	calls, runs := r.host.Calls(), r.runs
+	r.host.SetDiskUsage("a", 16<<20)
+	r.advance(10 * time.Minute)
+	calls, runs = r.host.Calls()-calls, r.runs-runs
 	if again := r.get("a"); again.Revision != rec.Revision {
-		t.Fatalf("it was written: %s, then %s", describe(rec.Status), describe(again.Status))
+		t.Fatalf("idle VM was written: %s, then %s", describe(rec.Status), describe(again.Status))
 	}
-	// A probe, the disk, the console; now and then the network.
+	// Each pass checks the process, disk and console, and occasionally the network.
 	if runs < 10 || calls > 3*runs+4 {
 		t.Fatalf("%d calls in %d runs", calls, runs)
 	}
-	r.world.Use("a", 17<<20)
-	r.pass(time.Minute)
+	r.host.SetDiskUsage("a", 17<<20)
+	r.advance(time.Minute)
 	if used := r.get("a").Status.DiskUsedMiB; used != 17 {
-		t.Fatalf("it uses 17 MiB, and is said to use %d", used)
+		t.Fatalf("disk usage = %d MiB, want 17", used)
 	}
 }
 
-func TestAStoppedVMHasItsDiskAndNothingElse(t *testing.T) {
-	r := newRig(t)
-	spec := declared()
-	spec.Power = vm.PowerStopped
+func TestStoppedVMResources(t *testing.T) {
+	r := newFixture(t)
+	spec := testSpec()
+	spec.Power = metalv1.PowerStopped
 	rec := r.create("a", spec)
 	r.settle()
-	r.world.Arrive()
+	r.host.FinishDownloads()
 	r.settle()
-	r.want(r.get("a"), vm.StateStopped)
-	if left := r.world.Left("a", rec.Spec.Slot); !slices.Equal(sorted(left), []string{"disk", "image"}) {
-		t.Fatalf("it has %v", left)
+	r.want(r.get("a"), metalv1.StateStopped)
+	if left := r.host.Resources("a", rec.Spec.Slot); !slices.Equal(sorted(left), []string{"disk", "image"}) {
+		t.Fatalf("resources = %v", left)
 	}
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerRunning))
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
 	r.settle()
-	r.want(r.get("a"), vm.StateRunning)
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
+	r.want(r.get("a"), metalv1.StateRunning)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
 	r.settle()
 	rec = r.get("a")
-	r.want(rec, vm.StateStopped)
-	if _, attached := r.world.Attached(rec.Spec.Slot); attached || len(rec.Status.Addresses) > 0 || rec.Status.StartedAt != nil {
-		t.Fatalf("stopped, it has a network (%v), addresses %v, and was started %v", attached, rec.Status.Addresses, rec.Status.StartedAt)
+	r.want(rec, metalv1.StateStopped)
+	if _, attached := r.host.Attached(rec.Spec.Slot); attached || len(rec.Status.Addresses) > 0 || rec.Status.StartedAt != nil {
+		t.Fatalf("stopped VM: attached %v, addresses %v, started at %v", attached, rec.Status.Addresses, rec.Status.StartedAt)
 	}
 }
 
 func sorted(s []string) []string { slices.Sort(s); return s }
 
-func TestAStubbornGuestIsKilledAtTheDeadline(t *testing.T) {
-	r := newRig(t)
+func TestKillAtShutdownDeadline(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Stubborn("a", true)
+	r.host.IgnorePowerButton("a", true)
 	presses := 0
-	r.world.Inject = func(call string) (f metaltest.Fault) {
+	r.host.Inject = func(call string) (f metaltest.Fault) {
 		if call == "Hypervisor.PowerButton" {
 			presses++
 		}
 		return f
 	}
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
-	r.pass(29 * time.Second)
-	if state := r.world.Instance("a").State; state != vm.Running || presses != 6 {
-		t.Fatalf("after 29 s and %d presses it is %s", presses, state)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
+	r.advance(29 * time.Second)
+	if state := r.host.Instance("a").State; state != vm.Running || presses != 6 {
+		t.Fatalf("state after 29 s and %d button presses = %s", presses, state)
 	}
-	// A daemon that starts in the middle keeps the deadline.
+	// The deadline survives a daemon restart.
 	r.start()
-	r.pass(2 * time.Second)
-	if state := r.world.Instance("a").State; state != vm.Absent {
-		t.Fatalf("after 31 s it is %s", state)
+	r.advance(2 * time.Second)
+	if state := r.host.Instance("a").State; state != vm.Absent {
+		t.Fatalf("state after 31 s = %s", state)
 	}
-	r.want(r.get("a"), vm.StateStopped)
+	r.want(r.get("a"), metalv1.StateStopped)
 }
 
-func TestAPausedGuestIsStoppedGracefully(t *testing.T) {
-	r := newRig(t)
+func TestStopPausedGuest(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	for _, power := range []vm.Power{vm.PowerPaused, vm.PowerRunning, vm.PowerPaused} {
+	for _, power := range []metalv1.PowerState{metalv1.PowerPaused, metalv1.PowerRunning, metalv1.PowerPaused} {
 		ok[*vm.Record](r)(r.SetPower(t.Context(), "a", power))
 		r.settle()
-		r.want(r.get("a"), map[vm.Power]vm.State{vm.PowerPaused: vm.StatePaused, vm.PowerRunning: vm.StateRunning}[power])
+		r.want(r.get("a"), map[metalv1.PowerState]metalv1.State{metalv1.PowerPaused: metalv1.StatePaused, metalv1.PowerRunning: metalv1.StateRunning}[power])
 	}
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
-	r.pass(10 * time.Second)
-	r.want(r.get("a"), vm.StateStopped)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
+	r.advance(10 * time.Second)
+	r.want(r.get("a"), metalv1.StateStopped)
 }
 
-func TestARestartRunsOnce(t *testing.T) {
-	r := newRig(t)
+func TestRestartRunsOnce(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	var launched []int64
-	r.world.Launched = func(_ string, m vm.Machine) { launched = append(launched, m.RestartGeneration) }
+	r.host.OnLaunch = func(_ string, m vm.Machine) { launched = append(launched, m.RestartGeneration) }
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
-	r.pass(time.Minute)
-	r.want(r.get("a"), vm.StateRunning)
+	r.advance(time.Minute)
+	r.want(r.get("a"), metalv1.StateRunning)
 	r.start()
-	r.pass(time.Minute)
+	r.advance(time.Minute)
 	if !slices.Equal(launched, []int64{1}) {
 		t.Fatalf("launched %v", launched)
 	}
-	// One that was not run before the VM was stopped is settled by that.
+	// Stopping the VM satisfies a pending restart.
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
-	r.pass(time.Minute)
-	r.want(r.get("a"), vm.StateStopped)
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerRunning))
-	r.pass(time.Minute)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
+	r.advance(time.Minute)
+	r.want(r.get("a"), metalv1.StateStopped)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
+	r.advance(time.Minute)
 	if !slices.Equal(launched, []int64{1, 2}) {
 		t.Fatalf("launched %v", launched)
 	}
 }
 
-func TestAGuestThatPowersItselfOffStaysOff(t *testing.T) {
-	r := newRig(t)
+func TestGuestPowerOff(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.PowerOff("a")
-	r.pass(time.Hour)
+	r.host.PowerOff("a")
+	r.advance(time.Hour)
 	rec := r.get("a")
-	r.want(rec, vm.StateStopped)
-	if rec.Spec.Power != vm.PowerRunning || rec.Spec.Generation != 1 {
-		t.Fatalf("its declaration is %v in generation %d", rec.Spec.Power, rec.Spec.Generation)
+	r.want(rec, metalv1.StateStopped)
+	if rec.Spec.Power != metalv1.PowerRunning || rec.Spec.Generation != 1 {
+		t.Fatalf("desired power = %v, generation = %d", rec.Spec.Power, rec.Spec.Generation)
 	}
 	if _, _, err := r.SetMetadata(t.Context(), "a", map[string]string{"k": "v"}); err != nil {
 		t.Fatal(err)
 	}
 	r.start()
-	r.pass(time.Minute)
-	r.want(r.get("a"), vm.StateStopped)
+	r.advance(time.Minute)
+	r.want(r.get("a"), metalv1.StateStopped)
 	for _, again := range []func() (*vm.Record, error){
-		func() (*vm.Record, error) { return r.SetPower(t.Context(), "a", vm.PowerRunning) },
+		func() (*vm.Record, error) { return r.SetPower(t.Context(), "a", metalv1.PowerRunning) },
 		func() (*vm.Record, error) { return r.Restart(t.Context(), "a") },
 	} {
 		ok[*vm.Record](r)(again())
 		r.settle()
-		r.want(r.get("a"), vm.StateRunning)
-		r.world.PowerOff("a")
+		r.want(r.get("a"), metalv1.StateRunning)
+		r.host.PowerOff("a")
 		r.settle()
-		r.want(r.get("a"), vm.StateStopped)
+		r.want(r.get("a"), metalv1.StateStopped)
 	}
 }
 
-func TestACrashedProcessComesBackWithBackoff(t *testing.T) {
-	r := newRig(t)
+func TestCrashBackoff(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	crash := func(wait time.Duration) {
 		t.Helper()
-		r.world.Die("a")
+		r.host.CrashProcess("a")
 		r.settle()
-		if rec := r.get("a"); rec.Status.State != vm.StateFailed || rec.Status.Error == nil || rec.Status.Error.Code != vm.CodeInternal {
-			t.Fatalf("after its process died it is %s", describe(rec.Status))
+		if rec := r.get("a"); rec.Status.State != metalv1.StateFailed || rec.Status.Error == nil || rec.Status.Error.Code != metalv1.CodeInternal {
+			t.Fatalf("status after the crash: %s", describe(rec.Status))
 		}
-		r.pass(wait - time.Millisecond)
-		if state := r.world.Instance("a").State; state != vm.Absent {
-			t.Fatalf("it is %s before %v", state, wait)
+		r.advance(wait - time.Millisecond)
+		if state := r.host.Instance("a").State; state != vm.Absent {
+			t.Fatalf("state = %s before the %v backoff elapsed", state, wait)
 		}
-		r.start() // the delay survives the daemon
-		r.pass(time.Millisecond)
-		r.want(r.get("a"), vm.StateRunning)
+		r.start() // the backoff survives a daemon restart
+		r.advance(time.Millisecond)
+		r.want(r.get("a"), metalv1.StateRunning)
 	}
 	for _, seconds := range []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300} {
 		crash(time.Duration(seconds) * time.Second)
 	}
-	r.pass(10 * time.Minute)
+	r.advance(10 * time.Minute)
 	crash(time.Second)
 	crash(2 * time.Second)
-	// A change is tried at once.
-	r.world.Die("a")
+	// A spec change skips the backoff.
+	r.host.CrashProcess("a")
 	r.settle()
-	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", vm.Compute{CPUMillicores: 500, MemoryMiB: 1024}))
+	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", metalv1.Compute{CPUMillicores: 500, MemoryMiB: 1024}))
 	r.settle()
-	r.want(r.get("a"), vm.StateRunning)
+	r.want(r.get("a"), metalv1.StateRunning)
 	crash(time.Second)
 }
 
-func TestAProcessThatDiesWhileItIsToStopIsStopped(t *testing.T) {
-	r := newRig(t)
+func TestCrashDuringStop(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Stubborn("a", true)
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
+	r.host.IgnorePowerButton("a", true)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
 	r.settle()
-	r.world.Die("a")
+	r.host.CrashProcess("a")
 	r.settle()
-	r.want(r.get("a"), vm.StateStopped)
+	r.want(r.get("a"), metalv1.StateStopped)
 }
 
-func TestAGuestHeldByItsDiskIsResumedWithBackoff(t *testing.T) {
-	r := newRig(t)
+func TestIOErrorBackoff(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.FailIO("a")
+	r.host.FailIO("a")
 	r.settle()
-	if rec := r.get("a"); rec.Status.State != vm.StateFailed || rec.Status.Error == nil {
-		t.Fatalf("held, it is %s", describe(rec.Status))
+	if rec := r.get("a"); rec.Status.State != metalv1.StateFailed || rec.Status.Error == nil {
+		t.Fatalf("status after the I/O error: %s", describe(rec.Status))
 	}
 	full := true
 	resumed := 0
-	r.world.Inject = func(call string) (f metaltest.Fault) {
+	r.host.Inject = func(call string) (f metaltest.Fault) {
 		if call == "Hypervisor.Resume" {
 			resumed++
 			if full {
-				f.After = func() { r.world.FailIO("a") }
+				f.After = func() { r.host.FailIO("a") }
 			}
 		}
 		return f
 	}
-	r.pass(32 * time.Second)
+	r.advance(32 * time.Second)
 	if resumed != 5 {
-		t.Fatalf("it was resumed %d times in 32 s", resumed)
+		t.Fatalf("resumed %d times in 32 s", resumed)
 	}
 	full = false
-	r.pass(time.Minute)
-	r.want(r.get("a"), vm.StateRunning)
+	r.advance(time.Minute)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestComputeChangesWaitForTheNextStart(t *testing.T) {
-	r := newRig(t)
+func TestComputeChangeRequiresRestart(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	c := vm.Compute{CPUMillicores: 2000, MemoryMiB: 2048}
+	c := metalv1.Compute{CPUMillicores: 2000, MemoryMiB: 2048}
 	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", c))
 	r.settle()
 	rec := r.get("a")
-	if !rec.Status.RestartRequired || rec.Status.Generation != 1 || rec.Status.Phase != vm.PhaseReady || rec.Status.State != vm.StateRunning {
-		t.Fatalf("with a change of compute it is %s (%v)", describe(rec.Status), rec.Status.RestartRequired)
+	if !rec.Status.RestartRequired || rec.Status.Generation != 1 || rec.Status.Phase != metalv1.PhaseReady || rec.Status.State != metalv1.StateRunning {
+		t.Fatalf("status after the compute change: %s (restart required: %v)", describe(rec.Status), rec.Status.RestartRequired)
 	}
-	// What can be done is done, and is yet not said to be all.
+	// Other changes are applied, but the observed generation does not advance.
 	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", 9000))
 	r.settle()
-	if rec = r.get("a"); rec.Status.Generation != 1 || r.world.Disk("a").Bytes != 9000<<20 {
-		t.Fatalf("generation %d, disk of %d bytes", rec.Status.Generation, r.world.Disk("a").Bytes)
+	if rec = r.get("a"); rec.Status.Generation != 1 || r.host.Disk("a").Bytes != 9000<<20 {
+		t.Fatalf("generation %d, disk of %d bytes", rec.Status.Generation, r.host.Disk("a").Bytes)
 	}
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
 	r.settle()
 	rec = r.get("a")
-	r.want(rec, vm.StateRunning)
-	if rec.Status.RestartRequired || r.world.Instance("a").Compute != c {
-		t.Fatalf("it has %v", r.world.Instance("a").Compute)
+	r.want(rec, metalv1.StateRunning)
+	if rec.Status.RestartRequired || r.host.Instance("a").Compute != c {
+		t.Fatalf("process compute = %v", r.host.Instance("a").Compute)
 	}
-	// Changed back before a start, there is nothing to wait for.
-	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", vm.Compute{CPUMillicores: 100, MemoryMiB: 64}))
+	// Reverting the change removes the need for a restart.
+	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", metalv1.Compute{CPUMillicores: 100, MemoryMiB: 64}))
 	r.settle()
 	ok[*vm.Record](r)(r.SetCompute(t.Context(), "a", c))
 	r.settle()
-	r.want(r.get("a"), vm.StateRunning)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestADiskGrowsWithAndWithoutAProcess(t *testing.T) {
-	r := newRig(t)
+func TestGrowDisk(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	for i, power := range []vm.Power{vm.PowerRunning, vm.PowerPaused, vm.PowerStopped} {
+	for i, power := range []metalv1.PowerState{metalv1.PowerRunning, metalv1.PowerPaused, metalv1.PowerStopped} {
 		ok[*vm.Record](r)(r.SetPower(t.Context(), "a", power))
 		r.settle()
 		mib := int64(9000 + i)
 		ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", mib))
 		r.settle()
-		if got := r.world.Disk("a").Bytes; got != mib<<20 {
+		if got := r.host.Disk("a").Bytes; got != mib<<20 {
 			t.Fatalf("%s: the disk has %d bytes", power, got)
 		}
-		r.want(r.get("a"), map[vm.Power]vm.State{vm.PowerRunning: vm.StateRunning, vm.PowerPaused: vm.StatePaused, vm.PowerStopped: vm.StateStopped}[power])
+		r.want(r.get("a"), map[metalv1.PowerState]metalv1.State{metalv1.PowerRunning: metalv1.StateRunning, metalv1.PowerPaused: metalv1.StatePaused, metalv1.PowerStopped: metalv1.StateStopped}[power])
 	}
 }
 
-func TestANetworkChangeReachesTheHostAndTheGuest(t *testing.T) {
-	r := newRig(t)
+func TestUpdateNetwork(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	n := network.Spec{Egress: network.EgressMesh, MeshIPv4: netip.MustParseAddr("10.1.0.1")}
+	n := metalv1.NetworkSpec{Egress: metalv1.EgressMesh, MeshIPv4: netip.MustParseAddr("10.1.0.1")}
 	ok[*vm.Record](r)(r.SetNetwork(t.Context(), "a", n))
 	r.settle()
 	rec := r.get("a")
-	r.want(rec, vm.StateRunning)
-	if a, _ := r.world.Attached(rec.Spec.Slot); a.Spec.MeshIPv4 != n.MeshIPv4 {
+	r.want(rec, metalv1.StateRunning)
+	if a, _ := r.host.Attached(rec.Spec.Slot); a.Spec.MeshIPv4 != n.MeshIPv4 {
 		t.Fatalf("the host has %+v", a.Spec)
 	}
 	if !slices.Equal(rec.Status.Addresses, []string{"192.168.0.2", "10.1.0.1"}) {
 		t.Fatalf("addresses %v", rec.Status.Addresses)
 	}
-	seed, served, heard := r.world.Told("a")
-	for _, d := range []vm.GuestData{seed, served, heard} {
+	seed, served, received := r.host.GuestData("a")
+	for _, d := range []vm.GuestData{seed, served, received} {
 		if len(d.Network.Addresses) != 2 {
-			t.Fatalf("the guest was told %+v", d.Network)
+			t.Fatalf("guest network = %+v", d.Network)
 		}
 	}
 }
 
-func TestANetworkThatFailsLeavesTheGuestRunning(t *testing.T) {
-	r := newRig(t)
+func TestNetworkFailureKeepsGuestRunning(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Network.Ensure"} }
-	ok[*vm.Record](r)(r.SetNetwork(t.Context(), "a", network.Spec{Egress: network.EgressNone}))
+	r.host.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Network.Ensure"} }
+	ok[*vm.Record](r)(r.SetNetwork(t.Context(), "a", metalv1.NetworkSpec{Egress: metalv1.EgressNone}))
 	r.settle()
-	if rec := r.get("a"); rec.Status.State != vm.StateRunning || rec.Status.Error == nil || rec.Status.Generation != 1 {
-		t.Fatalf("it is %s", describe(rec.Status))
+	if rec := r.get("a"); rec.Status.State != metalv1.StateRunning || rec.Status.Error == nil || rec.Status.Generation != 1 {
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
-	r.world.Inject = nil
-	r.pass(time.Second)
-	r.want(r.get("a"), vm.StateRunning)
+	r.host.Inject = nil
+	r.advance(time.Second)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestADeafGuestIsToldAgain(t *testing.T) {
-	r := newRig(t)
+func TestGuestUpdateIsRetried(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Deaf("a", true)
+	r.host.IgnoreUpdates("a", true)
 	_, applied, err := r.SetMetadata(t.Context(), "a", map[string]string{"k": "v"})
 	if err != nil || applied {
 		t.Fatalf("applied %v, %v", applied, err)
 	}
 	r.settle()
-	r.want(r.get("a"), vm.StateRunning) // it finds it at its next read
-	if seed, served, heard := r.world.Told("a"); seed.Metadata["k"] != "v" || served.Metadata["k"] != "v" || heard.Metadata["k"] == "v" {
-		t.Fatalf("seed %v, served %v, heard %v", seed.Metadata, served.Metadata, heard.Metadata)
+	r.want(r.get("a"), metalv1.StateRunning) // the metadata service has the update
+	if seed, served, received := r.host.GuestData("a"); seed.Metadata["k"] != "v" || served.Metadata["k"] != "v" || received.Metadata["k"] == "v" {
+		t.Fatalf("seed %v, served %v, received %v", seed.Metadata, served.Metadata, received.Metadata)
 	}
-	r.pass(30 * time.Second)
-	r.world.Deaf("a", false)
-	r.pass(time.Minute)
-	if _, _, heard := r.world.Told("a"); heard.Metadata["k"] != "v" {
-		t.Fatal("it was not told again")
+	r.advance(30 * time.Second)
+	r.host.IgnoreUpdates("a", false)
+	r.advance(time.Minute)
+	if _, _, received := r.host.GuestData("a"); received.Metadata["k"] != "v" {
+		t.Fatal("guest update was not retried")
 	}
-	calls := r.world.Calls()
-	r.pass(time.Hour)
-	if more := r.world.Calls() - calls; more > 60*3+40 {
+	calls := r.host.Calls()
+	r.advance(time.Hour)
+	if more := r.host.Calls() - calls; more > 60*3+40 {
 		t.Fatalf("%d calls in an idle hour", more)
 	}
 }
 
-func TestImageFailuresAreTold(t *testing.T) {
+func TestImageErrors(t *testing.T) {
 	for _, c := range []struct {
 		err  error
 		code string
 	}{
-		{fmt.Errorf("%w: another digest", image.ErrIntegrity), vm.CodeImageIntegrity},
-		{image.ErrConflict, vm.CodeImageConflict},
-		{image.ErrUnavailable, vm.CodeUnavailable},
-		{vm.ErrInsufficientCapacity, vm.CodeCapacity},
-		{errors.New("open /var/lib/freehold: permission denied"), vm.CodeInternal},
+		{fmt.Errorf("%w: another digest", image.ErrIntegrity), metalv1.CodeImageIntegrityFailed},
+		{image.ErrConflict, metalv1.CodeImageContentConflict},
+		{image.ErrUnavailable, metalv1.CodeUnavailable},
+		{vm.ErrInsufficientCapacity, metalv1.CodeInsufficientCapacity},
+		{errors.New("open /var/lib/freehold: permission denied"), metalv1.CodeInternal},
 	} {
 		t.Run(c.code, func(t *testing.T) {
-			r := newRig(t)
-			r.world.Spoil("debian@1", c.err)
-			r.create("a", declared())
+			r := newFixture(t)
+			r.host.FailImage("debian@1", c.err)
+			r.create("a", testSpec())
 			r.settle()
 			rec := r.get("a")
-			if rec.Status.State != vm.StateFailed || rec.Status.Phase != vm.PhaseImage || rec.Status.Error == nil || rec.Status.Error.Code != c.code {
-				t.Fatalf("it is %s", describe(rec.Status))
+			if rec.Status.State != metalv1.StateFailed || rec.Status.Phase != metalv1.PhaseImage || rec.Status.Error == nil || rec.Status.Error.Code != c.code {
+				t.Fatalf("unexpected status: %s", describe(rec.Status))
 			}
 			// Renewed URLs are tried at once.
-			r.world.Spoil("debian@1", nil)
-			again := declared()
+			r.host.FailImage("debian@1", nil)
+			again := testSpec()
 			again.Image.RootFS.URL += "?sig=2"
 			r.create("a", again)
 			r.settle()
-			r.world.Arrive()
+			r.host.FinishDownloads()
 			r.settle()
-			r.want(r.get("a"), vm.StateRunning)
+			r.want(r.get("a"), metalv1.StateRunning)
 		})
 	}
 }
 
-func TestADiskSmallerThanItsImageIsAnInvalidRequest(t *testing.T) {
-	r := newRig(t)
-	r.world.Spoil("debian@1", image.ErrTooLarge)
-	r.create("a", declared())
+func TestDiskSmallerThanImage(t *testing.T) {
+	r := newFixture(t)
+	r.host.FailImage("debian@1", image.ErrTooLarge)
+	r.create("a", testSpec())
 	r.settle()
-	if rec := r.get("a"); rec.Status.Error == nil || rec.Status.Error.Code != vm.CodeInvalid {
-		t.Fatalf("it is %s", describe(rec.Status))
+	if rec := r.get("a"); rec.Status.Error == nil || rec.Status.Error.Code != metalv1.CodeInvalidRequest {
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
-	r.world.Spoil("debian@1", nil)
-	r.world.Arrive()
+	r.host.FailImage("debian@1", nil)
+	r.host.FinishDownloads()
 	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", 9000))
 	r.settle()
-	r.world.Arrive()
+	r.host.FinishDownloads()
 	r.settle()
-	r.want(r.get("a"), vm.StateRunning)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestAVMThatDoesNotFitWaitsForRoom(t *testing.T) {
-	r := newRig(t)
-	r.world.SetTotal(vm.Capacity{MemoryMiB: 2000, StorageMiB: 1 << 20, VirtualMachineCount: 10})
+func TestWaitForCapacity(t *testing.T) {
+	r := newFixture(t)
+	r.host.SetTotal(metalv1.Capacity{MemoryMiB: 2000, StorageMiB: 1 << 20, VirtualMachineCount: 10})
 	r.running("a")
-	r.create("b", declared())
+	r.create("b", testSpec())
 	r.settle()
 	rec := r.get("b")
-	if rec.Status.Error == nil || rec.Status.Error.Code != vm.CodeCapacity || rec.Status.State != vm.StateFailed {
-		t.Fatalf("it is %s", describe(rec.Status))
+	if rec.Status.Error == nil || rec.Status.Error.Code != metalv1.CodeInsufficientCapacity || rec.Status.State != metalv1.StateFailed {
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
 	revision := rec.Revision
-	r.pass(10 * time.Minute)
+	r.advance(10 * time.Minute)
 	if again := r.get("b"); again.Revision != revision {
-		t.Fatal("waiting, it was written")
+		t.Fatal("record was written while waiting for capacity")
 	}
 	if err := r.Delete(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
 	r.settle()
-	r.want(r.get("b"), vm.StateRunning)
+	r.want(r.get("b"), metalv1.StateRunning)
 }
 
-func TestALostDiskIsNotReplaced(t *testing.T) {
-	r := newRig(t)
+func TestLostDiskIsNotReplaced(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
 	r.settle()
-	r.world.LoseDisk("a")
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerRunning))
-	r.pass(time.Hour)
-	if rec := r.get("a"); rec.Status.State != vm.StateFailed || rec.Status.Error == nil || r.world.Disk("a").Bytes != 0 {
-		t.Fatalf("it is %s with a disk of %d bytes", describe(rec.Status), r.world.Disk("a").Bytes)
+	r.host.LoseDisk("a")
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
+	r.advance(time.Hour)
+	if rec := r.get("a"); rec.Status.State != metalv1.StateFailed || rec.Status.Error == nil || r.host.Disk("a").Bytes != 0 {
+		t.Fatalf("status: %s; disk size: %d bytes", describe(rec.Status), r.host.Disk("a").Bytes)
 	}
 }
 
-func TestDeletionLeavesNothing(t *testing.T) {
-	r := newRig(t)
+func TestTeardown(t *testing.T) {
+	r := newFixture(t)
 	rec := r.running("a")
-	var phases []vm.Phase
-	r.world.Inject = func(call string) (f metaltest.Fault) {
+	var phases []metalv1.Phase
+	r.host.Inject = func(call string) (f metaltest.Fault) {
 		if call == "Hypervisor.Kill" || call == "Network.Remove" || call == "Storage.Remove" {
 			f.Before = func() { phases = append(phases, r.get("a").Status.Phase) }
 		}
@@ -457,101 +457,101 @@ func TestDeletionLeavesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.settle()
-	if !slices.Equal(phases, []vm.Phase{vm.PhaseTeardownRuntime, vm.PhaseTeardownNetwork, vm.PhaseTeardownDisk}) {
+	if !slices.Equal(phases, []metalv1.Phase{metalv1.PhaseTeardownRuntime, metalv1.PhaseTeardownNetwork, metalv1.PhaseTeardownDisk}) {
 		t.Fatalf("the phases recorded before each removal: %v", phases)
 	}
-	if left := r.world.Left("a", rec.Spec.Slot); r.get("a") != nil || len(left) > 0 {
+	if left := r.host.Resources("a", rec.Spec.Slot); r.get("a") != nil || len(left) > 0 {
 		t.Fatalf("left: record %v, %v", r.get("a"), left)
 	}
-	r.sound()
+	r.checkInvariants()
 }
 
-func TestAFailingVMIsTornDownAtOnce(t *testing.T) {
-	r := newRig(t)
-	r.world.Spoil("debian@1", image.ErrIntegrity)
-	r.create("a", declared())
+func TestTeardownSkipsBackoff(t *testing.T) {
+	r := newFixture(t)
+	r.host.FailImage("debian@1", image.ErrIntegrity)
+	r.create("a", testSpec())
 	r.settle()
 	if err := r.Delete(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
 	r.settle()
 	if rec := r.get("a"); rec != nil {
-		t.Fatalf("it is %s", describe(rec.Status))
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
 }
 
-func TestAVMThatCannotBeLookedAtIsTornDown(t *testing.T) {
+func TestTeardownWhenProbeFails(t *testing.T) {
 	for _, call := range []string{"Storage.Lookup", "Hypervisor.Probe"} {
 		t.Run(call, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			rec := r.running("a")
 			killed := false
-			r.world.Inject = func(c string) metaltest.Fault {
+			r.host.Inject = func(c string) metaltest.Fault {
 				killed = killed || c == "Hypervisor.Kill"
-				// A process that is ended needs not answer any more.
+				// Probing succeeds again once the process is killed.
 				return metaltest.Fault{FailBefore: c == call && (c != "Hypervisor.Probe" || !killed)}
 			}
 			if err := r.Delete(t.Context(), "a"); err != nil {
 				t.Fatal(err)
 			}
 			r.settle()
-			if left := r.world.Left("a", rec.Spec.Slot); r.get("a") != nil || len(left) > 0 {
+			if left := r.host.Resources("a", rec.Spec.Slot); r.get("a") != nil || len(left) > 0 {
 				t.Fatalf("left: record %v, %v", r.get("a"), left)
 			}
-			r.sound()
+			r.checkInvariants()
 		})
 	}
 }
 
-func TestAVMThatCannotBeLookedAtIsUnknown(t *testing.T) {
-	r := newRig(t)
+func TestUnknownWhenProbeFails(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Hypervisor.Probe"} }
-	r.pass(time.Minute)
-	if rec := r.get("a"); rec.Status.State != vm.StateUnknown || rec.Status.Error == nil {
-		t.Fatalf("it is %s", describe(rec.Status))
+	r.host.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Hypervisor.Probe"} }
+	r.advance(time.Minute)
+	if rec := r.get("a"); rec.Status.State != metalv1.StateUnknown || rec.Status.Error == nil {
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
-	r.world.Inject = nil
-	r.pass(5 * time.Minute)
-	r.want(r.get("a"), vm.StateRunning)
+	r.host.Inject = nil
+	r.advance(5 * time.Minute)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestTheStartRemovesWhatHasNoRecord(t *testing.T) {
-	r := newRig(t)
+func TestSweepRemovesOrphans(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
-	r.world.Stray("stray", 77)
+	r.host.AddOrphan("stray", 77)
 	r.start()
 	r.settle()
-	if left := r.world.Left("stray", 77); len(left) > 0 {
-		t.Fatalf("left of the stray: %v", left)
+	if left := r.host.Resources("stray", 77); len(left) > 0 {
+		t.Fatalf("orphaned resources remain: %v", left)
 	}
-	r.want(r.get("a"), vm.StateRunning)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-func TestALostDatabaseRemovesNothing(t *testing.T) {
-	r := newRig(t)
-	r.world.Stray("stray", 77)
+func TestSweepWithoutRecords(t *testing.T) {
+	r := newFixture(t)
+	r.host.AddOrphan("stray", 77)
 	if err := r.c.Sweep(t.Context()); !errors.Is(err, controller.ErrNoRecords) {
 		t.Fatalf("error %v", err)
 	}
-	if left := r.world.Left("stray", 77); len(left) != 4 {
+	if left := r.host.Resources("stray", 77); len(left) != 4 {
 		t.Fatalf("left: %v", left)
 	}
 }
 
-func TestExclusiveKeepsTheControllerOut(t *testing.T) {
-	r := newRig(t)
+func TestExclusiveBlocksReconcile(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	err := r.c.Exclusive(t.Context(), "a", func(context.Context) error {
-		r.world.Die("a")
+		r.host.CrashProcess("a")
 		r.settle()
-		if state := r.get("a").Status.State; state != vm.StateRunning {
-			t.Fatalf("it was reconciled: %s", state)
+		if state := r.get("a").Status.State; state != metalv1.StateRunning {
+			t.Fatalf("VM was reconciled while locked: %s", state)
 		}
-		short, cancel := context.WithCancel(t.Context())
+		applyCtx, cancel := context.WithCancel(t.Context())
 		cancel()
-		if err := r.c.Exclusive(short, "a", func(context.Context) error { return nil }); !errors.Is(err, context.Canceled) {
-			t.Fatalf("a second one: %v", err)
+		if err := r.c.Exclusive(applyCtx, "a", func(context.Context) error { return nil }); !errors.Is(err, context.Canceled) {
+			t.Fatalf("second Exclusive call: %v", err)
 		}
 		return nil
 	})
@@ -559,72 +559,71 @@ func TestExclusiveKeepsTheControllerOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.settle()
-	if state := r.get("a").Status.State; state != vm.StateFailed {
-		t.Fatalf("afterwards it is %s", state)
+	if state := r.get("a").Status.State; state != metalv1.StateFailed {
+		t.Fatalf("state after unlocking = %s", state)
 	}
 }
 
-// TestAnIDThatIsUsedAgainIsAnotherVM: though the answer was lost when the record of the first one was removed.
-func TestAnIDThatIsUsedAgainIsAnotherVM(t *testing.T) {
-	r := newRig(t)
+// A reused ID starts without cached state, even if removing the old record appeared to fail.
+func TestReusedID(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	if err := r.Delete(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
-	r.world.Inject = func(call string) (f metaltest.Fault) {
-		f.FailAfter = call == "Store.Update" && len(r.world.Left("a", 1)) == 0
+	r.host.Inject = func(call string) (f metaltest.Fault) {
+		f.FailAfter = call == "Store.Update" && len(r.host.Resources("a", 1)) == 0
 		return f
 	}
 	r.run("a")
-	r.world.Inject = nil
+	r.host.Inject = nil
 	if rec := r.get("a"); rec != nil {
-		t.Fatalf("it is %s", describe(rec.Status))
+		t.Fatalf("unexpected status: %s", describe(rec.Status))
 	}
-	r.create("a", declared())
-	r.pass(time.Minute)
-	r.want(r.get("a"), vm.StateRunning)
+	r.create("a", testSpec())
+	r.advance(time.Minute)
+	r.want(r.get("a"), metalv1.StateRunning)
 }
 
-// TestAProcessThatHangsIsEndedWhenItIsToStop: it may not answer, and still be stopped and restarted; it is not ended otherwise.
-func TestAProcessThatHangsIsEndedWhenItIsToStop(t *testing.T) {
-	r := newRig(t)
+func TestHungProcessKilledOnlyOnRequest(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	hang := func() {
-		r.world.Hang("a")
-		r.pass(5 * time.Minute)
-		if got := r.get("a"); got.Status.State != vm.StateUnknown || r.world.Instance("a").State != vm.Running {
-			t.Fatalf("it is %s", describe(got.Status))
+		r.host.Hang("a")
+		r.advance(5 * time.Minute)
+		if got := r.get("a"); got.Status.State != metalv1.StateUnknown || r.host.Instance("a").State != vm.Running {
+			t.Fatalf("unexpected status: %s", describe(got.Status))
 		}
 	}
 	hang()
-	before := r.world.Instance("a").StartedAt
+	before := r.host.Instance("a").StartedAt
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
-	r.pass(2 * time.Minute)
-	r.want(r.get("a"), vm.StateRunning)
-	if !r.world.Instance("a").StartedAt.After(before) {
-		t.Fatal("it was not restarted")
+	r.advance(2 * time.Minute)
+	r.want(r.get("a"), metalv1.StateRunning)
+	if !r.host.Instance("a").StartedAt.After(before) {
+		t.Fatal("VM was not restarted")
 	}
 	hang()
-	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", vm.PowerStopped))
-	r.pass(2 * time.Minute)
-	r.want(r.get("a"), vm.StateStopped)
+	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerStopped))
+	r.advance(2 * time.Minute)
+	r.want(r.get("a"), metalv1.StateStopped)
 }
 
-// TestAProcessThatHangsAtOnceIsNotStartedTwice: a restart is done when its process is started, whether or not that answers.
-func TestAProcessThatHangsAtOnceIsNotStartedTwice(t *testing.T) {
-	r := newRig(t)
+// A restart counts as done once its process is launched, even if that process never responds.
+func TestHungLaunchIsNotRepeated(t *testing.T) {
+	r := newFixture(t)
 	r.running("a")
 	launched := 0
-	r.world.Inject = func(call string) (f metaltest.Fault) {
+	r.host.Inject = func(call string) (f metaltest.Fault) {
 		if call == "Hypervisor.Launch" {
 			launched++
-			f.After = func() { r.world.Hang("a") }
+			f.After = func() { r.host.Hang("a") }
 		}
 		return f
 	}
 	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
-	r.pass(10 * time.Minute)
-	if got := r.get("a"); launched != 1 || r.world.Instance("a").State != vm.Running {
-		t.Fatalf("started %d times, it is %s", launched, describe(got.Status))
+	r.advance(10 * time.Minute)
+	if got := r.get("a"); launched != 1 || r.host.Instance("a").State != vm.Running {
+		t.Fatalf("launched %d times; status: %s", launched, describe(got.Status))
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/metaltest"
@@ -18,11 +19,11 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// daemon is a controller that is run by the manager of controllers, on a simulated host.
+// daemon runs the controller under a real reconcile.Manager on a simulated host.
 type daemon struct {
 	*vm.Manager
-	world *metaltest.World
-	c     *controller.Controller
+	host *metaltest.Host
+	c    *controller.Controller
 }
 
 func startDaemon(t *testing.T) *daemon {
@@ -30,8 +31,8 @@ func startDaemon(t *testing.T) *daemon {
 	s := openStore(t, memoryDir(t))
 	manager := reconcile.New(s, nil, prometheus.NewRegistry())
 	wake := func(id string) { manager.Wake(controller.Name, id) }
-	d := &daemon{world: metaltest.New()}
-	ports := d.world.Ports(wake)
+	d := &daemon{host: metaltest.New()}
+	ports := d.host.Ports(wake)
 	d.c = controller.New(controller.Config{Store: s, Ports: ports, Wake: wake, UIDBase: uidBase})
 	d.Manager = vm.NewManager(vm.ManagerConfig{Store: s, Host: ports.Host, Guest: ports.Guest, UIDBase: uidBase, Architecture: "amd64", Wake: wake})
 	if err := manager.Add(d.c.Controller()); err != nil {
@@ -43,7 +44,7 @@ func startDaemon(t *testing.T) *daemon {
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
-			t.Errorf("the manager ended: %v", err)
+			t.Errorf("Manager.Run: %v", err)
 		}
 		s.Close()
 	})
@@ -64,18 +65,17 @@ func (d *daemon) until(t *testing.T, ids []string, ok func(*vm.Record) bool) {
 	}
 }
 
-func ready(state vm.State) func(*vm.Record) bool {
+func ready(state metalv1.State) func(*vm.Record) bool {
 	return func(r *vm.Record) bool {
-		return r != nil && r.Status.State == state && r.Status.Phase == vm.PhaseReady && r.Status.Generation == r.Spec.Generation &&
+		return r != nil && r.Status.State == state && r.Status.Phase == metalv1.PhaseReady && r.Status.Generation == r.Spec.Generation &&
 			r.Status.RestartGeneration == r.Spec.RestartGeneration
 	}
 }
 
-// TestManyVMsLiveTheirLives goes through a life of several VMs at once, each woken by what happens to it.
-func TestManyVMsLiveTheirLives(t *testing.T) {
+func TestConcurrentLifecycles(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		d, ctx := startDaemon(t), t.Context()
-		d.world.Have(declared().Image)
+		d.host.AddImage(testSpec().Image)
 		ids := []string{"vm-0", "vm-1", "vm-2", "vm-3", "vm-4", "vm-5"}
 		each := func(change func(id string) error) {
 			t.Helper()
@@ -89,24 +89,24 @@ func TestManyVMsLiveTheirLives(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		each(func(id string) error { _, err := d.Create(ctx, id, declared()); return err })
+		each(func(id string) error { _, err := d.Create(ctx, id, testSpec()); return err })
 		for step := range 2 {
-			d.until(t, ids, ready(vm.StateRunning))
-			each(func(id string) error { d.world.PowerOff(id); return nil })
-			d.until(t, ids, ready(vm.StateStopped))
+			d.until(t, ids, ready(metalv1.StateRunning))
+			each(func(id string) error { d.host.PowerOff(id); return nil })
+			d.until(t, ids, ready(metalv1.StateStopped))
 			each(func(id string) error { _, err := d.Restart(ctx, id); return err })
-			d.until(t, ids, ready(vm.StateRunning))
-			each(func(id string) error { d.world.Die(id); return nil })
-			d.until(t, ids, func(r *vm.Record) bool { return r.Status.State == vm.StateFailed })
-			each(func(id string) error { _, err := d.SetPower(ctx, id, vm.PowerPaused); return err })
-			d.until(t, ids, ready(vm.StatePaused))
-			each(func(id string) error { _, err := d.SetPower(ctx, id, vm.PowerRunning); return err })
+			d.until(t, ids, ready(metalv1.StateRunning))
+			each(func(id string) error { d.host.CrashProcess(id); return nil })
+			d.until(t, ids, func(r *vm.Record) bool { return r.Status.State == metalv1.StateFailed })
+			each(func(id string) error { _, err := d.SetPower(ctx, id, metalv1.PowerPaused); return err })
+			d.until(t, ids, ready(metalv1.StatePaused))
+			each(func(id string) error { _, err := d.SetPower(ctx, id, metalv1.PowerRunning); return err })
 			each(func(id string) error {
 				_, _, err := d.SetMetadata(ctx, id, map[string]string{"step": fmt.Sprint(step)})
 				return err
 			})
 		}
-		d.until(t, ids, ready(vm.StateRunning))
+		d.until(t, ids, ready(metalv1.StateRunning))
 		records, err := d.List(ctx)
 		if err != nil {
 			t.Fatal(err)
@@ -114,27 +114,27 @@ func TestManyVMsLiveTheirLives(t *testing.T) {
 		each(func(id string) error { return d.Delete(ctx, id) })
 		d.until(t, ids, func(r *vm.Record) bool { return r == nil })
 		for _, r := range records {
-			if left := d.world.Left(r.Name, r.Spec.Slot); len(left) > 0 {
+			if left := d.host.Resources(r.Name, r.Spec.Slot); len(left) > 0 {
 				t.Errorf("left: %v", left)
 			}
 		}
-		if v := d.world.Violations(); len(v) > 0 {
-			t.Fatalf("it happened that %v", v)
+		if v := d.host.Violations(); len(v) > 0 {
+			t.Fatalf("invariant violations: %v", v)
 		}
 	})
 }
 
-// BenchmarkIdle is a look at a VM of which nothing is wanted. A host with 200 has 200 in a minute.
+// BenchmarkIdle measures a pass over a converged VM, which runs once a minute per VM.
 func BenchmarkIdle(b *testing.B) {
 	s := openStore(b, b.TempDir())
 	defer s.Close()
-	r := rigOver(b, s)
+	r := newFixtureWithStore(b, s)
 	const vms = 200
 	for i := range vms {
-		r.create(fmt.Sprint("vm-", i), declared())
+		r.create(fmt.Sprint("vm-", i), testSpec())
 	}
 	r.settle()
-	r.world.Arrive()
+	r.host.FinishDownloads()
 	r.settle()
 	i := 0
 	for b.Loop() {

@@ -12,47 +12,47 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// do takes one step. It has no opinion: what to do, and when, was decided.
-func (c *Controller) do(ctx context.Context, a vm.Action, r *vm.Record, w vm.World, s *session) error {
+// perform executes an action. All policy is in [vm.Decide].
+func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs vm.Observation, cached *cache) error {
 	id, bytes := r.Name, r.Spec.DiskMiB<<20
 	switch a {
 	case vm.DoAdmit:
 		return c.admit(ctx, r)
 	case vm.DoFetchImage:
-		return c.fetch(ctx, r, s)
-	case vm.DoHoldImage:
-		s.held = true
-		if err := c.fetch(ctx, r, s); err != nil {
-			c.cfg.Logger.WarnContext(ctx, "the image of a virtual machine is not at hand", "vm", id, "error", err)
+		return c.fetch(ctx, r, cached)
+	case vm.DoPinImage:
+		cached.imagePinned = true
+		if err := c.fetch(ctx, r, cached); err != nil {
+			c.cfg.Logger.WarnContext(ctx, "failed to pin VM image", "vm", id, "error", err)
 		}
 		return nil
-	case vm.DoMakeDisk:
-		_, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *w.Image, bytes)
+	case vm.DoCreateDisk:
+		_, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *obs.Image, bytes)
 		return err
 	case vm.DoGrowDisk:
 		_, err := c.cfg.Storage.Grow(ctx, id, bytes)
 		return err
 	case vm.DoGrowLiveDisk:
-		// Ensure takes the room.
-		if _, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *w.Image, bytes); err != nil {
+		// Ensure reserves the additional space.
+		if _, err := c.cfg.Storage.Ensure(ctx, id, r.Spec.UID(c.cfg.UIDBase), *obs.Image, bytes); err != nil {
 			return err
 		}
 		return c.cfg.Hypervisor.GrowDisk(ctx, id, bytes)
 	case vm.DoAttach:
-		return c.attach(ctx, r, s)
-	case vm.DoDetach:
-		s.link = nil
+		return c.attach(ctx, r, cached)
+	case vm.DoDetach, vm.DoRemoveNetwork:
+		cached.link = nil
 		return c.cfg.Network.Remove(ctx, r.Spec.Slot)
 	case vm.DoLaunch:
-		return c.launch(ctx, r, w, s)
-	case vm.DoTellGuest:
-		return c.tell(ctx, r, w, s)
-	case vm.DoApply:
-		c.apply(ctx, r, w, s)
+		return c.launch(ctx, r, obs, cached)
+	case vm.DoUpdateGuest:
+		return c.updateGuest(ctx, r, obs, cached)
+	case vm.DoRetryGuestUpdate:
+		c.pushGuestData(ctx, r, obs, cached)
 		return nil
 	case vm.DoPowerButton:
-		s.asked = c.cfg.Now()
-		c.bestEffort(ctx, id, a, c.cfg.Hypervisor.PowerButton(ctx, id))
+		cached.shutdownRequestedAt = c.cfg.Now()
+		c.logShutdownError(ctx, id, a, c.cfg.Hypervisor.PowerButton(ctx, id))
 		return nil
 	case vm.DoKill:
 		return c.cfg.Hypervisor.Kill(ctx, id)
@@ -60,34 +60,31 @@ func (c *Controller) do(ctx context.Context, a vm.Action, r *vm.Record, w vm.Wor
 		return c.cfg.Hypervisor.Pause(ctx, id)
 	case vm.DoResume:
 		err := c.cfg.Hypervisor.Resume(ctx, id)
-		if r.Status.Memory.Stop != nil && err != nil {
-			s.asked = c.cfg.Now()
-			c.bestEffort(ctx, id, a, err)
+		if r.Status.Checkpoint.StopDeadline != nil && err != nil {
+			cached.shutdownRequestedAt = c.cfg.Now()
+			c.logShutdownError(ctx, id, a, err)
 			return nil
 		}
 		return err
 	case vm.DoRemoveRuntime:
 		return c.removeRuntime(ctx, id)
-	case vm.DoRemoveNetwork:
-		s.link = nil
-		return c.cfg.Network.Remove(ctx, r.Spec.Slot)
 	case vm.DoRemoveDisk:
-		*s = session{} // another VM of this id finds everything out anew
+		*cached = cache{} // a new VM with this ID must not inherit cached state
 		return c.removeDisk(ctx, id)
-	case vm.DoForget:
-		return c.forget(ctx, r)
+	case vm.DoRemoveRecord:
+		return c.removeRecord(ctx, r)
 	}
-	return fmt.Errorf("%q is no action", a)
+	return fmt.Errorf("unknown action %q", a)
 }
 
-// bestEffort notes an error of what has another way: a stop has its deadline.
-func (c *Controller) bestEffort(ctx context.Context, id string, a vm.Action, err error) {
+// logShutdownError logs a failed graceful shutdown step. The stop deadline is the fallback.
+func (c *Controller) logShutdownError(ctx context.Context, id string, a vm.Action, err error) {
 	if err != nil {
-		c.cfg.Logger.WarnContext(ctx, "a guest could not be asked", "vm", id, "action", a, "error", err)
+		c.cfg.Logger.WarnContext(ctx, "failed to request guest shutdown", "vm", id, "action", a, "error", err)
 	}
 }
 
-// admit takes room on this host in the transaction that finds it.
+// admit checks and reserves capacity in one transaction.
 func (c *Controller) admit(ctx context.Context, r *vm.Record) error {
 	total, err := c.cfg.Host.Total(ctx)
 	if err != nil {
@@ -101,34 +98,34 @@ func (c *Controller) admit(ctx context.Context, r *vm.Record) error {
 		if err := vm.Admit(tx, total, fresh); err != nil {
 			return err
 		}
-		fresh.Status.Memory.Admitted = true
+		fresh.Status.Checkpoint.Admitted = true
 		return vm.Records.Update(tx, fresh)
 	})
 }
 
-func (c *Controller) fetch(ctx context.Context, r *vm.Record, s *session) error {
+func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) error {
 	files, err := c.cfg.Images.Ensure(ctx, r.Spec.Image, r.Name)
 	if err != nil {
 		return err
 	}
-	s.image, s.held = &files, true
+	cached.image, cached.imagePinned = &files, true
 	return nil
 }
 
-func (c *Controller) attach(ctx context.Context, r *vm.Record, s *session) error {
+func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
 	link, err := c.cfg.Network.Ensure(ctx, network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
 	})
 	if err != nil {
 		return err
 	}
-	s.link, s.linkDigest, s.linkedAt = &link, r.Spec.NetworkDigest(), c.cfg.Now()
+	cached.link, cached.linkDigest, cached.linkedAt = &link, r.Spec.NetworkDigest(), c.cfg.Now()
 	return nil
 }
 
-func (c *Controller) launch(ctx context.Context, r *vm.Record, w vm.World, s *session) error {
-	// What is done to the disk in the background gives way.
-	disk, err := c.cfg.Storage.Ensure(ctx, r.Name, r.Spec.UID(c.cfg.UIDBase), *w.Image, w.Disk.Bytes)
+func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) error {
+	// Ensure also interrupts background flattening, which locks the disk.
+	disk, err := c.cfg.Storage.Ensure(ctx, r.Name, r.Spec.UID(c.cfg.UIDBase), *obs.Image, obs.Disk.Bytes)
 	if err != nil {
 		return err
 	}
@@ -138,15 +135,15 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, w vm.World, s *se
 		return err
 	}
 	c.cfg.Guest.Update(data)
-	s.told, s.updated = data.Digest(), guestVersion{data.Version, data.Digest()}
-	s.asked, s.unheardAt, s.tries = time.Time{}, time.Time{}, 0
+	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
+	cached.shutdownRequestedAt, cached.guestRetryAt, cached.guestAttempts = time.Time{}, time.Time{}, 0
 	err = c.cfg.Hypervisor.Launch(ctx, vm.Machine{
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: r.Spec.RestartGeneration, Compute: r.Spec.Compute,
-		Boot: r.Spec.Image.Boot, Kernel: w.Image.Kernel, Initrd: w.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
-		Disk: disk, Seed: seed, MAC: r.Spec.MAC, Link: *w.Link,
+		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
+		Disk: disk, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	})
 	if err != nil && !errors.Is(err, vm.ErrConflict) {
-		s.image, s.link = nil, nil // what was true of them may be no more
+		cached.image, cached.link = nil, nil // either may be stale
 	}
 	if err != nil {
 		return err
@@ -155,34 +152,34 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, w vm.World, s *se
 	return nil
 }
 
-// tell writes what the guest is to know to its seed, for its next start, and tries to tell the living guest.
-func (c *Controller) tell(ctx context.Context, r *vm.Record, w vm.World, s *session) error {
+// updateGuest writes the seed for the next boot and pushes the same data to the running guest.
+func (c *Controller) updateGuest(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) error {
 	data := vm.GuestDataOf(r, c.cfg.UIDBase)
 	if _, err := c.cfg.Guest.Seed(ctx, data); err != nil {
 		return err
 	}
-	s.told, s.tries = data.Digest(), 0
-	c.apply(ctx, r, w, s)
+	cached.seedDigest, cached.guestAttempts = data.Digest(), 0
+	c.pushGuestData(ctx, r, obs, cached)
 	return nil
 }
 
-// maxTries is how often a guest is told; one that took nothing then finds it at its next read.
-const maxTries = 5
+// maxGuestAttempts bounds the pushes of one update. The metadata service still serves it afterward.
+const maxGuestAttempts = 5
 
-func (c *Controller) apply(ctx context.Context, r *vm.Record, w vm.World, s *session) {
+func (c *Controller) pushGuestData(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) {
 	data := vm.GuestDataOf(r, c.cfg.UIDBase)
 	c.cfg.Guest.Update(data)
-	s.updated = guestVersion{data.Version, data.Digest()}
-	taken := false
-	if w.Instance.State == vm.Running {
-		short, cancel := context.WithTimeout(ctx, vm.ApplyTimeout)
-		taken = c.cfg.Guest.Apply(short, data)
+	cached.served = guestVersion{data.Version, data.Digest()}
+	acknowledged := false
+	if obs.Instance.State == vm.Running {
+		applyCtx, cancel := context.WithTimeout(ctx, vm.ApplyTimeout)
+		acknowledged = c.cfg.Guest.Apply(applyCtx, data)
 		cancel()
-		s.tries++
+		cached.guestAttempts++
 	}
-	s.unheardAt = time.Time{}
-	if !taken && s.tries < maxTries {
-		s.unheardAt = c.cfg.Now().Add(10 * time.Second << s.tries)
+	cached.guestRetryAt = time.Time{}
+	if !acknowledged && cached.guestAttempts < maxGuestAttempts {
+		cached.guestRetryAt = c.cfg.Now().Add(10 * time.Second << cached.guestAttempts)
 	}
 }
 
@@ -206,48 +203,40 @@ func (c *Controller) removeDisk(ctx context.Context, id string) error {
 	return c.cfg.Images.Release(ctx, id)
 }
 
-// forget ends the record, and looks at those that wait for room.
-func (c *Controller) forget(ctx context.Context, r *vm.Record) error {
+// removeRecord finalizes a VM and wakes the VMs that are waiting for capacity.
+func (c *Controller) removeRecord(ctx context.Context, r *vm.Record) error {
 	err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		fresh, err := vm.Records.Get(tx, r.Name)
 		if err != nil {
 			return err
 		}
-		return vm.Forget(tx, fresh)
+		return vm.Finalize(tx, fresh)
 	})
 	if err != nil {
 		return err
 	}
-	waiting, err := c.records(ctx)
+	waiting, err := vm.LoadAll(ctx, c.cfg.Store)
 	if err != nil {
 		return err
 	}
-	for _, w := range waiting {
-		if !w.Status.Memory.Admitted && w.Name != r.Name {
-			c.cfg.Wake(w.Name)
+	for _, other := range waiting {
+		if !other.Status.Checkpoint.Admitted && other.Name != r.Name {
+			c.cfg.Wake(other.Name)
 		}
 	}
 	return nil
 }
 
-func (c *Controller) records(ctx context.Context) (all []*vm.Record, err error) {
-	err = c.cfg.Store.View(ctx, func(v store.Reader) error {
-		all, _, err = vm.Records.List(v, store.Query{Kind: vm.Records.Kind.Name})
-		return err
-	})
-	return all, err
-}
-
-// patience is how long to wait after a failed step, unless something wakes the VM.
-func (c *Controller) patience(did vm.Action, cause error, next vm.Status, now time.Time) time.Duration {
+// retryDelay returns how long to wait after a failed action, unless the VM is woken earlier.
+func retryDelay(action vm.Action, cause error, next vm.Status, now time.Time) time.Duration {
 	if errors.Is(cause, image.ErrFetching) {
-		return c.cfg.Resync
+		return resyncInterval
 	}
-	if did == vm.DoAdmit {
-		return c.cfg.Policy.AdmitEvery
+	if action == vm.DoAdmit {
+		return admitInterval
 	}
-	if f := next.Memory.Failures[did]; f.RetryAt.After(now) {
-		return min(f.RetryAt.Sub(now), c.cfg.Policy.RetryMax)
+	if f := next.Checkpoint.Failures[action]; f.RetryAt.After(now) {
+		return min(f.RetryAt.Sub(now), vm.MaxRetryDelay)
 	}
-	return c.cfg.Policy.RetryMin
+	return vm.MinRetryDelay
 }

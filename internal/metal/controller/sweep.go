@@ -6,15 +6,18 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// ErrNoRecords means that the host has VMs' disks and no record of any VM. Its database is lost, or another one.
-var ErrNoRecords = errors.New("there are disks of virtual machines, but no record of any: restore metald.db, or remove the disks by hand")
+// ErrNoRecords means that the host has VM disks but no VM records, which suggests a lost database.
+var ErrNoRecords = errors.New("found VM disks but no VM records: restore metald.db or remove the disks manually")
 
-// Sweep removes what is on this host without a record: processes, networks, disks, and what belongs to them. It is for
-// the start, before anything runs that makes VMs. What cannot be removed does not keep it from the rest.
+// Sweep removes orphaned processes, networks and disks, continuing past individual failures. It
+// must run at startup, before any VM is created. If it returns ErrNoRecords, it has removed
+// nothing.
 func (c *Controller) Sweep(ctx context.Context) error {
-	records, err := c.records(ctx)
+	records, err := vm.LoadAll(ctx, c.cfg.Store)
 	if err != nil {
 		return err
 	}
@@ -41,9 +44,9 @@ func (c *Controller) Sweep(ctx context.Context) error {
 	}
 	var errs []error
 	for _, id := range slices.Sorted(maps.Keys(orphans)) {
-		c.cfg.Logger.WarnContext(ctx, "removing what is left of a virtual machine without a record", "vm", id)
+		c.cfg.Logger.WarnContext(ctx, "removing orphaned VM", "vm", id)
 		if err := c.removeOrphan(ctx, id); err != nil {
-			errs = append(errs, fmt.Errorf("remove %s, which has no record: %w", id, err))
+			errs = append(errs, fmt.Errorf("remove orphaned VM %s: %w", id, err))
 		}
 	}
 	return errors.Join(append(errs, c.sweepNetworks(ctx, slots))...)
@@ -51,7 +54,7 @@ func (c *Controller) Sweep(ctx context.Context) error {
 
 func (c *Controller) removeOrphan(ctx context.Context, id string) error {
 	if err := c.removeRuntime(ctx, id); err != nil {
-		return err // its disk stays while its process may live
+		return err // keep the disk while the process may be running
 	}
 	return c.removeDisk(ctx, id)
 }
@@ -67,7 +70,7 @@ func (c *Controller) sweepNetworks(ctx context.Context, known map[int]bool) erro
 			continue
 		}
 		if err := c.cfg.Network.Remove(ctx, slot); err != nil {
-			errs = append(errs, fmt.Errorf("remove the network of slot %d, which no virtual machine has: %w", slot, err))
+			errs = append(errs, fmt.Errorf("remove orphaned network in slot %d: %w", slot, err))
 		}
 	}
 	return errors.Join(errs...)

@@ -4,36 +4,34 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"time"
 )
 
 const (
-	// agentUser is whose keys are set: the one user that each guest has.
+	// agentUser is the account whose SSH keys are managed.
 	agentUser = "root"
-	// maxReply bounds what a guest can make this process hold, maxStale what it can make it skip.
+	// maxReply limits the size of one reply, and maxStale the bytes skipped during sync.
 	maxReply = 64 << 10
 	maxStale = 1 << 20
-	// sentinel precedes the answer to guest-sync-delimited, and makes the agent forget a request that was cut off.
+	// sentinel resets the agent's parser and precedes its reply to guest-sync-delimited.
 	sentinel = 0xff
 )
 
-// agent is a conversation with the guest agent of a VM. All that it answers comes from the guest, and is not to be trusted.
+// agent is a connection to the QEMU guest agent. Its replies are untrusted.
 type agent struct {
-	conn io.ReadWriteCloser
-	r    *bufio.Reader
-	// heard counts what was read.
-	heard int
-	stop  func() bool
+	conn      io.ReadWriteCloser
+	r         *bufio.Reader
+	bytesRead int
+	stop      func() bool
 }
 
-// agentError is the agent's own: it understood, and refused.
+// agentError is an error reply from the agent.
 type agentError struct {
 	Class string `json:"class"`
 	Desc  string `json:"desc"`
@@ -41,8 +39,8 @@ type agentError struct {
 
 func (e *agentError) Error() string { return fmt.Sprintf("guest agent: %s: %.200s", e.Class, e.Desc) }
 
-// dialAgent connects, and brings both sides to the same point: an earlier client may have left half a conversation. The
-// conversation ends with the context.
+// dialAgent connects and discards any data left by a previous client. Canceling ctx interrupts all
+// I/O on the connection.
 func dialAgent(ctx context.Context, socket string) (*agent, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err != nil {
@@ -62,11 +60,9 @@ func (a *agent) close() {
 	_ = a.conn.Close()
 }
 
-// sync skips whatever comes before the answer to a number that nobody can have said before.
+// sync sends a random ID and discards input until the agent echoes it.
 func (a *agent) sync() error {
-	var random [8]byte
-	_, _ = rand.Read(random[:])
-	id := int64(binary.LittleEndian.Uint64(random[:]) >> 2)
+	id := rand.Int64()
 	if _, err := a.conn.Write([]byte{sentinel}); err != nil {
 		return err
 	}
@@ -77,29 +73,29 @@ func (a *agent) sync() error {
 }
 
 func (a *agent) await(id int64) error {
-	for a.heard < maxStale {
+	for a.bytesRead < maxStale {
 		stale, err := a.r.ReadSlice(sentinel)
-		a.heard += len(stale)
+		a.bytesRead += len(stale)
 		if errors.Is(err, bufio.ErrBufferFull) {
 			continue
 		}
 		if err != nil {
 			return err
 		}
-		var answer int64
-		err = a.receive(&answer)
-		if err == nil && answer == id {
+		var echoed int64
+		err = a.receive(&echoed)
+		if err == nil && echoed == id {
 			return nil
 		}
-		if ended(err) {
+		if isConnError(err) {
 			return err
 		}
 	}
-	return errors.New("guest agent: it talks, and does not answer")
+	return errors.New("guest agent: too much data before the sync reply")
 }
 
-// ended tells an error of the connection from one of what came over it.
-func ended(err error) bool {
+// isConnError distinguishes connection errors from protocol errors.
+func isConnError(err error) bool {
 	var network net.Error
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed) || errors.As(err, &network)
 }
@@ -113,12 +109,12 @@ func (a *agent) send(command string, arguments any) error {
 	return err
 }
 
-// receive reads one answer into result.
+// receive decodes one reply into result.
 func (a *agent) receive(result any) error {
 	line, err := a.r.ReadSlice('\n')
-	a.heard += len(line)
+	a.bytesRead += len(line)
 	if errors.Is(err, bufio.ErrBufferFull) {
-		return fmt.Errorf("guest agent: an answer of more than %d bytes", maxReply)
+		return fmt.Errorf("guest agent: reply exceeds %d bytes", maxReply)
 	}
 	if err != nil {
 		return err
@@ -134,7 +130,7 @@ func (a *agent) receive(result any) error {
 		return reply.Error
 	}
 	if reply.Return == nil {
-		return errors.New("guest agent: neither a result nor an error")
+		return errors.New("guest agent: reply has neither a result nor an error")
 	}
 	if err := json.Unmarshal(reply.Return, result); err != nil {
 		return fmt.Errorf("guest agent: %w", err)
@@ -142,7 +138,7 @@ func (a *agent) receive(result any) error {
 	return nil
 }
 
-// setKeys makes the keys all that root has.
+// setKeys replaces root's authorized keys.
 func (a *agent) setKeys(keys []string) error {
 	err := a.send("guest-ssh-add-authorized-keys", map[string]any{"username": agentUser, "keys": keys, "reset": true})
 	if err != nil {

@@ -19,17 +19,17 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// fakeAgent speaks as qemu-ga does, over the socket of slot 3. It begins with what an earlier client has left.
+// fakeAgent fakes qemu-ga on the socket of slot 3. It sends stale at the start of each connection.
 type fakeAgent struct {
 	t     *testing.T
 	l     net.Listener
 	stale string
-	// refuse is the error that it answers to everything but the synchronisation.
-	refuse string
+	// failWith, if set, is the error returned for every command except sync.
+	failWith string
 
-	mu            sync.Mutex
-	sets          [][]string
-	open, refused int
+	mu             sync.Mutex
+	sets           [][]string
+	open, failures int
 }
 
 func startAgent(t *testing.T, base string) *fakeAgent {
@@ -56,7 +56,7 @@ func (a *fakeAgent) run() *fakeAgent {
 			}
 			a.mu.Lock()
 			if a.open++; a.open > 1 {
-				a.t.Error("two clients at a time")
+				a.t.Error("concurrent agent connections")
 			}
 			a.mu.Unlock()
 			a.serve(conn)
@@ -89,11 +89,11 @@ func (a *fakeAgent) serve(conn net.Conn) {
 		switch {
 		case request.Execute == "guest-sync-delimited":
 			fmt.Fprintf(conn, "\xff{\"return\": %d}\n", request.Arguments.ID)
-		case a.refuse != "":
+		case a.failWith != "":
 			a.mu.Lock()
-			a.refused++
+			a.failures++
 			a.mu.Unlock()
-			fmt.Fprintf(conn, `{"error":{"class":"GenericError","desc":%q}}`+"\n", a.refuse)
+			fmt.Fprintf(conn, `{"error":{"class":"GenericError","desc":%q}}`+"\n", a.failWith)
 		case request.Execute == "guest-ssh-add-authorized-keys" && request.Arguments.Username == "root" && request.Arguments.Reset:
 			a.mu.Lock()
 			a.sets = append(a.sets, request.Arguments.Keys)
@@ -114,21 +114,21 @@ func (a *fakeAgent) last() []string {
 	return a.sets[len(a.sets)-1]
 }
 
-// bounded returns a context that expires after wait.Timeout.
-func bounded(t *testing.T) context.Context {
+// timeoutContext returns a context that expires after wait.Timeout.
+func timeoutContext(t *testing.T) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-func TestTheAgentSetsTheKeys(t *testing.T) {
+func TestApplyThroughAgent(t *testing.T) {
 	for name, stale := range map[string]string{
-		"clean":                     "",
-		"half an answer":            `{"return": {"keys": ["ssh-`,
-		"an old answer":             "{\"return\": {}}\n\xff{\"return\": 12}\n",
-		"an old answer of our kind": "\xff{\"return\": {}}\n\xff\xff{\"return\": \"x\"}\n",
-		"noise":                     strings.Repeat("n", 200<<10) + "\n",
+		"clean":            "",
+		"partial reply":    `{"return": {"keys": ["ssh-`,
+		"stale reply":      "{\"return\": {}}\n\xff{\"return\": 12}\n",
+		"stale sync reply": "\xff{\"return\": {}}\n\xff\xff{\"return\": \"x\"}\n",
+		"noise":            strings.Repeat("n", 200<<10) + "\n",
 	} {
 		t.Run(name, func(t *testing.T) {
 			guests, base := newGuests(t)
@@ -136,44 +136,44 @@ func TestTheAgentSetsTheKeys(t *testing.T) {
 			agent.stale = stale
 			agent.run()
 			data := fullData()
-			if !guests.Apply(bounded(t), data) {
+			if !guests.Apply(timeoutContext(t), data) {
 				t.Fatal("the keys are not applied")
 			}
 			if diff := cmp.Diff(data.SSHKeys, agent.last()); diff != "" {
 				t.Errorf("keys (-want +got):\n%s", diff)
 			}
 			data.Version, data.SSHKeys = 8, nil
-			if !guests.Apply(bounded(t), data) || len(agent.last()) != 0 {
-				t.Errorf("no keys are %q", agent.last())
+			if !guests.Apply(timeoutContext(t), data) || len(agent.last()) != 0 {
+				t.Errorf("keys = %q, want none", agent.last())
 			}
 		})
 	}
 }
 
-func TestSessionKeysAreBesideTheDeclaredOnes(t *testing.T) {
+func TestSessionKeys(t *testing.T) {
 	guests, base := newGuests(t)
 	agent := startAgent(t, base).run()
-	if guests.SetSessionKeys(bounded(t), "web-1", []string{"ssh-ed25519 early"}) {
-		t.Error("a VM that is not known has keys")
+	if guests.SetSessionKeys(timeoutContext(t), "web-1", []string{"ssh-ed25519 early"}) {
+		t.Error("SetSessionKeys succeeded for an unknown VM")
 	}
 	data := fullData()
-	if !guests.Apply(bounded(t), data) {
+	if !guests.Apply(timeoutContext(t), data) {
 		t.Fatal("the keys are not applied")
 	}
 	if want := append(data.SSHKeys[:2:2], "ssh-ed25519 early"); !cmp.Equal(agent.last(), want) {
 		t.Errorf("keys %q", agent.last())
 	}
-	if !guests.SetSessionKeys(bounded(t), "web-1", nil) || !cmp.Equal(agent.last(), data.SSHKeys) {
+	if !guests.SetSessionKeys(timeoutContext(t), "web-1", nil) || !cmp.Equal(agent.last(), data.SSHKeys) {
 		t.Errorf("keys after the session %q", agent.last())
 	}
 }
 
-func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
-	for name, read := range map[string]func(s served){
-		"everything":   func(s served) { s.get("/v1") },
-		"the keys":     func(s served) { s.get("/v1/ssh_keys") },
-		"the EC2 keys": func(s served) { s.get("/latest/meta-data/public-keys/1/openssh-key") },
-		"a tag": func(s served) {
+func TestApplyThroughMetadataService(t *testing.T) {
+	for name, read := range map[string]func(s metadataClient){
+		"everything":   func(s metadataClient) { s.get("/v1") },
+		"the keys":     func(s metadataClient) { s.get("/v1/ssh_keys") },
+		"the EC2 keys": func(s metadataClient) { s.get("/latest/meta-data/public-keys/1/openssh-key") },
+		"a tag": func(s metadataClient) {
 			response, _ := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": `"former"`})
 			s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": response.Header.Get("ETag")})
 		},
@@ -181,7 +181,7 @@ func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			guests, base := newGuests(t)
 			agent := startAgent(t, base)
-			agent.refuse = "unable to open '/root/.ssh/authorized_keys'"
+			agent.failWith = "unable to open '/root/.ssh/authorized_keys'"
 			agent.run()
 			data := fullData()
 			guests.Update(data)
@@ -189,7 +189,7 @@ func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
 			read(s)
 			data.Version, data.SSHKeys = 8, append(data.SSHKeys, "ssh-ed25519 new")[1:]
 			applied := make(chan bool)
-			go func() { applied <- guests.Apply(bounded(t), data) }()
+			go func() { applied <- guests.Apply(timeoutContext(t), data) }()
 			wait.Until(t, "generation 8 is served", func() (string, bool) {
 				_, body := s.get("/v1/generation")
 				return body, body == "8\n"
@@ -201,28 +201,28 @@ func TestWithoutAnAgentTheNextReadCounts(t *testing.T) {
 			}
 			read(s)
 			if !<-applied {
-				t.Error("the guest has read it")
+				t.Error("Apply = false after the guest read the data")
 			}
 		})
 	}
 }
 
-func TestNobodyIsWaitedForWhereNothingRuns(t *testing.T) {
+func TestApplyToStoppedVM(t *testing.T) {
 	guests, base := newGuests(t)
-	if guests.Apply(bounded(t), fullData()) {
+	if guests.Apply(timeoutContext(t), fullData()) {
 		t.Error("applied without a process")
 	}
-	// A socket without a process behind it is what a killed one leaves.
+	// A killed process leaves its socket behind.
 	agent := startAgent(t, base)
 	agent.l.(*net.UnixListener).SetUnlinkOnClose(false)
 	_ = agent.l.Close()
-	if guests.Apply(bounded(t), fullData()) {
+	if guests.Apply(timeoutContext(t), fullData()) {
 		t.Error("applied by a dead process")
 	}
 }
 
-// A guest that answers nothing, or never stops answering, costs its time and no more.
-func TestABadAgentIsLeftInTime(t *testing.T) {
+// Cancellation interrupts an agent that never replies or never stops sending.
+func TestApplyCancellation(t *testing.T) {
 	for name, stale := range map[string]string{"silent": "", "endless": "x"} {
 		t.Run(name, func(t *testing.T) {
 			guests, base := newGuests(t)
@@ -253,29 +253,29 @@ func TestABadAgentIsLeftInTime(t *testing.T) {
 			<-talk
 			cancel()
 			if <-applied {
-				t.Error("applied by a guest that did not say so")
+				t.Error("Apply = true without an acknowledgment")
 			}
 			<-left
 		})
 	}
 }
 
-func TestRemoveEndsTheWaiting(t *testing.T) {
+func TestRemoveUnblocksApply(t *testing.T) {
 	guests, base := newGuests(t)
 	agent := startAgent(t, base)
-	agent.refuse = "no"
+	agent.failWith = "no"
 	agent.run()
 	applied := make(chan bool)
-	go func() { applied <- guests.Apply(bounded(t), fullData()) }()
-	wait.Until(t, "the agent refuses a command", func() (int, bool) {
+	go func() { applied <- guests.Apply(timeoutContext(t), fullData()) }()
+	wait.Until(t, "the agent fails a command", func() (int, bool) {
 		agent.mu.Lock()
 		defer agent.mu.Unlock()
-		return agent.refused, agent.refused > 0
+		return agent.failures, agent.failures > 0
 	})
 	if err := guests.Remove(t.Context(), "web-1"); err != nil {
 		t.Fatal(err)
 	}
 	if <-applied {
-		t.Error("a VM that was removed has taken its keys")
+		t.Error("Apply = true for a removed VM")
 	}
 }

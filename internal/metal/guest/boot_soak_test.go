@@ -23,8 +23,8 @@ import (
 	"freehold.dev/freehold/tools/guest/machine"
 )
 
-// bridgeCommand makes this test's program join its standard input and output to a socket: so QEMU's own network leads a
-// guest to the metadata service.
+// bridgeCommand makes the test binary relay stdin and stdout to a TCP address. QEMU's user-mode
+// network runs it to reach the metadata service.
 const bridgeCommand = "bridge"
 
 func TestMain(m *testing.M) {
@@ -80,7 +80,7 @@ func shell(m *machine.Machine, key ssh.Signer, command string) (string, error) {
 	return string(output), err
 }
 
-// terminalSize asks a program on a terminal in the guest how large that is.
+// terminalSize returns the size of a PTY as seen in the guest.
 func terminalSize(m *machine.Machine, key ssh.Signer) (string, error) {
 	client, err := dial(m, key)
 	if err != nil {
@@ -105,9 +105,8 @@ func dial(m *machine.Machine, key ssh.Signer) (*ssh.Client, error) {
 	})
 }
 
-// A real guest boots from a seed, is what the seed says, and learns of changes while it runs: by its agent, and by the
-// metadata service alone.
-func TestARealGuestLearnsOfItsVM(t *testing.T) {
+// A real guest configures itself from the seed and receives updates, with and without its agent.
+func TestRealGuest(t *testing.T) {
 	guests, base := newGuests(t, "web-1")
 	first, firstKey := newKey(t)
 	data := vm.GuestData{
@@ -149,12 +148,12 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 		t.Fatal(err)
 	}
 	if described.Hostname != "web" || described.InstanceID != "web-1" {
-		t.Errorf("the guest says %+v", described)
+		t.Errorf("guest identity = %+v", described)
 	}
 	if got, want := m.Get("/addresses"), "169.254.0.15/16\n10.200.0.7/32\nfd00::2/64\nfd01::7/128"; !sameLines(got, want) {
 		t.Errorf("addresses:\n%s\nwant:\n%s", got, want)
 	}
-	m.Until("user data are done", func() error {
+	m.Until("user data has run", func() error {
 		if output, err := shell(m, first, "cat /done"); err != nil || output != "hold fast" {
 			return fmt.Errorf("%q, %w", output, err)
 		}
@@ -177,7 +176,7 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 		t.Errorf("a terminal of 40 lines and 100 columns is %q, %v", size, err)
 	}
 
-	// With the agent: the machine has slot 3.
+	// Update through the agent of slot 3.
 	socket := filepath.Join(base, "run", "3", "qga.sock")
 	if err := os.MkdirAll(filepath.Dir(socket), 0o700); err != nil {
 		t.Fatal(err)
@@ -187,49 +186,49 @@ func TestARealGuestLearnsOfItsVM(t *testing.T) {
 	}
 	second, secondKey := newKey(t)
 	data.Version, data.SSHKeys, data.Metadata = 2, []string{secondKey}, map[string]string{"role": "two"}
-	m.Until("the guest takes another key", func() error {
-		if !guests.Apply(bounded(t), data) {
-			return errors.New("it did not in time")
+	m.Until("the guest accepts the new key", func() error {
+		if !guests.Apply(timeoutContext(t), data) {
+			return errors.New("update timed out")
 		}
 		return nil
 	})
 	expectKeys(t, m, second, first)
-	m.Until("the guest knows its metadata", func() error {
+	m.Until("the guest has the new metadata", func() error {
 		if got := m.Get("/metadata"); !strings.Contains(got, `"role": "two"`) {
 			return errors.New(got)
 		}
 		return nil
 	})
 
-	// A session's key comes and goes.
+	// Add and remove a session key.
 	session, sessionKey := newKey(t)
-	if !guests.SetSessionKeys(bounded(t), data.ID, []string{sessionKey}) {
-		t.Fatal("the guest does not take a session's key")
+	if !guests.SetSessionKeys(timeoutContext(t), data.ID, []string{sessionKey}) {
+		t.Fatal("adding the session key failed")
 	}
 	expectKeys(t, m, session)
 	expectKeys(t, m, second)
-	if !guests.SetSessionKeys(bounded(t), data.ID, nil) {
-		t.Fatal("the guest does not give up a session's key")
+	if !guests.SetSessionKeys(timeoutContext(t), data.ID, nil) {
+		t.Fatal("removing the session key failed")
 	}
 	expectKeys(t, m, second, session)
 
-	// Without an agent that helps.
+	// Fall back to the metadata service when the agent fails.
 	if err := os.Remove(socket); err != nil {
 		t.Fatal(err)
 	}
-	refusing := startAgent(t, base)
-	refusing.refuse = "no"
-	refusing.run()
+	failing := startAgent(t, base)
+	failing.failWith = "no"
+	failing.run()
 	third, thirdKey := newKey(t)
 	data.Version, data.SSHKeys = 3, []string{thirdKey}
-	if !guests.Apply(bounded(t), data) {
+	if !guests.Apply(timeoutContext(t), data) {
 		t.Fatal("the guest does not read the metadata service")
 	}
 	expectKeys(t, m, third, second)
 	m.PowerOff()
 }
 
-// expectKeys checks that the guest takes the one key, and not the others.
+// expectKeys checks that the guest accepts good and rejects bad.
 func expectKeys(t *testing.T, m *machine.Machine, good ssh.Signer, bad ...ssh.Signer) {
 	t.Helper()
 	if output, err := shell(m, good, "hostname"); err != nil || output != "web\n" {

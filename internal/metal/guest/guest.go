@@ -1,5 +1,5 @@
-// Package guest tells guests what they need to know of their VM: by a NoCloud seed at their start, by a metadata service
-// while they run, and by the guest agent where one runs.
+// Package guest delivers configuration to guests: through a NoCloud seed at boot, and through a
+// metadata service and the QEMU guest agent at run time.
 package guest
 
 import (
@@ -23,14 +23,15 @@ import (
 
 // Config configures Guests.
 type Config struct {
-	// BaseDir is the host daemon's folder: a VM's seed lies in vms/<id> below it, its agent's socket in run/<slot>.
+	// BaseDir contains the seeds, in vms/<id>, and the agent sockets, in run/<slot>.
 	BaseDir string
-	// UIDBase is the group that seeds belong to, and what a VM's user id exceeds by its slot.
+	// UIDBase is the GID of all VMs. A VM's UID is UIDBase plus its slot.
 	UIDBase int
 	Logger  *slog.Logger
 }
 
-// Guests implements vm.Guest. What it knows of a VM it keeps in memory: after a restart it has to be told again.
+// Guests implements vm.Guest. Its state is in memory, so Update must be called again after a
+// restart.
 type Guests struct {
 	cfg Config
 
@@ -40,26 +41,26 @@ type Guests struct {
 
 var _ vm.Guest = (*Guests)(nil)
 
-// machine is one VM as its guest sees it.
+// machine is the guest-visible state of one VM.
 type machine struct {
 	// data is nil until the first Update.
 	data *vm.GuestData
-	// session are SSH keys beside the declared ones.
-	session []string
-	// tag stands for data and session, taken for those of them that the guest has shown to have.
-	tag, taken string
-	// changed is closed when one of the two is another, or the VM is gone.
+	// sessionKeys are temporary SSH keys in addition to those in the spec.
+	sessionKeys []string
+	// etag identifies data and sessionKeys. acked is the last ETag that the guest acknowledged.
+	etag, acked string
+	// changed is closed when etag or acked changes or the VM is removed.
 	changed chan struct{}
-	// agent admits one user of the guest agent, which answers one at a time.
-	agent chan struct{}
+	// agentSem serializes access to the guest agent, which serves one client at a time.
+	agentSem chan struct{}
 }
 
-// New makes Guests that know no VM.
+// New returns an empty Guests.
 func New(cfg Config) *Guests {
 	return &Guests{cfg: cfg, vms: map[string]*machine{}}
 }
 
-// Update replaces what the metadata service answers to the VM, unless it is older than what is known.
+// Update sets the data served by the metadata service. It ignores older versions.
 func (g *Guests) Update(d vm.GuestData) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -68,32 +69,31 @@ func (g *Guests) Update(d vm.GuestData) {
 		return
 	}
 	m.data = &d
-	m.retag()
+	m.updateETag()
 }
 
-// Apply gives the living guest its keys and metadata. It is true once the guest's agent has set root's keys, or the guest
-// has read all of it from the metadata service (or something newer), and false when the context ends before, or no guest
-// lives.
+// Apply calls Update and reports whether the running guest received the data before ctx was done:
+// either its agent set the SSH keys, or it read them from the metadata service.
 //
-// The agent sets the keys of root to exactly the declared ones: any other that root has is gone then. Metadata has no
-// place in a guest that the agent could write: where it answers, the guest lives, and finds the metadata at the service.
+// The agent replaces all of root's authorized keys. It cannot deliver metadata, which the guest
+// must fetch from the service.
 func (g *Guests) Apply(ctx context.Context, d vm.GuestData) bool {
 	g.Update(d)
 	return g.push(ctx, d.ID)
 }
 
-// SetSessionKeys replaces the SSH keys that root of the guest has beside the declared ones, until the next call or this
-// process's end, and tells whether the guest has them now. A VM that is not known yet gets them when it is.
+// SetSessionKeys replaces root's temporary SSH keys and reports whether the guest received them.
+// They are not persisted. For an unknown VM, they take effect with the first Update.
 func (g *Guests) SetSessionKeys(ctx context.Context, id string, keys []string) bool {
 	g.mu.Lock()
 	m := g.machine(id)
-	m.session = slices.Clone(keys)
-	m.retag()
+	m.sessionKeys = slices.Clone(keys)
+	m.updateETag()
 	g.mu.Unlock()
 	return g.push(ctx, id)
 }
 
-// Remove forgets the VM and its seed.
+// Remove deletes the VM's state and seed.
 func (g *Guests) Remove(_ context.Context, id string) error {
 	g.mu.Lock()
 	if m, ok := g.vms[id]; ok {
@@ -107,7 +107,7 @@ func (g *Guests) Remove(_ context.Context, id string) error {
 	return nil
 }
 
-// push waits until the guest has what is known of the VM by now, and tells whether that happened.
+// push waits for the guest to receive the current data and reports whether it did.
 func (g *Guests) push(ctx context.Context, id string) bool {
 	g.mu.Lock()
 	m, ok := g.vms[id]
@@ -118,32 +118,27 @@ func (g *Guests) push(ctx context.Context, id string) bool {
 	socket := filepath.Join(g.cfg.BaseDir, "run", strconv.Itoa(m.data.UID-g.cfg.UIDBase), "qga.sock")
 	g.mu.Unlock()
 
+	// Release the single agent connection before returning.
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	ctx, cancel := context.WithCancel(ctx)
-	answered := make(chan error, 1)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		answered <- g.setKeys(ctx, m, socket)
-	}()
-	// There can be one connection to the agent: it is given back before this returns.
-	defer func() {
-		cancel()
-		<-done
-	}()
+	defer cancel()
+	agentErr := make(chan error, 1)
+	wg.Go(func() { agentErr <- g.setKeys(ctx, m, socket) })
 	for {
-		has, gone, changed := g.state(id, m)
-		if has || gone {
-			return has
+		upToDate, removed, changed := g.state(id, m)
+		if upToDate || removed {
+			return upToDate
 		}
 		select {
-		case err := <-answered:
+		case err := <-agentErr:
 			if err == nil {
 				return true
 			}
 			if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ECONNREFUSED) {
-				return false // nothing runs that could answer or read
+				return false // the VM is not running
 			}
-			g.cfg.Logger.DebugContext(ctx, "the guest agent does not help; the guest may read the metadata service",
+			g.cfg.Logger.DebugContext(ctx, "guest agent failed; waiting for the guest to read the metadata service",
 				slog.String("vm", id), slog.Any("error", err))
 		case <-changed:
 		case <-ctx.Done():
@@ -152,11 +147,11 @@ func (g *Guests) push(ctx context.Context, id string) bool {
 	}
 }
 
-// setKeys has the agent set the keys that are known when it is our turn.
+// setKeys acquires the agent and sends it the keys that are current at that point.
 func (g *Guests) setKeys(ctx context.Context, m *machine, socket string) error {
 	select {
-	case m.agent <- struct{}{}:
-		defer func() { <-m.agent }()
+	case m.agentSem <- struct{}{}:
+		defer func() { <-m.agentSem }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -171,52 +166,52 @@ func (g *Guests) setKeys(ctx context.Context, m *machine, socket string) error {
 	return a.setKeys(keys)
 }
 
-// state tells whether the guest has what is known of the VM, or the VM is gone, and answers what is closed when that may
-// be different.
-func (g *Guests) state(id string, m *machine) (has, gone bool, changed <-chan struct{}) {
+// state reports whether the guest is up to date and whether the VM was removed. The channel is
+// closed on the next change.
+func (g *Guests) state(id string, m *machine) (upToDate, removed bool, changed <-chan struct{}) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	gone = g.vms[id] != m
-	return !gone && m.taken == m.tag, gone, m.changed
+	removed = g.vms[id] != m
+	return !removed && m.acked == m.etag, removed, m.changed
 }
 
-// take records that the guest has what the tag stands for.
-func (g *Guests) take(m *machine, tag string) {
+// ack records that the guest has the data identified by etag.
+func (g *Guests) ack(m *machine, etag string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if m.taken != tag {
-		m.taken = tag
+	if m.acked != etag {
+		m.acked = etag
 		m.wake()
 	}
 }
 
-// machine answers what is known of the VM; the caller holds the lock.
+// machine returns the VM's state, creating it if necessary. The caller must hold g.mu.
 func (g *Guests) machine(id string) *machine {
 	m, ok := g.vms[id]
 	if !ok {
-		m = &machine{changed: make(chan struct{}), agent: make(chan struct{}, 1)}
+		m = &machine{changed: make(chan struct{}), agentSem: make(chan struct{}, 1)}
 		g.vms[id] = m
 	}
 	return m
 }
 
 func (m *machine) keys() []string {
-	return append(append([]string{}, m.data.SSHKeys...), m.session...)
+	return append(append([]string{}, m.data.SSHKeys...), m.sessionKeys...)
 }
 
-// retag renews the tag, and wakes those who wait for another.
-func (m *machine) retag() {
+// updateETag recomputes the ETag and wakes waiters if it changed.
+func (m *machine) updateETag() {
 	if m.data == nil {
 		return
 	}
 	content, _ := json.Marshal(struct {
 		*vm.GuestData
 		Session []string
-	}{m.data, m.session})
+	}{m.data, m.sessionKeys})
 	sum := sha256.Sum256(content)
-	tag := strconv.FormatInt(m.data.Version, 10) + "-" + hex.EncodeToString(sum[:8])
-	if tag != m.tag {
-		m.tag = tag
+	etag := strconv.FormatInt(m.data.Version, 10) + "-" + hex.EncodeToString(sum[:8])
+	if etag != m.etag {
+		m.etag = etag
 		m.wake()
 	}
 }

@@ -9,22 +9,23 @@ import (
 	"os"
 	"path/filepath"
 
-	"freehold.dev/freehold/internal/metal/network"
-	"freehold.dev/freehold/internal/metal/vm"
 	"github.com/diskfs/go-diskfs/backend/file"
 	"github.com/diskfs/go-diskfs/filesystem/iso9660"
 	"go.yaml.in/yaml/v4"
+
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// seedLabel is the volume name by which guests find a NoCloud seed.
+// seedLabel is the volume label that NoCloud requires.
 const seedLabel = "cidata"
 
 func (g *Guests) seedPath(id string) string {
 	return filepath.Join(g.cfg.BaseDir, "vms", id, "seed.iso")
 }
 
-// Seed writes the VM's NoCloud seed, readable by its user alone, and answers its path. The same data make the same bytes.
-// A living guest goes on reading the former one.
+// Seed writes the VM's NoCloud image and returns its path. The output is deterministic. A running
+// guest keeps the previous image.
 func (g *Guests) Seed(_ context.Context, d vm.GuestData) (string, error) {
 	path := g.seedPath(d.ID)
 	if err := g.writeSeed(path, d); err != nil {
@@ -34,7 +35,7 @@ func (g *Guests) Seed(_ context.Context, d vm.GuestData) (string, error) {
 }
 
 func (g *Guests) writeSeed(path string, d vm.GuestData) error {
-	documents, err := documentsOf(d)
+	documents, err := seedFiles(d)
 	if err != nil {
 		return err
 	}
@@ -44,24 +45,19 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 	}
 	defer os.RemoveAll(work)
 	image := filepath.Join(work, "seed.iso")
-	if err := makeISO(image, filepath.Join(work, "files"), documents); err != nil {
+	if err := createISO(image, filepath.Join(work, "files"), documents); err != nil {
 		return err
 	}
-	f, err := os.OpenFile(image, os.O_RDWR, 0)
-	if err != nil {
-		return err
-	}
-	// The group is that of all VMs' processes, and a seed is one VM's secret. It need not outlive the host's power: each start of a
-	// VM writes it first.
-	err = errors.Join(f.Chown(d.UID, g.cfg.UIDBase), f.Chmod(0o400), f.Close())
-	if err != nil {
+	// The seed holds secrets and all VMs share the group, so only the owner may read it. It needs no
+	// fsync because it is rewritten before every start.
+	if err := errors.Join(os.Chown(image, d.UID, g.cfg.UIDBase), os.Chmod(image, 0o400)); err != nil {
 		return err
 	}
 	return os.Rename(image, path)
 }
 
-// documentsOf are the seed's files by name.
-func documentsOf(d vm.GuestData) (map[string][]byte, error) {
+// seedFiles returns the contents of the seed by file name.
+func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 	meta, err := yaml.Marshal(metaData{
 		InstanceID: d.ID, LocalHostname: d.Hostname, Hostname: d.Hostname, PublicKeys: d.SSHKeys, Metadata: d.Metadata,
 	})
@@ -77,7 +73,7 @@ func documentsOf(d vm.GuestData) (map[string][]byte, error) {
 	return documents, nil
 }
 
-// metaData is the NoCloud meta-data. cloud-init reads local-hostname, Talos hostname first.
+// metaData is the NoCloud meta-data file. cloud-init reads local-hostname; Talos prefers hostname.
 type metaData struct {
 	InstanceID    string            `yaml:"instance-id"`
 	LocalHostname string            `yaml:"local-hostname"`
@@ -86,8 +82,8 @@ type metaData struct {
 	Metadata      map[string]string `yaml:"metadata,omitempty"`
 }
 
-// networkConfig is version 2 of the network configuration, in what cloud-init, netplan and Talos have in common: routes
-// instead of gateways, the default one by its prefix.
+// networkConfig is the subset of network-config version 2 that cloud-init, netplan and Talos all
+// support. Gateways are therefore written as /0 routes.
 type networkConfig struct {
 	Version   int                 `yaml:"version"`
 	Ethernets map[string]ethernet `yaml:"ethernets"`
@@ -97,15 +93,15 @@ type ethernet struct {
 	Match struct {
 		MAC string `yaml:"macaddress"`
 	} `yaml:"match"`
-	SetName     string   `yaml:"set-name"`
-	DHCP4       bool     `yaml:"dhcp4"`
-	DHCP6       bool     `yaml:"dhcp6"`
-	AcceptRA    bool     `yaml:"accept-ra"`
-	MTU         int      `yaml:"mtu,omitempty"`
-	Addresses   []string `yaml:"addresses,omitempty"`
-	Routes      []route  `yaml:"routes,omitempty"`
-	Nameservers *struct {
-		Addresses []string `yaml:"addresses"`
+	SetName     string         `yaml:"set-name"`
+	DHCP4       bool           `yaml:"dhcp4"`
+	DHCP6       bool           `yaml:"dhcp6"`
+	AcceptRA    bool           `yaml:"accept-ra"`
+	MTU         int            `yaml:"mtu,omitempty"`
+	Addresses   []netip.Prefix `yaml:"addresses,omitempty"`
+	Routes      []route        `yaml:"routes,omitempty"`
+	Nameservers struct {
+		Addresses []netip.Addr `yaml:"addresses"`
 	} `yaml:"nameservers,omitempty"`
 }
 
@@ -118,13 +114,11 @@ type route struct {
 const linkName = "eth0"
 
 func networkConfigOf(g network.GuestConfig) networkConfig {
-	e := ethernet{SetName: linkName, MTU: g.MTU}
+	e := ethernet{SetName: linkName, MTU: g.MTU, Addresses: g.Addresses}
 	e.Match.MAC = g.MAC
-	for _, address := range g.Addresses {
-		e.Addresses = append(e.Addresses, address.String())
-	}
+	e.Nameservers.Addresses = g.DNS
 	for _, gateway := range g.Gateways {
-		e.Routes = append(e.Routes, route{To: everything(gateway).String(), Via: gateway.String()})
+		e.Routes = append(e.Routes, route{To: netip.PrefixFrom(gateway, 0).Masked().String(), Via: gateway.String()})
 	}
 	for _, r := range g.Routes {
 		to := route{To: r.To.String(), Via: r.Via.String()}
@@ -133,29 +127,13 @@ func networkConfigOf(g network.GuestConfig) networkConfig {
 		}
 		e.Routes = append(e.Routes, to)
 	}
-	if len(g.DNS) > 0 {
-		e.Nameservers = &struct {
-			Addresses []string `yaml:"addresses"`
-		}{}
-		for _, address := range g.DNS {
-			e.Nameservers.Addresses = append(e.Nameservers.Addresses, address.String())
-		}
-	}
 	return networkConfig{Version: 2, Ethernets: map[string]ethernet{linkName: e}}
-}
-
-// everything is the default route's prefix in the address's family.
-func everything(a netip.Addr) netip.Prefix {
-	if a.Is4() {
-		return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
-	}
-	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 }
 
 const isoSector = 2048
 
-// makeISO makes an ISO 9660 image with the names in Rock Ridge and Joliet, from files that it stages in dir.
-func makeISO(path, dir string, documents map[string][]byte) error {
+// createISO writes an ISO 9660 image with Rock Ridge and Joliet names, staging the files in dir.
+func createISO(path, dir string, documents map[string][]byte) error {
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		return err
 	}
@@ -178,12 +156,12 @@ func makeISO(path, dir string, documents map[string][]byte) error {
 	if err := image.Finalize(iso9660.FinalizeOptions{RockRidge: true, Joliet: true, VolumeIdentifier: seedLabel}); err != nil {
 		return err
 	}
-	return tidy(path)
+	return normalizeISO(path)
 }
 
-// tidy gives an image the same times whenever it is made (those of its volume descriptors, and those of the files in its
-// root folders), and fills the volume's name up with spaces, where the library leaves zeros.
-func tidy(path string) error {
+// normalizeISO sets all timestamps to a fixed date and pads the volume label with spaces instead of
+// the library's NULs.
+func normalizeISO(path string) error {
 	image, err := os.ReadFile(path)
 	if err != nil {
 		return err
@@ -196,7 +174,7 @@ func tidy(path string) error {
 		rootRecord      = 156
 		volumeName      = 40
 		volumeNameEnd   = 72
-		descriptorTimes = 813 // four
+		descriptorTimes = 813 // four consecutive timestamps
 		timeDigits      = "2000010100000000\x00"
 	)
 	for at := firstDescriptor; at+isoSector <= len(image) && image[at] != terminator; at += isoSector {
@@ -215,27 +193,27 @@ func tidy(path string) error {
 		for i := range 4 {
 			copy(descriptor[descriptorTimes+i*len(timeDigits):], timeDigits)
 		}
-		forgetRecordTimes(descriptor[rootRecord:][:34])
+		resetRecordTimes(descriptor[rootRecord:][:34])
 		start := int(binary.LittleEndian.Uint32(descriptor[rootRecord+2:])) * isoSector
 		end := start + int(binary.LittleEndian.Uint32(descriptor[rootRecord+10:]))
 		if end > len(image) {
-			return errors.New("the root folder is not in the image")
+			return errors.New("root directory extends past the end of the image")
 		}
 		for start < end {
 			length := int(image[start])
-			if length == 0 { // the rest of a sector
+			if length == 0 { // padding to the end of the sector
 				start += isoSector - start%isoSector
 				continue
 			}
-			forgetRecordTimes(image[start:][:length])
+			resetRecordTimes(image[start:][:length])
 			start += length
 		}
 	}
 	return os.WriteFile(path, image, 0o600)
 }
 
-// forgetRecordTimes does it for one entry of a folder, and for the Rock Ridge times behind its name.
-func forgetRecordTimes(record []byte) {
+// resetRecordTimes sets the timestamps of a directory record, including its Rock Ridge ones.
+func resetRecordTimes(record []byte) {
 	const date = "\x64\x01\x01\x00\x00\x00\x00"
 	copy(record[18:], date)
 	extensions := record[min(len(record), (33+int(record[32])+1)&^1):]

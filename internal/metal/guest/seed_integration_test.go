@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-func TestASeedIsTheVMsAlone(t *testing.T) {
+func TestSeedPermissions(t *testing.T) {
 	guests, _ := newGuests(t, "web-1")
 	path, err := guests.Seed(t.Context(), fullData())
 	if err != nil {
@@ -21,10 +21,10 @@ func TestASeedIsTheVMsAlone(t *testing.T) {
 	}
 	owner := info.Sys().(*syscall.Stat_t)
 	if owner.Uid != uidBase+3 || owner.Gid != uidBase || info.Mode().Perm() != 0o400 {
-		t.Errorf("the seed is %v of %d:%d", info.Mode(), owner.Uid, owner.Gid)
+		t.Errorf("seed has mode %v and owner %d:%d", info.Mode(), owner.Uid, owner.Gid)
 	}
 	entries, err := os.ReadDir(filepath.Dir(path))
 	if err != nil || len(entries) != 1 {
-		t.Errorf("beside the seed: %v, %v", entries, err)
+		t.Errorf("directory entries = %v, %v; want only the seed", entries, err)
 	}
 }

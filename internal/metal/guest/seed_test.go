@@ -21,14 +21,14 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "update golden files")
 
 const uidBase = 200000
 
-// newGuests makes Guests, and the folders of the VMs.
+// newGuests returns a Guests and its base directory, with a directory for each VM.
 func newGuests(t *testing.T, ids ...string) (*guest.Guests, string) {
 	t.Helper()
-	base, err := os.MkdirTemp("", "guest") // sockets are in it: its name must be short
+	base, err := os.MkdirTemp("", "guest") // t.TempDir is too long for socket paths
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -93,7 +93,7 @@ func readSeed(t *testing.T, path string) map[string]string {
 	t.Helper()
 	fs := openSeed(t, path)
 	if label := strings.TrimRight(fs.Label(), " "); label != "cidata" {
-		t.Errorf("the volume is called %q", label)
+		t.Errorf("volume label = %q", label)
 	}
 	entries, err := fs.ReadDir(".")
 	if err != nil {
@@ -115,14 +115,14 @@ func readSeed(t *testing.T, path string) map[string]string {
 			t.Fatal(err)
 		}
 		if want := time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC); !info.ModTime().Equal(want) {
-			t.Errorf("%s was changed at %v, want %v", entry.Name(), info.ModTime(), want)
+			t.Errorf("mtime of %s = %v, want %v", entry.Name(), info.ModTime(), want)
 		}
 	}
 	return files
 }
 
-// The golden files are what cloud-init's documentation and Talos' NoCloud platform describe, looked at by a person.
-func TestASeedSaysWhatTheGuestHasToKnow(t *testing.T) {
+// The golden files follow the NoCloud documentation of cloud-init and Talos.
+func TestSeedContents(t *testing.T) {
 	minimal := vm.GuestData{ID: "a", UID: uidBase + 1, Version: 1, Hostname: "a"}
 	for name, data := range map[string]vm.GuestData{"full": fullData(), "minimal": minimal} {
 		t.Run(name, func(t *testing.T) {
@@ -157,7 +157,7 @@ func TestASeedSaysWhatTheGuestHasToKnow(t *testing.T) {
 	}
 }
 
-func TestTheSameDataMakeTheSameSeed(t *testing.T) {
+func TestSeedIsDeterministic(t *testing.T) {
 	var seeds [2][]byte
 	for i := range seeds {
 		_, path := writeSeed(t, fullData())
@@ -165,9 +165,9 @@ func TestTheSameDataMakeTheSameSeed(t *testing.T) {
 		if seeds[i], err = os.ReadFile(path); err != nil {
 			t.Fatal(err)
 		}
-		// The library writes the time into the image; that it is forgotten must not hang on the clock's grain.
+		// Both seeds may be written within one second, so also check for the current year.
 		if year := time.Now().UTC().Format("2006"); bytes.Contains(seeds[i][:20*2048], []byte(year)) {
-			t.Errorf("the year %s is in the image's head", year)
+			t.Errorf("image header contains the current year %s", year)
 		}
 	}
 	if !bytes.Equal(seeds[0], seeds[1]) {
@@ -175,8 +175,8 @@ func TestTheSameDataMakeTheSameSeed(t *testing.T) {
 	}
 }
 
-// A seed as large as the API admits: user data, keys and metadata at their bounds.
-func TestTheLargestSeed(t *testing.T) {
+// User data, keys and metadata are all at their API limits.
+func TestLargestSeed(t *testing.T) {
 	data := fullData()
 	data.UserData = strings.Repeat("x", 64<<10)
 	data.Metadata = map[string]string{"m": strings.Repeat("y", 64<<10)}
@@ -187,11 +187,11 @@ func TestTheLargestSeed(t *testing.T) {
 	_, path := writeSeed(t, data)
 	files := readSeed(t, path)
 	if files["user-data"] != data.UserData || strings.Count(files["meta-data"], strings.Repeat("k", 16<<10)) != 100 {
-		t.Error("the seed lacks something")
+		t.Error("seed is incomplete")
 	}
 }
 
-func TestRemoveForgetsTheSeed(t *testing.T) {
+func TestRemoveDeletesSeed(t *testing.T) {
 	guests, path := writeSeed(t, fullData())
 	for range 2 {
 		if err := guests.Remove(t.Context(), "web-1"); err != nil {

@@ -16,21 +16,21 @@ import (
 )
 
 const (
-	// maxWait bounds how long a guest may wait for something newer.
-	maxWait       = 60 * time.Second
-	answerTimeout = maxWait + 30*time.Second
-	// ec2Version is the oldest of the dated trees that EC2 has, and the one that guests ask for.
+	// maxWait limits the duration of a long poll.
+	maxWait        = 60 * time.Second
+	requestTimeout = maxWait + 30*time.Second
+	// ec2Version is the EC2 metadata version that guests request by default.
 	ec2Version = "2009-04-04"
 )
 
-// Serve answers the guest of the VM over the listener until that is closed, and returns why it ended.
+// Serve runs the metadata service for one VM until l is closed. It always returns an error.
 func (g *Guests) Serve(id string, l net.Listener) error {
 	server := &http.Server{
 		Handler:           g.handler(id),
 		ReadHeaderTimeout: 10 * time.Second,
-		ReadTimeout:       answerTimeout,
-		WriteTimeout:      answerTimeout,
-		IdleTimeout:       answerTimeout,
+		ReadTimeout:       requestTimeout,
+		WriteTimeout:      requestTimeout,
+		IdleTimeout:       requestTimeout,
 		MaxHeaderBytes:    8 << 10,
 		ErrorLog:          slog.NewLogLogger(g.cfg.Logger.Handler(), slog.LevelDebug),
 	}
@@ -38,7 +38,7 @@ func (g *Guests) Serve(id string, l net.Listener) error {
 	return server.Serve(l)
 }
 
-// view is what a guest is told.
+// view is a snapshot of the data served to a guest.
 type view struct {
 	Generation int64             `json:"generation"`
 	Hostname   string            `json:"hostname"`
@@ -50,9 +50,8 @@ type view struct {
 	addresses    []netip.Prefix
 }
 
-// look answers what the guest of the VM is told by now. It is not known before the first Update after this process's
-// start, nor after Remove.
-func (g *Guests) look(id string) (v view, m *machine, tag string, changed <-chan struct{}, ok bool) {
+// lookup returns the VM's current data. ok is false before the first Update and after Remove.
+func (g *Guests) lookup(id string) (v view, m *machine, etag string, changed <-chan struct{}, ok bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	m, ok = g.vms[id]
@@ -68,25 +67,25 @@ func (g *Guests) look(id string) (v view, m *machine, tag string, changed <-chan
 		Generation: d.Version, Hostname: d.Hostname, SSHKeys: m.keys(), Metadata: values,
 		id: d.ID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses,
 	}
-	return v, m, m.tag, m.changed, true
+	return v, m, m.etag, m.changed, true
 }
 
 func (g *Guests) handler(id string) http.Handler {
 	mux := http.NewServeMux()
-	get := func(pattern string, answer func(http.ResponseWriter, *http.Request, view)) {
+	get := func(pattern string, handle func(http.ResponseWriter, *http.Request, view)) {
 		mux.HandleFunc("GET "+pattern, func(w http.ResponseWriter, r *http.Request) {
-			v, m, tag, _, ok := g.look(id)
+			v, m, etag, _, ok := g.lookup(id)
 			if !ok {
-				unknown(w)
+				writeUnavailable(w)
 				return
 			}
-			answer(w, r, v)
-			if showsKeys(r, v) {
-				g.take(m, tag)
+			handle(w, r, v)
+			if completesKeyRead(r, v) {
+				g.ack(m, etag)
 			}
 		})
 	}
-	mux.HandleFunc("GET /v1", func(w http.ResponseWriter, r *http.Request) { g.follow(w, r, id) })
+	mux.HandleFunc("GET /v1", func(w http.ResponseWriter, r *http.Request) { g.serveAll(w, r, id) })
 	get("/v1/generation", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Generation) })
 	get("/v1/hostname", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Hostname) })
 	get("/v1/ssh_keys", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.SSHKeys) })
@@ -102,39 +101,39 @@ func (g *Guests) handler(id string) http.Handler {
 	get("/{$}", func(w http.ResponseWriter, _ *http.Request, _ view) { writeText(w, ec2Version+"\nlatest") })
 	get("/{tree}/{path...}", func(w http.ResponseWriter, r *http.Request, v view) {
 		text, ok := v.ec2(r.PathValue("path"))
-		if !ok || !isTree(r.PathValue("tree")) {
+		if !ok || !isEC2Version(r.PathValue("tree")) {
 			http.NotFound(w, r)
 			return
 		}
 		writeText(w, text)
 	})
-	// Clients of EC2's second version ask for a token first. There is nothing that it could protect here: who reaches
-	// this listener is the guest.
+	// IMDSv2 clients request a token first. It is never checked, because only the guest can reach
+	// this listener.
 	mux.HandleFunc("PUT /latest/api/token", func(w http.ResponseWriter, _ *http.Request) { writeText(w, id) })
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("X-Forwarded-For") != "" {
-			http.Error(w, "this service answers no proxies", http.StatusForbidden)
+			http.Error(w, "proxied requests are not allowed", http.StatusForbidden)
 			return
 		}
 		mux.ServeHTTP(w, r)
 	})
 }
 
-// follow answers everything at once, with a tag. A guest that shows the tag again has what it stands for; with "Prefer:
-// wait=N" it is answered when there is something else, or after N seconds (60 at most) with 304.
-func (g *Guests) follow(w http.ResponseWriter, r *http.Request, id string) {
+// serveAll serves the whole document with an ETag. A matching If-None-Match acknowledges the data
+// and, with "Prefer: wait=N", waits up to N seconds for a change before returning 304.
+func (g *Guests) serveAll(w http.ResponseWriter, r *http.Request, id string) {
 	ctx, cancel := context.WithTimeout(r.Context(), preferredWait(r.Header.Get("Prefer")))
 	defer cancel()
 	for {
-		v, m, tag, changed, ok := g.look(id)
+		v, m, etag, changed, ok := g.lookup(id)
 		if !ok {
-			unknown(w)
+			writeUnavailable(w)
 			return
 		}
-		quoted := strconv.Quote(tag)
+		quoted := strconv.Quote(etag)
 		known := r.Header.Get("If-None-Match")
 		if known == quoted {
-			g.take(m, tag)
+			g.ack(m, etag)
 			select {
 			case <-changed:
 				continue
@@ -146,13 +145,13 @@ func (g *Guests) follow(w http.ResponseWriter, r *http.Request, id string) {
 		w.Header().Set("ETag", quoted)
 		writeJSON(w, v)
 		if known == "" {
-			g.take(m, tag)
+			g.ack(m, etag)
 		}
 		return
 	}
 }
 
-// preferredWait reads RFC 7240's wait.
+// preferredWait parses the wait preference of RFC 7240.
 func preferredWait(prefer string) time.Duration {
 	value, ok := strings.CutPrefix(prefer, "wait=")
 	seconds, err := strconv.Atoi(value)
@@ -162,9 +161,9 @@ func preferredWait(prefer string) time.Duration {
 	return min(time.Duration(seconds)*time.Second, maxWait)
 }
 
-// showsKeys tells whether the guest has seen all its keys with this request.
-func showsKeys(r *http.Request, v view) bool {
-	if !isTree(r.PathValue("tree")) {
+// completesKeyRead reports whether r is the last request needed to read all SSH keys.
+func completesKeyRead(r *http.Request, v view) bool {
+	if !isEC2Version(r.PathValue("tree")) {
 		return r.URL.Path == "/v1/ssh_keys"
 	}
 	path := strings.TrimSuffix(r.PathValue("path"), "/")
@@ -174,13 +173,13 @@ func showsKeys(r *http.Request, v view) bool {
 	return path == fmt.Sprintf("meta-data/public-keys/%d/openssh-key", len(v.SSHKeys)-1)
 }
 
-// isTree tells whether a tree of EC2's is meant: the latest, or one of a day.
-func isTree(name string) bool {
+// isEC2Version reports whether name is "latest" or a date.
+func isEC2Version(name string) bool {
 	_, err := time.Parse(time.DateOnly, name)
 	return name == "latest" || err == nil
 }
 
-// ec2 answers a file of EC2's tree, or the list of a folder.
+// ec2 returns a file or directory listing of the EC2 metadata tree.
 func (v view) ec2(path string) (string, bool) {
 	path = strings.TrimSuffix(path, "/")
 	files := v.ec2Files()
@@ -196,8 +195,8 @@ func (v view) ec2(path string) (string, bool) {
 		if !ok {
 			continue
 		}
-		first, _, folder := strings.Cut(rest, "/")
-		if folder {
+		first, _, isDir := strings.Cut(rest, "/")
+		if isDir {
 			first += "/"
 		}
 		names = append(names, first)
@@ -225,7 +224,7 @@ func (v view) ec2Files() map[string]string {
 			files[name] = address.Addr().String()
 		}
 	}
-	// The list of keys is no list of its folders' names, but of numbers with names.
+	// EC2 lists public keys as "index=name" instead of as directories.
 	var list []string
 	for i, key := range v.SSHKeys {
 		n := strconv.Itoa(i)
@@ -236,10 +235,10 @@ func (v view) ec2Files() map[string]string {
 	return files
 }
 
-// unknown answers a guest whose VM is not known here yet.
-func unknown(w http.ResponseWriter) {
+// writeUnavailable responds to a guest whose data is not loaded yet.
+func writeUnavailable(w http.ResponseWriter) {
 	w.Header().Set("Retry-After", "1")
-	http.Error(w, "nothing is known yet; ask again", http.StatusServiceUnavailable)
+	http.Error(w, "metadata is not available yet; retry later", http.StatusServiceUnavailable)
 }
 
 func writeText(w http.ResponseWriter, text string) {

@@ -16,13 +16,13 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// served is the metadata service as the guest of one VM reaches it.
-type served struct {
+// metadataClient calls the metadata service of one VM.
+type metadataClient struct {
 	t    *testing.T
 	base string
 }
 
-func serve(t *testing.T, guests *guest.Guests, id string) served {
+func serve(t *testing.T, guests *guest.Guests, id string) metadataClient {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -36,10 +36,10 @@ func serve(t *testing.T, guests *guest.Guests, id string) served {
 			t.Errorf("Serve ended with %v", err)
 		}
 	})
-	return served{t, "http://" + l.Addr().String()}
+	return metadataClient{t, "http://" + l.Addr().String()}
 }
 
-func (s served) do(method, path string, header map[string]string) (*http.Response, string) {
+func (s metadataClient) do(method, path string, header map[string]string) (*http.Response, string) {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), wait.Timeout)
 	defer cancel()
@@ -62,13 +62,13 @@ func (s served) do(method, path string, header map[string]string) (*http.Respons
 	return response, string(body)
 }
 
-func (s served) get(path string) (status int, body string) {
+func (s metadataClient) get(path string) (status int, body string) {
 	s.t.Helper()
 	response, body := s.do(http.MethodGet, path, nil)
 	return response.StatusCode, body
 }
 
-func TestEachPathOfTheMetadataService(t *testing.T) {
+func TestMetadataPaths(t *testing.T) {
 	guests, _ := newGuests(t)
 	data := fullData()
 	guests.Update(data)
@@ -122,7 +122,7 @@ func TestEachPathOfTheMetadataService(t *testing.T) {
 	}
 }
 
-func TestEmptyThingsAreEmptyAndNotNull(t *testing.T) {
+func TestEmptyCollectionsAreNotNull(t *testing.T) {
 	guests, _ := newGuests(t)
 	data := fullData()
 	data.SSHKeys, data.Metadata, data.UserData = nil, nil, ""
@@ -139,8 +139,8 @@ func TestEmptyThingsAreEmptyAndNotNull(t *testing.T) {
 	}
 }
 
-// An EC2 client of the second version asks for a token, and shows it from then on.
-func TestTokensAreGivenAndNotNeeded(t *testing.T) {
+// IMDSv2 clients request a token and send it with every request.
+func TestIMDSv2Token(t *testing.T) {
 	guests, _ := newGuests(t)
 	guests.Update(fullData())
 	s := serve(t, guests, "web-1")
@@ -154,11 +154,11 @@ func TestTokensAreGivenAndNotNeeded(t *testing.T) {
 	}
 	response, _ = s.do(http.MethodGet, "/latest/meta-data/hostname", map[string]string{"X-Forwarded-For": "10.0.0.9"})
 	if response.StatusCode != http.StatusForbidden {
-		t.Errorf("by a proxy: %s", response.Status)
+		t.Errorf("proxied request: %s", response.Status)
 	}
 }
 
-func TestAGuestSeesItsOwnVMAlone(t *testing.T) {
+func TestMetadataIsolation(t *testing.T) {
 	guests, _ := newGuests(t)
 	one, other := fullData(), fullData()
 	other.ID, other.Hostname, other.UserData = "other", "other", "secret of the other"
@@ -182,7 +182,7 @@ func TestAGuestSeesItsOwnVMAlone(t *testing.T) {
 	}
 }
 
-func TestAnOlderUpdateChangesNothing(t *testing.T) {
+func TestStaleUpdateIsIgnored(t *testing.T) {
 	guests, _ := newGuests(t)
 	data := fullData()
 	guests.Update(data)
@@ -200,27 +200,27 @@ func TestAnOlderUpdateChangesNothing(t *testing.T) {
 	}
 }
 
-func TestAGuestMayWaitForTheNext(t *testing.T) {
+func TestLongPoll(t *testing.T) {
 	guests, _ := newGuests(t)
 	data := fullData()
 	guests.Update(data)
 	s := serve(t, guests, data.ID)
 	first, _ := s.do(http.MethodGet, "/v1", nil)
-	tag := first.Header.Get("ETag")
-	if same, _ := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": tag}); same.StatusCode != http.StatusNotModified {
-		t.Errorf("the same, without waiting: %s", same.Status)
+	etag := first.Header.Get("ETag")
+	if same, _ := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": etag}); same.StatusCode != http.StatusNotModified {
+		t.Errorf("unchanged ETag without wait: %s", same.Status)
 	}
 
-	type answer struct{ tag, body string }
-	answers := make(chan answer)
+	type reply struct{ etag, body string }
+	replies := make(chan reply)
 	go func() {
-		response, body := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": tag, "Prefer": "wait=60"})
-		answers <- answer{response.Header.Get("ETag"), body}
+		response, body := s.do(http.MethodGet, "/v1", map[string]string{"If-None-Match": etag, "Prefer": "wait=60"})
+		replies <- reply{response.Header.Get("ETag"), body}
 	}()
 	data.Version, data.Metadata = 8, map[string]string{"role": "backend"}
 	guests.Update(data)
-	got := <-answers
-	if got.tag == tag || got.tag == "" || !strings.Contains(got.body, "backend") {
-		t.Errorf("the next: %+v", got)
+	got := <-replies
+	if got.etag == etag || got.etag == "" || !strings.Contains(got.body, "backend") {
+		t.Errorf("long poll = %+v", got)
 	}
 }

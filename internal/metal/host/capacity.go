@@ -1,66 +1,61 @@
-// Package host is the host itself: what it can hold, what its controller has told it, and what it can and cannot do.
+// Package host measures the host's capacity and applies the regional configuration sent by Atlas.
 package host
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"fmt"
-	"io/fs"
 	"math"
 	"os"
 	"path/filepath"
 	"runtime"
-	"strconv"
 	"sync"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/internal/metal/vm"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/fsutil"
 )
 
-// Limits are what VMs may take of a host.
+// Limits restrict the host resources that are allocatable to VMs.
 type Limits struct {
-	// MemoryReserveMiB and StorageReserveMiB stay with the host.
+	// MemoryReserveMiB and StorageReserveMiB are reserved for the host.
 	MemoryReserveMiB, StorageReserveMiB int64
-	// StorageMiB is the most that VMs and images may take of BaseDir's file system; 0: what is there.
+	// StorageMiB caps the storage used by VMs and images. Zero means no cap.
 	StorageMiB int64
-	// VirtualMachines is the most VMs that a host takes.
+	// VirtualMachines is the maximum number of VMs.
 	VirtualMachines int64
 }
 
-// Size measures a host. It implements [vm.Host].
-type Size struct {
+// Meter measures the host's allocatable capacity. It implements [vm.Host].
+type Meter struct {
 	BaseDir string
 	Limits  Limits
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 
-	mu      sync.Mutex
-	own     int64 // bytes that the files below BaseDir take
-	counted time.Time
+	mu         sync.Mutex
+	usedBytes  int64 // disk usage of BaseDir
+	measuredAt time.Time
 }
 
-// recount is how long a count of our own files is taken as good: what grows meanwhile was free when it was counted, so
-// that the sum of both hardly moves.
-const recount = time.Minute
+// usageTTL is how long the disk usage of BaseDir is cached.
+const usageTTL = time.Minute
 
-// Total implements [vm.Host]. CPU time is oversubscribed: it only says how much there is.
-func (s *Size) Total(ctx context.Context) (vm.Capacity, error) {
+// Total implements [vm.Host].
+func (s *Meter) Total(ctx context.Context) (metalv1.Capacity, error) {
 	memory, err := memoryMiB()
 	if err != nil {
-		return vm.Capacity{}, err
+		return metalv1.Capacity{}, err
 	}
 	storage, err := s.storageMiB(ctx)
 	if err != nil {
-		return vm.Capacity{}, err
+		return metalv1.Capacity{}, err
 	}
 	if s.Limits.StorageMiB > 0 {
 		storage = min(storage, s.Limits.StorageMiB)
 	}
-	return vm.Capacity{
+	return metalv1.Capacity{
 		CPUMillicores:       int64(runtime.NumCPU()) * 1000,
 		MemoryMiB:           max(memory-s.Limits.MemoryReserveMiB, 0),
 		StorageMiB:          max(storage, 0),
@@ -68,92 +63,50 @@ func (s *Size) Total(ctx context.Context) (vm.Capacity, error) {
 	}, nil
 }
 
-// storageMiB is what the file system could give us: what it has free, and what we hold.
-func (s *Size) storageMiB(ctx context.Context) (int64, error) {
+// storageMiB returns the free space plus the usage of BaseDir, minus the reserve.
+func (s *Meter) storageMiB(ctx context.Context) (int64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now
 	if s.Now != nil {
 		now = s.Now
 	}
-	if at := now(); s.counted.IsZero() || at.Sub(s.counted) >= recount {
-		own, err := allocated(ctx, s.BaseDir)
+	if at := now(); s.measuredAt.IsZero() || at.Sub(s.measuredAt) >= usageTTL {
+		// The trailing slash resolves a BaseDir that is a symbolic link.
+		usedBytes, err := fsutil.DiskUsage(ctx, s.BaseDir+"/")
 		if err != nil {
-			return 0, fmt.Errorf("count the space of VMs: %w", err)
+			return 0, fmt.Errorf("measure base directory usage: %w", err)
 		}
-		s.own, s.counted = own, at
+		s.usedBytes, s.measuredAt = usedBytes, at
 	}
 	var fsInfo unix.Statfs_t
-	if err := unix.Statfs(existing(s.BaseDir), &fsInfo); err != nil {
-		return 0, fmt.Errorf("look at the file system of VMs: %w", err)
+	if err := unix.Statfs(nearestExisting(s.BaseDir), &fsInfo); err != nil {
+		return 0, fmt.Errorf("statfs base directory: %w", err)
 	}
 	free := float64(fsInfo.Bavail) * float64(fsInfo.Bsize)
-	bytes := int64(math.Min(free, math.MaxInt64/2)) + s.own
+	bytes := int64(math.Min(free, math.MaxInt64/2)) + s.usedBytes
 	return bytes>>20 - s.Limits.StorageReserveMiB, nil
 }
 
-// existing is the folder, or the nearest above it that is there.
-func existing(folder string) string {
+// nearestExisting returns dir, or its closest ancestor that exists.
+func nearestExisting(dir string) string {
 	for {
-		if _, err := os.Stat(folder); err == nil || folder == filepath.Dir(folder) {
-			return folder
+		if _, err := os.Stat(dir); err == nil || dir == filepath.Dir(dir) {
+			return dir
 		}
-		folder = filepath.Dir(folder)
+		dir = filepath.Dir(dir)
 	}
 }
 
-// allocated is what the files below a folder take on the disk, each once, however many names it has. Files that vanish meanwhile
-// count for nothing.
-func allocated(ctx context.Context, root string) (sum int64, err error) {
-	type file struct{ device, inode uint64 }
-	linked := map[file]bool{}
-	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
-		if err == nil {
-			err = ctx.Err()
-		}
-		if err != nil || !d.Type().IsRegular() {
-			return ignoreGone(err)
-		}
-		info, err := d.Info()
-		if err != nil {
-			return ignoreGone(err)
-		}
-		stat, ok := info.Sys().(*syscall.Stat_t)
-		if !ok {
-			sum += info.Size()
-			return nil
-		}
-		if f := (file{stat.Dev, stat.Ino}); stat.Nlink > 1 {
-			if linked[f] {
-				return nil
-			}
-			linked[f] = true
-		}
-		sum += stat.Blocks * 512
-		return nil
-	})
-	return sum, err
-}
-
-func ignoreGone(err error) error {
-	if os.IsNotExist(err) {
-		return nil
-	}
-	return err
-}
-
-// memoryMiB is the host's memory.
+// memoryMiB returns the host's total memory.
 func memoryMiB() (int64, error) {
 	data, err := os.ReadFile("/proc/meminfo")
 	if err != nil {
 		return 0, err
 	}
-	for lines := bufio.NewScanner(bytes.NewReader(data)); lines.Scan(); {
-		fields := bytes.Fields(lines.Bytes())
-		if len(fields) >= 2 && string(fields[0]) == "MemTotal:" {
-			kib, err := strconv.ParseInt(string(fields[1]), 10, 64)
-			return kib >> 10, err
-		}
+	var kib int64
+	if _, err := fmt.Sscanf(string(data), "MemTotal: %d kB", &kib); err != nil {
+		return 0, fmt.Errorf("parse /proc/meminfo: %w", err)
 	}
-	return 0, fmt.Errorf("the kernel does not tell the size of the memory")
+	return kib >> 10, nil
 }

@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-func TestCapacityIsWhatIsFreeAndWhatVMsHoldAlready(t *testing.T) {
+func TestDiskUsage(t *testing.T) {
 	now := time.Now()
-	folder := t.TempDir()
-	size := &Size{BaseDir: folder, Limits: Limits{VirtualMachines: 7}, Now: func() time.Time { return now }}
+	dir := t.TempDir()
+	size := &Meter{BaseDir: dir, Limits: Limits{VirtualMachines: 7}, Now: func() time.Time { return now }}
 	before, err := size.Total(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -18,8 +18,8 @@ func TestCapacityIsWhatIsFreeAndWhatVMsHoldAlready(t *testing.T) {
 	if before.MemoryMiB <= 0 || before.StorageMiB <= 0 || before.CPUMillicores <= 0 || before.VirtualMachineCount != 7 {
 		t.Fatalf("%+v", before)
 	}
-	// A sparse file holds what is written in it, not its length.
-	f, err := os.Create(filepath.Join(folder, "disk"))
+	// A sparse file counts by its allocated blocks.
+	f, err := os.Create(filepath.Join(dir, "disk"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,30 +33,44 @@ func TestCapacityIsWhatIsFreeAndWhatVMsHoldAlready(t *testing.T) {
 	if err := f.Sync(); err != nil {
 		t.Fatal(err)
 	}
-	// One with two names holds it once.
-	if err := os.Link(f.Name(), filepath.Join(folder, "other name")); err != nil {
+	// Hard links count once.
+	if err := os.Link(f.Name(), filepath.Join(dir, "other name")); err != nil {
 		t.Fatal(err)
 	}
-	now = now.Add(recount)
+	now = now.Add(usageTTL)
 	if _, err := size.Total(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if mib := size.own >> 20; mib < 8 || mib > 15 {
-		t.Errorf("own files count for %d MiB", mib)
+	if mib := size.usedBytes >> 20; mib < 8 || mib > 15 {
+		t.Errorf("usage = %d MiB, want about 8", mib)
 	}
 }
 
-func TestLimitsComeOffWhatThereIs(t *testing.T) {
-	folder := t.TempDir()
-	all, err := (&Size{BaseDir: folder}).Total(t.Context())
+func TestLimits(t *testing.T) {
+	dir := t.TempDir()
+	all, err := (&Meter{BaseDir: dir}).Total(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	less, err := (&Size{BaseDir: folder, Limits: Limits{MemoryReserveMiB: all.MemoryMiB + 1, StorageMiB: 5}}).Total(t.Context())
+	less, err := (&Meter{BaseDir: dir, Limits: Limits{MemoryReserveMiB: all.MemoryMiB + 1, StorageMiB: 5}}).Total(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
 	if less.MemoryMiB != 0 || less.StorageMiB != 5 {
 		t.Errorf("%+v", less)
+	}
+}
+
+func TestDiskUsageOfSymlinkedBaseDir(t *testing.T) {
+	link := filepath.Join(t.TempDir(), "base")
+	if err := os.Symlink(t.TempDir(), link); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(filepath.Join(link, "disk"), make([]byte, 1<<20), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	meter := &Meter{BaseDir: link}
+	if _, err := meter.Total(t.Context()); err != nil || meter.usedBytes == 0 {
+		t.Errorf("usage = %d bytes, %v; want about 1 MiB", meter.usedBytes, err)
 	}
 }

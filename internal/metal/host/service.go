@@ -4,100 +4,91 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"log/slog"
+	"maps"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// regionBlob holds the peers and images of the last sync.
-const regionBlob = "metal/region"
+const (
+	// regionBlob holds the peers and images of the last sync.
+	regionBlob     = "metal/region"
+	resyncInterval = time.Minute
+	retryInterval  = 5 * time.Second
+)
 
-// Images keeps images at hand.
+// Images prefetches images.
 type Images interface {
-	// Check fails with [image.ErrConflict] where the ref has other content.
-	Check(spec image.Spec) error
-	Sync(ctx context.Context, images []image.Spec) error
+	// Check returns [image.ErrConflict] if the host has the ref with different content.
+	Check(spec metalv1.ImageSpec) error
+	Sync(ctx context.Context, images []metalv1.ImageSpec) error
 }
 
 // Mesh is the network between the hosts of a region.
 type Mesh interface {
-	// Ensure makes the peers the only ones. What is so already is not disturbed.
-	Ensure(ctx context.Context, peers []network.Peer) error
-	// PublicKey is this host's own, in base64.
+	// Ensure replaces the set of peers without disrupting unchanged ones.
+	Ensure(ctx context.Context, peers []metalv1.Peer) error
+	// PublicKey returns this host's key in base64.
 	PublicKey() string
 }
 
-// Room is what is held of the host's storage, in bytes.
-type Room interface {
+// Pool reports storage reservations in bytes.
+type Pool interface {
 	Used() int64
-	Held(key string) int64
+	Reserved(key string) int64
 }
 
-// Config of a Service. All fields are needed, but for those with a default.
+// Config configures a Service. All fields are required.
 type Config struct {
 	Store store.Store
-	Size  vm.Host
+	Meter vm.Host
 	VMs   interface {
 		List(context.Context) ([]*vm.Record, error)
 	}
 	Images Images
 	Mesh   Mesh
-	Room   Room
-	// DiskKey is the key of Room under which the disk of a VM is held.
-	DiskKey func(id string) string
-	Logger  *slog.Logger
-	// Versions of what the host runs on, by name.
+	Pool   Pool
+	Logger *slog.Logger
+	// Versions are the software versions to report, keyed by component.
 	Versions map[string]string
-	// Repair is how often the mesh is looked at (default 1 min), Retry how soon after a failure (default 5 s).
-	Repair, Retry time.Duration
-	// Now is the clock (default time.Now).
-	Now func() time.Time
 }
 
-// Service is what the region's controller talks to.
+// Service handles sync requests from Atlas, the regional controller.
 type Service struct {
 	Config
 	started time.Time
 	changed chan struct{}
 }
 
-// region is what is stored of a sync.
+// region is the content of regionBlob.
 type region struct {
-	Peers  []network.Peer `json:"peers"`
-	Images []image.Spec   `json:"images"`
+	Peers  []metalv1.Peer      `json:"peers"`
+	Images []metalv1.ImageSpec `json:"images"`
 }
 
-// New answers a service. Run has to run for the mesh to follow.
+// New returns a Service. Peers and images are applied only while Run is running.
 func New(c Config) *Service {
-	if c.Now == nil {
-		c.Now = time.Now
-	}
-	if c.Repair == 0 {
-		c.Repair = time.Minute
-	}
-	if c.Retry == 0 {
-		c.Retry = 5 * time.Second
-	}
-	return &Service{Config: c, started: c.Now(), changed: make(chan struct{}, 1)}
+	return &Service{Config: c, started: time.Now(), changed: make(chan struct{}, 1)}
 }
 
-// Sync makes the sets of the request the host's, durably: all of them, or none. The mesh and the images follow. The
-// errors are [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
-// [image.ErrConflict], and a *[vm.InvalidError] for faults of images.
+// Sync atomically stores the peers, images and keys in r, and returns the host's status. It rejects
+// a request with [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
+// [image.ErrConflict] or, for an invalid image, a *[vm.InvalidError].
 func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error) {
 	if err := network.ValidatePeers(r.WireGuardPeers, field.NewPath("wireguard_peers")); err != nil {
 		return SyncResponse{}, err
 	}
-	if faults := imageFaults(r.Images); len(faults) > 0 {
-		return SyncResponse{}, &vm.InvalidError{Faults: faults}
+	if errs := validateImages(r.Images); len(errs) > 0 {
+		return SyncResponse{}, &vm.InvalidError{Errors: errs}
 	}
 	for _, spec := range r.Images {
 		if err := s.Images.Check(spec); err != nil {
@@ -112,17 +103,20 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		if err := token.Replace(tx, r.TrustedKeys); err != nil {
 			return err
 		}
-		return putIfOther(tx, data)
+		return putIfChanged(tx, data)
 	})
 	if err != nil {
 		return SyncResponse{}, err
 	}
-	s.wake()
+	select {
+	case s.changed <- struct{}{}:
+	default:
+	}
 	return s.report(ctx)
 }
 
-// putIfOther: a sync comes every few seconds, and mostly says what is known.
-func putIfOther(tx store.Tx, data []byte) error {
+// putIfChanged skips redundant writes: syncs arrive every few seconds and rarely change anything.
+func putIfChanged(tx store.Tx, data []byte) error {
 	old, err := tx.Blob(regionBlob)
 	if err == nil && string(old) == string(data) {
 		return nil
@@ -133,42 +127,32 @@ func putIfOther(tx store.Tx, data []byte) error {
 	return tx.PutBlob(regionBlob, data)
 }
 
-func imageFaults(images []image.Spec) (faults field.ErrorList) {
+func validateImages(images []metalv1.ImageSpec) (errs field.ErrorList) {
 	at := field.NewPath("images")
 	seen := map[string]bool{}
 	for i, spec := range images {
-		faults = append(faults, spec.Validate(at.Index(i))...)
+		errs = append(errs, image.Validate(spec, at.Index(i))...)
 		if seen[spec.Ref] {
-			faults = append(faults, field.Duplicate(at.Index(i).Child("ref"), spec.Ref))
+			errs = append(errs, field.Duplicate(at.Index(i).Child("ref"), spec.Ref))
 		}
 		seen[spec.Ref] = true
 	}
-	return faults
+	return errs
 }
 
-func (s *Service) wake() {
-	select {
-	case s.changed <- struct{}{}:
-	default:
-	}
-}
-
-// Run keeps the mesh and the images as the last sync wants them, until ctx ends.
+// Run reconciles the mesh and the images with the last sync until ctx is done.
 func (s *Service) Run(ctx context.Context) error {
 	for {
-		next := s.Repair
+		next := resyncInterval
 		if err := s.apply(ctx); err != nil && ctx.Err() == nil {
-			s.Logger.WarnContext(ctx, "the region's peers or images are not in force yet", "error", err, "retry", s.Retry.String())
-			next = s.Retry
+			next = retryInterval
+			s.Logger.WarnContext(ctx, "failed to apply mesh peers or images", "error", err, "retry", next.String())
 		}
-		timer := time.NewTimer(next)
 		select {
 		case <-ctx.Done():
-			timer.Stop()
 			return nil
 		case <-s.changed:
-			timer.Stop()
-		case <-timer.C:
+		case <-time.After(next):
 		}
 	}
 }
@@ -188,16 +172,11 @@ func (s *Service) apply(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := s.Mesh.Ensure(ctx, wanted.Peers); err != nil {
-		err = fmt.Errorf("mesh: %w", err)
-		return errors.Join(err, s.Images.Sync(ctx, wanted.Images))
-	}
-	return s.Images.Sync(ctx, wanted.Images)
+	return errors.Join(s.Mesh.Ensure(ctx, wanted.Peers), s.Images.Sync(ctx, wanted.Images))
 }
 
-// report tells what there is, and what of it nobody has.
 func (s *Service) report(ctx context.Context) (SyncResponse, error) {
-	total, err := s.Size.Total(ctx)
+	total, err := s.Meter.Total(ctx)
 	if err != nil {
 		return SyncResponse{}, err
 	}
@@ -205,28 +184,26 @@ func (s *Service) report(ctx context.Context) (SyncResponse, error) {
 	if err != nil {
 		return SyncResponse{}, err
 	}
-	claimed := vm.Claimed(records, "")
-	// What is held counts as it is; of a disk that is yet to be made, or to grow, what is declared.
-	held := s.Room.Used()
+	reserved := vm.Reserved(records, "")
+	// Add the space that admitted VMs will reserve when their disks are created or grown.
+	storageBytes := s.Pool.Used()
 	for _, r := range records {
-		if r.Status.Memory.Admitted {
-			held += max(r.Spec.DiskMiB<<20-s.Room.Held(s.DiskKey(r.Name)), 0)
+		if r.Status.Checkpoint.Admitted {
+			storageBytes += max(r.Spec.DiskMiB<<20-s.Pool.Reserved(storage.DiskKey(r.Name)), 0)
 		}
 	}
 	versions := map[string]string{"mesh_public_key": s.Mesh.PublicKey()}
-	for name, version := range s.Versions {
-		versions[name] = version
-	}
+	maps.Copy(versions, s.Versions)
 	return SyncResponse{
 		Total: total,
-		Available: vm.Capacity{
-			CPUMillicores:       max(total.CPUMillicores-claimed.CPUMillicores, 0),
-			MemoryMiB:           max(total.MemoryMiB-claimed.MemoryMiB, 0),
-			StorageMiB:          max(total.StorageMiB-held>>20, 0),
-			VirtualMachineCount: max(total.VirtualMachineCount-claimed.VirtualMachineCount, 0),
+		Available: metalv1.Capacity{
+			CPUMillicores:       max(total.CPUMillicores-reserved.CPUMillicores, 0),
+			MemoryMiB:           max(total.MemoryMiB-reserved.MemoryMiB, 0),
+			StorageMiB:          max(total.StorageMiB-storageBytes>>20, 0),
+			VirtualMachineCount: max(total.VirtualMachineCount-reserved.VirtualMachineCount, 0),
 		},
 		VirtualMachines: records,
 		Versions:        versions,
-		Uptime:          s.Now().Sub(s.started),
+		Uptime:          time.Since(s.started),
 	}, nil
 }

@@ -9,11 +9,10 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
-	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -23,17 +22,17 @@ import (
 
 const peerKey = "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA="
 
-// world is what a service drives.
-type world struct {
-	mu     sync.Mutex
-	peers  []network.Peer
-	images []image.Spec
-	fail   error
-	calls  chan struct{}
-	known  error
+// fakeHost implements the dependencies of a Service.
+type fakeHost struct {
+	mu       sync.Mutex
+	peers    []metalv1.Peer
+	images   []metalv1.ImageSpec
+	fail     error
+	calls    chan struct{}
+	checkErr error
 }
 
-func (w *world) Ensure(_ context.Context, peers []network.Peer) error {
+func (w *fakeHost) Ensure(_ context.Context, peers []metalv1.Peer) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	defer func() { w.calls <- struct{}{} }()
@@ -43,24 +42,24 @@ func (w *world) Ensure(_ context.Context, peers []network.Peer) error {
 	return w.fail
 }
 
-func (w *world) PublicKey() string { return "the host's key" }
+func (w *fakeHost) PublicKey() string { return "the host's key" }
 
-func (w *world) Sync(_ context.Context, images []image.Spec) error {
+func (w *fakeHost) Sync(_ context.Context, images []metalv1.ImageSpec) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.images = images
 	return nil
 }
 
-func (w *world) Check(image.Spec) error { return w.known }
+func (w *fakeHost) Check(metalv1.ImageSpec) error { return w.checkErr }
 
-func (w *world) Total(context.Context) (vm.Capacity, error) {
-	return vm.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 10240, VirtualMachineCount: 10}, nil
+func (w *fakeHost) Total(context.Context) (metalv1.Capacity, error) {
+	return metalv1.Capacity{CPUMillicores: 4000, MemoryMiB: 4096, StorageMiB: 10240, VirtualMachineCount: 10}, nil
 }
 
-func (w *world) Used() int64       { return 3 << 30 }
-func (w *world) Held(string) int64 { return 1 << 30 }
-func (w *world) names() (n []string) {
+func (w *fakeHost) Used() int64           { return 3 << 30 }
+func (w *fakeHost) Reserved(string) int64 { return 1 << 30 }
+func (w *fakeHost) names() (n []string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, p := range w.peers {
@@ -73,12 +72,12 @@ type vms []*vm.Record
 
 func (v vms) List(context.Context) ([]*vm.Record, error) { return v, nil }
 
-func newService(t *testing.T, s store.Store, w *world, machines vms) *Service {
+func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service {
 	t.Helper()
 	return New(Config{
-		Store: s, Size: w, VMs: machines, Images: w, Mesh: w, Room: w,
-		DiskKey: func(id string) string { return id }, Logger: slog.New(slog.DiscardHandler),
-		Versions: map[string]string{"metald": "test"}, Repair: time.Hour, Retry: time.Millisecond,
+		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w,
+		Logger:   slog.New(slog.DiscardHandler),
+		Versions: map[string]string{"metald": "test"},
 	})
 }
 
@@ -112,7 +111,7 @@ func request(t *testing.T) SyncRequest {
 		t.Fatal(err)
 	}
 	return SyncRequest{
-		WireGuardPeers: []network.Peer{{
+		WireGuardPeers: []metalv1.Peer{{
 			Node: "host-2", PublicKey: peerKey, Endpoint: "192.0.2.1:51820",
 			AllowedPrefixes: []netip.Prefix{netip.MustParsePrefix("100.64.1.0/24")},
 		}},
@@ -120,10 +119,10 @@ func request(t *testing.T) SyncRequest {
 	}
 }
 
-func TestSyncIsInForceAfterFailuresAndRestarts(t *testing.T) {
+func TestSyncSurvivesFailuresAndRestarts(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		s := openStore(t)
-		w := &world{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
+		w := &fakeHost{calls: make(chan struct{}, 1000), fail: errors.New("no such device")}
 		service := newService(t, s, w, nil)
 		run(t, service)
 		if _, err := service.Sync(t.Context(), request(t)); err != nil {
@@ -139,7 +138,7 @@ func TestSyncIsInForceAfterFailuresAndRestarts(t *testing.T) {
 			names := w.names()
 			return names, len(names) > 0
 		})
-		again := &world{calls: make(chan struct{}, 1000)}
+		again := &fakeHost{calls: make(chan struct{}, 1000)}
 		run(t, newService(t, s, again, nil))
 		wait.Receive(t, "the service configures the mesh", again.calls)
 		if got := again.names(); len(got) != 1 || got[0] != "host-2" {
@@ -148,9 +147,9 @@ func TestSyncIsInForceAfterFailuresAndRestarts(t *testing.T) {
 	})
 }
 
-func TestRefusedSyncChangesNothing(t *testing.T) {
+func TestRejectedSyncChangesNothing(t *testing.T) {
 	s := openStore(t)
-	w := &world{calls: make(chan struct{}, 1000)}
+	w := &fakeHost{calls: make(chan struct{}, 1000)}
 	service := newService(t, s, w, nil)
 	good := request(t)
 	if _, err := service.Sync(t.Context(), good); err != nil {
@@ -161,19 +160,19 @@ func TestRefusedSyncChangesNothing(t *testing.T) {
 	twoPeers := good
 	twoPeers.WireGuardPeers = append(twoPeers.WireGuardPeers, good.WireGuardPeers[0])
 	badImage := good
-	badImage.WireGuardPeers, badImage.Images = nil, []image.Spec{{Ref: "x"}}
+	badImage.WireGuardPeers, badImage.Images = nil, []metalv1.ImageSpec{{Ref: "x"}}
 	for _, c := range []struct {
 		name    string
 		request SyncRequest
 		want    func(error) bool
 	}{
-		{"another key under a known id", otherKey, func(err error) bool { return errors.Is(err, token.ErrKeyConflict) }},
-		{"a peer twice", twoPeers, func(err error) bool { return errors.Is(err, network.ErrInvalidPeers) }},
-		{"an image without its fields", badImage, func(err error) bool { var invalid *vm.InvalidError; return errors.As(err, &invalid) }},
+		{"key ID conflict", otherKey, func(err error) bool { return errors.Is(err, token.ErrKeyConflict) }},
+		{"duplicate peer", twoPeers, func(err error) bool { return errors.Is(err, network.ErrInvalidPeers) }},
+		{"invalid image", badImage, func(err error) bool { var invalid *vm.InvalidError; return errors.As(err, &invalid) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if _, err := service.Sync(t.Context(), c.request); !c.want(err) {
-				t.Errorf("answered %v", err)
+				t.Errorf("Sync error = %v", err)
 			}
 		})
 	}
@@ -184,18 +183,18 @@ func TestRefusedSyncChangesNothing(t *testing.T) {
 	}
 }
 
-func TestReportCountsWhatIsHeldAndWhatIsDeclared(t *testing.T) {
-	admitted := &vm.Record{Spec: vm.Desired{Spec: vm.Spec{Compute: vm.Compute{CPUMillicores: 500, MemoryMiB: 1024}, DiskMiB: 2048}}}
-	admitted.Status.Memory.Admitted = true
+func TestAvailableCapacity(t *testing.T) {
+	admitted := &vm.Record{Spec: vm.Desired{VMSpec: metalv1.VMSpec{Compute: metalv1.Compute{CPUMillicores: 500, MemoryMiB: 1024}, DiskMiB: 2048}}}
+	admitted.Status.Checkpoint.Admitted = true
 	admitted.Name = "a"
-	refused := &vm.Record{Spec: vm.Desired{Spec: vm.Spec{Compute: vm.Compute{CPUMillicores: 500, MemoryMiB: 9999}, DiskMiB: 99999}}}
-	w := &world{calls: make(chan struct{}, 1000)}
-	report, err := newService(t, openStore(t), w, vms{admitted, refused}).Sync(t.Context(), SyncRequest{})
+	pending := &vm.Record{Spec: vm.Desired{VMSpec: metalv1.VMSpec{Compute: metalv1.Compute{CPUMillicores: 500, MemoryMiB: 9999}, DiskMiB: 99999}}}
+	w := &fakeHost{calls: make(chan struct{}, 1000)}
+	report, err := newService(t, openStore(t), w, vms{admitted, pending}).Sync(t.Context(), SyncRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	// 3 GiB are held, 1 GiB of them by the disk, which is declared with 2 GiB.
-	want := vm.Capacity{CPUMillicores: 3500, MemoryMiB: 3072, StorageMiB: 6144, VirtualMachineCount: 9}
+	// 3 GiB is reserved, including 1 GiB for a disk whose desired size is 2 GiB.
+	want := metalv1.Capacity{CPUMillicores: 3500, MemoryMiB: 3072, StorageMiB: 6144, VirtualMachineCount: 9}
 	if report.Available != want {
 		t.Errorf("available %+v, want %+v", report.Available, want)
 	}

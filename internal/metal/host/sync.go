@@ -3,26 +3,22 @@ package host
 import (
 	"time"
 
-	"freehold.dev/freehold/internal/metal/image"
-	"freehold.dev/freehold/internal/metal/network"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// SyncRequest is what the region's controller tells a host. Each set replaces the one before it.
+// SyncRequest is a [metalv1.Sync] with its keys parsed.
 type SyncRequest struct {
-	WireGuardPeers []network.Peer
-	// Images to have at hand. Those of VMs stay whether or not they are here.
-	Images      []image.Spec
-	TrustedKeys []token.Key
+	WireGuardPeers []metalv1.Peer
+	Images         []metalv1.ImageSpec
+	TrustedKeys    []token.Key
 }
 
-// SyncResponse is what a host tells the region's controller.
+// SyncResponse is the status of the host.
 type SyncResponse struct {
-	Total, Available vm.Capacity
+	Total, Available metalv1.Capacity
 	VirtualMachines  []*vm.Record
-	// Versions of what the host runs on, by name ("metald", "qemu", "kernel").
-	Versions map[string]string
-	// Uptime of the host daemon.
-	Uptime time.Duration
+	Versions         map[string]string
+	Uptime           time.Duration
 }

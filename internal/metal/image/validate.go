@@ -8,16 +8,18 @@ import (
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-// The bounds of a description.
+// Limits of an image spec, in bytes. Signed URLs are long, and Linux truncates its command line at
+// 2048 bytes.
 const (
-	// MaxURL and MaxCmdline are in bytes. Signed URLs are long; a Linux kernel cuts its command line at 2048.
 	MaxURL     = 8192
 	MaxCmdline = 2047
 )
 
-// Architectures are those that an image may have, as Go and Debian name them.
+// Architectures lists the valid image architectures, by their GOARCH names.
 var Architectures = []string{"amd64", "arm64"}
 
 var (
@@ -25,8 +27,9 @@ var (
 	sha256Pattern = regexp.MustCompile(`^[0-9a-fA-F]{64}$`)
 )
 
-// Validate answers every fault, each with its path below at. URLs are not quoted: their queries may be secret.
-func (s Spec) Validate(at *field.Path) field.ErrorList {
+// Validate returns all errors in s, with paths relative to at. Errors never include URLs, which may
+// contain secrets.
+func Validate(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	if !refPattern.MatchString(s.Ref) {
 		errs = append(errs, field.Invalid(at.Child("ref"), s.Ref, "must be 1 to 128 characters of a-z, 0-9, '.', '_', '-', '/' and '@'"))
@@ -35,21 +38,21 @@ func (s Spec) Validate(at *field.Path) field.ErrorList {
 		errs = append(errs, field.NotSupported(at.Child("architecture"), s.Architecture, Architectures))
 	}
 	if s.RootFS == nil {
-		errs = append(errs, field.Required(at.Child("rootfs"), "an image has a disk"))
+		errs = append(errs, field.Required(at.Child("rootfs"), ""))
 	}
-	errs = append(errs, s.validateBoot(at)...)
-	for _, a := range s.artifacts() {
-		errs = append(errs, a.source.validate(at.Child(a.name))...)
-	}
-	return errs
+	return slices.Concat(errs,
+		validateBoot(s, at),
+		validateSource(s.RootFS, at.Child("rootfs")),
+		validateSource(s.Kernel, at.Child("kernel")),
+		validateSource(s.Initrd, at.Child("initrd")))
 }
 
-func (s Spec) validateBoot(at *field.Path) field.ErrorList {
+func validateBoot(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	switch s.Boot {
-	case BootKernel:
+	case metalv1.BootKernel:
 		if s.Kernel == nil {
-			errs = append(errs, field.Required(at.Child("kernel"), `boot "kernel" needs one; boot "disk" uses the disk's own`))
+			errs = append(errs, field.Required(at.Child("kernel"), `must be set when boot is "kernel"`))
 		}
 		if len(s.Cmdline) > MaxCmdline {
 			errs = append(errs, field.TooLong(at.Child("cmdline"), s.Cmdline, MaxCmdline))
@@ -57,36 +60,39 @@ func (s Spec) validateBoot(at *field.Path) field.ErrorList {
 		if strings.ContainsFunc(s.Cmdline, func(r rune) bool { return r < ' ' || r == 0x7f }) {
 			errs = append(errs, field.Invalid(at.Child("cmdline"), field.OmitValueType{}, "must not contain control characters"))
 		}
-	case BootDisk:
+	case metalv1.BootDisk:
 		for _, f := range []struct {
 			name string
 			set  bool
 		}{{"kernel", s.Kernel != nil}, {"initrd", s.Initrd != nil}, {"cmdline", s.Cmdline != ""}} {
 			if f.set {
-				errs = append(errs, field.Forbidden(at.Child(f.name), `boot "disk" uses the disk's own; leave it empty`))
+				errs = append(errs, field.Forbidden(at.Child(f.name), `must be empty when boot is "disk"`))
 			}
 		}
 	default:
-		errs = append(errs, field.NotSupported(at.Child("boot"), s.Boot, []Boot{BootKernel, BootDisk}))
+		errs = append(errs, field.NotSupported(at.Child("boot"), s.Boot, []metalv1.Boot{metalv1.BootKernel, metalv1.BootDisk}))
 	}
 	return errs
 }
 
-type artifact struct {
-	name   string
-	source *Source
+// Sources returns the sources that are set in s, keyed by "rootfs", "kernel" and "initrd".
+func Sources(s metalv1.ImageSpec) map[string]metalv1.ImageSource {
+	sources := map[string]metalv1.ImageSource{}
+	for name, src := range map[string]*metalv1.ImageSource{"rootfs": s.RootFS, "kernel": s.Kernel, "initrd": s.Initrd} {
+		if src != nil {
+			sources[name] = *src
+		}
+	}
+	return sources
 }
 
-// artifacts are the sources that there are.
-func (s Spec) artifacts() []artifact {
-	all := []artifact{{"rootfs", s.RootFS}, {"kernel", s.Kernel}, {"initrd", s.Initrd}}
-	return slices.DeleteFunc(all, func(a artifact) bool { return a.source == nil })
-}
-
-func (s *Source) validate(at *field.Path) field.ErrorList {
+func validateSource(s *metalv1.ImageSource, at *field.Path) field.ErrorList {
+	if s == nil {
+		return nil
+	}
 	var errs field.ErrorList
-	if fault := urlFault(s.URL); fault != "" {
-		errs = append(errs, field.Invalid(at.Child("url"), field.OmitValueType{}, fault))
+	if problem := checkURL(s.URL); problem != "" {
+		errs = append(errs, field.Invalid(at.Child("url"), field.OmitValueType{}, problem))
 	}
 	if !sha256Pattern.MatchString(s.SHA256) {
 		errs = append(errs, field.Invalid(at.Child("sha256"), s.SHA256, "must be 64 hexadecimal digits"))
@@ -94,7 +100,7 @@ func (s *Source) validate(at *field.Path) field.ErrorList {
 	return errs
 }
 
-func urlFault(raw string) string {
+func checkURL(raw string) string {
 	if len(raw) > MaxURL {
 		return fmt.Sprintf("must not be longer than %d bytes", MaxURL)
 	}
@@ -105,25 +111,26 @@ func urlFault(raw string) string {
 	return ""
 }
 
-// Canonical is the description in the form that equal ones share: digests in lower case, its own copies of sources.
-func (s Spec) Canonical() Spec {
-	return s.with(func(src Source) Source {
+// Canonical returns a deep copy of s with lowercase digests.
+func Canonical(s metalv1.ImageSpec) metalv1.ImageSpec {
+	return mapSources(s, func(src metalv1.ImageSource) metalv1.ImageSource {
 		src.SHA256 = strings.ToLower(src.SHA256)
 		return src
 	})
 }
 
-// WithoutQueries is the description without its URLs' queries and fragments: what stays when a signed URL is renewed.
-func (s Spec) WithoutQueries() Spec {
-	return s.with(func(src Source) Source {
+// WithoutQueries returns a deep copy of s without URL queries and fragments, which change when a
+// signed URL is renewed.
+func WithoutQueries(s metalv1.ImageSpec) metalv1.ImageSpec {
+	return mapSources(s, func(src metalv1.ImageSource) metalv1.ImageSource {
 		src.URL, _, _ = strings.Cut(src.URL, "#")
 		src.URL, _, _ = strings.Cut(src.URL, "?")
 		return src
 	})
 }
 
-func (s Spec) with(change func(Source) Source) Spec {
-	for _, src := range []**Source{&s.RootFS, &s.Kernel, &s.Initrd} {
+func mapSources(s metalv1.ImageSpec, change func(metalv1.ImageSource) metalv1.ImageSource) metalv1.ImageSpec {
+	for _, src := range []**metalv1.ImageSource{&s.RootFS, &s.Kernel, &s.Initrd} {
 		if *src != nil {
 			changed := change(**src)
 			*src = &changed

@@ -1,5 +1,5 @@
-// Package outbound is what requests to given URLs have in common: images are fetched from them, snapshots sent to them.
-// The URLs are signed, and therefore secrets.
+// Package outbound supports the HTTP requests that download images and upload snapshots. Their URLs
+// are signed, so they must never appear in errors or logs.
 package outbound
 
 import (
@@ -13,17 +13,17 @@ import (
 	"time"
 )
 
-// ErrStalled means that a server neither sent nor took anything for too long. Who cancels a request for it names it as
-// the cause.
-var ErrStalled = errors.New("the server stalls")
+// ErrStalled is the cancellation cause of a transfer that has stopped making progress.
+var ErrStalled = errors.New("transfer stalled")
 
-// Transport answers a transport that takes bytes as they are served, and waits for an answer's head for so long.
-func Transport(wait time.Duration) *http.Transport {
+// Transport returns a transport that does not decompress responses and that waits up to
+// headerTimeout for response headers.
+func Transport(headerTimeout time.Duration) *http.Transport {
 	return &http.Transport{
 		Proxy:                 http.ProxyFromEnvironment,
 		DialContext:           dial,
 		TLSHandshakeTimeout:   10 * time.Second,
-		ResponseHeaderTimeout: wait,
+		ResponseHeaderTimeout: headerTimeout,
 		IdleConnTimeout:       30 * time.Second,
 		DisableCompression:    true,
 	}
@@ -34,22 +34,23 @@ func dial(ctx context.Context, network, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return patientConn{c}, nil
+	return earlyResponseConn{c}, nil
 }
 
-// patientConn lets a request be answered that the server did not read to its end. A server that refuses what it is sent says
-// so and hangs up; net/http would tell of the broken pipe, and not read why.
-type patientConn struct{ net.Conn }
+// earlyResponseConn ignores write errors caused by the peer closing the connection. A server that
+// rejects an upload responds and hangs up without reading the body, and net/http would otherwise
+// report a broken pipe instead of that response.
+type earlyResponseConn struct{ net.Conn }
 
-func (c patientConn) Write(p []byte) (int, error) {
+func (c earlyResponseConn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
 	if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) {
-		return len(p), nil // whoever reads finds the answer, or the end
+		return len(p), nil // the reader sees the response or EOF
 	}
 	return n, err
 }
 
-// Reason says why a request got no answer. The errors of net/http name the URL, and those of net the address.
+// Reason describes a transport error without the URL or address that its text contains.
 func Reason(ctx context.Context, err error) string {
 	var (
 		dns         *net.DNSError
@@ -58,17 +59,17 @@ func Reason(ctx context.Context, err error) string {
 	)
 	switch {
 	case errors.Is(context.Cause(ctx), ErrStalled), errors.Is(err, ErrStalled):
-		return "the server stalls"
+		return "transfer stalled"
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return "the server sends less than it promises"
+		return "unexpected EOF"
 	case errors.As(err, &dns):
-		return "the name of the server cannot be resolved"
+		return "DNS lookup failed"
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return "the server refuses connections"
+		return "connection refused"
 	case errors.As(err, &certificate):
-		return "the server's certificate is not trusted"
+		return "server certificate is not trusted"
 	case errors.As(err, &timeout) && timeout.Timeout():
-		return "the server does not answer in time"
+		return "request timed out"
 	}
-	return "the connection to the server failed"
+	return "connection failed"
 }

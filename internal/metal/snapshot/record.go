@@ -4,94 +4,119 @@ import (
 	"slices"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/metal/image"
-	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Source is what a snapshot was taken of.
+// Source identifies the VM and image of a snapshot.
 type Source struct {
-	VM    string     `json:"vm"`
-	Image image.Spec `json:"image"`
+	VM    string            `json:"vm"`
+	Image metalv1.ImageSpec `json:"image"`
 }
 
-// Phase is how far a snapshot has come on the host.
+// Phase is the progress of a snapshot's local files.
 type Phase string
 
-// The phases, in order. Nobody was told of a snapshot that is still being sealed: after a crash it is removed.
+// Phases, in order. A snapshot in Sealing has not been returned to any client, so it is removed
+// after a crash.
 const (
 	Sealing Phase = "sealing"
 	Staging Phase = "staging"
 	Ready   Phase = "ready"
 )
 
-// State is what has become of it. Create, Upload and the reconciler write it.
+// State is the stored status of a snapshot. Create, Upload and the reconciler write it.
 type State struct {
-	Phase  Phase  `json:"phase"`
-	Status Status `json:"status"`
-	// Chain is the sealed disk, as long as it is not staged.
-	Chain     *Chain    `json:"chain"`
-	Artifacts []stored  `json:"artifacts"`
-	Error     *vm.Fault `json:"error"`
-	// Asked counts the requests for uploads.
-	Asked  int64     `json:"asked"`
-	UsedAt time.Time `json:"used_at"`
+	Phase  Phase                  `json:"phase"`
+	Status metalv1.SnapshotStatus `json:"status"`
+	// Chain is the sealed disk. It is nil once staging is complete.
+	Chain     *Chain          `json:"chain"`
+	Artifacts []artifactState `json:"artifacts"`
+	Error     *metalv1.Fault  `json:"error"`
+	// UploadRequests counts calls to Upload.
+	UploadRequests int64     `json:"asked"`
+	UsedAt         time.Time `json:"used_at"`
 }
 
-// Chain is a sealed disk in the snapshot's folder.
+// Chain identifies the top layer of a sealed disk in the snapshot's directory.
 type Chain struct {
 	File string `json:"file"`
 	UID  int    `json:"uid"`
 	GID  int    `json:"gid"`
 }
 
-// stored is one artifact, and how far it was sent.
-type stored struct {
+// artifactState is the staging and upload progress of one artifact.
+type artifactState struct {
 	Name   string `json:"name"`
 	SHA256 string `json:"sha256"`
-	// SizeBytes is plain, StoredSizeBytes as it is staged and sent.
-	SizeBytes       int64           `json:"size_bytes"`
-	StoredSizeBytes int64           `json:"stored_size_bytes"`
-	Upload          *ArtifactUpload `json:"upload"`
-	Parts           []Part          `json:"parts"`
-	// Completed: the server has said that all parts are there. The targets in Upload are gone then.
+	// SizeBytes is the uncompressed size and StoredSizeBytes the compressed size.
+	SizeBytes       int64         `json:"size_bytes"`
+	StoredSizeBytes int64         `json:"stored_size_bytes"`
+	Upload          *storedUpload `json:"upload"`
+	Parts           []storedPart  `json:"parts"`
+	// Completed is set once the server has completed the upload. Upload then has no URLs.
 	Completed bool `json:"completed"`
 }
 
-func (a *stored) staged() bool { return a.SHA256 != "" }
+// The stored forms of an upload and its parts have different JSON keys than the wire types.
+type (
+	storedUpload struct {
+		Name          string         `json:"Name"`
+		UploadID      string         `json:"UploadID"`
+		PartSizeBytes int64          `json:"PartSizeBytes"`
+		Parts         []storedTarget `json:"Parts"`
+		CompleteURL   string         `json:"CompleteURL"`
+	}
+	storedTarget struct {
+		Number int    `json:"Number"`
+		URL    string `json:"URL"`
+	}
+	storedPart struct {
+		Number    int    `json:"Number"`
+		ETag      string `json:"ETag"`
+		SizeBytes int64  `json:"SizeBytes"`
+	}
+)
 
-func (a *stored) sent() (sum int64) {
+func (a *artifactState) staged() bool { return a.SHA256 != "" }
+
+func (a *artifactState) uploadedBytes() (sum int64) {
 	for _, p := range a.Parts {
 		sum += p.SizeBytes
 	}
 	return sum
 }
 
-func (a *stored) has(number int) bool {
-	return slices.ContainsFunc(a.Parts, func(p Part) bool { return p.Number == number })
+func (a *artifactState) hasPart(number int) bool {
+	return slices.ContainsFunc(a.Parts, func(p storedPart) bool { return p.Number == number })
 }
 
-// reset forgets what was sent.
-func (a *stored) reset() { a.Parts, a.Completed = nil, false }
+// reset discards the upload progress.
+func (a *artifactState) reset() { a.Parts, a.Completed = nil, false }
 
 // Record is a stored snapshot.
 type Record = store.Resource[Source, State]
 
-// Records is the kind of snapshots. The name of a record is the snapshot's id.
+// Records is the store type of snapshots. A record's name is the snapshot ID.
 var Records = store.Type[Source, State]{Kind: store.Kind{Name: "snapshot", Version: 1}}
 
-// finalizer holds a record until its files are gone.
+// finalizer keeps a deleted snapshot's record until its files are removed.
 const finalizer = "metald/snapshot"
 
-// view is the snapshot as others see it.
-func view(r *Record, keep time.Duration) Snapshot {
-	s := Snapshot{
-		ID: r.Name, VM: r.Spec.VM, Status: r.Status.Status, CreatedAt: r.CreatedAt, ExpiresAt: r.Status.UsedAt.Add(keep), Error: r.Status.Error,
+// view returns the public representation of a snapshot.
+func view(r *Record) metalv1.Snapshot {
+	s := metalv1.Snapshot{
+		ID: r.Name, VirtualMachineID: r.Spec.VM, Status: r.Status.Status, Error: r.Status.Error,
+		CreatedAt: r.CreatedAt.UTC(), ExpiresAt: r.Status.UsedAt.Add(retention).UTC(),
 	}
 	for _, a := range r.Status.Artifacts {
-		out := Artifact{Name: a.Name, SizeBytes: a.SizeBytes, StoredSizeBytes: a.StoredSizeBytes, SHA256: a.SHA256, Parts: slices.Clone(a.Parts)}
+		out := metalv1.Artifact{Name: a.Name, SizeBytes: a.SizeBytes, StoredSizeBytes: a.StoredSizeBytes, SHA256: a.SHA256}
+		out.Parts = make([]metalv1.ArtifactPart, len(a.Parts))
+		for i, p := range a.Parts {
+			out.Parts[i] = metalv1.ArtifactPart(p)
+		}
 		if a.StoredSizeBytes > 0 {
-			out.Progress = float64(a.sent()) / float64(a.StoredSizeBytes)
+			out.Progress = float64(a.uploadedBytes()) / float64(a.StoredSizeBytes)
 		}
 		s.Artifacts = append(s.Artifacts, out)
 	}

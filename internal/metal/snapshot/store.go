@@ -1,9 +1,9 @@
 package snapshot
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -12,100 +12,78 @@ import (
 
 	"github.com/google/uuid"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
 	"freehold.dev/freehold/internal/metal/storage"
-	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
 // Disks seals the disks of VMs.
 type Disks interface {
 	Lookup(ctx context.Context, id string) (vm.Disk, error)
-	Seal(ctx context.Context, id, folder string) (storage.Sealed, error)
+	Seal(ctx context.Context, id, dir string) (storage.Sealed, error)
 }
 
-// Room is where snapshots hold what they take. It answers vm.ErrInsufficientCapacity.
-type Room interface {
-	Reserve(ctx context.Context, key string, bytes int64) error
-	Hold(key string, bytes int64)
-	Release(key string)
-}
-
-// Config of a Store. Fields without a default are needed.
+// Config configures a Store. Fields without a default are required.
 type Config struct {
 	Store store.Store
-	// Dir is the folder of snapshots, beside those of images and VMs.
+	// Dir holds the snapshots. It must be a sibling of the images and vms directories, because
+	// backing file paths are relative.
 	Dir string
-	// GID is the group of all machines' processes, who read the folder's chains.
+	// GID is the group of all VM processes.
 	GID    int
 	Disks  Disks
 	Images vm.Images
-	Room   Room
-	// Exclusive runs f while nothing else touches the VM's process or disk.
+	Pool   *storage.Pool
+	// Exclusive runs f while holding the VM's lock.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
 	Logger    *slog.Logger
 
-	// Keep is how long an unused snapshot stays (default 48 h).
-	Keep time.Duration
-	// Tries is how often a part is sent (default 3), Backoff the time before the second time, which doubles (default 1 s).
-	Tries   int
+	// Backoff is the initial delay between attempts of an S3 request (default 1 s).
 	Backoff time.Duration
-	// Workers is the number of snapshots that are staged or sent at one time (default 4).
-	Workers int
 	S3      s3.Client
-	Tool    qcow2.Tool
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 }
 
-// Store takes snapshots, stages them, and sends them away. It is its own reconciler.
+// Store creates, stages and uploads snapshots.
 //
-// A snapshot is a folder. Create seals the disk and links the sealed files into it; that is the point in time. Staging
-// makes standalone compressed files of them, and lets go of the chain. Whatever is not recorded as staged or sent is done
-// again.
+// Each snapshot is a directory. Create seals the disk and hard-links its layers into the directory,
+// which fixes the point in time. Reconcile then converts them to standalone compressed files and
+// uploads those on request. Work that was not recorded before a crash is repeated.
 type Store struct {
 	Config
 
-	mu sync.Mutex
-	// taking are the snapshots whose disk is being sealed, working those that are being staged or sent.
-	taking  map[string]bool
-	working map[string]context.CancelCauseFunc
-	// told are the uploads whose server was told that all parts are there, and gave no answer.
-	told map[string]bool
-	// unstaged is how often in a row one could not be staged.
-	unstaged map[string]int
+	creating    sync.Map // set of the snapshot IDs with a Create call in progress
+	unconfirmed sync.Map // set of the upload IDs whose completion request had an unknown outcome
+
+	mu            sync.Mutex
+	working       map[string]context.CancelCauseFunc // snapshots being staged or uploaded
+	stageFailures map[string]int                     // consecutive failures, by snapshot ID
 }
 
 const (
-	// maxUnstaged is how often a snapshot is staged before it has failed: each time copies a disk.
-	maxUnstaged = 5
-	// sealingPause is when one that is being taken is looked at again.
-	sealingPause = time.Minute
+	retention           = 48 * time.Hour // of an unused snapshot
+	workers             = 4
+	maxRequestAttempts  = 3
+	maxStageAttempts    = 5 // limited because each attempt copies a whole disk
+	sealingPollInterval = time.Minute
+	imagePollInterval   = 5 * time.Second
 )
 
 var errDeleted = errors.New("the snapshot is being deleted")
 
-// New answers the store. Snapshots that were being taken when the last process ended are removed.
+// New returns a Store. It removes snapshots whose creation was interrupted.
 func New(ctx context.Context, c Config) (*Store, error) {
-	if c.Keep == 0 {
-		c.Keep = 48 * time.Hour
-	}
-	if c.Tries == 0 {
-		c.Tries = 3
-	}
-	if c.Backoff == 0 {
-		c.Backoff = time.Second
-	}
-	if c.Workers == 0 {
-		c.Workers = 4
-	}
+	c.Backoff = cmp.Or(c.Backoff, time.Second)
 	if c.Now == nil {
 		c.Now = time.Now
 	}
-	s := &Store{Config: c, taking: map[string]bool{}, told: map[string]bool{}, working: map[string]context.CancelCauseFunc{}, unstaged: map[string]int{}}
+	s := &Store{Config: c, working: map[string]context.CancelCauseFunc{}, stageFailures: map[string]int{}}
 	if err := os.MkdirAll(c.Dir, 0o711); err != nil {
 		return nil, err
 	}
@@ -124,27 +102,27 @@ func (s *Store) recover(ctx context.Context) error {
 	known := map[string]bool{}
 	for _, r := range records {
 		if r.Status.Phase == Sealing {
-			if err := s.drop(ctx, r.Name); err != nil {
+			if err := s.remove(ctx, r.Name); err != nil {
 				return err
 			}
 			continue
 		}
 		known[r.Name] = true
-		held := allocated(s.folder(r.Name))
+		reserved := fsutil.Allocated(s.dir(r.Name))
 		if r.Status.Phase == Staging {
-			// The chain is of no use without its image. It is there, so this does not fetch it.
-			files, err := s.Images.Ensure(ctx, r.Spec.Image, holder(r.Name))
+			// The chain depends on its image, so pin the image before it can be pruned.
+			files, err := s.Images.Ensure(ctx, r.Spec.Image, ownerKey(r.Name))
 			if err != nil {
-				s.Logger.Warn("the image of a snapshot is not at hand", slog.String("snapshot", r.Name), slog.Any("error", err))
+				s.Logger.Warn("failed to pin snapshot image", slog.String("snapshot", r.Name), slog.Any("error", err))
 			} else {
-				held += allocated(files.RootFS)
+				reserved += fsutil.Allocated(files.RootFS)
 			}
-			held *= 2 // as it was reserved
+			reserved *= 2 // matches the reservation in seal
 		}
-		s.Room.Hold(roomKey(r.Name), held)
+		s.Pool.Set(ownerKey(r.Name), reserved)
 	}
-	folders, err := os.ReadDir(s.Dir)
-	for _, f := range folders {
+	entries, err := os.ReadDir(s.Dir)
+	for _, f := range entries {
 		if !known[f.Name()] {
 			err = errors.Join(err, os.RemoveAll(filepath.Join(s.Dir, f.Name())))
 		}
@@ -152,23 +130,24 @@ func (s *Store) recover(ctx context.Context) error {
 	return err
 }
 
-// Controller is the store as a controller with snapshots' ids as keys.
+// Controller returns the registration for the reconcile manager. Its keys are snapshot IDs.
 func (s *Store) Controller() reconcile.Controller {
 	return reconcile.Controller{
 		Name: "metal-snapshots", Sources: []reconcile.Source{{Query: store.Query{Kind: Records.Kind.Name}}},
-		Reconciler: s, Workers: s.Workers,
+		Reconciler: s, Workers: workers,
 	}
 }
 
-// Create takes a snapshot of a VM's disk, and answers when that point in time is durable. Errors: vm.ErrNotFound,
-// vm.ErrConflict, vm.ErrInsufficientCapacity, ErrNotImplemented.
-func (s *Store) Create(ctx context.Context, vmID string, memory bool) (Snapshot, error) {
+// Create snapshots a VM's disk and returns once the snapshot is durable. It can return
+// vm.ErrNotFound, vm.ErrConflict, vm.ErrInsufficientCapacity or, if memory is set,
+// ErrNotImplemented.
+func (s *Store) Create(ctx context.Context, vmID string, memory bool) (metalv1.Snapshot, error) {
 	if memory {
-		return Snapshot{}, ErrNotImplemented
+		return metalv1.Snapshot{}, ErrNotImplemented
 	}
 	r := &Record{Metadata: store.Metadata{Name: uuid.NewString(), Finalizers: []string{finalizer}}}
-	s.mark(r.Name, true)
-	defer s.mark(r.Name, false)
+	s.creating.Store(r.Name, true)
+	defer s.creating.Delete(r.Name)
 	err := s.Store.Update(ctx, func(tx store.Tx) error {
 		source, err := vm.Records.Get(tx, vmID)
 		if errors.Is(err, store.ErrNotFound) {
@@ -178,10 +157,10 @@ func (s *Store) Create(ctx context.Context, vmID string, memory bool) (Snapshot,
 			return err
 		}
 		if source.Deleting() {
-			return &vm.RefusedError{Err: vm.ErrConflict, Message: "the virtual machine is being deleted"}
+			return &vm.RejectedError{Err: vm.ErrConflict, Message: "the virtual machine is being deleted"}
 		}
 		r.Spec = Source{VM: vmID, Image: source.Spec.Image}
-		r.Status = State{Phase: Sealing, Status: Staged, UsedAt: s.Now().UTC()}
+		r.Status = State{Phase: Sealing, Status: metalv1.SnapshotStaged, UsedAt: s.Now().UTC()}
 		fresh := *r
 		if err := Records.Create(tx, &fresh); err != nil {
 			return err
@@ -190,67 +169,57 @@ func (s *Store) Create(ctx context.Context, vmID string, memory bool) (Snapshot,
 		return nil
 	})
 	if err != nil {
-		return Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
-	if err := s.take(ctx, r); err != nil {
-		return Snapshot{}, errors.Join(err, s.drop(context.WithoutCancel(ctx), r.Name))
+	if err := s.seal(ctx, r); err != nil {
+		return metalv1.Snapshot{}, errors.Join(err, s.remove(context.WithoutCancel(ctx), r.Name))
 	}
-	return view(r, s.Keep), nil
+	return view(r), nil
 }
 
-func (s *Store) mark(id string, taking bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !taking {
-		delete(s.taking, id)
-		return
-	}
-	s.taking[id] = true
-}
-
-// take seals the disk, and records what there is now.
-func (s *Store) take(ctx context.Context, r *Record) error {
+// seal links the VM's disk and boot files into the snapshot's directory and moves r to Staging.
+func (s *Store) seal(ctx context.Context, r *Record) error {
 	disk, err := s.Disks.Lookup(ctx, r.Spec.VM)
 	if errors.Is(err, vm.ErrNotFound) {
-		return &vm.RefusedError{Err: vm.ErrConflict, Message: "the virtual machine has no disk yet: wait until it is past the phase disk"}
+		return &vm.RejectedError{Err: vm.ErrConflict, Message: "the virtual machine has no disk yet; retry after its disk phase"}
 	}
 	if err != nil {
 		return err
 	}
-	files, err := s.Images.Ensure(ctx, r.Spec.Image, holder(r.Name))
+	files, err := s.Images.Ensure(ctx, r.Spec.Image, ownerKey(r.Name))
 	if errors.Is(err, image.ErrFetching) {
-		return &vm.RefusedError{Err: vm.ErrConflict, Message: "the virtual machine's image is being fetched again: try again when it is there"}
+		return &vm.RejectedError{Err: vm.ErrConflict, Message: "the virtual machine's image is being downloaded; retry when the download finishes"}
 	}
 	if err != nil {
 		return err
 	}
-	// All of it is copied into one file, which is then compressed to another.
-	if err := s.Room.Reserve(ctx, roomKey(r.Name), 2*(disk.UsedBytes+allocated(files.RootFS))); err != nil {
-		return refusedFor(err)
+	// Staging needs space for both a flattened copy and its compressed form.
+	if err := s.Pool.Reserve(ctx, ownerKey(r.Name), 2*(disk.UsedBytes+fsutil.Allocated(files.RootFS))); err != nil {
+		return explainCapacity(err)
 	}
-	folder := s.folder(r.Name)
-	if err := makeFolder(folder, s.GID); err != nil {
+	dir := s.dir(r.Name)
+	if err := fsutil.EnsureDir(dir, 0o710, s.GID); err != nil {
 		return err
 	}
-	r.Status.Artifacts = []stored{{Name: rootfs}}
+	r.Status.Artifacts = []artifactState{{Name: rootfs}}
 	for _, a := range []struct{ name, path string }{{kernel, files.Kernel}, {initrd, files.Initrd}} {
 		if a.path == "" {
 			continue
 		}
-		if err := os.Link(a.path, filepath.Join(folder, a.name)); err != nil {
+		if err := os.Link(a.path, filepath.Join(dir, a.name)); err != nil {
 			return err
 		}
-		r.Status.Artifacts = append(r.Status.Artifacts, stored{Name: a.name})
+		r.Status.Artifacts = append(r.Status.Artifacts, artifactState{Name: a.name})
 	}
 	err = s.Exclusive(ctx, r.Spec.VM, func(ctx context.Context) error {
-		sealed, err := s.Disks.Seal(ctx, r.Spec.VM, folder)
+		sealed, err := s.Disks.Seal(ctx, r.Spec.VM, dir)
 		if err == nil {
 			r.Status.Chain = &Chain{File: filepath.Base(sealed.Path), UID: sealed.Owner.UID, GID: sealed.Owner.GID}
 		}
 		return err
 	})
 	if err != nil {
-		return refusedFor(err)
+		return explainCapacity(err)
 	}
 	r.Status.Phase = Staging
 	return s.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
@@ -263,30 +232,29 @@ func (s *Store) take(ctx context.Context, r *Record) error {
 	})
 }
 
-// refusedFor tells a client why there is no room.
-func refusedFor(err error) error {
+// explainCapacity adds a message for clients to a capacity error.
+func explainCapacity(err error) error {
 	if errors.Is(err, vm.ErrInsufficientCapacity) {
-		return &vm.RefusedError{Err: vm.ErrInsufficientCapacity, Message: "this host has no room for a snapshot of the virtual machine: " +
-			"delete snapshots that are not needed any more, or make room"}
+		return &vm.RejectedError{Err: vm.ErrInsufficientCapacity, Message: "insufficient storage for the snapshot; delete unused snapshots or free space"}
 	}
 	return err
 }
 
-// Get answers a snapshot, or ErrNotFound.
-func (s *Store) Get(ctx context.Context, id string) (Snapshot, error) {
+// Get returns a snapshot, or ErrNotFound.
+func (s *Store) Get(ctx context.Context, id string) (metalv1.Snapshot, error) {
 	var r *Record
 	err := s.Store.View(ctx, func(reader store.Reader) (err error) {
-		r, err = known(reader, id)
+		r, err = getVisible(reader, id)
 		return err
 	})
 	if err != nil {
-		return Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
-	return view(r, s.Keep), nil
+	return view(r), nil
 }
 
-// known answers the record of a snapshot that others may know of.
-func known(reader store.Reader, id string) (*Record, error) {
+// getVisible returns a record, or ErrNotFound if the snapshot is being created or deleted.
+func getVisible(reader store.Reader, id string) (*Record, error) {
 	r, err := Records.Get(reader, id)
 	if errors.Is(err, store.ErrNotFound) || err == nil && (r.Deleting() || r.Status.Phase == Sealing) {
 		return nil, ErrNotFound
@@ -294,37 +262,38 @@ func known(reader store.Reader, id string) (*Record, error) {
 	return r, err
 }
 
-// Upload sends the snapshot to where it says, in the background. An upload that was begun goes on with the same upload
-// ids, perhaps with fresh URLs; while it does, another is ErrInUse. Errors: ErrNotFound, ErrInUse, ErrInvalidUpload.
-func (s *Store) Upload(ctx context.Context, id string, u Upload) (Snapshot, error) {
+// Upload starts a background upload. A request with the same upload IDs resumes it with the new
+// URLs; one with different IDs returns ErrInUse while an upload is in progress. Upload can also
+// return ErrNotFound and ErrInvalidUpload.
+func (s *Store) Upload(ctx context.Context, id string, u metalv1.SnapshotUpload) (metalv1.Snapshot, error) {
 	if err := validate(u); err != nil {
-		return Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
 	var r *Record
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
-		if r, err = known(tx, id); err != nil {
+		if r, err = getVisible(tx, id); err != nil {
 			return err
 		}
-		if err := begin(&r.Status, u); err != nil {
+		if err := startUpload(&r.Status, u); err != nil {
 			return err
 		}
 		r.Status.UsedAt = s.Now().UTC()
 		return Records.Update(tx, r)
 	})
 	if err != nil {
-		return Snapshot{}, err
+		return metalv1.Snapshot{}, err
 	}
-	return view(r, s.Keep), nil
+	return view(r), nil
 }
 
-// Delete removes a snapshot. Errors: ErrNotFound, and ErrInUse while it is uploaded.
+// Delete removes a snapshot. It returns ErrNotFound, or ErrInUse during an upload.
 func (s *Store) Delete(ctx context.Context, id string) error {
 	err := s.Store.Update(ctx, func(tx store.Tx) error {
-		r, err := known(tx, id)
+		r, err := getVisible(tx, id)
 		if err != nil {
 			return err
 		}
-		if r.Status.Status == Uploading {
+		if r.Status.Status == metalv1.SnapshotUploading {
 			return ErrInUse
 		}
 		_, err = tx.Delete(Records.Kind.Name, id, 0)
@@ -341,129 +310,6 @@ func (s *Store) Delete(ctx context.Context, id string) error {
 	return nil
 }
 
-// Reconcile implements [reconcile.Reconciler].
-func (s *Store) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
-	r, err := s.load(ctx, id)
-	switch {
-	case errors.Is(err, store.ErrNotFound):
-		return reconcile.Result{}, nil
-	case err != nil:
-		return reconcile.Result{}, err
-	case r.Deleting():
-		return reconcile.Result{}, s.drop(ctx, id)
-	case r.Status.Phase == Sealing:
-		return s.sealing(ctx, id)
-	case r.Status.Status == Uploading, r.Status.Phase == Staging && r.Status.Status == Staged:
-		return reconcile.Result{}, s.work(ctx, r)
-	}
-	left := r.Status.UsedAt.Add(s.Keep).Sub(s.Now())
-	if left > 0 {
-		return reconcile.Result{After: left}, nil
-	}
-	s.Logger.Info("a snapshot that nobody has used is removed", slog.String("snapshot", id), slog.String("vm", r.Spec.VM))
-	return reconcile.Result{}, s.drop(ctx, id)
-}
-
-// sealing removes a snapshot that could not be taken, and not be removed when that was found.
-func (s *Store) sealing(ctx context.Context, id string) (reconcile.Result, error) {
-	s.mu.Lock()
-	taking := s.taking[id]
-	s.mu.Unlock()
-	if taking {
-		return reconcile.Result{After: sealingPause}, nil
-	}
-	// It may have been taken since it was looked at.
-	r, err := s.load(ctx, id)
-	if err != nil || r.Status.Phase != Sealing {
-		return reconcile.Result{}, err
-	}
-	return reconcile.Result{}, s.drop(ctx, id)
-}
-
-// work stages the snapshot, and sends it if that was asked for. A deletion ends it.
-func (s *Store) work(ctx context.Context, r *Record) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	s.mu.Lock()
-	s.working[r.Name] = cancel
-	s.mu.Unlock()
-	defer func() {
-		s.mu.Lock()
-		delete(s.working, r.Name)
-		s.mu.Unlock()
-	}()
-	err := s.tryStage(ctx, r)
-	if err == nil && r.Status.Status == Uploading {
-		err = s.send(ctx, r.Name)
-	}
-	if errors.Is(err, errDeleted) || errors.Is(context.Cause(ctx), errDeleted) {
-		return nil // which woke the next run
-	}
-	if fault := faultOf(err); fault != nil && ctx.Err() == nil {
-		s.Logger.Warn("a snapshot failed", slog.String("snapshot", r.Name), slog.String("vm", r.Spec.VM), slog.String("error", fault.Message))
-		return s.change(ctx, r.Name, func(st *State) {
-			if st.Asked == r.Status.Asked { // and nobody has asked anew, with other URLs perhaps
-				st.Status, st.Error = Failed, fault
-			}
-		})
-	}
-	return err
-}
-
-// tryStage is stage, with an end: what fails again and again has failed.
-func (s *Store) tryStage(ctx context.Context, r *Record) error {
-	err := s.stage(ctx, r)
-	_, waits := reconcile.RetryDelay(err)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	switch {
-	case err == nil:
-		delete(s.unstaged, r.Name)
-		return nil
-	case waits || ctx.Err() != nil || faultOf(err) != nil:
-		return err
-	}
-	if s.unstaged[r.Name]++; s.unstaged[r.Name] < maxUnstaged {
-		return err
-	}
-	delete(s.unstaged, r.Name)
-	s.Logger.Warn("a snapshot cannot be staged", slog.String("snapshot", r.Name), slog.Any("error", err))
-	return unstageable(err)
-}
-
-func unstageable(err error) error {
-	switch {
-	case errors.Is(err, image.ErrIntegrity):
-		return failed(vm.CodeImageIntegrity, "%s", err)
-	case errors.Is(err, image.ErrConflict):
-		return failed(vm.CodeImageConflict, "the image of the snapshot's virtual machine is known on this host with other content")
-	case errors.Is(err, image.ErrUnavailable):
-		return failed(vm.CodeUnavailable, "%s", err)
-	}
-	return failed(vm.CodeInternal, "this host could not stage the snapshot: ask for the upload again, or take another")
-}
-
-// faultOf is a failure that is not worth another try by itself.
-func faultOf(err error) *vm.Fault {
-	var failed *failedError
-	switch {
-	case errors.As(err, &failed):
-		return &failed.fault
-	case errors.Is(err, vm.ErrInsufficientCapacity), storage.IsFull(err):
-		return &vm.Fault{Code: vm.CodeCapacity, Message: "this host has no room to stage the snapshot: make room, and ask for the upload again"}
-	}
-	return nil
-}
-
-// failedError ends what was asked for.
-type failedError struct{ fault vm.Fault }
-
-func (e *failedError) Error() string { return e.fault.Message }
-
-func failed(code, format string, args ...any) error {
-	return &failedError{vm.Fault{Code: code, Message: fmt.Sprintf(format, args...)}}
-}
-
 func (s *Store) load(ctx context.Context, id string) (r *Record, err error) {
 	err = s.Store.View(ctx, func(reader store.Reader) (err error) {
 		r, err = Records.Get(reader, id)
@@ -472,8 +318,8 @@ func (s *Store) load(ctx context.Context, id string) (r *Record, err error) {
 	return r, err
 }
 
-// change makes a change of the state durable. A snapshot that is being deleted does not change any more.
-func (s *Store) change(ctx context.Context, id string, f func(*State)) error {
+// updateState applies f in a transaction. It returns errDeleted if the snapshot is being deleted.
+func (s *Store) updateState(ctx context.Context, id string, f func(*State)) error {
 	return s.Store.Update(ctx, func(tx store.Tx) error {
 		r, err := Records.Get(tx, id)
 		if err != nil {
@@ -487,20 +333,20 @@ func (s *Store) change(ctx context.Context, id string, f func(*State)) error {
 	})
 }
 
-// drop removes the files first, and the record last.
-func (s *Store) drop(ctx context.Context, id string) error {
-	if err := os.RemoveAll(s.folder(id)); err != nil {
+// remove deletes the files before the record, so that a crash cannot orphan them.
+func (s *Store) remove(ctx context.Context, id string) error {
+	if err := os.RemoveAll(s.dir(id)); err != nil {
 		return err
 	}
-	if err := syncFolder(s.Dir); err != nil {
+	if err := fsutil.Sync(s.Dir); err != nil {
 		return err
 	}
-	if err := s.Images.Release(ctx, holder(id)); err != nil {
+	if err := s.Images.Release(ctx, ownerKey(id)); err != nil {
 		return err
 	}
-	s.Room.Release(roomKey(id))
+	s.Pool.Release(ownerKey(id))
 	s.mu.Lock()
-	delete(s.unstaged, id)
+	delete(s.stageFailures, id)
 	s.mu.Unlock()
 	return s.Store.Update(ctx, func(tx store.Tx) error {
 		r, err := Records.Get(tx, id)
@@ -517,16 +363,14 @@ func (s *Store) drop(ctx context.Context, id string) error {
 			}
 		}
 		_, err = tx.Delete(Records.Kind.Name, id, 0)
-		if errors.Is(err, store.ErrNotFound) { // it was deleting: without finalizers it is gone
+		if errors.Is(err, store.ErrNotFound) { // removing the finalizer already deleted it
 			return nil
 		}
 		return err
 	})
 }
 
-func (s *Store) folder(id string) string { return filepath.Join(s.Dir, id) }
+func (s *Store) dir(id string) string { return filepath.Join(s.Dir, id) }
 
-// holder is the user of an image that a snapshot is.
-func holder(id string) string { return "snapshot/" + id }
-
-func roomKey(id string) string { return "snapshot/" + id }
+// ownerKey identifies a snapshot's image pin and storage reservation.
+func ownerKey(id string) string { return "snapshot/" + id }

@@ -10,26 +10,20 @@ import (
 	"strings"
 	"syscall"
 
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// newSuffix marks a file that is being made.
-const newSuffix = ".new"
+// tempSuffix marks a layer that is being created.
+const tempSuffix = ".new"
 
 func layerName(n int) string { return fmt.Sprintf("disk.%d.qcow2", n) }
 
-// layerNumber answers the number in a layer's name.
+// layerNumber is the inverse of layerName.
 func layerNumber(name string) (int, bool) {
-	digits, ok := strings.CutPrefix(name, "disk.")
-	if !ok {
-		return 0, false
-	}
-	if digits, ok = strings.CutSuffix(digits, ".qcow2"); !ok {
-		return 0, false
-	}
-	n, err := strconv.Atoi(digits)
+	n, err := strconv.Atoi(strings.TrimSuffix(strings.TrimPrefix(name, "disk."), ".qcow2"))
 	return n, err == nil && n >= 0 && layerName(n) == name
 }
 
@@ -38,20 +32,21 @@ type layer struct {
 	number    int
 	header    qcow2.Header
 	allocated int64
-	owner     qcow2.As
+	owner     qcow2.User
 }
 
-// chain is a disk's own files, from the top down.
+// chain holds a disk's layers, top first, without the base image.
 type chain struct {
-	folder string
+	dir    string
 	layers []layer
-	// unused are layers that the top does not need any more.
+	// unused lists the layers that the chain no longer references.
 	unused []int
 }
 
-// readChain reads the chain in a folder, vm.ErrNotFound where there is none. The highest number is the top.
-func readChain(folder string) (chain, error) {
-	entries, err := os.ReadDir(folder)
+// readChain reads the chain in dir, or returns vm.ErrNotFound. The highest-numbered layer is the
+// top.
+func readChain(dir string) (chain, error) {
+	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return chain{}, err
 	}
@@ -65,20 +60,20 @@ func readChain(folder string) (chain, error) {
 		return chain{}, vm.ErrNotFound
 	}
 	slices.Sort(numbers)
-	c := chain{folder: folder}
+	c := chain{dir: dir}
 	for want := numbers[len(numbers)-1]; ; {
-		l, err := readLayer(filepath.Join(folder, layerName(want)), want)
+		l, err := readLayer(filepath.Join(dir, layerName(want)), want)
 		if err != nil {
 			return chain{}, err
 		}
 		c.layers = append(c.layers, l)
 		below, ok := layerNumber(l.header.Backing)
-		if !ok { // the image
+		if !ok { // reached the base image
 			break
 		}
-		// A guest's process may write to its files: a chain that goes up is none.
+		// A compromised QEMU can rewrite its headers, so guard against cycles.
 		if below >= want {
-			return chain{}, fmt.Errorf("the disk's chain is damaged at layer %d", want)
+			return chain{}, fmt.Errorf("backing chain is corrupt at layer %d", want)
 		}
 		want = below
 	}
@@ -91,35 +86,28 @@ func readChain(folder string) (chain, error) {
 func readLayer(path string, number int) (layer, error) {
 	h, err := qcow2.Read(path)
 	if err != nil {
-		return layer{}, fmt.Errorf("read layer %d of the disk: %w", number, pathless(err))
+		return layer{}, fmt.Errorf("read disk layer %d: %w", number, fsutil.StripPath(err))
 	}
 	var st syscall.Stat_t
 	if err := syscall.Stat(path, &st); err != nil {
-		return layer{}, fmt.Errorf("read layer %d of the disk: %w", number, err)
+		return layer{}, fmt.Errorf("read disk layer %d: %w", number, err)
 	}
-	return layer{number: number, header: h, allocated: st.Blocks * 512, owner: qcow2.As{UID: int(st.Uid), GID: int(st.Gid)}}, nil
-}
-
-// allocated is what a file takes on the disk.
-func allocated(path string) (int64, error) {
-	var st syscall.Stat_t
-	err := syscall.Stat(path, &st)
-	return st.Blocks * 512, err
+	return layer{number: number, header: h, allocated: st.Blocks * 512, owner: qcow2.User{UID: int(st.Uid), GID: int(st.Gid)}}, nil
 }
 
 func (c chain) top() layer        { return c.layers[0] }
 func (c chain) bytes() int64      { return c.top().header.Bytes }
-func (c chain) path(n int) string { return filepath.Join(c.folder, layerName(n)) }
+func (c chain) path(n int) string { return filepath.Join(c.dir, layerName(n)) }
 
-// sealed is what the layers below the top take.
-func (c chain) sealed() (sum int64) {
+// sealedBytes returns the disk usage of the layers below the top.
+func (c chain) sealedBytes() (sum int64) {
 	for _, l := range c.layers[1:] {
 		sum += l.allocated
 	}
 	return sum
 }
 
-// image is the name of the image's file as the chain has it, and its format.
+// image returns the backing file name and format of the base image.
 func (c chain) image() (name string, format image.Format) {
 	bottom := c.layers[len(c.layers)-1].header
 	return bottom.Backing, image.Format(bottom.BackingFormat)
@@ -128,45 +116,22 @@ func (c chain) image() (name string, format image.Format) {
 func (c chain) disk() vm.Disk {
 	return vm.Disk{
 		Path: c.path(c.top().number), Format: image.QCOW2, Bytes: c.bytes(),
-		UsedBytes: c.top().allocated + c.sealed(), Depth: len(c.layers),
+		UsedBytes: c.top().allocated + c.sealedBytes(), Depth: len(c.layers),
 	}
 }
 
-// prune removes the layers that the top does not need any more, once what the top says is durable.
+// prune deletes the unused layers, after syncing the top layer that no longer references them.
 func (c chain) prune() error {
 	if len(c.unused) == 0 {
 		return nil
 	}
-	if err := syncFile(c.path(c.top().number)); err != nil {
+	if err := fsutil.Sync(c.path(c.top().number)); err != nil {
 		return err
 	}
 	for _, n := range c.unused {
-		if err := os.Remove(c.path(n)); err != nil && !errors.Is(err, os.ErrNotExist) {
-			return pathless(err)
+		if err := fsutil.Remove(c.path(n)); err != nil {
+			return err
 		}
 	}
-	return syncFile(c.folder)
-}
-
-// pathless takes the path out of an error: clients may see it.
-func pathless(err error) error {
-	var path *os.PathError
-	var link *os.LinkError
-	switch {
-	case errors.As(err, &path):
-		return path.Err
-	case errors.As(err, &link):
-		return link.Err
-	}
-	return err
-}
-
-// syncFile makes what was written to a file durable, or the names in a folder.
-func syncFile(path string) error {
-	f, err := os.Open(path)
-	if err != nil {
-		return pathless(err)
-	}
-	defer f.Close()
-	return pathless(f.Sync())
+	return fsutil.Sync(c.dir)
 }

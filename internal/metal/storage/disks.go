@@ -1,6 +1,7 @@
 package storage
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,64 +11,56 @@ import (
 	"regexp"
 	"strings"
 	"sync"
-	"time"
 
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Hypervisor is what disks need of living machines.
+// Hypervisor operates on the disks of running VMs.
 type Hypervisor interface {
 	Probe(ctx context.Context, id string) (vm.Instance, error)
 	SwitchOverlay(ctx context.Context, id, path string) error
-	// Flatten merges everything between a living machine's top overlay and the file at base into the top, which then
-	// names backing as its backing file. It does not wait: it starts what is not going on, and tells whether all is done.
+	// Flatten starts merging the layers above base into the top overlay, and reports whether the
+	// merge is done. The overlay then records backing as its backing file. Flatten does not block.
 	Flatten(ctx context.Context, id, base, backing string) (done bool, err error)
 }
 
-// Config of Disks. Fields without a default are needed.
+// Config configures Disks. Fields without a default are required.
 type Config struct {
-	// BaseDir is the folder that holds vms and images.
+	// BaseDir contains the vms and images directories.
 	BaseDir string
-	// GID is the group of all machines' processes.
+	// GID is the group of all VM processes.
 	GID        int
 	Pool       *Pool
 	Hypervisor Hypervisor
-	// Exclusive runs f while nothing else touches the VM's process or disk.
+	// Exclusive runs f while holding the VM's lock.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
 	Logger    *slog.Logger
 
-	// MaxDepth is the number of files above the image past which a chain is flattened (default 4).
+	// MaxDepth is the number of layers above which a chain is flattened (default 4).
 	MaxDepth int
-	// Interval is the time between looks at the chains (default 30 s).
-	Interval time.Duration
-	Tool     qcow2.Tool
 }
 
-// Disks keeps the disks of a host's VMs, each in its folder vms/<id>. It implements [vm.Storage]. Calls that change one
-// VM's disk are made one at a time (see Config.Exclusive).
+// Disks manages the VM disks under vms/<id>. It implements [vm.Storage]. Callers that change a disk
+// must hold the VM's lock.
 type Disks struct {
 	Config
 
 	mu sync.Mutex
-	// offline are the flattenings of disks without a process that are going on.
-	offline map[string]*offline
+	// offline holds the running flatten jobs of stopped VMs.
+	offline map[string]*offlineJob
 	running sync.WaitGroup
 }
 
 var idPattern = regexp.MustCompile(`^[a-z0-9-]{1,64}$`)
 
-// New answers the disks in base_dir, which are accounted for from now on. Half-made files are removed. Nothing else
-// touches the disks meanwhile.
+// New reserves space for the existing disks and removes incomplete layers. It must not run
+// concurrently with other changes to the disks.
 func New(ctx context.Context, c Config) (*Disks, error) {
-	if c.MaxDepth == 0 {
-		c.MaxDepth = 4
-	}
-	if c.Interval == 0 {
-		c.Interval = 30 * time.Second
-	}
-	d := &Disks{Config: c, offline: map[string]*offline{}}
+	c.MaxDepth = cmp.Or(c.MaxDepth, 4)
+	d := &Disks{Config: c, offline: map[string]*offlineJob{}}
 	if err := os.MkdirAll(filepath.Join(c.BaseDir, "vms"), 0o711); err != nil {
 		return nil, err
 	}
@@ -77,50 +70,50 @@ func New(ctx context.Context, c Config) (*Disks, error) {
 	}
 	for _, id := range ids {
 		if err := d.recover(id); err != nil {
-			return nil, fmt.Errorf("disk of VM %s: %w", id, err)
+			return nil, fmt.Errorf("recover disk of VM %s: %w", id, err)
 		}
 	}
 	return d, nil
 }
 
 func (d *Disks) recover(id string) error {
-	half, err := filepath.Glob(filepath.Join(d.folder(id), "disk.*"+newSuffix))
+	temp, err := filepath.Glob(filepath.Join(d.dir(id), "disk.*"+tempSuffix))
 	if err != nil {
 		return err
 	}
-	for _, path := range half {
+	for _, path := range temp {
 		if err := os.Remove(path); err != nil {
 			return err
 		}
 	}
-	c, err := readChain(d.folder(id))
+	c, err := readChain(d.dir(id))
 	switch {
 	case errors.Is(err, vm.ErrNotFound):
 		return nil
 	case err != nil:
-		// Its owner will be told when it asks for it. The others are none the worse for it.
-		d.Logger.Error("a disk cannot be read", slog.String("vm", id), slog.Any("error", err))
+		// One corrupt disk must not prevent startup. Lookup reports the error for its VM.
+		d.Logger.Error("failed to read disk", slog.String("vm", id), slog.Any("error", err))
 		return nil
 	}
-	d.Pool.Hold(DiskKey(id), c.bytes()+c.sealed())
+	d.Pool.Set(DiskKey(id), c.bytes()+c.sealedBytes())
 	return c.prune()
 }
 
-// Ensure implements [vm.Storage]. It is called before each launch, in the same turn: the disk may be locked by its
-// flattening, which then ends.
+// Ensure implements [vm.Storage]. Call it before each launch, under the same lock: it cancels
+// offline flattening, which keeps the disk locked.
 func (d *Disks) Ensure(ctx context.Context, id string, uid int, base image.Files, bytes int64) (vm.Disk, error) {
 	if !idPattern.MatchString(id) {
-		return vm.Disk{}, fmt.Errorf("%q is no VM's id", id)
+		return vm.Disk{}, fmt.Errorf("invalid VM ID %q", id)
 	}
 	d.interrupt(id)
-	c, err := readChain(d.folder(id))
+	c, err := readChain(d.dir(id))
 	if errors.Is(err, vm.ErrNotFound) {
 		return d.create(ctx, id, uid, base, bytes)
 	}
 	if err != nil {
 		return vm.Disk{}, err
 	}
-	if err := d.Pool.Reserve(ctx, DiskKey(id), max(bytes, c.bytes())+c.sealed()); err != nil {
+	if err := d.Pool.Reserve(ctx, DiskKey(id), max(bytes, c.bytes())+c.sealedBytes()); err != nil {
 		return vm.Disk{}, err
 	}
 	return c.disk(), d.repair(ctx, id, c)
@@ -128,64 +121,47 @@ func (d *Disks) Ensure(ctx context.Context, id string, uid int, base image.Files
 
 func (d *Disks) create(ctx context.Context, id string, uid int, base image.Files, bytes int64) (vm.Disk, error) {
 	if bytes < base.VirtualBytes {
-		return vm.Disk{}, fmt.Errorf("%w: it needs at least %d MiB", image.ErrTooLarge, mib(base.VirtualBytes))
+		return vm.Disk{}, fmt.Errorf("%w: at least %d MiB is required", image.ErrTooLarge, mib(base.VirtualBytes))
 	}
-	backing, err := filepath.Rel(d.folder(id), base.RootFS)
+	backing, err := filepath.Rel(d.dir(id), base.RootFS)
 	if err != nil {
 		return vm.Disk{}, err
 	}
 	if err := d.Pool.Reserve(ctx, DiskKey(id), bytes); err != nil {
 		return vm.Disk{}, err
 	}
-	if err := d.makeFolder(id); err != nil {
+	if err := fsutil.EnsureDir(d.dir(id), 0o710, d.GID); err != nil {
 		return vm.Disk{}, err
 	}
-	if err := d.addLayer(id, 0, qcow2.As{UID: uid, GID: d.GID}, bytes, backing, base.Format); err != nil {
+	if err := d.addLayer(id, 0, qcow2.User{UID: uid, GID: d.GID}, bytes, backing, base.Format); err != nil {
 		return vm.Disk{}, err
 	}
-	c, err := readChain(d.folder(id))
-	if err != nil {
-		return vm.Disk{}, err
-	}
-	return c.disk(), nil
+	return d.Lookup(ctx, id)
 }
 
-func (d *Disks) makeFolder(id string) error {
-	err := os.Mkdir(d.folder(id), 0o710)
-	if errors.Is(err, os.ErrExist) {
-		return nil
+// addLayer atomically creates layer n.
+func (d *Disks) addLayer(id string, n int, owner qcow2.User, bytes int64, backing string, format image.Format) error {
+	path := filepath.Join(d.dir(id), layerName(n))
+	temp := path + tempSuffix
+	if err := fsutil.Remove(temp); err != nil {
+		return err
 	}
+	err := qcow2.Create(temp, bytes, backing, format, func(f *os.File) error { return fsutil.Chown(f, owner.UID, owner.GID) })
 	if err == nil {
-		err = own(func(gid int) error { return os.Chown(d.folder(id), -1, gid) }, d.GID)
+		err = os.Rename(temp, path)
+	}
+	if fsutil.IsFull(err) {
+		return fmt.Errorf("%w: host file system is full", vm.ErrInsufficientCapacity)
 	}
 	if err != nil {
-		return pathless(err)
+		return fsutil.StripPath(err)
 	}
-	return syncFile(filepath.Dir(d.folder(id)))
-}
-
-// addLayer makes a new top of the disk, whole or not at all.
-func (d *Disks) addLayer(id string, n int, owner qcow2.As, bytes int64, backing string, format image.Format) error {
-	path := filepath.Join(d.folder(id), layerName(n))
-	half := path + newSuffix
-	if err := os.Remove(half); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return pathless(err)
-	}
-	err := qcow2.Create(half, bytes, backing, format, func(f *os.File) error {
-		return own(func(gid int) error { return f.Chown(owner.UID, gid) }, owner.GID)
-	})
-	if err == nil {
-		err = os.Rename(half, path)
-	}
-	if err != nil {
-		return noRoom(pathless(err))
-	}
-	return syncFile(d.folder(id))
+	return fsutil.Sync(d.dir(id))
 }
 
 // Lookup implements [vm.Storage].
 func (d *Disks) Lookup(_ context.Context, id string) (vm.Disk, error) {
-	c, err := readChain(d.folder(id))
+	c, err := readChain(d.dir(id))
 	if err != nil {
 		return vm.Disk{}, err
 	}
@@ -195,46 +171,44 @@ func (d *Disks) Lookup(_ context.Context, id string) (vm.Disk, error) {
 // Grow implements [vm.Storage].
 func (d *Disks) Grow(ctx context.Context, id string, bytes int64) (vm.Disk, error) {
 	d.interrupt(id)
-	c, err := readChain(d.folder(id))
+	c, err := readChain(d.dir(id))
 	if err != nil {
 		return vm.Disk{}, err
 	}
 	if bytes > c.bytes() {
-		if err := d.Pool.Reserve(ctx, DiskKey(id), bytes+c.sealed()); err != nil {
+		if err := d.Pool.Reserve(ctx, DiskKey(id), bytes+c.sealedBytes()); err != nil {
 			return vm.Disk{}, err
 		}
-		if err := d.Tool.Resize(ctx, c.top().owner, c.path(c.top().number), bytes); err != nil {
+		if err := qcow2.Resize(ctx, c.top().owner, c.path(c.top().number), bytes); err != nil {
 			return vm.Disk{}, err
 		}
-		if c, err = readChain(d.folder(id)); err != nil {
-			return vm.Disk{}, err
-		}
+		return d.Lookup(ctx, id)
 	}
 	return c.disk(), nil
 }
 
-// Remove implements [vm.Storage]: it removes the VM's folder with all that is in it. A snapshot has links of its own to
-// the files that it needs.
+// Remove implements [vm.Storage]. It deletes the VM's whole directory. Snapshots have their own
+// hard links to the layers.
 func (d *Disks) Remove(_ context.Context, id string) error {
 	if !idPattern.MatchString(id) {
-		return fmt.Errorf("%q is no VM's id", id)
+		return fmt.Errorf("invalid VM ID %q", id)
 	}
 	d.interrupt(id)
-	if err := os.RemoveAll(d.folder(id)); err != nil {
-		return pathless(err)
+	if err := os.RemoveAll(d.dir(id)); err != nil {
+		return fsutil.StripPath(err)
 	}
-	if err := syncFile(filepath.Dir(d.folder(id))); err != nil {
+	if err := fsutil.Sync(filepath.Dir(d.dir(id))); err != nil {
 		return err
 	}
 	d.Pool.Release(DiskKey(id))
 	return nil
 }
 
-// IDs implements [vm.Storage]: it answers every VM that has a folder.
+// IDs implements [vm.Storage]. It lists every VM that has a directory.
 func (d *Disks) IDs(context.Context) ([]string, error) {
 	entries, err := os.ReadDir(filepath.Join(d.BaseDir, "vms"))
 	if err != nil {
-		return nil, pathless(err)
+		return nil, fsutil.StripPath(err)
 	}
 	var ids []string
 	for _, e := range entries {
@@ -245,37 +219,21 @@ func (d *Disks) IDs(context.Context) ([]string, error) {
 	return ids, nil
 }
 
-func (d *Disks) folder(id string) string { return filepath.Join(d.BaseDir, "vms", id) }
+func (d *Disks) dir(id string) string { return filepath.Join(d.BaseDir, "vms", id) }
 
-// DiskKey is the key in the pool of a VM's disk.
+// DiskKey returns the [Pool] key of a VM's disk.
 func DiskKey(id string) string { return diskPrefix + id }
 
 const diskPrefix = "disk/"
 
-// own gives a file to a group (and user), which only root can.
-func own(chown func(gid int) error, gid int) error {
-	if os.Geteuid() != 0 {
-		return nil
-	}
-	return chown(gid)
-}
-
-// noRoom turns the kernel's words for a full disk into the host's.
-func noRoom(err error) error {
-	if IsFull(err) {
-		return fmt.Errorf("%w: the file system of the host is full", vm.ErrInsufficientCapacity)
-	}
-	return err
-}
-
-// imageName is what a chain's image is called from the folder of a disk.
+// imageName matches the path of a base image, relative to a VM's directory.
 var imageName = regexp.MustCompile(`^\.\./\.\./images/[0-9a-f]{64}/rootfs$`)
 
-// imagePath answers the image of a chain: its path, and its name in the chain.
+// imagePath returns the absolute path and the backing file name of a chain's base image.
 func (d *Disks) imagePath(c chain) (path, name string, err error) {
 	name, _ = c.image()
 	if !imageName.MatchString(name) {
-		return "", "", errors.New("the disk is backed by something that is no image of this host")
+		return "", "", errors.New("disk's backing file is not an image on this host")
 	}
 	return filepath.Join(d.BaseDir, strings.TrimPrefix(name, "../../")), name, nil
 }

@@ -6,19 +6,22 @@ import (
 	"log/slog"
 	"time"
 
+	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// offline is the flattening of a disk without a process. It can be cut off at any time.
-type offline struct {
+const flattenInterval = 30 * time.Second
+
+// offlineJob flattens the disk of a stopped VM. It is safe to cancel at any time.
+type offlineJob struct {
 	cancel context.CancelFunc
 	done   chan struct{}
 }
 
-// Run flattens long chains in the background until ctx ends.
+// Run periodically flattens long chains until ctx is done.
 func (d *Disks) Run(ctx context.Context) error {
 	defer d.running.Wait()
-	tick := time.NewTicker(d.Interval)
+	tick := time.NewTicker(flattenInterval)
 	defer tick.Stop()
 	for {
 		d.Flatten(ctx)
@@ -30,15 +33,15 @@ func (d *Disks) Run(ctx context.Context) error {
 	}
 }
 
-// Flatten looks at each chain once, starts what has to be done, and ends what is done.
+// Flatten starts flattening the chains that exceed MaxDepth and cleans up after finished merges.
 func (d *Disks) Flatten(ctx context.Context) {
 	ids, err := d.IDs(ctx)
 	if err != nil {
-		d.Logger.Error("the disks cannot be listed", slog.Any("error", err))
+		d.Logger.Error("failed to list disks", slog.Any("error", err))
 		return
 	}
 	for _, id := range ids {
-		c, err := readChain(d.folder(id))
+		c, err := readChain(d.dir(id))
 		if err != nil || len(c.layers) <= d.MaxDepth && len(c.unused) == 0 {
 			continue
 		}
@@ -50,18 +53,18 @@ func (d *Disks) Flatten(ctx context.Context) {
 			return err
 		})
 		if err != nil && ctx.Err() == nil {
-			d.Logger.Warn("a chain of disk files could not be flattened; it is tried again", slog.String("vm", id), slog.Any("error", err))
+			d.Logger.Warn("failed to flatten disk", slog.String("vm", id), slog.Any("error", err))
 		}
 	}
 }
 
-// flatten takes the next step with one disk. It answers the chain of a VM without a process, which is flattened in the
-// background.
+// flatten advances the flattening of one disk. If the VM has no process, it returns the chain for
+// the caller to flatten offline.
 func (d *Disks) flatten(ctx context.Context, id string) (idle *chain, err error) {
 	if d.isOffline(id) {
-		return nil, nil // its files may look flat before they are closed
+		return nil, nil // the chain may look flat before qemu-img has closed it
 	}
-	c, err := readChain(d.folder(id))
+	c, err := readChain(d.dir(id))
 	if errors.Is(err, vm.ErrNotFound) {
 		return nil, nil
 	}
@@ -69,17 +72,17 @@ func (d *Disks) flatten(ctx context.Context, id string) (idle *chain, err error)
 		return nil, err
 	}
 	if len(c.layers) <= d.MaxDepth {
-		return nil, d.settle(id, c)
+		return nil, d.releaseUnused(id, c)
 	}
 	base, backing, err := d.imagePath(c)
 	if err != nil {
 		return nil, err
 	}
-	at, err := d.Hypervisor.Probe(ctx, id)
+	instance, err := d.Hypervisor.Probe(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	if at.State == vm.Absent {
+	if instance.State == vm.Absent {
 		return &c, nil
 	}
 	if err := d.repair(ctx, id, c); err != nil {
@@ -89,22 +92,22 @@ func (d *Disks) flatten(ctx context.Context, id string) (idle *chain, err error)
 	if err != nil || !done {
 		return nil, err
 	}
-	if c, err = readChain(d.folder(id)); err != nil {
+	if c, err = readChain(d.dir(id)); err != nil {
 		return nil, err
 	}
 	if len(c.layers) > 1 {
-		return nil, errors.New("the machine says that its disk is flat, and its files are not")
+		return nil, errors.New("hypervisor finished flattening, but the disk still has multiple layers")
 	}
-	return nil, d.settle(id, c)
+	return nil, d.releaseUnused(id, c)
 }
 
-// settle removes what the chain does not need, and frees its room.
-func (d *Disks) settle(id string, c chain) error {
+// releaseUnused deletes the chain's unused layers and shrinks its reservation.
+func (d *Disks) releaseUnused(id string, c chain) error {
 	if err := c.prune(); err != nil {
 		return err
 	}
 	if len(c.unused) > 0 {
-		d.Pool.Hold(DiskKey(id), c.bytes()+c.sealed())
+		d.Pool.Set(DiskKey(id), c.bytes()+c.sealedBytes())
 	}
 	return nil
 }
@@ -117,33 +120,29 @@ func (d *Disks) startOffline(ctx context.Context, id string, c chain) {
 		return
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	o := &offline{cancel: cancel, done: make(chan struct{})}
+	o := &offlineJob{cancel: cancel, done: make(chan struct{})}
 	d.offline[id] = o
 	d.running.Go(func() {
-		err := d.rebase(ctx, c)
+		backing, format := c.image()
+		err := qcow2.Rebase(ctx, c.top().owner, c.path(c.top().number), backing, format)
 		d.mu.Lock()
 		delete(d.offline, id)
 		d.mu.Unlock()
 		close(o.done)
 		if err == nil {
 			err = d.Exclusive(ctx, id, func(context.Context) error {
-				c, err := readChain(d.folder(id))
+				c, err := readChain(d.dir(id))
 				if err != nil {
 					return err
 				}
-				return d.settle(id, c)
+				return d.releaseUnused(id, c)
 			})
 		}
 		if err != nil && ctx.Err() == nil {
-			d.Logger.Warn("a chain of disk files could not be flattened; it is tried again", slog.String("vm", id), slog.Any("error", err))
+			d.Logger.Warn("failed to flatten disk", slog.String("vm", id), slog.Any("error", err))
 		}
 		cancel()
 	})
-}
-
-func (d *Disks) rebase(ctx context.Context, c chain) error {
-	name, format := c.image()
-	return d.Tool.Rebase(ctx, c.top().owner, c.path(c.top().number), name, format)
 }
 
 func (d *Disks) isOffline(id string) bool {
@@ -152,7 +151,7 @@ func (d *Disks) isOffline(id string) bool {
 	return d.offline[id] != nil
 }
 
-// interrupt ends the flattening of a disk without a process, because it is needed.
+// interrupt cancels a disk's offline job, if any, and waits for it to exit.
 func (d *Disks) interrupt(id string) {
 	d.mu.Lock()
 	o := d.offline[id]

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -23,17 +24,17 @@ import (
 
 func TestMain(m *testing.M) { qemutest.Main(m, nil) }
 
-type roomy struct{}
+type largeHost struct{}
 
-func (roomy) Total(context.Context) (vm.Capacity, error) {
-	return vm.Capacity{StorageMiB: 1 << 20}, nil
+func (largeHost) Total(context.Context) (metalv1.Capacity, error) {
+	return metalv1.Capacity{StorageMiB: 1 << 20}, nil
 }
 
-func TestDiskOfALivingGuestIsSealedAndFlattenedWhileItWrites(t *testing.T) {
+func TestSealAndFlattenDuringWrites(t *testing.T) {
 	r := qemutest.New(t)
-	folder := filepath.Join(r.Config.BaseDir, "images", strings.Repeat("ab", 32))
-	base := image.Files{RootFS: filepath.Join(folder, "rootfs"), Format: image.Raw, VirtualBytes: 8 * mib}
-	if err := errors.Join(os.MkdirAll(folder, 0o755), os.WriteFile(base.RootFS, make([]byte, 8*mib), 0o644)); err != nil {
+	dir := filepath.Join(r.Config.BaseDir, "images", strings.Repeat("ab", 32))
+	base := image.Files{RootFS: filepath.Join(dir, "rootfs"), Format: image.Raw, VirtualBytes: 8 * mib}
+	if err := errors.Join(os.MkdirAll(dir, 0o755), os.WriteFile(base.RootFS, make([]byte, 8*mib), 0o644)); err != nil {
 		t.Fatal(err)
 	}
 	m := r.Machine("a", 1, 32*mib)
@@ -41,7 +42,7 @@ func TestDiskOfALivingGuestIsSealedAndFlattenedWhileItWrites(t *testing.T) {
 		t.Fatal(err)
 	}
 	disks, err := storage.New(t.Context(), storage.Config{
-		BaseDir: r.Config.BaseDir, GID: qemutest.UIDBase, Pool: storage.NewPool(roomy{}), Hypervisor: r, MaxDepth: 2,
+		BaseDir: r.Config.BaseDir, GID: qemutest.UIDBase, Pool: storage.NewPool(largeHost{}), Hypervisor: r, MaxDepth: 2,
 		Exclusive: func(ctx context.Context, _ string, f func(context.Context) error) error { return f(ctx) },
 		Logger:    slog.New(slog.NewTextHandler(t.Output(), nil)),
 	})
@@ -80,23 +81,23 @@ func TestDiskOfALivingGuestIsSealedAndFlattenedWhileItWrites(t *testing.T) {
 	}
 	var sealed []storage.Sealed
 	for seed := range 3 {
-		g.Ask("write 0 %d %d", mib, seed)
+		g.Run("write 0 %d %d", mib, seed)
 		if seed == 2 {
-			g.Send("write 8388608 6291456 7") // it goes on while the disk is sealed
+			g.Send("write 8388608 6291456 7") // continues while the disk is sealed
 		}
 		sealed = append(sealed, seal(string(rune('a'+seed))))
 	}
-	if d := ensure(); d.Depth != 4 || r.Look("a").Disk != d.Path {
-		t.Fatalf("the disk is %+v, and the machine writes to %s", d, r.Look("a").Disk)
+	if d := ensure(); d.Depth != 4 || r.MustProbe("a").Disk != d.Path {
+		t.Fatalf("the disk is %+v, and the VM writes to %s", d, r.MustProbe("a").Disk)
 	}
 	flat()
-	if g.Answer() != "written" {
+	if g.Receive() != "written" {
 		t.Fatal("the guest could not write")
 	}
 	check := func(g *qemutest.Guest) {
 		t.Helper()
-		if g.Ask("sum 0 %d", mib) != qemutest.Sum(2, mib) || g.Ask("sum %d %d", 8*mib, 6*mib) != qemutest.Sum(7, 6*mib) {
-			t.Error("the disk does not have what the guest wrote")
+		if g.Run("sum 0 %d", mib) != qemutest.Sum(2, mib) || g.Run("sum %d %d", 8*mib, 6*mib) != qemutest.Sum(7, 6*mib) {
+			t.Error("disk contents differ from the guest's writes")
 		}
 	}
 	check(g)
@@ -110,10 +111,10 @@ func TestDiskOfALivingGuestIsSealedAndFlattenedWhileItWrites(t *testing.T) {
 		sum := sha256.New()
 		_, err = io.CopyN(sum, f, mib)
 		if got := hex.EncodeToString(sum.Sum(nil)); errors.Join(err, f.Close()) != nil || got != qemutest.Sum(uint64(seed), mib) {
-			t.Errorf("snapshot %d has not what the guest had written: %v", seed, err)
+			t.Errorf("snapshot %d differs from the guest's writes: %v", seed, err)
 		}
 	}
-	// A guest that writes nothing flushes nothing: what was copied is kept though its process is killed.
+	// An idle guest never flushes, but the merged data must survive a kill.
 	for _, name := range []string{"d", "e", "f"} {
 		seal(name)
 	}

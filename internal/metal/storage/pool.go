@@ -1,6 +1,6 @@
-// Package storage keeps the disks of VMs as chains of qcow2 files: an overlay that the guest writes to, sealed ones below
-// it where snapshots were taken, and the image at the bottom. It also accounts for the room that these, images and staged
-// snapshots take.
+// Package storage manages VM disks as qcow2 backing chains: a writable overlay, a sealed layer for
+// each snapshot, and the base image. It also accounts for the space used by disks, images and
+// snapshots.
 package storage
 
 import (
@@ -9,41 +9,42 @@ import (
 	"strings"
 	"sync"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Pool is the host's room for disks, images and snapshots. It holds room by key ("disk/<id>"); what exists is held anew
-// after a start by who has it.
+// Pool tracks storage reservations by key, such as "disk/<id>". It is not persisted: each owner
+// restores its reservations at startup.
 type Pool struct {
 	host vm.Host
 
-	mu   sync.Mutex
-	held map[string]int64
-	sum  int64
+	mu       sync.Mutex
+	reserved map[string]int64
+	sum      int64
 }
 
-// NewPool answers the empty pool of a host.
-func NewPool(host vm.Host) *Pool { return &Pool{host: host, held: map[string]int64{}} }
+// NewPool returns an empty Pool.
+func NewPool(host vm.Host) *Pool { return &Pool{host: host, reserved: map[string]int64{}} }
 
-// Reserve makes the key hold bytes. More than it holds already may not fit: vm.ErrInsufficientCapacity, and it holds
-// what it did.
+// Reserve sets the reservation for key to bytes. If an increase does not fit, it returns
+// vm.ErrInsufficientCapacity and keeps the old reservation.
 func (p *Pool) Reserve(ctx context.Context, key string, bytes int64) error {
 	total, err := p.host.Total(ctx)
 	if err != nil {
-		return fmt.Errorf("measure the host's storage: %w", err)
+		return fmt.Errorf("get host capacity: %w", err)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	free := total.StorageMiB<<20 - p.sum
-	if more := bytes - p.held[key]; more > 0 && more > free {
-		return fmt.Errorf("%w: %d MiB of storage are needed, and %d MiB are free", vm.ErrInsufficientCapacity, mib(more), max(free, 0)>>20)
+	if more := bytes - p.reserved[key]; more > 0 && more > free {
+		return fmt.Errorf("%w: %d MiB of storage requested, %d MiB available", vm.ErrInsufficientCapacity, mib(more), max(free, 0)>>20)
 	}
-	p.hold(key, bytes)
+	p.setLocked(key, bytes)
 	return nil
 }
 
-// Total implements [vm.Host]: what VMs can have of the host, which is what images and snapshots leave.
-func (p *Pool) Total(ctx context.Context) (vm.Capacity, error) {
+// Total implements [vm.Host]. It excludes the storage reserved for images and snapshots.
+func (p *Pool) Total(ctx context.Context) (metalv1.Capacity, error) {
 	total, err := p.host.Total(ctx)
 	if err != nil {
 		return total, err
@@ -51,7 +52,7 @@ func (p *Pool) Total(ctx context.Context) (vm.Capacity, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	others := p.sum
-	for key, bytes := range p.held {
+	for key, bytes := range p.reserved {
 		if strings.HasPrefix(key, diskPrefix) {
 			others -= bytes
 		}
@@ -60,39 +61,39 @@ func (p *Pool) Total(ctx context.Context) (vm.Capacity, error) {
 	return total, nil
 }
 
-// Hold makes the key hold bytes, whether or not they fit: they are taken already.
-func (p *Pool) Hold(key string, bytes int64) {
+// Set is like Reserve without the capacity check, for space that is already in use.
+func (p *Pool) Set(key string, bytes int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.hold(key, bytes)
+	p.setLocked(key, bytes)
 }
 
-// Release frees what the key holds.
+// Release removes the reservation for key.
 func (p *Pool) Release(key string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.sum -= p.held[key]
-	delete(p.held, key)
+	p.sum -= p.reserved[key]
+	delete(p.reserved, key)
 }
 
-// Held is what the key holds.
-func (p *Pool) Held(key string) int64 {
+// Reserved returns the bytes reserved for key.
+func (p *Pool) Reserved(key string) int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.held[key]
+	return p.reserved[key]
 }
 
-// Used is what all keys hold, in bytes.
+// Used returns the sum of all reservations in bytes.
 func (p *Pool) Used() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.sum
 }
 
-func (p *Pool) hold(key string, bytes int64) {
-	p.sum += bytes - p.held[key]
-	p.held[key] = bytes
+func (p *Pool) setLocked(key string, bytes int64) {
+	p.sum += bytes - p.reserved[key]
+	p.reserved[key] = bytes
 }
 
-// mib rounds up.
+// mib converts bytes to MiB, rounding up.
 func mib(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }

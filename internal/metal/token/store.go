@@ -15,45 +15,44 @@ import (
 
 	"github.com/golang-jwt/jwt/v5"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 const (
-	// keysBlob holds the trusted keys, usedTable a row for each token that was used and has not expired.
+	// keysBlob holds the trusted keys. usedTable has a row for each redeemed, unexpired token.
 	keysBlob  = "metal/console-keys"
 	usedTable = "metal-console-tokens"
-	// clockSkew is how far the clock of who signs may be ahead.
-	clockSkew = 30 * time.Second
-	// maxText of a token, in bytes.
-	maxText = 4096
+	// clockSkew is how far ahead the issuer's clock may be.
+	clockSkew     = 30 * time.Second
+	maxTokenBytes = 4096
 )
 
-// Store keeps the trusted keys, and remembers used tokens until they expire: both survive a restart.
+// Store redeems tokens. Trusted keys and redeemed token IDs are persisted across restarts.
 type Store struct {
-	// Store of the host daemon.
 	Store store.Store
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 }
 
-// claims of a console token, beside the registered ones: sub is the user.
+// claims are the claims of a console token. The subject is the user.
 type claims struct {
 	jwt.RegisteredClaims
-	VM   string `json:"vm"`
-	Mode Mode   `json:"mode"`
+	VM   string              `json:"vm"`
+	Mode metalv1.ConsoleMode `json:"mode"`
 }
 
-// Replace makes the keys the trusted ones, and no others. [ErrInvalidKeys] where an id is there twice, [ErrKeyConflict]
-// where one is trusted with another key.
+// Replace replaces the set of trusted keys. It returns [ErrInvalidKeys] for a duplicate ID and
+// [ErrKeyConflict] if an ID is already trusted with a different key.
 func Replace(tx store.Tx, keys []Key) error {
 	set := map[string]ed25519.PublicKey{}
 	for _, k := range keys {
 		if _, ok := set[k.ID]; ok {
-			return fmt.Errorf("%w: key %s is there twice", ErrInvalidKeys, k.ID)
+			return fmt.Errorf("%w: duplicate key ID %s", ErrInvalidKeys, k.ID)
 		}
 		set[k.ID] = k.Public
 	}
-	known, err := trusted(tx)
+	known, err := trustedKeys(tx)
 	if err != nil {
 		return err
 	}
@@ -72,7 +71,7 @@ func Replace(tx store.Tx, keys []Key) error {
 	return tx.PutBlob(keysBlob, data)
 }
 
-func trusted(r store.Reader) (map[string]ed25519.PublicKey, error) {
+func trustedKeys(r store.Reader) (map[string]ed25519.PublicKey, error) {
 	keys := map[string]ed25519.PublicKey{}
 	data, err := r.Blob(keysBlob)
 	if errors.Is(err, store.ErrNotFound) {
@@ -82,19 +81,20 @@ func trusted(r store.Reader) (map[string]ed25519.PublicKey, error) {
 		return nil, err
 	}
 	if err := json.Unmarshal(data, &keys); err != nil {
-		return nil, fmt.Errorf("read the trusted keys: %w", err)
+		return nil, fmt.Errorf("decode trusted keys: %w", err)
 	}
 	return keys, nil
 }
 
-// Redeem checks that a token is good for the VM and the mode, and uses it up. [ErrUnauthorized], [ErrForbidden].
-func (s *Store) Redeem(ctx context.Context, text, vmID string, mode Mode) (Grant, error) {
-	if text == "" || len(text) > maxText {
+// Redeem verifies a token and marks it used. It returns [ErrUnauthorized] for an invalid token and
+// [ErrForbidden], without consuming it, for a token issued for another VM or mode.
+func (s *Store) Redeem(ctx context.Context, text, vmID string, mode metalv1.ConsoleMode) (Grant, error) {
+	if text == "" || len(text) > maxTokenBytes {
 		return Grant{}, ErrUnauthorized
 	}
 	var grant Grant
 	err := s.Store.Update(ctx, func(tx store.Tx) error {
-		keys, err := trusted(tx)
+		keys, err := trustedKeys(tx)
 		if err != nil {
 			return err
 		}
@@ -106,7 +106,7 @@ func (s *Store) Redeem(ctx context.Context, text, vmID string, mode Mode) (Grant
 		if c.VM != vmID || c.Mode != mode {
 			return ErrForbidden
 		}
-		return s.useUp(tx, kid, c)
+		return s.markUsed(tx, kid, c)
 	})
 	if err != nil {
 		return Grant{}, err
@@ -114,7 +114,8 @@ func (s *Store) Redeem(ctx context.Context, text, vmID string, mode Mode) (Grant
 	return grant, nil
 }
 
-// verify tells why a token is none only by its kind: who sends bad tokens learns nothing.
+// verify returns a token's claims and key ID. Every failure is a bare ErrUnauthorized, so that an
+// attacker learns nothing.
 func (s *Store) verify(text string, keys map[string]ed25519.PublicKey) (*claims, string, error) {
 	now := s.now()
 	c := &claims{}
@@ -131,7 +132,7 @@ func (s *Store) verify(text string, keys map[string]ed25519.PublicKey) (*claims,
 		return nil, "", ErrUnauthorized
 	}
 	switch {
-	case c.IssuedAt == nil || c.IssuedAt.After(now.Add(clockSkew)) || c.ExpiresAt.Sub(c.IssuedAt.Time) > MaxLife:
+	case c.IssuedAt == nil || c.IssuedAt.After(now.Add(clockSkew)) || c.ExpiresAt.Sub(c.IssuedAt.Time) > MaxTTL:
 		return nil, "", ErrUnauthorized
 	case c.ID == "" || c.Subject == "":
 		return nil, "", ErrUnauthorized
@@ -139,8 +140,8 @@ func (s *Store) verify(text string, keys map[string]ed25519.PublicKey) (*claims,
 	return c, t.Header["kid"].(string), nil
 }
 
-// useUp remembers the token, and forgets those that have expired.
-func (s *Store) useUp(tx store.Tx, kid string, c *claims) error {
+// markUsed records the token as redeemed and prunes expired records.
+func (s *Store) markUsed(tx store.Tx, kid string, c *claims) error {
 	sum := sha256.Sum256([]byte(kid + "\x00" + c.ID))
 	key := hex.EncodeToString(sum[:])
 	used, err := tx.Scan(usedTable, store.Scan{Key: key, Limit: 1})
@@ -154,7 +155,7 @@ func (s *Store) useUp(tx store.Tx, kid string, c *claims) error {
 	if err != nil {
 		return err
 	}
-	// A row whose predecessor has not expired waits for it: that is minutes at most.
+	// Only a prefix of the table can be trimmed, so an expired row may linger for up to MaxTTL.
 	var below int64
 	for _, row := range oldest {
 		if at, err := time.Parse(time.RFC3339, string(bytes.TrimSpace(row.Data))); err == nil && at.After(s.now()) {
@@ -178,11 +179,11 @@ func (s *Store) now() time.Time {
 	return time.Now()
 }
 
-// Sign makes a token that is good for a while, [MaxLife] at most, with the private key of a trusted one.
-func Sign(kid string, key ed25519.PrivateKey, g Grant, now time.Time, life time.Duration) (string, error) {
+// Sign issues a token for g. Hosts reject a token whose ttl exceeds [MaxTTL].
+func Sign(kid string, key ed25519.PrivateKey, g Grant, now time.Time, ttl time.Duration) (string, error) {
 	t := jwt.NewWithClaims(jwt.SigningMethodEdDSA, claims{
 		RegisteredClaims: jwt.RegisteredClaims{
-			ID: rand.Text(), Subject: g.User, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(life)),
+			ID: rand.Text(), Subject: g.User, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(ttl)),
 		},
 		VM: g.VM, Mode: g.Mode,
 	})

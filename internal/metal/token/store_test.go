@@ -13,6 +13,7 @@ import (
 
 	"github.com/golang-jwt/jwt/v5"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/token"
@@ -39,11 +40,11 @@ func newKey(t *testing.T, id string) (token.Key, ed25519.PrivateKey) {
 	return token.Key{ID: id, Public: public}, private
 }
 
-var grant = token.Grant{VM: "web-1", Mode: token.TTY, User: "ada"}
+var grant = token.Grant{VM: "web-1", Mode: metalv1.ConsoleTTY, User: "ada"}
 
-func sign(t *testing.T, kid string, key ed25519.PrivateKey, g token.Grant, at time.Time, life time.Duration) string {
+func sign(t *testing.T, kid string, key ed25519.PrivateKey, g token.Grant, at time.Time, ttl time.Duration) string {
 	t.Helper()
-	text, err := token.Sign(kid, key, g, at, life)
+	text, err := token.Sign(kid, key, g, at, ttl)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,7 +55,7 @@ func replace(t *testing.T, s store.Store, keys ...token.Key) error {
 	return s.Update(t.Context(), func(tx store.Tx) error { return token.Replace(tx, keys) })
 }
 
-func TestTokenIsGoodOnce(t *testing.T) {
+func TestTokenIsSingleUse(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "store.db")
 	st := open(t, path)
 	key, private := newKey(t, "k1")
@@ -64,26 +65,26 @@ func TestTokenIsGoodOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	first := sign(t, "k1", private, grant, now, time.Minute)
-	if g, err := tokens.Redeem(t.Context(), first, "web-1", token.TTY); err != nil || g != grant {
+	if g, err := tokens.Redeem(t.Context(), first, "web-1", metalv1.ConsoleTTY); err != nil || g != grant {
 		t.Fatalf("%+v %v", g, err)
 	}
-	if _, err := tokens.Redeem(t.Context(), first, "web-1", token.TTY); !errors.Is(err, token.ErrUnauthorized) {
+	if _, err := tokens.Redeem(t.Context(), first, "web-1", metalv1.ConsoleTTY); !errors.Is(err, token.ErrUnauthorized) {
 		t.Fatalf("used again: %v", err)
 	}
 	if err := st.Close(); err != nil {
 		t.Fatal(err)
 	}
-	// A restart forgets neither the keys nor what was used.
+	// Trusted keys and used tokens survive a restart.
 	tokens.Store = open(t, path)
-	if _, err := tokens.Redeem(t.Context(), first, "web-1", token.TTY); !errors.Is(err, token.ErrUnauthorized) {
+	if _, err := tokens.Redeem(t.Context(), first, "web-1", metalv1.ConsoleTTY); !errors.Is(err, token.ErrUnauthorized) {
 		t.Fatalf("used again after a restart: %v", err)
 	}
-	if _, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, now, time.Minute), "web-1", token.TTY); err != nil {
+	if _, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, now, time.Minute), "web-1", metalv1.ConsoleTTY); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestUsedTokensAreForgottenWhenTheyHaveExpired(t *testing.T) {
+func TestExpiredTokensArePruned(t *testing.T) {
 	st := open(t, filepath.Join(t.TempDir(), "store.db"))
 	key, private := newKey(t, "k1")
 	now := start
@@ -104,7 +105,7 @@ func TestUsedTokensAreForgottenWhenTheyHaveExpired(t *testing.T) {
 	}
 	use := func() {
 		t.Helper()
-		if _, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, now, time.Minute), "web-1", token.TTY); err != nil {
+		if _, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, now, time.Minute), "web-1", metalv1.ConsoleTTY); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -124,14 +125,14 @@ func TestUsedTokensAreForgottenWhenTheyHaveExpired(t *testing.T) {
 func TestBadTokens(t *testing.T) {
 	st := open(t, filepath.Join(t.TempDir(), "store.db"))
 	key, private := newKey(t, "k1")
-	_, stranger := newKey(t, "k2")
+	_, untrusted := newKey(t, "k2")
 	tokens := &token.Store{Store: st, Now: func() time.Time { return start }}
 	if err := replace(t, st, key); err != nil {
 		t.Fatal(err)
 	}
 	good := sign(t, "k1", private, grant, start, time.Minute)
 	parts := strings.Split(good, ".")
-	made := func(method jwt.SigningMethod, with any, c jwt.MapClaims) string {
+	signClaims := func(method jwt.SigningMethod, with any, c jwt.MapClaims) string {
 		tok := jwt.NewWithClaims(method, c)
 		tok.Header["kid"] = "k1"
 		text, err := tok.SignedString(with)
@@ -146,49 +147,49 @@ func TestBadTokens(t *testing.T) {
 		return c
 	}
 	unauthorized := map[string]string{
-		"empty":              "",
-		"garbage":            "a.b.c",
-		"huge":               strings.Repeat("x", 1<<20),
-		"unknown key":        sign(t, "k2", stranger, grant, start, time.Minute),
-		"a stranger's":       sign(t, "k1", stranger, grant, start, time.Minute),
-		"expired":            sign(t, "k1", private, grant, start.Add(-2*time.Minute), time.Minute),
-		"from the future":    sign(t, "k1", private, grant, start.Add(2*time.Minute), time.Minute),
-		"too long":           sign(t, "k1", private, grant, start, token.MaxLife+time.Second),
-		"cut":                parts[0] + "." + parts[1] + ".",
-		"of another payload": parts[0] + "." + strings.Split(sign(t, "k1", private, token.Grant{VM: "x", Mode: token.TTY, User: "ada"}, start, time.Minute), ".")[1] + "." + parts[2],
-		"none":               made(jwt.SigningMethodNone, jwt.UnsafeAllowNoneSignatureType, full("")),
-		// The classic confusion: the public key as the secret of a symmetric signature.
-		"HMAC":        made(jwt.SigningMethodHS256, []byte(key.Public), full("")),
-		"without jti": made(jwt.SigningMethodEdDSA, private, full("jti")),
-		"without sub": made(jwt.SigningMethodEdDSA, private, full("sub")),
-		"without iat": made(jwt.SigningMethodEdDSA, private, full("iat")),
-		"without exp": made(jwt.SigningMethodEdDSA, private, full("exp")),
+		"empty":           "",
+		"garbage":         "a.b.c",
+		"huge":            strings.Repeat("x", 1<<20),
+		"unknown key":     sign(t, "k2", untrusted, grant, start, time.Minute),
+		"wrong key":       sign(t, "k1", untrusted, grant, start, time.Minute),
+		"expired":         sign(t, "k1", private, grant, start.Add(-2*time.Minute), time.Minute),
+		"from the future": sign(t, "k1", private, grant, start.Add(2*time.Minute), time.Minute),
+		"too long":        sign(t, "k1", private, grant, start, token.MaxTTL+time.Second),
+		"cut":             parts[0] + "." + parts[1] + ".",
+		"swapped payload": parts[0] + "." + strings.Split(sign(t, "k1", private, token.Grant{VM: "x", Mode: metalv1.ConsoleTTY, User: "ada"}, start, time.Minute), ".")[1] + "." + parts[2],
+		"none":            signClaims(jwt.SigningMethodNone, jwt.UnsafeAllowNoneSignatureType, full("")),
+		// Algorithm confusion: the public key used as an HMAC secret.
+		"HMAC":        signClaims(jwt.SigningMethodHS256, []byte(key.Public), full("")),
+		"without jti": signClaims(jwt.SigningMethodEdDSA, private, full("jti")),
+		"without sub": signClaims(jwt.SigningMethodEdDSA, private, full("sub")),
+		"without iat": signClaims(jwt.SigningMethodEdDSA, private, full("iat")),
+		"without exp": signClaims(jwt.SigningMethodEdDSA, private, full("exp")),
 	}
 	for name, text := range unauthorized {
-		if _, err := tokens.Redeem(t.Context(), text, "web-1", token.TTY); !errors.Is(err, token.ErrUnauthorized) {
+		if _, err := tokens.Redeem(t.Context(), text, "web-1", metalv1.ConsoleTTY); !errors.Is(err, token.ErrUnauthorized) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	for name, text := range map[string]string{"without vm": made(jwt.SigningMethodEdDSA, private, full("vm")), "without mode": made(jwt.SigningMethodEdDSA, private, full("mode"))} {
-		if _, err := tokens.Redeem(t.Context(), text, "web-1", token.TTY); !errors.Is(err, token.ErrForbidden) {
+	for name, text := range map[string]string{"without vm": signClaims(jwt.SigningMethodEdDSA, private, full("vm")), "without mode": signClaims(jwt.SigningMethodEdDSA, private, full("mode"))} {
+		if _, err := tokens.Redeem(t.Context(), text, "web-1", metalv1.ConsoleTTY); !errors.Is(err, token.ErrForbidden) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// A token that was refused for what it is for is not used up.
+	// A token presented for the wrong VM or mode is not consumed.
 	for _, use := range []struct {
 		vm   string
-		mode token.Mode
-	}{{"web-2", token.TTY}, {"web-1", token.SSH}} {
+		mode metalv1.ConsoleMode
+	}{{"web-2", metalv1.ConsoleTTY}, {"web-1", metalv1.ConsoleSSH}} {
 		if _, err := tokens.Redeem(t.Context(), good, use.vm, use.mode); !errors.Is(err, token.ErrForbidden) {
 			t.Errorf("%v: %v", use, err)
 		}
 	}
-	if _, err := tokens.Redeem(t.Context(), good, "web-1", token.TTY); err != nil {
+	if _, err := tokens.Redeem(t.Context(), good, "web-1", metalv1.ConsoleTTY); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestKeysAreReplacedAsASet(t *testing.T) {
+func TestReplaceKeys(t *testing.T) {
 	st := open(t, filepath.Join(t.TempDir(), "store.db"))
 	one, private := newKey(t, "k1")
 	two, _ := newKey(t, "k2")
@@ -199,23 +200,23 @@ func TestKeysAreReplacedAsASet(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := replace(two, other); !errors.Is(err, token.ErrKeyConflict) {
-		t.Errorf("another key under a known id: %v", err)
+		t.Errorf("different key with an existing ID: %v", err)
 	}
 	if err := replace(one, one); !errors.Is(err, token.ErrInvalidKeys) {
-		t.Errorf("twice: %v", err)
+		t.Errorf("duplicate ID: %v", err)
 	}
 	redeem := func() error {
-		_, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, start, time.Minute), "web-1", token.TTY)
+		_, err := tokens.Redeem(t.Context(), sign(t, "k1", private, grant, start, time.Minute), "web-1", metalv1.ConsoleTTY)
 		return err
 	}
 	if err := redeem(); err != nil {
-		t.Errorf("a refused set changed something: %v", err)
+		t.Errorf("rejected key set was applied: %v", err)
 	}
 	if err := replace(two); err != nil {
 		t.Fatal(err)
 	}
 	if err := redeem(); !errors.Is(err, token.ErrUnauthorized) {
-		t.Errorf("a key that is trusted no more: %v", err)
+		t.Errorf("removed key: %v", err)
 	}
 	if err := replace(); err != nil {
 		t.Fatal(err)

@@ -1,26 +1,27 @@
 package vm
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
-	"slices"
+	"strings"
 
-	"freehold.dev/freehold/internal/metal/network"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/image"
 )
 
-// Canonical is the declaration of the VM in the form that equal ones share, with defaults filled in: the hostname is the
-// VM's id, it runs, and its egress is the uplink. Lists are not nil.
-func (s Spec) Canonical(id string) Spec {
+// Canonical returns s with defaults applied and with empty rather than nil collections, so that
+// equivalent specs have the same encoding.
+func Canonical(s metalv1.VMSpec, id string) metalv1.VMSpec {
 	if s.Hostname == "" {
-		s.Hostname = id
+		// Unlike an ID, a DNS label has at most 63 characters and no hyphen at either end.
+		s.Hostname = cmp.Or(strings.Trim(id[:min(len(id), 63)], "-"), "vm")
 	}
-	if s.Power == "" {
-		s.Power = PowerRunning
-	}
-	s.Image = s.Image.Canonical()
-	s.SSHKeys = listed(s.SSHKeys)
+	s.Power = cmp.Or(s.Power, metalv1.PowerRunning)
+	s.Image = image.Canonical(s.Image)
+	s.SSHKeys = cloneNonNil(s.SSHKeys)
 	if s.Metadata == nil {
 		s.Metadata = map[string]string{}
 	}
@@ -28,25 +29,24 @@ func (s Spec) Canonical(id string) Spec {
 	return s
 }
 
-func canonicalNetwork(n network.Spec) network.Spec {
-	if n.Egress == "" {
-		n.Egress = network.EgressUplink
-	}
-	for _, rules := range []*[]network.Rule{&n.Firewall.Ingress, &n.Firewall.Egress} {
-		*rules = listed(*rules)
+func canonicalNetwork(n metalv1.NetworkSpec) metalv1.NetworkSpec {
+	n.Egress = cmp.Or(n.Egress, metalv1.EgressUplink)
+	for _, rules := range []*[]metalv1.FirewallRule{&n.Firewall.Ingress, &n.Firewall.Egress} {
+		*rules = cloneNonNil(*rules)
 		for i := range *rules {
-			(*rules)[i].Prefixes = listed((*rules)[i].Prefixes)
+			(*rules)[i].Prefixes = cloneNonNil((*rules)[i].Prefixes)
 		}
 	}
 	return n
 }
 
-// listed is a copy that is not nil.
-func listed[E any](list []E) []E { return append(make([]E, 0, len(list)), list...) }
+// cloneNonNil returns a non-nil copy of list.
+func cloneNonNil[E any](list []E) []E { return append(make([]E, 0, len(list)), list...) }
 
-// Fingerprint is the digest of the declaration without its URLs' queries: the same request again has the same.
-func (s Spec) Fingerprint() string {
-	s.Image = s.Image.WithoutQueries()
+// Fingerprint returns a digest that identifies a create request. It ignores URL query strings,
+// which change when a signed URL is renewed.
+func Fingerprint(s metalv1.VMSpec) string {
+	s.Image = image.WithoutQueries(s.Image)
 	return digest(s)
 }
 
@@ -59,18 +59,11 @@ func digest(v any) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// MAC is the address of the VM's network device: of QEMU's range, derived from the id.
+// MAC derives a VM's MAC address, within QEMU's range, from its ID.
 func MAC(id string) string {
 	sum := sha256.Sum256([]byte(id))
 	return fmt.Sprintf("52:54:00:%02x:%02x:%02x", sum[0], sum[1], sum[2])
 }
 
-// same tells whether two values are the same as they are stored.
-func same(a, b any) bool {
-	x, err := json.Marshal(a)
-	if err != nil {
-		return false
-	}
-	y, err := json.Marshal(b)
-	return err == nil && slices.Equal(x, y)
-}
+// equalJSON reports whether a and b have the same stored form.
+func equalJSON(a, b any) bool { return digest(a) == digest(b) }

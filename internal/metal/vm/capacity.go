@@ -3,29 +3,30 @@ package vm
 import (
 	"fmt"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Claims on memory and storage are what admitted VMs declare; a process that has more than is declared for its next start
-// holds what it has. CPU is oversubscribed.
-func claim(r *Record) Capacity {
+// reservation returns the capacity that an admitted VM holds. After a memory decrease, a running
+// process keeps the larger amount until it exits.
+func reservation(r *Record) metalv1.Capacity {
 	memory := r.Spec.MemoryMiB
-	if p := r.Status.Memory.Process; p != nil {
+	if p := r.Status.Checkpoint.Process; p != nil {
 		memory = max(memory, p.MemoryMiB)
 	}
-	return Capacity{
+	return metalv1.Capacity{
 		CPUMillicores: int64(r.Spec.CPUMillicores), MemoryMiB: int64(memory), StorageMiB: r.Spec.DiskMiB, VirtualMachineCount: 1,
 	}
 }
 
-// Claimed adds up what the admitted VMs hold, but for the one named except.
-func Claimed(records []*Record, except string) Capacity {
-	var sum Capacity
+// Reserved returns the capacity held by all admitted VMs other than the one named except.
+func Reserved(records []*Record, except string) metalv1.Capacity {
+	var sum metalv1.Capacity
 	for _, r := range records {
-		if r.Name == except || !r.Status.Memory.Admitted {
+		if r.Name == except || !r.Status.Checkpoint.Admitted {
 			continue
 		}
-		c := claim(r)
+		c := reservation(r)
 		sum.CPUMillicores += c.CPUMillicores
 		sum.MemoryMiB += c.MemoryMiB
 		sum.StorageMiB += c.StorageMiB
@@ -34,37 +35,37 @@ func Claimed(records []*Record, except string) Capacity {
 	return sum
 }
 
-// Admit tells whether a host of that size has room for the VM beside the admitted ones. It fails with
-// ErrInsufficientCapacity.
-func Admit(tx store.Reader, total Capacity, r *Record) error {
+// Admit returns ErrInsufficientCapacity unless r fits on the host alongside the admitted VMs. CPU
+// is oversubscribed and is not checked.
+func Admit(tx store.Reader, total metalv1.Capacity, r *Record) error {
 	records, _, err := Records.List(tx, store.Query{Kind: Records.Kind.Name})
 	if err != nil {
 		return err
 	}
-	held, want := Claimed(records, r.Name), claim(r)
-	if held.VirtualMachineCount >= total.VirtualMachineCount {
-		return insufficient("virtual machines", 1, total.VirtualMachineCount-held.VirtualMachineCount, "")
+	reserved, want := Reserved(records, r.Name), reservation(r)
+	if reserved.VirtualMachineCount >= total.VirtualMachineCount {
+		return insufficient("VM slots", 1, total.VirtualMachineCount-reserved.VirtualMachineCount, "")
 	}
-	if err := fits("memory", want.MemoryMiB, total.MemoryMiB-held.MemoryMiB); err != nil {
+	if err := fits("memory", want.MemoryMiB, total.MemoryMiB-reserved.MemoryMiB); err != nil {
 		return err
 	}
-	return fits("storage", want.StorageMiB, total.StorageMiB-held.StorageMiB)
+	return fits("storage", want.StorageMiB, total.StorageMiB-reserved.StorageMiB)
 }
 
-// grow tells whether the VM, which is stored as before, may become after. Only an increase needs room.
-func grow(tx store.Reader, total Capacity, before, after *Record) error {
+// checkResize returns ErrInsufficientCapacity if an increase from before to after does not fit.
+func checkResize(tx store.Reader, total metalv1.Capacity, before, after *Record) error {
 	records, _, err := Records.List(tx, store.Query{Kind: Records.Kind.Name})
 	if err != nil {
 		return err
 	}
-	held, old, want := Claimed(records, before.Name), claim(before), claim(after)
+	reserved, old, want := Reserved(records, before.Name), reservation(before), reservation(after)
 	if want.MemoryMiB > old.MemoryMiB {
-		if err := fits("memory", want.MemoryMiB, total.MemoryMiB-held.MemoryMiB); err != nil {
+		if err := fits("memory", want.MemoryMiB, total.MemoryMiB-reserved.MemoryMiB); err != nil {
 			return err
 		}
 	}
 	if want.StorageMiB > old.StorageMiB {
-		return fits("storage", want.StorageMiB, total.StorageMiB-held.StorageMiB)
+		return fits("storage", want.StorageMiB, total.StorageMiB-reserved.StorageMiB)
 	}
 	return nil
 }
@@ -77,6 +78,7 @@ func fits(what string, want, free int64) error {
 }
 
 func insufficient(what string, want, free int64, unit string) error {
-	return &RefusedError{ErrInsufficientCapacity, fmt.Sprintf("this host has room for %d%s of %s, and not for %d%s: move the virtual machine to another host, or make room",
-		max(free, 0), unit, what, want, unit)}
+	return &RejectedError{ErrInsufficientCapacity, fmt.Sprintf(
+		"insufficient %s: %d%s requested, %d%s available; move the virtual machine to another host or free capacity",
+		what, want, unit, max(free, 0), unit)}
 }

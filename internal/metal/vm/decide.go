@@ -1,126 +1,126 @@
 package vm
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Action is what the controller does to the world in one step.
+// Action is one operation on the host. Every action can be repeated after an interruption.
 type Action string
 
-// The actions. Each can be taken again after it was cut off.
+// Actions. The values are stored as the keys of [Checkpoint.Failures] and must not change.
 const (
-	DoNothing Action = ""
-	// DoAdmit takes room on this host.
-	DoAdmit      Action = "admit"
-	DoFetchImage Action = "fetch the image"
-	// DoHoldImage keeps the image of a VM that needs no fetching from being pruned.
-	DoHoldImage Action = "hold the image"
-	DoMakeDisk  Action = "make the disk"
-	// DoGrowDisk grows the disk of a VM without a process, DoGrowLiveDisk that of one with.
-	DoGrowDisk     Action = "grow the disk"
-	DoGrowLiveDisk Action = "grow the disk of the running guest"
-	DoAttach       Action = "set up the network"
-	DoDetach       Action = "take the network away"
-	// DoLaunch writes the guest's seed and starts the process.
-	DoLaunch Action = "start the process"
-	// DoTellGuest writes the guest's seed and tries to tell the living guest, DoApply tries the latter again.
-	DoTellGuest   Action = "tell the guest"
-	DoApply       Action = "tell the guest again"
-	DoPowerButton Action = "press the power button"
-	DoKill        Action = "end the process"
-	DoPause       Action = "pause"
-	DoResume      Action = "resume"
-	// The last four tear down.
-	DoRemoveRuntime Action = "remove the process"
-	DoRemoveNetwork Action = "remove the network"
-	DoRemoveDisk    Action = "remove the disk"
-	DoForget        Action = "forget"
+	DoNothing          Action = ""
+	DoAdmit            Action = "admit" // reserve host capacity
+	DoFetchImage       Action = "fetch the image"
+	DoPinImage         Action = "hold the image" // protect the image from pruning
+	DoCreateDisk       Action = "make the disk"
+	DoGrowDisk         Action = "grow the disk"
+	DoGrowLiveDisk     Action = "grow the disk of the running guest"
+	DoAttach           Action = "set up the network"
+	DoDetach           Action = "take the network away"
+	DoLaunch           Action = "start the process"
+	DoUpdateGuest      Action = "tell the guest" // write the seed and push its data to the guest
+	DoRetryGuestUpdate Action = "tell the guest again"
+	DoPowerButton      Action = "press the power button"
+	DoKill             Action = "end the process"
+	DoPause            Action = "pause"
+	DoResume           Action = "resume"
+	DoRemoveRuntime    Action = "remove the process"
+	DoRemoveNetwork    Action = "remove the network"
+	DoRemoveDisk       Action = "remove the disk"
+	DoRemoveRecord     Action = "forget"
 )
 
-// World is what a decision is made from, beside the record.
-type World struct {
-	Instance Instance
-	// Disk is nil where there is none.
-	Disk *Disk
-	// Image is nil until this controller has asked for it; Held: it has asked, with success or without.
-	Image *image.Files
-	Held  bool
-	// Link is the declared network as this controller made it, nil until it has. LinkDue: it wants to be looked at again.
-	Link    *network.Link
-	LinkDue bool
-	// Told is the digest of the guest data that this controller wrote to the seed last, "" for none. Unheard: it is time to
-	// tell a guest again that did not take it.
-	Told    string
-	Unheard bool
-	// Asked is when this controller pressed the power button last, or failed to make a held guest able to feel it.
-	Asked time.Time
-	// Done is the action that was taken with success just before.
-	Done Action
+// actionText overrides the stored values that read poorly in messages.
+var actionText = map[Action]string{
+	DoAdmit:        "reserve capacity",
+	DoCreateDisk:   "create the disk",
+	DoDetach:       "detach the network",
+	DoUpdateGuest:  "update the guest data",
+	DoKill:         "kill the process",
+	DoRemoveRecord: "remove the record",
 }
 
-// Step is a decision: Status is to be recorded, if it differs, before the action is taken.
+// String returns a verb phrase for logs and error messages.
+func (a Action) String() string { return cmp.Or(actionText[a], string(a)) }
+
+const (
+	// MinRetryDelay is the initial backoff of a failing action.
+	MinRetryDelay = time.Second
+	// MaxRetryDelay caps that backoff.
+	MaxRetryDelay = 5 * time.Minute
+	// backoffReset is how long an action must go without failing for its backoff to reset.
+	backoffReset = 10 * time.Minute
+	// shutdownGrace is how long a guest has to shut down before it is killed.
+	shutdownGrace = 30 * time.Second
+	// The power button is pressed repeatedly, because a booting guest ignores it.
+	powerButtonInterval = 5 * time.Second
+)
+
+// Observation is the state of a VM on the host. The fields after Disk come from the controller's
+// memory and are zero after the daemon restarts.
+type Observation struct {
+	Instance Instance
+	// Disk is nil if the VM has no disk.
+	Disk *Disk
+	// Image is nil until the image has been resolved.
+	Image *image.Files
+	// ImagePinned is set once the controller has tried to pin the image, even if that failed.
+	ImagePinned bool
+	// Link is nil until the desired network has been configured.
+	Link *network.Link
+	// LinkStale is set when the network is due for its periodic check.
+	LinkStale bool
+	// SeedDigest is the digest of the guest data last written to the seed.
+	SeedDigest string
+	// GuestRetryDue is set when an unacknowledged guest update should be sent again.
+	GuestRetryDue bool
+	// ShutdownRequestedAt is the time of the last attempt to shut the guest down gracefully.
+	ShutdownRequestedAt time.Time
+	// LastAction is the action that just succeeded, if any.
+	LastAction Action
+}
+
+// Step is the result of [Decide]. The caller must store Status before it performs Action.
 type Step struct {
 	Status Status
-	Do     Action
-	// After asks for another decision after that time, where there is nothing to do now. Zero does not.
+	Action Action
+	// After, if nonzero, is when to decide again. It is set only with DoNothing.
 	After time.Duration
 }
 
-// Policy is how patient decisions are. Zero durations take their defaults.
-type Policy struct {
-	// Grace is how long a guest may take to shut down (30 s), PressEvery how often the button is pressed meanwhile (5 s):
-	// a guest that is booting does not feel it.
-	Grace, PressEvery time.Duration
-	// RetryMin and RetryMax bound the delay after failures in a row (1 s and 5 min), Healthy is how long nothing may
-	// fail for the next failure to be the first (10 min).
-	RetryMin, RetryMax, Healthy time.Duration
-	// AdmitEvery is how often room is looked for (10 s).
-	AdmitEvery time.Duration
-}
-
-// Complete is the policy with its defaults.
-func (p Policy) Complete() Policy {
-	for _, d := range []struct {
-		value *time.Duration
-		or    time.Duration
-	}{
-		{&p.Grace, 30 * time.Second}, {&p.PressEvery, 5 * time.Second}, {&p.AdmitEvery, 10 * time.Second},
-		{&p.RetryMin, time.Second}, {&p.RetryMax, 5 * time.Minute}, {&p.Healthy, 10 * time.Minute},
-	} {
-		if *d.value == 0 {
-			*d.value = d.or
-		}
-	}
-	return p
-}
-
-// decision is a decision in the making. Its status starts as the recorded one.
+// decision holds the inputs of a decision and the status being computed.
 type decision struct {
-	Policy
-	r   *Record
-	d   Desired
-	s   Status
-	w   World
-	now time.Time
+	record *Record
+	spec   Desired
+	status Status
+	obs    Observation
+	now    time.Time
 }
 
-// Decide answers the next step towards what is declared. It is pure: the same arguments, the same step.
-func (p Policy) Decide(r *Record, w World, now time.Time) Step {
-	d := &decision{Policy: p, r: r, d: r.Spec, s: r.Status, w: w, now: now.UTC()}
-	return d.gate(d.decide())
+// Decide returns the next step toward the desired state. It is a pure function.
+func Decide(r *Record, obs Observation, now time.Time) Step {
+	d := &decision{record: r, spec: r.Spec, status: r.Status, obs: obs, now: now.UTC()}
+	step := d.decide()
+	if after, ok := d.backoff(step.Action); ok {
+		return d.wait(after)
+	}
+	return step
 }
 
 func (d *decision) decide() Step {
-	if d.r.Deleting() {
+	if d.record.Deleting() {
 		return d.tearDown()
 	}
 	d.observe()
-	switch d.w.Instance.State {
+	switch d.obs.Instance.State {
 	case Absent:
 		return d.absent()
 	case Halted:
@@ -130,295 +130,291 @@ func (d *decision) decide() Step {
 	}
 }
 
-// gate holds a step back that failed, until it is to be tried again.
-func (d *decision) gate(s Step) Step {
-	if after, ok := d.backoff(s.Do); ok {
-		return d.wait(after)
-	}
-	return s
+func (d *decision) do(a Action) Step                     { return Step{Status: d.status, Action: a} }
+func (d *decision) wait(after time.Duration) Step        { return Step{Status: d.status, After: after} }
+func (d *decision) enter(p metalv1.Phase, a Action) Step { d.status.Phase = p; return d.do(a) }
+func (d *decision) diskBytes() int64                     { return d.spec.DiskMiB << 20 }
+func (d *decision) restarting() bool {
+	return d.obs.Instance.RestartGeneration < d.spec.RestartGeneration
 }
-
-func (d *decision) do(a Action) Step                { return Step{Status: d.s, Do: a} }
-func (d *decision) wait(after time.Duration) Step   { return Step{Status: d.s, After: after} }
-func (d *decision) enter(p Phase, a Action) Step    { d.s.Phase = p; return d.do(a) }
-func (d *decision) diskBytes() int64                { return d.d.DiskMiB << 20 }
-func (d *decision) restarting() bool                { return d.w.Instance.RestartGeneration < d.d.RestartGeneration }
-func (d *decision) smallDisk() bool                 { return d.w.Disk != nil && d.w.Disk.Bytes < d.diskBytes() }
+func (d *decision) diskTooSmall() bool              { return d.obs.Disk != nil && d.obs.Disk.Bytes < d.diskBytes() }
 func (d *decision) until(t time.Time) time.Duration { return max(t.Sub(d.now), time.Millisecond) }
 
-// guestDigest is that of what the guest is to be told now.
+// guestDigest returns the digest of the data that the guest should have.
 func (d *decision) guestDigest() string {
-	r := *d.r
-	r.Status = d.s
+	r := *d.record
+	r.Status = d.status
 	return GuestDataOf(&r, 0).Digest()
 }
 
-// wanted: there should be a process.
-func (d *decision) wanted() bool {
-	return d.d.Power != PowerStopped && !d.s.poweredOff(d.d)
+// wantsProcess reports whether the VM should have a process.
+func (d *decision) wantsProcess() bool {
+	return d.spec.Power != metalv1.PowerStopped && !d.status.poweredOff(d.spec)
 }
 
-// backoff is how long to wait for the action, if it failed.
+// backoff returns the remaining delay if the action is backing off after a failure.
 func (d *decision) backoff(a Action) (time.Duration, bool) {
-	f, failed := d.s.Memory.Failures[a]
-	if !failed || f.Declared != d.r.Metadata.Generation || !d.ahead(f.RetryAt, d.RetryMax) {
+	f, failed := d.status.Checkpoint.Failures[a]
+	if !failed || f.Generation != d.record.Metadata.Generation || !d.inFuture(f.RetryAt, MaxRetryDelay) {
 		return 0, false
 	}
 	return d.until(f.RetryAt), true
 }
 
-// ahead: the time is yet to come. One further away than it can have been set was set by another clock.
-func (d *decision) ahead(t time.Time, most time.Duration) bool {
-	return d.now.Before(t) && t.Sub(d.now) <= most
+// inFuture reports whether t is at most limit from now in the future. A later time means that the
+// clock was set back, so it counts as expired.
+func (d *decision) inFuture(t time.Time, limit time.Duration) bool {
+	return d.now.Before(t) && t.Sub(d.now) <= limit
 }
 
-// observe brings the status up to what the world shows.
+// observe updates the status from the observation.
 func (d *decision) observe() {
-	m, i := &d.s.Memory, d.w.Instance
-	if d.w.Disk != nil {
-		m.HasDisk = true
-		d.s.DiskUsedMiB = paced(d.s.DiskUsedMiB, d.w.Disk.UsedBytes>>20)
+	cp, i := &d.status.Checkpoint, d.obs.Instance
+	if d.obs.Disk != nil {
+		cp.HasDisk = true
+		d.status.DiskUsedMiB = dampen(d.status.DiskUsedMiB, d.obs.Disk.UsedBytes>>20)
 	}
-	if d.w.Done == DoDetach {
-		m.Attached, m.Network, m.NetworkDigest = false, nil, ""
-	} else if d.w.Link != nil {
-		guest := d.w.Link.Guest
-		m.Network, m.NetworkDigest = &guest, d.d.NetworkDigest()
+	if d.obs.LastAction == DoDetach {
+		cp.Attached, cp.Network, cp.NetworkDigest = false, nil, ""
+	} else if d.obs.Link != nil {
+		guest := d.obs.Link.Guest
+		cp.Network, cp.NetworkDigest = &guest, d.spec.NetworkDigest()
 	}
-	d.s.Addresses = d.addresses()
-	if d.w.Told != "" {
-		m.Guest = d.w.Told
+	d.status.Addresses = d.addresses()
+	if d.obs.SeedDigest != "" {
+		cp.SeedDigest = d.obs.SeedDigest
 	}
 	if i.State == Absent {
-		d.s.StartedAt, d.s.RestartRequired = nil, false
+		d.status.StartedAt, d.status.RestartRequired = nil, false
 		return
 	}
 	compute := i.Compute
-	m.Process, m.Admitted = &compute, true
-	d.s.RestartGeneration = i.RestartGeneration
-	d.s.RestartRequired = i.Compute != d.d.Compute
-	if started := i.StartedAt.UTC().Truncate(time.Second); d.s.StartedAt == nil || started.Sub(*d.s.StartedAt).Abs() > 2*time.Second {
-		d.s.StartedAt = &started
+	cp.Process, cp.Admitted = &compute, true
+	d.status.RestartGeneration = i.RestartGeneration
+	d.status.RestartRequired = i.Compute != d.spec.Compute
+	if started := i.StartedAt.UTC().Truncate(time.Second); d.status.StartedAt == nil || started.Sub(*d.status.StartedAt).Abs() > 2*time.Second {
+		d.status.StartedAt = &started
 	}
 	switch i.State {
 	case Running:
-		d.s.State, m.Off = StateRunning, nil
+		d.status.State, cp.PoweredOff = metalv1.StateRunning, nil
 	case Paused:
-		d.s.State = StatePaused
+		d.status.State = metalv1.StatePaused
 	case Stuck:
-		d.s.State = StateFailed
-		if d.d.Power == PowerPaused {
-			d.s.State = StatePaused
+		d.status.State = metalv1.StateFailed
+		if d.spec.Power == metalv1.PowerPaused {
+			d.status.State = metalv1.StatePaused
 		}
 	case Halted:
-		d.s.State = StateStopped
+		d.status.State = metalv1.StateStopped
 	}
 }
 
-// paced follows a measured size in steps that are worth a write.
-func paced(old, now int64) int64 {
+// dampen returns old unless the measurement has changed enough to justify a store write.
+func dampen(old, now int64) int64 {
 	if diff := now - old; max(diff, -diff) < max(16, old/16) && (old > 0 || now == 0) {
 		return old
 	}
 	return now
 }
 
-// addresses are those of the network that was made.
+// addresses returns the VM's addresses, or an empty list if its network is not configured.
 func (d *decision) addresses() []string {
 	all := []string{}
-	if d.s.Memory.Network == nil {
+	if d.status.Checkpoint.Network == nil {
 		return all
 	}
-	seen := func(a netip.Addr) {
+	add := func(a netip.Addr) {
 		if a.IsValid() && !slices.Contains(all, a.String()) {
 			all = append(all, a.String())
 		}
 	}
-	seen(d.d.Network.PublicIPv4)
-	for _, p := range d.s.Memory.Network.Addresses {
-		seen(p.Addr())
+	add(d.spec.Network.PublicIPv4)
+	for _, p := range d.status.Checkpoint.Network.Addresses {
+		add(p.Addr())
 	}
 	return all
 }
 
-// absent: there is no process.
+// absent decides for a VM without a process.
 func (d *decision) absent() Step {
-	d.account()
-	if !d.s.Memory.Admitted {
+	d.recordExit()
+	if !d.status.Checkpoint.Admitted {
 		return d.do(DoAdmit)
 	}
-	if step, ready := d.disk(); !ready {
+	if step, ready := d.ensureDisk(); !ready {
 		return step
 	}
-	if !d.wanted() {
+	if !d.wantsProcess() {
 		switch {
-		case d.s.Memory.Attached:
+		case d.status.Checkpoint.Attached:
 			return d.do(DoDetach)
-		case !d.w.Held:
-			return d.do(DoHoldImage)
+		case !d.obs.ImagePinned:
+			return d.do(DoPinImage)
 		}
-		d.s.State, d.s.RestartGeneration = StateStopped, d.d.RestartGeneration
+		d.status.State, d.status.RestartGeneration = metalv1.StateStopped, d.spec.RestartGeneration
 		return d.settled()
 	}
-	if d.w.Image == nil {
-		return d.enter(PhaseImage, DoFetchImage)
+	if d.obs.Image == nil {
+		return d.enter(metalv1.PhaseImage, DoFetchImage)
 	}
-	if d.w.Link == nil || d.w.LinkDue {
-		d.s.Memory.Attached = true
-		return d.enter(PhaseNetwork, DoAttach)
+	if d.obs.Link == nil || d.obs.LinkStale {
+		d.status.Checkpoint.Attached = true
+		return d.enter(metalv1.PhaseNetwork, DoAttach)
 	}
-	d.s.Memory.Launched = d.d.RestartGeneration
-	return d.enter(PhaseLaunch, DoLaunch)
+	d.status.Checkpoint.LaunchedRestart = d.spec.RestartGeneration
+	return d.enter(metalv1.PhaseLaunch, DoLaunch)
 }
 
-// account settles a process that is gone: it was ended, or it ended by itself.
-func (d *decision) account() {
-	m := &d.s.Memory
+// recordExit updates the status after an expected or unexpected process exit.
+func (d *decision) recordExit() {
+	cp := &d.status.Checkpoint
 	switch {
-	case m.Stop != nil:
-		d.s.State = StateStopped
-	case m.Process != nil && d.wanted():
-		d.s.State, d.s.Phase = StateFailed, PhaseLaunch
-		d.fail(DoLaunch, Fault{CodeInternal, "the virtual machine's process ended unexpectedly; it is started again"}, 0)
-	case m.Process != nil:
-		d.s.State = StateStopped
-	case d.s.State == StateUnknown && m.HasDisk:
-		d.s.State = StateStopped
-	case d.s.State == StateUnknown:
-		d.s.State = StateCreated
+	case cp.StopDeadline != nil:
+		d.status.State = metalv1.StateStopped
+	case cp.Process != nil && d.wantsProcess():
+		d.status.State, d.status.Phase = metalv1.StateFailed, metalv1.PhaseLaunch
+		d.fail(DoLaunch, metalv1.Fault{Code: metalv1.CodeInternal, Message: "the virtual machine process exited unexpectedly and will be restarted"}, 0)
+	case cp.Process != nil:
+		d.status.State = metalv1.StateStopped
+	case d.status.State == metalv1.StateUnknown && cp.HasDisk:
+		d.status.State = metalv1.StateStopped
+	case d.status.State == metalv1.StateUnknown:
+		d.status.State = metalv1.StateCreated
 	}
-	m.Stop, m.Process = nil, nil
+	cp.StopDeadline, cp.Process = nil, nil
 }
 
-// disk has the disk of a VM without a process be there, of the declared size.
-func (d *decision) disk() (step Step, ready bool) {
-	m := &d.s.Memory
+// ensureDisk reports whether the disk of a VM without a process is ready. If not, it returns the
+// step to take.
+func (d *decision) ensureDisk() (step Step, ready bool) {
+	cp := &d.status.Checkpoint
 	switch {
-	case d.w.Disk == nil && m.HasDisk:
-		d.s.State = StateFailed
-		d.s.Error = &Fault{CodeInternal, "the virtual machine's disk is missing on this host"}
+	case d.obs.Disk == nil && cp.HasDisk:
+		d.status.State = metalv1.StateFailed
+		d.status.Error = &metalv1.Fault{Code: metalv1.CodeInternal, Message: "the virtual machine's disk is missing on this host"}
 		return d.wait(0), false
-	case d.w.Disk == nil && d.w.Image == nil:
-		return d.enter(PhaseImage, DoFetchImage), false
-	case d.w.Disk == nil:
-		return d.enter(PhaseDisk, DoMakeDisk), false
-	case d.smallDisk():
-		if _, failed := d.backoff(DoGrowDisk); !failed || !d.wanted() {
-			return d.enter(PhaseDisk, DoGrowDisk), false
+	case d.obs.Disk == nil && d.obs.Image == nil:
+		return d.enter(metalv1.PhaseImage, DoFetchImage), false
+	case d.obs.Disk == nil:
+		return d.enter(metalv1.PhaseDisk, DoCreateDisk), false
+	case d.diskTooSmall():
+		if _, failed := d.backoff(DoGrowDisk); !failed || !d.wantsProcess() {
+			return d.enter(metalv1.PhaseDisk, DoGrowDisk), false
 		}
-		// The guest is better off with the disk that it has than without one.
+		// Boot with the smaller disk rather than not at all.
 	}
 	return Step{}, true
 }
 
-// halted: the guest powered itself off, because it was asked to or not.
+// halted decides for a guest that has powered off, on request or on its own.
 func (d *decision) halted() Step {
-	m := &d.s.Memory
-	if m.Stop == nil && d.wanted() && !d.restarting() {
-		mark := d.d.powerMark()
-		m.Off = &mark
+	cp := &d.status.Checkpoint
+	if cp.StopDeadline == nil && d.wantsProcess() && !d.restarting() {
+		mark := d.spec.powerMark()
+		cp.PoweredOff = &mark
 	}
-	if m.Stop == nil {
+	if cp.StopDeadline == nil {
 		now := d.now
-		m.Stop = &now
+		cp.StopDeadline = &now
 	}
 	return d.do(DoKill)
 }
 
-// alive: there is a guest that runs, or is held.
+// alive decides for a guest that is running, paused or stuck.
 func (d *decision) alive() Step {
-	m := &d.s.Memory
-	if m.Stop == nil && (!d.wanted() || d.restarting()) {
-		deadline := d.now.Add(d.Grace)
-		m.Stop = &deadline
+	cp := &d.status.Checkpoint
+	if cp.StopDeadline == nil && (!d.wantsProcess() || d.restarting()) {
+		deadline := d.now.Add(shutdownGrace)
+		cp.StopDeadline = &deadline
 	}
-	if m.Stop != nil {
+	if cp.StopDeadline != nil {
 		return d.stop()
 	}
-	if d.w.Instance.State == Stuck && d.d.Power == PowerRunning {
-		return d.unstick()
+	if d.obs.Instance.State == Stuck && d.spec.Power == metalv1.PowerRunning {
+		return d.resumeAfterIOError()
 	}
 	switch {
-	case d.d.Power == PowerPaused && d.w.Instance.State == Running:
+	case d.spec.Power == metalv1.PowerPaused && d.obs.Instance.State == Running:
 		return d.do(DoPause)
-	case d.d.Power == PowerRunning && d.w.Instance.State == Paused:
+	case d.spec.Power == metalv1.PowerRunning && d.obs.Instance.State == Paused:
 		return d.do(DoResume)
-	case m.NetworkDigest != d.d.NetworkDigest():
-		m.Attached = true
-		return d.enter(PhaseNetwork, DoAttach)
-	case d.w.Link == nil || d.w.LinkDue:
-		return d.do(DoAttach) // nothing changes by it, if all is well
-	case m.Guest != d.guestDigest():
-		return d.enter(PhaseGuest, DoTellGuest)
-	case d.w.Unheard && d.w.Instance.State == Running:
-		return d.do(DoApply)
-	case !d.w.Held:
-		return d.do(DoHoldImage)
-	// Last, because there may be no room for it for long.
-	case d.smallDisk() && d.w.Image == nil:
-		return d.enter(PhaseImage, DoFetchImage)
-	case d.smallDisk():
-		return d.enter(PhaseDisk, DoGrowLiveDisk)
+	case cp.NetworkDigest != d.spec.NetworkDigest():
+		cp.Attached = true
+		return d.enter(metalv1.PhaseNetwork, DoAttach)
+	case d.obs.Link == nil || d.obs.LinkStale:
+		return d.do(DoAttach) // periodic check, so the phase does not change
+	case cp.SeedDigest != d.guestDigest():
+		return d.enter(metalv1.PhaseGuest, DoUpdateGuest)
+	case d.obs.GuestRetryDue && d.obs.Instance.State == Running:
+		return d.do(DoRetryGuestUpdate)
+	case !d.obs.ImagePinned:
+		return d.do(DoPinImage)
+	// Grow the disk last: it may wait a long time for capacity and must not block other changes.
+	case d.diskTooSmall() && d.obs.Image == nil:
+		return d.enter(metalv1.PhaseImage, DoFetchImage)
+	case d.diskTooSmall():
+		return d.enter(metalv1.PhaseDisk, DoGrowLiveDisk)
 	}
 	return d.settled()
 }
 
-// stop ends the process: gracefully first.
+// stop shuts the guest down gracefully, and kills it at the deadline.
 func (d *decision) stop() Step {
-	deadline := *d.s.Memory.Stop
-	if !d.ahead(deadline, d.Grace) {
+	deadline := *d.status.Checkpoint.StopDeadline
+	if !d.inFuture(deadline, shutdownGrace) {
 		return d.do(DoKill)
 	}
-	if again := d.w.Asked.Add(d.PressEvery); d.ahead(again, d.PressEvery) {
-		return d.wait(min(d.until(again), d.until(deadline)))
+	if nextPress := d.obs.ShutdownRequestedAt.Add(powerButtonInterval); d.inFuture(nextPress, powerButtonInterval) {
+		return d.wait(min(d.until(nextPress), d.until(deadline)))
 	}
-	if d.w.Instance.State != Running {
-		return d.do(DoResume) // a guest that is held feels no button
+	if d.obs.Instance.State != Running {
+		return d.do(DoResume) // a paused guest cannot handle the power button
 	}
 	return d.do(DoPowerButton)
 }
 
-// unstick lets a guest go on that stopped because its disk could not be written, less and less often.
-func (d *decision) unstick() Step {
-	if d.r.Status.State != StateFailed || d.w.Done == DoResume {
-		d.fail(DoResume, Fault{CodeInternal, "the guest is held, because its disk cannot be written; it goes on when it can be"}, 0)
+// resumeAfterIOError resumes, with backoff, a guest that QEMU paused on a disk write error.
+func (d *decision) resumeAfterIOError() Step {
+	if d.record.Status.State != metalv1.StateFailed || d.obs.LastAction == DoResume {
+		d.fail(DoResume, metalv1.Fault{Code: metalv1.CodeInternal, Message: "the guest is paused on a disk write error and will resume when the disk is writable"}, 0)
 	}
 	return d.do(DoResume)
 }
 
-// settled: everything is as declared, but for what waits for a restart.
+// settled marks the VM ready. The generation does not advance while a change awaits a restart.
 func (d *decision) settled() Step {
-	d.s.Phase, d.s.Error = PhaseReady, nil
-	if !d.s.RestartRequired {
-		d.s.Generation = d.d.Generation
+	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
+	if !d.status.RestartRequired {
+		d.status.Generation = d.spec.Generation
 	}
 	return d.wait(0)
 }
 
-// tearDown takes away the process, then the network, then the disk, each a checkpoint.
+// tearDown removes the process, the network and the disk, in that order, recording each phase.
 func (d *decision) tearDown() Step {
-	m := &d.s.Memory
-	tearing := slices.Contains([]Phase{PhaseTeardownRuntime, PhaseTeardownNetwork, PhaseTeardownDisk}, d.s.Phase)
-	if !tearing {
-		m.Failures, d.s.Error = nil, nil
+	cp := &d.status.Checkpoint
+	inTeardown := slices.Contains([]metalv1.Phase{metalv1.PhaseTeardownRuntime, metalv1.PhaseTeardownNetwork, metalv1.PhaseTeardownDisk}, d.status.Phase)
+	if !inTeardown {
+		cp.Failures, d.status.Error = nil, nil
 	}
-	phase := d.s.Phase
+	phase := d.status.Phase
 	switch {
-	case !tearing || d.w.Instance.State != Absent:
-		return d.enter(PhaseTeardownRuntime, DoRemoveRuntime)
-	case phase == PhaseTeardownRuntime && d.w.Done != DoRemoveRuntime:
+	case !inTeardown || d.obs.Instance.State != Absent:
+		return d.enter(metalv1.PhaseTeardownRuntime, DoRemoveRuntime)
+	case phase == metalv1.PhaseTeardownRuntime && d.obs.LastAction != DoRemoveRuntime:
 		return d.do(DoRemoveRuntime)
-	case phase == PhaseTeardownRuntime:
-		d.s.State, d.s.StartedAt, d.s.RestartRequired = StateStopped, nil, false
-		m.Process, m.Stop = nil, nil
-		return d.enter(PhaseTeardownNetwork, DoRemoveNetwork)
-	case phase == PhaseTeardownNetwork && d.w.Done != DoRemoveNetwork:
+	case phase == metalv1.PhaseTeardownRuntime:
+		d.status.State, d.status.StartedAt, d.status.RestartRequired = metalv1.StateStopped, nil, false
+		cp.Process, cp.StopDeadline = nil, nil
+		return d.enter(metalv1.PhaseTeardownNetwork, DoRemoveNetwork)
+	case phase == metalv1.PhaseTeardownNetwork && d.obs.LastAction != DoRemoveNetwork:
 		return d.do(DoRemoveNetwork)
-	case phase == PhaseTeardownNetwork:
-		m.Attached, m.Network, m.NetworkDigest, d.s.Addresses = false, nil, "", []string{}
-		return d.enter(PhaseTeardownDisk, DoRemoveDisk)
-	case d.w.Done != DoRemoveDisk:
+	case phase == metalv1.PhaseTeardownNetwork:
+		cp.Attached, cp.Network, cp.NetworkDigest, d.status.Addresses = false, nil, "", []string{}
+		return d.enter(metalv1.PhaseTeardownDisk, DoRemoveDisk)
+	case d.obs.LastAction != DoRemoveDisk:
 		return d.do(DoRemoveDisk)
 	}
-	return d.do(DoForget)
+	return d.do(DoRemoveRecord)
 }

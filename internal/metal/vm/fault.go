@@ -6,47 +6,38 @@ import (
 	"maps"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Codes of faults, beside those that only requests have.
-const (
-	CodeInternal       = "internal"
-	CodeInvalid        = "invalid_request"
-	CodeConflict       = "conflict"
-	CodeCapacity       = "insufficient_capacity"
-	CodeImageConflict  = "image_content_conflict"
-	CodeImageIntegrity = "image_integrity_failed"
-	CodeUnavailable    = "unavailable"
-)
-
-// Failed answers the status after an action failed. It is the recorded one where the failure is none of the VM's: what is
-// awaited, what is tried again anyway, and what was cut off.
-func (p Policy) Failed(r *Record, w World, did Action, err error, now time.Time) Status {
-	d := &decision{Policy: p, r: r, d: r.Spec, s: r.Status, w: w, now: now.UTC()}
-	if passing(did, r.Status.Memory.Stop != nil, err) {
-		return d.s
+// StatusAfterFailure returns the status to store after action failed with err. Transient errors,
+// such as a download in progress or a cancellation, leave the status unchanged.
+func StatusAfterFailure(r *Record, obs Observation, action Action, err error, now time.Time) Status {
+	d := &decision{record: r, spec: r.Spec, status: r.Status, obs: obs, now: now.UTC()}
+	if isTransient(action, r.Status.Checkpoint.StopDeadline != nil, err) {
+		return d.status
 	}
-	if !r.Deleting() && w.Instance.State == Absent {
-		d.s.State = StateFailed
+	if !r.Deleting() && obs.Instance.State == Absent {
+		d.status.State = metalv1.StateFailed
 	}
-	fault, delay := faultOf(did, err), time.Duration(0)
+	fault, delay := faultOf(action, err), time.Duration(0)
 	switch fault.Code {
-	case CodeImageConflict, CodeImageIntegrity, CodeInvalid:
-		delay = p.RetryMax // another try is likely to find the same
+	case metalv1.CodeImageContentConflict, metalv1.CodeImageIntegrityFailed, metalv1.CodeInvalidRequest:
+		delay = MaxRetryDelay // a retry will probably fail the same way
 	}
-	if did == DoAdmit {
-		d.s.Error = &fault // looking for room needs no backoff
-		return d.s
+	if action == DoAdmit {
+		d.status.Error = &fault // admission is retried at a fixed interval
+		return d.status
 	}
-	d.fail(did, fault, delay)
-	return d.s
+	d.fail(action, fault, delay)
+	return d.status
 }
 
-func passing(did Action, stopping bool, err error) bool {
-	switch did {
-	case DoHoldImage, DoPowerButton, DoApply:
+func isTransient(action Action, stopping bool, err error) bool {
+	switch action {
+	case DoPinImage, DoPowerButton, DoRetryGuestUpdate:
 		return true
 	case DoResume:
 		if stopping {
@@ -54,53 +45,50 @@ func passing(did Action, stopping bool, err error) bool {
 		}
 	case DoLaunch:
 		if errors.Is(err, ErrConflict) {
-			return true // there is a process after all
+			return true // the process already exists
 		}
 	}
 	return errors.Is(err, image.ErrFetching) || errors.Is(err, image.ErrShuttingDown) || errors.Is(err, context.Canceled)
 }
 
-// fail notes a failure of an action, which is tried again after the delay, or, if that is zero, after one that doubles with each in a
-// row.
-func (d *decision) fail(a Action, fault Fault, delay time.Duration) {
-	declared := d.r.Metadata.Generation
-	recent := maps.Clone(d.s.Memory.Failures)
+// fail records a failed action and schedules its retry after delay, or with exponential backoff if
+// delay is zero.
+func (d *decision) fail(a Action, fault metalv1.Fault, delay time.Duration) {
+	generation := d.record.Metadata.Generation
+	recent := maps.Clone(d.status.Checkpoint.Failures)
 	maps.DeleteFunc(recent, func(_ Action, f Failure) bool {
-		return f.Declared != declared || d.now.Sub(f.RetryAt) >= d.Healthy
+		return f.Generation != generation || d.now.Sub(f.RetryAt) >= backoffReset
 	})
 	count := min(recent[a].Count, 1<<10) + 1
 	if delay == 0 {
-		delay = d.RetryMax
-		if shift := count - 1; shift < 32 {
-			delay = min(d.RetryMin<<shift, d.RetryMax)
-		}
+		delay = retry.Delay(count, MinRetryDelay, MaxRetryDelay)
 	}
-	d.s.Error = &fault
+	d.status.Error = &fault
 	if recent == nil {
 		recent = map[Action]Failure{}
 	}
-	recent[a] = Failure{Count: count, RetryAt: d.now.Add(delay), Declared: declared}
-	d.s.Memory.Failures = recent
+	recent[a] = Failure{Count: count, RetryAt: d.now.Add(delay), Generation: generation}
+	d.status.Checkpoint.Failures = recent
 }
 
-// faultOf is a failure in words that a client may see.
-func faultOf(did Action, err error) Fault {
-	var refused *RefusedError
+// faultOf converts err to a fault that is safe to show to clients.
+func faultOf(action Action, err error) metalv1.Fault {
+	var rejected *RejectedError
 	switch {
-	case errors.As(err, &refused) && errors.Is(err, ErrInsufficientCapacity):
-		return Fault{CodeCapacity, refused.Message}
+	case errors.As(err, &rejected) && errors.Is(err, ErrInsufficientCapacity):
+		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: rejected.Message}
 	case errors.Is(err, ErrInsufficientCapacity):
-		return Fault{CodeCapacity, "this host has no room to " + string(did)}
+		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to " + action.String() + ": insufficient host capacity"}
 	case errors.Is(err, image.ErrConflict):
-		return Fault{CodeImageConflict, "the image's ref is known on this host with other content: give the new content another ref"}
+		return metalv1.Fault{Code: metalv1.CodeImageContentConflict, Message: "the image ref already exists on this host with different content; use a new ref"}
 	case errors.Is(err, image.ErrIntegrity):
-		return Fault{CodeImageIntegrity, err.Error()}
+		return metalv1.Fault{Code: metalv1.CodeImageIntegrityFailed, Message: err.Error()}
 	case errors.Is(err, image.ErrTooLarge):
-		return Fault{CodeInvalid, "disk_mib is less than the image's own size: enlarge the disk"}
+		return metalv1.Fault{Code: metalv1.CodeInvalidRequest, Message: "disk_mib is smaller than the image; increase the disk size"}
 	case errors.Is(err, network.ErrAddressInUse):
-		return Fault{CodeConflict, "another virtual machine of this host has one of the addresses"}
+		return metalv1.Fault{Code: metalv1.CodeConflict, Message: "an address is already in use by another virtual machine on this host"}
 	case errors.Is(err, image.ErrUnavailable):
-		return Fault{CodeUnavailable, err.Error()}
+		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: err.Error()}
 	}
-	return Fault{CodeInternal, "this host could not " + string(did) + "; it is tried again"}
+	return metalv1.Fault{Code: metalv1.CodeInternal, Message: "failed to " + action.String() + "; retrying"}
 }

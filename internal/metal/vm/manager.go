@@ -1,6 +1,7 @@
 package vm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,73 +13,67 @@ import (
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Indexes of unique keys in the store; the owner is a VM's id.
+// Unique indexes in the store. The owner of each claim is a VM ID.
 const (
 	ClaimSlot = "vm-slot"
-	// ClaimAddress is that of public and mesh addresses.
+	// ClaimAddress covers public and mesh addresses.
 	ClaimAddress = "vm-address"
 )
 
-// maxSlot keeps user ids and the names of devices within their bounds.
+// maxSlot keeps UIDs and device names, which derive from the slot, within their limits.
 const maxSlot = 65_000
 
-// ApplyTimeout is how long a request waits for a living guest to take its new keys or metadata.
+// ApplyTimeout is how long to wait for a running guest to acknowledge new keys or metadata.
 const ApplyTimeout = 2 * time.Second
 
-// ManagerConfig configures a Manager. Store, Host and Guest are needed.
+// ManagerConfig configures a Manager. Store, Host and Guest are required.
 type ManagerConfig struct {
 	Store store.Store
 	Host  Host
 	Guest Guest
-	// UIDBase is the user id below that of slot 1.
+	// UIDBase plus a VM's slot is the VM's UID.
 	UIDBase int
-	// Wake has a VM looked at now, though its record may be as it was. Nil: nobody is to be woken.
+	// Wake queues a VM for reconciliation, even if its record is unchanged.
 	Wake func(id string)
-	// CheckImage refuses an image that contradicts what the host has: image.ErrConflict. Nil: none is refused.
-	CheckImage func(image.Spec) error
-	// Architecture of the VMs (default: the host's).
+	// CheckImage returns image.ErrConflict if the host has the ref with different content.
+	CheckImage func(metalv1.ImageSpec) error
+	// Architecture is the supported guest architecture. It defaults to the host's.
 	Architecture string
-	// Hidden VMs are none to clients. Nil: none is hidden.
-	Hidden func(*Record) bool
 }
 
-// Manager stores what is declared. It answers when that is durable, and leaves the rest to the controller.
+// Manager validates and stores the desired state of VMs. Its methods return once a change is
+// durable; the controller applies it. A VM that is being deleted can be read but not changed.
 //
-// Its errors are ErrNotFound, *InvalidError, *RefusedError with ErrConflict or ErrInsufficientCapacity,
-// image.ErrConflict, and the store's. A VM that is being deleted can be read, but not changed.
+// Methods return ErrNotFound, *InvalidError, image.ErrConflict, a store error, or a *RejectedError
+// that wraps ErrConflict or ErrInsufficientCapacity.
 type Manager struct{ cfg ManagerConfig }
 
-// NewManager answers a Manager.
+// NewManager returns a Manager.
 func NewManager(cfg ManagerConfig) *Manager {
 	if cfg.Wake == nil {
 		cfg.Wake = func(string) {}
 	}
 	if cfg.CheckImage == nil {
-		cfg.CheckImage = func(image.Spec) error { return nil }
+		cfg.CheckImage = func(metalv1.ImageSpec) error { return nil }
 	}
-	if cfg.Architecture == "" {
-		cfg.Architecture = runtime.GOARCH
-	}
-	if cfg.Hidden == nil {
-		cfg.Hidden = func(*Record) bool { return false }
-	}
+	cfg.Architecture = cmp.Or(cfg.Architecture, runtime.GOARCH)
 	return &Manager{cfg}
 }
 
-// Create declares a VM. The same request again answers the VM as it is, and renews the stored URLs; another one of that
-// id is an ErrConflict.
-func (m *Manager) Create(ctx context.Context, id string, spec Spec) (*Record, error) {
-	spec = spec.Canonical(id)
-	faults := append(ValidateID(id, field.NewPath("id")), spec.Validate()...)
-	if a := spec.Image.Architecture; a != m.cfg.Architecture && len(faults) == 0 {
-		faults = append(faults, field.NotSupported(field.NewPath("image", "architecture"), a, []string{m.cfg.Architecture}))
+// Create stores a new VM. Repeating the request refreshes the stored image URLs and returns the
+// current record. A different request for the same ID returns ErrConflict.
+func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*Record, error) {
+	spec = Canonical(spec, id)
+	errs := append(ValidateID(id, field.NewPath("id")), validateSpec(spec)...)
+	if a := spec.Image.Architecture; a != m.cfg.Architecture && len(errs) == 0 {
+		errs = append(errs, field.NotSupported(field.NewPath("image", "architecture"), a, []string{m.cfg.Architecture}))
 	}
-	if err := invalid(faults); err != nil {
+	if err := invalid(errs); err != nil {
 		return nil, err
 	}
 	if err := m.cfg.CheckImage(spec.Image); err != nil {
@@ -90,7 +85,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec Spec) (*Record, er
 		case errors.Is(err, store.ErrNotFound):
 			r, err = create(tx, id, spec)
 		case err == nil:
-			err = m.repeat(tx, r, spec)
+			err = repeatCreate(tx, r, spec)
 		}
 		return err
 	})
@@ -101,36 +96,36 @@ func (m *Manager) Create(ctx context.Context, id string, spec Spec) (*Record, er
 	return r, nil
 }
 
-func create(tx store.Tx, id string, spec Spec) (*Record, error) {
+func create(tx store.Tx, id string, spec metalv1.VMSpec) (*Record, error) {
 	slot, err := freeSlot(tx, id)
 	if err != nil {
 		return nil, err
 	}
-	if err := claimAddresses(tx, id, network.Spec{}, spec.Network); err != nil {
+	if err := claimAddresses(tx, id, metalv1.NetworkSpec{}, spec.Network); err != nil {
 		return nil, err
 	}
 	r := &Record{Metadata: store.Metadata{Name: id, Finalizers: []string{Finalizer}}}
 	r.Spec = Desired{
-		Spec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: spec.Fingerprint(), Slot: slot, MAC: MAC(id),
+		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: MAC(id),
 	}
-	r.Status = Status{State: StateCreated, Addresses: []string{}}
+	r.Status = Status{State: metalv1.StateCreated, Addresses: []string{}}
 	return r, Records.Create(tx, r)
 }
 
-// repeat takes the create of a VM that exists.
-func (m *Manager) repeat(tx store.Tx, r *Record, spec Spec) error {
+// repeatCreate handles a create request for an existing VM.
+func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec) error {
 	switch {
 	case r.Deleting():
-		return refused("the virtual machine is being deleted: create it again when it is gone")
-	case m.cfg.Hidden(r) || r.Spec.Fingerprint != spec.Fingerprint():
-		return refused("a virtual machine of this id exists with another declaration: change it by its own requests, or delete it first")
+		return conflictf("the virtual machine is being deleted; create it again after the deletion finishes")
+	case r.Spec.Fingerprint != Fingerprint(spec):
+		return conflictf("a virtual machine with this ID already exists with a different spec; update it through its subresources or delete it first")
 	}
 	r.Spec.Image = spec.Image
 	return Records.Update(tx, r)
 }
 
-func refused(format string, args ...any) error {
-	return &RefusedError{ErrConflict, fmt.Sprintf(format, args...)}
+func conflictf(format string, args ...any) error {
+	return &RejectedError{ErrConflict, fmt.Sprintf(format, args...)}
 }
 
 func freeSlot(tx store.Tx, id string) (int, error) {
@@ -142,11 +137,11 @@ func freeSlot(tx store.Tx, id string) (int, error) {
 			return 0, err
 		}
 	}
-	return 0, &RefusedError{ErrInsufficientCapacity, fmt.Sprintf("this host has %d virtual machines: delete one first", maxSlot)}
+	return 0, &RejectedError{ErrInsufficientCapacity, fmt.Sprintf("this host has reached its limit of %d virtual machines", maxSlot)}
 }
 
-// claimAddresses moves the VM's claims from the addresses of one network to those of another.
-func claimAddresses(tx store.Tx, id string, from, to network.Spec) error {
+// claimAddresses releases the addresses in from and claims those in to.
+func claimAddresses(tx store.Tx, id string, from, to metalv1.NetworkSpec) error {
 	for _, a := range addresses(from) {
 		if err := tx.Release(ClaimAddress, a.String()); err != nil {
 			return err
@@ -155,7 +150,7 @@ func claimAddresses(tx store.Tx, id string, from, to network.Spec) error {
 	for _, a := range addresses(to) {
 		err := tx.Claim(ClaimAddress, a.String(), id)
 		if errors.Is(err, store.ErrClaimed) {
-			return refused("another virtual machine of this host has the address %s", a)
+			return conflictf("address %s is already in use by another virtual machine on this host", a)
 		}
 		if err != nil {
 			return err
@@ -164,8 +159,8 @@ func claimAddresses(tx store.Tx, id string, from, to network.Spec) error {
 	return nil
 }
 
-// addresses are those of the network that are unique.
-func addresses(n network.Spec) (all []netip.Addr) {
+// addresses returns the addresses in n that must be unique on the host.
+func addresses(n metalv1.NetworkSpec) (all []netip.Addr) {
 	for _, a := range []netip.Addr{n.PublicIPv4, n.MeshIPv4, n.MeshIPv6} {
 		if a.IsValid() {
 			all = append(all, a)
@@ -174,68 +169,66 @@ func addresses(n network.Spec) (all []netip.Addr) {
 	return all
 }
 
-// Forget removes the record of a VM of which nothing is left on this host, and frees what it claimed.
-func Forget(tx store.Tx, r *Record) error {
+// Finalize releases the claims of a VM that has been torn down and removes its record.
+func Finalize(tx store.Tx, r *Record) error {
 	if err := tx.Release(ClaimSlot, strconv.Itoa(r.Spec.Slot)); err != nil {
 		return err
 	}
-	if err := claimAddresses(tx, r.Name, r.Spec.Network, network.Spec{}); err != nil {
+	if err := claimAddresses(tx, r.Name, r.Spec.Network, metalv1.NetworkSpec{}); err != nil {
 		return err
 	}
-	r.Status.State, r.Finalizers = StateDestroyed, nil
+	r.Status.State, r.Finalizers = metalv1.StateDestroyed, nil
 	return Records.Update(tx, r)
 }
 
-// Get answers a VM.
-func (m *Manager) Get(ctx context.Context, id string) (r *Record, err error) {
-	err = m.cfg.Store.View(ctx, func(v store.Reader) error {
-		r, err = m.get(v, id)
+// Load reads a VM from s. It returns ErrNotFound if the VM does not exist.
+func Load(ctx context.Context, s store.Store, id string) (r *Record, err error) {
+	err = s.View(ctx, func(v store.Reader) error {
+		r, err = get(v, id)
 		return err
 	})
 	return r, err
 }
 
-func (m *Manager) get(v store.Reader, id string) (*Record, error) {
+// LoadAll reads all VMs from s, sorted by ID.
+func LoadAll(ctx context.Context, s store.Store) (records []*Record, err error) {
+	err = s.View(ctx, func(v store.Reader) error {
+		records, _, err = Records.List(v, store.Query{Kind: Records.Kind.Name})
+		return err
+	})
+	return records, err
+}
+
+func get(v store.Reader, id string) (*Record, error) {
 	r, err := Records.Get(v, id)
-	if errors.Is(err, store.ErrNotFound) || err == nil && m.cfg.Hidden(r) {
+	if errors.Is(err, store.ErrNotFound) {
 		return nil, ErrNotFound
 	}
 	return r, err
 }
 
-// List answers all VMs, ordered by id.
-func (m *Manager) List(ctx context.Context) ([]*Record, error) {
-	shown := []*Record{}
-	err := m.cfg.Store.View(ctx, func(v store.Reader) error {
-		all, _, err := Records.List(v, store.Query{Kind: Records.Kind.Name})
-		shown = shown[:0]
-		for _, r := range all {
-			if !m.cfg.Hidden(r) {
-				shown = append(shown, r)
-			}
-		}
-		return err
-	})
-	return shown, err
+// Get returns a VM.
+func (m *Manager) Get(ctx context.Context, id string) (*Record, error) {
+	return Load(ctx, m.cfg.Store, id)
 }
 
-// ImagesInUse answers the refs of all VMs' images, those of hidden VMs and of VMs that are being deleted included.
+// List returns all VMs, sorted by ID.
+func (m *Manager) List(ctx context.Context) ([]*Record, error) { return LoadAll(ctx, m.cfg.Store) }
+
+// ImagesInUse returns the image refs of all VMs, including those being deleted.
 func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
-	err = m.cfg.Store.View(ctx, func(v store.Reader) error {
-		records, _, err := Records.List(v, store.Query{Kind: Records.Kind.Name})
-		for _, r := range records {
-			refs = append(refs, r.Spec.Image.Ref)
-		}
-		return err
-	})
+	records, err := m.List(ctx)
+	for _, r := range records {
+		refs = append(refs, r.Spec.Image.Ref)
+	}
 	slices.Sort(refs)
 	return slices.Compact(refs), err
 }
 
-// Delete has the VM torn down; again, it changes nothing.
+// Delete marks a VM for teardown. It has no effect on a VM that is already being deleted.
 func (m *Manager) Delete(ctx context.Context, id string) error {
 	return m.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		if _, err := m.get(tx, id); err != nil {
+		if _, err := get(tx, id); err != nil {
 			return err
 		}
 		_, err := tx.Delete(Records.Kind.Name, id, 0)
@@ -243,23 +236,23 @@ func (m *Manager) Delete(ctx context.Context, id string) error {
 	})
 }
 
-// change stores what f makes of a VM's declaration. The generation grows if that is another Spec.
-func (m *Manager) change(ctx context.Context, id string, f func(tx store.Tx, r *Record) error) (r *Record, err error) {
+// update applies f to a VM in a transaction, and increments the generation if the spec changed.
+func (m *Manager) update(ctx context.Context, id string, f func(tx store.Tx, r *Record) error) (r *Record, err error) {
 	err = m.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		if r, err = m.get(tx, id); err != nil {
+		if r, err = get(tx, id); err != nil {
 			return err
 		}
 		if r.Deleting() {
-			return refused("the virtual machine is being deleted")
+			return conflictf("the virtual machine is being deleted")
 		}
 		before := *r
 		if err := f(tx, r); err != nil {
 			return err
 		}
-		if same(before.Spec, r.Spec) {
+		if equalJSON(before.Spec, r.Spec) {
 			return nil
 		}
-		if !same(before.Spec.Spec, r.Spec.Spec) || before.Spec.PowerGeneration != r.Spec.PowerGeneration {
+		if !equalJSON(before.Spec.VMSpec, r.Spec.VMSpec) || before.Spec.PowerGeneration != r.Spec.PowerGeneration {
 			r.Spec.Generation++
 		}
 		return Records.Update(tx, r)
@@ -270,13 +263,14 @@ func (m *Manager) change(ctx context.Context, id string, f func(tx store.Tx, r *
 	return r, nil
 }
 
-// SetPower declares the power state. Running starts a guest again that powered itself off.
-func (m *Manager) SetPower(ctx context.Context, id string, p Power) (*Record, error) {
+// SetPower sets the desired power state. Setting it to running starts a guest that powered itself
+// off, even if the desired state was already running.
+func (m *Manager) SetPower(ctx context.Context, id string, p metalv1.PowerState) (*Record, error) {
 	if err := invalid(validatePower(p, field.NewPath("state"))); err != nil {
 		return nil, err
 	}
-	return m.change(ctx, id, func(_ store.Tx, r *Record) error {
-		if p == r.Spec.Power && (p == PowerStopped || !r.Status.poweredOff(r.Spec)) {
+	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
+		if p == r.Spec.Power && (p == metalv1.PowerStopped || !r.Status.poweredOff(r.Spec)) {
 			return nil
 		}
 		r.Spec.Power = p
@@ -285,21 +279,21 @@ func (m *Manager) SetPower(ctx context.Context, id string, p Power) (*Record, er
 	})
 }
 
-// Restart has the guest restarted once more. It needs a VM that is to run.
+// Restart requests one restart. It returns ErrConflict unless the desired power state is running.
 func (m *Manager) Restart(ctx context.Context, id string) (*Record, error) {
-	return m.change(ctx, id, func(_ store.Tx, r *Record) error {
-		if r.Spec.Power != PowerRunning {
-			return refused("the virtual machine is declared %s: only one that is declared running can be restarted", r.Spec.Power)
+	return m.update(ctx, id, func(_ store.Tx, r *Record) error {
+		if r.Spec.Power != metalv1.PowerRunning {
+			return conflictf("cannot restart the virtual machine: its desired power state is %s, not running", r.Spec.Power)
 		}
 		r.Spec.RestartGeneration++
 		return nil
 	})
 }
 
-// SetCompute declares processors and memory; a running guest gets them at its next start. ErrInsufficientCapacity for
-// more memory than this host has room for.
-func (m *Manager) SetCompute(ctx context.Context, id string, c Compute) (*Record, error) {
-	if err := invalid(c.Validate()); err != nil {
+// SetCompute sets CPU and memory, which take effect at the next start. It returns
+// ErrInsufficientCapacity if the host cannot reserve a memory increase.
+func (m *Manager) SetCompute(ctx context.Context, id string, c metalv1.Compute) (*Record, error) {
+	if err := invalid(validateCompute(c)); err != nil {
 		return nil, err
 	}
 	return m.resize(ctx, id, func(r *Record) error {
@@ -308,42 +302,43 @@ func (m *Manager) SetCompute(ctx context.Context, id string, c Compute) (*Record
 	})
 }
 
-// SetDisk declares the size of the disk, which only grows. ErrInsufficientCapacity.
+// SetDisk grows the disk to mib. It returns an *InvalidError if mib is below the current size and
+// ErrInsufficientCapacity if the host cannot reserve the increase.
 func (m *Manager) SetDisk(ctx context.Context, id string, mib int64) (*Record, error) {
 	if err := invalid(validateDisk(mib)); err != nil {
 		return nil, err
 	}
 	return m.resize(ctx, id, func(r *Record) error {
 		if mib < r.Spec.DiskMiB {
-			return invalid(field.ErrorList{field.Invalid(field.NewPath("disk_mib"), mib, fmt.Sprintf("a disk only grows, and this one is declared with %d MiB", r.Spec.DiskMiB))})
+			return invalid(field.ErrorList{field.Invalid(field.NewPath("disk_mib"), mib, fmt.Sprintf("must be at least the current size of %d MiB", r.Spec.DiskMiB))})
 		}
 		r.Spec.DiskMiB = mib
 		return nil
 	})
 }
 
-// resize checks in the transaction that stores, so that no two requests take the same room.
+// resize checks capacity in the write transaction, so concurrent requests cannot overcommit it.
 func (m *Manager) resize(ctx context.Context, id string, f func(r *Record) error) (*Record, error) {
 	total, err := m.cfg.Host.Total(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("find out what this host can hold: %w", err)
+		return nil, fmt.Errorf("get host capacity: %w", err)
 	}
-	return m.change(ctx, id, func(tx store.Tx, r *Record) error {
+	return m.update(ctx, id, func(tx store.Tx, r *Record) error {
 		before := *r
 		if err := f(r); err != nil {
 			return err
 		}
-		return grow(tx, total, &before, r)
+		return checkResize(tx, total, &before, r)
 	})
 }
 
-// SetNetwork declares the network, which changes while the guest runs.
-func (m *Manager) SetNetwork(ctx context.Context, id string, n network.Spec) (*Record, error) {
+// SetNetwork replaces the network configuration. The change does not require a restart.
+func (m *Manager) SetNetwork(ctx context.Context, id string, n metalv1.NetworkSpec) (*Record, error) {
 	n = canonicalNetwork(n)
-	if err := invalid(n.Validate(nil)); err != nil {
+	if err := invalid(network.Validate(n, nil)); err != nil {
 		return nil, err
 	}
-	return m.change(ctx, id, func(tx store.Tx, r *Record) error {
+	return m.update(ctx, id, func(tx store.Tx, r *Record) error {
 		if err := claimAddresses(tx, id, r.Spec.Network, n); err != nil {
 			return err
 		}
@@ -352,16 +347,17 @@ func (m *Manager) SetNetwork(ctx context.Context, id string, n network.Spec) (*R
 	})
 }
 
-// SetSSHKeys declares the keys, and tells whether the living guest has them now. Else it gets them from the controller.
+// SetSSHKeys replaces the SSH keys and reports whether the running guest acknowledged them within
+// ApplyTimeout. If not, the controller delivers them later.
 func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *Record, applied bool, err error) {
-	keys = listed(keys)
+	keys = cloneNonNil(keys)
 	if err := invalid(validateSSHKeys(keys)); err != nil {
 		return nil, false, err
 	}
-	return m.tell(ctx, id, func(r *Record) { r.Spec.SSHKeys = keys })
+	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.SSHKeys = keys })
 }
 
-// SetMetadata declares the metadata, as SetSSHKeys does the keys.
+// SetMetadata is like SetSSHKeys, but replaces the metadata.
 func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *Record, applied bool, err error) {
 	if metadata == nil {
 		metadata = map[string]string{}
@@ -369,15 +365,15 @@ func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[strin
 	if err := invalid(validateMetadata(metadata)); err != nil {
 		return nil, false, err
 	}
-	return m.tell(ctx, id, func(r *Record) { r.Spec.Metadata = metadata })
+	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.Metadata = metadata })
 }
 
-func (m *Manager) tell(ctx context.Context, id string, f func(r *Record)) (*Record, bool, error) {
-	r, err := m.change(ctx, id, func(_ store.Tx, r *Record) error {
+func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Record)) (*Record, bool, error) {
+	r, err := m.update(ctx, id, func(_ store.Tx, r *Record) error {
 		f(r)
 		return nil
 	})
-	if err != nil || r.Status.State != StateRunning || r.Status.Memory.Network == nil {
+	if err != nil || r.Status.State != metalv1.StateRunning || r.Status.Checkpoint.Network == nil {
 		return r, false, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, ApplyTimeout)

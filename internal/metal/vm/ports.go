@@ -4,69 +4,71 @@ import (
 	"context"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Hypervisor runs machines. What it answers comes from the living processes alone, so it is true after any crash.
-// A VM's process holds a lock for as long as it lives: Launch fails with ErrConflict where one lives.
+// Hypervisor runs VM processes. It derives all state from the processes themselves, so its results
+// stay correct after a daemon crash.
 type Hypervisor interface {
-	// Instances answers the ids of all VMs of this host that have a process, whether or not there is a record of them.
+	// Instances returns the IDs of all VMs that have a process, including those without a record.
 	Instances(ctx context.Context) ([]string, error)
-	// Probe looks at one. A VM without a process is not an error: its State is Absent.
+	// Probe returns the state of a VM's process, which is Absent if there is none.
 	Probe(ctx context.Context, id string) (Instance, error)
-	// Launch starts the machine's process and returns when its monitor answers. It makes up for what an earlier launch
-	// that was cut off has left.
+	// Launch starts the process and returns once its monitor responds. It cleans up after an
+	// interrupted launch. It returns ErrConflict if the VM already has a process.
 	Launch(ctx context.Context, m Machine) error
 	// PowerButton asks the guest to shut down.
 	PowerButton(ctx context.Context, id string) error
-	// Kill ends the process; when it returns nil there is none. No process is not an error.
+	// Kill terminates the process, if any, and waits for it to exit.
 	Kill(ctx context.Context, id string) error
 	Pause(ctx context.Context, id string) error
 	Resume(ctx context.Context, id string) error
-	// GrowDisk tells a living machine that its disk has the size now, and makes it so.
+	// GrowDisk resizes the disk of a running VM.
 	GrowDisk(ctx context.Context, id string, bytes int64) error
-	// SwitchOverlay makes a living machine write to the overlay at path from one point in time on. The file exists and
-	// is backed by the one that it writes to now. Again, after it was done, changes nothing.
+	// SwitchOverlay atomically redirects a running VM's writes to the overlay at path, which must
+	// be backed by the current one. It is idempotent.
 	SwitchOverlay(ctx context.Context, id, path string) error
-	// Remove cleans up what a machine without a process has left (its folder of sockets, its control group).
+	// Remove deletes the socket directory and cgroup of a VM without a process.
 	Remove(ctx context.Context, id string) error
-	// Changed is called with the id of a VM whose process ended, halted, paused or continued by itself. Set before use.
-	Changed(func(id string))
+	// OnChange registers a callback for when a process exits, halts, pauses or resumes on its own.
+	// It must be called before any other method.
+	OnChange(func(id string))
 }
 
-// InstanceState is what a VM's process is at.
+// InstanceState is the state of a VM's process.
 type InstanceState string
 
-// The states of an instance.
+// Instance states.
 const (
 	Absent  InstanceState = "absent"
 	Running InstanceState = "running"
 	Paused  InstanceState = "paused"
-	// Halted: the guest powered itself off; the process waits to be told what to do.
+	// Halted means that the guest has powered off but the process has not exited.
 	Halted InstanceState = "halted"
-	// Stuck: it stopped on an I/O error (a full disk), and can be resumed when that is over.
+	// Stuck means that the guest is paused on an I/O error, such as a full disk. It can be resumed.
 	Stuck InstanceState = "stuck"
 )
 
-// Instance is one living (or absent) process.
+// Instance describes a VM's process.
 type Instance struct {
 	State InstanceState
-	// What it was started with.
+	// RestartGeneration and Compute are the values that the process was launched with.
 	RestartGeneration int64
-	Compute           Compute
+	Compute           metalv1.Compute
 	StartedAt         time.Time
-	// Disk is the overlay that it writes to.
+	// Disk is the path of the active overlay.
 	Disk string
 }
 
-// Machine is everything that a process is started from.
+// Machine holds the launch parameters of a VM.
 type Machine struct {
 	ID                string
 	Slot              int
 	RestartGeneration int64
-	Compute           Compute
-	Boot              image.Boot
+	Compute           metalv1.Compute
+	Boot              metalv1.Boot
 	Kernel, Initrd    string
 	Cmdline           string
 	Disk              Disk
@@ -76,62 +78,65 @@ type Machine struct {
 	Link network.Link
 }
 
-// Disk is a VM's disk: the top of a chain of files, each backed by the one below, down to the image.
+// Disk is the top layer of a VM's backing chain.
 type Disk struct {
 	Path   string
 	Format image.Format
-	// Bytes is its size as the guest sees it, UsedBytes what its own files take on the host.
+	// Bytes is the virtual size. UsedBytes is the host space that the layers use, without the
+	// image.
 	Bytes, UsedBytes int64
-	// Depth is the number of files above the image.
+	// Depth is the number of layers above the image.
 	Depth int
 }
 
-// Storage keeps disks. It accounts for each by its full size, so that a running guest never meets a full host.
+// Storage manages disks. It reserves each disk's full virtual size, so guests cannot fill the host.
 type Storage interface {
-	// Ensure makes the VM's disk of the size on top of the image, where there is none, or answers the one there is.
-	// A disk that is smaller is answered as it is. ErrInsufficientCapacity.
+	// Ensure reserves bytes and returns the VM's disk, creating it on top of base if needed. It
+	// does not grow an existing disk. It returns ErrInsufficientCapacity if bytes does not fit.
 	Ensure(ctx context.Context, id string, uid int, base image.Files, bytes int64) (Disk, error)
-	// Lookup answers the disk, or ErrNotFound.
+	// Lookup returns the VM's disk, or ErrNotFound.
 	Lookup(ctx context.Context, id string) (Disk, error)
 	// Grow enlarges the disk of a VM without a process.
 	Grow(ctx context.Context, id string, bytes int64) (Disk, error)
-	// Remove deletes the VM's disk; snapshots keep what they need.
+	// Remove deletes the VM's disk. Snapshots are not affected.
 	Remove(ctx context.Context, id string) error
-	// IDs answers the VMs that have a disk, whether or not there is a record of them.
+	// IDs returns the IDs of all VMs that have a disk, including those without a record.
 	IDs(ctx context.Context) ([]string, error)
 }
 
-// Images fetches and keeps images.
+// Images downloads and caches images.
 type Images interface {
-	// Ensure answers the image's files, held for the user (a VM's id) until Release. image.ErrFetching: it is on its
-	// way, and the user is woken; image.ErrIntegrity, image.ErrConflict: it will not come.
-	Ensure(ctx context.Context, spec image.Spec, user string) (image.Files, error)
+	// Ensure returns the image's files and pins them for user until Release. During the download it
+	// returns image.ErrFetching, and user is woken when the download ends. image.ErrIntegrity and
+	// image.ErrConflict are permanent failures.
+	Ensure(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
 	Release(ctx context.Context, user string) error
 }
 
-// Network attaches VMs. Ensure reads the host, repairs it, and stores nothing.
+// Network configures VM networks. It stores no state: Ensure inspects the host and repairs drift.
 type Network interface {
 	Ensure(ctx context.Context, a network.Attachment) (network.Link, error)
-	// Remove takes away everything of the slot; nothing there is not an error.
+	// Remove deletes the slot's network resources, if any.
 	Remove(ctx context.Context, slot int) error
-	// Slots answers the slots of which anything exists.
+	// Slots returns the slots that have network resources.
 	Slots(ctx context.Context) ([]int, error)
 }
 
-// Guest tells guests what they need to know.
+// Guest delivers configuration to guests.
 type Guest interface {
-	// Seed writes the VM's NoCloud seed and answers its path.
+	// Seed writes the VM's NoCloud seed and returns its path.
 	Seed(ctx context.Context, d GuestData) (string, error)
-	// Update replaces what the metadata service answers to the VM.
+	// Update replaces the data that the metadata service returns to the VM.
 	Update(d GuestData)
-	// Apply gives the living guest its keys and metadata, by its agent or by its next read, and tells whether that
-	// happened before ctx ended.
+	// Apply delivers keys and metadata through the guest agent or the metadata service. It reports
+	// whether the guest received them before ctx was done.
 	Apply(ctx context.Context, d GuestData) bool
-	// Remove forgets the VM and its seed.
+	// Remove deletes the VM's data and seed.
 	Remove(ctx context.Context, id string) error
 }
 
-// GuestData is what a guest may know of its VM. Version is the generation that it comes from.
+// GuestData is the configuration exposed to a guest. Version is the generation it came from. Its
+// digest is stored, so the fields must keep their names and order.
 type GuestData struct {
 	ID       string
 	UID      int
@@ -145,21 +150,13 @@ type GuestData struct {
 
 // Console keeps the serial ports drained.
 type Console interface {
-	// Attach drains the VM's serial port from now on; again, it changes nothing while the port lives.
+	// Attach starts draining the VM's serial port. It is idempotent.
 	Attach(id string)
-	// Remove ends it and deletes what was kept.
+	// Remove stops draining the port and deletes its log.
 	Remove(ctx context.Context, id string) error
 }
 
-// Capacity is what this host can hold.
-type Capacity struct {
-	CPUMillicores       int64 `json:"cpu_millicores"`
-	MemoryMiB           int64 `json:"memory_mib"`
-	StorageMiB          int64 `json:"storage_mib"`
-	VirtualMachineCount int64 `json:"virtual_machine_count"`
-}
-
-// Host knows its own size: what all VMs together may take, reserves of the host already taken off.
+// Host reports the capacity allocatable to VMs, which excludes the host's own reserves.
 type Host interface {
-	Total(ctx context.Context) (Capacity, error)
+	Total(ctx context.Context) (metalv1.Capacity, error)
 }

@@ -7,9 +7,13 @@ import (
 
 	"golang.org/x/crypto/ssh"
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
-// The bounds of a declaration.
+// Limits of a VM spec.
 const (
 	MinCPUMillicores = 100
 	MaxCPUMillicores = 32_000
@@ -18,23 +22,23 @@ const (
 	MinDiskMiB       = 16
 	MaxDiskMiB       = 64 << 20
 	MaxSSHKeys       = 100
-	// The following are in bytes. MaxMetadata is that of all keys and values together.
+	// The remaining limits are in bytes. MaxMetadata applies to all keys and values combined.
 	MaxSSHKey   = 16 << 10
 	MaxUserData = 64 << 10
 	MaxMetadata = 64 << 10
 )
 
-// InvalidError is a request that breaks the rules.
-type InvalidError struct{ Faults field.ErrorList }
+// InvalidError reports the fields of a request that failed validation.
+type InvalidError struct{ Errors field.ErrorList }
 
-func (e *InvalidError) Error() string { return "invalid request: " + e.Faults.ToAggregate().Error() }
+func (e *InvalidError) Error() string { return "invalid request: " + e.Errors.ToAggregate().Error() }
 
-// invalid is nil without faults.
-func invalid(faults field.ErrorList) error {
-	if len(faults) == 0 {
+// invalid returns an *InvalidError, or nil if the list is empty.
+func invalid(errs field.ErrorList) error {
+	if len(errs) == 0 {
 		return nil
 	}
-	return &InvalidError{faults}
+	return &InvalidError{errs}
 }
 
 var (
@@ -42,7 +46,7 @@ var (
 	labelPattern = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?$`)
 )
 
-// ValidateID answers the fault of a VM's id, if it has one.
+// ValidateID validates a VM ID.
 func ValidateID(id string, at *field.Path) field.ErrorList {
 	if idPattern.MatchString(id) {
 		return nil
@@ -50,47 +54,46 @@ func ValidateID(id string, at *field.Path) field.ErrorList {
 	return field.ErrorList{field.Invalid(at, id, "must be 1 to 64 characters of a-z, 0-9 and '-'")}
 }
 
-// Validate answers every fault of a declaration in its canonical form.
-func (s Spec) Validate() field.ErrorList {
-	errs := s.Compute.Validate()
+// validateSpec validates a spec in canonical form.
+func validateSpec(s metalv1.VMSpec) field.ErrorList {
+	errs := validateCompute(s.Compute)
 	errs = append(errs, validateDisk(s.DiskMiB)...)
-	errs = append(errs, s.Image.Validate(field.NewPath("image"))...)
+	errs = append(errs, image.Validate(s.Image, field.NewPath("image"))...)
 	errs = append(errs, validateHostname(s.Hostname)...)
 	errs = append(errs, validateSSHKeys(s.SSHKeys)...)
 	if len(s.UserData) > MaxUserData {
 		errs = append(errs, field.TooLong(field.NewPath("user_data"), "", MaxUserData))
 	}
 	errs = append(errs, validateMetadata(s.Metadata)...)
-	errs = append(errs, s.Network.Validate(field.NewPath("network"))...)
+	errs = append(errs, network.Validate(s.Network, field.NewPath("network"))...)
 	return append(errs, validatePower(s.Power, field.NewPath("power"))...)
 }
 
-// Validate answers every fault.
-func (c Compute) Validate() field.ErrorList {
-	errs := within(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), MinCPUMillicores, MaxCPUMillicores)
-	return append(errs, within(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
+func validateCompute(c metalv1.Compute) field.ErrorList {
+	errs := validateRange(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), MinCPUMillicores, MaxCPUMillicores)
+	return append(errs, validateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
 }
 
 func validateDisk(mib int64) field.ErrorList {
-	return within(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
+	return validateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
 }
 
-func within(at *field.Path, v, least, most int64) field.ErrorList {
-	if v >= least && v <= most {
+func validateRange(at *field.Path, v, lo, hi int64) field.ErrorList {
+	if v >= lo && v <= hi {
 		return nil
 	}
-	return field.ErrorList{field.Invalid(at, v, fmt.Sprintf("must be %d to %d", least, most))}
+	return field.ErrorList{field.Invalid(at, v, fmt.Sprintf("must be between %d and %d", lo, hi))}
 }
 
-func validatePower(p Power, at *field.Path) field.ErrorList {
+func validatePower(p metalv1.PowerState, at *field.Path) field.ErrorList {
 	switch p {
-	case PowerRunning, PowerStopped, PowerPaused:
+	case metalv1.PowerRunning, metalv1.PowerStopped, metalv1.PowerPaused:
 		return nil
 	}
-	return field.ErrorList{field.NotSupported(at, p, []Power{PowerRunning, PowerStopped, PowerPaused})}
+	return field.ErrorList{field.NotSupported(at, p, []metalv1.PowerState{metalv1.PowerRunning, metalv1.PowerStopped, metalv1.PowerPaused})}
 }
 
-// validateHostname takes a host name of RFC 1123, with or without a domain.
+// validateHostname accepts an RFC 1123 hostname, with or without a domain.
 func validateHostname(name string) field.ErrorList {
 	at := field.NewPath("hostname")
 	if len(name) > 253 {
@@ -98,7 +101,7 @@ func validateHostname(name string) field.ErrorList {
 	}
 	for label := range strings.SplitSeq(name, ".") {
 		if !labelPattern.MatchString(label) {
-			return field.ErrorList{field.Invalid(at, name, "must be labels of 1 to 63 letters, digits and inner hyphens, joined by dots")}
+			return field.ErrorList{field.Invalid(at, name, "must be dot-separated labels of 1 to 63 letters, digits or hyphens that do not start or end with a hyphen")}
 		}
 	}
 	return nil
@@ -128,7 +131,7 @@ func validateMetadata(metadata map[string]string) field.ErrorList {
 	for key, value := range metadata {
 		size += len(key) + len(value)
 		if key == "" || len(key) > 255 || strings.ContainsFunc(key, func(r rune) bool { return r <= ' ' || r == 0x7f }) {
-			errs = append(errs, field.Invalid(at.Key(key), field.OmitValueType{}, "a key must be 1 to 255 bytes without spaces and control characters"))
+			errs = append(errs, field.Invalid(at.Key(key), field.OmitValueType{}, "key must be 1 to 255 bytes and contain no spaces or control characters"))
 		}
 	}
 	if size > MaxMetadata {

@@ -1,214 +1,148 @@
-// Package vm holds the virtual machine: what is declared, what is observed, the rules of both, and what has to happen
-// next. It does no I/O beyond the store; the world is behind the interfaces in ports.go.
+// Package vm defines the stored form of a virtual machine, validates changes to it, and decides the
+// next reconciliation step. It reaches the host only through the interfaces in ports.go.
 package vm
 
 import (
 	"errors"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
 var (
-	// ErrNotFound means that there is no VM of that id.
-	ErrNotFound = errors.New("no such virtual machine")
-	// ErrConflict means that what was asked contradicts what the VM is, or is being made to be.
+	// ErrNotFound means that the VM does not exist.
+	ErrNotFound = errors.New("virtual machine not found")
+	// ErrConflict means that a request conflicts with the VM's current or desired state.
 	ErrConflict = errors.New("conflict")
-	// ErrInsufficientCapacity means that this host has no room for an increase.
+	// ErrInsufficientCapacity means that the host cannot reserve the requested resources.
 	ErrInsufficientCapacity = errors.New("insufficient capacity")
 )
 
-// RefusedError is one of the errors above with words for the client: what contradicts what, and what to do.
-type RefusedError struct {
+// RejectedError wraps a sentinel error with a message that is safe to show to clients.
+type RejectedError struct {
 	Err     error
 	Message string
 }
 
-func (e *RefusedError) Error() string { return e.Message }
-func (e *RefusedError) Unwrap() error { return e.Err }
+func (e *RejectedError) Error() string { return e.Message }
+func (e *RejectedError) Unwrap() error { return e.Err }
 
-// Power is the declared power state.
-type Power string
-
-// The power states.
-const (
-	PowerRunning Power = "running"
-	PowerStopped Power = "stopped"
-	PowerPaused  Power = "paused"
-)
-
-// Compute is what a VM may use of the host's processors and memory. CPUs shown to the guest are CPUMillicores rounded up.
-type Compute struct {
-	CPUMillicores int `json:"cpu_millicores"`
-	MemoryMiB     int `json:"memory_mib"`
-}
-
-// Spec is a VM as a client declares it.
-type Spec struct {
-	Compute
-	DiskMiB  int64             `json:"disk_mib"`
-	Image    image.Spec        `json:"image"`
-	Hostname string            `json:"hostname"`
-	SSHKeys  []string          `json:"ssh_keys"`
-	UserData string            `json:"user_data"`
-	Metadata map[string]string `json:"metadata"`
-	Network  network.Spec      `json:"network"`
-	Power    Power             `json:"power"`
-}
-
-// Desired is what is stored of a declaration.
+// Desired is the stored desired state of a VM.
 type Desired struct {
-	Spec
-	// Generation grows with every real change of Spec, RestartGeneration with every accepted restart.
+	metalv1.VMSpec
+	// Generation counts changes to the spec. RestartGeneration counts accepted restarts.
 	Generation        int64 `json:"generation"`
 	RestartGeneration int64 `json:"restart_generation"`
-	// PowerGeneration grows with every declaration of power that is another one, or that starts a guest again which
-	// powered itself off.
+	// PowerGeneration counts power state changes, and requests to start a guest that powered itself
+	// off.
 	PowerGeneration int64 `json:"power_generation"`
-	// Fingerprint is the digest of the request that created the VM, without the query strings of its URLs.
+	// Fingerprint identifies the request that created the VM.
 	Fingerprint string `json:"fingerprint"`
-	// Slot is the VM's number on this host, 1 or more, claimed for as long as the record exists. Names of devices, the
-	// user id and addresses that must be unique on the host derive from it.
+	// Slot is a positive number that is unique on the host while the record exists. Device names,
+	// the UID and internal addresses derive from it.
 	Slot int    `json:"slot"`
 	MAC  string `json:"mac"`
 }
 
-// State is the observed state.
-type State string
-
-// The observed states.
-const (
-	StateUnknown   State = "unknown"
-	StateCreated   State = "created"
-	StateRunning   State = "running"
-	StatePaused    State = "paused"
-	StateStopped   State = "stopped"
-	StateFailed    State = "failed"
-	StateDestroyed State = "destroyed"
-)
-
-// Phase is the step that is being taken. It is recorded before the step starts.
-type Phase string
-
-// The phases, in order.
-const (
-	PhaseImage           Phase = "image"
-	PhaseDisk            Phase = "disk"
-	PhaseNetwork         Phase = "network"
-	PhaseLaunch          Phase = "launch"
-	PhaseGuest           Phase = "guest"
-	PhaseReady           Phase = "ready"
-	PhaseTeardownRuntime Phase = "teardown.runtime"
-	PhaseTeardownNetwork Phase = "teardown.network"
-	PhaseTeardownDisk    Phase = "teardown.disk"
-)
-
-// Fault is an asynchronous failure as clients see it: a code of the error table, and a safe message.
-type Fault struct {
-	Code    string `json:"code"`
-	Message string `json:"message"`
-}
-
-// Status is what was observed, and what the host has to remember of its own doing. Only the controller writes it.
+// Status is the stored observed state of a VM. Only the controller writes it. See
+// [metalv1.Observed] for the public fields.
 type Status struct {
-	State State  `json:"state"`
-	Phase Phase  `json:"phase"`
-	Error *Fault `json:"error"`
-	// Generation and RestartGeneration are in force.
-	Generation        int64      `json:"generation"`
-	RestartGeneration int64      `json:"restart_generation"`
-	StartedAt         *time.Time `json:"started_at"`
-	// Addresses of the guest; none while it has no network.
-	Addresses   []string `json:"addresses"`
-	DiskUsedMiB int64    `json:"disk_used_mib"`
-	// RestartRequired: a change of compute waits for the next start.
-	RestartRequired bool `json:"restart_required"`
+	State             metalv1.State  `json:"state"`
+	Phase             metalv1.Phase  `json:"phase"`
+	Error             *metalv1.Fault `json:"error"`
+	Generation        int64          `json:"generation"`
+	RestartGeneration int64          `json:"restart_generation"`
+	StartedAt         *time.Time     `json:"started_at"`
+	Addresses         []string       `json:"addresses"`
+	DiskUsedMiB       int64          `json:"disk_used_mib"`
+	RestartRequired   bool           `json:"restart_required"`
 
-	Memory Memory `json:"memory"`
+	Checkpoint Checkpoint `json:"memory"`
 }
 
-// Memory is what the controller must not forget when it is cut off. Clients do not see it.
-type Memory struct {
-	// Admitted: this host has room for the VM, and holds it.
+// Checkpoint is controller state that must survive a crash. It is not exposed to clients.
+type Checkpoint struct {
+	// Admitted is set once host capacity is reserved for the VM.
 	Admitted bool `json:"admitted,omitempty"`
-	// HasDisk: the disk was made. One that is missing now is lost, and is not replaced by an empty one.
+	// HasDisk is set once the disk exists, so that a lost disk is never replaced by an empty one.
 	HasDisk bool `json:"has_disk,omitempty"`
-	// Attached: a network may exist.
+	// Attached is set while network resources may exist.
 	Attached bool `json:"attached,omitempty"`
-	// Process is what a process that was seen alive was started with, until its end has been accounted for.
-	Process *Compute `json:"process,omitempty"`
-	// Launched is the restart generation that a process was started for last, whether or not it has answered since.
-	Launched int64 `json:"launched,omitempty"`
-	// Stop: the process is being ended, gracefully until the deadline.
-	Stop *time.Time `json:"stop,omitempty"`
-	// Off: the guest powered itself off, under this declaration of power. Another one starts it again.
-	Off *PowerMark `json:"off,omitempty"`
-	// Failures are the actions that went wrong lately. A decision does not change the map: it makes another.
+	// Process is the allocation of the last observed process, until its exit is recorded.
+	Process *metalv1.Compute `json:"process,omitempty"`
+	// LaunchedRestart is the restart generation of the last launch, even if that process never
+	// responded.
+	LaunchedRestart int64 `json:"launched,omitempty"`
+	// StopDeadline is set during a graceful shutdown. The process is killed when it passes.
+	StopDeadline *time.Time `json:"stop,omitempty"`
+	// PoweredOff is set when the guest powers itself off. It stays off until the mark changes.
+	PoweredOff *PowerMark `json:"off,omitempty"`
+	// Failures holds recently failed actions. Decisions copy the map instead of modifying it.
 	Failures map[Action]Failure `json:"failures,omitempty"`
-	// Network is the guest's side of the network as it was made last, NetworkDigest that of the declaration it was made
-	// from.
+	// Network is the guest's side of the last configured network. NetworkDigest identifies the spec
+	// that produced it.
 	Network       *network.GuestConfig `json:"network,omitempty"`
 	NetworkDigest string               `json:"network_digest,omitempty"`
-	// Guest is the digest of the guest data that the seed on disk carries.
-	Guest string `json:"guest,omitempty"`
+	// SeedDigest is the digest of the guest data in the seed on disk.
+	SeedDigest string `json:"guest,omitempty"`
 }
 
-// PowerMark identifies a declaration of power.
+// PowerMark identifies the latest power and restart requests.
 type PowerMark struct {
 	PowerGeneration   int64 `json:"power_generation"`
 	RestartGeneration int64 `json:"restart_generation"`
 }
 
-// Failure is how often an action failed in a row, and when it is tried again.
+// Failure tracks the consecutive failures of an action.
 type Failure struct {
 	Count   int       `json:"count"`
 	RetryAt time.Time `json:"retry_at"`
-	// Declared is the store's generation of the declaration that failed: any change of it is tried at once.
-	Declared int64 `json:"declared"`
+	// Generation is the record's metadata generation at the failure. A new one resets the backoff.
+	Generation int64 `json:"declared"`
 }
 
 // Record is a stored VM.
 type Record = store.Resource[Desired, Status]
 
-// Finalizer holds a VM's record until everything of it on the host is gone.
+// Finalizer keeps a deleted VM's record until its host resources are removed.
 const Finalizer = "metald/teardown"
 
-// Records is the kind of VMs. The name of a record is the VM's id.
+// Records is the store type of VMs. A record's name is the VM ID.
 var Records = store.Type[Desired, Status]{Kind: store.Kind{Name: "vm", Version: 1}}
 
-// poweredOff tells whether the guest powered itself off under the present declaration of power.
+// poweredOff reports whether the guest powered itself off after the last power or restart request.
 func (s Status) poweredOff(d Desired) bool {
-	return s.Memory.Off != nil && *s.Memory.Off == d.powerMark()
+	return s.Checkpoint.PoweredOff != nil && *s.Checkpoint.PoweredOff == d.powerMark()
 }
 
 func (d Desired) powerMark() PowerMark {
 	return PowerMark{PowerGeneration: d.PowerGeneration, RestartGeneration: d.RestartGeneration}
 }
 
-// Same tells whether the status is the same as the other when stored.
-func (s Status) Same(other Status) bool { return same(s, other) }
+// Equal reports whether s and other have the same stored form.
+func (s Status) Equal(other Status) bool { return equalJSON(s, other) }
 
-// NetworkDigest is that of the declared network.
+// NetworkDigest returns the digest of the desired network.
 func (d Desired) NetworkDigest() string { return digest(d.Network) }
 
-// UID is the user that the VM's process runs as, and its disk belongs to.
+// UID returns the user that runs the VM's process and owns its disk.
 func (d Desired) UID(base int) int { return base + d.Slot }
 
-// GuestDataOf is what the VM's guest may know, by its record: its network is the one that was made last.
+// GuestDataOf returns the guest data for r, with the network as last configured.
 func GuestDataOf(r *Record, uidBase int) GuestData {
 	d := GuestData{
 		ID: r.Name, UID: r.Spec.UID(uidBase), Version: r.Spec.Generation, Hostname: r.Spec.Hostname,
 		SSHKeys: r.Spec.SSHKeys, UserData: r.Spec.UserData, Metadata: r.Spec.Metadata,
 	}
-	if n := r.Status.Memory.Network; n != nil {
+	if n := r.Status.Checkpoint.Network; n != nil {
 		d.Network = *n
 	}
 	return d
 }
 
-// Digest of what the guest is told, whatever the generation that it comes from.
+// Digest returns a digest of the data that ignores Version and UID.
 func (d GuestData) Digest() string {
 	d.Version, d.UID = 0, 0
 	return digest(d)

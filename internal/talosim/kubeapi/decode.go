@@ -1,6 +1,7 @@
 package kubeapi
 
 import (
+	"fmt"
 	"io"
 	"net/http"
 	"strings"
@@ -13,42 +14,39 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	rbacv1 "k8s.io/api/rbac/v1"
 	storagev1 "k8s.io/api/storage/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime"
-	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer/protobuf"
+	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 	"sigs.k8s.io/yaml"
 )
 
 const maxBody = 3 << 20
 
-// newDecoder reads the protobuf form of the resources that the server has.
-func newDecoder() (runtime.Decoder, error) {
+// newDecoder returns a protobuf decoder for the served API groups.
+func newDecoder() runtime.Decoder {
 	scheme := runtime.NewScheme()
-	for _, add := range []func(*runtime.Scheme) error{
+	builder := runtime.NewSchemeBuilder(
 		corev1.AddToScheme, appsv1.AddToScheme, batchv1.AddToScheme, coordinationv1.AddToScheme, rbacv1.AddToScheme,
 		storagev1.AddToScheme, authenticationv1.AddToScheme, authorizationv1.AddToScheme,
-	} {
-		if err := add(scheme); err != nil {
-			return nil, err
-		}
-	}
-	metav1.AddToGroupVersion(scheme, schema.GroupVersion{Version: "v1"})
-	return protobuf.NewSerializer(scheme, scheme), nil
+	)
+	utilruntime.Must(builder.AddToScheme(scheme))
+	return protobuf.NewSerializer(scheme, scheme)
 }
 
-// decode reads an object from a request, in whatever form clients send it.
+// decode parses a request body as JSON, YAML or protobuf, according to its content type.
 func (s *Server) decode(r *http.Request) (Object, error) {
 	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
 		return nil, err
 	}
 	if len(body) > maxBody {
-		return nil, fail(http.StatusRequestEntityTooLarge, metav1.StatusReasonRequestEntityTooLarge, "limit is %d", maxBody)
+		return nil, apierrors.NewRequestEntityTooLargeError(fmt.Sprintf("limit is %d", maxBody))
 	}
 	invalid := func(err error) error {
-		return fail(http.StatusBadRequest, metav1.StatusReasonBadRequest, "the object provided is unrecognized: %s", err)
+		return statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "the object provided is unrecognized: %s", err)
 	}
 	switch contentType := r.Header.Get("Content-Type"); {
 	case strings.Contains(contentType, "protobuf"):

@@ -1,22 +1,13 @@
 package kubeapi
 
 import (
-	"context"
 	"net/http"
+	"slices"
+	"strings"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 )
-
-type userKey struct{}
-
-func withUser(ctx context.Context, u User) context.Context {
-	return context.WithValue(ctx, userKey{}, u)
-}
-
-func userFrom(ctx context.Context) User {
-	u, _ := ctx.Value(userKey{}).(User)
-	return u
-}
 
 func (s *Server) coreVersions(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, metav1.APIVersions{
@@ -25,50 +16,42 @@ func (s *Server) coreVersions(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-func apiGroup(name, version string) metav1.APIGroup {
-	v := metav1.GroupVersionForDiscovery{GroupVersion: name + "/" + version, Version: version}
+func apiGroup(name string) metav1.APIGroup {
+	v := metav1.GroupVersionForDiscovery{GroupVersion: name + "/v1", Version: "v1"}
 	return metav1.APIGroup{Name: name, Versions: []metav1.GroupVersionForDiscovery{v}, PreferredVersion: v}
 }
 
 func (s *Server) groupList(w http.ResponseWriter, _ *http.Request) {
 	list := metav1.APIGroupList{TypeMeta: metav1.TypeMeta{Kind: "APIGroupList", APIVersion: "v1"}}
 	for _, g := range groups() {
-		list.Groups = append(list.Groups, apiGroup(g[0], g[1]))
+		list.Groups = append(list.Groups, apiGroup(g))
 	}
 	writeJSON(w, http.StatusOK, list)
 }
 
 func (s *Server) group(w http.ResponseWriter, r *http.Request) {
-	for _, g := range groups() {
-		if g[0] == r.PathValue("group") {
-			group := apiGroup(g[0], g[1])
-			group.TypeMeta = metav1.TypeMeta{Kind: "APIGroup", APIVersion: "v1"}
-			writeJSON(w, http.StatusOK, group)
-			return
-		}
+	name := r.PathValue("group")
+	if !slices.Contains(groups(), name) {
+		writeError(w, errUnknownPath)
+		return
 	}
-	writeError(w, http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
-}
-
-func (s *Server) coreResources(w http.ResponseWriter, r *http.Request) {
-	s.resourceList(w, "", r.PathValue("version"))
-}
-
-func (s *Server) groupResources(w http.ResponseWriter, r *http.Request) {
-	s.resourceList(w, r.PathValue("group"), r.PathValue("version"))
+	group := apiGroup(name)
+	group.TypeMeta = metav1.TypeMeta{Kind: "APIGroup", APIVersion: "v1"}
+	writeJSON(w, http.StatusOK, group)
 }
 
 var allVerbs = metav1.Verbs{"create", "delete", "get", "list", "patch", "update", "watch"}
 
-func (s *Server) resourceList(w http.ResponseWriter, group, version string) {
-	gv := (&Resource{Group: group, Version: version}).APIVersion()
+func (s *Server) resourceList(w http.ResponseWriter, req *http.Request) {
+	group, version := req.PathValue("group"), req.PathValue("version")
+	gv := schema.GroupVersion{Group: group, Version: version}.String()
 	list := metav1.APIResourceList{TypeMeta: metav1.TypeMeta{Kind: "APIResourceList", APIVersion: "v1"}, GroupVersion: gv}
 	for _, r := range resources {
 		if r.Group != group || r.Version != version {
 			continue
 		}
 		list.APIResources = append(list.APIResources, metav1.APIResource{
-			Name: r.Plural, SingularName: r.Singular, Namespaced: r.Namespaced, Kind: r.Kind, Verbs: allVerbs, ShortNames: r.Short,
+			Name: r.Plural, SingularName: strings.ToLower(r.Kind), Namespaced: r.Namespaced, Kind: r.Kind, Verbs: allVerbs, ShortNames: r.Short,
 		})
 		if r == Nodes || r == Namespaces || r == Pods {
 			list.APIResources = append(list.APIResources, metav1.APIResource{
@@ -82,7 +65,7 @@ func (s *Server) resourceList(w http.ResponseWriter, group, version string) {
 		}
 	}
 	if len(list.APIResources) == 0 {
-		writeError(w, http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
+		writeError(w, errUnknownPath)
 		return
 	}
 	writeJSON(w, http.StatusOK, list)

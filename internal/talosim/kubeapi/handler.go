@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 
 	jsonpatch "github.com/evanphx/json-patch/v5"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/fields"
@@ -20,7 +22,7 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// review is a resource that is only ever asked.
+// review is a create-only resource that is evaluated instead of stored.
 type review struct{ group, plural, kind string }
 
 var reviews = []review{
@@ -28,33 +30,18 @@ var reviews = []review{
 	{"authentication.k8s.io", "selfsubjectreviews", "SelfSubjectReview"},
 }
 
-// target is what a path means.
+// target is a parsed request path.
 type target struct {
 	resource        *Resource
 	namespace, name string
 	subresource     string
 }
 
-// statusError is an answer that is not an object.
-type statusError struct{ status *metav1.Status }
-
-func (e *statusError) Error() string { return e.status.Message }
-
-func fail(code int, reason metav1.StatusReason, format string, args ...any) error {
-	return &statusError{errorStatus(code, reason, fmt.Sprintf(format, args...))}
-}
-
 func notFound(t target) error {
-	kind := t.resource.Plural
-	if t.resource.Group != "" {
-		kind += "." + t.resource.Group
-	}
-	st := errorStatus(http.StatusNotFound, metav1.StatusReasonNotFound, fmt.Sprintf("%s %q not found", kind, t.name))
-	st.Details = &metav1.StatusDetails{Name: t.name, Group: t.resource.Group, Kind: t.resource.Plural}
-	return &statusError{st}
+	return apierrors.NewNotFound(t.resource.groupResource(), t.name)
 }
 
-func parse(r *http.Request) (target, bool) {
+func parseTarget(r *http.Request) (target, bool) {
 	parts := strings.Split(strings.Trim(r.PathValue("rest"), "/"), "/")
 	var t target
 	if parts[0] == "namespaces" && len(parts) > 2 && parts[2] != "status" && parts[2] != "finalize" {
@@ -78,16 +65,13 @@ func parse(r *http.Request) (target, bool) {
 }
 
 func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
-	if s.review(w, r) {
-		return
-	}
-	t, ok := parse(r)
+	t, ok := parseTarget(r)
 	if !ok {
-		writeError(w, http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
+		writeError(w, errUnknownPath)
 		return
 	}
 	if err := s.Available(); err != nil {
-		writeError(w, http.StatusInternalServerError, metav1.StatusReasonInternalError, "etcdserver: request timed out")
+		writeError(w, errors.New("etcdserver: request timed out"))
 		return
 	}
 	var err error
@@ -105,13 +89,10 @@ func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
 	case r.Method == http.MethodDelete && t.name != "":
 		err = s.delete(w, t)
 	default:
-		err = fail(http.StatusMethodNotAllowed, metav1.StatusReasonMethodNotAllowed, "the server does not allow this method on the requested resource")
+		err = statusErrorf(http.StatusMethodNotAllowed, metav1.StatusReasonMethodNotAllowed, "the server does not allow this method on the requested resource")
 	}
-	var se *statusError
-	if errors.As(err, &se) {
-		writeJSON(w, int(se.status.Code), se.status)
-	} else if err != nil {
-		writeError(w, http.StatusInternalServerError, metav1.StatusReasonInternalError, err.Error())
+	if err != nil {
+		writeError(w, err)
 	}
 }
 
@@ -120,7 +101,7 @@ func (s *Server) get(w http.ResponseWriter, r *http.Request, t target) error {
 	if !ok {
 		return notFound(t)
 	}
-	if asTable(r) {
+	if wantsTable(r) {
 		writeJSON(w, http.StatusOK, table(t.resource, []Object{o}, o.GetResourceVersion(), true))
 		return nil
 	}
@@ -128,15 +109,15 @@ func (s *Server) get(w http.ResponseWriter, r *http.Request, t target) error {
 	return nil
 }
 
-// selection is what a list or a watch wants.
-type selection struct {
+// filter selects the objects of a list or watch.
+type filter struct {
 	resource  *Resource
 	namespace string
 	labels    labels.Selector
 	fields    fields.Selector
 }
 
-func (c selection) matches(o Object) bool {
+func (c filter) matches(o Object) bool {
 	if c.namespace != "" && o.GetNamespace() != c.namespace {
 		return false
 	}
@@ -154,35 +135,35 @@ func (c selection) matches(o Object) bool {
 	return c.labels.Matches(labels.Set(o.GetLabels())) && c.fields.Matches(f)
 }
 
-func parseSelection(r *http.Request, t target) (selection, error) {
-	c := selection{resource: t.resource, namespace: t.namespace}
+func parseFilter(r *http.Request, t target) (filter, error) {
+	c := filter{resource: t.resource, namespace: t.namespace}
 	var err error
 	if c.labels, err = labels.Parse(r.URL.Query().Get("labelSelector")); err != nil {
-		return c, fail(http.StatusBadRequest, metav1.StatusReasonBadRequest, "unable to parse labelSelector: %s", err)
+		return c, statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "unable to parse labelSelector: %s", err)
 	}
 	if c.fields, err = fields.ParseSelector(r.URL.Query().Get("fieldSelector")); err != nil {
-		return c, fail(http.StatusBadRequest, metav1.StatusReasonBadRequest, "unable to parse fieldSelector: %s", err)
+		return c, statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "unable to parse fieldSelector: %s", err)
 	}
 	return c, nil
 }
 
 func (s *Server) list(w http.ResponseWriter, r *http.Request, t target) error {
-	c, err := parseSelection(r, t)
+	c, err := parseFilter(r, t)
 	if err != nil {
 		return err
 	}
-	if w1 := r.URL.Query().Get("watch"); w1 == "true" || w1 == "1" {
+	if watch := r.URL.Query().Get("watch"); watch == "true" || watch == "1" {
 		return s.watch(w, r, c)
 	}
 	all, rev := s.Store.listAt(t.resource, t.namespace)
-	items := make([]Object, 0, len(all))
+	items := []Object{} // An empty list must encode as [], not null.
 	for _, o := range all {
 		if c.matches(o) {
 			items = append(items, o)
 		}
 	}
 	version := strconv.FormatUint(rev, 10)
-	if asTable(r) {
+	if wantsTable(r) {
 		writeJSON(w, http.StatusOK, table(t.resource, items, version, true))
 		return nil
 	}
@@ -202,7 +183,7 @@ func (s *Server) create(w http.ResponseWriter, r *http.Request, t target) error 
 		o.SetName(o.GetGenerateName() + rand.String(5))
 	}
 	if msgs := validation.IsDNS1123Subdomain(o.GetName()); len(msgs) > 0 && t.resource.Group != "rbac.authorization.k8s.io" {
-		return fail(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "%s %q is invalid: metadata.name: %s", t.resource.Kind, o.GetName(), msgs[0])
+		return statusErrorf(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "%s %q is invalid: metadata.name: %s", t.resource.Kind, o.GetName(), msgs[0])
 	}
 	if t.resource.Namespaced {
 		if t.namespace == "" {
@@ -221,8 +202,7 @@ func (s *Server) create(w http.ResponseWriter, r *http.Request, t target) error 
 	}
 	o, err = s.Store.update(t.resource, o.GetNamespace(), o.GetName(), func(old Object) (Object, error) {
 		if old != nil {
-			st := errorStatus(http.StatusConflict, metav1.StatusReasonAlreadyExists, fmt.Sprintf("%s %q already exists", t.resource.Plural, o.GetName()))
-			return nil, &statusError{st}
+			return nil, apierrors.NewAlreadyExists(t.resource.groupResource(), o.GetName())
 		}
 		return o, nil
 	})
@@ -233,14 +213,15 @@ func (s *Server) create(w http.ResponseWriter, r *http.Request, t target) error 
 	return nil
 }
 
-// keep applies the rules of a write: identity stays, and spec and status are written through their own paths.
-func keep(t target, old, o Object) error {
+// prepareUpdate checks the resource version and name of o, and restores what the request may not
+// change: the status, or the spec when writing the status subresource.
+func prepareUpdate(t target, old, o Object) error {
 	if v := o.GetResourceVersion(); v != "" && v != old.GetResourceVersion() {
-		return fail(http.StatusConflict, metav1.StatusReasonConflict,
-			"Operation cannot be fulfilled on %s %q: the object has been modified; please apply your changes to the latest version and try again", t.resource.Plural, t.name)
+		return apierrors.NewConflict(t.resource.groupResource(), t.name,
+			errors.New("the object has been modified; please apply your changes to the latest version and try again"))
 	}
 	if o.GetName() != t.name {
-		return fail(http.StatusBadRequest, metav1.StatusReasonBadRequest, "the name of the object (%s) does not match the name on the URL (%s)", o.GetName(), t.name)
+		return statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "the name of the object (%s) does not match the name on the URL (%s)", o.GetName(), t.name)
 	}
 	o.SetNamespace(t.namespace)
 	o.SetAPIVersion(t.resource.APIVersion())
@@ -266,7 +247,7 @@ func (s *Server) replace(w http.ResponseWriter, r *http.Request, t target) error
 		if old == nil {
 			return nil, notFound(t)
 		}
-		return o, keep(t, old, o)
+		return o, prepareUpdate(t, old, o)
 	})
 	if err != nil {
 		return err
@@ -281,27 +262,23 @@ func (s *Server) patch(w http.ResponseWriter, r *http.Request, t target) error {
 		return err
 	}
 	typ, _, _ := strings.Cut(r.Header.Get("Content-Type"), ";")
-	created := false
+	code := http.StatusOK
 	o, err := s.Store.update(t.resource, t.namespace, t.name, func(old Object) (Object, error) {
 		if old == nil {
 			if typ != string(types.ApplyYAMLPatchType) {
 				return nil, notFound(t)
 			}
-			created = true
+			code = http.StatusCreated
 			old = NewObject(t.resource, t.namespace, t.name)
 		}
 		o, err := applyPatch(t, typ, old, body)
 		if err != nil {
 			return nil, err
 		}
-		return o, keep(t, old, o)
+		return o, prepareUpdate(t, old, o)
 	})
 	if err != nil {
 		return err
-	}
-	code := http.StatusOK
-	if created {
-		code = http.StatusCreated
 	}
 	writeJSON(w, code, o)
 	return nil
@@ -328,15 +305,15 @@ func applyPatch(t target, typ string, old Object, body []byte) (Object, error) {
 			after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 		}
 	default:
-		return nil, fail(http.StatusUnsupportedMediaType, metav1.StatusReasonUnsupportedMediaType, "the body of the request was in an unknown format - accepted media types include: %s, %s, %s, %s",
+		return nil, statusErrorf(http.StatusUnsupportedMediaType, metav1.StatusReasonUnsupportedMediaType, "the body of the request was in an unknown format - accepted media types include: %s, %s, %s, %s",
 			types.JSONPatchType, types.MergePatchType, types.StrategicMergePatchType, types.ApplyYAMLPatchType)
 	}
 	if err != nil {
-		return nil, fail(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "the patch cannot be applied: %s", err)
+		return nil, statusErrorf(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "the patch cannot be applied: %s", err)
 	}
 	o := &unstructured.Unstructured{}
 	if err := o.UnmarshalJSON(after); err != nil {
-		return nil, fail(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "the patched object is not valid: %s", err)
+		return nil, statusErrorf(http.StatusUnprocessableEntity, metav1.StatusReasonInvalid, "the patched object is not valid: %s", err)
 	}
 	return o, nil
 }
@@ -353,33 +330,21 @@ func (s *Server) delete(w http.ResponseWriter, t target) error {
 	return nil
 }
 
-// review answers who somebody is and what he may do: whoever gets this far may do everything.
-func (s *Server) review(w http.ResponseWriter, r *http.Request) bool {
-	for _, v := range reviews {
-		if r.PathValue("group") != v.group || r.PathValue("rest") != v.plural || r.Method != http.MethodPost {
-			continue
-		}
+// reviewHandler serves the reviews behind "kubectl auth whoami" and "kubectl auth can-i".
+func (s *Server) reviewHandler(kind string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
 		o, err := s.decode(r)
 		if err != nil {
-			writeError(w, http.StatusBadRequest, metav1.StatusReasonBadRequest, err.Error())
-			return true
+			writeError(w, err)
+			return
 		}
-		user := userFrom(r.Context())
-		if v.kind == "SelfSubjectReview" {
-			groups := make([]any, 0, len(user.Groups)+1)
-			for _, g := range append(user.Groups, "system:authenticated") {
-				groups = append(groups, g)
-			}
+		user, _ := r.Context().Value(userKey{}).(User)
+		if kind == "SelfSubjectReview" {
+			groups := slices.Concat(user.Groups, []string{"system:authenticated"})
 			o.Object["status"] = map[string]any{"userInfo": map[string]any{"username": user.Name, "groups": groups}}
 		} else {
-			master := false
-			for _, g := range user.Groups {
-				master = master || g == "system:masters"
-			}
-			o.Object["status"] = map[string]any{"allowed": master}
+			o.Object["status"] = map[string]any{"allowed": user.isAdmin()}
 		}
 		writeJSON(w, http.StatusCreated, o)
-		return true
 	}
-	return false
 }

@@ -1,28 +1,26 @@
 package kubeapi
 
 import (
-	"reflect"
 	"time"
 
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/labels"
 )
 
-// Object is any object of the API.
+// Object is a Kubernetes object of any kind.
 type Object = *unstructured.Unstructured
 
-// NewObject makes an empty object.
+// NewObject returns an object with only its type, namespace and name set.
 func NewObject(r *Resource, namespace, name string) Object {
 	o := &unstructured.Unstructured{Object: map[string]any{}}
 	o.SetAPIVersion(r.APIVersion())
 	o.SetKind(r.Kind)
 	o.SetName(name)
-	if namespace != "" {
-		o.SetNamespace(namespace)
-	}
+	o.SetNamespace(namespace)
 	return o
 }
 
-// Condition is the status of one of an object's conditions, "" when it has none of that type.
+// Condition returns the status of the condition of the given type, or "" if there is none.
 func Condition(o Object, typ string) string {
 	list, _, _ := unstructured.NestedSlice(o.Object, "status", "conditions")
 	for _, c := range list {
@@ -34,7 +32,7 @@ func Condition(o Object, typ string) string {
 	return ""
 }
 
-// SetCondition sets one of an object's conditions.
+// SetCondition adds or replaces a condition. The transition time changes only with the status.
 func SetCondition(o Object, typ, status, reason, message string, now time.Time) {
 	at := now.UTC().Format(time.RFC3339)
 	c := map[string]any{
@@ -54,60 +52,31 @@ func SetCondition(o Object, typ, status, reason, message string, now time.Time) 
 	_ = unstructured.SetNestedSlice(o.Object, append(list, c), "status", "conditions")
 }
 
-// Bool reads a boolean field.
+// Bool returns a boolean field, or false if it is missing.
 func Bool(o Object, path ...string) bool {
 	b, _, _ := unstructured.NestedBool(o.Object, path...)
 	return b
 }
 
-// String reads a string field.
+// String returns a string field, or "" if it is missing.
 func String(o Object, path ...string) string {
 	s, _, _ := unstructured.NestedString(o.Object, path...)
 	return s
 }
 
-// Strings reads a map of strings.
-func Strings(o Object, path ...string) map[string]string {
-	m, _, _ := unstructured.NestedStringMap(o.Object, path...)
-	return m
+// Set sets a field to a copy of value. It does nothing if a parent field is not an object.
+func Set(o Object, value any, path ...string) {
+	_ = unstructured.SetNestedField(o.Object, value, path...)
 }
 
-// Set sets a field, and tells whether that changed it.
-func Set(o Object, value any, path ...string) bool {
-	old, ok, _ := unstructured.NestedFieldNoCopy(o.Object, path...)
-	if ok && reflect.DeepEqual(old, value) {
-		return false
-	}
-	return unstructured.SetNestedField(o.Object, value, path...) == nil
+// MergeLabels adds or overwrites labels.
+func MergeLabels(o Object, add map[string]string) {
+	o.SetLabels(labels.Merge(o.GetLabels(), add))
 }
 
-// MergeLabels adds labels, and tells whether that changed anything.
-func MergeLabels(o Object, labels map[string]string) bool {
-	merged, changed := merge(o.GetLabels(), labels)
-	if changed {
-		o.SetLabels(merged)
+// MergeAnnotations adds or overwrites annotations.
+func MergeAnnotations(o Object, add map[string]string) {
+	if len(add) > 0 {
+		o.SetAnnotations(labels.Merge(o.GetAnnotations(), add))
 	}
-	return changed
-}
-
-// MergeAnnotations adds annotations, and tells whether that changed anything.
-func MergeAnnotations(o Object, annotations map[string]string) bool {
-	merged, changed := merge(o.GetAnnotations(), annotations)
-	if changed {
-		o.SetAnnotations(merged)
-	}
-	return changed
-}
-
-func merge(old, add map[string]string) (map[string]string, bool) {
-	if old == nil {
-		old = map[string]string{}
-	}
-	changed := false
-	for k, v := range add {
-		if was, ok := old[k]; !ok || was != v {
-			old[k], changed = v, true
-		}
-	}
-	return old, changed
 }

@@ -1,50 +1,56 @@
 package kubeapi
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
 	"strings"
 
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/version"
 )
 
-// User is who calls.
+// User is an authenticated caller.
 type User struct {
 	Name   string
 	Groups []string
 }
 
-// Config of a Server.
+func (u User) isAdmin() bool { return slices.Contains(u.Groups, "system:masters") }
+
+type userKey struct{}
+
+// Config configures a [Server].
 type Config struct {
 	Store *Store
-	// Version is Kubernetes', with its "v".
+	// Version is the Kubernetes version, with the "v" prefix.
 	Version string
-	// Authenticate tells who calls; false answers 401.
+	// Authenticate identifies the caller. If it returns false, the response is 401.
 	Authenticate func(*http.Request) (User, bool)
-	// Available is an error while the storage behind the API cannot be used.
+	// Available returns an error while the backing storage is unavailable.
 	Available func() error
-	// Done ends watches.
+	// Done ends all watches when it is closed.
 	Done <-chan struct{}
 }
 
-// Server serves the API.
+// Server is an HTTP handler for the Kubernetes API.
 type Server struct {
 	Config
 	mux      *http.ServeMux
 	protobuf runtime.Decoder
 }
 
-// NewServer makes the API's handler.
-func NewServer(c Config) (*Server, error) {
-	decoder, err := newDecoder()
-	if err != nil {
-		return nil, err
+// NewServer returns a server for c.Store.
+func NewServer(c Config) *Server {
+	s := &Server{Config: c, mux: http.NewServeMux(), protobuf: newDecoder()}
+	for _, r := range reviews {
+		s.mux.HandleFunc("POST /apis/"+r.group+"/v1/"+r.plural, s.reviewHandler(r.kind))
 	}
-	s := &Server{Config: c, mux: http.NewServeMux(), protobuf: decoder}
 	for _, path := range []string{"/healthz", "/livez", "/readyz"} {
 		s.mux.HandleFunc("GET "+path, s.health)
 		s.mux.HandleFunc("GET "+path+"/{check}", s.health)
@@ -55,33 +61,33 @@ func NewServer(c Config) (*Server, error) {
 	s.mux.HandleFunc("GET /apis/{group}", s.group)
 	s.mux.HandleFunc("GET /openapi/v2", s.openAPI2)
 	s.mux.HandleFunc("GET /openapi/v3", s.openAPI3)
-	s.mux.HandleFunc("/api/{version}", s.coreResources)
-	s.mux.HandleFunc("/apis/{group}/{version}", s.groupResources)
+	s.mux.HandleFunc("/api/{version}", s.resourceList)
+	s.mux.HandleFunc("/apis/{group}/{version}", s.resourceList)
 	s.mux.HandleFunc("/api/{version}/{rest...}", s.resource)
 	s.mux.HandleFunc("/apis/{group}/{version}/{rest...}", s.resource)
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		writeError(w, http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
+		writeError(w, errUnknownPath)
 	})
-	return s, nil
+	return s
 }
 
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	user, ok := s.Authenticate(r)
 	if !ok {
-		writeError(w, http.StatusUnauthorized, metav1.StatusReasonUnauthorized, "Unauthorized")
+		writeError(w, apierrors.NewUnauthorized("Unauthorized"))
 		return
 	}
-	if !slices.Contains(user.Groups, "system:masters") && !public(r) {
-		writeError(w, http.StatusForbidden, metav1.StatusReasonForbidden,
-			fmt.Sprintf("User %q cannot %s path %q", user.Name, strings.ToLower(r.Method), r.URL.Path))
+	if !user.isAdmin() && !isPublic(r) {
+		writeError(w, statusErrorf(http.StatusForbidden, metav1.StatusReasonForbidden,
+			"User %q cannot %s path %q", user.Name, strings.ToLower(r.Method), r.URL.Path))
 		return
 	}
-	s.mux.ServeHTTP(w, r.WithContext(withUser(r.Context(), user)))
+	s.mux.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), userKey{}, user)))
 }
 
-// public tells whether any authenticated user may read a path.
-func public(r *http.Request) bool {
+// isPublic reports whether every authenticated user may make the request.
+func isPublic(r *http.Request) bool {
 	p := strings.Trim(r.URL.Path, "/")
 	if r.Method == http.MethodPost && strings.Contains(p, "/selfsubject") {
 		return true
@@ -118,7 +124,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request) {
 	if one := r.PathValue("check"); one != "" {
 		checks = slices.DeleteFunc(checks, func(c check) bool { return c.name != one })
 		if len(checks) == 0 {
-			writeError(w, http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
+			writeError(w, errUnknownPath)
 			return
 		}
 	}
@@ -173,13 +179,26 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 	_, _ = w.Write(data)
 }
 
-func writeError(w http.ResponseWriter, code int, reason metav1.StatusReason, message string) {
-	writeJSON(w, code, errorStatus(code, reason, message))
+var errUnknownPath = statusErrorf(http.StatusNotFound, metav1.StatusReasonNotFound, "the server could not find the requested resource")
+
+func statusErrorf(code int32, reason metav1.StatusReason, format string, args ...any) *apierrors.StatusError {
+	return &apierrors.StatusError{ErrStatus: metav1.Status{
+		Status: metav1.StatusFailure, Code: code, Reason: reason, Message: fmt.Sprintf(format, args...),
+	}}
 }
 
-func errorStatus(code int, reason metav1.StatusReason, message string) *metav1.Status {
-	return &metav1.Status{
-		TypeMeta: metav1.TypeMeta{Kind: "Status", APIVersion: "v1"},
-		Status:   metav1.StatusFailure, Code: int32(code), Reason: reason, Message: message,
+func writeError(w http.ResponseWriter, err error) {
+	status := errorStatus(err)
+	writeJSON(w, int(status.Code), status)
+}
+
+// errorStatus converts err to a Status. Anything but an API error becomes an internal error.
+func errorStatus(err error) metav1.Status {
+	apiErr, ok := errors.AsType[*apierrors.StatusError](err)
+	if !ok {
+		apiErr = statusErrorf(http.StatusInternalServerError, metav1.StatusReasonInternalError, "%s", err)
 	}
+	status := apiErr.Status()
+	status.TypeMeta = metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}
+	return status
 }

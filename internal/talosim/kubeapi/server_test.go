@@ -13,6 +13,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes"
@@ -35,7 +36,7 @@ func newAPI(t *testing.T) *api {
 	a := &api{store: kubeapi.NewStore(nil, nil)}
 	a.user.Store(&kubeapi.User{Name: "admin", Groups: []string{"system:masters"}})
 	done := make(chan struct{})
-	handler, err := kubeapi.NewServer(kubeapi.Config{
+	handler := kubeapi.NewServer(kubeapi.Config{
 		Store: a.store, Version: "v1.35.0", Done: done,
 		Authenticate: func(*http.Request) (kubeapi.User, bool) {
 			u := a.user.Load()
@@ -48,23 +49,17 @@ func newAPI(t *testing.T) *api {
 			return nil
 		},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
 	server := httptest.NewServer(handler)
 	t.Cleanup(func() {
 		close(done)
 		server.Close()
 	})
 	a.url = server.URL
-	a.clientset, err = kubernetes.NewForConfig(&rest.Config{Host: server.URL})
-	if err != nil {
-		t.Fatal(err)
-	}
+	a.clientset = kubernetes.NewForConfigOrDie(&rest.Config{Host: server.URL})
 	return a
 }
 
-func TestObjectsAreCreatedChangedAndDeleted(t *testing.T) {
+func TestCRUD(t *testing.T) {
 	a := newAPI(t)
 	cms := a.clientset.CoreV1().ConfigMaps("default")
 	cm, err := cms.Create(t.Context(), &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: "a"}, Data: map[string]string{"k": "1"}}, metav1.CreateOptions{})
@@ -72,7 +67,7 @@ func TestObjectsAreCreatedChangedAndDeleted(t *testing.T) {
 		t.Fatalf("created %+v, %v", cm, err)
 	}
 	if _, err := cms.Create(t.Context(), cm, metav1.CreateOptions{}); !apierrors.IsAlreadyExists(err) {
-		t.Errorf("created twice: %v", err)
+		t.Errorf("duplicate create: %v, want AlreadyExists", err)
 	}
 	stale := cm.DeepCopy()
 	cm.Data["k"] = "2"
@@ -101,11 +96,11 @@ func TestObjectsAreCreatedChangedAndDeleted(t *testing.T) {
 		t.Errorf("after delete: %v", err)
 	}
 	if _, err := a.clientset.CoreV1().ConfigMaps("nowhere").Create(t.Context(), stale, metav1.CreateOptions{}); !apierrors.IsNotFound(err) {
-		t.Errorf("in a namespace that is not there: %v", err)
+		t.Errorf("create in a missing namespace: %v, want NotFound", err)
 	}
 }
 
-func TestStatusAndSpecAreWrittenApart(t *testing.T) {
+func TestStatusSubresource(t *testing.T) {
 	a := newAPI(t)
 	o := kubeapi.NewObject(kubeapi.Nodes, "", "n1")
 	kubeapi.SetCondition(o, "Ready", "True", "r", "m", time.Now())
@@ -123,11 +118,11 @@ func TestStatusAndSpecAreWrittenApart(t *testing.T) {
 	n.Spec.Unschedulable = false
 	n.Status.Phase = corev1.NodeRunning
 	if n, err = nodes.UpdateStatus(t.Context(), n, metav1.UpdateOptions{}); err != nil || n.Status.Phase != corev1.NodeRunning || !n.Spec.Unschedulable {
-		t.Errorf("update of the status: %+v, %v", n, err)
+		t.Errorf("update status: %+v, %v", n, err)
 	}
 }
 
-func TestWatchTellsEveryChangeOnceInOrder(t *testing.T) {
+func TestWatch(t *testing.T) {
 	a := newAPI(t)
 	cms := a.clientset.CoreV1().ConfigMaps("default")
 	create := func(name string, labels map[string]string) *corev1.ConfigMap {
@@ -193,7 +188,7 @@ func TestInformersSync(t *testing.T) {
 	factory.Shutdown()
 }
 
-func TestWithoutStorageNothingIsReadyOrAnswered(t *testing.T) {
+func TestStorageUnavailable(t *testing.T) {
 	a := newAPI(t)
 	a.down.Store(true)
 	body, err := a.clientset.Discovery().RESTClient().Get().AbsPath("/readyz").DoRaw(t.Context())
@@ -205,7 +200,7 @@ func TestWithoutStorageNothingIsReadyOrAnswered(t *testing.T) {
 	}
 }
 
-func TestOnlyMastersMayReadObjects(t *testing.T) {
+func TestAuthorization(t *testing.T) {
 	a := newAPI(t)
 	a.user.Store(&kubeapi.User{Name: "somebody"})
 	if _, err := a.clientset.CoreV1().Nodes().List(t.Context(), metav1.ListOptions{}); !apierrors.IsForbidden(err) {
@@ -216,24 +211,24 @@ func TestOnlyMastersMayReadObjects(t *testing.T) {
 	}
 	a.user.Store(&kubeapi.User{})
 	if _, err := a.clientset.Discovery().ServerVersion(); !apierrors.IsUnauthorized(err) {
-		t.Errorf("version for nobody: %v, want Unauthorized", err)
+		t.Errorf("anonymous version request: %v, want Unauthorized", err)
 	}
 }
 
-func TestSnapshotBringsTheStoreBack(t *testing.T) {
+func TestSnapshotRestore(t *testing.T) {
 	a := newAPI(t)
 	o := kubeapi.NewObject(kubeapi.Nodes, "", "n1")
 	o.Object["status"] = map[string]any{"daemonEndpoints": map[string]any{"kubeletEndpoint": map[string]any{"Port": int64(10250)}}}
 	a.store.Put(kubeapi.Nodes, o)
-	again := kubeapi.NewStore(a.store.Snapshot(), nil)
-	got, ok := again.Get(kubeapi.Nodes, "", "n1")
-	if !ok || got.GetUID() != o.GetUID() || again.Revision() != a.store.Revision() {
-		t.Errorf("got %v at %d, want %v at %d", got, again.Revision(), o, a.store.Revision())
+	restored := kubeapi.NewStore(a.store.Snapshot(), nil)
+	got, ok := restored.Get(kubeapi.Nodes, "", "n1")
+	if !ok || got.GetUID() != o.GetUID() || restored.Revision() != a.store.Revision() {
+		t.Errorf("got %v at %d, want %v at %d", got, restored.Revision(), o, a.store.Revision())
 	}
-	if len(again.List(kubeapi.Namespaces, "")) != 4 {
-		t.Error("namespaces are lost")
+	if len(restored.List(kubeapi.Namespaces, "")) != 4 {
+		t.Error("namespaces were not restored")
 	}
-	if kubeapi.Set(got, int64(10250), "status", "daemonEndpoints", "kubeletEndpoint", "Port") {
-		t.Error("a number changed its type")
+	if port, _, err := unstructured.NestedInt64(got.Object, "status", "daemonEndpoints", "kubeletEndpoint", "Port"); port != 10250 {
+		t.Errorf("restored port = %d, %v; want int64 10250", port, err)
 	}
 }

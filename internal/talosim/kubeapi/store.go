@@ -1,10 +1,11 @@
 package kubeapi
 
 import (
+	"cmp"
 	"encoding/json"
+	"maps"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -12,9 +13,10 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
+	utiljson "k8s.io/apimachinery/pkg/util/json"
 )
 
-// maxChanges is how many changes a watch may lag behind.
+// maxChanges is the length of the change log. A watch that falls further behind expires.
 const maxChanges = 1000
 
 // change is an entry of the change log.
@@ -22,11 +24,11 @@ type change struct {
 	rev      uint64
 	resource *Resource
 	before   Object // nil for a new object
-	object   Object // as it is now, or was last
+	object   Object // the new state, or the last state if deleted
 	deleted  bool
 }
 
-// Store holds the objects of one cluster.
+// Store holds the objects of one cluster. It is safe for concurrent use.
 type Store struct {
 	onChange func()
 
@@ -44,36 +46,23 @@ type snapshot struct {
 
 func (r *Resource) key() string { return r.Group + "/" + r.Version + "/" + r.Plural }
 
-// NewStore makes a store from a snapshot; an empty one has the namespaces of a new cluster. onChange is called after
-// each change.
+// NewStore restores a store from a [Store.Snapshot]. If data is empty or invalid, the store has
+// only the default namespaces. onChange, if not nil, is called after each change.
 func NewStore(data []byte, onChange func()) *Store {
 	s := &Store{onChange: onChange, objects: map[*Resource]map[string]Object{}}
 	var snap snapshot
-	if len(data) == 0 || json.Unmarshal(data, &snap) != nil {
+	// Unlike encoding/json, utiljson decodes integers as int64, as unstructured objects require.
+	if utiljson.Unmarshal(data, &snap) != nil {
 		s.seed()
 		return s
 	}
 	s.rev = snap.Revision
 	for _, r := range resources {
 		for _, m := range snap.Objects[r.key()] {
-			o := &unstructured.Unstructured{Object: normalize(m)}
-			s.set(r, o)
+			s.set(r, &unstructured.Unstructured{Object: m})
 		}
 	}
 	return s
-}
-
-// normalize turns what JSON decoded into the types that unstructured objects have: integers stay integers.
-func normalize(m map[string]any) map[string]any {
-	data, err := json.Marshal(m)
-	if err != nil {
-		return m
-	}
-	var o unstructured.Unstructured
-	if o.UnmarshalJSON(data) != nil {
-		return m
-	}
-	return o.Object
 }
 
 func objectKey(namespace, name string) string { return namespace + "/" + name }
@@ -95,7 +84,7 @@ func (s *Store) seed() {
 	}
 }
 
-// Reset throws everything away, as a new etcd does.
+// Reset deletes all objects and recreates the default namespaces.
 func (s *Store) Reset() {
 	s.mu.Lock()
 	s.objects = map[*Resource]map[string]Object{}
@@ -105,7 +94,7 @@ func (s *Store) Reset() {
 	s.changed()
 }
 
-// Snapshot is the whole store as JSON.
+// Snapshot returns the contents of the store as JSON.
 func (s *Store) Snapshot() []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -122,7 +111,7 @@ func (s *Store) Snapshot() []byte {
 	return data
 }
 
-// Revision grows with every change.
+// Revision returns a number that increases with every change.
 func (s *Store) Revision() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -140,7 +129,8 @@ func (s *Store) Get(r *Resource, namespace, name string) (Object, bool) {
 	return o.DeepCopy(), true
 }
 
-// List returns copies of the objects in a namespace (empty: in all), by namespace and name.
+// List returns copies of the objects in a namespace, or in all namespaces if it is empty, sorted by
+// namespace and name.
 func (s *Store) List(r *Resource, namespace string) []Object {
 	list, _ := s.listAt(r, namespace)
 	return list
@@ -150,18 +140,15 @@ func (s *Store) listAt(r *Resource, namespace string) ([]Object, uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var list []Object
-	for _, o := range s.objects[r] {
-		if namespace == "" || o.GetNamespace() == namespace {
+	for _, key := range slices.Sorted(maps.Keys(s.objects[r])) {
+		if o := s.objects[r][key]; namespace == "" || o.GetNamespace() == namespace {
 			list = append(list, o.DeepCopy())
 		}
 	}
-	slices.SortFunc(list, func(a, b Object) int {
-		return strings.Compare(objectKey(a.GetNamespace(), a.GetName()), objectKey(b.GetNamespace(), b.GetName()))
-	})
 	return list, s.rev
 }
 
-// Put stores an object, new or changed, and completes its metadata in place.
+// Put creates or replaces an object. It sets the UID, creation time and resource version on o.
 func (s *Store) Put(r *Resource, o Object) {
 	s.mu.Lock()
 	s.put(r, o)
@@ -185,15 +172,12 @@ func (s *Store) put(r *Resource, o Object) {
 	s.log(change{rev: s.rev, resource: r, before: old, object: stored})
 }
 
-// update runs f on a copy of an object under the store's lock; what it returns is stored.
+// update atomically stores the result of f, which receives a copy of the object, or nil if it does
+// not exist.
 func (s *Store) update(r *Resource, namespace, name string, f func(old Object) (Object, error)) (Object, error) {
 	s.mu.Lock()
-	old, ok := s.objects[r][objectKey(namespace, name)]
-	if ok {
-		old = old.DeepCopy()
-	}
-	o, err := f(old)
-	if err == nil && o != nil {
+	o, err := f(s.objects[r][objectKey(namespace, name)].DeepCopy())
+	if err == nil {
 		s.put(r, o)
 	}
 	s.mu.Unlock()
@@ -204,7 +188,8 @@ func (s *Store) update(r *Resource, namespace, name string, f func(old Object) (
 	return o, nil
 }
 
-// Delete removes an object, and tells whether it was there. With a namespace goes all that is in it.
+// Delete removes and returns an object, or returns false if it does not exist. Deleting a namespace
+// also deletes its contents.
 func (s *Store) Delete(r *Resource, namespace, name string) (Object, bool) {
 	s.mu.Lock()
 	o, ok := s.objects[r][objectKey(namespace, name)]
@@ -237,9 +222,7 @@ func (s *Store) delete(r *Resource, o Object) {
 
 func (s *Store) log(c change) {
 	s.changes = append(s.changes, c)
-	if over := len(s.changes) - maxChanges; over > 0 {
-		s.changes = append([]change(nil), s.changes[over:]...)
-	}
+	s.changes = s.changes[max(0, len(s.changes)-maxChanges):]
 }
 
 func (s *Store) changed() {
@@ -254,8 +237,8 @@ func (s *Store) changed() {
 	}
 }
 
-// since returns the changes after a revision and a channel that closes with the next one; false when the revision is
-// too old to continue from.
+// since returns the changes after rev and a channel that is closed on the next change. It returns
+// false if rev has been compacted.
 func (s *Store) since(rev uint64) ([]change, <-chan struct{}, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -266,7 +249,7 @@ func (s *Store) since(rev uint64) ([]change, <-chan struct{}, bool) {
 		return nil, nil, false
 	}
 	i, _ := slices.BinarySearchFunc(s.changes, rev+1, func(c change, r uint64) int {
-		return int(int64(c.rev) - int64(r))
+		return cmp.Compare(c.rev, r)
 	})
 	return slices.Clone(s.changes[i:]), s.waiters, true
 }

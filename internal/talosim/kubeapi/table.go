@@ -13,8 +13,8 @@ import (
 	"k8s.io/apimachinery/pkg/util/duration"
 )
 
-// asTable tells whether the client prefers the server to print.
-func asTable(r *http.Request) bool {
+// wantsTable reports whether the client requested server-side printing.
+func wantsTable(r *http.Request) bool {
 	first, _, _ := strings.Cut(r.Header.Get("Accept"), ",")
 	return strings.Contains(first, "as=Table")
 }
@@ -115,7 +115,7 @@ func podReady(o Object) any {
 	return fmt.Sprintf("%d/%d", ready, len(containers))
 }
 
-// table prints objects.
+// table converts objects to a Table, with column definitions if header is set.
 func table(r *Resource, objects []Object, version string, header bool) *metav1.Table {
 	t := &metav1.Table{
 		TypeMeta: metav1.TypeMeta{Kind: "Table", APIVersion: "meta.k8s.io/v1"},

@@ -6,12 +6,13 @@ import (
 	"strconv"
 	"time"
 
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// watch streams changes after the asked revision; without one, or when initial events are asked for, after an ADDED
-// for every object that is there.
-func (s *Server) watch(w http.ResponseWriter, r *http.Request, c selection) error {
+// watch streams the changes after the requested resource version. If there is none, or
+// sendInitialEvents is set, it starts with an ADDED event for each existing object.
+func (s *Server) watch(w http.ResponseWriter, r *http.Request, c filter) error {
 	q := r.URL.Query()
 	initial := q.Get("sendInitialEvents") == "true"
 	var rev uint64
@@ -21,22 +22,20 @@ func (s *Server) watch(w http.ResponseWriter, r *http.Request, c selection) erro
 	} else {
 		n, err := strconv.ParseUint(v, 10, 64)
 		if err != nil {
-			return fail(http.StatusBadRequest, metav1.StatusReasonBadRequest, "invalid resource version %q", v)
+			return statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "invalid resource version %q", v)
 		}
 		rev = n
 	}
 	if _, _, ok := s.Store.since(rev); !ok {
-		return fail(http.StatusGone, metav1.StatusReasonExpired, "too old resource version: %d", rev)
+		return statusErrorf(http.StatusGone, metav1.StatusReasonExpired, "too old resource version: %d", rev)
 	}
 	var end <-chan time.Time
 	if seconds, err := strconv.Atoi(q.Get("timeoutSeconds")); err == nil && seconds > 0 {
-		t := time.NewTimer(time.Duration(seconds) * time.Second)
-		defer t.Stop()
-		end = t.C
+		end = time.After(time.Duration(seconds) * time.Second)
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusOK)
-	out := &eventWriter{w: w, table: asTable(r), resource: c.resource}
+	out := &eventWriter{w: w, table: wantsTable(r), resource: c.resource}
 	for _, o := range existing {
 		if c.matches(o) {
 			out.send("ADDED", o)
@@ -45,12 +44,10 @@ func (s *Server) watch(w http.ResponseWriter, r *http.Request, c selection) erro
 	if initial {
 		out.bookmark(rev)
 	}
-	out.flush()
 	for {
 		changes, more, ok := s.Store.since(rev)
 		if !ok {
-			out.encode("ERROR", errorStatus(http.StatusGone, metav1.StatusReasonExpired, "too old resource version"))
-			out.flush()
+			out.encode("ERROR", errorStatus(apierrors.NewResourceExpired("too old resource version")))
 			return nil
 		}
 		for _, ch := range changes {
@@ -59,7 +56,7 @@ func (s *Server) watch(w http.ResponseWriter, r *http.Request, c selection) erro
 				out.change(ch, c)
 			}
 		}
-		out.flush()
+		_ = http.NewResponseController(w).Flush()
 		select {
 		case <-more:
 		case <-end:
@@ -73,14 +70,15 @@ func (s *Server) watch(w http.ResponseWriter, r *http.Request, c selection) erro
 }
 
 type eventWriter struct {
-	w        http.ResponseWriter
-	table    bool
-	headed   bool
-	resource *Resource
+	w          http.ResponseWriter
+	table      bool
+	headerSent bool
+	resource   *Resource
 }
 
-// change tells a change as it looks from within a selection: an object enters it, stays in it, or leaves it.
-func (e *eventWriter) change(ch change, c selection) {
+// change sends the event for ch. An object that starts or stops matching the filter is reported as
+// added or deleted.
+func (e *eventWriter) change(ch change, c filter) {
 	was := ch.before != nil && c.matches(ch.before)
 	is := !ch.deleted && c.matches(ch.object)
 	switch {
@@ -95,8 +93,8 @@ func (e *eventWriter) change(ch change, c selection) {
 
 func (e *eventWriter) send(typ string, o Object) {
 	if e.table {
-		e.encode(typ, table(e.resource, []Object{o}, o.GetResourceVersion(), !e.headed))
-		e.headed = true
+		e.encode(typ, table(e.resource, []Object{o}, o.GetResourceVersion(), !e.headerSent))
+		e.headerSent = true
 		return
 	}
 	e.encode(typ, o)
@@ -110,15 +108,5 @@ func (e *eventWriter) bookmark(rev uint64) {
 }
 
 func (e *eventWriter) encode(typ string, o any) {
-	data, err := json.Marshal(map[string]any{"type": typ, "object": o})
-	if err != nil {
-		return
-	}
-	_, _ = e.w.Write(append(data, '\n'))
-}
-
-func (e *eventWriter) flush() {
-	if f, ok := e.w.(http.Flusher); ok {
-		f.Flush()
-	}
+	_ = json.NewEncoder(e.w).Encode(map[string]any{"type": typ, "object": o})
 }

@@ -4,10 +4,13 @@ package memnet
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
+	"os"
 	"sync"
 	"syscall"
+	"time"
 
 	"google.golang.org/grpc/test/bufconn"
 )
@@ -39,7 +42,7 @@ func (n *Network) Dial(ctx context.Context, network, address string) (net.Conn, 
 	if !ok {
 		return nil, &net.OpError{Op: "dial", Net: network, Err: syscall.ECONNREFUSED}
 	}
-	return l.(*listener).DialContext(ctx)
+	return wrap(l.(*listener).DialContext(ctx))
 }
 
 type listener struct {
@@ -48,9 +51,54 @@ type listener struct {
 	addr    netip.AddrPort
 }
 
+func (l *listener) Accept() (net.Conn, error) { return wrap(l.Listener.Accept()) }
+
 func (l *listener) Addr() net.Addr { return net.TCPAddrFromAddrPort(l.addr) }
 
 func (l *listener) Close() error {
 	l.network.listeners.CompareAndDelete(l.addr.String(), l)
 	return l.Listener.Close()
+}
+
+// conn suppresses stale read timeouts. bufconn expires a deadline asynchronously, so the expiry can
+// take effect after the deadline was reset. net/http sets a past deadline and resets it after
+// every request, and would then close the connection.
+type conn struct {
+	net.Conn
+	mu           sync.Mutex
+	readDeadline time.Time
+}
+
+func wrap(c net.Conn, err error) (net.Conn, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &conn{Conn: c}, nil
+}
+
+func (c *conn) SetDeadline(t time.Time) error {
+	return errors.Join(c.SetReadDeadline(t), c.SetWriteDeadline(t))
+}
+
+func (c *conn) SetReadDeadline(t time.Time) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.readDeadline = t
+	return c.Conn.SetReadDeadline(t)
+}
+
+func (c *conn) Read(p []byte) (int, error) {
+	for {
+		if n, err := c.Conn.Read(p); !os.IsTimeout(err) || !c.rearm() {
+			return n, err
+		}
+	}
+}
+
+// rearm clears a timeout and reports true if the current read deadline has not passed.
+func (c *conn) rearm() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	pending := c.readDeadline.IsZero() || time.Now().Before(c.readDeadline)
+	return pending && c.Conn.SetReadDeadline(c.readDeadline) == nil
 }

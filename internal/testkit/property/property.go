@@ -1,4 +1,4 @@
-// Package property runs the random tests of this project.
+// Package property runs property-based tests.
 package property
 
 import (
@@ -9,19 +9,19 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Check is [rapid.Check]. With -short it walks the same ways each time, so that what it finds is news of the change under
-// test; long runs look for new ones. -rapid.seed goes before both.
+// Check is like [rapid.Check], but uses a fixed seed under -short so that failures are
+// reproducible. -rapid.seed takes precedence.
 func Check(t *testing.T, prop func(*rapid.T)) {
 	t.Helper()
 	if testing.Short() {
-		once.Do(knownWays)
+		once.Do(fixSeed)
 	}
 	rapid.Check(t, prop)
 }
 
 var once sync.Once
 
-func knownWays() {
+func fixSeed() {
 	if f := flag.Lookup("rapid.seed"); f.Value.String() == f.DefValue {
 		_ = f.Value.Set("1")
 	}

@@ -10,44 +10,35 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
 )
 
-// packages are what the guest is made of. Where Debian's releases differ in a name, the first that is known is taken.
+// packages lists the guest's Debian packages. Where a name differs between releases, the first
+// available alternative is used.
 var packages = [][]string{
 	{"busybox-static"}, {"dropbear-bin"}, {"qemu-guest-agent"},
 	{"systemd-boot-efi"}, {"grub-common"}, {"grub-pc-bin"},
-	// Libraries of these.
+	// Shared libraries.
 	{"libc6"}, {"libcrypt1"}, {"libdevmapper1.02.1"}, {"libglib2.0-0t64", "libglib2.0-0"}, {"libgmp10"}, {"liblzma5"},
 	{"libnuma1"}, {"libpcre2-8-0"}, {"libselinux1"}, {"libtomcrypt1"}, {"libtommath1"}, {"libudev1"}, {"liburing2"}, {"zlib1g"},
 }
 
-// debian is a folder into which the packages are unpacked.
+// debian is the directory that the packages are unpacked into.
 type debian string
 
-// fetch downloads the packages that are not among those of an earlier time, and unpacks them into dir. A package list
-// that is older than the mirror is why a download fails, so that a second try begins with a new list.
-func fetch(ctx context.Context, packages, dir string) (debian, error) {
-	var err error
-	for try := range 4 {
-		if try > 0 {
-			// The first update tells whether anything but time is missing.
-			select {
-			case <-ctx.Done():
-				return "", ctx.Err()
-			case <-time.After(time.Duration(try-1) * 5 * time.Second):
-			}
-			if err = run(ctx, "apt-get", "-qq", "update"); err != nil {
-				continue
+// fetch downloads missing packages to cache and unpacks all of them into dir. Retries update the
+// package list first, because a stale list is the usual cause of failure.
+func fetch(ctx context.Context, cache, dir string) (debian, error) {
+	attempt := 0
+	return backoff.Retry(ctx, func() (debian, error) {
+		if attempt++; attempt > 1 {
+			if err := errors.Join(run(ctx, "apt-get", "-qq", "update"), os.RemoveAll(dir)); err != nil {
+				return "", err
 			}
 		}
-		if err = os.RemoveAll(dir); err != nil {
-			return "", err
-		}
-		if err = unpack(ctx, packages, dir); err == nil {
-			return debian(dir), nil
-		}
-	}
-	return "", err
+		return debian(dir), unpack(ctx, cache, dir)
+	}, backoff.WithBackOff(backoff.NewConstantBackOff(5*time.Second)), backoff.WithMaxTries(4))
 }
 
 func unpack(ctx context.Context, cache, dir string) error {
@@ -60,13 +51,13 @@ func unpack(ctx context.Context, cache, dir string) error {
 	}
 	args := []string{"-qq", "-o", "APT::Sandbox::User=root", "download", kernel}
 	for _, alternatives := range packages {
-		name, err := known(ctx, alternatives)
+		name, err := firstAvailable(ctx, alternatives)
 		if err != nil {
 			return err
 		}
 		args = append(args, name)
 	}
-	// What is there with the right size is not downloaded again.
+	// apt-get skips files that already exist with the right size.
 	get := exec.CommandContext(ctx, "apt-get", args...)
 	get.Dir = cache
 	if output, err := get.CombinedOutput(); err != nil {
@@ -75,18 +66,18 @@ func unpack(ctx context.Context, cache, dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	// It lists what is not in its folder.
+	// --print-uris omits files in the working directory, so run it in the empty one.
 	list := exec.CommandContext(ctx, "apt-get", append([]string{"--print-uris"}, args...)...)
 	list.Dir = dir
 	addresses, err := list.Output()
 	if err != nil {
 		return fmt.Errorf("apt-get --print-uris download: %w", err)
 	}
-	// 'address' file size digest
+	// Each line is: 'URI' file size digest
 	for line := range strings.Lines(string(addresses)) {
 		fields := strings.Fields(line)
 		if len(fields) < 2 {
-			return fmt.Errorf("apt-get --print-uris says %q", line)
+			return fmt.Errorf("unexpected output from apt-get --print-uris: %q", line)
 		}
 		if err := run(ctx, "dpkg-deb", "-x", filepath.Join(cache, fields[1]), dir); err != nil {
 			return err
@@ -95,7 +86,7 @@ func unpack(ctx context.Context, cache, dir string) error {
 	return nil
 }
 
-// kernelPackage is the package of the kernel that linux-image-cloud-amd64 stands for.
+// kernelPackage resolves the linux-image-cloud-amd64 metapackage.
 func kernelPackage(ctx context.Context) (string, error) {
 	output, err := exec.CommandContext(ctx, "apt-cache", "depends", "linux-image-cloud-amd64").Output()
 	if err != nil {
@@ -109,22 +100,22 @@ func kernelPackage(ctx context.Context) (string, error) {
 	return "", errors.New("linux-image-cloud-amd64 depends on no kernel; is apt's package list empty?")
 }
 
-func known(ctx context.Context, alternatives []string) (string, error) {
+func firstAvailable(ctx context.Context, alternatives []string) (string, error) {
 	for _, name := range alternatives {
 		if exec.CommandContext(ctx, "apt-cache", "show", "--no-all-versions", name).Run() == nil {
 			return name, nil
 		}
 	}
-	return "", fmt.Errorf("apt knows no package %s", strings.Join(alternatives, " or "))
+	return "", fmt.Errorf("package %s not found", strings.Join(alternatives, " or "))
 }
 
 func (d debian) path(name string) string { return filepath.Join(string(d), name) }
 
-// kernel copies the kernel, and answers its version.
+// kernel copies the kernel image and returns its version.
 func (d debian) kernel(to string) (version string, err error) {
 	found, err := filepath.Glob(d.path("boot/vmlinuz-*"))
 	if err != nil || len(found) != 1 {
-		return "", fmt.Errorf("one kernel expected in the kernel's package, found %d: %w", len(found), err)
+		return "", fmt.Errorf("expected one kernel image, found %d: %w", len(found), err)
 	}
 	if err := copyFile(to, found[0]); err != nil {
 		return "", err
@@ -132,13 +123,12 @@ func (d debian) kernel(to string) (version string, err error) {
 	return strings.TrimPrefix(filepath.Base(found[0]), "vmlinuz-"), os.Chmod(to, 0o644)
 }
 
-// libraryFolders are where shared libraries lie, in a package as in the guest.
-var libraryFolders = []string{"lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu", "lib64", "usr/lib64"}
+var libraryDirs = []string{"lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu", "lib64", "usr/lib64"}
 
-// library finds a shared library by its name. Packages may ship it as a link, which os.Stat follows.
+// library returns the path of a shared library, which may be a symlink.
 func (d debian) library(name string) (string, error) {
-	for _, folder := range libraryFolders {
-		path := d.path(filepath.Join(folder, name))
+	for _, subdir := range libraryDirs {
+		path := d.path(filepath.Join(subdir, name))
 		if _, err := os.Stat(path); err == nil {
 			return path, nil
 		}
@@ -146,11 +136,11 @@ func (d debian) library(name string) (string, error) {
 	return "", fmt.Errorf("no package has %s", name)
 }
 
-// libraries answers the paths of all shared libraries that the program needs, those of its libraries included.
-func (d debian) libraries(program string) ([]string, error) {
+// libraries returns the paths of a binary's transitive shared library dependencies.
+func (d debian) libraries(executable string) ([]string, error) {
 	var found []string
 	seen := map[string]bool{}
-	todo := []string{program}
+	todo := []string{executable}
 	for len(todo) > 0 {
 		file, err := elf.Open(todo[0])
 		if err != nil {

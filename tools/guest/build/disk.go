@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path"
 
@@ -23,16 +22,16 @@ const (
 	cmdline   = "console=ttyS0 quiet panic=-1"
 )
 
-// bootFiles are the boot partition's texts: systemd-boot's for UEFI (GRUB there runs out of memory in a machine of
-// 128 MiB), GRUB's for a BIOS.
+// bootFiles configures GRUB for BIOS and systemd-boot for UEFI, where GRUB runs out of memory with
+// 128 MiB.
 var bootFiles = map[string]string{
 	"/loader/loader.conf":        "timeout 0\n",
 	"/loader/entries/guest.conf": "title guest\nlinux /vmlinuz\ninitrd /initrd\noptions " + cmdline + "\n",
 	"/grub/grub.cfg":             "set timeout=0\nlinux /vmlinuz " + cmdline + "\ninitrd /initrd\nboot\n",
 }
 
-// writeDisk makes a disk with a boot partition (kernel, initrd, loaders) and the root file system as its last one. Its
-// partition table is the old kind, because a guest grows a partition there by changing one number.
+// writeDisk creates a disk with a boot partition followed by the root file system. It uses an MBR,
+// so that the guest can grow the last partition by changing one number.
 func writeDisk(ctx context.Context, to string, d debian, vmlinuz, initrd, rootfs string) error {
 	root, err := os.Open(rootfs)
 	if err != nil {
@@ -95,14 +94,14 @@ func writeFile(fs filesystem.FileSystem, name string, content []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// embedGRUB makes the disk boot on a BIOS: GRUB's first sector with the disk's partition table in it, its core in the
-// sectors after it, and in each the place of what it loads next. grub-install would do that, on a real disk.
+// embedGRUB does the work of grub-install on an image file. It writes GRUB's boot sector,
+// preserving the partition table, and the core image after it.
 func embedGRUB(ctx context.Context, image string, d debian) error {
 	coreFile := image + ".core"
 	defer os.Remove(coreFile)
-	// With the packages' own libraries: this host may have others, or none.
+	// Use the unpacked libraries, not the host's.
 	err := run(ctx, d.path("lib64/ld-linux-x86-64.so.2"),
-		"--library-path", d.path(libraryFolders[0])+":"+d.path(libraryFolders[1]), d.path("usr/bin/grub-mkimage"),
+		"--library-path", d.path(libraryDirs[0])+":"+d.path(libraryDirs[1]), d.path("usr/bin/grub-mkimage"),
 		"-O", "i386-pc", "-d", d.path("usr/lib/grub/i386-pc"), "-o", coreFile, "-p", "(hd0,msdos1)/grub",
 		"biosdisk", "part_msdos", "fat", "normal", "linux")
 	if err != nil {
@@ -121,8 +120,8 @@ func embedGRUB(ctx context.Context, image string, d debian) error {
 		return fmt.Errorf("GRUB's images have unexpected sizes: %d and %d bytes", len(first), len(core))
 	}
 	const (
-		kernelSector = 0x5c  // in boot.img: where the core begins
-		blockList    = 0x1f4 // in the core's first sector: where the rest of it begins, and how many sectors it has
+		kernelSector = 0x5c  // in boot.img: first sector of the core
+		blockList    = 0x1f4 // in the core: start and length of its remaining sectors
 	)
 	binary.LittleEndian.PutUint64(first[kernelSector:], 1)
 	binary.LittleEndian.PutUint64(core[blockList:], 2)
@@ -132,11 +131,8 @@ func embedGRUB(ctx context.Context, image string, d debian) error {
 	if err != nil {
 		return err
 	}
-	const table = 0x1b8 // disk signature, partition table and end mark
-	if _, err = f.ReadAt(first[table:], table); err == nil {
-		_, err = f.WriteAt(append(first, core...), 0)
-	} else if errors.Is(err, io.EOF) {
-		err = io.ErrUnexpectedEOF
-	}
-	return errors.Join(err, f.Close())
+	const table = 0x1b8 // offset of the disk signature and partition table
+	_, bootErr := f.WriteAt(first[:table], 0)
+	_, err = f.WriteAt(core, sector)
+	return errors.Join(bootErr, err, f.Close())
 }

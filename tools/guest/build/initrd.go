@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -12,15 +10,15 @@ import (
 	"strings"
 )
 
-// modules are what the guest loads, dependencies first.
+// modules lists the kernel modules in load order.
 var modules = []string{
 	"virtio_ring", "virtio", "virtio_pci_legacy_dev", "virtio_pci_modern_dev", "virtio_pci", "virtio_mmio",
 	"virtio_blk", "failover", "net_failover", "virtio_net", "virtio_console", "virtio-rng", "virtio_balloon",
 	"button", "evdev", "qemu_fw_cfg", "cdrom", "isofs",
 }
 
-// writeInitrd makes an initramfs of the guest's init and the modules. It is not compressed: under emulation unpacking takes
-// longer than reading.
+// writeInitrd builds an initramfs with init and the modules. It is uncompressed, because
+// decompression is slow under emulation.
 func writeInitrd(ctx context.Context, to string, d debian, version string) error {
 	compile := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-ldflags", "-s -w", "-o", to+".init",
 		"freehold.dev/freehold/tools/guest/init")
@@ -29,7 +27,7 @@ func writeInitrd(ctx context.Context, to string, d debian, version string) error
 		return fmt.Errorf("go build: %w\n%s", err, output)
 	}
 	defer os.Remove(to + ".init")
-	program, err := os.ReadFile(to + ".init")
+	executable, err := os.ReadFile(to + ".init")
 	if err != nil {
 		return err
 	}
@@ -37,24 +35,21 @@ func writeInitrd(ctx context.Context, to string, d debian, version string) error
 	if err != nil {
 		return err
 	}
-	f, err := os.Create(to)
-	if err != nil {
-		return err
+	var archive cpio
+	for _, subdir := range []string{"dev", "proc", "sys", "sysroot", "modules"} {
+		archive.add(subdir, 0o40755, nil)
 	}
-	archive := cpio{w: bufio.NewWriter(f)}
-	for _, folder := range []string{"dev", "proc", "sys", "sysroot", "modules"} {
-		archive.add(folder, 0o40755, nil)
-	}
-	archive.add("init", 0o100755, program)
+	archive.add("init", 0o100755, executable)
 	for i, name := range modules {
 		content, err := os.ReadFile(paths[name])
 		if err != nil {
 			return fmt.Errorf("kernel module %s: %w", name, err)
 		}
-		// The number keeps the order in which they are loaded.
+		// The prefix preserves the load order.
 		archive.add(fmt.Sprintf("modules/%02d-%s", i, name), 0o100644, content)
 	}
-	return errors.Join(archive.close(), f.Close())
+	archive.add("TRAILER!!!", 0, nil)
+	return os.WriteFile(to, archive.data, 0o644)
 }
 
 // modulePaths maps the names of the kernel's modules to their files.
@@ -69,35 +64,19 @@ func modulePaths(dir string) (map[string]string, error) {
 	return paths, err
 }
 
-// cpio writes the archive format that the kernel unpacks at boot ("newc").
+// cpio builds an archive in the "newc" format.
 type cpio struct {
-	w     *bufio.Writer
+	data  []byte
 	inode int
-	size  int
-	err   error
 }
 
 func (c *cpio) add(name string, mode int, content []byte) {
 	c.inode++
-	// magic, inode, mode, uid, gid, links, mtime, size, device (2), its device (2), length of name, checksum
-	c.write(fmt.Appendf(nil, "070701%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x",
-		c.inode, mode, 0, 0, 1, 0, len(content), 0, 0, 0, 0, len(name)+1, 0))
-	c.write(append([]byte(name), 0))
-	c.align()
-	c.write(content)
-	c.align()
-}
-
-func (c *cpio) close() error {
-	c.add("TRAILER!!!", 0, nil)
-	return errors.Join(c.err, c.w.Flush())
-}
-
-func (c *cpio) align() { c.write(make([]byte, -c.size&3)) }
-
-func (c *cpio) write(p []byte) {
-	if c.err == nil {
-		_, c.err = c.w.Write(p)
+	// magic, inode, mode, uid, gid, nlink, mtime, size, dev (2), rdev (2), name size, checksum, name
+	header := fmt.Appendf(nil, "070701%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%s\x00",
+		c.inode, mode, 0, 0, 1, 0, len(content), 0, 0, 0, 0, len(name)+1, 0, name)
+	for _, part := range [][]byte{header, content} {
+		c.data = append(c.data, part...)
+		c.data = append(c.data, make([]byte, -len(part)&3)...) // Align to four bytes.
 	}
-	c.size += len(p)
 }

@@ -1,12 +1,12 @@
-// Command build makes the guest that VM tests boot, from Debian's packages and the program in ../init:
+// Command build creates the guest image for VM tests from Debian packages and ../init:
 //
 //	vmlinuz       the kernel, as Debian ships it
 //	initrd        the guest's init and the kernel modules that it loads
 //	rootfs.qcow2  an ext4 root file system, for a VM that boots kernel and initrd directly
-//	disk.qcow2    the same with a boot loader of its own, for UEFI and BIOS
-//	SHA256SUMS    digests of the four
+//	disk.qcow2    the same file system on a bootable disk, for UEFI and BIOS
+//	SHA256SUMS    checksums of the files above
 //
-// It needs apt-get, dpkg-deb, mke2fs, qemu-img and the go command, and no privileges but those that apt-get download asks for.
+// It requires apt-get, dpkg-deb, mke2fs, qemu-img and go.
 package main
 
 import (
@@ -14,7 +14,6 @@ import (
 	"crypto/sha256"
 	"flag"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -23,8 +22,8 @@ import (
 )
 
 func main() {
-	out := flag.String("o", "build/guest", "folder to write to; it is replaced as a whole")
-	packages := flag.String("packages", "build/guest-packages", "folder that keeps downloaded packages")
+	out := flag.String("o", "build/guest", "output directory, which is replaced")
+	packages := flag.String("packages", "build/guest-packages", "cache directory for downloaded packages")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -34,7 +33,7 @@ func main() {
 	}
 }
 
-// build works in a temporary folder beside out, so that an interrupted build leaves nothing that looks whole.
+// build works in a temporary directory, so that an interrupted build leaves no partial output.
 func build(ctx context.Context, out, packages string) error {
 	out, err := filepath.Abs(out)
 	if err != nil {
@@ -52,11 +51,11 @@ func build(ctx context.Context, out, packages string) error {
 	if err != nil {
 		return err
 	}
-	made := filepath.Join(work, "made")
-	if err := os.MkdirAll(made, 0o755); err != nil {
+	staging := filepath.Join(work, "out")
+	if err := os.MkdirAll(staging, 0o755); err != nil {
 		return err
 	}
-	vmlinuz, initrd := filepath.Join(made, "vmlinuz"), filepath.Join(made, "initrd")
+	vmlinuz, initrd := filepath.Join(staging, "vmlinuz"), filepath.Join(staging, "initrd")
 	version, err := debian.kernel(vmlinuz)
 	if err != nil {
 		return err
@@ -74,38 +73,32 @@ func build(ctx context.Context, out, packages string) error {
 	}
 	for _, raw := range []string{rootfs, disk} {
 		name := strings.TrimSuffix(filepath.Base(raw), ".raw") + ".qcow2"
-		if err := run(ctx, "qemu-img", "convert", "-q", "-f", "raw", "-O", "qcow2", raw, filepath.Join(made, name)); err != nil {
+		if err := run(ctx, "qemu-img", "convert", "-q", "-f", "raw", "-O", "qcow2", raw, filepath.Join(staging, name)); err != nil {
 			return err
 		}
 	}
-	if err := writeSums(made, "vmlinuz", "initrd", "rootfs.qcow2", "disk.qcow2"); err != nil {
+	if err := writeSums(staging, "vmlinuz", "initrd", "rootfs.qcow2", "disk.qcow2"); err != nil {
 		return err
 	}
 	if err := os.RemoveAll(out); err != nil {
 		return err
 	}
-	return os.Rename(made, out)
+	return os.Rename(staging, out)
 }
 
 func writeSums(dir string, names ...string) error {
 	var sums strings.Builder
 	for _, name := range names {
-		f, err := os.Open(filepath.Join(dir, name))
+		content, err := os.ReadFile(filepath.Join(dir, name))
 		if err != nil {
 			return err
 		}
-		digest := sha256.New()
-		_, err = io.Copy(digest, f)
-		f.Close()
-		if err != nil {
-			return err
-		}
-		fmt.Fprintf(&sums, "%x  %s\n", digest.Sum(nil), name)
+		fmt.Fprintf(&sums, "%x  %s\n", sha256.Sum256(content), name)
 	}
 	return os.WriteFile(filepath.Join(dir, "SHA256SUMS"), []byte(sums.String()), 0o644)
 }
 
-// run runs a program whose output matters only when it fails.
+// run runs a command and includes its output in any error.
 func run(ctx context.Context, name string, args ...string) error {
 	if output, err := exec.CommandContext(ctx, name, args...).CombinedOutput(); err != nil {
 		return fmt.Errorf("%s %s: %w\n%s", name, strings.Join(args, " "), err, output)

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"debug/elf"
 	"os"
 	"path/filepath"
 )
@@ -10,16 +9,16 @@ import (
 // rootLabel is how the guest finds its root file system.
 const rootLabel = "freehold-root"
 
-// files are what the root file system has beside programs.
+// files are the text files of the root file system.
 var files = map[string]string{
 	"etc/passwd":  "root:x:0:0:root:/root:/bin/sh\n",
 	"etc/group":   "root:x:0:\n",
 	"etc/shells":  "/bin/sh\n",
 	"etc/hosts":   "127.0.0.1 localhost\n::1 localhost\n",
 	"etc/profile": "export PS1='\\u@\\h:\\w\\$ '\n",
-	// The guest agent calls it so to shut down.
+	// qemu-guest-agent runs this to shut down.
 	"sbin/shutdown": "#!/bin/sh\nwhile [ $# -gt 0 ]; do\n\tcase $1 in -r) exec reboot ;; -P | -H | -h) exec poweroff ;; esac\n\tshift\ndone\nexec poweroff\n",
-	// What busybox's DHCP client calls with what it was given.
+	// udhcpc runs this to apply a lease.
 	"etc/udhcpc.script": `#!/bin/sh
 case $1 in
 bound | renew)
@@ -37,10 +36,10 @@ esac
 `,
 }
 
-// writeRootFS makes the ext4 image to from a tree that it stages in dir.
+// writeRootFS stages the root file system in dir and writes it as an ext4 image.
 func writeRootFS(ctx context.Context, to, dir string, d debian) error {
-	for _, folder := range []string{"bin", "dev", "etc/dropbear", "lib64", "mnt", "proc", "root", "run", "sbin", "sys", "tmp", "usr/lib", "var/lib/freehold", "var/log"} {
-		if err := os.MkdirAll(filepath.Join(dir, folder), 0o755); err != nil {
+	for _, subdir := range []string{"bin", "dev", "etc/dropbear", "lib64", "mnt", "proc", "root", "run", "sbin", "sys", "tmp", "usr/lib", "var/lib/freehold", "var/log"} {
+		if err := os.MkdirAll(filepath.Join(dir, subdir), 0o755); err != nil {
 			return err
 		}
 	}
@@ -61,28 +60,16 @@ func writeRootFS(ctx context.Context, to, dir string, d debian) error {
 			return err
 		}
 	}
-	if err := os.Truncate(to, 0); err != nil && !os.IsNotExist(err) {
-		return err
-	}
 	return run(ctx, "mke2fs", "-q", "-F", "-t", "ext4", "-b", "4096", "-m", "0", "-L", rootLabel, "-E", "root_owner=0:0", "-d", dir, to, "64M")
 }
 
-// install copies a program and its libraries into the tree.
+// install copies a binary and its shared libraries into dir.
 func install(dir, to string, d debian, from string) error {
 	if err := copyFile(filepath.Join(dir, to), d.path(from)); err != nil {
 		return err
 	}
-	file, err := elf.Open(d.path(from))
-	if err != nil {
-		return err
-	}
-	static := file.Section(".interp") == nil
-	file.Close()
-	if static {
-		return nil
-	}
 	libraries, err := d.libraries(d.path(from))
-	if err != nil {
+	if err != nil || len(libraries) == 0 {
 		return err
 	}
 	loader, err := d.library("ld-linux-x86-64.so.2")
@@ -90,11 +77,11 @@ func install(dir, to string, d debian, from string) error {
 		return err
 	}
 	for _, library := range append(libraries, loader) {
-		folder := "usr/lib"
+		subdir := "usr/lib"
 		if filepath.Base(library) == filepath.Base(loader) {
-			folder = "lib64"
+			subdir = "lib64"
 		}
-		if err := copyFile(filepath.Join(dir, folder, filepath.Base(library)), library); err != nil {
+		if err := copyFile(filepath.Join(dir, subdir, filepath.Base(library)), library); err != nil {
 			return err
 		}
 	}

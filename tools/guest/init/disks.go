@@ -17,25 +17,25 @@ import (
 
 const rootLabel = "freehold-root"
 
-// loadModules loads the kernel modules of a folder in the order of their names. One that fails is no reason to stop: the
-// machine may lack what it is for.
+// loadModules loads the modules in dir in name order. It continues after errors, because the VM may
+// lack a module's device.
 func loadModules(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return err
 	}
-	var failed []error
+	var errs []error
 	for _, entry := range entries {
 		content, err := os.ReadFile(filepath.Join(dir, entry.Name()))
 		if err == nil {
 			err = unix.InitModule(content, "")
 		}
 		if err != nil && !errors.Is(err, unix.EEXIST) {
-			failed = append(failed, fmt.Errorf("module %s: %w", entry.Name(), err))
+			errs = append(errs, fmt.Errorf("module %s: %w", entry.Name(), err))
 		}
 		os.Remove(filepath.Join(dir, entry.Name()))
 	}
-	return errors.Join(failed...)
+	return errors.Join(errs...)
 }
 
 // rootDevice finds the block device that holds the root file system.
@@ -54,7 +54,7 @@ func seedDevice() (string, error) {
 	})
 }
 
-// deviceWith answers the path of the first block device (disk or partition) that matches.
+// deviceWith returns the path of the first matching disk or partition.
 func deviceWith(what string, matches func(io.ReaderAt) bool) (string, error) {
 	entries, err := os.ReadDir("/sys/class/block")
 	if err != nil {
@@ -75,7 +75,7 @@ func deviceWith(what string, matches func(io.ReaderAt) bool) (string, error) {
 	return "", fmt.Errorf("no disk has %s", what)
 }
 
-// ext4Label reads the name of an ext file system.
+// ext4Label reads the label of an ext file system.
 func ext4Label(r io.ReaderAt) (string, error) {
 	super := make([]byte, 136)
 	if _, err := r.ReadAt(super, 1024); err != nil {
@@ -87,7 +87,7 @@ func ext4Label(r io.ReaderAt) (string, error) {
 	return string(bytes.TrimRight(super[120:136], "\x00")), nil
 }
 
-// isoLabel reads the name of an ISO 9660 volume.
+// isoLabel reads the label of an ISO 9660 volume.
 func isoLabel(r io.ReaderAt) (string, error) {
 	descriptor := make([]byte, 72)
 	if _, err := r.ReadAt(descriptor, 16*2048); err != nil {
@@ -99,7 +99,7 @@ func isoLabel(r io.ReaderAt) (string, error) {
 	return string(bytes.TrimRight(descriptor[40:72], " \x00")), nil
 }
 
-// enterRoot makes the device the root of everything, in place of the initramfs.
+// enterRoot switches from the initramfs to the file system on device.
 func enterRoot(device string) error {
 	if err := unix.Mount(device, "/sysroot", "ext4", unix.MS_NOATIME, ""); err != nil {
 		return fmt.Errorf("mount %s: %w", device, err)
@@ -132,14 +132,10 @@ func enterRoot(device string) error {
 	return unix.Mount("devpts", "/dev/pts", "devpts", 0, "ptmxmode=0666,mode=0620")
 }
 
-const (
-	ext4ResizeFS     = 0x40086610 // EXT4_IOC_RESIZE_FS: the new size in blocks
-	blockPartition   = 0x1269     // BLKPG
-	resizePartition  = 3          // BLKPG_RESIZE_PARTITION
-	blockDeviceBytes = 0x80081272 // BLKGETSIZE64
-)
+// ext4ResizeFS is the ioctl EXT4_IOC_RESIZE_FS, which takes the new size in blocks.
+const ext4ResizeFS = 0x40086610
 
-// growFileSystem makes the mounted file system as large as its device.
+// growFileSystem grows the file system mounted at dir to fill its device.
 func growFileSystem(dir, device string) error {
 	size, err := deviceBytes(device)
 	if err != nil {
@@ -162,19 +158,11 @@ func growFileSystem(dir, device string) error {
 }
 
 func deviceBytes(device string) (uint64, error) {
-	f, err := os.Open(device)
-	if err != nil {
-		return 0, err
-	}
-	defer f.Close()
-	var size uint64
-	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, f.Fd(), blockDeviceBytes, uintptr(unsafe.Pointer(&size))); errno != 0 {
-		return 0, errno
-	}
-	return size, nil
+	sectors, err := readNumber(filepath.Join("/sys/class/block", filepath.Base(device), "size"))
+	return sectors * 512, err
 }
 
-// growPartition makes the partition end where its disk ends. A device that is no partition is left alone.
+// growPartition extends a partition to the end of its disk. It does nothing for a whole disk.
 func growPartition(device string) error {
 	sys, err := filepath.EvalSymlinks("/sys/class/block/" + filepath.Base(device))
 	if err != nil {
@@ -215,18 +203,18 @@ func growPartition(device string) error {
 	if err := disk.Sync(); err != nil {
 		return err
 	}
-	return tellPartition(disk, int(number), int64(start)*512, int64(size)-int64(start)*512)
+	return resizePartition(disk, int(number), int64(start)*512, int64(size)-int64(start)*512)
 }
 
-// growEntry changes the partition's entry in an MBR so that it ends where the disk of so many sectors ends, and tells
-// whether that changed it.
+// growEntry extends an MBR entry to the end of a disk with the given number of sectors, and reports
+// whether it changed.
 func growEntry(table []byte, number int, start uint32, sectors uint64) (bool, error) {
 	if number < 1 || number > 4 || table[510] != 0x55 || table[511] != 0xaa {
-		return false, fmt.Errorf("partition %d is not in a table of four", number)
+		return false, fmt.Errorf("partition %d is not a primary MBR partition", number)
 	}
 	entry := table[446+16*(number-1):][:16]
 	if binary.LittleEndian.Uint32(entry[8:]) != start {
-		return false, fmt.Errorf("partition %d begins elsewhere in the table", number)
+		return false, fmt.Errorf("partition %d has a different start sector in the MBR", number)
 	}
 	length := min(sectors, 1<<32-1) - uint64(start)
 	if uint64(binary.LittleEndian.Uint32(entry[12:])) >= length {
@@ -236,18 +224,13 @@ func growEntry(table []byte, number int, start uint32, sectors uint64) (bool, er
 	return true, nil
 }
 
-// tellPartition tells the kernel, which does not read the table of a disk in use.
-func tellPartition(disk *os.File, number int, start, length int64) error {
-	partition := struct {
-		start, length int64
-		number        int32
-		names         [128]byte
-	}{start: start, length: length, number: int32(number)}
-	request := struct {
-		op, flags, size int32
-		data            unsafe.Pointer
-	}{op: resizePartition, size: int32(unsafe.Sizeof(partition)), data: unsafe.Pointer(&partition)}
-	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, disk.Fd(), blockPartition, uintptr(unsafe.Pointer(&request))); errno != 0 {
+// resizePartition updates the kernel, which does not reread the partition table of a busy disk.
+func resizePartition(disk *os.File, number int, start, length int64) error {
+	partition := unix.BlkpgPartition{Start: start, Length: length, Pno: int32(number)}
+	request := unix.BlkpgIoctlArg{
+		Op: unix.BLKPG_RESIZE_PARTITION, Datalen: int32(unsafe.Sizeof(partition)), Data: (*byte)(unsafe.Pointer(&partition)),
+	}
+	if _, _, errno := unix.Syscall(unix.SYS_IOCTL, disk.Fd(), unix.BLKPG, uintptr(unsafe.Pointer(&request))); errno != 0 {
 		return errno
 	}
 	return nil

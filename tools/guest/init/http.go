@@ -1,7 +1,7 @@
 package main
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -16,45 +16,46 @@ import (
 	"time"
 )
 
-// The ports: HTTP twice, so that a firewall can allow the one and not the other, and echo for TCP and UDP.
+// HTTP is served on two ports, so that firewall tests can allow one and block the other. Echo is
+// served over TCP and UDP.
 const (
 	httpPort      = ":80"
 	otherHTTPPort = ":8080"
 	echoPort      = ":7"
 )
 
-// listen begins to answer. What cannot be listened on does not keep the rest from it.
+// listen starts the HTTP and echo servers. A failure on one port does not affect the others.
 func (g *guest) listen(ctx context.Context) error {
-	var failed []error
+	var errs []error
 	var config net.ListenConfig
 	server := &http.Server{Handler: g.handler(), ReadHeaderTimeout: 30 * time.Second}
 	for _, port := range []string{httpPort, otherHTTPPort} {
 		listener, err := config.Listen(ctx, "tcp", port)
 		if err != nil {
-			failed = append(failed, err)
+			errs = append(errs, err)
 			continue
 		}
 		go func() { _ = server.Serve(listener) }()
 	}
 	if listener, err := config.Listen(ctx, "tcp", echoPort); err != nil {
-		failed = append(failed, err)
+		errs = append(errs, err)
 	} else {
 		go echoConnections(listener)
 	}
 	if packets, err := config.ListenPacket(ctx, "udp", echoPort); err != nil {
-		failed = append(failed, err)
+		errs = append(errs, err)
 	} else {
 		go echoPackets(packets)
 	}
-	return errors.Join(failed...)
+	return errors.Join(errs...)
 }
 
 func (g *guest) handler() http.Handler {
 	mux := http.NewServeMux()
-	text := func(pattern string, answer func(*http.Request) (string, error)) {
+	text := func(pattern string, reply func(*http.Request) (string, error)) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-			body, err := answer(r)
+			body, err := reply(r)
 			if err != nil {
 				w.WriteHeader(http.StatusBadGateway)
 				body = err.Error()
@@ -71,8 +72,8 @@ func (g *guest) handler() http.Handler {
 		return string(keys), err
 	})
 	mux.HandleFunc("GET /metadata", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, g.identity.current()) })
-	text("GET /try", func(r *http.Request) (string, error) { return try(r.Context(), r.FormValue("url")) })
-	text("GET /dial", dialFor)
+	text("GET /try", func(r *http.Request) (string, error) { return fetchURL(r.Context(), r.FormValue("url")) })
+	text("GET /dial", handleDial)
 	mux.HandleFunc("GET /bytes", sendBytes)
 	text("POST /bytes", func(r *http.Request) (string, error) {
 		n, err := io.Copy(io.Discard, r.Body)
@@ -80,9 +81,9 @@ func (g *guest) handler() http.Handler {
 	})
 	mux.HandleFunc("GET /log", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, g.journalStatus()) })
 	mux.HandleFunc("POST /log", func(w http.ResponseWriter, r *http.Request) {
-		interval, err := time.ParseDuration(orElse(r.FormValue("interval"), journalInterval.String()))
+		interval, err := time.ParseDuration(cmp.Or(r.FormValue("interval"), journalInterval.String()))
 		if err != nil || interval <= 0 {
-			http.Error(w, "interval: a duration like 10ms", http.StatusBadRequest)
+			http.Error(w, "interval must be a duration such as 10ms", http.StatusBadRequest)
 			return
 		}
 		g.journal.start(interval)
@@ -90,7 +91,7 @@ func (g *guest) handler() http.Handler {
 	})
 	mux.HandleFunc("DELETE /log", func(w http.ResponseWriter, _ *http.Request) {
 		g.journal.stop()
-		_ = os.Remove(journalMark())
+		_ = os.Remove(journalMarker())
 		writeJSON(w, g.journalStatus())
 	})
 	mux.HandleFunc("GET /log/lines", func(w http.ResponseWriter, r *http.Request) { http.ServeFile(w, r, journalPath()) })
@@ -133,8 +134,8 @@ func (g *guest) journalStatus() journalStatus {
 	return s
 }
 
-// addresses are those of all interfaces but the loopback, with their prefix lengths, without the link-local ones that
-// each interface has by itself.
+// addresses returns the guest's addresses in CIDR notation, except loopback and IPv6 link-local
+// ones.
 func addresses() []string {
 	list := []string{}
 	all, _ := net.InterfaceAddrs()
@@ -146,8 +147,8 @@ func addresses() []string {
 	return list
 }
 
-// try fetches a URL from inside the machine.
-func try(ctx context.Context, url string) (string, error) {
+// fetchURL fetches a URL from inside the machine.
+func fetchURL(ctx context.Context, url string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
@@ -163,17 +164,17 @@ func try(ctx context.Context, url string) (string, error) {
 	return response.Status + "\n" + string(body), err
 }
 
-// dialFor tells what happens when this machine calls an address: "proto" is tcp, udp or icmp, "addr" host:port (without
-// a port for icmp), "send" what to send, "timeout" how long to wait.
-func dialFor(r *http.Request) (string, error) {
-	timeout, err := time.ParseDuration(orElse(r.FormValue("timeout"), "3s"))
+// handleDial connects from the guest to "addr" using "proto" (tcp, udp or icmp), optionally sends
+// "send", and returns the reply.
+func handleDial(r *http.Request) (string, error) {
+	timeout, err := time.ParseDuration(cmp.Or(r.FormValue("timeout"), "3s"))
 	if err != nil {
 		return "", err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), timeout)
 	defer cancel()
 	addr, send := r.FormValue("addr"), r.FormValue("send")
-	switch proto := orElse(r.FormValue("proto"), "tcp"); proto {
+	switch proto := cmp.Or(r.FormValue("proto"), "tcp"); proto {
 	case "icmp":
 		seconds := strconv.Itoa(max(1, int(timeout.Seconds())))
 		output, err := exec.CommandContext(ctx, "/bin/busybox", "ping", "-c", "1", "-W", seconds, "-w", seconds, addr).CombinedOutput()
@@ -182,16 +183,16 @@ func dialFor(r *http.Request) (string, error) {
 		}
 		return string(output), nil
 	case "udp":
-		send = orElse(send, "freehold")
+		send = cmp.Or(send, "freehold")
 		fallthrough
 	case "tcp":
 		return exchange(ctx, proto, addr, send)
 	default:
-		return "", fmt.Errorf("proto %q: tcp, udp or icmp", proto)
+		return "", fmt.Errorf("proto %q must be tcp, udp or icmp", proto)
 	}
 }
 
-// exchange connects, and where there is something to send, sends it and answers what comes back.
+// exchange connects and, unless send is empty, sends it and returns the reply.
 func exchange(ctx context.Context, proto, addr, send string) (string, error) {
 	connection, err := new(net.Dialer).DialContext(ctx, proto, addr)
 	if err != nil {
@@ -207,19 +208,19 @@ func exchange(ctx context.Context, proto, addr, send string) (string, error) {
 	if _, err := io.WriteString(connection, send); err != nil {
 		return "", err
 	}
-	answer := make([]byte, 4096)
-	n, err := connection.Read(answer)
+	reply := make([]byte, 4096)
+	n, err := connection.Read(reply)
 	if n == 0 && errors.Is(err, io.EOF) {
-		return "", errors.New("closed without an answer")
+		return "", errors.New("connection closed without a reply")
 	}
-	return string(answer[:n]), err
+	return string(reply[:n]), err
 }
 
-// sendBytes sends ?n= bytes, for measuring what passes.
+// sendBytes sends n zero bytes, for throughput tests.
 func sendBytes(w http.ResponseWriter, r *http.Request) {
 	n, err := strconv.ParseInt(r.FormValue("n"), 10, 64)
 	if err != nil || n < 0 {
-		http.Error(w, "n: a number of bytes", http.StatusBadRequest)
+		http.Error(w, "n must be a non-negative integer", http.StatusBadRequest)
 		return
 	}
 	w.Header().Set("Content-Length", strconv.FormatInt(n, 10))
@@ -233,7 +234,7 @@ func sendBytes(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// echoConnections sends back what it gets. A connection that stays open shows whether it survives a change.
+// echoConnections is a TCP echo server, for testing whether a connection survives a change.
 func echoConnections(listener net.Listener) {
 	for {
 		connection, err := listener.Accept()
@@ -259,20 +260,8 @@ func echoPackets(packets net.PacketConn) {
 }
 
 func writeJSON(w http.ResponseWriter, v any) {
-	var body bytes.Buffer
-	encoder := json.NewEncoder(&body)
-	encoder.SetIndent("", "  ")
-	if err := encoder.Encode(v); err != nil {
-		http.Error(w, err.Error(), http.StatusInternalServerError)
-		return
-	}
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = w.Write(body.Bytes())
-}
-
-func orElse(value, otherwise string) string {
-	if value == "" {
-		return otherwise
-	}
-	return value
+	encoder := json.NewEncoder(w)
+	encoder.SetIndent("", "  ")
+	_ = encoder.Encode(v)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func TestAPartitionGrowsToTheEndOfItsDisk(t *testing.T) {
+func TestGrowEntry(t *testing.T) {
 	table := make([]byte, 512)
 	table[510], table[511] = 0x55, 0xaa
 	entry := table[446+16:]
@@ -23,12 +23,12 @@ func TestAPartitionGrowsToTheEndOfItsDisk(t *testing.T) {
 		t.Fatalf("grown %v, %v", grown, err)
 	}
 	if got := binary.LittleEndian.Uint32(entry[12:]); got != 10_000-2048 {
-		t.Errorf("it has %d sectors", got)
+		t.Errorf("got %d sectors", got)
 	}
 	if grown, err := growEntry(table, 2, 2048, 10_000); grown || err != nil {
 		t.Errorf("again: grown %v, %v", grown, err)
 	}
-	// More than the table can say.
+	// The disk exceeds the MBR's limit.
 	if grown, err := growEntry(table, 2, 2048, 1<<40); !grown || err != nil || binary.LittleEndian.Uint32(entry[12:]) != 1<<32-1-2048 {
 		t.Errorf("a huge disk: grown %v, %v", grown, err)
 	}
@@ -45,7 +45,7 @@ func TestAPartitionGrowsToTheEndOfItsDisk(t *testing.T) {
 	}
 }
 
-func TestLabelsOfFileSystems(t *testing.T) {
+func TestFileSystemLabels(t *testing.T) {
 	image := make([]byte, 64<<10)
 	for _, label := range []func() (string, error){
 		func() (string, error) { return ext4Label(bytes.NewReader(image)) },
@@ -54,7 +54,7 @@ func TestLabelsOfFileSystems(t *testing.T) {
 		func() (string, error) { return isoLabel(bytes.NewReader(nil)) },
 	} {
 		if got, err := label(); err == nil {
-			t.Errorf("nothing is called %q", got)
+			t.Errorf("got label %q from an empty image", got)
 		}
 	}
 	binary.LittleEndian.PutUint16(image[1024+56:], 0xef53)
@@ -69,7 +69,7 @@ func TestLabelsOfFileSystems(t *testing.T) {
 	}
 }
 
-func TestTheLogGoesOnBehindItsLastWholeLine(t *testing.T) {
+func TestLastLine(t *testing.T) {
 	for content, want := range map[string]struct {
 		number int64
 		whole  int
@@ -97,7 +97,7 @@ func seedOf(files map[string]string) (seed, error) {
 	})
 }
 
-func TestASeedIsUnderstood(t *testing.T) {
+func TestParseSeed(t *testing.T) {
 	s, err := seedOf(map[string]string{
 		"meta-data": "instance-id: i-1\nlocal-hostname: web\npublic-keys:\n  a: key-a\n  b: key-b\n",
 		"user-data": "#cloud-config\nhostname: other\nssh_authorized_keys: [key-c]\nruncmd:\n  - echo 1\n  - [touch, 2]\n",
@@ -124,7 +124,7 @@ ethernets:
 		t.Errorf("user-data: %+v", s.config)
 	}
 	if s.network.find("eth0", "52:54:00:aa:00:02") != nil {
-		t.Error("another interface is configured")
+		t.Error("matched the wrong interface")
 	}
 	e := s.network.find("eth0", "52:54:00:aa:00:01")
 	if e == nil {
@@ -149,7 +149,7 @@ ethernets:
 	}
 }
 
-func TestWhatIsMissingOrWrongInASeed(t *testing.T) {
+func TestParseSeedErrors(t *testing.T) {
 	s, err := seedOf(map[string]string{"meta-data": "instance-id: i-1\npublic-keys: [a, ' b ', '']\n", "user-data": "#!/bin/sh\n"})
 	if err != nil || s.network != nil || !cmp.Equal(s.meta.keys(), []string{"a", "b"}) || string(s.userData) != "#!/bin/sh\n" {
 		t.Errorf("a small seed: %+v, %v", s, err)
@@ -165,7 +165,7 @@ func TestWhatIsMissingOrWrongInASeed(t *testing.T) {
 		"source":  {Routes: []route{{To: "default", Via: "10.0.0.1", From: "me"}}},
 	} {
 		if _, err := e.plan(); err == nil {
-			t.Errorf("a wrong %s: no error", name)
+			t.Errorf("invalid %s was accepted", name)
 		}
 	}
 }
@@ -188,7 +188,7 @@ func TestCommandLines(t *testing.T) {
 	}
 }
 
-func TestThePowerButtonIsKnownFromOtherKeys(t *testing.T) {
+func TestIsPowerButton(t *testing.T) {
 	event := func(kind, code uint16, value uint32) []byte {
 		e := make([]byte, inputEventBytes)
 		binary.LittleEndian.PutUint16(e[16:], kind)
@@ -197,9 +197,9 @@ func TestThePowerButtonIsKnownFromOtherKeys(t *testing.T) {
 		return e
 	}
 	if !isPowerButton(event(1, 116, 1)) {
-		t.Error("the button goes down")
+		t.Error("power button press was not detected")
 	}
 	if isPowerButton(event(1, 116, 0)) || isPowerButton(event(1, 30, 1)) || isPowerButton(event(0, 116, 1)) {
-		t.Error("something else was taken for the button")
+		t.Error("another event was detected as a power button press")
 	}
 }

@@ -9,12 +9,14 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 const journalInterval = 10 * time.Millisecond
 
-// journal is a file of numbered lines, each on the disk before the next is begun: what was said to be written must be
-// there after any crash of the machine or its host, and nothing may be missing in between.
+// journal appends numbered lines to a file, syncing after each. Tests use it to verify that no
+// acknowledged write is lost when a guest or host crashes.
 type journal struct {
 	mu     sync.Mutex
 	cancel chan struct{}
@@ -23,21 +25,18 @@ type journal struct {
 	err    error
 }
 
-// journalPath and, beside it, a file that is there for as long as the journal is to be written, after a reboot too.
-func journalPath() string { return filepath.Join(stateDir, "log") }
-func journalMark() string { return filepath.Join(stateDir, "log.on") }
+// The journal file, and a marker that restarts the journal after a reboot.
+func journalPath() string   { return filepath.Join(stateDir, "log") }
+func journalMarker() string { return filepath.Join(stateDir, "log.on") }
 
-// start begins writing, unless it writes already. No interval means the usual one.
+// start starts the journal if it is not running.
 func (j *journal) start(interval time.Duration) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if j.cancel != nil {
 		return
 	}
-	if interval == 0 {
-		interval = journalInterval
-	}
-	_ = writeAtomically(journalMark(), nil, 0o644)
+	_ = atomicfile.Write(journalMarker(), nil, 0o644)
 	j.cancel, j.done = make(chan struct{}), make(chan struct{})
 	go func(cancel, done chan struct{}) {
 		defer close(done)
@@ -48,7 +47,7 @@ func (j *journal) start(interval time.Duration) {
 	}(j.cancel, j.done)
 }
 
-// stop ends writing and returns when the last line is whole.
+// stop stops the journal and waits for the current write.
 func (j *journal) stop() {
 	j.mu.Lock()
 	cancel, done := j.cancel, j.done
@@ -60,7 +59,7 @@ func (j *journal) stop() {
 	}
 }
 
-// status tells whether it writes, and the number of the last line that is on the disk.
+// status reports whether the journal is running, and the number of its last synced line.
 func (j *journal) status() (on bool, last int64, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -106,7 +105,7 @@ func (j *journal) write(interval time.Duration, cancel chan struct{}) error {
 	}
 }
 
-// lastLine answers the number of the last whole line, and the length of the content up to its end.
+// lastLine returns the number of the last complete line and the offset of its end.
 func lastLine(content []byte) (number int64, whole int) {
 	whole = bytes.LastIndexByte(content, '\n') + 1
 	if whole == 0 {
@@ -114,9 +113,6 @@ func lastLine(content []byte) (number int64, whole int) {
 	}
 	line := content[bytes.LastIndexByte(content[:whole-1], '\n')+1 : whole-1]
 	first, _, _ := bytes.Cut(line, []byte(" "))
-	number, err := strconv.ParseInt(string(first), 10, 64)
-	if err != nil {
-		return 0, whole
-	}
+	number, _ = strconv.ParseInt(string(first), 10, 64)
 	return number, whole
 }

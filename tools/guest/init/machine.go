@@ -29,7 +29,7 @@ func memoryKiB() int64 {
 	return total
 }
 
-// dhcp asks for an address until there is one, and renews it.
+// dhcp runs a DHCP client on link until ctx is done.
 func (g *guest) dhcp(ctx context.Context, link string) {
-	g.processes.keep(ctx, "/bin/busybox", "udhcpc", "-f", "-i", link, "-s", "/etc/udhcpc.script", "-t", "10", "-T", "1", "-A", "2", "-O", "staticroutes")
+	g.processes.supervise(ctx, "/bin/busybox", "udhcpc", "-f", "-i", link, "-s", "/etc/udhcpc.script", "-t", "10", "-T", "1", "-A", "2", "-O", "staticroutes")
 }

@@ -1,7 +1,7 @@
-// Command init is the first process of the guest that VM tests boot: a small Linux system that does what a cloud image
-// does with its seed and its metadata, and answers over HTTP what a test wants to know.
+// Command init is PID 1 of the test guest. Like a cloud image, it configures the system from a
+// NoCloud seed and the metadata service. It also serves diagnostics over HTTP for tests.
 //
-// It begins in the initramfs, loads the kernel's modules, mounts and grows the root file system, and goes on in there.
+// It starts in the initramfs, loads kernel modules, and grows and switches to the root file system.
 package main
 
 import (
@@ -14,34 +14,34 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"golang.org/x/sys/unix"
 )
 
 func main() {
 	if os.Getpid() != 1 {
-		fmt.Fprintln(os.Stderr, "init: this is the first process of a guest, and nothing else")
+		fmt.Fprintln(os.Stderr, "init: must run as PID 1")
 		os.Exit(2)
 	}
-	ctx, end := context.WithCancel(context.Background())
-	g := &guest{end: end}
+	ctx, cancel := context.WithCancel(context.Background())
+	g := &guest{cancel: cancel}
 	if err := g.boot(ctx); err != nil {
-		g.say("cannot boot: %v", err)
+		g.logf("cannot boot: %v", err)
 		select {}
 	}
 	g.serve(ctx)
 }
 
-// guest is this machine.
 type guest struct {
 	console   *os.File
-	end       context.CancelFunc
+	cancel    context.CancelFunc
 	processes processes
 	identity  identity
 	journal   journal
 }
 
-// say prints a line on the console.
-func (g *guest) say(format string, args ...any) {
+// logf prints a line on the console.
+func (g *guest) logf(format string, args ...any) {
 	if g.console == nil {
 		g.console, _ = os.OpenFile("/dev/console", os.O_WRONLY, 0)
 	}
@@ -50,7 +50,7 @@ func (g *guest) say(format string, args ...any) {
 	}
 }
 
-// boot comes as far as a mounted root file system and a configured network.
+// boot mounts the root file system and configures the network.
 func (g *guest) boot(ctx context.Context) error {
 	for _, m := range []struct{ kind, dir string }{{"devtmpfs", "/dev"}, {"proc", "/proc"}, {"sysfs", "/sys"}} {
 		if err := unix.Mount(m.kind, m.dir, m.kind, 0, ""); err != nil && err != unix.EBUSY {
@@ -58,38 +58,38 @@ func (g *guest) boot(ctx context.Context) error {
 		}
 	}
 	if err := loadModules("/modules"); err != nil {
-		g.say("%v", err)
+		g.logf("%v", err)
 	}
 	root, err := waitFor(ctx, 30*time.Second, rootDevice)
 	if err != nil {
 		return err
 	}
 	if err := growPartition(root); err != nil {
-		g.say("the root partition keeps its size: %v", err)
+		g.logf("grow root partition: %v", err)
 	}
 	if err := enterRoot(root); err != nil {
 		return err
 	}
 	if err := growFileSystem("/", root); err != nil {
-		g.say("the root file system keeps its size: %v", err)
+		g.logf("grow root file system: %v", err)
 	}
 	if err := g.prepare(ctx); err != nil {
 		return err
 	}
 	s, err := readSeed()
 	if err != nil {
-		g.say("no seed: %v", err)
+		g.logf("no seed: %v", err)
 	}
-	g.identity.adopt(s)
+	g.identity.setSeed(s)
 	for _, link := range links() {
 		if err := g.configureLink(ctx, link, s.network); err != nil {
-			g.say("network: %v", err)
+			g.logf("network: %v", err)
 		}
 	}
 	return nil
 }
 
-// prepare makes what programs expect to find.
+// prepare sets up the environment, busybox links and virtio port links.
 func (g *guest) prepare(ctx context.Context) error {
 	for name, value := range map[string]string{"PATH": "/sbin:/bin:/usr/sbin:/usr/bin", "HOME": "/root"} {
 		if err := os.Setenv(name, value); err != nil {
@@ -117,24 +117,24 @@ func (g *guest) prepare(ctx context.Context) error {
 	return nil
 }
 
-// portsDir has the serial ports beside the console by their names, as udev would make it.
+// portsDir holds links to the virtio serial ports by name, as udev would create.
 const portsDir = "/dev/virtio-ports"
 
-// serve starts everything that runs, and waits for the end.
+// serve starts all services and blocks until shutdown.
 func (g *guest) serve(ctx context.Context) {
 	go g.processes.reap(ctx)
-	go g.processes.keep(ctx, "/sbin/dropbear", "-F", "-E", "-R", "-s", "-p", "22")
+	go g.processes.supervise(ctx, "/sbin/dropbear", "-F", "-E", "-R", "-s", "-p", "22")
 	if port := filepath.Join(portsDir, "org.qemu.guest_agent.0"); exists(port) {
-		go g.processes.keep(ctx, "/sbin/qemu-ga", "-m", "virtio-serial", "-p", port, "-t", "/run")
+		go g.processes.supervise(ctx, "/sbin/qemu-ga", "-m", "virtio-serial", "-p", port, "-t", "/run")
 	}
 	if err := g.listen(ctx); err != nil {
-		g.say("%v", err)
+		g.logf("%v", err)
 	}
-	g.say("%s is ready: instance %s, boot %s, %.1f s after the kernel; ssh root@ port 22, http port 80",
+	g.logf("%s is ready: instance %s, boot %s, %.1f s after the kernel; ssh root@ port 22, http port 80",
 		hostname(), g.identity.instance(), bootID(), uptime().Seconds())
 	go g.processes.shell(ctx)
-	if exists(journalMark()) {
-		g.journal.start(0)
+	if exists(journalMarker()) {
+		g.journal.start(journalInterval)
 	}
 	first := make(chan struct{})
 	go func() {
@@ -144,34 +144,34 @@ func (g *guest) serve(ctx context.Context) {
 	go g.followMetadata(ctx)
 	go g.watchPowerButton()
 
-	// What busybox's poweroff and reboot send.
+	// busybox's poweroff and reboot send these signals.
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGTERM, unix.SIGINT)
-	asked := <-signals
+	sig := <-signals
 	select {
-	case <-first: // user data that power the machine off have run, and that is on disk
+	case <-first: // User data that powers off must be recorded as done first.
 	case <-time.After(5 * time.Second):
 	}
-	switch asked {
+	switch sig {
 	case unix.SIGUSR1, unix.SIGUSR2:
-		g.leave(ctx, unix.LINUX_REBOOT_CMD_POWER_OFF)
+		g.shutdown(ctx, unix.LINUX_REBOOT_CMD_POWER_OFF)
 	default:
-		g.leave(ctx, unix.LINUX_REBOOT_CMD_RESTART)
+		g.shutdown(ctx, unix.LINUX_REBOOT_CMD_RESTART)
 	}
 }
 
-// leave stops everything and ends the machine; it does not return.
-func (g *guest) leave(ctx context.Context, how int) {
-	g.say("going down")
+// shutdown stops all processes and powers off or reboots. It does not return.
+func (g *guest) shutdown(ctx context.Context, how int) {
+	g.logf("shutting down")
 	g.journal.stop()
-	g.end()
-	endProcesses(context.WithoutCancel(ctx), 2*time.Second)
+	g.cancel()
+	terminateAll(context.WithoutCancel(ctx), 2*time.Second)
 	unix.Sync()
 	if err := unix.Mount("", "/", "", unix.MS_REMOUNT|unix.MS_RDONLY, ""); err != nil {
-		g.say("the root file system stays writable: %v", err)
+		g.logf("remount root read-only: %v", err)
 	}
 	if err := unix.Reboot(how); err != nil {
-		g.say("reboot: %v", err)
+		g.logf("reboot: %v", err)
 	}
 	select {}
 }
@@ -186,7 +186,6 @@ func hostname() string {
 	return name
 }
 
-// bootID is another with each boot, and the same for as long as the machine runs.
 func bootID() string {
 	id, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return strings.TrimSpace(string(id))
@@ -198,19 +197,12 @@ func uptime() time.Duration {
 	return time.Duration(now.Nano())
 }
 
-// waitFor tries until it succeeds or the time is over, and answers the last error then.
-func waitFor[T any](ctx context.Context, limit time.Duration, try func() (T, error)) (T, error) {
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
-	for {
-		found, err := try()
-		if err == nil || !pause(ctx, 10*time.Millisecond) {
-			return found, err
-		}
-	}
+// waitFor polls try until it succeeds. After the timeout, it returns the last error.
+func waitFor[T any](ctx context.Context, timeout time.Duration, try func() (T, error)) (T, error) {
+	return backoff.Retry(ctx, try, backoff.WithBackOff(backoff.NewConstantBackOff(10*time.Millisecond)), backoff.WithMaxElapsedTime(timeout))
 }
 
-// pause tells whether the time passed before the context ended.
+// pause waits for d. It returns false if ctx is done first.
 func pause(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():

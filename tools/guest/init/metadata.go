@@ -9,10 +9,9 @@ import (
 	"time"
 )
 
-// metadataService is where a machine asks about itself.
 const metadataService = "http://169.254.169.254/v1"
 
-// metadata is what the service answers.
+// metadata is the response of the metadata service.
 type metadata struct {
 	Generation int64             `json:"generation"`
 	Hostname   string            `json:"hostname"`
@@ -20,14 +19,13 @@ type metadata struct {
 	Metadata   map[string]string `json:"metadata"`
 }
 
-// followMetadata learns each change for as long as the machine runs: the service answers when there is something else
-// than what is known here, or after a while.
+// followMetadata long-polls the metadata service and applies each change.
 func (g *guest) followMetadata(ctx context.Context) {
 	known := ""
 	for ctx.Err() == nil {
 		m, tag, err := readMetadata(ctx, known)
 		if err == nil && tag != known {
-			err = g.identity.learn(m)
+			err = g.identity.update(m)
 		}
 		if err != nil {
 			pause(ctx, time.Second)
@@ -35,12 +33,13 @@ func (g *guest) followMetadata(ctx context.Context) {
 		}
 		known = tag
 		if m.Metadata["freehold-log"] == "on" {
-			g.journal.start(0)
+			g.journal.start(journalInterval)
 		}
 	}
 }
 
-// readMetadata waits for metadata with another tag than the known one, and answers that if there is none for long.
+// readMetadata waits for metadata whose ETag differs from known. If the poll times out, it returns
+// known as the tag.
 func readMetadata(ctx context.Context, known string) (m metadata, tag string, err error) {
 	const wait = 30
 	ctx, cancel := context.WithTimeout(ctx, (wait+10)*time.Second)
@@ -65,6 +64,6 @@ func readMetadata(ctx context.Context, known string) (m metadata, tag string, er
 		err = json.NewDecoder(io.LimitReader(response.Body, 4<<20)).Decode(&m)
 		return m, response.Header.Get("ETag"), err
 	default:
-		return m, "", fmt.Errorf("the metadata service answers %s", response.Status)
+		return m, "", fmt.Errorf("metadata service returned %s", response.Status)
 	}
 }

@@ -12,9 +12,11 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
-// networkConfig is what the guest understands of a network-config, version 2.
+// networkConfig is the supported subset of network-config version 2.
 type networkConfig struct {
 	Version   int                 `yaml:"version"`
 	Ethernets map[string]ethernet `yaml:"ethernets"`
@@ -41,7 +43,7 @@ type route struct {
 	From string `yaml:"from"`
 }
 
-// find answers the part for an interface, or nil where the configuration says nothing of it.
+// find returns the configuration of an interface, or nil.
 func (c *networkConfig) find(name, mac string) *ethernet {
 	if c == nil {
 		return nil
@@ -54,7 +56,7 @@ func (c *networkConfig) find(name, mac string) *ethernet {
 	return nil
 }
 
-// plan is a configuration that can be carried out.
+// plan is a parsed interface configuration.
 type plan struct {
 	mtu         int
 	addresses   []netip.Prefix
@@ -65,13 +67,12 @@ type plan struct {
 type plannedRoute struct {
 	to       netip.Prefix
 	via, src netip.Addr
-	// onLink: no address says that the next hop is reached directly, so the route has to.
+	// onLink is true if the gateway is outside all of the interface's subnets.
 	onLink bool
 }
 
 var defaults = map[bool]netip.Prefix{true: netip.MustParsePrefix("0.0.0.0/0"), false: netip.MustParsePrefix("::/0")}
 
-// plan reads the addresses.
 func (e *ethernet) plan() (plan, error) {
 	p := plan{mtu: e.MTU}
 	for _, text := range e.Addresses {
@@ -128,7 +129,7 @@ func (p *plan) addRoute(r route) error {
 	return nil
 }
 
-// links brings the loopback interface up and answers the others.
+// links brings up the loopback interface and returns the physical ones.
 func links() []netlink.Link {
 	list, _ := netlink.LinkList()
 	var found []netlink.Link
@@ -142,11 +143,12 @@ func links() []netlink.Link {
 	return found
 }
 
-// configureLink gives an interface what the configuration says of it, or leaves it to DHCP and router advertisements.
+// configureLink applies an interface's static configuration, or else uses DHCP and router
+// advertisements.
 func (g *guest) configureLink(ctx context.Context, link netlink.Link, c *networkConfig) error {
 	name := link.Attrs().Name
 	if c != nil && c.Version != 2 {
-		return fmt.Errorf("network-config of version %d; this guest reads version 2", c.Version)
+		return fmt.Errorf("unsupported network-config version %d: want 2", c.Version)
 	}
 	e := c.find(name, link.Attrs().HardwareAddr.String())
 	if e == nil || e.DHCP4 {
@@ -160,17 +162,17 @@ func (g *guest) configureLink(ctx context.Context, link netlink.Link, c *network
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	if err := p.carryOut(link); err != nil {
+	if err := p.apply(link); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
 	return nil
 }
 
-func (p plan) carryOut(link netlink.Link) error {
-	var failed []error
+func (p plan) apply(link netlink.Link) error {
+	var errs []error
 	do := func(what any, err error) {
 		if err != nil {
-			failed = append(failed, fmt.Errorf("%v: %w", what, err))
+			errs = append(errs, fmt.Errorf("%v: %w", what, err))
 		}
 	}
 	do("accept_ra", os.WriteFile(filepath.Join("/proc/sys/net/ipv6/conf", link.Attrs().Name, "accept_ra"), []byte("0"), 0))
@@ -181,7 +183,7 @@ func (p plan) carryOut(link netlink.Link) error {
 	for _, address := range p.addresses {
 		a := &netlink.Addr{IPNet: ipNet(address)}
 		if address.Addr().Is6() {
-			a.Flags = unix.IFA_F_NODAD // nobody else can have it, and waiting for that takes a second
+			a.Flags = unix.IFA_F_NODAD // The address is unique, and DAD takes a second.
 		}
 		do(address, netlink.AddrReplace(link, a))
 	}
@@ -199,8 +201,8 @@ func (p plan) carryOut(link netlink.Link) error {
 	for _, address := range p.nameservers {
 		fmt.Fprintf(&resolver, "nameserver %s\n", address)
 	}
-	do("resolv.conf", writeAtomically("/etc/resolv.conf", []byte(resolver.String()), 0o644))
-	return errors.Join(failed...)
+	do("resolv.conf", atomicfile.Write("/etc/resolv.conf", []byte(resolver.String()), 0o644))
+	return errors.Join(errs...)
 }
 
 func ipNet(p netip.Prefix) *net.IPNet {

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// processes are the children of the first process: its own, which it waits for, and those that were left to it.
+// processes tracks the children that init started, to distinguish them from orphans.
 type processes struct {
 	mu  sync.Mutex
 	own map[int]bool
@@ -25,7 +25,7 @@ type processes struct {
 // run starts a process and waits for it.
 func (p *processes) run(cmd *exec.Cmd) error {
 	cmd.Cancel = func() error { return cmd.Process.Signal(unix.SIGTERM) }
-	// Under the lock, or an early end would be taken for that of a process that was left here.
+	// Hold the lock, or reap could mistake a child that exits quickly for an orphan.
 	p.mu.Lock()
 	err := cmd.Start()
 	if err == nil {
@@ -45,8 +45,8 @@ func (p *processes) run(cmd *exec.Cmd) error {
 	return err
 }
 
-// keep runs a program until the machine ends. Its output goes to /var/log.
-func (p *processes) keep(ctx context.Context, name string, args ...string) {
+// supervise runs a command, restarting it until ctx is done. Its output goes to /var/log.
+func (p *processes) supervise(ctx context.Context, name string, args ...string) {
 	for again := true; again; again = pause(ctx, time.Second) {
 		cmd := exec.CommandContext(ctx, name, args...)
 		out, err := os.OpenFile("/var/log/"+filepath.Base(name)+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
@@ -59,7 +59,7 @@ func (p *processes) keep(ctx context.Context, name string, args ...string) {
 	}
 }
 
-// shell keeps a shell on the serial console. Whoever reaches the console is root: access to it is guarded outside.
+// shell keeps a root shell on the serial console. The host controls access to the console.
 func (p *processes) shell(ctx context.Context) {
 	for again := true; again; again = pause(ctx, 100*time.Millisecond) {
 		tty, err := os.OpenFile(consoleDevice(), os.O_RDWR, 0)
@@ -76,7 +76,7 @@ func (p *processes) shell(ctx context.Context) {
 	}
 }
 
-// consoleDevice is the terminal behind /dev/console, which itself cannot control a session.
+// consoleDevice returns the TTY behind /dev/console, which cannot be a controlling terminal itself.
 func consoleDevice() string {
 	active, err := os.ReadFile("/sys/class/tty/console/active")
 	if fields := strings.Fields(string(active)); err == nil && len(fields) > 0 {
@@ -85,8 +85,7 @@ func consoleDevice() string {
 	return "/dev/ttyS0"
 }
 
-// reap waits for the processes that others have left to the first one. Those that it started itself have someone who
-// waits for them.
+// reap reaps orphaned processes. Children started by run are left to their own Wait.
 func (p *processes) reap(ctx context.Context) {
 	for pause(ctx, 5*time.Second) {
 		p.mu.Lock()
@@ -99,14 +98,14 @@ func (p *processes) reap(ctx context.Context) {
 	}
 }
 
-// endProcesses ends all processes, gently for so long.
-func endProcesses(ctx context.Context, limit time.Duration) {
+// terminateAll terminates all processes, and kills those that remain after limit.
+func terminateAll(ctx context.Context, limit time.Duration) {
 	_ = unix.Kill(-1, unix.SIGTERM)
-	_ = unix.Kill(-1, unix.SIGHUP) // an interactive shell ignores the other
+	_ = unix.Kill(-1, unix.SIGHUP) // Interactive shells ignore SIGTERM.
 	_, _ = waitFor(ctx, limit, func() (struct{}, error) {
 		for _, process := range userProcesses() {
 			if !process.zombie {
-				return struct{}{}, fmt.Errorf("process %d lives", process.pid)
+				return struct{}{}, fmt.Errorf("process %d is still running", process.pid)
 			}
 		}
 		return struct{}{}, nil
@@ -119,7 +118,7 @@ type process struct {
 	zombie      bool
 }
 
-// userProcesses lists all but the kernel's threads and the first process.
+// userProcesses lists all processes except kernel threads and init.
 func userProcesses() []process {
 	const kthreadd = 2
 	var list []process
@@ -129,7 +128,7 @@ func userProcesses() []process {
 		if err != nil {
 			continue
 		}
-		// pid (name) state parent …, and the name may have anything in it
+		// The format is "pid (name) state ppid ...", and the name may contain any character.
 		_, rest, _ := strings.Cut(string(stat), "(")
 		fields := strings.Fields(rest[strings.LastIndex(rest, ")")+1:])
 		if len(fields) < 2 {
@@ -150,7 +149,7 @@ const (
 	powerKey        = 116
 )
 
-// watchPowerButton ends the machine when somebody presses its power button.
+// watchPowerButton powers off on an ACPI power button event.
 func (g *guest) watchPowerButton() {
 	devices, _ := filepath.Glob("/dev/input/event*")
 	for _, device := range devices {
@@ -173,7 +172,7 @@ func (g *guest) watchPowerButton() {
 	}
 }
 
-// isPowerButton tells whether an input event is the power button going down.
+// isPowerButton reports whether an input event is a power button press.
 func isPowerButton(event []byte) bool {
 	return binary.LittleEndian.Uint16(event[16:]) == keyEvent &&
 		binary.LittleEndian.Uint16(event[18:]) == powerKey &&

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,8 @@ import (
 
 	"go.yaml.in/yaml/v4"
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 const (
@@ -20,12 +23,12 @@ const (
 	authorizedKeys = "/root/.ssh/authorized_keys"
 )
 
-// seed is what a NoCloud seed says.
+// seed is a parsed NoCloud seed.
 type seed struct {
 	meta     metaData
 	config   cloudConfig
 	userData []byte
-	// network is nil where the seed leaves the network to DHCP.
+	// network is nil if the seed has no network-config.
 	network *networkConfig
 }
 
@@ -74,10 +77,10 @@ func readSeed() (seed, error) {
 	return parseSeed(func(name string) ([]byte, error) { return os.ReadFile(filepath.Join(dir, name)) })
 }
 
-// parseSeed answers what could be understood, with an error about the rest.
+// parseSeed returns the valid parts of a seed, and an error for the rest.
 func parseSeed(read func(string) ([]byte, error)) (seed, error) {
 	var s seed
-	var failed []error
+	var errs []error
 	parse := func(name string, into any) {
 		content, err := read(name)
 		if errors.Is(err, os.ErrNotExist) {
@@ -87,25 +90,26 @@ func parseSeed(read func(string) ([]byte, error)) (seed, error) {
 			err = yaml.Unmarshal(content, into)
 		}
 		if err != nil {
-			failed = append(failed, fmt.Errorf("%s: %w", name, err))
+			errs = append(errs, fmt.Errorf("%s: %w", name, err))
 		}
 	}
 	parse("meta-data", &s.meta)
 	parse("network-config", &s.network)
 	content, err := read("user-data")
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		failed = append(failed, err)
+		errs = append(errs, err)
 	}
 	s.userData = content
 	if bytes.HasPrefix(content, []byte("#cloud-config")) {
 		if err := yaml.Unmarshal(content, &s.config); err != nil {
-			failed = append(failed, fmt.Errorf("user-data: %w", err))
+			errs = append(errs, fmt.Errorf("user-data: %w", err))
 		}
 	}
-	return s, errors.Join(failed...)
+	return s, errors.Join(errs...)
 }
 
-// identity is who this machine is, by its seed first and by the metadata service later.
+// identity holds the hostname and SSH keys, initially from the seed and then from the metadata
+// service.
 type identity struct {
 	mu        sync.Mutex
 	seed      seed
@@ -113,7 +117,7 @@ type identity struct {
 	firstBoot string
 }
 
-func (i *identity) adopt(s seed) {
+func (i *identity) setSeed(s seed) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.seed = s
@@ -121,8 +125,8 @@ func (i *identity) adopt(s seed) {
 	_ = i.apply()
 }
 
-// learn takes over what the metadata service says.
-func (i *identity) learn(m metadata) error {
+// update applies new metadata.
+func (i *identity) update(m metadata) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.metadata = m
@@ -130,25 +134,19 @@ func (i *identity) learn(m metadata) error {
 }
 
 func (i *identity) apply() error {
-	name := i.metadata.Hostname
-	if i.seed.config.Hostname != "" {
-		name = i.seed.config.Hostname
-	}
-	if name == "" {
-		name = "guest"
-	}
-	failed := []error{
+	name := cmp.Or(i.seed.config.Hostname, i.metadata.Hostname, "guest")
+	errs := []error{
 		unix.Sethostname([]byte(name)),
-		writeAtomically("/etc/hostname", []byte(name+"\n"), 0o644),
-		writeAtomically("/etc/hosts", []byte("127.0.0.1 localhost "+name+"\n::1 localhost "+name+"\n"), 0o644),
+		atomicfile.Write("/etc/hostname", []byte(name+"\n"), 0o644),
+		atomicfile.Write("/etc/hosts", []byte("127.0.0.1 localhost "+name+"\n::1 localhost "+name+"\n"), 0o644),
 	}
 	keys := slices.Concat(i.metadata.SSHKeys, i.seed.config.Keys)
 	content := strings.Join(keys, "\n")
 	if content != "" {
 		content += "\n"
 	}
-	failed = append(failed, os.MkdirAll(filepath.Dir(authorizedKeys), 0o700), writeAtomically(authorizedKeys, []byte(content), 0o600))
-	return errors.Join(failed...)
+	errs = append(errs, os.MkdirAll(filepath.Dir(authorizedKeys), 0o700), atomicfile.Write(authorizedKeys, []byte(content), 0o600))
+	return errors.Join(errs...)
 }
 
 func (i *identity) instance() string {
@@ -163,7 +161,7 @@ func (i *identity) current() metadata {
 	return i.metadata
 }
 
-// firstBootState is "", "running", "done", or why it failed.
+// firstBootState returns "", "running", "done" or an error message.
 func (i *identity) firstBootState() string {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -176,7 +174,7 @@ func (i *identity) setFirstBoot(state string) {
 	i.firstBoot = state
 }
 
-// firstBoot does what the user data ask for, once per instance, however often that boots.
+// firstBoot runs the user data once per instance ID.
 func (g *guest) firstBoot(ctx context.Context) {
 	id := g.identity.instance()
 	mark := filepath.Join(stateDir, "instance")
@@ -186,28 +184,13 @@ func (g *guest) firstBoot(ctx context.Context) {
 	}
 	g.identity.setFirstBoot("running")
 	if err := g.runUserData(ctx, g.identity.seed); err != nil {
-		g.say("user data: %v", err)
+		g.logf("user data: %v", err)
 		g.identity.setFirstBoot(err.Error())
 	} else {
 		g.identity.setFirstBoot("done")
 	}
-	if err := writeAtomically(mark, []byte(id), 0o644); err != nil {
-		g.say("this instance's first boot happens again: %v", err)
+	if err := atomicfile.Write(mark, []byte(id), 0o644); err != nil {
+		g.logf("record first boot: %v", err)
 	}
-	g.say("user data: %s", g.identity.firstBootState())
-}
-
-// writeAtomically leaves the file as it was, or with the content, whatever happens.
-func writeAtomically(path string, content []byte, mode os.FileMode) error {
-	f, err := os.CreateTemp(filepath.Dir(path), ".new-*")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(f.Name())
-	_, err = f.Write(content)
-	err = errors.Join(err, f.Chmod(mode), f.Sync(), f.Close())
-	if err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), path)
+	g.logf("user data: %s", g.identity.firstBootState())
 }

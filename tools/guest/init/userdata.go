@@ -10,9 +10,11 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
-// cloudConfig is what the guest understands of a #cloud-config.
+// cloudConfig is the supported subset of #cloud-config.
 type cloudConfig struct {
 	Hostname   string   `yaml:"hostname"`
 	Keys       []string `yaml:"ssh_authorized_keys"`
@@ -23,11 +25,11 @@ type cloudConfig struct {
 		Permissions string `yaml:"permissions"`
 		Append      bool   `yaml:"append"`
 	} `yaml:"write_files"`
-	// RunCmd has command lines for the shell, and lists of arguments.
+	// RunCmd entries are shell commands or argument lists.
 	RunCmd []any `yaml:"runcmd"`
 }
 
-// runUserData runs user data that are a script, and does what a #cloud-config says.
+// runUserData runs a user data script or applies a #cloud-config.
 func (g *guest) runUserData(ctx context.Context, s seed) error {
 	if err := os.MkdirAll(stateDir, 0o755); err != nil {
 		return err
@@ -44,12 +46,12 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 	}
 	if bytes.HasPrefix(s.userData, []byte("#!")) {
 		script := filepath.Join(stateDir, "user-data")
-		if err := writeAtomically(script, s.userData, 0o700); err != nil {
+		if err := atomicfile.Write(script, s.userData, 0o700); err != nil {
 			return err
 		}
 		return run(script)
 	}
-	var failed []error
+	var errs []error
 	for _, file := range s.config.WriteFiles {
 		content, mode, err := file.Content, os.FileMode(0o644), error(nil)
 		switch file.Encoding {
@@ -70,7 +72,7 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 			err = writeFile(file.Path, content, mode, file.Append)
 		}
 		if err != nil {
-			failed = append(failed, fmt.Errorf("write_files %s: %w", file.Path, err))
+			errs = append(errs, fmt.Errorf("write_files %s: %w", file.Path, err))
 		}
 	}
 	for i, command := range s.config.RunCmd {
@@ -79,18 +81,18 @@ func (g *guest) runUserData(ctx context.Context, s seed) error {
 			err = run(args[0], args[1:]...)
 		}
 		if err != nil {
-			failed = append(failed, fmt.Errorf("runcmd %d: %w", i, err))
+			errs = append(errs, fmt.Errorf("runcmd %d: %w", i, err))
 		}
 	}
-	return errors.Join(failed...)
+	return errors.Join(errs...)
 }
 
-func writeFile(path, content string, mode os.FileMode, more bool) error {
+func writeFile(path, content string, mode os.FileMode, appendTo bool) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	if !more {
-		return writeAtomically(path, []byte(content), mode)
+	if !appendTo {
+		return atomicfile.Write(path, []byte(content), mode)
 	}
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, mode)
 	if err != nil {
@@ -100,7 +102,7 @@ func writeFile(path, content string, mode os.FileMode, more bool) error {
 	return errors.Join(err, f.Close())
 }
 
-// commandLine makes a program's arguments of an entry of runcmd.
+// commandLine converts a runcmd entry to an argument list.
 func commandLine(entry any) ([]string, error) {
 	switch command := entry.(type) {
 	case string:

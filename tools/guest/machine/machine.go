@@ -1,5 +1,5 @@
-// Package machine starts the test guest with QEMU alone, on a network of QEMU's own: for tests of the guest, and of what
-// it is told.
+// Package machine boots the test guest directly in QEMU with user-mode networking, for tests of the
+// guest, its seed and its metadata.
 package machine
 
 import (
@@ -22,53 +22,55 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// Kind is a way to boot.
+// Kind is a boot method.
 type Kind string
 
-// The ways to boot.
+// Boot methods.
 const (
 	Q35     Kind = "q35"     // kernel and initrd, on PCI
 	MicroVM Kind = "microvm" // kernel and initrd, without PCI
-	UEFI    Kind = "uefi"    // the boot disk, by OVMF
-	BIOS    Kind = "bios"    // the boot disk, by SeaBIOS
+	UEFI    Kind = "uefi"    // disk boot with OVMF
+	BIOS    Kind = "bios"    // disk boot with SeaBIOS
 )
 
-// Options are what differs from a guest without a seed.
+// Options configures [Start].
 type Options struct {
 	Kind Kind
 	// Seed is the path of an ISO image, or "".
 	Seed string
-	// Metadata is what stands for 169.254.169.254:80: a command whose standard input and output are one connection.
+	// Metadata is a command that serves each connection to 169.254.169.254:80 on its standard input
+	// and output.
 	Metadata string
-	// Disk is used again if it exists, and made on top of the guest's image otherwise. "" is one of its own.
+	// Disk is the path of the overlay disk, which is created if necessary. It defaults to a
+	// temporary file.
 	Disk string
 }
 
 // Machine is a running guest.
 type Machine struct {
 	t testing.TB
-	// AgentSocket is where the guest agent answers.
+	// AgentSocket is the path of the guest agent's socket.
 	AgentSocket string
 	dir         string
-	ended       chan struct{}
+	exited      chan struct{}
 	http, ssh   string
 }
 
-// Folder answers where the guest's files are.
-func Folder(t testing.TB) string {
+// imageDir returns the directory that holds the guest image.
+func imageDir(t testing.TB) string {
 	t.Helper()
 	dir := os.Getenv("FREEHOLD_GUEST")
 	if dir == "" {
-		t.Fatal("FREEHOLD_GUEST names no folder with a guest to boot: make guest, then FREEHOLD_GUEST=$PWD/build/guest")
+		t.Fatal("FREEHOLD_GUEST is not set: run make guest and set it to $PWD/build/guest")
 	}
 	return dir
 }
 
-// Start starts a guest and returns when it says that it is ready. It is killed at the test's end.
+// Start boots a guest and waits until it is ready. The guest is killed when the test ends.
 func Start(t testing.TB, o Options) *Machine {
 	t.Helper()
-	m := &Machine{t: t, dir: t.TempDir(), ended: make(chan struct{})}
-	// The names of sockets must be short, and those of tests are not.
+	m := &Machine{t: t, dir: t.TempDir(), exited: make(chan struct{})}
+	// t.TempDir can exceed the maximum socket path length.
 	sockets, err := os.MkdirTemp("", "guest")
 	if err != nil {
 		t.Fatal(err)
@@ -78,25 +80,25 @@ func Start(t testing.TB, o Options) *Machine {
 	monitor := filepath.Join(sockets, "qmp.sock")
 
 	cmd := exec.CommandContext(context.WithoutCancel(t.Context()), "qemu-system-x86_64", m.arguments(o, monitor)...)
-	var complaints strings.Builder
-	cmd.Stderr = &complaints
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	go func() {
 		_ = cmd.Wait()
-		close(m.ended)
+		close(m.exited)
 	}()
 	t.Cleanup(func() {
 		_ = cmd.Process.Kill()
-		<-m.ended
+		<-m.exited
 		if t.Failed() {
-			t.Logf("console:\n%s\nqemu: %s", m.Console(), complaints.String())
+			t.Logf("console:\n%s\nqemu: %s", m.Console(), stderr.String())
 		}
 	})
 	m.Until("the guest is ready", func() error {
 		if !strings.Contains(m.Console(), " is ready: ") {
-			return errors.New("it has not said so")
+			return errors.New("no ready message on the console")
 		}
 		return nil
 	})
@@ -106,7 +108,7 @@ func Start(t testing.TB, o Options) *Machine {
 
 func (m *Machine) arguments(o Options, monitor string) []string {
 	m.t.Helper()
-	guest := Folder(m.t)
+	guest := imageDir(m.t)
 	image, memory, bus := "rootfs.qcow2", "128", "pci"
 	var machine []string
 	switch o.Kind {
@@ -120,12 +122,10 @@ func (m *Machine) arguments(o Options, monitor string) []string {
 		machine = []string{"-machine", "q35"}
 	case UEFI:
 		image, memory = "disk.qcow2", "256" // the kernel's EFI stub crashes in 128
-		variables := filepath.Join(m.dir, "vars.fd")
-		copyFile(m.t, variables, "/usr/share/OVMF/OVMF_VARS_4M.fd")
 		machine = []string{
 			"-machine", "q35",
 			"-drive", "if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd",
-			"-drive", "if=pflash,format=raw,file=" + variables,
+			"-drive", "if=pflash,format=raw,snapshot=on,file=/usr/share/OVMF/OVMF_VARS_4M.fd",
 		}
 	default:
 		m.t.Fatalf("unknown kind %q", o.Kind)
@@ -166,7 +166,7 @@ func (m *Machine) arguments(o Options, monitor string) []string {
 	return arguments
 }
 
-// tscKHz is what a microvm has to be told under emulation: it cannot measure it reliably.
+// tscKHz returns the host's TSC frequency, which an emulated microvm cannot calibrate reliably.
 func tscKHz() int {
 	info, _ := os.ReadFile("/proc/cpuinfo")
 	found := regexp.MustCompile(`(?m)^cpu MHz\s*: ([0-9.]+)`).FindSubmatch(info)
@@ -179,13 +179,13 @@ func tscKHz() int {
 
 func (m *Machine) consolePath() string { return filepath.Join(m.dir, "console.log") }
 
-// Console answers what the guest has said on its serial port.
+// Console returns the guest's serial output so far.
 func (m *Machine) Console() string {
 	output, _ := os.ReadFile(m.consolePath())
 	return string(output)
 }
 
-// Get asks the guest over HTTP, and answers the body of its answer.
+// Get sends an HTTP GET to the guest, retrying on connection errors, and returns the body.
 func (m *Machine) Get(path string) string {
 	m.t.Helper()
 	var body string
@@ -206,7 +206,7 @@ func (m *Machine) Get(path string) string {
 	return body
 }
 
-// Post is Get's counterpart without a body to send.
+// Post sends an empty HTTP POST to the guest and requires status 200.
 func (m *Machine) Post(path string) {
 	m.t.Helper()
 	request, err := http.NewRequestWithContext(m.t.Context(), http.MethodPost, "http://"+m.http+path, nil)
@@ -223,14 +223,14 @@ func (m *Machine) Post(path string) {
 	}
 }
 
-// SSH is the address of the guest's SSH server, as the host reaches it.
+// SSH returns the host address that is forwarded to the guest's SSH server.
 func (m *Machine) SSH() string { return m.ssh }
 
-// PowerOff presses the power button and returns when the guest is gone.
+// PowerOff presses the power button and waits for QEMU to exit.
 func (m *Machine) PowerOff() {
 	m.t.Helper()
 	m.execute(filepath.Join(filepath.Dir(m.AgentSocket), "qmp.sock"), `{"execute":"system_powerdown"}`)
-	wait.Receive(m.t, "the guest powers off", m.ended)
+	wait.Receive(m.t, "the guest powers off", m.exited)
 }
 
 // Until waits until f returns nil. It fails the test at once if QEMU exits.
@@ -239,7 +239,7 @@ func (m *Machine) Until(what string, f func() error) {
 	wait.NoError(m.t, what, func() error {
 		err := f()
 		select {
-		case <-m.ended:
+		case <-m.exited:
 			if err != nil {
 				m.t.Fatalf("%s: %v; QEMU has exited", what, err)
 			}
@@ -249,7 +249,7 @@ func (m *Machine) Until(what string, f func() error) {
 	})
 }
 
-// findPorts asks QEMU which ports of the host lead to the guest's.
+// findPorts looks up the forwarded host ports.
 func (m *Machine) findPorts(monitor string) {
 	m.t.Helper()
 	var text string
@@ -270,7 +270,7 @@ func (m *Machine) findPorts(monitor string) {
 	}
 }
 
-// execute gives QEMU's monitor a command, and answers its result.
+// execute runs a QMP command and returns its result.
 func (m *Machine) execute(monitor, command string) json.RawMessage {
 	m.t.Helper()
 	conn, err := new(net.Dialer).DialContext(m.t.Context(), "unix", monitor)
@@ -280,35 +280,24 @@ func (m *Machine) execute(monitor, command string) json.RawMessage {
 	defer conn.Close()
 	lines := bufio.NewScanner(conn)
 	if !lines.Scan() {
-		m.t.Fatalf("no greeting of the monitor: %v", lines.Err())
+		m.t.Fatalf("read QMP greeting: %v", lines.Err())
 	}
 	var result json.RawMessage
 	for _, command := range []string{`{"execute":"qmp_capabilities"}`, command} {
 		fmt.Fprintln(conn, command)
 		for result = nil; result == nil; {
-			var answer struct{ Return, Error json.RawMessage }
+			var response struct{ Return, Error json.RawMessage }
 			if !lines.Scan() {
-				m.t.Fatalf("%s: no answer: %v", command, lines.Err())
+				m.t.Fatalf("%s: no response: %v", command, lines.Err())
 			}
-			if err := json.Unmarshal(lines.Bytes(), &answer); err != nil {
+			if err := json.Unmarshal(lines.Bytes(), &response); err != nil {
 				m.t.Fatal(err)
 			}
-			if answer.Error != nil {
-				m.t.Fatalf("%s: %s", command, answer.Error)
+			if response.Error != nil {
+				m.t.Fatalf("%s: %s", command, response.Error)
 			}
-			result = answer.Return
+			result = response.Return
 		}
 	}
 	return result
-}
-
-func copyFile(t testing.TB, to, from string) {
-	t.Helper()
-	content, err := os.ReadFile(from)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(to, content, 0o600); err != nil {
-		t.Fatal(err)
-	}
 }

@@ -16,28 +16,28 @@ import (
 	"freehold.dev/freehold/tools/guest/machine"
 )
 
-// hostKey is the key that the guest's SSH server shows.
+// hostKey returns the fingerprint of the guest's SSH host key.
 func hostKey(t *testing.T, m *machine.Machine) string {
 	t.Helper()
-	var shown string
+	var fingerprint string
 	m.Until("the SSH server's key", func() error {
 		_, err := ssh.Dial("tcp", m.SSH(), &ssh.ClientConfig{User: "root", HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
-			shown = ssh.FingerprintSHA256(key)
+			fingerprint = ssh.FingerprintSHA256(key)
 			return nil
 		}})
 		if err == nil {
-			t.Fatal("the guest lets everybody in")
+			t.Fatal("SSH login succeeded without credentials")
 		}
-		if shown == "" {
+		if fingerprint == "" {
 			return err
 		}
 		return nil
 	})
-	return shown
+	return fingerprint
 }
 
-// What a guest keeps over a reboot: its log goes on where it was, numbered without a gap, and its SSH server is the same.
-func TestAGuestGoesOnAfterAReboot(t *testing.T) {
+// The journal continues without a gap, and the SSH host key is unchanged.
+func TestStateSurvivesReboot(t *testing.T) {
 	t.Parallel()
 	disk := filepath.Join(t.TempDir(), "disk.qcow2")
 	first := machine.Start(t, machine.Options{Kind: machine.Q35, Disk: disk})
@@ -83,4 +83,4 @@ func waitForLines(t *testing.T, m *machine.Machine, n int64) {
 	})
 }
 
-func TestEveryFirmwareBootsTheSameGuest(t *testing.T) { bootEach(t, machine.BIOS, machine.UEFI) }
+func TestFirmwareBoot(t *testing.T) { bootEach(t, machine.BIOS, machine.UEFI) }

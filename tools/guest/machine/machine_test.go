@@ -45,19 +45,18 @@ func bootEach(t *testing.T, kinds ...machine.Kind) {
 	}
 }
 
-// check looks for what every guest has: it is on the network, its root file system is as large as the disk, and there is a
-// shell on its console.
+// check verifies the guest's network, root file system size and console shell.
 func check(t *testing.T, m *machine.Machine) {
 	t.Helper()
 	var d description
 	m.Until("an address by DHCP", func() error {
 		if d = describe(t, m); !strings.Contains(fmt.Sprint(d.Addresses), "169.254.0.15/16") {
-			return fmt.Errorf("it has %q", d.Addresses)
+			return fmt.Errorf("addresses: %q", d.Addresses)
 		}
 		return nil
 	})
 	if d.Hostname != "guest" || d.BootID == "" {
-		t.Errorf("the guest says %+v", d)
+		t.Errorf("unexpected description: %+v", d)
 	}
 	if d.RootBytes < 400<<20 {
 		t.Errorf("the root file system has %d bytes on a disk of 512 MiB", d.RootBytes)

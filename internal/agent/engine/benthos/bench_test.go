@@ -13,7 +13,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
-// BenchmarkStart measures from the start of a trivial pipeline to its being ready, and what its processes keep.
+// BenchmarkStart measures the time until a trivial pipeline is ready, and its memory use.
 func BenchmarkStart(b *testing.B) {
 	self, err := os.Executable()
 	if err != nil {
@@ -51,7 +51,7 @@ func BenchmarkStart(b *testing.B) {
 	b.ReportMetric(shim/float64(n), "supervisor-private-MiB")
 }
 
-// status reads a number of /proc/PID/status, divided by 1024: MiB where it is in KiB.
+// status returns a field of /proc/PID/status divided by 1024.
 func status(b *testing.B, pid int, key string) float64 {
 	b.Helper()
 	text, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/status")

@@ -1,8 +1,7 @@
-// Package benthos is the engine that runs Benthos pipelines, each in a process of its own ([Host]): a panic, a leak or a
-// hung input of one stream stays its own, and the machine's limits apply to it.
+// Package benthos is the engine that runs Benthos pipelines. Each runs in its own process (see
+// [Host]), which isolates crashes and leaks and allows resource limits.
 //
-// The components are the MIT-licensed core's, and the connectors nats_jetstream and postgres of the packages beside.
-// A message is acknowledged to its source after its output took it: delivery is at least once, as far as the source
-// keeps what was not acknowledged (a broker does; a file is read from its beginning again; an HTTP client gets an error
-// and has to repeat).
+// It provides the components of the MIT-licensed Benthos core, plus nats_jetstream and postgres. A
+// message is acknowledged only after the output accepts it, so delivery is at least once if the
+// source redelivers: a broker does, a file is reread from the start, and an HTTP client must retry.
 package benthos

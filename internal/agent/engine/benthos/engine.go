@@ -12,42 +12,36 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
-	"freehold.dev/freehold/client/agentapi"
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// Config of the engine.
+// Config configures an Engine.
 type Config struct {
 	Supervisor *supervise.Supervisor
 	// Command is the argv prefix of the subcommand that calls [Host].
 	Command []string
-	// Env of the streams' processes.
+	// Env is the environment of stream processes.
 	Env []string
 }
 
-// Engine runs pipelines.
+// Engine implements [engine.Engine] for Benthos pipelines.
 type Engine struct{ config Config }
 
-var (
-	_ engine.Engine  = (*Engine)(nil)
-	_ engine.Checker = (*Engine)(nil)
-)
-
-// New makes an engine.
+// New returns an Engine.
 func New(c Config) *Engine { return &Engine{config: c} }
 
-// forceAfter is how long a host may go on after its time to drain is over.
+// forceAfter is how long after its drain timeout a host process is killed.
 const forceAfter = 5 * time.Second
 
-// Check tells what Start would refuse.
+// Check validates the config and resolves its secrets.
 func (e *Engine) Check(_ context.Context, s engine.Spec) error {
 	_, err := prepare(s)
 	return err
 }
 
-// Clean ends what is left of earlier runs.
+// Clean kills the processes of earlier runs.
 func (e *Engine) Clean(ctx context.Context, tokens []string) error {
 	return e.config.Supervisor.Clean(ctx, tokens)
 }
@@ -55,29 +49,27 @@ func (e *Engine) Clean(ctx context.Context, tokens []string) error {
 func prepare(s engine.Spec) (job, error) {
 	if lints := Lint(s.Content); len(lints) > 0 {
 		l := lints[0]
-		return job{}, rejected("line %d, column %d: %s", l.Line, l.Column, l.Message)
+		return job{}, engine.InvalidConfig("line %d, column %d: %s", l.Line, l.Column, l.Message)
 	}
 	config, err := resolve(s.Content, s.Secret)
 	if err != nil {
 		return job{}, err
 	}
-	return job{Stream: s.Stream, Config: config, Grace: grace(s.Content), MemoryMiB: s.Limits.MemoryMiB}, nil
+	return job{Config: config, Grace: shutdownTimeout(s.Content), MemoryMiB: s.Limits.MemoryMiB}, nil
 }
 
-// grace is the content's shutdown_timeout.
-func grace(content string) time.Duration {
+// shutdownTimeout returns the config's shutdown_timeout, or the default.
+func shutdownTimeout(content string) time.Duration {
 	var c struct {
-		Timeout string `yaml:"shutdown_timeout"`
+		Timeout time.Duration `yaml:"shutdown_timeout"`
 	}
-	if yaml.Unmarshal([]byte(content), &c) == nil {
-		if d, err := time.ParseDuration(c.Timeout); err == nil && d > 0 {
-			return d
-		}
+	if yaml.Unmarshal([]byte(content), &c) == nil && c.Timeout > 0 {
+		return c.Timeout
 	}
 	return engine.StopGrace
 }
 
-// Start runs the pipeline in a process of its own.
+// Start starts the pipeline in a new process.
 func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	j, err := prepare(s)
 	if err != nil {
@@ -85,16 +77,16 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	}
 	input, err := json.Marshal(j)
 	if err != nil {
-		return nil, rejected("%v", err)
+		return nil, engine.InvalidConfig("%v", err)
 	}
 	r := &run{spec: s, started: time.Now(), ready: make(chan struct{}), counters: counters{Lag: -1}}
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
-		Limits: supervise.Limits(s.Limits), Output: r.output, Status: r.notice,
+		Limits: s.Limits, Output: r.output, Status: r.handleEvent,
 	})
 	if err != nil {
-		return nil, &engine.Error{Failure: hub.Failure{Class: hub.Transient, Code: "start_failed", Message: err.Error()}}
+		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
 	}
 	return r, nil
 }
@@ -108,12 +100,12 @@ type run struct {
 	mu       sync.Mutex
 	isReady  bool
 	finished bool
-	failed   *hub.Failure
+	failed   *hubv1.Failure
 	panicked string
 	counters counters
 }
 
-// output is what the pipeline prints, and the trace of a panic.
+// output logs a line of process output and remembers any panic message.
 func (r *run) output(source, line string) {
 	if source == "stderr" && (strings.HasPrefix(line, "panic: ") || strings.HasPrefix(line, "fatal error: ")) {
 		r.mu.Lock()
@@ -123,8 +115,8 @@ func (r *run) output(source, line string) {
 	r.spec.Log(source, line)
 }
 
-func (r *run) notice(line []byte) {
-	var n notice
+func (r *run) handleEvent(line []byte) {
+	var n hostEvent
 	if json.Unmarshal(line, &n) != nil {
 		return
 	}
@@ -152,7 +144,7 @@ func (r *run) Done() <-chan struct{} { return r.process.Done() }
 
 func (r *run) Stop(ctx context.Context) error { return r.process.Stop(ctx) }
 
-func (r *run) Err() *hub.Failure {
+func (r *run) Err() *hubv1.Failure {
 	exit := r.process.Exit()
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -160,23 +152,23 @@ func (r *run) Err() *hub.Failure {
 	case exit.Stopped, r.finished && exit.Code == 0:
 		return nil
 	case exit.OutOfMemory:
-		return &hub.Failure{Class: hub.Capacity, Code: "out_of_memory", Message: "the stream was killed: it used more memory than its limit"}
+		return &hubv1.Failure{Class: hubv1.ClassCapacity, Code: "out_of_memory", Message: "stream was killed: memory limit exceeded"}
 	case r.failed != nil:
 		return r.failed
 	case r.panicked != "":
-		return &hub.Failure{Class: hub.Transient, Code: "crashed", Message: "the stream crashed: " + r.panicked}
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "crashed", Message: "the stream crashed: " + r.panicked}
 	case exit.Lost:
-		return &hub.Failure{Class: hub.Transient, Code: "supervisor_lost", Message: "the stream's supervisor was killed"}
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "supervisor_lost", Message: "the stream's supervisor was killed"}
 	default:
-		return &hub.Failure{Class: hub.Transient, Code: "crashed", Message: fmt.Sprintf("the stream's process ended with status %d", exit.Code)}
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "crashed", Message: fmt.Sprintf("stream process exited with status %d", exit.Code)}
 	}
 }
 
-func (r *run) Metrics() agentapi.Metrics {
+func (r *run) Metrics() hubv1.Metrics {
 	usage := r.process.Usage()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return agentapi.Metrics{
+	return hubv1.Metrics{
 		InputMessages: r.counters.Input, OutputMessages: r.counters.Output, Errors: r.counters.Errors,
 		LagMessages: r.counters.Lag, UptimeSeconds: time.Since(r.started).Seconds(),
 		CPUSeconds: usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,

@@ -15,13 +15,13 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/benthos/postgres"
 )
 
-// leftOut are the components that need what a stream does not have: a terminal, and the HTTP server that one process of
-// several streams would share.
-var leftOut = []string{"stdin", "dynamic"}
+// excludedComponents need standard input or the shared HTTP server, which streams do not have.
+var excludedComponents = []string{"stdin", "dynamic"}
 
-// environment has all that streams may use. Mappings cannot import files: what runs is the content and nothing else.
+// environment holds the available components. Bloblang imports are disabled so that a config is
+// self-contained.
 var environment = sync.OnceValues(func() (*service.Environment, error) {
-	env := service.NewEnvironment().Without(leftOut...)
+	env := service.NewEnvironment().Without(excludedComponents...)
 	env.UseBloblangEnvironment(bloblang.GlobalEnvironment().WithDisabledImports())
 	for _, register := range []func(*service.Environment) error{natsjetstream.Register, postgres.Register} {
 		if err := register(env); err != nil {
@@ -31,7 +31,7 @@ var environment = sync.OnceValues(func() (*service.Environment, error) {
 	return env, nil
 })
 
-// Variables of the environment that a content can refer to as ${NAME}. FREEHOLD_STREAM is the stream's id.
-func variable(name string) bool {
+// isAllowedVariable reports whether a config may refer to ${name}.
+func isAllowedVariable(name string) bool {
 	return slices.Contains([]string{"FREEHOLD_STREAM", "FREEHOLD_NODE", "HOME", "TMPDIR", "TZ", "USER"}, name)
 }

@@ -2,5 +2,5 @@ package benthos
 
 import "freehold.dev/freehold/internal/agent/engine"
 
-// Pid is the process of a run's host.
+// Pid returns the PID of the run's host process.
 func Pid(r engine.Run) int { return r.(*run).process.Pid() }

@@ -8,9 +8,11 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/signal"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -19,36 +21,36 @@ import (
 	"github.com/redpanda-data/benthos/v4/public/service"
 	"go.yaml.in/yaml/v4"
 
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
-	"freehold.dev/freehold/internal/hub"
 )
 
 const (
 	readyPoll     = 20 * time.Millisecond
 	metricsPeriod = time.Second
-	// listenTime is how long an HTTP server has to tell that it cannot listen.
-	listenTime = 250 * time.Millisecond
+	// listenGrace is how long to wait for an http_server component to report a listen error.
+	listenGrace = 250 * time.Millisecond
 )
 
-// Host runs one stream: the whole of a hidden subcommand of the agent, which answers the status to exit with. The job
-// comes by standard input, what happens goes to descriptor 3. SIGTERM drains the stream.
+// Host runs one pipeline and returns an exit code. It reads the job from standard input and writes
+// events to file descriptor 3. SIGTERM drains the pipeline.
 func Host() int {
 	syscall.CloseOnExec(3)
-	h := &host{notices: json.NewEncoder(os.NewFile(3, "status")), counters: newCollector(), failed: make(chan hub.Failure, 1)}
-	// The agent may be gone before the stream is drained: what is printed then is lost, no more.
+	h := &host{events: json.NewEncoder(os.NewFile(3, "status")), counters: newCollector(), failed: make(chan hubv1.Failure, 1)}
+	// Keep draining if the agent dies and its pipes close.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	terminated := make(chan os.Signal, 1)
 	signal.Notify(terminated, syscall.SIGTERM, syscall.SIGINT)
 	if err := json.NewDecoder(os.Stdin).Decode(&h.job); err != nil && !errors.Is(err, io.EOF) {
 		return 1
 	}
-	// Processes that the stream starts are told apart by what they inherit, and see no more than that.
-	_ = os.Setenv("FREEHOLD_STREAM", h.job.Stream)
 	if h.job.MemoryMiB > 0 {
+		// The Go runtime does not see the cgroup limit. Collect garbage before being OOM-killed.
 		debug.SetMemoryLimit(int64(h.job.MemoryMiB) << 20 / 10 * 9)
 	}
 	if failed := h.run(terminated); failed != nil {
-		h.tell(notice{Failed: failed})
+		h.send(hostEvent{Failed: failed})
 		return 1
 	}
 	return 0
@@ -57,83 +59,83 @@ func Host() int {
 type host struct {
 	job      job
 	counters *collector
-	// failed is what only the log of the library tells.
-	failed chan hub.Failure
+	// failed receives failures that Benthos only logs.
+	failed chan hubv1.Failure
 
-	mu      sync.Mutex
-	notices *json.Encoder
+	mu     sync.Mutex
+	events *json.Encoder
 }
 
-func (h *host) tell(n notice) {
+func (h *host) send(n hostEvent) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	_ = h.notices.Encode(n)
+	_ = h.events.Encode(n)
 }
 
-func (h *host) run(terminated <-chan os.Signal) *hub.Failure {
+func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
 	stream, endpoints, failed := h.build()
 	if failed != nil {
 		return failed
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- stream.Run(context.Background()) }()
-	stop, stopped := context.WithCancel(context.Background())
+	runCtx, cancelRun := context.WithCancel(context.Background())
 	var watchers sync.WaitGroup
-	starting, started := context.WithCancel(stop)
-	watchers.Go(func() { h.awaitReady(starting, endpoints) })
-	watchers.Go(func() { h.reportMetrics(stop) })
+	readyCtx, cancelReady := context.WithCancel(runCtx)
+	watchers.Go(func() { h.awaitReady(readyCtx, endpoints) })
+	watchers.Go(func() { h.reportMetrics(runCtx) })
 	defer func() {
-		stopped()
+		cancelRun()
 		watchers.Wait()
 		c := h.counters.read()
-		h.tell(notice{Metrics: &c})
+		h.send(hostEvent{Metrics: &c})
 	}()
-	defer started()
+	defer cancelReady()
 	select {
 	case err := <-ended:
 		if err != nil {
 			return startFailure(err)
 		}
-		h.tell(notice{Finished: true})
+		h.send(hostEvent{Finished: true})
 		return nil
 	case <-terminated:
 		h.drain(stream)
 		return nil
 	case failure := <-h.failed:
-		started() // what failed does not become ready while it is drained
+		cancelReady() // do not report readiness while draining
 		h.drain(stream)
 		return &failure
 	}
 }
 
-// drain lets what is in flight be delivered; what is not in time is given back to its source, or stays there.
+// drain delivers in-flight messages. Any that miss the timeout remain unacknowledged.
 func (h *host) drain(stream *service.Stream) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.job.Grace)
 	defer cancel()
 	if err := stream.Stop(ctx); err != nil {
-		h.tell(notice{Log: "the stream was not drained: " + err.Error()})
+		h.send(hostEvent{Log: "failed to drain stream: " + err.Error()})
 	}
 }
 
-func (h *host) build() (*service.Stream, *endpoints, *hub.Failure) {
+func (h *host) build() (*service.Stream, *endpoints, *hubv1.Failure) {
 	env, err := environment()
 	if err != nil {
-		return nil, nil, &hub.Failure{Class: hub.Permanent, Code: "start_failed", Message: err.Error()}
+		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	env = env.Clone()
 	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.counters, nil }
 	if err := env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter); err != nil {
-		return nil, nil, &hub.Failure{Class: hub.Permanent, Code: "start_failed", Message: err.Error()}
+		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	b := env.NewStreamBuilder()
 	e := &endpoints{}
 	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(h.job.Config)}))
 	b.SetHTTPMux(e)
 	if err := b.SetYAML(h.job.Config); err != nil {
-		return nil, nil, &rejected("%v", err).Failure
+		return nil, nil, &engine.InvalidConfig("%v", err).Failure
 	}
 	if err := b.SetMetricsYAML("freehold: {}"); err != nil {
-		return nil, nil, &hub.Failure{Class: hub.Permanent, Code: "start_failed", Message: err.Error()}
+		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	stream, err := b.Build()
 	if err != nil {
@@ -142,14 +144,14 @@ func (h *host) build() (*service.Stream, *endpoints, *hub.Failure) {
 	return stream, e, nil
 }
 
-// startFailure tells what the content is to blame for from what the node is.
-func startFailure(err error) *hub.Failure {
+// startFailure classifies operating system errors as transient and all others as config errors.
+func startFailure(err error) *hubv1.Failure {
 	var errno syscall.Errno
 	var path *os.PathError
 	if errors.As(err, &errno) || errors.As(err, &path) {
-		return &hub.Failure{Class: hub.Transient, Code: "start_failed", Message: err.Error()}
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: err.Error()}
 	}
-	return &rejected("%v", err).Failure
+	return &engine.InvalidConfig("%v", err).Failure
 }
 
 func logLevel(config string) slog.Level {
@@ -171,34 +173,19 @@ func logLevel(config string) slog.Level {
 	return level
 }
 
-// endpoints takes what the stream would serve: only whether it is ready is of interest.
+// endpoints captures the /ready handler from the endpoints that Benthos registers.
 type endpoints struct {
 	mu    sync.Mutex
 	ready http.HandlerFunc
 }
 
-// HandleFunc keeps the endpoint that answers whether the stream is ready.
+// HandleFunc implements service.HTTPMultiplexer.
 func (e *endpoints) HandleFunc(pattern string, handler func(http.ResponseWriter, *http.Request)) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if pattern == "/ready" {
 		e.ready = handler
 	}
-}
-
-// answer keeps a status and a body.
-type answer struct {
-	status int
-	body   []byte
-}
-
-func (a *answer) Header() http.Header { return http.Header{} }
-
-func (a *answer) WriteHeader(status int) { a.status = status }
-
-func (a *answer) Write(b []byte) (int, error) {
-	a.body = append(a.body, b...)
-	return len(b), nil
 }
 
 func (e *endpoints) isReady() bool {
@@ -208,9 +195,9 @@ func (e *endpoints) isReady() bool {
 	if handler == nil {
 		return false
 	}
-	a := &answer{status: http.StatusOK}
-	handler(a, &http.Request{Method: http.MethodGet})
-	return a.status == http.StatusOK
+	response := httptest.NewRecorder()
+	handler(response, &http.Request{Method: http.MethodGet})
+	return response.Code == http.StatusOK
 }
 
 func (h *host) awaitReady(ctx context.Context, e *endpoints) {
@@ -224,14 +211,14 @@ func (h *host) awaitReady(ctx context.Context, e *endpoints) {
 		}
 	}
 	if strings.Contains(h.job.Config, "http_server") {
-		// Such a component is ready before its server listens, and that it cannot is told later.
+		// http_server reports ready before it listens.
 		select {
-		case <-time.After(listenTime):
+		case <-time.After(listenGrace):
 		case <-ctx.Done():
 			return
 		}
 	}
-	h.tell(notice{Ready: true})
+	h.send(hostEvent{Ready: true})
 }
 
 func (h *host) reportMetrics(ctx context.Context) {
@@ -246,12 +233,12 @@ func (h *host) reportMetrics(ctx context.Context) {
 		}
 		if c := h.counters.read(); c != last {
 			last = c
-			h.tell(notice{Metrics: &c})
+			h.send(hostEvent{Metrics: &c})
 		}
 	}
 }
 
-// logHandler puts the library's log into the stream's.
+// logHandler forwards Benthos logs to the agent.
 type logHandler struct {
 	host  *host
 	level slog.Level
@@ -264,10 +251,10 @@ func (l *logHandler) Enabled(_ context.Context, level slog.Level) bool {
 
 func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	message := strings.TrimSpace(r.Message)
-	// An HTTP server that cannot listen says so in its log only.
+	// http_server reports listen errors only in the log.
 	if reason, listening := strings.CutPrefix(message, "Server error: "); listening && r.Level >= slog.LevelError {
 		select {
-		case l.host.failed <- hub.Failure{Class: hub.Transient, Code: "listen_failed", Message: reason}:
+		case l.host.failed <- hubv1.Failure{Class: hubv1.ClassTransient, Code: "listen_failed", Message: reason}:
 		default:
 		}
 	}
@@ -287,12 +274,12 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	}
 	r.Attrs(each)
 	text := line.String()
-	l.host.tell(notice{Log: text[:min(len(text), supervise.MaxLine/2)]})
+	l.host.send(hostEvent{Log: text[:min(len(text), supervise.MaxLine/2)]})
 	return nil
 }
 
 func (l *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return &logHandler{host: l.host, level: l.level, attrs: append(l.attrs[:len(l.attrs):len(l.attrs)], attrs...)}
+	return &logHandler{host: l.host, level: l.level, attrs: slices.Concat(l.attrs, attrs)}
 }
 
 func (l *logHandler) WithGroup(string) slog.Handler { return l }

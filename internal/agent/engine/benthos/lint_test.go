@@ -10,13 +10,13 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 )
 
-func TestFaultsOfAPipelineHaveLineAndColumn(t *testing.T) {
-	const sound = "input:\n  generate:\n    mapping: root = {}\noutput:\n  drop: {}\n"
+func TestLintPositions(t *testing.T) {
+	const valid = "input:\n  generate:\n    mapping: root = {}\noutput:\n  drop: {}\n"
 	for _, tt := range []struct {
 		name    string
 		content string
 		line    int
-		column  int // 0: not looked at
+		column  int // 0 matches any column
 		message string
 	}{
 		{"empty", "", 1, 1, "empty"},
@@ -30,14 +30,14 @@ func TestFaultsOfAPipelineHaveLineAndColumn(t *testing.T) {
 		{"input without type", "input: {}\noutput:\n  drop: {}\n", 1, 8, "input has no type"},
 		{"import", "input:\n  generate:\n    mapping: |\n      import \"/etc/passwd\"\n      root = {}\noutput:\n  drop: {}\n", 4, 0, "import"},
 		{"stdin", "input:\n  stdin: {}\noutput:\n  drop: {}\n", 2, 0, "stdin"},
-		{"shared server", "input:\n  http_server:\n    path: /post\noutput:\n  drop: {}\n", 2, 3, "address of its own"},
-		{"http", sound + "http:\n  enabled: true\n", 6, 1, "share no HTTP server"},
-		{"metrics", sound + "metrics:\n  none: {}\n", 6, 1, "agent collects"},
-		{"logger", sound + "logger:\n  file: {path: /tmp/x}\n", 7, 3, "agent takes the log"},
+		{"shared server", "input:\n  http_server:\n    path: /post\noutput:\n  drop: {}\n", 2, 3, "requires an address"},
+		{"http", valid + "http:\n  enabled: true\n", 6, 1, "share no HTTP server"},
+		{"metrics", valid + "metrics:\n  none: {}\n", 6, 1, "agent collects"},
+		{"logger", valid + "logger:\n  file: {path: /tmp/x}\n", 7, 3, "only the level"},
 		{"variable", "input:\n  file:\n    paths: ['${WHERE}']\noutput:\n  drop: {}\n", 3, 13, "${WHERE:default}"},
 		{"secret", "input:\n  file:\n    paths: ['${secret:not good}']\noutput:\n  drop: {}\n", 3, 13, "secret"},
 		{"disabled linter", "# BENTHOS LINT DISABLE\ninput:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 5, 0, "nonsense"},
-		{"two documents", sound + "---\n" + sound, 6, 0, "more than one"},
+		{"two documents", valid + "---\n" + valid, 6, 0, "more than one"},
 		{"missing dsn", "input:\n  generate:\n    mapping: root = {}\noutput:\n  postgres:\n    query: SELECT 1\n    args_mapping: root = []\n", 6, 0, "dsn"},
 		{"connector's field", "input:\n  nats_jetstream:\n    urls: [nats://x]\n    durable: d\n    deliver: some\noutput:\n  drop: {}\n", 5, 0, "some"},
 	} {
@@ -56,7 +56,7 @@ func TestFaultsOfAPipelineHaveLineAndColumn(t *testing.T) {
 	}
 }
 
-func TestSoundPipelinesHaveNoFaults(t *testing.T) {
+func TestLintValidPipelines(t *testing.T) {
 	for name, content := range map[string]string{
 		"secrets and variables": `
 input:
@@ -90,10 +90,10 @@ shutdown_timeout: 5s
 	}
 }
 
-// A linter that ran or opened what is named here would leave a trace, or hang.
-func TestLintingTouchesNothing(t *testing.T) {
-	folder := t.TempDir()
-	marker := filepath.Join(folder, "marker")
+// Executing any part of this config would create the marker or leak the variable.
+func TestLintHasNoSideEffects(t *testing.T) {
+	dir := t.TempDir()
+	marker := filepath.Join(dir, "marker")
 	t.Setenv("HUB_PASSWORD", "do-not-tell")
 	content := `
 input:
@@ -116,12 +116,12 @@ cache_resources:
 	if len(lints) != 1 || !strings.Contains(lints[0].Message, "HUB_PASSWORD") || strings.Contains(lints[0].Message, "do-not-tell") {
 		t.Errorf("lints = %+v", lints)
 	}
-	if entries, _ := os.ReadDir(folder); len(entries) > 0 {
-		t.Errorf("linting made %v", entries)
+	if entries, _ := os.ReadDir(dir); len(entries) > 0 {
+		t.Errorf("Lint created %v", entries)
 	}
 }
 
-func TestHostileContentsAreLintedSoon(t *testing.T) {
+func TestLintPathologicalInput(t *testing.T) {
 	var aliases strings.Builder
 	aliases.WriteString("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n")
 	for i := range 12 {
@@ -138,7 +138,7 @@ func TestHostileContentsAreLintedSoon(t *testing.T) {
 		"deep brackets":      "input: {generate: {mapping: 'root = " + strings.Repeat("(", 5000) + "'}}\noutput: {drop: {}}\n",
 	} {
 		if lints := benthos.Lint(content); len(lints) == 0 {
-			t.Errorf("%s: no fault", name)
+			t.Errorf("%s: no lint errors", name)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/benthos/natsjetstream"
 )
 
-// collector is the metrics exporter of a host: it keeps sums over all components.
+// collector is a Benthos metrics exporter that sums over all components.
 type collector struct{ input, output, errors, lag atomic.Int64 }
 
 func newCollector() *collector {
@@ -22,7 +22,7 @@ func (c *collector) read() counters {
 	return counters{Input: c.input.Load(), Output: c.output.Load(), Errors: c.errors.Load(), Lag: c.lag.Load()}
 }
 
-// metric counts what it is told into a sum, or nowhere.
+// metric updates sum, or discards values if sum is nil.
 type metric struct{ sum *atomic.Int64 }
 
 func (m metric) Incr(n int64) {

@@ -13,13 +13,13 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"freehold.dev/freehold/internal/hub"
-	"freehold.dev/freehold/internal/servertest"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func natsToPostgres(n *node, js jetstream.JetStream, db *servertest.Database) string {
-	n.secrets["nats"] = servertest.NATSPassword
+func natsToPostgres(n *node, js jetstream.JetStream, db *services.Database) string {
+	n.secrets["nats"] = services.NATSPassword
 	n.secrets["dsn"] = db.DSN
 	return `
 input:
@@ -57,13 +57,13 @@ func publish(t *testing.T, js jetstream.JetStream, from, to int) {
 	}
 }
 
-// Killed again and again while it works, and the database away once: every message arrives, none is lost.
+// No message is lost across repeated kills and a database restart.
 func TestJetStreamToPostgreSQLLosesNothing(t *testing.T) {
-	t.Parallel() // as those are that wait for their servers more than they work
+	t.Parallel()
 	n := newNode(t)
-	js, db := servertest.NATS(t), servertest.Postgres(t)
+	js, db := services.NATS(t), services.Postgres(t)
 	createStream(t, js)
-	// Slowly, so that there is something to lose.
+	// Slow the inserts so that messages are in flight at each kill.
 	content := strings.Replace(natsToPostgres(n, js, db), "VALUES ($1)", "SELECT $1::bigint FROM pg_sleep(0.02)", 1)
 	const rounds, perRound = 5, 400
 	published := 0
@@ -83,7 +83,7 @@ func TestJetStreamToPostgreSQLLosesNothing(t *testing.T) {
 		}
 		n.kill(r)
 		t.Logf("killed with %d of %d messages stored", db.Count("SELECT count(DISTINCT id) FROM orders"), published)
-		if f := r.Err(); f == nil || f.Class != hub.Transient {
+		if f := r.Err(); f == nil || f.Class != hubv1.ClassTransient {
 			t.Errorf("failure of a killed stream = %+v", f)
 		}
 	}
@@ -93,7 +93,7 @@ func TestJetStreamToPostgreSQLLosesNothing(t *testing.T) {
 		rows := db.Count("SELECT count(DISTINCT id) FROM orders")
 		return rows, rows == published
 	})
-	wait.NoError(t, "every acknowledgement", func() error {
+	wait.NoError(t, "every acknowledgment", func() error {
 		c, err := js.Consumer(t.Context(), "ORDERS", "orders")
 		if err != nil {
 			return err
@@ -111,12 +111,11 @@ func TestJetStreamToPostgreSQLLosesNothing(t *testing.T) {
 	}
 }
 
-// A stream that is stopped while messages are on their way delivers or returns them: the next run starts at once, though
-// the broker would wait a minute for an acknowledgement.
-func TestStoppedStreamGivesBackWhatItFetched(t *testing.T) {
+// Stop must deliver or NAK in-flight messages, so that the next run need not wait for ack_wait.
+func TestStopNaksFetchedMessages(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
-	js, db := servertest.NATS(t), servertest.Postgres(t)
+	js, db := services.NATS(t), services.Postgres(t)
 	createStream(t, js)
 	content := strings.Replace(natsToPostgres(n, js, db), "ack_wait: 5s", "ack_wait: 1h", 1)
 	publish(t, js, 0, 2000)
@@ -139,10 +138,10 @@ func TestStoppedStreamGivesBackWhatItFetched(t *testing.T) {
 	}
 }
 
-func TestMessageThatTheDatabaseRefusesHoldsUpNoOther(t *testing.T) {
+func TestBadMessageDoesNotBlockBatch(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
-	js, db := servertest.NATS(t), servertest.Postgres(t)
+	js, db := services.NATS(t), services.Postgres(t)
 	createStream(t, js)
 	publish(t, js, 0, 10)
 	if _, err := js.Publish(t.Context(), "orders.bad", []byte(`{"id":"no number"}`)); err != nil {
@@ -165,11 +164,11 @@ func TestMessageThatTheDatabaseRefusesHoldsUpNoOther(t *testing.T) {
 func TestPostgreSQLQueueToJetStream(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
-	js, db := servertest.NATS(t), servertest.Postgres(t)
+	js, db := services.NATS(t), services.Postgres(t)
 	createStream(t, js)
 	db.Exec("CREATE TABLE outbox (id bigserial PRIMARY KEY, body jsonb)")
 	db.Exec("INSERT INTO outbox (body) SELECT jsonb_build_object('n', g) FROM generate_series(1, 500) g")
-	n.secrets["nats"], n.secrets["dsn"] = servertest.NATSPassword, db.DSN
+	n.secrets["nats"], n.secrets["dsn"] = services.NATSPassword, db.DSN
 	content := `
 input:
   postgres:
@@ -220,7 +219,7 @@ output:
 func TestQueryWithoutAcknowledgeRunsOnce(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
-	db := servertest.Postgres(t)
+	db := services.Postgres(t)
 	n.secrets["dsn"] = db.DSN
 	to := filepath.Join(t.TempDir(), "out")
 	r := n.start(`
@@ -238,7 +237,7 @@ output:
 	}
 }
 
-func TestProcessesOfAStreamEndWithIt(t *testing.T) {
+func TestSubprocessesExitWithStream(t *testing.T) {
 	n := newNode(t)
 	marker := filepath.Join(t.TempDir(), "pid")
 	r := n.start(`
@@ -258,7 +257,7 @@ output:
 	}
 }
 
-func TestServerThatCannotListenIsAFailure(t *testing.T) {
+func TestListenFailure(t *testing.T) {
 	n := newNode(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -269,10 +268,10 @@ func TestServerThatCannotListenIsAFailure(t *testing.T) {
 	n.ended(r)
 	select {
 	case <-r.Ready():
-		t.Error("it was ready")
+		t.Error("stream became ready")
 	default:
 	}
-	if f := r.Err(); f == nil || f.Class != hub.Transient || f.Code != "listen_failed" || !strings.Contains(f.Message, "address already in use") {
+	if f := r.Err(); f == nil || f.Class != hubv1.ClassTransient || f.Code != "listen_failed" || !strings.Contains(f.Message, "address already in use") {
 		t.Errorf("failure = %+v", f)
 	}
 }

@@ -14,15 +14,15 @@ import (
 	"sync"
 	"testing"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestFileToFileFinishesWithEveryLine(t *testing.T) {
 	n := newNode(t)
-	folder := t.TempDir()
-	from, to := filepath.Join(folder, "in"), filepath.Join(folder, "out")
+	dir := t.TempDir()
+	from, to := filepath.Join(dir, "in"), filepath.Join(dir, "out")
 	var lines strings.Builder
 	for i := range 1000 {
 		fmt.Fprintf(&lines, "line-%d\n", i)
@@ -57,19 +57,19 @@ output:
 	}
 }
 
-// receiver is an HTTP server that counts what it gets, and refuses every third request at first.
+// receiver counts request bodies and fails every third request.
 type receiver struct {
-	mu     sync.Mutex
-	asked  int
-	bodies map[string]int
+	mu       sync.Mutex
+	requests int
+	bodies   map[string]int
 }
 
 func (r *receiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	body, _ := io.ReadAll(req.Body)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.asked++
-	if r.asked%3 == 0 {
+	r.requests++
+	if r.requests%3 == 0 {
 		http.Error(w, "not now", http.StatusServiceUnavailable)
 		return
 	}
@@ -94,7 +94,7 @@ output:
 `
 }
 
-func TestHTTPServerToHTTPClientAnswersWhenItIsDelivered(t *testing.T) {
+func TestHTTPRespondsAfterDelivery(t *testing.T) {
 	n := newNode(t)
 	var got receiver
 	target := httptest.NewServer(&got)
@@ -143,7 +143,7 @@ output:
 	n.stop(r)
 }
 
-func TestCrashOfAStreamStaysItsOwn(t *testing.T) {
+func TestCrashIsIsolated(t *testing.T) {
 	n := newNode(t)
 	r := n.start(`
 input:
@@ -155,17 +155,17 @@ output:
   drop: {}
 `)
 	n.ended(r)
-	if f := r.Err(); f == nil || f.Class != hub.Transient || f.Code != "crashed" {
+	if f := r.Err(); f == nil || f.Class != hubv1.ClassTransient || f.Code != "crashed" {
 		t.Errorf("failure = %+v", f)
 	}
 }
 
-func TestRejectedContentIsSaidAtOnce(t *testing.T) {
+func TestInvalidConfig(t *testing.T) {
 	n := newNode(t)
-	for content, want := range map[string]hub.Failure{
-		"input: {}": {Class: hub.ConfigRejected, Code: "invalid_config", Message: "line 1"},
+	for content, want := range map[string]hubv1.Failure{
+		"input: {}": {Class: hubv1.ClassConfigRejected, Code: "invalid_config", Message: "line 1"},
 		"input: {generate: {mapping: 'root = {}'}}\noutput: {postgres: {dsn: '${secret:none}', query: x, args_mapping: 'root = []'}}": {
-			Class: hub.Transient, Code: "secret_missing", Message: "none"},
+			Class: hubv1.ClassTransient, Code: "secret_missing", Message: "none"},
 	} {
 		for name, call := range map[string]func() error{
 			"check": func() error { return n.engine.Check(context.Background(), n.spec(content)) },
@@ -178,11 +178,11 @@ func TestRejectedContentIsSaidAtOnce(t *testing.T) {
 			}
 		}
 	}
-	// What only the components can tell comes from the run.
+	// Errors found while constructing components are reported by the run.
 	n.secrets["dsn"] = "this is no dsn and has a password"
 	r := n.start("input: {generate: {mapping: 'root = {}'}}\noutput: {postgres: {dsn: '${secret:dsn}', query: x, args_mapping: 'root = []'}}")
 	n.ended(r)
-	if f := r.Err(); f == nil || f.Class != hub.ConfigRejected || strings.Contains(f.Message+n.log.String(), "has a password") {
+	if f := r.Err(); f == nil || f.Class != hubv1.ClassConfigRejected || strings.Contains(f.Message+n.log.String(), "has a password") {
 		t.Errorf("failure = %+v", f)
 	}
 }

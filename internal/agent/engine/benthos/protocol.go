@@ -3,25 +3,24 @@ package benthos
 import (
 	"time"
 
-	"freehold.dev/freehold/internal/hub"
+	hubv1 "freehold.dev/freehold/api/hub"
 )
 
-// job is what the agent writes to a host's standard input.
+// job is the JSON input of a host process.
 type job struct {
-	Stream string `json:"stream"`
-	// Config is the content with its secrets.
+	// Config has its secrets resolved.
 	Config    string        `json:"config"`
 	Grace     time.Duration `json:"grace"`
 	MemoryMiB int           `json:"memory_mib,omitempty"`
 }
 
-// notice is a line that the host writes to its descriptor 3.
-type notice struct {
-	Ready    bool         `json:"ready,omitempty"`
-	Finished bool         `json:"finished,omitempty"`
-	Failed   *hub.Failure `json:"failed,omitempty"`
-	Log      string       `json:"log,omitempty"`
-	Metrics  *counters    `json:"metrics,omitempty"`
+// hostEvent is a JSON line from the host process to the agent.
+type hostEvent struct {
+	Ready    bool           `json:"ready,omitempty"`
+	Finished bool           `json:"finished,omitempty"`
+	Failed   *hubv1.Failure `json:"failed,omitempty"`
+	Log      string         `json:"log,omitempty"`
+	Metrics  *counters      `json:"metrics,omitempty"`
 }
 
 type counters struct {

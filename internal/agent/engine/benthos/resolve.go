@@ -1,36 +1,34 @@
 package benthos
 
 import (
-	"bytes"
 	"errors"
-	"fmt"
 	"regexp"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
 
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/engine/secret"
 	"freehold.dev/freehold/internal/agent/engine/strict"
-	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/agent/secrets"
 )
 
-// interpolation is what Benthos takes for a reference to a variable.
+// interpolation matches Benthos variable references.
 var interpolation = regexp.MustCompile(`\$\{[0-9A-Za-z_.]+(:((\$\{[^}]+\})|[^}])*)?(\|[0-9A-Za-z]+)?\}`)
 
-// transformed is one that cannot be escaped.
+// transformed matches references with a transform, which cannot be escaped.
 var transformed = regexp.MustCompile(`\$\{[0-9A-Za-z_.]+(:[^}]*)?\|[0-9A-Za-z]+\}`)
 
 var digits = regexp.MustCompile(`^(0|[1-9][0-9]{0,17})$`)
 
-// resolve puts secrets into a content, as values: none can become syntax, nor a reference to a variable.
+// resolve substitutes secrets into content. Their values cannot become YAML syntax or variable
+// references.
 func resolve(content string, value func(name string) (string, error)) (string, error) {
-	if !secret.In(content) {
+	if !secrets.HasReference(content) {
 		return content, nil
 	}
 	root, lints := strict.Parse(content)
 	if len(lints) > 0 {
-		return "", rejected("%s", lints[0].Message)
+		return "", engine.InvalidConfig("%s", lints[0].Message)
 	}
 	safe := func(name string) (string, error) {
 		v, err := value(name)
@@ -38,31 +36,27 @@ func resolve(content string, value func(name string) (string, error)) (string, e
 			return "", err
 		}
 		if strings.Contains(v, "${!") || transformed.MatchString(v) {
-			return "", errors.New("its value contains ${, which Benthos would execute")
+			return "", errors.New("value contains a ${...} expression that Benthos would evaluate")
 		}
 		return interpolation.ReplaceAllStringFunc(v, func(m string) string { return "${{" + m[2:] + "}" }), nil
-	}
-	if value == nil {
-		safe = nil
 	}
 	if err := resolveNode(root, safe); err != nil {
 		return "", err
 	}
-	var out bytes.Buffer
-	encoder := yaml.NewEncoder(&out)
-	if err := encoder.Encode(root); err != nil {
-		return "", rejected("%v", err)
+	out, err := yaml.Marshal(root)
+	if err != nil {
+		return "", engine.InvalidConfig("%v", err)
 	}
-	return out.String(), nil
+	return string(out), nil
 }
 
 func resolveNode(n *yaml.Node, value func(string) (string, error)) error {
-	if n.Kind == yaml.ScalarNode && secret.In(n.Value) {
-		expanded, err := secret.Expand(n.Value, value)
+	if n.Kind == yaml.ScalarNode && secrets.HasReference(n.Value) {
+		expanded, err := secrets.Expand(n.Value, value)
 		if err != nil {
 			return err
 		}
-		// A port that stands for itself may stay a number.
+		// An unquoted reference to a number, such as a port, stays a number.
 		if n.Style != 0 || !digits.MatchString(expanded) {
 			n.Tag, n.Style = "!!str", yaml.DoubleQuotedStyle
 		} else {
@@ -76,8 +70,4 @@ func resolveNode(n *yaml.Node, value func(string) (string, error)) error {
 		}
 	}
 	return nil
-}
-
-func rejected(format string, args ...any) *engine.Error {
-	return &engine.Error{Failure: hub.Failure{Class: hub.ConfigRejected, Code: "invalid_config", Message: fmt.Sprintf(format, args...)}}
 }

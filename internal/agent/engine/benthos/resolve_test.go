@@ -10,8 +10,8 @@ import (
 	"freehold.dev/freehold/internal/agent/engine"
 )
 
-// The value that a component sees is the secret's, whatever is in it.
-func TestSecretsAreValuesAndNoSyntax(t *testing.T) {
+// Components receive secret values verbatim.
+func TestSecretsAreEscaped(t *testing.T) {
 	for _, value := range []string{
 		"plain", "with: colon # and hash", "\"quoted\" 'twice'", "two\nlines", "${HOME}", "${HOME:x}", "- a", "0123", "true", "ünïcode\t", "*a &b !c",
 	} {
@@ -21,7 +21,7 @@ func TestSecretsAreValuesAndNoSyntax(t *testing.T) {
 			t.Errorf("%q: %v", value, err)
 			continue
 		}
-		// As the library does: variables first, then YAML.
+		// Benthos expands variables before it parses the YAML.
 		env, err := environment()
 		if err != nil {
 			t.Fatal(err)
@@ -47,7 +47,7 @@ func TestSecretsAreValuesAndNoSyntax(t *testing.T) {
 	}
 }
 
-func TestSecretThatWouldBeExecutedIsRefused(t *testing.T) {
+func TestSecretWithExpressionIsRejected(t *testing.T) {
 	for _, value := range []string{`${!env("X")}`, "${X|base64}"} {
 		_, err := resolve("a: ${secret:v}", func(string) (string, error) { return value, nil })
 		var failed *engine.Error
@@ -57,19 +57,19 @@ func TestSecretThatWouldBeExecutedIsRefused(t *testing.T) {
 	}
 }
 
-func TestNumberFromASecretStaysANumber(t *testing.T) {
+func TestNumericSecret(t *testing.T) {
 	resolved, err := resolve("port: ${secret:v}\nname: \"${secret:v}\"", func(string) (string, error) { return "5432", nil })
 	if err != nil || resolved != "port: 5432\nname: \"5432\"\n" {
 		t.Errorf("%q, %v", resolved, err)
 	}
 }
 
-func TestContentWithoutSecretsIsLeftAsItIs(t *testing.T) {
+func TestResolveWithoutSecrets(t *testing.T) {
 	const content = "a:   b # comment\n"
 	if got, err := resolve(content, nil); err != nil || got != content {
 		t.Errorf("%q, %v", got, err)
 	}
 	if err := New(Config{}).Check(context.Background(), engine.Spec{Content: content}); err == nil {
-		t.Error("a content that is no pipeline passed")
+		t.Error("Check accepted an invalid pipeline")
 	}
 }

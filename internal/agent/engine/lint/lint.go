@@ -1,44 +1,42 @@
-// Package lint tells the faults of config versions of every engine. It looks at the content only: it executes nothing
-// of it, and opens no files and no connections.
+// Package lint validates configs for all engines. It executes nothing and does no I/O.
 package lint
 
 import (
 	"context"
 	"fmt"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/nodeconfig"
-	"freehold.dev/freehold/internal/hub"
 )
 
-// Linter lints contents.
+// Linter validates configs.
 type Linter struct{}
 
-// New makes a linter.
+// New returns a Linter.
 func New() Linter { return Linter{} }
 
-// maxLints is how many faults are worth telling at once.
 const maxLints = 100
 
-// Lint tells the faults of a content, in the order of the lines. Its error is that of an unknown engine.
-func (Linter) Lint(ctx context.Context, engine hub.Engine, content string) ([]hub.Lint, error) {
+// Lint returns up to 100 errors found in content. It fails if the engine is unknown.
+func (Linter) Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if len(content) > hub.MaxConfig {
-		return []hub.Lint{{Line: 1, Column: 1, Message: fmt.Sprintf("the content is longer than %d bytes", hub.MaxConfig)}}, nil
+	if len(content) > hubv1.MaxConfigSize {
+		return []hubv1.Lint{{Line: 1, Column: 1, Message: fmt.Sprintf("config exceeds %d bytes", hubv1.MaxConfigSize)}}, nil
 	}
-	var lints []hub.Lint
+	var lints []hubv1.Lint
 	switch engine {
-	case hub.EngineBenthos:
+	case hubv1.EngineBenthos:
 		lints = benthos.Lint(content)
-	case hub.EngineProcess:
+	case hubv1.EngineProcess:
 		lints = process.Lint(content)
-	case hub.EngineNode:
-		lints = nodeconfig.Lint(content)
+	case hubv1.EngineNode:
+		_, lints = nodeconfig.Parse(content)
 	default:
-		return nil, fmt.Errorf("there is no engine %q", engine)
+		return nil, fmt.Errorf("unknown engine %q", engine)
 	}
 	return lints[:min(len(lints), maxLints)], nil
 }

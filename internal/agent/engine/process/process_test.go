@@ -12,10 +12,10 @@ import (
 	"testing"
 	"time"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
-	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -48,7 +48,7 @@ func (l *log) has(line string) bool { return slices.Contains(l.get(), line) }
 
 func newEngine(t *testing.T) *process.Engine {
 	t.Helper()
-	s, err := supervise.New(supervise.Config{Command: testkit.Again("supervise")})
+	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -102,21 +102,21 @@ func TestProgramRunsUntilItIsStopped(t *testing.T) {
 	}
 }
 
-func TestSecretsReachTheEnvironmentAndTheAgentsOwnDoNot(t *testing.T) {
+func TestSecretsInEnvironment(t *testing.T) {
 	var out log
-	folder := t.TempDir()
+	dir := t.TempDir()
 	r := start(t, `
 command: /bin/sh
 args: ["-c", 'printf %s "$PASSWORD" > password; case $(env) in *FREEHOLD_SECRET*) ;; *) echo no secrets;; esac; echo in $(pwd) $PORT']
 env: {PASSWORD: "${secret:password}", PORT: 8080}
-workdir: `+folder+`
+workdir: `+dir+`
 restart: never
 `, &out)
 	wait.Receive(t, "the end", r.Done())
-	if got, err := os.ReadFile(filepath.Join(folder, "password")); err != nil || string(got) != "hunter2 \"$x\"\nline" {
+	if got, err := os.ReadFile(filepath.Join(dir, "password")); err != nil || string(got) != "hunter2 \"$x\"\nline" {
 		t.Errorf("the secret arrived as %q, %v", got, err)
 	}
-	if !out.has("stdout no secrets") || !out.has("stdout in "+folder+" 8080") {
+	if !out.has("stdout no secrets") || !out.has("stdout in "+dir+" 8080") {
 		t.Errorf("output: %v", out.lines)
 	}
 	if f := r.Err(); f != nil {
@@ -124,20 +124,20 @@ restart: never
 	}
 }
 
-func TestEndOfAProgramIsJudgedByItsRestartPolicy(t *testing.T) {
-	const finished = hub.Class("")
+func TestRestartPolicy(t *testing.T) {
+	const finished = hubv1.FailureClass("")
 	for _, tt := range []struct {
 		restart, script string
-		class           hub.Class
+		class           hubv1.FailureClass
 		code            string
 	}{
-		{"always", "exit 0", hub.Transient, "exit_status"},
-		{"always", "exit 3", hub.Transient, "exit_status"},
+		{"always", "exit 0", hubv1.ClassTransient, "exit_status"},
+		{"always", "exit 3", hubv1.ClassTransient, "exit_status"},
 		{"on-failure", "exit 0", finished, ""},
-		{"on-failure", "exit 3", hub.Transient, "exit_status"},
+		{"on-failure", "exit 3", hubv1.ClassTransient, "exit_status"},
 		{"never", "exit 0", finished, ""},
-		{"never", "exit 3", hub.Permanent, "exit_status"},
-		{"on-failure", "kill -9 $$", hub.Transient, "signal"},
+		{"never", "exit 3", hubv1.ClassPermanent, "exit_status"},
+		{"on-failure", "kill -9 $$", hubv1.ClassTransient, "signal"},
 	} {
 		t.Run(tt.restart+" "+tt.script, func(t *testing.T) {
 			var out log
@@ -157,20 +157,20 @@ func TestEndOfAProgramIsJudgedByItsRestartPolicy(t *testing.T) {
 	}
 }
 
-func TestWhatCannotStartIsClassified(t *testing.T) {
+func TestStartFailures(t *testing.T) {
 	for _, tt := range []struct {
 		content string
-		class   hub.Class
+		class   hubv1.FailureClass
 		code    string
 		message string
 	}{
-		{"command: no-such-program", hub.Permanent, "command_not_found", "no-such-program"},
-		{"command: sleep 600", hub.Permanent, "command_not_found", "arguments go into args"},
-		{"command: /no/such/program", hub.Permanent, "command_not_found", "/no/such/program"},
-		{"command: /etc/passwd", hub.Permanent, "start_failed", "permission denied"},
-		{"command: /bin/true\nworkdir: /no/such/folder", hub.Permanent, "start_failed", "workdir"},
-		{"command: /bin/true\nenv: {A: '${secret:absent}'}", hub.Transient, "secret_missing", "absent"},
-		{"comand: /bin/true", hub.ConfigRejected, "invalid_config", "line 1, column 1"},
+		{"command: no-such-program", hubv1.ClassPermanent, "command_not_found", "no-such-program"},
+		{"command: sleep 600", hubv1.ClassPermanent, "command_not_found", "put arguments in args"},
+		{"command: /no/such/program", hubv1.ClassPermanent, "command_not_found", "/no/such/program"},
+		{"command: /etc/passwd", hubv1.ClassPermanent, "start_failed", "permission denied"},
+		{"command: /bin/true\nworkdir: /no/such/folder", hubv1.ClassPermanent, "start_failed", "workdir"},
+		{"command: /bin/true\nenv: {A: '${secret:absent}'}", hubv1.ClassTransient, "secret_missing", "absent"},
+		{"comand: /bin/true", hubv1.ClassConfigRejected, "invalid_config", "line 1, column 1"},
 	} {
 		var out log
 		_, err := newEngine(t).Start(t.Context(), spec(t, tt.content, &out))
@@ -189,14 +189,14 @@ func TestCheckStartsNothing(t *testing.T) {
 		t.Error(err)
 	}
 	if err := e.Check(t.Context(), spec(t, "command: no-such-program", &out)); err == nil {
-		t.Error("a program that is not there passed")
+		t.Error("Check accepted a missing command")
 	}
 	if _, err := os.Stat(marker); err == nil {
 		t.Error("the program ran")
 	}
 }
 
-func TestFaultsHaveLineAndColumn(t *testing.T) {
+func TestLintPositions(t *testing.T) {
 	for _, tt := range []struct {
 		content string
 		line    int
@@ -211,9 +211,15 @@ func TestFaultsHaveLineAndColumn(t *testing.T) {
 		{"command: x\nstop_timeout: 5", 2, 15, "duration"},
 		{"command: x\nstop_timeout: 0s", 2, 15, "stop_timeout"},
 		{"command: x\nstop_signal: SIGWHAT", 2, 14, "SIGTERM"},
-		{"command: x\nlimits:\n  cpu: lots", 3, 8, "processors"},
+		{"command: x\nlimits:\n  cpu: lots", 3, 8, "limits.cpu: invalid CPU"},
 		{"command: x\nlimits:\n  memory: 12", 3, 11, "256Mi"},
-		{"command: x\ncommand: y", 2, 1, "twice"},
+		{"command: x\ncommand: y", 2, 1, `duplicate key "command"`},
+		{"command: &a x\nworkdir: *a", 2, 10, "workdir: aliases"},
+		{"command: x\n<<: {workdir: /}", 2, 1, "key must be a string"},
+		{"command: x\nargs: [a, null]", 2, 11, "args[1]: must not be null"},
+		{"command: x\nlimits: 1", 2, 9, "limits: must be an object"},
+		{"command: x\nlimits: {cpu: [1]}", 2, 15, "limits.cpu: must not be a list"},
+		{"command: x\nlimits: {disk: 1}", 2, 10, `unknown field "disk"`},
 		{"command: x\nenv:\n  P: ${secret:a b}", 3, 6, "secret"},
 		{"command: x\nenv:\n  FREEHOLD_RUN: y", 3, 17, "agent"},
 		{"command: x\nargs: ['${secret:p}']", 2, 8, "env"},
@@ -230,11 +236,18 @@ func TestFaultsHaveLineAndColumn(t *testing.T) {
 	}
 }
 
-func TestContentIsReadWithItsDefaults(t *testing.T) {
+func TestParseDefaults(t *testing.T) {
 	c, lints := process.Parse("command: x\nlimits: {cpu: 1.5, memory: 2Gi}\nstop_timeout: 1m\nargs: [1, yes]")
-	if len(lints) > 0 || c.Limits.CPU != 1500 || c.Limits.Memory != 2048 || c.StopTimeout != time.Minute ||
-		c.Restart != process.RestartAlways || c.ReadyAfter != time.Second || c.Args[1] != "yes" {
+	if len(lints) > 0 || c.Limits.CPU != 1500 || c.Limits.Memory != 2048 || time.Duration(c.StopTimeout) != time.Minute ||
+		c.Restart != process.RestartAlways || time.Duration(c.ReadyAfter) != time.Second || c.Args[1] != "yes" {
 		t.Errorf("%+v %v", c, lints)
+	}
+}
+
+func TestParseKeepsScalarsVerbatim(t *testing.T) {
+	c, lints := process.Parse("command: x\nargs: [010, 1.50, 2020-01-02, True]\nenv: {NULL: a}\nready_after: 0")
+	if len(lints) > 0 || strings.Join(c.Args, " ") != "010 1.50 2020-01-02 True" || c.Env["NULL"] != "a" || c.ReadyAfter != 0 {
+		t.Errorf("Parse = %+v, %v", c, lints)
 	}
 }
 

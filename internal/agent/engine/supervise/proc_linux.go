@@ -1,106 +1,67 @@
 package supervise
 
 import (
-	"bytes"
 	"os"
-	"strconv"
+	"slices"
 	"strings"
+
+	"github.com/prometheus/procfs"
 )
 
-// descendants of a process, itself not included, zombies not included.
-func descendants(of int) []int {
+// userHZ is the number of clock ticks per second in /proc.
+const userHZ = 100
+
+// descendants returns the live descendants of root.
+func descendants(root int) []int {
+	procs, _ := procfs.AllProcs()
 	children := map[int][]int{}
-	for _, pid := range processes() {
-		if parent, alive := parentOf(pid); alive {
-			children[parent] = append(children[parent], pid)
+	for _, p := range procs {
+		if stat, err := p.Stat(); err == nil && isAlive(stat) {
+			children[stat.PPID] = append(children[stat.PPID], p.PID)
 		}
 	}
-	var all []int
-	for next := children[of]; len(next) > 0; {
-		all = append(all, next...)
-		var below []int
-		for _, pid := range next {
-			below = append(below, children[pid]...)
-		}
-		next = below
+	all := children[root]
+	for i := 0; i < len(all); i++ {
+		all = append(all, children[all[i]]...)
 	}
 	return all
 }
 
-func processes() []int {
-	entries, err := os.ReadDir("/proc")
-	if err != nil {
-		return nil
-	}
-	pids := make([]int, 0, len(entries))
-	for _, e := range entries {
-		if pid, err := strconv.Atoi(e.Name()); err == nil {
-			pids = append(pids, pid)
-		}
-	}
-	return pids
-}
+func isAlive(stat procfs.ProcStat) bool { return stat.State != "Z" && stat.State != "X" }
 
-// parentOf reads the parent from /proc/PID/stat, whose second field, the program's name, may contain anything.
-func parentOf(pid int) (parent int, alive bool) {
-	stat, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
-	if err != nil {
-		return 0, false
+// findProcesses returns the other live processes that have one of the tokens in their environment
+// or are listed in members.
+func findProcesses(tokens []string, members []int) []int {
+	hasToken := func(variable string) bool {
+		token, ok := strings.CutPrefix(variable, TokenVariable+"=")
+		return ok && slices.Contains(tokens, token)
 	}
-	fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
-	if len(fields) < 2 || fields[0][0] == 'Z' || fields[0][0] == 'X' {
-		return 0, false
-	}
-	parent, err = strconv.Atoi(string(fields[1]))
-	return parent, err == nil
-}
-
-// marked are the living processes that carry one of the tokens.
-func marked(tokens []string) []int {
-	want := make(map[string]bool, len(tokens))
-	for _, t := range tokens {
-		want[t] = true
-	}
+	procs, _ := procfs.AllProcs()
 	var found []int
-	for _, pid := range processes() {
-		if pid == os.Getpid() {
+	for _, p := range procs {
+		environ, _ := p.Environ()
+		if p.PID == os.Getpid() || !slices.Contains(members, p.PID) && !slices.ContainsFunc(environ, hasToken) {
 			continue
 		}
-		environ, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/environ")
-		if err != nil {
-			continue
-		}
-		for variable := range strings.SplitSeq(string(environ), "\x00") {
-			if token, ok := strings.CutPrefix(variable, TokenVariable+"="); ok && want[token] {
-				found = append(found, pid)
-				break
-			}
+		if stat, err := p.Stat(); err == nil && isAlive(stat) {
+			found = append(found, p.PID)
 		}
 	}
 	return found
 }
 
-// treeUsage sums what the processes below pid use, for a machine without cgroups.
-func treeUsage(pid int) Usage {
+// treeUsage sums the usage of root and its descendants, for hosts without cgroups.
+func treeUsage(root int) Usage {
 	var u Usage
-	for _, p := range append(descendants(pid), pid) {
-		folder := "/proc/" + strconv.Itoa(p)
-		if stat, err := os.ReadFile(folder + "/stat"); err == nil {
-			fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
-			if len(fields) > 14 {
-				for _, f := range fields[11:15] { // utime, stime, cutime, cstime, in USER_HZ
-					ticks, _ := strconv.ParseFloat(string(f), 64)
-					u.CPUSeconds += ticks / 100
-				}
-			}
+	for _, pid := range append(descendants(root), root) {
+		p, err := procfs.NewProc(pid)
+		if err != nil {
+			continue
 		}
-		if statm, err := os.ReadFile(folder + "/statm"); err == nil {
-			if fields := bytes.Fields(statm); len(fields) > 2 {
-				resident, _ := strconv.ParseInt(string(fields[1]), 10, 64)
-				shared, _ := strconv.ParseInt(string(fields[2]), 10, 64)
-				u.MemoryBytes += (resident - shared) * int64(os.Getpagesize())
-			}
-		}
+		stat, _ := p.Stat()
+		status, _ := p.NewStatus()
+		u.CPUSeconds += stat.CPUTime() + float64(stat.CUTime+stat.CSTime)/userHZ
+		u.MemoryBytes += int64(status.RssAnon)
 	}
 	return u
 }

@@ -13,20 +13,22 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/cgroup"
 )
 
 // Process is a started program.
 type Process struct {
 	supervisor *Supervisor
 	program    Program
-	group      *group
+	group      cgroup.Group
 	shim       *exec.Cmd
-	orders     *os.File
+	commands   *os.File
 
-	started chan struct{} // closed when the program runs, or failed says why not
-	failed  *StartError
-	pid     int
-	done    chan struct{}
+	started  chan struct{} // closed once the program is running or startErr is set
+	startErr *StartError
+	pid      int
+	done     chan struct{}
 
 	mu      sync.Mutex
 	exit    Exit
@@ -35,10 +37,10 @@ type Process struct {
 	last    Usage
 }
 
-// Start runs a program and answers when it runs, with an [*StartError] when it cannot, or when ctx ends (nothing is left
-// of it then).
+// Start starts a program and returns once it is running. It returns a [*StartError] if the program
+// cannot be executed. If ctx is canceled first, the program is killed.
 func (s *Supervisor) Start(ctx context.Context, program Program) (*Process, error) {
-	if err := program.check(); err != nil {
+	if err := program.validate(); err != nil {
 		return nil, &StartError{Program: "", Err: err}
 	}
 	p := &Process{supervisor: s, program: program, started: make(chan struct{}), done: make(chan struct{})}
@@ -47,9 +49,9 @@ func (s *Supervisor) Start(ctx context.Context, program Program) (*Process, erro
 	}
 	select {
 	case <-p.started:
-		if p.failed != nil {
+		if p.startErr != nil {
 			<-p.done
-			return nil, p.failed
+			return nil, p.startErr
 		}
 		return p, nil
 	case <-ctx.Done():
@@ -59,17 +61,17 @@ func (s *Supervisor) Start(ctx context.Context, program Program) (*Process, erro
 	}
 }
 
-// pipes are this process' and the shim's ends.
+// pipes holds the agent's and the shim's ends of each pipe.
 type pipes struct{ ours, theirs []*os.File }
 
-// in makes a pipe that the shim reads, out one that it writes.
+// in creates a pipe that the shim reads, and out one that it writes.
 func (p *pipes) in() (*os.File, error)  { return p.add(false) }
 func (p *pipes) out() (*os.File, error) { return p.add(true) }
 
 func (p *pipes) add(shimWrites bool) (*os.File, error) {
 	r, w, err := os.Pipe()
 	if err != nil {
-		return nil, fmt.Errorf("make a pipe: %w", err)
+		return nil, fmt.Errorf("create pipe: %w", err)
 	}
 	if shimWrites {
 		p.ours, p.theirs = append(p.ours, r), append(p.theirs, w)
@@ -94,7 +96,7 @@ func (p *Process) launch() (err error) {
 		}
 	}()
 	ends := make([]*os.File, 0, 6)
-	// In the order of the shim's descriptors; only 0 and 4 are read by it.
+	// The index is the shim's file descriptor number.
 	for _, pipe := range []func() (*os.File, error){fds.in, fds.out, fds.out, fds.out, fds.in, fds.out} {
 		end, err := pipe()
 		if err != nil {
@@ -102,27 +104,32 @@ func (p *Process) launch() (err error) {
 		}
 		ends = append(ends, end)
 	}
-	if p.group, err = p.supervisor.cgroups.make(p.program.Token, p.program.Limits); err != nil {
-		return fmt.Errorf("make the run's cgroup: %w", err)
+	p.group = p.supervisor.group(p.program.Token)
+	limits := p.program.Limits
+	if err := p.group.Create(cgroup.Limits{
+		CPUMillicores: limits.CPUMillicores, MemoryBytes: int64(limits.MemoryMiB) << 20, OOMKillAll: limits.MemoryMiB > 0,
+	}); err != nil {
+		_ = p.group.Remove()
+		return fmt.Errorf("set up cgroup: %w", err)
 	}
-	command := p.supervisor.config.Command
+	argv := p.supervisor.config.Command
 	p.shim = &exec.Cmd{
-		Path: command[0], Args: command,
+		Path: argv[0], Args: argv,
 		Stdin: fds.theirs[0], Stdout: fds.theirs[1], Stderr: fds.theirs[2], ExtraFiles: fds.theirs[3:],
-		Env:         []string{TokenVariable + "=" + p.program.Token, "GOMAXPROCS=1", "GOGC=50"},
+		Env:         []string{TokenVariable + "=" + p.program.Token},
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true},
 	}
 	if err := p.shim.Start(); err != nil {
-		p.group.remove()
+		_ = p.group.Remove()
 		return fmt.Errorf("%w: %w", ErrShim, err)
 	}
 	closeAll(fds.theirs)
 	fds.theirs = nil
-	p.orders = ends[0]
-	p.order(order{Start: &startOrder{
+	p.commands = ends[0]
+	p.send(command{Start: &startCommand{
 		Argv: p.program.Argv, Env: append(p.program.Env, TokenVariable+"="+p.program.Token), Dir: p.program.Dir,
 		StopSignal: int(p.program.StopSignal), StopTimeout: p.program.StopTimeout, StopGroup: p.program.StopGroup,
-		Status: p.program.Status != nil, Enter: p.group.enter(), Leave: p.supervisor.cgroups.leave(),
+		Status: p.program.Status != nil, Enter: p.group.ProcsFiles(), Leave: p.supervisor.cgroups.Self().ProcsFiles(),
 	}})
 	go p.watch(ends)
 	return nil
@@ -134,7 +141,7 @@ func (p *Process) watch(ends []*os.File) {
 	readers.Go(func() { readLines(ends[1], func(l []byte) { p.program.Output("stdout", text(l)) }) })
 	readers.Go(func() { readLines(ends[2], func(l []byte) { p.program.Output("stderr", text(l)) }) })
 	readers.Go(func() {
-		// A program that does not read its input, or not all, is none of our business.
+		// The program is not required to read its input.
 		_, _ = ends[4].Write(p.program.Input)
 		_ = ends[4].Close()
 	})
@@ -145,10 +152,10 @@ func (p *Process) watch(ends []*os.File) {
 			}
 		})
 	})
-	gone := p.follow(ends[3])
+	gone := p.readEvents(ends[3])
 	_ = p.shim.Wait()
 	if !gone {
-		p.lost()
+		p.killOrphans()
 	}
 	p.drain(&readers, ends)
 	p.finish(gone)
@@ -156,17 +163,17 @@ func (p *Process) watch(ends []*os.File) {
 	close(p.done)
 }
 
-// follow takes the shim's events until it ends, and tells whether it saw the last process go.
-func (p *Process) follow(status io.Reader) (gone bool) {
+// readEvents handles shim events until the pipe closes. It reports whether all processes exited.
+func (p *Process) readEvents(status io.Reader) (gone bool) {
 	decoder := json.NewDecoder(bufio.NewReader(status))
 	running := false
-	settle := func(failed *StartError) {
+	markStarted := func(startErr *StartError) {
 		if !running {
-			running, p.failed = true, failed
+			running, p.startErr = true, startErr
 			close(p.started)
 		}
 	}
-	defer func() { settle(&StartError{Program: p.program.Argv[0], Err: ErrShim}) }()
+	defer func() { markStarted(&StartError{Program: p.program.Argv[0], Err: ErrShim}) }()
 	for {
 		var e event
 		if decoder.Decode(&e) != nil {
@@ -175,13 +182,13 @@ func (p *Process) follow(status io.Reader) (gone bool) {
 		switch {
 		case e.Started != 0:
 			p.pid = e.Started
-			settle(nil)
+			markStarted(nil)
 		case e.Failed != "":
 			var err error = syscall.Errno(e.Errno)
 			if e.Errno == 0 {
 				err = errors.New(e.Failed)
 			}
-			settle(&StartError{Program: p.program.Argv[0], Err: err})
+			markStarted(&StartError{Program: p.program.Argv[0], Err: err})
 			gone = true
 		case e.Exited != nil:
 			p.mu.Lock()
@@ -193,76 +200,63 @@ func (p *Process) follow(status io.Reader) (gone bool) {
 	}
 }
 
-// lost finds what is left of a run whose shim was killed.
-func (p *Process) lost() {
+// killOrphans kills the processes left behind by a killed shim.
+func (p *Process) killOrphans() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	if err := p.supervisor.Clean(ctx, []string{p.program.Token}); err != nil {
-		p.supervisor.config.Logger.Error("a run whose supervisor was killed did not end", "error", err)
+		p.supervisor.config.Logger.Error("failed to kill processes after their supervisor died", "error", err)
 	}
 }
 
-// drain waits for the rest of the output. All writers are dead; one that escaped may hold up nothing.
+// drain waits for the remaining output. It times out in case an escaped process holds a pipe open.
 func (p *Process) drain(readers *sync.WaitGroup, ends []*os.File) {
-	all := make(chan struct{})
-	go func() {
-		readers.Wait()
-		close(all)
-	}()
 	deadline := time.AfterFunc(5*time.Second, func() { closeAll(ends) })
 	defer deadline.Stop()
-	<-all
+	readers.Wait()
 }
 
 func (p *Process) finish(gone bool) {
-	usage := p.group.usage()
-	if state := p.shim.ProcessState; usage == (Usage{}) && state != nil {
+	stats := p.group.Stats()
+	if state := p.shim.ProcessState; stats.CPU == 0 && state != nil {
 		// There is no cgroup. The shim's CPU time includes that of the processes it reaped.
-		usage.CPUSeconds = (state.UserTime() + state.SystemTime()).Seconds()
+		stats.CPU = state.UserTime() + state.SystemTime()
 	}
-	oom := p.group.outOfMemory()
-	p.group.remove()
+	_ = p.group.Remove()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if usage.CPUSeconds > p.last.CPUSeconds {
-		p.last.CPUSeconds = usage.CPUSeconds
-	}
-	p.last.MemoryBytes = 0
+	p.last = Usage{CPUSeconds: max(p.last.CPUSeconds, stats.CPU.Seconds())}
 	if !p.exited {
 		p.exit = Exit{Code: -1, Lost: !gone}
 	}
-	p.exit.OutOfMemory = oom
+	p.exit.OutOfMemory = stats.OOMKilled
 	p.exit.Stopped = p.stopped
 	p.exited = true
 }
 
-func (p *Process) order(o order) {
-	line, err := json.Marshal(o)
-	if err != nil {
-		return
-	}
-	// A shim that does not listen has ended, or was stopped.
-	_, _ = p.orders.Write(append(line, '\n'))
+func (p *Process) send(o command) {
+	// The write fails only if the shim has exited. SIGCONT undoes any SIGSTOP from the program.
+	_ = json.NewEncoder(p.commands).Encode(o)
 	_ = p.shim.Process.Signal(syscall.SIGCONT)
 }
 
-// Done is closed when no process of the run is left.
+// Done returns a channel that is closed when all processes of the run have exited.
 func (p *Process) Done() <-chan struct{} { return p.done }
 
-// Exit tells, after Done, how the program ended.
+// Exit returns the exit status. It is valid once Done is closed.
 func (p *Process) Exit() Exit {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.exit
 }
 
-// Stop asks the program to end. It answers when Done is closed, at once by force when ctx ends.
+// Stop stops the program gracefully and waits for it. If ctx is canceled, the program is killed.
 func (p *Process) Stop(ctx context.Context) error {
 	p.mu.Lock()
 	p.stopped = p.stopped || !p.exited
 	p.mu.Unlock()
-	p.order(order{Stop: true})
-	// The shim keeps the grace. It is not waited for without end: the program may have stopped it.
+	p.send(command{Stop: true})
+	// The shim enforces StopTimeout, but the program may have suspended the shim.
 	grace := time.NewTimer(p.program.StopTimeout + shimGrace)
 	defer grace.Stop()
 	select {
@@ -272,48 +266,45 @@ func (p *Process) Stop(ctx context.Context) error {
 	case <-grace.C:
 	}
 	p.Kill()
-	// The kernel ends what is killed, but for what hangs in a system call.
+	// A process in uninterruptible sleep does not exit on SIGKILL.
 	select {
 	case <-p.done:
 		return nil
 	case <-time.After(10 * time.Second):
-		return fmt.Errorf("processes of run %s do not end", p.program.Token)
+		return fmt.Errorf("processes of run %s did not exit after SIGKILL", p.program.Token)
 	}
 }
 
-// shimGrace is how long a shim may take to do what it was told to.
+// shimGrace is how long the shim has to carry out a command.
 const shimGrace = 5 * time.Second
 
-// Kill ends the run by force and does not wait. A shim that does not do it is killed itself, and then what it leaves.
+// Kill kills the run without waiting. If the shim does not respond, it is killed too.
 func (p *Process) Kill() {
-	p.order(order{Kill: true})
-	late := time.AfterFunc(shimGrace, func() { _ = p.shim.Process.Kill() })
+	p.send(command{Kill: true})
+	timer := time.AfterFunc(shimGrace, func() { _ = p.shim.Process.Kill() })
 	go func() {
 		<-p.done
-		late.Stop()
+		timer.Stop()
 	}()
 }
 
-// Usage of all processes of the run, the last known when it ended.
+// Usage returns the total usage of the run's processes, or the final value after it has exited.
 func (p *Process) Usage() Usage {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.exited {
 		return p.last
 	}
-	if u := p.group.usage(); u != (Usage{}) {
-		p.last = u
+	if s := p.group.Stats(); s.CPU > 0 && s.MemoryBytes > 0 {
+		p.last = Usage{CPUSeconds: s.CPU.Seconds(), MemoryBytes: s.MemoryBytes}
 	} else {
 		p.last = treeUsage(p.shim.Process.Pid)
 	}
 	return p.last
 }
 
-// Pid of the program's first process.
+// Pid returns the PID of the main process.
 func (p *Process) Pid() int { return p.pid }
-
-// MaxLine is the longest line of output, in bytes; longer ones are cut into several.
-const MaxLine = 8 << 10
 
 func readLines(from io.Reader, to func([]byte)) {
 	r := bufio.NewReaderSize(from, MaxLine)

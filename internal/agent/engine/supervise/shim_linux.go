@@ -15,96 +15,96 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The shim's descriptors: 0 orders, 1 and 2 the program's output, then these.
+// File descriptors of the shim. Descriptor 0 carries commands; 1 and 2 are the program's output.
 const (
 	statusFD       = 3
 	programStdinFD = 4
 	programPipeFD  = 5
 )
 
-// Main is the shim: the whole of a hidden subcommand of the agent, which answers the status to exit with.
+// Main runs the shim and returns its exit code.
 func Main() int {
-	// PR_SET_PDEATHSIG of the program fires when the thread that forked it ends.
+	// PR_SET_PDEATHSIG fires when the forking thread exits.
 	runtime.LockOSThread()
 	for _, fd := range []int{statusFD, programStdinFD, programPipeFD} {
 		syscall.CloseOnExec(fd)
 	}
-	// Not ignored, as that would be inherited: the agent decides when the program is stopped.
+	// Catch these signals instead of ignoring them, because the program would inherit SIG_IGN.
 	signal.Notify(make(chan os.Signal, 8), unix.SIGTERM, unix.SIGINT, unix.SIGHUP, unix.SIGQUIT, unix.SIGPIPE)
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return 1
 	}
 	s := &shim{events: json.NewEncoder(os.NewFile(statusFD, "status"))}
-	orders := json.NewDecoder(bufio.NewReader(os.Stdin))
-	var first order
-	if orders.Decode(&first) != nil || first.Start == nil {
+	commands := json.NewDecoder(bufio.NewReader(os.Stdin))
+	var first command
+	if commands.Decode(&first) != nil || first.Start == nil {
 		return 1
 	}
-	s.order = *first.Start
+	s.config = *first.Start
 	if err := s.start(); err != nil {
 		e := event{Failed: err.Error()}
 		var errno syscall.Errno
 		if errors.As(err, &errno) {
 			e.Errno = int(errno)
 		}
-		s.tell(e)
+		s.send(e)
 		return 1
 	}
-	s.tell(event{Started: s.pid})
-	go s.obey(orders)
+	s.send(event{Started: s.pid})
+	go s.handleCommands(commands)
 	s.reap()
-	s.tell(event{Gone: true})
+	s.send(event{Gone: true})
 	return 0
 }
 
 type shim struct {
-	order  startOrder
+	config startCommand
 	pid    int
 	events *json.Encoder
 
 	mu      sync.Mutex
-	reaped  bool // the first process is gone: its number may be another's
+	reaped  bool // the main process was reaped, so its PID may be reused
 	stopped bool
 	killing bool
 }
 
-// tell does not care for errors: an agent that does not listen any more is noticed by its orders' end.
-func (s *shim) tell(e event) { _ = s.events.Encode(e) }
+// send ignores errors: a dead agent is detected by EOF on the command pipe.
+func (s *shim) send(e event) { _ = s.events.Encode(e) }
 
 func (s *shim) start() error {
-	for _, file := range s.order.Enter {
+	for _, file := range s.config.Enter {
 		if err := os.WriteFile(file, []byte("0"), 0); err != nil {
 			return err
 		}
 	}
 	files := []uintptr{programStdinFD, 1, 2}
-	if s.order.Status {
+	if s.config.Status {
 		files = append(files, programPipeFD)
 	}
-	pid, err := syscall.ForkExec(s.order.Argv[0], s.order.Argv, &syscall.ProcAttr{
-		Dir: s.order.Dir, Env: s.order.Env, Files: files,
+	pid, err := syscall.ForkExec(s.config.Argv[0], s.config.Argv, &syscall.ProcAttr{
+		Dir: s.config.Dir, Env: s.config.Env, Files: files,
 		Sys: &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL},
 	})
-	for _, file := range s.order.Leave {
-		// Staying costs the run the shim's own memory, no more.
+	for _, file := range s.config.Leave {
+		// On failure, the shim's memory is merely charged to the run.
 		_ = os.WriteFile(file, []byte("0"), 0)
 	}
 	if err != nil {
 		return err
 	}
 	s.pid = pid
-	// The last writer of a pipe is the program, so that its end is seen. Descriptor 2 stays, for a panic of the shim.
+	// Close our copies so that the agent sees EOF. Keep stderr for panics.
 	for _, fd := range []int{1, programStdinFD, programPipeFD} {
 		_ = syscall.Close(fd)
 	}
 	return nil
 }
 
-func (s *shim) obey(orders *json.Decoder) {
+func (s *shim) handleCommands(commands *json.Decoder) {
 	for {
-		var o order
-		if err := orders.Decode(&o); err != nil {
-			grace := s.order.StopTimeout
+		var o command
+		if err := commands.Decode(&o); err != nil {
+			grace := s.config.StopTimeout
 			if errors.Is(err, io.EOF) {
 				grace = min(grace, orphanGrace)
 			}
@@ -115,7 +115,7 @@ func (s *shim) obey(orders *json.Decoder) {
 		case o.Kill:
 			s.kill()
 		case o.Stop:
-			s.stop(s.order.StopTimeout)
+			s.stop(s.config.StopTimeout)
 		}
 	}
 }
@@ -126,25 +126,25 @@ func (s *shim) stop(grace time.Duration) {
 	if s.reaped {
 		return
 	}
-	time.AfterFunc(grace, s.kill) // the shortest counts: an agent that dies while it waits leaves less time
+	time.AfterFunc(grace, s.kill) // a later call may shorten the deadline
 	if s.stopped {
 		return
 	}
 	s.stopped = true
 	target := s.pid
-	if s.order.StopGroup {
+	if s.config.StopGroup {
 		target = -s.pid
 	}
-	_ = syscall.Kill(target, syscall.Signal(s.order.StopSignal))
+	_ = syscall.Kill(target, syscall.Signal(s.config.StopSignal))
 }
 
-// kill ends every descendant, and those that they start meanwhile.
+// kill keeps killing descendants until the shim exits, to catch concurrent forks.
 func (s *shim) kill() {
 	s.mu.Lock()
-	again := s.killing
+	alreadyKilling := s.killing
 	s.killing = true
 	s.mu.Unlock()
-	if again {
+	if alreadyKilling {
 		return
 	}
 	go func() {
@@ -158,10 +158,10 @@ func (s *shim) kill() {
 	}()
 }
 
-// reap waits until no child is left. A descendant whose parent ended is a child.
+// reap waits for all children, including adopted orphans.
 func (s *shim) reap() {
 	for {
-		// Only a wait that leaves the child as it is: its number must not be free before the lock is held.
+		// WNOWAIT keeps the PID reserved until collect holds the lock.
 		err := unix.Waitid(unix.P_ALL, 0, nil, unix.WEXITED|unix.WNOWAIT, nil)
 		switch {
 		case errors.Is(err, unix.EINTR):
@@ -193,15 +193,15 @@ func (s *shim) collect() {
 		if status.Signaled() {
 			exit = &Exit{Code: 128 + int(status.Signal()), Signal: int(status.Signal())}
 		}
-		s.tell(event{Exited: exit})
-		s.dismissLeftovers()
+		s.send(event{Exited: exit})
+		s.stopLeftovers()
 	}
 }
 
-// dismissLeftovers stops what the program left behind: without its first process there is no program.
-func (s *shim) dismissLeftovers() {
+// stopLeftovers stops the processes that outlive the main process.
+func (s *shim) stopLeftovers() {
 	for _, pid := range descendants(os.Getpid()) {
-		_ = syscall.Kill(pid, syscall.Signal(s.order.StopSignal))
+		_ = syscall.Kill(pid, syscall.Signal(s.config.StopSignal))
 	}
-	time.AfterFunc(min(s.order.StopTimeout, leftoverGrace), s.kill)
+	time.AfterFunc(min(s.config.StopTimeout, leftoverGrace), s.kill)
 }

@@ -15,18 +15,18 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestNothingOutlivesAKilledAgent(t *testing.T) {
-	t.Parallel() // it waits for seconds, as the others that are
+func TestAgentCrashStopsProcesses(t *testing.T) {
+	t.Parallel()
 	killedAgent(t, "agent", detach+`; echo main $$; while :; do sleep 0.05; done`)
 }
 
-// An agent that waits for a stop, for as long as the program may take, is killed meanwhile.
-func TestNothingOutlivesAnAgentThatIsKilledWhileItStops(t *testing.T) {
+// Killing the agent during a graceful stop must shorten the one-hour grace period.
+func TestAgentCrashDuringStop(t *testing.T) {
 	t.Parallel()
 	killedAgent(t, "stopping agent", `trap 'echo main $$' TERM; `+detach+`; while :; do sleep 0.05; done`)
 }
 
-// killedAgent kills an agent whose script has told the numbers of its two processes.
+// killedAgent kills an agent once the script has printed its two PIDs, and waits for both to exit.
 func killedAgent(t *testing.T, kind, script string) {
 	t.Helper()
 	self, err := os.Executable()
@@ -39,7 +39,7 @@ func killedAgent(t *testing.T, kind, script string) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		// As the next agent does; only the run's cgroup is left, if the test passed.
+		// Remove the cgroup, as the next agent would.
 		if err := s.Clean(context.Background(), []string{token(t)}); err != nil {
 			t.Error(err)
 		}
@@ -70,7 +70,7 @@ func killedAgent(t *testing.T, kind, script string) {
 	}
 }
 
-func TestProgramThatStopsItsSupervisorCanBeStopped(t *testing.T) {
+func TestStopWithSuspendedShim(t *testing.T) {
 	t.Parallel()
 	var out lines
 	started := filepath.Join(t.TempDir(), "started")
@@ -91,11 +91,11 @@ func TestProgramThatStopsItsSupervisorCanBeStopped(t *testing.T) {
 		t.Fatal(err, ctx.Err())
 	}
 	if exit := p.Exit(); !exit.Stopped || alive(t, pid) || alive(t, shim) {
-		t.Fatalf("%+v, and the program or its supervisor is alive", exit)
+		t.Fatalf("exit = %+v, want stopped with no surviving process", exit)
 	}
 }
 
-func TestMemoryLimitEndsTheRun(t *testing.T) {
+func TestMemoryLimit(t *testing.T) {
 	var out lines
 	s, err := newSupervisor()
 	if err != nil {

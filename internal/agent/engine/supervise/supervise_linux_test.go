@@ -19,7 +19,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// The test program is also the shim, and an agent that gets killed.
+// The test binary also acts as the shim and as an agent.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
@@ -38,11 +38,11 @@ func TestMain(m *testing.M) {
 }
 
 func newSupervisor() (*supervise.Supervisor, error) {
-	return supervise.New(supervise.Config{Command: testkit.Again("supervise")})
+	return supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
 }
 
-// agent starts a shell script and waits to be killed; or stops it when it has told that its detached process is up, and is
-// killed then.
+// agent runs a shell script until it is killed. If stop is set, it begins a graceful stop once the
+// detached process has started.
 func agent(token, script string, stop bool) int {
 	s, err := newSupervisor()
 	if err != nil {
@@ -141,7 +141,7 @@ func token(t *testing.T) string {
 func alive(t *testing.T, pid string) bool {
 	t.Helper()
 	if _, err := strconv.Atoi(pid); err != nil {
-		t.Fatalf("%q is no process number", pid)
+		t.Fatalf("invalid PID %q", pid)
 	}
 	stat, err := os.ReadFile("/proc/" + pid + "/stat")
 	if err != nil {
@@ -159,7 +159,7 @@ func untilProcContains(t *testing.T, file, text string) {
 	})
 }
 
-func TestOutputAndStatusOfAProgramAreSeen(t *testing.T) {
+func TestOutputAndExitStatus(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), "echo to out; echo to err >&2; exit 7", out.add))
 	if exit := done(t, p); exit.Code != 7 || exit.Signal != 0 || exit.Stopped || exit.Lost {
@@ -169,7 +169,7 @@ func TestOutputAndStatusOfAProgramAreSeen(t *testing.T) {
 	out.untilLine(t, "stderr to err")
 }
 
-func TestInputAndStatusPipeReachTheProgram(t *testing.T) {
+func TestInputAndStatusPipe(t *testing.T) {
 	var out, status lines
 	program := shell(token(t), "cat; echo told >&3", out.add)
 	program.Input = []byte("a secret\nanother")
@@ -181,7 +181,7 @@ func TestInputAndStatusPipeReachTheProgram(t *testing.T) {
 	status.untilLine(t, "status told")
 }
 
-func TestLongLinesAreCut(t *testing.T) {
+func TestLongLinesAreSplit(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), "head -c 20000 /dev/zero | tr '\\0' x; echo; printf 'bad \\377 byte\\n'", out.add))
 	done(t, p)
@@ -205,7 +205,7 @@ func TestLongLinesAreCut(t *testing.T) {
 	}
 }
 
-func TestProgramThatCannotStartSaysWhy(t *testing.T) {
+func TestStartError(t *testing.T) {
 	s, err := newSupervisor()
 	if err != nil {
 		t.Fatal(err)
@@ -213,8 +213,8 @@ func TestProgramThatCannotStartSaysWhy(t *testing.T) {
 	program := shell(token(t), "", func(string, string) {})
 	program.Argv = []string{"/no/such/program"}
 	_, err = s.Start(t.Context(), program)
-	var failed *supervise.StartError
-	if !errors.As(err, &failed) || !errors.Is(err, syscall.ENOENT) {
+	var startErr *supervise.StartError
+	if !errors.As(err, &startErr) || !errors.Is(err, syscall.ENOENT) {
 		t.Errorf("error = %v", err)
 	}
 	program.Argv = []string{"/etc/passwd"}
@@ -223,19 +223,19 @@ func TestProgramThatCannotStartSaysWhy(t *testing.T) {
 	}
 }
 
-func TestSupervisorThatDoesNotStartIsSaid(t *testing.T) {
-	for _, command := range []string{"/no/such/supervisor", "/bin/true"} {
-		s, err := supervise.New(supervise.Config{Command: []string{command}})
+func TestShimStartError(t *testing.T) {
+	for _, argv := range []string{"/no/such/supervisor", "/bin/true"} {
+		s, err := supervise.New(supervise.Config{Command: []string{argv}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if _, err := s.Start(t.Context(), shell(token(t), "true", func(string, string) {})); !errors.Is(err, supervise.ErrShim) {
-			t.Errorf("%s: error = %v", command, err)
+			t.Errorf("%s: error = %v", argv, err)
 		}
 	}
 }
 
-func TestStopLetsTheProgramFinish(t *testing.T) {
+func TestGracefulStop(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), `trap 'echo drained; exit 0' TERM; echo up; while :; do sleep 0.05; done`, out.add))
 	out.untilLine(t, "stdout up")
@@ -262,7 +262,7 @@ func TestStopKillsAfterTheTimeout(t *testing.T) {
 	}
 }
 
-func TestStopByForceWhenItsContextEnds(t *testing.T) {
+func TestStopKillsOnCancel(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), `trap '' TERM; echo up; while :; do sleep 0.05; done`, out.add))
 	out.untilLine(t, "stdout up")
@@ -276,10 +276,10 @@ func TestStopByForceWhenItsContextEnds(t *testing.T) {
 	}
 }
 
-// A process in a session of its own, whose parent has ended, that does not care for signals.
-var detach = `('` + strings.Join(testkit.Again("setsid"), "' '") + `' /bin/sh -c 'trap "" TERM; echo detached $$; while :; do sleep 0.05; done' &)`
+// detach starts a daemon that ignores SIGTERM.
+var detach = `('` + strings.Join(testkit.ReexecCommand("setsid"), "' '") + `' /bin/sh -c 'trap "" TERM; echo detached $$; while :; do sleep 0.05; done' &)`
 
-func TestDetachedProcessesEndWithTheProgram(t *testing.T) {
+func TestStopKillsDaemons(t *testing.T) {
 	var out lines
 	program := shell(token(t), detach+"; while :; do sleep 0.05; done", out.add)
 	program.StopTimeout = 100 * time.Millisecond
@@ -293,15 +293,15 @@ func TestDetachedProcessesEndWithTheProgram(t *testing.T) {
 	}
 }
 
-func TestDetachedProcessesEndWhenTheProgramEndsByItself(t *testing.T) {
+func TestExitKillsDaemons(t *testing.T) {
 	var out lines
-	goOn := filepath.Join(t.TempDir(), "go on")
+	proceed := filepath.Join(t.TempDir(), "go on")
 	program := shell(token(t), detach+`; while [ ! -e "$0" ]; do sleep 0.05; done; exit 3`, out.add)
-	program.Argv = append(program.Argv, goOn)
+	program.Argv = append(program.Argv, proceed)
 	program.StopTimeout = 500 * time.Millisecond
 	_, p := start(t, program)
 	pid := out.untilLine(t, "stdout detached")
-	if err := os.WriteFile(goOn, nil, 0o600); err != nil {
+	if err := os.WriteFile(proceed, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if exit := done(t, p); exit.Code != 3 {
@@ -326,7 +326,7 @@ func parent(t *testing.T, pid int) int {
 	return ppid
 }
 
-func TestNothingOutlivesAKilledSupervisor(t *testing.T) {
+func TestShimCrashKillsProcesses(t *testing.T) {
 	var out lines
 	_, p := start(t, shell(token(t), detach+"; while :; do sleep 0.05; done", out.add))
 	pid := out.untilLine(t, "stdout detached")
@@ -341,7 +341,7 @@ func TestNothingOutlivesAKilledSupervisor(t *testing.T) {
 	}
 }
 
-func TestSurvivorsOfEarlierAgentsAreCleaned(t *testing.T) {
+func TestClean(t *testing.T) {
 	mine, other := token(t), token(t)+"-other"
 	survivor := func(token string) *exec.Cmd {
 		c := exec.Command("sleep", "600")

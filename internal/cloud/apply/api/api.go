@@ -1,42 +1,42 @@
-// Package api serves over HTTP what becomes of tenants' declarations: applies with their logs and approvals, plans, and the
-// versions of OpenTofu's state.
+// Package api serves applies, plans and OpenTofu state versions.
 package api
 
 import (
 	"context"
 	"errors"
-	"strings"
+	"net/http"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Applies keeps and changes the records. Errors wrap [store.ErrNotFound] where there is no such tenant, apply or version, and
-// [cloud.ErrRefused] where the tenant's present state does not allow it. [apply.Service] is one.
-type Applies interface {
-	Applies(ctx context.Context, tenant string, offset, limit int) (found []apply.Apply, total int, err error)
-	Apply(ctx context.Context, tenant, id string) (*apply.Apply, error)
+// Runner is the part of [apply.Service] that the API uses. Its errors wrap [store.ErrNotFound] for
+// an unknown tenant, apply or version, and cloud.ErrRefused if the current state forbids the action.
+type Runner interface {
 	Log(ctx context.Context, tenant, id string) (*apply.Log, error)
-	Cancel(ctx context.Context, tenant, id, by string) (*apply.Apply, error)
-	Approve(ctx context.Context, tenant, plan, by string) (*apply.Approval, error)
+	Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.Apply, error)
+	Approve(ctx context.Context, tenant, plan, by string) (*cloudv1.Approval, error)
 	Retry(ctx context.Context, tenant, by string) error
 	StateVersions(ctx context.Context, tenant string) ([]apply.StateInfo, error)
 	StateVersion(ctx context.Context, tenant string, version int64) ([]byte, error)
 }
 
-// Planner knows what would be applied next. Its errors are those of [Applies]; an [apply.PlanError] is a plan that could not
-// be made.
+// Planner operates on a tenant's desired configuration. It returns the same errors as [Runner], or
+// an [apply.PlanError] if planning fails.
 type Planner interface {
-	Plan(ctx context.Context, tenant string) (*apply.Planned, error)
+	Plan(ctx context.Context, tenant string) (*apply.Plan, error)
 	RestoreState(ctx context.Context, tenant string, version int64, by string) (*apply.StateInfo, error)
 }
 
-// Config of the API. All fields are needed.
+// Config holds the dependencies of the API. All fields are required.
 type Config struct {
-	Applies Applies
+	Store   store.Store
+	Applies Runner
 	Planner Planner
-	// Caller names the caller of an authenticated request.
+	// Caller returns the name of the authenticated user.
 	Caller func(context.Context) string
 }
 
@@ -46,12 +46,7 @@ const tenantPath = "/api/v1/tenants/{name}"
 
 var tags = []string{"Applies"}
 
-// TenantPath names a tenant.
-type TenantPath struct {
-	Name string `path:"name" doc:"The tenant's name."`
-}
-
-// Register adds the operations to an API that owns /api/v1.
+// Register adds the routes to the API that owns /api/v1.
 func Register(a *rest.API, config Config) {
 	s := &service{config}
 	s.registerApplies(a)
@@ -59,18 +54,16 @@ func Register(a *rest.API, config Config) {
 	s.registerState(a)
 }
 
-// problem says in the API's terms why something was not done; other errors stay as they are.
+// problem maps the errors of the apply service to responses.
 func problem(err error) error {
-	var unmade *apply.PlanError
+	var planErr *apply.PlanError
 	switch {
-	case errors.Is(err, cloud.ErrRefused):
-		return rest.Conflict("%s", strings.TrimPrefix(err.Error(), cloud.ErrRefused.Error()+": "))
-	case errors.As(err, &unmade):
-		return rest.Conflict("%s", unmade.Error())
+	case errors.As(err, &planErr):
+		return rest.Conflict("%s", planErr)
 	case errors.Is(err, apply.ErrNoLog):
-		return &rest.Problem{Status: 410, Reason: rest.ReasonGone, Message: err.Error()}
+		return &rest.Problem{Status: http.StatusGone, Message: err.Error()}
 	case errors.Is(err, context.DeadlineExceeded):
-		return rest.Unavailable("the plan took longer than %s and was given up; see with GET …/applies whether other applies take all the places", planDeadline)
+		return rest.Unavailable("plan timed out after %s; check whether it was queued behind other applies", planTimeout)
 	}
-	return err
+	return cloudapi.ConflictIfRefused(err)
 }

@@ -3,6 +3,7 @@ package api_test
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,8 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
@@ -20,33 +23,33 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// refused checks the server's reason, and that its message says what is given.
-func refused(t *testing.T, err error, reason string, says ...string) {
+// wantError checks an error's reason and that its message contains the given strings.
+func wantError(t *testing.T, err error, reason string, substrings ...string) {
 	t.Helper()
 	var e *client.Error
 	if !errors.As(err, &e) || e.Reason != reason {
-		t.Errorf("%v, not refused as %s", err, reason)
+		t.Errorf("error = %v, want reason %s", err, reason)
 		return
 	}
-	for _, s := range says {
+	for _, s := range substrings {
 		if !strings.Contains(e.Message, s) {
-			t.Errorf("%q does not say %q", e.Message, s)
+			t.Errorf("%q does not contain %q", e.Message, s)
 		}
 	}
 }
 
-func TestAppliesTellWhatWasDone(t *testing.T) {
-	d := newDesk(t)
+func TestListApplies(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["view"]
 	if list, err := c.Applies(t.Context(), "prod", 0); err != nil || len(list) != 0 {
 		t.Errorf("before the first: %v, %v", list, err)
 	}
 	first := d.apply(map[string]tofutest.Thing{"a": {}, "b": {Fail: "no room"}})
-	if first.Result != "failed" || first.Error != tofutest.AddressOf("b")+": The thing refuses to be made: no room" || first.FinishedAt == nil {
+	if first.Result != "failed" || first.Error != tofutest.AddressOf("b")+": Injected failure: no room" || first.FinishedAt == nil {
 		t.Errorf("first %+v", first)
 	}
 	second := d.apply(map[string]tofutest.Thing{"a": {}, "b": {}})
-	if second.Result != "succeeded" || second.Plan != (client.PlanSummary{Add: 1}) || len(second.Resources) != 1 ||
+	if second.Result != "succeeded" || second.Plan != (cloudv1.PlanSummary{Add: 1}) || len(second.Resources) != 1 ||
 		second.Resources[0].Address != tofutest.AddressOf("b") || second.Resources[0].Action != "create" || second.Resources[0].State != "done" {
 		t.Errorf("second %+v", second)
 	}
@@ -55,17 +58,17 @@ func TestAppliesTellWhatWasDone(t *testing.T) {
 		t.Errorf("%+v, %v", list, err)
 	}
 	_, err = c.Applies(t.Context(), "none", 0)
-	refused(t, err, "NotFound", `tenant "none"`)
+	wantError(t, err, "NotFound", `tenant "none"`)
 	_, err = c.Apply(t.Context(), "prod", "none")
-	refused(t, err, "NotFound", `apply "none"`)
+	wantError(t, err, "NotFound", `apply "none"`)
 	_, err = c.Applies(t.Context(), "prod", 501)
-	refused(t, err, "BadRequest", "limit")
+	wantError(t, err, "BadRequest", "limit")
 }
 
-func TestLogGoesOnUntilTheApplyEnds(t *testing.T) {
-	d := newDesk(t)
+func TestApplyLog(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["view"]
-	d.declare(map[string]tofutest.Thing{"a": {}, "slow": {Delay: 300}})
+	d.setDesired(map[string]tofutest.Thing{"a": {}, "slow": {Delay: 300}})
 	running := d.begin()
 	var log bytes.Buffer
 	if err := c.ApplyLog(t.Context(), "prod", running.ID, &log); err != nil {
@@ -76,69 +79,69 @@ func TestLogGoesOnUntilTheApplyEnds(t *testing.T) {
 			t.Errorf("the log has no %q:\n%s", want, &log)
 		}
 	}
-	wait.Until(t, "it is settled", func() (any, bool) { return d.newest(), d.newest().Ended() })
+	wait.Until(t, "the apply finishes", func() (any, bool) { return d.newest(), d.newest().Ended() })
 	var again bytes.Buffer
 	if err := c.ApplyLog(t.Context(), "prod", running.ID, &again); err != nil || again.String() != log.String() {
 		t.Errorf("read again: %v\n%s", err, &again)
 	}
-	refused(t, c.ApplyLog(t.Context(), "prod", "none", io.Discard), "NotFound")
+	wantError(t, c.ApplyLog(t.Context(), "prod", "none", io.Discard), "NotFound")
 	for i := range 3 {
 		d.apply(map[string]tofutest.Thing{"a": {Text: fmt.Sprint(i)}, "slow": {}})
 	}
-	refused(t, c.ApplyLog(t.Context(), "prod", running.ID, io.Discard), "Gone", "not kept any more")
+	wantError(t, c.ApplyLog(t.Context(), "prod", running.ID, io.Discard), "Gone", "no longer available")
 }
 
-func TestBlockedPlanIsLetThroughByItsApprovalAlone(t *testing.T) {
-	d := newDesk(t)
+func TestApprovePlan(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["edit"]
 	approve := func(plan string) error {
-		_, err := c.RequestApply(t.Context(), "prod", client.ApplyRequest{Approve: plan})
+		_, err := c.RequestApply(t.Context(), "prod", cloudv1.ApplyRequest{Approve: plan})
 		return err
 	}
-	refused(t, approve("0123456789abcdef"), "Conflict", "no plan")
+	wantError(t, approve("0123456789abcdef"), "Conflict", "no plan")
 	d.apply(map[string]tofutest.Thing{"a": {}, "b": {}, "c": {}})
 	less := map[string]tofutest.Thing{"a": {}, "b": {}}
 	blocked := d.apply(less)
-	if blocked.Result != client.ApplyBlocked || blocked.PlanID == "" || !slices.Equal(blocked.Blocked, []string{tofutest.AddressOf("c") + " (delete)"}) || !d.exists("c") {
+	if blocked.Result != cloudv1.ApplyBlocked || blocked.PlanID == "" || !slices.Equal(blocked.Blocked, []string{tofutest.AddressOf("c") + " (delete)"}) || !d.exists("c") {
 		t.Fatalf("%+v", blocked)
 	}
-	refused(t, approve("0123456789abcdef"), "Conflict", blocked.PlanID, tofutest.AddressOf("c"))
+	wantError(t, approve("0123456789abcdef"), "Conflict", blocked.PlanID, tofutest.AddressOf("c"))
 	if err := approve(blocked.PlanID); err != nil {
 		t.Fatal(err)
 	}
-	// Another plan has come of what is declared before the approval was made use of.
+	// The spec changes before the approval is used, which produces a different plan.
 	other := d.apply(map[string]tofutest.Thing{"a": {}})
-	if other.Result != client.ApplyBlocked || other.PlanID == blocked.PlanID || !d.exists("b") || !d.exists("c") {
+	if other.Result != cloudv1.ApplyBlocked || other.PlanID == blocked.PlanID || !d.exists("b") || !d.exists("c") {
 		t.Fatalf("%+v", other)
 	}
-	refused(t, approve(blocked.PlanID), "Conflict", other.PlanID)
+	wantError(t, approve(blocked.PlanID), "Conflict", other.PlanID)
 	if err := approve(other.PlanID); err != nil {
 		t.Fatal(err)
 	}
-	through := d.apply(map[string]tofutest.Thing{"a": {}})
-	if through.Result != "succeeded" || through.ApprovedBy != "edit-user" || through.PlanID != other.PlanID || d.exists("b") || d.exists("c") || !d.exists("a") {
-		t.Errorf("%+v", through)
+	approved := d.apply(map[string]tofutest.Thing{"a": {}})
+	if approved.Result != "succeeded" || approved.ApprovedBy != "edit-user" || approved.PlanID != other.PlanID || d.exists("b") || d.exists("c") || !d.exists("a") {
+		t.Errorf("%+v", approved)
 	}
-	refused(t, approve(other.PlanID), "Conflict", "no plan")
-	_, err := c.RequestApply(t.Context(), "none", client.ApplyRequest{Approve: "x"})
-	refused(t, err, "NotFound")
+	wantError(t, approve(other.PlanID), "Conflict", "no plan")
+	_, err := c.RequestApply(t.Context(), "none", cloudv1.ApplyRequest{Approve: "x"})
+	wantError(t, err, "NotFound")
 	if got := d.audit(); !slices.Equal(got, []string{"approve-plan by edit-user", "approve-plan by edit-user"}) {
 		t.Errorf("audit %v", got)
 	}
 }
 
-func TestCancelledApplyIsHeldUntilSomebodyAsksForIt(t *testing.T) {
-	d := newDesk(t)
+func TestCancelApply(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["edit"]
 	things := map[string]tofutest.Thing{"a": {}, "slow": {Delay: 600000}}
-	d.declare(things)
+	d.setDesired(things)
 	running := d.begin()
-	wait.Until(t, "it is at work", func() (any, bool) { return d.newest(), d.exists("a") })
+	wait.Until(t, "the apply creates a resource", func() (any, bool) { return d.newest(), d.exists("a") })
 	if _, err := c.CancelApply(t.Context(), "prod", running.ID); err != nil {
 		t.Fatal(err)
 	}
-	wait.Until(t, "it has ended", func() (any, bool) { return d.newest(), d.newest().Ended() })
-	if got := d.newest(); got.Result != "cancelled" || got.Error != "Cancelled by edit-user" {
+	wait.Until(t, "the apply finishes", func() (any, bool) { return d.newest(), d.newest().Ended() })
+	if got := d.newest(); got.Result != "cancelled" || got.Error != "Canceled by edit-user" {
 		t.Errorf("%+v", got)
 	}
 	held := func() bool {
@@ -149,29 +152,29 @@ func TestCancelledApplyIsHeldUntilSomebodyAsksForIt(t *testing.T) {
 		return rec.Holds(d.spec().Digest)
 	}
 	if !held() {
-		t.Error("it would begin again at once")
+		t.Error("the canceled apply would restart immediately")
 	}
 	_, err := c.CancelApply(t.Context(), "prod", running.ID)
-	refused(t, err, "Conflict", "has ended: cancelled")
+	wantError(t, err, "Conflict", "already finished: cancelled")
 	_, err = c.CancelApply(t.Context(), "prod", "none")
-	refused(t, err, "NotFound")
-	if _, err := c.RequestApply(t.Context(), "prod", client.ApplyRequest{}); err != nil || held() {
-		t.Errorf("asked for, and still held: %v", err)
+	wantError(t, err, "NotFound")
+	if _, err := c.RequestApply(t.Context(), "prod", cloudv1.ApplyRequest{}); err != nil || held() {
+		t.Errorf("still on hold after a retry request: %v", err)
 	}
 	if got := d.audit(); !slices.Equal(got, []string{"cancel-apply by edit-user", "retry-apply by edit-user"}) {
 		t.Errorf("audit %v", got)
 	}
 }
 
-func TestPlanTellsWhatAnApplyWouldDoAndDoesNothing(t *testing.T) {
-	d := newDesk(t)
+func TestPlan(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["edit"]
-	d.declare(map[string]tofutest.Thing{"a": {}})
-	if plan, err := c.Plan(t.Context(), "prod"); err != nil || plan.Summary != (client.PlanSummary{Add: 1}) || plan.Blocked || d.exists("a") {
-		t.Errorf("of a tenant that has nothing: %+v, %v", plan, err)
+	d.setDesired(map[string]tofutest.Thing{"a": {}})
+	if plan, err := c.Plan(t.Context(), "prod"); err != nil || plan.Summary != (cloudv1.PlanSummary{Add: 1}) || plan.Blocked || d.exists("a") {
+		t.Errorf("plan of an empty tenant: %+v, %v", plan, err)
 	}
 	d.apply(map[string]tofutest.Thing{"a": {}, "b": {Text: "1", Secret: "hunter2"}, "c": {}})
-	d.declare(map[string]tofutest.Thing{"b": {Text: "2", Secret: "hunter3"}, "c": {Kind: "other"}, "d": {}})
+	d.setDesired(map[string]tofutest.Thing{"b": {Text: "2", Secret: "hunter3"}, "c": {Kind: "other"}, "d": {}})
 	plan, err := c.Plan(t.Context(), "prod")
 	if err != nil {
 		t.Fatal(err)
@@ -186,26 +189,26 @@ func TestPlanTellsWhatAnApplyWouldDoAndDoesNothing(t *testing.T) {
 		"replace " + tofutest.AddressOf("c") + ` true [{kind  "other"}]`,
 		"create " + tofutest.AddressOf("d") + " false []",
 	}
-	if !slices.Equal(got, want) || !plan.Blocked || plan.Summary != (client.PlanSummary{Add: 2, Change: 1, Destroy: 2}) {
+	if !slices.Equal(got, want) || !plan.Blocked || plan.Summary != (cloudv1.PlanSummary{Add: 2, Change: 1, Destroy: 2}) {
 		t.Errorf("plan %+v\n%s", plan, strings.Join(got, "\n"))
 	}
 	if !d.exists("a") || d.exists("d") {
-		t.Error("it did something")
+		t.Error("planning changed resources")
 	}
 	if blocked := d.apply(map[string]tofutest.Thing{"b": {Text: "2", Secret: "hunter3"}, "c": {Kind: "other"}, "d": {}}); blocked.PlanID != plan.ID {
-		t.Errorf("its apply has plan %s, not %s", blocked.PlanID, plan.ID)
+		t.Errorf("apply has plan %s, want %s", blocked.PlanID, plan.ID)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := c.Plan(ctx, "prod"); !errors.Is(err, context.Canceled) {
-		t.Errorf("given up: %v", err)
+		t.Errorf("canceled plan: %v", err)
 	}
 	_, err = c.Plan(t.Context(), "none")
-	refused(t, err, "NotFound")
+	wantError(t, err, "NotFound")
 }
 
-func TestStateIsRestoredUnlessSomethingWouldGo(t *testing.T) {
-	d := newDesk(t)
+func TestRestoreState(t *testing.T) {
+	d := newFixture(t)
 	c := d.clients["edit"]
 	if list, err := d.clients["view"].StateVersions(t.Context(), "prod"); err != nil || len(list) != 0 {
 		t.Errorf("before the first apply: %v, %v", list, err)
@@ -216,39 +219,39 @@ func TestStateIsRestoredUnlessSomethingWouldGo(t *testing.T) {
 	if err != nil || len(list) != 2 || list[0].Version != 2 || !list[0].Current || list[1].Current || list[1].Size == 0 || list[1].Apply == "" {
 		t.Fatalf("%+v, %v", list, err)
 	}
-	if body, err := c.StateVersion(t.Context(), "prod", 1); err != nil || !bytes.Contains(body, []byte("encrypted_data")) || bytes.Contains(body, []byte("world_thing")) {
+	if body, err := c.StateVersion(t.Context(), "prod", 1); err != nil || !bytes.Contains(body, []byte("encrypted_data")) || bytes.Contains(body, []byte("fake_thing")) {
 		t.Errorf("%s, %v", body, err)
 	}
 	_, err = c.StateVersion(t.Context(), "prod", 7)
-	refused(t, err, "NotFound", "version 7")
+	wantError(t, err, "NotFound", "version 7")
 	_, err = c.RestoreState(t.Context(), "prod", 2)
-	refused(t, err, "Conflict", "in force")
+	wantError(t, err, "Conflict", "already current")
 	_, err = c.RestoreState(t.Context(), "prod", 7)
-	refused(t, err, "NotFound")
-	// What version 1 knows would go.
-	d.declare(map[string]tofutest.Thing{"b": {}})
+	wantError(t, err, "NotFound")
+	// Restoring version 1 would destroy "a".
+	d.setDesired(map[string]tofutest.Thing{"b": {}})
 	_, err = c.RestoreState(t.Context(), "prod", 1)
-	refused(t, err, "Conflict", tofutest.AddressOf("a"))
-	d.declare(map[string]tofutest.Thing{"a": {}, "b": {}})
+	wantError(t, err, "Conflict", tofutest.AddressOf("a"))
+	d.setDesired(map[string]tofutest.Thing{"a": {}, "b": {}})
 	if now, err := c.RestoreState(t.Context(), "prod", 1); err != nil || now.Version != 3 || now.RestoredFrom != 1 || !now.Current {
 		t.Fatalf("%+v, %v", now, err)
 	}
 	if next := d.apply(map[string]tofutest.Thing{"a": {}, "b": {}}); next.Result != "succeeded" || next.Plan.Add != 1 || next.Plan.Destroy != 0 {
-		t.Errorf("from there: %+v", next)
+		t.Errorf("apply after the restore: %+v", next)
 	}
 	if got := d.audit(); !slices.Equal(got, []string{"restore-state by edit-user"}) {
 		t.Errorf("audit %v", got)
 	}
 }
 
-func TestDeletedTenantIsLeftAlone(t *testing.T) {
-	d := newDesk(t)
+func TestApplyDeletedTenant(t *testing.T) {
+	d := newFixture(t)
 	err := d.store.Update(t.Context(), func(tx store.Tx) error {
 		tenant, err := cloud.Tenants.Get(tx, "prod")
 		if err != nil {
 			return err
 		}
-		tenant.Finalizers = []string{cloud.FinalizerMachines}
+		tenant.Finalizers = []string{cloudv1.FinalizerMachines}
 		if err := cloud.Tenants.Update(tx, tenant); err != nil {
 			return err
 		}
@@ -258,33 +261,64 @@ func TestDeletedTenantIsLeftAlone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = d.clients["edit"].RequestApply(t.Context(), "prod", client.ApplyRequest{})
-	refused(t, err, "Conflict", "being deleted")
+	_, err = d.clients["edit"].RequestApply(t.Context(), "prod", cloudv1.ApplyRequest{})
+	wantError(t, err, "Conflict", "being deleted")
 }
 
-func TestEveryRouteAsksForItsRole(t *testing.T) {
-	d := newDesk(t)
+func TestApplyRoles(t *testing.T) {
+	d := newFixture(t)
 	rank := map[string]int{"view": 1, "edit": 2, "admin": 3}
 	n := 0
 	for path, item := range d.rest.OpenAPI().Paths {
 		path = strings.NewReplacer("{name}", "none", "{id}", "none", "{version}", "1").Replace(path)
 		for method, op := range map[string]*huma.Operation{http.MethodGet: item.Get, http.MethodPost: item.Post, http.MethodDelete: item.Delete} {
-			if op == nil {
+			if op == nil || op.Tags[0] == "Discovery" {
 				continue
 			}
 			n++
 			for role, c := range d.clients {
 				status := d.status(c, method, path)
 				if allowed := status != http.StatusForbidden; allowed != (rank[role] >= rank[op.Extensions["x-access"].(string)]) || allowed && status != http.StatusNotFound {
-					t.Errorf("%s %s answers %d to %s", method, path, status, role)
+					t.Errorf("%s %s returned %d to %s", method, path, status, role)
 				}
 			}
 			if status := d.status(nil, method, path); status != http.StatusUnauthorized {
-				t.Errorf("%s %s answers %d to a stranger", method, path, status)
+				t.Errorf("%s %s returned %d without credentials", method, path, status)
 			}
 		}
 	}
-	if n != 9 {
+	if n != 11 {
 		t.Errorf("%d routes", n)
+	}
+}
+
+func TestWatchApplies(t *testing.T) {
+	d := newFixture(t)
+	const path = "/api/v1/tenants/prod/applies"
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	var id string
+	var seen []meta.ConditionStatus
+	for event, err := range client.Objects(d.clients["view"], path).Watch(ctx, client.WatchOptions{}) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		if event.Type == meta.Bookmark {
+			id = d.apply(map[string]tofutest.Thing{"a": {}}).ID
+			continue
+		}
+		var status meta.Readiness
+		if err := json.Unmarshal(event.Object.Status, &status); err != nil || event.Object.Metadata.Name != id {
+			t.Fatalf("event = %+v, %v; want one for apply %s", event, err, id)
+		}
+		if seen = slices.Compact(append(seen, status.Conditions[0].Status)); slices.Contains(seen, meta.ConditionTrue) {
+			break
+		}
+	}
+	if want := []meta.ConditionStatus{meta.ConditionFalse, meta.ConditionTrue}; !slices.Equal(seen, want) {
+		t.Errorf("Ready = %v, want %v", seen, want)
+	}
+	if status := d.status(d.clients["view"], http.MethodGet, path+"/"+id+"/events"); status != http.StatusOK {
+		t.Errorf("events of one apply: status %d", status)
 	}
 }

@@ -2,89 +2,133 @@ package api
 
 import (
 	"context"
+	"math"
 	"net/http"
+	"time"
 
-	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/cloud/apply"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// ApplyPath names an apply of a tenant.
-type ApplyPath struct {
-	TenantPath
-	ID string `path:"id" doc:"The apply's id."`
+// Applies defines the Apply kind.
+func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
+	return &resource.Definition[struct{}, cloudv1.Apply]{
+		Info: &resource.Info{
+			Kind: "Apply", Singular: "apply", Plural: "applies",
+			Description: "An apply is one OpenTofu run for a tenant.",
+			Storage:     cloud.Applies.Kind,
+			Parent:      cloudapi.TenantInfo,
+			ParentLabel: cloudv1.LabelTenant,
+			Verbs:       []meta.Verb{meta.VerbWatch},
+			CustomVerbs: []meta.Verb{meta.VerbList, meta.VerbGet},
+			NewestFirst: true,
+			Columns: []meta.Column{
+				{Name: "RESULT", JSONPath: "{.status.result}"},
+				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},
+				{Name: "PLAN", JSONPath: "+{.status.plan.add} ~{.status.plan.change} -{.status.plan.destroy}"},
+				{Name: "SECONDS", JSONPath: "{.status.seconds}"},
+				{Name: "PHASE", JSONPath: "{.status.phase}", Wide: true},
+				{Name: "ERROR", JSONPath: "{.status.error}", Wide: true},
+			},
+		},
+		Convert: func(obj meta.Resource[struct{}, cloudv1.Apply]) any { return wireApply(obj) },
+	}
+}
+
+func wireApply(obj meta.Resource[struct{}, cloudv1.Apply]) cloudv1.ApplyObject {
+	a := obj.Status
+	if !a.StartedAt.IsZero() && a.StartedAt.Before(obj.Metadata.CreatedAt) {
+		obj.Metadata.CreatedAt = a.StartedAt // migrated applies were stored long after they ran
+	}
+	if a.FinishedAt == nil {
+		a.Seconds = time.Since(a.StartedAt).Seconds()
+	}
+	a.Seconds = math.Round(a.Seconds*1000) / 1000
+
+	ready := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: a.Result, Message: a.Error, LastTransitionTime: a.StartedAt}
+	if a.Result == string(tofu.Succeeded) && a.FinishedAt != nil {
+		ready.Status, ready.LastTransitionTime = meta.ConditionTrue, *a.FinishedAt
+	}
+	readiness := meta.Readiness{ObservedGeneration: obj.Metadata.Generation, Conditions: []meta.Condition{ready}}
+	if a.FinishedAt != nil && ready.Status != meta.ConditionTrue {
+		readiness.Conditions = append(readiness.Conditions, meta.Condition{
+			Type: meta.ConditionStalled, Status: meta.ConditionTrue, Reason: a.Result, Message: a.Error, LastTransitionTime: *a.FinishedAt,
+		})
+	}
+	return cloudv1.ApplyObject{
+		APIVersion: obj.APIVersion, Kind: obj.Kind, Metadata: obj.Metadata,
+		Status: cloudv1.ApplyStatus{Apply: a, Readiness: readiness},
+		Apply:  a,
+	}
 }
 
 type (
-	appliesInput struct {
-		TenantPath
-		rest.Page
+	applyPath struct {
+		cloudapi.TenantPath
+		ID string `path:"id" doc:"The apply's ID."`
 	}
-	appliesOutput struct{ Body ApplyList }
-	applyOutput   struct{ Body client.Apply }
-	requestInput  struct {
-		TenantPath
-		Body client.ApplyRequest
+	listInput struct {
+		cloudapi.TenantPath
+		rest.ListInput
 	}
-	requestOutput struct{ Body client.ApplyRequested }
+	requestInput struct {
+		cloudapi.TenantPath
+		Body cloudv1.ApplyRequest
+	}
+	applyList     meta.List[cloudv1.ApplyObject]
+	applyOutput   struct{ Body cloudv1.ApplyObject }
+	requestOutput struct{ Body cloudv1.ApplyRequested }
 )
-
-// ApplyList is a page of a tenant's applies.
-type ApplyList struct {
-	Items []client.Apply `json:"items"`
-	Total int            `json:"total" doc:"How many there are. The last 200 that have ended are kept."`
-}
 
 func (s *service) registerApplies(a *rest.API) {
 	const all, one = tenantPath + "/applies", tenantPath + "/applies/{id}"
 	rest.Register(a, rest.Operation{
 		Method: http.MethodGet, Path: all, ID: "list-applies", Access: rest.View, Tags: tags,
 		Summary:     "List a tenant's applies",
-		Description: "Newest first, with what was planned, how each resource went, how long it took, and the first error. One that is queued or running is among them, as far as it has come.",
+		Description: "Returns the queued or running apply and the last 200 finished ones, newest first.",
 	}, s.list)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodGet, Path: one, ID: "get-apply", Access: rest.View, Tags: tags, Summary: "Get an apply",
 	}, s.get)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodGet, Path: one + "/log", ID: "get-apply-log", Access: rest.View, Tags: tags, Produces: "text/plain",
-		Summary:     "Read an apply's log",
-		Description: "What OpenTofu says, without secrets, a line at a time. While the apply runs the answer goes on, and ends when the apply ends. The logs of the last ten applies are kept.",
+		Summary:     "Get an apply's log",
+		Description: "Streams OpenTofu's output, with secrets redacted, until the apply finishes. The logs of the last ten applies are kept.",
 	}, s.log)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodPost, Path: all, ID: "request-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
 		Summary: "Approve a blocked plan, or apply now",
-		Description: "With approve, just the plan of that id is let through: one that would do anything else waits for an approval of its own. " +
-			"With an empty object, what is declared is applied now: after a failure without waiting, after a cancellation again, and a blocked plan is made anew.",
+		Description: "With approve, approves exactly the plan with that ID; a different plan needs its own approval. " +
+			"With an empty object, applies the current spec immediately, even after a failure, a cancellation or a blocked plan.",
 	}, s.request)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodDelete, Path: one, ID: "cancel-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
 		Summary: "Cancel an apply",
-		Description: "OpenTofu finishes what it is at and saves its state. What is declared is not applied until something else is declared, " +
-			"or an apply is asked for. An apply that takes apart a deleted tenant is not cancelled.",
+		Description: "OpenTofu finishes its current operations and saves its state. No apply starts until the spec changes " +
+			"or one is requested. The apply that destroys a deleted tenant cannot be canceled.",
 	}, s.cancel)
 }
 
-func (s *service) list(ctx context.Context, in *appliesInput) (*appliesOutput, error) {
-	found, total, err := s.Applies.Applies(ctx, in.Name, in.Offset, in.Limit)
-	if err != nil {
-		return nil, problem(err)
+func (s *service) list(ctx context.Context, in *listInput) (*resource.Response[applyList], error) {
+	page, err := Applies().List(ctx, s.Store, in.Name, in.ListInput)
+	list := applyList{Metadata: page.Metadata, Total: page.Total, Items: make([]cloudv1.ApplyObject, len(page.Items))}
+	for i, obj := range page.Items {
+		list.Items[i] = wireApply(obj)
 	}
-	out := &appliesOutput{ApplyList{Items: make([]client.Apply, len(found)), Total: total}}
-	for i := range found {
-		out.Body.Items[i] = wireApply(&found[i])
-	}
-	return out, nil
+	return &resource.Response[applyList]{Body: list}, err
 }
 
-func (s *service) get(ctx context.Context, in *ApplyPath) (*applyOutput, error) {
-	found, err := s.Applies.Apply(ctx, in.Name, in.ID)
-	if err != nil {
-		return nil, problem(err)
-	}
-	return &applyOutput{wireApply(found)}, nil
+func (s *service) get(ctx context.Context, in *applyPath) (*applyOutput, error) {
+	obj, err := Applies().Read(ctx, s.Store, resource.Ref{Parent: in.Name, Name: in.ID})
+	return &applyOutput{wireApply(obj)}, err
 }
 
-func (s *service) log(ctx context.Context, in *ApplyPath) (*rest.Stream, error) {
+func (s *service) log(ctx context.Context, in *applyPath) (*rest.Stream, error) {
 	l, err := s.Applies.Log(ctx, in.Name, in.ID)
 	if err != nil {
 		return nil, problem(err)
@@ -98,30 +142,19 @@ func (s *service) request(ctx context.Context, in *requestInput) (*requestOutput
 		return &requestOutput{}, problem(s.Applies.Retry(ctx, in.Name, by))
 	}
 	approval, err := s.Applies.Approve(ctx, in.Name, in.Body.Approve, by)
+	return &requestOutput{cloudv1.ApplyRequested{Approval: approval}}, problem(err)
+}
+
+func (s *service) cancel(ctx context.Context, in *applyPath) (*applyOutput, error) {
+	// Read the metadata first, because canceling a queued apply deletes it.
+	obj, err := Applies().Read(ctx, s.Store, resource.Ref{Parent: in.Name, Name: in.ID})
+	if err != nil {
+		return nil, err
+	}
+	canceled, err := s.Applies.Cancel(ctx, in.Name, in.ID, s.Caller(ctx))
 	if err != nil {
 		return nil, problem(err)
 	}
-	return &requestOutput{client.ApplyRequested{Approval: &client.Approval{Plan: approval.Plan, By: approval.By, At: approval.At}}}, nil
-}
-
-func (s *service) cancel(ctx context.Context, in *ApplyPath) (*applyOutput, error) {
-	found, err := s.Applies.Cancel(ctx, in.Name, in.ID, s.Caller(ctx))
-	if err != nil {
-		return nil, problem(err)
-	}
-	return &applyOutput{wireApply(found)}, nil
-}
-
-func wireApply(a *apply.Apply) client.Apply {
-	w := client.Apply{
-		ID: a.ID, Trigger: a.Trigger, Destroy: a.Destroy, StartedAt: a.Started, FinishedAt: a.Finished, Seconds: a.Seconds,
-		Result: a.Result, Error: a.Error, Blocked: a.Blocked, PlanID: a.PlanID, ApprovedBy: a.ApprovedBy, Phase: string(a.Phase),
-		Plan: client.PlanSummary{Add: a.Plan.Add, Change: a.Plan.Change, Destroy: a.Plan.Destroy},
-	}
-	for _, r := range a.Resources {
-		w.Resources = append(w.Resources, client.ApplyResource{
-			Address: r.Address, Action: r.Action, State: r.State, StartedAt: r.Started, Seconds: r.Duration.Seconds(),
-		})
-	}
-	return w
+	obj.Status = *canceled
+	return &applyOutput{wireApply(obj)}, nil
 }

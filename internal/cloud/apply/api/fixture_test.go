@@ -18,15 +18,17 @@ import (
 	"testing"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
-	"freehold.dev/freehold/internal/cloud/tofu/tofutest/worldprovider"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest/fakeprovider"
 	"freehold.dev/freehold/internal/identity"
 	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -37,31 +39,31 @@ import (
 // TestMain lets the test binary be the supervisor, as the server's binary is.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
-		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{tofutest.Address: worldprovider.New}))
+		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{tofutest.Address: fakeprovider.New}))
 	}
 	os.Exit(tofutest.Run(m))
 }
 
-// desk is the API over real HTTP, with the real records, store and identity, and one tenant "prod" whose declaration are
-// things in a world.
-type desk struct {
+// fixture serves the API over HTTP with the real apply service, store and identity service. Its
+// tenant "prod" has fake resources, which are files in a directory.
+type fixture struct {
 	*testing.T
-	store   store.Store
-	applies *apply.Service
-	world   string
-	url     string
-	clients map[string]*client.Client // by role
-	tokens  map[*client.Client]string
-	rest    *rest.API
-	uid     string
+	store       store.Store
+	applies     *apply.Service
+	resourceDir string
+	url         string
+	clients     map[string]*client.Client // by role
+	tokens      map[*client.Client]string
+	rest        *rest.API
+	uid         string
 
-	mu       sync.Mutex
-	declared map[string]tofutest.Thing
+	mu      sync.Mutex
+	desired map[string]tofutest.Thing
 }
 
-func newDesk(t *testing.T) *desk {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	d := &desk{T: t, world: t.TempDir(), clients: map[string]*client.Client{}, tokens: map[*client.Client]string{}}
+	d := &fixture{T: t, resourceDir: t.TempDir(), clients: map[string]*client.Client{}, tokens: map[*client.Client]string{}}
 	d.store = testkit.Store(t, append(cloud.Kinds(), identity.Kinds()...)...)
 	tenant := &cloud.Tenant{}
 	tenant.Name = "prod"
@@ -81,13 +83,14 @@ func newDesk(t *testing.T) *desk {
 		Title: "Freehold", Version: "test", Prefixes: []string{"/api/v1"}, Logger: quiet,
 		Authenticate: who.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 	})
-	api.Register(d.rest, api.Config{Applies: d.applies, Planner: d, Caller: identityapi.Caller})
+	api.Register(d.rest, api.Config{Store: d.store, Applies: d.applies, Planner: d, Caller: identityapi.Caller})
+	resource.Registry{api.Applies()}.Register(d.rest, resource.Config{Store: d.store, Authorize: identityapi.Authorize})
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)
 	d.url = server.URL
 	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
 		name := string(role) + "-user"
-		if _, err := users.CreateUser(t.Context(), identity.UserInput{Name: name, Role: role, Password: "correct horse battery"}); err != nil {
+		if _, err := users.CreateUser(t.Context(), name, role, "correct horse battery"); err != nil {
 			t.Fatal(err)
 		}
 		login, err := users.Login(t.Context(), name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
@@ -102,18 +105,18 @@ func newDesk(t *testing.T) *desk {
 	return d
 }
 
-func (d *desk) openApplies() {
+func (d *fixture) openApplies() {
 	supervisor, err := tofutest.Supervisor()
 	if err != nil {
 		d.Fatal(err)
 	}
-	folder := d.TempDir()
-	root, err := secrets.Open(d.Context(), d.store, filepath.Join(folder, "root.key"))
+	dir := d.TempDir()
+	root, err := secrets.Open(d.Context(), d.store, filepath.Join(dir, "root.key"))
 	if err != nil {
 		d.Fatal(err)
 	}
 	d.applies, err = apply.New(d.Context(), apply.Config{
-		Store: d.store, Folder: filepath.Join(folder, "tofu"), Root: root, Self: supervisor,
+		Store: d.store, Dir: filepath.Join(dir, "tofu"), Root: root, Supervisor: supervisor,
 		Tofu: tofu.Binary{Path: tofutest.Double, Version: tofutest.Version}, KeepRuns: 2, KeepStates: 5, Grace: 5 * time.Second,
 	})
 	if err != nil {
@@ -128,17 +131,17 @@ func (d *desk) openApplies() {
 	})
 }
 
-// declare says what is to be in the world.
-func (d *desk) declare(things map[string]tofutest.Thing) {
+// setDesired sets the resources that should exist.
+func (d *fixture) setDesired(things map[string]tofutest.Thing) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.declared = things
+	d.desired = things
 }
 
-func (d *desk) spec() apply.Spec {
+func (d *fixture) spec() apply.Spec {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	config := tofutest.Config(d.world, d.declared, tofu.Encryption(""))
+	config := tofutest.Config(d.resourceDir, d.desired, tofu.Encryption(""))
 	sum := sha256.Sum256(config)
 	return apply.Spec{
 		UID: d.uid, Tenant: "prod", Trigger: "test", Digest: hex.EncodeToString(sum[:]),
@@ -146,25 +149,25 @@ func (d *desk) spec() apply.Spec {
 	}
 }
 
-// Plan and RestoreState make the desk an api.Planner.
-func (d *desk) Plan(ctx context.Context, tenant string) (*apply.Planned, error) {
+// Plan and RestoreState implement [api.Planner].
+func (d *fixture) Plan(ctx context.Context, tenant string) (*apply.Plan, error) {
 	if tenant != "prod" {
 		return nil, fmt.Errorf("tenant %q: %w", tenant, store.ErrNotFound)
 	}
 	return d.applies.Plan(ctx, d.spec())
 }
 
-func (d *desk) RestoreState(ctx context.Context, tenant string, version int64, by string) (*apply.StateInfo, error) {
+func (d *fixture) RestoreState(ctx context.Context, tenant string, version int64, by string) (*apply.StateInfo, error) {
 	if tenant != "prod" {
 		return nil, fmt.Errorf("tenant %q: %w", tenant, store.ErrNotFound)
 	}
 	return d.applies.RestoreState(ctx, d.spec(), version, by)
 }
 
-// begin starts an apply of what is declared and answers it.
-func (d *desk) begin() *client.Apply {
+// begin starts an apply and returns its record.
+func (d *fixture) begin() *cloudv1.Apply {
 	d.Helper()
-	wait.NoError(d, "the run before gives its place back", func() error {
+	wait.NoError(d, "the previous run finishes", func() error {
 		err := d.applies.Begin(d.Context(), d.spec())
 		if err != nil && !errors.Is(err, apply.ErrRunning) {
 			d.Fatal(err)
@@ -174,7 +177,7 @@ func (d *desk) begin() *client.Apply {
 	return d.newest()
 }
 
-func (d *desk) newest() *client.Apply {
+func (d *fixture) newest() *cloudv1.Apply {
 	d.Helper()
 	list, err := d.clients["view"].Applies(d.Context(), "prod", 1)
 	if err != nil || len(list) != 1 {
@@ -183,12 +186,12 @@ func (d *desk) newest() *client.Apply {
 	return &list[0]
 }
 
-// apply makes what is declared true, and answers what came of it.
-func (d *desk) apply(things map[string]tofutest.Thing) *client.Apply {
+// apply runs an apply to completion and returns its record.
+func (d *fixture) apply(things map[string]tofutest.Thing) *cloudv1.Apply {
 	d.Helper()
-	d.declare(things)
+	d.setDesired(things)
 	id := d.begin().ID
-	var done *client.Apply
+	var done *cloudv1.Apply
 	wait.Until(d, "the apply ends", func() (any, bool) {
 		var err error
 		if done, err = d.clients["view"].Apply(d.Context(), "prod", id); err != nil {
@@ -199,13 +202,13 @@ func (d *desk) apply(things map[string]tofutest.Thing) *client.Apply {
 	return done
 }
 
-func (d *desk) exists(thing string) bool {
-	_, err := os.Stat(filepath.Join(d.world, thing))
+func (d *fixture) exists(thing string) bool {
+	_, err := os.Stat(filepath.Join(d.resourceDir, thing))
 	return err == nil
 }
 
-// audit lists the actions that were recorded, with who did them.
-func (d *desk) audit() []string {
+// audit returns the tenant's audit entries as "<action> by <user>".
+func (d *fixture) audit() []string {
 	d.Helper()
 	var out []string
 	err := d.store.View(d.Context(), func(r store.Reader) error {
@@ -227,8 +230,8 @@ func (d *desk) audit() []string {
 	return out
 }
 
-// status of a request with an empty object as its body, by the owner of a client; nil: by a stranger.
-func (d *desk) status(c *client.Client, method, path string) int {
+// status sends an empty object with the credentials of c, if any, and returns the status code.
+func (d *fixture) status(c *client.Client, method, path string) int {
 	d.Helper()
 	req, err := http.NewRequestWithContext(d.Context(), method, d.url+path, strings.NewReader("{}"))
 	if err != nil {

@@ -3,29 +3,29 @@ package api
 import (
 	"context"
 	"net/http"
+	"slices"
 	"time"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// planDeadline is how long a plan may take.
-const planDeadline = 5 * time.Minute
+const planTimeout = 5 * time.Minute
 
-type planOutput struct{ Body client.Plan }
+type planOutput struct{ Body cloudv1.Plan }
 
 func (s *service) registerPlan(a *rest.API) {
 	rest.Register(a, rest.Operation{
-		Method: http.MethodPost, Path: tenantPath + "/plan", ID: "plan-tenant", Access: rest.Edit, Tags: tags, Lasts: planDeadline,
-		Summary: "Tell what an apply would do",
-		Description: "Plans what is declared by now and changes nothing. Secrets are not told. The plan is given up when the request is, or " +
-			"after five minutes.",
+		Method: http.MethodPost, Path: tenantPath + "/plan", ID: "plan-tenant", Access: rest.Edit, Tags: tags, MaxDuration: planTimeout,
+		Summary:     "Preview the next apply",
+		Description: "Plans the current spec without changing anything. Secrets are redacted. Times out after five minutes.",
 	}, s.plan)
 }
 
-func (s *service) plan(ctx context.Context, in *TenantPath) (*planOutput, error) {
-	ctx, cancel := context.WithTimeout(ctx, planDeadline)
+func (s *service) plan(ctx context.Context, in *cloudapi.TenantPath) (*planOutput, error) {
+	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
 	planned, err := s.Planner.Plan(ctx, in.Name)
 	if err != nil {
@@ -34,17 +34,11 @@ func (s *service) plan(ctx context.Context, in *TenantPath) (*planOutput, error)
 	return &planOutput{wirePlan(planned)}, nil
 }
 
-func wirePlan(p *apply.Planned) client.Plan {
-	w := client.Plan{
-		Summary: client.PlanSummary{Add: p.Summary.Add, Change: p.Summary.Change, Destroy: p.Summary.Destroy},
-		Changes: []client.PlanChange{},
-	}
-	for _, c := range p.Changes {
-		change := client.PlanChange{Address: c.Address, Action: c.Action, Reason: c.Reason, Blocked: c.Blocked}
-		for _, a := range c.Attributes {
-			change.Attributes = append(change.Attributes, client.PlanAttribute{Name: a.Name, Before: a.Before, After: a.After})
-		}
-		w.Changes, w.Blocked = append(w.Changes, change), w.Blocked || c.Blocked
+func wirePlan(p *apply.Plan) cloudv1.Plan {
+	w := cloudv1.Plan{
+		Summary: p.Summary,
+		Changes: append([]cloudv1.PlanChange{}, p.Changes...),
+		Blocked: slices.ContainsFunc(p.Changes, func(c cloudv1.PlanChange) bool { return c.Blocked }),
 	}
 	if w.Blocked {
 		w.ID = p.ID

@@ -4,30 +4,31 @@ import (
 	"context"
 	"net/http"
 
-	"freehold.dev/freehold/client"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// VersionPath names a version of a tenant's state.
+// VersionPath identifies a version of a tenant's state.
 type VersionPath struct {
-	TenantPath
+	cloudapi.TenantPath
 	Version int64 `path:"version" minimum:"1" doc:"The version."`
 }
 
 type (
 	versionsOutput struct{ Body StateVersionList }
-	versionOutput  struct{ Body client.StateVersion }
+	versionOutput  struct{ Body cloudv1.StateVersion }
 	stateOutput    struct {
 		ContentType string `header:"Content-Type"`
 		Body        []byte
 	}
 )
 
-// StateVersionList are the versions of a tenant's state that are kept.
+// StateVersionList lists the retained versions of a tenant's state.
 type StateVersionList struct {
-	Items []client.StateVersion `json:"items"`
-	Total int                   `json:"total"`
+	Items []cloudv1.StateVersion `json:"items"`
+	Total int                    `json:"total"`
 }
 
 func (s *service) registerState(a *rest.API) {
@@ -38,23 +39,23 @@ func (s *service) registerState(a *rest.API) {
 	}, s.versions)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodGet, Path: one, ID: "get-state-version", Access: rest.Edit, Tags: tags, Produces: "application/json",
-		Summary:     "Read a version of a tenant's OpenTofu state",
-		Description: "As it is stored: encrypted by OpenTofu with the tenant's own key, which is not told.",
+		Summary:     "Get a version of a tenant's OpenTofu state",
+		Description: "Returns the state as stored, encrypted with the tenant's key. The API never returns that key.",
 	}, s.version)
 	rest.Register(a, rest.Operation{
-		Method: http.MethodPost, Path: one + "/restore", ID: "restore-state-version", Access: rest.Edit, Tags: tags, Lasts: planDeadline,
-		Summary: "Put an older version of a tenant's OpenTofu state in force again",
-		Description: "It becomes the newest version, and what is declared is applied from there. Refused when that apply would take anything " +
-			"away, with the names of what it would.",
+		Method: http.MethodPost, Path: one + "/restore", ID: "restore-state-version", Access: rest.Edit, Tags: tags, MaxDuration: planTimeout,
+		Summary: "Restore a version of a tenant's OpenTofu state",
+		Description: "Copies the version to a new current version and starts an apply. " +
+			"Fails with 409, naming the resources, if that apply would destroy any.",
 	}, s.restore)
 }
 
-func (s *service) versions(ctx context.Context, in *TenantPath) (*versionsOutput, error) {
+func (s *service) versions(ctx context.Context, in *cloudapi.TenantPath) (*versionsOutput, error) {
 	found, err := s.Applies.StateVersions(ctx, in.Name)
 	if err != nil {
 		return nil, problem(err)
 	}
-	out := &versionsOutput{StateVersionList{Items: make([]client.StateVersion, len(found)), Total: len(found)}}
+	out := &versionsOutput{StateVersionList{Items: make([]cloudv1.StateVersion, len(found)), Total: len(found)}}
 	for i := range found {
 		out.Body.Items[i] = wireVersion(&found[i])
 		out.Body.Items[i].Current = i == 0 && !found[i].Deleted
@@ -71,7 +72,7 @@ func (s *service) version(ctx context.Context, in *VersionPath) (*stateOutput, e
 }
 
 func (s *service) restore(ctx context.Context, in *VersionPath) (*versionOutput, error) {
-	ctx, cancel := context.WithTimeout(ctx, planDeadline)
+	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
 	next, err := s.Planner.RestoreState(ctx, in.Name, in.Version, s.Caller(ctx))
 	if err != nil {
@@ -82,8 +83,8 @@ func (s *service) restore(ctx context.Context, in *VersionPath) (*versionOutput,
 	return out, nil
 }
 
-func wireVersion(v *apply.StateInfo) client.StateVersion {
-	return client.StateVersion{
-		Version: v.Version, Serial: v.Serial, StoredAt: v.Stored, Size: v.Size, Apply: v.Run, RestoredFrom: v.From,
+func wireVersion(v *apply.StateInfo) cloudv1.StateVersion {
+	return cloudv1.StateVersion{
+		Version: v.Version, Serial: v.Serial, StoredAt: v.Stored, Size: v.Size, Apply: v.Run, RestoredFrom: v.RestoredFrom,
 	}
 }

@@ -2,13 +2,13 @@ package machineapi
 
 import "context"
 
-// Boot is what a configured machine tells of the boot that it runs.
+// Boot identifies a configured machine's current boot and its status.
 type Boot struct {
 	ID string
 	Status
 }
 
-// Boot asks for the present boot.
+// Boot returns the machine's boot ID and status.
 func (c *Client) Boot(ctx context.Context) (Boot, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
@@ -17,5 +17,5 @@ func (c *Client) Boot(ctx context.Context) (Boot, error) {
 	if err == nil {
 		o.Status, err = c.status(ctx)
 	}
-	return Boot{o.BootID, o.Status}, c.classify(ctx, "ask for its boot", err)
+	return Boot{o.BootID, o.Status}, c.classify(ctx, "get boot ID", err)
 }

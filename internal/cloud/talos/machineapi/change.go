@@ -13,23 +13,23 @@ import (
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
 )
 
-// UpgradeTimeout bounds an upgrade until the machine has accepted it, before which it fetches the installer.
+// UpgradeTimeout limits an upgrade request, which includes pulling the installer image.
 const UpgradeTimeout = 5 * time.Minute
 
-// Configured is what comes of a configuration that a machine accepted.
-type Configured struct {
-	// Reboots: the change takes a reboot, which has begun.
+// ConfigureResult describes the effect of an accepted configuration.
+type ConfigureResult struct {
+	// Reboots is true if the machine is rebooting to apply it.
 	Reboots bool
-	// Cluster: it changes what the machine runs of Kubernetes' control plane.
+	// Cluster is true if the cluster section changed, which may restart control plane components.
 	Cluster bool
 }
 
-// Configure gives a configured machine another configuration, with a reboot only where the change takes one. It answers
-// when the machine has accepted it.
-func (c *Client) Configure(ctx context.Context, text []byte) (Configured, error) {
+// Configure applies a new configuration to a configured machine, rebooting it only if necessary. It
+// returns once the machine has accepted the request.
+func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
-	var out Configured
+	var out ConfigureResult
 	next, err := configloader.NewFromBytes(text)
 	if err != nil {
 		return out, c.classify(ctx, "configure", err)
@@ -56,8 +56,8 @@ func clusterDiffers(a, b config.Provider) bool {
 	return x == nil || y == nil || !reflect.DeepEqual(x.ClusterConfig, y.ClusterConfig)
 }
 
-// Upgrade installs another version of Talos, an installer image, and boots it. What the machine stores stays. It answers
-// when the machine has accepted it; a new boot id (see [Observation]) proves that it is back.
+// Upgrade installs and boots a Talos installer image, preserving the machine's data. It returns
+// once the machine has accepted the request; a new [Observation.BootID] confirms the reboot.
 func (c *Client) Upgrade(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, UpgradeTimeout)
 	defer cancel()

@@ -1,5 +1,5 @@
-// Package machineapi asks and commands one machine over its Talos API: what it is and how it does, its etcd
-// membership, reset and reboot. It decides nothing.
+// Package machineapi is a client for the Talos API of a single machine. It covers status, hardware,
+// logs, configuration, etcd membership, upgrade, reset and reboot.
 package machineapi
 
 import (
@@ -20,34 +20,34 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// Deadlines of one call. A context that ends sooner wins.
+// Per-call timeouts. An earlier context deadline takes precedence.
 const (
 	// ConnectTimeout bounds connecting and the TLS handshake.
 	ConnectTimeout = 5 * time.Second
-	// QueryTimeout bounds a question.
+	// QueryTimeout bounds a read-only call.
 	QueryTimeout = 10 * time.Second
 	// CommandTimeout bounds a command, until the machine has accepted it.
 	CommandTimeout = 30 * time.Second
-	// EtcdLeaveTimeout bounds leaving etcd, which the machine carries out before it answers.
+	// EtcdLeaveTimeout bounds leaving etcd, which is synchronous.
 	EtcdLeaveTimeout = 90 * time.Second
 )
 
-// Credentials of an administrator of a cluster's machines, as PEM.
+// Credentials are PEM-encoded admin credentials for a cluster's Talos API.
 type Credentials struct {
 	CA, Certificate, Key []byte
-	// Now is the clock that the machine's certificate is judged by; nil: the system's.
+	// Now is the clock for certificate verification. It defaults to [time.Now].
 	Now func() time.Time
 }
 
-// Client talks to one machine. It connects when it is first used, and may be used by several goroutines.
+// Client talks to one machine. It connects lazily and is safe for concurrent use.
 type Client struct {
 	address string
 	secured bool
 	conn    *grpc.ClientConn
-	last    *lastFault
+	last    *lastError
 	machine machinepb.MachineServiceClient
 	cosi    state.State
 }
@@ -58,16 +58,14 @@ type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
 // TCP returns a Dialer for the host's network.
 func TCP() Dialer { return new(net.Dialer).DialContext }
 
-// DialMaintenance returns a client for a machine in maintenance mode. The machine's certificate is self-signed and
-// cannot be verified, and the client shows none: whoever answers at the address is believed, so nothing secret may
-// be sent and nothing that it says proves an identity. A machine that has a configuration refuses it
-// (ErrUnauthorized).
+// DialMaintenance returns a client for a machine in maintenance mode. Neither side is
+// authenticated, so do not send secrets or treat responses as proof of identity. Calls to a
+// configured machine fail with ErrUnauthorized.
 func (d Dialer) DialMaintenance(address string) (*Client, error) {
 	return dial(address, false, &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS12}, d)
 }
 
-// DialSecured returns a client for a configured machine of the cluster that the credentials belong to. Both sides
-// are verified.
+// DialSecured returns a mutual TLS client for a configured machine.
 func (d Dialer) DialSecured(address string, c Credentials) (*Client, error) {
 	t, err := c.tls()
 	if err != nil {
@@ -76,9 +74,8 @@ func (d Dialer) DialSecured(address string, c Credentials) (*Client, error) {
 	return dial(address, true, t, d)
 }
 
-// DialBoot is DialSecured for one boot of the machine. The client connects once, and a connection does not outlive a
-// boot: all that it is told and all that it commands concerns the one that it first reached. When that has ended, its
-// calls fail (ErrUnreachable).
+// DialBoot is like DialSecured, but the client never reconnects, so every call reaches the same
+// boot of the machine. After a reboot, calls fail with ErrUnreachable.
 func (d Dialer) DialBoot(address string, c Credentials) (*Client, error) {
 	t, err := c.tls()
 	if err != nil {
@@ -87,7 +84,7 @@ func (d Dialer) DialBoot(address string, c Credentials) (*Client, error) {
 	var connected atomic.Bool
 	return dial(address, true, t, func(ctx context.Context, network, address string) (net.Conn, error) {
 		if connected.Load() {
-			return nil, errors.New("the boot that was asked has ended")
+			return nil, errors.New("connection lost; the machine may have rebooted")
 		}
 		conn, err := d(ctx, network, address)
 		connected.Store(err == nil)
@@ -102,17 +99,17 @@ func (c Credentials) tls() (*tls.Config, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(c.CA) {
-		return nil, fmt.Errorf("the Talos CA holds no certificate")
+		return nil, fmt.Errorf("the Talos CA contains no certificate")
 	}
 	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12, Time: c.Now}, nil
 }
 
 func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client, error) {
-	a, err := cloud.ParseMachineAddress(address)
+	a, err := cloudv1.ParseMachineAddress(address)
 	if err != nil {
 		return nil, fmt.Errorf("machine address %q: %w", address, err)
 	}
-	c := &Client{address: a.String(), secured: secured, last: &lastFault{}}
+	c := &Client{address: a.String(), secured: secured, last: &lastError{}}
 	c.conn, err = grpc.NewClient("passthrough:///"+c.address,
 		grpc.WithTransportCredentials(recordingCredentials(t, c.last)),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -136,14 +133,11 @@ func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client,
 	return c, nil
 }
 
-// Address is the canonical "host:port".
+// Address returns the canonical "host:port".
 func (c *Client) Address() string { return c.address }
 
-// Secured tells whether both sides are verified (DialSecured).
-func (c *Client) Secured() bool { return c.secured }
-
-// Close ends all calls and the connection. Closing again does nothing.
+// Close cancels all calls and closes the connection. It is idempotent.
 func (c *Client) Close() {
-	// The only error is that it is closed already.
+	// Close fails only if the connection is already closed.
 	_ = c.conn.Close()
 }

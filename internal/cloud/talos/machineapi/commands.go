@@ -18,12 +18,12 @@ type EtcdMember struct {
 	Name       string
 	PeerURLs   []string
 	ClientURLs []string
-	// Learner has no vote yet.
+	// Learner is true for a non-voting member.
 	Learner bool
 }
 
-// EtcdMembers asks a control-plane machine for the members of its etcd, ordered by name and id. It is answered only
-// by an etcd that has quorum.
+// EtcdMembers returns the etcd members known to a control plane machine, sorted by name and ID. It
+// fails if etcd has no quorum.
 func (c *Client) EtcdMembers(ctx context.Context) ([]EtcdMember, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
@@ -40,15 +40,12 @@ func (c *Client) EtcdMembers(ctx context.Context) ([]EtcdMember, error) {
 		}
 	}
 	slices.SortFunc(members, func(a, b EtcdMember) int {
-		if n := strings.Compare(a.Name, b.Name); n != 0 {
-			return n
-		}
-		return cmp.Compare(a.ID, b.ID)
+		return cmp.Or(strings.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
 	return members, nil
 }
 
-// EtcdLeave makes a control-plane machine leave its etcd. It answers when the machine has left.
+// EtcdLeave removes the machine from etcd and returns once it has left.
 func (c *Client) EtcdLeave(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, EtcdLeaveTimeout)
 	defer cancel()
@@ -56,7 +53,7 @@ func (c *Client) EtcdLeave(ctx context.Context) error {
 	return c.classify(ctx, "leave etcd", err)
 }
 
-// EtcdRemove makes etcd forget a member that cannot leave by itself any more. It is asked of another member.
+// EtcdRemove removes another member, one that can no longer leave by itself.
 func (c *Client) EtcdRemove(ctx context.Context, id uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
@@ -64,16 +61,16 @@ func (c *Client) EtcdRemove(ctx context.Context, id uint64) error {
 	return c.classify(ctx, "remove an etcd member", err)
 }
 
-// ResetOptions tell how a machine is reset.
+// ResetOptions configures [Client.Reset].
 type ResetOptions struct {
-	// Graceful cordons the node and leaves etcd first, and refuses if etcd would lose quorum.
+	// Graceful cordons the node and leaves etcd first, and fails if etcd would lose quorum.
 	Graceful bool
-	// Reboot afterwards, into maintenance mode; otherwise the machine halts.
+	// Reboot boots into maintenance mode afterward instead of halting.
 	Reboot bool
 }
 
-// Reset wipes what the machine knows of its cluster: configuration, etcd data, everything but Talos itself, which it
-// could not boot without. It answers when the machine has begun.
+// Reset wipes the machine's configuration and data, but keeps the Talos installation so that it can
+// still boot. It returns once the reset has started.
 func (c *Client) Reset(ctx context.Context, o ResetOptions) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
@@ -86,8 +83,7 @@ func (c *Client) Reset(ctx context.Context, o ResetOptions) error {
 	return c.classify(ctx, "reset", err)
 }
 
-// Reboot reboots the machine. It answers when the machine has begun; a new boot id (see [Observation]) proves that
-// it is back.
+// Reboot starts a reboot and returns. A new [Observation.BootID] confirms that it completed.
 func (c *Client) Reboot(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()

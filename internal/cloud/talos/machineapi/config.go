@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
-	"strings"
 
 	"github.com/cosi-project/runtime/pkg/resource"
 	"github.com/cosi-project/runtime/pkg/safe"
@@ -14,11 +13,12 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/machine"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/talos"
 )
 
-// ConfigDigest is a digest of what a machine configuration says: comments, order of keys and spelling do not
-// count. It tells nothing about the secrets inside.
+// ConfigDigest hashes the canonical form of a machine configuration, ignoring comments, key order
+// and formatting.
 func ConfigDigest(text []byte) (string, error) {
 	p, err := configloader.NewFromBytes(text)
 	if err != nil {
@@ -54,21 +54,11 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 	if cfg.Machine() == nil {
 		return nil
 	}
-	o.Role = cloud.RoleWorker
+	o.Role = cloudv1.RoleWorker
 	if t := cfg.Machine().Type(); t == machine.TypeControlPlane || t == machine.TypeInit {
-		o.Role = cloud.RoleControlPlane
-		o.APIServerVersion = imageVersion(cfg.Cluster().APIServer().Image())
+		o.Role = cloudv1.RoleControlPlane
+		o.APIServerVersion = talos.VersionOf(cfg.Cluster().APIServer().Image())
 	}
-	o.KubernetesVersion = imageVersion(cfg.Machine().Kubelet().Image())
+	o.KubernetesVersion = talos.VersionOf(cfg.Machine().Kubelet().Image())
 	return nil
-}
-
-// imageVersion is the tag of an image reference, without "v".
-func imageVersion(image string) string {
-	image, _, _ = strings.Cut(image, "@")
-	_, tag, ok := strings.Cut(image[strings.LastIndex(image, "/")+1:], ":")
-	if !ok {
-		return ""
-	}
-	return strings.TrimPrefix(tag, "v")
 }

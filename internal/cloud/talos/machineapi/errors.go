@@ -11,47 +11,48 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Why a call failed. An *Error wraps one of them.
+// Every [*Error] wraps one of these reasons.
 var (
-	// ErrUnreachable: nothing answered in time, or what answers is not ready to.
+	// ErrUnreachable means that the machine did not respond in time or is not ready.
 	ErrUnreachable = errors.New("unreachable")
-	// ErrUnauthorized: the two sides do not trust each other. The machine belongs to another cluster; or it is in
-	// maintenance mode and the call was secured, or the other way round.
-	ErrUnauthorized = errors.New("not authorised")
-	// ErrRefused: the machine understood the call and declined it.
+	// ErrUnauthorized means that authentication failed: the machine belongs to another cluster, or
+	// the client is of the wrong kind for its mode.
+	ErrUnauthorized = errors.New("not authorized")
+	// ErrRefused means that the machine received the request and rejected it.
 	ErrRefused = errors.New("refused")
 )
 
-// Error of a call to a machine.
+// Error describes a failed call.
 type Error struct {
-	// Address of the machine, "host:port".
+	// Address is the machine's "host:port".
 	Address string
-	// Doing is what was asked for.
-	Doing string
+	// Op is the operation that failed.
+	Op string
 	// Reason is ErrUnreachable, ErrUnauthorized or ErrRefused.
 	Reason error
-	// Message is the cause in plain words.
+	// Message explains the cause to an operator.
 	Message string
-	// Err is the cause itself.
+	// Err is the underlying error.
 	Err error
 }
 
 func (e *Error) Error() string {
-	return fmt.Sprintf("%s: machine %s: %s", e.Doing, e.Address, e.Message)
+	return fmt.Sprintf("%s: machine %s: %s", e.Op, e.Address, e.Message)
 }
 
-// Unwrap answers the reason and the cause.
+// Unwrap returns the reason and the underlying error.
 func (e *Error) Unwrap() []error { return []error{e.Reason, e.Err} }
 
-// classify turns the error of a call into an *Error. The error of a context that was given up stays what it is.
-func (c *Client) classify(ctx context.Context, doing string, err error) error {
+// classify wraps err in an [*Error]. If ctx was canceled, it returns the cancellation cause
+// instead.
+func (c *Client) classify(ctx context.Context, op string, err error) error {
 	if err == nil {
 		return nil
 	}
 	if errors.Is(context.Cause(ctx), context.Canceled) {
 		return context.Cause(ctx)
 	}
-	e := &Error{Address: c.address, Doing: doing, Err: err}
+	e := &Error{Address: c.address, Op: op, Err: err}
 	e.Message, e.Reason = c.explain(err)
 	return e
 }
@@ -61,46 +62,46 @@ func (c *Client) explain(err error) (message string, reason error) {
 	if errors.Is(err, context.DeadlineExceeded) {
 		code = codes.DeadlineExceeded
 	}
-	below := c.last.get()
+	transportErr := c.last.get()
 	switch code {
 	case codes.Unavailable, codes.DeadlineExceeded:
-		return c.explainBelow(below, code, err)
+		return c.explainTransport(transportErr, code, err)
 	case codes.Unauthenticated, codes.PermissionDenied:
-		return "it does not grant this: " + text(err), ErrUnauthorized
+		return "permission denied: " + statusMessage(err), ErrUnauthorized
 	default:
-		return text(err), ErrRefused
+		return statusMessage(err), ErrRefused
 	}
 }
 
-// explainBelow explains a call that did not get through, by what happened to its connection.
-func (c *Client) explainBelow(below error, code codes.Code, err error) (message string, reason error) {
+// explainTransport explains an unavailable or timed-out call using the last connection error.
+func (c *Client) explainTransport(transportErr error, code codes.Code, err error) (message string, reason error) {
 	var (
 		unknown  x509.UnknownAuthorityError
 		hostname x509.HostnameError
 		invalid  x509.CertificateInvalidError
 	)
 	switch {
-	case errors.As(below, &unknown):
-		return "its certificate is not from this cluster: it is in maintenance mode, or belongs to another cluster", ErrUnauthorized
-	case errors.As(below, &hostname):
-		return fmt.Sprintf("its certificate is not valid for this address (%v): add the address to machine.certSANs in a config patch", hostname), ErrUnauthorized
-	case errors.As(below, &invalid):
-		return fmt.Sprintf("its certificate is not valid (%v): check the clocks of the machine and of this server", invalid), ErrUnauthorized
-	case below != nil && isAlert(below) && c.secured:
-		return fmt.Sprintf("it does not accept this cluster's client certificate (%v): it belongs to another cluster", below), ErrUnauthorized
-	case below != nil && isAlert(below):
-		return fmt.Sprintf("it is not in maintenance mode: it demands a client certificate of the cluster that configured it (%v)", below), ErrUnauthorized
-	case below != nil:
-		return "it cannot be reached: " + below.Error(), ErrUnreachable
+	case errors.As(transportErr, &unknown):
+		return "certificate is not signed by this cluster's CA: the machine is in maintenance mode or belongs to another cluster", ErrUnauthorized
+	case errors.As(transportErr, &hostname):
+		return fmt.Sprintf("certificate is not valid for this address (%v): add the address to machine.certSANs in a config patch", hostname), ErrUnauthorized
+	case errors.As(transportErr, &invalid):
+		return fmt.Sprintf("invalid certificate (%v): check the clocks of the machine and this server", invalid), ErrUnauthorized
+	case transportErr != nil && isAlert(transportErr) && c.secured:
+		return fmt.Sprintf("client certificate rejected (%v): the machine belongs to another cluster", transportErr), ErrUnauthorized
+	case transportErr != nil && isAlert(transportErr):
+		return fmt.Sprintf("client certificate required (%v): the machine is not in maintenance mode", transportErr), ErrUnauthorized
+	case transportErr != nil:
+		return "unreachable: " + transportErr.Error(), ErrUnreachable
 	case code == codes.DeadlineExceeded:
-		return "it did not answer in time", ErrUnreachable
+		return "request timed out", ErrUnreachable
 	default:
-		return "it cannot be reached: " + text(err), ErrUnreachable
+		return "unreachable: " + statusMessage(err), ErrUnreachable
 	}
 }
 
-// text is the message of a gRPC error without its wrapping.
-func text(err error) string {
+// statusMessage returns the message of a gRPC error without the code prefix.
+func statusMessage(err error) string {
 	if st := client.Status(err); st != nil {
 		return st.Message()
 	}

@@ -15,16 +15,16 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// maxLine is how much of a line is kept together; a longer one is broken.
+// maxLine is the length in bytes at which a log line is split.
 const maxLine = 64 << 10
 
-// LogNames lists the services that have a log, by name.
+// LogNames returns the sorted names of the services that have logs.
 func (c *Client) LogNames(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
 	resp, err := client.FilterMessages(c.machine.LogsContainers(ctx, &emptypb.Empty{}))
 	if err != nil {
-		return nil, c.classify(ctx, "list its logs", err)
+		return nil, c.classify(ctx, "list logs", err)
 	}
 	var names []string
 	for _, m := range resp.GetMessages() {
@@ -34,17 +34,17 @@ func (c *Client) LogNames(ctx context.Context) ([]string, error) {
 	return slices.Compact(names), nil
 }
 
-// Log is a service's log, line by line.
+// Log streams a service's log.
 type Log struct {
 	client *Client
 	ctx    context.Context
 	cancel context.CancelFunc
 	lines  chan [][]byte
-	err    error // of the stream, once lines is closed
+	err    error // valid once lines is closed
 }
 
-// Log opens the last lines (negative: all that the machine keeps) of a service's log, and with follow what comes after
-// them. Close it.
+// Log opens a service's log at its last tail lines, or at the start if tail is negative. With
+// follow, it also streams new lines. The caller must close it.
 func (c *Client) Log(ctx context.Context, service string, tail int, follow bool) (*Log, error) {
 	l := &Log{client: c, lines: make(chan [][]byte)}
 	l.ctx, l.cancel = context.WithCancel(ctx)
@@ -54,7 +54,7 @@ func (c *Client) Log(ctx context.Context, service string, tail int, follow bool)
 	})
 	if err != nil {
 		l.cancel()
-		return nil, c.classify(ctx, "read its log", err)
+		return nil, c.classify(ctx, "read log", err)
 	}
 	go l.read(stream)
 	return l, nil
@@ -82,7 +82,8 @@ func (l *Log) read(stream grpc.ServerStreamingClient[common.Data]) {
 	}
 }
 
-// split takes the whole lines off a text, and what is left of it too when that is all.
+// split returns the complete lines in text and the remainder. If all is set, the remainder counts
+// as a line.
 func split(text []byte, all bool) (lines [][]byte, rest []byte) {
 	for len(text) > 0 {
 		end := bytes.IndexByte(text, '\n')
@@ -100,7 +101,8 @@ func split(text []byte, all bool) (lines [][]byte, rest []byte) {
 	return lines, bytes.Clone(text)
 }
 
-// Next waits for more lines. io.EOF: there are no more. When ctx ends it may be called again.
+// Next blocks until more lines are available, and returns io.EOF at the end. It can be called again
+// after ctx is done.
 func (l *Log) Next(ctx context.Context) ([][]byte, error) {
 	select {
 	case lines, ok := <-l.lines:
@@ -110,16 +112,16 @@ func (l *Log) Next(ctx context.Context) ([][]byte, error) {
 		case errors.Is(l.err, io.EOF):
 			return nil, io.EOF
 		}
-		return nil, l.client.classify(l.ctx, "read its log", l.err)
+		return nil, l.client.classify(l.ctx, "read log", l.err)
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 }
 
-// Close ends the log. Whoever waits in Next is told.
+// Close stops the stream and unblocks Next.
 func (l *Log) Close() {
 	l.cancel()
 	for range l.lines {
-		continue // what was read already is nobody's
+		continue // Drain until the reader exits.
 	}
 }

@@ -23,21 +23,20 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// authority is a certificate authority of a test.
-type authority struct {
+type testCA struct {
 	t    *testing.T
 	cert *x509.Certificate
 	key  *ecdsa.PrivateKey
 }
 
-func newAuthority(t *testing.T) *authority {
+func newCA(t *testing.T) *testCA {
 	t.Helper()
-	a := &authority{t: t}
+	a := &testCA{t: t}
 	a.key = newKey(t)
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "test"}, IsCA: true, BasicConstraintsValid: true,
@@ -62,12 +61,12 @@ func newKey(t *testing.T) *ecdsa.PrivateKey {
 	return key
 }
 
-func (a *authority) pem() []byte {
+func (a *testCA) pem() []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.cert.Raw})
 }
 
-// leaf issues a certificate that serves and asks, for the address, valid until then.
-func (a *authority) leaf(ip string, until time.Time) (certPEM, keyPEM []byte) {
+// leaf issues a certificate for ip that is valid for both servers and clients.
+func (a *testCA) leaf(ip string, until time.Time) (certPEM, keyPEM []byte) {
 	key := newKey(a.t)
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "leaf", Organization: []string{"os:admin"}},
@@ -84,23 +83,24 @@ func (a *authority) leaf(ip string, until time.Time) (certPEM, keyPEM []byte) {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: keyDER})
 }
 
-func (a *authority) credentials() Credentials {
+func (a *testCA) credentials() Credentials {
 	cert, key := a.leaf("127.0.0.1", time.Now().Add(time.Hour))
 	return Credentials{CA: a.pem(), Certificate: cert, Key: key}
 }
 
-// server is a machine that answers EtcdMemberList by what it is told to.
+// server is a fake machine with a configurable EtcdMemberList.
 type server struct {
 	machinepb.UnimplementedMachineServiceServer
-	answer func(context.Context) (*machinepb.EtcdMemberListResponse, error)
+	respond func(context.Context) (*machinepb.EtcdMemberListResponse, error)
 }
 
 func (s *server) EtcdMemberList(ctx context.Context, _ *machinepb.EtcdMemberListRequest) (*machinepb.EtcdMemberListResponse, error) {
-	return s.answer(ctx)
+	return s.respond(ctx)
 }
 
-// serve starts a machine whose certificate comes from issuer, and which wants one from clients (nil: none).
-func serve(t *testing.T, issuer, clients *authority, ip string, until time.Time, answer func(context.Context) (*machinepb.EtcdMemberListResponse, error)) string {
+// serve starts a machine with a certificate from issuer. If clients is not nil, it requires client
+// certificates from that CA.
+func serve(t *testing.T, issuer, clients *testCA, ip string, until time.Time, respond func(context.Context) (*machinepb.EtcdMemberListResponse, error)) string {
 	t.Helper()
 	certPEM, keyPEM := issuer.leaf(ip, until)
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
@@ -117,7 +117,7 @@ func serve(t *testing.T, issuer, clients *authority, ip string, until time.Time,
 		t.Fatal(err)
 	}
 	g := grpc.NewServer(grpc.Creds(credentials.NewTLS(cfg)))
-	machinepb.RegisterMachineServiceServer(g, &server{answer: answer})
+	machinepb.RegisterMachineServiceServer(g, &server{respond: respond})
 	done := make(chan struct{})
 	go func() { defer close(done); _ = g.Serve(l) }()
 	t.Cleanup(func() { g.Stop(); <-done })
@@ -130,44 +130,44 @@ func two(context.Context) (*machinepb.EtcdMemberListResponse, error) {
 	}}}}, nil
 }
 
-func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
-	ours, theirs := newAuthority(t), newAuthority(t)
+func TestErrorClassification(t *testing.T) {
+	ours, theirs := newCA(t), newCA(t)
 	later := time.Now().Add(time.Hour)
 	secured := func(address string) (*Client, error) { return TCP().DialSecured(address, ours.credentials()) }
-	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	unresponsive, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { silent.Close() })
+	t.Cleanup(func() { unresponsive.Close() })
 	closed, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	answers := func(code codes.Code, text string) func(context.Context) (*machinepb.EtcdMemberListResponse, error) {
+	failWith := func(code codes.Code, text string) func(context.Context) (*machinepb.EtcdMemberListResponse, error) {
 		return func(context.Context) (*machinepb.EtcdMemberListResponse, error) { return nil, status.Error(code, text) }
 	}
 
 	tests := []struct {
-		name    string
-		dial    func(string) (*Client, error)
-		address string
-		reason  error
-		says    string
+		name     string
+		dial     func(string) (*Client, error)
+		address  string
+		reason   error
+		wantText string
 	}{
-		{"nothing listens", secured, closed.Addr().String(), ErrUnreachable, "connection refused"},
-		{"it never answers", secured, silent.Addr().String(), ErrUnreachable, "in time"},
-		{"its certificate is another cluster's", secured, serve(t, theirs, theirs, "127.0.0.1", later, two), ErrUnauthorized, "belongs to another cluster"},
-		{"it accepts another cluster's clients only", secured, serve(t, ours, theirs, "127.0.0.1", later, two), ErrUnauthorized, "does not accept this cluster's client certificate"},
-		{"its certificate is for another address", secured, serve(t, ours, ours, "127.0.0.9", later, two), ErrUnauthorized, "certSANs"},
-		{"its certificate has expired", secured, serve(t, ours, ours, "127.0.0.1", time.Now().Add(-time.Hour), two), ErrUnauthorized, "clocks"},
-		{"it has a configuration already", TCP().DialMaintenance, serve(t, ours, ours, "127.0.0.1", later, two), ErrUnauthorized, "not in maintenance mode"},
-		{"it does not grant it", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.PermissionDenied, "not authorized")), ErrUnauthorized, "not authorized"},
-		{"it declines", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.FailedPrecondition, "etcd is not running")), ErrRefused, "etcd is not running"},
-		{"it is busy starting", secured, serve(t, ours, ours, "127.0.0.1", later, answers(codes.Unavailable, "starting")), ErrUnreachable, "starting"},
-		{"it is too slow", secured, serve(t, ours, ours, "127.0.0.1", later, func(ctx context.Context) (*machinepb.EtcdMemberListResponse, error) {
+		{"closed port", secured, closed.Addr().String(), ErrUnreachable, "connection refused"},
+		{"no handshake", secured, unresponsive.Addr().String(), ErrUnreachable, "timed out"},
+		{"foreign server certificate", secured, serve(t, theirs, theirs, "127.0.0.1", later, two), ErrUnauthorized, "belongs to another cluster"},
+		{"foreign client CA", secured, serve(t, ours, theirs, "127.0.0.1", later, two), ErrUnauthorized, "client certificate rejected"},
+		{"wrong address", secured, serve(t, ours, ours, "127.0.0.9", later, two), ErrUnauthorized, "certSANs"},
+		{"expired certificate", secured, serve(t, ours, ours, "127.0.0.1", time.Now().Add(-time.Hour), two), ErrUnauthorized, "clocks"},
+		{"already configured", TCP().DialMaintenance, serve(t, ours, ours, "127.0.0.1", later, two), ErrUnauthorized, "not in maintenance mode"},
+		{"permission denied", secured, serve(t, ours, ours, "127.0.0.1", later, failWith(codes.PermissionDenied, "not authorized")), ErrUnauthorized, "not authorized"},
+		{"failed precondition", secured, serve(t, ours, ours, "127.0.0.1", later, failWith(codes.FailedPrecondition, "etcd is not running")), ErrRefused, "etcd is not running"},
+		{"unavailable", secured, serve(t, ours, ours, "127.0.0.1", later, failWith(codes.Unavailable, "starting")), ErrUnreachable, "starting"},
+		{"slow response", secured, serve(t, ours, ours, "127.0.0.1", later, func(ctx context.Context) (*machinepb.EtcdMemberListResponse, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
-		}), ErrUnreachable, "in time"},
+		}), ErrUnreachable, "timed out"},
 	}
 	closed.Close() // Last, so that none of the servers above gets its port.
 	for _, tt := range tests {
@@ -179,21 +179,21 @@ func TestErrorsTellWhyAMachineCannotBeUsed(t *testing.T) {
 			}
 			defer c.Close()
 			timeout := wait.Timeout
-			if tt.says == "in time" {
+			if tt.wantText == "timed out" {
 				timeout = 100 * time.Millisecond // This call never completes.
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			_, err = c.EtcdMembers(ctx)
-			if !errors.Is(err, tt.reason) || !strings.Contains(err.Error(), tt.says) || !strings.Contains(err.Error(), tt.address) {
-				t.Errorf("got %v; want %v, saying %q", err, tt.reason, tt.says)
+			if !errors.Is(err, tt.reason) || !strings.Contains(err.Error(), tt.wantText) || !strings.Contains(err.Error(), tt.address) {
+				t.Errorf("got %v; want %v containing %q", err, tt.reason, tt.wantText)
 			}
 		})
 	}
 }
 
-func TestAContextThatWasGivenUpIsNotTheMachinesFault(t *testing.T) {
-	ours := newAuthority(t)
+func TestCanceledContext(t *testing.T) {
+	ours := newCA(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	address := serve(t, ours, ours, "127.0.0.1", time.Now().Add(time.Hour), func(inner context.Context) (*machinepb.EtcdMemberListResponse, error) {
 		cancel()
@@ -206,12 +206,12 @@ func TestAContextThatWasGivenUpIsNotTheMachinesFault(t *testing.T) {
 	}
 	defer c.Close()
 	if _, err := c.EtcdMembers(ctx); !errors.Is(err, context.Canceled) || errors.Is(err, ErrUnreachable) {
-		t.Errorf("got %v, want the context's error alone", err)
+		t.Errorf("got %v, want the unwrapped context error", err)
 	}
 }
 
 func TestEtcdMembersAreOrdered(t *testing.T) {
-	ours := newAuthority(t)
+	ours := newCA(t)
 	c, err := TCP().DialSecured(serve(t, ours, ours, "127.0.0.1", time.Now().Add(time.Hour), two), ours.credentials())
 	if err != nil {
 		t.Fatal(err)
@@ -226,17 +226,17 @@ func TestEtcdMembersAreOrdered(t *testing.T) {
 	}
 }
 
-func TestBadAddressesAndCredentialsAreRefused(t *testing.T) {
+func TestDialRejectsInvalidInput(t *testing.T) {
 	if _, err := TCP().DialMaintenance(""); err == nil {
 		t.Error("an empty address was accepted")
 	}
 	if _, err := TCP().DialSecured("10.0.0.1", Credentials{}); err == nil {
 		t.Error("empty credentials were accepted")
 	}
-	c := newAuthority(t).credentials()
+	c := newCA(t).credentials()
 	c.CA = []byte("nonsense")
 	if _, err := TCP().DialSecured("10.0.0.1", c); err == nil {
-		t.Error("a nonsense CA was accepted")
+		t.Error("an invalid CA was accepted")
 	}
 }
 
@@ -245,26 +245,26 @@ func TestTalosStagesAreTranslated(t *testing.T) {
 		talos       runtime.MachineStage
 		ready       bool
 		secured     bool
-		stage       cloud.Stage
+		stage       cloudv1.Stage
 		maintenance bool
 	}{
-		{runtime.MachineStageUnknown, false, false, cloud.StageInitializing, false},
-		{runtime.MachineStageBooting, false, false, cloud.StageInitializing, false},
-		{runtime.MachineStageMaintenance, true, false, cloud.StageInitializing, true},
-		{runtime.MachineStageInstalling, false, false, cloud.StageInstalling, false},
-		{runtime.MachineStageUnknown, false, true, cloud.StageConfiguring, false},
-		{runtime.MachineStageBooting, true, true, cloud.StageConfiguring, false},
-		{runtime.MachineStageRunning, false, true, cloud.StageConfiguring, false},
-		{runtime.MachineStageRunning, true, true, cloud.StageReady, false},
-		{runtime.MachineStageRebooting, false, true, cloud.StageRestarting, false},
-		{runtime.MachineStageUpgrading, false, true, cloud.StageRestarting, false},
-		{runtime.MachineStageShuttingDown, false, true, cloud.StageStopping, false},
-		{runtime.MachineStageResetting, false, true, cloud.StageStopping, false},
+		{runtime.MachineStageUnknown, false, false, cloudv1.StageInitializing, false},
+		{runtime.MachineStageBooting, false, false, cloudv1.StageInitializing, false},
+		{runtime.MachineStageMaintenance, true, false, cloudv1.StageInitializing, true},
+		{runtime.MachineStageInstalling, false, false, cloudv1.StageInstalling, false},
+		{runtime.MachineStageUnknown, false, true, cloudv1.StageConfiguring, false},
+		{runtime.MachineStageBooting, true, true, cloudv1.StageConfiguring, false},
+		{runtime.MachineStageRunning, false, true, cloudv1.StageConfiguring, false},
+		{runtime.MachineStageRunning, true, true, cloudv1.StageReady, false},
+		{runtime.MachineStageRebooting, false, true, cloudv1.StageRestarting, false},
+		{runtime.MachineStageUpgrading, false, true, cloudv1.StageRestarting, false},
+		{runtime.MachineStageShuttingDown, false, true, cloudv1.StageStopping, false},
+		{runtime.MachineStageResetting, false, true, cloudv1.StageStopping, false},
 	}
 	for _, tt := range tests {
 		c := &Client{secured: tt.secured}
 		got := c.statusOf(runtime.MachineStatusSpec{Stage: tt.talos, Status: runtime.MachineStatusStatus{Ready: tt.ready}})
-		if got.Stage != tt.stage || got.Maintenance != tt.maintenance || got.Ready != (tt.stage == cloud.StageReady) {
+		if got.Stage != tt.stage || got.Maintenance != tt.maintenance || got.Ready != (tt.stage == cloudv1.StageReady) {
 			t.Errorf("%s, ready %v, secured %v: %+v", tt.talos, tt.ready, tt.secured, got)
 		}
 	}
@@ -277,7 +277,7 @@ func TestConfigDigestIgnoresCommentsAndOrder(t *testing.T) {
 	}
 	generate := func(docs bool, version string) string {
 		text, err := talos.Generate(talos.ConfigInput{
-			Cluster: "prod", Endpoint: "https://10.0.0.1:6443", Role: cloud.RoleControlPlane, TalosVersion: "1.12.6",
+			Cluster: "prod", Endpoint: "https://10.0.0.1:6443", Role: cloudv1.RoleControlPlane, TalosVersion: "1.12.6",
 			KubernetesVersion: version, Docs: docs,
 		}, secrets)
 		if err != nil {
@@ -290,13 +290,13 @@ func TestConfigDigestIgnoresCommentsAndOrder(t *testing.T) {
 		return digest
 	}
 	if generate(false, "1.35.0") != generate(true, "1.35.0") {
-		t.Error("comments count")
+		t.Error("comments changed the digest")
 	}
 	if generate(false, "1.35.0") == generate(false, "1.34.0") {
-		t.Error("another version does not count")
+		t.Error("the version did not change the digest")
 	}
 	if _, err := ConfigDigest([]byte("not: [a config")); err == nil {
-		t.Error("nonsense has a digest")
+		t.Error("an invalid configuration was accepted")
 	}
 }
 
@@ -307,16 +307,15 @@ func TestImageVersion(t *testing.T) {
 		"registry:5000/kubelet":                         "",
 		"ghcr.io/siderolabs/kubelet:v1.35.0@sha256:abc": "1.35.0",
 	} {
-		if got := imageVersion(image); got != want {
+		if got := talos.VersionOf(image); got != want {
 			t.Errorf("%s: %q, want %q", image, got, want)
 		}
 	}
 }
 
-// A machine may end the connection as soon as it has seen the client's certificate. Who writes then loses the alert that
-// tells why, so the connection must not be handed out before the machine has judged.
-func TestNothingIsWrittenBeforeTheMachineHasJudgedTheCertificate(t *testing.T) {
-	ours := newAuthority(t)
+// A write before the server has verified the client certificate can discard the server's alert.
+func TestHandshakeWaitsForServer(t *testing.T) {
+	ours := newCA(t)
 	certPEM, keyPEM := ours.leaf("127.0.0.1", time.Now().Add(time.Hour))
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
@@ -331,10 +330,10 @@ func TestNothingIsWrittenBeforeTheMachineHasJudgedTheCertificate(t *testing.T) {
 			Certificates: []tls.Certificate{pair}, ClientAuth: tls.RequireAnyClientCert, NextProtos: []string{"h2"},
 		}).Handshake()
 	}()
-	last := &lastFault{}
+	last := &lastError{}
 	_, _, err = recordingCredentials(&tls.Config{InsecureSkipVerify: true}, last).ClientHandshake(t.Context(), "machine", here)
 	if !isAlert(err) || !isAlert(last.get()) {
-		t.Errorf("got %v, noted %v, want the alert", err, last.get())
+		t.Errorf("got %v, recorded %v, want the alert", err, last.get())
 	}
 	here.Close()
 	if err := <-done; err == nil {

@@ -15,44 +15,45 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"freehold.dev/freehold/internal/cloud"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// Status is how a machine does at this moment.
+// Status is a machine's current state.
 type Status struct {
-	// Stage of its life. Removing and updating are not among them: what Talos calls resetting is stopping here, and
-	// what it calls upgrading is restarting, because only who ordered it knows why.
-	Stage cloud.Stage
-	// Ready: all services are healthy and the node is in its cluster. False in maintenance mode.
+	// Stage is never removing or updating, because only the controller knows the intent. The Talos
+	// stage resetting maps to stopping, and upgrading to restarting.
+	Stage cloudv1.Stage
+	// Ready is true if all services are healthy and the node has joined its cluster.
 	Ready bool
-	// Maintenance: no configuration yet.
+	// Maintenance is true if the machine has no configuration.
 	Maintenance bool
-	// Unmet says what keeps the machine from being ready, in Talos' words ("services: etcd not healthy").
+	// Unmet lists the unmet readiness conditions, such as "services: etcd not healthy".
 	Unmet []string
 }
 
-// Observation is all that a machine tells of itself. What it does not know or does not grant stays empty.
+// Observation is everything that a machine reports about itself. Unavailable or forbidden fields
+// are empty.
 type Observation struct {
 	Status
-	// BootID of the running kernel; empty in maintenance mode.
+	// BootID is the kernel's boot ID. It is empty in maintenance mode.
 	BootID string
 	// Role, KubernetesVersion and ConfigDigest (see [ConfigDigest]) are empty in maintenance mode.
-	Role              cloud.Role
+	Role              cloudv1.Role
 	TalosVersion      string // without "v"
 	KubernetesVersion string // the kubelet's, without "v"
 	APIServerVersion  string // without "v"; empty for a worker
 	ConfigDigest      string
-	Hardware          cloud.Hardware
-	Network           cloud.Network
-	Schematic         cloud.Schematic
+	Hardware          cloudv1.Hardware
+	Network           cloudv1.Network
+	Schematic         cloudv1.Schematic
 }
 
-// Status asks how the machine does.
+// Status returns the machine's status.
 func (c *Client) Status(ctx context.Context) (Status, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
 	st, err := c.status(ctx)
-	return st, c.classify(ctx, "ask for its status", err)
+	return st, c.classify(ctx, "get status", err)
 }
 
 func (c *Client) status(ctx context.Context) (Status, error) {
@@ -67,8 +68,8 @@ func (c *Client) status(ctx context.Context) (Status, error) {
 	return c.statusOf(*res.TypedSpec()), nil
 }
 
-// statusOf translates Talos' notion of a stage. A machine that answers in maintenance mode has no configuration,
-// whatever else it is doing.
+// statusOf converts a Talos status. A booting machine that accepts an unauthenticated client has no
+// configuration, so it counts as initializing.
 func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 	st := Status{Ready: spec.Status.Ready && spec.Stage == runtime.MachineStageRunning}
 	for _, u := range spec.Status.UnmetConditions {
@@ -76,28 +77,28 @@ func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 	}
 	switch spec.Stage {
 	case runtime.MachineStageMaintenance:
-		st.Stage, st.Maintenance = cloud.StageInitializing, true
+		st.Stage, st.Maintenance = cloudv1.StageInitializing, true
 	case runtime.MachineStageInstalling:
-		st.Stage = cloud.StageInstalling
+		st.Stage = cloudv1.StageInstalling
 	case runtime.MachineStageRebooting, runtime.MachineStageUpgrading:
-		st.Stage = cloud.StageRestarting
+		st.Stage = cloudv1.StageRestarting
 	case runtime.MachineStageShuttingDown, runtime.MachineStageResetting:
-		st.Stage = cloud.StageStopping
+		st.Stage = cloudv1.StageStopping
 	case runtime.MachineStageRunning:
-		st.Stage = cloud.StageConfiguring
+		st.Stage = cloudv1.StageConfiguring
 		if st.Ready {
-			st.Stage = cloud.StageReady
+			st.Stage = cloudv1.StageReady
 		}
 	default:
-		st.Stage = cloud.StageConfiguring
+		st.Stage = cloudv1.StageConfiguring
 		if !c.secured {
-			st.Stage = cloud.StageInitializing
+			st.Stage = cloudv1.StageInitializing
 		}
 	}
 	return st
 }
 
-// Observe asks the machine for everything.
+// Observe returns the machine's status, versions, hardware and network details.
 func (c *Client) Observe(ctx context.Context) (Observation, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
@@ -107,18 +108,18 @@ func (c *Client) Observe(ctx context.Context) (Observation, error) {
 		return o, c.classify(ctx, "observe", err)
 	}
 	o.Status = st
-	questions := []func(context.Context, *Observation) error{
+	readers := []func(context.Context, *Observation) error{
 		c.readVersion, c.readSystem, c.readProcessors, c.readMemory, c.readDisks, c.readHostname, c.readAddresses,
 		c.readGateways, c.readExtensions,
 	}
 	if c.secured {
-		questions = append(questions, c.readConfig, c.readBootID)
+		readers = append(readers, c.readConfig, c.readBootID)
 	}
 	g, gctx := errgroup.WithContext(ctx)
 	g.SetLimit(4)
-	for _, q := range questions {
-		// Each question fills fields of its own.
-		g.Go(func() error { return unknown(q(gctx, &o)) })
+	for _, q := range readers {
+		// Each reader writes different fields.
+		g.Go(func() error { return ignoreUnsupported(q(gctx, &o)) })
 	}
 	if err := g.Wait(); err != nil {
 		return Observation{}, c.classify(ctx, "observe", err)
@@ -126,8 +127,8 @@ func (c *Client) Observe(ctx context.Context) (Observation, error) {
 	return o, nil
 }
 
-// unknown lets a question pass that the machine cannot or may not answer: the fields stay empty.
-func unknown(err error) error {
+// ignoreUnsupported drops the errors for data that the machine lacks or does not expose.
+func ignoreUnsupported(err error) error {
 	if state.IsNotFoundError(err) {
 		return nil
 	}
@@ -144,7 +145,7 @@ func (c *Client) readVersion(ctx context.Context, o *Observation) error {
 		o.TalosVersion = strings.TrimPrefix(v.TypedSpec().Version, "v")
 		return nil
 	}
-	if unknown(err) != nil || !c.secured {
+	if ignoreUnsupported(err) != nil || !c.secured {
 		return err
 	}
 	resp, err := client.FilterMessages(c.machine.Version(ctx, &emptypb.Empty{}))
@@ -177,9 +178,10 @@ func (c *Client) readBootID(ctx context.Context, o *Observation) error {
 	return nil
 }
 
-// Watch follows the machine's status and configuration. It calls stands when it has begun, once, and changed for
-// each change since then. It answers when the watch has ended: with ctx's error if ctx ended, else with what ended it.
-func (c *Client) Watch(ctx context.Context, stands, changed func()) error {
+// Watch watches the machine's status and configuration. It calls started once the watch is
+// established, and changed for each later change. It blocks until ctx is done or the watch fails,
+// and returns the cause.
+func (c *Client) Watch(ctx context.Context, started, changed func()) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	events := make(chan state.Event)
@@ -192,8 +194,8 @@ func (c *Client) Watch(ctx context.Context, stands, changed func()) error {
 			return c.classify(ctx, "watch", err)
 		}
 	}
-	// The first event of each is its present state.
-	begun := map[resource.Type]bool{}
+	// The first event for each target is its current state.
+	seen := map[resource.Type]bool{}
 	for {
 		var e state.Event
 		select {
@@ -205,12 +207,12 @@ func (c *Client) Watch(ctx context.Context, stands, changed func()) error {
 		case e.Type == state.Errored:
 			return c.classify(ctx, "watch", e.Error)
 		case e.Type == state.Bootstrapped, e.Type == state.Noop:
-		case begun[e.Resource.Metadata().Type()]:
+		case seen[e.Resource.Metadata().Type()]:
 			changed()
 		default:
-			begun[e.Resource.Metadata().Type()] = true
-			if len(begun) == len(targets) {
-				stands()
+			seen[e.Resource.Metadata().Type()] = true
+			if len(seen) == len(targets) {
+				started()
 			}
 		}
 	}

@@ -1,6 +1,7 @@
 package machineapi
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -12,43 +13,43 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// lastFault keeps the last fault below gRPC, which reports it as text only. A nil fault clears it.
-type lastFault struct {
+// lastError holds the most recent connection error, which gRPC exposes only as text.
+type lastError struct {
 	mu  sync.Mutex
 	err error
 }
 
-func (l *lastFault) set(err error) {
+func (l *lastError) set(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.err = err
 }
 
-func (l *lastFault) get() error {
+func (l *lastError) get() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.err
 }
 
-// recording is TLS that notes why a connection could not be made.
+// recordingTLS records handshake errors.
 //
-// In TLS 1.3 a client's handshake is over before the server has judged its certificate. A client that writes at once may
-// find the connection reset, and the alert that tells why gone with it. So nothing is written here until the machine has
-// said something: it greets with its HTTP/2 settings as soon as it has let the client in, or refuses with an alert.
-type recording struct {
+// In TLS 1.3, the client's handshake completes before the server verifies the client certificate.
+// Writing immediately can trigger a connection reset that discards the server's alert. The
+// handshake therefore waits for the server's first bytes: its HTTP/2 settings or the alert.
+type recordingTLS struct {
 	credentials.TransportCredentials
-	last *lastFault
+	last *lastError
 }
 
-func recordingCredentials(c *tls.Config, last *lastFault) credentials.TransportCredentials {
-	return &recording{credentials.NewTLS(c), last}
+func recordingCredentials(c *tls.Config, last *lastError) credentials.TransportCredentials {
+	return &recordingTLS{credentials.NewTLS(c), last}
 }
 
-func (r *recording) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (r *recordingTLS) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secure, info, err := r.TransportCredentials.ClientHandshake(ctx, authority, conn)
-	var greeted net.Conn
+	var peeked net.Conn
 	if err == nil {
-		if greeted, err = greeting(ctx, secure); err != nil {
+		if peeked, err = awaitFirstByte(ctx, secure); err != nil {
 			_ = secure.Close()
 		}
 	}
@@ -56,41 +57,33 @@ func (r *recording) ClientHandshake(ctx context.Context, authority string, conn 
 	if err != nil {
 		return nil, nil, err
 	}
-	return greeted, info, nil
+	return peeked, info, nil
 }
 
-func (r *recording) Clone() credentials.TransportCredentials {
-	return &recording{r.TransportCredentials.Clone(), r.last}
+func (r *recordingTLS) Clone() credentials.TransportCredentials {
+	return &recordingTLS{r.TransportCredentials.Clone(), r.last}
 }
 
-// greeting waits for the first byte that the other side sends, and answers a connection that still has it to read.
-func greeting(ctx context.Context, conn net.Conn) (net.Conn, error) {
-	given := context.AfterFunc(ctx, func() { _ = conn.SetReadDeadline(time.Unix(1, 0)) })
+// awaitFirstByte waits for data from the peer without consuming it.
+func awaitFirstByte(ctx context.Context, conn net.Conn) (net.Conn, error) {
+	stop := context.AfterFunc(ctx, func() { _ = conn.SetReadDeadline(time.Unix(1, 0)) })
 	first := make([]byte, 1)
 	_, err := io.ReadFull(conn, first)
-	if !given() {
+	if !stop() {
 		return nil, context.Cause(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return &greetedConn{conn, first}, nil
+	return &peekedConn{conn, io.MultiReader(bytes.NewReader(first), conn)}, nil
 }
 
-// greetedConn is a connection of which something was read already.
-type greetedConn struct {
+type peekedConn struct {
 	net.Conn
-	read []byte
+	r io.Reader
 }
 
-func (c *greetedConn) Read(b []byte) (int, error) {
-	if len(c.read) > 0 {
-		n := copy(b, c.read)
-		c.read = c.read[n:]
-		return n, nil
-	}
-	return c.Conn.Read(b)
-}
+func (c *peekedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
 
 func isAlert(err error) bool {
 	var op *net.OpError

@@ -10,8 +10,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestALongWriteAheadLogIsCutBack(t *testing.T) {
-	db := idle(t)
+func TestWALTruncation(t *testing.T) {
+	db := openStopped(t)
 	w := db.writer
 	w.wal.limit = 1 << 20
 	size := func() int64 {
@@ -29,9 +29,9 @@ func TestALongWriteAheadLogIsCutBack(t *testing.T) {
 			t.Fatal(r.err)
 		}
 	}
-	tend := func() {
-		w.wal.checked = w.wal.checked.Add(-walCheckEvery)
-		if err := w.wal.tend(w.conn); err != nil {
+	truncateIfLarge := func() {
+		w.wal.checked = w.wal.checked.Add(-walCheckInterval)
+		if err := w.wal.truncateIfLarge(w.conn); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -40,21 +40,21 @@ func TestALongWriteAheadLogIsCutBack(t *testing.T) {
 			write(fmt.Sprint(i))
 		}
 		before := size()
-		tend()
+		truncateIfLarge()
 		if before < 5<<20 || size() != before {
-			t.Errorf("with a view that lasts: %d bytes, then %d", before, size())
+			t.Errorf("with an open view: %d bytes, then %d", before, size())
 		}
 		l, err := r.List(store.Query{Kind: "tenant"})
 		if err == nil && len(l.Objects) != 0 {
-			t.Errorf("the view moved")
+			t.Errorf("the view saw later writes")
 		}
 		return err
 	}); err != nil {
 		t.Fatal(err)
 	}
-	tend()
+	truncateIfLarge()
 	if after := size(); after != 0 {
-		t.Errorf("%d bytes after the cut", after)
+		t.Errorf("%d bytes after truncation", after)
 	}
 	write("after")
 	if err := db.View(context.Background(), func(r store.Reader) error {

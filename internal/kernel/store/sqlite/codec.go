@@ -4,13 +4,14 @@ import (
 	"cmp"
 	"encoding/binary"
 	"errors"
+	"maps"
 	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// term is something that an object is found by.
+// term is an index entry: a label, or a value of one of the kind's indexes.
 type term struct{ field, value string }
 
 func (t term) compare(u term) int {
@@ -20,52 +21,32 @@ func (t term) compare(u term) int {
 func labelField(key string) string  { return "label:" + key }
 func indexField(name string) string { return "index:" + name }
 
-// record is the stored form of an object: with the version of its kind, and the index terms that it was written
-// with (an index function may since have changed).
+// record is the stored form of an object. It includes the index terms that the object was written
+// with, because an index function may have changed since.
 type record struct {
 	version    int
 	object     *store.Object
 	indexTerms []term
 }
 
-// storedRecord is a record with its row id.
+// storedRecord is a record with its row ID.
 type storedRecord struct {
 	record
 	id int64
 }
 
-// terms are all that the object is found by.
+// terms returns the label and index terms, sorted.
 func (r *record) terms() []term {
 	terms := make([]term, 0, len(r.object.Labels)+len(r.indexTerms))
 	for k, v := range r.object.Labels {
 		terms = append(terms, term{labelField(k), v})
 	}
-	return append(terms, r.indexTerms...)
-}
-
-// changedTerms are those that only r has, and those that only the next record of its object has; both are sorted.
-func (r *record) changedTerms(next *record) (had, has []term) {
-	had, has = onlyIn(r.object.Labels, next.object.Labels), onlyIn(next.object.Labels, r.object.Labels)
-	if !slices.Equal(r.indexTerms, next.indexTerms) {
-		had, has = append(had, without(r.indexTerms, next.indexTerms)...), append(has, without(next.indexTerms, r.indexTerms)...)
-	}
-	slices.SortFunc(had, term.compare)
-	slices.SortFunc(has, term.compare)
-	return had, has
-}
-
-// onlyIn answers the terms of the labels that are not the same among the others.
-func onlyIn(labels, others map[string]string) []term {
-	var terms []term
-	for k, v := range labels {
-		if other, ok := others[k]; !ok || other != v {
-			terms = append(terms, term{labelField(k), v})
-		}
-	}
+	terms = append(terms, r.indexTerms...)
+	slices.SortFunc(terms, term.compare)
 	return terms
 }
 
-// operation is what a change did to an object.
+// operation is the type of a change. Its values are stored in the log.
 type operation byte
 
 const (
@@ -74,19 +55,17 @@ const (
 	deleted
 )
 
-// change is what a transaction did to one object. The labels and index terms that it had before tell which
-// watchers saw it until now.
+// change is the net effect of a transaction on one object. The previous labels and terms determine
+// which watchers matched the object before.
 type change struct {
 	op operation
 	record
 	previousLabels map[string]string
 	previousTerms  []term
-	// encoded is the record's encoding, until the change is in the log.
-	encoded []byte
 }
 
-// The encoding: unsigned varints for numbers, lengths and counts; strings and bytes with their length before
-// them; maps as sorted pairs; times as microseconds since 1970, 0 for none.
+// Numbers, lengths and counts are encoded as unsigned varints. Strings are length-prefixed, maps
+// are sorted pairs, and times are Unix microseconds, or 0 if unset.
 
 func (r *record) encode(b []byte) []byte {
 	o := r.object
@@ -120,11 +99,7 @@ func encodeChanges(b []byte, changes []change) []byte {
 	for i := range changes {
 		c := &changes[i]
 		b = append(b, byte(c.op))
-		if c.encoded != nil {
-			b = append(b, c.encoded...)
-		} else {
-			b = c.encode(b)
-		}
+		b = c.encode(b)
 		b = appendMap(b, c.previousLabels)
 		b = appendTerms(b, c.previousTerms)
 	}
@@ -141,13 +116,7 @@ func appendTime(b []byte, t time.Time) []byte {
 
 func appendMap(b []byte, m map[string]string) []byte {
 	b = binary.AppendUvarint(b, uint64(len(m)))
-	var few [8]string
-	keys := few[:0]
-	for k := range m {
-		keys = append(keys, k)
-	}
-	slices.Sort(keys)
-	for _, k := range keys {
+	for _, k := range slices.Sorted(maps.Keys(m)) {
 		b = appendString(appendString(b, k), m[k])
 	}
 	return b
@@ -161,16 +130,16 @@ func appendTerms(b []byte, terms []term) []byte {
 	return b
 }
 
-var errDamaged = errors.New("the stored record is damaged; restore the store from a backup")
+var errCorrupt = errors.New("stored record is corrupt; restore the store from a backup")
 
-// decodeRecord reads what encode wrote. Spec and Status share data's memory.
+// decodeRecord is the inverse of record.encode. Spec and Status alias data.
 func decodeRecord(data []byte) (record, error) {
 	d := decoder{rest: data}
 	r := d.record()
 	return r, d.end()
 }
 
-// decodeChanges reads what encodeChanges wrote. Specs and statuses share data's memory.
+// decodeChanges is the inverse of encodeChanges. Specs and statuses alias data.
 func decodeChanges(data []byte) ([]change, error) {
 	d := decoder{rest: data}
 	changes := make([]change, d.count())
@@ -180,20 +149,20 @@ func decodeChanges(data []byte) ([]change, error) {
 	return changes, d.end()
 }
 
-// decoder reads from rest, and turns damaged for good when that does not fit.
+// decoder consumes rest. After malformed input it returns zero values, and end reports the error.
 type decoder struct {
 	rest    []byte
-	damaged bool
+	corrupt bool
 }
 
 func (d *decoder) end() error {
-	if d.damaged || len(d.rest) > 0 {
-		return errDamaged
+	if d.corrupt || len(d.rest) > 0 {
+		return errCorrupt
 	}
 	return nil
 }
 
-func (d *decoder) fail() { d.rest, d.damaged = nil, true }
+func (d *decoder) fail() { d.rest, d.corrupt = nil, true }
 
 func (d *decoder) byte() byte {
 	if len(d.rest) == 0 {
@@ -215,7 +184,7 @@ func (d *decoder) number() int64 {
 	return int64(n)
 }
 
-// count reads a number of items or bytes, each of which takes at least one byte.
+// count reads a length, which cannot exceed the number of remaining bytes.
 func (d *decoder) count() int {
 	n := d.number()
 	if n < 0 || n > int64(len(d.rest)) {

@@ -40,7 +40,7 @@ func drawChange(t *rapid.T) change {
 	}
 }
 
-func TestChangesComeBackAsTheyWere(t *testing.T) {
+func TestCodecRoundTrip(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		changes := rapid.SliceOfN(rapid.Custom(drawChange), 0, 3).Draw(t, "changes")
 		encoded := encodeChanges(nil, changes)
@@ -53,7 +53,7 @@ func TestChangesComeBackAsTheyWere(t *testing.T) {
 		}
 		cut := rapid.IntRange(0, len(encoded)-1).Draw(t, "cut")
 		if _, err := decodeChanges(encoded[:cut]); err == nil {
-			t.Fatalf("%d of %d bytes were taken for the whole", cut, len(encoded))
+			t.Fatalf("decoded input truncated to %d of %d bytes", cut, len(encoded))
 		}
 	})
 }
@@ -70,7 +70,7 @@ func FuzzDecodeChanges(f *testing.F) {
 		}
 		again, err := decodeChanges(encodeChanges(nil, changes))
 		if err != nil || len(again) != len(changes) {
-			t.Errorf("what was read cannot be written and read again: %v", err)
+			t.Errorf("round trip failed: %v", err)
 		}
 	})
 }

@@ -8,7 +8,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// compactChunk is how many log entries one transaction drops: short ones, so that other updates get between.
+// compactChunk limits the log entries deleted per transaction, so that other updates can
+// interleave.
 const compactChunk = 500
 
 // Compact implements [store.Store].
@@ -25,23 +26,23 @@ func (db *database) Compact(ctx context.Context, keep time.Duration, min int) er
 	}
 }
 
-// compact drops some of the log entries older than cutoff and not among the last min; more tells that there are
-// others.
+// compact deletes one chunk of the log entries that are older than cutoff and not among the last
+// min. It reports whether more may remain.
 func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
 	if t.ended {
-		return false, errEnded
+		return false, errTxDone
 	}
 	last, scanned := int64(0), 0
 	err = t.conn.query(func(r row) error {
 		revision, at := r.ColumnInt64(0), r.ColumnInt64(1)
 		if revision > t.revision-min || at >= cutoff.UnixMicro() {
-			return errEnough
+			return errStopScan
 		}
 		last, scanned = revision, scanned+1
 		return nil
 	}, "SELECT revision, time FROM log ORDER BY revision LIMIT ?", compactChunk)
-	if err != nil && !errors.Is(err, errEnough) {
-		return false, t.note(err)
+	if err != nil && !errors.Is(err, errStopScan) {
+		return false, t.recordErr(err)
 	}
 	if last == 0 {
 		return false, nil
@@ -52,11 +53,11 @@ func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
 	return scanned == compactChunk, t.exec("UPDATE facts SET value = ? WHERE name = 'compacted'", last)
 }
 
-// errEnough ends a query early.
-var errEnough = errors.New("enough rows")
+// errStopScan ends a query early.
+var errStopScan = errors.New("stop scan")
 
-// keepCompact compacts from time to time until ctx ends.
-func (db *database) keepCompact(ctx context.Context, o Options) {
+// compactLoop compacts the log periodically until ctx is done.
+func (db *database) compactLoop(ctx context.Context, o Options) {
 	ticker := time.NewTicker(o.CompactEvery)
 	defer ticker.Stop()
 	for {
@@ -64,7 +65,7 @@ func (db *database) keepCompact(ctx context.Context, o Options) {
 		case <-ticker.C:
 			err := db.Compact(ctx, o.Keep, o.KeepEntries)
 			if err != nil && ctx.Err() == nil && !errors.Is(err, store.ErrClosed) {
-				o.Logger.Warn("the store's change log was not compacted; it is tried again", "error", err, "after", o.CompactEvery)
+				o.Logger.Warn("change log compaction failed; will retry", "error", err, "after", o.CompactEvery)
 			}
 		case <-ctx.Done():
 			return

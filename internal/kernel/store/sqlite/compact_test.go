@@ -13,7 +13,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestTheStoreCompactsByItself(t *testing.T) {
+func TestAutomaticCompaction(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		s, err := sqlite.Open(ctx, filepath.Join(t.TempDir(), "store.db"), sqlite.Options{

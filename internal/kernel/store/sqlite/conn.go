@@ -8,14 +8,14 @@ import (
 	"zombiezen.com/go/sqlite"
 )
 
-// conn is one connection to the file. One goroutine at a time uses it.
+// conn is a database connection. It is not safe for concurrent use.
 type conn struct{ *sqlite.Conn }
 
-// row is the present row of a query.
+// row is the current row of a query.
 type row = *sqlite.Stmt
 
-// checkpointPages is how long the write-ahead log gets before SQLite moves it into the database, where a page that was written
-// ten times is written once.
+// checkpointPages is the length of the write-ahead log that triggers a checkpoint. A longer log
+// coalesces more writes to the same page.
 const checkpointPages = 4000
 
 // connect opens a connection to an existing file.
@@ -25,8 +25,8 @@ func connect(path string, cacheKiB int) (*conn, error) {
 		return nil, err
 	}
 	wrapped := &conn{c}
-	// The store's lock keeps other processes away, so that the file is busy only while its own
-	// connections recover or check-point the write-ahead log.
+	// The lock file excludes other writers, so the database is busy only during recovery or a
+	// checkpoint.
 	c.SetBlockOnBusy()
 	err = wrapped.script(fmt.Sprintf(`
 		PRAGMA journal_mode = WAL;
@@ -48,7 +48,7 @@ func (c *conn) script(sql string) error {
 			return err
 		}
 		if err := step(s, nil, nil); err != nil {
-			_ = s.Finalize() // it repeats the error
+			_ = s.Finalize() // returns the same error
 			return err
 		}
 		if err := s.Finalize(); err != nil {
@@ -59,39 +59,39 @@ func (c *conn) script(sql string) error {
 	return nil
 }
 
-// exec runs a statement that answers no rows.
+// exec runs a statement that returns no rows.
 func (c *conn) exec(sql string, args ...any) error { return c.query(nil, sql, args...) }
 
-// query runs a statement and calls each for its rows. The statement is compiled once per connection, so its text
-// must be one of a few.
+// query runs a statement and calls each for every row. The prepared statement is cached for the
+// life of the connection, so sql must come from a small set.
 func (c *conn) query(each func(row) error, sql string, args ...any) error {
 	s, err := c.Prepare(sql)
 	if err != nil {
 		return err
 	}
 	if err := step(s, each, args); err != nil {
-		_ = s.Reset() // it repeats the error
+		_ = s.Reset() // returns the same error
 		return err
 	}
 	return s.Reset()
 }
 
-// queryOnce is query for a statement whose text is made for the occasion.
+// queryOnce is like query but does not cache the statement.
 func (c *conn) queryOnce(each func(row) error, sql string, args ...any) error {
 	s, _, err := c.PrepareTransient(sql)
 	if err != nil {
 		return err
 	}
 	if err := step(s, each, args); err != nil {
-		_ = s.Finalize() // it repeats the error
+		_ = s.Finalize() // returns the same error
 		return err
 	}
 	return s.Finalize()
 }
 
-// run is query for a statement of a common text, queryOnce for any other.
-func (c *conn) run(common bool, each func(row) error, sql string, args ...any) error {
-	if common {
+// run calls query if the statement is cacheable, and queryOnce otherwise.
+func (c *conn) run(cacheable bool, each func(row) error, sql string, args ...any) error {
+	if cacheable {
 		return c.query(each, sql, args...)
 	}
 	return c.queryOnce(each, sql, args...)
@@ -109,7 +109,7 @@ func step(s *sqlite.Stmt, each func(row) error, args []any) error {
 		case int:
 			s.BindInt64(i+1, int64(a))
 		default:
-			return fmt.Errorf("argument %d has type %T, which no column has", i+1, a)
+			return fmt.Errorf("argument %d has unsupported type %T", i+1, a)
 		}
 	}
 	for {
@@ -125,7 +125,7 @@ func step(s *sqlite.Stmt, each func(row) error, args []any) error {
 	}
 }
 
-// int64 answers the number that a query yields, or 0 for no row.
+// int64 returns the integer result of a query, or 0 if there is no row.
 func (c *conn) int64(sql string, args ...any) (n int64, err error) {
 	err = c.query(func(r row) error {
 		n = r.ColumnInt64(0)
@@ -134,7 +134,7 @@ func (c *conn) int64(sql string, args ...any) (n int64, err error) {
 	return n, err
 }
 
-// transact runs f between BEGIN and COMMIT. When it answers an error, nothing of f was kept.
+// transact runs f in a transaction, and rolls back on any error.
 func (c *conn) transact(f func() error) error {
 	if err := c.rollback(); err != nil {
 		return err
@@ -143,7 +143,7 @@ func (c *conn) transact(f func() error) error {
 		return err
 	}
 	if err := f(); err != nil {
-		_ = c.rollback() // tried again before the next transaction
+		_ = c.rollback() // retried before the next transaction
 		return err
 	}
 	if err := c.exec("COMMIT"); err != nil {
@@ -153,7 +153,7 @@ func (c *conn) transact(f func() error) error {
 	return nil
 }
 
-// rollback ends the transaction, unless an error of SQLite's has ended it already.
+// rollback rolls back the transaction, unless SQLite already did so after an error.
 func (c *conn) rollback() error {
 	if c.AutocommitEnabled() {
 		return nil

@@ -14,17 +14,17 @@ var tenants = []store.Kind{{Name: "tenant", Version: 1}}
 
 func backend(o sqlite.Options) storetest.Backend {
 	return storetest.Backend{
-		Open: func(ctx context.Context, folder string, kinds []store.Kind) (store.Store, error) {
+		Open: func(ctx context.Context, dir string, kinds []store.Kind) (store.Store, error) {
 			o := o
 			o.Kinds = kinds
-			return sqlite.Open(ctx, filepath.Join(folder, "store.db"), o)
+			return sqlite.Open(ctx, filepath.Join(dir, "store.db"), o)
 		},
 	}
 }
 
 func TestContract(t *testing.T) { storetest.Run(t, backend(sqlite.Options{})) }
 
-// With next to nothing in memory, watchers read the log table.
-func TestWatchesOfTheLogTable(t *testing.T) {
+// With a tiny feed, watchers read the log table.
+func TestWatchFromLogTable(t *testing.T) {
 	storetest.RunWatches(t, backend(sqlite.Options{RecentBytes: 1}))
 }

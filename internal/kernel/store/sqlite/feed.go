@@ -1,42 +1,43 @@
 package sqlite
 
 import (
+	"maps"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 )
 
-// commit is what one transaction changed.
+// commit holds the changes of one transaction.
 type commit struct {
 	revision int64
 	changes  []change
-	// size is about what it takes in memory, in bytes.
+	// size is the approximate memory use in bytes.
 	size int
 }
 
-// changeOverhead is about what a change takes in memory beside its encoding: the maps of its labels, mostly.
+// changeOverhead estimates the memory that a change uses beyond its encoding, mostly for maps.
 const changeOverhead = 1 << 10
 
-// feed holds the recent commits in memory and wakes the watchers they may concern. Watchers read them through
-// cursors of their own: one that lags behind what is held reads the log table instead.
+// feed keeps recent commits in memory and notifies watchers. Each watcher has its own cursor; one
+// that falls behind the feed reads the log table instead.
 type feed struct {
 	mu sync.RWMutex
-	// recent commits have the revisions first, first+1, …
+	// recent holds consecutive revisions, starting at first.
 	recent []*commit
 	first  int64
-	// size of the recent commits in bytes, and its limit.
+	// size and maxSize are in bytes.
 	size, maxSize int
-	sleepers      map[string]map[*watcher]struct{}
-	// stirred are the kinds that changed since their watchers were woken last; stir then has a token.
-	stirred map[string]struct{}
-	stir    chan struct{}
+	subscribers   map[string]map[*watcher]struct{}
+	// dirty holds the kinds whose watchers have yet to be notified; pending wakes notifyLoop.
+	dirty   map[string]struct{}
+	pending chan struct{}
 }
 
 const (
-	// crowd is how many watchers are so many that the feed rests after it has woken them. Fewer, as controllers are, hold up nobody.
-	crowd = 100
-	// longestRest is how long, at most.
-	longestRest = 100 * time.Millisecond
+	// After waking at least throttleThreshold watchers, notifyLoop pauses for up to maxThrottle.
+	throttleThreshold = 100
+	maxThrottle       = 100 * time.Millisecond
 )
 
 // maxRecent bounds the number of commits that are held in memory.
@@ -44,8 +45,8 @@ const maxRecent = 8192
 
 func newFeed(revision int64, maxSize int) *feed {
 	return &feed{
-		first: revision + 1, maxSize: maxSize, sleepers: map[string]map[*watcher]struct{}{},
-		stirred: map[string]struct{}{}, stir: make(chan struct{}, 1),
+		first: revision + 1, maxSize: maxSize, subscribers: map[string]map[*watcher]struct{}{},
+		dirty: map[string]struct{}{}, pending: make(chan struct{}, 1),
 	}
 }
 
@@ -56,7 +57,7 @@ func (f *feed) publish(commits []*commit) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	// The first of these commits that changes a kind.
+	// The first revision that changes each kind.
 	kinds := map[string]int64{}
 	for _, c := range commits {
 		f.recent = append(f.recent, c)
@@ -69,41 +70,40 @@ func (f *feed) publish(commits []*commit) {
 	}
 	f.evict()
 	for kind, revision := range kinds {
-		for w := range f.sleepers[kind] {
-			if news := w.news.Load(); news == 0 || revision < news {
-				w.news.Store(revision)
+		for w := range f.subscribers[kind] {
+			if nextMatch := w.nextMatch.Load(); nextMatch == 0 || revision < nextMatch {
+				w.nextMatch.Store(revision)
 			}
 		}
-		f.stirred[kind] = struct{}{}
+		f.dirty[kind] = struct{}{}
 	}
 	select {
-	case f.stir <- struct{}{}:
+	case f.pending <- struct{}{}:
 	default:
 	}
 }
 
-// rouse wakes the watchers of what changed, until stop. It lets each go to work before it wakes the next: a thousand that are
-// woken at once stand in the way of everybody else, of the next write most of all, and each of them then has one change
-// to tell where it could have told many together. For the same reason it rests for as long as that took if they are many: half of the
-// time belongs to others.
-func (f *feed) rouse(stop <-chan struct{}) {
-	var due []*watcher
+// notifyLoop wakes the watchers of changed kinds until stop is closed.
+//
+// Waking many watchers at once would starve the writer. The loop therefore yields after each one
+// and, after a large fan-out, pauses for as long as the fan-out took. This also lets each watcher
+// send several changes at a time.
+func (f *feed) notifyLoop(stop <-chan struct{}) {
 	for {
 		select {
-		case <-f.stir:
+		case <-f.pending:
 		case <-stop:
 			return
 		}
 		start := time.Now()
-		due = f.due(due[:0])
-		for i, w := range due {
+		due := f.takeDirty()
+		for _, w := range due {
 			w.wake()
-			due[i] = nil
 			runtime.Gosched()
 		}
-		if len(due) >= crowd {
+		if len(due) >= throttleThreshold {
 			select {
-			case <-time.After(min(time.Since(start), longestRest)):
+			case <-time.After(min(time.Since(start), maxThrottle)):
 			case <-stop:
 				return
 			}
@@ -111,17 +111,15 @@ func (f *feed) rouse(stop <-chan struct{}) {
 	}
 }
 
-// due are the watchers to wake.
-func (f *feed) due(into []*watcher) []*watcher {
+// takeDirty returns the watchers of the dirty kinds and clears the set.
+func (f *feed) takeDirty() (watchers []*watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for kind := range f.stirred {
-		for w := range f.sleepers[kind] {
-			into = append(into, w)
-		}
+	for kind := range f.dirty {
+		watchers = slices.AppendSeq(watchers, maps.Keys(f.subscribers[kind]))
 	}
-	clear(f.stirred)
-	return into
+	clear(f.dirty)
+	return watchers
 }
 
 func (f *feed) evict() {
@@ -134,36 +132,36 @@ func (f *feed) evict() {
 	f.first += int64(drop)
 }
 
-// next moves a watcher's cursor past what does not concern it and answers the commit after it, nil if that is still to come;
-// held is false if it is no longer in memory. So a watcher of what seldom changes does not fall behind the log.
-func (f *feed) next(w *watcher) (c *commit, held bool) {
+// next returns the next commit that may match w, or nil if there is none yet. inMemory is false if
+// that commit has been evicted. The cursor skips commits of other kinds, so that a watcher of a
+// quiet kind does not fall behind compaction.
+func (f *feed) next(w *watcher) (c *commit, inMemory bool) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	last := f.first + int64(len(f.recent)) - 1
-	news := max(w.news.Load(), w.cursor+1)
-	if w.news.Load() == 0 || news > last {
-		w.news.Store(0)
+	nextMatch := max(w.nextMatch.Load(), w.cursor+1)
+	if w.nextMatch.Load() == 0 || nextMatch > last {
+		w.nextMatch.Store(0)
 		w.cursor = max(w.cursor, last)
 		return nil, true
 	}
-	if news < f.first {
-		w.cursor = news - 1
+	if nextMatch < f.first {
+		w.cursor = nextMatch - 1
 		return nil, false
 	}
-	w.cursor = news
-	w.news.Store(news + 1)
-	return f.recent[news-f.first], true
+	w.cursor = nextMatch
+	w.nextMatch.Store(nextMatch + 1)
+	return f.recent[nextMatch-f.first], true
 }
 
-// subscribe has the watcher woken when an object of one of the kinds changes.
 func (f *feed) subscribe(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, q := range w.queries {
-		if f.sleepers[q.Kind] == nil {
-			f.sleepers[q.Kind] = map[*watcher]struct{}{}
+		if f.subscribers[q.Kind] == nil {
+			f.subscribers[q.Kind] = map[*watcher]struct{}{}
 		}
-		f.sleepers[q.Kind][w] = struct{}{}
+		f.subscribers[q.Kind][w] = struct{}{}
 	}
 }
 
@@ -171,6 +169,6 @@ func (f *feed) unsubscribe(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, q := range w.queries {
-		delete(f.sleepers[q.Kind], w)
+		delete(f.subscribers[q.Kind], w)
 	}
 }

@@ -33,7 +33,7 @@ func smallDisk(t *testing.T, size string) string {
 	return dir
 }
 
-func TestAFullDiskIsToldAndSurvived(t *testing.T) {
+func TestFullDisk(t *testing.T) {
 	ctx := context.Background()
 	dir := smallDisk(t, "8m")
 	path, ballast := filepath.Join(dir, "store.db"), filepath.Join(dir, "ballast")
@@ -45,14 +45,14 @@ func TestAFullDiskIsToldAndSurvived(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = s.Close() }()
-	d := &disk{store: s, answered: map[string]bool{}}
+	d := &disk{store: s, acked: map[string]bool{}}
 
 	refused := d.fill(t)
 	if refused == 0 {
 		t.Fatal("the disk was not filled")
 	}
 	d.check(t)
-	// Reading goes on, and what does not fit is refused again.
+	// Writes that do not fit still fail cleanly.
 	if err := d.write("still-full"); err != nil && !errors.Is(err, store.ErrFull) {
 		t.Errorf("on a full disk: %v, want ErrFull or success", err)
 	}
@@ -62,7 +62,7 @@ func TestAFullDiskIsToldAndSurvived(t *testing.T) {
 	}
 	for i := range 20 {
 		if err := d.write(fmt.Sprintf("room-again-%d", i)); err != nil {
-			t.Fatalf("with room again: %v", err)
+			t.Fatalf("after freeing space: %v", err)
 		}
 	}
 	d.check(t)
@@ -81,11 +81,11 @@ func TestAFullDiskIsToldAndSurvived(t *testing.T) {
 	d.check(t)
 }
 
-// disk is a store on a small disk, with the names whose creation was answered with success, or otherwise.
+// disk is a store on a small disk. It records which writes were acknowledged.
 type disk struct {
-	store    store.Store
-	mu       sync.Mutex
-	answered map[string]bool
+	store store.Store
+	mu    sync.Mutex
+	acked map[string]bool
 }
 
 // write creates two objects of 1 KiB in one transaction.
@@ -99,17 +99,18 @@ func (d *disk) write(name string) error {
 	})
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.answered[name] = err == nil
+	d.acked[name] = err == nil
 	return err
 }
 
-// fill writes from many sides until each has been refused a few times. It answers how many were.
+// fill writes concurrently until every writer has failed a few times, and returns the number of
+// failures.
 func (d *disk) fill(t *testing.T) int {
 	t.Helper()
 	var writing sync.WaitGroup
 	var mu sync.Mutex
 	total := 0
-	prefix := fmt.Sprintf("fill-%d", len(d.answered))
+	prefix := fmt.Sprintf("fill-%d", len(d.acked))
 	for i := range 8 {
 		writing.Go(func() {
 			refused := 0
@@ -132,7 +133,7 @@ func (d *disk) fill(t *testing.T) int {
 	return total
 }
 
-// check compares what is stored with what was answered.
+// check verifies that exactly the acknowledged writes are stored.
 func (d *disk) check(t *testing.T) {
 	t.Helper()
 	stored := map[string]int{}
@@ -148,9 +149,9 @@ func (d *disk) check(t *testing.T) {
 	}); err != nil {
 		t.Fatalf("read on a full disk: %v", err)
 	}
-	for name, success := range d.answered {
+	for name, success := range d.acked {
 		if want := map[bool]int{true: 2, false: 0}[success]; stored[name] != want {
-			t.Errorf("%s was answered with success %v; %d of its objects are stored", name, success, stored[name])
+			t.Errorf("%s: acknowledged = %v, but %d objects are stored", name, success, stored[name])
 		}
 	}
 }

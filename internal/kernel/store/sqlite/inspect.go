@@ -11,14 +11,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Inspect runs f on one consistent view of the store at path, which another process may have open. It changes nothing.
-// [os.ErrNotExist] where there is no store; an error where another version of the program keeps it.
+// Inspect calls f with a read-only snapshot of the store at path, which another process may have
+// open. It returns [os.ErrNotExist] if there is no store, and an error if the schema version
+// differs.
 func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.Reader) error) (err error) {
 	set, err := newKindSet(kinds)
 	if err != nil {
 		return fmt.Errorf("inspect store: %w", err)
 	}
-	return peek(ctx, path, "inspect", func(c *conn) error {
+	return withReadOnly(ctx, path, "inspect", func(c *conn) error {
 		if err := c.exec("BEGIN"); err != nil {
 			return err
 		}
@@ -32,8 +33,8 @@ func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.
 	})
 }
 
-// peek opens the store at path, which another process may have open, for reading.
-func peek(ctx context.Context, path, what string, f func(*conn) error) (err error) {
+// withReadOnly calls f with a read-only connection, without taking the lock file.
+func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (err error) {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -42,7 +43,7 @@ func peek(ctx context.Context, path, what string, f func(*conn) error) (err erro
 	}
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("%s store %s: %w", what, path, damage(err))
+			err = fmt.Errorf("%s store %s: %w", what, path, explainCorruption(err))
 		}
 	}()
 	raw, err := sqlite.OpenConn(path, sqlite.OpenReadOnly)
@@ -62,7 +63,7 @@ func peek(ctx context.Context, path, what string, f func(*conn) error) (err erro
 		return err
 	}
 	if id != applicationID || version != schemaVersion {
-		return errors.New("it is not a store of this version of the program")
+		return errors.New("not a Freehold store, or unsupported schema version")
 	}
 	return f(c)
 }

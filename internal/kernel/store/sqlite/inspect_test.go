@@ -10,7 +10,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestInspectSeesWhatAnotherHasOpen(t *testing.T) {
+func TestInspectOpenStore(t *testing.T) {
 	ctx, path := t.Context(), filepath.Join(t.TempDir(), "a.db")
 	kinds := []store.Kind{{Name: "thing"}}
 	s, err := Open(ctx, path, Options{Kinds: kinds})
@@ -40,40 +40,40 @@ func TestInspectSeesWhatAnotherHasOpen(t *testing.T) {
 		}
 	}
 	if got := names(); len(got) != 2 {
-		t.Errorf("of the open store: %v", got)
+		t.Errorf("open store: got %v", got)
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if got := names(); len(got) != 2 {
-		t.Errorf("of the closed store: %v", got)
+		t.Errorf("closed store: got %v", got)
 	}
 	if s, err = Open(ctx, path, Options{Kinds: kinds}); err != nil {
-		t.Fatalf("an inspection keeps the store from opening: %v", err)
+		t.Fatalf("Open after Inspect: %v", err)
 	}
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestInspectRefusesWhatIsNoStore(t *testing.T) {
+func TestInspectErrors(t *testing.T) {
 	ctx, path := t.Context(), filepath.Join(t.TempDir(), "a.db")
 	never := func(store.Reader) error { t.Error("called"); return nil }
 	if err := Inspect(ctx, path, nil, never); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("a missing file: %v", err)
 	}
 	if _, err := os.Stat(path); err == nil {
-		t.Error("an inspection made a file")
+		t.Error("Inspect created a file")
 	}
 	if err := os.WriteFile(path, []byte("something else"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := Inspect(ctx, path, nil, never); err == nil {
-		t.Error("another file was taken for a store")
+		t.Error("Inspect accepted a file that is not a store")
 	}
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	if err := Inspect(ended, path, nil, never); !errors.Is(err, context.Canceled) {
-		t.Errorf("after ctx: %v", err)
+		t.Errorf("canceled context: %v", err)
 	}
 }

@@ -2,26 +2,17 @@ package sqlite
 
 import (
 	"fmt"
-	"runtime"
 	"slices"
 	"strings"
 
-	"freehold.dev/freehold/internal/kernel/store"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/selection"
+
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // List implements [store.Reader].
 func (r *reader) List(q store.Query) (*store.List, error) {
-	return r.listing(q, (*store.Object).Clone)
-}
-
-// ListShared implements [store.Sharing].
-func (r *reader) ListShared(q store.Query) (*store.List, error) {
-	return r.listing(q, (*store.Object).CloneMetadata)
-}
-
-func (r *reader) listing(q store.Query, clone func(*store.Object) *store.Object) (*store.List, error) {
 	k, err := r.kind(q.Kind)
 	if err != nil {
 		return nil, err
@@ -30,22 +21,17 @@ func (r *reader) listing(q store.Query, clone func(*store.Object) *store.Object)
 	if err != nil {
 		return nil, fmt.Errorf("list %s: %w", q.Kind, err)
 	}
-	if r.recent != nil {
-		for i, o := range l.Objects {
-			l.Objects[i] = clone(o)
-		}
-	}
 	return l, nil
 }
 
 func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 	q.Offset = max(q.Offset, 0)
 	p := planOf(q)
-	if p.nothing {
+	if p.empty {
 		return &store.List{Revision: r.revision}, nil
 	}
 	if !p.exact {
-		return r.listFiltering(k, q, p)
+		return r.listInMemory(k, q, p)
 	}
 	objects, err := r.page(k, p, q.Offset, q.Limit)
 	if err != nil {
@@ -62,8 +48,8 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 	return &store.List{Objects: objects, Total: total, Revision: r.revision}, nil
 }
 
-// listFiltering lists for a selector that SQL cannot express.
-func (r *reader) listFiltering(k *kind, q store.Query, p plan) (*store.List, error) {
+// listInMemory handles selectors that cannot be expressed in SQL.
+func (r *reader) listInMemory(k *kind, q store.Query, p plan) (*store.List, error) {
 	objects, err := r.page(k, p, 0, 0)
 	if err != nil {
 		return nil, err
@@ -84,76 +70,54 @@ func (r *reader) page(k *kind, p plan, offset, limit int) ([]*store.Object, erro
 	}
 	sql, args := p.pageSQL(), append(slices.Clone(p.args), limit, offset)
 	var objects []*store.Object
-	err := r.conn.run(p.common, func(row row) error {
-		o, err := r.listed(k, row)
-		if objects = append(objects, o); len(objects)%yieldRows == 0 {
-			runtime.Gosched()
-		}
+	err := r.conn.run(p.cacheable, func(row row) error {
+		rec, err := k.decode(columnBytes(row, 0))
+		objects = append(objects, rec.object)
 		return err
 	}, sql, args...)
 	return objects, err
 }
 
-// listed answers the object of a row of pageSQL.
-func (r *reader) listed(k *kind, row row) (*store.Object, error) {
-	if r.recent == nil {
-		rec, err := k.decode(columnBytes(row, 2))
-		return rec.object, err
-	}
-	if found, ok := r.recent.get(k.Name, row.ColumnText(1)); ok {
-		return found.object, nil
-	}
-	rec, err := k.decode(columnBytes(row, 2))
-	if err == nil {
-		r.recent.put(storedRecord{rec, row.ColumnInt64(0)})
-	}
-	return rec.object, err
-}
-
-// yieldRows is after how many rows a list lets other goroutines run. The scheduler alone would take a processor from
-// it only after 10 ms, and let the writer, which gives its own up at each system call, wait that long each time.
-const yieldRows = 32
-
 func (r *reader) count(p plan) (n int, err error) {
-	err = r.conn.run(p.common, func(row row) error {
+	err = r.conn.run(p.cacheable, func(row row) error {
 		n = row.ColumnInt(0)
 		return nil
 	}, p.countSQL(), p.args...)
 	return n, err
 }
 
-// plan is a query in SQL. It reads the names of candidates from one driving table, d: the terms of the query's
-// index or of one of its labels where there is one, else all objects of the kind; each other condition is a probe
-// into terms.
+// plan is a query translated to SQL. Candidates come from one driving table, d: the terms of the
+// query's index or of one label if possible, otherwise all objects of the kind. Every other
+// requirement is a subquery on terms.
 type plan struct {
 	from  string
 	where []string
 	order string
 	args  []any
-	// exact: the SQL selects what the query selects. Otherwise it selects more.
+	// exact is false if the SQL selects a superset of the query's results.
 	exact bool
-	// nothing: the query selects nothing.
-	nothing bool
-	// common: the SQL has one of a few texts.
-	common bool
+	// empty is set if the query cannot match anything.
+	empty bool
+	// cacheable is set if the SQL text comes from a small set.
+	cacheable bool
 }
 
-// maxCommon is with how many requirements, of at most one value each, the text of a query still counts as common.
-const maxCommon = 2
+// maxCacheable is the largest number of single-value requirements in a cacheable statement.
+const maxCacheable = 2
 
-func common(requirements labels.Requirements) bool {
-	return len(requirements) <= maxCommon && !slices.ContainsFunc(requirements, func(r labels.Requirement) bool { return len(r.ValuesUnsorted()) > 1 })
+func cacheable(requirements labels.Requirements) bool {
+	return len(requirements) <= maxCacheable && !slices.ContainsFunc(requirements, func(r labels.Requirement) bool { return len(r.ValuesUnsorted()) > 1 })
 }
 
-// SQLite looks at the values of bare arguments when it compiles a statement with ORDER BY or LIMIT, and so compiles it again
-// for each other value. An expression is left alone: equalSQL and limitSQL take their arguments as one.
+// With ORDER BY or LIMIT, SQLite recompiles a statement whenever the value of a bare parameter
+// changes. Wrapping the parameter in an expression prevents that.
 const (
 	equalSQL = " = +?"
 	limitSQL = " LIMIT 0 + ?"
 )
 
 func (p *plan) pageSQL() string {
-	return "SELECT o.id, d.name, o.data FROM (SELECT d.id, d.name FROM " + p.from + " AS d WHERE " + strings.Join(p.where, " AND ") +
+	return "SELECT o.data FROM (SELECT d.id, d.name FROM " + p.from + " AS d WHERE " + strings.Join(p.where, " AND ") +
 		" ORDER BY " + p.order + limitSQL + " OFFSET ?) AS d CROSS JOIN objects AS o ON o.id = d.id ORDER BY " + p.order
 }
 
@@ -175,16 +139,16 @@ func planOf(q store.Query) plan {
 	if q.Selector != nil {
 		var selectable bool
 		if requirements, selectable = q.Selector.Requirements(); !selectable {
-			return plan{nothing: true}
+			return plan{empty: true}
 		}
 	}
-	p.common = common(requirements)
+	p.cacheable = cacheable(requirements)
 	p.and("d.kind"+equalSQL, q.Kind)
 	driver := -1
 	if q.Index != "" {
 		p.from = "terms"
 		p.and("d.field"+equalSQL+" AND d.value"+equalSQL, indexField(q.Index), q.Value)
-	} else if driver = driving(requirements); driver >= 0 {
+	} else if driver = mostSelective(requirements); driver >= 0 {
 		p.from = "terms"
 		condition := "d.field" + equalSQL
 		if values := requirements[driver].ValuesUnsorted(); len(values) > 0 {
@@ -206,15 +170,15 @@ func planOf(q store.Query) plan {
 	return p
 }
 
-// SQLite bounds the size of a statement. Requirements beyond these are checked on the objects.
+// SQLite limits the size of a statement. Requirements beyond these limits are evaluated in memory.
 const (
 	maxProbes = 50
 	maxValues = 500
 )
 
-// driving picks the label that candidates are read by: one that must have a single value, else one of several, else
-// one that must exist, or -1 for none.
-func driving(requirements labels.Requirements) int {
+// mostSelective returns the index of the requirement that should drive the query: the one with the
+// fewest allowed values, or else an existence test. It returns -1 if there is none.
+func mostSelective(requirements labels.Requirements) int {
 	best, width := -1, maxValues+2
 	for i, r := range requirements {
 		n := maxValues + 2
@@ -233,7 +197,7 @@ func driving(requirements labels.Requirements) int {
 	return best
 }
 
-// require adds a probe for one requirement of a label selector.
+// require adds a subquery for one requirement of a label selector.
 func (p *plan) require(r labels.Requirement) {
 	if len(p.where) > maxProbes || len(r.ValuesUnsorted()) > maxValues {
 		p.exact = false
@@ -250,12 +214,12 @@ func (p *plan) require(r labels.Requirement) {
 	case selection.DoesNotExist:
 		p.and("NOT "+probe+")", valuesOf(r)...)
 	default:
-		// That a label is greater than a number is no question to an index by value.
+		// The index is textual, so it cannot evaluate numeric comparisons.
 		p.exact = false
 	}
 }
 
-// valuesOf answers the arguments for a requirement: its field, then its values.
+// valuesOf returns the SQL arguments for a requirement: its field, then its values.
 func valuesOf(r labels.Requirement) []any {
 	args := []any{labelField(r.Key())}
 	for _, v := range r.ValuesUnsorted() {
@@ -271,7 +235,7 @@ func in(values []string) string {
 	return " IN (?" + strings.Repeat(", ?", len(values)-1) + ")"
 }
 
-// afterPrefix is the first string, in order of bytes, behind all those with the prefix.
+// afterPrefix returns the smallest string that sorts after every string with the prefix.
 func afterPrefix(prefix string) string {
 	for b := []byte(prefix); len(b) > 0; b = b[:len(b)-1] {
 		if b[len(b)-1] < 0xff {

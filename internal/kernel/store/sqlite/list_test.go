@@ -10,8 +10,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// plansOf answers how SQLite runs a query: a line for each loop.
-func plansOf(t *testing.T, db *database, q store.Query) (page, count []string) {
+// explainQuery returns the output of EXPLAIN QUERY PLAN for a query.
+func explainQuery(t *testing.T, db *database, q store.Query) (page, count []string) {
 	t.Helper()
 	p := planOf(q)
 	explain := func(sql string, args ...any) (lines []string) {
@@ -26,8 +26,8 @@ func plansOf(t *testing.T, db *database, q store.Query) (page, count []string) {
 	return explain(p.pageSQL(), append(slices.Clone(p.args), 10, 0)...), explain(p.countSQL(), p.args...)
 }
 
-func TestAListReadsOnlyWhatItsIndexSelects(t *testing.T) {
-	db := idle(t)
+func TestListUsesIndexes(t *testing.T) {
+	db := openStopped(t)
 	parse := func(text string) labels.Selector {
 		s, err := labels.Parse(text)
 		if err != nil {
@@ -53,13 +53,13 @@ func TestAListReadsOnlyWhatItsIndexSelects(t *testing.T) {
 		"NewestFirst":    {store.Query{Kind: "machine", Selector: parse("tenant=prod"), NewestFirst: true}, byTerm},
 	} {
 		t.Run(name, func(t *testing.T) {
-			page, count := plansOf(t, db, c.query)
+			page, count := explainQuery(t, db, c.query)
 			for _, plan := range [][]string{page, count} {
 				if !slices.Contains(plan, c.loop) {
 					t.Errorf("want %q in the plan:\n%s", c.loop, strings.Join(plan, "\n"))
 				}
 				for _, line := range plan {
-					// The ids of a page are scanned where they were collected; no table is.
+					// Only the subquery that holds the page's IDs may be scanned.
 					if strings.HasPrefix(line, "SCAN") && line != "SCAN d" || strings.Contains(line, "TEMP") && !c.query.NewestFirst {
 						t.Errorf("%q in the plan:\n%s", line, strings.Join(plan, "\n"))
 					}

@@ -11,13 +11,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lockWait is how long the lock of another process is waited for.
-const lockWait = 3 * time.Second
+// lockTimeout allows a process that was just killed to exit and release its lock.
+const lockTimeout = 3 * time.Second
 
-// lockFile takes the lock that keeps a second process from the store at path. It is a file of its own, because
-// closing any descriptor of the database file would drop SQLite's locks on it. The lock lives as long as the
-// process: it needs no clean-up after a crash. A process that was killed may take a moment to be gone: its lock is
-// waited for.
+// lockFile locks the store at path against other processes. It uses a separate file, because
+// closing any descriptor of the database file would drop SQLite's own locks. The kernel releases
+// the lock when the process exits.
 func lockFile(ctx context.Context, path string) (*os.File, error) {
 	f, err := os.OpenFile(path+".lock", os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -32,17 +31,17 @@ func lockFile(ctx context.Context, path string) (*os.File, error) {
 		if pid, err := os.ReadFile(f.Name()); err == nil && len(pid) > 0 {
 			holder = "process " + strings.TrimSpace(string(pid))
 		}
-		return nil, fmt.Errorf("the store %s is in use by %s: stop that one first, or name another data folder", path, holder)
+		return nil, fmt.Errorf("the store %s is in use by %s: stop it or use another data directory", path, holder)
 	}
-	// The process id only serves the message above: a full disk must not keep the store from opening.
+	// The PID is only for the message above. Ignore errors, so that the store opens on a full disk.
 	_ = f.Truncate(0)
 	_, _ = fmt.Fprintln(f, os.Getpid())
 	return f, nil
 }
 
-// flock is EWOULDBLOCK where another process keeps the lock.
+// flock returns EWOULDBLOCK if the lock is still held after lockTimeout.
 func flock(ctx context.Context, f *os.File) error {
-	deadline := time.Now().Add(lockWait)
+	deadline := time.Now().Add(lockTimeout)
 	for {
 		err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 		if !errors.Is(err, unix.EWOULDBLOCK) || time.Now().After(deadline) {
@@ -51,7 +50,7 @@ func flock(ctx context.Context, f *os.File) error {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(lockWait / 100):
+		case <-time.After(lockTimeout / 100):
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
 
-func TestFilesAreTheOwnersAlone(t *testing.T) {
+func TestFileModes(t *testing.T) {
 	ctx := context.Background()
 	dir := filepath.Join(t.TempDir(), "data")
 	path := filepath.Join(dir, "store.db")
@@ -45,12 +45,12 @@ func TestFilesAreTheOwnersAlone(t *testing.T) {
 	}
 }
 
-// holderPath, in the environment, makes the test binary a process that holds a store open.
-const holderPath = "FREEHOLD_SQLITE_HOLDER"
+// holderEnv makes the test binary hold the store at the given path open.
+const holderEnv = "FREEHOLD_SQLITE_HOLDER"
 
-func TestASecondProcessIsRefused(t *testing.T) {
+func TestOpenRejectsSecondProcess(t *testing.T) {
 	ctx := context.Background()
-	if path := os.Getenv(holderPath); path != "" {
+	if path := os.Getenv(holderEnv); path != "" {
 		s, err := sqlite.Open(ctx, path, sqlite.Options{Kinds: tenants})
 		_, _ = fmt.Fprintln(os.Stdout, "opened", err)
 		_, _ = io.Copy(io.Discard, os.Stdin)
@@ -58,8 +58,8 @@ func TestASecondProcessIsRefused(t *testing.T) {
 		return
 	}
 	path := filepath.Join(t.TempDir(), "store.db")
-	holder := exec.Command(os.Args[0], "-test.run=^TestASecondProcessIsRefused$")
-	holder.Env = append(os.Environ(), holderPath+"="+path)
+	holder := exec.Command(os.Args[0], "-test.run=^TestOpenRejectsSecondProcess$")
+	holder.Env = append(os.Environ(), holderEnv+"="+path)
 	stdin, err := holder.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -72,7 +72,7 @@ func TestASecondProcessIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if line, _ := bufio.NewReader(stdout).ReadString('\n'); line != "opened <nil>\n" {
-		t.Errorf("the holder says %q", line)
+		t.Errorf("child printed %q", line)
 	}
 	_, err = sqlite.Open(ctx, path, sqlite.Options{Kinds: tenants})
 	if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("process %d", holder.Process.Pid)) {
@@ -82,12 +82,12 @@ func TestASecondProcessIsRefused(t *testing.T) {
 	_ = holder.Wait()
 	s, err := sqlite.Open(ctx, path, sqlite.Options{Kinds: tenants})
 	if err != nil {
-		t.Fatalf("after the other has ended: %v", err)
+		t.Fatalf("Open after the child exited: %v", err)
 	}
 	_ = s.Close()
 }
 
-func TestOtherFilesAreRefused(t *testing.T) {
+func TestOpenRejectsOtherFiles(t *testing.T) {
 	ctx := context.Background()
 	for name, content := range map[string]string{
 		"Text": strings.Repeat("not a database. ", 100),

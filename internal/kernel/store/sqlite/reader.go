@@ -8,17 +8,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// errEnded is answered to a caller that kept a Reader or Tx beyond its function.
-var errEnded = errors.New("the view or update that this reader belongs to has ended")
+// errTxDone is returned when a Reader or Tx is used after its callback has returned.
+var errTxDone = errors.New("transaction has already ended")
 
-// reader reads through one connection, inside a transaction.
+// reader implements [store.Reader] on a connection with an open transaction.
 type reader struct {
 	conn     *conn
 	kinds    kindSet
 	revision int64
 	ended    bool
-	// recent is what the writer has read and written of late; nil in a view.
-	recent *recent
 }
 
 var _ store.Reader = (*reader)(nil)
@@ -28,34 +26,19 @@ func (r *reader) Revision() int64 { return r.revision }
 
 // Get implements [store.Reader].
 func (r *reader) Get(kind, name string) (*store.Object, error) {
-	return r.get(kind, name, (*store.Object).Clone)
-}
-
-// GetShared implements [store.Sharing].
-func (r *reader) GetShared(kind, name string) (*store.Object, error) {
-	return r.get(kind, name, (*store.Object).CloneMetadata)
-}
-
-func (r *reader) get(kind, name string, clone func(*store.Object) *store.Object) (*store.Object, error) {
 	rec, err := r.load(kind, name)
 	if err != nil {
 		return nil, err
 	}
-	if r.recent != nil {
-		return clone(rec.object), nil
-	}
 	return rec.object, nil
 }
 
-// load answers the record of an object, or ErrNotFound. In a transaction it is shared: nobody changes it.
+// load returns the record of an object, or ErrNotFound.
 func (r *reader) load(kindName, name string) (storedRecord, error) {
 	var found storedRecord
 	k, err := r.kind(kindName)
 	if err != nil {
 		return found, err
-	}
-	if found, ok := r.recent.get(kindName, name); ok {
-		return found, nil
 	}
 	err = r.conn.query(func(row row) (err error) {
 		found.id = row.ColumnInt64(0)
@@ -68,13 +51,12 @@ func (r *reader) load(kindName, name string) (storedRecord, error) {
 	if err != nil {
 		return found, fmt.Errorf("%s %q: %w", kindName, name, err)
 	}
-	r.recent.put(found)
 	return found, nil
 }
 
 func (r *reader) kind(name string) (*kind, error) {
 	if r.ended {
-		return nil, errEnded
+		return nil, errTxDone
 	}
 	return r.kinds.get(name)
 }
@@ -82,7 +64,7 @@ func (r *reader) kind(name string) (*kind, error) {
 // Claimed implements [store.Reader].
 func (r *reader) Claimed(index, value string) (string, error) {
 	if r.ended {
-		return "", errEnded
+		return "", errTxDone
 	}
 	owner, found := "", false
 	err := r.conn.query(func(row row) error {
@@ -101,7 +83,7 @@ func (r *reader) Claimed(index, value string) (string, error) {
 // Blob implements [store.Reader].
 func (r *reader) Blob(name string) ([]byte, error) {
 	if r.ended {
-		return nil, errEnded
+		return nil, errTxDone
 	}
 	var data []byte
 	err := r.conn.query(func(row row) error {
@@ -120,7 +102,7 @@ func (r *reader) Blob(name string) ([]byte, error) {
 // Blobs implements [store.Reader].
 func (r *reader) Blobs(prefix string) ([]store.BlobInfo, error) {
 	if r.ended {
-		return nil, errEnded
+		return nil, errTxDone
 	}
 	var infos []store.BlobInfo
 	err := r.conn.query(func(row row) error {
@@ -140,7 +122,7 @@ func (r *reader) Blobs(prefix string) ([]store.BlobInfo, error) {
 // Scan implements [store.Reader].
 func (r *reader) Scan(table string, s store.Scan) ([]store.Entry, error) {
 	if r.ended {
-		return nil, errEnded
+		return nil, errTxDone
 	}
 	sql, args := "SELECT id, time, key, data FROM entries WHERE list"+equalSQL, []any{table}
 	if s.Key != "" {

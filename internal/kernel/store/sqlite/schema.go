@@ -2,22 +2,22 @@ package sqlite
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// schemaVersion is the version of the tables below, kept in the file's user_version. A change of the tables
-// raises it and adds a step to migrations.
+// schemaVersion is stored in user_version. To change the tables, increment it and add a migration.
 const schemaVersion = 1
 
-// applicationID marks a file as ours ("FRHD"), so that no other SQLite file is taken for a store.
+// applicationID ("FRHD") distinguishes a store from other SQLite files.
 const applicationID = 0x46524844
 
-// migrations[v] brings tables of version v to v+1; a new file starts at version 0.
+// migrations[v] migrates from schema version v to v+1. A new file has version 0.
 var migrations = []string{0: `
--- Objects as they are. data holds a record (codec.go). The row's id is the order of creation.
+-- Current objects. data is an encoded record (codec.go). id reflects creation order.
 CREATE TABLE objects (
 	id   INTEGER PRIMARY KEY,
 	kind TEXT NOT NULL,
@@ -26,7 +26,7 @@ CREATE TABLE objects (
 	UNIQUE (kind, name)
 );
 
--- What objects are found by: their labels ("label:<key>") and the indexes of their kind ("index:<name>").
+-- The index of labels ("label:<key>") and of each kind's indexes ("index:<name>").
 CREATE TABLE terms (
 	kind  TEXT NOT NULL,
 	field TEXT NOT NULL,
@@ -36,8 +36,8 @@ CREATE TABLE terms (
 	PRIMARY KEY (kind, field, value, name)
 ) WITHOUT ROWID;
 
--- One row per transaction that changed objects. AUTOINCREMENT: a revision is never given out twice, not even
--- after compaction. time is in microseconds since 1970 and does not go back.
+-- One row per transaction that changed objects. AUTOINCREMENT prevents reuse of revisions after
+-- compaction. time is in Unix microseconds and never decreases.
 CREATE TABLE log (
 	revision INTEGER PRIMARY KEY AUTOINCREMENT,
 	time     INTEGER NOT NULL,
@@ -59,7 +59,7 @@ CREATE TABLE blobs (
 	data    BLOB NOT NULL
 );
 
--- Rows of the append-only tables. AUTOINCREMENT: trimming does not free ids.
+-- Rows of the append-only tables. AUTOINCREMENT prevents reuse of IDs after trimming.
 CREATE TABLE entries (
 	id    INTEGER PRIMARY KEY AUTOINCREMENT,
 	list  TEXT NOT NULL,
@@ -70,7 +70,7 @@ CREATE TABLE entries (
 CREATE INDEX entries_by_list ON entries (list);
 CREATE INDEX entries_by_key ON entries (list, key);
 
--- The form in which each kind is indexed: its version and the names of its indexes.
+-- The version and index names with which each kind was last indexed.
 CREATE TABLE kinds (
 	kind    TEXT PRIMARY KEY,
 	version INTEGER NOT NULL,
@@ -102,9 +102,9 @@ func migrate(c *conn) error {
 	switch {
 	case version == 0 && tables == 0:
 	case id != applicationID:
-		return fmt.Errorf("this SQLite file was not made by Freehold; name another file, or move it away")
+		return fmt.Errorf("not a Freehold database; move the file or use another path")
 	case version > schemaVersion:
-		return fmt.Errorf("the file has schema version %d, this program knows %d: start the newer Freehold that wrote it, or restore a backup made by this one", version, schemaVersion)
+		return fmt.Errorf("schema version %d is newer than the supported version %d: upgrade Freehold or restore a backup", version, schemaVersion)
 	case version == schemaVersion:
 		return nil
 	}
@@ -118,11 +118,11 @@ func migrate(c *conn) error {
 	})
 }
 
-// reindex brings the terms of kinds whose version or indexes changed up to date, and refuses kinds that a newer
-// program has written.
+// reindex rebuilds the terms of kinds whose version or indexes have changed. It fails if a kind was
+// written by a newer release.
 func reindex(c *conn, kinds kindSet) error {
 	for _, k := range kinds {
-		want := strings.Join(k.indexNames(), ",")
+		want := strings.Join(slices.Sorted(maps.Keys(k.Indexes)), ",")
 		var version int64
 		var have string
 		if err := c.query(func(r row) error {
@@ -133,7 +133,7 @@ func reindex(c *conn, kinds kindSet) error {
 		}
 		switch {
 		case version > int64(k.Version):
-			return fmt.Errorf("objects of kind %q are stored in version %d, this program knows %d: start the newer Freehold that wrote them", k.Name, version, k.Version)
+			return fmt.Errorf("kind %q has stored version %d, newer than the supported version %d: upgrade Freehold", k.Name, version, k.Version)
 		case version == int64(k.Version) && have == want:
 			continue
 		}
@@ -149,8 +149,8 @@ func reindex(c *conn, kinds kindSet) error {
 	return nil
 }
 
-// reindexKind writes each object of the kind again, in its present version and with its present terms. The
-// revision stays: nothing that a client sees has changed.
+// reindexKind rewrites every object of a kind with the current version and terms. Revisions are
+// kept, because nothing changes for clients.
 func reindexKind(c *conn, k *kind) error {
 	if err := c.exec("DELETE FROM terms WHERE kind = ?", k.Name); err != nil {
 		return err
@@ -181,10 +181,9 @@ func reindexKind(c *conn, k *kind) error {
 	}
 }
 
-// kind is a declared kind with what the backend derives from it.
 type kind struct{ store.Kind }
 
-// kindSet finds declared kinds by name.
+// kindSet holds the registered kinds by name.
 type kindSet map[string]*kind
 
 func newKindSet(declared []store.Kind) (kindSet, error) {
@@ -195,7 +194,7 @@ func newKindSet(declared []store.Kind) (kindSet, error) {
 		case d.Name == "":
 			return nil, fmt.Errorf("a kind has no name")
 		case kinds[d.Name] != nil:
-			return nil, fmt.Errorf("kind %q is declared twice", d.Name)
+			return nil, fmt.Errorf("kind %q is registered twice", d.Name)
 		case len(d.Upgrades) < d.Version && d.Version > 1:
 			return nil, fmt.Errorf("kind %q is at version %d but has upgrades for %d", d.Name, d.Version, len(d.Upgrades))
 		}
@@ -208,19 +207,10 @@ func (s kindSet) get(name string) (*kind, error) {
 	if k := s[name]; k != nil {
 		return k, nil
 	}
-	return nil, fmt.Errorf("kind %q is not declared to the store", name)
+	return nil, fmt.Errorf("kind %q is not registered with the store", name)
 }
 
-func (k *kind) indexNames() []string {
-	names := make([]string, 0, len(k.Indexes))
-	for name := range k.Indexes {
-		names = append(names, name)
-	}
-	slices.Sort(names)
-	return names
-}
-
-// indexTerms computes the terms of the kind's indexes, sorted and without repetition.
+// indexTerms returns the index terms of o, sorted and deduplicated.
 func (k *kind) indexTerms(o *store.Object) []term {
 	var terms []term
 	for name, values := range k.Indexes {
@@ -232,7 +222,7 @@ func (k *kind) indexTerms(o *store.Object) []term {
 	return slices.Compact(terms)
 }
 
-// decode reads a record and brings its spec and status to the kind's present version.
+// decode decodes a record and upgrades it to the kind's current version.
 func (k *kind) decode(data []byte) (record, error) {
 	rec, err := decodeRecord(data)
 	if err != nil {
@@ -243,7 +233,7 @@ func (k *kind) decode(data []byte) (record, error) {
 
 func (k *kind) upgrade(rec *record) error {
 	if rec.version > k.Version {
-		return fmt.Errorf("%s %q is stored in version %d, this program knows %d: start the newer Freehold that wrote it", k.Name, rec.object.Name, rec.version, k.Version)
+		return fmt.Errorf("%s %q has stored version %d, newer than the supported version %d: upgrade Freehold", k.Name, rec.object.Name, rec.version, k.Version)
 	}
 	for ; rec.version < k.Version; rec.version++ {
 		spec, status, err := k.Upgrades[rec.version](rec.object.Spec, rec.object.Status)

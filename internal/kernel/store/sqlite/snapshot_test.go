@@ -11,15 +11,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func TestASnapshotIsWhatWasCommittedAtOneMoment(t *testing.T) {
-	ctx, folder := t.Context(), t.TempDir()
+func TestSnapshotIsConsistent(t *testing.T) {
+	ctx, dir := t.Context(), t.TempDir()
 	kinds := []store.Kind{{Name: "thing"}}
-	s, err := Open(ctx, filepath.Join(folder, "a.db"), Options{Kinds: kinds})
+	s, err := Open(ctx, filepath.Join(dir, "a.db"), Options{Kinds: kinds})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	// Pairs are made together, before and while the snapshot is taken.
+	// Each pair is created atomically, before and during the snapshot.
 	pair := func(i int) {
 		if err := s.Update(ctx, func(tx store.Tx) error {
 			return errors.Join(tx.Create(&store.Object{Kind: "thing", Name: fmt.Sprint("a", i)}), tx.Create(&store.Object{Kind: "thing", Name: fmt.Sprint("b", i)}))
@@ -42,8 +42,8 @@ func TestASnapshotIsWhatWasCommittedAtOneMoment(t *testing.T) {
 			}
 		}
 	})
-	copied := filepath.Join(folder, "copy.db")
-	err = Snapshot(ctx, filepath.Join(folder, "a.db"), copied)
+	copied := filepath.Join(dir, "copy.db")
+	err = Snapshot(ctx, filepath.Join(dir, "a.db"), copied)
 	close(stop)
 	writer.Wait()
 	if err != nil {
@@ -52,14 +52,14 @@ func TestASnapshotIsWhatWasCommittedAtOneMoment(t *testing.T) {
 	if info, err := os.Stat(copied); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("mode %v, %v", info.Mode(), err)
 	}
-	if err := Snapshot(ctx, filepath.Join(folder, "a.db"), copied); !errors.Is(err, os.ErrExist) {
-		t.Errorf("over another file: %v", err)
+	if err := Snapshot(ctx, filepath.Join(dir, "a.db"), copied); !errors.Is(err, os.ErrExist) {
+		t.Errorf("existing destination: %v", err)
 	}
-	if err := Leap(ctx, copied); err != nil {
+	if err := BumpRevision(ctx, copied); err != nil {
 		t.Fatal(err)
 	}
 
-	var lost int64 // the newest revision of the store that the copy takes the place of
+	var lost int64 // the latest revision of the original store
 	if err := s.View(ctx, func(r store.Reader) error { lost = r.Revision(); return nil }); err != nil {
 		t.Fatal(err)
 	}
@@ -79,7 +79,7 @@ func TestASnapshotIsWhatWasCommittedAtOneMoment(t *testing.T) {
 			}
 			for _, o := range l.Objects {
 				if _, err := r.Get("thing", map[string]string{"a": "b", "b": "a"}[prefix]+o.Name[1:]); err != nil {
-					t.Errorf("%s has no other half: %v", o.Name, err)
+					t.Errorf("the partner of %s is missing: %v", o.Name, err)
 				}
 			}
 		}
@@ -93,11 +93,11 @@ func TestASnapshotIsWhatWasCommittedAtOneMoment(t *testing.T) {
 		_, err = w.Next(ctx)
 	}
 	if !errors.Is(err, store.ErrCompacted) {
-		t.Errorf("a watch from the lost store goes on: %v", err)
+		t.Errorf("watch from a revision of the original: %v, want ErrCompacted", err)
 	}
 	o := &store.Object{Kind: "thing", Name: "new"}
 	if err := restored.Update(ctx, func(tx store.Tx) error { return tx.Create(o) }); err != nil || o.Revision <= lost {
-		t.Errorf("the next revision is %d, the last one of the lost store was %d: %v", o.Revision, lost, err)
+		t.Errorf("next revision = %d, want more than %d: %v", o.Revision, lost, err)
 	}
 	if w, err = restored.Watch(ctx, o.Revision, store.Query{Kind: "thing"}); err != nil {
 		t.Errorf("a watch from the restored store: %v", err)

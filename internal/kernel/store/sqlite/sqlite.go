@@ -1,10 +1,11 @@
-// Package sqlite keeps a store in one SQLite file.
+// Package sqlite implements a store in a single SQLite file.
 //
-// One goroutine writes, and commits all updates that wait at one moment together; a few connections read. The
-// write-ahead log is flushed to the disk before any update is answered.
+// One goroutine performs all writes, with group commit, and a pool of connections serves reads. The
+// write-ahead log is synced before an update returns.
 package sqlite
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,27 +15,25 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Options of a store. The zero value of a field takes the default.
+// Options configures a store. Zero fields take their defaults.
 type Options struct {
-	// Kinds that the store holds.
 	Kinds []store.Kind
-	// Logger gets what no caller is told, such as failures of the automatic compaction. Default: none.
+	// Logger, if set, receives background errors.
 	Logger *slog.Logger
-	// Keep and KeepEntries are what the automatic compaction leaves of the change log: entries younger than Keep
-	// (default 24 h), and the last KeepEntries (default 10,000).
+	// Automatic compaction retains log entries younger than Keep (default 24h), and at least
+	// KeepEntries of them (default 10,000).
 	Keep        time.Duration
 	KeepEntries int
-	// CompactEvery is the time between automatic compactions (default 10 min).
+	// CompactEvery is the interval of automatic compaction (default 10m).
 	CompactEvery time.Duration
-	// Readers is the number of views that can run at one time (default 4).
+	// Readers is the maximum number of concurrent views (default 4).
 	Readers int
-	// RecentBytes bounds the recent changes held in memory for watchers, in about the bytes that they take
-	// (default 8 MiB).
+	// RecentBytes approximately limits the memory that holds recent changes for watchers (default 8
+	// MiB).
 	RecentBytes int
 }
 
@@ -42,19 +41,12 @@ func (o Options) withDefaults() Options {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}
-	setDefault(&o.Keep, 24*time.Hour)
-	setDefault(&o.KeepEntries, 10_000)
-	setDefault(&o.CompactEvery, 10*time.Minute)
-	setDefault(&o.Readers, 4)
-	setDefault(&o.RecentBytes, 8<<20)
+	o.Keep = cmp.Or(o.Keep, 24*time.Hour)
+	o.KeepEntries = cmp.Or(o.KeepEntries, 10_000)
+	o.CompactEvery = cmp.Or(o.CompactEvery, 10*time.Minute)
+	o.Readers = cmp.Or(o.Readers, 4)
+	o.RecentBytes = cmp.Or(o.RecentBytes, 8<<20)
 	return o
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 const (
@@ -69,8 +61,8 @@ type database struct {
 	writer  *writer
 	feed    *feed
 	readers chan *conn
-	// all lists the readers' connections, for Close.
-	all []*conn
+	// conns holds every connection, the writer's first.
+	conns []*conn
 
 	closeOnce  sync.Once
 	closeErr   error
@@ -80,8 +72,8 @@ type database struct {
 
 var _ store.Store = (*database)(nil)
 
-// Open opens the store at path, and makes it if there is none; the file is readable by its owner alone. It refuses
-// a file that another process has open, that is not a store, or that a newer program wrote.
+// Open opens or creates the store at path, with mode 0600. It fails if the file is in use, is not a
+// store, or was written by a newer release.
 func Open(ctx context.Context, path string, options Options) (store.Store, error) {
 	kinds, err := newKindSet(options.Kinds)
 	if err != nil {
@@ -100,15 +92,15 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	db := &database{kinds: kinds, lock: lock}
 	options = options.withDefaults()
 	if err := db.prepare(path, options); err != nil {
-		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, damage(err)), db.release())
+		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, explainCorruption(err)), db.release())
 	}
 	db.start(options)
 	return db, nil
 }
 
-// prepare opens the connections and brings the file up to date.
+// prepare opens the connections and migrates the file.
 func (db *database) prepare(path string, o Options) error {
-	// SQLite gives its other files the mode of the first.
+	// SQLite creates its auxiliary files with the mode of the database file.
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return err
@@ -116,14 +108,18 @@ func (db *database) prepare(path string, o Options) error {
 	if err := errors.Join(f.Chmod(0o600), f.Close()); err != nil {
 		return err
 	}
-	if err := syncFolders(filepath.Dir(path)); err != nil {
+	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
+		return err
+	}
+	// Open may have created the directory too, but not in a parent that it cannot access.
+	if err := atomicfile.SyncDir(filepath.Dir(filepath.Dir(path))); err != nil && !errors.Is(err, os.ErrPermission) {
 		return err
 	}
 	c, err := connect(path, writerCacheKiB)
 	if err != nil {
 		return err
 	}
-	db.all = append(db.all, c)
+	db.conns = append(db.conns, c)
 	if err := migrate(c); err != nil {
 		return err
 	}
@@ -144,50 +140,28 @@ func (db *database) prepare(path string, o Options) error {
 		if err != nil {
 			return err
 		}
-		db.all = append(db.all, r)
+		db.conns = append(db.conns, r)
 		db.readers <- r
 	}
 	db.feed = newFeed(revision, o.RecentBytes)
 	db.writer = &writer{
 		conn: c, wal: wal{path: path + "-wal", limit: walLimit},
-		kinds: db.kinds, feed: db.feed, recent: newRecent(recentBytes), logger: o.Logger,
+		kinds: db.kinds, feed: db.feed, logger: o.Logger,
 		revision: revision, now: time.UnixMicro(newest).UTC(),
 		queue: make(chan *request), closing: make(chan struct{}), stopped: make(chan struct{}),
 	}
 	return nil
 }
 
-// start starts the goroutines.
 func (db *database) start(o Options) {
 	ctx, stop := context.WithCancel(context.Background())
 	db.stop = stop
 	go db.writer.run(nil)
-	db.background.Go(func() { db.keepCompact(ctx, o) })
-	db.background.Go(func() { db.feed.rouse(ctx.Done()) })
+	db.background.Go(func() { db.compactLoop(ctx, o) })
+	db.background.Go(func() { db.feed.notifyLoop(ctx.Done()) })
 }
 
-// syncFolders makes the names of a new file and of its folder survive a loss of power.
-func syncFolders(folder string) error {
-	for _, name := range []string{folder, filepath.Dir(folder)} {
-		f, err := os.Open(name)
-		if err != nil {
-			if name != folder && errors.Is(err, os.ErrPermission) {
-				continue // not ours, and so not made by us
-			}
-			return err
-		}
-		err = f.Sync()
-		if errors.Is(err, unix.EINVAL) {
-			err = nil // a file system that has no flush for folders
-		}
-		if err := errors.Join(err, f.Close()); err != nil {
-			return fmt.Errorf("flush folder %s: %w", name, err)
-		}
-	}
-	return nil
-}
-
-// lastRevision is the highest revision that was given out.
+// lastRevision returns the highest revision issued so far.
 func lastRevision(c *conn) (int64, error) {
 	return c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'log'")
 }
@@ -215,7 +189,7 @@ func (db *database) view(ctx context.Context, f func(*reader) error) (err error)
 		return store.ErrClosed
 	}
 	defer func() {
-		err = damage(err)
+		err = explainCorruption(err)
 		db.readers <- c
 	}()
 	if err := c.exec("BEGIN"); err != nil {
@@ -240,7 +214,7 @@ func (db *database) Update(ctx context.Context, f func(store.Tx) error) error {
 	return db.writer.submit(ctx, func(t *tx) error { return f(t) })
 }
 
-// Close implements [store.Store]: it waits for the updates and views that run, and refuses new ones.
+// Close implements [store.Store]. It rejects new updates and views and waits for running ones.
 func (db *database) Close() error {
 	db.closeOnce.Do(func() {
 		close(db.writer.closing)
@@ -255,11 +229,11 @@ func (db *database) Close() error {
 	return db.closeErr
 }
 
-// release closes the connections, the last of which moves the write-ahead log into the file, and gives up the lock.
+// release closes the connections, which checkpoints the write-ahead log, and releases the lock.
 func (db *database) release() error {
 	var errs []error
-	for i := len(db.all) - 1; i >= 0; i-- {
-		errs = append(errs, db.all[i].Close())
+	for i := len(db.conns) - 1; i >= 0; i-- {
+		errs = append(errs, db.conns[i].Close())
 	}
 	return errors.Join(append(errs, db.lock.Close())...)
 }

@@ -2,6 +2,7 @@ package sqlite
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -16,32 +17,29 @@ import (
 // scanLimit bounds how many log entries a watcher reads in one view of the store.
 const scanLimit = 1000
 
-// watcher is a cursor in the log. Its reader calls Next from one goroutine at a time.
+// watcher implements [store.Watcher]. Next and Ready must not be called concurrently.
 type watcher struct {
 	db *database
 	queries
-	// initial: the snapshot is still to come.
+	// initial is set until the snapshot has been delivered.
 	initial bool
-	// cursor is the revision up to which everything was reported.
+	// cursor is the last revision that was delivered or skipped.
 	cursor int64
-	// news is the revision that the next commit that may concern the watcher has at least; 0: there is none in sight. It is
-	// the feed's.
-	news atomic.Int64
-	// woken gets a token when a kind of the queries changed, unless notify is to be called then.
+	// nextMatch is a lower bound on the next revision that may match, or 0 if there is none. The
+	// feed maintains it.
+	nextMatch atomic.Int64
+	// woken is signaled when a watched kind changes.
 	woken     chan struct{}
-	notify    atomic.Pointer[func()]
 	closed    chan struct{}
 	closeOnce sync.Once
 }
 
-var _ store.Notifying = (*watcher)(nil)
-
 // Watch implements [store.Store].
 func (db *database) Watch(ctx context.Context, since int64, qs ...store.Query) (store.Watcher, error) {
 	if len(qs) == 0 {
-		return nil, fmt.Errorf("a watch needs at least one query")
+		return nil, fmt.Errorf("watch requires at least one query")
 	}
-	if err := db.kinds.know(qs); err != nil {
+	if err := db.kinds.checkQueries(qs); err != nil {
 		return nil, err
 	}
 	initial := since == 0
@@ -51,7 +49,7 @@ func (db *database) Watch(ctx context.Context, since int64, qs ...store.Query) (
 				since, err = r.compacted()
 				return err
 			}
-			return r.reaches(since)
+			return r.checkRetained(since)
 		}); err != nil {
 			return nil, err
 		}
@@ -61,7 +59,7 @@ func (db *database) Watch(ctx context.Context, since int64, qs ...store.Query) (
 		woken: make(chan struct{}, 1), closed: make(chan struct{}),
 	}
 	if !initial {
-		w.news.Store(since + 1)
+		w.nextMatch.Store(since + 1)
 	}
 	db.feed.subscribe(w)
 	return w, nil
@@ -76,10 +74,6 @@ func (w *watcher) Close() {
 }
 
 func (w *watcher) wake() {
-	if f := w.notify.Load(); f != nil {
-		(*f)()
-		return
-	}
 	select {
 	case w.woken <- struct{}{}:
 	default:
@@ -89,8 +83,21 @@ func (w *watcher) wake() {
 // Next implements [store.Watcher].
 func (w *watcher) Next(ctx context.Context) (store.Batch, error) {
 	for {
-		if batch, ok, err := w.Poll(ctx); ok || err != nil {
-			return batch, err
+		if err := w.checkOpen(ctx); err != nil {
+			return store.Batch{}, err
+		}
+		if w.initial {
+			return w.snapshot(ctx)
+		}
+		batch, inMemory := w.readFeed()
+		if len(batch.Events) > 0 {
+			return batch, nil
+		}
+		if !inMemory {
+			if batch, err := w.readLog(ctx); err != nil || len(batch.Events) > 0 {
+				return batch, err
+			}
+			continue
 		}
 		select {
 		case <-w.woken:
@@ -101,28 +108,8 @@ func (w *watcher) Next(ctx context.Context) (store.Batch, error) {
 	}
 }
 
-// Notify implements [store.Notifying].
-func (w *watcher) Notify(f func()) { w.notify.Store(&f) }
-
-// Poll implements [store.Notifying].
-func (w *watcher) Poll(ctx context.Context) (batch store.Batch, ok bool, err error) {
-	for {
-		if err := w.done(ctx); err != nil {
-			return store.Batch{}, false, err
-		}
-		if w.initial {
-			batch, err = w.snapshot(ctx)
-			return batch, err == nil, err
-		}
-		batch, waiting, err := w.advance(ctx)
-		if err != nil || waiting || len(batch.Events) > 0 {
-			return batch, err == nil && !waiting, err
-		}
-	}
-}
-
-// done tells why there is nothing more to wait for.
-func (w *watcher) done(ctx context.Context) error {
+// checkOpen returns an error if the watcher or store is closed, or ctx is done.
+func (w *watcher) checkOpen(ctx context.Context) error {
 	select {
 	case <-w.closed:
 		return store.ErrClosed
@@ -133,7 +120,7 @@ func (w *watcher) done(ctx context.Context) error {
 	}
 }
 
-// snapshot answers the state, and starts the cursor behind it.
+// snapshot returns the current state and moves the cursor to its revision.
 func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 	batch := store.Batch{Initial: true}
 	err := w.db.view(ctx, func(r *reader) error {
@@ -161,23 +148,13 @@ func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 	return batch, nil
 }
 
-// advance moves the cursor to the next commit that concerns the watcher and answers its events. waiting: the
-// cursor is at the end of the log.
-func (w *watcher) advance(ctx context.Context) (batch store.Batch, waiting bool, err error) {
-	batch, held := w.recent()
-	if !held {
-		batch, err = w.catchUp(ctx)
-		return batch, false, err
-	}
-	return batch, len(batch.Events) == 0, nil
-}
-
-// recent is advance by the commits in memory; held is false if the next one is there no longer.
-func (w *watcher) recent() (batch store.Batch, held bool) {
+// readFeed returns the next matching batch from memory, or an empty one. inMemory is false if the
+// watcher has fallen behind the feed.
+func (w *watcher) readFeed() (batch store.Batch, inMemory bool) {
 	for {
-		c, held := w.db.feed.next(w)
+		c, inMemory := w.db.feed.next(w)
 		if c == nil {
-			return store.Batch{}, held
+			return store.Batch{}, inMemory
 		}
 		if events := w.events(c.changes); len(events) > 0 {
 			return store.Batch{Revision: c.revision, Events: events}, true
@@ -187,18 +164,19 @@ func (w *watcher) recent() (batch store.Batch, held bool) {
 
 // Ready implements [store.Watcher].
 func (w *watcher) Ready() (store.Batch, bool) {
-	if w.initial || w.done(context.Background()) != nil {
+	if w.initial || w.checkOpen(context.Background()) != nil {
 		return store.Batch{}, false
 	}
-	batch, _ := w.recent()
+	batch, _ := w.readFeed()
 	return batch, len(batch.Events) > 0
 }
 
-// catchUp is advance by the log table, for commits that are no longer in memory.
-func (w *watcher) catchUp(ctx context.Context) (batch store.Batch, err error) {
+// readLog returns the next matching batch from the log table, or an empty one after scanLimit
+// entries.
+func (w *watcher) readLog(ctx context.Context) (batch store.Batch, err error) {
 	cursor := w.cursor
 	err = w.db.view(ctx, func(r *reader) error {
-		if err := r.reaches(cursor); err != nil {
+		if err := r.checkRetained(cursor); err != nil {
 			return err
 		}
 		return r.eachCommit(cursor, scanLimit, func(c *commit) bool {
@@ -214,16 +192,15 @@ func (w *watcher) catchUp(ctx context.Context) (batch store.Batch, err error) {
 	return batch, nil
 }
 
-// queries are what a watcher looks at.
 type queries []store.Query
 
-// events are the changes as one who looks at them sees them.
+// events converts changes to the events that a watcher of qs sees.
 func (qs queries) events(changes []change) []store.Event {
 	var events []store.Event
 	for i := range changes {
 		c := &changes[i]
-		was := c.op != created && qs.selects(c.object, c.previousLabels, c.previousTerms)
-		is := c.op != deleted && qs.selects(c.object, c.object.Labels, c.indexTerms)
+		was := c.op != created && qs.matches(c.object, c.previousLabels, c.previousTerms)
+		is := c.op != deleted && qs.matches(c.object, c.object.Labels, c.indexTerms)
 		switch {
 		case was && is:
 			events = append(events, store.Event{Type: store.Modified, Object: c.object})
@@ -236,7 +213,7 @@ func (qs queries) events(changes []change) []store.Event {
 	return events
 }
 
-func (qs queries) selects(o *store.Object, set map[string]string, terms []term) bool {
+func (qs queries) matches(o *store.Object, set map[string]string, terms []term) bool {
 	for i := range qs {
 		q := &qs[i]
 		if q.Kind == o.Kind &&
@@ -253,13 +230,13 @@ func (qs queries) selects(o *store.Object, set map[string]string, terms []term) 
 // Changes implements [store.Reader].
 func (r *reader) Changes(since int64, last int, qs ...store.Query) ([]store.Batch, error) {
 	if r.ended {
-		return nil, errEnded
+		return nil, errTxDone
 	}
-	if err := r.kinds.know(qs); err != nil {
+	if err := r.kinds.checkQueries(qs); err != nil {
 		return nil, err
 	}
 	if since != 0 {
-		if err := r.reaches(since); err != nil {
+		if err := r.checkRetained(since); err != nil {
 			return nil, err
 		}
 	}
@@ -273,8 +250,8 @@ func (r *reader) Changes(since int64, last int, qs ...store.Query) ([]store.Batc
 	return batches, err
 }
 
-// know tells whether the kinds of the queries are declared.
-func (s kindSet) know(qs []store.Query) error {
+// checkQueries returns an error if a query names an unregistered kind.
+func (s kindSet) checkQueries(qs []store.Query) error {
 	for _, q := range qs {
 		if _, err := s.get(q.Kind); err != nil {
 			return err
@@ -283,8 +260,8 @@ func (s kindSet) know(qs []store.Query) error {
 	return nil
 }
 
-// reaches tells whether the log holds everything after the revision.
-func (r *reader) reaches(revision int64) error {
+// checkRetained returns ErrCompacted unless the log holds every change after revision.
+func (r *reader) checkRetained(revision int64) error {
 	compacted, err := r.compacted()
 	switch {
 	case err != nil:
@@ -292,12 +269,12 @@ func (r *reader) reaches(revision int64) error {
 	case revision < compacted:
 		return fmt.Errorf("changes after %d: %w up to %d", revision, store.ErrCompacted, compacted)
 	case revision > r.revision:
-		return fmt.Errorf("changes after %d: %w, or the store was restored: its last is %d", revision, store.ErrCompacted, r.revision)
+		return fmt.Errorf("changes after %d: %w, or the store was restored: the latest revision is %d", revision, store.ErrCompacted, r.revision)
 	}
 	return nil
 }
 
-// compacted is the revision up to which the log was dropped.
+// compacted returns the highest revision that was deleted from the log.
 func (r *reader) compacted() (int64, error) {
 	revision, err := r.conn.int64("SELECT value FROM facts WHERE name = 'compacted'")
 	if err != nil {
@@ -306,32 +283,23 @@ func (r *reader) compacted() (int64, error) {
 	return revision, nil
 }
 
-// eachCommit reads at most limit commits after a revision, while f answers true.
+// eachCommit calls f for up to limit commits after the given revision, until f returns false.
 func (r *reader) eachCommit(after int64, limit int, f func(*commit) bool) error {
-	more := true
-	for more && limit > 0 {
-		more = false
-		var data []byte
-		err := r.conn.query(func(row row) error {
-			after, data = row.ColumnInt64(0), columnBytes(row, 1)
-			return nil
-		}, "SELECT revision, changes FROM log WHERE revision > ? ORDER BY revision LIMIT 1", after)
-		if err == nil && data != nil {
-			var c *commit
-			if c, err = r.kinds.decodeCommit(after, data); err == nil {
-				more = f(c)
-			}
+	err := r.conn.query(func(row row) error {
+		c, err := r.kinds.decodeCommit(row.ColumnInt64(0), columnBytes(row, 1))
+		if err == nil && !f(c) {
+			return errStopScan
 		}
-		if err != nil {
-			return fmt.Errorf("read the log after %d: %w", after, err)
-		}
-		limit--
+		return err
+	}, "SELECT revision, changes FROM log WHERE revision > ? ORDER BY revision"+limitSQL, after, max(limit, 0))
+	if err != nil && !errors.Is(err, errStopScan) {
+		return fmt.Errorf("read the log after %d: %w", after, err)
 	}
 	return nil
 }
 
-// decodeCommit reads a log entry and brings its objects to the present version of their kinds. Objects of kinds
-// that are no longer declared are left out: no watcher can ask for them.
+// decodeCommit decodes a log entry and upgrades its objects. It omits kinds that are no longer
+// registered, which no watcher can request.
 func (s kindSet) decodeCommit(revision int64, data []byte) (*commit, error) {
 	changes, err := decodeChanges(data)
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime/debug"
+	"slices"
 	"syscall"
 	"time"
 
@@ -14,17 +15,16 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// maxBatch bounds how many updates share one commit, and with it how long the first of them waits for the others.
+// maxBatch limits the updates per commit, and so the latency of the first one.
 const maxBatch = 256
 
-// maxBatchBytes is about how much an update may find written by those before it, and still share their commit: watchers read
-// what they are woken for in memory, which does not hold much more.
+// maxBatchBytes ends a batch early, so that its changes fit in the feed.
 const maxBatchBytes = 4 << 20
 
-// errExited is answered to an update whose function ended its goroutine (a test's Fatal does that).
-var errExited = errors.New("the update's function did not return: it called runtime.Goexit")
+// errGoexit is returned for a callback that exits its goroutine, as testing.T.Fatal does.
+var errGoexit = errors.New("update callback called runtime.Goexit")
 
-// request is an update on its way through the writer.
+// request is a queued update.
 type request struct {
 	ctx  context.Context
 	f    func(*tx) error
@@ -32,29 +32,26 @@ type request struct {
 	done chan struct{}
 }
 
-// writer owns the one connection that writes. Its goroutine commits updates in groups: all that wait at one
-// moment share a transaction and its fsync.
+// writer owns the only connection that writes. It implements group commit: all waiting updates
+// share one transaction and one fsync.
 type writer struct {
 	conn   *conn
 	wal    wal
 	kinds  kindSet
 	feed   *feed
-	recent *recent
 	logger *slog.Logger
-	// revision is the last committed one.
+	// revision is the last committed revision.
 	revision int64
-	// now is the time of the last batch: log times do not go back when the clock does.
+	// now is the time of the last batch. It never decreases, even if the clock does.
 	now     time.Time
 	queue   chan *request
 	closing chan struct{}
 	stopped chan struct{}
-	// current is the request whose function runs, nil between functions.
+	// current is the request whose callback is running, if any.
 	current *request
-	buffers buffers
 }
 
-// submit hands f to the writer and waits for its outcome. A ctx that ends before the writer took f over means that
-// f is not run; later it changes nothing.
+// submit queues f and waits for its result. Canceling ctx has no effect once f has started.
 func (w *writer) submit(ctx context.Context, f func(*tx) error) error {
 	r := &request{ctx: ctx, f: f, done: make(chan struct{})}
 	select {
@@ -73,19 +70,19 @@ func (w *writer) submit(ctx context.Context, f func(*tx) error) error {
 	}
 }
 
-// run commits the given requests, then what comes, until the store closes.
+// run commits batch and then queued requests, until the store is closed.
 func (w *writer) run(batch []*request) {
 	defer func() {
 		if exited := w.current; exited != nil {
-			w.survive(exited, batch)
+			w.restart(exited, batch)
 		} else {
 			close(w.stopped)
 		}
 	}()
 	for {
 		w.commit(batch)
-		if err := w.wal.tend(w.conn); err != nil {
-			w.logger.Warn("the store's write-ahead log was not cut back; it is tried again", "error", err)
+		if err := w.wal.truncateIfLarge(w.conn); err != nil {
+			w.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
 		}
 		select {
 		case r := <-w.queue:
@@ -96,22 +93,15 @@ func (w *writer) run(batch []*request) {
 	}
 }
 
-// survive goes on in a new goroutine after a request's function has ended this one.
-func (w *writer) survive(exited *request, batch []*request) {
+// restart continues in a new goroutine after a callback called runtime.Goexit.
+func (w *writer) restart(exited *request, batch []*request) {
 	w.current = nil
-	w.recent.clear()
-	exited.err = errors.Join(errExited, w.conn.rollback())
+	exited.err = errors.Join(errGoexit, w.conn.rollback())
 	close(exited.done)
-	var rest []*request
-	for _, r := range batch {
-		if !r.answered() {
-			rest = append(rest, r)
-		}
-	}
-	go w.run(rest)
+	go w.run(slices.DeleteFunc(batch, (*request).completed))
 }
 
-func (r *request) answered() bool {
+func (r *request) completed() bool {
 	select {
 	case <-r.done:
 		return true
@@ -120,7 +110,7 @@ func (r *request) answered() bool {
 	}
 }
 
-// gather takes what waits behind the first request.
+// gather returns first and the requests queued behind it.
 func (w *writer) gather(first *request) []*request {
 	batch := []*request{first}
 	for len(batch) < maxBatch {
@@ -134,11 +124,11 @@ func (w *writer) gather(first *request) []*request {
 	return batch
 }
 
-// commit makes a batch durable and answers its requests. If it fails as a whole, each is run again alone, so
-// that each learns its own truth.
+// commit commits a batch and completes its requests. If the transaction fails, each request is
+// retried alone, so that one cannot fail the others.
 func (w *writer) commit(batch []*request) {
 	for len(batch) > 0 {
-		commits, n, err := w.attempt(batch)
+		commits, n, err := w.tryCommit(batch)
 		if err != nil && len(batch) > 1 {
 			for i := range batch {
 				w.commit(batch[i : i+1])
@@ -146,7 +136,7 @@ func (w *writer) commit(batch []*request) {
 			return
 		}
 		if err != nil {
-			batch[0].err, n = failure(err), 1
+			batch[0].err, n = writeError(err), 1
 		}
 		w.feed.publish(commits)
 		for _, r := range batch[:n] {
@@ -156,16 +146,16 @@ func (w *writer) commit(batch []*request) {
 	}
 }
 
-// attempt runs the first n of the batch in one transaction: all of them, unless they write much. An error means that nothing
-// was kept.
-func (w *writer) attempt(batch []*request) (commits []*commit, n int, err error) {
+// tryCommit runs the first n requests in one transaction, where n is limited by maxBatchBytes. On
+// error, nothing is committed.
+func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err error) {
 	revision, size := w.revision, 0
 	if now := time.Now().UTC().Truncate(time.Microsecond); now.After(w.now) {
 		w.now = now
 	}
 	err = w.conn.transact(func() error {
 		for n < len(batch) && size < maxBatchBytes {
-			c, err := w.perform(batch[n], revision)
+			c, err := w.runRequest(batch[n], revision)
 			if err != nil {
 				return err
 			}
@@ -177,48 +167,42 @@ func (w *writer) attempt(batch []*request) (commits []*commit, n int, err error)
 		return nil
 	})
 	if err != nil {
-		w.recent.clear()
 		return nil, 0, err
 	}
 	w.revision = revision
 	return commits, n, nil
 }
 
-// perform runs one request in its savepoint: those that share its transaction are not run again when it fails, which would find
-// their objects completed. What the request's own function answers goes into the request; the error is a failure of the backend,
-// which spoils the whole transaction.
-func (w *writer) perform(r *request, revision int64) (*commit, error) {
+// runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
+// The callback's error is stored in r.err. The returned error is a database error, which aborts the
+// whole transaction.
+func (w *writer) runRequest(r *request, revision int64) (*commit, error) {
 	if r.err = r.ctx.Err(); r.err != nil {
 		return nil, nil
 	}
 	if err := w.conn.exec("SAVEPOINT request"); err != nil {
 		return nil, err
 	}
-	w.recent.begin()
-	w.buffers.begin()
 	t := &tx{
-		reader: reader{conn: w.conn, kinds: w.kinds, revision: revision, recent: w.recent},
+		reader: reader{conn: w.conn, kinds: w.kinds, revision: revision},
 		now:    w.now,
-		next:   revision + 1, buffers: &w.buffers,
+		next:   revision + 1,
 	}
 	defer func() { t.ended = true }()
 	r.err = w.call(r, t)
 	var c *commit
-	if r.err == nil || t.broken != nil {
+	if r.err == nil || t.dbErr != nil {
 		var err error
 		if c, err = t.finish(); err != nil {
 			return nil, err
 		}
-	} else {
-		w.recent.undo()
-		if err := w.conn.exec("ROLLBACK TO request"); err != nil {
-			return nil, err
-		}
+	} else if err := w.conn.exec("ROLLBACK TO request"); err != nil {
+		return nil, err
 	}
 	return c, w.conn.exec("RELEASE request")
 }
 
-// call runs the request's function and turns a panic into an error.
+// call runs the callback and converts a panic to an error.
 func (w *writer) call(r *request, t *tx) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -232,19 +216,19 @@ func (w *writer) call(r *request, t *tx) (err error) {
 	return err
 }
 
-// failure names a failure of the backend in the store's terms.
-func failure(err error) error {
+// writeError converts a database error to a store error.
+func writeError(err error) error {
 	if sqlite.ErrCode(err).ToPrimary() == sqlite.ResultFull || errors.Is(err, syscall.ENOSPC) {
 		return fmt.Errorf("%w: %w", store.ErrFull, err)
 	}
-	return fmt.Errorf("write to the store: %w", damage(err))
+	return fmt.Errorf("write to the store: %w", explainCorruption(err))
 }
 
-// damage says what to do about a file that is no whole database; other errors, and none, stay as they are.
-func damage(err error) error {
+// explainCorruption adds a remedy to corruption errors and returns other errors unchanged.
+func explainCorruption(err error) error {
 	switch sqlite.ErrCode(err).ToPrimary() {
 	case sqlite.ResultCorrupt, sqlite.ResultNotADB:
-		return fmt.Errorf("the store's file is damaged: stop the server and restore the data folder from a backup: %w", err)
+		return fmt.Errorf("database file is corrupt: stop the server and restore the data directory from a backup: %w", err)
 	}
 	return err
 }

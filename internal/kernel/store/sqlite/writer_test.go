@@ -11,8 +11,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// idle opens a store whose writer does not run, so that a test makes the batches.
-func idle(t *testing.T) *database {
+// openStopped opens a store without starting its writer, so that the test controls batching.
+func openStopped(t *testing.T) *database {
 	t.Helper()
 	kinds, err := newKindSet([]store.Kind{{Name: "tenant"}, {Name: "machine"}})
 	if err != nil {
@@ -43,15 +43,15 @@ func creates(name string) func(store.Tx) error {
 	return func(tx store.Tx) error { return tx.Create(&store.Object{Kind: "tenant", Name: name}) }
 }
 
-func TestOneOfABatchDoesNotSpoilTheOthers(t *testing.T) {
+func TestBatchIsolatesFailures(t *testing.T) {
 	refused := errors.New("refused")
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
 	for _, fault := range []string{"ABORT", "ROLLBACK", "FAIL"} {
 		t.Run(fault, func(t *testing.T) {
-			db := idle(t)
-			// The backend fails in the middle of a statement, and with ROLLBACK takes the whole transaction
-			// along, as SQLite does when the disk is full.
+			db := openStopped(t)
+			// Fail in the middle of a statement. ROLLBACK also aborts the transaction, as a full
+			// disk does.
 			if err := db.writer.conn.exec("CREATE TRIGGER fault BEFORE INSERT ON blobs WHEN new.name = 'poison' BEGIN SELECT RAISE(" + fault + ", 'injected fault'); END"); err != nil {
 				t.Fatal(err)
 			}
@@ -59,7 +59,7 @@ func TestOneOfABatchDoesNotSpoilTheOthers(t *testing.T) {
 				if err := creates("half")(tx); err != nil {
 					return err
 				}
-				_ = tx.PutBlob("poison", nil) // an error that is overlooked
+				_ = tx.PutBlob("poison", nil) // deliberately ignored
 				return nil
 			}
 			batch := []*request{
@@ -81,8 +81,8 @@ func TestOneOfABatchDoesNotSpoilTheOthers(t *testing.T) {
 				func(err error) bool { return errors.Is(err, context.Canceled) },
 				func(err error) bool { return errors.Is(err, store.ErrExists) },
 			} {
-				if !batch[i].answered() || !want(batch[i].err) {
-					t.Errorf("request %d: answered %v, %v", i, batch[i].answered(), batch[i].err)
+				if !batch[i].completed() || !want(batch[i].err) {
+					t.Errorf("request %d: completed %v, %v", i, batch[i].completed(), batch[i].err)
 				}
 			}
 			if err := db.View(context.Background(), func(r store.Reader) error {
@@ -98,15 +98,15 @@ func TestOneOfABatchDoesNotSpoilTheOthers(t *testing.T) {
 	}
 }
 
-func TestABatchIsOneTransaction(t *testing.T) {
-	db := idle(t)
+func TestGroupCommit(t *testing.T) {
+	db := openStopped(t)
 	names := []string{"a", "b", "c"}
 	var batch []*request
 	for _, name := range names {
 		batch = append(batch, newRequest(context.Background(), creates(name)))
 	}
 	first := db.writer.revision + 1
-	commits, n, err := db.writer.attempt(batch)
+	commits, n, err := db.writer.tryCommit(batch)
 	if err != nil || n != len(batch) {
 		t.Fatal(n, err)
 	}
@@ -120,8 +120,8 @@ func TestABatchIsOneTransaction(t *testing.T) {
 	}
 }
 
-func TestABatchWakesWatchersOfItsKindsAlone(t *testing.T) {
-	db := idle(t)
+func TestCommitWakesOnlyChangedKinds(t *testing.T) {
+	db := openStopped(t)
 	watch := func(kind string) *watcher {
 		w, err := db.Watch(context.Background(), db.writer.revision, store.Query{Kind: kind})
 		if err != nil {
@@ -132,16 +132,16 @@ func TestABatchWakesWatchersOfItsKindsAlone(t *testing.T) {
 	}
 	tenants, machines := watch("tenant"), watch("machine")
 	db.writer.commit([]*request{newRequest(context.Background(), creates("a")), newRequest(context.Background(), creates("b"))})
-	if due := db.feed.due(nil); len(due) != 1 || due[0] != tenants {
-		t.Errorf("%d watchers are woken, want that of tenants and not %p", len(due), machines)
+	if due := db.feed.takeDirty(); len(due) != 1 || due[0] != tenants {
+		t.Errorf("woke %d watchers, want only the tenant watcher and not %p", len(due), machines)
 	}
-	if due := db.feed.due(nil); len(due) != 0 {
-		t.Errorf("%d watchers are woken again", len(due))
+	if due := db.feed.takeDirty(); len(due) != 0 {
+		t.Errorf("woke %d watchers again", len(due))
 	}
 }
 
 func TestCommitsAreFlushed(t *testing.T) {
-	db := idle(t)
+	db := openStopped(t)
 	for pragma, want := range map[string]int64{"synchronous": 2 /* FULL */} {
 		if got, err := db.writer.conn.int64("PRAGMA " + pragma); got != want || err != nil {
 			t.Errorf("%s is %d (%v), want %d", pragma, got, err, want)
@@ -153,8 +153,8 @@ func TestCommitsAreFlushed(t *testing.T) {
 	}
 }
 
-func TestNoRoomForPagesIsErrFull(t *testing.T) {
-	db := idle(t)
+func TestPageLimitReturnsErrFull(t *testing.T) {
+	db := openStopped(t)
 	pages, err := db.writer.conn.int64("PRAGMA page_count")
 	if err != nil {
 		t.Fatal(err)
@@ -170,12 +170,12 @@ func TestNoRoomForPagesIsErrFull(t *testing.T) {
 	fits, tooBig := newRequest(context.Background(), creates("a")), newRequest(context.Background(), write)
 	db.writer.commit([]*request{fits, tooBig})
 	if fits.err != nil || !errors.Is(tooBig.err, store.ErrFull) {
-		t.Errorf("what fits: %v; what does not: %v, want ErrFull", fits.err, tooBig.err)
+		t.Errorf("small write: %v; large write: %v, want ErrFull", fits.err, tooBig.err)
 	}
 	limit(pages + 1000)
 	again := newRequest(context.Background(), write)
 	db.writer.commit([]*request{again})
 	if again.err != nil {
-		t.Errorf("with room again: %v", again.err)
+		t.Errorf("after raising the limit: %v", again.err)
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 func testConcurrency(t *testing.T, b Backend) {
 	cases{
-		"CountersLoseNothing": func(t *testing.T, f *fixture) {
+		"NoLostUpdates": func(t *testing.T, f *fixture) {
 			const writers, rounds = 16, 20
 			f.create(counter(0))
 			var done sync.WaitGroup
@@ -57,7 +57,7 @@ func testConcurrency(t *testing.T, b Backend) {
 				t.Errorf("%d writers won", won)
 			}
 		},
-		"EachLearnsItsOwnOutcome": func(t *testing.T, f *fixture) {
+		"IndependentOutcomes": func(t *testing.T, f *fixture) {
 			const callers = 60
 			var done sync.WaitGroup
 			for i := range callers {
@@ -69,13 +69,13 @@ func testConcurrency(t *testing.T, b Backend) {
 						}
 						switch i % 3 {
 						case 1:
-							return errRefused
+							return errRollback
 						case 2:
 							panic("a bug in one of many")
 						}
 						return nil
 					})
-					if (err == nil) != (i%3 == 0) || (i%3 == 1) != errors.Is(err, errRefused) {
+					if (err == nil) != (i%3 == 0) || (i%3 == 1) != errors.Is(err, errRollback) {
 						t.Errorf("caller %d: %v", i, err)
 					}
 				})
@@ -85,7 +85,7 @@ func testConcurrency(t *testing.T, b Backend) {
 				t.Errorf("%d objects, want %d", got, callers/3)
 			}
 		},
-		"WhatWasAnsweredIsSeen": func(t *testing.T, f *fixture) {
+		"ReadAfterWrite": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			var done sync.WaitGroup
@@ -95,7 +95,7 @@ func testConcurrency(t *testing.T, b Backend) {
 						o := tenant(fmt.Sprintf("%d-%d", i, j))
 						f.create(o)
 						if got := f.list(store.Query{Kind: "tenant", Name: o.Name}); len(got.Objects) != 1 || got.Revision < o.Revision {
-							t.Errorf("%s was answered and is not seen at %d", o.Name, got.Revision)
+							t.Errorf("%s was acknowledged but is not visible at revision %d", o.Name, got.Revision)
 						}
 					}
 				})
@@ -105,13 +105,13 @@ func testConcurrency(t *testing.T, b Backend) {
 			for range 80 {
 				batch := f.next(w)
 				if len(batch.Events) != 1 || batch.Revision <= last {
-					t.Fatalf("batch %d after %d with %v", batch.Revision, last, seen(batch))
+					t.Fatalf("batch %d after %d with %v", batch.Revision, last, summarize(batch))
 				}
 				last = batch.Revision
 			}
 		},
 		"WatchersAgreeWithTheStore": testWatchersAgree,
-		"ManyWatchersComeAndGo": func(t *testing.T, f *fixture) {
+		"WatcherChurn": func(t *testing.T, f *fixture) {
 			stop, cancel := context.WithCancel(ctx)
 			var done sync.WaitGroup
 			done.Go(func() {
@@ -130,7 +130,7 @@ func testConcurrency(t *testing.T, b Backend) {
 						}
 						held := len(f.next(w).Events)
 						if next := f.next(w); len(next.Events) != 1 || next.Events[0].Object.Name != fmt.Sprint(held) {
-							t.Errorf("after %d objects came %v", held, seen(next))
+							t.Errorf("after %d objects, got %v", held, summarize(next))
 						}
 						w.Close()
 					}
@@ -143,8 +143,8 @@ func testConcurrency(t *testing.T, b Backend) {
 	}.run(t, b)
 }
 
-// testWatchersAgree has writers change labels at random while watchers keep copies, through resumptions and
-// compactions, and compares the copies with the store in the end.
+// testWatchersAgree maintains replicas through concurrent writes, resumes and compactions, and then
+// compares them with the store.
 func testWatchersAgree(t *testing.T, f *fixture) {
 	const writers, rounds = 8, 60
 	queries := []store.Query{
@@ -168,7 +168,7 @@ func testWatchersAgree(t *testing.T, f *fixture) {
 		writing.Go(func() {
 			for j := range rounds {
 				name := fmt.Sprintf("%d/%d", i%4, j%5)
-				err := f.Update(ctx, func(tx store.Tx) error { return scramble(tx, name, i+j) })
+				err := f.Update(ctx, func(tx store.Tx) error { return mutate(tx, name, i+j) })
 				if err != nil {
 					t.Error(err)
 				}
@@ -185,8 +185,8 @@ func testWatchersAgree(t *testing.T, f *fixture) {
 	watching.Wait()
 }
 
-// scramble makes, changes or deletes a machine.
-func scramble(tx store.Tx, name string, choice int) error {
+// mutate creates, updates or deletes a machine.
+func mutate(tx store.Tx, name string, choice int) error {
 	zone := []string{"a", "b", "c"}[choice%3]
 	o, err := tx.Get("machine", name)
 	switch {
@@ -195,7 +195,7 @@ func scramble(tx store.Tx, name string, choice int) error {
 	case err != nil:
 		return err
 	case choice%7 == 0:
-		return second(tx.Delete("machine", name, 0))
+		return errOf(tx.Delete("machine", name, 0))
 	}
 	o = o.Clone()
 	o.Labels = map[string]string{"zone": zone}
@@ -203,17 +203,17 @@ func scramble(tx store.Tx, name string, choice int) error {
 	return tx.Update(o)
 }
 
-// replica is a copy of what a query selects, kept by a watch.
+// replica mirrors the results of a query through a watch.
 type replica struct {
 	f       *fixture
 	query   store.Query
 	objects map[string]*store.Object
-	// since is the revision that the copy is of.
+	// since is the revision of objects.
 	since int64
 }
 
-// follow keeps the replica until the tenant "last" appears. It starts anew when it fell behind, and resumes now
-// and then.
+// follow updates the replica until the tenant "last" appears. It resumes its watch periodically,
+// and restarts it after compaction.
 func (r *replica) follow() {
 	for ended := false; !ended; {
 		w, err := r.f.Watch(ctx, r.since, r.query, store.Query{Kind: "tenant", Name: "last"})
@@ -231,10 +231,10 @@ func (r *replica) follow() {
 }
 
 func (r *replica) read(w store.Watcher) (ended bool) {
-	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
+	waitCtx, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
 	for range 25 {
-		batch, err := w.Next(patient)
+		batch, err := w.Next(waitCtx)
 		switch {
 		case errors.Is(err, store.ErrCompacted):
 			r.since = 0
@@ -254,7 +254,7 @@ func (r *replica) read(w store.Watcher) (ended bool) {
 	return false
 }
 
-// apply checks that each event fits what the replica holds. It tells whether the end has come.
+// apply checks and applies each event. It reports whether the final marker was seen.
 func (r *replica) apply(b store.Batch) (ended bool) {
 	for _, e := range b.Events {
 		if e.Object.Kind == "tenant" {

@@ -20,18 +20,18 @@ import (
 )
 
 const (
-	// writerFolder, in the environment, makes the test binary a writer to be killed.
-	writerFolder = "FREEHOLD_STORETEST_WRITER"
+	// writerEnv makes the test binary write to the store in the given directory until it is killed.
+	writerEnv = "FREEHOLD_STORETEST_WRITER"
 
 	crashWriters = 8
 )
 
-// RunCrashes kills a writer process with SIGKILL n times, and checks that each update it had answered is
-// there, that none is there by half, and that the change log tells of each once. It shows what the store does when
-// its process dies; what it does when the machine loses power rests on the flush before each answer.
+// RunCrashes kills a writer process with SIGKILL n times. It checks that every acknowledged update
+// is stored, that none is partial, and that the log has each exactly once. It does not simulate
+// power loss.
 func RunCrashes(t *testing.T, b Backend, n int) {
-	if folder := os.Getenv(writerFolder); folder != "" {
-		_, _ = fmt.Fprintln(os.Stdout, "error", writeUntilKilled(b, folder))
+	if dir := os.Getenv(writerEnv); dir != "" {
+		_, _ = fmt.Fprintln(os.Stdout, "error", writeUntilKilled(b, dir))
 		return
 	}
 	f := newFixture(t, b)
@@ -40,9 +40,9 @@ func RunCrashes(t *testing.T, b Backend, n int) {
 		if err := f.Close(); err != nil {
 			t.Fatalf("close: %v", err)
 		}
-		answered := c.killWriter(rand.IntN(150))
+		acked := c.killWriter(rand.IntN(150))
 		f.open()
-		c.check(answered)
+		c.check(acked)
 		if t.Failed() {
 			t.Fatalf("after crash %d", i+1)
 		}
@@ -50,10 +50,10 @@ func RunCrashes(t *testing.T, b Backend, n int) {
 	t.Logf("%d updates in %d crashes", sum(c.seen), n)
 }
 
-// writeUntilKilled lets writers count in two objects, a blob and a table at once, and prints each count once it was
-// answered.
-func writeUntilKilled(b Backend, folder string) error {
-	s, err := b.Open(ctx, folder, testedKinds())
+// writeUntilKilled runs writers that each increment a counter in two objects, a blob and a table
+// atomically. It prints every acknowledged count.
+func writeUntilKilled(b Backend, dir string) error {
+	s, err := b.Open(ctx, dir, testedKinds())
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func writeUntilKilled(b Backend, folder string) error {
 			for {
 				n := 0
 				err := s.Update(ctx, func(tx store.Tx) (err error) {
-					n, err = countOn(tx, i)
+					n, err = incrementCounters(tx, i)
 					return err
 				})
 				if err != nil {
@@ -77,7 +77,7 @@ func writeUntilKilled(b Backend, folder string) error {
 	return <-failed
 }
 
-func countOn(tx store.Tx, writer int) (n int, err error) {
+func incrementCounters(tx store.Tx, writer int) (n int, err error) {
 	last, err := tx.Scan("journal", store.Scan{Key: strconv.Itoa(writer), NewestFirst: true, Limit: 1})
 	if err != nil {
 		return 0, err
@@ -95,10 +95,10 @@ func countOn(tx store.Tx, writer int) (n int, err error) {
 		}
 	}
 	err = tx.PutBlob(fmt.Sprintf("count-%d", writer), count)
-	return n, errors.Join(err, second(tx.Append("journal", strconv.Itoa(writer), count)))
+	return n, errors.Join(err, errOf(tx.Append("journal", strconv.Itoa(writer), count)))
 }
 
-// put creates an object, or gives it a new spec.
+// put creates an object or replaces its spec.
 func put(tx store.Tx, o *store.Object) error {
 	have, err := tx.Get(o.Kind, o.Name)
 	if errors.Is(err, store.ErrNotFound) {
@@ -112,21 +112,21 @@ func put(tx store.Tx, o *store.Object) error {
 	return tx.Update(have)
 }
 
-// crash is a store whose writer is killed, with what was known of it before.
+// crash holds the state of RunCrashes between kills.
 type crash struct {
 	*fixture
-	// seen is each writer's count at the last check, logged the revision of it.
+	// seen holds each writer's count at the last check, and logged the revision of that check.
 	seen   []int
 	logged int64
 }
 
-// killWriter starts a writer process and kills it soon after it has answered some updates. It answers each
-// writer's last count that was answered.
+// killWriter starts a writer process and kills it after the given number of updates. It returns
+// each writer's last acknowledged count.
 func (c *crash) killWriter(after int) []int {
 	c.t.Helper()
 	pattern := "^" + strings.ReplaceAll(c.t.Name(), "/", "$/^") + "$"
 	cmd := exec.CommandContext(ctx, os.Args[0], "-test.run="+pattern, "-test.count=1")
-	cmd.Env = append(os.Environ(), writerFolder+"="+c.folder)
+	cmd.Env = append(os.Environ(), writerEnv+"="+c.dir)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	out, err := cmd.StdoutPipe()
@@ -139,11 +139,11 @@ func (c *crash) killWriter(after int) []int {
 	var once sync.Once
 	kill := func() { once.Do(func() { _ = cmd.Process.Kill() }) }
 	defer time.AfterFunc(wait.Timeout, kill).Stop()
-	answered := make([]int, crashWriters)
+	acked := make([]int, crashWriters)
 	lines := bufio.NewReader(out)
 	for i := 0; ; i++ {
 		if i == after {
-			// The moment of death is any, not only one at which an answer has just arrived.
+			// Kill at a random time, not only right after an acknowledgment.
 			time.AfterFunc(time.Duration(rand.IntN(3000))*time.Microsecond, kill)
 		}
 		line, err := lines.ReadString('\n')
@@ -152,17 +152,17 @@ func (c *crash) killWriter(after int) []int {
 		}
 		var writer, n int
 		if _, err := fmt.Sscanf(line, "%d %d\n", &writer, &n); err != nil {
-			c.t.Fatalf("the writer says %q\n%s", line, stderr.String())
+			c.t.Fatalf("unexpected writer output %q\n%s", line, stderr.String())
 		}
-		answered[writer] = n
+		acked[writer] = n
 	}
 	kill()
 	_ = cmd.Wait()
-	return answered
+	return acked
 }
 
-// check compares the store with what was answered.
-func (c *crash) check(answered []int) {
+// check compares the store with the acknowledged counts.
+func (c *crash) check(acked []int) {
 	c.t.Helper()
 	before := append([]int(nil), c.seen...)
 	c.view(func(r store.Reader) error {
@@ -171,9 +171,9 @@ func (c *crash) check(answered []int) {
 			if err != nil {
 				return err
 			}
-			least := max(answered[i], c.seen[i])
+			least := max(acked[i], c.seen[i])
 			if n < least || n > least+1 {
-				c.t.Errorf("writer %d had %d answered, the store has %d", i, least, n)
+				c.t.Errorf("writer %d: %d acknowledged, %d stored", i, least, n)
 			}
 			c.seen[i] = n
 		}
@@ -182,7 +182,7 @@ func (c *crash) check(answered []int) {
 	c.checkLog(before)
 }
 
-// countOf answers a writer's count, which must be the same in all its places.
+// countOf returns a writer's count, which must be the same in all four places.
 func countOf(r store.Reader, writer int) (int, error) {
 	counts := map[string]string{}
 	for _, side := range []string{"left", "right"} {
@@ -207,16 +207,16 @@ func countOf(r store.Reader, writer int) (int, error) {
 	last := ""
 	for i, row := range rows {
 		if last = strconv.Itoa(i + 1); string(row.Data) != last {
-			return 0, fmt.Errorf("writer %d: row %d of the journal says %s", writer, i+1, row.Data)
+			return 0, fmt.Errorf("writer %d: journal row %d is %s", writer, i+1, row.Data)
 		}
 	}
 	if counts["left"] != last || counts["right"] != last || string(blob) != last {
-		return 0, fmt.Errorf("writer %d: an update is there by half: objects %v, blob %q, journal %q", writer, counts, blob, last)
+		return 0, fmt.Errorf("writer %d: partial update: objects %v, blob %q, journal %q", writer, counts, blob, last)
 	}
 	return len(rows), nil
 }
 
-// checkLog follows the log from the counts before to the present ones.
+// checkLog verifies that replaying the log from counts yields the current counts.
 func (c *crash) checkLog(counts []int) {
 	c.t.Helper()
 	last := c.revision()
@@ -225,7 +225,7 @@ func (c *crash) checkLog(counts []int) {
 	for c.logged < last {
 		batch := c.next(w)
 		if batch.Revision != c.logged+1 || len(batch.Events) != 2 {
-			c.t.Fatalf("after %d came %d with %v", c.logged, batch.Revision, seen(batch))
+			c.t.Fatalf("after revision %d, got %d with %v", c.logged, batch.Revision, summarize(batch))
 		}
 		c.logged = batch.Revision
 		var writer int
@@ -240,7 +240,7 @@ func (c *crash) checkLog(counts []int) {
 		}
 	}
 	if fmt.Sprint(counts) != fmt.Sprint(c.seen) {
-		c.t.Errorf("the log leads to %v, the store has %v", counts, c.seen)
+		c.t.Errorf("replaying the log yields %v, but the store has %v", counts, c.seen)
 	}
 }
 

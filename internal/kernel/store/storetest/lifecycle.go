@@ -13,8 +13,8 @@ import (
 )
 
 func testKinds(t *testing.T, b Backend) {
-	// second is version 2 of tenants: the size has a unit.
-	second := store.Kind{
+	// Version 2 renames size to sizeGiB.
+	v2 := store.Kind{
 		Name: "tenant", Version: 2,
 		Upgrades: []func(spec, status json.RawMessage) (json.RawMessage, json.RawMessage, error){
 			1: func(spec, status json.RawMessage) (json.RawMessage, json.RawMessage, error) {
@@ -29,7 +29,7 @@ func testKinds(t *testing.T, b Backend) {
 	cases{
 		"OldObjectsAreUpgradedWhenRead": func(t *testing.T, f *fixture) {
 			before := f.create(tenant("a")).Clone()
-			f.kinds = []store.Kind{second}
+			f.kinds = []store.Kind{v2}
 			f.reopen()
 			got := f.get("tenant", "a")
 			if string(got.Spec) != upgraded || got.Revision != before.Revision || got.Generation != 1 {
@@ -38,31 +38,31 @@ func testKinds(t *testing.T, b Backend) {
 			expect(t, f.names(store.Query{Kind: "tenant", Index: "spec", Value: upgraded}), "a")
 			changed := f.change("tenant", "a", func(o *store.Object) { o.Labels = map[string]string{"a": "b"} })
 			if changed.Generation != 1 {
-				t.Errorf("the upgrade counts as a change of the spec: generation %d", changed.Generation)
+				t.Errorf("the upgrade changed the generation to %d", changed.Generation)
 			}
 			f.create(&store.Object{Kind: "tenant", Name: "b", Spec: json.RawMessage(`{"size":9}`)})
 			if got := f.get("tenant", "b"); string(got.Spec) != `{"size":9}` {
-				t.Errorf("what is written new was upgraded: %s", got.Spec)
+				t.Errorf("a new object was upgraded: %s", got.Spec)
 			}
 		},
-		"OldLogEntriesToo": func(t *testing.T, f *fixture) {
+		"LogEntriesAreUpgraded": func(t *testing.T, f *fixture) {
 			since := f.revision()
 			f.create(machine("m"))
 			f.create(tenant("a"))
-			f.kinds = []store.Kind{second}
+			f.kinds = []store.Kind{v2}
 			f.reopen()
 			batch := f.next(f.watch(since, store.Query{Kind: "tenant"}))
-			expect(t, seen(batch), "ADDED a")
+			expect(t, summarize(batch), "ADDED a")
 			if got := string(batch.Events[0].Object.Spec); got != upgraded {
 				t.Errorf("spec %s, want %s", got, upgraded)
 			}
 		},
-		"ANewIndexFindsOldObjects": func(t *testing.T, f *fixture) {
+		"Reindex": func(t *testing.T, f *fixture) {
 			for i := range 450 {
 				f.create(&store.Object{Kind: "tenant", Name: fmt.Sprint(i), Spec: json.RawMessage(fmt.Sprint(i % 100)), Labels: map[string]string{"x": "y"}})
 			}
 			f.kinds = testedKinds()
-			f.kinds[0].Indexes = second.Indexes
+			f.kinds[0].Indexes = v2.Indexes
 			f.reopen()
 			if got := f.names(store.Query{Kind: "tenant", Index: "spec", Value: "7"}); len(got) != 5 {
 				t.Errorf("found %v, want 5", got)
@@ -71,17 +71,17 @@ func testKinds(t *testing.T, b Backend) {
 				t.Errorf("found %d by label, want 450", len(got))
 			}
 		},
-		"ANewerProgramsObjectsAreRefused": func(t *testing.T, f *fixture) {
-			f.kinds = []store.Kind{second}
+		"NewerVersionIsRejected": func(t *testing.T, f *fixture) {
+			f.kinds = []store.Kind{v2}
 			f.reopen()
 			f.create(&store.Object{Kind: "tenant", Name: "a", Spec: json.RawMessage(upgraded)})
 			if err := f.Close(); err != nil {
 				t.Fatal(err)
 			}
-			s, err := b.Open(ctx, f.folder, testedKinds())
+			s, err := b.Open(ctx, f.dir, testedKinds())
 			if err == nil {
 				_ = s.Close()
-				t.Error("a program of version 1 opened objects of version 2")
+				t.Error("version 1 opened a store with version 2 objects")
 			}
 			f.open()
 		},
@@ -90,8 +90,8 @@ func testKinds(t *testing.T, b Backend) {
 
 func testLifecycle(t *testing.T, b Backend) {
 	cases{
-		"ASecondOpenIsRefused": func(t *testing.T, f *fixture) {
-			if s, err := b.Open(ctx, f.folder, f.kinds); err == nil {
+		"SecondOpenFails": func(t *testing.T, f *fixture) {
+			if s, err := b.Open(ctx, f.dir, f.kinds); err == nil {
 				_ = s.Close()
 				t.Error("the store was opened twice")
 			}
@@ -99,7 +99,7 @@ func testLifecycle(t *testing.T, b Backend) {
 			f.reopen()
 			f.get("tenant", "a")
 		},
-		"AClosedStoreSaysSo": func(t *testing.T, f *fixture) {
+		"ErrClosed": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			waiting := make(chan error)
@@ -128,14 +128,14 @@ func testLifecycle(t *testing.T, b Backend) {
 				}
 			}
 		},
-		"CloseWaitsForWhatRuns": func(t *testing.T, f *fixture) {
+		"CloseWaitsForTransactions": func(t *testing.T, f *fixture) {
 			running, proceed := make(chan struct{}), make(chan struct{})
 			updated, viewed, closed := make(chan error, 1), make(chan error, 1), make(chan error, 1)
 			go func() {
 				viewed <- f.View(ctx, func(r store.Reader) error {
 					running <- struct{}{}
 					<-proceed
-					return second(r.List(store.Query{Kind: "tenant"}))
+					return errOf(r.List(store.Query{Kind: "tenant"}))
 				})
 			}()
 			go func() {
@@ -155,7 +155,7 @@ func testLifecycle(t *testing.T, b Backend) {
 			f.open()
 			f.get("tenant", "a")
 		},
-		"AnEndedContextDoesNotOpen": func(t *testing.T, f *fixture) {
+		"OpenWithCanceledContext": func(t *testing.T, f *fixture) {
 			ended, cancel := context.WithCancel(ctx)
 			cancel()
 			if _, err := b.Open(ended, t.TempDir(), f.kinds); !errors.Is(err, context.Canceled) {

@@ -43,7 +43,7 @@ func testLists(t *testing.T, b Backend) {
 			expect(t, f.names(store.Query{Kind: "tenant", Prefix: "é"}), "é", "ée")
 			expect(t, f.names(store.Query{Kind: "tenant", Prefix: "日"}), "日本")
 		},
-		"SelectorsAgreeWithTheirLibrary": func(t *testing.T, f *fixture) {
+		"LabelSelectors": func(t *testing.T, f *fixture) {
 			var all []*store.Object
 			for i, set := range []labels.Set{
 				{}, {"role": "worker"}, {"role": "worker", "zone": "a"}, {"role": "controlplane", "zone": "a"},
@@ -87,7 +87,7 @@ func testLists(t *testing.T, b Backend) {
 			expect(t, f.names(store.Query{Kind: "machine", Selector: selector(t, "zone notin ("+all+")")}))
 			expect(t, f.names(store.Query{Kind: "machine", Selector: selector(t, strings.Join(requirements, ","))}), "m")
 		},
-		"LabelsFollowTheObject": func(t *testing.T, f *fixture) {
+		"UpdateReindexesLabels": func(t *testing.T, f *fixture) {
 			f.create(machine("m", "role", "worker", "zone", "a"))
 			f.change("machine", "m", func(o *store.Object) { o.Labels = map[string]string{"role": "spare", "rack": "7"} })
 			f.reopen()
@@ -109,7 +109,7 @@ func testLists(t *testing.T, b Backend) {
 			expect(t, f.names(store.Query{Kind: "machine", Index: "owner", Value: "x"}), "a")
 			expect(t, f.names(store.Query{Kind: "machine", Index: "owner", Value: "z"}), "b")
 		},
-		"PagesCoverTheListOnce": func(t *testing.T, f *fixture) {
+		"Pagination": func(t *testing.T, f *fixture) {
 			var want []string
 			for _, i := range rand.Perm(37) {
 				name := fmt.Sprintf("m-%02d", i)

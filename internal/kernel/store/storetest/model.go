@@ -16,22 +16,22 @@ type key struct{ kind, name string }
 // state is all objects at one revision.
 type state map[key]*store.Object
 
-// model is what a store should hold: the state at each of its revisions.
+// model holds the expected state at every revision.
 type model struct {
 	states map[int64]state
 	last   int64
-	// compacted: changes up to here may be gone.
+	// compacted is the highest revision that may have been compacted.
 	compacted int64
 }
 
-// present is a copy of the last state.
-func (m *model) present() state { return maps.Clone(m.states[m.last]) }
+// current returns a copy of the latest state.
+func (m *model) current() state { return maps.Clone(m.states[m.last]) }
 
 func (m *model) commit(revision int64, s state) {
 	m.states[revision], m.last = s, revision
 }
 
-// selected answers what the queries select of a state.
+// selected returns the objects that match any of queries.
 func (s state) selected(queries []store.Query) state {
 	chosen := state{}
 	for k, o := range s {
@@ -50,14 +50,14 @@ func selects(q store.Query, o *store.Object) bool {
 		(q.Index == "" || q.Index == "owner" && slices.Contains(owners(o), q.Value))
 }
 
-// event is an [store.Event] in a form that compares: what is deleted by its UID, else the whole object.
+// event is a comparable form of [store.Event]. A deletion has only a UID.
 type event struct {
 	typ    store.EventType
 	uid    string
 	object *store.Object
 }
 
-// between answers the events that lead from one selection to the next, in the order of eventsOf.
+// between returns the events that turn before into after, sorted like eventsOf.
 func between(before, after state) []event {
 	var events []event
 	for k, o := range before {
@@ -77,7 +77,7 @@ func between(before, after state) []event {
 	return events
 }
 
-// eventsOf answers a batch's events, deletions first, else by UID: a transaction has no order inside.
+// eventsOf returns a batch's events in a canonical order, because the store guarantees none.
 func eventsOf(b store.Batch) []event {
 	var events []event
 	for _, e := range b.Events {

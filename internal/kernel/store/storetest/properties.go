@@ -19,20 +19,19 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// testProperties walks a store at random: transactions, restarts, compactions, lists, and watchers that come, lag,
-// resume and go. After each step the store must be what the model is, and a watcher's next batch must be the next
-// difference that the model has for it: no change missed, repeated, split or out of order.
+// testProperties checks random transactions, restarts, compactions, lists and watches against a
+// model. No watcher may miss, repeat, split or reorder a change.
 func testProperties(t *testing.T, b Backend) {
 	property.Check(t, func(rt *rapid.T) {
-		folder, err := os.MkdirTemp(t.TempDir(), "walk")
+		dir, err := os.MkdirTemp(t.TempDir(), "walk")
 		if err != nil {
 			rt.Fatal(err)
 		}
-		w := &walk{t: rt, fixture: &fixture{t: t, backend: b, folder: folder, kinds: testedKinds()}}
+		w := &walk{t: rt, fixture: &fixture{t: t, backend: b, dir: dir, kinds: testedKinds()}}
 		w.open()
 		defer func() {
 			_ = w.Close()
-			_ = os.RemoveAll(folder)
+			_ = os.RemoveAll(dir)
 		}()
 		w.model = model{states: map[int64]state{}}
 		w.model.commit(w.revision(), state{})
@@ -54,19 +53,19 @@ func testProperties(t *testing.T, b Backend) {
 	})
 }
 
-// walk is a random walk.
+// walk is the state of one random test run.
 type walk struct {
 	t *rapid.T
 	*fixture
 	model    model
-	watchers []*follower
+	watchers []*trackedWatcher
 }
 
-// follower is a watcher with what it should report next.
-type follower struct {
+// trackedWatcher is a watcher with its position in the model.
+type trackedWatcher struct {
 	store.Watcher
 	queries []store.Query
-	// seen is the revision up to which it reported; 0: its snapshot is to come.
+	// seen is the last revision delivered, or 0 before the snapshot.
 	seen int64
 }
 
@@ -96,26 +95,26 @@ func drawQuery(t *rapid.T) store.Query {
 	return q
 }
 
-// transact makes some random changes, and commits them or not.
+// transact makes random changes and commits or rolls back.
 func (w *walk) transact(t *rapid.T) {
 	steps := rapid.SliceOfN(rapid.Custom(drawStep), 1, 4).Draw(t, "steps")
 	refuse := rapid.IntRange(0, 5).Draw(t, "refuse") == 0
 	var next state
 	var revision int64
 	err := w.Update(ctx, func(tx store.Tx) error {
-		next, revision = w.model.present(), 0
+		next, revision = w.model.current(), 0
 		for _, s := range steps {
 			if err := s.run(tx, next); err != nil {
 				return err
 			}
 		}
 		if refuse {
-			return errRefused
+			return errRollback
 		}
 		return nil
 	})
 	switch {
-	case refuse && errors.Is(err, errRefused):
+	case refuse && errors.Is(err, errRollback):
 		return
 	case err != nil:
 		t.Fatalf("update: %v", err)
@@ -125,7 +124,7 @@ func (w *walk) transact(t *rapid.T) {
 		revision = max(revision, o.Revision)
 	}
 	if now := w.fixture.revision(); now > revision {
-		// A transaction that only removed objects shows its revision nowhere else.
+		// If the transaction only deleted objects, no object carries its revision.
 		revision = now
 	}
 	switch unchanged := cmp.Equal(next, w.model.states[w.model.last], cmpopts.EquateEmpty()); {
@@ -161,7 +160,7 @@ func drawStep(t *rapid.T) step {
 	return s
 }
 
-// run does the step to the store and to the model.
+// run applies the step to the store and the model.
 func (s step) run(tx store.Tx, model state) error {
 	have := model[s.key]
 	stored, err := tx.Get(s.kind, s.name)
@@ -220,15 +219,15 @@ func (w *walk) startWatcher(t *rapid.T) {
 		w.watchers[0].Close()
 		w.watchers = w.watchers[1:]
 	}
-	f := &follower{queries: rapid.SliceOfN(rapid.Custom(drawQuery), 1, 3).Draw(t, "queries")}
+	f := &trackedWatcher{queries: rapid.SliceOfN(rapid.Custom(drawQuery), 1, 3).Draw(t, "queries")}
 	if rapid.Bool().Draw(t, "resume") {
 		f.seen = rapid.Int64Range(1, w.model.last).Draw(t, "since")
 	}
 	w.start(t, f)
 }
 
-// start starts the follower's watcher where it stands, or from a snapshot if that may be.
-func (w *walk) start(t *rapid.T, f *follower) {
+// start resumes f, or restarts it from a snapshot if its revision was compacted.
+func (w *walk) start(t *rapid.T, f *trackedWatcher) {
 	watcher, err := w.Watch(ctx, f.seen, f.queries...)
 	if errors.Is(err, store.ErrCompacted) && f.seen != 0 && f.seen < w.model.compacted {
 		f.seen = 0
@@ -241,7 +240,7 @@ func (w *walk) start(t *rapid.T, f *follower) {
 	w.watchers = append(w.watchers, f)
 }
 
-// followWatcher reads one batch of a watcher, if the model has one for it.
+// followWatcher reads one batch, if the model expects one.
 func (w *walk) followWatcher(t *rapid.T) {
 	if len(w.watchers) == 0 {
 		t.Skip("no watcher")
@@ -249,7 +248,7 @@ func (w *walk) followWatcher(t *rapid.T) {
 	w.step(t, rapid.SampledFrom(w.watchers).Draw(t, "watcher"))
 }
 
-// drainWatcher reads all that the model has for a watcher.
+// drainWatcher reads all batches that the model expects.
 func (w *walk) drainWatcher(t *rapid.T) {
 	if len(w.watchers) == 0 {
 		t.Skip("no watcher")
@@ -258,19 +257,19 @@ func (w *walk) drainWatcher(t *rapid.T) {
 	}
 }
 
-func (w *walk) step(t *rapid.T, f *follower) (more bool) {
+func (w *walk) step(t *rapid.T, f *trackedWatcher) (more bool) {
 	expectedAt, expected := w.expected(f)
 	if expectedAt == 0 {
 		return false
 	}
-	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
+	waitCtx, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
-	batch, err := f.Next(patient)
+	batch, err := f.Next(waitCtx)
 	if errors.Is(err, store.ErrCompacted) && f.seen != 0 && f.seen < w.model.compacted {
 		f.seen = 0
 		f.Close()
 		if f.Watcher, err = w.Watch(ctx, 0, f.queries...); err != nil {
-			t.Fatalf("watch anew: %v", err)
+			t.Fatalf("restart watch: %v", err)
 		}
 		return true
 	}
@@ -278,7 +277,7 @@ func (w *walk) step(t *rapid.T, f *follower) (more bool) {
 		t.Fatalf("next after %d, compacted to %d: %v", f.seen, w.model.compacted, err)
 	}
 	if batch.Revision != expectedAt || batch.Initial != (f.seen == 0) {
-		t.Fatalf("after %d came revision %d (initial %v), want %d", f.seen, batch.Revision, batch.Initial, expectedAt)
+		t.Fatalf("after %d, got revision %d (initial %v), want %d", f.seen, batch.Revision, batch.Initial, expectedAt)
 	}
 	if d := cmp.Diff(expected, eventsOf(batch), cmp.AllowUnexported(event{}), cmpopts.EquateEmpty()); d != "" {
 		t.Fatalf("after %d, revision %d of %+v (-model +watcher):\n%s", f.seen, batch.Revision, f.queries, d)
@@ -287,10 +286,10 @@ func (w *walk) step(t *rapid.T, f *follower) (more bool) {
 	return true
 }
 
-// expected is the follower's next batch by the model; revision 0: there is none.
-func (w *walk) expected(f *follower) (revision int64, events []event) {
+// expected returns the next batch of f according to the model, or revision 0 if there is none.
+func (w *walk) expected(f *trackedWatcher) (revision int64, events []event) {
 	if f.seen == 0 {
-		return w.model.last, between(state{}, w.model.present().selected(f.queries))
+		return w.model.last, between(state{}, w.model.current().selected(f.queries))
 	}
 	for r := f.seen + 1; r <= w.model.last; r++ {
 		events := between(w.model.states[r-1].selected(f.queries), w.model.states[r].selected(f.queries))
@@ -303,7 +302,7 @@ func (w *walk) expected(f *follower) (revision int64, events []event) {
 
 func (w *walk) checkList(t *rapid.T) {
 	q := drawQuery(t)
-	want := w.model.present().selected([]store.Query{q})
+	want := w.model.current().selected([]store.Query{q})
 	got := state{}
 	for _, o := range w.list(q).Objects {
 		got[key{o.Kind, o.Name}] = o
@@ -343,7 +342,7 @@ func (w *walk) checkState(t *rapid.T) {
 			got[key{o.Kind, o.Name}] = o
 		}
 	}
-	if d := diff(w.model.present(), got); d != "" {
+	if d := diff(w.model.current(), got); d != "" {
 		t.Fatalf("state (-model +store):\n%s", d)
 	}
 }

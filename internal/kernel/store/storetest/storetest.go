@@ -1,4 +1,4 @@
-// Package storetest is the contract of a store's backend as tests. A backend passes all of it.
+// Package storetest provides the conformance suite for store backends, and fault injection.
 package storetest
 
 import (
@@ -15,19 +15,18 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// Backend is what the suite tests.
+// Backend is the implementation under test.
 type Backend struct {
-	// Open opens the store that lives in a folder, and makes it if there is none.
-	Open func(ctx context.Context, folder string, kinds []store.Kind) (store.Store, error)
+	// Open opens or creates a store in dir.
+	Open func(ctx context.Context, dir string, kinds []store.Kind) (store.Store, error)
 }
 
-// group is a part of the contract.
 type group struct {
 	name string
 	run  func(*testing.T, Backend)
 }
 
-// Run runs the whole contract.
+// Run runs the whole suite.
 func Run(t *testing.T, b Backend) {
 	runGroups(t, b, []group{
 		{"Objects", testObjects},
@@ -47,8 +46,8 @@ func Run(t *testing.T, b Backend) {
 	})
 }
 
-// RunWatches runs the part of the contract that rests on how watchers read the log, for a backend that can read it
-// in more than one way.
+// RunWatches runs only the tests that involve watches, for a backend with several ways to read its
+// log.
 func RunWatches(t *testing.T, b Backend) {
 	runGroups(t, b, []group{
 		{"Watches", testWatches},
@@ -73,18 +72,18 @@ func (c cases) run(t *testing.T, b Backend) {
 	}
 }
 
-// fixture is a store under test, with shorthands that fail the test.
+// fixture is a store under test, with helpers that fail the test on error.
 type fixture struct {
 	t       testing.TB
 	backend Backend
-	folder  string
+	dir     string
 	kinds   []store.Kind
 	store.Store
 }
 
 var ctx = context.Background()
 
-// testedKinds: machines are indexed by the owners that an annotation names.
+// testedKinds indexes machines by their "owners" annotation.
 func testedKinds() []store.Kind {
 	return []store.Kind{
 		{Name: "tenant", Version: 1},
@@ -98,7 +97,7 @@ func owners(o *store.Object) []string {
 
 func newFixture(t testing.TB, b Backend) *fixture {
 	t.Helper()
-	f := &fixture{t: t, backend: b, folder: t.TempDir(), kinds: testedKinds()}
+	f := &fixture{t: t, backend: b, dir: t.TempDir(), kinds: testedKinds()}
 	f.open()
 	t.Cleanup(func() {
 		if err := f.Close(); err != nil {
@@ -110,7 +109,7 @@ func newFixture(t testing.TB, b Backend) *fixture {
 
 func (f *fixture) open() {
 	f.t.Helper()
-	s, err := f.backend.Open(ctx, f.folder, f.kinds)
+	s, err := f.backend.Open(ctx, f.dir, f.kinds)
 	if err != nil {
 		f.t.Fatalf("open: %v", err)
 	}
@@ -142,7 +141,7 @@ func (f *fixture) view(do func(store.Reader) error) {
 	}
 }
 
-// create stores an object in an update of its own and answers it.
+// create stores o in its own transaction and returns it.
 func (f *fixture) create(o *store.Object) *store.Object {
 	f.t.Helper()
 	f.update(func(tx store.Tx) error { return tx.Create(o) })
@@ -165,7 +164,6 @@ func (f *fixture) change(kind, name string, edit func(*store.Object)) *store.Obj
 	return changed
 }
 
-// remove asks for an object's deletion.
 func (f *fixture) remove(kind, name string) {
 	f.t.Helper()
 	f.update(func(tx store.Tx) error {
@@ -174,7 +172,6 @@ func (f *fixture) remove(kind, name string) {
 	})
 }
 
-// get reads an object that must be there.
 func (f *fixture) get(kind, name string) *store.Object {
 	f.t.Helper()
 	var found *store.Object
@@ -219,12 +216,11 @@ func (f *fixture) watch(since int64, queries ...store.Query) store.Watcher {
 	return w
 }
 
-// next reads a batch that must come.
 func (f *fixture) next(w store.Watcher) store.Batch {
 	f.t.Helper()
-	patient, cancel := context.WithTimeout(ctx, wait.Timeout)
+	waitCtx, cancel := context.WithTimeout(ctx, wait.Timeout)
 	defer cancel()
-	b, err := w.Next(patient)
+	b, err := w.Next(waitCtx)
 	if err != nil {
 		f.t.Fatalf("next: %v", err)
 	}
@@ -243,7 +239,7 @@ func tenant(name string) *store.Object {
 	return &store.Object{Kind: "tenant", Name: name, Spec: json.RawMessage(`{"size":1}`)}
 }
 
-// machine makes a machine with labels, given as key and value in turn.
+// machine returns a machine with the given label keys and values.
 func machine(name string, keysAndValues ...string) *store.Object {
 	o := &store.Object{Kind: "machine", Name: name, Spec: json.RawMessage(`{}`)}
 	for i := 0; i < len(keysAndValues); i += 2 {

@@ -12,7 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-var errRefused = errors.New("refused by the caller")
+var errRollback = errors.New("rolled back by the caller")
 
 func testTransactions(t *testing.T, b Backend) {
 	cases{
@@ -23,14 +23,14 @@ func testTransactions(t *testing.T, b Backend) {
 				return errors.Join(
 					tx.Create(tenant("a")),
 					tx.Create(machine("m", "role", "worker")),
-					second(tx.Delete("tenant", "old", 0)),
+					errOf(tx.Delete("tenant", "old", 0)),
 					tx.Claim("address", "10.0.0.1", "a"),
 					tx.PutBlob("blob", []byte("x")),
-					second(tx.Append("audit", "k", []byte("x"))),
-					errRefused,
+					errOf(tx.Append("audit", "k", []byte("x"))),
+					errRollback,
 				)
 			})
-			if !errors.Is(err, errRefused) {
+			if !errors.Is(err, errRollback) {
 				t.Fatalf("got %v, want the caller's own error", err)
 			}
 			f.reopen()
@@ -67,10 +67,10 @@ func testTransactions(t *testing.T, b Backend) {
 		"NoObjectNoRevision": func(t *testing.T, f *fixture) {
 			before := f.revision()
 			f.update(func(tx store.Tx) error {
-				return errors.Join(tx.PutBlob("b", []byte("x")), tx.Claim("i", "v", "o"), second(tx.Append("t", "k", nil)))
+				return errors.Join(tx.PutBlob("b", []byte("x")), tx.Claim("i", "v", "o"), errOf(tx.Append("t", "k", nil)))
 			})
 			f.update(func(tx store.Tx) error {
-				return errors.Join(tx.Create(tenant("brief")), second(tx.Delete("tenant", "brief", 0)))
+				return errors.Join(tx.Create(tenant("brief")), errOf(tx.Delete("tenant", "brief", 0)))
 			})
 			if got := f.revision(); got != before {
 				t.Errorf("revision %d, want %d", got, before)
@@ -89,7 +89,7 @@ func testTransactions(t *testing.T, b Backend) {
 				}
 				o = o.Clone()
 				o.Spec = json.RawMessage(`{"changed":true}`)
-				if err := errors.Join(tx.Update(o), second(tx.Delete("machine", "2", 0))); err != nil {
+				if err := errors.Join(tx.Update(o), errOf(tx.Delete("machine", "2", 0))); err != nil {
 					return err
 				}
 				l, err := tx.List(store.Query{Kind: "machine", Selector: selector(t, "role=worker")})
@@ -102,7 +102,7 @@ func testTransactions(t *testing.T, b Backend) {
 				return nil
 			})
 		},
-		"APanicIsItsCallersError": func(t *testing.T, f *fixture) {
+		"PanicReturnsError": func(t *testing.T, f *fixture) {
 			err := f.Update(ctx, func(tx store.Tx) error {
 				if err := tx.Create(tenant("a")); err != nil {
 					return err
@@ -114,18 +114,18 @@ func testTransactions(t *testing.T, b Backend) {
 			}
 			f.create(tenant("a"))
 		},
-		"AnExitIsItsCallersError": func(t *testing.T, f *fixture) {
+		"GoexitReturnsError": func(t *testing.T, f *fixture) {
 			err := f.Update(ctx, func(tx store.Tx) error {
 				_ = tx.Create(tenant("a"))
 				runtime.Goexit()
 				return nil
 			})
 			if err == nil {
-				t.Error("an update whose function ended its goroutine succeeded")
+				t.Error("Update succeeded after runtime.Goexit")
 			}
 			f.create(tenant("a"))
 		},
-		"ARefusedWriteDoesNotSpoilTheRest": func(t *testing.T, f *fixture) {
+		"ContinuesAfterErrExists": func(t *testing.T, f *fixture) {
 			f.create(tenant("a"))
 			f.update(func(tx store.Tx) error {
 				if err := tx.Create(tenant("a")); !errors.Is(err, store.ErrExists) {
@@ -135,7 +135,7 @@ func testTransactions(t *testing.T, b Backend) {
 			})
 			f.get("tenant", "b")
 		},
-		"AnEndedContextIsNotRun": func(t *testing.T, f *fixture) {
+		"CanceledBeforeStart": func(t *testing.T, f *fixture) {
 			ended, cancel := context.WithCancel(ctx)
 			cancel()
 			err := f.Update(ended, func(tx store.Tx) error {
@@ -146,34 +146,34 @@ func testTransactions(t *testing.T, b Backend) {
 				t.Errorf("got %v, want context.Canceled", err)
 			}
 		},
-		"AContextThatEndsMeanwhileChangesNothing": func(t *testing.T, f *fixture) {
+		"CanceledAfterStart": func(t *testing.T, f *fixture) {
 			ending, cancel := context.WithCancel(ctx)
 			defer cancel()
 			if err := f.Update(ending, func(tx store.Tx) error {
 				cancel()
 				return tx.Create(tenant("a"))
 			}); err != nil {
-				t.Errorf("got %v, want the update's own outcome", err)
+				t.Errorf("got %v, want nil", err)
 			}
 			f.get("tenant", "a")
 		},
-		"AnEndedViewOrUpdateAnswersErrors": func(t *testing.T, f *fixture) {
+		"UseAfterReturn": func(t *testing.T, f *fixture) {
 			f.create(tenant("a"))
 			var kept store.Tx
 			f.update(func(tx store.Tx) error { kept = tx; return nil })
 			if _, err := kept.Get("tenant", "a"); err == nil {
-				t.Error("an update can be read from after its end")
+				t.Error("read from a finished Tx succeeded")
 			}
 			if err := kept.PutBlob("b", nil); err == nil {
-				t.Error("an update can be written to after its end")
+				t.Error("write to a finished Tx succeeded")
 			}
 			var view store.Reader
 			f.view(func(r store.Reader) error { view = r; return nil })
 			if _, err := view.Get("tenant", "a"); err == nil {
-				t.Error("a view can be read from after its end")
+				t.Error("read from a finished view succeeded")
 			}
 		},
-		"AViewDoesNotMove": func(t *testing.T, f *fixture) {
+		"SnapshotIsolation": func(t *testing.T, f *fixture) {
 			f.create(tenant("a"))
 			f.view(func(r store.Reader) error {
 				before := r.Revision()
@@ -183,7 +183,7 @@ func testTransactions(t *testing.T, b Backend) {
 					return err
 				}
 				if r.Revision() != before || l.Revision != before || len(l.Objects) != 1 {
-					t.Errorf("the view moved: revision %d, list of %d at %d; want 1 at %d", r.Revision(), len(l.Objects), l.Revision, before)
+					t.Errorf("the view saw a later write: revision %d, list of %d at %d; want 1 at %d", r.Revision(), len(l.Objects), l.Revision, before)
 				}
 				return nil
 			})
@@ -191,5 +191,5 @@ func testTransactions(t *testing.T, b Backend) {
 	}.run(t, b)
 }
 
-// second is the error of a call that answers something else too.
-func second[T any](_ T, err error) error { return err }
+// errOf discards the first result of a call.
+func errOf[T any](_ T, err error) error { return err }

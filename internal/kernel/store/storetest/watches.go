@@ -17,7 +17,7 @@ import (
 
 func testWatches(t *testing.T, b Backend) {
 	cases{
-		"StartsWithTheState": func(t *testing.T, f *fixture) {
+		"InitialSnapshot": func(t *testing.T, f *fixture) {
 			f.create(tenant("a"))
 			f.create(machine("m"))
 			f.create(tenant("b"))
@@ -26,23 +26,23 @@ func testWatches(t *testing.T, b Backend) {
 			if !batch.Initial || batch.Revision != f.revision() {
 				t.Errorf("initial %v at %d, want true at %d", batch.Initial, batch.Revision, f.revision())
 			}
-			expect(t, seen(batch), "ADDED a", "ADDED b")
+			expect(t, summarize(batch), "ADDED a", "ADDED b")
 			f.create(tenant("c"))
 			batch = f.next(w)
 			if batch.Initial || batch.Revision != f.revision() {
 				t.Errorf("then: initial %v at %d", batch.Initial, batch.Revision)
 			}
-			expect(t, seen(batch), "ADDED c")
+			expect(t, summarize(batch), "ADDED c")
 		},
-		"AnEmptyStateIsABatchToo": func(t *testing.T, f *fixture) {
+		"EmptySnapshot": func(t *testing.T, f *fixture) {
 			batch := f.next(f.watch(0, store.Query{Kind: "tenant"}))
 			if !batch.Initial || len(batch.Events) != 0 || batch.Revision == 0 {
 				t.Errorf("got %+v, want an empty initial batch with a revision to resume after", batch)
 			}
 			f.create(tenant("a"))
-			expect(t, seen(f.next(f.watch(batch.Revision, store.Query{Kind: "tenant"}))), "ADDED a")
+			expect(t, summarize(f.next(f.watch(batch.Revision, store.Query{Kind: "tenant"}))), "ADDED a")
 		},
-		"FollowsAnObjectsLife": func(t *testing.T, f *fixture) {
+		"ObjectLifecycle": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			o := tenant("a")
@@ -53,31 +53,31 @@ func testWatches(t *testing.T, b Backend) {
 			f.change("tenant", "a", func(o *store.Object) { o.Finalizers = nil })
 			for _, want := range []string{"ADDED a", "MODIFIED a", "MODIFIED a", "DELETED a"} {
 				batch := f.next(w)
-				expect(t, seen(batch), want)
+				expect(t, summarize(batch), want)
 				if o := batch.Events[0].Object; o.Revision != batch.Revision {
 					t.Errorf("%s: object at %d in batch %d", want, o.Revision, batch.Revision)
 				}
 			}
 		},
-		"ATransactionComesWhole": func(t *testing.T, f *fixture) {
+		"OneBatchPerTransaction": func(t *testing.T, f *fixture) {
 			f.create(tenant("gone"))
 			w := f.watch(0, store.Query{Kind: "tenant"}, store.Query{Kind: "machine"})
 			f.next(w)
 			f.update(func(tx store.Tx) error {
 				a := tenant("a")
-				if err := errors.Join(tx.Create(a), tx.Create(machine("m")), second(tx.Delete("tenant", "gone", 0))); err != nil {
+				if err := errors.Join(tx.Create(a), tx.Create(machine("m")), errOf(tx.Delete("tenant", "gone", 0))); err != nil {
 					return err
 				}
 				a.Status = json.RawMessage(`{}`)
 				return tx.Update(a)
 			})
 			batch := f.next(w)
-			expect(t, seen(batch), "ADDED a", "ADDED m", "DELETED gone")
+			expect(t, summarize(batch), "ADDED a", "ADDED m", "DELETED gone")
 			if got := string(batch.Events[0].Object.Status); got != `{}` {
-				t.Errorf("the object is not as the transaction left it: status %q", got)
+				t.Errorf("status %q, want the transaction's final status", got)
 			}
 		},
-		"ATransactionIsOneChangeOfAnObject": func(t *testing.T, f *fixture) {
+		"CoalescesWithinTransaction": func(t *testing.T, f *fixture) {
 			for _, name := range []string{"back", "gone", "in", "removed"} {
 				f.create(machine(name, "zone", map[bool]string{true: "b", false: "a"}[name == "in"]))
 			}
@@ -100,28 +100,28 @@ func testWatches(t *testing.T, b Backend) {
 				}
 				return errors.Join(
 					move("back", "b", "a"), move("gone", "c", "b"), move("in", "c", "a"),
-					move("removed", "b"), second(tx.Delete("machine", "removed", 0)),
+					move("removed", "b"), errOf(tx.Delete("machine", "removed", 0)),
 				)
 			})
 			want := []string{"MODIFIED back", "DELETED gone", "ADDED in", "DELETED removed"}
-			expect(t, seen(f.next(w)), want...)
+			expect(t, summarize(f.next(w)), want...)
 			f.reopen()
-			expect(t, seen(f.next(f.watch(since, store.Query{Kind: "machine", Selector: selector(t, "zone=a")}))), want...)
+			expect(t, summarize(f.next(f.watch(since, store.Query{Kind: "machine", Selector: selector(t, "zone=a")}))), want...)
 		},
-		"WhatATransactionMadeAndRemovedWasNot": func(t *testing.T, f *fixture) {
+		"CreateThenDeleteEmitsNothing": func(t *testing.T, f *fixture) {
 			w := f.watch(f.revision(), store.Query{Kind: "tenant"})
 			f.update(func(tx store.Tx) error {
 				b := tenant("b")
-				if err := errors.Join(tx.Create(tenant("a")), tx.Create(b), tx.Create(tenant("c")), second(tx.Delete("tenant", "a", 0))); err != nil {
+				if err := errors.Join(tx.Create(tenant("a")), tx.Create(b), tx.Create(tenant("c")), errOf(tx.Delete("tenant", "a", 0))); err != nil {
 					return err
 				}
 				b.Status = json.RawMessage(`{}`)
-				return errors.Join(tx.Update(b), second(tx.Delete("tenant", "c", 0)), tx.Create(tenant("a")))
+				return errors.Join(tx.Update(b), errOf(tx.Delete("tenant", "c", 0)), tx.Create(tenant("a")))
 			})
 			batch := f.next(w)
-			expect(t, seen(batch), "ADDED b", "ADDED a")
+			expect(t, summarize(batch), "ADDED b", "ADDED a")
 			if got := string(batch.Events[0].Object.Status); got != `{}` {
-				t.Errorf("status %q, want that of the transaction's end", got)
+				t.Errorf("status %q, want the transaction's final status", got)
 			}
 		},
 		"ReplacedIsDeletedAndAdded": func(t *testing.T, f *fixture) {
@@ -129,15 +129,15 @@ func testWatches(t *testing.T, b Backend) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			f.update(func(tx store.Tx) error {
-				return errors.Join(second(tx.Delete("tenant", "a", 0)), tx.Create(tenant("a")))
+				return errors.Join(errOf(tx.Delete("tenant", "a", 0)), tx.Create(tenant("a")))
 			})
 			batch := f.next(w)
-			expect(t, seen(batch), "DELETED a", "ADDED a")
+			expect(t, summarize(batch), "DELETED a", "ADDED a")
 			if batch.Events[0].Object.UID != old || batch.Events[1].Object.UID == old {
-				t.Error("the events do not tell the old object from the new")
+				t.Error("want the old UID deleted and a new one added")
 			}
 		},
-		"AViewTellsWhatAWatcherWasTold": func(t *testing.T, f *fixture) {
+		"ChangesMatchesWatch": func(t *testing.T, f *fixture) {
 			zone := store.Query{Kind: "machine", Selector: selector(t, "zone=a")}
 			f.create(tenant("a"))
 			since := f.revision()
@@ -145,41 +145,41 @@ func testWatches(t *testing.T, b Backend) {
 			f.change("tenant", "a", func(o *store.Object) { o.Status = json.RawMessage(`{}`) })
 			f.change("machine", "m", func(o *store.Object) { o.Labels = map[string]string{"zone": "b"} })
 			f.create(tenant("b"))
-			told := func(since int64, last int, queries ...store.Query) (all []string) {
+			changes := func(since int64, last int, queries ...store.Query) (all []string) {
 				f.view(func(r store.Reader) error {
 					batches, err := r.Changes(since, last, queries...)
 					for _, b := range batches {
 						if b.Initial || b.Revision <= since || b.Revision > r.Revision() {
 							t.Errorf("a batch at %d, initial %v, after %d in a view of %d", b.Revision, b.Initial, since, r.Revision())
 						}
-						all = append(all, seen(b)...)
+						all = append(all, summarize(b)...)
 					}
 					return err
 				})
 				return all
 			}
 			both := []store.Query{{Kind: "tenant"}, zone}
-			expect(t, told(0, 100, both...), "ADDED a", "ADDED m", "MODIFIED a", "DELETED m", "ADDED b")
-			expect(t, told(since, 100, zone), "ADDED m", "DELETED m")
-			expect(t, told(since, 2, both...), "DELETED m", "ADDED b")
-			expect(t, told(f.revision(), 100, both...))
+			expect(t, changes(0, 100, both...), "ADDED a", "ADDED m", "MODIFIED a", "DELETED m", "ADDED b")
+			expect(t, changes(since, 100, zone), "ADDED m", "DELETED m")
+			expect(t, changes(since, 2, both...), "DELETED m", "ADDED b")
+			expect(t, changes(f.revision(), 100, both...))
 			f.view(func(r store.Reader) error {
 				if _, err := r.Changes(r.Revision()+1, 100, zone); !errors.Is(err, store.ErrCompacted) {
-					t.Errorf("after what is still to come: %v, want ErrCompacted", err)
+					t.Errorf("future revision: %v, want ErrCompacted", err)
 				}
 				return nil
 			})
 		},
-		"NothingThatStaysOutsideIsReported": func(t *testing.T, f *fixture) {
+		"IgnoresNonMatchingObjects": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "machine", Selector: selector(t, "zone=a")})
 			f.next(w)
 			f.create(machine("other", "zone", "b"))
 			f.change("machine", "other", func(o *store.Object) { o.Labels["zone"] = "c" })
 			f.remove("machine", "other")
 			f.create(machine("m", "zone", "a"))
-			expect(t, seen(f.next(w)), "ADDED m")
+			expect(t, summarize(f.next(w)), "ADDED m")
 		},
-		"WhatSeldomChangesOutlivesTheLog": func(t *testing.T, f *fixture) {
+		"QuietKindSurvivesCompaction": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "machine"})
 			f.next(w)
 			for i := range 10 {
@@ -189,9 +189,9 @@ func testWatches(t *testing.T, b Backend) {
 				t.Fatal(err)
 			}
 			f.create(machine("m", "zone", "a"))
-			expect(t, seen(f.next(w)), "ADDED m")
+			expect(t, summarize(f.next(w)), "ADDED m")
 			f.create(machine("n", "zone", "a"))
-			expect(t, seen(f.next(w)), "ADDED n")
+			expect(t, summarize(f.next(w)), "ADDED n")
 		},
 		"LabelsMoveObjectsInAndOut": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "machine", Selector: selector(t, "zone=a")})
@@ -205,12 +205,12 @@ func testWatches(t *testing.T, b Backend) {
 			f.remove("machine", "m")
 			want := []string{"ADDED m", "MODIFIED m", "DELETED m", "ADDED m", "DELETED m"}
 			for _, event := range want {
-				expect(t, seen(f.next(w)), event)
+				expect(t, summarize(f.next(w)), event)
 			}
 			f.reopen()
 			w = f.watch(since, store.Query{Kind: "machine", Selector: selector(t, "zone=a")})
 			for _, event := range want {
-				expect(t, seen(f.next(w)), event)
+				expect(t, summarize(f.next(w)), event)
 			}
 		},
 		"IndexesMoveObjectsInAndOut": func(t *testing.T, f *fixture) {
@@ -226,30 +226,30 @@ func testWatches(t *testing.T, b Backend) {
 			own("y")
 			want := []string{"ADDED m", "MODIFIED m", "DELETED m"}
 			for _, event := range want {
-				expect(t, seen(f.next(w)), event)
+				expect(t, summarize(f.next(w)), event)
 			}
 			f.reopen()
 			w = f.watch(since, store.Query{Kind: "machine", Index: "owner", Value: "x"})
 			for _, event := range want {
-				expect(t, seen(f.next(w)), event)
+				expect(t, summarize(f.next(w)), event)
 			}
 		},
 		"SeveralQueriesReportAnObjectOnce": func(t *testing.T, f *fixture) {
 			f.create(machine("a", "zone", "a", "role", "worker"))
 			w := f.watch(0, store.Query{Kind: "machine", Selector: selector(t, "zone=a")},
 				store.Query{Kind: "machine", Selector: selector(t, "role=worker")}, store.Query{Kind: "tenant", Name: "t"})
-			expect(t, seen(f.next(w)), "ADDED a")
+			expect(t, summarize(f.next(w)), "ADDED a")
 			f.change("machine", "a", func(o *store.Object) { o.Labels = map[string]string{"role": "worker"} })
-			expect(t, seen(f.next(w)), "MODIFIED a")
+			expect(t, summarize(f.next(w)), "MODIFIED a")
 			f.create(tenant("u"))
 			f.create(tenant("t"))
-			expect(t, seen(f.next(w)), "ADDED t")
+			expect(t, summarize(f.next(w)), "ADDED t")
 		},
-		"PagingDoesNotNarrowAWatch": func(t *testing.T, f *fixture) {
+		"IgnoresPagination": func(t *testing.T, f *fixture) {
 			f.create(tenant("a"))
 			f.create(tenant("b"))
 			w := f.watch(0, store.Query{Kind: "tenant", Offset: 1, Limit: 1})
-			expect(t, seen(f.next(w)), "ADDED a", "ADDED b")
+			expect(t, summarize(f.next(w)), "ADDED a", "ADDED b")
 		},
 		"ResumesAfterARevision": func(t *testing.T, f *fixture) {
 			var revisions []int64
@@ -261,7 +261,7 @@ func testWatches(t *testing.T, b Backend) {
 					w := f.watch(revisions[from], store.Query{Kind: "tenant"})
 					for i := from + 1; i < len(revisions); i++ {
 						batch := f.next(w)
-						expect(t, seen(batch), fmt.Sprintf("ADDED t-%02d", i))
+						expect(t, summarize(batch), fmt.Sprintf("ADDED t-%02d", i))
 						if batch.Initial || batch.Revision != revisions[i] {
 							t.Fatalf("initial %v, revision %d, want %d", batch.Initial, batch.Revision, revisions[i])
 						}
@@ -279,44 +279,44 @@ func testWatches(t *testing.T, b Backend) {
 			w := f.watch(store.Oldest, store.Query{Kind: "tenant"})
 			for i := range 4 {
 				batch := f.next(w)
-				if expect(t, seen(batch), fmt.Sprint("ADDED t-", i)); batch.Initial {
-					t.Error("a change is told as the state")
+				if expect(t, summarize(batch), fmt.Sprint("ADDED t-", i)); batch.Initial {
+					t.Error("a change is marked Initial")
 				}
 			}
 			if err := f.Compact(ctx, -time.Hour, 2); err != nil {
 				t.Fatal(err)
 			}
 			f.reopen()
-			expect(t, seen(f.next(f.watch(store.Oldest, store.Query{Kind: "tenant"}))), "ADDED t-2")
+			expect(t, summarize(f.next(f.watch(store.Oldest, store.Query{Kind: "tenant"}))), "ADDED t-2")
 		},
-		"WhatIsReadyIsHadWithoutWaiting": func(t *testing.T, f *fixture) {
+		"Ready": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			if b, ok := w.Ready(); ok {
-				t.Errorf("%v before the state", seen(b))
+				t.Errorf("Ready returned %v before the snapshot", summarize(b))
 			}
 			f.next(w)
 			if b, ok := w.Ready(); ok {
-				t.Errorf("%v, and nothing happened", seen(b))
+				t.Errorf("Ready returned %v without a change", summarize(b))
 			}
 			f.create(tenant("a"))
 			f.create(machine("m"))
 			f.create(tenant("b"))
-			expect(t, seen(f.next(w)), "ADDED a")
-			if b, ok := w.Ready(); ok { // a backend need not have it at hand
-				expect(t, seen(b), "ADDED b")
+			expect(t, summarize(f.next(w)), "ADDED a")
+			if b, ok := w.Ready(); ok { // a backend may always report false
+				expect(t, summarize(b), "ADDED b")
 			} else {
-				expect(t, seen(f.next(w)), "ADDED b")
+				expect(t, summarize(f.next(w)), "ADDED b")
 			}
 			if b, ok := w.Ready(); ok {
-				t.Errorf("%v came twice", seen(b))
+				t.Errorf("%v was delivered twice", summarize(b))
 			}
 		},
-		"ARevisionFromTheFutureIsGone": func(t *testing.T, f *fixture) {
+		"FutureRevision": func(t *testing.T, f *fixture) {
 			if _, err := f.Watch(ctx, f.revision()+1, store.Query{Kind: "tenant"}); !errors.Is(err, store.ErrCompacted) {
 				t.Errorf("got %v, want ErrCompacted", err)
 			}
 		},
-		"AWaitCanBeGivenUpAndRepeated": func(t *testing.T, f *fixture) {
+		"NextAfterTimeout": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			brief, cancel := context.WithTimeout(ctx, time.Millisecond)
@@ -326,11 +326,11 @@ func testWatches(t *testing.T, b Backend) {
 			}
 			f.create(tenant("a"))
 			if _, err := w.Next(brief); !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("with an ended context: got %v, want DeadlineExceeded", err)
+				t.Errorf("expired context: got %v, want DeadlineExceeded", err)
 			}
-			expect(t, seen(f.next(w)), "ADDED a")
+			expect(t, summarize(f.next(w)), "ADDED a")
 		},
-		"AClosedWatcherAnswersAtOnce": func(t *testing.T, f *fixture) {
+		"CloseUnblocksNext": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			ended := make(chan error)
@@ -360,7 +360,7 @@ func testCompaction(t *testing.T, b Backend) {
 			f.t.Fatalf("compact: %v", err)
 		}
 	}
-	// old is a time to keep that makes every entry too old, also those of this microsecond.
+	// A negative retention expires even the entries written in this microsecond.
 	const old = -time.Hour
 	cases{
 		"KeepsTheLastEntries": func(t *testing.T, f *fixture) {
@@ -388,18 +388,18 @@ func testCompaction(t *testing.T, b Backend) {
 			}
 			w := f.watch(revisions[14], store.Query{Kind: "tenant"})
 			for i := 15; i < 20; i++ {
-				expect(t, seen(f.next(w)), fmt.Sprintf("ADDED t-%02d", i))
+				expect(t, summarize(f.next(w)), fmt.Sprintf("ADDED t-%02d", i))
 			}
 			if got := len(f.names(store.Query{Kind: "tenant"})); got != 20 {
 				t.Errorf("compaction left %d objects of 20", got)
 			}
 		},
-		"KeepsWhatIsYoung": func(t *testing.T, f *fixture) {
+		"KeepsRecentEntries": func(t *testing.T, f *fixture) {
 			revisions := fill(f, 5)
 			compact(f, time.Hour, 0)
-			expect(t, seen(f.next(f.watch(revisions[0], store.Query{Kind: "tenant"}))), "ADDED t-01")
+			expect(t, summarize(f.next(f.watch(revisions[0], store.Query{Kind: "tenant"}))), "ADDED t-01")
 		},
-		"RevisionsAreNotUsedAgain": func(t *testing.T, f *fixture) {
+		"RevisionsAreNotReused": func(t *testing.T, f *fixture) {
 			revisions := fill(f, 3)
 			compact(f, old, 0)
 			f.reopen()
@@ -407,7 +407,7 @@ func testCompaction(t *testing.T, b Backend) {
 				t.Errorf("revision %d after %d", got, revisions[2])
 			}
 		},
-		"ALaggingWatcherLearnsIt": func(t *testing.T, f *fixture) {
+		"LaggingWatcher": func(t *testing.T, f *fixture) {
 			w := f.watch(0, store.Query{Kind: "tenant"})
 			f.next(w)
 			fill(f, 3)
@@ -417,12 +417,12 @@ func testCompaction(t *testing.T, b Backend) {
 			f.change("tenant", "t-00", func(o *store.Object) { o.Labels = map[string]string{"a": "b"} })
 			f.change("tenant", "t-00", func(o *store.Object) { o.Labels = map[string]string{"a": "c"} })
 			compact(f, old, 0)
-			patient, cancel := context.WithTimeout(ctx, wait.Timeout)
+			waitCtx, cancel := context.WithTimeout(ctx, wait.Timeout)
 			defer cancel()
-			// What is still in memory may be delivered; nothing may be left out.
-			batch, err := w.Next(patient)
+			// Changes still in memory may be delivered, but none may be skipped.
+			batch, err := w.Next(waitCtx)
 			if err == nil && batch.Revision == since+1 {
-				batch, err = w.Next(patient)
+				batch, err = w.Next(waitCtx)
 				if err == nil && batch.Revision != since+2 {
 					t.Errorf("skipped to %d", batch.Revision)
 				}
@@ -440,15 +440,15 @@ func testCompaction(t *testing.T, b Backend) {
 			compact(f, old, 7)
 			last := f.revision()
 			if _, err := f.Watch(ctx, last-8, store.Query{Kind: "tenant"}); !errors.Is(err, store.ErrCompacted) {
-				t.Errorf("watch after what was compacted: %v, want ErrCompacted", err)
+				t.Errorf("watch from a compacted revision: %v, want ErrCompacted", err)
 			}
 			f.watch(last-7, store.Query{Kind: "tenant"})
 		},
 	}.run(t, b)
 }
 
-// seen puts a batch in words.
-func seen(b store.Batch) []string {
+// summarize formats each event as "TYPE name".
+func summarize(b store.Batch) []string {
 	events := []string{}
 	for _, e := range b.Events {
 		events = append(events, fmt.Sprintf("%s %s", e.Type, e.Object.Name))

@@ -7,12 +7,13 @@ import (
 	"strconv"
 	"strings"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// The sockets of a VM, in the order of the descriptors that QEMU inherits.
+// Socket names, in the order of the file descriptors that QEMU inherits.
 const (
 	monitorSocket = "qmp.sock"
 	serialSocket  = "serial.sock"
@@ -21,38 +22,39 @@ const (
 
 var sockets = []string{monitorSocket, serialSocket, agentSocket}
 
-// What a process was started with is read back from its command line, where these names lead to it.
+// These fw_cfg items record launch parameters on the command line, where parseArguments recovers
+// them after a daemon restart.
 const (
 	restartItem = "opt/freehold/restart-generation"
 	cpuItem     = "opt/freehold/cpu-millicores"
 )
 
-// files are a machine's own, beside its disk and image.
-type files struct {
-	// vars is its copy of the firmware's variables, or "".
+// vmFiles holds the paths of per-VM files other than the disk and image.
+type vmFiles struct {
+	// vars is the VM's UEFI variable store, or empty for BIOS.
 	vars      string
 	serialLog string
 }
 
-// cpus answers how many processors the guest sees.
-func cpus(c vm.Compute) int { return (c.CPUMillicores + 999) / 1000 }
+// cpus returns the number of vCPUs.
+func cpus(c metalv1.Compute) int { return (c.CPUMillicores + 999) / 1000 }
 
-// codeBufferMiB is the room for translated code under emulation: QEMU's own default is 1 GiB a machine.
-func codeBufferMiB(c vm.Compute) int { return min(max(c.MemoryMiB/8, 32), 256) }
+// codeBufferMiB returns the size of the TCG translation cache. QEMU's default is 1 GiB per VM.
+func codeBufferMiB(c metalv1.Compute) int { return min(max(c.MemoryMiB/8, 32), 256) }
 
-// memoryBytes is what a machine's process may take: QEMU's own needs on top of the guest's.
-func memoryBytes(h Host, c vm.Compute) int64 {
-	const own = 256
-	n := int64(c.MemoryMiB) + own
+// memoryBytes returns the memory limit of the process: guest memory plus QEMU's overhead.
+func memoryBytes(h Host, c metalv1.Compute) int64 {
+	const overheadMiB = 256
+	n := int64(c.MemoryMiB) + overheadMiB
 	if !h.KVM {
 		n += int64(codeBufferMiB(c))
 	}
 	return n << 20
 }
 
-// arguments answers the command line of QEMU for a machine.
-func arguments(h Host, m vm.Machine, f files) []string {
-	micro := h.MicroVM && m.Boot == image.BootKernel
+// arguments returns the QEMU command line for m.
+func arguments(h Host, m vm.Machine, f vmFiles) []string {
+	micro := h.MicroVM && m.Boot == metalv1.BootKernel
 	device := func(name, options string) string {
 		if micro {
 			return name + "-device," + options
@@ -63,11 +65,11 @@ func arguments(h Host, m vm.Machine, f files) []string {
 	if micro {
 		machine = "microvm"
 	}
-	accelerator, processor := "kvm", "host"
+	accelerator, cpuModel := "kvm", "host"
 	if !h.KVM {
-		accelerator, processor = fmt.Sprintf("tcg,thread=multi,tb-size=%d", codeBufferMiB(m.Compute)), "max"
+		accelerator, cpuModel = fmt.Sprintf("tcg,thread=multi,tb-size=%d", codeBufferMiB(m.Compute)), "max"
 	}
-	uefi := m.Boot == image.BootDisk && f.vars != ""
+	uefi := m.Boot == metalv1.BootDisk && f.vars != ""
 	if uefi {
 		machine += ",pflash0=code,pflash1=vars"
 	}
@@ -76,11 +78,11 @@ func arguments(h Host, m vm.Machine, f files) []string {
 		"-name", "guest=" + m.ID,
 		"-nodefaults", "-no-user-config", "-display", "none",
 		"-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
-		"-machine", machine, "-accel", accelerator, "-cpu", processor,
+		"-machine", machine, "-accel", accelerator, "-cpu", cpuModel,
 		"-smp", strconv.Itoa(cpus(m.Compute)), "-m", strconv.Itoa(m.Compute.MemoryMiB),
-		// The guest begins when the monitor has answered: until then it would only be in the monitor's way.
+		// Start paused so that the booting guest does not delay the QMP handshake.
 		"-S",
-		// A guest that powers itself off leaves its process, so that it can be seen; one that reboots goes on.
+		// Keep the process after a guest shutdown so that it can be distinguished from a crash.
 		"-no-shutdown", "-boot", "strict=on",
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", restartItem, m.RestartGeneration),
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", cpuItem, m.Compute.CPUMillicores),
@@ -122,13 +124,13 @@ func arguments(h Host, m vm.Machine, f files) []string {
 		}
 		a = append(a, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", device("virtio-net", nic))
 	}
-	if m.Boot == image.BootKernel {
+	if m.Boot == metalv1.BootKernel {
 		cmdline := "console=ttyS0 root=/dev/vda rw panic=1"
 		if micro {
-			cmdline += " reboot=t" // it has no keyboard controller to be reset by
+			cmdline += " reboot=t" // microvm has no keyboard controller to reset it
 		}
 		if micro && !h.KVM && h.TSCKHz > 0 {
-			// Without a clock to measure it by, the guest's boot hangs now and then.
+			// With no reference clock for TSC calibration, the boot occasionally hangs.
 			cmdline += fmt.Sprintf(" tsc_early_khz=%d", h.TSCKHz)
 		}
 		if m.Cmdline != "" {
@@ -142,43 +144,29 @@ func arguments(h Host, m vm.Machine, f files) []string {
 	return a
 }
 
-// raw is a file that the guest sees as it is.
-type raw struct {
-	Driver   string  `json:"driver"`
-	Node     string  `json:"node-name"`
-	ReadOnly bool    `json:"read-only,omitempty"`
-	File     rawFile `json:"file"`
+// blockNode holds the options of -blockdev and blockdev-add.
+type blockNode struct {
+	Driver   string     `json:"driver"`
+	Node     string     `json:"node-name,omitempty"`
+	Filename string     `json:"filename,omitempty"`
+	ReadOnly bool       `json:"read-only,omitempty"`
+	Discard  string     `json:"discard,omitempty"`
+	File     *blockNode `json:"file,omitempty"`
 }
 
-type rawFile struct {
-	Driver   string `json:"driver"`
-	Filename string `json:"filename"`
-	ReadOnly bool   `json:"read-only,omitempty"`
+func newRaw(node, path string, readOnly bool) blockNode {
+	file := &blockNode{Driver: "file", Filename: path, ReadOnly: readOnly}
+	return blockNode{Driver: "raw", Node: node, ReadOnly: readOnly, File: file}
 }
 
-func newRaw(node, path string, readOnly bool) raw {
-	return raw{"raw", node, readOnly, rawFile{"file", path, readOnly}}
+// newLayer returns a writable image. QEMU opens the backing file named in its header.
+func newLayer(format image.Format, path string) blockNode {
+	file := &blockNode{Driver: "file", Filename: path, Discard: "unmap"}
+	return blockNode{Driver: string(format), Node: nodeName(path), Discard: "unmap", File: file}
 }
 
-// layer is a writable disk file. What it is backed by is opened as its header says.
-type layer struct {
-	Driver  string    `json:"driver"`
-	Node    string    `json:"node-name"`
-	Discard string    `json:"discard"`
-	File    layerFile `json:"file"`
-}
-
-type layerFile struct {
-	Driver   string `json:"driver"`
-	Filename string `json:"filename"`
-	Discard  string `json:"discard"`
-}
-
-func newLayer(format image.Format, path string) layer {
-	return layer{string(format), nodeName(path), "unmap", layerFile{"file", path, "unmap"}}
-}
-
-// nodeName names a layer after its file, "disk.3.qcow2", which is short enough and unique in a VM's folder.
+// nodeName returns the block node name of a layer. The file name is unique per VM and fits QEMU's
+// length limit.
 func nodeName(path string) string { return filepath.Base(path) }
 
 func blockdev(v any) string {
@@ -192,8 +180,8 @@ func blockdev(v any) string {
 // escape doubles commas, which separate options.
 func escape(s string) string { return strings.ReplaceAll(s, ",", ",,") }
 
-// launched reads back from a command line what the process was started with.
-func launched(argv []string) (restart int64, c vm.Compute, err error) {
+// parseArguments recovers the launch parameters from a QEMU command line.
+func parseArguments(argv []string) (restart int64, c metalv1.Compute, err error) {
 	found := map[string]string{}
 	for i := 0; i+1 < len(argv); i++ {
 		switch argv[i] {
@@ -208,9 +196,9 @@ func launched(argv []string) (restart int64, c vm.Compute, err error) {
 	number := func(name string) int64 {
 		n, e := strconv.ParseInt(found[name], 10, 64)
 		if e != nil && err == nil {
-			err = fmt.Errorf("the process was not started by this program: no %s on its command line", name)
+			err = fmt.Errorf("process was not started by metald: command line has no %s", name)
 		}
 		return n
 	}
-	return number(restartItem), vm.Compute{CPUMillicores: int(number(cpuItem)), MemoryMiB: int(number("-m"))}, err
+	return number(restartItem), metalv1.Compute{CPUMillicores: int(number(cpuItem)), MemoryMiB: int(number("-m"))}, err
 }

@@ -10,12 +10,13 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-var update = flag.Bool("update", false, "write the expected command lines anew")
+var update = flag.Bool("update", false, "update golden files")
 
 func TestCommandLines(t *testing.T) {
 	emulated := Host{Binary: "/usr/bin/qemu-system-x86_64", Machine: "pc-q35-7.2", TSCKHz: 2095995}
@@ -26,19 +27,19 @@ func TestCommandLines(t *testing.T) {
 	microEmulated := emulated
 	microEmulated.MicroVM = true
 	kernel := vm.Machine{
-		ID: "web-1", Slot: 3, RestartGeneration: 2, Compute: vm.Compute{CPUMillicores: 1500, MemoryMiB: 1024}, Boot: image.BootKernel,
+		ID: "web-1", Slot: 3, RestartGeneration: 2, Compute: metalv1.Compute{CPUMillicores: 1500, MemoryMiB: 1024}, Boot: metalv1.BootKernel,
 		Kernel: "/base/images/ab/kernel", Initrd: "/base/images/ab/initrd", Cmdline: "quiet",
 		Disk: vm.Disk{Path: "/base/vms/web-1/disk.0.qcow2", Format: image.QCOW2}, Seed: "/base/vms/web-1/seed.iso",
 		MAC: "52:54:00:01:02:03", Link: network.Link{Namespace: "/run/netns/fh-3", Tap: "tap0", MTU: 1420},
 	}
 	disk := kernel
-	disk.Boot, disk.Kernel, disk.Initrd, disk.Cmdline = image.BootDisk, "", "", ""
+	disk.Boot, disk.Kernel, disk.Initrd, disk.Cmdline = metalv1.BootDisk, "", "", ""
 	bare := vm.Machine{
-		ID: "bare", Slot: 4, Compute: vm.Compute{CPUMillicores: 100, MemoryMiB: 128}, Boot: image.BootKernel, Kernel: "/k",
+		ID: "bare", Slot: 4, Compute: metalv1.Compute{CPUMillicores: 100, MemoryMiB: 128}, Boot: metalv1.BootKernel, Kernel: "/k",
 		Disk: vm.Disk{Path: "/base/with,comma/disk.2.qcow2", Format: image.Raw},
 	}
-	vars := files{vars: "/base/vms/web-1/vars.fd", serialLog: "/base/vms/web-1/serial.log"}
-	plain := files{serialLog: "/base/with,comma/serial.log"}
+	vars := vmFiles{vars: "/base/vms/web-1/vars.fd", serialLog: "/base/vms/web-1/serial.log"}
+	plain := vmFiles{serialLog: "/base/with,comma/serial.log"}
 	for name, args := range map[string][]string{
 		"kernel-kvm":         arguments(accelerated, kernel, plain),
 		"kernel-tcg":         arguments(emulated, kernel, plain),
@@ -60,34 +61,34 @@ func TestCommandLines(t *testing.T) {
 				t.Fatal(err)
 			}
 			if diff := cmp.Diff(string(want), got); diff != "" {
-				t.Errorf("the command line is another; if that is meant, run this test with -update:\n%s", diff)
+				t.Errorf("command line differs (run with -update to accept):\n%s", diff)
 			}
 			for i, a := range args {
 				if a == "-blockdev" && !json.Valid([]byte(args[i+1])) {
-					t.Errorf("%s is no JSON", args[i+1])
+					t.Errorf("invalid JSON: %s", args[i+1])
 				}
 			}
-			if _, _, err := launched(args); err != nil {
+			if _, _, err := parseArguments(args); err != nil {
 				t.Error(err)
 			}
 		})
 	}
-	if restart, compute, err := launched(arguments(emulated, kernel, plain)); err != nil || restart != 2 || compute != kernel.Compute {
-		t.Errorf("read back: %d %+v %v", restart, compute, err)
+	if restart, compute, err := parseArguments(arguments(emulated, kernel, plain)); err != nil || restart != 2 || compute != kernel.Compute {
+		t.Errorf("parseArguments = %d, %+v, %v", restart, compute, err)
 	}
-	if _, _, err := launched([]string{"/usr/bin/qemu-system-x86_64", "-m", "128"}); err == nil {
-		t.Error("a process of somebody else is taken for a machine")
+	if _, _, err := parseArguments([]string{"/usr/bin/qemu-system-x86_64", "-m", "128"}); err == nil {
+		t.Error("parseArguments accepted a foreign command line")
 	}
 }
 
-func TestFilesAreFoundInQEMUsDescriptions(t *testing.T) {
+func TestFilename(t *testing.T) {
 	for name, want := range map[string]string{
 		"/base/disk.0.qcow2": "/base/disk.0.qcow2",
 		`json:{"backing": {"driver": "qcow2", "file": {"driver": "file", "filename": "/b/disk.0.qcow2"}}, "driver": "qcow2", "file": {"driver": "file", "filename": "/b/disk.1.qcow2"}}`: "/b/disk.1.qcow2",
 		"json:{": "json:{",
 	} {
 		if got := filename(name); got != want {
-			t.Errorf("%s is %s", name, got)
+			t.Errorf("filename(%s) = %s", name, got)
 		}
 	}
 }

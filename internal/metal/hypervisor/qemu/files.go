@@ -3,20 +3,21 @@ package qemu
 import (
 	"errors"
 	"os"
-	"path/filepath"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
-func makeFolder(path string, mode os.FileMode, gid int) error {
+func ensureDir(path string, mode os.FileMode, gid int) error {
 	if err := os.Mkdir(path, mode); err != nil && !errors.Is(err, os.ErrExist) {
 		return err
 	}
 	return errors.Join(os.Chmod(path, mode), os.Chown(path, 0, gid))
 }
 
-// ownFile makes a file that only its owner may use, where there is none.
-func ownFile(path string, flags, uid, gid int) error {
+// ensureFile creates path with mode 0600 if necessary and sets its owner.
+func ensureFile(path string, flags, uid, gid int) error {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY|unix.O_NOFOLLOW|flags, 0o600)
 	if err != nil {
 		return err
@@ -24,43 +25,26 @@ func ownFile(path string, flags, uid, gid int) error {
 	return errors.Join(f.Chown(uid, gid), f.Close())
 }
 
-// copyOnce makes path a durable copy of the template, unless there is one.
-func copyOnce(path, template string, uid, gid int) error {
+// ensureCopy durably copies template to path unless a complete copy exists, and sets its owner.
+func ensureCopy(path, template string, uid, gid int) error {
 	content, err := os.ReadFile(template)
 	if err != nil {
 		return err
 	}
-	if info, err := os.Stat(path); err == nil && info.Size() >= int64(len(content)) {
-		return nil
+	if info, err := os.Stat(path); err != nil || info.Size() < int64(len(content)) {
+		if err := atomicfile.Write(path, content, 0o600); err != nil {
+			return err
+		}
 	}
-	whole := path + ".new"
-	if err := ownFile(whole, os.O_TRUNC, uid, gid); err != nil {
-		return err
-	}
-	f, err := os.OpenFile(whole, os.O_WRONLY, 0)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(content)
-	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(whole, path); err != nil {
-		return err
-	}
-	folder, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(folder.Sync(), folder.Close())
+	return os.Lchown(path, uid, gid)
 }
 
-const longestLog = 1 << 20
+const maxLogBytes = 1 << 20
 
-// bound empties a log that has grown too long. Who writes it appends, so goes on at its start.
-func bound(path string) error {
+// truncateLog empties a log that exceeds maxLogBytes. The writer must use O_APPEND.
+func truncateLog(path string) error {
 	info, err := os.Stat(path)
-	if errors.Is(err, os.ErrNotExist) || err == nil && info.Size() <= longestLog {
+	if errors.Is(err, os.ErrNotExist) || err == nil && info.Size() <= maxLogBytes {
 		return nil
 	}
 	return errors.Join(err, os.Truncate(path, 0))

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestHalfOfACopyIsMadeAnew: the power may have gone before it was whole; what a guest made of a whole one stays.
-func TestHalfOfACopyIsMadeAnew(t *testing.T) {
+// A copy truncated by a power loss is replaced. A complete one keeps the guest's changes.
+func TestEnsureCopy(t *testing.T) {
 	dir := t.TempDir()
 	template, path := filepath.Join(dir, "template"), filepath.Join(dir, "vars")
 	for name, c := range map[string]struct{ was, want string }{
@@ -23,7 +23,7 @@ func TestHalfOfACopyIsMadeAnew(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			if err := copyOnce(path, template, os.Getuid(), os.Getgid()); err != nil {
+			if err := ensureCopy(path, template, os.Getuid(), os.Getgid()); err != nil {
 				t.Fatal(err)
 			}
 			if got, err := os.ReadFile(path); err != nil || string(got) != c.want {

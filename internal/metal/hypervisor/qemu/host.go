@@ -19,40 +19,41 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Host is what this host's QEMU can do.
+// Host describes the capabilities of the installed QEMU.
 type Host struct {
-	// Binary is QEMU's path, Version as it says it, "7.2.22".
+	// Binary is the path of QEMU, and Version its version, such as "7.2.22".
 	Binary  string
 	Version string
-	// Machine is the newest versioned q35. A VM sees the same hardware after an upgrade of QEMU that keeps the type.
+	// Machine is the newest versioned q35 machine type.
 	Machine string
-	// KVM: a guest really runs on it, as the user that VMs run as with the groups that it needs for that.
+	// KVM reports whether a test guest ran under KVM as the VM user. KVMGroups are the
+	// supplementary groups needed to open /dev/kvm.
 	KVM       bool
 	KVMGroups []int
-	// MicroVM is used for kernel boots. It is off under emulation: booting the same guest there took 3.7 s of processor
-	// time instead of 3.4 s, and an idle guest 5 % of a core instead of 0.6 %.
+	// MicroVM selects the microvm machine type for direct kernel boots. It is disabled under
+	// emulation, where an idle guest uses 5% of a CPU instead of 0.6%.
 	MicroVM bool
-	// TSCKHz is the rate of the host's time stamp counter in kHz, 0 where it is unknown.
+	// TSCKHz is the host's TSC frequency, or 0 if unknown.
 	TSCKHz int
-	// Firmware boots disks by UEFI; nil is BIOS.
+	// Firmware is the UEFI firmware for disk boots. Nil selects BIOS.
 	Firmware *Firmware
 }
 
-// Firmware is UEFI firmware: code that all VMs share, and the template of what each keeps for itself.
+// Firmware holds the paths of the shared UEFI code and of the variable store template.
 type Firmware struct {
 	Code, Vars string
 }
 
-// DetectConfig says what to look for.
+// DetectConfig configures Detect.
 type DetectConfig struct {
-	// Binary is QEMU's name or path; "" looks for it.
+	// Binary is the name or path of QEMU. If empty, the usual locations are searched.
 	Binary string
-	// UID and GID are a user and a group as VMs have.
+	// UID and GID are the credentials of the KVM probe.
 	UID, GID int
 }
 
-// ErrNoQEMU means that QEMU is not installed, or not one that can be used.
-var ErrNoQEMU = errors.New("no usable QEMU for x86-64: install qemu-system-x86 (or what this system calls it)")
+// ErrNoQEMU means that QEMU is missing or unusable.
+var ErrNoQEMU = errors.New("no usable QEMU for x86-64: install qemu-system-x86 or your distribution's equivalent")
 
 var (
 	binaries  = []string{"qemu-system-x86_64", "/usr/libexec/qemu-kvm"}
@@ -67,7 +68,8 @@ var (
 	versionPat = regexp.MustCompile(`version (\S+)`)
 )
 
-// Detect finds out what QEMU can do here. It runs a guest to know whether KVM works, so it takes up to some seconds.
+// Detect probes the installed QEMU. It runs a test guest, which can take several seconds. It
+// returns ErrNoQEMU if QEMU is missing or unusable.
 func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	names := binaries
 	if c.Binary != "" {
@@ -85,11 +87,11 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if h.Binary == "" {
 		return Host{}, ErrNoQEMU
 	}
-	about, err := exec.CommandContext(ctx, h.Binary, "--version").Output()
+	versionOutput, err := exec.CommandContext(ctx, h.Binary, "--version").Output()
 	if err != nil {
 		return Host{}, fmt.Errorf("%w: %w", ErrNoQEMU, err)
 	}
-	if m := versionPat.FindSubmatch(about); m != nil {
+	if m := versionPat.FindSubmatch(versionOutput); m != nil {
 		h.Version = string(m[1])
 	}
 	machines, err := exec.CommandContext(ctx, h.Binary, "-machine", "help").Output()
@@ -98,7 +100,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	}
 	m := q35Alias.FindSubmatch(machines)
 	if m == nil {
-		return Host{}, fmt.Errorf("%w: it has no versioned q35 machine", ErrNoQEMU)
+		return Host{}, fmt.Errorf("%w: no versioned q35 machine type", ErrNoQEMU)
 	}
 	h.Machine = string(m[1])
 	for _, f := range firmwares {
@@ -109,7 +111,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	}
 	h.TSCKHz = tscKHz()
 	h.KVMGroups = kvmGroups()
-	h.KVM = runsGuest(ctx, h.Binary, "kvm", syscall.Credential{Uid: uint32(c.UID), Gid: uint32(c.GID), Groups: unsigned(h.KVMGroups)})
+	h.KVM = runsGuest(ctx, h.Binary, "kvm", syscall.Credential{Uid: uint32(c.UID), Gid: uint32(c.GID), Groups: toUint32s(h.KVMGroups)})
 	h.MicroVM = h.KVM && bytes.Contains(machines, []byte("\nmicrovm "))
 	if !h.KVM {
 		h.KVMGroups = nil
@@ -122,7 +124,7 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// kvmGroups answers the group that may open /dev/kvm, where not everybody may.
+// kvmGroups returns the group of /dev/kvm unless the device is world-accessible.
 func kvmGroups() []int {
 	info, err := os.Stat("/dev/kvm")
 	if err != nil || info.Mode().Perm()&0o006 == 0o006 {
@@ -134,7 +136,7 @@ func kvmGroups() []int {
 	return nil
 }
 
-func unsigned(groups []int) []uint32 {
+func toUint32s(groups []int) []uint32 {
 	var u []uint32
 	for _, g := range groups {
 		u = append(u, uint32(g))
@@ -161,17 +163,17 @@ func tscKHz() int {
 var probe []byte
 
 const (
-	probeLimit = 20 * time.Second
-	// The probe writes 0x31 to the debug port, of which QEMU makes 2*0x31+1.
+	probeTimeout = 20 * time.Second
+	// The probe writes 0x31 to isa-debug-exit, so QEMU exits with 2*0x31+1.
 	probeExit = 99
 )
 
-// runsGuest tells whether a guest runs to its end. Opening the device tells nothing: there are hosts where it opens, a
-// machine is made, and its processor never gets anywhere.
-func runsGuest(ctx context.Context, binary, accelerator string, as syscall.Credential) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeLimit)
+// runsGuest reports whether the probe guest runs to completion. Opening /dev/kvm is not enough: on
+// some hosts a VM can be created but its vCPU makes no progress.
+func runsGuest(ctx context.Context, binary, accelerator string, cred syscall.Credential) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	// A file without a name, and a signal at this thread's end: nothing is left if this program dies meanwhile.
+	// The memfd and Pdeathsig ensure that nothing leaks if this process dies.
 	fd, err := unix.MemfdCreate("firmware", unix.MFD_CLOEXEC)
 	if err != nil {
 		return false
@@ -188,7 +190,7 @@ func runsGuest(ctx context.Context, binary, accelerator string, as syscall.Crede
 	cmd := exec.CommandContext(ctx, binary, "-machine", "q35", "-accel", accelerator, "-m", "16", "-nodefaults", "-no-user-config",
 		"-display", "none", "-bios", "/proc/self/fd/3", "-device", "isa-debug-exit,iobase=0xf4,iosize=4")
 	cmd.Dir, cmd.ExtraFiles = "/", []*os.File{firmware}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &as, Pdeathsig: syscall.SIGKILL}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &cred, Pdeathsig: syscall.SIGKILL}
 	var exit *exec.ExitError
 	return errors.As(cmd.Run(), &exit) && exit.ExitCode() == probeExit
 }

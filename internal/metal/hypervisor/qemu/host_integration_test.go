@@ -11,38 +11,32 @@ import (
 	"time"
 )
 
-func TestTheProbeTellsAWorkingProcessorFromOthers(t *testing.T) {
+func TestAcceleratorProbe(t *testing.T) {
 	h, err := Detect(t.Context(), DetectConfig{UID: 200000, GID: 200000})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !strings.HasPrefix(h.Machine, "pc-q35-") || h.Version == "" || h.TSCKHz == 0 {
-		t.Errorf("found: %+v", h)
+		t.Errorf("Detect = %+v", h)
 	}
-	as := syscall.Credential{Uid: 200000, Gid: 200000}
-	if !runsGuest(t.Context(), h.Binary, "tcg", as) {
-		t.Error("the probe does not run under emulation, which works everywhere")
+	cred := syscall.Credential{Uid: 200000, Gid: 200000}
+	if !runsGuest(t.Context(), h.Binary, "tcg", cred) {
+		t.Error("probe failed under emulation")
 	}
-	whole := probe
-	defer func() { probe = whole }()
-	// Without its reset vector it gets nowhere, as on a host whose KVM does not run guests: it hangs, or ends elsewhere.
-	probe = append([]byte{}, whole...)
+	original := probe
+	defer func() { probe = original }()
+	// Replace the reset vector with HLT to simulate a broken KVM.
+	probe = append([]byte{}, original...)
 	copy(probe[0xf0:], []byte{0xf4})
-	ctx, cancel := probeContext(t)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	if runsGuest(ctx, h.Binary, "tcg", as) {
-		t.Error("a guest that gets nowhere is taken for one that runs")
+	if runsGuest(ctx, h.Binary, "tcg", cred) {
+		t.Error("probe succeeded with a hung guest")
 	}
 	if _, err := os.Stat("/dev/kvm"); err != nil && h.KVM {
-		t.Error("KVM works without its device")
+		t.Error("KVM enabled without /dev/kvm")
 	}
 	if h.MicroVM && !h.KVM {
-		t.Error("a microvm is used under emulation")
+		t.Error("microvm enabled under emulation")
 	}
-}
-
-// probeContext ends soon: what never ends need not be waited for long.
-func probeContext(t *testing.T) (context.Context, context.CancelFunc) {
-	t.Helper()
-	return context.WithTimeout(t.Context(), 3*time.Second)
 }

@@ -16,47 +16,47 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// errBroken means that the process lives, and its guest never will again.
-var errBroken = errors.New("the guest cannot go on")
+// errGuestFailed means that QEMU is running but the guest cannot be resumed.
+var errGuestFailed = errors.New("guest failed unrecoverably")
 
 const (
-	// The socket of a process that starts appears within milliseconds; a monitor that was lost may take its time.
-	eagerDelay   = time.Millisecond
-	eagerDials   = 2000
-	patientDelay = time.Second
+	// A new process creates its socket within milliseconds, so poll quickly at first.
+	pollInterval   = time.Millisecond
+	maxFastDials   = 2000
+	redialInterval = time.Second
 )
 
-// machine is a living process and the connection to its monitor, which is made again when it is lost.
+// machine is a running QEMU process and its QMP connection.
 type machine struct {
-	folder, socket string
-	process        *process
-	timeout        time.Duration
-	changed        func()
-	// first is closed when the monitor has answered for the first time.
-	first chan struct{}
+	vmDir, socket string
+	process       *process
+	timeout       time.Duration
+	changed       func()
+	// ready is closed after the first successful QMP handshake.
+	ready chan struct{}
 
 	mu sync.Mutex
-	// client is nil, and connected open, while there is no connection.
+	// While disconnected, client is nil and the connected channel is open.
 	client    *qmp.Client
 	connected chan struct{}
 	err       error
-	// started is what the process says of its start.
+	// started holds the launch parameters of the process.
 	started vm.Instance
 
-	// disks is held by what changes the chain of disk files, or reads it.
+	// disks serializes access to the backing chain and guards top.
 	disks sync.Mutex
-	// top is the overlay that is written to, "" if it is not known for sure.
+	// top is the path of the active overlay, or empty if unknown.
 	top string
 }
 
-func newMachine(folder, socket string, p *process, timeout time.Duration, changed func()) *machine {
+func newMachine(vmDir, socket string, p *process, timeout time.Duration, changed func()) *machine {
 	return &machine{
-		folder: folder, socket: socket, process: p, timeout: timeout, changed: changed,
-		first: make(chan struct{}), connected: make(chan struct{}),
+		vmDir: vmDir, socket: socket, process: p, timeout: timeout, changed: changed,
+		ready: make(chan struct{}), connected: make(chan struct{}),
 	}
 }
 
-// serve keeps the connection until the process or ctx ends.
+// serve maintains the QMP connection until the process exits or ctx is canceled.
 func (m *machine) serve(ctx context.Context) {
 	for dials := 0; ; dials++ {
 		client, err := m.connect(ctx)
@@ -64,7 +64,7 @@ func (m *machine) serve(ctx context.Context) {
 			dials = 0
 			select {
 			case <-client.Done():
-			case <-m.process.gone:
+			case <-m.process.exited:
 			case <-ctx.Done():
 			}
 			m.mu.Lock()
@@ -72,12 +72,12 @@ func (m *machine) serve(ctx context.Context) {
 			m.mu.Unlock()
 			client.Close()
 		}
-		delay := eagerDelay
-		if dials > eagerDials || errors.Is(err, qmp.ErrImpostor) {
-			delay = patientDelay
+		delay := pollInterval
+		if dials > maxFastDials || errors.Is(err, qmp.ErrWrongPeer) {
+			delay = redialInterval
 		}
 		select {
-		case <-m.process.gone:
+		case <-m.process.exited:
 			return
 		case <-ctx.Done():
 			return
@@ -90,7 +90,7 @@ func (m *machine) connect(ctx context.Context) (*qmp.Client, error) {
 	client, err := qmp.Dial(ctx, m.socket, m.process.pid, m.timeout, m.event)
 	var started vm.Instance
 	if err == nil {
-		if started, err = m.readStart(ctx); err != nil {
+		if started, err = m.readLaunchInfo(ctx); err != nil {
 			client.Close()
 		}
 	}
@@ -100,60 +100,62 @@ func (m *machine) connect(ctx context.Context) (*qmp.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	again := m.answered()
+	reconnected := m.everConnected()
 	m.client, m.started = client, started
 	close(m.connected)
-	if again {
+	if reconnected {
 		m.changed() // events may have been missed
 	} else {
-		close(m.first)
+		close(m.ready)
 	}
 	return client, nil
 }
 
-// readStart reads the command line, which is QEMU's own once its monitor answers, and the lock.
-func (m *machine) readStart(ctx context.Context) (vm.Instance, error) {
+// readLaunchInfo reads the command line and the lock file. It must run after the QMP handshake,
+// because until then the process may still be the launcher.
+func (m *machine) readLaunchInfo(ctx context.Context) (vm.Instance, error) {
 	line, err := os.ReadFile("/proc/" + strconv.Itoa(m.process.pid) + "/cmdline")
 	if err != nil {
 		return vm.Instance{}, err
 	}
 	var i vm.Instance
-	if i.RestartGeneration, i.Compute, err = launched(strings.Split(string(line), "\x00")); err != nil {
+	if i.RestartGeneration, i.Compute, err = parseArguments(strings.Split(string(line), "\x00")); err != nil {
 		return vm.Instance{}, err
 	}
-	holder, err := launcher.Look(ctx, m.folder)
+	holder, err := launcher.FindHolder(ctx, m.vmDir)
 	if err != nil || holder == nil {
-		return vm.Instance{}, errors.Join(errGone, err)
+		return vm.Instance{}, errors.Join(errExited, err)
 	}
 	i.StartedAt = holder.StartedAt
 	return i, nil
 }
 
-// answered tells whether the monitor has ever answered.
-func (m *machine) answered() bool {
+// everConnected reports whether a QMP handshake has succeeded.
+func (m *machine) everConnected() bool {
 	select {
-	case <-m.first:
+	case <-m.ready:
 		return true
 	default:
 		return false
 	}
 }
 
-// trouble is why there is no connection.
-func (m *machine) trouble() error {
+// connectError returns the result of the last connection attempt.
+func (m *machine) connectError() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.err
 }
 
-func (m *machine) event(e qmp.Event) {
-	switch e.Name {
+func (m *machine) event(name string) {
+	switch name {
 	case "SHUTDOWN", "STOP", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
 		m.changed()
 	}
 }
 
-// execute runs a command on the monitor. Errors: errGone, *qmp.Error, qmp.ErrUnresponsive, the context's.
+// execute runs a QMP command. It returns errExited if the process has exited; see
+// [qmp.Client.Execute] for other errors.
 func (m *machine) execute(ctx context.Context, command string, arguments, result any) error {
 	client, err := m.connection(ctx)
 	if err != nil {
@@ -161,10 +163,10 @@ func (m *machine) execute(ctx context.Context, command string, arguments, result
 	}
 	err = client.Execute(ctx, command, arguments, result)
 	if errors.Is(err, qmp.ErrClosed) {
-		// The connection of a process that dies ends a moment before it has died.
+		// A dying process closes its socket shortly before it exits.
 		select {
-		case <-m.process.gone:
-			return errGone
+		case <-m.process.exited:
+			return errExited
 		case <-ctx.Done():
 		case <-time.After(m.timeout):
 		}
@@ -172,10 +174,10 @@ func (m *machine) execute(ctx context.Context, command string, arguments, result
 	return err
 }
 
-// connection waits for there to be one.
+// connection returns the QMP client, waiting up to m.timeout for it to connect.
 func (m *machine) connection(ctx context.Context) (*qmp.Client, error) {
-	limit := time.NewTimer(m.timeout)
-	defer limit.Stop()
+	timer := time.NewTimer(m.timeout)
+	defer timer.Stop()
 	for {
 		m.mu.Lock()
 		client, connected := m.client, m.connected
@@ -185,10 +187,10 @@ func (m *machine) connection(ctx context.Context) (*qmp.Client, error) {
 		}
 		select {
 		case <-connected:
-		case <-m.process.gone:
-			return nil, errGone
-		case <-limit.C:
-			return nil, fmt.Errorf("%w: %w", qmp.ErrUnresponsive, m.trouble())
+		case <-m.process.exited:
+			return nil, errExited
+		case <-timer.C:
+			return nil, fmt.Errorf("%w: %w", qmp.ErrUnresponsive, m.connectError())
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
@@ -223,7 +225,7 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 	return i, nil
 }
 
-// stateOf translates QEMU's run states. errBroken.
+// stateOf converts a QEMU run state. It returns errGuestFailed for fatal states.
 func stateOf(status string) (vm.InstanceState, error) {
 	switch status {
 	case "paused", "prelaunch", "postmigrate", "finish-migrate", "inmigrate", "save-vm", "restore-vm":
@@ -233,18 +235,18 @@ func stateOf(status string) (vm.InstanceState, error) {
 	case "io-error":
 		return vm.Stuck, nil
 	case "internal-error", "guest-panicked":
-		return "", errBroken
+		return "", errGuestFailed
 	default:
 		return vm.Running, nil
 	}
 }
 
-// disk is the top of a chain of disk files, as QEMU has it open.
+// disk is the active layer of a backing chain.
 type disk struct {
 	Node, Path string
 	Bytes      int64
-	// Below are the files under it, from the top down.
-	Below []string
+	// Backing lists the backing files, nearest first.
+	Backing []string
 }
 
 type imageInfo struct {
@@ -269,15 +271,16 @@ func (m *machine) disk(ctx context.Context) (disk, error) {
 		if b.Device == "disk" || strings.HasPrefix(b.Device, "/machine/peripheral/disk/") {
 			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
 			for i := b.Inserted.Image.Backing; i != nil; i = i.Backing {
-				d.Below = append(d.Below, filename(i.Filename))
+				d.Backing = append(d.Backing, filename(i.Filename))
 			}
 			return d, nil
 		}
 	}
-	return disk{}, errors.New("the machine has no disk")
+	return disk{}, errors.New("VM has no disk")
 }
 
-// filename answers the path of a node's file. QEMU describes a node in JSON, where its chain is not what its header says.
+// filename returns the path of a block node's file. QEMU reports a "json:" pseudo-filename when the
+// open backing chain differs from the image header.
 func filename(name string) string {
 	description, ok := strings.CutPrefix(name, "json:")
 	if !ok {
@@ -301,7 +304,7 @@ func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 	if err != nil || d.Bytes >= bytes {
 		return err
 	}
-	if err := m.endFlatten(ctx); err != nil { // while that goes on, a disk has its size
+	if err := m.cancelFlatten(ctx); err != nil { // a block job prevents resizing
 		return err
 	}
 	return m.execute(ctx, "block_resize", map[string]any{"node-name": d.Node, "size": bytes}, nil)
@@ -315,20 +318,20 @@ func (m *machine) switchOverlay(ctx context.Context, path string) error {
 	if err != nil || d.Path == path {
 		return err
 	}
-	if err := m.endFlatten(ctx); err != nil {
+	if err := m.cancelFlatten(ctx); err != nil {
 		return err
 	}
 	node := nodeName(path)
-	// One that was added, and not put on top, by a program that was killed in between.
-	var refused *qmp.Error
-	if err := m.execute(ctx, "blockdev-del", map[string]any{"node-name": node}, nil); err != nil && !errors.As(err, &refused) {
+	// Delete any node left by a crash between blockdev-add and blockdev-snapshot.
+	var qmpErr *qmp.Error
+	if err := m.execute(ctx, "blockdev-del", map[string]any{"node-name": node}, nil); err != nil && !errors.As(err, &qmpErr) {
 		return err
 	}
-	// Not backed by anything yet: the file that it is backed by is open, for writing, as the top.
+	// Open the overlay without its backing file, which is still locked as the active layer.
 	add := struct {
-		layer
+		blockNode
 		Backing *string `json:"backing"`
-	}{layer: newLayer("qcow2", path)}
+	}{blockNode: newLayer("qcow2", path)}
 	if err := m.execute(ctx, "blockdev-add", add, nil); err != nil {
 		return err
 	}
@@ -343,8 +346,8 @@ type job struct {
 	Error  string `json:"error"`
 }
 
-// flattening answers the job, nil if there is none.
-func (m *machine) flattening(ctx context.Context) (*job, error) {
+// findFlattenJob returns the flatten job, or nil if there is none.
+func (m *machine) findFlattenJob(ctx context.Context) (*job, error) {
 	var jobs []job
 	if err := m.execute(ctx, "query-jobs", nil, &jobs); err != nil {
 		return nil, err
@@ -357,7 +360,7 @@ func (m *machine) flattening(ctx context.Context) (*job, error) {
 	return nil, nil
 }
 
-// The states of a job that something is to be done about.
+// Job states that require action.
 const (
 	pending   = "pending"
 	concluded = "concluded"
@@ -366,7 +369,7 @@ const (
 func (m *machine) flatten(ctx context.Context, base, backing string) (done bool, err error) {
 	m.disks.Lock()
 	defer m.disks.Unlock()
-	j, err := m.flattening(ctx)
+	j, err := m.findFlattenJob(ctx)
 	switch {
 	case err != nil:
 		return false, err
@@ -386,66 +389,66 @@ func (m *machine) flatten(ctx context.Context, base, backing string) (done bool,
 	if err != nil {
 		return false, err
 	}
-	if len(d.Below) > 0 && sameFile(d.Below[0], base) {
+	if len(d.Backing) > 0 && sameFile(d.Backing[0], base) {
 		return true, nil
 	}
 	node, err := m.node(ctx, base)
 	if err != nil {
 		return false, err
 	}
-	// Not dismissed by itself: an error would be an event that nobody may be there to hear. Not finalized by itself: see
-	// finalizeFlatten.
+	// With auto-dismiss, a failure would be reported only by an event, which is lost if the daemon
+	// is down. See finalizeFlatten for auto-finalize.
 	return false, m.execute(ctx, "block-stream", map[string]any{
 		"job-id": flattenJob, "device": d.Node, "base-node": node, "backing-file": backing,
 		"auto-finalize": false, "auto-dismiss": false,
 	}, nil)
 }
 
-// finalizeFlatten makes what was copied durable before the disk's header names the base: QEMU keeps some of it to itself until
-// the guest flushes, and the files that it was copied from are removed then.
+// finalizeFlatten flushes the copied data before the image header is rewritten. QEMU may cache it
+// until the guest flushes, and the caller is about to delete the source layers.
 func (m *machine) finalizeFlatten(ctx context.Context) error {
 	d, err := m.disk(ctx)
 	if err != nil {
 		return err
 	}
-	var said string
+	var output string
 	command := fmt.Sprintf(`qemu-io %s "flush"`, d.Node)
-	if err := m.execute(ctx, "human-monitor-command", map[string]any{"command-line": command}, &said); err != nil {
+	if err := m.execute(ctx, "human-monitor-command", map[string]any{"command-line": command}, &output); err != nil {
 		return err
 	}
-	if said = strings.TrimSpace(said); said != "" {
-		return fmt.Errorf("flush the disk: %s", said)
+	if output = strings.TrimSpace(output); output != "" {
+		return fmt.Errorf("flush disk: %s", output)
 	}
 	return m.execute(ctx, "job-finalize", map[string]any{"id": flattenJob}, nil)
 }
 
-// endFlatten cancels the job, whose work so far stays done.
-func (m *machine) endFlatten(ctx context.Context) error {
+// cancelFlatten cancels the flatten job, if any. Data already copied is kept.
+func (m *machine) cancelFlatten(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
-	for cancelled := false; ; {
-		j, err := m.flattening(ctx)
+	for canceled := false; ; {
+		j, err := m.findFlattenJob(ctx)
 		switch {
 		case err != nil || j == nil:
 			return err
 		case j.Status == concluded:
 			return m.execute(ctx, "job-dismiss", map[string]any{"id": flattenJob}, nil)
-		case !cancelled:
-			cancelled = true
-			var refused *qmp.Error // it has come to its end meanwhile
-			if err := m.execute(ctx, "job-cancel", map[string]any{"id": flattenJob}, nil); err != nil && !errors.As(err, &refused) {
+		case !canceled:
+			canceled = true
+			var qmpErr *qmp.Error // the job may have just finished
+			if err := m.execute(ctx, "job-cancel", map[string]any{"id": flattenJob}, nil); err != nil && !errors.As(err, &qmpErr) {
 				return err
 			}
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("end flattening: %w", ctx.Err())
-		case <-time.After(eagerDelay):
+			return fmt.Errorf("cancel flatten job: %w", ctx.Err())
+		case <-time.After(pollInterval):
 		}
 	}
 }
 
-// node answers the name of the open node of a file.
+// node returns the name of the block node that has path open.
 func (m *machine) node(ctx context.Context, path string) (string, error) {
 	var nodes []struct {
 		Name   string `json:"node-name"`
@@ -460,7 +463,7 @@ func (m *machine) node(ctx context.Context, path string) (string, error) {
 			return n.Name, nil
 		}
 	}
-	return "", errors.New("the machine's disk is not backed by that file")
+	return "", errors.New("base image is not in the disk's backing chain")
 }
 
 func sameFile(a, b string) bool {

@@ -5,45 +5,43 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"sync"
 
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 )
 
-var errGone = errors.New("the process is gone")
+var errExited = errors.New("process exited")
 
-// process is one that was started by, or before, this program. It is told from others by its start time, and watched
-// and killed by a descriptor, so an id that the kernel has given to another process does no harm.
+// process is a handle to a process that need not be our child. It uses the start time and a pidfd
+// to be safe against PID reuse.
 type process struct {
 	pid   int
 	start uint64
 	file  *os.File
-	// gone is closed when it has ended, and has been reaped if it was a child.
-	gone chan struct{}
-	once sync.Once
+	// exited is closed once the process has exited and, if it is our child, been reaped.
+	exited chan struct{}
 }
 
-// openProcess answers the process of the id that started then. errGone.
+// openProcess opens the process with the given PID and start time, or returns errExited.
 func openProcess(pid int, start uint64) (*process, error) {
 	fd, err := unix.PidfdOpen(pid, unix.PIDFD_NONBLOCK)
 	if errors.Is(err, unix.ESRCH) {
-		return nil, errGone
+		return nil, errExited
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open process: %w", err)
 	}
-	// In non-blocking mode the runtime's poller watches it, and no thread waits.
-	p := &process{pid: pid, start: start, file: os.NewFile(uintptr(fd), "pidfd"), gone: make(chan struct{})}
+	// A non-blocking pidfd uses the runtime poller instead of occupying a thread.
+	p := &process{pid: pid, start: start, file: os.NewFile(uintptr(fd), "pidfd"), exited: make(chan struct{})}
 	if now, err := launcher.StartTime(pid); err != nil || now != start {
 		p.release()
-		return nil, errGone
+		return nil, errExited
 	}
 	return p, nil
 }
 
-// watch returns when the process has ended, or the process was let go.
+// watch blocks until the process exits or the handle is released.
 func (p *process) watch() {
 	raw, err := p.file.SyscallConn()
 	if err != nil {
@@ -62,35 +60,35 @@ func (p *process) watch() {
 		return ended || err != nil
 	})
 	if ended {
-		// Not a child of this program: nothing to reap, and no harm.
+		// This fails harmlessly if the process is not our child.
 		_, _ = unix.Wait4(p.pid, nil, unix.WNOHANG, nil)
-		close(p.gone)
+		close(p.exited)
 	}
 }
 
-// release lets the process go on without this program.
-func (p *process) release() { p.once.Do(func() { _ = p.file.Close() }) }
+// release closes the handle without affecting the process.
+func (p *process) release() { _ = p.file.Close() }
 
-// kill ends the process and waits until it has.
+// kill sends SIGKILL and waits for the process to exit.
 func (p *process) kill(ctx context.Context) error {
 	raw, err := p.file.SyscallConn()
 	if err != nil {
 		return err
 	}
-	var failure error
-	if err := raw.Control(func(fd uintptr) { failure = unix.PidfdSendSignal(int(fd), unix.SIGKILL, nil, 0) }); err != nil {
+	var signalErr error
+	if err := raw.Control(func(fd uintptr) { signalErr = unix.PidfdSendSignal(int(fd), unix.SIGKILL, nil, 0) }); err != nil {
 		select {
-		case <-p.gone: // it ended by itself, and was let go
+		case <-p.exited: // already exited and released
 			return nil
 		default:
 			return err
 		}
 	}
-	if failure != nil && !errors.Is(failure, unix.ESRCH) {
-		return fmt.Errorf("kill: %w", failure)
+	if signalErr != nil && !errors.Is(signalErr, unix.ESRCH) {
+		return fmt.Errorf("kill: %w", signalErr)
 	}
 	select {
-	case <-p.gone:
+	case <-p.exited:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("kill: %w", ctx.Err())

@@ -1,10 +1,11 @@
-// Package qemu runs VMs as QEMU processes that outlive this one. It implements [vm.Hypervisor].
+// Package qemu implements [vm.Hypervisor] with QEMU processes that outlive the daemon.
 //
-// A VM's process holds a lock for as long as it lives (package launcher), and everything that is said of it is asked of
-// the process itself: of its lock, its command line and its monitor.
+// Each process holds a file lock for its lifetime (see package launcher). All runtime state is
+// recovered from that lock, the process's command line and QMP.
 package qemu
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
@@ -17,77 +18,78 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/cgroup"
+	"github.com/cenkalti/backoff/v5"
+	"github.com/moby/locker"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// ErrLaunch means that QEMU could not be started, or ended at once. What it said is in the VM's folder.
-var ErrLaunch = errors.New("the virtual machine's process could not be started")
+// ErrLaunch means that QEMU failed to start or exited immediately. Its output is in qemu.log in the
+// VM directory.
+var ErrLaunch = errors.New("failed to start the virtual machine process")
 
-// Supervisor starts processes that outlive this one. A process is in place when its id is answered.
+// Supervisor starts processes that outlive the daemon. The process exists when Start returns.
 type Supervisor interface {
 	Start(ctx context.Context, s supervisor.Service) (pid int, err error)
 }
 
-// Config of a Hypervisor. Fields without a default are needed.
+// Config configures a Hypervisor.
 type Config struct {
-	// BaseDir is an absolute path; vms/<id> and run/<slot> are in it.
+	// BaseDir is the absolute path of the directory that contains vms/<id> and run/<slot>.
 	BaseDir string
-	// NamePrefix tells this daemon's units and groups from those of others on the host; it may be empty.
+	// NamePrefix optionally distinguishes the systemd units of several daemons on one host.
 	NamePrefix string
-	// UIDBase plus a VM's slot is the user that the VM runs as; the group is UIDBase for all.
+	// UIDBase is the GID of all VMs. A VM's UID is UIDBase plus its slot.
 	UIDBase int
 	Host    Host
-	// LaunchCommand is the command that runs launcher.Main with what is appended.
+	// LaunchCommand is the argv prefix that runs launcher.Main.
 	LaunchCommand []string
 	Supervisor    Supervisor
-	// Groups limits processor time and memory; nil leaves that to the supervisor.
-	Groups *cgroup.Root
-	Logger *slog.Logger
+	// Cgroups enforces CPU and memory limits. If nil, that is left to the Supervisor.
+	Cgroups *cgroup.Root
+	Logger  *slog.Logger
 
-	// CommandTimeout is how long a monitor may take to answer (default 10 s), LaunchTimeout how long a process may take
-	// until its monitor answers for the first time (default 60 s).
+	// CommandTimeout bounds a QMP command (default 10s). LaunchTimeout bounds a launch, including
+	// the QMP handshake (default 1m).
 	CommandTimeout, LaunchTimeout time.Duration
 }
 
-// Hypervisor runs VMs. Its methods may be called at the same time.
+// Hypervisor runs VMs. It is safe for concurrent use.
 type Hypervisor struct {
 	Config
 	changed func(id string)
 
-	ctx     context.Context
-	stop    context.CancelFunc
-	running sync.WaitGroup
+	ctx  context.Context
+	stop context.CancelFunc
+	wg   sync.WaitGroup
 
 	mu sync.Mutex
-	// machines are those with a living process that were looked at.
+	// machines holds the tracked processes by VM ID.
 	machines map[string]*machine
-	// launching serialises what changes a VM's files.
-	launching map[string]*sync.Mutex
+
+	// vmLocks serialize changes to each VM's files.
+	vmLocks locker.Locker
 }
 
-// longestSocket is the room for a socket's path in the kernel's sockaddr_un, with its ending zero.
-const longestSocket = 108
+// maxSocketPath is the size of sockaddr_un.sun_path, including the terminating NUL.
+const maxSocketPath = 108
 
-// New answers a hypervisor whose processes may be running already. Close ends it, and leaves them alone.
+// New returns a Hypervisor. VMs that are already running are adopted on first use.
 func New(c Config) (*Hypervisor, error) {
-	if c.CommandTimeout == 0 {
-		c.CommandTimeout = 10 * time.Second
-	}
-	if c.LaunchTimeout == 0 {
-		c.LaunchTimeout = time.Minute
-	}
+	c.CommandTimeout = cmp.Or(c.CommandTimeout, 10*time.Second)
+	c.LaunchTimeout = cmp.Or(c.LaunchTimeout, time.Minute)
 	if c.UIDBase <= 0 {
-		return nil, errors.New("vm_uid_base: must be above 0, VMs never run as root")
+		return nil, errors.New("vm_uid_base: must be greater than 0 so that VMs do not run as root")
 	}
 	if !filepath.IsAbs(c.BaseDir) {
 		return nil, errors.New("base_dir: must be an absolute path")
 	}
-	if longest := filepath.Join(c.BaseDir, "run", "99999", serialSocket); len(longest) >= longestSocket {
-		return nil, fmt.Errorf("base_dir: %d characters too long for the sockets in it; choose a shorter path", len(longest)-longestSocket+1)
+	if longest := filepath.Join(c.BaseDir, "run", "99999", serialSocket); len(longest) >= maxSocketPath {
+		return nil, fmt.Errorf("base_dir: %d characters too long for Unix socket paths; choose a shorter path", len(longest)-maxSocketPath+1)
 	}
 	for _, name := range []string{"vms", "run"} {
 		if err := os.MkdirAll(filepath.Join(c.BaseDir, name), 0o711); err != nil {
@@ -97,39 +99,32 @@ func New(c Config) (*Hypervisor, error) {
 	ctx, stop := context.WithCancel(context.Background())
 	return &Hypervisor{
 		Config: c, ctx: ctx, stop: stop, changed: func(string) {},
-		machines: map[string]*machine{}, launching: map[string]*sync.Mutex{},
+		machines: map[string]*machine{},
 	}, nil
 }
 
-// Changed sets the function that is told of changes. It must not block.
-func (h *Hypervisor) Changed(f func(id string)) { h.changed = f }
+// OnChange sets the callback for VM state changes. The callback must not block.
+func (h *Hypervisor) OnChange(f func(id string)) { h.changed = f }
 
-// Close lets go of all processes, which go on.
+// Close stops tracking all VMs and leaves them running.
 func (h *Hypervisor) Close() {
 	h.stop()
-	h.running.Wait()
+	h.wg.Wait()
 }
 
-func (h *Hypervisor) folder(id string) string { return filepath.Join(h.BaseDir, "vms", id) }
+func (h *Hypervisor) vmDir(id string) string { return filepath.Join(h.BaseDir, "vms", id) }
 
-func (h *Hypervisor) sockets(slot int) string {
+func (h *Hypervisor) socketDir(slot int) string {
 	return filepath.Join(h.BaseDir, "run", strconv.Itoa(slot))
 }
 
-// exclusive serialises Launch, Kill and Remove of one VM. It answers the function that ends it.
-func (h *Hypervisor) exclusive(id string) func() {
-	h.mu.Lock()
-	l := h.launching[id]
-	if l == nil {
-		l = &sync.Mutex{}
-		h.launching[id] = l
-	}
-	h.mu.Unlock()
-	l.Lock()
-	return l.Unlock
+// lockVM serializes Launch, Kill and Remove for one VM. It returns the unlock function.
+func (h *Hypervisor) lockVM(id string) func() {
+	h.vmLocks.Lock(id)
+	return func() { _ = h.vmLocks.Unlock(id) }
 }
 
-// Instances answers the VMs whose lock is held.
+// Instances returns the IDs of the VMs that have a process.
 func (h *Hypervisor) Instances(ctx context.Context) ([]string, error) {
 	entries, err := os.ReadDir(filepath.Join(h.BaseDir, "vms"))
 	if err != nil {
@@ -137,7 +132,7 @@ func (h *Hypervisor) Instances(ctx context.Context) ([]string, error) {
 	}
 	var ids []string
 	for _, e := range entries {
-		holder, err := launcher.Look(ctx, h.folder(e.Name()))
+		holder, err := launcher.FindHolder(ctx, h.vmDir(e.Name()))
 		if err != nil {
 			return nil, err
 		}
@@ -148,9 +143,9 @@ func (h *Hypervisor) Instances(ctx context.Context) ([]string, error) {
 	return ids, nil
 }
 
-// machine answers a VM's living process; nil, if it has none.
+// machine returns the VM's process, or nil if it has none.
 func (h *Hypervisor) machine(ctx context.Context, id string) (*machine, error) {
-	holder, err := launcher.Look(ctx, h.folder(id))
+	holder, err := launcher.FindHolder(ctx, h.vmDir(id))
 	if err != nil || holder == nil {
 		return nil, err
 	}
@@ -161,17 +156,17 @@ func (h *Hypervisor) machine(ctx context.Context, id string) (*machine, error) {
 		return m, nil
 	}
 	p, err := openProcess(holder.PID, holder.Start)
-	if errors.Is(err, errGone) {
+	if errors.Is(err, errExited) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
 	}
-	return h.follow(id, holder.Slot, p)
+	return h.track(id, holder.Slot, p)
 }
 
-// follow watches a process until it ends, or this hypervisor is closed.
-func (h *Hypervisor) follow(id string, slot int, p *process) (*machine, error) {
+// track monitors p until it exits or the Hypervisor is closed. It takes ownership of p.
+func (h *Hypervisor) track(id string, slot int, p *process) (*machine, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if m := h.machines[id]; m != nil && m.process.pid == p.pid && m.process.start == p.start {
@@ -182,10 +177,10 @@ func (h *Hypervisor) follow(id string, slot int, p *process) (*machine, error) {
 		p.release()
 		return nil, err
 	}
-	m := newMachine(h.folder(id), filepath.Join(h.sockets(slot), monitorSocket), p, h.CommandTimeout, func() { h.changed(id) })
+	m := newMachine(h.vmDir(id), filepath.Join(h.socketDir(slot), monitorSocket), p, h.CommandTimeout, func() { h.changed(id) })
 	h.machines[id] = m
-	h.running.Go(p.watch)
-	h.running.Go(func() {
+	h.wg.Go(p.watch)
+	h.wg.Go(func() {
 		m.serve(h.ctx)
 		p.release()
 		h.mu.Lock()
@@ -193,29 +188,30 @@ func (h *Hypervisor) follow(id string, slot int, p *process) (*machine, error) {
 			delete(h.machines, id)
 		}
 		h.mu.Unlock()
-		if h.ctx.Err() == nil && m.answered() {
+		if h.ctx.Err() == nil && m.everConnected() {
 			h.changed(id)
 		}
 	})
 	return m, nil
 }
 
-// Probe asks the process.
+// Probe returns the VM's current state. A VM that has failed unrecoverably is killed and reported
+// as absent.
 func (h *Hypervisor) Probe(ctx context.Context, id string) (vm.Instance, error) {
 	absent := vm.Instance{State: vm.Absent}
 	m, err := h.machine(ctx, id)
 	if err != nil || m == nil {
 		return absent, err
 	}
-	if err := bound(filepath.Join(h.folder(id), logName)); err != nil {
+	if err := truncateLog(filepath.Join(h.vmDir(id), logName)); err != nil {
 		return absent, err
 	}
 	i, err := m.probe(ctx)
-	if errors.Is(err, errGone) {
+	if errors.Is(err, errExited) {
 		return absent, nil
 	}
-	if errors.Is(err, errBroken) {
-		h.Logger.Error("a virtual machine's processor failed; its process is ended", slog.String("vm", id))
+	if errors.Is(err, errGuestFailed) {
+		h.Logger.Error("guest failed unrecoverably; killing QEMU", slog.String("vm", id))
 		return absent, h.Kill(ctx, id)
 	}
 	return i, err
@@ -226,63 +222,59 @@ func (h *Hypervisor) PowerButton(ctx context.Context, id string) error {
 	return h.execute(ctx, id, "system_powerdown")
 }
 
-// Pause stops the guest's processors.
+// Pause stops the vCPUs.
 func (h *Hypervisor) Pause(ctx context.Context, id string) error { return h.execute(ctx, id, "stop") }
 
-// Resume lets them run again, and what failed for want of room is tried again.
+// Resume restarts the vCPUs and retries writes that failed for lack of disk space.
 func (h *Hypervisor) Resume(ctx context.Context, id string) error { return h.execute(ctx, id, "cont") }
 
 func (h *Hypervisor) execute(ctx context.Context, id, command string) error {
-	m, err := h.living(ctx, id)
+	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return err
 	}
 	return m.execute(ctx, command, nil, nil)
 }
 
-// GrowDisk resizes the disk, if it is smaller, for the guest and in its file.
+// GrowDisk grows the disk of a running VM to the given size. It never shrinks it.
 func (h *Hypervisor) GrowDisk(ctx context.Context, id string, bytes int64) error {
-	m, err := h.living(ctx, id)
+	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return err
 	}
 	return m.growDisk(ctx, bytes)
 }
 
-// SwitchOverlay puts the overlay over the one that the machine writes to.
+// SwitchOverlay makes the overlay at path the active layer. It is idempotent.
 func (h *Hypervisor) SwitchOverlay(ctx context.Context, id, path string) error {
-	m, err := h.living(ctx, id)
+	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return err
 	}
 	return m.switchOverlay(ctx, path)
 }
 
-// Flatten merges everything between the machine's top overlay and the file at base into the top, which then names
-// backing as its backing file. It does not wait: it starts what is not going on, and tells whether all is done.
+// Flatten merges all layers above base into the active layer and records backing as its backing
+// file. It does not block: call it repeatedly until it reports done.
 func (h *Hypervisor) Flatten(ctx context.Context, id, base, backing string) (done bool, err error) {
-	m, err := h.living(ctx, id)
+	m, err := h.runningMachine(ctx, id)
 	if err != nil {
 		return false, err
 	}
 	return m.flatten(ctx, base, backing)
 }
 
-func (h *Hypervisor) living(ctx context.Context, id string) (*machine, error) {
+func (h *Hypervisor) runningMachine(ctx context.Context, id string) (*machine, error) {
 	m, err := h.machine(ctx, id)
 	if err == nil && m == nil {
-		err = fmt.Errorf("%w: the virtual machine has no process", vm.ErrConflict)
+		err = fmt.Errorf("%w: virtual machine is not running", vm.ErrConflict)
 	}
 	return m, err
 }
 
-// Kill ends the process, and takes back a launch that has not come to one.
+// Kill kills the VM's process, waits for it to exit and revokes any pending launch.
 func (h *Hypervisor) Kill(ctx context.Context, id string) error {
-	defer h.exclusive(id)()
-	return h.kill(ctx, id)
-}
-
-func (h *Hypervisor) kill(ctx context.Context, id string) error {
+	defer h.lockVM(id)()
 	for {
 		m, err := h.machine(ctx, id)
 		if err != nil {
@@ -293,7 +285,7 @@ func (h *Hypervisor) kill(ctx context.Context, id string) error {
 				return err
 			}
 		}
-		claim, err := launcher.OpenClaim(h.folder(id))
+		claim, err := launcher.OpenClaim(h.vmDir(id))
 		switch {
 		case errors.Is(err, os.ErrNotExist), errors.Is(err, launcher.ErrRevoked):
 			return nil
@@ -302,24 +294,24 @@ func (h *Hypervisor) kill(ctx context.Context, id string) error {
 		case !errors.Is(err, launcher.ErrHeld):
 			return err
 		}
-		// A launcher came in between, or the kernel still closes the process's files.
+		// A launcher has just taken the lock, or the kernel has not released it yet.
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(eagerDelay):
+		case <-time.After(pollInterval):
 		}
 	}
 }
 
-// Remove deletes what the VM's processes have left. It fails with ErrConflict while there is one.
+// Remove deletes the VM's runtime files and cgroup. It returns vm.ErrConflict if the VM is running.
 func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
-	defer h.exclusive(id)()
-	claim, err := launcher.OpenClaim(h.folder(id))
+	defer h.lockVM(id)()
+	claim, err := launcher.OpenClaim(h.vmDir(id))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
 	if errors.Is(err, launcher.ErrHeld) {
-		return fmt.Errorf("%w: the virtual machine has a process", vm.ErrConflict)
+		return fmt.Errorf("%w: virtual machine is running", vm.ErrConflict)
 	}
 	if err != nil {
 		return err
@@ -329,55 +321,44 @@ func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
 		return err
 	}
 	if slot := claim.Holder.Slot; slot > 0 {
-		if err := os.RemoveAll(h.sockets(slot)); err != nil {
+		if err := os.RemoveAll(h.socketDir(slot)); err != nil {
 			return err
 		}
-		if err := h.removeGroup(ctx, slot); err != nil {
-			return err
-		}
-	}
-	for _, name := range []string{varsName, varsName + ".new", logName} {
-		if err := os.Remove(filepath.Join(h.folder(id), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
+		if err := h.removeCgroup(ctx, slot); err != nil {
 			return err
 		}
 	}
-	h.mu.Lock()
-	delete(h.launching, id)
-	h.mu.Unlock()
-	// The lock names the slot, so it goes last.
+	for _, name := range []string{varsName, logName} {
+		if err := os.Remove(filepath.Join(h.vmDir(id), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return err
+		}
+	}
+	// Remove the lock file last: a retry needs the slot that it records.
 	return claim.RemoveLock()
 }
 
-// removeGroup waits for the kernel to be done with a process that has ended.
-func (h *Hypervisor) removeGroup(ctx context.Context, slot int) error {
-	if h.Groups == nil {
+// removeCgroup retries because a cgroup stays busy briefly after its last process exits.
+func (h *Hypervisor) removeCgroup(ctx context.Context, slot int) error {
+	if h.Cgroups == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, h.CommandTimeout)
-	defer cancel()
-	for {
-		err := h.Groups.Remove(strconv.Itoa(slot))
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("remove control group: %w", err)
-		case <-time.After(eagerDelay):
-		}
-	}
+	_, err := backoff.Retry(ctx, func() (struct{}, error) {
+		return struct{}{}, h.Cgroups.Group(strconv.Itoa(slot)).Remove()
+	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
+	return err
 }
 
-// Names in a VM's folder, beside the launcher's.
+// File names in the VM directory.
 const (
 	varsName   = "vars.fd"
 	logName    = "qemu.log"
 	serialName = "serial.log"
 )
 
-// Launch starts the machine's process. Errors: vm.ErrConflict, where it has one; ErrLaunch.
+// Launch starts the VM. It returns vm.ErrConflict if the VM is already running and ErrLaunch if
+// QEMU fails to start.
 func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
-	defer h.exclusive(m.ID)()
+	defer h.lockVM(m.ID)()
 	ctx, cancel := context.WithTimeout(caller, h.LaunchTimeout)
 	defer cancel()
 	if err := h.prepare(m); err != nil {
@@ -388,90 +369,91 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	pid, err := h.Supervisor.Start(ctx, supervisor.Service{
 		Name:        fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, m.Slot, hex.EncodeToString(name)),
 		Description: "Freehold virtual machine " + m.ID,
-		Command:     append(append([]string{}, h.LaunchCommand...), h.folder(m.ID)),
-		Log:         filepath.Join(h.folder(m.ID), logName),
-		Limits:      cgroup.Limits{CPUMillicores: m.Compute.CPUMillicores, MemoryBytes: memoryBytes(h.Host, m.Compute)},
+		Command:     append(append([]string{}, h.LaunchCommand...), h.vmDir(m.ID)),
+		Log:         filepath.Join(h.vmDir(m.ID), logName),
+		Limits:      h.limits(m.Compute),
 	})
 	if err != nil {
-		return h.failed(m.ID, err)
+		return h.launchFailed(m.ID, err)
 	}
 	start, err := launcher.StartTime(pid)
 	if err != nil {
-		return h.failed(m.ID, err)
+		return h.launchFailed(m.ID, err)
 	}
 	p, err := openProcess(pid, start)
 	if err != nil {
-		return h.failed(m.ID, err)
+		return h.launchFailed(m.ID, err)
 	}
-	started, err := h.follow(m.ID, m.Slot, p)
+	started, err := h.track(m.ID, m.Slot, p)
 	if err != nil {
 		return err
 	}
 	select {
-	case <-started.first:
-		return h.begin(ctx, m.ID, started)
-	case <-p.gone:
-		if other, err := launcher.Look(ctx, h.folder(m.ID)); err != nil || other != nil {
+	case <-started.ready:
+		return h.startGuest(ctx, m.ID, started)
+	case <-p.exited:
+		if other, err := launcher.FindHolder(ctx, h.vmDir(m.ID)); err != nil || other != nil {
 			return errors.Join(vm.ErrConflict, err)
 		}
-		return h.failed(m.ID, errGone)
+		return h.launchFailed(m.ID, errExited)
 	case <-ctx.Done():
 	}
 	if err := caller.Err(); err != nil {
-		return err // it may still come up, and will be found
+		return err // if the process still starts, Probe adopts it
 	}
-	killing, cancel := context.WithTimeout(caller, h.CommandTimeout)
+	killCtx, cancel := context.WithTimeout(caller, h.CommandTimeout)
 	defer cancel()
-	return h.failed(m.ID, errors.Join(fmt.Errorf("its monitor does not answer: %w", started.trouble()), p.kill(killing)))
+	return h.launchFailed(m.ID, errors.Join(fmt.Errorf("connect to QMP: %w", started.connectError()), p.kill(killCtx)))
 }
 
-// begin has the guest of a new process begin. One that was never told to is found paused.
-func (h *Hypervisor) begin(ctx context.Context, id string, started *machine) error {
-	_, err := started.probe(ctx) // looks at the disks once, while the guest is not in the way
+// startGuest unpauses a new VM. If the daemon dies first, the VM is later reported as paused.
+func (h *Hypervisor) startGuest(ctx context.Context, id string, started *machine) error {
+	_, err := started.probe(ctx) // query the disk before the guest competes for CPU
 	if err == nil {
 		err = started.execute(ctx, "cont", nil, nil)
 	}
 	if err != nil {
-		return h.failed(id, err)
+		return h.launchFailed(id, err)
 	}
 	return nil
 }
 
-// failed logs that a process is not there. What it said itself, with paths of this host in it, stays in its own file.
-func (h *Hypervisor) failed(id string, err error) error {
-	h.Logger.Error("a virtual machine's process could not be started; "+logName+" in its folder may tell why",
+// launchFailed logs err and returns ErrLaunch. QEMU's output contains host paths, so it stays in
+// its own log file.
+func (h *Hypervisor) launchFailed(id string, err error) error {
+	h.Logger.Error("failed to start QEMU; see "+logName+" in the VM directory",
 		slog.String("vm", id), slog.Any("error", err))
 	return ErrLaunch
 }
 
 // prepare writes everything that the launcher needs.
 func (h *Hypervisor) prepare(m vm.Machine) (err error) {
-	dir := h.folder(m.ID)
-	if err := makeFolder(dir, 0o710, h.UIDBase); err != nil {
+	dir := h.vmDir(m.ID)
+	if err := ensureDir(dir, 0o710, h.UIDBase); err != nil {
 		return err
 	}
 	claim, err := launcher.NewClaim(dir, m.Slot)
 	if errors.Is(err, launcher.ErrHeld) {
-		return fmt.Errorf("%w: the virtual machine has a process", vm.ErrConflict)
+		return fmt.Errorf("%w: virtual machine is already running", vm.ErrConflict)
 	}
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, claim.Release()) }()
-	if err := makeFolder(h.sockets(m.Slot), 0o700, 0); err != nil {
+	if err := ensureDir(h.socketDir(m.Slot), 0o700, 0); err != nil {
 		return err
 	}
 	uid := h.UIDBase + m.Slot
-	f := files{serialLog: filepath.Join(dir, serialName)}
-	if err := ownFile(f.serialLog, os.O_APPEND, uid, h.UIDBase); err != nil {
+	f := vmFiles{serialLog: filepath.Join(dir, serialName)}
+	if err := ensureFile(f.serialLog, os.O_APPEND, uid, h.UIDBase); err != nil {
 		return err
 	}
-	if err := ownFile(filepath.Join(dir, logName), os.O_TRUNC, 0, 0); err != nil {
+	if err := ensureFile(filepath.Join(dir, logName), os.O_TRUNC, 0, 0); err != nil {
 		return err
 	}
-	if m.Boot == image.BootDisk && h.Host.Firmware != nil {
+	if m.Boot == metalv1.BootDisk && h.Host.Firmware != nil {
 		f.vars = filepath.Join(dir, varsName)
-		if err := copyOnce(f.vars, h.Host.Firmware.Vars, uid, h.UIDBase); err != nil {
+		if err := ensureCopy(f.vars, h.Host.Firmware.Vars, uid, h.UIDBase); err != nil {
 			return err
 		}
 	}
@@ -480,14 +462,29 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		Namespace: m.Link.Namespace, Tap: m.Link.Tap,
 	}
 	for _, name := range sockets {
-		p.Sockets = append(p.Sockets, filepath.Join(h.sockets(m.Slot), name))
+		p.Sockets = append(p.Sockets, filepath.Join(h.socketDir(m.Slot), name))
 	}
-	if h.Groups != nil {
-		if p.ControlGroups, err = h.Groups.Create(strconv.Itoa(m.Slot), cgroup.Limits{
-			CPUMillicores: m.Compute.CPUMillicores, MemoryBytes: memoryBytes(h.Host, m.Compute),
-		}); err != nil {
+	if h.Cgroups != nil {
+		group := h.Cgroups.Group(strconv.Itoa(m.Slot))
+		if err := group.Create(h.limits(m.Compute)); err != nil {
 			return err
 		}
+		p.CgroupProcs = group.ProcsFiles()
 	}
 	return claim.SetPlan(p)
+}
+
+func (h *Hypervisor) limits(c metalv1.Compute) cgroup.Limits {
+	return cgroup.Limits{
+		CPUMillicores: c.CPUMillicores,
+		CPUWeight:     min(max(c.CPUMillicores/10, 1), 10_000), // 100 per CPU
+		MemoryBytes:   memoryBytes(h.Host, c),
+	}
+}
+
+// OpenCgroups creates the parent cgroup of all VMs below the caller's own. It returns
+// cgroup.ErrUnavailable if limits cannot be enforced.
+func OpenCgroups(name string) (*cgroup.Root, error) {
+	// Under contention, favor VMs over host processes, which have a weight of 100.
+	return cgroup.Open(name+"-daemon").Subtree(name, cgroup.Limits{CPUWeight: 2000})
 }

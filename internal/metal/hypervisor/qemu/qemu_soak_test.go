@@ -11,20 +11,20 @@ import (
 	"strconv"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
-	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestADiskBootsByItsOwnLoader(t *testing.T) {
+func TestDiskBoot(t *testing.T) {
 	t.Parallel()
 	for _, uefi := range []bool{true, false} {
 		t.Run(fmt.Sprintf("uefi=%v", uefi), func(t *testing.T) {
 			t.Parallel()
 			r := qemutest.New(t)
 			if r.Config.Host.Firmware == nil {
-				t.Fatal("this machine has no UEFI firmware: install ovmf")
+				t.Fatal("UEFI firmware not found: install ovmf")
 			}
 			template := r.Config.Host.Firmware.Vars
 			if !uefi {
@@ -33,7 +33,7 @@ func TestADiskBootsByItsOwnLoader(t *testing.T) {
 				r.Open()
 			}
 			m := r.Machine("a", 1, diskBytes)
-			m.Boot, m.Kernel, m.Initrd, m.Cmdline, m.Compute.MemoryMiB = image.BootDisk, "", "", "", 256
+			m.Boot, m.Kernel, m.Initrd, m.Cmdline, m.Compute.MemoryMiB = metalv1.BootDisk, "", "", "", 256
 			content, err := os.ReadFile(filepath.Join(os.Getenv("FREEHOLD_GUEST"), "disk.qcow2"))
 			if err != nil {
 				t.Fatal(err)
@@ -52,7 +52,7 @@ func TestADiskBootsByItsOwnLoader(t *testing.T) {
 			vars, err := os.ReadFile(filepath.Join(filepath.Dir(m.Disk.Path), "vars.fd"))
 			if !uefi {
 				if !errors.Is(err, os.ErrNotExist) {
-					t.Errorf("firmware variables without firmware: %v", err)
+					t.Errorf("BIOS boot created vars.fd: %v", err)
 				}
 				return
 			}
@@ -60,13 +60,13 @@ func TestADiskBootsByItsOwnLoader(t *testing.T) {
 				t.Fatal(err)
 			}
 			if fresh, err := os.ReadFile(template); err != nil || bytes.Equal(fresh, vars) {
-				t.Errorf("the firmware keeps nothing: %v", err)
+				t.Errorf("UEFI variables were not persisted: %v", err)
 			}
 		})
 	}
 }
 
-// overlay makes the next file of the chain.
+// overlay creates layer n of the backing chain.
 func overlay(r *qemutest.Rig, m vm.Machine, n int) string {
 	below := fmt.Sprintf("disk.%d.qcow2", n-1)
 	path := filepath.Join(filepath.Dir(m.Disk.Path), fmt.Sprintf("disk.%d.qcow2", n))
@@ -75,12 +75,12 @@ func overlay(r *qemutest.Rig, m vm.Machine, n int) string {
 	return path
 }
 
-func TestOverlaysAreSwitchedAndFlattenedWhileTheGuestWrites(t *testing.T) {
+func TestSwitchAndFlattenDuringWrites(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
 	g := r.Start(m)
-	g.Ask("write 0 %d 1", 4*mib)
+	g.Run("write 0 %d 1", 4*mib)
 	g.Send(fmt.Sprintf("write %d %d 2", 8*mib, 12*mib))
 	const layers = 4
 	var top string
@@ -91,24 +91,24 @@ func TestOverlaysAreSwitchedAndFlattenedWhileTheGuestWrites(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if i := r.Look("a"); i.Disk != top || i.State != vm.Running {
-			t.Fatalf("switched, it is %+v", i)
+		if i := r.MustProbe("a"); i.Disk != top || i.State != vm.Running {
+			t.Fatalf("instance after switch = %+v", i)
 		}
 	}
-	// Killed in the middle of a switch: the file was added, and nothing else.
+	// A failed switch keeps the active layer.
 	if err := os.Remove(overlay(r, m, layers+1)); err != nil {
 		t.Fatal(err)
 	}
 	if err := r.SwitchOverlay(t.Context(), "a", filepath.Join(filepath.Dir(top), "disk.5.qcow2")); err == nil {
-		t.Fatal("switched to a file that is not there")
+		t.Fatal("SwitchOverlay accepted a missing file")
 	}
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("it writes to %s", i.Disk)
+	if i := r.MustProbe("a"); i.Disk != top {
+		t.Fatalf("active layer = %s", i.Disk)
 	}
 	r.Close()
 	r.Open()
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("seen anew, it writes to %s", i.Disk)
+	if i := r.MustProbe("a"); i.Disk != top {
+		t.Fatalf("active layer after restart = %s", i.Disk)
 	}
 	flattened := func(backing string) bool {
 		done, err := r.Flatten(t.Context(), "a", m.Disk.Path, backing)
@@ -118,19 +118,19 @@ func TestOverlaysAreSwitchedAndFlattenedWhileTheGuestWrites(t *testing.T) {
 		return done
 	}
 	if flattened("disk.0.qcow2") {
-		t.Fatal("four layers are no flat chain")
+		t.Fatal("Flatten reported done with four layers")
 	}
-	// A switch ends the flattening; the chain is whole, and flattened again.
+	// A switch cancels the flatten job, which can then be restarted.
 	top = overlay(r, m, layers+1)
 	if err := r.SwitchOverlay(t.Context(), "a", top); err != nil {
 		t.Fatal(err)
 	}
-	wait.Until(t, "the chain is flat", func() (vm.Instance, bool) { return r.Look("a"), flattened("disk.0.qcow2") })
-	if g.Answer() != "written" {
+	wait.Until(t, "the chain is flat", func() (vm.Instance, bool) { return r.MustProbe("a"), flattened("disk.0.qcow2") })
+	if g.Receive() != "written" {
 		t.Fatal("the guest could not write")
 	}
-	if i := r.Look("a"); i.Disk != top {
-		t.Fatalf("flat, it writes to %s", i.Disk)
+	if i := r.MustProbe("a"); i.Disk != top {
+		t.Fatalf("active layer after flatten = %s", i.Disk)
 	}
 	for n := 1; n <= layers; n++ {
 		if err := os.Remove(filepath.Join(filepath.Dir(top), fmt.Sprintf("disk.%d.qcow2", n))); err != nil {
@@ -139,12 +139,12 @@ func TestOverlaysAreSwitchedAndFlattenedWhileTheGuestWrites(t *testing.T) {
 	}
 	check := func(g *qemutest.Guest) {
 		t.Helper()
-		if g.Ask("sum 0 %d", 4*mib) != qemutest.Sum(1, 4*mib) || g.Ask("sum %d %d", 8*mib, 12*mib) != qemutest.Sum(2, 12*mib) {
-			t.Fatal("the disk does not have what the guest wrote")
+		if g.Run("sum 0 %d", 4*mib) != qemutest.Sum(1, 4*mib) || g.Run("sum %d %d", 8*mib, 12*mib) != qemutest.Sum(2, 12*mib) {
+			t.Fatal("disk checksum mismatch")
 		}
 	}
 	check(g)
-	// And on the host: the files that are left are the disk.
+	// The remaining files must hold the complete disk.
 	if err := r.Kill(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}

@@ -39,30 +39,29 @@ func TestMain(m *testing.M) {
 
 const diskBytes = 64 << 20
 
-// mib in bytes, as a guest's write and sum want it.
 const mib = 1 << 20
 
-func TestAMachineRunsUntilItIsKilled(t *testing.T) {
+func TestLaunchAndKill(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
 	m.RestartGeneration, m.Compute.CPUMillicores = 7, 1500
-	if i := r.Look("a"); i.State != vm.Absent {
-		t.Fatalf("before its launch it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Absent {
+		t.Fatalf("instance before launch = %+v", i)
 	}
 	g := r.Start(m)
-	i := r.Look("a")
+	i := r.MustProbe("a")
 	if i.State != vm.Running || i.RestartGeneration != 7 || i.Compute != m.Compute || i.Disk != m.Disk.Path || i.StartedAt.IsZero() {
-		t.Fatalf("it is %+v", i)
+		t.Fatalf("instance = %+v", i)
 	}
-	if n := g.Ask("size"); n != strconv.Itoa(diskBytes) {
-		t.Fatalf("the disk has %s bytes", n)
+	if n := g.Run("size"); n != strconv.Itoa(diskBytes) {
+		t.Fatalf("disk size = %s", n)
 	}
 	if err := r.Launch(t.Context(), m); !errors.Is(err, vm.ErrConflict) {
-		t.Fatalf("a second launch: %v", err)
+		t.Fatalf("second Launch = %v, want ErrConflict", err)
 	}
 	if err := r.Remove(t.Context(), "a"); !errors.Is(err, vm.ErrConflict) {
-		t.Fatalf("removed while it runs: %v", err)
+		t.Fatalf("Remove while running = %v, want ErrConflict", err)
 	}
 	if ids, err := r.Instances(t.Context()); err != nil || len(ids) != 1 || ids[0] != "a" {
 		t.Fatalf("instances: %v %v", ids, err)
@@ -72,8 +71,8 @@ func TestAMachineRunsUntilItIsKilled(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if i := r.Look("a"); i.State != vm.Absent {
-		t.Fatalf("killed, it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Absent {
+		t.Fatalf("instance after Kill = %+v", i)
 	}
 	if ids, err := r.Instances(t.Context()); err != nil || len(ids) != 0 {
 		t.Fatalf("instances: %v %v", ids, err)
@@ -83,46 +82,46 @@ func TestAMachineRunsUntilItIsKilled(t *testing.T) {
 	}
 }
 
-// identity is a process: it has not changed if this has not.
+// identity returns the lock holder, which uniquely identifies the VM's process.
 func identity(t *testing.T, r *qemutest.Rig, id string) launcher.Holder {
 	t.Helper()
-	h, err := launcher.Look(t.Context(), filepath.Join(r.Config.BaseDir, "vms", id))
+	h, err := launcher.FindHolder(t.Context(), filepath.Join(r.Config.BaseDir, "vms", id))
 	if err != nil || h == nil {
 		t.Fatalf("%s has no process: %v", id, err)
 	}
 	return *h
 }
 
-func TestAMachineOutlivesItsHypervisor(t *testing.T) {
+func TestVMSurvivesClose(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	g := r.Start(r.Machine("a", 1, diskBytes))
-	boot, process := g.Ask("boot"), identity(t, r, "a")
-	before := r.Look("a")
+	boot, process := g.Run("boot"), identity(t, r, "a")
+	before := r.MustProbe("a")
 	r.Close()
 	r.Open()
-	if after := r.Look("a"); after != before {
-		t.Fatalf("it was %+v and is %+v", before, after)
+	if after := r.MustProbe("a"); after != before {
+		t.Fatalf("instance changed from %+v to %+v", before, after)
 	}
-	if now := g.Ask("boot"); now != boot || identity(t, r, "a") != process {
-		t.Fatal("the guest is another")
+	if now := g.Run("boot"); now != boot || identity(t, r, "a") != process {
+		t.Fatal("VM restarted")
 	}
-	// Adopted, its end is seen, and nothing of it is waited for in vain.
+	// The exit of an adopted process is detected.
 	if err := unix.Kill(process.PID, unix.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
 	r.Await("a", vm.Absent)
 }
 
-// launched starts a machine whose guest is of no interest.
-func launched(t *testing.T, r *qemutest.Rig, m vm.Machine) {
+// mustLaunch starts a VM without waiting for it to boot.
+func mustLaunch(t *testing.T, r *qemutest.Rig, m vm.Machine) {
 	t.Helper()
 	if err := r.Launch(t.Context(), m); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// launch is a process that launches a machine and stays, until it is killed.
+// launch runs in a subprocess. It launches a VM and blocks until killed.
 func launch(arguments []string) {
 	var plan struct {
 		Config  qemu.Config
@@ -130,7 +129,7 @@ func launch(arguments []string) {
 	}
 	fail := func(err error) {
 		if err != nil {
-			fmt.Println(err) //nolint:forbidigo // to the test that runs it
+			fmt.Println(err) //nolint:forbidigo // read by the parent test
 			os.Exit(1)
 		}
 	}
@@ -138,9 +137,9 @@ func launch(arguments []string) {
 	plan.Config.Supervisor, plan.Config.Logger = supervisor.Detached{}, slog.New(slog.NewTextHandler(os.Stdout, nil))
 	h, err := qemu.New(plan.Config)
 	fail(err)
-	fmt.Println("launching") //nolint:forbidigo // to the test that runs it
+	fmt.Println("launching") //nolint:forbidigo // read by the parent test
 	fail(h.Launch(context.Background(), plan.Machine))
-	fmt.Println("launched") //nolint:forbidigo // to the test that runs it
+	fmt.Println("launched") //nolint:forbidigo // read by the parent test
 	select {}
 }
 
@@ -148,7 +147,7 @@ func launch(arguments []string) {
 func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) (*exec.Cmd, *bufio.Reader) {
 	t.Helper()
 	c := r.Config
-	c.Groups, c.Supervisor, c.Logger = nil, nil, nil
+	c.Cgroups, c.Supervisor, c.Logger = nil, nil, nil
 	plan, err := json.Marshal(map[string]any{"Config": c, "Machine": m})
 	if err != nil {
 		t.Fatal(err)
@@ -173,7 +172,7 @@ func launcherProcess(t *testing.T, r *qemutest.Rig, m vm.Machine) (*exec.Cmd, *b
 	return cmd, lines
 }
 
-func TestAMachineOutlivesTheDeathOfTheDaemonThatLaunchedIt(t *testing.T) {
+func TestVMSurvivesDaemonCrash(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
@@ -182,16 +181,16 @@ func TestAMachineOutlivesTheDeathOfTheDaemonThatLaunchedIt(t *testing.T) {
 		t.Fatalf("%s: %v", line, err)
 	}
 	g := r.Attach(m)
-	boot := g.Ask("boot")
+	boot := g.Run("boot")
 	if err := daemon.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	daemon.Wait()
-	if i := r.Look("a"); i.State != vm.Running {
-		t.Fatalf("it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Running {
+		t.Fatalf("instance = %+v", i)
 	}
-	if g.Ask("boot") != boot {
-		t.Fatal("the guest booted again")
+	if g.Run("boot") != boot {
+		t.Fatal("guest rebooted")
 	}
 	if err := r.Launch(t.Context(), m); !errors.Is(err, vm.ErrConflict) {
 		t.Fatalf("launched twice: %v", err)
@@ -199,20 +198,20 @@ func TestAMachineOutlivesTheDeathOfTheDaemonThatLaunchedIt(t *testing.T) {
 	if err := r.Kill(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
-	if i := r.Look("a"); i.State != vm.Absent {
-		t.Fatalf("killed, it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Absent {
+		t.Fatalf("instance after Kill = %+v", i)
 	}
 }
 
-// The daemon is killed at moments spread over the launch. Whatever has become of it, the next one finds a machine or
-// launches it, and there is one process.
-func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
+// Killing the daemon at any stage of a launch must leave at most one process, which the next daemon
+// adopts.
+func TestInterruptedLaunch(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
 	for round := range 12 {
 		daemon, _ := launcherProcess(t, r, m)
-		// What has to be there before it is killed: each is later than the one before.
+		// Each file marks a stage of the launch.
 		marks := []string{"vms/a/lock", "vms/a/launch.json", "vms/a/qemu.log", "run/1/qmp.sock"}
 		wait.NoError(t, "the launch reaches its mark", func() error {
 			_, err := os.Lstat(filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
@@ -223,28 +222,28 @@ func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
 		}
 		daemon.Wait()
 		if round%2 == 0 {
-			// It has to be off: nothing may start any more.
+			// No process may start after Kill.
 			if err := r.Kill(t.Context(), "a"); err != nil {
 				t.Fatal(err)
 			}
 			if err := r.Remove(t.Context(), "a"); err != nil {
 				t.Fatal(err)
 			}
-			// A launcher that comes late ends by itself.
+			// A late launcher exits on its own.
 			untilProcesses(t, 0, r.Config.BaseDir+"/vms/a")
-			if i := r.Look("a"); i.State != vm.Absent {
-				t.Fatalf("round %d: it is %+v", round, i)
+			if i := r.MustProbe("a"); i.State != vm.Absent {
+				t.Fatalf("round %d: instance = %+v", round, i)
 			}
 			continue
 		}
-		for i := r.Look("a"); i.State == vm.Absent; i = r.Look("a") {
+		for i := r.MustProbe("a"); i.State == vm.Absent; i = r.MustProbe("a") {
 			if err := r.Launch(t.Context(), m); err != nil && !errors.Is(err, vm.ErrConflict) {
 				t.Fatal(err)
 			}
 		}
-		// One that was cut off before its guest began is paused.
-		if i := r.Look("a"); i.State != vm.Running && i.State != vm.Paused {
-			t.Fatalf("round %d: it is %+v", round, i)
+		// The VM is paused if the daemon died before sending "cont".
+		if i := r.MustProbe("a"); i.State != vm.Running && i.State != vm.Paused {
+			t.Fatalf("round %d: instance = %+v", round, i)
 		}
 		untilProcesses(t, 1, "guest=a", r.Config.BaseDir)
 		if err := r.Kill(t.Context(), "a"); err != nil {
@@ -256,7 +255,7 @@ func TestALaunchThatIsCutOffLeavesNoneOrOne(t *testing.T) {
 	}
 }
 
-func TestOfLaunchesAtOnceOneSucceeds(t *testing.T) {
+func TestConcurrentLaunch(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
@@ -281,15 +280,15 @@ func TestOfLaunchesAtOnceOneSucceeds(t *testing.T) {
 	if succeeded > 1 {
 		t.Fatalf("%d succeeded", succeeded)
 	}
-	// A monitor has one client at a time.
+	// QMP serves one client at a time.
 	other.Close()
-	if i := r.Look("a"); i.State != vm.Running {
-		t.Fatalf("it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Running {
+		t.Fatalf("instance = %+v", i)
 	}
 	untilProcesses(t, 1, "guest=a", r.Config.BaseDir)
 }
 
-func TestBothMachinesHaveWhatAGuestNeeds(t *testing.T) {
+func TestMachineTypes(t *testing.T) {
 	t.Parallel()
 	for _, micro := range []bool{false, true} {
 		t.Run(fmt.Sprintf("microvm=%v", micro), func(t *testing.T) {
@@ -302,57 +301,56 @@ func TestBothMachinesHaveWhatAGuestNeeds(t *testing.T) {
 			}
 			r.Own(m.Seed, 1)
 			g := r.Start(m)
-			boot, process := g.Ask("boot"), identity(t, r, "a")
-			if disks := g.Ask("disks"); disks != "disk seed" {
-				t.Errorf("the guest finds its disks in the order %s", disks)
+			boot, process := g.Run("boot"), identity(t, r, "a")
+			if disks := g.Run("disks"); disks != "disk seed" {
+				t.Errorf("disk order = %s", disks)
 			}
-			// A reboot is no failure.
+			// A guest reboot keeps the process.
 			g.Send("reboot")
 			g.AwaitBoots(2)
-			if g.Ask("boot") == boot {
-				t.Error("the guest did not boot again")
+			if g.Run("boot") == boot {
+				t.Error("guest did not reboot")
 			}
-			if i := r.Look("a"); i.State != vm.Running || identity(t, r, "a") != process {
-				t.Errorf("it is %+v", i)
+			if i := r.MustProbe("a"); i.State != vm.Running || identity(t, r, "a") != process {
+				t.Errorf("instance = %+v", i)
 			}
 			if err := r.PowerButton(t.Context(), "a"); err != nil {
 				t.Fatal(err)
 			}
 			r.Await("a", vm.Halted)
 			if identity(t, r, "a") != process {
-				t.Error("the process is another")
+				t.Error("process was replaced")
 			}
 			r.Close()
 			r.Open()
-			if i := r.Look("a"); i.State != vm.Halted {
-				t.Errorf("seen anew, it is %+v", i)
+			if i := r.MustProbe("a"); i.State != vm.Halted {
+				t.Errorf("instance after restart = %+v", i)
 			}
 		})
 	}
 }
 
-func TestAKilledProcessIsNoticed(t *testing.T) {
+func TestProcessExitIsDetected(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
-	launched(t, r, r.Machine("a", 1, diskBytes))
+	mustLaunch(t, r, r.Machine("a", 1, diskBytes))
 	process := identity(t, r, "a")
 	if err := unix.Kill(process.PID, unix.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
 	r.Await("a", vm.Absent)
-	// It was a child of this process, and is no zombie now.
-	if _, err := os.Stat(fmt.Sprintf("/proc/%d", process.PID)); !errors.Is(err, os.ErrNotExist) {
-		if start, err := launcher.StartTime(process.PID); err == nil && start == process.Start {
-			t.Fatal("the process was not reaped")
-		}
-	}
+	// The kernel releases the lock before the process can be reaped.
+	wait.Until(t, "the process is reaped", func() (uint64, bool) {
+		start, err := launcher.StartTime(process.PID)
+		return start, err != nil || start != process.Start
+	})
 }
 
-func TestPauseStopsAndResumeContinues(t *testing.T) {
+func TestPauseAndResume(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	g := r.Start(r.Machine("a", 1, diskBytes))
-	boot := g.Ask("boot")
+	boot := g.Run("boot")
 	for range 2 {
 		if err := r.Pause(t.Context(), "a"); err != nil {
 			t.Fatal(err)
@@ -368,14 +366,14 @@ func TestPauseStopsAndResumeContinues(t *testing.T) {
 		}
 	}
 	r.Await("a", vm.Running)
-	if g.Ask("boot") != boot {
-		t.Fatal("the guest booted again")
+	if g.Run("boot") != boot {
+		t.Fatal("guest rebooted")
 	}
 	g.Send("poweroff")
 	r.Await("a", vm.Halted)
 }
 
-func TestADiskGrowsUnderItsGuest(t *testing.T) {
+func TestGrowDisk(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	g := r.Start(r.Machine("a", 1, diskBytes))
@@ -385,16 +383,16 @@ func TestADiskGrowsUnderItsGuest(t *testing.T) {
 		}
 	}
 	wait.Until(t, "the guest sees the larger disk", func() (string, bool) {
-		size := g.Ask("size")
+		size := g.Run("size")
 		return size, size == strconv.Itoa(2*diskBytes)
 	})
-	g.Ask("write %d %d 1", 2*diskBytes-mib, mib)
-	if g.Ask("sum %d %d", 2*diskBytes-mib, mib) != qemutest.Sum(1, mib) {
-		t.Fatal("what was written at the end of the disk is not there")
+	g.Run("write %d %d 1", 2*diskBytes-mib, mib)
+	if g.Run("sum %d %d", 2*diskBytes-mib, mib) != qemutest.Sum(1, mib) {
+		t.Fatal("checksum mismatch at the end of the disk")
 	}
 }
 
-func TestAFullHostStopsTheGuestUntilThereIsRoom(t *testing.T) {
+func TestFullHostDiskPausesGuest(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
@@ -423,16 +421,16 @@ func TestAFullHostStopsTheGuestUntilThereIsRoom(t *testing.T) {
 	if err := r.Resume(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
-	if g.Answer() != "written" || g.Ask("sum 0 %d", 8*mib) != qemutest.Sum(3, 8*mib) {
-		t.Fatal("the disk does not have what the guest wrote")
+	if g.Receive() != "written" || g.Run("sum 0 %d", 8*mib) != qemutest.Sum(3, 8*mib) {
+		t.Fatal("disk checksum mismatch")
 	}
 	r.Await("a", vm.Running)
 }
 
-func TestAHungProcessIsNoticedAndCanBeKilled(t *testing.T) {
+func TestHungProcess(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
-	launched(t, r, r.Machine("a", 1, diskBytes))
+	mustLaunch(t, r, r.Machine("a", 1, diskBytes))
 	if err := unix.Kill(identity(t, r, "a").PID, unix.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
@@ -451,12 +449,12 @@ func TestAHungProcessIsNoticedAndCanBeKilled(t *testing.T) {
 	if err := r.Kill(t.Context(), "a"); err != nil {
 		t.Fatal(err)
 	}
-	if i := r.Look("a"); i.State != vm.Absent {
-		t.Fatalf("killed, it is %+v", i)
+	if i := r.MustProbe("a"); i.State != vm.Absent {
+		t.Fatalf("instance after Kill = %+v", i)
 	}
 }
 
-func TestAnEarlyDeathIsToldAndItsReasonKept(t *testing.T) {
+func TestLaunchFailureIsLogged(t *testing.T) {
 	t.Parallel()
 	var log bytes.Buffer
 	r := qemutest.New(t, func(c *qemu.Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) })
@@ -480,30 +478,30 @@ func TestAnEarlyDeathIsToldAndItsReasonKept(t *testing.T) {
 			if !errors.Is(err, qemu.ErrLaunch) || strings.Contains(err.Error(), r.Config.BaseDir) {
 				t.Fatalf("launch: %v", err)
 			}
-			if i := r.Look("a"); i.State != vm.Absent {
-				t.Fatalf("it is %+v", i)
+			if i := r.MustProbe("a"); i.State != vm.Absent {
+				t.Fatalf("instance = %+v", i)
 			}
 			reason, err := os.ReadFile(filepath.Join(r.Config.BaseDir, "vms", "a", "qemu.log"))
 			if err != nil || !strings.Contains(strings.ToLower(string(reason)), strings.ToLower(strings.TrimPrefix(name, "Failed to "))) {
-				t.Fatalf("the VM's own log does not say why: %s %v", reason, err)
+				t.Fatalf("qemu.log lacks the cause: %s %v", reason, err)
 			}
 			if !strings.Contains(log.String(), "qemu.log") || strings.Contains(log.String(), r.Config.BaseDir) {
-				t.Fatalf("the daemon's log does not lead there, or has paths of the host: %s", log.String())
+				t.Fatalf("daemon log must mention qemu.log and no host paths: %s", log.String())
 			}
 		})
 	}
-	launched(t, r, m)
+	mustLaunch(t, r, m)
 }
 
-func TestAProcessHasLittleRights(t *testing.T) {
+func TestProcessIsUnprivileged(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	namespace := filepath.Join(r.Config.BaseDir, "ns")
-	makeNamespace(t, namespace, "tap0", qemutest.UIDBase+1)
+	createNamespace(t, namespace, "tap0", qemutest.UIDBase+1)
 	m := r.Machine("a", 1, diskBytes)
 	m.Link = network.Link{Namespace: namespace, Tap: "tap0", MTU: 1400}
 	m.Compute.CPUMillicores = 1500
-	launched(t, r, m)
+	mustLaunch(t, r, m)
 	pid := identity(t, r, "a").PID
 	proc := func(name string) string {
 		data, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", pid, name))
@@ -528,14 +526,14 @@ func TestAProcessHasLittleRights(t *testing.T) {
 		t.Fatal(err)
 	}
 	if wanted, err := os.Stat(namespace); err != nil || !os.SameFile(inside, wanted) {
-		t.Errorf("it is in another network namespace: %v", err)
+		t.Errorf("wrong network namespace: %v", err)
 	}
 	if limits := proc("limits"); !regexp.MustCompile(`Max core file size +0 +0`).MatchString(limits) {
-		t.Errorf("it may dump core: %s", limits)
+		t.Errorf("core dumps are enabled: %s", limits)
 	}
 	groups := proc("cgroup")
 	if !strings.Contains(groups, "/freehold-"+r.Config.NamePrefix+"/1\n") {
-		t.Errorf("its control groups are %s", groups)
+		t.Errorf("cgroups = %s", groups)
 	}
 	err = filepath.WalkDir(filepath.Join(r.Config.BaseDir), func(path string, e fs.DirEntry, err error) error {
 		info, infoErr := os.Lstat(path)
@@ -553,7 +551,7 @@ func TestAProcessHasLittleRights(t *testing.T) {
 	}
 }
 
-func TestNothingLeaks(t *testing.T) {
+func TestNoResourceLeaks(t *testing.T) {
 	r := qemutest.New(t)
 	descriptors := func() int {
 		entries, err := os.ReadDir("/proc/self/fd")
@@ -569,7 +567,7 @@ func TestNothingLeaks(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 3 {
-			r.Look("a")
+			r.MustProbe("a")
 		}
 		if err := r.Kill(t.Context(), "a"); err != nil {
 			t.Fatal(err)
@@ -581,8 +579,8 @@ func TestNothingLeaks(t *testing.T) {
 		if round == 0 {
 			before, goroutines = descriptors(), runtime.NumGoroutine()
 		}
-		// What was told to end may take a moment to.
-		wait.Until(t, fmt.Sprintf("round %d: %d open files and %d goroutines, as after the first", round, before, goroutines), func() ([]int, bool) {
+		// Goroutines exit asynchronously.
+		wait.Until(t, fmt.Sprintf("round %d: at most %d open files and %d goroutines", round, before, goroutines), func() ([]int, bool) {
 			files, running := descriptors(), runtime.NumGoroutine()
 			return []int{files, running}, files <= before && running <= goroutines
 		})
@@ -597,13 +595,13 @@ func TestNothingLeaks(t *testing.T) {
 	})
 	for name := range left {
 		if name != "disk.0.qcow2" && name != "serial.log" {
-			t.Errorf("%s is left", name)
+			t.Errorf("leaked file %s", name)
 		}
 	}
 	if entries, err := os.ReadDir(filepath.Join(r.Config.BaseDir, "run")); err != nil || len(entries) > 0 {
-		t.Errorf("sockets are left: %v %v", entries, err)
+		t.Errorf("leaked sockets: %v %v", entries, err)
 	}
-	if r.Config.Groups.Close() != nil {
-		t.Error("control groups are left")
+	if r.Config.Cgroups.Close() != nil {
+		t.Error("leaked cgroups")
 	}
 }

@@ -17,81 +17,77 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/retry"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/outbound"
-	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// maxBackoff is how many times the first pause a later one is at most.
-const maxBackoff = 30
+// maxBackoffFactor caps the retry delay, as a multiple of Config.Backoff.
+const maxBackoffFactor = 30
 
-// errMoved means that the server has another file now than the one whose beginning is here.
-var errMoved = errors.New("the file has changed on the server")
+// errRangeMismatch means that the server's file does not match the partial download.
+var errRangeMismatch = errors.New("server returned an inconsistent range")
 
 func newClient(c Config) *http.Client {
-	transport := c.Transport
-	if transport == nil {
-		// The digest is that of the bytes as they are served.
-		transport = outbound.Transport(c.Stall)
-	}
-	return &http.Client{Transport: transport, CheckRedirect: func(req *http.Request, via []*http.Request) error {
-		// The address that was asked first is a secret where it is signed, and would be told to the next server.
+	return &http.Client{Transport: outbound.Transport(c.StallTimeout), CheckRedirect: func(req *http.Request, via []*http.Request) error {
+		// The Referer header would leak the signed URL to the next server.
 		req.Header.Del("Referer")
 		if len(via) >= 10 {
-			return errors.New("the server redirects without end")
+			return errors.New("too many redirects")
 		}
 		return nil
 	}}
 }
 
-// download is one file on its way from a server.
+// download is a resumable download of one file.
 type download struct {
 	fetch *fetch
 	name  string
 	path  string
-	// resumed: not all of it came in one answer.
+	// resumed is set if the data came from more than one response.
 	resumed bool
 
 	hash   hash.Hash
 	offset int64
-	known  partial
+	info   resumeInfo
 }
 
-// partial is what is known of a file whose beginning is here.
-type partial struct {
+// resumeInfo is stored next to a partial download.
+type resumeInfo struct {
 	SHA256 string `json:"sha256"`
-	// Validator is the server's strong entity tag, or the time of its last change, if it told any.
+	// Validator is the strong ETag or Last-Modified value, if the server sent one.
 	Validator string `json:"validator"`
-	// Total is its length, 0 where the server did not tell.
+	// Total is the file size, or 0 if unknown.
 	Total int64 `json:"total"`
 }
 
-// statusError is an answer without the file.
+// statusError is an unexpected HTTP status.
 type statusError struct{ status int }
 
 func (e *statusError) Error() string {
-	return fmt.Sprintf("the server answered %d %s", e.status, http.StatusText(e.status))
+	return fmt.Sprintf("server returned %d %s", e.status, http.StatusText(e.status))
 }
 
-// final: asking again does not change it.
-func (e *statusError) final() bool {
+// permanent reports whether retrying the request cannot help.
+func (e *statusError) permanent() bool {
 	return e.status < http.StatusInternalServerError && e.status != http.StatusRequestTimeout && e.status != http.StatusTooManyRequests
 }
 
-// run downloads the file, and answers the digest of what was served. It goes on after failures, as long as they are not
-// too many without a byte in between.
+// run downloads the file and returns its digest. It gives up after Config.MaxAttempts consecutive
+// attempts without progress.
 func (d *download) run(ctx context.Context) (digest string, err error) {
 	l := d.fetch.library
 	file, err := os.OpenFile(d.path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
-		return "", withoutPath(err)
+		return "", fsutil.StripPath(err)
 	}
 	defer file.Close()
 	if err := d.load(file); err != nil {
-		return "", withoutPath(err)
+		return "", fsutil.StripPath(err)
 	}
-	pause := l.Backoff
+	delays := retry.NewBackOff(l.Backoff, l.Backoff*maxBackoffFactor)
 	furthest := d.offset
 	for failures := 0; ; {
 		err := d.attempt(ctx, file)
@@ -103,40 +99,38 @@ func (d *download) run(ctx context.Context) (digest string, err error) {
 		}
 		var status *statusError
 		switch {
-		case errors.Is(err, image.ErrIntegrity), errors.Is(err, vm.ErrInsufficientCapacity), storage.IsFull(err):
+		case errors.Is(err, image.ErrIntegrity), errors.Is(err, vm.ErrInsufficientCapacity), fsutil.IsFull(err):
 			return "", err
-		case errors.As(err, &status) && status.final():
-			return "", fmt.Errorf("%w: %w; a signed URL may have to be renewed", image.ErrUnavailable, status)
+		case errors.As(err, &status) && status.permanent():
+			return "", fmt.Errorf("%w: %w; if the URL is signed, it may have expired", image.ErrUnavailable, status)
 		case d.offset > furthest:
-			failures, pause, furthest = 0, l.Backoff, d.offset
+			failures, furthest = 0, d.offset
+			delays.Reset()
 		default:
 			failures++
 		}
-		if failures >= l.Tries {
+		if failures >= l.MaxAttempts {
 			return "", fmt.Errorf("%w: %s", image.ErrUnavailable, reason(err))
 		}
-		l.Logger.Debug("a download is taken up again", slog.String("ref", d.fetch.ref), slog.String("artifact", d.name), slog.String("reason", reason(err)))
-		timer := time.NewTimer(pause)
+		l.Logger.Debug("retrying image download", slog.String("ref", d.fetch.ref), slog.String("artifact", d.name), slog.String("reason", reason(err)))
 		select {
-		case <-timer.C:
+		case <-time.After(delays.NextBackOff()):
 		case <-ctx.Done():
-			timer.Stop()
 			return "", context.Cause(ctx)
 		}
-		pause = min(pause*2, l.Backoff*maxBackoff)
 	}
 	if d.offset == 0 {
-		return "", fmt.Errorf("%w: it is empty", image.ErrIntegrity)
+		return "", fmt.Errorf("%w: file is empty", image.ErrIntegrity)
 	}
 	return hex.EncodeToString(d.hash.Sum(nil)), nil
 }
 
-// load takes up what an earlier run has left.
+// load restores the state of a partial download.
 func (d *download) load(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
 	d.hash, d.offset = sha256.New(), 0
 	data, err := os.ReadFile(d.path + ".json")
-	if err != nil || json.Unmarshal(data, &d.known) != nil || d.known.SHA256 != src.SHA256 {
+	if err != nil || json.Unmarshal(data, &d.info) != nil || d.info.SHA256 != src.SHA256 {
 		return d.restart(file)
 	}
 	if d.offset, err = io.Copy(d.hash, io.NewSectionReader(file, 0, 1<<62)); err != nil {
@@ -146,12 +140,11 @@ func (d *download) load(file *os.File) error {
 	return nil
 }
 
-// restart forgets what is here.
+// restart discards the data downloaded so far.
 func (d *download) restart(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
 	d.hash, d.offset, d.resumed = sha256.New(), 0, false
-	d.known = partial{SHA256: src.SHA256}
-	d.fetch.done.Store(0)
+	d.info = resumeInfo{SHA256: src.SHA256}
 	return file.Truncate(0)
 }
 
@@ -161,49 +154,48 @@ func (d *download) discard() {
 	_ = os.Remove(d.path + ".json")
 }
 
-// attempt asks once for what is missing, and takes what comes.
+// attempt requests the rest of the file and appends it.
 func (d *download) attempt(ctx context.Context, file *os.File) error {
-	if d.known.Total > 0 && d.offset == d.known.Total {
+	if d.info.Total > 0 && d.offset == d.info.Total {
 		return file.Sync()
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	body, err := d.ask(ctx, file)
+	body, err := d.request(ctx, file)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
 
 	l := d.fetch.library
-	watchdog := time.AfterFunc(l.Stall, func() { cancel(outbound.ErrStalled) })
+	watchdog := time.AfterFunc(l.StallTimeout, func() { cancel(outbound.ErrStalled) })
 	defer watchdog.Stop()
-	limit, reserved := l.limit(d.name), max(d.known.Total, d.offset)
+	limit, reserved := l.limit(d.name), max(d.info.Total, d.offset)
 	buffer := make([]byte, 256<<10)
 	for {
 		n, err := body.Read(buffer)
-		watchdog.Reset(l.Stall)
+		watchdog.Reset(l.StallTimeout)
 		if n > 0 {
 			if d.offset+int64(n) > limit {
-				return tooLong(limit)
+				return errTooLarge(limit)
 			}
 			if d.offset+int64(n) > reserved {
-				reserved = d.offset + int64(n) + roomStep
+				reserved = d.offset + int64(n) + reserveStep
 				if err := d.fetch.reserve(ctx, reserved); err != nil {
 					return err
 				}
 			}
 			if _, err := file.WriteAt(buffer[:n], d.offset); err != nil {
-				return withoutPath(err)
+				return fsutil.StripPath(err)
 			}
 			d.hash.Write(buffer[:n])
 			d.offset += int64(n)
-			d.fetch.done.Store(d.offset)
 		}
 		switch {
-		case errors.Is(err, io.EOF) && d.offset < d.known.Total:
+		case errors.Is(err, io.EOF) && d.offset < d.info.Total:
 			return io.ErrUnexpectedEOF
 		case errors.Is(err, io.EOF):
-			return withoutPath(file.Sync())
+			return fsutil.StripPath(file.Sync())
 		case err != nil && errors.Is(context.Cause(ctx), outbound.ErrStalled):
 			return outbound.ErrStalled
 		case err != nil:
@@ -212,19 +204,19 @@ func (d *download) attempt(ctx context.Context, file *os.File) error {
 	}
 }
 
-// ask sends the request and answers the body that continues the file.
-func (d *download) ask(ctx context.Context, file *os.File) (io.ReadCloser, error) {
+// request returns a response body that starts at d.offset.
+func (d *download) request(ctx context.Context, file *os.File) (io.ReadCloser, error) {
 	l := d.fetch.library
 	src, _ := d.fetch.source(d.name)
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, src.URL, http.NoBody)
 	if err != nil {
-		return nil, fmt.Errorf("%w: its URL is not valid", image.ErrIntegrity)
+		return nil, fmt.Errorf("%w: invalid URL", image.ErrIntegrity)
 	}
 	req.Header.Set("User-Agent", "freehold-metald")
 	if d.offset > 0 {
 		req.Header.Set("Range", "bytes="+strconv.FormatInt(d.offset, 10)+"-")
-		if d.known.Validator != "" {
-			req.Header.Set("If-Range", d.known.Validator)
+		if d.info.Validator != "" {
+			req.Header.Set("If-Range", d.info.Validator)
 		}
 	}
 	resp, err := l.client.Do(req)
@@ -232,27 +224,27 @@ func (d *download) ask(ctx context.Context, file *os.File) (io.ReadCloser, error
 		return nil, err
 	}
 	body := resp.Body
-	if err := d.accept(ctx, file, resp); err != nil {
+	if err := d.handleHeaders(ctx, file, resp); err != nil {
 		_ = body.Close()
 		return nil, err
 	}
 	return body, nil
 }
 
-// accept looks at an answer's head: where its body starts, and how long the file is.
-func (d *download) accept(ctx context.Context, file *os.File, resp *http.Response) error {
+// handleHeaders checks the response's status and range, reserves space and saves the resume info.
+func (d *download) handleHeaders(ctx context.Context, file *os.File, resp *http.Response) error {
 	var total int64
 	switch resp.StatusCode {
 	case http.StatusOK:
 		if d.offset > 0 {
 			if err := d.restart(file); err != nil {
-				return withoutPath(err)
+				return fsutil.StripPath(err)
 			}
 		}
 		total = max(resp.ContentLength, 0)
 	case http.StatusPartialContent:
-		start, length, ok := contentRange(resp.Header.Get("Content-Range"))
-		if !ok || start != d.offset || d.known.Total > 0 && length > 0 && length != d.known.Total {
+		start, length, ok := parseContentRange(resp.Header.Get("Content-Range"))
+		if !ok || start != d.offset || d.info.Total > 0 && length > 0 && length != d.info.Total {
 			return d.startOver(file)
 		}
 		d.resumed = true
@@ -263,27 +255,25 @@ func (d *download) accept(ctx context.Context, file *os.File, resp *http.Respons
 		return &statusError{resp.StatusCode}
 	}
 	if limit := d.fetch.library.limit(d.name); total > limit {
-		return tooLong(limit)
+		return errTooLarge(limit)
 	}
 	if total > 0 {
 		if err := d.fetch.reserve(ctx, total); err != nil {
 			return err
 		}
 	}
-	d.known.Total, d.known.Validator = total, validator(resp.Header)
-	d.fetch.total.Store(total)
-	d.fetch.done.Store(d.offset)
-	return withoutPath(writeJSON(filepath.Dir(d.path), filepath.Base(d.path)+".json", d.known, d.fetch.library.GID))
+	d.info.Total, d.info.Validator = total, validator(resp.Header)
+	return fsutil.StripPath(writeJSON(filepath.Dir(d.path), filepath.Base(d.path)+".json", d.info, d.fetch.library.GID))
 }
 
 func (d *download) startOver(file *os.File) error {
 	if err := d.restart(file); err != nil {
-		return withoutPath(err)
+		return fsutil.StripPath(err)
 	}
-	return errMoved
+	return errRangeMismatch
 }
 
-// validator is what a server recognises a file by: a weak tag does not promise the same bytes.
+// validator returns the If-Range value for a response. Weak ETags do not guarantee identical bytes.
 func validator(h http.Header) string {
 	if tag := h.Get("ETag"); strings.HasPrefix(tag, `"`) {
 		return tag
@@ -291,23 +281,12 @@ func validator(h http.Header) string {
 	return h.Get("Last-Modified")
 }
 
-// contentRange reads "bytes start-end/total"; total is 0 where it is not known.
-func contentRange(v string) (start, total int64, ok bool) {
-	v, ok = strings.CutPrefix(v, "bytes ")
-	if !ok {
-		return 0, 0, false
-	}
-	span, length, ok := strings.Cut(v, "/")
-	if !ok {
-		return 0, 0, false
-	}
-	first, last, ok := strings.Cut(span, "-")
-	if !ok {
-		return 0, 0, false
-	}
-	start, err := strconv.ParseInt(first, 10, 64)
-	end, err2 := strconv.ParseInt(last, 10, 64)
-	if err != nil || err2 != nil || start < 0 || end < start {
+// parseContentRange parses "bytes start-end/total". It returns a total of 0 for "*".
+func parseContentRange(v string) (start, total int64, ok bool) {
+	var end int64
+	var length string
+	_, err := fmt.Sscanf(v, "bytes %d-%d/%s", &start, &end, &length)
+	if err != nil || start < 0 || end < start {
 		return 0, 0, false
 	}
 	if length == "*" {
@@ -317,14 +296,14 @@ func contentRange(v string) (start, total int64, ok bool) {
 	return start, total, err == nil && total > end
 }
 
-// reason says why a download failed.
+// reason describes a download error without its URL.
 func reason(err error) string {
 	var status *statusError
 	switch {
 	case errors.As(err, &status):
 		return status.Error()
-	case errors.Is(err, errMoved):
-		return "the server contradicts itself about the file"
+	case errors.Is(err, errRangeMismatch):
+		return errRangeMismatch.Error()
 	}
 	return outbound.Reason(context.Background(), err)
 }

@@ -1,11 +1,12 @@
-// Package library fetches images, verifies them, and keeps them on the host.
+// Package library downloads, verifies and caches images.
 //
-// Everything about an image that is there is in its folder: its files, and image.json, which says what they are; that
-// file's modification time is the image's last use. A folder appears whole, by one rename, and is not changed again but
-// for image.json. What is being fetched is in a folder .fetch-…, and is taken up again after a restart.
+// Each image has a directory with its files and an image.json record, whose modification time is
+// the image's last use. The directory appears atomically, and only the record changes afterward.
+// Downloads are written to .fetch-* directories and resume after a restart.
 package library
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -20,59 +21,56 @@ import (
 	"sync"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
-	"freehold.dev/freehold/internal/metal/storage/qcow2"
+	"freehold.dev/freehold/internal/metal/storage"
 )
 
-// Room is where images hold what they take. It answers vm.ErrInsufficientCapacity.
-type Room interface {
-	Reserve(ctx context.Context, key string, bytes int64) error
-	Hold(key string, bytes int64)
-	Release(key string)
-}
-
-// Config of a Library. Fields without a default are needed.
+// Config configures a Library. Fields without a default are required.
 type Config struct {
-	// Dir is the folder of images.
+	// Dir holds the images.
 	Dir string
-	// GID may read the images.
+	// GID is the group that may read the images.
 	GID  int
-	Room Room
-	// InUse answers the refs of the images that VMs of this host are declared with. It is asked before anything is pruned.
+	Pool *storage.Pool
+	// InUse returns the image refs of all VMs. Those images are never pruned.
 	InUse func(ctx context.Context) ([]string, error)
-	// Wake is called with each user of an image that is there or has failed, on a goroutine of the library.
+	// Wake is called from a download's goroutine, for each user of the image, when it ends.
 	Wake   func(user string)
 	Logger *slog.Logger
 
-	// MaxBytes is the most that an image's disk may have, as it is served and decompressed (default 64 GiB).
+	// MaxBytes limits a disk's size, both as served and decompressed (default 64 GiB).
 	MaxBytes int64
-	// Keep is how long an unused image stays (default 24 h), and PruneEvery the time between looks (default 10 min).
-	Keep, PruneEvery time.Duration
-	// Stall is how long a server may send nothing (default 30 s), Deadline how long an image may take (default 6 h).
-	Stall, Deadline time.Duration
-	// Tries is how often a download may fail without any progress in between (default 5), Backoff the time before the
-	// first repetition, which doubles up to 30 times as much (default 1 s).
-	Tries   int
+	// StallTimeout is how long a server may send nothing (default 30 s).
+	StallTimeout time.Duration
+	// FetchTimeout limits the total time for one image (default 6 h).
+	FetchTimeout time.Duration
+	// MaxAttempts limits consecutive requests without progress (default 5).
+	MaxAttempts int
+	// Backoff is the initial delay between those requests (default 1 s).
 	Backoff time.Duration
-	// RetryFailed is the time before an image that failed is tried again, unless it is described anew; it doubles with
-	// each failure up to an hour (default 15 s).
-	RetryFailed time.Duration
-	// Parallel is the number of images that are fetched at one time (default 3).
-	Parallel  int
-	Transport http.RoundTripper
-	Tool      qcow2.Tool
+	// FailureBackoff is the initial delay before a failed image is fetched from the same URLs again
+	// (default 15 s).
+	FailureBackoff time.Duration
+	// Parallel is the maximum number of concurrent fetches (default 3).
+	Parallel int
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 }
 
-const maxRetryFailed = time.Hour
+const (
+	maxFailureBackoff = time.Hour
+	retention         = 24 * time.Hour // of an unused image
+	pruneInterval     = 10 * time.Minute
+)
 
-// Library keeps the images of a host. It implements vm.Images.
+// Library is a host's image cache. It implements vm.Images.
 type Library struct {
 	Config
 	client *http.Client
 	slots  chan struct{}
-	ctx    context.Context // of all downloads
+	ctx    context.Context // parent of all downloads
 	stop   context.CancelCauseFunc
 
 	mu      sync.Mutex
@@ -81,17 +79,17 @@ type Library struct {
 	running sync.WaitGroup
 }
 
-// entry is an image that is there, on its way, or has failed. Library.mu guards it.
+// entry is an image that is cached, downloading or failed. Library.mu guards it.
 type entry struct {
-	spec  image.Spec // as described last
+	spec  metalv1.ImageSpec // from the latest request
 	users map[string]bool
-	// wanted by the host's controller.
+	// wanted is set if the last Sync listed the image.
 	wanted bool
 
-	record *record // of an image that is there
-	fetch  *fetch  // going on
+	record *record // nil unless cached
+	fetch  *fetch  // nil unless downloading
 
-	// What failed: why, with which URLs, how often, and until when it is not tried again.
+	// After a failure, err is returned until retryAt for the URLs in tried.
 	err      error
 	tried    map[string]bool
 	failures int
@@ -100,7 +98,7 @@ type entry struct {
 
 func (e *entry) idle() bool { return len(e.users) == 0 && !e.wanted }
 
-// New answers the library of the images in its folder.
+// New returns a Library with the images found in c.Dir.
 func New(c Config) (*Library, error) {
 	defaults(&c)
 	l := &Library{Config: c, entries: map[string]*entry{}, slots: make(chan struct{}, c.Parallel), client: newClient(c)}
@@ -108,79 +106,66 @@ func New(c Config) (*Library, error) {
 	if err := os.MkdirAll(c.Dir, 0o711); err != nil {
 		return nil, err
 	}
-	folders, err := os.ReadDir(c.Dir)
+	dirs, err := os.ReadDir(c.Dir)
 	if err != nil {
 		return nil, err
 	}
-	for _, f := range folders {
+	for _, f := range dirs {
 		path := filepath.Join(c.Dir, f.Name())
 		if strings.HasPrefix(f.Name(), trashPrefix) {
 			if err := os.RemoveAll(path); err != nil {
 				return nil, err
 			}
 		}
-		if hash, fetched := strings.CutPrefix(f.Name(), fetchPrefix); fetched {
-			l.Room.Hold(roomOf(hash), allocatedBelow(path))
+		if hash, isPartial := strings.CutPrefix(f.Name(), fetchPrefix); isPartial {
+			l.Pool.Set(poolKeyForDir(hash), fsutil.Allocated(path))
 		}
 		if strings.HasPrefix(f.Name(), ".") || !f.IsDir() {
 			continue
 		}
 		r, err := readRecord(path)
-		if err != nil || folderName(r.Ref) != f.Name() {
-			l.Logger.Error("an image is damaged; it is fetched again when it is needed", slog.String("folder", f.Name()), slog.Any("error", err))
+		if err != nil || dirName(r.Ref) != f.Name() {
+			l.Logger.Error("image is corrupt and will be downloaded again on next use", slog.String("dir", f.Name()), slog.Any("error", err))
 			continue
 		}
-		l.entries[r.Ref] = &entry{spec: image.Spec{Ref: r.Ref}, users: map[string]bool{}, record: r}
-		l.Room.Hold(roomKey(r.Ref), r.allocated(path))
+		l.entries[r.Ref] = &entry{spec: metalv1.ImageSpec{Ref: r.Ref}, users: map[string]bool{}, record: r}
+		l.Pool.Set(poolKey(r.Ref), r.allocated(path))
 	}
 	return l, nil
 }
 
 func defaults(c *Config) {
-	set := func(d *time.Duration, value time.Duration) {
-		if *d == 0 {
-			*d = value
-		}
-	}
-	set(&c.Keep, 24*time.Hour)
-	set(&c.PruneEvery, 10*time.Minute)
-	set(&c.Stall, 30*time.Second)
-	set(&c.Deadline, 6*time.Hour)
-	set(&c.Backoff, time.Second)
-	set(&c.RetryFailed, 15*time.Second)
-	if c.MaxBytes == 0 {
-		c.MaxBytes = 64 << 30
-	}
-	if c.Tries == 0 {
-		c.Tries = 5
-	}
-	if c.Parallel == 0 {
-		c.Parallel = 3
-	}
+	c.StallTimeout = cmp.Or(c.StallTimeout, 30*time.Second)
+	c.FetchTimeout = cmp.Or(c.FetchTimeout, 6*time.Hour)
+	c.Backoff = cmp.Or(c.Backoff, time.Second)
+	c.FailureBackoff = cmp.Or(c.FailureBackoff, 15*time.Second)
+	c.MaxBytes = cmp.Or(c.MaxBytes, 64<<30)
+	c.MaxAttempts = cmp.Or(c.MaxAttempts, 5)
+	c.Parallel = cmp.Or(c.Parallel, 3)
 	if c.Now == nil {
 		c.Now = time.Now
 	}
 }
 
-// Run prunes until ctx ends, and closes the library then.
+// Run prunes periodically until ctx is done, then closes the library.
 func (l *Library) Run(ctx context.Context) error {
 	defer l.Close()
-	tick := time.NewTicker(l.PruneEvery)
+	tick := time.NewTicker(pruneInterval)
 	defer tick.Stop()
 	for {
-		// Not at once: which images are wanted is not known yet.
+		// Wait first: at startup, Sync has not yet reported which images are wanted.
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
 			return nil
 		}
 		if err := l.Prune(ctx); err != nil && ctx.Err() == nil {
-			l.Logger.Error("unused images cannot be removed", slog.Any("error", err))
+			l.Logger.Error("failed to prune images", slog.Any("error", err))
 		}
 	}
 }
 
-// Close ends all downloads, which go on after the next start, and waits for them.
+// Close cancels all downloads and waits for them. Their partial files are kept.
 func (l *Library) Close() {
 	l.mu.Lock()
 	l.closed = true
@@ -189,30 +174,30 @@ func (l *Library) Close() {
 	l.running.Wait()
 }
 
-// Ensure implements vm.Images. It does not wait for a download. Beside the errors told there it answers
+// Ensure implements vm.Images. It never waits for a download. It can also return
 // image.ErrUnavailable, vm.ErrInsufficientCapacity and image.ErrShuttingDown.
-func (l *Library) Ensure(_ context.Context, spec image.Spec, user string) (image.Files, error) {
+func (l *Library) Ensure(_ context.Context, spec metalv1.ImageSpec, user string) (image.Files, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return image.Files{}, image.ErrShuttingDown
 	}
-	e, err := l.describe(spec)
+	e, err := l.upsert(spec)
 	if err != nil {
 		return image.Files{}, err
 	}
-	held := e.users[user]
+	pinned := e.users[user]
 	e.users[user] = true
 	if e.record != nil {
-		files, err := e.record.files(l.folder(spec.Ref), spec)
+		files, err := e.record.files(l.dir(spec.Ref), spec)
 		if err == nil {
-			if !held {
-				l.keep(e, spec.CacheImage)
+			if !pinned {
+				l.setCacheFlag(e, spec.CacheImage)
 				l.touch(spec.Ref)
 			}
 			return files, nil
 		}
-		l.Logger.Error("an image is damaged; it is fetched again", slog.String("ref", spec.Ref), slog.Any("error", err))
+		l.Logger.Error("image is corrupt; downloading it again", slog.String("ref", spec.Ref), slog.Any("error", err))
 		e.record = nil
 	}
 	return image.Files{}, l.start(e)
@@ -236,23 +221,23 @@ func (l *Library) Release(_ context.Context, user string) error {
 	return nil
 }
 
-// Check answers image.ErrConflict when the image's ref has other content on this host.
-func (l *Library) Check(spec image.Spec) error {
+// Check returns image.ErrConflict if the host has the ref with different content.
+func (l *Library) Check(spec metalv1.ImageSpec) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.conflict(spec.Canonical())
+	return l.checkConflict(image.Canonical(spec))
 }
 
-// Sync sets which images the host's controller wants here, beside those that VMs use: they are fetched, and stay. If
-// one conflicts with what is known (image.ErrConflict), nothing changes.
-func (l *Library) Sync(_ context.Context, wanted []image.Spec) error {
+// Sync replaces the set of images to prefetch and keep. If one conflicts with an existing image, it
+// returns image.ErrConflict and changes nothing.
+func (l *Library) Sync(_ context.Context, wanted []metalv1.ImageSpec) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return image.ErrShuttingDown
 	}
 	for _, spec := range wanted {
-		if err := l.conflict(spec.Canonical()); err != nil {
+		if err := l.checkConflict(image.Canonical(spec)); err != nil {
 			return err
 		}
 	}
@@ -260,17 +245,17 @@ func (l *Library) Sync(_ context.Context, wanted []image.Spec) error {
 	for ref, e := range l.entries {
 		before[ref], e.wanted = e.wanted, false
 	}
-	var failed error
+	var errs error
 	for _, spec := range wanted {
-		e, err := l.describe(spec)
-		if err != nil { // two of one ref contradict each other
-			failed = errors.Join(failed, err)
+		e, err := l.upsert(spec)
+		if err != nil { // wanted has conflicting specs for one ref
+			errs = errors.Join(errs, err)
 			continue
 		}
 		e.wanted = true
-		l.keep(e, spec.CacheImage)
+		l.setCacheFlag(e, spec.CacheImage)
 		if e.record == nil {
-			_ = l.start(e) // what fails is tried again with the next sync
+			_ = l.start(e) // the next sync retries failures
 		}
 	}
 	for ref, e := range l.entries {
@@ -282,21 +267,10 @@ func (l *Library) Sync(_ context.Context, wanted []image.Spec) error {
 			l.abandon(ref, e)
 		}
 	}
-	return failed
+	return errs
 }
 
-// Progress tells how far an image that is being fetched has come, in bytes; total is 0 while it is not known.
-func (l *Library) Progress(ref string) (done, total int64, fetching bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	e := l.entries[ref]
-	if e == nil || e.fetch == nil {
-		return 0, 0, false
-	}
-	return e.fetch.done.Load(), e.fetch.total.Load(), true
-}
-
-// Prune removes what nobody has used for Config.Keep: images, and what is left of downloads.
+// Prune removes images and partial downloads that have been unused for 24 hours.
 func (l *Library) Prune(ctx context.Context) error {
 	inUse, err := l.InUse(ctx)
 	if err != nil {
@@ -304,72 +278,73 @@ func (l *Library) Prune(ctx context.Context) error {
 	}
 	keep := map[string]bool{}
 	for _, ref := range inUse {
-		keep[folderName(ref)] = true
+		keep[dirName(ref)] = true
 	}
-	trash, err := l.discard(keep)
+	trash, err := l.trashUnused(keep)
 	for _, path := range trash {
 		err = errors.Join(err, os.RemoveAll(path))
 	}
 	return err
 }
 
-// discard moves what is to be removed out of the way: images under the lock, so that none of them finds a new user
-// meanwhile.
-func (l *Library) discard(keep map[string]bool) (trash []string, err error) {
+// trashUnused moves expired directories to the trash. It holds the lock, so that none gains a user
+// in the meantime.
+func (l *Library) trashUnused(keep map[string]bool) (trash []string, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for ref, e := range l.entries {
 		if e.record == nil {
-			keep[folderName(ref)] = true
+			keep[dirName(ref)] = true
 			continue
 		}
-		if !e.idle() || e.record.Cache || keep[folderName(ref)] || !l.old(filepath.Join(l.folder(ref), recordName)) {
+		if !e.idle() || e.record.Cache || keep[dirName(ref)] || !l.expired(filepath.Join(l.dir(ref), recordName)) {
 			continue
 		}
-		to, err := l.away(l.folder(ref))
+		to, err := l.moveToTrash(l.dir(ref))
 		if err != nil {
 			return trash, err
 		}
 		trash = append(trash, to)
 		delete(l.entries, ref)
-		l.Room.Release(roomKey(ref))
+		l.Pool.Release(poolKey(ref))
 	}
-	folders, err := os.ReadDir(l.Dir)
-	for _, f := range folders {
-		hash, fetched := strings.CutPrefix(f.Name(), fetchPrefix)
+	dirs, err := os.ReadDir(l.Dir)
+	for _, f := range dirs {
+		hash, isPartial := strings.CutPrefix(f.Name(), fetchPrefix)
 		path := filepath.Join(l.Dir, f.Name())
-		if !fetched || keep[hash] || !l.old(path) {
+		if !isPartial || keep[hash] || !l.expired(path) {
 			continue
 		}
-		to, err := l.away(path)
+		to, err := l.moveToTrash(path)
 		if err != nil {
 			return trash, err
 		}
 		trash = append(trash, to)
-		l.Room.Release(roomOf(hash))
+		l.Pool.Release(poolKeyForDir(hash))
 	}
 	return trash, err
 }
 
-// away moves a folder out of the way, and answers where it is to be removed: that can take long, and is done without the lock.
-func (l *Library) away(path string) (trash string, err error) {
+// moveToTrash renames a directory and returns its new path, so that the slow deletion can happen
+// without the lock.
+func (l *Library) moveToTrash(path string) (trash string, err error) {
 	trash = filepath.Join(l.Dir, trashPrefix+rand.Text())
 	if err := os.Rename(path, trash); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return "", withoutPath(err)
+		return "", fsutil.StripPath(err)
 	}
 	return trash, nil
 }
 
-// old tells whether a file was not touched for Config.Keep.
-func (l *Library) old(path string) bool {
+// expired reports whether a file was last modified before the retention period.
+func (l *Library) expired(path string) bool {
 	info, err := os.Stat(path)
-	return err == nil && l.Now().Sub(info.ModTime()) >= l.Keep
+	return err == nil && l.Now().Sub(info.ModTime()) >= retention
 }
 
-// describe answers the entry of the ref, with the description as its latest.
-func (l *Library) describe(spec image.Spec) (*entry, error) {
-	spec = spec.Canonical()
-	if err := l.conflict(spec); err != nil {
+// upsert creates or updates the entry for spec.
+func (l *Library) upsert(spec metalv1.ImageSpec) (*entry, error) {
+	spec = image.Canonical(spec)
+	if err := l.checkConflict(spec); err != nil {
 		return nil, err
 	}
 	e := l.entries[spec.Ref]
@@ -384,22 +359,23 @@ func (l *Library) describe(spec image.Spec) (*entry, error) {
 	return e, nil
 }
 
-// keep notes whether an image that is there is to stay.
-func (l *Library) keep(e *entry, cache bool) {
+// setCacheFlag persists whether a cached image is exempt from pruning.
+func (l *Library) setCacheFlag(e *entry, cache bool) {
 	if e.record == nil || e.record.Cache == cache {
 		return
 	}
 	changed := *e.record
 	changed.Cache = cache
-	if err := changed.write(l.folder(changed.Ref), l.GID); err != nil {
-		l.Logger.Error("it cannot be noted how long an image is kept", slog.String("ref", changed.Ref), slog.Any("error", err))
+	if err := changed.write(l.dir(changed.Ref), l.GID); err != nil {
+		l.Logger.Error("failed to update image record", slog.String("ref", changed.Ref), slog.Any("error", err))
 		return
 	}
 	e.record = &changed
 }
 
-// conflict refuses a ref that has other content, or is being fetched with other content. One that failed has none.
-func (l *Library) conflict(spec image.Spec) error {
+// checkConflict rejects a ref that is cached or downloading with different digests. The ref of a
+// failed download can be reused.
+func (l *Library) checkConflict(spec metalv1.ImageSpec) error {
 	e := l.entries[spec.Ref]
 	switch {
 	case e == nil:
@@ -407,10 +383,11 @@ func (l *Library) conflict(spec image.Spec) error {
 	case e.record != nil && e.record.matches(spec), e.record == nil && (e.fetch == nil || sameDigests(e.spec, spec)):
 		return nil
 	}
-	return fmt.Errorf("%w: %s is known on this host with other digests; give changed content a new ref", image.ErrConflict, spec.Ref)
+	return fmt.Errorf("%w: %s already exists on this host with different digests; use a new ref", image.ErrConflict, spec.Ref)
 }
 
-// start begins to fetch, unless that is going on or has just failed.
+// start begins a fetch unless one is running or backing off. It returns image.ErrFetching or the
+// last failure.
 func (l *Library) start(e *entry) error {
 	if e.fetch != nil {
 		return image.ErrFetching
@@ -423,7 +400,7 @@ func (l *Library) start(e *entry) error {
 		e.tried = map[string]bool{}
 	}
 	e.tried[urls] = true
-	ctx, cancel := context.WithTimeout(l.ctx, l.Deadline)
+	ctx, cancel := context.WithTimeout(l.ctx, l.FetchTimeout)
 	f := &fetch{library: l, entry: e, ref: e.spec.Ref, cancel: cancel}
 	e.fetch = f
 	l.running.Go(func() {
@@ -433,35 +410,35 @@ func (l *Library) start(e *entry) error {
 	return image.ErrFetching
 }
 
-// abandon ends and forgets the fetch of an image that nobody needs any more.
+// abandon cancels and removes an incomplete image if it has no users.
 func (l *Library) abandon(ref string, e *entry) {
 	if !e.idle() {
 		return
 	}
 	if e.fetch != nil {
-		e.fetch.cancel() // and it cleans up
+		e.fetch.cancel() // finish cleans up
 		return
 	}
 	delete(l.entries, ref)
-	trash, err := l.clean(ref)
+	trash, err := l.trashPartial(ref)
 	l.running.Go(func() {
-		if err := errors.Join(err, withoutPath(os.RemoveAll(trash))); err != nil {
-			l.Logger.Error("the rest of a download cannot be removed", slog.String("ref", ref), slog.Any("error", err))
+		if err := errors.Join(err, fsutil.StripPath(os.RemoveAll(trash))); err != nil {
+			l.Logger.Error("failed to remove partial download", slog.String("ref", ref), slog.Any("error", err))
 		}
 	})
 }
 
-// clean gives up what was fetched of an image that is not whole, and answers where it is to be removed.
-func (l *Library) clean(ref string) (trash string, err error) {
-	l.Room.Release(roomKey(ref))
-	return l.away(l.fetchFolder(ref))
+// trashPartial releases a partial download's reservation and moves its files to the trash.
+func (l *Library) trashPartial(ref string) (trash string, err error) {
+	l.Pool.Release(poolKey(ref))
+	return l.moveToTrash(l.fetchDir(ref))
 }
 
-// touch notes a use.
+// touch updates an image's last-used time.
 func (l *Library) touch(ref string) {
 	now := l.Now()
-	if err := os.Chtimes(filepath.Join(l.folder(ref), recordName), now, now); err != nil {
-		l.Logger.Error("the use of an image cannot be noted", slog.String("ref", ref), slog.Any("error", err))
+	if err := os.Chtimes(filepath.Join(l.dir(ref), recordName), now, now); err != nil {
+		l.Logger.Error("failed to update image last-used time", slog.String("ref", ref), slog.Any("error", err))
 	}
 }
 
@@ -470,17 +447,17 @@ const (
 	trashPrefix = ".trash-"
 )
 
-func (l *Library) folder(ref string) string { return filepath.Join(l.Dir, folderName(ref)) }
+func (l *Library) dir(ref string) string { return filepath.Join(l.Dir, dirName(ref)) }
 
-func (l *Library) fetchFolder(ref string) string {
-	return filepath.Join(l.Dir, fetchPrefix+folderName(ref))
+func (l *Library) fetchDir(ref string) string {
+	return filepath.Join(l.Dir, fetchPrefix+dirName(ref))
 }
 
-func folderName(ref string) string {
+func dirName(ref string) string {
 	sum := sha256.Sum256([]byte(ref))
 	return hex.EncodeToString(sum[:])
 }
 
-func roomKey(ref string) string { return roomOf(folderName(ref)) }
+func poolKey(ref string) string { return poolKeyForDir(dirName(ref)) }
 
-func roomOf(folder string) string { return "image/" + folder }
+func poolKeyForDir(dir string) string { return "image/" + dir }

@@ -12,14 +12,15 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 )
 
-// qemuImage makes a file with qemu-img and answers its bytes. {} in the arguments is its path.
+// qemuImage runs commands, with {} replaced by a temporary path, and returns that file's contents.
 func qemuImage(t testing.TB, commands ...string) []byte {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "image")
-	for _, c := range commands { // words are parted by spaces, and not by no-break spaces
+	for _, c := range commands { // a no-break space stands for a space within an argument
 		args := strings.Split(strings.ReplaceAll(c, "{}", path), " ")
 		for i := range args {
 			args[i] = strings.ReplaceAll(args[i], "\u00a0", " ")
@@ -39,8 +40,8 @@ func diskImage(t testing.TB) []byte {
 	return qemuImage(t, "qemu-img create -q -f qcow2 {} 8M", "qemu-io -f qcow2 -c write\u00a0-q\u00a0-P\u00a05\u00a00\u00a01M {}")
 }
 
-func TestCompressedImagesAreRecognisedByTheirBytes(t *testing.T) {
-	w := newWorld(t)
+func TestCompressionDetection(t *testing.T) {
+	fx := newFixture(t)
 	raw := append(append(random(mib), make([]byte, 5*mib)...), 1)
 	disk := diskImage(t)
 	for name, c := range map[string]struct {
@@ -56,13 +57,13 @@ func TestCompressedImagesAreRecognisedByTheirBytes(t *testing.T) {
 		"qcow2.gz":         {gzipped(t, disk), disk, disk, image.QCOW2},
 		"qcow2.zst":        {zstded(t, disk), disk, zstded(t, disk), image.QCOW2},
 	} {
-		w.server.set(func() { w.server.files["/wrong-name.iso"] = c.served })
-		files, err := w.ensure(w.image(name, "/wrong-name.iso", c.promised), "vm")
+		fx.server.set(func() { fx.server.files["/wrong-name.iso"] = c.served })
+		files, err := fx.ensure(fx.image(name, "/wrong-name.iso", c.promised), "vm")
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		w.has(files.RootFS, c.plain)
+		fx.wantContent(files.RootFS, c.plain)
 		want := int64(len(raw)+511) &^ 511
 		if c.format == image.QCOW2 {
 			want = 8 * mib
@@ -70,20 +71,20 @@ func TestCompressedImagesAreRecognisedByTheirBytes(t *testing.T) {
 		if files.Format != c.format || files.VirtualBytes != want {
 			t.Errorf("%s: %+v", name, files)
 		}
-		// Either digest is the content's.
+		// Both the compressed and the uncompressed digest match.
 		for _, b := range [][]byte{c.served, c.plain} {
-			if err := w.lib.Check(w.image(name, "/x", b)); err != nil {
+			if err := fx.lib.Check(fx.image(name, "/x", b)); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
 	}
-	if used := w.pool.Used(); used > int64(3*len(raw)) {
-		t.Errorf("zeros are not holes: %d bytes are taken", used)
+	if used := fx.pool.Used(); used > int64(3*len(raw)) {
+		t.Errorf("file is not sparse: %d bytes allocated", used)
 	}
 }
 
-func TestLyingImagesAreRefused(t *testing.T) {
-	w := newWorld(t)
+func TestInvalidImages(t *testing.T) {
+	fx := newFixture(t)
 	disk := diskImage(t)
 	external := filepath.Join(t.TempDir(), "data")
 	bomb := gzipped(t, make([]byte, 9*mib))
@@ -101,45 +102,45 @@ func TestLyingImagesAreRefused(t *testing.T) {
 		served  []byte
 		because string
 	}{
-		"a backing file":        {qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M"), "backing file"},
-		"a compressed one":      {zstded(t, qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M")), "backing file"},
-		"a data file":           {qemuImage(t, "qemu-img create -q -f qcow2 -o data_file="+external+",data_file_raw=on {} 1M"), "external file"},
-		"snapshots":             {qemuImage(t, "qemu-img create -q -f qcow2 {} 1M", "qemu-img snapshot -c one {}"), "internal snapshots"},
-		"a gzip bomb":           {bomb, "more than the 8 MiB"},
-		"a zstd bomb":           {zstded(t, make([]byte, 9*mib)), "more than the 8 MiB"},
-		"one of unknown size":   {unsized.Bytes(), "more than the 8 MiB"},
-		"too large":             {make([]byte, 9*mib), "more than the 8 MiB"},
-		"half a gzip":           {gzipped(t, random(mib))[:mib/2], "cut off"},
-		"half a zstd":           {zstded(t, random(mib))[:mib/2], "cut off"},
-		"no gzip after all":     {append([]byte{0x1f, 0x8b}, random(100)...), "damaged"},
-		"half a qcow2":          {disk[:len(disk)-mib/2], "damaged"},
-		"the head of a qcow2":   {disk[:1000], "truncated"},
-		"a version of tomorrow": {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "version is 9"},
-		"a VMDK":                {append([]byte("KDMV"), random(1000)...), "VMDK"},
-		"an xz":                 {append([]byte("\xfd7zXZ\x00"), random(1000)...), "xz"},
-		"nothing":               {nil, "empty"},
-		"nothing, compressed":   {zstded(t, nil), "empty"},
+		"a backing file":               {qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M"), "backing file"},
+		"compressed with backing file": {zstded(t, qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M")), "backing file"},
+		"a data file":                  {qemuImage(t, "qemu-img create -q -f qcow2 -o data_file="+external+",data_file_raw=on {} 1M"), "external file"},
+		"snapshots":                    {qemuImage(t, "qemu-img create -q -f qcow2 {} 1M", "qemu-img snapshot -c one {}"), "internal snapshots"},
+		"a gzip bomb":                  {bomb, "limit of 8 MiB"},
+		"a zstd bomb":                  {zstded(t, make([]byte, 9*mib)), "limit of 8 MiB"},
+		"bomb of unknown size":         {unsized.Bytes(), "limit of 8 MiB"},
+		"too large":                    {make([]byte, 9*mib), "limit of 8 MiB"},
+		"truncated gzip":               {gzipped(t, random(mib))[:mib/2], "truncated"},
+		"truncated zstd":               {zstded(t, random(mib))[:mib/2], "truncated"},
+		"invalid gzip":                 {append([]byte{0x1f, 0x8b}, random(100)...), "corrupt"},
+		"truncated qcow2":              {disk[:len(disk)-mib/2], "corrupt"},
+		"qcow2 header only":            {disk[:1000], "truncated"},
+		"future version":               {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "unsupported version 9"},
+		"a VMDK":                       {append([]byte("KDMV"), random(1000)...), "VMDK"},
+		"an xz":                        {append([]byte("\xfd7zXZ\x00"), random(1000)...), "xz"},
+		"nothing":                      {nil, "empty"},
+		"compressed empty file":        {zstded(t, nil), "empty"},
 	} {
-		w.server.set(func() { w.server.files["/disk"] = c.served })
-		spec := w.image("it", "/disk", c.served)
+		fx.server.set(func() { fx.server.files["/disk"] = c.served })
+		spec := fx.image("it", "/disk", c.served)
 		spec.Ref = strings.ReplaceAll(strings.ToLower(name), " ", "-")
-		w.refused(spec, c.because)
+		fx.wantRejected(spec, c.because)
 	}
-	w.server.set(func() { w.server.files["/disk"] = disk })
-	w.refused(w.image("digest", "/disk", []byte("other")), "SHA-256 is "+digest(disk))
-	w.refused(w.image("digest", "/disk", []byte("other")), "rootfs")
+	fx.server.set(func() { fx.server.files["/disk"] = disk })
+	fx.wantRejected(fx.image("digest", "/disk", []byte("other")), "SHA-256 is "+digest(disk))
+	fx.wantRejected(fx.image("digest", "/disk", []byte("other")), "rootfs")
 }
 
 func TestImageFilesBelongToTheVMGroup(t *testing.T) {
 	if os.Getuid() != 0 {
 		t.Fatal("this test needs root to change file ownership")
 	}
-	w := newWorld(t)
+	fx := newFixture(t)
 	content := random(1000)
-	w.server.files["/file"] = content
-	spec := w.image("debian", "/file", content)
-	spec.Boot, spec.Kernel = image.BootKernel, w.source("/file", content)
-	files, err := w.ensure(spec, "vm")
+	fx.server.files["/file"] = content
+	spec := fx.image("debian", "/file", content)
+	spec.Boot, spec.Kernel = metalv1.BootKernel, fx.source("/file", content)
+	files, err := fx.ensure(spec, "vm")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -24,6 +24,7 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/image/library"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -33,8 +34,8 @@ import (
 
 const mib = 1 << 20
 
-// world is a host with a library, and a server of images.
-type world struct {
+// fixture is a library and an image server.
+type fixture struct {
 	t      testing.TB
 	dir    string
 	lib    *library.Library
@@ -51,7 +52,7 @@ type world struct {
 	wake     chan struct{}
 }
 
-func newWorld(t testing.TB) *world {
+func newFixture(t testing.TB) *fixture {
 	t.Helper()
 	dir, err := os.MkdirTemp("/tmp", "library")
 	if err != nil {
@@ -61,69 +62,69 @@ func newWorld(t testing.TB) *world {
 	if err := os.Chmod(dir, 0o711); err != nil {
 		t.Fatal(err)
 	}
-	w := &world{
+	fx := &fixture{
 		t: t, dir: filepath.Join(dir, "images"), server: newServer(t), log: &lockedBuffer{},
 		now: time.Now(), totalMiB: 1 << 20, woken: map[string]int{}, wake: make(chan struct{}, 100),
 	}
-	w.config = library.Config{
-		Dir: w.dir, GID: 200000, Tries: 3, Backoff: time.Millisecond, RetryFailed: time.Hour, MaxBytes: 8 * mib,
-		Logger: slog.New(slog.NewJSONHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+	fx.config = library.Config{
+		Dir: fx.dir, GID: 200000, MaxAttempts: 3, Backoff: time.Millisecond, FailureBackoff: time.Hour, MaxBytes: 8 * mib,
+		Logger: slog.New(slog.NewJSONHandler(fx.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		InUse: func(context.Context) ([]string, error) {
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			return w.inUse, nil
+			fx.mu.Lock()
+			defer fx.mu.Unlock()
+			return fx.inUse, nil
 		},
 		Wake: func(user string) {
-			w.mu.Lock()
-			w.woken[user]++
-			w.mu.Unlock()
-			w.wake <- struct{}{}
+			fx.mu.Lock()
+			fx.woken[user]++
+			fx.mu.Unlock()
+			fx.wake <- struct{}{}
 		},
-		Now: func() time.Time { w.mu.Lock(); defer w.mu.Unlock(); return w.now },
+		Now: func() time.Time { fx.mu.Lock(); defer fx.mu.Unlock(); return fx.now },
 	}
-	w.open()
+	fx.open()
 	t.Cleanup(func() {
-		w.lib.Close()
-		// Where a URL is, its signature is.
-		if log := w.log.String(); strings.Contains(log, "secret") || strings.Contains(log, w.server.URL) {
-			t.Errorf("the log tells URLs: %s", log)
+		fx.lib.Close()
+		// URLs contain signatures.
+		if log := fx.log.String(); strings.Contains(log, "secret") || strings.Contains(log, fx.server.URL) {
+			t.Errorf("log contains a URL: %s", log)
 		}
 	})
-	return w
+	return fx
 }
 
-// open is a start of the daemon.
-func (w *world) open() {
-	w.t.Helper()
-	if w.lib != nil {
-		w.lib.Close()
+// open simulates a daemon start.
+func (fx *fixture) open() {
+	fx.t.Helper()
+	if fx.lib != nil {
+		fx.lib.Close()
 	}
-	w.pool = storage.NewPool(w)
-	w.config.Room = w.pool
-	lib, err := library.New(w.config)
+	fx.pool = storage.NewPool(fx)
+	fx.config.Pool = fx.pool
+	lib, err := library.New(fx.config)
 	if err != nil {
-		w.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
-	w.lib = lib
+	fx.lib = lib
 }
 
-func (w *world) Total(context.Context) (vm.Capacity, error) {
-	return vm.Capacity{StorageMiB: w.totalMiB}, nil
+func (fx *fixture) Total(context.Context) (metalv1.Capacity, error) {
+	return metalv1.Capacity{StorageMiB: fx.totalMiB}, nil
 }
 
-func (w *world) pass(d time.Duration) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.now = w.now.Add(d)
+func (fx *fixture) advance(d time.Duration) {
+	fx.mu.Lock()
+	defer fx.mu.Unlock()
+	fx.now = fx.now.Add(d)
 }
 
-// image describes a disk of the path on the server with the digest of content.
-func (w *world) image(ref, path string, content []byte) image.Spec {
-	return image.Spec{Ref: ref, Architecture: "amd64", Boot: image.BootDisk, RootFS: w.source(path, content)}
+// image returns a spec for path on the server, with the digest of content.
+func (fx *fixture) image(ref, path string, content []byte) metalv1.ImageSpec {
+	return metalv1.ImageSpec{Ref: ref, Architecture: "amd64", Boot: metalv1.BootDisk, RootFS: fx.source(path, content)}
 }
 
-func (w *world) source(path string, content []byte) *image.Source {
-	return &image.Source{URL: w.server.URL + path + "?signature=secret", SHA256: digest(content)}
+func (fx *fixture) source(path string, content []byte) *metalv1.ImageSource {
+	return &metalv1.ImageSource{URL: fx.server.URL + path + "?signature=secret", SHA256: digest(content)}
 }
 
 func digest(b []byte) string {
@@ -131,65 +132,65 @@ func digest(b []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// ensure waits until there is an answer.
-func (w *world) ensure(spec image.Spec, user string) (image.Files, error) {
-	w.t.Helper()
+// ensure calls Ensure until the fetch has finished.
+func (fx *fixture) ensure(spec metalv1.ImageSpec, user string) (image.Files, error) {
+	fx.t.Helper()
 	for {
-		f, err := w.lib.Ensure(w.t.Context(), spec, user)
+		f, err := fx.lib.Ensure(fx.t.Context(), spec, user)
 		if !errors.Is(err, image.ErrFetching) {
 			if err != nil && (strings.Contains(err.Error(), "secret") || strings.Contains(err.Error(), "://") || strings.Contains(err.Error(), "/tmp")) {
-				w.t.Errorf("the error tells too much: %v", err)
+				fx.t.Errorf("error leaks a URL or path: %v", err)
 			}
 			return f, err
 		}
-		wait.Receive(w.t, "the fetch of "+spec.Ref+" ends", w.wake)
+		wait.Receive(fx.t, "the fetch of "+spec.Ref+" ends", fx.wake)
 	}
 }
 
-func (w *world) has(path string, content []byte) {
-	w.t.Helper()
+func (fx *fixture) wantContent(path string, content []byte) {
+	fx.t.Helper()
 	got, err := os.ReadFile(path)
 	if err != nil {
-		w.t.Error(err)
+		fx.t.Error(err)
 	} else if !bytes.Equal(got, content) {
-		w.t.Errorf("%s has %d bytes with the digest %s", filepath.Base(path), len(got), digest(got))
+		fx.t.Errorf("%s has %d bytes with the digest %s", filepath.Base(path), len(got), digest(got))
 	}
 }
 
-// empty fails if anything stays in the folder of images, but for what is being removed, or holds room.
-func (w *world) empty() {
-	w.t.Helper()
-	wait.Until(w.t, "the trash is empty", func() ([]string, bool) {
-		trash, err := filepath.Glob(filepath.Join(w.dir, ".trash-*"))
+// wantEmpty checks that no files or reservations remain.
+func (fx *fixture) wantEmpty() {
+	fx.t.Helper()
+	wait.Until(fx.t, "the trash is empty", func() ([]string, bool) {
+		trash, err := filepath.Glob(filepath.Join(fx.dir, ".trash-*"))
 		return trash, err == nil && len(trash) == 0
 	})
-	entries, err := os.ReadDir(w.dir)
-	if err != nil || len(entries) > 0 || w.pool.Used() != 0 {
-		w.t.Errorf("left behind: %v, %d bytes held, %v", entries, w.pool.Used(), err)
+	entries, err := os.ReadDir(fx.dir)
+	if err != nil || len(entries) > 0 || fx.pool.Used() != 0 {
+		fx.t.Errorf("left behind: %v, %d bytes reserved, %v", entries, fx.pool.Used(), err)
 	}
 }
 
-// refused expects that the image is refused with an integrity error that tells why, and that nothing is left of it.
-func (w *world) refused(spec image.Spec, because string) {
-	w.t.Helper()
-	_, err := w.ensure(spec, "vm")
+// wantRejected checks for an integrity error that contains because, and for complete cleanup.
+func (fx *fixture) wantRejected(spec metalv1.ImageSpec, because string) {
+	fx.t.Helper()
+	_, err := fx.ensure(spec, "vm")
 	if !errors.Is(err, image.ErrIntegrity) || !strings.Contains(err.Error(), because) {
-		w.t.Errorf("%s: %v", spec.Ref, err)
+		fx.t.Errorf("%s: %v", spec.Ref, err)
 	}
-	w.empty()
-	if err := w.lib.Release(w.t.Context(), "vm"); err != nil {
-		w.t.Error(err)
+	fx.wantEmpty()
+	if err := fx.lib.Release(fx.t.Context(), "vm"); err != nil {
+		fx.t.Error(err)
 	}
 }
 
-// server serves files, badly when told to.
+// server is a file server with fault injection.
 type server struct {
 	*httptest.Server
 
 	mu       sync.Mutex
 	files    map[string][]byte
 	requests []*http.Request
-	// cut ends each answer after so many bytes; noRange ignores ranges; status answers all with it.
+	// cut truncates each response, noRange ignores Range headers, and status overrides the status.
 	cut     int
 	noRange bool
 	noTag   bool
@@ -211,7 +212,7 @@ func (s *server) set(f func()) {
 	f()
 }
 
-func (s *server) asked() []*http.Request {
+func (s *server) received() []*http.Request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return append([]*http.Request(nil), s.requests...)
@@ -316,401 +317,400 @@ func zstded(t testing.TB, plain []byte) []byte {
 	return b.Bytes()
 }
 
-func TestImageIsFetchedOnceHoweverManyWait(t *testing.T) {
-	w := newWorld(t)
+func TestConcurrentUsersShareFetch(t *testing.T) {
+	fx := newFixture(t)
 	disk, kernel, initrd := random(3*mib), random(100), gzipped(t, random(50))
-	w.server.files = map[string][]byte{"/disk": disk, "/kernel": kernel, "/initrd": initrd}
-	spec := w.image("debian@1", "/disk", disk)
-	spec.Boot, spec.Kernel, spec.Initrd = image.BootKernel, w.source("/kernel", kernel), w.source("/initrd", initrd)
-	w.server.hold = make(chan struct{}) // Only users who ask during the fetch are woken.
+	fx.server.files = map[string][]byte{"/disk": disk, "/kernel": kernel, "/initrd": initrd}
+	spec := fx.image("debian@1", "/disk", disk)
+	spec.Boot, spec.Kernel, spec.Initrd = metalv1.BootKernel, fx.source("/kernel", kernel), fx.source("/initrd", initrd)
+	fx.server.hold = make(chan struct{}) // Only users who ask during the fetch are woken.
 	for i := range 20 {
-		if _, err := w.lib.Ensure(t.Context(), spec, fmt.Sprint("vm-", i)); err != nil && !errors.Is(err, image.ErrFetching) {
+		if _, err := fx.lib.Ensure(t.Context(), spec, fmt.Sprint("vm-", i)); err != nil && !errors.Is(err, image.ErrFetching) {
 			t.Fatal(err)
 		}
 	}
-	close(w.server.hold)
-	files, err := w.ensure(spec, "vm-0")
+	close(fx.server.hold)
+	files, err := fx.ensure(spec, "vm-0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if n := len(w.server.asked()); n != 3 {
-		t.Errorf("the server was asked %d times", n)
+	if n := len(fx.server.received()); n != 3 {
+		t.Errorf("server received %d requests", n)
 	}
 	if files.Format != image.Raw || files.VirtualBytes != 3*mib {
 		t.Errorf("found %+v", files)
 	}
-	w.has(files.RootFS, disk)
-	w.has(files.Kernel, kernel)
-	w.has(files.Initrd, initrd)
+	fx.wantContent(files.RootFS, disk)
+	fx.wantContent(files.Kernel, kernel)
+	fx.wantContent(files.Initrd, initrd)
 	out, err := exec.CommandContext(t.Context(), "stat", "-c", "%a", files.RootFS, files.Kernel, filepath.Dir(files.RootFS)).Output()
 	if err != nil || string(out) != "440\n440\n750\n" {
 		t.Errorf("the files are %s %v", out, err)
 	}
 	entries, _ := os.ReadDir(filepath.Dir(files.RootFS))
 	if len(entries) != 4 {
-		t.Errorf("the folder has %v", entries)
+		t.Errorf("directory has %v", entries)
 	}
 	for i := range 20 {
-		for w.wokenOf(fmt.Sprint("vm-", i)) == 0 {
-			wait.Receive(t, fmt.Sprintf("vm-%d is woken", i), w.wake)
+		for fx.wakeCount(fmt.Sprint("vm-", i)) == 0 {
+			wait.Receive(t, fmt.Sprintf("vm-%d is woken", i), fx.wake)
 		}
 	}
-	used := w.pool.Used()
-	w.open()
-	if again, err := w.lib.Ensure(t.Context(), spec, "vm-0"); err != nil || again != files {
+	used := fx.pool.Used()
+	fx.open()
+	if again, err := fx.lib.Ensure(t.Context(), spec, "vm-0"); err != nil || again != files {
 		t.Errorf("after a restart: %+v, %v", again, err)
 	}
-	if w.pool.Used() != used || used < 3*mib {
-		t.Errorf("%d bytes are held, and %d after a restart", used, w.pool.Used())
+	if fx.pool.Used() != used || used < 3*mib {
+		t.Errorf("%d bytes are reserved, and %d after a restart", used, fx.pool.Used())
 	}
 }
 
-func (w *world) wokenOf(user string) int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.woken[user]
+func (fx *fixture) wakeCount(user string) int {
+	fx.mu.Lock()
+	defer fx.mu.Unlock()
+	return fx.woken[user]
 }
 
-func TestKernelsOfSnapshotsAreDecompressed(t *testing.T) {
-	w := newWorld(t)
+func TestKernelIsDecompressed(t *testing.T) {
+	fx := newFixture(t)
 	disk, kernel, initrd := random(1000), random(2000), gzipped(t, random(500))
-	w.server.files = map[string][]byte{"/d": disk, "/k": zstded(t, kernel), "/i": zstded(t, initrd)}
-	spec := w.image("snapshot", "/d", disk)
-	spec.Boot, spec.Kernel, spec.Initrd = image.BootKernel, w.source("/k", kernel), w.source("/i", initrd)
-	files, err := w.ensure(spec, "vm")
+	fx.server.files = map[string][]byte{"/d": disk, "/k": zstded(t, kernel), "/i": zstded(t, initrd)}
+	spec := fx.image("snapshot", "/d", disk)
+	spec.Boot, spec.Kernel, spec.Initrd = metalv1.BootKernel, fx.source("/k", kernel), fx.source("/i", initrd)
+	files, err := fx.ensure(spec, "vm")
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.has(files.Kernel, kernel)
-	w.has(files.Initrd, initrd)
+	fx.wantContent(files.Kernel, kernel)
+	fx.wantContent(files.Initrd, initrd)
 }
 
-func TestDownloadGoesOnWhereItWasCut(t *testing.T) {
+func TestDownloadResumesAfterDisconnect(t *testing.T) {
 	for _, noTag := range []bool{false, true} {
-		w := newWorld(t)
+		fx := newFixture(t)
 		disk := random(2*mib + 77)
-		w.server.files["/disk"] = disk
-		w.server.cut, w.server.noTag = 500_000, noTag
-		files, err := w.ensure(w.image("debian", "/disk", disk), "vm")
+		fx.server.files["/disk"] = disk
+		fx.server.cut, fx.server.noTag = 500_000, noTag
+		files, err := fx.ensure(fx.image("debian", "/disk", disk), "vm")
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.has(files.RootFS, disk)
-		if n := len(w.server.asked()); n != 5 {
-			t.Errorf("the server was asked %d times", n)
+		fx.wantContent(files.RootFS, disk)
+		if n := len(fx.server.received()); n != 5 {
+			t.Errorf("server received %d requests", n)
 		}
 	}
 }
 
-func TestDownloadGoesOnAfterARestart(t *testing.T) {
-	w := newWorld(t)
+func TestDownloadResumesAfterRestart(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(2 * mib)
-	w.server.files["/disk"] = disk
-	w.server.hold = make(chan struct{})
-	spec := w.image("debian", "/disk", disk)
-	if _, err := w.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	spec := fx.image("debian", "/disk", disk)
+	if _, err := fx.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.untilProgress("debian", func(p progress) bool { return p.done == mib && p.total == 2*mib })
-	w.open()
-	if _, _, fetching := w.lib.Progress("debian"); fetching {
-		t.Error("an image is fetched that nobody asked for")
+	fx.untilDownloaded(mib)
+	fx.open()
+	if fx.lib.Fetching("debian") {
+		t.Error("download resumed before the image was requested")
 	}
-	close(w.server.hold)
-	files, err := w.ensure(spec, "vm")
+	close(fx.server.hold)
+	files, err := fx.ensure(spec, "vm")
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.has(files.RootFS, disk)
-	asked := w.server.asked()
-	if r := asked[len(asked)-1]; len(asked) != 2 || r.Header.Get("Range") != "bytes=1048576-" || r.Header.Get("If-Range") == "" {
-		t.Errorf("%d requests, the last with %v", len(asked), r.Header)
+	fx.wantContent(files.RootFS, disk)
+	received := fx.server.received()
+	if r := received[len(received)-1]; len(received) != 2 || r.Header.Get("Range") != "bytes=1048576-" || r.Header.Get("If-Range") == "" {
+		t.Errorf("%d requests, the last with %v", len(received), r.Header)
 	}
 }
 
-// untilProgress waits until ok accepts the download progress of the image.
-func (w *world) untilProgress(ref string, ok func(progress) bool) {
-	w.t.Helper()
-	wait.Until(w.t, "the download of "+ref+" progresses", func() (p progress, _ bool) {
-		p.done, p.total, p.fetching = w.lib.Progress(ref)
-		return p, ok(p)
+// untilDownloaded waits until the only partial download has at least n bytes.
+func (fx *fixture) untilDownloaded(n int64) {
+	fx.t.Helper()
+	wait.Until(fx.t, "the download progresses", func() ([]string, bool) {
+		parts, _ := filepath.Glob(filepath.Join(fx.dir, ".fetch-*", "rootfs.part"))
+		if len(parts) != 1 {
+			return parts, false
+		}
+		info, err := os.Stat(parts[0])
+		return parts, err == nil && info.Size() >= n
 	})
 }
 
-type progress struct {
-	done, total int64
-	fetching    bool
-}
-
-// A loss of power may leave a beginning that has the length, and not the bytes.
-func TestDamagedBeginningIsFetchedAgain(t *testing.T) {
-	w := newWorld(t)
+// After a power loss, a partial download can have the right length but the wrong contents.
+func TestCorruptPartialDownload(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(2 * mib)
-	w.server.files["/disk"] = disk
-	w.server.hold = make(chan struct{})
-	spec := w.image("debian", "/disk", disk)
-	if _, err := w.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	spec := fx.image("debian", "/disk", disk)
+	if _, err := fx.lib.Ensure(t.Context(), spec, "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.untilProgress("debian", func(p progress) bool { return p.done == mib })
-	w.lib.Close()
-	parts, err := filepath.Glob(filepath.Join(w.dir, ".fetch-*", "rootfs.part"))
+	fx.untilDownloaded(mib)
+	fx.lib.Close()
+	parts, err := filepath.Glob(filepath.Join(fx.dir, ".fetch-*", "rootfs.part"))
 	if err != nil || len(parts) != 1 {
 		t.Fatal(parts, err)
 	}
 	if err := os.WriteFile(parts[0], make([]byte, mib), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	w.open()
-	close(w.server.hold)
-	files, err := w.ensure(spec, "vm")
+	fx.open()
+	close(fx.server.hold)
+	files, err := fx.ensure(spec, "vm")
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.has(files.RootFS, disk)
+	fx.wantContent(files.RootFS, disk)
 }
 
-func TestFileThatChangesOnTheServerIsFetchedFromItsBeginning(t *testing.T) {
-	w := newWorld(t)
+func TestFileChangesDuringDownload(t *testing.T) {
+	fx := newFixture(t)
 	before, disk := random(mib), random(2*mib)
-	w.server.files["/disk"] = before
-	w.server.hold = make(chan struct{})
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/disk", disk), "vm"); !errors.Is(err, image.ErrFetching) {
+	fx.server.files["/disk"] = before
+	fx.server.hold = make(chan struct{})
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/disk", disk), "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	w.untilProgress("debian", func(p progress) bool { return p.done > 0 })
-	w.open()
-	w.server.set(func() { w.server.files["/disk"] = disk })
-	close(w.server.hold)
-	files, err := w.ensure(w.image("debian", "/disk", disk), "vm")
+	fx.untilDownloaded(1)
+	fx.open()
+	fx.server.set(func() { fx.server.files["/disk"] = disk })
+	close(fx.server.hold)
+	files, err := fx.ensure(fx.image("debian", "/disk", disk), "vm")
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.has(files.RootFS, disk)
+	fx.wantContent(files.RootFS, disk)
 }
 
-func TestSilentServerIsGivenUp(t *testing.T) {
-	w := newWorld(t)
-	w.config.Stall = 100 * time.Millisecond
-	w.open()
+func TestStallTimeout(t *testing.T) {
+	fx := newFixture(t)
+	fx.config.StallTimeout = 100 * time.Millisecond
+	fx.open()
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	w.server.hold = make(chan struct{})
-	defer close(w.server.hold)
-	_, err := w.ensure(w.image("debian", "/disk", disk), "vm")
-	// On a machine that is busy the server may be late to answer at all.
-	if !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "stalls") && !strings.Contains(err.Error(), "in time") {
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	defer close(fx.server.hold)
+	_, err := fx.ensure(fx.image("debian", "/disk", disk), "vm")
+	// On a busy machine, the header timeout can fire first.
+	if !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "stalled") && !strings.Contains(err.Error(), "timed out") {
 		t.Errorf("Ensure: %v", err)
 	}
 }
 
-func TestImageThatTakesTooLongIsGivenUp(t *testing.T) {
-	w := newWorld(t)
-	w.config.Deadline, w.config.Parallel = 20*time.Millisecond, 1
-	w.open()
+func TestFetchTimeout(t *testing.T) {
+	fx := newFixture(t)
+	fx.config.FetchTimeout, fx.config.Parallel = 20*time.Millisecond, 1
+	fx.open()
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	w.server.hold = make(chan struct{})
-	defer close(w.server.hold)
-	for _, ref := range []string{"a", "b"} { // one is fetched, and one waits for its turn
-		if _, err := w.lib.Ensure(t.Context(), w.image(ref, "/disk", disk), ref); !errors.Is(err, image.ErrFetching) {
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	defer close(fx.server.hold)
+	for _, ref := range []string{"a", "b"} { // one downloads while the other is queued
+		if _, err := fx.lib.Ensure(t.Context(), fx.image(ref, "/disk", disk), ref); !errors.Is(err, image.ErrFetching) {
 			t.Fatal(err)
 		}
 	}
 	for _, ref := range []string{"a", "b"} {
-		if _, err := w.ensure(w.image(ref, "/disk", disk), ref); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "longer than 20ms") {
+		if _, err := fx.ensure(fx.image(ref, "/disk", disk), ref); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "timed out after 20ms") {
 			t.Errorf("%s: %v", ref, err)
 		}
 	}
 }
 
-func TestServersThatRefuse(t *testing.T) {
-	for status, asked := range map[int]int{403: 1, 404: 1, 500: 3, 503: 3, 429: 3} {
-		w := newWorld(t)
-		w.server.status = status
-		_, err := w.ensure(w.image("debian", "/disk", nil), "vm")
-		if !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), strconv.Itoa(status)) || len(w.server.asked()) != asked {
-			t.Errorf("%d: %v after %d requests", status, err, len(w.server.asked()))
+func TestServerErrors(t *testing.T) {
+	for status, received := range map[int]int{403: 1, 404: 1, 500: 3, 503: 3, 429: 3} {
+		fx := newFixture(t)
+		fx.server.status = status
+		_, err := fx.ensure(fx.image("debian", "/disk", nil), "vm")
+		if !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), strconv.Itoa(status)) || len(fx.server.received()) != received {
+			t.Errorf("%d: %v after %d requests", status, err, len(fx.server.received()))
 		}
 	}
-	w := newWorld(t)
-	spec := w.image("debian", "/disk", nil)
-	w.server.Close()
-	if _, err := w.ensure(spec, "vm"); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "refuses connections") {
-		t.Errorf("a server that is gone: %v", err)
+	fx := newFixture(t)
+	spec := fx.image("debian", "/disk", nil)
+	fx.server.Close()
+	if _, err := fx.ensure(spec, "vm"); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
+		t.Errorf("closed server: %v", err)
 	}
 }
 
-func TestFailureIsRememberedUntilTheImageIsDescribedAnew(t *testing.T) {
-	w := newWorld(t)
+func TestFailureBackoff(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(mib)
-	w.server.files["/good"], w.server.files["/bad"] = disk, random(100)
-	bad := w.image("debian", "/bad", disk)
-	if _, err := w.ensure(bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
+	fx.server.files["/good"], fx.server.files["/bad"] = disk, random(100)
+	bad := fx.image("debian", "/bad", disk)
+	if _, err := fx.ensure(bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
 		t.Fatal(err)
 	}
 	for range 5 {
-		if _, err := w.lib.Ensure(t.Context(), bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
+		if _, err := fx.lib.Ensure(t.Context(), bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
 			t.Fatal(err)
 		}
 	}
-	if n := len(w.server.asked()); n != 1 {
+	if n := len(fx.server.received()); n != 1 {
 		t.Errorf("a bad image was fetched %d times", n)
 	}
-	w.pass(2 * time.Hour)
-	if _, err := w.lib.Ensure(t.Context(), bad, "vm"); !errors.Is(err, image.ErrFetching) {
-		t.Errorf("after a while: %v", err)
+	fx.advance(2 * time.Hour)
+	if _, err := fx.lib.Ensure(t.Context(), bad, "vm"); !errors.Is(err, image.ErrFetching) {
+		t.Errorf("after the backoff: %v", err)
 	}
-	if _, err := w.ensure(bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
+	if _, err := fx.ensure(bad, "vm"); !errors.Is(err, image.ErrIntegrity) {
 		t.Error(err)
 	}
-	if _, err := w.ensure(w.image("debian", "/good", disk), "vm"); err != nil {
+	if _, err := fx.ensure(fx.image("debian", "/good", disk), "vm"); err != nil {
 		t.Errorf("from another URL: %v", err)
 	}
 }
 
-func TestWrongDigestIsCorrectedUnderTheSameRef(t *testing.T) {
-	w := newWorld(t)
+func TestFailedRefCanBeReused(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	if _, err := w.ensure(w.image("debian", "/disk", []byte("typo")), "vm-1"); !errors.Is(err, image.ErrIntegrity) {
+	fx.server.files["/disk"] = disk
+	if _, err := fx.ensure(fx.image("debian", "/disk", []byte("typo")), "vm-1"); !errors.Is(err, image.ErrIntegrity) {
 		t.Fatal(err)
 	}
-	if _, err := w.ensure(w.image("debian", "/disk", disk), "vm-2"); err != nil {
+	if _, err := fx.ensure(fx.image("debian", "/disk", disk), "vm-2"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.ensure(w.image("debian", "/disk", []byte("typo")), "vm-1"); !errors.Is(err, image.ErrConflict) {
-		t.Errorf("the first description: %v", err)
+	if _, err := fx.ensure(fx.image("debian", "/disk", []byte("typo")), "vm-1"); !errors.Is(err, image.ErrConflict) {
+		t.Errorf("original spec: %v", err)
 	}
 }
 
-func TestSameRefWithOtherContentIsAConflict(t *testing.T) {
-	w := newWorld(t)
+func TestRefConflict(t *testing.T) {
+	fx := newFixture(t)
 	disk, other := random(mib), random(100)
-	w.server.files = map[string][]byte{"/disk": disk, "/other": other}
-	w.server.hold = make(chan struct{})
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/disk", disk), "vm-1"); !errors.Is(err, image.ErrFetching) {
+	fx.server.files = map[string][]byte{"/disk": disk, "/other": other}
+	fx.server.hold = make(chan struct{})
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/disk", disk), "vm-1"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/other", other), "vm-2"); !errors.Is(err, image.ErrConflict) {
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/other", other), "vm-2"); !errors.Is(err, image.ErrConflict) {
 		t.Errorf("while it is fetched: %v", err)
 	}
-	close(w.server.hold)
-	if _, err := w.ensure(w.image("debian", "/disk", disk), "vm-1"); err != nil {
+	close(fx.server.hold)
+	if _, err := fx.ensure(fx.image("debian", "/disk", disk), "vm-1"); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.lib.Check(w.image("debian", "/other", other)); !errors.Is(err, image.ErrConflict) {
+	if err := fx.lib.Check(fx.image("debian", "/other", other)); !errors.Is(err, image.ErrConflict) {
 		t.Errorf("Check: %v", err)
 	}
-	if err := w.lib.Sync(t.Context(), []image.Spec{w.image("debian", "/other", other)}); !errors.Is(err, image.ErrConflict) {
+	if err := fx.lib.Sync(t.Context(), []metalv1.ImageSpec{fx.image("debian", "/other", other)}); !errors.Is(err, image.ErrConflict) {
 		t.Errorf("Sync: %v", err)
 	}
-	withKernel := w.image("debian", "/disk", disk)
-	withKernel.Kernel = w.source("/other", other)
-	if err := w.lib.Check(withKernel); !errors.Is(err, image.ErrConflict) {
+	withKernel := fx.image("debian", "/disk", disk)
+	withKernel.Kernel = fx.source("/other", other)
+	if err := fx.lib.Check(withKernel); !errors.Is(err, image.ErrConflict) {
 		t.Errorf("with a kernel: %v", err)
 	}
-	w.open()
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/other", other), "vm-2"); !errors.Is(err, image.ErrConflict) {
+	fx.open()
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/other", other), "vm-2"); !errors.Is(err, image.ErrConflict) {
 		t.Errorf("after a restart: %v", err)
 	}
 }
 
-func TestLengthsThatLie(t *testing.T) {
-	w := newWorld(t)
+func TestWrongContentLength(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	w.server.set(func() { w.server.claim = 1000 })
-	if _, err := w.ensure(w.image("more", "/disk", disk), "vm"); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "contradicts itself") {
-		t.Errorf("a server that promises more: %v", err)
+	fx.server.files["/disk"] = disk
+	fx.server.set(func() { fx.server.claim = 1000 })
+	if _, err := fx.ensure(fx.image("more", "/disk", disk), "vm"); !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "inconsistent range") {
+		t.Errorf("overstated length: %v", err)
 	}
-	if n := len(w.server.asked()); n > 10 {
-		t.Errorf("it was asked %d times", n)
+	if n := len(fx.server.received()); n > 10 {
+		t.Errorf("server received %d requests", n)
 	}
-	w.lib.Release(t.Context(), "vm")
-	w.empty()
-	w.server.set(func() { w.server.claim = -1000 })
-	w.refused(w.image("less", "/disk", disk), "SHA-256")
-	w.server.set(func() { w.server.claim = 1 << 40 })
-	w.refused(w.image("much-more", "/disk", disk), "more than the 8 MiB")
+	fx.lib.Release(t.Context(), "vm")
+	fx.wantEmpty()
+	fx.server.set(func() { fx.server.claim = -1000 })
+	fx.wantRejected(fx.image("less", "/disk", disk), "SHA-256")
+	fx.server.set(func() { fx.server.claim = 1 << 40 })
+	fx.wantRejected(fx.image("much-more", "/disk", disk), "limit of 8 MiB")
 }
 
-func TestFullHostTakesNoImage(t *testing.T) {
-	w := newWorld(t)
-	w.totalMiB = 4
+func TestInsufficientCapacity(t *testing.T) {
+	fx := newFixture(t)
+	fx.totalMiB = 4
 	for name, b := range map[string][]byte{"plain": random(5 * mib), "zipped": zstded(t, append(random(3*mib), random(3*mib)...))} {
-		w.server.set(func() { w.server.files["/disk"] = b })
-		if _, err := w.ensure(w.image(name, "/disk", b), "vm"); !errors.Is(err, vm.ErrInsufficientCapacity) {
+		fx.server.set(func() { fx.server.files["/disk"] = b })
+		if _, err := fx.ensure(fx.image(name, "/disk", b), "vm"); !errors.Is(err, vm.ErrInsufficientCapacity) {
 			t.Errorf("%s: %v", name, err)
 		}
-		w.empty()
-		w.lib.Release(t.Context(), "vm")
+		fx.wantEmpty()
+		fx.lib.Release(t.Context(), "vm")
 	}
 }
 
-func TestImageThatNobodyNeedsAnyMoreIsNotFetched(t *testing.T) {
-	w := newWorld(t)
+func TestReleaseCancelsFetch(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	w.server.hold = make(chan struct{})
-	defer close(w.server.hold)
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/disk", disk), "vm"); !errors.Is(err, image.ErrFetching) {
+	fx.server.files["/disk"] = disk
+	fx.server.hold = make(chan struct{})
+	defer close(fx.server.hold)
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/disk", disk), "vm"); !errors.Is(err, image.ErrFetching) {
 		t.Fatal(err)
 	}
-	if err := w.lib.Release(t.Context(), "vm"); err != nil {
+	if err := fx.lib.Release(t.Context(), "vm"); err != nil {
 		t.Fatal(err)
 	}
 	wait.Until(t, "the fetch is canceled and its files are removed", func() (string, bool) {
-		_, _, fetching := w.lib.Progress("debian")
-		entries, _ := os.ReadDir(w.dir)
+		fetching := fx.lib.Fetching("debian")
+		entries, _ := os.ReadDir(fx.dir)
 		return fmt.Sprintf("fetching: %t, files: %v", fetching, entries), !fetching && len(entries) == 0
 	})
-	w.empty()
+	fx.wantEmpty()
 }
 
-func TestRenewedURLIsUsedForTheRest(t *testing.T) {
-	w := newWorld(t)
+func TestDownloadUsesRenewedURL(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(mib)
-	w.server.files["/disk"] = disk
-	w.server.status = 403
-	spec := w.image("debian", "/disk", disk)
-	if _, err := w.ensure(spec, "vm"); !errors.Is(err, image.ErrUnavailable) {
+	fx.server.files["/disk"] = disk
+	fx.server.status = 403
+	spec := fx.image("debian", "/disk", disk)
+	if _, err := fx.ensure(spec, "vm"); !errors.Is(err, image.ErrUnavailable) {
 		t.Fatal(err)
 	}
-	w.server.set(func() { w.server.status = 0 })
-	renewed := w.image("debian", "/disk", disk)
+	fx.server.set(func() { fx.server.status = 0 })
+	renewed := fx.image("debian", "/disk", disk)
 	renewed.RootFS.URL += "&expires=later"
-	if _, err := w.ensure(renewed, "vm"); err != nil {
+	if _, err := fx.ensure(renewed, "vm"); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func TestUnusedImagesAreRemovedAfterADay(t *testing.T) {
-	w := newWorld(t)
+func TestPrune(t *testing.T) {
+	fx := newFixture(t)
 	for _, name := range []string{"a", "b", "c", "d", "e"} {
 		disk := []byte(strings.Repeat(name, 1000))
-		w.server.set(func() { w.server.files["/"+name] = disk })
-		spec := w.image(name, "/"+name, disk)
+		fx.server.set(func() { fx.server.files["/"+name] = disk })
+		spec := fx.image(name, "/"+name, disk)
 		spec.CacheImage = name == "b"
 		if name == "d" {
-			if err := w.lib.Sync(t.Context(), []image.Spec{spec}); err != nil {
+			if err := fx.lib.Sync(t.Context(), []metalv1.ImageSpec{spec}); err != nil {
 				t.Fatal(err)
 			}
-			w.untilProgress("d", func(p progress) bool { return !p.fetching })
+			wait.Until(t, "the prefetch finishes", func() (string, bool) { return name, !fx.lib.Fetching(name) })
 			continue
 		}
-		if _, err := w.ensure(spec, "vm-"+name); err != nil {
+		if _, err := fx.ensure(spec, "vm-"+name); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for _, name := range []string{"a", "b", "e"} {
-		if err := w.lib.Release(t.Context(), "vm-"+name); err != nil {
+		if err := fx.lib.Release(t.Context(), "vm-"+name); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.inUse = []string{"e"} // a VM that has not asked since the last start
+	fx.inUse = []string{"e"} // a VM that has not pinned its image since the restart
 	left := func() string {
-		entries, err := os.ReadDir(w.dir)
+		entries, err := os.ReadDir(fx.dir)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -723,62 +723,62 @@ func TestUnusedImagesAreRemovedAfterADay(t *testing.T) {
 			}
 		}
 		if len(names) != len(entries) {
-			t.Errorf("there are %v", entries)
+			t.Errorf("directory has %v", entries)
 		}
 		return names
 	}
 	prune := func(want string) {
 		t.Helper()
-		if err := w.lib.Prune(t.Context()); err != nil {
+		if err := fx.lib.Prune(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		if got := left(); got != want {
-			t.Errorf("left are %s instead of %s", got, want)
+			t.Errorf("remaining images = %s, want %s", got, want)
 		}
 	}
-	w.pass(23 * time.Hour)
+	fx.advance(23 * time.Hour)
 	prune("abcde")
-	w.pass(2 * time.Hour)
+	fx.advance(2 * time.Hour)
 	prune("bcde")
-	if err := w.lib.Sync(t.Context(), nil); err != nil {
+	if err := fx.lib.Sync(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
 	prune("bcde")
-	w.pass(25 * time.Hour)
+	fx.advance(25 * time.Hour)
 	prune("bce")
-	w.open()
-	w.inUse = []string{"c", "e"}
-	prune("bce") // c's VM has not asked yet, but there is a record of it
-	w.inUse = []string{"c"}
+	fx.open()
+	fx.inUse = []string{"c", "e"}
+	prune("bce") // c is not pinned yet, but its VM has a record
+	fx.inUse = []string{"c"}
 	prune("bc")
-	if _, err := w.ensure(w.image("b", "/b", []byte(strings.Repeat("b", 1000))), "vm-b"); err != nil {
+	if _, err := fx.ensure(fx.image("b", "/b", []byte(strings.Repeat("b", 1000))), "vm-b"); err != nil {
 		t.Fatal(err)
 	}
-	w.lib.Release(t.Context(), "vm-b")
-	w.pass(25 * time.Hour)
+	fx.lib.Release(t.Context(), "vm-b")
+	fx.advance(25 * time.Hour)
 	prune("c")
 }
 
-func TestClosedLibraryTakesNothingUp(t *testing.T) {
-	w := newWorld(t)
-	w.lib.Close()
-	if _, err := w.lib.Ensure(t.Context(), w.image("debian", "/disk", nil), "vm"); !errors.Is(err, image.ErrShuttingDown) {
+func TestEnsureAfterClose(t *testing.T) {
+	fx := newFixture(t)
+	fx.lib.Close()
+	if _, err := fx.lib.Ensure(t.Context(), fx.image("debian", "/disk", nil), "vm"); !errors.Is(err, image.ErrShuttingDown) {
 		t.Errorf("Ensure: %v", err)
 	}
 }
 
-func TestRedirectDoesNotTellTheSignature(t *testing.T) {
-	w := newWorld(t)
+func TestRedirectOmitsReferer(t *testing.T) {
+	fx := newFixture(t)
 	disk := random(1000)
-	w.server.files["/disk"] = disk
-	first := httptest.NewServer(http.RedirectHandler(w.server.URL+"/disk", http.StatusFound))
-	defer first.Close()
-	spec := w.image("debian", "/disk", disk)
-	spec.RootFS.URL = first.URL + "/?signature=secret"
-	if _, err := w.ensure(spec, "vm"); err != nil {
+	fx.server.files["/disk"] = disk
+	prefix := httptest.NewServer(http.RedirectHandler(fx.server.URL+"/disk", http.StatusFound))
+	defer prefix.Close()
+	spec := fx.image("debian", "/disk", disk)
+	spec.RootFS.URL = prefix.URL + "/?signature=secret"
+	if _, err := fx.ensure(spec, "vm"); err != nil {
 		t.Fatal(err)
 	}
-	if r := w.server.asked()[0]; r.Header.Get("Referer") != "" {
-		t.Errorf("the next server is told %s", r.Header.Get("Referer"))
+	if r := fx.server.received()[0]; r.Header.Get("Referer") != "" {
+		t.Errorf("redirect leaked Referer %s", r.Header.Get("Referer"))
 	}
 }

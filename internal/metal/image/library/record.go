@@ -4,15 +4,19 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 
+	"github.com/google/renameio/v2"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 )
 
-// Names of the artifacts, and of their files.
+// File names in an image directory.
 const (
 	rootfs     = "rootfs"
 	kernel     = "kernel"
@@ -20,187 +24,109 @@ const (
 	recordName = "image.json"
 )
 
-// record is what image.json says of the image in its folder.
+// record is the content of image.json.
 type record struct {
-	Ref          string            `json:"ref"`
-	Files        map[string]stored `json:"files"`
-	Format       image.Format      `json:"format"`
-	VirtualBytes int64             `json:"virtual_bytes"`
-	Cache        bool              `json:"cache"`
+	Ref          string                `json:"ref"`
+	Files        map[string]fileRecord `json:"files"`
+	Format       image.Format          `json:"format"`
+	VirtualBytes int64                 `json:"virtual_bytes"`
+	Cache        bool                  `json:"cache"`
 }
 
-// stored is one artifact that was verified.
-type stored struct {
+// fileRecord describes a verified artifact.
+type fileRecord struct {
 	Bytes int64 `json:"bytes"`
-	// Served is the digest of what the server sent, Plain that of the file.
+	// Served is the digest of the download. Plain is the digest of the stored, decompressed file.
 	Served string `json:"served"`
 	Plain  string `json:"plain"`
 }
 
-func (s stored) is(digest string) bool { return s.Served == digest || s.Plain == digest }
+func (s fileRecord) hasDigest(digest string) bool { return s.Served == digest || s.Plain == digest }
 
-// artifacts are the sources that there are, by name.
-func artifacts(spec image.Spec) map[string]image.Source {
-	all := map[string]image.Source{}
-	for name, src := range map[string]*image.Source{rootfs: spec.RootFS, kernel: spec.Kernel, initrd: spec.Initrd} {
-		if src != nil {
-			all[name] = *src
-		}
-	}
-	return all
+func sameDigests(a, b metalv1.ImageSpec) bool {
+	return maps.EqualFunc(image.Sources(a), image.Sources(b), func(x, y metalv1.ImageSource) bool { return x.SHA256 == y.SHA256 })
 }
 
-func sameDigests(a, b image.Spec) bool {
-	as, bs := artifacts(a), artifacts(b)
-	if len(as) != len(bs) {
-		return false
-	}
-	for name := range as {
-		if as[name].SHA256 != bs[name].SHA256 {
-			return false
-		}
-	}
-	return true
-}
-
-func urlsOf(spec image.Spec) string {
-	all := artifacts(spec)
+func urlsOf(spec metalv1.ImageSpec) string {
+	all := image.Sources(spec)
 	return strings.Join([]string{all[rootfs].URL, all[kernel].URL, all[initrd].URL}, "\n")
 }
 
-func (r *record) matches(spec image.Spec) bool {
-	all := artifacts(spec)
-	if len(all) != len(r.Files) {
-		return false
-	}
-	for name, src := range all {
-		if !r.Files[name].is(src.SHA256) {
-			return false
-		}
-	}
-	return true
+func (r *record) matches(spec metalv1.ImageSpec) bool {
+	return maps.EqualFunc(r.Files, image.Sources(spec), func(f fileRecord, src metalv1.ImageSource) bool { return f.hasDigest(src.SHA256) })
 }
 
-// files answers the image's files, after a look whether they are there.
-func (r *record) files(folder string, spec image.Spec) (image.Files, error) {
-	if err := r.check(folder); err != nil {
+// files returns the paths of the image's files, after checking their sizes.
+func (r *record) files(dir string, spec metalv1.ImageSpec) (image.Files, error) {
+	if err := r.check(dir); err != nil {
 		return image.Files{}, err
 	}
-	f := image.Files{RootFS: filepath.Join(folder, rootfs), Format: r.Format, VirtualBytes: r.VirtualBytes}
+	f := image.Files{RootFS: filepath.Join(dir, rootfs), Format: r.Format, VirtualBytes: r.VirtualBytes}
 	if spec.Kernel != nil {
-		f.Kernel = filepath.Join(folder, kernel)
+		f.Kernel = filepath.Join(dir, kernel)
 	}
 	if spec.Initrd != nil {
-		f.Initrd = filepath.Join(folder, initrd)
+		f.Initrd = filepath.Join(dir, initrd)
 	}
 	return f, nil
 }
 
-func (r *record) check(folder string) error {
+func (r *record) check(dir string) error {
 	for name, s := range r.Files {
-		info, err := os.Stat(filepath.Join(folder, name))
+		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil {
-			return withoutPath(err)
+			return fsutil.StripPath(err)
 		}
 		if info.Size() != s.Bytes {
-			return fmt.Errorf("its %s has %d bytes instead of %d", name, info.Size(), s.Bytes)
+			return fmt.Errorf("%s is %d bytes, expected %d", name, info.Size(), s.Bytes)
 		}
 	}
 	return nil
 }
 
-func (r *record) allocated(folder string) (sum int64) {
+func (r *record) allocated(dir string) (sum int64) {
 	for name := range r.Files {
-		sum += allocated(filepath.Join(folder, name))
+		sum += fsutil.Allocated(filepath.Join(dir, name))
 	}
 	return sum
 }
 
-// allocated is what a file takes on the disk.
-func allocated(path string) int64 {
-	var st syscall.Stat_t
-	if err := syscall.Stat(path, &st); err != nil {
-		return 0
-	}
-	return st.Blocks * 512
-}
-
-// allocatedBelow is what the files in a folder take.
-func allocatedBelow(folder string) (sum int64) {
-	files, _ := os.ReadDir(folder) // one that is gone takes nothing
-	for _, f := range files {
-		sum += allocated(filepath.Join(folder, f.Name()))
-	}
-	return sum
-}
-
-func readRecord(folder string) (*record, error) {
-	data, err := os.ReadFile(filepath.Join(folder, recordName))
+func readRecord(dir string) (*record, error) {
+	data, err := os.ReadFile(filepath.Join(dir, recordName))
 	if err != nil {
-		return nil, withoutPath(err)
+		return nil, fsutil.StripPath(err)
 	}
 	r := &record{}
 	if err := json.Unmarshal(data, r); err != nil {
-		return nil, fmt.Errorf("its record is damaged: %w", err)
+		return nil, fmt.Errorf("decode image record: %w", err)
 	}
 	if r.Ref == "" || r.VirtualBytes <= 0 || r.Format != image.Raw && r.Format != image.QCOW2 {
-		return nil, errors.New("its record is damaged")
+		return nil, errors.New("invalid image record")
 	}
-	return r, r.check(folder)
+	return r, r.check(dir)
 }
 
-// write makes the record durable. The folder may be one that is in use.
-func (r *record) write(folder string, gid int) error { return writeJSON(folder, recordName, r, gid) }
+func (r *record) write(dir string, gid int) error { return writeJSON(dir, recordName, r, gid) }
 
-// writeJSON writes a file whole or not at all.
-func writeJSON(folder, name string, v any, gid int) error {
+// writeJSON atomically writes v to a file that is read-only for the group.
+func writeJSON(dir, name string, v any, gid int) error {
 	data, err := json.Marshal(v)
 	if err != nil {
 		return err
 	}
-	half := filepath.Join(folder, name+".new")
-	f, err := os.OpenFile(half, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	f, err := renameio.NewPendingFile(filepath.Join(dir, name), renameio.WithTempDir(dir))
 	if err != nil {
 		return err
 	}
+	defer func() { _ = f.Cleanup() }()
 	_, err = f.Write(data)
-	if err = errors.Join(err, publish(f, gid), f.Sync(), f.Close()); err != nil {
+	if err = errors.Join(err, shareReadOnly(f.File, gid)); err != nil {
 		return err
 	}
-	if err := os.Rename(half, filepath.Join(folder, name)); err != nil {
-		return err
-	}
-	return syncFolder(folder)
+	return errors.Join(f.CloseAtomicallyReplace(), fsutil.Sync(dir))
 }
 
-// publish lets the machines' group read a file, and nobody write it.
-func publish(f *os.File, gid int) error {
-	if os.Geteuid() == 0 {
-		if err := f.Chown(0, gid); err != nil {
-			return err
-		}
-	}
-	return f.Chmod(0o440)
-}
-
-func syncFolder(path string) error {
-	d, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer d.Close()
-	return d.Sync()
-}
-
-// withoutPath takes the path out of an error: clients may see it.
-func withoutPath(err error) error {
-	var path *os.PathError
-	var link *os.LinkError
-	switch {
-	case errors.As(err, &path):
-		return path.Err
-	case errors.As(err, &link):
-		return link.Err
-	}
-	return err
+// shareReadOnly makes f read-only and readable by the group.
+func shareReadOnly(f *os.File, gid int) error {
+	return errors.Join(fsutil.Chown(f, 0, gid), f.Chmod(0o440))
 }

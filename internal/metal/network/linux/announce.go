@@ -10,8 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// announce tells everyone on an Ethernet link, by an ARP request that asks for nothing, that the address is here now. It
-// is called in the link's namespace.
+// announce sends a gratuitous ARP request for a. It must run in the link's namespace.
 func announce(link netlink.Link, a netip.Addr) error {
 	mac := link.Attrs().HardwareAddr
 	if len(mac) != 6 || link.Attrs().EncapType != "ether" {

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestCheckTriesAndLeavesNothing(t *testing.T) {
+func TestCheck(t *testing.T) {
 	before, err := net.Interfaces()
 	if err != nil {
 		t.Fatal(err)
@@ -17,18 +17,18 @@ func TestCheckTriesAndLeavesNothing(t *testing.T) {
 		t.Logf("%s: %s: %s", f.Name, f.Verdict, f.Detail)
 		found[f.Name] = f.Verdict
 	}
-	// What the tests of this package need is here.
-	for name, worst := range map[string]string{"namespaces": Good, "tap devices": Good, "device pairs": Good, "nftables": Good, "rate limits": Good, "WireGuard": Less, "IPv6": Less} {
-		if v := found[name]; v != Good && v != worst {
+	// The other tests in this package require these features.
+	for name, worst := range map[string]string{"namespaces": OK, "tap devices": OK, "veth pairs": OK, "nftables": OK, "rate limits": OK, "WireGuard": Warn, "IPv6": Warn} {
+		if v := found[name]; v != OK && v != worst {
 			t.Errorf("%s: %q", name, v)
 		}
 	}
 	if after, err := net.Interfaces(); err != nil || len(after) != len(before) {
-		t.Errorf("%d interfaces, were %d: %v", len(after), len(before), err)
+		t.Errorf("got %d interfaces, want %d: %v", len(after), len(before), err)
 	}
 	for _, f := range Check(t.Context(), "nosuch0") {
-		if f.Name == "uplink" && f.Verdict != Bad {
-			t.Error("an uplink that is not there is not missed")
+		if f.Name == "uplink" && f.Verdict != Fail {
+			t.Error("missing uplink was not reported")
 		}
 	}
 }

@@ -5,57 +5,58 @@ import (
 	"net"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/insomniacslk/dhcp/dhcpv4"
+
+	"freehold.dev/freehold/internal/metal/network"
 )
 
-// leaseTime is long: a guest keeps its address while nobody is there to ask.
+// leaseTime is long so that a guest keeps its address while metald is down.
 const leaseTime = 7 * 24 * time.Hour
 
-// serveLeases answers DHCP with the one address there is.
-func (s *services) serveLeases(c net.PacketConn) error {
+// serveDHCP serves the guest's fixed private address.
+func (s *services) serveDHCP(c net.PacketConn) error {
 	buf := make([]byte, 1500)
 	for {
 		n, _, err := c.ReadFrom(buf)
 		if err != nil {
 			return err
 		}
-		ask, err := dhcpv4.FromBytes(buf[:n])
-		if err != nil || ask.OpCode != dhcpv4.OpcodeBootRequest || ask.ClientHWAddr.String() != s.mac {
+		req, err := dhcpv4.FromBytes(buf[:n])
+		if err != nil || req.OpCode != dhcpv4.OpcodeBootRequest || req.ClientHWAddr.String() != s.mac {
 			continue
 		}
-		answer, err := s.current.Load().lease(ask)
-		if err != nil || answer == nil {
+		reply, err := s.current.Load().dhcpReply(req)
+		if err != nil || reply == nil {
 			continue
 		}
-		// A client that has no address yet hears what is sent to it all the same: its hardware address is known.
+		// Unicast reaches an unconfigured client because it has a permanent neighbor entry.
 		to := &net.UDPAddr{IP: guest4.AsSlice(), Port: dhcpv4.ClientPort}
-		if ask.IsBroadcast() || answer.MessageType() == dhcpv4.MessageTypeNak {
+		if req.IsBroadcast() || reply.MessageType() == dhcpv4.MessageTypeNak {
 			to.IP = net.IPv4bcast
 		}
-		if _, err := c.WriteTo(answer.ToBytes(), to); errors.Is(err, net.ErrClosed) {
+		if _, err := c.WriteTo(reply.ToBytes(), to); errors.Is(err, net.ErrClosed) {
 			return err
 		}
 	}
 }
 
-// lease answers nil where nothing is to be said.
-func (v *served) lease(ask *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
+// dhcpReply returns the reply to req, or nil if req should be ignored.
+func (v *serviceConfig) dhcpReply(req *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 	kind := dhcpv4.MessageTypeAck
 	gateway := net.IP(gateway4.AsSlice())
-	switch ask.MessageType() {
+	switch req.MessageType() {
 	case dhcpv4.MessageTypeDiscover:
 		kind = dhcpv4.MessageTypeOffer
 	case dhcpv4.MessageTypeRequest:
-		if server := ask.ServerIdentifier(); server != nil && !server.Equal(gateway) {
+		if server := req.ServerIdentifier(); server != nil && !server.Equal(gateway) {
 			return nil, nil
 		}
-		wants := ask.RequestedIPAddress()
-		if wants == nil || wants.IsUnspecified() {
-			wants = ask.ClientIPAddr
+		requested := req.RequestedIPAddress()
+		if requested == nil || requested.IsUnspecified() {
+			requested = req.ClientIPAddr
 		}
-		if !wants.Equal(guest4.AsSlice()) {
-			return dhcpv4.NewReplyFromRequest(ask, dhcpv4.WithMessageType(dhcpv4.MessageTypeNak), dhcpv4.WithOption(dhcpv4.OptServerIdentifier(gateway)))
+		if !requested.Equal(guest4.AsSlice()) {
+			return dhcpv4.NewReplyFromRequest(req, dhcpv4.WithMessageType(dhcpv4.MessageTypeNak), dhcpv4.WithOption(dhcpv4.OptServerIdentifier(gateway)))
 		}
 	case dhcpv4.MessageTypeInform:
 	default:
@@ -67,7 +68,7 @@ func (v *served) lease(ask *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 		dhcpv4.OptSubnetMask(net.CIDRMask(private.Bits(), 32)),
 		dhcpv4.OptRouter(gateway),
 		dhcpv4.OptGeneric(dhcpv4.OptionInterfaceMTU, []byte{byte(v.guest.MTU >> 8), byte(v.guest.MTU)}),
-		// A client that knows these does not look at the router.
+		// Clients that support this option ignore the router option (RFC 3442).
 		dhcpv4.OptClasslessStaticRoute(
 			&dhcpv4.Route{Dest: &net.IPNet{IP: network.MetadataIPv4.AsSlice(), Mask: net.CIDRMask(32, 32)}, Router: gateway},
 			&dhcpv4.Route{Dest: &net.IPNet{IP: net.IPv4zero.To4(), Mask: net.CIDRMask(0, 32)}, Router: gateway}),
@@ -77,11 +78,11 @@ func (v *served) lease(ask *dhcpv4.DHCPv4) (*dhcpv4.DHCPv4, error) {
 			options = append(options, dhcpv4.OptDNS(a.AsSlice()))
 		}
 	}
-	reply, err := dhcpv4.NewReplyFromRequest(ask, dhcpv4.WithMessageType(kind))
+	reply, err := dhcpv4.NewReplyFromRequest(req, dhcpv4.WithMessageType(kind))
 	if err != nil {
 		return nil, err
 	}
-	if ask.MessageType() != dhcpv4.MessageTypeInform {
+	if req.MessageType() != dhcpv4.MessageTypeInform {
 		reply.YourIPAddr = guest4.AsSlice()
 		reply.UpdateOption(dhcpv4.OptIPAddressLeaseTime(leaseTime))
 	}

@@ -24,12 +24,13 @@ import (
 	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// machine is a host in a namespace of its own, with an outside that it reaches by its uplink.
-type machine struct {
+// testHost is a namespace that simulates a host. Its uplink leads to the outside namespace.
+type testHost struct {
 	t             testing.TB
 	net           *Network
 	host, outside *namespace
@@ -40,7 +41,7 @@ type machine struct {
 	guests        map[int]*guest
 }
 
-// Addresses of the test's outside.
+// Addresses on the uplink.
 const (
 	hostUplink4, outside4 = "192.0.2.10", "192.0.2.1"
 	hostUplink6, outside6 = "2001:db8:1::10", "2001:db8:1::1"
@@ -54,10 +55,10 @@ func letters(n int) string {
 	return string(b)
 }
 
-// testNamespace is gone, with all in it, after the test.
+// testNamespace creates a namespace that is deleted with the test.
 func testNamespace(t testing.TB, name string) (*namespace, string) {
 	t.Helper()
-	path := filepath.Join(namespaces, name)
+	path := filepath.Join(netnsDir, name)
 	ns, err := createNamespace(path)
 	if err != nil {
 		t.Fatal(err)
@@ -94,13 +95,13 @@ func (n *namespace) try(command string) (string, error) {
 	return string(out), err
 }
 
-func newMachine(t testing.TB) *machine {
+func newTestHost(t testing.TB) *testHost {
 	t.Helper()
 	if t, ok := t.(*testing.T); ok {
-		// Machines know nothing of each other, and mostly wait.
+		// Hosts are isolated from each other.
 		t.Parallel()
 	}
-	m := &machine{t: t, prefix: "t" + letters(4), guests: map[int]*guest{}}
+	m := &testHost{t: t, prefix: "t" + letters(4), guests: map[int]*guest{}}
 	m.host, m.hostPath = testNamespace(t, "fht"+m.prefix+"h")
 	m.outside, _ = testNamespace(t, "fht"+m.prefix+"o")
 	m.host.run(t, fmt.Sprintf(`ip link set lo up
@@ -115,10 +116,10 @@ func newMachine(t testing.TB) *machine {
 	return m
 }
 
-// neighbour is another host that the outside leads to.
-func (m *machine) neighbour() *machine {
+// neighbor creates a second host connected to the same outside namespace.
+func (m *testHost) neighbor() *testHost {
 	m.t.Helper()
-	n := &machine{t: m.t, prefix: m.prefix + "n", outside: m.outside, guests: map[int]*guest{}}
+	n := &testHost{t: m.t, prefix: m.prefix + "n", outside: m.outside, guests: map[int]*guest{}}
 	n.host, n.hostPath = testNamespace(m.t, "fht"+n.prefix+"h")
 	n.host.run(m.t, fmt.Sprintf(`ip link set lo up
 		ip link add eth0 type veth peer name eth1 netns fht%so
@@ -131,8 +132,8 @@ func (m *machine) neighbour() *machine {
 	return n
 }
 
-// start makes a Network, as a metald that starts does.
-func (m *machine) start() {
+// start creates a new Network, as a metald restart would.
+func (m *testHost) start() {
 	m.t.Helper()
 	n, err := New(m.config())
 	if err != nil {
@@ -142,15 +143,15 @@ func (m *machine) start() {
 	m.t.Cleanup(func() { n.Close() })
 }
 
-func (m *machine) config() Config {
-	c := Config{Prefix: m.prefix, Host: m.hostPath, Resolvers: m.resolvers, Recheck: 1, Log: slog.New(slog.DiscardHandler)}
+func (m *testHost) config() Config {
+	c := Config{Prefix: m.prefix, Host: m.hostPath, Resolvers: m.resolvers, HostCacheTTL: 1, Log: slog.New(slog.DiscardHandler)}
 	if m.metadata.served != nil {
 		c.Metadata = m.metadata
 	}
 	return c
 }
 
-func (m *machine) ensure(slot int, spec network.Spec) network.Link {
+func (m *testHost) ensure(slot int, spec metalv1.NetworkSpec) network.Link {
 	m.t.Helper()
 	m.t.Cleanup(func() {
 		n, err := New(m.config())
@@ -169,17 +170,17 @@ func (m *machine) ensure(slot int, spec network.Spec) network.Link {
 	return link
 }
 
-func attachmentOf(slot int, spec network.Spec) network.Attachment {
+func attachmentOf(slot int, spec metalv1.NetworkSpec) network.Attachment {
 	return network.Attachment{ID: fmt.Sprintf("vm-%d", slot), Slot: slot, MAC: fmt.Sprintf("52:54:00:00:%02x:%02x", slot>>8, slot&255), UID: 200000 + slot, Spec: spec}
 }
 
-// guest is a machine behind a tap device: a namespace whose frames are relayed, as QEMU does.
+// guest simulates a VM: a namespace whose frames are relayed to and from the tap device.
 type guest struct {
 	*namespace
 	t testing.TB
 }
 
-func (m *machine) guest(slot int, link network.Link) *guest {
+func (m *testHost) guest(slot int, link network.Link) *guest {
 	m.t.Helper()
 	ns, _ := testNamespace(m.t, fmt.Sprintf("fht%sg%d", m.prefix, slot))
 	of, err := openNamespace(link.Namespace)
@@ -224,7 +225,7 @@ func openTap(t testing.TB, ns *namespace, name string) *os.File {
 	return f
 }
 
-// tapFile opens a tap device of the thread's namespace.
+// tapFile opens a tap device in the current thread's namespace.
 func tapFile(name string) (*os.File, error) {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -246,7 +247,7 @@ func attachTap(fd int, name string) error {
 	return unix.IoctlIfreq(fd, unix.TUNSETIFF, req)
 }
 
-// static configures the guest as it is told to.
+// static applies a static network configuration.
 func (g *guest) static(c network.GuestConfig) *guest {
 	g.t.Helper()
 	for _, a := range c.Addresses {
@@ -261,7 +262,7 @@ func (g *guest) static(c network.GuestConfig) *guest {
 	return g
 }
 
-// serve answers TCP connections to the port with the caller's address, then echoes.
+// serve runs a TCP server that sends the client's address and then echoes.
 func (n *namespace) serve(t testing.TB, port int) {
 	t.Helper()
 	var l net.Listener
@@ -281,21 +282,21 @@ func (n *namespace) serve(t testing.TB, port int) {
 			}
 			go func() {
 				defer c.Close()
-				who, _ := netip.ParseAddrPort(c.RemoteAddr().String())
-				fmt.Fprintln(c, who.Addr().Unmap())
+				source, _ := netip.ParseAddrPort(c.RemoteAddr().String())
+				fmt.Fprintln(c, source.Addr().Unmap())
 				_, _ = io.Copy(c, c)
 			}()
 		}
 	}()
 }
 
-// call connects by TCP and answers who the other side says that it was.
-func (n *namespace) call(address string, port int) (string, error) {
-	c, who, err := n.connect(address, port)
+// observedSource connects to a server and returns the source address that it saw.
+func (n *namespace) observedSource(address string, port int) (string, error) {
+	c, source, err := n.connect(address, port)
 	if err == nil {
 		c.Close()
 	}
-	return who, err
+	return source, err
 }
 
 func (n *namespace) connect(address string, port int) (net.Conn, string, error) {
@@ -306,35 +307,36 @@ func (n *namespace) connect(address string, port int) (net.Conn, string, error) 
 		return nil, "", err
 	}
 	_ = c.SetDeadline(time.Now().Add(wait.Timeout))
-	who, err := bufio.NewReaderSize(c, 64).ReadString('\n')
-	return c, strings.TrimSpace(who), err
+	source, err := bufio.NewReaderSize(c, 64).ReadString('\n')
+	return c, strings.TrimSpace(source), err
 }
 
-// reaches fails the test unless address:port answers, and says that the caller is who.
-func (n *namespace) reaches(t testing.TB, address string, port int, who string) {
+// mustReach checks that address:port is reachable and, unless source is empty, sees that source
+// address.
+func (n *namespace) mustReach(t testing.TB, address string, port int, source string) {
 	t.Helper()
-	got, err := n.call(address, port)
-	if err != nil || who != "" && got != who {
-		t.Errorf("%s port %d: called as %q, %v; want %q", address, port, got, err, who)
+	got, err := n.observedSource(address, port)
+	if err != nil || source != "" && got != source {
+		t.Errorf("%s port %d: source = %q, %v; want %q", address, port, got, err, source)
 	}
 }
 
-// silent is how long nothing has to come for a packet to count as dropped.
-const silent = 1500 * time.Millisecond
+// dropTimeout is how long to wait before concluding that a packet was dropped.
+const dropTimeout = 1500 * time.Millisecond
 
-// blocked fails the test if address:port answers.
-func (n *namespace) blocked(t testing.TB, address string, port int) {
+// mustNotReach checks that address:port is unreachable.
+func (n *namespace) mustNotReach(t testing.TB, address string, port int) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), silent)
+	ctx, cancel := context.WithTimeout(context.Background(), dropTimeout)
 	defer cancel()
 	c, err := n.dial(ctx, "tcp", net.JoinHostPort(address, fmt.Sprint(port)))
 	if err == nil {
 		c.Close()
-		t.Errorf("%s port %d can be reached", address, port)
+		t.Errorf("%s port %d is reachable, want blocked", address, port)
 	}
 }
 
-// ping sends an echo request and waits for the answer.
+// ping sends an echo request and waits for the reply.
 func (n *namespace) ping(to string, timeout time.Duration) error {
 	a := netip.MustParseAddr(to)
 	kind, protocol := "ip4:icmp", 1
@@ -363,11 +365,11 @@ func (n *namespace) ping(to string, timeout time.Duration) error {
 			if err != nil {
 				return err
 			}
-			answer, err := icmp.ParseMessage(protocol, b[:size])
+			reply, err := icmp.ParseMessage(protocol, b[:size])
 			if err != nil {
 				continue
 			}
-			if echo, ok := answer.Body.(*icmp.Echo); ok && answer.Type != m.Type && echo.ID == m.Body.(*icmp.Echo).ID && from.String() == to {
+			if echo, ok := reply.Body.(*icmp.Echo); ok && reply.Type != m.Type && echo.ID == m.Body.(*icmp.Echo).ID && from.String() == to {
 				return nil
 			}
 		}

@@ -1,32 +1,31 @@
 package linux
 
 import (
-	"bytes"
-	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
-// The classes of a limited interface, by the numbers that a packet's priority chooses them with.
+// HTB handles. A packet's priority selects its class.
 const (
 	classRoot    = 0x10000
 	classPrivate = 0x10001
 	classPublic  = 0x10002
 )
 
-// unlimited is the rate of a class without a limit, in bytes per second: more than an interface does.
+// unlimited is a rate, in bytes per second, that no interface reaches.
 const unlimited = 1e12 / 8
 
-// ensureLimits makes an interface send at most so many megabits per second to or from the mesh, and the rest. 0 is no
-// limit. Queues are short enough not to delay by more than about a tenth of a second.
+// ensureLimits shapes the link's outgoing mesh (private) and other (public) traffic. Zero means
+// unlimited. Queues hold about 100ms of traffic.
 func (v *view) ensureLimits(link netlink.Link, privateMbps, publicMbps int) error {
 	limited := privateMbps > 0 || publicMbps > 0
 	qdiscs, err := v.QdiscList(link)
 	if err != nil {
-		return fmt.Errorf("read queues of %s: %w", link.Attrs().Name, err)
+		return fmt.Errorf("list qdiscs of %s: %w", link.Attrs().Name, err)
 	}
 	var root *netlink.Htb
 	for _, q := range qdiscs {
@@ -45,7 +44,7 @@ func (v *view) ensureLimits(link netlink.Link, privateMbps, publicMbps int) erro
 		root = netlink.NewHtb(netlink.QdiscAttrs{LinkIndex: index, Parent: netlink.HANDLE_ROOT, Handle: classRoot})
 		root.Defcls = classPublic & 0xffff
 		if err := v.QdiscReplace(root); err != nil {
-			return fmt.Errorf("limit %s: %w", link.Attrs().Name, err)
+			return fmt.Errorf("set rate limit on %s: %w", link.Attrs().Name, err)
 		}
 	}
 	classes, err := v.ClassList(link, 0)
@@ -54,7 +53,7 @@ func (v *view) ensureLimits(link netlink.Link, privateMbps, publicMbps int) erro
 	}
 	for class, mbps := range map[uint32]int{classPrivate: privateMbps, classPublic: publicMbps} {
 		if err := v.ensureClass(index, class, mbps, classes, qdiscs); err != nil {
-			return fmt.Errorf("limit %s: %w", link.Attrs().Name, err)
+			return fmt.Errorf("set rate limit on %s: %w", link.Attrs().Name, err)
 		}
 	}
 	return nil
@@ -65,14 +64,12 @@ func (v *view) ensureClass(index int, class uint32, mbps int, classes []netlink.
 	if mbps == 0 {
 		rate = unlimited
 	}
-	same := false
-	for _, c := range classes {
-		if h, ok := c.(*netlink.HtbClass); ok && h.Handle == class && h.Rate == rate && h.Ceil == rate {
-			same = true
-		}
-	}
+	same := slices.ContainsFunc(classes, func(c netlink.Class) bool {
+		h, ok := c.(*netlink.HtbClass)
+		return ok && h.Handle == class && h.Rate == rate && h.Ceil == rate
+	})
 	if !same {
-		// What may go at once: 10 ms, and not less than one large packet takes.
+		// Allow bursts of 10ms, and at least one GSO packet.
 		burst := netlink.Xmittime(rate, uint32(max(rate/100, 64<<10)))
 		c := &netlink.HtbClass{
 			ClassAttrs: netlink.ClassAttrs{LinkIndex: index, Parent: classRoot, Handle: class},
@@ -91,15 +88,13 @@ func (v *view) ensureClass(index int, class uint32, mbps int, classes []netlink.
 	return v.replaceQueue(index, class, queue, uint32(min(max(rate/10, 128<<10), 16<<20)))
 }
 
-// replaceQueue gives a class a queue of so many bytes; the library has no way to say how many.
+// replaceQueue attaches a bfifo qdisc of size bytes. Package netlink cannot set the size.
 func (v *view) replaceQueue(index int, parent, handle, size uint32) error {
 	req := nl.NewNetlinkRequest(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_REPLACE|unix.NLM_F_ACK)
 	req.AddData(&nl.TcMsg{Family: nl.FAMILY_ALL, Ifindex: int32(index), Handle: handle, Parent: parent})
 	req.AddData(nl.NewRtAttr(nl.TCA_KIND, nl.ZeroTerminated("bfifo")))
-	var b bytes.Buffer
-	_ = binary.Write(&b, binary.NativeEndian, size)
-	req.AddData(nl.NewRtAttr(nl.TCA_OPTIONS, b.Bytes()))
-	return v.of.do(func() error {
+	req.AddData(nl.NewRtAttr(nl.TCA_OPTIONS, native(size)))
+	return v.ns.do(func() error {
 		_, err := req.Execute(unix.NETLINK_ROUTE, 0)
 		return err
 	})

@@ -1,8 +1,10 @@
-// Package linux attaches VMs to the network of a Linux host. Each VM has a network namespace of its own with a tap
-// device for its QEMU, a pair of devices to the host, and its firewall; the host has one table of rules for all.
+// Package linux attaches VMs to the network of a Linux host. Each VM has a network namespace with a
+// tap device, a veth pair to the host and a firewall. One nftables table on the host serves all
+// VMs.
 package linux
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -17,35 +19,39 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Config tells a Network what host it is on.
+// Config configures a Network.
 type Config struct {
-	// Prefix keeps several metalds on one host apart: up to 8 of a-z and 0-9, the last a letter. It may be empty.
+	// Prefix optionally distinguishes several daemons on one host. It has up to 8 characters from
+	// a-z and 0-9 and ends with a letter.
 	Prefix string
-	// Host is the path of the namespace that is the host's; empty is this process's own.
+	// Host is the path of the host's network namespace. It defaults to that of this process.
 	Host string
-	// Uplink is the name of the interface to the outside. Empty is that of the default route.
+	// Uplink is the external interface. It defaults to the interface of the default route.
 	Uplink string
-	// Resolvers is the path of the file that names the host's name servers; empty is /etc/resolv.conf.
+	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
-	// Metadata answers guests' questions about themselves; nil serves none.
+	// Metadata is the optional metadata service.
 	Metadata Metadata
 	Log      *slog.Logger
-	// Recheck is how long what all VMs share of the host is taken to be as it was last seen; 0 is 2 s.
-	Recheck time.Duration
+	// HostCacheTTL is how long the host's links and routes are cached (default 2s). Without the
+	// cache, reconciling all VMs would take quadratic time.
+	HostCacheTTL time.Duration
 }
 
-// Metadata serves guests over HTTP.
+// Metadata is the HTTP metadata service for guests.
 type Metadata interface {
-	// Serve answers the VM's requests on l until l is closed.
+	// Serve handles the VM's requests until l is closed.
 	Serve(id string, l net.Listener) error
 }
 
-// Network attaches VMs. It implements vm.Network.
+// Network implements vm.Network. It is safe for concurrent use.
 type Network struct {
 	Config
 	names
@@ -54,32 +60,25 @@ type Network struct {
 	mu          sync.Mutex
 	attachments map[int]*attachment
 
-	shared    shared
-	resolvers resolvers
+	shared shared
 }
 
-// attachment is what this process keeps of a VM: nothing that could not be made again.
+// attachment is the in-memory state of one VM. It is rebuilt after a restart.
 type attachment struct {
 	mu       sync.Mutex
 	ns       *namespace
-	table    *applied
+	table    *appliedTable
 	services *services
 }
 
-// New opens the host's namespace. Close it.
+// New returns a Network, which the caller must close.
 func New(c Config) (*Network, error) {
-	if !prefixRule.MatchString(c.Prefix) {
-		return nil, fmt.Errorf("name prefix %q must be at most 8 of a-z and 0-9, the last one a letter", c.Prefix)
+	if !prefixPattern.MatchString(c.Prefix) {
+		return nil, fmt.Errorf("name prefix %q must have at most 8 characters from a-z and 0-9 and end with a letter", c.Prefix)
 	}
-	if c.Host == "" {
-		c.Host = own
-	}
-	if c.Resolvers == "" {
-		c.Resolvers = "/etc/resolv.conf"
-	}
-	if c.Recheck == 0 {
-		c.Recheck = 2 * time.Second
-	}
+	c.Host = cmp.Or(c.Host, selfNamespace)
+	c.Resolvers = cmp.Or(c.Resolvers, "/etc/resolv.conf")
+	c.HostCacheTTL = cmp.Or(c.HostCacheTTL, 2*time.Second)
 	host, err := openNamespace(c.Host)
 	if err != nil {
 		return nil, err
@@ -89,13 +88,13 @@ func New(c Config) (*Network, error) {
 	return n, nil
 }
 
-// Close ends what is served to guests. Their attachments stay.
+// Close stops the guest services. Namespaces, devices and rules remain.
 func (n *Network) Close() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, a := range n.attachments {
 		a.mu.Lock()
-		a.forget()
+		a.reset()
 		a.mu.Unlock()
 	}
 	clear(n.attachments)
@@ -103,7 +102,7 @@ func (n *Network) Close() error {
 	return nil
 }
 
-func (a *attachment) forget() {
+func (a *attachment) reset() {
 	if a.services != nil {
 		a.services.close()
 	}
@@ -124,14 +123,15 @@ func (n *Network) attachment(slot int) *attachment {
 	return a
 }
 
-// Ensure makes the host's side of the VM what it should be, and serves it. network.ErrAddressInUse.
+// Ensure creates or repairs the VM's network and starts its guest services. It returns
+// network.ErrAddressInUse if another VM has one of the addresses.
 func (n *Network) Ensure(_ context.Context, want network.Attachment) (network.Link, error) {
 	if want.Slot < 1 || want.Slot > maxSlot {
-		return network.Link{}, fmt.Errorf("slot %d is not within 1 to %d", want.Slot, maxSlot)
+		return network.Link{}, fmt.Errorf("slot %d is out of range 1-%d", want.Slot, maxSlot)
 	}
 	mac, err := net.ParseMAC(want.MAC)
 	if err != nil || len(mac) != 6 {
-		return network.Link{}, fmt.Errorf("hardware address %q is none", want.MAC)
+		return network.Link{}, fmt.Errorf("invalid MAC address %q", want.MAC)
 	}
 	want.MAC = mac.String()
 	a := n.attachment(want.Slot)
@@ -139,7 +139,7 @@ func (n *Network) Ensure(_ context.Context, want network.Attachment) (network.Li
 	defer a.mu.Unlock()
 	link, err := n.ensure(a, want)
 	if err != nil {
-		return network.Link{}, fmt.Errorf("network of slot %d: %w", want.Slot, err)
+		return network.Link{}, fmt.Errorf("configure network of slot %d: %w", want.Slot, err)
 	}
 	return link, nil
 }
@@ -157,7 +157,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		return network.Link{}, err
 	}
 	defer inside.Close()
-	// The rules come before the ways, so that there is no moment without them.
+	// Install the rules before the routes so that traffic is never unfiltered.
 	rules := guestRules{MAC: want.MAC, Link4: n.link4(want.Slot), Link6: n.link6(want.Slot), Spec: want.Spec}
 	for _, p := range host.mesh {
 		if own := p.Addr(); !p.IsSingleIP() || own != want.Spec.MeshIPv4 && own != want.Spec.MeshIPv6 {
@@ -178,10 +178,10 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		return network.Link{}, err
 	}
 	link := network.Link{Namespace: n.path(want.Slot), Tap: tapName, MTU: mtu, Guest: guestConfig(want, mtu)}
-	return link, n.serve(a, inside.index(tapName), want, link.Guest, host.ipv6)
+	return link, n.ensureServices(a, inside.index(tapName), want, link.Guest, host.ipv6)
 }
 
-// openNamespace makes a.ns the namespace under the slot's name, and forgets what is known of any other.
+// openNamespace opens or creates the slot's namespace. It resets a if the namespace was replaced.
 func (n *Network) openNamespace(a *attachment, slot int) error {
 	ns, err := openNamespace(n.path(slot))
 	if errors.Is(err, os.ErrNotExist) {
@@ -194,13 +194,13 @@ func (n *Network) openNamespace(a *attachment, slot int) error {
 		ns.close()
 		return nil
 	}
-	a.forget()
+	a.reset()
 	a.ns = ns
 	return nil
 }
 
 func digest(v any) [sha256.Size]byte {
-	// Everything that is digested is plain data.
+	// Callers pass only plain data, which always marshals.
 	b, err := json.Marshal(v)
 	if err != nil {
 		panic(err)
@@ -208,20 +208,20 @@ func digest(v any) [sha256.Size]byte {
 	return sha256.Sum256(b)
 }
 
-// ensureInside makes the links, addresses and routes of the VM's namespace.
+// ensureInside configures the links, addresses and routes in the VM's namespace.
 func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, upMTU, mtu int) error {
 	err := ns.do(func() error {
-		return ensureSettings(
-			setting{"ipv4/ip_forward", "1"}, setting{"ipv6/conf/all/forwarding", "1"},
-			setting{"ipv4/conf/default/rp_filter", "1"}, setting{"ipv4/conf/all/rp_filter", "1"}, setting{"ipv4/conf/default/send_redirects", "0"},
-			setting{"ipv6/conf/default/addr_gen_mode", "1"}, setting{"ipv6/conf/default/accept_ra", "0"},
-			setting{"ipv6/conf/default/disable_ipv6", "0"}, setting{"ipv6/conf/all/disable_ipv6", "0"},
+		return ensureSysctls(
+			sysctl{"ipv4/ip_forward", "1"}, sysctl{"ipv6/conf/all/forwarding", "1"},
+			sysctl{"ipv4/conf/default/rp_filter", "1"}, sysctl{"ipv4/conf/all/rp_filter", "1"}, sysctl{"ipv4/conf/default/send_redirects", "0"},
+			sysctl{"ipv6/conf/default/addr_gen_mode", "1"}, sysctl{"ipv6/conf/default/accept_ra", "0"},
+			sysctl{"ipv6/conf/default/disable_ipv6", "0"}, sysctl{"ipv6/conf/all/disable_ipv6", "0"},
 		)
 	})
 	if err != nil {
 		return err
 	}
-	if err := n.ensurePair(ns, v, want, upMTU); err != nil {
+	if err := n.ensureVeth(ns, v, want, upMTU); err != nil {
 		return err
 	}
 	if err := n.ensureTap(ns, v, want); err != nil {
@@ -235,22 +235,22 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 	entries := []entry{
 		{kind: address, link: up, addr: n.link4(want.Slot), bits: 32},
 		{kind: address, link: up, addr: n.link6(want.Slot), bits: 128},
-		{kind: neighbour, link: up, addr: n.link4(0), mac: peer},
-		{kind: neighbour, link: up, addr: n.link6(0), mac: peer},
+		{kind: neighbor, link: up, addr: n.link4(0), mac: peer},
+		{kind: neighbor, link: up, addr: n.link6(0), mac: peer},
 		{kind: route, link: up, addr: netip.IPv4Unspecified(), via: n.link4(0)},
 		{kind: route, link: up, addr: netip.IPv6Unspecified(), via: n.link6(0)},
 		{kind: address, link: tap, addr: gateway4, bits: network.PrivateIPv4.Bits()},
 		{kind: address, link: tap, addr: gateway6, bits: network.PrivateIPv6.Bits()},
 		{kind: address, link: tap, addr: gatewayLL, bits: 64},
 		{kind: address, link: tap, addr: network.MetadataIPv4, bits: 32},
-		{kind: neighbour, link: tap, addr: guest4, mac: want.MAC},
-		{kind: neighbour, link: tap, addr: guest6, mac: want.MAC},
+		{kind: neighbor, link: tap, addr: guest4, mac: want.MAC},
+		{kind: neighbor, link: tap, addr: guest6, mac: want.MAC},
 	}
 	for _, a := range []netip.Addr{want.Spec.MeshIPv4, want.Spec.MeshIPv6} {
 		if a.IsValid() {
 			entries = append(entries,
 				entry{kind: route, link: tap, addr: a, bits: a.BitLen()},
-				entry{kind: neighbour, link: tap, addr: a, mac: want.MAC})
+				entry{kind: neighbor, link: tap, addr: a, mac: want.MAC})
 		}
 	}
 	if err := v.ensure(entries, func(e entry) bool { return e.link == up || e.link == tap }); err != nil {
@@ -261,60 +261,55 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 		v.ensureLimits(v.links[tapName], want.Spec.PrivateMbps, want.Spec.PublicMbps))
 }
 
-// ensurePair makes the devices that join the namespace to the host.
-func (n *Network) ensurePair(ns *namespace, v *view, want network.Attachment, mtu int) error {
+// ensureVeth creates the veth pair between the namespace and the host.
+func (n *Network) ensureVeth(ns *namespace, v *view, want network.Attachment, mtu int) error {
 	n.shared.mu.Lock()
 	defer n.shared.mu.Unlock()
 	host := n.shared.view
 	name := n.veth(want.Slot)
 	inner, ok := v.links[innerName]
-	outer, there := host.links[name]
-	if ok && there && inner.Attrs().ParentIndex == outer.Attrs().Index && outer.Attrs().ParentIndex == inner.Attrs().Index &&
+	outer, outerExists := host.links[name]
+	if ok && outerExists && inner.Attrs().ParentIndex == outer.Attrs().Index && outer.Attrs().ParentIndex == inner.Attrs().Index &&
 		inner.Attrs().HardwareAddr.String() == n.mac(want.Slot, true).String() {
 		return nil
 	}
-	if ok {
-		// With its other end, wherever that is.
-		if err := v.LinkDel(inner); err != nil && !gone(err) {
-			return fmt.Errorf("remove %s: %w", innerName, err)
-		}
+	if err := v.deleteLink(innerName); err != nil {
+		return err
 	}
 	if left, err := host.LinkByName(name); err == nil {
-		if err := host.LinkDel(left); err != nil && !gone(err) {
+		if err := host.LinkDel(left); err != nil && !isNotExist(err) {
 			return fmt.Errorf("remove %s: %w", name, err)
 		}
 	}
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU, attrs.HardwareAddr = name, mtu, n.mac(want.Slot, false)
-	attrs.Group = n.group(network.EgressNone)
+	attrs.Group = n.group(metalv1.EgressNone)
 	pair := netlink.NewVeth(attrs)
 	pair.PeerName, pair.PeerHardwareAddr, pair.PeerNamespace, pair.PeerMTU = innerName, n.mac(want.Slot, true), netlink.NsFd(ns.fd), uint32(mtu)
 	err := host.LinkAdd(pair)
-	n.shared.stale()
+	n.shared.invalidate()
 	if err != nil {
-		return fmt.Errorf("make %s: %w", name, err)
+		return fmt.Errorf("create %s: %w", name, err)
 	}
 	return v.read()
 }
 
-// ensureTap makes the device that QEMU attaches to, which belongs to the VM's user.
+// ensureTap creates the tap device, owned by the VM's user.
 func (n *Network) ensureTap(ns *namespace, v *view, want network.Attachment) error {
-	if l, ok := v.links[tapName]; ok {
-		if tap, ok := l.(*netlink.Tuntap); ok && tap.Mode == netlink.TUNTAP_MODE_TAP && int(tap.Owner) == want.UID && !tap.NonPersist {
-			return nil
-		}
-		if err := v.LinkDel(l); err != nil && !gone(err) {
-			return fmt.Errorf("remove %s: %w", tapName, err)
-		}
+	if tap, ok := v.links[tapName].(*netlink.Tuntap); ok && tap.Mode == netlink.TUNTAP_MODE_TAP && int(tap.Owner) == want.UID && !tap.NonPersist {
+		return nil
 	}
-	if err := ns.do(func() error { return makeTap(want.UID) }); err != nil {
-		return fmt.Errorf("make %s: %w", tapName, err)
+	if err := v.deleteLink(tapName); err != nil {
+		return err
+	}
+	if err := ns.do(func() error { return createTap(want.UID) }); err != nil {
+		return fmt.Errorf("create %s: %w", tapName, err)
 	}
 	return v.read()
 }
 
-// makeTap makes the tap device of the thread's namespace. It stays when it is closed, and the user can open it.
-func makeTap(uid int) error {
+// createTap creates a persistent tap device, owned by uid, in the current thread's namespace.
+func createTap(uid int) error {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return &os.PathError{Op: "open", Path: "/dev/net/tun", Err: err}
@@ -334,11 +329,11 @@ func makeTap(uid int) error {
 	return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1)
 }
 
-// ensureUp sets a link up, and its MTU if that is not 0.
+// ensureUp brings a link up and sets its MTU unless mtu is 0.
 func (v *view) ensureUp(name string, mtu int) error {
 	l, ok := v.links[name]
 	if !ok {
-		return fmt.Errorf("link %s is not there", name)
+		return fmt.Errorf("link %s not found", name)
 	}
 	if mtu != 0 && l.Attrs().MTU != mtu {
 		if err := v.LinkSetMTU(l, mtu); err != nil {
@@ -365,21 +360,21 @@ func guestConfig(want network.Attachment, mtu int) network.GuestConfig {
 			g.Addresses = append(g.Addresses, single(a))
 		}
 	}
-	if want.Spec.Egress == network.EgressUplink {
+	if want.Spec.Egress == metalv1.EgressUplink {
 		g.DNS = []netip.Addr{gateway4, gateway6}
 	}
 	return g
 }
 
-// Remove takes everything of the slot away. Processes inside the namespace are to have ended before.
+// Remove deletes the slot's network. All processes in its namespace must have exited.
 func (n *Network) Remove(_ context.Context, slot int) error {
 	a := n.attachment(slot)
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	ns, err := openNamespace(n.path(slot))
 	if err == nil {
-		// Devices go now, and not whenever the namespace's last user does.
-		err = n.clear(ns)
+		// Delete the devices explicitly, because the kernel destroys namespaces asynchronously.
+		err = n.deleteLinks(ns)
 		ns.close()
 	} else if errors.Is(err, os.ErrNotExist) {
 		err = nil
@@ -391,29 +386,22 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 	if err != nil {
 		return fmt.Errorf("remove network of slot %d: %w", slot, err)
 	}
-	a.forget()
+	a.reset()
 	return nil
 }
 
-func (n *Network) clear(ns *namespace) error {
+func (n *Network) deleteLinks(ns *namespace) error {
 	v, err := ns.view()
 	if err != nil {
 		return err
 	}
 	defer v.Close()
-	for _, name := range []string{innerName, tapName} {
-		if l, ok := v.links[name]; ok {
-			if err := v.LinkDel(l); err != nil && !gone(err) {
-				return fmt.Errorf("remove %s: %w", name, err)
-			}
-		}
-	}
-	return nil
+	return errors.Join(v.deleteLink(innerName), v.deleteLink(tapName))
 }
 
-// Slots answers the slots of which anything exists, in order.
+// Slots returns, in ascending order, the slots that have any network resources.
 func (n *Network) Slots(context.Context) ([]int, error) {
-	slots, err := n.named()
+	slots, err := n.namespaceSlots()
 	if err != nil {
 		return nil, err
 	}
@@ -427,7 +415,7 @@ func (n *Network) Slots(context.Context) ([]int, error) {
 func (n *Network) Dial(ctx context.Context, slot, port int) (net.Conn, error) {
 	ns, err := openNamespace(n.path(slot))
 	if err != nil {
-		return nil, fmt.Errorf("reach guest of slot %d: %w", slot, err)
+		return nil, fmt.Errorf("dial guest in slot %d: %w", slot, err)
 	}
 	defer ns.close()
 	return ns.dial(ctx, "tcp", net.JoinHostPort(guest4.String(), strconv.Itoa(port)))

@@ -25,6 +25,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -39,70 +40,71 @@ func prefixes(s ...string) []netip.Prefix {
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
-func meshed(e network.Egress, slot int) network.Spec {
-	return network.Spec{Egress: e, MeshIPv4: addr(fmt.Sprintf("10.77.0.%d", slot)), MeshIPv6: addr(fmt.Sprintf("fd77::%d", slot))}
+func meshed(e metalv1.Egress, slot int) metalv1.NetworkSpec {
+	return metalv1.NetworkSpec{Egress: e, MeshIPv4: addr(fmt.Sprintf("10.77.0.%d", slot)), MeshIPv6: addr(fmt.Sprintf("fd77::%d", slot))}
 }
 
-func TestUplinkByTranslation(t *testing.T) {
-	m := newMachine(t)
-	for slot, spec := range map[int]network.Spec{1: {Egress: network.EgressUplink}, 2: meshed(network.EgressUplink, 2)} {
+func TestUplinkNAT(t *testing.T) {
+	m := newTestHost(t)
+	for slot, spec := range map[int]metalv1.NetworkSpec{1: {Egress: metalv1.EgressUplink}, 2: meshed(metalv1.EgressUplink, 2)} {
 		link := m.ensure(slot, spec)
 		g := m.guest(slot, link).static(link.Guest)
 		port := 80 + slot
 		m.outside.serve(t, port)
-		g.reaches(t, outside4, port, hostUplink4)
-		g.reaches(t, outside6, port, hostUplink6)
+		g.mustReach(t, outside4, port, hostUplink4)
+		g.mustReach(t, outside6, port, hostUplink6)
 	}
 }
 
-func TestNothingPassesWithoutEgress(t *testing.T) {
-	m := newMachine(t)
+func TestEgressModes(t *testing.T) {
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
-	peer := m.ensure(9, meshed(network.EgressUplink, 9))
+	peer := m.ensure(9, meshed(metalv1.EgressUplink, 9))
 	m.guest(9, peer).static(peer.Guest).serve(t, 80)
-	for slot, e := range map[int]network.Egress{1: network.EgressNone, 2: network.EgressMesh} {
+	for slot, e := range map[int]metalv1.Egress{1: metalv1.EgressNone, 2: metalv1.EgressMesh} {
 		link := m.ensure(slot, meshed(e, slot))
 		g := m.guest(slot, link).static(link.Guest)
-		g.blocked(t, outside4, 80)
-		g.blocked(t, outside6, 80)
-		if e == network.EgressNone {
-			g.blocked(t, "10.77.0.9", 80)
-			g.blocked(t, "fd77::9", 80)
+		g.mustNotReach(t, outside4, 80)
+		g.mustNotReach(t, outside6, 80)
+		if e == metalv1.EgressNone {
+			g.mustNotReach(t, "10.77.0.9", 80)
+			g.mustNotReach(t, "fd77::9", 80)
 			continue
 		}
-		g.reaches(t, "10.77.0.9", 80, "10.77.0.2")
-		g.reaches(t, "fd77::9", 80, "fd77::2")
+		g.mustReach(t, "10.77.0.9", 80, "10.77.0.2")
+		g.mustReach(t, "fd77::9", 80, "fd77::2")
 	}
 }
 
-// A guest that only asked for an address has the mesh's in its name all the same; one without any has no mesh.
-func TestMeshOfOneHost(t *testing.T) {
-	m := newMachine(t)
-	a, b := m.ensure(1, meshed(network.EgressUplink, 1)), m.ensure(2, meshed(network.EgressMesh, 2))
-	c := m.ensure(3, network.Spec{Egress: network.EgressUplink})
+// A guest with only private addresses is translated to its mesh address. A VM without a mesh
+// address cannot reach the mesh.
+func TestLocalMesh(t *testing.T) {
+	m := newTestHost(t)
+	a, b := m.ensure(1, meshed(metalv1.EgressUplink, 1)), m.ensure(2, meshed(metalv1.EgressMesh, 2))
+	c := m.ensure(3, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
 	ga, gb, gc := m.guest(1, a), m.guest(2, b).static(b.Guest), m.guest(3, c).static(c.Guest)
 	plain := a.Guest
 	plain.Addresses = plain.Addresses[:2]
 	ga.static(plain)
 	gb.serve(t, 80)
-	ga.reaches(t, "10.77.0.2", 80, "10.77.0.1")
-	ga.reaches(t, "fd77::2", 80, "fd77::1")
-	gc.blocked(t, "10.77.0.2", 80)
-	gc.blocked(t, "fd77::2", 80)
-	// From its own mesh address, as the rest of the mesh knows it.
+	ga.mustReach(t, "10.77.0.2", 80, "10.77.0.1")
+	ga.mustReach(t, "fd77::2", 80, "fd77::1")
+	gc.mustNotReach(t, "10.77.0.2", 80)
+	gc.mustNotReach(t, "fd77::2", 80)
+	// Link addresses are unreachable even from a mesh source address.
 	gc.serve(t, 80)
 	gb.run(t, "ip route replace default via 198.18.0.1 src 10.77.0.2")
 	for _, address := range []string{m.net.link4(3).String(), m.net.link6(3).String(), m.net.link4(1).String(), m.net.link4(2).String()} {
-		gb.blocked(t, address, 80)
+		gb.mustNotReach(t, address, 80)
 	}
 }
 
 func TestPublicAddress(t *testing.T) {
-	m := newMachine(t)
-	spec := meshed(network.EgressUplink, 1)
+	m := newTestHost(t)
+	spec := meshed(metalv1.EgressUplink, 1)
 	spec.PublicIPv4 = addr("192.0.2.77")
 	uplinkMAC := strings.TrimSpace(m.host.run(t, "ip -o link show eth0 | sed 's/.*ether //; s/ .*//'"))
-	// Somebody else had the address before.
+	// Simulate a stale ARP entry for the previous owner.
 	m.outside.run(t, "ip neigh add 192.0.2.77 lladdr 02:00:00:00:00:01 nud reachable dev eth0")
 	link := m.ensure(1, spec)
 	if out := m.outside.run(t, "ip neigh show 192.0.2.77"); !strings.Contains(out, uplinkMAC) {
@@ -111,67 +113,67 @@ func TestPublicAddress(t *testing.T) {
 	g := m.guest(1, link).static(link.Guest)
 	g.serve(t, 80)
 	m.outside.serve(t, 80)
-	m.outside.reaches(t, "192.0.2.77", 80, outside4)
-	g.reaches(t, outside4, 80, "192.0.2.77")
-	// The mesh's addresses are not the uplink's, though the host knows the way.
+	m.outside.mustReach(t, "192.0.2.77", 80, outside4)
+	g.mustReach(t, outside4, 80, "192.0.2.77")
+	// Mesh and link addresses are unreachable from the uplink.
 	m.outside.run(t, "ip route add 10.77.0.0/16 via "+hostUplink4+"; ip -6 route add fd77::/64 via "+hostUplink6+
 		"; ip route add "+m.net.links4().String()+" via "+hostUplink4+"; ip -6 route add "+m.net.links6().String()+" via "+hostUplink6)
 	for _, a := range []string{"10.77.0.1", "fd77::1", m.net.link4(1).String(), m.net.link6(1).String()} {
-		m.outside.blocked(t, a, 80)
+		m.outside.mustNotReach(t, a, 80)
 	}
 
-	// Another VM of the host reaches it by the same name, and is known by the host's.
-	other := m.ensure(2, network.Spec{Egress: network.EgressUplink})
-	m.guest(2, other).static(other.Guest).reaches(t, "192.0.2.77", 80, hostUplink4)
+	// Hairpin traffic from another VM comes from the host's address.
+	other := m.ensure(2, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
+	m.guest(2, other).static(other.Guest).mustReach(t, "192.0.2.77", 80, hostUplink4)
 
 	// Two VMs cannot have one address.
-	twice := network.Spec{Egress: network.EgressUplink, PublicIPv4: spec.PublicIPv4}
+	twice := metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: spec.PublicIPv4}
 	if _, err := m.net.Ensure(t.Context(), attachmentOf(2, twice)); !errors.Is(err, network.ErrAddressInUse) {
 		t.Errorf("the same public address: %v", err)
 	}
-	if _, err := m.net.Ensure(t.Context(), attachmentOf(2, meshed(network.EgressMesh, 1))); !errors.Is(err, network.ErrAddressInUse) {
+	if _, err := m.net.Ensure(t.Context(), attachmentOf(2, meshed(metalv1.EgressMesh, 1))); !errors.Is(err, network.ErrAddressInUse) {
 		t.Errorf("the same mesh address: %v", err)
 	}
 
-	// A new process knows which addresses are taken, and gives one up.
+	// Address ownership survives a restart.
 	m.net.Close()
 	m.start()
 	if _, err := m.net.Ensure(t.Context(), attachmentOf(2, twice)); !errors.Is(err, network.ErrAddressInUse) {
 		t.Errorf("the same public address, after a restart: %v", err)
 	}
-	m.ensure(2, network.Spec{Egress: network.EgressUplink})
-	m.outside.reaches(t, "192.0.2.77", 80, outside4)
+	m.ensure(2, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
+	m.outside.mustReach(t, "192.0.2.77", 80, outside4)
 	spec.PublicIPv4 = addr("192.0.2.78")
 	m.ensure(1, spec)
-	m.outside.reaches(t, "192.0.2.78", 80, outside4)
-	m.outside.blocked(t, "192.0.2.77", 80)
+	m.outside.mustReach(t, "192.0.2.78", 80, outside4)
+	m.outside.mustNotReach(t, "192.0.2.77", 80)
 	if out := m.host.run(t, "ip neigh show proxy; ip route"); strings.Contains(out, "192.0.2.77") {
 		t.Errorf("left on the host:\n%s", out)
 	}
 }
 
-func TestTheHostIsNotThereForGuests(t *testing.T) {
-	m := newMachine(t)
+func TestGuestCannotReachHost(t *testing.T) {
+	m := newTestHost(t)
 	m.host.serve(t, 9000)
-	m.outside.reaches(t, hostUplink4, 9000, outside4)
+	m.outside.mustReach(t, hostUplink4, 9000, outside4)
 	m.outside.run(t, "ip addr add 169.254.170.2/32 dev lo")
 	m.host.run(t, "ip route add 169.254.170.2 via "+outside4+"; ip link add other type veth peer name rehto; ip addr add 172.20.0.1/24 dev other; ip link set other up; ip link set rehto up")
-	link := m.ensure(1, meshed(network.EgressUplink, 1))
+	link := m.ensure(1, meshed(metalv1.EgressUplink, 1))
 	g := m.guest(1, link).static(link.Guest)
 	for _, a := range []string{hostUplink4, hostUplink6, "172.20.0.1", m.net.link4(0).String()} {
-		g.blocked(t, a, 9000)
+		g.mustNotReach(t, a, 9000)
 	}
 	m.outside.serve(t, 80)
-	g.reaches(t, outside4, 80, "")
-	g.blocked(t, "169.254.170.2", 80)
-	// The gateway is no host either.
+	g.mustReach(t, outside4, 80, "")
+	g.mustNotReach(t, "169.254.170.2", 80)
+	// The gateway exposes no host ports either.
 	for _, port := range []int{22, 9000} {
-		g.blocked(t, gateway4.String(), port)
-		g.blocked(t, "169.254.169.254", port)
+		g.mustNotReach(t, gateway4.String(), port)
+		g.mustNotReach(t, "169.254.169.254", port)
 	}
-	// But the host reaches the guest, which is how a console does.
+	// The host can reach the guest, as the console requires.
 	g.serve(t, 22)
-	m.host.reaches(t, "10.77.0.1", 22, "")
+	m.host.mustReach(t, "10.77.0.1", 22, "")
 	c, err := m.net.Dial(t.Context(), 1, 22)
 	if err != nil {
 		t.Fatal(err)
@@ -180,22 +182,22 @@ func TestTheHostIsNotThereForGuests(t *testing.T) {
 }
 
 func TestSpoofedSourcesAreDropped(t *testing.T) {
-	m := newMachine(t)
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
-	link := m.ensure(1, meshed(network.EgressUplink, 1))
+	link := m.ensure(1, meshed(metalv1.EgressUplink, 1))
 	g := m.guest(1, link).static(link.Guest)
-	g.reaches(t, outside4, 80, "")
-	g.reaches(t, outside6, 80, "")
+	g.mustReach(t, outside4, 80, "")
+	g.mustReach(t, outside6, 80, "")
 	try := func(from4, from6 string) {
 		t.Helper()
 		g.run(t, fmt.Sprintf("ip addr add %s/32 dev eth0; ip addr add %s/128 dev eth0 nodad", from4, from6))
 		for from, to := range map[string]string{from4: outside4, from6: outside6} {
-			d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Timeout: silent}
+			d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Timeout: dropTimeout}
 			err := g.do(func() error {
 				c, err := d.Dial("tcp", net.JoinHostPort(to, "80"))
 				if err == nil {
 					c.Close()
-					return fmt.Errorf("a connection from %s was let through", from)
+					return fmt.Errorf("connection from spoofed address %s succeeded", from)
 				}
 				return nil
 			})
@@ -206,23 +208,23 @@ func TestSpoofedSourcesAreDropped(t *testing.T) {
 	}
 	try("10.77.0.2", "fd77::2")
 	try(hostUplink4+"1", hostUplink6+"1")
-	g.reaches(t, outside4, 80, hostUplink4)
+	g.mustReach(t, outside4, 80, hostUplink4)
 	g.run(t, "ip link set eth0 address 52:54:00:00:00:99; ip route replace default via 198.18.0.1 dev eth0; ip -6 route replace default via fe80::1 dev eth0")
-	g.blocked(t, outside4, 80)
-	g.blocked(t, outside6, 80)
+	g.mustNotReach(t, outside4, 80)
+	g.mustNotReach(t, outside6, 80)
 }
 
-// A guest may give itself some addresses, and not as many as it likes: they take room that all share.
-func TestGuestsOwnAddressesAreBounded(t *testing.T) {
-	m := newMachine(t)
+// Self-assigned IPv6 addresses are limited because they fill the shared neighbor table.
+func TestGuestAddressLimit(t *testing.T) {
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
-	link := m.ensure(1, network.Spec{Egress: network.EgressUplink})
+	link := m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
 	g := m.guest(1, link).static(link.Guest)
 	connected := 0
 	for i := range 2 * maxGuestAddresses {
 		from := fmt.Sprintf("fd5e:1f0e:ffff::1:%x", i+1)
 		g.run(t, "ip addr add "+from+"/64 dev eth0 nodad")
-		d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Timeout: silent / 3}
+		d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Timeout: dropTimeout / 3}
 		_ = g.do(func() error {
 			c, err := d.Dial("tcp", net.JoinHostPort(outside6, "80"))
 			if err == nil {
@@ -233,29 +235,29 @@ func TestGuestsOwnAddressesAreBounded(t *testing.T) {
 		})
 	}
 	if connected == 0 || connected > maxGuestAddresses {
-		t.Errorf("%d addresses were let through, want 1 to %d", connected, maxGuestAddresses)
+		t.Errorf("%d addresses connected, want 1 to %d", connected, maxGuestAddresses)
 	}
-	g.reaches(t, outside4, 80, hostUplink4)
+	g.mustReach(t, outside4, 80, hostUplink4)
 }
 
 func TestFirewall(t *testing.T) {
-	m := newMachine(t)
-	peer := m.ensure(9, meshed(network.EgressUplink, 9))
+	m := newTestHost(t)
+	peer := m.ensure(9, meshed(metalv1.EgressUplink, 9))
 	gp := m.guest(9, peer).static(peer.Guest)
 	for _, port := range []int{80, 443, 8080} {
 		gp.serve(t, port)
 		m.outside.serve(t, port)
 	}
-	spec := meshed(network.EgressUplink, 1)
+	spec := meshed(metalv1.EgressUplink, 1)
 	spec.PublicIPv4 = addr("192.0.2.77")
-	spec.Firewall = network.Firewall{
+	spec.Firewall = metalv1.Firewall{
 		Enabled: true,
-		Ingress: []network.Rule{
+		Ingress: []metalv1.FirewallRule{
 			{Protocol: "tcp", Ports: "22", Prefixes: prefixes("192.0.2.0/24")},
 			{Protocol: "tcp", Ports: "8000-8100", Prefixes: prefixes("10.77.0.0/16", "fd77::/64")},
 			{Protocol: "icmp", Prefixes: prefixes("10.77.0.9/32", "fd77::9/128")},
 		},
-		Egress: []network.Rule{
+		Egress: []metalv1.FirewallRule{
 			{Protocol: "tcp", Ports: "80", Prefixes: prefixes("0.0.0.0/0", "2001:db8::/32")},
 			{Protocol: "any", Prefixes: prefixes("fd77::9/128")},
 		},
@@ -266,33 +268,33 @@ func TestFirewall(t *testing.T) {
 		g.serve(t, port)
 	}
 
-	// In, over IPv4 and IPv6.
-	m.outside.reaches(t, "192.0.2.77", 22, outside4)
-	gp.reaches(t, "10.77.0.1", 8000, "10.77.0.9")
-	gp.reaches(t, "fd77::1", 8100, "fd77::9")
-	m.outside.blocked(t, "192.0.2.77", 8000)
-	gp.blocked(t, "10.77.0.1", 22)
-	gp.blocked(t, "fd77::1", 22)
-	gp.blocked(t, "fd77::1", 8101)
+	// Ingress.
+	m.outside.mustReach(t, "192.0.2.77", 22, outside4)
+	gp.mustReach(t, "10.77.0.1", 8000, "10.77.0.9")
+	gp.mustReach(t, "fd77::1", 8100, "fd77::9")
+	m.outside.mustNotReach(t, "192.0.2.77", 8000)
+	gp.mustNotReach(t, "10.77.0.1", 22)
+	gp.mustNotReach(t, "fd77::1", 22)
+	gp.mustNotReach(t, "fd77::1", 8101)
 	for _, to := range []string{"10.77.0.1", "fd77::1"} {
 		if err := gp.ping(to, wait.Timeout); err != nil {
 			t.Errorf("ping of %s: %v", to, err)
 		}
 	}
-	if err := m.outside.ping("192.0.2.77", silent); err == nil {
-		t.Error("ping from outside was answered")
+	if err := m.outside.ping("192.0.2.77", dropTimeout); err == nil {
+		t.Error("ping from outside succeeded")
 	}
 
-	// Out.
-	g.reaches(t, outside4, 80, "192.0.2.77")
-	g.reaches(t, outside6, 80, hostUplink6)
-	g.reaches(t, "10.77.0.9", 80, "10.77.0.1")
-	g.reaches(t, "fd77::9", 8080, "fd77::1")
-	g.blocked(t, outside4, 443)
-	g.blocked(t, outside6, 443)
-	g.blocked(t, "10.77.0.9", 443)
+	// Egress.
+	g.mustReach(t, outside4, 80, "192.0.2.77")
+	g.mustReach(t, outside6, 80, hostUplink6)
+	g.mustReach(t, "10.77.0.9", 80, "10.77.0.1")
+	g.mustReach(t, "fd77::9", 8080, "fd77::1")
+	g.mustNotReach(t, outside4, 443)
+	g.mustNotReach(t, outside6, 443)
+	g.mustNotReach(t, "10.77.0.9", 443)
 
-	// Changed: what was open stays open, and nothing new is let through.
+	// Removing rules blocks new connections but keeps established ones.
 	open, _, err := g.connect(outside4, 80)
 	if err != nil {
 		t.Fatal(err)
@@ -308,14 +310,14 @@ func TestFirewall(t *testing.T) {
 	for _, c := range []net.Conn{open, in} {
 		echoes(t, c)
 	}
-	g.blocked(t, outside4, 80)
-	m.outside.blocked(t, "192.0.2.77", 22)
+	g.mustNotReach(t, outside4, 80)
+	m.outside.mustNotReach(t, "192.0.2.77", 22)
 
-	// Off: all pass.
+	// A disabled firewall allows everything.
 	spec.Firewall.Enabled = false
 	m.ensure(1, spec)
-	g.reaches(t, outside4, 443, "192.0.2.77")
-	m.outside.reaches(t, "192.0.2.77", 8101, outside4)
+	g.mustReach(t, outside4, 443, "192.0.2.77")
+	m.outside.mustReach(t, "192.0.2.77", 8101, outside4)
 }
 
 func echoes(t *testing.T, c net.Conn) {
@@ -328,8 +330,8 @@ func echoes(t *testing.T, c net.Conn) {
 	}
 }
 
-// picture is what a VM has on its host, without what changes by itself.
-func (m *machine) picture(slot int) string {
+// dumpState returns the network state of the host and a slot, without volatile fields.
+func (m *testHost) dumpState(slot int) string {
 	m.t.Helper()
 	ns, err := openNamespace(m.net.path(slot))
 	if err != nil {
@@ -341,7 +343,7 @@ func (m *machine) picture(slot int) string {
 		cat /proc/sys/net/ipv4/conf/*/forwarding /proc/sys/net/ipv6/conf/all/forwarding`
 	var all string
 	for _, n := range []*namespace{ns, m.host} {
-		// A tap that nobody has opened is down after a while.
+		// An unopened tap device eventually loses its carrier.
 		lines := strings.Split(strings.ReplaceAll(n.run(m.t, look), " linkdown", ""), "\n")
 		slices.Sort(lines)
 		all += strings.Join(lines, "\n") + "\n" + n.run(m.t, "nft list ruleset | sed '/elements = .*expires/d'")
@@ -350,16 +352,16 @@ func (m *machine) picture(slot int) string {
 }
 
 func TestEnsureRepairs(t *testing.T) {
-	m := newMachine(t)
+	m := newTestHost(t)
 	m.host.run(t, "ip link add "+m.net.mesh()+" mtu 1400 type veth peer name hsem; ip link set "+m.net.mesh()+" up; ip link set hsem up")
-	spec := meshed(network.EgressUplink, 1)
+	spec := meshed(metalv1.EgressUplink, 1)
 	spec.PublicIPv4 = addr("192.0.2.77")
 	spec.PrivateMbps, spec.PublicMbps = 100, 50
 	spec.Firewall.Enabled = true
 	link := m.ensure(1, spec)
-	want := m.picture(1)
+	want := m.dumpState(1)
 	if again := m.ensure(1, spec); fmt.Sprint(again) != fmt.Sprint(link) {
-		t.Errorf("ensured again: %+v, was %+v", again, link)
+		t.Errorf("second Ensure = %+v, want %+v", again, link)
 	}
 	inside := "ip netns exec " + m.net.namespace(1) + " "
 	table, veth := m.net.table(), m.net.veth(1)
@@ -401,33 +403,32 @@ func TestEnsureRepairs(t *testing.T) {
 	} {
 		m.host.run(t, damage)
 		m.ensure(1, spec)
-		if got := m.picture(1); got != want {
+		if got := m.dumpState(1); got != want {
 			t.Errorf("after %q:\n%s", damage, diff(want, got))
 		}
 	}
-	// A new process finds all as it is.
+	// A restart changes nothing.
 	m.net.Close()
 	m.start()
 	m.ensure(1, spec)
-	if got := m.picture(1); got != want {
+	if got := m.dumpState(1); got != want {
 		t.Errorf("after a restart:\n%s", diff(want, got))
 	}
 }
 
 func diff(a, b string) string { return cmp.Diff(strings.Split(a, "\n"), strings.Split(b, "\n")) }
 
-// Each step that a change is made of may be the last one before a crash.
-func TestChangesLeaveNothingBehind(t *testing.T) {
-	m := newMachine(t)
+func TestUpdateAndRemoveCleanUp(t *testing.T) {
+	m := newTestHost(t)
 	empty := m.host.run(t, "ip -o link; ip route; ip -6 route; nft list ruleset; ip neigh show proxy")
-	full := meshed(network.EgressUplink, 1)
+	full := meshed(metalv1.EgressUplink, 1)
 	full.PublicIPv4, full.PublicMbps, full.Firewall.Enabled = addr("192.0.2.77"), 10, true
-	bare := network.Spec{Egress: network.EgressNone}
+	bare := metalv1.NetworkSpec{Egress: metalv1.EgressNone}
 	m.ensure(1, bare)
-	want := m.picture(1)
+	want := m.dumpState(1)
 	m.ensure(1, full)
 	m.ensure(1, bare)
-	if got := m.picture(1); got != want {
+	if got := m.dumpState(1); got != want {
 		t.Errorf("changed and changed back:\n%s", diff(want, got))
 	}
 	m.ensure(1, full)
@@ -450,16 +451,16 @@ func TestChangesLeaveNothingBehind(t *testing.T) {
 	}
 }
 
-// What a removal that was cut off has left is found, and removed.
+// Slots reports partially removed slots, and Remove cleans them up.
 func TestLeftoversAreFound(t *testing.T) {
-	m := newMachine(t)
+	m := newTestHost(t)
 	for slot, cut := range map[int]string{
 		1: "umount -l %[1]s; rm %[1]s",
 		2: "ip link del %[2]s",
 		3: "ip netns exec %[3]s ip link del tap0",
 		4: "umount -l %[1]s",
 	} {
-		spec := network.Spec{Egress: network.EgressUplink, PublicIPv4: addr(fmt.Sprintf("192.0.2.10%d", slot))}
+		spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: addr(fmt.Sprintf("192.0.2.10%d", slot))}
 		m.ensure(slot, spec)
 		m.host.run(t, fmt.Sprintf(cut, m.net.path(slot), m.net.veth(slot), m.net.namespace(slot)))
 	}
@@ -482,7 +483,7 @@ func TestLeftoversAreFound(t *testing.T) {
 	}
 }
 
-// churn changes a VM's network until it is killed. It is what TestMain runs in a process of its own.
+// churn runs in a subprocess and changes a VM's network until it is killed.
 func churn(prefix, host string) error {
 	n, err := New(Config{Prefix: prefix, Host: host, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
@@ -490,7 +491,7 @@ func churn(prefix, host string) error {
 	}
 	ctx := context.Background()
 	for {
-		for _, spec := range []network.Spec{fullSpec(), {Egress: network.EgressNone}, fullSpec()} {
+		for _, spec := range []metalv1.NetworkSpec{fullSpec(), {Egress: metalv1.EgressNone}, fullSpec()} {
 			if _, err := n.Ensure(ctx, attachmentOf(1, spec)); err != nil {
 				return err
 			}
@@ -501,21 +502,21 @@ func churn(prefix, host string) error {
 	}
 }
 
-func fullSpec() network.Spec {
-	spec := meshed(network.EgressUplink, 1)
+func fullSpec() metalv1.NetworkSpec {
+	spec := meshed(metalv1.EgressUplink, 1)
 	spec.PublicIPv4, spec.PublicMbps, spec.Firewall.Enabled = addr("192.0.2.77"), 10, true
 	return spec
 }
 
-// A daemon that is killed at any moment leaves nothing that the next one does not repair, or remove.
-func TestKilledAtAnyMoment(t *testing.T) {
-	m := newMachine(t)
+// After a crash at any point, the next daemon can repair or remove the slot.
+func TestCrashRecovery(t *testing.T) {
+	m := newTestHost(t)
 	left := func() string {
 		return m.host.run(t, "ip -o link | sed 's/@.*//'; ip route; ip -6 route; nft list ruleset; ip neigh show proxy")
 	}
 	empty := left()
 	m.ensure(1, fullSpec())
-	want := m.picture(1)
+	want := m.dumpState(1)
 	for i := range 25 {
 		// One daemon serves a guest at a time.
 		m.net.Close()
@@ -529,15 +530,15 @@ func TestKilledAtAnyMoment(t *testing.T) {
 		}
 		<-time.After(time.Duration(20+rand.IntN(300)) * time.Millisecond)
 		_ = c.Process.Kill()
-		said, _ := io.ReadAll(out)
+		stderr, _ := io.ReadAll(out)
 		_ = c.Wait()
-		if len(said) > 0 {
-			t.Fatalf("the daemon failed: %s", said)
+		if len(stderr) > 0 {
+			t.Fatalf("the daemon failed: %s", stderr)
 		}
 		m.start()
 		if i%2 == 0 {
 			m.ensure(1, fullSpec())
-			if got := m.picture(1); got != want {
+			if got := m.dumpState(1); got != want {
 				t.Fatalf("not repaired:\n%s", diff(want, got))
 			}
 			continue
@@ -560,9 +561,9 @@ func TestKilledAtAnyMoment(t *testing.T) {
 	}
 }
 
-func TestEnsureOfWhatIsChangesNothing(t *testing.T) {
-	m := newMachine(t)
-	spec := meshed(network.EgressUplink, 1)
+func TestEnsureIsIdempotent(t *testing.T) {
+	m := newTestHost(t)
+	spec := meshed(metalv1.EgressUplink, 1)
 	spec.PublicMbps = 10
 	m.ensure(1, spec)
 	a := m.net.attachment(1)
@@ -622,7 +623,7 @@ func TestEnsureOfWhatIsChangesNothing(t *testing.T) {
 	if after := generations(); after != before {
 		t.Errorf("rules were written again: generations %v, were %v", after, before)
 	}
-	// Somebody else's rules are not ours, and do not make ours be written again.
+	// A change to an unrelated table must not trigger a rewrite.
 	m.host.run(t, "nft add table ip theirs")
 	theirs := generations()
 	m.ensure(1, spec)
@@ -631,9 +632,9 @@ func TestEnsureOfWhatIsChangesNothing(t *testing.T) {
 	}
 }
 
-func TestTheVMsUserOpensItsTap(t *testing.T) {
-	m := newMachine(t)
-	link := m.ensure(1, network.Spec{Egress: network.EgressNone})
+func TestTapOwnership(t *testing.T) {
+	m := newTestHost(t)
+	link := m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressNone})
 	open := func(uid int) error {
 		ns, err := openNamespace(link.Namespace)
 		if err != nil {
@@ -642,7 +643,7 @@ func TestTheVMsUserOpensItsTap(t *testing.T) {
 		defer ns.close()
 		done := make(chan error)
 		go func() {
-			// The thread is not used again.
+			// Never unlock, so that the runtime discards the thread.
 			runtime.LockOSThread()
 			if err := unix.Setns(ns.fd, unix.CLONE_NEWNET); err != nil {
 				done <- err
@@ -670,15 +671,14 @@ func TestTheVMsUserOpensItsTap(t *testing.T) {
 	}
 }
 
-func publicSpec(slot int) network.Spec {
-	spec := meshed(network.EgressUplink, slot)
+func publicSpec(slot int) metalv1.NetworkSpec {
+	spec := meshed(metalv1.EgressUplink, slot)
 	spec.PublicIPv4 = addr(fmt.Sprintf("192.0.2.7%d", slot))
 	return spec
 }
 
-// VMs are attached at the same time.
-func TestManyAtOnce(t *testing.T) {
-	m := newMachine(t)
+func TestConcurrentEnsure(t *testing.T) {
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
 	var all sync.WaitGroup
 	links := make([]network.Link, 9)
@@ -693,10 +693,10 @@ func TestManyAtOnce(t *testing.T) {
 	}
 	all.Wait()
 	for slot := 1; slot < len(links); slot++ {
-		// Again, for what it leaves to be cleaned up.
+		// Ensure again to register the cleanup.
 		m.ensure(slot, publicSpec(slot))
 		g := m.guest(slot, links[slot]).static(links[slot].Guest)
-		g.reaches(t, outside4, 80, fmt.Sprintf("192.0.2.7%d", slot))
+		g.mustReach(t, outside4, 80, fmt.Sprintf("192.0.2.7%d", slot))
 	}
 	for slot := 1; slot < len(links); slot++ {
 		all.Go(func() {
@@ -712,8 +712,8 @@ func TestManyAtOnce(t *testing.T) {
 }
 
 // Several metalds share a host when their prefixes differ.
-func TestTwoOfThemShareAHost(t *testing.T) {
-	m := newMachine(t)
+func TestTwoDaemonsShareHost(t *testing.T) {
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
 	c := m.config()
 	c.Prefix = m.prefix + "x"
@@ -722,31 +722,31 @@ func TestTwoOfThemShareAHost(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { other.Close() })
-	m2 := &machine{t: t, net: other, host: m.host, hostPath: m.hostPath, prefix: c.Prefix, outside: m.outside}
-	a, b := m.ensure(1, meshed(network.EgressUplink, 1)), m2.ensure(1, meshed(network.EgressUplink, 2))
+	m2 := &testHost{t: t, net: other, host: m.host, hostPath: m.hostPath, prefix: c.Prefix, outside: m.outside}
+	a, b := m.ensure(1, meshed(metalv1.EgressUplink, 1)), m2.ensure(1, meshed(metalv1.EgressUplink, 2))
 	ga, gb := m.guest(1, a).static(a.Guest), m2.guest(1, b).static(b.Guest)
-	ga.reaches(t, outside4, 80, hostUplink4)
-	gb.reaches(t, outside4, 80, hostUplink4)
+	ga.mustReach(t, outside4, 80, hostUplink4)
+	gb.mustReach(t, outside4, 80, hostUplink4)
 	gb.serve(t, 80)
-	ga.blocked(t, "10.77.0.2", 80)
+	ga.mustNotReach(t, "10.77.0.2", 80)
 	if slots, err := m.net.Slots(t.Context()); err != nil || !slices.Equal(slots, []int{1}) {
 		t.Errorf("slots are %v, %v", slots, err)
 	}
 	if err := m.net.Remove(context.Background(), 1); err != nil {
 		t.Fatal(err)
 	}
-	gb.reaches(t, outside4, 80, hostUplink4)
+	gb.mustReach(t, outside4, 80, hostUplink4)
 }
 
 func TestLimits(t *testing.T) {
-	m := newMachine(t)
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
-	peer := m.ensure(9, meshed(network.EgressUplink, 9))
+	peer := m.ensure(9, meshed(metalv1.EgressUplink, 9))
 	m.guest(9, peer).static(peer.Guest).serve(t, 80)
-	spec := meshed(network.EgressUplink, 1)
+	spec := meshed(metalv1.EgressUplink, 1)
 	link := m.ensure(1, spec)
 	g := m.guest(1, link).static(link.Guest)
-	// The echo goes both ways; the queues let a burst pass.
+	// Measure a round trip through the echo server.
 	took := func(to string) time.Duration {
 		t.Helper()
 		c, _, err := g.connect(to, 80)
@@ -762,7 +762,7 @@ func TestLimits(t *testing.T) {
 		}
 		return time.Since(start)
 	}
-	// 2 MiB take at least 2.1 s at 8 Mbit/s, less a burst; a machine that is slow makes them take longer.
+	// 2 MiB take at least 2.1s at 8 Mbit/s, minus the initial burst.
 	const slowest = 1800 * time.Millisecond
 	for _, c := range []struct {
 		private, public int
@@ -775,7 +775,7 @@ func TestLimits(t *testing.T) {
 		m.ensure(1, spec)
 		for _, to := range c.limited {
 			if d := took(to); d < slowest {
-				t.Errorf("private %d, public %d Mbit/s: 2 MiB to %s and back took %v only", c.private, c.public, to, d)
+				t.Errorf("private %d, public %d Mbit/s: echoing 2 MiB from %s took only %v", c.private, c.public, to, d)
 			}
 		}
 		for _, to := range c.free {
@@ -788,22 +788,22 @@ func TestLimits(t *testing.T) {
 	spec.PrivateMbps = 0
 	m.ensure(1, spec)
 	if class := m.classes(1); class != "" {
-		t.Errorf("limits are left:\n%s", class)
+		t.Errorf("classes remain after removing the limits:\n%s", class)
 	}
 }
 
-func (m *machine) classes(slot int) string {
+func (m *testHost) classes(slot int) string {
 	m.t.Helper()
 	return m.host.run(m.t, "ip netns exec "+m.net.namespace(slot)+" sh -c 'tc class show dev tap0; tc class show dev up0'")
 }
 
-// BenchmarkEnsureIdle is what a look at a VM costs while there is nothing to do, on a host of 200.
+// BenchmarkEnsureIdle measures a no-op Ensure on a host with 200 VMs.
 func BenchmarkEnsureIdle(b *testing.B) {
 	const vms = 200
-	m := newMachine(b)
-	m.net.Recheck = 2 * time.Second
+	m := newTestHost(b)
+	m.net.HostCacheTTL = 2 * time.Second
 	for slot := 1; slot <= vms; slot++ {
-		m.ensure(slot, meshed(network.EgressUplink, slot))
+		m.ensure(slot, meshed(metalv1.EgressUplink, slot))
 	}
 	var before, after unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &before); err != nil {
@@ -818,16 +818,16 @@ func BenchmarkEnsureIdle(b *testing.B) {
 	}()
 	for i := 0; b.Loop(); i++ {
 		slot := i%vms + 1
-		if _, err := m.net.Ensure(b.Context(), attachmentOf(slot, meshed(network.EgressUplink, slot))); err != nil {
+		if _, err := m.net.Ensure(b.Context(), attachmentOf(slot, meshed(metalv1.EgressUplink, slot))); err != nil {
 			b.Fatal(err)
 		}
 	}
 }
 
 func BenchmarkEnsureAndRemove(b *testing.B) {
-	m := newMachine(b)
+	m := newTestHost(b)
 	for b.Loop() {
-		if _, err := m.net.Ensure(b.Context(), attachmentOf(1, meshed(network.EgressUplink, 1))); err != nil {
+		if _, err := m.net.Ensure(b.Context(), attachmentOf(1, meshed(metalv1.EgressUplink, 1))); err != nil {
 			b.Fatal(err)
 		}
 		if err := m.net.Remove(b.Context(), 1); err != nil {
@@ -836,16 +836,16 @@ func BenchmarkEnsureAndRemove(b *testing.B) {
 	}
 }
 
-// A daemon that starts looks for leftovers first, and what it sees then is as good as new to the first VM.
-func TestTheFirstVMAfterALookFindsItsHostRepaired(t *testing.T) {
-	m := newMachine(t)
-	m.net.Recheck = time.Hour
+// Slots fills the host cache at startup. The first Ensure must still configure the host.
+func TestEnsureAfterSlots(t *testing.T) {
+	m := newTestHost(t)
+	m.net.HostCacheTTL = time.Hour
 	if _, err := m.net.Slots(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	m.ensure(1, network.Spec{Egress: network.EgressUplink})
+	m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
 	out := m.host.run(t, "cat /proc/sys/net/ipv4/conf/eth0/forwarding /proc/sys/net/ipv6/conf/all/forwarding")
 	if strings.Join(strings.Fields(out), "") != "11" {
-		t.Errorf("the uplink forwards IPv4, and all IPv6: %q", out)
+		t.Errorf("IPv4 and IPv6 forwarding = %q, want both enabled", out)
 	}
 }

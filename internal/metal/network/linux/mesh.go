@@ -2,27 +2,27 @@ package linux
 
 import "context"
 
-// MeshLink is the name of the interface that leads to the mesh's other hosts.
+// MeshLink returns the name of the WireGuard interface.
 func MeshLink(prefix string) string { return names{prefix}.mesh() }
 
-// Guard makes the host's rules, which let what comes by the mesh reach VMs and nothing else, and takes them away when
-// there is neither a VM nor a mesh. To be called when the mesh's interface has come or gone. It answers the MTU that the
-// interface should have.
+// Guard installs the host rules that restrict mesh traffic to VMs, or removes them if there are no
+// VMs and no mesh. Call it after creating or deleting the mesh interface. It returns the MTU for
+// that interface.
 func (n *Network) Guard(context.Context) (mtu int, err error) {
 	s := &n.shared
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stale()
+	s.invalidate()
 	if err := s.refresh(); err != nil {
 		return 0, err
 	}
 	if s.unused() {
-		err = s.tidy()
+		err = s.deleteTableIfUnused()
 	} else {
 		err = s.repair()
 	}
-	return meshMTU(s.facts.mtu), err
+	return meshMTU(s.info.mtu), err
 }
 
-// meshMTU is what an uplink's MTU leaves, and never less than IPv6 needs.
+// meshMTU subtracts the WireGuard overhead, down to the IPv6 minimum.
 func meshMTU(uplink int) int { return max(uplink-meshOverhead, 1280) }

@@ -11,32 +11,33 @@ import (
 	"strconv"
 	"strings"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Names inside a VM's namespace.
+// Interface names inside a VM's namespace.
 const (
 	tapName   = "tap0"
 	innerName = "up0"
 )
 
 const (
-	namespaces = "/run/netns"
-	// maxSlot is what the link addresses have room for.
+	netnsDir = "/run/netns"
+	// maxSlot is the largest slot that fits in a link address.
 	maxSlot = 65535
-	// routeProtocol marks the routes that are made here. A VM that is here comes before one that peers say is theirs.
+	// routeProtocol tags our routes. With routePriority, local VMs take precedence over mesh peers.
 	routeProtocol = 199
 	routePriority = 100
 )
 
-// prefixRule keeps names of different prefixes apart: what follows a prefix is a slot's digits.
-var prefixRule = regexp.MustCompile(`^([a-z0-9]{0,7}[a-z])?$`)
+// prefixPattern forbids a trailing digit, which would be ambiguous with the slot number.
+var prefixPattern = regexp.MustCompile(`^([a-z0-9]{0,7}[a-z])?$`)
 
-// names are those of one metald on a host, and the numbers that derive from its prefix.
+// names derives interface names, addresses and groups from a daemon's prefix.
 type names struct{ prefix string }
 
 func (n names) namespace(slot int) string { return fmt.Sprintf("fh-%s%d", n.prefix, slot) }
-func (n names) path(slot int) string      { return filepath.Join(namespaces, n.namespace(slot)) }
+func (n names) path(slot int) string      { return filepath.Join(netnsDir, n.namespace(slot)) }
 func (n names) veth(slot int) string      { return fmt.Sprintf("fh%s%d", n.prefix, slot) }
 func (n names) mesh() string              { return "fhm" + n.prefix }
 
@@ -56,7 +57,8 @@ func slotOf(name, prefix string) (int, bool) {
 	return slot, ok && err == nil && slot > 0 && slot <= maxSlot && strconv.Itoa(slot) == digits
 }
 
-// salt is 0 for the empty prefix, else 1 to 4094: link addresses and interface groups of different metalds differ.
+// salt separates the link addresses and interface groups of different daemons. It is 0 for the
+// empty prefix and 1 to 4094 otherwise.
 func (n names) salt() uint32 {
 	if n.prefix == "" {
 		return 0
@@ -66,13 +68,14 @@ func (n names) salt() uint32 {
 	return 1 + h.Sum32()%4094
 }
 
-// group of the host's ends: the mode of egress is told by it, so that the host's rules need no list of VMs.
-func (n names) group(e network.Egress) uint32 {
+// group returns the interface group of a host-side veth. It encodes the egress mode, so the host's
+// rules need not list VMs.
+func (n names) group(e metalv1.Egress) uint32 {
 	base := 0x66680000 | n.salt()<<2
 	switch e {
-	case network.EgressUplink:
+	case metalv1.EgressUplink:
 		return base
-	case network.EgressMesh:
+	case metalv1.EgressMesh:
 		return base + 1
 	}
 	return base + 2
@@ -80,7 +83,7 @@ func (n names) group(e network.Egress) uint32 {
 
 const groupMask = ^uint32(3)
 
-// link4 and link6 are the addresses of a namespace on its way to the host. Slot 0 is the host's end.
+// link4 and link6 return the veth address of a slot. Slot 0 is the host side.
 func (n names) link4(slot int) netip.Addr {
 	a := network.LinkIPv4.Addr().As4()
 	salt := n.salt()
@@ -99,7 +102,7 @@ func (n names) link6(slot int) netip.Addr {
 func (n names) links4() netip.Prefix { return netip.PrefixFrom(n.link4(0), 16) }
 func (n names) links6() netip.Prefix { return netip.PrefixFrom(n.link6(0), 64) }
 
-// mac is of one end of a slot's veth.
+// mac returns the MAC address of one end of a slot's veth pair.
 func (n names) mac(slot int, inner bool) net.HardwareAddr {
 	salt := n.salt()
 	m := net.HardwareAddr{0x02, 0xf4, byte(salt >> 8), byte(salt), byte(slot >> 8), byte(slot)}
@@ -109,9 +112,9 @@ func (n names) mac(slot int, inner bool) net.HardwareAddr {
 	return m
 }
 
-// named answers the slots that have a namespace's file.
-func (n names) named() ([]int, error) {
-	entries, err := os.ReadDir(namespaces)
+// namespaceSlots returns the slots that have a namespace file.
+func (n names) namespaceSlots() ([]int, error) {
+	entries, err := os.ReadDir(netnsDir)
 	if os.IsNotExist(err) {
 		return nil, nil
 	}
@@ -124,7 +127,7 @@ func (n names) named() ([]int, error) {
 	return slots, err
 }
 
-// Addresses that are the same in each VM.
+// Addresses that are identical in every VM.
 var (
 	gateway4   = network.PrivateIPv4.Addr().Next()
 	guest4     = gateway4.Next()

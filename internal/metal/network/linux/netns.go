@@ -1,8 +1,10 @@
 package linux
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -10,18 +12,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// own is the namespace of this process.
-const own = "/proc/self/ns/net"
+const selfNamespace = "/proc/self/ns/net"
 
-// namespace is an open network namespace. While it is open, its inode is no other namespace's.
+// namespace is an open network namespace. Its inode is not reused while it is open.
 type namespace struct {
 	fd    int
 	inode uint64
-	// here: it is this process's own.
-	here bool
+	// isSelf is true for the namespace of this process.
+	isSelf bool
 }
 
-// openNamespace answers os.ErrNotExist also where there is a file, but no namespace under it: a creation was cut off.
+// openNamespace returns os.ErrNotExist if path is missing or, after an interrupted creation, has no
+// namespace mounted on it.
 func openNamespace(path string) (*namespace, error) {
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -37,7 +39,7 @@ func openNamespace(path string) (*namespace, error) {
 		_ = unix.Close(fd)
 		return nil, err
 	}
-	return &namespace{fd, st.Ino, path == own}, nil
+	return &namespace{fd, st.Ino, path == selfNamespace}, nil
 }
 
 func (n *namespace) close() {
@@ -45,9 +47,9 @@ func (n *namespace) close() {
 	n.fd = -1
 }
 
-// createNamespace makes a namespace that outlives this process, where there is none.
+// createNamespace creates a persistent namespace at path.
 func createNamespace(path string) (*namespace, error) {
-	if err := shareFolder(filepath.Dir(path)); err != nil {
+	if err := makeSharedMount(filepath.Dir(path)); err != nil {
 		return nil, fmt.Errorf("prepare %s for network namespaces: %w", filepath.Dir(path), err)
 	}
 	f, err := os.OpenFile(path, os.O_RDONLY|os.O_CREATE, 0o444)
@@ -62,12 +64,12 @@ func createNamespace(path string) (*namespace, error) {
 		return unix.Mount("/proc/thread-self/ns/net", path, "", unix.MS_BIND, "")
 	})
 	if err != nil {
-		return nil, fmt.Errorf("make network namespace %s: %w", path, err)
+		return nil, fmt.Errorf("create network namespace %s: %w", path, err)
 	}
 	return openNamespace(path)
 }
 
-// temporaryNamespace makes a namespace without a name, which ends when it is closed.
+// temporaryNamespace creates an anonymous namespace that is destroyed when closed.
 func temporaryNamespace() (n *namespace, err error) {
 	err = onThread(func() error {
 		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
@@ -79,22 +81,22 @@ func temporaryNamespace() (n *namespace, err error) {
 	return n, err
 }
 
-// shareFolder makes mounts in the folder be seen by all mount namespaces, as ip-netns does.
-func shareFolder(folder string) error {
-	if err := os.MkdirAll(folder, 0o755); err != nil {
+// makeSharedMount propagates mounts under dir to other mount namespaces, as ip-netns(8) does.
+func makeSharedMount(dir string) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	err := unix.Mount("", folder, "none", unix.MS_SHARED|unix.MS_REC, "")
+	err := unix.Mount("", dir, "none", unix.MS_SHARED|unix.MS_REC, "")
 	if !errors.Is(err, unix.EINVAL) {
 		return err
 	}
-	if err := unix.Mount(folder, folder, "none", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+	if err := unix.Mount(dir, dir, "none", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 		return err
 	}
-	return unix.Mount("", folder, "none", unix.MS_SHARED|unix.MS_REC, "")
+	return unix.Mount("", dir, "none", unix.MS_SHARED|unix.MS_REC, "")
 }
 
-// removeNamespace takes the name away. The namespace itself ends with its last user.
+// removeNamespace unmounts and deletes path. The namespace is destroyed with its last reference.
 func removeNamespace(path string) error {
 	for {
 		err := unix.Unmount(path, unix.MNT_DETACH)
@@ -111,9 +113,9 @@ func removeNamespace(path string) error {
 	return nil
 }
 
-// do runs f on a thread inside the namespace. What f opens stays there; what it starts does not.
+// do runs f inside the namespace. Sockets opened by f belong to it; goroutines started by f do not.
 func (n *namespace) do(f func() error) error {
-	if n.here {
+	if n.isSelf {
 		return f()
 	}
 	return onThread(func() error {
@@ -124,19 +126,29 @@ func (n *namespace) do(f func() error) error {
 	})
 }
 
-// onThread runs f on a thread that may leave the process's network namespace, and comes back or ends.
+// dial connects from inside the namespace. The address must be numeric.
+func (n *namespace) dial(ctx context.Context, protocol, address string) (conn net.Conn, err error) {
+	err = n.do(func() error {
+		conn, err = (&net.Dialer{}).DialContext(ctx, protocol, address)
+		return err
+	})
+	return conn, err
+}
+
+// onThread runs f on a locked thread and then restores the thread's network namespace. If that
+// fails, the thread is discarded.
 func onThread(f func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		runtime.LockOSThread()
-		home, err := unix.Open("/proc/thread-self/ns/net", unix.O_RDONLY|unix.O_CLOEXEC, 0)
+		original, err := unix.Open("/proc/thread-self/ns/net", unix.O_RDONLY|unix.O_CLOEXEC, 0)
 		if err != nil {
 			done <- err
 			return
 		}
-		defer func() { _ = unix.Close(home) }()
+		defer func() { _ = unix.Close(original) }()
 		err = f()
-		if unix.Setns(home, unix.CLONE_NEWNET) == nil {
+		if unix.Setns(original, unix.CLONE_NEWNET) == nil {
 			runtime.UnlockOSThread()
 		}
 		done <- err

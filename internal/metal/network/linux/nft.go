@@ -6,7 +6,9 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
+	"slices"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
@@ -14,14 +16,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ruleset is one table, written as a whole. A table that is replaced leaves connections as they are.
+// ruleset builds a batch that atomically replaces one table. Tracked connections are unaffected.
 type ruleset struct {
 	conn  *nftables.Conn
 	table *nftables.Table
-	// watched are the sets whose elements belong to the fingerprint: those that the kernel fills are not.
-	watched []string
-	sets    uint32
-	err     error
+	// staticSets are the sets whose elements are fingerprinted. Dynamic sets change on their own.
+	staticSets []string
+	sets       uint32
+	err        error
 }
 
 func (n *namespace) newRuleset(table string) (*ruleset, error) {
@@ -30,7 +32,7 @@ func (n *namespace) newRuleset(table string) (*ruleset, error) {
 		return nil, err
 	}
 	r := &ruleset{conn: conn, table: &nftables.Table{Name: table, Family: nftables.TableFamilyINet}}
-	// Adding before deleting makes deleting work where there was none.
+	// Add the table first so that deleting it cannot fail.
 	conn.AddTable(r.table)
 	conn.DelTable(r.table)
 	conn.AddTable(r.table)
@@ -47,26 +49,22 @@ func (r *ruleset) hook(name string, t nftables.ChainType, hook *nftables.ChainHo
 
 func (r *ruleset) set(s *nftables.Set, elements []nftables.SetElement) *nftables.Set {
 	s.Table = r.table
-	// A number within the batch. The library's own counter is shared without a lock.
+	// Assign the ID here because the library's global counter is not synchronized.
 	r.sets++
 	s.ID = r.sets
 	r.err = errors.Join(r.err, r.conn.AddSet(s, elements))
 	if !s.Dynamic {
-		r.watched = append(r.watched, s.Name)
+		r.staticSets = append(r.staticSets, s.Name)
 	}
 	return s
 }
 
-// rule joins its parts: matches, then what to do.
+// rule appends a rule made of matches followed by an action.
 func (r *ruleset) rule(c *nftables.Chain, parts ...[]expr.Any) {
-	var all []expr.Any
-	for _, p := range parts {
-		all = append(all, p...)
-	}
-	r.conn.AddRule(&nftables.Rule{Table: r.table, Chain: c, Exprs: all})
+	r.conn.AddRule(&nftables.Rule{Table: r.table, Chain: c, Exprs: slices.Concat(parts...)})
 }
 
-// deleteTable removes a table, if it is there.
+// deleteTable deletes a table if it exists.
 func (n *namespace) deleteTable(table string) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
@@ -78,35 +76,34 @@ func (n *namespace) deleteTable(table string) error {
 	return conn.Flush()
 }
 
-// applied remembers what a table was made from and what the kernel showed of it then, so that a later look can tell
-// whether it is still that.
-type applied struct {
+// appliedTable records a table's inputs and resulting kernel state, to detect drift.
+type appliedTable struct {
 	digest      [sha256.Size]byte
 	generation  uint32
 	fingerprint [sha256.Size]byte
-	watched     []string
+	staticSets  []string
 }
 
-// ensureTable writes the table unless it is what build would write again: made from the same description, which digest
-// stands for, and unchanged since. The kernel's generation moves with every change of any table.
-func (n *namespace) ensureTable(name string, was *applied, digest [sha256.Size]byte, build func(*ruleset)) (*applied, error) {
+// ensureTable rewrites the table unless both its inputs, identified by digest, and its kernel state
+// still match prev. It returns the value to pass as prev next time.
+func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.Size]byte, build func(*ruleset)) (*appliedTable, error) {
 	q, err := n.queryTables()
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}
 	defer q.close()
-	if was != nil && was.digest == digest {
+	if prev != nil && prev.digest == digest {
 		generation, err := q.generation()
 		if err != nil {
 			return nil, err
 		}
-		if generation == was.generation {
-			return was, nil
+		if generation == prev.generation {
+			return prev, nil
 		}
-		// Somebody changed some table; not necessarily this one.
-		print, err := q.fingerprint(name, was.watched)
-		if err == nil && print == was.fingerprint {
-			return &applied{digest, generation, print, was.watched}, nil
+		// The generation covers all tables, so this one may be unchanged.
+		fingerprint, err := q.fingerprint(name, prev.staticSets)
+		if err == nil && fingerprint == prev.fingerprint {
+			return &appliedTable{digest, generation, fingerprint, prev.staticSets}, nil
 		}
 	}
 	before, err := q.generation()
@@ -124,32 +121,32 @@ func (n *namespace) ensureTable(name string, was *applied, digest [sha256.Size]b
 	if err := r.conn.Flush(); err != nil {
 		return nil, fmt.Errorf("write table %s: %w", name, err)
 	}
-	print, err := q.fingerprint(name, r.watched)
+	fingerprint, err := q.fingerprint(name, r.staticSets)
 	if err != nil {
 		return nil, fmt.Errorf("read table %s: %w", name, err)
 	}
 	after, err := q.generation()
 	if err != nil || after != before+1 {
-		// Somebody else made a change meanwhile: what was read may not be what was written, so it is not remembered.
+		// A concurrent change makes the fingerprint unreliable. Rewrite the table next time.
 		return nil, err
 	}
-	return &applied{digest, after, print, r.watched}, nil
+	return &appliedTable{digest, after, fingerprint, r.staticSets}, nil
 }
 
-// tables asks the kernel about tables.
-type tables struct{ conn *nl.Conn }
+// nftQuery reads raw nftables state over netlink.
+type nftQuery struct{ conn *nl.Conn }
 
-func (n *namespace) queryTables() (*tables, error) {
+func (n *namespace) queryTables() (*nftQuery, error) {
 	conn, err := nl.Dial(unix.NETLINK_NETFILTER, &nl.Config{NetNS: n.fd})
 	if err != nil {
 		return nil, err
 	}
-	return &tables{conn}, nil
+	return &nftQuery{conn}, nil
 }
 
-func (t *tables) close() { _ = t.conn.Close() }
+func (t *nftQuery) close() { _ = t.conn.Close() }
 
-func (t *tables) ask(message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
+func (t *nftQuery) request(message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
 	data, err := nl.MarshalAttributes(attributes)
 	if err != nil {
 		return nil, err
@@ -160,12 +157,12 @@ func (t *tables) ask(message uint16, flags nl.HeaderFlags, attributes ...nl.Attr
 	})
 }
 
-func (t *tables) generation() (uint32, error) {
-	answers, err := t.ask(unix.NFT_MSG_GETGEN, 0)
+func (t *nftQuery) generation() (uint32, error) {
+	replies, err := t.request(unix.NFT_MSG_GETGEN, 0)
 	if err != nil {
-		return 0, fmt.Errorf("read nftables' generation: %w", err)
+		return 0, fmt.Errorf("read nftables generation: %w", err)
 	}
-	for _, m := range answers {
+	for _, m := range replies {
 		attributes, err := nl.UnmarshalAttributes(m.Data[4:])
 		if err != nil {
 			return 0, err
@@ -176,17 +173,17 @@ func (t *tables) generation() (uint32, error) {
 			}
 		}
 	}
-	return 0, errors.New("nftables has no generation")
+	return 0, errors.New("nftables reply has no generation")
 }
 
-// fingerprint covers the table's chains, rules and sets, and the elements of some of its sets.
-func (t *tables) fingerprint(table string, sets []string) (sum [sha256.Size]byte, err error) {
+// fingerprint hashes the table's chains, rules and sets, and the elements of the named sets.
+func (t *nftQuery) fingerprint(table string, sets []string) (sum [sha256.Size]byte, err error) {
 	h := sha256.New()
 	name := func(as uint16, s string) nl.Attribute { return nl.Attribute{Type: as, Data: append([]byte(s), 0)} }
 	dump := func(message uint16, attributes ...nl.Attribute) error {
-		answers, err := t.ask(message, nl.Dump, attributes...)
-		for _, m := range answers {
-			// The header has the generation in it, and chains of other tables come along.
+		replies, err := t.request(message, nl.Dump, attributes...)
+		for _, m := range replies {
+			// Skip chains of other tables, and the header, which contains the generation.
 			if message != unix.NFT_MSG_GETCHAIN || bytes.Contains(m.Data, append([]byte(table), 0)) {
 				h.Write(m.Data[4:])
 			}
@@ -203,7 +200,7 @@ func (t *tables) fingerprint(table string, sets []string) (sum [sha256.Size]byte
 	return sum, err
 }
 
-// The parts of rules.
+// Rule expressions.
 
 func compare(op expr.CmpOp, b ...byte) expr.Any { return &expr.Cmp{Op: op, Register: 1, Data: b} }
 
@@ -251,26 +248,23 @@ func loadAddress(is4, source bool) expr.Any {
 	return p
 }
 
-func within(p netip.Prefix, source bool) []expr.Any {
+func matchPrefix(p netip.Prefix, source bool) []expr.Any {
 	all := append(familyOf(p.Addr()), loadAddress(p.Addr().Is4(), source))
 	if p.Bits() == 0 {
 		return familyOf(p.Addr())
 	}
 	a := p.Addr().AsSlice()
 	if p.Bits() < p.Addr().BitLen() {
-		mask := make([]byte, len(a))
-		for i := range p.Bits() {
-			mask[i/8] |= 0x80 >> (i % 8)
-		}
+		mask := net.CIDRMask(p.Bits(), p.Addr().BitLen())
 		all = append(all, &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(a)), Mask: mask, Xor: make([]byte, len(a))})
 	}
 	return append(all, compare(expr.CmpOpEq, a...))
 }
 
-func from(p netip.Prefix) []expr.Any        { return within(p, true) }
-func to(p netip.Prefix) []expr.Any          { return within(p, false) }
-func fromHost(a netip.Addr) []expr.Any      { return within(single(a), true) }
-func toHost(a netip.Addr) []expr.Any        { return within(single(a), false) }
+func from(p netip.Prefix) []expr.Any        { return matchPrefix(p, true) }
+func to(p netip.Prefix) []expr.Any          { return matchPrefix(p, false) }
+func fromHost(a netip.Addr) []expr.Any      { return matchPrefix(single(a), true) }
+func toHost(a netip.Addr) []expr.Any        { return matchPrefix(single(a), false) }
 func single(a netip.Addr) netip.Prefix      { return netip.PrefixFrom(a, a.BitLen()) }
 func l4(protocol byte) []expr.Any           { return meta(expr.MetaKeyL4PROTO, protocol) }
 func verdict(k expr.VerdictKind) []expr.Any { return []expr.Any{&expr.Verdict{Kind: k}} }
@@ -299,13 +293,13 @@ func icmp6(kind byte) []expr.Any {
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 0, Len: 1}, compare(expr.CmpOpEq, kind))
 }
 
-func established() []expr.Any { return tracked(expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED) }
+func established() []expr.Any { return ctState(expr.CtStateBitESTABLISHED | expr.CtStateBitRELATED) }
 
-// invalid are packets of no connection that could be: they would pass without their addresses being translated.
-func invalid() []expr.Any { return tracked(expr.CtStateBitINVALID) }
+// invalid matches packets that conntrack rejects. They would otherwise bypass NAT.
+func invalid() []expr.Any { return ctState(expr.CtStateBitINVALID) }
 
-// tracked are packets that connection tracking has in one of the states.
-func tracked(states uint32) []expr.Any {
+// ctState matches packets in any of the conntrack states.
+func ctState(states uint32) []expr.Any {
 	return []expr.Any{
 		&expr.Ct{Register: 1, Key: expr.CtKeySTATE},
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native(states), Xor: native(0)},
@@ -313,7 +307,7 @@ func tracked(states uint32) []expr.Any {
 	}
 }
 
-func over(packetsPerSecond uint64, burst uint32) []expr.Any {
+func overRate(packetsPerSecond uint64, burst uint32) []expr.Any {
 	return []expr.Any{&expr.Limit{Type: expr.LimitTypePkts, Rate: packetsPerSecond, Over: true, Unit: expr.LimitTimeSecond, Burst: burst}}
 }
 
@@ -324,8 +318,8 @@ func jump(c *nftables.Chain) []expr.Any {
 	return []expr.Any{&expr.Verdict{Kind: expr.VerdictJump, Chain: c.Name}}
 }
 
-// refuse answers that it is prohibited.
-func refuse() []expr.Any {
+// reject replies with ICMP "administratively prohibited".
+func reject() []expr.Any {
 	return []expr.Any{&expr.Reject{Type: unix.NFT_REJECT_ICMPX_UNREACH, Code: unix.NFT_REJECT_ICMPX_ADMIN_PROHIBITED}}
 }
 

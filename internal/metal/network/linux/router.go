@@ -6,76 +6,79 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/mdlayher/ndp"
 	"golang.org/x/net/ipv6"
+
+	"freehold.dev/freehold/internal/metal/network"
 )
 
 const (
-	advertiseEvery = 5 * time.Minute
-	// routerLife is the longest there is: a guest keeps its way out while nobody is there to advertise it.
-	routerLife = 9000 * time.Second
+	advertiseInterval = 5 * time.Minute
+	// routerLifetime is the RFC 4861 maximum, so that a guest keeps its default route while metald
+	// is down.
+	routerLifetime = 9000 * time.Second
 )
 
 var allNodes, allRouters = netip.MustParseAddr("ff02::1"), netip.MustParseAddr("ff02::2")
 
-// router tells the guest of its gateway and of the prefix to make an address from.
+// router sends IPv6 router advertisements to the guest.
 type router struct {
 	services *services
 	conn     *ndp.Conn
 	tap      *net.Interface
 }
 
-// openRouter is called inside the namespace.
+// openRouter must run inside the VM's namespace.
 func openRouter(s *services) (*router, error) {
 	tap, err := net.InterfaceByName(tapName)
 	if err != nil {
 		return nil, err
 	}
-	// Package net remembers the index of a name for all namespaces alike; a number it takes for what it is.
+	// Use a numeric zone, because package net caches interface names across namespaces.
 	tap.Name = strconv.Itoa(tap.Index)
 	conn, _, err := ndp.Listen(tap, ndp.Addr(gatewayLL.String()))
 	if err != nil {
 		return nil, fmt.Errorf("listen for router solicitations: %w", err)
 	}
-	var only ipv6.ICMPFilter
-	only.SetAll(true)
-	only.Accept(ipv6.ICMPTypeRouterSolicitation)
-	if err := errors.Join(conn.SetICMPFilter(&only), conn.JoinGroup(allRouters)); err != nil {
+	var filter ipv6.ICMPFilter
+	filter.SetAll(true)
+	filter.Accept(ipv6.ICMPTypeRouterSolicitation)
+	if err := errors.Join(conn.SetICMPFilter(&filter), conn.JoinGroup(allRouters)); err != nil {
 		_ = conn.Close()
 		return nil, fmt.Errorf("listen for router solicitations: %w", err)
 	}
 	return &router{s, conn, tap}, nil
 }
 
-// Close ends serve.
+// Close stops the router.
 func (r *router) Close() error { return r.conn.Close() }
 
-// advertise makes serve tell the guest now.
+// advertise triggers an immediate advertisement.
 func (r *router) advertise() { _ = r.conn.SetReadDeadline(time.Now()) }
 
-// serve advertises now and then, and when it is asked to.
+// serve sends advertisements periodically and when solicited.
 func (r *router) serve() error {
 	for {
-		// First: what is asked for from now on is heard.
-		if err := r.conn.SetReadDeadline(time.Now().Add(advertiseEvery)); err != nil {
+		// Set the deadline before sending so that a concurrent call to advertise is not lost.
+		if err := r.conn.SetReadDeadline(time.Now().Add(advertiseInterval)); err != nil {
 			return err
 		}
-		// The guest may not be there to hear it.
+		// This can fail while the guest is not running.
 		_ = r.conn.WriteTo(r.message(), nil, allNodes)
-		for asked := false; !asked; {
+		for due := false; !due; {
 			m, _, _, err := r.conn.ReadFrom()
 			var failed *net.OpError
 			switch {
 			case errors.Is(err, os.ErrDeadlineExceeded):
-				asked = true
+				due = true
 			case errors.As(err, &failed):
 				return err
 			case err == nil:
-				_, asked = m.(*ndp.RouterSolicitation)
+				_, due = m.(*ndp.RouterSolicitation)
 			}
 		}
 	}
@@ -95,16 +98,11 @@ func (r *router) message() *ndp.RouterAdvertisement {
 		},
 	}
 	if v.routes6 {
-		m.RouterLifetime = routerLife
+		m.RouterLifetime = routerLifetime
 	}
-	var servers []netip.Addr
-	for _, a := range v.guest.DNS {
-		if a.Is6() {
-			servers = append(servers, a)
-		}
-	}
+	servers := slices.DeleteFunc(slices.Clone(v.guest.DNS), netip.Addr.Is4)
 	if len(servers) > 0 {
-		m.Options = append(m.Options, &ndp.RecursiveDNSServer{Lifetime: routerLife, Servers: servers})
+		m.Options = append(m.Options, &ndp.RecursiveDNSServer{Lifetime: routerLifetime, Servers: servers})
 	}
 	return m
 }

@@ -6,59 +6,62 @@ import (
 	"slices"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/google/nftables"
 	"github.com/google/nftables/binaryutil"
 	"github.com/google/nftables/expr"
+	"go4.org/netipx"
 	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
 // ICMPv6 messages that a guest exchanges with its gateway.
 const (
-	icmp6EchoRequest   = 128
-	icmp6RouterSolicit = 133
-	icmp6NeighborAsk   = 135
-	icmp6NeighborTell  = 136
-	icmp6ListenerV2    = 143
+	icmp6EchoRequest     = 128
+	icmp6RouterSolicit   = 133
+	icmp6NeighborSolicit = 135
+	icmp6NeighborAdvert  = 136
+	icmp6ListenerV2      = 143
 )
 
-// maxGuestAddresses bounds how many IPv6 addresses of its own making a guest may use at a time: each takes room in the
-// kernel's neighbour table, which all namespaces share.
+// maxGuestAddresses limits a guest's self-assigned IPv6 addresses. Each uses an entry in the
+// kernel's neighbor table, which all namespaces share.
 const (
 	maxGuestAddresses = 16
-	guestAddressLife  = 10 * time.Minute
+	guestAddressTTL   = 10 * time.Minute
 )
 
-// hostsOwn are addresses by which hosts talk to the infrastructure that they run on; a guest must not speak in its
-// host's name there.
-var hostsOwn = []netip.Prefix{
+// cloudMetadataPrefixes are the metadata endpoints of cloud providers. Through NAT, a guest could
+// otherwise obtain the host's credentials.
+var cloudMetadataPrefixes = []netip.Prefix{
 	netip.MustParsePrefix("169.254.0.0/16"),
 	netip.MustParsePrefix("fd00:ec2::/32"),
 	netip.MustParsePrefix("100.100.100.200/32"),
 	netip.MustParsePrefix("168.63.129.16/32"),
 }
 
-// hostRules are what the host's table is made from.
+// hostRules holds the inputs of the host's table.
 type hostRules struct {
 	Prefix  string
 	Uplinks []string
-	// Public are VMs' public addresses by the name of their interface.
+	// Public maps veth names to public addresses.
 	Public map[string]netip.Addr
 }
 
-// build writes the host's table. Of a VM's packets, the host sees the namespace's address, the VM's mesh address or
-// its public one; which interface a packet leaves by tells whether it is for the mesh or for the uplink.
+// build writes the host's table. VM packets arrive with a link or mesh source address; the output
+// interface determines whether they are mesh or uplink traffic.
 func (h hostRules) build(r *ruleset) {
 	n := names{h.Prefix}
-	// Each VM's end of the host is in one of three groups.
+	// Match the interface groups of all three egress modes.
 	vms := func(in bool) []expr.Any {
 		key := expr.MetaKeyOIFGROUP
 		if in {
 			key = expr.MetaKeyIIFGROUP
 		}
-		return masked(key, groupMask, n.group(network.EgressUplink))
+		return masked(key, groupMask, n.group(metalv1.EgressUplink))
 	}
-	mode := func(e network.Egress) []expr.Any { return meta(expr.MetaKeyIIFGROUP, native(n.group(e))...) }
+	mode := func(e metalv1.Egress) []expr.Any { return meta(expr.MetaKeyIIFGROUP, native(n.group(e))...) }
 
 	var addresses, byInterface []nftables.SetElement
 	for name, a := range h.Public {
@@ -68,16 +71,17 @@ func (h hostRules) build(r *ruleset) {
 	public := r.set(&nftables.Set{Name: "public", KeyType: nftables.TypeIPAddr, KeyByteOrder: binaryutil.BigEndian}, addresses)
 	source := r.set(&nftables.Set{Name: "public_of", IsMap: true, KeyType: nftables.TypeIFName, DataType: nftables.TypeIPAddr}, byInterface)
 
-	// Namespaces' own addresses are nobody's to send to: answers find them by connection tracking, later on.
+	// Drop packets addressed to link addresses. Replies are translated to them only after this
+	// hook.
 	raw := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
 	r.rule(raw, to(n.links4()), drop())
 	r.rule(raw, to(n.links6()), drop())
 
-	// The host itself is not there for guests, neither its own nor the mesh's.
+	// Neither local nor remote guests may connect to the host.
 	input := r.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-	for _, who := range [][]expr.Any{vms(true), iif(n.mesh())} {
-		r.rule(input, who, established(), accept())
-		r.rule(input, who, drop())
+	for _, match := range [][]expr.Any{vms(true), iif(n.mesh())} {
+		r.rule(input, match, established(), accept())
+		r.rule(input, match, drop())
 	}
 
 	fromVM, toVM := r.chain("from_vm"), r.chain("to_vm")
@@ -88,19 +92,19 @@ func (h hostRules) build(r *ruleset) {
 
 	r.rule(fromVM, established(), accept())
 	r.rule(fromVM, invalid(), drop())
-	r.rule(fromVM, vms(false), inSet(public, false), mode(network.EgressUplink), accept())
-	r.rule(fromVM, vms(false), inSet(public, false), refuse())
+	r.rule(fromVM, vms(false), inSet(public, false), mode(metalv1.EgressUplink), accept())
+	r.rule(fromVM, vms(false), inSet(public, false), reject())
 	for _, out := range [][]expr.Any{vms(false), oif(n.mesh())} {
-		r.rule(fromVM, out, mode(network.EgressNone), refuse())
-		// Without a mesh address there is no way back.
-		r.rule(fromVM, out, from(n.links4()), refuse())
-		r.rule(fromVM, out, from(n.links6()), refuse())
+		r.rule(fromVM, out, mode(metalv1.EgressNone), reject())
+		// A VM without a mesh address could not receive replies.
+		r.rule(fromVM, out, from(n.links4()), reject())
+		r.rule(fromVM, out, from(n.links6()), reject())
 		r.rule(fromVM, out, accept())
 	}
 	for _, uplink := range h.Uplinks {
-		r.rule(fromVM, oif(uplink), mode(network.EgressUplink), accept())
+		r.rule(fromVM, oif(uplink), mode(metalv1.EgressUplink), accept())
 	}
-	r.rule(fromVM, refuse())
+	r.rule(fromVM, reject())
 
 	r.rule(toVM, established(), accept())
 	r.rule(toVM, invalid(), drop())
@@ -125,38 +129,37 @@ func (h hostRules) build(r *ruleset) {
 	}
 }
 
-// guestRules are what the table of a VM's namespace is made from.
+// guestRules holds the inputs of the table in a VM's namespace.
 type guestRules struct {
 	MAC          string
 	Link4, Link6 netip.Addr
-	Spec         network.Spec
-	// Mesh are the prefixes of the mesh, where the VM's rates need them.
+	Spec         metalv1.NetworkSpec
+	// Mesh lists the mesh prefixes. It is set only for VMs with rate limits.
 	Mesh []netip.Prefix
 }
 
-// shaped tells whether traffic has to be told apart.
-func shaped(s network.Spec) bool { return s.PrivateMbps > 0 || s.PublicMbps > 0 }
+func hasRateLimit(s metalv1.NetworkSpec) bool { return s.PrivateMbps > 0 || s.PublicMbps > 0 }
 
 func (g guestRules) build(r *ruleset) {
 	g.buildAntiSpoofing(r)
 	g.buildServices(r)
 	g.buildFirewall(r)
-	g.buildTranslation(r)
-	if shaped(g.Spec) {
+	g.buildNAT(r)
+	if hasRateLimit(g.Spec) {
 		g.buildClasses(r)
 	}
 }
 
-// buildAntiSpoofing drops what does not come from the guest's own addresses.
+// buildAntiSpoofing drops packets whose source MAC or IP address is not the guest's.
 func (g guestRules) buildAntiSpoofing(r *ruleset) {
 	own := r.set(&nftables.Set{Name: "self_made", KeyType: nftables.TypeIP6Addr, KeyByteOrder: binaryutil.BigEndian, Dynamic: true, HasTimeout: true,
-		Timeout: guestAddressLife, Size: maxGuestAddresses}, nil)
+		Timeout: guestAddressTTL, Size: maxGuestAddresses}, nil)
 	c := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
 	r.rule(c, []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, compare(expr.CmpOpNeq, ifname(tapName)...)}, accept())
 	mac, _ := net.ParseMAC(g.MAC)
 	r.rule(c, []expr.Any{&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}, compare(expr.CmpOpNeq, mac...)}, drop())
-	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborAsk, icmp6NeighborTell} {
-		r.rule(c, icmp6(kind), over(20, 40), drop())
+	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborSolicit, icmp6NeighborAdvert} {
+		r.rule(c, icmp6(kind), overRate(20, 40), drop())
 	}
 	addresses := []netip.Addr{guest4, guest6, g.Spec.MeshIPv4, g.Spec.MeshIPv6}
 	for _, a := range addresses {
@@ -168,27 +171,27 @@ func (g guestRules) buildAntiSpoofing(r *ruleset) {
 	for _, p := range []netip.Prefix{network.PrivateIPv6, linkLocal6} {
 		r.rule(c, from(p), []expr.Any{loadAddress(false, true), &expr.Dynset{SrcRegKey: 1, SetName: own.Name, SetID: own.ID, Operation: unix.NFT_DYNSET_OP_UPDATE}}, accept())
 	}
-	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborAsk, icmp6ListenerV2} {
+	for _, kind := range []byte{icmp6RouterSolicit, icmp6NeighborSolicit, icmp6ListenerV2} {
 		r.rule(c, fromHost(netip.IPv6Unspecified()), icmp6(kind), accept())
 	}
 	r.rule(c, drop())
 }
 
-// buildServices lets the guest reach what the host serves inside its namespace, and nothing else enter or leave there.
+// buildServices restricts the namespace's local traffic to the guest services.
 func (g guestRules) buildServices(r *ruleset) {
 	in := r.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, nftables.ChainPolicyDrop)
 	guest := iif(tapName)
 	r.rule(in, guest, established(), accept())
-	r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(67, 67), over(50, 100), drop())
+	r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(67, 67), overRate(50, 100), drop())
 	r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(67, 67), accept())
-	if g.Spec.Egress == network.EgressUplink {
-		r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(53, 53), over(2000, 4000), drop())
+	if g.Spec.Egress == metalv1.EgressUplink {
+		r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(53, 53), overRate(2000, 4000), drop())
 		r.rule(in, guest, l4(unix.IPPROTO_UDP), ports(53, 53), accept())
 		r.rule(in, guest, l4(unix.IPPROTO_TCP), ports(53, 53), accept())
 	}
 	r.rule(in, guest, toHost(network.MetadataIPv4), l4(unix.IPPROTO_TCP), ports(80, 80), accept())
 	r.rule(in, guest, l4(unix.IPPROTO_ICMP), accept())
-	for _, kind := range []byte{icmp6EchoRequest, icmp6RouterSolicit, icmp6NeighborAsk, icmp6NeighborTell} {
+	for _, kind := range []byte{icmp6EchoRequest, icmp6RouterSolicit, icmp6NeighborSolicit, icmp6NeighborAdvert} {
 		r.rule(in, guest, icmp6(kind), accept())
 	}
 	out := r.hook("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityFilter, nftables.ChainPolicyDrop)
@@ -203,8 +206,8 @@ func (g guestRules) buildFirewall(r *ruleset) {
 	r.rule(forward, invalid(), drop())
 	r.rule(forward, iif(innerName), oif(tapName), jump(ingress))
 	r.rule(forward, iif(tapName), oif(innerName), jump(egress))
-	for _, p := range hostsOwn {
-		r.rule(egress, to(p), refuse())
+	for _, p := range cloudMetadataPrefixes {
+		r.rule(egress, to(p), reject())
 	}
 	if !g.Spec.Firewall.Enabled {
 		r.rule(ingress, accept())
@@ -219,9 +222,9 @@ func (g guestRules) buildFirewall(r *ruleset) {
 	}
 }
 
-func allow(r *ruleset, c *nftables.Chain, rule network.Rule, source bool) {
+func allow(r *ruleset, c *nftables.Chain, rule metalv1.FirewallRule, source bool) {
 	for _, p := range rule.Prefixes {
-		match := within(p, source)
+		match := matchPrefix(p, source)
 		switch rule.Protocol {
 		case "tcp":
 			match = append(match, l4(unix.IPPROTO_TCP)...)
@@ -235,7 +238,7 @@ func allow(r *ruleset, c *nftables.Chain, rule network.Rule, source bool) {
 			}
 		}
 		if rule.Ports != "" {
-			// Validated long before; what cannot be read allows nothing.
+			// The spec was validated, but fail closed regardless.
 			p, err := network.ParsePorts(rule.Ports)
 			if err != nil {
 				continue
@@ -246,9 +249,9 @@ func allow(r *ruleset, c *nftables.Chain, rule network.Rule, source bool) {
 	}
 }
 
-// buildTranslation hides the private addresses: behind the mesh's where there is one, so that the guest's traffic has
-// it wherever it goes; the host replaces it on the way to the uplink.
-func (g guestRules) buildTranslation(r *ruleset) {
+// buildNAT translates the private addresses to the VM's mesh addresses or, without those, to its
+// link addresses. The host translates them again for the uplink.
+func (g guestRules) buildNAT(r *ruleset) {
 	post := r.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource, nftables.ChainPolicyAccept)
 	as4, as6 := g.Link4, g.Link6
 	if g.Spec.MeshIPv4.IsValid() {
@@ -265,7 +268,7 @@ func (g guestRules) buildTranslation(r *ruleset) {
 	}
 }
 
-// buildClasses tells what is exchanged with the mesh from the rest, for the queues to limit.
+// buildClasses assigns mesh traffic to the private HTB class.
 func (g guestRules) buildClasses(r *ruleset) {
 	c := r.hook("classes", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, nftables.ChainPriorityMangle, nftables.ChainPolicyAccept)
 	private := []expr.Any{&expr.Immediate{Register: 1, Data: native(classPrivate)}, &expr.Meta{Key: expr.MetaKeyPRIORITY, Register: 1, SourceRegister: true}}
@@ -280,35 +283,20 @@ func (g guestRules) buildClasses(r *ruleset) {
 	}
 }
 
-// intervals are the prefixes of a family as a set's elements: where each starts, and where it no longer is.
+// intervals converts the prefixes of one family to half-open interval set elements.
 func intervals(prefixes []netip.Prefix, is4 bool) []nftables.SetElement {
-	var own []netip.Prefix
-	for _, p := range prefixes {
-		if p.Addr().Is4() == is4 {
-			own = append(own, p.Masked())
-		}
-	}
-	slices.SortFunc(own, netip.Prefix.Compare)
+	own := slices.SortedFunc(slices.Values(prefixes), netip.Prefix.Compare)
 	var elements []nftables.SetElement
 	var last netip.Prefix
 	for _, p := range own {
-		if last.IsValid() && last.Contains(p.Addr()) {
+		if p.Addr().Is4() != is4 || last.Contains(p.Addr()) {
 			continue
 		}
 		last = p
-		elements = append(elements, nftables.SetElement{Key: p.Addr().AsSlice()})
-		if end := afterLast(p); end.IsValid() {
+		elements = append(elements, nftables.SetElement{Key: p.Masked().Addr().AsSlice()})
+		if end := netipx.PrefixLastIP(p).Next(); end.IsValid() {
 			elements = append(elements, nftables.SetElement{Key: end.AsSlice(), IntervalEnd: true})
 		}
 	}
 	return elements
-}
-
-func afterLast(p netip.Prefix) netip.Addr {
-	b := p.Addr().AsSlice()
-	for i := p.Bits(); i < len(b)*8; i++ {
-		b[i/8] |= 0x80 >> (i % 8)
-	}
-	a, _ := netip.AddrFromSlice(b)
-	return a.Next()
 }

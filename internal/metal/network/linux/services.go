@@ -12,43 +12,45 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
-// maxConnections bounds what one guest holds open of each service.
+// maxConnections limits concurrent connections per guest and service.
 const maxConnections = 32
 
-// services are what a guest finds at its gateway. They live in this process; after its restart they are made again.
+// services are the DHCP, router advertisement, DNS and metadata servers of one guest.
 type services struct {
 	id      string
 	mac     string
 	tap     int
-	current atomic.Pointer[served]
+	current atomic.Pointer[serviceConfig]
 	router  *router
-	open    []io.Closer
-	// broken is set when one of them ended without being closed.
-	broken atomic.Bool
-	ended  sync.WaitGroup
-	// context ends with them.
-	context context.Context
-	cancel  context.CancelFunc
+	closers []io.Closer
+	// stopped is set when any server has exited.
+	stopped atomic.Bool
+	wg      sync.WaitGroup
+	// ctx is canceled by close.
+	ctx    context.Context
+	cancel context.CancelFunc
 }
 
-// served is what a guest is told.
-type served struct {
+// serviceConfig is the configuration advertised to the guest.
+type serviceConfig struct {
 	guest network.GuestConfig
-	// routes6 tells whether the gateway leads anywhere by IPv6.
+	// routes6 reports whether to advertise an IPv6 default route.
 	routes6 bool
 }
 
-// serve starts what the guest is served, or lets what runs tell it the new.
-func (n *Network) serve(a *attachment, tap int, want network.Attachment, g network.GuestConfig, uplink6 bool) error {
-	now := &served{g, want.Spec.MeshIPv6.IsValid() || uplink6 && want.Spec.Egress == network.EgressUplink}
+// ensureServices starts the guest's services or updates their configuration.
+func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment, g network.GuestConfig, uplink6 bool) error {
+	now := &serviceConfig{g, want.Spec.MeshIPv6.IsValid() || uplink6 && want.Spec.Egress == metalv1.EgressUplink}
 	if s := a.services; s != nil {
-		if s.id == want.ID && s.mac == want.MAC && s.tap == tap && !s.broken.Load() {
-			was := s.current.Swap(now)
-			if digest(was.guest) != digest(g) || was.routes6 != now.routes6 {
+		if s.id == want.ID && s.mac == want.MAC && s.tap == tap && !s.stopped.Load() {
+			prev := s.current.Swap(now)
+			if digest(prev.guest) != digest(g) || prev.routes6 != now.routes6 {
 				s.router.advertise()
 			}
 			return nil
@@ -57,7 +59,7 @@ func (n *Network) serve(a *attachment, tap int, want network.Attachment, g netwo
 		a.services = nil
 	}
 	s := &services{id: want.ID, mac: want.MAC, tap: tap}
-	s.context, s.cancel = context.WithCancel(context.Background())
+	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.current.Store(now)
 	if err := n.openServices(a.ns, s); err != nil {
 		s.close()
@@ -69,24 +71,24 @@ func (n *Network) serve(a *attachment, tap int, want network.Attachment, g netwo
 
 func (n *Network) openServices(ns *namespace, s *services) error {
 	type running struct {
-		what string
+		name string
 		run  func() error
 	}
 	var all []running
 	err := ns.do(func() error {
-		lc := net.ListenConfig{Control: toGuest}
-		ctx := s.context
+		lc := net.ListenConfig{Control: bindToTap}
+		ctx := s.ctx
 		leases, err := lc.ListenPacket(ctx, "udp4", ":67")
 		if err != nil {
 			return err
 		}
-		s.open = append(s.open, leases)
-		all = append(all, running{"DHCP", func() error { return s.serveLeases(leases) }})
+		s.closers = append(s.closers, leases)
+		all = append(all, running{"DHCP", func() error { return s.serveDHCP(leases) }})
 
 		if s.router, err = openRouter(s); err != nil {
 			return err
 		}
-		s.open = append(s.open, s.router)
+		s.closers = append(s.closers, s.router)
 		all = append(all, running{"router advertisements", s.router.serve})
 
 		queries, err := lc.ListenPacket(ctx, "udp", ":53")
@@ -94,14 +96,14 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 			return err
 		}
 		resolver := n.newResolver(s)
-		packets := resolver.packets(queries)
-		s.open = append(s.open, packets)
+		packets := resolver.udpServer(queries)
+		s.closers = append(s.closers, packets)
 		streams, err := lc.Listen(ctx, "tcp", ":53")
 		if err != nil {
 			return err
 		}
-		connections := resolver.streams(limit(streams, maxConnections))
-		s.open = append(s.open, connections)
+		connections := resolver.tcpServer(limit(streams, maxConnections))
+		s.closers = append(s.closers, connections)
 		all = append(all, running{"DNS", packets.serve}, running{"DNS", connections.serve})
 
 		if n.Metadata == nil {
@@ -112,38 +114,38 @@ func (n *Network) openServices(ns *namespace, s *services) error {
 			return err
 		}
 		metadata := limit(requests, maxConnections)
-		s.open = append(s.open, metadata)
+		s.closers = append(s.closers, metadata)
 		all = append(all, running{"metadata", func() error { return n.Metadata.Serve(s.id, metadata) }})
 		return nil
 	})
 	if err != nil {
-		return fmt.Errorf("serve guest: %w", err)
+		return fmt.Errorf("start guest services: %w", err)
 	}
 	for _, r := range all {
-		s.ended.Go(func() {
+		s.wg.Go(func() {
 			err := r.run()
-			if !errors.Is(err, net.ErrClosed) && !s.broken.Swap(true) {
-				n.Log.Warn("a service of a guest ended; it is started again when the VM is looked at next",
-					slog.String("vm", s.id), slog.String("service", r.what), slog.Any("error", err))
+			if !errors.Is(err, net.ErrClosed) && !s.stopped.Swap(true) {
+				n.Log.Warn("guest service failed; it will restart at the next reconcile",
+					slog.String("vm", s.id), slog.String("service", r.name), slog.Any("error", err))
 			}
 		})
 	}
 	return nil
 }
 
-// close ends all, and waits for it.
+// close stops all servers and waits for them.
 func (s *services) close() {
-	s.broken.Store(true)
+	s.stopped.Store(true)
 	s.cancel()
-	for _, c := range s.open {
+	for _, c := range s.closers {
 		_ = c.Close()
 	}
-	s.ended.Wait()
+	s.wg.Wait()
 }
 
-// toGuest binds a socket to the guest's side of the namespace. A program that is being started has this one's sockets for a moment,
-// those that were closed meanwhile too: they do not keep new ones from their port.
-func toGuest(_, _ string, c syscall.RawConn) error {
+// bindToTap binds a socket to the tap device. SO_REUSEADDR is needed because a forked child holds
+// copies of closed sockets until it calls exec.
+func bindToTap(_, _ string, c syscall.RawConn) error {
 	var err error
 	control := c.Control(func(fd uintptr) {
 		err = errors.Join(

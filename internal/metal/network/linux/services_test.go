@@ -21,14 +21,16 @@ import (
 	"github.com/miekg/dns"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// dhcp sends a message and answers what comes back, which the guest's own stack would not take yet.
-func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
+// dhcp sends a request and reads the reply from a packet socket, since the guest has no address
+// yet.
+func (g *guest) dhcp(req *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 	g.t.Helper()
-	var answer *dhcpv4.DHCPv4
+	var reply *dhcpv4.DHCPv4
 	exchange := func() error {
 		fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM, int(bigEndian(unix.ETH_P_IP)))
 		if err != nil {
@@ -42,7 +44,7 @@ func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 		lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
 			return c.Control(func(fd uintptr) {
 				_ = unix.SetsockoptString(int(fd), unix.SOL_SOCKET, unix.SO_BINDTODEVICE, "eth0")
-				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) // as toGuest
+				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) // see bindToTap
 				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 1)
 			})
 		}}
@@ -51,7 +53,7 @@ func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 			return err
 		}
 		defer c.Close()
-		if _, err := c.WriteTo(ask.ToBytes(), &net.UDPAddr{IP: net.IPv4bcast, Port: 67}); err != nil {
+		if _, err := c.WriteTo(req.ToBytes(), &net.UDPAddr{IP: net.IPv4bcast, Port: 67}); err != nil {
 			return err
 		}
 		b := make([]byte, 1500)
@@ -63,17 +65,17 @@ func (g *guest) dhcp(ask *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 			if n < 28 || b[9] != unix.IPPROTO_UDP || binary.BigEndian.Uint16(b[22:]) != 68 {
 				continue
 			}
-			if a, err := dhcpv4.FromBytes(b[28:n]); err == nil && a.TransactionID == ask.TransactionID {
-				answer = a
+			if a, err := dhcpv4.FromBytes(b[28:n]); err == nil && a.TransactionID == req.TransactionID {
+				reply = a
 				return nil
 			}
 		}
 	}
 	wait.NoError(g.t, "the DHCP server replies", func() error { return g.do(exchange) })
-	return answer
+	return reply
 }
 
-// lease asks for an address as a guest does when it boots.
+// lease performs a full DHCP exchange.
 func (g *guest) lease(link network.Link) (offer, ack *dhcpv4.DHCPv4) {
 	g.t.Helper()
 	mac, _ := net.ParseMAC(link.Guest.MAC)
@@ -89,10 +91,10 @@ func (g *guest) lease(link network.Link) (offer, ack *dhcpv4.DHCPv4) {
 	return offer, g.dhcp(request)
 }
 
-func TestGuestLearnsItsNetwork(t *testing.T) {
-	m := newMachine(t)
+func TestGuestAutoconfiguration(t *testing.T) {
+	m := newTestHost(t)
 	m.outside.serve(t, 80)
-	link := m.ensure(1, network.Spec{Egress: network.EgressUplink})
+	link := m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressUplink})
 	g := m.guest(1, link)
 	offer, a := g.lease(link)
 	if offer.MessageType() != dhcpv4.MessageTypeOffer || a.MessageType() != dhcpv4.MessageTypeAck ||
@@ -108,42 +110,42 @@ func TestGuestLearnsItsNetwork(t *testing.T) {
 	if want := []string{"169.254.169.254/32 by 198.18.0.1", "0.0.0.0/0 by 198.18.0.1"}; !slices.Equal(routes, want) {
 		t.Errorf("routes: %q", routes)
 	}
-	// Another address is refused, so that the guest asks anew.
+	// A request for any other address gets a NAK.
 	offer.YourIPAddr = net.IPv4(10, 0, 0, 9)
 	other, err := dhcpv4.NewRequestFromOffer(offer, dhcpv4.WithBroadcast(true))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if a := g.dhcp(other); a.MessageType() != dhcpv4.MessageTypeNak {
-		t.Errorf("an address that is not its own: %s", a.Summary())
+		t.Errorf("want NAK, got %s", a.Summary())
 	}
-	// IPv6 by advertisement: address, way out, name server.
+	// IPv6 is configured by router advertisements.
 	g.run(t, "sysctl -qw net.ipv6.conf.eth0.forwarding=0 net.ipv6.conf.eth0.accept_ra=1 net.ipv6.conf.eth0.autoconf=1; ip link set eth0 down; ip link set eth0 up")
 	wait.NoError(t, "the guest has an address and a route", func() error {
 		out := g.run(t, "ip -6 addr show dev eth0 scope global; ip -6 route")
 		if !strings.Contains(out, "fd5e:1f0e:ffff:0:5054:ff:fe00:1/64") || !strings.Contains(out, "default via fe80::1 dev eth0") || !strings.Contains(out, "mtu 1500") {
-			return fmt.Errorf("has only\n%s", out)
+			return fmt.Errorf("addresses and routes:\n%s", out)
 		}
 		return nil
 	})
-	g.reaches(t, outside6, 80, hostUplink6)
+	g.mustReach(t, outside6, 80, hostUplink6)
 
-	// What changes is advertised at once.
-	m.ensure(1, network.Spec{Egress: network.EgressNone})
-	wait.NoError(t, "the way out is gone", func() error {
+	// Changes are advertised immediately.
+	m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressNone})
+	wait.NoError(t, "the default route is withdrawn", func() error {
 		if out := g.run(t, "ip -6 route"); strings.Contains(out, "default") {
 			return fmt.Errorf("has\n%s", out)
 		}
 		return nil
 	})
-	// A new process serves it again.
+	// Services resume after a restart.
 	m.net.Close()
 	m.start()
-	link = m.ensure(1, meshed(network.EgressMesh, 1))
+	link = m.ensure(1, meshed(metalv1.EgressMesh, 1))
 	if _, a := g.lease(link); len(a.DNS()) > 0 || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
 		t.Errorf("lease: %s", a.Summary())
 	}
-	wait.NoError(t, "the way to the mesh is there", func() error {
+	wait.NoError(t, "the default route is advertised", func() error {
 		if out := g.run(t, "ip -6 route"); !strings.Contains(out, "default via fe80::1") || !strings.Contains(out, "mtu 1420") {
 			return fmt.Errorf("has\n%s", out)
 		}
@@ -151,7 +153,8 @@ func TestGuestLearnsItsNetwork(t *testing.T) {
 	})
 }
 
-// nameServer answers every question for an address with 203.0.113.5, and for a text with 4,000 bytes of it.
+// nameServer runs a DNS server that returns 203.0.113.5 for A queries and 4,000 bytes for TXT
+// queries.
 func nameServer(t *testing.T, ns *namespace, address string) {
 	t.Helper()
 	handler := dns.HandlerFunc(func(w dns.ResponseWriter, r *dns.Msg) {
@@ -192,7 +195,7 @@ func nameServer(t *testing.T, ns *namespace, address string) {
 	}
 }
 
-func (g *guest) ask(kind, server, name string, of uint16, timeout time.Duration) (*dns.Msg, error) {
+func (g *guest) queryDNS(kind, server, name string, of uint16, timeout time.Duration) (*dns.Msg, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	raw, err := g.dial(ctx, kind, net.JoinHostPort(server, "53"))
@@ -208,15 +211,15 @@ func (g *guest) ask(kind, server, name string, of uint16, timeout time.Duration)
 	}
 	m, err := c.ReadMsg()
 	if err == nil && m.Id != q.Id {
-		err = fmt.Errorf("answered %d, asked %d", m.Id, q.Id)
+		err = fmt.Errorf("reply ID = %d, want %d", m.Id, q.Id)
 	}
 	return m, err
 }
 
-func TestNamesAreAskedOfTheHostsServers(t *testing.T) {
-	m := newMachine(t)
+func TestDNSForwarding(t *testing.T) {
+	m := newTestHost(t)
 	nameServer(t, m.outside, outside4+":53")
-	// The first server is not there.
+	// The first server is unreachable.
 	file := filepath.Join(t.TempDir(), "resolv.conf")
 	if err := os.WriteFile(file, []byte("nameserver "+hostUplink4+"\nnameserver "+outside4+"\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -224,36 +227,36 @@ func TestNamesAreAskedOfTheHostsServers(t *testing.T) {
 	m.net.Close()
 	m.resolvers = file
 	m.start()
-	spec := network.Spec{Egress: network.EgressUplink}
-	// A firewall that lets nothing out lets names be asked.
+	spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink}
+	// DNS works even if the firewall blocks all egress.
 	spec.Firewall.Enabled = true
 	link := m.ensure(1, spec)
 	g := m.guest(1, link).static(link.Guest)
 	for _, server := range link.Guest.DNS {
 		for _, kind := range []string{"udp", "tcp"} {
-			a, err := g.ask(kind, server.String(), "freehold.example.", dns.TypeA, wait.Timeout)
+			a, err := g.queryDNS(kind, server.String(), "freehold.example.", dns.TypeA, wait.Timeout)
 			if err != nil || len(a.Answer) != 1 || a.Answer[0].(*dns.A).A.String() != "203.0.113.5" {
 				t.Errorf("%s by %s: %v, %v", server, kind, a, err)
 			}
 		}
 	}
 	server := link.Guest.DNS[0].String()
-	if a, err := g.ask("udp", server, "missing.example.", dns.TypeA, wait.Timeout); err != nil || a.Rcode != dns.RcodeNameError {
+	if a, err := g.queryDNS("udp", server, "missing.example.", dns.TypeA, wait.Timeout); err != nil || a.Rcode != dns.RcodeNameError {
 		t.Errorf("a name that does not exist: %v, %v", a, err)
 	}
-	if a, err := g.ask("udp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || !a.Truncated {
+	if a, err := g.queryDNS("udp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || !a.Truncated {
 		t.Errorf("a long answer by UDP: %v, %v", a, err)
 	}
-	if a, err := g.ask("tcp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || len(a.Answer) != 20 {
+	if a, err := g.queryDNS("tcp", server, "long.example.", dns.TypeTXT, wait.Timeout); err != nil || len(a.Answer) != 20 {
 		t.Errorf("a long answer by TCP: %v, %v", a, err)
 	}
-	// Without the uplink there are no names: they would be a way out.
-	link = m.ensure(1, network.Spec{Egress: network.EgressMesh})
+	// DNS requires uplink egress, because it could be used as a tunnel.
+	link = m.ensure(1, metalv1.NetworkSpec{Egress: metalv1.EgressMesh})
 	if len(link.Guest.DNS) > 0 {
-		t.Errorf("name servers of a VM of the mesh: %v", link.Guest.DNS)
+		t.Errorf("mesh-only VM has name servers: %v", link.Guest.DNS)
 	}
-	if a, err := g.ask("udp", server, "freehold.example.", dns.TypeA, silent); err == nil {
-		t.Errorf("a VM of the mesh was answered: %v", a)
+	if a, err := g.queryDNS("udp", server, "freehold.example.", dns.TypeA, dropTimeout); err == nil {
+		t.Errorf("mesh-only VM got a DNS reply: %v", a)
 	}
 }
 
@@ -265,14 +268,14 @@ func (s metadata) Serve(id string, l net.Listener) error {
 }
 
 func TestMetadataIsServedInEachNamespace(t *testing.T) {
-	m := newMachine(t)
+	m := newTestHost(t)
 	m.net.Close()
 	m.metadata = metadata{make(chan string, 10)}
 	m.start()
 	for range 2 {
 		for _, slot := range []int{1, 2} {
-			// Whatever else the VM may reach.
-			spec := network.Spec{Egress: network.EgressNone}
+			// Metadata is reachable regardless of egress mode and firewall.
+			spec := metalv1.NetworkSpec{Egress: metalv1.EgressNone}
 			spec.Firewall.Enabled = true
 			link := m.ensure(slot, spec)
 			m.ensure(slot, spec)
@@ -291,11 +294,11 @@ func TestMetadataIsServedInEachNamespace(t *testing.T) {
 			b, _ := io.ReadAll(r.Body)
 			r.Body.Close()
 			if want := fmt.Sprintf("you are vm-%d", slot); string(b) != want {
-				t.Errorf("answered %q, want %q", b, want)
+				t.Errorf("body = %q, want %q", b, want)
 			}
 		}
 		if n := len(m.metadata.served); n != 2 {
-			t.Errorf("served %d times, want once a VM", n)
+			t.Errorf("Serve called %d times, want once per VM", n)
 		}
 		for range 2 {
 			<-m.metadata.served

@@ -3,6 +3,7 @@ package linux
 import (
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -10,77 +11,79 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/google/nftables"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
 const (
 	defaultMTU = 1500
-	// meshOverhead is what WireGuard takes of a packet.
+	// meshOverhead is WireGuard's per-packet overhead in bytes.
 	meshOverhead = 80
 )
 
-// shared is the host's part of all VMs together.
+// shared is the state in the host's namespace, shared by all VMs.
 type shared struct {
 	network *Network
 
-	mu   sync.Mutex
-	view *view
-	seen time.Time
-	// repaired tells whether what was seen last is what VMs share.
+	mu          sync.Mutex
+	view        *view
+	refreshedAt time.Time
+	// repaired reports whether repair has run since the last refresh.
 	repaired bool
-	table    *applied
-	// public are the public addresses by interface: those that the kernel had at first, and what was ensured since.
+	table    *appliedTable
+	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
-	facts  facts
+	info   hostInfo
 }
 
-// facts are what VMs need to know of their host.
-type facts struct {
+// hostInfo holds the host properties that affect a VM's network.
+type hostInfo struct {
 	uplinks      []string
 	mtu, meshMTU int
-	// ipv6 tells whether the uplink has any.
+	// ipv6 reports whether the uplink has an IPv6 default route.
 	ipv6 bool
-	// mesh are the prefixes that peers have, and the mesh addresses of this host's VMs, where they are needed.
+	// mesh is the result of meshPrefixes. It is set only for VMs with rate limits.
 	mesh []netip.Prefix
 }
 
-func (s *shared) stale() { s.seen = time.Time{} }
+func (s *shared) invalidate() { s.refreshedAt = time.Time{} }
 
-// ensure makes what VMs share, and lets the slot have its public address, or none.
-func (s *shared) ensure(slot int, spec network.Spec) (facts, error) {
+// ensure configures the shared state and assigns or releases the slot's public address.
+func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.refresh(); err != nil {
-		return facts{}, err
+		return hostInfo{}, err
 	}
 	if !s.repaired {
 		if err := s.repair(); err != nil {
-			return facts{}, err
+			return hostInfo{}, err
 		}
 		s.repaired = true
 	}
 	if err := s.setPublic(slot, spec.PublicIPv4); err != nil {
-		return facts{}, err
+		return hostInfo{}, err
 	}
-	f := s.facts
-	if shaped(spec) {
+	f := s.info
+	if hasRateLimit(spec) {
 		f.mesh = s.meshPrefixes()
 	}
 	return f, nil
 }
 
-// repair makes what VMs share, whichever they are.
+// repair enables forwarding and installs the host's table.
 func (s *shared) repair() error {
 	err := s.network.host.do(func() error {
 		if err := forwardIPv6(); err != nil {
 			return err
 		}
-		for _, name := range append(slices.Clone(s.facts.uplinks), s.network.mesh()) {
+		for _, name := range append(slices.Clone(s.info.uplinks), s.network.mesh()) {
 			if s.view.index(name) == 0 {
 				continue
 			}
-			if err := ensureSettings(setting{"ipv4/conf/" + name + "/forwarding", "1"}); err != nil {
+			if err := ensureSysctls(sysctl{"ipv4/conf/" + name + "/forwarding", "1"}); err != nil {
 				return err
 			}
 		}
@@ -92,11 +95,12 @@ func (s *shared) repair() error {
 	return s.ensureTable()
 }
 
-// setPublic keeps an order in which the table knows of each address that the host answers for.
+// setPublic changes the slot's public address. It removes the old proxy ARP entry before updating
+// the table, so that a crash cannot leave an untracked entry.
 func (s *shared) setPublic(slot int, public netip.Addr) error {
 	name := s.network.veth(slot)
-	was := s.public[name]
-	if was == public {
+	prev := s.public[name]
+	if prev == public {
 		return nil
 	}
 	for other, a := range s.public {
@@ -104,20 +108,20 @@ func (s *shared) setPublic(slot int, public netip.Addr) error {
 			return fmt.Errorf("public address %s: %w", public, network.ErrAddressInUse)
 		}
 	}
-	if was.IsValid() {
-		if err := s.view.ensure(nil, func(e entry) bool { return e.kind == proxied && e.addr == was }); err != nil {
+	if prev.IsValid() {
+		if err := s.view.ensure(nil, func(e entry) bool { return e.kind == proxied && e.addr == prev }); err != nil {
 			return err
 		}
 	}
-	s.note(name, public)
+	s.recordPublic(name, public)
 	if err := s.ensureTable(); err != nil {
-		s.note(name, was) // so that it is tried again
+		s.recordPublic(name, prev) // roll back so that the next call retries
 		return err
 	}
 	return nil
 }
 
-func (s *shared) note(name string, public netip.Addr) {
+func (s *shared) recordPublic(name string, public netip.Addr) {
 	if !public.IsValid() {
 		delete(s.public, name)
 		return
@@ -127,15 +131,15 @@ func (s *shared) note(name string, public netip.Addr) {
 
 func (s *shared) ensureTable() error {
 	n := s.network
-	rules := hostRules{Prefix: n.Prefix, Uplinks: s.facts.uplinks, Public: s.public}
+	rules := hostRules{Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public}
 	table, err := n.host.ensureTable(n.table(), s.table, digest(rules), rules.build)
 	s.table = table
 	return err
 }
 
-// refresh looks at the host, if it has not just been looked at.
+// refresh rereads the host's state if the cache has expired.
 func (s *shared) refresh() error {
-	if s.view != nil && !s.seen.IsZero() && time.Since(s.seen) < s.network.Recheck {
+	if s.view != nil && !s.refreshedAt.IsZero() && time.Since(s.refreshedAt) < s.network.HostCacheTTL {
 		return nil
 	}
 	n := s.network
@@ -151,14 +155,14 @@ func (s *shared) refresh() error {
 	} else if err := s.view.read(); err != nil {
 		return err
 	}
-	s.facts = s.look()
-	s.seen, s.repaired = time.Now(), false
+	s.info = s.inspect()
+	s.refreshedAt, s.repaired = time.Now(), false
 	return nil
 }
 
-func (s *shared) look() facts {
+func (s *shared) inspect() hostInfo {
 	n, v := s.network, s.view
-	f := facts{mtu: defaultMTU}
+	f := hostInfo{mtu: defaultMTU}
 	up4, up6 := v.default4, v.default6
 	if n.Uplink != "" {
 		up4 = v.index(n.Uplink)
@@ -187,8 +191,8 @@ func (s *shared) look() facts {
 	return f
 }
 
-// meshPrefixes are those of peers and of this host's VMs: what routes that are made here lead to, other than the
-// namespaces themselves and public addresses.
+// meshPrefixes returns the prefixes of peers and the mesh addresses of local VMs: all our routes
+// except those to link and public addresses.
 func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 	public := map[netip.Addr]bool{}
 	for _, a := range s.public {
@@ -204,7 +208,7 @@ func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 	return mesh
 }
 
-// attach leads the VM's addresses into its namespace.
+// attach routes the VM's addresses to its namespace.
 func (s *shared) attach(want network.Attachment) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -215,14 +219,14 @@ func (s *shared) attach(want network.Attachment) error {
 	name := n.veth(want.Slot)
 	link, ok := v.links[name]
 	if !ok {
-		return fmt.Errorf("link %s is not there", name)
+		return fmt.Errorf("link %s not found", name)
 	}
 	err := n.host.do(func() error {
-		return ensureSettings(
-			setting{"ipv4/conf/" + name + "/forwarding", "1"},
-			setting{"ipv6/conf/" + name + "/disable_ipv6", "0"},
-			setting{"ipv6/conf/" + name + "/addr_gen_mode", "1"},
-			setting{"ipv6/conf/" + name + "/accept_ra", "0"},
+		return ensureSysctls(
+			sysctl{"ipv4/conf/" + name + "/forwarding", "1"},
+			sysctl{"ipv6/conf/" + name + "/disable_ipv6", "0"},
+			sysctl{"ipv6/conf/" + name + "/addr_gen_mode", "1"},
+			sysctl{"ipv6/conf/" + name + "/accept_ra", "0"},
 		)
 	})
 	if err != nil {
@@ -235,17 +239,17 @@ func (s *shared) attach(want network.Attachment) error {
 		}
 		link.Attrs().Group = group
 	}
-	if link.Attrs().MTU != s.facts.mtu || link.Attrs().Flags&1 == 0 {
-		if err := v.ensureUp(name, s.facts.mtu); err != nil {
+	if link.Attrs().MTU != s.info.mtu || link.Attrs().Flags&net.FlagUp == 0 {
+		if err := v.ensureUp(name, s.info.mtu); err != nil {
 			return err
 		}
-		s.stale()
+		s.invalidate()
 	}
 	link4, link6 := n.link4(want.Slot), n.link6(want.Slot)
 	inner := n.mac(want.Slot, true).String()
 	entries := []entry{
-		{kind: neighbour, link: index, addr: link4, mac: inner},
-		{kind: neighbour, link: index, addr: link6, mac: inner},
+		{kind: neighbor, link: index, addr: link4, mac: inner},
+		{kind: neighbor, link: index, addr: link6, mac: inner},
 		{kind: route, link: index, addr: link4, bits: 32},
 		{kind: route, link: index, addr: link6, bits: 128},
 	}
@@ -268,18 +272,18 @@ func (s *shared) attach(want network.Attachment) error {
 		entries = append(entries, entry{kind: route, link: index, addr: a, bits: a.BitLen(), via: via})
 	}
 	if err := v.ensure(entries, func(e entry) bool { return e.link == index }); err != nil {
-		s.stale()
+		s.invalidate()
 		return err
 	}
 	if want.Spec.PublicIPv4.IsValid() {
-		return s.answerFor(want.Spec.PublicIPv4)
+		return s.ensureProxyARP(want.Spec.PublicIPv4)
 	}
 	return nil
 }
 
-// answerFor makes the host answer for an address at its uplinks, and says so to those who knew somebody else there.
-func (s *shared) answerFor(a netip.Addr) error {
-	for _, uplink := range s.facts.uplinks {
+// ensureProxyARP adds a proxy ARP entry for a on each uplink and announces new entries.
+func (s *shared) ensureProxyARP(a netip.Addr) error {
+	for _, uplink := range s.info.uplinks {
 		link, ok := s.view.links[uplink]
 		if !ok {
 			continue
@@ -287,8 +291,8 @@ func (s *shared) answerFor(a netip.Addr) error {
 		e := entry{kind: proxied, link: link.Attrs().Index, addr: a}
 		known := s.view.state[e]
 		err := s.network.host.do(func() error {
-			// Answers for others are held back by up to most of a second, unless told otherwise.
-			if err := ensureSettings(setting{"ipv4/neigh/" + uplink + "/proxy_delay", "0"}); err != nil {
+			// By default, the kernel delays proxy ARP replies by up to 0.8s.
+			if err := ensureSysctls(sysctl{"ipv4/neigh/" + uplink + "/proxy_delay", "0"}); err != nil {
 				return err
 			}
 			if err := s.view.ensure([]entry{e}, func(entry) bool { return false }); err != nil || known {
@@ -297,37 +301,31 @@ func (s *shared) answerFor(a netip.Addr) error {
 			return announce(link, a)
 		})
 		if err != nil {
-			return fmt.Errorf("answer for %s: %w", a, err)
+			return fmt.Errorf("set up proxy ARP for %s: %w", a, err)
 		}
 	}
 	return nil
 }
 
-// detach takes the slot's part of the host away, and after the last VM what all shared.
+// detach removes the slot's host-side state, and the host's table once it is unused.
 func (s *shared) detach(slot int) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stale()
+	s.invalidate()
 	if err := s.refresh(); err != nil {
 		return err
 	}
-	if was := s.public[s.network.veth(slot)]; was.IsValid() {
-		if err := s.setPublic(slot, netip.Addr{}); err != nil {
-			return err
-		}
+	defer s.invalidate()
+	if err := s.setPublic(slot, netip.Addr{}); err != nil {
+		return err
 	}
-	name := s.network.veth(slot)
-	if link, ok := s.view.links[name]; ok {
-		s.stale()
-		if err := s.view.LinkDel(link); err != nil && !gone(err) {
-			return fmt.Errorf("remove %s: %w", name, err)
-		}
-		delete(s.view.links, name)
+	if err := s.view.deleteLink(s.network.veth(slot)); err != nil {
+		return err
 	}
-	return s.tidy()
+	return s.deleteTableIfUnused()
 }
 
-// unused tells whether there is nobody for whom the host has rules.
+// unused reports whether the host has no VMs and no mesh.
 func (s *shared) unused() bool {
 	for name := range s.view.links {
 		if _, vm := s.network.vethSlot(name); vm || name == s.network.mesh() {
@@ -337,8 +335,7 @@ func (s *shared) unused() bool {
 	return len(s.public) == 0
 }
 
-// tidy removes the host's table when it is for nobody.
-func (s *shared) tidy() error {
+func (s *shared) deleteTableIfUnused() error {
 	if !s.unused() {
 		return nil
 	}
@@ -349,11 +346,11 @@ func (s *shared) tidy() error {
 	return nil
 }
 
-// slots answers those that the host has an interface or a public address of.
+// slots returns the slots that have a veth or a public address.
 func (s *shared) slots() ([]int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stale()
+	s.invalidate()
 	if err := s.refresh(); err != nil {
 		return nil, err
 	}
@@ -371,7 +368,7 @@ func (s *shared) slots() ([]int, error) {
 	return slots, nil
 }
 
-// publicAddresses reads what an earlier process wrote into the host's table.
+// publicAddresses reads the public addresses from the host's table.
 func (n *namespace) publicAddresses(table string) (map[string]netip.Addr, error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {

@@ -7,20 +7,20 @@ import (
 	"strings"
 )
 
-const sysctls = "/proc/sys/net"
+const sysctlDir = "/proc/sys/net"
 
-// setting is one value below /proc/sys/net, such as ipv4/conf/tap0/forwarding.
-type setting struct{ name, value string }
+// sysctl is a setting under /proc/sys/net, such as ipv4/conf/tap0/forwarding.
+type sysctl struct{ name, value string }
 
-// ensureSettings writes those that differ, in the namespace of the thread.
-func ensureSettings(all ...setting) error {
+// ensureSysctls writes the values that differ, in the current thread's namespace.
+func ensureSysctls(all ...sysctl) error {
 	for _, s := range all {
-		path := filepath.Join(sysctls, s.name)
-		was, err := os.ReadFile(path)
+		path := filepath.Join(sysctlDir, s.name)
+		prev, err := os.ReadFile(path)
 		if err != nil {
-			return fmt.Errorf("read setting net/%s: %w", s.name, err)
+			return fmt.Errorf("read sysctl net/%s: %w", s.name, err)
 		}
-		if strings.TrimSpace(string(was)) == s.value {
+		if strings.TrimSpace(string(prev)) == s.value {
 			continue
 		}
 		if err := os.WriteFile(path, []byte(s.value), 0); err != nil {
@@ -30,25 +30,25 @@ func ensureSettings(all ...setting) error {
 	return nil
 }
 
-// forwardIPv6 lets the namespace of the thread forward IPv6, which the kernel knows for all interfaces together only.
-// Interfaces that take their routes from advertisements stop doing so where forwarding is on, unless told otherwise.
+// forwardIPv6 enables IPv6 forwarding, a global setting, in the current thread's namespace. It
+// first raises accept_ra from 1 to 2, or those interfaces would lose their advertised routes.
 func forwardIPv6() error {
 	const all = "ipv6/conf/all/forwarding"
-	was, err := os.ReadFile(filepath.Join(sysctls, all))
-	if err != nil || strings.TrimSpace(string(was)) == "1" {
+	prev, err := os.ReadFile(filepath.Join(sysctlDir, all))
+	if err != nil || strings.TrimSpace(string(prev)) == "1" {
 		return err
 	}
-	interfaces, err := os.ReadDir(filepath.Join(sysctls, "ipv6/conf"))
+	interfaces, err := os.ReadDir(filepath.Join(sysctlDir, "ipv6/conf"))
 	if err != nil {
 		return err
 	}
 	for _, i := range interfaces {
 		name := "ipv6/conf/" + i.Name() + "/accept_ra"
-		if was, err := os.ReadFile(filepath.Join(sysctls, name)); err == nil && strings.TrimSpace(string(was)) == "1" {
-			if err := ensureSettings(setting{name, "2"}); err != nil {
+		if prev, err := os.ReadFile(filepath.Join(sysctlDir, name)); err == nil && strings.TrimSpace(string(prev)) == "1" {
+			if err := ensureSysctls(sysctl{name, "2"}); err != nil {
 				return err
 			}
 		}
 	}
-	return ensureSettings(setting{all, "1"})
+	return ensureSysctls(sysctl{all, "1"})
 }

@@ -3,6 +3,7 @@ package linux
 import (
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -13,18 +14,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// view is what a namespace looks like, and the way to change it.
+// view is a snapshot of a namespace's network state, with a netlink handle to modify it.
 type view struct {
 	*netlink.Handle
-	of    *namespace
+	ns    *namespace
 	links map[string]netlink.Link
 	state map[entry]bool
-	// defaults are the interfaces of the default routes, the preferred one of each family.
+	// default4 and default6 are the interface indexes of the preferred default routes.
 	default4, default6 int
 }
 
-// entry is an address (addr and bits), a route (to addr/bits, by via or directly), or a neighbour (addr and mac) of an
-// interface; proxied neighbours are those that the interface answers for.
+// entry is an address (addr/bits), a route (to addr/bits, with an optional gateway via), a neighbor
+// (addr and mac) or a proxy ARP entry (addr) on a link. A foreign route is one that we did not
+// create.
 type entry struct {
 	kind    kind
 	link    int
@@ -40,7 +42,7 @@ type kind uint8
 const (
 	address kind = iota
 	route
-	neighbour
+	neighbor
 	proxied
 )
 
@@ -49,7 +51,7 @@ func (n *namespace) view() (*view, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open netlink: %w", err)
 	}
-	v := &view{Handle: h, of: n}
+	v := &view{Handle: h, ns: n}
 	if err := v.read(); err != nil {
 		h.Close()
 		return nil, err
@@ -57,7 +59,7 @@ func (n *namespace) view() (*view, error) {
 	return v, nil
 }
 
-// read looks at everything, again while what it looks at changes.
+// read refreshes the snapshot, retrying dumps that a concurrent change interrupted.
 func (v *view) read() error {
 	var err error
 	for range 10 {
@@ -66,7 +68,7 @@ func (v *view) read() error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("read links, addresses, routes and neighbours: %w", err)
+		return fmt.Errorf("read links, addresses, routes and neighbors: %w", err)
 	}
 	return nil
 }
@@ -91,11 +93,11 @@ func (v *view) readOnce() error {
 		}
 	}
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		best := int(^uint(0) >> 1)
+		best := math.MaxInt
 		err := v.RouteListFilteredIter(family, &netlink.Route{}, 0, func(r netlink.Route) bool {
 			to, ok := prefixOf(r.Dst)
 			if r.Dst == nil || ok && to.Bits() == 0 {
-				to, ok = everything(family), true
+				to, ok = defaultPrefix(family), true
 				if r.LinkIndex == 0 && len(r.MultiPath) > 0 {
 					r.LinkIndex = r.MultiPath[0].LinkIndex
 				}
@@ -124,7 +126,7 @@ func (v *view) readOnce() error {
 	}
 	for _, n := range neighs {
 		if a, ok := netip.AddrFromSlice(n.IP); ok && n.State&netlink.NUD_PERMANENT != 0 && !a.IsMulticast() {
-			v.state[entry{kind: neighbour, link: n.LinkIndex, addr: a.Unmap(), mac: n.HardwareAddr.String()}] = true
+			v.state[entry{kind: neighbor, link: n.LinkIndex, addr: a.Unmap(), mac: n.HardwareAddr.String()}] = true
 		}
 	}
 	proxies, err := v.NeighProxyList(0, 0)
@@ -139,11 +141,11 @@ func (v *view) readOnce() error {
 	return nil
 }
 
-// ensure makes the entries that mine picks be exactly those wanted: first it takes away, then it adds.
-func (v *view) ensure(want []entry, mine func(entry) bool) error {
+// ensure deletes the unwanted entries that match owned, then adds the missing ones.
+func (v *view) ensure(want []entry, owned func(entry) bool) error {
 	for e := range v.state {
-		if mine(e) && !e.foreign && !slices.Contains(want, e) {
-			if err := v.change(e, false); err != nil && !gone(err) {
+		if owned(e) && !e.foreign && !slices.Contains(want, e) {
+			if err := v.change(e, false); err != nil && !isNotExist(err) {
 				return fmt.Errorf("remove %s: %w", e, err)
 			}
 			delete(v.state, e)
@@ -161,7 +163,18 @@ func (v *view) ensure(want []entry, mine func(entry) bool) error {
 	return nil
 }
 
-func gone(err error) bool {
+// deleteLink deletes the named link if it is in the snapshot.
+func (v *view) deleteLink(name string) error {
+	if l, ok := v.links[name]; ok {
+		if err := v.LinkDel(l); err != nil && !isNotExist(err) {
+			return fmt.Errorf("remove %s: %w", name, err)
+		}
+	}
+	delete(v.links, name)
+	return nil
+}
+
+func isNotExist(err error) bool {
 	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ESRCH) || errors.Is(err, unix.ENODEV) ||
 		errors.Is(err, unix.EADDRNOTAVAIL) || errors.Is(err, os.ErrNotExist)
 }
@@ -214,13 +227,13 @@ func (e entry) String() string {
 		return fmt.Sprintf("address %s/%d", e.addr, e.bits)
 	case route:
 		return fmt.Sprintf("route to %s/%d", e.addr, e.bits)
-	case neighbour:
-		return fmt.Sprintf("neighbour %s", e.addr)
+	case neighbor:
+		return fmt.Sprintf("neighbor %s", e.addr)
 	}
-	return fmt.Sprintf("proxied neighbour %s", e.addr)
+	return fmt.Sprintf("proxied neighbor %s", e.addr)
 }
 
-// index answers 0 for a link that is not there.
+// index returns the index of the named link, or 0 if it does not exist.
 func (v *view) index(name string) int {
 	if l, ok := v.links[name]; ok {
 		return l.Attrs().Index
@@ -249,7 +262,7 @@ func prefixOf(n *net.IPNet) (netip.Prefix, bool) {
 	return netip.PrefixFrom(a, bits), ok && a.BitLen() == of
 }
 
-func everything(family int) netip.Prefix {
+func defaultPrefix(family int) netip.Prefix {
 	if family == netlink.FAMILY_V4 {
 		return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
 	}

@@ -1,5 +1,5 @@
-// Package mesh joins hosts by WireGuard: the kernel's where it has it, else a process of its own that outlives the one
-// which started it.
+// Package mesh connects hosts with WireGuard. Without kernel support, it runs a userspace
+// implementation in a process that outlives the daemon.
 package mesh
 
 import (
@@ -15,56 +15,61 @@ import (
 	"sync"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/network"
 	"github.com/vishvananda/netlink"
+	"go4.org/netipx"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/wgctrl"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/metal/network"
 )
 
 const (
-	// keepalive keeps the way open through what remembers connections for half a minute.
+	// keepalive is shorter than the typical 30s NAT timeout.
 	keepalive = 25 * time.Second
-	// sessionLife is after how long without a handshake a peer is not where it was.
-	sessionLife = 3 * time.Minute
+	// sessionTimeout is how long a roamed endpoint is trusted after the last handshake.
+	sessionTimeout = 3 * time.Minute
 )
 
-// The routes that are made here. A VM that is on this host comes before a peer's prefix.
+// Peer routes have a higher metric than routes to local VMs.
 const (
 	routeProtocol = 199
 	routePriority = 200
 )
 
-// MTU is the interface's unless Guard says otherwise: what an uplink of 1,500 leaves.
+// MTU is the default interface MTU, which suits an uplink MTU of 1500.
 const MTU = 1420
 
-// Config tells a Mesh what it works with. It works in the network namespace of who calls it.
+// Config configures a Mesh.
 type Config struct {
-	// BaseDir has the host's private key in it, which is made there, and the log of the process in user space.
+	// BaseDir holds the private key and the log of the userspace process.
 	BaseDir string
 	// Device is the interface's name.
 	Device string
-	// Port is UDP's, on which peers are heard.
+	// Port is the UDP listen port.
 	Port int
-	// Command and then the interface's name is what serves it, by Main, where the kernel does not.
+	// Command is the argv prefix that runs Main.
 	Command []string
-	// Guard makes the host's rules fit for an interface that has come or gone, and answers its MTU. May be nil.
+	// Guard, if set, updates the host firewall after the interface is created or deleted, and
+	// returns the interface MTU.
 	Guard  func(context.Context) (mtu int, err error)
 	Logger *slog.Logger
 }
 
-// Mesh is this host's part of the mesh.
+// Mesh manages the WireGuard interface in the calling thread's network namespace.
 type Mesh struct {
 	Config
 	key wgtypes.Key
 
 	mu sync.Mutex
-	// declared are the endpoints that peers were last said to have: they may be somewhere else by now.
-	declared map[wgtypes.Key]string
+	// configured holds the last configured endpoint of each peer, which may have roamed since.
+	configured map[wgtypes.Key]string
 }
 
-// New reads the host's key, or makes it.
+// New returns a Mesh. It generates the host's private key on first use.
 func New(c Config) (*Mesh, error) {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -74,12 +79,12 @@ func New(c Config) (*Mesh, error) {
 	}
 	key, err := hostKey(filepath.Join(c.BaseDir, "mesh.key"))
 	if err != nil {
-		return nil, fmt.Errorf("key of the mesh: %w", err)
+		return nil, fmt.Errorf("load mesh key: %w", err)
 	}
-	return &Mesh{Config: c, key: key, declared: map[wgtypes.Key]string{}}, nil
+	return &Mesh{Config: c, key: key, configured: map[wgtypes.Key]string{}}, nil
 }
 
-// PublicKey is what peers know this host by.
+// PublicKey returns the host's public key in base64.
 func (m *Mesh) PublicKey() string { return m.key.PublicKey().String() }
 
 func hostKey(path string) (wgtypes.Key, error) {
@@ -94,33 +99,13 @@ func hostKey(path string) (wgtypes.Key, error) {
 	if err != nil {
 		return wgtypes.Key{}, err
 	}
-	return key, writeKey(path, key.String())
+	return key, atomicfile.Write(path, []byte(key.String()), 0o600)
 }
 
-// writeKey leaves the whole key under its name, or nothing.
-func writeKey(path, key string) error {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*")
-	if err != nil {
-		return err
-	}
-	defer func() { _ = os.Remove(f.Name()) }()
-	_, err = f.WriteString(key)
-	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(f.Name(), path); err != nil {
-		return err
-	}
-	folder, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(folder.Sync(), folder.Close())
-}
-
-// Ensure makes these the peers, and no others; those that are as they were are not disturbed. This host's own entry may
-// be among them. Without peers there is no interface. network.ErrInvalidPeers.
-func (m *Mesh) Ensure(ctx context.Context, peers []network.Peer) error {
+// Ensure replaces the set of peers without disrupting unchanged ones. It ignores this host's own
+// entry and deletes the interface if no peers remain. It returns network.ErrInvalidPeers if
+// validation fails.
+func (m *Mesh) Ensure(ctx context.Context, peers []metalv1.Peer) error {
 	if err := network.ValidatePeers(peers, field.NewPath("peers")); err != nil {
 		return err
 	}
@@ -132,11 +117,11 @@ func (m *Mesh) Ensure(ctx context.Context, peers []network.Peer) error {
 	return nil
 }
 
-func (m *Mesh) ensure(ctx context.Context, peers []network.Peer) error {
+func (m *Mesh) ensure(ctx context.Context, peers []metalv1.Peer) error {
 	own := m.PublicKey()
-	peers = slices.DeleteFunc(slices.Clone(peers), func(p network.Peer) bool { return p.PublicKey == own })
+	peers = slices.DeleteFunc(slices.Clone(peers), func(p metalv1.Peer) bool { return p.PublicKey == own })
 	if len(peers) == 0 {
-		clear(m.declared)
+		clear(m.configured)
 		return m.remove(ctx)
 	}
 	link, err := m.ensureDevice(ctx)
@@ -154,37 +139,37 @@ func (m *Mesh) ensure(ctx context.Context, peers []network.Peer) error {
 	defer func() { _ = client.Close() }()
 	device, err := client.Device(m.Device)
 	if err != nil {
-		return fmt.Errorf("look at %s: %w", m.Device, err)
+		return fmt.Errorf("read WireGuard device %s: %w", m.Device, err)
 	}
 	for _, step := range m.plan(device, peers, time.Now()) {
 		if err := client.ConfigureDevice(m.Device, step); err != nil {
 			return fmt.Errorf("configure %s: %w", m.Device, err)
 		}
 	}
-	clear(m.declared)
+	clear(m.configured)
 	var prefixes []netip.Prefix
 	for _, p := range peers {
 		key, err := wgtypes.ParseKey(p.PublicKey)
 		if err != nil {
 			return err
 		}
-		m.declared[key] = p.Endpoint
+		m.configured[key] = p.Endpoint
 		prefixes = append(prefixes, p.AllowedPrefixes...)
 	}
-	return m.ensureWay(link, mtu, prefixes)
+	return m.ensureRoutes(link, mtu, prefixes)
 }
 
-// ensureWay leads the prefixes to the interface, and no others.
-func (m *Mesh) ensureWay(link netlink.Link, mtu int, prefixes []netip.Prefix) error {
+// ensureRoutes brings the link up and routes exactly the given prefixes to it.
+func (m *Mesh) ensureRoutes(link netlink.Link, mtu int, prefixes []netip.Prefix) error {
 	if link.Attrs().MTU != mtu {
 		if err := netlink.LinkSetMTU(link, mtu); err != nil {
 			return fmt.Errorf("set MTU of %s: %w", m.Device, err)
 		}
 	}
-	// What comes from peers is for VMs.
+	// Traffic from peers is forwarded to VMs.
 	forwarding := filepath.Join("/proc/sys/net/ipv4/conf", m.Device, "forwarding")
 	if err := os.WriteFile(forwarding, []byte("1"), 0); err != nil {
-		return fmt.Errorf("let %s forward: %w", m.Device, err)
+		return fmt.Errorf("enable forwarding on %s: %w", m.Device, err)
 	}
 	if err := netlink.LinkSetUp(link); err != nil {
 		return fmt.Errorf("set %s up: %w", m.Device, err)
@@ -199,12 +184,9 @@ func (m *Mesh) ensureWay(link netlink.Link, mtu int, prefixes []netip.Prefix) er
 			return fmt.Errorf("read routes of %s: %w", m.Device, err)
 		}
 		for _, r := range routes {
-			p, ok := prefixOf(r.Dst)
-			if ok && want[p] && r.Protocol == routeProtocol {
+			p, _ := netip.ParsePrefix(r.Dst.String())
+			if want[p] {
 				delete(want, p)
-				continue
-			}
-			if r.Protocol != routeProtocol {
 				continue
 			}
 			if err := netlink.RouteDel(&r); err != nil && !errors.Is(err, unix.ESRCH) {
@@ -213,8 +195,7 @@ func (m *Mesh) ensureWay(link netlink.Link, mtu int, prefixes []netip.Prefix) er
 		}
 	}
 	for p := range want {
-		r := &netlink.Route{LinkIndex: link.Attrs().Index, Protocol: routeProtocol, Priority: routePriority,
-			Dst: &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}}
+		r := &netlink.Route{LinkIndex: link.Attrs().Index, Protocol: routeProtocol, Priority: routePriority, Dst: netipx.PrefixIPNet(p)}
 		if p.Addr().Is4() {
 			r.Scope = netlink.SCOPE_LINK
 		}
@@ -225,97 +206,79 @@ func (m *Mesh) ensureWay(link netlink.Link, mtu int, prefixes []netip.Prefix) er
 	return nil
 }
 
-func prefixOf(n *net.IPNet) (netip.Prefix, bool) {
-	if n == nil {
-		return netip.Prefix{}, false
-	}
-	a, ok := netip.AddrFromSlice(n.IP)
-	bits, of := n.Mask.Size()
-	if of == 32 {
-		a = a.Unmap()
-	}
-	return netip.PrefixFrom(a, bits), ok
-}
-
-// plan is what has to be changed: first what goes, then what comes, so that a prefix that moves has one owner at most.
-func (m *Mesh) plan(device *wgtypes.Device, peers []network.Peer, now time.Time) []wgtypes.Config {
-	var less, more wgtypes.Config
+// plan returns the configuration steps to apply. Removals come first, so that a moving prefix never
+// has two owners.
+func (m *Mesh) plan(device *wgtypes.Device, peers []metalv1.Peer, now time.Time) []wgtypes.Config {
+	var removals, additions wgtypes.Config
 	if device.PrivateKey != m.key {
-		less.PrivateKey = &m.key
+		removals.PrivateKey = &m.key
 	}
 	if device.ListenPort != m.Port {
-		less.ListenPort = &m.Port
+		removals.ListenPort = &m.Port
 	}
-	there := map[wgtypes.Key]wgtypes.Peer{}
+	existing := map[wgtypes.Key]wgtypes.Peer{}
 	for _, p := range device.Peers {
-		there[p.PublicKey] = p
+		existing[p.PublicKey] = p
 	}
 	for _, p := range peers {
-		// Both were validated before.
+		// Ensure has validated the key.
 		key, _ := wgtypes.ParseKey(p.PublicKey)
-		is, known := there[key]
-		delete(there, key)
+		current, known := existing[key]
+		delete(existing, key)
 		want := wgtypes.PeerConfig{PublicKey: key, UpdateOnly: known}
-		wanted, gained, lost := difference(p.AllowedPrefixes, is.AllowedIPs)
-		if lost {
-			less.Peers = append(less.Peers, wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, ReplaceAllowedIPs: true, AllowedIPs: kept(wanted, is.AllowedIPs)})
+		kept, added := partition(p.AllowedPrefixes, current.AllowedIPs)
+		if len(kept) < len(current.AllowedIPs) {
+			removals.Peers = append(removals.Peers, wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, ReplaceAllowedIPs: true, AllowedIPs: kept})
 		}
-		want.AllowedIPs = gained
-		changed := !known || len(gained) > 0
+		want.AllowedIPs = added
+		changed := !known || len(added) > 0
 		if e, err := netip.ParseAddrPort(p.Endpoint); err == nil {
-			// A peer that was heard from elsewhere lately is there, whatever was said before.
-			heard := now.Sub(is.LastHandshakeTime) < sessionLife
-			if elsewhere := is.Endpoint == nil || is.Endpoint.AddrPort() != e; elsewhere && (!heard || m.declared[key] != p.Endpoint && m.declared[key] != "") {
+			// Keep the endpoint of an active peer that has roamed, unless its configured endpoint
+			// changed.
+			active := now.Sub(current.LastHandshakeTime) < sessionTimeout
+			if differs := current.Endpoint == nil || current.Endpoint.AddrPort() != e; differs && (!active || m.configured[key] != p.Endpoint && m.configured[key] != "") {
 				want.Endpoint, changed = net.UDPAddrFromAddrPort(e), true
 			}
-			if is.PersistentKeepaliveInterval != keepalive {
-				every := keepalive
-				want.PersistentKeepaliveInterval, changed = &every, true
+			if current.PersistentKeepaliveInterval != keepalive {
+				want.PersistentKeepaliveInterval, changed = new(keepalive), true
 			}
 		}
 		if changed {
-			more.Peers = append(more.Peers, want)
+			additions.Peers = append(additions.Peers, want)
 		}
 	}
-	for key := range there {
-		less.Peers = append(less.Peers, wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, Remove: true})
+	for key := range existing {
+		removals.Peers = append(removals.Peers, wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, Remove: true})
 	}
 	var steps []wgtypes.Config
-	if less.PrivateKey != nil || less.ListenPort != nil || len(less.Peers) > 0 {
-		steps = append(steps, less)
+	if removals.PrivateKey != nil || removals.ListenPort != nil || len(removals.Peers) > 0 {
+		steps = append(steps, removals)
 	}
-	if len(more.Peers) > 0 {
-		steps = append(steps, more)
+	if len(additions.Peers) > 0 {
+		steps = append(steps, additions)
 	}
 	return steps
 }
 
-// difference answers what is wanted, what of it is not there, and whether there is more than wanted.
-func difference(want []netip.Prefix, is []net.IPNet) (wanted map[string]bool, gained []net.IPNet, lost bool) {
-	wanted, has := map[string]bool{}, map[string]bool{}
-	for _, n := range is {
+// partition splits want into the prefixes that are in have and those that are not.
+func partition(want []netip.Prefix, have []net.IPNet) (present, missing []net.IPNet) {
+	has := map[string]bool{}
+	for _, n := range have {
 		has[n.String()] = true
 	}
 	for _, p := range want {
-		n := net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
-		wanted[n.String()] = true
-		if !has[n.String()] {
-			gained = append(gained, n)
+		if n := netipx.PrefixIPNet(p); has[n.String()] {
+			present = append(present, *n)
+		} else {
+			missing = append(missing, *n)
 		}
 	}
-	for n := range has {
-		lost = lost || !wanted[n]
-	}
-	return wanted, gained, lost
+	return present, missing
 }
 
-func kept(wanted map[string]bool, is []net.IPNet) []net.IPNet {
-	return slices.DeleteFunc(slices.Clone(is), func(n net.IPNet) bool { return !wanted[n.String()] })
-}
-
-// ensureDevice makes the interface, by the kernel or by a process, if it is not there.
+// ensureDevice creates the interface if necessary, falling back to userspace WireGuard.
 func (m *Mesh) ensureDevice(ctx context.Context) (netlink.Link, error) {
-	link, err := find(m.Device)
+	link, err := findLink(m.Device)
 	if err != nil || link != nil {
 		return link, err
 	}
@@ -326,14 +289,14 @@ func (m *Mesh) ensureDevice(ctx context.Context) (netlink.Link, error) {
 		err = m.startProcess(ctx)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("make %s: %w", m.Device, err)
+		return nil, fmt.Errorf("create %s: %w", m.Device, err)
 	}
 	return netlink.LinkByName(m.Device)
 }
 
-// remove takes the interface away; a process that serves it ends by that.
+// remove deletes the interface, which also makes a userspace process exit.
 func (m *Mesh) remove(ctx context.Context) error {
-	link, err := find(m.Device)
+	link, err := findLink(m.Device)
 	if err != nil || link == nil {
 		return err
 	}
@@ -344,8 +307,8 @@ func (m *Mesh) remove(ctx context.Context) error {
 	return err
 }
 
-// find answers nil where there is no such interface.
-func find(name string) (netlink.Link, error) {
+// findLink returns the named link, or nil if it does not exist.
+func findLink(name string) (netlink.Link, error) {
 	link, err := netlink.LinkByName(name)
 	if errors.As(err, &netlink.LinkNotFoundError{}) {
 		return nil, nil

@@ -21,7 +21,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 
-	"freehold.dev/freehold/internal/metal/network"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -33,14 +33,14 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// site is a host in a namespace, with an address of its own in the mesh.
+// site is a namespace that simulates a mesh host.
 type site struct {
-	t      *testing.T
-	ns     netns.NsHandle
-	mesh   *Mesh
-	under  netip.Addr
-	inner4 netip.Addr
-	inner6 netip.Addr
+	t        *testing.T
+	ns       netns.NsHandle
+	mesh     *Mesh
+	underlay netip.Addr
+	inner4   netip.Addr
+	inner6   netip.Addr
 }
 
 func letters(n int) string {
@@ -68,19 +68,19 @@ func (s *site) in(f func() error) {
 	}
 }
 
-// sites are two hosts with a cable between them.
+// sites returns two hosts connected by a veth pair.
 func sites(t *testing.T) (a, b *site) {
 	t.Helper()
-	make1 := func(n int) *site {
+	newSite := func(n int) *site {
 		s := &site{
-			t: t, under: netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", n)),
+			t: t, underlay: netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", n)),
 			inner4: netip.MustParseAddr(fmt.Sprintf("100.64.%d.1", n)), inner6: netip.MustParseAddr(fmt.Sprintf("fd00:%d::1", n)),
 		}
 		s.ns = testkit.Namespace(t, "t-mesh-"+letters(6))
 		s.open(t.TempDir(), "t"+letters(6))
 		return s
 	}
-	a, b = make1(1), make1(2)
+	a, b = newSite(1), newSite(2)
 	a.in(func() error {
 		return netlink.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "eth0", PeerNamespace: netlink.NsFd(b.ns)})
 	})
@@ -94,7 +94,7 @@ func sites(t *testing.T) (a, b *site) {
 			if err != nil {
 				return err
 			}
-			return errors.Join(address(link, s.under.String()+"/24"), address(lo, s.inner4.String()+"/32"), address(lo, s.inner6.String()+"/128"))
+			return errors.Join(address(link, s.underlay.String()+"/24"), address(lo, s.inner4.String()+"/32"), address(lo, s.inner6.String()+"/128"))
 		})
 		t.Cleanup(func() {
 			s.in(func() error { return s.mesh.Ensure(t.Context(), nil) })
@@ -103,7 +103,7 @@ func sites(t *testing.T) (a, b *site) {
 	return a, b
 }
 
-// open answers for a daemon that starts, or starts again.
+// open creates a new Mesh, as a daemon restart would.
 func (s *site) open(base, device string) {
 	s.t.Helper()
 	m, err := New(Config{BaseDir: base, Device: device, Port: 51820, Command: []string{os.Args[0], "mesh-run"}})
@@ -126,20 +126,20 @@ func address(link netlink.Link, text string) error {
 	return netlink.LinkSetUp(link)
 }
 
-// peer is the site, as others see it.
-func (s *site) peer() network.Peer {
-	return network.Peer{
-		Node: s.under.String(), PublicKey: s.mesh.PublicKey(), Endpoint: netip.AddrPortFrom(s.under, 51820).String(),
+// peer returns the site's peer entry.
+func (s *site) peer() metalv1.Peer {
+	return metalv1.Peer{
+		Node: s.underlay.String(), PublicKey: s.mesh.PublicKey(), Endpoint: netip.AddrPortFrom(s.underlay, 51820).String(),
 		AllowedPrefixes: []netip.Prefix{netip.PrefixFrom(s.inner4, 24).Masked(), netip.PrefixFrom(s.inner6, 64).Masked()},
 	}
 }
 
-func (s *site) ensure(peers ...network.Peer) {
+func (s *site) ensure(peers ...metalv1.Peer) {
 	s.t.Helper()
 	s.in(func() error { return s.mesh.Ensure(s.t.Context(), peers) })
 }
 
-// echo serves lines on the site's address in the mesh.
+// echo starts an echo server and returns its address.
 func (s *site) echo(at netip.Addr) string {
 	s.t.Helper()
 	var l net.Listener
@@ -160,8 +160,8 @@ func (s *site) echo(at netip.Addr) string {
 	return l.Addr().String()
 }
 
-// call connects from one address of the site's to another in the mesh.
-func (s *site) call(from netip.Addr, to string, timeout time.Duration) (c net.Conn, err error) {
+// dial connects from the given source address.
+func (s *site) dial(from netip.Addr, to string, timeout time.Duration) (c net.Conn, err error) {
 	s.t.Helper()
 	s.in(func() error {
 		c, err = (&net.Dialer{Timeout: timeout, LocalAddr: &net.TCPAddr{IP: from.AsSlice()}}).Dial("tcp", to)
@@ -170,14 +170,14 @@ func (s *site) call(from netip.Addr, to string, timeout time.Duration) (c net.Co
 	return c, err
 }
 
-func say(t *testing.T, c net.Conn, word string) {
+func checkEcho(t *testing.T, c net.Conn, word string) {
 	t.Helper()
 	_ = c.SetDeadline(time.Now().Add(wait.Timeout))
 	if _, err := fmt.Fprintln(c, word); err != nil {
 		t.Fatal(err)
 	}
 	if line, err := bufio.NewReader(c).ReadString('\n'); strings.TrimSpace(line) != word {
-		t.Fatalf("%q came back for %q: %v", line, word, err)
+		t.Fatalf("echo = %q, want %q: %v", line, word, err)
 	}
 }
 
@@ -186,25 +186,25 @@ func TestHostsReachEachOther(t *testing.T) {
 	a.ensure(b.peer())
 	b.ensure(a.peer())
 	for _, way := range []struct{ from, to netip.Addr }{{a.inner4, b.inner4}, {a.inner6, b.inner6}} {
-		c, err := a.call(way.from, b.echo(way.to), wait.Timeout)
+		c, err := a.dial(way.from, b.echo(way.to), wait.Timeout)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		say(t, c, "hello")
+		checkEcho(t, c, "hello")
 	}
 }
 
-func TestConnectionsOutliveTheDaemonAndChangesOfOtherPeers(t *testing.T) {
+func TestConnectionsSurviveRestartAndPeerChanges(t *testing.T) {
 	a, b := sites(t)
 	a.ensure(b.peer())
 	b.ensure(a.peer())
-	c, err := a.call(a.inner4, b.echo(b.inner4), wait.Timeout)
+	c, err := a.dial(a.inner4, b.echo(b.inner4), wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	say(t, c, "before")
+	checkEcho(t, c, "before")
 	index := func() (n int) {
 		a.in(func() error {
 			link, err := netlink.LinkByName(a.mesh.Device)
@@ -219,43 +219,43 @@ func TestConnectionsOutliveTheDaemonAndChangesOfOtherPeers(t *testing.T) {
 	key := a.mesh.PublicKey()
 	a.open(a.mesh.BaseDir, a.mesh.Device)
 	if a.mesh.PublicKey() != key {
-		t.Error("the host has another key after a restart")
+		t.Error("key changed after a restart")
 	}
-	other := network.Peer{Node: "c", PublicKey: "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA=", AllowedPrefixes: []netip.Prefix{netip.MustParsePrefix("100.64.9.0/24")}}
+	other := metalv1.Peer{Node: "c", PublicKey: "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA=", AllowedPrefixes: []netip.Prefix{netip.MustParsePrefix("100.64.9.0/24")}}
 	a.ensure(b.peer(), other)
-	say(t, c, "after a restart, with another peer")
+	checkEcho(t, c, "after a restart, with another peer")
 	a.ensure(b.peer())
-	say(t, c, "without the other peer")
+	checkEcho(t, c, "without the other peer")
 	if index() != first {
-		t.Error("the interface was made anew")
+		t.Error("interface was recreated")
 	}
 }
 
-func TestAPeerThatIsGoneIsNotReached(t *testing.T) {
+func TestRemovePeer(t *testing.T) {
 	a, b := sites(t)
 	a.ensure(b.peer())
 	b.ensure(a.peer())
 	to := b.echo(b.inner4)
-	c, err := a.call(a.inner4, to, wait.Timeout)
+	c, err := a.dial(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.Close()
-	b.ensure(network.Peer{Node: "c", PublicKey: "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA=", AllowedPrefixes: a.peer().AllowedPrefixes})
-	if c, err := a.call(a.inner4, to, 2*time.Second); err == nil {
+	b.ensure(metalv1.Peer{Node: "c", PublicKey: "aGVsbG8gd29ybGQgaGVsbG8gd29ybGQgaGVsbG8gMDA=", AllowedPrefixes: a.peer().AllowedPrefixes})
+	if c, err := a.dial(a.inner4, to, 2*time.Second); err == nil {
 		c.Close()
-		t.Error("a host that dropped us still answers")
+		t.Error("removed peer can still connect")
 	}
-	// Its prefixes can go back to it: removing comes first.
+	// The prefixes can move back to the original peer.
 	b.ensure(a.peer())
-	c, err = a.call(a.inner4, to, wait.Timeout)
+	c, err = a.dial(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.Close()
 }
 
-func TestWithoutPeersThereIsNoInterface(t *testing.T) {
+func TestNoPeersDeletesInterface(t *testing.T) {
 	a, b := sites(t)
 	a.ensure()
 	a.ensure(b.peer())
@@ -264,13 +264,13 @@ func TestWithoutPeersThereIsNoInterface(t *testing.T) {
 	userSpace := err == nil
 	a.ensure()
 	a.in(func() error {
-		if link, err := find(a.mesh.Device); err != nil || link != nil {
+		if link, err := findLink(a.mesh.Device); err != nil || link != nil {
 			return fmt.Errorf("%v, %w", link, err)
 		}
 		return nil
 	})
 	if !userSpace {
-		return // the kernel's needs no process
+		return // kernel WireGuard has no process
 	}
 	wait.Until(t, "the mesh process removes its socket", func() (string, bool) {
 		_, err := os.Stat(socket)
@@ -278,7 +278,7 @@ func TestWithoutPeersThereIsNoInterface(t *testing.T) {
 	})
 }
 
-func TestAnEndedProcessIsReplaced(t *testing.T) {
+func TestDeletedInterfaceIsRecreated(t *testing.T) {
 	a, b := sites(t)
 	a.ensure(b.peer())
 	b.ensure(a.peer())
@@ -291,10 +291,10 @@ func TestAnEndedProcessIsReplaced(t *testing.T) {
 		return netlink.LinkDel(link)
 	})
 	a.ensure(b.peer())
-	c, err := a.call(a.inner4, to, wait.Timeout)
+	c, err := a.dial(a.inner4, to, wait.Timeout)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	say(t, c, "again")
+	checkEcho(t, c, "again")
 }

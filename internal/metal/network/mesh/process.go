@@ -11,9 +11,11 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
@@ -21,12 +23,12 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// startTimeout is how long a process may take to have its interface.
+// startTimeout is how long the userspace process has to create its interface.
 const startTimeout = 30 * time.Second
 
 const readyLine = "ready"
 
-// startProcess starts WireGuard in a process that outlives this one. It ends when its interface is removed.
+// startProcess starts userspace WireGuard. The process runs until its interface is deleted.
 func (m *Mesh) startProcess(ctx context.Context) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -40,8 +42,8 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { _ = out.Close() }()
-	command := append(m.Command, m.Device)          //nolint:gocritic // a new command each time
-	cmd := exec.Command(command[0], command[1:]...) //nolint:noctx // it outlives us
+	command := slices.Concat(m.Command, []string{m.Device})
+	cmd := exec.Command(command[0], command[1:]...) //nolint:noctx // must outlive ctx
 	cmd.Dir, cmd.Stdout, cmd.Stderr = "/", in, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
@@ -49,22 +51,22 @@ func (m *Mesh) startProcess(ctx context.Context) (err error) {
 		return err
 	}
 	_ = in.Close()
-	go func() { _ = cmd.Wait() }() // as long as we live it is ours to reap
+	go func() { _ = cmd.Wait() }() // reap the child
 	stop := context.AfterFunc(ctx, func() { _ = out.SetReadDeadline(time.Unix(1, 0)) })
 	defer stop()
 	if line, err := bufio.NewReader(out).ReadString('\n'); line != readyLine+"\n" {
 		_ = cmd.Process.Kill()
-		return fmt.Errorf("WireGuard in user space did not start (see mesh.log): %w", err)
+		return fmt.Errorf("userspace WireGuard failed to start (see mesh.log): %w", err)
 	}
-	m.Logger.InfoContext(ctx, "the kernel has no WireGuard: the mesh runs in user space", "device", m.Device)
+	m.Logger.InfoContext(ctx, "kernel WireGuard is unavailable; using the userspace implementation", "device", m.Device)
 	return nil
 }
 
-// Main runs WireGuard for the interface named by the one argument, until the interface is removed or the process is told
-// to end. It answers an exit code.
+// Main runs userspace WireGuard on the interface named by its only argument, until the interface is
+// deleted or it receives SIGTERM. It returns an exit code.
 func Main(arguments []string, out, stderr io.Writer) int {
 	if len(arguments) != 1 {
-		_, _ = fmt.Fprintln(stderr, "usage: mesh-run DEVICE (it is run by the daemon, not by people)")
+		_, _ = fmt.Fprintln(stderr, "usage: mesh-run DEVICE (internal command run by metald)")
 		return 2
 	}
 	if err := run(arguments[0], out, stderr); err != nil {
@@ -75,21 +77,23 @@ func Main(arguments []string, out, stderr io.Writer) int {
 }
 
 func run(name string, out, stderr io.Writer) error {
-	// Who started us may be gone, and its terminal with it.
+	// Survive the exit of the parent and its terminal.
 	signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGPIPE)
-	ended := make(chan os.Signal, 1)
-	signal.Notify(ended, unix.SIGTERM)
+	sigterm := make(chan os.Signal, 1)
+	signal.Notify(sigterm, unix.SIGTERM)
 
 	iface, err := tun.CreateTUN(name, MTU)
 	if err != nil {
-		return fmt.Errorf("make the interface: %w", err)
+		return fmt.Errorf("create interface: %w", err)
 	}
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: func(format string, args ...any) {
 		_, _ = fmt.Fprintf(stderr, format+"\n", args...)
 	}}
 	wireguard := device.NewDevice(iface, conn.NewDefaultBind(), logger)
 	defer wireguard.Close()
-	file, err := openControl(name)
+	// A previous process that is still exiting may hold the socket.
+	file, err := backoff.Retry(context.Background(), func() (*os.File, error) { return ipc.UAPIOpen(name) },
+		backoff.WithBackOff(backoff.NewConstantBackOff(50*time.Millisecond)), backoff.WithMaxElapsedTime(startTimeout/2))
 	if err != nil {
 		return fmt.Errorf("open the control socket: %w", err)
 	}
@@ -104,24 +108,12 @@ func run(name string, out, stderr io.Writer) error {
 		return err
 	}
 	select {
-	case <-ended:
+	case <-sigterm:
 		return nil
 	case <-wireguard.Wait():
 		return nil
 	case err := <-failed:
 		return err
-	}
-}
-
-// openControl waits for a process that had an interface of this name, and is on its way out.
-func openControl(name string) (*os.File, error) {
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(startTimeout / 2); ; <-tick.C {
-		file, err := ipc.UAPIOpen(name)
-		if err == nil || time.Now().After(deadline) {
-			return file, err
-		}
 	}
 }
 

@@ -13,11 +13,11 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
 )
 
-// body is more than the buffers of a connection hold.
+// body is larger than the socket buffers.
 var body = bytes.NewReader(make([]byte, 16<<20))
 
-// A server that knows nothing of "Expect" answers before it has read the part, and hangs up.
-func TestAnswerOfAServerThatHangsUpInTheMiddleIsRead(t *testing.T) {
+// The server ignores Expect, responds without reading the body, and closes the connection.
+func TestEarlyErrorResponse(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -37,8 +37,8 @@ func TestAnswerOfAServerThatHangsUpInTheMiddleIsRead(t *testing.T) {
 		}
 	}()
 	_, err = s3.Client{}.PutPart(t.Context(), "http://"+l.Addr().String()+"/?X-Amz-Signature=secret", body, 0, body.Size())
-	var answer *s3.Error
-	if !errors.As(err, &answer) || answer.Status != http.StatusForbidden || answer.Code != "AccessDenied" || strings.Contains(err.Error(), "secret") {
-		t.Errorf("it says %v", err)
+	var response *s3.Error
+	if !errors.As(err, &response) || response.Status != http.StatusForbidden || response.Code != "AccessDenied" || strings.Contains(err.Error(), "secret") {
+		t.Errorf("error = %v, want AccessDenied", err)
 	}
 }

@@ -1,4 +1,5 @@
-// Package qcow2 reads and writes what the host has to know of qcow2 files, and runs qemu-img for the rest.
+// Package qcow2 parses qcow2 headers, creates empty overlays, and runs qemu-img for other
+// operations.
 package qcow2
 
 import (
@@ -13,13 +14,13 @@ import (
 )
 
 var (
-	// ErrFormat means that the bytes are no qcow2 file, or none that this package understands.
-	ErrFormat = errors.New("not a qcow2 file")
+	// ErrFormat means that a file is not valid qcow2 or uses an unsupported version.
+	ErrFormat = errors.New("invalid qcow2 file")
 
 	magic = []byte("QFI\xfb")
 )
 
-// Features that a reader has to understand before it may open a file.
+// Incompatible feature bits.
 const (
 	featureDirty = 1 << iota
 	featureCorrupt
@@ -44,18 +45,18 @@ const (
 	maxHeaderRead = 64 << 10
 )
 
-// Header is what a file says of itself.
+// Header is a parsed qcow2 header.
 type Header struct {
 	Version     int
 	ClusterBits int
-	// Bytes is the size of the disk as a guest sees it.
+	// Bytes is the virtual size.
 	Bytes int64
-	// Backing and BackingFormat are as written, and "" where there are none.
+	// Backing and BackingFormat are empty if there is no backing file.
 	Backing, BackingFormat string
-	// DataFile: the guest's data is in another file.
+	// DataFile is set if guest data is stored in an external file.
 	DataFile  bool
 	Encrypted bool
-	// Snapshots is the number of snapshots inside the file.
+	// Snapshots is the number of internal snapshots.
 	Snapshots int
 
 	incompatible               uint64
@@ -63,8 +64,8 @@ type Header struct {
 	l1Offset, refcountOffset   uint64
 }
 
-// IsQCOW2 tells whether the first bytes of a file are those of a qcow2 file (or of its predecessor).
-func IsQCOW2(first []byte) bool { return bytes.HasPrefix(first, magic) }
+// IsQCOW2 reports whether data starts with the magic number of qcow2, which qcow version 1 shares.
+func IsQCOW2(data []byte) bool { return bytes.HasPrefix(data, magic) }
 
 // Read reads the header of the file at path.
 func Read(path string) (Header, error) {
@@ -73,22 +74,21 @@ func Read(path string) (Header, error) {
 		return Header{}, err
 	}
 	defer f.Close()
-	first := make([]byte, maxHeaderRead)
-	n, err := f.ReadAt(first, 0)
+	data := make([]byte, maxHeaderRead)
+	n, err := f.ReadAt(data, 0)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return Header{}, err
 	}
-	return Parse(first[:n])
+	return Parse(data[:n])
 }
 
-// Parse reads the header from the first bytes of a file: the first cluster, or as much of it as 64 KiB.
-// The error is an ErrFormat that says what is wrong.
+// Parse parses a header from the first 64 KiB of a file. Errors wrap ErrFormat.
 func Parse(b []byte) (Header, error) {
 	if !IsQCOW2(b) {
 		return Header{}, ErrFormat
 	}
 	if len(b) < headerV2 {
-		return Header{}, malformed("it ends inside its header")
+		return Header{}, malformed("truncated header")
 	}
 	u32, u64 := binary.BigEndian.Uint32, binary.BigEndian.Uint64
 	h := Header{
@@ -102,31 +102,31 @@ func Parse(b []byte) (Header, error) {
 	case 2:
 	case 3:
 		if len(b) < headerV3 {
-			return Header{}, malformed("it ends inside its header")
+			return Header{}, malformed("truncated header")
 		}
 		h.incompatible = u64(b[72:])
 		length = u32(b[100:])
 		if length < headerV3 || length%8 != 0 || int(length) > len(b) {
-			return Header{}, malformed("its header's length is wrong")
+			return Header{}, malformed("invalid header length")
 		}
 	default:
-		return Header{}, malformed(fmt.Sprintf("its version is %d, and 2 and 3 are supported", uint32(h.Version)))
+		return Header{}, malformed(fmt.Sprintf("unsupported version %d, expected 2 or 3", uint32(h.Version)))
 	}
 	if h.ClusterBits < minCluster || h.ClusterBits > maxCluster {
-		return Header{}, malformed("its cluster size is wrong")
+		return Header{}, malformed("invalid cluster size")
 	}
 	if h.Bytes <= 0 {
-		return Header{}, malformed("its virtual size is wrong")
+		return Header{}, malformed("invalid virtual size")
 	}
 	h.DataFile = h.incompatible&featureDataFile != 0
-	if err := h.extensions(b[length:]); err != nil {
+	if err := h.parseExtensions(b[length:]); err != nil {
 		return Header{}, err
 	}
-	return h, h.backing(b)
+	return h, h.parseBacking(b)
 }
 
-// extensions reads the header extensions. They end with one of type 0, or with the first cluster.
-func (h *Header) extensions(b []byte) error {
+// parseExtensions reads header extensions up to the end marker or the end of the first cluster.
+func (h *Header) parseExtensions(b []byte) error {
 	if cluster := 1 << h.ClusterBits; len(b) > cluster {
 		b = b[:cluster]
 	}
@@ -137,7 +137,7 @@ func (h *Header) extensions(b []byte) error {
 			return nil
 		}
 		if n > int64(len(b)) {
-			return malformed("a header extension is longer than the header")
+			return malformed("header extension is too long")
 		}
 		switch kind {
 		case extensionBackingFormat:
@@ -150,21 +150,21 @@ func (h *Header) extensions(b []byte) error {
 	return nil
 }
 
-func (h *Header) backing(b []byte) error {
+func (h *Header) parseBacking(b []byte) error {
 	at, n := binary.BigEndian.Uint64(b[8:]), uint64(binary.BigEndian.Uint32(b[16:]))
 	if at == 0 {
 		h.BackingFormat = ""
 		return nil
 	}
 	if n == 0 || n > maxName || at > uint64(len(b)) || n > uint64(len(b))-at {
-		return malformed("the name of its backing file is outside its header")
+		return malformed("backing file name is outside the header")
 	}
 	h.Backing = string(b[at : at+n])
 	return nil
 }
 
-// Standalone tells why a file of the given length cannot be used by itself as an image: it refers to other files, is
-// not whole, or holds what a host does not expect of an image. The sentence fragment follows "it": "needs another file".
+// Standalone reports whether a file with this header and length is complete, self-contained and
+// safe to use as a base image. If not, reason is a predicate such as "has a backing file".
 func (h Header) Standalone(length int64) (reason string, ok bool) {
 	cluster := int64(1) << h.ClusterBits
 	// Each L1 entry covers one table of 8-byte entries, each of which covers a cluster; extended entries have 16 bytes.
@@ -180,17 +180,17 @@ func (h Header) Standalone(length int64) (reason string, ok bool) {
 	case h.Encrypted:
 		return "is encrypted; decrypt it with qemu-img convert", false
 	case h.Snapshots != 0:
-		return "holds internal snapshots; convert it with qemu-img convert", false
+		return "has internal snapshots; convert it with qemu-img convert", false
 	case h.incompatible&featureCorrupt != 0:
 		return "is marked corrupt; repair it with qemu-img check -r", false
 	case h.incompatible&featureDirty != 0:
 		return "was not closed properly; repair it with qemu-img check -r", false
 	case h.incompatible&^(featureCompression|featureExtendedL2) != 0:
-		return "needs features that are not supported; convert it with qemu-img convert", false
+		return "uses unsupported features; convert it with qemu-img convert", false
 	case h.Bytes%512 != 0:
-		return "has a virtual size that is no multiple of 512", false
+		return "has a virtual size that is not a multiple of 512", false
 	case h.l1Offset%uint64(cluster) != 0 || int64(h.l1Entries) < (h.Bytes-1)/covered+1:
-		return "is malformed: its first table does not cover its virtual size", false
+		return "has an L1 table that is misaligned or too small", false
 	case !inside(h.l1Offset, int64(h.l1Entries)*8, length), !inside(h.refcountOffset, int64(h.refcountCluster)*cluster, length):
 		return "is truncated", false
 	}
@@ -203,12 +203,12 @@ func inside(at uint64, n, length int64) bool {
 
 func malformed(what string) error { return fmt.Errorf("%w: %s", ErrFormat, what) }
 
-// overlayCluster is the usual cluster size of 64 KiB.
-const overlayCluster = 16
+// overlayClusterBits selects QEMU's default cluster size of 64 KiB.
+const overlayClusterBits = 16
 
-// Create writes a new empty disk of the size to path, which must not exist. With a backing name and format it is an
-// overlay that reads what it does not have from there. The caller syncs the folder; f is for what has to happen to the
-// file before it is synced (may be nil).
+// Create writes an empty disk to path, which must not exist. If backing is set, the disk is an
+// overlay on that file. If f is not nil, it is called before anything is written. The caller must
+// sync the directory.
 func Create(path string, bytes int64, backing string, format image.Format, f func(*os.File) error) (err error) {
 	file, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
@@ -234,10 +234,10 @@ func Create(path string, bytes int64, backing string, format image.Format, f fun
 	return file.Sync()
 }
 
-// layout answers the file's beginning and its length: the header, the refcount table, one refcount block, and the L1
-// table, which is all zeros and therefore a hole.
+// layout returns the initial bytes and total length of an empty disk: the header, the refcount
+// table, one refcount block, and an all-zero L1 table that is left as a hole.
 func layout(bytes int64, backing, format string) (head []byte, length int64) {
-	const cluster = 1 << overlayCluster
+	const cluster = 1 << overlayClusterBits
 	const covered = cluster / 8 * cluster
 	entries := (bytes-1)/covered + 1
 	clusters := 3 + (entries*8-1)/cluster + 1
@@ -246,20 +246,20 @@ func layout(bytes int64, backing, format string) (head []byte, length int64) {
 	u16, u32, u64 := binary.BigEndian.PutUint16, binary.BigEndian.PutUint32, binary.BigEndian.PutUint64
 	copy(head, magic)
 	u32(head[4:], 3)
-	u32(head[20:], overlayCluster)
+	u32(head[20:], overlayClusterBits)
 	u64(head[24:], uint64(bytes))
 	u32(head[36:], uint32(entries))
 	u64(head[40:], 3*cluster)
 	u64(head[48:], cluster)
 	u32(head[56:], 1)
-	u32(head[96:], 4) // refcounts of 16 bits
+	u32(head[96:], 4) // refcount_order: 16-bit refcounts
 	u32(head[100:], headerV3)
 	if backing != "" {
 		at := headerV3
 		u32(head[at:], extensionBackingFormat)
 		u32(head[at+4:], uint32(len(format)))
 		copy(head[at+8:], format)
-		at += 8 + (len(format)+7)&^7 + 8 // and the extension of type 0
+		at += 8 + (len(format)+7)&^7 + 8 // includes the end marker
 		copy(head[at:], backing)
 		u64(head[8:], uint64(at))
 		u32(head[16:], uint32(len(backing)))

@@ -16,8 +16,7 @@ import (
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 )
 
-// me is who owns what the test makes.
-func me() qcow2.As { return qcow2.As{UID: os.Getuid(), GID: os.Getgid()} }
+func currentUser() qcow2.User { return qcow2.User{UID: os.Getuid(), GID: os.Getgid()} }
 
 func qemuImg(t testing.TB, args ...string) []byte {
 	t.Helper()
@@ -32,7 +31,7 @@ func qemuImg(t testing.TB, args ...string) []byte {
 	return out
 }
 
-func TestCreatedOverlayIsWhatQEMUExpects(t *testing.T) {
+func TestCreate(t *testing.T) {
 	dir := t.TempDir()
 	base := filepath.Join(dir, "base")
 	if err := os.WriteFile(base, bytes.Repeat([]byte("freehold"), 64<<10), 0o600); err != nil {
@@ -53,7 +52,7 @@ func TestCreatedOverlayIsWhatQEMUExpects(t *testing.T) {
 			t.Fatal(err)
 		}
 		if info.Size != size || info.Backing != "base" || info.BackingFormat != "raw" {
-			t.Errorf("qemu-img reads %+v of an overlay of %d bytes", info, size)
+			t.Errorf("qemu-img info = %+v for an overlay of %d bytes", info, size)
 		}
 		qemuImg(t, "check", "-q", path)
 		h, err := qcow2.Read(path)
@@ -70,7 +69,7 @@ func TestCreatedOverlayIsWhatQEMUExpects(t *testing.T) {
 	}
 }
 
-func TestHeadersOfQEMUsFilesAreRead(t *testing.T) {
+func TestRead(t *testing.T) {
 	dir := t.TempDir()
 	secret := filepath.Join(dir, "secret")
 	if err := os.WriteFile(secret, make([]byte, 1<<20), 0o600); err != nil {
@@ -105,17 +104,17 @@ func TestHeadersOfQEMUsFilesAreRead(t *testing.T) {
 			t.Errorf("%s: %t, %q", name, ok, reason)
 		}
 		if ok {
-			if err := (qcow2.Tool{}).Check(t.Context(), me(), file(name)); err != nil {
+			if err := qcow2.Check(t.Context(), currentUser(), file(name)); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
 			if reason, ok := h.Standalone(300); ok {
-				t.Errorf("%s, truncated, is taken: %q", name, reason)
+				t.Errorf("truncated %s was accepted: %q", name, reason)
 			}
 		}
 	}
 }
 
-func TestDamagedTablesAreFound(t *testing.T) {
+func TestCheckDetectsCorruption(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "disk")
 	qemuImg(t, "create", "-q", "-f", "qcow2", path, "1G")
 	raw := filepath.Join(t.TempDir(), "raw")
@@ -130,12 +129,12 @@ func TestDamagedTablesAreFound(t *testing.T) {
 	if err := os.Truncate(path, info.Size()-2<<20); err != nil {
 		t.Fatal(err)
 	}
-	if err := (qcow2.Tool{}).Check(t.Context(), me(), path); !errors.Is(err, qcow2.ErrFormat) {
-		t.Errorf("a truncated file passes: %v", err)
+	if err := qcow2.Check(t.Context(), currentUser(), path); !errors.Is(err, qcow2.ErrFormat) {
+		t.Errorf("Check of a truncated file = %v, want ErrFormat", err)
 	}
 }
 
-func TestQemuImgCannotReadWhatItsUserCannot(t *testing.T) {
+func TestQemuImgRunsUnprivileged(t *testing.T) {
 	if os.Getuid() != 0 {
 		t.Fatal("this test needs root, as the host daemon does")
 	}
@@ -144,23 +143,23 @@ func TestQemuImgCannotReadWhatItsUserCannot(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.RemoveAll(dir)
-	as := qcow2.As{UID: 200001, GID: 200000}
+	user := qcow2.User{UID: 200001, GID: 200000}
 	path, secret := filepath.Join(dir, "disk"), filepath.Join(dir, "secret")
 	if err := errors.Join(os.Chmod(dir, 0o711), os.WriteFile(secret, make([]byte, 1<<20), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	own := func(f *os.File) error { return f.Chown(as.UID, as.GID) }
+	own := func(f *os.File) error { return f.Chown(user.UID, user.GID) }
 	to := filepath.Join(dir, "to")
 	if err := errors.Join(qcow2.Create(path, 1<<20, "secret", image.Raw, own), qcow2.Create(to, 1<<20, "", "", own)); err != nil {
 		t.Fatal(err)
 	}
-	if err := (qcow2.Tool{}).Flatten(t.Context(), as, path, image.QCOW2, to); err == nil {
-		t.Error("qemu-img followed a guest's header to a file of root's")
+	if err := qcow2.Flatten(t.Context(), user, path, image.QCOW2, to); err == nil {
+		t.Error("qemu-img read a root-only backing file")
 	}
-	if err := os.Chown(secret, as.UID, as.GID); err != nil {
+	if err := os.Chown(secret, user.UID, user.GID); err != nil {
 		t.Fatal(err)
 	}
-	if err := (qcow2.Tool{}).Flatten(t.Context(), as, path, image.QCOW2, to); err != nil {
+	if err := qcow2.Flatten(t.Context(), user, path, image.QCOW2, to); err != nil {
 		t.Error(err)
 	}
 }

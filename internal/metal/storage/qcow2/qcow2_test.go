@@ -35,7 +35,7 @@ func FuzzParse(f *testing.F) {
 			return
 		}
 		if _, ok := h.Standalone(length); ok && (h.Backing != "" || h.DataFile || h.Encrypted || h.Bytes <= 0) {
-			t.Errorf("%+v is taken", h)
+			t.Errorf("unsafe header was accepted: %+v", h)
 		}
 	})
 }

@@ -14,77 +14,67 @@ import (
 	"freehold.dev/freehold/internal/metal/image"
 )
 
-// Bounds of a run of qemu-img, which reads files that guests and strangers wrote.
+// Resource limits for qemu-img, which parses untrusted files.
 const (
-	toolMemory = 4 << 30
-	toolFiles  = 256
-	// checkTime is how long a look at a file's tables may take.
-	checkTime = 10 * time.Minute
-	// copyTime is how long copying a disk may take.
-	copyTime = 12 * time.Hour
+	toolMemory   = 4 << 30
+	toolFiles    = 256
+	checkTimeout = 10 * time.Minute
+	copyTimeout  = 12 * time.Hour
 )
 
-// Tool is qemu-img. It runs as an unprivileged user (where this process is root), without a network, with bounded memory
-// and time, and dies with this process. What it prints goes nowhere: it quotes paths.
-type Tool struct {
-	// Program is its path (default: found on PATH).
-	Program string
-}
+// User is the identity that qemu-img runs as. It should have access only to the files involved.
+type User struct{ UID, GID int }
 
-// As is the user and group that qemu-img runs as: those that may read and write the files at hand, and nothing else.
-type As struct{ UID, GID int }
-
-// Check answers an ErrFormat when the file's tables contradict themselves.
-func (t Tool) Check(ctx context.Context, as As, path string) error {
-	err := t.run(ctx, as, checkTime, "check", "-q", "-f", string(image.QCOW2), path)
+// Check returns ErrFormat if the file's metadata is inconsistent.
+func Check(ctx context.Context, user User, path string) error {
+	err := run(ctx, user, checkTimeout, "check", "-q", "-f", string(image.QCOW2), path)
 	var exit *exec.ExitError
 	if errors.As(err, &exit) {
 		switch exit.ExitCode() {
-		case 3: // clusters that nothing refers to do no harm
+		case 3: // leaked clusters are harmless
 			return nil
 		case 1, 2:
-			return malformed("its tables are damaged")
+			return malformed("metadata is corrupt")
 		}
 	}
 	return err
 }
 
 // Resize sets the disk's size.
-func (t Tool) Resize(ctx context.Context, as As, path string, bytes int64) error {
-	return t.run(ctx, as, checkTime, "resize", "-q", "-f", string(image.QCOW2), path, strconv.FormatInt(bytes, 10))
+func Resize(ctx context.Context, user User, path string, bytes int64) error {
+	return run(ctx, user, checkTimeout, "resize", "-q", "-f", string(image.QCOW2), path, strconv.FormatInt(bytes, 10))
 }
 
-// Rebase lets the overlay at path read from another backing file, and copies into it what it would miss. Cut off at any
-// point, the overlay is what it was to its reader, and Rebase can be repeated: what is copied is written through, tables
-// included, before the new backing file is named.
-func (t Tool) Rebase(ctx context.Context, as As, path, backing string, format image.Format) error {
-	return t.run(ctx, as, copyTime, "rebase", "-q", "-t", "writethrough", "-f", string(image.QCOW2), "-F", string(format), "-b", backing, path)
+// Rebase changes the backing file of the overlay at path, copying in the data it would lose. It is
+// safe to interrupt and repeat, because data and metadata are written through before the header
+// changes.
+func Rebase(ctx context.Context, user User, path, backing string, format image.Format) error {
+	return run(ctx, user, copyTimeout, "rebase", "-q", "-t", "writethrough", "-f", string(image.QCOW2), "-F", string(format), "-b", backing, path)
 }
 
-// Flatten copies what a reader of the disk at from sees into the empty disk at to, which exists.
-func (t Tool) Flatten(ctx context.Context, as As, from string, format image.Format, to string) error {
-	return t.run(ctx, as, copyTime, "convert", "-q", "-n", "--target-is-zero", "-f", string(format), "-O", string(image.QCOW2), from, to)
+// Flatten copies the contents of the chain at from into the existing empty disk at to.
+func Flatten(ctx context.Context, user User, from string, format image.Format, to string) error {
+	return run(ctx, user, copyTimeout, "convert", "-q", "-n", "--target-is-zero", "-f", string(format), "-O", string(image.QCOW2), from, to)
 }
 
-func (t Tool) run(ctx context.Context, as As, limit time.Duration, args ...string) error {
+// run executes qemu-img with resource limits and, if this process is root, as an unprivileged user
+// without network access. Its output is discarded because it contains host paths.
+func run(ctx context.Context, user User, limit time.Duration, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	program := t.Program
-	if program == "" {
-		program = "qemu-img"
-	}
-	// The process limits itself: to limit another user's process takes a privilege that root does not always have.
+	// The child sets its own limits: setting another user's requires CAP_SYS_RESOURCE, which root
+	// lacks in some containers.
 	cmd := exec.CommandContext(ctx, "prlimit", append([]string{
-		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--", program,
+		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--", "qemu-img",
 	}, args...)...)
 	cmd.Dir = "/"
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() == 0 {
-		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: uint32(as.UID), Gid: uint32(as.GID)}
+		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: uint32(user.UID), Gid: uint32(user.GID)}
 		cmd.SysProcAttr.Cloneflags = syscall.CLONE_NEWNET | syscall.CLONE_NEWIPC
 	}
-	// The death signal comes when the thread that started the process ends.
+	// Pdeathsig fires when the parent thread exits, so keep the thread alive.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {

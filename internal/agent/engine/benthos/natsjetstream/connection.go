@@ -1,4 +1,4 @@
-// Package natsjetstream has the Benthos input and output nats_jetstream.
+// Package natsjetstream provides the nats_jetstream input and output for Benthos.
 package natsjetstream
 
 import (
@@ -28,17 +28,17 @@ func connectionFields() []*service.ConfigField {
 		service.NewStringField("user").Default(""),
 		service.NewStringField("password").Default("").Secret(),
 		service.NewStringField("token").Default("").Secret(),
-		service.NewStringField("credentials").Default("").Secret().Description("The text of a credentials file: a JWT and its seed."),
+		service.NewStringField("credentials").Default("").Secret().Description("The contents of a NATS credentials file."),
 		service.NewStringField("domain").Default("").Description("The JetStream domain."),
 		service.NewTLSToggledField("tls"),
 	}
 }
 
 type connection struct {
-	urls                              []string
-	user, password, token, creds, dom string
-	tls                               *tls.Config
-	name                              string
+	urls                                 []string
+	user, password, token, creds, domain string
+	tls                                  *tls.Config
+	name                                 string
 }
 
 func parseConnection(c *service.ParsedConfig, name string) (connection, error) {
@@ -51,7 +51,7 @@ func parseConnection(c *service.ParsedConfig, name string) (connection, error) {
 		return x, errors.New("urls is empty")
 	}
 	for field, into := range map[string]*string{
-		"user": &x.user, "password": &x.password, "token": &x.token, "credentials": &x.creds, "domain": &x.dom,
+		"user": &x.user, "password": &x.password, "token": &x.token, "credentials": &x.creds, "domain": &x.domain,
 	} {
 		if *into, err = c.FieldString(field); err != nil {
 			return x, err
@@ -64,7 +64,7 @@ func parseConnection(c *service.ParsedConfig, name string) (connection, error) {
 	return x, err
 }
 
-// dial connects. The library does not reconnect by itself: Benthos does, and so knows the connection's state.
+// dial connects to NATS. Reconnecting is left to Benthos so that it knows the connection state.
 func (x connection) dial() (*nats.Conn, jetstream.JetStream, error) {
 	options := []nats.Option{
 		nats.Name(x.name), nats.NoReconnect(), nats.Timeout(10 * time.Second),
@@ -87,8 +87,8 @@ func (x connection) dial() (*nats.Conn, jetstream.JetStream, error) {
 		return nil, nil, fmt.Errorf("connect to NATS: %w", err)
 	}
 	js, err := jetstream.New(nc)
-	if x.dom != "" {
-		js, err = jetstream.NewWithDomain(nc, x.dom)
+	if x.domain != "" {
+		js, err = jetstream.NewWithDomain(nc, x.domain)
 	}
 	if err != nil {
 		nc.Close()
@@ -97,7 +97,7 @@ func (x connection) dial() (*nats.Conn, jetstream.JetStream, error) {
 	return nc, js, nil
 }
 
-// closeConn sends what is buffered, acknowledgements above all.
+// closeConn flushes pending acknowledgments and closes the connection.
 func closeConn(ctx context.Context, nc *nats.Conn) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()

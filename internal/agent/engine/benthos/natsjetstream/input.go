@@ -11,24 +11,26 @@ import (
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 	"github.com/redpanda-data/benthos/v4/public/service"
+
+	"freehold.dev/freehold/internal/kernel/retry"
 )
 
-// LagGauge is the metric of how many messages the consumer has yet to deliver.
+// LagGauge is the name of the gauge that counts the consumer's pending messages.
 const LagGauge = "freehold_input_lag"
 
 func inputSpec() *service.ConfigSpec {
 	return service.NewConfigSpec().Categories("Services").
 		Summary("Reads from a NATS JetStream stream through a durable consumer.").
-		Description("A message is acknowledged after the output took it. One that the output refused is delivered again, " +
-			"after a delay that grows. Metadata: nats_subject, nats_sequence_stream, nats_num_delivered, and the headers.").
+		Description("A message is acknowledged after the output accepts it. Rejected messages are redelivered " +
+			"with backoff. Metadata: nats_subject, nats_sequence_stream, nats_num_delivered, and the headers.").
 		Fields(connectionFields()...).
-		Field(service.NewStringField("stream").Default("").Description("The stream; found by the subject if empty.")).
-		Field(service.NewStringField("subject").Default("").Description("Reads only what matches, wildcards allowed.")).
-		Field(service.NewStringField("durable").Description("The name of the consumer: runs of one name share its place in the stream.")).
-		Field(service.NewBoolField("bind").Default(false).Description("Use the consumer as it is, and do not create or change it.")).
+		Field(service.NewStringField("stream").Default("").Description("The stream name. If empty, it is looked up by subject.")).
+		Field(service.NewStringField("subject").Default("").Description("A subject filter. Wildcards are allowed.")).
+		Field(service.NewStringField("durable").Description("The durable consumer name. Runs with the same name share a position.")).
+		Field(service.NewBoolField("bind").Default(false).Description("Use an existing consumer instead of creating or updating it.")).
 		Field(service.NewStringEnumField("deliver", "all", "new", "last").Default("all").Description("Where a new consumer begins.")).
-		Field(service.NewDurationField("ack_wait").Default("30s").Description("What is not acknowledged for so long is delivered again.")).
-		Field(service.NewIntField("max_ack_pending").Default(1024).Description("The most messages in flight."))
+		Field(service.NewDurationField("ack_wait").Default("30s").Description("How long the server waits for an acknowledgment before redelivering.")).
+		Field(service.NewIntField("max_ack_pending").Default(1024).Description("The maximum number of unacknowledged messages."))
 }
 
 type input struct {
@@ -42,12 +44,12 @@ type input struct {
 	mu       sync.Mutex
 	nc       *nats.Conn
 	messages jetstream.MessagesContext
-	// open are the messages that were handed on and not settled.
-	open map[jetstream.Msg]struct{}
+	// inFlight holds the messages that were read but not yet acknowledged.
+	inFlight map[jetstream.Msg]struct{}
 }
 
 func newInput(c *service.ParsedConfig, mgr *service.Resources) (service.Input, error) {
-	i := &input{lag: mgr.Metrics().NewGauge(LagGauge), open: map[jetstream.Msg]struct{}{}}
+	i := &input{lag: mgr.Metrics().NewGauge(LagGauge), inFlight: map[jetstream.Msg]struct{}{}}
 	var errs [8]error
 	i.connection, errs[0] = parseConnection(c, mgr.Label())
 	i.stream, errs[1] = c.FieldString("stream")
@@ -130,15 +132,15 @@ func (i *input) Read(ctx context.Context) (*service.Message, service.AckFunc, er
 	case ctx.Err() != nil && err != nil:
 		return nil, nil, ctx.Err()
 	case errors.Is(err, jetstream.ErrNoHeartbeat) && !nc.IsClosed():
-		// The server did not speak for two heartbeats; the next pull tells.
+		// Heartbeats were missed. The next read shows whether the connection is lost.
 		return nil, nil, err
 	case err != nil:
 		return nil, nil, service.ErrNotConnected
 	}
 	i.mu.Lock()
-	i.open[m] = struct{}{}
+	i.inFlight[m] = struct{}{}
 	i.mu.Unlock()
-	return i.message(m), i.settle(m), nil
+	return i.message(m), i.ackFunc(m), nil
 }
 
 func (i *input) message(m jetstream.Msg) *service.Message {
@@ -155,10 +157,10 @@ func (i *input) message(m jetstream.Msg) *service.Message {
 	return out
 }
 
-func (i *input) settle(m jetstream.Msg) service.AckFunc {
+func (i *input) ackFunc(m jetstream.Msg) service.AckFunc {
 	return func(_ context.Context, failed error) error {
 		i.mu.Lock()
-		delete(i.open, m)
+		delete(i.inFlight, m)
 		i.mu.Unlock()
 		if failed == nil {
 			return m.Ack()
@@ -169,11 +171,11 @@ func (i *input) settle(m jetstream.Msg) service.AckFunc {
 
 // redeliveryDelay grows with each delivery, from 0.1 to 30 seconds.
 func redeliveryDelay(m jetstream.Msg) time.Duration {
-	tries := uint64(1)
+	deliveries := 1
 	if meta, err := m.Metadata(); err == nil {
-		tries = min(max(meta.NumDelivered, 1), 10)
+		deliveries = int(meta.NumDelivered)
 	}
-	return min(50*time.Millisecond<<tries, 30*time.Second)
+	return retry.Delay(deliveries, 100*time.Millisecond, 30*time.Second)
 }
 
 func (i *input) Close(ctx context.Context) error {
@@ -181,26 +183,26 @@ func (i *input) Close(ctx context.Context) error {
 	return nil
 }
 
-// disconnect gives back what was fetched and not settled, so that it is delivered again at once.
+// disconnect NAKs all unacknowledged messages so that they are redelivered immediately.
 func (i *input) disconnect(ctx context.Context) {
 	i.mu.Lock()
-	nc, messages, open := i.nc, i.messages, i.open
-	i.nc, i.messages, i.open = nil, nil, map[jetstream.Msg]struct{}{}
+	nc, messages, inFlight := i.nc, i.messages, i.inFlight
+	i.nc, i.messages, i.inFlight = nil, nil, map[jetstream.Msg]struct{}{}
 	i.mu.Unlock()
 	if nc == nil {
 		return
 	}
 	if !nc.IsClosed() {
-		for m := range open {
+		for m := range inFlight {
 			_ = m.Nak()
 		}
-		i.giveBack(ctx, messages)
+		i.nakBuffered(ctx, messages)
 	}
 	messages.Stop()
 	closeConn(ctx, nc)
 }
 
-func (i *input) giveBack(ctx context.Context, messages jetstream.MessagesContext) {
+func (i *input) nakBuffered(ctx context.Context, messages jetstream.MessagesContext) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	messages.Drain()

@@ -19,7 +19,7 @@ func outputSpec() *service.ConfigSpec {
 		Field(service.NewInterpolatedStringField("subject").Example("orders.${! json(\"country\") }")).
 		Field(service.NewInterpolatedStringMapField("headers").Default(map[string]any{})).
 		Field(service.NewInterpolatedStringField("message_id").Default("").
-			Description("The stream drops a message whose id it saw within its duplicate window.")).
+			Description("An ID for deduplication within the stream's duplicate window.")).
 		Field(service.NewOutputMaxInFlightField())
 }
 

@@ -1,4 +1,4 @@
-// Package postgres has the Benthos input and output postgres.
+// Package postgres provides the postgres input and output for Benthos.
 package postgres
 
 import (
@@ -24,7 +24,7 @@ func Register(env *service.Environment) error {
 }
 
 func dsnField() *service.ConfigField {
-	return service.NewStringField("dsn").Secret().Description("How to reach the database, as a URL or as key=value pairs.").
+	return service.NewStringField("dsn").Secret().Description("The connection string, as a URL or key=value pairs.").
 		Example("postgres://user:${secret:password}@127.0.0.1:5432/orders")
 }
 
@@ -36,7 +36,7 @@ func mappingField() *service.ConfigField {
 func open(ctx context.Context, dsn string, connections int) (*pgxpool.Pool, error) {
 	config, err := pgxpool.ParseConfig(dsn)
 	if err != nil {
-		return nil, redacted(err)
+		return nil, errMalformedDSN
 	}
 	config.MaxConns = int32(max(1, min(connections, 64)))
 	if config.ConnConfig.ConnectTimeout == 0 {
@@ -53,26 +53,22 @@ func open(ctx context.Context, dsn string, connections int) (*pgxpool.Pool, erro
 	return pool, nil
 }
 
-// checkDSN reads it without connecting.
+// errMalformedDSN replaces the parser's error, which may quote a password.
+var errMalformedDSN = errors.New("malformed dsn: expected postgres://user:password@host:port/database")
+
 func checkDSN(dsn string) error {
-	_, err := pgxpool.ParseConfig(dsn)
-	return redacted(err)
-}
-
-// redacted keeps the text of a DSN, which may hold a password, out of the log.
-func redacted(err error) error {
-	if err == nil {
-		return nil
+	if _, err := pgxpool.ParseConfig(dsn); err != nil {
+		return errMalformedDSN
 	}
-	return errors.New("dsn is malformed: postgres://user:password@host:port/database is expected")
+	return nil
 }
 
-// lost tells whether an error means that the database cannot be reached, rather than that it said no.
-func lost(err error) bool {
-	var refused *pgconn.PgError
-	if errors.As(err, &refused) {
-		// 08: connection exception; 57P: the server shuts down or starts.
-		return strings.HasPrefix(refused.Code, "08") || strings.HasPrefix(refused.Code, "57P")
+// isConnError distinguishes connection failures from rejected statements.
+func isConnError(err error) bool {
+	var pgErr *pgconn.PgError
+	if errors.As(err, &pgErr) {
+		// 08 is a connection exception; 57P is a server shutdown or startup.
+		return strings.HasPrefix(pgErr.Code, "08") || strings.HasPrefix(pgErr.Code, "57P")
 	}
 	var connect *pgconn.ConnectError
 	var network net.Error
@@ -80,14 +76,14 @@ func lost(err error) bool {
 		strings.Contains(err.Error(), "conn closed") || strings.Contains(err.Error(), "unexpected EOF")
 }
 
-// arguments runs a mapping that has to give an array, on a message of a batch.
+// arguments evaluates args_mapping for message i of a batch.
 func arguments(mapping *service.MessageBatchBloblangExecutor, i int) ([]any, error) {
 	result, err := mapping.Query(i)
 	if err != nil {
 		return nil, fmt.Errorf("args_mapping: %w", err)
 	}
 	if result == nil {
-		return nil, errors.New("args_mapping deleted its root: it has to give an array")
+		return nil, errors.New("args_mapping deleted the root; it must return an array")
 	}
 	value, err := result.AsStructuredMut()
 	if err != nil {
@@ -95,7 +91,7 @@ func arguments(mapping *service.MessageBatchBloblangExecutor, i int) ([]any, err
 	}
 	args, ok := value.([]any)
 	if !ok {
-		return nil, fmt.Errorf("args_mapping gave %T, not an array", value)
+		return nil, fmt.Errorf("args_mapping returned %T; it must return an array", value)
 	}
 	for n, arg := range args {
 		args[n] = argument(arg)
@@ -103,7 +99,7 @@ func arguments(mapping *service.MessageBatchBloblangExecutor, i int) ([]any, err
 	return args, nil
 }
 
-// argument is what the driver understands of a mapping's value.
+// argument converts a mapping result to a type that pgx can encode.
 func argument(value any) any {
 	number, ok := value.(json.Number)
 	if !ok {

@@ -18,14 +18,14 @@ func inputSpec() *service.ConfigSpec {
 	return service.NewConfigSpec().Categories("Services").
 		Summary("Reads rows, each as an object.").
 		Description("With acknowledge, a table is a queue: the rows of the query are one batch, read in a transaction that " +
-			"stays open until the output took them; then acknowledge runs for each row, and the transaction is committed. " +
+			"stays open until the output accepts them; then acknowledge runs for each row, and the transaction is committed. " +
 			"A query that ends in FOR UPDATE SKIP LOCKED can be run by several streams at once. Without acknowledge the " +
-			"query runs once, and the stream ends with its rows.").
+			"query runs once and the stream finishes.").
 		Field(dsnField()).
 		Field(service.NewStringField("query").Example("SELECT id, body FROM outbox ORDER BY id LIMIT 100 FOR UPDATE SKIP LOCKED")).
 		Field(service.NewStringField("acknowledge").Default("").Example("DELETE FROM outbox WHERE id = $1")).
 		Field(mappingField().Default("root = [ this.id ]").Description("A mapping of a row to the values of acknowledge's placeholders.")).
-		Field(service.NewDurationField("interval").Default("1s").Description("How long to wait when there was no row."))
+		Field(service.NewDurationField("interval").Default("1s").Description("The polling interval when the query returns no rows."))
 }
 
 type input struct {
@@ -33,8 +33,8 @@ type input struct {
 	mapping                 *bloblang.Executor
 	interval                time.Duration
 
-	// turn is held from a read to its acknowledgement.
-	turn chan struct{}
+	// batchSem is held from a read until its acknowledgment.
+	batchSem chan struct{}
 
 	mu   sync.Mutex
 	pool *pgxpool.Pool
@@ -44,7 +44,7 @@ type input struct {
 }
 
 func newInput(c *service.ParsedConfig, _ *service.Resources) (service.BatchInput, error) {
-	i := &input{turn: make(chan struct{}, 1)}
+	i := &input{batchSem: make(chan struct{}, 1)}
 	var errs [6]error
 	i.dsn, errs[0] = c.FieldString("dsn")
 	i.query, errs[1] = c.FieldString("query")
@@ -56,7 +56,7 @@ func newInput(c *service.ParsedConfig, _ *service.Resources) (service.BatchInput
 		return nil, err
 	}
 	if i.acknowledge == "" {
-		// There is no row to give back to: what the output refused is offered to it again.
+		// The query does not run again, so retry rejected messages from memory.
 		return service.AutoRetryNacksBatched(i), nil
 	}
 	return i, nil
@@ -76,27 +76,27 @@ func (i *input) Connect(ctx context.Context) error {
 
 func (i *input) ReadBatch(ctx context.Context) (service.MessageBatch, service.AckFunc, error) {
 	select {
-	case i.turn <- struct{}{}:
+	case i.batchSem <- struct{}{}:
 	case <-ctx.Done():
 		return nil, nil, ctx.Err()
 	}
 	batch, tx, err := i.read(ctx)
 	if err != nil {
-		i.pass()
+		i.release()
 		return nil, nil, err
 	}
-	confirmation, err := i.confirmation(batch)
+	ackStatements, err := i.ackStatements(batch)
 	if err != nil {
-		return nil, nil, errors.Join(err, i.settle(ctx, tx, nil, err))
+		return nil, nil, errors.Join(err, i.finishBatch(ctx, tx, nil, err))
 	}
 	return batch, func(ctx context.Context, failed error) error {
-		return i.settle(ctx, tx, confirmation, failed)
+		return i.finishBatch(ctx, tx, ackStatements, failed)
 	}, nil
 }
 
-func (i *input) pass() {
+func (i *input) release() {
 	select {
-	case <-i.turn:
+	case <-i.batchSem:
 	default:
 	}
 }
@@ -111,13 +111,15 @@ func (i *input) read(ctx context.Context) (service.MessageBatch, pgx.Tx, error) 
 	case pool == nil:
 		return nil, nil, service.ErrNotConnected
 	case idle:
-		if err := pause(ctx, i.interval); err != nil {
-			return nil, nil, err
+		select {
+		case <-time.After(i.interval):
+		case <-ctx.Done():
+			return nil, nil, ctx.Err()
 		}
 	}
 	tx, err := pool.Begin(ctx)
 	if err != nil {
-		return nil, nil, i.failed(ctx, err)
+		return nil, nil, i.readError(ctx, err)
 	}
 	batch, err := rows(ctx, tx, i.query)
 	if err != nil || len(batch) == 0 {
@@ -130,11 +132,11 @@ func (i *input) read(ctx context.Context) (service.MessageBatch, pgx.Tx, error) 
 	i.mu.Unlock()
 	switch {
 	case err != nil:
-		return nil, nil, i.failed(ctx, err)
+		return nil, nil, i.readError(ctx, err)
 	case len(batch) == 0 && once:
 		return nil, nil, service.ErrEndOfInput
 	case len(batch) == 0:
-		return nil, nil, context.Canceled // read again
+		return nil, nil, context.Canceled // makes Benthos read again without logging an error
 	}
 	i.mu.Lock()
 	i.tx = tx
@@ -142,25 +144,14 @@ func (i *input) read(ctx context.Context) (service.MessageBatch, pgx.Tx, error) 
 	return batch, tx, nil
 }
 
-func (i *input) failed(ctx context.Context, err error) error {
+func (i *input) readError(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case lost(err):
+	case isConnError(err):
 		return service.ErrNotConnected
 	}
 	return fmt.Errorf("query: %w", err)
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }
 
 func rows(ctx context.Context, tx pgx.Tx, query string) (service.MessageBatch, error) {
@@ -174,7 +165,7 @@ func rows(ctx context.Context, tx pgx.Tx, query string) (service.MessageBatch, e
 	}
 	batch := make(service.MessageBatch, 0, len(maps))
 	for _, row := range maps {
-		// By way of JSON, in which times, numbers and UUIDs have a form that mappings understand.
+		// JSON gives times, numbers and UUIDs a form that Bloblang understands.
 		text, err := json.Marshal(row)
 		if err != nil {
 			return nil, err
@@ -184,33 +175,33 @@ func rows(ctx context.Context, tx pgx.Tx, query string) (service.MessageBatch, e
 	return batch, nil
 }
 
-func (i *input) settle(ctx context.Context, tx pgx.Tx, confirmation *pgx.Batch, failed error) error {
+func (i *input) finishBatch(ctx context.Context, tx pgx.Tx, ackStatements *pgx.Batch, failed error) error {
 	i.mu.Lock()
-	mine := i.tx == tx
-	if mine {
+	current := i.tx == tx
+	if current {
 		i.tx = nil
 	}
 	i.mu.Unlock()
-	if !mine {
+	if !current {
 		return nil // rolled back by a reconnect: the rows are read again
 	}
-	defer i.pass()
+	defer i.release()
 	if failed != nil {
 		i.mu.Lock()
 		i.idle = true
 		i.mu.Unlock()
 		return tx.Rollback(ctx)
 	}
-	if confirmation.Len() > 0 {
-		if err := tx.SendBatch(ctx, confirmation).Close(); err != nil {
+	if ackStatements.Len() > 0 {
+		if err := tx.SendBatch(ctx, ackStatements).Close(); err != nil {
 			return errors.Join(fmt.Errorf("acknowledge: %w", err), tx.Rollback(ctx))
 		}
 	}
 	return tx.Commit(ctx)
 }
 
-// confirmation is what acknowledges a batch, made before processors change it.
-func (i *input) confirmation(batch service.MessageBatch) (*pgx.Batch, error) {
+// ackStatements builds the acknowledge statements. It must run before processors modify the batch.
+func (i *input) ackStatements(batch service.MessageBatch) (*pgx.Batch, error) {
 	statements := &pgx.Batch{}
 	if i.acknowledge == "" {
 		return statements, nil
@@ -226,7 +217,7 @@ func (i *input) confirmation(batch service.MessageBatch) (*pgx.Batch, error) {
 	return statements, nil
 }
 
-// Close gives the rows back that were not settled.
+// Close rolls back any unacknowledged batch.
 func (i *input) Close(ctx context.Context) error {
 	i.mu.Lock()
 	pool, tx := i.pool, i.tx
@@ -234,7 +225,7 @@ func (i *input) Close(ctx context.Context) error {
 	i.mu.Unlock()
 	if tx != nil {
 		_ = tx.Rollback(ctx)
-		i.pass()
+		i.release()
 	}
 	if pool != nil {
 		pool.Close()

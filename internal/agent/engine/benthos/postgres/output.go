@@ -15,8 +15,8 @@ import (
 func outputSpec() *service.ConfigSpec {
 	return service.NewConfigSpec().Categories("Services").
 		Summary("Runs a statement for each message, each batch in one transaction.").
-		Description("A batch that the database refuses is tried message by message, so that only those at fault are refused. " +
-			"Delivery is at least once: a statement such as INSERT … ON CONFLICT DO NOTHING makes repetitions harmless.").
+		Description("A failed batch is retried message by message, so that only the invalid messages are rejected. " +
+			"Delivery is at least once: use an idempotent statement such as INSERT … ON CONFLICT DO NOTHING.").
 		Field(dsnField()).
 		Field(service.NewStringField("query").Example("INSERT INTO orders (id, amount) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING")).
 		Field(mappingField()).
@@ -75,25 +75,25 @@ func (o *output) WriteBatch(ctx context.Context, batch service.MessageBatch) err
 		return service.ErrNotConnected
 	}
 	args := make([][]any, len(batch))
-	var faulty *service.BatchError
-	fault := func(i int, err error) {
-		if faulty == nil {
-			faulty = service.NewBatchError(batch, err)
+	var batchErr *service.BatchError
+	markFailed := func(i int, err error) {
+		if batchErr == nil {
+			batchErr = service.NewBatchError(batch, err)
 		}
-		faulty = faulty.Failed(i, err)
+		batchErr = batchErr.Failed(i, err)
 	}
 	mapping := batch.BloblangExecutor(o.mapping)
 	for i := range batch {
 		var err error
 		if args[i], err = arguments(mapping, i); err != nil {
-			fault(i, err)
+			markFailed(i, err)
 		}
 	}
-	if faulty == nil {
+	if batchErr == nil {
 		switch err := o.write(ctx, pool, args...); {
 		case err == nil:
 			return nil
-		case lost(err):
+		case isConnError(err):
 			return service.ErrNotConnected
 		case len(batch) == 1:
 			return err
@@ -104,14 +104,14 @@ func (o *output) WriteBatch(ctx context.Context, batch service.MessageBatch) err
 			continue
 		}
 		if err := o.write(ctx, pool, args[i]); err != nil {
-			if lost(err) {
+			if isConnError(err) {
 				return service.ErrNotConnected
 			}
-			fault(i, err)
+			markFailed(i, err)
 		}
 	}
-	if faulty != nil {
-		return faulty
+	if batchErr != nil {
+		return batchErr
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-// The program double stands in for OpenTofu in tests of what runs it: see package tofutest.
+// Command double is a fake OpenTofu that supports only the resources of package tofutest.
 package main
 
 import (
@@ -27,18 +27,18 @@ import (
 
 func main() { os.Exit(run(os.Args[1:])) }
 
-// run does what the plane asks OpenTofu for, with configurations of things alone: init, plan, show, apply, state pull. It
-// speaks the protocol of the http backend, encrypts state, reports in the same JSON lines, and saves its state when it is
-// interrupted. It answers the exit code.
+// run implements version, init, plan, show, apply and state pull, and returns the exit code. Like
+// OpenTofu, it uses the HTTP backend, encrypts state, prints JSON lines and saves its state when
+// interrupted.
 func run(args []string) int {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT)
 	defer stop()
-	p := &program{}
+	p := &command{}
 	var files []string
 	for _, a := range args {
 		switch name, value, _ := strings.Cut(a, "="); {
 		case name == "-out":
-			p.to = value
+			p.planFile = value
 		case name == "-exclude":
 			p.exclude = append(p.exclude, value)
 		case name == "-destroy":
@@ -54,31 +54,31 @@ func run(args []string) int {
 	return code
 }
 
-type program struct {
-	mu      sync.Mutex
-	to      string
-	exclude []string
-	destroy bool
+type command struct {
+	mu       sync.Mutex
+	planFile string
+	exclude  []string
+	destroy  bool
 }
 
-func (p *program) fail(err error) int {
-	p.say("diagnostic", "Error: "+err.Error(), map[string]any{"diagnostic": map[string]any{"severity": "error", "summary": err.Error()}})
+func (p *command) fail(err error) int {
+	p.emit("diagnostic", "Error: "+err.Error(), map[string]any{"diagnostic": map[string]any{"severity": "error", "summary": err.Error()}})
 	fmt.Fprintln(os.Stderr, "Error:", err)
 	return 1
 }
 
-// say writes a line of the kind that "tofu -json" writes.
-func (p *program) say(kind, message string, more map[string]any) {
+// emit prints a line in the format of "tofu -json".
+func (p *command) emit(kind, message string, fields map[string]any) {
 	line := map[string]any{"@level": "info", "@message": message, "@timestamp": time.Now().UTC(), "type": kind}
-	maps.Copy(line, more)
+	maps.Copy(line, fields)
 	raw, _ := json.Marshal(line)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	_, _ = os.Stdout.Write(append(raw, '\n'))
 }
 
-func (p *program) run(ctx context.Context, words []string) (code int, err error) {
-	switch words[0] {
+func (p *command) run(ctx context.Context, args []string) (code int, err error) {
+	switch args[0] {
 	case "version":
 		_, err = fmt.Fprintf(os.Stdout, `{"terraform_version":%q}`+"\n", tofutest.Version)
 		return 0, err
@@ -94,16 +94,16 @@ func (p *program) run(ctx context.Context, words []string) (code int, err error)
 		}
 		return 0, json.NewEncoder(os.Stdout).Encode(s)
 	case "show":
-		return 0, p.show(words[1])
+		return 0, p.show(args[1])
 	case "plan":
 		return p.plan()
 	case "apply":
-		return p.apply(ctx, words[1:])
+		return p.apply(ctx, args[1:])
 	}
-	return 0, fmt.Errorf("there is no command %q", words[0])
+	return 0, fmt.Errorf("unknown command %q", args[0])
 }
 
-// attributes of a thing, as state and configuration have them.
+// attributes are the attribute values of a resource.
 type attributes map[string]any
 
 func (a attributes) text(name string) string { s, _ := a[name].(string); return s }
@@ -142,14 +142,13 @@ func (s *state) set(things map[string]attributes) {
 	if len(things) == 0 {
 		return
 	}
-	r := stateResource{Mode: "managed", Type: "world_thing", Name: "t"}
+	r := stateResource{Mode: "managed", Type: "fake_thing", Name: "t"}
 	for _, key := range slices.Sorted(maps.Keys(things)) {
 		r.Instances = append(r.Instances, stateInstance{key, things[key]})
 	}
 	s.Resources = append(s.Resources, r)
 }
 
-// change of one thing.
 type change struct {
 	Key    string     `json:"key"`
 	Action string     `json:"action"` // create, update, delete, replace
@@ -157,27 +156,27 @@ type change struct {
 	After  attributes `json:"after,omitempty"`
 }
 
-func (p *program) declared() (map[string]attributes, error) {
+func (p *command) desired() (map[string]attributes, error) {
 	raw, err := os.ReadFile("main.tf.json")
 	if err != nil {
 		return nil, err
 	}
 	var c struct {
 		Resource struct {
-			World struct {
+			Fake struct {
 				T struct {
 					Each map[string]attributes `json:"for_each"`
 				} `json:"t"`
-			} `json:"world_thing"`
+			} `json:"fake_thing"`
 		} `json:"resource"`
 	}
 	err = json.Unmarshal(raw, &c)
-	return c.Resource.World.T.Each, err
+	return c.Resource.Fake.T.Each, err
 }
 
-// changes that make the world what is declared.
-func (p *program) changes(s *state) ([]change, error) {
-	want, err := p.declared()
+// changes compares the configuration with the refreshed state.
+func (p *command) changes(s *state) ([]change, error) {
+	want, err := p.desired()
 	if err != nil {
 		return nil, err
 	}
@@ -187,9 +186,6 @@ func (p *program) changes(s *state) ([]change, error) {
 	have := s.things()
 	var out []change
 	keys := maps.Clone(have)
-	if keys == nil {
-		keys = map[string]attributes{}
-	}
 	maps.Copy(keys, want)
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		if slices.Contains(p.exclude, tofutest.AddressOf(key)) {
@@ -205,7 +201,7 @@ func (p *program) changes(s *state) ([]change, error) {
 			c.Action = "delete"
 		case c.Before.text("path") != c.After.text("path") || c.Before.text("kind") != c.After.text("kind"):
 			c.Action = "replace"
-		case !same(c.Before, c.After):
+		case !maps.Equal(c.Before, c.After):
 			c.Action = "update"
 		default:
 			continue
@@ -215,7 +211,7 @@ func (p *program) changes(s *state) ([]change, error) {
 	return out, nil
 }
 
-// refreshed is a thing as it is in the world now; nil when it is gone.
+// refreshed returns a resource's current attributes, or nil if its file is gone.
 func refreshed(a attributes) attributes {
 	if a == nil {
 		return nil
@@ -231,13 +227,7 @@ func refreshed(a attributes) attributes {
 	return a
 }
 
-func same(a, b attributes) bool {
-	x, _ := json.Marshal(a)
-	y, _ := json.Marshal(b)
-	return bytes.Equal(x, y)
-}
-
-func (p *program) plan() (int, error) {
+func (p *command) plan() (int, error) {
 	s, err := loadState()
 	if err != nil {
 		return 0, err
@@ -246,7 +236,7 @@ func (p *program) plan() (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	p.announce(changes)
+	p.emitPlan(changes)
 	if len(changes) == 0 {
 		return 0, nil
 	}
@@ -258,10 +248,10 @@ func (p *program) plan() (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	return 2, os.WriteFile(p.to, sealed, 0o600)
+	return 2, os.WriteFile(p.planFile, sealed, 0o600)
 }
 
-func (p *program) announce(changes []change) {
+func (p *command) emitPlan(changes []change) {
 	sum := map[string]any{"add": 0, "change": 0, "remove": 0, "operation": "plan"}
 	add := func(what string) { sum[what] = sum[what].(int) + 1 }
 	for _, c := range changes {
@@ -276,9 +266,9 @@ func (p *program) announce(changes []change) {
 			add("add")
 			add("remove")
 		}
-		p.say("planned_change", tofutest.AddressOf(c.Key)+": Plan to "+c.Action, map[string]any{"change": map[string]any{"resource": c.resource(), "action": c.Action}})
+		p.emit("planned_change", tofutest.AddressOf(c.Key)+": Plan to "+c.Action, map[string]any{"change": map[string]any{"resource": c.resource(), "action": c.Action}})
 	}
-	p.say("change_summary", fmt.Sprintf("Plan: %d to add, %d to change, %d to destroy.", sum["add"], sum["change"], sum["remove"]), map[string]any{"changes": sum})
+	p.emit("change_summary", fmt.Sprintf("Plan: %d to add, %d to change, %d to destroy.", sum["add"], sum["change"], sum["remove"]), map[string]any{"changes": sum})
 }
 
 func (c *change) resource() map[string]any {
@@ -297,7 +287,7 @@ func readPlan(path string) (changes []change, err error) {
 	return changes, err
 }
 
-func (p *program) show(path string) error {
+func (p *command) show(path string) error {
 	changes, err := readPlan(path)
 	if err != nil {
 		return err
@@ -317,7 +307,7 @@ func (p *program) show(path string) error {
 	return json.NewEncoder(os.Stdout).Encode(map[string]any{"format_version": "1.2", "resource_changes": all})
 }
 
-func (p *program) apply(ctx context.Context, files []string) (int, error) {
+func (p *command) apply(ctx context.Context, files []string) (int, error) {
 	s, err := loadState()
 	if err != nil {
 		return 0, err
@@ -326,12 +316,12 @@ func (p *program) apply(ctx context.Context, files []string) (int, error) {
 	if len(files) > 0 {
 		changes, err = readPlan(files[0])
 	} else if changes, err = p.changes(s); err == nil {
-		p.announce(changes)
+		p.emitPlan(changes)
 	}
 	if err != nil {
 		return 0, err
 	}
-	things, failed := s.things(), p.carryOut(ctx, changes)
+	things, failed := s.things(), p.execute(ctx, changes)
 	for _, c := range changes {
 		switch {
 		case failed[c.Key]:
@@ -357,26 +347,26 @@ func (p *program) apply(ctx context.Context, files []string) (int, error) {
 	return 0, nil
 }
 
-// carryOut makes changes, all at once, and answers which of them were not made.
-func (p *program) carryOut(ctx context.Context, changes []change) map[string]bool {
+// execute applies changes concurrently and returns the keys that failed.
+func (p *command) execute(ctx context.Context, changes []change) map[string]bool {
 	failed := map[string]bool{}
 	var mu sync.Mutex
 	var all sync.WaitGroup
 	for _, c := range changes {
 		all.Go(func() {
 			hook := map[string]any{"hook": map[string]any{"resource": c.resource(), "action": c.Action}}
-			p.say("apply_start", tofutest.AddressOf(c.Key)+": "+c.Action, hook)
+			p.emit("apply_start", tofutest.AddressOf(c.Key)+": "+c.Action, hook)
 			err := c.do(ctx)
 			if err == nil {
-				p.say("apply_complete", tofutest.AddressOf(c.Key)+": done", hook)
+				p.emit("apply_complete", tofutest.AddressOf(c.Key)+": done", hook)
 				return
 			}
 			mu.Lock()
 			failed[c.Key] = true
 			mu.Unlock()
-			p.say("apply_errored", tofutest.AddressOf(c.Key)+": failed", hook)
-			p.say("diagnostic", "Error: "+tofutest.Refusal, map[string]any{"diagnostic": map[string]any{
-				"severity": "error", "summary": tofutest.Refusal, "detail": err.Error(), "address": tofutest.AddressOf(c.Key),
+			p.emit("apply_errored", tofutest.AddressOf(c.Key)+": failed", hook)
+			p.emit("diagnostic", "Error: "+tofutest.FailureSummary, map[string]any{"diagnostic": map[string]any{
+				"severity": "error", "summary": tofutest.FailureSummary, "detail": err.Error(), "address": tofutest.AddressOf(c.Key),
 			}})
 		})
 	}
@@ -401,7 +391,7 @@ func (c *change) do(ctx context.Context) error {
 		return errors.New(f)
 	}
 	delay, _ := c.After["delay_ms"].(float64)
-	return tofutest.Make(ctx, c.After.text("path"), c.After.text("text"), time.Duration(delay)*time.Millisecond)
+	return tofutest.Create(ctx, c.After.text("path"), c.After.text("text"), time.Duration(delay)*time.Millisecond)
 }
 
 // backend sends a request to the state's http backend.
@@ -419,7 +409,7 @@ func loadState() (*state, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer resp.Body.Close() //nolint:errcheck // it was read
+	defer resp.Body.Close() //nolint:errcheck // read-only
 	raw, err := io.ReadAll(resp.Body)
 	switch {
 	case err != nil:
@@ -437,7 +427,7 @@ func loadState() (*state, error) {
 	return s, json.Unmarshal(plain, s)
 }
 
-// save stores the state, or leaves it where OpenTofu does when its backend is away.
+// save uploads the state, falling back to errored.tfstate as OpenTofu does.
 func (s *state) save() error {
 	plain, err := json.Marshal(s)
 	if err != nil {
@@ -458,7 +448,7 @@ func (s *state) save() error {
 	return errors.Join(err, os.WriteFile("errored.tfstate", sealed, 0o600))
 }
 
-// envelope is what an encrypted state looks like.
+// envelope is the format of an encrypted state.
 type envelope struct {
 	Serial  int64          `json:"serial"`
 	Lineage string         `json:"lineage"`
@@ -467,8 +457,8 @@ type envelope struct {
 	Version string         `json:"encryption_version"`
 }
 
-// box encrypts with the passphrase of TF_ENCRYPTION; deriving a key from it costs nothing here.
-func box() (cipher.AEAD, error) {
+// newCipher derives a key from the passphrase in TF_ENCRYPTION, skipping PBKDF2 for speed.
+func newCipher() (cipher.AEAD, error) {
 	var v struct {
 		Providers struct {
 			PBKDF2 struct {
@@ -490,18 +480,18 @@ func box() (cipher.AEAD, error) {
 }
 
 func seal(plain []byte) ([]byte, error) {
-	b, err := box()
+	b, err := newCipher()
 	if err != nil {
 		return nil, err
 	}
 	e := envelope{Meta: map[string]any{"key_provider.pbkdf2.tenant": "e30="}, Version: "v0"}
-	_ = json.Unmarshal(plain, &e) // of a plan there is nothing to tell
+	_ = json.Unmarshal(plain, &e) // Copies the serial and lineage, which a plan lacks.
 	e.Data = b.Seal(nil, nil, plain, nil)
 	return json.Marshal(e)
 }
 
 func unseal(raw []byte) ([]byte, error) {
-	b, err := box()
+	b, err := newCipher()
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,6 @@
-# What the firmware of a machine has to be like to tell whether its processor works: from the reset vector through real
-# mode into 64-bit mode with paging, as any kernel goes, and then one byte to the port of QEMU's isa-debug-exit device.
-# It is the last 256 bytes of 64 KiB. Assembled by:
+# Minimal firmware that tests whether a vCPU works. It enters 64-bit mode with paging, as a kernel
+# would, and writes one byte to QEMU's isa-debug-exit port.
+# It occupies the last 256 bytes of a 64 KiB image. Assemble with:
 #	as -o probe.o probe.asm && objcopy -O binary probe.o probe.bin
     .code16
     .org 0

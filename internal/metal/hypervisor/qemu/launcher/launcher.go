@@ -1,6 +1,6 @@
-// Package launcher is the short life of a VM's process before it is QEMU: it takes the VM's lock, puts itself where the
-// VM belongs (control group, network namespace), opens what QEMU may not open itself, gives up every right, and
-// becomes QEMU. What goes wrong is said on standard error, and nothing is left running.
+// Package launcher sets up a VM's process and then executes QEMU. It takes the VM lock, joins the
+// cgroup and network namespace, opens the privileged file descriptors and drops privileges. On
+// failure it prints the error to standard error and exits.
 package launcher
 
 import (
@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Descriptors that QEMU finds open. They are far above those that a Go program opens for itself.
+// File descriptors inherited by QEMU. They are high enough not to collide with the Go runtime's.
 const (
 	LockFD = 100 + iota
 	TapFD
@@ -25,27 +25,29 @@ const (
 	SocketFD
 )
 
-// Plan is what a launcher does. It is read once the VM's lock is taken: a launcher that comes late does what was
-// decided last, or nothing.
+// Plan describes a launch. The launcher reads it after taking the VM lock, so a delayed launcher
+// runs the latest plan or, if that was revoked, nothing.
 type Plan struct {
 	// Command is QEMU's path and arguments.
 	Command []string `json:"command"`
 	UID     int      `json:"uid"`
 	GID     int      `json:"gid"`
-	// Groups are supplementary.
+	// Groups are supplementary group IDs.
 	Groups []int `json:"groups"`
-	// Namespace is the path of a network namespace; "" makes an empty one. Tap is a device in it, or "".
+	// Namespace is the path of the network namespace; if empty, a new one is created. Tap
+	// optionally names a tap device in it.
 	Namespace string `json:"namespace"`
 	Tap       string `json:"tap"`
-	// ControlGroups are files to join control groups by.
-	ControlGroups []string `json:"control_groups"`
-	// Sockets are paths to listen at.
+	// CgroupProcs are the cgroup.procs files of the cgroups to join.
+	CgroupProcs []string `json:"control_groups"`
+	// Sockets are the paths of the Unix sockets to listen on.
 	Sockets []string `json:"sockets"`
 }
 
 const planName = "launch.json"
 
-// SetPlan stores the plan for the next launch.
+// SetPlan stores the plan for the next launch. It does not fsync: a plan is not needed after a
+// reboot.
 func (c *Claim) SetPlan(p Plan) error {
 	data, err := json.Marshal(p)
 	if err != nil {
@@ -58,7 +60,7 @@ func (c *Claim) SetPlan(p Plan) error {
 	return os.Rename(path+".new", path)
 }
 
-// Revoke takes the plan back: a launcher that is on its way ends without having done anything.
+// Revoke deletes the plan, so that a pending launcher exits without starting QEMU.
 func (c *Claim) Revoke() error {
 	for _, name := range []string{planName, planName + ".new"} {
 		if err := os.Remove(filepath.Join(filepath.Dir(c.file.Name()), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -68,24 +70,25 @@ func (c *Claim) Revoke() error {
 	return nil
 }
 
-// Command answers the command that runs Main: metald-launch, where it is installed beside the program of this process,
-// or else that program's own command of the name.
+// Command returns the argv prefix that runs Main: metald-launch if it is installed next to the
+// current binary, and otherwise the named subcommand of the current binary.
 func Command(name string) ([]string, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, err
 	}
-	small := filepath.Join(filepath.Dir(self), "metald-launch")
-	if info, err := os.Stat(small); err == nil && info.Mode().IsRegular() {
-		return []string{small}, nil
+	standalone := filepath.Join(filepath.Dir(self), "metald-launch")
+	if info, err := os.Stat(standalone); err == nil && info.Mode().IsRegular() {
+		return []string{standalone}, nil
 	}
 	return []string{self, name}, nil
 }
 
-// Main runs the launcher with its one argument, the VM's folder. It answers an exit code, where it does not become QEMU.
+// Main runs the launcher. Its only argument is the VM directory. It returns an exit code on failure
+// and does not return on success.
 func Main(arguments []string, stderr io.Writer) int {
 	if len(arguments) != 1 {
-		fmt.Fprintln(stderr, "usage: metald-launch FOLDER (it is run by metald, not by people)")
+		fmt.Fprintln(stderr, "usage: metald-launch DIRECTORY (internal command run by metald)")
 		return 2
 	}
 	if err := launch(arguments[0]); err != nil {
@@ -96,7 +99,7 @@ func Main(arguments []string, stderr io.Writer) int {
 }
 
 func launch(dir string) error {
-	// The namespace is the thread's, and the thread that calls exec is the one that stays.
+	// The network namespace is per thread, so setns and exec must run on the same one.
 	runtime.LockOSThread()
 	claim, err := OpenClaim(dir)
 	if err != nil {
@@ -122,11 +125,11 @@ func launch(dir string) error {
 		return fmt.Errorf("plan: %w", err)
 	}
 	if len(p.Command) == 0 || p.UID <= 0 || p.GID <= 0 {
-		return errors.New("plan: a command, a user and a group are needed, and root is none")
+		return errors.New("plan: a command and a non-root user and group are required")
 	}
-	for _, path := range p.ControlGroups {
+	for _, path := range p.CgroupProcs {
 		if err := os.WriteFile(path, []byte(strconv.Itoa(os.Getpid())), 0); err != nil {
-			return fmt.Errorf("join control group: %w", err)
+			return fmt.Errorf("join cgroup: %w", err)
 		}
 	}
 	if err := enterNamespace(p.Namespace); err != nil {
@@ -139,27 +142,27 @@ func launch(dir string) error {
 	}
 	for i, path := range p.Sockets {
 		if err := listen(path, SocketFD+i); err != nil {
-			return fmt.Errorf("listen at %s: %w", path, err)
+			return fmt.Errorf("listen on %s: %w", path, err)
 		}
 	}
 	lock, err := claim.inherit()
 	if err != nil {
 		return err
 	}
-	if err := keep(int(lock.Fd()), LockFD); err != nil {
+	if err := inheritAs(int(lock.Fd()), LockFD); err != nil {
 		return err
 	}
-	if err := dropRights(p); err != nil {
-		return fmt.Errorf("give up rights: %w", err)
+	if err := dropPrivileges(p); err != nil {
+		return fmt.Errorf("drop privileges: %w", err)
 	}
-	// The claim ends here by its descriptor closing, and the inherited one goes on.
+	// Exec closes the claim's descriptor. The liveness lock is inherited.
 	err = unix.Exec(p.Command[0], p.Command, []string{"PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/", "LANG=C"})
 	runtime.KeepAlive(claim)
 	return fmt.Errorf("run %s: %w", p.Command[0], err)
 }
 
-// keep makes fd survive exec, as number.
-func keep(fd, number int) error {
+// inheritAs duplicates fd to number without close-on-exec.
+func inheritAs(fd, number int) error {
 	if _, err := unix.FcntlInt(uintptr(number), unix.F_GETFD, 0); err == nil {
 		return fmt.Errorf("descriptor %d is in use", number)
 	}
@@ -183,7 +186,7 @@ func openTap(name string, number int) error {
 	if err != nil {
 		return err
 	}
-	// Attaching to a device that is not there would make one.
+	// Check that the device exists, because TUNSETIFF would create it.
 	s, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return err
@@ -201,7 +204,7 @@ func openTap(name string, number int) error {
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
 		return err
 	}
-	return keep(fd, number)
+	return inheritAs(fd, number)
 }
 
 func listen(path string, number int) error {
@@ -222,12 +225,12 @@ func listen(path string, number int) error {
 	if err := unix.Listen(fd, 16); err != nil {
 		return err
 	}
-	return keep(fd, number)
+	return inheritAs(fd, number)
 }
 
-func dropRights(p Plan) error {
+func dropPrivileges(p Plan) error {
 	unix.Umask(0o077)
-	// A core would be the guest's memory in a file.
+	// A core dump would expose guest memory.
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		return err
 	}

@@ -16,42 +16,42 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestALauncherThatCannotDoItsPlanSaysWhyAndEnds(t *testing.T) {
+func TestLaunchErrors(t *testing.T) {
 	good := plan("/bin/true")
 	for _, c := range []struct {
 		change func(*Plan)
 		want   string
 	}{
-		{func(p *Plan) { p.UID = 0 }, "root is none"},
-		{func(p *Plan) { p.GID = 0 }, "root is none"},
+		{func(p *Plan) { p.UID = 0 }, "non-root"},
+		{func(p *Plan) { p.GID = 0 }, "non-root"},
 		{func(p *Plan) { p.Command = nil }, "a command"},
 		{func(p *Plan) { p.Command = []string{"/nowhere/qemu"} }, "run /nowhere/qemu: no such file"},
 		{func(p *Plan) { p.Namespace = "/nowhere" }, "enter network namespace: no such file"},
 		{func(p *Plan) { p.Namespace = "/etc/passwd" }, "enter network namespace: invalid argument"},
 		{func(p *Plan) { p.Tap = "tap0" }, "open tap device tap0: no such device"},
-		{func(p *Plan) { p.ControlGroups = []string{"/nowhere/cgroup.procs"} }, "join control group"},
-		{func(p *Plan) { p.Sockets = []string{"/nowhere/qmp.sock"} }, "listen at /nowhere/qmp.sock"},
+		{func(p *Plan) { p.CgroupProcs = []string{"/nowhere/cgroup.procs"} }, "join cgroup"},
+		{func(p *Plan) { p.Sockets = []string{"/nowhere/qmp.sock"} }, "listen on /nowhere/qmp.sock"},
 	} {
 		p := good
 		c.change(&p)
-		dir := folder(t, p)
+		dir := newVMDir(t, p)
 		if out, err := run(t, dir); err == nil || !strings.Contains(out, c.want) {
-			t.Errorf("want %q, it said %q: %v", c.want, out, err)
+			t.Errorf("want %q, got %q: %v", c.want, out, err)
 		}
-		if h, err := Look(t.Context(), dir); err != nil || h != nil {
-			t.Errorf("after %q somebody lives: %+v %v", c.want, h, err)
+		if h, err := FindHolder(t.Context(), dir); err != nil || h != nil {
+			t.Errorf("lock still held after %q: %+v %v", c.want, h, err)
 		}
 	}
-	if out, err := run(t, folder(t, good)); err != nil {
-		t.Errorf("a good plan fails: %v %s", err, out)
+	if out, err := run(t, newVMDir(t, good)); err != nil {
+		t.Errorf("valid plan failed: %v %s", err, out)
 	}
 }
 
-func TestWhatQEMUInherits(t *testing.T) {
+func TestInheritedState(t *testing.T) {
 	p := plan("/bin/sh", "-c", "id -u; id -g; id -G; ls -l /proc/self/fd; cat /proc/net/dev; pwd; env")
 	socket := filepath.Join(t.TempDir(), "s.sock")
 	p.Sockets, p.Groups = []string{socket}, []int{44}
-	out, err := run(t, folder(t, p))
+	out, err := run(t, newVMDir(t, p))
 	if err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
@@ -61,15 +61,15 @@ func TestWhatQEMUInherits(t *testing.T) {
 		}
 	}
 	if strings.Contains(out, "eth0") || strings.Contains(out, fmt.Sprintf(" %d -> ", TapFD)) {
-		t.Errorf("it has a network: %s", out)
+		t.Errorf("unexpected network device: %s", out)
 	}
 	if info, err := os.Stat(socket); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("the socket: %v %v", info, err)
 	}
 }
 
-func TestTheLockIsHeldForAsLongAsTheProcessLives(t *testing.T) {
-	dir := folder(t, plan("/bin/cat"))
+func TestLockHeldUntilExit(t *testing.T) {
+	dir := newVMDir(t, plan("/bin/cat"))
 	cmd := exec.Command(os.Args[0], "vm-exec", dir)
 	in, err := cmd.StdinPipe()
 	if err != nil {
@@ -80,33 +80,33 @@ func TestTheLockIsHeldForAsLongAsTheProcessLives(t *testing.T) {
 	}
 	ctx := t.Context()
 	h := wait.Until(t, "the launcher holds the lock", func() (*Holder, bool) {
-		h, err := Look(ctx, dir)
+		h, err := FindHolder(ctx, dir)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return h, h != nil
 	})
 	if h.PID != cmd.Process.Pid || h.Slot != 3 || time.Since(h.StartedAt) > time.Hour {
-		t.Fatalf("it is held by %+v", h)
+		t.Fatalf("holder = %+v", h)
 	}
 	wait.Until(t, "the launcher executes the command", func() ([]byte, bool) {
 		line, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", h.PID))
 		return line, err == nil && bytes.HasPrefix(line, []byte("/bin/cat"))
 	})
 	if _, err := NewClaim(dir, 3); !errors.Is(err, ErrHeld) {
-		t.Fatalf("claimed from the living: %v", err)
+		t.Fatalf("NewClaim = %v, want ErrHeld", err)
 	}
 	if out, err := run(t, dir); err == nil || !strings.Contains(out, ErrHeld.Error()) {
 		t.Fatalf("a second launcher: %v %s", err, out)
 	}
-	again, err := Look(ctx, dir)
+	again, err := FindHolder(ctx, dir)
 	if err != nil || again == nil || *again != *h {
-		t.Fatalf("afterwards it is held by %+v: %v", again, err)
+		t.Fatalf("holder changed to %+v: %v", again, err)
 	}
 	in.Close()
 	cmd.Wait()
-	if h, err := Look(ctx, dir); err != nil || h != nil {
-		t.Fatalf("the dead hold it: %+v %v", h, err)
+	if h, err := FindHolder(ctx, dir); err != nil || h != nil {
+		t.Fatalf("lock still held after exit: %+v %v", h, err)
 	}
 	c, err := OpenClaim(dir)
 	if err != nil || c.Holder.Slot != 3 {

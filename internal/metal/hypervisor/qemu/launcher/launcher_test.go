@@ -22,17 +22,17 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// plan is one that gets as far as running the command, without any device.
+// plan returns a minimal plan that runs command.
 func plan(command ...string) Plan { return Plan{Command: command, UID: 200001, GID: 200000} }
 
-// run runs a launcher to its end, and answers what it and its command said.
+// run runs a launcher to completion and returns its output.
 func run(t *testing.T, dir string) (string, error) {
 	t.Helper()
 	out, err := exec.Command(os.Args[0], "vm-exec", dir).CombinedOutput()
 	return string(out), err
 }
 
-func folder(t *testing.T, p Plan) string {
+func newVMDir(t *testing.T, p Plan) string {
 	t.Helper()
 	dir := t.TempDir()
 	c, err := NewClaim(dir, 3)
@@ -45,9 +45,9 @@ func folder(t *testing.T, p Plan) string {
 	return dir
 }
 
-func TestARevokedLaunchDoesNothing(t *testing.T) {
+func TestRevoke(t *testing.T) {
 	mark := filepath.Join(t.TempDir(), "mark")
-	dir := folder(t, plan("/bin/touch", mark))
+	dir := newVMDir(t, plan("/bin/touch", mark))
 	c, err := OpenClaim(dir)
 	if err != nil {
 		t.Fatal(err)
@@ -72,13 +72,13 @@ func TestARevokedLaunchDoesNothing(t *testing.T) {
 		t.Fatalf("removed: %s", out)
 	}
 	if entries, _ := os.ReadDir(dir); len(entries) > 0 {
-		t.Errorf("%v is left", entries)
+		t.Errorf("leftover files: %v", entries)
 	}
 }
 
-// A claim is of the file that has the name: one that was opened before the name went to another is none.
-func TestAClaimOfAFileThatWasReplacedIsNone(t *testing.T) {
-	dir := folder(t, plan("/bin/true"))
+// A lock file that was removed or replaced after it was opened cannot be claimed.
+func TestClaimReplacedFile(t *testing.T) {
+	dir := newVMDir(t, plan("/bin/true"))
 	path := filepath.Join(dir, lockName)
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
@@ -104,20 +104,20 @@ func TestAClaimOfAFileThatWasReplacedIsNone(t *testing.T) {
 	}
 }
 
-func TestLookWaitsForALauncherToSayWhoItIs(t *testing.T) {
-	dir := folder(t, plan("/bin/true"))
+func TestFindHolderWaitsForPID(t *testing.T) {
+	dir := newVMDir(t, plan("/bin/true"))
 	c, err := OpenClaim(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	if h, err := Look(ctx, dir); !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatalf("nobody has said who it is, and it is %+v: %v", h, err)
+	if h, err := FindHolder(ctx, dir); !errors.Is(err, context.DeadlineExceeded) {
+		t.Fatalf("FindHolder before the PID is written = %+v, %v", h, err)
 	}
 	found := make(chan *Holder)
 	go func() {
-		h, err := Look(t.Context(), dir)
+		h, err := FindHolder(t.Context(), dir)
 		if err != nil {
 			t.Error(err)
 		}
@@ -130,17 +130,17 @@ func TestLookWaitsForALauncherToSayWhoItIs(t *testing.T) {
 	if err := c.write(); err != nil {
 		t.Fatal(err)
 	}
-	if h := wait.Receive(t, "Look returns", found); h == nil || h.PID != os.Getpid() {
-		t.Fatalf("it is %+v", h)
+	if h := wait.Receive(t, "FindHolder returns", found); h == nil || h.PID != os.Getpid() {
+		t.Fatalf("holder = %+v", h)
 	}
 	c.Release()
-	if h, err := Look(t.Context(), filepath.Join(dir, "nowhere")); h != nil || err != nil {
+	if h, err := FindHolder(t.Context(), filepath.Join(dir, "nowhere")); h != nil || err != nil {
 		t.Fatalf("without a file: %+v %v", h, err)
 	}
 }
 
-// TestATornLockFileSaysNothing: a loss of power may have torn its text; whoever lived then does not live now.
-func TestATornLockFileSaysNothing(t *testing.T) {
+// A lock file corrupted by a power loss is treated as empty.
+func TestCorruptLockFile(t *testing.T) {
 	dir := t.TempDir()
 	claim, err := NewClaim(dir, 7)
 	if err != nil {
@@ -153,8 +153,8 @@ func TestATornLockFileSaysNothing(t *testing.T) {
 	if err := os.WriteFile(path, make([]byte, 100), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if holder, err := Look(t.Context(), dir); holder != nil || err != nil {
-		t.Errorf("it is held by %+v, %v", holder, err)
+	if holder, err := FindHolder(t.Context(), dir); holder != nil || err != nil {
+		t.Errorf("holder = %+v, %v", holder, err)
 	}
 	if claim, err = NewClaim(dir, 7); err != nil || claim.Holder.Slot != 7 {
 		t.Fatalf("%+v, %v", claim, err)

@@ -15,39 +15,41 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The lock file of a VM has two locks, on its first two bytes. The first is held by whoever prepares a launch, clears up
-// after one, or is the launcher; it is exclusive. The second is held, by a descriptor that QEMU inherits, for as long as
-// the process lives. Both are locks of open files, so the kernel alone decides who is alive, and looking takes none.
+// A VM's lock file carries two byte-range locks. The exclusive claim lock is held during launch and
+// cleanup. The liveness lock is inherited by QEMU and held until it exits. Both are open file
+// description locks, so the kernel releases them on exit and they can be tested without being
+// acquired.
 const (
-	lockName   = "lock"
-	claimByte  = 0
-	livingByte = 1
-	holderSize = 256
+	lockName     = "lock"
+	claimByte    = 0
+	livenessByte = 1
+	holderSize   = 256
 )
 
 var (
-	// ErrHeld means that the VM has a process, or is being launched.
+	// ErrHeld means that the VM is running or being launched.
 	ErrHeld = errors.New("the virtual machine's lock is held")
-	// ErrRevoked means that the launch was taken back before it happened.
+	// ErrRevoked means that the launch was canceled before QEMU started.
 	ErrRevoked = errors.New("the launch was revoked")
 )
 
-// Holder is what the lock file says of the process that holds it.
+// Holder identifies the process that holds the lock. It is the content of the lock file.
 type Holder struct {
 	Slot int `json:"slot"`
 	PID  int `json:"pid,omitempty"`
-	// Start is the process's start time in the kernel's ticks, which with PID tells it from any other of this boot.
+	// Start is the process start time in clock ticks. It guards against PID reuse.
 	Start     uint64    `json:"start,omitempty"`
 	StartedAt time.Time `json:"started_at,omitzero"`
 }
 
-// Claim is the exclusive right to change what is on disk of a VM that has no process.
+// Claim grants exclusive access to the files of a VM that is not running.
 type Claim struct {
 	file   *os.File
 	Holder Holder
 }
 
-// NewClaim makes the lock file in the VM's folder where there is none, and claims it. ErrHeld.
+// NewClaim creates the lock file in dir if necessary and claims it. It returns ErrHeld if the VM is
+// running or already claimed.
 func NewClaim(dir string, slot int) (*Claim, error) {
 	for {
 		c, err := claim(dir, os.O_CREATE)
@@ -65,7 +67,8 @@ func NewClaim(dir string, slot int) (*Claim, error) {
 	}
 }
 
-// OpenClaim claims the lock file that is there. ErrHeld; os.ErrNotExist; ErrRevoked: it was removed a moment ago.
+// OpenClaim claims an existing lock file. It returns ErrHeld if the file is locked, os.ErrNotExist
+// if it is missing, and ErrRevoked if it was removed concurrently.
 func OpenClaim(dir string) (*Claim, error) {
 	return claim(dir, 0)
 }
@@ -87,16 +90,16 @@ func (c *Claim) lock(path string) error {
 	if err := setLock(c.file, unix.F_WRLCK, claimByte); err != nil {
 		return err
 	}
-	if held, err := isLocked(c.file, livingByte, 1); err != nil || held {
+	if held, err := isLocked(c.file, livenessByte, 1); err != nil || held {
 		return errors.Join(err, ErrHeld)
 	}
-	// The name may have gone, or belong to another file, since this one was opened.
-	mine, err := c.file.Stat()
+	// The file may have been removed or replaced since it was opened.
+	opened, err := c.file.Stat()
 	if err != nil {
 		return err
 	}
-	named, err := os.Stat(path)
-	if errors.Is(err, os.ErrNotExist) || err == nil && !os.SameFile(mine, named) {
+	current, err := os.Stat(path)
+	if errors.Is(err, os.ErrNotExist) || err == nil && !os.SameFile(opened, current) {
 		return ErrRevoked
 	}
 	if err != nil {
@@ -111,31 +114,33 @@ func (c *Claim) write() error {
 	if err != nil {
 		return err
 	}
-	// One write of one length: a writer that is killed leaves the old text or the new.
+	// A single fixed-length write is atomic if the process is killed.
 	_, err = c.file.WriteAt(fmt.Appendf(nil, "%-*s\n", holderSize-1, data), 0)
 	return err
 }
 
-// Release gives the claim up.
+// Release releases the claim.
 func (c *Claim) Release() error { return c.file.Close() }
 
 // RemoveLock deletes the lock file.
 func (c *Claim) RemoveLock() error { return os.Remove(c.file.Name()) }
 
-// inherit answers the descriptor that keeps the VM alive. It cannot write: what the file says is not QEMU's to change.
+// inherit returns a descriptor that holds the liveness lock. It is read-only so that QEMU cannot
+// modify the file.
 func (c *Claim) inherit() (*os.File, error) {
 	f, err := os.Open(c.file.Name())
 	if err != nil {
 		return nil, err
 	}
-	if err := setLock(f, unix.F_RDLCK, livingByte); err != nil {
+	if err := setLock(f, unix.F_RDLCK, livenessByte); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, nil
 }
 
-// Look answers who holds the VM's lock; nil, if nobody does. A launcher that has not yet said who it is is waited for.
-func Look(ctx context.Context, dir string) (*Holder, error) {
+// FindHolder returns the process that holds the VM lock, or nil if it is free. It waits for a new
+// launcher to record its PID.
+func FindHolder(ctx context.Context, dir string) (*Holder, error) {
 	f, err := os.OpenFile(filepath.Join(dir, lockName), os.O_RDWR, 0)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
@@ -167,7 +172,7 @@ func readHolder(f *os.File) (Holder, error) {
 	if err != nil {
 		return h, err
 	}
-	if !json.Valid(data) { // new, or a loss of power has torn it: it says nothing
+	if !json.Valid(data) { // new, or corrupted by a power loss
 		return h, nil
 	}
 	return h, json.Unmarshal(data, &h)
@@ -187,16 +192,16 @@ func isLocked(f *os.File, at, length int64) (bool, error) {
 	return l.Type != unix.F_UNLCK, err
 }
 
-// StartTime answers when the process started, in ticks since the host's boot.
+// StartTime returns the start time of a process in clock ticks since boot.
 func StartTime(pid int) (uint64, error) {
 	stat, err := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	if err != nil {
 		return 0, err
 	}
-	// The second field is the name in parentheses, which may hold anything.
+	// The second field is the command name in parentheses, which may contain any character.
 	_, rest, found := strings.Cut(string(stat[strings.LastIndexByte(string(stat), ')')+1:]), " ")
 	fields := strings.Fields(rest)
-	const startTime = 22 - 3 // fields from the third on are left
+	const startTime = 22 - 3 // fields starts at the third field
 	if !found || len(fields) <= startTime {
 		return 0, errors.New("malformed process status")
 	}

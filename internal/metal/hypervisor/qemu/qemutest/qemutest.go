@@ -1,5 +1,5 @@
-// Package qemutest runs VMs on real QEMU for tests, with a guest that does what it is told over its serial port (package
-// guest). It needs root, QEMU, and FREEHOLD_GUEST: the folder that `make guest` builds.
+// Package qemutest runs test VMs on real QEMU, with a guest that is controlled over its serial
+// port. It requires root, QEMU and FREEHOLD_GUEST, the directory built by `make guest`.
 package qemutest
 
 import (
@@ -20,8 +20,8 @@ import (
 	"testing"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/cgroup"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest/guest/content"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/image"
@@ -29,11 +29,11 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// UIDBase is the user base of test VMs.
+// UIDBase is the first UID of test VMs.
 const UIDBase = 200000
 
-// Main is for TestMain. Commands are what the test's binary runs as, when it is told to by its first argument; what
-// follows is handed over.
+// Main implements TestMain. If the first argument names one of commands, Main runs it with the
+// remaining arguments instead of running the tests.
 func Main(m *testing.M, commands map[string]func(arguments []string)) {
 	if len(os.Args) > 1 {
 		if command := commands[os.Args[1]]; command != nil {
@@ -48,7 +48,7 @@ func Main(m *testing.M, commands map[string]func(arguments []string)) {
 	os.Exit(code)
 }
 
-// shared is what all tests of a process use.
+// shared holds the guest image and host information, prepared once per test binary.
 var shared struct {
 	once sync.Once
 	dir  string
@@ -57,9 +57,9 @@ var shared struct {
 }
 
 func prepare(ctx context.Context) error {
-	made := os.Getenv("FREEHOLD_GUEST")
-	if made == "" {
-		return fmt.Errorf("FREEHOLD_GUEST names no folder with a guest: build one with `make guest`, and set FREEHOLD_GUEST to build/guest")
+	guestDir := os.Getenv("FREEHOLD_GUEST")
+	if guestDir == "" {
+		return fmt.Errorf("FREEHOLD_GUEST is not set: run `make guest` and set it to build/guest")
 	}
 	var err error
 	if shared.dir, err = os.MkdirTemp("", "fh-guest-"); err != nil {
@@ -68,11 +68,11 @@ func prepare(ctx context.Context) error {
 	if err := os.Chmod(shared.dir, 0o711); err != nil {
 		return err
 	}
-	kernel, err := os.ReadFile(filepath.Join(made, "vmlinuz"))
+	kernel, err := os.ReadFile(filepath.Join(guestDir, "vmlinuz"))
 	if err != nil {
 		return err
 	}
-	modules, err := os.ReadFile(filepath.Join(made, "initrd"))
+	modules, err := os.ReadFile(filepath.Join(guestDir, "initrd"))
 	if err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// The kernel unpacks archives one over the other: the modules are of the first, init is of the second.
+	// The kernel unpacks concatenated archives in order, so the second one replaces init.
 	initrd := append(pad(modules), archive("init", init)...)
 	for name, data := range map[string][]byte{"vmlinuz": kernel, "initrd": initrd} {
 		if err := os.WriteFile(filepath.Join(shared.dir, name), data, 0o644); err != nil {
@@ -99,7 +99,7 @@ func prepare(ctx context.Context) error {
 
 func pad(b []byte) []byte { return append(b, make([]byte, -len(b)&3)...) }
 
-// archive is a cpio archive ("newc") of one executable file.
+// archive returns a newc cpio archive containing one executable.
 func archive(name string, data []byte) []byte {
 	var out []byte
 	entry := func(name string, mode int, data []byte) {
@@ -113,17 +113,18 @@ func archive(name string, data []byte) []byte {
 	return out
 }
 
-// Rig is a hypervisor of a test's own, in a folder of its own.
+// Rig is a Hypervisor in a temporary directory.
 type Rig struct {
 	*qemu.Hypervisor
 	Config qemu.Config
 	t      testing.TB
 	mu     sync.Mutex
-	// changes are closed at each change of the VM.
+	// changes holds a channel per VM that is closed on its next state change.
 	changes map[string]chan struct{}
 }
 
-// New answers a rig; what is in it ends with the test. Adjust may change the configuration.
+// New returns a Rig that is cleaned up with the test. The adjust functions may modify its
+// configuration.
 func New(t testing.TB, adjust ...func(*qemu.Config)) *Rig {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -141,13 +142,13 @@ func New(t testing.TB, adjust ...func(*qemu.Config)) *Rig {
 		t.Fatal(err)
 	}
 	prefix := strings.TrimPrefix(filepath.Base(base), "fh-") + "x"
-	groups, err := cgroup.Open("freehold-" + prefix)
+	groups, err := qemu.OpenCgroups("freehold-" + prefix)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r := &Rig{t: t, changes: map[string]chan struct{}{}, Config: qemu.Config{
 		BaseDir: base, NamePrefix: prefix, UIDBase: UIDBase, Host: shared.host, LaunchCommand: []string{filepath.Join(shared.dir, "metald-launch")},
-		Supervisor: supervisor.Detached{}, Groups: groups, Logger: slog.New(slog.NewTextHandler(t.Output(), nil)),
+		Supervisor: supervisor.Detached{}, Cgroups: groups, Logger: slog.New(slog.NewTextHandler(t.Output(), nil)),
 		CommandTimeout: wait.Timeout, LaunchTimeout: wait.Timeout,
 	}}
 	for _, f := range adjust {
@@ -180,14 +181,14 @@ func New(t testing.TB, adjust ...func(*qemu.Config)) *Rig {
 	return r
 }
 
-// Open makes the rig's hypervisor anew, as a restart of the daemon does. The one before should have been closed.
+// Open creates a new Hypervisor to simulate a daemon restart. Close the previous one first.
 func (r *Rig) Open() {
 	r.t.Helper()
 	h, err := qemu.New(r.Config)
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	h.Changed(func(id string) {
+	h.OnChange(func(id string) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if c := r.changes[id]; c != nil {
@@ -198,7 +199,7 @@ func (r *Rig) Open() {
 	r.Hypervisor = h
 }
 
-// Machine describes a VM that boots the test guest, and makes its disk.
+// Machine creates a disk and returns a VM that boots the test guest.
 func (r *Rig) Machine(id string, slot int, diskBytes int64) vm.Machine {
 	r.t.Helper()
 	dir := filepath.Join(r.Config.BaseDir, "vms", id)
@@ -209,13 +210,13 @@ func (r *Rig) Machine(id string, slot int, diskBytes int64) vm.Machine {
 	r.QEMUImg("create", "-q", "-f", "qcow2", path, fmt.Sprint(diskBytes))
 	r.Own(path, slot)
 	return vm.Machine{
-		ID: id, Slot: slot, RestartGeneration: 1, Compute: vm.Compute{CPUMillicores: 1000, MemoryMiB: 96}, Boot: image.BootKernel,
+		ID: id, Slot: slot, RestartGeneration: 1, Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 96}, Boot: metalv1.BootKernel,
 		Kernel: filepath.Join(shared.dir, "vmlinuz"), Initrd: filepath.Join(shared.dir, "initrd"), Cmdline: "quiet",
 		Disk: vm.Disk{Path: path, Format: image.QCOW2, Bytes: diskBytes}, MAC: fmt.Sprintf("52:54:00:00:00:%02x", slot),
 	}
 }
 
-// Own gives a disk's file to the VM.
+// Own makes the slot's user the owner of path.
 func (r *Rig) Own(path string, slot int) {
 	r.t.Helper()
 	if err := os.Chown(path, UIDBase+slot, UIDBase); err != nil {
@@ -243,7 +244,8 @@ func (r *Rig) Start(m vm.Machine) *Guest {
 	return r.Attach(m)
 }
 
-// Await waits until the VM is in the state. It looks again when it is told of a change, and not otherwise.
+// Await waits for the VM to reach a state. It does not poll, so it also verifies change
+// notifications.
 func (r *Rig) Await(id string, want vm.InstanceState) vm.Instance {
 	r.t.Helper()
 	for {
@@ -254,7 +256,7 @@ func (r *Rig) Await(id string, want vm.InstanceState) vm.Instance {
 			r.changes[id] = changed
 		}
 		r.mu.Unlock()
-		i := r.Look(id)
+		i := r.MustProbe(id)
 		if i.State == want {
 			return i
 		}
@@ -262,8 +264,8 @@ func (r *Rig) Await(id string, want vm.InstanceState) vm.Instance {
 	}
 }
 
-// Look probes a VM.
-func (r *Rig) Look(id string) vm.Instance {
+// MustProbe probes a VM and fails the test on error.
+func (r *Rig) MustProbe(id string) vm.Instance {
 	r.t.Helper()
 	i, err := r.Probe(r.t.Context(), id)
 	if err != nil {
@@ -272,15 +274,15 @@ func (r *Rig) Look(id string) vm.Instance {
 	return i
 }
 
-// Guest is what answers at a VM's serial port.
+// Guest is a connection to the test guest's serial port.
 type Guest struct {
 	t       testing.TB
 	log     string
 	conn    net.Conn
-	answers *bufio.Reader
+	replies *bufio.Reader
 }
 
-// Attach connects to a machine that runs, and waits until its guest is ready.
+// Attach connects to a running VM and waits until its guest is ready.
 func (r *Rig) Attach(m vm.Machine) *Guest {
 	r.t.Helper()
 	g := &Guest{t: r.t, log: filepath.Join(r.Config.BaseDir, "vms", m.ID, "serial.log")}
@@ -290,11 +292,11 @@ func (r *Rig) Attach(m vm.Machine) *Guest {
 		r.t.Fatal(err)
 	}
 	r.t.Cleanup(func() { g.conn.Close() })
-	g.answers = bufio.NewReader(g.conn)
+	g.replies = bufio.NewReader(g.conn)
 	return g
 }
 
-// AwaitBoots waits until the guest has said n times or more that it is ready.
+// AwaitBoots waits until the guest has booted at least n times.
 func (g *Guest) AwaitBoots(n int) {
 	g.t.Helper()
 	wait.Until(g.t, fmt.Sprintf("the serial log shows %d boots", n), func() (any, bool) {
@@ -306,7 +308,7 @@ func (g *Guest) AwaitBoots(n int) {
 	})
 }
 
-// Send asks the guest for something, and does not wait for an answer.
+// Send sends a command without waiting for the reply.
 func (g *Guest) Send(command string) {
 	g.t.Helper()
 	if _, err := io.WriteString(g.conn, command+"\n"); err != nil {
@@ -314,38 +316,38 @@ func (g *Guest) Send(command string) {
 	}
 }
 
-// Answer waits for the next answer.
-func (g *Guest) Answer() string {
+// Receive returns the next reply.
+func (g *Guest) Receive() string {
 	g.t.Helper()
 	if err := g.conn.SetReadDeadline(time.Now().Add(wait.Timeout)); err != nil {
 		g.t.Fatal(err)
 	}
 	for {
-		line, err := g.answers.ReadString('\n')
+		line, err := g.replies.ReadString('\n')
 		if err != nil {
-			g.t.Fatalf("the guest does not answer: %v", err)
+			g.t.Fatalf("read guest reply: %v", err)
 		}
-		if answer, ok := strings.CutPrefix(strings.TrimSpace(line), "= "); ok {
-			if reason, failed := strings.CutPrefix(answer, "error: "); failed {
-				g.t.Fatalf("the guest says: %s", reason)
+		if reply, ok := strings.CutPrefix(strings.TrimSpace(line), "= "); ok {
+			if reason, failed := strings.CutPrefix(reply, "error: "); failed {
+				g.t.Fatalf("guest command failed: %s", reason)
 			}
-			return answer
+			return reply
 		}
 	}
 }
 
-// Ask sends a command and answers its answer.
-func (g *Guest) Ask(format string, arguments ...any) string {
+// Run sends a command and returns its reply.
+func (g *Guest) Run(format string, arguments ...any) string {
 	g.t.Helper()
 	g.Send(fmt.Sprintf(format, arguments...))
-	return g.Answer()
+	return g.Receive()
 }
 
-// Sum is the SHA-256 of what "write" with the seed writes.
+// Sum returns the SHA-256 of the data that the "write" command generates from seed.
 func Sum(seed uint64, length int64) string {
 	h := sha256.New()
 	if _, err := io.CopyN(h, content.Of(seed), length); err != nil {
-		panic(err) // it is endless
+		panic(err) // the reader never fails
 	}
 	return hex.EncodeToString(h.Sum(nil))
 }

@@ -1,4 +1,4 @@
-// Package qmp speaks QEMU's machine protocol over a process's monitor socket.
+// Package qmp is a client for the QEMU Machine Protocol.
 package qmp
 
 import (
@@ -16,18 +16,18 @@ import (
 )
 
 var (
-	// ErrClosed means that the connection ended, because the process did or because it was closed.
-	ErrClosed = errors.New("the monitor's connection is closed")
-	// ErrUnresponsive means that the monitor did not answer in time. The process may hang.
-	ErrUnresponsive = errors.New("the monitor does not answer")
-	// ErrImpostor means that another process than QEMU's own listens.
-	ErrImpostor = errors.New("the monitor's socket belongs to another process")
+	// ErrClosed means that either side closed the connection.
+	ErrClosed = errors.New("QMP connection closed")
+	// ErrUnresponsive means that QEMU did not reply in time and may be hung.
+	ErrUnresponsive = errors.New("QMP request timed out")
+	// ErrWrongPeer means that the socket does not belong to the expected process.
+	ErrWrongPeer = errors.New("QMP socket belongs to another process")
 )
 
-// longestMessage bounds what is read of a process that may have been taken over by its guest.
-const longestMessage = 4 << 20
+// maxMessageBytes limits input from QEMU, which the guest may have compromised.
+const maxMessageBytes = 4 << 20
 
-// Error is a command that QEMU refused.
+// Error is an error reply from QEMU.
 type Error struct {
 	Command string `json:"-"`
 	Class   string `json:"class"`
@@ -36,25 +36,19 @@ type Error struct {
 
 func (e *Error) Error() string { return fmt.Sprintf("%s: %s", e.Command, e.Desc) }
 
-// Event is what QEMU tells unasked.
-type Event struct {
-	Name string
-	Data json.RawMessage
-}
-
-// Client is one connection. QEMU serves one at a time: a second one is greeted when the first has ended.
+// Client is a QMP connection. It is safe for concurrent use. QEMU serves one connection at a time.
 type Client struct {
 	conn    net.Conn
 	timeout time.Duration
-	events  func(Event)
+	events  func(name string)
 	done    chan struct{}
 
-	// writing is not mu: answers are delivered while a command waits to be taken.
-	writing sync.Mutex
+	// writeMu is separate from mu so that a blocked write does not delay replies.
+	writeMu sync.Mutex
 
 	mu      sync.Mutex
 	next    uint64
-	waiting map[uint64]chan message
+	pending map[uint64]chan message
 }
 
 type message struct {
@@ -62,13 +56,13 @@ type message struct {
 	Return json.RawMessage `json:"return"`
 	Error  *Error          `json:"error"`
 	Event  string          `json:"event"`
-	Data   json.RawMessage `json:"data"`
 	QMP    json.RawMessage `json:"QMP"`
 }
 
-// Dial connects to the monitor of the process, which has to answer within the timeout, then and at each command. Events
-// are handed over one at a time, by a goroutine that also delivers answers: the function must not wait for any.
-func Dial(ctx context.Context, path string, pid int, timeout time.Duration, events func(Event)) (*Client, error) {
+// Dial connects to the QMP socket at path and verifies that it belongs to pid. The timeout applies
+// to the handshake and to each command. The events callback runs on the reader goroutine, so it
+// must not wait for a reply.
+func Dial(ctx context.Context, path string, pid int, timeout time.Duration, events func(name string)) (*Client, error) {
 	conn, err := (&net.Dialer{}).DialContext(ctx, "unix", path)
 	if err != nil {
 		return nil, err
@@ -76,17 +70,17 @@ func Dial(ctx context.Context, path string, pid int, timeout time.Duration, even
 	if err := checkPeer(conn.(*net.UnixConn), pid); err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
-	c := &Client{conn: conn, timeout: timeout, events: events, done: make(chan struct{}), waiting: map[uint64]chan message{}}
+	c := &Client{conn: conn, timeout: timeout, events: events, done: make(chan struct{}), pending: map[uint64]chan message{}}
 	greeted := make(chan struct{})
 	go c.read(greeted)
-	limit := time.NewTimer(timeout)
-	defer limit.Stop()
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
 	select {
 	case <-greeted:
 		err = c.Execute(ctx, "qmp_capabilities", nil, nil)
 	case <-c.done:
 		err = ErrClosed
-	case <-limit.C:
+	case <-timer.C:
 		err = ErrUnresponsive
 	case <-ctx.Done():
 		err = ctx.Err()
@@ -98,56 +92,57 @@ func Dial(ctx context.Context, path string, pid int, timeout time.Duration, even
 	return c, nil
 }
 
-// checkPeer asks the kernel who made the socket.
+// checkPeer verifies that pid created the listening socket.
 func checkPeer(conn *net.UnixConn, pid int) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err
 	}
 	var peer *unix.Ucred
-	var failure error
-	if err := raw.Control(func(fd uintptr) { peer, failure = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) }); err != nil {
+	var sockErr error
+	if err := raw.Control(func(fd uintptr) { peer, sockErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) }); err != nil {
 		return err
 	}
-	if failure != nil {
-		return failure
+	if sockErr != nil {
+		return sockErr
 	}
 	if int(peer.Pid) != pid {
-		return ErrImpostor
+		return ErrWrongPeer
 	}
 	return nil
 }
 
-// Close ends the connection, and returns when its goroutine has ended.
+// Close closes the connection and waits for the reader goroutine.
 func (c *Client) Close() {
 	_ = c.conn.Close()
 	<-c.done
 }
 
-// Done is closed when the connection has ended.
+// Done returns a channel that is closed when the connection closes.
 func (c *Client) Done() <-chan struct{} { return c.done }
 
-// Execute runs a command with its arguments (nil for none) and decodes what it returns into result (nil to drop it).
-// Errors: *Error, ErrUnresponsive, ErrClosed, the context's.
+// Execute runs a command and decodes the reply into result. Both arguments and result may be nil.
+// It returns an *Error if QEMU rejects the command, ErrUnresponsive on timeout and ErrClosed if the
+// connection closes.
 func (c *Client) Execute(ctx context.Context, command string, arguments, result any) error {
-	answer := make(chan message, 1)
+	reply := make(chan message, 1)
 	c.mu.Lock()
 	c.next++
 	id := c.next
-	c.waiting[id] = answer
+	c.pending[id] = reply
 	c.mu.Unlock()
 	defer func() {
 		c.mu.Lock()
-		delete(c.waiting, id)
+		delete(c.pending, id)
 		c.mu.Unlock()
 	}()
 	if err := c.write(command, arguments, id); err != nil {
 		return fmt.Errorf("%s: %w", command, err)
 	}
-	limit := time.NewTimer(c.timeout)
-	defer limit.Stop()
+	timer := time.NewTimer(c.timeout)
+	defer timer.Stop()
 	select {
-	case m := <-answer:
+	case m := <-reply:
 		if m.Error != nil {
 			m.Error.Command = command
 			return m.Error
@@ -158,7 +153,7 @@ func (c *Client) Execute(ctx context.Context, command string, arguments, result 
 		return json.Unmarshal(m.Return, result)
 	case <-c.done:
 		return fmt.Errorf("%s: %w", command, ErrClosed)
-	case <-limit.C:
+	case <-timer.C:
 		return fmt.Errorf("%s: %w", command, ErrUnresponsive)
 	case <-ctx.Done():
 		return fmt.Errorf("%s: %w", command, ctx.Err())
@@ -174,14 +169,14 @@ func (c *Client) write(command string, arguments any, id uint64) error {
 	if err != nil {
 		return err
 	}
-	c.writing.Lock()
-	defer c.writing.Unlock()
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
 	if err := c.conn.SetWriteDeadline(time.Now().Add(c.timeout)); err != nil {
 		return errors.Join(ErrClosed, err)
 	}
 	_, err = c.conn.Write(line)
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		// Half a command may have been taken: the connection is of no more use.
+		// A partial write leaves the connection unusable.
 		return errors.Join(ErrUnresponsive, c.conn.Close())
 	}
 	if err != nil {
@@ -194,7 +189,7 @@ func (c *Client) read(greeted chan<- struct{}) {
 	defer close(c.done)
 	defer func() { _ = c.conn.Close() }()
 	lines := bufio.NewScanner(c.conn)
-	lines.Buffer(nil, longestMessage)
+	lines.Buffer(nil, maxMessageBytes)
 	for lines.Scan() {
 		var m message
 		if err := json.Unmarshal(lines.Bytes(), &m); err != nil {
@@ -205,14 +200,14 @@ func (c *Client) read(greeted chan<- struct{}) {
 			close(greeted)
 			greeted = nil
 		case m.Event != "":
-			c.events(Event{Name: m.Event, Data: m.Data})
+			c.events(m.Event)
 		case m.ID != nil:
 			c.mu.Lock()
-			answer := c.waiting[*m.ID]
-			delete(c.waiting, *m.ID)
+			reply := c.pending[*m.ID]
+			delete(c.pending, *m.ID)
 			c.mu.Unlock()
-			if answer != nil {
-				answer <- m
+			if reply != nil {
+				reply <- m
 			}
 		}
 	}

@@ -18,8 +18,9 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// monitor serves one client at a time, as QEMU does. Answer is what it says to a command, without the id.
-func monitor(t *testing.T, answer func(command string, say func(string)) string) string {
+// monitor fakes a QMP server with one client at a time. The reply function returns the response
+// fields other than the ID.
+func monitor(t *testing.T, reply func(command string, send func(string)) string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "qmp.sock")
 	l, err := net.Listen("unix", path)
@@ -33,8 +34,8 @@ func monitor(t *testing.T, answer func(command string, say func(string)) string)
 			if err != nil {
 				return
 			}
-			say := func(text string) { fmt.Fprintf(conn, "%s\r\n", text) }
-			say(`{"QMP": {"version": {}, "capabilities": ["oob"]}}`)
+			send := func(text string) { fmt.Fprintf(conn, "%s\r\n", text) }
+			send(`{"QMP": {"version": {}, "capabilities": ["oob"]}}`)
 			for decoder := json.NewDecoder(conn); ; {
 				var command struct {
 					Execute string `json:"execute"`
@@ -45,10 +46,10 @@ func monitor(t *testing.T, answer func(command string, say func(string)) string)
 				}
 				body := `"return": {}`
 				if command.Execute != "qmp_capabilities" {
-					body = answer(command.Execute, say)
+					body = reply(command.Execute, send)
 				}
 				if body != "" {
-					say(fmt.Sprintf(`{%s, "id": %d}`, body, command.ID))
+					send(fmt.Sprintf(`{%s, "id": %d}`, body, command.ID))
 				}
 			}
 			conn.Close()
@@ -61,7 +62,7 @@ func monitor(t *testing.T, answer func(command string, say func(string)) string)
 	return path
 }
 
-func dial(t *testing.T, path string, events func(Event)) *Client {
+func dial(t *testing.T, path string, events func(string)) *Client {
 	t.Helper()
 	c, err := Dial(t.Context(), path, os.Getpid(), wait.Timeout, events)
 	if err != nil {
@@ -71,22 +72,22 @@ func dial(t *testing.T, path string, events func(Event)) *Client {
 	return c
 }
 
-func TestAnswersErrorsAndEventsAreToldApart(t *testing.T) {
-	path := monitor(t, func(command string, say func(string)) string {
+func TestRepliesErrorsAndEvents(t *testing.T) {
+	path := monitor(t, func(command string, send func(string)) string {
 		switch command {
 		case "query-status":
-			// More events than any buffer holds, before the answer.
+			// Overflow any buffer with events before replying.
 			for range 10000 {
-				say(`{"event": "STOP", "data": {"n": 1}, "timestamp": {}}`)
+				send(`{"event": "STOP", "data": {"n": 1}, "timestamp": {}}`)
 			}
 			return `"return": {"status": "paused"}`
 		}
-		return `"error": {"class": "GenericError", "desc": "it does not like it"}`
+		return `"error": {"class": "GenericError", "desc": "command failed"}`
 	})
 	events := 0
-	c := dial(t, path, func(e Event) {
-		if e.Name != "STOP" || string(e.Data) != `{"n": 1}` {
-			t.Errorf("event %+v", e)
+	c := dial(t, path, func(name string) {
+		if name != "STOP" {
+			t.Errorf("event = %q, want STOP", name)
 		}
 		events++
 	})
@@ -94,29 +95,29 @@ func TestAnswersErrorsAndEventsAreToldApart(t *testing.T) {
 	if err := c.Execute(t.Context(), "query-status", nil, &status); err != nil || status.Status != "paused" || events != 10000 {
 		t.Fatalf("%+v after %d events: %v", status, events, err)
 	}
-	var refused *Error
-	if err := c.Execute(t.Context(), "cont", map[string]any{"a": 1}, nil); !errors.As(err, &refused) || refused.Class != "GenericError" || err.Error() != "cont: it does not like it" {
+	var qmpErr *Error
+	if err := c.Execute(t.Context(), "cont", map[string]any{"a": 1}, nil); !errors.As(err, &qmpErr) || qmpErr.Class != "GenericError" || err.Error() != "cont: command failed" {
 		t.Fatalf("%v", err)
 	}
 }
 
-func TestCommandsOfManyGoEachToItsOwn(t *testing.T) {
+func TestConcurrentCommands(t *testing.T) {
 	path := monitor(t, func(command string, _ func(string)) string { return fmt.Sprintf(`"return": %q`, command) })
-	c := dial(t, path, func(Event) {})
+	c := dial(t, path, func(string) {})
 	var all sync.WaitGroup
 	for i := range 20 {
 		all.Go(func() {
 			var got string
 			want := fmt.Sprintf("command-%d", i)
 			if err := c.Execute(t.Context(), want, nil, &got); err != nil || got != want {
-				t.Errorf("%s was answered %s: %v", want, got, err)
+				t.Errorf("reply to %s = %s, %v", want, got, err)
 			}
 		})
 	}
 	all.Wait()
 }
 
-func TestAMonitorThatDoesNotAnswerIsLeft(t *testing.T) {
+func TestUnresponsiveMonitor(t *testing.T) {
 	path := monitor(t, func(command string, _ func(string)) string {
 		if command == "hang" {
 			return ""
@@ -127,7 +128,7 @@ func TestAMonitorThatDoesNotAnswerIsLeft(t *testing.T) {
 		ours, theirs := net.Pipe()
 		defer ours.Close()
 		go func() { _, _ = io.Copy(io.Discard, theirs) }()
-		c := &Client{conn: ours, timeout: time.Second, waiting: map[uint64]chan message{}}
+		c := &Client{conn: ours, timeout: time.Second, pending: map[uint64]chan message{}}
 		if err := c.Execute(t.Context(), "hang", nil, nil); !errors.Is(err, ErrUnresponsive) {
 			t.Fatalf("%v", err)
 		}
@@ -135,43 +136,43 @@ func TestAMonitorThatDoesNotAnswerIsLeft(t *testing.T) {
 			t.Fatalf("write after a timeout: %v", err)
 		}
 	})
-	c := dial(t, path, func(Event) {})
+	c := dial(t, path, func(string) {})
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := c.Execute(ctx, "hang", nil, nil); !errors.Is(err, context.Canceled) {
 		t.Fatalf("%v", err)
 	}
-	// Busy with the first client, it does not greet a second.
-	if _, err := Dial(t.Context(), path, os.Getpid(), 100*time.Millisecond, func(Event) {}); !errors.Is(err, ErrUnresponsive) {
+	// The server does not greet a second client while the first is connected.
+	if _, err := Dial(t.Context(), path, os.Getpid(), 100*time.Millisecond, func(string) {}); !errors.Is(err, ErrUnresponsive) {
 		t.Fatalf("a second client: %v", err)
 	}
 	c.Close()
 	if err := c.Execute(t.Context(), "stop", nil, nil); !errors.Is(err, ErrClosed) {
 		t.Fatalf("closed: %v", err)
 	}
-	dial(t, path, func(Event) {})
+	dial(t, path, func(string) {})
 }
 
-func TestOnlyTheProcessItselfIsSpokenTo(t *testing.T) {
+func TestDialVerifiesPeer(t *testing.T) {
 	path := monitor(t, func(string, func(string)) string { return `"return": {}` })
-	if _, err := Dial(t.Context(), path, os.Getpid()+1, wait.Timeout, func(Event) {}); !errors.Is(err, ErrImpostor) {
+	if _, err := Dial(t.Context(), path, os.Getpid()+1, wait.Timeout, func(string) {}); !errors.Is(err, ErrWrongPeer) {
 		t.Fatalf("%v", err)
 	}
-	if _, err := Dial(t.Context(), path+".none", os.Getpid(), wait.Timeout, func(Event) {}); err == nil {
-		t.Fatal("connected to nothing")
+	if _, err := Dial(t.Context(), path+".none", os.Getpid(), wait.Timeout, func(string) {}); err == nil {
+		t.Fatal("Dial succeeded without a socket")
 	}
 }
 
-func TestWhatIsNoProtocolEndsTheConnection(t *testing.T) {
+func TestInvalidMessageClosesConnection(t *testing.T) {
 	for name, text := range map[string]string{
-		"no JSON": "hello", "too long": `{"event": "` + strings.Repeat("A", longestMessage) + `"}`,
+		"no JSON": "hello", "too long": `{"event": "` + strings.Repeat("A", maxMessageBytes) + `"}`,
 	} {
 		t.Run(name, func(t *testing.T) {
-			path := monitor(t, func(_ string, say func(string)) string {
-				say(text)
+			path := monitor(t, func(_ string, send func(string)) string {
+				send(text)
 				return ""
 			})
-			c := dial(t, path, func(Event) {})
+			c := dial(t, path, func(string) {})
 			if err := c.Execute(t.Context(), "query-status", nil, nil); !errors.Is(err, ErrClosed) {
 				t.Fatalf("%v", err)
 			}
@@ -189,9 +190,9 @@ func FuzzMessages(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		ours, theirs := net.Pipe()
-		c := &Client{conn: ours, timeout: wait.Timeout, events: func(Event) {}, done: make(chan struct{}), waiting: map[uint64]chan message{1: make(chan message, 1)}}
+		c := &Client{conn: ours, timeout: wait.Timeout, events: func(string) {}, done: make(chan struct{}), pending: map[uint64]chan message{1: make(chan message, 1)}}
 		go c.read(make(chan struct{}))
-		// An error means that it has hung up.
+		// The write fails if the client has already disconnected.
 		_, _ = theirs.Write([]byte(text + "\n"))
 		theirs.Close()
 		<-c.Done()

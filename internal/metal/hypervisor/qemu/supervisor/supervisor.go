@@ -1,4 +1,4 @@
-// Package supervisor starts processes that outlive the one that starts them.
+// Package supervisor starts processes that outlive the caller.
 package supervisor
 
 import (
@@ -7,29 +7,29 @@ import (
 	"os"
 	"syscall"
 
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/cgroup"
+	"freehold.dev/freehold/internal/kernel/cgroup"
 )
 
 // Service is a process to start.
 type Service struct {
-	// Name is unique among all services that were ever started: of a-z0-9 and '-'.
+	// Name must never be reused. It consists of a-z, 0-9 and '-'.
 	Name        string
 	Description string
 	// Command is an absolute path and its arguments.
 	Command []string
 	// Log is a file that standard output and error are appended to.
 	Log string
-	// Limits are for supervisors that make control groups of their own.
+	// Limits are enforced only by Systemd.
 	Limits cgroup.Limits
 }
 
 var environment = []string{"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C"}
 
-// Detached starts processes in sessions of their own, where no service manager runs. Limits are left to the process.
-// As long as this process lives it is their parent, so it has to reap them.
+// Detached starts each process in a new session, for hosts without systemd. The caller must reap
+// it.
 type Detached struct{}
 
-// Start starts the service and answers its process id.
+// Start starts the service and returns its PID.
 func (Detached) Start(_ context.Context, s Service) (int, error) {
 	null, err := os.Open(os.DevNull)
 	if err != nil {
@@ -54,7 +54,7 @@ func (Detached) Start(_ context.Context, s Service) (int, error) {
 	return pid, p.Release()
 }
 
-// HasSystemd tells whether systemd runs this host.
+// HasSystemd reports whether the host was booted with systemd.
 func HasSystemd() bool {
 	_, err := os.Stat("/run/systemd/system")
 	return !errors.Is(err, os.ErrNotExist)

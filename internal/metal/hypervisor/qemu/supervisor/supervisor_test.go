@@ -21,18 +21,18 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"golang.org/x/sys/unix"
 
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/cgroup"
+	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// systemd is as much of a service manager as a transient unit needs, on a socket of its own.
+// systemd fakes the D-Bus calls needed to start a transient unit.
 type systemd struct {
 	t        *testing.T
 	listener net.Listener
-	// result is what a job comes to ("" for none ever), refusal the error that a start is answered with, main the
-	// process of the unit.
-	result, refusal string
-	main            uint32
+	// result is the job result, or empty if the job never finishes. startError is the D-Bus error
+	// for StartTransientUnit, and mainPID the unit's PID.
+	result, startError string
+	mainPID            uint32
 	// stalled is called after starting a job that never finishes.
 	stalled func()
 
@@ -47,7 +47,7 @@ func newSystemd(t *testing.T) *systemd {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &systemd{t: t, listener: l, result: "done", main: 4711}
+	s := &systemd{t: t, listener: l, result: "done", mainPID: 4711}
 	var running sync.WaitGroup
 	running.Go(func() {
 		for {
@@ -99,16 +99,16 @@ func (s *systemd) serve(conn net.Conn) error {
 		if err != nil {
 			return err
 		}
-		answer := "REJECTED EXTERNAL\r\n"
+		reply := "REJECTED EXTERNAL\r\n"
 		switch word := strings.Fields(line); {
 		case len(word) > 1 && word[0] == "AUTH":
-			answer = "OK 0123456789abcdef0123456789abcdef\r\n"
+			reply = "OK 0123456789abcdef0123456789abcdef\r\n"
 		case word[0] == "NEGOTIATE_UNIX_FD":
-			answer = "AGREE_UNIX_FD\r\n"
+			reply = "AGREE_UNIX_FD\r\n"
 		case word[0] == "BEGIN":
-			begun, answer = true, ""
+			begun, reply = true, ""
 		}
-		if _, err := io.WriteString(conn, answer); err != nil {
+		if _, err := io.WriteString(conn, reply); err != nil {
 			return err
 		}
 	}
@@ -117,13 +117,13 @@ func (s *systemd) serve(conn net.Conn) error {
 		if err != nil {
 			return err
 		}
-		if err := s.answer(conn, call, serial); err != nil {
+		if err := s.handle(conn, call, serial); err != nil {
 			return err
 		}
 	}
 }
 
-func (s *systemd) answer(conn net.Conn, call *godbus.Message, serial uint32) error {
+func (s *systemd) handle(conn net.Conn, call *godbus.Message, serial uint32) error {
 	member, _ := call.Headers[godbus.FieldMember].Value().(string)
 	path := call.Headers[godbus.FieldPath].Value()
 	s.mu.Lock()
@@ -137,19 +137,19 @@ func (s *systemd) answer(conn net.Conn, call *godbus.Message, serial uint32) err
 	case "AddMatch":
 	case "StartTransientUnit":
 		reply.Body = []any{job}
-		if s.refusal != "" {
-			reply.Type, reply.Body = godbus.TypeError, []any{"it is refused"}
-			reply.Headers[godbus.FieldErrorName] = godbus.MakeVariant(s.refusal)
+		if s.startError != "" {
+			reply.Type, reply.Body = godbus.TypeError, []any{"rejected"}
+			reply.Headers[godbus.FieldErrorName] = godbus.MakeVariant(s.startError)
 		}
 	case "Get":
-		reply.Body = []any{godbus.MakeVariant(s.main)}
+		reply.Body = []any{godbus.MakeVariant(s.mainPID)}
 	default:
 		s.t.Errorf("unexpected call of %s", member)
 	}
 	if err := send(conn, reply, serial); err != nil {
 		return err
 	}
-	if member != "StartTransientUnit" || s.refusal != "" {
+	if member != "StartTransientUnit" || s.startError != "" {
 		return nil
 	}
 	if s.result == "" {
@@ -187,10 +187,10 @@ func send(conn net.Conn, m *godbus.Message, serial uint32) error {
 
 var service = Service{
 	Name: "freehold-3-0a1b", Description: "Freehold virtual machine web-1", Command: []string{"/usr/bin/metald", "vm-exec", "/base/vms/web-1"},
-	Log: "/base/vms/web-1/qemu.log", Limits: cgroup.Limits{CPUMillicores: 1500, MemoryBytes: 1 << 30},
+	Log: "/base/vms/web-1/qemu.log", Limits: cgroup.Limits{CPUMillicores: 1500, CPUWeight: 150, MemoryBytes: 1 << 30},
 }
 
-func TestAUnitIsAskedForAndItsProcessAnswered(t *testing.T) {
+func TestSystemdStart(t *testing.T) {
 	s := newSystemd(t)
 	pid, err := Systemd{Connect: s.connect}.Start(t.Context(), service)
 	if err != nil || pid != 4711 {
@@ -219,18 +219,18 @@ func TestAUnitIsAskedForAndItsProcessAnswered(t *testing.T) {
 	}
 }
 
-func TestAUnitThatDoesNotStartIsAnError(t *testing.T) {
-	for name, spoil := range map[string]func(*systemd){
-		"a failed job":    func(s *systemd) { s.result = "failed" },
-		"a refusal":       func(s *systemd) { s.refusal = "org.freedesktop.systemd1.UnitExists" },
-		"no process":      func(s *systemd) { s.main = 0 },
-		"no bus":          func(s *systemd) { s.listener.Close() },
-		"a job for ever":  func(s *systemd) { s.result = "" },
-		"a wrong message": func(s *systemd) { s.result, s.refusal = "", "org.freedesktop.DBus.Error.InvalidArgs" },
+func TestSystemdStartErrors(t *testing.T) {
+	for name, injectFault := range map[string]func(*systemd){
+		"a failed job":      func(s *systemd) { s.result = "failed" },
+		"unit exists":       func(s *systemd) { s.startError = "org.freedesktop.systemd1.UnitExists" },
+		"no process":        func(s *systemd) { s.mainPID = 0 },
+		"no bus":            func(s *systemd) { s.listener.Close() },
+		"stalled job":       func(s *systemd) { s.result = "" },
+		"invalid arguments": func(s *systemd) { s.result, s.startError = "", "org.freedesktop.DBus.Error.InvalidArgs" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newSystemd(t)
-			spoil(s)
+			injectFault(s)
 			ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 			defer cancel()
 			// The delay lets Start reach its wait for the job; the outcome does not depend on it.
@@ -242,7 +242,7 @@ func TestAUnitThatDoesNotStartIsAnError(t *testing.T) {
 	}
 }
 
-func TestADetachedProcessHasASessionOfItsOwn(t *testing.T) {
+func TestDetachedStart(t *testing.T) {
 	log := filepath.Join(t.TempDir(), "log")
 	pid, err := Detached{}.Start(t.Context(), Service{Command: []string{"/bin/sh", "-c", "echo said; echo wrong >&2; pwd; read x; cut -d' ' -f6 /proc/self/stat"}, Log: log})
 	if err != nil {
@@ -256,13 +256,13 @@ func TestADetachedProcessHasASessionOfItsOwn(t *testing.T) {
 	}
 	out, err := os.ReadFile(log)
 	if err != nil || string(out) != fmt.Sprintf("said\nwrong\n/\n%d\n", pid) {
-		t.Errorf("it left %q: %v", out, err)
+		t.Errorf("log = %q, %v", out, err)
 	}
 	info, err := os.Stat(log)
 	if err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("the log's mode is %v: %v", info.Mode(), err)
 	}
 	if _, err := (Detached{}).Start(t.Context(), Service{Command: []string{"/nowhere/program"}, Log: log}); err == nil {
-		t.Error("what is not there was started")
+		t.Error("Start succeeded with a missing binary")
 	}
 }

@@ -9,19 +9,19 @@ import (
 	godbus "github.com/godbus/dbus/v5"
 )
 
-// Systemd starts services as transient units, which are systemd's children: a stop of this process's own unit does not
-// touch them. A unit goes when its process ends, whatever the result.
+// Systemd starts services as transient units, so stopping the caller's unit does not affect them. A
+// unit is removed when its process exits.
 type Systemd struct {
-	// Connect is dbus.NewWithContext, but for tests.
+	// Connect defaults to dbus.NewWithContext.
 	Connect func(context.Context) (*dbus.Conn, error)
 }
 
-// Slice is the systemd slice that all services are in.
+// Slice is the systemd slice that contains all services.
 const Slice = "freehold.slice"
 
 var errStart = errors.New("systemd did not start the unit")
 
-// Start starts the service and answers its process id.
+// Start starts the service and returns its PID.
 func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
 	connect := s.Connect
 	if connect == nil {
@@ -45,13 +45,13 @@ func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
 	case <-ctx.Done():
 		return 0, fmt.Errorf("start unit %s: %w", unit, ctx.Err())
 	}
-	main, err := conn.GetUnitTypePropertyContext(ctx, unit, "Service", "MainPID")
+	mainPID, err := conn.GetUnitTypePropertyContext(ctx, unit, "Service", "MainPID")
 	if err != nil {
 		return 0, fmt.Errorf("unit %s: %w", unit, err)
 	}
-	pid, ok := main.Value.Value().(uint32)
+	pid, ok := mainPID.Value.Value().(uint32)
 	if !ok || pid == 0 {
-		return 0, fmt.Errorf("%w: %s: its process ended at once", errStart, unit)
+		return 0, fmt.Errorf("%w: %s: process exited immediately", errStart, unit)
 	}
 	return int(pid), nil
 }
@@ -62,7 +62,7 @@ func properties(v Service) []dbus.Property {
 	}
 	return []dbus.Property{
 		dbus.PropDescription(v.Description),
-		// exec: the job is done when the program runs, so there is a process to name.
+		// With Type=exec, MainPID is set by the time the job completes.
 		dbus.PropType("exec"),
 		dbus.PropExecStart(v.Command, false),
 		dbus.PropSlice(Slice),
@@ -70,12 +70,12 @@ func properties(v Service) []dbus.Property {
 		set("StandardInput", "null"),
 		set("StandardOutputFileToAppend", v.Log),
 		set("StandardErrorFileToAppend", v.Log),
-		// process: who else gets into the group is not systemd's to kill.
+		// Do not kill other processes that join the cgroup.
 		set("KillMode", "process"),
 		set("Restart", "no"),
 		set("CollectMode", "inactive-or-failed"),
 		set("CPUQuotaPerSecUSec", uint64(v.Limits.CPUMillicores)*1000),
-		set("CPUWeight", uint64(v.Limits.Weight())),
+		set("CPUWeight", uint64(v.Limits.CPUWeight)),
 		set("MemoryMax", uint64(v.Limits.MemoryBytes)),
 		set("LimitCORE", uint64(0)),
 	}

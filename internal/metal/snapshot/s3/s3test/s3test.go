@@ -1,4 +1,4 @@
-// Package s3test runs an S3-compatible server for tests: versitygw on a folder.
+// Package s3test runs versitygw, an S3-compatible server, for tests.
 package s3test
 
 import (
@@ -20,7 +20,7 @@ import (
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/internal/metal/snapshot"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -31,20 +31,20 @@ const (
 	bucket = "snapshots"
 )
 
-// Server has one bucket.
+// Server is an S3 server with one bucket.
 type Server struct {
-	// URL of the server, without a slash at its end.
+	// URL is the base URL, without a trailing slash.
 	URL string
 
 	t testing.TB
 }
 
-// New starts a server, which ends with the test. FREEHOLD_VERSITYGW is the program.
+// New runs the binary named by FREEHOLD_VERSITYGW until the test ends.
 func New(t testing.TB) *Server {
 	t.Helper()
-	program := os.Getenv("FREEHOLD_VERSITYGW")
-	if program == "" {
-		t.Fatal("FREEHOLD_VERSITYGW is not set: run this by make test-integration, or with FREEHOLD_VERSITYGW=$(tools/need.sh versitygw)")
+	binary := os.Getenv("FREEHOLD_VERSITYGW")
+	if binary == "" {
+		t.Fatal("FREEHOLD_VERSITYGW is not set: use make test-integration, or set it to $(tools/need.sh versitygw)")
 	}
 	dir := t.TempDir()
 	data, meta := filepath.Join(dir, "data"), filepath.Join(dir, "meta")
@@ -53,7 +53,7 @@ func New(t testing.TB) *Server {
 			t.Fatal(err)
 		}
 	}
-	cmd := exec.CommandContext(context.Background(), program, "--port", "127.0.0.1:0", "--quiet", "posix", "--sidecar", meta, data)
+	cmd := exec.CommandContext(context.Background(), binary, "--port", "127.0.0.1:0", "--quiet", "posix", "--sidecar", meta, data)
 	cmd.Dir = dir
 	cmd.Env = []string{"ROOT_ACCESS_KEY=" + access, "ROOT_SECRET_KEY=" + secret, "HOME=" + dir}
 	if err := cmd.Start(); err != nil {
@@ -64,7 +64,7 @@ func New(t testing.TB) *Server {
 		_ = cmd.Wait()
 	})
 	port := wait.Until(t, "versitygw listens on a port", func() (int, bool) {
-		port := listening(cmd.Process.Pid)
+		port := listenPort(cmd.Process.Pid)
 		return port, port != 0
 	})
 	s := &Server{t: t, URL: "http://127.0.0.1:" + strconv.Itoa(port)}
@@ -72,16 +72,16 @@ func New(t testing.TB) *Server {
 	return s
 }
 
-// listening answers the TCP port that a process listens on, or 0: it was told to take any.
-func listening(pid int) int {
-	folder := fmt.Sprintf("/proc/%d/fd", pid)
-	fds, err := os.ReadDir(folder)
+// listenPort returns the TCP port that a process listens on, or 0.
+func listenPort(pid int) int {
+	dir := fmt.Sprintf("/proc/%d/fd", pid)
+	fds, err := os.ReadDir(dir)
 	if err != nil {
 		return 0
 	}
 	sockets := map[string]bool{}
 	for _, fd := range fds {
-		if to, err := os.Readlink(filepath.Join(folder, fd.Name())); err == nil && strings.HasPrefix(to, "socket:[") {
+		if to, err := os.Readlink(filepath.Join(dir, fd.Name())); err == nil && strings.HasPrefix(to, "socket:[") {
 			sockets[strings.Trim(to, "socket:[]")] = true
 		}
 	}
@@ -91,7 +91,7 @@ func listening(pid int) int {
 	}
 	for line := range strings.Lines(string(table)) {
 		f := strings.Fields(line)
-		if len(f) < 10 || f[3] != "0A" || !sockets[f[9]] { // 0A: it listens
+		if len(f) < 10 || f[3] != "0A" || !sockets[f[9]] { // 0A is TCP_LISTEN
 			continue
 		}
 		_, port, _ := strings.Cut(f[1], ":")
@@ -103,54 +103,49 @@ func listening(pid int) int {
 	return 0
 }
 
-// Begin begins a multipart upload of the object, and answers signed URLs for it. They lead to base instead of the server
-// itself where base is given, and hold until the time is over.
-func (s *Server) Begin(object, base string, partBytes int64, parts int, valid time.Duration) snapshot.ArtifactUpload {
+// Begin creates a multipart upload and returns its presigned URLs. If base is not empty, the URLs
+// point to that proxy instead of the server.
+func (s *Server) Begin(object, base string, partBytes int64, parts int, valid time.Duration) metalv1.ArtifactUpload {
 	s.t.Helper()
 	var begun struct {
 		UploadID string `xml:"UploadId"`
 	}
 	if err := xml.Unmarshal(s.do(http.MethodPost, "/"+bucket+"/"+object, url.Values{"uploads": {""}}), &begun); err != nil || begun.UploadID == "" {
-		s.t.Fatalf("no upload was begun: %v", err)
+		s.t.Fatalf("create multipart upload: %v", err)
 	}
-	return s.Sign(object, begun.UploadID, base, partBytes, parts, valid)
+	return s.sign(object, begun.UploadID, base, partBytes, parts, time.Now(), valid)
 }
 
-// Sign answers signed URLs for an upload that was begun.
-func (s *Server) Sign(object, uploadID, base string, partBytes int64, parts int, valid time.Duration) snapshot.ArtifactUpload {
-	return s.sign(object, uploadID, base, partBytes, parts, time.Now(), valid)
-}
-
-// Expired answers signed URLs that held until an hour ago.
-func (s *Server) Expired(object, uploadID string, partBytes int64, parts int) snapshot.ArtifactUpload {
+// Expired returns presigned URLs that expired an hour ago.
+func (s *Server) Expired(object, uploadID string, partBytes int64, parts int) metalv1.ArtifactUpload {
 	return s.sign(object, uploadID, "", partBytes, parts, time.Now().Add(-2*time.Hour), time.Hour)
 }
 
-func (s *Server) sign(object, uploadID, base string, partBytes int64, parts int, at time.Time, valid time.Duration) snapshot.ArtifactUpload {
+func (s *Server) sign(object, uploadID, base string, partBytes int64, parts int, at time.Time, valid time.Duration) metalv1.ArtifactUpload {
 	path := "/" + bucket + "/" + object
-	u := snapshot.ArtifactUpload{
+	u := metalv1.ArtifactUpload{
 		UploadID: uploadID, PartSizeBytes: partBytes,
-		CompleteURL: s.signed(http.MethodPost, base, path, url.Values{"uploadId": {uploadID}}, at, valid),
+		CompleteURL: s.presign(http.MethodPost, base, path, url.Values{"uploadId": {uploadID}}, at, valid),
 	}
 	for n := 1; n <= parts; n++ {
 		query := url.Values{"uploadId": {uploadID}, "partNumber": {strconv.Itoa(n)}}
-		u.Parts = append(u.Parts, snapshot.PartTarget{Number: n, URL: s.signed(http.MethodPut, base, path, query, at, valid)})
+		u.Parts = append(u.Parts, metalv1.PartTarget{Number: n, URL: s.presign(http.MethodPut, base, path, query, at, valid)})
 	}
 	return u
 }
 
-// URLOf is a signed URL to read the object.
+// URLOf returns a presigned URL that downloads the object.
 func (s *Server) URLOf(object string) string {
-	return s.signed(http.MethodGet, "", "/"+bucket+"/"+object, nil, time.Now(), time.Hour)
+	return s.presign(http.MethodGet, "", "/"+bucket+"/"+object, nil, time.Now(), time.Hour)
 }
 
-// Object answers the object's bytes.
+// Object returns the object's contents.
 func (s *Server) Object(object string) []byte {
 	s.t.Helper()
 	return s.do(http.MethodGet, "/"+bucket+"/"+object, nil)
 }
 
-// Abort gives an upload up.
+// Abort aborts a multipart upload.
 func (s *Server) Abort(object, uploadID string) {
 	s.t.Helper()
 	s.do(http.MethodDelete, "/"+bucket+"/"+object, url.Values{"uploadId": {uploadID}})
@@ -160,7 +155,7 @@ func (s *Server) do(method, path string, query url.Values) []byte {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, s.signed(method, "", path, query, time.Now(), time.Hour), http.NoBody)
+	req, err := http.NewRequestWithContext(ctx, method, s.presign(method, "", path, query, time.Now(), time.Hour), http.NoBody)
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -179,8 +174,9 @@ func (s *Server) do(method, path string, query url.Values) []byte {
 	return body.Bytes()
 }
 
-// signed answers a presigned URL, by AWS' signature version 4. The host that is signed is always the server's.
-func (s *Server) signed(method, base, path string, query url.Values, at time.Time, valid time.Duration) string {
+// presign returns a URL signed with AWS Signature Version 4. The signed host is the server's, even
+// if base is set.
+func (s *Server) presign(method, base, path string, query url.Values, at time.Time, valid time.Duration) string {
 	day, now := at.UTC().Format("20060102"), at.UTC().Format("20060102T150405Z")
 	scope := day + "/" + region + "/s3/aws4_request"
 	q := url.Values{

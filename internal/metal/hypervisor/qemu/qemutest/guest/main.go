@@ -1,14 +1,14 @@
-// Command guest is the init of a guest to test hypervisors with. It says "ready BOOT-ID" on the serial port, and then
-// does what lines there ask for, answering each by one line that starts with "= ":
+// Command guest is the init process of the test guest. It prints "ready BOOT-ID" on the serial
+// port, then reads one command per line and replies with a line that starts with "= ":
 //
-//	boot                  the boot id
-//	size                  the bytes of the disk
-//	disks                 serial numbers of the disks, in the order of their letters
-//	write AT LENGTH SEED  fills a range of the disk, in multiples of 4096, and waits until it is written
-//	sum AT LENGTH         the SHA-256 of a range
-//	poweroff, reboot      no answer
+//	boot                  print the boot ID
+//	size                  print the disk size in bytes
+//	disks                 print the disk serial numbers in device order
+//	write AT LENGTH SEED  synchronously fill a 4096-aligned range of the disk
+//	sum AT LENGTH         print the SHA-256 of a range
+//	poweroff, reboot      no reply
 //
-// The power button powers it off, unless the kernel's command line has "deaf".
+// The power button powers the guest off.
 package main
 
 import (
@@ -40,17 +40,17 @@ const (
 func main() {
 	port, err := setUp()
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "guest:", err) //nolint:errcheck // there is nowhere else to say it
+		fmt.Fprintln(os.Stderr, "guest:", err)
 		_ = unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
 	}
 	fmt.Fprintf(port, "ready %s\n", boot())
 	lines := bufio.NewScanner(port)
 	for lines.Scan() {
-		answer, err := obey(strings.Fields(lines.Text()))
+		reply, err := execute(strings.Fields(lines.Text()))
 		if err != nil {
-			answer = "error: " + err.Error()
+			reply = "error: " + err.Error()
 		}
-		fmt.Fprintf(port, "= %s\n", answer)
+		fmt.Fprintf(port, "= %s\n", reply)
 	}
 }
 
@@ -77,18 +77,12 @@ func setUp() (*os.File, error) {
 			return nil, fmt.Errorf("%s: %w", path, err)
 		}
 	}
-	cmdline, err := os.ReadFile("/proc/cmdline")
+	events, err := filepath.Glob("/dev/input/event*")
 	if err != nil {
 		return nil, err
 	}
-	if !slices.Contains(strings.Fields(string(cmdline)), "deaf") {
-		events, err := filepath.Glob("/dev/input/event*")
-		if err != nil {
-			return nil, err
-		}
-		for _, path := range events {
-			go listen(path)
-		}
+	for _, path := range events {
+		go watchPowerButton(path)
 	}
 	port, err := os.OpenFile("/dev/ttyS0", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
@@ -104,7 +98,7 @@ func setUp() (*os.File, error) {
 	return port, unix.IoctlSetTermios(int(port.Fd()), unix.TCSETS, t)
 }
 
-func listen(path string) {
+func watchPowerButton(path string) {
 	f, err := os.Open(path)
 	if err != nil {
 		return
@@ -129,7 +123,7 @@ func boot() string {
 	return strings.TrimSpace(string(id))
 }
 
-func obey(words []string) (string, error) {
+func execute(words []string) (string, error) {
 	if len(words) == 0 {
 		return "", nil
 	}
@@ -187,16 +181,16 @@ func disks() (string, error) {
 	return strings.Join(serials, " "), nil
 }
 
-// write is direct: each block has reached the host's file when it returns.
+// write uses direct I/O so that the data has reached the host when it returns.
 func write(at, length int64, seed uint64) error {
 	f, err := os.OpenFile("/dev/vda", os.O_WRONLY|unix.O_DIRECT|unix.O_SYNC, 0)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	room := make([]byte, 2*block)
-	skip := block - int(uintptr(unsafe.Pointer(&room[0]))%block) //nolint:gosec // direct I/O wants aligned memory
-	buffer := room[skip : skip+block]
+	unaligned := make([]byte, 2*block)
+	skip := block - int(uintptr(unsafe.Pointer(&unaligned[0]))%block) //nolint:gosec // direct I/O wants aligned memory
+	buffer := unaligned[skip : skip+block]
 	bytes := content.Of(seed)
 	for end := at + length; at < end; at += block {
 		if _, err := bytes.Read(buffer); err != nil {

@@ -1,4 +1,4 @@
-// Package content is what test guests write, known on both sides by a number.
+// Package content generates the same test data in the guest and on the host.
 package content
 
 import (
@@ -7,7 +7,7 @@ import (
 	"math/rand/v2"
 )
 
-// Of answers endless bytes, which a seed stands for.
+// Of returns an infinite pseudorandom stream determined by seed.
 func Of(seed uint64) io.Reader {
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)

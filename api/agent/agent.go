@@ -1,0 +1,189 @@
+// Package agent defines the wire types of the protocol between a node's agent and the hub
+// (/agent/v1). Import it as agentv1.
+package agent
+
+import (
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+)
+
+// The range of protocol versions that the hub accepts. Agents send ProtocolVersion.
+const (
+	ProtocolVersion    = 1
+	MinProtocolVersion = 1
+)
+
+const (
+	// HeartbeatInterval is how often an agent reports when nothing changes.
+	HeartbeatInterval = 15 * time.Second
+	// FullReportInterval is how often an agent sends an unsolicited full report. It bounds how long
+	// a delayed report can leave the hub with stale state.
+	FullReportInterval = 10 * time.Minute
+)
+
+// EnrollRequest binds a node to the agent's key (POST /agent/v1/enroll). It can be retried with the
+// same token and key until the token expires.
+type EnrollRequest struct {
+	NodeID          string            `json:"node_id"`
+	EnrollmentToken string            `json:"enrolment_token"`
+	ProtocolVersion int               `json:"protocol_version"`
+	AgentVersion    string            `json:"agent_version"`
+	PublicKey       string            `json:"public_key" doc:"Base64-encoded Ed25519 public key."`
+	Labels          map[string]string `json:"labels,omitempty"`
+	Capabilities    []string          `json:"capabilities,omitempty" doc:"Features that the agent supports: benthos, process, cgroup."`
+	BootID          string            `json:"boot_id"`
+	BootSeq         int64             `json:"boot_seq"`
+}
+
+// EnrollResponse carries the credentials of a newly enrolled node.
+type EnrollResponse struct {
+	Session
+	RefreshCredential string `json:"refresh_credential" doc:"Renews sessions, together with the node's key, until the node is re-enrolled or deleted."`
+}
+
+// Session holds the bearer token for all requests except enrollment and renewal.
+type Session struct {
+	SessionToken string    `json:"session_token"`
+	ExpiresAt    time.Time `json:"expires_at"`
+	// ExpiresIn is the lifetime in seconds, which does not depend on the node's clock.
+	ExpiresIn int `json:"expires_in"`
+}
+
+// SessionRequest renews a session (POST /agent/v1/session). Without Challenge and Signature, the
+// hub responds 401 with details.challenge. Signature is the base64-encoded signature of
+// [SessionStatement].
+type SessionRequest struct {
+	NodeID            string   `json:"node_id"`
+	RefreshCredential string   `json:"refresh_credential"`
+	BootID            string   `json:"boot_id"`
+	BootSeq           int64    `json:"boot_seq"`
+	ProtocolVersion   int      `json:"protocol_version"`
+	AgentVersion      string   `json:"agent_version"`
+	Capabilities      []string `json:"capabilities,omitempty"`
+	Challenge         string   `json:"challenge,omitempty"`
+	Signature         string   `json:"signature,omitempty"`
+}
+
+// Report carries a node's observed state (POST /agent/v1/reports). ReportSeq increases within a
+// boot, which is one run of the agent process. A full report lists every stream, including
+// tombstones; other reports list only changes and metrics. A boot's first report must be full.
+type Report struct {
+	BootID    string          `json:"boot_id"`
+	BootSeq   int64           `json:"boot_seq"`
+	ReportSeq int64           `json:"report_seq"`
+	Full      bool            `json:"full,omitempty"`
+	Streams   []StreamReport  `json:"streams,omitempty"`
+	Attempts  []AttemptReport `json:"attempts,omitempty"`
+}
+
+// StreamReport is the state of one stream.
+type StreamReport struct {
+	StreamID           string         `json:"stream_id"`
+	State              hubv1.State    `json:"state"`
+	Generation         int64          `json:"generation"`
+	ConfigVersion      string         `json:"config_version,omitempty"`
+	ConfigDigest       string         `json:"config_digest,omitempty" doc:"Digest of the content in use. A hub restored from a backup may reuse config version names."`
+	CompletedActions   []string       `json:"completed_actions,omitempty"`
+	InterruptedActions []string       `json:"interrupted_actions,omitempty"`
+	Error              *hubv1.Failure `json:"error,omitempty"`
+	Metrics            *hubv1.Metrics `json:"metrics,omitempty"`
+}
+
+// AttemptReport is the progress of a command: acknowledged (stored durably; repeated while it
+// runs), succeeded or failed. The hub ignores reports for attempts that have ended.
+type AttemptReport struct {
+	AttemptID string             `json:"attempt_id"`
+	State     hubv1.AttemptState `json:"state"`
+	Failure   *hubv1.Failure     `json:"failure,omitempty"`
+}
+
+// ReportResponse acknowledges a report.
+type ReportResponse struct {
+	AcceptedSeq  int64 `json:"accepted_seq"`
+	FullRequired bool  `json:"full_required"`
+}
+
+// Cursor orders the reports of a node.
+type Cursor struct {
+	BootSeq   int64 `json:"boot_seq"`
+	ReportSeq int64 `json:"report_seq"`
+}
+
+// Before reports whether c is older than o.
+func (c Cursor) Before(o Cursor) bool {
+	return c.BootSeq < o.BootSeq || c.BootSeq == o.BootSeq && c.ReportSeq < o.ReportSeq
+}
+
+// Commands is the response to the long poll (GET /agent/v1/commands?wait=30s).
+type Commands struct {
+	Commands     []Command `json:"commands"`
+	FullRequired bool      `json:"full_required"`
+	Requests     []Request `json:"requests,omitempty"`
+}
+
+// Command instructs the node to apply a generation of a stream.
+type Command struct {
+	AttemptID     string      `json:"attempt_id"`
+	IntentID      string      `json:"intent_id"`
+	StreamID      string      `json:"stream_id"`
+	Generation    int64       `json:"generation"`
+	State         hubv1.State `json:"state"`
+	ConfigVersion string      `json:"config_version,omitempty"`
+	// Digest of the config version's content.
+	Digest string `json:"digest,omitempty"`
+	// ActionID requests a restart, which the node runs at most once.
+	ActionID  string    `json:"action_id,omitempty"`
+	ExpiresAt time.Time `json:"expires_at"`
+	// ExpiresInMS is measured from receipt, on the node's monotonic clock.
+	ExpiresInMS int64 `json:"expires_in_ms"`
+}
+
+// Request asks the node for data that the hub does not store. The node may respond by posting a
+// [LogResponse] to /agent/v1/requests/{request_id}.
+type Request struct {
+	RequestID string `json:"request_id"`
+	// Kind is "logs".
+	Kind     string `json:"kind"`
+	StreamID string `json:"stream_id"`
+	// After is the cursor to resume from. Zero selects the last Limit lines.
+	After int64 `json:"after"`
+	Limit int   `json:"limit"`
+	// WaitMS is how long to wait for a line when there is none.
+	WaitMS int64 `json:"wait_ms"`
+}
+
+// LogResponse is a range of a stream's log.
+type LogResponse struct {
+	Lines []hubv1.LogLine `json:"lines"`
+	// Next is the cursor after the last line. Cursors are never reused, even across agent restarts.
+	Next int64 `json:"next"`
+	// Error is set if the log is unavailable, for example because the stream does not exist.
+	Error string `json:"error,omitempty"`
+}
+
+// ConfigContent is the response to GET /agent/v1/config-versions/{id}.
+type ConfigContent struct {
+	ConfigVersion string       `json:"config_version"`
+	Engine        hubv1.Engine `json:"engine"`
+	Digest        string       `json:"digest"`
+	Content       string       `json:"content"`
+}
+
+// Error codes of the agent API, in addition to those of the operator API.
+const (
+	CodeEnrollmentRefused   = "enrolment_refused"    // the token is invalid, expired or already used
+	CodeStaleReport         = "stale_report"         // the details hold the latest Cursor
+	CodeFullReportRequired  = "full_report_required" // a boot's first report was not full
+	CodeSessionExpired      = "session_expired"      // renew the session
+	CodeSessionSuperseded   = "session_superseded"   // a newer boot of this node exists
+	CodeIdentityConflict    = "identity_conflict"    // another agent uses this node's identity
+	CodeNotEnrolled         = "not_enrolled"         // the node was deleted or re-enrolled
+	CodeProtocolUnsupported = "protocol_unsupported"
+	CodeChallenge           = "challenge_required"
+)
+
+// SessionStatement returns the message that a node signs to renew its session.
+func SessionStatement(nodeID, bootID, challenge string) []byte {
+	return []byte("freehold agent session\n" + nodeID + "\n" + bootID + "\n" + challenge)
+}

@@ -1,0 +1,86 @@
+// Package cloud defines the wire types of the Cloud API: tenants and their resources.
+package cloud
+
+// Well-known labels. Clients set LabelRole on node groups; the server sets the others.
+const (
+	LabelTenant    = "rezuscloud.io/tenant"
+	LabelRole      = "rezuscloud.io/role"
+	LabelNodeGroup = "rezuscloud.io/node-group"
+	LabelProvider  = "rezuscloud.io/provider"
+)
+
+// Well-known annotations.
+const (
+	// AnnotationDeleteMachine marks a machine to be removed first in a scale-down.
+	AnnotationDeleteMachine = "rezuscloud.io/delete-machine"
+	// AnnotationReplaceMachines, if "true" on a node group, replaces machines that were created
+	// from an earlier providerConfig, one at a time.
+	AnnotationReplaceMachines = "rezuscloud.io/replace-machines"
+	// AnnotationSlot is the index of the slot that a machine occupies in its node group, from "0".
+	AnnotationSlot = "rezuscloud.io/slot"
+)
+
+// Finalizers. Each is removed by the controller that performs the cleanup.
+const (
+	FinalizerMachines = "rezuscloud.io/machines" // tenants, node groups: deprovision the machines
+	FinalizerSecrets  = "rezuscloud.io/secrets"  // tenants: delete the state, key and cached secrets
+	FinalizerTeardown = "rezuscloud.io/teardown" // machines: leave etcd, reset, destroy
+)
+
+// Role is a machine's role in its cluster, the value of LabelRole, and Talos' machine type.
+type Role string
+
+// Machine roles.
+const (
+	RoleControlPlane Role = "controlplane"
+	RoleWorker       Role = "worker"
+)
+
+// Phase is the lifecycle phase of a tenant or node group, derived from its machines.
+type Phase string
+
+// Lifecycle phases.
+const (
+	PhaseForming   Phase = "forming"
+	PhaseActive    Phase = "active"
+	PhaseShrinking Phase = "shrinking"
+	PhaseRemoving  Phase = "removing"
+)
+
+// Condition types of tenants and node groups.
+const (
+	// ConditionApplied is True if the last apply succeeded. Otherwise it carries the first error.
+	ConditionApplied = "Applied"
+	// ConditionUpdating is True during a rolling update and reports its progress. With the reason
+	// Stopped, it names the machine that failed.
+	ConditionUpdating = "Updating"
+	// ConditionMachinesUnreachable is True if machines are unreachable, and names them.
+	ConditionMachinesUnreachable = "MachinesUnreachable"
+	// ConditionMachinesMissing is True if fewer machines are available than requested.
+	ConditionMachinesMissing = "MachinesMissing"
+	// ConditionAPINotReady is True if the control-plane machines are ready but the Kubernetes API
+	// is not.
+	ConditionAPINotReady = "APINotReady"
+	// ConditionCAExpiring is True if one of the tenant's CAs expires soon.
+	ConditionCAExpiring = "AuthorityEnds"
+	// ConditionEtcdUnhealthy is True if etcd is unhealthy.
+	ConditionEtcdUnhealthy = "EtcdUnhealthy"
+	// ConditionBlocked is True if a plan would destroy resources unexpectedly and requires
+	// approval.
+	ConditionBlocked = "Blocked"
+	// ConditionDrifted is True if resources were changed outside Freehold.
+	ConditionDrifted = "Drifted"
+)
+
+// InlinePatch is a Talos config patch embedded in a tenant or node group.
+type InlinePatch struct {
+	Name  string `json:"name" doc:"A DNS-1123 label that is unique in the list."`
+	Patch string `json:"patch" doc:"YAML or JSON: partial Talos documents (strategic merge), or a list of JSON6902 operations."`
+}
+
+// MachineCounts counts the machines of a tenant or node group.
+type MachineCounts struct {
+	Total     int `json:"total"`
+	Healthy   int `json:"healthy"`
+	Connected int `json:"connected"`
+}

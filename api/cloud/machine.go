@@ -1,0 +1,95 @@
+package cloud
+
+import (
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Machine is a physical or virtual machine.
+type Machine = meta.Resource[MachineSpec, MachineStatus]
+
+// MachineSpec is projected from the tenant's OpenTofu state or, for an unassigned machine, set at
+// registration.
+type MachineSpec struct {
+	ManagementAddress string   `json:"managementAddress" doc:"The address of the Talos API: host or host:port (default port 50000). Immutable while the machine belongs to a tenant."`
+	Connected         bool     `json:"connected" readOnly:"true" doc:"A copy of status.connected."`
+	Restart           *Restart `json:"restart,omitempty" readOnly:"true" doc:"The most recent restart request and its progress."`
+}
+
+// Stage is the lifecycle stage of a machine.
+type Stage string
+
+// Machine stages.
+const (
+	StageInitializing Stage = "initializing" // Talos booting, no config applied yet
+	StageInstalling   Stage = "installing"
+	StageConfiguring  Stage = "configuring" // config applied, services starting
+	StageReady        Stage = "ready"
+	StageRestarting   Stage = "restarting"
+	StageStopping     Stage = "stopping"
+	StageOff          Stage = "off"
+	StageUpdating     Stage = "updating"
+	StageRemoving     Stage = "removing"
+)
+
+// MachineStatus is the last observed state of a machine.
+type MachineStatus struct {
+	Connected          bool             `json:"connected" doc:"Whether the Talos API is reachable."`
+	Stage              Stage            `json:"stage,omitempty" doc:"One of initializing, installing, configuring, ready, restarting, stopping, off, updating or removing."`
+	Ready              bool             `json:"ready" doc:"Whether all services are healthy."`
+	Role               Role             `json:"role,omitempty" doc:"The role that the machine is configured with."`
+	TalosVersion       string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
+	KubernetesVersion  string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
+	ConfigUpToDate     bool             `json:"configUpToDate" doc:"Whether the machine runs the desired configuration."`
+	ConfigDigest       string           `json:"configDigest,omitempty" doc:"A digest of the running configuration. It reveals no secrets."`
+	Maintenance        bool             `json:"maintenance" doc:"Whether the machine is in maintenance mode, waiting for a configuration."`
+	Hardware           Hardware         `json:"hardware,omitzero" doc:"The CPUs, memory and disks."`
+	Network            Network          `json:"network,omitzero" doc:"The hostname, addresses and gateways."`
+	Schematic          Schematic        `json:"schematic,omitzero" doc:"The image schematic and its extensions."`
+	LastError          string           `json:"lastError" doc:"The most recent error, if any."`
+	DisconnectedAt     *time.Time       `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
+	BootID             string           `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
+	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
+	Conditions         []meta.Condition `json:"conditions,omitempty"`
+}
+
+// Hardware is the hardware that a machine reports.
+type Hardware struct {
+	UUID          string         `json:"uuid,omitempty"`
+	Processors    []Processor    `json:"processors,omitempty"`
+	MemoryModules []MemoryModule `json:"memoryModules,omitempty"`
+	BlockDevices  []BlockDevice  `json:"blockDevices,omitempty"`
+}
+
+// Processor is one CPU socket.
+type Processor struct {
+	CoreCount   int    `json:"coreCount"`
+	Description string `json:"description,omitempty"`
+}
+
+// MemoryModule is one module; its size is in MiB.
+type MemoryModule struct {
+	SizeMB int `json:"sizeMb"`
+}
+
+// BlockDevice is one disk; its size is in bytes.
+type BlockDevice struct {
+	Name       string `json:"name,omitempty"`
+	Size       int64  `json:"size"`
+	Type       string `json:"type,omitempty"`
+	SystemDisk bool   `json:"systemDisk"`
+}
+
+// Network is the network configuration that a machine reports.
+type Network struct {
+	Hostname        string   `json:"hostname,omitempty"`
+	Addresses       []string `json:"addresses,omitempty"`
+	DefaultGateways []string `json:"defaultGateways,omitempty"`
+}
+
+// Schematic identifies the Image Factory schematic that a machine was installed from.
+type Schematic struct {
+	ID         string   `json:"id,omitempty"`
+	Extensions []string `json:"extensions,omitempty"`
+}

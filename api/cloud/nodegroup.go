@@ -1,0 +1,29 @@
+package cloud
+
+import (
+	"encoding/json"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// NodeGroup is a set of machines of one role in a tenant.
+type NodeGroup = meta.Resource[NodeGroupSpec, NodeGroupStatus]
+
+// NodeGroupSpec is the desired state of a node group.
+type NodeGroupSpec struct {
+	Count          int             `json:"count" required:"true" doc:"The number of machines, at most 1000."`
+	ProviderClass  string          `json:"providerClass" doc:"The provider module that supplies the machines, such as metal or openstack. Immutable."`
+	ProviderConfig json.RawMessage `json:"providerConfig,omitempty" doc:"Provider-specific settings. The provider's status.configSchema describes them."`
+	TalosVersion   string          `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
+	MaxUnavailable int             `json:"maxUnavailable,omitempty" minimum:"0" doc:"The number of workers that a rolling update changes at once. Defaults to 1. Control-plane machines are always updated one at a time."`
+	ConfigPatches  []InlinePatch   `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after all others."`
+}
+
+// NodeGroupStatus is the observed state of a node group.
+type NodeGroupStatus struct {
+	Phase              Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
+	Ready              bool             `json:"ready" doc:"Whether all expected machines are healthy."`
+	Machines           MachineCounts    `json:"machines" doc:"Machine counts."`
+	Conditions         []meta.Condition `json:"conditions,omitempty" doc:"Observations of the node group's state, including Ready."`
+	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
+}

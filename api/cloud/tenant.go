@@ -1,0 +1,54 @@
+package cloud
+
+import "freehold.dev/freehold/api/meta"
+
+// Tenant is a Kubernetes cluster.
+type Tenant = meta.Resource[TenantSpec, TenantStatus]
+
+// DefaultTalosVersion is the Talos version of a tenant that is created without one.
+const DefaultTalosVersion = "1.12.6"
+
+// TenantSpec is the desired state of a tenant.
+type TenantSpec struct {
+	KubernetesVersion    string        `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
+	TalosVersion         string        `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
+	ControlPlaneEndpoint string        `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to the address of the first control-plane machine."`
+	PodNetwork           []string      `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
+	ServiceNetwork       []string      `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
+	Plugins              Plugins       `json:"plugins,omitzero" doc:"The network and storage plugins."`
+	ConfigPatches        []InlinePatch `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
+}
+
+// Plugins selects the cluster's network and storage plugins.
+type Plugins struct {
+	CNI CNI `json:"cni,omitzero" doc:"The network plugin."`
+	CSI CSI `json:"csi,omitzero" doc:"The storage plugin."`
+}
+
+// CNI selects the pod network: flannel (default), cilium or none.
+type CNI struct {
+	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel."`
+	Version string `json:"version,omitempty" doc:"The Cilium version. Only for type cilium."`
+	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium."`
+}
+
+// CSI selects the storage plugin: none (default) or local-path.
+type CSI struct {
+	Type string `json:"type,omitempty" enum:"none,local-path" doc:"The plugin to install. Defaults to none."`
+}
+
+// TenantStatus is the observed state of a tenant.
+type TenantStatus struct {
+	Phase                Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
+	Available            bool             `json:"available" doc:"Whether the Kubernetes API is reachable at the endpoint."`
+	Ready                bool             `json:"ready" doc:"Whether the API and control plane are ready and all expected machines are healthy."`
+	APIReady             bool             `json:"apiReady" doc:"Whether the Kubernetes API's /readyz check passes."`
+	ControlPlaneReady    bool             `json:"controlPlaneReady" doc:"Whether all control-plane machines are ready and etcd has quorum."`
+	Machines             MachineCounts    `json:"machines" doc:"Machine counts."`
+	KubernetesVersion    string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
+	TalosVersion         string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
+	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The effective endpoint: the one in the spec, or the derived one."`
+	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`
+	ObservedGeneration   int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
+	ObservedInputs       string           `json:"observedInputs,omitempty" doc:"An opaque digest of the spec, node groups and config patches that the Applied condition refers to."`
+}

@@ -1,0 +1,32 @@
+package hub
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+)
+
+const maxIDLength = 128
+
+// ValidateID checks a node, stream or action ID: 1 to 128 characters from [A-Za-z0-9._-], not
+// starting with "." or "__".
+func ValidateID(id string) error {
+	switch {
+	case id == "":
+		return errors.New("must not be empty")
+	case len(id) > maxIDLength:
+		return fmt.Errorf("must not be longer than %d characters", maxIDLength)
+	case id[0] == '.' || strings.HasPrefix(id, "__"):
+		return errors.New("must not start with a dot or two underscores")
+	}
+	for i := range len(id) {
+		if !idByte(id[i]) {
+			return errors.New("must contain only letters, digits, dots, underscores and hyphens")
+		}
+	}
+	return nil
+}
+
+func idByte(b byte) bool {
+	return b >= 'a' && b <= 'z' || b >= 'A' && b <= 'Z' || b >= '0' && b <= '9' || b == '.' || b == '_' || b == '-'
+}

@@ -1,0 +1,21 @@
+package meta
+
+// Cause is one validation error in a request.
+type Cause struct {
+	Field   string `json:"field"`
+	Message string `json:"message"`
+}
+
+// Failure is the error envelope of the operator API.
+type Failure struct {
+	Status  string          `json:"status" enum:"failure"`
+	Message string          `json:"message" doc:"Human-readable description of the error."`
+	Reason  string          `json:"reason" doc:"Machine-readable error code." enum:"NotFound,Conflict,BadRequest,Forbidden,Unauthorized,InternalError,MethodNotAllowed,Gone,PayloadTooLarge,TooManyRequests,ServiceUnavailable"`
+	Code    int             `json:"code" doc:"HTTP status code."`
+	Details *FailureDetails `json:"details,omitempty"`
+}
+
+// FailureDetails lists the validation errors of a request.
+type FailureDetails struct {
+	Causes []Cause `json:"causes"`
+}

@@ -1,0 +1,67 @@
+// Package meta defines the wire types that all resource kinds share.
+package meta
+
+import (
+	"encoding/json"
+	"time"
+)
+
+// Metadata is the metadata of a resource. The server ignores read-only fields in requests.
+type Metadata struct {
+	Name              string            `json:"name" required:"false" doc:"A DNS-1123 label that is unique in its collection. Machine names are UUIDs."`
+	UID               string            `json:"uid,omitempty" readOnly:"true" doc:"Distinguishes objects that had the same name at different times."`
+	ResourceVersion   int64             `json:"resourceVersion,omitempty" doc:"The revision of the last write. An update must carry the version that was read."`
+	Generation        int64             `json:"generation,omitempty" readOnly:"true" doc:"Incremented whenever the spec changes."`
+	CreatedAt         time.Time         `json:"createdAt,omitzero" readOnly:"true" doc:"When the object was created."`
+	UpdatedAt         time.Time         `json:"updatedAt,omitzero" readOnly:"true" doc:"When the object was last written."`
+	DeletionTimestamp *time.Time        `json:"deletionTimestamp" readOnly:"true" required:"false" doc:"When deletion was requested. The object is removed once it has no finalizers."`
+	Finalizers        []string          `json:"finalizers" required:"false" doc:"Cleanup that must finish before the object is removed. Preserved if omitted from an update."`
+	Labels            map[string]string `json:"labels" required:"false" doc:"Key-value pairs that label selectors match."`
+	Annotations       map[string]string `json:"annotations" required:"false" doc:"Arbitrary key-value pairs that selectors ignore."`
+}
+
+// Resource is an object with a spec of type S and a status of type T.
+type Resource[S, T any] struct {
+	APIVersion string   `json:"apiVersion,omitempty" doc:"Always freehold.dev/v1. Optional in requests."`
+	Kind       string   `json:"kind,omitempty" doc:"The kind of the object. Optional in requests."`
+	Metadata   Metadata `json:"metadata" doc:"The name, labels and other standard metadata."`
+	Spec       S        `json:"spec" doc:"The desired state."`
+	Status     T        `json:"status" required:"false" readOnly:"true" doc:"The observed state."`
+	DryRun     *DryRun  `json:"dryRun,omitempty" readOnly:"true" doc:"The effects of the request. Returned only with dryRun=true."`
+}
+
+// DryRun describes the effects that a request would have had without ?dryRun=true.
+type DryRun struct {
+	Machines []MachineDifference `json:"machines" doc:"The machines whose configuration would change."`
+}
+
+// MachineDifference is the change to the configuration of one machine.
+type MachineDifference struct {
+	Name      string `json:"name" doc:"The machine's name."`
+	NodeGroup string `json:"nodeGroup"`
+	Diff      string `json:"diff" doc:"A unified diff with secrets redacted."`
+}
+
+// Object is a resource of any kind.
+type Object = Resource[json.RawMessage, json.RawMessage]
+
+// List is one page of resources. Total counts the matches on all pages. A watch can start from
+// Metadata.ResourceVersion.
+type List[R any] struct {
+	Metadata ListMetadata `json:"metadata"`
+	Items    []R          `json:"items"`
+	Total    int          `json:"total"`
+}
+
+// ListMetadata holds the revision at which a list was read.
+type ListMetadata struct {
+	ResourceVersion int64 `json:"resourceVersion"`
+}
+
+// Page is a numbered page of a Hub collection or of the audit log.
+type Page[T any] struct {
+	Items    []T `json:"items" doc:"The items on this page."`
+	Page     int `json:"page" doc:"Page number, starting at 1."`
+	PageSize int `json:"page_size" doc:"Maximum number of items on a page."`
+	Total    int `json:"total" doc:"Number of matching items on all pages."`
+}

@@ -1,0 +1,42 @@
+package metal
+
+// Correlation headers. A caller may set them, and every response carries them.
+const (
+	RequestIDHeader   = "X-Request-ID"
+	OperationIDHeader = "X-Operation-ID"
+)
+
+// Error codes of [FailureDetail] and [Fault].
+const (
+	CodeInvalidRequest       = "invalid_request"
+	CodeUnauthorized         = "unauthorized"
+	CodeForbidden            = "forbidden"
+	CodeNotFound             = "not_found"
+	CodeConflict             = "conflict"
+	CodeInsufficientCapacity = "insufficient_capacity"
+	CodeImageContentConflict = "image_content_conflict"
+	CodeImageIntegrityFailed = "image_integrity_failed"
+	CodeInternal             = "internal"
+	CodeNotImplemented       = "not_implemented"
+	CodeUnavailable          = "unavailable"
+)
+
+// Failure is the body of every error response.
+type Failure struct {
+	Error FailureDetail `json:"error"`
+}
+
+// FailureDetail describes why a request failed.
+type FailureDetail struct {
+	Code        string `json:"code" doc:"Machine-readable error code." enum:"invalid_request,unauthorized,forbidden,not_found,conflict,insufficient_capacity,image_content_conflict,image_integrity_failed,internal,not_implemented,unavailable"`
+	Message     string `json:"message" doc:"Human-readable description."`
+	Retryable   bool   `json:"retryable" doc:"Whether the same request may succeed later."`
+	RequestID   string `json:"request_id"`
+	OperationID string `json:"operation_id"`
+}
+
+// Fault describes an asynchronous failure of a VM or snapshot.
+type Fault struct {
+	Code    string `json:"code"`
+	Message string `json:"message"`
+}

@@ -1,0 +1,44 @@
+package metal
+
+// ImageSpec describes the image that a VM boots from. Specs that differ only in the query strings
+// of their URLs describe the same image.
+type ImageSpec struct {
+	Ref          string       `json:"ref" required:"true" doc:"Identifies the content. Reusing a ref for different content is rejected."`
+	Architecture string       `json:"architecture" required:"true" enum:"amd64,arm64"`
+	Boot         Boot         `json:"boot" required:"true" enum:"kernel,disk" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
+	RootFS       *ImageSource `json:"rootfs" required:"true" doc:"A raw or qcow2 disk, optionally compressed with zstd or gzip."`
+	Kernel       *ImageSource `json:"kernel" required:"false" doc:"Required if boot is kernel, and not allowed otherwise."`
+	Initrd       *ImageSource `json:"initrd" required:"false"`
+	Cmdline      string       `json:"cmdline" required:"false"`
+	CacheImage   bool         `json:"cache_image" required:"false" doc:"Keep the image when no VM uses it."`
+}
+
+// Boot is a VM's boot method.
+type Boot string
+
+// Boot methods.
+const (
+	BootKernel Boot = "kernel" // direct kernel boot, with the disk as the root file system
+	BootDisk   Boot = "disk"   // UEFI if the host has the firmware, otherwise BIOS
+)
+
+// ImageSource locates one file of an image.
+type ImageSource struct {
+	URL    string `json:"url" required:"true"`
+	SHA256 string `json:"sha256" required:"true" doc:"Hex digest of the file, either as served or decompressed."`
+}
+
+// Image is an [ImageSpec] without its sources.
+type Image struct {
+	Ref          string `json:"ref"`
+	Architecture string `json:"architecture"`
+	Boot         Boot   `json:"boot"`
+	Cmdline      string `json:"cmdline"`
+	CacheImage   bool   `json:"cache_image"`
+}
+
+// ImageDigest identifies the content of an image.
+type ImageDigest struct {
+	Ref     string            `json:"ref"`
+	Digests map[string]string `json:"digests" doc:"SHA-256 digests, keyed by rootfs, kernel and initrd."`
+}

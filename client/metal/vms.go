@@ -1,0 +1,118 @@
+package metal
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+
+	"github.com/coder/websocket"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+)
+
+func vmPath(id string) string { return "/v1/vms/" + url.PathEscape(id) }
+
+// CreateVM creates a VM. Repeating the call refreshes its signed image URLs; any other change to
+// spec is a conflict. A VM that does not fit is accepted and reports an observed error.
+func (c *Client) CreateVM(ctx context.Context, id string, spec metalv1.VMSpec) (*metalv1.VM, error) {
+	spec.Network = withRuleLists(spec.Network)
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id), spec)
+}
+
+// GetVM returns a VM.
+func (c *Client) GetVM(ctx context.Context, id string) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodGet, vmPath(id), nil)
+}
+
+// ListVMs returns all VMs on the host, sorted by ID.
+func (c *Client) ListVMs(ctx context.Context) ([]metalv1.VM, error) {
+	var list metalv1.VMList
+	_, err := c.do(ctx, http.MethodGet, "/v1/vms", nil, &list)
+	return list.VMs, err
+}
+
+// DeleteVM starts tearing down a VM. GetVM returns the VM until the teardown is complete.
+func (c *Client) DeleteVM(ctx context.Context, id string) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodDelete, vmPath(id), nil)
+}
+
+// RestartVM requests one restart. The desired power state must be running.
+func (c *Client) RestartVM(ctx context.Context, id string) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPost, vmPath(id)+"/restart", nil)
+}
+
+// SetPower sets the desired power state. Running also starts a guest that powered itself off.
+func (c *Client) SetPower(ctx context.Context, id string, state metalv1.PowerState) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/power", metalv1.Power{State: state})
+}
+
+// SetCompute sets CPU and memory, which take effect at the VM's next start. It fails with
+// [metalv1.CodeInsufficientCapacity] if a memory increase does not fit.
+func (c *Client) SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/compute", compute)
+}
+
+// SetDisk grows the disk to sizeMiB. It fails with [metalv1.CodeInsufficientCapacity] if the
+// increase does not fit.
+func (c *Client) SetDisk(ctx context.Context, id string, sizeMiB int64) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/disk", metalv1.Disk{DiskMiB: sizeMiB})
+}
+
+// SetNetwork replaces the whole network configuration, including the firewall. Egress must be set.
+func (c *Client) SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/network", metalv1.NetworkReplacement(withRuleLists(spec)))
+}
+
+func withRuleLists(spec metalv1.NetworkSpec) metalv1.NetworkSpec {
+	spec.Firewall.Ingress, spec.Firewall.Egress = nonNil(spec.Firewall.Ingress), nonNil(spec.Firewall.Egress)
+	return spec
+}
+
+// SetSSHKeys replaces root's authorized keys and reports whether the running guest has received
+// them. If not, the host delivers them later.
+func (c *Client) SetSSHKeys(ctx context.Context, id string, keys []string) (vm *metalv1.VM, applied bool, err error) {
+	status, err := c.do(ctx, http.MethodPut, vmPath(id)+"/ssh-keys", metalv1.SSHKeys{SSHKeys: nonNil(keys)}, &vm)
+	return vm, status == http.StatusOK, err
+}
+
+// SetMetadata is like SetSSHKeys, but replaces the metadata.
+func (c *Client) SetMetadata(ctx context.Context, id string, metadata map[string]string) (vm *metalv1.VM, applied bool, err error) {
+	if metadata == nil {
+		metadata = map[string]string{}
+	}
+	status, err := c.do(ctx, http.MethodPut, vmPath(id)+"/metadata", metalv1.Metadata{Metadata: metadata}, &vm)
+	return vm, status == http.StatusOK, err
+}
+
+// OpenConsole opens a console with a single-use token. Binary messages carry terminal data, and a
+// text message such as {"resize":{"cols":80,"rows":24}} sets the size. The caller must close the
+// connection; ctx covers only the handshake.
+func (c *Client) OpenConsole(ctx context.Context, id string, mode metalv1.ConsoleMode, token string) (*websocket.Conn, error) {
+	target := c.server + vmPath(id) + "/console?mode=" + url.QueryEscape(string(mode))
+	conn, resp, err := websocket.Dial(ctx, target, &websocket.DialOptions{
+		HTTPClient: c.http, HTTPHeader: http.Header{metalv1.ConsoleTokenHeader: {token}},
+	})
+	if resp != nil && resp.StatusCode >= http.StatusBadRequest {
+		defer resp.Body.Close()
+		return nil, responseError(resp)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open console: %w", err)
+	}
+	conn.SetReadLimit(1 << 20)
+	return conn, nil
+}
+
+// OpenLocalConsole is like [Client.OpenConsole], but connects to the console.sock file in metald's
+// base directory. It requires root instead of a certificate and token.
+func OpenLocalConsole(ctx context.Context, socketPath, id string, mode metalv1.ConsoleMode) (*websocket.Conn, error) {
+	transport := &http.Transport{
+		DisableKeepAlives: true,
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return (&net.Dialer{}).DialContext(ctx, "unix", socketPath)
+		},
+	}
+	return New("http://localhost", &http.Client{Transport: transport}).OpenConsole(ctx, id, mode, "")
+}

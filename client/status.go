@@ -1,0 +1,17 @@
+package client
+
+import (
+	"context"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Version returns the server's version. It requires no token.
+func (c *Client) Version(ctx context.Context) (*meta.ServerVersion, error) {
+	return fetch[meta.ServerVersion](ctx, c, "/version", nil)
+}
+
+// Status returns the health of the server and its components.
+func (c *Client) Status(ctx context.Context) (*meta.ServerStatus, error) {
+	return fetch[meta.ServerStatus](ctx, c, api+"/status", nil)
+}

@@ -1,0 +1,128 @@
+package main
+
+import (
+	"context"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/supervise"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/server"
+	"freehold.dev/freehold/internal/server/sandbox"
+	"freehold.dev/freehold/internal/tfprovider/talos"
+)
+
+const (
+	envPrefix      = "FREEHOLD_"
+	defaultDataDir = "/var/lib/freehold"
+)
+
+func serverCommands() []*cobra.Command {
+	return []*cobra.Command{
+		serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand(),
+		subprocess("tofu-run", func(ctx context.Context, args []string) int {
+			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.New(version)})
+		}),
+		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
+		subprocess("stream-host", func(context.Context, []string) int { return benthos.Host() }),
+	}
+}
+
+// subprocess returns a hidden command that the server or the sandbox's agent runs as a child
+// process. main returns the exit code.
+func subprocess(name string, main func(ctx context.Context, args []string) int) *cobra.Command {
+	return &cobra.Command{
+		Use: name, Hidden: true, DisableFlagParsing: true,
+		Run: func(cmd *cobra.Command, args []string) { os.Exit(main(cmd.Context(), args)) },
+	}
+}
+
+func serverCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "server",
+		Short: "Run the server",
+		Long: `Run the server until it receives SIGINT or SIGTERM.
+
+The first start creates the user "admin" with the password in FREEHOLD_ADMIN_PASSWORD, or with a
+generated password that is printed once. The server prints one line to standard output when it is
+ready, and logs JSON to standard error.
+
+The API uses HTTPS, with --tls-cert or else a self-signed certificate stored in the data directory.
+The ready line includes the key's fingerprint, which clients can pin. Use --plain-http only behind
+a TLS proxy on the same machine.
+
+Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the --config file.`,
+		Example: `  freehold server --data /var/lib/freehold --listen :8080
+  freehold server --config /etc/freehold/server.yaml`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			config := server.Config{Version: version}
+			if err := settings.Load(cmd, envPrefix, &config); err != nil {
+				return err
+			}
+			return server.Run(cmd.Context(), config, func(_ context.Context, s *server.Server) error {
+				return s.PrintReady(cmd.OutOrStdout())
+			})
+		},
+	}
+	f := cmd.Flags()
+	addServerFlags(f, "info")
+	f.String("data", defaultDataDir, "data directory; it contains secrets")
+	f.String("listen", ":8080", "API listen address")
+	f.String("tls-cert", "", "PEM certificate chain; reloaded when the file changes")
+	f.String("tls-key", "", "PEM private key for --tls-cert")
+	f.Bool("plain-http", false, "serve without TLS, for use behind a TLS proxy")
+	return cmd
+}
+
+func devCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "dev",
+		Short: "Run a sandbox: a server, simulated machines and a stream node",
+		Long: `Run a server, simulated Talos machines on loopback addresses, and a stream node named "local".
+
+No configuration is needed. Resources and the machines' disks persist in the data directory. The
+command saves the client context "dev" and makes it current, so "freehold get tenants" works in
+another terminal. Use --log-level info to log each request and apply.`,
+		Example: `  freehold dev
+  freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			config := sandbox.Config{Server: server.Config{Version: version}}
+			if err := settings.Load(cmd, envPrefix, &config); err != nil {
+				return err
+			}
+			return sandbox.Run(cmd.Context(), config, cmd.OutOrStdout())
+		},
+	}
+	f := cmd.Flags()
+	addServerFlags(f, "warn")
+	f.String("data", sandbox.DefaultDataDir(), "data directory")
+	f.String("listen", "127.0.0.1:8080", "API listen address")
+	f.Int("machines", 5, "minimum number of simulated machines")
+	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
+	return cmd
+}
+
+// addServerFlags adds the flags that "server" and "dev" share.
+func addServerFlags(f *pflag.FlagSet, logLevel string) {
+	f.String("config", "", "YAML file of settings, keyed by flag name")
+	f.String("tofu", "", "path to OpenTofu 1.9 or later (default: the one on PATH, else the one that make built)")
+	f.String("provider-mirror", "", "directory of OpenTofu providers to use instead of the registry")
+	f.String("provider-defaults", "", "YAML file of providerConfig defaults, keyed by provider class")
+	f.Duration("apply-debounce", 2*time.Second, "delay between the last change to a tenant and its apply")
+	f.Duration("apply-deadline", 30*time.Minute, "maximum duration of an OpenTofu run")
+	f.Int("apply-parallel", 0, "maximum concurrent OpenTofu runs (default: twice the number of CPUs, at least 8)")
+	f.Duration("unreachable-after", time.Minute, "time after which a disconnected machine is considered unreachable")
+	f.Duration("change-settle", 0, "time an updated machine must stay healthy before the next is updated (default: 5s; 30s for Kubernetes control plane changes; 1s for simulated machines)")
+	f.String("nats-listen", "127.0.0.1:4222", `listen address of the embedded NATS server for change events, or "off"`)
+	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")
+	f.String("nats-creds", "", "credentials file for --nats-url")
+	f.String("nats-ca", "", "PEM CA bundle for --nats-url")
+	f.String("log-level", logLevel, "debug, info, warn or error")
+}

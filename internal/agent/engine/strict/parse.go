@@ -1,0 +1,102 @@
+package strict
+
+import (
+	"errors"
+	"io"
+	"strings"
+
+	"go.yaml.in/yaml/v4"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+)
+
+// Parse returns the root node of content, which must be a single non-empty YAML or JSON document.
+func Parse(content string) (*yaml.Node, []hubv1.Lint) {
+	docs, err := parseAll(content)
+	switch {
+	case err != nil:
+		return nil, []hubv1.Lint{syntaxLint(content, err)}
+	case len(docs) == 0 || len(docs[0].Content) != 1 || docs[0].Content[0].Tag == "!!null":
+		return nil, []hubv1.Lint{{Line: 1, Column: 1, Message: "config is empty"}}
+	case len(docs) > 1:
+		return nil, []hubv1.Lint{{Line: docs[1].Line, Column: max(1, docs[1].Column), Message: "config has more than one document"}}
+	}
+	return docs[0].Content[0], nil
+}
+
+// syntaxLint converts a parser error. The parser reports only where the enclosing block starts, so
+// the line is refined with firstInvalidLine.
+func syntaxLint(content string, err error) hubv1.Lint {
+	l := hubv1.Lint{Line: 1, Column: 1, Message: "invalid YAML: " + strings.TrimPrefix(err.Error(), "yaml: ")}
+	var parseErr *yaml.ParserError
+	if errors.As(err, &parseErr) {
+		l.Message = "invalid YAML: " + parseErr.Message
+		l.Line = max(1, parseErr.Line)
+		if strings.HasPrefix(parseErr.Message, "did not find expected ',' or") {
+			l.Line = parseErr.Line + 1 // the parser counts from 0 here
+		}
+	}
+	l.Line = max(l.Line, firstInvalidLine(content))
+	return l
+}
+
+const (
+	// lookAhead is how many lines to search for the end of a multi-line value, whose prefixes do
+	// not parse.
+	lookAhead = 20
+	// maxReparseBytes limits the search to about a second.
+	maxReparseBytes = 2 << 20
+)
+
+// firstInvalidLine bisects for the line at which content stops parsing. It returns 0 if the search
+// exceeds maxReparseBytes.
+func firstInvalidLine(content string) int {
+	ends := []int{0}
+	for line := range strings.Lines(content) {
+		ends = append(ends, ends[len(ends)-1]+len(line))
+	}
+	good, bad := 0, len(ends)-1
+	reparsed := 0
+	parses := func(lines int) bool {
+		if reparsed += ends[lines]; reparsed > maxReparseBytes {
+			return false
+		}
+		_, err := parseAll(content[:ends[lines]])
+		return err == nil
+	}
+	for range 8 {
+		for bad-good > 1 {
+			if middle := (good + bad) / 2; parses(middle) {
+				good = middle
+			} else {
+				bad = middle
+			}
+		}
+		further := bad + 1
+		for further < min(bad+lookAhead, len(ends)-1) && !parses(further) {
+			further++
+		}
+		if further >= min(bad+lookAhead, len(ends)-1) {
+			break
+		}
+		good, bad = further, len(ends)-1
+	}
+	if reparsed > maxReparseBytes {
+		return 0
+	}
+	return good + 1
+}
+
+func parseAll(content string) (docs []*yaml.Node, err error) {
+	decoder := yaml.NewDecoder(strings.NewReader(content))
+	for {
+		var doc yaml.Node
+		switch err := decoder.Decode(&doc); {
+		case errors.Is(err, io.EOF):
+			return docs, nil
+		case err != nil:
+			return nil, err
+		}
+		docs = append(docs, &doc)
+	}
+}

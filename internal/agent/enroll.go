@@ -1,0 +1,117 @@
+package agent
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"time"
+
+	agentv1 "freehold.dev/freehold/api/agent"
+	agentapi "freehold.dev/freehold/client/agent"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+)
+
+// Enrollment holds the parameters for enrolling a node with a hub.
+type Enrollment struct {
+	Server, NodeID, Token string
+	// CAFile or Fingerprint selects the server certificate to trust. The default is the system CAs.
+	CAFile, Fingerprint string
+	Labels              map[string]string
+}
+
+// OtherNodeError means that the data directory belongs to another node.
+type OtherNodeError struct{ Dir, Node string }
+
+func (e *OtherNodeError) Error() string {
+	return fmt.Sprintf("data directory %s belongs to node %s: use another directory or delete this one", e.Dir, e.Node)
+}
+
+// openStore opens the agent's database. It fails if another process has it open.
+func (c *Config) openStore(ctx context.Context) (store.Store, error) {
+	return sqlite.Open(ctx, c.database(), sqlite.Options{
+		Kinds: Kinds(), Logger: c.Logger, Readers: 2, RecentBytes: 64 << 10,
+		// Nothing watches this store, so keep its change log short.
+		Keep: time.Minute, KeepEntries: 100,
+	})
+}
+
+// Enroll enrolls the node and saves its identity in the data directory. If the response is lost, it
+// can be retried with the same token and directory.
+func Enroll(ctx context.Context, c Config, e Enrollment) (*Identity, error) {
+	if err := c.prepare(); err != nil {
+		return nil, err
+	}
+	if _, err := c.engines(e.NodeID); err != nil {
+		return nil, err
+	}
+	s, err := c.openStore(ctx)
+	if err != nil {
+		return nil, err
+	}
+	id, err := enroll(ctx, s, c, e)
+	return id, errors.Join(err, s.Close())
+}
+
+func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identity, error) {
+	client, err := agentapi.New(agentapi.Options{Server: e.Server, CAFile: e.CAFile, Fingerprint: e.Fingerprint, UserAgent: userAgent(c.Version)})
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	pending, boot, err := prepareEnrollment(ctx, s, c.Data, e)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := client.Enroll(ctx, agentv1.EnrollRequest{
+		NodeID: e.NodeID, EnrollmentToken: e.Token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version,
+		PublicKey: base64.StdEncoding.EncodeToString(pending.Key().Public().(ed25519.PublicKey)),
+		Labels:    e.Labels, Capabilities: c.capabilities, BootID: boot.ID, BootSeq: boot.Seq,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("enroll node %s at %s: %w", e.NodeID, e.Server, err)
+	}
+	pending.RefreshCredential, pending.EnrolledAt = resp.RefreshCredential, time.Now().UTC()
+	if err := s.Update(ctx, func(tx store.Tx) error { return put(tx, identities, identityName, *pending) }); err != nil {
+		return nil, fmt.Errorf("save node identity: %w", err)
+	}
+	return pending, nil
+}
+
+func userAgent(version string) string { return "freehold-agent/" + version }
+
+// prepareEnrollment saves a new key before it is sent to the hub. A retry with the same token
+// reuses the key.
+func prepareEnrollment(ctx context.Context, s store.Store, dir string, e Enrollment) (*Identity, Boot, error) {
+	boot := Boot{ID: newID()}
+	seed := make([]byte, ed25519.SeedSize)
+	_, _ = rand.Read(seed) // never fails
+	next := Identity{
+		NodeID: e.NodeID, Server: e.Server, CAFile: e.CAFile, Fingerprint: e.Fingerprint,
+		Seed: seed, TokenHash: tokenHash(e.Token),
+	}
+	err := s.Update(ctx, func(tx store.Tx) error {
+		var err error
+		if boot.Seq, err = nextBoot(tx); err != nil {
+			return err
+		}
+		if known, err := identities.Get(tx, identityName); err == nil && known.Spec.NodeID != e.NodeID {
+			return &OtherNodeError{dir, known.Spec.NodeID}
+		}
+		if before, err := identities.Get(tx, pendingName); err == nil && before.Spec.TokenHash == next.TokenHash {
+			next.Seed = before.Spec.Seed
+		}
+		return put(tx, identities, pendingName, next)
+	})
+	return &next, boot, err
+}
+
+func tokenHash(token string) string {
+	sum := sha256.Sum256([]byte(token))
+	return hex.EncodeToString(sum[:])
+}

@@ -1,0 +1,48 @@
+package secrets
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
+)
+
+var reference = regexp.MustCompile(`\$\{secret:([^}]*)\}?`)
+
+// HasReference reports whether text refers to a secret.
+func HasReference(text string) bool { return strings.Contains(text, "${secret:") }
+
+// CheckReferences returns an error if text contains a malformed secret reference.
+func CheckReferences(text string) error {
+	var errs []error
+	for _, m := range reference.FindAllStringSubmatch(text, -1) {
+		if !strings.HasSuffix(m[0], "}") || !validName.MatchString(m[1]) {
+			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name}, where name consists of letters, digits, '.', '_' and '-'", m[0]))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Expand replaces secret references with their values. It returns an [*engine.Error] on failure.
+func Expand(text string, resolve func(name string) (string, error)) (string, error) {
+	if err := CheckReferences(text); err != nil {
+		return "", engine.InvalidConfig("%v", err)
+	}
+	var failed error
+	expanded := reference.ReplaceAllStringFunc(text, func(match string) string {
+		name := reference.FindStringSubmatch(match)[1]
+		value, err := resolve(name)
+		if err != nil {
+			// Transient, so that the stream starts once an operator adds the secret.
+			failed = engine.Errorf(hubv1.ClassTransient, "secret_missing", "read secret %q: %v", name, err)
+		}
+		return value
+	})
+	if failed != nil {
+		return "", failed
+	}
+	return expanded, nil
+}

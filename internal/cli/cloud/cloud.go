@@ -1,0 +1,92 @@
+// Package cloud implements the commands and hooks for tenants, machines and applies.
+package cloud
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+	"k8s.io/apimachinery/pkg/labels"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+type app struct{ *resource.Registry }
+
+// Register adds the Cloud hooks and kinds to r. It returns the top-level commands, and the KIND
+// subcommands of each shared verb.
+func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
+	a := &app{r}
+	mayHoldSecrets := []string{"patch", "values"}
+	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, Wait: a.followTenant})
+	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
+	// Node groups start provisioning, so they are applied after the machines and patches they use.
+	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
+	r.Extend("Machine", resource.Hooks{Order: -1, DeleteFlags: []string{"scale-down"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell})
+	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
+	r.Register(stateVersionKind())
+
+	commands = []*cobra.Command{
+		a.planCommand(), a.approveCommand(), a.retryCommand(), a.kubeconfigCommand(), a.talosconfigCommand(), a.discoverCommand(),
+	}
+	return commands, map[string][]*cobra.Command{
+		"create":   {a.createTenantCommand(), a.createNodeGroupCommand(), a.createMachineCommand()},
+		"scale":    {a.scaleCommand()},
+		"logs":     {a.machineLogsCommand(), a.applyLogsCommand()},
+		"restart":  {a.restartCommand()},
+		"cancel":   {a.cancelCommand()},
+		"export":   {a.exportStateCommand()},
+		"rollback": {a.rollbackCommand()},
+	}
+}
+
+// tenantVerb completes a command that applies only to tenants, so that the kind may be omitted.
+// run receives between 1 and maxArgs arguments, starting with the tenant's name.
+func (a *app) tenantVerb(cmd *cobra.Command, maxArgs int, run func(context.Context, *client.Client, []string) error) *cobra.Command {
+	cmd.ValidArgsFunction = a.CompleteNames("tenant", nil)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		if args = cmdutil.TrimKind("tenant", args, 1); len(args) == 0 {
+			return cmdutil.Usagef("TENANT is required")
+		}
+		if err := cmdutil.MaxArgs(maxArgs)(cmd, args); err != nil {
+			return err
+		}
+		return run(ctx, c, args)
+	})
+	return cmd
+}
+
+func (a *app) describeNodeGroup(ctx context.Context, _ *client.Client, d *ui.Description, o *meta.Object) error {
+	members := resource.Query{Labels: labels.Set{cloudv1.LabelNodeGroup: o.Metadata.Name}.AsSelector()}
+	return a.DescribeRelated(ctx, d, "Machine", o.Metadata.Labels[cloudv1.LabelTenant], members)
+}
+
+func (a *app) scaleCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "node-group NAME --count N",
+		Aliases: []string{"node-groups", "nodegroup", "ng"},
+		Short:   "Set the number of machines in a node group",
+		Example: "  freehold scale node-group prod-worker -t prod --count 5\n  freehold wait tenant/prod",
+	}
+	count := cmd.Flags().Int("count", 0, "number of machines")
+	_ = cmd.MarkFlagRequired("count")
+	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		var before int
+		_, err := client.NodeGroups(c, t.Parent).Modify(ctx, t.Name, func(g *cloudv1.NodeGroup) error {
+			before, g.Spec.Count = g.Spec.Count, *count
+			return nil
+		})
+		switch {
+		case err != nil:
+		case before == *count:
+			a.Printf("%s unchanged\n", t)
+		default:
+			a.Printf("%s scaled from %d to %d\n", t, before, *count)
+		}
+		return err
+	})
+}

@@ -1,0 +1,157 @@
+package cloud
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+// machineSpec decodes as much of the spec as possible. The server reports invalid specs.
+func machineSpec(o *meta.Object) cloudv1.MachineSpec {
+	var spec cloudv1.MachineSpec
+	_ = json.Unmarshal(o.Spec, &spec)
+	return spec
+}
+
+func sameAddress(a, b *meta.Object) bool {
+	x, errX := cloudv1.ParseMachineAddress(machineSpec(a).ManagementAddress)
+	y, errY := cloudv1.ParseMachineAddress(machineSpec(b).ManagementAddress)
+	return errX == nil && errY == nil && x == y
+}
+
+// normalizeMachine ignores the spelling of the address and the spec fields that the server owns.
+func normalizeMachine(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
+	var spec cloudv1.MachineSpec
+	if live != nil && sameAddress(desired, live) && resource.DecodeStrict(desired.Spec, &spec) == nil {
+		current := machineSpec(live)
+		spec.ManagementAddress, spec.Connected, spec.Restart = current.ManagementAddress, current.Connected, current.Restart
+		desired.Spec, err = json.Marshal(spec)
+	}
+	return err
+}
+
+// machineCell distinguishes an available machine from one that has not been probed. Both are in
+// the stage "initializing".
+func machineCell(column string, o *meta.Object) string {
+	var s cloudv1.MachineStatus
+	if column == "STAGE" && o.Metadata.Labels[cloudv1.LabelTenant] == "" &&
+		json.Unmarshal(o.Status, &s) == nil && s.Maintenance && s.Stage == cloudv1.StageInitializing {
+		return "maintenance"
+	}
+	return ""
+}
+
+// withTenant returns t with its parent set to the machine's tenant.
+func withTenant(ctx context.Context, t resource.Target) (resource.Target, error) {
+	m, err := t.Get(ctx)
+	if err != nil {
+		return t, err
+	}
+	if t.Parent = m.Metadata.Labels[cloudv1.LabelTenant]; t.Parent == "" {
+		return t, fmt.Errorf("%s is not assigned to a tenant", t)
+	}
+	return t, nil
+}
+
+func (a *app) machineLogsCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "machine NAME",
+		Aliases: []string{"machines", "m"},
+		Short:   "Print the log of a Talos service on a machine",
+		Example: "  freehold logs machine prod-worker-0 --service kubelet -f --tail 20",
+	}
+	var o client.MachineLogOptions
+	cmd.Flags().StringVar(&o.Service, "service", "machined", "Talos service, such as kubelet, etcd or apid")
+	cmd.Flags().IntVar(&o.Tail, "tail", 100, "number of recent lines to print, or -1 for all")
+	cmd.Flags().BoolVarP(&o.Follow, "follow", "f", false, "stream new lines")
+	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		t, err := withTenant(ctx, t)
+		if err != nil {
+			return err
+		}
+		body, err := c.MachineLog(ctx, t.Parent, t.Name, o)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = body.Close() }()
+		_, err = io.Copy(a.Out, body)
+		return cmp.Or(context.Cause(ctx), err)
+	})
+}
+
+func (a *app) restartCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "machine NAME...",
+		Aliases: []string{"machines", "m"},
+		Short:   "Restart machines",
+		Long:    "Restart machines that belong to a tenant. Control-plane machines restart one at a time.",
+		Example: "  freehold restart machine prod-worker-0 --wait",
+		Args:    cobra.MinimumNArgs(1),
+	}
+	var wait bool
+	var timeout time.Duration
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the machines are ready again")
+	scope := a.ScopeFlags(cmd, "Tenant")
+	cmd.ValidArgsFunction = a.CompleteNames("machine", scope)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+		defer cancel()
+		targets := make([]resource.Target, len(args))
+		for i, name := range args {
+			t, err := a.Resolve(ctx, "machine", name, scope)
+			if err != nil {
+				return err
+			}
+			if targets[i], err = withTenant(ctx, t); err != nil {
+				return err
+			}
+		}
+		return a.restart(ctx, c, targets, wait)
+	})
+	return cmd
+}
+
+func (a *app) restart(ctx context.Context, c *client.Client, targets []resource.Target, wait bool) error {
+	var ids []string
+	for _, t := range targets {
+		m, err := c.RestartMachine(ctx, t.Parent, t.Name)
+		if err != nil {
+			return fmt.Errorf("restart %s: %w", t, err)
+		}
+		if wait {
+			ids = append(ids, m.Spec.Restart.ID)
+		} else {
+			a.Printf("%s restart requested\n", t)
+		}
+	}
+	for i, id := range ids {
+		err := a.WaitUntil(ctx, targets[i], func(o *meta.Object) (bool, string, error) {
+			r := machineSpec(o).Restart
+			switch {
+			case r == nil:
+				return false, "", errors.New("the restart was canceled")
+			case r.ID == id && r.FailedAt != nil:
+				return false, "", errors.New(r.Message)
+			}
+			// A later restart supersedes this one.
+			return r.ID != id || r.FinishedAt != nil, cmp.Or(r.Message, "the machine is restarting"), nil
+		})
+		if err != nil {
+			return fmt.Errorf("restart %s: %w", targets[i], err)
+		}
+		a.Printf("%s restarted\n", targets[i])
+	}
+	return nil
+}

@@ -1,0 +1,365 @@
+package cloud
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+// progress is the [ui.Model] of a tenant, its machines and its latest apply.
+type progress struct {
+	name     string
+	goal     resource.Goal
+	started  time.Time
+	tenant   *cloudv1.Tenant
+	gone     bool
+	machines map[string]*machineProgress // includes machines released during the wait
+	apply    *cloudv1.Apply
+	reported map[string]bool // problems already printed
+	met      bool            // the tenant has reached the goal
+}
+
+type machineProgress struct {
+	name, label, address string
+	stage                string
+	ready, released      bool
+	since                time.Time
+	// readyAfter and releasedAfter are relative to the start of the wait.
+	readyAfter, releasedAfter time.Duration
+}
+
+func newProgress(name string, goal resource.Goal, started time.Time) *progress {
+	return &progress{name: name, goal: goal, started: started, machines: map[string]*machineProgress{}, reported: map[string]bool{}}
+}
+
+// observeTenant records the tenant, or its deletion if t is nil.
+func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
+	old := cmp.Or(p.tenant, &cloudv1.Tenant{})
+	if t == nil {
+		p.gone = true
+		for name := range p.machines {
+			p.releaseMachine(name, now) // its own event may not have arrived yet
+		}
+		return []ui.Note{ui.Notef("tenant %s: deleted", p.name)}
+	}
+	p.tenant = t
+	var notes []ui.Note
+	if old.Status.Phase != t.Status.Phase {
+		notes = append(notes, ui.Notef("tenant %s: %s", p.name, t.Status.Phase))
+	}
+	if p.deleting() {
+		return append(notes, p.newProblems(t)...)
+	}
+	if text := rolloutText(t); text != "" && text != rolloutText(old) {
+		notes = append(notes, ui.Note{Text: text})
+	}
+	for _, b := range []struct {
+		name              string
+		previous, current bool
+	}{
+		{"available", old.Status.Available, t.Status.Available},
+		{"api ready", old.Status.APIReady, t.Status.APIReady},
+		{"control plane ready", old.Status.ControlPlaneReady, t.Status.ControlPlaneReady},
+		{"ready", old.Status.Ready, t.Status.Ready},
+	} {
+		if b.current && !b.previous {
+			notes = append(notes, ui.Notef("tenant %s: %s", p.name, b.name))
+		}
+	}
+	return append(notes, p.newProblems(t)...)
+}
+
+// reasonStopped is the reason of the Updating condition after a machine failed to update.
+const reasonStopped = "Stopped"
+
+// rolloutText describes a healthy rollout, or returns "".
+func rolloutText(t *cloudv1.Tenant) string {
+	for _, c := range t.Status.Conditions {
+		if c.Type == cloudv1.ConditionUpdating && c.Status == meta.ConditionTrue && c.Reason != reasonStopped {
+			return "rollout: " + c.Message
+		}
+	}
+	return ""
+}
+
+// newProblems returns a warning for each problem that has not been reported yet.
+func (p *progress) newProblems(t *cloudv1.Tenant) []ui.Note {
+	var notes []ui.Note
+	for _, problem := range problems(t.Status.Conditions, false) {
+		if !p.reported[problem] {
+			p.reported[problem] = true
+			notes = append(notes, ui.Warning(problem))
+		}
+	}
+	return notes
+}
+
+// problems describes the conditions that need attention. If all is set, it includes those that
+// usually resolve on their own.
+func problems(conditions []meta.Condition, all bool) []string {
+	var out []string
+	for _, c := range conditions {
+		bad := c.Status == meta.ConditionTrue
+		switch c.Type {
+		case cloudv1.ConditionApplied:
+			inProgress := c.Reason == "Applying" || c.Reason == "Updating"
+			pending := c.Reason == "Waiting" || c.Reason == "Queued"
+			bad = c.Status == meta.ConditionFalse && c.Message != "" && !inProgress && (all || !pending)
+		case cloudv1.ConditionUpdating:
+			bad = c.Reason == reasonStopped
+		case cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable, cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
+		default:
+			bad = false
+		}
+		if bad {
+			out = append(out, c.Type+": "+cmp.Or(c.Message, c.Reason))
+		}
+	}
+	return out
+}
+
+func (p *progress) observeMachine(m *cloudv1.Machine, now time.Time) []ui.Note {
+	v, ok := p.machines[m.Metadata.Name]
+	if !ok {
+		v = &machineProgress{name: m.Metadata.Name, since: now}
+		p.machines[m.Metadata.Name] = v
+	}
+	v.label, v.address, v.released = slotName(m), m.Spec.ManagementAddress, false
+	current := string(m.Status.Stage)
+	if m.Metadata.DeletionTimestamp != nil {
+		current = string(cloudv1.StageRemoving)
+	}
+	var notes []ui.Note
+	if current != v.stage || m.Status.Ready != v.ready {
+		v.stage, v.since = current, now
+		v.ready = m.Status.Ready
+		if v.ready && ok && v.readyAfter == 0 {
+			v.readyAfter = now.Sub(p.started)
+		}
+		notes = append(notes, ui.Notef("machine %s (%s): %s", v.label, v.address, v.state()))
+	}
+	return notes
+}
+
+// state returns the stage, or "joining" while Talos is ready but the Kubernetes node is not.
+func (m *machineProgress) state() string {
+	switch {
+	case m.released:
+		return "released"
+	case m.stage == string(cloudv1.StageReady) && !m.ready:
+		return "joining"
+	}
+	return cmp.Or(m.stage, "waiting")
+}
+
+// stateOf refines a machine's state with the progress of the running apply. The server cannot probe
+// a newly configured machine until the apply has produced the cluster's credentials.
+func (p *progress) stateOf(m *machineProgress) string {
+	if p.apply == nil || p.apply.Result != cloudv1.ApplyRunning || m.released {
+		return m.state()
+	}
+	for _, r := range p.apply.Resources {
+		if !strings.Contains(r.Address, `["`+m.label+`"]`) {
+			continue
+		}
+		switch {
+		case r.State == "running" && r.Action == "delete":
+			return "being reset"
+		case r.State == "running":
+			return "getting config"
+		case r.State == "done" && r.Action == "create" && m.stage == string(cloudv1.StageInitializing):
+			return "config applied"
+		}
+	}
+	return m.state()
+}
+
+// releaseMachine records that a machine has left the tenant.
+func (p *progress) releaseMachine(name string, now time.Time) []ui.Note {
+	m, ok := p.machines[name]
+	if !ok || m.released {
+		return nil
+	}
+	m.released, m.ready, m.since = true, false, now
+	m.releasedAfter = now.Sub(p.started)
+	return []ui.Note{ui.Notef("machine %s (%s): released", m.label, m.address)}
+}
+
+func slotName(m *cloudv1.Machine) string {
+	group, slot := m.Metadata.Labels[cloudv1.LabelNodeGroup], m.Metadata.Annotations[cloudv1.AnnotationSlot]
+	if group == "" || slot == "" {
+		return m.Metadata.Name[:min(8, len(m.Metadata.Name))]
+	}
+	return group + "-" + slot
+}
+
+func (p *progress) observeApply(a *cloudv1.Apply) []ui.Note {
+	var notes []ui.Note
+	old := p.apply
+	if old == nil || old.ID != a.ID {
+		old = &cloudv1.Apply{}
+	}
+	switch {
+	case a.Result == cloudv1.ApplyQueued && old.Result == "":
+		notes = append(notes, ui.Note{Text: "apply queued"})
+	case a.Result == cloudv1.ApplyRunning && old.Result != a.Result, old.Result == "" && p.apply != nil:
+		notes = append(notes, ui.Note{Text: "apply started"})
+	}
+	// Reading a data source changes nothing, so hide it.
+	a.Resources = slices.DeleteFunc(slices.Clone(a.Resources), func(r cloudv1.ApplyResource) bool { return r.Action == "read" || strings.HasPrefix(r.Address, "data.") })
+	p.apply = a
+	if a.Phase == "applying" && old.Phase != a.Phase {
+		notes = append(notes, ui.Note{Text: "apply: " + planText(a.Plan)})
+	}
+	for _, r := range a.Resources {
+		previous := slices.IndexFunc(old.Resources, func(o cloudv1.ApplyResource) bool { return o.Address == r.Address })
+		if (r.State == "done" || r.State == "failed") && (previous < 0 || old.Resources[previous].State != r.State) && a.Result == cloudv1.ApplyRunning {
+			notes = append(notes, ui.Notef("apply: %s %s (%s)", resourceName(r.Address), pastTense(r), ui.Elapsed(ui.Seconds(r.Seconds))))
+		}
+	}
+	if a.Ended() && old.Result != a.Result && (old.Result != "" || a.Result != "succeeded") {
+		text := fmt.Sprintf("apply %s after %s", a.Result, ui.Elapsed(ui.Seconds(a.Seconds)))
+		if a.Error != "" {
+			return append(notes, ui.Warning(text+": "+a.Error))
+		}
+		notes = append(notes, ui.Note{Text: text})
+	}
+	return notes
+}
+
+func planText(s cloudv1.PlanSummary) string {
+	if s == (cloudv1.PlanSummary{}) {
+		return "no changes"
+	}
+	return fmt.Sprintf("%d to add, %d to change, %d to destroy", s.Add, s.Change, s.Destroy)
+}
+
+func pastTense(r cloudv1.ApplyResource) string {
+	if r.State == "failed" {
+		return "failed"
+	}
+	return cmp.Or(map[string]string{"create": "created", "update": "updated", "delete": "destroyed"}[r.Action], "done")
+}
+
+// resourceName removes the quotes from an OpenTofu resource address.
+func resourceName(address string) string { return strings.ReplaceAll(address, `"`, "") }
+
+func (p *progress) Lines(screen *ui.Screen, now time.Time) []string {
+	frame := screen.Spinner(now.Sub(p.started))
+	return slices.Concat(p.tenantLines(screen, frame, now), p.applyLines(screen, frame, now), p.machineLines(screen, frame, now))
+}
+
+func (p *progress) tenantLines(screen *ui.Screen, frame string, now time.Time) []string {
+	if p.tenant == nil {
+		return []string{frame + " tenant " + p.name}
+	}
+	s := p.tenant.Status
+	mark, phase := frame, string(s.Phase)
+	switch {
+	case p.gone:
+		mark, phase = screen.Paint(ui.Green, "✓"), "deleted"
+	case s.Phase == cloudv1.PhaseActive && s.Ready:
+		mark = screen.Paint(ui.Green, "✓")
+	}
+	line := fmt.Sprintf("%s tenant %s  %s  %s", mark, screen.Paint(ui.Bold, p.name), phase, screen.Paint(ui.Dim, ui.Elapsed(now.Sub(p.started))))
+	if !p.gone && s.Phase != cloudv1.PhaseRemoving {
+		line += fmt.Sprintf("   machines %d/%d   %s api   %s control plane   %s ready",
+			s.Machines.Healthy, s.Machines.Total, checkMark(screen, s.APIReady), checkMark(screen, s.ControlPlaneReady), checkMark(screen, s.Ready))
+	}
+	if text := rolloutText(p.tenant); text != "" && !p.deleting() {
+		return []string{line, "  " + frame + " " + text}
+	}
+	return []string{line}
+}
+
+func checkMark(screen *ui.Screen, ok bool) string {
+	if ok {
+		return screen.Paint(ui.Green, "✓")
+	}
+	return screen.Paint(ui.Dim, "·")
+}
+
+func (p *progress) applyLines(screen *ui.Screen, frame string, now time.Time) []string {
+	a := p.apply
+	if a == nil || p.gone || p.deleting() && !a.Destroy {
+		return nil // the last known apply is stale
+	}
+	if a.Ended() {
+		mark := screen.Paint(ui.Green, "✓")
+		if a.Result != "succeeded" {
+			mark = screen.Paint(ui.Red, "✗")
+		}
+		return []string{fmt.Sprintf("  %s apply %s  %s", mark, a.Result, screen.Paint(ui.Dim, ui.Elapsed(ui.Seconds(a.Seconds))))}
+	}
+	done := 0
+	var running []string
+	for _, r := range a.Resources {
+		switch r.State {
+		case "done", "failed":
+			done++
+		case "running":
+			running = append(running, resourceName(r.Address)+" "+screen.Paint(ui.Dim, ui.Elapsed(now.Sub(r.StartedAt))))
+		}
+	}
+	line := fmt.Sprintf("  %s apply %s  %s", frame, phaseOf(a), screen.Paint(ui.Dim, ui.Elapsed(now.Sub(a.StartedAt))))
+	if len(a.Resources) > 0 {
+		line += fmt.Sprintf("   %s %d/%d", bar(done, len(a.Resources), 16), done, len(a.Resources))
+	}
+	out := []string{line}
+	for _, r := range running[:min(len(running), 3)] {
+		out = append(out, "      "+r)
+	}
+	return out
+}
+
+func phaseOf(a *cloudv1.Apply) string {
+	if a.Result == cloudv1.ApplyQueued {
+		return "queued"
+	}
+	return cmp.Or(a.Phase, "starting")
+}
+
+func (p *progress) deleting() bool {
+	return p.tenant != nil && p.tenant.Metadata.DeletionTimestamp != nil
+}
+
+// bar renders a progress bar.
+func bar(n, total, columns int) string {
+	full := n * columns / max(total, 1)
+	return strings.Repeat("━", full) + strings.Repeat("┄", columns-full)
+}
+
+func (p *progress) machineLines(screen *ui.Screen, frame string, now time.Time) []string {
+	machines := slices.SortedFunc(maps.Values(p.machines), func(a, b *machineProgress) int {
+		return cmp.Or(strings.Compare(a.label, b.label), strings.Compare(a.name, b.name))
+	})
+	labels, addresses := 0, 0
+	for _, m := range machines {
+		labels, addresses = max(labels, len(m.label)), max(addresses, len(m.address))
+	}
+	var out []string
+	for _, m := range machines[:min(len(machines), 24)] {
+		mark, took := frame, "for "+ui.Elapsed(now.Sub(m.since))
+		switch {
+		case m.released:
+			mark, took = screen.Paint(ui.Green, "✓"), "after "+ui.Elapsed(m.releasedAfter)
+		case m.ready && m.readyAfter > 0:
+			mark, took = screen.Paint(ui.Green, "✓"), "after "+ui.Elapsed(m.readyAfter)
+		case m.ready:
+			mark, took = screen.Paint(ui.Green, "✓"), ""
+		}
+		out = append(out, fmt.Sprintf("  %s %-*s  %-*s  %-14s  %s", mark, labels, m.label, addresses, m.address, p.stateOf(m), screen.Paint(ui.Dim, took)))
+	}
+	if more := len(machines) - len(out); more > 0 {
+		out = append(out, fmt.Sprintf("    … and %d more", more))
+	}
+	return out
+}

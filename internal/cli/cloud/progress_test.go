@@ -1,0 +1,129 @@
+package cloud
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+func progressTenant(phase cloudv1.Phase, ready bool) *cloudv1.Tenant {
+	t := &cloudv1.Tenant{Metadata: meta.Metadata{Name: "demo"}}
+	t.Status = cloudv1.TenantStatus{Phase: phase, Ready: ready, APIReady: ready, ControlPlaneReady: ready, Machines: cloudv1.MachineCounts{Total: 2}}
+	return t
+}
+
+func progressMachine(name, slot string, stage cloudv1.Stage, ready bool) *cloudv1.Machine {
+	m := &cloudv1.Machine{Metadata: meta.Metadata{
+		Name: name, Labels: map[string]string{cloudv1.LabelNodeGroup: "demo-worker"}, Annotations: map[string]string{cloudv1.AnnotationSlot: slot},
+	}}
+	m.Spec.ManagementAddress = "10.0.0." + slot
+	m.Status.Stage, m.Status.Ready = stage, ready
+	return m
+}
+
+// at renders the status area at d after the start.
+func (p *progress) at(d time.Duration) string {
+	return "\n" + strings.Join(p.Lines(&ui.Screen{}, p.started.Add(d)), "\n") + "\n"
+}
+
+func TestProgressLines(t *testing.T) {
+	start := epoch
+	p := newProgress("demo", resource.Ready, start)
+	p.observeTenant(progressTenant(cloudv1.PhaseForming, false), start)
+	p.observeMachine(progressMachine("m0", "0", cloudv1.StageInitializing, false), start)
+	p.observeMachine(progressMachine("m1", "1", cloudv1.StageInitializing, false), start.Add(time.Second))
+	p.observeApply(&cloudv1.Apply{ID: "1", StartedAt: start, Result: cloudv1.ApplyRunning, Phase: "applying", Resources: []cloudv1.ApplyResource{
+		{Address: "data.x.y", Action: "read", State: "done"},
+		{Address: "talos_machine_secrets.cluster", Action: "create", State: "done", Seconds: 1},
+		{Address: `talos_machine_configuration_apply.machine["demo-worker-0"]`, Action: "create", State: "done"},
+		{Address: `talos_machine_configuration_apply.machine["demo-worker-1"]`, Action: "create", State: "running", StartedAt: start.Add(time.Second)},
+		{Address: "talos_machine_bootstrap.cluster", Action: "create", State: "pending"},
+	}})
+	if diff := cmp.Diff(`
+⠋ tenant demo  forming  3.0s   machines 0/2   · api   · control plane   · ready
+  ⠋ apply applying  3.0s   ━━━━━━━━┄┄┄┄┄┄┄┄ 2/4
+      talos_machine_configuration_apply.machine[demo-worker-1] 2.0s
+  ⠋ demo-worker-0  10.0.0.0  config applied  for 3.0s
+  ⠋ demo-worker-1  10.0.0.1  getting config  for 2.0s
+`, p.at(3*time.Second)); diff != "" {
+		t.Error(diff)
+	}
+	p.observeApply(&cloudv1.Apply{ID: "1", StartedAt: start, Result: "succeeded", Seconds: 4})
+	p.observeMachine(progressMachine("m0", "0", cloudv1.StageReady, true), start.Add(5*time.Second))
+	p.observeMachine(progressMachine("m1", "1", cloudv1.StageReady, false), start.Add(5*time.Second))
+	p.observeTenant(progressTenant(cloudv1.PhaseActive, true), start.Add(6*time.Second))
+	if diff := cmp.Diff(`
+✓ tenant demo  active  6.0s   machines 0/2   ✓ api   ✓ control plane   ✓ ready
+  ✓ apply succeeded  4.0s
+  ✓ demo-worker-0  10.0.0.0  ready           after 5.0s
+  ⠋ demo-worker-1  10.0.0.1  joining         for 1.0s
+`, p.at(6*time.Second)); diff != "" {
+		t.Error(diff)
+	}
+	deleting := progressTenant(cloudv1.PhaseRemoving, true)
+	deleting.Metadata.DeletionTimestamp = &start
+	p.observeTenant(deleting, start.Add(7*time.Second))
+	p.releaseMachine("m1", start.Add(8*time.Second))
+	p.observeTenant(nil, start.Add(9*time.Second))
+	if diff := cmp.Diff(`
+✓ tenant demo  deleted  9.0s
+  ✓ demo-worker-0  10.0.0.0  released        after 9.0s
+  ✓ demo-worker-1  10.0.0.1  released        after 8.0s
+`, p.at(9*time.Second)); diff != "" {
+		t.Error(diff)
+	}
+}
+
+func TestProblemsAreReportedOnce(t *testing.T) {
+	p := newProgress("demo", resource.Ready, epoch)
+	tenant := progressTenant(cloudv1.PhaseForming, false)
+	tenant.Status.Conditions = []meta.Condition{
+		{Type: cloudv1.ConditionApplied, Status: meta.ConditionFalse, Reason: "Waiting", Message: "no control-plane machine yet"},
+		{Type: cloudv1.ConditionMachinesMissing, Status: meta.ConditionTrue, Message: "2 machines are missing"},
+	}
+	warnings := func(notes []ui.Note) (out []string) {
+		for _, n := range notes {
+			if n.Warning {
+				out = append(out, n.Text)
+			}
+		}
+		return out
+	}
+	if diff := cmp.Diff([]string{"! MachinesMissing: 2 machines are missing"}, warnings(p.observeTenant(tenant, epoch))); diff != "" {
+		t.Error(diff)
+	}
+	if again := warnings(p.observeTenant(tenant, epoch)); len(again) > 0 {
+		t.Errorf("reported again: %q", again)
+	}
+	if timeoutReason := p.timeoutReason(); !strings.Contains(timeoutReason, "no control-plane machine yet") {
+		t.Errorf("the reason is missing: %s", timeoutReason)
+	}
+}
+
+func TestRolloutWarnsOnlyWhenStopped(t *testing.T) {
+	for reason, want := range map[string]ui.Note{
+		"Upgrading": {Text: "rollout: 1 of 2"},
+		"Stopped":   ui.Warning("Updating: 1 of 2"),
+	} {
+		p := newProgress("demo", resource.Ready, epoch)
+		p.observeTenant(progressTenant(cloudv1.PhaseActive, false), epoch)
+		tenant := progressTenant(cloudv1.PhaseActive, false)
+		tenant.Status.Conditions = []meta.Condition{
+			{Type: cloudv1.ConditionApplied, Status: meta.ConditionFalse, Reason: "Updating", Message: "1 of 2"},
+			{Type: cloudv1.ConditionUpdating, Status: meta.ConditionTrue, Reason: reason, Message: "1 of 2"},
+		}
+		notes := append(p.observeTenant(tenant, epoch), p.observeTenant(tenant, epoch)...)
+		if diff := cmp.Diff([]ui.Note{want}, notes); diff != "" {
+			t.Errorf("%s: %s", reason, diff)
+		}
+	}
+}
+
+var epoch = time.Date(2026, 5, 28, 9, 0, 0, 0, time.UTC)

@@ -1,0 +1,88 @@
+package hub
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+func (a *app) createNodeCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "node NAME",
+		Short:   "Register a node and print its enrollment command",
+		Long:    "Register a node and print the commands to run on it. They contain a short-lived, single-use token.",
+		Example: "  freehold create node edge-7 --labels site=berlin",
+	}
+	nodeLabels := cmd.Flags().StringToString("labels", nil, "labels, as KEY=VALUE")
+	return a.enrollmentCommand(cmd, "created", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
+		registration := hubv1.NodeRegistration{NodeID: node, Labels: *nodeLabels, EnrollmentTTLSeconds: int(ttl.Seconds())}
+		return h.RegisterNode(ctx, registration, client.MutationOptions{})
+	})
+}
+
+func (a *app) enrollCommand() *cobra.Command {
+	return a.enrollmentCommand(&cobra.Command{
+		Use:   "node NAME",
+		Short: "Issue a new enrollment token for a node",
+		Long: `Issue a new enrollment token for a registered node, for example after the host was replaced or the
+previous token expired. Using the token revokes the node's previous credentials.`,
+	}, "has a new enrollment token", func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error) {
+		return h.RenewEnrollment(ctx, node, ttl, client.MutationOptions{})
+	})
+}
+
+type issueTokenFunc func(ctx context.Context, h client.Hub, node string, ttl time.Duration) (*hubv1.NodeEnrollment, error)
+
+func (a *app) enrollmentCommand(cmd *cobra.Command, outcome string, issue issueTokenFunc) *cobra.Command {
+	output := a.FormatFlag(cmd, "name")
+	ttl := cmd.Flags().Duration("ttl", 0, "lifetime of the token; default: 15m")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		enrollment, err := issue(ctx, c.Hub(), t.Name, *ttl)
+		switch {
+		case err != nil:
+			return err
+		case output.Structured():
+			return output.Print(enrollment)
+		case !output.Tabular():
+			return a.Print(ctx, output, t)
+		}
+		remaining := enrollment.TokenExpiresAt.Sub(a.Now())
+		if remaining > 2*time.Minute {
+			remaining = remaining.Round(time.Minute)
+		}
+		a.Notef("%s %s. Run this on the node within %s:\n\n", t, outcome, ui.Age(remaining))
+		return a.printAgentCommands(enrollment)
+	})
+}
+
+// printAgentCommands writes only commands to standard output, so that it can be piped to a shell.
+func (a *app) printAgentCommands(e *hubv1.NodeEnrollment) error {
+	conn, err := a.Connection()
+	if err != nil {
+		return err
+	}
+	server, err := client.ParseServer(conn.Server)
+	if err != nil {
+		return err
+	}
+	var trust, notes string
+	if conn.Fingerprint != "" {
+		trust = " --fingerprint " + conn.Fingerprint
+	} else if conn.CertificateAuthority != "" {
+		trust = " --certificate-authority ca.pem"
+		notes = fmt.Sprintf("\nCopy %s to the node as ca.pem.\n", conn.CertificateAuthority)
+	}
+	if client.IsLoopback(server.Hostname()) {
+		notes += fmt.Sprintf("\n%s is a loopback address. On another host, use an address that it can reach.\n", server)
+	}
+	a.Printf("freehold-agent enroll --server %s --node %s --token %s%s\nfreehold-agent run\n", server, e.NodeID, e.EnrollmentToken, trust)
+	a.Notef("%s", notes)
+	return nil
+}

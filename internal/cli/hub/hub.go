@@ -1,0 +1,44 @@
+// Package hub implements the commands for nodes and streams. It also adapts the Hub API, which has
+// its own routes and shapes, to the metadata/spec/status objects that the generic verbs use.
+package hub
+
+import (
+	"github.com/spf13/cobra"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+// labelNode holds the node of a stream or operation.
+const labelNode = "freehold.dev/node"
+
+var (
+	nodeColumn = resource.LabelColumn("NODE", labelNode)
+	nameColumn = meta.Column{Name: "NAME", JSONPath: "{.metadata.name}"}
+	ageColumn  = meta.Column{Name: "AGE", JSONPath: "{.metadata.createdAt}", Format: meta.FormatAge}
+	// sinceColumn relies on Ready being the first condition.
+	sinceColumn = meta.Column{Name: "SINCE", JSONPath: "{.status.conditions[0].lastTransitionTime}", Format: meta.FormatAge}
+)
+
+type app struct{ *resource.Registry }
+
+// Register adds the Hub kinds to r and returns the KIND subcommands of each verb.
+func Register(r *resource.Registry) map[string][]*cobra.Command {
+	a := &app{r}
+	r.Register(a.nodeKind(), configVersionKind(), a.streamKind(), operationKind())
+	return map[string][]*cobra.Command{
+		"create":    {a.createNodeCommand(), a.createConfigVersionCommand()},
+		"run":       {a.runCommand()},
+		"start":     {a.setStateCommand(hubv1.StateRunning, "Start a stream with its current configuration")},
+		"stop":      {a.setStateCommand(hubv1.StateStopped, "Stop a stream after it delivers the messages in flight")},
+		"restart":   {a.restartCommand()},
+		"rollback":  {a.rollbackStreamCommand(), a.rollbackNodeCommand()},
+		"configure": {a.configureCommand()},
+		"enroll":    {a.enrollCommand()},
+		"cancel":    {a.cancelCommand()},
+		"export":    {a.exportCommand()},
+		"logs":      {a.logsCommand()},
+		"top":       {a.topCommand()},
+	}
+}

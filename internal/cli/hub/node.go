@@ -1,0 +1,183 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"reflect"
+	"strings"
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+type nodeStatus struct {
+	resource.Status
+	State           hubv1.Presence                 `json:"state" enum:"pending,online,offline" doc:"Whether the agent is reporting. A pending node has not enrolled."`
+	Summary         string                         `json:"summary" doc:"The state, deletion and identity conflicts, for display."`
+	AgentVersion    string                         `json:"agentVersion,omitempty" doc:"The version of freehold-agent."`
+	ProtocolVersion int                            `json:"protocolVersion,omitempty" doc:"The version of the agent protocol."`
+	Capabilities    []string                       `json:"capabilities,omitempty" doc:"The engines and limits that the agent supports."`
+	LastReportAt    *time.Time                     `json:"lastReportAt,omitempty" doc:"When the agent last reported."`
+	ConfigVersion   string                         `json:"desiredConfigVersion,omitempty" doc:"The config version that holds spec.config."`
+	Streams         map[hubv1.ConvergenceState]int `json:"streams,omitempty" doc:"The number of streams by convergence."`
+	StreamSummary   string                         `json:"streamSummary,omitempty" doc:"The stream counts, for display."`
+}
+
+func (a *app) nodeKind() *resource.Kind {
+	return &resource.Kind{
+		APIResource: meta.APIResource{
+			Kind: "Node", Singular: "node", Plural: "nodes", ShortNames: []string{"no"},
+			Description: "A Linux host that runs streams with freehold-agent. It is ready when it is online and its configuration is in sync.",
+			Path:        "/api/v1/nodes",
+			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+			Columns: []meta.Column{
+				nameColumn,
+				{Name: "STATE", JSONPath: "{.status.summary}"},
+				sinceColumn,
+				{Name: "STREAMS", JSONPath: "{.status.streamSummary}"},
+				{Name: "AGENT", JSONPath: "{.status.agentVersion}"},
+				{Name: "LAST-REPORT", JSONPath: "{.status.lastReportAt}", Format: meta.FormatTime, Default: "never"},
+				ageColumn,
+				{Name: "CAPABILITIES", JSONPath: "{.status.capabilities[*]}", Wide: true},
+			},
+		},
+		Hooks: resource.Hooks{HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"}, Normalize: normalizeNode},
+		Type:  reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
+		Open: func(c *client.Client, _ string) resource.Collection {
+			return nodes{hub: c.Hub(), env: a.Env, configs: configCache{}}
+		},
+	}
+}
+
+// nodes adapts nodes. A node's spec and generation come from its configuration, which the Hub
+// stores as a stream named [hubv1.NodeConfig].
+type nodes struct {
+	resource.ReadOnly // for Watch
+	hub               client.Hub
+	env               *cmdutil.Env
+	configs           configCache
+}
+
+func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
+	desired, online := desiredOf(nodeConfig), n.State == hubv1.PresenceOnline
+	m := meta.Metadata{Name: n.NodeID, Generation: desired.Generation, CreatedAt: n.CreatedAt, Labels: n.Labels}
+	status := nodeStatus{
+		Status: resource.NewStatus(desired.Generation, online && !n.Deleting, string(n.State), "", n.Since),
+		State:  n.State, Summary: string(n.State), AgentVersion: n.AgentVersion, ProtocolVersion: n.ProtocolVersion,
+		Capabilities: n.Capabilities, LastReportAt: n.LastReportAt, ConfigVersion: desired.ConfigVersion,
+		Streams: n.Streams, StreamSummary: strings.TrimPrefix(statesText(n.Streams), ", "),
+	}
+	if n.Deleting {
+		m.DeletionTimestamp, status.Summary = &time.Time{}, "deleting" // the Hub does not report the time
+	} else if online && desired.Generation > 0 && nodeConfig.Convergence != hubv1.ConvergenceInSync {
+		status.Status = readiness(nodeConfig)
+	}
+	for _, cond := range n.Conditions {
+		status.Conditions = append(status.Conditions, meta.Condition{
+			Type: cond.Type, Status: meta.ConditionTrue, Message: cond.Message, LastTransitionTime: cond.Since,
+		})
+		if cond.Type == hubv1.ConditionIdentityConflict {
+			status.Summary += " (identity conflict)"
+		}
+	}
+	var spec configSpec
+	if !brief {
+		spec, err = c.configs.get(ctx, c.hub, desired.ConfigVersion)
+	}
+	return resource.NewObject(m, spec, status), err
+}
+
+func (c nodes) Get(ctx context.Context, name string) (*meta.Object, error) {
+	n, err := c.hub.Node(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	nodeConfig, err := c.hub.Stream(ctx, name, hubv1.NodeConfig)
+	if err != nil && !client.IsNotFound(err) {
+		return nil, err
+	}
+	return c.object(ctx, n, cmp.Or(nodeConfig, &hubv1.Stream{}), false)
+}
+
+func (c nodes) List(ctx context.Context, q resource.Query) ([]meta.Object, error) {
+	// Only the watch route can filter streams by name, so read its initial events.
+	nodeConfigs := map[string]hubv1.Stream{}
+	for e, err := range c.hub.Watch(ctx, client.StreamWatch{Stream: hubv1.NodeConfig}) {
+		if err != nil {
+			return nil, err
+		}
+		if e.Type == meta.Bookmark {
+			break
+		}
+		nodeConfigs[e.Object.NodeID] = e.Object
+	}
+	all, err := c.hub.Nodes(ctx)
+	var items []meta.Object
+	for _, n := range all {
+		nodeConfig := nodeConfigs[n.NodeID]
+		o, err := c.object(ctx, &n, &nodeConfig, q.Brief)
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, *o)
+	}
+	return items, err
+}
+
+func normalizeNode(ctx context.Context, c *client.Client, desired, live *meta.Object) error {
+	spec, current, err := decodeSpecs[configSpec](desired, live)
+	if err := cmp.Or(err, validateNewName(desired, live)); err != nil {
+		return err
+	}
+	spec.Engine = cmp.Or(spec.Engine, hubv1.EngineNode)
+	if err := spec.normalize(ctx, c.Hub(), current); err != nil {
+		return err
+	}
+	desired.Spec, err = json.Marshal(spec)
+	return err
+}
+
+func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
+	m := desired.Metadata
+	spec, _, err := decodeSpecs[configSpec](desired, nil)
+	switch {
+	case err != nil:
+		return nil, err
+	case len(m.Annotations) > 0:
+		return nil, errors.New("nodes do not support annotations")
+	case live != nil && !maps.Equal(m.Labels, live.Metadata.Labels):
+		return nil, errors.New("a node's labels cannot be changed after registration")
+	}
+	version, err := spec.publish(ctx, c.hub, "spec.config", "", dryRun)
+	if err != nil || dryRun {
+		return desired, err
+	}
+	if live == nil {
+		if _, err := c.hub.RegisterNode(ctx, hubv1.NodeRegistration{NodeID: m.Name, Labels: m.Labels}, client.MutationOptions{}); err != nil {
+			return nil, err
+		}
+		c.env.Notef("To connect the new node's agent:  freehold enroll node %s\n", m.Name)
+	}
+	if version != "" {
+		_, err = c.hub.ApplyNodeConfig(ctx, m.Name, version, client.MutationOptions{IfGeneration: &m.Generation})
+	}
+	return desired, err
+}
+
+func (c nodes) Delete(ctx context.Context, name string, o resource.DeleteOptions) (bool, error) {
+	result, err := c.hub.DeleteNode(ctx, name, o.Force, o.MutationOptions)
+	if err != nil {
+		return false, err
+	}
+	if n, err := c.hub.Node(ctx, name); err == nil && n.State == hubv1.PresenceOffline {
+		c.env.Notef("Node %s is offline. Deletion completes when it reconnects, or immediately with --force.\n", name)
+	}
+	return result.Deleted, nil
+}

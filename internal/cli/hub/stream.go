@@ -1,0 +1,263 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"reflect"
+	"slices"
+	"time"
+
+	"k8s.io/apimachinery/pkg/fields"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+type streamSpec struct {
+	State hubv1.State `json:"state,omitempty" enum:"running,stopped,absent" doc:"The desired state; running by default. Only deletion sets absent."`
+	configSpec
+}
+
+type streamStatus struct {
+	resource.Status
+	Convergence          hubv1.ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the node's report compares with the spec."`
+	Reason               string                 `json:"reason,omitempty" doc:"Why the stream is not in sync."`
+	Summary              string                 `json:"summary" doc:"The convergence and reason, for display."`
+	DesiredConfigVersion string                 `json:"desiredConfigVersion,omitempty" doc:"The config version that holds spec.config."`
+	Operation            string                 `json:"operation,omitempty" doc:"The latest operation."`
+	State                hubv1.State            `json:"state,omitempty" doc:"The state that the node reported."`
+	ConfigVersion        string                 `json:"configVersion,omitempty" doc:"The config version that the node reported."`
+	Failure              *hubv1.Failure         `json:"failure,omitempty" doc:"The failure that the node reported."`
+	ReportedGeneration   int64                  `json:"reportedGeneration,omitempty" doc:"The generation that the node reported."`
+	ReportedAt           time.Time              `json:"reportedAt,omitzero" doc:"When the node's report last changed."`
+}
+
+func (a *app) streamKind() *resource.Kind {
+	return &resource.Kind{
+		APIResource: meta.APIResource{
+			Kind: "Stream", Singular: "stream", Plural: "streams",
+			Description: "A Benthos pipeline or a process that runs on a node.",
+			Parent:      "Node", ParentLabel: labelNode,
+			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+			Columns: []meta.Column{
+				nodeColumn, nameColumn,
+				{Name: "DESIRED", JSONPath: "{.spec.state}"},
+				{Name: "OBSERVED", JSONPath: "{.status.state}"},
+				{Name: "CONVERGENCE", JSONPath: "{.status.summary}"},
+				{Name: "CONFIG", JSONPath: "{.status.desiredConfigVersion}"},
+				{Name: "GEN", JSONPath: "{.metadata.generation}"},
+				sinceColumn,
+				{Name: "OPERATION", JSONPath: "{.status.operation}", Wide: true},
+				{Name: "FAILURE", JSONPath: "{.status.failure.message}", Wide: true},
+			},
+		},
+		Hooks: resource.Hooks{
+			AlwaysQualified: true, HiddenFields: []string{"config"}, DeleteFlags: []string{"if-generation", "idempotency-key"},
+			Normalize: normalizeStream, Describe: a.describeStream,
+		},
+		ListsAcrossParents: true,
+		Type:               reflect.TypeFor[meta.Resource[streamSpec, streamStatus]](),
+		Open: func(c *client.Client, node string) resource.Collection {
+			return streams{hub: c.Hub(), node: node, configs: configCache{}}
+		},
+	}
+}
+
+// streams adapts the streams of one node, or of all nodes. The server keeps a record of a removed
+// stream for its generation; the adapter treats such a stream as deleted.
+type streams struct {
+	hub     client.Hub
+	node    string
+	configs configCache
+}
+
+func removed(s *hubv1.Stream) bool { return hubv1.Removed(s.Desired, s.Convergence) }
+
+func desiredOf(s *hubv1.Stream) hubv1.Desired { return *cmp.Or(s.Desired, &hubv1.Desired{}) }
+
+// readiness derives Ready from the convergence. The server updates the convergence in the same
+// transaction as the desired state, so the current generation is always observed.
+func readiness(s *hubv1.Stream) resource.Status {
+	message := convergenceText(s.Convergence, s.ConvergenceReason)
+	if failure := failureOf(s.Observed); failure != "" {
+		message += "; " + failure
+	}
+	status := resource.NewStatus(desiredOf(s).Generation, s.Convergence == hubv1.ConvergenceInSync, string(s.Convergence), message, s.ConvergenceSince)
+	if s.Convergence == hubv1.ConvergenceBlocked {
+		status.MarkStalled()
+	}
+	return status
+}
+
+func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *meta.Object, err error) {
+	desired, observed := desiredOf(s), cmp.Or(s.Observed, &hubv1.Observed{})
+	m := meta.Metadata{
+		Name: s.StreamID, Generation: desired.Generation, CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
+		Labels: map[string]string{labelNode: s.NodeID},
+	}
+	if desired.State == hubv1.StateAbsent {
+		m.DeletionTimestamp = &s.ConvergenceSince // the Hub does not report the exact time
+	}
+	spec := streamSpec{State: desired.State}
+	if !brief {
+		spec.configSpec, err = c.configs.get(ctx, c.hub, desired.ConfigVersion)
+	}
+	status := streamStatus{
+		Status: readiness(s), Convergence: s.Convergence, Reason: s.ConvergenceReason, Summary: string(s.Convergence),
+		DesiredConfigVersion: desired.ConfigVersion, Operation: s.IntentID,
+		State: observed.State, ConfigVersion: observed.ConfigVersion, Failure: observed.Failure,
+		ReportedGeneration: observed.Generation, ReportedAt: observed.ReportedAt,
+	}
+	if status.Reason != "" {
+		status.Summary += " (" + status.Reason + ")"
+	}
+	return resource.NewObject(m, spec, status), err
+}
+
+func (c streams) Get(ctx context.Context, name string) (*meta.Object, error) {
+	s, err := c.hub.Stream(ctx, c.node, name)
+	if err != nil {
+		return nil, err
+	}
+	if removed(s) {
+		return nil, resource.NotFound("stream", hubv1.StreamName(c.node, name))
+	}
+	return c.object(ctx, s, false)
+}
+
+// listStreams returns the streams of a node, or of all nodes, without node configurations.
+func listStreams(ctx context.Context, h client.Hub, node string) (all []hubv1.Stream, err error) {
+	if node == "" {
+		all, err = h.AllStreams(ctx)
+	} else {
+		all, err = h.Streams(ctx, node)
+	}
+	return slices.DeleteFunc(all, func(s hubv1.Stream) bool { return s.StreamID == hubv1.NodeConfig }), err
+}
+
+func (c streams) List(ctx context.Context, q resource.Query) ([]meta.Object, error) {
+	all, err := listStreams(ctx, c.hub, c.node)
+	var items []meta.Object
+	for _, s := range all {
+		if removed(&s) && !q.ShowDeleted {
+			continue
+		}
+		o, err := c.object(ctx, &s, q.Brief)
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, *o)
+	}
+	return items, err
+}
+
+func (c streams) Watch(ctx context.Context, q resource.Query) iter.Seq2[resource.Event, error] {
+	return func(yield func(resource.Event, error) bool) {
+		for e, err := range c.hub.Watch(ctx, client.StreamWatch{Node: c.node, Stream: q.Name, OnRetry: q.OnRetry}) {
+			if e.Object.StreamID == hubv1.NodeConfig && q.Name == "" {
+				continue
+			}
+			if removed(&e.Object) && !q.ShowDeleted {
+				e.Type = meta.Deleted
+			}
+			o, convertErr := c.object(ctx, &e.Object, q.Brief)
+			if !yield(resource.Event{Type: e.Type, Object: *o}, cmp.Or(err, convertErr)) {
+				return
+			}
+		}
+	}
+}
+
+func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.Object) error {
+	spec, current, err := decodeSpecs[streamSpec](desired, live)
+	if err := cmp.Or(err, validateNewName(desired, live)); err != nil {
+		return err
+	}
+	// A stream that only the node knows has an empty spec, which must round-trip.
+	if spec != (streamSpec{}) || current.State != "" || live == nil {
+		spec.State = cmp.Or(spec.State, hubv1.StateRunning)
+		if spec.State != hubv1.StateRunning && spec.State != hubv1.StateStopped {
+			return fmt.Errorf("spec.state must be running or stopped, not %q", spec.State)
+		}
+	}
+	if err := spec.normalize(ctx, c.Hub(), current.configSpec); err != nil {
+		return err
+	}
+	if spec.State == hubv1.StateRunning && spec.Config == "" {
+		return errors.New("a running stream requires spec.config or spec.configVersion")
+	}
+	desired.Spec, err = json.Marshal(spec)
+	return err
+}
+
+func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
+	m := desired.Metadata
+	if len(m.Annotations) > 0 || len(m.Labels) > 0 && !maps.Equal(m.Labels, map[string]string{labelNode: c.node}) {
+		return nil, errors.New("streams do not support custom labels or annotations")
+	}
+	spec, _, err := decodeSpecs[streamSpec](desired, nil)
+	if err != nil {
+		return nil, err
+	}
+	version, err := spec.publish(ctx, c.hub, "spec.config", "", dryRun)
+	if err != nil || dryRun {
+		return desired, err
+	}
+	if live == nil {
+		// A re-created stream continues from the generation at which it was removed.
+		if old, err := c.hub.Stream(ctx, c.node, m.Name); err == nil && removed(old) {
+			m.Generation = old.Desired.Generation
+		}
+	}
+	state := hubv1.DesiredState{State: spec.State, ConfigVersion: version}
+	_, err = c.hub.SetDesiredState(ctx, c.node, m.Name, state, client.MutationOptions{IfGeneration: &m.Generation})
+	return desired, err
+}
+
+func (c streams) Delete(ctx context.Context, name string, o resource.DeleteOptions) (bool, error) {
+	// Setting a desired state would create a missing stream.
+	if _, err := c.Get(ctx, name); err != nil {
+		return false, err
+	}
+	_, err := c.hub.SetDesiredState(ctx, c.node, name, hubv1.DesiredState{State: hubv1.StateAbsent}, o.MutationOptions)
+	return false, err
+}
+
+// streamMetrics returns nil if the node has not reported metrics.
+func streamMetrics(ctx context.Context, h client.Hub, node, stream string) (*hubv1.StreamMetrics, error) {
+	m, err := h.Metrics(ctx, node, stream)
+	if client.IsNotFound(err) || client.IsNodeUnavailable(err) || err == nil && m.ReportedAt == nil {
+		return nil, nil
+	}
+	return m, err
+}
+
+func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Description, o *meta.Object) error {
+	node, name := o.Metadata.Labels[labelNode], o.Metadata.Name
+	m, err := streamMetrics(ctx, c.Hub(), node, name)
+	if err != nil {
+		return err
+	}
+	if m != nil {
+		section := &ui.Description{Now: d.Now}
+		section.Field("Input", fmt.Sprintf("%d messages, %s/s", m.InputMessages, rate(m.InputPerSecond)))
+		section.Field("Output", fmt.Sprintf("%d messages, %s/s", m.OutputMessages, rate(m.OutputPerSecond)))
+		section.Field("Errors", fmt.Sprintf("%d, %s/s", m.Errors, rate(m.ErrorsPerSecond)))
+		if m.LagMessages >= 0 {
+			section.Field("Lag", fmt.Sprintf("%d messages", m.LagMessages))
+		}
+		section.Field("Process", fmt.Sprintf("up %s, %d restarts, %.1fs of CPU", ui.Age(ui.Seconds(m.UptimeSeconds)), m.Restarts, m.CPUSeconds))
+		section.Field("Memory", bytesText(m.MemoryBytes))
+		section.Time("Reported", *m.ReportedAt)
+		d.Section("Metrics", section.String())
+	}
+	return a.DescribeRelated(ctx, d, "Operation", node, resource.Query{Fields: fields.OneTermEqualSelector("spec.stream", name)})
+}

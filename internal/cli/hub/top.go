@@ -1,0 +1,230 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+func (a *app) topCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "stream [NAME]",
+		Short: "Show the throughput, errors, lag, CPU and memory of streams",
+		Long: `Show stream metrics. On a terminal the table refreshes until interrupted; otherwise it is printed once.
+Rates are computed from the last two reports, which nodes send every 15 seconds and on changes.`,
+		Example: "  freehold top streams\n  freehold top streams --node local --sort cpu",
+		Args:    cmdutil.MaxArgs(1),
+	}
+	keys := slices.Sorted(maps.Keys(new(topRow).sortKeys()))
+	interval := cmd.Flags().Duration("interval", 2*time.Second, "refresh interval")
+	sortBy := cmd.Flags().String("sort", "name", "sort key: "+strings.Join(keys, ", "))
+	cmdutil.CompleteFlag(cmd, "sort", keys...)
+	return a.Action(cmd, "Node", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if !slices.Contains(keys, *sortBy) {
+			return cmdutil.Usagef("--sort must be one of %s", strings.Join(keys, ", "))
+		}
+		if *interval < 100*time.Millisecond {
+			return cmdutil.Usagef("--interval must be at least 100ms")
+		}
+		return a.top(ctx, c.Hub(), &topView{node: t.Parent, stream: t.Name, sortBy: *sortBy}, *interval)
+	})
+}
+
+type topView struct {
+	node, stream, sortBy string
+	rows                 []topRow
+	cpu                  map[string]cpuSample // the previous sample of each stream
+}
+
+type cpuSample struct {
+	at      time.Time
+	seconds float64
+	percent float64 // since the sample before; -1 if unknown
+}
+
+type topRow struct {
+	stream  hubv1.Stream
+	metrics *hubv1.StreamMetrics // nil until reported
+	cpu     float64
+}
+
+func (r *topRow) name() string { return hubv1.StreamName(r.stream.NodeID, r.stream.StreamID) }
+
+// sortKeys returns the row's value for each --sort key. Rows sort by descending value, then name.
+func (r *topRow) sortKeys() map[string]float64 {
+	m := cmp.Or(r.metrics, &hubv1.StreamMetrics{})
+	return map[string]float64{
+		"name": 0, "in": m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
+		"lag": float64(m.LagMessages), "cpu": r.cpu, "memory": float64(m.MemoryBytes),
+	}
+}
+
+func (a *app) top(ctx context.Context, h client.Hub, v *topView, interval time.Duration) error {
+	screen, warn := ui.NewScreen(a.Out, a.Getenv), a.RetryWarner()
+	for started := false; ; started = true {
+		switch err := v.read(ctx, h); {
+		case started && client.IsTransient(err):
+			screen.Draw(nil) // the next Draw would erase the wrong lines after a warning
+			warn(err)
+		case err != nil:
+			return err
+		case !screen.IsTerminal():
+			screen.Println(strings.Join(v.lines(screen, a.Now(), 0), "\n"))
+			return nil
+		default:
+			_, height := screen.Size()
+			screen.Draw(v.lines(screen, a.Now(), height))
+		}
+		if err := cmdutil.Sleep(ctx, interval); err != nil {
+			return err
+		}
+	}
+}
+
+// read fetches the streams and their metrics.
+func (v *topView) read(ctx context.Context, h client.Hub) error {
+	streams, err := listStreams(ctx, h, v.node)
+	if err != nil {
+		return err
+	}
+	rows := make([]topRow, 0, len(streams))
+	for _, s := range streams {
+		if (v.stream == "" || s.StreamID == v.stream) && (s.Desired == nil || s.Desired.State != hubv1.StateAbsent) {
+			rows = append(rows, topRow{stream: s, cpu: -1})
+		}
+	}
+	if v.stream != "" && len(rows) == 0 {
+		return resource.NotFound("stream", hubv1.StreamName(v.node, v.stream))
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(8)
+	for i := range rows {
+		g.Go(func() (err error) {
+			rows[i].metrics, err = streamMetrics(ctx, h, rows[i].stream.NodeID, rows[i].stream.StreamID)
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	v.update(rows)
+	return nil
+}
+
+// update replaces the rows and computes the CPU usage between each stream's last two reports.
+func (v *topView) update(rows []topRow) {
+	now := map[string]cpuSample{}
+	for i := range rows {
+		m := rows[i].metrics
+		if m == nil {
+			continue
+		}
+		last, ok := v.cpu[rows[i].name()]
+		next := cpuSample{*m.ReportedAt, m.CPUSeconds, -1}
+		switch took := next.at.Sub(last.at).Seconds(); {
+		case ok && took <= 0:
+			next = last
+		case ok && next.seconds >= last.seconds:
+			next.percent = 100 * (next.seconds - last.seconds) / took
+		}
+		now[rows[i].name()], rows[i].cpu = next, next.percent
+	}
+	slices.SortFunc(rows, func(a, b topRow) int {
+		return cmp.Or(cmp.Compare(b.sortKeys()[v.sortBy], a.sortKeys()[v.sortBy]), strings.Compare(a.name(), b.name()))
+	})
+	v.cpu, v.rows = now, rows
+}
+
+// lines renders the table to fit height, or in full if height is 0.
+func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
+	var t ui.Table
+	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "ERR/S", "IN", "OUT", "ERRORS", "LAG", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
+	states := map[hubv1.ConvergenceState]int{}
+	for i := range v.rows {
+		r := &v.rows[i]
+		states[r.stream.Convergence]++
+		t.Add(r.cells(now)...)
+	}
+	lines := strings.Split(strings.TrimSuffix(t.Flush(), "\n"), "\n")
+	if height > 4 && len(lines) > height-3 {
+		more := len(lines) - (height - 4)
+		lines = append(lines[:height-4], fmt.Sprintf("… and %d more", more))
+	}
+	lines[0] = l.Paint(ui.Bold, lines[0])
+	return append([]string{ui.Count(len(v.rows), "stream") + statesText(states)}, lines...)
+}
+
+// statesText formats counts by convergence, each preceded by a comma.
+func statesText(states map[hubv1.ConvergenceState]int) string {
+	text := ""
+	for _, s := range []hubv1.ConvergenceState{hubv1.ConvergenceInSync, hubv1.ConvergenceApplying, hubv1.ConvergencePending, hubv1.ConvergenceDegraded, hubv1.ConvergenceBlocked, hubv1.ConvergenceUnknown} {
+		if n := states[s]; n > 0 {
+			text += fmt.Sprintf(", %d %s", n, s)
+		}
+	}
+	return text
+}
+
+func (r *topRow) cells(now time.Time) []string {
+	head := []string{r.stream.NodeID, r.stream.StreamID, string(r.stream.Convergence)}
+	m := r.metrics
+	if m == nil {
+		return append(head, make([]string, 12)...)
+	}
+	lag, cpu := "", ""
+	if m.LagMessages >= 0 {
+		lag = short(m.LagMessages)
+	}
+	if r.cpu >= 0 {
+		cpu = fmt.Sprintf("%.0f%%", r.cpu)
+	}
+	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
+		short(m.Errors), lag, cpu, bytesText(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
+}
+
+// rate formats a per-second rate.
+func rate(perSecond float64) string {
+	switch {
+	case perSecond == 0:
+		return "0"
+	case perSecond < 10:
+		return fmt.Sprintf("%.1f", perSecond)
+	}
+	return short(int64(perSecond))
+}
+
+// short abbreviates a count: 950, 12.3k, 4.5M.
+func short(n int64) string {
+	switch {
+	case n < 10_000:
+		return fmt.Sprint(n)
+	case n < 1_000_000:
+		return fmt.Sprintf("%.1fk", float64(n)/1e3)
+	case n < 1_000_000_000:
+		return fmt.Sprintf("%.1fM", float64(n)/1e6)
+	}
+	return fmt.Sprintf("%.1fG", float64(n)/1e9)
+}
+
+func bytesText(n int64) string {
+	switch {
+	case n <= 0:
+		return ""
+	case n < 1<<30:
+		return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
+	}
+	return fmt.Sprintf("%.1f GiB", float64(n)/(1<<30))
+}

@@ -1,0 +1,144 @@
+package cli
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+// registerIdentity sets the hooks of tokens and returns the user and token commands by verb.
+func (a *app) registerIdentity() map[string][]*cobra.Command {
+	a.Extend("APIToken", resource.Hooks{
+		DefaultParent: func(ctx context.Context, c *client.Client) (string, error) {
+			me, err := c.Whoami(ctx)
+			if err != nil {
+				return "", err
+			}
+			return me.User, nil
+		},
+		Normalize: func(_ context.Context, _ *client.Client, _, live *meta.Object) error {
+			if live == nil {
+				return errors.New("a token's secret is shown only at creation; use 'freehold create token'")
+			}
+			return nil
+		},
+	})
+	return map[string][]*cobra.Command{"create": {a.createUserCommand(), a.createTokenCommand()}}
+}
+
+func (a *app) createUserCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "user NAME",
+		Short:   "Create a user",
+		Example: `  printf %s "$PASSWORD" | freehold create user ada --role edit --password-stdin`,
+		Args:    cmdutil.ExactArgs("NAME"),
+	}
+	role := cmd.Flags().String("role", "view", "role: view, edit or admin")
+	fromStdin := cmd.Flags().Bool("password-stdin", false, "read the password from standard input")
+	cmdutil.CompleteFlag(cmd, "role", "view", "edit", "admin")
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		password, err := a.newPassword(*fromStdin)
+		if err != nil {
+			return err
+		}
+		user := &identityv1.User{Metadata: meta.Metadata{Name: args[0]}, Spec: identityv1.UserSpec{Role: *role, Password: password}}
+		if _, err := client.Users(c).Create(ctx, user); err != nil {
+			return err
+		}
+		a.Printf("user/%s created\n", args[0])
+		return nil
+	})
+	return cmd
+}
+
+// newPassword reads a password and, on a terminal, its confirmation.
+func (a *app) newPassword(fromStdin bool) (string, error) {
+	password, err := a.readPassword(fromStdin, "Password: ")
+	if err == nil && password == "" {
+		err = errors.New("the password must not be empty")
+	}
+	if err != nil || fromStdin {
+		return password, err
+	}
+	confirmation, err := a.readPassword(false, "Confirm password: ")
+	if err == nil && confirmation != password {
+		err = errors.New("the passwords do not match")
+	}
+	return password, err
+}
+
+func (a *app) createTokenCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "token NAME",
+		Short:   "Create an API token and print it",
+		Long:    "Create an API token with the permissions of a user, by default the current one. The token is printed only once.",
+		Example: "  export FREEHOLD_TOKEN=$(freehold create token ci --user robot --ttl 720h)",
+	}
+	ttl := cmd.Flags().Duration("ttl", 30*24*time.Hour, "lifetime of the token")
+	return a.Action(cmd, "User", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		expires := a.Now().Add(*ttl).UTC().Truncate(time.Second)
+		created, err := c.CreateToken(ctx, t.Parent, &identityv1.APIToken{
+			Metadata: meta.Metadata{Name: t.Name}, Spec: identityv1.APITokenSpec{ExpiresAt: &expires},
+		})
+		if err != nil {
+			return err
+		}
+		a.Notef("token/%s created for %s; it will not be shown again:\n", t.Name, t.Parent)
+		_, err = fmt.Fprintln(a.Out, created.Token)
+		return err
+	})
+}
+
+func (a *app) setCommand() *cobra.Command {
+	role := a.setUserField(&cobra.Command{
+		Use:   "role user/NAME ROLE",
+		Short: "Set a user's role",
+		Long:  "Set a user's role to view, edit or admin. It applies immediately to existing sessions and tokens.",
+	}, []string{"NAME", "ROLE"}, func(args []string) (string, error) { return args[1], nil })
+
+	var fromStdin bool
+	password := a.setUserField(&cobra.Command{
+		Use:     "password user/NAME",
+		Short:   "Set a user's password",
+		Long:    "Set a user's password. This ends the user's other sessions. API tokens remain valid.",
+		Example: `  printf %s "$PASSWORD" | freehold set password user/ada --password-stdin`,
+	}, []string{"NAME"}, func([]string) (string, error) { return a.newPassword(fromStdin) })
+	password.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from standard input")
+
+	return withSubcommands(&cobra.Command{Use: "set", Short: "Set a user's role or password"}, role, password)
+}
+
+// setUserField completes a command that sets the spec field that it is named after.
+func (a *app) setUserField(cmd *cobra.Command, argNames []string, readValue func(args []string) (string, error)) *cobra.Command {
+	cmd.ValidArgsFunction = a.CompleteNames("user", nil)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		args = cmdutil.TrimKind("user", args, len(argNames))
+		if err := cmdutil.ExactArgs(argNames...)(cmd, args); err != nil {
+			return err
+		}
+		value, err := readValue(args)
+		if err != nil {
+			return err
+		}
+		patch, err := json.Marshal(map[string]any{"spec": map[string]string{cmd.Name(): value}})
+		if err != nil {
+			return err
+		}
+		if _, err := client.Users(c).Patch(ctx, args[0], patch); err != nil {
+			return err
+		}
+		a.Printf("user/%s %s updated\n", args[0], cmd.Name())
+		return nil
+	})
+	return cmd
+}

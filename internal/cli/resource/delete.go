@@ -1,0 +1,143 @@
+package resource
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+)
+
+// DeleteOptions holds the kind-specific flags of delete. See [Hooks.DeleteFlags].
+type DeleteOptions struct {
+	ScaleDown bool
+	Force     bool
+	client.MutationOptions
+}
+
+type deleter struct {
+	*Registry
+	options              DeleteOptions
+	wait, ignoreNotFound bool
+	timeout              time.Duration
+}
+
+func (r *Registry) deleteCommand() *cobra.Command {
+	d := &deleter{Registry: r}
+	cmd := &cobra.Command{
+		Use:   "delete KIND NAME... | KIND/NAME... | -f FILE",
+		Short: "Delete resources and wait until they are gone",
+		Long: `Delete resources and wait until they are gone.
+
+Deleting a tenant releases its machines. Deleting a tenant's machine resets and unregisters it;
+its node group replaces it unless you pass --scale-down. Deleting a node stops its streams first.
+With --force, the node is removed immediately and its streams keep running.`,
+		Example: "  freehold delete tenant prod\n  freehold delete stream local/orders --wait=false\n  freehold delete -f prod.yaml",
+	}
+	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
+	selected := selectionFlags(cmd)
+	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
+	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for nodes: do not wait for the agent (requires the admin role)")
+	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
+	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
+	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		targets, err := r.selectTargets(cmd.Context(), args, *files, scope, selected, true)
+		if err != nil {
+			return err
+		}
+		for _, t := range targets {
+			if err := t.Kind.require(meta.VerbDelete); err != nil {
+				return err
+			}
+		}
+		for _, name := range []string{"scale-down", "force", "if-generation", "idempotency-key"} {
+			i := slices.IndexFunc(targets, func(t Target) bool { return !slices.Contains(t.Kind.DeleteFlags, name) })
+			if i >= 0 && cmd.Flags().Changed(name) {
+				return cmdutil.Usagef("--%s does not apply to %s", name, targets[i].Kind.Plural)
+			}
+		}
+		if len(*files) > 0 {
+			slices.Reverse(targets) // dependents first
+		}
+		return d.run(cmd.Context(), targets)
+	}
+	return cmd
+}
+
+// targetsOrFiles returns the objects named in args or declared in files. Unnamed manifests are an
+// error unless matchUnnamed is set: a match by address is too weak for destructive operations.
+func (r *Registry) targetsOrFiles(ctx context.Context, args, files []string, scope Scope, matchUnnamed bool) ([]Target, error) {
+	if len(files) == 0 {
+		return r.namedTargets(ctx, args, scope)
+	}
+	if len(args) > 0 {
+		return nil, cmdutil.Usagef("names and -f cannot be combined")
+	}
+	if !scope.empty() {
+		return nil, cmdutil.Usagef("--tenant, --node and --user do not apply to -f: manifests name their parents")
+	}
+	manifests, err := r.readManifests(ctx, files)
+	var targets []Target
+	for _, m := range manifests {
+		if matchUnnamed {
+			if err := m.resolveName(ctx); err != nil {
+				return nil, err
+			}
+		}
+		if m.Name == "" {
+			return nil, fmt.Errorf("%s: metadata.name is required", m.source)
+		}
+		targets = append(targets, m.Target)
+	}
+	return targets, err
+}
+
+func (d *deleter) run(ctx context.Context, targets []Target) error {
+	var pending []Target
+	result := forEach(ctx, d.Registry, targets, func(t Target) error {
+		// The server deletes the children of a deleted parent in a safe order.
+		if parent := (Target{Kind: t.Kind.parent, Name: t.Parent}); slices.Contains(targets, parent) {
+			d.Printf("%s will be deleted with %s\n", t, parent)
+			return nil
+		}
+		gone, err := d.request(ctx, &t)
+		switch {
+		case client.IsNotFound(err) && d.ignoreNotFound:
+		case err != nil:
+			return err
+		case gone:
+			d.Printf("%s deleted\n", t)
+		default:
+			d.Printf("%s is being deleted\n", t)
+			pending = append(pending, t)
+		}
+		return nil
+	})
+	if !d.wait || result != nil && !errors.Is(result, cmdutil.ErrReported) {
+		return result
+	}
+	if err := d.waitAll(ctx, pending, Deleted, d.timeout); err != nil {
+		return fmt.Errorf("deletion continues on the server: %w", err)
+	}
+	return result
+}
+
+// request deletes t. If the kind's parent is optional, it sets t.Parent first, because an object
+// that has a parent must be deleted through it.
+func (d *deleter) request(ctx context.Context, t *Target) (gone bool, err error) {
+	if t.Kind.Parent != "" && t.Parent == "" {
+		o, err := t.Get(ctx)
+		if err != nil {
+			return false, err
+		}
+		t.Parent = o.Metadata.Labels[t.Kind.ParentLabel]
+	}
+	return t.collection().Delete(ctx, t.Name, d.options)
+}

@@ -1,0 +1,192 @@
+package resource
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/apimachinery/pkg/labels"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+)
+
+type getOptions struct {
+	*Registry
+	scope                  Scope
+	output                 *cmdutil.Output
+	query                  Query
+	labels, fields         string
+	files                  *[]string
+	allParents, showLabels bool
+	ignoreNotFound         bool
+	watch, events          bool
+}
+
+func (r *Registry) getCommand() *cobra.Command {
+	o := &getOptions{Registry: r}
+	cmd := o.command(&cobra.Command{
+		Use:   "get KIND [NAME...] | KIND/NAME... | -f FILE",
+		Short: "List resources, or get them by name",
+		Long: `List resources, or get them by name. 'freehold api-resources' lists the kinds.
+
+Select the parent of a resource with -t, -n or --user, or write its name as PARENT/NAME.
+Lists cover all parents by default. 'get all' lists the editable kinds other than users.`,
+		Example: `  freehold get tenants,nodes
+  freehold get machines -t prod -o wide
+  freehold get stream local/orders -o yaml
+  freehold get streams --field-selector status.convergence=blocked
+  freehold get tenants -l env=prod -w`,
+	})
+	cmd.Flags().BoolVar(&o.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
+	cmd.Flags().BoolVarP(&o.watch, "watch", "w", false, "watch for changes after listing")
+	cmd.Flags().BoolVar(&o.events, "output-watch-events", false, "with -w, print the type of each event")
+	return cmd
+}
+
+func (r *Registry) watchCommand() *cobra.Command {
+	o := &getOptions{Registry: r, watch: true, events: true}
+	return o.command(&cobra.Command{
+		Use:     "watch KIND [NAME]",
+		Short:   "Print changes to resources as they happen",
+		Long:    "Print existing resources and then every change. Short for 'get -w --output-watch-events'.",
+		Example: "  freehold watch streams\n  freehold watch tenant prod -o jsonpath='{.object.status.phase}'",
+	})
+}
+
+func (o *getOptions) command(cmd *cobra.Command) *cobra.Command {
+	o.scope, o.files, o.output = o.targetFlags(cmd), o.filenameFlag(cmd), o.OutputFlags(cmd)
+	f := cmd.Flags()
+	f.StringVarP(&o.labels, "selector", "l", "", "label selector, such as env=prod,tier!=db")
+	f.StringVar(&o.fields, "field-selector", "", "field selector, such as status.phase=active")
+	f.IntVar(&o.query.Limit, "limit", 0, "maximum number of results, or 0 for all; by default, only histories such as operations are limited")
+	f.BoolVarP(&o.allParents, "all-tenants", "A", false, "ignore --tenant, --node and --user")
+	f.BoolVar(&o.showLabels, "show-labels", false, "print labels as the last column")
+	f.BoolVar(&o.query.ShowDeleted, "show-deleted", false, "include deleted streams, whose generation the server retains")
+	cmd.RunE = o.run
+	return cmd
+}
+
+func (o *getOptions) targets(ctx context.Context, args []string) ([]Target, error) {
+	if len(*o.files) > 0 {
+		return o.targetsOrFiles(ctx, args, *o.files, o.scope, true)
+	}
+	if slices.Equal(args, []string{"all"}) {
+		kinds, err := o.Kinds(ctx)
+		if err != nil {
+			return nil, err
+		}
+		var names []string
+		for _, k := range kinds {
+			// Only admins can list users.
+			if k.Supports(meta.VerbUpdate) && k.Kind != "User" && (o.scope.empty() || o.scope.parentOf(k) != "") {
+				names = append(names, k.Plural)
+			}
+		}
+		if len(names) == 0 {
+			return nil, cmdutil.Usagef("the selected parent has no editable kinds")
+		}
+		args = []string{strings.Join(names, ",")}
+	}
+	return o.parseTargets(ctx, args, o.scope)
+}
+
+func (o *getOptions) parseSelectors(ctx context.Context, targets []Target) (err error) {
+	if targets[0].Name != "" && o.labels+o.fields != "" {
+		return cmdutil.Usagef("names and selectors cannot be combined")
+	}
+	if o.labels != "" {
+		if o.query.Labels, err = labels.Parse(o.labels); err != nil {
+			return cmdutil.Usagef("invalid label selector: %w", err)
+		}
+	}
+	if o.fields == "" {
+		return nil
+	}
+	if o.query.Fields, err = fields.ParseSelector(o.fields); err != nil {
+		return cmdutil.Usagef("invalid field selector: %w", err)
+	}
+	// A misspelled field or value would silently match nothing.
+	for _, r := range o.query.Fields.Requirements() {
+		s, err := targets[0].Kind.schemaAt(ctx, r.Field)
+		if err != nil {
+			return err
+		}
+		if s.typeName() == "string" && len(s.Enum) > 0 && r.Value != "" && !slices.Contains(s.Enum, any(r.Value)) {
+			return cmdutil.Usagef("%s must be one of %v, not %q", r.Field, s.Enum, r.Value)
+		}
+	}
+	return nil
+}
+
+func (o *getOptions) run(cmd *cobra.Command, args []string) error {
+	ctx := cmd.Context()
+	if o.allParents {
+		for _, value := range o.scope {
+			*value = ""
+		}
+	}
+	targets, err := o.targets(ctx, args)
+	if err != nil {
+		return err
+	}
+	if err := o.parseSelectors(ctx, targets); err != nil {
+		return err
+	}
+	queryFor := func(t Target) Query {
+		q := o.query
+		q.Brief, q.OnRetry = !o.output.Structured() && q.Fields == nil, o.RetryWarner()
+		if !cmd.Flags().Changed("limit") {
+			q.Limit = t.Kind.DefaultLimit
+		}
+		return q
+	}
+	p := &printer{getOptions: o}
+	p.showKind = slices.ContainsFunc(targets, func(t Target) bool { return t.Kind != targets[0].Kind })
+	if o.watch {
+		if len(targets) > 1 {
+			return cmdutil.Usagef("only one resource or resource type can be watched")
+		}
+		return p.printWatch(ctx, targets[0], queryFor(targets[0]))
+	}
+	var hints string
+	err = forEach(ctx, o.Registry, targets, func(t Target) error {
+		items, err := t.read(ctx, queryFor(t))
+		if o.ignoreNotFound && client.IsNotFound(err) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		for i := range items {
+			p.add(t, &items[i], "")
+		}
+		hints += t.hint(items)
+		return nil
+	})
+	if err != nil && len(targets) == 1 {
+		return err
+	}
+	printErr := p.flush(len(targets) > 1 || targets[0].Name == "")
+	if o.output.Tabular() {
+		o.Notef("%s", hints)
+	}
+	return cmp.Or(printErr, err)
+}
+
+func (t Target) hint(items []meta.Object) string {
+	switch {
+	case len(items) == 0 && t.Parent != "":
+		return fmt.Sprintf("No %s found in %s.\n", t.Kind.Plural, t.Parent)
+	case len(items) == 0:
+		return fmt.Sprintf("No %s found.\n", t.Kind.Plural)
+	case t.Kind.Hint != nil:
+		return t.Kind.Hint(items)
+	}
+	return ""
+}

@@ -1,0 +1,294 @@
+package resource
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	yamlv4 "go.yaml.in/yaml/v4"
+	utilyaml "k8s.io/apimachinery/pkg/util/yaml"
+	"sigs.k8s.io/yaml"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+)
+
+const maxManifestSize = 64 << 20
+
+// manifest is an object declared in a file.
+type manifest struct {
+	Target
+	source              string             // "prod.yaml, document 2 (tenant/prod)"
+	labels, annotations map[string]*string // a nil value removes the key
+	spec                json.RawMessage
+}
+
+// manifestDocument is the file format. Fields that the server owns are accepted and ignored.
+type manifestDocument struct {
+	APIVersion string `json:"apiVersion"`
+	Kind       string `json:"kind"`
+	Metadata   struct {
+		meta.Metadata
+		Labels      map[string]*string `json:"labels"`
+		Annotations map[string]*string `json:"annotations"`
+	} `json:"metadata"`
+	Spec   json.RawMessage   `json:"spec"`
+	Status json.RawMessage   `json:"status"`
+	Items  []json.RawMessage `json:"items"`
+}
+
+func (r *Registry) filenameFlag(cmd *cobra.Command) *[]string {
+	cmd.Flags().BoolVarP(&r.recursive, "recursive", "R", false, "also read the subdirectories of -f, except hidden ones")
+	return cmd.Flags().StringSliceP("filename", "f", nil, "manifest file, directory, or - for standard input; may be repeated")
+}
+
+// readManifests returns the objects declared in paths, in dependency order.
+func (r *Registry) readManifests(ctx context.Context, paths []string) ([]*manifest, error) {
+	if len(paths) == 0 {
+		return nil, cmdutil.Usagef("-f is required")
+	}
+	files, err := r.expandDirectories(paths)
+	if err != nil {
+		return nil, err
+	}
+	kinds, err := r.Kinds(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var all []*manifest
+	for _, file := range files {
+		found, err := r.readManifestFile(ctx, file)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, found...)
+	}
+	if len(all) == 0 {
+		return nil, fmt.Errorf("%s: no resources found", strings.Join(paths, ", "))
+	}
+	seen := map[Target]string{}
+	for _, m := range all {
+		if first, ok := seen[m.Target]; ok && m.Name != "" {
+			return nil, fmt.Errorf("%s: already declared in %s", m.source, first)
+		}
+		seen[m.Target] = m.source
+	}
+	slices.SortStableFunc(all, func(a, b *manifest) int {
+		return cmp.Or(a.Kind.Order-b.Kind.Order, slices.Index(kinds, a.Kind)-slices.Index(kinds, b.Kind))
+	})
+	return all, nil
+}
+
+// expandDirectories replaces each directory with the YAML and JSON files in it.
+func (r *Registry) expandDirectories(paths []string) ([]string, error) {
+	var files []string
+	for _, name := range paths {
+		if info, err := os.Stat(name); name == "-" || err != nil || !info.IsDir() {
+			files = append(files, name)
+			continue
+		}
+		err := fs.WalkDir(os.DirFS(name), ".", func(path string, e fs.DirEntry, err error) error {
+			switch {
+			case err != nil || path == ".":
+				return err
+			case e.IsDir() && strings.HasPrefix(e.Name(), "."):
+				return fs.SkipDir
+			case e.IsDir() && !r.recursive:
+				r.Notef("Skipping directory %s; use -R to include it.\n", filepath.Join(name, path))
+				return fs.SkipDir
+			case !e.IsDir() && slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(path)):
+				files = append(files, filepath.Join(name, path))
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	return files, nil
+}
+
+func (r *Registry) readManifestFile(ctx context.Context, file string) ([]*manifest, error) {
+	name, content, err := r.ReadFile(file, maxManifestSize)
+	if err != nil {
+		return nil, err
+	}
+	next := splitDocuments(content)
+	var all []*manifest
+	for n := 1; ; n++ {
+		source := fmt.Sprintf("%s, document %d", name, n)
+		data, err := next()
+		if errors.Is(err, io.EOF) {
+			return all, nil
+		}
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", source, err)
+		}
+		found, err := r.parseDocument(ctx, source, data)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", source, err)
+		}
+		all = append(all, found...)
+	}
+}
+
+// splitDocuments returns a function that returns each YAML or JSON document as JSON, then io.EOF.
+func splitDocuments(content []byte) func() ([]byte, error) {
+	if isJSONStream(content) {
+		decoder := json.NewDecoder(bytes.NewReader(content))
+		return func() ([]byte, error) {
+			var raw json.RawMessage
+			if err := decoder.Decode(&raw); err != nil {
+				return nil, err
+			}
+			return raw, DecodeStrict(raw, new(any)) // rejects duplicate keys
+		}
+	}
+	reader := utilyaml.NewYAMLReader(bufio.NewReader(bytes.NewReader(content)))
+	return func() ([]byte, error) {
+		doc, err := reader.Read()
+		if err != nil {
+			return nil, err
+		}
+		return yamlToJSON(doc)
+	}
+}
+
+// isJSONStream reads all of content, because YAML can also start with a brace.
+func isJSONStream(content []byte) bool {
+	decoder := json.NewDecoder(bytes.NewReader(content))
+	for {
+		if err := decoder.Decode(new(json.RawMessage)); err != nil {
+			return errors.Is(err, io.EOF)
+		}
+	}
+}
+
+// yamlToJSON converts one document. It rejects further content, which the converter would ignore.
+func yamlToJSON(doc []byte) ([]byte, error) {
+	data, err := yaml.YAMLToJSONStrict(doc)
+	if err != nil {
+		return nil, err
+	}
+	decoder := yamlv4.NewDecoder(bytes.NewReader(doc))
+	if decoder.Decode(new(yamlv4.Node)) == nil && !errors.Is(decoder.Decode(new(yamlv4.Node)), io.EOF) {
+		return nil, errors.New("unexpected content after the end of the document")
+	}
+	return data, nil
+}
+
+// parseDocument parses an object, a List, or an empty document.
+func (r *Registry) parseDocument(ctx context.Context, source string, data json.RawMessage) ([]*manifest, error) {
+	if string(data) == "null" {
+		return nil, nil
+	}
+	top := unstructured(data)
+	if top == nil {
+		return nil, errors.New("expected an object; for several, use --- or a List with items")
+	}
+	if version, ok := top["apiVersion"]; ok && version != meta.APIVersion {
+		return nil, fmt.Errorf("apiVersion must be %s, not %v", meta.APIVersion, version)
+	}
+	if top["kind"] != "List" {
+		m, err := r.parseObject(ctx, source, top)
+		return []*manifest{m}, err
+	}
+	var list manifestDocument
+	if err := DecodeStrict(data, &list); err != nil {
+		return nil, err
+	}
+	var all []*manifest
+	for i, item := range list.Items {
+		found, err := r.parseDocument(ctx, fmt.Sprintf("%s, item %d", source, i+1), item)
+		if err != nil {
+			return nil, fmt.Errorf("item %d: %w", i+1, err)
+		}
+		all = append(all, found...)
+	}
+	return all, nil
+}
+
+func (r *Registry) parseObject(ctx context.Context, source string, top map[string]any) (*manifest, error) {
+	kind, _ := top["kind"].(string)
+	if kind == "" {
+		return nil, errors.New("kind is required")
+	}
+	k, err := r.Lookup(ctx, kind)
+	if err != nil {
+		return nil, err
+	}
+	m := &manifest{Target: Target{Kind: k}, spec: json.RawMessage("{}")}
+	if k.scoped() {
+		if json.Unmarshal(mustJSON(top[k.parent.Singular]), &m.Parent) != nil {
+			return nil, fmt.Errorf("%s must be a string; put it in quotes", k.parent.Singular)
+		}
+		delete(top, k.parent.Singular)
+	}
+	var doc manifestDocument
+	if err := DecodeStrict(mustJSON(top), &doc); err != nil {
+		return nil, err
+	}
+	m.Name, m.labels, m.annotations = doc.Metadata.Name, doc.Metadata.Labels, doc.Metadata.Annotations
+	if top["spec"] != nil {
+		m.spec = doc.Spec
+	}
+	switch label := m.labels[k.ParentLabel]; {
+	case m.Name == "" && k.Matches == nil:
+		return nil, errors.New("metadata.name is required")
+	case !k.scoped():
+	case label == nil && m.Parent == "":
+		return nil, fmt.Errorf("the top-level field %s or the label %s is required", k.parent.Singular, k.ParentLabel)
+	case label != nil && m.Parent != "" && *label != m.Parent:
+		return nil, fmt.Errorf("%s is %q, but the label %s is %q", k.parent.Singular, m.Parent, k.ParentLabel, *label)
+	case label != nil:
+		m.Parent = *label
+	}
+	m.source = fmt.Sprintf("%s (%s)", source, m.Target)
+	return m, nil
+}
+
+// mergeInto replaces the spec of o and merges the labels and annotations.
+func (m *manifest) mergeInto(o *meta.Object) {
+	o.Metadata.Labels = mergeMap(o.Metadata.Labels, m.labels)
+	o.Metadata.Annotations = mergeMap(o.Metadata.Annotations, m.annotations)
+	o.Spec = m.spec
+}
+
+func mergeMap(base map[string]string, updates map[string]*string) map[string]string {
+	out := map[string]string{}
+	maps.Copy(out, base)
+	for key, value := range updates {
+		if value == nil {
+			delete(out, key)
+		} else {
+			out[key] = *value
+		}
+	}
+	return out
+}
+
+// resolveName names an unnamed manifest after the object that it matches, if there is one.
+func (m *manifest) resolveName(ctx context.Context) error {
+	if m.Name != "" {
+		return nil
+	}
+	items, err := m.Kind.List(ctx, m.Parent, Query{})
+	for i := range items {
+		if m.Kind.Matches(&meta.Object{Spec: m.spec}, &items[i]) {
+			m.Name = items[i].Metadata.Name
+		}
+	}
+	return err
+}

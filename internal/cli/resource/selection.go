@@ -1,0 +1,59 @@
+package resource
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+	"k8s.io/apimachinery/pkg/labels"
+
+	"freehold.dev/freehold/internal/cli/cmdutil"
+)
+
+// selection holds -l and --all, which select objects instead of naming them.
+type selection struct {
+	labels string
+	all    bool
+}
+
+func selectionFlags(cmd *cobra.Command) *selection {
+	s := &selection{}
+	cmd.Flags().StringVarP(&s.labels, "selector", "l", "", "label selector, such as env=prod,tier!=db")
+	cmd.Flags().BoolVar(&s.all, "all", false, "select all resources of the kind")
+	cmd.MarkFlagsMutuallyExclusive("selector", "all", "filename")
+	return s
+}
+
+// selectTargets returns the objects that s selects, or falls back to targetsOrFiles. A destructive
+// command must name the parent of a scoped kind, so that it cannot span all tenants by accident.
+func (r *Registry) selectTargets(ctx context.Context, args, files []string, scope Scope, s *selection, destructive bool) ([]Target, error) {
+	selector, err := labels.Parse(s.labels)
+	if err != nil {
+		return nil, cmdutil.Usagef("invalid label selector: %w", err)
+	}
+	if selector.Empty() && !s.all {
+		return r.targetsOrFiles(ctx, args, files, scope, !destructive)
+	}
+	collections, err := r.parseTargets(ctx, args, scope)
+	if err != nil {
+		return nil, err
+	}
+	t := collections[0]
+	switch {
+	case len(collections) > 1 || t.Name != "":
+		return nil, cmdutil.Usagef("-l and --all take one kind and no names")
+	case destructive && t.Kind.scoped() && t.Parent == "":
+		return nil, t.missingParent(scope)
+	}
+	items, err := t.read(ctx, Query{Labels: selector, Brief: true})
+	if err != nil {
+		return nil, err
+	}
+	if len(items) == 0 {
+		r.Notef("%s", t.hint(nil))
+	}
+	var targets []Target
+	for i := range items {
+		targets = append(targets, t.member(&items[i]))
+	}
+	return targets, nil
+}

@@ -1,0 +1,102 @@
+package resource
+
+import (
+	"context"
+	"iter"
+	"reflect"
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+)
+
+const pollInterval = time.Second
+
+// watch yields the changes to the objects of t that match q. An object that stops matching is
+// reported as deleted. If t has a name, the object must exist, and its deletion ends the watch.
+func (t Target) watch(ctx context.Context, q Query) iter.Seq2[Event, error] {
+	q.Name = t.Name
+	source := t.poll
+	if t.Kind.Supports(meta.VerbWatch) {
+		source = t.collection().Watch
+	}
+	return func(yield func(Event, error) bool) {
+		known := map[Target]bool{}
+		for e, err := range source(ctx, q) {
+			key := t.Kind.targetOf(&e.Object)
+			switch {
+			case err != nil:
+			case e.Type == meta.Bookmark:
+				if t.Name != "" && len(known) == 0 {
+					err = NotFound(t.Kind.Singular, t.Name)
+				}
+			case e.Type == meta.Deleted || !q.matches(&e.Object):
+				if !known[key] {
+					continue
+				}
+				e.Type = meta.Deleted
+				delete(known, key)
+			case !known[key]:
+				e.Type, known[key] = meta.Added, true
+			}
+			if !yield(e, err) || err != nil || t.Name != "" && e.Type == meta.Deleted {
+				return
+			}
+		}
+	}
+}
+
+// poll emulates a watch by comparing successive reads.
+func (t Target) poll(ctx context.Context, q Query) iter.Seq2[Event, error] {
+	return func(yield func(Event, error) bool) {
+		var previous []meta.Object
+		for first := true; ; first = false {
+			items, err := t.read(ctx, q)
+			switch {
+			case err == nil, !first && client.IsNotFound(err):
+			case !first && client.IsTransient(err):
+				q.OnRetry(err)
+				items = previous
+			default:
+				yield(Event{}, err)
+				return
+			}
+			events := changes(previous, items, q.Limit > 0 && len(items) == q.Limit)
+			if first {
+				events = append(events, Event{Type: meta.Bookmark})
+			}
+			for _, e := range events {
+				if !yield(e, nil) {
+					return
+				}
+			}
+			previous = items
+			if err := cmdutil.Sleep(ctx, pollInterval); err != nil {
+				yield(Event{}, err)
+				return
+			}
+		}
+	}
+}
+
+// changes compares two lists. Absence from a truncated list does not imply deletion.
+func changes(before, after []meta.Object, truncated bool) []Event {
+	old := map[string]meta.Object{}
+	for _, o := range before {
+		old[o.Metadata.Name] = o
+	}
+	var events []Event
+	for _, o := range after {
+		if !reflect.DeepEqual(old[o.Metadata.Name], o) {
+			events = append(events, Event{Type: meta.Modified, Object: o})
+		}
+		delete(old, o.Metadata.Name)
+	}
+	if !truncated {
+		for _, o := range old {
+			events = append(events, Event{Type: meta.Deleted, Object: o})
+		}
+	}
+	return events
+}

@@ -1,0 +1,149 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Bounds on the lifetime of issued client certificates.
+const (
+	minTTL = time.Minute
+	maxTTL = 366 * 24 * time.Hour
+)
+
+const yamlType = "application/yaml"
+
+type credentialInput struct {
+	TenantPath
+	TTL string `query:"ttl" default:"24h" doc:"The lifetime of the client certificate, such as 8h. At most 8784h (one year)."`
+}
+
+type fileOutput struct {
+	ContentType        string `header:"Content-Type"`
+	ContentDisposition string `header:"Content-Disposition"`
+	Body               []byte
+}
+
+func (s *service) registerCredentials(a *rest.API) {
+	rest.Register(a, rest.Operation{
+		Method: http.MethodGet, Path: tenantPath + "/kubeconfig", ID: "get-kubeconfig", Access: rest.Edit,
+		Summary: "Generate a kubeconfig", Tags: []string{"Tenants"}, Produces: yamlType,
+		Description: "Issues a cluster admin certificate in the caller's name. Every request is audited.",
+	}, func(ctx context.Context, in *credentialInput) (*fileOutput, error) {
+		return s.issue(ctx, in, "kubeconfig", s.kubeconfig)
+	})
+	rest.Register(a, rest.Operation{
+		Method: http.MethodGet, Path: tenantPath + "/talosconfig", ID: "get-talosconfig", Access: rest.Edit,
+		Summary: "Generate a talosconfig", Tags: []string{"Tenants"}, Produces: yamlType,
+		Description: "Issues an admin certificate for the Talos API of the tenant's machines. Every request is audited.",
+	}, func(ctx context.Context, in *credentialInput) (*fileOutput, error) {
+		return s.issue(ctx, in, "talosconfig", s.talosconfig)
+	})
+}
+
+// issue generates a credential file and returns it once the audit record is stored.
+func (s *service) issue(ctx context.Context, in *credentialInput, format string, generate func(context.Context, tenantSnapshot, time.Duration) ([]byte, error)) (*fileOutput, error) {
+	ttl, err := time.ParseDuration(in.TTL)
+	if err != nil || ttl < minTTL || ttl > maxTTL {
+		return nil, invalidField("ttl", fmt.Sprintf("must be a duration from %.0fm to %.0fh, such as 8h", minTTL.Minutes(), maxTTL.Hours()))
+	}
+	var t tenantSnapshot
+	err = s.Store.View(ctx, func(r store.Reader) error {
+		t, err = loadTenant(r, in.Name)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if t.tenant.Deleting() {
+		return nil, rest.Conflict("tenant %q is being deleted", in.Name)
+	}
+	file, err := generate(ctx, t, ttl)
+	if err != nil {
+		return nil, fmt.Errorf("generate %s for tenant %q: %w", format, in.Name, err)
+	}
+	entry, err := audit.NewEntry(ctx, s.Caller(ctx)).WithDetail(map[string]string{"ttl": ttl.String()})
+	if err != nil {
+		return nil, err
+	}
+	entry.Time, entry.Action = time.Now().UTC(), "issue-"+format
+	entry.Kind, entry.Name, entry.UID = cloud.Tenants.Kind.Name, in.Name, t.tenant.UID
+	if err := s.Store.Update(ctx, func(tx store.Tx) error { return audit.Append(tx, entry) }); err != nil {
+		return nil, err
+	}
+	return yamlAttachment(in.Name+"."+format, file), nil
+}
+
+func (s *service) kubeconfig(ctx context.Context, t tenantSnapshot, ttl time.Duration) ([]byte, error) {
+	name, endpoint := t.tenant.Name, cloud.EndpointOf(t.tenant)
+	if endpoint == "" {
+		return nil, errNoEndpoint(name)
+	}
+	secrets, err := s.Secrets.TenantSecrets(ctx, name)
+	if err != nil {
+		return nil, secretsError(name, err)
+	}
+	return talos.Kubeconfig(secrets, talos.KubeconfigRequest{Tenant: name, Endpoint: endpoint, User: s.Caller(ctx), TTL: ttl})
+}
+
+func (s *service) talosconfig(ctx context.Context, t tenantSnapshot, ttl time.Duration) ([]byte, error) {
+	name := t.tenant.Name
+	endpoints, nodes := talosAddresses(t.machines)
+	if len(endpoints) == 0 {
+		return nil, rest.Conflict("tenant %q has no control-plane machine yet", name)
+	}
+	secrets, err := s.Secrets.TenantSecrets(ctx, name)
+	if err != nil {
+		return nil, secretsError(name, err)
+	}
+	return talos.Talosconfig(secrets, talos.TalosconfigRequest{Tenant: name, Endpoints: endpoints, Nodes: nodes, TTL: ttl})
+}
+
+// talosAddresses returns the sorted addresses of the control-plane machines and of all machines,
+// omitting the default port.
+func talosAddresses(machines []*cloud.Machine) (endpoints, nodes []string) {
+	for _, m := range machines {
+		a, ok := addressOf(m)
+		if !ok || m.Deleting() {
+			continue
+		}
+		nodes = append(nodes, a.Host)
+		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
+			continue
+		}
+		endpoint := a.Host
+		if a.Port != cloudv1.DefaultTalosPort {
+			endpoint = a.String()
+		}
+		endpoints = append(endpoints, endpoint)
+	}
+	slices.Sort(endpoints)
+	slices.Sort(nodes)
+	return endpoints, slices.Compact(nodes)
+}
+
+func errNoEndpoint(tenant string) error {
+	return rest.Conflict("tenant %q has no control-plane endpoint yet; wait for its first control-plane machine", tenant)
+}
+
+func secretsError(tenant string, err error) error {
+	if errors.Is(err, store.ErrNotFound) {
+		return rest.Conflict("tenant %q has no secrets yet; wait for its first apply", tenant)
+	}
+	return err
+}
+
+func yamlAttachment(name string, body []byte) *fileOutput {
+	return &fileOutput{ContentType: yamlType, ContentDisposition: fmt.Sprintf(`attachment; filename="%s.yaml"`, name), Body: body}
+}

@@ -1,0 +1,73 @@
+package api
+
+import (
+	"encoding/json"
+	"errors"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+// validator holds the hooks that need validation rules.
+type validator struct{ rules cloud.Rules }
+
+// rulesIn returns the rules for use inside tx.
+func (v validator) rulesIn(tx *resource.Tx) cloud.Rules {
+	return cloud.Rules{Talos: deferredRules{v.rules.Talos, tx}, Providers: v.rules.Providers}
+}
+
+// deferredRules runs the slow Talos checks outside the transaction.
+type deferredRules struct {
+	cloud.TalosRules
+	tx *resource.Tx
+}
+
+func (d deferredRules) CheckPatch(patch string) error {
+	return resource.Compute(d.tx, "patch:"+patch, func() error { return d.TalosRules.CheckPatch(patch) })
+}
+
+func (d deferredRules) CheckConfig(check cloud.ConfigCheck) error {
+	key, err := json.Marshal(check)
+	if err != nil {
+		return err
+	}
+	return resource.Compute(d.tx, "config:"+string(key), func() error { return d.TalosRules.CheckConfig(check) })
+}
+
+// TalosRules implements [cloud.TalosRules] with the Talos machinery library.
+type TalosRules struct{}
+
+// CheckTalosVersion implements [cloud.TalosRules].
+func (TalosRules) CheckTalosVersion(version string) error { return talos.CheckTalosVersion(version) }
+
+// CheckVersions implements [cloud.TalosRules].
+func (TalosRules) CheckVersions(talosVersion, kubernetesVersion string) error {
+	return talos.CheckVersions(talosVersion, kubernetesVersion)
+}
+
+// CheckTalosUpgrade implements [cloud.TalosRules].
+func (TalosRules) CheckTalosUpgrade(from, to string) error { return talos.CheckTalosUpgrade(from, to) }
+
+// CheckKubernetesUpgrade implements [cloud.TalosRules].
+func (TalosRules) CheckKubernetesUpgrade(from, to string) error {
+	return talos.CheckKubernetesUpgrade(from, to)
+}
+
+// CheckPatch implements [cloud.TalosRules].
+func (TalosRules) CheckPatch(patch string) error { return talos.CheckPatch(patch) }
+
+// CheckConfig implements [cloud.TalosRules].
+func (TalosRules) CheckConfig(c cloud.ConfigCheck) error {
+	err := talos.CheckConfig(talos.ConfigInput{
+		Cluster: c.Tenant, Endpoint: c.Spec.ControlPlaneEndpoint, Role: c.Role,
+		TalosVersion: c.TalosVersion, KubernetesVersion: c.Spec.KubernetesVersion,
+		Patches: append(talos.BasePatches(c.Spec, c.Role), c.Patches...),
+	})
+	// Drop the patch index, which counts the built-in patches too. The field path identifies the
+	// patch.
+	if p, ok := errors.AsType[*talos.PatchError](err); ok {
+		return p.Err
+	}
+	return err
+}

@@ -1,0 +1,155 @@
+package apply
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Hold suspends applies of a configuration after a cancellation. It lasts until the configuration
+// changes or [Service.Retry] is called.
+type Hold struct {
+	// Config is the digest of the configuration.
+	Config string `json:"config"`
+	// Run is the ID of the canceled run.
+	Run string    `json:"run"`
+	By  string    `json:"by"`
+	At  time.Time `json:"at"`
+}
+
+// Approves reports whether a user has approved the plan with the given ID.
+func (rec *Record) Approves(plan string) bool {
+	return rec.Approval != nil && plan != "" && rec.Approval.Plan == plan
+}
+
+// Holds reports whether the configuration with the given digest is on hold.
+func (rec *Record) Holds(config string) bool { return rec.Hold != nil && rec.Hold.Config == config }
+
+// configDigest returns the part of [Spec.Digest] that identifies the configuration.
+func configDigest(digest string) string {
+	config, _, _ := strings.Cut(digest, " ")
+	return config
+}
+
+// refusedf returns an error that wraps cloud.ErrRefused.
+func refusedf(format string, args ...any) error {
+	return fmt.Errorf("%w: %s", cloud.ErrRefused, fmt.Sprintf(format, args...))
+}
+
+// Approve approves the tenant's blocked plan on behalf of user by, and wakes the tenant. It returns
+// store.ErrNotFound if the tenant does not exist, and cloud.ErrRefused if plan is not the currently
+// blocked plan.
+func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv1.Approval, error) {
+	var out *cloudv1.Approval
+	err := s.updateAudited(ctx, tenant, by, "approve-plan", map[string]any{"plan": plan}, func(_ store.Tx, rec *Record) error {
+		last := rec.Last
+		switch {
+		case rec.Run != nil:
+			return refusedf("an apply is running for tenant %q: wait for it to finish", tenant)
+		case last == nil || len(last.Blocked) == 0:
+			return refusedf("tenant %q has no plan awaiting approval", tenant)
+		case last.Plan != plan:
+			return refusedf("plan %q is not awaiting approval: the blocked plan is %s, which would destroy %s", plan, last.Plan, strings.Join(last.Blocked, ", "))
+		}
+		if !rec.Approves(plan) {
+			rec.Approval = &cloudv1.Approval{Plan: plan, By: by, At: s.Now().UTC()}
+		}
+		out, rec.RetryAt, rec.Hold = rec.Approval, time.Time{}, nil
+		return nil
+	})
+	return out, err
+}
+
+// Retry clears the tenant's backoff and hold on behalf of user by, so that the next apply starts
+// immediately. A blocked tenant is planned again.
+func (s *Service) Retry(ctx context.Context, tenant, by string) error {
+	return s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(_ store.Tx, rec *Record) error {
+		rec.Hold, rec.Failures, rec.RetryAt, rec.Drift = nil, 0, time.Time{}, nil
+		return nil
+	})
+}
+
+// Cancel stops a queued or running apply on behalf of user by, and puts its configuration on [Hold].
+// OpenTofu completes in-flight operations and saves its state; a queued apply is deleted. Cancel
+// returns cloud.ErrRefused if the apply has finished or is destroying a deleted tenant.
+func (s *Service) Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.Apply, error) {
+	a, err := s.Apply(ctx, tenant, id)
+	if err != nil {
+		return nil, err
+	}
+	var uid string
+	var queued bool
+	err = s.updateAudited(ctx, tenant, by, "cancel-apply", map[string]any{"apply": id}, func(tx store.Tx, rec *Record) error {
+		digest, destroy := "", false
+		if queued = rec.Queued != nil && rec.Queued.ID == id; queued {
+			digest, destroy = rec.Queued.Digest, rec.Queued.Destroy
+		}
+		if rec.Run != nil && rec.Run.ID == id {
+			digest, destroy = rec.Run.Digest, rec.Run.Destroy
+		}
+		switch {
+		case digest == "":
+			return refusedf("apply %s has already finished: %s", id, a.Result)
+		case destroy:
+			return refusedf("apply %s is destroying a deleted tenant and cannot be canceled", id)
+		}
+		rec.Hold = &Hold{Config: configDigest(digest), Run: id, By: by, At: s.Now().UTC()}
+		uid = rec.UID
+		return dropQueued(tx, rec)
+	})
+	if err != nil {
+		return nil, err
+	}
+	if queued {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.dequeueLocked(tenant)
+		return a, nil
+	}
+	return a, s.dir(uid).Interrupt(id)
+}
+
+// updateAudited updates a tenant's record and appends an audit entry in one transaction, then wakes
+// the tenant.
+func (s *Service) updateAudited(ctx context.Context, tenant, by, action string, detail any, f func(store.Tx, *Record) error) error {
+	err := s.Store.Update(ctx, func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err != nil {
+			return err
+		}
+		if t.Deleting() {
+			return refusedf("tenant %q is being deleted", tenant)
+		}
+		rec, err := ReadRecord(tx, t.UID)
+		if err != nil {
+			return err
+		}
+		rec.Tenant = tenant
+		if err := f(tx, rec); err != nil {
+			return err
+		}
+		if err := s.audit(ctx, tx, t, by, action, detail); err != nil {
+			return err
+		}
+		return rec.Write(tx)
+	})
+	if err == nil {
+		s.Wake(tenant)
+	}
+	return err
+}
+
+func (s *Service) audit(ctx context.Context, tx store.Tx, t *cloud.Tenant, by, action string, detail any) error {
+	e, err := audit.NewEntry(ctx, by).WithDetail(detail)
+	if err != nil {
+		return err
+	}
+	e.Time, e.Action, e.Kind, e.Name, e.UID = s.Now().UTC(), action, "tenant", t.Name, t.UID
+	return audit.Append(tx, e)
+}

@@ -1,0 +1,176 @@
+// Package access derives from a tenant's secrets what the controllers need to manage its machines:
+// client certificates, Talos API clients and desired configurations. It never writes to the store.
+package access
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+const (
+	// CertificateTTL is the lifetime of client certificates. They are renewed halfway through it.
+	CertificateTTL = 2 * time.Hour
+	// errorTTL is how long a failure to load secrets is cached.
+	errorTTL = time.Second
+	// probeUser is the Kubernetes user name of probes.
+	probeUser = "freehold:probe"
+)
+
+// ErrLoading means that another caller is loading the tenant's secrets, which can take seconds.
+var ErrLoading = errors.New("the tenant's secrets are being loaded")
+
+// Secrets loads a tenant's secrets. It returns store.ErrNotFound if there are none yet.
+type Secrets interface {
+	TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error)
+}
+
+// Credentials authenticate the server to a tenant's machines and Kubernetes API.
+type Credentials struct {
+	Secrets    *talos.Secrets
+	Talos      machineapi.Credentials
+	Kubernetes kubeprobe.Target
+	// ExpiringCA is the tenant's CA that expires first.
+	ExpiringCA talos.CA
+}
+
+// Cache holds credentials and desired configurations in memory. It is safe for concurrent use.
+type Cache struct {
+	// Dialer opens all connections to machines and Kubernetes APIs.
+	Dialer machineapi.Dialer
+	// Now is the clock against which certificates are renewed and verified.
+	Now func() time.Time
+
+	source  Secrets
+	mu      sync.Mutex
+	tenants map[string]*entry
+}
+
+type entry struct {
+	mu sync.Mutex
+	Credentials
+	renewAt  time.Time
+	loading  bool
+	loadedAt time.Time
+	err      error              // of the last load
+	configs  map[string]Desired // by node group
+}
+
+// NewCache returns an empty cache backed by source.
+func NewCache(source Secrets, dialer machineapi.Dialer) *Cache {
+	return &Cache{Dialer: dialer, Now: time.Now, source: source, tenants: map[string]*entry{}}
+}
+
+func (c *Cache) entry(tenant string) *entry {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.tenants[tenant]
+	if e == nil {
+		e = &entry{configs: map[string]Desired{}}
+		e.Talos.Now, e.Kubernetes.Dial = c.Now, c.Dialer
+		c.tenants[tenant] = e
+	}
+	return e
+}
+
+// Loaded reports whether the tenant's secrets have ever been loaded.
+func (c *Cache) Loaded(tenant string) bool {
+	e := c.entry(tenant)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.Secrets != nil
+}
+
+// Forget evicts a tenant.
+func (c *Cache) Forget(tenant string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.tenants, tenant)
+}
+
+// Credentials returns valid credentials. It returns ErrLoading rather than wait for another caller.
+func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, error) {
+	e := c.entry(tenant)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	switch {
+	case e.loading && e.Secrets == nil:
+		return Credentials{}, ErrLoading
+	case e.loading:
+		return e.Credentials, nil
+	case e.err != nil && time.Since(e.loadedAt) < errorTTL:
+		return Credentials{}, e.err
+	}
+	e.loading = true
+	e.mu.Unlock()
+	s, err := c.source.TenantSecrets(ctx, tenant)
+	e.mu.Lock()
+	e.loading = false
+	// The secrets differ if the tenant was recreated under the same name.
+	if now := c.Now(); err == nil && (s != e.Secrets || !now.Before(e.renewAt)) {
+		err = e.renew(s, now)
+	}
+	if e.loadedAt, e.err = time.Now(), err; err != nil {
+		return Credentials{}, err
+	}
+	return e.Credentials, nil
+}
+
+func (e *entry) renew(s *talos.Secrets, now time.Time) (err error) {
+	t, k := &e.Talos, &e.Kubernetes
+	if t.CA, t.Certificate, t.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
+		return err
+	}
+	if k.CA, k.Certificate, k.Key, err = s.KubernetesCredentials(probeUser, CertificateTTL); err != nil {
+		return err
+	}
+	if e.ExpiringCA, err = s.FirstExpiringCA(); err != nil {
+		return err
+	}
+	e.Secrets, e.renewAt = s, now.Add(CertificateTTL/2)
+	return nil
+}
+
+// Client returns an admin client for a bound machine. The caller must close it.
+func (c *Cache) Client(ctx context.Context, m *cloud.Machine) (*machineapi.Client, error) {
+	creds, err := c.Credentials(ctx, m.Labels[cloudv1.LabelTenant])
+	if err != nil {
+		return nil, err
+	}
+	return c.Dialer.DialSecured(m.Spec.ManagementAddress, creds.Talos)
+}
+
+// Call runs f with an admin client for a bound machine. It bypasses the cache, so that a decision
+// to disrupt or release a machine never rests on ErrLoading or on a cached error.
+func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
+	s, err := c.source.TenantSecrets(ctx, m.Labels[cloudv1.LabelTenant])
+	if err != nil {
+		return err
+	}
+	creds := machineapi.Credentials{Now: c.Now}
+	if creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
+		return err
+	}
+	client, err := c.Dialer.DialSecured(m.Spec.ManagementAddress, creds)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	return f(client)
+}
+
+// Cause returns the text of a Talos API error without the operation and the machine's address.
+func Cause(err error) string {
+	if e, ok := errors.AsType[*machineapi.Error](err); ok {
+		return cmp.Or(e.Message, e.Error())
+	}
+	return err.Error()
+}

@@ -1,0 +1,78 @@
+package controller
+
+import (
+	"errors"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/bubble"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// The clocks of the server and the machine advance together, far beyond the first certificate's
+// expiry.
+func TestCertificateRenewal(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		c := r.createCluster("prod", r.machines(1), 1)
+		var passed atomic.Int64
+		now := func() time.Time { return time.Now().Add(time.Duration(passed.Load())) }
+		r.secrets.publish("prod", c.secrets.WithClock(now))
+		r.configure(c)
+		creds := access.NewCache(r.secrets, r.dialer)
+		creds.Now = now
+		m := r.machine(c.cp[0])
+
+		first, err := creds.Credentials(t.Context(), "prod")
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, age := range []time.Duration{0, access.CertificateTTL * 3 / 4, access.CertificateTTL * 3 / 2, 30 * time.Hour, 400 * 24 * time.Hour} {
+			passed.Store(int64(age))
+			if err := c.cp[0].Inject(talosim.Fault{Kind: talosim.WrongClock, Delay: age}); err != nil {
+				t.Fatal(err)
+			}
+			client, err := creds.Client(t.Context(), m)
+			if err != nil {
+				t.Fatal(err)
+			}
+			wait.NoError(t, "a call succeeds after "+age.String(), func() error {
+				_, err := client.Status(t.Context())
+				return err
+			})
+			client.Close()
+		}
+		old, err := r.dialer.DialSecured(m.Spec.ManagementAddress, first.Talos)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer old.Close()
+		if _, err := old.Status(t.Context()); !errors.Is(err, machineapi.ErrUnauthorized) {
+			t.Errorf("call with an expired certificate: got %v, want ErrUnauthorized", err)
+		}
+	})
+}
+
+// Call issues a new certificate each time, so retrying does not help a machine that lags.
+func TestCallToleratesClockSkew(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		c := r.createCluster("prod", r.machines(1), 1)
+		r.configure(c)
+		<-time.After(time.Hour) // The CA must be older than the skew.
+		for _, skew := range []time.Duration{time.Minute, -20 * time.Minute} {
+			r.secrets.publish("prod", c.secrets.WithClock(func() time.Time { return time.Now().Add(skew) }))
+			err := access.NewCache(r.secrets, r.dialer).Call(t.Context(), r.machine(c.cp[0]), func(client *machineapi.Client) error {
+				_, err := client.Status(t.Context())
+				return err
+			})
+			if err != nil {
+				t.Errorf("server clock offset %s: %v", skew, err)
+			}
+		}
+	})
+}

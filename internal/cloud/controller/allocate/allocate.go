@@ -1,0 +1,111 @@
+// Package allocate decides which machine fills which slot of a tenant.
+//
+// Inputs: a snapshot, the unassigned machines and the provider modules.
+//
+// Outputs, all written in the caller's transaction: machines bound to slots, surplus machines added
+// to the removal list, the bootstrap machine, the control-plane endpoint and the MachinesMissing
+// condition. The package does no network I/O.
+package allocate
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Needed reports whether Run may have work to do, so that callers can avoid a write transaction.
+func Needed(s *cluster.Snapshot, modules *provider.Registry) bool {
+	provisioners := s.Provisioners(modules)
+	for _, g := range s.Groups {
+		if provisioners[cluster.GroupName(g)] == nil && len(s.FreeSlots(g)) > 0 {
+			return true
+		}
+	}
+	return len(nextRemovals(s, claimsOf(s, modules), time.Time{})) > 0 ||
+		len(unadopted(s)) > 0 ||
+		endpointSlot(s, provisioners) != s.Record.EndpointSlot ||
+		bootstrapCandidate(s) != nil ||
+		endpointSuccessor(s) != nil ||
+		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint) ||
+		Starved(s)
+}
+
+// Starved reports whether the last Run could not fill every slot.
+func Starved(s *cluster.Snapshot) bool {
+	return cluster.Condition(s.Tenant.Status.Conditions, cloudv1.ConditionMachinesMissing).Status == meta.ConditionTrue
+}
+
+// allocation is one call of Run. It owns its snapshot, and keeps it in step with its writes to tx.
+type allocation struct {
+	*cluster.Snapshot
+	tx        store.Tx
+	claims    map[string]provider.Claim
+	pool      *pool // loaded on first use
+	shortages []string
+}
+
+// Run allocates the named tenant's slots and returns the resulting snapshot. It leaves a deleted
+// tenant unchanged.
+func Run(tx store.Tx, tenant string, modules *provider.Registry) (*cluster.Snapshot, error) {
+	s, err := cluster.Read(tx, tenant)
+	if err != nil || s.Tenant.Deleting() {
+		return s, err
+	}
+	before := *s.Record
+	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules)}
+	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups} {
+		if err := step(); err != nil {
+			return nil, err
+		}
+	}
+	a.chooseEndpoint(s.Provisioners(modules))
+	if !reflect.DeepEqual(&before, s.Record) {
+		if err := s.Record.Write(tx); err != nil {
+			return nil, err
+		}
+	}
+	status := &s.Tenant.Status
+	status.ControlPlaneEndpoint = cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint)
+	status.Conditions = cluster.WithConditions(status.Conditions, time.Now(),
+		cluster.Abnormal(cloudv1.ConditionMachinesMissing, "NoMachines", strings.Join(a.shortages, "; "), "AllBound"))
+	return s, cloud.Tenants.Update(tx, s.Tenant)
+}
+
+// claimsOf returns the machine requirements of each node group with a valid provider config.
+func claimsOf(s *cluster.Snapshot, modules *provider.Registry) map[string]provider.Claim {
+	out := map[string]provider.Claim{}
+	for _, g := range s.Groups {
+		if module, ok := modules.Get(g.Spec.ProviderClass); ok {
+			if claim, err := module.Claim(g.Spec.ProviderConfig); err == nil {
+				out[cluster.GroupName(g)] = claim
+			}
+		}
+	}
+	return out
+}
+
+func (a *allocation) scheduleRemovals() error {
+	for _, r := range nextRemovals(a.Snapshot, a.claims, time.Now()) {
+		a.Record.Removing = append(a.Record.Removing, r)
+		m := a.Machine(r.Machine)
+		m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
+		if err := cloud.Machines.Update(a.tx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *allocation) reportShortage(g *cloud.NodeGroup, cause string) {
+	have := g.Spec.Count - len(a.FreeSlots(g))
+	a.shortages = append(a.shortages, fmt.Sprintf("node group %q has %d of %d machines: %s", cluster.GroupName(g), have, g.Spec.Count, cause))
+}

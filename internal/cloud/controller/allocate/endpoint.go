@@ -1,0 +1,89 @@
+package allocate
+
+import (
+	"net"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+)
+
+// chooseEndpoint records the machine that bootstraps etcd and, unless the spec has one, the
+// control-plane endpoint.
+func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner) {
+	rec := a.Record
+	rec.EndpointSlot = endpointSlot(a.Snapshot, provisioners)
+	host := a.At(rec.EndpointSlot)
+	if m := bootstrapCandidate(a.Snapshot); m != nil {
+		rec.Bootstrap, rec.BootstrapNode = cluster.Slot(m), m.Spec.ManagementAddress
+		if rec.EndpointSlot == "" {
+			host = m
+		}
+	}
+	if host != nil && rec.Endpoint == "" && a.Tenant.Spec.ControlPlaneEndpoint == "" {
+		rec.Endpoint = endpointAt(host)
+	}
+	if m := endpointSuccessor(a.Snapshot); m != nil {
+		rec.Endpoint = endpointAt(m)
+	}
+}
+
+// bootstrapCandidate returns the first connected control-plane machine, or nil if one has already
+// been chosen: bootstrapping a second machine would create a second cluster.
+func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
+	if s.Record.Bootstrap != "" || s.Record.Bootstrapped {
+		return nil
+	}
+	return cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool { return m.Status.Connected && s.Retained(m) })
+}
+
+// endpointAt returns the Kubernetes API URL of m, or "" if its address is invalid.
+func endpointAt(m *cloud.Machine) string {
+	a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+	if err != nil {
+		return ""
+	}
+	return "https://" + net.JoinHostPort(a.Host, "6443")
+}
+
+// endpointSuccessor returns the machine that takes over a derived endpoint whose machine is being
+// removed, or nil. After bootstrap, only a machine that has joined the cluster qualifies.
+func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
+	if s.Record.Endpoint == "" || s.Tenant.Spec.ControlPlaneEndpoint != "" {
+		return nil
+	}
+	for _, m := range cluster.Filter(s.ControlPlane(), s.Retained) {
+		switch {
+		case endpointAt(m) == s.Record.Endpoint:
+			return nil
+		case s.Record.Bootstrapped && !s.InState(m):
+		case best == nil || cluster.Disconnected(best) && !cluster.Disconnected(m):
+			best = m
+		}
+	}
+	return best
+}
+
+// endpointSlot returns the slot that will host the endpoint when providers create the entire
+// control plane. It is chosen in advance because each machine's user data contains the endpoint.
+func endpointSlot(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) (slot string) {
+	rec := s.Record
+	current := s.Group(cluster.SlotGroup(rec.EndpointSlot))
+	if s.Tenant.Spec.ControlPlaneEndpoint != "" || rec.Endpoint != "" || current != nil && !current.Deleting() {
+		return rec.EndpointSlot
+	}
+	for _, g := range s.Groups {
+		if g.Deleting() || cloud.GroupRole(g) != cloudv1.RoleControlPlane {
+			continue
+		}
+		name := cluster.GroupName(g)
+		if provisioners[name] == nil {
+			return "" // An existing machine will host it.
+		}
+		if free := s.FreeSlots(g); slot == "" && len(free) > 0 && provisioners[name].Address(name, "") != "" {
+			slot = free[0]
+		}
+	}
+	return slot
+}

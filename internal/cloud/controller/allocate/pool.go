@@ -1,0 +1,90 @@
+package allocate
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/sets"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+)
+
+// pool holds the unassigned machines that can be bound.
+type pool struct {
+	machines []*cloud.Machine // those in maintenance mode first, then those not probed yet
+	skipped  []string         // why the others are unavailable
+}
+
+func newPool(all []*cloud.Machine) *pool {
+	p := &pool{}
+	var unprobed []*cloud.Machine
+	for i, m := range all {
+		if cloud.Assigned(m) {
+			continue
+		}
+		switch problem := unavailable(all, i); {
+		case problem != "":
+			p.skipped = append(p.skipped, fmt.Sprintf("%s (%s) %s", m.Name, m.Spec.ManagementAddress, problem))
+		case m.Status.Connected:
+			p.machines = append(p.machines, m)
+		default:
+			unprobed = append(unprobed, m)
+		}
+	}
+	p.machines = append(p.machines, unprobed...)
+	return p
+}
+
+// unavailable returns why all[i] cannot be bound, or "".
+func unavailable(all []*cloud.Machine, i int) string {
+	switch s := all[i].Status; {
+	case all[i].Deleting():
+		return "is being deleted"
+	case s.Connected && !s.Maintenance:
+		return "is not in maintenance mode"
+	case !s.Connected && (s.DisconnectedAt != nil || s.LastError != "" || s.Stage != ""):
+		return "cannot be used: " + cmp.Or(s.LastError, "unreachable")
+	}
+	// Of duplicate registrations, an assigned one wins, then the first.
+	for j, other := range all {
+		if j != i && (j < i || cloud.Assigned(other)) && sameHardware(&other.Status, &all[i].Status) {
+			return fmt.Sprintf("is the same machine as %s (%s)", other.Name, other.Spec.ManagementAddress)
+		}
+	}
+	return ""
+}
+
+// sameHardware reports whether one machine was registered under two of its addresses. Some vendors
+// reuse hardware UUIDs, so the addresses must match too.
+func sameHardware(a, b *cloudv1.MachineStatus) bool {
+	return a.Connected && b.Connected && a.Hardware.UUID != "" && a.Hardware.UUID == b.Hardware.UUID &&
+		len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
+}
+
+// take removes and returns the first machine that matches claim, or nil.
+func (p *pool) take(claim provider.Claim) *cloud.Machine {
+	for i, m := range p.machines {
+		if claim.Selector == nil || claim.Selector.Matches(labels.Set(m.Labels)) {
+			p.machines = slices.Delete(p.machines, i, i+1)
+			return m
+		}
+	}
+	return nil
+}
+
+// remedy tells the operator what to do when no machine matches claim.
+func (p *pool) remedy(claim provider.Claim) string {
+	text := "register more machines, or lower the count"
+	if claim.Selector != nil && !claim.Selector.Empty() {
+		text = fmt.Sprintf("register more machines that match %q, or lower the count", claim.Selector)
+	}
+	if len(p.skipped) > 0 {
+		text += "; skipped: " + cluster.Summarize(p.skipped)
+	}
+	return text
+}

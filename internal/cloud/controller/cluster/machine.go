@@ -1,0 +1,89 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// AnnotationOrigin marks a machine object that the controller created, and deletes on release.
+const AnnotationOrigin = "rezuscloud.io/origin"
+
+// Values of AnnotationOrigin.
+const (
+	OriginConfig   = "provider-config" // a node group lists the machine's address
+	OriginProvider = "provider"        // a provider created the machine
+)
+
+// LoadMachine returns the named machine, or store.ErrNotFound.
+func LoadMachine(ctx context.Context, db store.Store, name string) (m *cloud.Machine, err error) {
+	err = db.View(ctx, func(r store.Reader) (err error) {
+		m, err = cloud.Machines.Get(r, name)
+		return err
+	})
+	return m, err
+}
+
+// Provisioned reports whether a provider created m. Such a machine reads its configuration from
+// user data at every boot, so it is destroyed rather than reset.
+func Provisioned(m *cloud.Machine) bool { return m.Annotations[AnnotationOrigin] == OriginProvider }
+
+// IsControlPlane reports whether m is bound to a control-plane node group.
+func IsControlPlane(m *cloud.Machine) bool {
+	return cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane
+}
+
+// Disconnected reports whether the last probe of m failed. It is false before the first probe.
+func Disconnected(m *cloud.Machine) bool {
+	return !m.Status.Connected && m.Status.DisconnectedAt != nil
+}
+
+// GroupName returns the name of g without the tenant prefix.
+func GroupName(g *cloud.NodeGroup) string {
+	_, name := cloud.SplitName(g.Name)
+	return name
+}
+
+// GroupOf returns the name of the node group that m is bound to.
+func GroupOf(m *cloud.Machine) string { return m.Labels[cloudv1.LabelNodeGroup] }
+
+// Slot returns the slot of a bound machine, "<group>-<index>".
+func Slot(m *cloud.Machine) string { return slotKey(GroupOf(m), slotIndex(m)) }
+
+// SlotGroup returns the name of the node group that a slot belongs to.
+func SlotGroup(slot string) string { return slot[:max(0, strings.LastIndexByte(slot, '-'))] }
+
+// CompareSlots orders machines by node group, then by slot index.
+func CompareSlots(a, b *cloud.Machine) int {
+	return cmp.Or(cmp.Compare(GroupOf(a), GroupOf(b)), cmp.Compare(slotIndex(a), slotIndex(b)))
+}
+
+func slotKey(group string, index int) string { return group + "-" + strconv.Itoa(index) }
+
+func slotIndex(m *cloud.Machine) int {
+	n, err := strconv.Atoi(m.Annotations[cloudv1.AnnotationSlot])
+	if err != nil {
+		return -1
+	}
+	return n
+}
+
+// Describe identifies a bound machine in messages.
+func Describe(m *cloud.Machine) string {
+	return fmt.Sprintf("%s (machine %s at %s)", Slot(m), m.Name, m.Spec.ManagementAddress)
+}
+
+// Summarize joins the first few items for a message, and counts the rest.
+func Summarize(items []string) string {
+	const limit = 5
+	if len(items) <= limit {
+		return strings.Join(items, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(items[:limit], ", "), len(items)-limit)
+}

@@ -1,0 +1,64 @@
+package cluster
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+)
+
+// ReasonRemovalWaits is the reason of the Applied condition when only a blocked removal remains.
+const ReasonRemovalWaits = "RemovalWaits"
+
+// Immediately is the requeue delay of a step that has more to do right away.
+const Immediately = time.Millisecond
+
+// Result is what a step of the tenant controller reports. It is valid even alongside an error.
+type Result struct {
+	// Conditions are set on the tenant.
+	Conditions []meta.Condition
+	// After requests another reconcile after this delay. Zero waits for the next change.
+	After time.Duration
+}
+
+// Merge returns the conditions of both results and the earlier requeue.
+func (r Result) Merge(other Result) Result {
+	return Result{slices.Concat(r.Conditions, other.Conditions), Sooner(r.After, other.After)}
+}
+
+// Sooner returns the shorter of two requeue delays, where zero means never.
+func Sooner(a, b time.Duration) time.Duration { return cmp.Or(min(a, b), a, b) }
+
+// NotApplied returns a result that sets the Applied condition to False.
+func NotApplied(reason, message string, after time.Duration) Result {
+	c := meta.Condition{Type: cloudv1.ConditionApplied, Status: meta.ConditionFalse, Reason: reason, Message: message}
+	return Result{[]meta.Condition{c}, after}
+}
+
+// Abnormal returns a condition that is True if there is a message, else False with normalReason.
+func Abnormal(kind, reason, message, normalReason string) meta.Condition {
+	if message == "" {
+		return meta.Condition{Type: kind, Status: meta.ConditionFalse, Reason: normalReason}
+	}
+	return meta.Condition{Type: kind, Status: meta.ConditionTrue, Reason: reason, Message: message}
+}
+
+// WithConditions returns a copy of list with the updates set. Conditions other than Applied and
+// Ready report abnormal states, and are omitted until they first become True.
+func WithConditions(list []meta.Condition, now time.Time, updates ...meta.Condition) []meta.Condition {
+	list = slices.Clone(list)
+	for _, c := range updates {
+		always := c.Type == cloudv1.ConditionApplied || c.Type == meta.ConditionReady
+		if always || c.Status == meta.ConditionTrue || Condition(list, c.Type).Type != "" {
+			meta.SetCondition(&list, c, now.UTC())
+		}
+	}
+	return list
+}
+
+// Condition returns the condition of the given type, or the zero value.
+func Condition(list []meta.Condition, kind string) meta.Condition {
+	return *cmp.Or(meta.FindCondition(list, kind), &meta.Condition{})
+}

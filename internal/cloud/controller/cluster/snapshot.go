@@ -1,0 +1,219 @@
+// Package cluster defines what the controller packages share: the [Snapshot] of a tenant that they
+// take as input, and the [Result] that they return.
+package cluster
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Snapshot is a consistent view of one tenant. A function that receives a Snapshot must not modify
+// it. To change stored state, it reads a private copy inside a transaction; see [Update].
+type Snapshot struct {
+	Tenant   *cloud.Tenant
+	Groups   []*cloud.NodeGroup // sorted by name
+	Machines []*cloud.Machine   // sorted by CompareSlots
+	Patches  []*cloud.ConfigPatch
+	Record   *apply.Record
+}
+
+// Read returns a snapshot of the named tenant, or store.ErrNotFound.
+func Read(r store.Reader, name string) (*Snapshot, error) {
+	s := &Snapshot{}
+	var err error
+	if s.Tenant, err = cloud.Tenants.Get(r, name); err != nil {
+		return nil, err
+	}
+	children := store.Query{Prefix: cloud.SubName(name, "")}
+	if s.Groups, _, err = cloud.NodeGroups.List(r, children); err != nil {
+		return nil, err
+	}
+	if s.Patches, _, err = cloud.ConfigPatches.List(r, children); err != nil {
+		return nil, err
+	}
+	if s.Machines, _, err = cloud.Machines.List(r, store.Query{Index: "tenant", Value: name}); err != nil {
+		return nil, err
+	}
+	slices.SortFunc(s.Machines, CompareSlots)
+	if s.Record, err = apply.ReadRecord(r, s.Tenant.UID); err != nil {
+		return nil, err
+	}
+	s.Record.Tenant = name
+	return s, nil
+}
+
+// Load calls Read in a new read transaction.
+func Load(ctx context.Context, db store.Store, name string) (s *Snapshot, err error) {
+	err = db.View(ctx, func(r store.Reader) (err error) {
+		s, err = Read(r, name)
+		return err
+	})
+	return s, err
+}
+
+// Update runs f in a write transaction, with a current snapshot that f owns and may modify. It
+// returns store.ErrConflict if t has been deleted or replaced by a tenant of the same name.
+func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.Tx, *Snapshot) error) error {
+	return db.Update(ctx, func(tx store.Tx) error {
+		current, err := Read(tx, t.Name)
+		if errors.Is(err, store.ErrNotFound) || err == nil && current.Tenant.UID != t.UID {
+			return store.ErrConflict
+		}
+		if err != nil {
+			return err
+		}
+		return f(tx, current)
+	})
+}
+
+// Sources returns the sources that wake a controller, keyed by tenant name, when an object in that
+// tenant's snapshot changes. Changes to the apply record produce no events.
+func Sources() []reconcile.Source {
+	parent := func(e store.Event) []string {
+		tenant, _ := cloud.SplitName(e.Object.Name)
+		return []string{tenant}
+	}
+	owner := func(e store.Event) []string {
+		if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
+			return []string{tenant}
+		}
+		return nil
+	}
+	return []reconcile.Source{
+		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}},
+		{Query: store.Query{Kind: cloud.NodeGroups.Kind.Name}, Keys: parent},
+		{Query: store.Query{Kind: cloud.ConfigPatches.Kind.Name}, Keys: parent},
+		{Query: store.Query{Kind: cloud.Machines.Kind.Name}, Keys: owner},
+	}
+}
+
+// Inputs returns a digest that changes when the tenant's spec, node groups or config patches do.
+func (s *Snapshot) Inputs() string {
+	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation)
+	for _, g := range s.Groups {
+		text = fmt.Appendln(text, g.UID, g.Generation, g.Deleting(), g.Annotations[cloudv1.AnnotationReplaceMachines])
+	}
+	for _, p := range s.Patches {
+		text = fmt.Appendln(text, p.UID, p.Generation, p.Deleting())
+	}
+	sum := sha256.Sum256(text)
+	return hex.EncodeToString(sum[:8])
+}
+
+// Group returns the node group with the given unqualified name, or nil.
+func (s *Snapshot) Group(name string) *cloud.NodeGroup {
+	return Find(s.Groups, func(g *cloud.NodeGroup) bool { return GroupName(g) == name })
+}
+
+// Machine returns the named machine, or nil.
+func (s *Snapshot) Machine(name string) *cloud.Machine {
+	return Find(s.Machines, func(m *cloud.Machine) bool { return m.Name == name })
+}
+
+// At returns the machine in a slot, or nil.
+func (s *Snapshot) At(slot string) *cloud.Machine {
+	return Find(s.Machines, func(m *cloud.Machine) bool { return Slot(m) == slot })
+}
+
+// Members returns the machines bound to a node group.
+func (s *Snapshot) Members(group string) []*cloud.Machine {
+	return Filter(s.Machines, func(m *cloud.Machine) bool { return GroupOf(m) == group })
+}
+
+// ControlPlane returns the control-plane machines, including those being removed.
+func (s *Snapshot) ControlPlane() []*cloud.Machine { return Filter(s.Machines, IsControlPlane) }
+
+// Desired returns how many machines of a role the node groups specify.
+func (s *Snapshot) Desired(role cloudv1.Role) (n int) {
+	for _, g := range s.Groups {
+		if cloud.GroupRole(g) == role && !g.Deleting() {
+			n += g.Spec.Count
+		}
+	}
+	return n
+}
+
+// InState reports whether the OpenTofu state holds any resource of m.
+func (s *Snapshot) InState(m *cloud.Machine) bool { return s.Record.HasSlot(Slot(m)) }
+
+// Configured reports whether the OpenTofu state holds the Talos configuration of m.
+func (s *Snapshot) Configured(m *cloud.Machine) bool { return slices.Contains(s.Record.Slots, Slot(m)) }
+
+// Retained reports whether m is neither deleted nor scheduled for removal.
+func (s *Snapshot) Retained(m *cloud.Machine) bool {
+	return !m.Deleting() && !s.Record.IsRemoving(Slot(m))
+}
+
+// InRollout reports whether rolling changes apply to m. A machine that lost its configuration gets
+// it from an apply, like a new one. A deleted machine that is queued behind another removal
+// finishes its current step, because that removal waits for the step.
+func (s *Snapshot) InRollout(m *cloud.Machine) bool {
+	if !s.Configured(m) || m.Status.Maintenance || s.Record.IsRemoving(Slot(m)) || s.Group(GroupOf(m)) == nil {
+		return false
+	}
+	step := s.Record.StepOf(m.Name)
+	return !m.Deleting() || step != nil && step.Error == ""
+}
+
+// FreeSlots returns the lowest unoccupied slots of g, one for each machine that it is missing.
+func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
+	if g.Deleting() {
+		return nil
+	}
+	used, missing := map[string]bool{}, g.Spec.Count
+	for _, m := range s.Members(GroupName(g)) {
+		used[Slot(m)] = true
+		if s.Retained(m) {
+			missing--
+		}
+	}
+	for i := 0; len(free) < missing; i++ {
+		if slot := slotKey(GroupName(g), i); !used[slot] {
+			free = append(free, slot)
+		}
+	}
+	return free
+}
+
+// UntrackedSlots returns the slots of a group for which a run may have created a machine without
+// recording it in the state.
+func (s *Snapshot) UntrackedSlots(group string) []string {
+	return Filter(s.Record.Touched, func(slot string) bool {
+		return SlotGroup(slot) == group && !s.Record.HasSlot(slot) && s.At(slot) == nil
+	})
+}
+
+// Provisioners returns, by group name, the modules of the groups whose provider creates machines.
+func (s *Snapshot) Provisioners(modules *provider.Registry) map[string]provider.Provisioner {
+	out := map[string]provider.Provisioner{}
+	for _, g := range s.Groups {
+		if m, ok := modules.Provisioner(g.Spec.ProviderClass); ok {
+			out[GroupName(g)] = m
+		}
+	}
+	return out
+}
+
+// Find returns the first element that matches, or nil.
+func Find[T any](list []*T, match func(*T) bool) *T {
+	if i := slices.IndexFunc(list, match); i >= 0 {
+		return list[i]
+	}
+	return nil
+}
+
+// Filter returns a new slice of the elements that match.
+func Filter[T any](list []T, match func(T) bool) []T {
+	return slices.DeleteFunc(slices.Clone(list), func(v T) bool { return !match(v) })
+}

@@ -1,0 +1,61 @@
+package cluster
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"time"
+)
+
+// Timing holds the intervals and timeouts of the controllers.
+type Timing struct {
+	// Debounce is how long a tenant must be free of changes before it is reconciled.
+	Debounce time.Duration
+	// Resync is the interval between drift checks.
+	Resync time.Duration
+	// MachineTimeout bounds one change to a machine, which may pull an installer and boot twice.
+	MachineTimeout time.Duration
+	// ResetTimeout bounds the reset of a machine during an apply.
+	ResetTimeout time.Duration
+	// YieldAfter is how long a run waits for a disconnected machine while other runs are queued.
+	YieldAfter time.Duration
+	// Settle is the minimum time between changing a machine and moving on to the next.
+	Settle time.Duration
+	// SettleControlPlane is the same for changes to static pods, which kubelets poll every 20s.
+	SettleControlPlane time.Duration
+	// ChangeRetry is the initial backoff after a change to a machine fails.
+	ChangeRetry time.Duration
+	// ProbeInterval applies to stable machines and tenants, FastProbeInterval to changing ones.
+	ProbeInterval, FastProbeInterval time.Duration
+	// MachineProbeTimeout bounds a probe of a machine, APIProbeTimeout one of Kubernetes and etcd.
+	MachineProbeTimeout, APIProbeTimeout time.Duration
+	// UnreachableAfter is how long a disconnected machine still counts as healthy.
+	UnreachableAfter time.Duration
+}
+
+// WithDefaults returns t with its zero fields set to their defaults.
+func (t Timing) WithDefaults() Timing {
+	return Timing{
+		Debounce:            cmp.Or(t.Debounce, 2*time.Second),
+		Resync:              cmp.Or(t.Resync, 5*time.Minute),
+		MachineTimeout:      cmp.Or(t.MachineTimeout, 10*time.Minute),
+		ResetTimeout:        cmp.Or(t.ResetTimeout, 3*time.Minute),
+		YieldAfter:          cmp.Or(t.YieldAfter, 30*time.Second),
+		Settle:              cmp.Or(t.Settle, 5*time.Second),
+		SettleControlPlane:  cmp.Or(t.SettleControlPlane, 30*time.Second),
+		ChangeRetry:         cmp.Or(t.ChangeRetry, 30*time.Second),
+		ProbeInterval:       cmp.Or(t.ProbeInterval, 10*time.Second),
+		FastProbeInterval:   cmp.Or(t.FastProbeInterval, time.Second),
+		MachineProbeTimeout: cmp.Or(t.MachineProbeTimeout, 5*time.Second),
+		APIProbeTimeout:     cmp.Or(t.APIProbeTimeout, 3*time.Second),
+		UnreachableAfter:    cmp.Or(t.UnreachableAfter, time.Minute),
+	}
+}
+
+// NextProbe returns the normal or the fast probe interval, with 20% jitter.
+func (t Timing) NextProbe(fast bool) time.Duration {
+	d := t.ProbeInterval
+	if fast {
+		d = min(d, t.FastProbeInterval)
+	}
+	return time.Duration(float64(d) * (0.8 + 0.4*rand.Float64()))
+}

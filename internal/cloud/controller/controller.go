@@ -1,0 +1,162 @@
+// Package controller assembles the controllers that reconcile tenants and machines.
+//
+// The tenant controller runs four steps in order. Each takes a read-only [cluster.Snapshot] and
+// documents its outputs in its package comment:
+//
+//	allocate   binds machines to slots and selects the ones to remove
+//	removal    takes machines out of etcd, resets them and releases them
+//	rollout    upgrades and reconfigures running machines
+//	provision  renders the OpenTofu configuration and applies it
+//
+// It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
+// MachinesMissing and Updating conditions. Three more controllers run independently:
+//
+//	probe      observes machines
+//	status     derives phases, counts and the Ready conditions
+//	restart    reboots machines on request
+//
+// Where several controllers write one object, each rereads it in its transaction and changes only
+// its own fields. A tenant without machines is reconciled only when something changes.
+package controller
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/probe"
+	"freehold.dev/freehold/internal/cloud/controller/provision"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/cloud/controller/restart"
+	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/cloud/controller/status"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// TenantName is the name of the tenant controller. The applier must wake it when a run ends.
+const TenantName = "tenant"
+
+const proberName = "prober"
+
+// Applier runs OpenTofu and holds tenants' state and secrets. It is implemented by [apply.Service].
+type Applier interface {
+	provision.Applier
+	access.Secrets
+	Erase(ctx context.Context, uid string) error
+	Plan(ctx context.Context, spec apply.Spec) (*apply.Plan, error)
+	RestoreState(ctx context.Context, spec apply.Spec, version int64, by string) (*apply.StateInfo, error)
+}
+
+// Config holds the controllers' dependencies. All fields except Timing are required.
+type Config struct {
+	Store   store.Store
+	Applier Applier
+	Modules *provider.Registry
+	Dialer  machineapi.Dialer
+	Logger  *slog.Logger
+	Timing  cluster.Timing
+}
+
+// Controllers is a handle to the registered controllers.
+type Controllers struct {
+	// Access provides clients for bound machines.
+	Access *access.Cache
+
+	tenant *tenantReconciler
+	prober *probe.Prober
+}
+
+// New adds the controllers to manager. Call Close after the manager has stopped. If manager is
+// nil, nothing is reconciled, but the handle still works.
+func New(manager *reconcile.Manager, cfg Config) (*Controllers, error) {
+	c, list := build(manager, cfg)
+	if manager == nil {
+		return c, nil
+	}
+	for _, controller := range list {
+		if err := manager.Add(controller); err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Controller) {
+	cfg.Timing = cfg.Timing.WithDefaults()
+	clients := access.NewCache(cfg.Applier, cfg.Dialer)
+	tenant := &tenantReconciler{
+		Config:      cfg,
+		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules},
+		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
+	}
+	prober := &probe.Prober{
+		Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
+		Wake: func(machine string) { manager.Wake(proberName, machine) },
+	}
+	wakeStarved := func(context.Context, string) (reconcile.Result, error) {
+		for name := range tenant.starved.Range {
+			manager.Wake(TenantName, name.(string))
+		}
+		return reconcile.Result{}, nil
+	}
+	machines := store.Query{Kind: cloud.Machines.Kind.Name}
+	return &Controllers{Access: clients, tenant: tenant, prober: prober}, []reconcile.Controller{{
+		Name: TenantName, Sources: cluster.Sources(), Workers: 16, BackoffMax: time.Minute,
+		Debounce: cfg.Timing.Debounce, MaxDebounce: max(10*time.Second, cfg.Timing.Debounce),
+		Reconciler: tenant,
+	}, {
+		Name: "pool", Sources: []reconcile.Source{{Query: machines, Keys: poolKey}},
+		Debounce: cfg.Timing.Debounce, MaxDebounce: cfg.Timing.Debounce,
+		Reconciler: reconcile.Func(wakeStarved),
+	}, {
+		Name: proberName, Sources: []reconcile.Source{{Query: machines}}, Workers: 64, BackoffMax: 30 * time.Second,
+		Reconciler: prober,
+	}, {
+		Name: "status", Sources: cluster.Sources(), Workers: 16, BackoffMax: 30 * time.Second,
+		Debounce:   20 * time.Millisecond, // A tenant's machines tend to change together.
+		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+	}, {
+		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
+		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger},
+	}}
+}
+
+// poolKey maps every event that may make a machine or its address available to a single key.
+func poolKey(e store.Event) []string {
+	if e.Type == store.Deleted || e.Object.Labels[cloudv1.LabelTenant] == "" {
+		return []string{"unassigned"}
+	}
+	return nil
+}
+
+// Close closes the connections to machines.
+func (c *Controllers) Close() { c.prober.Close() }
+
+// Plan returns what the tenant's next apply would do, including pending allocations and removals.
+// It returns store.ErrNotFound for an unknown tenant, and cloud.ErrRefused if nothing can be planned.
+func (c *Controllers) Plan(ctx context.Context, tenant string) (*apply.Plan, error) {
+	spec, err := c.tenant.nextRun(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return c.tenant.Applier.Plan(ctx, spec)
+}
+
+// RestoreState makes an earlier state version current on behalf of a user, provided that applying
+// the spec to it would destroy nothing. It returns the same errors as Plan.
+func (c *Controllers) RestoreState(ctx context.Context, tenant string, version int64, user string) (*apply.StateInfo, error) {
+	spec, err := c.tenant.nextRun(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	return c.tenant.Applier.RestoreState(ctx, spec, version, user)
+}

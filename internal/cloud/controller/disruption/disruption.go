@@ -1,0 +1,104 @@
+// Package disruption decides whether a machine may be taken out of service.
+//
+// Inputs: a snapshot, or the etcd membership that the control plane reports.
+//
+// Output: a blocker, which is a message that explains why an operation must wait, or "" if it may
+// start. The package changes nothing.
+package disruption
+
+import (
+	"fmt"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// Operation is an action that takes a running machine out of service. Its value is for messages.
+type Operation string
+
+// The operations.
+const (
+	Restart Operation = "is restarting"
+	Update  Operation = "is being updated"
+	Remove  Operation = "is being removed"
+)
+
+// inProgress returns the unfinished operation on m, if any. A failed update does not count until
+// it is retried.
+func inProgress(s *cluster.Snapshot, m *cloud.Machine) Operation {
+	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
+	switch {
+	case removal != nil && removal.Started:
+		return Remove
+	case m.Spec.Restart.InProgress():
+		return Restart
+	case step != nil && step.Error == "" && s.InRollout(m): // Only the rollout can finish a step.
+		return Update
+	}
+	return ""
+}
+
+func describe(m *cloud.Machine, state string) string {
+	return fmt.Sprintf("control-plane machine %s at %s %s", m.Name, m.Spec.ManagementAddress, state)
+}
+
+// Blocker returns why op must not start on m. At most one control-plane machine of a tenant is
+// disrupted at a time; a worker waits only for operations on itself. It acts as a lock, provided
+// that the caller checks it in the transaction that records the start of op.
+func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
+	for _, other := range s.Machines {
+		switch current := inProgress(s, other); {
+		case current == "":
+		case other.Name == m.Name:
+			if current != op && op != Remove && (cluster.IsControlPlane(m) || op == Restart) {
+				return "the machine " + string(current)
+			}
+		case cluster.IsControlPlane(other) && cluster.IsControlPlane(m):
+			return describe(other, string(current))
+		}
+	}
+	return ""
+}
+
+// ScaleUpBlocker returns why an apply of these slots must not start. etcd must not gain a member
+// while another is down. Removals do not block the apply, because it completes them.
+func ScaleUpBlocker(s *cluster.Snapshot, slots []string) string {
+	grows := slices.ContainsFunc(slots, func(slot string) bool {
+		g := s.Group(cluster.SlotGroup(slot))
+		return g != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && !s.Record.HasSlot(slot)
+	})
+	if !s.Record.Bootstrapped || !grows {
+		return ""
+	}
+	for _, m := range s.ControlPlane() {
+		if op := inProgress(s, m); op == Restart || op == Update {
+			return describe(m, string(op))
+		}
+	}
+	return ""
+}
+
+// RestartBlocker extends Blocker: a ready control-plane machine restarts only while the rest of the
+// control plane is ready too.
+func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
+	if blocker := Blocker(s, m, Restart); blocker != "" || !cluster.IsControlPlane(m) || !m.Status.Ready {
+		return blocker
+	}
+	for _, g := range s.Groups {
+		if s.Record.Run != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && len(s.UntrackedSlots(cluster.GroupName(g))) > 0 {
+			return "a control-plane machine is being created and must not join etcd while a member is down"
+		}
+	}
+	machines := s.ControlPlane()
+	for _, other := range machines {
+		if other.Name != m.Name && (!other.Status.Ready || other.Status.Stage == cloudv1.StageUpdating || !s.Retained(other)) {
+			return describe(other, "is not ready, and etcd would lose another member")
+		}
+	}
+	if desired := s.Desired(cloudv1.RoleControlPlane); len(machines) == 2 && desired != 2 {
+		return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
+	}
+	return ""
+}

@@ -1,0 +1,175 @@
+package disruption
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+func TestBlocker(t *testing.T) {
+	at := time.Unix(0, 0)
+	type change = func(clustertest.Builder)
+	all := func(changes ...change) change {
+		return func(s clustertest.Builder) {
+			for _, c := range changes {
+				c(s)
+			}
+		}
+	}
+	restart := func(slot string, r cloudv1.Restart) change {
+		return func(s clustertest.Builder) { s.At(slot).Spec.Restart = &r }
+	}
+	step := func(slot string, st apply.Step) change {
+		return func(s clustertest.Builder) {
+			st.Slot, st.Machine = slot, s.At(slot).Name
+			s.Record.Steps = append(s.Record.Steps, st)
+		}
+	}
+	remove := func(slot string, begun bool) change {
+		return func(s clustertest.Builder) { s.Removing(slot).Record.RemovalOf(slot).Started = begun }
+	}
+	unhealthy := func(slot string) change { return func(s clustertest.Builder) { s.At(slot).Status.Ready = false } }
+	count := func(n int) change { return func(s clustertest.Builder) { s.Groups[0].Spec.Count = n } }
+	gone := func(s clustertest.Builder) { s.Machines = append(s.Machines[:2:2], s.Machines[3:]...) }
+
+	// Each case lists the operations allowed on cp-0 and w-0.
+	for name, c := range map[string]struct {
+		change  change
+		allowed string
+	}{
+		"idle":                                {all(), "restart change remove worker-restart worker-change"},
+		"peer restarting":                     {restart("cp-1", cloudv1.Restart{StartedAt: &at}), "worker-restart worker-change"},
+		"peer restart queued":                 {restart("cp-1", cloudv1.Restart{}), "restart change remove worker-restart worker-change"},
+		"peer restart failed":                 {restart("cp-1", cloudv1.Restart{StartedAt: &at, FailedAt: &at}), "restart change remove worker-restart worker-change"},
+		"peer updating":                       {step("cp-1", apply.Step{Kind: "configure"}), "worker-restart worker-change"},
+		"peer update failed":                  {step("cp-1", apply.Step{Kind: "configure", Error: "no"}), "restart change remove worker-restart worker-change"},
+		"peer deleted during update":          {all(step("cp-1", apply.Step{}), func(s clustertest.Builder) { s.At("cp-1").DeletionTimestamp = &at }), "worker-restart worker-change"},
+		"peer reset during update":            {all(step("cp-1", apply.Step{}), unhealthy("cp-1"), func(s clustertest.Builder) { s.At("cp-1").Status.Maintenance = true }), "change remove worker-restart worker-change"},
+		"peer leaving etcd":                   {remove("cp-1", true), "worker-restart worker-change"},
+		"peer removal queued":                 {remove("cp-1", false), "change remove worker-restart worker-change"},
+		"peer removal queued, self unhealthy": {all(remove("cp-1", false), unhealthy("cp-0")), "restart change remove worker-restart worker-change"},
+		"peer restarting, removal queued":     {all(restart("cp-1", cloudv1.Restart{StartedAt: &at}), remove("cp-1", false), unhealthy("cp-0")), "worker-restart worker-change"},
+		"peer unhealthy":                      {unhealthy("cp-1"), "change remove worker-restart worker-change"},
+		"peer and self unhealthy":             {all(unhealthy("cp-0"), unhealthy("cp-1")), "restart change remove worker-restart worker-change"},
+		"self restarting":                     {restart("cp-0", cloudv1.Restart{StartedAt: &at}), "restart remove worker-restart worker-change"},
+		"self updating":                       {step("cp-0", apply.Step{Kind: "upgrade"}), "change remove worker-restart worker-change"},
+		"worker updating":                     {step("w-0", apply.Step{Kind: "upgrade"}), "restart change remove worker-change"},
+		"scaling from two to three":           {gone, "change remove worker-restart worker-change"},
+		"scaling from two to one":             {all(gone, count(1)), "change remove worker-restart worker-change"},
+		"two by design":                       {all(gone, count(2)), "restart change remove worker-restart worker-change"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2).With("w", cloudv1.RoleWorker, 1, 0)
+			for _, m := range s.Machines {
+				m.Status.Ready = true
+				s.Record.Slots = append(s.Record.Slots, cluster.Slot(m))
+			}
+			c.change(s)
+			var allowed []string
+			for _, o := range []struct{ name, blocker string }{
+				{"restart", RestartBlocker(s.Snapshot, s.At("cp-0"))}, {"change", Blocker(s.Snapshot, s.At("cp-0"), Update)}, {"remove", Blocker(s.Snapshot, s.At("cp-0"), Remove)},
+				{"worker-restart", RestartBlocker(s.Snapshot, s.At("w-0"))}, {"worker-change", Blocker(s.Snapshot, s.At("w-0"), Update)},
+			} {
+				if o.blocker == "" {
+					allowed = append(allowed, o.name)
+				}
+			}
+			if got := strings.Join(allowed, " "); got != c.allowed {
+				t.Errorf("allowed = %s, want %s", got, c.allowed)
+			}
+		})
+	}
+}
+
+func TestQuorumBlocker(t *testing.T) {
+	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 5, 0, 1, 2, 3, 4)
+	for name, c := range map[string]struct {
+		members, healthy int
+		blocked          bool
+	}{
+		"three of three": {3, 3, false}, "two of three": {3, 2, true}, "one of one": {1, 1, false}, "two of two": {2, 2, false},
+		"four of five": {5, 4, false}, "three of five": {5, 3, true}, "none healthy": {3, 0, false}, "not joined yet": {0, 1, false},
+	} {
+		etcd := Etcd{Healthy: s.Machines[:c.healthy]}
+		for _, m := range s.Machines[:c.members] {
+			etcd.Members = append(etcd.Members, machineapi.EtcdMember{PeerURLs: []string{"https://" + m.Spec.ManagementAddress + ":2380"}})
+		}
+		if got := etcd.QuorumBlocker(s.Machines[0]); (got != "") != c.blocked {
+			t.Errorf("%s: %q", name, got)
+		}
+	}
+}
+
+func TestScaleUpBlocker(t *testing.T) {
+	at := time.Unix(0, 0)
+	for name, c := range map[string]struct {
+		change  func(clustertest.Builder)
+		blocker string
+	}{
+		"idle":                {func(clustertest.Builder) {}, ""},
+		"restart in progress": {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{StartedAt: &at} }, "is restarting"},
+		"restart queued":      {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{} }, ""},
+		"update in progress":  {func(s clustertest.Builder) { s.Record.Steps = []apply.Step{{Slot: "cp-1", Machine: "m-cp-1"}} }, "is being updated"},
+		"update failed": {func(s clustertest.Builder) {
+			s.Record.Steps = []apply.Step{{Slot: "cp-1", Machine: "m-cp-1", Error: "no"}}
+		}, ""},
+		"removal in progress": {func(s clustertest.Builder) { s.Removing("cp-1").Record.RemovalOf("cp-1").Started = true }, ""},
+		"worker restarting":   {func(s clustertest.Builder) { s.At("w-0").Spec.Restart = &cloudv1.Restart{StartedAt: &at} }, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 4, 0, 1, 2).With("w", cloudv1.RoleWorker, 2, 0)
+			s.Record.Bootstrapped, s.Record.Slots = true, []string{"cp-0", "cp-1", "cp-2", "w-0"}
+			c.change(s)
+			if got := ScaleUpBlocker(s.Snapshot, []string{"cp-0", "cp-1", "cp-2", "cp-3", "w-0"}); (got == "") != (c.blocker == "") || !strings.Contains(got, c.blocker) {
+				t.Errorf("control-plane blocker = %q", got)
+			}
+			if got := ScaleUpBlocker(s.Snapshot, []string{"cp-0", "cp-1", "cp-2", "w-0", "w-1"}); got != "" {
+				t.Errorf("worker blocker = %q, want none", got)
+			}
+		})
+	}
+}
+
+func TestScaleUpBlocksRestart(t *testing.T) {
+	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 4, 0, 1, 2)
+	s.Record.Slots, s.Record.Touched = []string{"cp-0", "cp-1", "cp-2"}, []string{"cp-0", "cp-1", "cp-2", "cp-3"}
+	for _, m := range s.Machines {
+		m.Status.Ready = true
+	}
+	if got := RestartBlocker(s.Snapshot, s.At("cp-0")); got != "" {
+		t.Errorf("blocker without a run = %q, want none", got)
+	}
+	s.Record.Run = &apply.Run{}
+	if got := RestartBlocker(s.Snapshot, s.At("cp-0")); got == "" {
+		t.Error("restart allowed while cp-3 is being created")
+	}
+}
+
+func TestVoters(t *testing.T) {
+	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2)
+	of := func(i int, learner bool) machineapi.EtcdMember {
+		return machineapi.EtcdMember{Name: "cp-" + strconv.Itoa(i), PeerURLs: []string{"https://10.0.1." + strconv.Itoa(i) + ":2380"}, Learner: learner}
+	}
+	for name, c := range map[string]struct {
+		members         []machineapi.EtcdMember
+		voters, healthy int
+	}{
+		"no members":         {nil, 0, 0},
+		"both":               {[]machineapi.EtcdMember{of(1, false), of(2, false)}, 2, 2},
+		"one not joined yet": {[]machineapi.EtcdMember{of(1, false)}, 1, 1},
+		"a learner":          {[]machineapi.EtcdMember{of(1, true)}, 0, 0},
+		"one unresponsive":   {[]machineapi.EtcdMember{of(0, false), of(1, false)}, 2, 1},
+		"one unknown":        {[]machineapi.EtcdMember{of(9, false), of(1, false)}, 2, 1},
+	} {
+		if voters, healthy := (Etcd{Members: c.members, Healthy: s.Machines[1:]}).Voters(); voters != c.voters || healthy != c.healthy {
+			t.Errorf("%s: %d of %d, want %d of %d", name, healthy, voters, c.healthy, c.voters)
+		}
+	}
+}

@@ -1,0 +1,228 @@
+package probe
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// identity is what a probe result is valid for. A session ends when it changes.
+type identity struct{ uid, tenant, address string }
+
+func identityOf(m *cloud.Machine) identity {
+	return identity{m.UID, m.Labels[cloudv1.LabelTenant], m.Spec.ManagementAddress}
+}
+
+// session is the state kept for a machine between probes. It needs no lock: probes of one machine
+// are serialized, and the watch touches only the connection's atomic flags.
+type session struct {
+	identity     identity
+	conn         *connection
+	unreadySince time.Time // when the machine was first seen configured but not ready
+	changed      time.Time // when its status last changed
+	revision     int64     // of the machine object after the last probe
+	due          time.Time // of the next probe
+}
+
+// connection is a watched connection to a machine.
+type connection struct {
+	client     *machineapi.Client
+	cancel     context.CancelFunc
+	observed   *machineapi.Observation // the last full observation
+	observedAt time.Time
+	stale      atomic.Bool // the watch reported a change
+	broken     atomic.Bool // the watch ended
+}
+
+func (s *session) notified() bool {
+	return s.conn != nil && (s.conn.stale.Load() || s.conn.broken.Load())
+}
+
+func (s *session) disconnect() {
+	if s.conn != nil {
+		s.conn.cancel()
+		s.conn.client.Close()
+		s.conn = nil
+	}
+}
+
+func (p *Prober) session(m *cloud.Machine) *session {
+	if s, ok := p.sessions.Load(m.Name); ok && s.(*session).identity == identityOf(m) {
+		return s.(*session)
+	}
+	p.forget(m.Name)
+	s := &session{identity: identityOf(m), changed: time.Now()}
+	p.sessions.Store(m.Name, s)
+	return s
+}
+
+func (p *Prober) forget(name string) {
+	if s, ok := p.sessions.LoadAndDelete(name); ok {
+		s.(*session).disconnect()
+	}
+}
+
+func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcome {
+	ctx, cancel := context.WithTimeout(ctx, p.Timing.MachineProbeTimeout)
+	defer cancel()
+	// Every reboot breaks the connection, so only a failure on a new one counts.
+	if s.conn == nil || s.conn.broken.Load() || s.conn.refresh(ctx) != nil {
+		s.disconnect()
+		client, err := p.connect(ctx, m)
+		if err == nil {
+			s.conn = p.watch(ctx, m.Name, client)
+			err = s.conn.refresh(ctx)
+		}
+		if err != nil {
+			s.disconnect()
+			return outcome{err: err}
+		}
+	}
+	o := s.conn.observed
+	switch {
+	case o.Ready || o.Maintenance:
+		s.unreadySince = time.Time{}
+	case s.unreadySince.IsZero():
+		s.unreadySince = time.Now()
+	}
+	return outcome{observed: o, upToDate: p.upToDate(ctx, m, o.ConfigDigest), unreadySince: s.unreadySince}
+}
+
+// refresh updates c.observed. If nothing seems to have changed, it fetches only the status.
+func (c *connection) refresh(ctx context.Context) error {
+	if !c.stale.Swap(false) && c.observed != nil && time.Since(c.observedAt) < fullInterval {
+		status, err := c.client.Status(ctx)
+		if err != nil {
+			return err
+		}
+		if o := c.observed; status.Stage == o.Stage && status.Ready == o.Ready && status.Maintenance == o.Maintenance {
+			o.Status = status
+			return nil
+		}
+	}
+	o, err := c.client.Observe(ctx)
+	c.observed, c.observedAt = &o, time.Now()
+	return err
+}
+
+// upToDate reports whether digest is that of m's desired configuration. If that cannot be
+// determined, it returns the previous result.
+func (p *Prober) upToDate(ctx context.Context, m *cloud.Machine, digest string) bool {
+	if digest == "" {
+		return false
+	}
+	// Reading a full snapshot for each machine would be quadratic in the size of the tenant.
+	var (
+		t       *cloud.Tenant
+		g       *cloud.NodeGroup
+		patches []*cloud.ConfigPatch
+	)
+	tenant := m.Labels[cloudv1.LabelTenant]
+	err := p.Store.View(ctx, func(r store.Reader) (err error) {
+		if t, err = cloud.Tenants.Get(r, tenant); err != nil {
+			return err
+		}
+		if g, err = cloud.NodeGroups.Get(r, cloud.SubName(tenant, cluster.GroupOf(m))); err != nil {
+			return err
+		}
+		patches, _, err = cloud.ConfigPatches.List(r, store.Query{Prefix: cloud.SubName(tenant, "")})
+		return err
+	})
+	var desired access.Desired
+	if err == nil {
+		desired, err = p.Access.Desired(ctx, t, patches, g)
+	}
+	if err != nil {
+		p.Logger.Debug("cannot determine desired machine configuration", "machine", m.Name, "error", err)
+		return m.Status.ConfigUpToDate
+	}
+	return digest == desired.Digest
+}
+
+// errNoCredentials means that the machine requires a client certificate that cannot be issued yet.
+var errNoCredentials = errors.New("the tenant's secrets are not available yet")
+
+// connect returns a working client, either authenticated or for maintenance mode.
+func (p *Prober) connect(ctx context.Context, m *cloud.Machine) (*machineapi.Client, error) {
+	address, tenant := m.Spec.ManagementAddress, m.Labels[cloudv1.LabelTenant]
+	if address == "" {
+		return nil, errors.New("machine has no management address yet")
+	}
+	verify := func(c *machineapi.Client, err error) (*machineapi.Client, error) {
+		if err != nil {
+			return nil, err
+		}
+		if _, err := c.Status(ctx); err != nil {
+			c.Close()
+			return nil, err
+		}
+		return c, nil
+	}
+	secured := func() (*machineapi.Client, error) {
+		creds, err := p.Access.Credentials(ctx, tenant)
+		if err != nil {
+			p.Logger.Debug("no credentials for machine", "machine", m.Name, "tenant", tenant, "error", err)
+			return nil, errNoCredentials
+		}
+		return verify(p.Access.Dialer.DialSecured(address, creds.Talos))
+	}
+	if tenant != "" && (m.Status.Role != "" || p.Access.Loaded(tenant) && !m.Status.Maintenance) {
+		// It was configured when last seen. If it rejects our certificate, it may have been reset.
+		c, err := secured()
+		if errors.Is(err, machineapi.ErrUnauthorized) {
+			if c, err := verify(p.Access.Dialer.DialMaintenance(address)); err == nil {
+				return c, nil
+			}
+		}
+		return c, err
+	}
+	switch c, err := verify(p.Access.Dialer.DialMaintenance(address)); {
+	case !errors.Is(err, machineapi.ErrUnauthorized):
+		return c, err
+	case tenant == "":
+		return nil, errors.New("machine belongs to a cluster that is not managed here; to use it, run talosctl reset")
+	}
+	return secured()
+}
+
+// watch follows a machine's changes. It returns once the watch is established, so that no change
+// falls between a later observation and the watch.
+func (p *Prober) watch(ctx context.Context, name string, client *machineapi.Client) *connection {
+	watchCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	c := &connection{client: client, cancel: cancel}
+	established, ended := make(chan struct{}), make(chan struct{})
+	p.watches.Go(func() {
+		defer close(ended)
+		start := time.Now()
+		err := client.Watch(watchCtx, func() { close(established) }, func() {
+			c.stale.Store(true)
+			p.Wake(name)
+		})
+		if watchCtx.Err() != nil {
+			return
+		}
+		p.Logger.Debug("machine watch ended", "machine", name, "error", err)
+		if time.Since(start) < time.Second {
+			// Fall back to polling rather than reconnect in a loop. The cause may still be a reboot,
+			// which only a full observation reveals.
+			c.stale.Store(true)
+			return
+		}
+		c.broken.Store(true)
+		p.Wake(name)
+	})
+	select {
+	case <-established:
+	case <-ended:
+	case <-ctx.Done():
+	}
+	return c
+}

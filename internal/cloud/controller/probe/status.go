@@ -1,0 +1,69 @@
+package probe
+
+import (
+	"cmp"
+	"errors"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// readyGracePeriod is how long a configured machine may be unready before lastError says why.
+const readyGracePeriod = time.Minute
+
+// lostConfigMarker recognizes lostConfig in stored statuses, including those of earlier releases.
+const (
+	lostConfigMarker = "in maintenance mode, though it was configured"
+	lostConfig       = "machine is " + lostConfigMarker + ": it was reset or swapped; delete it to get a replacement"
+)
+
+// outcome is the result of a probe. If err is set, the other fields are not.
+type outcome struct {
+	err          error
+	observed     *machineapi.Observation
+	upToDate     bool      // the machine runs its desired configuration
+	unreadySince time.Time // zero unless it is configured but not ready
+}
+
+// nextStatus returns the status of m after a probe.
+func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter time.Duration) cloudv1.MachineStatus {
+	old, s := m.Status, m.Status
+	s.Connected, s.DisconnectedAt, s.LastError = true, nil, ""
+	switch o := out.observed; {
+	case errors.Is(out.err, errNoCredentials):
+		s.Stage, s.Ready, s.Maintenance = cloudv1.StageConfiguring, false, false
+	case out.err != nil:
+		s.Connected, s.LastError = false, access.Cause(out.err)
+		s.DisconnectedAt = cmp.Or(old.DisconnectedAt, new(now.UTC().Truncate(time.Second)))
+		s.Ready = s.Ready && now.Sub(*s.DisconnectedAt) < unreachableAfter
+	default:
+		s.Stage, s.Ready, s.Maintenance = o.Stage, o.Ready, o.Maintenance
+		s.Role, s.KubernetesVersion = o.Role, o.KubernetesVersion
+		s.TalosVersion = o.TalosVersion
+		s.ConfigUpToDate, s.ConfigDigest = out.upToDate, o.ConfigDigest
+		s.Hardware, s.Network, s.Schematic = o.Hardware, o.Network, o.Schematic
+		s.BootID = o.BootID
+		wasConfigured := !old.Maintenance && old.Role != "" || strings.Contains(old.LastError, lostConfigMarker)
+		if o.Maintenance && cloud.Assigned(m) && wasConfigured {
+			s.LastError = lostConfig
+		} else if !out.unreadySince.IsZero() && now.Sub(out.unreadySince) >= readyGracePeriod && len(o.Unmet) > 0 {
+			s.LastError = "not ready: " + strings.Join(o.Unmet, "; ")
+		}
+	}
+	if (cloud.Assigned(m) || m.Deleting()) && (old.Stage == cloudv1.StageRemoving || old.Stage == cloudv1.StageUpdating) {
+		s.Stage, s.Ready, s.LastError = old.Stage, old.Ready, old.LastError // owned by the tenant controller
+	}
+	if !cloud.Assigned(m) {
+		s.ObservedGeneration = m.Generation
+		s.Conditions = cluster.WithConditions(s.Conditions, now, meta.Condition{
+			Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: "Unassigned", Message: "machine does not belong to a tenant",
+		})
+	}
+	return s
+}

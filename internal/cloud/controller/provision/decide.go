@@ -1,0 +1,114 @@
+package provision
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/tofu"
+)
+
+// Reasons of the Applied condition.
+const (
+	reasonApplied  = "Applied"
+	reasonApplying = "Applying"
+	reasonWaiting  = "Waiting"
+	reasonCanceled = "Cancelled"
+)
+
+// decision is the next state of the Applied condition. reasonApplying means that a run must start.
+type decision struct {
+	reason, message string
+	after           time.Duration
+	blocked         string // the message of the Blocked condition, if any
+}
+
+func (d decision) conditions() []meta.Condition {
+	applied := meta.Condition{Type: cloudv1.ConditionApplied, Status: meta.ConditionFalse, Reason: d.reason, Message: d.message}
+	if d.reason == reasonApplied {
+		applied.Status = meta.ConditionTrue
+	}
+	return []meta.Condition{applied, cluster.Abnormal(cloudv1.ConditionBlocked, "WouldDestroy", d.blocked, "NothingBlocked")}
+}
+
+// decide determines whether to apply cfg now.
+func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) decision {
+	rec := s.Record
+	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
+	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots) || cfg.bootstraps && !rec.Bootstrapped
+	switch {
+	case cfg.blocker != "":
+		return decision{reason: reasonWaiting, message: cfg.blocker}
+	case cfg.applied(rec):
+		return decideApplied(rec, cfg, c.RemovalBlockers)
+	case rec.Holds(cfg.digest):
+		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
+		return decision{reason: reasonCanceled, message: message}
+	case len(c.Rollout.Outdated) > 0 && (c.Rollout.ControlPlaneBusy || !structural):
+		return decision{reason: "Updating", message: c.Rollout.Message}
+	}
+	if err := checkScaleUp(s, cfg); err != nil {
+		return decision{reason: reasonWaiting, message: err.Error(), after: blockedRetry}
+	}
+	if last := rec.Last; last != nil && last.Digest == cfg.goal() && !last.Destroy && rec.Failures > 0 && !rec.Approves(last.Plan) {
+		if last.Result == string(tofu.Blocked) {
+			blocked := fmt.Sprintf("the plan would destroy or replace resources that are not scheduled for removal: %s; to proceed, approve plan %s",
+				cluster.Summarize(last.Blocked), last.Plan)
+			return decision{reason: "Blocked", message: last.Message, blocked: blocked}
+		}
+		if wait := rec.RetryAt.Sub(now); wait > 0 {
+			return decision{reason: "Failed", message: last.Message, after: wait}
+		}
+	}
+	return decision{reason: reasonApplying, message: trigger(rec, cfg)}
+}
+
+// decideApplied reports what remains once everything that can be applied has been.
+func decideApplied(rec *apply.Record, cfg *rendered, removalBlockers []string) decision {
+	if len(removalBlockers) > 0 {
+		return decision{reason: cluster.ReasonRemovalWaits, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
+	}
+	deferred := cfg.deferred
+	if rec.Applied == cfg.digest {
+		deferred.update = nil // They got this configuration before they disconnected.
+	}
+	if message := deferred.String(); message != "" {
+		return decision{reason: reasonWaiting, message: message}
+	}
+	return decision{reason: reasonApplied}
+}
+
+// trigger describes the cause of an apply for the apply history.
+func trigger(rec *apply.Record, cfg *rendered) string {
+	var changes []string
+	for _, r := range rec.Removing {
+		if r.Ready && !slices.Contains(cfg.exclude, MachineAddress(r.Slot)) {
+			changes = append(changes, fmt.Sprintf("remove %s (%s)", r.Slot, r.Reason))
+		}
+	}
+	switch {
+	case len(changes) > 0:
+		return cluster.Summarize(changes)
+	case rec.State == nil:
+		return "first apply"
+	case rec.Last != nil && rec.Approves(rec.Last.Plan):
+		return fmt.Sprintf("plan %s approved by %s", rec.Approval.Plan, rec.Approval.By)
+	case rec.Last != nil && strings.HasPrefix(rec.Last.Digest, cfg.digest):
+		if rec.Last.Result != string(tofu.Succeeded) {
+			return "retry"
+		}
+		return "machine availability changed"
+	}
+	for _, slot := range cfg.slots {
+		if !slices.Contains(rec.Slots, slot) {
+			changes = append(changes, "add "+slot)
+		}
+	}
+	return cmp.Or(cluster.Summarize(changes), "spec changed")
+}

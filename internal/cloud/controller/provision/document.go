@@ -1,0 +1,204 @@
+package provision
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/tofu"
+)
+
+// talosSource resolves to the embedded Talos provider, which is compatible with the published one.
+const talosSource = "siderolabs/talos"
+
+// document builds a main.tf.json. Maps are encoded with sorted keys.
+type document struct {
+	timing      cluster.Timing
+	required    map[string]provider.RequiredProvider
+	groups      map[string]any            // machine configuration inputs, by node group
+	machines    map[string]map[string]any // by slot
+	provisioned map[string]bool           // slots whose machine a provider creates
+	resources   map[string]map[string]any
+	data        map[string]map[string]any
+	imports     []any
+}
+
+// newDocument returns a document whose only resource is the tenant's secrets.
+func (p *Provisioner) newDocument(s *cluster.Snapshot) *document {
+	// Empty groups count too: their providers may have resources left to destroy.
+	required := map[string]provider.RequiredProvider{"talos": {Source: talosSource}}
+	for _, g := range s.Groups {
+		module, _ := p.Modules.Get(g.Spec.ProviderClass)
+		if m, ok := module.(provider.Requirer); ok {
+			maps.Copy(required, m.Requires())
+		}
+	}
+	return &document{
+		timing: p.Timing, required: required, groups: map[string]any{}, machines: map[string]map[string]any{},
+		provisioned: map[string]bool{}, data: map[string]map[string]any{},
+		resources: map[string]map[string]any{"talos_machine_secrets": {"cluster": map[string]any{
+			"talos_version": "v" + s.Tenant.Spec.TalosVersion,
+			// A Talos upgrade must not regenerate the secrets.
+			"lifecycle": map[string]any{"ignore_changes": "all", "prevent_destroy": false},
+		}}},
+	}
+}
+
+// buildDocument returns a document with the given slots. endpoint is an OpenTofu template.
+func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, endpoint string) (*document, error) {
+	byGroup := map[string][]provider.Slot{}
+	for _, slot := range slots {
+		name := cluster.SlotGroup(slot.Key)
+		byGroup[name] = append(byGroup[name], slot)
+	}
+	doc := p.newDocument(s)
+	for _, name := range slices.Sorted(maps.Keys(byGroup)) {
+		g := s.Group(name)
+		if g == nil {
+			return nil, fmt.Errorf("node group %q no longer exists but still has machines", name)
+		}
+		module, ok := p.Modules.Get(g.Spec.ProviderClass)
+		if !ok {
+			return nil, fmt.Errorf("node group %q: provider class %q is not one of %s", name, g.Spec.ProviderClass, strings.Join(p.Modules.Classes(), ", "))
+		}
+		input := talos.InputOf(s.Tenant, s.Patches, g)
+		input.Endpoint = endpoint
+		err := doc.addGroup(module, input, provider.Group{
+			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
+			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%q].machine_configuration", name),
+		})
+		if err != nil {
+			return nil, fmt.Errorf("node group %q: %w", name, err)
+		}
+	}
+	return doc, nil
+}
+
+// addGroup adds a node group: one machine configuration, applied to each of its slots.
+func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g provider.Group) error {
+	f, err := module.Render(g)
+	if err != nil {
+		return err
+	}
+	patches := make([]string, len(in.Patches))
+	for i, p := range in.Patches {
+		patches[i] = provider.Literal(p)
+	}
+	d.groups[g.Name] = map[string]any{
+		"cluster_name": provider.Literal(in.Cluster), "cluster_endpoint": in.Endpoint, "machine_type": string(in.Role),
+		"talos_version": "v" + in.TalosVersion, "kubernetes_version": in.KubernetesVersion, "config_patches": patches,
+	}
+	for slot, node := range f.Nodes {
+		d.machines[slot] = map[string]any{"group": g.Name, "node": node.Node, "endpoint": node.Endpoint}
+		if _, ok := module.(provider.Provisioner); ok {
+			d.provisioned[slot] = true
+		}
+	}
+	d.imports = append(d.imports, f.Imports...)
+	return errors.Join(merge(d.resources, f.Resources), merge(d.data, f.Data))
+}
+
+// addBootstrap bootstraps etcd once. The resource polls its machine rather than depending on the
+// machine resource, which would make it wait for every other machine too.
+func (d *document) addBootstrap(address string) error {
+	f, err := provider.Metal{}.Render(provider.Group{Slots: []provider.Slot{{Key: "bootstrap", Address: address}}})
+	if err != nil {
+		return err
+	}
+	d.resources["talos_machine_bootstrap"] = map[string]any{"cluster": map[string]any{
+		"client_configuration": "${talos_machine_secrets.cluster.client_configuration}",
+		"node":                 f.Nodes["bootstrap"].Node,
+		"endpoint":             f.Nodes["bootstrap"].Endpoint,
+		"timeouts":             map[string]any{"create": seconds(d.timing.MachineTimeout)},
+		"lifecycle":            map[string]any{"ignore_changes": "all"},
+	}}
+	return nil
+}
+
+func merge(into, from map[string]map[string]any) error {
+	for kind, named := range from {
+		if into[kind] == nil {
+			into[kind] = map[string]any{}
+		}
+		for n, body := range named {
+			if _, taken := into[kind][n]; taken {
+				return fmt.Errorf("%s.%s already exists", kind, n)
+			}
+			into[kind][n] = body
+		}
+	}
+	return nil
+}
+
+// addMachines adds the resource that configures the machines of all groups.
+func (d *document) addMachines() {
+	var reset any = true
+	if len(d.provisioned) > 0 {
+		// A machine that its provider destroys needs no reset.
+		reset = "${each.value.reset}"
+		for slot, m := range d.machines {
+			m["reset"] = !d.provisioned[slot]
+		}
+	}
+	timeout := seconds(d.timing.MachineTimeout)
+	d.resources["talos_machine_configuration_apply"] = map[string]any{"machine": map[string]any{
+		"for_each":                    "${local.machines}",
+		"client_configuration":        "${talos_machine_secrets.cluster.client_configuration}",
+		"machine_configuration_input": "${data.talos_machine_configuration.group[each.value.group].machine_configuration}",
+		"node":                        "${each.value.node}",
+		"endpoint":                    "${each.value.endpoint}",
+		"on_destroy":                  map[string]any{"graceful": false, "reboot": true, "reset": reset},
+		"timeouts":                    map[string]any{"create": timeout, "update": timeout, "delete": seconds(d.timing.ResetTimeout)},
+	}}
+}
+
+func (d *document) encode() []byte {
+	if len(d.machines) > 0 {
+		d.addMachines()
+	}
+	root := map[string]any{
+		"terraform": map[string]any{
+			"required_providers": d.required,
+			"backend":            map[string]any{"http": map[string]any{}},
+			"encryption":         tofu.Encryption(""),
+		},
+		"resource": d.resources,
+	}
+	if len(d.groups) > 0 {
+		root["locals"] = map[string]any{"groups": d.groups, "machines": d.machines}
+		d.data["talos_machine_configuration"] = map[string]any{"group": map[string]any{
+			"for_each":           "${local.groups}",
+			"cluster_name":       "${each.value.cluster_name}",
+			"cluster_endpoint":   "${each.value.cluster_endpoint}",
+			"machine_type":       "${each.value.machine_type}",
+			"machine_secrets":    "${talos_machine_secrets.cluster.machine_secrets}",
+			"talos_version":      "${each.value.talos_version}",
+			"kubernetes_version": "${each.value.kubernetes_version}",
+			"config_patches":     "${each.value.config_patches}",
+			"docs":               false,
+			"examples":           false,
+		}}
+		root["data"] = d.data
+	}
+	if len(d.imports) > 0 {
+		root["import"] = d.imports
+	}
+	var b bytes.Buffer
+	e := json.NewEncoder(&b)
+	e.SetEscapeHTML(false)
+	e.SetIndent("", "  ")
+	if err := e.Encode(root); err != nil {
+		panic("encode a configuration of strings and maps: " + err.Error())
+	}
+	return b.Bytes()
+}
+
+func seconds(d time.Duration) string { return fmt.Sprintf("%ds", max(1, int(d/time.Second))) }

@@ -1,0 +1,221 @@
+// Package provision renders a tenant's OpenTofu configuration and decides when to apply it.
+//
+// Inputs: a snapshot, the provider modules, and the [Constraints] that rollouts and removals impose.
+//
+// Outputs: runs started or interrupted through the [Applier], and a result with the Applied,
+// Blocked and Drifted conditions. The package has no access to the store or to machines.
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// blockedRetry is how often a blocked removal or scale-up is checked again.
+const blockedRetry = 5 * time.Second
+
+var errScaleUpBlocked = errors.New("waiting to scale up the control plane")
+
+// Applier runs OpenTofu. It is implemented by [apply.Service].
+type Applier interface {
+	Begin(ctx context.Context, spec apply.Spec) error
+	Settle(ctx context.Context, uid, tenant string) error
+	Interrupt(ctx context.Context, uid string) error
+	IsActive(uid string) bool
+	HasBacklog() bool
+	CheckDrift(spec apply.Spec) bool
+}
+
+// Provisioner starts and monitors the applies of tenants.
+type Provisioner struct {
+	Applier Applier
+	Modules *provider.Registry
+	Timing  cluster.Timing
+}
+
+// Constraints describe the work in progress outside OpenTofu that an apply must respect.
+type Constraints struct {
+	Rollout rollout.Progress
+	// RemovalBlockers explain the removals that cannot proceed.
+	RemovalBlockers []string
+}
+
+// Converge starts an apply if the rendered configuration is not applied yet or has drifted.
+func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Constraints) (cluster.Result, error) {
+	cfg, err := p.render(s, c.Rollout.Outdated)
+	if err != nil {
+		// Keep retrying: a rollout or removal in progress needs further reconciles.
+		return cluster.NotApplied("NotRenderable", err.Error(), 0), err
+	}
+	d := decide(s, cfg, c, time.Now())
+	var found drift
+	if d.reason != reasonApplying && cfg.blocker == "" {
+		found = p.checkDrift(s, cfg)
+		d.after = cluster.Sooner(d.after, found.after)
+	}
+	if found.repair {
+		d.reason, d.message = reasonApplying, "repair "+cluster.Summarize(found.changes)
+	}
+	if d.reason == reasonApplying {
+		d, err = p.begin(ctx, specOf(s, cfg, d.message))
+	}
+	return cluster.Result{Conditions: append(d.conditions(), found.condition()), After: d.after}, err
+}
+
+// begin starts a run and returns the state to report.
+func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, error) {
+	d := decision{reason: reasonApplying, message: spec.Trigger}
+	switch err := p.Applier.Begin(ctx, spec); {
+	case errors.Is(err, apply.ErrSaturated):
+		d.reason, d.after = "Queued", p.Timing.Resync/10 // The applier wakes the tenant sooner if it can.
+	case errors.Is(err, apply.ErrRunning):
+		d.after = time.Second
+	case errors.Is(err, errScaleUpBlocked):
+		d = decision{reason: reasonWaiting, message: err.Error(), after: time.Second}
+	case errors.Is(err, apply.ErrHeld):
+		d.reason, d.after = reasonCanceled, cluster.Immediately
+	case err != nil:
+		err = fmt.Errorf("apply tenant %q: %w", spec.Tenant, err)
+		return decision{reason: "NotStarted", message: err.Error()}, err
+	}
+	return d, nil
+}
+
+// Spec returns the run that would apply s, or cloud.ErrRefused if nothing can be applied yet.
+func (p *Provisioner) Spec(s *cluster.Snapshot) (apply.Spec, error) {
+	cfg, err := p.render(s, nil)
+	if err != nil {
+		return apply.Spec{}, fmt.Errorf("%w: %w", cloud.ErrRefused, err)
+	}
+	if cfg.blocker != "" {
+		return apply.Spec{}, fmt.Errorf("%w: tenant %q cannot be planned yet: %s", cloud.ErrRefused, s.Tenant.Name, cfg.blocker)
+	}
+	return specOf(s, cfg, "plan"), nil
+}
+
+func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
+	return apply.Spec{
+		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: trigger, Digest: cfg.goal(),
+		Stages: cfg.stages, Guard: guard(s.Record, cfg), Slots: cfg.slots, ImportSlots: cfg.imports,
+		// A restart may have begun since the snapshot was read.
+		Precondition: func(r store.Reader) error {
+			current, err := cluster.Read(r, s.Tenant.Name)
+			if err != nil {
+				return err
+			}
+			return checkScaleUp(current, cfg)
+		},
+	}
+}
+
+func checkScaleUp(s *cluster.Snapshot, cfg *rendered) error {
+	if blocker := disruption.ScaleUpBlocker(s, cfg.slots); blocker != "" {
+		return fmt.Errorf("%w: %s", errScaleUpBlocked, blocker)
+	}
+	return nil
+}
+
+// guard allows a plan to destroy only machines that are ready for removal or tainted, and the
+// bootstrap resource along with the last control-plane machine.
+func guard(rec *apply.Record, cfg *rendered) (g tofu.Guard) {
+	if rec.Bootstrapped && !cfg.bootstraps {
+		g.Addresses = []string{BootstrapAddress}
+	}
+	for _, r := range rec.Removing {
+		if r.Ready {
+			g.Slots = append(g.Slots, r.Slot)
+		}
+	}
+	for _, m := range rec.Provisioned {
+		if m.Tainted {
+			g.Slots = append(g.Slots, m.Slot)
+		}
+	}
+	return g
+}
+
+// Monitor tends the run in s.Record.Run: it records the outcome of one that has exited, and
+// interrupts one that is no longer worth waiting for.
+func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
+	run, uid := s.Record.Run, s.Tenant.UID
+	if !p.Applier.IsActive(uid) {
+		switch err := p.Applier.Settle(ctx, uid, s.Tenant.Name); {
+		case errors.Is(err, apply.ErrRunning):
+			return cluster.Result{After: time.Second}, nil
+		case err != nil:
+			return cluster.NotApplied("NotSettled", err.Error(), 0), err
+		}
+		return cluster.Result{After: cluster.Immediately}, nil
+	}
+	if s.Tenant.Deleting() && !run.Destroy {
+		return cluster.Result{After: 10 * time.Second}, p.Applier.Interrupt(ctx, uid)
+	}
+	result := cluster.NotApplied(reasonApplying, run.Trigger, 0)
+	for _, m := range s.Machines {
+		// Machines that disconnected earlier were excluded from the run.
+		if !cluster.Disconnected(m) || m.Status.DisconnectedAt.Before(run.Started.Truncate(time.Second)) {
+			continue
+		}
+		result.After = max(time.Second, p.Timing.YieldAfter/3)
+		if time.Since(*m.Status.DisconnectedAt) >= p.Timing.YieldAfter && p.Applier.HasBacklog() {
+			// Yield to other tenants. The run saves its state, and the next one excludes the machine.
+			return result, p.Applier.Interrupt(ctx, uid)
+		}
+	}
+	return result, nil
+}
+
+// Destroyed reports whether no machine of the tenant remains to be reset or destroyed.
+func Destroyed(s *cluster.Snapshot) bool {
+	rec := s.Record
+	return rec.State == nil || rec.State.Deleted || len(rec.Slots)+len(rec.Provisioned)+len(rec.Touched) == 0
+}
+
+// Destroy starts a run that destroys a deleted tenant's resources. strays describes the machines
+// outside the state that still await a reset. While there are any, or a machine is unreachable, the
+// run is partial: it keeps the secrets that are needed to reset them later.
+func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, strays []string) (cluster.Result, error) {
+	rec := s.Record
+	if wait := time.Until(rec.RetryAt); rec.Last != nil && rec.Last.Destroy && rec.Failures > 0 && wait > 0 {
+		return cluster.NotApplied("TeardownFailed", rec.Last.Message, wait), nil
+	}
+	blockers := slices.Clone(strays)
+	var exclude []string
+	for _, m := range s.Machines {
+		if s.InState(m) && cluster.Disconnected(m) && !cluster.Provisioned(m) {
+			blockers = append(blockers, cluster.Describe(m)+": machine is unreachable")
+			exclude = append(exclude, MachineAddress(cluster.Slot(m)))
+		}
+	}
+	partial := len(blockers) > 0
+	if partial && len(exclude) == len(rec.Slots) && len(rec.Provisioned) == 0 {
+		return cluster.NotApplied("TeardownWaits", strings.Join(blockers, "; "), blockedRetry), nil
+	}
+	config, imports, err := p.renderImports(s)
+	if err != nil {
+		return cluster.Result{}, err
+	}
+	var stages []tofu.Stage
+	if len(imports) > 0 {
+		stages = append(stages, tofu.Stage{Name: "find", Config: config, Exclude: exclude})
+	}
+	stages = append(stages, tofu.Stage{Name: "destroy", Config: p.newDocument(s).encode(), Destroy: !partial, Exclude: exclude})
+	d, err := p.begin(ctx, apply.Spec{
+		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: "tenant deleted", Destroy: true, Partial: partial, Digest: "destroy",
+		Stages: stages, ImportSlots: imports, Guard: tofu.Guard{All: true},
+	})
+	return cluster.Result{After: d.after}, err
+}

@@ -1,0 +1,238 @@
+package provision
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/tofu"
+)
+
+// BootstrapAddress is the address of the OpenTofu resource that bootstraps etcd.
+const BootstrapAddress = "talos_machine_bootstrap.cluster"
+
+// MachineAddress returns the address of the OpenTofu resource that configures a slot's machine.
+func MachineAddress(slot string) string {
+	return fmt.Sprintf("talos_machine_configuration_apply.machine[%q]", slot)
+}
+
+// rendered is a tenant's OpenTofu configuration.
+type rendered struct {
+	blocker    string // if set, why there is nothing to apply yet
+	config     []byte
+	digest     string
+	stages     []tofu.Stage
+	slots      []string // sorted
+	bootstraps bool     // config contains BootstrapAddress
+	exclude    []string // addresses of resources that the apply must not touch
+	imports    []string // slots whose machines may exist outside the state
+	deferred   deferred
+}
+
+// deferred describes the unreachable machines, by what happens when they reconnect.
+type deferred struct{ update, join, remove []string }
+
+func (d deferred) String() string {
+	var parts []string
+	add := func(action string, machines []string) {
+		if len(machines) > 0 {
+			parts = append(parts, "waiting to "+action+" unreachable machines: "+cluster.Summarize(machines))
+		}
+	}
+	add("update", d.update)
+	add("add", d.join)
+	add("remove", d.remove)
+	return strings.Join(parts, "; ")
+}
+
+// goal identifies the configuration together with its exclusions. It is stored in the apply record.
+func (r *rendered) goal() string {
+	if len(r.exclude) == 0 {
+		return r.digest
+	}
+	return r.digest + " without " + strings.Join(r.exclude, ", ")
+}
+
+func (r *rendered) applied(rec *apply.Record) bool {
+	return rec.Applied == r.digest || rec.Applied == r.goal()
+}
+
+// render is deterministic: equal snapshots produce equal bytes. The outdated slots belong to a
+// rollout, and are excluded from the apply.
+func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*rendered, error) {
+	cfg, machines := selectMachines(s, outdated)
+	if cfg.blocker != "" {
+		return cfg, nil
+	}
+	rec, provisioners := s.Record, s.Provisioners(p.Modules)
+	endpoint := endpointExpr(s, provisioners)
+	var instances []provider.Slot
+	for _, g := range s.Groups {
+		if provisioners[cluster.GroupName(g)] != nil {
+			instances = append(instances, instanceSlots(s, g)...)
+		}
+	}
+	// A machine cannot be created without the endpoint, which is part of its user data.
+	instances = cluster.Filter(instances, func(slot provider.Slot) bool { return endpoint != "" || s.At(slot.Key) != nil })
+	for _, slot := range instances {
+		if s.At(slot.Key) == nil {
+			cfg.slots = append(cfg.slots, slot.Key)
+		}
+		if slot.Untracked {
+			cfg.imports = append(cfg.imports, slot.Key)
+		}
+	}
+	slices.Sort(cfg.slots)
+	controlPlane := slices.ContainsFunc(machines, cluster.IsControlPlane)
+	if len(rec.Slots) == 0 && (rec.Bootstrap == "" || !controlPlane) && !changesInstances(s, instances) {
+		cfg.blocker = cmp.Or(cfg.deferred.String(), "there is no control-plane machine yet")
+		return cfg, nil
+	}
+	doc, err := p.buildDocument(s, withAddresses(instances, machines), endpoint)
+	if err != nil {
+		return nil, err
+	}
+	cfg.bootstraps = controlPlane && (rec.Bootstrapped || slices.Contains(cfg.slots, rec.Bootstrap))
+	if cfg.bootstraps {
+		if err := doc.addBootstrap(rec.BootstrapNode); err != nil {
+			return nil, err
+		}
+	}
+	cfg.config = doc.encode()
+	cfg.digest = fmt.Sprintf("%x", sha256.Sum256(cfg.config))
+	if rec.State == nil {
+		// Store the secrets first, so that a killed run cannot leave a machine whose keys are lost.
+		cfg.stages = append(cfg.stages, tofu.Stage{Name: "secrets", Config: p.newDocument(s).encode()})
+	}
+	cfg.stages = append(cfg.stages, tofu.Stage{Name: "machines", Config: cfg.config, Exclude: cfg.exclude})
+	return cfg, nil
+}
+
+// selectMachines returns the bound machines that belong in the configuration, and a rendered value
+// that so far holds only their slots and exclusions.
+func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendered, machines []*cloud.Machine) {
+	cfg = &rendered{}
+	exclude := func(slot string) {
+		cfg.exclude = append(cfg.exclude, MachineAddress(slot))
+		if slot == s.Record.Bootstrap && !s.Record.Bootstrapped {
+			cfg.exclude = append(cfg.exclude, BootstrapAddress)
+		}
+	}
+	var unprobed []string
+	for _, m := range s.Machines {
+		slot, configured, disconnected := cluster.Slot(m), s.Configured(m), cluster.Disconnected(m)
+		remove := s.Record.IsRemoving(slot) && (!s.InState(m) || removalReady(s.Record, slot))
+		switch {
+		case remove && cluster.Provisioned(m):
+			continue // Its provider can destroy it even if it is unreachable.
+		case configured && disconnected && remove:
+			// Dropping it now would change the digest and cause an apply that does nothing.
+			exclude(slot)
+			cfg.deferred.remove = append(cfg.deferred.remove, cluster.Describe(m))
+		case configured && disconnected:
+			exclude(slot)
+			cfg.deferred.update = append(cfg.deferred.update, cluster.Describe(m))
+		case outdated[slot]:
+			exclude(slot)
+		case remove:
+			continue
+		case disconnected:
+			cfg.deferred.join = append(cfg.deferred.join, cluster.Describe(m))
+			continue
+		case !configured && !m.Status.Connected:
+			unprobed = append(unprobed, cluster.Describe(m))
+			continue
+		}
+		machines, cfg.slots = append(machines, m), append(cfg.slots, slot)
+	}
+	if len(unprobed) > 0 {
+		cfg.blocker = "waiting for the first probe of " + cluster.Summarize(unprobed)
+	}
+	return cfg, machines
+}
+
+func removalReady(rec *apply.Record, slot string) bool {
+	r := rec.RemovalOf(slot)
+	return r != nil && r.Ready
+}
+
+// instanceSlots returns the slots for which g's provider should have, or may have, an instance.
+func instanceSlots(s *cluster.Snapshot, g *cloud.NodeGroup) (out []provider.Slot) {
+	for _, m := range s.Members(cluster.GroupName(g)) {
+		if slot := cluster.Slot(m); !removalReady(s.Record, slot) {
+			out = append(out, provider.Slot{Key: slot})
+		}
+	}
+	free, untracked := s.FreeSlots(g), s.UntrackedSlots(cluster.GroupName(g))
+	for _, slot := range free {
+		out = append(out, provider.Slot{Key: slot, Untracked: slices.Contains(untracked, slot)})
+	}
+	for _, slot := range untracked {
+		if !slices.Contains(free, slot) {
+			out = append(out, provider.Slot{Key: slot, Untracked: true, Surplus: true})
+		}
+	}
+	slices.SortFunc(out, func(a, b provider.Slot) int { return strings.Compare(a.Key, b.Key) })
+	return out
+}
+
+// changesInstances reports whether applying these slots creates, imports or destroys an instance.
+func changesInstances(s *cluster.Snapshot, slots []provider.Slot) bool {
+	wanted := map[string]bool{}
+	for _, slot := range slots {
+		if s.At(slot.Key) == nil {
+			return true
+		}
+		wanted[slot.Key] = true
+	}
+	return slices.ContainsFunc(s.Record.Provisioned, func(m apply.ProvisionedMachine) bool { return !wanted[m.Slot] })
+}
+
+// withAddresses merges the machines into slots. Only slots with an address get configured.
+func withAddresses(slots []provider.Slot, machines []*cloud.Machine) []provider.Slot {
+	for _, m := range machines {
+		key, address := cluster.Slot(m), m.Spec.ManagementAddress
+		if i := slices.IndexFunc(slots, func(s provider.Slot) bool { return s.Key == key }); i >= 0 {
+			slots[i].Address = address
+		} else {
+			slots = append(slots, provider.Slot{Key: key, Address: address})
+		}
+	}
+	return slots
+}
+
+// endpointExpr returns the control-plane endpoint as an OpenTofu template, or "" if it is unknown.
+func endpointExpr(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) string {
+	if known := cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint); known != "" {
+		return provider.Literal(known)
+	}
+	group := cluster.SlotGroup(s.Record.EndpointSlot)
+	if m := provisioners[group]; m != nil {
+		return "https://${" + m.Address(group, s.Record.EndpointSlot) + "}:6443"
+	}
+	return ""
+}
+
+// renderImports returns a configuration that only imports untracked instances, and their slots.
+func (p *Provisioner) renderImports(s *cluster.Snapshot) (config []byte, imports []string, err error) {
+	var slots []provider.Slot
+	for _, group := range slices.Sorted(maps.Keys(s.Provisioners(p.Modules))) {
+		for _, slot := range s.UntrackedSlots(group) {
+			slots = append(slots, provider.Slot{Key: slot, Untracked: true, Surplus: true})
+			imports = append(imports, slot)
+		}
+	}
+	// Nothing is created, so no machine ever sees this endpoint.
+	doc, err := p.buildDocument(s, slots, "https://endpoint.invalid:6443")
+	if err != nil {
+		return nil, nil, err
+	}
+	return doc.encode(), imports, nil
+}

@@ -1,0 +1,150 @@
+package removal
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Release unbinds the machines whose resources have been destroyed, and finalizes deleted node
+// groups that are empty. It returns the resulting snapshot.
+func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+	if !Releasable(s) && len(r.drainedGroups(s)) == 0 {
+		return s, nil
+	}
+	err := cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		for _, entry := range completed(current.Record) {
+			if m := current.Machine(entry.Machine); m != nil && cluster.Slot(m) == entry.Slot {
+				if err := unbind(tx, m); err != nil {
+					return err
+				}
+			}
+			current.Record.Forget(entry.Slot)
+		}
+		for _, g := range r.drainedGroups(current) {
+			g.Finalizers = without(g.Finalizers, cloudv1.FinalizerMachines)
+			if err := cloud.NodeGroups.Update(tx, g); err != nil {
+				return err
+			}
+		}
+		return current.Record.Write(tx)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return cluster.Load(ctx, r.Store, s.Tenant.Name)
+}
+
+// Releasable reports whether Release would complete a removal.
+func Releasable(s *cluster.Snapshot) bool { return len(completed(s.Record)) > 0 }
+
+func completed(rec *apply.Record) []apply.Removal {
+	return cluster.Filter(rec.Removing, func(r apply.Removal) bool { return r.Ready && !rec.HasSlot(r.Slot) })
+}
+
+// drainedGroups returns the deleted node groups that have no machines left, here or at a provider.
+func (r *Remover) drainedGroups(s *cluster.Snapshot) []*cloud.NodeGroup {
+	return cluster.Filter(s.Groups, func(g *cloud.NodeGroup) bool {
+		name := cluster.GroupName(g)
+		if !g.Deleting() || !slices.Contains(g.Finalizers, cloudv1.FinalizerMachines) || len(s.Members(name)) > 0 {
+			return false
+		}
+		inState := slices.ContainsFunc(s.Record.Provisioned, func(m apply.ProvisionedMachine) bool { return cluster.SlotGroup(m.Slot) == name })
+		return s.Provisioners(r.Modules)[name] == nil || !inState && len(s.UntrackedSlots(name)) == 0
+	})
+}
+
+// unbind returns m to the pool. It deletes m instead if a user asked for that, or if the controller
+// created the object.
+func unbind(tx store.Tx, m *cloud.Machine) error {
+	for _, l := range []string{cloudv1.LabelTenant, cloudv1.LabelNodeGroup, cloudv1.LabelRole, cloudv1.LabelProvider} {
+		delete(m.Labels, l)
+	}
+	delete(m.Annotations, cloudv1.AnnotationSlot)
+	delete(m.Annotations, cloudv1.AnnotationDeleteMachine)
+	m.Finalizers = without(m.Finalizers, cloudv1.FinalizerTeardown)
+	m.Spec.Restart = nil
+	deleted := m.Deleting() && len(m.Finalizers) == 0
+	if !deleted {
+		// The prober fills these in again.
+		s := &m.Status
+		s.Stage, s.Ready, s.Maintenance, s.LastError, s.Conditions = cloudv1.StageInitializing, false, false, "", nil
+		s.Role, s.KubernetesVersion, s.ConfigDigest, s.ConfigUpToDate = "", "", "", false
+	}
+	if err := cloud.Machines.Update(tx, m); err != nil {
+		return err
+	}
+	if !deleted && m.Annotations[cluster.AnnotationOrigin] != "" {
+		if _, err := tx.Delete(cloud.Machines.Kind.Name, m.Name, 0); err != nil {
+			return err
+		}
+		deleted = len(m.Finalizers) == 0
+	}
+	if a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); deleted && err == nil {
+		return tx.Release(cloud.ClaimMachineAddress, a.String())
+	}
+	return nil
+}
+
+func without(finalizers []string, name string) []string {
+	return cluster.Filter(finalizers, func(f string) bool { return f != name })
+}
+
+// MarkAll sets the stage of every machine of a deleted tenant to removing.
+func (r *Remover) MarkAll(ctx context.Context, t *cloud.Tenant) error {
+	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		for _, m := range current.Machines {
+			if m.Status.Stage == cloudv1.StageRemoving {
+				continue
+			}
+			m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
+			if err := cloud.Machines.Update(tx, m); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// ReleaseAll unbinds the machines of a destroyed tenant, deletes its node groups and config patches,
+// and removes its machines finalizer, all in one transaction.
+func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
+	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		for _, m := range current.Machines {
+			if err := unbind(tx, m); err != nil {
+				return err
+			}
+		}
+		for _, g := range current.Groups {
+			g.Finalizers = without(g.Finalizers, cloudv1.FinalizerMachines)
+			if err := cloud.NodeGroups.Update(tx, g); err != nil {
+				return err
+			}
+			if _, err := tx.Delete(cloud.NodeGroups.Kind.Name, g.Name, 0); err != nil && !errors.Is(err, store.ErrNotFound) {
+				return err
+			}
+		}
+		for _, p := range current.Patches {
+			if _, err := tx.Delete(cloud.ConfigPatches.Kind.Name, p.Name, 0); err != nil {
+				return err
+			}
+		}
+		current.Record.Slots, current.Record.Touched, current.Record.Removing = nil, nil, nil
+		current.Tenant.Finalizers = without(current.Tenant.Finalizers, cloudv1.FinalizerMachines)
+		return errors.Join(current.Record.Write(tx), cloud.Tenants.Update(tx, current.Tenant))
+	})
+}
+
+// Finalize removes the secrets finalizer of a tenant whose state and secrets have been erased.
+func (r *Remover) Finalize(ctx context.Context, t *cloud.Tenant) error {
+	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Tenant.Finalizers = without(current.Tenant.Finalizers, cloudv1.FinalizerSecrets)
+		return cloud.Tenants.Update(tx, current.Tenant)
+	})
+}

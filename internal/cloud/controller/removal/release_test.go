@@ -1,0 +1,22 @@
+package removal
+
+import (
+	"testing"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/provider"
+)
+
+func TestUntrackedInstanceKeepsGroup(t *testing.T) {
+	s := clustertest.InCloud(clustertest.New().With("w", cloudv1.RoleWorker, 1))
+	s.Groups[0].DeletionTimestamp, s.Groups[0].Finalizers = &clustertest.Now, []string{cloudv1.FinalizerMachines}
+	r := Remover{Modules: provider.Default()}
+	if len(r.drainedGroups(s.Snapshot)) != 1 {
+		t.Error("an empty group is not drained")
+	}
+	s.Record.Touched = []string{"w-0"}
+	if len(r.drainedGroups(s.Snapshot)) != 0 {
+		t.Error("a group that may have an untracked instance is drained")
+	}
+}

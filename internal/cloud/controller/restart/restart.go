@@ -1,0 +1,204 @@
+// Package restart reboots machines on request.
+//
+// Inputs: a machine's spec.restart, its current boot, and a snapshot of its tenant.
+//
+// Outputs: the reboot, and its progress in spec.restart.
+//
+// A restart ends one specific boot. The boot ID is stored before the request is sent, over a
+// connection that cannot reach a later boot, so a server crash never causes a second reboot.
+package restart
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	pollInterval = 2 * time.Second
+	// resendAfter is how long a machine may keep running before the reboot request is repeated.
+	resendAfter = 2 * time.Minute
+	// machineTimeout bounds the wait for a machine to be reachable, and then to be ready again.
+	machineTimeout = 10 * time.Minute
+	// queueTimeout bounds the wait for the disruption lock.
+	queueTimeout = time.Hour
+	etcdTimeout  = 15 * time.Second
+)
+
+// Reconciler is keyed by machine name. All exported fields are required.
+type Reconciler struct {
+	Store  store.Store
+	Access *access.Cache
+	Logger *slog.Logger
+
+	// sent maps machine names to the time of the last reboot request. It need not be durable,
+	// because repeating the request within one boot is harmless.
+	sent sync.Map
+}
+
+// Reconcile advances the machine's pending restart, if it has one.
+func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
+	m, err := cluster.LoadMachine(ctx, c.Store, name)
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return reconcile.Result{}, err
+	}
+	if errors.Is(err, store.ErrNotFound) || !m.Spec.Restart.Pending() || !cloud.Assigned(m) || m.Deleting() && !m.Spec.Restart.InProgress() {
+		c.sent.Delete(name)
+		return reconcile.Result{}, nil
+	}
+	next, err := c.step(ctx, m)
+	if ctx.Err() != nil {
+		return reconcile.Result{}, ctx.Err()
+	}
+	if err != nil {
+		next.Message = access.Cause(err)
+	}
+	if cause := timedOut(m, next, time.Now()); cause != "" {
+		next.FailedAt, next.Message = timestamp(), cause
+		c.sent.Delete(name)
+		c.Logger.Warn("restart failed", "machine", name, "tenant", m.Labels[cloudv1.LabelTenant], "cause", cause)
+	}
+	return reconcile.Result{After: pollInterval}, c.record(ctx, m, next)
+}
+
+// step performs the next action and returns the updated restart. An error means it has to wait.
+func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restart, error) {
+	r, tenant := *m.Spec.Restart, m.Labels[cloudv1.LabelTenant]
+	r.Message = ""
+	creds, err := c.Access.Credentials(ctx, tenant)
+	if err != nil {
+		return r, err
+	}
+	client, err := c.Access.Dialer.DialBoot(m.Spec.ManagementAddress, creds.Talos)
+	if err != nil {
+		return r, err
+	}
+	defer client.Close()
+	boot, err := client.Boot(ctx)
+	if err != nil {
+		return r, err
+	}
+	sentAt, sent := c.sent.Load(m.Name)
+	switch next, message := decide(r, boot, sent && time.Since(sentAt.(time.Time)) < resendAfter); next {
+	case actionWait:
+		r.Message = message
+	case actionFinish:
+		r.FinishedAt = timestamp()
+	case actionReboot:
+		if r.StartedAt == nil {
+			started := r
+			started.BootID, started.StartedAt = boot.ID, timestamp()
+			if err := c.start(ctx, m, started); err != nil {
+				return r, err
+			}
+			r = started
+		}
+		c.Logger.Info("restarting machine", "machine", m.Name, "tenant", tenant, "boot", boot.ID)
+		if err := client.Reboot(ctx); err != nil {
+			return r, err
+		}
+		c.sent.Store(m.Name, time.Now())
+	}
+	return r, nil
+}
+
+type action int
+
+const (
+	actionWait action = iota
+	actionReboot
+	actionFinish
+)
+
+// decide returns the next action, and for actionWait the reason. sent reports whether a reboot was
+// requested recently.
+func decide(r cloudv1.Restart, boot machineapi.Boot, sent bool) (action, string) {
+	switch rebooted := r.BootID != "" && boot.ID != r.BootID; {
+	case rebooted && boot.Ready:
+		return actionFinish, ""
+	case rebooted:
+		return actionWait, strings.Join(append([]string{"machine has rebooted but is not ready yet"}, boot.Unmet...), "; ")
+	case sent:
+		return actionWait, "machine is shutting down"
+	}
+	return actionReboot, ""
+}
+
+// timedOut returns why r has failed, or "". Requests expire so that a machine that reconnects much
+// later is not rebooted unexpectedly.
+func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time) string {
+	switch {
+	case !r.Pending():
+	case r.InProgress():
+		if now.Sub(*r.StartedAt) >= machineTimeout {
+			return fmt.Sprintf("timed out: machine is not ready %s after the reboot: %s", machineTimeout, r.Message)
+		}
+	case cluster.Disconnected(m) && min(now.Sub(*m.Status.DisconnectedAt), now.Sub(r.RequestedAt)) >= machineTimeout:
+		return fmt.Sprintf("timed out: machine was unreachable for %s: %s", machineTimeout, r.Message)
+	case now.Sub(r.RequestedAt) >= queueTimeout:
+		return fmt.Sprintf("timed out: restart could not begin within %s: %s", queueTimeout, r.Message)
+	}
+	return ""
+}
+
+func timestamp() *time.Time { return new(time.Now().UTC().Truncate(time.Second)) }
+
+// start acquires the disruption lock by storing r. The error says what blocks the restart.
+func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Restart) error {
+	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
+	if err != nil {
+		return err
+	}
+	if cluster.IsControlPlane(m) {
+		// Query etcd directly, because the stored statuses may be stale.
+		ctx, cancel := context.WithTimeout(ctx, etcdTimeout)
+		defer cancel()
+		if blocker := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).QuorumBlocker(m); blocker != "" {
+			return errors.New(blocker)
+		}
+	}
+	return cluster.Update(ctx, c.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		fresh := current.Machine(m.Name)
+		if fresh == nil || !sameRestart(fresh, m) {
+			return errors.New("the machine was modified concurrently")
+		}
+		if blocker := disruption.RestartBlocker(current, fresh); blocker != "" {
+			return errors.New(blocker)
+		}
+		fresh.Spec.Restart = &r
+		return cloud.Machines.Update(tx, fresh)
+	})
+}
+
+func sameRestart(a, b *cloud.Machine) bool {
+	return a.UID == b.UID && a.Spec.Restart != nil && a.Spec.Restart.ID == b.Spec.Restart.ID && a.Labels[cloudv1.LabelTenant] == b.Labels[cloudv1.LabelTenant]
+}
+
+// record stores r, unless another restart has superseded it.
+func (c *Reconciler) record(ctx context.Context, m *cloud.Machine, r cloudv1.Restart) error {
+	err := c.Store.Update(ctx, func(tx store.Tx) error {
+		fresh, err := cloud.Machines.Get(tx, m.Name)
+		if err != nil || !sameRestart(fresh, m) {
+			return err
+		}
+		fresh.Spec.Restart = &r
+		return cloud.Machines.Update(tx, fresh)
+	})
+	if errors.Is(err, store.ErrNotFound) {
+		return nil
+	}
+	return err
+}

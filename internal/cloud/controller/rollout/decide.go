@@ -1,0 +1,172 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// state is the input of a rollout decision.
+type state struct {
+	now             time.Time
+	nodes           []*node        // in slot order
+	voters          int            // voting etcd members; 0 if there is no quorum to lose
+	maxUnavailable  map[string]int // by worker group; 0 means 1
+	settle, timeout time.Duration  // the minimum and maximum duration of a step
+}
+
+// decision is what a rollout does next.
+type decision struct {
+	done    []*node          // nodes whose step has completed
+	failed  map[*node]string // nodes whose step has just failed, with the cause
+	start   []*node          // nodes to send their next change to
+	blocker string           // why no other node can start
+}
+
+// decide changes one control-plane machine at a time, and only if etcd keeps quorum without it.
+// Workers follow, up to maxUnavailable per group. A failure halts the rollout. A machine that is
+// already out of service may be changed regardless of these budgets, since that may repair it.
+func (r *state) decide() decision {
+	d := decision{failed: map[*node]string{}}
+	for _, n := range r.nodes {
+		switch {
+		case n.step == nil:
+		case r.completed(n):
+			d.done = append(d.done, n)
+		case n.step.Error == "":
+			if cause := r.failure(n); cause != "" {
+				d.failed[n] = cause
+			}
+		}
+	}
+	if len(d.done) > 0 || len(d.failed) > 0 {
+		return d // Record these before starting anything else.
+	}
+	if d, pending := r.decideControlPlane(); pending {
+		return d
+	}
+	return r.decideWorkers()
+}
+
+// completed reports whether n has its step's change, is healthy, and has had time to settle.
+func (r *state) completed(n *node) bool {
+	if !n.healthy || n.needsStep() || n.step.Reboots && !n.rebooted() {
+		return false
+	}
+	sent := n.step.Sent
+	if sent.IsZero() {
+		sent = n.step.Since
+	}
+	return r.now.Sub(sent) >= max(r.settle, n.step.Settle)
+}
+
+// failure returns why n's step has failed, or "" if it may still succeed.
+func (r *state) failure(n *node) string {
+	elapsed := r.now.Sub(n.step.Since).Truncate(time.Second)
+	switch unchanged := n.needsStep() && n.healthy && !n.step.Sent.IsZero(); {
+	case unchanged && n.step.Reboots && n.rebooted():
+		return "machine rebooted without the change"
+	case unchanged && !n.step.Reboots && r.now.Sub(n.step.Sent) >= max(r.settle, n.step.Settle, r.timeout/10):
+		return "machine accepted the change but did not apply it"
+	case elapsed < r.timeout:
+		return ""
+	case !n.reachable:
+		return fmt.Sprintf("machine is unreachable %s after the change was sent", elapsed)
+	case n.healthy:
+		return fmt.Sprintf("machine is unchanged %s after the change was sent", elapsed)
+	}
+	return fmt.Sprintf("machine is not ready %s after the change was sent: %s", elapsed, cmp.Or(n.problem, "no reason reported"))
+}
+
+// eligible reports whether n could receive its next change, disregarding the other nodes.
+func (r *state) eligible(n *node) bool {
+	switch {
+	case !n.reachable || n.needs.kind == "":
+		return false
+	case n.step == nil:
+		return true
+	case !n.needsStep():
+		// A different kind of change waits for the step, but a corrected spec supersedes it.
+		return n.step.Error != "" || n.step.Kind == n.needs.kind
+	case n.step.Error != "":
+		return !r.now.Before(n.step.RetryAt)
+	}
+	return n.step.Sent.IsZero() // Delivery is unconfirmed, so send it again.
+}
+
+// decideControlPlane picks at most one node. pending reports whether the workers have to wait.
+func (r *state) decideControlPlane() (d decision, pending bool) {
+	nodes := cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane })
+	if active := cluster.Find(nodes, func(n *node) bool { return n.step != nil }); active != nil {
+		nodes, pending = []*node{active}, true
+	}
+	oldAPIServers := slices.ContainsFunc(nodes, func(n *node) bool { return n.needs.kubernetes && n.needs.kind != changeConfig })
+	candidates := cluster.Filter(nodes, r.eligible)
+	slices.SortStableFunc(candidates, func(a, b *node) int { return cmp.Compare(priority(a), priority(b)) })
+	for _, n := range candidates {
+		blocker := r.quorumBlocker(n)
+		switch {
+		case oldAPIServers && n.needs.kind == changeConfig && n.needs.kubernetes:
+			blocker = "kubelets are waiting for every API server to be upgraded"
+		case n.blocker != "":
+			blocker = n.slot + " is waiting: " + n.blocker
+		case blocker == "":
+			return decision{start: []*node{n}}, true
+		}
+		d.blocker = cmp.Or(d.blocker, blocker)
+	}
+	return d, pending || len(candidates) > 0
+}
+
+// priority sorts unhealthy nodes first, then by kind of change.
+func priority(n *node) int {
+	p := slices.Index(changeOrder, n.needs.kind)
+	if n.healthy {
+		p += len(changeOrder)
+	}
+	return p
+}
+
+// quorumBlocker returns why etcd cannot spare n, or "". Clusters of one or two members never can,
+// so for them it only requires that every control-plane machine has joined and is healthy.
+func (r *state) quorumBlocker(n *node) string {
+	machines := len(cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane }))
+	voting := len(cluster.Filter(r.nodes, func(n *node) bool { return n.voting }))
+	switch {
+	case n.healthy && !n.voting:
+		return fmt.Sprintf("etcd does not list %s as a voting member", n.slot)
+	case !n.voting, voting-1 > r.voters/2, r.voters <= 2 && voting >= machines:
+		return ""
+	}
+	return fmt.Sprintf("%d of %d etcd members on %d machines are healthy, leaving no quorum without %s; recover or delete the others",
+		voting, r.voters, machines, n.slot)
+}
+
+// decideWorkers starts as many workers as their groups allow.
+func (r *state) decideWorkers() (d decision) {
+	oldControlPlane := slices.ContainsFunc(r.nodes, func(n *node) bool { return n.controlPlane && n.needs.kubernetes })
+	workers := cluster.Filter(r.nodes, func(n *node) bool { return !n.controlPlane })
+	halted := slices.ContainsFunc(workers, (*node).failed)
+	unavailable := map[string]int{}
+	for _, n := range cluster.Filter(workers, (*node).unavailable) {
+		unavailable[n.group]++
+	}
+	for _, n := range cluster.Filter(workers, r.eligible) {
+		switch {
+		case oldControlPlane && n.needs.kubernetes:
+			d.blocker = cmp.Or(d.blocker, "workers are waiting for the control plane's Kubernetes upgrade")
+		case halted && n.step == nil:
+		case n.unavailable():
+			d.start = append(d.start, n)
+		case unavailable[n.group] >= max(1, r.maxUnavailable[n.group]):
+			d.blocker = cmp.Or(d.blocker, fmt.Sprintf("node group %q has reached its limit of unavailable machines", n.group))
+		default:
+			unavailable[n.group]++
+			d.start = append(d.start, n)
+		}
+	}
+	return d
+}

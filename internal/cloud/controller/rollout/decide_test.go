@@ -1,0 +1,244 @@
+package rollout
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/testkit/property"
+)
+
+// newTestState returns healthy nodes. Group "cp" is the control plane, and the outdated slots need a
+// new configuration.
+func newTestState(slots, outdated string) *state {
+	r := &state{now: time.Unix(1000, 0), settle: time.Second, timeout: time.Minute}
+	for _, slot := range strings.Fields(slots) {
+		s := &node{slot: slot, group: slot[:len(slot)-2], controlPlane: strings.HasPrefix(slot, "cp"), reachable: true, healthy: true, bootID: "a", machine: &cloud.Machine{}}
+		if s.voting = s.controlPlane; s.voting {
+			r.voters++
+		}
+		if slices.Contains(strings.Fields(outdated), slot) {
+			s.needs = change{kind: changeConfig, target: "new"}
+		}
+		r.nodes = append(r.nodes, s)
+	}
+	return r
+}
+
+func (r *state) at(slot string) *node {
+	return r.nodes[slices.IndexFunc(r.nodes, func(s *node) bool { return s.slot == slot })]
+}
+
+func (r *state) down(slots ...string) *state {
+	for _, slot := range slots {
+		s := r.at(slot)
+		s.reachable, s.healthy, s.voting = false, false, false
+	}
+	return r
+}
+
+func (r *state) step(slot string, s apply.Step) *state {
+	if s.Kind == "" {
+		s.Kind, s.Target = changeConfig, "new"
+	}
+	if s.Since.IsZero() {
+		s.Since = r.now.Add(-10 * time.Second)
+	}
+	r.at(slot).step = &s
+	return r
+}
+
+func TestDecide(t *testing.T) {
+	sent := time.Unix(995, 0)
+	for name, c := range map[string]struct {
+		state   *state
+		start   string
+		blocker string // substring
+	}{
+		"up to date":                            {newTestState("cp-0 cp-1 cp-2 w-0", ""), "", ""},
+		"the control plane first, one machine":  {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0"), "cp-0", ""},
+		"then workers, one of each group":       {newTestState("cp-0 a-0 a-1 b-0 b-1", "a-0 a-1 b-0 b-1"), "a-0 b-0", ""},
+		"a single control plane":                {newTestState("cp-0", "cp-0"), "cp-0", ""},
+		"no quorum without it":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1 cp-2").down("cp-2"), "", "no quorum"},
+		"quorum of five without two":            {newTestState("cp-0 cp-1 cp-2 cp-3 cp-4", "cp-0").down("cp-4"), "cp-0", ""},
+		"not listed by etcd":                    {func() *state { r := newTestState("cp-0 cp-1 cp-2", "cp-0"); r.at("cp-0").voting = false; return r }(), "", "voting"},
+		"step in progress":                      {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0").step("cp-0", apply.Step{Sent: sent}), "", ""},
+		"delivery unconfirmed":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{}), "cp-0", ""},
+		"failed, in backoff":                    {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(1001, 0)}), "", ""},
+		"failed, backoff over":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(999, 0)}), "cp-0", ""},
+		"failed, then spec changed":             {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Target: "old", Kind: changeConfig, Since: time.Unix(1000, 0), Error: "no", RetryAt: time.Unix(2000, 0)}), "cp-0", ""},
+		"a worker that failed stops the others": {newTestState("cp-0 w-0 w-1 v-0", "w-0 w-1 v-0").step("w-0", apply.Step{Error: "no", RetryAt: time.Unix(2000, 0)}), "", ""},
+		"an unavailable worker counts":          {func() *state { r := newTestState("cp-0 w-0 w-1", "w-0"); r.at("w-1").healthy = false; return r }(), "", "unavailable"},
+		"an unreachable worker does not count":  {newTestState("cp-0 w-0 w-1", "w-0").down("w-1"), "w-0", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := c.state.decide()
+			var start []string
+			for _, s := range d.start {
+				start = append(start, s.slot)
+			}
+			if got := strings.Join(start, " "); got != c.start || !strings.Contains(d.blocker, c.blocker) || c.blocker == "" && d.blocker != "" && c.start == "" && len(d.failed) == 0 {
+				t.Errorf("start = %q, blocker = %q, failed = %v", got, d.blocker, d.failed)
+			}
+		})
+	}
+}
+
+func TestStepCompletion(t *testing.T) {
+	now := time.Unix(1000, 0)
+	for name, c := range map[string]struct {
+		change func(*node)
+		over   bool
+		failed bool
+	}{
+		"changed and ready": {func(*node) {}, true, false},
+		"not ready":         {func(s *node) { s.healthy = false }, false, false},
+		"timed out":         {func(s *node) { s.healthy, s.step.Since = false, now.Add(-time.Hour) }, false, true},
+		"not settled":       {func(s *node) { s.step.Sent = now }, false, false},
+		"reboot pending":    {func(s *node) { s.step.Reboots = true }, false, false},
+		"rebooted":          {func(s *node) { s.step.Reboots, s.bootID = true, "b" }, true, false},
+		"rebooted unchanged": {func(s *node) {
+			s.step.Reboots, s.bootID, s.needs = true, "b", change{kind: changeConfig, target: "new"}
+		}, false, true},
+		"failed, then recovered": {func(s *node) { s.step.Error = "no" }, true, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newTestState("cp-0", "").step("cp-0", apply.Step{Sent: now.Add(-5 * time.Second), BootID: "a"})
+			c.change(r.nodes[0])
+			if d := r.decide(); (len(d.done) == 1) != c.over || (len(d.failed) == 1) != c.failed {
+				t.Errorf("done %v, failed %v", d.done, d.failed)
+			}
+		})
+	}
+}
+
+// modelNode accepts changes, is down for a while after each, and fails at random.
+type modelNode struct {
+	node
+	has       map[string]string // by kind of change
+	downtime  int               // ticks until it is up
+	broken    bool              // down because of a fault
+	refuses   bool
+	disrupted bool // down because of the rollout
+}
+
+// Under random faults, a rollout never takes down two control-plane machines, never costs etcd its
+// quorum, and finishes once the faults stop.
+func TestRolloutModel(t *testing.T) {
+	property.Check(t, func(t *rapid.T) {
+		controlPlanes := rapid.SampledFrom([]int{1, 2, 3, 5}).Draw(t, "controlPlanes")
+		var machines []*modelNode
+		for i := range controlPlanes + rapid.IntRange(0, 4).Draw(t, "workers") {
+			p := &modelNode{has: map[string]string{}}
+			p.machine, p.bootID = &cloud.Machine{}, "0"
+			if p.controlPlane = i < controlPlanes; p.controlPlane {
+				p.group = "cp"
+			} else {
+				p.group = "w"
+			}
+			p.slot = fmt.Sprintf("%s-%d", p.group, i)
+			machines = append(machines, p)
+		}
+		allowed := rapid.IntRange(0, 3).Draw(t, "maxUnavailable")
+		wanted := map[string]string{changeTalos: "0", changeComponents: "0", changeConfig: "0"}
+		now := time.Unix(0, 0)
+		const faulty, limit = 150, 3000
+		for tick := 0; ; tick++ {
+			if tick > limit {
+				t.Fatalf("the rollout did not finish")
+			}
+			now = now.Add(time.Second)
+			if tick < faulty && rapid.IntRange(0, 20).Draw(t, "spec change") == 0 {
+				wanted[rapid.SampledFrom(changeOrder).Draw(t, "what")] = fmt.Sprint(tick)
+			}
+			r := &state{now: now, settle: 2 * time.Second, timeout: 20 * time.Second, maxUnavailable: map[string]int{"w": allowed}, voters: controlPlanes}
+			idle := true
+			for _, p := range machines {
+				if tick == faulty {
+					p.broken, p.refuses = false, false
+				} else if tick < faulty {
+					switch rapid.IntRange(0, 60).Draw(t, "fault") {
+					case 0:
+						p.broken = !p.broken
+					case 1:
+						p.refuses = !p.refuses
+					}
+				}
+				if p.downtime > 0 {
+					p.downtime--
+				}
+				p.healthy = p.downtime == 0 && !p.broken
+				p.disrupted = p.disrupted && !p.healthy
+				p.reachable, p.voting = p.healthy, p.healthy && p.controlPlane
+				p.needs = change{}
+				for _, kind := range changeOrder {
+					if p.has[kind] != wanted[kind] && (p.controlPlane || kind != changeComponents) {
+						p.needs = change{kind: kind, target: wanted[kind], kubernetes: kind != changeTalos}
+						break
+					}
+				}
+				idle = idle && p.needs.kind == "" && p.step == nil
+				seen := p.node
+				r.nodes = append(r.nodes, &seen)
+			}
+			if idle && tick > faulty {
+				return
+			}
+			d := r.decide()
+			find := func(s *node) *modelNode { return machines[slices.Index(r.nodes, s)] }
+			for _, s := range d.done {
+				find(s).step = nil
+			}
+			for n, cause := range d.failed {
+				step := find(n).step
+				step.Error, step.RetryAt = cause, now.Add(10*time.Second)
+			}
+			for _, s := range d.start {
+				p := find(s)
+				p.step = &apply.Step{Kind: s.needs.kind, Target: s.needs.target, Since: now, BootID: p.bootID}
+				if p.refuses {
+					p.step.Error, p.step.RetryAt = "refused", now.Add(10*time.Second)
+					continue
+				}
+				if p.controlPlane {
+					serving := 0
+					for _, o := range machines {
+						if o.controlPlane && o != p && o.disrupted {
+							t.Fatalf("the rollout took down both %s and %s", p.slot, o.slot)
+						}
+						if o != p && o.voting {
+							serving++
+						}
+					}
+					if p.voting && controlPlanes > 2 && serving <= controlPlanes/2 {
+						t.Fatalf("taking down %s left %d of %d members", p.slot, serving, controlPlanes)
+					}
+				}
+				recorded := rapid.IntRange(0, 5).Draw(t, "recorded") > 0 // Otherwise the server crashes before recording the response.
+				if recorded {
+					p.step.Sent = now
+				}
+				p.has[s.needs.kind], p.disrupted = s.needs.target, true
+				p.downtime = rapid.IntRange(1, 30).Draw(t, "downtime")
+				if s.needs.kind == changeTalos {
+					p.bootID, p.step.Reboots = fmt.Sprint(tick), recorded
+				}
+			}
+			unavailable := 0
+			for _, p := range machines {
+				if !p.controlPlane && p.disrupted && !p.broken {
+					unavailable++
+				}
+			}
+			if unavailable > max(1, allowed) {
+				t.Fatalf("the rollout took down %d workers", unavailable)
+			}
+		}
+	})
+}

@@ -1,0 +1,88 @@
+package rollout
+
+import (
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// Kinds of change. They are stored in the apply record.
+const (
+	changeTalos      = "upgrade"    // the Talos version
+	changeComponents = "components" // the Kubernetes control-plane components, but not the kubelet
+	changeConfig     = "configure"  // the entire machine configuration
+)
+
+var changeOrder = []string{changeTalos, changeComponents, changeConfig}
+
+// change is one modification of a machine. The zero value means that the machine is up to date.
+type change struct {
+	kind       string
+	target     string // the resulting version or configuration digest
+	kubernetes bool   // the Kubernetes version changes
+	kubelet    string // for changeComponents, the kubelet version to keep
+}
+
+func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }
+
+// nextChange compares a machine with its desired configuration. Talos is upgraded first, because an
+// older release may reject the new configuration; for the same reason a minor downgrade comes last.
+// API servers precede kubelets, because no kubelet may be newer than any API server.
+func nextChange(want access.Desired, controlPlane bool, has machineapi.Observation) change {
+	if has.ConfigDigest == "" || has.TalosVersion == "" {
+		return change{} // not observed yet
+	}
+	configured := has.ConfigDigest == want.Digest
+	kubernetes := has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet)
+	switch apiServer := talos.VersionOf(want.Images.APIServer); {
+	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
+		return change{kind: changeTalos, target: want.TalosVersion}
+	case configured:
+		return change{}
+	case controlPlane && kubernetes && has.APIServerVersion != apiServer:
+		return change{kind: changeComponents, target: apiServer, kubernetes: true, kubelet: has.KubernetesVersion}
+	}
+	return change{kind: changeConfig, target: want.Digest, kubernetes: kubernetes}
+}
+
+// node is a running machine as the rollout sees it.
+type node struct {
+	machine      *cloud.Machine
+	slot, group  string
+	controlPlane bool
+	desired      access.Desired
+
+	reachable, healthy bool
+	problem            string // why it is unhealthy
+	voting             bool   // it runs a responsive voting member of etcd
+	bootID             string
+
+	needs   change
+	step    *apply.Step // the change in progress, or nil
+	blocker string      // from disruption.Blocker
+}
+
+// pending reports whether the rollout has anything to do or to wait for on n.
+func (n *node) pending() bool {
+	status := n.machine.Status
+	return n.step != nil || status.Stage == cloudv1.StageUpdating || n.reachable && (n.needs.kind != "" || status.ConfigDigest == "")
+}
+
+// needsStep reports whether n still needs the change that its step was started for.
+func (n *node) needsStep() bool {
+	return n.step != nil && n.needs.kind == n.step.Kind && n.needs.target == n.step.Target
+}
+
+// failed reports whether n's step has failed and has not been superseded by a spec change.
+func (n *node) failed() bool {
+	return n.step != nil && n.step.Error != "" && (n.needs.kind == "" || n.needsStep())
+}
+
+func (n *node) rebooted() bool { return n.bootID != "" && n.bootID != n.step.BootID }
+
+// unavailable reports whether a worker counts against maxUnavailable. One that is unreachable for
+// unrelated reasons does not, because it could block the rollout forever.
+func (n *node) unavailable() bool { return n.step != nil || n.reachable && !n.healthy }

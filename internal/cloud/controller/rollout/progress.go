@@ -1,0 +1,86 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// Progress is the state of a rollout after a step.
+type Progress struct {
+	cluster.Result
+	// Outdated holds the slots that the rollout has not finished. An apply must not touch them.
+	Outdated map[string]bool
+	// ControlPlaneBusy reports whether a control-plane machine is being changed.
+	ControlPlaneBusy bool
+	// Message summarizes the rollout. It is empty if there is none.
+	Message string
+}
+
+func updating(reason, message string, after time.Duration) cluster.Result {
+	c := cluster.Abnormal(cloudv1.ConditionUpdating, reason, message, "AsDeclared")
+	return cluster.Result{Conditions: []meta.Condition{c}, After: after}
+}
+
+func upToDate(after time.Duration) Progress { return Progress{Result: updating("", "", after)} }
+
+// progress describes the rollout once d has been carried out.
+func (r *state) progress(d decision) Progress {
+	p, reason := Progress{Outdated: map[string]bool{}}, "Configuring"
+	var active, failed, unreachable []string
+	for _, n := range r.nodes {
+		inStep, starts := n.step != nil && !slices.Contains(d.done, n), slices.Contains(d.start, n)
+		if n.needs.kind == "" && !inStep && n.machine.Status.ConfigDigest != "" {
+			continue
+		}
+		p.Outdated[n.slot] = true
+		if n.needs.isUpgrade() {
+			reason = "Upgrading"
+		}
+		switch name := cluster.Describe(n.machine); {
+		case d.failed[n] != "", inStep && n.failed() && !starts:
+			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
+		case starts, inStep:
+			active = append(active, name+n.needs.describeTarget())
+			p.ControlPlaneBusy = p.ControlPlaneBusy || n.controlPlane
+		case !n.reachable:
+			unreachable = append(unreachable, name)
+		}
+	}
+	if len(p.Outdated) == 0 {
+		return upToDate(cluster.Immediately)
+	}
+	p.Message = fmt.Sprintf("%d of %d machines are up to date", len(r.nodes)-len(p.Outdated), len(r.nodes))
+	if len(active) > 0 {
+		p.Message += "; updating " + cluster.Summarize(active)
+	}
+	if len(unreachable) > 0 {
+		p.Message += "; waiting to update unreachable machines: " + cluster.Summarize(unreachable)
+	}
+	if len(failed) > 0 {
+		reason = "Stopped"
+		p.Message = fmt.Sprintf("stopped at %s; retrying with backoff, or as soon as the spec changes; %s", cluster.Summarize(failed), p.Message)
+	} else if len(active) == 0 && d.blocker != "" {
+		p.Message += "; " + d.blocker
+	}
+	p.Result = updating(reason, p.Message, min(r.settle, pollInterval))
+	if len(d.done) > 0 {
+		p.After = cluster.Immediately
+	}
+	return p
+}
+
+func (c change) describeTarget() string {
+	switch c.kind {
+	case changeTalos:
+		return " to Talos " + c.target
+	case changeComponents:
+		return " to Kubernetes " + c.target
+	}
+	return ""
+}

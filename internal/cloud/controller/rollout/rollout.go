@@ -1,0 +1,207 @@
+// Package rollout upgrades and reconfigures running machines a few at a time. It uses the Talos API
+// directly, because an apply would change all of them at once; a later apply records the result.
+//
+// Inputs: a snapshot, each group's desired configuration, and live observations of the machines.
+//
+// Outputs: changes sent to machines, each recorded first as a step in the apply record; the updating
+// stage of machines; and the [Progress] of the rollout, with the Updating condition.
+package rollout
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	inspectTimeout     = 5 * time.Second
+	pollInterval       = time.Second
+	maxConcurrentCalls = 16
+	maxRetryDelay      = 30 * time.Minute
+)
+
+// Updater performs rollouts. All fields are required.
+type Updater struct {
+	Store  store.Store
+	Access *access.Cache
+	Logger *slog.Logger
+	Timing cluster.Timing
+}
+
+// Step advances the tenant's rollout, if there is one, without waiting for any machine.
+func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, error) {
+	machines := cluster.Filter(s.Machines, s.InRollout)
+	if len(machines) == 0 {
+		return upToDate(0), nil
+	}
+	desired, err := u.Access.DesiredByGroup(ctx, s)
+	if errors.Is(err, access.ErrLoading) {
+		p := Progress{Result: cluster.Result{After: pollInterval / 2}, Outdated: map[string]bool{}, Message: err.Error()}
+		for _, m := range machines {
+			p.Outdated[cluster.Slot(m)] = true
+		}
+		return p, nil
+	}
+	if err != nil {
+		return Progress{}, err
+	}
+	r := u.newState(s, machines, desired)
+	if !slices.ContainsFunc(r.nodes, (*node).pending) {
+		return upToDate(0), nil
+	}
+	u.inspect(ctx, s, r)
+	if ctx.Err() != nil {
+		return Progress{}, ctx.Err()
+	}
+	d := r.decide()
+	if d.start, err = u.record(ctx, s, r, d); err != nil {
+		return Progress{}, err
+	}
+	return r.progress(d), u.sendAll(ctx, s.Tenant, d.start)
+}
+
+// newState builds the rollout's state from the stored machine statuses.
+func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desired map[string]access.Desired) *state {
+	r := &state{now: time.Now(), maxUnavailable: map[string]int{}, settle: u.Timing.Settle, timeout: u.Timing.MachineTimeout}
+	for _, g := range s.Groups {
+		r.maxUnavailable[cluster.GroupName(g)] = g.Spec.MaxUnavailable
+	}
+	for _, m := range machines {
+		status, group := m.Status, cluster.GroupOf(m)
+		n := &node{
+			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group],
+			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
+			bootID: status.BootID, problem: status.LastError,
+			step: s.Record.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
+		}
+		n.needs = nextChange(n.desired, n.controlPlane, machineapi.Observation{
+			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
+		})
+		r.nodes = append(r.nodes, n)
+	}
+	return r
+}
+
+// inspect refreshes the nodes that the next decision depends on: those with a step in progress, and
+// the entire control plane while any of it is outdated.
+func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
+	controlPlane := slices.ContainsFunc(r.nodes, func(n *node) bool {
+		return n.controlPlane && (n.step != nil || n.needs.kind != "")
+	})
+	forEach(r.nodes, func(_ int, n *node) {
+		if n.reachable && (n.step != nil || n.controlPlane && controlPlane) {
+			u.observe(ctx, n)
+		}
+	})
+	if !controlPlane || !s.Record.Bootstrapped {
+		return
+	}
+	etcd := disruption.QueryEtcd(ctx, u.Access, cluster.Filter(s.ControlPlane(), s.InRollout))
+	r.voters, _ = etcd.Voters()
+	for _, n := range r.nodes {
+		n.voting = etcd.Voting(n.machine)
+	}
+}
+
+func (u *Updater) observe(ctx context.Context, n *node) {
+	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
+	defer cancel()
+	var o machineapi.Observation
+	err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) (err error) {
+		o, err = c.Observe(ctx)
+		return err
+	})
+	if err != nil {
+		n.reachable, n.healthy, n.problem = false, false, access.Cause(err)
+		return
+	}
+	n.healthy, n.bootID, n.problem = o.Ready && o.Stage == cloudv1.StageReady, o.BootID, strings.Join(o.Unmet, "; ")
+	n.needs = nextChange(n.desired, n.controlPlane, o)
+}
+
+// forEach calls f concurrently for each node, and waits.
+func forEach(nodes []*node, f func(int, *node)) {
+	var g errgroup.Group
+	g.SetLimit(maxConcurrentCalls)
+	for i, n := range nodes {
+		g.Go(func() error {
+			f(i, n)
+			return nil
+		})
+	}
+	_ = g.Wait()
+}
+
+// response is a machine's reply to a change.
+type response struct {
+	reboots bool
+	settle  time.Duration
+	err     error
+}
+
+// sendAll sends each node its next change, and records the responses.
+func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) error {
+	responses := make([]response, len(nodes))
+	forEach(nodes, func(i int, n *node) {
+		u.Logger.InfoContext(ctx, "updating machine", "tenant", t.Name, "machine", n.machine.Name, "slot", n.slot, "change", n.needs.kind)
+		responses[i] = u.send(ctx, n)
+	})
+	if len(nodes) == 0 || ctx.Err() != nil {
+		return ctx.Err()
+	}
+	return u.updateSteps(ctx, t, func(steps *stepWriter) {
+		for i, n := range nodes {
+			switch step, resp := steps.Record.StepOf(n.machine.Name), responses[i]; {
+			case step == nil:
+			case resp.err == nil:
+				step.Sent, step.Reboots, step.Settle = time.Now().UTC(), resp.reboots, resp.settle
+			case errors.Is(resp.err, machineapi.ErrUnreachable):
+				// The request may or may not have arrived. The next observation will show.
+			default:
+				steps.fail(n, access.Cause(resp.err))
+			}
+		}
+	})
+}
+
+func (u *Updater) send(ctx context.Context, n *node) (resp response) {
+	if n.needs.kind == changeTalos {
+		image, _ := talos.AtVersion(n.desired.Images.Installer, n.needs.target)
+		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error { return c.Upgrade(ctx, image) })
+		return response{reboots: true, err: err}
+	}
+	config, err := n.desired.Generate()
+	if err == nil && n.needs.kind == changeComponents {
+		image, _ := talos.AtVersion(n.desired.Images.Kubelet, n.needs.kubelet)
+		config, err = talos.WithKubelet(config, image)
+	}
+	if err != nil {
+		return response{err: err}
+	}
+	resp.err = u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
+		out, err := c.Configure(ctx, config)
+		resp.reboots = out.Reboots
+		if out.Cluster && n.controlPlane {
+			resp.settle = u.Timing.SettleControlPlane
+		}
+		return err
+	})
+	if e, ok := errors.AsType[*machineapi.Error](resp.err); ok {
+		e.Message = talos.NewRedactor(config).Redact(e.Message)
+	}
+	return resp
+}

@@ -1,0 +1,114 @@
+package rollout
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/kernel/retry"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// record stores a decision before any machine is contacted, so that it survives a crash. It returns
+// the nodes of d.start that acquired the disruption lock.
+func (u *Updater) record(ctx context.Context, s *cluster.Snapshot, r *state, d decision) (started []*node, err error) {
+	finished := cluster.Filter(r.nodes, func(n *node) bool {
+		staleStage := n.step == nil && n.machine.Status.Stage == cloudv1.StageUpdating && !slices.Contains(d.start, n)
+		return staleStage || slices.Contains(d.done, n)
+	})
+	if len(finished)+len(d.failed)+len(d.start) == 0 {
+		return nil, nil
+	}
+	err = u.updateSteps(ctx, s.Tenant, func(steps *stepWriter) {
+		for _, n := range finished {
+			steps.finish(n)
+		}
+		for n, cause := range d.failed {
+			steps.fail(n, cause)
+		}
+		// If the change was reverted in the meantime, the machines may already be reported Ready.
+		current := steps.Inputs() == s.Inputs()
+		started = cluster.Filter(d.start, func(n *node) bool { return current && steps.start(n, r.now) })
+	})
+	return started, err
+}
+
+// stepWriter edits a tenant's steps, and the stages of their machines, within one transaction.
+type stepWriter struct {
+	*cluster.Snapshot
+	retry    time.Duration
+	modified []*cloud.Machine
+}
+
+func (u *Updater) updateSteps(ctx context.Context, t *cloud.Tenant, f func(*stepWriter)) error {
+	return cluster.Update(ctx, u.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		w := &stepWriter{Snapshot: current, retry: u.Timing.ChangeRetry}
+		f(w)
+		for _, m := range w.modified {
+			if err := cloud.Machines.Update(tx, m); err != nil {
+				return err
+			}
+		}
+		return current.Record.Write(tx)
+	})
+}
+
+// status returns the status of n for editing. Edits are discarded if n is being removed.
+func (w *stepWriter) status(n *node) *cloudv1.MachineStatus {
+	m := w.Machine(n.machine.Name)
+	if m == nil || !w.Retained(m) {
+		return &cloudv1.MachineStatus{}
+	}
+	w.modified = append(w.modified, m)
+	return &m.Status
+}
+
+// start records a step for n's next change. It returns false if the change is now blocked.
+func (w *stepWriter) start(n *node, now time.Time) bool {
+	m := w.Machine(n.machine.Name)
+	if m == nil || !w.InRollout(m) || disruption.Blocker(w.Snapshot, m, disruption.Update) != "" {
+		return false
+	}
+	step := apply.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID}
+	if old := w.Record.StepOf(m.Name); old == nil {
+		w.Record.Steps = append(w.Record.Steps, step)
+	} else {
+		if old.Kind == step.Kind && old.Target == step.Target {
+			step.Failures = old.Failures
+		}
+		*old = step
+	}
+	if n.needs.isUpgrade() {
+		s := w.status(n)
+		s.Stage, s.Ready, s.LastError = cloudv1.StageUpdating, false, ""
+	}
+	return true
+}
+
+func (w *stepWriter) finish(n *node) {
+	w.Record.Steps = slices.DeleteFunc(w.Record.Steps, func(s apply.Step) bool { return s.Machine == n.machine.Name })
+	s := w.status(n)
+	if s.Stage == cloudv1.StageUpdating {
+		s.Stage, s.Ready, s.LastError = cloudv1.StageConfiguring, n.healthy, ""
+	}
+	if n.healthy && s.Stage == cloudv1.StageConfiguring {
+		s.Stage = cloudv1.StageReady
+	}
+}
+
+func (w *stepWriter) fail(n *node, cause string) {
+	step := w.Record.StepOf(n.machine.Name)
+	if step == nil {
+		return
+	}
+	step.Error, step.Failures = cause, step.Failures+1
+	step.RetryAt = time.Now().UTC().Add(retry.Delay(step.Failures, w.retry, maxRetryDelay))
+	if s := w.status(n); s.Stage == cloudv1.StageUpdating {
+		s.LastError = cause
+	}
+}

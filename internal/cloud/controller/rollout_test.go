@@ -1,0 +1,150 @@
+package controller
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+// updateSpec changes the tenant's spec.
+func (r *env) updateSpec(tenant string, change func(*cloudv1.TenantSpec)) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err != nil {
+			return err
+		}
+		change(&t.Spec)
+		return cloud.Tenants.Update(tx, t)
+	})
+}
+
+// updating returns the tenant's Updating condition.
+func (r *env) updating(tenant string) meta.Condition {
+	for _, c := range r.snapshot(tenant).Tenant.Status.Conditions {
+		if c.Type == cloudv1.ConditionUpdating {
+			return c
+		}
+	}
+	return meta.Condition{}
+}
+
+// mostDown samples the machines. The returned function stops it, and returns the largest number that
+// were down at once.
+func (r *env) mostDown(machines []*talosim.Machine) func() int {
+	var most atomic.Int64
+	ctx, stop := context.WithCancel(r.Context())
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		for ctx.Err() == nil {
+			down := int64(0)
+			for _, m := range machines {
+				if m.State().Stage != "running" {
+					down++
+				}
+			}
+			most.Store(max(most.Load(), down))
+			select {
+			case <-ctx.Done():
+			case <-time.After(r.sampleInterval):
+			}
+		}
+	})
+	return func() int {
+		stop()
+		watching.Wait()
+		return int(most.Load())
+	}
+}
+
+func TestUpgradeResumesAfterCrash(t *testing.T) {
+	inVirtualTime(t, 0, upgradeResumesAfterCrash)
+}
+
+func upgradeResumesAfterCrash(r *env) {
+	r.register(4)
+	r.createTenantAt("prod", "1.12.5", "1.34.0", 3, 1)
+	r.until("prod is active", r.settled("prod", 4))
+	var controlPlane []*talosim.Machine
+	for _, m := range r.snapshot("prod").Members("cp") {
+		controlPlane = append(controlPlane, r.simulated(m))
+	}
+	most := r.mostDown(controlPlane)
+	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion, s.KubernetesVersion = "1.12.6", "1.35.0" })
+	r.until("the first machine is upgrading", func() bool {
+		w := r.snapshot("prod")
+		return len(w.Record.Steps) == 1 && w.Machine(w.Record.Steps[0].Machine).Status.Stage == cloudv1.StageUpdating
+	})
+	r.crash()
+	r.until("every machine has the new versions", func() bool {
+		s := r.snapshot("prod").Tenant.Status
+		return s.TalosVersion == "1.12.6" && s.KubernetesVersion == "1.35.0" && r.settled("prod", 4)() && r.upToDate("prod")
+	})
+	if n := most(); n > 1 {
+		r.Errorf("%d control-plane machines were down at one time", n)
+	}
+	if c := r.updating("prod"); c.Status != meta.ConditionFalse || len(r.snapshot("prod").Record.Steps) > 0 {
+		r.Errorf("Updating after the upgrade = %+v", c)
+	}
+}
+
+func TestRejectedConfigStopsRollout(t *testing.T) {
+	inVirtualTime(t, 0, rejectedConfigStopsRollout)
+}
+
+func rejectedConfigStopsRollout(r *env) {
+	r.register(3)
+	r.createTenant("prod", 1, 2)
+	r.until("prod is active", r.settled("prod", 3))
+	first, second := r.snapshot("prod").Members("w")[0], r.snapshot("prod").Members("w")[1]
+	if err := r.simulated(first).Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "no room"}); err != nil {
+		r.Fatal(err)
+	}
+	patch := func(value int) {
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
+			s.ConfigPatches = []cloudv1.InlinePatch{{Name: "swap", Patch: fmt.Sprintf("machine:\n  sysctls:\n    vm.swappiness: \"%d\"\n", value)}}
+		})
+	}
+	patch(7)
+	r.until("the rollout stops and reports the machine and the cause", func() bool {
+		c := r.updating("prod")
+		return c.Reason == "Stopped" && strings.Contains(c.Message, first.Name) && strings.Contains(c.Message, "no room")
+	})
+	if hasSysctl(r.simulated(second)) {
+		r.Error("the rollout continued past the failure")
+	}
+	if err := r.simulated(first).Clear(""); err != nil {
+		r.Fatal(err)
+	}
+	r.until("the rollout resumes", func() bool { return r.settled("prod", 3)() && r.upToDate("prod") && r.patched() == 3 })
+}
+
+// A deleted machine waits for the removal ahead of it, which waits for that machine's upgrade.
+func TestDeleteDuringUpgrade(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(5)
+		r.createTenantAt("prod", "1.12.5", "1.35.0", 3, 0)
+		r.until("prod is active", r.settled("prod", 3))
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.6" })
+		machines := r.snapshot("prod").Machines
+		r.until("cp-2 is upgrading", func() bool { return r.snapshot("prod").Record.StepOf(machines[2].Name) != nil })
+		r.delete(cloud.Machines.Kind.Name, machines[1].Name)
+		r.delete(cloud.Machines.Kind.Name, machines[2].Name)
+		r.until("both are replaced", func() bool { return r.settled("prod", 3)() && r.snapshot("prod").Machine(machines[2].Name) == nil })
+		for _, m := range r.sim.Machines() {
+			if s := m.State(); s.QuorumLosses > 0 {
+				r.Errorf("etcd lost its quorum: %+v", s)
+			}
+		}
+	})
+}

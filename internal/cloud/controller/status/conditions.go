@@ -1,0 +1,93 @@
+package status
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// caWarningPeriod is how long before a CA expires the tenant reports it.
+const caWarningPeriod = 180 * 24 * time.Hour
+
+func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
+	var items []string
+	for _, m := range machines {
+		if v.unreachable(m) && active(m) {
+			items = append(items, fmt.Sprintf("%s (%s): %s", m.Name, m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
+		}
+	}
+	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", cluster.Summarize(items), "AllAnswer")
+}
+
+// apiCondition reports an unready Kubernetes API, but not before a control-plane machine is healthy.
+func (v *view) apiCondition() meta.Condition {
+	var message string
+	if !v.Tenant.Deleting() && slices.ContainsFunc(v.ControlPlane(), v.healthy) {
+		message = v.probe.api.Message
+	}
+	return cluster.Abnormal(cloudv1.ConditionAPINotReady, "NotReady", message, "Ready")
+}
+
+func (v *view) etcdCondition() meta.Condition {
+	var unknown []string
+	voters := cluster.Filter(v.probe.etcd, func(e machineapi.EtcdMember) bool { return !e.Learner })
+	for _, e := range voters {
+		if !slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return disruption.RunsOn(e, m) }) {
+			unknown = append(unknown, fmt.Sprintf("%s (%x)", e.Name, e.ID))
+		}
+	}
+	var message string
+	switch {
+	case v.Tenant.Deleting():
+	case len(v.probe.etcd) == 0 && v.etcdExpected():
+		message = "etcd has no quorum or is not running; " + v.etcdRemedy()
+	case len(unknown) > 0:
+		message = fmt.Sprintf("%d of etcd's %d voting members are not machines of this tenant: %s; if they are permanently lost, run talosctl etcd remove-member",
+			len(unknown), len(voters), strings.Join(unknown, ", "))
+	}
+	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "Quorum")
+}
+
+// etcdExpected reports whether etcd should be responding by now. Unhealthy machines excuse it only
+// briefly after an apply, because etcd may be the reason that they are unhealthy.
+func (v *view) etcdExpected() bool {
+	machines := v.activeControlPlane()
+	applied := v.tenantCondition(cloudv1.ConditionApplied)
+	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits) &&
+		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
+	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
+}
+
+func (v *view) etcdRemedy() string {
+	var disconnected []string
+	for _, m := range v.activeControlPlane() {
+		if !m.Status.Connected {
+			disconnected = append(disconnected, fmt.Sprintf("%s (%s)", m.Name, m.Spec.ManagementAddress))
+		}
+	}
+	if len(disconnected) > 0 {
+		return "bring these machines back online: " + cluster.Summarize(disconnected)
+	}
+	return "check talosctl service etcd; if its members are permanently lost, restore a snapshot with talosctl bootstrap --recover-from"
+}
+
+func (v *view) caCondition() meta.Condition {
+	var message string
+	if ca := v.probe.expiringCA; !ca.NotAfter.IsZero() && ca.NotAfter.Sub(v.now) < caWarningPeriod {
+		message = fmt.Sprintf("the %s CA expires on %s; rotate it before then with talosctl rotate-ca", ca.Name, ca.NotAfter.Format(time.DateOnly))
+	}
+	return cluster.Abnormal(cloudv1.ConditionCAExpiring, "EndsSoon", message, "Valid")
+}
+
+func (v *view) tenantCondition(kind string) meta.Condition {
+	return cluster.Condition(v.Tenant.Status.Conditions, kind)
+}

@@ -1,0 +1,168 @@
+package status
+
+import (
+	"slices"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/version"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+)
+
+// view holds everything that statuses are derived from. Its methods are pure.
+type view struct {
+	*cluster.Snapshot
+	probe            probeResult
+	desired          map[string]access.Desired // by node group; nil if unavailable
+	now              time.Time
+	unreachableAfter time.Duration
+}
+
+// active reports whether m is not being removed.
+func active(m *cloud.Machine) bool { return !m.Deleting() && m.Status.Stage != cloudv1.StageRemoving }
+
+// unreachable reports whether m has been disconnected for longer than the grace period.
+func (v *view) unreachable(m *cloud.Machine) bool {
+	return cluster.Disconnected(m) && v.now.Sub(*m.Status.DisconnectedAt) >= v.unreachableAfter
+}
+
+// nextDeadline returns the time until the next machine becomes unreachable, or zero.
+func (v *view) nextDeadline() (next time.Duration) {
+	for _, m := range v.Machines {
+		if cluster.Disconnected(m) && !v.unreachable(m) {
+			next = cluster.Sooner(next, v.unreachableAfter-v.now.Sub(*m.Status.DisconnectedAt))
+		}
+	}
+	return next
+}
+
+func (v *view) healthy(m *cloud.Machine) bool {
+	return m.Status.Ready && m.Status.Stage == cloudv1.StageReady && active(m) && !v.unreachable(m)
+}
+
+func (v *view) activeControlPlane() []*cloud.Machine { return cluster.Filter(v.ControlPlane(), active) }
+
+func (v *view) counts(machines []*cloud.Machine) cloudv1.MachineCounts {
+	return cloudv1.MachineCounts{
+		Total:     len(machines),
+		Healthy:   len(cluster.Filter(machines, v.healthy)),
+		Connected: len(cluster.Filter(machines, func(m *cloud.Machine) bool { return m.Status.Connected })),
+	}
+}
+
+func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
+	s := m.Status
+	s.ObservedGeneration = m.Generation
+	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.machineReadiness(m).condition())
+	return s
+}
+
+func (v *view) patchStatus(p *cloud.ConfigPatch) cloudv1.ConfigPatchStatus {
+	s := p.Status
+	s.ObservedGeneration = p.Generation
+	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.patchReadiness(p).condition())
+	return s
+}
+
+func (v *view) groupStatus(g *cloud.NodeGroup) cloudv1.NodeGroupStatus {
+	s, machines := g.Status, v.Members(cluster.GroupName(g))
+	s.ObservedGeneration = g.Generation
+	s.Machines = v.counts(machines)
+	s.Phase = v.groupPhase(g)
+	s.Ready = !g.Deleting() && !v.degraded(g)
+	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(machines), v.groupReadiness(g).condition())
+	return s
+}
+
+func (v *view) groupPhase(g *cloud.NodeGroup) cloudv1.Phase {
+	machines := v.Members(cluster.GroupName(g))
+	switch {
+	case g.Deleting() || v.Tenant.Deleting():
+		return cloudv1.PhaseRemoving
+	case len(cluster.Filter(machines, active)) < g.Spec.Count:
+		return cloudv1.PhaseForming
+	case len(machines) > g.Spec.Count:
+		return cloudv1.PhaseShrinking
+	case v.degraded(g):
+		return cloudv1.PhaseForming
+	}
+	return cloudv1.PhaseActive
+}
+
+// degraded reports whether g has fewer healthy machines than it should.
+func (v *view) degraded(g *cloud.NodeGroup) bool {
+	return !g.Deleting() && v.counts(v.Members(cluster.GroupName(g))).Healthy < g.Spec.Count
+}
+
+// tenantStatus preserves the fields and conditions that the tenant controller owns.
+func (v *view) tenantStatus() cloudv1.TenantStatus {
+	s := v.Tenant.Status
+	s.ObservedGeneration = v.Tenant.Generation
+	s.Machines = v.counts(v.Machines)
+	s.Phase = v.tenantPhase()
+	if !v.probe.unknown {
+		s.Available, s.APIReady = v.probe.api.Available, v.probe.api.Ready
+		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.apiCondition(), v.etcdCondition(), v.caCondition())
+	}
+	s.ControlPlaneReady = v.controlPlaneReady()
+	s.Ready = !v.Tenant.Deleting() && s.Available && s.APIReady && s.ControlPlaneReady &&
+		v.wantsMachines() && !slices.ContainsFunc(v.Groups, v.degraded)
+	s.TalosVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.TalosVersion })
+	s.KubernetesVersion = v.lowestVersion(func(m *cloud.Machine) string { return m.Status.KubernetesVersion })
+	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.unreachableCondition(v.Machines), v.tenantReadiness(s).condition())
+	// Earlier releases stored this condition.
+	s.Conditions = slices.DeleteFunc(s.Conditions, func(c meta.Condition) bool { return c.Type == "PluginsPending" })
+	return s
+}
+
+func (v *view) wantsMachines() bool {
+	return v.Desired(cloudv1.RoleControlPlane)+v.Desired(cloudv1.RoleWorker) > 0
+}
+
+func (v *view) tenantPhase() cloudv1.Phase {
+	phases := map[cloudv1.Phase]bool{}
+	for _, g := range v.Groups {
+		phases[v.groupPhase(g)] = true
+	}
+	orphans := slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return v.Group(cluster.GroupOf(m)) == nil })
+	switch {
+	case v.Tenant.Deleting():
+		return cloudv1.PhaseRemoving
+	case phases[cloudv1.PhaseForming]:
+		return cloudv1.PhaseForming
+	case phases[cloudv1.PhaseShrinking], phases[cloudv1.PhaseRemoving], orphans:
+		return cloudv1.PhaseShrinking
+	case !v.wantsMachines():
+		return cloudv1.PhaseForming
+	}
+	return cloudv1.PhaseActive
+}
+
+// controlPlaneReady reports whether the control plane is complete and healthy, and etcd has quorum.
+func (v *view) controlPlaneReady() bool {
+	machines := v.activeControlPlane()
+	if v.counts(machines).Healthy < max(1, len(machines), v.Desired(cloudv1.RoleControlPlane)) {
+		return false
+	}
+	if v.probe.unknown {
+		return v.Tenant.Status.ControlPlaneReady
+	}
+	voters, healthy := disruption.Etcd{Members: v.probe.etcd, Healthy: machines}.Voters()
+	return healthy > voters/2
+}
+
+// lowestVersion returns the version that all active machines have reached.
+func (v *view) lowestVersion(of func(*cloud.Machine) string) (text string) {
+	var lowest *version.Version
+	for _, m := range cluster.Filter(v.Machines, active) {
+		if parsed, err := version.ParseSemantic(of(m)); err == nil && (lowest == nil || parsed.LessThan(lowest)) {
+			text, lowest = of(m), parsed
+		}
+	}
+	return text
+}

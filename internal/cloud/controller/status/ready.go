@@ -1,0 +1,122 @@
+package status
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+)
+
+// readiness says why an object is not ready. The zero value means that it is ready, so cmp.Or
+// selects the first problem among several.
+type readiness struct{ reason, message string }
+
+func (r readiness) condition() meta.Condition {
+	if r.reason == "" {
+		return meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionTrue, Reason: "Ready"}
+	}
+	return meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: r.reason, Message: r.message}
+}
+
+func notReadyIf(problem bool, reason, message string) readiness {
+	if problem {
+		return readiness{reason, message}
+	}
+	return readiness{}
+}
+
+// applied requires that the tenant controller has applied the current inputs.
+func (v *view) applied() readiness {
+	// An Applied condition for other inputs may describe a failure that these inputs fix.
+	c := v.tenantCondition(cloudv1.ConditionApplied)
+	if v.Tenant.Status.ObservedInputs != v.Inputs() || c.Type == "" {
+		c = cloud.Reconciling()
+	}
+	return notReadyIf(c.Status != meta.ConditionTrue, c.Reason, c.Message)
+}
+
+// machineReadiness requires that m is healthy and has been observed running its current desired
+// configuration and Talos version.
+func (v *view) machineReadiness(m *cloud.Machine) readiness {
+	s, g, step := m.Status, v.Group(cluster.GroupOf(m)), v.Record.StepOf(m.Name)
+	desired, known := v.desired[cluster.GroupOf(m)]
+	// Any change to the inputs resets the condition, so True remains valid while secrets are loading.
+	wasReady := cluster.Condition(s.Conditions, meta.ConditionReady).Status == meta.ConditionTrue
+	switch {
+	case !active(m) || g == nil || g.Deleting() || v.Tenant.Deleting() || unlisted(g, m):
+		return readiness{"Removing", "machine is being removed"}
+	case step != nil && step.Error != "":
+		return readiness{"UpdateFailed", step.Error}
+	case step != nil:
+		return readiness{"Updating", "machine is being updated"}
+	case m.Spec.Restart.Pending():
+		return readiness{"Restarting", cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
+	case v.unreachable(m):
+		return readiness{"Unreachable", cmp.Or(s.LastError, "machine is unreachable")}
+	case !v.healthy(m):
+		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
+	case !known && !wasReady:
+		return readiness{"Reconciling", "the desired configuration is not available yet"}
+	case known && (s.ConfigDigest != desired.Digest || desired.NeedsUpgrade(s.TalosVersion)):
+		return readiness{"Outdated", "machine does not run the desired configuration and Talos version yet"}
+	case cluster.Provisioned(m) && !wasReady:
+		return v.applied() // Only an apply shows whether the instance matches the provider config.
+	}
+	return readiness{}
+}
+
+// unlisted reports whether g lists the addresses of its machines, and that of m is not among them.
+func unlisted(g *cloud.NodeGroup, m *cloud.Machine) bool {
+	listed, _ := cloud.ConfigAddresses(g.Spec.ProviderConfig, nil)
+	address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+	return len(listed) > 0 && !slices.Contains(listed, address)
+}
+
+func (v *view) machinesReadiness(machines []*cloud.Machine) readiness {
+	for _, m := range machines {
+		if r := v.machineReadiness(m); r.reason != "" {
+			return readiness{"MachinesNotReady", cluster.Describe(m) + ": " + r.message}
+		}
+	}
+	return readiness{}
+}
+
+func (v *view) groupReadiness(g *cloud.NodeGroup) readiness {
+	machines := v.Members(cluster.GroupName(g))
+	return cmp.Or(
+		notReadyIf(g.Deleting() || v.Tenant.Deleting(), "Removing", "node group is being deleted"),
+		notReadyIf(len(machines) != g.Spec.Count, "Scaling", fmt.Sprintf("node group %q has %d of %d machines", cluster.GroupName(g), len(machines), g.Spec.Count)),
+		v.machinesReadiness(machines),
+	)
+}
+
+// patchReadiness requires that every node group that p targets is ready.
+func (v *view) patchReadiness(p *cloud.ConfigPatch) readiness {
+	r := notReadyIf(p.Deleting() || v.Tenant.Deleting(), "Removing", "config patch is being deleted")
+	for _, g := range v.Groups {
+		if !g.Deleting() && (p.Spec.TargetRole == "" || p.Spec.TargetRole == cloud.GroupRole(g)) {
+			r = cmp.Or(r, v.groupReadiness(g))
+		}
+	}
+	return r
+}
+
+// tenantReadiness takes the newly derived status s.
+func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
+	missing := v.tenantCondition(cloudv1.ConditionMachinesMissing)
+	etcd := cluster.Condition(s.Conditions, cloudv1.ConditionEtcdUnhealthy)
+	return cmp.Or(
+		notReadyIf(v.Tenant.Deleting(), "Removing", "tenant is being deleted"),
+		notReadyIf(v.Desired(cloudv1.RoleControlPlane) == 0, "NoControlPlane", "no node group specifies a control-plane machine"),
+		notReadyIf(missing.Status == meta.ConditionTrue, missing.Type, missing.Message),
+		v.applied(),
+		v.machinesReadiness(v.Machines),
+		notReadyIf(s.Phase != cloudv1.PhaseActive, "Scaling", "tenant is "+string(s.Phase)),
+		notReadyIf(!s.ControlPlaneReady, cloudv1.ConditionEtcdUnhealthy, cmp.Or(etcd.Message, "etcd has no quorum")),
+		notReadyIf(!s.Ready, cloudv1.ConditionAPINotReady, cmp.Or(v.probe.api.Message, "the Kubernetes API is not ready")),
+	)
+}

@@ -1,0 +1,197 @@
+// Package status derives the status of tenants and node groups, and the readiness of machines.
+//
+// Inputs: a snapshot, each group's desired configuration, and probes of the tenant's Kubernetes API
+// and etcd.
+//
+// Outputs: the status of node groups and config patches; the Ready condition and observedGeneration
+// of bound machines; and the status of the tenant, except for the fields and conditions that the
+// tenant controller owns. The package changes nothing outside the store.
+package status
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// maxEtcdAttempts limits how many machines one probe queries for the etcd members.
+const maxEtcdAttempts = 3
+
+// Reconciler is keyed by tenant name. All exported fields are required.
+type Reconciler struct {
+	Store  store.Store
+	Access *access.Cache
+	Logger *slog.Logger
+	Timing cluster.Timing
+
+	probes sync.Map // tenant name to cachedProbe
+}
+
+// probeResult is the observed health of a tenant's Kubernetes API and etcd.
+type probeResult struct {
+	unknown    bool // credentials were unavailable, so the previous status stands
+	api        kubeprobe.Result
+	etcd       []machineapi.EtcdMember // empty if no machine responded
+	expiringCA talos.CA
+}
+
+// cachedProbe is valid until it expires or its key changes.
+type cachedProbe struct {
+	key     probeKey
+	result  probeResult
+	expires time.Time
+}
+
+type probeKey struct {
+	uid, endpoint    string
+	members, healthy int // control-plane machines
+}
+
+// Reconcile updates the statuses of one tenant. It requeues only tenants that have machines.
+func (c *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
+	s, err := cluster.Load(ctx, c.Store, tenant)
+	if errors.Is(err, store.ErrNotFound) {
+		c.probes.Delete(tenant)
+		c.Access.Forget(tenant)
+		return reconcile.Result{}, nil
+	}
+	if err != nil {
+		return reconcile.Result{}, err
+	}
+	v := view{Snapshot: s, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
+	var after time.Duration
+	v.probe, after = c.probe(ctx, v)
+	if slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.ConfigDigest != "" }) {
+		loadCtx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
+		defer cancel()
+		if v.desired, err = c.Access.DesiredByGroup(loadCtx, s); err != nil {
+			c.Logger.Debug("cannot determine desired machine configurations", "tenant", tenant, "error", err)
+			after = cluster.Sooner(after, c.Timing.NextProbe(true))
+		}
+	}
+	if ctx.Err() != nil {
+		return reconcile.Result{}, ctx.Err()
+	}
+	v.now = time.Now()
+	return reconcile.Result{After: cluster.Sooner(after, v.nextDeadline())}, c.write(ctx, v)
+}
+
+// write derives the statuses again inside the transaction, so that a Ready condition is never
+// stored on the basis of inputs that have since changed.
+func (c *Reconciler) write(ctx context.Context, v view) error {
+	if len(v.updates()) == 0 {
+		return nil
+	}
+	return cluster.Update(ctx, c.Store, v.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		if current.Inputs() != v.Inputs() || cloud.EndpointOf(current.Tenant) != cloud.EndpointOf(v.Tenant) {
+			return nil // v.desired is stale. The change has queued another reconcile.
+		}
+		v.Snapshot = current
+		for _, update := range v.updates() {
+			if err := update(tx); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+type update func(store.Tx) error
+
+// updates returns a write for each object whose derived status differs from the stored one.
+func (v *view) updates() []update {
+	out := appendUpdate(nil, cloud.Tenants, *v.Tenant, v.tenantStatus())
+	for _, g := range v.Groups {
+		out = appendUpdate(out, cloud.NodeGroups, *g, v.groupStatus(g))
+	}
+	for _, p := range v.Patches {
+		out = appendUpdate(out, cloud.ConfigPatches, *p, v.patchStatus(p))
+	}
+	for _, m := range v.Machines {
+		out = appendUpdate(out, cloud.Machines, *m, v.machineStatus(m))
+	}
+	return out
+}
+
+func appendUpdate[S, T any](list []update, kind store.Type[S, T], object store.Resource[S, T], status T) []update {
+	if reflect.DeepEqual(object.Status, status) {
+		return list
+	}
+	object.Status = status
+	return append(list, func(tx store.Tx) error { return kind.Update(tx, &object) })
+}
+
+// probe returns a recent probe result and the delay until the next probe, which is zero if there is
+// no control plane to probe.
+func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Duration) {
+	machines := v.activeControlPlane()
+	configured := slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return m.Status.Role == cloudv1.RoleControlPlane })
+	if !configured || v.Tenant.Deleting() {
+		c.probes.Delete(v.Tenant.Name)
+		return probeResult{}, 0
+	}
+	key := probeKey{v.Tenant.UID, cloud.EndpointOf(v.Tenant), len(machines), v.counts(machines).Healthy}
+	entry, _ := c.probes.Load(v.Tenant.Name)
+	if cached, ok := entry.(cachedProbe); ok && cached.key == key && v.now.Before(cached.expires) {
+		return cached.result, cached.expires.Sub(v.now)
+	}
+	v.probe = c.query(ctx, v)
+	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready)
+	c.probes.Store(v.Tenant.Name, cachedProbe{key, v.probe, time.Now().Add(after)})
+	return v.probe, after
+}
+
+func (c *Reconciler) query(ctx context.Context, v view) probeResult {
+	ctx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
+	defer cancel()
+	creds, err := c.Access.Credentials(ctx, v.Tenant.Name)
+	if err != nil {
+		c.Logger.Debug("cannot probe tenant", "tenant", v.Tenant.Name, "error", err)
+		return probeResult{unknown: true}
+	}
+	result, target := probeResult{expiringCA: creds.ExpiringCA}, creds.Kubernetes
+	var wg sync.WaitGroup
+	wg.Go(func() { result.etcd = c.etcdMembers(ctx, v) })
+	if target.Endpoint = cloud.EndpointOf(v.Tenant); target.Endpoint != "" {
+		result.api = kubeprobe.Probe(ctx, target, c.Timing.APIProbeTimeout)
+	}
+	wg.Wait()
+	return result
+}
+
+// etcdMembers returns the first member list that a machine reports, trying healthy ones first.
+func (c *Reconciler) etcdMembers(ctx context.Context, v view) (members []machineapi.EtcdMember) {
+	machines := v.activeControlPlane()
+	unhealthy := cluster.Filter(machines, func(m *cloud.Machine) bool { return !v.healthy(m) && mayRunEtcd(m) })
+	candidates := append(cluster.Filter(machines, v.healthy), unhealthy...)
+	for _, m := range candidates[:min(len(candidates), maxEtcdAttempts)] {
+		client, err := c.Access.Client(ctx, m)
+		if err == nil {
+			members, err = client.EtcdMembers(ctx)
+			client.Close()
+		}
+		if err == nil {
+			return members
+		}
+		c.Logger.Debug("cannot list etcd members", "machine", m.Name, "error", err)
+	}
+	return nil
+}
+
+func mayRunEtcd(m *cloud.Machine) bool {
+	return m.Status.Connected && m.Status.Role == cloudv1.RoleControlPlane
+}

@@ -1,0 +1,183 @@
+package talos
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"regexp"
+	"strings"
+
+	"github.com/siderolabs/talos/pkg/machinery/config"
+	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
+	"go.yaml.in/yaml/v4"
+)
+
+// configRedactor replaces the secrets in a machine configuration: both the fields that Talos treats
+// as secret and likely secrets added by patches.
+type configRedactor struct {
+	// placeholder returns the replacement for a secret.
+	placeholder func(secret string) string
+}
+
+// redact returns cfg as YAML without its secrets.
+func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
+	plain, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
+	if err != nil {
+		return nil, err
+	}
+	known, err := cfg.RedactSecrets(redacted).EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
+	if err != nil {
+		return nil, err
+	}
+	var out bytes.Buffer
+	a, b, e := yaml.NewDecoder(bytes.NewReader(plain)), yaml.NewDecoder(bytes.NewReader(known)), yaml.NewEncoder(&out)
+	e.SetIndent(4)
+	for {
+		var doc, hidden yaml.Node
+		if err := a.Decode(&doc); errors.Is(err, io.EOF) {
+			return out.Bytes(), e.Close()
+		} else if err != nil {
+			return nil, err
+		}
+		if err := b.Decode(&hidden); err != nil {
+			return nil, err
+		}
+		h.walk(&doc, &hidden, "", "")
+		if err := e.Encode(&doc); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// walk redacts n, the value at parentKey.key. known is the same node as redacted by Talos.
+func (h configRedactor) walk(n, known *yaml.Node, parentKey, key string) {
+	if isEnvironment(key) && n.Kind != yaml.ScalarNode {
+		h.environment(n)
+		return
+	}
+	if n.Kind == yaml.ScalarNode {
+		h.scalar(n, known.Value, parentKey, key)
+		return
+	}
+	for i, c := range n.Content {
+		other := &yaml.Node{} // If the structures differ, treat everything as secret.
+		if len(known.Content) == len(n.Content) {
+			other = known.Content[i]
+		}
+		switch {
+		case n.Kind != yaml.MappingNode:
+			h.walk(c, other, parentKey, key)
+		case i%2 == 1:
+			h.walk(c, other, key, n.Content[i-1].Value)
+		}
+	}
+}
+
+func (h configRedactor) scalar(n *yaml.Node, known, parentKey, key string) {
+	const schemeSeparator = "://"
+	switch {
+	case n.Value == "" || n.Tag == "!!null" || n.Tag == "!!bool":
+	case known != n.Value && !strings.Contains(known, schemeSeparator), // URLs are redacted partially, below.
+		isSecret(key), parentKey == "clientIdentity" && key == "key",
+		key == "content", // A file may contain anything.
+		key == "contents" && containsSecret(n.Value),
+		strings.Contains(n.Value, privateKey):
+		n.SetString(h.placeholder(n.Value))
+	case strings.Contains(n.Value, schemeSeparator):
+		if text := h.redactURLs(n.Value); text != n.Value {
+			n.SetString(text)
+		}
+	}
+}
+
+// Credentials embedded in URLs.
+var (
+	userInfo   = regexp.MustCompile(`(://)([^/@\s"']+)(@)`)
+	queryToken = regexp.MustCompile(`(?i)([?&][\w%.-]*(?:token|secret|password|key|signature|sig|credential)=)([^&\s"']+)()`)
+)
+
+func (h configRedactor) redactURLs(text string) string {
+	for _, pattern := range []*regexp.Regexp{userInfo, queryToken} {
+		text = pattern.ReplaceAllStringFunc(text, func(found string) string {
+			part := pattern.FindStringSubmatch(found)
+			return part[1] + h.placeholder(part[2]) + part[3]
+		})
+	}
+	return text
+}
+
+// isEnvironment reports whether key holds environment variables or headers, any of which may be
+// secret.
+func isEnvironment(key string) bool {
+	return key == "env" || key == "environment" || key == "extraManifestHeaders"
+}
+
+// environment redacts values but keeps names. n is a mapping, a list of NAME=VALUE strings or a
+// list of name/value objects.
+func (h configRedactor) environment(n *yaml.Node) {
+	for i, c := range n.Content {
+		switch {
+		case c.Kind == yaml.MappingNode:
+			for j := 1; j < len(c.Content); j += 2 {
+				if v := c.Content[j]; c.Content[j-1].Value == "value" && v.Value != "" {
+					v.SetString(h.placeholder(v.Value))
+				}
+			}
+		case c.Kind != yaml.ScalarNode || c.Value == "" || n.Kind == yaml.MappingNode && i%2 == 0:
+		case n.Kind == yaml.MappingNode:
+			c.SetString(h.placeholder(c.Value))
+		default:
+			if name, value, ok := strings.Cut(c.Value, "="); ok && value != "" {
+				c.SetString(name + "=" + h.placeholder(value))
+			} else if !ok {
+				c.SetString(h.placeholder(c.Value))
+			}
+		}
+	}
+}
+
+const privateKey = "PRIVATE KEY-----"
+
+// isSecret reports whether a field's name suggests a secret.
+func isSecret(key string) bool {
+	key = strings.ToLower(strings.NewReplacer("-", "", "_", "").Replace(key))
+	for _, end := range []string{"password", "token", "secret", "passphrase", "privatekey", "presharedkey", "secretkey", "apikey"} {
+		if strings.HasSuffix(key, end) {
+			return true
+		}
+	}
+	return key == "auth"
+}
+
+// containsSecret reports whether manifests contain a Secret or a secret field, or cannot be parsed.
+func containsSecret(manifests string) bool {
+	d := yaml.NewDecoder(strings.NewReader(manifests))
+	for {
+		var doc yaml.Node
+		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
+			return false
+		} else if err != nil || nodeContainsSecret(&doc, "") {
+			return true
+		}
+	}
+}
+
+func nodeContainsSecret(n *yaml.Node, key string) bool {
+	if n.Kind == yaml.ScalarNode {
+		text := n.Tag == "!!str" && n.Value != ""
+		return text && (isSecret(key) || key == "kind" && n.Value == "Secret" || strings.Contains(n.Value, privateKey))
+	}
+	for i, c := range n.Content {
+		below := key
+		if n.Kind == yaml.MappingNode {
+			if i%2 == 0 {
+				continue
+			}
+			below = n.Content[i-1].Value
+		}
+		if nodeContainsSecret(c, below) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,125 @@
+package talos
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+
+	"github.com/siderolabs/talos/pkg/machinery/api/machine"
+	"github.com/siderolabs/talos/pkg/machinery/compatibility"
+	"k8s.io/apimachinery/pkg/util/version"
+)
+
+// Images are the versioned images in a machine configuration.
+type Images struct {
+	// APIServer is empty for workers.
+	Installer, Kubelet, APIServer string
+}
+
+// ImagesOf returns the images in a YAML machine configuration.
+func ImagesOf(text []byte) (Images, error) {
+	cfg, err := load(text)
+	if err != nil {
+		return Images{}, err
+	}
+	m := cfg.Machine()
+	out := Images{Installer: m.Install().Image(), Kubelet: m.Kubelet().Image()}
+	if m.Type().IsControlPlane() {
+		out.APIServer = cfg.Cluster().APIServer().Image()
+	}
+	return out, nil
+}
+
+// WithKubelet returns the configuration with its kubelet image replaced.
+func WithKubelet(text []byte, image string) ([]byte, error) {
+	patch, err := json.Marshal(map[string]any{"machine": map[string]any{"kubelet": map[string]any{"image": image}}})
+	if err != nil {
+		return nil, err
+	}
+	return Patch(text, []string{string(patch)})
+}
+
+// AtVersion retags image with version, given without "v". ok is false if image has a digest or its
+// tag is not a version.
+func AtVersion(image, version string) (at string, ok bool) {
+	name, tag, found := cutTag(image)
+	if !found || strings.Contains(image, "@") || !semanticVersion.MatchString(strings.TrimPrefix(tag, "v")) {
+		return image, false
+	}
+	return name + ":v" + version, true
+}
+
+// VersionOf returns the tag of an image reference without its "v" prefix, or "" if it has none.
+func VersionOf(image string) string {
+	image, _, _ = strings.Cut(image, "@")
+	_, tag, _ := cutTag(image)
+	return strings.TrimPrefix(tag, "v")
+}
+
+func cutTag(image string) (name, tag string, ok bool) {
+	i := strings.LastIndex(image, ":")
+	if i < 0 || strings.Contains(image[i:], "/") {
+		return image, "", false
+	}
+	return image[:i], image[i+1:], true
+}
+
+// SameVersion reports whether two versions are equal, ignoring build metadata.
+func SameVersion(a, b string) bool {
+	a, _, _ = strings.Cut(a, "+")
+	b, _, _ = strings.Cut(b, "+")
+	return a == b
+}
+
+// OlderMinor reports whether a has an earlier minor version than b.
+func OlderMinor(a, b string) bool {
+	x, errX := version.ParseSemantic(a)
+	y, errY := version.ParseSemantic(b)
+	return errX == nil && errY == nil && (x.Major() < y.Major() || x.Major() == y.Major() && x.Minor() < y.Minor())
+}
+
+// CheckTalosUpgrade returns an error if the change skips a minor version or Talos does not support
+// it. Some downgrades are allowed.
+func CheckTalosUpgrade(from, to string) error {
+	if SameVersion(from, to) {
+		return nil
+	}
+	if err := checkStep("Talos", from, to); err != nil {
+		return err
+	}
+	host, err := compatibility.ParseTalosVersion(&machine.VersionInfo{Tag: from})
+	if err != nil {
+		return fmt.Errorf("parse Talos version %q: %w", from, err)
+	}
+	next, err := compatibility.ParseTalosVersion(&machine.VersionInfo{Tag: to})
+	if err != nil {
+		return fmt.Errorf("parse Talos version %q: %w", to, err)
+	}
+	if err := next.UpgradeableFrom(host); err != nil {
+		return fmt.Errorf("cannot change Talos from %s to %s: %w", from, to, err)
+	}
+	return nil
+}
+
+// CheckKubernetesUpgrade returns an error if the change skips or lowers the minor version.
+func CheckKubernetesUpgrade(from, to string) error {
+	if OlderMinor(to, from) {
+		return fmt.Errorf("cannot downgrade Kubernetes from %s to %s: an older minor version may be unable to read the stored data", from, to)
+	}
+	return checkStep("Kubernetes", from, to)
+}
+
+func checkStep(product, from, to string) error {
+	x, err := version.ParseSemantic(from)
+	if err != nil {
+		return fmt.Errorf("parse %s version %q: %w", product, from, err)
+	}
+	y, err := version.ParseSemantic(to)
+	if err != nil {
+		return fmt.Errorf("parse %s version %q: %w", product, to, err)
+	}
+	if x.Major() != y.Major() || y.Minor() > x.Minor()+1 {
+		return fmt.Errorf("cannot upgrade %s from %s to %s: upgrade minor versions one at a time, next is %d.%d", product, from, to, x.Major(), x.Minor()+1)
+	}
+	return nil
+}

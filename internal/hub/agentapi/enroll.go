@@ -1,0 +1,118 @@
+package agentapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+
+	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/problem"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type enrollInput struct{ Body agentv1.EnrollRequest }
+type enrollOutput struct{ Body agentv1.EnrollResponse }
+
+const maxCredentialBody = 64 << 10
+
+func (s *service) registerCredentials() {
+	rest.Register(s.api, rest.Operation{
+		Method: http.MethodPost, Path: Prefix + "/enroll", ID: "enrol-agent", Access: rest.Public, MaxBody: maxCredentialBody,
+		Summary: "Enroll a node", Tags: []string{"Credentials"},
+	}, s.enroll)
+	rest.Register(s.api, rest.Operation{
+		Method: http.MethodPost, Path: Prefix + "/session", ID: "renew-agent-session", Access: rest.Public, MaxBody: maxCredentialBody,
+		Summary: "Renew a session", Tags: []string{"Credentials"}, Quiet: true,
+	}, s.renew)
+}
+
+func (s *service) checkProtocol(version int) error {
+	if version >= agentv1.MinProtocolVersion && version <= agentv1.ProtocolVersion {
+		return nil
+	}
+	return problem.New(http.StatusUnprocessableEntity, agentv1.CodeProtocolUnsupported, fmt.Sprintf(
+		"unsupported protocol version %d (the hub supports %d to %d); install freehold-agent %s",
+		version, agentv1.MinProtocolVersion, agentv1.ProtocolVersion, s.Version),
+		map[string]int{"min": agentv1.MinProtocolVersion, "max": agentv1.ProtocolVersion})
+}
+
+// enroll exchanges an enrollment token for credentials bound to the node's key.
+func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, error) {
+	b := &in.Body
+	// Check the version first: a mismatch may be the cause of other validation errors.
+	if err := s.checkProtocol(b.ProtocolVersion); err != nil {
+		return nil, err
+	}
+	if err := validateEnrollment(b); err != nil {
+		return nil, err
+	}
+	remote := rest.Request(ctx).RemoteAddr
+	if after := s.failures.Delay(clientPrefix(remote)); after > 0 {
+		s.metrics.enrollment(outcomeLimited)
+		return nil, tooMany(after)
+	}
+	var n *hub.Node
+	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+		if n, err = s.Ledger.Enroll(tx, b); err != nil {
+			return err
+		}
+		entry := s.auditEntry(ctx, "enrol-agent", b.NodeID)
+		entry.Principal, entry.UID = principal(n.Name), n.UID
+		return audit.Append(tx, entry)
+	})
+	if errors.Is(err, hub.ErrNodeDeleting) {
+		s.metrics.enrollment(outcomeRefused)
+		s.auditRejection(ctx, "enrol-agent", b.NodeID, hubv1.CodeNodeDeleting)
+	}
+	if errors.Is(err, hub.ErrInvalidEnrollment) {
+		s.failures.Take(clientPrefix(remote))
+		s.metrics.enrollment(outcomeRefused)
+		s.auditRejection(ctx, "enrol-agent", b.NodeID, agentv1.CodeEnrollmentRefused)
+		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", b.NodeID), slog.String("remote", remote))
+	}
+	if err != nil {
+		return nil, err
+	}
+	s.metrics.enrollment(outcomeAccepted)
+	s.Logger.InfoContext(ctx, "node enrolled", slog.String("node", n.Name), slog.String("agent_version", b.AgentVersion))
+	// Discard the previous agent's cursor and wake its poll.
+	s.Presence.Forget(n.Name, n.UID)
+	return s.credentials(n)
+}
+
+// principal returns a node's name in the audit log.
+func principal(node string) string { return "node:" + node }
+
+// auditEntry returns an anonymous audit entry for a credential request.
+func (s *service) auditEntry(ctx context.Context, action, node string) audit.Entry {
+	e := audit.NewEntry(ctx, "")
+	e.Time, e.Action, e.Kind, e.Name = s.Now().UTC(), action, "node", node
+	return e
+}
+
+func (s *service) auditRejection(ctx context.Context, action, node, code string) {
+	if s.Audit == nil {
+		return
+	}
+	e := s.auditEntry(ctx, action, node)
+	e.Outcome, e.Code = audit.Rejected, code
+	s.Audit(e)
+}
+
+func (s *service) credentials(n *hub.Node) (*enrollOutput, error) {
+	session, err := s.tokens.newSession(n.Name, n.UID, n.Status.Credential.ID, n.Status.Boot)
+	if err != nil {
+		return nil, err
+	}
+	refresh, err := s.tokens.newRefresh(n.Name, n.UID, n.Status.Credential.ID)
+	if err != nil {
+		return nil, err
+	}
+	return &enrollOutput{Body: agentv1.EnrollResponse{Session: session, RefreshCredential: refresh}}, nil
+}

@@ -1,0 +1,135 @@
+package audit
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// queueSize limits pending entries. Further entries are dropped and counted.
+	queueSize = 4096
+	// maxBatch limits the entries per transaction.
+	maxBatch      = 256
+	retryInterval = time.Second
+	// The rate limit for entries of unauthenticated callers.
+	anonymousBurst = 200
+	anonymousEvery = time.Second
+)
+
+// Recorder writes entries asynchronously, so that it never delays a response. Entries are lost if
+// the queue overflows or the process crashes.
+type Recorder struct {
+	store  store.Store
+	logger *slog.Logger
+	now    func() time.Time
+	queue  chan Entry
+
+	anonymous *rate.Limiter
+	dropped   atomic.Int64
+}
+
+// NewRecorder returns a Recorder. Call Run to start writing.
+func NewRecorder(s store.Store, logger *slog.Logger, now func() time.Time) *Recorder {
+	return &Recorder{store: s, logger: logger, now: now, queue: make(chan Entry, queueSize),
+		anonymous: rate.NewLimiter(rate.Every(anonymousEvery), anonymousBurst)}
+}
+
+// Record timestamps and queues e. It does not block.
+func (r *Recorder) Record(e Entry) {
+	e.Time = r.now().UTC()
+	if e.Principal == "" && !r.anonymous.AllowN(r.now(), 1) {
+		r.dropped.Add(1)
+		return
+	}
+	select {
+	case r.queue <- e:
+	default:
+		r.dropped.Add(1)
+	}
+}
+
+// Run writes entries until ctx is done, and then flushes the queue.
+func (r *Recorder) Run(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return r.flush(context.WithoutCancel(ctx))
+		case e := <-r.queue:
+			r.write(ctx, r.batch(e))
+		}
+	}
+}
+
+// batch returns first and the entries queued behind it.
+func (r *Recorder) batch(first Entry) []Entry {
+	batch := []Entry{first}
+	for len(batch) < maxBatch {
+		select {
+		case e := <-r.queue:
+			batch = append(batch, e)
+		default:
+			return batch
+		}
+	}
+	return batch
+}
+
+// write stores a batch, retrying until ctx is done.
+func (r *Recorder) write(ctx context.Context, batch []Entry) {
+	for logged := false; ; logged = true {
+		err := r.append(context.WithoutCancel(ctx), batch)
+		if err == nil {
+			r.logDropped()
+			return
+		}
+		if !logged {
+			r.logger.Warn("writing audit entries failed; will retry", slog.String("error", err.Error()), slog.Int("entries", len(batch)))
+		}
+		select {
+		case <-ctx.Done():
+			r.dropped.Add(int64(len(batch)))
+			return
+		case <-time.After(retryInterval):
+		}
+	}
+}
+
+func (r *Recorder) append(ctx context.Context, batch []Entry) error {
+	return r.store.Update(ctx, func(tx store.Tx) error {
+		for _, e := range batch {
+			if err := Append(tx, e); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// flush writes the queued entries without retrying.
+func (r *Recorder) flush(ctx context.Context) error {
+	for {
+		select {
+		case e := <-r.queue:
+			batch := r.batch(e)
+			if err := r.append(ctx, batch); err != nil {
+				r.logger.Warn("writing audit entries failed during shutdown", slog.String("error", err.Error()), slog.Int("entries", len(batch)))
+				return nil
+			}
+		default:
+			r.logDropped()
+			return nil
+		}
+	}
+}
+
+func (r *Recorder) logDropped() {
+	if n := r.dropped.Swap(0); n > 0 {
+		r.logger.Warn("audit entries were dropped", slog.Int64("dropped", n))
+	}
+}

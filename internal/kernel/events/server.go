@@ -1,0 +1,246 @@
+package events
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/nats-io/nats-server/v2/server"
+	"github.com/nats-io/nats.go"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	startTimeout = time.Minute
+	// maxPending is the number of bytes buffered for a slow subscriber before it is disconnected.
+	maxPending = 4 << 20
+	// corruptAfter is the number of consecutive failures to open the stream after which its
+	// directory is presumed corrupt.
+	corruptAfter = 3
+)
+
+// Embedded configures an in-process NATS server.
+type Embedded struct {
+	// Dir holds the stream. If it is lost, the stream is rebuilt from the retained change log.
+	Dir string
+	// Listen is a "HOST:PORT" address. Port 0 picks a free port.
+	Listen string
+	// TLS is required for, and used only on, a non-loopback address.
+	TLS          *tls.Config
+	Authenticate Authenticate
+}
+
+// options returns the NATS server options, or an error if Listen is invalid.
+func (e *Embedded) options(g *authenticator) (*server.Options, error) {
+	host, port, err := net.SplitHostPort(e.Listen)
+	if err != nil {
+		return nil, err
+	}
+	number, err := strconv.ParseUint(port, 10, 16)
+	if err != nil {
+		return nil, fmt.Errorf("invalid port %q", port)
+	}
+	if host == "" {
+		host = server.DEFAULT_HOST
+	}
+	o := &server.Options{
+		ServerName: "freehold", Host: host, Port: int(number), NoSigs: true, NoLog: true,
+		JetStream: true, StoreDir: e.Dir, DisableJetStreamBanner: true,
+		JetStreamMaxMemory: 1 << 20, JetStreamMaxStore: 4 * maxBytes,
+		CustomClientAuthentication: g, AuthTimeout: (2 * authTimeout).Seconds(), MaxPending: maxPending,
+	}
+	if o.Port == 0 {
+		o.Port = server.RANDOM_PORT
+	}
+	if !loopback(host) {
+		if e.TLS == nil {
+			return nil, errors.New("a non-loopback address requires TLS: enable HTTPS or listen on loopback")
+		}
+		o.TLS, o.TLSConfig, o.TLSTimeout = true, e.TLS, authTimeout.Seconds()
+	}
+	return o, nil
+}
+
+func loopback(host string) bool {
+	ip, err := netip.ParseAddr(host)
+	return host == "localhost" || err == nil && ip.IsLoopback()
+}
+
+// embedded runs the in-process server and restarts it after a failure.
+type embedded struct {
+	Embedded
+	logger *slog.Logger
+
+	// port is kept across restarts, so that subscribers can reconnect.
+	port int
+
+	mu     sync.Mutex
+	server *server.Server
+	auth   *authenticator
+	stop   func()
+}
+
+// connect returns an in-process connection. It restarts the server only if it is stopped or
+// unhealthy, as after a full disk, because a restart disconnects all subscribers.
+func (e *embedded) connect(ctx context.Context) (*nats.Conn, error) {
+	if e.checkBroker() != nil {
+		e.close()
+		if err := e.start(ctx); err != nil {
+			e.close()
+			e.port = 0
+			return nil, err
+		}
+	}
+	return nats.Connect("", nats.InProcessServer(e.running()), nats.UserInfo(publisherUser, e.auth.secret),
+		nats.Name("freehold"), nats.NoReconnect(), nats.Timeout(startTimeout))
+}
+
+// checkBroker returns an error if the server is stopped or cannot read or write its stream.
+func (e *embedded) checkBroker() error {
+	s := e.running()
+	if s == nil {
+		return errors.New("NATS is not running")
+	}
+	if h := s.Healthz(nil); h.StatusCode == http.StatusServiceUnavailable {
+		return fmt.Errorf("NATS: %s", h.Error)
+	}
+	return nil
+}
+
+func (e *embedded) running() *server.Server {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.server
+}
+
+func (e *embedded) start(ctx context.Context) error {
+	g := newAuthenticator(e.Authenticate)
+	o, err := e.options(g)
+	if err != nil {
+		return fmt.Errorf("listen on %s: %w", e.Listen, err)
+	}
+	if e.port != 0 {
+		o.Port = e.port
+	}
+	if err := os.MkdirAll(e.Dir, 0o700); err != nil {
+		return fmt.Errorf("%w: %w", errStream, err)
+	}
+	s, err := server.NewServer(o)
+	if err != nil {
+		return fmt.Errorf("start NATS: %w", err)
+	}
+	log := &natsLog{logger: e.logger, fatal: make(chan error, 1)}
+	s.SetLoggerV2(log, false, false, false)
+	recheckCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	var wg sync.WaitGroup
+	wg.Go(func() { g.disconnectRevoked(recheckCtx, s) })
+	e.mu.Lock()
+	e.server, e.auth = s, g
+	e.stop = func() {
+		cancel()
+		wg.Wait()
+		s.Shutdown()
+		s.WaitForShutdown()
+	}
+	e.mu.Unlock()
+	s.Start()
+	deadline := time.Now().Add(startTimeout)
+	for !s.ReadyForConnections(50 * time.Millisecond) {
+		select {
+		case err := <-log.fatal:
+			if !s.JetStreamEnabled() {
+				err = fmt.Errorf("%w: %w", errStream, err)
+			}
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
+		default:
+			if time.Now().After(deadline) {
+				return errors.New("start NATS: timed out")
+			}
+		}
+	}
+	select {
+	case err := <-log.fatal:
+		return err
+	default:
+	}
+	if a, ok := s.Addr().(*net.TCPAddr); ok {
+		e.port = a.Port
+	}
+	return nil
+}
+
+// address returns the listen address, or "" if the server is not running.
+func (e *embedded) address() string {
+	if s := e.running(); s != nil && s.Addr() != nil {
+		return s.Addr().String()
+	}
+	return ""
+}
+
+// corrupt reports whether err suggests a corrupt directory rather than a full disk.
+func (e *embedded) corrupt(err error) bool {
+	if !errors.Is(err, errStream) {
+		return false
+	}
+	var disk unix.Statfs_t
+	for _, dir := range []string{e.Dir, filepath.Dir(e.Dir)} {
+		if unix.Statfs(dir, &disk) == nil {
+			return disk.Bavail*uint64(disk.Bsize) > maxBytes
+		}
+	}
+	return false
+}
+
+// quarantine moves the directory aside for inspection, replacing any earlier copy.
+func (e *embedded) quarantine() error {
+	e.close()
+	target := filepath.Clean(e.Dir) + ".damaged"
+	if err := os.RemoveAll(target); err != nil {
+		return err
+	}
+	return os.Rename(e.Dir, target)
+}
+
+func (e *embedded) close() {
+	e.mu.Lock()
+	stop := e.stop
+	e.server, e.stop = nil, nil
+	e.mu.Unlock()
+	if stop != nil {
+		stop()
+	}
+}
+
+// natsLog forwards NATS logs to slog and captures fatal errors instead of exiting.
+type natsLog struct {
+	logger *slog.Logger
+	fatal  chan error
+}
+
+func (l *natsLog) log(level slog.Level, format string, v []any) {
+	l.logger.Log(context.Background(), level, "NATS: "+fmt.Sprintf(format, v...))
+}
+
+func (l *natsLog) Fatalf(format string, v ...any) {
+	select {
+	case l.fatal <- fmt.Errorf("NATS: "+format, v...):
+	default:
+	}
+}
+func (l *natsLog) Errorf(format string, v ...any)  { l.log(slog.LevelWarn, format, v) }
+func (l *natsLog) Warnf(format string, v ...any)   { l.log(slog.LevelWarn, format, v) }
+func (l *natsLog) Noticef(format string, v ...any) { l.log(slog.LevelDebug, format, v) }
+func (l *natsLog) Debugf(string, ...any)           {}
+func (l *natsLog) Tracef(string, ...any)           {}

@@ -1,0 +1,181 @@
+package resource
+
+import (
+	"context"
+	"errors"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Request holds the target and options of a write.
+type Request struct {
+	Ref
+	// DryRun rolls the write back.
+	DryRun bool
+	// Force allows an update to remove the server's finalizers.
+	Force bool
+	// ResourceVersion, if not zero, restricts a deletion to that version.
+	ResourceVersion int64
+	// Flags holds the values of [Info.DeleteFlags].
+	Flags map[string]bool
+
+	// kinds is set by the create route, which needs it to find orphans.
+	kinds Registry
+}
+
+// Change is a write in progress, as hooks see it.
+type Change[S, T any] struct {
+	Request
+	Tx *Tx
+	// Input is the request body, or nil on delete. Hooks must not modify it.
+	Input *meta.Resource[S, T]
+	// Old is nil on create. On delete, New is nil until AfterWrite, where it is the deleted object.
+	Old, New *store.Resource[S, T]
+	// Removed reports to AfterWrite that the object no longer exists: it was deleted without
+	// finalizers, or an update removed the last finalizer.
+	Removed bool
+	// Warnings are sent to the client in Warning headers.
+	Warnings []string
+}
+
+// Result is the outcome of a write.
+type Result[S, T any] struct {
+	// Stored is the object as written, including its secrets.
+	Stored *store.Resource[S, T]
+	// Object is the object as it is served.
+	Object   meta.Resource[S, T]
+	Warnings []string
+}
+
+// Tx is a store transaction that can defer slow work with [Compute].
+type Tx struct {
+	store.Tx
+	results map[string]any
+	pending map[string]func() any
+}
+
+// Compute returns the result of f without running it inside the transaction, which would block
+// all other writers. The first call for a key returns the zero value. The transaction is then
+// rolled back, whatever its outcome, and repeated after f has run. The key must identify all
+// inputs of f that can differ between attempts.
+func Compute[V any](tx *Tx, key string, f func() V) V {
+	result, ok := tx.results[key]
+	if !ok {
+		tx.pending[key] = func() any { return f() }
+	}
+	value, _ := result.(V)
+	return value
+}
+
+// maxComputeRounds limits the attempts of a write whose [Compute] inputs keep changing.
+const maxComputeRounds = 10
+
+// errRollback discards a transaction without failing the request.
+var errRollback = errors.New("rollback")
+
+// transact repeats f until it has no pending computations, then commits unless dryRun is set.
+func transact(ctx context.Context, s store.Store, dryRun bool, f func(*Tx) error) error {
+	tx := &Tx{results: map[string]any{}, pending: map[string]func() any{}}
+	for range maxComputeRounds {
+		err := s.Update(ctx, func(inner store.Tx) error {
+			tx.Tx = inner
+			clear(tx.pending)
+			err := f(tx)
+			if len(tx.pending) > 0 || err == nil && dryRun {
+				return errRollback
+			}
+			return err
+		})
+		if !errors.Is(err, errRollback) {
+			return err
+		}
+		if len(tx.pending) == 0 {
+			return nil
+		}
+		for key, compute := range tx.pending {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			tx.results[key] = compute()
+		}
+	}
+	return rest.Conflict("related objects kept changing during validation; try again")
+}
+
+// write runs mutate, which stores c.New, along with the steps that all writes share.
+func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request, in *meta.Resource[S, T], mutate func(*Change[S, T]) error) (*Result[S, T], error) {
+	if in != nil {
+		if err := d.checkType(in.APIVersion, in.Kind); err != nil {
+			return nil, err
+		}
+	}
+	var (
+		result        Result[S, T]
+		old           *store.Resource[S, T]
+		before, after Snapshot
+	)
+	err := transact(ctx, s, req.DryRun, func(tx *Tx) (err error) {
+		c := &Change[S, T]{Request: req, Tx: tx, Input: in}
+		if before, err = d.snapshot(c); err != nil {
+			return err
+		}
+		if err := mutate(c); err != nil {
+			return err
+		}
+		if err := d.afterWrite(ctx, c); err != nil {
+			return err
+		}
+		if after, err = d.snapshot(c); err != nil {
+			return err
+		}
+		old, result.Stored, result.Warnings = c.Old, c.New, c.Warnings
+		result.Object, err = d.renderJoined(tx, c.New)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if req.DryRun {
+		rest.MarkAudited(ctx) // nothing changed, so there is nothing to record
+		return &result, result.markDryRun(old, before, after)
+	}
+	if d.AfterCommit != nil {
+		d.AfterCommit()
+	}
+	return &result, nil
+}
+
+// afterWrite runs the hook and reloads c.New, which the hook may have written again.
+func (d *Definition[S, T]) afterWrite(ctx context.Context, c *Change[S, T]) (err error) {
+	if d.AfterWrite == nil {
+		return nil
+	}
+	if err := d.AfterWrite(ctx, c); err != nil || c.Removed {
+		return err
+	}
+	c.New, err = d.objects().Get(c.Tx, c.New.Name)
+	return err
+}
+
+func (d *Definition[S, T]) snapshot(c *Change[S, T]) (Snapshot, error) {
+	if !c.DryRun || d.Snapshot == nil {
+		return nil, nil
+	}
+	return d.Snapshot(c.Tx, d.storedName(c.Ref))
+}
+
+// markDryRun describes the write's effects and removes the identifiers that were rolled back.
+func (r *Result[S, T]) markDryRun(old *store.Resource[S, T], before, after Snapshot) (err error) {
+	m := &r.Object.Metadata
+	m.UID, m.ResourceVersion = "", 0
+	if old != nil {
+		m.UID, m.ResourceVersion = old.UID, old.Revision
+	}
+	r.Object.DryRun = &meta.DryRun{Machines: []meta.MachineDifference{}}
+	if after != nil {
+		r.Object.DryRun, err = after.Diff(before)
+	}
+	return err
+}

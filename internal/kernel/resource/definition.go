@@ -1,0 +1,157 @@
+// Package resource serves metadata/spec/status kinds from one [Definition] each.
+//
+// From a definition it derives the routes (list, get, create, update, merge patch, delete, status
+// and watch), dry runs, metadata validation, the OpenAPI operations and the discovery entry. The
+// server derives store kinds, audit subjects and event subjects from the same [Registry].
+package resource
+
+import (
+	"context"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Definition describes a kind with the spec S and the status T. Only Info is required.
+//
+// The hooks that take a [Change] run in the order listed, inside a transaction that may be
+// repeated or rolled back. They must have no effects outside it, and use [Compute] for slow work.
+type Definition[S, T any] struct {
+	*Info
+
+	// GenerateName names an object that is created without a name.
+	GenerateName func(c *Change[S, T]) (string, error)
+	// Default completes c.New on create and update.
+	Default func(ctx context.Context, c *Change[S, T]) error
+	// Validate checks c.New on create and update. Its field errors are reported together with
+	// those of the standard metadata validation.
+	Validate func(c *Change[S, T]) (field.ErrorList, error)
+	// BeforeDelete may reject the deletion of c.Old, or prepare it by writing to the store.
+	BeforeDelete func(ctx context.Context, c *Change[S, T]) error
+	// AfterWrite updates related records after any write.
+	AfterWrite func(ctx context.Context, c *Change[S, T]) error
+	// AfterCommit runs once a write has committed, before the response is sent.
+	AfterCommit func()
+
+	// Snapshot captures the state that depends on the object with the given stored name. A dry
+	// run reports the difference between the snapshots before and after the write.
+	Snapshot func(r store.Reader, name string) (Snapshot, error)
+
+	// Redact removes secrets from a spec before it is served. Clients send redacted specs back, so
+	// Default must restore the secrets from c.Old.
+	Redact func(spec *S)
+	// Derive sets the fields that are computed from the object whenever it is served.
+	Derive func(obj *meta.Resource[S, T])
+	// Join sets the fields that are computed from other objects. Changes to those objects cause no
+	// watch event.
+	Join func(r store.Reader, obj *meta.Resource[S, T]) error
+	// Convert is for a kind whose wire format is not [meta.Resource]. It applies to watch events
+	// and the schema; all other verbs of such a kind must be CustomVerbs.
+	Convert func(obj meta.Resource[S, T]) any
+}
+
+// Snapshot is state that a dry run compares.
+type Snapshot interface {
+	// Diff describes the changes since before, which has the same dynamic type. It runs outside
+	// the transaction.
+	Diff(before Snapshot) (*meta.DryRun, error)
+}
+
+// Ready returns the readiness of an object that needs no controller to become ready.
+func Ready(m meta.Metadata) meta.Readiness {
+	return meta.Readiness{
+		ObservedGeneration: m.Generation,
+		Conditions: []meta.Condition{
+			{Type: meta.ConditionReady, Status: meta.ConditionTrue, LastTransitionTime: m.CreatedAt},
+		},
+	}
+}
+
+func (d *Definition[S, T]) objects() store.Type[S, T] { return store.Type[S, T]{Kind: d.Storage} }
+
+// Get returns the stored object. It fails with [store.ErrNotFound] if the object or its parent does
+// not exist, or if the object belongs to another parent.
+func (d *Definition[S, T]) Get(r store.Reader, ref Ref) (*store.Resource[S, T], error) {
+	obj, err := d.find(r, ref)
+	if err != nil {
+		return nil, err
+	}
+	return d.objects().Decode(obj)
+}
+
+// Read is like Get, but returns the object as it is served.
+func (d *Definition[S, T]) Read(ctx context.Context, s store.Store, ref Ref) (out meta.Resource[S, T], err error) {
+	err = s.View(ctx, func(r store.Reader) error {
+		obj, err := d.Get(r, ref)
+		if err != nil {
+			return err
+		}
+		out, err = d.renderJoined(r, obj)
+		return err
+	})
+	return out, err
+}
+
+// List returns a page of parent's objects as they are served, or of all objects if parent is empty.
+func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent string, in rest.ListInput) (out meta.List[meta.Resource[S, T]], err error) {
+	q := d.query(Ref{Parent: parent})
+	q.Offset, q.Limit, q.NewestFirst = in.Offset, in.Limit, d.NewestFirst
+	if q.Selector, err = in.Selector(); err != nil {
+		return out, err
+	}
+	err = s.View(ctx, func(r store.Reader) error {
+		if _, err := d.findParent(r, parent); err != nil {
+			return err
+		}
+		objects, total, err := d.objects().List(r, q)
+		if err != nil {
+			return err
+		}
+		out.Metadata.ResourceVersion, out.Total = r.Revision(), total
+		out.Items = make([]meta.Resource[S, T], len(objects))
+		for i, obj := range objects {
+			if out.Items[i], err = d.renderJoined(r, obj); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return out, err
+}
+
+// Render converts a stored object to its wire form, applying Redact and Derive.
+func (d *Definition[S, T]) Render(obj *store.Resource[S, T]) meta.Resource[S, T] {
+	out := meta.Resource[S, T]{
+		APIVersion: meta.APIVersion,
+		Kind:       d.Kind,
+		Metadata:   d.renderMetadata(&obj.Metadata),
+		Spec:       obj.Spec,
+		Status:     obj.Status,
+	}
+	if d.Redact != nil {
+		d.Redact(&out.Spec)
+	}
+	if d.Derive != nil {
+		d.Derive(&out)
+	}
+	return out
+}
+
+func (d *Definition[S, T]) renderJoined(r store.Reader, obj *store.Resource[S, T]) (meta.Resource[S, T], error) {
+	out := d.Render(obj)
+	if d.Join == nil {
+		return out, nil
+	}
+	err := d.Join(r, &out)
+	return out, err
+}
+
+func (d *Definition[S, T]) convert(obj meta.Resource[S, T]) any {
+	if d.Convert == nil {
+		return obj
+	}
+	return d.Convert(obj)
+}

@@ -1,0 +1,59 @@
+// Package settings loads daemon configuration. In order of precedence, values come from flags, the
+// environment, a YAML file and flag defaults.
+package settings
+
+import (
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+
+	"github.com/knadh/koanf/parsers/yaml"
+	"github.com/knadh/koanf/providers/env/v2"
+	"github.com/knadh/koanf/providers/file"
+	"github.com/knadh/koanf/providers/posflag"
+	"github.com/knadh/koanf/v2"
+	"github.com/spf13/cobra"
+)
+
+// noNesting is a key delimiter that never occurs, so keys stay flat.
+const noNesting = "\x00"
+
+// Load fills into, a pointer to a struct with koanf tags, from the flags of cmd, environment
+// variables with the given prefix, and the file named by --config. Every key in the file must name
+// a flag.
+func Load(cmd *cobra.Command, prefix string, into any) error {
+	k := koanf.New(noNesting)
+	if path, _ := cmd.Flags().GetString("config"); path != "" {
+		if err := k.Load(file.Provider(path), yaml.Parser()); err != nil {
+			return fmt.Errorf("read config file %s: %w", path, err)
+		}
+		for _, name := range k.Keys() {
+			if cmd.Flags().Lookup(name) == nil || name == "config" {
+				return fmt.Errorf("%s: unknown setting %q; see %s --help", path, name, cmd.CommandPath())
+			}
+		}
+	}
+	fromEnv := env.Provider("", env.Opt{Prefix: prefix, TransformFunc: func(key, value string) (string, any) {
+		return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(key, prefix), "_", "-")), value
+	}})
+	if err := k.Load(fromEnv, nil); err != nil {
+		return err
+	}
+	if err := k.Load(posflag.Provider(cmd.Flags(), noNesting, k), nil); err != nil {
+		return err
+	}
+	if err := k.Unmarshal("", into); err != nil {
+		return fmt.Errorf("invalid setting: %w", err)
+	}
+	return nil
+}
+
+// Logger returns a JSON logger on standard error. level is "debug", "info", "warn" or "error".
+func Logger(level string) (*slog.Logger, error) {
+	var l slog.Level
+	if err := l.UnmarshalText([]byte(level)); err != nil {
+		return nil, fmt.Errorf("--log-level: %w", err)
+	}
+	return slog.New(slog.NewJSONHandler(os.Stderr, &slog.HandlerOptions{Level: l})), nil
+}

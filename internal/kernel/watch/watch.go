@@ -1,0 +1,180 @@
+// Package watch serves changes to stored objects over HTTP, as a list of recent events or as a
+// stream.
+package watch
+
+import (
+	"context"
+	"net/http"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Options holds the parameters of a watch. Embed it in the operation's input.
+type Options struct {
+	rest.WatchInput
+	Bookmarks bool `query:"allowWatchBookmarks" doc:"Send a BOOKMARK event after the existing objects."`
+}
+
+// Description is the OpenAPI description of a watch operation.
+const Description = "Lists up to 500 recent changes from the last 1000 revisions, oldest first. With watch=true, streams an ADDED event for each existing object " +
+	"and then every change, one JSON object per line. With sse=true, sends Server-Sent Events whose ID is the revision to resume after. " +
+	"With resourceVersion=N, returns only changes after revision N, or 410 if they have been compacted. " +
+	"An idle stream gets an empty line or an SSE comment every 15 seconds."
+
+// Scope is the set of objects that a watch covers.
+type Scope struct {
+	Parts []Part
+	// Kinds adds the object's kind to each event.
+	Kinds bool
+	// Check, if set, can reject the request before the watch starts.
+	Check func(store.Reader) error
+}
+
+// Part selects and renders the objects of one kind in a scope.
+type Part struct {
+	Query  store.Query
+	Kind   string
+	Render func(*store.Object) (any, error)
+	// Keep, if set, filters the results of Query. It must depend only on immutable fields.
+	Keep func(*store.Object) bool
+}
+
+// PartOf returns a Part that decodes objects as t and renders them with wire.
+func PartOf[S, T, R any](t store.Type[S, T], kind string, q store.Query, wire func(*store.Resource[S, T]) R) Part {
+	q.Kind = t.Kind.Name
+	return Part{Query: q, Kind: kind, Render: func(o *store.Object) (any, error) {
+		r, err := t.Decode(o)
+		if err != nil {
+			return nil, err
+		}
+		return wire(r), nil
+	}}
+}
+
+// The frame cache holds at most cachedFrames events of up to maxCachedFrame bytes each.
+const (
+	cachedFrames   = 1024
+	maxCachedFrame = 16 << 10
+)
+
+// Server serves watches on a store. It encodes each event once for all watchers, so all of its
+// scopes must render a given kind in the same way.
+type Server struct {
+	store  store.Store
+	frames *lru.Cache[frameKey, []byte]
+}
+
+// frameKey identifies an encoded event. Watchers share the object pointers of a commit.
+type frameKey struct {
+	event store.Event
+	kinds bool
+}
+
+// NewServer returns a Server for s.
+func NewServer(s store.Store) *Server {
+	frames, _ := lru.New[frameKey, []byte](cachedFrames) // fails only for a size below 1
+	return &Server{store: s, frames: frames}
+}
+
+func (s *Server) encodeCached(sc Scope, e store.Event) ([]byte, error) {
+	key := frameKey{e, sc.Kinds}
+	if frame, ok := s.frames.Peek(key); ok {
+		return frame, nil
+	}
+	frame, err := sc.encode(e)
+	if err == nil && len(frame) <= maxCachedFrame {
+		s.frames.Add(key, frame)
+	}
+	return frame, err
+}
+
+// Events streams the changes in sc if in.Watch is set, and lists the recent ones otherwise.
+func (s *Server) Events(ctx context.Context, in *Options, sc Scope) (*rest.Stream, error) {
+	since, err := in.Since()
+	if err != nil {
+		return nil, err
+	}
+	queries := make([]store.Query, len(sc.Parts))
+	for i, p := range sc.Parts {
+		queries[i] = p.Query
+	}
+	var current int64
+	var changes []store.Batch
+	err = s.store.View(ctx, func(r store.Reader) error {
+		current = r.Revision()
+		// Skip the check on resume: the client must still learn that the watched object was
+		// deleted.
+		if sc.Check != nil && (since == 0 || !in.Watch) {
+			if err := sc.Check(r); err != nil {
+				return err
+			}
+		}
+		if in.Watch || since > current {
+			return nil
+		}
+		changes, err = r.Changes(since, recentRevisions, queries...)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if since > current {
+		return nil, &rest.Problem{Status: http.StatusGone, Message: "resourceVersion is newer than the server's current revision; restart the watch without resourceVersion"}
+	}
+	if !in.Watch {
+		return listRecent(sc, changes, current)
+	}
+	w, err := s.store.Watch(ctx, since, queries...)
+	if err != nil {
+		return nil, err
+	}
+	f := &feed{server: s, scope: sc, watcher: w, bookmarks: in.Bookmarks}
+	return rest.WatchStream(rest.Watch{SSE: in.SSE, Close: w.Close, Next: f.next, Ready: f.ready}), nil
+}
+
+// part returns the part that o belongs to, or nil.
+func (sc Scope) part(o *store.Object) *Part {
+	for i := range sc.Parts {
+		if p := &sc.Parts[i]; p.Query.Kind == o.Kind {
+			return p
+		}
+	}
+	return nil
+}
+
+// filter applies Part.Keep without modifying events.
+func (sc Scope) filter(events []store.Event) []store.Event {
+	kept := make([]store.Event, 0, len(events))
+	for _, e := range events {
+		if p := sc.part(e.Object); p != nil && (p.Keep == nil || p.Keep(e.Object)) {
+			kept = append(kept, e)
+		}
+	}
+	return kept
+}
+
+func (sc Scope) encode(e store.Event) ([]byte, error) {
+	event, err := sc.event(e)
+	if err != nil {
+		return nil, err
+	}
+	return rest.EncodeEvent(event)
+}
+
+func (sc Scope) event(e store.Event) (meta.Event[any], error) {
+	out := meta.Event[any]{Type: string(e.Type)}
+	p := sc.part(e.Object)
+	if p == nil {
+		return out, nil
+	}
+	if sc.Kinds {
+		out.Kind = p.Kind
+	}
+	var err error
+	out.Object, err = p.Render(e.Object)
+	return out, err
+}

@@ -1,0 +1,37 @@
+package api
+
+import (
+	"cmp"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// View returns the public representation of a VM.
+func View(r *vm.Record) metalv1.VM {
+	s := r.Spec // stored in canonical form, so its collections are not nil
+	v := metalv1.VM{ID: r.Name, Observed: observedOf(r.Status), Desired: metalv1.Desired{
+		CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB,
+		Image: metalv1.Image{
+			Ref: s.Image.Ref, Architecture: s.Image.Architecture, Boot: s.Image.Boot,
+			Cmdline: s.Image.Cmdline, CacheImage: s.Image.CacheImage,
+		},
+		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
+		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration,
+	}}
+	v.Image.Ref, v.Image.Digests = s.Image.Ref, map[string]string{}
+	for name, source := range image.Sources(s.Image) {
+		v.Image.Digests[name] = source.SHA256
+	}
+	v.Network.MAC = s.MAC
+	return v
+}
+
+func observedOf(s vm.Status) metalv1.Observed {
+	return metalv1.Observed{
+		State: cmp.Or(s.State, metalv1.StateUnknown), Phase: s.Phase, Error: s.Error,
+		Generation: s.Generation, RestartGeneration: s.RestartGeneration, StartedAt: s.StartedAt,
+		Addresses: append([]string{}, s.Addresses...), DiskUsedMiB: s.DiskUsedMiB, RestartRequired: s.RestartRequired,
+	}
+}

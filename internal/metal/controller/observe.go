@@ -1,0 +1,149 @@
+package controller
+
+import (
+	"context"
+	"errors"
+	"hash/fnv"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// cache is the in-memory state of a VM. It can be lost at any time and is then rebuilt. The VM's
+// lock guards it. See [vm.Observation] for the fields that it feeds.
+type cache struct {
+	image       *image.Files
+	imagePinned bool
+	// link was configured at linkedAt from the network spec with linkDigest.
+	link                *network.Link
+	linkDigest          string
+	linkedAt            time.Time
+	shutdownRequestedAt time.Time
+	seedDigest          string
+	served              guestVersion // the data that the metadata service has
+	guestRetryAt        time.Time    // zero unless a guest update is unacknowledged
+	guestAttempts       int
+}
+
+type guestVersion struct {
+	version int64
+	digest  string
+}
+
+func (c *Controller) cacheFor(id string) *cache {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	cached, ok := c.caches[id]
+	if !ok {
+		cached = &cache{}
+		c.caches[id] = cached
+	}
+	return cached
+}
+
+func (c *Controller) dropCache(id string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.caches, id)
+}
+
+// requeueAfter returns the shorter of after and the time to the next guest retry. Zero means never.
+func (cached *cache) requeueAfter(after time.Duration, obs vm.Observation, now time.Time) time.Duration {
+	if cached.guestRetryAt.IsZero() || obs.GuestRetryDue || obs.Instance.State != vm.Running {
+		return after // no retry is pending, or it is blocked on something else
+	}
+	untilRetry := max(cached.guestRetryAt.Sub(now), time.Millisecond)
+	if after == 0 {
+		return untilRetry
+	}
+	return min(after, untilRetry)
+}
+
+func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (obs vm.Observation, err error) {
+	if r.Deleting() {
+		return c.observeDeleted(ctx, r), nil
+	}
+	if obs.Instance, err = c.cfg.Hypervisor.Probe(ctx, r.Name); err != nil {
+		if !stopRequested(r) {
+			return obs, err
+		}
+		c.cfg.Logger.WarnContext(ctx, "stopping VM is unresponsive", "vm", r.Name, "error", err)
+		obs.Instance = lastKnownInstance(r)
+	}
+	switch disk, err := c.cfg.Storage.Lookup(ctx, r.Name); {
+	case err == nil:
+		obs.Disk = &disk
+	case !errors.Is(err, vm.ErrNotFound):
+		return obs, err
+	}
+	now := c.cfg.Now()
+	obs.Image, obs.ImagePinned, obs.ShutdownRequestedAt, obs.SeedDigest = cached.image, cached.imagePinned, cached.shutdownRequestedAt, cached.seedDigest
+	if cached.link != nil && cached.linkDigest == r.Spec.NetworkDigest() {
+		obs.Link, obs.LinkStale = cached.link, now.Sub(cached.linkedAt) >= networkCheckInterval(r.Name)
+	}
+	obs.GuestRetryDue = !cached.guestRetryAt.IsZero() && !now.Before(cached.guestRetryAt)
+	if obs.Instance.State != vm.Absent {
+		c.attachServices(r, cached)
+	}
+	return obs, nil
+}
+
+// stopRequested reports whether a stop or restart is pending. Only then may an unresponsive process
+// be killed.
+func stopRequested(r *vm.Record) bool {
+	return r.Spec.Power == metalv1.PowerStopped || r.Spec.RestartGeneration > lastRestart(r)
+}
+
+// lastRestart returns the restart generation of the current process, which may never have
+// responded.
+func lastRestart(r *vm.Record) int64 {
+	return max(r.Status.RestartGeneration, r.Status.Checkpoint.LaunchedRestart)
+}
+
+// lastKnownInstance describes an unresponsive process from the stored status.
+func lastKnownInstance(r *vm.Record) vm.Instance {
+	i := vm.Instance{State: vm.Stuck, RestartGeneration: lastRestart(r), Compute: r.Spec.Compute}
+	if seen := r.Status.Checkpoint.Process; seen != nil {
+		i.Compute = *seen
+	}
+	if r.Status.StartedAt != nil {
+		i.StartedAt = *r.Status.StartedAt
+	}
+	return i
+}
+
+// observeDeleted observes a VM during teardown. It never fails, because an unresponsive process or
+// a partly deleted disk can still be removed.
+func (c *Controller) observeDeleted(ctx context.Context, r *vm.Record) (obs vm.Observation) {
+	i, err := c.cfg.Hypervisor.Probe(ctx, r.Name)
+	if err != nil {
+		c.cfg.Logger.WarnContext(ctx, "deleted VM is unresponsive", "vm", r.Name, "error", err)
+		i = vm.Instance{State: vm.Stuck}
+	}
+	obs.Instance = i
+	return obs
+}
+
+// networkCheckInterval varies by up to 25% between VMs, to spread their checks over time.
+func networkCheckInterval(id string) time.Duration {
+	h := fnv.New32a()
+	h.Write([]byte(id))
+	return maxNetworkCheckInterval - time.Duration(h.Sum32()%1000)*maxNetworkCheckInterval/4000
+}
+
+// attachServices connects a running VM to the console broker and the metadata service, both of
+// which lose their state when the daemon restarts.
+func (c *Controller) attachServices(r *vm.Record, cached *cache) {
+	c.cfg.Console.Attach(r.Name)
+	if r.Status.Checkpoint.Network == nil {
+		return
+	}
+	data := vm.GuestDataOf(r, c.cfg.UIDBase)
+	if v := (guestVersion{data.Version, data.Digest()}); v != cached.served {
+		c.cfg.Guest.Update(data)
+		cached.served = v
+	}
+}

@@ -1,0 +1,115 @@
+package daemon
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/metal/host"
+)
+
+// Config configures the daemon. Each tag names the metald flag that sets and documents the field.
+type Config struct {
+	BaseDir            string `koanf:"base-dir"`
+	Listen             string `koanf:"listen"`
+	CoordinationListen string `koanf:"coordination-listen"`
+	StreamListen       string `koanf:"stream-listen"`
+	TLSCert            string `koanf:"tls-cert"`
+	TLSKey             string `koanf:"tls-key"`
+	TLSCA              string `koanf:"tls-ca"`
+	AtlasName          string `koanf:"atlas-name"`
+	Uplink             string `koanf:"uplink"`
+	MeshPort           int    `koanf:"mesh-port"`
+	MemoryReserveMiB   int64  `koanf:"memory-reserve-mib"`
+	StorageReserveMiB  int64  `koanf:"storage-reserve-mib"`
+	StorageMiB         int64  `koanf:"storage-mib"`
+	MaxVMs             int64  `koanf:"max-vms"`
+	VMUIDBase          int    `koanf:"vm-uid-base"`
+	NamePrefix         string `koanf:"name-prefix"`
+	LogLevel           string `koanf:"log-level"`
+	Data               string `koanf:"data"`
+
+	// Version is the version of the binary.
+	Version string `koanf:"-"`
+}
+
+var namePrefix = regexp.MustCompile(`^([a-z0-9]{0,7}[a-z])?$`)
+
+func (cfg *Config) validate() error {
+	for name, address := range map[string]string{
+		"listen": cfg.Listen, "coordination-listen": cfg.CoordinationListen, "stream-listen": cfg.StreamListen,
+	} {
+		if _, _, err := net.SplitHostPort(address); err != nil {
+			return fmt.Errorf("--%s: %q is not a host:port address", name, address)
+		}
+	}
+	switch {
+	case !filepath.IsAbs(cfg.BaseDir):
+		return errors.New("--base-dir must be an absolute path")
+	case cfg.MemoryReserveMiB < 0 || cfg.StorageReserveMiB < 0 || cfg.StorageMiB < 0:
+		return errors.New("--memory-reserve-mib, --storage-reserve-mib and --storage-mib cannot be negative")
+	case cfg.MaxVMs < 1 || cfg.MaxVMs > 10000:
+		return errors.New("--max-vms must be between 1 and 10000")
+	case cfg.VMUIDBase < 1000 || cfg.VMUIDBase > 1<<31-1-10001:
+		return errors.New("--vm-uid-base must be at least 1000 and leave 10000 valid UIDs above it")
+	case !namePrefix.MatchString(cfg.NamePrefix):
+		return errors.New("--name-prefix must be at most 8 characters of a-z and 0-9 and end with a letter")
+	}
+	_, err := cfg.logger()
+	return err
+}
+
+func (cfg *Config) logger() (*slog.Logger, error) {
+	l, err := settings.Logger(cfg.LogLevel)
+	if err != nil {
+		return nil, err
+	}
+	return slog.New(pathRedactor{l.Handler()}), nil
+}
+
+// credentials loads the TLS credentials. They are mandatory: there is no unauthenticated mode.
+func (cfg *Config) credentials() (*pki.Credentials, error) {
+	for name, path := range map[string]string{"tls-cert": cfg.TLSCert, "tls-key": cfg.TLSKey, "tls-ca": cfg.TLSCA} {
+		if path == "" {
+			return nil, fmt.Errorf("--%s is required: metald needs a host certificate, its key and the regional CA", name)
+		}
+	}
+	c, err := pki.Load(pki.Files{Certificate: cfg.TLSCert, Key: cfg.TLSKey, CA: cfg.TLSCA})
+	if err != nil {
+		return nil, fmt.Errorf("load TLS credentials: %w", err)
+	}
+	return c, nil
+}
+
+// ensureBaseDir creates the base directory and checks that unprivileged VM processes can reach it.
+func (cfg *Config) ensureBaseDir() error {
+	if err := os.MkdirAll(cfg.BaseDir, 0o711); err != nil {
+		return fmt.Errorf("create base directory: %w", err)
+	}
+	for dir := cfg.BaseDir; ; dir = filepath.Dir(dir) {
+		info, err := os.Stat(dir)
+		if err != nil {
+			return fmt.Errorf("--base-dir: %w", err)
+		}
+		if info.Mode().Perm()&0o001 == 0 {
+			return fmt.Errorf("%s is not searchable by other users, so VMs cannot reach their disks in %s: run chmod o+x on it or choose another directory", dir, cfg.BaseDir)
+		}
+		if dir == "/" {
+			return nil
+		}
+	}
+}
+
+func databasePath(baseDir string) string { return filepath.Join(baseDir, "metald.db") }
+
+func (cfg *Config) meter() *host.Meter {
+	return &host.Meter{BaseDir: cfg.BaseDir, Limits: host.Limits{
+		MemoryReserveMiB: cfg.MemoryReserveMiB, StorageReserveMiB: cfg.StorageReserveMiB, StorageMiB: cfg.StorageMiB, VirtualMachines: cfg.MaxVMs,
+	}}
+}

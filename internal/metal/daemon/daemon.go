@@ -1,0 +1,296 @@
+// Package daemon assembles and runs metald.
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/cgroup"
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/metal/api"
+	"freehold.dev/freehold/internal/metal/console"
+	"freehold.dev/freehold/internal/metal/controller"
+	"freehold.dev/freehold/internal/metal/guest"
+	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
+	"freehold.dev/freehold/internal/metal/image/library"
+	"freehold.dev/freehold/internal/metal/network/linux"
+	"freehold.dev/freehold/internal/metal/network/mesh"
+	"freehold.dev/freehold/internal/metal/snapshot"
+	"freehold.dev/freehold/internal/metal/storage"
+	"freehold.dev/freehold/internal/metal/token"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// Hidden subcommands that the binary must provide. The daemon runs them to start the processes that
+// outlive it.
+const (
+	VMExecCommand  = "vm-exec"  // calls launcher.Main
+	MeshRunCommand = "mesh-run" // calls mesh.Main
+)
+
+func kinds() []store.Kind { return []store.Kind{vm.Records.Kind, snapshot.Records.Kind} }
+
+// daemon holds the components of metald.
+type daemon struct {
+	cfg         Config
+	logger      *slog.Logger
+	credentials *pki.Credentials
+
+	store        store.Store
+	hypervisor   *qemu.Hypervisor
+	cgroups      *cgroup.Root // nil under systemd, or if cgroups are unavailable
+	network      *linux.Network
+	mesh         *mesh.Mesh
+	images       *library.Library
+	disks        *storage.Disks
+	snapshots    *snapshot.Store
+	guests       *guest.Guests
+	consoles     *console.Broker
+	vms          *vm.Manager
+	controller   *controller.Controller
+	controllers  *reconcile.Manager
+	host         *host.Service
+	atlas        *api.Server
+	coordination *api.Server
+}
+
+// Run serves the host until ctx is done. VMs keep running after it returns. It calls ready with the
+// bound addresses once both APIs accept connections.
+func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Addr) error) (err error) {
+	start := time.Now()
+	if err := cfg.validate(); err != nil {
+		return err
+	}
+	if err := requireRoot(); err != nil {
+		return err
+	}
+	d := &daemon{cfg: cfg}
+	if d.logger, err = cfg.logger(); err != nil {
+		return err
+	}
+	if d.credentials, err = cfg.credentials(); err != nil {
+		return err
+	}
+	if err := cfg.ensureBaseDir(); err != nil {
+		return err
+	}
+	d.store, err = sqlite.Open(ctx, databasePath(cfg.BaseDir), sqlite.Options{Kinds: kinds(), Logger: d.logger})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, d.store.Close()) }()
+	if err := d.build(ctx); err != nil {
+		return err
+	}
+	defer d.close()
+
+	atlas, err := listen(ctx, "listen", cfg.Listen)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = atlas.Close() }()
+	coordination, err := listen(ctx, "coordination-listen", cfg.CoordinationListen)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = coordination.Close() }()
+	// Remove orphans before any new VM can reuse their IDs or slots.
+	if err := d.controller.Sweep(ctx); err != nil {
+		return err
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error {
+		return rest.Serve(ctx, atlas, d.atlas.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.NamedAtlas(cfg.AtlasName))})
+	})
+	group.Go(func() error {
+		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
+	})
+	for _, run := range []func(context.Context) error{
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run,
+	} {
+		group.Go(func() error { return run(ctx) })
+	}
+	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "after", time.Since(start).String())
+	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })
+	return group.Wait()
+}
+
+func requireRoot() error {
+	if os.Geteuid() != 0 {
+		return errors.New("metald must run as root to create namespaces and cgroups and to switch users")
+	}
+	return nil
+}
+
+// build creates the components without starting them.
+func (d *daemon) build(ctx context.Context) error {
+	cfg := d.cfg
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	metrics, err := rest.NewMetrics(registry)
+	if err != nil {
+		return err
+	}
+	d.controllers = reconcile.New(d.store, d.logger, registry)
+	wake := func(id string) { d.controllers.Wake(controller.Name, id) }
+	exclusive := func(ctx context.Context, id string, f func(context.Context) error) error {
+		return d.controller.Exclusive(ctx, id, f)
+	}
+	meter := cfg.meter()
+	pool := storage.NewPool(meter)
+
+	machine, err := qemu.Detect(ctx, qemu.DetectConfig{UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase})
+	if err != nil {
+		return err
+	}
+	if !machine.KVM {
+		d.logger.WarnContext(ctx, "KVM is unavailable; VMs will be emulated, which is slow")
+	}
+	if d.hypervisor, err = d.newHypervisor(ctx, machine); err != nil {
+		return err
+	}
+	d.guests = guest.New(guest.Config{BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger})
+	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, Metadata: d.guests, Log: d.logger})
+	if err != nil {
+		return err
+	}
+	self, err := os.Executable()
+	if err != nil {
+		return fmt.Errorf("locate the metald binary: %w", err)
+	}
+	d.mesh, err = mesh.New(mesh.Config{
+		BaseDir: cfg.BaseDir, Device: linux.MeshLink(cfg.NamePrefix), Port: cfg.MeshPort, Command: []string{self, MeshRunCommand},
+		Guard: d.network.Guard, Logger: d.logger,
+	})
+	if err != nil {
+		return err
+	}
+	d.images, err = library.New(library.Config{
+		Dir: filepath.Join(cfg.BaseDir, "images"), GID: cfg.VMUIDBase, Pool: pool, Logger: d.logger, Wake: wake,
+		InUse: func(ctx context.Context) ([]string, error) { return d.vms.ImagesInUse(ctx) },
+	})
+	if err != nil {
+		return err
+	}
+	d.disks, err = storage.New(ctx, storage.Config{
+		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: exclusive, Logger: d.logger,
+	})
+	if err != nil {
+		return err
+	}
+	d.consoles = console.New(console.Config{
+		Store: d.store, BaseDir: cfg.BaseDir, Dial: d.network.Dial, Keys: d.guests, Logger: d.logger, Registry: registry,
+	})
+	d.controller = controller.New(controller.Config{
+		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase,
+		Ports: controller.Ports{
+			Hypervisor: d.hypervisor, Storage: d.disks, Images: d.images, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
+		},
+	})
+	if err := d.controllers.Add(d.controller.Controller()); err != nil {
+		return err
+	}
+	d.vms = vm.NewManager(vm.ManagerConfig{
+		Store: d.store, Host: pool, Guest: d.guests, UIDBase: cfg.VMUIDBase, Wake: wake, CheckImage: d.images.Check,
+	})
+	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
+		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
+		Exclusive: exclusive, Logger: d.logger,
+	})
+	if err != nil {
+		return err
+	}
+	if err := d.controllers.Add(d.snapshots.Controller()); err != nil {
+		return err
+	}
+	tokens := &token.Store{Store: d.store}
+	d.host = host.New(host.Config{
+		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool,
+		Logger: d.logger, Versions: versions(cfg.Version, machine),
+	})
+	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
+	d.atlas = api.New(config, api.Dependencies{
+		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Tokens: tokens, Wake: wake,
+	})
+	d.coordination = api.NewCoordination(config, api.Dependencies{})
+	return nil
+}
+
+// newHypervisor runs VMs as systemd units if systemd is available, and as detached processes
+// otherwise.
+func (d *daemon) newHypervisor(ctx context.Context, machine qemu.Host) (*qemu.Hypervisor, error) {
+	launch, err := launcher.Command(VMExecCommand)
+	if err != nil {
+		return nil, err
+	}
+	c := qemu.Config{
+		BaseDir: d.cfg.BaseDir, NamePrefix: d.cfg.NamePrefix, UIDBase: d.cfg.VMUIDBase, Host: machine,
+		LaunchCommand: launch, Supervisor: supervisor.Detached{}, Logger: d.logger,
+	}
+	if supervisor.HasSystemd() {
+		c.Supervisor = supervisor.Systemd{}
+		return qemu.New(c)
+	}
+	d.cgroups, err = qemu.OpenCgroups("freehold-" + d.cfg.NamePrefix)
+	if errors.Is(err, cgroup.ErrUnavailable) {
+		d.logger.WarnContext(ctx, "cgroups are unavailable; VM CPU and memory limits are not enforced", "error", err)
+	} else if err != nil {
+		return nil, err
+	}
+	c.Cgroups = d.cgroups
+	return qemu.New(c)
+}
+
+func (d *daemon) close() {
+	d.consoles.Close()
+	d.hypervisor.Close()
+	if d.cgroups != nil {
+		_ = d.cgroups.Close() // fails harmlessly while VMs are running
+	}
+	if err := d.network.Close(); err != nil {
+		d.logger.Warn("failed to close network", "error", err)
+	}
+}
+
+func listen(ctx context.Context, setting, address string) (net.Listener, error) {
+	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", address)
+	if errors.Is(err, unix.EADDRINUSE) {
+		return nil, fmt.Errorf("listen on %s: address already in use; stop the other process or set --%s", address, setting)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("--%s: %w", setting, err)
+	}
+	return l, nil
+}
+
+// versions returns the software versions that the host reports to Atlas.
+func versions(version string, machine qemu.Host) map[string]string {
+	v := map[string]string{"metald": version, "qemu": machine.Version, "go": runtime.Version(), "accelerator": "tcg"}
+	if machine.KVM {
+		v["accelerator"] = "kvm"
+	}
+	var uts unix.Utsname
+	if unix.Uname(&uts) == nil {
+		v["kernel"] = unix.ByteSliceToString(uts.Release[:])
+	}
+	return v
+}

@@ -1,0 +1,101 @@
+// Package fsutil has the file operations shared by disks, images and snapshots. Its errors omit
+// host paths, because they can reach API clients.
+package fsutil
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+)
+
+// StripPath returns the cause of a path or link error, and any other error unchanged.
+func StripPath(err error) error {
+	var path *os.PathError
+	var link *os.LinkError
+	switch {
+	case errors.As(err, &path):
+		return path.Err
+	case errors.As(err, &link):
+		return link.Err
+	}
+	return err
+}
+
+// IsFull reports whether err was caused by a full file system or an exceeded quota.
+func IsFull(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
+
+// Remove deletes the file at path if it exists.
+func Remove(path string) error { return ignoreNotExist(os.Remove(path)) }
+
+func ignoreNotExist(err error) error {
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	return StripPath(err)
+}
+
+// Sync flushes a file or directory to stable storage.
+func Sync(path string) error {
+	f, err := os.Open(path)
+	if err != nil {
+		return StripPath(err)
+	}
+	defer f.Close()
+	return StripPath(f.Sync())
+}
+
+// Chown changes the owner of f. It does nothing unless the process is root, so that tests can run
+// unprivileged.
+func Chown(f *os.File, uid, gid int) error {
+	if os.Geteuid() != 0 {
+		return nil
+	}
+	return StripPath(f.Chown(uid, gid))
+}
+
+// EnsureDir durably creates a directory if needed, and sets its mode and group.
+func EnsureDir(path string, perm os.FileMode, gid int) error {
+	if err := os.Mkdir(path, perm); err != nil && !errors.Is(err, os.ErrExist) {
+		return StripPath(err)
+	}
+	dir, err := os.Open(path)
+	if err != nil {
+		return StripPath(err)
+	}
+	defer dir.Close()
+	// Chmod is needed because Mkdir applies the umask.
+	return errors.Join(StripPath(dir.Chmod(perm)), Chown(dir, -1, gid), Sync(filepath.Dir(path)))
+}
+
+// DiskUsage returns the bytes allocated to a file, or to all files under a directory. It counts
+// hard links once and ignores files that do not exist.
+func DiskUsage(ctx context.Context, root string) (sum int64, err error) {
+	type fileID struct{ device, inode uint64 }
+	seen := map[fileID]bool{}
+	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+		if err != nil || !d.Type().IsRegular() {
+			return ignoreNotExist(err)
+		}
+		var stat syscall.Stat_t
+		if err := syscall.Lstat(path, &stat); err != nil {
+			return ignoreNotExist(err)
+		}
+		if id := (fileID{stat.Dev, stat.Ino}); !seen[id] {
+			seen[id] = true
+			sum += stat.Blocks * 512
+		}
+		return ctx.Err()
+	})
+	return sum, err
+}
+
+// Allocated is a best-effort [DiskUsage] for a file or a small directory.
+func Allocated(path string) int64 {
+	sum, _ := DiskUsage(context.Background(), path)
+	return sum
+}

@@ -1,0 +1,54 @@
+package server
+
+import (
+	"context"
+	"net/http"
+
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
+	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
+	identityapi "freehold.dev/freehold/internal/identity/api"
+	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/system"
+)
+
+// buildAPI registers every route.
+func (s *Server) buildAPI(context.Context) error {
+	metrics, err := rest.NewMetrics(s.metrics)
+	if err != nil {
+		return err
+	}
+	mux := http.NewServeMux()
+	users := identityapi.New(s.Identity)
+	config := rest.Config{
+		Title: "Freehold", Version: s.config.Version, Prefixes: []string{"/"}, Logger: s.Logger, Metrics: metrics,
+		Description:  "The operator API of Freehold.",
+		Authenticate: users.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
+		Problem: identityapi.Problem,
+	}
+	resources := s.resources()
+	api := rest.New(mux, auditedRequests(resources, s.audit.Record).Configure(config))
+	resources.Register(api, resource.Config{Store: audited(s.Store), Authorize: identityapi.Authorize})
+	users.Register(api)
+	cloudapi.Register(api, cloudapi.Config{
+		Store: audited(s.Store), Secrets: s.cloud.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
+	})
+	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
+	auditapi.Register(api, s.Store)
+	system.Register(api, system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health})
+	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.
+	mux.Handle("/api/v1/tenants/{name}/state", s.cloud.applies.StateHandler())
+	mux.Handle("/api/v1/tenants/{name}/state/lock", s.cloud.applies.StateHandler())
+	config.Document = api
+	others, err := s.serveHub(mux, config)
+	if err != nil {
+		return err
+	}
+	s.API = api
+	s.handler = api.Handler(others...)
+	if wrap := s.config.Hooks.Middleware; wrap != nil {
+		s.handler = wrap(s.handler)
+	}
+	return nil
+}

@@ -1,0 +1,140 @@
+package server
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"sigs.k8s.io/yaml"
+
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+// Config configures a server. The koanf tags are the names of the flags, which
+// "freehold server --help" documents.
+type Config struct {
+	Data             DataDir       `koanf:"data"`
+	Listen           string        `koanf:"listen"`
+	TLSCert          string        `koanf:"tls-cert"`
+	TLSKey           string        `koanf:"tls-key"`
+	PlainHTTP        bool          `koanf:"plain-http"`
+	Tofu             string        `koanf:"tofu"`
+	ProviderMirror   string        `koanf:"provider-mirror"`
+	ProviderDefaults string        `koanf:"provider-defaults"`
+	AdminPassword    string        `koanf:"admin-password"`
+	ApplyDebounce    time.Duration `koanf:"apply-debounce"`
+	ApplyDeadline    time.Duration `koanf:"apply-deadline"`
+	ApplyParallel    int           `koanf:"apply-parallel"`
+	UnreachableAfter time.Duration `koanf:"unreachable-after"`
+	ChangeSettle     time.Duration `koanf:"change-settle"`
+	NATSListen       string        `koanf:"nats-listen"`
+	NATSURL          string        `koanf:"nats-url"`
+	NATSCreds        string        `koanf:"nats-creds"`
+	NATSCA           string        `koanf:"nats-ca"`
+	LogLevel         string        `koanf:"log-level"`
+
+	// Version is the release that the server reports.
+	Version string `koanf:"-"`
+	Hooks   Hooks  `koanf:"-"`
+}
+
+// Hooks adapts a server to in-process tests. Production uses the zero value.
+type Hooks struct {
+	// Resources are served in addition to the built-in kinds.
+	Resources resource.Registry
+	// Listen replaces [net.Listen].
+	Listen func(network, address string) (net.Listener, error)
+	// Middleware wraps the HTTP handler.
+	Middleware func(http.Handler) http.Handler
+	// NoCloudControllers leaves the status of tenants, node groups and machines to the test.
+	NoCloudControllers bool
+	// BcryptCost replaces the default cost of password hashes.
+	BcryptCost int
+}
+
+// Validate returns an error that names the first invalid flag.
+func (c *Config) Validate() error {
+	switch {
+	case c.Data == "":
+		return errors.New("--data is required")
+	case (c.TLSCert == "") != (c.TLSKey == ""):
+		return errors.New("--tls-cert and --tls-key must be set together")
+	case c.PlainHTTP && c.TLSCert != "":
+		return errors.New("--plain-http cannot be combined with --tls-cert and --tls-key")
+	case c.ApplyDebounce < 0 || c.ApplyDeadline <= 0 || c.UnreachableAfter <= 0:
+		return errors.New("--apply-debounce cannot be negative; --apply-deadline and --unreachable-after must be positive")
+	case c.ChangeSettle < 0:
+		return errors.New("--change-settle cannot be negative")
+	case c.ApplyParallel < 0:
+		return errors.New("--apply-parallel cannot be negative")
+	}
+	return nil
+}
+
+// providers returns the provider modules with the operator's defaults applied.
+func (c *Config) providers() (*provider.Registry, error) {
+	if c.ProviderDefaults == "" {
+		return provider.Default(), nil
+	}
+	raw, err := os.ReadFile(c.ProviderDefaults)
+	if err != nil {
+		return nil, fmt.Errorf("--provider-defaults: %w", err)
+	}
+	var defaults map[string]json.RawMessage
+	if raw, err = yaml.YAMLToJSON(raw); err == nil {
+		err = json.Unmarshal(raw, &defaults)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("--provider-defaults: %s must map provider classes to providerConfig fields: %w", c.ProviderDefaults, err)
+	}
+	r, err := provider.WithDefaults(defaults)
+	if err != nil {
+		return nil, fmt.Errorf("--provider-defaults: %s: %w", c.ProviderDefaults, err)
+	}
+	return r, nil
+}
+
+// certificate returns the configured serving certificate, or else a self-signed one.
+func (c *Config) certificate(logger *slog.Logger) (*pki.ServingCert, error) {
+	if c.TLSCert != "" {
+		return pki.LoadServingCert(c.TLSCert, c.TLSKey, logger)
+	}
+	hosts := []string{"localhost", "127.0.0.1", "::1"}
+	if name, err := os.Hostname(); err == nil {
+		hosts = append(hosts, name)
+	}
+	if host, _, err := net.SplitHostPort(c.Listen); err == nil && host != "" && !slices.Contains(hosts, host) {
+		if ip := net.ParseIP(host); ip == nil || !ip.IsUnspecified() {
+			hosts = append(hosts, host)
+		}
+	}
+	return pki.SelfSignedServingCert(string(c.Data), hosts, logger, time.Now)
+}
+
+// DataDir is the path of a server's data directory.
+type DataDir string
+
+const databaseName = "freehold.db"
+
+// Join returns the path of name in the directory.
+func (d DataDir) Join(name string) string { return filepath.Join(string(d), name) }
+
+func (d DataDir) database() string { return d.Join(databaseName) }
+func (d DataDir) rootKey() string  { return d.Join("root.key") }
+func (d DataDir) runs() string     { return d.Join("tofu") }
+
+func (d DataDir) requireDatabase() error {
+	if _, err := os.Stat(d.database()); err != nil {
+		return fmt.Errorf("no server database in %s; check --data: %w", d, err)
+	}
+	return nil
+}

@@ -1,0 +1,54 @@
+package server
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"freehold.dev/freehold/internal/agent/engine/lint"
+	"freehold.dev/freehold/internal/hub/agentapi"
+	hubapi "freehold.dev/freehold/internal/hub/api"
+	hubcontroller "freehold.dev/freehold/internal/hub/controller"
+	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/hub/presence"
+	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/rest"
+)
+
+// hubPlane holds the components that manage streams.
+type hubPlane struct {
+	ledger   *ledger.Ledger
+	presence *presence.Registry
+}
+
+func (s *Server) buildHub(context.Context) error {
+	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
+	controllers, err := hubcontroller.New(hubcontroller.Config{
+		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Logger: s.Logger, Registry: s.metrics,
+	})
+	if err != nil {
+		return err
+	}
+	s.workers = append(s.workers, controllers.Run)
+	return controllers.Add(s.controllers)
+}
+
+// serveHub registers the Hub's operator API, which extends config, and its agent API.
+func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, error) {
+	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
+	hubapi.Register(operators, hubapi.Config{
+		Store: s.Store, Ledger: s.hub.ledger, Linter: lint.New(), Live: s.hub.presence, Sealer: s.rootKey,
+		Caller: func(ctx context.Context) hubapi.Caller {
+			c := identity.FromContext(ctx)
+			return hubapi.Caller{User: c.User, Admin: c.Role.Allows(identity.RoleAdmin)}
+		},
+	})
+	agents, err := agentapi.New(mux, agentapi.Config{
+		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
+		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Registry: s.metrics, Audit: s.audit.Record,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return []*rest.API{operators, agents}, nil
+}

@@ -1,0 +1,40 @@
+package server
+
+import (
+	"slices"
+
+	"freehold.dev/freehold/internal/cloud"
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
+	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// resources returns the server's resource kinds, parents first. A line here gives a kind its
+// storage, routes, discovery entry, audit records and events.
+//
+// It is first called before the server's components exist, so definitions may use their
+// dependencies only in hooks.
+func (s *Server) resources() resource.Registry {
+	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers}
+	return append(resource.Registry{
+		cloudapi.Tenants(rules),
+		cloudapi.NodeGroups(rules),
+		cloudapi.ConfigPatches(rules),
+		cloudapi.Machines(rules),
+		cloudapi.Providers(),
+		applyapi.Applies(),
+		s.Identity.Users(),
+		s.Identity.Tokens(),
+	}, s.config.Hooks.Resources...)
+}
+
+// storeKinds returns every kind in the server's store.
+func (s *Server) storeKinds() []store.Kind {
+	return slices.Concat(s.resources().StoreKinds(), hub.Kinds(), []store.Kind{identity.Sessions.Kind})
+}
+
+// kinds returns the stored kinds for maintenance commands, which run without a server.
+func kinds() []store.Kind { return new(Server).storeKinds() }

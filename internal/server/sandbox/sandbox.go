@@ -1,0 +1,185 @@
+// Package sandbox runs a server together with simulated machines and a local stream node.
+package sandbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	identityv1 "freehold.dev/freehold/api/identity"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/server"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+// The sandbox issues its own API token, so that its user does not have to log in.
+const (
+	devContext  = "dev"
+	devToken    = "freehold-dev"
+	devUser     = "admin"
+	devTokenTTL = 30 * 24 * time.Hour
+)
+
+// Config configures a sandbox. The koanf tags are the names of the flags of "freehold dev".
+type Config struct {
+	Server        server.Config `koanf:",squash"`
+	Machines      int           `koanf:"machines"`
+	MachineTiming string        `koanf:"machine-timing"`
+}
+
+type sandbox struct {
+	*server.Server
+	config server.Config
+}
+
+// Run runs a sandbox until ctx is canceled. It saves the client context "dev", then writes the
+// ready line to out.
+func Run(ctx context.Context, c Config, out io.Writer) error {
+	if c.Machines < 0 || c.Machines > 500 {
+		return errors.New("--machines must be between 0 and 500")
+	}
+	if err := c.Server.Validate(); err != nil {
+		return err
+	}
+	c.Server.PlainHTTP, c.Server.TLSCert, c.Server.TLSKey = true, "", ""
+	if c.Server.ChangeSettle == 0 && c.Machines > 0 {
+		c.Server.ChangeSettle = time.Second // Simulated machines react immediately.
+	}
+	sim, err := startMachines(c)
+	if err != nil {
+		return err
+	}
+	defer sim.Close()
+	return server.Run(ctx, c.Server, func(ctx context.Context, running *server.Server) error {
+		s := &sandbox{Server: running, config: c.Server}
+		token, err := s.register(ctx, sim)
+		if err != nil {
+			return err
+		}
+		if err := s.PrintReady(out, fmt.Sprintf("machines=%d", len(sim.Machines())), "node="+localNode); err != nil {
+			return err
+		}
+		return s.runLocalNode(ctx, token)
+	})
+}
+
+// DefaultDataDir returns the sandbox's directory under XDG_DATA_HOME.
+func DefaultDataDir() string {
+	base := os.Getenv("XDG_DATA_HOME")
+	if base == "" {
+		home, err := os.UserHomeDir()
+		if err != nil {
+			return "freehold-dev"
+		}
+		base = filepath.Join(home, ".local", "share")
+	}
+	return filepath.Join(base, "freehold-dev")
+}
+
+// startMachines starts the existing simulated machines and adds more, up to c.Machines.
+func startMachines(c Config) (*talosim.Sim, error) {
+	timing, err := talosim.ParseTiming(c.MachineTiming)
+	if err != nil {
+		return nil, fmt.Errorf("--machine-timing: %w", err)
+	}
+	logger, err := settings.Logger(c.Server.LogLevel)
+	if err != nil {
+		return nil, err
+	}
+	sim, err := talosim.New(talosim.Options{Dir: c.Server.Data.Join("machines"), Logger: logger, Timing: timing})
+	if err != nil {
+		return nil, fmt.Errorf("start simulated machines: %w\n  if another sandbox is using %s, stop it or choose another --data", err, c.Server.Data)
+	}
+	addresses, err := talosim.FreeAddresses(max(0, c.Machines-len(sim.Machines())))
+	for _, address := range addresses {
+		if err == nil {
+			_, err = sim.Add(talosim.MachineSpec{Address: address})
+		}
+	}
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("add a simulated machine: %w", err), sim.Close())
+	}
+	return sim, nil
+}
+
+// register registers the machines and the local node, and saves the client's context. It returns
+// the node's enrollment token.
+func (s *sandbox) register(ctx context.Context, sim *talosim.Sim) (enrollmentToken string, err error) {
+	path, err := config.Path(os.Getenv)
+	if err != nil {
+		return "", err
+	}
+	token := s.savedToken(ctx, path)
+	if token == "" {
+		if token, err = s.newToken(ctx); err != nil {
+			return "", err
+		}
+	}
+	c, err := s.newClient(token)
+	if err != nil {
+		return "", err
+	}
+	for _, m := range sim.Machines() {
+		machine := &cloudv1.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: m.Address().String()}}
+		machine.Metadata.Labels = map[string]string{"freehold.dev/sandbox": "true"}
+		if _, err := client.Machines(c).Create(ctx, machine); err != nil && !client.IsConflict(err) {
+			return "", fmt.Errorf("register the simulated machine %s: %w", m.Address(), err)
+		}
+	}
+	if enrollmentToken, err = registerLocalNode(ctx, c.Hub()); err != nil {
+		return "", err
+	}
+	return enrollmentToken, config.Save(path, config.Context{Name: devContext, Server: strings.TrimSuffix(s.URL, "/"), User: devUser, Token: token})
+}
+
+// savedToken returns the token of the saved context, or "" if it is invalid or expires soon.
+// Reusing it lets running commands continue across a restart of the sandbox.
+func (s *sandbox) savedToken(ctx context.Context, path string) string {
+	saved, err := config.Load(path)
+	if err != nil {
+		return ""
+	}
+	x, ok := saved.Get(devContext)
+	if !ok || x.Token == "" {
+		return ""
+	}
+	c, err := s.newClient(x.Token)
+	if err != nil {
+		return ""
+	}
+	who, err := c.Whoami(ctx)
+	if err != nil || who.User != devUser || who.Token != devToken || time.Until(who.ExpiresAt) < devTokenTTL/2 {
+		return ""
+	}
+	return x.Token
+}
+
+// newToken replaces the sandbox's API token.
+func (s *sandbox) newToken(ctx context.Context) (string, error) {
+	if err := s.Identity.RevokeToken(ctx, devUser, devToken); err != nil && !errors.Is(err, store.ErrNotFound) {
+		return "", err
+	}
+	created, err := s.Identity.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: devUser}}, identityv1.APIToken{
+		Metadata: meta.Metadata{Name: devToken},
+		Spec:     identityv1.APITokenSpec{ExpiresAt: new(time.Now().Add(devTokenTTL))},
+	})
+	if errors.Is(err, store.ErrNotFound) {
+		return "", fmt.Errorf("the sandbox requires the user %q, which was deleted; create it again or choose another --data", devUser)
+	}
+	return created.Token, err
+}
+
+func (s *sandbox) newClient(token string) (*client.Client, error) {
+	return client.New(client.Config{Server: s.URL, Token: token, UserAgent: "freehold-dev/" + s.config.Version})
+}

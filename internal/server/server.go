@@ -1,0 +1,194 @@
+// Package server assembles the Freehold server from the kernel and the planes, and implements the
+// maintenance operations on its data directory.
+package server
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"golang.org/x/sync/errgroup"
+
+	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/system"
+)
+
+// Server is a running server. [Run] passes it to its ready callback.
+type Server struct {
+	// URL is the base URL of the API.
+	URL      string
+	Logger   *slog.Logger
+	Store    store.Store
+	Identity *identity.Service
+	// API is the operator API.
+	API *rest.API
+
+	config      Config
+	rootKey     *secrets.Root
+	metrics     *prometheus.Registry
+	health      *system.Health
+	audit       *audit.Recorder
+	controllers *reconcile.Manager
+	cloud       cloudPlane
+	hub         hubPlane
+	handler     http.Handler
+
+	tls               *tls.Config // nil for plain HTTP
+	fingerprint       string
+	generatedPassword string
+
+	workers []func(context.Context) error
+	closers []func() error
+}
+
+// Run starts a server, calls ready once it accepts requests, and serves until ctx is canceled or a
+// component fails. ready may block until its context is canceled; an error from it stops the
+// server. Requests and controllers stop first, then OpenTofu runs, then the store.
+func Run(ctx context.Context, config Config, ready func(context.Context, *Server) error) (err error) {
+	if err := config.Validate(); err != nil {
+		return err
+	}
+	s := &Server{config: config}
+	defer func() {
+		for _, closer := range slices.Backward(s.closers) {
+			err = errors.Join(err, closer())
+		}
+	}()
+	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildEvents, s.buildAPI} {
+		if err := build(ctx); err != nil {
+			return err
+		}
+	}
+
+	listen := config.Hooks.Listen
+	if listen == nil {
+		listen = net.Listen
+	}
+	listener, err := listen("tcp", config.Listen)
+	if err != nil {
+		return fmt.Errorf("%w; choose another address with --listen or FREEHOLD_LISTEN", err)
+	}
+	s.URL = baseURL(listener.Addr(), s.tls != nil)
+	// This comes last because a generated password is printed only once, by a server that starts.
+	if s.generatedPassword, err = s.Identity.Bootstrap(ctx, config.AdminPassword); err != nil {
+		return errors.Join(err, listener.Close())
+	}
+
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error {
+		return rest.Serve(ctx, listener, s.handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls})
+	})
+	for _, worker := range s.workers {
+		group.Go(func() error { return worker(ctx) })
+	}
+	group.Go(func() error { return ready(ctx, s) })
+	return group.Wait()
+}
+
+// PrintReady writes the line that scripts wait for, with extra key=value fields.
+func (s *Server) PrintReady(out io.Writer, extra ...string) error {
+	fields := append([]string{"freehold ready", "api=" + s.URL, "data=" + string(s.config.Data)}, extra...)
+	if s.fingerprint != "" {
+		fields = append(fields, "fingerprint="+s.fingerprint)
+	}
+	if s.generatedPassword != "" {
+		fields = append(fields, "user=admin", "password="+s.generatedPassword+" (not shown again)")
+	}
+	_, err := fmt.Fprintln(out, strings.Join(fields, "  "))
+	return err
+}
+
+// buildKernel creates the components that all planes use.
+func (s *Server) buildKernel(ctx context.Context) (err error) {
+	if s.Logger, err = settings.Logger(s.config.LogLevel); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(string(s.config.Data), 0o700); err != nil {
+		return fmt.Errorf("create data directory: %w", err)
+	}
+	s.health = system.NewHealth(s.Logger, time.Now)
+	if !s.config.PlainHTTP {
+		certificate, err := s.config.certificate(s.Logger)
+		if err != nil {
+			return err
+		}
+		s.tls, s.fingerprint = certificate.Config(), certificate.Fingerprint()
+		s.addHealthCheck("certificate", certificate.Health)
+	}
+
+	s.Store, err = sqlite.Open(ctx, s.config.Data.database(), sqlite.Options{Kinds: s.storeKinds(), Logger: s.Logger})
+	if err != nil {
+		return err
+	}
+	s.onClose(s.Store.Close)
+	s.health.Add(system.Checker{Name: "store", Required: true, Writes: true, Check: s.checkStore})
+	if s.rootKey, err = secrets.Open(ctx, s.Store, s.config.Data.rootKey()); err != nil {
+		return err
+	}
+	s.Identity, err = identity.New(identity.Config{
+		Store: audited(s.Store), Logger: s.Logger, BcryptCost: s.config.Hooks.BcryptCost,
+		SigningKey: s.rootKey.Key("freehold identity signing key"),
+	})
+	if err != nil {
+		return err
+	}
+
+	s.metrics = prometheus.NewRegistry()
+	s.metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	s.controllers = reconcile.New(s.Store, s.Logger, s.metrics)
+	s.addHealthCheck("controllers", s.controllers.Health)
+	s.audit = audit.NewRecorder(s.Store, s.Logger, time.Now)
+	s.workers = append(s.workers, s.health.Run, s.Identity.Run, s.controllers.Run, s.audit.Run)
+	return nil
+}
+
+// onClose registers f to be called after the workers stop, in reverse order of registration.
+func (s *Server) onClose(f func() error) { s.closers = append(s.closers, f) }
+
+// addHealthCheck adds a component to the status endpoint. Its failure does not affect readiness.
+func (s *Server) addHealthCheck(name string, check func() (string, error)) {
+	s.health.Add(system.Checker{Name: name, Check: func(context.Context) (string, error) { return check() }})
+}
+
+// checkStore verifies that the store is writable.
+func (s *Server) checkStore(ctx context.Context) (string, error) {
+	return "", s.Store.Update(ctx, func(tx store.Tx) error {
+		if err := tx.PutBlob("system/readiness", []byte("probe")); err != nil {
+			return err
+		}
+		return tx.DeleteBlob("system/readiness")
+	})
+}
+
+func baseURL(addr net.Addr, secure bool) string {
+	host, port, err := net.SplitHostPort(addr.String())
+	if err != nil {
+		return addr.String()
+	}
+	if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
+		host = "127.0.0.1"
+	}
+	scheme := "http"
+	if secure {
+		scheme = "https"
+	}
+	return scheme + "://" + net.JoinHostPort(host, port)
+}

@@ -1,0 +1,130 @@
+package services
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// postgresDir returns the directory of the PostgreSQL binaries.
+func postgresDir(t testing.TB) string {
+	t.Helper()
+	dir := os.Getenv("FREEHOLD_POSTGRES")
+	if dir == "" {
+		found, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
+		if len(found) > 0 {
+			dir = found[len(found)-1]
+		} else if path, err := exec.LookPath("initdb"); err == nil {
+			dir = filepath.Dir(path)
+		}
+	}
+	if _, err := os.Stat(filepath.Join(dir, "initdb")); dir == "" || err != nil {
+		t.Fatal("initdb not found: install PostgreSQL, or set FREEHOLD_POSTGRES to the directory of its binaries")
+	}
+	return dir
+}
+
+// Database is a PostgreSQL server.
+type Database struct {
+	// DSN connects over a Unix socket.
+	DSN     string
+	t       testing.TB
+	command func() *exec.Cmd
+	running *exec.Cmd
+}
+
+// Postgres runs a server until the test ends. If the test runs as root, the server runs as another
+// user, as PostgreSQL requires.
+func Postgres(t testing.TB) *Database {
+	t.Helper()
+	binDir := postgresDir(t)
+	dir, err := os.MkdirTemp("", "fh-pg-")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	data := filepath.Join(dir, "data")
+	var attr *syscall.SysProcAttr
+	if os.Getuid() == 0 {
+		const nobody = 65534
+		attr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
+		if err := os.Chown(dir, nobody, nobody); err != nil {
+			t.Fatal(err)
+		}
+	}
+	run := func(binary string, args ...string) *exec.Cmd {
+		c := exec.CommandContext(context.Background(), filepath.Join(binDir, binary), args...)
+		c.Dir, c.SysProcAttr = dir, attr
+		c.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "HOME=" + dir}
+		return c
+	}
+	if out, err := run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8").CombinedOutput(); err != nil {
+		t.Fatalf("initdb: %v\n%s", err, out)
+	}
+	db := &Database{t: t, DSN: "host=" + dir + " user=freehold dbname=postgres", command: func() *exec.Cmd {
+		return run("postgres", "-D", data, "-k", dir, "-c", "listen_addresses=", "-c", "fsync=off", "-c", "shared_buffers=16MB")
+	}}
+	db.Start()
+	t.Cleanup(db.Stop)
+	return db
+}
+
+// Start restarts the server after Stop, with the same data.
+func (db *Database) Start() {
+	db.t.Helper()
+	db.running = db.command()
+	if err := db.running.Start(); err != nil {
+		db.t.Fatal(err)
+	}
+	wait.NoError(db.t, "PostgreSQL accepts connections", func() error {
+		c, err := pgx.Connect(db.t.Context(), db.DSN)
+		if err != nil {
+			return err
+		}
+		return c.Close(db.t.Context())
+	})
+}
+
+// Stop stops the server, terminating all sessions.
+func (db *Database) Stop() {
+	if db.running == nil {
+		return
+	}
+	_ = db.running.Process.Signal(syscall.SIGINT)
+	_ = db.running.Wait()
+	db.running = nil
+}
+
+// Exec runs a statement.
+func (db *Database) Exec(statement string, args ...any) {
+	db.t.Helper()
+	c, err := pgx.Connect(db.t.Context(), db.DSN)
+	if err != nil {
+		db.t.Fatal(err)
+	}
+	defer c.Close(db.t.Context())
+	if _, err := c.Exec(db.t.Context(), statement, args...); err != nil {
+		db.t.Fatal(err)
+	}
+}
+
+// Count returns the integer result of query.
+func (db *Database) Count(query string) (n int) {
+	db.t.Helper()
+	c, err := pgx.Connect(db.t.Context(), db.DSN)
+	if err != nil {
+		db.t.Fatal(err)
+	}
+	defer c.Close(db.t.Context())
+	if err := c.QueryRow(db.t.Context(), query).Scan(&n); err != nil {
+		db.t.Fatal(err)
+	}
+	return n
+}

@@ -1,0 +1,21 @@
+//go:build integration
+
+package test
+
+import (
+	"os"
+	"os/exec"
+	"testing"
+)
+
+func TestClientBuildsForOtherSystems(t *testing.T) {
+	for system, arch := range map[string]string{"darwin": "arm64", "windows": "amd64"} {
+		t.Run(system, func(t *testing.T) {
+			cmd := exec.CommandContext(t.Context(), "go", "build", "../cmd/freehold", "../client/...")
+			cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+system, "GOARCH="+arch)
+			if out, err := cmd.CombinedOutput(); err != nil {
+				t.Fatalf("go build: %v\n%s", err, out)
+			}
+		})
+	}
+}
