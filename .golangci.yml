@@ -57,6 +57,7 @@ linters:
             - freehold.dev/freehold/api
             - freehold.dev/freehold/client
             - freehold.dev/freehold/internal/cli
+            - freehold.dev/freehold/internal/kernel/fspath
         kernel:
           files: ["**/internal/kernel/**", "!$test"]
           list-mode: lax
@@ -122,6 +123,8 @@ linters:
           msg: wait on a condition with a deadline
         - pattern: ^synctest\.Test$
           msg: use bubble.Test, which avoids a crash in the race detector
+        - pattern: ^filepath\.(Abs|Glob)$
+          msg: use fspath, which handles symbolic links and pattern characters
         - pattern: ^fmt\.Print(|f|ln)$
           msg: write to an injected writer, or log with slog
     misspell:
@@ -152,6 +155,9 @@ linters:
       # "Problem" is the term of RFC 9457.
       - path: internal/kernel/rest/problem\.go
         linters: [errname]
+      - path: (_test\.go$|test/|testkit/|^tools/)
+        linters: [forbidigo]
+        text: use fspath
       - path: _test\.go
         linters: [noctx, errcheck, bodyclose, usestdlibvars]
 formatters:

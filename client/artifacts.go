@@ -8,7 +8,8 @@ import (
 
 // ArtifactOptions configures a kubeconfig or talosconfig.
 type ArtifactOptions struct {
-	// TTL is the lifetime of the client certificate. Zero selects the server's default of 24 hours.
+	// TTL is the lifetime of the client certificate. Zero selects the server's default: 24 hours,
+	// or its limit if that is shorter.
 	TTL time.Duration
 }
 

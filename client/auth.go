@@ -25,7 +25,14 @@ func (c *Client) Whoami(ctx context.Context) (*identityv1.Identity, error) {
 	return fetch[identityv1.Identity](ctx, c, api+"/auth/whoami", nil)
 }
 
-// CreateToken creates an API token for user. The server returns the secret only once.
+// ChangePassword sets the authenticated user's password, and ends the user's other sessions. If
+// current is wrong, the error satisfies [IsForbidden].
+func (c *Client) ChangePassword(ctx context.Context, current, password string) error {
+	in := identityv1.PasswordChange{CurrentPassword: current, NewPassword: password}
+	return c.do(ctx, request{method: http.MethodPost, path: api + "/auth/password", body: in}, nil)
+}
+
+// CreateToken creates an API token for user, as in [Tokens]. The server returns the secret only once.
 func (c *Client) CreateToken(ctx context.Context, user string, in *identityv1.APIToken) (*identityv1.CreatedToken, error) {
 	return call[identityv1.CreatedToken](ctx, c, request{method: http.MethodPost, path: Tokens(c, user).path, body: writable(in)})
 }

@@ -65,7 +65,15 @@ func Users(c *Client) Collection[identityv1.UserSpec, identityv1.UserStatus] {
 	return Collection[identityv1.UserSpec, identityv1.UserStatus]{c: c, path: api + "/users"}
 }
 
-// Tokens returns the collection of a user's API tokens. Use [Client.CreateToken] to create one.
+// OwnTokensPath is the path of the authenticated user's API tokens. It cannot be watched.
+const OwnTokensPath = api + "/auth/tokens"
+
+// Tokens returns the collection of a user's API tokens, which requires the admin role. An empty user
+// selects [OwnTokensPath], which any role can access. Use [Client.CreateToken] to create a token.
 func Tokens(c *Client, user string) Collection[identityv1.APITokenSpec, identityv1.APITokenStatus] {
-	return Collection[identityv1.APITokenSpec, identityv1.APITokenStatus]{c: c, path: api + "/users/" + url.PathEscape(user) + "/tokens"}
+	path := OwnTokensPath
+	if user != "" {
+		path = api + "/users/" + url.PathEscape(user) + "/tokens"
+	}
+	return Collection[identityv1.APITokenSpec, identityv1.APITokenStatus]{c: c, path: path}
 }

@@ -37,6 +37,11 @@ func launch(t *testing.T, env []string, name string, args ...string) (p *process
 	t.Helper()
 	cmd := exec.Command(filepath.Join(bin, name), args...)
 	cmd.Env = append(os.Environ(), env...)
+	return launchCommand(t, cmd)
+}
+
+func launchCommand(t *testing.T, cmd *exec.Cmd) (p *process, first <-chan string) {
+	t.Helper()
 	p = &process{t: t, cmd: cmd, log: &lockedBuffer{}, done: make(chan struct{})}
 	cmd.Stderr = p.log
 	stdout, err := cmd.StdoutPipe()
@@ -58,7 +63,7 @@ func launch(t *testing.T, env []string, name string, args ...string) (p *process
 	t.Cleanup(func() {
 		p.kill()
 		if t.Failed() {
-			t.Logf("%s %s wrote:\n%s", name, strings.Join(args, " "), tail(p.log.String(), 12000))
+			t.Logf("%s wrote:\n%s", cmd, tail(p.log.String(), 12000))
 		}
 	})
 	return p, line
@@ -140,6 +145,12 @@ func (p *server) boot(t *testing.T) {
 	args := append([]string{"server", "--data", p.dir, "--listen", "127.0.0.1:0", "--apply-debounce", "100ms", "--change-settle", "1s"}, p.args...)
 	env := append([]string{"FREEHOLD_ADMIN_PASSWORD=" + adminPassword, "XDG_CONFIG_HOME=" + filepath.Join(p.dir, "config")}, p.env...)
 	p.process = start(t, env, "freehold", args...)
+	p.connect(t)
+}
+
+// connect reads the ready line and logs in.
+func (p *server) connect(t *testing.T) {
+	t.Helper()
 	for field := range strings.FieldsSeq(p.line) {
 		if url, ok := strings.CutPrefix(field, "api="); ok {
 			p.url = url

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|versitygw|openstack|qemu|guest
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest
 # Three of these are directories: postgres (the server binaries), guest (the test guest's image) and
 # openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
@@ -149,6 +149,11 @@ openstack)
 	[ -e "$place/terraform-provider-openstack_v$version" ] || ln -f "$bin" "$place/terraform-provider-openstack_v$version"
 	echo "$mirror"
 	;;
+nginx)
+	export PATH="$PATH:/usr/sbin"
+	command -v nginx >/dev/null || install nginx nginx-light
+	command -v nginx
+	;;
 qemu)
 	qemu
 	;;
@@ -157,7 +162,7 @@ guest)
 	guest
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|versitygw|openstack|qemu|guest" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest" >&2
 	exit 2
 	;;
 esac

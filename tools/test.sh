@@ -69,7 +69,7 @@ prepare() {
 			[ "$(id -u)" = 0 ] || die "$package needs root; run as root, or select other packages with PKG"
 			need guest versitygw
 			;;
-		./test) need tofu kubectl postgres openstack ;;
+		./test) need tofu kubectl postgres nginx openstack ;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/talosim) need kubectl talosctl ;;

@@ -72,10 +72,14 @@ const (
 	ConditionDrifted = "Drifted"
 )
 
+// Redacted replaces config patches and Helm values for users with the view role. In an update, it
+// keeps the stored value.
+const Redacted = "[redacted]"
+
 // InlinePatch is a Talos config patch embedded in a tenant or node group.
 type InlinePatch struct {
 	Name  string `json:"name" doc:"A DNS-1123 label that is unique in the list."`
-	Patch string `json:"patch" doc:"YAML or JSON: partial Talos documents (strategic merge), or a list of JSON6902 operations."`
+	Patch string `json:"patch" doc:"YAML or JSON: partial Talos documents (strategic merge), or a list of JSON6902 operations. Redacted for the view role."`
 }
 
 // MachineCounts counts the machines of a tenant or node group.

@@ -29,7 +29,7 @@ type Plugins struct {
 type CNI struct {
 	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel."`
 	Version string `json:"version,omitempty" doc:"The Cilium version. Only for type cilium."`
-	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium."`
+	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
 }
 
 // CSI selects the storage plugin: none (default) or local-path.

@@ -41,5 +41,6 @@ const (
 	CodeRateLimited           = "rate_limited"
 	CodeRepositoryUnavailable = "repository_unavailable"
 	CodeNodeUnavailable       = "node_unavailable"
+	CodeLinterUnavailable     = "linter_unavailable"
 	CodeInternal              = "internal"
 )

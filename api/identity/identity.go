@@ -55,6 +55,12 @@ type Credentials struct {
 	Password string `json:"password"`
 }
 
+// PasswordChange changes the password of the authenticated user.
+type PasswordChange struct {
+	CurrentPassword string `json:"currentPassword" required:"true"`
+	NewPassword     string `json:"newPassword" required:"true" doc:"At most 72 bytes."`
+}
+
 // Session is the response to a login.
 type Session struct {
 	Token     string    `json:"token"`

@@ -11,6 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"freehold.dev/freehold/internal/agent"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/settings"
 )
 
 // tokenVariable keeps the enrollment token off the command line, which other users can see.
@@ -34,7 +36,7 @@ Stop any agent that uses the same data directory first.`,
 	f.String("server", "", "base URL of the Freehold server")
 	f.String("node", "", "ID of the node")
 	f.String("token", "", "enrollment token, or - to read it from standard input; default: $"+tokenVariable)
-	f.String("certificate-authority", "", "PEM file of CAs to trust for the server certificate")
+	settings.PathFlag(f, "certificate-authority", "PEM file of CAs to trust for the server certificate")
 	f.String("fingerprint", "", "SHA-256 fingerprint of the server certificate, to trust instead of a CA")
 	f.StringToString("labels", nil, "node labels, as KEY=VALUE")
 	return cmd
@@ -62,7 +64,7 @@ func enroll(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %s is enrolled at %s; start it with: freehold-agent run --data %s\n", id.NodeID, id.Server, c.Data)
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %s is enrolled at %s; start it with: freehold-agent run --data %s\n", id.NodeID, id.Server, fspath.Quote(c.Data))
 	return err
 }
 

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
@@ -22,5 +23,13 @@ func streamHostCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "stream-host", Hidden: true, DisableFlagParsing: true,
 		Run: func(*cobra.Command, []string) { os.Exit(benthos.Host()) },
+	}
+}
+
+// lintCommand validates one config.
+func lintCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: lint.Subcommand, Hidden: true, DisableFlagParsing: true,
+		Run: func(_ *cobra.Command, args []string) { os.Exit(lint.Main(args)) },
 	}
 }

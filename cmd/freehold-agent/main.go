@@ -15,12 +15,15 @@ import (
 
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/agent/engine/process"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/settings"
 )
 
 // version is set by the linker.
 var version = "unknown"
 
 func main() {
+	fspath.InitProcess(fspath.InheritUmask)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := rootCommand().ExecuteContext(ctx); err != nil {
@@ -33,10 +36,15 @@ func rootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use: "freehold-agent", Short: "Run Freehold streams on this node", Version: version,
 		SilenceErrors: true, SilenceUsage: true,
-		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return fromEnvironment(cmd.Flags()) },
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			if err := fromEnvironment(cmd.Flags()); err != nil {
+				return err
+			}
+			return settings.ResolvePaths(cmd.Flags())
+		},
 	}
 	root.SetVersionTemplate("freehold-agent {{.Version}}\n")
-	root.AddCommand(enrollCommand(), runCommand(), statusCommand(), versionCommand(), superviseCommand(), streamHostCommand())
+	root.AddCommand(enrollCommand(), runCommand(), statusCommand(), versionCommand(), superviseCommand(), streamHostCommand(), lintCommand())
 	return root
 }
 
@@ -56,7 +64,7 @@ func fromEnvironment(f *pflag.FlagSet) (err error) {
 }
 
 func dataFlag(cmd *cobra.Command) {
-	cmd.Flags().String("data", "/var/lib/freehold-agent", "data directory; contains the node's credentials")
+	settings.DataDirFlag(cmd.Flags(), "data", "/var/lib/freehold-agent", "data directory; contains the node's credentials")
 }
 
 // config returns the agent configuration shared by all commands.
@@ -90,11 +98,16 @@ Logs are written to standard error as JSON.`,
 				return fmt.Errorf("--log-level: %w", err)
 			}
 			c.Logger = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: c.LogLevel}))
+			c.DisableProcessEngine, _ = cmd.Flags().GetBool("disable-process-engine")
+			if c.DisableProcessEngine && os.Geteuid() == 0 {
+				c.Logger.Warn("pipelines can write any file as root, which defeats --disable-process-engine; run the agent as another user")
+			}
 			return agent.Run(cmd.Context(), c)
 		},
 	}
 	dataFlag(cmd)
 	cmd.Flags().String("log-level", "info", "debug, info, warn or error; the node configuration overrides it")
+	cmd.Flags().Bool("disable-process-engine", false, "reject process streams, and pipelines that run commands; the server cannot override it")
 	return cmd
 }
 

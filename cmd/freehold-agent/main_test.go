@@ -22,6 +22,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/hubtest"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -38,6 +39,8 @@ func TestMain(m *testing.M) {
 			syscall.Exit(supervise.Main())
 		case os.Args[1] == "stream-host":
 			syscall.Exit(benthos.Host())
+		case os.Args[1] == lint.Subcommand:
+			syscall.Exit(lint.Main(os.Args[2:]))
 		case rootHas(os.Args[1]):
 			main()
 			return

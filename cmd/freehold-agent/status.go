@@ -47,6 +47,9 @@ func printStatus(out io.Writer, s *agent.Status) error {
 	line("NODE\t%s", s.NodeID)
 	line("AGENT\t%s", describeAgent(s))
 	line("HUB\t%s", describeHub(s))
+	if s.Running {
+		line("CAPABILITIES\t%s", strings.Join(s.Capabilities, ", "))
+	}
 	if s.Problem != "" {
 		line("PROBLEM\t%s", s.Problem)
 	}

@@ -12,12 +12,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"freehold.dev/freehold/internal/cli"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // version is set by the linker.
 var version = "unknown"
 
 func main() {
+	fspath.InitProcess(fspath.PrivateUmask)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	os.Exit(cli.Run(ctx, rootCommand()))

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/server"
 )
@@ -69,7 +70,7 @@ Stop the original server first: otherwise both would manage the same machines.`,
 				return err
 			}
 			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s.\nStart the server: freehold server --data %s\n",
-				dir, manifest.CreatedAt.Local().Format(time.DateTime), dir)
+				dir, manifest.CreatedAt.Local().Format(time.DateTime), fspath.Quote(string(dir)))
 			return err
 		},
 	}
@@ -88,7 +89,7 @@ If an administrator can still log in, use "freehold set password" instead.`,
 		Example: `  freehold reset-password --data /var/lib/freehold`,
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			dir, err := loadDataDir(cmd)
+			config, err := loadMaintenanceConfig(cmd)
 			if err != nil {
 				return err
 			}
@@ -96,7 +97,7 @@ If an administrator can still log in, use "freehold set password" instead.`,
 			if len(args) > 0 {
 				user = args[0]
 			}
-			password, err := server.ResetPassword(cmd.Context(), dir, user)
+			password, err := server.ResetPassword(cmd.Context(), config.Data, user)
 			if err != nil {
 				return err
 			}
@@ -104,7 +105,7 @@ If an administrator can still log in, use "freehold set password" instead.`,
 			return err
 		},
 	}
-	cmd.Flags().String("data", defaultDataDir, "the server's data directory")
+	settings.DataDirFlag(cmd.Flags(), "data", defaultDataDir, "the server's data directory")
 	return cmd
 }
 
@@ -115,27 +116,26 @@ func oneFile(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-func loadDataDir(cmd *cobra.Command) (server.DataDir, error) {
-	var config server.Config
-	if err := settings.Load(cmd, envPrefix, &config); err != nil {
-		return "", err
+type maintenanceConfig struct {
+	Data           server.DataDir `koanf:"data"`
+	PassphraseFile string         `koanf:"passphrase-file"`
+}
+
+func loadMaintenanceConfig(cmd *cobra.Command) (config maintenanceConfig, err error) {
+	if err = settings.Load(cmd, envPrefix, &config); err == nil && config.Data == "" {
+		err = errors.New("--data is required")
 	}
-	if config.Data == "" {
-		return "", errors.New("--data is required")
-	}
-	return config.Data, nil
+	return config, err
 }
 
 func addBackupFlags(cmd *cobra.Command) {
-	cmd.Flags().String("data", defaultDataDir, "the server's data directory")
-	cmd.Flags().String("passphrase-file", "", "file containing the encryption passphrase, or - for standard input")
+	settings.DataDirFlag(cmd.Flags(), "data", defaultDataDir, "the server's data directory")
+	settings.PathFlag(cmd.Flags(), "passphrase-file", "file containing the encryption passphrase, or - for standard input")
 }
 
 func loadBackupFlags(cmd *cobra.Command) (dir server.DataDir, passphrase string, err error) {
-	if dir, err = loadDataDir(cmd); err != nil {
-		return "", "", err
-	}
-	path, err := cmd.Flags().GetString("passphrase-file")
+	config, err := loadMaintenanceConfig(cmd)
+	dir, path := config.Data, config.PassphraseFile
 	if err != nil || path == "" {
 		return dir, "", err
 	}

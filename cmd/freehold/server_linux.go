@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/settings"
@@ -30,6 +31,7 @@ func serverCommands() []*cobra.Command {
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
 		subprocess("stream-host", func(context.Context, []string) int { return benthos.Host() }),
+		subprocess(lint.Subcommand, func(_ context.Context, args []string) int { return lint.Main(args) }),
 	}
 }
 
@@ -54,7 +56,7 @@ ready, and logs JSON to standard error.
 
 The API uses HTTPS, with --tls-cert or else a self-signed certificate stored in the data directory.
 The ready line includes the key's fingerprint, which clients can pin. Use --plain-http only behind
-a TLS proxy on the same machine.
+a TLS proxy on the same machine, and name the proxy in --trusted-proxies.
 
 Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the --config file.`,
 		Example: `  freehold server --data /var/lib/freehold --listen :8080
@@ -72,10 +74,10 @@ Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the 
 	}
 	f := cmd.Flags()
 	addServerFlags(f, "info")
-	f.String("data", defaultDataDir, "data directory; it contains secrets")
+	settings.DataDirFlag(f, "data", defaultDataDir, "data directory; it contains secrets")
 	f.String("listen", ":8080", "API listen address")
-	f.String("tls-cert", "", "PEM certificate chain; reloaded when the file changes")
-	f.String("tls-key", "", "PEM private key for --tls-cert")
+	settings.PathFlag(f, "tls-cert", "PEM certificate chain; reloaded when the file changes")
+	settings.PathFlag(f, "tls-key", "PEM private key for --tls-cert")
 	f.Bool("plain-http", false, "serve without TLS, for use behind a TLS proxy")
 	return cmd
 }
@@ -102,7 +104,7 @@ another terminal. Use --log-level info to log each request and apply.`,
 	}
 	f := cmd.Flags()
 	addServerFlags(f, "warn")
-	f.String("data", sandbox.DefaultDataDir(), "data directory")
+	settings.DataDirFlag(f, "data", sandbox.DefaultDataDir(), "data directory")
 	f.String("listen", "127.0.0.1:8080", "API listen address")
 	f.Int("machines", 5, "minimum number of simulated machines")
 	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
@@ -111,18 +113,20 @@ another terminal. Use --log-level info to log each request and apply.`,
 
 // addServerFlags adds the flags that "server" and "dev" share.
 func addServerFlags(f *pflag.FlagSet, logLevel string) {
-	f.String("config", "", "YAML file of settings, keyed by flag name")
-	f.String("tofu", "", "path to OpenTofu 1.9 or later (default: the one on PATH, else the one that make built)")
-	f.String("provider-mirror", "", "directory of OpenTofu providers to use instead of the registry")
-	f.String("provider-defaults", "", "YAML file of providerConfig defaults, keyed by provider class")
+	f.StringSlice("trusted-proxies", nil, "addresses or CIDR prefixes of reverse proxies whose X-Forwarded-For names the client")
+	settings.PathFlag(f, "config", "YAML file of settings, keyed by flag name")
+	settings.PathFlag(f, "tofu", "path to OpenTofu 1.9 or later (default: the one on PATH, else the one that make built)")
+	settings.PathFlag(f, "provider-mirror", "directory of OpenTofu providers to use instead of the registry")
+	settings.PathFlag(f, "provider-defaults", "YAML file of providerConfig defaults, keyed by provider class")
 	f.Duration("apply-debounce", 2*time.Second, "delay between the last change to a tenant and its apply")
 	f.Duration("apply-deadline", 30*time.Minute, "maximum duration of an OpenTofu run")
 	f.Int("apply-parallel", 0, "maximum concurrent OpenTofu runs (default: twice the number of CPUs, at least 8)")
 	f.Duration("unreachable-after", time.Minute, "time after which a disconnected machine is considered unreachable")
 	f.Duration("change-settle", 0, "time an updated machine must stay healthy before the next is updated (default: 5s; 30s for Kubernetes control plane changes; 1s for simulated machines)")
+	f.Duration("max-kubeconfig-ttl", 0, "maximum lifetime of issued kubeconfigs and talosconfigs, which cannot be revoked (default: 8784h, one year)")
 	f.String("nats-listen", "127.0.0.1:4222", `listen address of the embedded NATS server for change events, or "off"`)
 	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")
-	f.String("nats-creds", "", "credentials file for --nats-url")
-	f.String("nats-ca", "", "PEM CA bundle for --nats-url")
+	settings.PathFlag(f, "nats-creds", "credentials file for --nats-url")
+	settings.PathFlag(f, "nats-ca", "PEM CA bundle for --nats-url")
 	f.String("log-level", logLevel, "debug, info, warn or error")
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/daemon"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/network/mesh"
@@ -21,7 +22,7 @@ var version = "unknown"
 
 func main() {
 	// QEMU runs unprivileged. A stricter inherited umask would lock it out of the VM directories.
-	syscall.Umask(0o022)
+	fspath.InitProcess(0o022)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := rootCommand().ExecuteContext(ctx); err != nil {

@@ -13,7 +13,10 @@ import (
 	"freehold.dev/freehold/internal/metal/daemon"
 )
 
-const defaultBaseDir = "/var/lib/freehold/metald"
+const (
+	envPrefix      = "METALD_"
+	defaultBaseDir = "/var/lib/freehold/metald"
+)
 
 func serveCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -72,7 +75,7 @@ One line is printed to standard output when the host is ready.`,
 	}
 	f := cmd.Flags()
 	commonFlags(f, "127.0.0.1")
-	f.String("data", "", "data directory (required)")
+	settings.DataDirFlag(f, "data", "", "data directory (required)")
 	f.String("name-prefix", "", "prefix for network device names (default: derived from --data)")
 	return cmd
 }
@@ -82,7 +85,7 @@ One line is printed to standard output when the host is ready.`,
 func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, _ []string) error {
 		var cfg daemon.Config
-		if err := settings.Load(cmd, "METALD_", &cfg); err != nil {
+		if err := settings.Load(cmd, envPrefix, &cfg); err != nil {
 			return err
 		}
 		cfg.Version = version
@@ -92,16 +95,16 @@ func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(
 
 func serveFlags(f *pflag.FlagSet) {
 	commonFlags(f, "")
-	f.String("base-dir", defaultBaseDir, "directory for the database, disks, images and snapshots")
-	f.String("tls-cert", "", "PEM file with the host certificate")
-	f.String("tls-key", "", "PEM file with the host's private key")
-	f.String("tls-ca", "", "PEM file with the regional CA certificate")
+	settings.DataDirFlag(f, "base-dir", defaultBaseDir, "directory for the database, disks, images and snapshots")
+	settings.PathFlag(f, "tls-cert", "PEM file with the host certificate")
+	settings.PathFlag(f, "tls-key", "PEM file with the host's private key")
+	settings.PathFlag(f, "tls-ca", "PEM file with the regional CA certificate")
 	f.String("atlas-name", "atlas", "required common name of the regional controller's client certificate")
 	f.String("name-prefix", "", "prefix for network device names, to run several daemons on one host: up to 8 characters of a-z and 0-9, ending with a letter")
 }
 
 func commonFlags(f *pflag.FlagSet, listenHost string) {
-	f.String("config", "", "YAML configuration file whose keys are flag names")
+	settings.PathFlag(f, "config", "YAML configuration file whose keys are flag names")
 	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
 	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
 	f.String("stream-listen", listenHost+":9002", "listen address for migration data (not used yet)")

@@ -5,21 +5,24 @@ import (
 	"errors"
 	"os"
 
+	"github.com/coder/websocket"
 	"github.com/spf13/cobra"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/console"
 	"freehold.dev/freehold/internal/metal/daemon"
 )
 
 func vmCommand() *cobra.Command {
-	var baseDir string
+	var cfg daemon.Config
 	list := &cobra.Command{
 		Use: "list", Short: "List virtual machines", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			records, err := daemon.ReadVMs(cmd.Context(), baseDir, "")
+			records, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, "")
 			if err != nil {
 				return err
 			}
@@ -29,7 +32,7 @@ func vmCommand() *cobra.Command {
 	describe := &cobra.Command{
 		Use: "describe ID", Short: "Print a virtual machine as the API returns it", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			records, err := daemon.ReadVMs(cmd.Context(), baseDir, args[0])
+			records, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0])
 			if err != nil {
 				return err
 			}
@@ -43,10 +46,12 @@ func vmCommand() *cobra.Command {
 		Use: "console ID", Short: "Attach to the serial console of a virtual machine", Args: cobra.ExactArgs(1),
 		Long: "Attach to the serial console of a virtual machine and show its recent output. Press Ctrl-] to detach.",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if _, err := daemon.ReadVMs(cmd.Context(), baseDir, args[0]); err != nil {
+			if _, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0]); err != nil {
 				return err
 			}
-			conn, err := metal.OpenLocalConsole(cmd.Context(), console.SocketPath(baseDir), args[0], metalv1.ConsoleTTY)
+			conn, err := fspath.Socket(console.SocketPath(cfg.BaseDir), func(address string) (*websocket.Conn, error) {
+				return metal.OpenLocalConsole(cmd.Context(), address, args[0], metalv1.ConsoleTTY)
+			})
 			if errors.Is(err, os.ErrNotExist) {
 				return errors.New("metald is not running; start it to use consoles")
 			}
@@ -60,8 +65,9 @@ func vmCommand() *cobra.Command {
 		Use: "vm", Short: "Inspect the virtual machines on this host",
 		Long: `Inspect the virtual machines on this host. These commands require root.
 "list" and "describe" read the database directly, so they work while metald is stopped.`,
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return settings.Load(cmd, envPrefix, &cfg) },
 	}
-	cmd.PersistentFlags().StringVar(&baseDir, "base-dir", defaultBaseDir, `data directory of the host (--data for "metald dev")`)
+	settings.DataDirFlag(cmd.PersistentFlags(), "base-dir", defaultBaseDir, `data directory of the host (--data for "metald dev")`)
 	cmd.AddCommand(list, describe, attach)
 	return cmd
 }

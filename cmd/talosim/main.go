@@ -18,10 +18,12 @@ import (
 	"syscall"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/talosim"
 )
 
 func main() {
+	fspath.InitProcess(fspath.PrivateUmask)
 	if err := run(os.Args[1:]); err != nil && !errors.Is(err, flag.ErrHelp) {
 		fmt.Fprintln(os.Stderr, "talosim:", err)
 		os.Exit(1)
@@ -64,6 +66,11 @@ func serve(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
+	if o.dir != "" {
+		if o.dir, err = fspath.Real(o.dir); err != nil {
+			return fmt.Errorf("--dir: %w", err)
+		}
+	}
 	level := slog.LevelWarn
 	if o.verbose {
 		level = slog.LevelDebug
@@ -83,7 +90,7 @@ func serve(ctx context.Context, o options) error {
 	if err != nil {
 		return err
 	}
-	server := &http.Server{Handler: sim.Control(), ReadHeaderTimeout: 10 * time.Second}
+	server := &http.Server{Handler: sim.Control(), ReadTimeout: 10 * time.Second, IdleTimeout: time.Minute}
 	failed := make(chan error, 1)
 	go func() { failed <- server.Serve(listener) }()
 	defer server.Close()

@@ -13,6 +13,7 @@ import (
 )
 
 // Config configures an agent. Data is required, as is either Engines or both commands.
+// The built-in engines also require the running binary to provide [lint.Subcommand].
 type Config struct {
 	// Data is the private directory that holds the database, secrets and logs.
 	Data    string
@@ -29,6 +30,9 @@ type Config struct {
 	Environment func(name string) (string, bool)
 	// BaseEnvironment is the environment inherited by streams.
 	BaseEnvironment []string
+	// DisableProcessEngine rejects process streams, and pipelines that run commands. It must come
+	// only from the node's operator, never from the hub.
+	DisableProcessEngine bool
 	// Engines, if set, replaces the built-in engines.
 	Engines map[hubv1.Engine]engine.Engine
 	// capabilities is set by the engines method and advertised to the hub.

@@ -111,6 +111,9 @@ func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 	if (e.Engine == hubv1.EngineNode) != (e.Stream == hubv1.NodeConfig) {
 		return nil, failure(hubv1.ClassConfigRejected, "invalid_config", fmt.Sprintf("a config for engine %q cannot be applied to %s", e.Engine, e.Stream))
 	}
+	if e.Engine == hubv1.EngineProcess && d.node.config.DisableProcessEngine {
+		return nil, failure(hubv1.ClassPermanent, "engine_disabled", "the process engine is "+engine.CommandsDisabled)
+	}
 	if found == nil {
 		return nil, failure(hubv1.ClassIncompatible, "engine_unknown", fmt.Sprintf("unsupported engine %q: upgrade the agent", e.Engine))
 	}
@@ -120,7 +123,7 @@ func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 func (d *driver) spec(e Effect) engine.Spec {
 	c := d.node.current.Load()
 	return engine.Spec{
-		Stream: e.Stream, Token: e.Token, Content: e.Content, Secret: d.redactor.Track(d.node.secret), Limits: c.EngineLimits(),
+		Stream: e.Stream, Token: e.Token, Content: e.Content, Secret: secrets.Limit(d.redactor.Track(d.node.secret)), Limits: c.EngineLimits(),
 		Log: func(source, line string) { d.logs.Append(e.Stream, source, d.redactor.Redact(line)) },
 	}
 }
@@ -155,6 +158,7 @@ func (d *driver) check(ctx context.Context, e Effect) *hubv1.Failure {
 func (d *driver) start(ctx context.Context, e Effect) {
 	eng, cause := d.engine(e)
 	if cause != nil {
+		d.logf(e, "failed to start: %s", cause.Message)
 		d.core.Started(ctx, e.Stream, e.Token, cause)
 		return
 	}

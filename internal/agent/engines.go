@@ -1,12 +1,15 @@
 package agent
 
 import (
+	"context"
 	"maps"
 	"slices"
+	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
@@ -27,12 +30,32 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 		env := append(slices.Clone(c.BaseEnvironment), "FREEHOLD_NODE="+nodeID)
 		engines = map[hubv1.Engine]engine.Engine{
 			hubv1.EngineProcess: process.New(process.Config{Supervisor: s, Env: env}),
-			hubv1.EngineBenthos: benthos.New(benthos.Config{Supervisor: s, Command: c.HostCommand, Env: env}),
+			hubv1.EngineBenthos: benthos.New(benthos.Config{
+				Supervisor: s, Command: c.HostCommand, Env: env, Lint: c.pipelineLinter(), NoCommands: c.DisableProcessEngine,
+			}),
 		}
+	}
+	if c.DisableProcessEngine {
+		delete(engines, hubv1.EngineProcess)
 	}
 	for name := range engines {
 		c.capabilities = append(c.capabilities, string(name))
 	}
 	slices.Sort(c.capabilities)
 	return engines, nil
+}
+
+// pipelineLinter returns a function that lints pipelines outside the agent's process. The hub may
+// have accepted them before it had limits.
+func (c *Config) pipelineLinter() func(context.Context, string) ([]hubv1.Lint, error) {
+	// The limits exceed the server's, so that a slow node accepts what the server did. The driver's
+	// deadlines expire before Time does, so on an overloaded node the failure is transient.
+	linter := lint.New(lint.Config{
+		Limits: lint.Limits{MemoryMiB: 512, StackMiB: 64, CPU: 20 * time.Second, Time: 2 * startTimeout},
+		Wait:   startTimeout, NoCommands: c.DisableProcessEngine, Logger: c.Logger,
+	})
+	return func(ctx context.Context, content string) ([]hubv1.Lint, error) {
+		// With each config as a caller of its own, a slow one occupies only one slot.
+		return linter.Lint(ctx, content, hubv1.EngineBenthos, content)
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"os"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -33,12 +34,29 @@ func (e *OtherNodeError) Error() string {
 }
 
 // openStore opens the agent's database. It fails if another process has it open.
-func (c *Config) openStore(ctx context.Context) (store.Store, error) {
-	return sqlite.Open(ctx, c.database(), sqlite.Options{
+//
+// The hub can replace everything in the database except the node's identity. A damaged database is
+// therefore set aside if the node is about to be enrolled, and is an error otherwise.
+func (c *Config) openStore(ctx context.Context, enrolling bool) (store.Store, error) {
+	if err := os.MkdirAll(c.Data, 0o700); err != nil {
+		return nil, fmt.Errorf("--data: %w", err)
+	}
+	options := sqlite.Options{
 		Kinds: Kinds(), Logger: c.Logger, Readers: 2, RecentBytes: 64 << 10,
 		// Nothing watches this store, so keep its change log short.
 		Keep: time.Minute, KeepEntries: 100,
-	})
+		Verify: true,
+		Remedy: `enroll the node again: stop the agent, and run the command that "freehold enroll node NAME" prints`,
+	}
+	s, err := sqlite.Open(ctx, c.database(), options)
+	if !enrolling || !errors.Is(err, store.ErrCorrupt) {
+		return s, err
+	}
+	c.Logger.WarnContext(ctx, "moving the damaged database aside to enroll again", "error", err)
+	if err := sqlite.Discard(ctx, c.database()); err != nil {
+		return nil, err
+	}
+	return sqlite.Open(ctx, c.database(), options)
 }
 
 // Enroll enrolls the node and saves its identity in the data directory. If the response is lost, it
@@ -50,7 +68,7 @@ func Enroll(ctx context.Context, c Config, e Enrollment) (*Identity, error) {
 	if _, err := c.engines(e.NodeID); err != nil {
 		return nil, err
 	}
-	s, err := c.openStore(ctx)
+	s, err := c.openStore(ctx, true)
 	if err != nil {
 		return nil, err
 	}

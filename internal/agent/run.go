@@ -23,7 +23,7 @@ func Run(ctx context.Context, c Config) (err error) {
 	if err := c.prepare(); err != nil {
 		return err
 	}
-	s, err := c.openStore(ctx)
+	s, err := c.openStore(ctx, c.Enrollment != nil)
 	if err != nil {
 		return err
 	}

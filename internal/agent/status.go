@@ -13,6 +13,7 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -27,6 +28,8 @@ type Status struct {
 	StartedAt *time.Time        `json:"started_at,omitempty"`
 	Hub       LinkState         `json:"hub"`
 	Labels    map[string]string `json:"labels,omitempty"`
+	// Capabilities are those that the running agent reports to the hub.
+	Capabilities []string `json:"capabilities,omitempty"`
 	// Problem describes a node-wide error, if any.
 	Problem string         `json:"problem,omitempty"`
 	Streams []StreamStatus `json:"streams"`
@@ -36,6 +39,7 @@ func (a *agent) status() Status {
 	s := Status{
 		Running: true, PID: os.Getpid(), Version: a.config.Version, NodeID: a.identity.NodeID, Boot: a.core.Boot().Seq,
 		StartedAt: &a.startedAt, Hub: a.link.State(), Streams: a.core.Streams(), Labels: a.driver.node.current.Load().Labels,
+		Capabilities: a.config.capabilities,
 	}
 	metrics := a.driver.metrics()
 	for i := range s.Streams {
@@ -52,11 +56,6 @@ func (a *agent) status() Status {
 	return s
 }
 
-// socketPath returns a path through /proc, which avoids the length limit on socket paths.
-func socketPath(dir *os.File) string {
-	return filepath.Join("/proc/self/fd", strconv.Itoa(int(dir.Fd())), socketName)
-}
-
 // listen creates the status socket, replacing any stale one; the database lock excludes other
 // agents. It binds in a private directory so that nobody can connect before the mode is set.
 func (a *agent) listen(ctx context.Context) (l net.Listener, err error) {
@@ -68,18 +67,11 @@ func (a *agent) listen(ctx context.Context) (l net.Listener, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(staging)) }()
-	dir, err := os.Open(staging)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = dir.Close() }()
-	var config net.ListenConfig
-	l, err = config.Listen(ctx, "unix", socketPath(dir))
+	socket := filepath.Join(staging, socketName)
+	l, err = fspath.Listen(ctx, socket)
 	if err != nil {
 		return nil, fmt.Errorf("create status socket in %s: %w", a.config.Data, err)
 	}
-	l.(*net.UnixListener).SetUnlinkOnClose(false) // the path is invalid once dir is closed
-	socket := filepath.Join(staging, socketName)
 	if err := errors.Join(os.Chmod(socket, 0o600), os.Rename(socket, filepath.Join(a.config.Data, socketName))); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
@@ -116,7 +108,7 @@ func ReadStatus(ctx context.Context, data string) (*Status, error) {
 	if _, err := os.Stat(c.database()); err != nil {
 		return nil, fmt.Errorf("%w (no database in %s)", ErrNotEnrolled, data)
 	}
-	db, openErr := c.openStore(ctx)
+	db, openErr := c.openStore(ctx, false)
 	if openErr != nil {
 		return nil, fmt.Errorf("query agent: %w; open its database: %w", err, openErr)
 	}
@@ -125,13 +117,9 @@ func ReadStatus(ctx context.Context, data string) (*Status, error) {
 }
 
 func queryStatus(ctx context.Context, data string) (*Status, error) {
-	dir, err := os.Open(data)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = dir.Close() }()
-	dialer := net.Dialer{Timeout: statusTimeout}
-	conn, err := dialer.DialContext(ctx, "unix", socketPath(dir))
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	conn, err := fspath.Dial(ctx, filepath.Join(data, socketName))
 	if err != nil {
 		return nil, err
 	}

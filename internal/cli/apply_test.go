@@ -107,6 +107,7 @@ func TestApplyRejectsInvalidManifests(t *testing.T) {
 		"numeric label":      {"kind: Tenant\nmetadata: {name: a, labels: {rack: 4}}", "put it in quotes"},
 		"stream field":       {"kind: Stream\nnode: a\nmetadata: {name: a}\nspec: {stat: stopped}", `unknown field "stat"`},
 		"duplicate JSON key": {`{"kind":"Tenant","metadata":{"name":"a","name":"b"}}`, `duplicate field "metadata.name"`},
+		"aliases":            {"[&a " + strings.Repeat("x", 100_000) + strings.Repeat(", *a", 40_000) + "]", "too large after expanding"},
 		"no separator":       {"{kind: Node, metadata: {name: a}}\n{kind: Node, metadata: {name: b}}", "unexpected content"},
 		"lost indentation":   {" kind: Node\n metadata: {name: a}\nspec: {}", "unexpected content"},
 		"node name":          {"kind: Node\nmetadata: {name: a b}", "metadata.name: must contain only"},

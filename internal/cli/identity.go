@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,13 +21,7 @@ import (
 // registerIdentity sets the hooks of tokens and returns the user and token commands by verb.
 func (a *app) registerIdentity() map[string][]*cobra.Command {
 	a.Extend("APIToken", resource.Hooks{
-		DefaultParent: func(ctx context.Context, c *client.Client) (string, error) {
-			me, err := c.Whoami(ctx)
-			if err != nil {
-				return "", err
-			}
-			return me.User, nil
-		},
+		Prepare: prepareTokens,
 		Normalize: func(_ context.Context, _ *client.Client, _, live *meta.Object) error {
 			if live == nil {
 				return errors.New("a token's secret is shown only at creation; use 'freehold create token'")
@@ -34,6 +30,28 @@ func (a *app) registerIdentity() map[string][]*cobra.Command {
 		},
 	})
 	return map[string][]*cobra.Command{"create": {a.createUserCommand(), a.createTokenCommand()}}
+}
+
+// prepareTokens defaults to the current user's tokens. Users other than administrators reach theirs
+// through the self-service routes.
+func prepareTokens(ctx context.Context, c *client.Client, k *resource.Kind) error {
+	me, err := c.Whoami(ctx)
+	if err != nil {
+		return err
+	}
+	k.DefaultParent = me.User
+	if me.Role == "admin" {
+		return nil
+	}
+	k.ListsAcrossParents = true
+	k.Verbs = slices.DeleteFunc(k.Verbs, func(v meta.Verb) bool { return v == meta.VerbWatch })
+	k.Open = func(c *client.Client, user string) resource.Collection {
+		if user == "" || user == me.User {
+			return resource.OpenPath(c, client.OwnTokensPath)
+		}
+		return resource.OpenPath(c, k.CollectionPath(user))
+	}
+	return nil
 }
 
 func (a *app) createUserCommand() *cobra.Command {
@@ -63,7 +81,7 @@ func (a *app) createUserCommand() *cobra.Command {
 
 // newPassword reads a password and, on a terminal, its confirmation.
 func (a *app) newPassword(fromStdin bool) (string, error) {
-	password, err := a.readPassword(fromStdin, "Password: ")
+	password, err := a.readPassword(fromStdin, "New password: ")
 	if err == nil && password == "" {
 		err = errors.New("the password must not be empty")
 	}
@@ -81,13 +99,17 @@ func (a *app) createTokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "token NAME",
 		Short:   "Create an API token and print it",
-		Long:    "Create an API token with the permissions of a user, by default the current one. The token is printed only once.",
+		Long:    "Create an API token with the permissions of a user, by default the current one. Only administrators can name another. The token is printed only once.",
 		Example: "  export FREEHOLD_TOKEN=$(freehold create token ci --user robot --ttl 720h)",
 	}
 	ttl := cmd.Flags().Duration("ttl", 30*24*time.Hour, "lifetime of the token")
 	return a.Action(cmd, "User", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		expires := a.Now().Add(*ttl).UTC().Truncate(time.Second)
-		created, err := c.CreateToken(ctx, t.Parent, &identityv1.APIToken{
+		user := t.Parent
+		if t.Kind.ListsAcrossParents && user == t.Kind.DefaultParent {
+			user = "" // self-service
+		}
+		created, err := c.CreateToken(ctx, user, &identityv1.APIToken{
 			Metadata: meta.Metadata{Name: t.Name}, Spec: identityv1.APITokenSpec{ExpiresAt: &expires},
 		})
 		if err != nil {
@@ -108,14 +130,49 @@ func (a *app) setCommand() *cobra.Command {
 
 	var fromStdin bool
 	password := a.setUserField(&cobra.Command{
-		Use:     "password user/NAME",
-		Short:   "Set a user's password",
-		Long:    "Set a user's password. This ends the user's other sessions. API tokens remain valid.",
-		Example: `  printf %s "$PASSWORD" | freehold set password user/ada --password-stdin`,
+		Use:   "password [user/NAME]",
+		Short: "Change your password, or set another user's",
+		Long: `Without a name, change your own password. With --password-stdin, the first line is the current
+password and the second is the new one. Naming a user requires the admin role.
+
+This ends the user's other sessions. API tokens remain valid.`,
+		Example: `  freehold set password
+  printf %s "$PASSWORD" | freehold set password user/ada --password-stdin`,
 	}, []string{"NAME"}, func([]string) (string, error) { return a.newPassword(fromStdin) })
 	password.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from standard input")
+	setNamed := password.RunE
+	password.RunE = func(cmd *cobra.Command, args []string) error {
+		if len(args) > 0 {
+			return setNamed(cmd, args)
+		}
+		return a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
+			return a.changePassword(ctx, c, fromStdin)
+		})(cmd, args)
+	}
 
 	return withSubcommands(&cobra.Command{Use: "set", Short: "Set a user's role or password"}, role, password)
+}
+
+// changePassword changes the current user's password.
+func (a *app) changePassword(ctx context.Context, c *client.Client, fromStdin bool) error {
+	current, err := a.readPassword(fromStdin, "Current password: ")
+	if err != nil {
+		return err
+	}
+	current, password, twoLines := strings.Cut(strings.ReplaceAll(current, "\r\n", "\n"), "\n")
+	if !fromStdin {
+		password, err = a.newPassword(false)
+	} else if !twoLines {
+		err = errors.New("standard input must have two lines: the current password and the new one")
+	}
+	if err != nil {
+		return err
+	}
+	if err := c.ChangePassword(ctx, current, password); err != nil {
+		return err
+	}
+	a.Printf("password updated\n")
+	return nil
 }
 
 // setUserField completes a command that sets the spec field that it is named after.

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -18,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/config"
 	"freehold.dev/freehold/internal/cli/ui"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 const defaultServer = "http://127.0.0.1:8080"
@@ -79,7 +79,7 @@ func (a *app) loginTarget(args []string) (config.Context, error) {
 		conn.Name = u.Host + u.Path
 	}
 	if conn.CertificateAuthority != "" {
-		conn.CertificateAuthority, err = filepath.Abs(conn.CertificateAuthority)
+		conn.CertificateAuthority, err = fspath.Abs(conn.CertificateAuthority)
 	}
 	return conn, err
 }

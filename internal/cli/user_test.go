@@ -42,3 +42,33 @@ func TestTokens(t *testing.T) {
 	s.fails("whoami", "--token", token)
 	s.fails("delete", "token", "nightly")
 }
+
+func TestSelfService(t *testing.T) {
+	s := newShell(t)
+	s.stdin = "the first password"
+	s.ok("create", "user", "ada", "--password-stdin")
+	s.ok("create", "token", "other")
+	session, err := s.server.Admin.Login(t.Context(), "ada", s.stdin)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.env["FREEHOLD_TOKEN"] = session.Token
+
+	has(t, s.fails("set", "password", "--password-stdin"), "two lines")
+	s.stdin = "a wrong password\nthe second password\n"
+	has(t, s.fails("set", "password", "--password-stdin"), "the current password is wrong")
+	s.stdin = "the first password\nthe second password\n"
+	want(t, s.ok("set", "password", "--password-stdin"), "password updated")
+	s.server.Login(t, "ada", "the second password")
+
+	token := strings.TrimSpace(s.run("create", "token", "nightly").out)
+	has(t, s.ok("whoami", "--token", token), "ada")
+	if got := s.ok("get", "tokens"); !strings.Contains(got, "nightly") || strings.Contains(got, "other") {
+		t.Error(got)
+	}
+	has(t, s.ok("describe", "token", "nightly"), "nightly")
+	has(t, s.fails("create", "token", "stolen", "--user", "admin"), `requires "admin"`)
+	has(t, s.fails("delete", "token", "admin/other"), `requires "admin"`)
+	want(t, s.ok("delete", "token", "nightly"), "token/ada/nightly deleted")
+	s.fails("whoami", "--token", token)
+}

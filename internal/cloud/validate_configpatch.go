@@ -42,12 +42,15 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	return errs
 }
 
-// CheckDeletion returns [ErrRefused] if other patches depend on the patch.
+// CheckDeletion returns [ErrRefused] if other patches depend on the patch. If the configuration is
+// invalid with the patch too, as it can be after an upgrade, deletion is allowed.
 func (c ConfigPatchChange) CheckDeletion(rules Rules) error {
 	if c.Tenant.Deleting() || c.Old.Deleting() {
 		return nil
 	}
-	if err := c.checkConfigs(rules); err != nil {
+	unchanged := c
+	unchanged.New = c.Old
+	if err := c.checkConfigs(rules); err != nil && unchanged.checkConfigs(rules) == nil {
 		_, name := SplitName(c.Old.Name)
 		return fmt.Errorf("%w: other patches depend on config patch %q; without it: %w", ErrRefused, name, err)
 	}

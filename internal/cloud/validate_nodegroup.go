@@ -16,8 +16,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// maxCount limits the size of a node group.
-const maxCount = 1000
+// MaxCount limits the size of a node group.
+const MaxCount = 1000
 
 // maxControlPlanes is the largest recommended etcd cluster.
 const maxControlPlanes = 7
@@ -178,8 +178,8 @@ func (c NodeGroupChange) validateCount(at *field.Path) field.ErrorList {
 	switch {
 	case n < 0:
 		return field.ErrorList{field.Invalid(at, n, "must not be negative")}
-	case n > maxCount:
-		return field.ErrorList{field.Invalid(at, n, fmt.Sprintf("must be at most %d; use several node groups", maxCount))}
+	case n > MaxCount:
+		return field.ErrorList{field.Invalid(at, n, fmt.Sprintf("must be at most %d; use several node groups", MaxCount))}
 	case n == 0 && GroupRole(c.New) == cloudv1.RoleControlPlane:
 		return field.ErrorList{field.Invalid(at, n, "must be at least 1 for a control plane; delete the node group instead")}
 	}

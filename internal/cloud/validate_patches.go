@@ -3,6 +3,7 @@ package cloud
 import (
 	"fmt"
 	"slices"
+	"sort"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation"
@@ -49,6 +50,8 @@ func validatePatch(patch string, rules Rules, at *field.Path) field.ErrorList {
 	switch {
 	case text == "":
 		return field.ErrorList{field.Required(at, "must be a strategic merge patch or a list of JSON patch operations")}
+	case text == cloudv1.Redacted:
+		return redactedValue(at)
 	case len(patch) > maxPatchBytes:
 		return field.ErrorList{field.TooLong(at, "", maxPatchBytes)}
 	case strings.HasPrefix(text, "@"):
@@ -60,26 +63,28 @@ func validatePatch(patch string, rules Rules, at *field.Path) field.ErrorList {
 	return nil
 }
 
-// validateConfig validates the configuration with patches appended to check.Patches. It reports the
-// first patch that makes the configuration invalid.
+func redactedValue(at *field.Path) field.ErrorList {
+	return field.ErrorList{field.Invalid(at, cloudv1.Redacted, "is a placeholder for a hidden value; read the object again with the edit role")}
+}
+
+// validateConfig validates the configuration with patches appended to check.Patches. If it is
+// invalid, it bisects for a patch that makes it so.
 func validateConfig(rules Rules, check ConfigCheck, patches []cloudv1.InlinePatch, at *field.Path) field.ErrorList {
 	if len(patches) == 0 {
 		return nil
 	}
 	before := check.Patches
-	check.Patches = slices.Concat(before, patchTexts(patches))
-	all := rules.Talos.CheckConfig(check)
-	if all == nil {
+	checkUpTo := func(i int) error {
+		check.Patches = slices.Concat(before, patchTexts(patches[:i+1]))
+		return rules.Talos.CheckConfig(check)
+	}
+	last := len(patches) - 1
+	if checkUpTo(last) == nil {
 		return nil
 	}
-	for i := range patches {
-		check.Patches = slices.Concat(before, patchTexts(patches[:i+1]))
-		if err := rules.Talos.CheckConfig(check); err != nil {
-			return field.ErrorList{field.Invalid(at.Index(i).Child("patch"), field.OmitValueType{},
-				fmt.Sprintf("results in an invalid %s configuration: %s", check.Role, truncateError(err)))}
-		}
-	}
-	return field.ErrorList{field.Invalid(at, field.OmitValueType{}, truncateError(all))}
+	i := sort.Search(last, func(i int) bool { return checkUpTo(i) != nil })
+	return field.ErrorList{field.Invalid(at.Index(i).Child("patch"), field.OmitValueType{},
+		fmt.Sprintf("results in an invalid %s configuration: %s", check.Role, truncateError(checkUpTo(i))))}
 }
 
 func patchTexts(patches []cloudv1.InlinePatch) (texts []string) {

@@ -11,6 +11,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 // Supported plugin types.
@@ -21,6 +22,9 @@ const (
 	CSINone      = "none" // the default
 	CSILocalPath = "local-path"
 )
+
+// maxValuesSize limits the expanded size of Helm values, in bytes.
+const maxValuesSize = 512 << 10
 
 // TenantFinalizers are added to a tenant at creation.
 var TenantFinalizers = []string{cloudv1.FinalizerMachines, cloudv1.FinalizerSecrets}
@@ -140,12 +144,7 @@ func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 		if p.CNI.Version != "" {
 			errs = append(errs, validateVersion(p.CNI.Version, cni.Child("version"))...)
 		}
-		var values map[string]any
-		// A lone end-of-document marker is valid YAML, but the parser rejects it.
-		text := strings.TrimPrefix(strings.TrimSpace(p.CNI.Values), "...")
-		if err := yaml.Unmarshal([]byte(text), &values); err != nil {
-			errs = append(errs, field.Invalid(cni.Child("values"), field.OmitValueType{}, "must be a YAML mapping of Helm values: "+resource.Truncate(err.Error())))
-		}
+		errs = append(errs, validateValues(p.CNI.Values, cni.Child("values"))...)
 	default:
 		errs = append(errs, field.NotSupported(cni.Child("type"), resource.Truncate(p.CNI.Type), []string{CNIFlannel, CNICilium, CNINone}))
 	}
@@ -153,6 +152,26 @@ func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 		errs = append(errs, field.NotSupported(at.Child("csi", "type"), resource.Truncate(t), []string{CSINone, CSILocalPath}))
 	}
 	return errs
+}
+
+// TrimHelmValues returns the text of Helm values to parse. It removes a lone end-of-document marker,
+// which is valid YAML but is rejected by the parser.
+func TrimHelmValues(text string) string { return strings.TrimPrefix(strings.TrimSpace(text), "...") }
+
+// validateValues omits the Helm values from its errors, because they may contain secrets.
+func validateValues(text string, at *field.Path) field.ErrorList {
+	if text == cloudv1.Redacted {
+		return redactedValue(at)
+	}
+	text = TrimHelmValues(text)
+	err := yamlbudget.Check(text, maxValuesSize)
+	if err == nil {
+		err = yaml.Unmarshal([]byte(text), new(map[string]any))
+	}
+	if err != nil {
+		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must be a YAML mapping of Helm values: "+resource.Truncate(err.Error()))}
+	}
+	return nil
 }
 
 // validateImmutable rejects network changes once the tenant has machines.

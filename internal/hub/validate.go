@@ -58,9 +58,14 @@ func ParseMatch(ifMatch, ifNoneMatch string) (Match, error) {
 	return m, nil
 }
 
+// parseTag accepts the changes that compressing proxies make to an ETag: nginx marks it as weak,
+// and others append the content coding. A generation does not depend on the representation.
 func parseTag(tag string) (int64, bool) {
-	number, found := strings.CutPrefix(tag, `"generation-`)
+	number, found := strings.CutPrefix(strings.TrimPrefix(tag, "W/"), `"generation-`)
 	number, closed := strings.CutSuffix(number, `"`)
+	if before, coding, _ := strings.Cut(number, "-"); coding == "gzip" || coding == "br" || coding == "zstd" {
+		number = before
+	}
 	g, err := strconv.ParseInt(number, 10, 64)
 	return g, found && closed && err == nil && g >= 0 && strconv.FormatInt(g, 10) == number
 }

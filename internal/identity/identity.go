@@ -21,6 +21,8 @@ var (
 	ErrUnauthenticated = errors.New("not authenticated")
 	// ErrForbidden means that the caller lost the admin role while the request was in flight.
 	ErrForbidden = errors.New("the caller is no longer an administrator")
+	// ErrCurrentPassword means that a user tried to change their password without knowing it.
+	ErrCurrentPassword = errors.New("the current password is wrong")
 	// ErrLastAdmin means that a change would leave no administrator.
 	ErrLastAdmin = errors.New("cannot delete or demote the last administrator; promote another user first")
 	// ErrNotSession means that the caller tried to log out with an API token.

@@ -273,7 +273,7 @@ func TestRevocationsRaceWithUse(t *testing.T) {
 				}
 			})
 		}
-		if err := f.svc.RevokeToken(f.ctx, "ann", "ci"); err != nil {
+		if _, err := f.svc.RevokeToken(f.ctx, resource.Request{Ref: resource.Ref{Parent: "ann", Name: "ci"}}); err != nil {
 			t.Fatal(err)
 		}
 		f.wantInvalid(token)

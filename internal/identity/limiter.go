@@ -20,6 +20,7 @@ const (
 type loginLimiter struct {
 	users     *ratelimit.Keyed[loginKey]
 	addresses *ratelimit.Keyed[netip.Prefix]
+	checks    *ratelimit.Semaphore[netip.Prefix]
 }
 
 type loginKey struct {
@@ -35,6 +36,7 @@ func newLoginLimiter(now func() time.Time) loginLimiter {
 	return loginLimiter{
 		users:     ratelimit.New[loginKey](userBurst, userInterval, now),
 		addresses: ratelimit.New[netip.Prefix](addressBurst, addressInterval, now),
+		checks:    ratelimit.NewSemaphore[netip.Prefix](1),
 	}
 }
 

@@ -22,11 +22,25 @@ const maxSessions = 500
 // Login creates a session. It returns a [*WrongPasswordError], whose timing does not reveal whether
 // the user exists, or a [*LimitedError] after too many failures.
 func (s *Service) Login(ctx context.Context, name, password string, from netip.Addr) (*identityv1.Session, error) {
+	user, err := s.authenticate(ctx, name, password, from)
+	if err != nil {
+		return nil, err
+	}
+	login, err := s.createSession(ctx, user)
+	if err != nil {
+		return nil, err
+	}
+	s.config.Logger.Info("logged in", slog.String("user", login.User), slog.String("remote", from.String()))
+	return login, nil
+}
+
+// authenticate checks a password within the limits on failed logins.
+func (s *Service) authenticate(ctx context.Context, name, password string, from netip.Addr) (*User, error) {
 	key := newLoginKey(name, from)
 	if wait := s.limiter.take(key); wait > 0 {
 		return nil, &LimitedError{After: wait}
 	}
-	user, err := s.checkPassword(ctx, name, password)
+	user, err := s.checkPassword(ctx, name, password, key.address)
 	if errors.Is(err, ErrUnauthenticated) {
 		s.config.Logger.Warn("login failed", slog.String("user", resource.Truncate(name)), slog.String("remote", from.String()))
 		return nil, err
@@ -36,12 +50,7 @@ func (s *Service) Login(ctx context.Context, name, password string, from netip.A
 		return nil, err
 	}
 	s.limiter.users.Reset(key)
-	login, err := s.createSession(ctx, user)
-	if err != nil {
-		return nil, err
-	}
-	s.config.Logger.Info("logged in", slog.String("user", login.User), slog.String("remote", from.String()))
-	return login, nil
+	return user, nil
 }
 
 func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, uid string) error {
@@ -51,9 +60,15 @@ func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, u
 }
 
 // checkPassword always performs one bcrypt comparison, whether or not the user exists.
-func (s *Service) checkPassword(ctx context.Context, name, password string) (*User, error) {
+func (s *Service) checkPassword(ctx context.Context, name, password string, from netip.Prefix) (*User, error) {
+	// Each address takes one place in the queue for hashing, so that it cannot delay others much.
+	release, err := s.limiter.checks.Acquire(ctx, from, 1)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	var user *User
-	err := s.config.Store.View(ctx, func(r store.Reader) (err error) {
+	err = s.config.Store.View(ctx, func(r store.Reader) (err error) {
 		user, err = Users.Get(r, name)
 		return err
 	})

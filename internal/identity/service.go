@@ -9,13 +9,14 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime"
-	"sync"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/crypto/bcrypt"
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -106,9 +107,14 @@ func (s *Service) Bootstrap(ctx context.Context, password string) (generated str
 // Run keeps the credential cache current, records the use of API tokens, and deletes expired
 // sessions until ctx is done.
 func (s *Service) Run(ctx context.Context) error {
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	wg.Go(func() { s.watchCredentials(ctx) })
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(panics.Guard(func() error { s.watchCredentials(ctx); return nil }))
+	group.Go(panics.Guard(func() error { return s.maintain(ctx) }))
+	return group.Wait()
+}
+
+// maintain records the use of API tokens and deletes expired sessions until ctx is done.
+func (s *Service) maintain(ctx context.Context) error {
 	sweep := time.NewTicker(10 * time.Minute)
 	defer sweep.Stop()
 	for {

@@ -49,7 +49,7 @@ func (s *Service) Tokens() *resource.Definition[identityv1.APITokenSpec, identit
 		GenerateName: func(*tokenChange) (string, error) { return "token-" + strings.ToLower(rand.Text()[:10]), nil },
 		Default:      s.defaultToken,
 		Validate:     s.validateToken,
-		BeforeDelete: func(ctx context.Context, c *tokenChange) error { return requireAdmin(ctx, c.Tx) },
+		BeforeDelete: func(ctx context.Context, c *tokenChange) error { return requireOwner(ctx, c.Tx, c.Parent) },
 		AfterCommit:  s.invalidate,
 		Redact:       func(spec *identityv1.APITokenSpec) { spec.UserUID, spec.IDHash = "", "" },
 		Derive:       s.deriveTokenStatus,
@@ -57,7 +57,7 @@ func (s *Service) Tokens() *resource.Definition[identityv1.APITokenSpec, identit
 }
 
 func (s *Service) defaultToken(ctx context.Context, c *tokenChange) error {
-	if err := requireAdmin(ctx, c.Tx); err != nil {
+	if err := requireOwner(ctx, c.Tx, c.Parent); err != nil {
 		return err
 	}
 	user, err := Users.Get(c.Tx, c.Parent)
@@ -123,9 +123,22 @@ func (s *Service) CreateToken(ctx context.Context, req resource.Request, in iden
 	return created, err
 }
 
-// RevokeToken deletes an API token, with immediate effect. It returns [store.ErrNotFound] if there
-// is none.
-func (s *Service) RevokeToken(ctx context.Context, user, name string) error {
-	_, err := s.Tokens().Delete(ctx, s.config.Store, resource.Request{Ref: resource.Ref{Parent: user, Name: name}})
-	return err
+// ListTokens returns a page of a user's API tokens.
+func (s *Service) ListTokens(ctx context.Context, user string, in rest.ListInput) (meta.List[identityv1.APIToken], error) {
+	return s.Tokens().List(ctx, s.config.Store, user, in)
+}
+
+// GetToken returns an API token without its secret, or [store.ErrNotFound].
+func (s *Service) GetToken(ctx context.Context, ref resource.Ref) (identityv1.APIToken, error) {
+	return s.Tokens().Read(ctx, s.config.Store, ref)
+}
+
+// RevokeToken deletes an API token, with immediate effect, and returns it. It returns
+// [store.ErrNotFound] if there is none.
+func (s *Service) RevokeToken(ctx context.Context, req resource.Request) (identityv1.APIToken, error) {
+	result, err := s.Tokens().Delete(ctx, s.config.Store, req)
+	if err != nil {
+		return identityv1.APIToken{}, err
+	}
+	return result.Object, nil
 }

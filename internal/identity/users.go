@@ -134,11 +134,16 @@ func afterUserWrite(ctx context.Context, c *userChange) error {
 	case c.New.Spec.PasswordHash == c.Old.Spec.PasswordHash:
 		return nil
 	}
+	return endOtherSessions(ctx, c.Tx, c.Name)
+}
+
+// endOtherSessions deletes a user's sessions, except the caller's.
+func endOtherSessions(ctx context.Context, tx store.Tx, user string) error {
 	current := ""
 	if p := FromContext(ctx); p != nil && p.Kind == KindSession {
 		current = p.TokenID
 	}
-	return deleteCredentials(c.Tx, Sessions.Kind, c.Name, current)
+	return deleteCredentials(tx, Sessions.Kind, user, current)
 }
 
 // deleteCredentials deletes a user's tokens or sessions, except the one with the stored name keep.

@@ -33,6 +33,7 @@ func (s *Server) buildAPI(context.Context) error {
 	users.Register(api)
 	cloudapi.Register(api, cloudapi.Config{
 		Store: audited(s.Store), Secrets: s.cloud.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
+		MaxCredentialTTL: s.config.MaxKubeconfigTTL,
 	})
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	auditapi.Register(api, s.Store)

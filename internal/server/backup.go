@@ -13,21 +13,31 @@ import (
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
 
 // Backup writes a snapshot of dir to file, encrypted if passphrase is not empty. A server may be
-// running on dir. version is recorded in the manifest.
+// running on dir. version is recorded in the manifest. If dir is damaged, file is left unchanged.
 func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) (*backup.Manifest, error) {
 	if err := dir.requireDatabase(); err != nil {
 		return nil, err
 	}
-	file, err := filepath.Abs(file)
-	if err != nil {
-		return nil, err
+	file, err := fspath.Target(file)
+	if err == nil {
+		file, err = fspath.Abs(file)
 	}
-	staging, err := os.MkdirTemp(filepath.Dir(file), ".freehold-backup-*") // on the destination file system
+	if err != nil {
+		return nil, fmt.Errorf("write backup: %w", err)
+	}
+	// Stage on the destination file system, unless SQLite cannot open a path that long.
+	parent := filepath.Dir(file)
+	if len(parent) > settings.MaxDataDir {
+		parent = string(dir)
+	}
+	staging, err := os.MkdirTemp(parent, ".freehold-backup-*")
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
@@ -39,8 +49,8 @@ func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) 
 	}
 	m := &backup.Manifest{Program: "freehold " + version, CreatedAt: time.Now().UTC()}
 	copied := filepath.Join(staging, databaseName)
-	if err := sqlite.Snapshot(ctx, dir.database(), copied); err != nil {
-		return nil, err
+	if err := snapshot(ctx, dir, copied); err != nil {
+		return nil, fmt.Errorf("%s was not written: %w", file, explainDamage(err))
 	}
 	if err := m.Add(databaseName, copied); err != nil {
 		return nil, err
@@ -82,10 +92,22 @@ func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) 
 	return m, m.Write(file, passphrase)
 }
 
-// Restore extracts a backup into dir, which must be empty or not exist.
+// snapshot copies the database of dir. It verifies the original, because copying can hide damage,
+// and the copy, because the original may change in between.
+func snapshot(ctx context.Context, dir DataDir, to string) error {
+	if err := verifyDatabase(ctx, dir.database(), dir.rootKey()); err != nil {
+		return err
+	}
+	if err := sqlite.Snapshot(ctx, dir.database(), to); err != nil {
+		return err
+	}
+	return verifyDatabase(ctx, to, dir.rootKey())
+}
+
+// Restore verifies and extracts a backup into dir, which must be empty or not exist.
 func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup.Manifest, error) {
 	if err := os.MkdirAll(string(dir), 0o700); err != nil {
-		return nil, fmt.Errorf("create data directory: %w", err)
+		return nil, fmt.Errorf("--data: %w", err)
 	}
 	entries, err := os.ReadDir(string(dir))
 	if err != nil {
@@ -103,6 +125,9 @@ func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup
 	m, err := backup.Extract(file, passphrase, staging)
 	if err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
+	}
+	if err := verifyDatabase(ctx, DataDir(staging).database(), DataDir(staging).rootKey()); err != nil {
+		return nil, fmt.Errorf("restore %s: the backup is unusable; try an earlier one: %w", file, err)
 	}
 	if err := sqlite.BumpRevision(ctx, filepath.Join(staging, databaseName)); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
@@ -125,5 +150,9 @@ func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup
 	if err := os.Rename(filepath.Join(staging, databaseName), dir.database()); err != nil {
 		return nil, err
 	}
-	return m, errors.Join(atomicfile.SyncDir(string(dir)), atomicfile.SyncDir(dir.Join("..")))
+	// Restore may have created the directory too, but not in a parent that it cannot access.
+	if err := atomicfile.SyncDir(dir.Join("..")); err != nil && !errors.Is(err, fs.ErrPermission) {
+		return nil, err
+	}
+	return m, atomicfile.SyncDir(string(dir))
 }

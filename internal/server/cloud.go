@@ -35,7 +35,8 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 	if c.providers, err = s.config.providers(); err != nil {
 		return err
 	}
-	if err := cloudapi.PublishProviders(ctx, s.Store, c.providers.Objects()); err != nil {
+	publish := func(ctx context.Context) error { return cloudapi.PublishProviders(ctx, s.Store, c.providers.Objects()) }
+	if err := s.writeEventually(ctx, publish); err != nil {
 		return err
 	}
 	self, err := os.Executable()

@@ -14,7 +14,9 @@ import (
 
 	"sigs.k8s.io/yaml"
 
+	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
+	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/resource"
 )
@@ -27,6 +29,7 @@ type Config struct {
 	TLSCert          string        `koanf:"tls-cert"`
 	TLSKey           string        `koanf:"tls-key"`
 	PlainHTTP        bool          `koanf:"plain-http"`
+	TrustedProxies   []string      `koanf:"trusted-proxies"`
 	Tofu             string        `koanf:"tofu"`
 	ProviderMirror   string        `koanf:"provider-mirror"`
 	ProviderDefaults string        `koanf:"provider-defaults"`
@@ -36,6 +39,7 @@ type Config struct {
 	ApplyParallel    int           `koanf:"apply-parallel"`
 	UnreachableAfter time.Duration `koanf:"unreachable-after"`
 	ChangeSettle     time.Duration `koanf:"change-settle"`
+	MaxKubeconfigTTL time.Duration `koanf:"max-kubeconfig-ttl"`
 	NATSListen       string        `koanf:"nats-listen"`
 	NATSURL          string        `koanf:"nats-url"`
 	NATSCreds        string        `koanf:"nats-creds"`
@@ -55,6 +59,8 @@ type Hooks struct {
 	Listen func(network, address string) (net.Listener, error)
 	// Middleware wraps the HTTP handler.
 	Middleware func(http.Handler) http.Handler
+	// Linter replaces the linter that runs in child processes.
+	Linter hubapi.Linter
 	// NoCloudControllers leaves the status of tenants, node groups and machines to the test.
 	NoCloudControllers bool
 	// BcryptCost replaces the default cost of password hashes.
@@ -74,6 +80,8 @@ func (c *Config) Validate() error {
 		return errors.New("--apply-debounce cannot be negative; --apply-deadline and --unreachable-after must be positive")
 	case c.ChangeSettle < 0:
 		return errors.New("--change-settle cannot be negative")
+	case c.MaxKubeconfigTTL != 0 && (c.MaxKubeconfigTTL < cloudapi.MinTTL || c.MaxKubeconfigTTL > cloudapi.MaxTTL):
+		return fmt.Errorf("--max-kubeconfig-ttl must be from %s to %s", cloudapi.MinTTL, cloudapi.MaxTTL)
 	case c.ApplyParallel < 0:
 		return errors.New("--apply-parallel cannot be negative")
 	}
@@ -106,7 +114,11 @@ func (c *Config) providers() (*provider.Registry, error) {
 // certificate returns the configured serving certificate, or else a self-signed one.
 func (c *Config) certificate(logger *slog.Logger) (*pki.ServingCert, error) {
 	if c.TLSCert != "" {
-		return pki.LoadServingCert(c.TLSCert, c.TLSKey, logger)
+		certificate, err := pki.LoadServingCert(c.TLSCert, c.TLSKey, logger)
+		if err != nil {
+			return nil, fmt.Errorf("--tls-cert and --tls-key: %w", err)
+		}
+		return certificate, nil
 	}
 	hosts := []string{"localhost", "127.0.0.1", "::1"}
 	if name, err := os.Hostname(); err == nil {
@@ -131,10 +143,3 @@ func (d DataDir) Join(name string) string { return filepath.Join(string(d), name
 func (d DataDir) database() string { return d.Join(databaseName) }
 func (d DataDir) rootKey() string  { return d.Join("root.key") }
 func (d DataDir) runs() string     { return d.Join("tofu") }
-
-func (d DataDir) requireDatabase() error {
-	if _, err := os.Stat(d.database()); err != nil {
-		return fmt.Errorf("no server database in %s; check --data: %w", d, err)
-	}
-	return nil
-}

@@ -57,5 +57,5 @@ func (s *Server) authenticateSubscriber(ctx context.Context, token string) (even
 	if !caller.Role.Allows(identity.RoleView) {
 		return events.Caller{}, identity.ErrForbidden
 	}
-	return events.Caller{Name: caller.User, ExpiresAt: caller.ExpiresAt}, nil
+	return events.Caller{Name: caller.User, Admin: caller.Role.Allows(identity.RoleAdmin), ExpiresAt: caller.ExpiresAt}, nil
 }

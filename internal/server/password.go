@@ -6,7 +6,6 @@ import (
 
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/settings"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
 
 // ResetPassword gives the named user a random password and returns it. It fails if a server is
@@ -19,11 +18,15 @@ func ResetPassword(ctx context.Context, dir DataDir, name string) (password stri
 	if err != nil {
 		return "", err
 	}
-	st, err := sqlite.Open(ctx, dir.database(), sqlite.Options{Kinds: kinds(), Logger: logger})
+	defer func() { err = explainDamage(err) }()
+	st, err := dir.openStore(ctx, kinds(), logger)
 	if err != nil {
 		return "", err
 	}
 	defer func() { _ = st.Close() }()
+	if err := verifyDatabase(ctx, dir.database(), dir.rootKey()); err != nil {
+		return "", err
+	}
 	users, err := identity.New(identity.Config{Store: audited(st), Logger: logger})
 	if err != nil {
 		return "", err

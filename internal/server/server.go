@@ -27,7 +27,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/system"
 )
 
@@ -66,8 +65,13 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 	if err := config.Validate(); err != nil {
 		return err
 	}
+	proxies, err := rest.ParseProxies(config.TrustedProxies)
+	if err != nil {
+		return fmt.Errorf("--trusted-proxies: %w", err)
+	}
 	s := &Server{config: config}
 	defer func() {
+		err = explainDamage(err)
 		for _, closer := range slices.Backward(s.closers) {
 			err = errors.Join(err, closer())
 		}
@@ -92,12 +96,14 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 		return errors.Join(err, listener.Close())
 	}
 
+	workers := &system.Workers{Logger: s.Logger}
+	s.addHealthCheck("workers", workers.Health)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
-		return rest.Serve(ctx, listener, s.handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls})
+		return rest.Serve(ctx, listener, s.handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
 	})
 	for _, worker := range s.workers {
-		group.Go(func() error { return worker(ctx) })
+		group.Go(func() error { return workers.Run(ctx, worker) })
 	}
 	group.Go(func() error { return ready(ctx, s) })
 	return group.Wait()
@@ -122,7 +128,7 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 		return err
 	}
 	if err := os.MkdirAll(string(s.config.Data), 0o700); err != nil {
-		return fmt.Errorf("create data directory: %w", err)
+		return fmt.Errorf("--data: %w", err)
 	}
 	s.health = system.NewHealth(s.Logger, time.Now)
 	if !s.config.PlainHTTP {
@@ -134,12 +140,12 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 		s.addHealthCheck("certificate", certificate.Health)
 	}
 
-	s.Store, err = sqlite.Open(ctx, s.config.Data.database(), sqlite.Options{Kinds: s.storeKinds(), Logger: s.Logger})
+	s.Store, err = s.config.Data.openStore(ctx, s.storeKinds(), s.Logger)
 	if err != nil {
 		return err
 	}
 	s.onClose(s.Store.Close)
-	s.health.Add(system.Checker{Name: "store", Required: true, Writes: true, Check: s.checkStore})
+	s.health.Add(system.Checker{Name: "store", Required: true, Check: func(ctx context.Context) (string, error) { return "", s.Store.Check(ctx) }})
 	if s.rootKey, err = secrets.Open(ctx, s.Store, s.config.Data.rootKey()); err != nil {
 		return err
 	}
@@ -153,9 +159,11 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 
 	s.metrics = prometheus.NewRegistry()
 	s.metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	s.metrics.MustRegister(s.health)
 	s.controllers = reconcile.New(s.Store, s.Logger, s.metrics)
 	s.addHealthCheck("controllers", s.controllers.Health)
 	s.audit = audit.NewRecorder(s.Store, s.Logger, time.Now)
+	s.addHealthCheck("audit", s.audit.Health)
 	s.workers = append(s.workers, s.health.Run, s.Identity.Run, s.controllers.Run, s.audit.Run)
 	return nil
 }
@@ -166,16 +174,6 @@ func (s *Server) onClose(f func() error) { s.closers = append(s.closers, f) }
 // addHealthCheck adds a component to the status endpoint. Its failure does not affect readiness.
 func (s *Server) addHealthCheck(name string, check func() (string, error)) {
 	s.health.Add(system.Checker{Name: name, Check: func(context.Context) (string, error) { return check() }})
-}
-
-// checkStore verifies that the store is writable.
-func (s *Server) checkStore(ctx context.Context) (string, error) {
-	return "", s.Store.Update(ctx, func(tx store.Tx) error {
-		if err := tx.PutBlob("system/readiness", []byte("probe")); err != nil {
-			return err
-		}
-		return tx.DeleteBlob("system/readiness")
-	})
 }
 
 func baseURL(addr net.Addr, secure bool) string {

@@ -56,7 +56,11 @@ func Register(a *rest.API, c Config) {
 	rest.Register(a, ready, func(ctx context.Context, _ *struct{}) (*probeOutput, error) {
 		checks := map[string]string{}
 		var causes []rest.Cause
-		for _, found := range c.Health.Check(ctx, func(p Checker) bool { return p.Required }) {
+		components, err := c.Health.Check(ctx, func(p Checker) bool { return p.Required })
+		if err != nil {
+			return nil, err
+		}
+		for _, found := range components {
 			if checks[found.Name] = found.Status; found.Status != ok {
 				causes = append(causes, rest.Cause{Field: found.Name, Message: found.Message})
 			}
@@ -72,7 +76,11 @@ func Register(a *rest.API, c Config) {
 		return &versionOutput{Body: version}, nil
 	})
 	rest.Register(a, op("/api/v1/status", "get-status", rest.View, "Get the server status"), func(ctx context.Context, _ *struct{}) (*statusOutput, error) {
-		s := meta.ServerStatus{Status: ok, Components: c.Health.Check(ctx, func(Checker) bool { return true }), StartedAt: started, Version: version}
+		components, err := c.Health.Check(ctx, all)
+		if err != nil {
+			return nil, err
+		}
+		s := meta.ServerStatus{Status: ok, Components: components, StartedAt: started, Version: version}
 		if slices.ContainsFunc(s.Components, func(c meta.ComponentStatus) bool { return c.Status != ok }) {
 			s.Status = "degraded"
 		}

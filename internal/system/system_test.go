@@ -1,6 +1,7 @@
 package system
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,7 +9,9 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -17,6 +20,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 // serve returns the response to a GET of path. An empty as sends no credentials.
@@ -122,4 +126,77 @@ func TestMetricsRequireAuthentication(t *testing.T) {
 	if code, body := serve(t, Config{Metrics: registry}, "someone", "/metrics"); code != 200 || !strings.Contains(body, "freehold_test 0") {
 		t.Errorf("%d %s", code, body)
 	}
+}
+
+func TestMetricsAreCurrent(t *testing.T) {
+	var requiredErr, optionalErr error
+	h, registry := health(testkit.NewClock(time.Now()), &requiredErr, &optionalErr), prometheus.NewRegistry()
+	registry.MustRegister(h)
+	h.Add(Checker{Name: "late", Check: func(context.Context) (string, error) { panic("boom") }})
+	for _, value := range []string{"1", "0"} {
+		_, body := serve(t, Config{Metrics: registry}, "someone", "/metrics")
+		for _, want := range []string{`"store"} 1`, `"late"} 0`, `"applies"} ` + value} {
+			if !strings.Contains(body, "freehold_component_healthy{component="+want) {
+				t.Errorf("no %s in:\n%s", want, body)
+			}
+		}
+		optionalErr = errors.New("not found")
+	}
+}
+
+func TestCallersShareOneCheck(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		var calls atomic.Int64
+		h, release := NewHealth(slog.New(slog.NewTextHandler(&log, nil)), time.Now), make(chan struct{})
+		h.Add(Checker{Name: "store", Check: func(ctx context.Context) (string, error) {
+			calls.Add(1)
+			<-release
+			return "", ctx.Err()
+		}})
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		for range 100 {
+			if _, err := h.Check(canceled, all); !errors.Is(err, context.Canceled) {
+				t.Fatalf("canceled caller: %v", err)
+			}
+		}
+		release <- struct{}{}
+		if synctest.Wait(); calls.Load() != 1 || log.Len() > 0 {
+			t.Errorf("%d calls; log: %s", calls.Load(), &log)
+		}
+
+		for range 2 {
+			if got, err := h.Check(t.Context(), all); err != nil || !strings.Contains(got[0].Message, "timed out") || calls.Load() != 2 {
+				t.Errorf("while the check hangs: %v, %v, %d calls", got, err, calls.Load())
+			}
+		}
+		close(release)
+		synctest.Wait()
+		if got, err := h.Check(t.Context(), all); err != nil || got[0].Status != ok {
+			t.Errorf("after it has returned: %v, %v", got, err)
+		}
+	})
+}
+
+func TestWorkerIsRestartedAfterPanic(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		w, starts, stop := &Workers{Logger: slog.New(slog.DiscardHandler)}, 0, errors.New("stop")
+		err := w.Run(t.Context(), func(context.Context) error {
+			if starts++; starts < 3 {
+				panic("boom")
+			}
+			if _, err := w.Health(); err == nil || !strings.Contains(err.Error(), "panic: boom") {
+				t.Errorf("after the restart: %v", err)
+			}
+			<-time.After(stableAfter)
+			if _, err := w.Health(); err != nil {
+				t.Errorf("after running for a while: %v", err)
+			}
+			return stop
+		})
+		if !errors.Is(err, stop) {
+			t.Errorf("Run = %v, want the worker's error", err)
+		}
+	})
 }

@@ -16,7 +16,20 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/constants"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
+
+// maxConfigSize limits the expanded size of a configuration, in bytes.
+const maxConfigSize = 8 << 20
+
+// parseConfig parses a configuration from a client.
+func parseConfig(data []byte) (config.Provider, error) {
+	if err := yamlbudget.Check(string(data), maxConfigSize); err != nil {
+		return nil, fmt.Errorf("decode error: %w", err)
+	}
+	return configloader.NewFromBytes(data)
+}
 
 // machineService implements the Talos machine API.
 type machineService struct {
@@ -35,7 +48,7 @@ func (*machineService) ApplyConfiguration(ctx context.Context, in *machineapi.Ap
 // apply replaces the config of a configured machine.
 func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRequest) (*machineapi.ApplyConfigurationResponse, error) {
 	invalid := func(err error) error { return status.Error(codes.InvalidArgument, err.Error()) }
-	cfg, err := configloader.NewFromBytes(in.GetData())
+	cfg, err := parseConfig(in.GetData())
 	if err != nil {
 		return nil, invalid(err)
 	}

@@ -30,6 +30,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -45,6 +46,8 @@ type host struct {
 	// env is added to metald's environment. temp is its TMPDIR.
 	env  []string
 	temp string
+	// command, if set, returns the metald command and adds --data.
+	command func(args ...string) *exec.Cmd
 
 	mu     sync.Mutex
 	cmd    *exec.Cmd
@@ -96,19 +99,24 @@ func (r *region) newHostWith(variable string, flags ...string) *host {
 		h.env = append(h.env, variable)
 	}
 	h.namespace, h.address = r.newHostNamespace()
-	r.t.Cleanup(func() {
+	h.startWithCleanup()
+	return h
+}
+
+func (h *host) startWithCleanup() {
+	h.t.Helper()
+	h.t.Cleanup(func() {
 		defer func() { // runs even if cleanup calls Fatal
 			h.stop()
-			if r.t.Failed() {
-				r.t.Logf("logs of %s:\n%s", h.base, tail(h.logs.String(), 20000))
+			if h.t.Failed() {
+				h.t.Logf("logs of %s:\n%s", h.base, tail(h.logs.String(), 20000))
 			}
-			_ = os.RemoveAll(base)
+			_ = os.RemoveAll(h.base)
 			_ = os.RemoveAll(h.temp)
 		}()
 		h.cleanup()
 	})
 	h.start()
-	return h
 }
 
 func tail(s string, n int) string { return s[max(0, len(s)-n):] }
@@ -162,13 +170,17 @@ func (h *host) startAndKill(delay time.Duration) {
 
 func (h *host) launch() (*exec.Cmd, io.Reader, error) {
 	args := append([]string{
-		"-c", `umask 077; exec "$0" "$@"`, binary(h.t, "metald"), // metald must work under any umask.
-		"dev", "--data", h.base, "--listen", "127.0.0.1:0", "--coordination-listen", "127.0.0.1:0", "--stream-listen", "127.0.0.1:0",
+		"dev", "--listen", "127.0.0.1:0", "--coordination-listen", "127.0.0.1:0", "--stream-listen", "127.0.0.1:0",
 		"--name-prefix", h.prefix, "--log-level", "debug",
 	}, h.flags...)
-	cmd := exec.Command("sh", args...)
+	var cmd *exec.Cmd
+	if h.command != nil {
+		cmd = h.command(args...)
+	} else { // metald must work under any umask.
+		cmd = exec.Command("sh", slices.Concat([]string{"-c", `umask 077; exec "$0" "$@"`, binary(h.t, "metald")}, args, []string{"--data", h.base})...)
+	}
 	cmd.Stderr = h.logs
-	cmd.Env = append(os.Environ(), h.env...)
+	cmd.Env = append(cmd.Environ(), h.env...)
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return nil, nil, err
@@ -482,12 +494,11 @@ func (h *host) ids() (ids []string) {
 // noLeaks checks that no VM resources remain on the host.
 func (h *host) noLeaks() {
 	h.t.Helper()
-	for what, pattern := range map[string]string{
-		"namespaces": "/run/netns/fh-" + h.prefix + "*", "VM directories": filepath.Join(h.base, "vms", "*"),
-		"socket directories": filepath.Join(h.base, "run", "*"), "snapshots": filepath.Join(h.base, "snapshots", "*"),
-		"temporary files": filepath.Join(h.temp, "*"),
+	for what, in := range map[string]struct{ dir, pattern string }{
+		"namespaces": {"/run/netns", "fh-" + h.prefix + "*"}, "VM directories": {h.base, "vms/*"},
+		"socket directories": {h.base, "run/*"}, "snapshots": {h.base, "snapshots/*"}, "temporary files": {h.temp, "*"},
 	} {
-		found, err := filepath.Glob(pattern)
+		found, err := fspath.Glob(in.dir, in.pattern)
 		if err != nil {
 			h.t.Fatal(err)
 		}
@@ -506,11 +517,11 @@ func (h *host) noLeaks() {
 	}
 	h.noNetworkLeaks()
 	// Complete images stay cached for a day.
-	files, err := filepath.Glob(filepath.Join(h.base, "images", "*", "*"))
+	files, err := fspath.Glob(h.base, "images/*/*")
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	hidden, _ := filepath.Glob(filepath.Join(h.base, "images", ".*"))
+	hidden, _ := fspath.Glob(h.base, "images/.*")
 	for _, f := range append(files, hidden...) {
 		if !slices.Contains([]string{"rootfs", "kernel", "initrd", "image.json"}, filepath.Base(f)) {
 			h.t.Errorf("leaked image file: %s", f)
@@ -550,7 +561,7 @@ func (h *host) strays() (found []string) {
 	for _, path := range entries {
 		data, err := os.ReadFile(path)
 		line := strings.ReplaceAll(string(data), "\x00", " ")
-		if err == nil && strings.Contains(line, h.base) && !strings.Contains(line, " dev --data ") {
+		if err == nil && strings.Contains(line, h.base) && !strings.Contains(line, " dev --listen ") {
 			found = append(found, path+" "+line)
 		}
 	}

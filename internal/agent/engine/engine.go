@@ -74,3 +74,6 @@ func InvalidConfig(format string, args ...any) *Error {
 
 // StopGrace is the default drain timeout.
 const StopGrace = 30 * time.Second
+
+// CommandsDisabled is the suffix of the errors that --disable-process-engine causes.
+const CommandsDisabled = "disabled on this node by freehold-agent run --disable-process-engine"

@@ -33,9 +33,14 @@ func Expand(text string, resolve func(name string) (string, error)) (string, err
 	}
 	var failed error
 	expanded := reference.ReplaceAllStringFunc(text, func(match string) string {
+		if failed != nil {
+			return ""
+		}
 		name := reference.FindStringSubmatch(match)[1]
 		value, err := resolve(name)
-		if err != nil {
+		if errors.Is(err, errTooLarge) {
+			failed = engine.InvalidConfig("%v", err)
+		} else if err != nil {
 			// Transient, so that the stream starts once an operator adds the secret.
 			failed = engine.Errorf(hubv1.ClassTransient, "secret_missing", "read secret %q: %v", name, err)
 		}
@@ -45,4 +50,22 @@ func Expand(text string, resolve func(name string) (string, error)) (string, err
 		return "", failed
 	}
 	return expanded, nil
+}
+
+// maxExpansion limits the bytes that secret references add to one config.
+const maxExpansion = 4 << 20
+
+var errTooLarge = fmt.Errorf("secret references expand to more than %d MiB", maxExpansion>>20)
+
+// Limit wraps get for use by one config, which could otherwise repeat a reference until it fills
+// the agent's memory. The result is not safe for concurrent use.
+func Limit(get func(name string) (string, error)) func(name string) (string, error) {
+	total := 0
+	return func(name string) (string, error) {
+		value, err := get(name)
+		if total += len(value); total > maxExpansion {
+			return "", errTooLarge
+		}
+		return value, err
+	}
 }

@@ -31,7 +31,7 @@ type credentialOptions struct {
 func (a *app) credentialFlags(cmd *cobra.Command) *credentialOptions {
 	o := &credentialOptions{output: a.FormatFlag(cmd)}
 	cmd.Flags().StringVar(&o.file, "file", "", "write YAML to this file, with mode 0600, instead of standard output")
-	cmd.Flags().DurationVar(&o.TTL, "ttl", 0, "lifetime of the client certificate; default: 24h")
+	cmd.Flags().DurationVar(&o.TTL, "ttl", 0, "lifetime of the client certificate; default: 24h, or the server's limit if shorter")
 	cmd.MarkFlagsMutuallyExclusive("file", "output")
 	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && invalid.GetFlag().Name == "output" {
@@ -184,7 +184,8 @@ func sameCluster(a, b *clientapi.Cluster) bool {
 
 // lockKubeconfig takes the lock file that kubectl uses.
 func lockKubeconfig(path string) (unlock func(), err error) {
-	if err := os.MkdirAll(filepath.Dir(path), 0o750); err != nil {
+	dir, _ := filepath.Split(path) // filepath.Dir would remove "link/.."
+	if err := os.MkdirAll(cmp.Or(dir, "."), 0o750); err != nil {
 		return nil, fmt.Errorf("create the kubeconfig directory: %w", err)
 	}
 	lock := path + ".lock"

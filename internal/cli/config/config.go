@@ -12,6 +12,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/lockedfile"
 	"sigs.k8s.io/yaml"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // Context is a server and the credentials for it.
@@ -138,10 +140,11 @@ func Save(path string, x Context) error {
 // WriteSecret atomically replaces a file and sets its mode to 0600. It follows symbolic links.
 // Unlike the server's atomicfile package, it works on Windows.
 func WriteSecret(path string, data []byte) error {
-	if target, err := filepath.EvalSymlinks(path); err == nil {
-		path = target
+	target, err := fspath.Target(path)
+	if err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
+	f, err := os.CreateTemp(filepath.Dir(target), ".freehold-*")
 	if err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
@@ -153,7 +156,7 @@ func WriteSecret(path string, data []byte) error {
 	if err := errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
-	if err := os.Rename(f.Name(), path); err != nil {
+	if err := os.Rename(f.Name(), target); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	return nil

@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // childAttributes shields the child from terminal signals, so that it can be stopped in order, and
@@ -25,7 +27,7 @@ func processesIn(dir string) []int {
 	if err != nil {
 		return nil
 	}
-	processes, err := filepath.Glob("/proc/[0-9]*")
+	processes, err := fspath.Glob("/proc", "[0-9]*")
 	if err != nil {
 		return nil
 	}

@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/ui"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 const demoTenant = "demo"
@@ -130,7 +131,7 @@ func (d *demo) env(name string) string {
 func (d *demo) awaitServer(ctx context.Context) error {
 	machines := d.controlPlanes + d.workers
 	d.out.Println(d.out.Paint(ui.Bold, "Start a server with simulated Talos machines"))
-	d.out.Println(d.out.Paint(ui.Dim, "$ DEMO="+d.dir))
+	d.out.Println(d.out.Paint(ui.Dim, "$ DEMO="+fspath.Quote(d.dir)))
 	d.out.Println(d.out.Paint(ui.Dim, fmt.Sprintf("$ freehold dev --data $DEMO/data --listen 127.0.0.1:0 --machines %d", machines)))
 	ready, err := d.server.ready(ctx)
 	if err != nil {

@@ -102,7 +102,11 @@ func (ReadOnly) Delete(context.Context, string, DeleteOptions) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 
-// restCollection serves a discovered kind.
+// OpenPath returns the collection of a discovered kind at an API path.
+func OpenPath(c *client.Client, path string) Collection {
+	return restCollection{client.Objects(c, path)}
+}
+
 type restCollection struct {
 	client.Collection[json.RawMessage, json.RawMessage]
 }

@@ -28,6 +28,8 @@ type Kind struct {
 	// ListsAcrossParents means that Open accepts an empty parent for List and Watch, although
 	// names are unique only within a parent.
 	ListsAcrossParents bool
+	// DefaultParent is the parent of an object that was named without one.
+	DefaultParent string
 	// Type is the Go type that explain documents if the kind has no SchemaPath.
 	Type reflect.Type
 
@@ -48,8 +50,8 @@ type Hooks struct {
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
 
-	// DefaultParent returns the parent of an object that was named without one.
-	DefaultParent func(context.Context, *client.Client) (string, error)
+	// Prepare adapts the kind to the current user, before a command that names it.
+	Prepare func(context.Context, *client.Client, *Kind) error
 	// Matches reports whether a manifest without a name declares live.
 	Matches func(desired, live *meta.Object) bool
 	// Normalize rewrites desired into the form that Get returns. live is nil for a new object.
@@ -119,9 +121,7 @@ func (r *Registry) Kinds(ctx context.Context) ([]*Kind, error) {
 		return nil, err
 	}
 	for _, api := range discovered {
-		open := func(c *client.Client, parent string) Collection {
-			return restCollection{client.Objects(c, api.CollectionPath(parent))}
-		}
+		open := func(c *client.Client, parent string) Collection { return OpenPath(c, api.CollectionPath(parent)) }
 		r.kinds = append(r.kinds, &Kind{APIResource: api, Hooks: r.hooks[api.Kind], Open: open})
 	}
 	r.kinds = append(r.kinds, r.adapters...)
@@ -140,9 +140,14 @@ func (r *Registry) Lookup(ctx context.Context, word string) (*Kind, error) {
 		return nil, err
 	}
 	for _, k := range kinds {
-		if k.hasName(word) {
-			return k, nil
+		if !k.hasName(word) {
+			continue
 		}
+		if prepare := k.Prepare; prepare != nil {
+			k.Prepare = nil
+			err = prepare(ctx, k.client, k)
+		}
+		return k, err
 	}
 	return nil, fmt.Errorf("unknown resource type %q; run 'freehold api-resources' for a list", word)
 }

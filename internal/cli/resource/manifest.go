@@ -99,6 +99,9 @@ func (r *Registry) expandDirectories(paths []string) ([]string, error) {
 			files = append(files, name)
 			continue
 		}
+		if resolved, err := filepath.EvalSymlinks(name); err == nil && strings.Contains(name, "..") {
+			name = resolved // filepath.Join would remove "link/.."
+		}
 		err := fs.WalkDir(os.DirFS(name), ".", func(path string, e fs.DirEntry, err error) error {
 			switch {
 			case err != nil || path == ".":
@@ -178,15 +181,31 @@ func isJSONStream(content []byte) bool {
 
 // yamlToJSON converts one document. It rejects further content, which the converter would ignore.
 func yamlToJSON(doc []byte) ([]byte, error) {
-	data, err := yaml.YAMLToJSONStrict(doc)
-	if err != nil {
+	var root yamlv4.Node
+	decoder := yamlv4.NewDecoder(bytes.NewReader(doc))
+	if err := decoder.Decode(&root); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
 	}
-	decoder := yamlv4.NewDecoder(bytes.NewReader(doc))
-	if decoder.Decode(new(yamlv4.Node)) == nil && !errors.Is(decoder.Decode(new(yamlv4.Node)), io.EOF) {
+	if !errors.Is(decoder.Decode(new(yamlv4.Node)), io.EOF) {
 		return nil, errors.New("unexpected content after the end of the document")
 	}
-	return data, nil
+	if budget := 64*len(doc) + 1<<20; !expandsWithin(&root, 0, &budget) {
+		return nil, errors.New("the document is too large after expanding its aliases")
+	}
+	return yaml.YAMLToJSONStrict(doc)
+}
+
+// expandsWithin subtracts the bytes of n, with its aliases expanded, from budget and reports whether
+// they fit. The converter limits only the number of values.
+func expandsWithin(n *yamlv4.Node, depth int, budget *int) bool {
+	const maxDepth = 1000 // reached by an alias that contains itself
+	if *budget -= 1 + len(n.Value); *budget < 0 || depth > maxDepth {
+		return false
+	}
+	if n.Alias != nil {
+		return expandsWithin(n.Alias, depth+1, budget)
+	}
+	return !slices.ContainsFunc(n.Content, func(c *yamlv4.Node) bool { return !expandsWithin(c, depth+1, budget) })
 }
 
 // parseDocument parses an object, a List, or an empty document.

@@ -121,8 +121,8 @@ func (r *Registry) Resolve(ctx context.Context, kind, name string, scope Scope) 
 	}
 	switch {
 	case t.Name == "":
-	case k.scoped() && t.Parent == "" && k.DefaultParent != nil:
-		t.Parent, err = k.DefaultParent(ctx, k.client)
+	case k.scoped() && t.Parent == "" && k.DefaultParent != "":
+		t.Parent = k.DefaultParent
 	case k.scoped() && t.Parent == "":
 		err = t.missingParent(scope)
 	case len(k.AlternateNames) > 0:

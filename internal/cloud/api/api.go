@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -13,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/discovery"
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -24,20 +26,23 @@ type Secrets interface {
 	TenantSecrets(ctx context.Context, tenantName string) (*talos.Secrets, error)
 }
 
-// Config holds the dependencies of the subresources. All fields are required.
+// Config holds the dependencies of the subresources. Only MaxCredentialTTL is optional.
 type Config struct {
 	Store    store.Store
 	Secrets  Secrets
 	Machines MachineDialer
 	// Caller returns the name of the authenticated user.
 	Caller func(context.Context) string
+	// MaxCredentialTTL limits the lifetime of kubeconfigs and talosconfigs. It defaults to MaxTTL.
+	MaxCredentialTTL time.Duration
 }
 
 type service struct {
 	Config
 	// machines is used only for reading and rendering, which need no validation rules.
-	machines *resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus]
-	scanner  *discovery.Scanner
+	machines  *resource.Definition[cloudv1.MachineSpec, cloudv1.MachineStatus]
+	scanner   *discovery.Scanner
+	rendering *ratelimit.Queue
 }
 
 const (
@@ -65,7 +70,10 @@ func (p *TenantMachinePath) ref() resource.Ref { return resource.Ref{Parent: p.N
 
 // Register adds the subresource routes to the API that owns /api/v1.
 func Register(a *rest.API, config Config) {
-	s := &service{Config: config, machines: Machines(cloud.Rules{}), scanner: discovery.NewScanner()}
+	s := &service{
+		Config: config, machines: Machines(cloud.Rules{}), scanner: discovery.NewScanner(),
+		rendering: ratelimit.NewQueue(1, 20*time.Second),
+	}
 	s.registerCredentials(a)
 	s.registerMachineActions(a)
 	s.registerMachineConfig(a)

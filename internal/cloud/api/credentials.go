@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,15 +19,17 @@ import (
 
 // Bounds on the lifetime of issued client certificates.
 const (
-	minTTL = time.Minute
-	maxTTL = 366 * 24 * time.Hour
+	MinTTL = time.Minute
+	MaxTTL = 366 * 24 * time.Hour
 )
+
+const defaultTTL = 24 * time.Hour
 
 const yamlType = "application/yaml"
 
 type credentialInput struct {
 	TenantPath
-	TTL string `query:"ttl" default:"24h" doc:"The lifetime of the client certificate, such as 8h. At most 8784h (one year)."`
+	TTL string `query:"ttl" doc:"The lifetime of the client certificate, such as 8h. At most the server's limit, which is 8784h (one year) unless configured. Defaults to 24h or that limit, whichever is shorter."`
 }
 
 type fileOutput struct {
@@ -54,9 +57,10 @@ func (s *service) registerCredentials(a *rest.API) {
 
 // issue generates a credential file and returns it once the audit record is stored.
 func (s *service) issue(ctx context.Context, in *credentialInput, format string, generate func(context.Context, tenantSnapshot, time.Duration) ([]byte, error)) (*fileOutput, error) {
-	ttl, err := time.ParseDuration(in.TTL)
-	if err != nil || ttl < minTTL || ttl > maxTTL {
-		return nil, invalidField("ttl", fmt.Sprintf("must be a duration from %.0fm to %.0fh, such as 8h", minTTL.Minutes(), maxTTL.Hours()))
+	limit := cmp.Or(s.MaxCredentialTTL, MaxTTL)
+	ttl, err := time.ParseDuration(cmp.Or(in.TTL, min(defaultTTL, limit).String()))
+	if err != nil || ttl < MinTTL || ttl > limit {
+		return nil, invalidField("ttl", fmt.Sprintf("must be a duration from %s to this server's limit of %s", MinTTL, limit))
 	}
 	var t tenantSnapshot
 	err = s.Store.View(ctx, func(r store.Reader) error {

@@ -72,7 +72,8 @@ func (f *fakeSecrets) apply(t testing.TB, tenant string) *talos.Secrets {
 
 type fixtureConfig struct {
 	api.Config
-	Rules cloud.Rules
+	Rules      cloud.Rules
+	ServeUsers bool
 }
 
 func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
@@ -101,6 +102,9 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	}
 	rules := config.Rules
 	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
+	if config.ServeUsers {
+		kinds = append(kinds, users.Users())
+	}
 	kinds.Register(restAPI, resource.Config{Store: config.Store, Authorize: identityapi.Authorize})
 	api.Register(restAPI, config.Config)
 	if err := api.PublishProviders(ctx, st, modules.Objects()); err != nil {

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 
@@ -29,8 +30,13 @@ func (s *service) registerMachineConfig(a *rest.API) {
 }
 
 func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOutput, error) {
+	release, err := s.rendering.Acquire(ctx, s.Caller(ctx))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	var input talos.ConfigInput
-	err := s.Store.View(ctx, func(r store.Reader) error {
+	err = s.Store.View(ctx, func(r store.Reader) error {
 		m, err := s.machines.Get(r, ref)
 		if err != nil {
 			return err
@@ -60,6 +66,9 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 		return nil, secretsError(input.Cluster, err)
 	}
 	config, err := talos.Redacted(input, secrets)
+	if _, ok := errors.AsType[*talos.PatchError](err); ok {
+		return nil, rest.Conflict("cannot show the configuration of machine %s: %s; change or delete that patch", ref.Name, err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("generate configuration for machine %s: %w", ref.Name, err)
 	}

@@ -10,8 +10,12 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
+
+// maxNodeGroups is per tenant. A change to the tenant validates the configuration of each.
+const maxNodeGroups = 100
 
 type nodeGroupChange = resource.Change[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus]
 
@@ -26,6 +30,7 @@ func NodeGroups(rules cloud.Rules) resource.Kind {
 			ParentLabel: cloudv1.LabelTenant,
 			PathParam:   "ng",
 			Finalizers:  cloud.NodeGroupFinalizers,
+			RevealRole:  rest.Edit,
 			Columns: []meta.Column{
 				resource.LabelColumn("ROLE", cloudv1.LabelRole),
 				{Name: "PROVIDER", JSONPath: "{.spec.providerClass}"},
@@ -42,6 +47,7 @@ func NodeGroups(rules cloud.Rules) resource.Kind {
 		BeforeDelete: beforeNodeGroupDelete,
 		AfterWrite:   invalidateReady[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus],
 		Snapshot:     snapshotTenant,
+		Redact:       func(s *cloudv1.NodeGroupSpec) { s.ConfigPatches = redactPatches(s.ConfigPatches) },
 		Derive: func(g *cloudv1.NodeGroup) {
 			if g.Metadata.DeletionTimestamp != nil {
 				g.Status.Phase = cloudv1.PhaseRemoving
@@ -62,6 +68,8 @@ func generateNodeGroupName(c *nodeGroupChange) (string, error) {
 func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
 	if c.Old == nil {
 		c.New.Status.Phase = cloudv1.PhaseForming
+	} else {
+		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)
 	}
 	// Validation reports a config that has no canonical form.
 	if canonical, err := cloud.CanonicalConfig(c.New.Spec.ProviderConfig); err == nil {
@@ -73,6 +81,15 @@ func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
 func (v validator) nodeGroup(c *nodeGroupChange) (field.ErrorList, error) {
 	t, err := loadTenant(c.Tx, c.Parent)
 	if err != nil {
+		return nil, err
+	}
+	growth := patchBytes(c.New.Spec.ConfigPatches)
+	if c.Old != nil {
+		growth -= patchBytes(c.Old.Spec.ConfigPatches)
+	} else if len(t.groups) >= maxNodeGroups {
+		return nil, rest.Conflict("tenant %q has reached the limit of %d node groups", c.Parent, maxNodeGroups)
+	}
+	if err := t.checkPatchBytes(growth); err != nil {
 		return nil, err
 	}
 	change, err := t.groupChange(c.Tx, c.Old, c.New)
@@ -105,7 +122,8 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 		Taken:    map[string]string{},
 	}
 	addresses, _ := cloud.ConfigAddresses(group.Spec.ProviderConfig, nil)
-	for _, address := range addresses {
+	// A longer list is invalid, and looking it up would delay other writers.
+	for _, address := range addresses[:min(len(addresses), cloud.MaxCount)] {
 		if c.Taken[address.String()], err = addressOwner(r, address.String(), group.Name); err != nil {
 			return c, err
 		}

@@ -31,21 +31,52 @@ func ConfigPatches(rules cloud.Rules) resource.Kind {
 			ParentLabel: cloudv1.LabelTenant,
 			PathParam:   "patch",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			RevealRole:  rest.Edit,
 			Columns: []meta.Column{
 				{Name: "ROLE", JSONPath: "{.spec.targetRole}", Default: "<all>"},
 				{Name: "BYTES", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),
 		},
+		Default:      defaultPatch,
 		Validate:     validator{rules}.patch,
 		BeforeDelete: validator{rules}.beforePatchDelete,
 		AfterWrite:   invalidateReady[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus],
 		Snapshot:     snapshotTenant,
+		Redact:       func(s *cloudv1.ConfigPatchSpec) { s.Patch = cloudv1.Redacted },
 	}
 }
 
+// redactPatches returns the names of patches without their text, any part of which may be secret.
+func redactPatches(patches []cloudv1.InlinePatch) []cloudv1.InlinePatch {
+	patches = slices.Clone(patches)
+	for i := range patches {
+		patches[i].Patch = cloudv1.Redacted
+	}
+	return patches
+}
+
+// restorePatches replaces placeholders with the old patch of the same name. Validation rejects
+// those that remain.
+func restorePatches(patches, old []cloudv1.InlinePatch) []cloudv1.InlinePatch {
+	patches = slices.Clone(patches)
+	for _, o := range old {
+		if i := slices.Index(patches, cloudv1.InlinePatch{Name: o.Name, Patch: cloudv1.Redacted}); i >= 0 {
+			patches[i] = o
+		}
+	}
+	return patches
+}
+
+func defaultPatch(_ context.Context, c *patchChange) error {
+	if c.Old != nil && c.New.Spec.Patch == cloudv1.Redacted {
+		c.New.Spec.Patch = c.Old.Spec.Patch
+	}
+	return nil
+}
+
 func (v validator) patch(c *patchChange) (field.ErrorList, error) {
-	change, err := loadPatchChange(c)
+	t, change, err := loadPatchChange(c)
 	switch {
 	case err != nil:
 		return nil, err
@@ -54,18 +85,25 @@ func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	case len(change.Others) >= maxConfigPatches:
 		return nil, rest.Conflict("tenant %q has reached the limit of %d config patches; merge some of them", c.Parent, maxConfigPatches)
 	}
+	growth := len(c.New.Spec.Patch)
+	if c.Old != nil {
+		growth -= len(c.Old.Spec.Patch)
+	}
+	if err := t.checkPatchBytes(growth); err != nil {
+		return nil, err
+	}
 	return change.Validate(v.rulesIn(c.Tx)), nil
 }
 
 func (v validator) beforePatchDelete(_ context.Context, c *patchChange) error {
-	change, err := loadPatchChange(c)
+	_, change, err := loadPatchChange(c)
 	if err != nil {
 		return err
 	}
 	return ConflictIfRefused(change.CheckDeletion(v.rulesIn(c.Tx)))
 }
 
-func loadPatchChange(c *patchChange) (cloud.ConfigPatchChange, error) {
+func loadPatchChange(c *patchChange) (tenantSnapshot, cloud.ConfigPatchChange, error) {
 	t, err := loadTenant(c.Tx, c.Parent)
-	return cloud.ConfigPatchChange{New: c.New, Old: c.Old, Tenant: t.tenant, Groups: t.groups, Others: without(t.patches, c.Old)}, err
+	return t, cloud.ConfigPatchChange{New: c.New, Old: c.Old, Tenant: t.tenant, Groups: t.groups, Others: without(t.patches, c.Old)}, err
 }

@@ -37,7 +37,7 @@ func TestConfigPatchLifecycle(t *testing.T) {
 	if l := p.get(patchesOfProd).want(200); l.field("total") != 2.0 {
 		t.Errorf("list %s", l.body)
 	}
-	read := p.get(patchesOfProd + "/swap").want(200).object()
+	read := p.send("edit", "GET", patchesOfProd+"/swap", nil).want(200).object()
 	if dig(read, "spec.targetRole") != "worker" || dig(read, "spec.patch") != swappiness(1).Patch {
 		t.Errorf("read %v", read)
 	}

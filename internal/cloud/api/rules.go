@@ -3,6 +3,8 @@ package api
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
+	"hash/maphash"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
@@ -23,14 +25,23 @@ type deferredRules struct {
 	tx *resource.Tx
 }
 
+// keySeed keeps clients from constructing patches with equal keys. The keys hold hashes, because
+// they are computed inside the transaction, for every node group.
+var keySeed = maphash.MakeSeed()
+
 func (d deferredRules) CheckPatch(patch string) error {
-	return resource.Compute(d.tx, "patch:"+patch, func() error { return d.TalosRules.CheckPatch(patch) })
+	return resource.Compute(d.tx, fmt.Sprint("patch:", maphash.String(keySeed, patch)), func() error { return d.TalosRules.CheckPatch(patch) })
 }
 
 func (d deferredRules) CheckConfig(check cloud.ConfigCheck) error {
-	key, err := json.Marshal(check)
+	short := check
+	short.Patches, short.Spec.ConfigPatches, short.Spec.Plugins.CNI.Values = nil, nil, ""
+	key, err := json.Marshal(short)
 	if err != nil {
 		return err
+	}
+	for _, text := range append([]string{check.Spec.Plugins.CNI.Values}, check.Patches...) {
+		key = fmt.Append(key, " ", maphash.String(keySeed, text))
 	}
 	return resource.Compute(d.tx, "config:"+string(key), func() error { return d.TalosRules.CheckConfig(check) })
 }

@@ -1,8 +1,10 @@
 package api
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -10,7 +12,15 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// maxTenantPatchBytes limits the text of all of a tenant's patches, which every write loads.
+	maxTenantPatchBytes = 4 << 20
+	// maxDiffBytes limits the diffs in the response to a dry run.
+	maxDiffBytes = 512 << 10
 )
 
 // tenantSnapshot is a tenant and the objects that belong to it.
@@ -50,6 +60,28 @@ func (t tenantSnapshot) machinesWith(label, value string) []*cloud.Machine {
 	return slices.DeleteFunc(slices.Clone(t.machines), func(m *cloud.Machine) bool { return m.Labels[label] != value })
 }
 
+// checkPatchBytes rejects a change in the size of patches that takes the tenant over its limit.
+func (t tenantSnapshot) checkPatchBytes(growth int) error {
+	total := growth + patchBytes(t.tenant.Spec.ConfigPatches)
+	for _, g := range t.groups {
+		total += patchBytes(g.Spec.ConfigPatches)
+	}
+	for _, p := range t.patches {
+		total += len(p.Spec.Patch)
+	}
+	if growth > 0 && total > maxTenantPatchBytes {
+		return rest.Conflict("the patches of tenant %q and its node groups would exceed %d MiB in total", t.tenant.Name, maxTenantPatchBytes>>20)
+	}
+	return nil
+}
+
+func patchBytes(patches []cloudv1.InlinePatch) (n int) {
+	for _, p := range patches {
+		n += len(p.Patch)
+	}
+	return n
+}
+
 // without returns the objects other than obj, which may be nil.
 func without[S, T any](objects []*store.Resource[S, T], obj *store.Resource[S, T]) []*store.Resource[S, T] {
 	return slices.DeleteFunc(slices.Clone(objects), func(o *store.Resource[S, T]) bool { return obj != nil && o.Name == obj.Name })
@@ -66,23 +98,44 @@ func snapshotTenant(r store.Reader, name string) (resource.Snapshot, error) {
 }
 
 // Diff implements [resource.Snapshot] by comparing the configuration of each existing machine.
-func (t tenantSnapshot) Diff(snapshot resource.Snapshot) (*meta.DryRun, error) {
+func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*meta.DryRun, error) {
 	before := snapshot.(tenantSnapshot)
 	out := &meta.DryRun{Machines: []meta.MachineDifference{}}
+	var (
+		inputs [2]talos.ConfigInput
+		diff   string
+		size   int
+	)
 	for _, group := range t.groups {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
 		_, name := cloud.SplitName(group.Name)
 		old, machines := before.group(name), t.machinesWith(cloudv1.LabelNodeGroup, name)
 		if old == nil || len(machines) == 0 {
 			continue
 		}
-		diff, err := talos.Diff(talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group))
-		if err != nil {
-			return nil, fmt.Errorf("diff the configuration of node group %q: %w", name, err)
+		next := [2]talos.ConfigInput{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
+		if reflect.DeepEqual(next[0], next[1]) {
+			continue
+		}
+		if !reflect.DeepEqual(next, inputs) {
+			var err error
+			inputs = next
+			if diff, err = talos.Diff(next[0], next[1]); err != nil {
+				// The write may be the one that removes a patch that is no longer valid.
+				diff = fmt.Sprintf("(no diff: %.1000s)\n", err)
+			}
 		}
 		for _, m := range machines {
-			if diff != "" && !m.Deleting() {
-				out.Machines = append(out.Machines, meta.MachineDifference{Name: m.Name, NodeGroup: name, Diff: diff})
+			if diff == "" || m.Deleting() {
+				continue
 			}
+			shown := "(diff omitted: the response would be too large)\n"
+			if size+len(diff) <= maxDiffBytes {
+				shown, size = diff, size+len(diff)
+			}
+			out.Machines = append(out.Machines, meta.MachineDifference{Name: m.Name, NodeGroup: name, Diff: shown})
 		}
 	}
 	return out, nil

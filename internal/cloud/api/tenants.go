@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 type tenantChange = resource.Change[cloudv1.TenantSpec, cloudv1.TenantStatus]
@@ -21,6 +22,7 @@ var TenantInfo = &resource.Info{
 	Description: "A tenant is a Kubernetes cluster that runs on Talos.",
 	Storage:     cloud.Tenants.Kind,
 	Finalizers:  cloud.TenantFinalizers,
+	RevealRole:  rest.Edit,
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
 		{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},
@@ -42,11 +44,19 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		Validate:   validator{rules}.tenant,
 		AfterWrite: afterTenantWrite,
 		Snapshot:   snapshotTenant,
+		Redact:     redactTenant,
 		Derive: func(t *cloudv1.Tenant) {
 			if t.Metadata.DeletionTimestamp != nil {
 				t.Status.Phase = cloudv1.PhaseRemoving
 			}
 		},
+	}
+}
+
+func redactTenant(s *cloudv1.TenantSpec) {
+	s.ConfigPatches = redactPatches(s.ConfigPatches)
+	if s.Plugins.CNI.Values != "" {
+		s.Plugins.CNI.Values = cloudv1.Redacted
 	}
 }
 
@@ -57,6 +67,10 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 	} else {
 		// Reapplying a manifest must not upgrade the cluster just because the default changed.
 		version = c.Old.Spec.TalosVersion
+		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)
+		if values := &c.New.Spec.Plugins.CNI.Values; *values == cloudv1.Redacted {
+			*values = cmp.Or(c.Old.Spec.Plugins.CNI.Values, *values)
+		}
 	}
 	c.New.Spec.TalosVersion = cmp.Or(c.New.Spec.TalosVersion, version)
 	return nil
@@ -67,6 +81,9 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 	if c.Old != nil {
 		t, err := loadTenant(c.Tx, c.Name)
 		if err != nil {
+			return nil, err
+		}
+		if err := t.checkPatchBytes(patchBytes(c.New.Spec.ConfigPatches) - patchBytes(c.Old.Spec.ConfigPatches)); err != nil {
 			return nil, err
 		}
 		change.Groups, change.Patches, change.Machines = t.groups, t.patches, t.machines

@@ -112,7 +112,7 @@ func TestNoOpUpdate(t *testing.T) {
 			"/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-worker",
 			"/api/v1/machines/" + id, "/api/v1/machines/" + bound, "/api/v1/tenants/prod/machines/" + bound,
 		} {
-			before := p.get(path).want(200)
+			before := p.send("edit", "GET", path, nil).want(200)
 			rev := p.revision()
 			after := p.put(path, string(before.body)).want(200)
 			if diff := cmp.Diff(before.object(), after.object()); diff != "" {

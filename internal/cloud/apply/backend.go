@@ -10,6 +10,7 @@ import (
 	"net/http"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -121,6 +122,7 @@ func (s *Service) postState(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+	rest.ChargeTo(r.Context(), "apply:"+r.PathValue("name"))
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, tofu.MaxStateBytes))
 	if err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"strings"
 
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -37,3 +38,8 @@ func readPassphrase(r store.Reader, root *secrets.Root, uid string) (string, err
 const blobPrefix = "cloud/tenants/"
 
 func blobName(uid, name string) string { return blobPrefix + uid + "/" + name }
+
+// HoldsJSON reports whether the named blob of the store is an apply record or a state.
+func HoldsJSON(blob string) bool {
+	return strings.HasPrefix(blob, blobPrefix) && (strings.HasSuffix(blob, "/record") || strings.Contains(blob, "/states/"))
+}

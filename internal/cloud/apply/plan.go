@@ -12,6 +12,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -54,6 +55,9 @@ func (s *Service) Plan(ctx context.Context, spec Spec) (*Plan, error) {
 
 // plan plans against state, or against the current state if state is nil.
 func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, error) {
+	if err := s.setUpError(); err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
@@ -89,6 +93,7 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, err
 	if err != nil {
 		return nil, err
 	}
+	s.observe(spec.UID, spec.Tenant, outcome)
 	if outcome.Error != nil {
 		return nil, &PlanError{outcome.Error}
 	}
@@ -111,12 +116,13 @@ func (s *Service) planIn(ctx context.Context, dir, tenant tofu.Dir, req tofu.Req
 	}
 	err := dir.ShareProviders(tenant)
 	if err == nil {
-		err = dir.Start(ctx, s.Supervisor, req)
-	}
-	if err == nil {
-		err = dir.Wait(ctx, req.Deadline, req.Grace)
+		err = s.start(ctx, dir, req)
 	}
 	if err != nil {
+		cleanup()
+		return s.notStarted(err), nil
+	}
+	if err := dir.Wait(ctx, req.Deadline, req.Grace); err != nil {
 		_ = dir.Interrupt(req.Run)
 		go cleanup()
 		return nil, err
@@ -182,7 +188,7 @@ func (s *Service) CheckDrift(spec Spec) bool {
 	go func() {
 		defer s.wg.Done()
 		defer func() { <-s.checks }()
-		if err := s.checkDrift(s.ctx, spec); err != nil && s.ctx.Err() == nil {
+		if err := panics.Catch(func() error { return s.checkDrift(s.ctx, spec) }); err != nil && s.ctx.Err() == nil {
 			s.Logger.Warn("drift check failed", "tenant", spec.Tenant, "error", err)
 		}
 	}()

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -160,7 +161,13 @@ func (s *Service) TenantSecrets(ctx context.Context, tenant string) (*talos.Secr
 		return known.(*talos.Secrets), nil
 	}
 	// The pull continues if ctx is canceled, so that the next caller finds the result cached.
-	result := s.pulls.DoChan(uid, func() (any, error) { return s.project(s.ctx, uid) })
+	result := s.pulls.DoChan(uid, func() (h any, err error) {
+		err = panics.Catch(func() (err error) {
+			h, err = s.project(s.ctx, uid)
+			return err
+		})
+		return h, err
+	})
 	select {
 	case <-ctx.Done():
 		return nil, ctx.Err()

@@ -163,7 +163,7 @@ func ReadRecord(r store.Reader, uid string) (*Record, error) {
 	}
 	rec := &Record{}
 	if err := json.Unmarshal(raw, rec); err != nil {
-		return nil, fmt.Errorf("read the apply record of tenant %s: %w", uid, err)
+		return nil, fmt.Errorf("read the apply record of tenant %s: %w", uid, store.DecodeError(err))
 	}
 	return rec, nil
 }

@@ -49,6 +49,9 @@ func TestLostDatabaseIsDetected(t *testing.T) {
 	d := newFixture(t)
 	kept := d.writeFile("uid-of-before", "runs/run-1/spool/000000000001.tfstate", envelope(1, "l", "x"))
 	s := testkit.Store(t, cloud.Kinds()...)
+	if err := os.Remove(filepath.Join(d.dir, "root.key")); err != nil {
+		t.Fatal(err)
+	}
 	if _, err := New(t.Context(), d.config(s)); !errors.Is(err, ErrDatabaseLost) || !strings.Contains(err.Error(), d.Dir) {
 		t.Errorf("New() = %v, want ErrDatabaseLost", err)
 	}

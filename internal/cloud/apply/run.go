@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -43,6 +44,9 @@ type Spec struct {
 // woken once the run has been settled. Begin returns ErrRunning, ErrSaturated or ErrHeld if the run
 // cannot start now.
 func (s *Service) Begin(ctx context.Context, spec Spec) error {
+	if err := s.setUpError(); err != nil {
+		return err
+	}
 	if err := s.acquire(spec.UID, spec.Tenant, false); err != nil {
 		if errors.Is(err, ErrSaturated) {
 			return cmp.Or(s.recordQueued(ctx, spec), err)
@@ -116,9 +120,9 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 	}
 	req.Run = run.ID
 	s.Logger.InfoContext(ctx, "apply started", "tenant", spec.Tenant, "run", run.ID, "trigger", spec.Trigger)
-	if err := dir.Start(ctx, s.Supervisor, req); err != nil {
-		err = fmt.Errorf("start run %s of tenant %q: %w", run.ID, spec.Tenant, err)
-		return nil, errors.Join(err, s.settle(context.WithoutCancel(ctx), spec.UID))
+	if err := s.start(ctx, dir, req); err != nil {
+		settleErr := s.settle(context.WithoutCancel(ctx), spec.UID, s.notStarted(err))
+		return nil, errors.Join(fmt.Errorf("start run %s of tenant %q: %w", run.ID, spec.Tenant, err), settleErr)
 	}
 	if err := s.stopIfHeld(ctx, spec.UID, run.ID); err != nil {
 		s.Logger.WarnContext(ctx, "failed to check whether the apply was canceled during startup", "tenant", spec.Tenant, "run", run.ID, "error", err)
@@ -148,7 +152,8 @@ func (s *Service) monitor(uid, tenant string, run Run) {
 			return // The next server process adopts the run.
 		}
 		if err == nil {
-			err = s.settle(s.ctx, uid)
+			// After a panic, the controller settles the run and reports it.
+			err = panics.Catch(func() error { return s.settle(s.ctx, uid, nil) })
 		}
 		if err != nil && s.ctx.Err() == nil {
 			s.Logger.Error("failed to settle run; will retry", "tenant", tenant, "run", run.ID, "error", err)
@@ -170,12 +175,13 @@ func (s *Service) Settle(ctx context.Context, uid, tenant string) error {
 	if busy {
 		return ErrRunning
 	}
-	return s.settle(ctx, uid)
+	return s.settle(ctx, uid, nil)
 }
 
 // settle recovers the states that an exited run left behind, and records its outcome and the new
-// projection. It is idempotent, so it can be repeated after a crash.
-func (s *Service) settle(ctx context.Context, uid string) error {
+// projection. It is idempotent, so it can be repeated after a crash. notStarted, if set, is the
+// outcome of a run that has no process.
+func (s *Service) settle(ctx context.Context, uid string, notStarted *tofu.Outcome) error {
 	rec, err := s.Record(ctx, uid)
 	if err != nil || rec.Run == nil {
 		return err
@@ -186,13 +192,19 @@ func (s *Service) settle(ctx context.Context, uid string) error {
 	}
 	dir := s.dir(uid)
 	outcome, err := dir.Outcome(run.ID)
-	if errors.Is(err, tofu.ErrNoOutcome) {
+	if notStarted != nil {
+		outcome, err = *notStarted, nil
+	} else if errors.Is(err, tofu.ErrNoOutcome) {
 		outcome, err = s.killedOutcome(dir, run), nil
 	}
 	if err != nil {
 		return err
 	}
 	outcome.Run = run.ID
+	if outcome.Started.IsZero() {
+		outcome.Started = run.Started
+	}
+	s.observe(uid, rec.Tenant, &outcome)
 	// In-place updates cannot change the projection, so the pull can be skipped. Imports can, and
 	// they do not appear in the progress.
 	same := run.Projected && len(run.ImportSlots) == 0 && outcome.Result == tofu.Succeeded && outcome.Progress.OnlyUpdates()
@@ -281,6 +293,11 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 	case tofu.Killed:
 		rec.backOff(s.Now(), s.BackoffMin/10, s.BackoffMax) // Probably transient.
 	default:
+		if o.Error != nil && o.Error.NotStarted {
+			// Retries are cheap, and must follow a repair soon.
+			rec.backOff(s.Now(), s.BackoffMin, max(s.BackoffMin, s.BackoffMax/10))
+			break
+		}
 		rec.backOff(s.Now(), s.BackoffMin, s.BackoffMax)
 	}
 	if o.Result != tofu.Succeeded {
@@ -371,6 +388,9 @@ func (s *Service) Erase(ctx context.Context, uid string) error {
 		return err
 	}
 	s.secrets.Delete(uid)
+	s.mu.Lock()
+	delete(s.startFailures, uid)
+	s.mu.Unlock()
 	return s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
 		infos, err := tx.Blobs(blobName(uid, ""))
 		if err != nil {

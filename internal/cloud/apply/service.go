@@ -11,12 +11,15 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/singleflight"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -27,6 +30,8 @@ type Service struct {
 	template string
 	url      string
 	server   *http.Server
+
+	tofuCheck, supervisorCheck *binaryCheck
 
 	// wg tracks the goroutines that Close waits for.
 	wg     sync.WaitGroup
@@ -44,24 +49,20 @@ type Service struct {
 	expiry  map[string]*time.Timer // startTimeout timers by tenant name
 	plans   chan struct{}          // semaphore for all plans
 	checks  chan struct{}          // semaphore for drift checks
+
+	setUpErr      error
+	startFailures map[string]startFailure // by tenant UID
 }
 
 // New starts the state backend on loopback and adopts the runs of a previous server process. The
-// caller must call Close.
+// caller must call Close. On a full disk, New succeeds, but runs cannot start until there is space.
 func New(ctx context.Context, c Config) (*Service, error) {
 	if err := c.setDefaults(); err != nil {
 		return nil, err
 	}
 	// Runs have their own working directories, so the paths passed to them must be absolute.
 	var err error
-	if c.Dir, err = filepath.Abs(c.Dir); err != nil {
-		return nil, err
-	}
-	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
-		return nil, err
-	}
-	template, err := tofu.Prepare(ctx, c.Dir, c.Tofu, c.Mirror)
-	if err != nil {
+	if c.Dir, err = fspath.Abs(c.Dir); err != nil {
 		return nil, err
 	}
 	l, err := c.Listen("tcp", "127.0.0.1:0")
@@ -69,23 +70,74 @@ func New(ctx context.Context, c Config) (*Service, error) {
 		return nil, fmt.Errorf("listen for state backend: %w", err)
 	}
 	s := &Service{
-		Config: c, template: template, url: "http://" + l.Addr().String(), active: map[string]bool{}, expiry: map[string]*time.Timer{},
+		Config: c, template: tofu.Template(c.Dir, c.Tofu), url: "http://" + l.Addr().String(), active: map[string]bool{}, expiry: map[string]*time.Timer{},
 		plans: make(chan struct{}, c.MaxParallel), checks: make(chan struct{}, max(1, c.MaxParallel/4)),
+		startFailures: map[string]startFailure{},
 	}
 	s.ctx, s.cancel = context.WithCancel(context.WithoutCancel(ctx))
-	s.server = &http.Server{Handler: s.StateHandler(), ReadHeaderTimeout: 10 * time.Second}
+	s.server = rest.NewServer(s.StateHandler(), rest.ServeOptions{Logger: c.Logger})
 	s.wg.Go(func() { _ = s.server.Serve(l) })
-	err = tofu.PublishBackend(c.Dir, s.url)
-	if err == nil {
-		err = s.adopt(ctx)
-	}
-	if err != nil {
+	s.tofuCheck = newBinaryCheck(c.Tofu.Path, c.Tofu.Check)
+	s.supervisorCheck = newBinaryCheck(c.Supervisor[0], func(ctx context.Context) error { return tofu.CheckSupervisor(ctx, c.Supervisor) })
+	switch err := s.setUp(ctx); {
+	case err == nil:
+	case isFull(err), errors.Is(err, store.ErrCorrupt):
+		s.wg.Go(s.retrySetUp)
+	default:
 		s.cancel()
 		_ = s.server.Close()
 		s.wg.Wait()
 		return nil, err
 	}
 	return s, nil
+}
+
+// setUp performs the writes that must precede the first run. It is idempotent.
+func (s *Service) setUp(ctx context.Context) (err error) {
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.setUpErr = err
+	}()
+	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
+		return err
+	}
+	if _, err := tofu.Prepare(ctx, s.Dir, s.Tofu, s.Mirror); err != nil {
+		return err
+	}
+	if err := tofu.PublishBackend(s.Dir, s.url); err != nil {
+		return err
+	}
+	return s.adopt(ctx)
+}
+
+const setUpRetry = 2 * time.Second
+
+// retrySetUp repeats setUp until it succeeds, or finds corruption, which is permanent.
+func (s *Service) retrySetUp() {
+	for err := s.setUpError(); err != nil && !errors.Is(err, store.ErrCorrupt); err = s.setUp(s.ctx) {
+		select {
+		case <-s.ctx.Done():
+			return
+		case <-time.After(setUpRetry):
+		}
+	}
+}
+
+// setUpError returns the reason why setUp has not succeeded yet, or nil.
+func (s *Service) setUpError() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.setUpErr != nil {
+		return fmt.Errorf("prepare for OpenTofu runs: %w", s.setUpErr)
+	}
+	return nil
+}
+
+// isFull reports whether err is due to a lack of space. Errors of OpenTofu are only text.
+func isFull(err error) bool {
+	text := err.Error()
+	return errors.Is(err, store.ErrFull) || strings.Contains(text, syscall.ENOSPC.Error()) || strings.Contains(text, syscall.EDQUOT.Error())
 }
 
 // Close interrupts the active runs and waits until they have been settled. If ctx is done first,
@@ -116,16 +168,6 @@ func (s *Service) activeUIDs() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.active))
-}
-
-// Health summarizes the current load. It returns an error if the OpenTofu binary is missing.
-func (s *Service) Health() (string, error) {
-	if _, err := os.Stat(s.Tofu.Path); err != nil {
-		return "", fmt.Errorf("find OpenTofu binary: %w", err)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return fmt.Sprintf("%d running, %d queued", len(s.active), len(s.waiting)), nil
 }
 
 func (s *Service) dir(uid string) tofu.Dir { return tofu.Dir(filepath.Join(s.Dir, uid)) }

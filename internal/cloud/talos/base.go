@@ -28,6 +28,11 @@ func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 		Manifests []manifest `json:"inlineManifests,omitempty"`
 	}
 	cni := spec.Plugins.CNI
+	if checkValues(cni.Values) != nil {
+		// Only an earlier release can have stored such values. As a patch, they fail for the same
+		// reason, which is safer than installing the plugin without them.
+		return []string{cloud.TrimHelmValues(cni.Values)}
+	}
 	n := network{PodSubnets: spec.PodNetwork, ServiceSubnets: spec.ServiceNetwork}
 	if cni.Type == cloud.CNINone || cni.Type == cloud.CNICilium {
 		n.CNI = &name{Name: cloud.CNINone}

@@ -18,6 +18,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/gendata"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 // DefaultKubernetesVersion is used when no version is specified.
@@ -63,7 +64,7 @@ func CheckConfig(in ConfigInput) error {
 // Generate returns a machine configuration as YAML, including secrets. The output is deterministic.
 // An invalid patch is reported as a [*PatchError].
 func Generate(in ConfigInput, s *Secrets) ([]byte, error) {
-	cfg, err := build(in, s.bundle)
+	cfg, err := build(in, s.bundle, MaxConfigSize)
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +91,7 @@ func Patch(text []byte, patches []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if cfg, err = applyAll(cfg, patches); err != nil {
+	if cfg, err = applyAll(cfg, patches, MaxConfigSize); err != nil {
 		return nil, err
 	}
 	return cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
@@ -98,26 +99,31 @@ func Patch(text []byte, patches []string) ([]byte, error) {
 
 func load(text []byte) (cfg config.Provider, err error) {
 	defer recoverPanic(&err)
-	if cfg, err = configloader.NewFromBytes(text); err != nil {
+	if err = yamlbudget.Check(string(text), MaxConfigSize); err == nil {
+		cfg, err = configloader.NewFromBytes(text)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("parse machine configuration: %w", sanitizeError(err))
 	}
 	return cfg, nil
 }
 
-// applyAll parses all patches before applying any, so that syntax errors are reported first.
-func applyAll(cfg config.Provider, texts []string) (config.Provider, error) {
+// applyAll parses all patches before applying any, so that syntax errors are reported first. The
+// patches share a budget of limit bytes.
+func applyAll(cfg config.Provider, texts []string, limit int) (config.Provider, error) {
+	budget, work := yamlbudget.New(limit), &jsonWork{limit: limit}
 	patches := make([]*patch, len(texts))
 	for i, text := range texts {
-		p, err := parsePatch(text)
+		p, err := parsePatch(text, budget)
 		if err != nil {
 			return nil, &PatchError{Index: i, Err: err}
 		}
 		patches[i] = p
 	}
 	for i, p := range patches {
-		patched, err := p.apply(cfg)
+		patched, err := p.apply(cfg, work)
 		if err != nil {
-			return nil, &PatchError{Index: i, Err: err}
+			return nil, &PatchError{Index: i, Err: redactError(cfg, err)}
 		}
 		cfg = patched
 	}
@@ -131,16 +137,16 @@ func preview(in ConfigInput, s *Secrets) (config.Provider, error) {
 		in.Endpoint = placeholderEndpoint
 	}
 	if s != nil {
-		return build(in, s.bundle)
+		return build(in, s.bundle, maxPatchSize)
 	}
 	bundle, err := placeholderSecrets()
 	if err != nil {
 		return nil, err
 	}
-	return build(in, bundle)
+	return build(in, bundle, maxPatchSize)
 }
 
-func build(in ConfigInput, bundle *secrets.Bundle) (config.Provider, error) {
+func build(in ConfigInput, bundle *secrets.Bundle, limit int) (config.Provider, error) {
 	if in.Cluster == "" {
 		return nil, errors.New("the cluster has no name")
 	}
@@ -171,7 +177,7 @@ func build(in ConfigInput, bundle *secrets.Bundle) (config.Provider, error) {
 	if err != nil {
 		return nil, sanitizeError(err)
 	}
-	return applyAll(cfg, in.Patches)
+	return applyAll(cfg, in.Patches, limit)
 }
 
 func machineType(role cloudv1.Role) (machine.Type, error) {
@@ -197,7 +203,7 @@ func installImage(talosVersion string) string {
 func validate(cfg config.Provider, mode validation.RuntimeMode) (err error) {
 	defer recoverPanic(&err)
 	if _, err := cfg.Validate(mode, validation.WithLocal()); err != nil {
-		return fmt.Errorf("rejected by Talos validation: %w", sanitizeError(err))
+		return fmt.Errorf("rejected by Talos validation: %w", redactError(cfg, sanitizeError(err)))
 	}
 	return nil
 }

@@ -6,7 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 
-	"github.com/siderolabs/talos/pkg/machinery/textdiff"
+	"github.com/aymanbagabas/go-udiff"
 
 	"freehold.dev/freehold/internal/cloud"
 )
@@ -55,5 +55,6 @@ func Diff(from, to ConfigInput) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return textdiff.Diff(string(a), string(b))
+	// This library gives up on a minimal diff rather than take quadratic time.
+	return udiff.Unified("a", "b", string(a), string(b)), nil
 }

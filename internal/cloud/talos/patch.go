@@ -4,8 +4,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
+	"unicode"
 
 	jsonpatch "github.com/evanphx/json-patch/v5"
 	machineryconfig "github.com/siderolabs/talos/pkg/machinery/config"
@@ -17,13 +17,20 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/types/v1alpha1"
 	"go.yaml.in/yaml/v4"
 	sigsyaml "sigs.k8s.io/yaml"
+
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 const (
-	// maxPatchNodes limits the size of a patch after YAML alias expansion.
-	maxPatchNodes = 200_000
-	// maxPatchCopies limits the bytes that the copy operations of a JSON patch may add.
-	maxPatchCopies = 1 << 20
+	// maxPatchSize limits the expanded size of all patches of a machine, as charged by yamlbudget,
+	// wherever an API request makes the server render them.
+	maxPatchSize = 1 << 20
+	// MaxConfigSize is the limit everywhere else. It is higher, so that the patches that earlier
+	// releases accepted keep working.
+	MaxConfigSize = 8 * maxPatchSize
+	// maxPasses limits the work of JSON patches, as a multiple of the size limit. Each patch, and
+	// each operation that reads a value, takes one pass over the configuration.
+	maxPasses = 6
 )
 
 // PatchError identifies the invalid patch in a list.
@@ -48,11 +55,11 @@ type patch struct {
 // CheckPatch validates a config patch without applying it. A patch is YAML or JSON: either partial
 // Talos documents (strategic merge) or a list of JSON6902 operations. File references are rejected.
 func CheckPatch(text string) error {
-	_, err := parsePatch(text)
+	_, err := parsePatch(text, yamlbudget.New(maxPatchSize))
 	return err
 }
 
-func parsePatch(text string) (p *patch, err error) {
+func parsePatch(text string, budget *yamlbudget.Budget) (p *patch, err error) {
 	defer recoverPanic(&err)
 	trimmed := strings.TrimSpace(text)
 	switch {
@@ -61,7 +68,13 @@ func parsePatch(text string) (p *patch, err error) {
 	case strings.HasPrefix(trimmed, "@"):
 		return nil, errors.New("a patch must be inline: file references (\"@file\") are not followed")
 	}
-	isList, err := inspect(trimmed)
+	before := *budget
+	isList, err := inspect(trimmed, budget)
+	if err == nil && !isList && strings.TrimLeftFunc(text, unicode.IsSpace) != text {
+		// Documents are decoded untrimmed, and the first line's indentation affects their structure.
+		*budget = before
+		_, err = inspect(text, budget)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -78,25 +91,24 @@ func parsePatch(text string) (p *patch, err error) {
 
 // inspect reports whether a patch is a list of operations rather than documents. It returns an
 // error if it is neither.
-func inspect(text string) (isList bool, err error) {
-	dec := yaml.NewDecoder(strings.NewReader(text))
-	budget := maxPatchNodes
-	for docs := 0; ; docs++ {
-		var doc yaml.Node
-		if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
-			break
-		} else if err != nil {
-			return false, fmt.Errorf("the patch is not YAML: %w", err)
-		}
-		if !withinBudget(&doc, &budget) {
-			return false, fmt.Errorf("the patch is too large: it expands to more than %d values", maxPatchNodes)
-		}
+func inspect(text string, budget *yamlbudget.Budget) (isList bool, err error) {
+	shared := budget.Spent() > 0
+	docs, err := budget.Parse(text)
+	switch exceeded := errors.Is(err, yamlbudget.ErrExceeded); {
+	case exceeded && shared:
+		return false, fmt.Errorf("all patches of a machine together: %w", err)
+	case exceeded:
+		return false, err
+	case err != nil:
+		return false, fmt.Errorf("the patch is not YAML: %w", err)
+	}
+	for i, doc := range docs {
 		if len(doc.Content) == 0 {
 			continue
 		}
 		switch root := doc.Content[0]; {
 		case root.Kind == yaml.MappingNode && !isList:
-		case root.Kind == yaml.SequenceNode && docs == 0:
+		case root.Kind == yaml.SequenceNode && i == 0:
 			isList = true
 		case root.Kind == yaml.ScalarNode && root.Tag == "!!null":
 		case isList:
@@ -106,22 +118,6 @@ func inspect(text string) (isList bool, err error) {
 		}
 	}
 	return isList, nil
-}
-
-// withinBudget subtracts n's expanded node count from budget and reports whether it fits.
-func withinBudget(n *yaml.Node, budget *int) bool {
-	if *budget--; *budget < 0 {
-		return false
-	}
-	if n.Alias != nil && !withinBudget(n.Alias, budget) {
-		return false
-	}
-	for _, c := range n.Content {
-		if !withinBudget(c, budget) {
-			return false
-		}
-	}
-	return true
 }
 
 func parseOperations(text string) (jsonpatch.Patch, error) {
@@ -144,6 +140,11 @@ func parseOperations(text string) (jsonpatch.Patch, error) {
 	p, err := jsonpatch.DecodePatch(data)
 	if err != nil {
 		return nil, fmt.Errorf("the patch is not a list of JSON6902 operations: %w", err)
+	}
+	for i, op := range p {
+		if path, reads := sourceOf(op); reads && reachesClusterSecret(path) {
+			return nil, fmt.Errorf("operation %d: %w", i+1, errReadsSecret)
+		}
 	}
 	return p, nil
 }
@@ -176,19 +177,64 @@ func checkOperation(op map[string]any) error {
 	return nil
 }
 
+// jsonWork bounds the size of the configuration while JSON patches change it, and their total work.
+type jsonWork struct{ limit, spent int }
+
+// parse charges for one pass over doc.
+func (w *jsonWork) parse(doc []byte) (*yaml.Node, error) {
+	budget := yamlbudget.New(w.limit)
+	nodes, err := budget.Parse(string(doc))
+	if err != nil {
+		return nil, fmt.Errorf("the patched configuration: %w", err)
+	}
+	if w.spent += budget.Spent(); w.spent > maxPasses*w.limit {
+		return nil, errors.New("too many JSON6902 patches, or copy, move and test operations, for a configuration of this size: " +
+			"combine the patches, or use strategic merge patches")
+	}
+	return nodes[0], nil
+}
+
+// run applies ops to doc. It pauses before each operation that reads a value, because the earlier
+// ones decide what that value is.
+func (w *jsonWork) run(ops jsonpatch.Patch, doc []byte) (_ []byte, err error) {
+	done := 0
+	applyUpTo := func(end int) (*yaml.Node, error) {
+		if doc, err = ops[done:end].ApplyWithOptions(doc, &jsonpatch.ApplyOptions{SupportNegativeIndices: true}); err != nil {
+			return nil, sanitizeError(err)
+		}
+		done = end
+		return w.parse(doc)
+	}
+	for i, op := range ops {
+		path, reads := sourceOf(op)
+		if !reads {
+			continue
+		}
+		current, err := applyUpTo(i)
+		if err != nil {
+			return nil, err
+		}
+		if reachesPatchSecret(current, path) {
+			return nil, fmt.Errorf("operation %d: %w", i+1, errReadsSecret)
+		}
+	}
+	_, err = applyUpTo(len(ops))
+	return doc, err
+}
+
 // apply returns a patched copy of cfg.
-func (p *patch) apply(cfg machineryconfig.Provider) (out machineryconfig.Provider, err error) {
+func (p *patch) apply(cfg machineryconfig.Provider, work *jsonWork) (out machineryconfig.Provider, err error) {
 	defer recoverPanic(&err)
 	if p.strategic != nil {
 		out, err = configpatcher.StrategicMerge(cfg, p.strategic)
 		return out, sanitizeError(err)
 	}
-	return p.applyJSON(cfg)
+	return p.applyJSON(cfg, work)
 }
 
 // applyJSON patches only the v1alpha1 document. The machinery rejects JSON6902 patches for
 // multi-document configurations, which Talos 1.12 generates.
-func (p *patch) applyJSON(cfg machineryconfig.Provider) (machineryconfig.Provider, error) {
+func (p *patch) applyJSON(cfg machineryconfig.Provider, work *jsonWork) (machineryconfig.Provider, error) {
 	raw := cfg.RawV1Alpha1()
 	if raw == nil {
 		return nil, errors.New("JSON6902 operations require a v1alpha1 document")
@@ -201,12 +247,8 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider) (machineryconfig.Provide
 	if err != nil {
 		return nil, err
 	}
-	doc, err = p.json.ApplyWithOptions(doc, &jsonpatch.ApplyOptions{
-		SupportNegativeIndices:   true,
-		AccumulatedCopySizeLimit: maxPatchCopies,
-	})
-	if err != nil {
-		return nil, sanitizeError(err)
+	if doc, err = work.run(p.json, doc); err != nil {
+		return nil, err
 	}
 	patched, err := configloader.NewFromBytes(doc)
 	if err != nil {

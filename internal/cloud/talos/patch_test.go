@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -128,4 +129,39 @@ func FuzzPatch(f *testing.F) {
 			t.Fatalf("CheckPatch rejected (%v) a patch that CheckConfig accepted: %q", checked, p)
 		}
 	})
+}
+
+func TestPatchBudget(t *testing.T) {
+	long := strings.Repeat("x", 120_000)
+	aliases := "[&a " + long + strings.Repeat(", *a", 40_000) + "]"
+	large := "machine: {sysctls: {a: " + long + "}}"
+	for name, c := range map[string]struct {
+		patches []string
+		want    string
+	}{
+		"operations": {[]string{"- {op: add, path: /machine/certSANs, value: " + aliases + "}"}, "expands"},
+		"documents":  {[]string{"machine: {certSANs: " + aliases + "}"}, "expands"},
+		// Trimmed, the second line would be part of a string.
+		"indented":     {[]string{"  debug: |\n  machine: {certSANs: [&a " + long + strings.Repeat(", *a", 20) + "]}"}, "expands"},
+		"many patches": {slices.Repeat([]string{large}, 9), "all patches of a machine together"},
+		"many passes":  {append([]string{large}, slices.Repeat([]string{`[{"op":"add","path":"/debug","value":true}]`}, 64)...), "too many JSON6902"},
+		"doubling": {[]string{large, "[" + strings.Repeat(`{"op":"copy","from":"/machine/sysctls","path":"/machine/sysctls/b"},`+
+			`{"op":"copy","from":"/machine/sysctls","path":"/machine/sysctls/c"},`, 30) + "]"}, "expands"},
+	} {
+		in := input(cloudv1.RoleWorker)
+		in.Patches = c.patches
+		if err := talos.CheckConfig(in); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: got %.200v, want %q", name, err, c.want)
+		}
+	}
+	// Stored patches and values have a higher limit, but not an infinite one.
+	in := input(cloudv1.RoleControlPlane)
+	in.Patches = slices.Repeat([]string{large}, 9)
+	if _, err := talos.Generate(in, newSecrets(t)); err != nil {
+		t.Error(err)
+	}
+	in.Patches = talos.BasePatches(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: "a: " + aliases}}}, in.Role)
+	if _, err := talos.Generate(in, newSecrets(t)); err == nil || !strings.Contains(err.Error(), "expands") {
+		t.Errorf("stored Helm values: got %v", err)
+	}
 }

@@ -13,6 +13,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 // DefaultCiliumVersion is used when the spec has no version.
@@ -78,10 +79,14 @@ func ciliumValues(overrides string) map[string]any {
 	return values
 }
 
+func checkValues(values string) error {
+	return yamlbudget.Check(cloud.TrimHelmValues(values), MaxConfigSize)
+}
+
 func parseValues(text string) map[string]any {
 	var values map[string]any
 	// Validation has already rejected anything but a mapping.
-	_ = yaml.Unmarshal([]byte(strings.TrimPrefix(strings.TrimSpace(text), "...")), &values)
+	_ = yaml.Unmarshal([]byte(cloud.TrimHelmValues(text)), &values)
 	return values
 }
 

@@ -2,55 +2,96 @@ package talos
 
 import (
 	"encoding/base64"
+	"errors"
 	"slices"
+	"strconv"
 	"strings"
+
+	"github.com/siderolabs/talos/pkg/machinery/config"
 )
 
 const redacted = "[secret]"
 
 // Redactor removes a machine configuration's secrets from text, such as an error from a machine.
 type Redactor struct {
+	// replacer is nil if the configuration could not be parsed, so its secrets are unknown.
 	replacer *strings.Replacer
-	// redactAll is set if the configuration could not be parsed, so its secrets are unknown.
-	redactAll bool
 }
 
 // NewRedactor returns a Redactor for the secrets in config and any extra values.
 func NewRedactor(config []byte, extra ...string) *Redactor {
-	secrets, ok := secretValues(config)
-	secrets = append(secrets, extra...)
-	for _, s := range slices.Clone(secrets) {
-		if raw, err := base64.StdEncoding.DecodeString(s); err == nil {
-			secrets = append(secrets, string(raw))
-		}
+	cfg, err := load(config)
+	if err != nil {
+		return &Redactor{}
 	}
-	slices.SortFunc(secrets, func(a, b string) int { return len(b) - len(a) })
-	var pairs []string
-	for _, s := range slices.Compact(secrets) {
-		if len(s) >= 4 && s != "true" && s != "false" {
-			pairs = append(pairs, s, redacted)
-		}
+	return redactorOf(cfg, extra...)
+}
+
+func redactorOf(cfg config.Provider, extra ...string) *Redactor {
+	_, secrets, err := configRedactor{func(string) string { return redacted }}.redactFields(cfg)
+	if err != nil {
+		return &Redactor{}
 	}
-	return &Redactor{replacer: strings.NewReplacer(pairs...), redactAll: !ok}
+	const minLength = 4
+	return &Redactor{replacerOf(encodings(append(secrets, extra...), minLength), func(string) string { return redacted })}
 }
 
 // Redact returns text with each secret replaced.
 func (r *Redactor) Redact(text string) string {
-	if r.redactAll {
+	if r.replacer == nil {
 		return "(redacted because the machine configuration could not be parsed)"
 	}
 	return r.replacer.Replace(text)
 }
 
-// secretValues returns every value that [Redacted] would replace.
-func secretValues(text []byte) (values []string, ok bool) {
-	cfg, err := load(text)
-	if err != nil {
-		return nil, false
+// redactError removes the secrets in cfg from err, which may quote any part of it.
+func redactError(cfg config.Provider, err error) error {
+	return errors.New(redactorOf(cfg).Redact(err.Error()))
+}
+
+// encodings returns, in order, the forms in which the secrets can occur inside other text: as they
+// are, quoted, decoded from base64, encoded as base64, and as the lines of a PEM key.
+func encodings(secrets []string, minLength int) (all []string) {
+	const minFragment = 12 // a shorter part of a secret could match by chance
+	seen := map[string]bool{"true": true, "false": true}
+	add := func(s string, minLength int) {
+		if len(s) >= minLength && !seen[s] {
+			seen[s], all = true, append(all, s)
+		}
 	}
-	_, err = configRedactor{func(secret string) string {
-		values = append(values, secret)
-		return redacted
-	}}.redact(cfg)
-	return values, err == nil
+	for _, secret := range secrets {
+		if len(secret) < minLength {
+			continue
+		}
+		forms := []string{secret}
+		if raw, err := base64.StdEncoding.DecodeString(secret); err == nil {
+			forms = append(forms, string(raw))
+		}
+		for _, s := range forms {
+			quoted := strconv.Quote(s)
+			add(s, minLength)
+			add(quoted[1:len(quoted)-1], max(minLength, minFragment))
+			add(base64.StdEncoding.EncodeToString([]byte(s)), minLength)
+			// Inside longer base64 text, the encoding depends on the offset modulo 3.
+			for skip := range min(3, len(s)) {
+				add(base64.StdEncoding.EncodeToString([]byte(s[skip:len(s)-(len(s)-skip)%3])), minFragment)
+			}
+			if strings.Contains(s, privateKey) {
+				for line := range strings.FieldsSeq(s) {
+					add(line, 2*minFragment)
+				}
+			}
+		}
+	}
+	return all
+}
+
+// replacerOf replaces values, preferring the longest match.
+func replacerOf(values []string, placeholder func(string) string) *strings.Replacer {
+	slices.SortStableFunc(values, func(a, b string) int { return len(b) - len(a) })
+	pairs := make([]string, 0, 2*len(values))
+	for _, v := range values {
+		pairs = append(pairs, v, placeholder(v))
+	}
+	return strings.NewReplacer(pairs...)
 }

@@ -5,11 +5,14 @@ import (
 	"errors"
 	"io"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
 	"go.yaml.in/yaml/v4"
+
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 // configRedactor replaces the secrets in a machine configuration: both the fields that Talos treats
@@ -19,33 +22,73 @@ type configRedactor struct {
 	placeholder func(secret string) string
 }
 
-// redact returns cfg as YAML without its secrets.
+const (
+	// minEmbedded is the length from which a secret is also recognized outside its field. Shorter
+	// values, such as those of environment variables, occur by chance.
+	minEmbedded = 8
+	// maxEmbedded limits the search for such values. Only a configuration with hundreds of secrets
+	// from patches reaches it, and the cluster's own secrets come first.
+	maxEmbedded = 2000
+)
+
+// redact returns cfg as YAML without its secrets, which it finds by field and then by value.
 func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
-	plain, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
+	docs, secrets, err := h.redactFields(cfg)
 	if err != nil {
 		return nil, err
+	}
+	values := encodings(secrets, minEmbedded)
+	replacer := replacerOf(values[:min(len(values), maxEmbedded)], h.placeholder)
+	var out bytes.Buffer
+	e := yaml.NewEncoder(&out)
+	e.SetIndent(4)
+	for _, doc := range docs {
+		eachScalar(doc, func(n *yaml.Node) {
+			if text := replacer.Replace(n.Value); text != n.Value {
+				n.SetString(text)
+			}
+		})
+		if err := e.Encode(doc); err != nil {
+			return nil, err
+		}
+	}
+	err = e.Close()
+	return out.Bytes(), err
+}
+
+// redactFields returns the documents of cfg with their secret fields replaced, and the secrets,
+// starting with those of the cluster.
+func (h configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, secrets []string, err error) {
+	plain, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
+	if err != nil {
+		return nil, nil, err
 	}
 	known, err := cfg.RedactSecrets(redacted).EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	var out bytes.Buffer
-	a, b, e := yaml.NewDecoder(bytes.NewReader(plain)), yaml.NewDecoder(bytes.NewReader(known)), yaml.NewEncoder(&out)
-	e.SetIndent(4)
+	recording := configRedactor{func(secret string) string {
+		secrets = append(secrets, secret)
+		return h.placeholder(secret)
+	}}
+	a, b := yaml.NewDecoder(bytes.NewReader(plain)), yaml.NewDecoder(bytes.NewReader(known))
 	for {
 		var doc, hidden yaml.Node
 		if err := a.Decode(&doc); errors.Is(err, io.EOF) {
-			return out.Bytes(), e.Close()
+			return docs, secrets, nil
 		} else if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if err := b.Decode(&hidden); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
-		h.walk(&doc, &hidden, "", "")
-		if err := e.Encode(&doc); err != nil {
-			return nil, err
+		for _, pointer := range clusterSecrets {
+			if n := lookup(&doc, splitPointer(pointer)); n != nil {
+				secrets = slices.Insert(secrets, 0, n.Value)
+			}
 		}
+		recording.walk(&doc, &hidden, "", "")
+		docs = append(docs, &doc)
 	}
 }
 
@@ -140,7 +183,7 @@ const privateKey = "PRIVATE KEY-----"
 
 // isSecret reports whether a field's name suggests a secret.
 func isSecret(key string) bool {
-	key = strings.ToLower(strings.NewReplacer("-", "", "_", "").Replace(key))
+	key = strings.ToLower(strings.ReplaceAll(strings.ReplaceAll(key, "-", ""), "_", ""))
 	for _, end := range []string{"password", "token", "secret", "passphrase", "privatekey", "presharedkey", "secretkey", "apikey"} {
 		if strings.HasSuffix(key, end) {
 			return true
@@ -150,19 +193,16 @@ func isSecret(key string) bool {
 }
 
 // containsSecret reports whether manifests contain a Secret or a secret field, or cannot be parsed.
+// Their budget is proportional to their length, so that many small ones cannot add up.
 func containsSecret(manifests string) bool {
-	d := yaml.NewDecoder(strings.NewReader(manifests))
-	for {
-		var doc yaml.Node
-		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
-			return false
-		} else if err != nil || nodeContainsSecret(&doc, "") {
-			return true
-		}
-	}
+	docs, err := yamlbudget.New(min(maxPatchSize, 512+32*len(manifests))).Parse(manifests)
+	return err != nil || slices.ContainsFunc(docs, func(doc *yaml.Node) bool { return nodeContainsSecret(doc, "") })
 }
 
 func nodeContainsSecret(n *yaml.Node, key string) bool {
+	if n.Alias != nil {
+		return nodeContainsSecret(n.Alias, key)
+	}
 	if n.Kind == yaml.ScalarNode {
 		text := n.Tag == "!!str" && n.Value != ""
 		return text && (isSecret(key) || key == "kind" && n.Value == "Secret" || strings.Contains(n.Value, privateKey))

@@ -9,9 +9,12 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"time"
 
 	tfjson "github.com/hashicorp/terraform-json"
 	"k8s.io/apimachinery/pkg/util/version"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 const (
@@ -34,7 +37,7 @@ func Find(ctx context.Context, explicit string) (Binary, error) {
 	candidates := []string{CachedPath()}
 	if explicit != "" {
 		candidates = []string{explicit}
-	} else if p, err := exec.LookPath("tofu"); err == nil {
+	} else if p := onPath(); p != "" {
 		candidates = []string{p, CachedPath()}
 	}
 	var tried []string
@@ -49,6 +52,17 @@ func Find(ctx context.Context, explicit string) (Binary, error) {
 		ErrNoTofu, strings.Join(tried, "; "), MinVersion)
 }
 
+// onPath returns the tofu on PATH, or "". Unlike [exec.LookPath], it accepts relative entries. It
+// ignores empty ones, which select the working directory and are usually a mistake.
+func onPath() string {
+	for _, dir := range filepath.SplitList(os.Getenv("PATH")) {
+		if path, err := exec.LookPath(dir + "/tofu"); dir != "" && err == nil {
+			return path
+		}
+	}
+	return ""
+}
+
 // CachedPath returns the path of the cached build of [Version].
 func CachedPath() string {
 	cache := os.Getenv("XDG_CACHE_HOME")
@@ -60,7 +74,7 @@ func CachedPath() string {
 }
 
 func inspect(ctx context.Context, path string) (Binary, error) {
-	path, err := filepath.Abs(path)
+	path, err := fspath.Abs(path)
 	if err != nil {
 		return Binary{}, err
 	}
@@ -69,6 +83,7 @@ func inspect(ctx context.Context, path string) (Binary, error) {
 	}
 	cmd := exec.CommandContext(ctx, path, "version", "-json")
 	cmd.Env = append(baseEnv(), "TF_CLI_CONFIG_FILE="+os.DevNull)
+	cmd.WaitDelay = time.Second
 	out, err := cmd.Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		err = fmt.Errorf("%w: %s", err, plainText(string(exit.Stderr)))

@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/hashicorp/go-plugin"
 	"golang.org/x/sys/unix"
 )
 
@@ -53,6 +54,7 @@ func (s *supervisor) tofu(ctx context.Context, each func(line), args ...string) 
 	if err != nil {
 		if first == nil {
 			first = s.failure("", fmt.Sprintf("tofu %s failed", args[0]), plainText(lines.String())+" "+plainText(err.Error()))
+			first.NotStarted = errors.Is(err, errNotStarted)
 		}
 		return code, failedError{first}
 	}
@@ -85,6 +87,7 @@ func (s *supervisor) command(ctx context.Context, args []string, read func(io.Re
 		CLIConfig: rcFile(s.req.Template), Backend: s.proxy.url, Username: "run", Password: s.proxy.password,
 		Passphrase: s.req.Passphrase, Reattach: s.servers.reattach,
 	}.list()
+	cmd.Env = append(cmd.Env, plugin.EnvUnixSocketDir+"=../"+socketDir)
 	stdout, err := memoryFile("stdout")
 	if err != nil {
 		return 0, err
@@ -163,6 +166,8 @@ func lastBytes(f *os.File, limit int64) string {
 	return string(raw)
 }
 
+var errNotStarted = errors.New("cannot start")
+
 // start starts tofu unless the run has been stopped.
 func (s *supervisor) start(cmd *exec.Cmd) error {
 	s.mu.Lock()
@@ -171,7 +176,7 @@ func (s *supervisor) start(cmd *exec.Cmd) error {
 		return errors.New("the run was stopped")
 	}
 	if err := cmd.Start(); err != nil {
-		return err
+		return fmt.Errorf("%w: %w", errNotStarted, err)
 	}
 	s.tofuPID = cmd.Process.Pid
 	return nil

@@ -11,22 +11,27 @@ import (
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // Dir is a tenant's working directory, named after its UID.
 //
 //	run.lock      held by every process of the active run
 //	work/         main.tf.json, .terraform, the saved plan, errored.tfstate
-//	s/            sockets of the built-in providers
+//	s/            sockets of the providers
 //	runs/<run>/   progress.json, log.jsonl, outcome.json, supervisor.json, spool/<serial>.tfstate
 type Dir string
+
+// socketDir is addressed by relative paths, because an absolute one can be too long for a socket.
+// The supervisor runs in the Dir, and tofu and its providers in work/.
+const socketDir = "s"
 
 func (d Dir) lockPath() string          { return filepath.Join(string(d), "run.lock") }
 func (d Dir) work() string              { return filepath.Join(string(d), "work") }
 func (d Dir) runs() string              { return filepath.Join(string(d), "runs") }
 func (d Dir) run(id string) string      { return filepath.Join(string(d), "runs", id) }
 func (d Dir) spool(id string) string    { return filepath.Join(d.run(id), "spool") }
-func (d Dir) sockets() string           { return filepath.Join(string(d), "s") }
+func (d Dir) sockets() string           { return filepath.Join(string(d), socketDir) }
 func (d Dir) errored() string           { return filepath.Join(d.work(), "errored.tfstate") }
 func (d Dir) progress(id string) string { return filepath.Join(d.run(id), "progress.json") }
 func (d Dir) outcome(id string) string  { return filepath.Join(d.run(id), "outcome.json") }
@@ -76,7 +81,7 @@ type Leftover struct {
 // Leftovers returns the leftover states: corrupt ones first, then by ascending serial. The result
 // is stable only while no run is active.
 func (d Dir) Leftovers() ([]Leftover, error) {
-	paths, err := filepath.Glob(filepath.Join(d.runs(), "*", "spool", "*.tfstate"))
+	paths, err := fspath.Glob(d.runs(), "*/spool/*.tfstate")
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +125,7 @@ func (d Dir) Prune(keep int) error {
 	}
 	slices.SortFunc(entries, func(a, b os.DirEntry) int { return modTime(a).Compare(modTime(b)) })
 	for _, e := range entries[:len(entries)-keep] {
-		if left, _ := filepath.Glob(filepath.Join(d.spool(e.Name()), "*.tfstate")); len(left) > 0 {
+		if left, _ := fspath.Glob(d.spool(e.Name()), "*.tfstate"); len(left) > 0 {
 			continue
 		}
 		if err := os.RemoveAll(d.run(e.Name())); err != nil {

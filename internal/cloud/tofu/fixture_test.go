@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/testkit/pathtest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -49,7 +50,7 @@ func newFixture(t testing.TB, b Binary) *fixture {
 	if t, ok := t.(*testing.T); ok {
 		t.Parallel()
 	}
-	w := &fixture{TB: t, tofu: b, root: t.TempDir(), resourceDir: t.TempDir(), phrase: rand.Text() + rand.Text()}
+	w := &fixture{TB: t, tofu: b, root: filepath.Join(t.TempDir(), pathtest.Special), resourceDir: t.TempDir(), phrase: rand.Text() + rand.Text()}
 	var err error
 	if w.template, err = Prepare(t.Context(), w.root, b, ""); err != nil {
 		t.Fatal(err)

@@ -30,7 +30,12 @@ func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 	if err != nil {
 		return err
 	}
-	defer lock.Close() //nolint:errcheck // the supervisor has its own descriptor
+	started := false
+	defer func() {
+		if !started {
+			_ = lock.Close()
+		}
+	}()
 	raw, err := json.Marshal(req)
 	if err != nil {
 		return err
@@ -52,26 +57,48 @@ func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start the supervisor of run %s: %w", req.Run, err)
 	}
-	go func() { _ = cmd.Wait() }() // Reap only. The result is in the outcome file.
+	started = true
+	go func() {
+		defer lock.Close() //nolint:errcheck // held until the outcome is final
+		if _ = cmd.Wait(); cmd.ProcessState != nil {
+			d.explainExit(req, cmd.ProcessState)
+		}
+	}()
 	return nil
+}
+
+// explainExit writes the outcome of a supervisor that exited without one, unless it was killed.
+func (d Dir) explainExit(req Request, exit *os.ProcessState) {
+	status, _ := exit.Sys().(syscall.WaitStatus)
+	killed := slices.Contains([]syscall.Signal{syscall.SIGKILL, syscall.SIGTERM, syscall.SIGINT}, status.Signal())
+	if _, err := d.Outcome(req.Run); killed || !errors.Is(err, ErrNoOutcome) {
+		return
+	}
+	progress, _ := d.Progress(req.Run)
+	f := &Failure{
+		Phase: progress.Phase, Summary: fmt.Sprintf("The supervisor ended unexpectedly (%s)", exit),
+		NotStarted: progress.Phase == "" || progress.Phase == PhasePreparing,
+	}
+	if stderr, err := os.Open(filepath.Join(d.run(req.Run), "stderr")); err == nil {
+		defer stderr.Close() //nolint:errcheck // read-only
+		f.Detail = plainText(redactor{known: append(cloudSecrets(), req.Passphrase, req.Credential)}.text(lastBytes(stderr, 64<<10)))
+	}
+	progress.failUnfinished()
+	// If this fails, the run counts as killed.
+	_ = writeJSON(d.outcome(req.Run), Outcome{Run: req.Run, Result: Failed, Error: f, Progress: progress, Finished: time.Now()})
 }
 
 // environment returns the supervisor's environment, without the admin password. It also recreates
 // the socket directory, where a killed supervisor may have left sockets.
 func (d Dir) environment() ([]string, error) {
 	env := slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FREEHOLD_ADMIN_PASSWORD=") })
-	// The maximum socket path length, minus the file name that go-plugin adds.
-	const limit = 107 - len("/plugin18446744073709551615")
-	if len(d.sockets()) > limit {
-		return env, nil // Fall back to the temporary directory.
-	}
 	if err := os.RemoveAll(d.sockets()); err != nil {
 		return nil, err
 	}
 	if err := os.Mkdir(d.sockets(), 0o700); err != nil {
 		return nil, err
 	}
-	return append(env, plugin.EnvUnixSocketDir+"="+d.sockets()), nil
+	return append(env, plugin.EnvUnixSocketDir+"="+socketDir), nil
 }
 
 // lockTimeout is how long Start waits for the lock. It can be held briefly by [Dir.Busy], or by a

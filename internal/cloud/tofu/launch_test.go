@@ -12,13 +12,7 @@ import (
 
 func TestSupervisorEnvironment(t *testing.T) {
 	t.Setenv("FREEHOLD_ADMIN_PASSWORD", "hunter2")
-	t.Setenv("TMPDIR", "/tmp")
-	root, err := os.MkdirTemp("", "f")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = os.RemoveAll(root) })
-	f := Dir(filepath.Join(root, "u"))
+	f := Dir(t.TempDir())
 	left := filepath.Join(f.sockets(), "plugin1")
 	if err := os.MkdirAll(left, 0o700); err != nil {
 		t.Fatal(err)
@@ -30,14 +24,10 @@ func TestSupervisorEnvironment(t *testing.T) {
 	if strings.Contains(strings.Join(env, " "), "hunter2") {
 		t.Error("the environment contains the admin password")
 	}
-	if !slices.Contains(env, plugin.EnvUnixSocketDir+"="+f.sockets()) {
+	if !slices.Contains(env, plugin.EnvUnixSocketDir+"="+socketDir) {
 		t.Error("the socket directory is not set")
 	}
 	if _, err := os.Stat(left); !os.IsNotExist(err) {
 		t.Errorf("stale socket was not removed: %v", err)
-	}
-	long := Dir(filepath.Join(root, strings.Repeat("x", 100)))
-	if env, err := long.environment(); err != nil || slices.ContainsFunc(env, func(v string) bool { return strings.HasPrefix(v, plugin.EnvUnixSocketDir+"=/") }) {
-		t.Errorf("directory too long for socket paths: %v", err)
 	}
 }

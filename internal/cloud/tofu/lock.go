@@ -50,7 +50,7 @@ func (d Dir) flock(how int) (*os.File, error) {
 // holders returns the PIDs of the other processes that have the lock file open: the supervisor,
 // tofu and tofu's children.
 func (d Dir) holders() ([]int, error) {
-	want, err := filepath.EvalSymlinks(d.lockPath())
+	want, err := os.Stat(d.lockPath())
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
@@ -74,14 +74,20 @@ func (d Dir) holders() ([]int, error) {
 	return out, nil
 }
 
-func hasOpen(pid, path string) bool {
+// hasOpen reports whether the process has file open, by any path.
+func hasOpen(pid string, file os.FileInfo) bool {
 	dir := filepath.Join("/proc", pid, "fd")
 	fds, err := os.ReadDir(dir)
 	if err != nil {
 		return false // The process has exited or belongs to another user.
 	}
 	for _, fd := range fds {
-		if to, err := os.Readlink(filepath.Join(dir, fd.Name())); err == nil && to == path {
+		// Compare the names first, because Stat can block on a network file system.
+		link := filepath.Join(dir, fd.Name())
+		if to, err := os.Readlink(link); err != nil || filepath.Base(to) != file.Name() {
+			continue
+		}
+		if info, err := os.Stat(link); err == nil && os.SameFile(info, file) {
 			return true
 		}
 	}

@@ -15,10 +15,12 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
-	"time"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 // cliConfig returns the OpenTofu CLI configuration. If mirror is set, it is the only source of
@@ -28,15 +30,16 @@ func cliConfig(mirror string) (string, error) {
 	if mirror == "" {
 		return always, nil
 	}
-	mirror, err := filepath.Abs(mirror)
+	mirror, err := fspath.Abs(mirror)
 	if err != nil {
 		return "", err
 	}
 	if info, err := os.Stat(mirror); err != nil || !info.IsDir() {
-		return "", fmt.Errorf("provider mirror %s is not a directory", mirror)
+		return "", fmt.Errorf("--provider-mirror: %s is not a directory", mirror)
 	}
-	quoted := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "${", "$${", "%{", "%%{").Replace(mirror)
-	return always + "provider_installation {\n  filesystem_mirror {\n    path = \"" + quoted + "\"\n  }\n}\n", nil
+	// OpenTofu parses this file as HCL 1, which treats "${" specially but has no escape for it.
+	quoted := strings.ReplaceAll(strconv.Quote(mirror), "$", `\u0024`)
+	return always + "provider_installation {\n  filesystem_mirror {\n    path = " + quoted + "\n  }\n}\n", nil
 }
 
 // bareBackend is a configuration that has a state backend and nothing else.
@@ -47,7 +50,7 @@ const bareBackend = `{"terraform":{"backend":{"http":{}}}}`
 // copy it instead of running "tofu init". mirror is an optional filesystem mirror that replaces the
 // provider registry.
 func Prepare(ctx context.Context, root string, b Binary, mirror string) (template string, err error) {
-	template = filepath.Join(root, "template-"+b.Version)
+	template = Template(root, b)
 	if err := os.MkdirAll(template, 0o700); err != nil {
 		return "", err
 	}
@@ -77,7 +80,7 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	if err != nil {
 		return "", err
 	}
-	empty := &http.Server{Handler: http.NotFoundHandler(), ReadHeaderTimeout: time.Minute}
+	empty := rest.NewServer(http.NotFoundHandler(), rest.ServeOptions{})
 	go func() { _ = empty.Serve(l) }()
 	defer empty.Close() //nolint:errcheck // nothing to flush
 	cmd := exec.CommandContext(ctx, b.Path, "init", "-input=false", "-no-color")
@@ -96,6 +99,9 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	}
 	return template, restrictPermissions(template)
 }
+
+// Template returns the path of the template that [Prepare] creates.
+func Template(root string, b Binary) string { return filepath.Join(root, "template-"+b.Version) }
 
 // initialized reports whether the template's backend file is complete.
 func initialized(template string) bool {

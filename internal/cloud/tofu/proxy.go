@@ -22,6 +22,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 // MaxStateBytes is the maximum size of an encrypted state.
@@ -54,7 +55,7 @@ func newProxy(ctx context.Context, dir Dir, req *Request) (*proxy, error) {
 		dir: dir, request: req, password: rand.Text(), url: "http://" + l.Addr().String() + "/state",
 		served: make(chan struct{}), current: req.State, wake: make(chan struct{}, 1),
 	}
-	p.server = &http.Server{Handler: p, ReadHeaderTimeout: 10 * time.Second}
+	p.server = rest.NewServer(p, rest.ServeOptions{})
 	go func() {
 		defer close(p.served)
 		_ = p.server.Serve(l)
@@ -72,6 +73,7 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "unknown credential", http.StatusUnauthorized)
 		return
 	}
+	rest.ChargeTo(r.Context(), "tofu")
 	switch {
 	case r.URL.Path == "/state" && r.Method == http.MethodGet:
 		p.get(w)

@@ -9,8 +9,10 @@ import (
 	"io/fs"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -18,6 +20,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/testkit/pathtest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -306,5 +309,20 @@ func TestTruncatedTemplateIsRebuilt(t *testing.T) {
 		if got, err := os.ReadFile(backendFile(template)); err != nil || !bytes.Equal(lineage.ReplaceAll(got, nil), lineage.ReplaceAll(whole, nil)) {
 			t.Errorf("%s: the template is %q, %v", name, got, err)
 		}
+	}
+}
+
+func TestMirrorWithSpecialCharacters(t *testing.T) {
+	w := newRealFixture(t)
+	mirror := filepath.Join(t.TempDir(), pathtest.Special+"\n")
+	dir := filepath.Join(mirror, "registry.opentofu.org/example/thing/1.0.0", runtime.GOOS+"_"+runtime.GOARCH)
+	pathtest.Must(t, os.MkdirAll(dir, 0o700), os.WriteFile(dir+"/terraform-provider-thing", nil, 0o700),
+		os.WriteFile(w.root+"/main.tf", []byte("terraform {\nrequired_providers { thing = { source = \"example/thing\" } }\n}"), 0o600))
+	template, err := Prepare(t.Context(), w.root, w.tofu, mirror)
+	pathtest.Must(t, err)
+	cmd := exec.CommandContext(t.Context(), w.tofu.Path, "init", "-no-color")
+	cmd.Dir, cmd.Env = w.root, append(baseEnv(), "TF_CLI_CONFIG_FILE="+rcFile(template))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Errorf("tofu init: %v\n%s", err, out)
 	}
 }

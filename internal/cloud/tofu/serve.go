@@ -76,7 +76,7 @@ func serve(ctx context.Context, providers Providers) (*providerServers, error) {
 		case c := <-ready:
 			configs[source] = reattachConfig{
 				Protocol: string(c.Protocol), ProtocolVersion: 6, Pid: os.Getpid(), Test: true,
-				Addr: reattachAddr{Network: c.Addr.Network(), String: c.Addr.String()},
+				Addr: reattachAddr{Network: c.Addr.Network(), String: "../" + c.Addr.String()}, // see socketDir
 			}
 		case err := <-failed:
 			cancel()

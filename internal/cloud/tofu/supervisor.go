@@ -31,7 +31,7 @@ const flushTimeout = 5 * time.Second
 // a [Request] on standard input.
 func RunMain(ctx context.Context, args []string, providers Providers) int {
 	if len(args) != 2 {
-		fmt.Fprintln(os.Stderr, "tofu-run is an internal command of the server")
+		fmt.Fprintln(os.Stderr, supervisorUsage)
 		return 2
 	}
 	syscall.Umask(0o077)

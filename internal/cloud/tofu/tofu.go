@@ -102,6 +102,8 @@ type Failure struct {
 	Detail  string `json:"detail,omitempty"`
 	// WrongPassphrase is true if the state could not be decrypted.
 	WrongPassphrase bool `json:"wrongPassphrase,omitempty"`
+	// NotStarted is true if the supervisor or tofu could not start, regardless of the configuration.
+	NotStarted bool `json:"notStarted,omitempty"`
 }
 
 // String formats the failure as one line.

@@ -7,6 +7,7 @@
 package agentapi
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net/http"
@@ -49,6 +50,8 @@ type Config struct {
 	Now func() time.Time
 	// Limits is optional.
 	Limits Limits
+	// WriteBurst is the KiB that a node can make the server write at once (default 20,000).
+	WriteBurst int
 }
 
 type service struct {
@@ -57,6 +60,8 @@ type service struct {
 	failures *ratelimit.Keyed[netip.Prefix]
 	metrics  *metrics
 	api      *rest.API
+	// budget is the write budget of each credential, in KiB.
+	budget *ratelimit.Keyed[string]
 }
 
 // New registers the agent API on mux.
@@ -65,6 +70,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 		c.Now = time.Now
 	}
 	s := &service{Config: c, tokens: newTokens(c.Key, c.Now), failures: c.Limits.newLimiter(c.Now)}
+	s.budget = ratelimit.New[string](cmp.Or(c.WriteBurst, budgetBurst), budgetRefill, c.Now)
 	var err error
 	if s.metrics, err = newMetrics(c.Registry); err != nil {
 		return nil, err

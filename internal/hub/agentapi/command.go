@@ -110,6 +110,7 @@ func (s *service) takeWork(ctx context.Context, poll *presence.Poll) (out *agent
 		Requests:     poll.Requests(),
 		FullRequired: s.Presence.RequestFull(c.Subject, c.NodeUID, fullRequired),
 	}
+	s.budget.Charge(c.Credential, -commandCredit*len(out.Commands))
 	s.metrics.commands.Add(float64(len(out.Commands)))
 	return out, fullRequired, nil
 }

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -52,14 +53,18 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 	if err := validateEnrollment(b); err != nil {
 		return nil, err
 	}
-	remote := rest.Request(ctx).RemoteAddr
-	if after := s.failures.Delay(clientPrefix(remote)); after > 0 {
+	remote := rest.ClientAddr(rest.Request(ctx))
+	if after := s.failures.Delay(ratelimit.ClientPrefix(remote)); after > 0 {
 		s.metrics.enrollment(outcomeLimited)
 		return nil, tooMany(after)
 	}
 	var n *hub.Node
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
 		if n, err = s.Ledger.Enroll(tx, b); err != nil {
+			return err
+		}
+		// A node can repeat its enrollment until the token expires.
+		if err := s.checkBudget(n.Status.Credential.ID); err != nil {
 			return err
 		}
 		entry := s.auditEntry(ctx, "enrol-agent", b.NodeID)
@@ -71,14 +76,15 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		s.auditRejection(ctx, "enrol-agent", b.NodeID, hubv1.CodeNodeDeleting)
 	}
 	if errors.Is(err, hub.ErrInvalidEnrollment) {
-		s.failures.Take(clientPrefix(remote))
+		s.failures.Take(ratelimit.ClientPrefix(remote))
 		s.metrics.enrollment(outcomeRefused)
 		s.auditRejection(ctx, "enrol-agent", b.NodeID, agentv1.CodeEnrollmentRefused)
-		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", b.NodeID), slog.String("remote", remote))
+		s.Logger.WarnContext(ctx, "enrollment rejected", slog.String("node", b.NodeID), slog.Any("remote", remote))
 	}
 	if err != nil {
 		return nil, err
 	}
+	s.budget.Charge(n.Status.Credential.ID, nodeWriteCost)
 	s.metrics.enrollment(outcomeAccepted)
 	s.Logger.InfoContext(ctx, "node enrolled", slog.String("node", n.Name), slog.String("agent_version", b.AgentVersion))
 	// Discard the previous agent's cursor and wake its poll.

@@ -37,7 +37,10 @@ func (s *service) report(ctx context.Context, in *reportInput) (*reportOutput, e
 	if err := s.admit(ctx); err != nil {
 		return nil, err
 	}
-	lock := s.Presence.LockReports(c.Subject, c.NodeUID)
+	lock, err := s.Presence.LockReports(ctx, c.Subject, c.NodeUID)
+	if err != nil {
+		return nil, err
+	}
 	defer lock.Close()
 	out, err := s.applyReport(ctx, lock, b)
 	s.metrics.report(out.Changed, err)
@@ -73,9 +76,16 @@ func (s *service) applyReport(ctx context.Context, lock *presence.ReportLock, b 
 			return out, err
 		}
 	}
+	credential := sessionOf(ctx).Credential
+	if err := s.checkBudget(credential); err != nil {
+		return out, err
+	}
 	err = s.update(ctx, func(tx store.Tx, n *hub.Node) (err error) {
 		out, err = s.Ledger.Report(tx, n.Name, b)
 		return err
 	})
+	if err == nil {
+		s.budget.Charge(credential, out.Size)
+	}
 	return out, err
 }

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -64,12 +65,12 @@ func (s *service) renew(ctx context.Context, in *sessionInput) (*sessionOutput, 
 // authFailure counts a failure against the caller's address and returns cause or a rate limit
 // error. Only failures are limited, so a valid node behind the same address is unaffected.
 func (s *service) authFailure(ctx context.Context, cause error) error {
-	remote := rest.Request(ctx).RemoteAddr
-	if after := s.failures.Delay(clientPrefix(remote)); after > 0 {
+	remote := rest.ClientAddr(rest.Request(ctx))
+	if after := s.failures.Delay(ratelimit.ClientPrefix(remote)); after > 0 {
 		s.metrics.session(outcomeLimited)
 		return tooMany(after)
 	}
-	s.failures.Take(clientPrefix(remote))
+	s.failures.Take(ratelimit.ClientPrefix(remote))
 	s.metrics.session(outcomeRefused)
 	return cause
 }
@@ -115,6 +116,10 @@ func (s *service) recordBoot(ctx context.Context, c *claims, b *agentv1.SessionR
 	if err != nil || known {
 		return err
 	}
+	if err := s.checkBudget(c.Credential); err != nil {
+		return err
+	}
+	s.budget.Charge(c.Credential, nodeWriteCost)
 	var late bool
 	err = s.Store.Update(ctx, func(tx store.Tx) error {
 		n, err := checkCredential(tx, c)
@@ -142,12 +147,12 @@ func (s *service) recordBoot(ctx context.Context, c *claims, b *agentv1.SessionR
 
 // recordConflict sets the IdentityConflict condition and audits its first occurrence.
 func (s *service) recordConflict(ctx context.Context, c *claims, boot hub.Boot, cause error) error {
-	remote := rest.Request(ctx).RemoteAddr
+	remote := rest.ClientAddr(rest.Request(ctx))
 	s.metrics.session(outcomeConflict)
 	s.Logger.WarnContext(ctx, "node identity conflict",
-		slog.String("node", c.Subject), slog.String("remote", remote), slog.Int64("boot_seq", boot.Seq), slog.Any("error", cause))
+		slog.String("node", c.Subject), slog.Any("remote", remote), slog.Int64("boot_seq", boot.Seq), slog.Any("error", cause))
 	message := fmt.Sprintf("agent at %s requested a session for boot %d, which is in use or superseded: "+
-		"two agents use this node's identity, possibly from a cloned disk; enroll one of them as a different node", audit.Address(remote), boot.Seq)
+		"two agents use this node's identity, possibly from a cloned disk; enroll one of them as a different node", remote, boot.Seq)
 	return s.Store.Update(ctx, func(tx store.Tx) error {
 		if _, err := checkCredential(tx, c); err != nil {
 			return err

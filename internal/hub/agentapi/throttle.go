@@ -19,8 +19,3 @@ type Limits struct {
 func (l Limits) newLimiter(now func() time.Time) *ratelimit.Keyed[netip.Prefix] {
 	return ratelimit.New[netip.Prefix](cmp.Or(l.Failures, 20), cmp.Or(l.Every, 3*time.Second), now)
 }
-
-func clientPrefix(remoteAddr string) netip.Prefix {
-	addr, _ := netip.ParseAddrPort(remoteAddr)
-	return ratelimit.ClientPrefix(addr.Addr())
-}

@@ -76,7 +76,7 @@ func Configure(c rest.Config, record func(audit.Entry)) rest.Config {
 func rejectionEntry(r rest.Rejection) audit.Entry {
 	e := audit.Entry{
 		Principal: r.Caller, CorrelationID: r.RequestID, Action: r.Operation.ID, Outcome: audit.Rejected,
-		Address: audit.Address(r.Request.RemoteAddr), Code: problem.Code(r.Problem),
+		Address: audit.Address(r.Request), Code: problem.Code(r.Problem),
 	}
 	node, stream := r.Request.PathValue("node_id"), r.Request.PathValue("stream_id")
 	switch {

@@ -114,7 +114,7 @@ func TestStreamPreconditions(t *testing.T) {
 	if got := a.text("message"); got != "Expected generation 3, current generation 6" {
 		t.Errorf("message %q", got)
 	}
-	for _, bad := range []string{"generation-6", `"generation-"`, `"generation-06"`, `"generation--1"`, `W/"generation-6"`, `"6"`, "6", `""`, "", `"generation-6",`, `*, "generation-6"`} {
+	for _, bad := range []string{"generation-6", `"generation-"`, `"generation-06"`, `"generation--1"`, `W/generation-6`, `"6"`, "6", `""`, "", `"generation-6",`, `*, "generation-6"`} {
 		fx.put(path, body, "If-Match", bad).wantError(400, "bad_request")
 	}
 	fx.put(path, body, "If-None-Match", `"generation-6"`).wantError(400, "bad_request")

@@ -117,7 +117,10 @@ func (a *agent) report(r agentv1.Report) {
 	a.p.t.Helper()
 	a.seq++
 	r.BootID, r.BootSeq, r.ReportSeq = a.boot.ID, a.boot.Seq, a.seq
-	in := a.p.presence.LockReports(a.name, a.uid)
+	in, err := a.p.presence.LockReports(a.p.t.Context(), a.name, a.uid)
+	if err != nil {
+		a.p.t.Fatal(err)
+	}
 	defer in.Close()
 	a.p.update(func(tx store.Tx) error {
 		_, err := a.p.ledger.Report(tx, a.name, &r)

@@ -1,6 +1,9 @@
 package ledger
 
 import (
+	"encoding/json"
+	"sync"
+
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
@@ -15,7 +18,13 @@ type Outcome struct {
 	FullRequired bool
 	// Wake means that a command is ready for the node.
 	Wake bool
+	// Size estimates how much the report writes, in KiB.
+	Size int
 }
+
+// MaxUndeclared limits the streams that are stored for a node only because it reported them, as it
+// does after the server is restored from a backup. Further ones are ignored.
+const MaxUndeclared = 1000
 
 // Report stores a node's observations, attempt results and report cursor, and marks it online.
 //
@@ -67,13 +76,33 @@ func (nt *nodeTxn) applyReport(node *hub.Node, rep *agentv1.Report) (Outcome, er
 	}
 	boot := bootOf(rep)
 	newBoot := nt.cursor.Boot != boot || node.Status.Boot != boot
-	out := Outcome{Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline}
+	out := Outcome{Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline, Size: nt.changedSize()}
 	for _, o := range nt.intents {
 		out.FullRequired = out.FullRequired || o.Status.AwaitReport != nil
 		out.Wake = out.Wake || o.Status.Dispatchable(nt.now)
 	}
 	nt.cursor, nt.cursorChanged = hub.Cursor{Boot: boot, ReportSeq: rep.ReportSeq}, true
 	return out, nil
+}
+
+// changedSize estimates the KiB that save writes: one per record, plus what a node can inflate.
+func (nt *nodeTxn) changedSize() int {
+	size := 1 // the cursor
+	add := func(o *hubv1.Observed) {
+		data, _ := json.Marshal(o) // cannot fail
+		size += 1 + len(data)>>10
+	}
+	for _, s := range nt.streams {
+		if s.changed {
+			add(s.Status.Observed)
+		}
+	}
+	for _, o := range nt.intents {
+		if o.changed {
+			add(o.Status.Observed)
+		}
+	}
+	return size
 }
 
 func bootOf(rep *agentv1.Report) hub.Boot { return hub.Boot{ID: rep.BootID, Seq: rep.BootSeq} }
@@ -109,6 +138,7 @@ func (l *Ledger) beginReport(r store.Reader, id string, rep *agentv1.Report) (*h
 func (nt *nodeTxn) observeAll(rep *agentv1.Report, open []*operation) error {
 	info := hub.ReportInfo{Boot: rep.BootID, Full: rep.Full, Jitter: nt.l.cfg.Jitter()}
 	reported := make(map[string]bool, len(rep.Streams))
+	stored, added := sync.OnceValues(nt.countUndeclared), 0
 	for i := range rep.Streams {
 		r := &rep.Streams[i]
 		reported[r.StreamID] = true
@@ -117,7 +147,15 @@ func (nt *nodeTxn) observeAll(rep *agentv1.Report, open []*operation) error {
 			return err
 		}
 		if s == nil {
+			undeclared, err := stored()
+			if err != nil {
+				return err
+			}
+			if undeclared+added >= MaxUndeclared {
+				continue
+			}
 			s = nt.newStream(r.StreamID)
+			added++
 		}
 		if err := nt.observe(s, observed(r), info); err != nil {
 			return err
@@ -140,6 +178,17 @@ func (nt *nodeTxn) observeAll(rep *agentv1.Report, open []*operation) error {
 	return nt.resolveOpenIntents(open, info)
 }
 
+// countUndeclared returns the number of stored streams that have no desired state.
+func (nt *nodeTxn) countUndeclared() (n int, err error) {
+	all, err := nt.allStreams()
+	for _, s := range all {
+		if s.Spec.Desired == nil {
+			n++
+		}
+	}
+	return n, err
+}
+
 func observed(r *agentv1.StreamReport) *hubv1.Observed {
 	return &hubv1.Observed{
 		State: r.State, Generation: r.Generation, ConfigVersion: r.ConfigVersion, ConfigDigest: r.ConfigDigest,
@@ -148,13 +197,13 @@ func observed(r *agentv1.StreamReport) *hubv1.Observed {
 }
 
 func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) error {
-	if prev := s.Status.Observed; prev != nil && prev.Same(o) {
+	s.deleted = s.Spec.Desired == nil && info.Full && o.Generation == 0 && o.State == hubv1.StateAbsent
+	if prev := s.Status.Observed; prev != nil && prev.Same(o) && !s.deleted {
 		return nil
 	}
 	o.ReportedAt = nt.now
 	s.Status.Observed, s.changed = o, true
 	if s.Spec.Desired == nil {
-		s.deleted = info.Full && o.Generation == 0 && o.State == hubv1.StateAbsent
 		nt.updateStatus(s, nil)
 		return nil
 	}

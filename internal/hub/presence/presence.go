@@ -4,6 +4,7 @@
 package presence
 
 import (
+	"context"
 	"maps"
 	"sync"
 	"time"
@@ -29,7 +30,7 @@ type Registry struct {
 type node struct {
 	uid string
 	// reporting serializes the node's reports. Registry.mu guards the other fields.
-	reporting sync.Mutex
+	reporting chan struct{}
 
 	cursor      agentv1.Cursor
 	lastReport  time.Time
@@ -64,7 +65,7 @@ func (r *Registry) entry(name, uid string) *node {
 		if n != nil {
 			r.drop(n)
 		}
-		n = &node{uid: uid}
+		n = &node{uid: uid, reporting: make(chan struct{}, 1)}
 		r.nodes[name] = n
 	}
 	return n
@@ -130,16 +131,20 @@ func (r *Registry) Has(name, uid string) bool {
 	return n != nil && n.uid == uid
 }
 
-// LockReports blocks until no other report of the node is being processed. The caller must close
-// the lock.
-func (r *Registry) LockReports(name, uid string) *ReportLock {
+// LockReports blocks until no other report of the node is being processed, or ctx is done. The
+// caller must close the lock.
+func (r *Registry) LockReports(ctx context.Context, name, uid string) (*ReportLock, error) {
 	r.mu.Lock()
 	n := r.entry(name, uid)
 	r.mu.Unlock()
-	n.reporting.Lock()
+	select {
+	case n.reporting <- struct{}{}:
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return &ReportLock{registry: r, node: n, Cursor: n.cursor}
+	return &ReportLock{registry: r, node: n, Cursor: n.cursor}, nil
 }
 
 // ReportLock is held while a report is processed. Cursor identifies the latest report that this
@@ -152,7 +157,7 @@ type ReportLock struct {
 }
 
 // Close releases the lock.
-func (p *ReportLock) Close() { p.node.reporting.Unlock() }
+func (p *ReportLock) Close() { <-p.node.reporting }
 
 // Accept records the cursor, time and metrics of an accepted report.
 func (p *ReportLock) Accept(in *agentv1.Report) {

@@ -1,11 +1,14 @@
-// Package api serves login and token creation, and authenticates requests for the other APIs.
+// Package api serves login, self-service and token creation, and authenticates requests for the
+// other APIs.
 package api
 
 import (
 	"context"
 	"net/http"
+	"time"
 
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
@@ -13,20 +16,22 @@ import (
 type API struct {
 	service *identity.Service
 	origins *http.CrossOriginProtection
+	// ownTokens limits the creation of tokens by user UID.
+	ownTokens *ratelimit.Keyed[string]
 }
 
 // New returns the API of a service.
 func New(service *identity.Service) *API {
-	return &API{service: service, origins: http.NewCrossOriginProtection()}
+	return &API{
+		service: service, origins: http.NewCrossOriginProtection(),
+		ownTokens: ratelimit.New[string](ownTokenBurst, ownTokenInterval, time.Now),
+	}
 }
 
 // Register adds the routes to the API that owns /api/v1, which must map errors with [Problem].
 func (a *API) Register(api *rest.API) {
 	a.registerAuth(api)
-	rest.Register(api, rest.Operation{
-		Method: http.MethodPost, Path: "/api/v1/users/{name}/tokens", ID: "create-token", Access: rest.Admin, Status: http.StatusCreated,
-		Summary: "Create token", Description: "The response contains the secret, which cannot be retrieved again.", Tags: []string{"Tokens"},
-	}, a.createToken)
+	a.registerTokens(api)
 }
 
 // Authorize returns an error unless the caller has the required role. It is for [rest.Config].

@@ -371,7 +371,8 @@ func TestEveryRouteAndRole(t *testing.T) {
 	f := newFixture(t)
 	rank := map[string]int{"public": 0, "view": 1, "edit": 2, "admin": 3}
 	want := map[string]string{
-		"login": "public", "logout": "view", "whoami": "view",
+		"login": "public", "logout": "view", "whoami": "view", "change-password": "view",
+		"list-own-tokens": "view", "create-own-token": "view", "get-own-token": "view", "revoke-own-token": "view",
 		"list-users": "admin", "create-user": "admin", "get-user": "admin", "update-user": "admin", "delete-user": "admin",
 		"list-tokens": "admin", "create-token": "admin", "get-token": "admin", "revoke-token": "admin",
 		"patch-user": "admin", "watch-users": "admin", "watch-user": "admin", "watch-tokens": "admin", "watch-token": "admin",

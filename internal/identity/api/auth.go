@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"net/netip"
 	"strings"
 
 	identityv1 "freehold.dev/freehold/api/identity"
@@ -68,6 +67,8 @@ func (a *API) checkSameOrigin(r *http.Request) error {
 	return nil
 }
 
+const maxCredentialsBody = 16 << 10
+
 type loginInput struct {
 	Body identityv1.Credentials
 }
@@ -83,12 +84,19 @@ type logoutOutput struct {
 
 func (a *API) registerAuth(api *rest.API) {
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/login", ID: "login", Tags: []string{"Auth"}, Access: rest.Public,
-		MaxBody: 16 << 10, Summary: "Log in with a username and password",
+		MaxBody: maxCredentialsBody, Summary: "Log in with a username and password",
 		Description: "The session's token is also set as a cookie for browsers."}, a.login)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/logout", ID: "logout", Tags: []string{"Auth"}, Access: rest.View,
 		Summary: "End the session"}, a.logout)
 	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View,
 		Summary: "Get the authenticated user"}, a.whoami)
+	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/password", ID: "change-password", Tags: []string{"Auth"}, Access: rest.View,
+		MaxBody: maxCredentialsBody, Summary: "Change the authenticated user's password",
+		Description: "Ends the user's other sessions. API tokens remain valid. A wrong current password is a 403, and counts as a failed login."}, a.changePassword)
+}
+
+func (a *API) changePassword(ctx context.Context, in *struct{ Body identityv1.PasswordChange }) (*struct{}, error) {
+	return nil, a.service.ChangePassword(ctx, in.Body.CurrentPassword, in.Body.NewPassword, rest.ClientAddr(rest.Request(ctx)))
 }
 
 func (a *API) login(ctx context.Context, in *loginInput) (*loginOutput, error) {
@@ -96,7 +104,7 @@ func (a *API) login(ctx context.Context, in *loginInput) (*loginOutput, error) {
 	if err := a.origins.Check(r); err != nil {
 		return nil, rest.Forbidden("cross-origin login is not allowed")
 	}
-	login, err := a.service.Login(ctx, in.Body.Username, in.Body.Password, remoteAddr(r))
+	login, err := a.service.Login(ctx, in.Body.Username, in.Body.Password, rest.ClientAddr(r))
 	if err != nil {
 		return nil, err
 	}
@@ -125,12 +133,6 @@ func (a *API) whoami(ctx context.Context, _ *struct{}) (*struct{ Body identityv1
 
 func sessionCookie(r *http.Request, value string) http.Cookie {
 	return http.Cookie{
-		Name: CookieName, Value: value, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode, Secure: r.TLS != nil,
+		Name: CookieName, Value: value, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode, Secure: rest.IsHTTPS(r),
 	}
-}
-
-// remoteAddr returns the peer's IP address, or the zero address if it has none.
-func remoteAddr(r *http.Request) netip.Addr {
-	peer, _ := netip.ParseAddrPort(r.RemoteAddr)
-	return peer.Addr()
 }

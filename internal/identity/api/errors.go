@@ -24,7 +24,7 @@ func Problem(err error) *rest.Problem {
 		return unauthenticated()
 	case errors.Is(err, identity.ErrLastAdmin):
 		return rest.Conflict("%s", err)
-	case errors.Is(err, identity.ErrForbidden):
+	case errors.Is(err, identity.ErrForbidden), errors.Is(err, identity.ErrCurrentPassword):
 		return rest.Forbidden("%s", err)
 	case errors.Is(err, identity.ErrNotSession):
 		return rest.BadRequest("%s", err)

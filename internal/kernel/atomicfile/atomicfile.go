@@ -9,12 +9,15 @@ import (
 	"syscall"
 
 	"github.com/google/renameio/v2"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // Write replaces the file at path with data and sets its mode to perm, regardless of the umask and
 // of any previous mode. After a crash the file has either its old or its new contents; once Write
 // returns nil, it has the new ones. A crash may leave a temporary file in the same directory, named
-// with a dot, the base name and a random suffix.
+// with a dot, the base name and a random suffix. If path is a symbolic link, Write replaces its
+// target.
 func Write(path string, data []byte, perm os.FileMode) error {
 	return WriteFunc(path, perm, func(w io.Writer) error {
 		_, err := w.Write(data)
@@ -24,6 +27,10 @@ func Write(path string, data []byte, perm os.FileMode) error {
 
 // WriteFunc is like [Write] but streams the contents from write. If write fails, path is unchanged.
 func WriteFunc(path string, perm os.FileMode, write func(io.Writer) error) error {
+	path, err := fspath.Target(path)
+	if err != nil {
+		return err
+	}
 	dir := filepath.Dir(path)
 	f, err := renameio.NewPendingFile(path, renameio.WithTempDir(dir), renameio.WithStaticPermissions(perm))
 	if err != nil {

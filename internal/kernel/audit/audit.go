@@ -8,7 +8,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net"
+	"net/http"
 	"strings"
 	"time"
 
@@ -68,18 +68,17 @@ func NewEntry(ctx context.Context, principal string) Entry {
 	rest.MarkAudited(ctx)
 	e := Entry{Principal: principal, CorrelationID: rest.RequestID(ctx), Outcome: Accepted}
 	if r := rest.Request(ctx); r != nil {
-		e.Address = Address(r.RemoteAddr)
+		e.Address = Address(r)
 	}
 	return e
 }
 
-// Address returns the host part of hostPort, or all of it if there is no port.
-func Address(hostPort string) string {
-	host, _, err := net.SplitHostPort(hostPort)
-	if err != nil {
-		return hostPort
+// Address returns the IP address of the client of r, or "" if it has none.
+func Address(r *http.Request) string {
+	if addr := rest.ClientAddr(r); addr.IsValid() {
+		return addr.String()
 	}
-	return host
+	return ""
 }
 
 // WithDetail returns e with v encoded as its Detail. A nil v leaves e unchanged.

@@ -242,3 +242,24 @@ func TestLegacyEntries(t *testing.T) {
 		t.Errorf("%+v", e)
 	}
 }
+
+func TestRejectionsCannotFloodTheLog(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := open(t)
+		r := audit.NewRecorder(s, slog.New(slog.DiscardHandler), time.Now)
+		for i := range 2000 {
+			r.Record(entry(i, "mallory", "set", "stream", "a", audit.Rejected))
+		}
+		r.Record(entry(0, "mallory", "restart", "stream", "a", audit.Accepted))
+		r.Record(entry(0, "ann", "restart", "stream", "a", audit.Rejected))
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		if err := r.Run(ctx); err != nil {
+			t.Fatal(err)
+		}
+		_, flood := ids(t, s, audit.Filter{Action: "set"}, 0, 1)
+		if _, others := ids(t, s, audit.Filter{Action: "restart"}, 0, 1); flood != 1000 || others != 2 {
+			t.Errorf("%d entries of the flood and %d others were stored", flood, others)
+		}
+	})
+}

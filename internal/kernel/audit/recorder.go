@@ -2,12 +2,14 @@ package audit
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
 
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -20,6 +22,11 @@ const (
 	// The rate limit for entries of unauthenticated callers.
 	anonymousBurst = 200
 	anonymousEvery = time.Second
+	// The rate limit for each user's rejected requests, which could otherwise displace other entries.
+	rejectedBurst = 1000
+	rejectedEvery = time.Second
+	// maxName limits names, which a rejected request takes from its unvalidated path.
+	maxName = 1024
 )
 
 // Recorder writes entries asynchronously, so that it never delays a response. Entries are lost if
@@ -31,19 +38,23 @@ type Recorder struct {
 	queue  chan Entry
 
 	anonymous *rate.Limiter
+	rejected  *ratelimit.Keyed[string]
 	dropped   atomic.Int64
+	// failure is the error of the write that is being retried.
+	failure atomic.Pointer[error]
 }
 
 // NewRecorder returns a Recorder. Call Run to start writing.
 func NewRecorder(s store.Store, logger *slog.Logger, now func() time.Time) *Recorder {
 	return &Recorder{store: s, logger: logger, now: now, queue: make(chan Entry, queueSize),
-		anonymous: rate.NewLimiter(rate.Every(anonymousEvery), anonymousBurst)}
+		anonymous: rate.NewLimiter(rate.Every(anonymousEvery), anonymousBurst),
+		rejected:  ratelimit.New[string](rejectedBurst, rejectedEvery, now)}
 }
 
 // Record timestamps and queues e. It does not block.
 func (r *Recorder) Record(e Entry) {
-	e.Time = r.now().UTC()
-	if e.Principal == "" && !r.anonymous.AllowN(r.now(), 1) {
+	e.Time, e.Name = r.now().UTC(), fmt.Sprintf("%.*s", maxName, e.Name)
+	if !r.allow(e) {
 		r.dropped.Add(1)
 		return
 	}
@@ -52,6 +63,13 @@ func (r *Recorder) Record(e Entry) {
 	default:
 		r.dropped.Add(1)
 	}
+}
+
+func (r *Recorder) allow(e Entry) bool {
+	if e.Principal == "" {
+		return r.anonymous.AllowN(r.now(), 1)
+	}
+	return e.Outcome != Rejected || r.rejected.Take(e.Principal) == 0
 }
 
 // Run writes entries until ctx is done, and then flushes the queue.
@@ -85,9 +103,11 @@ func (r *Recorder) write(ctx context.Context, batch []Entry) {
 	for logged := false; ; logged = true {
 		err := r.append(context.WithoutCancel(ctx), batch)
 		if err == nil {
+			r.failure.Store(nil)
 			r.logDropped()
 			return
 		}
+		r.failure.Store(&err)
 		if !logged {
 			r.logger.Warn("writing audit entries failed; will retry", slog.String("error", err.Error()), slog.Int("entries", len(batch)))
 		}
@@ -98,6 +118,14 @@ func (r *Recorder) write(ctx context.Context, batch []Entry) {
 		case <-time.After(retryInterval):
 		}
 	}
+}
+
+// Health returns an error while entries cannot be written.
+func (r *Recorder) Health() (string, error) {
+	if err := r.failure.Load(); err != nil {
+		return "", fmt.Errorf("write audit entries: %w", *err)
+	}
+	return fmt.Sprintf("%d entries queued", len(r.queue)), nil
 }
 
 func (r *Recorder) append(ctx context.Context, batch []Entry) error {

@@ -45,7 +45,7 @@ func (r Requests) accepted(m rest.Mutation) {
 }
 
 func (r Requests) entry(m *rest.Mutation) Entry {
-	e := Entry{Principal: m.Caller, CorrelationID: m.RequestID, Action: m.Operation.ID, Address: Address(m.Request.RemoteAddr)}
+	e := Entry{Principal: m.Caller, CorrelationID: m.RequestID, Action: m.Operation.ID, Address: Address(m.Request)}
 	e.Kind, e.Name = r.subject(m.Operation.Path, m.Request)
 	return e
 }

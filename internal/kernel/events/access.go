@@ -1,21 +1,27 @@
 package events
 
 import (
+	"bufio"
 	"context"
-	"crypto/rand"
-	"crypto/subtle"
-	"maps"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/nats-io/nats-server/v2/server"
-
-	"freehold.dev/freehold/api/meta"
+	"golang.org/x/time/rate"
 )
 
 // Caller is an authenticated client of the embedded server.
 type Caller struct {
-	Name      string
+	Name string
+	// Admin allows managing the consumers of other users.
+	Admin     bool
 	ExpiresAt time.Time
 }
 
@@ -23,102 +29,228 @@ type Caller struct {
 type Authenticate func(ctx context.Context, token string) (Caller, error)
 
 const (
-	authTimeout = 10 * time.Second
+	// ioTimeout limits the handshake, each check of a token and each write.
+	ioTimeout = 10 * time.Second
 	// recheckInterval bounds how long a connection outlives a revoked token.
 	recheckInterval = time.Second
-	// publisherUser is the user name of the in-process publisher.
-	publisherUser = "freehold publisher"
+
+	// maxHandshakes limits unauthenticated connections. A new one displaces the oldest, so that
+	// idle connections cannot keep clients out.
+	maxHandshakes      = 128
+	maxConnections     = 128
+	maxUserConnections = 16
+	// maxLine and maxPayload limit what a client sends, in bytes.
+	maxLine    = 4 << 10
+	maxPayload = 8 << 10
+	// requestRate is the number of operations per second, other than acknowledgments, above which a
+	// user's connections are slowed down.
+	requestRate = 1000
+	// deliveryRate does the same for messages that are pulled or acknowledged, and maxBatch limits one
+	// pull. The server queues deliveries without limit if they are requested faster than it sends them.
+	deliveryRate = 20_000
+	maxBatch     = 5000
 )
 
-// subscriberPermissions allows only reading the stream, directly or through consumers.
-func subscriberPermissions() *server.Permissions {
-	const s = meta.EventStream
-	return &server.Permissions{
-		Subscribe: &server.SubjectPermission{Allow: []string{s + ".>", "_INBOX.>"}},
-		Publish: &server.SubjectPermission{Allow: []string{
-			"$JS.API.INFO", "$JS.API.STREAM.NAMES", "$JS.API.STREAM.INFO." + s, "$JS.API.STREAM.MSG.GET." + s,
-			"$JS.API.DIRECT.GET." + s, "$JS.API.DIRECT.GET." + s + ".>",
-			"$JS.API.CONSUMER.CREATE." + s, "$JS.API.CONSUMER.CREATE." + s + ".>", "$JS.API.CONSUMER.DURABLE.CREATE." + s + ".>",
-			"$JS.API.CONSUMER.INFO." + s + ".>", "$JS.API.CONSUMER.NAMES." + s, "$JS.API.CONSUMER.LIST." + s,
-			"$JS.API.CONSUMER.DELETE." + s + ".>", "$JS.API.CONSUMER.MSG.NEXT." + s + ".>",
-			"$JS.ACK." + s + ".>", "$JS.FC." + s + ".>",
-		}},
-	}
-}
+// clientError is an error that is sent to the client. Client libraries recognize these texts.
+type clientError string
 
-// authenticator admits holders of API tokens and the in-process publisher.
-type authenticator struct {
+func (e clientError) Error() string { return string(e) }
+
+const (
+	errUnauthorized clientError = "Authorization Violation"
+	errTooMany      clientError = "maximum connections exceeded"
+	errProtocol     clientError = "Unknown Protocol Operation"
+	errPayload      clientError = "Maximum Payload Violation"
+)
+
+// gateway is the only way from the network to the embedded server. NATS permissions cannot replace
+// it: they do not apply to reply subjects, consumer settings or tracing headers, through which a
+// client can make the server publish anywhere, and consumers have no owners.
+type gateway struct {
+	server       *server.Server
+	api          *consumerAPI
 	authenticate Authenticate
-	// secret is the publisher's password.
-	secret string
+	tls          *tls.Config // nil on loopback
 
-	mu     sync.Mutex
-	tokens map[uint64]string // by connection ID
+	mu          sync.Mutex
+	handshakes  []net.Conn // oldest first
+	users       map[string]*user
+	connections int
 }
 
-func newAuthenticator(a Authenticate) *authenticator {
-	return &authenticator{authenticate: a, secret: rand.Text(), tokens: map[uint64]string{}}
+// user holds the limits that the connections of a user share.
+type user struct {
+	connections int
+	requests    *rate.Limiter
+	deliveries  *rate.Limiter
 }
 
-// Check implements [server.Authentication].
-func (g *authenticator) Check(c server.ClientAuthentication) bool {
-	o := c.GetOpts()
-	if c.Kind() != server.CLIENT {
-		return false
+// serveClients runs a gateway to s on l until stop is called.
+func serveClients(ctx context.Context, s *server.Server, l net.Listener, config *tls.Config, authenticate Authenticate) (stop func(), err error) {
+	g := &gateway{server: s, api: &consumerAPI{server: s}, authenticate: authenticate, tls: config, users: map[string]*user{}}
+	if _, err := g.api.loadOwners(); err != nil {
+		return nil, err
 	}
-	if o.Username == publisherUser {
-		return subtle.ConstantTimeCompare([]byte(o.Password), []byte(g.secret)) == 1
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	var wg sync.WaitGroup
+	wg.Go(func() { g.serve(ctx, l) })
+	return func() {
+		cancel()
+		wg.Wait()
+		g.api.conn.Close()
+	}, nil
+}
+
+// serve accepts connections until ctx is done, then closes l and the connections.
+func (g *gateway) serve(ctx context.Context, l net.Listener) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
+	for {
+		conn, err := l.Accept()
+		if err != nil {
+			select {
+			case <-ctx.Done():
+				return
+			case <-time.After(100 * time.Millisecond): // out of file descriptors
+				continue
+			}
+		}
+		g.beginHandshake(conn)
+		wg.Go(func() { g.handle(ctx, conn) })
 	}
-	token := o.Token
-	if token == "" {
-		token = o.Password
+}
+
+func (g *gateway) handle(ctx context.Context, conn net.Conn) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+	c := &subscriber{gateway: g, conn: conn}
+	err := c.handshake(ctx)
+	g.endHandshake(conn)
+	if err == nil {
+		err = g.admit(c)
 	}
-	caller, err := g.check(context.Background(), token) // NATS provides no context
-	if err != nil {
-		return false
+	if err == nil {
+		defer g.leave(c)
+		err = c.run(ctx)
 	}
-	c.RegisterUser(&server.User{Username: caller.Name, Permissions: subscriberPermissions(), ConnectionDeadline: caller.ExpiresAt})
+	if r, ok := errors.AsType[clientError](err); ok {
+		_ = c.sendError(string(r))
+	}
+}
+
+func (g *gateway) beginHandshake(conn net.Conn) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.tokens[c.GetID()] = token
-	return true
+	if len(g.handshakes) == maxHandshakes {
+		_ = g.handshakes[0].Close()
+		g.handshakes = slices.Delete(g.handshakes, 0, 1)
+	}
+	g.handshakes = append(g.handshakes, conn)
 }
 
-func (g *authenticator) check(ctx context.Context, token string) (Caller, error) {
-	ctx, cancel := context.WithTimeout(ctx, authTimeout)
+func (g *gateway) endHandshake(conn net.Conn) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.handshakes = slices.DeleteFunc(g.handshakes, func(c net.Conn) bool { return c == conn })
+}
+
+func (g *gateway) admit(c *subscriber) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	u := g.users[c.caller.Name]
+	if u == nil {
+		u = &user{requests: rate.NewLimiter(requestRate, requestRate/10), deliveries: rate.NewLimiter(deliveryRate, maxBatch)}
+		g.users[c.caller.Name] = u
+	}
+	if u.connections == maxUserConnections || g.connections == maxConnections {
+		return errTooMany
+	}
+	u.connections++
+	g.connections++
+	c.user = u
+	return nil
+}
+
+func (g *gateway) leave(c *subscriber) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	c.user.connections--
+	g.connections--
+}
+
+// connectOptions are the options of CONNECT that are passed on to the server.
+type connectOptions struct {
+	Verbose      bool `json:"verbose"`
+	Headers      bool `json:"headers"`
+	NoResponders bool `json:"no_responders"`
+}
+
+// handshake greets the client, starts TLS if it is required, and authenticates the client.
+func (c *subscriber) handshake(ctx context.Context) error {
+	_ = c.conn.SetDeadline(time.Now().Add(ioTimeout))
+	info, err := json.Marshal(server.Info{
+		ID: c.server.ID(), Name: c.server.Name(), Version: server.VERSION, Proto: server.PROTO, JSApiLevel: server.JSApiLevel,
+		Headers: true, JetStream: true, AuthRequired: true, TLSRequired: c.tls != nil, MaxPayload: maxPayload,
+	})
+	if err != nil {
+		return err
+	}
+	if _, err := fmt.Fprintf(c.conn, "INFO %s\r\n", info); err != nil {
+		return err
+	}
+	if c.tls != nil {
+		c.conn = tls.Server(c.conn, c.tls)
+	}
+	c.in, c.out = bufio.NewReaderSize(c.conn, maxLine), bufio.NewWriter(c.conn)
+	line, err := c.in.ReadSlice('\n')
+	if err != nil {
+		return err
+	}
+	var connect struct {
+		connectOptions
+		Token    string `json:"auth_token"`
+		Password string `json:"pass"`
+	}
+	const op = "CONNECT"
+	if len(line) < len(op) || !strings.EqualFold(string(line[:len(op)]), op) || json.Unmarshal(line[len(op):], &connect) != nil {
+		return errUnauthorized
+	}
+	if c.options, c.token = connect.connectOptions, connect.Token; c.token == "" {
+		c.token = connect.Password
+	}
+	if c.caller, err = c.checkToken(ctx); err != nil {
+		return errUnauthorized
+	}
+	return c.conn.SetDeadline(time.Time{})
+}
+
+func (c *subscriber) checkToken(ctx context.Context) (Caller, error) {
+	ctx, cancel := context.WithTimeout(ctx, ioTimeout)
 	defer cancel()
-	return g.authenticate(ctx, token)
+	return c.authenticate(ctx, c.token)
 }
 
-// disconnectRevoked periodically disconnects clients with invalid tokens, until ctx is done.
-func (g *authenticator) disconnectRevoked(ctx context.Context, s *server.Server) {
+// recheck returns once the token has expired, been revoked or changed its privileges.
+func (c *subscriber) recheck(ctx context.Context) error {
 	ticker := time.NewTicker(recheckInterval)
 	defer ticker.Stop()
+	var expired <-chan time.Time
+	if !c.caller.ExpiresAt.IsZero() {
+		expired = time.After(time.Until(c.caller.ExpiresAt))
+	}
 	for {
 		select {
 		case <-ctx.Done():
-			return
+			return ctx.Err()
+		case <-expired:
+			return clientError("User Authentication Expired")
 		case <-ticker.C:
 		}
-		for id, token := range g.connected() {
-			if s.GetClient(id) == nil {
-				g.forget(id)
-			} else if _, err := g.check(ctx, token); err != nil {
-				_ = s.DisconnectClientByID(id) // it may have disconnected already
-				g.forget(id)
-			}
+		// The client is not told why, so that it reconnects if the failure was temporary.
+		if caller, err := c.checkToken(ctx); err != nil || caller.Admin != c.caller.Admin {
+			return errors.New("access changed")
 		}
 	}
-}
-
-func (g *authenticator) connected() map[uint64]string {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return maps.Clone(g.tokens)
-}
-
-func (g *authenticator) forget(id uint64) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	delete(g.tokens, id)
 }

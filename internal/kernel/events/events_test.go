@@ -81,10 +81,9 @@ func TestSubscriberAuthorization(t *testing.T) {
 	f.expectMatchesLog(f.follow(nc))
 	url := "nats://" + f.service.Address()
 	for name, o := range map[string]nats.Option{
-		"nobody":               func(*nats.Options) error { return nil },
-		"another token":        nats.Token("guessed"),
-		"the publisher's name": nats.UserInfo(publisherUser, ""),
-		"an empty password":    nats.UserInfo("ann", ""),
+		"nobody":            func(*nats.Options) error { return nil },
+		"another token":     nats.Token("guessed"),
+		"an empty password": nats.UserInfo("ann", ""),
 	} {
 		if c, err := nats.Connect(url, o, nats.Timeout(wait.Timeout)); !errors.Is(err, nats.ErrAuthorization) {
 			t.Errorf("%s: %v, want ErrAuthorization", name, err)

@@ -29,7 +29,12 @@ const connectTimeout = 10 * time.Second
 func (r *Remote) connect(context.Context) (*nats.Conn, error) {
 	o := []nats.Option{nats.Name("freehold"), nats.NoReconnect(), nats.Timeout(connectTimeout), nats.PingInterval(connectTimeout), nats.MaxPingsOutstanding(2)}
 	if r.Credentials != "" {
-		o = append(o, nats.UserCredentials(r.Credentials))
+		// nats.UserCredentials would expand "$" in the path.
+		credentials, err := os.ReadFile(r.Credentials)
+		if err != nil {
+			return nil, fmt.Errorf("read NATS credentials: %w", err)
+		}
+		o = append(o, nats.UserCredentialBytes(credentials))
 	}
 	if r.CA != "" {
 		pem, err := os.ReadFile(r.CA)

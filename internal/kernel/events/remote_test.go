@@ -169,7 +169,7 @@ func withCredentials(t *testing.T, o *server.Options) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	path := filepath.Join(t.TempDir(), "server.creds")
+	path := filepath.Join(t.TempDir(), "$server.creds")
 	if err := os.WriteFile(path, file, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -1,6 +1,7 @@
 package events
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -23,7 +24,9 @@ import (
 const (
 	startTimeout = time.Minute
 	// maxPending is the number of bytes buffered for a slow subscriber before it is disconnected.
-	maxPending = 4 << 20
+	maxPending = 2 << 20
+	// maxSubscriptions is per connection.
+	maxSubscriptions = 128
 	// corruptAfter is the number of consecutive failures to open the stream after which its
 	// directory is presumed corrupt.
 	corruptAfter = 3
@@ -40,35 +43,22 @@ type Embedded struct {
 	Authenticate Authenticate
 }
 
-// options returns the NATS server options, or an error if Listen is invalid.
-func (e *Embedded) options(g *authenticator) (*server.Options, error) {
+// tlsConfig returns nil for a loopback address, or an error if Listen is invalid.
+func (e *Embedded) tlsConfig() (*tls.Config, error) {
 	host, port, err := net.SplitHostPort(e.Listen)
 	if err != nil {
 		return nil, err
 	}
-	number, err := strconv.ParseUint(port, 10, 16)
-	if err != nil {
+	if _, err := strconv.ParseUint(port, 10, 16); err != nil {
 		return nil, fmt.Errorf("invalid port %q", port)
 	}
-	if host == "" {
-		host = server.DEFAULT_HOST
+	switch {
+	case loopback(host):
+		return nil, nil
+	case e.TLS == nil:
+		return nil, errors.New("a non-loopback address requires TLS: enable HTTPS or listen on loopback")
 	}
-	o := &server.Options{
-		ServerName: "freehold", Host: host, Port: int(number), NoSigs: true, NoLog: true,
-		JetStream: true, StoreDir: e.Dir, DisableJetStreamBanner: true,
-		JetStreamMaxMemory: 1 << 20, JetStreamMaxStore: 4 * maxBytes,
-		CustomClientAuthentication: g, AuthTimeout: (2 * authTimeout).Seconds(), MaxPending: maxPending,
-	}
-	if o.Port == 0 {
-		o.Port = server.RANDOM_PORT
-	}
-	if !loopback(host) {
-		if e.TLS == nil {
-			return nil, errors.New("a non-loopback address requires TLS: enable HTTPS or listen on loopback")
-		}
-		o.TLS, o.TLSConfig, o.TLSTimeout = true, e.TLS, authTimeout.Seconds()
-	}
-	return o, nil
+	return e.TLS, nil
 }
 
 func loopback(host string) bool {
@@ -81,13 +71,13 @@ type embedded struct {
 	Embedded
 	logger *slog.Logger
 
-	// port is kept across restarts, so that subscribers can reconnect.
-	port int
+	// lastAddress is kept across restarts, so that subscribers can reconnect.
+	lastAddress string
 
-	mu     sync.Mutex
-	server *server.Server
-	auth   *authenticator
-	stop   func()
+	mu        sync.Mutex
+	server    *server.Server
+	listening string
+	stop      func()
 }
 
 // connect returns an in-process connection. It restarts the server only if it is stopped or
@@ -97,11 +87,16 @@ func (e *embedded) connect(ctx context.Context) (*nats.Conn, error) {
 		e.close()
 		if err := e.start(ctx); err != nil {
 			e.close()
-			e.port = 0
+			e.lastAddress = ""
 			return nil, err
 		}
 	}
-	return nats.Connect("", nats.InProcessServer(e.running()), nats.UserInfo(publisherUser, e.auth.secret),
+	return connectInProcess(e.running())
+}
+
+// connectInProcess returns an unrestricted connection, whose inboxes clients cannot reach.
+func connectInProcess(s *server.Server) (*nats.Conn, error) {
+	return nats.Connect("", nats.InProcessServer(s), nats.CustomInboxPrefix("_SERVER"),
 		nats.Name("freehold"), nats.NoReconnect(), nats.Timeout(startTimeout))
 }
 
@@ -124,34 +119,26 @@ func (e *embedded) running() *server.Server {
 }
 
 func (e *embedded) start(ctx context.Context) error {
-	g := newAuthenticator(e.Authenticate)
-	o, err := e.options(g)
-	if err != nil {
-		return fmt.Errorf("listen on %s: %w", e.Listen, err)
-	}
-	if e.port != 0 {
-		o.Port = e.port
-	}
 	if err := os.MkdirAll(e.Dir, 0o700); err != nil {
 		return fmt.Errorf("%w: %w", errStream, err)
 	}
-	s, err := server.NewServer(o)
+	s, err := server.NewServer(&server.Options{
+		ServerName: "freehold", DontListen: true, NoSigs: true, NoLog: true,
+		JetStream: true, StoreDir: e.Dir, DisableJetStreamBanner: true,
+		JetStreamMaxMemory: 1 << 20, JetStreamMaxStore: 4 * maxBytes,
+		MaxPending: maxPending, MaxSubs: maxSubscriptions,
+	})
 	if err != nil {
 		return fmt.Errorf("start NATS: %w", err)
 	}
 	log := &natsLog{logger: e.logger, fatal: make(chan error, 1)}
 	s.SetLoggerV2(log, false, false, false)
-	recheckCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	var wg sync.WaitGroup
-	wg.Go(func() { g.disconnectRevoked(recheckCtx, s) })
-	e.mu.Lock()
-	e.server, e.auth = s, g
-	e.stop = func() {
-		cancel()
-		wg.Wait()
+	shutdown := func() {
 		s.Shutdown()
 		s.WaitForShutdown()
 	}
+	e.mu.Lock()
+	e.server, e.stop = s, shutdown
 	e.mu.Unlock()
 	s.Start()
 	deadline := time.Now().Add(startTimeout)
@@ -175,18 +162,30 @@ func (e *embedded) start(ctx context.Context) error {
 		return err
 	default:
 	}
-	if a, ok := s.Addr().(*net.TCPAddr); ok {
-		e.port = a.Port
+	config, err := e.tlsConfig()
+	if err != nil {
+		return err
 	}
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", cmp.Or(e.lastAddress, e.Listen))
+	if err != nil {
+		return err
+	}
+	stopClients, err := serveClients(ctx, s, l, config, e.Authenticate)
+	if err != nil {
+		return errors.Join(err, l.Close())
+	}
+	e.lastAddress = l.Addr().String()
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.listening, e.stop = e.lastAddress, func() { stopClients(); shutdown() }
 	return nil
 }
 
 // address returns the listen address, or "" if the server is not running.
 func (e *embedded) address() string {
-	if s := e.running(); s != nil && s.Addr() != nil {
-		return s.Addr().String()
-	}
-	return ""
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.listening
 }
 
 // corrupt reports whether err suggests a corrupt directory rather than a full disk.
@@ -216,7 +215,7 @@ func (e *embedded) quarantine() error {
 func (e *embedded) close() {
 	e.mu.Lock()
 	stop := e.stop
-	e.server, e.stop = nil, nil
+	e.server, e.listening, e.stop = nil, "", nil
 	e.mu.Unlock()
 	if stop != nil {
 		stop()

@@ -72,7 +72,7 @@ func New(c Config) (*Service, error) {
 	if c.Remote != nil {
 		s.broker = c.Remote
 	} else {
-		if _, err := c.Embedded.options(nil); err != nil {
+		if _, err := c.Embedded.tlsConfig(); err != nil {
 			return nil, fmt.Errorf("serve events on %q: %w", c.Embedded.Listen, err)
 		}
 		s.embedded = &embedded{Embedded: *c.Embedded, logger: c.Logger}

@@ -61,7 +61,8 @@ func SelfSignedServingCert(dir string, hosts []string, logger *slog.Logger, now 
 	if errors.Is(err, fs.ErrNotExist) {
 		err = s.renew(nil)
 	} else if err == nil {
-		err = s.renew(s.pair.Leaf)
+		// A failed renewal, as on a full disk, is logged and retried while the old certificate is used.
+		_, err = s.current(nil)
 	}
 	if err != nil {
 		return nil, err
@@ -131,7 +132,7 @@ func (s *ServingCert) stamps() (seen [2]stamp, err error) {
 		if err != nil {
 			return seen, err
 		}
-		seen[i] = stamp{info.ModTime(), info.Size()}
+		seen[i] = stampOf(info)
 	}
 	return seen, nil
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/testkit/pathtest"
 )
 
 // servedCert returns the fingerprint and expiry of the certificate that a new connection gets.
@@ -102,5 +103,26 @@ func TestServingCertReload(t *testing.T) {
 	}
 	if _, err := LoadServingCert(cert, filepath.Join(t.TempDir(), "none"), slog.New(slog.DiscardHandler)); err == nil {
 		t.Error("started without a key")
+	}
+}
+
+func TestReloadFollowsRepointedLink(t *testing.T) {
+	root, now := t.TempDir(), time.Now()
+	for _, name := range []string{"old", "new"} {
+		dir := filepath.Join(root, name)
+		pathtest.Must(t, os.Mkdir(dir, 0o700), selfSign(dir, []string{"localhost"}, now))
+		// Give both pairs the same size and time, as in a store of immutable files.
+		for _, file := range []string{dir + "/tls.crt", dir + "/tls.key"} {
+			pathtest.Must(t, os.Truncate(file, 4096), os.Chtimes(file, now, now))
+		}
+	}
+	live := filepath.Join(root, "live")
+	pathtest.Must(t, os.Symlink("old", live))
+	s, err := LoadServingCert(live+"/tls.crt", live+"/tls.key", slog.New(slog.DiscardHandler))
+	pathtest.Must(t, err)
+	before, _ := servedCert(t, s)
+	pathtest.Must(t, os.Remove(live), os.Symlink("new", live))
+	if after, _ := servedCert(t, s); after == before {
+		t.Error("the old certificate is still served")
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -27,6 +28,12 @@ type Credentials struct {
 type stamp struct {
 	modified time.Time
 	size     int64
+	// inode changes if a symbolic link is pointed to another file with the same time and size.
+	inode uint64
+}
+
+func stampOf(info os.FileInfo) stamp {
+	return stamp{info.ModTime(), info.Size(), info.Sys().(*syscall.Stat_t).Ino}
 }
 
 // Load reads the files. It fails if one is missing or malformed, or the key does not match.
@@ -46,7 +53,7 @@ func (c *Credentials) refresh() error {
 		if err != nil {
 			return err
 		}
-		now[i] = stamp{info.ModTime(), info.Size()}
+		now[i] = stampOf(info)
 	}
 	if now == c.seen {
 		return nil

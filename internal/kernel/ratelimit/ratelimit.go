@@ -1,4 +1,4 @@
-// Package ratelimit provides per-key token buckets in bounded memory.
+// Package ratelimit limits what each client can use: rates, concurrency and held resources.
 package ratelimit
 
 import (
@@ -33,16 +33,28 @@ func New[K comparable](burst int, interval time.Duration, now func() time.Time) 
 func (k *Keyed[K]) Take(key K) (retryAfter time.Duration) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	bucket, now := k.bucket(key), k.now()
+	if retryAfter = k.delay(bucket, now); retryAfter == 0 {
+		bucket.ReserveN(now, 1)
+	}
+	return retryAfter
+}
+
+// Charge consumes n tokens, at most a full bucket, for work whose cost is known only afterward. It
+// can leave the bucket in debt. A negative n adds tokens.
+func (k *Keyed[K]) Charge(key K, n int) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.bucket(key).ReserveN(k.now(), min(n, k.burst))
+}
+
+func (k *Keyed[K]) bucket(key K) *rate.Limiter {
 	bucket, ok := k.buckets.Get(key)
 	if !ok {
 		bucket = rate.NewLimiter(rate.Every(k.interval), k.burst)
 		k.buckets.Add(key, bucket)
 	}
-	now := k.now()
-	if retryAfter = k.delay(bucket, now); retryAfter == 0 {
-		bucket.ReserveN(now, 1)
-	}
-	return retryAfter
+	return bucket
 }
 
 // Delay returns what Take would return, without consuming a token.

@@ -1,30 +1,131 @@
 package reconcile
 
 import (
+	"errors"
 	"fmt"
 	"strings"
+	"sync"
+	"syscall"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/panics"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// stuckAfter is how long keys may be queued while no reconcile starts or finishes.
-const stuckAfter = 5 * time.Minute
+const (
+	// stuckAfter is how long keys may be queued while no reconcile starts or finishes.
+	stuckAfter = 5 * time.Minute
+	// persistentAfter is how long a key must keep failing before its controller is unhealthy.
+	persistentAfter = time.Minute
+)
 
 // Health describes the queue depth. It returns an error if a controller has queued keys but makes
-// no progress.
+// no progress, or has a key that panicked or keeps failing with an unexpected error.
 func (m *Manager) Health() (string, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	waiting := 0
-	var stuck []string
+	var problems []string
 	for _, r := range m.runners {
 		n := r.queue.Len()
 		waiting += n
 		if active := r.lastActive.Load(); n > 0 && active > 0 && time.Since(time.Unix(active, 0)) > stuckAfter {
-			stuck = append(stuck, r.Name)
+			problems = append(problems, fmt.Sprintf("controller %s made no progress for %s", r.Name, stuckAfter))
+		}
+		if count, example := r.failures.summary(); count > 0 {
+			if count > 1 {
+				example += fmt.Sprintf(" (and %d more)", count-1)
+			}
+			problems = append(problems, fmt.Sprintf("controller %s: %s", r.Name, example))
 		}
 	}
-	if len(stuck) > 0 {
-		return "", fmt.Errorf("controllers made no progress for %s: %s", stuckAfter, strings.Join(stuck, ", "))
+	if len(problems) > 0 {
+		return "", errors.New(strings.Join(problems, "; "))
 	}
 	return fmt.Sprintf("%d controllers, %d keys queued", len(m.runners), waiting), nil
+}
+
+// subject is a key, or an object that a source maps to keys.
+type subject struct {
+	source *sourceWatcher // nil for a key
+	name   string
+}
+
+func (s subject) String() string {
+	if s.source != nil {
+		return fmt.Sprintf("map %s %q to keys", s.source.source.Query.Kind, s.name)
+	}
+	return fmt.Sprintf("reconcile %q", s.name)
+}
+
+// failure describes the consecutive failures of a subject.
+type failure struct {
+	since     time.Time
+	err       error
+	unhealthy bool
+}
+
+// failures tracks the subjects of one controller that fail because of a fault in the server.
+type failures struct {
+	mu      sync.Mutex
+	current map[subject]failure
+}
+
+// record records the latest result for s. Only a success clears a panic.
+func (f *failures) record(s subject, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	last, failed := f.current[s]
+	switch {
+	case err == nil:
+		delete(f.current, s)
+	case panics.From(err) != nil:
+		f.current[s] = failure{err: err, unhealthy: true}
+	case panics.From(last.err) != nil:
+	case expected(err):
+		delete(f.current, s)
+	case failed:
+		f.current[s] = failure{since: last.since, err: err, unhealthy: time.Since(last.since) >= persistentAfter}
+	default:
+		f.current[s] = failure{since: time.Now(), err: err}
+	}
+}
+
+// expected reports whether err says nothing about the health of a controller. A full disk is
+// reported by the store, which notices sooner when it ends.
+func expected(err error) bool {
+	_, marked := errors.AsType[expectedError](err)
+	_, retry := RetryDelay(err)
+	return marked || retry || errors.Is(err, store.ErrConflict) || errors.Is(err, store.ErrClaimed) ||
+		errors.Is(err, store.ErrFull) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
+
+// forget removes the failures of a source.
+func (f *failures) forget(source *sourceWatcher) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for s := range f.current {
+		if s.source == source {
+			delete(f.current, s)
+		}
+	}
+}
+
+// summary returns the number of unhealthy subjects, and describes the first by name.
+func (f *failures) summary() (count int, example string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	var first subject
+	for s, failure := range f.current {
+		if !failure.unhealthy {
+			continue
+		}
+		if count++; count == 1 || s.name < first.name {
+			first = s
+		}
+	}
+	if count == 0 {
+		return 0, ""
+	}
+	return count, fmt.Sprintf("%s: %.500s", first, f.current[first].err)
 }

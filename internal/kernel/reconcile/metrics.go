@@ -22,9 +22,10 @@ type metrics struct {
 	lastSuccess prometheus.Gauge
 	running     prometheus.Gauge
 	depth       prometheus.GaugeFunc
+	failing     prometheus.GaugeFunc
 }
 
-func newMetrics(controller string, depth func() float64) *metrics {
+func newMetrics(controller string, depth, failing func() float64) *metrics {
 	labels := prometheus.Labels{"controller": controller}
 	return &metrics{
 		duration: prometheus.NewHistogram(prometheus.HistogramOpts{
@@ -46,11 +47,14 @@ func newMetrics(controller string, depth func() float64) *metrics {
 		depth: prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "freehold_reconcile_depth", Help: "Keys waiting in the work queue.", ConstLabels: labels,
 		}, depth),
+		failing: prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "freehold_reconcile_failing_keys", Help: "Keys that panicked or keep failing with an unexpected error.", ConstLabels: labels,
+		}, failing),
 	}
 }
 
 func (m *metrics) collectors() []prometheus.Collector {
-	return []prometheus.Collector{m.duration, m.runs, m.retries, m.lastSuccess, m.running, m.depth}
+	return []prometheus.Collector{m.duration, m.runs, m.retries, m.lastSuccess, m.running, m.depth, m.failing}
 }
 
 // register registers all collectors or none.

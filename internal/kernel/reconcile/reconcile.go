@@ -30,6 +30,9 @@ import (
 //   - Result.After requeues it after a delay.
 //   - A [RetryAfter] error requeues it after a delay, without backoff.
 //   - Any other error, or a panic, requeues it with exponential backoff.
+//
+// A panic makes the controller unhealthy until the key is reconciled successfully. So does an error
+// that persists, unless it is marked by [Expected] or [RetryAfter].
 type Reconciler interface {
 	Reconcile(ctx context.Context, key string) (Result, error)
 }
@@ -105,6 +108,19 @@ func (c *Controller) defaultAndValidate() error {
 		return fmt.Errorf("controller %q: BackoffMax %v is shorter than BackoffMin %v", c.Name, c.BackoffMax, c.BackoffMin)
 	}
 	return nil
+}
+
+type expectedError struct{ error }
+
+func (e expectedError) Unwrap() error { return e.error }
+
+// Expected marks err as caused by an object or by the outside world, not by a fault in the server.
+// It is retried like any error, but does not affect [Manager.Health]. It returns nil if err is nil.
+func Expected(err error) error {
+	if err == nil {
+		return nil
+	}
+	return expectedError{err}
 }
 
 type retryError struct {

@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"hash/fnv"
 	"log/slog"
-	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"k8s.io/client-go/util/workqueue"
 
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -25,6 +25,7 @@ type runner struct {
 	debounce *debouncer
 	watchers []*sourceWatcher
 	metrics  *metrics
+	failures failures
 	// lastActive is the Unix time at which the runner started, or a reconcile last started or
 	// finished.
 	lastActive atomic.Int64
@@ -32,16 +33,20 @@ type runner struct {
 
 func newRunner(c Controller, s Store, log *slog.Logger) *runner {
 	r := &runner{Controller: c, log: log.With("controller", c.Name)}
+	r.failures.current = map[subject]failure{}
 	r.queue = workqueue.NewTypedRateLimitingQueueWithConfig(
 		workqueue.NewTypedItemExponentialFailureRateLimiter[string](c.BackoffMin, c.BackoffMax),
 		workqueue.TypedRateLimitingQueueConfig[string]{})
 	r.debounce = newDebouncer(c.Debounce, c.MaxDebounce, r.queue.Add)
 	for _, src := range c.Sources {
 		r.watchers = append(r.watchers, &sourceWatcher{
-			source: src, store: s, log: r.log, changed: r.debounce.touch, initial: r.debounce.now,
+			source: src, store: s, log: r.log, failures: &r.failures, changed: r.debounce.touch, initial: r.debounce.now,
 		})
 	}
-	r.metrics = newMetrics(c.Name, func() float64 { return float64(r.queue.Len()) })
+	r.metrics = newMetrics(c.Name, func() float64 { return float64(r.queue.Len()) }, func() float64 {
+		count, _ := r.failures.summary()
+		return float64(count)
+	})
 	return r
 }
 
@@ -86,7 +91,7 @@ func (r *runner) process(ctx context.Context, key string) {
 	r.metrics.running.Inc()
 	start := time.Now()
 	r.lastActive.Store(start.Unix())
-	result, panicked, err := r.call(ctx, key)
+	result, err := r.call(ctx, key)
 	took := time.Since(start)
 	r.metrics.running.Dec()
 	r.lastActive.Store(time.Now().Unix())
@@ -96,6 +101,7 @@ func (r *runner) process(ctx context.Context, key string) {
 		return
 	}
 	log := r.log.With("key", key, "took", took.Round(time.Microsecond))
+	r.failures.record(subject{name: key}, err)
 	delay, retry := RetryDelay(err)
 	switch {
 	case err == nil:
@@ -112,8 +118,9 @@ func (r *runner) process(ctx context.Context, key string) {
 		log.Debug("reconcile deferred", "reason", err, "after", delay)
 	default:
 		outcome := outcomeError
-		if panicked {
+		if p := panics.From(err); p != nil {
 			outcome = outcomePanic
+			log.Error("reconciler panicked", "panic", fmt.Sprint(p.Value), "stack", p.Stack)
 		}
 		r.metrics.observe(outcome, took)
 		r.metrics.retries.Inc()
@@ -129,20 +136,17 @@ func (r *runner) process(ctx context.Context, key string) {
 }
 
 // call runs the reconciler and converts a panic to an error.
-func (r *runner) call(ctx context.Context, key string) (result Result, panicked bool, err error) {
+func (r *runner) call(ctx context.Context, key string) (result Result, err error) {
 	if r.Timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, r.Timeout)
 		defer cancel()
 	}
-	defer func() {
-		if p := recover(); p != nil {
-			r.log.Error("reconciler panicked", "key", key, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
-			panicked, err = true, fmt.Errorf("reconciler panicked: %v", p)
-		}
-	}()
-	result, err = r.Reconciler.Reconcile(ctx, key)
-	return result, false, err
+	err = panics.Catch(func() (err error) {
+		result, err = r.Reconciler.Reconcile(ctx, key)
+		return err
+	})
+	return result, err
 }
 
 // resync enqueues every known key once per interval, at a per-key offset to spread the load.

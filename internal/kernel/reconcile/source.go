@@ -2,10 +2,12 @@ package reconcile
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
 
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -17,9 +19,10 @@ type Store interface {
 // sourceWatcher watches one source. It remembers each object's keys, so that it can enqueue the old
 // keys when they change or when compaction hides a deletion.
 type sourceWatcher struct {
-	source Source
-	store  Store
-	log    *slog.Logger
+	source   Source
+	store    Store
+	log      *slog.Logger
+	failures *failures
 	// changed and initial receive the keys of changes and of snapshots, respectively.
 	changed, initial func(key string)
 
@@ -39,15 +42,28 @@ func (f *sourceWatcher) run(ctx context.Context) error {
 	})
 }
 
-func (f *sourceWatcher) keysOf(e store.Event) []string {
+// keysOf returns the keys for an event, or none if the source's function panics.
+func (f *sourceWatcher) keysOf(e store.Event) (keys []string) {
 	if f.source.Keys == nil {
 		return []string{e.Object.Name}
 	}
-	return f.source.Keys(e)
+	err := panics.Catch(func() error {
+		keys = f.source.Keys(e)
+		return nil
+	})
+	if p := panics.From(err); p != nil {
+		f.log.Error("key function panicked", "kind", e.Object.Kind, "name", e.Object.Name, "panic", fmt.Sprint(p.Value), "stack", p.Stack)
+	}
+	if e.Type == store.Deleted {
+		err = nil // No later event could clear it.
+	}
+	f.failures.record(subject{f, e.Object.Name}, err)
+	return keys
 }
 
 // snapshot replaces the known objects and enqueues both their previous and current keys.
 func (f *sourceWatcher) snapshot(events []store.Event) {
+	f.failures.forget(f)
 	known := make(map[string][]string, len(events))
 	for _, e := range events {
 		known[e.Object.Name] = f.keysOf(e)

@@ -3,8 +3,10 @@ package resource
 import (
 	"context"
 	"errors"
+	"time"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -21,8 +23,11 @@ type Request struct {
 	// Flags holds the values of [Info.DeleteFlags].
 	Flags map[string]bool
 
-	// kinds is set by the create route, which needs it to find orphans.
-	kinds Registry
+	// The routes set the remaining fields. Create needs kinds to find orphans.
+	kinds   Registry
+	limiter *ratelimit.Queue
+	// reveal exempts the caller from Redact.
+	reveal bool
 }
 
 // Change is a write in progress, as hooks see it.
@@ -69,14 +74,44 @@ func Compute[V any](tx *Tx, key string, f func() V) V {
 	return value
 }
 
-// maxComputeRounds limits the attempts of a write whose [Compute] inputs keep changing.
-const maxComputeRounds = 10
+const (
+	// maxComputeRounds limits the attempts of a write whose [Compute] inputs keep changing.
+	maxComputeRounds = 16
+	// slowWrites is the number of writes that may run [Compute] functions or dry run diffs at once.
+	slowWrites = 2
+	// slowWait and slowTimeout limit how long one of them may wait and run.
+	slowWait, slowTimeout = 20 * time.Second, 30 * time.Second
+)
+
+// slowWork is a write's claim on the limiter, which it takes only if it turns out to be slow.
+type slowWork struct {
+	limiter  *ratelimit.Queue
+	release  func()
+	deadline time.Time
+}
+
+// begin acquires a slot of the limiter, unless the write already has one.
+func (w *slowWork) begin(ctx context.Context) (err error) {
+	if w.deadline.IsZero() {
+		if w.limiter != nil {
+			w.release, err = w.limiter.Acquire(ctx, rest.CallerName(ctx))
+		}
+		w.deadline = time.Now().Add(slowTimeout)
+	}
+	return err
+}
+
+func (w *slowWork) end() {
+	if w.release != nil {
+		w.release()
+	}
+}
 
 // errRollback discards a transaction without failing the request.
 var errRollback = errors.New("rollback")
 
 // transact repeats f until it has no pending computations, then commits unless dryRun is set.
-func transact(ctx context.Context, s store.Store, dryRun bool, f func(*Tx) error) error {
+func transact(ctx context.Context, s store.Store, dryRun bool, slow *slowWork, f func(*Tx) error) error {
 	tx := &Tx{results: map[string]any{}, pending: map[string]func() any{}}
 	for range maxComputeRounds {
 		err := s.Update(ctx, func(inner store.Tx) error {
@@ -94,9 +129,19 @@ func transact(ctx context.Context, s store.Store, dryRun bool, f func(*Tx) error
 		if len(tx.pending) == 0 {
 			return nil
 		}
+		if slow.limiter != nil && slow.release == nil {
+			// Drop the inputs, or each waiting write would keep its own copy in memory.
+			clear(tx.pending)
+		}
+		if err := slow.begin(ctx); err != nil {
+			return err
+		}
 		for key, compute := range tx.pending {
 			if err := ctx.Err(); err != nil {
 				return err
+			}
+			if time.Now().After(slow.deadline) {
+				return rest.Unavailable("validation took longer than %s; try again, or make the object and related ones smaller", slowTimeout)
 			}
 			tx.results[key] = compute()
 		}
@@ -116,12 +161,19 @@ func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request
 		old           *store.Resource[S, T]
 		before, after Snapshot
 	)
-	err := transact(ctx, s, req.DryRun, func(tx *Tx) (err error) {
+	slow := &slowWork{limiter: req.limiter}
+	defer slow.end()
+	if req.DryRun && d.Snapshot != nil {
+		if err := slow.begin(ctx); err != nil {
+			return nil, err
+		}
+	}
+	err := transact(ctx, s, req.DryRun, slow, func(tx *Tx) (err error) {
 		c := &Change[S, T]{Request: req, Tx: tx, Input: in}
 		if before, err = d.snapshot(c); err != nil {
 			return err
 		}
-		if err := mutate(c); err != nil {
+		if err := mutate(c); err != nil || len(tx.pending) > 0 {
 			return err
 		}
 		if err := d.afterWrite(ctx, c); err != nil {
@@ -131,7 +183,7 @@ func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request
 			return err
 		}
 		old, result.Stored, result.Warnings = c.Old, c.New, c.Warnings
-		result.Object, err = d.renderJoined(tx, c.New)
+		result.Object, err = d.renderJoined(tx, c.New, req.reveal)
 		return err
 	})
 	if err != nil {
@@ -139,7 +191,9 @@ func (d *Definition[S, T]) write(ctx context.Context, s store.Store, req Request
 	}
 	if req.DryRun {
 		rest.MarkAudited(ctx) // nothing changed, so there is nothing to record
-		return &result, result.markDryRun(old, before, after)
+		ctx, cancel := context.WithDeadline(ctx, slow.deadline)
+		defer cancel()
+		return &result, result.markDryRun(ctx, old, before, after)
 	}
 	if d.AfterCommit != nil {
 		d.AfterCommit()
@@ -167,7 +221,7 @@ func (d *Definition[S, T]) snapshot(c *Change[S, T]) (Snapshot, error) {
 }
 
 // markDryRun describes the write's effects and removes the identifiers that were rolled back.
-func (r *Result[S, T]) markDryRun(old *store.Resource[S, T], before, after Snapshot) (err error) {
+func (r *Result[S, T]) markDryRun(ctx context.Context, old *store.Resource[S, T], before, after Snapshot) (err error) {
 	m := &r.Object.Metadata
 	m.UID, m.ResourceVersion = "", 0
 	if old != nil {
@@ -175,7 +229,7 @@ func (r *Result[S, T]) markDryRun(old *store.Resource[S, T], before, after Snaps
 	}
 	r.Object.DryRun = &meta.DryRun{Machines: []meta.MachineDifference{}}
 	if after != nil {
-		r.Object.DryRun, err = after.Diff(before)
+		r.Object.DryRun, err = after.Diff(ctx, before)
 	}
 	return err
 }

@@ -40,8 +40,9 @@ type Definition[S, T any] struct {
 	// run reports the difference between the snapshots before and after the write.
 	Snapshot func(r store.Reader, name string) (Snapshot, error)
 
-	// Redact removes secrets from a spec before it is served. Clients send redacted specs back, so
-	// Default must restore the secrets from c.Old.
+	// Redact removes secrets from a spec before it is served to a caller without Info.RevealRole.
+	// spec is a shallow copy. Clients send redacted specs back, so Default must restore the secrets
+	// from c.Old.
 	Redact func(spec *S)
 	// Derive sets the fields that are computed from the object whenever it is served.
 	Derive func(obj *meta.Resource[S, T])
@@ -57,7 +58,7 @@ type Definition[S, T any] struct {
 type Snapshot interface {
 	// Diff describes the changes since before, which has the same dynamic type. It runs outside
 	// the transaction.
-	Diff(before Snapshot) (*meta.DryRun, error)
+	Diff(ctx context.Context, before Snapshot) (*meta.DryRun, error)
 }
 
 // Ready returns the readiness of an object that needs no controller to become ready.
@@ -82,23 +83,31 @@ func (d *Definition[S, T]) Get(r store.Reader, ref Ref) (*store.Resource[S, T], 
 	return d.objects().Decode(obj)
 }
 
-// Read is like Get, but returns the object as it is served.
-func (d *Definition[S, T]) Read(ctx context.Context, s store.Store, ref Ref) (out meta.Resource[S, T], err error) {
+// Read is like Get, but returns the object as it is served, redacted.
+func (d *Definition[S, T]) Read(ctx context.Context, s store.Store, ref Ref) (meta.Resource[S, T], error) {
+	return d.read(ctx, s, ref, false)
+}
+
+func (d *Definition[S, T]) read(ctx context.Context, s store.Store, ref Ref, reveal bool) (out meta.Resource[S, T], err error) {
 	err = s.View(ctx, func(r store.Reader) error {
 		obj, err := d.Get(r, ref)
 		if err != nil {
 			return err
 		}
-		out, err = d.renderJoined(r, obj)
+		out, err = d.renderJoined(r, obj, reveal)
 		return err
 	})
 	return out, err
 }
 
-// List returns a page of parent's objects as they are served, or of all objects if parent is empty.
-func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent string, in rest.ListInput) (out meta.List[meta.Resource[S, T]], err error) {
+// List returns a page of parent's objects, or of all objects if parent is empty, redacted.
+func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent string, in rest.ListInput) (meta.List[meta.Resource[S, T]], error) {
+	return d.list(ctx, s, parent, in, false)
+}
+
+func (d *Definition[S, T]) list(ctx context.Context, s store.Store, parent string, in rest.ListInput, reveal bool) (out meta.List[meta.Resource[S, T]], err error) {
 	q := d.query(Ref{Parent: parent})
-	q.Offset, q.Limit, q.NewestFirst = in.Offset, in.Limit, d.NewestFirst
+	q.Offset, q.Limit, q.MaxBytes, q.NewestFirst = in.Offset, in.Limit, rest.MaxListBytes, d.NewestFirst
 	if q.Selector, err = in.Selector(); err != nil {
 		return out, err
 	}
@@ -113,7 +122,7 @@ func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent strin
 		out.Metadata.ResourceVersion, out.Total = r.Revision(), total
 		out.Items = make([]meta.Resource[S, T], len(objects))
 		for i, obj := range objects {
-			if out.Items[i], err = d.renderJoined(r, obj); err != nil {
+			if out.Items[i], err = d.renderJoined(r, obj, reveal); err != nil {
 				return err
 			}
 		}
@@ -124,6 +133,10 @@ func (d *Definition[S, T]) List(ctx context.Context, s store.Store, parent strin
 
 // Render converts a stored object to its wire form, applying Redact and Derive.
 func (d *Definition[S, T]) Render(obj *store.Resource[S, T]) meta.Resource[S, T] {
+	return d.render(obj, false)
+}
+
+func (d *Definition[S, T]) render(obj *store.Resource[S, T], reveal bool) meta.Resource[S, T] {
 	out := meta.Resource[S, T]{
 		APIVersion: meta.APIVersion,
 		Kind:       d.Kind,
@@ -131,7 +144,7 @@ func (d *Definition[S, T]) Render(obj *store.Resource[S, T]) meta.Resource[S, T]
 		Spec:       obj.Spec,
 		Status:     obj.Status,
 	}
-	if d.Redact != nil {
+	if d.Redact != nil && !reveal {
 		d.Redact(&out.Spec)
 	}
 	if d.Derive != nil {
@@ -140,8 +153,8 @@ func (d *Definition[S, T]) Render(obj *store.Resource[S, T]) meta.Resource[S, T]
 	return out
 }
 
-func (d *Definition[S, T]) renderJoined(r store.Reader, obj *store.Resource[S, T]) (meta.Resource[S, T], error) {
-	out := d.Render(obj)
+func (d *Definition[S, T]) renderJoined(r store.Reader, obj *store.Resource[S, T], reveal bool) (meta.Resource[S, T], error) {
+	out := d.render(obj, reveal)
 	if d.Join == nil {
 		return out, nil
 	}

@@ -42,6 +42,8 @@ type Info struct {
 	CustomVerbs []meta.Verb
 	// ReadRole and WriteRole default to view and edit. Writing the status always requires admin.
 	ReadRole, WriteRole rest.Access
+	// RevealRole is the role that is exempt from [Definition.Redact]. By default, none is.
+	RevealRole rest.Access
 	// NewestFirst orders lists by creation instead of by name.
 	NewestFirst bool
 	// DeleteFlags maps extra boolean query parameters of DELETE to their descriptions.

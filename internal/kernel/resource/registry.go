@@ -5,6 +5,7 @@ import (
 	"reflect"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/watch"
@@ -16,7 +17,7 @@ type Kind interface {
 	Describe() *Info
 
 	register(*collection)
-	watchPart(context.Context, store.Store, store.Query) watch.Part
+	watchPart(context.Context, store.Store, store.Query, bool) watch.Part
 	wireType() reflect.Type
 }
 
@@ -45,11 +46,17 @@ type server struct {
 	api     *rest.API
 	kinds   Registry
 	watches *watch.Server
+	limiter *ratelimit.Queue
+}
+
+// reveals reports whether the caller may see the secrets in objects of kind k.
+func (s *server) reveals(ctx context.Context, k *Info) bool {
+	return k.RevealRole != "" && s.Authorize(ctx, k.RevealRole) == nil
 }
 
 // Register adds the routes of all kinds, and the discovery routes, to the API that owns /api/v1.
 func (r Registry) Register(api *rest.API, config Config) {
-	s := &server{Config: config, api: api, kinds: r, watches: watch.NewServer(config.Store)}
+	s := &server{Config: config, api: api, kinds: r, watches: watch.NewServer(config.Store), limiter: ratelimit.NewQueue(slowWrites, slowWait)}
 	for _, kind := range r {
 		info := kind.Describe()
 		if !info.Nested() {

@@ -95,13 +95,17 @@ func (d *Definition[S, T]) register(c *collection) {
 }
 
 func (r routes[S, T]) list(ctx context.Context, ref Ref, in *rest.ListInput) (*Response[meta.List[meta.Resource[S, T]]], error) {
-	list, err := r.def.List(ctx, r.Store, ref.Parent, *in)
+	list, err := r.def.list(ctx, r.Store, ref.Parent, *in, r.reveals(ctx, r.Info))
 	return &Response[meta.List[meta.Resource[S, T]]]{list}, err
 }
 
 func (r routes[S, T]) get(ctx context.Context, ref Ref, _ *struct{}) (*Response[meta.Resource[S, T]], error) {
-	obj, err := r.def.Read(ctx, r.Store, ref)
+	obj, err := r.def.read(ctx, r.Store, ref, r.reveals(ctx, r.Info))
 	return &Response[meta.Resource[S, T]]{obj}, err
+}
+
+func (r routes[S, T]) request(ctx context.Context, ref Ref, p DryRunParams) Request {
+	return Request{Ref: ref, DryRun: p.DryRun, kinds: r.kinds, limiter: r.limiter, reveal: r.reveals(ctx, r.Info)}
 }
 
 func (r routes[S, T]) registerCreate() {
@@ -111,7 +115,7 @@ func (r routes[S, T]) registerCreate() {
 	op := r.objectOperation(http.MethodPost, "create")
 	op.Path, op.Status, op.Description = r.path(), http.StatusCreated, r.Description
 	handle(r.collection, op, func(ctx context.Context, ref Ref, in *createInput[S, T]) (*writeOutput[S, T], error) {
-		out, err := respond(r.def.Create(ctx, r.Store, Request{Ref: ref, DryRun: in.DryRun, kinds: r.kinds}, &in.Body))
+		out, err := respond(r.def.Create(ctx, r.Store, r.request(ctx, ref, in.DryRunParams), &in.Body))
 		if err == nil && !in.DryRun {
 			out.Location = r.collectionPath(ref.Parent) + "/" + out.Body.Metadata.Name
 		}
@@ -131,7 +135,9 @@ func (r routes[S, T]) updateRequest(ctx context.Context, ref Ref, p UpdateParams
 	if p.Force && r.Authorize(ctx, rest.Admin) != nil {
 		return Request{}, rest.Forbidden("force requires the admin role")
 	}
-	return Request{Ref: ref, DryRun: p.DryRun, Force: p.Force}, nil
+	req := r.request(ctx, ref, p.DryRunParams)
+	req.Force = p.Force
+	return req, nil
 }
 
 func (r routes[S, T]) registerPatch() {
@@ -159,7 +165,7 @@ func (r routes[S, T]) registerStatus() {
 	op.Description = "Only status and metadata.resourceVersion are used. Controllers overwrite the status with their next observation."
 	handle(r.collection, op, func(ctx context.Context, ref Ref, in *statusInput[T]) (*writeOutput[S, T], error) {
 		body := &meta.Resource[S, T]{APIVersion: in.Body.APIVersion, Kind: in.Body.Kind, Metadata: in.Body.Metadata, Status: in.Body.Status}
-		return respond(r.def.updateStatus(ctx, r.Store, Request{Ref: ref, DryRun: in.DryRun}, body))
+		return respond(r.def.updateStatus(ctx, r.Store, r.request(ctx, ref, in.DryRunParams), body))
 	})
 }
 
@@ -168,7 +174,8 @@ func (r routes[S, T]) registerDelete() {
 	op.Status = http.StatusOK
 	op.Description = "An object with finalizers gets a metadata.deletionTimestamp and is removed once they are cleared."
 	doc := handle(r.collection, op, func(ctx context.Context, ref Ref, in *deleteInput) (_ *writeOutput[S, T], err error) {
-		req := Request{Ref: ref, DryRun: in.DryRun, ResourceVersion: in.ResourceVersion, Flags: map[string]bool{}}
+		req := r.request(ctx, ref, in.DryRunParams)
+		req.ResourceVersion, req.Flags = in.ResourceVersion, map[string]bool{}
 		for name := range r.DeleteFlags {
 			value := cmp.Or(rest.Request(ctx).URL.Query().Get(name), "false")
 			if req.Flags[name], err = strconv.ParseBool(value); err != nil {

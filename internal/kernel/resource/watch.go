@@ -26,18 +26,26 @@ type parentWatchInput struct {
 	Scope string `query:"scope" doc:"With all, also report the objects that this one owns. Each event then has a kind."`
 }
 
-func (d *Definition[S, T]) watchPart(ctx context.Context, s store.Store, q store.Query) watch.Part {
-	return watch.Part{Query: q, Kind: d.Kind, Render: func(stored *store.Object) (any, error) {
+func (d *Definition[S, T]) watchPart(ctx context.Context, s store.Store, q store.Query, reveal bool) watch.Part {
+	return watch.Part{Query: q, Kind: d.Kind, Privileged: reveal, Render: func(stored *store.Object) (any, error) {
 		obj, err := d.objects().Decode(stored)
 		if err != nil {
 			return nil, err
 		}
-		out := d.Render(obj)
+		out := d.render(obj, reveal)
 		if d.Join != nil {
 			err = s.View(ctx, func(r store.Reader) error { return d.Join(r, &out) })
 		}
+		if reveal && !reflect.DeepEqual(out.Spec, d.Render(obj).Spec) {
+			return watch.Restricted{Object: d.convert(out), Access: d.RevealRole}, err
+		}
 		return d.convert(out), err
 	}}
+}
+
+// part selects the objects of kind at ref, and renders them for the caller.
+func (s *server) part(ctx context.Context, kind Kind, ref Ref) watch.Part {
+	return kind.watchPart(ctx, s.Store, kind.Describe().query(ref), s.reveals(ctx, kind.Describe()))
 }
 
 func (c *collection) registerWatches() {
@@ -93,7 +101,10 @@ func (c *collection) getEventsObject(ctx context.Context, parent string) (*rest.
 	if err != nil {
 		return nil, err
 	}
-	obj, err := c.kind.watchPart(ctx, c.Store, store.Query{}).Render(stored)
+	obj, err := c.part(ctx, c.kind, Ref{}).Render(stored)
+	if restricted, ok := obj.(watch.Restricted); ok {
+		obj = restricted.Object
+	}
 	return &rest.Stream{Body: func(hc huma.Context) {
 		hc.SetHeader("Content-Type", "application/json")
 		_ = json.NewEncoder(hc.BodyWriter()).Encode(obj)
@@ -111,7 +122,7 @@ func (c *collection) watchParent(ctx context.Context, ref Ref, in *parentWatchIn
 	case "all":
 		scope.Kinds = true
 		for _, child := range c.children() {
-			scope.Parts = append(scope.Parts, child.watchPart(ctx, c.Store, child.Describe().query(Ref{Parent: ref.Name})))
+			scope.Parts = append(scope.Parts, c.part(ctx, child, Ref{Parent: ref.Name}))
 		}
 	default:
 		return nil, Invalid(field.NotSupported(field.NewPath("scope"), Truncate(in.Scope), []string{c.Singular, "all"}))
@@ -121,7 +132,7 @@ func (c *collection) watchParent(ctx context.Context, ref Ref, in *parentWatchIn
 
 func (c *collection) scope(ctx context.Context, ref Ref) watch.Scope {
 	return watch.Scope{
-		Parts: []watch.Part{c.kind.watchPart(ctx, c.Store, c.query(ref))},
+		Parts: []watch.Part{c.part(ctx, c.kind, ref)},
 		Check: func(r store.Reader) (err error) {
 			if ref.Name == "" {
 				_, err = c.findParent(r, ref.Parent)

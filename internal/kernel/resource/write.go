@@ -165,39 +165,44 @@ const maxPatchAttempts = 100
 // patch applies a JSON merge patch. It merges outside the transaction, so that a large patch cannot
 // stall other writers, and retries on conflict unless the patch sets a resourceVersion.
 func (d *Definition[S, T]) patch(ctx context.Context, s store.Store, req Request, patch []byte) (*Result[S, T], error) {
+	// The merge takes quadratic time in the depth of the patch, which the decoder limits.
+	if err := rest.NewDecoder[json.RawMessage]().Decode(patch, new(json.RawMessage)); err != nil {
+		return nil, err
+	}
 	var header *struct {
 		Metadata any `json:"metadata"`
 	}
 	if err := json.Unmarshal(patch, &header); err != nil || header == nil {
 		return nil, rest.BadRequest("invalid JSON merge patch: the body must be a JSON object")
 	}
-	metadata, _ := header.Metadata.(map[string]any) // mergePatch rejects other types
+	metadata, _ := header.Metadata.(map[string]any) // tryPatch rejects other types
 	_, pinned := metadata["resourceVersion"]
 	for attempt := 1; ; attempt++ {
-		current, err := d.Read(ctx, s, req.Ref)
-		if err != nil {
-			return nil, err
-		}
-		merged, err := mergePatch(current, patch)
-		if err != nil {
-			return nil, err
-		}
-		result, err := d.Update(ctx, s, req, merged)
+		result, err := d.tryPatch(ctx, s, req, patch)
 		if pinned || attempt == maxPatchAttempts || !errors.Is(err, store.ErrConflict) {
 			return result, err
 		}
 	}
 }
 
-func mergePatch[S, T any](obj meta.Resource[S, T], patch []byte) (*meta.Resource[S, T], error) {
-	doc, err := json.Marshal(obj)
+func (d *Definition[S, T]) tryPatch(ctx context.Context, s store.Store, req Request, patch []byte) (*Result[S, T], error) {
+	current, err := d.read(ctx, s, req.Ref, req.reveal)
 	if err != nil {
 		return nil, err
 	}
+	doc, err := json.Marshal(current)
+	if err != nil {
+		return nil, err
+	}
+	const copies = 4 // a small patch can make several copies of a large object
+	defer rest.Hold(ctx, copies*len(doc))()
 	if doc, err = jsonpatch.MergePatch(doc, patch); err != nil {
 		return nil, rest.BadRequest("invalid JSON merge patch: %s", err)
 	}
 	// The original always lists its finalizers, so their absence means that the patch removed them.
 	merged := &meta.Resource[S, T]{Metadata: meta.Metadata{Finalizers: []string{}}}
-	return merged, rest.NewDecoder[meta.Resource[S, T]]().Decode(doc, merged)
+	if err := rest.NewDecoder[meta.Resource[S, T]]().Decode(doc, merged); err != nil {
+		return nil, err
+	}
+	return d.Update(ctx, s, req, merged)
 }

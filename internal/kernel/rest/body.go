@@ -1,46 +1,39 @@
 package rest
 
 import (
-	"bytes"
+	"cmp"
 	"errors"
+	"fmt"
 	"io"
 	"mime"
+	"net"
 	"net/http"
-	"os"
 	"strings"
-	"time"
 )
 
-// readBody reads the request body into buf. It fails with 413 beyond limit bytes, 408 on a timeout
+// readBody returns the request body. It fails with 413 beyond limit bytes, 408 after [ReadTimeout]
 // and 400 if the body is truncated.
-func readBody(w http.ResponseWriter, r *http.Request, buf *bytes.Buffer, limit int64) error {
+func readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
 	if r.ContentLength > limit {
 		closeAfterResponse(w, r)
-		return tooLarge(limit)
+		return nil, tooLarge(limit)
 	}
-	if r.Body == nil || r.Body == http.NoBody {
-		return nil
+	if r.Body == nil || r.ContentLength == 0 {
+		return nil, nil
 	}
-	// Clear the deadline afterwards, or it would cancel the request's context during the handler.
-	rc := http.NewResponseController(w)
-	if r.ProtoMajor == 1 {
-		if rc.SetReadDeadline(time.Now().Add(bodyTimeout)) == nil {
-			defer func() { _ = rc.SetReadDeadline(time.Time{}) }()
-		}
-	}
-	_, err := buf.ReadFrom(io.LimitReader(r.Body, limit+1))
-	switch {
-	case errors.Is(err, os.ErrDeadlineExceeded):
+	body, err := io.ReadAll(io.LimitReader(r.Body, limit+1))
+	switch netErr, _ := errors.AsType[net.Error](err); {
+	case netErr != nil && netErr.Timeout():
 		closeAfterResponse(w, r)
-		return &Problem{Status: http.StatusRequestTimeout, Reason: ReasonBadRequest,
-			Message: "timed out reading the request body"}
+		return nil, cmp.Or(interruption(r.Context()), &Problem{Status: http.StatusRequestTimeout, Reason: ReasonBadRequest,
+			Message: fmt.Sprintf("the request body was not received within %s", ReadTimeout)})
 	case err != nil:
-		return BadRequest("read request body: %v", err)
-	case int64(buf.Len()) > limit:
+		return nil, BadRequest("read request body: %v", err)
+	case int64(len(body)) > limit:
 		closeAfterResponse(w, r)
-		return tooLarge(limit)
+		return nil, tooLarge(limit)
 	}
-	return nil
+	return body, nil
 }
 
 // closeAfterResponse closes an HTTP/1 connection instead of reading the rest of the body. HTTP/2

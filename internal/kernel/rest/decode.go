@@ -23,9 +23,10 @@ import (
 )
 
 const (
-	maxDepth      = 64 // of nested objects and arrays
-	maxCauses     = 64 // in one response
-	maxNameLength = 80 // of a name that is echoed in an error
+	maxDepth      = 64     // of nested objects and arrays
+	maxItems      = 10_000 // in one object or array
+	maxCauses     = 64     // in one response
+	maxNameLength = 80     // of a name that is echoed in an error
 )
 
 // Decoder decodes JSON into values of type T strictly. It is safe for concurrent use.
@@ -230,6 +231,9 @@ func (v *validator) leaf(s *bodySchema, path *field.Path, raw []byte) {
 
 func (v *validator) array(s *bodySchema, path *field.Path) error {
 	for i := 0; v.dec.PeekKind() != ']'; i++ {
+		if i == maxItems {
+			v.errorf(path, "must have at most %d items", i)
+		}
 		if s.typ.Kind() == reflect.Array && i == s.typ.Len() {
 			v.errorf(path.Index(i), "must have at most %d items", i)
 		}
@@ -251,6 +255,8 @@ func (v *validator) object(s *bodySchema, path *field.Path) error {
 		name := token.String()
 		child := s.childPath(path, name)
 		switch {
+		case len(seen) == maxItems:
+			return fmt.Errorf("an object has more than %d fields", maxItems)
 		case len(v.causes) == maxCauses:
 		case s.fields != nil && s.fields[name] == nil:
 			v.errorf(child, "unknown field%s", s.suggest(name))

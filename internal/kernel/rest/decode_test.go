@@ -141,7 +141,7 @@ func TestDecodeSyntaxErrors(t *testing.T) {
 func TestDecodeErrorsAreBounded(t *testing.T) {
 	var b strings.Builder
 	b.WriteByte('{')
-	for i := range 20_000 {
+	for i := range maxItems - 1 {
 		fmt.Fprintf(&b, "%q:1,", fmt.Sprintf("unknown-%d", i))
 	}
 	b.WriteString(`"str":""}`)

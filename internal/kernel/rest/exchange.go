@@ -22,8 +22,11 @@ type exchange struct {
 	out           *bytes.Buffer
 	// streamed is set when the handler writes directly to w.
 	streamed bool
-	// reauthorize returns an error if the caller has lost access since the request began.
-	reauthorize func() error
+	// reauthorize returns an error if the caller has lost access since the request began. An
+	// empty access stands for that of the operation.
+	reauthorize func(Access) error
+	// handled lifts the limits on the handler, whose response is about to start. It is idempotent.
+	handled func()
 }
 
 // humaContext names the embedded field, which would otherwise hide the Context method.

@@ -6,10 +6,21 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 )
 
+// MaxListBytes limits the stored size of the objects in one response. A page of large objects
+// therefore has fewer items than its limit.
+const MaxListBytes = 2 << 20
+
+// listInput is implemented by the inputs of operations that read many objects.
+type listInput interface{ isList() }
+
+func (Page) isList()         {}
+func (NumberedPage) isList() {}
+func (WatchInput) isList()   {}
+
 // Page holds the offset and limit parameters of a list. Embed it in the operation's input.
 type Page struct {
 	Offset int `query:"offset" minimum:"0" default:"0" doc:"Number of matching objects to skip."`
-	Limit  int `query:"limit" minimum:"1" maximum:"500" default:"50" doc:"Maximum number of objects to return."`
+	Limit  int `query:"limit" minimum:"1" maximum:"500" default:"50" doc:"Maximum number of objects to return. A page of large objects may have fewer."`
 }
 
 // Selectors holds the label selector parameters of a list or watch.

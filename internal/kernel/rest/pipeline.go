@@ -27,6 +27,9 @@ type contextKey int
 const (
 	requestKey contextKey = iota
 	drainKey
+	connectionKey
+	admissionKey
+	forwardedTLSKey
 )
 
 // request is the per-request state that is stored in the context.
@@ -65,6 +68,9 @@ func requestFrom(ctx context.Context) *request {
 
 // RequestID returns the correlation ID of the request in ctx, or "".
 func RequestID(ctx context.Context) string { return requestFrom(ctx).id }
+
+// CallerName returns the name of the user who made the request in ctx, or "".
+func CallerName(ctx context.Context) string { return requestFrom(ctx).caller }
 
 // OperationID returns the [Operation] ID of the request in ctx, or "".
 func OperationID(ctx context.Context) string { return requestFrom(ctx).operation }
@@ -148,7 +154,7 @@ func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cache-Control", "no-store")
 	if rt.op.MaxDuration > 0 {
-		_ = http.NewResponseController(w).SetWriteDeadline(start.Add(rt.op.MaxDuration + defaultWriteTimeout))
+		_ = http.NewResponseController(w).SetWriteDeadline(start.Add(rt.op.MaxDuration + writeTimeout))
 	}
 	rt.metrics.begin()
 	defer func() {
@@ -173,6 +179,7 @@ func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func
 			r = r.WithContext(ctx)
 			if a.config.Caller != nil {
 				req.caller = a.config.Caller(ctx)
+				ChargeTo(ctx, req.caller)
 			}
 		}
 		if err != nil {
@@ -249,11 +256,12 @@ func (a *API) notifyAccepted(rt *route, r *http.Request) {
 func (a *API) fail(w *response, r *http.Request, err error) {
 	p := a.toProblem(r.Context(), err)
 	requestFrom(r.Context()).notifyRejected(p)
-	if r.Context().Err() != nil {
+	// net/http treats a read timeout like a disconnection, but the client may still be listening.
+	if clientGone(r.Context()) && p.Status != http.StatusRequestTimeout {
 		w.abort()
 	}
 	a.setProblemHeaders(w, p)
-	w.writeJSON(p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
+	w.writeJSON(r.Context(), p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
 }
 
 func (a *API) setProblemHeaders(w http.ResponseWriter, p *Problem) {
@@ -281,7 +289,7 @@ func (a *API) handlePanic(w *response, r *http.Request, reason any) (abort bool)
 	}
 	p := internalError(r.Context())
 	requestFrom(r.Context()).notifyRejected(p)
-	w.writeJSON(p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
+	w.writeJSON(r.Context(), p.Status, a.config.ProblemType, a.config.Envelope(r.Context(), p))
 	return false
 }
 
@@ -290,6 +298,8 @@ func (a *API) handlePanic(w *response, r *http.Request, reason any) (abort bool)
 func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed time.Duration) {
 	level := slog.LevelInfo
 	switch {
+	case req.caller == "" && w.status >= 400 && r.Context().Err() != nil:
+		level = slog.LevelDebug // a flood of abandoned requests must not queue up behind the log
 	case w.status == http.StatusServiceUnavailable && req.failure == nil:
 		level = slog.LevelWarn
 	case w.status >= 500:
@@ -299,9 +309,9 @@ func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed
 	}
 	ctx := r.Context()
 	attrs := []slog.Attr{
-		slog.String("request_id", req.id), slog.String("method", r.Method), slog.String("path", r.URL.Path),
+		slog.String("request_id", req.id), slog.String("method", fmt.Sprintf("%.32s", r.Method)), slog.String("path", fmt.Sprintf("%.1024s", r.URL.Path)),
 		slog.String("operation", rt.op.ID), slog.Int("status", w.status), slog.Int64("bytes", w.bytes),
-		slog.Float64("duration_ms", float64(elapsed.Microseconds())/1000), slog.String("remote", r.RemoteAddr),
+		slog.Float64("duration_ms", float64(elapsed.Microseconds())/1000), slog.Any("remote", ClientAddr(r)),
 	}
 	if req.clientOperationID != "" {
 		attrs = append(attrs, slog.String("operation_id", req.clientOperationID))

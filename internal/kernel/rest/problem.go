@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -121,7 +122,7 @@ func Invalid(causes ...Cause) *Problem {
 		}
 		b.WriteString(c.Message)
 	}
-	return &Problem{Status: http.StatusBadRequest, Reason: ReasonBadRequest, Message: b.String(), Causes: causes}
+	return &Problem{Status: http.StatusBadRequest, Reason: ReasonBadRequest, Message: b.String(), Causes: causes[:min(len(causes), maxCauses)]}
 }
 
 func newProblem(status int, reason, format string, args []any) *Problem {
@@ -166,6 +167,8 @@ func StoreProblem(err error) *Problem {
 			Message: "resourceVersion is too old; restart the watch without resourceVersion"}
 	case errors.Is(err, store.ErrFull):
 		return Unavailable("the server's disk is full: nothing was changed; free space in its data directory and try again")
+	case errors.Is(err, store.ErrCorrupt):
+		return Unavailable("the server's database is corrupt or incomplete; its log explains how to restore it")
 	case errors.Is(err, store.ErrClosed):
 		return Unavailable("the server is shutting down; try again")
 	}
@@ -189,13 +192,15 @@ func (a *API) toProblem(ctx context.Context, err error) *Problem {
 	}
 	p := StoreProblem(err)
 	switch {
-	case errors.Is(err, store.ErrFull): // the only store problem that is logged
+	case errors.Is(err, store.ErrFull), errors.Is(err, store.ErrCorrupt): // the only store problems that are logged
 	case p != nil:
 		return p
+	case errors.Is(err, ratelimit.ErrBusy):
+		return TooMany(2*time.Second, "%s; try again", ratelimit.ErrBusy)
 	case errors.Is(err, context.DeadlineExceeded):
 		p = Unavailable("request timed out; try again")
 	case errors.Is(err, context.Canceled):
-		return Unavailable("request was canceled; try again")
+		return cmp.Or(interruption(ctx), Unavailable("request was canceled; try again"))
 	default:
 		p = internalError(ctx)
 	}

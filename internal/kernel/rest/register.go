@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
@@ -87,10 +88,12 @@ type inputSpec struct {
 	hasBody  bool
 	schema   *bodySchema // nil for a raw body
 	required bool
+	// isList is set if the input has paging or watch parameters.
+	isList bool
 }
 
 func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
-	g := &inputSpec{op: op}
+	g := &inputSpec{op: op, isList: input.Implements(reflect.TypeFor[listInput]())}
 	if input.Kind() != reflect.Struct {
 		panic(fmt.Sprintf("rest: the input of %s must be a struct", op.ID))
 	}
@@ -109,39 +112,32 @@ func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
 	return g
 }
 
-// read validates the request and reads its body into buf.
-func (g *inputSpec) read(w *response, r *http.Request, buf *bytes.Buffer) error {
+// read checks the request's query and media type, and returns its body.
+func (g *inputSpec) read(w *response, r *http.Request) ([]byte, error) {
 	if r.URL.RawQuery != "" {
 		if _, err := url.ParseQuery(r.URL.RawQuery); err != nil {
-			return BadRequest("malformed query string: percent-encode its values")
+			return nil, BadRequest("malformed query string: percent-encode its values")
 		}
 	}
-	if !g.hasBody {
+	// Read even an unwanted body, because only then does net/http detect a disconnection.
+	body, err := readBody(w, r, g.op.MaxBody)
+	switch {
+	case err != nil || !g.hasBody:
+		return nil, err
+	case g.schema != nil && len(body) > 0:
+		err = checkMediaType(r, "application/json")
+	case g.schema == nil && g.op.Consumes != "":
+		err = checkMediaType(r, g.op.Consumes)
+	}
+	return body, err
+}
+
+// validate checks a JSON body against the operation's schema.
+func (g *inputSpec) validate(body []byte) error {
+	if g.schema == nil || len(body) == 0 && !g.required {
 		return nil
 	}
-	want := g.op.Consumes
-	if g.schema != nil {
-		want = "application/json"
-	}
-	if err := readBody(w, r, buf, g.op.MaxBody); err != nil {
-		return err
-	}
-	if g.schema == nil {
-		if want != "" {
-			return checkMediaType(r, want)
-		}
-		return nil
-	}
-	if buf.Len() == 0 {
-		if g.required {
-			return BadRequest("request body is empty; send a JSON object")
-		}
-		return nil
-	}
-	if err := checkMediaType(r, want); err != nil {
-		return err
-	}
-	return g.schema.validate(buf.Bytes())
+	return g.schema.validate(body)
 }
 
 // adapter implements [huma.Adapter] on the API's mux.
@@ -156,26 +152,46 @@ func (ad adapter) Handle(doc *huma.Operation, handler func(huma.Context)) {
 	rt.dryRun = slices.ContainsFunc(doc.Parameters, func(p *huma.Param) bool { return p.In == "query" && p.Name == dryRunParam })
 	a.mux.HandleFunc(g.op.Method+" "+g.op.Path, func(w http.ResponseWriter, r *http.Request) {
 		a.serve(rt, w, r, func(w *response, r *http.Request) {
-			in, out := new(bytes.Buffer), new(bytes.Buffer)
-			if err := g.read(w, r, in); err != nil {
+			ctx, cancel := context.WithCancelCause(r.Context())
+			defer cancel(nil)
+			r = r.WithContext(ctx)
+			limit := handlerTimeout + g.op.MaxDuration
+			timeout := time.AfterFunc(limit, func() { cancel(Unavailable("the request did not finish within %s; try again", limit)) })
+			defer timeout.Stop()
+
+			body, err := g.read(w, r)
+			if err != nil {
+				a.fail(w, r, err)
+				return
+			}
+			release, err := acquireHandler(ctx, g.isList, len(body))
+			if err != nil {
+				a.fail(w, r, err)
+				return
+			}
+			defer release()
+			if err := g.validate(body); err != nil {
+				release()
 				a.fail(w, r, err)
 				return
 			}
 			x := &exchange{
-				humaContext: humago.NewContext(doc, r, w), r: r, w: w, body: in.Bytes(), out: out,
-				reauthorize: func() error { return a.reauthorize(r, g.op.Access) },
+				humaContext: humago.NewContext(doc, r, w), r: r, w: w, body: body, out: new(bytes.Buffer),
+				reauthorize: func(access Access) error { return a.reauthorize(r, cmp.Or(access, g.op.Access)) },
+				handled:     func() { timeout.Stop(); release() },
 			}
 			handler(x)
+			x.handled()
 			if x.problemStatus == 0 {
 				a.notifyAccepted(rt, r)
 			}
 			if x.streamed {
 				return
 			}
-			if r.Context().Err() != nil {
+			if clientGone(ctx) {
 				w.abort()
 			}
-			w.writeBody(cmp.Or(x.problemStatus, x.status, http.StatusOK), out.Bytes())
+			w.writeBody(ctx, cmp.Or(x.problemStatus, x.status, http.StatusOK), x.out.Bytes())
 		})
 	})
 }

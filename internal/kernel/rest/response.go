@@ -2,6 +2,7 @@ package rest
 
 import (
 	"bufio"
+	"context"
 	"net"
 	"net/http"
 	"strconv"
@@ -56,24 +57,25 @@ func (w *response) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 // Unwrap supports [http.ResponseController].
 func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-func (w *response) writeJSON(status int, mediaType string, v any) {
+func (w *response) writeJSON(ctx context.Context, status int, mediaType string, v any) {
 	body, err := EncodeEvent(v)
 	if err != nil {
 		panic(err)
 	}
 	w.Header().Set("Content-Type", mediaType)
-	w.writeBody(status, append(body, '\n'))
+	w.writeBody(ctx, status, append(body, '\n'))
 }
 
-func (w *response) writeBody(status int, body []byte) {
+func (w *response) writeBody(ctx context.Context, status int, body []byte) {
 	if status != http.StatusNoContent && status != http.StatusNotModified {
 		w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	} else {
 		body = nil
 	}
+	beginResponse(ctx)
 	w.WriteHeader(status)
 	if len(body) > 0 {
-		// A write fails only if the client has disconnected.
-		_, _ = w.Write(body)
+		defer Hold(ctx, cap(body))()
+		_, _ = w.Write(body) // fails only if the client has disconnected
 	}
 }

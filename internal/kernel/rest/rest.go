@@ -30,11 +30,8 @@ const (
 	Admin  Access = "admin"
 )
 
-const (
-	// DefaultMaxBody is the default limit on request bodies, in bytes.
-	DefaultMaxBody = 1 << 20
-	bodyTimeout    = 30 * time.Second
-)
+// DefaultMaxBody is the default limit on request bodies, in bytes.
+const DefaultMaxBody = 1 << 20
 
 // Config configures an API. Title, Version and Logger are required. Without Authenticate and
 // Authorize, only public operations can be called.
@@ -60,7 +57,8 @@ type Config struct {
 	Authenticate func(*http.Request) (context.Context, error)
 	// Authorize returns an error unless the caller in ctx has the given access.
 	Authorize func(ctx context.Context, access Access) error
-	// Caller returns the name of the caller in ctx, for the access and audit logs.
+	// Caller returns the name of the caller in ctx, for the access and audit logs. Each name has
+	// its own limits on memory and connections.
 	Caller func(context.Context) string
 	// CorrelationHeader carries the correlation ID (default RequestIDHeader).
 	CorrelationHeader string
@@ -107,7 +105,7 @@ type Operation struct {
 	Hidden bool
 	// Quiet logs successful requests at debug level, like reads.
 	Quiet bool
-	// MaxDuration extends the server's one-minute write timeout for a slow operation.
+	// MaxDuration extends the time limit of 50 seconds for a slow operation.
 	MaxDuration time.Duration
 }
 

@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -8,10 +9,21 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"sync"
 	"time"
 )
 
-// ServeOptions configures [Serve]. All fields are optional.
+const (
+	// ReadTimeout limits the time to receive a request, including its body. It does not limit the
+	// handler, so watches and long polls are unaffected.
+	ReadTimeout = 25 * time.Second
+	// handlerTimeout limits the time until the response of an operation starts.
+	handlerTimeout = 50 * time.Second
+	// writeTimeout limits the time until a response is sent. Streams extend it with each write.
+	writeTimeout = time.Minute
+)
+
+// ServeOptions configures [Serve] and [NewServer]. All fields are optional.
 type ServeOptions struct {
 	Logger *slog.Logger
 	// TLS enables HTTPS and HTTP/2.
@@ -19,6 +31,40 @@ type ServeOptions struct {
 	// Grace is how long requests may continue during shutdown (default 10s). Streams end
 	// immediately.
 	Grace time.Duration
+	// TrustedProxies may report the address of the client.
+	TrustedProxies Proxies
+}
+
+// NewServer returns a server for h that limits the time, memory and connections of each client.
+// Most callers should use [Serve].
+func NewServer(h http.Handler, s ServeOptions) *http.Server {
+	logger := cmp.Or(s.Logger, slog.New(slog.DiscardHandler))
+	limits := newLimiter()
+	var warnOnce sync.Once
+	return &http.Server{
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if peer := ClientAddr(r); r.Header.Get("X-Forwarded-For") != "" && !s.TrustedProxies.contains(peer) {
+				warnOnce.Do(func() {
+					logger.Warn("ignoring X-Forwarded-For from an address that is not a trusted proxy", slog.Any("remote", peer))
+				})
+			}
+			limits.serve(w, s.TrustedProxies.resolve(r), h)
+		}),
+		TLSConfig:         s.TLS,
+		ReadHeaderTimeout: 10 * time.Second,
+		ReadTimeout:       ReadTimeout,
+		WriteTimeout:      writeTimeout,
+		IdleTimeout:       2 * time.Minute,
+		MaxHeaderBytes:    16 << 10,
+		// The defaults let each connection hold 2 MiB of buffers.
+		HTTP2: &http.HTTP2Config{
+			MaxConcurrentStreams: 100, MaxReadFrameSize: 16 << 10, MaxReceiveBufferPerConnection: 128 << 10,
+			WriteByteTimeout: defaultWriteTimeout,
+		},
+		ConnContext: limits.connContext,
+		ConnState:   limits.connState,
+		ErrorLog:    slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+	}
 }
 
 // Draining returns a channel that is closed when the server handling the request in ctx begins to
@@ -39,20 +85,8 @@ func Serve(ctx context.Context, l net.Listener, h http.Handler, s ServeOptions) 
 	drain, stopStreams := context.WithCancel(context.Background())
 	defer stopStreams()
 	base := context.WithValue(context.Background(), drainKey, drain)
-	server := &http.Server{
-		Handler:           h,
-		TLSConfig:         s.TLS,
-		ReadHeaderTimeout: 10 * time.Second,
-		IdleTimeout:       2 * time.Minute,
-		// Streams extend this deadline with each write. A ReadTimeout would cancel long requests,
-		// so readBody sets its own deadline instead.
-		WriteTimeout:   time.Minute,
-		MaxHeaderBytes: 64 << 10,
-		BaseContext:    func(net.Listener) context.Context { return base },
-	}
-	if s.Logger != nil {
-		server.ErrorLog = slog.NewLogLogger(s.Logger.Handler(), slog.LevelDebug)
-	}
+	server := NewServer(h, s)
+	server.BaseContext = func(net.Listener) context.Context { return base }
 	failed := make(chan error, 1)
 	go func() {
 		if s.TLS != nil {

@@ -15,10 +15,20 @@ type streamWriter struct {
 	buf          bytes.Buffer
 	err          error
 	authorizedAt time.Time
+	// buffered holds only the access that the contents of buf require.
+	buffered Frames
 }
 
 func (s *streamWriter) writeFrames(f Frames) {
+	size := 0
+	for _, event := range f.Events {
+		size += len(event)
+	}
+	if size >= streamChunk {
+		defer Hold(s.x.r.Context(), size)()
+	}
 	for i, event := range f.Events {
+		s.buffered.Require(f.Access)
 		switch {
 		case !s.watch.SSE:
 			s.buf.Write(event)
@@ -46,13 +56,20 @@ func (s *streamWriter) writeHeartbeat() {
 }
 
 func (s *streamWriter) flush() {
-	defer s.buf.Reset()
-	if s.err == nil && s.buf.Len() > 0 && time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat) {
-		s.err, s.authorizedAt = s.x.reauthorize(), time.Now()
+	defer func() {
+		if s.buf.Reset(); s.buf.Cap() > streamChunk/2 {
+			s.buf = bytes.Buffer{} // an idle stream is not charged for its buffer
+		}
+	}()
+	access := s.buffered.Access
+	s.buffered.Access = ""
+	if s.err == nil && s.buf.Len() > 0 && (access != "" || time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat)) {
+		s.err, s.authorizedAt = s.x.reauthorize(access), time.Now()
 	}
 	if s.err != nil {
 		return
 	}
+	defer Hold(s.x.r.Context(), s.buf.Cap())()
 	rc := http.NewResponseController(s.x.w)
 	_ = rc.SetWriteDeadline(time.Now().Add(s.watch.WriteTimeout))
 	if _, s.err = s.buf.WriteTo(s.x.w); s.err == nil {

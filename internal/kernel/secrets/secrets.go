@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
@@ -37,43 +38,93 @@ type Root struct {
 // Open reads the root secret, 64 hexadecimal digits, from path and removes any group and other
 // permissions from the file. It generates the file if neither it nor a database secret exists. It
 // returns ErrMismatch if the file does not match the database.
+//
+// A new secret is moved to path only after the database has recorded it. A file without a record
+// therefore means that the database was replaced, never that a first start was interrupted.
 func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	var sealed []byte
 	err := s.View(ctx, func(r store.Reader) (err error) {
-		sealed, err = r.Blob(checkBlob)
-		if errors.Is(err, store.ErrNotFound) {
-			err = nil
-		}
+		sealed, err = readCheck(r)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	raw, err := os.ReadFile(path)
-	switch {
-	case errors.Is(err, os.ErrNotExist) && sealed != nil:
-		return nil, fmt.Errorf("%w: %s is missing: restore it from the same backup as the database", ErrMismatch, path)
-	case errors.Is(err, os.ErrNotExist):
-		if raw, err = generate(path); err != nil {
-			return nil, fmt.Errorf("write the root secret: %w", err)
+	if _, err := os.Lstat(path); errors.Is(err, os.ErrNotExist) {
+		staged := path + ".new"
+		if sealed == nil {
+			if sealed, err = create(ctx, s, staged); err != nil {
+				return nil, fmt.Errorf("write the root secret: %w", err)
+			}
 		}
-	case err != nil:
-		return nil, fmt.Errorf("read the root secret: %w", err)
+		if _, err := load(staged, sealed); err == nil {
+			if err := errors.Join(os.Rename(staged, path), atomicfile.SyncDir(filepath.Dir(path))); err != nil {
+				return nil, fmt.Errorf("write the root secret: %w", err)
+			}
+		}
+	}
+	root, err := load(path, sealed)
+	if err != nil {
+		return nil, err
 	}
 	if err := restrictToOwner(path); err != nil {
 		return nil, fmt.Errorf("restrict permissions of the root secret: %w", err)
+	}
+	return root, nil
+}
+
+// Check returns ErrMismatch unless the file at path holds the root secret of the database.
+func Check(r store.Reader, path string) error {
+	sealed, err := readCheck(r)
+	if err == nil {
+		_, err = load(path, sealed)
+	}
+	return err
+}
+
+// readCheck returns the contents of checkBlob, or nil if there is none.
+func readCheck(r store.Reader) ([]byte, error) {
+	sealed, err := r.Blob(checkBlob)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil, nil
+	}
+	return sealed, err
+}
+
+// load reads the secret at path and checks that it unseals sealed.
+func load(path string, sealed []byte) (*Root, error) {
+	raw, err := os.ReadFile(path)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("%w: %s is missing", ErrMismatch, path)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the root secret: %w", err)
 	}
 	root, err := parse(raw)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s %w", ErrMismatch, path, err)
 	}
 	if sealed == nil {
-		return root, s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(checkBlob, root.Seal([]byte("freehold"), checkPurpose)) })
+		return nil, fmt.Errorf("%w: %s exists, but the database is empty", ErrMismatch, path)
 	}
 	if _, err := root.Unseal(sealed, checkPurpose); err != nil {
-		return nil, fmt.Errorf("%w: %s belongs to a different database: restore both from the same backup", ErrMismatch, path)
+		return nil, fmt.Errorf("%w: %s belongs to a different database", ErrMismatch, path)
 	}
 	return root, nil
+}
+
+// create writes a new secret to path, then records it in the database. It returns the record.
+func create(ctx context.Context, s store.Store, path string) ([]byte, error) {
+	raw, err := generate(path)
+	if err != nil {
+		return nil, err
+	}
+	root, err := parse(raw)
+	if err != nil {
+		return nil, err
+	}
+	sealed := root.Seal([]byte("freehold"), checkPurpose)
+	return sealed, s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(checkBlob, sealed) })
 }
 
 // generate writes a new secret, durably, before anything is sealed with it.

@@ -11,6 +11,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/kernel/store/storetest"
 )
 
 func open(t *testing.T) (store.Store, string) {
@@ -92,5 +93,30 @@ func TestOpenMismatch(t *testing.T) {
 				t.Errorf("left behind: %v", left)
 			}
 		})
+	}
+}
+
+func TestOpenRefusesEmptyDatabase(t *testing.T) {
+	s, path := open(t)
+	if _, err := Open(t.Context(), s, path); err != nil {
+		t.Fatal(err)
+	}
+	empty, _ := open(t)
+	if _, err := Open(t.Context(), empty, path); !errors.Is(err, ErrMismatch) {
+		t.Errorf("got %v, want ErrMismatch", err)
+	}
+}
+
+func TestOpenAfterInterruptedFirstOpen(t *testing.T) {
+	for _, committed := range []bool{false, true} {
+		s, path := open(t)
+		if _, err := Open(t.Context(), &storetest.FaultyStore{Store: s, Writes: 1, Durable: committed}, path); !errors.Is(err, storetest.ErrCrashed) {
+			t.Fatal(err)
+		}
+		for range 2 {
+			if _, err := Open(t.Context(), s, path); err != nil {
+				t.Errorf("committed = %v: %v", committed, err)
+			}
+		}
 	}
 }

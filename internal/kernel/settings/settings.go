@@ -14,6 +14,8 @@ import (
 	"github.com/knadh/koanf/providers/posflag"
 	"github.com/knadh/koanf/v2"
 	"github.com/spf13/cobra"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // noNesting is a key delimiter that never occurs, so keys stay flat.
@@ -21,11 +23,15 @@ const noNesting = "\x00"
 
 // Load fills into, a pointer to a struct with koanf tags, from the flags of cmd, environment
 // variables with the given prefix, and the file named by --config. Every key in the file must name
-// a flag.
+// a flag. Relative paths, from any source, start at the working directory.
 func Load(cmd *cobra.Command, prefix string, into any) error {
 	k := koanf.New(noNesting)
 	if path, _ := cmd.Flags().GetString("config"); path != "" {
-		if err := k.Load(file.Provider(path), yaml.Parser()); err != nil {
+		abs, err := fspath.Abs(path) // file.Provider would remove "link/.."
+		if err == nil {
+			err = k.Load(file.Provider(abs), yaml.Parser())
+		}
+		if err != nil {
 			return fmt.Errorf("read config file %s: %w", path, err)
 		}
 		for _, name := range k.Keys() {
@@ -42,6 +48,20 @@ func Load(cmd *cobra.Command, prefix string, into any) error {
 	}
 	if err := k.Load(posflag.Provider(cmd.Flags(), noNesting, k), nil); err != nil {
 		return err
+	}
+	for _, f := range pathFlags(cmd.Flags()) {
+		switch k.Get(f.Name).(type) {
+		case nil, string, int:
+		default: // YAML reads names such as 1.10 and 2026-01-31 as other types.
+			return fmt.Errorf("setting %q must be a path; put it in quotes", f.Name)
+		}
+		path, err := resolve(f, k.String(f.Name))
+		if err != nil {
+			return err
+		}
+		if err := k.Set(f.Name, path); err != nil {
+			return err
+		}
 	}
 	if err := k.Unmarshal("", into); err != nil {
 		return fmt.Errorf("invalid setting: %w", err)

@@ -2,6 +2,7 @@ package store
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"time"
 )
@@ -38,15 +39,23 @@ func (t Type[S, T]) Decode(o *Object) (*Resource[S, T], error) {
 	r := &Resource[S, T]{Metadata: metadataOf(o.cloneMetadata())}
 	if len(o.Spec) > 0 {
 		if err := json.Unmarshal(o.Spec, &r.Spec); err != nil {
-			return nil, fmt.Errorf("decode spec of %s %q: %w", t.Kind.Name, o.Name, err)
+			return nil, fmt.Errorf("decode spec of %s %q: %w", t.Kind.Name, o.Name, DecodeError(err))
 		}
 	}
 	if len(o.Status) > 0 {
 		if err := json.Unmarshal(o.Status, &r.Status); err != nil {
-			return nil, fmt.Errorf("decode status of %s %q: %w", t.Kind.Name, o.Name, err)
+			return nil, fmt.Errorf("decode status of %s %q: %w", t.Kind.Name, o.Name, DecodeError(err))
 		}
 	}
 	return r, nil
+}
+
+// DecodeError wraps ErrCorrupt around an error from decoding stored JSON, if the JSON is malformed.
+func DecodeError(err error) error {
+	if _, malformed := errors.AsType[*json.SyntaxError](err); malformed {
+		return fmt.Errorf("%w: %w", ErrCorrupt, err)
+	}
+	return err
 }
 
 // metadataOf returns a shallow copy of the metadata of o.

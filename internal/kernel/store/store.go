@@ -28,6 +28,8 @@ var (
 	ErrCompacted = errors.New("revision was compacted")
 	// ErrFull means that the update was rolled back for lack of disk space.
 	ErrFull = errors.New("no space left for the store")
+	// ErrCorrupt means that stored data is damaged or lost.
+	ErrCorrupt = errors.New("database is corrupt or incomplete")
 	// ErrClosed means that the store was closed.
 	ErrClosed = errors.New("store is closed")
 )
@@ -74,6 +76,19 @@ func (o *Object) cloneMetadata() *Object {
 	return &c
 }
 
+// Size returns the approximate size of the object, in bytes.
+func (o *Object) Size() int {
+	const fixed = 256
+	size := fixed + len(o.Spec) + len(o.Status)
+	for _, m := range []map[string]string{o.Labels, o.Annotations} {
+		for key, value := range m {
+			const perEntry = 48
+			size += perEntry + len(key) + len(value)
+		}
+	}
+	return size
+}
+
 // Deleting reports whether deletion has been requested.
 func (o *Object) Deleting() bool { return o.DeletionTimestamp != nil }
 
@@ -104,6 +119,9 @@ type Query struct {
 	// NewestFirst, in reverse order of creation.
 	Offset, Limit int
 	NewestFirst   bool
+	// MaxBytes, if set, ends a page of List once it has two objects and their [Object.Size] adds up
+	// to that much. It also makes Changes omit its oldest batches.
+	MaxBytes int
 }
 
 // List is one page of objects as of Revision. Total counts the matches on all pages.
@@ -216,6 +234,14 @@ type Batch struct {
 	Initial bool
 }
 
+// Size returns the sum of the [Object.Size] of the events.
+func (b Batch) Size() (size int) {
+	for _, e := range b.Events {
+		size += e.Object.Size()
+	}
+	return size
+}
+
 // Oldest starts a watch at the oldest retained change, without a snapshot.
 const Oldest int64 = -1
 
@@ -233,7 +259,7 @@ type Watcher interface {
 // Store is a durable object store. A successful Update survives a crash or power loss.
 type Store interface {
 	// View calls f with a consistent snapshot that is valid until f returns. The number of
-	// concurrent views is limited.
+	// concurrent views is limited. Once ctx is done, long reads stop and return its error.
 	View(ctx context.Context, f func(Reader) error) error
 	// Update runs f in a transaction and commits if f returns nil. Updates run serially.
 	//
@@ -247,5 +273,9 @@ type Store interface {
 	Watch(ctx context.Context, since int64, queries ...Query) (Watcher, error)
 	// Compact deletes log entries older than keep, except for the last min entries.
 	Compact(ctx context.Context, keep time.Duration, min int) error
+	// Check returns an error if the store cannot be written, or ErrCorrupt if any operation has found
+	// corruption since it was opened. Regular calls also search for corruption in the background.
+	// The cost does not grow with the rate of calls, and a healthy store is not written.
+	Check(ctx context.Context) error
 	Close() error
 }

@@ -8,8 +8,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// initialChunk is the number of objects of the initial state that are encoded at a time.
-const initialChunk = 500
+// initialChunk is the number of bytes of the initial state that are encoded at a time.
+const initialChunk = 256 << 10
 
 // feed converts the batches of a store watcher to frames.
 type feed struct {
@@ -20,6 +20,16 @@ type feed struct {
 	// initial is the unsent part of the initial state, as of revision.
 	initial  []store.Event
 	revision int64
+	// needsSnapshot is set until the initial state is loaded. release then lets the caller load
+	// another.
+	needsSnapshot bool
+	release       func()
+}
+
+// close implements rest.Watch.Close.
+func (f *feed) close() {
+	f.release()
+	f.watcher.Close()
 }
 
 // next implements rest.Watch.Next.
@@ -27,11 +37,20 @@ func (f *feed) next(ctx context.Context) (rest.Frames, error) {
 	if len(f.initial) > 0 {
 		return f.nextInitial()
 	}
+	if f.needsSnapshot {
+		release, err := rest.AcquireSnapshot(ctx)
+		if err != nil {
+			return rest.Frames{}, err
+		}
+		f.release = release
+	}
 	b, err := f.watcher.Next(ctx)
 	if err != nil {
+		f.release()
 		return rest.Frames{}, err
 	}
 	if b.Initial {
+		f.needsSnapshot = false
 		f.initial, f.revision = f.scope.filter(b.Events), b.Revision
 		// An object that was deleted between the first check and the snapshot gets no DELETED event.
 		// End the stream, so that the client reconnects and receives the check's error.
@@ -60,12 +79,13 @@ func (f *feed) ready() (frames rest.Frames, ok bool, err error) {
 
 func (f *feed) changes(b store.Batch) (rest.Frames, error) {
 	events := f.scope.filter(b.Events)
-	frames := rest.Frames{Revision: b.Revision, Events: make([][]byte, len(events))}
-	for i, e := range events {
-		var err error
-		if frames.Events[i], err = f.server.encodeCached(f.scope, e); err != nil {
+	frames := rest.Frames{Revision: b.Revision, Events: make([][]byte, 0, len(events))}
+	for _, e := range events {
+		frame, err := f.server.encodeCached(f.scope, e)
+		if err != nil {
 			return frames, err
 		}
+		frame.appendTo(&frames)
 	}
 	return frames, nil
 }
@@ -73,19 +93,21 @@ func (f *feed) changes(b store.Batch) (rest.Frames, error) {
 // nextInitial encodes a chunk of the initial state. Only the last chunk carries the revision, so a
 // client cannot resume from an incomplete state.
 func (f *feed) nextInitial() (rest.Frames, error) {
-	n := min(initialChunk, len(f.initial))
-	frames := rest.Frames{Events: make([][]byte, 0, n+1)}
-	for _, e := range f.initial[:n] {
-		frame, err := f.scope.encode(e)
+	var frames rest.Frames
+	n := 0
+	for size := 0; n < len(f.initial) && size < initialChunk; n++ {
+		frame, err := f.scope.encode(f.initial[n])
 		if err != nil {
 			return frames, err
 		}
-		frames.Events = append(frames.Events, frame)
+		frame.appendTo(&frames)
+		size += len(frames.Events[n])
 	}
 	clear(f.initial[:n])
 	if f.initial = f.initial[n:]; len(f.initial) > 0 {
 		return frames, nil
 	}
+	f.release()
 	f.initial, frames.Revision = nil, f.revision
 	if f.bookmarks {
 		frame, err := rest.EncodeEvent(bookmark(f.revision))

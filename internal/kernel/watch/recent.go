@@ -25,7 +25,7 @@ func listRecent(sc Scope, batches []store.Batch, current int64) (*rest.Stream, e
 	list.Metadata.ResourceVersion = current
 	for i, e := range events {
 		var err error
-		if list.Items[i], err = sc.event(e); err != nil {
+		if list.Items[i], _, err = sc.event(e); err != nil {
 			return nil, err
 		}
 	}

@@ -20,7 +20,7 @@ type Options struct {
 }
 
 // Description is the OpenAPI description of a watch operation.
-const Description = "Lists up to 500 recent changes from the last 1000 revisions, oldest first. With watch=true, streams an ADDED event for each existing object " +
+const Description = "Lists up to 500 recent changes (at most 2 MiB) from the last 1000 revisions, oldest first. With watch=true, streams an ADDED event for each existing object " +
 	"and then every change, one JSON object per line. With sse=true, sends Server-Sent Events whose ID is the revision to resume after. " +
 	"With resourceVersion=N, returns only changes after revision N, or 410 if they have been compacted. " +
 	"An idle stream gets an empty line or an SSE comment every 15 seconds."
@@ -41,6 +41,14 @@ type Part struct {
 	Render func(*store.Object) (any, error)
 	// Keep, if set, filters the results of Query. It must depend only on immutable fields.
 	Keep func(*store.Object) bool
+	// Privileged is set if Render reveals secrets, which it must return as [Restricted].
+	Privileged bool
+}
+
+// Restricted is a rendered object that only callers with Access may receive.
+type Restricted struct {
+	Object any
+	Access rest.Access
 }
 
 // PartOf returns a Part that decodes objects as t and renders them with wire.
@@ -62,34 +70,45 @@ const (
 )
 
 // Server serves watches on a store. It encodes each event once for all watchers, so all of its
-// scopes must render a given kind in the same way.
+// scopes must render a given kind in the same way, for each value of Part.Privileged.
 type Server struct {
 	store  store.Store
-	frames *lru.Cache[frameKey, []byte]
+	frames *lru.Cache[frameKey, frame]
 }
 
 // frameKey identifies an encoded event. Watchers share the object pointers of a commit.
 type frameKey struct {
-	event store.Event
-	kinds bool
+	event             store.Event
+	kinds, privileged bool
+}
+
+// frame is an encoded event and the access that it requires, if any.
+type frame struct {
+	data   []byte
+	access rest.Access
+}
+
+func (f frame) appendTo(frames *rest.Frames) {
+	frames.Events = append(frames.Events, f.data)
+	frames.Require(f.access)
 }
 
 // NewServer returns a Server for s.
 func NewServer(s store.Store) *Server {
-	frames, _ := lru.New[frameKey, []byte](cachedFrames) // fails only for a size below 1
+	frames, _ := lru.New[frameKey, frame](cachedFrames) // fails only for a size below 1
 	return &Server{store: s, frames: frames}
 }
 
-func (s *Server) encodeCached(sc Scope, e store.Event) ([]byte, error) {
-	key := frameKey{e, sc.Kinds}
-	if frame, ok := s.frames.Peek(key); ok {
-		return frame, nil
+func (s *Server) encodeCached(sc Scope, e store.Event) (frame, error) {
+	key := frameKey{e, sc.Kinds, sc.part(e.Object).Privileged}
+	if f, ok := s.frames.Peek(key); ok {
+		return f, nil
 	}
-	frame, err := sc.encode(e)
-	if err == nil && len(frame) <= maxCachedFrame {
-		s.frames.Add(key, frame)
+	f, err := sc.encode(e)
+	if err == nil && len(f.data) <= maxCachedFrame {
+		s.frames.Add(key, f)
 	}
-	return frame, err
+	return f, err
 }
 
 // Events streams the changes in sc if in.Watch is set, and lists the recent ones otherwise.
@@ -101,6 +120,7 @@ func (s *Server) Events(ctx context.Context, in *Options, sc Scope) (*rest.Strea
 	queries := make([]store.Query, len(sc.Parts))
 	for i, p := range sc.Parts {
 		queries[i] = p.Query
+		queries[i].MaxBytes = rest.MaxListBytes
 	}
 	var current int64
 	var changes []store.Batch
@@ -132,8 +152,8 @@ func (s *Server) Events(ctx context.Context, in *Options, sc Scope) (*rest.Strea
 	if err != nil {
 		return nil, err
 	}
-	f := &feed{server: s, scope: sc, watcher: w, bookmarks: in.Bookmarks}
-	return rest.WatchStream(rest.Watch{SSE: in.SSE, Close: w.Close, Next: f.next, Ready: f.ready}), nil
+	f := &feed{server: s, scope: sc, watcher: w, bookmarks: in.Bookmarks, needsSnapshot: since == 0, release: func() {}}
+	return rest.WatchStream(rest.Watch{SSE: in.SSE, Close: f.close, Next: f.next, Ready: f.ready}), nil
 }
 
 // part returns the part that o belongs to, or nil.
@@ -157,24 +177,25 @@ func (sc Scope) filter(events []store.Event) []store.Event {
 	return kept
 }
 
-func (sc Scope) encode(e store.Event) ([]byte, error) {
-	event, err := sc.event(e)
+func (sc Scope) encode(e store.Event) (frame, error) {
+	event, access, err := sc.event(e)
 	if err != nil {
-		return nil, err
+		return frame{}, err
 	}
-	return rest.EncodeEvent(event)
+	data, err := rest.EncodeEvent(event)
+	return frame{data, access}, err
 }
 
-func (sc Scope) event(e store.Event) (meta.Event[any], error) {
-	out := meta.Event[any]{Type: string(e.Type)}
+// event renders an event that filter has kept.
+func (sc Scope) event(e store.Event) (out meta.Event[any], access rest.Access, err error) {
 	p := sc.part(e.Object)
-	if p == nil {
-		return out, nil
-	}
+	out.Type = string(e.Type)
 	if sc.Kinds {
 		out.Kind = p.Kind
 	}
-	var err error
 	out.Object, err = p.Render(e.Object)
-	return out, err
+	if r, ok := out.Object.(Restricted); ok {
+		out.Object, access = r.Object, r.Access
+	}
+	return out, access, err
 }

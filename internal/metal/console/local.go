@@ -17,6 +17,7 @@ import (
 	"golang.org/x/term"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/token"
@@ -33,6 +34,7 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("listen on console socket: %w", err)
 	}
+	defer func() { _ = os.Remove(SocketPath(b.cfg.BaseDir)) }()
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /v1/vms/{id}/console", func(w http.ResponseWriter, r *http.Request) {
 		mode := metalv1.ConsoleMode(r.URL.Query().Get("mode"))
@@ -56,12 +58,12 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 	return rest.Serve(ctx, l, mux, rest.ServeOptions{Logger: b.cfg.Logger})
 }
 
-// listenLocal listens on a Unix socket, replacing a stale one.
+// listenLocal listens on a Unix socket, replacing a stale one. The caller must remove it.
 func listenLocal(path string) (net.Listener, error) {
 	if err := fsutil.Remove(path); err != nil {
 		return nil, err
 	}
-	l, err := (&net.ListenConfig{}).Listen(context.Background(), "unix", path)
+	l, err := fspath.Listen(context.Background(), path)
 	if err != nil {
 		return nil, err
 	}

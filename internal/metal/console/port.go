@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -116,7 +117,7 @@ func (p *port) dial() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return (&net.Dialer{}).DialContext(p.ctx, "unix", p.broker.serialPath(r.Spec.Slot))
+	return fspath.Dial(p.ctx, p.broker.serialPath(r.Spec.Slot))
 }
 
 // drain publishes the port's output until the connection closes.

@@ -50,8 +50,8 @@ func (cfg *Config) validate() error {
 		}
 	}
 	switch {
-	case !filepath.IsAbs(cfg.BaseDir):
-		return errors.New("--base-dir must be an absolute path")
+	case cfg.BaseDir == "":
+		return errors.New("--base-dir is required")
 	case cfg.MemoryReserveMiB < 0 || cfg.StorageReserveMiB < 0 || cfg.StorageMiB < 0:
 		return errors.New("--memory-reserve-mib, --storage-reserve-mib and --storage-mib cannot be negative")
 	case cfg.MaxVMs < 1 || cfg.MaxVMs > 10000:
@@ -70,7 +70,7 @@ func (cfg *Config) logger() (*slog.Logger, error) {
 	if err != nil {
 		return nil, err
 	}
-	return slog.New(pathRedactor{l.Handler()}), nil
+	return slog.New(pathRedactor{l.Handler(), cfg.BaseDir}), nil
 }
 
 // credentials loads the TLS credentials. They are mandatory: there is no unauthenticated mode.
@@ -82,25 +82,29 @@ func (cfg *Config) credentials() (*pki.Credentials, error) {
 	}
 	c, err := pki.Load(pki.Files{Certificate: cfg.TLSCert, Key: cfg.TLSKey, CA: cfg.TLSCA})
 	if err != nil {
-		return nil, fmt.Errorf("load TLS credentials: %w", err)
+		return nil, fmt.Errorf("--tls-cert, --tls-key and --tls-ca: %w", err)
 	}
 	return c, nil
 }
 
 // ensureBaseDir creates the base directory and checks that unprivileged VM processes can reach it.
 func (cfg *Config) ensureBaseDir() error {
+	setting := "--base-dir"
+	if cfg.BaseDir == cfg.Data {
+		setting = "--data"
+	}
 	if err := os.MkdirAll(cfg.BaseDir, 0o711); err != nil {
-		return fmt.Errorf("create base directory: %w", err)
+		return fmt.Errorf("%s: %w", setting, err)
 	}
 	for dir := cfg.BaseDir; ; dir = filepath.Dir(dir) {
 		info, err := os.Stat(dir)
 		if err != nil {
-			return fmt.Errorf("--base-dir: %w", err)
+			return fmt.Errorf("%s: %w", setting, err)
 		}
 		if info.Mode().Perm()&0o001 == 0 {
-			return fmt.Errorf("%s is not searchable by other users, so VMs cannot reach their disks in %s: run chmod o+x on it or choose another directory", dir, cfg.BaseDir)
+			return fmt.Errorf("%s: %s is not searchable by other users, so VMs cannot reach their disks in %s: run chmod o+x on it or choose another directory", setting, dir, cfg.BaseDir)
 		}
-		if dir == "/" {
+		if dir == filepath.Dir(dir) {
 			return nil
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -93,7 +94,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if err := cfg.ensureBaseDir(); err != nil {
 		return err
 	}
-	d.store, err = sqlite.Open(ctx, databasePath(cfg.BaseDir), sqlite.Options{Kinds: kinds(), Logger: d.logger})
+	d.store, err = openStore(ctx, cfg.BaseDir, d.logger)
 	if err != nil {
 		return err
 	}
@@ -133,6 +134,19 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })
 	return group.Wait()
 }
+
+// openStore opens the database. Startup deletes the VMs and snapshots that it has no record of, so
+// the database must be intact, and must exist if there are any.
+func openStore(ctx context.Context, baseDir string, logger *slog.Logger) (store.Store, error) {
+	vms, _ := os.ReadDir(filepath.Join(baseDir, "vms"))
+	snapshots, _ := os.ReadDir(filepath.Join(baseDir, "snapshots"))
+	return sqlite.Open(ctx, databasePath(baseDir), sqlite.Options{
+		Kinds: kinds(), Logger: logger, Verify: true, MustExist: slices.ContainsFunc(slices.Concat(vms, snapshots), isDataDir),
+		Remedy: "restore the base directory from a backup; or, to give up its VMs, stop them and move the directory away",
+	})
+}
+
+func isDataDir(e os.DirEntry) bool { return e.IsDir() && e.Name() != "lost+found" }
 
 func requireRoot() error {
 	if os.Geteuid() != 0 {

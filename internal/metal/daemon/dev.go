@@ -3,7 +3,6 @@ package daemon
 import (
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"path/filepath"
 	"strings"
 	"time"
@@ -19,13 +18,9 @@ func (cfg *Config) PrepareDev() error {
 	if cfg.Data == "" {
 		return errors.New("--data is required")
 	}
-	base, err := filepath.Abs(cfg.Data)
-	if err != nil {
-		return fmt.Errorf("--data: %w", err)
-	}
-	cfg.BaseDir, cfg.AtlasName = base, "atlas"
+	cfg.BaseDir, cfg.AtlasName = cfg.Data, "atlas"
 	if cfg.NamePrefix == "" {
-		cfg.NamePrefix = derivePrefix(base)
+		cfg.NamePrefix = derivePrefix(cfg.Data)
 	}
 	// Validate first, so that a bad invocation creates no files.
 	if err := cfg.validate(); err != nil {

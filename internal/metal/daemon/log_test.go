@@ -13,7 +13,7 @@ import (
 
 func TestLogRedactsPaths(t *testing.T) {
 	var out bytes.Buffer
-	logger := slog.New(pathRedactor{slog.NewJSONHandler(&out, nil)})
+	logger := slog.New(pathRedactor{slog.NewJSONHandler(&out, nil), "/var/my files"})
 	for _, c := range []struct {
 		err  error
 		want string
@@ -21,6 +21,7 @@ func TestLogRedactsPaths(t *testing.T) {
 		{&fs.PathError{Op: "open", Path: "/var/lib/freehold/metald/vms/web/lock", Err: fs.ErrPermission}, "open lock: permission denied"},
 		{&net.OpError{Op: "read", Net: "unix", Source: &net.UnixAddr{Name: "@"}, Addr: &net.UnixAddr{Name: "/base/run/5/qga.sock"}, Err: errors.New("reset")}, "read unix @->qga.sock: reset"},
 		{fmt.Errorf("two: %w", errors.Join(errors.New("link /a/b/c /a/d: full"), errors.New("none"))), "two: link c d: full\nnone"},
+		{errors.New("open /var/my files/vms/web/lock: full"), "open lock: full"},
 		{errors.New("Get https://images.example/a/b: refused"), "Get https://images.example/a/b: refused"},
 	} {
 		for _, l := range []*slog.Logger{logger, logger.With("error", c.err), logger.WithGroup("g")} {

@@ -11,6 +11,8 @@ import (
 	"math/rand/v2"
 	"net"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 const (
@@ -42,7 +44,7 @@ func (e *agentError) Error() string { return fmt.Sprintf("guest agent: %s: %.200
 // dialAgent connects and discards any data left by a previous client. Canceling ctx interrupts all
 // I/O on the connection.
 func dialAgent(ctx context.Context, socket string) (*agent, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	conn, err := fspath.Dial(ctx, socket)
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 const (
@@ -28,7 +30,7 @@ func (g *Guests) Serve(id string, l net.Listener) error {
 	server := &http.Server{
 		Handler:           g.handler(id),
 		ReadHeaderTimeout: 10 * time.Second,
-		ReadTimeout:       requestTimeout,
+		ReadTimeout:       rest.ReadTimeout,
 		WriteTimeout:      requestTimeout,
 		IdleTimeout:       requestTimeout,
 		MaxHeaderBytes:    8 << 10,

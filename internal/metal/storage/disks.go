@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
@@ -77,7 +78,7 @@ func New(ctx context.Context, c Config) (*Disks, error) {
 }
 
 func (d *Disks) recover(id string) error {
-	temp, err := filepath.Glob(filepath.Join(d.dir(id), "disk.*"+tempSuffix))
+	temp, err := fspath.Glob(d.dir(id), "disk.*"+tempSuffix)
 	if err != nil {
 		return err
 	}

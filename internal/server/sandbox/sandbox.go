@@ -167,7 +167,8 @@ func (s *sandbox) savedToken(ctx context.Context, path string) string {
 
 // newToken replaces the sandbox's API token.
 func (s *sandbox) newToken(ctx context.Context) (string, error) {
-	if err := s.Identity.RevokeToken(ctx, devUser, devToken); err != nil && !errors.Is(err, store.ErrNotFound) {
+	_, err := s.Identity.RevokeToken(ctx, resource.Request{Ref: resource.Ref{Parent: devUser, Name: devToken}})
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return "", err
 	}
 	created, err := s.Identity.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: devUser}}, identityv1.APIToken{

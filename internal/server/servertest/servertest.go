@@ -13,6 +13,7 @@ import (
 	"golang.org/x/crypto/bcrypt"
 
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
@@ -37,7 +38,8 @@ type Server struct {
 }
 
 // Config returns a configuration with a new data directory and a loopback address. The Cloud
-// controllers are off, so tests set the status of tenants and machines with [Put].
+// controllers are off, so tests set the status of tenants and machines with [Put]. Configs are
+// linted in the test's process, without limits.
 func Config(t testing.TB) server.Config {
 	if tofutest.Double == "" {
 		t.Fatal("TestMain must call tofutest.Run")
@@ -45,7 +47,7 @@ func Config(t testing.TB) server.Config {
 	return server.Config{
 		Data: server.DataDir(t.TempDir()), Listen: "127.0.0.1:0", PlainHTTP: true, AdminPassword: Password,
 		Tofu: tofutest.Double, ApplyDeadline: time.Minute, UnreachableAfter: time.Minute, LogLevel: "error", Version: "v1",
-		Hooks: server.Hooks{NoCloudControllers: true, BcryptCost: bcrypt.MinCost},
+		Hooks: server.Hooks{NoCloudControllers: true, BcryptCost: bcrypt.MinCost, Linter: lint.InProcess{}},
 	}
 }
 

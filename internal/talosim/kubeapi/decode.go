@@ -21,6 +21,8 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/serializer/protobuf"
 	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 	"sigs.k8s.io/yaml"
+
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 const maxBody = 3 << 20
@@ -62,7 +64,7 @@ func (s *Server) decode(r *http.Request) (Object, error) {
 		o.SetGroupVersionKind(*gvk)
 		return o, nil
 	case strings.Contains(contentType, "yaml"):
-		if body, err = yaml.YAMLToJSON(body); err != nil {
+		if body, err = yamlToJSON(body); err != nil {
 			return nil, invalid(err)
 		}
 	}
@@ -71,4 +73,12 @@ func (s *Server) decode(r *http.Request) (Object, error) {
 		return nil, invalid(err)
 	}
 	return o, nil
+}
+
+func yamlToJSON(body []byte) ([]byte, error) {
+	const maxSize = 8 << 20 // after expansion
+	if err := yamlbudget.Check(string(body), maxSize); err != nil {
+		return nil, err
+	}
+	return yaml.YAMLToJSON(body)
 }

@@ -19,7 +19,6 @@ import (
 	"k8s.io/apimachinery/pkg/util/rand"
 	"k8s.io/apimachinery/pkg/util/strategicpatch"
 	"k8s.io/apimachinery/pkg/util/validation"
-	"sigs.k8s.io/yaml"
 )
 
 // review is a create-only resource that is evaluated instead of stored.
@@ -301,7 +300,7 @@ func applyPatch(t target, typ string, old Object, body []byte) (Object, error) {
 	case types.StrategicMergePatchType:
 		after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 	case types.ApplyYAMLPatchType:
-		if body, err = yaml.YAMLToJSON(body); err == nil {
+		if body, err = yamlToJSON(body); err == nil {
 			after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 		}
 	default:

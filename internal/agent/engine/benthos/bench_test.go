@@ -23,7 +23,7 @@ func BenchmarkStart(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	e := benthos.New(benthos.Config{Supervisor: s, Command: []string{self, "stream-host"}, Env: process.BaseEnv(os.Environ())})
+	e := benthos.New(benthos.Config{Supervisor: s, Command: []string{self, "stream-host"}, Env: process.BaseEnv(os.Environ()), Lint: lintInProcess})
 	var anonymous, resident, shim float64
 	n := 0
 	for b.Loop() {

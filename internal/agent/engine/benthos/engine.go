@@ -24,6 +24,11 @@ type Config struct {
 	Command []string
 	// Env is the environment of stream processes.
 	Env []string
+	// Lint returns the errors in a config. An error means that the check itself failed.
+	Lint func(ctx context.Context, content string) ([]hubv1.Lint, error)
+	// NoCommands removes the components that run commands. Lint should report them too, but cannot
+	// be relied on, because variables can change a config when it starts.
+	NoCommands bool
 }
 
 // Engine implements [engine.Engine] for Benthos pipelines.
@@ -36,8 +41,8 @@ func New(c Config) *Engine { return &Engine{config: c} }
 const forceAfter = 5 * time.Second
 
 // Check validates the config and resolves its secrets.
-func (e *Engine) Check(_ context.Context, s engine.Spec) error {
-	_, err := prepare(s)
+func (e *Engine) Check(ctx context.Context, s engine.Spec) error {
+	_, err := e.prepare(ctx, s)
 	return err
 }
 
@@ -46,8 +51,12 @@ func (e *Engine) Clean(ctx context.Context, tokens []string) error {
 	return e.config.Supervisor.Clean(ctx, tokens)
 }
 
-func prepare(s engine.Spec) (job, error) {
-	if lints := Lint(s.Content); len(lints) > 0 {
+func (e *Engine) prepare(ctx context.Context, s engine.Spec) (job, error) {
+	lints, err := e.config.Lint(ctx, s.Content)
+	if err != nil {
+		return job{}, err
+	}
+	if len(lints) > 0 {
 		l := lints[0]
 		return job{}, engine.InvalidConfig("line %d, column %d: %s", l.Line, l.Column, l.Message)
 	}
@@ -55,7 +64,11 @@ func prepare(s engine.Spec) (job, error) {
 	if err != nil {
 		return job{}, err
 	}
-	return job{Config: config, Grace: shutdownTimeout(s.Content), MemoryMiB: s.Limits.MemoryMiB}, nil
+	j := job{Config: config, Grace: shutdownTimeout(s.Content), MemoryMiB: s.Limits.MemoryMiB}
+	if e.config.NoCommands {
+		j.Without = commandComponents
+	}
+	return j, nil
 }
 
 // shutdownTimeout returns the config's shutdown_timeout, or the default.
@@ -71,7 +84,7 @@ func shutdownTimeout(content string) time.Duration {
 
 // Start starts the pipeline in a new process.
 func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
-	j, err := prepare(s)
+	j, err := e.prepare(ctx, s)
 	if err != nil {
 		return nil, err
 	}

@@ -2,7 +2,6 @@ package benthos
 
 import (
 	"slices"
-	"sync"
 
 	// The components of the core register themselves.
 	_ "github.com/redpanda-data/benthos/v4/public/components/io"
@@ -18,10 +17,10 @@ import (
 // excludedComponents need standard input or the shared HTTP server, which streams do not have.
 var excludedComponents = []string{"stdin", "dynamic"}
 
-// environment holds the available components. Bloblang imports are disabled so that a config is
-// self-contained.
-var environment = sync.OnceValues(func() (*service.Environment, error) {
-	env := service.NewEnvironment().Without(excludedComponents...)
+// environment returns the available components, without the named ones. Bloblang imports are
+// disabled so that a config is self-contained.
+func environment(without ...string) (*service.Environment, error) {
+	env := service.NewEnvironment().Without(slices.Concat(excludedComponents, without)...)
 	env.UseBloblangEnvironment(bloblang.GlobalEnvironment().WithDisabledImports())
 	for _, register := range []func(*service.Environment) error{natsjetstream.Register, postgres.Register} {
 		if err := register(env); err != nil {
@@ -29,7 +28,7 @@ var environment = sync.OnceValues(func() (*service.Environment, error) {
 		}
 	}
 	return env, nil
-})
+}
 
 // isAllowedVariable reports whether a config may refer to ${name}.
 func isAllowedVariable(name string) bool {

@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
 	"freehold.dev/freehold/internal/agent/engine/process"
@@ -30,6 +31,10 @@ func TestMain(m *testing.M) {
 		}
 	}
 	os.Exit(m.Run())
+}
+
+func lintInProcess(_ context.Context, content string) ([]hubv1.Lint, error) {
+	return benthos.Lint(content), nil
 }
 
 // runLog collects stream output.
@@ -59,15 +64,19 @@ type node struct {
 	runs    int
 }
 
-func newNode(t *testing.T) *node {
+func newNode(t *testing.T, options ...func(*benthos.Config)) *node {
 	t.Helper()
 	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := &node{t: t, secrets: map[string]string{}, engine: benthos.New(benthos.Config{
-		Supervisor: s, Command: testkit.ReexecCommand("stream-host"), Env: process.BaseEnv(os.Environ()),
-	})}
+	config := benthos.Config{
+		Supervisor: s, Command: testkit.ReexecCommand("stream-host"), Env: process.BaseEnv(os.Environ()), Lint: lintInProcess,
+	}
+	for _, option := range options {
+		option(&config)
+	}
+	n := &node{t: t, secrets: map[string]string{}, engine: benthos.New(config)}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log("the streams' log:\n" + n.log.String())

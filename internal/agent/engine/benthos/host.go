@@ -118,11 +118,10 @@ func (h *host) drain(stream *service.Stream) {
 }
 
 func (h *host) build() (*service.Stream, *endpoints, *hubv1.Failure) {
-	env, err := environment()
+	env, err := environment(h.job.Without...)
 	if err != nil {
 		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
-	env = env.Clone()
 	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.counters, nil }
 	if err := env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter); err != nil {
 		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}

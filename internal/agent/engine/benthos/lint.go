@@ -7,9 +7,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 
-	"github.com/redpanda-data/benthos/v4/public/service"
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -17,26 +15,20 @@ import (
 	"freehold.dev/freehold/internal/agent/secrets"
 )
 
-const (
-	// maxNodes limits alias expansion.
-	maxNodes = 200_000
-	// maxNesting limits bracket depth in a string, because the Bloblang parser backtracks.
-	maxNesting = 64
-)
+// maxNesting limits bracket depth in a string, because the Bloblang parser backtracks.
+const maxNesting = 64
 
 // disableLint turns off the Benthos linter if a config starts with it.
 const disableLint = "# BENTHOS LINT DISABLE"
 
-// Lint returns the errors in a config, sorted by position. It executes nothing and does no I/O.
+// Lint returns the errors in a config, sorted by position. It executes nothing and does no I/O,
+// but its cost is unbounded and it can overflow the stack: use package lint.
 func Lint(content string) []hubv1.Lint {
 	root, lints := strict.Parse(content)
 	if len(lints) > 0 {
 		return lints
 	}
-	w := walker{sizes: map[*yaml.Node]int{}}
-	if w.size(root) > maxNodes {
-		return []hubv1.Lint{{Line: 1, Column: 1, Message: "config is too large after expanding aliases"}}
-	}
+	var w walker
 	w.topLevel(root)
 	w.walk(root)
 	if !w.fatal {
@@ -48,25 +40,17 @@ func Lint(content string) []hubv1.Lint {
 	return w.lints
 }
 
-// linter is stateless and can be shared.
-var linter = sync.OnceValues(func() (*service.StreamConfigLinter, error) {
-	env, err := environment()
-	if err != nil {
-		return nil, err
-	}
-	return env.FullConfigSchema("", "").NewStreamConfigLinter().SetSkipEnvVarCheck(true).
-		SetEnvVarLookupFunc(func(_ context.Context, name string) (string, bool) { return "x", isAllowedVariable(name) }), nil
-})
-
 var secretReference = regexp.MustCompile(`\$\{secret:[^}\n]*\}`)
 
-// benthosLints runs the Benthos linter. Secret references are replaced with placeholders of the
-// same length to preserve columns.
-func benthosLints(content string) []hubv1.Lint {
-	linter, err := linter()
+// benthosLints runs the Benthos linter without the named components. Secret references are replaced
+// with placeholders of the same length to preserve columns.
+func benthosLints(content string, without ...string) []hubv1.Lint {
+	env, err := environment(without...)
 	if err != nil {
 		return []hubv1.Lint{{Line: 1, Column: 1, Message: err.Error()}}
 	}
+	linter := env.FullConfigSchema("", "").NewStreamConfigLinter().SetSkipEnvVarCheck(true).
+		SetEnvVarLookupFunc(func(_ context.Context, name string) (string, bool) { return "x", isAllowedVariable(name) })
 	text := secretReference.ReplaceAllStringFunc(content, func(m string) string { return strings.Repeat("x", len(m)) })
 	if strings.HasPrefix(text, disableLint) {
 		text = "# (lint)" + strings.TrimPrefix(text, disableLint)
@@ -87,30 +71,10 @@ type walker struct {
 	lints []hubv1.Lint
 	// fatal means that the config is unsafe to pass to the Benthos linter.
 	fatal bool
-	sizes map[*yaml.Node]int
 }
 
 func (w *walker) report(at *yaml.Node, format string, args ...any) {
 	w.lints = append(w.lints, hubv1.Lint{Line: max(1, at.Line), Column: max(1, at.Column), Message: fmt.Sprintf(format, args...)})
-}
-
-// size returns the number of nodes after alias expansion, capped near maxNodes.
-func (w *walker) size(n *yaml.Node) int {
-	if known, ok := w.sizes[n]; ok {
-		return known
-	}
-	w.sizes[n] = maxNodes + 1 // makes a cycle exceed the limit
-	total := 1
-	if n.Alias != nil {
-		total += w.size(n.Alias)
-	}
-	for _, c := range n.Content {
-		if total = min(total+w.size(c), maxNodes+1); total > maxNodes {
-			break
-		}
-	}
-	w.sizes[n] = total
-	return total
 }
 
 // reservedFields are the top-level fields that the agent manages.

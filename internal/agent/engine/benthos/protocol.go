@@ -12,6 +12,8 @@ type job struct {
 	Config    string        `json:"config"`
 	Grace     time.Duration `json:"grace"`
 	MemoryMiB int           `json:"memory_mib,omitempty"`
+	// Without names components that the pipeline cannot use.
+	Without []string `json:"without,omitempty"`
 }
 
 // hostEvent is a JSON line from the host process to the agent.

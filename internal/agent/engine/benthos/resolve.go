@@ -1,7 +1,9 @@
 package benthos
 
 import (
+	"cmp"
 	"errors"
+	"fmt"
 	"regexp"
 	"strings"
 
@@ -43,11 +45,24 @@ func resolve(content string, value func(name string) (string, error)) (string, e
 	if err := resolveNode(root, safe); err != nil {
 		return "", err
 	}
-	out, err := yaml.Marshal(root)
-	if err != nil {
+	var out limitedBuilder
+	encoder := yaml.NewEncoder(&out)
+	if err := cmp.Or(encoder.Encode(root), encoder.Close()); err != nil {
 		return "", engine.InvalidConfig("%v", err)
 	}
-	return string(out), nil
+	return out.text.String(), nil
+}
+
+// maxResolved limits a config after it is encoded again, which escapes and indents its secrets.
+const maxResolved = 16 << 20
+
+type limitedBuilder struct{ text strings.Builder }
+
+func (b *limitedBuilder) Write(p []byte) (int, error) {
+	if b.text.Len()+len(p) > maxResolved {
+		return 0, fmt.Errorf("config exceeds %d MiB after substituting secrets", maxResolved>>20)
+	}
+	return b.text.Write(p)
 }
 
 func resolveNode(n *yaml.Node, value func(string) (string, error)) error {

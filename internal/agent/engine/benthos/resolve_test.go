@@ -3,10 +3,12 @@ package benthos
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v4"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 )
 
@@ -69,7 +71,16 @@ func TestResolveWithoutSecrets(t *testing.T) {
 	if got, err := resolve(content, nil); err != nil || got != content {
 		t.Errorf("%q, %v", got, err)
 	}
-	if err := New(Config{}).Check(context.Background(), engine.Spec{Content: content}); err == nil {
+	lint := func(_ context.Context, content string) ([]hubv1.Lint, error) { return Lint(content), nil }
+	if err := New(Config{Lint: lint}).Check(context.Background(), engine.Spec{Content: content}); err == nil {
 		t.Error("Check accepted an invalid pipeline")
+	}
+}
+
+func TestResolveLimitsSize(t *testing.T) {
+	secret := strings.Repeat("\x01", maxResolved/4) // each byte is escaped as four
+	out, err := resolve("a: ${secret:x}", func(string) (string, error) { return secret, nil })
+	if err == nil || !strings.Contains(err.Error(), "exceeds 16 MiB") {
+		t.Errorf("got %d bytes, %v", len(out), err)
 	}
 }

@@ -1,9 +1,14 @@
-// Package lint validates configs for all engines. It executes nothing and does no I/O.
+// Package lint validates configs for all engines.
+//
+// The cost of parsing a config cannot be bounded from within a process: Bloblang's parser recurses
+// and backtracks, and a stack overflow is fatal. A [Linter] therefore checks each config in a child
+// process that has resource limits and can open neither files nor sockets.
 package lint
 
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/benthos"
@@ -11,32 +16,55 @@ import (
 	"freehold.dev/freehold/internal/agent/nodeconfig"
 )
 
-// Linter validates configs.
-type Linter struct{}
+const (
+	maxLints = 100
+	// maxMessage is in bytes. Messages can quote the config.
+	maxMessage = 1 << 10
+)
 
-// New returns a Linter.
-func New() Linter { return Linter{} }
-
-const maxLints = 100
+// InProcess lints in the caller's process, without limits. It is for tests, which cannot start
+// processes in virtual time.
+type InProcess struct{}
 
 // Lint returns up to 100 errors found in content. It fails if the engine is unknown.
-func (Linter) Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
-	if err := ctx.Err(); err != nil {
-		return nil, err
-	}
+func (InProcess) Lint(_ context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
+	return check(job{Engine: engine}, content)
+}
+
+// job describes the work of a child process. The content is sent separately.
+type job struct {
+	Engine     hubv1.Engine
+	NoCommands bool
+	Limits     Limits
+}
+
+func check(j job, content string) ([]hubv1.Lint, error) {
 	if len(content) > hubv1.MaxConfigSize {
-		return []hubv1.Lint{{Line: 1, Column: 1, Message: fmt.Sprintf("config exceeds %d bytes", hubv1.MaxConfigSize)}}, nil
+		return reject("config exceeds %d bytes", hubv1.MaxConfigSize), nil
 	}
 	var lints []hubv1.Lint
-	switch engine {
+	switch j.Engine {
 	case hubv1.EngineBenthos:
-		lints = benthos.Lint(content)
+		if lints = benthos.Lint(content); len(lints) == 0 && j.NoCommands {
+			lints = benthos.LintCommands(content)
+		}
 	case hubv1.EngineProcess:
 		lints = process.Lint(content)
 	case hubv1.EngineNode:
 		_, lints = nodeconfig.Parse(content)
 	default:
-		return nil, fmt.Errorf("unknown engine %q", engine)
+		return nil, fmt.Errorf("unknown engine %q", j.Engine)
 	}
-	return lints[:min(len(lints), maxLints)], nil
+	lints = lints[:min(len(lints), maxLints)]
+	for i, l := range lints {
+		if len(l.Message) > maxMessage {
+			lints[i].Message = strings.ToValidUTF8(l.Message[:maxMessage], "") + "…"
+		}
+	}
+	return lints, nil
+}
+
+// reject returns an error that applies to the whole config.
+func reject(format string, args ...any) []hubv1.Lint {
+	return []hubv1.Lint{{Line: 1, Column: 1, Message: fmt.Sprintf(format, args...)}}
 }

@@ -2,18 +2,23 @@ package strict
 
 import (
 	"errors"
-	"io"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
+
+// maxSize limits the expanded size of a config, in bytes.
+const maxSize = 4 << 20
 
 // Parse returns the root node of content, which must be a single non-empty YAML or JSON document.
 func Parse(content string) (*yaml.Node, []hubv1.Lint) {
 	docs, err := parseAll(content)
 	switch {
+	case errors.Is(err, yamlbudget.ErrExceeded):
+		return nil, []hubv1.Lint{{Line: 1, Column: 1, Message: err.Error()}}
 	case err != nil:
 		return nil, []hubv1.Lint{syntaxLint(content, err)}
 	case len(docs) == 0 || len(docs[0].Content) != 1 || docs[0].Content[0].Tag == "!!null":
@@ -87,16 +92,4 @@ func firstInvalidLine(content string) int {
 	return good + 1
 }
 
-func parseAll(content string) (docs []*yaml.Node, err error) {
-	decoder := yaml.NewDecoder(strings.NewReader(content))
-	for {
-		var doc yaml.Node
-		switch err := decoder.Decode(&doc); {
-		case errors.Is(err, io.EOF):
-			return docs, nil
-		case err != nil:
-			return nil, err
-		}
-		docs = append(docs, &doc)
-	}
-}
+func parseAll(content string) ([]*yaml.Node, error) { return yamlbudget.New(maxSize).Parse(content) }

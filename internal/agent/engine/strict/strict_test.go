@@ -1,6 +1,7 @@
 package strict_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -29,11 +30,22 @@ func TestSyntaxErrorLines(t *testing.T) {
 
 // The YAML library compares every pair of keys and reports every duplicate pair.
 func TestDecodeLimitsLargeMappings(t *testing.T) {
-	for keys, want := range map[int]string{5000: "duplicate key", 10_001: "at most 10000 keys"} {
+	var distinct strings.Builder
+	for i := range 10_001 {
+		fmt.Fprintf(&distinct, "k%d: b\n", i)
+	}
+	for _, c := range []struct {
+		content, want string
+		errors        int
+	}{
+		{strings.Repeat("a: b\n", 150), "duplicate key", 100},
+		{strings.Repeat("a: b\n", 5000), "too large", 1},
+		{distinct.String(), "at most 10000 keys", 1},
+		{"a: [" + strings.Repeat("0,", 500_000) + "]", "too large", 1},
+	} {
 		var into map[string]string
-		_, lints := strict.Decode(strings.Repeat("a: b\n", keys), &into)
-		if len(lints) != 100 || !strings.Contains(lints[0].Message, want) {
-			t.Errorf("%d keys: got %d errors, want 100 starting with %q", keys, len(lints), want)
+		if _, lints := strict.Decode(c.content, &into); len(lints) != c.errors || !strings.Contains(lints[0].Message, c.want) {
+			t.Errorf("%.20q: got %d errors, want %d starting with %q", c.content, len(lints), c.errors, c.want)
 		}
 	}
 }

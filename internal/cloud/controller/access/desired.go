@@ -8,6 +8,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 )
 
 // Desired identifies the configuration that the machines of a node group should run.
@@ -42,15 +43,16 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	if cached.secrets == d.secrets && reflect.DeepEqual(cached.input, d.input) {
 		return cached, nil
 	}
+	// These errors are due to the spec or the patches.
 	text, err := d.Generate()
 	if err != nil {
-		return Desired{}, err
+		return Desired{}, reconcile.Expected(err)
 	}
 	if d.Digest, err = machineapi.ConfigDigest(text); err != nil {
-		return Desired{}, err
+		return Desired{}, reconcile.Expected(err)
 	}
 	if d.Images, err = talos.ImagesOf(text); err != nil {
-		return Desired{}, err
+		return Desired{}, reconcile.Expected(err)
 	}
 	if _, ok := talos.AtVersion(d.Images.Installer, d.input.TalosVersion); ok {
 		d.TalosVersion = d.input.TalosVersion

@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -38,8 +39,9 @@ type connection struct {
 	cancel     context.CancelFunc
 	observed   *machineapi.Observation // the last full observation
 	observedAt time.Time
-	stale      atomic.Bool // the watch reported a change
-	broken     atomic.Bool // the watch ended
+	stale      atomic.Bool                  // the watch reported a change
+	broken     atomic.Bool                  // the watch ended
+	panicked   atomic.Pointer[panics.Error] // why it ended, if by a panic
 }
 
 func (s *session) notified() bool {
@@ -51,6 +53,17 @@ func (s *session) disconnect() {
 		s.conn.cancel()
 		s.conn.client.Close()
 		s.conn = nil
+	}
+}
+
+// resumePanic continues a panic of the watch in the reconcile, where it is reported.
+func (s *session) resumePanic() {
+	if s.conn == nil {
+		return
+	}
+	if p := s.conn.panicked.Load(); p != nil {
+		s.disconnect()
+		panic(p)
 	}
 }
 
@@ -73,6 +86,8 @@ func (p *Prober) forget(name string) {
 func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcome {
 	ctx, cancel := context.WithTimeout(ctx, p.Timing.MachineProbeTimeout)
 	defer cancel()
+	s.resumePanic()
+	defer s.resumePanic()
 	// Every reboot breaks the connection, so only a failure on a new one counts.
 	if s.conn == nil || s.conn.broken.Load() || s.conn.refresh(ctx) != nil {
 		s.disconnect()
@@ -202,10 +217,13 @@ func (p *Prober) watch(ctx context.Context, name string, client *machineapi.Clie
 	p.watches.Go(func() {
 		defer close(ended)
 		start := time.Now()
-		err := client.Watch(watchCtx, func() { close(established) }, func() {
-			c.stale.Store(true)
-			p.Wake(name)
+		err := panics.Catch(func() error {
+			return client.Watch(watchCtx, func() { close(established) }, func() {
+				c.stale.Store(true)
+				p.Wake(name)
+			})
 		})
+		c.panicked.Store(panics.From(err))
 		if watchCtx.Err() != nil {
 			return
 		}

@@ -21,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -58,7 +59,7 @@ func (p *Provisioner) Converge(ctx context.Context, s *cluster.Snapshot, c Const
 	cfg, err := p.render(s, c.Rollout.Outdated)
 	if err != nil {
 		// Keep retrying: a rollout or removal in progress needs further reconciles.
-		return cluster.NotApplied("NotRenderable", err.Error(), 0), err
+		return cluster.NotApplied("NotRenderable", err.Error(), 0), reconcile.Expected(err)
 	}
 	d := decide(s, cfg, c, time.Now())
 	var found drift
@@ -206,7 +207,7 @@ func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, strays [
 	}
 	config, imports, err := p.renderImports(s)
 	if err != nil {
-		return cluster.Result{}, err
+		return cluster.Result{}, reconcile.Expected(err)
 	}
 	var stages []tofu.Stage
 	if len(imports) > 0 {

@@ -24,6 +24,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -138,12 +139,12 @@ func forEach(nodes []*node, f func(int, *node)) {
 	var g errgroup.Group
 	g.SetLimit(maxConcurrentCalls)
 	for i, n := range nodes {
-		g.Go(func() error {
+		g.Go(panics.Guard(func() error {
 			f(i, n)
 			return nil
-		})
+		}))
 	}
-	_ = g.Wait()
+	panics.Resume(g.Wait())
 }
 
 // response is a machine's reply to a change.

@@ -17,6 +17,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
@@ -24,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -164,12 +167,12 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 		return probeResult{unknown: true}
 	}
 	result, target := probeResult{expiringCA: creds.ExpiringCA}, creds.Kubernetes
-	var wg sync.WaitGroup
-	wg.Go(func() { result.etcd = c.etcdMembers(ctx, v) })
+	var g errgroup.Group
+	g.Go(panics.Guard(func() error { result.etcd = c.etcdMembers(ctx, v); return nil }))
 	if target.Endpoint = cloud.EndpointOf(v.Tenant); target.Endpoint != "" {
 		result.api = kubeprobe.Probe(ctx, target, c.Timing.APIProbeTimeout)
 	}
-	wg.Wait()
+	panics.Resume(g.Wait())
 	return result
 }
 

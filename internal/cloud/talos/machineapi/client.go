@@ -122,6 +122,8 @@ func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client,
 			MinConnectTimeout: ConnectTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(constants.GRPCMaxMessageSize)),
+		grpc.WithUnaryInterceptor(checkConfigSize),
+		grpc.WithStreamInterceptor(checkConfigSizes),
 		grpc.WithSharedWriteBuffer(true),
 		grpc.WithDisableServiceConfig(),
 	)

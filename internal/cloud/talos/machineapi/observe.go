@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/panics"
 )
 
 // Status is a machine's current state.
@@ -119,9 +120,10 @@ func (c *Client) Observe(ctx context.Context) (Observation, error) {
 	g.SetLimit(4)
 	for _, q := range readers {
 		// Each reader writes different fields.
-		g.Go(func() error { return ignoreUnsupported(q(gctx, &o)) })
+		g.Go(panics.Guard(func() error { return ignoreUnsupported(q(gctx, &o)) }))
 	}
 	if err := g.Wait(); err != nil {
+		panics.Resume(err)
 		return Observation{}, c.classify(ctx, "observe", err)
 	}
 	return o, nil

@@ -3,7 +3,6 @@ package sqlite
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"maps"
 	"slices"
 	"time"
@@ -130,7 +129,7 @@ func appendTerms(b []byte, terms []term) []byte {
 	return b
 }
 
-var errCorrupt = errors.New("stored record is corrupt; restore the store from a backup")
+var errCorrupt = corruptf("a record cannot be decoded")
 
 // decodeRecord is the inverse of record.encode. Spec and Status alias data.
 func decodeRecord(data []byte) (record, error) {
@@ -235,6 +234,9 @@ func (d *decoder) terms() []term {
 
 func (d *decoder) record() record {
 	r := record{version: int(d.number()), object: &store.Object{}}
+	if r.version < 1 {
+		d.fail()
+	}
 	o := r.object
 	o.Kind = d.string()
 	o.Name = d.string()

@@ -3,13 +3,23 @@ package sqlite
 import (
 	"errors"
 	"fmt"
+	"net/url"
 	"strings"
 
 	"zombiezen.com/go/sqlite"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // conn is a database connection. It is not safe for concurrent use.
-type conn struct{ *sqlite.Conn }
+type conn struct {
+	*sqlite.Conn
+	// damage, if set, records the corruption that statements run into.
+	damage *damage
+	// strict is set while only constant statements run. One that does not compile then shows that
+	// the schema is corrupt.
+	strict bool
+}
 
 // row is the current row of a query.
 type row = *sqlite.Stmt
@@ -18,13 +28,27 @@ type row = *sqlite.Stmt
 // coalesces more writes to the same page.
 const checkpointPages = 4000
 
-// connect opens a connection to an existing file.
-func connect(path string, cacheKiB int) (*conn, error) {
-	c, err := sqlite.OpenConn(path, sqlite.OpenReadWrite)
+// openConn opens an existing file. An exclusive connection keeps the index of the write-ahead log in
+// memory instead of in a file, and therefore locks out other processes.
+func openConn(path string, exclusive bool) (*sqlite.Conn, error) {
+	if !exclusive {
+		return sqlite.OpenConn(path, sqlite.OpenReadWrite)
+	}
+	path, err := fspath.Abs(path)
 	if err != nil {
 		return nil, err
 	}
-	wrapped := &conn{c}
+	uri := url.URL{Scheme: "file", Path: path, RawQuery: "vfs=unix-excl"}
+	return sqlite.OpenConn(uri.String(), sqlite.OpenReadWrite|sqlite.OpenURI)
+}
+
+// connect opens and configures a strict connection to an existing file.
+func connect(path string, cacheKiB int, exclusive bool) (*conn, error) {
+	c, err := openConn(path, exclusive)
+	if err != nil {
+		return nil, err
+	}
+	wrapped := &conn{Conn: c, strict: true}
 	// The lock file excludes other writers, so the database is busy only during recovery or a
 	// checkpoint.
 	c.SetBlockOnBusy()
@@ -45,11 +69,11 @@ func (c *conn) script(sql string) error {
 	for sql = strings.TrimSpace(sql); sql != ""; {
 		s, trailing, err := c.PrepareTransient(sql)
 		if err != nil {
-			return err
+			return c.prepareError(err)
 		}
 		if err := step(s, nil, nil); err != nil {
 			_ = s.Finalize() // returns the same error
-			return err
+			return c.damage.observe(err)
 		}
 		if err := s.Finalize(); err != nil {
 			return err
@@ -67,11 +91,11 @@ func (c *conn) exec(sql string, args ...any) error { return c.query(nil, sql, ar
 func (c *conn) query(each func(row) error, sql string, args ...any) error {
 	s, err := c.Prepare(sql)
 	if err != nil {
-		return err
+		return c.prepareError(err)
 	}
 	if err := step(s, each, args); err != nil {
 		_ = s.Reset() // returns the same error
-		return err
+		return c.damage.observe(err)
 	}
 	return s.Reset()
 }
@@ -80,13 +104,21 @@ func (c *conn) query(each func(row) error, sql string, args ...any) error {
 func (c *conn) queryOnce(each func(row) error, sql string, args ...any) error {
 	s, _, err := c.PrepareTransient(sql)
 	if err != nil {
-		return err
+		return c.prepareError(err)
 	}
 	if err := step(s, each, args); err != nil {
 		_ = s.Finalize() // returns the same error
-		return err
+		return c.damage.observe(err)
 	}
 	return s.Finalize()
+}
+
+// prepareError classifies an error from compiling a statement.
+func (c *conn) prepareError(err error) error {
+	if c.strict && sqlite.ErrCode(err).ToPrimary() == sqlite.ResultError {
+		err = corruptf("%w", err)
+	}
+	return c.damage.observe(err)
 }
 
 // run calls query if the statement is cacheable, and queryOnce otherwise.

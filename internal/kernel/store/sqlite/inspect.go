@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"time"
 
 	"zombiezen.com/go/sqlite"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -43,27 +45,54 @@ func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (
 	}
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("%s store %s: %w", what, path, explainCorruption(err))
+			err = fmt.Errorf("%s store %s: %w", what, path, err)
 		}
 	}()
-	raw, err := sqlite.OpenConn(path, sqlite.OpenReadOnly)
+	target, err := fspath.Target(path)
+	if err != nil {
+		return err
+	}
+	if err := requireContent(target); err != nil {
+		return err
+	}
+	mark := readMark(target)
+	raw, err := sqlite.OpenConn(target, sqlite.OpenReadOnly)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, raw.Close()) }()
-	raw.SetBlockOnBusy()
+	raw.SetBusyTimeout(busyTimeout)
 	raw.SetInterrupt(ctx.Done())
-	c := &conn{raw}
+	c := &conn{Conn: raw, strict: true}
+	err = checkFormat(c, target, mark)
+	switch {
+	case isFull(err), sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy && new(disk).full(target):
+		return fmt.Errorf("%w: free space on its disk and try again: %w", store.ErrFull, err)
+	case err != nil:
+		return err
+	}
+	c.strict = false
+	return f(c)
+}
+
+// busyTimeout is how long a read-only connection waits for the process that has the store open.
+const busyTimeout = 10 * time.Second
+
+// checkFormat returns an error unless c is a store of the current schema version that has reached
+// the revision mark.
+func checkFormat(c *conn, path string, mark int64) error {
 	version, err := c.int64("PRAGMA user_version")
 	if err != nil {
 		return err
 	}
 	id, err := c.int64("PRAGMA application_id")
-	if err != nil {
+	switch {
+	case err != nil:
 		return err
+	case id != applicationID || version < 1:
+		return corruptf("its header is not that of a Freehold database")
+	case version != schemaVersion:
+		return fmt.Errorf("schema version %d is not the supported version %d: use the release that wrote it", version, schemaVersion)
 	}
-	if id != applicationID || version != schemaVersion {
-		return errors.New("not a Freehold store, or unsupported schema version")
-	}
-	return f(c)
+	return checkRevision(c, path, mark)
 }

@@ -1,6 +1,8 @@
 package sqlite
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -30,52 +32,53 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 	if p.empty {
 		return &store.List{Revision: r.revision}, nil
 	}
+	l := &store.List{Revision: r.revision}
+	size := 0
+	full := func() bool {
+		return q.Limit > 0 && len(l.Objects) == q.Limit || q.MaxBytes > 0 && len(l.Objects) > 1 && size >= q.MaxBytes
+	}
+	add := func(o *store.Object) {
+		l.Objects = append(l.Objects, o)
+		size += o.Size()
+	}
 	if !p.exact {
-		return r.listInMemory(k, q, p)
+		// The selector cannot be expressed in SQL, so every candidate must be read.
+		return l, r.eachObject(k, p, 0, 0, func(o *store.Object) bool {
+			if q.Selector.Matches(labels.Set(o.Labels)) {
+				if l.Total++; l.Total > q.Offset && !full() {
+					add(o)
+				}
+			}
+			return true
+		})
 	}
-	objects, err := r.page(k, p, q.Offset, q.Limit)
-	if err != nil {
-		return nil, err
+	err := r.eachObject(k, p, q.Offset, q.Limit, func(o *store.Object) bool {
+		add(o)
+		return !full()
+	})
+	l.Total = q.Offset + len(l.Objects)
+	if beyond := q.Offset > 0 && len(l.Objects) == 0; err == nil && (full() || beyond) {
+		l.Total, err = r.count(p)
 	}
-	total := q.Offset + len(objects)
-	full := q.Limit > 0 && len(objects) == q.Limit
-	beyond := q.Offset > 0 && len(objects) == 0
-	if full || beyond {
-		if total, err = r.count(p); err != nil {
-			return nil, err
-		}
-	}
-	return &store.List{Objects: objects, Total: total, Revision: r.revision}, nil
+	return l, err
 }
 
-// listInMemory handles selectors that cannot be expressed in SQL.
-func (r *reader) listInMemory(k *kind, q store.Query, p plan) (*store.List, error) {
-	objects, err := r.page(k, p, 0, 0)
-	if err != nil {
-		return nil, err
-	}
-	objects = slices.DeleteFunc(objects, func(o *store.Object) bool { return !q.Selector.Matches(labels.Set(o.Labels)) })
-	l := &store.List{Total: len(objects), Revision: r.revision}
-	objects = objects[min(q.Offset, len(objects)):]
-	if q.Limit > 0 {
-		objects = objects[:min(q.Limit, len(objects))]
-	}
-	l.Objects = objects
-	return l, nil
-}
-
-func (r *reader) page(k *kind, p plan, offset, limit int) ([]*store.Object, error) {
+// eachObject calls f for the objects of one page, until it returns false.
+func (r *reader) eachObject(k *kind, p plan, offset, limit int, f func(*store.Object) bool) error {
 	if limit <= 0 {
 		limit = -1
 	}
-	sql, args := p.pageSQL(), append(slices.Clone(p.args), limit, offset)
-	var objects []*store.Object
 	err := r.conn.run(p.cacheable, func(row row) error {
 		rec, err := k.decode(columnBytes(row, 0))
-		objects = append(objects, rec.object)
-		return err
-	}, sql, args...)
-	return objects, err
+		if err == nil && !f(rec.object) {
+			return errStopScan
+		}
+		return cmp.Or(err, r.canceled())
+	}, p.pageSQL(), append(slices.Clone(p.args), limit, offset)...)
+	if errors.Is(err, errStopScan) {
+		return nil
+	}
+	return err
 }
 
 func (r *reader) count(p plan) (n int, err error) {
@@ -170,9 +173,9 @@ func planOf(q store.Query) plan {
 	return p
 }
 
-// SQLite limits the size of a statement. Requirements beyond these limits are evaluated in memory.
+// Requirements beyond these limits are evaluated in memory, where the work can be canceled.
 const (
-	maxProbes = 50
+	maxProbes = 10
 	maxValues = 500
 )
 

@@ -1,6 +1,7 @@
 package sqlite
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
@@ -17,6 +18,16 @@ type reader struct {
 	kinds    kindSet
 	revision int64
 	ended    bool
+	// ctx is nil in a write transaction, which cannot be canceled.
+	ctx context.Context
+}
+
+// canceled returns an error if the view's caller has stopped waiting.
+func (r *reader) canceled() error {
+	if r.ctx == nil {
+		return nil
+	}
+	return r.ctx.Err()
 }
 
 var _ store.Reader = (*reader)(nil)

@@ -85,8 +85,8 @@ CREATE TABLE facts (
 INSERT INTO facts VALUES ('compacted', 0);
 `}
 
-// migrate creates or upgrades the tables, in one transaction.
-func migrate(c *conn) error {
+// migrate upgrades the tables, in one transaction. It creates them unless mustExist is set.
+func migrate(c *conn, mustExist bool) error {
 	version, err := c.int64("PRAGMA user_version")
 	if err != nil {
 		return err
@@ -100,7 +100,11 @@ func migrate(c *conn) error {
 		return err
 	}
 	switch {
-	case version == 0 && tables == 0:
+	case version == 0 && tables == 0 && !mustExist:
+	case tables == 0:
+		return corruptf("it has no tables")
+	case mustExist && id != applicationID, id == applicationID && version < 1:
+		return corruptf("its header is not that of a Freehold database")
 	case id != applicationID:
 		return fmt.Errorf("not a Freehold database; move the file or use another path")
 	case version > schemaVersion:

@@ -33,9 +33,9 @@ func BumpRevision(ctx context.Context, path string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close(), os.Remove(lock.Name())) }()
-	c, err := connect(path, writerCacheKiB)
+	c, err := connect(path, writerCacheKiB, false)
 	if err != nil {
-		return fmt.Errorf("bump revision of store %s: %w", path, explainCorruption(err))
+		return fmt.Errorf("bump revision of store %s: %w", path, err)
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 	err = c.transact(func() error {
@@ -50,7 +50,7 @@ func BumpRevision(ctx context.Context, path string) (err error) {
 		)
 	})
 	if err != nil {
-		return fmt.Errorf("bump revision of store %s: %w", path, explainCorruption(err))
+		return fmt.Errorf("bump revision of store %s: %w", path, err)
 	}
 	return nil
 }

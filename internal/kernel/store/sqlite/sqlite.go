@@ -12,10 +12,13 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -35,12 +38,23 @@ type Options struct {
 	// RecentBytes approximately limits the memory that holds recent changes for watchers (default 8
 	// MiB).
 	RecentBytes int
+	// MustExist makes Open fail instead of creating a store. Set it if other files show that there
+	// has been one.
+	MustExist bool
+	// Verify makes Open read the whole store and fail if it is corrupt.
+	Verify bool
+	// Intact, if set, reports whether data is a well-formed value of the named blob, or row of the
+	// named table. Verification cannot otherwise tell.
+	Intact func(name string, data []byte) bool
+	// Remedy tells an operator what to do about [store.ErrCorrupt].
+	Remedy string
 }
 
 func (o Options) withDefaults() Options {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}
+	o.Remedy = cmp.Or(o.Remedy, "restore the data directory from a backup")
 	o.Keep = cmp.Or(o.Keep, 24*time.Hour)
 	o.KeepEntries = cmp.Or(o.KeepEntries, 10_000)
 	o.CompactEvery = cmp.Or(o.CompactEvery, 10*time.Minute)
@@ -64,16 +78,30 @@ type database struct {
 	// conns holds every connection, the writer's first.
 	conns []*conn
 
+	path    string
+	intact  func(name string, data []byte) bool
+	mark    *os.File
+	damage  *damage
+	checker checker
+	disk    disk
+	// exclusive is set while the connections are exclusive; see openConn.
+	exclusive atomic.Bool
+	// reconnecting is locked while the connections and files are replaced.
+	reconnecting sync.RWMutex
+	files        *openFiles
+
 	closeOnce  sync.Once
 	closeErr   error
 	background sync.WaitGroup
+	ctx        context.Context // of the background work
 	stop       context.CancelFunc
 }
 
 var _ store.Store = (*database)(nil)
 
 // Open opens or creates the store at path, with mode 0600. It fails if the file is in use, is not a
-// store, or was written by a newer release.
+// store, or was written by a newer release. It returns [store.ErrCorrupt] if the store at path has
+// been lost, or has lost committed updates.
 func Open(ctx context.Context, path string, options Options) (store.Store, error) {
 	kinds, err := newKindSet(options.Kinds)
 	if err != nil {
@@ -85,21 +113,40 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, fmt.Errorf("open store: %w", err)
 	}
+	// If path is a symbolic link, SQLite keeps its log next to the target. The lock belongs there too.
+	if path, err = fspath.Target(path); err != nil {
+		return nil, fmt.Errorf("open store: %w", err)
+	}
 	lock, err := lockFile(ctx, path)
 	if err != nil {
 		return nil, err
 	}
 	db := &database{kinds: kinds, lock: lock}
 	options = options.withDefaults()
-	if err := db.prepare(path, options); err != nil {
-		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, explainCorruption(err)), db.release())
+	err = db.prepare(path, options)
+	if err == nil && options.Verify {
+		_, err = db.verify(ctx)
 	}
+	if isFull(err) || err != nil && outOfInodes(path) {
+		err = fmt.Errorf("%w: free space and inodes on its disk: %w", store.ErrFull, err)
+	}
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, db.damage.observe(err)), db.release())
+	}
+	db.damage.logger = options.Logger // Until now, errors were returned.
 	db.start(options)
 	return db, nil
 }
 
 // prepare opens the connections and migrates the file.
 func (db *database) prepare(path string, o Options) error {
+	db.path, db.intact = path, o.Intact
+	db.damage = &damage{remedy: o.Remedy, logger: slog.New(slog.DiscardHandler)}
+	if o.MustExist || existed(path) {
+		if err := requireContent(path); err != nil {
+			return err
+		}
+	}
 	// SQLite creates its auxiliary files with the mode of the database file.
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -115,12 +162,19 @@ func (db *database) prepare(path string, o Options) error {
 	if err := atomicfile.SyncDir(filepath.Dir(filepath.Dir(path))); err != nil && !errors.Is(err, os.ErrPermission) {
 		return err
 	}
-	c, err := connect(path, writerCacheKiB)
-	if err != nil {
+	for range 1 + o.Readers {
+		db.conns = append(db.conns, &conn{damage: db.damage})
+	}
+	if err := db.connect(); err != nil {
 		return err
 	}
-	db.conns = append(db.conns, c)
-	if err := migrate(c); err != nil {
+	c, mark := db.conns[0], readMark(path)
+	c.strict = true
+	defer func() { c.strict = false }()
+	if err := migrate(c, o.MustExist || mark > 0); err != nil {
+		return err
+	}
+	if err := checkRevision(c, path, mark); err != nil {
 		return err
 	}
 	if err := reindex(c, db.kinds); err != nil {
@@ -134,18 +188,18 @@ func (db *database) prepare(path string, o Options) error {
 	if err != nil {
 		return err
 	}
+	if db.mark, err = os.OpenFile(markPath(path), os.O_WRONLY|os.O_CREATE, 0o600); err != nil && !isFull(err) {
+		return err
+	}
+	writeMark(db.mark, revision)
 	db.readers = make(chan *conn, o.Readers)
-	for range o.Readers {
-		r, err := connect(path, readerCacheKiB)
-		if err != nil {
-			return err
-		}
-		db.conns = append(db.conns, r)
+	for _, r := range db.conns[1:] {
 		db.readers <- r
 	}
 	db.feed = newFeed(revision, o.RecentBytes)
 	db.writer = &writer{
-		conn: c, wal: wal{path: path + "-wal", limit: walLimit},
+		conn: c, wal: wal{path: db.files.walPath, limit: walLimit},
+		mark: db.mark, checkFiles: db.checkFiles, afterCommit: db.leaveExclusive,
 		kinds: db.kinds, feed: db.feed, logger: o.Logger,
 		revision: revision, now: time.UnixMicro(newest).UTC(),
 		queue: make(chan *request), closing: make(chan struct{}), stopped: make(chan struct{}),
@@ -153,9 +207,78 @@ func (db *database) prepare(path string, o Options) error {
 	return nil
 }
 
+// connect opens all connections, closing any that are open. It uses exclusive connections if there
+// is no space for the index of the write-ahead log, so that a full disk can be read.
+func (db *database) connect() error {
+	err := db.connectAll(false)
+	if isFull(err) {
+		err = db.connectAll(true)
+	}
+	return err
+}
+
+func (db *database) connectAll(exclusive bool) error {
+	if err := db.disconnect(); err != nil {
+		return err
+	}
+	for i, c := range db.conns {
+		cacheKiB := readerCacheKiB
+		if i == 0 {
+			cacheKiB = writerCacheKiB
+		}
+		opened, err := connect(db.path, cacheKiB, exclusive)
+		if err != nil {
+			return err
+		}
+		c.Conn = opened.Conn
+		// The first read opens the write-ahead log.
+		if err := c.exec("PRAGMA user_version"); err != nil {
+			return err
+		}
+	}
+	files, err := statFiles(db.path)
+	if err == nil {
+		db.files = files
+		db.exclusive.Store(exclusive)
+	}
+	return err
+}
+
+// disconnect closes the connections, which checkpoints the write-ahead log.
+func (db *database) disconnect() error {
+	var errs []error
+	for _, c := range slices.Backward(db.conns) {
+		if c.Conn != nil {
+			errs, c.Conn = append(errs, c.Close()), nil
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// leaveExclusive replaces exclusive connections once there is space, so that other processes can
+// read the store again. The writer calls it between transactions. It does not wait for views.
+func (db *database) leaveExclusive() {
+	if !db.exclusive.Load() || db.disk.full(db.path) || db.checkFiles() != nil || !db.reconnecting.TryLock() {
+		return
+	}
+	defer db.reconnecting.Unlock()
+	for range cap(db.readers) {
+		select {
+		case r := <-db.readers:
+			defer func() { db.readers <- r }()
+		default:
+			return
+		}
+	}
+	if err := db.connect(); err != nil {
+		db.writer.logger.Error("reopening the store failed", "error", err)
+		db.writer.failure.Store(&err)
+	}
+}
+
 func (db *database) start(o Options) {
 	ctx, stop := context.WithCancel(context.Background())
-	db.stop = stop
+	db.ctx, db.stop = ctx, stop
 	go db.writer.run(nil)
 	db.background.Go(func() { db.compactLoop(ctx, o) })
 	db.background.Go(func() { db.feed.notifyLoop(ctx.Done()) })
@@ -189,7 +312,7 @@ func (db *database) view(ctx context.Context, f func(*reader) error) (err error)
 		return store.ErrClosed
 	}
 	defer func() {
-		err = explainCorruption(err)
+		err = db.damage.observe(err)
 		db.readers <- c
 	}()
 	if err := c.exec("BEGIN"); err != nil {
@@ -204,7 +327,7 @@ func (db *database) view(ctx context.Context, f func(*reader) error) (err error)
 	if err != nil {
 		return fmt.Errorf("begin view: %w", err)
 	}
-	r := &reader{conn: c, kinds: db.kinds, revision: revision}
+	r := &reader{conn: c, kinds: db.kinds, revision: revision, ctx: ctx}
 	defer func() { r.ended = true }()
 	return f(r)
 }
@@ -218,7 +341,9 @@ func (db *database) Update(ctx context.Context, f func(store.Tx) error) error {
 func (db *database) Close() error {
 	db.closeOnce.Do(func() {
 		close(db.writer.closing)
+		db.checker.mu.Lock() // No verification starts after this.
 		db.stop()
+		db.checker.mu.Unlock()
 		<-db.writer.stopped
 		db.background.Wait()
 		for range cap(db.readers) {
@@ -229,11 +354,8 @@ func (db *database) Close() error {
 	return db.closeErr
 }
 
-// release closes the connections, which checkpoints the write-ahead log, and releases the lock.
+// release closes the connections and releases the lock.
 func (db *database) release() error {
-	var errs []error
-	for i := len(db.conns) - 1; i >= 0; i-- {
-		errs = append(errs, db.conns[i].Close())
-	}
-	return errors.Join(append(errs, db.lock.Close())...)
+	_ = db.mark.Close() // may be nil
+	return errors.Join(db.disconnect(), db.lock.Close())
 }

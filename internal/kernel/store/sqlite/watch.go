@@ -1,6 +1,7 @@
 package sqlite
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -127,7 +128,7 @@ func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 		batch.Revision, batch.Events = r.revision, nil
 		seen := map[objectKey]bool{}
 		for _, q := range w.queries {
-			q.Offset, q.Limit, q.NewestFirst = 0, 0, false
+			q.Offset, q.Limit, q.MaxBytes, q.NewestFirst = 0, 0, 0, false
 			l, err := r.List(q)
 			if err != nil {
 				return err
@@ -241,9 +242,18 @@ func (r *reader) Changes(since int64, last int, qs ...store.Query) ([]store.Batc
 		}
 	}
 	var batches []store.Batch
+	size, maxBytes := 0, 0
+	for _, q := range qs {
+		maxBytes = max(maxBytes, q.MaxBytes)
+	}
 	err := r.eachCommit(max(since, r.revision-int64(last)), last, func(c *commit) bool {
 		if events := queries(qs).events(c.changes); len(events) > 0 {
 			batches = append(batches, store.Batch{Revision: c.revision, Events: events})
+			size += batches[len(batches)-1].Size()
+		}
+		for maxBytes > 0 && size > maxBytes && len(batches) > 1 {
+			size -= batches[0].Size()
+			batches = slices.Delete(batches, 0, 1)
 		}
 		return true
 	})
@@ -290,7 +300,7 @@ func (r *reader) eachCommit(after int64, limit int, f func(*commit) bool) error 
 		if err == nil && !f(c) {
 			return errStopScan
 		}
-		return err
+		return cmp.Or(err, r.canceled())
 	}, "SELECT revision, changes FROM log WHERE revision > ? ORDER BY revision"+limitSQL, after, max(limit, 0))
 	if err != nil && !errors.Is(err, errStopScan) {
 		return fmt.Errorf("read the log after %d: %w", after, err)

@@ -5,13 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"runtime/debug"
+	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"zombiezen.com/go/sqlite"
 
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -49,6 +51,13 @@ type writer struct {
 	stopped chan struct{}
 	// current is the request whose callback is running, if any.
 	current *request
+	// failure is the error of the last transaction, unless a later one has written.
+	failure atomic.Pointer[error]
+	// mark is the file at markPath.
+	mark *os.File
+	// checkFiles is called before each transaction, and afterCommit after each batch.
+	checkFiles  func() error
+	afterCommit func()
 }
 
 // submit queues f and waits for its result. Canceling ctx has no effect once f has started.
@@ -81,6 +90,7 @@ func (w *writer) run(batch []*request) {
 	}()
 	for {
 		w.commit(batch)
+		w.afterCommit()
 		if err := w.wal.truncateIfLarge(w.conn); err != nil {
 			w.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
 		}
@@ -136,7 +146,9 @@ func (w *writer) commit(batch []*request) {
 			return
 		}
 		if err != nil {
-			batch[0].err, n = writeError(err), 1
+			err = writeError(err)
+			w.failure.Store(&err)
+			batch[0].err, n = err, 1
 		}
 		w.feed.publish(commits)
 		for _, r := range batch[:n] {
@@ -153,7 +165,13 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 	if now := time.Now().UTC().Truncate(time.Microsecond); now.After(w.now) {
 		w.now = now
 	}
+	if err := w.checkFiles(); err != nil {
+		return nil, 0, err
+	}
+	recovered := false
 	err = w.conn.transact(func() error {
+		changed := w.changedRows()
+		defer func() { recovered = w.changedRows() > changed }()
 		for n < len(batch) && size < maxBatchBytes {
 			c, err := w.runRequest(batch[n], revision)
 			if err != nil {
@@ -169,8 +187,24 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 	if err != nil {
 		return nil, 0, err
 	}
+	if recovered && !slices.ContainsFunc(batch[:n], func(r *request) bool { return r.err != nil }) {
+		w.failure.Store(nil)
+	}
+	if revision != w.revision {
+		writeMark(w.mark, revision)
+	}
 	w.revision = revision
 	return commits, n, nil
+}
+
+// changedRows returns the number of rows that the connection has written, or 0 if there is no
+// failure to recover from. An empty transaction succeeds on any disk, so it proves nothing.
+func (w *writer) changedRows() int64 {
+	if w.failure.Load() == nil {
+		return 0
+	}
+	n, _ := w.conn.int64("SELECT total_changes()")
+	return n
 }
 
 // runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
@@ -189,7 +223,7 @@ func (w *writer) runRequest(r *request, revision int64) (*commit, error) {
 		next:   revision + 1,
 	}
 	defer func() { t.ended = true }()
-	r.err = w.call(r, t)
+	r.err = w.conn.damage.observe(w.call(r, t))
 	var c *commit
 	if r.err == nil || t.dbErr != nil {
 		var err error
@@ -203,32 +237,27 @@ func (w *writer) runRequest(r *request, revision int64) (*commit, error) {
 }
 
 // call runs the callback and converts a panic to an error.
-func (w *writer) call(r *request, t *tx) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			w.current = nil
-			err = fmt.Errorf("panic in a store update: %v\n%s", p, debug.Stack())
-		}
-	}()
+func (w *writer) call(r *request, t *tx) error {
 	w.current = r
-	err = r.f(t)
+	err := panics.Catch(func() error { return r.f(t) })
 	w.current = nil
+	if p := panics.From(err); p != nil {
+		w.logger.Error("store update panicked", "error", p, "stack", p.Stack)
+	}
 	return err
 }
 
 // writeError converts a database error to a store error.
 func writeError(err error) error {
-	if sqlite.ErrCode(err).ToPrimary() == sqlite.ResultFull || errors.Is(err, syscall.ENOSPC) {
+	if isFull(err) {
 		return fmt.Errorf("%w: %w", store.ErrFull, err)
 	}
-	return fmt.Errorf("write to the store: %w", explainCorruption(err))
+	return fmt.Errorf("write to the store: %w", err)
 }
 
-// explainCorruption adds a remedy to corruption errors and returns other errors unchanged.
-func explainCorruption(err error) error {
-	switch sqlite.ErrCode(err).ToPrimary() {
-	case sqlite.ResultCorrupt, sqlite.ResultNotADB:
-		return fmt.Errorf("database file is corrupt: stop the server and restore the data directory from a backup: %w", err)
-	}
-	return err
+// isFull reports whether err is due to a lack of space.
+func isFull(err error) bool {
+	code := sqlite.ErrCode(err)
+	return code.ToPrimary() == sqlite.ResultFull || code == sqlite.ResultIOErrSHMSize || code == sqlite.ResultIOErrSHMOpen ||
+		errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

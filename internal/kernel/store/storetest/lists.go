@@ -1,6 +1,8 @@
 package storetest
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -32,6 +34,37 @@ func testLists(t *testing.T, b Backend) {
 			f.create(tenant("b"))
 			f.change("tenant", "a", func(o *store.Object) { o.Labels = map[string]string{"x": "y"} })
 			expect(t, f.names(store.Query{Kind: "tenant", NewestFirst: true}), "b", "a")
+		},
+		"MaxBytesEndsPage": func(t *testing.T, f *fixture) {
+			size := 0
+			for _, name := range []string{"a", "b", "c", "d", "e"} {
+				size = f.create(machine(name, "slot", "3")).Size()
+			}
+			for _, text := range []string{"slot=3", "slot>2"} {
+				q := store.Query{Kind: "machine", Selector: selector(t, text), Offset: 1, MaxBytes: 3 * size}
+				if l := f.list(q); l.Total != 5 {
+					t.Errorf("%s: total %d", text, l.Total)
+				}
+				expect(t, f.names(q), "b", "c", "d")
+				q.MaxBytes = 1
+				expect(t, f.names(q), "b", "c")
+			}
+		},
+		"StopsWhenCanceled": func(t *testing.T, f *fixture) {
+			f.create(tenant("a"))
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			_ = f.View(ctx, func(r store.Reader) error {
+				cancel()
+				q := store.Query{Kind: "tenant"}
+				if _, err := r.List(q); !errors.Is(err, context.Canceled) {
+					t.Errorf("List returned %v", err)
+				}
+				if _, err := r.Changes(0, 10, q); !errors.Is(err, context.Canceled) {
+					t.Errorf("Changes returned %v", err)
+				}
+				return nil
+			})
 		},
 		"PrefixesAreBytes": func(t *testing.T, f *fixture) {
 			for _, name := range []string{"a%b", "a_b", "aXb", "a\x7f", "A/b", "é", "ée", "日本"} {

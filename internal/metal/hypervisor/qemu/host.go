@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"runtime"
 	"strconv"
@@ -17,6 +16,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // Host describes the capabilities of the installed QEMU.
@@ -78,7 +79,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	var h Host
 	for _, name := range names {
 		if path, err := exec.LookPath(name); err == nil {
-			if h.Binary, err = filepath.Abs(path); err != nil {
+			if h.Binary, err = fspath.Abs(path); err != nil {
 				return Host{}, err
 			}
 			break

@@ -75,9 +75,6 @@ type Hypervisor struct {
 	vmLocks locker.Locker
 }
 
-// maxSocketPath is the size of sockaddr_un.sun_path, including the terminating NUL.
-const maxSocketPath = 108
-
 // New returns a Hypervisor. VMs that are already running are adopted on first use.
 func New(c Config) (*Hypervisor, error) {
 	c.CommandTimeout = cmp.Or(c.CommandTimeout, 10*time.Second)
@@ -87,9 +84,6 @@ func New(c Config) (*Hypervisor, error) {
 	}
 	if !filepath.IsAbs(c.BaseDir) {
 		return nil, errors.New("base_dir: must be an absolute path")
-	}
-	if longest := filepath.Join(c.BaseDir, "run", "99999", serialSocket); len(longest) >= maxSocketPath {
-		return nil, fmt.Errorf("base_dir: %d characters too long for Unix socket paths; choose a shorter path", len(longest)-maxSocketPath+1)
 	}
 	for _, name := range []string{"vms", "run"} {
 		if err := os.MkdirAll(filepath.Join(c.BaseDir, name), 0o711); err != nil {

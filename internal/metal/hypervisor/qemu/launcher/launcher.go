@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // File descriptors inherited by QEMU. They are high enough not to collide with the Go runtime's.
@@ -101,6 +103,10 @@ func Main(arguments []string, stderr io.Writer) int {
 func launch(dir string) error {
 	// The network namespace is per thread, so setns and exec must run on the same one.
 	runtime.LockOSThread()
+	dir, err := fspath.Abs(dir)
+	if err != nil {
+		return err
+	}
 	claim, err := OpenClaim(dir)
 	if err != nil {
 		return err
@@ -216,7 +222,8 @@ func listen(path string, number int) error {
 		return err
 	}
 	defer unix.Close(fd)
-	if err := unix.Bind(fd, &unix.SockaddrUnix{Name: path}); err != nil {
+	bind := func(address string) (any, error) { return nil, unix.Bind(fd, &unix.SockaddrUnix{Name: address}) }
+	if _, err := fspath.Socket(path, bind); err != nil {
 		return err
 	}
 	if err := unix.Chmod(path, 0o600); err != nil {

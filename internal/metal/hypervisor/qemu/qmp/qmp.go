@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 var (
@@ -63,7 +65,7 @@ type message struct {
 // to the handshake and to each command. The events callback runs on the reader goroutine, so it
 // must not wait for a reply.
 func Dial(ctx context.Context, path string, pid int, timeout time.Duration, events func(name string)) (*Client, error) {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "unix", path)
+	conn, err := fspath.Dial(ctx, path)
 	if err != nil {
 		return nil, err
 	}

@@ -186,7 +186,7 @@ func send(conn net.Conn, m *godbus.Message, serial uint32) error {
 }
 
 var service = Service{
-	Name: "freehold-3-0a1b", Description: "Freehold virtual machine web-1", Command: []string{"/usr/bin/metald", "vm-exec", "/base/vms/web-1"},
+	Name: "freehold-3-0a1b", Description: "Freehold virtual machine web-1", Command: []string{"/usr/bin/metald", "vm-exec", "/$base/vms/web-1"},
 	Log: "/base/vms/web-1/qemu.log", Limits: cgroup.Limits{CPUMillicores: 1500, CPUWeight: 150, MemoryBytes: 1 << 30},
 }
 
@@ -207,7 +207,7 @@ func TestSystemdStart(t *testing.T) {
 	want := []string{
 		`/org/freedesktop/systemd1 StartTransientUnit [freehold-3-0a1b.service fail [` +
 			`[Description "Freehold virtual machine web-1"] [Type "exec"] ` +
-			`[ExecStart [["/usr/bin/metald", ["/usr/bin/metald", "vm-exec", "/base/vms/web-1"], false]]] [Slice "freehold.slice"] ` +
+			`[ExecStart [["/usr/bin/metald", ["/usr/bin/metald", "vm-exec", "/$$base/vms/web-1"], false]]] [Slice "freehold.slice"] ` +
 			`[Environment ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C"]] [StandardInput "null"] ` +
 			`[StandardOutputFileToAppend "/base/vms/web-1/qemu.log"] [StandardErrorFileToAppend "/base/vms/web-1/qemu.log"] ` +
 			`[KillMode "process"] [Restart "no"] [CollectMode "inactive-or-failed"] ` +

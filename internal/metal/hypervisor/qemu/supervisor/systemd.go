@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/coreos/go-systemd/v22/dbus"
 	godbus "github.com/godbus/dbus/v5"
@@ -60,11 +62,16 @@ func properties(v Service) []dbus.Property {
 	set := func(name string, value any) dbus.Property {
 		return dbus.Property{Name: name, Value: godbus.MakeVariant(value)}
 	}
+	// systemd expands variables in the arguments, but not in the path of the binary.
+	command := slices.Clone(v.Command)
+	for i := 1; i < len(command); i++ {
+		command[i] = strings.ReplaceAll(command[i], "$", "$$")
+	}
 	return []dbus.Property{
 		dbus.PropDescription(v.Description),
 		// With Type=exec, MainPID is set by the time the job completes.
 		dbus.PropType("exec"),
-		dbus.PropExecStart(v.Command, false),
+		dbus.PropExecStart(command, false),
 		dbus.PropSlice(Slice),
 		set("Environment", environment),
 		set("StandardInput", "null"),

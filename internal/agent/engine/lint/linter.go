@@ -1,0 +1,136 @@
+package lint
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
+)
+
+// Limits bound the cost of linting one config.
+type Limits struct {
+	// MemoryMiB is in addition to what the process uses when it starts. It includes the stack.
+	MemoryMiB, StackMiB int
+	// CPU is rounded down to whole seconds. Time is the elapsed time.
+	CPU, Time time.Duration
+}
+
+// Config configures a Linter.
+type Config struct {
+	// Command is the argv of a command that calls [Main]. The default is the [Subcommand] of the
+	// running binary, which works even after an upgrade has replaced or deleted its file.
+	Command []string
+	Limits  Limits
+	// Wait is how long a config may wait for a child process.
+	Wait time.Duration
+	// NoCommands rejects pipelines that run commands.
+	NoCommands bool
+	Logger     *slog.Logger
+}
+
+// Subcommand is the name of the hidden subcommand that calls [Main].
+const Subcommand = "lint-config"
+
+const (
+	// slots is the number of concurrent child processes.
+	slots = 2
+	// cacheSize is the number of valid configs that are not linted again.
+	cacheSize = 1024
+	// probeInterval is how often [Linter.Run] retries after a failure.
+	probeInterval = 2 * time.Second
+)
+
+// Linter lints configs in child processes. It is safe for concurrent use.
+type Linter struct {
+	config Config
+	queue  *ratelimit.Queue
+	valid  *lru.Cache[digest, struct{}]
+
+	mu sync.Mutex
+	// failure is the error of the latest child process.
+	failure error
+}
+
+type digest struct {
+	engine hubv1.Engine
+	sum    [sha256.Size]byte
+}
+
+// New returns a Linter.
+func New(c Config) *Linter {
+	if c.Command == nil {
+		c.Command = []string{"/proc/self/exe", Subcommand}
+	}
+	valid, _ := lru.New[digest, struct{}](cacheSize) // fails only for a size below 1
+	return &Linter{config: c, queue: ratelimit.NewQueue(slots, c.Wait), valid: valid}
+}
+
+// Lint returns up to 100 errors found in content. Exceeding a limit is such an error. Each caller
+// runs one child process at a time, so that none can starve the others.
+//
+// It returns [ratelimit.ErrBusy] if no slot became free within Config.Wait, and the cause of ctx if
+// that is done. Any other error means that the child failed for a reason other than the config.
+func (l *Linter) Lint(ctx context.Context, caller string, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
+	key := digest{engine, sha256.Sum256([]byte(content))}
+	if _, ok := l.valid.Get(key); ok {
+		return nil, nil
+	}
+	lints, err := l.lint(ctx, caller, engine, content)
+	if err == nil && len(lints) == 0 {
+		l.valid.Add(key, struct{}{})
+	}
+	return lints, err
+}
+
+func (l *Linter) lint(ctx context.Context, caller string, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
+	release, err := l.queue.Acquire(ctx, caller)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	lints, err := runChild(ctx, l.config.Command, job{Engine: engine, NoCommands: l.config.NoCommands, Limits: l.config.Limits}, content)
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
+	if err != nil {
+		err = fmt.Errorf("run the config linter: %w", err)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err != nil && l.failure == nil {
+		l.config.Logger.ErrorContext(ctx, "config linter failed", "error", err)
+	}
+	l.failure = err
+	return lints, err
+}
+
+// Health returns the error of the latest child process, unless the config caused it.
+func (l *Linter) Health() (string, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return "", l.failure
+}
+
+// Run keeps [Linter.Health] current without requests, until ctx is canceled. It starts a child
+// process once, and then repeatedly while that fails.
+func (l *Linter) Run(ctx context.Context) error {
+	tick := time.NewTicker(probeInterval)
+	defer tick.Stop()
+	for first := true; ; first = false {
+		if _, err := l.Health(); first || err != nil {
+			_, _ = l.lint(ctx, "", hubv1.EngineNode, "{}") // records its own failure
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		}
+	}
+}

@@ -1,0 +1,229 @@
+package events
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"regexp"
+	"sync"
+
+	"github.com/nats-io/nats-server/v2/server"
+	"github.com/nats-io/nats.go"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+const (
+	// userKey is the consumer metadata key that holds the name of its owner.
+	userKey          = "freehold.dev/user"
+	maxUserConsumers = 100
+	// maxAckPending and maxWaiting limit the state that the server keeps for a consumer.
+	maxAckPending = 1000
+	maxWaiting    = 512
+	// Push consumers need no requests, so their number and bits per second are limited instead.
+	maxUserPushConsumers = 8
+	maxPushRate          = 4 << 20
+)
+
+// apiRequest matches the permitted JetStream API requests. The groups are the request's name and,
+// if its subject has one, the consumer.
+var apiRequest = regexp.MustCompile(`^\$JS\.API\.(?:INFO|STREAM\.NAMES|` +
+	`(STREAM\.(?:INFO|MSG\.GET)|CONSUMER\.(?:NAMES|LIST|INFO|DELETE|CREATE|DURABLE\.CREATE))\.` + meta.EventStream + `(?:\.([^.]+)(?:\..+)?)?)$`)
+
+// consumerAPI makes JetStream API requests for clients, one at a time, and keeps them from using
+// each other's consumers. Consumers that earlier releases created have no owner until someone
+// updates them.
+type consumerAPI struct {
+	server *server.Server
+	// serial keeps owners from changing between the check of a request and its effect. It also
+	// guards conn, which is opened on demand.
+	serial sync.Mutex
+	conn   *nats.Conn
+
+	mu     sync.RWMutex
+	owners map[string]ownership // by consumer name; may include consumers that no longer exist
+}
+
+// ownership describes a consumer. user is empty if it has no owner.
+type ownership struct {
+	user string
+	push bool
+}
+
+// loadOwners reads the owners of the existing consumers.
+func (a *consumerAPI) loadOwners() (map[string]ownership, error) {
+	info, err := a.server.Jsz(&server.JSzOptions{Accounts: true, Streams: true, Consumer: true, Config: true})
+	if err != nil {
+		return nil, fmt.Errorf("list consumers: %w", err)
+	}
+	owners := map[string]ownership{}
+	for _, account := range info.AccountDetails {
+		for _, stream := range account.Streams {
+			for _, c := range stream.Consumer {
+				owners[c.Name] = ownership{c.Config.Metadata[userKey], c.Config.DeliverSubject != ""}
+			}
+		}
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.owners = owners
+	return owners, nil
+}
+
+func (a *consumerAPI) permits(caller Caller, consumer string) bool {
+	a.mu.RLock()
+	defer a.mu.RUnlock()
+	owner := a.owners[consumer].user
+	return owner == "" || owner == caller.Name || caller.Admin
+}
+
+// serve executes m, which matches apiRequest, and sends the response or the reason for refusing it.
+func (a *consumerAPI) serve(ctx context.Context, caller Caller, m request) (err error) {
+	if m.reply == "" {
+		return nil // as the server does
+	}
+	a.serial.Lock()
+	defer a.serial.Unlock()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if a.conn == nil || a.conn.IsClosed() {
+		if a.conn, err = connectInProcess(a.server); err != nil {
+			return err
+		}
+	}
+	response, err := a.execute(ctx, caller, m)
+	if err != nil {
+		response, _ = json.Marshal(server.ApiResponse{Error: &server.ApiError{Code: http.StatusForbidden, Description: err.Error()}})
+	}
+	return a.conn.Publish(m.reply, response)
+}
+
+func (a *consumerAPI) execute(ctx context.Context, caller Caller, m request) ([]byte, error) {
+	match := apiRequest.FindStringSubmatch(m.subject)
+	switch name, consumer := match[1], match[2]; name {
+	case "STREAM.INFO":
+		m.data = nil // the options add lists of unbounded length
+	case "CONSUMER.LIST":
+		return a.list(ctx, caller)
+	case "CONSUMER.INFO", "CONSUMER.DELETE":
+		if !a.permits(caller, consumer) {
+			return nil, errNotOwner(consumer)
+		}
+	case "CONSUMER.CREATE", "CONSUMER.DURABLE.CREATE":
+		return a.create(ctx, caller, consumer, m)
+	}
+	return a.request(ctx, m.subject, m.data)
+}
+
+func errNotOwner(consumer string) error {
+	return fmt.Errorf("consumer %q belongs to another user", consumer)
+}
+
+// request is not canceled with ctx, because the next request must see the effect of this one.
+func (a *consumerAPI) request(ctx context.Context, subject string, data []byte) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), ioTimeout)
+	defer cancel()
+	response, err := a.conn.RequestWithContext(ctx, subject, data)
+	if err != nil {
+		return nil, err
+	}
+	return response.Data, nil
+}
+
+// list returns only the caller's own consumers, because their settings include inboxes.
+func (a *consumerAPI) list(ctx context.Context, caller Caller) ([]byte, error) {
+	owners, err := a.loadOwners()
+	if err != nil {
+		return nil, err
+	}
+	consumers := []json.RawMessage{}
+	for name, owner := range owners {
+		if owner.user != caller.Name {
+			continue
+		}
+		info, err := a.request(ctx, fmt.Sprintf(server.JSApiConsumerInfoT, meta.EventStream, name), nil)
+		if err != nil {
+			return nil, err
+		}
+		consumers = append(consumers, info)
+	}
+	return json.Marshal(map[string]any{
+		"type": server.JSApiConsumerListResponseType, "total": len(consumers), "offset": 0, "limit": maxUserConsumers, "consumers": consumers,
+	})
+}
+
+// create creates or updates a consumer, and records its owner.
+func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m request) ([]byte, error) {
+	var req server.CreateConsumerRequest
+	if err := json.Unmarshal(m.data, &req); err != nil {
+		return nil, fmt.Errorf("invalid consumer: %w", err)
+	}
+	config := &req.Config
+	if err := checkConsumer(config); err != nil {
+		return nil, err
+	}
+	owners, err := a.loadOwners()
+	if err != nil {
+		return nil, err
+	}
+	owner, owned, pushing := caller.Name, 0, 0
+	for other, o := range owners {
+		switch named := other == name || other == config.Name || other == config.Durable; {
+		case !named && o.user == caller.Name:
+			if owned++; o.push {
+				pushing++
+			}
+		case !named:
+		case !a.permits(caller, other):
+			return nil, errNotOwner(other)
+		case o.user == "":
+			req.Action = server.ActionCreateOrUpdate // adding the owner is an update
+		default:
+			owner = o.user
+		}
+	}
+	if owner == caller.Name && owned >= maxUserConsumers {
+		return nil, fmt.Errorf("user %q has reached the limit of %d consumers; delete some", caller.Name, maxUserConsumers)
+	}
+	if config.DeliverSubject != "" {
+		if pushing >= maxUserPushConsumers {
+			return nil, fmt.Errorf("user %q has reached the limit of %d push consumers; use pull consumers", caller.Name, maxUserPushConsumers)
+		}
+		config.RateLimit = min(cmp.Or(config.RateLimit, maxPushRate), maxPushRate)
+	}
+	if config.Metadata == nil {
+		config.Metadata = map[string]string{}
+	}
+	config.Metadata[userKey] = owner
+	// Some libraries ask for far more by default, so this is not an error.
+	if config.AckPolicy != server.AckNone && (config.MaxAckPending < 0 || config.MaxAckPending > maxAckPending) {
+		config.MaxAckPending = maxAckPending
+	}
+	data, err := json.Marshal(req)
+	if err != nil {
+		return nil, err
+	}
+	response, err := a.request(ctx, m.subject, data)
+	if _, loadErr := a.loadOwners(); err == nil {
+		err = loadErr
+	}
+	return response, err
+}
+
+func checkConsumer(c *server.ConsumerConfig) error {
+	switch {
+	case c.DeliverSubject != "" && !inbox.MatchString(c.DeliverSubject):
+		return fmt.Errorf("deliver_subject %q must be an inbox, such as _INBOX.<random>", c.DeliverSubject)
+	case c.Direct || c.Sourcing:
+		return fmt.Errorf("consumers that feed other streams are not allowed on %q", meta.EventStream)
+	case c.PauseUntil != nil:
+		return errors.New("pause_until is not supported") // pull requests would pile up
+	case c.MaxWaiting > maxWaiting:
+		return fmt.Errorf("max_waiting must be at most %d", maxWaiting)
+	}
+	return nil
+}

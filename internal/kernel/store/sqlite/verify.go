@@ -1,0 +1,77 @@
+package sqlite
+
+import (
+	"context"
+	"fmt"
+	"strings"
+)
+
+// Verify reads the whole store at path, which another process may have open. It returns
+// [store.ErrCorrupt] if it finds damage. intact is like [Options.Intact].
+func Verify(ctx context.Context, path string, intact func(name string, data []byte) bool) error {
+	return withReadOnly(ctx, path, "verify", func(c *conn) error {
+		c.strict = true
+		return verify(c, intact)
+	})
+}
+
+// verify checks the structure of the file and decodes every row, because SQLite does not check the
+// contents of values.
+func verify(c *conn, intact func(name string, data []byte) bool) error {
+	err := c.queryOnce(func(r row) error {
+		if text := r.ColumnText(0); text != "ok" {
+			return corruptf("%s", strings.Join(strings.Fields(strings.TrimPrefix(text, "*** in database main ***")), " "))
+		}
+		return nil
+	}, "PRAGMA integrity_check(1)")
+	if err != nil {
+		return err
+	}
+	value := func(r row) bool {
+		return intact == nil || intact(r.ColumnText(1), columnBytes(r, 2))
+	}
+	// Each query names every column, which checks the schema too.
+	for _, table := range []struct {
+		name, columns string
+		valid         func(row) bool
+	}{
+		{"objects", "id, kind, name, data", validObject},
+		{"log", "revision, time, changes", validChanges},
+		{"blobs", "rowid, name, data, size, created", value},
+		{"entries", "id, list, data, key, time", value},
+		{"terms", "kind, field, value, name, id", nil},
+		{"claims", "field, value, owner", nil},
+		{"kinds", "kind, version, indexes", nil},
+		{"facts", "name, value", nil},
+	} {
+		sql := fmt.Sprintf("SELECT %s FROM %s", table.columns, table.name)
+		if table.valid == nil {
+			sql += " LIMIT 0"
+		}
+		err := c.queryOnce(func(r row) error {
+			if !table.valid(r) {
+				return corruptf("row %d of table %s cannot be decoded", r.ColumnInt64(0), table.name)
+			}
+			return nil
+		}, sql)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func validObject(r row) bool {
+	rec, err := decodeRecord(columnBytes(r, 3))
+	return err == nil && rec.object.Kind == r.ColumnText(1) && rec.object.Name == r.ColumnText(2) && checkJSON(rec.object) == nil
+}
+
+func validChanges(r row) bool {
+	changes, err := decodeChanges(columnBytes(r, 2))
+	for _, c := range changes {
+		if checkJSON(c.object) != nil {
+			return false
+		}
+	}
+	return err == nil
+}

@@ -1,0 +1,117 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+)
+
+// restoreRemedy explains how to recover from a damaged data directory. It is public through
+// /readyz, so it names no path.
+const restoreRemedy = `restore a backup: stop the server, run "freehold restore FILE --data NEW_DIR", and start it with --data NEW_DIR`
+
+// explainDamage adds the remedies to an error that is due to a damaged data directory.
+func explainDamage(err error) error {
+	if !errors.Is(err, store.ErrCorrupt) && !errors.Is(err, secrets.ErrMismatch) {
+		return err
+	}
+	if !strings.Contains(err.Error(), restoreRemedy) {
+		err = fmt.Errorf("%w; %s", err, restoreRemedy)
+	}
+	return fmt.Errorf("%w; or, to start a new installation, set --data to an empty directory", err)
+}
+
+// used reports whether the directory has files that a server creates only after its database.
+func (d DataDir) used() bool {
+	for _, path := range []string{d.rootKey(), d.runs()} {
+		if _, err := os.Lstat(path); err == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// openStore opens the database. It creates one only in a directory that has never had one.
+func (d DataDir) openStore(ctx context.Context, kinds []store.Kind, logger *slog.Logger) (store.Store, error) {
+	return sqlite.Open(ctx, d.database(), sqlite.Options{
+		Kinds: kinds, Logger: logger, MustExist: d.used(), Intact: intact, Remedy: restoreRemedy,
+	})
+}
+
+// intact implements [sqlite.Options.Intact] for the values that can span several pages.
+func intact(name string, data []byte) bool {
+	if digest, ok := strings.CutPrefix(name, hub.ConfigBlob("")); ok {
+		return hubv1.Digest(string(data)) == digest
+	}
+	isJSON := name == "audit" || name == "idempotency" || apply.HoldsJSON(name)
+	return !isJSON || json.Valid(data)
+}
+
+// verifyDatabase returns an error unless the database at path is intact, has been set up by a
+// server and belongs to the root secret at keyPath.
+func verifyDatabase(ctx context.Context, path, keyPath string) error {
+	if err := sqlite.Verify(ctx, path, intact); err != nil {
+		return err
+	}
+	return sqlite.Inspect(ctx, path, kinds(), func(r store.Reader) error {
+		_, users, err := identity.Users.List(r, store.Query{Limit: 1})
+		if err != nil {
+			return err
+		}
+		if users == 0 {
+			return fmt.Errorf("%w: it has no users", store.ErrCorrupt)
+		}
+		return secrets.Check(r, keyPath)
+	})
+}
+
+// requireDatabase returns an error if the directory has no database.
+func (d DataDir) requireDatabase() error {
+	_, err := os.Stat(d.database())
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, os.ErrNotExist) && d.used():
+		return explainDamage(fmt.Errorf("%w: %s is missing", store.ErrCorrupt, d.database()))
+	}
+	return fmt.Errorf("no server database in %s; check --data: %w", d, err)
+}
+
+// writeRetry is the interval at which a write that did not fit on the disk at startup is repeated.
+const writeRetry = 2 * time.Second
+
+// writeEventually performs a startup write that reads do not depend on. On a full disk, a worker
+// repeats it until it succeeds. The store's health check reports both that and corruption.
+func (s *Server) writeEventually(ctx context.Context, write func(context.Context) error) error {
+	err := write(ctx)
+	if errors.Is(err, store.ErrFull) {
+		s.workers = append(s.workers, func(ctx context.Context) error {
+			for {
+				select {
+				case <-ctx.Done():
+					return nil
+				case <-time.After(writeRetry):
+				}
+				if write(ctx) == nil {
+					return nil
+				}
+			}
+		})
+	} else if !errors.Is(err, store.ErrCorrupt) {
+		return err
+	}
+	return nil
+}

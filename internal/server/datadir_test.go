@@ -1,0 +1,142 @@
+package server_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/internal/backup"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/server"
+	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+const remedy = "freehold restore FILE --data NEW_DIR"
+
+func check(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// stoppedServer returns a data directory and a backup of it.
+func stoppedServer(t *testing.T) (dir server.DataDir, file string) {
+	t.Helper()
+	dir, file = server.DataDir(t.TempDir()), filepath.Join(t.TempDir(), "good.backup")
+	s := startOn(t, dir)
+	populate(t, s.Admin)
+	s.Stop()
+	_, err := server.Backup(t.Context(), dir, file, "", "test")
+	check(t, err)
+	return dir, file
+}
+
+// wantNoBackup requires that a backup of dir fails and leaves file unchanged.
+func wantNoBackup(t *testing.T, dir server.DataDir, file string) {
+	t.Helper()
+	before, err := os.ReadFile(file)
+	check(t, err)
+	if _, err := server.Backup(t.Context(), dir, file, "", "test"); err == nil || !strings.Contains(err.Error(), remedy) {
+		t.Errorf("Backup: %v", err)
+	}
+	if after, err := os.ReadFile(file); err != nil || !bytes.Equal(before, after) {
+		t.Errorf("the good backup was overwritten: %v", err)
+	}
+}
+
+func TestDamagedDirectoryIsRefused(t *testing.T) {
+	good, file := stoppedServer(t)
+	for name, damage := range map[string]func(db, key string) error{
+		"database deleted":         func(db, _ string) error { return os.Remove(db) },
+		"database and key deleted": func(db, key string) error { return errors.Join(os.Remove(db), os.Remove(key)) },
+		"database emptied":         func(db, _ string) error { return os.Truncate(db, 0) },
+		"database truncated":       func(db, _ string) error { return os.Truncate(db, 20_000) },
+		"database overwritten":     func(db, _ string) error { return os.WriteFile(db, make([]byte, 8192), 0o600) },
+		"database replaced by a new one": func(db, _ string) error {
+			other := filepath.Join(t.TempDir(), "other.db")
+			s, err := sqlite.Open(t.Context(), other, sqlite.Options{})
+			check(t, err)
+			return errors.Join(s.Close(), os.Rename(other, db))
+		},
+		"key deleted":  func(_, key string) error { return os.Remove(key) },
+		"key replaced": func(_, key string) error { return os.WriteFile(key, bytes.Repeat([]byte("ab"), 32), 0o600) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			config := servertest.Config(t)
+			dir := config.Data
+			check(t, os.CopyFS(string(dir), os.DirFS(string(good))))
+			// Earlier releases did not write the revision file, so detection must not depend on it.
+			check(t, os.Remove(dir.Join("freehold.db.revision")), damage(dir.Join("freehold.db"), dir.Join("root.key")))
+			for range 2 {
+				err := server.Run(t.Context(), config, func(context.Context, *server.Server) error { return errors.New("it started") })
+				if !strings.Contains(err.Error(), remedy) {
+					t.Errorf("Run: %v", err)
+				}
+				wantNoBackup(t, dir, file)
+				if _, err := server.ResetPassword(t.Context(), dir, "admin"); err == nil || !strings.Contains(err.Error(), remedy) {
+					t.Errorf("ResetPassword: %v", err)
+				}
+			}
+		})
+	}
+}
+
+func TestCorruptionIsReported(t *testing.T) {
+	dir, file := stoppedServer(t)
+	// Zero the page that holds the claim of a config version, which nothing reads.
+	db := dir.Join("freehold.db")
+	content, err := os.ReadFile(db)
+	check(t, err)
+	for at := 0; at < len(content); at += 4096 {
+		if page := content[at : at+4096]; bytes.Contains(page, []byte("benthos/sha256:")) {
+			clear(page)
+		}
+	}
+	check(t, os.WriteFile(db, content, 0o600))
+
+	s := startOn(t, dir)
+	get := func(path string) (int, string) {
+		req, err := http.NewRequest(http.MethodGet, s.URL+path, nil)
+		check(t, err)
+		req.Header.Set("Authorization", "Bearer "+s.Token)
+		res, err := s.HTTPClient.Do(req)
+		check(t, err)
+		defer res.Body.Close()
+		body, err := io.ReadAll(res.Body)
+		check(t, err)
+		return res.StatusCode, string(body)
+	}
+	wait.Until(t, "the server is not ready", func() (string, bool) {
+		code, body := get("/readyz")
+		return body, code == http.StatusServiceUnavailable && strings.Contains(body, remedy) && !strings.Contains(body, string(dir))
+	})
+	if _, body := get("/api/v1/status"); !strings.Contains(body, `"degraded"`) || !strings.Contains(body, remedy) {
+		t.Errorf("status: %s", body)
+	}
+	if _, body := get("/metrics"); !strings.Contains(body, `freehold_component_healthy{component="store"} 0`) {
+		t.Error("the metrics do not show it")
+	}
+	wantNoBackup(t, dir, file)
+	s.Stop()
+
+	// An earlier release would have backed up this database.
+	bad, m := filepath.Join(t.TempDir(), "bad.backup"), &backup.Manifest{}
+	check(t, m.Add("freehold.db", db), m.Add("root.key", dir.Join("root.key")), m.Write(bad, ""))
+	restored := server.DataDir(t.TempDir())
+	if _, err := server.Restore(t.Context(), restored, bad, ""); err == nil || !strings.Contains(err.Error(), "try an earlier one") {
+		t.Errorf("Restore: %v", err)
+	}
+	_, err = server.Restore(t.Context(), restored, file, "")
+	check(t, err)
+	if status, err := startOn(t, restored).Admin.Status(t.Context()); err != nil || status.Status != "ok" {
+		t.Errorf("restored server: %+v, %v", status, err)
+	}
+}

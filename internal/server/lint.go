@@ -1,0 +1,42 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/lint"
+	hubapi "freehold.dev/freehold/internal/hub/api"
+	"freehold.dev/freehold/internal/hub/problem"
+	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
+)
+
+func (s *Server) buildLinter() hubapi.Linter {
+	if s.config.Hooks.Linter != nil {
+		return s.config.Hooks.Linter
+	}
+	// Wait and Time together stay below the 30 seconds after which clients time out.
+	l := lint.New(lint.Config{
+		Limits: lint.Limits{MemoryMiB: 48, StackMiB: 8, CPU: 10 * time.Second, Time: 15 * time.Second},
+		Wait:   12 * time.Second, Logger: s.Logger,
+	})
+	s.addHealthCheck("linter", l.Health)
+	s.workers = append(s.workers, l.Run)
+	return userLinter{l}
+}
+
+// userLinter lints on behalf of a request's user and converts failures to API errors.
+type userLinter struct{ linter *lint.Linter }
+
+func (u userLinter) Lint(ctx context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
+	lints, err := u.linter.Lint(ctx, identity.FromContext(ctx).User, engine, content)
+	if err == nil || ctx.Err() != nil || errors.Is(err, ratelimit.ErrBusy) {
+		return lints, err
+	}
+	p := problem.New(http.StatusServiceUnavailable, hubv1.CodeLinterUnavailable, err.Error(), nil)
+	p.Header = http.Header{"Retry-After": {"2"}}
+	return nil, p
+}
