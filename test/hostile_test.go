@@ -125,7 +125,7 @@ func anonymousAttacks(t *testing.T, p *server) []attack {
 	const stalled = " HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{"
 	return []attack{
 		{"silent connection", 300, p.stallHTTP1("")},
-		{"endless headers", 100, p.stallHTTP1("GET /healthz HTTP/1.1\r\n" + repeat(2000, "h%d:1\r\n"))},
+		{"endless headers", 100, p.stallHTTP1("GET /healthz HTTP/1.1\r\n" + repeat(1200, "h%d:1\r\n"))},
 		{"stalled login", 100, p.stallHTTP1("POST /api/v1/auth/login" + stalled)},
 		{"stalled body of a GET", 20, p.stallHTTP1("GET /healthz" + stalled)},
 		{"stalled body without a credential", 20, p.stallHTTP1("POST /api/v1/tenants" + stalled)},
@@ -155,7 +155,7 @@ func viewerAttacks(p *server) []attack {
 		}},
 		{"large lists", 30, p.expect("GET", "/api/v1/tenants?limit=500", "", 200)},
 		{"large histories", 10, p.expect("GET", "/api/v1/tenants/events", "", 200)},
-		{"long selectors", 10, p.expect("GET", "/api/v1/tenants?labelSelector="+url.QueryEscape(repeat(1000, "!k%d,")+"x"), "", 200)},
+		{"long selectors", 10, p.expect("GET", "/api/v1/tenants?labelSelector="+url.QueryEscape(repeat(600, "!k%d,")+"x"), "", 200)},
 		{"unread lists", 1, p.stallHTTP2("GET", "/api/v1/tenants", p.token)},
 		{"unread watches", 3, p.stallHTTP2("GET", "/api/v1/tenants/events?watch=true", p.token)},
 		{"stalled uploads", 20, p.stallHTTP1("POST /api/v1/config-versions/validate HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + p.token +

@@ -69,7 +69,7 @@ Stop the original server first: otherwise both would manage the same machines.`,
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s.\nStart the server: freehold server --data %s\n",
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s. Keep the server's other settings as they were.\nStart the server: freehold server --data %s\n",
 				dir, manifest.CreatedAt.Local().Format(time.DateTime), fspath.Quote(string(dir)))
 			return err
 		},

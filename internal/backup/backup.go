@@ -169,7 +169,7 @@ func Extract(path, passphrase, dir string) (*Manifest, error) {
 
 func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 	if passphrase == "" {
-		return nil, fmt.Errorf("%w: a passphrase is required", ErrPassphrase)
+		return nil, fmt.Errorf("%w: a passphrase is required; use --passphrase-file", ErrPassphrase)
 	}
 	identity, err := age.NewScryptIdentity(passphrase)
 	if err != nil {

@@ -142,12 +142,16 @@ This ends the user's other sessions. API tokens remain valid.`,
 	password.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from standard input")
 	setNamed := password.RunE
 	password.RunE = func(cmd *cobra.Command, args []string) error {
-		if len(args) > 0 {
-			return setNamed(cmd, args)
+		if len(args) == 0 {
+			return a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
+				return a.changePassword(ctx, c, fromStdin)
+			})(cmd, args)
 		}
-		return a.WithClient(func(ctx context.Context, c *client.Client, _ []string) error {
-			return a.changePassword(ctx, c, fromStdin)
-		})(cmd, args)
+		err := setNamed(cmd, args)
+		if client.IsForbidden(err) {
+			a.Notef("To change your own password, omit the name.\n")
+		}
+		return err
 	}
 
 	return withSubcommands(&cobra.Command{Use: "set", Short: "Set a user's role or password"}, role, password)

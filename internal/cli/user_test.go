@@ -68,7 +68,7 @@ func TestSelfService(t *testing.T) {
 	}
 	has(t, s.ok("describe", "token", "nightly"), "nightly")
 	has(t, s.fails("create", "token", "stolen", "--user", "admin"), `requires "admin"`)
-	has(t, s.fails("delete", "token", "admin/other"), `requires "admin"`)
+	has(t, s.fails("delete", "token", "admin/other"), "an admin can change it")
 	want(t, s.ok("delete", "token", "nightly"), "token/ada/nightly deleted")
 	s.fails("whoami", "--token", token)
 }

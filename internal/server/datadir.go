@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -34,14 +35,27 @@ func explainDamage(err error) error {
 	return fmt.Errorf("%w; or, to start a new installation, set --data to an empty directory", err)
 }
 
-// used reports whether the directory has files that a server creates only after its database.
+// used reports whether the directory has files that a server creates only after its database. An
+// operator may have prepared links and mount points for them.
 func (d DataDir) used() bool {
-	for _, path := range []string{d.rootKey(), d.runs()} {
-		if _, err := os.Lstat(path); err == nil {
-			return true
-		}
+	if _, err := os.Stat(d.rootKey()); err == nil {
+		return true
 	}
-	return false
+	entries, _ := os.ReadDir(d.runs())
+	return slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" })
+}
+
+// checkRootKey returns an error if the next start would not find the root secret that is in use.
+func (s *Server) checkRootKey(ctx context.Context) (string, error) {
+	err := s.Store.View(ctx, func(r store.Reader) error { return secrets.Check(r, s.config.Data.rootKey()) })
+	if _, unreadable := errors.AsType[*os.PathError](err); unreadable || errors.Is(err, secrets.ErrMismatch) {
+		return "", fmt.Errorf("%w; the server cannot start again without it: before you restart, put the file back, "+
+			`from a copy or from the directory that "freehold restore FILE --data NEW_DIR" creates`, err)
+	}
+	if err != nil {
+		return "not checked: the database cannot be read", nil //nolint:nilerr // the store's check reports it
+	}
+	return "", nil
 }
 
 // openStore opens the database. It creates one only in a directory that has never had one.

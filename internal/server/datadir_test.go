@@ -140,3 +140,35 @@ func TestCorruptionIsReported(t *testing.T) {
 		t.Errorf("restored server: %+v, %v", status, err)
 	}
 }
+
+func TestLostRootKeyIsReported(t *testing.T) {
+	dir := server.DataDir(t.TempDir())
+	s, key := startOn(t, dir), dir.Join("root.key")
+	check(t, os.Rename(key, key+".copy"))
+	wait.Until(t, "the status shows it", func() (any, bool) {
+		status, err := s.Admin.Status(t.Context())
+		check(t, err)
+		for _, c := range status.Components {
+			if c.Name == "root-key" {
+				return c, status.Status == "degraded" && strings.Contains(c.Message, "before you restart")
+			}
+		}
+		return status, false
+	})
+	check(t, os.Rename(key+".copy", key))
+	wait.Until(t, "the server recovers", func() (any, bool) {
+		status, err := s.Admin.Status(t.Context())
+		return status, err == nil && status.Status == "ok"
+	})
+}
+
+func TestFirstStartInPreparedDirectory(t *testing.T) {
+	dir, runs, key := server.DataDir(t.TempDir()), t.TempDir(), filepath.Join(t.TempDir(), "key")
+	check(t, os.Mkdir(filepath.Join(runs, "lost+found"), 0o700), os.Symlink(runs, dir.Join("tofu")), os.Symlink(key, dir.Join("root.key")))
+	for range 2 {
+		startOn(t, dir).Stop()
+		if _, err := os.Stat(key); err != nil {
+			t.Errorf("the key is not at the link's target: %v", err)
+		}
+	}
+}

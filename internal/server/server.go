@@ -149,6 +149,7 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 	if s.rootKey, err = secrets.Open(ctx, s.Store, s.config.Data.rootKey()); err != nil {
 		return err
 	}
+	s.health.Add(system.Checker{Name: "root-key", Check: s.checkRootKey})
 	s.Identity, err = identity.New(identity.Config{
 		Store: audited(s.Store), Logger: s.Logger, BcryptCost: s.config.Hooks.BcryptCost,
 		SigningKey: s.rootKey.Key("freehold identity signing key"),

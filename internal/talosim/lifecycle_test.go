@@ -3,6 +3,8 @@ package talosim_test
 import (
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/cosi-project/runtime/pkg/safe"
@@ -166,5 +168,18 @@ func TestProxy(t *testing.T) {
 	w := te.dial(t, machines[1].Address())
 	if _, err := w.Version(client.WithNodes(timeoutCtx(t), machines[0].Address().String())); client.StatusCode(err) != codes.PermissionDenied {
 		t.Errorf("proxying by a worker: %v, want PermissionDenied", err)
+	}
+}
+
+func TestLoadingDoesNotWrite(t *testing.T) {
+	dir := t.TempDir()
+	const record = `{"address": "127.0.0.2", "talosVersion": "v1.9.0", "off": true}`
+	file := filepath.Join(dir, "machines", "127.0.0.2.json")
+	if err := errors.Join(os.Mkdir(filepath.Dir(file), 0o700), os.WriteFile(file, []byte(record), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	machines := newSim(t, dir).Machines()
+	if after, err := os.ReadFile(file); err != nil || len(machines) != 1 || string(after) != record {
+		t.Errorf("%d machines; record %s, %v", len(machines), after, err)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"sync"
+	"syscall"
 
 	"github.com/google/uuid"
 	"github.com/siderolabs/crypto/x509"
@@ -48,7 +49,7 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 	}
 	for _, port := range []uint16{TalosPort, KubernetesPort} {
 		if !portFree(r.Address, port) {
-			return nil, fmt.Errorf("%s:%d is in use; choose another address for the simulated machine", r.Address, port)
+			return nil, fmt.Errorf("%s:%d: %w; choose another address for the simulated machine", r.Address, port, syscall.EADDRINUSE)
 		}
 	}
 	m.ctx, m.cancel = context.WithCancel(s.ctx)

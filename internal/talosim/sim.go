@@ -96,7 +96,7 @@ func New(opts Options) (*Sim, error) {
 		s.clusters[c.ID] = newCluster(s, c)
 	}
 	for _, r := range records {
-		if _, err := s.start(r); err != nil {
+		if _, err := s.start(r, false); err != nil {
 			s.Close()
 			return nil, err
 		}
@@ -111,10 +111,11 @@ func (s *Sim) Add(spec MachineSpec) (*Machine, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.start(r)
+	return s.start(r, true)
 }
 
-func (s *Sim) start(r *record) (*Machine, error) {
+// start runs a machine. It saves only a new record, so that machines can be loaded from a full disk.
+func (s *Sim) start(r *record, isNew bool) (*Machine, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -127,8 +128,10 @@ func (s *Sim) start(r *record) (*Machine, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := m.save(); err != nil {
-		return nil, err
+	if isNew {
+		if err := m.save(); err != nil {
+			return nil, err
+		}
 	}
 	s.machines[r.Address] = m
 	s.wg.Go(m.run)

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"sigs.k8s.io/yaml"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/ui"
@@ -111,7 +112,7 @@ func hide(v any, keys []string) {
 	switch v := v.(type) {
 	case map[string]any:
 		for key, value := range v {
-			if text, ok := value.(string); ok && slices.Contains(keys, key) {
+			if text, ok := value.(string); ok && text != cloudv1.Redacted && slices.Contains(keys, key) {
 				v[key] = fmt.Sprintf("<%d bytes>", len(text))
 			}
 			hide(value, keys)

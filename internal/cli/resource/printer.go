@@ -11,6 +11,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/labels"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/ui"
@@ -167,6 +168,9 @@ func formatCell(c meta.Column, text string, now time.Time) string {
 	case meta.FormatBool:
 		return ui.Bool(strings.EqualFold(text, "true"))
 	case meta.FormatLength:
+		if text == cloudv1.Redacted {
+			return text
+		}
 		return strconv.Itoa(len(text))
 	case meta.FormatSum:
 		var sum int64

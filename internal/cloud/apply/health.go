@@ -68,6 +68,9 @@ func (s *Service) start(ctx context.Context, dir tofu.Dir, req tofu.Request) err
 	if err := s.checkBinaries(); err != nil {
 		return err
 	}
+	if err := s.repairTemplate(ctx); err != nil {
+		return err
+	}
 	return dir.Start(ctx, s.Supervisor, req)
 }
 

@@ -91,3 +91,16 @@ func TestFailedApplyIsHealthy(t *testing.T) {
 		t.Errorf("apply: %+v; Health: %v", last, err)
 	}
 }
+
+func TestDeletedTemplateIsPreparedAgain(t *testing.T) {
+	d := newFixture(t)
+	for i, path := range []string{d.template, d.Service.Dir} {
+		if err := os.RemoveAll(path); err != nil {
+			t.Fatal(err)
+		}
+		last := d.apply(d.things(map[string]tofutest.Thing{"a": {}}))
+		if _, err := d.Health(); err != nil || last.Result != string(tofu.Succeeded) {
+			t.Errorf("apply %d: %+v; Health: %v", i, last, err)
+		}
+	}
+}

@@ -37,7 +37,7 @@ func Leftovers(dir string) (map[string][]tofu.Leftover, error) {
 }
 
 func isTenantDir(e os.DirEntry) bool {
-	return e.IsDir() && !strings.HasPrefix(e.Name(), "template-") && e.Name() != plansDir
+	return e.IsDir() && !strings.HasPrefix(e.Name(), "template-") && e.Name() != plansDir && e.Name() != "lost+found"
 }
 
 // HasRecords reports whether the store has any apply data for the tenant.

@@ -119,6 +119,9 @@ func (s *Service) pull(ctx context.Context, grant readGrant) (*projection, error
 	if err != nil || passphrase == "" {
 		return nil, err
 	}
+	if err := s.repairTemplate(ctx); err != nil {
+		return nil, err
+	}
 	password, revoke := s.grantRead(grant)
 	defer revoke()
 	raw, err := tofu.Pull(ctx, s.Tofu, s.template, s.url+"/api/v1/tenants/"+rec.Tenant+"/state", "reader", password, passphrase)

@@ -32,6 +32,8 @@ type Service struct {
 	server   *http.Server
 
 	tofuCheck, supervisorCheck *binaryCheck
+	// preparing is locked while the template is checked or written.
+	preparing sync.Mutex
 
 	// wg tracks the goroutines that Close waits for.
 	wg     sync.WaitGroup
@@ -99,16 +101,41 @@ func (s *Service) setUp(ctx context.Context) (err error) {
 		defer s.mu.Unlock()
 		s.setUpErr = err
 	}()
+	s.preparing.Lock()
+	err = s.prepare(ctx)
+	s.preparing.Unlock()
+	if err != nil {
+		return err
+	}
+	return s.adopt(ctx)
+}
+
+// prepare writes the files that all runs share. The caller holds s.preparing.
+func (s *Service) prepare(ctx context.Context) error {
 	if err := os.MkdirAll(s.Dir, 0o700); err != nil {
 		return err
 	}
 	if _, err := tofu.Prepare(ctx, s.Dir, s.Tofu, s.Mirror); err != nil {
 		return err
 	}
-	if err := tofu.PublishBackend(s.Dir, s.url); err != nil {
-		return err
+	return tofu.PublishBackend(s.Dir, s.url)
+}
+
+const repairTimeout = time.Minute
+
+// repairTemplate prepares the template again if it has been deleted.
+func (s *Service) repairTemplate(ctx context.Context) error {
+	s.preparing.Lock()
+	defer s.preparing.Unlock()
+	if tofu.Prepared(s.template) {
+		return nil
 	}
-	return s.adopt(ctx)
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	defer cancel()
+	if err := s.prepare(ctx); err != nil {
+		return fmt.Errorf("prepare for OpenTofu runs: %w", err)
+	}
+	return nil
 }
 
 const setUpRetry = 2 * time.Second

@@ -58,7 +58,7 @@ func CheckConfig(in ConfigInput) error {
 	if err != nil {
 		return err
 	}
-	return validate(cfg, metalMode{})
+	return validate(cfg, metalMode{}, maxPatchSize)
 }
 
 // Generate returns a machine configuration as YAML, including secrets. The output is deterministic.
@@ -68,7 +68,7 @@ func Generate(in ConfigInput, s *Secrets) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := validate(cfg, cloudMode{}); err != nil {
+	if err := validate(cfg, cloudMode{}, MaxConfigSize); err != nil {
 		return nil, err
 	}
 	comments := encoder.CommentsDisabled
@@ -200,8 +200,11 @@ func installImage(talosVersion string) string {
 	return "ghcr.io/siderolabs/installer:" + tag
 }
 
-func validate(cfg config.Provider, mode validation.RuntimeMode) (err error) {
+func validate(cfg config.Provider, mode validation.RuntimeMode, limit int) (err error) {
 	defer recoverPanic(&err)
+	if err := checkQuoting(cfg, limit); err != nil {
+		return redactError(cfg, err)
+	}
 	if _, err := cfg.Validate(mode, validation.WithLocal()); err != nil {
 		return fmt.Errorf("rejected by Talos validation: %w", redactError(cfg, sanitizeError(err)))
 	}

@@ -1,20 +1,31 @@
 package talos
 
 import (
+	"bytes"
 	"errors"
-	"sort"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
 	"strings"
 
+	"github.com/siderolabs/talos/pkg/machinery/config"
+	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
 	"go.yaml.in/yaml/v4"
 )
 
 const (
 	unknownKeys = "unknown keys found during decoding:\n"
 	maxPaths    = 8
+	// maxErrorSize and maxKeySize limit the bytes of an error, and of a key in it.
+	maxErrorSize, maxKeySize = 4 << 10, 128
+	// maxQuoting limits what validation errors can quote, as a multiple of the size limit.
+	maxQuoting = 4
 )
 
 // sanitizeError flattens a machinery error into one line. It lists unknown keys by path and drops
-// their values, which may be secret.
+// their values, which may be secret. It omits only whole errors and keys, because a part of a secret
+// would escape redaction.
 func sanitizeError(err error) error {
 	if err == nil {
 		return nil
@@ -25,10 +36,16 @@ func sanitizeError(err error) error {
 		WrappedErrors() []error
 	}
 	if errors.As(err, &multi) && len(multi.WrappedErrors()) > 0 {
-		lines := make([]string, 0, len(multi.WrappedErrors()))
-		for _, e := range multi.WrappedErrors() {
+		var lines []string
+		size := 0
+		for i, e := range multi.WrappedErrors() {
+			if size > maxErrorSize/2 {
+				lines = append(lines, fmt.Sprintf("and %d more", len(multi.WrappedErrors())-i))
+				break
+			}
 			if line := sanitizeError(e); line != nil {
 				lines = append(lines, line.Error())
+				size += len(line.Error())
 			}
 		}
 		text = strings.Replace(text, multi.Error(), strings.Join(lines, "; "), 1)
@@ -53,14 +70,76 @@ func leafPaths(text string) []string {
 			paths = append(paths, prefix)
 			return
 		}
-		for k, child := range m {
-			walk(strings.TrimPrefix(prefix+"."+k, "."), child)
+		for _, k := range slices.Sorted(maps.Keys(m)) {
+			if len(paths) > maxPaths {
+				return
+			}
+			walk(strings.TrimPrefix(prefix+"."+shortKey(k), "."), m[k])
 		}
 	}
 	walk("", root)
-	sort.Strings(paths)
 	if len(paths) > maxPaths {
 		paths = append(paths[:maxPaths], "…")
 	}
 	return paths
+}
+
+func shortKey(key string) string {
+	if len(key) > maxKeySize {
+		return fmt.Sprintf("(key of %d bytes)", len(key))
+	}
+	return key
+}
+
+// checkQuoting bounds the errors that validating cfg can build. Talos reports each invalid value with
+// the name of what contains it, which is a key above it or a field beside one, such as the name of an
+// interface. Files, manifests and certificates have few values beside them, so they can be long.
+func checkQuoting(cfg config.Provider, limit int) error {
+	text, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
+	if err != nil {
+		return err
+	}
+	var q quoting
+	for decoder := yaml.NewDecoder(bytes.NewReader(text)); q.total <= int64(maxQuoting*limit); {
+		var doc yaml.Node
+		if err := decoder.Decode(&doc); errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		q.measure(&doc)
+	}
+	return fmt.Errorf("field %q is too long for the number of values that belong to it", shortKey(q.worstKey))
+}
+
+// quoting adds up the length of each name times the number of nodes that it names.
+type quoting struct {
+	total, worst int64
+	worstKey     string
+}
+
+// measure charges the names in n, and returns the number of nodes below it.
+func (q *quoting) measure(n *yaml.Node) (nodes int) {
+	var longest int
+	var longestKey string
+	for i, c := range n.Content {
+		below := q.measure(c)
+		nodes += below
+		if n.Kind == yaml.MappingNode && i%2 == 1 {
+			key := n.Content[i-1].Value
+			q.charge(key, len(key), below)
+			if len(c.Value) > longest {
+				longest, longestKey = len(c.Value), key
+			}
+		}
+	}
+	q.charge(longestKey, longest, nodes)
+	return nodes + len(n.Content)
+}
+
+func (q *quoting) charge(key string, length, nodes int) {
+	cost := int64(length) * int64(nodes)
+	if q.total += cost; cost > q.worst {
+		q.worst, q.worstKey = cost, key
+	}
 }

@@ -35,7 +35,7 @@ func renderRedacted(in ConfigInput, s *Secrets, placeholder func(string) string)
 	if err != nil {
 		return nil, err
 	}
-	return configRedactor{placeholder}.redact(cfg)
+	return configRedactor{placeholder: placeholder}.redact(cfg)
 }
 
 // Diff returns a unified diff of two configurations, or "" if they are equal. Secrets are replaced

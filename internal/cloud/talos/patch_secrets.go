@@ -65,7 +65,7 @@ func reachesPatchSecret(doc *yaml.Node, path []string) bool {
 		return all
 	}
 	before := values()
-	configRedactor{func(secret string) string { return secret + redacted }}.walk(doc, doc, "", "")
+	configRedactor{placeholder: func(secret string) string { return secret + redacted }}.walk(doc, doc, "", "")
 	return !slices.Equal(before, values())
 }
 

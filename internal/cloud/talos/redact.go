@@ -28,12 +28,12 @@ func NewRedactor(config []byte, extra ...string) *Redactor {
 }
 
 func redactorOf(cfg config.Provider, extra ...string) *Redactor {
-	_, secrets, err := configRedactor{func(string) string { return redacted }}.redactFields(cfg)
+	_, secrets, words, err := configRedactor{placeholder: func(string) string { return redacted }}.redactFields(cfg)
 	if err != nil {
 		return &Redactor{}
 	}
-	const minLength = 4
-	return &Redactor{replacerOf(encodings(append(secrets, extra...), minLength), func(string) string { return redacted })}
+	const minLength = 4 // an error can quote any field, so even words are removed
+	return &Redactor{replacerOf(encodings(slices.Concat(secrets, words, extra), minLength), func(string) string { return redacted })}
 }
 
 // Redact returns text with each secret replaced.
@@ -46,7 +46,7 @@ func (r *Redactor) Redact(text string) string {
 
 // redactError removes the secrets in cfg from err, which may quote any part of it.
 func redactError(cfg config.Provider, err error) error {
-	return errors.New(redactorOf(cfg).Redact(err.Error()))
+	return errors.New(truncate(redactorOf(cfg).Redact(err.Error()), maxErrorSize))
 }
 
 // encodings returns, in order, the forms in which the secrets can occur inside other text: as they

@@ -2,6 +2,7 @@ package talos
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"io"
 	"regexp"
@@ -20,12 +21,16 @@ import (
 type configRedactor struct {
 	// placeholder returns the replacement for a secret.
 	placeholder func(secret string) string
+	// word, if set, replaces placeholder for the values that may well be ordinary words.
+	word func(value string) string
 }
 
 const (
 	// minEmbedded is the length from which a secret is also recognized outside its field. Shorter
-	// values, such as those of environment variables, occur by chance.
+	// values occur by chance.
 	minEmbedded = 8
+	// minGuessed is that length for environment variables and files, which often hold ordinary words.
+	minGuessed = 16
 	// maxEmbedded limits the search for such values. Only a configuration with hundreds of secrets
 	// from patches reaches it, and the cluster's own secrets come first.
 	maxEmbedded = 2000
@@ -33,7 +38,7 @@ const (
 
 // redact returns cfg as YAML without its secrets, which it finds by field and then by value.
 func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
-	docs, secrets, err := h.redactFields(cfg)
+	docs, secrets, _, err := h.redactFields(cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -57,30 +62,33 @@ func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
 }
 
 // redactFields returns the documents of cfg with their secret fields replaced, and the secrets,
-// starting with those of the cluster.
-func (h configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, secrets []string, err error) {
+// starting with those of the cluster. words are the replaced values that may be ordinary words.
+func (h configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, secrets, words []string, err error) {
 	plain, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, nil, err
 	}
 	known, err := cfg.RedactSecrets(redacted).EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, nil, err
 	}
-	recording := configRedactor{func(secret string) string {
+	recording := configRedactor{placeholder: func(secret string) string {
 		secrets = append(secrets, secret)
 		return h.placeholder(secret)
+	}, word: func(value string) string {
+		words = append(words, value)
+		return h.placeholder(value)
 	}}
 	a, b := yaml.NewDecoder(bytes.NewReader(plain)), yaml.NewDecoder(bytes.NewReader(known))
 	for {
 		var doc, hidden yaml.Node
 		if err := a.Decode(&doc); errors.Is(err, io.EOF) {
-			return docs, secrets, nil
+			return docs, secrets, words, nil
 		} else if err != nil {
-			return nil, nil, err
+			return nil, nil, nil, err
 		}
 		if err := b.Decode(&hidden); err != nil {
-			return nil, nil, err
+			return nil, nil, nil, err
 		}
 		for _, pointer := range clusterSecrets {
 			if n := lookup(&doc, splitPointer(pointer)); n != nil {
@@ -120,9 +128,10 @@ func (h configRedactor) scalar(n *yaml.Node, known, parentKey, key string) {
 	const schemeSeparator = "://"
 	switch {
 	case n.Value == "" || n.Tag == "!!null" || n.Tag == "!!bool":
+	case key == "content": // A file may contain anything.
+		n.SetString(h.guess(key, n.Value))
 	case known != n.Value && !strings.Contains(known, schemeSeparator), // URLs are redacted partially, below.
 		isSecret(key), parentKey == "clientIdentity" && key == "key",
-		key == "content", // A file may contain anything.
 		key == "contents" && containsSecret(n.Value),
 		strings.Contains(n.Value, privateKey):
 		n.SetString(h.placeholder(n.Value))
@@ -131,6 +140,14 @@ func (h configRedactor) scalar(n *yaml.Node, known, parentKey, key string) {
 			n.SetString(text)
 		}
 	}
+}
+
+// guess returns the replacement for the value of a variable or file, which may or may not be secret.
+func (h configRedactor) guess(name, value string) string {
+	if h.word != nil && len(value) < minGuessed && !isSecret(name) {
+		return h.word(value)
+	}
+	return h.placeholder(value)
 }
 
 // Credentials embedded in URLs.
@@ -163,17 +180,17 @@ func (h configRedactor) environment(n *yaml.Node) {
 		case c.Kind == yaml.MappingNode:
 			for j := 1; j < len(c.Content); j += 2 {
 				if v := c.Content[j]; c.Content[j-1].Value == "value" && v.Value != "" {
-					v.SetString(h.placeholder(v.Value))
+					v.SetString(h.guess(cmp.Or(child(c, "name"), c).Value, v.Value))
 				}
 			}
 		case c.Kind != yaml.ScalarNode || c.Value == "" || n.Kind == yaml.MappingNode && i%2 == 0:
 		case n.Kind == yaml.MappingNode:
-			c.SetString(h.placeholder(c.Value))
+			c.SetString(h.guess(n.Content[i-1].Value, c.Value))
 		default:
 			if name, value, ok := strings.Cut(c.Value, "="); ok && value != "" {
-				c.SetString(name + "=" + h.placeholder(value))
+				c.SetString(name + "=" + h.guess(name, value))
 			} else if !ok {
-				c.SetString(h.placeholder(c.Value))
+				c.SetString(h.guess("", c.Value))
 			}
 		}
 	}

@@ -109,3 +109,17 @@ func TestDiffRedactsChangedSecrets(t *testing.T) {
 		t.Errorf("diff of equal configurations: %v\n%s", err, diff)
 	}
 }
+
+func TestOrdinaryWordsAreRedactedOnlyInTheirField(t *testing.T) {
+	from, to := input(cloudv1.RoleControlPlane), input(cloudv1.RoleControlPlane)
+	to.Patches = []string{`
+machine:
+  env: {no_proxy: localhost, SITE: kubernetes, TOKEN: hunter2-a, OTHER: hunter2-and-longer}
+  files: [{path: /var/x, op: create, permissions: 0o644, content: cluster.local}]
+  certSANs: [localhost, hunter2-a, hunter2-and-longer]
+`}
+	diff, err := talos.Diff(from, to)
+	if err != nil || !strings.Contains(diff, "- localhost") || regexp.MustCompile(`hunter2|SITE: kubernetes|\n-.*(kubernetes|cluster\.local)`).MatchString(diff) {
+		t.Errorf("%v\n%s", err, diff)
+	}
+}

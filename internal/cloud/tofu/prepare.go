@@ -103,6 +103,12 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 // Template returns the path of the template that [Prepare] creates.
 func Template(root string, b Binary) string { return filepath.Join(root, "template-"+b.Version) }
 
+// Prepared reports whether the files that [Prepare] created for template still exist.
+func Prepared(template string) bool {
+	_, err := os.Stat(rcFile(template))
+	return err == nil && initialized(template)
+}
+
 // initialized reports whether the template's backend file is complete.
 func initialized(template string) bool {
 	raw, err := os.ReadFile(backendFile(template))
@@ -186,7 +192,7 @@ func (s *supervisor) initialize(ctx context.Context, config []byte) error {
 func (s *supervisor) copyTemplate() error {
 	want, err := os.ReadFile(backendFile(s.req.Template))
 	if err != nil {
-		return fmt.Errorf("read template: %w", err)
+		return fmt.Errorf("%w: read template: %w", errNotStarted, err)
 	}
 	file := backendFile(s.dir.work())
 	if have, err := os.ReadFile(file); err == nil && bytes.Equal(have, want) {

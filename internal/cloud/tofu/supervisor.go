@@ -164,7 +164,7 @@ func (s *supervisor) stages(ctx context.Context) Outcome {
 		case errors.As(err, &failed):
 			f = failed.Failure
 		default:
-			f = &Failure{Phase: s.progress.Phase, Summary: s.redact.text(err.Error())}
+			f = &Failure{Phase: s.progress.Phase, Summary: s.redact.text(err.Error()), NotStarted: errors.Is(err, errNotStarted)}
 		}
 		if s.stopped != "" {
 			o.Result = s.stopped

@@ -18,7 +18,7 @@ type Outcome struct {
 	FullRequired bool
 	// Wake means that a command is ready for the node.
 	Wake bool
-	// Size estimates how much the report writes, in KiB.
+	// Size estimates how much the report writes, in KiB, plus a fraction of what it reads.
 	Size int
 }
 
@@ -76,7 +76,7 @@ func (nt *nodeTxn) applyReport(node *hub.Node, rep *agentv1.Report) (Outcome, er
 	}
 	boot := bootOf(rep)
 	newBoot := nt.cursor.Boot != boot || node.Status.Boot != boot
-	out := Outcome{Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline, Size: nt.changedSize()}
+	out := Outcome{Changed: nt.dirty() || newBoot || node.Status.Presence != hubv1.PresenceOnline, Size: nt.changedSize() + nt.readCost()}
 	for _, o := range nt.intents {
 		out.FullRequired = out.FullRequired || o.Status.AwaitReport != nil
 		out.Wake = out.Wake || o.Status.Dispatchable(nt.now)
@@ -103,6 +103,29 @@ func (nt *nodeTxn) changedSize() int {
 		}
 	}
 	return size
+}
+
+// readCost charges a sixteenth of the KiB of the streams that were read, because decoding them also
+// occupies the writer. It is zero for a report about a few streams.
+func (nt *nodeTxn) readCost() int {
+	const perStream, perAction, discount = 512, 16, 16
+	size := 0
+	for _, s := range nt.streams {
+		size += perStream
+		o := s.Status.Observed
+		if o == nil {
+			continue
+		}
+		for _, actions := range [][]string{o.CompletedActions, o.InterruptedActions} {
+			for _, id := range actions {
+				size += perAction + len(id)
+			}
+		}
+		if o.Failure != nil {
+			size += len(o.Failure.Message)
+		}
+	}
+	return size / discount >> 10
 }
 
 func bootOf(rep *agentv1.Report) hub.Boot { return hub.Boot{ID: rep.BootID, Seq: rep.BootSeq} }

@@ -2,6 +2,9 @@ package ledger
 
 import (
 	"errors"
+	"fmt"
+	"slices"
+	"strings"
 	"testing"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -140,4 +143,33 @@ func TestReportRecordsUnknownBoot(t *testing.T) {
 		}
 		return err
 	})
+}
+
+func TestReportsAreChargedForWhatTheyRead(t *testing.T) {
+	a := newFixture(t).online("n")
+	size := func(streams ...agentv1.StreamReport) int {
+		r := a.report(false)
+		r.Streams = streams
+		out, err := a.send(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return out.Size
+	}
+	large := make([]agentv1.StreamReport, 100)
+	for i := range large {
+		large[i] = agentv1.StreamReport{
+			StreamID: fmt.Sprint("s", i), State: hubv1.StateRunning, Generation: 1,
+			CompletedActions: slices.Repeat([]string{strings.Repeat("a", 128)}, 64),
+		}
+	}
+	size(large...)
+	small := agentv1.StreamReport{StreamID: "new", State: hubv1.StateRunning, Generation: 1}
+	if got := size(small); got < 50 {
+		t.Errorf("a report that read 800 KiB was charged %d KiB", got)
+	}
+	small.Generation++
+	if got := size(small); got != 2 {
+		t.Errorf("a report that read one stream was charged %d KiB", got)
+	}
 }

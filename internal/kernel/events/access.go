@@ -8,13 +8,15 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"slices"
+	"net/netip"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/nats-io/nats-server/v2/server"
 	"golang.org/x/time/rate"
+
+	"freehold.dev/freehold/internal/kernel/ratelimit"
 )
 
 // Caller is an authenticated client of the embedded server.
@@ -34,8 +36,8 @@ const (
 	// recheckInterval bounds how long a connection outlives a revoked token.
 	recheckInterval = time.Second
 
-	// maxHandshakes limits unauthenticated connections. A new one displaces the oldest, so that
-	// idle connections cannot keep clients out.
+	// maxHandshakes limits unauthenticated connections. A new one displaces the oldest of the
+	// address that has the most, so that a stranger cannot keep clients out.
 	maxHandshakes      = 128
 	maxConnections     = 128
 	maxUserConnections = 16
@@ -71,9 +73,9 @@ type gateway struct {
 	api          *consumerAPI
 	authenticate Authenticate
 	tls          *tls.Config // nil on loopback
+	handshakes   *ratelimit.Quota
 
 	mu          sync.Mutex
-	handshakes  []net.Conn // oldest first
 	users       map[string]*user
 	connections int
 }
@@ -87,7 +89,10 @@ type user struct {
 
 // serveClients runs a gateway to s on l until stop is called.
 func serveClients(ctx context.Context, s *server.Server, l net.Listener, config *tls.Config, authenticate Authenticate) (stop func(), err error) {
-	g := &gateway{server: s, api: &consumerAPI{server: s}, authenticate: authenticate, tls: config, users: map[string]*user{}}
+	g := &gateway{
+		server: s, api: &consumerAPI{server: s}, authenticate: authenticate, tls: config,
+		handshakes: ratelimit.NewQuota(maxHandshakes, 0), users: map[string]*user{},
+	}
 	if _, err := g.api.loadOwners(); err != nil {
 		return nil, err
 	}
@@ -116,18 +121,19 @@ func (g *gateway) serve(ctx context.Context, l net.Listener) {
 				continue
 			}
 		}
-		g.beginHandshake(conn)
-		wg.Go(func() { g.handle(ctx, conn) })
+		from, _ := netip.ParseAddrPort(conn.RemoteAddr().String()) // a TCP address always parses
+		handshake := g.handshakes.Claim("", from.Addr(), 1, func() { go func() { _ = conn.Close() }() })
+		wg.Go(func() { g.handle(ctx, conn, handshake) })
 	}
 }
 
-func (g *gateway) handle(ctx context.Context, conn net.Conn) {
+func (g *gateway) handle(ctx context.Context, conn net.Conn, handshake *ratelimit.Claim) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 	c := &subscriber{gateway: g, conn: conn}
 	err := c.handshake(ctx)
-	g.endHandshake(conn)
+	handshake.Release()
 	if err == nil {
 		err = g.admit(c)
 	}
@@ -138,22 +144,6 @@ func (g *gateway) handle(ctx context.Context, conn net.Conn) {
 	if r, ok := errors.AsType[clientError](err); ok {
 		_ = c.sendError(string(r))
 	}
-}
-
-func (g *gateway) beginHandshake(conn net.Conn) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if len(g.handshakes) == maxHandshakes {
-		_ = g.handshakes[0].Close()
-		g.handshakes = slices.Delete(g.handshakes, 0, 1)
-	}
-	g.handshakes = append(g.handshakes, conn)
-}
-
-func (g *gateway) endHandshake(conn net.Conn) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.handshakes = slices.DeleteFunc(g.handshakes, func(c net.Conn) bool { return c == conn })
 }
 
 func (g *gateway) admit(c *subscriber) error {

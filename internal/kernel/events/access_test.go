@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -220,9 +221,6 @@ func TestSubscriberLimits(t *testing.T) {
 		_, err := js.CreateOrUpdateConsumer(t.Context(), meta.EventStream, config)
 		return err
 	}
-	if create(eve, jetstream.ConsumerConfig{MaxWaiting: maxWaiting + 1}) == nil {
-		t.Error("too many waiting pull requests were allowed")
-	}
 	c, err := eve.CreateConsumer(t.Context(), meta.EventStream, jetstream.ConsumerConfig{Name: "c1", MaxAckPending: -1, MemoryStorage: true})
 	if err != nil || c.CachedInfo().Config.MaxAckPending != maxAckPending {
 		t.Errorf("unlimited pending acknowledgments: %+v, %v", c, err)
@@ -304,5 +302,56 @@ func TestGatewayRequiresTLS(t *testing.T) {
 	plain.SetDeadline(time.Now().Add(wait.Timeout))
 	if got, _ := io.ReadAll(plain); strings.Contains(string(got), "PONG") {
 		t.Errorf("served without TLS: %q", got)
+	}
+}
+
+func TestClientTimersAreLimited(t *testing.T) {
+	for pull, want := range map[string]time.Duration{
+		`{"expires":18000000000,"idle_heartbeat":1}`:            minInterval,
+		`{"expires":18000000000,"idle_heartbeat":1,"batch":""}`: minInterval,
+		`{"expires":900000000,"idle_heartbeat":1}`:              0,
+		`{"expires":18000000000,"idle_heartbeat":5000000000}`:   5 * time.Second,
+		`{"expires":18000000000}`:                               0,
+	} {
+		var got server.JSApiConsumerGetNextRequest
+		if data, _ := limitPull([]byte(pull)); json.Unmarshal(data, &got) != nil || got.Heartbeat != want {
+			t.Errorf("pull request %s became %s", pull, data)
+		}
+	}
+	f := newUsersFixture(t)
+	eve := f.as("eve")
+	for _, config := range []jetstream.ConsumerConfig{
+		{Durable: "a", AckWait: 1},
+		{Durable: "b", BackOff: []time.Duration{0, 1}, MaxWaiting: 512},
+	} {
+		c, err := eve.CreateConsumer(t.Context(), meta.EventStream, config)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := c.CachedInfo().Config; got.AckWait != minInterval || got.MaxWaiting != maxWaiting {
+			t.Errorf("got %+v", got)
+		}
+	}
+}
+
+func TestStrangerCannotEvictOtherHandshakes(t *testing.T) {
+	f := newUsersFixture(t)
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+	conn, err := dialer.DialContext(t.Context(), "tcp", f.service.Address())
+	if err != nil {
+		t.Skipf("no second loopback address: %v", err)
+	}
+	defer conn.Close()
+	conn.SetDeadline(time.Now().Add(wait.Timeout))
+	oldest := f.dial()
+	for range maxHandshakes {
+		f.dial()
+	}
+	io.ReadAll(oldest) // until it is evicted
+	fmt.Fprint(conn, "CONNECT {\"auth_token\":\"ann\"}\r\nPING\r\n")
+	for lines := bufio.NewScanner(conn); lines.Text() != "PONG"; {
+		if !lines.Scan() {
+			t.Fatalf("the client was disconnected: %v", lines.Err())
+		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"regexp"
 	"sync"
+	"time"
 
 	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
@@ -22,7 +23,10 @@ const (
 	maxUserConsumers = 100
 	// maxAckPending and maxWaiting limit the state that the server keeps for a consumer.
 	maxAckPending = 1000
-	maxWaiting    = 512
+	maxWaiting    = 16
+	// minInterval is the shortest period of a timer that a client sets. The heartbeats of push
+	// consumers are exempt: there are few of them, and the server requires 100 ms.
+	minInterval = 500 * time.Millisecond
 	// Push consumers need no requests, so their number and bits per second are limited instead.
 	maxUserPushConsumers = 8
 	maxPushRate          = 4 << 20
@@ -49,8 +53,9 @@ type consumerAPI struct {
 
 // ownership describes a consumer. user is empty if it has no owner.
 type ownership struct {
-	user string
-	push bool
+	user       string
+	push       bool
+	maxWaiting int
 }
 
 // loadOwners reads the owners of the existing consumers.
@@ -63,7 +68,7 @@ func (a *consumerAPI) loadOwners() (map[string]ownership, error) {
 	for _, account := range info.AccountDetails {
 		for _, stream := range account.Streams {
 			for _, c := range stream.Consumer {
-				owners[c.Name] = ownership{c.Config.Metadata[userKey], c.Config.DeliverSubject != ""}
+				owners[c.Name] = ownership{c.Config.Metadata[userKey], c.Config.DeliverSubject != "", c.Config.MaxWaiting}
 			}
 		}
 	}
@@ -199,10 +204,7 @@ func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m 
 		config.Metadata = map[string]string{}
 	}
 	config.Metadata[userKey] = owner
-	// Some libraries ask for far more by default, so this is not an error.
-	if config.AckPolicy != server.AckNone && (config.MaxAckPending < 0 || config.MaxAckPending > maxAckPending) {
-		config.MaxAckPending = maxAckPending
-	}
+	limitConsumer(config, owners[cmp.Or(config.Durable, config.Name, name)])
 	data, err := json.Marshal(req)
 	if err != nil {
 		return nil, err
@@ -214,6 +216,26 @@ func (a *consumerAPI) create(ctx context.Context, caller Caller, name string, m 
 	return response, err
 }
 
+// limitConsumer brings the settings of c within the limits. Some libraries exceed them by default, so
+// that is not an error. existing is zero for a new consumer.
+func limitConsumer(c *server.ConsumerConfig, existing ownership) {
+	if c.AckPolicy != server.AckNone && (c.MaxAckPending < 0 || c.MaxAckPending > maxAckPending) {
+		c.MaxAckPending = maxAckPending
+	}
+	if c.DeliverSubject == "" && (c.MaxWaiting <= 0 || c.MaxWaiting > maxWaiting) {
+		// The server cannot change this setting, and earlier releases allowed more.
+		c.MaxWaiting = max(maxWaiting, existing.maxWaiting)
+	}
+	for _, d := range []*time.Duration{&c.AckWait, &c.InactiveThreshold, &c.PinnedTTL} {
+		if *d > 0 {
+			*d = max(*d, minInterval)
+		}
+	}
+	for i, d := range c.BackOff {
+		c.BackOff[i] = max(d, minInterval)
+	}
+}
+
 func checkConsumer(c *server.ConsumerConfig) error {
 	switch {
 	case c.DeliverSubject != "" && !inbox.MatchString(c.DeliverSubject):
@@ -222,8 +244,6 @@ func checkConsumer(c *server.ConsumerConfig) error {
 		return fmt.Errorf("consumers that feed other streams are not allowed on %q", meta.EventStream)
 	case c.PauseUntil != nil:
 		return errors.New("pause_until is not supported") // pull requests would pile up
-	case c.MaxWaiting > maxWaiting:
-		return fmt.Errorf("max_waiting must be at most %d", maxWaiting)
 	}
 	return nil
 }

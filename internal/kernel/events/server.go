@@ -56,7 +56,7 @@ func (e *Embedded) tlsConfig() (*tls.Config, error) {
 	case loopback(host):
 		return nil, nil
 	case e.TLS == nil:
-		return nil, errors.New("a non-loopback address requires TLS: enable HTTPS or listen on loopback")
+		return nil, errors.New("a non-loopback address requires TLS: remove --plain-http or listen on loopback")
 	}
 	return e.TLS, nil
 }

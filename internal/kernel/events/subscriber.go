@@ -237,13 +237,20 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 	return err
 }
 
-// limitPull returns a pull request for at most maxBatch messages, and their number.
+// limitPull returns a pull request for at most maxBatch messages, and their number. Its heartbeats
+// are at least minInterval apart.
 func limitPull(data []byte) (limited []byte, batch int) {
 	var pull server.JSApiConsumerGetNextRequest
 	if json.Unmarshal(data, &pull) != nil {
 		pull.Batch, _ = strconv.Atoi(string(bytes.TrimSpace(data))) // the short form
 	}
 	pull.Batch = min(max(pull.Batch, 1), maxBatch)
+	if pull.Heartbeat > 0 && pull.Heartbeat < minInterval {
+		pull.Heartbeat = minInterval
+		if pull.Expires < 2*minInterval {
+			pull.Heartbeat = 0 // the server requires time for two
+		}
+	}
 	limited, _ = json.Marshal(pull) // cannot fail
 	return limited, pull.Batch
 }

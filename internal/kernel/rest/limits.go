@@ -18,6 +18,11 @@ import (
 // listener. SECURITY.md lists them.
 const (
 	anonymousConnections, callerConnections = 512, 1500
+	// A connection between requests can hold many times the memory of one that is being served, as
+	// unfinished headers. An authenticated one therefore counts as idleWeight connections, and an
+	// anonymous one is closed after anonymousIdleTimeout.
+	idleWeight           = 8
+	anonymousIdleTimeout = 20 * time.Second
 	// Memory is in bytes. It counts request headers and bodies, and unsent responses.
 	anonymousMemory, callerMemory = 8 << 20, 24 << 20
 	// requestMemory estimates the goroutine stack and buffers of any request.
@@ -61,6 +66,10 @@ func newLimiter() *limiter {
 type connection struct {
 	claim *ratelimit.Claim
 	close func()
+
+	// mu guards endIdle, which is set between requests.
+	mu      sync.Mutex
+	endIdle func()
 }
 
 // connContext implements http.Server.ConnContext.
@@ -77,11 +86,27 @@ func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
 
 // connState implements http.Server.ConnState.
 func (l *limiter) connState(c net.Conn, state http.ConnState) {
-	if state != http.StateClosed && state != http.StateHijacked {
+	value, ok := l.open.Load(c)
+	if !ok {
 		return
 	}
-	if conn, ok := l.open.LoadAndDelete(c); ok {
-		conn.(*connection).claim.Release()
+	conn := value.(*connection)
+	conn.mu.Lock()
+	defer conn.mu.Unlock()
+	if conn.endIdle != nil {
+		conn.endIdle()
+		conn.endIdle = nil
+	}
+	switch {
+	case state == http.StateClosed || state == http.StateHijacked:
+		l.open.Delete(c)
+		conn.claim.Release()
+	case state == http.StateIdle && conn.claim.Caller() == waitingForClient:
+		timer := time.AfterFunc(anonymousIdleTimeout, conn.close)
+		conn.endIdle = func() { timer.Stop() }
+	case state == http.StateIdle:
+		conn.claim.Grow(idleWeight - 1)
+		conn.endIdle = func() { conn.claim.Grow(1 - idleWeight) }
 	}
 }
 

@@ -240,6 +240,36 @@ func TestIdleConnectionsAreEvicted(t *testing.T) {
 	})
 }
 
+func TestConnectionsBetweenRequestsAreLimited(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := startLimited(t, false)
+		// open counts connections that have served a request and then received half of another.
+		open := func(n int, header string) *atomic.Int64 {
+			var count atomic.Int64
+			for range n {
+				conn, err := s.network.Dial(t.Context(), "tcp", limitedAddress)
+				if err != nil {
+					t.Fatal(err)
+				}
+				count.Add(1)
+				go func() {
+					io.WriteString(conn, "GET /api/v1/widgets HTTP/1.1\r\nHost: x\r\n"+header+"\r\nG")
+					io.Copy(io.Discard, conn)
+					count.Add(-1)
+				}()
+				synctest.Wait()
+			}
+			return &count
+		}
+		const limit = callerConnections / idleWeight
+		anonymous, authenticated := open(1, ""), open(limit+10, "Authorization: Bearer view\r\n")
+		elapse(anonymousIdleTimeout + time.Second)
+		if anonymous.Load() != 0 || authenticated.Load() != limit {
+			t.Errorf("%d anonymous and %d authenticated connections are open", anonymous.Load(), authenticated.Load())
+		}
+	})
+}
+
 func TestCallerMemoryIsLimited(t *testing.T) {
 	overBothProtocols(t, func(t *testing.T, s *limited) {
 		other := s.start(t.Context(), "POST", "/api/v1/block", "edit", nil)

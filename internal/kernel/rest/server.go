@@ -45,7 +45,7 @@ func NewServer(h http.Handler, s ServeOptions) *http.Server {
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if peer := ClientAddr(r); r.Header.Get("X-Forwarded-For") != "" && !s.TrustedProxies.contains(peer) {
 				warnOnce.Do(func() {
-					logger.Warn("ignoring X-Forwarded-For from an address that is not a trusted proxy", slog.Any("remote", peer))
+					logger.Warn("ignoring X-Forwarded-For from an address that is not in --trusted-proxies", slog.Any("remote", peer))
 				})
 			}
 			limits.serve(w, s.TrustedProxies.resolve(r), h)
@@ -55,7 +55,7 @@ func NewServer(h http.Handler, s ServeOptions) *http.Server {
 		ReadTimeout:       ReadTimeout,
 		WriteTimeout:      writeTimeout,
 		IdleTimeout:       2 * time.Minute,
-		MaxHeaderBytes:    16 << 10,
+		MaxHeaderBytes:    8 << 10,
 		// The defaults let each connection hold 2 MiB of buffers.
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: 100, MaxReadFrameSize: 16 << 10, MaxReceiveBufferPerConnection: 128 << 10,

@@ -16,6 +16,7 @@ import (
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -50,17 +51,9 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Lstat(path); errors.Is(err, os.ErrNotExist) {
-		staged := path + ".new"
-		if sealed == nil {
-			if sealed, err = create(ctx, s, staged); err != nil {
-				return nil, fmt.Errorf("write the root secret: %w", err)
-			}
-		}
-		if _, err := load(staged, sealed); err == nil {
-			if err := errors.Join(os.Rename(staged, path), atomicfile.SyncDir(filepath.Dir(path))); err != nil {
-				return nil, fmt.Errorf("write the root secret: %w", err)
-			}
+	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
+		if sealed, err = install(ctx, s, path, sealed); err != nil {
+			return nil, fmt.Errorf("write the root secret: %w", err)
 		}
 	}
 	root, err := load(path, sealed)
@@ -71,6 +64,25 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 		return nil, fmt.Errorf("restrict permissions of the root secret: %w", err)
 	}
 	return root, nil
+}
+
+// install moves the staged secret, if it is the database's, to the target of path. It first creates
+// one if sealed is nil. It returns the database's record.
+func install(ctx context.Context, s store.Store, path string, sealed []byte) ([]byte, error) {
+	target, err := fspath.Target(path)
+	if err != nil {
+		return nil, fmt.Errorf("follow %s: %w", path, err)
+	}
+	staged := target + ".new"
+	if sealed == nil {
+		if sealed, err = create(ctx, s, staged); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := load(staged, sealed); err == nil {
+		return sealed, errors.Join(os.Rename(staged, target), atomicfile.SyncDir(filepath.Dir(target)))
+	}
+	return sealed, nil
 }
 
 // Check returns ErrMismatch unless the file at path holds the root secret of the database.

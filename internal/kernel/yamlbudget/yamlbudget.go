@@ -27,7 +27,10 @@ const (
 	// indicatorCost limits the indicators in a text before it is parsed. It is below nodeCost,
 	// because indicators are also counted inside strings and comments.
 	indicatorCost = 32
-	maxDepth      = 100
+	// A small budget still allows for JSON inside a string: one indicator for each denseIndicatorCost
+	// bytes, up to denseIndicators, which take a few tens of megabytes to parse.
+	denseIndicatorCost, denseIndicators = 10, 100_000
+	maxDepth                            = 100
 )
 
 // ErrExceeded is wrapped by the errors for input that is too expensive, as opposed to malformed.
@@ -54,11 +57,14 @@ func (b *Budget) Spent() int { return b.spent }
 // Parse returns the documents in text and charges their expanded size. It returns the parser's
 // error, or one that wraps [ErrExceeded]. The documents are safe to decode, and so is text.
 func (b *Budget) Parse(text string) (docs []*yaml.Node, err error) {
+	maxIndicators := max(b.limit/indicatorCost, min(b.limit/denseIndicatorCost, denseIndicators))
 	switch {
 	case !utf8.ValidString(text):
 		return nil, errors.New("invalid UTF-8")
-	case len(text) > b.limit || indicators(text) > b.limit/indicatorCost:
+	case len(text) > b.limit:
 		return nil, b.exceeded()
+	case indicators(text) > maxIndicators:
+		return nil, fmt.Errorf("%w: it has more than %d list dashes and characters of \",:?[{\", including those in strings", ErrExceeded, maxIndicators)
 	case tagDirective.MatchString(text):
 		return nil, errors.New("%TAG directives are not supported")
 	}

@@ -36,7 +36,7 @@ func TestExpensiveInputIsRejectedCheaply(t *testing.T) {
 		"tiny values":              "[" + strings.Repeat("0,", 500_000) + "]",
 		"tiny block values":        strings.Repeat("-\n", 500_000),
 		"Unicode line breaks":      strings.Repeat("-\u0085", 300_000),
-		"tiny keys":                "{" + strings.Repeat("a,", 32_000) + "}",
+		"tiny keys":                "{" + strings.Repeat("a,", 99_000) + "}",
 		"duplicate keys":           "{" + strings.Repeat("a,", 1000) + "}",
 		"many keys":                numbered("%[1]d: %[2]d\n", 5000),
 		"deep nesting":             strings.Repeat("[", 5000) + strings.Repeat("]", 5000),
@@ -78,5 +78,15 @@ func TestTextsShareABudget(t *testing.T) {
 	}
 	if _, err := b.Parse(text); !errors.Is(err, yamlbudget.ErrExceeded) {
 		t.Errorf("got %v after spending %d bytes", err, b.Spent())
+	}
+}
+
+func TestJSONInsideAString(t *testing.T) {
+	text := func(n int) string { return "a: '" + strings.Repeat(`{"x":1,"y":2,"w":3},`, n) + "'" }
+	if err := yamlbudget.Check(text(12_000), limit); err != nil {
+		t.Error(err)
+	}
+	if err := yamlbudget.Check(text(20_000), limit); !errors.Is(err, yamlbudget.ErrExceeded) || !strings.Contains(err.Error(), "in strings") {
+		t.Errorf("got %v", err)
 	}
 }

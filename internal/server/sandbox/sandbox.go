@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -98,8 +99,11 @@ func startMachines(c Config) (*talosim.Sim, error) {
 		return nil, err
 	}
 	sim, err := talosim.New(talosim.Options{Dir: c.Server.Data.Join("machines"), Logger: logger, Timing: timing})
-	if err != nil {
+	if errors.Is(err, syscall.EADDRINUSE) {
 		return nil, fmt.Errorf("start simulated machines: %w\n  if another sandbox is using %s, stop it or choose another --data", err, c.Server.Data)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("start simulated machines: %w", err)
 	}
 	addresses, err := talosim.FreeAddresses(max(0, c.Machines-len(sim.Machines())))
 	for _, address := range addresses {

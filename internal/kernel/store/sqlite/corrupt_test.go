@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -267,4 +268,66 @@ func TestCheckWritesOnlyAfterFailure(t *testing.T) {
 		<-time.After(probeInterval)
 		must(t, s.Check(t.Context()))
 	})
+}
+
+func TestDatabaseMovedWithoutItsLog(t *testing.T) {
+	crashed := filepath.Join(t.TempDir(), "store.db")
+	s := mustOpen(t, crashed)
+	populate(t, s, "a")
+	must(t, s.Close())
+	populate(t, mustOpen(t, crashed), "b")
+	move := func() (link, target string) {
+		link, target = filepath.Join(t.TempDir(), "store.db"), filepath.Join(t.TempDir(), "moved.db")
+		must(t, os.CopyFS(filepath.Dir(link), os.DirFS(filepath.Dir(crashed))), os.Rename(link, target), os.Symlink(target, link))
+		return link, target
+	}
+	readB := func(r store.Reader) error {
+		_, err := r.Get("thing", "b")
+		return err
+	}
+
+	link, target := move()
+	for range 2 {
+		_, opened := Open(t.Context(), link, Options{Kinds: things})
+		for _, err := range []error{opened, Inspect(t.Context(), link, things, readB)} {
+			if !errors.Is(err, store.ErrCorrupt) || !strings.Contains(err.Error(), "also move "+link+"-wal") {
+				t.Fatalf("without the log: %v", err)
+			}
+		}
+	}
+	must(t, os.Rename(link+"-wal", target+"-wal"), os.Rename(markPath(link), markPath(target)))
+	must(t, mustOpen(t, link).View(t.Context(), readB))
+
+	link, _ = move()
+	must(t, Discard(t.Context(), link), mustOpen(t, link).Check(t.Context()))
+}
+
+func TestOpeningAnotherStoreKeepsTheMark(t *testing.T) {
+	path, other := filepath.Join(t.TempDir(), "store.db"), filepath.Join(t.TempDir(), "store.db")
+	ours, theirs := mustOpen(t, path), mustOpen(t, other)
+	populate(t, ours, "a")
+	populate(t, theirs, "a")
+	populate(t, theirs, "b")
+	must(t, ours.Close(), theirs.Close(), os.Rename(path, path+".ours"), os.Rename(other, path))
+	must(t, mustOpen(t, path).Close(), os.Rename(path+".ours", path))
+	must(t, mustOpen(t, path).Check(t.Context()))
+}
+
+func TestRootCreatesFilesForTheOwner(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
+	const owner = 12345
+	path := filepath.Join(t.TempDir(), "store.db")
+	must(t, os.WriteFile(path, closedStore(t), 0o600))
+	if err := os.Chown(path, owner, owner); err != nil {
+		t.Skip(err)
+	}
+	must(t, mustOpen(t, path).Close())
+	for _, file := range []string{markPath(path), path + ".lock"} {
+		var info syscall.Stat_t
+		if err := syscall.Stat(file, &info); err != nil || info.Uid != owner {
+			t.Errorf("%s belongs to %d: %v", file, info.Uid, err)
+		}
+	}
 }

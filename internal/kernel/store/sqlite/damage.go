@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"golang.org/x/sys/unix"
 	"zombiezen.com/go/sqlite"
 
 	"freehold.dev/freehold/internal/kernel/fspath"
@@ -88,6 +89,39 @@ func readMark(path string) int64 {
 	return revision
 }
 
+// markedPath returns whichever of link and its target has the higher mark. The link has one if the
+// database was moved without its other files.
+func markedPath(link, target string) string {
+	if readMark(link) > readMark(target) {
+		return link
+	}
+	return target
+}
+
+// explainMove adds the likely cause to a corruption error if the higher mark is beside the link.
+func explainMove(err error, link, target string) error {
+	if !errors.Is(err, store.ErrCorrupt) || markedPath(link, target) == target {
+		return err
+	}
+	return fmt.Errorf("if the database was moved, also move %s to %s and %s to %s: %w",
+		link+walSuffix, target+walSuffix, markPath(link), markPath(target), err)
+}
+
+// openBeside opens or creates the file path+suffix. If root creates it, it gets the owner of the
+// database at path, who could not otherwise open the store again.
+func openBeside(path, suffix string) (*os.File, error) {
+	// O_EXCL does not follow links, so an existing file is never given away.
+	f, err := os.OpenFile(path+suffix, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	if errors.Is(err, os.ErrExist) {
+		return os.OpenFile(path+suffix, os.O_RDWR|os.O_CREATE, 0o600)
+	}
+	var db unix.Stat_t
+	if err == nil && os.Geteuid() == 0 && unix.Stat(path, &db) == nil {
+		_ = f.Chown(int(db.Uid), int(db.Gid)) // Some file systems have no owners.
+	}
+	return f, err
+}
+
 // writeMark overwrites the mark in place, which needs no free space. After a failure, the previous
 // mark is still a lower bound.
 func writeMark(f *os.File, revision int64) {
@@ -153,10 +187,10 @@ func (f *openFiles) check(remedy string) error {
 	return nil
 }
 
-// Discard renames the files of the closed store at path to PATH.damaged and so on, replacing any
-// earlier copy, so that [Open] creates a new store.
-func Discard(ctx context.Context, path string) error {
-	path, err := fspath.Target(path)
+// Discard renames the files of the closed store at link, which need not be a symbolic link, to
+// NAME.damaged and so on, replacing any earlier copy, so that [Open] creates a new store.
+func Discard(ctx context.Context, link string) error {
+	path, err := fspath.Target(link)
 	if err != nil {
 		return err
 	}
@@ -165,8 +199,10 @@ func Discard(ctx context.Context, path string) error {
 		return err
 	}
 	defer func() { _ = lock.Close() }()
-	for _, suffix := range []string{walSuffix, "-shm", "", markSuffix} {
-		if err := os.Rename(path+suffix, path+".damaged"+suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
+	for _, f := range []struct{ path, suffix string }{
+		{path, walSuffix}, {path, "-shm"}, {path, ""}, {path, markSuffix}, {link, walSuffix}, {link, markSuffix},
+	} {
+		if err := os.Rename(f.path+f.suffix, f.path+".damaged"+f.suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err
 		}
 	}

@@ -55,7 +55,8 @@ func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (
 	if err := requireContent(target); err != nil {
 		return err
 	}
-	mark := readMark(target)
+	marked := markedPath(path, target)
+	mark := readMark(marked)
 	raw, err := sqlite.OpenConn(target, sqlite.OpenReadOnly)
 	if err != nil {
 		return err
@@ -64,7 +65,7 @@ func withReadOnly(ctx context.Context, path, what string, f func(*conn) error) (
 	raw.SetBusyTimeout(busyTimeout)
 	raw.SetInterrupt(ctx.Done())
 	c := &conn{Conn: raw, strict: true}
-	err = checkFormat(c, target, mark)
+	err = explainMove(checkFormat(c, marked, mark), path, target)
 	switch {
 	case isFull(err), sqlite.ErrCode(err).ToPrimary() == sqlite.ResultBusy && new(disk).full(target):
 		return fmt.Errorf("%w: free space on its disk and try again: %w", store.ErrFull, err)

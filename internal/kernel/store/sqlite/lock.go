@@ -18,7 +18,7 @@ const lockTimeout = 3 * time.Second
 // closing any descriptor of the database file would drop SQLite's own locks. The kernel releases
 // the lock when the process exits.
 func lockFile(ctx context.Context, path string) (*os.File, error) {
-	f, err := os.OpenFile(path+".lock", os.O_RDWR|os.O_CREATE, 0o600)
+	f, err := openBeside(path, ".lock")
 	if err != nil {
 		return nil, err
 	}

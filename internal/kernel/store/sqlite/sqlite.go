@@ -114,7 +114,8 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 		return nil, fmt.Errorf("open store: %w", err)
 	}
 	// If path is a symbolic link, SQLite keeps its log next to the target. The lock belongs there too.
-	if path, err = fspath.Target(path); err != nil {
+	link := path
+	if path, err = fspath.Target(link); err != nil {
 		return nil, fmt.Errorf("open store: %w", err)
 	}
 	lock, err := lockFile(ctx, path)
@@ -123,7 +124,7 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	}
 	db := &database{kinds: kinds, lock: lock}
 	options = options.withDefaults()
-	err = db.prepare(path, options)
+	err = db.prepare(path, markedPath(link, path), options)
 	if err == nil && options.Verify {
 		_, err = db.verify(ctx)
 	}
@@ -131,18 +132,19 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 		err = fmt.Errorf("%w: free space and inodes on its disk: %w", store.ErrFull, err)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, db.damage.observe(err)), db.release())
+		err = explainMove(db.damage.observe(err), link, path)
+		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, err), db.release())
 	}
 	db.damage.logger = options.Logger // Until now, errors were returned.
 	db.start(options)
 	return db, nil
 }
 
-// prepare opens the connections and migrates the file.
-func (db *database) prepare(path string, o Options) error {
+// prepare opens the connections and migrates the file. marked is the result of [markedPath].
+func (db *database) prepare(path, marked string, o Options) error {
 	db.path, db.intact = path, o.Intact
 	db.damage = &damage{remedy: o.Remedy, logger: slog.New(slog.DiscardHandler)}
-	if o.MustExist || existed(path) {
+	if o.MustExist || existed(path) || existed(marked) {
 		if err := requireContent(path); err != nil {
 			return err
 		}
@@ -168,13 +170,13 @@ func (db *database) prepare(path string, o Options) error {
 	if err := db.connect(); err != nil {
 		return err
 	}
-	c, mark := db.conns[0], readMark(path)
+	c, mark := db.conns[0], readMark(marked)
 	c.strict = true
 	defer func() { c.strict = false }()
 	if err := migrate(c, o.MustExist || mark > 0); err != nil {
 		return err
 	}
-	if err := checkRevision(c, path, mark); err != nil {
+	if err := checkRevision(c, marked, mark); err != nil {
 		return err
 	}
 	if err := reindex(c, db.kinds); err != nil {
@@ -188,10 +190,11 @@ func (db *database) prepare(path string, o Options) error {
 	if err != nil {
 		return err
 	}
-	if db.mark, err = os.OpenFile(markPath(path), os.O_WRONLY|os.O_CREATE, 0o600); err != nil && !isFull(err) {
+	if db.mark, err = openBeside(path, markSuffix); err != nil && !isFull(err) {
 		return err
 	}
-	writeMark(db.mark, revision)
+	// Only a commit raises a mark: the caller may yet find that this is the wrong database.
+	writeMark(db.mark, cmp.Or(mark, revision))
 	db.readers = make(chan *conn, o.Readers)
 	for _, r := range db.conns[1:] {
 		db.readers <- r

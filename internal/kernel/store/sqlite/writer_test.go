@@ -24,7 +24,7 @@ func openStopped(t *testing.T) *database {
 		t.Fatal(err)
 	}
 	db := &database{kinds: kinds, lock: lock}
-	if err := db.prepare(path, Options{}.withDefaults()); err != nil {
+	if err := db.prepare(path, path, Options{}.withDefaults()); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
