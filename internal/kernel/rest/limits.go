@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/ratelimit"
@@ -117,8 +118,11 @@ type admission struct {
 	address netip.Addr
 	claim   *ratelimit.Claim
 
-	mu                            sync.Mutex
-	responding, evicted, finished bool
+	// responding is read by the eviction callback, which must not wait for mu.
+	responding atomic.Bool
+
+	mu                sync.Mutex
+	evicted, finished bool
 }
 
 // serve calls next, and interrupts it if newer requests of the same caller need its memory.
@@ -129,8 +133,10 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	a := &admission{limiter: l, conn: ctx.Value(connectionKey).(*connection), address: ClientAddr(r)}
 	a.conn.claim.Move(a.conn.claim.Caller(), a.address)
 	a.claim = l.memory.Claim(beingHandled, a.address, requestMemory+headerMemory(r), func() {
+		// Read this first: the 429 that cancel causes must not be taken for a stalled response.
+		stalled := a.responding.Load()
 		cancel(TooMany(time.Second, "too many requests are in progress; try again"))
-		go a.interrupt(w, multiplexed)
+		go a.interrupt(w, multiplexed, stalled)
 	})
 	r = r.WithContext(context.WithValue(ctx, admissionKey, a))
 	r.Body = meteredBody{r.Body, a}
@@ -150,8 +156,8 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	}
 }
 
-// interrupt unblocks an evicted request. One that has not begun its response gets time to send 429.
-func (a *admission) interrupt(w http.ResponseWriter, multiplexed bool) {
+// interrupt unblocks an evicted request. Unless it is stalled in a response, it gets time to send 429.
+func (a *admission) interrupt(w http.ResponseWriter, multiplexed, stalled bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.finished {
@@ -164,7 +170,7 @@ func (a *admission) interrupt(w http.ResponseWriter, multiplexed bool) {
 	}
 	rc := http.NewResponseController(w)
 	_ = rc.SetReadDeadline(time.Unix(1, 0))
-	if a.responding {
+	if stalled {
 		_ = rc.SetWriteDeadline(time.Unix(1, 0))
 	} else {
 		_ = rc.SetWriteDeadline(time.Now().Add(evictionGrace))
@@ -173,7 +179,7 @@ func (a *admission) interrupt(w http.ResponseWriter, multiplexed bool) {
 	time.AfterFunc(2*evictionGrace, func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		if a.responding && !a.finished {
+		if a.responding.Load() && !a.finished {
 			a.conn.close()
 		}
 	})
@@ -226,9 +232,7 @@ func (a *admission) transfer(from, to string) {
 func beginResponse(ctx context.Context) {
 	if a := admissionFrom(ctx); a != nil {
 		a.transfer(beingHandled, waitingForClient)
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		a.responding = true
+		a.responding.Store(true)
 	}
 }
 

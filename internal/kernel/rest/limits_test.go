@@ -273,13 +273,19 @@ func TestConnectionsBetweenRequestsAreLimited(t *testing.T) {
 func TestCallerMemoryIsLimited(t *testing.T) {
 	overBothProtocols(t, func(t *testing.T, s *limited) {
 		other := s.start(t.Context(), "POST", "/api/v1/block", "edit", nil)
-		oldest := s.start(t.Context(), "POST", "/api/v1/block", "view", nil)
+		// Each eviction races with its handler, so evict enough requests to see both orders.
+		var oldest []<-chan int
+		for range 20 {
+			oldest = append(oldest, s.start(t.Context(), "POST", "/api/v1/block", "view", nil))
+		}
 		for range 12 {
 			s.start(t.Context(), "GET", "/api/v1/large", "view", nil)
 		}
 		elapse(time.Second)
-		if got := <-oldest; got != 429 {
-			t.Errorf("the evicted request returned %d", got)
+		for i, status := range oldest {
+			if got := <-status; got != 429 {
+				t.Errorf("evicted request %d returned %d, want 429", i, got)
+			}
 		}
 		if n := s.running.Load(); n > 8 || len(other) > 0 {
 			t.Errorf("%d requests are running; another caller's has ended: %v", n, len(other) > 0)
