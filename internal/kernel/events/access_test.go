@@ -74,6 +74,18 @@ func pub(subject, reply, data string) string {
 	return fmt.Sprintf("PUB %s %s %d\r\n%s\r\n", subject, reply, len(data), data)
 }
 
+// A response that overtook the subscription to its inbox would be lost.
+func TestAPIResponsesAreOrderedWithTheConnection(t *testing.T) {
+	f := newUsersFixture(t)
+	for i := range 50 {
+		// The gateway itself refuses this request, so its response is as early as any can be.
+		got := f.raw(fmt.Sprint("user-", i), "SUB _INBOX.r 1\r\n"+pub("$JS.API.CONSUMER.CREATE.freehold", "_INBOX.r", "{"))
+		if !strings.Contains(got, "invalid consumer") {
+			t.Fatalf("connection %d received %q before its PONG", i, got)
+		}
+	}
+}
+
 func TestSubscribersCannotWriteEvents(t *testing.T) {
 	f := newUsersFixture(t)
 	const forged = "freehold.tenant._.forged"

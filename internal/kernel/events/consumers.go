@@ -85,26 +85,22 @@ func (a *consumerAPI) permits(caller Caller, consumer string) bool {
 	return owner == "" || owner == caller.Name || caller.Admin
 }
 
-// serve executes m, which matches apiRequest, and sends the response or the reason for refusing it.
-func (a *consumerAPI) serve(ctx context.Context, caller Caller, m request) (err error) {
-	if m.reply == "" {
-		return nil // as the server does
-	}
+// serve executes m, which matches apiRequest, and returns the response, which may be a refusal.
+func (a *consumerAPI) serve(ctx context.Context, caller Caller, m request) (response []byte, err error) {
 	a.serial.Lock()
 	defer a.serial.Unlock()
 	if err := ctx.Err(); err != nil {
-		return err
+		return nil, err
 	}
 	if a.conn == nil || a.conn.IsClosed() {
 		if a.conn, err = connectInProcess(a.server); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	response, err := a.execute(ctx, caller, m)
-	if err != nil {
-		response, _ = json.Marshal(server.ApiResponse{Error: &server.ApiError{Code: http.StatusForbidden, Description: err.Error()}})
+	if response, err = a.execute(ctx, caller, m); err != nil {
+		return json.Marshal(server.ApiResponse{Error: &server.ApiError{Code: http.StatusForbidden, Description: err.Error()}})
 	}
-	return a.conn.Publish(m.reply, response)
+	return response, nil
 }
 
 func (a *consumerAPI) execute(ctx context.Context, caller Caller, m request) ([]byte, error) {

@@ -76,7 +76,7 @@ func (c *subscriber) relayMessages(upstream *bufio.Reader) error {
 		size := 0
 		switch {
 		case bytes.HasPrefix(line, []byte("INFO ")):
-			continue // the client has the gateway's
+			line = nil // the client has the gateway's; earlier messages must still be flushed
 		case bytes.HasPrefix(line, []byte("MSG ")), bytes.HasPrefix(line, []byte("HMSG ")):
 			if size, err = strconv.Atoi(string(bytes.TrimSpace(line[bytes.LastIndexByte(line, ' '):]))); err != nil {
 				return err
@@ -223,13 +223,21 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 	case m.subject == directGet || strings.HasPrefix(m.subject, directGet+"."):
 		m.data = singleMessage(m.data)
 	case apiRequest.MatchString(m.subject):
+		if m.reply == "" {
+			return nil // as the server does
+		}
 		if strings.Contains(m.subject, ".CREATE.") && isPush(m.data) {
 			// A push consumer starts with a burst.
 			if err := c.user.deliveries.WaitN(ctx, maxBatch); err != nil {
 				return err
 			}
 		}
-		return c.api.serve(ctx, c.caller, m)
+		response, err := c.api.serve(ctx, c.caller, m)
+		if err != nil {
+			return err
+		}
+		// On any other connection, the response could overtake the client's subscription to it.
+		m = request{subject: m.reply, data: response}
 	default:
 		return c.deny("Publish to", m.subject)
 	}
