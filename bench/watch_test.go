@@ -36,7 +36,7 @@ func BenchmarkHTTPFanOut(b *testing.B) {
 		var watching sync.WaitGroup
 		// reach ends timed sections, so it polls at a fixed rate: the backoff of wait.Until would be measured.
 		reach := func(count int64) {
-			for events.Load() < count && b.Context().Err() == nil {
+			for events.Load() < count && b.Context().Err() == nil && !b.Failed() {
 				select {
 				case <-time.After(time.Millisecond):
 				case <-b.Context().Done():

@@ -62,6 +62,14 @@ func startLimited(t *testing.T, http2 bool) *limited {
 		func(context.Context, *struct{ WatchInput }) (*Stream, error) {
 			return WatchStream(Watch{Next: newFeed().next}), nil
 		})
+	Register(api, Operation{Method: "GET", Path: "/api/v1/busy", ID: "busy", Access: View},
+		func(context.Context, *struct{ WatchInput }) (*Stream, error) {
+			frames := Frames{Events: [][]byte{make([]byte, streamChunk/4)}}
+			return WatchStream(Watch{
+				Next:  func(context.Context) (Frames, error) { return frames, nil },
+				Ready: func() (Frames, bool, error) { return frames, true, nil },
+			}), nil
+		})
 
 	server := NewServer(mux, ServeOptions{})
 	limits := server.Handler
@@ -291,6 +299,24 @@ func TestCallerMemoryIsLimited(t *testing.T) {
 			t.Errorf("%d requests are running; another caller's has ended: %v", n, len(other) > 0)
 		}
 		s.want(200, "GET", "/api/v1/widgets", "view", "")
+	})
+}
+
+func TestLaggingWatchesAreNotEvicted(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		s := startLimited(t, false)
+		const watches = callerMemory / requestMemory / 2
+		for range watches {
+			s.start(t.Context(), "GET", "/api/v1/busy", "view", nil)
+		}
+		elapse(defaultWriteTimeout - time.Second)
+		if n := s.running.Load(); n != watches {
+			t.Errorf("%d of %d watches are running before the write timeout", n, watches)
+		}
+		elapse(2 * time.Second)
+		if n := s.running.Load(); n != 0 {
+			t.Errorf("%d watches are running after the write timeout", n)
+		}
 	})
 }
 

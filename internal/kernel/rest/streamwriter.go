@@ -1,22 +1,23 @@
 package rest
 
 import (
-	"bytes"
 	"fmt"
 	"net/http"
 	"time"
 )
 
-// streamWriter buffers the frames of a watch and writes them under a deadline. After the first
-// error it discards its input.
+// streamWriter writes the frames of a watch under a deadline, for as long as the caller has access.
+// After the first error it discards its input.
+//
+// It has no buffer besides that of net/http. One would count toward the caller's memory, and a
+// burst of changes would then evict watches that are merely behind.
 type streamWriter struct {
 	watch        *Watch
 	x            *exchange
-	buf          bytes.Buffer
 	err          error
 	authorizedAt time.Time
-	// buffered holds only the access that the contents of buf require.
-	buffered Frames
+	// remaining is the number of bytes that may still be written under the current deadline.
+	remaining int
 }
 
 func (s *streamWriter) writeFrames(f Frames) {
@@ -27,52 +28,66 @@ func (s *streamWriter) writeFrames(f Frames) {
 	if size >= streamChunk {
 		defer Hold(s.x.r.Context(), size)()
 	}
+	if f.Access != "" {
+		s.authorizedAt = time.Time{} // no earlier check covers these events
+	}
 	for i, event := range f.Events {
-		s.buffered.Require(f.Access)
+		s.reauthorize(f.Access)
 		switch {
 		case !s.watch.SSE:
-			s.buf.Write(event)
-			s.buf.WriteByte('\n')
+			s.write(event, newline)
 		case i == len(f.Events)-1 && f.Revision > 0:
 			// Only the last event has an ID, so that a client never resumes within a revision.
-			fmt.Fprintf(&s.buf, "id: %d\ndata: %s\n\n", f.Revision, event)
+			s.write(fmt.Appendf(nil, "id: %d\n", f.Revision), dataField, event, newline, newline)
 		default:
-			fmt.Fprintf(&s.buf, "data: %s\n\n", event)
-		}
-		if s.buf.Len() >= streamChunk {
-			s.flush()
+			s.write(dataField, event, newline, newline)
 		}
 	}
 }
 
+var newline, dataField = []byte("\n"), []byte("data: ")
+
 func (s *streamWriter) writeHeartbeat() {
-	switch {
-	case s.watch.text: // an empty line would change the text
-	case s.watch.SSE:
-		s.buf.WriteString(":\n\n")
-	default:
-		s.buf.WriteString("\n")
+	if s.watch.text {
+		return // an empty line would change the text
+	}
+	s.reauthorize("")
+	if s.watch.SSE {
+		s.write([]byte(":\n"))
+	}
+	s.write(newline)
+}
+
+// reauthorize repeats the access check unless the last one is recent. An empty access stands for
+// that of the operation.
+func (s *streamWriter) reauthorize(access Access) {
+	if s.err == nil && time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat) {
+		s.err, s.authorizedAt = s.x.reauthorize(access), time.Now()
+	}
+}
+
+func (s *streamWriter) write(parts ...[]byte) {
+	for _, part := range parts {
+		if s.err != nil {
+			return
+		}
+		s.renewDeadline()
+		_, s.err = s.x.w.Write(part)
+		s.remaining -= len(part)
 	}
 }
 
 func (s *streamWriter) flush() {
-	defer func() {
-		if s.buf.Reset(); s.buf.Cap() > streamChunk/2 {
-			s.buf = bytes.Buffer{} // an idle stream is not charged for its buffer
-		}
-	}()
-	access := s.buffered.Access
-	s.buffered.Access = ""
-	if s.err == nil && s.buf.Len() > 0 && (access != "" || time.Since(s.authorizedAt) >= min(reauthorizeInterval, s.watch.Heartbeat)) {
-		s.err, s.authorizedAt = s.x.reauthorize(access), time.Now()
+	if s.err == nil {
+		s.renewDeadline()
+		s.err, s.remaining = http.NewResponseController(s.x.w).Flush(), 0
 	}
-	if s.err != nil {
-		return
-	}
-	defer Hold(s.x.r.Context(), s.buf.Cap())()
-	rc := http.NewResponseController(s.x.w)
-	_ = rc.SetWriteDeadline(time.Now().Add(s.watch.WriteTimeout))
-	if _, s.err = s.buf.WriteTo(s.x.w); s.err == nil {
-		s.err = rc.Flush()
+}
+
+// renewDeadline gives the client time for another chunk if it has received the previous one.
+func (s *streamWriter) renewDeadline() {
+	if s.remaining <= 0 {
+		s.remaining = streamChunk
+		_ = http.NewResponseController(s.x.w).SetWriteDeadline(time.Now().Add(s.watch.WriteTimeout))
 	}
 }

@@ -16,7 +16,7 @@ import (
 const (
 	defaultHeartbeat    = 15 * time.Second
 	defaultWriteTimeout = 30 * time.Second
-	// streamChunk is the approximate size of one write, in bytes.
+	// streamChunk is the approximate number of bytes that a client must read per write timeout.
 	streamChunk = 32 << 10
 	// reauthorizeInterval bounds how long a stream keeps sending after its caller loses access.
 	reauthorizeInterval = time.Second
