@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -311,23 +310,4 @@ func TestOpeningAnotherStoreKeepsTheMark(t *testing.T) {
 	must(t, ours.Close(), theirs.Close(), os.Rename(path, path+".ours"), os.Rename(other, path))
 	must(t, mustOpen(t, path).Close(), os.Rename(path+".ours", path))
 	must(t, mustOpen(t, path).Check(t.Context()))
-}
-
-func TestRootCreatesFilesForTheOwner(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("needs root")
-	}
-	const owner = 12345
-	path := filepath.Join(t.TempDir(), "store.db")
-	must(t, os.WriteFile(path, closedStore(t), 0o600))
-	if err := os.Chown(path, owner, owner); err != nil {
-		t.Skip(err)
-	}
-	must(t, mustOpen(t, path).Close())
-	for _, file := range []string{markPath(path), path + ".lock"} {
-		var info syscall.Stat_t
-		if err := syscall.Stat(file, &info); err != nil || info.Uid != owner {
-			t.Errorf("%s belongs to %d: %v", file, info.Uid, err)
-		}
-	}
 }

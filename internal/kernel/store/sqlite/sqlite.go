@@ -46,7 +46,7 @@ type Options struct {
 	// Intact, if set, reports whether data is a well-formed value of the named blob, or row of the
 	// named table. Verification cannot otherwise tell.
 	Intact func(name string, data []byte) bool
-	// Remedy tells an operator what to do about [store.ErrCorrupt].
+	// Remedy is the recovery advice that is included in [store.ErrCorrupt] errors.
 	Remedy string
 }
 
