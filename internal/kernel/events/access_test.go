@@ -138,6 +138,19 @@ func TestSubscribersCannotWriteEvents(t *testing.T) {
 	f.expectMatchesLog(f.follow(f.connect()))
 }
 
+// A pull that was accepted before its consumer had an owner would take the owner's deliveries.
+func TestConsumersAreUnreachableWhileBeingCreated(t *testing.T) {
+	f := newUsersFixture(t)
+	// The server has this consumer, but the gateway has not seen it yet.
+	if _, err := f.asPublisher().CreateConsumer(t.Context(), meta.EventStream, jetstream.ConsumerConfig{Durable: "c"}); err != nil {
+		t.Fatal(err)
+	}
+	m, err := f.connect(nats.Token("eve")).Request("$JS.API.CONSUMER.MSG.NEXT.freehold.c", []byte("1"), wait.Timeout)
+	if !errors.Is(err, nats.ErrNoResponders) {
+		t.Errorf("the pull returned %+v, %v", m, err)
+	}
+}
+
 func TestConsumersBelongToTheirUser(t *testing.T) {
 	f := newUsersFixture(t)
 	ctx, config := t.Context(), jetstream.ConsumerConfig{Durable: "c"}

@@ -85,6 +85,14 @@ func (a *consumerAPI) permits(caller Caller, consumer string) bool {
 	return owner == "" || owner == caller.Name || caller.Admin
 }
 
+// known reports whether the owner of a consumer has been loaded.
+func (a *consumerAPI) known(consumer string) bool {
+	a.mu.RLock()
+	defer a.mu.RUnlock()
+	_, ok := a.owners[consumer]
+	return ok
+}
+
 // serve executes m, which matches apiRequest, and returns the response, which may be a refusal.
 func (a *consumerAPI) serve(ctx context.Context, caller Caller, m request) (response []byte, err error) {
 	a.serial.Lock()

@@ -31,7 +31,11 @@ var (
 	consumerTraffic = regexp.MustCompile(`^\$JS\.(API\.CONSUMER\.MSG\.NEXT|ACK|FC)\.` + meta.EventStream + `\.([^.]+)(\.\w+){0,5}$`)
 )
 
-const directGet = "$JS.API.DIRECT.GET." + meta.EventStream
+const (
+	directGet = "$JS.API.DIRECT.GET." + meta.EventStream
+	// unanswered has no subscribers, so a request to it fails like one to a missing consumer.
+	unanswered = "_UNANSWERED"
+)
 
 // subscriber relays one client's connection. It never copies the client's bytes to the server, but
 // encodes the operations that it has parsed and permitted.
@@ -208,7 +212,7 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 	}
 	traffic := consumerTraffic.FindStringSubmatch(m.subject)
 	switch {
-	case traffic != nil && c.api.permits(c.caller, traffic[2]):
+	case traffic != nil:
 		const ackAndPull = "+NXT"
 		cost := 1
 		if options, ok := bytes.CutPrefix(m.data, []byte(ackAndPull)); ok && traffic[1] == "ACK" {
@@ -219,6 +223,12 @@ func (c *subscriber) publish(ctx context.Context, upstream io.Writer, m request)
 		}
 		if err := c.user.deliveries.WaitN(ctx, cost); err != nil {
 			return err
+		}
+		// Check only now, because another user may have created the consumer during the wait.
+		if !c.api.known(traffic[2]) {
+			m.subject = unanswered // it may exist by the time the server reads this
+		} else if !c.api.permits(c.caller, traffic[2]) {
+			return c.deny("Publish to", m.subject)
 		}
 	case m.subject == directGet || strings.HasPrefix(m.subject, directGet+"."):
 		m.data = singleMessage(m.data)
