@@ -63,6 +63,17 @@ func (q *Quota) Claim(caller string, address netip.Addr, size int64, evict func(
 func (c *Claim) Move(caller string, address netip.Addr) {
 	c.quota.mu.Lock()
 	defer c.quota.mu.Unlock()
+	c.move(caller, address)
+}
+
+// Renew is like [Claim.Move], but keeps the caller.
+func (c *Claim) Renew(address netip.Addr) {
+	c.quota.mu.Lock()
+	defer c.quota.mu.Unlock()
+	c.move(c.caller, address)
+}
+
+func (c *Claim) move(caller string, address netip.Addr) {
 	if c.element != nil {
 		c.unlink()
 		c.caller, c.address = caller, ClientPrefix(address)

@@ -131,7 +131,7 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 	defer cancel(nil)
 	multiplexed := r.ProtoMajor > 1
 	a := &admission{limiter: l, conn: ctx.Value(connectionKey).(*connection), address: ClientAddr(r)}
-	a.conn.claim.Move(a.conn.claim.Caller(), a.address)
+	a.conn.claim.Renew(a.address)
 	a.claim = l.memory.Claim(beingHandled, a.address, requestMemory+headerMemory(r), func() {
 		// Read this first: the 429 that cancel causes must not be taken for a stalled response.
 		stalled := a.responding.Load()

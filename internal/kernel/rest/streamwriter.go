@@ -48,10 +48,10 @@ func (s *streamWriter) writeFrames(f Frames) {
 var newline, dataField = []byte("\n"), []byte("data: ")
 
 func (s *streamWriter) writeHeartbeat() {
+	s.reauthorize("")
 	if s.watch.text {
 		return // an empty line would change the text
 	}
-	s.reauthorize("")
 	if s.watch.SSE {
 		s.write([]byte(":\n"))
 	}

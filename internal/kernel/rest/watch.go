@@ -34,15 +34,8 @@ type Frames struct {
 	// Events are JSON values without line breaks.
 	Events [][]byte
 	// Access, if set, is needed to see the events, and is more than the operation requires. It is
-	// checked just before they are sent, and the stream ends if the caller has lost it.
+	// checked before the first is sent, and the stream ends if the caller has lost it.
 	Access Access
-}
-
-// Require raises f.Access to access, which is empty, Edit or Admin.
-func (f *Frames) Require(access Access) {
-	if f.Access != Admin {
-		f.Access = cmp.Or(access, f.Access)
-	}
 }
 
 // WatchInput holds the parameters of a watch. Embed it in the operation's input.

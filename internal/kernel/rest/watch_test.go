@@ -168,12 +168,13 @@ func TestWatchEndsOnRevocation(t *testing.T) {
 		},
 	})
 	Register(api, Operation{Method: "GET", Path: "/events", ID: "watch", Access: View},
-		func(context.Context, *struct{}) (*Stream, error) {
-			return WatchStream(Watch{Next: f.next, Heartbeat: time.Millisecond}), nil
+		func(ctx context.Context, _ *struct{}) (*Stream, error) {
+			text := Request(ctx).URL.RawQuery == "revoked-text"
+			return WatchStream(Watch{Next: f.next, Heartbeat: time.Millisecond, text: text}), nil
 		})
 	addr, _ := startServer(t, mux, ServeOptions{})
-	for name, end := range map[string]*atomic.Bool{"revoked": &revoked, "demoted": &demoted} {
-		resp, err := http.Get("http://" + addr + "/events")
+	for name, end := range map[string]*atomic.Bool{"revoked": &revoked, "demoted": &demoted, "revoked-text": &revoked} {
+		resp, err := http.Get("http://" + addr + "/events?" + name)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -90,7 +90,9 @@ type frame struct {
 
 func (f frame) appendTo(frames *rest.Frames) {
 	frames.Events = append(frames.Events, f.data)
-	frames.Require(f.access)
+	if f.access != "" && frames.Access != rest.Admin {
+		frames.Access = f.access
+	}
 }
 
 // NewServer returns a Server for s.
