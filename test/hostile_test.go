@@ -201,6 +201,12 @@ func natsAttacks(t *testing.T, p *server) []attack {
 		match := regexp.MustCompile(`NATS","address":"([^"]+)`).FindStringSubmatch(p.log.String())
 		return match, match != nil
 	})[1]
+	// Connect before the attack begins, so that the handshake does not compete with it.
+	conn, err := nats.Connect(address, nats.Token(p.token), nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(conn.Close)
 	const forged = "freehold.tenant._.forged"
 	return []attack{
 		{"silent NATS connection", 100, func() error {
@@ -216,11 +222,6 @@ func natsAttacks(t *testing.T, p *server) []attack {
 			return nil
 		}},
 		{"forged event", 1, func() error {
-			conn, err := nats.Connect(address, nats.Token(p.token), nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {}))
-			if err != nil {
-				return err
-			}
-			defer conn.Close()
 			if err := conn.PublishRequest("$JS.API.INFO", forged, nil); err != nil {
 				return err
 			}
