@@ -83,7 +83,7 @@ func talosTypes() []meta.ResourceWithRD {
 		&runtime.WatchdogTimerStatus{},
 		&secrets.API{}, &secrets.CertSAN{}, &secrets.EncryptionSalt{}, &secrets.EtcdRoot{}, &secrets.Etcd{},
 		&secrets.Kubelet{}, &secrets.KubernetesDynamicCerts{}, &secrets.KubernetesRoot{}, &secrets.Kubernetes{},
-		&secrets.MaintenanceRoot{}, &secrets.MaintenanceServiceCerts{}, &secrets.OSRoot{}, &secrets.Trustd{},
+		&secrets.MaintenanceRoot{}, &secrets.OSRoot{}, &secrets.Trustd{},
 		&siderolink.Config{}, &siderolink.Status{}, &siderolink.Tunnel{},
 		&timeres.AdjtimeStatus{}, &timeres.Status{},
 		&v1alpha1.AcquireConfigSpec{}, &v1alpha1.AcquireConfigStatus{}, &v1alpha1.Service{},

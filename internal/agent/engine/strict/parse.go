@@ -2,6 +2,8 @@ package strict
 
 import (
 	"errors"
+	"regexp"
+	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -29,17 +31,17 @@ func Parse(content string) (*yaml.Node, []hubv1.Lint) {
 	return docs[0].Content[0], nil
 }
 
+// syntaxError matches the first line number and the message of a parser error, whose type the
+// library does not export.
+var syntaxError = regexp.MustCompile(`^yaml: [^:]*line (\d+)[^:]*: (?:line \d+[^:]*: )?(.*)`)
+
 // syntaxLint converts a parser error. The parser reports only where the enclosing block starts, so
 // the line is refined with firstInvalidLine.
 func syntaxLint(content string, err error) hubv1.Lint {
 	l := hubv1.Lint{Line: 1, Column: 1, Message: "invalid YAML: " + strings.TrimPrefix(err.Error(), "yaml: ")}
-	var parseErr *yaml.ParserError
-	if errors.As(err, &parseErr) {
-		l.Message = "invalid YAML: " + parseErr.Message
-		l.Line = max(1, parseErr.Line)
-		if strings.HasPrefix(parseErr.Message, "did not find expected ',' or") {
-			l.Line = parseErr.Line + 1 // the parser counts from 0 here
-		}
+	if m := syntaxError.FindStringSubmatch(err.Error()); m != nil {
+		line, _ := strconv.Atoi(m[1]) // the pattern matches only digits
+		l.Line, l.Message = max(1, line), "invalid YAML: "+m[2]
 	}
 	l.Line = max(l.Line, firstInvalidLine(content))
 	return l

@@ -41,7 +41,7 @@ func Decode(content string, into any) (*Document, []hubv1.Lint) {
 		// Only a Decoder detects unknown fields, but only root has the keys that checkNodes retagged.
 		err = root.Decode(into)
 	}
-	if typeErr, ok := errors.AsType[*yaml.TypeError](err); ok {
+	if typeErr, ok := errors.AsType[*yaml.LoadErrors](err); ok {
 		for _, e := range typeErr.Errors[:min(len(typeErr.Errors), maxErrors)] {
 			lints = append(lints, hubv1.Lint{Line: e.Line, Column: e.Column, Message: describe(root, e)})
 		}
@@ -130,15 +130,15 @@ var messages = []struct {
 	replacement string
 }{
 	{regexp.MustCompile(`^field (.*) not found in type .*`), `unknown field "$1"`},
-	{regexp.MustCompile(`^cannot unmarshal .* into \[\].*`), "must be a list"},
-	{regexp.MustCompile(`^cannot unmarshal .* into bool`), "must be true or false"},
-	{regexp.MustCompile(`^cannot unmarshal !!seq.*`), "must not be a list"},
-	{regexp.MustCompile(`^cannot unmarshal !!map.*`), "must not be an object"},
-	{regexp.MustCompile(`^cannot unmarshal .* into .*`), "must be an object"},
+	{regexp.MustCompile(`^cannot construct .* into \[\].*`), "must be a list"},
+	{regexp.MustCompile(`^cannot construct .* into bool`), "must be true or false"},
+	{regexp.MustCompile(`^cannot construct !!seq.*`), "must not be a list"},
+	{regexp.MustCompile(`^cannot construct !!map.*`), "must not be an object"},
+	{regexp.MustCompile(`^cannot construct .* into .*`), "must be an object"},
 }
 
 // describe returns the message for e, prefixed with the field at its position.
-func describe(root *yaml.Node, e *yaml.UnmarshalError) string {
+func describe(root *yaml.Node, e *yaml.LoadError) string {
 	var prefix string
 	walk(root, nil, func(n *yaml.Node, path []string) {
 		if n.Line == e.Line && n.Column == e.Column {
