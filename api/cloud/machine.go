@@ -50,6 +50,7 @@ type MachineStatus struct {
 	LastError          string           `json:"lastError" doc:"The most recent error, if any."`
 	DisconnectedAt     *time.Time       `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
 	BootID             string           `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
+	EtcdMemberID       string           `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
 	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 	Conditions         []meta.Condition `json:"conditions,omitempty"`
 }

@@ -23,7 +23,7 @@ func controlPlaneSession(ctx context.Context, api string) (*session, error) {
 	return s, nil
 }
 
-// EtcdMemberList implements the machine API.
+// EtcdMemberList implements the machine API. Any member serves it, unless the query is local.
 func (*machineService) EtcdMemberList(ctx context.Context, in *machineapi.EtcdMemberListRequest) (*machineapi.EtcdMemberListResponse, error) {
 	s, err := controlPlaneSession(ctx, "member list")
 	if err != nil {
@@ -34,7 +34,8 @@ func (*machineService) EtcdMemberList(ctx context.Context, in *machineapi.EtcdMe
 		if !memberUp(views, s.m.etcdMemberID()) || s.m.etcdMemberID() == 0 {
 			return nil, status.Error(codes.Unavailable, "failed to list etcd members: dial tcp 127.0.0.1:2379: connect: connection refused")
 		}
-	} else if !s.cluster.hasQuorum(views) {
+	}
+	if !s.cluster.hasQuorum(views) {
 		return nil, fmt.Errorf("failed to list etcd members: %w", errNoQuorum)
 	}
 	reply := &machineapi.EtcdMembers{}
@@ -72,7 +73,8 @@ func (*machineService) EtcdLeaveCluster(ctx context.Context, _ *machineapi.EtcdL
 	if err != nil {
 		return nil, err
 	}
-	if s.m.etcdMemberID() == 0 {
+	// Talos knows its member ID only while the member is healthy.
+	if id := s.m.etcdMemberID(); id == 0 || !memberUp(s.cluster.views(), id) {
 		return nil, errors.New("failed to leave cluster: etcd is not running")
 	}
 	if err := s.leaveEtcd(); err != nil {

@@ -1,6 +1,6 @@
 // Package disruption decides whether a machine may be taken out of service.
 //
-// Inputs: a snapshot, or the etcd membership that the control plane reports.
+// Inputs: a snapshot, or the health that each etcd member reports about itself.
 //
 // Output: a blocker, which is a message that explains why an operation must wait, or "" if it may
 // start. The package changes nothing.
@@ -80,8 +80,8 @@ func ScaleUpBlocker(s *cluster.Snapshot, slots []string) string {
 	return ""
 }
 
-// RestartBlocker extends Blocker: a ready control-plane machine restarts only while the rest of the
-// control plane is ready too.
+// RestartBlocker extends Blocker: a ready control-plane machine does not restart while etcd is about
+// to gain or lose members that [Etcd.QuorumBlocker] cannot observe yet.
 func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 	if blocker := Blocker(s, m, Restart); blocker != "" || !cluster.IsControlPlane(m) || !m.Status.Ready {
 		return blocker
@@ -91,13 +91,7 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 			return "a control-plane machine is being created and must not join etcd while a member is down"
 		}
 	}
-	machines := s.ControlPlane()
-	for _, other := range machines {
-		if other.Name != m.Name && (!other.Status.Ready || other.Status.Stage == cloudv1.StageUpdating || !s.Retained(other)) {
-			return describe(other, "is not ready, and etcd would lose another member")
-		}
-	}
-	if desired := s.Desired(cloudv1.RoleControlPlane); len(machines) == 2 && desired != 2 {
+	if desired := s.Desired(cloudv1.RoleControlPlane); len(s.ControlPlane()) == 2 && desired != 2 {
 		return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
 	}
 	return ""

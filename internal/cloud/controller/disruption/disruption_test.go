@@ -1,7 +1,6 @@
 package disruption
 
 import (
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -10,7 +9,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
-	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 func TestBlocker(t *testing.T) {
@@ -51,12 +49,12 @@ func TestBlocker(t *testing.T) {
 		"peer updating":                       {step("cp-1", apply.Step{Kind: "configure"}), "worker-restart worker-change"},
 		"peer update failed":                  {step("cp-1", apply.Step{Kind: "configure", Error: "no"}), "restart change remove worker-restart worker-change"},
 		"peer deleted during update":          {all(step("cp-1", apply.Step{}), func(s clustertest.Builder) { s.At("cp-1").DeletionTimestamp = &at }), "worker-restart worker-change"},
-		"peer reset during update":            {all(step("cp-1", apply.Step{}), unhealthy("cp-1"), func(s clustertest.Builder) { s.At("cp-1").Status.Maintenance = true }), "change remove worker-restart worker-change"},
+		"peer reset during update":            {all(step("cp-1", apply.Step{}), unhealthy("cp-1"), func(s clustertest.Builder) { s.At("cp-1").Status.Maintenance = true }), "restart change remove worker-restart worker-change"},
 		"peer leaving etcd":                   {remove("cp-1", true), "worker-restart worker-change"},
-		"peer removal queued":                 {remove("cp-1", false), "change remove worker-restart worker-change"},
+		"peer removal queued":                 {remove("cp-1", false), "restart change remove worker-restart worker-change"},
 		"peer removal queued, self unhealthy": {all(remove("cp-1", false), unhealthy("cp-0")), "restart change remove worker-restart worker-change"},
 		"peer restarting, removal queued":     {all(restart("cp-1", cloudv1.Restart{StartedAt: &at}), remove("cp-1", false), unhealthy("cp-0")), "worker-restart worker-change"},
-		"peer unhealthy":                      {unhealthy("cp-1"), "change remove worker-restart worker-change"},
+		"peer unhealthy":                      {unhealthy("cp-1"), "restart change remove worker-restart worker-change"},
 		"peer and self unhealthy":             {all(unhealthy("cp-0"), unhealthy("cp-1")), "restart change remove worker-restart worker-change"},
 		"self restarting":                     {restart("cp-0", cloudv1.Restart{StartedAt: &at}), "restart remove worker-restart worker-change"},
 		"self updating":                       {step("cp-0", apply.Step{Kind: "upgrade"}), "change remove worker-restart worker-change"},
@@ -85,25 +83,6 @@ func TestBlocker(t *testing.T) {
 				t.Errorf("allowed = %s, want %s", got, c.allowed)
 			}
 		})
-	}
-}
-
-func TestQuorumBlocker(t *testing.T) {
-	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 5, 0, 1, 2, 3, 4)
-	for name, c := range map[string]struct {
-		members, healthy int
-		blocked          bool
-	}{
-		"three of three": {3, 3, false}, "two of three": {3, 2, true}, "one of one": {1, 1, false}, "two of two": {2, 2, false},
-		"four of five": {5, 4, false}, "three of five": {5, 3, true}, "none healthy": {3, 0, false}, "not joined yet": {0, 1, false},
-	} {
-		etcd := Etcd{Healthy: s.Machines[:c.healthy]}
-		for _, m := range s.Machines[:c.members] {
-			etcd.Members = append(etcd.Members, machineapi.EtcdMember{PeerURLs: []string{"https://" + m.Spec.ManagementAddress + ":2380"}})
-		}
-		if got := etcd.QuorumBlocker(s.Machines[0]); (got != "") != c.blocked {
-			t.Errorf("%s: %q", name, got)
-		}
 	}
 }
 
@@ -149,27 +128,5 @@ func TestScaleUpBlocksRestart(t *testing.T) {
 	s.Record.Run = &apply.Run{}
 	if got := RestartBlocker(s.Snapshot, s.At("cp-0")); got == "" {
 		t.Error("restart allowed while cp-3 is being created")
-	}
-}
-
-func TestVoters(t *testing.T) {
-	s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, 0, 1, 2)
-	of := func(i int, learner bool) machineapi.EtcdMember {
-		return machineapi.EtcdMember{Name: "cp-" + strconv.Itoa(i), PeerURLs: []string{"https://10.0.1." + strconv.Itoa(i) + ":2380"}, Learner: learner}
-	}
-	for name, c := range map[string]struct {
-		members         []machineapi.EtcdMember
-		voters, healthy int
-	}{
-		"no members":         {nil, 0, 0},
-		"both":               {[]machineapi.EtcdMember{of(1, false), of(2, false)}, 2, 2},
-		"one not joined yet": {[]machineapi.EtcdMember{of(1, false)}, 1, 1},
-		"a learner":          {[]machineapi.EtcdMember{of(1, true)}, 0, 0},
-		"one unresponsive":   {[]machineapi.EtcdMember{of(0, false), of(1, false)}, 2, 1},
-		"one unknown":        {[]machineapi.EtcdMember{of(9, false), of(1, false)}, 2, 1},
-	} {
-		if voters, healthy := (Etcd{Members: c.members, Healthy: s.Machines[1:]}).Voters(); voters != c.voters || healthy != c.healthy {
-			t.Errorf("%s: %d of %d, want %d of %d", name, healthy, voters, c.healthy, c.voters)
-		}
 	}
 }

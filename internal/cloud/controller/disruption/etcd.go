@@ -5,70 +5,195 @@ import (
 	"fmt"
 	"net/url"
 	"slices"
+	"strconv"
+	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
 )
 
-// Etcd is the membership of a tenant's etcd cluster.
+// queryTimeout is short, because Talos waits for a stopped etcd until the deadline.
+const queryTimeout = 5 * time.Second
+
+// Etcd is an observation of a tenant's etcd cluster.
 type Etcd struct {
+	// Members is empty if no member is healthy.
 	Members []machineapi.EtcdMember
-	// Healthy lists the machines that are considered up. They are not necessarily members yet.
-	Healthy []*cloud.Machine
+	// Reports has an entry for each machine that was queried.
+	Reports []Report
 }
 
-// QueryEtcd lists the etcd members on each machine. Those that respond see a quorum, and count as
-// healthy.
+// Report is the health of the etcd member on one machine.
+type Report struct {
+	Machine *cloud.Machine
+	machineapi.EtcdHealth
+}
+
+// QueryEtcd asks each machine, concurrently, about its own etcd member.
 func QueryEtcd(ctx context.Context, clients *access.Cache, machines []*cloud.Machine) Etcd {
-	var e Etcd
-	e.Healthy = cluster.Filter(machines, func(m *cloud.Machine) bool {
-		list := func(c *machineapi.Client) error {
-			members, err := c.EtcdMembers(ctx)
-			if err == nil && e.Members == nil {
-				e.Members = members
-			}
-			return err
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	e := Etcd{Reports: make([]Report, len(machines))}
+	var g errgroup.Group
+	for i, m := range machines {
+		r := &e.Reports[i]
+		r.Machine = m
+		switch {
+		case cluster.Disconnected(m):
+			r.Problem = "machine is unreachable"
+		case m.Status.Maintenance:
+			r.Problem = "machine is in maintenance mode"
+		default:
+			g.Go(panics.Guard(func() error {
+				err := clients.Call(ctx, m, func(c *machineapi.Client) (err error) {
+					r.EtcdHealth, err = c.EtcdHealth(ctx)
+					return err
+				})
+				if err != nil {
+					r.Problem = "etcd is not responding: " + access.Cause(err)
+				}
+				return nil
+			}))
 		}
-		return !cluster.Disconnected(m) && clients.Call(ctx, m, list) == nil
-	})
+	}
+	panics.Resume(g.Wait())
+	for _, r := range e.Reports {
+		if len(r.Members) > len(e.Members) {
+			e.Members = r.Members
+		}
+	}
 	return e
 }
 
-// Voters counts the voting members, and those among them that run on healthy machines.
-func (e Etcd) Voters() (total, healthy int) {
+// Healthy returns the machines that run a healthy voting member.
+func (e Etcd) Healthy() (machines []*cloud.Machine) {
+	for _, r := range e.Reports {
+		if r.Problem == "" {
+			machines = append(machines, r.Machine)
+		}
+	}
+	return machines
+}
+
+// Voting reports whether m runs a healthy voting member.
+func (e Etcd) Voting(m *cloud.Machine) bool {
+	return slices.ContainsFunc(e.Healthy(), func(other *cloud.Machine) bool { return other.Name == m.Name })
+}
+
+// Voters counts the voting members, and those among them that report themselves healthy.
+func (e Etcd) Voters() (total, healthy int) { return e.votersExcept(0) }
+
+func (e Etcd) votersExcept(id uint64) (total, healthy int) {
 	for _, member := range e.Members {
-		if member.Learner {
+		if member.Learner || id != 0 && member.ID == id {
 			continue
 		}
 		total++
-		if slices.ContainsFunc(e.Healthy, func(m *cloud.Machine) bool { return RunsOn(member, m) }) {
+		if slices.ContainsFunc(e.Reports, func(r Report) bool { return r.ID == member.ID && r.Problem == "" }) {
 			healthy++
 		}
 	}
 	return total, healthy
 }
 
-// Voting reports whether m is healthy and runs a voting member.
-func (e Etcd) Voting(m *cloud.Machine) bool {
-	return slices.ContainsFunc(e.Healthy, func(other *cloud.Machine) bool { return other.Name == m.Name }) &&
-		slices.ContainsFunc(e.Members, func(member machineapi.EtcdMember) bool { return !member.Learner && RunsOn(member, m) })
-}
-
-// QuorumBlocker returns a blocker if etcd would lose quorum while m is down. Clusters of one or two
-// members are exempt, because no amount of waiting lets them keep it.
-func (e Etcd) QuorumBlocker(m *cloud.Machine) string {
+// QuorumBlocker is the quorum rule for every operation on a control-plane machine: the other
+// members must form a quorum. For a removal that is a quorum of the members that remain. The health
+// of m does not matter, so a failed query can only make an operation wait.
+//
+// There are two exceptions for restarts and updates. A complete, healthy cluster of one or two
+// members can never spare one. And without a quorum, a machine that Talos does not report as ready
+// has nothing to lose, so the operation may go ahead and perhaps repair it.
+func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
+	var problems []string
+	complete := true
+	for _, r := range e.Reports {
+		if r.Problem != "" && r.Machine.Name != m.Name {
+			problems = append(problems, cluster.Describe(r.Machine)+": "+r.Problem)
+			// The removal of a dead machine may never finish.
+			abandoned := cluster.Disconnected(r.Machine) && (r.Machine.Deleting() || r.Machine.Status.Stage == cloudv1.StageRemoving)
+			complete = complete && abandoned
+		}
+	}
+	remedy := "check talosctl etcd members"
+	if len(problems) > 0 {
+		remedy = "recover or delete " + cluster.Summarize(problems)
+	}
+	if len(e.Members) == 0 {
+		if op != Remove && !ready {
+			return ""
+		}
+		return "etcd has no quorum or is not responding; " + remedy
+	}
+	id, err := e.MemberOf(m)
+	if err != nil && op == Remove {
+		return err.Error()
+	}
 	voters, healthy := e.Voters()
-	if voters <= 2 || !e.Voting(m) || healthy-1 > voters/2 {
+	remaining, spare := e.votersExcept(id)
+	switch {
+	case op == Remove && remaining == 0:
+		return "no other control-plane machine has joined etcd yet"
+	case op == Remove && (id == 0 || spare > remaining/2):
+		return ""
+	case op != Remove && (spare > voters/2 || voters <= 2 && healthy == voters && complete):
 		return ""
 	}
-	return fmt.Sprintf("%d of %d etcd members are healthy, leaving no quorum without this machine; recover or delete the others", healthy, voters)
+	return fmt.Sprintf("%d of %d etcd members are healthy, leaving no quorum without %s; %s", healthy, voters, cluster.Slot(m), remedy)
 }
 
-// RunsOn reports whether an etcd member runs on m, judging by hostname and addresses.
-func RunsOn(e machineapi.EtcdMember, m *cloud.Machine) bool {
+// MemberID returns the ID that m reported in this observation, or else the last one that it ever
+// reported, in the format of status.etcdMemberId. It is empty if there is none.
+func (e Etcd) MemberID(m *cloud.Machine) string {
+	for _, r := range e.Reports {
+		if r.Machine.Name == m.Name && r.ID != 0 {
+			return fmt.Sprintf("%016x", r.ID)
+		}
+	}
+	return m.Status.EtcdMemberID
+}
+
+// identified returns the member ID of m if it is known and still a member, or zero.
+func (e Etcd) identified(m *cloud.Machine) uint64 {
+	id, err := strconv.ParseUint(e.MemberID(m), 16, 64)
+	if err != nil || !slices.ContainsFunc(e.Members, func(member machineapi.EtcdMember) bool { return member.ID == id }) {
+		return 0
+	}
+	return id
+}
+
+// MemberOf returns the ID of the member on m, or zero if it has none. A machine can join and fail
+// before it reports its ID. It is then matched by hostname or address, but only to a member that no
+// other machine can own; otherwise MemberOf returns an error.
+func (e Etcd) MemberOf(m *cloud.Machine) (uint64, error) {
+	if id := e.identified(m); id != 0 {
+		return id, nil
+	}
+	others := cluster.Filter(e.Reports, func(r Report) bool { return r.Machine.Name != m.Name })
+	candidates := cluster.Filter(e.Members, func(member machineapi.EtcdMember) bool {
+		return resembles(member, m) && !slices.ContainsFunc(others, func(r Report) bool { return e.identified(r.Machine) == member.ID })
+	})
+	if len(candidates) == 0 {
+		return 0, nil
+	}
+	contested := slices.ContainsFunc(others, func(r Report) bool { return e.identified(r.Machine) == 0 && resembles(candidates[0], r.Machine) })
+	switch {
+	case len(candidates) == 1 && !contested:
+		return candidates[0].ID, nil
+	case e.MemberID(m) != "":
+		return 0, nil // Its member has been removed.
+	}
+	return 0, fmt.Errorf("%s never reported its etcd member ID, and its hostname and addresses are ambiguous; "+
+		"recover the machine, or remove its member with talosctl etcd remove-member", cluster.Slot(m))
+}
+
+// resembles reports whether a member has the hostname or an address of m.
+func resembles(e machineapi.EtcdMember, m *cloud.Machine) bool {
 	if e.Name != "" && e.Name == m.Status.Network.Hostname {
 		return true
 	}

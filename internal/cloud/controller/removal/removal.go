@@ -130,30 +130,26 @@ func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) 
 	return peers, nil
 }
 
-// leaveEtcd removes the member on m, unless the remaining members would lose quorum. If m is
-// offline or wiped it cannot leave by itself, so a peer removes it.
+// leaveEtcd removes the member on m, unless the remaining members would lose quorum. Only a healthy
+// member can leave by itself, so if m is offline, wiped or unhealthy, a peer removes it by its ID.
 func (r *Remover) leaveEtcd(ctx context.Context, m *cloud.Machine, peers []*cloud.Machine, offline bool) error {
-	etcd := disruption.QueryEtcd(ctx, r.Access, peers)
-	if len(etcd.Healthy) == 0 {
-		return errors.New("etcd is not responding on any other control-plane machine; recover one first")
-	}
-	i := slices.IndexFunc(etcd.Members, func(e machineapi.EtcdMember) bool { return disruption.RunsOn(e, m) })
-	if i < 0 {
-		return nil
-	}
-	id := etcd.Members[i].ID
-	etcd.Members = slices.Delete(etcd.Members, i, i+1)
-	switch voters, healthy := etcd.Voters(); {
-	case voters == 0:
-		return errors.New("no other control-plane machine has joined etcd yet")
-	case healthy <= voters/2:
-		return fmt.Errorf("only %d of the %d remaining etcd members are healthy, leaving no quorum; recover the others first", healthy, voters)
-	}
 	if !offline {
+		peers = append(slices.Clone(peers), m)
+	}
+	etcd := disruption.QueryEtcd(ctx, r.Access, peers)
+	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
+		return errors.New(blocker)
+	}
+	id, err := etcd.MemberOf(m)
+	if err != nil || id == 0 {
+		return err
+	}
+	if etcd.Voting(m) {
 		err := r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.EtcdLeave(ctx) })
 		if !errors.Is(err, machineapi.ErrUnreachable) && !errors.Is(err, machineapi.ErrUnauthorized) {
 			return err
 		}
 	}
-	return r.Access.Call(ctx, etcd.Healthy[0], func(c *machineapi.Client) error { return c.EtcdRemove(ctx, id) })
+	// The quorum rule guarantees a healthy peer, and peers precede m.
+	return r.Access.Call(ctx, etcd.Healthy()[0], func(c *machineapi.Client) error { return c.EtcdRemove(ctx, id) })
 }

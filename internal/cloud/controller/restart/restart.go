@@ -35,7 +35,6 @@ const (
 	machineTimeout = 10 * time.Minute
 	// queueTimeout bounds the wait for the disruption lock.
 	queueTimeout = time.Hour
-	etcdTimeout  = 15 * time.Second
 )
 
 // Reconciler is keyed by machine name. All exported fields are required.
@@ -101,7 +100,7 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 		if r.StartedAt == nil {
 			started := r
 			started.BootID, started.StartedAt = boot.ID, timestamp()
-			if err := c.start(ctx, m, started); err != nil {
+			if err := c.start(ctx, m, started, boot.Ready); err != nil {
 				return r, err
 			}
 			r = started
@@ -157,16 +156,17 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time) string {
 func timestamp() *time.Time { return new(time.Now().UTC().Truncate(time.Second)) }
 
 // start acquires the disruption lock by storing r. The error says what blocks the restart.
-func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Restart) error {
+func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Restart, ready bool) error {
 	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
 	if err != nil {
 		return err
 	}
+	if blocker := disruption.RestartBlocker(s, m); blocker != "" {
+		return errors.New(blocker)
+	}
 	if cluster.IsControlPlane(m) {
 		// Query etcd directly, because the stored statuses may be stale.
-		ctx, cancel := context.WithTimeout(ctx, etcdTimeout)
-		defer cancel()
-		if blocker := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).QuorumBlocker(m); blocker != "" {
+		if blocker := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).QuorumBlocker(m, disruption.Restart, ready); blocker != "" {
 			return errors.New(blocker)
 		}
 	}

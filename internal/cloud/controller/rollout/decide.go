@@ -7,15 +7,16 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 )
 
 // state is the input of a rollout decision.
 type state struct {
 	now             time.Time
-	nodes           []*node        // in slot order
-	voters          int            // voting etcd members; 0 if there is no quorum to lose
-	maxUnavailable  map[string]int // by worker group; 0 means 1
-	settle, timeout time.Duration  // the minimum and maximum duration of a step
+	nodes           []*node         // in slot order
+	etcd            disruption.Etcd // observed only while the control plane is outdated
+	maxUnavailable  map[string]int  // by worker group; 0 means 1
+	settle, timeout time.Duration   // the minimum and maximum duration of a step
 }
 
 // decision is what a rollout does next.
@@ -107,7 +108,7 @@ func (r *state) decideControlPlane() (d decision, pending bool) {
 	candidates := cluster.Filter(nodes, r.eligible)
 	slices.SortStableFunc(candidates, func(a, b *node) int { return cmp.Compare(priority(a), priority(b)) })
 	for _, n := range candidates {
-		blocker := r.quorumBlocker(n)
+		blocker := r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy)
 		switch {
 		case oldAPIServers && n.needs.kind == changeConfig && n.needs.kubernetes:
 			blocker = "kubelets are waiting for every API server to be upgraded"
@@ -128,21 +129,6 @@ func priority(n *node) int {
 		p += len(changeOrder)
 	}
 	return p
-}
-
-// quorumBlocker returns why etcd cannot spare n, or "". Clusters of one or two members never can,
-// so for them it only requires that every control-plane machine has joined and is healthy.
-func (r *state) quorumBlocker(n *node) string {
-	machines := len(cluster.Filter(r.nodes, func(n *node) bool { return n.controlPlane }))
-	voting := len(cluster.Filter(r.nodes, func(n *node) bool { return n.voting }))
-	switch {
-	case n.healthy && !n.voting:
-		return fmt.Sprintf("etcd does not list %s as a voting member", n.slot)
-	case !n.voting, voting-1 > r.voters/2, r.voters <= 2 && voting >= machines:
-		return ""
-	}
-	return fmt.Sprintf("%d of %d etcd members on %d machines are healthy, leaving no quorum without %s; recover or delete the others",
-		voting, r.voters, machines, n.slot)
 }
 
 // decideWorkers starts as many workers as their groups allow.

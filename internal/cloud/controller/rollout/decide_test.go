@@ -11,6 +11,8 @@ import (
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/testkit/property"
 )
 
@@ -20,13 +22,31 @@ func newTestState(slots, outdated string) *state {
 	r := &state{now: time.Unix(1000, 0), settle: time.Second, timeout: time.Minute}
 	for _, slot := range strings.Fields(slots) {
 		s := &node{slot: slot, group: slot[:len(slot)-2], controlPlane: strings.HasPrefix(slot, "cp"), reachable: true, healthy: true, bootID: "a", machine: &cloud.Machine{}}
-		if s.voting = s.controlPlane; s.voting {
-			r.voters++
-		}
+		s.machine.Name = slot
 		if slices.Contains(strings.Fields(outdated), slot) {
 			s.needs = change{kind: changeConfig, target: "new"}
 		}
 		r.nodes = append(r.nodes, s)
+	}
+	return r.observeEtcd()
+}
+
+// observeEtcd gives each control-plane node a member that is as healthy as the node.
+func (r *state) observeEtcd() *state {
+	r.etcd = disruption.Etcd{}
+	for i, n := range r.nodes {
+		if !n.controlPlane {
+			continue
+		}
+		report := disruption.Report{Machine: n.machine, EtcdHealth: machineapi.EtcdHealth{ID: uint64(i + 1)}}
+		if !n.healthy {
+			report.Problem = "down"
+		}
+		r.etcd.Reports = append(r.etcd.Reports, report)
+		r.etcd.Members = append(r.etcd.Members, machineapi.EtcdMember{ID: report.ID})
+	}
+	if voters, healthy := r.etcd.Voters(); healthy <= voters/2 {
+		r.etcd.Members = nil
 	}
 	return r
 }
@@ -38,9 +58,9 @@ func (r *state) at(slot string) *node {
 func (r *state) down(slots ...string) *state {
 	for _, slot := range slots {
 		s := r.at(slot)
-		s.reachable, s.healthy, s.voting = false, false, false
+		s.reachable, s.healthy = false, false
 	}
-	return r
+	return r.observeEtcd()
 }
 
 func (r *state) step(slot string, s apply.Step) *state {
@@ -67,7 +87,7 @@ func TestDecide(t *testing.T) {
 		"a single control plane":                {newTestState("cp-0", "cp-0"), "cp-0", ""},
 		"no quorum without it":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1 cp-2").down("cp-2"), "", "no quorum"},
 		"quorum of five without two":            {newTestState("cp-0 cp-1 cp-2 cp-3 cp-4", "cp-0").down("cp-4"), "cp-0", ""},
-		"not listed by etcd":                    {func() *state { r := newTestState("cp-0 cp-1 cp-2", "cp-0"); r.at("cp-0").voting = false; return r }(), "", "voting"},
+		"etcd not responding":                   {func() *state { r := newTestState("cp-0 cp-1 cp-2", "cp-0"); r.etcd.Members = nil; return r }(), "", "not responding"},
 		"step in progress":                      {newTestState("cp-0 cp-1 cp-2 w-0", "cp-0 cp-1 w-0").step("cp-0", apply.Step{Sent: sent}), "", ""},
 		"delivery unconfirmed":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{}), "cp-0", ""},
 		"failed, in backoff":                    {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(1001, 0)}), "", ""},
@@ -125,6 +145,7 @@ type modelNode struct {
 	downtime  int               // ticks until it is up
 	broken    bool              // down because of a fault
 	refuses   bool
+	voting    bool
 	disrupted bool // down because of the rollout
 }
 
@@ -143,6 +164,7 @@ func TestRolloutModel(t *testing.T) {
 				p.group = "w"
 			}
 			p.slot = fmt.Sprintf("%s-%d", p.group, i)
+			p.machine.Name = p.slot
 			machines = append(machines, p)
 		}
 		allowed := rapid.IntRange(0, 3).Draw(t, "maxUnavailable")
@@ -157,7 +179,7 @@ func TestRolloutModel(t *testing.T) {
 			if tick < faulty && rapid.IntRange(0, 20).Draw(t, "spec change") == 0 {
 				wanted[rapid.SampledFrom(changeOrder).Draw(t, "what")] = fmt.Sprint(tick)
 			}
-			r := &state{now: now, settle: 2 * time.Second, timeout: 20 * time.Second, maxUnavailable: map[string]int{"w": allowed}, voters: controlPlanes}
+			r := &state{now: now, settle: 2 * time.Second, timeout: 20 * time.Second, maxUnavailable: map[string]int{"w": allowed}}
 			idle := true
 			for _, p := range machines {
 				if tick == faulty {
@@ -190,7 +212,7 @@ func TestRolloutModel(t *testing.T) {
 			if idle && tick > faulty {
 				return
 			}
-			d := r.decide()
+			d := r.observeEtcd().decide()
 			find := func(s *node) *modelNode { return machines[slices.Index(r.nodes, s)] }
 			for _, s := range d.done {
 				find(s).step = nil

@@ -57,7 +57,7 @@ type node struct {
 
 	reachable, healthy bool
 	problem            string // why it is unhealthy
-	voting             bool   // it runs a responsive voting member of etcd
+	force              bool   // Talos would refuse an upgrade because an etcd member is unhealthy
 	bootID             string
 
 	needs   change

@@ -108,13 +108,14 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 			u.observe(ctx, n)
 		}
 	})
-	if !controlPlane || !s.Record.Bootstrapped {
+	if !controlPlane {
 		return
 	}
-	etcd := disruption.QueryEtcd(ctx, u.Access, cluster.Filter(s.ControlPlane(), s.InRollout))
-	r.voters, _ = etcd.Voters()
+	r.etcd = disruption.QueryEtcd(ctx, u.Access, s.ControlPlane())
+	voters, healthy := r.etcd.Voters()
 	for _, n := range r.nodes {
-		n.voting = etcd.Voting(n.machine)
+		// The quorum rule decides instead, so that an unhealthy member can be upgraded.
+		n.force = n.controlPlane && healthy < voters
 	}
 }
 
@@ -182,7 +183,12 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 	if n.needs.kind == changeTalos {
 		image, _ := talos.AtVersion(n.desired.Images.Installer, n.needs.target)
-		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error { return c.Upgrade(ctx, image) })
+		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
+			if n.force {
+				return c.ForceUpgrade(ctx, image)
+			}
+			return c.Upgrade(ctx, image)
+		})
 		return response{reboots: true, err: err}
 	}
 	config, err := n.desired.Generate()

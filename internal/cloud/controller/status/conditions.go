@@ -38,23 +38,40 @@ func (v *view) apiCondition() meta.Condition {
 }
 
 func (v *view) etcdCondition() meta.Condition {
-	var unknown []string
-	voters := cluster.Filter(v.probe.etcd, func(e machineapi.EtcdMember) bool { return !e.Learner })
+	etcd := v.probe.etcd
+	var unknown, unhealthy []string
+	voters := cluster.Filter(etcd.Members, func(e machineapi.EtcdMember) bool { return !e.Learner })
 	for _, e := range voters {
-		if !slices.ContainsFunc(v.Machines, func(m *cloud.Machine) bool { return disruption.RunsOn(e, m) }) {
+		i := slices.IndexFunc(etcd.Reports, func(r disruption.Report) bool {
+			id, err := etcd.MemberOf(r.Machine)
+			return err == nil && id == e.ID
+		})
+		if i < 0 {
 			unknown = append(unknown, fmt.Sprintf("%s (%x)", e.Name, e.ID))
+		} else if r := etcd.Reports[i]; r.Problem != "" && !v.expectedDown(r.Machine.Name) {
+			unhealthy = append(unhealthy, cluster.Describe(r.Machine)+": "+r.Problem)
 		}
 	}
 	var message string
 	switch {
 	case v.Tenant.Deleting():
-	case len(v.probe.etcd) == 0 && v.etcdExpected():
+	case len(etcd.Members) == 0 && v.etcdExpected():
 		message = "etcd has no quorum or is not running; " + v.etcdRemedy()
 	case len(unknown) > 0:
 		message = fmt.Sprintf("%d of etcd's %d voting members are not machines of this tenant: %s; if they are permanently lost, run talosctl etcd remove-member",
 			len(unknown), len(voters), strings.Join(unknown, ", "))
+	case len(unhealthy) > 0:
+		message = fmt.Sprintf("%d of etcd's %d voting members are unhealthy; recover or delete %s", len(unhealthy), len(voters), cluster.Summarize(unhealthy))
 	}
 	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "Quorum")
+}
+
+// expectedDown reports whether the named machine is being restarted, updated or removed, or has only
+// just disconnected.
+func (v *view) expectedDown(name string) bool {
+	m, step := v.Machine(name), v.Record.StepOf(name)
+	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step != nil && step.Error == "" ||
+		cluster.Disconnected(m) && !v.unreachable(m)
 }
 
 // etcdExpected reports whether etcd should be responding by now. Unhealthy machines excuse it only

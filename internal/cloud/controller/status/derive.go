@@ -11,7 +11,6 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/controller/disruption"
 )
 
 // view holds everything that statuses are derived from. Its methods are pure.
@@ -58,6 +57,9 @@ func (v *view) counts(machines []*cloud.Machine) cloudv1.MachineCounts {
 func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 	s := m.Status
 	s.ObservedGeneration = m.Generation
+	if mayRunEtcd(m) {
+		s.EtcdMemberID = v.probe.etcd.MemberID(m)
+	}
 	s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.machineReadiness(m).condition())
 	return s
 }
@@ -152,7 +154,7 @@ func (v *view) controlPlaneReady() bool {
 	if v.probe.unknown {
 		return v.Tenant.Status.ControlPlaneReady
 	}
-	voters, healthy := disruption.Etcd{Members: v.probe.etcd, Healthy: machines}.Voters()
+	voters, healthy := v.probe.etcd.Voters()
 	return healthy > voters/2
 }
 

@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -54,7 +55,9 @@ func serving(v *view) *view {
 	v.probe.api = kubeprobe.Result{Available: true, Ready: true}
 	for _, m := range v.Machines {
 		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane && m.Status.Role != "" {
-			v.probe.etcd = append(v.probe.etcd, machineapi.EtcdMember{Name: m.Status.Network.Hostname})
+			id := uint64(len(v.probe.etcd.Members) + 1)
+			v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{ID: id})
+			v.probe.etcd.Reports = append(v.probe.etcd.Reports, disruption.Report{Machine: m, EtcdHealth: machineapi.EtcdHealth{ID: id}})
 		}
 	}
 	return v
@@ -178,29 +181,29 @@ func TestTenantHealthFlags(t *testing.T) {
 		{"scaling from three to two", func() *view { return serving(newView("CP 2 rrg")) }, booleans{true, true, true, true}},
 		{"etcd not responding", func() *view {
 			v := serving(newView("CP 1 r"))
-			v.probe.etcd = nil
+			v.probe.etcd = disruption.Etcd{}
 			return v
 		}, booleans{true, true, false, false}},
 		{"etcd has a dead member of two", func() *view {
 			v := serving(newView("CP 1 r"))
-			v.probe.etcd = append(v.probe.etcd, machineapi.EtcdMember{Name: "gone"})
+			v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{Name: "gone"})
 			return v
 		}, booleans{true, true, false, false}},
 		{"etcd has a dead member of three", func() *view {
 			v := serving(newView("CP 2 rr"))
-			v.probe.etcd = append(v.probe.etcd, machineapi.EtcdMember{Name: "gone"})
+			v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{Name: "gone"})
 			return v
 		}, booleans{true, true, true, true}},
 		{"a learner has no vote", func() *view {
 			v := serving(newView("CP 1 r"))
-			v.probe.etcd = append(v.probe.etcd, machineapi.EtcdMember{Name: "new", Learner: true})
+			v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{Name: "new", Learner: true})
 			return v
 		}, booleans{true, true, true, true}},
-		{"member matched by address", func() *view {
-			v := serving(newView("CP 1 r"))
-			v.probe.etcd = []machineapi.EtcdMember{{PeerURLs: []string{"https://10.0.0.10:2380"}}}
+		{"machines ready, but most members unhealthy", func() *view {
+			v := serving(newView("CP 3 rrr"))
+			v.probe.etcd.Reports[0].Problem, v.probe.etcd.Reports[1].Problem = "no leader", "no leader"
 			return v
-		}, booleans{true, true, true, true}},
+		}, booleans{true, true, false, false}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -294,7 +297,7 @@ func TestControlPlaneConditions(t *testing.T) {
 	}
 
 	v = serving(newView("CP 3 rrr"))
-	v.probe.etcd = append(v.probe.etcd, machineapi.EtcdMember{ID: 0xabc, Name: "gone"})
+	v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{ID: 0xabc, Name: "gone"})
 	if got := of(v, cloudv1.ConditionEtcdUnhealthy); !strings.Contains(got, "1 of etcd's 4") || !strings.Contains(got, "gone (abc)") {
 		t.Errorf("EtcdUnhealthy: %q", got)
 	}

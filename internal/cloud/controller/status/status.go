@@ -3,9 +3,9 @@
 // Inputs: a snapshot, each group's desired configuration, and probes of the tenant's Kubernetes API
 // and etcd.
 //
-// Outputs: the status of node groups and config patches; the Ready condition and observedGeneration
-// of bound machines; and the status of the tenant, except for the fields and conditions that the
-// tenant controller owns. The package changes nothing outside the store.
+// Outputs: the status of node groups and config patches; the Ready condition, observedGeneration
+// and etcd member ID of bound machines; and the status of the tenant, except for the fields and
+// conditions that the tenant controller owns. The package changes nothing outside the store.
 package status
 
 import (
@@ -23,16 +23,13 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
-	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
-
-// maxEtcdAttempts limits how many machines one probe queries for the etcd members.
-const maxEtcdAttempts = 3
 
 // Reconciler is keyed by tenant name. All exported fields are required.
 type Reconciler struct {
@@ -48,7 +45,7 @@ type Reconciler struct {
 type probeResult struct {
 	unknown    bool // credentials were unavailable, so the previous status stands
 	api        kubeprobe.Result
-	etcd       []machineapi.EtcdMember // empty if no machine responded
+	etcd       disruption.Etcd
 	expiringCA talos.CA
 }
 
@@ -149,8 +146,11 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 	}
 	key := probeKey{v.Tenant.UID, cloud.EndpointOf(v.Tenant), len(machines), v.counts(machines).Healthy}
 	entry, _ := c.probes.Load(v.Tenant.Name)
-	if cached, ok := entry.(cachedProbe); ok && cached.key == key && v.now.Before(cached.expires) {
-		return cached.result, cached.expires.Sub(v.now)
+	if cached, ok := entry.(cachedProbe); ok && cached.key == key {
+		if v.now.Before(cached.expires) {
+			return cached.result, cached.expires.Sub(v.now)
+		}
+		v.probe = cached.result
 	}
 	v.probe = c.query(ctx, v)
 	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready)
@@ -159,40 +159,42 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 }
 
 func (c *Reconciler) query(ctx context.Context, v view) probeResult {
-	ctx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
+	apiCtx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
 	defer cancel()
-	creds, err := c.Access.Credentials(ctx, v.Tenant.Name)
+	creds, err := c.Access.Credentials(apiCtx, v.Tenant.Name)
 	if err != nil {
 		c.Logger.Debug("cannot probe tenant", "tenant", v.Tenant.Name, "error", err)
 		return probeResult{unknown: true}
 	}
 	result, target := probeResult{expiringCA: creds.ExpiringCA}, creds.Kubernetes
 	var g errgroup.Group
-	g.Go(panics.Guard(func() error { result.etcd = c.etcdMembers(ctx, v); return nil }))
+	g.Go(panics.Guard(func() error { result.etcd = c.observeEtcd(ctx, v); return nil }))
 	if target.Endpoint = cloud.EndpointOf(v.Tenant); target.Endpoint != "" {
-		result.api = kubeprobe.Probe(ctx, target, c.Timing.APIProbeTimeout)
+		result.api = kubeprobe.Probe(apiCtx, target, c.Timing.APIProbeTimeout)
 	}
 	panics.Resume(g.Wait())
 	return result
 }
 
-// etcdMembers returns the first member list that a machine reports, trying healthy ones first.
-func (c *Reconciler) etcdMembers(ctx context.Context, v view) (members []machineapi.EtcdMember) {
-	machines := v.activeControlPlane()
-	unhealthy := cluster.Filter(machines, func(m *cloud.Machine) bool { return !v.healthy(m) && mayRunEtcd(m) })
-	candidates := append(cluster.Filter(machines, v.healthy), unhealthy...)
-	for _, m := range candidates[:min(len(candidates), maxEtcdAttempts)] {
-		client, err := c.Access.Client(ctx, m)
-		if err == nil {
-			members, err = client.EtcdMembers(ctx)
-			client.Close()
-		}
-		if err == nil {
-			return members
-		}
-		c.Logger.Debug("cannot list etcd members", "machine", m.Name, "error", err)
+// observeEtcd queries every control-plane machine. While all of them stay healthy, each probe queries
+// only the next one in turn; a machine also stops being ready when its member fails.
+func (c *Reconciler) observeEtcd(ctx context.Context, v view) disruption.Etcd {
+	query := func(machines ...*cloud.Machine) disruption.Etcd {
+		ctx, cancel := context.WithTimeout(ctx, c.Timing.APIProbeTimeout)
+		defer cancel()
+		return disruption.QueryEtcd(ctx, c.Access, machines)
 	}
-	return nil
+	machines, last := v.ControlPlane(), v.probe.etcd
+	if len(last.Reports) == len(machines) && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool {
+		return !last.Voting(m) || !m.Status.Connected || !v.healthy(m)
+	}) {
+		next := query(v.Machine(last.Reports[0].Machine.Name))
+		if reflect.DeepEqual(next.Members, last.Members) && next.Reports[0].ID == last.Reports[0].ID {
+			next.Reports = slices.Concat(last.Reports[1:], next.Reports)
+			return next
+		}
+	}
+	return query(machines...)
 }
 
 func mayRunEtcd(m *cloud.Machine) bool {

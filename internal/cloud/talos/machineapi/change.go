@@ -59,8 +59,17 @@ func clusterDiffers(a, b config.Provider) bool {
 // Upgrade installs and boots a Talos installer image, preserving the machine's data. It returns
 // once the machine has accepted the request; a new [Observation.BootID] confirms the reboot.
 func (c *Client) Upgrade(ctx context.Context, image string) error {
+	return c.upgrade(ctx, image, false)
+}
+
+// ForceUpgrade is like Upgrade, but skips Talos's check that every etcd member is healthy.
+func (c *Client) ForceUpgrade(ctx context.Context, image string) error {
+	return c.upgrade(ctx, image, true)
+}
+
+func (c *Client) upgrade(ctx context.Context, image string, force bool) error {
 	ctx, cancel := context.WithTimeout(ctx, UpgradeTimeout)
 	defer cancel()
-	_, err := client.FilterMessages(c.machine.Upgrade(ctx, &machinepb.UpgradeRequest{Image: image, Preserve: true}))
+	_, err := client.FilterMessages(c.machine.Upgrade(ctx, &machinepb.UpgradeRequest{Image: image, Preserve: true, Force: force}))
 	return c.classify(ctx, "upgrade Talos", err)
 }

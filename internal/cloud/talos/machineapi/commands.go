@@ -25,9 +25,14 @@ type EtcdMember struct {
 // EtcdMembers returns the etcd members known to a control plane machine, sorted by name and ID. It
 // fails if etcd has no quorum.
 func (c *Client) EtcdMembers(ctx context.Context) ([]EtcdMember, error) {
+	return c.etcdMembers(ctx, false)
+}
+
+// etcdMembers lets any member serve the request, unless local is set.
+func (c *Client) etcdMembers(ctx context.Context, local bool) ([]EtcdMember, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
-	resp, err := client.FilterMessages(c.machine.EtcdMemberList(ctx, &machinepb.EtcdMemberListRequest{}))
+	resp, err := client.FilterMessages(c.machine.EtcdMemberList(ctx, &machinepb.EtcdMemberListRequest{QueryLocal: local}))
 	if err != nil {
 		return nil, c.classify(ctx, "list etcd members", err)
 	}
