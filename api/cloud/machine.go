@@ -13,6 +13,7 @@ type Machine = meta.Resource[MachineSpec, MachineStatus]
 // registration.
 type MachineSpec struct {
 	ManagementAddress string   `json:"managementAddress" doc:"The address of the Talos API: host or host:port (default port 50000). Immutable while the machine belongs to a tenant."`
+	InstallDisk       string   `json:"installDisk,omitempty" doc:"The disk to install Talos on, such as /dev/nvme0n1. It overrides config patches and the automatic choice, and has no effect on a configured machine."`
 	Connected         bool     `json:"connected" readOnly:"true" doc:"A copy of status.connected."`
 	Restart           *Restart `json:"restart,omitempty" readOnly:"true" doc:"The most recent restart request and its progress."`
 }
@@ -47,12 +48,22 @@ type MachineStatus struct {
 	Hardware           Hardware         `json:"hardware,omitzero" doc:"The CPUs, memory and disks."`
 	Network            Network          `json:"network,omitzero" doc:"The hostname, addresses and gateways."`
 	Schematic          Schematic        `json:"schematic,omitzero" doc:"The image schematic and its extensions."`
+	Platform           string           `json:"platform,omitempty" doc:"The Talos platform, such as metal or openstack."`
+	SecureBoot         bool             `json:"secureBoot,omitempty" doc:"Whether the machine booted with Secure Boot."`
+	Install            *Install         `json:"install,omitempty" doc:"How the machine's installation differs from its node group's configuration."`
 	LastError          string           `json:"lastError" doc:"The most recent error, if any."`
 	DisconnectedAt     *time.Time       `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
 	BootID             string           `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
 	EtcdMemberID       string           `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
 	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 	Conditions         []meta.Condition `json:"conditions,omitempty"`
+}
+
+// Install holds the install settings that were chosen for one machine.
+type Install struct {
+	Disk  string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
+	Image string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
+	Error string `json:"error,omitempty" doc:"Why no install disk could be chosen."`
 }
 
 // Hardware is the hardware that a machine reports.
@@ -76,10 +87,12 @@ type MemoryModule struct {
 
 // BlockDevice is one disk; its size is in bytes.
 type BlockDevice struct {
-	Name       string `json:"name,omitempty"`
-	Size       int64  `json:"size"`
-	Type       string `json:"type,omitempty"`
-	SystemDisk bool   `json:"systemDisk"`
+	Name       string   `json:"name,omitempty"`
+	Size       int64    `json:"size"`
+	Type       string   `json:"type,omitempty"`
+	Transport  string   `json:"transport,omitempty" doc:"How the disk is attached, such as nvme, sata, virtio or usb."`
+	Links      []string `json:"links,omitempty" doc:"Stable paths of the disk, under /dev/disk."`
+	SystemDisk bool     `json:"systemDisk"`
 }
 
 // Network is the network configuration that a machine reports.

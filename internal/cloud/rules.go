@@ -31,6 +31,8 @@ type ConfigCheck struct {
 	Role         cloudv1.Role
 	TalosVersion string
 	Patches      []string
+	// Upgrade also requires that the installer image installs TalosVersion.
+	Upgrade bool
 }
 
 // ProviderRules holds the checks that depend on the provider modules.

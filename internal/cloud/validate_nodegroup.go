@@ -53,12 +53,17 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	errs = append(errs, c.validateCount(at.Child("count"))...)
 	errs = append(errs, c.validateProvider(rules, at)...)
 	errs = append(errs, c.validateTalosVersion(rules, at.Child("talosVersion"))...)
+	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
 	errs = append(errs, validateMaxUnavailable(c.New, at.Child("maxUnavailable"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	if len(errs) == 0 {
 		check := groupConfigCheck(c.Tenant.Name, &c.Tenant.Spec, c.New)
 		check.Patches = Layers(&c.Tenant.Spec, c.Patches, check.Role, nil)
 		errs = append(errs, validateConfig(rules, check, s.ConfigPatches, at.Child("configPatches"))...)
+	}
+	version := func(g *NodeGroup) string { return cmp.Or(g.Spec.TalosVersion, c.Tenant.Spec.TalosVersion) }
+	if len(errs) == 0 && c.Old != nil && len(c.Machines) > 0 && version(c.New) != version(c.Old) {
+		errs = validateInstaller(rules, c.Tenant, c.Patches, c.New)
 	}
 	return errs
 }

@@ -57,8 +57,12 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	errs = append(errs, validatePlugins(s.Plugins, at.Child("plugins"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	errs = append(errs, c.validateImmutable(at)...)
+	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
 	if len(errs) == 0 {
 		errs = append(errs, c.validateConfigs(rules)...)
+	}
+	if len(errs) == 0 {
+		errs = c.validateInstallers(rules)
 	}
 	return errs
 }

@@ -170,10 +170,14 @@ func (*storageService) Disks(ctx context.Context, _ *emptypb.Empty) (*storageapi
 	s := sessionFrom(ctx)
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
-	return &storageapi.DisksResponse{Messages: []*storageapi.Disks{{Disks: []*storageapi.Disk{{
-		Size: uint64(s.m.rec.DiskGiB) << 30, Model: diskModel, DeviceName: "/dev/sda", Serial: diskSerial(s.m.rec), Type: storageapi.Disk_SSD,
-		BusPath: diskBus, SystemDisk: s.m.rec.Disk != nil, Subsystem: "/sys/class/block",
-	}}}}}, nil
+	var disks []*storageapi.Disk
+	for _, d := range s.m.rec.disks() {
+		disks = append(disks, &storageapi.Disk{
+			Size: d.Size, Model: d.Model, DeviceName: d.DevPath, Serial: d.Serial, Type: storageapi.Disk_SSD,
+			BusPath: d.BusPath, SystemDisk: d.DevPath == s.m.rec.systemDisk(), Subsystem: d.SubSystem, Readonly: d.Readonly,
+		})
+	}
+	return &storageapi.DisksResponse{Messages: []*storageapi.Disks{{Disks: disks}}}, nil
 }
 
 // timeService implements the Talos time API.

@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"errors"
 	"time"
 
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
@@ -54,7 +55,7 @@ func (m *Machine) boot() {
 func (r *record) applyUserData() {
 	if r.UserData != "" && (r.Disk == nil || r.Disk.Config == nil) {
 		if r.Disk == nil {
-			r.Disk = &disk{TalosVersion: r.TalosVersion}
+			r.Disk = &disk{TalosVersion: r.TalosVersion, Schematic: r.Schematic}
 		}
 		r.Disk.Config, r.Disk.NodeID = []byte(r.UserData), newNodeID()
 	}
@@ -111,12 +112,17 @@ func (s *session) install(cmd command) {
 	s.m.mu.Lock()
 	installed := s.m.rec.Disk != nil
 	s.m.mu.Unlock()
+	if !installed && cmd.device == "" {
+		// The config was only in memory, so the machine returns to maintenance mode.
+		s.failSequence(cmd, "install", errors.New("install disk: no such file or directory"))
+		return
+	}
 	if !installed && !sleep(s.ctx, s.m.sim.timing.Install) {
 		return
 	}
 	s.m.update(func(r *record) {
 		if r.Disk == nil {
-			r.Disk = &disk{TalosVersion: cmd.version}
+			r.Disk = &disk{TalosVersion: cmd.version, Schematic: cmd.schematic, Device: cmd.device}
 		}
 		if r.Disk.NodeID == "" {
 			r.Disk.NodeID = newNodeID()

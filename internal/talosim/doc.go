@@ -6,8 +6,9 @@
 // # Simulated behavior
 //
 //   - Messages and resource types come from the Talos machinery module, which also validates
-//     configs, in metal mode against the disk /dev/sda. The same fields require a reboot as in
-//     Talos.
+//     configs, in metal mode. The same fields require a reboot as in Talos.
+//   - A config that names a missing install disk is accepted, and the machine reboots into
+//     maintenance mode. An installed machine reports the schematic of its installer image.
 //   - The API port is closed between maintenance mode and the first configured boot. A worker's API
 //     opens only once a control plane with the same CA and token is running.
 //   - Roles come from the client certificate. Reading the machine config requires os:admin.

@@ -81,6 +81,9 @@ type State struct {
 	Hostname     string `json:"hostname"`
 	TalosVersion string `json:"talosVersion"`
 	Installed    bool   `json:"installed"`
+	// SystemDisk is the path of the disk that Talos is installed on.
+	SystemDisk string `json:"systemDisk,omitempty"`
+	Schematic  string `json:"schematic,omitempty"`
 	// Cluster is the fingerprint of the OS CA, which identifies the cluster.
 	Cluster     string `json:"cluster,omitempty"`
 	ClusterName string `json:"clusterName,omitempty"`
@@ -106,7 +109,7 @@ func (m *Machine) State() State {
 	st := State{
 		Address: m.addr, UUID: m.rec.UUID, Stage: "off", TalosVersion: m.versionLocked(), Installed: m.rec.Disk != nil,
 		Boots: m.rec.Boots, Applies: m.rec.Applies, Resets: m.rec.Resets, Faults: faults,
-		QuorumLosses: m.rec.QuorumLosses,
+		QuorumLosses: m.rec.QuorumLosses, SystemDisk: m.rec.systemDisk(), Schematic: m.rec.schematic(),
 	}
 	if m.rec.Disk != nil && m.rec.Disk.EtcdMember != 0 {
 		st.EtcdMember = fmt.Sprintf("%016x", m.rec.Disk.EtcdMember)
@@ -184,11 +187,12 @@ type command struct {
 	actor string
 	// install
 	config []byte
+	device string // empty if the install disk does not exist
 	// reset
 	graceful, reboot, wipeState, wipeEphemeral bool
 	// install and upgrade
-	version string
-	staged  bool
+	version, schematic string
+	staged             bool
 }
 
 func newActorID() string { return uuid.NewString() }

@@ -89,7 +89,8 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 	if tag, ok := imageTag(cfg.Machine().Install().Image()); ok {
 		v = tag
 	}
-	if err := s.submit(command{kind: commandInstall, config: data, version: v}); err != nil {
+	cmd := command{kind: commandInstall, config: data, version: v, schematic: schematicOf(cfg.Machine().Install().Image()), device: s.installTarget(ctx, cfg)}
+	if err := s.submit(cmd); err != nil {
 		return nil, err
 	}
 	s.m.update(func(r *record) { r.Applies++ })

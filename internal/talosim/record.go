@@ -29,6 +29,10 @@ type MachineSpec struct {
 	MemoryMiB int `json:"memoryMiB,omitempty"`
 	// DiskGiB is the size of the system disk, /dev/sda. The default is 64.
 	DiskGiB int `json:"diskGiB,omitempty"`
+	// Disks, if set, replaces /dev/sda.
+	Disks []DiskSpec `json:"disks,omitempty"`
+	// Schematic is the Image Factory schematic ID of the boot image, if it has one.
+	Schematic string `json:"schematic,omitempty"`
 	// TalosVersion is the version of the boot image. The default is that of the machinery module.
 	TalosVersion string `json:"talosVersion,omitempty"`
 	// UserData is a machine config used when the disk has none. As with a cloud image, the machine
@@ -53,8 +57,12 @@ type record struct {
 // disk is an installed system disk.
 type disk struct {
 	TalosVersion string `json:"talosVersion"`
-	// StagedVersion is installed at the next boot.
-	StagedVersion string `json:"stagedVersion,omitempty"`
+	Schematic    string `json:"schematic,omitempty"`
+	// Device is the disk's path. The default is the first disk.
+	Device string `json:"device,omitempty"`
+	// StagedVersion and StagedSchematic are installed at the next boot.
+	StagedVersion   string `json:"stagedVersion,omitempty"`
+	StagedSchematic string `json:"stagedSchematic,omitempty"`
 	// Config is the persistent machine config, which is loaded at boot.
 	Config []byte `json:"config"`
 	// NodeID is the discovery identity. It changes when the STATE partition is wiped.
@@ -74,6 +82,11 @@ func newRecord(spec MachineSpec) (*record, error) {
 	}
 	if spec.Cores < 0 || spec.MemoryMiB < 0 || spec.DiskGiB < 0 {
 		return nil, fmt.Errorf("machine %s: cores, memory and disk must not be negative", spec.Address)
+	}
+	for _, d := range spec.Disks {
+		if d.Name == "" || d.GiB < 0 {
+			return nil, fmt.Errorf("machine %s: every disk needs a name and a size that is not negative", spec.Address)
+		}
 	}
 	spec.Cores = cmp.Or(spec.Cores, 4)
 	spec.MemoryMiB = cmp.Or(spec.MemoryMiB, 8192)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"path"
 
 	"github.com/cosi-project/runtime/pkg/resource"
 	"github.com/cosi-project/runtime/pkg/safe"
@@ -34,13 +35,11 @@ const (
 	linkName     = "eth0"
 )
 
-func diskSerial(r *record) string { return "SIM" + r.UUID[:8] }
-
 // putHardware publishes the hardware, platform and version resources.
 func (s *session) putHardware() {
 	s.m.mu.Lock()
 	rec := s.m.rec
-	installed, talosVersion := rec.Disk != nil, s.m.versionLocked()
+	disks, system, schematic, talosVersion := rec.disks(), rec.systemDisk(), rec.schematic(), s.m.versionLocked()
 	s.m.mu.Unlock()
 
 	info := hardware.NewSystemInformation(hardware.SystemInformationID)
@@ -57,17 +56,21 @@ func (s *session) putHardware() {
 	mem := hardware.NewMemoryModuleInfo("DIMM-0")
 	*mem.TypedSpec() = hardware.MemoryModuleSpec{Size: uint32(rec.MemoryMiB), DeviceLocator: "DIMM 0", Manufacturer: manufacturer}
 	s.put(mem)
-	d := block.NewDisk(block.NamespaceName, "sda")
-	*d.TypedSpec() = block.DiskSpec{
-		DevPath: "/dev/sda", Size: uint64(rec.DiskGiB) << 30, PrettySize: fmt.Sprintf("%d GiB", rec.DiskGiB), IOSize: 512, SectorSize: 512,
-		Model: diskModel, Serial: diskSerial(rec), BusPath: diskBus, SubSystem: "/sys/class/block", Transport: "virtio",
+	for _, spec := range disks {
+		d := block.NewDisk(block.NamespaceName, path.Base(spec.DevPath))
+		*d.TypedSpec() = spec
+		s.put(d)
+		if spec.DevPath == system {
+			sd := block.NewSystemDisk(block.NamespaceName, block.SystemDiskID)
+			sd.TypedSpec().DiskID, sd.TypedSpec().DevPath = d.Metadata().ID(), system
+			s.put(sd)
+			s.putVolumes(system, spec.Size)
+		}
 	}
-	s.put(d)
-	if installed {
-		sd := block.NewSystemDisk(block.NamespaceName, block.SystemDiskID)
-		sd.TypedSpec().DiskID, sd.TypedSpec().DevPath = "sda", "/dev/sda"
-		s.put(sd)
-		s.putVolumes(uint64(rec.DiskGiB) << 30)
+	if schematic != "" {
+		e := runtime.NewExtensionStatus(runtime.NamespaceName, "0")
+		e.TypedSpec().Metadata.Name, e.TypedSpec().Metadata.Version = "schematic", schematic
+		s.put(e)
 	}
 	platform := runtime.NewPlatformMetadataSpec(runtime.NamespaceName, "")
 	platform.TypedSpec().Platform = "metal"
@@ -79,7 +82,7 @@ func (s *session) putHardware() {
 }
 
 // putVolumes publishes the partitions of an installed disk.
-func (s *session) putVolumes(diskSize uint64) {
+func (s *session) putVolumes(device string, diskSize uint64) {
 	const meta, state, efi = 1 << 20, 100 << 20, 2200 << 20
 	for i, p := range []struct {
 		id   string
@@ -92,8 +95,8 @@ func (s *session) putVolumes(diskSize uint64) {
 	} {
 		v := block.NewVolumeStatus(block.NamespaceName, p.id)
 		*v.TypedSpec() = block.VolumeStatusSpec{
-			Phase: block.VolumePhaseReady, Type: block.VolumeTypePartition, Location: fmt.Sprintf("/dev/sda%d", i+1),
-			PartitionIndex: i + 1, ParentLocation: "/dev/sda", Size: p.size, PrettySize: fmt.Sprintf("%d MiB", p.size>>20), Filesystem: p.fs,
+			Phase: block.VolumePhaseReady, Type: block.VolumeTypePartition, Location: fmt.Sprintf("%s%d", device, i+1),
+			PartitionIndex: i + 1, ParentLocation: device, Size: p.size, PrettySize: fmt.Sprintf("%d MiB", p.size>>20), Filesystem: p.fs,
 		}
 		s.put(v)
 	}

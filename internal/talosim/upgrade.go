@@ -26,7 +26,7 @@ func (*machineService) Upgrade(ctx context.Context, in *machineapi.UpgradeReques
 			return nil, status.Errorf(codes.Unknown, "error validating etcd for upgrade: %s", err)
 		}
 	}
-	cmd := command{kind: commandUpgrade, actor: newActorID(), version: tag, staged: in.GetStage()}
+	cmd := command{kind: commandUpgrade, actor: newActorID(), version: tag, schematic: schematicOf(in.GetImage()), staged: in.GetStage()}
 	if err := s.submit(cmd); err != nil {
 		return nil, err
 	}
@@ -83,7 +83,7 @@ func (s *session) upgrade(cmd command) {
 	name := "upgrade"
 	if cmd.staged {
 		name = "stageUpgrade"
-		s.m.updateDisk(func(d *disk) { d.StagedVersion = cmd.version })
+		s.m.updateDisk(func(d *disk) { d.StagedVersion, d.StagedSchematic = cmd.version, cmd.schematic })
 	}
 	s.startSequence(cmd, name, runtime.MachineStageUpgrading)
 	if !cmd.staged {
@@ -95,7 +95,7 @@ func (s *session) upgrade(cmd command) {
 	})
 	if !cmd.staged {
 		var err error
-		s.phase(cmd, "upgrade", "upgrade", func() { err = s.runInstaller(cmd.version) })
+		s.phase(cmd, "upgrade", "upgrade", func() { err = s.runInstaller(cmd.version, cmd.schematic) })
 		if err != nil {
 			s.failSequence(cmd, name, err)
 			return
@@ -108,20 +108,20 @@ func (s *session) upgrade(cmd command) {
 // installStaged runs a staged upgrade and reports whether there was one. If so, the machine must
 // reboot, even if the upgrade failed.
 func (s *session) installStaged() bool {
-	var version string
-	s.m.updateDisk(func(d *disk) { version, d.StagedVersion = d.StagedVersion, "" })
+	var version, schematic string
+	s.m.updateDisk(func(d *disk) { version, schematic, d.StagedVersion = d.StagedVersion, d.StagedSchematic, "" })
 	if version == "" {
 		return false
 	}
 	s.setStage(runtime.MachineStageInstalling)
-	if err := s.runInstaller(version); err != nil {
+	if err := s.runInstaller(version, schematic); err != nil {
 		s.m.log.Info("staged upgrade failed", "version", version, "error", err)
 	}
 	return true
 }
 
 // runInstaller checks version compatibility and writes the new version to disk.
-func (s *session) runInstaller(tag string) error {
+func (s *session) runInstaller(tag, schematic string) error {
 	if !sleep(s.ctx, s.m.sim.timing.Install) {
 		return s.ctx.Err()
 	}
@@ -141,7 +141,7 @@ func (s *session) runInstaller(tag string) error {
 		s.logf("machined", "installation failed: %s", f.Reason)
 		return fmt.Errorf("task failed: exit code 1")
 	}
-	s.m.updateDisk(func(d *disk) { d.TalosVersion = tag })
+	s.m.updateDisk(func(d *disk) { d.TalosVersion, d.Schematic = tag, schematic })
 	return nil
 }
 

@@ -36,6 +36,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	}
 	defer release()
 	var input talos.ConfigInput
+	var machine *cloud.Machine
 	err = s.Store.View(ctx, func(r store.Reader) error {
 		m, err := s.machines.Get(r, ref)
 		if err != nil {
@@ -52,7 +53,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 		if group == nil {
 			return rest.NotFound("node group %q not found", m.Labels[cloudv1.LabelNodeGroup])
 		}
-		input = talos.InputOf(t.tenant, t.patches, group)
+		input, machine = talos.InputOf(t.tenant, t.patches, group), m
 		return nil
 	})
 	if err != nil {
@@ -64,6 +65,9 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	secrets, err := s.Secrets.TenantSecrets(ctx, input.Cluster)
 	if err != nil {
 		return nil, secretsError(input.Cluster, err)
+	}
+	if policy, err := talos.PatchedInstall(input); err == nil { // Redacted reports invalid patches.
+		input.Patches = append(input.Patches, policy.Patches(machine)...)
 	}
 	config, err := talos.Redacted(input, secrets)
 	if _, ok := errors.AsType[*talos.PatchError](err); ok {

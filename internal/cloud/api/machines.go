@@ -63,7 +63,7 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		GenerateName: func(*machineChange) (string, error) { return uuid.NewString(), nil },
 		Default:      defaultMachine,
 		Validate: func(c *machineChange) (field.ErrorList, error) {
-			return cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), nil
+			return append(cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), cloud.ValidateInstallDisk(c.New)...), nil
 		},
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
@@ -73,7 +73,7 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 
 // defaultMachine discards the read-only fields of the requested spec.
 func defaultMachine(_ context.Context, c *machineChange) error {
-	c.New.Spec = cloudv1.MachineSpec{ManagementAddress: c.New.Spec.ManagementAddress}
+	c.New.Spec = cloudv1.MachineSpec{ManagementAddress: c.New.Spec.ManagementAddress, InstallDisk: c.New.Spec.InstallDisk}
 	if c.Old == nil {
 		c.New.Status.Stage = cloudv1.StageInitializing
 	} else {

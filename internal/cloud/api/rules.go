@@ -70,11 +70,18 @@ func (TalosRules) CheckPatch(patch string) error { return talos.CheckPatch(patch
 
 // CheckConfig implements [cloud.TalosRules].
 func (TalosRules) CheckConfig(c cloud.ConfigCheck) error {
-	err := talos.CheckConfig(talos.ConfigInput{
+	in := talos.ConfigInput{
 		Cluster: c.Tenant, Endpoint: c.Spec.ControlPlaneEndpoint, Role: c.Role,
 		TalosVersion: c.TalosVersion, KubernetesVersion: c.Spec.KubernetesVersion,
 		Patches: append(talos.BasePatches(c.Spec, c.Role), c.Patches...),
-	})
+	}
+	err := talos.CheckConfig(in)
+	if err == nil && c.Upgrade {
+		var policy talos.InstallPolicy
+		if policy, err = talos.PatchedInstall(in); err == nil {
+			err = policy.CheckVersion()
+		}
+	}
 	// Drop the patch index, which counts the built-in patches too. The field path identifies the
 	// patch.
 	if p, ok := errors.AsType[*talos.PatchError](err); ok {

@@ -50,8 +50,11 @@ type fakeMachine struct{ Group, Endpoint, config string }
 // fakeConfig is the part of a main.tf.json that fakeApplier reads.
 type fakeConfig struct {
 	Locals struct {
-		Machines map[string]fakeMachine
-		Groups   map[string]struct {
+		Machines map[string]struct {
+			fakeMachine
+			Patches []string `json:"config_patches"`
+		}
+		Groups map[string]struct {
 			Cluster           string       `json:"cluster_name"`
 			Endpoint          string       `json:"cluster_endpoint"`
 			Role              cloudv1.Role `json:"machine_type"`
@@ -170,8 +173,12 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 	send := func(m fakeMachine, request talosCall) error {
 		return retry(ctx, func() error { return a.fixture.call(ctx, m.Endpoint, state.secrets, request) })
 	}
-	for slot, m := range want.Locals.Machines {
+	for slot, patched := range want.Locals.Machines {
+		m := patched.fakeMachine
 		text, err := talos.Generate(talos.ConfigInput(want.Locals.Groups[m.Group]), state.secrets)
+		if err == nil {
+			text, err = talos.Patch(text, patched.Patches)
+		}
 		if err != nil {
 			return err
 		}

@@ -88,13 +88,17 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 
 // allocate returns the snapshot after allocation.
 func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (next *cluster.Snapshot, err error) {
-	if !allocate.Needed(s, r.Modules) {
+	policies := allocate.PoliciesOf(s)
+	if !allocate.Needed(s, r.Modules, policies) {
 		return s, nil
 	}
 	// Subscribe before reading the pool, so that no machine registered afterward is missed.
 	r.starved.Store(s.Tenant.Name, nil)
 	err = r.Store.Update(ctx, func(tx store.Tx) (err error) {
-		next, err = allocate.Run(tx, s.Tenant.Name, r.Modules)
+		next, err = allocate.Run(tx, s.Tenant.Name, r.Modules, policies)
+		if err == nil && next.Inputs() != s.Inputs() {
+			return store.ErrConflict // The policies are stale.
+		}
 		return err
 	})
 	if err == nil && !allocate.Starved(next) {
@@ -154,9 +158,13 @@ var errRollback = errors.New("dry run")
 
 // nextRun returns the tenant's next apply, by allocating in a transaction that it rolls back.
 func (r *tenantReconciler) nextRun(ctx context.Context, tenant string) (apply.Spec, error) {
-	var s *cluster.Snapshot
-	err := r.Store.Update(ctx, func(tx store.Tx) (err error) {
-		s, err = allocate.Run(tx, tenant, r.Modules)
+	s, err := cluster.Load(ctx, r.Store, tenant)
+	if err != nil {
+		return apply.Spec{}, err
+	}
+	policies := allocate.PoliciesOf(s)
+	err = r.Store.Update(ctx, func(tx store.Tx) (err error) {
+		s, err = allocate.Run(tx, tenant, r.Modules, policies)
 		return cmp.Or(err, errRollback)
 	})
 	if !errors.Is(err, errRollback) {

@@ -34,17 +34,18 @@ func TestScenariosWithOpenTofu(t *testing.T) {
 		run  func(*env)
 		with settings
 	}{
-		"RebootDuringRemoval":          {rebootDuringRemoval, settings{}},
-		"DeletedMachineIsReplaced":     {deletedMachineIsReplaced, settings{}},
-		"MoveControlPlaneAddress":      {moveControlPlaneAddress, settings{}},
-		"UnreachableMachineJoinsLater": {unreachableMachineJoinsLater, settings{}},
-		"TenantWithoutMachines":        {tenantWithoutMachines, settings{}},
-		"UpgradeResumesAfterCrash":     {upgradeResumesAfterCrash, settings{}},
-		"RejectedConfigStopsRollout":   {rejectedConfigStopsRollout, settings{}},
-		"UnreachableMachineIsDeferred": {unreachableMachineIsDeferred, settings{probe: 6 * time.Second}},
-		"StalledRunYields":             {stalledRunYields, settings{parallel: 1, probe: 6 * time.Second}},
-		"ConfigPatchTargetsRole":       {configPatchTargetsRole, settings{}},
-		"ReadyWaitsForInputs":          {readyWaitsForInputs, settings{}},
+		"RebootDuringRemoval":           {rebootDuringRemoval, settings{}},
+		"DeletedMachineIsReplaced":      {deletedMachineIsReplaced, settings{}},
+		"MoveControlPlaneAddress":       {moveControlPlaneAddress, settings{}},
+		"UnreachableMachineJoinsLater":  {unreachableMachineJoinsLater, settings{}},
+		"TenantWithoutMachines":         {tenantWithoutMachines, settings{}},
+		"UpgradeResumesAfterCrash":      {upgradeResumesAfterCrash, settings{}},
+		"RejectedConfigStopsRollout":    {rejectedConfigStopsRollout, settings{}},
+		"UnreachableMachineIsDeferred":  {unreachableMachineIsDeferred, settings{probe: 6 * time.Second}},
+		"StalledRunYields":              {stalledRunYields, settings{parallel: 1, probe: 6 * time.Second}},
+		"ConfigPatchTargetsRole":        {configPatchTargetsRole, settings{}},
+		"InstallDiskIsChosenPerMachine": {installDiskIsChosenPerMachine, settings{}},
+		"ReadyWaitsForInputs":           {readyWaitsForInputs, settings{}},
 	} {
 		t.Run(name, func(t *testing.T) { scenario.run(newTofuEnv(t, scenario.with).env) })
 	}

@@ -1,8 +1,11 @@
 package access
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"reflect"
+	"sync"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -18,8 +21,11 @@ type Desired struct {
 	Images talos.Images
 	// TalosVersion is empty if a custom installer image determines the version.
 	TalosVersion string
+	Install      talos.InstallPolicy
 
-	// The cache key.
+	digests *sync.Map // of the configurations of single machines, by their patch
+
+	// The cache key, along with Install.Schematic.
 	input   talos.ConfigInput
 	secrets *talos.Secrets
 }
@@ -40,11 +46,11 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	e.mu.Lock()
 	cached := e.configs[g.Name]
 	e.mu.Unlock()
-	if cached.secrets == d.secrets && reflect.DeepEqual(cached.input, d.input) {
+	if cached.secrets == d.secrets && cached.Install.Schematic == cmp.Or(g.Spec.Schematic, t.Spec.Schematic) && reflect.DeepEqual(cached.input, d.input) {
 		return cached, nil
 	}
 	// These errors are due to the spec or the patches.
-	text, err := d.Generate()
+	text, err := d.generate(nil)
 	if err != nil {
 		return Desired{}, reconcile.Expected(err)
 	}
@@ -54,7 +60,11 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	if d.Images, err = talos.ImagesOf(text); err != nil {
 		return Desired{}, reconcile.Expected(err)
 	}
-	if _, ok := talos.AtVersion(d.Images.Installer, d.input.TalosVersion); ok {
+	if d.Install, err = talos.InstallPolicyOf(t, patches, g); err != nil {
+		return Desired{}, reconcile.Expected(err)
+	}
+	d.digests = new(sync.Map)
+	if d.Install.CheckVersion() == nil {
 		d.TalosVersion = d.input.TalosVersion
 	}
 	e.mu.Lock()
@@ -63,8 +73,39 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	return d, nil
 }
 
-// Generate returns the text of the configuration, which contains secrets.
-func (d Desired) Generate() ([]byte, error) { return talos.Generate(d.input, d.secrets) }
+// GenerateFor returns the text of the configuration of m, including its install disk and image. The
+// text contains secrets. It returns an error if no install disk could be chosen for m.
+func (d Desired) GenerateFor(m *cloud.Machine) ([]byte, error) {
+	if problem := cluster.InstallProblem(m); problem != "" {
+		return nil, errors.New(problem)
+	}
+	return d.generate(d.Install.Patches(m))
+}
+
+func (d Desired) generate(patches []string) ([]byte, error) {
+	text, err := talos.Generate(d.input, d.secrets)
+	if err != nil {
+		return nil, err
+	}
+	return talos.Patch(text, patches)
+}
+
+// WithInstall returns d with the digest of the configuration of m. It is empty, and so matches no
+// machine, if that configuration cannot be generated; GenerateFor reports why.
+func (d Desired) WithInstall(m *cloud.Machine) Desired {
+	patches := d.Install.Patches(m)
+	if len(patches) == 0 || d.digests == nil {
+		return d
+	}
+	digest, _ := d.digests.LoadOrStore(patches[0], sync.OnceValue(func() (digest string) {
+		if text, err := d.generate(patches); err == nil {
+			digest, _ = machineapi.ConfigDigest(text)
+		}
+		return digest
+	}))
+	d.Digest = digest.(func() string)()
+	return d
+}
 
 // DesiredByGroup returns the desired configuration of every node group in s, by group name.
 func (c *Cache) DesiredByGroup(ctx context.Context, s *cluster.Snapshot) (out map[string]Desired, err error) {

@@ -2,15 +2,16 @@
 //
 // Inputs: a snapshot, the unassigned machines and the provider modules.
 //
-// Outputs, all written in the caller's transaction: machines bound to slots, surplus machines added
-// to the removal list, the bootstrap machine, the control-plane endpoint and the MachinesMissing
-// condition. The package does no network I/O.
+// Outputs, all written in the caller's transaction: machines bound to slots, their install disk and
+// image, surplus machines added to the removal list, the bootstrap machine, the control-plane
+// endpoint and the MachinesMissing condition. The package does no network I/O.
 package allocate
 
 import (
 	"cmp"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 
@@ -23,7 +24,7 @@ import (
 )
 
 // Needed reports whether Run may have work to do, so that callers can avoid a write transaction.
-func Needed(s *cluster.Snapshot, modules *provider.Registry) bool {
+func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) bool {
 	provisioners := s.Provisioners(modules)
 	for _, g := range s.Groups {
 		if provisioners[cluster.GroupName(g)] == nil && len(s.FreeSlots(g)) > 0 {
@@ -32,6 +33,7 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry) bool {
 	}
 	return len(nextRemovals(s, claimsOf(s, modules), time.Time{})) > 0 ||
 		len(unadopted(s)) > 0 ||
+		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil }) ||
 		endpointSlot(s, provisioners) != s.Record.EndpointSlot ||
 		bootstrapCandidate(s) != nil ||
 		endpointSuccessor(s) != nil ||
@@ -49,20 +51,21 @@ type allocation struct {
 	*cluster.Snapshot
 	tx        store.Tx
 	claims    map[string]provider.Claim
+	policies  Policies
 	pool      *pool // loaded on first use
 	shortages []string
 }
 
 // Run allocates the named tenant's slots and returns the resulting snapshot. It leaves a deleted
 // tenant unchanged.
-func Run(tx store.Tx, tenant string, modules *provider.Registry) (*cluster.Snapshot, error) {
+func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Policies) (*cluster.Snapshot, error) {
 	s, err := cluster.Read(tx, tenant)
 	if err != nil || s.Tenant.Deleting() {
 		return s, err
 	}
 	before := *s.Record
-	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules)}
-	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups} {
+	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies}
+	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.chooseInstalls} {
 		if err := step(); err != nil {
 			return nil, err
 		}

@@ -35,7 +35,9 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 	if s.Record.Bootstrap != "" || s.Record.Bootstrapped {
 		return nil
 	}
-	return cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool { return m.Status.Connected && s.Retained(m) })
+	return cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool {
+		return m.Status.Connected && s.Retained(m) && cluster.InstallProblem(m) == ""
+	})
 }
 
 // endpointAt returns the Kubernetes API URL of m, or "" if its address is invalid.

@@ -87,3 +87,11 @@ func Summarize(items []string) string {
 	}
 	return fmt.Sprintf("%s and %d more", strings.Join(items[:limit], ", "), len(items)-limit)
 }
+
+// InstallProblem returns why m, which has no configuration, cannot be installed, or "".
+func InstallProblem(m *cloud.Machine) string {
+	if m.Status.Install == nil || m.Status.ConfigDigest != "" {
+		return ""
+	}
+	return m.Status.Install.Error
+}

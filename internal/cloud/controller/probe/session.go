@@ -159,7 +159,7 @@ func (p *Prober) upToDate(ctx context.Context, m *cloud.Machine, digest string) 
 		p.Logger.Debug("cannot determine desired machine configuration", "machine", m.Name, "error", err)
 		return m.Status.ConfigUpToDate
 	}
-	return digest == desired.Digest
+	return digest == desired.WithInstall(m).Digest
 }
 
 // errNoCredentials means that the machine requires a client certificate that cannot be issued yet.

@@ -48,7 +48,7 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.TalosVersion = o.TalosVersion
 		s.ConfigUpToDate, s.ConfigDigest = out.upToDate, o.ConfigDigest
 		s.Hardware, s.Network, s.Schematic = o.Hardware, o.Network, o.Schematic
-		s.BootID = o.BootID
+		s.BootID, s.Platform, s.SecureBoot = o.BootID, o.Platform, o.SecureBoot
 		wasConfigured := !old.Maintenance && old.Role != "" || strings.Contains(old.LastError, lostConfigMarker)
 		if o.Maintenance && cloud.Assigned(m) && wasConfigured {
 			s.LastError = lostConfig

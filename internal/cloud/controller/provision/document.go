@@ -8,8 +8,10 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
@@ -29,6 +31,7 @@ type document struct {
 	resources   map[string]map[string]any
 	data        map[string]map[string]any
 	imports     []any
+	patched     bool // some machine has patches of its own
 }
 
 // newDocument returns a document whose only resource is the tenant's secrets.
@@ -78,8 +81,33 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)
 		}
+		if err := doc.addInstallPatches(input, s.Members(name)); err != nil {
+			return nil, fmt.Errorf("node group %q: %w", name, err)
+		}
 	}
 	return doc, nil
+}
+
+// addInstallPatches gives the machines of a group their own install disk and image.
+func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Machine) error {
+	policyOf := sync.OnceValues(func() (talos.InstallPolicy, error) {
+		in.Endpoint = "" // It may be a template.
+		return talos.PatchedInstall(in)
+	})
+	for _, m := range machines {
+		slot, install := d.machines[cluster.Slot(m)], m.Status.Install
+		if slot == nil || install == nil || install.Disk+install.Image == "" {
+			continue
+		}
+		policy, err := policyOf()
+		if err != nil {
+			return err
+		}
+		for _, patch := range policy.Patches(m) {
+			slot["config_patches"], d.patched = []string{provider.Literal(patch)}, true
+		}
+	}
+	return nil
 }
 
 // addGroup adds a node group: one machine configuration, applied to each of its slots.
@@ -158,6 +186,9 @@ func (d *document) addMachines() {
 		"on_destroy":                  map[string]any{"graceful": false, "reboot": true, "reset": reset},
 		"timeouts":                    map[string]any{"create": timeout, "update": timeout, "delete": seconds(d.timing.ResetTimeout)},
 	}}
+	if d.patched {
+		d.resources["talos_machine_configuration_apply"]["machine"].(map[string]any)["config_patches"] = "${try(each.value.config_patches, null)}"
+	}
 }
 
 func (d *document) encode() []byte {

@@ -36,8 +36,9 @@ type rendered struct {
 	deferred   deferred
 }
 
-// deferred describes the unreachable machines, by what happens when they reconnect.
-type deferred struct{ update, join, remove []string }
+// deferred describes the unreachable machines, by what happens when they reconnect, and the
+// machines without an install disk.
+type deferred struct{ update, join, remove, noDisk []string }
 
 func (d deferred) String() string {
 	var parts []string
@@ -49,6 +50,9 @@ func (d deferred) String() string {
 	add("update", d.update)
 	add("add", d.join)
 	add("remove", d.remove)
+	if len(d.noDisk) > 0 {
+		parts = append(parts, "no install disk for "+cluster.Summarize(d.noDisk))
+	}
 	return strings.Join(parts, "; ")
 }
 
@@ -146,7 +150,13 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 		case disconnected:
 			cfg.deferred.join = append(cfg.deferred.join, cluster.Describe(m))
 			continue
-		case !configured && !m.Status.Connected:
+		case cluster.InstallProblem(m) != "":
+			cfg.deferred.noDisk = append(cfg.deferred.noDisk, cluster.Describe(m)+": "+cluster.InstallProblem(m))
+			if !configured {
+				continue
+			}
+			exclude(slot)
+		case !configured && (!m.Status.Connected || m.Status.Maintenance && m.Status.Install == nil && !cluster.Provisioned(m)):
 			unprobed = append(unprobed, cluster.Describe(m))
 			continue
 		}

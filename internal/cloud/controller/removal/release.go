@@ -69,7 +69,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	delete(m.Annotations, cloudv1.AnnotationSlot)
 	delete(m.Annotations, cloudv1.AnnotationDeleteMachine)
 	m.Finalizers = without(m.Finalizers, cloudv1.FinalizerTeardown)
-	m.Spec.Restart = nil
+	m.Spec.Restart, m.Status.Install = nil, nil
 	deleted := m.Deleting() && len(m.Finalizers) == 0
 	if !deleted {
 		// The prober fills these in again.

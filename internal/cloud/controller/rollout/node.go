@@ -16,6 +16,9 @@ const (
 	changeConfig     = "configure"  // the entire machine configuration
 )
 
+// withSchematic separates the version from a new schematic in the target of a changeTalos.
+const withSchematic = " with schematic "
+
 var changeOrder = []string{changeTalos, changeComponents, changeConfig}
 
 // change is one modification of a machine. The zero value means that the machine is up to date.
@@ -37,15 +40,26 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 	}
 	configured := has.ConfigDigest == want.Digest
 	kubernetes := has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet)
+	schematic := want.Install.NextSchematic(has.Schematic)
 	switch apiServer := talos.VersionOf(want.Images.APIServer); {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
-		return change{kind: changeTalos, target: want.TalosVersion}
+		return upgradeTo(want.TalosVersion, schematic)
+	case schematic != "" && !want.NeedsUpgrade(has.TalosVersion):
+		return upgradeTo(has.TalosVersion, schematic)
 	case configured:
 		return change{}
 	case controlPlane && kubernetes && has.APIServerVersion != apiServer:
 		return change{kind: changeComponents, target: apiServer, kubernetes: true, kubelet: has.KubernetesVersion}
 	}
 	return change{kind: changeConfig, target: want.Digest, kubernetes: kubernetes}
+}
+
+// upgradeTo returns the change to a Talos version and, unless it is empty, to another schematic.
+func upgradeTo(version, schematic string) change {
+	if schematic != "" {
+		version += withSchematic + schematic
+	}
+	return change{kind: changeTalos, target: version}
 }
 
 // node is a running machine as the rollout sees it.

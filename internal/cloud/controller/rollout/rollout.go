@@ -84,13 +84,14 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 	for _, m := range machines {
 		status, group := m.Status, cluster.GroupOf(m)
 		n := &node{
-			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group],
+			machine: m, slot: cluster.Slot(m), group: group, controlPlane: cluster.IsControlPlane(m), desired: desired[group].WithInstall(m),
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
 			step: s.Record.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
 		}
 		n.needs = nextChange(n.desired, n.controlPlane, machineapi.Observation{
 			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
+			Schematic: status.Schematic,
 		})
 		r.nodes = append(r.nodes, n)
 	}
@@ -182,7 +183,8 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 
 func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 	if n.needs.kind == changeTalos {
-		image, _ := talos.AtVersion(n.desired.Images.Installer, n.needs.target)
+		version, _, _ := strings.Cut(n.needs.target, withSchematic)
+		image := n.desired.Install.Installer(n.machine.Status, version)
 		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
 			if n.force {
 				return c.ForceUpgrade(ctx, image)
@@ -191,7 +193,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 		})
 		return response{reboots: true, err: err}
 	}
-	config, err := n.desired.Generate()
+	config, err := n.desired.GenerateFor(n.machine)
 	if err == nil && n.needs.kind == changeComponents {
 		image, _ := talos.AtVersion(n.desired.Images.Kubelet, n.needs.kubelet)
 		config, err = talos.WithKubelet(config, image)

@@ -57,11 +57,13 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"Restarting", cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
 	case v.unreachable(m):
 		return readiness{"Unreachable", cmp.Or(s.LastError, "machine is unreachable")}
+	case cluster.InstallProblem(m) != "":
+		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
 	case !v.healthy(m):
 		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
 	case !known && !wasReady:
 		return readiness{"Reconciling", "the desired configuration is not available yet"}
-	case known && (s.ConfigDigest != desired.Digest || desired.NeedsUpgrade(s.TalosVersion)):
+	case known && (s.ConfigDigest != desired.WithInstall(m).Digest || desired.NeedsUpgrade(s.TalosVersion) || desired.Install.NextSchematic(s.Schematic) != ""):
 		return readiness{"Outdated", "machine does not run the desired configuration and Talos version yet"}
 	case cluster.Provisioned(m) && !wasReady:
 		return v.applied() // Only an apply shows whether the instance matches the provider config.

@@ -72,6 +72,7 @@ func (c *Client) readDisks(ctx context.Context, o *Observation) error {
 		}
 		o.Hardware.BlockDevices = append(o.Hardware.BlockDevices, cloudv1.BlockDevice{
 			Name: cmp.Or(spec.DevPath, "/dev/"+d.Metadata().ID()), Size: int64(spec.Size), Type: diskType(spec),
+			Transport: spec.Transport, Links: slices.Sorted(slices.Values(spec.Symlinks)),
 			SystemDisk: system != nil && system.TypedSpec().DiskID == d.Metadata().ID(),
 		})
 	}
@@ -156,5 +157,21 @@ func (c *Client) readExtensions(ctx context.Context, o *Observation) error {
 		}
 	}
 	slices.Sort(o.Schematic.Extensions)
+	return nil
+}
+
+func (c *Client) readPlatform(ctx context.Context, o *Observation) error {
+	list, err := safe.StateListAll[*runtime.PlatformMetadata](ctx, c.cosi)
+	if err != nil {
+		return err
+	}
+	for p := range list.All() {
+		o.Platform = p.TypedSpec().Platform
+	}
+	security, err := safe.StateGetByID[*runtime.SecurityState](ctx, c.cosi, runtime.SecurityStateID)
+	if err != nil {
+		return err
+	}
+	o.SecureBoot = security.TypedSpec().SecureBoot
 	return nil
 }

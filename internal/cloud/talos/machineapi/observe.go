@@ -47,6 +47,8 @@ type Observation struct {
 	Hardware          cloudv1.Hardware
 	Network           cloudv1.Network
 	Schematic         cloudv1.Schematic
+	Platform          string
+	SecureBoot        bool
 }
 
 // Status returns the machine's status.
@@ -111,7 +113,7 @@ func (c *Client) Observe(ctx context.Context) (Observation, error) {
 	o.Status = st
 	readers := []func(context.Context, *Observation) error{
 		c.readVersion, c.readSystem, c.readProcessors, c.readMemory, c.readDisks, c.readHostname, c.readAddresses,
-		c.readGateways, c.readExtensions,
+		c.readGateways, c.readExtensions, c.readPlatform,
 	}
 	if c.secured {
 		readers = append(readers, c.readConfig, c.readBootID)

@@ -1,0 +1,58 @@
+package allocate
+
+import (
+	"slices"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
+)
+
+// Policies holds the install policies of the node groups that may have machines to install. They
+// are too slow to compute inside a transaction.
+type Policies map[string]talos.InstallPolicy
+
+// PoliciesOf computes the policies that Needed and Run require for s. It omits groups whose patches
+// are invalid; later steps report those.
+func PoliciesOf(s *cluster.Snapshot) Policies {
+	p := Policies{}
+	for _, g := range s.Groups {
+		name := cluster.GroupName(g)
+		unconfigured := slices.ContainsFunc(s.Members(name), func(m *cloud.Machine) bool { return m.Status.ConfigDigest == "" || !s.Retained(m) })
+		if !unconfigured && len(s.Members(name)) == g.Spec.Count {
+			continue
+		}
+		if policy, err := talos.InstallPolicyOf(s.Tenant, s.Patches, g); err == nil {
+			p[name] = policy
+		}
+	}
+	return p
+}
+
+// nextInstall returns how to install Talos on m, or nil if that is unchanged. The choice is final
+// once the machine has a configuration.
+func (p Policies) nextInstall(s *cluster.Snapshot, m *cloud.Machine) *cloudv1.Install {
+	policy, known := p[cluster.GroupOf(m)]
+	waiting := m.Status.Maintenance || m.Status.ConfigDigest == "" && !s.Configured(m)
+	if !known || !waiting || !m.Status.Connected || cluster.Provisioned(m) || !s.Retained(m) {
+		return nil
+	}
+	next := policy.Choose(m)
+	if m.Status.Install != nil && *m.Status.Install == next {
+		return nil
+	}
+	return &next
+}
+
+func (a *allocation) chooseInstalls() error {
+	for _, m := range a.Machines {
+		if next := a.policies.nextInstall(a.Snapshot, m); next != nil {
+			m.Status.Install = next
+			if err := cloud.Machines.Update(a.tx, m); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,197 @@
+package talos
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+)
+
+const (
+	// minInstallDisk is the size below which Talos warns that its disk is too small.
+	minInstallDisk = 6 << 30
+	// emptySchematic is the Image Factory schematic that equals the plain Talos image.
+	emptySchematic = "376567988ad370138ad8b2698212367b8edcb69b5fd68c80be1f2ec7d603b4ba"
+)
+
+var (
+	virtualDisk      = regexp.MustCompile(`^/dev/(loop|z?ram|dm-|md|nbd|rbd)\d`)
+	factoryInstaller = regexp.MustCompile(`installer(?:-secureboot)?/([0-9a-f]{64})(?:$|[:@])`)
+)
+
+// InstallPolicy is what the specs and patches of a node group say about installing Talos. Whatever
+// it leaves open is decided for each machine.
+type InstallPolicy struct {
+	// Disk, DiskSelector and Image are zero unless a patch sets them.
+	Disk         string
+	DiskSelector bool
+	Image        string
+	// Schematic is the Image Factory schematic ID in the spec, if any. Image takes precedence.
+	Schematic    string
+	TalosVersion string
+}
+
+// InstallPolicyOf returns the policy of a node group. objects are the tenant's config patches.
+func InstallPolicyOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) (InstallPolicy, error) {
+	p, err := PatchedInstall(InputOf(t, objects, g))
+	p.Schematic = cmp.Or(g.Spec.Schematic, t.Spec.Schematic)
+	return p, err
+}
+
+// PatchedInstall returns the policy that results from the patches of in.
+func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
+	p := InstallPolicy{TalosVersion: in.TalosVersion}
+	if !slices.ContainsFunc(in.Patches, func(patch string) bool { return strings.Contains(patch, "install") }) {
+		return p, nil
+	}
+	// Replacing the defaults with a marker reveals a patch that sets a field to its default value.
+	const marker = "unpatched"
+	in.Patches = slices.Concat([]string{installPatch(map[string]any{"disk": marker, "image": marker})}, in.Patches)
+	cfg, err := preview(in, nil)
+	if err != nil {
+		return p, err
+	}
+	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil && raw.MachineConfig.MachineInstall != nil {
+		install := raw.MachineConfig.MachineInstall
+		p.DiskSelector = install.InstallDiskSelector != nil
+		if install.InstallDisk != marker {
+			p.Disk = install.InstallDisk
+		}
+		if install.InstallImage != marker {
+			p.Image = install.InstallImage
+		}
+	}
+	return p, nil
+}
+
+// Choose decides how to install Talos on m, from its spec and its observed hardware. If there is no
+// safe choice, it returns the previous one with Error set.
+func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
+	disks := m.Status.Hardware.BlockDevices
+	disk, problem := p.chooseDisk(m.Spec.InstallDisk, disks)
+	if problem != "" {
+		out := *cmp.Or(m.Status.Install, &cloudv1.Install{})
+		out.Error = problem + "; its writable disks: " + describeDisks(disks)
+		return out
+	}
+	var out cloudv1.Install
+	if p.DiskSelector || disk != cmp.Or(p.Disk, defaultInstallDisk) {
+		out.Disk = disk
+	}
+	if image := p.Installer(m.Status, p.TalosVersion); p.Image == "" && image != installImage(p.TalosVersion) {
+		out.Image = image
+	}
+	return out
+}
+
+// chooseDisk returns no disk and no problem if a disk selector leaves the choice to Talos.
+func (p InstallPolicy) chooseDisk(override string, disks []cloudv1.BlockDevice) (disk, problem string) {
+	find := func(path string) int {
+		return slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.Name == path || slices.Contains(d.Links, path) })
+	}
+	system := slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
+	suitable := slices.DeleteFunc(slices.Clone(disks), func(d cloudv1.BlockDevice) bool {
+		return d.Transport == "usb" || d.Transport == "iscsi" || d.Size < minInstallDisk || virtualDisk.MatchString(d.Name)
+	})
+	switch {
+	case override != "" && find(override) < 0:
+		return "", fmt.Sprintf("the machine has no disk %s, so correct its spec.installDisk", override)
+	case override != "" && system >= 0 && find(override) != system:
+		return "", fmt.Sprintf("Talos is already installed on %s, so wipe that disk or clear the machine's spec.installDisk", disks[system].Name)
+	case override != "":
+		return override, ""
+	case p.DiskSelector:
+		return "", ""
+	case p.Disk != "" && system < 0 && find(p.Disk) < 0:
+		return "", fmt.Sprintf("the machine has no disk %s, so correct the patch that sets machine.install.disk or set the machine's spec.installDisk", p.Disk)
+	case p.Disk != "":
+		return p.Disk, ""
+	case system >= 0:
+		return disks[system].Name, ""
+	case len(suitable) == 0:
+		return "", fmt.Sprintf("no internal disk has at least %d GiB, so add one or set the machine's spec.installDisk", minInstallDisk>>30)
+	case len(suitable) > 1:
+		return "", "several disks are suitable, so set the machine's spec.installDisk or patch machine.install.diskSelector"
+	}
+	return suitable[0].Name, ""
+}
+
+func describeDisks(disks []cloudv1.BlockDevice) string {
+	var items []string
+	for _, d := range disks {
+		items = append(items, fmt.Sprintf("%s (%s, %d GiB)", d.Name, cmp.Or(d.Transport, d.Type), d.Size>>30))
+	}
+	return cmp.Or(strings.Join(items, ", "), "none")
+}
+
+// Patches returns the patches that turn the node group's configuration into that of m.
+func (p InstallPolicy) Patches(m *cloud.Machine) []string {
+	choice, install := cmp.Or(m.Status.Install, &cloudv1.Install{}), map[string]any{}
+	if choice.Disk != "" {
+		install["disk"] = choice.Disk
+		if p.DiskSelector {
+			install["diskSelector"] = map[string]any{"$patch": "delete"} // It would take precedence.
+		}
+	}
+	if choice.Image != "" && p.Image == "" {
+		install["image"], _ = AtVersion(choice.Image, p.TalosVersion)
+	}
+	if len(install) == 0 {
+		return nil
+	}
+	return []string{installPatch(install)}
+}
+
+func installPatch(install map[string]any) string {
+	text, _ := json.Marshal(map[string]any{"machine": map[string]any{"install": install}}) // Strings always marshal.
+	return string(text)
+}
+
+// Installer returns the image that installs a Talos version on a machine. Unless the policy says
+// otherwise, the machine keeps the schematic that it runs.
+func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string {
+	if p.Image != "" {
+		image, _ := AtVersion(p.Image, version)
+		return image
+	}
+	schematic := cmp.Or(p.Schematic, s.Schematic.ID, emptySchematic)
+	name := cmp.Or(s.Platform, "metal") + "-installer"
+	if s.SecureBoot {
+		name += "-secureboot"
+	} else if schematic == emptySchematic {
+		return installImage(version)
+	}
+	return fmt.Sprintf("factory.talos.dev/%s/%s:v%s", name, schematic, version)
+}
+
+// NextSchematic returns the schematic that a machine running the given one should change to, or "".
+func (p InstallPolicy) NextSchematic(running cloudv1.Schematic) string {
+	var want string
+	switch match := factoryInstaller.FindStringSubmatch(p.Image); {
+	case p.Image == "":
+		want = p.Schematic
+	case match != nil:
+		want = match[1]
+	case strings.HasPrefix(p.Image, "ghcr.io/siderolabs/installer:"):
+		want = emptySchematic
+	}
+	if want == cmp.Or(running.ID, emptySchematic) {
+		return ""
+	}
+	return want
+}
+
+// CheckVersion returns an error if a patch pins the installer to an image that is not known to
+// install p.TalosVersion.
+func (p InstallPolicy) CheckVersion() error {
+	if _, ok := AtVersion(p.Image, p.TalosVersion); ok || p.Image == "" || VersionOf(p.Image) == p.TalosVersion {
+		return nil
+	}
+	return fmt.Errorf("a patch pins machine.install.image by digest or by a tag that is not a version, so no machine would change; "+
+		"first remove that patch or give its image the tag v%s, optionally followed by a digest", p.TalosVersion)
+}
