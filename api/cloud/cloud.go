@@ -65,6 +65,9 @@ const (
 	ConditionCAExpiring = "AuthorityEnds"
 	// ConditionEtcdUnhealthy is True if etcd is unhealthy.
 	ConditionEtcdUnhealthy = "EtcdUnhealthy"
+	// ConditionTalosVersionAhead is True if machines were upgraded outside Freehold to a later Talos
+	// version than the spec has, and names them.
+	ConditionTalosVersionAhead = "TalosVersionAhead"
 	// ConditionBlocked is True if a plan would destroy resources unexpectedly and requires
 	// approval.
 	ConditionBlocked = "Blocked"

@@ -41,6 +41,7 @@ type MachineStatus struct {
 	Ready              bool             `json:"ready" doc:"Whether all services are healthy."`
 	Role               Role             `json:"role,omitempty" doc:"The role that the machine is configured with."`
 	TalosVersion       string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
+	RequestedTalos     string           `json:"requestedTalosVersion,omitempty" doc:"The Talos version last requested for the machine. It is downgraded only if the spec falls below this."`
 	KubernetesVersion  string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
 	ConfigUpToDate     bool             `json:"configUpToDate" doc:"Whether the machine runs the desired configuration."`
 	ConfigDigest       string           `json:"configDigest,omitempty" doc:"A digest of the running configuration. It reveals no secrets."`

@@ -71,6 +71,13 @@ func SameVersion(a, b string) bool {
 	return a == b
 }
 
+// Older reports whether a is an earlier version than b. It is false if either is not a version.
+func Older(a, b string) bool {
+	x, errX := version.ParseSemantic(a)
+	y, errY := version.ParseSemantic(b)
+	return errX == nil && errY == nil && x.LessThan(y)
+}
+
 // OlderMinor reports whether a has an earlier minor version than b.
 func OlderMinor(a, b string) bool {
 	x, errX := version.ParseSemantic(a)

@@ -35,6 +35,16 @@ func (d Desired) NeedsUpgrade(version string) bool {
 	return d.TalosVersion != "" && !talos.SameVersion(d.TalosVersion, version)
 }
 
+// For returns d for a machine that runs the given Talos version. A later version than the spec's is
+// kept, unless the spec has been lowered since m was last asked to run one, or m has only just joined.
+func (d Desired) For(m *cloud.Machine, version string) Desired {
+	requested := m.Status.RequestedTalos
+	if talos.Older(d.TalosVersion, version) && requested != "" && !talos.Older(d.TalosVersion, requested) {
+		d.TalosVersion = version
+	}
+	return d
+}
+
 // Desired returns the desired configuration of g, regenerating it only if its inputs changed.
 func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.ConfigPatch, g *cloud.NodeGroup) (Desired, error) {
 	creds, err := c.Credentials(ctx, t.Name)

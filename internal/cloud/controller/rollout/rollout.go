@@ -89,7 +89,7 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			bootID: status.BootID, problem: status.LastError,
 			step: s.Record.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
 		}
-		n.needs = nextChange(n.desired, n.controlPlane, machineapi.Observation{
+		n.needs = nextChange(n.desired.For(m, status.TalosVersion), n.controlPlane, machineapi.Observation{
 			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
 			Schematic: status.Schematic,
 		})
@@ -133,7 +133,7 @@ func (u *Updater) observe(ctx context.Context, n *node) {
 		return
 	}
 	n.healthy, n.bootID, n.problem = o.Ready && o.Stage == cloudv1.StageReady, o.BootID, strings.Join(o.Unmet, "; ")
-	n.needs = nextChange(n.desired, n.controlPlane, o)
+	n.needs = nextChange(n.desired.For(n.machine, o.TalosVersion), n.controlPlane, o)
 }
 
 // forEach calls f concurrently for each node, and waits.

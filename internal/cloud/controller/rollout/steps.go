@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -86,6 +87,9 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 	if n.needs.isUpgrade() {
 		s := w.status(n)
 		s.Stage, s.Ready, s.LastError = cloudv1.StageUpdating, false, ""
+		if talos.Older(s.RequestedTalos, n.desired.TalosVersion) {
+			s.RequestedTalos = n.desired.TalosVersion // Reverting the spec then requests a downgrade.
+		}
 	}
 	return true
 }

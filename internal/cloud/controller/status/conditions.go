@@ -97,6 +97,22 @@ func (v *view) etcdRemedy() string {
 	return "check talosctl service etcd; if its members are permanently lost, restore a snapshot with talosctl bootstrap --recover-from"
 }
 
+// versionCondition reports the machines that keep a later Talos version than their spec has.
+func (v *view) versionCondition() meta.Condition {
+	var ahead []string
+	for _, m := range cluster.Filter(v.Machines, active) {
+		d := v.desired[cluster.GroupOf(m)]
+		if kept := d.For(m, m.Status.TalosVersion).TalosVersion; kept != d.TalosVersion {
+			ahead = append(ahead, fmt.Sprintf("%s runs Talos %s instead of %s", cluster.Describe(m), kept, d.TalosVersion))
+		}
+	}
+	var message string
+	if len(ahead) > 0 {
+		message = cluster.Summarize(ahead) + "; machines are not downgraded unless talosVersion is lowered, so raise it to match"
+	}
+	return cluster.Abnormal(cloudv1.ConditionTalosVersionAhead, "UpgradedExternally", message, "AsDeclared")
+}
+
 func (v *view) caCondition() meta.Condition {
 	var message string
 	if ca := v.probe.expiringCA; !ca.NotAfter.IsZero() && ca.NotAfter.Sub(v.now) < caWarningPeriod {

@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
 )
 
 // view holds everything that statuses are derived from. Its methods are pure.
@@ -57,6 +58,11 @@ func (v *view) counts(machines []*cloud.Machine) cloudv1.MachineCounts {
 func (v *view) machineStatus(m *cloud.Machine) cloudv1.MachineStatus {
 	s := m.Status
 	s.ObservedGeneration = m.Generation
+	// The previous request stands until a downgrade, or any change in progress, has finished.
+	if d, known := v.desired[cluster.GroupOf(m)]; known && s.ConfigDigest != "" && v.Record.StepOf(m.Name) == nil &&
+		!talos.Older(d.For(m, s.TalosVersion).TalosVersion, s.TalosVersion) {
+		s.RequestedTalos = d.TalosVersion
+	}
 	if mayRunEtcd(m) {
 		s.EtcdMemberID = v.probe.etcd.MemberID(m)
 	}
@@ -110,6 +116,9 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 	if !v.probe.unknown {
 		s.Available, s.APIReady = v.probe.api.Available, v.probe.api.Ready
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.apiCondition(), v.etcdCondition(), v.caCondition())
+	}
+	if v.desired != nil || len(v.Machines) == 0 {
+		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.versionCondition())
 	}
 	s.ControlPlaneReady = v.controlPlaneReady()
 	s.Ready = !v.Tenant.Deleting() && s.Available && s.APIReady && s.ControlPlaneReady &&
