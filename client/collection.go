@@ -143,12 +143,17 @@ type DeleteOptions struct {
 	// ScaleDown also decrements the count of a machine's node group, so that the machine is not
 	// replaced.
 	ScaleDown bool
+	// Force removes a machine from its tenant without contacting it. It requires the admin role.
+	Force bool
 }
 
 // Delete requests deletion and returns the object, which remains until its finalizers are removed.
 // Repeating the request meanwhile is not an error.
 func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptions) (*meta.Resource[S, T], error) {
 	q := params{}
+	if o.Force {
+		q["force"] = "true"
+	}
 	if o.ScaleDown {
 		q["scaleDown"] = "true"
 	}

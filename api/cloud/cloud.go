@@ -13,6 +13,8 @@ const (
 const (
 	// AnnotationDeleteMachine marks a machine to be removed first in a scale-down.
 	AnnotationDeleteMachine = "rezuscloud.io/delete-machine"
+	// AnnotationForceDelete is set by the server on a machine that was deleted with force.
+	AnnotationForceDelete = "rezuscloud.io/force-delete"
 	// AnnotationReplaceMachines, if "true" on a node group, replaces machines that were created
 	// from an earlier providerConfig, one at a time.
 	AnnotationReplaceMachines = "rezuscloud.io/replace-machines"
@@ -54,6 +56,8 @@ const (
 	// ConditionUpdating is True during a rolling update and reports its progress. With the reason
 	// Stopped, it names the machine that failed.
 	ConditionUpdating = "Updating"
+	// ConditionPaused is True while spec.paused keeps changes from starting.
+	ConditionPaused = "Paused"
 	// ConditionMachinesUnreachable is True if machines are unreachable, and names them.
 	ConditionMachinesUnreachable = "MachinesUnreachable"
 	// ConditionMachinesMissing is True if fewer machines are available than requested.

@@ -18,6 +18,7 @@ type TenantSpec struct {
 	ServiceNetwork       []string      `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
 	Plugins              Plugins       `json:"plugins,omitzero" doc:"The network and storage plugins."`
 	ConfigPatches        []InlinePatch `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
+	Paused               bool          `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 }
 
 // Plugins selects the cluster's network and storage plugins.

@@ -32,7 +32,7 @@ import (
 
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
-		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{talosprovider.Address: talosprovider.New("bench")}))
+		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{talosprovider.Address: talosprovider.NewEmbedded("bench")}))
 	}
 	os.Exit(m.Run())
 }

@@ -27,7 +27,7 @@ func serverCommands() []*cobra.Command {
 	return []*cobra.Command{
 		serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand(),
 		subprocess("tofu-run", func(ctx context.Context, args []string) int {
-			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.New(version)})
+			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version)})
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
 		subprocess("stream-host", func(context.Context, []string) int { return benthos.Host() }),

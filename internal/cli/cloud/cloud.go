@@ -26,7 +26,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	// Node groups start provisioning, so they are applied after the machines and patches they use.
 	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
-	r.Extend("Machine", resource.Hooks{Order: -1, DeleteFlags: []string{"scale-down"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell})
+	r.Extend("Machine", resource.Hooks{Order: -1, DeleteFlags: []string{"scale-down", "force"}, Matches: sameAddress, Normalize: normalizeMachine, Cell: machineCell})
 	r.Extend("Apply", resource.Hooks{DefaultLimit: 20, Hint: approvalHint})
 	r.Register(stateVersionKind())
 

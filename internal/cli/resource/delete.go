@@ -37,13 +37,14 @@ func (r *Registry) deleteCommand() *cobra.Command {
 
 Deleting a tenant releases its machines. Deleting a tenant's machine resets and unregisters it;
 its node group replaces it unless you pass --scale-down. Deleting a node stops its streams first.
-With --force, the node is removed immediately and its streams keep running.`,
+With --force, a machine is forgotten without being contacted or reset, and a node is removed
+immediately while its streams keep running.`,
 		Example: "  freehold delete tenant prod\n  freehold delete stream local/orders --wait=false\n  freehold delete -f prod.yaml",
 	}
 	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
-	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for nodes: do not wait for the agent (requires the admin role)")
+	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines and nodes: do not wait for them to respond (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
 	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")

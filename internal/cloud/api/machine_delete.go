@@ -22,15 +22,24 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	if c.Parent != tenant {
 		return rest.Conflict("machine %s belongs to tenant %q; delete it at /api/v1/tenants/%[2]s/machines/%[1]s", m.Name, tenant)
 	}
-	if tenant == "" || m.Deleting() {
+	if tenant == "" {
 		return nil
+	}
+	if c.Flags[resource.FlagForce] {
+		m.Annotations = labels.Merge(m.Annotations, labels.Set{cloudv1.AnnotationForceDelete: "true"})
+	}
+	if m.Deleting() {
+		return cloud.Machines.Update(c.Tx, &m)
 	}
 	t, err := loadTenant(c.Tx, tenant)
 	if err != nil {
 		return err
 	}
-	if err := cloud.CheckMachineDeletion(&m, t.tenant, t.machines); err != nil {
-		return ConflictIfRefused(err)
+	// The machines of a deleted group are being removed already.
+	if g := t.group(m.Labels[cloudv1.LabelNodeGroup]); g == nil || !g.Deleting() {
+		if err := cloud.CheckMachineDeletion(&m, t.tenant, t.machines); err != nil {
+			return ConflictIfRefused(err)
+		}
 	}
 	if c.Flags[flagScaleDown] {
 		if err := v.scaleDown(c.Tx, t, m.Labels[cloudv1.LabelNodeGroup]); err != nil {

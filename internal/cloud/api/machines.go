@@ -31,8 +31,11 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 
 			ValidateName:       cloud.ValidateMachineName,
 			ManagedLabels:      []string{cloudv1.LabelRole, cloudv1.LabelNodeGroup, cloudv1.LabelProvider},
-			ManagedAnnotations: []string{cloudv1.AnnotationSlot},
-			DeleteFlags:        map[string]string{flagScaleDown: "Also decrement the node group's count, so that the machine is not replaced."},
+			ManagedAnnotations: []string{cloudv1.AnnotationSlot, cloudv1.AnnotationForceDelete},
+			DeleteFlags: map[string]string{
+				flagScaleDown:      "Also decrement the node group's count, so that the machine is not replaced.",
+				resource.FlagForce: "Remove the machine from its tenant without contacting or resetting it. Requires the admin role.",
+			},
 			AlternateNames: []string{
 				`{.metadata.labels.rezuscloud\.io/node-group}-{.metadata.annotations.rezuscloud\.io/slot}`,
 				"{.status.network.hostname}",

@@ -139,6 +139,22 @@ func TestDeleteTenantMachine(t *testing.T) {
 	p.delete("/api/v1/tenants/prod/machines/" + cp).want(200)
 }
 
+func TestForceDeleteMachine(t *testing.T) {
+	p := newFixture(t)
+	cp, workers := createCluster(p)
+	const machines, forced = "/api/v1/tenants/prod/machines/", "rezuscloud.io/force-delete"
+	p.send("edit", "DELETE", machines+workers[0]+"?force=true", nil).wantError(403, "Forbidden")
+	p.patch(machines+workers[0], object{"metadata": object{"annotations": object{forced: "true"}}}).want(400)
+	p.send("admin", "DELETE", machines+cp+"?force=true", nil).wantError(409, "Conflict")
+	p.delete(machines + workers[0]).want(200)
+	for _, id := range workers[:2] {
+		a := p.send("admin", "DELETE", machines+id+"?force=true", nil).want(200)
+		if a.field("metadata.deletionTimestamp") == nil || a.field("metadata.annotations").(object)[forced] != "true" {
+			t.Errorf("%s", a.body)
+		}
+	}
+}
+
 func TestDeleteAddsTeardownFinalizer(t *testing.T) {
 	p := newFixture(t)
 	_, workers := createCluster(p)

@@ -83,11 +83,18 @@ type Removal struct {
 	// Reason is the cause of the removal, such as scale-down.
 	Reason string    `json:"reason"`
 	Since  time.Time `json:"since"`
-	// Started is true once the machine may have begun to leave etcd. No other control plane machine
-	// is disrupted until it is gone.
+	// Node is the name of the machine's Kubernetes Node, which a reset machine no longer reports.
+	Node string `json:"node,omitempty"`
+	// Started is true while the removal holds the disruption lock, so that no other control plane
+	// machine is disrupted.
 	Started bool `json:"begun,omitempty"`
-	// Ready is true once the machine is not an etcd member.
-	Ready bool `json:"ready,omitempty"`
+	// Committed is true once the machine may have been changed. The removal cannot be canceled then.
+	Committed bool `json:"committed,omitempty"`
+	// Left is true once the machine was seen not to be an etcd member.
+	Left bool `json:"left,omitempty"`
+	// Ready is true once the machine's resources may be destroyed: it is out of etcd, and was reset
+	// or need not be. Earlier releases stored "ready" before the reset, so that key is ignored.
+	Ready bool `json:"destroyable,omitempty"`
 }
 
 // Run describes a started run. See [Spec] for the fields they share.
@@ -97,13 +104,15 @@ type Run struct {
 	Destroy bool   `json:"destroy,omitempty"`
 	Partial bool   `json:"partial,omitempty"`
 	// Projected is true if the record reflected the current state when the run started.
-	Projected   bool          `json:"projected,omitempty"`
-	ImportSlots []string      `json:"sought,omitempty"`
-	Digest      string        `json:"digest"`
-	Credential  []byte        `json:"credential"` // SHA-256
-	Started     time.Time     `json:"started"`
-	Deadline    time.Time     `json:"deadline"`
-	Grace       time.Duration `json:"grace"`
+	Projected   bool     `json:"projected,omitempty"`
+	ImportSlots []string `json:"sought,omitempty"`
+	// Touched lists the slots that the run added to [Record.Touched].
+	Touched    []string      `json:"touched,omitempty"`
+	Digest     string        `json:"digest"`
+	Credential []byte        `json:"credential"` // SHA-256
+	Started    time.Time     `json:"started"`
+	Deadline   time.Time     `json:"deadline"`
+	Grace      time.Duration `json:"grace"`
 	// Approval is the approval in effect when the run started.
 	Approval *cloudv1.Approval `json:"approval,omitempty"`
 }

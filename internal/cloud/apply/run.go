@@ -112,6 +112,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		}
 		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
 		rec.Queued, rec.Hold = nil, nil
+		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
 		rec.touch(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.Write(tx))
 	})
@@ -293,6 +294,10 @@ func (s *Service) finishRun(rec *Record, o tofu.Outcome) {
 	case tofu.Killed:
 		rec.backOff(s.Now(), s.BackoffMin/10, s.BackoffMax) // Probably transient.
 	default:
+		if o.Error != nil && (o.Error.Phase == tofu.PhasePreparing || o.Error.Phase == tofu.PhasePlanning) {
+			// Nothing was created, so deleting these slots must not need their provider.
+			rec.Touched = slices.DeleteFunc(rec.Touched, func(s string) bool { return slices.Contains(rec.Run.Touched, s) && !rec.HasSlot(s) })
+		}
 		if o.Error != nil && o.Error.NotStarted {
 			// Retries are cheap, and must follow a repair soon.
 			rec.backOff(s.Now(), s.BackoffMin, max(s.BackoffMin, s.BackoffMax/10))

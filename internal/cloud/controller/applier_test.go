@@ -11,11 +11,8 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
-	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
-	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -149,24 +146,18 @@ func (a *fakeApplier) wake(tenant string) {
 	a.manager.Wake(TenantName, tenant)
 }
 
-// run resets the machines that the stage no longer has, configures the others, and bootstraps etcd.
+// run forgets the machines that the stage no longer has, configures the others, and bootstraps etcd.
 func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage, state *fakeState) error {
 	var want fakeConfig
 	if err := json.Unmarshal(stage.Config, &want); err != nil {
 		return err
 	}
-	remover := removal.Remover{Access: access.NewCache(a, a.fixture.dialer)}
-	for slot, m := range state.machines {
+	for slot := range state.machines {
 		if _, keep := want.Locals.Machines[slot]; keep || slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
 			continue
 		}
 		if !spec.Guard.All && !slices.Contains(spec.Guard.Slots, slot) {
 			return fmt.Errorf("the plan guard does not allow destroying %s", slot)
-		}
-		target := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: m.Endpoint}}
-		target.Labels = map[string]string{cloudv1.LabelTenant: spec.Tenant}
-		if err := retry(ctx, func() error { return remover.ResetIfOwned(ctx, target) }); err != nil {
-			return err
 		}
 		delete(state.machines, slot)
 	}

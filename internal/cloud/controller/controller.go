@@ -9,7 +9,7 @@
 //	provision  renders the OpenTofu configuration and applies it
 //
 // It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
-// MachinesMissing and Updating conditions. Three more controllers run independently:
+// MachinesMissing, Paused and Updating conditions. Three more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
@@ -94,7 +94,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	clients := access.NewCache(cfg.Applier, cfg.Dialer)
 	tenant := &tenantReconciler{
 		Config:      cfg,
-		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules},
+		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}

@@ -37,7 +37,7 @@ import (
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
 		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{
-			talosprovider.Address: talosprovider.New("test"), tofutest.Address: fakeprovider.New,
+			talosprovider.Address: talosprovider.NewEmbedded("test"), tofutest.Address: fakeprovider.New,
 		}))
 	}
 	if len(os.Args) == 3 && os.Args[1] == "server" {
@@ -120,7 +120,7 @@ func startServer(dir string, log *slog.Logger, with settings) (*server, error) {
 		ProbeInterval: 500 * time.Millisecond, FastProbeInterval: 200 * time.Millisecond, UnreachableAfter: 3 * time.Second,
 		MachineProbeTimeout: with.probe, APIProbeTimeout: with.probe, Resync: with.resync,
 		Settle: 100 * time.Millisecond, SettleControlPlane: 100 * time.Millisecond, ChangeRetry: 500 * time.Millisecond,
-		Debounce: 200 * time.Millisecond, YieldAfter: 2 * time.Second, MachineTimeout: 30 * time.Second, ResetTimeout: 30 * time.Second,
+		Debounce: 200 * time.Millisecond, YieldAfter: 2 * time.Second, MachineTimeout: 30 * time.Second,
 	}})
 	if err != nil {
 		cancel()

@@ -50,13 +50,26 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		result, err = r.provisioner.Monitor(ctx, s)
 	case s.Tenant.Deleting():
 		result, err = r.tearDown(ctx, s)
+	case s.Paused():
+		result = cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0)
 	default:
 		result, err = r.converge(ctx, s)
+	}
+	if len(result.Conditions) > 0 {
+		result.Conditions = append(result.Conditions, pausedCondition(s))
 	}
 	if len(s.Machines) > 0 || s.Record.Run != nil || !provision.Destroyed(s) {
 		result.After = cluster.Sooner(result.After, r.Timing.Resync)
 	}
 	return reconcile.Result{After: result.After}, errors.Join(err, r.report(ctx, s, result.Conditions))
+}
+
+func pausedCondition(s *cluster.Snapshot) meta.Condition {
+	var message string
+	if s.Paused() {
+		message = cluster.ErrPaused.Error()
+	}
+	return cluster.Abnormal(cloudv1.ConditionPaused, cluster.ReasonPaused, message, "Resumed")
 }
 
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
@@ -80,6 +93,9 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		return cluster.NotApplied("NotCompared", err.Error(), 0), err
 	}
 	result, err := r.provisioner.Converge(ctx, s, constraints)
+	if len(constraints.RemovalBlockers) > 0 {
+		result.After = cluster.Sooner(result.After, 5*time.Second) // A reset may end without an event.
+	}
 	if removal.Releasable(s) {
 		result.After = cluster.Immediately // No apply is needed, so no event would follow.
 	}
@@ -111,10 +127,15 @@ func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (n
 func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
 		if !provision.Destroyed(s) {
-			if err := r.remover.MarkAll(ctx, s.Tenant); err != nil {
+			s, err := r.remover.MarkAll(ctx, s.Tenant)
+			if err != nil {
 				return cluster.Result{}, err
 			}
-			return r.provisioner.Destroy(ctx, s, r.remover.ResetStrays(ctx, s))
+			blockers, err := r.remover.Prepare(ctx, s)
+			if err != nil {
+				return cluster.Result{}, err
+			}
+			return r.provisioner.Destroy(ctx, s, blockers)
 		}
 		if err := r.remover.ReleaseAll(ctx, s.Tenant); err != nil {
 			return cluster.Result{}, err

@@ -43,6 +43,7 @@ func TestScenariosWithOpenTofu(t *testing.T) {
 		"RejectedConfigStopsRollout":    {rejectedConfigStopsRollout, settings{}},
 		"UnreachableMachineIsDeferred":  {unreachableMachineIsDeferred, settings{probe: 6 * time.Second}},
 		"StalledRunYields":              {stalledRunYields, settings{parallel: 1, probe: 6 * time.Second}},
+		"FinalizerRemovedByHand":        {finalizerRemovedByHand, settings{}},
 		"ConfigPatchTargetsRole":        {configPatchTargetsRole, settings{}},
 		"InstallDiskIsChosenPerMachine": {installDiskIsChosenPerMachine, settings{}},
 		"ReadyWaitsForInputs":           {readyWaitsForInputs, settings{}},
@@ -288,6 +289,34 @@ func TestDriftRepairAndPlanApproval(t *testing.T) {
 	if _, err := os.Stat(vm); !os.IsNotExist(err) {
 		t.Errorf("the VM still exists: %v", fmt.Sprint(err))
 	}
+}
+
+// uninstallableModule needs an OpenTofu provider from a registry that refuses connections.
+type uninstallableModule struct{ provider.Provisioner }
+
+func (uninstallableModule) Requires() map[string]provider.RequiredProvider {
+	return map[string]provider.RequiredProvider{"openstack": {Source: "127.0.0.1:1/missing/openstack"}}
+}
+
+func TestDeleteGroupWithUninstallableProvider(t *testing.T) {
+	openstack, _ := provider.Default().Provisioner("openstack")
+	r := newTofuEnv(t, settings{module: uninstallableModule{openstack}})
+	r.activeProd(1, 0, 0)
+	addGroup := func() {
+		r.update(func(tx store.Tx) error {
+			g := &cloud.NodeGroup{Spec: cloudv1.NodeGroupSpec{Count: 1, ProviderClass: "openstack", ProviderConfig: json.RawMessage(`{"image":"i","flavor":"f","network":"n"}`)}}
+			g.Name, g.Finalizers = cloud.SubName("prod", "vms"), cloud.NodeGroupFinalizers
+			g.Labels = map[string]string{cloudv1.LabelTenant: "prod", cloudv1.LabelRole: string(cloudv1.RoleWorker)}
+			return cloud.NodeGroups.Create(tx, g)
+		})
+		r.until("the apply fails", func() bool { return r.snapshot("prod").Record.Failures > 0 })
+	}
+	addGroup()
+	r.delete(cloud.NodeGroups.Kind.Name, "prod/vms")
+	r.until("the group is gone", func() bool { return r.snapshot("prod").Group("vms") == nil && r.settled("prod", 1)() })
+	addGroup()
+	r.delete(cloud.Tenants.Kind.Name, "prod")
+	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
 }
 
 // listApplies returns the newest applies of the tenant "prod".

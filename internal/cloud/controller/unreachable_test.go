@@ -94,7 +94,7 @@ func unreachableMachineIsDeferred(r *env) {
 
 	r.inject(unreachable, talosim.Fault{Kind: talosim.NetworkRefuse})
 	r.scale("prod", "w", 1)
-	r.until("the removal waits for the unreachable machine", r.notApplied("prod", "Waiting", unreachable.Name))
+	r.until("the removal waits for the unreachable machine", r.notApplied("prod", "RemovalWaits", unreachable.Name))
 	if len(r.snapshot("prod").Machines) != 3 {
 		r.Error("a machine was released without a reset")
 	}

@@ -1,4 +1,5 @@
-// Package kubeprobe checks whether a tenant's Kubernetes API is reachable and ready.
+// Package kubeprobe checks whether a tenant's Kubernetes API is reachable and ready, and deletes
+// the Nodes of removed machines.
 package kubeprobe
 
 import (
@@ -11,6 +12,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/url"
 	"strings"
 	"time"
 )
@@ -38,28 +40,49 @@ type Result struct {
 // maxBody limits how much of a response is read.
 const maxBody = 64 << 10
 
-// Probe requests /readyz, waiting at most timeout.
-func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+func (t Target) client() (*http.Client, error) {
 	pair, err := tls.X509KeyPair(t.Certificate, t.Key)
 	if err != nil {
-		return Result{Message: "invalid Kubernetes client certificate: " + err.Error()}
+		return nil, fmt.Errorf("invalid Kubernetes client certificate: %w", err)
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(t.CA) {
-		return Result{Message: "invalid Kubernetes CA: no certificate found"}
+		return nil, errors.New("invalid Kubernetes CA: no certificate found")
 	}
 	transport := &http.Transport{
 		Proxy:           http.ProxyFromEnvironment,
 		DialContext:     t.Dial,
 		TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12},
 	}
-	defer transport.CloseIdleConnections()
-	client := &http.Client{Transport: transport, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
-	base := strings.TrimSuffix(t.Endpoint, "/")
+	return &http.Client{Transport: transport, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}, nil
+}
 
-	status, body, err := get(ctx, client, base+"/readyz")
+// DeleteNode deletes a Node if it exists, waiting at most timeout.
+func DeleteNode(ctx context.Context, t Target, name string, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	client, err := t.client()
+	if err != nil {
+		return err
+	}
+	defer client.CloseIdleConnections()
+	status, _, err := send(ctx, client, http.MethodDelete, strings.TrimSuffix(t.Endpoint, "/")+"/api/v1/nodes/"+url.PathEscape(name))
+	if err == nil && status/100 != 2 && status != http.StatusNotFound {
+		return fmt.Errorf("delete Node %s: %s responded with status %d", name, t.Endpoint, status)
+	}
+	return err
+}
+
+// Probe requests /readyz, waiting at most timeout.
+func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	client, err := t.client()
+	if err != nil {
+		return Result{Message: err.Error()}
+	}
+	defer client.CloseIdleConnections()
+	status, body, err := send(ctx, client, http.MethodGet, strings.TrimSuffix(t.Endpoint, "/")+"/readyz")
 	if err != nil {
 		return Result{Message: fmt.Sprintf("cannot reach %s: %s", t.Endpoint, explain(err))}
 	}
@@ -69,8 +92,8 @@ func Probe(ctx context.Context, t Target, timeout time.Duration) Result {
 	return Result{Available: true, Ready: true}
 }
 
-func get(ctx context.Context, c *http.Client, url string) (int, []byte, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+func send(ctx context.Context, c *http.Client, method, target string) (int, []byte, error) {
+	req, err := http.NewRequestWithContext(ctx, method, target, nil)
 	if err != nil {
 		return 0, nil, err
 	}

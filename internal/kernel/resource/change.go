@@ -11,6 +11,9 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
+// FlagForce, if it is among a kind's [Info.DeleteFlags], requires the admin role.
+const FlagForce = "force"
+
 // Request holds the target and options of a write.
 type Request struct {
 	Ref

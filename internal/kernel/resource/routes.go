@@ -182,6 +182,9 @@ func (r routes[S, T]) registerDelete() {
 				return nil, Invalid(field.Invalid(field.NewPath(name), Truncate(value), "must be true or false"))
 			}
 		}
+		if req.Flags[FlagForce] && r.Authorize(ctx, rest.Admin) != nil {
+			return nil, rest.Forbidden("force requires the admin role")
+		}
 		return respond(r.def.Delete(ctx, r.Store, req))
 	})
 	for _, name := range slices.Sorted(maps.Keys(r.DeleteFlags)) {

@@ -27,7 +27,10 @@ import (
 const defaultTimeout = 10 * time.Minute
 
 // applyResource is talos_machine_configuration_apply.
-type applyResource struct{ failed *failedMachines }
+type applyResource struct {
+	failed  *failedMachines
+	noReset bool
+}
 
 var (
 	_ resource.ResourceWithModifyPlan     = (*applyResource)(nil)
@@ -254,7 +257,7 @@ func openMachine(node, endpoint types.String, clientConfiguration types.Object, 
 func (r *applyResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var state applyModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &state)...)
-	if resp.Diagnostics.HasError() || state.OnDestroy.IsNull() {
+	if resp.Diagnostics.HasError() || r.noReset || state.OnDestroy.IsNull() {
 		return
 	}
 	var onDestroy onDestroyModel

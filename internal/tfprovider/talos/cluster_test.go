@@ -16,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/wait"
+	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
 )
 
 // simulate starts n machines in maintenance mode.
@@ -164,6 +165,16 @@ func applies(machines ...*talosim.Machine) (counts []int) {
 		counts = append(counts, m.State().Applies)
 	}
 	return counts
+}
+
+func TestEmbeddedProviderNeverResets(t *testing.T) {
+	w := attachedTo(t, talosprovider.NewEmbedded("test"))
+	cp := simulate(t, 1)[0]
+	w.apply(cluster{Slots: []slot{controlPlane(cp)}}.config(t))
+	w.run("destroy", "-auto-approve")
+	if cp.Config() == nil {
+		t.Error("on_destroy reset the machine")
+	}
 }
 
 func TestClusterLifecycle(t *testing.T) {

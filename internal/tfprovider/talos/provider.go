@@ -20,10 +20,17 @@ type talosProvider struct {
 	version string
 	now     func() time.Time
 	failed  failedMachines
+	noReset bool
 }
 
 // New returns a provider factory for a plugin server. Providers are safe for concurrent use.
 func New(version string) func() provider.Provider { return NewAt(version, time.Now) }
+
+// NewEmbedded is like [New], but the provider ignores on_destroy, including in existing states. The
+// server resets machines itself, because a recorded address may now belong to another machine.
+func NewEmbedded(version string) func() provider.Provider {
+	return func() provider.Provider { return &talosProvider{version: version, now: time.Now, noReset: true} }
+}
 
 // NewAt is like [New], but uses now to issue and renew client certificates.
 func NewAt(version string, now func() time.Time) func() provider.Provider {
@@ -53,7 +60,7 @@ func (p *talosProvider) Configure(context.Context, provider.ConfigureRequest, *p
 func (p *talosProvider) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		func() resource.Resource { return &secretsResource{now: p.now} },
-		func() resource.Resource { return &applyResource{failed: &p.failed} },
+		func() resource.Resource { return &applyResource{failed: &p.failed, noReset: p.noReset} },
 		func() resource.Resource { return &bootstrapResource{failed: &p.failed} },
 		func() resource.Resource { return &kubeconfigResource{} },
 	}

@@ -31,7 +31,7 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) 
 			return true
 		}
 	}
-	return len(nextRemovals(s, claimsOf(s, modules), time.Time{})) > 0 ||
+	return !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Record.Removing) ||
 		len(unadopted(s)) > 0 ||
 		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil }) ||
 		endpointSlot(s, provisioners) != s.Record.EndpointSlot ||
@@ -97,11 +97,21 @@ func claimsOf(s *cluster.Snapshot, modules *provider.Registry) map[string]provid
 }
 
 func (a *allocation) scheduleRemovals() error {
-	for _, r := range nextRemovals(a.Snapshot, a.claims, time.Now()) {
-		a.Record.Removing = append(a.Record.Removing, r)
-		m := a.Machine(r.Machine)
-		m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
-		if err := cloud.Machines.Update(a.tx, m); err != nil {
+	before := a.Record.Removing
+	a.Record.Removing = plannedRemovals(a.Snapshot, a.claims, time.Now())
+	for _, r := range slices.Concat(before, a.Record.Removing) {
+		var err error
+		switch m := a.Machine(r.Machine); {
+		case m == nil:
+		case !a.Record.IsRemoving(r.Slot) && m.Status.Stage == cloudv1.StageRemoving:
+			m.Status.Stage = cloudv1.StageInitializing // The prober takes over again.
+			err = cloud.Machines.Update(a.tx, m)
+		case a.Record.IsRemoving(r.Slot) && !cluster.IsControlPlane(m):
+			// A control-plane machine reports its health until it leaves etcd, because that may
+			// change the choice.
+			err = cluster.MarkRemoving(a.tx, m)
+		}
+		if err != nil {
 			return err
 		}
 	}

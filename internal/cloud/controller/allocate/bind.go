@@ -155,6 +155,9 @@ func (a *allocation) bind(g *cloud.NodeGroup, m *cloud.Machine, slot string) err
 func unadopted(s *cluster.Snapshot) []apply.ProvisionedMachine {
 	return cluster.Filter(s.Record.Provisioned, func(instance apply.ProvisionedMachine) bool {
 		m := s.At(instance.Slot)
+		if m == nil && s.Record.IsRemoving(instance.Slot) {
+			return false
+		}
 		return !instance.Tainted && instance.Address != "" && (m == nil || !hasAddress(m, instance.Address))
 	})
 }

@@ -21,31 +21,77 @@ const (
 	removalConfig    = "config-changed"
 )
 
-// nextRemovals returns the machines to add to the removal list: all surplus workers, but only one
-// control-plane machine at a time.
-func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) (out []apply.Removal) {
-	controlPlaneBusy := slices.ContainsFunc(s.Record.Removing, func(r apply.Removal) bool {
-		m := s.Machine(r.Machine)
-		return m != nil && cluster.IsControlPlane(m)
+// plannedRemovals returns the removal list that s calls for. Removals that have not begun are
+// chosen anew, so they are canceled when they are no longer needed, and give way to better choices.
+func plannedRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) []apply.Removal {
+	fixed, rec := *s, *s.Record
+	fixed.Record = &rec
+	rec.Removing = cluster.Filter(rec.Removing, func(r apply.Removal) bool { return !cancelable(s, r) })
+	next := nextRemovals(&fixed, claims, now)
+	// Keep the entries that are chosen again, and their order.
+	out := cluster.Filter(s.Record.Removing, func(r apply.Removal) bool {
+		return rec.IsRemoving(r.Slot) || slices.ContainsFunc(next, func(n apply.Removal) bool { return n.Slot == r.Slot })
 	})
-	seen := map[string]bool{} // A machine can outlive its group, so s.Groups is not enough.
-	for _, m := range s.Machines {
-		group := cluster.GroupOf(m)
-		if seen[group] {
-			continue
-		}
-		seen[group] = true
-		for _, c := range surplus(s, group, claims[group]) {
-			if cluster.IsControlPlane(c.machine) {
-				if controlPlaneBusy {
-					continue
-				}
-				controlPlaneBusy = true
-			}
-			out = append(out, apply.Removal{Slot: cluster.Slot(c.machine), Machine: c.machine.Name, Reason: c.reason, Since: now})
+	out = append(out, cluster.Filter(next, func(r apply.Removal) bool { return !s.Record.IsRemoving(r.Slot) })...)
+	// A machine whose finalizer was removed by hand leaves its slot behind in the state.
+	for _, slot := range rec.Slots {
+		instance := slices.ContainsFunc(rec.Provisioned, func(m apply.ProvisionedMachine) bool { return m.Slot == slot })
+		if !instance && s.At(slot) == nil && !rec.IsRemoving(slot) {
+			out = append(out, apply.Removal{Slot: slot, Reason: removalDeleted, Since: now})
 		}
 	}
 	return out
+}
+
+// cancelable excludes replacements, whose new machine is created as soon as they are scheduled.
+func cancelable(s *cluster.Snapshot, r apply.Removal) bool {
+	return !r.Started && !r.Committed && !r.Ready && r.Reason != removalConfig && s.Machine(r.Machine) != nil
+}
+
+// nextRemovals returns the machines to add to the removal list: all surplus workers, but only one
+// control-plane machine at a time. That is the least healthy one, which etcd can spare best.
+func nextRemovals(s *cluster.Snapshot, claims map[string]provider.Claim, now time.Time) (out []apply.Removal) {
+	var controlPlaneBusy, stuck bool
+	for _, r := range s.Record.Removing {
+		switch m := s.Machine(r.Machine); {
+		case m == nil || !cluster.IsControlPlane(m) || s.Departed(m):
+		case r.Started:
+			controlPlaneBusy = true
+		default:
+			stuck = true // Removing an unhealthy peer may be what unblocks it.
+		}
+	}
+	var candidates []candidate
+	seen := map[string]bool{} // A machine can outlive its group, so s.Groups is not enough.
+	for _, m := range s.Machines {
+		if group := cluster.GroupOf(m); !seen[group] {
+			seen[group] = true
+			candidates = append(candidates, surplus(s, group, claims[group])...)
+		}
+	}
+	slices.SortStableFunc(candidates, func(a, b candidate) int { return cmp.Compare(sickness(b.machine), sickness(a.machine)) })
+	for _, c := range candidates {
+		m := c.machine
+		if cluster.IsControlPlane(m) {
+			if controlPlaneBusy || stuck && sickness(m) == 0 {
+				continue
+			}
+			controlPlaneBusy = true
+		}
+		out = append(out, apply.Removal{Slot: cluster.Slot(m), Machine: m.Name, Node: cluster.NodeName(m), Reason: c.reason, Since: now})
+	}
+	return out
+}
+
+// sickness ranks machines from healthy (0) to unreachable.
+func sickness(m *cloud.Machine) int {
+	switch {
+	case cluster.Disconnected(m):
+		return 2
+	case !m.Status.Ready || !m.Status.Connected:
+		return 1
+	}
+	return 0
 }
 
 type candidate struct {
@@ -70,12 +116,12 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			keep = append(keep, m)
 		}
 	}
-	unhealthy := func(m *cloud.Machine) bool { return !m.Status.Ready || !m.Status.Connected }
+	unhealthy := func(m *cloud.Machine) bool { return sickness(m) > 0 }
 	switch {
 	case len(keep) == 0:
 	case len(keep) > g.Spec.Count:
 		slices.SortStableFunc(keep, func(a, b *cloud.Machine) int {
-			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cluster.CompareSlots(b, a))
+			return cmp.Or(cmp.Compare(deletePriority(b), deletePriority(a)), cmp.Compare(sickness(b), sickness(a)), cluster.CompareSlots(b, a))
 		})
 		for _, m := range keep[:len(keep)-g.Spec.Count] {
 			out = append(out, candidate{m, removalScaleDown})

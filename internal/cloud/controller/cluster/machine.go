@@ -34,6 +34,28 @@ func LoadMachine(ctx context.Context, db store.Store, name string) (m *cloud.Mac
 // user data at every boot, so it is destroyed rather than reset.
 func Provisioned(m *cloud.Machine) bool { return m.Annotations[AnnotationOrigin] == OriginProvider }
 
+// Forced reports whether m was deleted with force, and so must be removed without contacting it.
+func Forced(m *cloud.Machine) bool {
+	return m.Deleting() && m.Annotations[cloudv1.AnnotationForceDelete] == "true"
+}
+
+// ForceRemedy tells a user how to give up on a machine.
+func ForceRemedy(m *cloud.Machine) string {
+	return fmt.Sprintf(`if it is permanently lost, run "freehold delete machine %s --force"`, m.Name)
+}
+
+// NodeName returns the name of the Kubernetes Node of m, or "" if it is unknown.
+func NodeName(m *cloud.Machine) string { return strings.ToLower(m.Status.Network.Hostname) }
+
+// MarkRemoving sets the stage of m, which the prober then leaves alone.
+func MarkRemoving(tx store.Tx, m *cloud.Machine) error {
+	if m.Status.Stage == cloudv1.StageRemoving {
+		return nil
+	}
+	m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
+	return cloud.Machines.Update(tx, m)
+}
+
 // IsControlPlane reports whether m is bound to a control-plane node group.
 func IsControlPlane(m *cloud.Machine) bool {
 	return cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane

@@ -12,6 +12,9 @@ import (
 // ReasonRemovalWaits is the reason of the Applied condition when only a blocked removal remains.
 const ReasonRemovalWaits = "RemovalWaits"
 
+// ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
+const ReasonPaused = "Paused"
+
 // Immediately is the requeue delay of a step that has more to do right away.
 const Immediately = time.Millisecond
 

@@ -155,6 +155,19 @@ func (s *Snapshot) Retained(m *cloud.Machine) bool {
 	return !m.Deleting() && !s.Record.IsRemoving(Slot(m))
 }
 
+// Departed reports whether m is an unreachable machine that has been removed from etcd. It stays
+// bound until it can be reset, but no other operation waits for it.
+func (s *Snapshot) Departed(m *cloud.Machine) bool {
+	r := s.Record.RemovalOf(Slot(m))
+	return r != nil && r.Left && !r.Started && Disconnected(m)
+}
+
+// ErrPaused explains why a change to a paused tenant does not start.
+var ErrPaused = errors.New("the tenant is paused; set spec.paused to false to resume")
+
+// Paused reports whether changes to machines must not start. Deleting a tenant overrides its pause.
+func (s *Snapshot) Paused() bool { return s.Tenant.Spec.Paused && !s.Tenant.Deleting() }
+
 // InRollout reports whether rolling changes apply to m. A machine that lost its configuration gets
 // it from an apply, like a new one. A deleted machine that is queued behind another removal
 // finishes its current step, because that removal waits for the step.
@@ -179,7 +192,7 @@ func (s *Snapshot) FreeSlots(g *cloud.NodeGroup) (free []string) {
 		}
 	}
 	for i := 0; len(free) < missing; i++ {
-		if slot := slotKey(GroupName(g), i); !used[slot] {
+		if slot := slotKey(GroupName(g), i); !used[slot] && !s.Record.IsRemoving(slot) {
 			free = append(free, slot)
 		}
 	}
@@ -192,6 +205,15 @@ func (s *Snapshot) UntrackedSlots(group string) []string {
 	return Filter(s.Record.Touched, func(slot string) bool {
 		return SlotGroup(slot) == group && !s.Record.HasSlot(slot) && s.At(slot) == nil
 	})
+}
+
+// MayHaveResources reports whether any run may have created something for a group.
+func (s *Snapshot) MayHaveResources(group string) bool {
+	slots := slices.Concat(s.Record.Slots, s.Record.Touched)
+	for _, m := range s.Record.Provisioned {
+		slots = append(slots, m.Slot)
+	}
+	return slices.ContainsFunc(slots, func(slot string) bool { return SlotGroup(slot) == group })
 }
 
 // Provisioners returns, by group name, the modules of the groups whose provider creates machines.

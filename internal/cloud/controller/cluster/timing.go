@@ -14,8 +14,6 @@ type Timing struct {
 	Resync time.Duration
 	// MachineTimeout bounds one change to a machine, which may pull an installer and boot twice.
 	MachineTimeout time.Duration
-	// ResetTimeout bounds the reset of a machine during an apply.
-	ResetTimeout time.Duration
 	// YieldAfter is how long a run waits for a disconnected machine while other runs are queued.
 	YieldAfter time.Duration
 	// Settle is the minimum time between changing a machine and moving on to the next.
@@ -38,7 +36,6 @@ func (t Timing) WithDefaults() Timing {
 		Debounce:            cmp.Or(t.Debounce, 2*time.Second),
 		Resync:              cmp.Or(t.Resync, 5*time.Minute),
 		MachineTimeout:      cmp.Or(t.MachineTimeout, 10*time.Minute),
-		ResetTimeout:        cmp.Or(t.ResetTimeout, 3*time.Minute),
 		YieldAfter:          cmp.Or(t.YieldAfter, 30*time.Second),
 		Settle:              cmp.Or(t.Settle, 5*time.Second),
 		SettleControlPlane:  cmp.Or(t.SettleControlPlane, 30*time.Second),

@@ -30,6 +30,7 @@ const (
 func inProgress(s *cluster.Snapshot, m *cloud.Machine) Operation {
 	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
 	switch {
+	case s.Departed(m):
 	case removal != nil && removal.Started:
 		return Remove
 	case m.Spec.Restart.InProgress():
@@ -48,6 +49,9 @@ func describe(m *cloud.Machine, state string) string {
 // disrupted at a time; a worker waits only for operations on itself. It acts as a lock, provided
 // that the caller checks it in the transaction that records the start of op.
 func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
+	if s.Paused() {
+		return cluster.ErrPaused.Error()
+	}
 	for _, other := range s.Machines {
 		switch current := inProgress(s, other); {
 		case current == "":
@@ -91,7 +95,7 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 			return "a control-plane machine is being created and must not join etcd while a member is down"
 		}
 	}
-	if desired := s.Desired(cloudv1.RoleControlPlane); len(s.ControlPlane()) == 2 && desired != 2 {
+	if desired := s.Desired(cloudv1.RoleControlPlane); len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) == 2 && desired != 2 {
 		return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
 	}
 	return ""

@@ -23,15 +23,14 @@ const talosSource = "siderolabs/talos"
 
 // document builds a main.tf.json. Maps are encoded with sorted keys.
 type document struct {
-	timing      cluster.Timing
-	required    map[string]provider.RequiredProvider
-	groups      map[string]any            // machine configuration inputs, by node group
-	machines    map[string]map[string]any // by slot
-	provisioned map[string]bool           // slots whose machine a provider creates
-	resources   map[string]map[string]any
-	data        map[string]map[string]any
-	imports     []any
-	patched     bool // some machine has patches of its own
+	timing    cluster.Timing
+	required  map[string]provider.RequiredProvider
+	groups    map[string]any            // machine configuration inputs, by node group
+	machines  map[string]map[string]any // by slot
+	resources map[string]map[string]any
+	data      map[string]map[string]any
+	imports   []any
+	patched   bool // some machine has patches of its own
 }
 
 // newDocument returns a document whose only resource is the tenant's secrets.
@@ -39,6 +38,9 @@ func (p *Provisioner) newDocument(s *cluster.Snapshot) *document {
 	// Empty groups count too: their providers may have resources left to destroy.
 	required := map[string]provider.RequiredProvider{"talos": {Source: talosSource}}
 	for _, g := range s.Groups {
+		if s.Tenant.Deleting() && !s.MayHaveResources(cluster.GroupName(g)) {
+			continue // Its provider may be impossible to install.
+		}
 		module, _ := p.Modules.Get(g.Spec.ProviderClass)
 		if m, ok := module.(provider.Requirer); ok {
 			maps.Copy(required, m.Requires())
@@ -46,7 +48,7 @@ func (p *Provisioner) newDocument(s *cluster.Snapshot) *document {
 	}
 	return &document{
 		timing: p.Timing, required: required, groups: map[string]any{}, machines: map[string]map[string]any{},
-		provisioned: map[string]bool{}, data: map[string]map[string]any{},
+		data: map[string]map[string]any{},
 		resources: map[string]map[string]any{"talos_machine_secrets": {"cluster": map[string]any{
 			"talos_version": "v" + s.Tenant.Spec.TalosVersion,
 			// A Talos upgrade must not regenerate the secrets.
@@ -126,9 +128,6 @@ func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g prov
 	}
 	for slot, node := range f.Nodes {
 		d.machines[slot] = map[string]any{"group": g.Name, "node": node.Node, "endpoint": node.Endpoint}
-		if _, ok := module.(provider.Provisioner); ok {
-			d.provisioned[slot] = true
-		}
 	}
 	d.imports = append(d.imports, f.Imports...)
 	return errors.Join(merge(d.resources, f.Resources), merge(d.data, f.Data))
@@ -168,14 +167,6 @@ func merge(into, from map[string]map[string]any) error {
 
 // addMachines adds the resource that configures the machines of all groups.
 func (d *document) addMachines() {
-	var reset any = true
-	if len(d.provisioned) > 0 {
-		// A machine that its provider destroys needs no reset.
-		reset = "${each.value.reset}"
-		for slot, m := range d.machines {
-			m["reset"] = !d.provisioned[slot]
-		}
-	}
 	timeout := seconds(d.timing.MachineTimeout)
 	d.resources["talos_machine_configuration_apply"] = map[string]any{"machine": map[string]any{
 		"for_each":                    "${local.machines}",
@@ -183,8 +174,7 @@ func (d *document) addMachines() {
 		"machine_configuration_input": "${data.talos_machine_configuration.group[each.value.group].machine_configuration}",
 		"node":                        "${each.value.node}",
 		"endpoint":                    "${each.value.endpoint}",
-		"on_destroy":                  map[string]any{"graceful": false, "reboot": true, "reset": reset},
-		"timeouts":                    map[string]any{"create": timeout, "update": timeout, "delete": seconds(d.timing.ResetTimeout)},
+		"timeouts":                    map[string]any{"create": timeout, "update": timeout},
 	}}
 	if d.patched {
 		d.resources["talos_machine_configuration_apply"]["machine"].(map[string]any)["config_patches"] = "${try(each.value.config_patches, null)}"

@@ -10,7 +10,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -84,7 +83,7 @@ func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, err
 		d.reason, d.after = "Queued", p.Timing.Resync/10 // The applier wakes the tenant sooner if it can.
 	case errors.Is(err, apply.ErrRunning):
 		d.after = time.Second
-	case errors.Is(err, errScaleUpBlocked):
+	case errors.Is(err, errScaleUpBlocked), errors.Is(err, cluster.ErrPaused):
 		d = decision{reason: reasonWaiting, message: err.Error(), after: time.Second}
 	case errors.Is(err, apply.ErrHeld):
 		d.reason, d.after = reasonCanceled, cluster.Immediately
@@ -116,6 +115,9 @@ func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
 			current, err := cluster.Read(r, s.Tenant.Name)
 			if err != nil {
 				return err
+			}
+			if current.Paused() {
+				return cluster.ErrPaused
 			}
 			return checkScaleUp(current, cfg)
 		},
@@ -171,6 +173,9 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 			continue
 		}
 		result.After = max(time.Second, p.Timing.YieldAfter/3)
+		if cluster.Forced(m) && !removalReady(s.Record, cluster.Slot(m)) {
+			return result, p.Applier.Interrupt(ctx, uid) // The machine will not come back.
+		}
 		if time.Since(*m.Status.DisconnectedAt) >= p.Timing.YieldAfter && p.Applier.HasBacklog() {
 			// Yield to other tenants. The run saves its state, and the next one excludes the machine.
 			return result, p.Applier.Interrupt(ctx, uid)
@@ -185,24 +190,16 @@ func Destroyed(s *cluster.Snapshot) bool {
 	return rec.State == nil || rec.State.Deleted || len(rec.Slots)+len(rec.Provisioned)+len(rec.Touched) == 0
 }
 
-// Destroy starts a run that destroys a deleted tenant's resources. strays describes the machines
-// outside the state that still await a reset. While there are any, or a machine is unreachable, the
-// run is partial: it keeps the secrets that are needed to reset them later.
-func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, strays []string) (cluster.Result, error) {
+// Destroy starts a run that destroys a deleted tenant's resources. blockers describes the machines
+// that still await a reset. While there are any, the run is partial: it destroys the providers'
+// instances, but keeps the secrets that are needed for the resets.
+func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers []string) (cluster.Result, error) {
 	rec := s.Record
 	if wait := time.Until(rec.RetryAt); rec.Last != nil && rec.Last.Destroy && rec.Failures > 0 && wait > 0 {
 		return cluster.NotApplied("TeardownFailed", rec.Last.Message, wait), nil
 	}
-	blockers := slices.Clone(strays)
-	var exclude []string
-	for _, m := range s.Machines {
-		if s.InState(m) && cluster.Disconnected(m) && !cluster.Provisioned(m) {
-			blockers = append(blockers, cluster.Describe(m)+": machine is unreachable")
-			exclude = append(exclude, MachineAddress(cluster.Slot(m)))
-		}
-	}
 	partial := len(blockers) > 0
-	if partial && len(exclude) == len(rec.Slots) && len(rec.Provisioned) == 0 {
+	if partial && len(rec.Provisioned) == 0 {
 		return cluster.NotApplied("TeardownWaits", strings.Join(blockers, "; "), blockedRetry), nil
 	}
 	config, imports, err := p.renderImports(s)
@@ -211,9 +208,9 @@ func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, strays [
 	}
 	var stages []tofu.Stage
 	if len(imports) > 0 {
-		stages = append(stages, tofu.Stage{Name: "find", Config: config, Exclude: exclude})
+		stages = append(stages, tofu.Stage{Name: "find", Config: config})
 	}
-	stages = append(stages, tofu.Stage{Name: "destroy", Config: p.newDocument(s).encode(), Destroy: !partial, Exclude: exclude})
+	stages = append(stages, tofu.Stage{Name: "destroy", Config: p.newDocument(s).encode(), Destroy: !partial})
 	d, err := p.begin(ctx, apply.Spec{
 		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: "tenant deleted", Destroy: true, Partial: partial, Digest: "destroy",
 		Stages: stages, ImportSlots: imports, Guard: tofu.Guard{All: true},

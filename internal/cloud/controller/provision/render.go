@@ -38,7 +38,7 @@ type rendered struct {
 
 // deferred describes the unreachable machines, by what happens when they reconnect, and the
 // machines without an install disk.
-type deferred struct{ update, join, remove, noDisk []string }
+type deferred struct{ update, join, noDisk []string }
 
 func (d deferred) String() string {
 	var parts []string
@@ -49,7 +49,6 @@ func (d deferred) String() string {
 	}
 	add("update", d.update)
 	add("add", d.join)
-	add("remove", d.remove)
 	if len(d.noDisk) > 0 {
 		parts = append(parts, "no install disk for "+cluster.Summarize(d.noDisk))
 	}
@@ -132,21 +131,18 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 	var unprobed []string
 	for _, m := range s.Machines {
 		slot, configured, disconnected := cluster.Slot(m), s.Configured(m), cluster.Disconnected(m)
-		remove := s.Record.IsRemoving(slot) && (!s.InState(m) || removalReady(s.Record, slot))
+		removal := s.Record.RemovalOf(slot)
 		switch {
-		case remove && cluster.Provisioned(m):
-			continue // Its provider can destroy it even if it is unreachable.
-		case configured && disconnected && remove:
-			// Dropping it now would change the digest and cause an apply that does nothing.
+		case removal != nil && (removal.Ready || !s.InState(m)):
+			continue
+		case removal != nil && configured && (removal.Committed || disconnected):
+			// It may have been reset already, and must not be configured again.
 			exclude(slot)
-			cfg.deferred.remove = append(cfg.deferred.remove, cluster.Describe(m))
 		case configured && disconnected:
 			exclude(slot)
 			cfg.deferred.update = append(cfg.deferred.update, cluster.Describe(m))
 		case outdated[slot]:
 			exclude(slot)
-		case remove:
-			continue
 		case disconnected:
 			cfg.deferred.join = append(cfg.deferred.join, cluster.Describe(m))
 			continue

@@ -102,11 +102,12 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	s := clustertest.Full().Removing("cp-2")
 	s.Record.Slots, s.Record.Bootstrapped = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}, true
 	s.Record.State = &apply.StateInfo{Version: 1}
-	s.Record.Applied, s.Record.Removing[0].Ready = mustRender(t, clustertest.Full()).digest, true
+	s.Record.Applied = mustRender(t, clustertest.Full()).digest
 	at := time.Unix(0, 0)
 	s.At("cp-2").Status.Connected, s.At("cp-2").Status.DisconnectedAt = false, &at
-	v := decide(s.Snapshot, mustRender(t, s), Constraints{}, at)
-	if v.reason == reasonApplying || v.reason != "Waiting" || !strings.Contains(v.message, "m-cp-2") {
+	waiting := Constraints{RemovalBlockers: []string{"m-cp-2 is unreachable"}}
+	v := decide(s.Snapshot, mustRender(t, s), waiting, at)
+	if v.reason != "RemovalWaits" || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision while the machine is unreachable = %+v", v)
 	}
 	// Other changes are applied with the machine excluded.
@@ -116,12 +117,12 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 		t.Errorf("decision after a spec change = %+v, excluding %v", v, p.exclude)
 	}
 	s.Record.Applied = p.goal()
-	if v := decide(s.Snapshot, p, Constraints{}, at); v.reason == reasonApplying || !strings.Contains(v.message, "m-cp-2") {
+	if v := decide(s.Snapshot, p, waiting, at); v.reason == reasonApplying || !strings.Contains(v.message, "m-cp-2") {
 		t.Errorf("decision after the apply = %+v", v)
 	}
-	s.At("cp-2").Status.Connected, s.At("cp-2").Status.DisconnectedAt = true, nil
+	s.Record.Removing[0].Ready = true
 	if v := decide(s.Snapshot, mustRender(t, s), Constraints{}, at); v.reason != reasonApplying || v.message != "remove cp-2 ()" {
-		t.Errorf("decision after reconnecting = %+v", v)
+		t.Errorf("decision once the removal is ready = %+v", v)
 	}
 }
 
@@ -250,8 +251,5 @@ func TestRenderDestroysUnreachableInstance(t *testing.T) {
 	p := mustRender(t, s)
 	if len(p.exclude) != 0 || bytes.Contains(p.config, []byte("w-10")) {
 		t.Errorf("the instance is not destroyed; excluded: %v", p.exclude)
-	}
-	if !bytes.Contains(p.config, []byte(`"reset": "${each.value.reset}"`)) {
-		t.Error("a provisioned machine is reset before it is destroyed")
 	}
 }

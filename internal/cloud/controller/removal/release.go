@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -56,7 +57,8 @@ func (r *Remover) drainedGroups(s *cluster.Snapshot) []*cloud.NodeGroup {
 			return false
 		}
 		inState := slices.ContainsFunc(s.Record.Provisioned, func(m apply.ProvisionedMachine) bool { return cluster.SlotGroup(m.Slot) == name })
-		return s.Provisioners(r.Modules)[name] == nil || !inState && len(s.UntrackedSlots(name)) == 0
+		// The first run stores a state before it creates anything.
+		return s.Provisioners(r.Modules)[name] == nil || !inState && (s.Record.State == nil || len(s.UntrackedSlots(name)) == 0)
 	})
 }
 
@@ -68,6 +70,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	}
 	delete(m.Annotations, cloudv1.AnnotationSlot)
 	delete(m.Annotations, cloudv1.AnnotationDeleteMachine)
+	delete(m.Annotations, cloudv1.AnnotationForceDelete)
 	m.Finalizers = without(m.Finalizers, cloudv1.FinalizerTeardown)
 	m.Spec.Restart, m.Status.Install = nil, nil
 	deleted := m.Deleting() && len(m.Finalizers) == 0
@@ -97,20 +100,34 @@ func without(finalizers []string, name string) []string {
 	return cluster.Filter(finalizers, func(f string) bool { return f != name })
 }
 
-// MarkAll sets the stage of every machine of a deleted tenant to removing.
-func (r *Remover) MarkAll(ctx context.Context, t *cloud.Tenant) error {
-	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+// MarkAll puts every machine of a deleted tenant on the removal list, and returns the resulting
+// snapshot. Machines that were deleted with force are released without waiting for the others.
+func (r *Remover) MarkAll(ctx context.Context, t *cloud.Tenant) (*cluster.Snapshot, error) {
+	err := cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		rec, changed := current.Record, false
 		for _, m := range current.Machines {
-			if m.Status.Stage == cloudv1.StageRemoving {
-				continue
+			if entry := rec.RemovalOf(cluster.Slot(m)); entry == nil || entry.Machine != m.Name {
+				changed = true
+				rec.Removing = cluster.Filter(rec.Removing, func(r apply.Removal) bool { return r.Slot != cluster.Slot(m) })
+				rec.Removing = append(rec.Removing, apply.Removal{Slot: cluster.Slot(m), Machine: m.Name, Reason: "tenant-deleted", Since: time.Now(), Committed: true})
 			}
-			m.Status.Stage, m.Status.Ready, m.Status.LastError = cloudv1.StageRemoving, false, ""
-			if err := cloud.Machines.Update(tx, m); err != nil {
+			mark := cluster.MarkRemoving
+			if cluster.Forced(m) {
+				mark = unbind
+			}
+			if err := mark(tx, m); err != nil {
 				return err
 			}
 		}
-		return nil
+		if !changed {
+			return nil
+		}
+		return rec.Write(tx)
 	})
+	if err != nil {
+		return nil, err
+	}
+	return cluster.Load(ctx, r.Store, t.Name)
 }
 
 // ReleaseAll unbinds the machines of a destroyed tenant, deletes its node groups and config patches,

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/provider"
 )
@@ -15,6 +16,7 @@ func TestUntrackedInstanceKeepsGroup(t *testing.T) {
 	if len(r.drainedGroups(s.Snapshot)) != 1 {
 		t.Error("an empty group is not drained")
 	}
+	s.Record.State = &apply.StateInfo{Version: 1}
 	s.Record.Touched = []string{"w-0"}
 	if len(r.drainedGroups(s.Snapshot)) != 0 {
 		t.Error("a group that may have an untracked instance is drained")

@@ -3,23 +3,30 @@
 //
 // Inputs: a snapshot with its removal list, and the tenant's etcd membership.
 //
-// Outputs: etcd members removed and machines reset through the Talos API; the progress of each
-// removal in the apply record; released machines; cleared finalizers. What a removal is waiting for
-// is returned to the caller.
+// Outputs: etcd members removed and machines reset through the Talos API; deleted Kubernetes Nodes;
+// the progress of each removal in the apply record; released machines; cleared finalizers. What a
+// removal is waiting for is returned to the caller.
 package removal
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
+	"time"
 
+	"golang.org/x/sync/errgroup"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -28,31 +35,38 @@ type Remover struct {
 	Store   store.Store
 	Access  *access.Cache
 	Modules *provider.Registry
+	Logger  *slog.Logger
+	Timing  cluster.Timing
 }
 
-// Prepare marks the machines on the removal list as ready to be destroyed. A control-plane machine
-// leaves etcd first, provided that the others keep quorum. Prepare returns a message for each
-// removal that has to wait.
+// maxConcurrent limits how many removals of a tenant are prepared at once.
+const maxConcurrent = 64
+
+// Prepare takes the machines on the removal list out of etcd, resets them, deletes their Nodes and
+// marks them as ready to be destroyed. It returns a message for each removal that has to wait.
 func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []string, err error) {
+	entries := s.Record.Removing
+	waits := make([]error, len(entries))
+	var g errgroup.Group
+	g.SetLimit(maxConcurrent)
+	for i, entry := range entries {
+		g.Go(panics.Guard(func() error {
+			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Ready {
+				r.deleteNode(ctx, s, entry)
+			}
+			return nil
+		}))
+	}
+	panics.Resume(g.Wait())
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
 	changed := map[string]bool{} // new value of Ready, by slot
-	for _, entry := range s.Record.Removing {
-		m := s.Machine(entry.Machine)
-		if m == nil {
-			continue
+	for i, entry := range entries {
+		if waits[i] != nil {
+			blockers = append(blockers, fmt.Sprintf("waiting to remove %s: %v", cluster.Describe(s.Machine(entry.Machine)), waits[i]))
 		}
-		// A machine that may still be configured rejoins etcd at every boot, so check it again.
-		mayRejoin := cluster.IsControlPlane(m) && s.Record.Bootstrapped && s.InState(m)
-		if entry.Ready && !mayRejoin {
-			continue
-		}
-		err := r.prepare(ctx, s, m)
-		if ctx.Err() != nil {
-			return nil, ctx.Err()
-		}
-		if err != nil {
-			blockers = append(blockers, fmt.Sprintf("waiting to remove %s: %v", cluster.Describe(m), err))
-		}
-		if ready := err == nil; ready != entry.Ready {
+		if ready := waits[i] == nil; ready != entry.Ready {
 			changed[entry.Slot] = ready
 		}
 	}
@@ -69,63 +83,142 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []
 	})
 }
 
-// prepare returns nil once m may be destroyed.
-func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) error {
+// prepare returns nil once the resources of the entry's slot may be destroyed.
+func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.Removal) error {
+	m := s.Machine(entry.Machine)
+	if m == nil {
+		return nil // Its finalizer was removed by hand.
+	}
+	// An instance is configured again at every boot, and then rejoins etcd.
+	if mayRejoin := cluster.Provisioned(m) && s.InState(m); entry.Ready && !mayRejoin {
+		return nil
+	}
 	peers, err := etcdPeers(s, m)
-	if err != nil {
+	switch {
+	case err != nil:
 		return err
+	case len(peers) > 0:
+		return r.prepareMember(ctx, s, entry, m, peers)
+	case cluster.Provisioned(m) || !needsReset(s, m):
+		return nil
+	case cluster.Disconnected(m):
+		return unreachable(m)
+	case !entry.Committed:
+		if err := r.update(ctx, s.Tenant, m, commit); err != nil {
+			return err
+		}
 	}
-	if len(peers) == 0 {
-		return r.resetStray(ctx, s, m)
-	}
-	if err := r.setLock(ctx, s.Tenant, m, true); err != nil {
-		return err
-	}
-	if err := r.leaveEtcd(ctx, m, peers, cluster.Disconnected(m)); err != nil {
-		// Unlock, because restarting or updating a peer may be what unblocks the removal.
-		return errors.Join(err, r.setLock(ctx, s.Tenant, m, false))
-	}
-	if s.InState(m) && !cluster.Disconnected(m) {
-		// Wipe it now. If it rebooted and rejoined first, it would become a permanently dead member.
-		err = r.wipe(ctx, m)
-	} else {
-		err = r.resetStray(ctx, s, m)
-	}
-	if err != nil {
-		return err
-	}
-	return r.leaveEtcd(ctx, m, peers, true)
+	return r.reset(ctx, m, false)
 }
 
-// setLock acquires or releases the tenant's disruption lock for the removal of m.
-func (r *Remover) setLock(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, held bool) error {
+// prepareMember takes a control-plane machine out of etcd, provided that its peers keep quorum, and
+// then wipes it, so that it cannot rejoin.
+func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry apply.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
+	offline := cluster.Disconnected(m) || cluster.Forced(m)
+	wipe := needsReset(s, m) && (!offline || !cluster.Provisioned(m))
+	if wipe && s.Departed(m) {
+		return unreachable(m)
+	}
+	leave := func(offline bool) error {
+		if err := r.leaveEtcd(ctx, m, peers, offline); err != nil && !clusterEnds(s) {
+			return err
+		}
+		return nil
+	}
+	if err := r.update(ctx, s.Tenant, m, lock); err != nil {
+		return err
+	}
+	if err := leave(offline); err != nil {
+		// Unlock, because restarting, updating or removing a peer may be what unblocks the removal.
+		_, sent := errors.AsType[*machineapi.Error](err)
+		return errors.Join(err, r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
+			e.Started, e.Committed = false, e.Committed || sent
+			return nil
+		}))
+	}
+	// A machine that disconnected during its removal is probably rebooting after the reset.
+	dead := wipe && offline && (!entry.Committed || time.Since(*m.Status.DisconnectedAt) >= r.Timing.UnreachableAfter)
+	err := r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
+		e.Started, e.Committed, e.Left = !dead, true, true
+		return nil
+	})
+	switch {
+	case err != nil || !wipe:
+		return err
+	case offline:
+		return unreachable(m)
+	case cluster.Provisioned(m):
+		err = r.wipeAndHalt(ctx, m)
+	default:
+		// If the machine has rejoined in the meantime, a graceful reset leaves etcd again or fails.
+		// On an unhealthy machine it would always fail.
+		err = r.reset(ctx, m, m.Status.Ready && !clusterEnds(s))
+	}
+	if err != nil {
+		return err
+	}
+	return leave(true)
+}
+
+// clusterEnds reports whether the entire control plane is being deleted, so quorum is of no use.
+func clusterEnds(s *cluster.Snapshot) bool {
+	return !slices.ContainsFunc(s.Groups, func(g *cloud.NodeGroup) bool {
+		return cloud.GroupRole(g) == cloudv1.RoleControlPlane && !g.Deleting()
+	})
+}
+
+// update changes the removal of m in a transaction.
+func (r *Remover) update(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, change func(*cluster.Snapshot, *apply.Removal) error) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
-		entry := current.Record.RemovalOf(cluster.Slot(m))
-		if entry == nil || entry.Machine != m.Name {
+		entry, fresh := current.Record.RemovalOf(cluster.Slot(m)), current.Machine(m.Name)
+		if entry == nil || entry.Machine != m.Name || fresh == nil {
 			return errors.New("the removal was modified concurrently")
 		}
-		if entry.Started == held {
-			return nil
+		before := *entry
+		if err := change(current, entry); err != nil || *entry == before {
+			return err
 		}
-		if blocker := disruption.Blocker(current, m, disruption.Remove); held && blocker != "" {
-			return errors.New(blocker)
+		if entry.Committed {
+			if err := cluster.MarkRemoving(tx, fresh); err != nil {
+				return err
+			}
 		}
-		entry.Started = held
 		return current.Record.Write(tx)
 	})
+}
+
+// lock acquires the tenant's disruption lock.
+func lock(s *cluster.Snapshot, entry *apply.Removal) error {
+	if blocker := disruption.Blocker(s, s.Machine(entry.Machine), disruption.Remove); blocker != "" && !entry.Started {
+		return errors.New(blocker)
+	}
+	entry.Started = true
+	return nil
+}
+
+// commit records that the removal can no longer be canceled.
+func commit(s *cluster.Snapshot, entry *apply.Removal) error {
+	if s.Paused() {
+		return cluster.ErrPaused
+	}
+	entry.Committed = true
+	return nil
 }
 
 // etcdPeers returns the machines that keep the etcd data once m is removed. There are none for a
 // worker, before bootstrap, or if the cluster ends with m. It returns an error if m holds the only
 // copy and its replacement has not joined yet.
 func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) {
-	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped {
+	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || s.Tenant.Deleting() {
 		return nil, nil
 	}
-	others := cluster.Filter(s.ControlPlane(), func(other *cloud.Machine) bool { return other.Name != m.Name })
+	others := cluster.Filter(s.ControlPlane(), func(other *cloud.Machine) bool { return other.Name != m.Name && !s.Departed(other) })
 	peers := cluster.Filter(others, s.InState)
 	if joining := cluster.Find(others, s.Retained); len(peers) == 0 && joining != nil {
 		return nil, fmt.Errorf("it holds the only copy of the etcd data until %s has joined", cluster.Describe(joining))
+	}
+	if len(peers) == 0 && s.Configured(m) && !cluster.Forced(m) && s.Desired(cloudv1.RoleControlPlane) > 0 {
+		return nil, errors.New("it holds the only copy of the etcd data; add a control-plane machine first")
 	}
 	return peers, nil
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -14,6 +15,10 @@ import (
 )
 
 var errResetting = errors.New("reset is in progress")
+
+func unreachable(m *cloud.Machine) error {
+	return errors.New("machine is unreachable, so its reset cannot be confirmed; " + cluster.ForceRemedy(m))
+}
 
 // awaitReset polls until done returns true or an error. It gives up with errResetting after a
 // short time; a later reconcile checks again.
@@ -30,32 +35,6 @@ func awaitReset(ctx context.Context, done func(context.Context) (bool, error)) e
 		case <-time.After(200 * time.Millisecond):
 		}
 	}
-}
-
-// wipe erases the configuration and etcd data of a control-plane machine that has left etcd. It
-// returns nil once the machine can no longer rejoin.
-func (r *Remover) wipe(ctx context.Context, m *cloud.Machine) error {
-	if cluster.Provisioned(m) {
-		return r.wipeAndHalt(ctx, m)
-	}
-	err := r.Access.Call(ctx, m, func(c *machineapi.Client) error {
-		// If the machine has rejoined in the meantime, a graceful reset leaves etcd again or fails.
-		return c.Reset(ctx, machineapi.ResetOptions{Graceful: true, Reboot: true})
-	})
-	rejected := errors.Is(err, machineapi.ErrUnauthorized)
-	if err != nil && !rejected {
-		return fmt.Errorf("reset machine: %w", err)
-	}
-	return awaitReset(ctx, func(ctx context.Context) (bool, error) {
-		maintenance, err := r.inMaintenance(ctx, m)
-		switch {
-		case !rejected:
-			return maintenance, nil // Errors are expected while it reboots.
-		case errors.Is(err, machineapi.ErrUnauthorized):
-			return true, nil // It belongs to another cluster.
-		}
-		return maintenance, err
-	})
 }
 
 // wipeAndHalt powers m off after the reset, because a reboot would reconfigure it from user data.
@@ -75,45 +54,20 @@ func (r *Remover) wipeAndHalt(ctx context.Context, m *cloud.Machine) error {
 	return fmt.Errorf("power off machine: %w", err)
 }
 
-func (r *Remover) inMaintenance(ctx context.Context, m *cloud.Machine) (bool, error) {
-	c, err := r.Access.Dialer.DialMaintenance(m.Spec.ManagementAddress)
-	if err != nil {
-		return false, err
-	}
-	defer c.Close()
-	s, err := c.Status(ctx)
-	return s.Maintenance, err
+// needsReset reports whether m may hold the tenant's configuration and may be contacted. A killed
+// run can configure a machine without recording it in the state.
+func needsReset(s *cluster.Snapshot, m *cloud.Machine) bool {
+	return !cluster.Forced(m) && (s.InState(m) || slices.Contains(s.Record.Touched, cluster.Slot(m)))
 }
 
-// ResetStrays resets the machines of a deleted tenant that a killed run may have configured without
-// recording them in the state. It returns a message for each one that is not reset yet.
-func (r *Remover) ResetStrays(ctx context.Context, s *cluster.Snapshot) (blockers []string) {
-	for _, m := range s.Machines {
-		if err := r.resetStray(ctx, s, m); err != nil {
-			blockers = append(blockers, fmt.Sprintf("%s: %v", cluster.Describe(m), err))
-		}
-	}
-	return blockers
-}
-
-func (r *Remover) resetStray(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) error {
-	if s.InState(m) || !slices.Contains(s.Record.Touched, cluster.Slot(m)) {
-		return nil
-	}
-	if cluster.Disconnected(m) {
-		return errors.New("machine is unreachable")
-	}
-	return r.ResetIfOwned(ctx, m)
-}
-
-// ResetIfOwned resets m if it runs its tenant's configuration. It returns nil only once m is known
-// not to, so call it until it succeeds.
-func (r *Remover) ResetIfOwned(ctx context.Context, m *cloud.Machine) error {
+// reset returns m to maintenance mode. It returns nil only once m has been seen there, so call it
+// until it succeeds.
+func (r *Remover) reset(ctx context.Context, m *cloud.Machine, graceful bool) error {
 	err := r.Access.Call(ctx, m, func(c *machineapi.Client) error {
-		if _, err := c.Status(ctx); err != nil {
+		if s, err := c.Status(ctx); err != nil || s.Stage == cloudv1.StageStopping {
 			return err
 		}
-		return c.Reset(ctx, machineapi.ResetOptions{Reboot: true})
+		return c.Reset(ctx, machineapi.ResetOptions{Graceful: graceful, Reboot: true})
 	})
 	switch {
 	case err == nil:
@@ -121,27 +75,28 @@ func (r *Remover) ResetIfOwned(ctx context.Context, m *cloud.Machine) error {
 	case errors.Is(err, store.ErrNotFound):
 		return nil // A tenant without secrets cannot have configured a machine.
 	case errors.Is(err, machineapi.ErrUnauthorized):
-		return r.confirmNotOwned(ctx, m)
+		// Another cluster's machine at this address says nothing about m, so that is an error too.
+		if err = r.confirmMaintenance(ctx, m); err == nil || errors.Is(err, errResetting) {
+			return err
+		}
 	}
-	return fmt.Errorf("reset machine: %w", err)
+	return fmt.Errorf("reset machine: %w; %s", err, cluster.ForceRemedy(m))
 }
 
-// confirmNotOwned checks twice, because a machine that has just accepted a configuration still
+// confirmMaintenance checks twice, because a machine that has just accepted a configuration still
 // reports maintenance mode for a moment.
-func (r *Remover) confirmNotOwned(ctx context.Context, m *cloud.Machine) error {
-	for range 2 {
-		switch maintenance, err := r.inMaintenance(ctx, m); {
-		case errors.Is(err, machineapi.ErrUnauthorized):
-			return nil // It belongs to another cluster.
+func (r *Remover) confirmMaintenance(ctx context.Context, m *cloud.Machine) error {
+	for _, delay := range []time.Duration{0, 2 * time.Second} {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(delay):
+		}
+		switch maintenance, err := r.Access.Maintenance(ctx, m); {
 		case err != nil:
 			return err
 		case !maintenance:
 			return errResetting
-		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(2 * time.Second):
 		}
 	}
 	return nil

@@ -25,7 +25,11 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 			items = append(items, fmt.Sprintf("%s (%s): %s", m.Name, m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
 		}
 	}
-	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", cluster.Summarize(items), "AllAnswer")
+	message := cluster.Summarize(items)
+	if message != "" {
+		message += `; if a machine is permanently lost, run "freehold delete machine ID --force"`
+	}
+	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", message, "AllAnswer")
 }
 
 // apiCondition reports an unready Kubernetes API, but not before a control-plane machine is healthy.
@@ -79,7 +83,7 @@ func (v *view) expectedDown(name string) bool {
 func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
-	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits) &&
+	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits || v.Paused()) &&
 		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }

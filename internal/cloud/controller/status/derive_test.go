@@ -244,7 +244,7 @@ func TestUnreachableCondition(t *testing.T) {
 	s := v.tenantStatus()
 	want := []meta.Condition{{
 		Type: cloudv1.ConditionMachinesUnreachable, Status: meta.ConditionTrue, Reason: "NoAnswer",
-		Message: "m20 (10.0.0.20:50000): timed out", LastTransitionTime: clustertest.Now,
+		Message: `m20 (10.0.0.20:50000): timed out; if a machine is permanently lost, run "freehold delete machine ID --force"`, LastTransitionTime: clustertest.Now,
 	}}
 	if diff := cmp.Diff(want, exceptReady(s.Conditions)); diff != "" {
 		t.Fatalf("(-want +got):\n%s", diff)
@@ -268,7 +268,7 @@ func TestUnreachableCondition(t *testing.T) {
 
 func TestUnreachableMessageIsTruncated(t *testing.T) {
 	got := serving(newView("CP 1 r", "w 8 uuuuuuuu")).tenantStatus().Conditions[0].Message
-	if !strings.HasSuffix(got, " and 3 more") || strings.Count(got, "10.0.0.") != 5 {
+	if !strings.Contains(got, " and 3 more") || strings.Count(got, "10.0.0.") != 5 {
 		t.Errorf("message %q", got)
 	}
 }

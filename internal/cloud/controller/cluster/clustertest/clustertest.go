@@ -88,7 +88,7 @@ func (s Builder) With(name string, role cloudv1.Role, count int, indices ...int)
 		m.Name = "m-" + name + "-" + strconv.Itoa(i)
 		m.Labels = map[string]string{cloudv1.LabelTenant: "prod", cloudv1.LabelNodeGroup: name, cloudv1.LabelRole: string(role)}
 		m.Annotations = map[string]string{cloudv1.AnnotationSlot: strconv.Itoa(i)}
-		m.Status.Connected = true
+		m.Status.Connected, m.Status.Ready = true, true
 		s.Machines = append(s.Machines, m)
 	}
 	return s

@@ -1,0 +1,262 @@
+package controller
+
+import (
+	"crypto/tls"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+// activeProd creates the tenant prod with spare machines in the pool, and waits for it.
+func (r *env) activeProd(controlPlanes, workers, spare int) *cluster.Snapshot {
+	r.Helper()
+	r.register(controlPlanes + workers + spare)
+	r.createTenant("prod", controlPlanes, workers)
+	r.until("prod is active", r.settled("prod", controlPlanes+workers))
+	return r.snapshot("prod")
+}
+
+func (r *env) unplug(m *cloud.Machine) {
+	r.Helper()
+	r.inject(m, talosim.Fault{Kind: talosim.NetworkRefuse})
+}
+
+// editAndDelete changes a machine's metadata and deletes it in one transaction.
+func (r *env) editAndDelete(m *cloud.Machine, edit func(*cloud.Machine)) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		m, err := cloud.Machines.Get(tx, m.Name)
+		if err != nil {
+			return err
+		}
+		gone := m.Deleting()
+		edit(m)
+		if err := cloud.Machines.Update(tx, m); err != nil || gone {
+			return err
+		}
+		_, err = tx.Delete(cloud.Machines.Kind.Name, m.Name, 0)
+		return err
+	})
+}
+
+func (r *env) forceDelete(m *cloud.Machine) {
+	r.Helper()
+	r.editAndDelete(m, func(m *cloud.Machine) { m.Annotations[cloudv1.AnnotationForceDelete] = "true" })
+}
+
+func (r *env) unbound(m *cloud.Machine) func() bool {
+	return func() bool {
+		s := r.snapshot("prod")
+		return s == nil || s.Machine(m.Name) == nil
+	}
+}
+
+func (r *env) setPaused(paused bool) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, "prod")
+		if err != nil {
+			return err
+		}
+		t.Spec.Paused = paused
+		return cloud.Tenants.Update(tx, t)
+	})
+}
+
+func (r *env) nodeExists(m *cloud.Machine) bool {
+	r.Helper()
+	creds, err := r.access.Credentials(r.Context(), "prod")
+	if err != nil {
+		r.Fatal(err)
+	}
+	pair, err := tls.X509KeyPair(creds.Kubernetes.Certificate, creds.Kubernetes.Key)
+	if err != nil {
+		r.Fatal(err)
+	}
+	transport := &http.Transport{DialContext: creds.Kubernetes.Dial, TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}}}
+	defer transport.CloseIdleConnections()
+	req, err := http.NewRequestWithContext(r.Context(), http.MethodGet, cloud.EndpointOf(r.snapshot("prod").Tenant)+"/api/v1/nodes/"+cluster.NodeName(m), nil)
+	if err != nil {
+		r.Fatal(err)
+	}
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		r.Fatal(err)
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode != http.StatusNotFound
+}
+
+func TestDeadControlPlaneBlocksNothing(t *testing.T) {
+	inVirtualTime(t, 0, deadControlPlaneBlocksNothing)
+}
+
+func deadControlPlaneBlocksNothing(r *env) {
+	s := r.activeProd(3, 0, 1)
+	dead := s.At("cp-1")
+	r.unplug(dead)
+	r.delete(cloud.Machines.Kind.Name, dead.Name)
+	r.until("the remedy is named", r.notApplied("prod", "RemovalWaits", dead.Name+" --force"))
+	r.patch("prod", "7")
+	r.until("the others are updated", func() bool { return r.has(s.At("cp-0"), "7") && r.has(s.At("cp-2"), "7") })
+	r.scale("prod", "cp", 2)
+	r.until("another one is removed", func() bool { return len(r.snapshot("prod").Machines) == 3 })
+	if !r.nodeExists(dead) {
+		r.Fatal("the Node is gone before the machine")
+	}
+	r.forceDelete(dead)
+	r.until("it is forgotten", r.settled("prod", 2))
+	if r.nodeExists(dead) {
+		r.Error("its Node still exists")
+	}
+}
+
+func TestForceDoesNotContactMachine(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(1, 2, 0)
+		forced, surplus := s.At("w-0"), s.At("w-1")
+		r.forceDelete(forced)
+		r.scale("prod", "w", 0)
+		r.until("both are removed", r.settled("prod", 1))
+		if r.simulated(forced).Config() == nil || r.simulated(surplus).Config() != nil {
+			r.Error("want only the machine that was scaled down to be reset")
+		}
+		if r.nodeExists(surplus) {
+			r.Error("the Node of the reset machine still exists")
+		}
+	})
+}
+
+func TestBlockedRemovalGivesWay(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(3, 0, 0)
+		healthy, dead := s.At("cp-1"), s.At("cp-2")
+		r.unplug(dead)
+		r.forceDelete(healthy)
+		r.until("force waits for quorum", r.notApplied("prod", "RemovalWaits", "quorum"))
+		r.forceDelete(dead)
+		r.until("both are removed", func() bool { return r.unbound(dead)() && r.unbound(healthy)() })
+		r.scale("prod", "cp", 1)
+		r.until("prod is active", r.settled("prod", 1))
+	})
+}
+
+func TestScaleDownRemovesSickMachine(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sick := r.activeProd(3, 0, 0).At("cp-1")
+		if err := r.simulated(sick).Inject(talosim.Fault{Kind: talosim.CorruptEtcd}); err != nil {
+			r.Fatal(err)
+		}
+		r.until("it is not ready", func() bool { return !r.snapshot("prod").Machine(sick.Name).Status.Ready })
+		r.scale("prod", "cp", 2)
+		r.until("prod has two machines", r.settled("prod", 2))
+		if !r.unbound(sick)() || r.simulated(sick).Config() != nil {
+			r.Error("the sick machine was not the one removed")
+		}
+	})
+}
+
+func TestScaleUpCancelsRemoval(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(3, 1, 2)
+		r.unplug(s.At("cp-1"))
+		r.unplug(s.At("w-0"))
+		r.update(func(tx store.Tx) error {
+			m, err := cloud.Machines.Get(tx, s.At("cp-2").Name)
+			if err != nil {
+				return err
+			}
+			m.Annotations[cloudv1.AnnotationDeleteMachine] = "true"
+			return cloud.Machines.Update(tx, m)
+		})
+		r.scale("prod", "cp", 2)
+		r.scale("prod", "w", 0)
+		r.until("both removals wait", func() bool {
+			return r.notApplied("prod", "RemovalWaits", s.At("cp-2").Name)() && r.notApplied("prod", "RemovalWaits", s.At("w-0").Name)()
+		})
+		r.scale("prod", "cp", 3)
+		r.scale("prod", "w", 1)
+		r.until("they are canceled", func() bool { return len(r.snapshot("prod").Record.Removing) == 0 })
+		r.clear(s.At("cp-1"))
+		r.clear(s.At("w-0"))
+		r.until("prod is active", r.settled("prod", 4))
+		if slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return r.unbound(m)() }) {
+			r.Error("a machine was replaced")
+		}
+	})
+}
+
+func TestFinalizerRemovedByHand(t *testing.T) { inVirtualTime(t, 0, finalizerRemovedByHand) }
+
+func finalizerRemovedByHand(r *env) {
+	s := r.activeProd(1, 2, 2)
+	scheduled, unscheduled := s.At("w-0"), s.At("w-1")
+	r.unplug(scheduled)
+	r.delete(cloud.Machines.Kind.Name, scheduled.Name)
+	r.until("the removal waits", r.notApplied("prod", "RemovalWaits", scheduled.Name))
+	for _, m := range []*cloud.Machine{scheduled, unscheduled} {
+		r.editAndDelete(m, func(m *cloud.Machine) { m.Finalizers = nil })
+	}
+	r.until("both are replaced", func() bool { return r.settled("prod", 3)() && r.unbound(unscheduled)() })
+}
+
+func TestForceUnblocksDeletion(t *testing.T) {
+	for kind, name := range map[string]string{cloud.Tenants.Kind.Name: "prod", cloud.NodeGroups.Kind.Name: "prod/cp"} {
+		t.Run(kind, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				s := r.activeProd(3, 0, 0)
+				alive, dead := s.Machines[0], s.Machines[1:]
+				for _, m := range dead {
+					r.unplug(m)
+				}
+				r.delete(kind, name)
+				r.until("the reachable machine is reset", func() bool { return r.simulated(alive).Config() == nil })
+				for _, m := range dead {
+					r.until("the remedy is named", func() bool {
+						applied := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionApplied)
+						return strings.Contains(applied.Message, m.Name+" --force")
+					})
+					r.forceDelete(m)
+					r.until("the machine is forgotten", r.unbound(m))
+				}
+				r.until("the deletion completes", func() bool {
+					s := r.snapshot("prod")
+					return s == nil || s.Group("cp") == nil
+				})
+			})
+		})
+	}
+}
+
+func TestPausedTenantIsOnlyObserved(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(1, 2, 0)
+		paused := func() bool { return isTrue(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionPaused) }
+		r.setPaused(true)
+		r.patch("prod", "7")
+		r.scale("prod", "w", 1)
+		r.until("the pause is reported", paused)
+		r.unplug(s.At("w-1"))
+		r.clear(s.At("w-1"))
+		start := time.Now()
+		r.until("a virtual minute has passed", func() bool { return time.Since(start) > time.Minute })
+		for _, m := range s.Machines {
+			if r.has(m, "7") || r.simulated(m).Config() == nil {
+				r.Errorf("%s was changed", cluster.Slot(m))
+			}
+		}
+		r.setPaused(false)
+		r.until("the changes are made", func() bool { return r.settled("prod", 2)() && r.has(s.At("w-0"), "7") && !paused() })
+		r.setPaused(true)
+		r.delete(cloud.Tenants.Kind.Name, "prod")
+		r.until("the paused tenant is deleted", func() bool { return r.snapshot("prod") == nil && r.idle() })
+	})
+}
