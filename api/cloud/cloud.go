@@ -18,6 +18,9 @@ const (
 	// AnnotationReplaceMachines, if "true" on a node group, replaces machines that were created
 	// from an earlier providerConfig, one at a time.
 	AnnotationReplaceMachines = "rezuscloud.io/replace-machines"
+	// AnnotationAcceptHardware, if "true" on a machine, accepts the hardware at its address as its
+	// own, such as after a mainboard was replaced. The server then removes the annotation.
+	AnnotationAcceptHardware = "rezuscloud.io/accept-hardware"
 	// AnnotationSlot is the index of the slot that a machine occupies in its node group, from "0".
 	AnnotationSlot = "rezuscloud.io/slot"
 )
@@ -62,6 +65,9 @@ const (
 	ConditionMachinesUnreachable = "MachinesUnreachable"
 	// ConditionMachinesMissing is True if fewer machines are available than requested.
 	ConditionMachinesMissing = "MachinesMissing"
+	// ConditionJoining is True if etcd is slow to be bootstrapped, or if machines have lost their
+	// configuration, and says what they are waiting for.
+	ConditionJoining = "Joining"
 	// ConditionAPINotReady is True if the control-plane machines are ready but the Kubernetes API
 	// is not.
 	ConditionAPINotReady = "APINotReady"

@@ -12,7 +12,8 @@ type Machine = meta.Resource[MachineSpec, MachineStatus]
 // MachineSpec is projected from the tenant's OpenTofu state or, for an unassigned machine, set at
 // registration.
 type MachineSpec struct {
-	ManagementAddress string   `json:"managementAddress" doc:"The address of the Talos API: host or host:port (default port 50000). Immutable while the machine belongs to a tenant."`
+	ManagementAddress string   `json:"managementAddress" doc:"The address of the Talos API: host or host:port (default port 50000). Editing it does not replace a tenant's machine: the hardware at the new address must be the same."`
+	FormerAddresses   []string `json:"formerAddresses,omitempty" readOnly:"true" doc:"The other addresses that the machine has had since it was bound. A node group that lists one of them keeps the machine."`
 	InstallDisk       string   `json:"installDisk,omitempty" doc:"The disk to install Talos on, such as /dev/nvme0n1. It overrides config patches and the automatic choice, and has no effect on a configured machine."`
 	Connected         bool     `json:"connected" readOnly:"true" doc:"A copy of status.connected."`
 	Restart           *Restart `json:"restart,omitempty" readOnly:"true" doc:"The most recent restart request and its progress."`
@@ -70,6 +71,7 @@ type Install struct {
 // Hardware is the hardware that a machine reports.
 type Hardware struct {
 	UUID          string         `json:"uuid,omitempty"`
+	MACAddresses  []string       `json:"macAddresses,omitempty" doc:"The permanent addresses of the physical network interfaces. Together with uuid, they identify the machine."`
 	Processors    []Processor    `json:"processors,omitempty"`
 	MemoryModules []MemoryModule `json:"memoryModules,omitempty"`
 	BlockDevices  []BlockDevice  `json:"blockDevices,omitempty"`

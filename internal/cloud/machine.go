@@ -1,6 +1,9 @@
 package cloud
 
 import (
+	"errors"
+	"slices"
+
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -19,3 +22,63 @@ var Machines = store.Type[cloudv1.MachineSpec, cloudv1.MachineStatus]{Kind: stor
 		},
 	},
 }}
+
+// HasHardware reports whether m is known to be the observed hardware.
+func HasHardware(m *Machine, observed cloudv1.Identity) bool {
+	id := m.Status.Hardware.Identity()
+	return !id.IsZero() && id.Matches(observed)
+}
+
+// SameAddress reports whether two machine addresses are valid and equal.
+func SameAddress(x, y string) bool {
+	a, errA := cloudv1.ParseMachineAddress(x)
+	b, errB := cloudv1.ParseMachineAddress(y)
+	return errA == nil && errB == nil && a == b
+}
+
+// IsListedAs reports whether an address in a provider config refers to m. It still does after m has
+// moved, because otherwise a new DHCP lease would get the machine wiped.
+func IsListedAs(m *Machine, address string) bool {
+	matches := func(a string) bool { return SameAddress(a, address) }
+	return matches(m.Spec.ManagementAddress) || slices.ContainsFunc(m.Spec.FormerAddresses, matches)
+}
+
+// SetAddress changes the address in spec, and adds the previous one to its former addresses.
+func SetAddress(spec *cloudv1.MachineSpec, address string) {
+	former := append(slices.Clone(spec.FormerAddresses), spec.ManagementAddress)
+	slices.Sort(former)
+	spec.FormerAddresses = slices.DeleteFunc(slices.Compact(former), func(a string) bool { return a == address })
+	spec.ManagementAddress = address
+}
+
+// MoveMachine stores the address at which the hardware of m was found. Another machine that is
+// registered there gets the previous address of m, which is where it is if the two were swapped.
+func MoveMachine(tx store.Tx, m *Machine, address string) error {
+	from, errFrom := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+	to, errTo := cloudv1.ParseMachineAddress(address)
+	if err := errors.Join(errFrom, errTo); err != nil || from == to {
+		return err
+	}
+	move := func(m *Machine, text string, claim cloudv1.MachineAddress) error {
+		SetAddress(&m.Spec, text)
+		if !Assigned(m) {
+			m.Spec.FormerAddresses = nil
+		}
+		return errors.Join(tx.Claim(ClaimMachineAddress, claim.String(), m.Name), Machines.Update(tx, m))
+	}
+	if err := tx.Release(ClaimMachineAddress, from.String()); err != nil {
+		return err
+	}
+	owner, err := tx.Claimed(ClaimMachineAddress, to.String())
+	if errors.Is(err, store.ErrNotFound) {
+		return move(m, address, to)
+	}
+	if err != nil {
+		return err
+	}
+	other, err := Machines.Get(tx, owner)
+	if err != nil {
+		return err
+	}
+	return errors.Join(tx.Release(ClaimMachineAddress, to.String()), move(other, m.Spec.ManagementAddress, from), move(m, address, to))
+}

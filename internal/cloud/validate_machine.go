@@ -19,8 +19,9 @@ func (c MachineChange) Validate() field.ErrorList {
 	switch {
 	case c.Old != nil && address == c.Old.Spec.ManagementAddress:
 		return nil
-	case c.Old != nil && Assigned(c.Old):
-		return field.ErrorList{field.Forbidden(path, fmt.Sprintf("cannot be changed while the machine belongs to tenant %q", c.Old.Labels[cloudv1.LabelTenant]))}
+	case c.Old != nil && Assigned(c.Old) && c.Old.Status.Role != "" && c.Old.Status.Hardware.Identity().IsZero():
+		return field.ErrorList{field.Forbidden(path, fmt.Sprintf(
+			"cannot be changed while the machine belongs to tenant %q, because it has no UUID or MAC address to recognize it by", c.Old.Labels[cloudv1.LabelTenant]))}
 	case address == "":
 		return field.ErrorList{field.Required(path, "the address of the machine's Talos API, such as 10.0.0.9:50000")}
 	}

@@ -335,11 +335,14 @@ func TestValidateMachine(t *testing.T) {
 	}
 }
 
-func TestAssignedMachineAddressImmutable(t *testing.T) {
+func TestAssignedMachineAddressNeedsIdentity(t *testing.T) {
 	old, next := machine(map[string]string{cloudv1.LabelTenant: "prod"}), machine(nil)
 	expect(t, MachineChange{New: next, Old: old}.Validate())
 	next.Spec.ManagementAddress = "10.0.0.10"
+	old.Status.Role = cloudv1.RoleWorker
 	expect(t, MachineChange{New: next, Old: old}.Validate(), "spec.managementAddress")
+	old.Status.Hardware.MACAddresses = []string{"52:54:00:00:00:01"}
+	expect(t, MachineChange{New: next, Old: old}.Validate())
 }
 
 func TestMachineAddresses(t *testing.T) {

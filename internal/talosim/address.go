@@ -1,6 +1,8 @@
 package talosim
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -22,6 +24,55 @@ func FreeAddresses(n int) ([]netip.Addr, error) {
 		}
 	}
 	return list, nil
+}
+
+func defaultMAC(addr netip.Addr) string {
+	return net.HardwareAddr(append([]byte{0x52, 0x54}, addr.AsSlice()...)).String()
+}
+
+func (m *Machine) lease() netip.Addr {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.rec.Address
+}
+
+// configureAddress gives the machine the first of the static addresses that it can use, or else its
+// lease.
+func (m *Machine) configureAddress(static []netip.Addr) {
+	addr := m.lease()
+	if i := slices.IndexFunc(static, func(a netip.Addr) bool { return a.Is4() && a.IsLoopback() }); i >= 0 {
+		addr = static[i]
+	}
+	m.addr.Store(&addr)
+	m.talosPort.setAddress(addr)
+	m.kubePort.setAddress(addr)
+}
+
+// ChangeLeases simulates a power cut after which machines get other DHCP leases. leases maps old
+// addresses to new ones, which must be free or given up in the same call.
+func (s *Sim) ChangeLeases(leases map[netip.Addr]netip.Addr) error {
+	s.mu.Lock()
+	next := map[netip.Addr]*Machine{}
+	for addr, m := range s.machines {
+		next[cmp.Or(leases[addr], addr)] = m
+	}
+	if len(next) != len(s.machines) {
+		s.mu.Unlock()
+		return fmt.Errorf("two machines would have the same address: %w", ErrExists)
+	}
+	s.machines = next
+	s.mu.Unlock()
+	var errs []error
+	for from := range leases {
+		errs = append(errs, s.dir.remove(machinesDir, from.String()))
+	}
+	for _, to := range leases {
+		if m := next[to]; m != nil {
+			m.update(func(r *record) { r.Address = to })
+			m.PowerCycle()
+		}
+	}
+	return errors.Join(errs...)
 }
 
 func portFree(addr netip.Addr, port uint16) bool {

@@ -218,7 +218,7 @@ func (s *session) route(ctx context.Context, method string) (nodes []string, fan
 	}
 	worker := !s.machineType().IsControlPlane()
 	switch {
-	case len(nodes) == 0, worker && len(nodes) == 1 && nodes[0] == s.m.addr.String():
+	case len(nodes) == 0, worker && len(nodes) == 1 && nodes[0] == s.m.Address().String():
 		return nil, false, nil
 	case fanOut && strings.HasPrefix(method, "/cosi."):
 		return nil, false, status.Error(codes.InvalidArgument, "one-2-many proxying is not supported for COSI methods")
@@ -240,7 +240,7 @@ func (s *session) peerSession(node string) (*session, error) {
 	for _, m := range s.m.sim.Machines() {
 		m.mu.Lock()
 		t := m.session
-		named := m.addr.String() == node || (t != nil && t.cluster == s.cluster && t.hostname == node)
+		named := m.Address().String() == node || (t != nil && t.cluster == s.cluster && t.hostname == node)
 		open := t != nil && m.link == linkUp && !t.ended
 		up := open && t.apid && t.cluster != nil
 		maintenance := open && t.cluster == nil && t.stage == runtime.MachineStageMaintenance

@@ -72,16 +72,12 @@ func (*machineService) Bootstrap(ctx context.Context, in *machineapi.BootstrapRe
 	if s.m.etcdMemberID() != 0 {
 		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
-	v, ok := s.m.view()
-	if !ok {
-		return nil, status.Error(codes.Unavailable, "machine is shutting down")
+	if len(s.cluster.memberList()) > 0 {
+		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
-	id, err := s.cluster.bootstrap(v)
-	if err != nil {
-		return nil, status.Error(codes.AlreadyExists, err.Error())
-	}
-	s.m.setEtcdMemberID(id)
-	s.cluster.save()
-	s.m.changed()
+	s.m.mu.Lock()
+	s.bootstrapRequested = true
+	s.m.mu.Unlock()
+	s.bootstrapEtcd()
 	return &machineapi.BootstrapResponse{Messages: []*machineapi.Bootstrap{{}}}, nil
 }

@@ -7,6 +7,8 @@ import (
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
+
+	"freehold.dev/freehold/internal/cloud/talos"
 )
 
 // run boots the machine whenever it is powered on, until it is removed or the Sim is closed.
@@ -42,8 +44,10 @@ func (m *Machine) boot() {
 			<-s.ctx.Done()
 			return
 		}
+		m.configureAddress(talos.StaticAddresses(cfg))
 		s.bootConfigured(cfg)
 	} else {
+		m.configureAddress(nil)
 		s.bootMaintenance()
 	}
 	if cmd, ok := s.awaitCommand(); ok {

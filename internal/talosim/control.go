@@ -44,7 +44,7 @@ func (s *Sim) Control() http.Handler {
 		})
 	}
 	handle("GET /machines/{address}", func(*http.Request, *Machine) error { return nil })
-	handle("DELETE /machines/{address}", func(_ *http.Request, m *Machine) error { return s.Remove(m.addr) })
+	handle("DELETE /machines/{address}", func(_ *http.Request, m *Machine) error { return s.Remove(m.lease()) })
 	handle("POST /machines/{address}/faults", func(r *http.Request, m *Machine) error {
 		var f Fault
 		if err := decodeStrict(r, &f); err != nil {

@@ -212,6 +212,7 @@ func (s *session) etcdService() {
 		if s.isStopping() {
 			return
 		}
+		s.bootstrapEtcd()
 		id := s.m.etcdMemberID()
 		if _, corrupt := s.m.fault(CorruptEtcd); corrupt {
 			s.stopEtcd(stateFailed, "Failed to run: etcdserver: walpb: crc mismatch")
@@ -227,7 +228,7 @@ func (s *session) etcdService() {
 			}
 			if !logged {
 				logged = true
-				s.logf("etcd", "etcd is waiting to join the cluster, if this node is the first node in the cluster, please run `talosctl bootstrap` against one of the following IPs: [%s]", s.m.addr)
+				s.logf("etcd", "etcd is waiting to join the cluster, if this node is the first node in the cluster, please run `talosctl bootstrap` against one of the following IPs: [%s]", s.m.Address())
 			}
 		} else if m, ok := c.member(id); !ok {
 			s.stopEtcd(stateFailed, "Failed to run: the member has been permanently removed from the cluster")
@@ -238,6 +239,28 @@ func (s *session) etcdService() {
 			return
 		}
 	}
+}
+
+// bootstrapEtcd creates the first member if that was requested in this boot and the etcd image can
+// be pulled.
+func (s *session) bootstrapEtcd() {
+	s.m.mu.Lock()
+	_, noImage := s.m.faults[UnknownImage]
+	start := s.bootstrapRequested && !noImage
+	s.bootstrapRequested = s.bootstrapRequested && !start
+	s.m.mu.Unlock()
+	v, ok := s.m.view()
+	if !start || !ok {
+		return
+	}
+	id, err := s.cluster.bootstrap(v)
+	if err != nil {
+		s.logf("etcd", "error bootstrapping: %s", err)
+		return
+	}
+	s.m.setEtcdMemberID(id)
+	s.cluster.save()
+	s.m.changed()
 }
 
 func (s *session) joinEtcd() {

@@ -28,8 +28,8 @@ const (
 	// WrongClock offsets the machine's clock by Fault.Delay. The machine reports that time is not
 	// synced, and uses the skewed clock to verify and issue certificates.
 	WrongClock FaultKind = "wrong-clock"
-	// UnknownImage fails all image pulls: upgrades are rejected, and a new kubelet or API server
-	// does not start.
+	// UnknownImage fails all image pulls: upgrades are rejected, a new kubelet or API server does
+	// not start, and a bootstrap request is accepted but has no effect yet.
 	UnknownImage FaultKind = "unknown-image"
 	// FailUpgrade fails a Talos upgrade after it is accepted. The machine logs Fault.Reason and
 	// reboots into the old version.

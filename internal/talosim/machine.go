@@ -1,11 +1,13 @@
 package talosim
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/google/uuid"
@@ -19,7 +21,7 @@ import (
 // Machine is one simulated machine.
 type Machine struct {
 	sim       *Sim
-	addr      netip.Addr
+	addr      atomic.Pointer[netip.Addr]
 	log       *slog.Logger
 	talosPort *tcpPort
 	kubePort  *tcpPort
@@ -40,7 +42,6 @@ type Machine struct {
 func newMachine(s *Sim, r *record) (*Machine, error) {
 	m := &Machine{
 		sim:       s,
-		addr:      r.Address,
 		log:       s.log.With("machine", r.Address.String()),
 		talosPort: newTCPPort(s.listen, r.Address, TalosPort),
 		kubePort:  newTCPPort(s.listen, r.Address, KubernetesPort),
@@ -52,6 +53,8 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 			return nil, fmt.Errorf("%s:%d: %w; choose another address for the simulated machine", r.Address, port, syscall.EADDRINUSE)
 		}
 	}
+	m.addr.Store(new(r.Address))
+	r.MAC = cmp.Or(r.MAC, defaultMAC(r.Address))
 	m.ctx, m.cancel = context.WithCancel(s.ctx)
 	m.done = make(chan struct{})
 	return m, nil
@@ -66,13 +69,14 @@ func (m *Machine) destroy() {
 	<-m.done
 }
 
-// Address returns the machine's loopback address.
-func (m *Machine) Address() netip.Addr { return m.addr }
+// Address returns the machine's current address: the static one in its config, or else its lease.
+func (m *Machine) Address() netip.Addr { return *m.addr.Load() }
 
 // State is a machine's internal state, which is available even if its API is unreachable.
 type State struct {
 	Address netip.Addr `json:"address"`
 	UUID    string     `json:"uuid"`
+	MAC     string     `json:"mac"`
 	// Stage is the Talos machine stage, or "off".
 	Stage string `json:"stage"`
 	Ready bool   `json:"ready"`
@@ -107,7 +111,7 @@ func (m *Machine) State() State {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	st := State{
-		Address: m.addr, UUID: m.rec.UUID, Stage: "off", TalosVersion: m.versionLocked(), Installed: m.rec.Disk != nil,
+		Address: m.Address(), UUID: m.rec.UUID, MAC: m.rec.MAC, Stage: "off", TalosVersion: m.versionLocked(), Installed: m.rec.Disk != nil,
 		Boots: m.rec.Boots, Applies: m.rec.Applies, Resets: m.rec.Resets, Faults: faults,
 		QuorumLosses: m.rec.QuorumLosses, SystemDisk: m.rec.systemDisk(), Schematic: m.rec.schematic(),
 	}
@@ -168,6 +172,13 @@ func (m *Machine) PowerCycle() {
 func (m *Machine) PowerOff() {
 	m.update(func(r *record) { r.Off = true })
 	m.PowerCycle()
+}
+
+// BlankDisk power-cycles the machine and replaces its system disk with an empty one.
+func (m *Machine) BlankDisk() {
+	m.update(func(r *record) { r.Disk = nil })
+	m.PowerCycle()
+	m.sim.discardOrphans()
 }
 
 type commandKind int
@@ -238,7 +249,7 @@ func (m *Machine) view() (view, bool) {
 		return view{}, false
 	}
 	v := view{
-		m: m, cluster: s.cluster, addr: m.addr, hostname: s.hostname, nodeID: s.nodeID,
+		m: m, cluster: s.cluster, addr: m.Address(), hostname: s.hostname, nodeID: s.nodeID,
 		role: s.cfg.Machine().Type(), version: m.versionLocked(), online: m.link == linkUp && !s.ended,
 		token: s.cfg.Machine().Security().Token(), etcd: s.etcd, stage: s.stage, session: s,
 		kubeletImage: s.kubeletImage, apiserverImage: s.apiserverImage,
@@ -290,7 +301,7 @@ func (m *Machine) save() error {
 	if removed {
 		return nil
 	}
-	return m.sim.dir.save(machinesDir, m.addr.String(), &r)
+	return m.sim.dir.save(machinesDir, r.Address.String(), &r)
 }
 
 // update modifies the machine's record under m.mu and persists it. A failure to save is logged.

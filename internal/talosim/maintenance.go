@@ -34,8 +34,8 @@ func (s *session) bootMaintenance() {
 	}
 	// Set the stage last, so that it implies that the API is listening.
 	s.setStage(runtime.MachineStageMaintenance)
-	s.logf("machined", "this machine is reachable at: %s", s.m.addr)
-	s.logf("machined", "upload configuration using talosctl: talosctl apply-config --insecure --nodes %s --file <config.yaml>", s.m.addr)
+	s.logf("machined", "this machine is reachable at: %s", s.m.Address())
+	s.logf("machined", "upload configuration using talosctl: talosctl apply-config --insecure --nodes %s --file <config.yaml>", s.m.Address())
 }
 
 // metalMode is the runtime mode used for config validation.
@@ -104,7 +104,7 @@ func (m *Machine) Configure(config []byte) error {
 	s := m.session
 	m.mu.Unlock()
 	if s == nil || s.currentStage() != runtime.MachineStageMaintenance {
-		return fmt.Errorf("machine %s is not in maintenance mode", m.addr)
+		return fmt.Errorf("machine %s is not in maintenance mode", m.Address())
 	}
 	_, err := s.applyMaintenance(s.ctx, &machineapi.ApplyConfigurationRequest{Data: config})
 	return err

@@ -25,7 +25,7 @@ func maintenanceTLS(m *Machine) (*tls.Config, error) {
 		return nil, err
 	}
 	cert, err := serverCertificate(x509.NewCertificateAndKeyFromCertificateAuthority(ca), now, "maintenance-service.talos.dev",
-		[]string{"maintenance-service.talos.dev"}, []net.IP{m.addr.AsSlice()})
+		[]string{"maintenance-service.talos.dev"}, []net.IP{m.Address().AsSlice()})
 	if err != nil {
 		return nil, err
 	}
@@ -124,7 +124,7 @@ func (s *session) apidCertificate(cfg config.Provider) (*tls.Certificate, error)
 	}
 	name := s.nodename()
 	dns, ips := splitSANs(cfg.Machine().Security().CertSANs())
-	return serverCertificate(ca, s.m.now(), name, append(dns, name), append(ips, s.m.addr.AsSlice(), net.IPv4(127, 0, 0, 1)))
+	return serverCertificate(ca, s.m.now(), name, append(dns, name), append(ips, s.m.Address().AsSlice(), net.IPv4(127, 0, 0, 1)))
 }
 
 // trustdCA returns the CA of a reachable control plane that accepts token, or nil.
@@ -150,7 +150,7 @@ func (s *session) kubeCertificate(cfg config.Provider) (*tls.Certificate, error)
 	domain := cluster.Network().DNSDomain()
 	dns, ips := splitSANs(append(cluster.CertSANs(), cluster.Endpoint().Hostname()))
 	dns = append(dns, name, "kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc."+domain, "localhost")
-	ips = append(ips, s.m.addr.AsSlice(), net.IPv4(127, 0, 0, 1))
+	ips = append(ips, s.m.Address().AsSlice(), net.IPv4(127, 0, 0, 1))
 	service, err := cluster.Network().APIServerIPs()
 	if err != nil {
 		return nil, err

@@ -22,10 +22,10 @@ const (
 
 // tcpPort is a machine's TCP port. It outlives its listeners and applies network faults below TLS.
 type tcpPort struct {
-	addr netip.AddrPort
 	bind ListenFunc
 
 	mu       sync.Mutex
+	addr     netip.AddrPort
 	link     linkState
 	changed  chan struct{}
 	conns    map[*portConn]struct{}
@@ -152,7 +152,18 @@ func (l *portListener) Close() error {
 }
 
 // Addr implements net.Listener.
-func (l *portListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(l.port.addr) }
+func (l *portListener) Addr() net.Addr {
+	l.port.mu.Lock()
+	defer l.port.mu.Unlock()
+	return net.TCPAddrFromAddrPort(l.port.addr)
+}
+
+// setAddress sets the address of the next listener.
+func (p *tcpPort) setAddress(addr netip.Addr) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.addr = netip.AddrPortFrom(addr, p.addr.Port())
+}
 
 // closeConns closes all established connections.
 func (p *tcpPort) closeConns() {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -19,10 +20,12 @@ import (
 
 // MachineSpec describes a machine's hardware. Only Address is required.
 type MachineSpec struct {
-	// Address is a unique address in 127.0.0.0/8.
+	// Address is the machine's DHCP lease, a unique address in 127.0.0.0/8.
 	Address netip.Addr `json:"address"`
 	// UUID is the hardware UUID. The default is derived from Address.
 	UUID string `json:"uuid,omitempty"`
+	// MAC is the address of the network interface. The default is derived from Address.
+	MAC string `json:"mac,omitempty"`
 	// Cores is the number of CPU cores. The default is 4.
 	Cores int `json:"cores,omitempty"`
 	// MemoryMiB is the memory size. The default is 8192.
@@ -79,6 +82,9 @@ func newRecord(spec MachineSpec) (*record, error) {
 		spec.UUID = uuid.NewSHA1(uuid.NameSpaceURL, []byte("talosim:"+spec.Address.String())).String()
 	} else if _, err := uuid.Parse(spec.UUID); err != nil {
 		return nil, fmt.Errorf("machine %s: uuid: %w", spec.Address, err)
+	}
+	if _, err := net.ParseMAC(spec.MAC); err != nil && spec.MAC != "" {
+		return nil, fmt.Errorf("machine %s: mac: %w", spec.Address, err)
 	}
 	if spec.Cores < 0 || spec.MemoryMiB < 0 || spec.DiskGiB < 0 {
 		return nil, fmt.Errorf("machine %s: cores, memory and disk must not be negative", spec.Address)

@@ -104,10 +104,10 @@ func (s *session) putVolumes(device string, diskSize uint64) {
 
 // putNetwork publishes the network and time resources.
 func (s *session) putNetwork(hostname string) {
-	addr := s.m.addr
+	addr := s.m.Address()
 	prefix := netip.PrefixFrom(addr, 8)
-	ip := addr.As4()
-	mac := nethelpers.HardwareAddr(net.HardwareAddr{0x52, 0x54, ip[0], ip[1], ip[2], ip[3]})
+	parsed, _ := net.ParseMAC(s.m.rec.MAC) // It is validated and immutable.
+	mac := nethelpers.HardwareAddr(parsed)
 	link := network.NewLinkStatus(network.NamespaceName, linkName)
 	*link.TypedSpec() = network.LinkStatusSpec{
 		Index: 2, Type: nethelpers.LinkEther, HardwareAddr: mac, PermanentAddr: mac, MTU: 1500, OperationalState: nethelpers.OperStateUp,

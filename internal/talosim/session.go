@@ -48,21 +48,22 @@ type session struct {
 	etcdMu sync.Mutex
 
 	// Guarded by Machine.mu.
-	cluster  *cluster
-	cfg      config.Provider
-	cfgRev   int
-	rollback *time.Timer
-	nodeID   string
-	hostname string
-	stage    runtime.MachineStage
-	ready    bool
-	services []*service
-	trustd   bool
-	apid     bool
-	etcd     uint64
-	ended    bool
-	stopping bool
-	etcdLeft bool
+	cluster            *cluster
+	cfg                config.Provider
+	cfgRev             int
+	rollback           *time.Timer
+	nodeID             string
+	hostname           string
+	stage              runtime.MachineStage
+	ready              bool
+	services           []*service
+	trustd             bool
+	apid               bool
+	etcd               uint64
+	ended              bool
+	stopping           bool
+	bootstrapRequested bool
+	etcdLeft           bool
 
 	// Images of the running components, or "" if they are stopped. They can lag the config.
 	kubeletImage, apiserverImage string

@@ -148,16 +148,21 @@ func (s *Sim) Remove(addr netip.Addr) error {
 		return fmt.Errorf("no machine at %s", addr)
 	}
 	m.destroy()
+	s.discardOrphans()
+	return s.dir.remove(machinesDir, addr.String())
+}
+
+// discardOrphans deletes the data of the clusters that are no longer on any disk.
+func (s *Sim) discardOrphans() {
 	s.mu.Lock()
 	clusters := slices.Collect(maps.Values(s.clusters))
 	s.mu.Unlock()
 	for _, c := range clusters {
 		c.discardIfOrphaned()
 	}
-	return s.dir.remove(machinesDir, addr.String())
 }
 
-// Machine returns the machine at addr, or nil.
+// Machine returns the machine whose lease is addr, or nil.
 func (s *Sim) Machine(addr netip.Addr) *Machine {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -168,7 +173,7 @@ func (s *Sim) Machine(addr netip.Addr) *Machine {
 func (s *Sim) Machines() []*Machine {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.SortedFunc(maps.Values(s.machines), func(a, b *Machine) int { return a.addr.Compare(b.addr) })
+	return slices.SortedFunc(maps.Values(s.machines), func(a, b *Machine) int { return a.Address().Compare(b.Address()) })
 }
 
 // Close stops all machines and waits for them to exit. It keeps the persisted state.

@@ -17,7 +17,9 @@ func (s *session) bootConfigured(cfg config.Provider) {
 	s.m.mu.Lock()
 	s.cfg = cfg
 	s.cluster = c
-	s.nodeID = s.m.rec.Disk.NodeID
+	if d := s.m.rec.Disk; d != nil { // BlankDisk may have just ended this boot.
+		s.nodeID = d.NodeID
+	}
 	s.hostname = hostnameOf(cfg, s.nodeID)
 	s.m.mu.Unlock()
 	s.putHardware()

@@ -33,7 +33,7 @@ func (s *service) registerDiscover(a *rest.API) {
 	rest.Register(a, rest.Operation{
 		Method: http.MethodPost, Path: path, ID: "discover-machines", Access: rest.Edit, Status: http.StatusOK,
 		Summary: "Scan a network and register machines in maintenance mode", Tags: []string{"Machines"},
-		Description: "Probes port 50000 of every address, 256 at a time. Machines with a known address or hardware UUID are not registered again. " +
+		Description: "Probes port 50000 of every address, 256 at a time. Machines with a known address or known hardware are not registered again; one that has moved gets its new address. " +
 			"Canceling the request stops the scan and keeps the machines registered so far.",
 	}, s.discover)
 	schemas := a.OpenAPI().Components.Schemas
@@ -55,7 +55,7 @@ func (s *service) discover(ctx context.Context, in *discoverInput) (*rest.Stream
 	if err := s.machines.ValidateLabels(d.labels); err != nil {
 		return nil, err
 	}
-	if d.known, err = s.namesByHardware(ctx); err != nil {
+	if d.known, err = s.identities(ctx); err != nil {
 		return nil, err
 	}
 	scanCtx, cancel := context.WithCancel(ctx)
@@ -63,28 +63,17 @@ func (s *service) discover(ctx context.Context, in *discoverInput) (*rest.Stream
 	return rest.WatchStream(rest.Watch{Next: d.next, Close: cancel}), nil
 }
 
-// namesByHardware maps hardware UUIDs to machine names.
-func (s *service) namesByHardware(ctx context.Context) (map[string]string, error) {
-	known := map[string]string{}
+// identities returns the hardware identities of the registered machines, by name.
+func (s *service) identities(ctx context.Context) (map[string]cloudv1.Identity, error) {
+	known := map[string]cloudv1.Identity{}
 	err := s.Store.View(ctx, func(r store.Reader) error {
 		all, _, err := cloud.Machines.List(r, store.Query{})
 		for _, m := range all {
-			if id := hardwareID(m.Status.Hardware.UUID); id != "" {
-				known[id] = m.Name
-			}
+			known[m.Name] = m.Status.Hardware.Identity()
 		}
 		return err
 	})
 	return known, err
-}
-
-// hardwareID normalizes a hardware UUID. It returns "" for placeholder values that vendors reuse.
-func hardwareID(text string) string {
-	id, err := uuid.Parse(text)
-	if err != nil || id == uuid.Nil || id == uuid.Max || id.String() == "03000200-0400-0500-0006-000700080009" {
-		return ""
-	}
-	return id.String()
 }
 
 // discoveryRun streams the results of one scan to a client.
@@ -93,8 +82,8 @@ type discoveryRun struct {
 	results      <-chan discovery.Result
 	streaming    bool
 	labels       map[string]string
-	known        map[string]string // machine names by hardware UUID
-	reported     map[string]bool   // names of the machines found in this scan
+	known        map[string]cloudv1.Identity // by machine name
+	reported     map[string]bool             // names of the machines found in this scan
 	scanned      int
 	lastProgress time.Time
 	result       cloudv1.Discovery
@@ -177,8 +166,8 @@ func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*clou
 		return nil, err
 	}
 	name := found.Machine.Metadata.Name
-	if id := hardwareID(seen.Machine.Hardware.UUID); id != "" {
-		d.known[id] = name
+	if d.known[name].IsZero() {
+		d.known[name] = seen.Machine.Hardware.Identity()
 	}
 	if d.reported[name] {
 		return nil, nil // already reported at another address
@@ -189,26 +178,41 @@ func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*clou
 }
 
 // findOrRegister returns the machine at an address and reports whether it was newly registered. A
-// machine with a known hardware UUID has moved or has several addresses.
+// machine with known hardware has moved or has several addresses.
 func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o *machineapi.Observation) (*cloud.Machine, bool, error) {
-	if m, err := machineAt(tx, at.String()); !errors.Is(err, store.ErrNotFound) {
-		return m, false, err
-	}
-	id := hardwareID(o.Hardware.UUID)
-	name := id
-	if known := d.known[id]; id != "" && known != "" {
-		name = known
-	}
-	if name == "" {
-		name = uuid.NewString()
-	}
-	switch m, err := cloud.Machines.Get(tx, name); {
-	case err == nil:
-		return m, false, d.updateAddress(tx, m, at)
-	case !errors.Is(err, store.ErrNotFound):
+	id := o.Hardware.Identity()
+	occupant, err := machineAt(tx, at.String())
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return nil, false, err
-	case id != "":
-		name = id // the known machine was deleted during the scan
+	}
+	if err == nil && occupant.Status.Hardware.Identity().Matches(id) {
+		return occupant, false, nil
+	}
+	for _, name := range slices.Sorted(maps.Keys(d.known)) {
+		if known := d.known[name]; known.IsZero() || !known.Matches(id) {
+			continue
+		}
+		switch m, err := cloud.Machines.Get(tx, name); {
+		case errors.Is(err, store.ErrNotFound): // It was deleted during the scan.
+		case err != nil:
+			return nil, false, err
+		default:
+			return m, false, d.updateAddress(tx, m, at)
+		}
+	}
+	if err == nil {
+		return occupant, false, nil // Its status reports the mismatch.
+	}
+	name := uuid.NewString()
+	if parsed, err := uuid.Parse(id.UUID); err == nil {
+		switch m, err := cloud.Machines.Get(tx, parsed.String()); {
+		case errors.Is(err, store.ErrNotFound):
+			name = parsed.String()
+		case err != nil:
+			return nil, false, err
+		case m.Status.Hardware.Identity().Matches(id):
+			return m, false, d.updateAddress(tx, m, at) // It was registered by name, or by another scan.
+		}
 	}
 	m := &cloud.Machine{Status: cloudv1.MachineStatus{Stage: cloudv1.StageInitializing}}
 	m.Name, m.Labels, m.Spec.ManagementAddress = name, maps.Clone(d.labels), at.String()
@@ -220,15 +224,10 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 	return m, true, claimAddress(tx, m)
 }
 
-// updateAddress moves an unassigned, unreachable machine to the address where it was found.
+// updateAddress moves an unreachable machine to the address where it was found.
 func (d *discoveryRun) updateAddress(tx store.Tx, m *cloud.Machine, at cloudv1.MachineAddress) error {
-	if d.reported[m.Name] || m.Status.Connected || cloud.Assigned(m) || m.Deleting() {
+	if d.reported[m.Name] || m.Status.Connected {
 		return nil
 	}
-	old := *m
-	m.Spec.ManagementAddress = at.String()
-	if err := moveAddress(tx, &old, m); err != nil {
-		return err
-	}
-	return cloud.Machines.Update(tx, m)
+	return cloud.MoveMachine(tx, m, at.String())
 }

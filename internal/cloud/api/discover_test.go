@@ -94,7 +94,7 @@ func TestDiscover(t *testing.T) {
 	if err := n.sim.Remove(first.Address()); err != nil {
 		t.Fatal(err)
 	}
-	n.add(talosim.MachineSpec{Address: n.at(3), UUID: uuid})
+	n.add(talosim.MachineSpec{Address: n.at(3), UUID: uuid, MAC: first.State().MAC})
 	p.update(func(tx store.Tx) error {
 		m, err := cloud.Machines.Get(tx, uuid)
 		if err != nil {
@@ -110,6 +110,12 @@ func TestDiscover(t *testing.T) {
 		t.Errorf("address = %v", a)
 	}
 	p.machine(first.Address().String()) // the old address was released
+
+	// A vendor may give many machines the same UUID.
+	n.add(talosim.MachineSpec{Address: n.at(4), UUID: uuid})
+	if got = p.discover(body); len(got.Items) != 3 {
+		t.Errorf("with a reused UUID: %+v", got)
+	}
 }
 
 func TestDiscoverWatch(t *testing.T) {

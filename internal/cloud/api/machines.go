@@ -80,7 +80,11 @@ func defaultMachine(_ context.Context, c *machineChange) error {
 	if c.Old == nil {
 		c.New.Status.Stage = cloudv1.StageInitializing
 	} else {
-		c.New.Spec.Restart = c.Old.Spec.Restart
+		c.New.Spec.Restart, c.New.Spec.FormerAddresses = c.Old.Spec.Restart, c.Old.Spec.FormerAddresses
+		if from, to := c.Old.Spec.ManagementAddress, c.New.Spec.ManagementAddress; from != to && cloud.Assigned(c.Old) {
+			c.New.Spec.ManagementAddress = from
+			cloud.SetAddress(&c.New.Spec, to)
+		}
 	}
 	return nil
 }

@@ -103,7 +103,10 @@ func TestTenantMachines(t *testing.T) {
 	if done.field("metadata.labels").(object)["rezuscloud.io/tenant"] != "prod" || done.field("metadata.annotations").(object)["rezuscloud.io/slot"] != "0" {
 		t.Errorf("server-owned metadata: %s", done.body)
 	}
-	p.patch(path, object{"spec": object{"managementAddress": "10.9.9.9"}}).wantError(400, "BadRequest", "spec.managementAddress")
+	moved := p.patch(path, object{"spec": object{"managementAddress": "10.9.9.9", "formerAddresses": []string{"10.1.1.1"}}}).want(200)
+	if former, _ := moved.field("spec.formerAddresses").([]any); len(former) != 1 || former[0] != done.field("spec.managementAddress") {
+		t.Errorf("after an address change: %s", moved.body)
+	}
 	p.patch(path, object{"metadata": object{"annotations": object{"rezuscloud.io/slot": "7"}}}).wantError(400, "BadRequest", "metadata.annotations[rezuscloud.io/slot]")
 	p.patch(path, object{"metadata": object{"labels": object{"rezuscloud.io/tenant": "dev"}}}).wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
 

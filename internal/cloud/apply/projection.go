@@ -20,11 +20,10 @@ import (
 // projection is the part of a tenant's state that the server uses.
 type projection struct {
 	// slots is the set of slots whose machine has been configured.
-	slots        map[string]bool
-	provisioned  []ProvisionedMachine
-	bootstrapped bool
-	secrets      *talos.Secrets // nil until generated
-	version      int64          // state version
+	slots       map[string]bool
+	provisioned []ProvisionedMachine
+	secrets     *talos.Secrets // nil until generated
+	version     int64          // state version
 }
 
 // stateJSON is a subset of the raw state file format, which "tofu state pull" prints.
@@ -75,8 +74,6 @@ func (h *projection) read(kind string, key any, attributes json.RawMessage) erro
 		if slot, ok := key.(string); ok {
 			h.slots[slot] = true
 		}
-	case "talos_machine_bootstrap":
-		h.bootstrapped = true
 	case "talos_machine_secrets":
 		var a struct {
 			MachineSecrets json.RawMessage `json:"machine_secrets"`
@@ -95,11 +92,6 @@ func (h *projection) read(kind string, key any, attributes json.RawMessage) erro
 
 func (rec *Record) setProjection(h *projection) {
 	rec.Slots, rec.Provisioned = slices.Sorted(maps.Keys(h.slots)), h.provisioned
-	if rec.Bootstrapped && !h.bootstrapped {
-		// The control plane was removed. Its replacement must bootstrap a new etcd cluster.
-		rec.Bootstrap, rec.BootstrapNode = "", ""
-	}
-	rec.Bootstrapped = h.bootstrapped
 	rec.Projected = h.version
 }
 

@@ -24,9 +24,8 @@ type Record struct {
 	// Bootstrap is the slot whose machine bootstraps etcd. It is fixed once chosen, so that etcd is
 	// never bootstrapped twice.
 	Bootstrap string `json:"bootstrap,omitempty"`
-	// BootstrapNode is that machine's address.
-	BootstrapNode string `json:"bootstrapNode,omitempty"`
-	// Bootstrapped is true if the state contains the bootstrap resource.
+	// Bootstrapped is true once an etcd member has been observed. It is cleared only when the tenant
+	// is left without a control plane on purpose.
 	Bootstrapped bool `json:"bootstrapped,omitempty"`
 	// Applied is the digest of the applied configuration. It is empty after an unsuccessful run.
 	Applied string `json:"applied,omitempty"`
@@ -52,7 +51,7 @@ type Record struct {
 	RetryAt  time.Time `json:"retryAt,omitzero"`
 	// State describes the current state version.
 	State *StateInfo `json:"state,omitempty"`
-	// Projected is the state version that Slots, Provisioned and Bootstrapped were read from.
+	// Projected is the state version that Slots and Provisioned were read from.
 	Projected int64 `json:"projected,omitempty"`
 	Lock      *Lock `json:"lock,omitempty"`
 	Hold      *Hold `json:"hold,omitempty"`
@@ -241,6 +240,6 @@ func (rec *Record) Forget(slot string) {
 	rec.Removing = slices.DeleteFunc(rec.Removing, func(r Removal) bool { return r.Slot == slot })
 	rec.Steps = slices.DeleteFunc(rec.Steps, func(s Step) bool { return s.Slot == slot })
 	if rec.Bootstrap == slot && !rec.Bootstrapped {
-		rec.Bootstrap, rec.BootstrapNode = "", ""
+		rec.Bootstrap = ""
 	}
 }

@@ -37,9 +37,8 @@ type fakeApplier struct {
 
 // fakeState is the OpenTofu state of a tenant. Only the tenant's current run uses it.
 type fakeState struct {
-	secrets      *talos.Secrets
-	machines     map[string]fakeMachine // by slot
-	bootstrapped bool
+	secrets  *talos.Secrets
+	machines map[string]fakeMachine // by slot
 }
 
 type fakeMachine struct{ Group, Endpoint, config string }
@@ -60,9 +59,6 @@ type fakeConfig struct {
 			Patches           []string     `json:"config_patches"`
 			Docs, Examples    bool
 		}
-	}
-	Resource struct {
-		Bootstrap *struct{ Cluster fakeMachine } `json:"talos_machine_bootstrap"`
 	}
 }
 
@@ -146,8 +142,13 @@ func (a *fakeApplier) wake(tenant string) {
 	a.manager.Wake(TenantName, tenant)
 }
 
-// run forgets the machines that the stage no longer has, configures the others, and bootstraps etcd.
+// run forgets the machines that the stage no longer has, and configures the others.
 func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage, state *fakeState) error {
+	select {
+	case <-time.After(time.Second): // OpenTofu starts and plans, in virtual time.
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 	var want fakeConfig
 	if err := json.Unmarshal(stage.Config, &want); err != nil {
 		return err
@@ -181,15 +182,6 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 		}
 		state.machines[slot] = m
 	}
-	switch b := want.Resource.Bootstrap; {
-	case b == nil:
-		state.bootstrapped = false
-	case !state.bootstrapped && !slices.Contains(stage.Exclude, provision.BootstrapAddress):
-		if err := send(b.Cluster, bootstrapEtcd); err != nil {
-			return err
-		}
-		state.bootstrapped = true
-	}
 	return nil
 }
 
@@ -209,7 +201,7 @@ func retry(ctx context.Context, operation func() error) error {
 func (a *fakeApplier) finish(spec apply.Spec, state *fakeState, succeeded bool) error {
 	return a.updateRecord(spec.UID, func(_ store.Tx, rec *apply.Record) error {
 		rec.Run, rec.Applied, rec.State = nil, "", &apply.StateInfo{}
-		rec.Slots, rec.Bootstrapped = slices.Sorted(maps.Keys(state.machines)), state.bootstrapped
+		rec.Slots = slices.Sorted(maps.Keys(state.machines))
 		rec.Last = &apply.RunResult{Destroy: spec.Destroy, Digest: spec.Digest, Result: string(tofu.Succeeded), At: time.Now()}
 		switch {
 		case !succeeded:

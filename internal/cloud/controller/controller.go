@@ -1,15 +1,16 @@
 // Package controller assembles the controllers that reconcile tenants and machines.
 //
-// The tenant controller runs four steps in order. Each takes a read-only [cluster.Snapshot] and
+// The tenant controller runs five steps in order. Each takes a read-only [cluster.Snapshot] and
 // documents its outputs in its package comment:
 //
+//	join       bootstraps etcd, and reconfigures machines that have lost their configuration
 //	allocate   binds machines to slots and selects the ones to remove
 //	removal    takes machines out of etcd, resets them and releases them
 //	rollout    upgrades and reconfigures running machines
 //	provision  renders the OpenTofu configuration and applies it
 //
 // It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
-// MachinesMissing, Paused and Updating conditions. Three more controllers run independently:
+// Joining, MachinesMissing, Paused and Updating conditions. Three more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
@@ -29,6 +30,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/probe"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
@@ -95,6 +97,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 	tenant := &tenantReconciler{
 		Config:      cfg,
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
+		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
@@ -27,6 +28,7 @@ import (
 type tenantReconciler struct {
 	Config
 	remover     removal.Remover
+	joiner      join.Joiner
 	updater     rollout.Updater
 	provisioner provision.Provisioner
 
@@ -39,12 +41,19 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	s, err := cluster.Load(ctx, r.Store, name)
 	if errors.Is(err, store.ErrNotFound) {
 		r.starved.Delete(name)
+		r.joiner.Forget(name)
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
 		return reconcile.Result{}, err
 	}
-	var result cluster.Result
+	var result, joined cluster.Result
+	if !s.Tenant.Deleting() && !s.Paused() {
+		// This also runs during an apply, which may be waiting for an unrelated machine.
+		if s, joined, err = r.joiner.Step(ctx, s); err != nil {
+			return reconcile.Result{}, err
+		}
+	}
 	switch {
 	case s.Record.Run != nil:
 		result, err = r.provisioner.Monitor(ctx, s)
@@ -55,8 +64,8 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 	default:
 		result, err = r.converge(ctx, s)
 	}
-	if len(result.Conditions) > 0 {
-		result.Conditions = append(result.Conditions, pausedCondition(s))
+	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
+		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s))
 	}
 	if len(s.Machines) > 0 || s.Record.Run != nil || !provision.Destroyed(s) {
 		result.After = cluster.Sooner(result.After, r.Timing.Resync)

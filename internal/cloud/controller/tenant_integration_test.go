@@ -145,7 +145,8 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	r.register(3)
 	r.createTenant("prod", 3, 0)
 	r.until("prod is active", r.settled("prod", 3))
-	bootstrap := r.snapshot("prod").Record.BootstrapNode
+	formed := r.snapshot("prod")
+	bootstrap := formed.At(formed.Record.Bootstrap).Spec.ManagementAddress
 	before, err := listApplies(t, r.server.applier.Store, 100)
 	if err != nil {
 		t.Fatal(err)

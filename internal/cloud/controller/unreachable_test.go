@@ -4,7 +4,6 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
-	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
@@ -119,9 +118,6 @@ func TestStalledRunYields(t *testing.T) {
 func stalledRunYields(r *env) {
 	addrs := r.register(2)
 	slow := r.sim.Machine(addrs[0])
-	if err := slow.Inject(talosim.Fault{Kind: talosim.SlowBoot, Delay: 5 * time.Second}); err != nil {
-		r.Fatal(err)
-	}
 	group := func(tenant string, a netip.Addr) {
 		r.createTenant(tenant, 0, 0)
 		r.update(func(tx store.Tx) error {
@@ -129,7 +125,7 @@ func stalledRunYields(r *env) {
 		})
 	}
 	group("slow", addrs[0])
-	r.until("slow occupies the only run slot", func() bool { return r.snapshot("slow").Record.Run != nil && slow.Config() != nil })
+	r.until("slow occupies the only run slot", func() bool { return r.snapshot("slow").Record.Run != nil })
 	if err := slow.Inject(talosim.Fault{Kind: talosim.NetworkHang}); err != nil {
 		r.Fatal(err)
 	}

@@ -43,6 +43,7 @@ type applyModel struct {
 	ResolvedApplyMode         types.String   `tfsdk:"resolved_apply_mode"`
 	Node                      types.String   `tfsdk:"node"`
 	Endpoint                  types.String   `tfsdk:"endpoint"`
+	HardwareIDs               types.List     `tfsdk:"hardware_ids"`
 	ClientConfiguration       types.Object   `tfsdk:"client_configuration"`
 	MachineConfigurationInput types.String   `tfsdk:"machine_configuration_input"`
 	OnDestroy                 types.Object   `tfsdk:"on_destroy"`
@@ -81,6 +82,7 @@ func (r *applyResource) Schema(ctx context.Context, _ resource.SchemaRequest, re
 			"node":                schema.StringAttribute{Required: true, Description: "Address of the machine: host, or host:port"},
 			"endpoint": schema.StringAttribute{Optional: true, Computed: true,
 				Description: endpointDescription},
+			"hardware_ids":         hardwareIDsArgument(),
 			"client_configuration": clientConfigurationArgument(),
 			"machine_configuration_input": schema.StringAttribute{Required: true, Sensitive: true,
 				Description: "The configuration from talos_machine_configuration"},
@@ -234,7 +236,11 @@ func (r *applyResource) apply(ctx context.Context, plan *applyModel, timeout tim
 }
 
 func (a *applyModel) machine(diags *diag.Diagnostics) (*machine, bool) {
-	return openMachine(a.Node, a.Endpoint, a.ClientConfiguration, diags)
+	m, ok := openMachine(a.Node, a.Endpoint, a.ClientConfiguration, diags)
+	if ok {
+		m.expect(a.HardwareIDs)
+	}
+	return m, ok
 }
 
 func openMachine(node, endpoint types.String, clientConfiguration types.Object, diags *diag.Diagnostics) (*machine, bool) {

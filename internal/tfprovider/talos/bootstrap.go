@@ -26,6 +26,7 @@ type bootstrapModel struct {
 	ID                  types.String   `tfsdk:"id"`
 	Node                types.String   `tfsdk:"node"`
 	Endpoint            types.String   `tfsdk:"endpoint"`
+	HardwareIDs         types.List     `tfsdk:"hardware_ids"`
 	ClientConfiguration types.Object   `tfsdk:"client_configuration"`
 	Timeouts            timeouts.Value `tfsdk:"timeouts"`
 }
@@ -43,6 +44,7 @@ func (r *bootstrapResource) Schema(ctx context.Context, _ resource.SchemaRequest
 				PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()}},
 			"node":                 schema.StringAttribute{Required: true, Description: "Address of the control-plane machine: host, or host:port"},
 			"endpoint":             schema.StringAttribute{Optional: true, Computed: true, Description: endpointDescription},
+			"hardware_ids":         hardwareIDsArgument(),
 			"client_configuration": clientConfigurationArgument(),
 			"timeouts":             timeouts.Attributes(ctx, timeouts.Opts{Create: true}),
 		},
@@ -78,6 +80,7 @@ func (r *bootstrapResource) Create(ctx context.Context, req resource.CreateReque
 	if !ok || resp.Diagnostics.HasError() {
 		return
 	}
+	m.expect(plan.HardwareIDs)
 	if err := m.bootstrap(ctx, timeout, r.failed); err != nil {
 		resp.Diagnostics.AddError(explain(m, bootstrapping, err, redactKey(m)))
 		return

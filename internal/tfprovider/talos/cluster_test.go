@@ -46,8 +46,9 @@ type slot struct {
 	Role    string
 	Address netip.Addr
 	// Endpoint, if valid, forwards to the machine.
-	Endpoint netip.Addr
-	Patches  []string
+	Endpoint    netip.Addr
+	Patches     []string
+	HardwareIDs []string
 }
 
 // cluster is a configuration: the first slot is bootstrapped.
@@ -78,7 +79,7 @@ var clusterTemplate = template.Must(template.New("").Funcs(template.FuncMap{
 locals {
   machines = {
 {{- range .Slots}}
-    {{.Name}} = { address = "{{.Address}}", role = "{{.Role}}", endpoint = {{if .Endpoint.IsValid}}"{{.Endpoint}}"{{else}}null{{end}}, patches = {{json .Patches}} }
+    {{.Name}} = { address = "{{.Address}}", role = "{{.Role}}", endpoint = {{if .Endpoint.IsValid}}"{{.Endpoint}}"{{else}}null{{end}}, patches = {{json .Patches}}, ids = {{json .HardwareIDs}} }
 {{- end}}
   }
 }
@@ -101,6 +102,7 @@ resource "talos_machine_configuration_apply" "machine" {
   client_configuration        = talos_machine_secrets.this.client_configuration
   machine_configuration_input = data.talos_machine_configuration.role[each.value.role].machine_configuration
   config_patches              = each.value.patches
+  hardware_ids                = each.value.ids
   {{- if .Mode}}
   apply_mode = "{{.Mode}}"
   {{- end}}

@@ -53,6 +53,8 @@ func explain(m *machine, op operation, err error, redact func(string) string) (s
 	case errors.As(err, &stopped):
 		return "Interrupted at " + name, fmt.Sprintf("The run was stopped while %s. Completed changes are kept; run again to continue.\n\nLast error: %s",
 			activity, message(stopped.last))
+	case isWrongMachine(err):
+		return name + " is not the expected machine", fmt.Sprintf("While %s: %s. It was not modified.\n\nCheck the address and hardware_ids.", activity, message(err))
 	case errors.Is(err, errForeign):
 		return name + " belongs to another cluster", fmt.Sprintf("The machine at %s is already configured, and its certificate is not signed by this "+
 			"cluster's CA. It was not modified.\n\nCheck the address. To use the machine in this cluster, reset it first "+

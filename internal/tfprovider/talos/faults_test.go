@@ -59,6 +59,25 @@ func TestUnreachableMachineDoesNotBlockOthers(t *testing.T) {
 	}
 }
 
+func TestOtherHardwareIsNotConfigured(t *testing.T) {
+	w := reattached(t)
+	machines := simulate(t, 2)
+	c := cluster{Slots: []slot{controlPlane(machines[0])}}
+	apply := func(hardware *talosim.Machine, patch string) (string, int) {
+		c.Slots[0].HardwareIDs, c.Slots[0].Patches = []string{machines[0].State().UUID, hardware.State().MAC}, []string{patch}
+		return w.tryApply(c.config(t))
+	}
+	// The machine is in maintenance mode in the first round, and configured in the second.
+	for i, patch := range []string{"machine: {nodeLabels: {a: one}}", "machine: {nodeLabels: {a: two}}"} {
+		if out, code := apply(machines[1], patch); code == 0 || !strings.Contains(out, "is not the expected machine") || applies(machines[0])[0] != i {
+			t.Fatalf("with another MAC address: exit code %d, %d applies: %s", code, applies(machines[0])[0], out)
+		}
+		if out, code := apply(machines[0], patch); code != 0 {
+			t.Fatalf("with its own MAC address: exit code %d: %s", code, out)
+		}
+	}
+}
+
 func TestSlowMachine(t *testing.T) {
 	w := reattached(t)
 	machines := simulate(t, 1)

@@ -10,11 +10,17 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/types"
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"google.golang.org/grpc"
 	certutil "k8s.io/client-go/util/cert"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 const (
@@ -46,6 +52,18 @@ type machine struct {
 	pair     tls.Certificate
 	cas      []*x509.Certificate
 	roots    *x509.CertPool
+	identity cloudv1.Identity // verified on every connection
+}
+
+func hardwareIDsArgument() schema.ListAttribute {
+	return schema.ListAttribute{Optional: true, ElementType: types.StringType,
+		Description: "The machine's firmware UUID and permanent MAC addresses. If set, nothing is sent to other hardware at its address"}
+}
+
+// expect restricts m to the hardware in a hardware_ids argument.
+func (m *machine) expect(hardwareIDs types.List) {
+	ids, _ := stringList(hardwareIDs) // All values are known during an apply.
+	m.identity = cloudv1.ParseIdentity(ids)
 }
 
 // newMachine validates the credentials. endpoint defaults to node.
@@ -150,6 +168,14 @@ func (m *machine) call(ctx context.Context, state machineState, f func(context.C
 	if state == maintenance {
 		config = &tls.Config{MinVersion: tls.VersionTLS12, InsecureSkipVerify: true}
 	}
+	// A second connection could lead to another machine than the one that was verified.
+	var connected atomic.Bool
+	config.VerifyConnection = func(tls.ConnectionState) error {
+		if connected.Swap(true) && !m.identity.IsZero() {
+			return errors.New("the connection was lost")
+		}
+		return nil
+	}
 	c, err := client.New(ctx, client.WithTLSConfig(config), client.WithEndpoints(m.address), client.WithGRPCDialOptions(grpc.WithNoProxy()))
 	if err != nil {
 		return err
@@ -159,6 +185,9 @@ func (m *machine) call(ctx context.Context, state machineState, f func(context.C
 	defer cancel()
 	if m.forwards && state == member {
 		ctx = client.WithNode(ctx, host(withPort(m.node)))
+	}
+	if err := machineapi.Verify(ctx, c.COSI, m.identity); err != nil {
+		return err
 	}
 	return f(ctx, state, c)
 }

@@ -9,6 +9,8 @@ import (
 	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 const (
@@ -24,6 +26,8 @@ var errMaintenance = errors.New("the machine is in maintenance mode: it has no c
 
 // errUnconfigured means that applying the machine's configuration failed, so waiting is pointless.
 var errUnconfigured = errors.New("the machine was not configured")
+
+func isWrongMachine(err error) bool { return errors.As(err, new(*machineapi.WrongMachineError)) }
 
 // failedMachines records the machines whose configuration could not be applied. Bootstrap uses it
 // to fail fast without depending on the configuration of every machine.
@@ -100,7 +104,7 @@ func (r *errorClassifier) classify(err error) error {
 	}
 	code := status.Code(err)
 	switch {
-	case errors.Is(err, errForeign), errors.Is(err, errUnconfigured):
+	case errors.Is(err, errForeign), errors.Is(err, errUnconfigured), isWrongMachine(err):
 	case code == codes.InvalidArgument:
 		return backoff.Permanent(err)
 	case code == codes.Unknown, code == codes.Internal, code == codes.PermissionDenied, code == codes.Unauthenticated, code == codes.Unimplemented:

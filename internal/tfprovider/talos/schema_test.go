@@ -28,6 +28,9 @@ func schemas(t *testing.T) *tfprotov6.GetProviderSchemaResponse {
 	return resp
 }
 
+// hardwareIDs is the only attribute that the published provider lacks.
+const hardwareIDs = "hardware_ids optional tftypes.List[tftypes.String]"
+
 // shape formats a schema as one line per attribute.
 func shape(prefix string, attributes []*tfprotov6.SchemaAttribute) (lines []string) {
 	for _, a := range attributes {
@@ -93,10 +96,10 @@ func TestSchemasMatchUpstream(t *testing.T) {
 			"node required tftypes.String", "endpoint optional computed tftypes.String", "machine_configuration_input required sensitive tftypes.String",
 			"machine_configuration computed sensitive tftypes.String", "config_patches optional tftypes.List[tftypes.String]",
 			"on_destroy optional", "on_destroy.reset optional computed tftypes.Bool", "on_destroy.graceful optional computed tftypes.Bool",
-			"on_destroy.reboot optional computed tftypes.Bool",
+			"on_destroy.reboot optional computed tftypes.Bool", hardwareIDs,
 		}, client("required"), timeouts("create", "update", "delete")),
 		"talos_machine_bootstrap": slices.Concat([]string{
-			"id computed tftypes.String", "node required tftypes.String", "endpoint optional computed tftypes.String",
+			"id computed tftypes.String", "node required tftypes.String", "endpoint optional computed tftypes.String", hardwareIDs,
 		}, client("required"), timeouts("create")),
 		"talos_cluster_kubeconfig": slices.Concat([]string{
 			"id computed tftypes.String", "node required tftypes.String", "endpoint optional computed tftypes.String",

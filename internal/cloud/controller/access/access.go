@@ -139,16 +139,45 @@ func (e *entry) renew(s *talos.Secrets, now time.Time) (err error) {
 	return nil
 }
 
-// Client returns an admin client for a bound machine. The caller must close it.
+// Client returns an admin client for a bound machine. Its connection is verified to lead to that
+// machine's hardware, and is never reestablished. The caller must close it.
 func (c *Cache) Client(ctx context.Context, m *cloud.Machine) (*machineapi.Client, error) {
 	creds, err := c.Credentials(ctx, m.Labels[cloudv1.LabelTenant])
 	if err != nil {
 		return nil, err
 	}
-	return c.Dialer.DialSecured(m.Spec.ManagementAddress, creds.Talos)
+	return c.dial(ctx, m, &creds.Talos)
 }
 
-// Call runs f with an admin client for a bound machine. It bypasses the cache, so that a decision
+// dial returns a client whose only connection is verified to lead to the hardware of m. Without
+// credentials, it is a client for maintenance mode.
+func (c *Cache) dial(ctx context.Context, m *cloud.Machine, creds *machineapi.Credentials) (client *machineapi.Client, err error) {
+	if once := c.Dialer.Once(); creds == nil {
+		client, err = once.DialMaintenance(m.Spec.ManagementAddress)
+	} else {
+		client, err = once.DialSecured(m.Spec.ManagementAddress, *creds)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if err := client.Verify(ctx, m.Status.Hardware.Identity()); err != nil {
+		client.Close()
+		return nil, err
+	}
+	return client, nil
+}
+
+// CallMaintenance is like [Cache.Call] for a machine in maintenance mode.
+func (c *Cache) CallMaintenance(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
+	client, err := c.dial(ctx, m, nil)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	return f(client)
+}
+
+// Call runs f with a client like that of [Cache.Client]. It bypasses the cache, so that a decision
 // to disrupt or release a machine never rests on ErrLoading or on a cached error.
 func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
 	s, err := c.source.TenantSecrets(ctx, m.Labels[cloudv1.LabelTenant])
@@ -159,7 +188,7 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 	if creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
 		return err
 	}
-	client, err := c.Dialer.DialSecured(m.Spec.ManagementAddress, creds)
+	client, err := c.dial(ctx, m, &creds)
 	if err != nil {
 		return err
 	}
@@ -170,7 +199,7 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 // Maintenance reports whether m is in maintenance mode. It returns machineapi.ErrUnauthorized if
 // the machine requires a client certificate.
 func (c *Cache) Maintenance(ctx context.Context, m *cloud.Machine) (bool, error) {
-	client, err := c.Dialer.DialMaintenance(m.Spec.ManagementAddress)
+	client, err := c.dial(ctx, m, nil)
 	if err != nil {
 		return false, err
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"net/netip"
 	"reflect"
 	"sync"
 
@@ -19,6 +20,8 @@ type Desired struct {
 	// Digest is the machineapi.ConfigDigest of the configuration.
 	Digest string
 	Images talos.Images
+	// StaticAddresses are the addresses that the configuration assigns.
+	StaticAddresses []netip.Addr
 	// TalosVersion is empty if a custom installer image determines the version.
 	TalosVersion string
 	Install      talos.InstallPolicy
@@ -65,6 +68,9 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 		return Desired{}, reconcile.Expected(err)
 	}
 	if d.Digest, err = machineapi.ConfigDigest(text); err != nil {
+		return Desired{}, reconcile.Expected(err)
+	}
+	if d.StaticAddresses, err = talos.StaticAddressesOf(text); err != nil {
 		return Desired{}, reconcile.Expected(err)
 	}
 	if d.Images, err = talos.ImagesOf(text); err != nil {

@@ -86,14 +86,12 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 func unboundAddresses(s *cluster.Snapshot, group string, claim provider.Claim) []string {
 	retained := cluster.Filter(s.Members(group), s.Retained)
 	return cluster.Filter(claim.Addresses, func(address string) bool {
-		return !slices.ContainsFunc(retained, func(m *cloud.Machine) bool { return hasAddress(m, address) })
+		return !slices.ContainsFunc(retained, func(m *cloud.Machine) bool { return cloud.IsListedAs(m, address) })
 	})
 }
 
 func hasAddress(m *cloud.Machine, address string) bool {
-	a, errA := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-	b, errB := cloudv1.ParseMachineAddress(address)
-	return errA == nil && errB == nil && a == b
+	return cloud.SameAddress(m.Spec.ManagementAddress, address)
 }
 
 // derivedName returns a stable name for a machine object that the controller creates.
@@ -147,6 +145,7 @@ func (a *allocation) bind(g *cloud.NodeGroup, m *cloud.Machine, slot string) err
 	if !slices.Contains(m.Finalizers, cloudv1.FinalizerTeardown) {
 		m.Finalizers = append(m.Finalizers, cloudv1.FinalizerTeardown)
 	}
+	m.Spec.FormerAddresses = nil
 	a.Machines = append(a.Machines, m)
 	return cloud.Machines.Update(a.tx, m)
 }

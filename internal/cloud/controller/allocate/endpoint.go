@@ -16,7 +16,7 @@ func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner
 	rec.EndpointSlot = endpointSlot(a.Snapshot, provisioners)
 	host := a.At(rec.EndpointSlot)
 	if m := bootstrapCandidate(a.Snapshot); m != nil {
-		rec.Bootstrap, rec.BootstrapNode = cluster.Slot(m), m.Spec.ManagementAddress
+		rec.Bootstrap = cluster.Slot(m)
 		if rec.EndpointSlot == "" {
 			host = m
 		}

@@ -59,10 +59,10 @@ func unavailable(all []*cloud.Machine, i int) string {
 	return ""
 }
 
-// sameHardware reports whether one machine was registered under two of its addresses. Some vendors
-// reuse hardware UUIDs, so the addresses must match too.
+// sameHardware reports whether one machine was registered under two of its addresses. Clones can
+// share all hardware identifiers, so the addresses must match too.
 func sameHardware(a, b *cloudv1.MachineStatus) bool {
-	return a.Connected && b.Connected && a.Hardware.UUID != "" && a.Hardware.UUID == b.Hardware.UUID &&
+	return a.Connected && b.Connected && !a.Hardware.Identity().IsZero() && a.Hardware.Identity().Matches(b.Hardware.Identity()) &&
 		len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
 }
 

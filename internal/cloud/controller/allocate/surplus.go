@@ -110,7 +110,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			out = append(out, candidate{m, removalDeleted})
 		case g == nil || g.Deleting():
 			out = append(out, candidate{m, removalGroup})
-		case len(claim.Addresses) > 0 && !slices.ContainsFunc(claim.Addresses, func(a string) bool { return hasAddress(m, a) }):
+		case len(claim.Addresses) > 0 && !slices.ContainsFunc(claim.Addresses, func(a string) bool { return cloud.IsListedAs(m, a) }):
 			out = append(out, candidate{m, removalAddress})
 		default:
 			keep = append(keep, m)

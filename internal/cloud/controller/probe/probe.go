@@ -2,9 +2,10 @@
 //
 // Inputs: a machine object, the machine's responses, and its node group's desired configuration.
 //
-// Output: the machine's status, with two exceptions. The tenant controller owns the stage, ready and
-// lastError fields while it removes or upgrades the machine, and package status owns the Ready
-// condition and observedGeneration of a bound machine.
+// Outputs: the address of a machine whose hardware is found elsewhere, and the machine's status,
+// with two exceptions. The tenant controller owns the stage, ready and lastError fields while it
+// removes or upgrades the machine, and package status owns the Ready condition and
+// observedGeneration of a bound machine.
 package probe
 
 import (
@@ -43,6 +44,7 @@ type Prober struct {
 
 	watches  sync.WaitGroup
 	sessions sync.Map // machine name to *session
+	occupied sync.Map // machine name to its address, if an unexpected machine responds there
 }
 
 // Close closes all connections and waits for the watches. Call it after the last Reconcile.
@@ -77,18 +79,25 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 		return 0, ctx.Err()
 	}
 	now := time.Now()
-	if !reflect.DeepEqual(m.Status, nextStatus(m, out, now, p.Timing.UnreachableAfter)) {
+	accepted := out.observed != nil && m.Annotations[cloudv1.AnnotationAcceptHardware] != ""
+	if accepted || !reflect.DeepEqual(m.Status, nextStatus(m, out, now, p.Timing.UnreachableAfter)) {
 		s.changed = now
 		err = p.Store.Update(ctx, func(tx store.Tx) (err error) {
-			if m, err = cloud.Machines.Get(tx, name); err != nil || identityOf(m) != s.identity {
+			if m, err = cloud.Machines.Get(tx, name); err != nil || keyOf(m) != s.key {
 				return err
 			}
 			m.Status = nextStatus(m, out, now, p.Timing.UnreachableAfter)
+			if accepted {
+				delete(m.Annotations, cloudv1.AnnotationAcceptHardware)
+			}
 			return cloud.Machines.Update(tx, m)
 		})
 		if err != nil {
 			return 0, err
 		}
+	}
+	if err := p.follow(ctx, m, s, out.err); err != nil {
+		return 0, err
 	}
 	wait := interval(p.Timing, m, s.changed, now)
 	s.revision, s.due = m.Revision, now.Add(wait)

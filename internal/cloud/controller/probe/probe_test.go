@@ -76,28 +76,6 @@ func TestNoCredentialsMeansConfiguring(t *testing.T) {
 	}
 }
 
-func TestLostConfiguration(t *testing.T) {
-	reset := outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageInitializing, Maintenance: true}}}
-	m := clustertest.Machine(1, "w", cloudv1.RoleWorker, 'i')
-	if m.Status = next(m, reset, clustertest.Now); m.Status.LastError != "" {
-		t.Errorf("lastError before the first configuration = %q", m.Status.LastError)
-	}
-	m = clustertest.Machine(1, "w", cloudv1.RoleWorker, 'r')
-	for range 2 {
-		if m.Status = next(m, reset, clustertest.Now); m.Status.LastError != lostConfig {
-			t.Errorf("lastError after a reset = %q", m.Status.LastError)
-		}
-	}
-	ready := outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageReady, Ready: true}, Role: cloudv1.RoleWorker}}
-	if m.Status = next(m, ready, clustertest.Now); m.Status.LastError != "" {
-		t.Errorf("lastError after recovery = %q", m.Status.LastError)
-	}
-	delete(m.Labels, cloudv1.LabelTenant)
-	if m.Status = next(m, reset, clustertest.Now); m.Status.LastError != "" {
-		t.Errorf("lastError after release = %q", m.Status.LastError)
-	}
-}
-
 func TestUnmetConditionsAfterGracePeriod(t *testing.T) {
 	m := clustertest.Machine(1, "w", cloudv1.RoleWorker, 'c')
 	out := outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageConfiguring, Unmet: []string{"services: kubelet not healthy"}}}}

@@ -15,17 +15,18 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// identity is what a probe result is valid for. A session ends when it changes.
-type identity struct{ uid, tenant, address string }
+// sessionKey is what a probe result is valid for. A session ends when it changes.
+type sessionKey struct{ uid, tenant, address string }
 
-func identityOf(m *cloud.Machine) identity {
-	return identity{m.UID, m.Labels[cloudv1.LabelTenant], m.Spec.ManagementAddress}
+func keyOf(m *cloud.Machine) sessionKey {
+	return sessionKey{m.UID, m.Labels[cloudv1.LabelTenant], m.Spec.ManagementAddress}
 }
 
 // session is the state kept for a machine between probes. It needs no lock: probes of one machine
 // are serialized, and the watch touches only the connection's atomic flags.
 type session struct {
-	identity     identity
+	key          sessionKey
+	searched     time.Time // when other addresses were last tried
 	conn         *connection
 	unreadySince time.Time // when the machine was first seen configured but not ready
 	changed      time.Time // when its status last changed
@@ -68,16 +69,17 @@ func (s *session) resumePanic() {
 }
 
 func (p *Prober) session(m *cloud.Machine) *session {
-	if s, ok := p.sessions.Load(m.Name); ok && s.(*session).identity == identityOf(m) {
+	if s, ok := p.sessions.Load(m.Name); ok && s.(*session).key == keyOf(m) {
 		return s.(*session)
 	}
 	p.forget(m.Name)
-	s := &session{identity: identityOf(m), changed: time.Now()}
+	s := &session{key: keyOf(m), changed: time.Now()}
 	p.sessions.Store(m.Name, s)
 	return s
 }
 
 func (p *Prober) forget(name string) {
+	p.occupied.Delete(name)
 	if s, ok := p.sessions.LoadAndDelete(name); ok {
 		s.(*session).disconnect()
 	}
@@ -91,7 +93,7 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 	// Every reboot breaks the connection, so only a failure on a new one counts.
 	if s.conn == nil || s.conn.broken.Load() || s.conn.refresh(ctx) != nil {
 		s.disconnect()
-		client, err := p.connect(ctx, m)
+		client, err := p.connect(ctx, m, m.Spec.ManagementAddress)
 		if err == nil {
 			s.conn = p.watch(ctx, m.Name, client)
 			err = s.conn.refresh(ctx)
@@ -102,6 +104,10 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 		}
 	}
 	o := s.conn.observed
+	if err := p.checkHardware(ctx, m, o.Hardware.Identity()); err != nil {
+		s.disconnect()
+		return outcome{err: err}
+	}
 	switch {
 	case o.Ready || o.Maintenance:
 		s.unreadySince = time.Time{}
@@ -134,6 +140,15 @@ func (p *Prober) upToDate(ctx context.Context, m *cloud.Machine, digest string) 
 	if digest == "" {
 		return false
 	}
+	desired, err := p.desired(ctx, m)
+	if err != nil {
+		p.Logger.Debug("cannot determine desired machine configuration", "machine", m.Name, "error", err)
+		return m.Status.ConfigUpToDate
+	}
+	return digest == desired.WithInstall(m).Digest
+}
+
+func (p *Prober) desired(ctx context.Context, m *cloud.Machine) (access.Desired, error) {
 	// Reading a full snapshot for each machine would be quadratic in the size of the tenant.
 	var (
 		t       *cloud.Tenant
@@ -151,23 +166,21 @@ func (p *Prober) upToDate(ctx context.Context, m *cloud.Machine, digest string) 
 		patches, _, err = cloud.ConfigPatches.List(r, store.Query{Prefix: cloud.SubName(tenant, "")})
 		return err
 	})
-	var desired access.Desired
-	if err == nil {
-		desired, err = p.Access.Desired(ctx, t, patches, g)
-	}
 	if err != nil {
-		p.Logger.Debug("cannot determine desired machine configuration", "machine", m.Name, "error", err)
-		return m.Status.ConfigUpToDate
+		return access.Desired{}, err
 	}
-	return digest == desired.WithInstall(m).Digest
+	return p.Access.Desired(ctx, t, patches, g)
 }
 
 // errNoCredentials means that the machine requires a client certificate that cannot be issued yet.
 var errNoCredentials = errors.New("the tenant's secrets are not available yet")
 
-// connect returns a working client, either authenticated or for maintenance mode.
-func (p *Prober) connect(ctx context.Context, m *cloud.Machine) (*machineapi.Client, error) {
-	address, tenant := m.Spec.ManagementAddress, m.Labels[cloudv1.LabelTenant]
+var errForeign = errors.New("machine belongs to a cluster that is not managed here; to use it, run talosctl reset")
+
+// connect returns a working client, either authenticated or for maintenance mode. The client never
+// reconnects, so all its observations are of the same machine.
+func (p *Prober) connect(ctx context.Context, m *cloud.Machine, address string) (*machineapi.Client, error) {
+	tenant := m.Labels[cloudv1.LabelTenant]
 	if address == "" {
 		return nil, errors.New("machine has no management address yet")
 	}
@@ -187,23 +200,23 @@ func (p *Prober) connect(ctx context.Context, m *cloud.Machine) (*machineapi.Cli
 			p.Logger.Debug("no credentials for machine", "machine", m.Name, "tenant", tenant, "error", err)
 			return nil, errNoCredentials
 		}
-		return verify(p.Access.Dialer.DialSecured(address, creds.Talos))
+		return verify(p.Access.Dialer.Once().DialSecured(address, creds.Talos))
 	}
 	if tenant != "" && (m.Status.Role != "" || p.Access.Loaded(tenant) && !m.Status.Maintenance) {
 		// It was configured when last seen. If it rejects our certificate, it may have been reset.
 		c, err := secured()
 		if errors.Is(err, machineapi.ErrUnauthorized) {
-			if c, err := verify(p.Access.Dialer.DialMaintenance(address)); err == nil {
+			if c, err := verify(p.Access.Dialer.Once().DialMaintenance(address)); err == nil {
 				return c, nil
 			}
 		}
 		return c, err
 	}
-	switch c, err := verify(p.Access.Dialer.DialMaintenance(address)); {
+	switch c, err := verify(p.Access.Dialer.Once().DialMaintenance(address)); {
 	case !errors.Is(err, machineapi.ErrUnauthorized):
 		return c, err
 	case tenant == "":
-		return nil, errors.New("machine belongs to a cluster that is not managed here; to use it, run talosctl reset")
+		return nil, errForeign
 	}
 	return secured()
 }

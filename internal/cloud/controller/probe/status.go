@@ -17,12 +17,6 @@ import (
 // readyGracePeriod is how long a configured machine may be unready before lastError says why.
 const readyGracePeriod = time.Minute
 
-// lostConfigMarker recognizes lostConfig in stored statuses, including those of earlier releases.
-const (
-	lostConfigMarker = "in maintenance mode, though it was configured"
-	lostConfig       = "machine is " + lostConfigMarker + ": it was reset or swapped; delete it to get a replacement"
-)
-
 // outcome is the result of a probe. If err is set, the other fields are not.
 type outcome struct {
 	err          error
@@ -40,6 +34,10 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.Stage, s.Ready, s.Maintenance = cloudv1.StageConfiguring, false, false
 	case out.err != nil:
 		s.Connected, s.LastError = false, access.Cause(out.err)
+		if _, wrong := errors.AsType[*machineapi.WrongMachineError](out.err); wrong {
+			s.LastError += "; if the machine has moved, edit spec.managementAddress; if parts of it were replaced, annotate it with " +
+				cloudv1.AnnotationAcceptHardware + "=true"
+		}
 		s.DisconnectedAt = cmp.Or(old.DisconnectedAt, new(now.UTC().Truncate(time.Second)))
 		s.Ready = s.Ready && now.Sub(*s.DisconnectedAt) < unreachableAfter
 	default:
@@ -49,10 +47,7 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.ConfigUpToDate, s.ConfigDigest = out.upToDate, o.ConfigDigest
 		s.Hardware, s.Network, s.Schematic = o.Hardware, o.Network, o.Schematic
 		s.BootID, s.Platform, s.SecureBoot = o.BootID, o.Platform, o.SecureBoot
-		wasConfigured := !old.Maintenance && old.Role != "" || strings.Contains(old.LastError, lostConfigMarker)
-		if o.Maintenance && cloud.Assigned(m) && wasConfigured {
-			s.LastError = lostConfig
-		} else if !out.unreadySince.IsZero() && now.Sub(out.unreadySince) >= readyGracePeriod && len(o.Unmet) > 0 {
+		if !out.unreadySince.IsZero() && now.Sub(out.unreadySince) >= readyGracePeriod && len(o.Unmet) > 0 {
 			s.LastError = "not ready: " + strings.Join(o.Unmet, "; ")
 		}
 	}

@@ -41,7 +41,7 @@ func (d decision) conditions() []meta.Condition {
 func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) decision {
 	rec := s.Record
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
-	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots) || cfg.bootstraps && !rec.Bootstrapped
+	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
 	switch {
 	case cfg.blocker != "":
 		return decision{reason: reasonWaiting, message: cfg.blocker}

@@ -87,6 +87,9 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 			return nil, fmt.Errorf("node group %q: %w", name, err)
 		}
 	}
+	for slot, m := range doc.machines {
+		m["hardware_ids"] = hardwareIDs(s.At(slot))
+	}
 	return doc, nil
 }
 
@@ -112,6 +115,18 @@ func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Mac
 	return nil
 }
 
+// hardwareIDs returns the identity that the Talos provider verifies before it changes m. There is
+// none if m is nil, or if a provider may recreate it during the run.
+func hardwareIDs(m *cloud.Machine) []string {
+	ids := []string{}
+	if m != nil && !cluster.Provisioned(m) {
+		for _, id := range m.Status.Hardware.Identity().Strings() {
+			ids = append(ids, provider.Literal(id))
+		}
+	}
+	return ids
+}
+
 // addGroup adds a node group: one machine configuration, applied to each of its slots.
 func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g provider.Group) error {
 	f, err := module.Render(g)
@@ -131,23 +146,6 @@ func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g prov
 	}
 	d.imports = append(d.imports, f.Imports...)
 	return errors.Join(merge(d.resources, f.Resources), merge(d.data, f.Data))
-}
-
-// addBootstrap bootstraps etcd once. The resource polls its machine rather than depending on the
-// machine resource, which would make it wait for every other machine too.
-func (d *document) addBootstrap(address string) error {
-	f, err := provider.Metal{}.Render(provider.Group{Slots: []provider.Slot{{Key: "bootstrap", Address: address}}})
-	if err != nil {
-		return err
-	}
-	d.resources["talos_machine_bootstrap"] = map[string]any{"cluster": map[string]any{
-		"client_configuration": "${talos_machine_secrets.cluster.client_configuration}",
-		"node":                 f.Nodes["bootstrap"].Node,
-		"endpoint":             f.Nodes["bootstrap"].Endpoint,
-		"timeouts":             map[string]any{"create": seconds(d.timing.MachineTimeout)},
-		"lifecycle":            map[string]any{"ignore_changes": "all"},
-	}}
-	return nil
 }
 
 func merge(into, from map[string]map[string]any) error {
@@ -174,6 +172,7 @@ func (d *document) addMachines() {
 		"machine_configuration_input": "${data.talos_machine_configuration.group[each.value.group].machine_configuration}",
 		"node":                        "${each.value.node}",
 		"endpoint":                    "${each.value.endpoint}",
+		"hardware_ids":                "${each.value.hardware_ids}",
 		"timeouts":                    map[string]any{"create": timeout, "update": timeout},
 	}}
 	if d.patched {

@@ -109,7 +109,7 @@ func (p *Provisioner) Spec(s *cluster.Snapshot) (apply.Spec, error) {
 func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
 	return apply.Spec{
 		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: trigger, Digest: cfg.goal(),
-		Stages: cfg.stages, Guard: guard(s.Record, cfg), Slots: cfg.slots, ImportSlots: cfg.imports,
+		Stages: cfg.stages, Guard: guard(s.Record), Slots: cfg.slots, ImportSlots: cfg.imports,
 		// A restart may have begun since the snapshot was read.
 		Precondition: func(r store.Reader) error {
 			current, err := cluster.Read(r, s.Tenant.Name)
@@ -131,12 +131,9 @@ func checkScaleUp(s *cluster.Snapshot, cfg *rendered) error {
 	return nil
 }
 
-// guard allows a plan to destroy only machines that are ready for removal or tainted, and the
-// bootstrap resource along with the last control-plane machine.
-func guard(rec *apply.Record, cfg *rendered) (g tofu.Guard) {
-	if rec.Bootstrapped && !cfg.bootstraps {
-		g.Addresses = []string{BootstrapAddress}
-	}
+// guard allows a plan to destroy only machines that are ready for removal or tainted.
+func guard(rec *apply.Record) (g tofu.Guard) {
+	g.Addresses = []string{legacyBootstrap}
 	for _, r := range rec.Removing {
 		if r.Ready {
 			g.Slots = append(g.Slots, r.Slot)

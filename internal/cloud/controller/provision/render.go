@@ -15,8 +15,9 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
-// BootstrapAddress is the address of the OpenTofu resource that bootstraps etcd.
-const BootstrapAddress = "talos_machine_bootstrap.cluster"
+// legacyBootstrap is the resource with which earlier releases bootstrapped etcd. Destroying it only
+// removes it from the state.
+const legacyBootstrap = "talos_machine_bootstrap.cluster"
 
 // MachineAddress returns the address of the OpenTofu resource that configures a slot's machine.
 func MachineAddress(slot string) string {
@@ -25,15 +26,14 @@ func MachineAddress(slot string) string {
 
 // rendered is a tenant's OpenTofu configuration.
 type rendered struct {
-	blocker    string // if set, why there is nothing to apply yet
-	config     []byte
-	digest     string
-	stages     []tofu.Stage
-	slots      []string // sorted
-	bootstraps bool     // config contains BootstrapAddress
-	exclude    []string // addresses of resources that the apply must not touch
-	imports    []string // slots whose machines may exist outside the state
-	deferred   deferred
+	blocker  string // if set, why there is nothing to apply yet
+	config   []byte
+	digest   string
+	stages   []tofu.Stage
+	slots    []string // sorted
+	exclude  []string // addresses of resources that the apply must not touch
+	imports  []string // slots whose machines may exist outside the state
+	deferred deferred
 }
 
 // deferred describes the unreachable machines, by what happens when they reconnect, and the
@@ -102,12 +102,6 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	if err != nil {
 		return nil, err
 	}
-	cfg.bootstraps = controlPlane && (rec.Bootstrapped || slices.Contains(cfg.slots, rec.Bootstrap))
-	if cfg.bootstraps {
-		if err := doc.addBootstrap(rec.BootstrapNode); err != nil {
-			return nil, err
-		}
-	}
 	cfg.config = doc.encode()
 	cfg.digest = fmt.Sprintf("%x", sha256.Sum256(cfg.config))
 	if rec.State == nil {
@@ -122,12 +116,7 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 // that so far holds only their slots and exclusions.
 func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendered, machines []*cloud.Machine) {
 	cfg = &rendered{}
-	exclude := func(slot string) {
-		cfg.exclude = append(cfg.exclude, MachineAddress(slot))
-		if slot == s.Record.Bootstrap && !s.Record.Bootstrapped {
-			cfg.exclude = append(cfg.exclude, BootstrapAddress)
-		}
-	}
+	exclude := func(slot string) { cfg.exclude = append(cfg.exclude, MachineAddress(slot)) }
 	var unprobed []string
 	for _, m := range s.Machines {
 		slot, configured, disconnected := cluster.Slot(m), s.Configured(m), cluster.Disconnected(m)

@@ -17,7 +17,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/provider"
-	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
 var updateGolden = flag.Bool("update-tenant", false, "rewrite the golden configuration")
@@ -85,7 +84,7 @@ func TestRenderDefersUnreachableMachine(t *testing.T) {
 func TestRenderKeepsSlotUntilRemovalIsReady(t *testing.T) {
 	s := clustertest.Full().Removing("w-10")
 	s.Record.Slots = []string{"cp-0", "cp-1", "cp-2", "w-0", "w-10"}
-	if p := mustRender(t, s); len(p.slots) != 5 || len(guard(s.Record, p).Slots) != 0 {
+	if p := mustRender(t, s); len(p.slots) != 5 || len(guard(s.Record).Slots) != 0 {
 		t.Errorf("slots %v", p.slots)
 	}
 	s.Record.Removing[0].Ready = true
@@ -93,7 +92,7 @@ func TestRenderKeepsSlotUntilRemovalIsReady(t *testing.T) {
 	if d := cmp.Diff([]string{"cp-0", "cp-1", "cp-2", "w-0"}, p.slots); d != "" {
 		t.Errorf("slots (-want +got):\n%s", d)
 	}
-	if d := cmp.Diff(tofu.Guard{Slots: []string{"w-10"}}, guard(s.Record, p)); d != "" {
+	if d := cmp.Diff([]string{"w-10"}, guard(s.Record).Slots); d != "" {
 		t.Errorf("guard (-want +got):\n%s", d)
 	}
 }
@@ -126,19 +125,6 @@ func TestUnreachableRemovalCausesNoApply(t *testing.T) {
 	}
 }
 
-func TestBootstrapMachineIsFixed(t *testing.T) {
-	s := clustertest.Full()
-	at := time.Unix(0, 0)
-	s.At("cp-0").Status.Connected, s.At("cp-0").Status.DisconnectedAt = false, &at
-	if p := mustRender(t, s); p.bootstraps {
-		t.Error("bootstraps although the chosen machine is unreachable")
-	}
-	s.Record.Bootstrapped = true
-	if p := mustRender(t, s); !p.bootstraps || !bytes.Contains(p.config, []byte(`"node": "10.0.1.0"`)) {
-		t.Error("the bootstrap resource is missing")
-	}
-}
-
 func TestRenderWaitsForFirstProbe(t *testing.T) {
 	s := clustertest.Full()
 	s.At("w-0").Status.Connected = false
@@ -160,7 +146,7 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 		s.At(slot).Status.Connected, s.At(slot).Status.DisconnectedAt = false, &at
 	}
 	p := mustRender(t, s)
-	want := []string{MachineAddress("cp-0"), BootstrapAddress, MachineAddress("w-0")}
+	want := []string{MachineAddress("cp-0"), MachineAddress("w-0")}
 	if d := cmp.Diff(want, p.stages[len(p.stages)-1].Exclude); d != "" {
 		t.Errorf("excluded (-want +got):\n%s", d)
 	}
@@ -174,7 +160,7 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 		"fully applied":                 {p.digest, "Applied", false},
 		"applied with exclusions":       {p.goal(), "Waiting", false},
 		"older config applied":          {"old", "Applying", true},
-		"applied with other exclusions": {p.digest + " without " + BootstrapAddress, "Applying", true},
+		"applied with other exclusions": {p.digest + " without " + MachineAddress("w-0"), "Applying", true},
 		"nothing is applied yet":        {"", "Applying", true},
 	} {
 		s.Record.Applied = c.applied
@@ -185,10 +171,6 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 	s.Record.Applied = p.goal()
 	if v := decide(s.Snapshot, whole, Constraints{}, at); v.reason != reasonApplying {
 		t.Errorf("decision after reconnecting = %+v", v)
-	}
-	s.Record.Bootstrapped = true
-	if p := mustRender(t, s); len(p.exclude) != 2 {
-		t.Errorf("excluded after bootstrap: %v", p.exclude)
 	}
 }
 
@@ -238,7 +220,7 @@ func TestGuardAllowsTaintedInstances(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 2, 0, 1))
 	s.Record.Provisioned[1].Tainted = true
 	s.Machines = s.Machines[:1]
-	if d := cmp.Diff(tofu.Guard{Slots: []string{"cp-1"}}, guard(s.Record, mustRender(t, s))); d != "" {
+	if d := cmp.Diff([]string{"cp-1"}, guard(s.Record).Slots); d != "" {
 		t.Errorf("guard (-want +got):\n%s", d)
 	}
 }

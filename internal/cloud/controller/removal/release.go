@@ -28,6 +28,10 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 			}
 			current.Record.Forget(entry.Slot)
 		}
+		if len(current.ControlPlane())+current.Desired(cloudv1.RoleControlPlane) == 0 {
+			// The cluster was ended on purpose, so a later control plane starts a new one.
+			current.Record.Bootstrap, current.Record.Bootstrapped = "", false
+		}
 		for _, g := range r.drainedGroups(current) {
 			g.Finalizers = without(g.Finalizers, cloudv1.FinalizerMachines)
 			if err := cloud.NodeGroups.Update(tx, g); err != nil {

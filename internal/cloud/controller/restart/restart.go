@@ -77,11 +77,7 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restart, error) {
 	r, tenant := *m.Spec.Restart, m.Labels[cloudv1.LabelTenant]
 	r.Message = ""
-	creds, err := c.Access.Credentials(ctx, tenant)
-	if err != nil {
-		return r, err
-	}
-	client, err := c.Access.Dialer.DialBoot(m.Spec.ManagementAddress, creds.Talos)
+	client, err := c.Access.Client(ctx, m)
 	if err != nil {
 		return r, err
 	}

@@ -74,8 +74,7 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 // unlisted reports whether g lists the addresses of its machines, and that of m is not among them.
 func unlisted(g *cloud.NodeGroup, m *cloud.Machine) bool {
 	listed, _ := cloud.ConfigAddresses(g.Spec.ProviderConfig, nil)
-	address, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-	return len(listed) > 0 && !slices.Contains(listed, address)
+	return len(listed) > 0 && !slices.ContainsFunc(listed, func(a cloudv1.MachineAddress) bool { return cloud.IsListedAs(m, a.String()) })
 }
 
 func (v *view) machinesReadiness(machines []*cloud.Machine) readiness {

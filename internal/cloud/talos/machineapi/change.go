@@ -51,6 +51,17 @@ func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, e
 	return out, nil
 }
 
+// Install sends a configuration to a machine in maintenance mode. It returns once the machine has
+// accepted it, which is before it is stored.
+func (c *Client) Install(ctx context.Context, text []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
+		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO,
+	}))
+	return c.classify(ctx, "configure", err)
+}
+
 func clusterDiffers(a, b config.Provider) bool {
 	x, y := a.RawV1Alpha1(), b.RawV1Alpha1()
 	return x == nil || y == nil || !reflect.DeepEqual(x.ClusterConfig, y.ClusterConfig)

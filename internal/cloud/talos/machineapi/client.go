@@ -74,22 +74,18 @@ func (d Dialer) DialSecured(address string, c Credentials) (*Client, error) {
 	return dial(address, true, t, d)
 }
 
-// DialBoot is like DialSecured, but the client never reconnects, so every call reaches the same
-// boot of the machine. After a reboot, calls fail with ErrUnreachable.
-func (d Dialer) DialBoot(address string, c Credentials) (*Client, error) {
-	t, err := c.tls()
-	if err != nil {
-		return nil, err
-	}
+// Once returns a Dialer for a single client that never reconnects, so that every call reaches the
+// same boot of the same machine. Once the connection is lost, calls fail with ErrUnreachable.
+func (d Dialer) Once() Dialer {
 	var connected atomic.Bool
-	return dial(address, true, t, func(ctx context.Context, network, address string) (net.Conn, error) {
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		if connected.Load() {
 			return nil, errors.New("connection lost; the machine may have rebooted")
 		}
 		conn, err := d(ctx, network, address)
 		connected.Store(err == nil)
 		return conn, err
-	})
+	}
 }
 
 func (c Credentials) tls() (*tls.Config, error) {

@@ -9,6 +9,7 @@ import (
 	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
+	"google.golang.org/grpc/codes"
 )
 
 // EtcdMember is a member of the tenant's etcd.
@@ -48,6 +49,18 @@ func (c *Client) etcdMembers(ctx context.Context, local bool) ([]EtcdMember, err
 		return cmp.Or(strings.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 	})
 	return members, nil
+}
+
+// Bootstrap asks the machine to start a new etcd cluster, or reports that it has etcd data already.
+// The machine forgets the request if it reboots before etcd has started.
+func (c *Client) Bootstrap(ctx context.Context) (hasData bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err = client.FilterMessages(c.machine.Bootstrap(ctx, &machinepb.BootstrapRequest{}))
+	if client.StatusCode(err) == codes.AlreadyExists {
+		return true, nil
+	}
+	return false, c.classify(ctx, "bootstrap etcd", err)
 }
 
 // EtcdLeave removes the machine from etcd and returns once it has left.

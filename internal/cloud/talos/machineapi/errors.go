@@ -58,6 +58,9 @@ func (c *Client) classify(ctx context.Context, op string, err error) error {
 }
 
 func (c *Client) explain(err error) (message string, reason error) {
+	if wrong, ok := errors.AsType[*WrongMachineError](err); ok {
+		return wrong.Error(), ErrUnreachable
+	}
 	code := client.StatusCode(err)
 	if errors.Is(err, context.DeadlineExceeded) {
 		code = codes.DeadlineExceeded

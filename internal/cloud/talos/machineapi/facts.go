@@ -18,15 +18,6 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-func (c *Client) readSystem(ctx context.Context, o *Observation) error {
-	s, err := safe.StateGetByID[*hardware.SystemInformation](ctx, c.cosi, hardware.SystemInformationID)
-	if err != nil {
-		return err
-	}
-	o.Hardware.UUID = strings.ToLower(s.TypedSpec().UUID)
-	return nil
-}
-
 func (c *Client) readProcessors(ctx context.Context, o *Observation) error {
 	list, err := safe.StateListAll[*hardware.Processor](ctx, c.cosi)
 	if err != nil {

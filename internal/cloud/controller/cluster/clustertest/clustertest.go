@@ -73,7 +73,7 @@ func Full() Builder {
 	s.Groups[1].Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "b", Patch: "machine: {}\n"}}
 	s.Groups[1].Spec.TalosVersion = "1.12.5"
 	s.At("w-10").Spec.ManagementAddress = "[fd00::a]:50001"
-	s.Record.Bootstrap, s.Record.BootstrapNode, s.Record.Endpoint = "cp-0", "10.0.1.0", "https://10.0.1.0:6443"
+	s.Record.Bootstrap, s.Record.Endpoint = "cp-0", "https://10.0.1.0:6443"
 	return s
 }
 

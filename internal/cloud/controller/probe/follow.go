@@ -1,0 +1,100 @@
+package probe
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"strconv"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// searchInterval is the minimum time between searches for a machine that is not at its address.
+const searchInterval = 5 * time.Second
+
+// checkHardware returns a [*machineapi.WrongMachineError] unless the observed hardware may be
+// recorded as that of m.
+func (p *Prober) checkHardware(ctx context.Context, m *cloud.Machine, observed cloudv1.Identity) error {
+	want := m.Status.Hardware.Identity()
+	if want.Matches(observed) {
+		return nil
+	}
+	wrong := &machineapi.WrongMachineError{Want: want, Got: observed}
+	// An unassigned machine has no data to lose, and a provider may recreate its instance.
+	if observed.IsZero() || cloud.Assigned(m) && !cluster.Provisioned(m) && m.Annotations[cloudv1.AnnotationAcceptHardware] != "true" {
+		return wrong
+	}
+	return p.Store.View(ctx, func(r store.Reader) error {
+		all, _, err := cloud.Machines.List(r, store.Query{})
+		if slices.ContainsFunc(all, func(other *cloud.Machine) bool { return cloud.HasHardware(other, observed) }) {
+			return wrong
+		}
+		return err
+	})
+}
+
+// follow looks for a machine that failed its probe with cause, and updates its address if it is
+// found. It tries the static addresses in the machine's configuration, and the addresses at which
+// other probes met an unexpected machine.
+func (p *Prober) follow(ctx context.Context, m *cloud.Machine, s *session, cause error) error {
+	if _, wrong := errors.AsType[*machineapi.WrongMachineError](cause); wrong || errors.Is(cause, machineapi.ErrUnauthorized) || errors.Is(cause, errForeign) {
+		p.occupied.Store(m.Name, m.Spec.ManagementAddress)
+	} else {
+		p.occupied.Delete(m.Name)
+	}
+	want := m.Status.Hardware.Identity()
+	if cause == nil || !cluster.Disconnected(m) || want.IsZero() || cluster.Provisioned(m) || time.Since(s.searched) < searchInterval {
+		return nil
+	}
+	defer func() { s.searched = time.Now() }()
+	for _, address := range p.candidates(ctx, m) {
+		if address != m.Spec.ManagementAddress && p.isAt(ctx, m, address) {
+			return p.Store.Update(ctx, func(tx store.Tx) error {
+				current, err := cloud.Machines.Get(tx, m.Name)
+				if err != nil || keyOf(current) != s.key {
+					return err
+				}
+				p.Logger.Info("machine found at another address", "machine", m.Name, "from", m.Spec.ManagementAddress, "to", address)
+				return cloud.MoveMachine(tx, current, address)
+			})
+		}
+	}
+	return nil
+}
+
+func (p *Prober) candidates(ctx context.Context, m *cloud.Machine) (addresses []string) {
+	for _, address := range p.occupied.Range {
+		addresses = append(addresses, address.(string))
+	}
+	// A reset returns a machine from its static address to its DHCP lease.
+	addresses = append(addresses, m.Spec.FormerAddresses...)
+	current, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
+	if err != nil || !cloud.Assigned(m) {
+		return addresses
+	}
+	ctx, cancel := context.WithTimeout(ctx, p.Timing.MachineProbeTimeout)
+	defer cancel()
+	desired, _ := p.desired(ctx, m) // On failure, the next search tries again.
+	for _, a := range desired.StaticAddresses {
+		addresses = append(addresses, net.JoinHostPort(a.String(), strconv.Itoa(int(current.Port))))
+	}
+	return addresses
+}
+
+// isAt reports whether the hardware of m responds at address.
+func (p *Prober) isAt(ctx context.Context, m *cloud.Machine, address string) bool {
+	ctx, cancel := context.WithTimeout(ctx, p.Timing.MachineProbeTimeout)
+	defer cancel()
+	client, err := p.connect(ctx, m, address)
+	if err != nil {
+		return false
+	}
+	defer client.Close()
+	return client.Verify(ctx, m.Status.Hardware.Identity()) == nil
+}
