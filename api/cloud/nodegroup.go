@@ -25,6 +25,7 @@ type NodeGroupStatus struct {
 	Phase              Phase            `json:"phase,omitempty" doc:"One of forming, active, shrinking or removing."`
 	Ready              bool             `json:"ready" doc:"Whether all expected machines are healthy."`
 	Machines           MachineCounts    `json:"machines" doc:"Machine counts."`
+	ConfigContract     string           `json:"configContract,omitempty" doc:"Like the tenant's configContract, for a group that has or had its own talosVersion. Read-only."`
 	Conditions         []meta.Condition `json:"conditions,omitempty" doc:"Observations of the node group's state, including Ready."`
 	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 }

@@ -10,15 +10,22 @@ const DefaultTalosVersion = "1.12.6"
 
 // TenantSpec is the desired state of a tenant.
 type TenantSpec struct {
-	KubernetesVersion    string        `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
-	TalosVersion         string        `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
-	Schematic            string        `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
-	ControlPlaneEndpoint string        `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to the address of the first control-plane machine."`
-	PodNetwork           []string      `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
-	ServiceNetwork       []string      `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
-	Plugins              Plugins       `json:"plugins,omitzero" doc:"The network and storage plugins."`
-	ConfigPatches        []InlinePatch `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
-	Paused               bool          `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
+	KubernetesVersion    string           `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
+	TalosVersion         string           `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
+	Schematic            string           `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
+	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to the address of the first control-plane machine."`
+	PodNetwork           []string         `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
+	ServiceNetwork       []string         `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
+	Plugins              Plugins          `json:"plugins,omitzero" doc:"The network and storage plugins."`
+	ClusterDiscovery     ClusterDiscovery `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
+	ConfigPatches        []InlinePatch    `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
+	Paused               bool             `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
+}
+
+// ClusterDiscovery selects the Talos discovery service.
+type ClusterDiscovery struct {
+	Disabled bool   `json:"disabled,omitempty" doc:"Contact no discovery service. KubeSpan requires one."`
+	Endpoint string `json:"endpoint,omitempty" doc:"The http or https URL of a discovery service to use instead of the public one."`
 }
 
 // Plugins selects the cluster's network and storage plugins.
@@ -29,7 +36,7 @@ type Plugins struct {
 
 // CNI selects the pod network: flannel (default), cilium or none.
 type CNI struct {
-	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel."`
+	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel. Immutable once the tenant has machines."`
 	Version string `json:"version,omitempty" doc:"The Cilium version. Only for type cilium."`
 	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
 }
@@ -50,6 +57,8 @@ type TenantStatus struct {
 	KubernetesVersion    string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
 	TalosVersion         string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
 	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The effective endpoint: the one in the spec, or the derived one."`
+	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
+	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`
 	ObservedGeneration   int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
 	ObservedInputs       string           `json:"observedInputs,omitempty" doc:"An opaque digest of the spec, node groups and config patches that the Applied condition refers to."`

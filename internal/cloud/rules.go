@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"encoding/json"
+	"net/netip"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -21,6 +22,17 @@ type TalosRules interface {
 	CheckPatch(patch string) error
 	// CheckConfig generates and validates a machine configuration.
 	CheckConfig(ConfigCheck) error
+	// Settings generates a machine configuration and returns its cluster-wide settings. They are
+	// empty if it cannot be generated.
+	Settings(ConfigCheck) ConfigSettings
+}
+
+// ConfigSettings are the effective values in a machine configuration that concern other machines.
+type ConfigSettings struct {
+	// Fixed holds the values that a running cluster cannot change, by field. They may be secret.
+	Fixed map[string]string
+	// Addresses holds the static addresses, each with the field that sets it.
+	Addresses map[netip.Addr]string
 }
 
 // ConfigCheck is the input of [TalosRules.CheckConfig]. Only Patches are applied, in order;
@@ -30,6 +42,7 @@ type ConfigCheck struct {
 	Spec         cloudv1.TenantSpec
 	Role         cloudv1.Role
 	TalosVersion string
+	Contract     string // see OlderContract
 	Patches      []string
 	// Upgrade also requires that the installer image installs TalosVersion.
 	Upgrade bool

@@ -18,6 +18,8 @@ type ConfigPatchChange struct {
 	// Others are the tenant's other config patches, Groups its node groups.
 	Others []*ConfigPatch
 	Groups []*NodeGroup
+	// Machines are the tenant's machines.
+	Machines []*Machine
 }
 
 // Validate returns all errors in the spec. An unchanged spec is always valid.
@@ -38,21 +40,36 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	}
 	if err := c.checkConfigs(rules); err != nil {
 		errs = append(errs, field.Invalid(at.Child("patch"), field.OmitValueType{}, err.Error()))
+	} else if err := c.checkSettings(rules); err != nil {
+		errs = append(errs, field.Forbidden(at.Child("patch"), err.Error()))
 	}
 	return errs
 }
 
-// CheckDeletion returns [ErrRefused] if other patches depend on the patch. If the configuration is
-// invalid with the patch too, as it can be after an upgrade, deletion is allowed.
+func (c ConfigPatchChange) checkSettings(rules Rules) error {
+	with := func(p *ConfigPatch) configSources {
+		if p == nil {
+			return configSources{c.Tenant, c.Groups, c.Others}
+		}
+		return configSources{c.Tenant, c.Groups, append(slices.Clone(c.Others), p)}
+	}
+	return checkSettings(rules, with(c.Old), with(c.New), c.Machines)
+}
+
+// CheckDeletion returns [ErrRefused] if other patches or machines depend on the patch. If the
+// configuration is invalid with the patch too, as it can be after an upgrade, deletion is allowed.
 func (c ConfigPatchChange) CheckDeletion(rules Rules) error {
 	if c.Tenant.Deleting() || c.Old.Deleting() {
 		return nil
 	}
+	_, name := SplitName(c.Old.Name)
 	unchanged := c
 	unchanged.New = c.Old
 	if err := c.checkConfigs(rules); err != nil && unchanged.checkConfigs(rules) == nil {
-		_, name := SplitName(c.Old.Name)
 		return fmt.Errorf("%w: other patches depend on config patch %q; without it: %w", ErrRefused, name, err)
+	}
+	if err := c.checkSettings(rules); err != nil {
+		return fmt.Errorf("%w: config patch %q is needed: %w", ErrRefused, name, err)
 	}
 	return nil
 }
@@ -67,14 +84,14 @@ func (c ConfigPatchChange) checkConfigs(rules Rules) error {
 		if !c.affects(role) {
 			continue
 		}
-		if err := checkRoleConfig(rules, c.Tenant.Name, &c.Tenant.Spec, objects, role); err != nil {
+		if err := checkRoleConfig(rules, c.Tenant, objects, role); err != nil {
 			return err
 		}
 		for _, g := range c.Groups {
 			if GroupRole(g) != role {
 				continue
 			}
-			if err := checkGroupConfig(rules, c.Tenant.Name, &c.Tenant.Spec, objects, g); err != nil {
+			if err := checkGroupConfig(rules, c.Tenant, objects, g); err != nil {
 				return err
 			}
 		}
@@ -92,10 +109,8 @@ func (c ConfigPatchChange) affects(role cloudv1.Role) bool {
 }
 
 // checkRoleConfig validates the configuration of a role, without any node group's patches.
-func checkRoleConfig(rules Rules, tenant string, spec *cloudv1.TenantSpec, objects []*ConfigPatch, role cloudv1.Role) error {
-	check := ConfigCheck{
-		Tenant: tenant, Spec: *spec, Role: role, TalosVersion: spec.TalosVersion, Patches: Layers(spec, objects, role, nil),
-	}
+func checkRoleConfig(rules Rules, t *Tenant, objects []*ConfigPatch, role cloudv1.Role) error {
+	check := configSources{tenant: t, patches: objects}.check(roleGroup(role))
 	if len(check.Patches) == 0 {
 		return nil
 	}
@@ -106,12 +121,11 @@ func checkRoleConfig(rules Rules, tenant string, spec *cloudv1.TenantSpec, objec
 }
 
 // checkGroupConfig validates the configuration of a node group that has its own patches or version.
-func checkGroupConfig(rules Rules, tenant string, spec *cloudv1.TenantSpec, objects []*ConfigPatch, g *NodeGroup) error {
-	if len(g.Spec.ConfigPatches) == 0 && (g.Spec.TalosVersion == "" || g.Spec.TalosVersion == spec.TalosVersion) {
+func checkGroupConfig(rules Rules, t *Tenant, objects []*ConfigPatch, g *NodeGroup) error {
+	if len(g.Spec.ConfigPatches) == 0 && g.Spec.TalosVersion == "" && g.Status.ConfigContract == "" {
 		return nil
 	}
-	check := groupConfigCheck(tenant, spec, g)
-	check.Patches = Layers(spec, objects, GroupRole(g), g.Spec.ConfigPatches)
+	check := configSources{tenant: t, patches: objects}.check(g)
 	if len(check.Patches) == 0 {
 		return nil
 	}

@@ -32,7 +32,7 @@ func validateSchematic(id string, at *field.Path) field.ErrorList {
 
 // validateInstaller rejects a new Talos version that the installer image of g would not install.
 func validateInstaller(rules Rules, t *Tenant, patches []*ConfigPatch, g *NodeGroup) field.ErrorList {
-	check := groupConfigCheck(t.Name, &t.Spec, g)
+	check := groupConfigCheck(t, g)
 	check.Patches, check.Upgrade = Layers(&t.Spec, patches, check.Role, g.Spec.ConfigPatches), true
 	if err := rules.Talos.CheckConfig(check); err != nil {
 		_, name := SplitName(g.Name)

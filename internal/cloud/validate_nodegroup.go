@@ -37,6 +37,8 @@ type NodeGroupChange struct {
 	Patches []*ConfigPatch
 	// Machines are the group's machines.
 	Machines []*Machine
+	// TenantMachines are the machines of all of the tenant's groups.
+	TenantMachines []*Machine
 	// Taken maps each canonical address in New to the stored name of another node group that lists
 	// it or owns the machine that has it, if any.
 	Taken map[string]string
@@ -57,7 +59,7 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	errs = append(errs, validateMaxUnavailable(c.New, at.Child("maxUnavailable"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	if len(errs) == 0 {
-		check := groupConfigCheck(c.Tenant.Name, &c.Tenant.Spec, c.New)
+		check := groupConfigCheck(c.Tenant, c.New)
 		check.Patches = Layers(&c.Tenant.Spec, c.Patches, check.Role, nil)
 		errs = append(errs, validateConfig(rules, check, s.ConfigPatches, at.Child("configPatches"))...)
 	}
@@ -65,7 +67,18 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	if len(errs) == 0 && c.Old != nil && len(c.Machines) > 0 && version(c.New) != version(c.Old) {
 		errs = validateInstaller(rules, c.Tenant, c.Patches, c.New)
 	}
-	return errs
+	if len(errs) > 0 {
+		return errs
+	}
+	before := configSources{c.Tenant, c.Others, c.Patches}
+	if c.Old != nil {
+		before.groups = append(slices.Clone(c.Others), c.Old)
+	}
+	after := configSources{c.Tenant, append(slices.Clone(c.Others), c.New), c.Patches}
+	if err := checkSettings(rules, before, after, c.TenantMachines); err != nil {
+		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
+	}
+	return nil
 }
 
 // Warnings returns warnings about a valid node group.
@@ -255,6 +268,9 @@ func (c NodeGroupChange) validateTalosVersion(rules Rules, at *field.Path) field
 }
 
 // groupConfigCheck describes a group's machine configuration without any patches.
-func groupConfigCheck(tenant string, spec *cloudv1.TenantSpec, g *NodeGroup) ConfigCheck {
-	return ConfigCheck{Tenant: tenant, Spec: *spec, Role: GroupRole(g), TalosVersion: cmp.Or(g.Spec.TalosVersion, spec.TalosVersion)}
+func groupConfigCheck(t *Tenant, g *NodeGroup) ConfigCheck {
+	return ConfigCheck{
+		Tenant: t.Name, Spec: t.Spec, Role: GroupRole(g),
+		TalosVersion: cmp.Or(g.Spec.TalosVersion, t.Spec.TalosVersion), Contract: OlderContract(t, g),
+	}
 }

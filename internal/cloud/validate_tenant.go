@@ -1,7 +1,9 @@
 package cloud
 
 import (
+	"cmp"
 	"fmt"
+	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -25,6 +27,9 @@ const (
 
 // maxValuesSize limits the expanded size of Helm values, in bytes.
 const maxValuesSize = 512 << 10
+
+// maxURLLength leaves room for any host name.
+const maxURLLength = 300
 
 // TenantFinalizers are added to a tenant at creation.
 var TenantFinalizers = []string{cloudv1.FinalizerMachines, cloudv1.FinalizerSecrets}
@@ -54,7 +59,11 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	pods, services, more := parseNetworks(s, at)
 	errs = append(errs, more...)
 	errs = append(errs, validateEndpoint(s.ControlPlaneEndpoint, pods, services, at.Child("controlPlaneEndpoint"))...)
-	errs = append(errs, validatePlugins(s.Plugins, at.Child("plugins"))...)
+	if more = validatePlugins(s.Plugins, at.Child("plugins")); len(more) == 0 {
+		more = c.validateCNIChange(at.Child("plugins", "cni", "type"))
+	}
+	errs = append(errs, more...)
+	errs = append(errs, validateDiscovery(s.ClusterDiscovery, at.Child("clusterDiscovery", "endpoint"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	errs = append(errs, c.validateImmutable(at)...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
@@ -132,6 +141,18 @@ func redactUserinfo(s string) string {
 	return s
 }
 
+func validateDiscovery(d cloudv1.ClusterDiscovery, at *field.Path) field.ErrorList {
+	switch u, err := url.Parse(d.Endpoint); {
+	case d.Endpoint == "":
+	case d.Disabled:
+		return field.ErrorList{field.Forbidden(at, "cannot be set while discovery is disabled")}
+	case len(d.Endpoint) > maxURLLength || err != nil || u.Scheme != "https" && u.Scheme != "http" || u.Hostname() == "" ||
+		u.User != nil || u.Path != "" && u.Path != "/" || u.RawQuery != "" || u.Fragment != "":
+		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must be a URL without credentials or a path, such as https://discovery.example.com")}
+	}
+	return nil
+}
+
 func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
 	var errs field.ErrorList
 	cni := at.Child("cni")
@@ -202,6 +223,17 @@ func (c TenantChange) validateImmutable(at *field.Path) field.ErrorList {
 	return errs
 }
 
+// validateCNIChange rejects switching a running cluster's CNI, which would leave the old one installed.
+func (c TenantChange) validateCNIChange(at *field.Path) field.ErrorList {
+	if c.Old == nil || len(c.Machines) == 0 {
+		return nil
+	}
+	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
+		return field.ErrorList{field.Forbidden(at, fmt.Sprintf("cannot be changed from %s while the tenant has machines", before))}
+	}
+	return nil
+}
+
 func orDefault(list []string, def string) []string {
 	if len(list) == 0 {
 		return []string{def}
@@ -213,25 +245,31 @@ func orDefault(list []string, def string) []string {
 // otherwise be valid.
 func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 	s := &c.New.Spec
-	check := ConfigCheck{Tenant: c.New.Name, Spec: *s, TalosVersion: s.TalosVersion}
 	patchesPath := field.NewPath("spec", "configPatches")
 	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
-		check.Role = role
+		check := groupConfigCheck(c.New, roleGroup(role))
 		if errs := validateConfig(rules, check, s.ConfigPatches, patchesPath); len(errs) > 0 {
 			return errs
 		}
 		if len(c.Patches) == 0 {
 			continue
 		}
-		if err := checkRoleConfig(rules, c.New.Name, s, c.Patches, role); err != nil {
+		if err := checkRoleConfig(rules, c.New, c.Patches, role); err != nil {
 			return field.ErrorList{field.Invalid(patchesPath, field.OmitValueType{}, "combined with the tenant's ConfigPatch objects: "+err.Error())}
 		}
 	}
 	var errs field.ErrorList
 	for _, g := range c.Groups {
-		if err := checkGroupConfig(rules, c.New.Name, s, c.Patches, g); err != nil {
+		if err := checkGroupConfig(rules, c.New, c.Patches, g); err != nil {
 			errs = append(errs, field.Invalid(patchesPath, field.OmitValueType{}, err.Error()))
 		}
 	}
-	return errs
+	if len(errs) > 0 || c.Old == nil {
+		return errs
+	}
+	before, after := configSources{c.Old, c.Groups, c.Patches}, configSources{c.New, c.Groups, c.Patches}
+	if err := checkSettings(rules, before, after, c.Machines); err != nil {
+		return field.ErrorList{field.Forbidden(patchesPath, err.Error())}
+	}
+	return nil
 }

@@ -62,6 +62,8 @@ func (fakeTalos) CheckConfig(c ConfigCheck) error {
 	return nil
 }
 
+func (fakeTalos) Settings(ConfigCheck) ConfigSettings { return ConfigSettings{} }
+
 type fakeProviders struct{}
 
 func (fakeProviders) Classes() []string { return []string{"metal"} }

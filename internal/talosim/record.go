@@ -13,10 +13,12 @@ import (
 	"strings"
 
 	"github.com/google/uuid"
-	"github.com/siderolabs/talos/pkg/machinery/version"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
+
+// defaultTalosVersion is the version that a machine boots unless its spec has another.
+const defaultTalosVersion = "v1.12.6"
 
 // MachineSpec describes a machine's hardware. Only Address is required.
 type MachineSpec struct {
@@ -36,7 +38,7 @@ type MachineSpec struct {
 	Disks []DiskSpec `json:"disks,omitempty"`
 	// Schematic is the Image Factory schematic ID of the boot image, if it has one.
 	Schematic string `json:"schematic,omitempty"`
-	// TalosVersion is the version of the boot image. The default is that of the machinery module.
+	// TalosVersion is the version of the boot image. The default is v1.12.6.
 	TalosVersion string `json:"talosVersion,omitempty"`
 	// UserData is a machine config used when the disk has none. As with a cloud image, the machine
 	// then skips maintenance mode and installation.
@@ -97,7 +99,7 @@ func newRecord(spec MachineSpec) (*record, error) {
 	spec.Cores = cmp.Or(spec.Cores, 4)
 	spec.MemoryMiB = cmp.Or(spec.MemoryMiB, 8192)
 	spec.DiskGiB = cmp.Or(spec.DiskGiB, 64)
-	spec.TalosVersion = "v" + strings.TrimPrefix(cmp.Or(spec.TalosVersion, version.Tag), "v")
+	spec.TalosVersion = "v" + strings.TrimPrefix(cmp.Or(spec.TalosVersion, defaultTalosVersion), "v")
 	return &record{MachineSpec: spec}, nil
 }
 

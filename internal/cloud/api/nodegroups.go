@@ -48,6 +48,7 @@ func NodeGroups(rules cloud.Rules) resource.Kind {
 		AfterWrite:   invalidateReady[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus],
 		Snapshot:     snapshotTenant,
 		Redact:       func(s *cloudv1.NodeGroupSpec) { s.ConfigPatches = redactPatches(s.ConfigPatches) },
+		KeepStatus:   func(s *cloudv1.NodeGroupStatus, old cloudv1.NodeGroupStatus) { s.ConfigContract = old.ConfigContract },
 		Derive: func(g *cloudv1.NodeGroup) {
 			if g.Metadata.DeletionTimestamp != nil {
 				g.Status.Phase = cloudv1.PhaseRemoving
@@ -71,6 +72,11 @@ func defaultNodeGroup(_ context.Context, c *nodeGroupChange) error {
 	} else {
 		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)
 	}
+	tenant, err := cloud.Tenants.Get(c.Tx, c.Parent)
+	if err != nil {
+		return err
+	}
+	cloud.KeepGroupContract(tenant, c.New, c.Old)
 	// Validation reports a config that has no canonical form.
 	if canonical, err := cloud.CanonicalConfig(c.New.Spec.ProviderConfig); err == nil {
 		c.New.Spec.ProviderConfig = canonical
@@ -117,9 +123,10 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 	_, name := cloud.SplitName(group.Name)
 	c = cloud.NodeGroupChange{
 		New: group, Old: old, Tenant: t.tenant, Patches: t.patches,
-		Others:   without(t.groups, old),
-		Machines: t.machinesWith(cloudv1.LabelNodeGroup, name),
-		Taken:    map[string]string{},
+		Others:         without(t.groups, old),
+		Machines:       t.machinesWith(cloudv1.LabelNodeGroup, name),
+		TenantMachines: t.machines,
+		Taken:          map[string]string{},
 	}
 	addresses, _ := cloud.ConfigAddresses(group.Spec.ProviderConfig, nil)
 	// A longer list is invalid, and looking it up would delay other writers.

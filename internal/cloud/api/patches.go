@@ -105,5 +105,5 @@ func (v validator) beforePatchDelete(_ context.Context, c *patchChange) error {
 
 func loadPatchChange(c *patchChange) (tenantSnapshot, cloud.ConfigPatchChange, error) {
 	t, err := loadTenant(c.Tx, c.Parent)
-	return t, cloud.ConfigPatchChange{New: c.New, Old: c.Old, Tenant: t.tenant, Groups: t.groups, Others: without(t.patches, c.Old)}, err
+	return t, cloud.ConfigPatchChange{New: c.New, Old: c.Old, Tenant: t.tenant, Groups: t.groups, Machines: t.machines, Others: without(t.patches, c.Old)}, err
 }

@@ -34,16 +34,21 @@ func (d deferredRules) CheckPatch(patch string) error {
 }
 
 func (d deferredRules) CheckConfig(check cloud.ConfigCheck) error {
+	return resource.Compute(d.tx, "config:"+configKey(check), func() error { return d.TalosRules.CheckConfig(check) })
+}
+
+func (d deferredRules) Settings(check cloud.ConfigCheck) cloud.ConfigSettings {
+	return resource.Compute(d.tx, "settings:"+configKey(check), func() cloud.ConfigSettings { return d.TalosRules.Settings(check) })
+}
+
+func configKey(check cloud.ConfigCheck) string {
 	short := check
 	short.Patches, short.Spec.ConfigPatches, short.Spec.Plugins.CNI.Values = nil, nil, ""
-	key, err := json.Marshal(short)
-	if err != nil {
-		return err
-	}
+	key, _ := json.Marshal(short) // Cannot fail: it holds only plain values.
 	for _, text := range append([]string{check.Spec.Plugins.CNI.Values}, check.Patches...) {
 		key = fmt.Append(key, " ", maphash.String(keySeed, text))
 	}
-	return resource.Compute(d.tx, "config:"+string(key), func() error { return d.TalosRules.CheckConfig(check) })
+	return string(key)
 }
 
 // TalosRules implements [cloud.TalosRules] with the Talos machinery library.
@@ -70,11 +75,7 @@ func (TalosRules) CheckPatch(patch string) error { return talos.CheckPatch(patch
 
 // CheckConfig implements [cloud.TalosRules].
 func (TalosRules) CheckConfig(c cloud.ConfigCheck) error {
-	in := talos.ConfigInput{
-		Cluster: c.Tenant, Endpoint: c.Spec.ControlPlaneEndpoint, Role: c.Role,
-		TalosVersion: c.TalosVersion, KubernetesVersion: c.Spec.KubernetesVersion,
-		Patches: append(talos.BasePatches(c.Spec, c.Role), c.Patches...),
-	}
+	in := inputOf(c)
 	err := talos.CheckConfig(in)
 	if err == nil && c.Upgrade {
 		var policy talos.InstallPolicy
@@ -88,4 +89,18 @@ func (TalosRules) CheckConfig(c cloud.ConfigCheck) error {
 		return p.Err
 	}
 	return err
+}
+
+// Settings implements [cloud.TalosRules].
+func (TalosRules) Settings(c cloud.ConfigCheck) cloud.ConfigSettings {
+	settings, _ := talos.SettingsOf(inputOf(c)) // CheckConfig reports the error.
+	return settings
+}
+
+func inputOf(c cloud.ConfigCheck) talos.ConfigInput {
+	return talos.ConfigInput{
+		Cluster: c.Tenant, Endpoint: c.Spec.ControlPlaneEndpoint, Role: c.Role,
+		TalosVersion: c.TalosVersion, Contract: c.Contract, KubernetesVersion: c.Spec.KubernetesVersion,
+		Patches: append(talos.BasePatches(c.Spec, c.Role), c.Patches...),
+	}
 }

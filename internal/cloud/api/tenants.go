@@ -45,6 +45,9 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		AfterWrite: afterTenantWrite,
 		Snapshot:   snapshotTenant,
 		Redact:     redactTenant,
+		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
+			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
+		},
 		Derive: func(t *cloudv1.Tenant) {
 			if t.Metadata.DeletionTimestamp != nil {
 				t.Status.Phase = cloudv1.PhaseRemoving
@@ -73,6 +76,12 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 		}
 	}
 	c.New.Spec.TalosVersion = cmp.Or(c.New.Spec.TalosVersion, version)
+	if c.Old != nil {
+		cloud.KeepTenantContract(c.New, c.Old)
+		if c.New.Spec.Plugins.CNI != c.Old.Spec.Plugins.CNI {
+			c.New.Status.CNIRevision++
+		}
+	}
 	return nil
 }
 

@@ -55,6 +55,7 @@ type fakeConfig struct {
 			Endpoint          string       `json:"cluster_endpoint"`
 			Role              cloudv1.Role `json:"machine_type"`
 			TalosVersion      string       `json:"talos_version"`
+			Contract          string       `json:"-"`
 			KubernetesVersion string       `json:"kubernetes_version"`
 			Patches           []string     `json:"config_patches"`
 			Docs, Examples    bool

@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -48,21 +49,29 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		return reconcile.Result{}, err
 	}
 	var result, joined cluster.Result
-	if !s.Tenant.Deleting() && !s.Paused() {
-		// This also runs during an apply, which may be waiting for an unrelated machine.
-		if s, joined, err = r.joiner.Step(ctx, s); err != nil {
-			return reconcile.Result{}, err
+	err = panics.Catch(func() (err error) {
+		if !s.Tenant.Deleting() && !s.Paused() {
+			// This also runs during an apply, which may be waiting for an unrelated machine.
+			var next *cluster.Snapshot
+			if next, joined, err = r.joiner.Step(ctx, s); err != nil {
+				return err
+			}
+			s = next
 		}
-	}
-	switch {
-	case s.Record.Run != nil:
-		result, err = r.provisioner.Monitor(ctx, s)
-	case s.Tenant.Deleting():
-		result, err = r.tearDown(ctx, s)
-	case s.Paused():
-		result = cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0)
-	default:
-		result, err = r.converge(ctx, s)
+		switch {
+		case s.Record.Run != nil:
+			result, err = r.provisioner.Monitor(ctx, s)
+		case s.Tenant.Deleting():
+			result, err = r.tearDown(ctx, s)
+		case s.Paused():
+			result = cluster.NotApplied(cluster.ReasonPaused, cluster.ErrPaused.Error(), 0)
+		default:
+			result, err = r.converge(ctx, s)
+		}
+		return err
+	})
+	if panics.From(err) != nil {
+		result = cluster.NotApplied(cluster.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
 		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s))

@@ -3,6 +3,7 @@ package provider
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"regexp"
 	"strconv"
@@ -33,14 +34,29 @@ func newOCI() OCI {
 type ociConfig struct {
 	Shape              string   `json:"shape,omitempty" required:"true" doc:"Instance shape, such as VM.Standard.A1.Flex"`
 	Image              string   `json:"image,omitempty" required:"true" doc:"Display name or OCID of the Talos image"`
-	CompartmentID      string   `json:"compartmentId,omitempty" required:"true" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Compartment of the instances and the image"`
-	SubnetID           string   `json:"subnetId,omitempty" required:"true" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Subnet; must be reachable from the Freehold server unless publicAddress is set"`
+	CompartmentID      string   `json:"compartmentId,omitempty" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Compartment of the instances and the image. No instance is created until this or a server default is set"`
+	SubnetID           string   `json:"subnetId,omitempty" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Subnet; must be reachable from the Freehold server unless publicAddress is set. No instance is created until this or a server default is set"`
 	AvailabilityDomain string   `json:"availabilityDomain,omitempty" doc:"Availability domain; defaults to the compartment's first"`
 	OCPUs              float64  `json:"ocpus,omitempty" minimum:"1" default:"2" doc:"OCPUs per instance, for flexible shapes"`
 	MemoryGiB          float64  `json:"memoryGiB,omitempty" minimum:"1" default:"8" doc:"Memory per instance, for flexible shapes"`
 	BootVolumeGiB      int      `json:"bootVolumeGiB,omitempty" minimum:"50" default:"50" doc:"Boot volume size"`
 	PublicAddress      bool     `json:"publicAddress,omitempty" default:"false" doc:"Assign each instance a public address and connect to that"`
 	SecurityGroupIDs   []string `json:"securityGroupIds,omitempty" pattern:"^ocid1\\.[a-z0-9]+\\.[!-~]+$" patternDescription:"an OCID" doc:"Network security groups"`
+}
+
+// incomplete names the settings that neither the node group nor the server's defaults provide.
+func (c ociConfig) incomplete() string {
+	var missing []string
+	if c.CompartmentID == "" {
+		missing = append(missing, "compartmentId")
+	}
+	if c.SubnetID == "" {
+		missing = append(missing, "subnetId")
+	}
+	if len(missing) == 0 {
+		return ""
+	}
+	return "set " + strings.Join(missing, " and ") + ` under "oci" in the server's --provider-defaults file, or in spec.providerConfig`
 }
 
 // Mappings implements Module.
@@ -52,7 +68,7 @@ func (OCI) Mappings() []cloudv1.Mapping {
 func (o OCI) Claim(config json.RawMessage) (Claim, error) {
 	var c ociConfig
 	err := o.decode(config, &c)
-	return Claim{Fingerprint: fingerprint(c)}, err
+	return Claim{Fingerprint: fingerprint(c), Incomplete: c.incomplete()}, err
 }
 
 // Experimental implements Provisioner.
@@ -83,6 +99,9 @@ func (o OCI) Render(g Group) (Fragment, error) {
 	var c ociConfig
 	if err := o.decode(g.Config, &c); err != nil {
 		return Fragment{}, err
+	}
+	if remedy := c.incomplete(); remedy != "" {
+		return Fragment{}, errors.New(remedy)
 	}
 	f := Fragment{Nodes: nodes(g), Data: map[string]map[string]any{}}
 	name, compartment := identifier(g.Name), Literal(c.CompartmentID)

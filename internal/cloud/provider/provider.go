@@ -72,6 +72,8 @@ type Claim struct {
 	// Fingerprint is set only by a [Provisioner]. It changes when a config change requires new
 	// machines.
 	Fingerprint string
+	// Incomplete, if set, says which settings to provide before machines can be created.
+	Incomplete string
 }
 
 // Group is the input for rendering a node group. Slots are sorted by key.

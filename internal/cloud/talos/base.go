@@ -11,6 +11,10 @@ import (
 // others. The result is deterministic, and empty if the spec matches the Talos defaults. Only
 // control plane machines get plugin manifests.
 func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
+	return basePatches(spec, role, 0)
+}
+
+func basePatches(spec cloudv1.TenantSpec, role cloudv1.Role, cniRevision int) []string {
 	type name struct {
 		Name string `json:"name"`
 	}
@@ -23,9 +27,15 @@ func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 		ServiceSubnets []string `json:"serviceSubnets,omitempty"`
 	}
 	var cluster struct {
-		Network   *network   `json:"network,omitempty"`
-		Proxy     *disabled  `json:"proxy,omitempty"`
-		Manifests []manifest `json:"inlineManifests,omitempty"`
+		Network   *network       `json:"network,omitempty"`
+		Proxy     *disabled      `json:"proxy,omitempty"`
+		Manifests []manifest     `json:"inlineManifests,omitempty"`
+		Discovery map[string]any `json:"discovery,omitempty"`
+	}
+	if d := spec.ClusterDiscovery; d.Disabled {
+		cluster.Discovery = map[string]any{"enabled": false}
+	} else if d.Endpoint != "" {
+		cluster.Discovery = map[string]any{"registries": map[string]any{"service": map[string]any{"endpoint": d.Endpoint}}}
 	}
 	cni := spec.Plugins.CNI
 	if checkValues(cni.Values) != nil {
@@ -44,9 +54,9 @@ func BasePatches(spec cloudv1.TenantSpec, role cloudv1.Role) []string {
 		if cni.Type == cloud.CNICilium && replacesKubeProxy(cni.Values) {
 			cluster.Proxy = &disabled{true}
 		}
-		cluster.Manifests = pluginManifests(spec.Plugins)
+		cluster.Manifests = pluginManifests(spec.Plugins, cniRevision)
 	}
-	if cluster.Network == nil && cluster.Proxy == nil && cluster.Manifests == nil {
+	if cluster.Network == nil && cluster.Proxy == nil && cluster.Manifests == nil && cluster.Discovery == nil {
 		return nil
 	}
 	text, err := json.Marshal(map[string]any{"cluster": cluster})

@@ -1,6 +1,7 @@
 package talos
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -25,7 +26,7 @@ import (
 const DefaultKubernetesVersion = constants.DefaultKubernetesVersion
 
 // DefaultTalosVersion is the newest supported Talos version contract.
-const DefaultTalosVersion = "v1.12"
+const DefaultTalosVersion = "v1.13"
 
 const (
 	// defaultInstallDisk applies unless a patch sets a disk or a disk selector.
@@ -43,6 +44,8 @@ type ConfigInput struct {
 	// TalosVersion selects the feature set, as "1.12.6" or "v1.12". It defaults to
 	// DefaultTalosVersion.
 	TalosVersion string
+	// Contract, such as "1.11", selects the feature set instead, if it is set.
+	Contract string
 	// KubernetesVersion has no "v" prefix. It defaults to DefaultKubernetesVersion.
 	KubernetesVersion string
 	// Patches are applied in order (see CheckPatch).
@@ -58,7 +61,10 @@ func CheckConfig(in ConfigInput) error {
 	if err != nil {
 		return err
 	}
-	return validate(cfg, metalMode{}, maxPatchSize)
+	if err := checkKinds(cfg, in.TalosVersion); err != nil {
+		return err
+	}
+	return validate(asValidatedBy(in.TalosVersion, cfg), metalMode{}, maxPatchSize)
 }
 
 // Generate returns a machine configuration as YAML, including secrets. The output is deterministic.
@@ -68,7 +74,7 @@ func Generate(in ConfigInput, s *Secrets) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := validate(cfg, cloudMode{}, MaxConfigSize); err != nil {
+	if err := validate(asValidatedBy(in.TalosVersion, cfg), cloudMode{}, MaxConfigSize); err != nil {
 		return nil, err
 	}
 	comments := encoder.CommentsDisabled
@@ -153,7 +159,7 @@ func build(in ConfigInput, bundle *secrets.Bundle, limit int) (config.Provider, 
 	if err := CheckEndpoint(in.Endpoint); err != nil {
 		return nil, err
 	}
-	contract, err := parseContract(in.TalosVersion)
+	contract, err := parseContract(cmp.Or(in.Contract, in.TalosVersion))
 	if err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ func newSecrets(t testing.TB) *talos.Secrets {
 }
 
 func TestGenerateSupportedVersions(t *testing.T) {
-	for talosVersion, kubernetes := range map[string]string{"1.12.6": "1.35.0", "1.11.0": "1.34.0", "1.10.0": "1.33.0", "1.9.0": "1.32.0", "1.8.0": "1.31.0",
+	for talosVersion, kubernetes := range map[string]string{"1.13.7": "1.36.0", "1.12.6": "1.35.0", "1.11.0": "1.34.0", "1.10.0": "1.33.0", "1.9.0": "1.32.0", "1.8.0": "1.31.0",
 		"1.7.0": "1.30.0", "1.6.0": "1.29.0", "1.5.0": "1.28.0", "1.4.0": "1.27.0", "1.3.0": "1.26.0", "1.2.0": "1.25.0"} {
 		for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
 			in := input(role)

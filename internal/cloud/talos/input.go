@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
+	"fmt"
 
 	"github.com/aymanbagabas/go-udiff"
 
@@ -18,11 +19,21 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	if g.Spec.TalosVersion != "" {
 		version = g.Spec.TalosVersion
 	}
-	patches := append(BasePatches(t.Spec, cloud.GroupRole(g)), cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)...)
+	patches := append(basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision), cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)...)
 	return ConfigInput{
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
-		TalosVersion: version, KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
+		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
 	}
+}
+
+// WithoutContract returns an input for the same configuration that needs only one Talos version, as
+// the OpenTofu provider does. A patch then selects the installer.
+func (in ConfigInput) WithoutContract() ConfigInput {
+	if in.Contract != "" {
+		installer := fmt.Sprintf(`{"machine":{"install":{"image":%q}}}`, installImage(in.TalosVersion))
+		in.TalosVersion, in.Contract, in.Patches = in.Contract, "", append([]string{installer}, in.Patches...)
+	}
+	return in
 }
 
 // Redacted returns a machine configuration as YAML with its secrets replaced. s may be nil.

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"unicode"
 
@@ -13,7 +14,6 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"github.com/siderolabs/talos/pkg/machinery/config/configpatcher"
 	"github.com/siderolabs/talos/pkg/machinery/config/container"
-	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
 	"github.com/siderolabs/talos/pkg/machinery/config/types/v1alpha1"
 	"go.yaml.in/yaml/v4"
 	sigsyaml "sigs.k8s.io/yaml"
@@ -226,8 +226,14 @@ func (w *jsonWork) run(ops jsonpatch.Patch, doc []byte) (_ []byte, err error) {
 func (p *patch) apply(cfg machineryconfig.Provider, work *jsonWork) (out machineryconfig.Provider, err error) {
 	defer recoverPanic(&err)
 	if p.strategic != nil {
-		out, err = configpatcher.StrategicMerge(cfg, p.strategic)
-		return out, sanitizeError(err)
+		if out, err = configpatcher.StrategicMerge(cfg, p.strategic); err != nil {
+			return nil, sanitizeError(err)
+		}
+		// A deletion that matches no document is appended to the result, where it cannot be encoded.
+		return container.New(slices.DeleteFunc(out.Documents(), func(d configdoc.Document) bool {
+			_, deletion := d.(configloader.Selector)
+			return deletion
+		})...)
 	}
 	return p.applyJSON(cfg, work)
 }
@@ -239,11 +245,7 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider, work *jsonWork) (machine
 	if raw == nil {
 		return nil, errors.New("JSON6902 operations require a v1alpha1 document")
 	}
-	text, err := encoder.NewEncoder(raw, encoder.WithComments(encoder.CommentsDisabled)).Encode()
-	if err != nil {
-		return nil, err
-	}
-	doc, err := sigsyaml.YAMLToJSON(text)
+	doc, err := toJSON(raw)
 	if err != nil {
 		return nil, err
 	}
@@ -266,6 +268,25 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider, work *jsonWork) (machine
 		docs = append(docs, d)
 	}
 	return container.New(docs...)
+}
+
+// toJSON quotes every string first. The machinery leaves arguments such as "on" unquoted, which the
+// converter would read as booleans.
+func toJSON(raw *v1alpha1.Config) ([]byte, error) {
+	var root yaml.Node
+	if err := root.Encode(raw); err != nil {
+		return nil, err
+	}
+	eachScalar(&root, func(n *yaml.Node) {
+		if n.Tag == "!!str" {
+			n.Style = yaml.DoubleQuotedStyle
+		}
+	})
+	text, err := yaml.Marshal(&root)
+	if err != nil {
+		return nil, err
+	}
+	return sigsyaml.YAMLToJSON(text)
 }
 
 // recoverPanic converts a parser panic caused by untrusted input into an error.

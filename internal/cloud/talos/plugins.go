@@ -33,10 +33,10 @@ type manifest struct {
 }
 
 // pluginManifests returns the manifests that install a tenant's plugins.
-func pluginManifests(p cloudv1.Plugins) []manifest {
+func pluginManifests(p cloudv1.Plugins, cniRevision int) []manifest {
 	var out []manifest
 	if p.CNI.Type == cloud.CNICilium {
-		out = append(out, manifest{"cilium", cilium(p.CNI)})
+		out = append(out, manifest{"cilium", cilium(p.CNI, cniRevision)})
 	}
 	if p.CSI.Type == cloud.CSILocalPath {
 		out = append(out, manifest{"local-path", localPathManifest})
@@ -45,8 +45,9 @@ func pluginManifests(p cloudv1.Plugins) []manifest {
 }
 
 // cilium returns the manifest of the installer Job. Talos never updates existing objects, so the
-// Job's name includes a hash of the version and values.
-func cilium(cni cloudv1.CNI) string {
+// Job's name includes a hash of the version and values, and the revision, which makes a return to
+// earlier values run again.
+func cilium(cni cloudv1.CNI, revision int) string {
 	version := cmp.Or(cni.Version, DefaultCiliumVersion)
 	values, err := yaml.Marshal(ciliumValues(cni.Values))
 	if err != nil {
@@ -54,9 +55,11 @@ func cilium(cni cloudv1.CNI) string {
 	}
 	quoted, _ := json.Marshal(string(values)) // a string always marshals
 	sum := sha256.Sum256([]byte(version + "\n" + string(values)))
-	return strings.NewReplacer(
-		"INSTALL", "cilium-install-"+hex.EncodeToString(sum[:5]), "VALUES", string(quoted), "VERSION", version,
-	).Replace(ciliumManifest)
+	name := "cilium-install-" + hex.EncodeToString(sum[:5])
+	if revision > 0 {
+		name += fmt.Sprint("-", revision)
+	}
+	return strings.NewReplacer("INSTALL", name, "VALUES", string(quoted), "VERSION", version).Replace(ciliumManifest)
 }
 
 // ciliumValues merges the user's Helm values over those that Talos requires: its existing cgroup

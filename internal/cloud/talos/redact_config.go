@@ -169,7 +169,7 @@ func (h configRedactor) redactURLs(text string) string {
 // isEnvironment reports whether key holds environment variables or headers, any of which may be
 // secret.
 func isEnvironment(key string) bool {
-	return key == "env" || key == "environment" || key == "extraManifestHeaders"
+	return key == "env" || key == "environment" || key == "variables" || key == "extraManifestHeaders"
 }
 
 // environment redacts values but keeps names. n is a mapping, a list of NAME=VALUE strings or a

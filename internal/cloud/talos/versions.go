@@ -16,7 +16,7 @@ import (
 // The range of supported Talos version contracts.
 var (
 	oldestContract = config.TalosVersion1_2
-	newestContract = config.TalosVersion1_12
+	newestContract = config.TalosVersion1_13
 )
 
 var semanticVersion = regexp.MustCompile(

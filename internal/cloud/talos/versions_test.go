@@ -25,7 +25,7 @@ func TestCheckVersionsErrors(t *testing.T) {
 		{"1.12.6", "v1.35.0", `write "1.35.0"`},
 		{"1.12", "1.35.0", "not a semantic version"},
 		{"1.12.6", "1.35", "not a semantic version"},
-		{"1.13.0", "1.35.0", "1.2 to 1.12"},
+		{"1.14.0", "1.35.0", "1.2 to 1.13"},
 		{"2.0.0", "1.35.0", "unsupported Talos version"},
 		{"1.1.0", "1.24.0", "unsupported Talos version"},
 		{"1.12.6", "1.29.9", "too old"},

@@ -46,6 +46,8 @@ type Definition[S, T any] struct {
 	Redact func(spec *S)
 	// Derive sets the fields that are computed from the object whenever it is served.
 	Derive func(obj *meta.Resource[S, T])
+	// KeepStatus copies from old the fields that a status update must not change.
+	KeepStatus func(status *T, old T)
 	// Join sets the fields that are computed from other objects. Changes to those objects cause no
 	// watch event.
 	Join func(r store.Reader, obj *meta.Resource[S, T]) error

@@ -71,6 +71,9 @@ func (d *Definition[S, T]) updateStatus(ctx context.Context, s store.Store, req 
 			return err
 		}
 		c.New.Status = in.Status
+		if d.KeepStatus != nil {
+			d.KeepStatus(&c.New.Status, c.Old.Status)
+		}
 		return d.objects().Update(c.Tx, c.New)
 	})
 }

@@ -87,7 +87,11 @@ func (d *configurationData) ValidateConfig(ctx context.Context, req datasource.V
 	if m.TalosVersion.IsUnknown() || resp.Diagnostics.HasError() {
 		return
 	}
-	if err := talos.CheckSupported(cmp.Or(m.TalosVersion.ValueString(), gendata.VersionTag), version); err != nil {
+	talosVersion := cmp.Or(m.TalosVersion.ValueString(), gendata.VersionTag)
+	if strings.Count(talosVersion, ".") < 2 {
+		return // It is only a contract, and the machines may run any later version.
+	}
+	if err := talos.CheckSupported(talosVersion, version); err != nil {
 		resp.Diagnostics.AddAttributeError(at, "Incompatible versions", sentence(err))
 	}
 }

@@ -104,7 +104,7 @@ func TestValidateConfig(t *testing.T) {
 	cases := map[string]struct{ from, to, want string }{
 		"endpoint":     {"https://10.0.0.1:6443", "http://10.0.0.1", "not an https URL"},
 		"machine_type": {`"controlplane"`, `"boss"`, `got: "boss"`},
-		"talos":        {`"1.12.6"`, `"1.99.0"`, "1.2 to 1.12"},
+		"talos":        {`"1.12.6"`, `"1.99.0"`, "1.2 to 1.13"},
 		"kubernetes":   {`"1.35.0"`, `"1.99.0"`, "too new"},
 		"no_version":   {`"1.35.0"`, `"latest"`, "not a semantic version"},
 		"unknown_key":  {`install = {`, `bogus = {`, "machine.bogus.disk"},

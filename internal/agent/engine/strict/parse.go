@@ -33,15 +33,18 @@ func Parse(content string) (*yaml.Node, []hubv1.Lint) {
 
 // syntaxError matches the first line number and the message of a parser error, whose type the
 // library does not export.
-var syntaxError = regexp.MustCompile(`^yaml: [^:]*line (\d+)[^:]*: (?:line \d+[^:]*: )?(.*)`)
+var syntaxError = regexp.MustCompile(`^yaml: [^:]*(?:line (\d+)|<unknown position>)[^:]*: (?:line \d+[^:]*: )?(.*)`)
 
 // syntaxLint converts a parser error. The parser reports only where the enclosing block starts, so
 // the line is refined with firstInvalidLine.
 func syntaxLint(content string, err error) hubv1.Lint {
 	l := hubv1.Lint{Line: 1, Column: 1, Message: "invalid YAML: " + strings.TrimPrefix(err.Error(), "yaml: ")}
 	if m := syntaxError.FindStringSubmatch(err.Error()); m != nil {
-		line, _ := strconv.Atoi(m[1]) // the pattern matches only digits
+		line, _ := strconv.Atoi(m[1]) // 0 if the position is unknown
 		l.Line, l.Message = max(1, line), "invalid YAML: "+m[2]
+		if strings.HasPrefix(m[2], "did not find expected ',' or") {
+			l.Line = line + 1 // the parser counts from 0 here
+		}
 	}
 	l.Line = max(l.Line, firstInvalidLine(content))
 	return l

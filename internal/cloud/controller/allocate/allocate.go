@@ -27,7 +27,7 @@ import (
 func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) bool {
 	provisioners := s.Provisioners(modules)
 	for _, g := range s.Groups {
-		if provisioners[cluster.GroupName(g)] == nil && len(s.FreeSlots(g)) > 0 {
+		if (provisioners[cluster.GroupName(g)] == nil || s.AwaitsSettings(g, modules) != "") && len(s.FreeSlots(g)) > 0 {
 			return true
 		}
 	}
@@ -68,6 +68,11 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.chooseInstalls} {
 		if err := step(); err != nil {
 			return nil, err
+		}
+	}
+	for _, g := range s.Groups {
+		if remedy := s.AwaitsSettings(g, modules); remedy != "" && len(s.FreeSlots(g)) > 0 {
+			a.reportShortage(g, remedy)
 		}
 	}
 	a.chooseEndpoint(s.Provisioners(modules))

@@ -15,6 +15,13 @@ const ReasonRemovalWaits = "RemovalWaits"
 // ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
 const ReasonPaused = "Paused"
 
+// ReasonInternalError and PanicMessage describe a condition that a controller's panic left unknown.
+// The message omits the panic's value, which may be secret.
+const (
+	ReasonInternalError = "InternalError"
+	PanicMessage        = "a controller panicked and is being retried; see the server's log, and revert the last change if this persists"
+)
+
 // Immediately is the requeue delay of a step that has more to do right away.
 const Immediately = time.Millisecond
 

@@ -227,6 +227,19 @@ func (s *Snapshot) Provisioners(modules *provider.Registry) map[string]provider.
 	return out
 }
 
+// AwaitsSettings returns the settings that g's provider lacks to create its first machine, or "".
+// Such a group is left out of applies, so that it does not hold up the others.
+func (s *Snapshot) AwaitsSettings(g *cloud.NodeGroup, modules *provider.Registry) string {
+	name := GroupName(g)
+	m, ok := modules.Provisioner(g.Spec.ProviderClass)
+	if !ok || len(s.UntrackedSlots(name)) > 0 ||
+		slices.ContainsFunc(s.Record.Provisioned, func(p apply.ProvisionedMachine) bool { return SlotGroup(p.Slot) == name }) {
+		return ""
+	}
+	claim, _ := m.Claim(g.Spec.ProviderConfig) // Rendering reports the error.
+	return claim.Incomplete
+}
+
 // Find returns the first element that matches, or nil.
 func Find[T any](list []*T, match func(*T) bool) *T {
 	if i := slices.IndexFunc(list, match); i >= 0 {

@@ -42,7 +42,7 @@ func (p *Provisioner) newDocument(s *cluster.Snapshot) *document {
 			continue // Its provider may be impossible to install.
 		}
 		module, _ := p.Modules.Get(g.Spec.ProviderClass)
-		if m, ok := module.(provider.Requirer); ok {
+		if m, ok := module.(provider.Requirer); ok && s.AwaitsSettings(g, p.Modules) == "" {
 			maps.Copy(required, m.Requires())
 		}
 	}
@@ -133,6 +133,7 @@ func (d *document) addGroup(module provider.Module, in talos.ConfigInput, g prov
 	if err != nil {
 		return err
 	}
+	in = in.WithoutContract()
 	patches := make([]string, len(in.Patches))
 	for i, p := range in.Patches {
 		patches[i] = provider.Literal(p)

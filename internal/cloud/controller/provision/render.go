@@ -78,7 +78,7 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 	endpoint := endpointExpr(s, provisioners)
 	var instances []provider.Slot
 	for _, g := range s.Groups {
-		if provisioners[cluster.GroupName(g)] != nil {
+		if provisioners[cluster.GroupName(g)] != nil && s.AwaitsSettings(g, p.Modules) == "" {
 			instances = append(instances, instanceSlots(s, g)...)
 		}
 	}

@@ -72,6 +72,29 @@ func (c *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 	if err != nil {
 		return reconcile.Result{}, err
 	}
+	var result reconcile.Result
+	err = panics.Catch(func() (err error) { result, err = c.derive(ctx, s); return err })
+	if panics.From(err) != nil {
+		err = errors.Join(err, c.reportPanic(ctx, s))
+	}
+	return result, err
+}
+
+// reportPanic keeps the tenant from appearing ready while its status cannot be derived.
+func (c *Reconciler) reportPanic(ctx context.Context, s *cluster.Snapshot) error {
+	failed := readiness{cluster.ReasonInternalError, cluster.PanicMessage}.condition()
+	if cluster.Condition(s.Tenant.Status.Conditions, failed.Type).Reason == failed.Reason {
+		return nil
+	}
+	return cluster.Update(ctx, c.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		status := &current.Tenant.Status
+		status.Conditions = cluster.WithConditions(status.Conditions, time.Now(), failed)
+		return cloud.Tenants.Update(tx, current.Tenant)
+	})
+}
+
+func (c *Reconciler) derive(ctx context.Context, s *cluster.Snapshot) (_ reconcile.Result, err error) {
+	tenant := s.Tenant.Name
 	v := view{Snapshot: s, now: time.Now(), unreachableAfter: c.Timing.UnreachableAfter}
 	var after time.Duration
 	v.probe, after = c.probe(ctx, v)

@@ -1,0 +1,100 @@
+package cloud
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+)
+
+// configSources are the objects that a tenant's machine configurations are generated from.
+type configSources struct {
+	tenant  *Tenant
+	groups  []*NodeGroup
+	patches []*ConfigPatch
+}
+
+func (s configSources) check(g *NodeGroup) ConfigCheck {
+	check := groupConfigCheck(s.tenant, g)
+	check.Patches = Layers(&s.tenant.Spec, s.patches, check.Role, g.Spec.ConfigPatches)
+	return check
+}
+
+// roleGroup returns a node group that stands for any future group of a role.
+func roleGroup(role cloudv1.Role) *NodeGroup {
+	g := &NodeGroup{}
+	g.Labels = map[string]string{cloudv1.LabelRole: string(role)}
+	return g
+}
+
+// checkSettings returns an error if a change gives two machines one address or, once the tenant has
+// machines, alters a fixed setting. It compares generated configurations, so it does not matter
+// which patch does it, or how. Problems that exist before the change are tolerated.
+func checkSettings(rules Rules, before, after configSources, machines []*Machine) error {
+	if len(machines) > 0 {
+		for _, g := range slices.Concat(after.groups, []*NodeGroup{roleGroup(cloudv1.RoleControlPlane), roleGroup(cloudv1.RoleWorker)}) {
+			if name := changedSetting(rules, before, after, g, machines); name != "" {
+				return fmt.Errorf("%s cannot be changed while the tenant has machines", name)
+			}
+		}
+	}
+	shared := after.sharedAddresses(rules)
+	if len(shared) == 0 {
+		return nil
+	}
+	known := before.sharedAddresses(rules)
+	for _, a := range slices.SortedFunc(maps.Keys(shared), netip.Addr.Compare) {
+		if known[a] == "" {
+			return fmt.Errorf("%s gives the address %s to more than one machine; set it in the configPatches of a node group with a count of 1", shared[a], a)
+		}
+	}
+	return nil
+}
+
+// changedSetting returns the first fixed setting of g that the change alters, or "". A group without
+// machines may also take the value of a group that has some.
+func changedSetting(rules Rules, before, after configSources, g *NodeGroup, machines []*Machine) string {
+	populated := func(g *NodeGroup) bool {
+		_, name := SplitName(g.Name)
+		return g.Name != "" && slices.ContainsFunc(machines, func(m *Machine) bool { return m.Labels[cloudv1.LabelNodeGroup] == name })
+	}
+	old := roleGroup(GroupRole(g))
+	if i := slices.IndexFunc(before.groups, func(o *NodeGroup) bool { return o.Name == g.Name }); i >= 0 {
+		old = before.groups[i]
+	}
+	from, to := before.check(old), after.check(g)
+	if slices.Equal(from.Patches, to.Patches) {
+		return "" // The spec's own fields have their own checks.
+	}
+	was, is := rules.Talos.Settings(from).Fixed, rules.Talos.Settings(to).Fixed
+	for _, name := range slices.Sorted(maps.Keys(is)) {
+		inUse := func(o *NodeGroup) bool {
+			alike := GroupRole(o) == GroupRole(g) || strings.HasPrefix(name, "cluster.network.")
+			return alike && populated(o) && rules.Talos.Settings(before.check(o)).Fixed[name] == is[name]
+		}
+		if was != nil && was[name] != is[name] && (populated(g) || !slices.ContainsFunc(before.groups, inUse)) {
+			return name
+		}
+	}
+	return ""
+}
+
+// sharedAddresses returns the static addresses that several machines get, with their fields.
+func (s configSources) sharedAddresses(rules Rules) map[netip.Addr]string {
+	shared, users := map[netip.Addr]string{}, map[netip.Addr]int{}
+	for _, g := range s.groups {
+		check := s.check(g)
+		if g.Deleting() || len(check.Patches) == 0 {
+			continue
+		}
+		for a, field := range rules.Talos.Settings(check).Addresses {
+			if users[a] += g.Spec.Count; users[a] > 1 {
+				shared[a] = field
+			}
+		}
+	}
+	return shared
+}
