@@ -110,7 +110,7 @@ func problems(conditions []meta.Condition, all bool) []string {
 		bad := c.Status == meta.ConditionTrue
 		switch c.Type {
 		case cloudv1.ConditionApplied:
-			inProgress := c.Reason == "Applying" || c.Reason == "Updating"
+			inProgress := c.Reason == "Applying" || c.Reason == "Updating" || c.Reason == "Resetting"
 			pending := c.Reason == "Waiting" || c.Reason == "Queued"
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !inProgress && (all || !pending)
 		case cloudv1.ConditionUpdating:

@@ -125,6 +125,7 @@ func TestForceDoesNotContactMachine(t *testing.T) {
 		forced, surplus := s.At("w-0"), s.At("w-1")
 		r.forceDelete(forced)
 		r.scale("prod", "w", 0)
+		r.until("the reset is reported", r.notApplied("prod", "Resetting", surplus.Name))
 		r.until("both are removed", r.settled("prod", 1))
 		if r.simulated(forced).Config() == nil || r.simulated(surplus).Config() != nil {
 			r.Error("want only the machine that was scaled down to be reset")

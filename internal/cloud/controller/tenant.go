@@ -112,12 +112,23 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 	}
 	result, err := r.provisioner.Converge(ctx, s, constraints)
 	if len(constraints.RemovalBlockers) > 0 {
+		result = markResetting(result, constraints.RemovalBlockers)
 		result.After = cluster.Sooner(result.After, 5*time.Second) // A reset may end without an event.
 	}
 	if removal.Releasable(s) {
 		result.After = cluster.Immediately // No apply is needed, so no event would follow.
 	}
 	return result.Merge(constraints.Rollout.Result), err
+}
+
+// markResetting tells removals that are under way from those that need attention.
+func markResetting(result cluster.Result, blockers []string) cluster.Result {
+	for i, c := range result.Conditions {
+		if (c.Reason == cluster.ReasonRemovalWaits || c.Reason == cluster.ReasonTeardownWaits) && removal.OnlyResets(blockers) {
+			result.Conditions[i].Reason = "Resetting"
+		}
+	}
+	return result
 }
 
 // allocate returns the snapshot after allocation.
@@ -153,7 +164,8 @@ func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (c
 			if err != nil {
 				return cluster.Result{}, err
 			}
-			return r.provisioner.Destroy(ctx, s, blockers)
+			result, err := r.provisioner.Destroy(ctx, s, blockers)
+			return markResetting(result, blockers), err
 		}
 		if err := r.remover.ReleaseAll(ctx, s.Tenant); err != nil {
 			return cluster.Result{}, err

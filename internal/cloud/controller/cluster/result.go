@@ -12,6 +12,9 @@ import (
 // ReasonRemovalWaits is the reason of the Applied condition when only a blocked removal remains.
 const ReasonRemovalWaits = "RemovalWaits"
 
+// ReasonTeardownWaits is the same for a deleted tenant.
+const ReasonTeardownWaits = "TeardownWaits"
+
 // ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
 const ReasonPaused = "Paused"
 

@@ -197,7 +197,7 @@ func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers
 	}
 	partial := len(blockers) > 0
 	if partial && len(rec.Provisioned) == 0 {
-		return cluster.NotApplied("TeardownWaits", strings.Join(blockers, "; "), blockedRetry), nil
+		return cluster.NotApplied(cluster.ReasonTeardownWaits, strings.Join(blockers, "; "), blockedRetry), nil
 	}
 	config, imports, err := p.renderImports(s)
 	if err != nil {

@@ -102,7 +102,7 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 	case cluster.Provisioned(m) || !needsReset(s, m):
 		return nil
 	case cluster.Disconnected(m):
-		return unreachable(m)
+		return r.unreachable(m, entry)
 	case !entry.Committed:
 		if err := r.update(ctx, s.Tenant, m, commit); err != nil {
 			return err
@@ -117,7 +117,7 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	offline := cluster.Disconnected(m) || cluster.Forced(m)
 	wipe := needsReset(s, m) && (!offline || !cluster.Provisioned(m))
 	if wipe && s.Departed(m) {
-		return unreachable(m)
+		return r.unreachable(m, entry)
 	}
 	leave := func(offline bool) error {
 		if err := r.leaveEtcd(ctx, m, peers, offline); err != nil && !clusterEnds(s) {
@@ -146,7 +146,7 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	case err != nil || !wipe:
 		return err
 	case offline:
-		return unreachable(m)
+		return r.unreachable(m, entry)
 	case cluster.Provisioned(m):
 		err = r.wipeAndHalt(ctx, m)
 	default:

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -16,7 +18,17 @@ import (
 
 var errResetting = errors.New("reset is in progress")
 
-func unreachable(m *cloud.Machine) error {
+// OnlyResets reports whether the blockers that Prepare returned will end without a user's help.
+func OnlyResets(blockers []string) bool {
+	return !slices.ContainsFunc(blockers, func(b string) bool { return !strings.HasSuffix(b, errResetting.Error()) })
+}
+
+// unreachable explains the wait for a disconnected machine, which may be rebooting after its reset.
+func (r *Remover) unreachable(m *cloud.Machine, entry apply.Removal) error {
+	at := m.Status.DisconnectedAt
+	if entry.Committed && at.After(entry.Since.Add(-time.Second)) && time.Since(*at) < r.Timing.UnreachableAfter {
+		return errResetting
+	}
 	return errors.New("machine is unreachable, so its reset cannot be confirmed; " + cluster.ForceRemedy(m))
 }
 
