@@ -158,6 +158,10 @@ linters:
       - path: (_test\.go$|test/|testkit/|^tools/)
         linters: [forbidigo]
         text: use fspath
+      # Their replacements exist only since Talos 1.13.
+      - path: internal/(talosim|cloud/talos/machineapi)/
+        linters: [staticcheck]
+        text: "SA1019: .*(Upgrade|Image(List|Pull))"
       - path: _test\.go
         linters: [noctx, errcheck, bodyclose, usestdlibvars]
 formatters:
