@@ -66,7 +66,7 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 	c.controllers, err = controller.New(manager, controller.Config{
 		Store: s.Store, Applier: c.applies, Modules: c.providers, Dialer: machineapi.TCP(), Logger: s.Logger,
 		Timing: cluster.Timing{
-			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter,
+			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle,
 		},
 	})

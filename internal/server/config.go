@@ -38,6 +38,7 @@ type Config struct {
 	ApplyDeadline    time.Duration `koanf:"apply-deadline"`
 	ApplyParallel    int           `koanf:"apply-parallel"`
 	UnreachableAfter time.Duration `koanf:"unreachable-after"`
+	MachineTimeout   time.Duration `koanf:"machine-timeout"`
 	ChangeSettle     time.Duration `koanf:"change-settle"`
 	MaxKubeconfigTTL time.Duration `koanf:"max-kubeconfig-ttl"`
 	NATSListen       string        `koanf:"nats-listen"`
@@ -78,6 +79,8 @@ func (c *Config) Validate() error {
 		return errors.New("--plain-http cannot be combined with --tls-cert and --tls-key")
 	case c.ApplyDebounce < 0 || c.ApplyDeadline <= 0 || c.UnreachableAfter <= 0:
 		return errors.New("--apply-debounce cannot be negative; --apply-deadline and --unreachable-after must be positive")
+	case c.MachineTimeout < 0:
+		return errors.New("--machine-timeout cannot be negative")
 	case c.ChangeSettle < 0:
 		return errors.New("--change-settle cannot be negative")
 	case c.MaxKubeconfigTTL != 0 && (c.MaxKubeconfigTTL < cloudapi.MinTTL || c.MaxKubeconfigTTL > cloudapi.MaxTTL):

@@ -129,7 +129,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
-		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger},
+		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout},
 	}}
 }
 

@@ -117,3 +117,8 @@ func InstallProblem(m *cloud.Machine) string {
 	}
 	return m.Status.Install.Error
 }
+
+// Installing reports whether m is installing Talos, and has neither failed nor timed out.
+func Installing(m *cloud.Machine) bool {
+	return m.Status.Stage == cloudv1.StageInstalling && m.Status.LastError == ""
+}

@@ -12,7 +12,8 @@ type Timing struct {
 	Debounce time.Duration
 	// Resync is the interval between drift checks.
 	Resync time.Duration
-	// MachineTimeout bounds one change to a machine, which may pull an installer and boot twice.
+	// MachineTimeout bounds one installation, change or restart of a machine. It allows for pulling
+	// an installer, and for server firmware that takes ten minutes.
 	MachineTimeout time.Duration
 	// YieldAfter is how long a run waits for a disconnected machine while other runs are queued.
 	YieldAfter time.Duration
@@ -35,7 +36,7 @@ func (t Timing) WithDefaults() Timing {
 	return Timing{
 		Debounce:            cmp.Or(t.Debounce, 2*time.Second),
 		Resync:              cmp.Or(t.Resync, 5*time.Minute),
-		MachineTimeout:      cmp.Or(t.MachineTimeout, 10*time.Minute),
+		MachineTimeout:      cmp.Or(t.MachineTimeout, 20*time.Minute),
 		YieldAfter:          cmp.Or(t.YieldAfter, 30*time.Second),
 		Settle:              cmp.Or(t.Settle, 5*time.Second),
 		SettleControlPlane:  cmp.Or(t.SettleControlPlane, 30*time.Second),

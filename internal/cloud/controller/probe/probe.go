@@ -75,6 +75,7 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 		return wait, nil // Our own write triggered this reconcile.
 	}
 	out := p.probe(ctx, m, s)
+	out.installing = p.installing(ctx, m, out.err)
 	if ctx.Err() != nil {
 		return 0, ctx.Err()
 	}

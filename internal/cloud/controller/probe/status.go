@@ -17,9 +17,10 @@ import (
 // readyGracePeriod is how long a configured machine may be unready before lastError says why.
 const readyGracePeriod = time.Minute
 
-// outcome is the result of a probe. If err is set, the other fields are not.
+// outcome is the result of a probe. If err is set, only installing can be too.
 type outcome struct {
 	err          error
+	installing   bool // an installation explains err
 	observed     *machineapi.Observation
 	upToDate     bool      // the machine runs its desired configuration
 	unreadySince time.Time // zero unless it is configured but not ready
@@ -40,6 +41,11 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		}
 		s.DisconnectedAt = cmp.Or(old.DisconnectedAt, new(now.UTC().Truncate(time.Second)))
 		s.Ready = s.Ready && now.Sub(*s.DisconnectedAt) < unreachableAfter
+		if out.installing {
+			s.Stage, s.LastError = cloudv1.StageInstalling, ""
+		} else if s.Stage == cloudv1.StageInstalling {
+			s.LastError = "machine has not returned from its installation; check its console and boot order: " + s.LastError
+		}
 	default:
 		s.Stage, s.Ready, s.Maintenance = o.Stage, o.Ready, o.Maintenance
 		s.Role, s.KubernetesVersion = o.Role, o.KubernetesVersion

@@ -31,8 +31,6 @@ const (
 	pollInterval = 2 * time.Second
 	// resendAfter is how long a machine may keep running before the reboot request is repeated.
 	resendAfter = 2 * time.Minute
-	// machineTimeout bounds the wait for a machine to be reachable, and then to be ready again.
-	machineTimeout = 10 * time.Minute
 	// queueTimeout bounds the wait for the disruption lock.
 	queueTimeout = time.Hour
 )
@@ -42,6 +40,8 @@ type Reconciler struct {
 	Store  store.Store
 	Access *access.Cache
 	Logger *slog.Logger
+	// Timeout bounds the wait for a machine to be reachable, and then to be ready again.
+	Timeout time.Duration
 
 	// sent maps machine names to the time of the last reboot request. It need not be durable,
 	// because repeating the request within one boot is harmless.
@@ -65,7 +65,7 @@ func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Resu
 	if err != nil {
 		next.Message = access.Cause(err)
 	}
-	if cause := timedOut(m, next, time.Now()); cause != "" {
+	if cause := timedOut(m, next, time.Now(), c.Timeout); cause != "" {
 		next.FailedAt, next.Message = timestamp(), cause
 		c.sent.Delete(name)
 		c.Logger.Warn("restart failed", "machine", name, "tenant", m.Labels[cloudv1.LabelTenant], "cause", cause)
@@ -134,7 +134,7 @@ func decide(r cloudv1.Restart, boot machineapi.Boot, sent bool) (action, string)
 
 // timedOut returns why r has failed, or "". Requests expire so that a machine that reconnects much
 // later is not rebooted unexpectedly.
-func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time) string {
+func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout time.Duration) string {
 	switch {
 	case !r.Pending():
 	case r.InProgress():

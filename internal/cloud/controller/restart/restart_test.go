@@ -50,7 +50,7 @@ func TestTimeouts(t *testing.T) {
 	} {
 		m := &cloud.Machine{}
 		m.Status.Connected, m.Status.DisconnectedAt = r.unreachable == nil, r.unreachable
-		message := timedOut(m, cloudv1.Restart{RequestedAt: *r.requested, StartedAt: r.started, Message: "the cause"}, now)
+		message := timedOut(m, cloudv1.Restart{RequestedAt: *r.requested, StartedAt: r.started, Message: "the cause"}, now, 10*time.Minute)
 		if (message == "") != (r.message == "") || !strings.Contains(message, r.message) || message != "" && !strings.Contains(message, "the cause") {
 			t.Errorf("%s: %q, want %q", name, message, r.message)
 		}

@@ -28,13 +28,13 @@ func active(m *cloud.Machine) bool { return !m.Deleting() && m.Status.Stage != c
 
 // unreachable reports whether m has been disconnected for longer than the grace period.
 func (v *view) unreachable(m *cloud.Machine) bool {
-	return cluster.Disconnected(m) && v.now.Sub(*m.Status.DisconnectedAt) >= v.unreachableAfter
+	return cluster.Disconnected(m) && !cluster.Installing(m) && v.now.Sub(*m.Status.DisconnectedAt) >= v.unreachableAfter
 }
 
 // nextDeadline returns the time until the next machine becomes unreachable, or zero.
 func (v *view) nextDeadline() (next time.Duration) {
 	for _, m := range v.Machines {
-		if cluster.Disconnected(m) && !v.unreachable(m) {
+		if cluster.Disconnected(m) && !cluster.Installing(m) && !v.unreachable(m) {
 			next = cluster.Sooner(next, v.unreachableAfter-v.now.Sub(*m.Status.DisconnectedAt))
 		}
 	}
