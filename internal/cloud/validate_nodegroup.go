@@ -53,6 +53,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	at := field.NewPath("spec")
 	s := &c.New.Spec
 	errs = append(errs, c.validateCount(at.Child("count"))...)
+	if c.Old == nil && GroupRole(c.New) == cloudv1.RoleControlPlane && c.controlPlaneEnding() {
+		errs = append(errs, field.Forbidden(at, "the tenant's previous control plane is being deleted; wait until its node groups are gone"))
+	}
 	errs = append(errs, c.validateProvider(rules, at)...)
 	errs = append(errs, c.validateTalosVersion(rules, at.Child("talosVersion"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
@@ -79,6 +82,13 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
 	}
 	return nil
+}
+
+// controlPlaneEnding reports whether the tenant has control-plane machines, all of them in node groups
+// that are being deleted. They may have been wiped, so a new group could not join them.
+func (c NodeGroupChange) controlPlaneEnding() bool {
+	bound := slices.ContainsFunc(c.TenantMachines, func(m *Machine) bool { return m.Labels[cloudv1.LabelRole] == string(cloudv1.RoleControlPlane) })
+	return bound && !slices.ContainsFunc(c.Others, func(g *NodeGroup) bool { return GroupRole(g) == cloudv1.RoleControlPlane && !g.Deleting() })
 }
 
 // Warnings returns warnings about a valid node group.

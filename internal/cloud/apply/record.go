@@ -75,6 +75,9 @@ type ProvisionedMachine struct {
 	Tainted bool `json:"broken,omitempty"`
 }
 
+// RemovalAddressChanged is the reason for removing a machine whose address is no longer listed.
+const RemovalAddressChanged = "address-changed"
+
 // Removal tracks the removal of a slot and its machine.
 type Removal struct {
 	Slot    string `json:"slot"`

@@ -135,6 +135,56 @@ func TestMachinesAreFollowedAcrossTenants(t *testing.T) {
 	})
 }
 
+func (r *env) listAddresses(tenant, group string, addresses ...netip.Addr) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		g, err := cloud.NodeGroups.Get(tx, cloud.SubName(tenant, group))
+		if err != nil {
+			return err
+		}
+		g.Spec.Count = len(addresses)
+		g.Spec.ProviderConfig, err = json.Marshal(map[string]any{"addresses": addresses})
+		return errors.Join(err, cloud.NodeGroups.Update(tx, g))
+	})
+}
+
+func TestUnlistingAnAddressRemovesTheMachineThatHasIt(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.addHardware(3, "")
+		r.createListedTenant("a", machines[:1], machines[1:])
+		r.until("the tenant is ready", r.settled("a", 3))
+		kept := machines[1].Address()
+		r.rotateLeases(machines[1:]...)
+		r.untilFollowed("a", "w-1", kept)
+
+		r.listAddresses("a", "w", kept)
+		r.until("a worker is removed", r.settled("a", 2))
+		if machines[1].State().Resets != 1 || machines[2].State().Resets != 0 {
+			r.Error("the machine at the remaining address was reset")
+		}
+	})
+}
+
+func TestListingTheNewAddressOfAMachineKeepsIt(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines, lease := r.addHardware(3, ""), r.freeAddresses(1)[0]
+		r.createListedTenant("a", machines, nil)
+		r.until("the tenant is ready", r.settled("a", 3))
+		before := r.snapshot("a").At("cp-2")
+		if err := r.sim.ChangeLeases(map[netip.Addr]netip.Addr{machines[2].Address(): lease}); err != nil {
+			r.Fatal(err)
+		}
+		r.until("the machine is unreachable", func() bool { return cluster.Disconnected(r.snapshot("a").At("cp-2")) })
+
+		r.listAddresses("a", "cp", machines[0].Address(), machines[1].Address(), lease)
+		r.untilFollowed("a", "cp-2", lease)
+		r.until("the tenant is ready again", r.settled("a", 3))
+		if after, s := r.snapshot("a").At("cp-2"), machines[2].State(); after.UID != before.UID || s.Resets != 0 || s.EtcdMember != before.Status.EtcdMemberID {
+			r.Errorf("the machine was replaced: %+v", s)
+		}
+	})
+}
+
 func TestOtherHardwareAtAnAddressIsLeftAloneUntilAccepted(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		machines := r.addHardware(3, "")

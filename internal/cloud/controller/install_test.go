@@ -67,8 +67,11 @@ func installDiskIsChosenPerMachine(r *env) {
 	r.createTenant("prod", 3, 0)
 	r.until("the ambiguity is reported", r.notApplied("prod", "Waiting", "/dev/vdb"))
 	r.until("the others form a cluster", func() bool { return sims[1].State().Ready && sims[2].State().Ready })
-	if c := cluster.Condition(r.snapshot("prod").Machine("m0").Status.Conditions, meta.ConditionReady); c.Reason != "NoInstallDisk" || sims[0].State().Applies > 0 {
-		r.Errorf("ambiguous machine: Ready = %+v, state = %+v", c, sims[0].State())
+	r.until("the machine says why it waits", func() bool {
+		return cluster.Condition(r.snapshot("prod").Machine("m0").Status.Conditions, meta.ConditionReady).Reason == "NoInstallDisk"
+	})
+	if s := sims[0].State(); s.Applies > 0 {
+		r.Errorf("the ambiguous machine was configured: %+v", s)
 	}
 	r.setInstallDisk("m0", "/dev/vdb")
 	r.until("prod is active", func() bool { return r.settled("prod", 3)() && r.upToDate("prod") })
@@ -80,6 +83,23 @@ func installDiskIsChosenPerMachine(r *env) {
 			r.Errorf("machine %d = %+v, want two boots and %s in use and in its configuration", i, s, disk)
 		}
 	}
+}
+
+func TestMachineWithDataDisksIsNotReinstalledUnasked(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sim := r.registerHardware(talosim.MachineSpec{Disks: []talosim.DiskSpec{{Name: "sda", GiB: 64}, {Name: "sdb", GiB: 64}}})[0]
+		r.createListedTenant("prod", []*talosim.Machine{sim}, nil, cloudv1.InlinePatch{Name: "disk", Patch: "machine: {install: {disk: /dev/sda}}"})
+		r.until("prod is active", r.settled("prod", 1))
+
+		// If the system disk had vanished, /dev/sda would now be the data disk.
+		sim.BlankDisk()
+		r.untilReported("prod", cloudv1.ConditionJoining, "spec.installDisk")
+		if sim.State().Applies != 1 {
+			r.Error("the machine was reinstalled")
+		}
+		r.setInstallDisk("m0", "/dev/sda")
+		r.until("the machine is reinstalled", func() bool { return sim.Config() != nil })
+	})
 }
 
 func TestSchematicIsKeptUntilChanged(t *testing.T) {

@@ -74,6 +74,11 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 	disks := m.Status.Hardware.BlockDevices
 	disk, problem := p.chooseDisk(m.Spec.InstallDisk, disks)
+	installed := slices.ContainsFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
+	if m.Status.HadDataDisks && !installed && m.Spec.InstallDisk == "" {
+		// With the system disk gone, a data disk may be the only candidate, or may have taken its name.
+		problem = "the system disk is lost and other disks may hold data, so set the machine's spec.installDisk"
+	}
 	if problem != "" {
 		out := *cmp.Or(m.Status.Install, &cloudv1.Install{})
 		out.Error = problem + "; its writable disks: " + describeDisks(disks)
@@ -95,9 +100,7 @@ func (p InstallPolicy) chooseDisk(override string, disks []cloudv1.BlockDevice) 
 		return slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.Name == path || slices.Contains(d.Links, path) })
 	}
 	system := slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
-	suitable := slices.DeleteFunc(slices.Clone(disks), func(d cloudv1.BlockDevice) bool {
-		return d.Transport == "usb" || d.Transport == "iscsi" || d.Size < minInstallDisk || virtualDisk.MatchString(d.Name)
-	})
+	suitable := SuitableDisks(disks)
 	switch {
 	case override != "" && find(override) < 0:
 		return "", fmt.Sprintf("the machine has no disk %s, so correct its spec.installDisk", override)
@@ -119,6 +122,13 @@ func (p InstallPolicy) chooseDisk(override string, disks []cloudv1.BlockDevice) 
 		return "", "several disks are suitable, so set the machine's spec.installDisk or patch machine.install.diskSelector"
 	}
 	return suitable[0].Name, ""
+}
+
+// SuitableDisks returns the internal disks that are large enough for Talos.
+func SuitableDisks(disks []cloudv1.BlockDevice) []cloudv1.BlockDevice {
+	return slices.DeleteFunc(slices.Clone(disks), func(d cloudv1.BlockDevice) bool {
+		return d.Transport == "usb" || d.Transport == "iscsi" || d.Size < minInstallDisk || virtualDisk.MatchString(d.Name)
+	})
 }
 
 func describeDisks(disks []cloudv1.BlockDevice) string {

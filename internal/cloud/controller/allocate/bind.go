@@ -84,10 +84,39 @@ func (a *allocation) bindByAddress(g *cloud.NodeGroup, claim provider.Claim) err
 
 // unboundAddresses returns the addresses in claim that no retained machine of the group has.
 func unboundAddresses(s *cluster.Snapshot, group string, claim provider.Claim) []string {
-	retained := cluster.Filter(s.Members(group), s.Retained)
-	return cluster.Filter(claim.Addresses, func(address string) bool {
-		return !slices.ContainsFunc(retained, func(m *cloud.Machine) bool { return cloud.IsListedAs(m, address) })
-	})
+	listed := matchAddresses(cluster.Filter(s.Members(group), s.Retained), claim.Addresses)
+	return cluster.Filter(claim.Addresses, func(address string) bool { return listed[address] == nil })
+}
+
+// matchAddresses returns the machine that each listed address refers to. It matches as many machines
+// as possible, each to one address, and prefers current addresses to former ones.
+func matchAddresses(machines []*cloud.Machine, addresses []string) map[string]*cloud.Machine {
+	listed := map[string]*cloud.Machine{}
+	var match func(m *cloud.Machine, tried map[string]bool) bool
+	match = func(m *cloud.Machine, tried map[string]bool) bool {
+		for _, a := range addresses {
+			if tried[a] || !cloud.IsListedAs(m, a) {
+				continue
+			}
+			if tried[a] = true; listed[a] == nil || match(listed[a], tried) {
+				listed[a] = m
+				return true
+			}
+		}
+		return false
+	}
+	var moved []*cloud.Machine
+	for _, m := range machines {
+		if i := slices.IndexFunc(addresses, func(a string) bool { return hasAddress(m, a) }); i >= 0 {
+			listed[addresses[i]] = m
+		} else {
+			moved = append(moved, m)
+		}
+	}
+	for _, m := range moved {
+		match(m, map[string]bool{})
+	}
+	return listed
 }
 
 func hasAddress(m *cloud.Machine, address string) bool {

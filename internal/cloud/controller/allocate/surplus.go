@@ -2,6 +2,7 @@ package allocate
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -17,7 +18,7 @@ const (
 	removalScaleDown = "scale-down"
 	removalDeleted   = "machine-deleted"
 	removalGroup     = "group-deleted"
-	removalAddress   = "address-changed"
+	removalAddress   = apply.RemovalAddressChanged
 	removalConfig    = "config-changed"
 )
 
@@ -102,6 +103,7 @@ type candidate struct {
 // surplus returns, in removal order, the unwanted machines of a group that are not yet scheduled.
 func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []candidate) {
 	g, members := s.Group(group), s.Members(group)
+	listed := slices.Collect(maps.Values(matchAddresses(cluster.Filter(members, s.Retained), claim.Addresses)))
 	var keep []*cloud.Machine
 	for _, m := range members {
 		switch {
@@ -110,7 +112,7 @@ func surplus(s *cluster.Snapshot, group string, claim provider.Claim) (out []can
 			out = append(out, candidate{m, removalDeleted})
 		case g == nil || g.Deleting():
 			out = append(out, candidate{m, removalGroup})
-		case len(claim.Addresses) > 0 && !slices.ContainsFunc(claim.Addresses, func(a string) bool { return cloud.IsListedAs(m, a) }):
+		case len(claim.Addresses) > 0 && !slices.Contains(listed, m):
 			out = append(out, candidate{m, removalAddress})
 		default:
 			keep = append(keep, m)

@@ -22,17 +22,24 @@ const searchInterval = 5 * time.Second
 // recorded as that of m.
 func (p *Prober) checkHardware(ctx context.Context, m *cloud.Machine, observed cloudv1.Identity) error {
 	want := m.Status.Hardware.Identity()
-	if want.Matches(observed) {
-		return nil
-	}
 	wrong := &machineapi.WrongMachineError{Want: want, Got: observed}
 	// An unassigned machine has no data to lose, and a provider may recreate its instance.
-	if observed.IsZero() || cloud.Assigned(m) && !cluster.Provisioned(m) && m.Annotations[cloudv1.AnnotationAcceptHardware] != "true" {
+	replaceable := !cloud.Assigned(m) || cluster.Provisioned(m) || m.Annotations[cloudv1.AnnotationAcceptHardware] == "true"
+	first := want.IsZero() && !observed.IsZero()
+	switch {
+	case first:
+	case want.Matches(observed):
+		return nil
+	case observed.IsZero() || !replaceable:
 		return wrong
+	}
+	// A new object may be a second address of a machine, but must not take over one that has moved.
+	owns := func(other *cloud.Machine) bool {
+		return cloud.HasHardware(other, observed) && (!first || cloud.Assigned(other) && (cloud.Assigned(m) || cluster.Disconnected(other)))
 	}
 	return p.Store.View(ctx, func(r store.Reader) error {
 		all, _, err := cloud.Machines.List(r, store.Query{})
-		if slices.ContainsFunc(all, func(other *cloud.Machine) bool { return cloud.HasHardware(other, observed) }) {
+		if slices.ContainsFunc(all, owns) {
 			return wrong
 		}
 		return err

@@ -11,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
@@ -51,6 +52,7 @@ func nextStatus(m *cloud.Machine, out outcome, now time.Time, unreachableAfter t
 		s.Role, s.KubernetesVersion = o.Role, o.KubernetesVersion
 		s.TalosVersion = o.TalosVersion
 		s.ConfigUpToDate, s.ConfigDigest = out.upToDate, o.ConfigDigest
+		s.HadDataDisks = s.HadDataDisks || o.Role != "" && len(talos.SuitableDisks(o.Hardware.BlockDevices)) > 1
 		s.Hardware, s.Network, s.Schematic = o.Hardware, o.Network, o.Schematic
 		s.BootID, s.Platform, s.SecureBoot = o.BootID, o.Platform, o.SecureBoot
 		if !out.unreadySince.IsZero() && now.Sub(out.unreadySince) >= readyGracePeriod && len(o.Unmet) > 0 {

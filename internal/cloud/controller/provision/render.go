@@ -124,8 +124,8 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 		switch {
 		case removal != nil && (removal.Ready || !s.InState(m)):
 			continue
-		case removal != nil && configured && (removal.Committed || disconnected):
-			// It may have been reset already, and must not be configured again.
+		case removal != nil && configured:
+			// A change could reboot it against the quorum rule, or configure it again after its reset.
 			exclude(slot)
 		case configured && disconnected:
 			exclude(slot)
@@ -141,6 +141,8 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 				continue
 			}
 			exclude(slot)
+		case configured && m.Status.Maintenance:
+			exclude(slot) // Package join configures it, after removing its former etcd member.
 		case !configured && (!m.Status.Connected || m.Status.Maintenance && m.Status.Install == nil && !cluster.Provisioned(m)):
 			unprobed = append(unprobed, cluster.Describe(m))
 			continue

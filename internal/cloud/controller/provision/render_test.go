@@ -174,6 +174,17 @@ func TestRenderExcludesUnreachableMachines(t *testing.T) {
 	}
 }
 
+func TestRenderExcludesMachinesOutsideRollouts(t *testing.T) {
+	s := clustertest.Full().Removing("cp-2")
+	s.Record.Slots = []string{"cp-0", "cp-1", "cp-2"}
+	for _, slot := range s.Record.Slots {
+		s.At(slot).Status.Maintenance = slot == "cp-0"
+	}
+	if d := cmp.Diff([]string{MachineAddress("cp-0"), MachineAddress("cp-2")}, mustRender(t, s).exclude); d != "" {
+		t.Errorf("excluded (-want +got):\n%s", d)
+	}
+}
+
 func TestRenderCreatesInstancesFirst(t *testing.T) {
 	s := clustertest.InCloud(clustertest.New().With("cp", cloudv1.RoleControlPlane, 3).With("w", cloudv1.RoleWorker, 1))
 	if p := mustRender(t, s); p.blocker == "" {

@@ -83,7 +83,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 		s := &m.Status
 		s.Stage, s.Ready, s.Maintenance, s.LastError, s.Conditions = cloudv1.StageInitializing, false, false, "", nil
 		s.Role, s.KubernetesVersion, s.ConfigDigest, s.ConfigUpToDate = "", "", "", false
-		s.EtcdMemberID, s.RequestedTalos = "", ""
+		s.EtcdMemberID, s.RequestedTalos, s.HadDataDisks = "", "", false
 	}
 	if err := cloud.Machines.Update(tx, m); err != nil {
 		return err

@@ -116,7 +116,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry apply.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
 	offline := cluster.Disconnected(m) || cluster.Forced(m)
 	wipe := needsReset(s, m) && (!offline || !cluster.Provisioned(m))
-	if wipe && s.Departed(m) {
+	// A machine that is no longer listed may be running at the address that is listed instead.
+	mayHaveMoved := offline && entry.Reason == apply.RemovalAddressChanged && !entry.Committed && s.InState(m)
+	if wipe && (s.Departed(m) || mayHaveMoved) {
 		return r.unreachable(m, entry)
 	}
 	leave := func(offline bool) error {
