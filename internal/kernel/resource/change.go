@@ -11,7 +11,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// FlagForce, if it is among a kind's [Info.DeleteFlags], requires the admin role.
+// FlagForce requires the admin role if it is among the [Info.DeleteFlags] of a kind.
 const FlagForce = "force"
 
 // Request holds the target and options of a write.
