@@ -49,7 +49,7 @@ func (m *Machine) configureAddress(static []netip.Addr) {
 }
 
 // ChangeLeases simulates a power cut after which machines get other DHCP leases. leases maps old
-// addresses to new ones, which must be free or given up in the same call.
+// addresses to new ones, which must be free or released in the same call.
 func (s *Sim) ChangeLeases(leases map[netip.Addr]netip.Addr) error {
 	s.mu.Lock()
 	next := map[netip.Addr]*Machine{}

@@ -14,6 +14,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -205,6 +206,11 @@ func (r *env) settled(tenant string, machines int) func() bool {
 			isTrue(w.Tenant.Status.Conditions, cloudv1.ConditionApplied) && isTrue(w.Tenant.Status.Conditions, meta.ConditionReady) &&
 			len(w.Machines) == machines && len(w.Record.Removing) == 0 && w.Record.Run == nil
 	}
+}
+
+// startedRemovals counts the removals that hold the disruption lock.
+func startedRemovals(s *cluster.Snapshot) int {
+	return len(cluster.Filter(s.Record.Removing, func(r apply.Removal) bool { return r.Started }))
 }
 
 func isTrue(conditions []meta.Condition, kind string) bool {

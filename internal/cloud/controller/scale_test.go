@@ -54,7 +54,7 @@ func rebootDuringRemoval(r *env) {
 	most := 0
 	r.until("one control-plane machine is left", func() bool {
 		if w := r.snapshot("prod"); w != nil {
-			most = max(most, len(w.Record.Removing))
+			most = max(most, startedRemovals(w))
 		}
 		return r.settled("prod", 1)()
 	})

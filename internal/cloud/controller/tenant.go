@@ -103,8 +103,13 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		if constraints.RemovalBlockers, err = r.remover.Prepare(ctx, s); err != nil {
 			return cluster.Result{}, err
 		}
+		bound := len(s.Machines)
 		if s, err = cluster.Load(ctx, r.Store, s.Tenant.Name); err != nil {
 			return cluster.Result{}, err
+		}
+		if len(s.Machines) != bound {
+			// A finalizer was removed by hand. The plan guard needs that slot on the removal list.
+			return cluster.Result{After: cluster.Immediately}, nil
 		}
 	}
 	if constraints.Rollout, err = r.updater.Step(ctx, s); err != nil {
@@ -121,7 +126,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 	return result.Merge(constraints.Rollout.Result), err
 }
 
-// markResetting tells removals that are under way from those that need attention.
+// markResetting distinguishes removals that are under way from those that need attention.
 func markResetting(result cluster.Result, blockers []string) cluster.Result {
 	for i, c := range result.Conditions {
 		if (c.Reason == cluster.ReasonRemovalWaits || c.Reason == cluster.ReasonTeardownWaits) && removal.OnlyResets(blockers) {

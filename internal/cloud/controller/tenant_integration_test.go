@@ -156,7 +156,7 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	most := 0
 	r.until("one control-plane machine is left", func() bool {
 		if w := r.snapshot("prod"); w != nil {
-			most = max(most, len(w.Record.Removing))
+			most = max(most, startedRemovals(w))
 		}
 		return r.settled("prod", 1)()
 	})
@@ -316,6 +316,12 @@ func TestDeleteGroupWithUninstallableProvider(t *testing.T) {
 	r.delete(cloud.NodeGroups.Kind.Name, "prod/vms")
 	r.until("the group is gone", func() bool { return r.snapshot("prod").Group("vms") == nil && r.settled("prod", 1)() })
 	addGroup()
+	// A retry that the deletion interrupts might have created something, as far as the server knows.
+	r.setPaused(true)
+	r.until("the tenant is paused", func() bool {
+		s := r.snapshot("prod")
+		return isTrue(s.Tenant.Status.Conditions, cloudv1.ConditionPaused) && s.Record.Run == nil
+	})
 	r.delete(cloud.Tenants.Kind.Name, "prod")
 	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
 }

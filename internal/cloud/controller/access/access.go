@@ -196,18 +196,6 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 	return f(client)
 }
 
-// Maintenance reports whether m is in maintenance mode. It returns machineapi.ErrUnauthorized if
-// the machine requires a client certificate.
-func (c *Cache) Maintenance(ctx context.Context, m *cloud.Machine) (bool, error) {
-	client, err := c.dial(ctx, m, nil)
-	if err != nil {
-		return false, err
-	}
-	defer client.Close()
-	s, err := client.Status(ctx)
-	return s.Maintenance, err
-}
-
 // Cause returns the text of a Talos API error without the operation and the machine's address.
 func Cause(err error) string {
 	if e, ok := errors.AsType[*machineapi.Error](err); ok {

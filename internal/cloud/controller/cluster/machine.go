@@ -39,7 +39,7 @@ func Forced(m *cloud.Machine) bool {
 	return m.Deleting() && m.Annotations[cloudv1.AnnotationForceDelete] == "true"
 }
 
-// ForceRemedy tells a user how to give up on a machine.
+// ForceRemedy returns the hint for force-deleting m.
 func ForceRemedy(m *cloud.Machine) string {
 	return fmt.Sprintf(`if it is permanently lost, run "freehold delete machine %s --force"`, m.Name)
 }

@@ -169,7 +169,7 @@ var ErrPaused = errors.New("the tenant is paused; set spec.paused to false to re
 func (s *Snapshot) Paused() bool { return s.Tenant.Spec.Paused && !s.Tenant.Deleting() }
 
 // InRollout reports whether rolling changes apply to m. A machine that lost its configuration gets
-// it from an apply, like a new one. A deleted machine that is queued behind another removal
+// it back from package join instead. A deleted machine that is queued behind another removal
 // finishes its current step, because that removal waits for the step.
 func (s *Snapshot) InRollout(m *cloud.Machine) bool {
 	if !s.Configured(m) || m.Status.Maintenance || s.Record.IsRemoving(Slot(m)) || s.Group(GroupOf(m)) == nil {

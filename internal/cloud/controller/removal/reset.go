@@ -104,11 +104,14 @@ func (r *Remover) confirmMaintenance(ctx context.Context, m *cloud.Machine) erro
 			return ctx.Err()
 		case <-time.After(delay):
 		}
-		switch maintenance, err := r.Access.Maintenance(ctx, m); {
-		case err != nil:
-			return err
-		case !maintenance:
+		err := r.Access.CallMaintenance(ctx, m, func(c *machineapi.Client) error {
+			if s, err := c.Status(ctx); err != nil || s.Maintenance {
+				return err
+			}
 			return errResetting
+		})
+		if err != nil {
+			return err
 		}
 	}
 	return nil
