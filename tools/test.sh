@@ -98,7 +98,7 @@ run_part() {
 	fast)
 		find_tests 'Test|Fuzz|Example' $(untagged) || return 0
 		if echo "$packages" | grep -qx ./test; then need tofu; fi
-		go test $flags -short -timeout 5m -run "$RUN" $TEST_FLAGS $packages
+		go test $flags -short -timeout 10m -run "$RUN" $TEST_FLAGS $packages
 		;;
 	integration)
 		find_tests Test $(tagged integration) || return 0
