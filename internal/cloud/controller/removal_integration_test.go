@@ -263,3 +263,22 @@ func TestPausedTenantIsOnlyObserved(t *testing.T) {
 		r.until("the paused tenant is deleted", func() bool { return r.snapshot("prod") == nil && r.idle() })
 	})
 }
+
+func TestBootstrapMachineIsDeletedDuringRollout(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(4)
+		r.createTenant("prod", 3, 0)
+		r.until("a machine is chosen to bootstrap", func() bool { return r.snapshot("prod").Record.Bootstrap != "" })
+		s := r.snapshot("prod")
+		first := s.At(s.Record.Bootstrap)
+		if err := r.simulated(first).Inject(talosim.Fault{Kind: talosim.UnknownImage}); err != nil {
+			r.Fatal(err)
+		}
+		r.untilReported("prod", cloudv1.ConditionJoining, "etcd has not started")
+
+		r.patch("prod", "1")
+		r.delete(cloud.Machines.Kind.Name, first.Name)
+		r.until("the machine is released", r.unbound(first))
+		r.until("another machine bootstraps etcd", r.settled("prod", 3))
+	})
+}

@@ -42,6 +42,8 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	rec := s.Record
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
 	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
+	// No step can complete before bootstrap, which may need this apply to replace a machine.
+	etcdBusy := c.Rollout.ControlPlaneBusy && rec.Bootstrapped
 	switch {
 	case cfg.blocker != "":
 		return decision{reason: reasonWaiting, message: cfg.blocker}
@@ -50,7 +52,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	case rec.Holds(cfg.digest):
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
 		return decision{reason: reasonCanceled, message: message}
-	case len(c.Rollout.Outdated) > 0 && (c.Rollout.ControlPlaneBusy || !structural):
+	case len(c.Rollout.Outdated) > 0 && (etcdBusy || !structural):
 		return decision{reason: "Updating", message: c.Rollout.Message}
 	}
 	if err := checkScaleUp(s, cfg); err != nil {
