@@ -71,6 +71,8 @@ const (
 	// ConditionAPINotReady is True if the control-plane machines are ready but the Kubernetes API
 	// is not.
 	ConditionAPINotReady = "APINotReady"
+	// ConditionCNIMissing is True if the tenant has no managed CNI and its Nodes are waiting for one.
+	ConditionCNIMissing = "CNIMissing"
 	// ConditionCAExpiring is True if one of the tenant's CAs expires soon.
 	ConditionCAExpiring = "AuthorityEnds"
 	// ConditionEtcdUnhealthy is True if etcd is unhealthy.

@@ -36,7 +36,7 @@ type Plugins struct {
 
 // CNI selects the pod network: flannel (default), cilium or none.
 type CNI struct {
-	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel. Immutable once the tenant has machines."`
+	Type    string `json:"type,omitempty" enum:"flannel,cilium,none" doc:"The plugin to install. Defaults to flannel. Once the tenant has machines, only none can be changed."`
 	Version string `json:"version,omitempty" doc:"The Cilium version. Only for type cilium."`
 	Values  string `json:"values,omitempty" doc:"Helm values as YAML. Only for type cilium. Redacted for the view role."`
 }

@@ -75,6 +75,9 @@ func changedSetting(rules Rules, before, after configSources, g *NodeGroup, mach
 			alike := GroupRole(o) == GroupRole(g) || strings.HasPrefix(name, "cluster.network.")
 			return alike && populated(o) && rules.Talos.Settings(before.check(o)).Fixed[name] == is[name]
 		}
+		if name == "cluster.network.cni.name" && was[name] == CNINone && before.tenant.Spec.Plugins.CNI.Type != CNICilium {
+			continue // A cluster without a CNI may get one.
+		}
 		if was != nil && was[name] != is[name] && (populated(g) || !slices.ContainsFunc(before.groups, inUse)) {
 			return name
 		}

@@ -228,7 +228,7 @@ func (c TenantChange) validateCNIChange(at *field.Path) field.ErrorList {
 	if c.Old == nil || len(c.Machines) == 0 {
 		return nil
 	}
-	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
+	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != CNINone && before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
 		return field.ErrorList{field.Forbidden(at, fmt.Sprintf("cannot be changed from %s while the tenant has machines", before))}
 	}
 	return nil

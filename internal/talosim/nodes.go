@@ -76,14 +76,22 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 		if c.updateNode(o, v) {
 			c.kube.Put(kubeapi.Nodes, o)
 		}
-		if !isReady(o) && due("ready/"+v.hostname, timing.NodeReady) {
+		if isReady(o) {
+			continue
+		}
+		if !c.hasCNI(views) {
+			if kubeapi.Condition(o, "Ready") != "False" {
+				setReady(o, "False", "KubeletNotReady", noCNIMessage, now)
+				c.kube.Put(kubeapi.Nodes, o)
+			}
+		} else if due("ready/"+v.hostname, timing.NodeReady) {
 			setReady(o, "True", "KubeletReady", "kubelet is posting ready status", now)
 			c.kube.Put(kubeapi.Nodes, o)
 		}
 	}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
 		name := o.GetName()
-		if alive[name] || !isReady(o) {
+		if alive[name] || kubeapi.Condition(o, "Ready") == "Unknown" {
 			continue
 		}
 		if due("lost/"+name, timing.NodeLost) {
@@ -116,7 +124,7 @@ func (c *cluster) newNode(v view, now time.Time) kubeapi.Object {
 	} {
 		kubeapi.SetCondition(o, cond[0], "False", cond[1], cond[2], now)
 	}
-	setReady(o, "False", "KubeletNotReady", "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error: cni plugin not initialized", now)
+	setReady(o, "False", "KubeletNotReady", noCNIMessage, now)
 	return o
 }
 

@@ -163,3 +163,16 @@ func TestRevertedCiliumValuesRunAgain(t *testing.T) {
 		t.Errorf("jobs = %v, want one for each of three revisions", jobs)
 	}
 }
+
+func TestAddCNI(t *testing.T) {
+	for cni, other := range map[string]string{"flannel": "cilium", "cilium": "flannel"} {
+		p := newTenantFixture(t)
+		plugins := func(cni string) object { return object{"cni": object{"type": cni}} }
+		p.patch(prod, specPatch("plugins", plugins("none"))).want(200)
+		p.post(prod+"/node-groups", groupBody("worker", 1)).want(201)
+		p.bind(p.machine("10.0.0.9"), "prod", "prod-worker", "worker")
+		p.patch(prod, with(inline("machine: {nodeLabels: {a: b}}"), "spec/plugins", plugins(cni))).want(200)
+		p.patch(prod, specPatch("plugins", plugins(other))).wantError(400, "BadRequest", "spec.plugins.cni.type")
+		p.patch(prod, specPatch("plugins", plugins("none"))).wantError(400, "BadRequest", "spec.plugins.cni.type")
+	}
+}

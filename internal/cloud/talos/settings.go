@@ -81,3 +81,12 @@ func staticAddresses(cfg config.Provider) map[netip.Addr]string {
 	}
 	return found
 }
+
+// CNIOf returns the name of the CNI that Talos installs for a YAML machine configuration.
+func CNIOf(text []byte) (string, error) {
+	cfg, err := load(text)
+	if err != nil {
+		return "", err
+	}
+	return cfg.Cluster().Network().CNI().Name(), nil
+}

@@ -38,6 +38,7 @@ var (
 	Nodes      = &Resource{Version: "v1", Plural: "nodes", Kind: "Node", Short: []string{"no"}, Type: corev1.Node{}}
 	Namespaces = &Resource{Version: "v1", Plural: "namespaces", Kind: "Namespace", Short: []string{"ns"}, Type: corev1.Namespace{}}
 	Pods       = &Resource{Version: "v1", Plural: "pods", Kind: "Pod", Namespaced: true, Short: []string{"po"}, Type: corev1.Pod{}}
+	DaemonSets = &Resource{Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true, Short: []string{"ds"}, Type: appsv1.DaemonSet{}}
 )
 
 var resources = []*Resource{
@@ -50,7 +51,7 @@ var resources = []*Resource{
 	{Version: "v1", Plural: "persistentvolumes", Kind: "PersistentVolume", Short: []string{"pv"}, Type: corev1.PersistentVolume{}},
 	{Version: "v1", Plural: "persistentvolumeclaims", Kind: "PersistentVolumeClaim", Namespaced: true, Short: []string{"pvc"}, Type: corev1.PersistentVolumeClaim{}},
 	{Group: "apps", Version: "v1", Plural: "deployments", Kind: "Deployment", Namespaced: true, Short: []string{"deploy"}, Type: appsv1.Deployment{}},
-	{Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true, Short: []string{"ds"}, Type: appsv1.DaemonSet{}},
+	DaemonSets,
 	{Group: "apps", Version: "v1", Plural: "statefulsets", Kind: "StatefulSet", Namespaced: true, Short: []string{"sts"}, Type: appsv1.StatefulSet{}},
 	{Group: "apps", Version: "v1", Plural: "replicasets", Kind: "ReplicaSet", Namespaced: true, Short: []string{"rs"}, Type: appsv1.ReplicaSet{}},
 	{Group: "batch", Version: "v1", Plural: "jobs", Kind: "Job", Namespaced: true, Type: batchv1.Job{}},

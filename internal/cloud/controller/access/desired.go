@@ -20,6 +20,8 @@ type Desired struct {
 	// Digest is the machineapi.ConfigDigest of the configuration.
 	Digest string
 	Images talos.Images
+	// CNI is the name of the CNI that Talos installs.
+	CNI string
 	// StaticAddresses are the addresses that the configuration assigns.
 	StaticAddresses []netip.Addr
 	// TalosVersion is empty if a custom installer image determines the version.
@@ -71,6 +73,9 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 		return Desired{}, reconcile.Expected(err)
 	}
 	if d.StaticAddresses, err = talos.StaticAddressesOf(text); err != nil {
+		return Desired{}, reconcile.Expected(err)
+	}
+	if d.CNI, err = talos.CNIOf(text); err != nil {
 		return Desired{}, reconcile.Expected(err)
 	}
 	if d.Images, err = talos.ImagesOf(text); err != nil {

@@ -30,6 +30,16 @@ func LoadMachine(ctx context.Context, db store.Store, name string) (m *cloud.Mac
 	return m, err
 }
 
+// AwaitsCNI reports whether [CNIMissing] holds for the tenant of m. It is false if that is unknown.
+func AwaitsCNI(ctx context.Context, db store.Store, m *cloud.Machine) (missing bool) {
+	err := db.View(ctx, func(r store.Reader) error {
+		t, err := cloud.Tenants.Get(r, m.Labels[cloudv1.LabelTenant])
+		missing = err == nil && CNIMissing(t)
+		return err
+	})
+	return err == nil && missing
+}
+
 // Provisioned reports whether a provider created m. Such a machine reads its configuration from
 // user data at every boot, so it is destroyed rather than reset.
 func Provisioned(m *cloud.Machine) bool { return m.Annotations[AnnotationOrigin] == OriginProvider }

@@ -7,6 +7,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
 )
 
 // ReasonRemovalWaits is the reason of the Applied condition when only a blocked removal remains.
@@ -69,6 +70,12 @@ func WithConditions(list []meta.Condition, now time.Time, updates ...meta.Condit
 		}
 	}
 	return list
+}
+
+// CNIMissing reports whether t is waiting for its user to install a CNI. Its machines then count as
+// ready although their Nodes are not, so that changes proceed.
+func CNIMissing(t *cloud.Tenant) bool {
+	return Condition(t.Status.Conditions, cloudv1.ConditionCNIMissing).Status == meta.ConditionTrue
 }
 
 // Condition returns the condition of the given type, or the zero value.

@@ -108,6 +108,10 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 		s.disconnect()
 		return outcome{err: err}
 	}
+	if o.NodeNotReady && cluster.AwaitsCNI(ctx, p.Store, m) {
+		o = new(*o)
+		o.Status = o.WithoutCNI()
+	}
 	switch {
 	case o.Ready || o.Maintenance:
 		s.unreadySince = time.Time{}

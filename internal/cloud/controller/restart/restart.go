@@ -86,6 +86,9 @@ func (c *Reconciler) step(ctx context.Context, m *cloud.Machine) (cloudv1.Restar
 	if err != nil {
 		return r, err
 	}
+	if boot.NodeNotReady && cluster.AwaitsCNI(ctx, c.Store, m) {
+		boot.Status = boot.WithoutCNI()
+	}
 	sentAt, sent := c.sent.Load(m.Name)
 	switch next, message := decide(r, boot, sent && time.Since(sentAt.(time.Time)) < resendAfter); next {
 	case actionWait:

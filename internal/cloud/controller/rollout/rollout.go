@@ -106,7 +106,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	})
 	forEach(r.nodes, func(_ int, n *node) {
 		if n.reachable && (n.step != nil || n.controlPlane && controlPlane) {
-			u.observe(ctx, n)
+			u.observe(ctx, s, n)
 		}
 	})
 	if !controlPlane {
@@ -120,7 +120,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	}
 }
 
-func (u *Updater) observe(ctx context.Context, n *node) {
+func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	var o machineapi.Observation
@@ -131,6 +131,9 @@ func (u *Updater) observe(ctx context.Context, n *node) {
 	if err != nil {
 		n.reachable, n.healthy, n.problem = false, false, access.Cause(err)
 		return
+	}
+	if cluster.CNIMissing(s.Tenant) {
+		o.Status = o.WithoutCNI()
 	}
 	n.healthy, n.bootID, n.problem = o.Ready && o.Stage == cloudv1.StageReady, o.BootID, strings.Join(o.Unmet, "; ")
 	n.needs = nextChange(n.desired.For(n.machine, o.TalosVersion), n.controlPlane, o)

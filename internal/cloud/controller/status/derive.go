@@ -115,7 +115,7 @@ func (v *view) tenantStatus() cloudv1.TenantStatus {
 	s.Phase = v.tenantPhase()
 	if !v.probe.unknown {
 		s.Available, s.APIReady = v.probe.api.Available, v.probe.api.Ready
-		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.apiCondition(), v.etcdCondition(), v.caCondition())
+		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.apiCondition(), v.etcdCondition(), v.caCondition(), v.cniCondition())
 	}
 	if v.desired != nil || len(v.Machines) == 0 {
 		s.Conditions = cluster.WithConditions(s.Conditions, v.now, v.versionCondition())

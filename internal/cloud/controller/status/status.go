@@ -47,6 +47,7 @@ type probeResult struct {
 	api        kubeprobe.Result
 	etcd       disruption.Etcd
 	expiringCA talos.CA
+	lacksCNI   bool
 }
 
 // cachedProbe is valid until it expires or its key changes.
@@ -194,6 +195,7 @@ func (c *Reconciler) query(ctx context.Context, v view) probeResult {
 	g.Go(panics.Guard(func() error { result.etcd = c.observeEtcd(ctx, v); return nil }))
 	if target.Endpoint = cloud.EndpointOf(v.Tenant); target.Endpoint != "" {
 		result.api = kubeprobe.Probe(apiCtx, target, c.Timing.APIProbeTimeout)
+		result.lacksCNI = c.lacksCNI(apiCtx, v, target)
 	}
 	panics.Resume(g.Wait())
 	return result

@@ -30,6 +30,16 @@ type Status struct {
 	Maintenance bool
 	// Unmet lists the unmet readiness conditions, such as "services: etcd not healthy".
 	Unmet []string
+	// NodeNotReady is true if the machine would be ready but for its registered Node.
+	NodeNotReady bool
+}
+
+// WithoutCNI returns the status that counts in a cluster that has no CNI, where no Node can be ready.
+func (s Status) WithoutCNI() Status {
+	if s.NodeNotReady {
+		s.Stage, s.Ready, s.Unmet = cloudv1.StageReady, true, nil
+	}
+	return s
 }
 
 // Observation is everything that a machine reports about itself. Unavailable or forbidden fields
@@ -92,6 +102,7 @@ func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 		if st.Ready {
 			st.Stage = cloudv1.StageReady
 		}
+		st.NodeNotReady = len(st.Unmet) == 1 && strings.HasPrefix(st.Unmet[0], "nodeReady: ") && strings.HasSuffix(st.Unmet[0], " is not ready")
 	default:
 		st.Stage = cloudv1.StageConfiguring
 		if !c.secured {
