@@ -73,6 +73,9 @@ const (
 	ConditionAPINotReady = "APINotReady"
 	// ConditionCNIMissing is True if the tenant has no managed CNI and its Nodes are waiting for one.
 	ConditionCNIMissing = "CNIMissing"
+	// ConditionEndpointNotRedundant is True if several control-plane machines share an endpoint that
+	// is the address of one of them.
+	ConditionEndpointNotRedundant = "EndpointNotRedundant"
 	// ConditionCAExpiring is True if one of the tenant's CAs expires soon.
 	ConditionCAExpiring = "AuthorityEnds"
 	// ConditionEtcdUnhealthy is True if etcd is unhealthy.

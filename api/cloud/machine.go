@@ -64,9 +64,10 @@ type MachineStatus struct {
 
 // Install holds the install settings that were chosen for one machine.
 type Install struct {
-	Disk  string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
-	Image string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
-	Error string `json:"error,omitempty" doc:"Why no install disk could be chosen."`
+	Disk      string `json:"disk,omitempty" doc:"The install disk, unless it is that of the node group."`
+	Image     string `json:"image,omitempty" doc:"The installer image, unless it is that of the node group."`
+	Encrypted bool   `json:"encrypted,omitempty" doc:"Whether the tenant's spec.diskEncryption applies to the machine."`
+	Error     string `json:"error,omitempty" doc:"Why no install disk could be chosen."`
 }
 
 // Hardware is the hardware that a machine reports.
@@ -110,4 +111,5 @@ type Network struct {
 type Schematic struct {
 	ID         string   `json:"id,omitempty"`
 	Extensions []string `json:"extensions,omitempty"`
+	Installer  string   `json:"installer,omitempty" doc:"The installer image in the running configuration."`
 }

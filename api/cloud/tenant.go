@@ -18,9 +18,16 @@ type TenantSpec struct {
 	ServiceNetwork       []string         `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
 	Plugins              Plugins          `json:"plugins,omitzero" doc:"The network and storage plugins."`
 	ClusterDiscovery     ClusterDiscovery `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
+	DiskEncryption       string           `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
 	ConfigPatches        []InlinePatch    `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
 	Paused               bool             `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 }
+
+// Values of TenantSpec.DiskEncryption. A stored tenant without one encrypts nothing.
+const (
+	DiskEncryptionLUKS2 = "luks2"
+	DiskEncryptionNone  = "none"
+)
 
 // ClusterDiscovery selects the Talos discovery service.
 type ClusterDiscovery struct {
@@ -57,6 +64,7 @@ type TenantStatus struct {
 	KubernetesVersion    string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
 	TalosVersion         string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
 	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The effective endpoint: the one in the spec, or the derived one."`
+	ServiceAccountIssuer string           `json:"serviceAccountIssuer,omitempty" doc:"The cluster's first endpoint, which remains the issuer and audience of service account tokens. Unset until the endpoint changes. Read-only."`
 	ConfigContract       string           `json:"configContract,omitempty" doc:"The minor Talos version whose defaults machine configurations keep after upgrades. If unset, it is that of spec.talosVersion. Read-only."`
 	CNIRevision          int              `json:"cniRevision,omitempty" doc:"The number of times that spec.plugins.cni has changed. Read-only."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`

@@ -27,6 +27,10 @@ type TalosRules interface {
 	Settings(ConfigCheck) ConfigSettings
 }
 
+// SettingEncryption is the fixed setting that lists the encrypted system volumes. Talos cannot
+// convert a volume, so it is fixed for each node group that has machines.
+const SettingEncryption = "the encryption of system volumes (machine.systemDiskEncryption or VolumeConfig)"
+
 // ConfigSettings are the effective values in a machine configuration that concern other machines.
 type ConfigSettings struct {
 	// Fixed holds the values that a running cluster cannot change, by field. They may be secret.

@@ -30,6 +30,13 @@ func validateSchematic(id string, at *field.Path) field.ErrorList {
 	return nil
 }
 
+func validateDiskEncryption(value string, at *field.Path) field.ErrorList {
+	if value != "" && value != cloudv1.DiskEncryptionLUKS2 && value != cloudv1.DiskEncryptionNone {
+		return field.ErrorList{field.NotSupported(at, resource.Truncate(value), []string{cloudv1.DiskEncryptionLUKS2, cloudv1.DiskEncryptionNone})}
+	}
+	return nil
+}
+
 // validateInstaller rejects a new Talos version that the installer image of g would not install.
 func validateInstaller(rules Rules, t *Tenant, patches []*ConfigPatch, g *NodeGroup) field.ErrorList {
 	check := groupConfigCheck(t, g)

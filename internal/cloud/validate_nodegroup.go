@@ -110,6 +110,9 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 	if total%2 == 0 {
 		out = append(out, fmt.Sprintf("%d control-plane machines tolerate no more failures than %d: use an odd number", total, total-1))
 	}
+	if warning := EndpointWarning(c.Tenant, total); warning != "" {
+		out = append(out, warning)
+	}
 	if total > maxControlPlanes {
 		out = append(out, fmt.Sprintf("%d control-plane machines slow etcd down: use at most %d", total, maxControlPlanes))
 	}

@@ -78,7 +78,7 @@ func changedSetting(rules Rules, before, after configSources, g *NodeGroup, mach
 		if name == "cluster.network.cni.name" && was[name] == CNINone && before.tenant.Spec.Plugins.CNI.Type != CNICilium {
 			continue // A cluster without a CNI may get one.
 		}
-		if was != nil && was[name] != is[name] && (populated(g) || !slices.ContainsFunc(before.groups, inUse)) {
+		if was != nil && was[name] != is[name] && (populated(g) || name != SettingEncryption && !slices.ContainsFunc(before.groups, inUse)) {
 			return name
 		}
 	}

@@ -67,6 +67,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	errs = append(errs, c.validateImmutable(at)...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
+	errs = append(errs, validateDiskEncryption(s.DiskEncryption, at.Child("diskEncryption"))...)
 	if len(errs) == 0 {
 		errs = append(errs, c.validateConfigs(rules)...)
 	}

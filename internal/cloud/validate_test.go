@@ -289,8 +289,15 @@ func TestNodeGroupWarnings(t *testing.T) {
 		{count(1), nil, 0}, {count(3), []*NodeGroup{worker}, 0}, {count(2), nil, 1},
 		{count(1), []*NodeGroup{count(2)}, 0}, {count(1), []*NodeGroup{count(1)}, 1}, {count(8), nil, 2}, {worker, nil, 0},
 	} {
-		if got := (NodeGroupChange{New: c.new, Others: c.others, Tenant: tenant()}).Warnings(rules); len(got) != c.want {
+		balanced := tenant()
+		balanced.Spec.ControlPlaneEndpoint = "https://prod.example.com:6443"
+		if got := (NodeGroupChange{New: c.new, Others: c.others, Tenant: balanced}).Warnings(rules); len(got) != c.want {
 			t.Errorf("warnings %q, want %d", got, c.want)
+		}
+	}
+	for n, want := range map[int]int{1: 0, 3: 1} {
+		if got := (NodeGroupChange{New: count(n), Tenant: &Tenant{}}).Warnings(rules); len(got) != want {
+			t.Errorf("%d machines without an endpoint: warnings %q, want %d", n, got, want)
 		}
 	}
 }

@@ -70,7 +70,9 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		},
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
-		Derive:       func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
+		// A machine whose configuration disagrees with its disk about encryption does not boot.
+		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) { s.Install = old.Install },
+		Derive:     func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
 	}
 }
 

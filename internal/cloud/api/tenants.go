@@ -47,6 +47,7 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		Redact:     redactTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
+			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
 		Derive: func(t *cloudv1.Tenant) {
 			if t.Metadata.DeletionTimestamp != nil {
@@ -67,7 +68,9 @@ func defaultTenant(_ context.Context, c *tenantChange) error {
 	version := cloudv1.DefaultTalosVersion
 	if c.Old == nil {
 		c.New.Status.Phase = cloudv1.PhaseForming
+		c.New.Spec.DiskEncryption = cmp.Or(c.New.Spec.DiskEncryption, cloudv1.DiskEncryptionLUKS2)
 	} else {
+		c.New.Spec.DiskEncryption = cmp.Or(c.New.Spec.DiskEncryption, c.Old.Spec.DiskEncryption)
 		// Reapplying a manifest must not upgrade the cluster just because the default changed.
 		version = c.Old.Spec.TalosVersion
 		c.New.Spec.ConfigPatches = restorePatches(c.New.Spec.ConfigPatches, c.Old.Spec.ConfigPatches)

@@ -74,7 +74,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		result = cluster.NotApplied(cluster.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
-		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s))
+		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s), endpointCondition(s))
 	}
 	if len(s.Machines) > 0 || s.Record.Run != nil || !provision.Destroyed(s) {
 		result.After = cluster.Sooner(result.After, r.Timing.Resync)
@@ -88,6 +88,11 @@ func pausedCondition(s *cluster.Snapshot) meta.Condition {
 		message = cluster.ErrPaused.Error()
 	}
 	return cluster.Abnormal(cloudv1.ConditionPaused, cluster.ReasonPaused, message, "Resumed")
+}
+
+func endpointCondition(s *cluster.Snapshot) meta.Condition {
+	warning := cloud.EndpointWarning(s.Tenant, s.Desired(cloudv1.RoleControlPlane))
+	return cluster.Abnormal(cloudv1.ConditionEndpointNotRedundant, "DerivedEndpoint", warning, "AsExpected")
 }
 
 func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {

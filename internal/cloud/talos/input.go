@@ -6,9 +6,12 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/aymanbagabas/go-udiff"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 )
 
@@ -19,11 +22,33 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	if g.Spec.TalosVersion != "" {
 		version = g.Spec.TalosVersion
 	}
-	patches := append(basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision), cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)...)
+	layers := cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)
+	patches := append(basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision), layers...)
+	if cloud.GroupRole(g) == cloudv1.RoleControlPlane {
+		patches = append(patches, endpointPatches(t, layers)...)
+	}
 	return ConfigInput{
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
 		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,
 	}
+}
+
+// endpointPatches keeps service account tokens valid after the endpoint has moved, because Talos
+// derives their issuer and audience from it. It comes last, since a JSON patch may replace all
+// arguments at once, but leaves alone an argument that one of the layers sets.
+func endpointPatches(t *cloud.Tenant, layers []string) []string {
+	apiServer, args := object{}, object{}
+	if issuer := cloud.IssuerOf(t); issuer != cloud.EndpointOf(t) {
+		for _, name := range []string{"service-account-issuer", "api-audiences"} {
+			if !slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, name) }) {
+				args[name], apiServer["extraArgs"] = issuer, args
+			}
+		}
+	}
+	if len(apiServer) == 0 {
+		return nil
+	}
+	return []string{patchOf(object{"cluster": object{"apiServer": apiServer}})}
 }
 
 // WithoutContract returns an input for the same configuration that needs only one Talos version, as

@@ -21,6 +21,7 @@ const (
 
 var (
 	virtualDisk      = regexp.MustCompile(`^/dev/(loop|z?ram|dm-|md|nbd|rbd)\d`)
+	installFields    = regexp.MustCompile(`install|[eE]ncryption`)
 	factoryInstaller = regexp.MustCompile(`installer(?:-secureboot)?/([0-9a-f]{64})(?:$|[:@])`)
 )
 
@@ -34,19 +35,24 @@ type InstallPolicy struct {
 	// Schematic is the Image Factory schematic ID in the spec, if any. Image takes precedence.
 	Schematic    string
 	TalosVersion string
+	// Encrypt is true if the spec asks for encrypted system volumes.
+	Encrypt bool
+	// PatchEncrypts lists the system volumes whose encryption is left to a patch.
+	PatchEncrypts []string
 }
 
 // InstallPolicyOf returns the policy of a node group. objects are the tenant's config patches.
 func InstallPolicyOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) (InstallPolicy, error) {
 	p, err := PatchedInstall(InputOf(t, objects, g))
 	p.Schematic = cmp.Or(g.Spec.Schematic, t.Spec.Schematic)
+	p.Encrypt = t.Spec.DiskEncryption == cloudv1.DiskEncryptionLUKS2
 	return p, err
 }
 
 // PatchedInstall returns the policy that results from the patches of in.
 func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	p := InstallPolicy{TalosVersion: in.TalosVersion}
-	if !slices.ContainsFunc(in.Patches, func(patch string) bool { return strings.Contains(patch, "install") }) {
+	if !slices.ContainsFunc(in.Patches, func(patch string) bool { return installFields.MatchString(patch) }) {
 		return p, nil
 	}
 	// Replacing the defaults with a marker reveals a patch that sets a field to its default value.
@@ -56,6 +62,7 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	if err != nil {
 		return p, err
 	}
+	p.PatchEncrypts = encryptedVolumes(cfg)
 	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil && raw.MachineConfig.MachineInstall != nil {
 		install := raw.MachineConfig.MachineInstall
 		p.DiskSelector = install.InstallDiskSelector != nil
@@ -84,7 +91,7 @@ func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 		out.Error = problem + "; its writable disks: " + describeDisks(disks)
 		return out
 	}
-	var out cloudv1.Install
+	out := cloudv1.Install{Encrypted: p.Encrypt}
 	if p.DiskSelector || disk != cmp.Or(p.Disk, defaultInstallDisk) {
 		out.Disk = disk
 	}
@@ -140,7 +147,7 @@ func describeDisks(disks []cloudv1.BlockDevice) string {
 }
 
 // Patches returns the patches that turn the node group's configuration into that of m.
-func (p InstallPolicy) Patches(m *cloud.Machine) []string {
+func (p InstallPolicy) Patches(m *cloud.Machine) (patches []string) {
 	choice, install := cmp.Or(m.Status.Install, &cloudv1.Install{}), map[string]any{}
 	if choice.Disk != "" {
 		install["disk"] = choice.Disk
@@ -151,14 +158,23 @@ func (p InstallPolicy) Patches(m *cloud.Machine) []string {
 	if choice.Image != "" && p.Image == "" {
 		install["image"], _ = AtVersion(choice.Image, p.TalosVersion)
 	}
-	if len(install) == 0 {
-		return nil
+	if len(install) > 0 {
+		patches = append(patches, installPatch(install))
 	}
-	return []string{installPatch(install)}
+	if choice.Encrypted {
+		patches = append(patches, encryptionPatches(p.PatchEncrypts)...)
+	}
+	return patches
 }
 
 func installPatch(install map[string]any) string {
-	text, _ := json.Marshal(map[string]any{"machine": map[string]any{"install": install}}) // Strings always marshal.
+	return patchOf(object{"machine": object{"install": install}})
+}
+
+type object = map[string]any
+
+func patchOf(document object) string {
+	text, _ := json.Marshal(document) // Plain values always marshal.
 	return string(text)
 }
 
@@ -180,20 +196,30 @@ func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string
 }
 
 // NextSchematic returns the schematic that a machine running the given one should change to, or "".
-func (p InstallPolicy) NextSchematic(running cloudv1.Schematic) string {
-	var want string
-	switch match := factoryInstaller.FindStringSubmatch(p.Image); {
-	case p.Image == "":
-		want = p.Schematic
-	case match != nil:
-		want = match[1]
-	case strings.HasPrefix(p.Image, "ghcr.io/siderolabs/installer:"):
-		want = emptySchematic
+// If the machine was adopted rather than installed, only a change of a patched image counts.
+func (p InstallPolicy) NextSchematic(running cloudv1.Schematic, adopted bool) string {
+	want := p.Schematic
+	if p.Image != "" {
+		want = schematicOf(p.Image)
+		if adopted && (running.Installer == "" || schematicOf(running.Installer) == want) {
+			return ""
+		}
 	}
 	if want == cmp.Or(running.ID, emptySchematic) {
 		return ""
 	}
 	return want
+}
+
+// schematicOf returns the schematic of an installer image, or "" if it is unknown.
+func schematicOf(image string) string {
+	if match := factoryInstaller.FindStringSubmatch(image); match != nil {
+		return match[1]
+	}
+	if strings.HasPrefix(image, "ghcr.io/siderolabs/installer:") {
+		return emptySchematic
+	}
+	return ""
 }
 
 // CheckVersion returns an error if a patch pins the installer to an image that is not known to

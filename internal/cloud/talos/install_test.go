@@ -69,3 +69,56 @@ func TestInstallerMatchesMachine(t *testing.T) {
 		}
 	}
 }
+
+func TestSystemVolumesAreEncrypted(t *testing.T) {
+	const ownKey = "{provider: luks2, keys: [{slot: 0, nodeID: {}}]}"
+	secrets := newSecrets(t)
+	for _, test := range []struct {
+		version, patch string
+		passphrases    int
+	}{
+		{"1.2.9", "", 2}, {"1.11.5", "", 2}, {"1.12.6", "", 2}, {"1.13.7", "", 2},
+		{"1.11.5", "machine: {systemDiskEncryption: {state: " + ownKey + ", ephemeral: " + ownKey + "}}", 0},
+		{"1.12.6", "{apiVersion: v1alpha1, kind: VolumeConfig, name: STATE, encryption: " + ownKey + "}", 1},
+		{"1.12.6", "{apiVersion: v1alpha1, kind: VolumeConfig, name: EPHEMERAL, provisioning: {maxSize: 50GiB}}", 2},
+	} {
+		in := input(cloudv1.RoleWorker)
+		if in.TalosVersion = test.version; test.patch != "" {
+			in.Patches = []string{test.patch}
+		}
+		policy, err := talos.PatchedInstall(in)
+		if err != nil {
+			t.Fatal(err)
+		}
+		policy.Encrypt = true
+		m := &cloud.Machine{}
+		if patches := policy.Patches(m); patches != nil {
+			t.Errorf("a machine that was installed earlier gets the patches %q", patches)
+		}
+		m.Status.Hardware.BlockDevices = []cloudv1.BlockDevice{{Name: "/dev/sda", Size: 64 << 30}}
+		m.Status.Install = new(policy.Choose(m))
+		in.Patches = append(in.Patches, policy.Patches(m)...)
+		data, err := talos.Generate(in, secrets)
+		if text := string(data); err != nil || strings.Count(text, "provider: luks2") != 2 || strings.Count(text, "passphrase:") != test.passphrases {
+			t.Errorf("Talos %s with patches %q: error %v, or not two encrypted volumes with %d passphrases", test.version, in.Patches, err, test.passphrases)
+		}
+	}
+}
+
+func TestAdoptedMachineKeepsSchematicUntilImageChanges(t *testing.T) {
+	a, b, c := strings.Repeat("a", 64), strings.Repeat("b", 64), strings.Repeat("c", 64)
+	image := func(id, version string) string { return "factory.talos.dev/installer/" + id + ":v" + version }
+	running := cloudv1.Schematic{ID: a, Installer: image(b, "1.12.6")}
+	for _, test := range []struct {
+		image   string
+		adopted bool
+		want    string
+	}{
+		{image(b, "1.12.6"), true, ""}, {image(b, "1.12.7"), true, ""}, {image(c, "1.12.6"), true, c},
+		{image(a, "1.12.6"), true, ""}, {image(b, "1.12.6"), false, b},
+	} {
+		if got := (talos.InstallPolicy{Image: test.image}).NextSchematic(running, test.adopted); got != test.want {
+			t.Errorf("%+v: NextSchematic = %q", test, got)
+		}
+	}
+}

@@ -32,6 +32,7 @@ func fixedSettings(cfg config.Provider) map[string]string {
 		"cluster.network.serviceSubnets": strings.Join(network.ServiceCIDRs(), ","),
 		"cluster.network.dnsDomain":      network.DNSDomain(),
 		"cluster.network.cni.name":       network.CNI().Name(),
+		cloud.SettingEncryption:          strings.Join(encryptedVolumes(cfg), ","),
 	}
 	m, c := new(v1alpha1.MachineConfig), new(v1alpha1.ClusterConfig)
 	if raw := cfg.RawV1Alpha1(); raw != nil {

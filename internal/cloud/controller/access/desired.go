@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"reflect"
+	"strings"
 	"sync"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -27,8 +28,10 @@ type Desired struct {
 	// TalosVersion is empty if a custom installer image determines the version.
 	TalosVersion string
 	Install      talos.InstallPolicy
+	// Adopted is set by For if no installation was chosen for the machine.
+	Adopted bool
 
-	digests *sync.Map // of the configurations of single machines, by their patch
+	digests *sync.Map // of the configurations of single machines, by their patches
 
 	// The cache key, along with Install.Schematic.
 	input   talos.ConfigInput
@@ -43,6 +46,7 @@ func (d Desired) NeedsUpgrade(version string) bool {
 // For returns d for a machine that runs the given Talos version. A later version than the spec's is
 // kept, unless the spec has been lowered since m was last asked to run one, or m has only just joined.
 func (d Desired) For(m *cloud.Machine, version string) Desired {
+	d.Adopted = m.Status.Install == nil
 	requested := m.Status.RequestedTalos
 	if talos.Older(d.TalosVersion, version) && requested != "" && !talos.Older(d.TalosVersion, requested) {
 		d.TalosVersion = version
@@ -118,7 +122,7 @@ func (d Desired) WithInstall(m *cloud.Machine) Desired {
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}
-	digest, _ := d.digests.LoadOrStore(patches[0], sync.OnceValue(func() (digest string) {
+	digest, _ := d.digests.LoadOrStore(strings.Join(patches, "\n"), sync.OnceValue(func() (digest string) {
 		if text, err := d.generate(patches); err == nil {
 			digest, _ = machineapi.ConfigDigest(text)
 		}

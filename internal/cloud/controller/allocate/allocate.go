@@ -82,7 +82,11 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 		}
 	}
 	status := &s.Tenant.Status
-	status.ControlPlaneEndpoint = cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint)
+	endpoint := cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint)
+	if endpoint != status.ControlPlaneEndpoint && (s.Record.Bootstrapped || len(s.Record.Slots) > 0) {
+		status.ServiceAccountIssuer = cmp.Or(status.ServiceAccountIssuer, status.ControlPlaneEndpoint)
+	}
+	status.ControlPlaneEndpoint = endpoint
 	status.Conditions = cluster.WithConditions(status.Conditions, time.Now(),
 		cluster.Abnormal(cloudv1.ConditionMachinesMissing, "NoMachines", strings.Join(a.shortages, "; "), "AllBound"))
 	return s, cloud.Tenants.Update(tx, s.Tenant)

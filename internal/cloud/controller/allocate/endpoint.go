@@ -50,9 +50,11 @@ func endpointAt(m *cloud.Machine) string {
 }
 
 // endpointSuccessor returns the machine that takes over a derived endpoint whose machine is being
-// removed, or nil. After bootstrap, only a machine that has joined the cluster qualifies.
+// removed, or one that was removed from the spec, or nil. After bootstrap, only a machine that has
+// joined the cluster qualifies.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
-	if s.Record.Endpoint == "" || s.Tenant.Spec.ControlPlaneEndpoint != "" {
+	undecided := s.Record.EndpointSlot != "" || s.Record.Bootstrap == "" && !s.Record.Bootstrapped
+	if s.Record.Endpoint == "" && undecided || s.Tenant.Spec.ControlPlaneEndpoint != "" {
 		return nil
 	}
 	for _, m := range cluster.Filter(s.ControlPlane(), s.Retained) {

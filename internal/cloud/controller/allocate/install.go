@@ -39,6 +39,10 @@ func (p Policies) nextInstall(s *cluster.Snapshot, m *cloud.Machine) *cloudv1.In
 		return nil
 	}
 	next := policy.Choose(m)
+	if old := m.Status.Install; s.Configured(m) || old != nil && old.Error == "" {
+		// The machine may have been sent its configuration, and a volume cannot be converted.
+		next.Encrypted = old != nil && old.Encrypted
+	}
 	if m.Status.Install != nil && *m.Status.Install == next {
 		return nil
 	}

@@ -101,15 +101,17 @@ func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Mac
 	})
 	for _, m := range machines {
 		slot, install := d.machines[cluster.Slot(m)], m.Status.Install
-		if slot == nil || install == nil || install.Disk+install.Image == "" {
+		if slot == nil || install == nil || install.Disk+install.Image == "" && !install.Encrypted {
 			continue
 		}
 		policy, err := policyOf()
 		if err != nil {
 			return err
 		}
+		var patches []string
 		for _, patch := range policy.Patches(m) {
-			slot["config_patches"], d.patched = []string{provider.Literal(patch)}, true
+			patches = append(patches, provider.Literal(patch))
+			slot["config_patches"], d.patched = patches, true
 		}
 	}
 	return nil

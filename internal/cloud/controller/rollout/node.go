@@ -40,7 +40,7 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 	}
 	configured := has.ConfigDigest == want.Digest
 	kubernetes := has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet)
-	schematic := want.Install.NextSchematic(has.Schematic)
+	schematic := want.Install.NextSchematic(has.Schematic, want.Adopted)
 	switch apiServer := talos.VersionOf(want.Images.APIServer); {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
 		return upgradeTo(want.TalosVersion, schematic)

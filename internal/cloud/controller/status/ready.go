@@ -63,7 +63,7 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
 	case !known && !wasReady:
 		return readiness{"Reconciling", "the desired configuration is not available yet"}
-	case known && (s.ConfigDigest != desired.WithInstall(m).Digest || desired.For(m, s.TalosVersion).NeedsUpgrade(s.TalosVersion) || desired.Install.NextSchematic(s.Schematic) != ""):
+	case known && (s.ConfigDigest != desired.WithInstall(m).Digest || desired.For(m, s.TalosVersion).NeedsUpgrade(s.TalosVersion) || desired.Install.NextSchematic(s.Schematic, s.Install == nil) != ""):
 		return readiness{"Outdated", "machine does not run the desired configuration and Talos version yet"}
 	case cluster.Provisioned(m) && !wasReady:
 		return v.applied() // Only an apply shows whether the instance matches the provider config.

@@ -95,7 +95,8 @@ func (c *Client) Reset(ctx context.Context, o ResetOptions) error {
 	_, err := client.FilterMessages(c.machine.Reset(ctx, &machinepb.ResetRequest{
 		Graceful: o.Graceful, Reboot: o.Reboot, Mode: machinepb.ResetRequest_SYSTEM_DISK,
 		SystemPartitionsToWipe: []*machinepb.ResetPartitionSpec{
-			{Label: constants.StatePartitionLabel, Wipe: true}, {Label: constants.EphemeralPartitionLabel, Wipe: true},
+			// STATE is last, so that an interrupted reset cannot look like a finished one.
+			{Label: constants.EphemeralPartitionLabel, Wipe: true}, {Label: constants.StatePartitionLabel, Wipe: true},
 		},
 	}))
 	return c.classify(ctx, "reset", err)

@@ -109,7 +109,7 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 	if cfg.Machine() == nil {
 		return nil
 	}
-	o.Role = cloudv1.RoleWorker
+	o.Role, o.Schematic.Installer = cloudv1.RoleWorker, cfg.Machine().Install().Image()
 	if t := cfg.Machine().Type(); t == machine.TypeControlPlane || t == machine.TypeInit {
 		o.Role = cloudv1.RoleControlPlane
 		o.APIServerVersion = talos.VersionOf(cfg.Cluster().APIServer().Image())
