@@ -145,6 +145,9 @@ type DeleteOptions struct {
 	ScaleDown bool
 	// Force removes a machine from its tenant without contacting it. It requires the admin role.
 	Force bool
+	// KeepCluster forgets a tenant and its machines, but leaves its cluster running. The cluster's
+	// secrets are erased, so get a talosconfig first. It requires the admin role.
+	KeepCluster bool
 }
 
 // Delete requests deletion and returns the object, which remains until its finalizers are removed.
@@ -153,6 +156,9 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 	q := params{}
 	if o.Force {
 		q["force"] = "true"
+	}
+	if o.KeepCluster {
+		q["keepCluster"] = "true"
 	}
 	if o.ScaleDown {
 		q["scaleDown"] = "true"

@@ -15,6 +15,8 @@ const (
 	AnnotationDeleteMachine = "rezuscloud.io/delete-machine"
 	// AnnotationForceDelete is set by the server on a machine that was deleted with force.
 	AnnotationForceDelete = "rezuscloud.io/force-delete"
+	// AnnotationKeepCluster is set by the server on a tenant that was deleted with keepCluster.
+	AnnotationKeepCluster = "rezuscloud.io/keep-cluster"
 	// AnnotationReplaceMachines, if "true" on a node group, replaces machines that were created
 	// from an earlier providerConfig, one at a time.
 	AnnotationReplaceMachines = "rezuscloud.io/replace-machines"

@@ -52,3 +52,8 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; scale the node group up first, or delete the tenant",
 		ErrRefused, m.Name, tenant.Name)
 }
+
+// KeepsCluster reports whether t was deleted with the request to leave its cluster running.
+func KeepsCluster(t *Tenant) bool {
+	return t.Deleting() && t.Annotations[cloudv1.AnnotationKeepCluster] == "true"
+}

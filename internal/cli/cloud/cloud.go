@@ -22,7 +22,7 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
 	mayHoldSecrets := []string{"patch", "values"}
-	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, Wait: a.followTenant})
+	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Wait: a.followTenant})
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	// Node groups start provisioning, so they are applied after the machines and patches they use.
 	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})

@@ -134,7 +134,7 @@ func (c restCollection) Write(ctx context.Context, desired, live *meta.Object, d
 }
 
 func (c restCollection) Delete(ctx context.Context, name string, o DeleteOptions) (bool, error) {
-	deleted, err := c.Collection.Delete(ctx, name, client.DeleteOptions{ScaleDown: o.ScaleDown, Force: o.Force})
+	deleted, err := c.Collection.Delete(ctx, name, client.DeleteOptions{ScaleDown: o.ScaleDown, Force: o.Force, KeepCluster: o.KeepCluster})
 	return err == nil && len(deleted.Metadata.Finalizers) == 0, err
 }
 

@@ -16,8 +16,9 @@ import (
 
 // DeleteOptions holds the kind-specific flags of delete. See [Hooks.DeleteFlags].
 type DeleteOptions struct {
-	ScaleDown bool
-	Force     bool
+	ScaleDown   bool
+	Force       bool
+	KeepCluster bool
 	client.MutationOptions
 }
 
@@ -38,13 +39,17 @@ func (r *Registry) deleteCommand() *cobra.Command {
 Deleting a tenant releases its machines. Deleting a tenant's machine resets and unregisters it;
 its node group replaces it unless you pass --scale-down. Deleting a node stops its streams first.
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
-immediately while its streams keep running.`,
+immediately while its streams keep running.
+
+With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
+server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,
 		Example: "  freehold delete tenant prod\n  freehold delete stream local/orders --wait=false\n  freehold delete -f prod.yaml",
 	}
 	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
 	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines and nodes: do not wait for them to respond (requires the admin role)")
+	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false, "for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
 	cmdutil.WaitFlags(cmd, &d.wait, &d.timeout, true, "wait until the resources are gone")
@@ -58,7 +63,13 @@ immediately while its streams keep running.`,
 				return err
 			}
 		}
-		for _, name := range []string{"scale-down", "force", "if-generation", "idempotency-key"} {
+		if d.options.KeepCluster {
+			// A manifest also lists the tenant's node groups, and deleting those would reset machines.
+			targets = slices.DeleteFunc(slices.Clone(targets), func(t Target) bool {
+				return slices.Contains(targets, Target{Kind: t.Kind.parent, Name: t.Parent})
+			})
+		}
+		for _, name := range []string{"scale-down", "force", "keep-cluster", "if-generation", "idempotency-key"} {
 			i := slices.IndexFunc(targets, func(t Target) bool { return !slices.Contains(t.Kind.DeleteFlags, name) })
 			if i >= 0 && cmd.Flags().Changed(name) {
 				return cmdutil.Usagef("--%s does not apply to %s", name, targets[i].Kind.Plural)
@@ -117,6 +128,9 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 			d.Printf("%s deleted\n", t)
 		default:
 			d.Printf("%s is being deleted\n", t)
+			if d.options.KeepCluster {
+				d.Notef("Its cluster keeps running, and its secrets are erased. Keep your talosconfig: it is the only way to manage or import the cluster.\n")
+			}
 			pending = append(pending, t)
 		}
 		return nil

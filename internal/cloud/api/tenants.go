@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 
+	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -14,6 +15,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
+const flagKeepCluster = "keepCluster"
+
 type tenantChange = resource.Change[cloudv1.TenantSpec, cloudv1.TenantStatus]
 
 // TenantInfo is the parent of the kinds that belong to a tenant.
@@ -23,6 +26,12 @@ var TenantInfo = &resource.Info{
 	Storage:     cloud.Tenants.Kind,
 	Finalizers:  cloud.TenantFinalizers,
 	RevealRole:  rest.Edit,
+
+	ManagedAnnotations: []string{cloudv1.AnnotationKeepCluster},
+	DeleteFlags: map[string]string{
+		flagKeepCluster: "Forget the tenant, its machines and its secrets, but leave its cluster running. Download a talosconfig first. Requires the admin role.",
+	},
+	AdminDeleteFlags: []string{flagKeepCluster},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
 		{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},
@@ -49,6 +58,7 @@ func Tenants(rules cloud.Rules) resource.Kind {
 			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
+		BeforeDelete: beforeTenantDelete,
 		Derive: func(t *cloudv1.Tenant) {
 			if t.Metadata.DeletionTimestamp != nil {
 				t.Status.Phase = cloudv1.PhaseRemoving
@@ -101,6 +111,20 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 		change.Groups, change.Patches, change.Machines = t.groups, t.patches, t.machines
 	}
 	return change.Validate(v.rulesIn(c.Tx)), nil
+}
+
+// beforeTenantDelete records that the cluster is kept. The first deletion decides, because a
+// teardown that has begun may already have reset machines.
+func beforeTenantDelete(_ context.Context, c *tenantChange) error {
+	switch {
+	case !c.Flags[flagKeepCluster] || cloud.KeepsCluster(c.Old):
+		return nil
+	case c.Old.Deleting():
+		return rest.Conflict("cannot keep the cluster of tenant %q: it is already being deleted, and its machines are being reset", c.Name)
+	}
+	t := *c.Old
+	t.Annotations = labels.Merge(t.Annotations, labels.Set{cloudv1.AnnotationKeepCluster: "true"})
+	return cloud.Tenants.Update(c.Tx, &t)
 }
 
 func afterTenantWrite(ctx context.Context, c *tenantChange) error {

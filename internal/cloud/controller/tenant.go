@@ -165,7 +165,7 @@ func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (n
 // tearDown finalizes a deleted tenant: first its machines, then its state and secrets.
 func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
-		if !provision.Destroyed(s) {
+		if !provision.Destroyed(s) && !cloud.KeepsCluster(s.Tenant) {
 			s, err := r.remover.MarkAll(ctx, s.Tenant)
 			if err != nil {
 				return cluster.Result{}, err

@@ -48,6 +48,8 @@ type Info struct {
 	NewestFirst bool
 	// DeleteFlags maps extra boolean query parameters of DELETE to their descriptions.
 	DeleteFlags map[string]string
+	// AdminDeleteFlags lists the DeleteFlags that require the admin role, besides [FlagForce].
+	AdminDeleteFlags []string
 
 	// Columns are the table columns other than the name, the age and a required parent.
 	Columns        []meta.Column

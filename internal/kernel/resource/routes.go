@@ -182,8 +182,10 @@ func (r routes[S, T]) registerDelete() {
 				return nil, Invalid(field.Invalid(field.NewPath(name), Truncate(value), "must be true or false"))
 			}
 		}
-		if req.Flags[FlagForce] && r.Authorize(ctx, rest.Admin) != nil {
-			return nil, rest.Forbidden("force requires the admin role")
+		for _, name := range append([]string{FlagForce}, r.AdminDeleteFlags...) {
+			if req.Flags[name] && r.Authorize(ctx, rest.Admin) != nil {
+				return nil, rest.Forbidden("%s requires the admin role", name)
+			}
 		}
 		return respond(r.def.Delete(ctx, r.Store, req))
 	})

@@ -165,8 +165,11 @@ func (s *Snapshot) Departed(m *cloud.Machine) bool {
 // ErrPaused explains why a change to a paused tenant does not start.
 var ErrPaused = errors.New("the tenant is paused; set spec.paused to false to resume")
 
-// Paused reports whether changes to machines must not start. Deleting a tenant overrides its pause.
-func (s *Snapshot) Paused() bool { return s.Tenant.Spec.Paused && !s.Tenant.Deleting() }
+// Paused reports whether changes to machines must not start. Deleting a tenant overrides its pause,
+// unless its cluster is kept.
+func (s *Snapshot) Paused() bool {
+	return s.Tenant.Spec.Paused && !s.Tenant.Deleting() || cloud.KeepsCluster(s.Tenant)
+}
 
 // InRollout reports whether rolling changes apply to m. A machine that lost its configuration gets
 // it back from package join instead. A deleted machine that is queued behind another removal

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"k8s.io/apimachinery/pkg/labels"
+
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
@@ -134,11 +136,15 @@ func (r *Remover) MarkAll(ctx context.Context, t *cloud.Tenant) (*cluster.Snapsh
 	return cluster.Load(ctx, r.Store, t.Name)
 }
 
-// ReleaseAll unbinds the machines of a destroyed tenant, deletes its node groups and config patches,
-// and removes its machines finalizer, all in one transaction.
+// ReleaseAll unbinds the machines of a tenant whose cluster is destroyed or kept, deletes its node
+// groups and config patches, and removes its machines finalizer, all in one transaction.
 func (r *Remover) ReleaseAll(ctx context.Context, t *cloud.Tenant) error {
 	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
 		for _, m := range current.Machines {
+			if cloud.KeepsCluster(current.Tenant) {
+				// It is still in use, so it must not return to the pool. unbind deletes such objects.
+				m.Annotations = labels.Merge(m.Annotations, labels.Set{cluster.AnnotationOrigin: cluster.OriginConfig})
+			}
 			if err := unbind(tx, m); err != nil {
 				return err
 			}
