@@ -7,8 +7,9 @@ type ConfigPatch = meta.Resource[ConfigPatchSpec, ConfigPatchStatus]
 
 // ConfigPatchSpec is the desired state of a config patch.
 type ConfigPatchSpec struct {
-	TargetRole Role   `json:"targetRole,omitempty" enum:"controlplane,worker" doc:"Restricts the patch to machines of this role. Defaults to all machines."`
-	Patch      string `json:"patch" doc:"YAML or JSON: partial Talos documents (strategic merge), or a list of JSON6902 operations. Redacted for the view role."`
+	TargetRole    Role   `json:"targetRole,omitempty" enum:"controlplane,worker" doc:"Restricts the patch to machines of this role. Defaults to all machines."`
+	TargetMachine string `json:"targetMachine,omitempty" doc:"Restricts the patch to the tenant's machine of this name. Such patches apply after all others, and are deleted when the machine leaves the tenant."`
+	Patch         string `json:"patch" doc:"YAML or JSON: partial Talos documents (strategic merge), or a list of JSON6902 operations. Redacted for the view role."`
 }
 
 // ConfigPatchStatus reports a patch as ready once every machine that it targets runs it.

@@ -67,6 +67,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("configure", "Set a node's configuration"),
 		verb("enroll", "Issue an enrollment token for a node"),
 		verb("export", "Print the raw content of a config version or state version"),
+		verb("import", "Import a running Talos cluster as a tenant"),
 		verb("logs", "Print the logs of a machine, stream or apply"),
 		verb("restart", "Restart machines or a stream"),
 		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),

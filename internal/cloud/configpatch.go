@@ -16,16 +16,28 @@ var ConfigPatches = store.Type[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatu
 
 // Layers returns the patches for machines of a role, in the order in which they apply: the tenant's
 // inline patches, objects without a role by name, objects with that role by name, and the node
-// group's inline patches. It skips objects that are being deleted.
+// group's inline patches. It skips objects that are being deleted or target one machine.
 func Layers(spec *cloudv1.TenantSpec, objects []*ConfigPatch, role cloudv1.Role, group []cloudv1.InlinePatch) []string {
 	objects = slices.SortedFunc(slices.Values(objects), func(a, b *ConfigPatch) int { return cmp.Compare(a.Name, b.Name) })
 	out := patchTexts(spec.ConfigPatches)
 	for _, target := range []cloudv1.Role{"", role} {
 		for _, p := range objects {
-			if p.Spec.TargetRole == target && !p.Deleting() {
+			if p.Spec.TargetRole == target && p.Spec.TargetMachine == "" && !p.Deleting() {
 				out = append(out, p.Spec.Patch)
 			}
 		}
 	}
 	return append(out, patchTexts(group)...)
+}
+
+// MachinePatches returns the patches that target only m, by name. They apply after its [Layers].
+func MachinePatches(objects []*ConfigPatch, m *Machine) (out []string) {
+	own := slices.DeleteFunc(slices.Clone(objects), func(p *ConfigPatch) bool {
+		return p.Spec.TargetMachine == "" || p.Spec.TargetMachine != m.Name || p.Deleting()
+	})
+	slices.SortFunc(own, func(a, b *ConfigPatch) int { return cmp.Compare(a.Name, b.Name) })
+	for _, p := range own {
+		out = append(out, p.Spec.Patch)
+	}
+	return out
 }

@@ -34,6 +34,13 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	default:
 		errs = append(errs, field.NotSupported(at.Child("targetRole"), cloudv1.Role(resource.Truncate(string(s.TargetRole))), []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker}))
 	}
+	switch target := at.Child("targetMachine"); {
+	case s.TargetMachine == "":
+	case s.TargetRole != "":
+		errs = append(errs, field.Forbidden(target, "cannot be combined with targetRole"))
+	case !slices.ContainsFunc(c.Machines, func(m *Machine) bool { return m.Name == s.TargetMachine }):
+		errs = append(errs, field.Invalid(target, resource.Truncate(s.TargetMachine), "must be the name of one of the tenant's machines"))
+	}
 	errs = append(errs, validatePatch(s.Patch, rules, at.Child("patch"))...)
 	if len(errs) > 0 {
 		return errs
@@ -53,7 +60,16 @@ func (c ConfigPatchChange) checkSettings(rules Rules) error {
 		}
 		return configSources{c.Tenant, c.Groups, append(slices.Clone(c.Others), p)}
 	}
-	return checkSettings(rules, with(c.Old), with(c.New), c.Machines)
+	before, after := with(c.Old), with(c.New)
+	for _, m := range c.Machines {
+		if slices.Equal(MachinePatches(before.patches, m), MachinePatches(after.patches, m)) {
+			continue
+		}
+		if err := checkMachineSettings(rules, before, after, m, c.Machines); err != nil {
+			return err
+		}
+	}
+	return checkSettings(rules, before, after, c.Machines)
 }
 
 // CheckDeletion returns [ErrRefused] if other patches or machines depend on the patch. If the
@@ -96,7 +112,7 @@ func (c ConfigPatchChange) checkConfigs(rules Rules) error {
 			}
 		}
 	}
-	return nil
+	return configSources{c.Tenant, c.Groups, objects}.checkMachineConfigs(rules, c.Machines)
 }
 
 func (c ConfigPatchChange) affects(role cloudv1.Role) bool {

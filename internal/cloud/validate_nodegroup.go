@@ -78,6 +78,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 		before.groups = append(slices.Clone(c.Others), c.Old)
 	}
 	after := configSources{c.Tenant, append(slices.Clone(c.Others), c.New), c.Patches}
+	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
+		return field.ErrorList{field.Invalid(at.Child("configPatches"), field.OmitValueType{}, err.Error())}
+	}
 	if err := checkSettings(rules, before, after, c.TenantMachines); err != nil {
 		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
 	}

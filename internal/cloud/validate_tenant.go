@@ -269,6 +269,9 @@ func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 		return errs
 	}
 	before, after := configSources{c.Old, c.Groups, c.Patches}, configSources{c.New, c.Groups, c.Patches}
+	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
+		return field.ErrorList{field.Invalid(patchesPath, field.OmitValueType{}, err.Error())}
+	}
 	if err := checkSettings(rules, before, after, c.Machines); err != nil {
 		return field.ErrorList{field.Forbidden(patchesPath, err.Error())}
 	}

@@ -4,8 +4,10 @@ import (
 	"context"
 	"net/http"
 
+	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
+	"freehold.dev/freehold/internal/cloud/importer"
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -34,6 +36,10 @@ func (s *Server) buildAPI(context.Context) error {
 	cloudapi.Register(api, cloudapi.Config{
 		Store: audited(s.Store), Secrets: s.cloud.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
 		MaxCredentialTTL: s.config.MaxKubeconfigTTL,
+	})
+	cloudapi.RegisterImport(api, &importer.Importer{
+		Store: audited(s.Store), States: s.cloud.applies, Dialer: s.cloud.controllers.Access.Dialer,
+		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers},
 	})
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	auditapi.Register(api, s.Store)

@@ -40,6 +40,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"restart":  {a.restartCommand()},
 		"cancel":   {a.cancelCommand()},
 		"export":   {a.exportStateCommand()},
+		"import":   {a.importCommand()},
 		"rollback": {a.rollbackCommand()},
 	}
 }

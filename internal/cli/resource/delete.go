@@ -1,10 +1,12 @@
 package resource
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -12,6 +14,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/ui"
 )
 
 // DeleteOptions holds the kind-specific flags of delete. See [Hooks.DeleteFlags].
@@ -75,12 +78,27 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 				return cmdutil.Usagef("--%s does not apply to %s", name, targets[i].Kind.Plural)
 			}
 		}
+		if d.options.KeepCluster && !d.confirmTalosconfig() {
+			return errors.New(`nothing was deleted; first run "freehold talosconfig NAME --ttl 8760h --file FILE"`)
+		}
 		if len(*files) > 0 {
 			slices.Reverse(targets) // dependents first
 		}
 		return d.run(cmd.Context(), targets)
 	}
 	return cmd
+}
+
+// confirmTalosconfig warns that a kept cluster's secrets are erased. It asks only on a terminal.
+func (d *deleter) confirmTalosconfig() bool {
+	d.Notef("The cluster keeps running, but its secrets are erased from the server. Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
+	tty, ok := ui.Terminal(d.In)
+	if !ok {
+		return true
+	}
+	d.Notef("Do you have one? [y/N] ")
+	line, _ := bufio.NewReader(tty).ReadString('\n')
+	return slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(line)))
 }
 
 // targetsOrFiles returns the objects named in args or declared in files. Unnamed manifests are an
@@ -128,9 +146,6 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 			d.Printf("%s deleted\n", t)
 		default:
 			d.Printf("%s is being deleted\n", t)
-			if d.options.KeepCluster {
-				d.Notef("Its cluster keeps running, and its secrets are erased. Keep your talosconfig: it is the only way to manage or import the cluster.\n")
-			}
 			pending = append(pending, t)
 		}
 		return nil

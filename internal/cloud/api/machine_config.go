@@ -37,6 +37,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	defer release()
 	var input talos.ConfigInput
 	var machine *cloud.Machine
+	var own []string
 	err = s.Store.View(ctx, func(r store.Reader) error {
 		m, err := s.machines.Get(r, ref)
 		if err != nil {
@@ -54,6 +55,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 			return rest.NotFound("node group %q not found", m.Labels[cloudv1.LabelNodeGroup])
 		}
 		input, machine = talos.InputOf(t.tenant, t.patches, group), m
+		own = cloud.MachinePatches(t.patches, m)
 		return nil
 	})
 	if err != nil {
@@ -69,6 +71,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	if policy, err := talos.PatchedInstall(input); err == nil { // Redacted reports invalid patches.
 		input.Patches = append(input.Patches, policy.Patches(machine)...)
 	}
+	input.Patches = append(input.Patches, own...)
 	config, err := talos.Redacted(input, secrets)
 	if _, ok := errors.AsType[*talos.PatchError](err); ok {
 		return nil, rest.Conflict("cannot show the configuration of machine %s: %s; change or delete that patch", ref.Name, err)

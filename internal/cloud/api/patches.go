@@ -14,7 +14,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// maxConfigPatches is per tenant. Every patch is applied to every machine.
+// maxConfigPatches limits both the patches that a tenant's machines share, and those of each machine.
 const maxConfigPatches = 64
 
 type patchChange = resource.Change[cloudv1.ConfigPatchSpec, cloudv1.ConfigPatchStatus]
@@ -34,6 +34,7 @@ func ConfigPatches(rules cloud.Rules) resource.Kind {
 			RevealRole:  rest.Edit,
 			Columns: []meta.Column{
 				{Name: "ROLE", JSONPath: "{.spec.targetRole}", Default: "<all>"},
+				{Name: "MACHINE", JSONPath: "{.spec.targetMachine}", Wide: true},
 				{Name: "BYTES", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),
@@ -77,12 +78,13 @@ func defaultPatch(_ context.Context, c *patchChange) error {
 
 func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	t, change, err := loadPatchChange(c)
+	alike := slices.DeleteFunc(slices.Clone(change.Others), func(p *cloud.ConfigPatch) bool { return p.Spec.TargetMachine != c.New.Spec.TargetMachine })
 	switch {
 	case err != nil:
 		return nil, err
 	case slices.ContainsFunc(change.Others, func(p *cloud.ConfigPatch) bool { return p.Name == c.New.Name }):
 		return nil, rest.Conflict("patch %q already exists", c.Name)
-	case len(change.Others) >= maxConfigPatches:
+	case len(alike) >= maxConfigPatches:
 		return nil, rest.Conflict("tenant %q has reached the limit of %d config patches; merge some of them", c.Parent, maxConfigPatches)
 	}
 	growth := len(c.New.Spec.Patch)

@@ -115,19 +115,25 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 		if old == nil || len(machines) == 0 {
 			continue
 		}
-		next := [2]talos.ConfigInput{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
-		if reflect.DeepEqual(next[0], next[1]) {
-			continue
-		}
-		if !reflect.DeepEqual(next, inputs) {
-			var err error
-			inputs = next
-			if diff, err = talos.Diff(next[0], next[1]); err != nil {
-				// The write may be the one that removes a patch that is no longer valid.
-				diff = fmt.Sprintf("(no diff: %.1000s)\n", err)
-			}
-		}
+		shared := [2]talos.ConfigInput{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
 		for _, m := range machines {
+			next := shared
+			next[0].Patches = slices.Concat(next[0].Patches, cloud.MachinePatches(before.patches, m))
+			next[1].Patches = slices.Concat(next[1].Patches, cloud.MachinePatches(t.patches, m))
+			if reflect.DeepEqual(next[0], next[1]) {
+				continue
+			}
+			if !reflect.DeepEqual(next, inputs) {
+				err := ctx.Err()
+				if err != nil {
+					return nil, err
+				}
+				inputs = next
+				if diff, err = talos.Diff(next[0], next[1]); err != nil {
+					// The write may be the one that removes a patch that is no longer valid.
+					diff = fmt.Sprintf("(no diff: %.1000s)\n", err)
+				}
+			}
 			if diff == "" || m.Deleting() {
 				continue
 			}

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/aymanbagabas/go-udiff"
+	"github.com/siderolabs/talos/pkg/machinery/config"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -63,34 +64,39 @@ func (in ConfigInput) WithoutContract() ConfigInput {
 
 // Redacted returns a machine configuration as YAML with its secrets replaced. s may be nil.
 func Redacted(in ConfigInput, s *Secrets) ([]byte, error) {
-	return renderRedacted(in, s, func(string) string { return redacted })
-}
-
-func renderRedacted(in ConfigInput, s *Secrets, placeholder func(string) string) ([]byte, error) {
 	cfg, err := preview(in, s)
 	if err != nil {
 		return nil, err
 	}
-	return configRedactor{placeholder: placeholder}.redact(cfg)
+	return configRedactor{placeholder: func(string) string { return redacted }}.redact(cfg)
 }
 
 // Diff returns a unified diff of two configurations, or "" if they are equal. Secrets are replaced
 // by hashes under a one-time key, so the diff shows that a secret changed without revealing it.
 func Diff(from, to ConfigInput) (string, error) {
+	return diff(from, to, func(in ConfigInput) (config.Provider, error) { return preview(in, nil) })
+}
+
+// DiffConfigs is like [Diff] for YAML machine configurations.
+func DiffConfigs(from, to []byte) (string, error) { return diff(from, to, load) }
+
+func diff[T any](from, to T, configOf func(T) (config.Provider, error)) (string, error) {
 	key := []byte(rand.Text())
-	placeholder := func(secret string) string {
+	redactor := configRedactor{placeholder: func(secret string) string {
 		sum := hmac.New(sha256.New, key)
 		sum.Write([]byte(secret))
 		return "[secret " + hex.EncodeToString(sum.Sum(nil)[:4]) + "]"
-	}
-	a, err := renderRedacted(from, nil, placeholder)
-	if err != nil {
-		return "", err
-	}
-	b, err := renderRedacted(to, nil, placeholder)
-	if err != nil {
-		return "", err
+	}}
+	var texts [2][]byte
+	for i, source := range []T{from, to} {
+		cfg, err := configOf(source)
+		if err == nil {
+			texts[i], err = redactor.redact(cfg)
+		}
+		if err != nil {
+			return "", err
+		}
 	}
 	// This library gives up on a minimal diff rather than take quadratic time.
-	return udiff.Unified("a", "b", string(a), string(b)), nil
+	return udiff.Unified("a", "b", string(texts[0]), string(texts[1])), nil
 }

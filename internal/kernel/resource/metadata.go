@@ -90,7 +90,8 @@ func (k *Info) ValidateLabels(labels map[string]string) error {
 	return Invalid(k.mergeMetadata(&store.Metadata{}, &meta.Metadata{Labels: labels}, false)...)
 }
 
-func (k *Info) validateName(name string) field.ErrorList {
+// CheckName validates the name of a new object.
+func (k *Info) CheckName(name string) field.ErrorList {
 	path := field.NewPath("metadata", "name")
 	switch {
 	case name == "":

@@ -115,7 +115,7 @@ func (d *Definition[S, T]) loadForUpdate(c *Change[S, T]) (err error) {
 func (d *Definition[S, T]) admit(ctx context.Context, c *Change[S, T]) error {
 	var errs field.ErrorList
 	if c.Old == nil {
-		errs = d.validateName(c.Name)
+		errs = d.CheckName(c.Name)
 	}
 	if d.Nested() {
 		c.New.Labels = labels.Merge(c.New.Labels, labels.Set{d.ParentLabel: c.Parent})

@@ -33,6 +33,8 @@ type Desired struct {
 
 	digests *sync.Map // of the configurations of single machines, by their patches
 
+	patches []*cloud.ConfigPatch // including those of single machines
+
 	// The cache key, along with Install.Schematic.
 	input   talos.ConfigInput
 	secrets *talos.Secrets
@@ -60,12 +62,13 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	if err != nil {
 		return Desired{}, err
 	}
-	d := Desired{input: talos.InputOf(t, patches, g), secrets: creds.Secrets}
+	d := Desired{input: talos.InputOf(t, patches, g), secrets: creds.Secrets, patches: patches}
 	e := c.entry(t.Name)
 	e.mu.Lock()
 	cached := e.configs[g.Name]
 	e.mu.Unlock()
 	if cached.secrets == d.secrets && cached.Install.Schematic == cmp.Or(g.Spec.Schematic, t.Spec.Schematic) && reflect.DeepEqual(cached.input, d.input) {
+		cached.patches = patches
 		return cached, nil
 	}
 	// These errors are due to the spec or the patches.
@@ -104,7 +107,11 @@ func (d Desired) GenerateFor(m *cloud.Machine) ([]byte, error) {
 	if problem := cluster.InstallProblem(m); problem != "" {
 		return nil, errors.New(problem)
 	}
-	return d.generate(d.Install.Patches(m))
+	return d.generate(d.patchesOf(m))
+}
+
+func (d Desired) patchesOf(m *cloud.Machine) []string {
+	return append(d.Install.Patches(m), cloud.MachinePatches(d.patches, m)...)
 }
 
 func (d Desired) generate(patches []string) ([]byte, error) {
@@ -118,7 +125,7 @@ func (d Desired) generate(patches []string) ([]byte, error) {
 // WithInstall returns d with the digest of the configuration of m. It is empty, and so matches no
 // machine, if that configuration cannot be generated; GenerateFor reports why.
 func (d Desired) WithInstall(m *cloud.Machine) Desired {
-	patches := d.Install.Patches(m)
+	patches := d.patchesOf(m)
 	if len(patches) == 0 || d.digests == nil {
 		return d
 	}

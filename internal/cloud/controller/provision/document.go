@@ -89,6 +89,12 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 	}
 	for slot, m := range doc.machines {
 		m["hardware_ids"] = hardwareIDs(s.At(slot))
+		if bound := s.At(slot); bound != nil {
+			for _, patch := range cloud.MachinePatches(s.Patches, bound) {
+				earlier, _ := m["config_patches"].([]string)
+				m["config_patches"], doc.patched = append(earlier, provider.Literal(patch)), true
+			}
+		}
 	}
 	return doc, nil
 }

@@ -28,6 +28,9 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 					return err
 				}
 			}
+			if err := deletePatchesOf(tx, current, entry.Machine); err != nil {
+				return err
+			}
 			current.Record.Forget(entry.Slot)
 		}
 		if len(current.ControlPlane())+current.Desired(cloudv1.RoleControlPlane) == 0 {
@@ -46,6 +49,18 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 		return nil, err
 	}
 	return cluster.Load(ctx, r.Store, s.Tenant.Name)
+}
+
+// deletePatchesOf deletes the config patches that target a machine that has left the tenant.
+func deletePatchesOf(tx store.Tx, s *cluster.Snapshot, machine string) error {
+	for _, p := range s.Patches {
+		if machine != "" && p.Spec.TargetMachine == machine {
+			if _, err := tx.Delete(cloud.ConfigPatches.Kind.Name, p.Name, 0); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // Releasable reports whether Release would complete a removal.

@@ -1,0 +1,17 @@
+package client
+
+import (
+	"context"
+	"net/http"
+	"strconv"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+)
+
+// ImportTenant makes a running Talos cluster a new tenant or, in a dry run, only reports what that
+// would create. It requires the admin role.
+func (c *Client) ImportTenant(ctx context.Context, name string, in cloudv1.ImportRequest, dryRun bool) (*cloudv1.Import, error) {
+	return call[cloudv1.Import](ctx, c, request{
+		method: http.MethodPost, path: tenantPath(name) + "/import", query: params{"dryRun": strconv.FormatBool(dryRun)}, body: in, wait: cloudv1.ImportTimeout,
+	})
+}

@@ -1,0 +1,63 @@
+package apply
+
+import (
+	"encoding/json"
+	"slices"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// ConfiguredMachine is a machine that got its configuration outside OpenTofu.
+type ConfiguredMachine struct {
+	Slot   string
+	Node   provider.Node
+	Config []byte
+}
+
+// SeedState writes rec, the record of a new tenant, with a first state in which an existing
+// cluster's secrets and machines are already created. Unlike "tofu import", it needs no run, so the
+// tenant never exists without them.
+func (s *Service) SeedState(tx store.Tx, rec *Record, secrets *talos.Secrets, machines []ConfiguredMachine) error {
+	type object = map[string]any
+	ca, cert, key, err := secrets.ClientCredentials(365 * 24 * time.Hour)
+	if err != nil {
+		return err
+	}
+	client := object{"ca_certificate": ca, "client_certificate": cert, "client_key": key}
+	resource := func(kind, name string, instances ...object) object {
+		return object{"mode": "managed", "type": kind, "name": name, "provider": `provider["registry.opentofu.org/siderolabs/talos"]`, "instances": instances}
+	}
+	var instances []object
+	for _, m := range machines {
+		rec.Slots = append(rec.Slots, m.Slot)
+		instances = append(instances, object{"index_key": m.Slot, "schema_version": 1, "attributes": object{
+			"id": "machine_configuration_apply", "apply_mode": "auto", "resolved_apply_mode": "auto", "client_configuration": client,
+			"node": m.Node.Node, "endpoint": m.Node.Endpoint, "machine_configuration_input": string(m.Config), "machine_configuration": string(m.Config),
+		}})
+	}
+	resources, err := json.Marshal([]object{
+		resource("talos_machine_secrets", "cluster", object{"schema_version": 1, "attributes": object{
+			"id": "machine_secrets", "talos_version": talos.DefaultTalosVersion, "machine_secrets": secrets.MachineSecrets(), "client_configuration": client,
+		}}),
+		resource("talos_machine_configuration_apply", "machine", instances...),
+	})
+	if err != nil {
+		return err
+	}
+	passphrase, err := ensurePassphrase(tx, s.Root, rec.UID)
+	if err != nil {
+		return err
+	}
+	body, err := tofu.NewState(resources, passphrase)
+	if err != nil {
+		return err
+	}
+	slices.Sort(rec.Slots)
+	rec.touch(rec.Slots)
+	rec.Projected = 1
+	return s.putState(tx, rec, "import", body)
+}

@@ -1,0 +1,341 @@
+package importer
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/google/uuid"
+	"github.com/siderolabs/talos/pkg/machinery/config"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/talos"
+)
+
+// Plan holds the objects that make a running cluster a tenant.
+type Plan struct {
+	Tenant   *cloud.Tenant
+	Groups   []*cloud.NodeGroup
+	Patches  []*cloud.ConfigPatch
+	Machines []*Machine
+	// PauseReasons lists what Freehold would change on the machines if the tenant were not paused.
+	PauseReasons []string
+	Warnings     []string
+
+	secrets *talos.Secrets
+}
+
+// Machine is a machine of a Plan.
+type Machine struct {
+	*cloud.Machine
+	// Diff leads from the running configuration to the generated one. It has no secrets.
+	Diff string
+
+	node      *node
+	group     *cloud.NodeGroup
+	wanted    tree // the running configuration, except for what must follow the tenant's spec
+	patches   []*cloud.ConfigPatch
+	generated []byte
+}
+
+// kubernetesImages are the fields that follow the tenant's Kubernetes version.
+var kubernetesImages = []string{
+	"machine.kubelet.image", "cluster.apiServer.image", "cluster.controllerManager.image", "cluster.scheduler.image", "cluster.proxy.image",
+}
+
+// newPlan takes the machines of a cluster, control plane first. It does no I/O.
+func newPlan(name string, nodes []*node) (p *Plan, err error) {
+	p = &Plan{}
+	if p.Tenant, err = tenantOf(name, nodes); err != nil {
+		return nil, err
+	}
+	if p.secrets, err = nodes[0].secrets(); err != nil {
+		return nil, err
+	}
+	if err := p.chooseContract(nodes[0]); err != nil {
+		return nil, err
+	}
+	for _, role := range []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker} {
+		if err := p.addRole(role, slices.DeleteFunc(slices.Clone(nodes), func(n *node) bool { return n.Role != role })); err != nil {
+			return nil, err
+		}
+	}
+	for _, n := range nodes {
+		if n.Platform != "" && n.Platform != "metal" {
+			p.warn("machines on the platform %s are imported as metal: Freehold resets them on removal, and never destroys their instances", n.Platform)
+		}
+		if n.address.Host == n.config.Cluster().Endpoint().Hostname() {
+			p.warn("the control-plane endpoint is the address of %s; change spec.controlPlaneEndpoint before you remove that machine", n)
+		}
+	}
+	return p, nil
+}
+
+func (p *Plan) warn(format string, args ...any) {
+	if text := fmt.Sprintf(format, args...); !slices.Contains(p.Warnings, text) {
+		p.Warnings = append(p.Warnings, text)
+	}
+}
+
+func (p *Plan) pause(n *node, format string, args ...any) {
+	p.Tenant.Spec.Paused = true
+	p.PauseReasons = append(p.PauseReasons, n.String()+" "+fmt.Sprintf(format, args...))
+}
+
+// tenantOf returns a tenant with the newest versions that any machine runs.
+func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
+	t := &cloud.Tenant{Status: cloudv1.TenantStatus{Phase: cloudv1.PhaseForming}}
+	t.Name, t.Finalizers = name, slices.Clone(cloud.TenantFinalizers)
+	spec := &t.Spec
+	spec.DiskEncryption = cloudv1.DiskEncryptionNone // Patches keep the encryption that machines have.
+	for _, n := range nodes {
+		if err := talos.CheckTalosVersion(n.TalosVersion); err != nil {
+			return nil, refused("%s: %v", n, err)
+		}
+		if spec.TalosVersion == "" || talos.Older(spec.TalosVersion, n.TalosVersion) {
+			spec.TalosVersion = n.TalosVersion
+		}
+		if !n.isControlPlane() {
+			continue
+		}
+		version := talos.VersionOf(n.tree.text("cluster.apiServer.image"))
+		if talos.CheckKubernetesVersion(version) != nil {
+			return nil, refused("%s has no cluster.apiServer.image whose tag is the Kubernetes version; set it first", n)
+		}
+		if spec.KubernetesVersion == "" || talos.Older(spec.KubernetesVersion, version) {
+			spec.KubernetesVersion = version
+		}
+	}
+	if err := talos.CheckVersions(spec.TalosVersion, spec.KubernetesVersion); err != nil {
+		return nil, refused("%v", err)
+	}
+	c := nodes[0].config.Cluster()
+	spec.ControlPlaneEndpoint = strings.TrimSuffix(c.Endpoint().String(), "/")
+	t.Status.ControlPlaneEndpoint = spec.ControlPlaneEndpoint
+	if pods := c.Network().PodCIDRs(); !slices.Equal(pods, []string{cloud.DefaultPodNetwork}) {
+		spec.PodNetwork = pods
+	}
+	if services := c.Network().ServiceCIDRs(); !slices.Equal(services, []string{cloud.DefaultServiceNetwork}) {
+		spec.ServiceNetwork = services
+	}
+	if c.Network().CNI().Name() != cloud.CNIFlannel {
+		spec.Plugins.CNI.Type = cloud.CNINone // The manifests of a custom CNI stay in a patch.
+	}
+	spec.ClusterDiscovery.Disabled = !c.Discovery().Enabled()
+	return t, nil
+}
+
+func newGroup(t *cloud.Tenant, name string, role cloudv1.Role) *cloud.NodeGroup {
+	g := &cloud.NodeGroup{Spec: cloudv1.NodeGroupSpec{ProviderClass: "metal"}, Status: cloudv1.NodeGroupStatus{Phase: cloudv1.PhaseForming}}
+	g.Name, g.Finalizers = cloud.SubName(t.Name, name), slices.Clone(cloud.NodeGroupFinalizers)
+	g.Labels = map[string]string{cloudv1.LabelTenant: t.Name, cloudv1.LabelRole: string(role)}
+	return g
+}
+
+// generate returns the configuration of g with further patches, as the controllers generate it.
+func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tree, err error) {
+	if text, err = talos.Generate(talos.InputOf(p.Tenant, p.Patches, g), p.secrets); err == nil {
+		text, err = talos.Patch(text, patches)
+	}
+	if err != nil {
+		return nil, nil, refused("cannot reproduce the %s configuration: %v", cloud.GroupRole(g), err)
+	}
+	t, err = parseTree(text)
+	return text, t, err
+}
+
+// chooseContract selects the Talos version whose defaults need the smallest patches. A configuration
+// does not record which version generated it.
+func (p *Plan) chooseContract(n *node) error {
+	running, err := config.ParseContractFromVersion(p.Tenant.Spec.TalosVersion)
+	if err != nil {
+		return err
+	}
+	best, bestSize := "", math.MaxInt
+	for minor := running.Minor; talos.CheckContract(fmt.Sprint("1.", minor)) == nil; minor-- {
+		if minor < running.Minor {
+			p.Tenant.Status.ConfigContract = fmt.Sprint("1.", minor)
+		}
+		_, base, err := p.generate(newGroup(p.Tenant, "", n.Role), nil)
+		if err != nil {
+			continue // If all fail, the caller's next attempt reports why.
+		}
+		remove, set := edits(base, n.tree)
+		if size := len(fmt.Sprint(remove, set)); size < bestSize {
+			best, bestSize = p.Tenant.Status.ConfigContract, size
+		}
+	}
+	p.Tenant.Status.ConfigContract = best
+	return nil
+}
+
+// addRole adds the node groups, patches and machines of a role.
+func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
+	if len(nodes) == 0 {
+		return nil
+	}
+	_, base, err := p.generate(newGroup(p.Tenant, "", role), nil)
+	if err != nil {
+		return err
+	}
+	var wanted []tree
+	first := len(p.Machines)
+	for _, n := range nodes {
+		m := p.addMachine(n, base)
+		wanted = append(wanted, m.wanted)
+	}
+	// The prefix sorts these before the patches that users add.
+	before := p.Patches
+	if _, err := p.addPatches("00-imported-"+string(role), cloudv1.ConfigPatchSpec{TargetRole: role}, base, shared(base, wanted)); err != nil {
+		return err
+	}
+	if _, _, err := p.generate(newGroup(p.Tenant, "", role), nil); err != nil {
+		p.Patches = before
+		p.warn("the settings that all %s machines share are not valid by themselves, so they are patched per machine, and new machines do not get them", role)
+	}
+	for i, m := range p.Machines[first:] {
+		if err := p.finish(m, fmt.Sprintf("imported-%s-%d", role, i)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addMachine adds a machine, and its node group if that is the first with its installer.
+func (p *Plan) addMachine(n *node, base tree) *Machine {
+	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))} // not "init"
+	m.Name, m.Spec.ManagementAddress, m.Finalizers = uuid.NewString(), n.address.String(), []string{cloudv1.FinalizerTeardown}
+	m.Status = cloudv1.MachineStatus{
+		Connected: true, Stage: n.Stage, Ready: n.Ready, Role: n.Role, TalosVersion: n.TalosVersion, KubernetesVersion: n.KubernetesVersion,
+		ConfigDigest: n.ConfigDigest, Hardware: n.Hardware, Network: n.Network, Schematic: n.Schematic, Platform: n.Platform,
+		SecureBoot: n.SecureBoot, BootID: n.BootID, HadDataDisks: len(talos.SuitableDisks(n.Hardware.BlockDevices)) > 1,
+	}
+	for _, path := range kubernetesImages {
+		switch image, _ := talos.AtVersion(n.tree.text(path), p.Tenant.Spec.KubernetesVersion); {
+		case base.text(path) == "" || image == "" && n.tree.get("cluster.proxy.disabled") == true && path == "cluster.proxy.image":
+		case image == base.text(path) || image == "":
+			m.wanted = m.wanted.with(path, base.text(path))
+		default:
+			p.warn("a patch pins %s, so change it there when you change spec.kubernetesVersion", path)
+		}
+	}
+	var patches []cloudv1.InlinePatch
+	if custom := m.chooseInstall(base, p.Tenant.Spec.TalosVersion); custom != "" {
+		patches = []cloudv1.InlinePatch{{Name: "imported-installer", Patch: fmt.Sprintf("machine:\n  install:\n    image: %q\n", custom)}}
+	}
+	i := slices.IndexFunc(p.Groups, func(g *cloud.NodeGroup) bool {
+		return cloud.GroupRole(g) == n.Role && slices.Equal(g.Spec.ConfigPatches, patches)
+	})
+	if i < 0 {
+		g := newGroup(p.Tenant, cloud.DefaultGroupName(p.Tenant.Name, n.Role, func(name string) bool {
+			return slices.ContainsFunc(p.Groups, func(g *cloud.NodeGroup) bool { return g.Name == cloud.SubName(p.Tenant.Name, name) })
+		}), n.Role)
+		g.Spec.ConfigPatches, g.Spec.Schematic = patches, n.Schematic.ID
+		i, p.Groups = len(p.Groups), append(p.Groups, g)
+	}
+	m.group = p.Groups[i]
+	if m.group.Spec.Schematic != n.Schematic.ID || patches != nil {
+		m.group.Spec.Schematic = "" // Each machine keeps its own.
+	}
+	_, group := cloud.SplitName(m.group.Name)
+	m.Labels = maps.Clone(m.group.Labels)
+	m.Labels[cloudv1.LabelNodeGroup], m.Labels[cloudv1.LabelProvider] = group, m.group.Spec.ProviderClass
+	m.Annotations = map[string]string{cloudv1.AnnotationSlot: strconv.Itoa(m.group.Spec.Count)}
+	m.group.Spec.Count++
+	p.Machines = append(p.Machines, m)
+	return m
+}
+
+// chooseInstall records the install disk and image as Freehold does for its own machines. It returns
+// the image if that needs a patch instead. A standard image is made to match what the machine runs,
+// because "talosctl upgrade" leaves the old one in the configuration.
+func (m *Machine) chooseInstall(base tree, version string) (custom string) {
+	const diskPath, imagePath = "machine.install.disk", "machine.install.image"
+	install := &cloudv1.Install{}
+	m.Status.Install = install
+	if m.wanted.get("machine.install.diskSelector") == nil {
+		disk := m.wanted.text(diskPath)
+		for _, d := range m.Status.Hardware.BlockDevices {
+			if d.SystemDisk {
+				disk = cmp.Or(disk, d.Name)
+			}
+		}
+		if m.wanted = m.wanted.with(diskPath, cmp.Or(disk, base.text(diskPath))); disk != base.text(diskPath) {
+			install.Disk = disk
+		}
+	}
+	running := m.wanted.text(imagePath)
+	image, versioned := talos.AtVersion(running, version)
+	standard := strings.HasPrefix(image, "ghcr.io/siderolabs/installer:") || strings.HasPrefix(image, "factory.talos.dev/")
+	switch {
+	case running != "" && (!versioned || !standard):
+		return running
+	case running == "" || talos.InstallPolicy{Image: image}.NextSchematic(m.Status.Schematic, false) != "":
+		image = talos.InstallPolicy{}.Installer(m.Status, version)
+	}
+	if m.wanted = m.wanted.with(imagePath, image); image != base.text(imagePath) {
+		install.Image = image
+	}
+	return ""
+}
+
+// finish adds the patches of m, and compares the result with what it runs.
+func (p *Plan) finish(m *Machine, prefix string) error {
+	n, spec := m.node, p.Tenant.Spec
+	policy, err := talos.InstallPolicyOf(p.Tenant, p.Patches, m.group)
+	if err != nil {
+		return refused("cannot reproduce the configuration of %s: %v", n, err)
+	}
+	_, have, err := p.generate(m.group, policy.Patches(m.Machine))
+	if err != nil {
+		return err
+	}
+	if m.patches, err = p.addPatches(prefix, cloudv1.ConfigPatchSpec{TargetMachine: m.Name}, have, m.wanted); err != nil {
+		return err
+	}
+	own := slices.Concat(policy.Patches(m.Machine), cloud.MachinePatches(p.Patches, m.Machine))
+	if m.generated, have, err = p.generate(m.group, own); err != nil {
+		return err
+	}
+	if m.Status.ConfigUpToDate = bytes.Equal(m.generated, n.text); !m.Status.ConfigUpToDate {
+		if m.Diff, err = talos.DiffConfigs(n.text, m.generated); err != nil {
+			return err
+		}
+	}
+	switch schematic := policy.NextSchematic(n.Schematic, false); {
+	case !talos.SameVersion(n.TalosVersion, spec.TalosVersion):
+		p.pause(n, "runs Talos %s, and would be upgraded to %s", n.TalosVersion, spec.TalosVersion)
+	case schematic != "":
+		p.pause(n, "would be upgraded to the schematic %s of its machine.install.image", schematic)
+	case !sameEffect(n.tree, have) && n.KubernetesVersion != spec.KubernetesVersion:
+		p.pause(n, "runs Kubernetes %s, and would be changed to %s", n.KubernetesVersion, spec.KubernetesVersion)
+	case !sameEffect(n.tree, have):
+		p.pause(n, "would get a different configuration")
+	}
+	return nil
+}
+
+// addPatches adds and returns the config patches that turn from into to.
+func (p *Plan) addPatches(prefix string, spec cloudv1.ConfigPatchSpec, from, to tree) (added []*cloud.ConfigPatch, err error) {
+	remove, set := edits(from, to)
+	for i, docs := range []tree{remove, set} {
+		if len(docs) == 0 {
+			continue
+		}
+		if spec.Patch, err = docs.encode(); err != nil {
+			return nil, err
+		}
+		patch := &cloud.ConfigPatch{Spec: spec}
+		patch.Name = cloud.SubName(p.Tenant.Name, prefix+[]string{"-removals", "-settings"}[i]) // They apply by name.
+		patch.Labels = map[string]string{cloudv1.LabelTenant: p.Tenant.Name}
+		added = append(added, patch)
+	}
+	p.Patches = slices.Concat(p.Patches, added)
+	return added, nil
+}

@@ -1,0 +1,318 @@
+package importer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/siderolabs/talos/pkg/machinery/config"
+	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
+	"github.com/siderolabs/talos/pkg/machinery/config/generate/secrets"
+	"golang.org/x/sync/errgroup"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/panics"
+)
+
+const (
+	maxConcurrentCalls = 32
+	kubernetesTimeout  = 10 * time.Second
+)
+
+// node is a running machine.
+type node struct {
+	machineapi.Observation
+	address  cloudv1.MachineAddress
+	explicit bool // the request names this address
+	config   config.Provider
+	text     []byte // the canonical encoding of config
+	tree     tree
+}
+
+func (n *node) String() string { return fmt.Sprintf("%s (%s)", n.Network.Hostname, n.address) }
+
+func (n *node) isControlPlane() bool { return n.Role == cloudv1.RoleControlPlane }
+
+func (n *node) setConfig(cfg config.Provider) (err error) {
+	if raw := cfg.RawV1Alpha1(); raw == nil || raw.MachineConfig == nil || raw.ClusterConfig == nil || raw.ClusterConfig.ControlPlane == nil || raw.ClusterConfig.ControlPlane.Endpoint == nil {
+		return fmt.Errorf("the configuration of %s has no machine section or no control-plane endpoint", n)
+	}
+	if n.text, err = cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled)); err != nil {
+		return err
+	}
+	n.config = cfg
+	n.tree, err = parseTree(n.text)
+	return err
+}
+
+// atVirtualIP reports whether n was reached at an address that moves between machines.
+func (n *node) atVirtualIP() bool {
+	var vips []string
+	for _, d := range n.config.Machine().Network().Devices() {
+		if vip := d.VIPConfig(); vip != nil {
+			vips = append(vips, vip.IP())
+		}
+		for _, vlan := range d.Vlans() {
+			if vip := vlan.VIPConfig(); vip != nil {
+				vips = append(vips, vip.IP())
+			}
+		}
+	}
+	for _, vip := range n.config.NetworkVirtualIPConfigs() {
+		vips = append(vips, vip.VIP().String())
+	}
+	return slices.Contains(vips, n.address.Host)
+}
+
+// secrets returns the cluster's secrets, which only a control-plane machine has.
+func (n *node) secrets() (*talos.Secrets, error) {
+	bundle := secrets.NewBundleFromConfig(secrets.NewClock(), n.config)
+	if bundle.Secrets.SecretboxEncryptionSecret != "" {
+		bundle.Secrets.AESCBCEncryptionSecret = "" // A bundle holds one key, so a patch keeps the older.
+	}
+	s, err := talos.FromBundle(bundle)
+	if err != nil {
+		return nil, refused("the configuration of %s: %v", n, err)
+	}
+	return s, nil
+}
+
+// survey finds and reads the machines of a cluster. It changes nothing on them.
+type survey struct {
+	dialer   machineapi.Dialer
+	creds    machineapi.Credentials
+	nodes    []*node
+	warnings []string
+}
+
+// member is a machine according to one of the cluster's own lists.
+type member struct {
+	name      string
+	addresses []string
+	remedy    string // how to take it off that list
+}
+
+// run starts from the explicit addresses, which must respond, and the hints, which need not.
+func (s *survey) run(ctx context.Context, explicit, hints []string) error {
+	var silent []string
+	addresses := slices.Concat(explicit, hints)
+	nodes, errs := inParallel(addresses, func(address string) (*node, error) { return s.read(ctx, address) })
+	for i, n := range nodes {
+		switch {
+		case errs[i] == nil:
+			n.explicit = i < len(explicit)
+			s.add(n)
+		case i < len(explicit):
+			return refused("%v", errs[i])
+		default:
+			silent = append(silent, errs[i].Error())
+		}
+	}
+	if len(s.nodes) == 0 {
+		return refused("no machine in the talosconfig responds: %s", strings.Join(silent, "; "))
+	}
+	complete, err := s.followLists(ctx)
+	switch {
+	case err != nil:
+		return err
+	case !complete && len(silent) > 0:
+		return refused("%s", strings.Join(silent, "; "))
+	case !complete:
+		s.warnings = append(s.warnings, "neither Kubernetes nor cluster discovery lists the workers, so only those in the talosconfig or the request were found")
+	}
+	for _, problem := range silent {
+		s.warnings = append(s.warnings, "ignored an address in the talosconfig: "+problem)
+	}
+	slices.SortFunc(s.nodes, func(a, b *node) int {
+		return cmp.Or(cmp.Compare(a.Role, b.Role), cmp.Compare(a.Network.Hostname, b.Network.Hostname), cmp.Compare(a.address.String(), b.address.String()))
+	})
+	for _, n := range s.nodes {
+		if n.atVirtualIP() {
+			return refused("%s was reached only at a virtual IP; add its own address to the nodes", n)
+		}
+		if first := s.nodes[0]; n.config.Cluster().ID() != first.config.Cluster().ID() {
+			return refused("%s and %s belong to different clusters", first, n)
+		}
+	}
+	return nil
+}
+
+// followLists adds the machines that the cluster knows. It reports whether a list covered workers.
+func (s *survey) followLists(ctx context.Context) (complete bool, err error) {
+	var discovered []member
+	_ = s.call(ctx, s.nodes[0], func(c *machineapi.Client) error { // Discovery is optional.
+		list, err := c.ClusterMembers(ctx)
+		for _, m := range list {
+			discovered = append(discovered, member{m.Hostname, m.Addresses, "wait up to 30 minutes for cluster discovery to drop it"})
+		}
+		return err
+	})
+	if !slices.ContainsFunc(s.nodes, (*node).isControlPlane) {
+		if err := s.resolve(ctx, discovered); err != nil {
+			return false, err
+		}
+	}
+	etcd, via, err := s.etcdMembers(ctx)
+	if err != nil {
+		return false, err
+	}
+	kubernetes := s.kubernetesNodes(ctx, via)
+	for _, list := range [][]member{etcd, kubernetes, discovered} {
+		if err := s.resolve(ctx, list); err != nil {
+			return false, err
+		}
+	}
+	// A machine that cannot reach the discovery service still lists itself.
+	return len(kubernetes) > 0 || len(discovered) > 1, nil
+}
+
+// etcdMembers also returns the machine that listed them.
+func (s *survey) etcdMembers(ctx context.Context) (members []member, via *node, err error) {
+	err = errors.New("no control-plane machine was found; add one to the nodes")
+	for _, n := range s.nodes {
+		if !n.isControlPlane() {
+			continue
+		}
+		var list []machineapi.EtcdMember
+		err = s.call(ctx, n, func(c *machineapi.Client) (err error) {
+			list, err = c.EtcdMembers(ctx)
+			return err
+		})
+		for _, e := range list {
+			m := member{name: e.Name, remedy: fmt.Sprintf(`run "talosctl etcd remove-member %016x"`, e.ID)}
+			for _, text := range slices.Concat(e.PeerURLs, e.ClientURLs) {
+				if u, err := url.Parse(text); err == nil && !slices.Contains(m.addresses, u.Hostname()) {
+					m.addresses = append(m.addresses, u.Hostname())
+				}
+			}
+			members = append(members, m)
+		}
+		if len(members) > 0 {
+			return members, n, nil
+		}
+	}
+	return nil, nil, refused("the cluster must be bootstrapped and etcd must have quorum: %v", cmp.Or(err, errors.New("etcd has no members")))
+}
+
+// kubernetesNodes returns nil if the Kubernetes API is unavailable.
+func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []member) {
+	t := kubeprobe.Target{Dial: s.dialer}
+	bundle, err := via.secrets()
+	if err == nil {
+		t.CA, t.Certificate, t.Key, err = bundle.KubernetesCredentials("freehold:import", time.Hour)
+	}
+	if err != nil {
+		return nil // Planning reports unusable secrets.
+	}
+	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
+	for _, t.Endpoint = range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
+		var nodes []kubeprobe.NodeAddresses
+		if nodes, err = kubeprobe.TalosNodes(ctx, t, kubernetesTimeout); err == nil {
+			for _, n := range nodes {
+				members = append(members, member{n.Name, n.Addresses, fmt.Sprintf(`run "kubectl delete node %s"`, n.Name)})
+			}
+			return members
+		}
+	}
+	s.warnings = append(s.warnings, fmt.Sprintf("cannot list the Kubernetes Nodes: %v", err))
+	return nil
+}
+
+// resolve reads the members that have not been reached at one of their own addresses yet. An
+// endpoint may be a load balancer, but may also be the only route to a machine.
+func (s *survey) resolve(ctx context.Context, members []member) error {
+	nodes, errs := inParallel(members, func(m member) (*node, error) {
+		short, _, _ := strings.Cut(m.name, ".")
+		named := slices.DeleteFunc(slices.Clone(s.nodes), func(n *node) bool { return !strings.EqualFold(n.Network.Hostname, short) })
+		if slices.ContainsFunc(named, func(n *node) bool {
+			return !n.atVirtualIP() && (n.explicit || slices.Contains(m.addresses, n.address.Host))
+		}) {
+			return nil, nil
+		}
+		var cause error
+		for _, address := range m.addresses {
+			n, err := s.read(ctx, address)
+			if err == nil && !n.atVirtualIP() {
+				return n, nil
+			}
+			cause = cmp.Or(cause, err)
+		}
+		if len(named) > 0 {
+			return nil, nil
+		}
+		return nil, refused("cannot read cluster member %s: %v; start it, add a reachable address to the nodes or, if it is gone, %s",
+			m.name, cmp.Or(cause, errors.New("it has no address of its own")), m.remedy)
+	})
+	for _, n := range nodes {
+		if n != nil {
+			s.add(n)
+		}
+	}
+	return cmp.Or(errs...)
+}
+
+// add keeps one address for each machine. Boot IDs tell apart even machines with equal hardware IDs.
+func (s *survey) add(n *node) {
+	i := slices.IndexFunc(s.nodes, func(o *node) bool { return o.BootID == n.BootID })
+	if i < 0 {
+		s.nodes = append(s.nodes, n)
+	} else if o := s.nodes[i]; o.atVirtualIP() || !o.explicit && !n.atVirtualIP() && !slices.Contains(o.Network.Addresses, o.address.Host) {
+		s.nodes[i] = n
+	}
+}
+
+func (s *survey) read(ctx context.Context, address string) (n *node, err error) {
+	n = &node{}
+	if n.address, err = cloudv1.ParseMachineAddress(strings.TrimPrefix(address, "https://")); err != nil {
+		return nil, fmt.Errorf("address %.100q: %w", address, err)
+	}
+	return n, s.call(ctx, n, func(c *machineapi.Client) (err error) {
+		if n.Observation, err = c.Observe(ctx); err != nil {
+			return err
+		}
+		cfg, err := c.Config(ctx)
+		if err != nil {
+			return err
+		}
+		if n.BootID == "" {
+			return fmt.Errorf("%s did not report its boot ID", n)
+		}
+		return n.setConfig(cfg)
+	})
+}
+
+// call runs f on one connection, which leads to the hardware of n if that is known.
+func (s *survey) call(ctx context.Context, n *node, f func(*machineapi.Client) error) error {
+	c, err := s.dialer.Once().DialSecured(n.address.String(), s.creds)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if err := c.Verify(ctx, n.Hardware.Identity()); err != nil {
+		return err
+	}
+	return f(c)
+}
+
+func inParallel[In, Out any](items []In, f func(In) (Out, error)) ([]Out, []error) {
+	results, errs := make([]Out, len(items)), make([]error, len(items))
+	var g errgroup.Group
+	g.SetLimit(maxConcurrentCalls)
+	for i, item := range items {
+		g.Go(panics.Guard(func() error {
+			results[i], errs[i] = f(item)
+			return nil
+		}))
+	}
+	panics.Resume(g.Wait())
+	return results, errs
+}

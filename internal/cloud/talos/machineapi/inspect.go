@@ -1,0 +1,60 @@
+package machineapi
+
+import (
+	"context"
+	"slices"
+
+	"github.com/cosi-project/runtime/pkg/safe"
+	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
+	"github.com/siderolabs/talos/pkg/machinery/client"
+	"github.com/siderolabs/talos/pkg/machinery/config"
+	"github.com/siderolabs/talos/pkg/machinery/resources/cluster"
+	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
+)
+
+// Config returns the machine's active configuration, including its secrets.
+func (c *Client) Config(ctx context.Context) (config.Provider, error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	res, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.ActiveID)
+	if err != nil {
+		return nil, c.classify(ctx, "read configuration", err)
+	}
+	return res.Provider(), nil
+}
+
+// WouldReboot reports whether [Client.Configure] would reboot the machine. It changes nothing.
+func (c *Client) WouldReboot(ctx context.Context, text []byte) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
+		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: true,
+	}))
+	return slices.ContainsFunc(resp.GetMessages(), func(m *machinepb.ApplyConfiguration) bool {
+		return m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
+	}), c.classify(ctx, "check configuration", err)
+}
+
+// ClusterMember is a machine according to cluster discovery.
+type ClusterMember struct {
+	Hostname  string
+	Addresses []string
+}
+
+// ClusterMembers returns the machines that this one has discovered, if discovery is enabled.
+func (c *Client) ClusterMembers(ctx context.Context) (members []ClusterMember, err error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	list, err := safe.StateListAll[*cluster.Member](ctx, c.cosi)
+	if err != nil {
+		return nil, c.classify(ctx, "list cluster members", err)
+	}
+	for r := range list.All() {
+		m := ClusterMember{Hostname: r.TypedSpec().Hostname}
+		for _, a := range r.TypedSpec().Addresses {
+			m.Addresses = append(m.Addresses, a.String())
+		}
+		members = append(members, m)
+	}
+	return members, nil
+}
