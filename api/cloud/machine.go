@@ -54,6 +54,7 @@ type MachineStatus struct {
 	SecureBoot         bool             `json:"secureBoot,omitempty" doc:"Whether the machine booted with Secure Boot."`
 	Install            *Install         `json:"install,omitempty" doc:"How the machine's installation differs from its node group's configuration."`
 	HadDataDisks       bool             `json:"hadDataDisks,omitempty" doc:"Whether the machine has run in its tenant with other internal disks than the system disk. If so, reinstalling it requires spec.installDisk."`
+	Drain              *Drain           `json:"drain,omitempty" doc:"The drain for a reboot or removal, until the Node is uncordoned."`
 	LastError          string           `json:"lastError" doc:"The most recent error, if any."`
 	DisconnectedAt     *time.Time       `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
 	BootID             string           `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`

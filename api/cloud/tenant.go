@@ -20,6 +20,7 @@ type TenantSpec struct {
 	ClusterDiscovery     ClusterDiscovery `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
 	DiskEncryption       string           `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
 	ConfigPatches        []InlinePatch    `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
+	Drain                DrainPolicy      `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
 	Paused               bool             `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
 }
 

@@ -164,6 +164,7 @@ func TestValidateTenant(t *testing.T) {
 		"services without pods of the family": {func(t *Tenant) {
 			t.Spec.PodNetwork, t.Spec.ServiceNetwork = []string{"fd00:10::/56"}, nil
 		}, []string{"spec.serviceNetwork"}},
+		"drain timeout":         {func(t *Tenant) { t.Spec.Drain.TimeoutSeconds = -1 }, []string{"spec.drain.timeoutSeconds"}},
 		"unknown CNI":           {func(t *Tenant) { t.Spec.Plugins.CNI.Type = "calico" }, []string{"spec.plugins.cni.type"}},
 		"cilium":                {func(t *Tenant) { t.Spec.Plugins.CNI = cloudv1.CNI{Type: "cilium", Version: "1.17.0", Values: "..."} }, nil},
 		"cilium values":         {func(t *Tenant) { t.Spec.Plugins.CNI = cloudv1.CNI{Type: "cilium", Values: "- a"} }, []string{"spec.plugins.cni.values"}},

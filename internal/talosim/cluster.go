@@ -103,3 +103,11 @@ func (c *cluster) run(ctx context.Context) {
 func (c *cluster) serving(views []view) bool {
 	return c.hasQuorum(views) && slices.ContainsFunc(views, func(v view) bool { return v.online && v.apiserverImage != "" })
 }
+
+// Kubernetes returns the objects of the machine's cluster, or nil unless it has booted into one.
+func (m *Machine) Kubernetes() *kubeapi.Store {
+	if v, ok := m.view(); ok && v.cluster != nil {
+		return v.cluster.kube
+	}
+	return nil
+}

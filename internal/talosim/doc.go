@@ -23,6 +23,7 @@
 //     accepted upgrade can still fail, and the machine then boots the old version.
 //   - Changing the kubelet or API server image restarts that component. Nodes, pods and /version
 //     report the running version.
+//   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.
 //   - A failed sequence, such as a graceful reset that cannot leave etcd, ends in a reboot.
 //
 // # Limitations

@@ -99,7 +99,7 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 			c.kube.Put(kubeapi.Nodes, o)
 		}
 	}
-	c.reconcilePods(views, now)
+	c.reconcilePods(views, alive, now)
 	maps.DeleteFunc(c.pending, func(key string, _ time.Time) bool { return !used[key] })
 	return next
 }

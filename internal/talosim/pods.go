@@ -6,6 +6,7 @@ import (
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
@@ -48,14 +49,16 @@ func podsOf(v view, cfg config.Provider) []pod {
 }
 
 // reconcilePods maintains the system pods on ready Nodes and deletes pods that have no Node.
-func (c *cluster) reconcilePods(views []view, now time.Time) {
-	nodes := map[string]bool{}
+// An evicted pod is deleted once its kubelet is alive and it has no finalizers.
+func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Time) {
+	nodes, cordoned := map[string]bool{}, map[string]bool{}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
-		nodes[o.GetName()] = isReady(o)
+		nodes[o.GetName()], cordoned[o.GetName()] = isReady(o), isCordoned(o)
 	}
 	dns := 0
 	for _, o := range c.kube.List(kubeapi.Pods, "") {
-		if _, ok := nodes[kubeapi.String(o, "spec", "nodeName")]; !ok {
+		node := kubeapi.String(o, "spec", "nodeName")
+		if _, ok := nodes[node]; !ok || o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0 {
 			c.kube.Delete(kubeapi.Pods, o.GetNamespace(), o.GetName())
 		} else if o.GetLabels()["k8s-app"] == "kube-dns" {
 			dns++
@@ -69,7 +72,7 @@ func (c *cluster) reconcilePods(views []view, now time.Time) {
 		for _, p := range podsOf(v, cfg) {
 			c.putPod(p, now)
 		}
-		if dns < 2 && cfg.Cluster().CoreDNS().Enabled() {
+		if dns < 2 && !cordoned[v.hostname] && cfg.Cluster().CoreDNS().Enabled() {
 			dns++
 			c.putPod(pod{
 				name: fmt.Sprintf("coredns-7bb49dc74c-%s", stableHostname(v.nodeID)[6:]), node: v.hostname, image: cfg.Cluster().CoreDNS().Image(),
@@ -90,6 +93,12 @@ func (c *cluster) putPod(p pod, now time.Time) {
 	o := kubeapi.NewObject(kubeapi.Pods, ns, p.name)
 	o.SetLabels(p.labels)
 	name := p.labels["k8s-app"]
+	switch p.labels["tier"] {
+	case "control-plane":
+		o.SetAnnotations(map[string]string{"kubernetes.io/config.mirror": p.name})
+	case "node":
+		o.SetOwnerReferences([]metav1.OwnerReference{{APIVersion: "apps/v1", Kind: "DaemonSet", Name: name, Controller: new(true)}})
+	}
 	at := now.UTC().Format(time.RFC3339)
 	o.Object["spec"] = map[string]any{
 		"nodeName": p.node, "containers": []any{map[string]any{"name": name, "image": p.image}}, "restartPolicy": "Always",

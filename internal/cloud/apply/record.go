@@ -38,6 +38,8 @@ type Record struct {
 	Touched []string `json:"touched,omitempty"`
 	// Removing lists the slots that the plan guard allows to be destroyed.
 	Removing []Removal `json:"removing,omitempty"`
+	// StaleNodes lists the Kubernetes Nodes of removed machines that remain to be deleted.
+	StaleNodes []string `json:"staleNodes,omitempty"`
 	// Steps lists the rolling changes in progress.
 	Steps []Step `json:"steps,omitempty"`
 	// Queued is the run that is waiting for capacity.

@@ -12,6 +12,8 @@ type Step struct {
 	Kind   string    `json:"kind"`
 	Target string    `json:"target"`
 	Since  time.Time `json:"since"`
+	// Draining is true while the request waits for the machine to be drained.
+	Draining bool `json:"draining,omitempty"`
 	// Sent is when the machine accepted the request, or zero if that is unconfirmed.
 	Sent time.Time `json:"sent,omitzero"`
 	// Reboots is true if the change needs a reboot. BootID is the boot ID before the change.

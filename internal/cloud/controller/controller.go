@@ -10,11 +10,12 @@
 //	provision  renders the OpenTofu configuration and applies it
 //
 // It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
-// Joining, MachinesMissing, Paused and Updating conditions. Three more controllers run independently:
+// Joining, MachinesMissing, Paused and Updating conditions. Four more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
 //	restart    reboots machines on request
+//	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
 //
 // Where several controllers write one object, each rereads it in its transaction and changes only
 // its own fields. A tenant without machines is reconciled only when something changes.
@@ -30,6 +31,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/probe"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
@@ -127,6 +129,9 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Name: "status", Sources: cluster.Sources(), Workers: 16, BackoffMax: 30 * time.Second,
 		Debounce:   20 * time.Millisecond, // A tenant's machines tend to change together.
 		Reconciler: &status.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+	}, {
+		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
+		Reconciler: &drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout},

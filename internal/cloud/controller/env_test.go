@@ -31,6 +31,8 @@ type env struct {
 	store  store.Store
 	sim    *talosim.Sim
 	access *access.Cache
+	// applier is set only in virtual time.
+	applier Applier
 	// crash stops the tenant controller in the middle of its work and starts a new one.
 	crash func()
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
@@ -53,6 +55,7 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 		stop := start()
 		scenario(&env{
 			T: t, store: fixture.store, sim: fixture.sim, access: access.NewCache(applier, fixture.dialer),
+			applier: applier,
 			crash:   func() { stop(); stop = start() },
 			timeout: virtualTimeout, sampleInterval: 100 * time.Millisecond,
 		})

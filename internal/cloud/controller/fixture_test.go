@@ -136,7 +136,7 @@ func (r *fixture) run(m *reconcile.Manager, applier Applier, names ...string) (s
 // start runs the prober and the status controller until the test ends.
 func (r *fixture) start() {
 	r.t.Helper()
-	r.run(reconcile.New(r.store, nil, nil), newFakeApplier(r, 0), proberName, "status")
+	r.run(reconcile.New(r.store, nil, nil), newFakeApplier(r, 0), proberName, "status", "drain")
 }
 
 func (r *fixture) update(f func(store.Tx) error) {

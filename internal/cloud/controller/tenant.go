@@ -103,6 +103,10 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 	if s, err = r.allocate(ctx, s); err != nil {
 		return cluster.Result{}, err
 	}
+	nodeRetry, err := r.remover.DeleteStaleNodes(ctx, s)
+	if err != nil {
+		return cluster.Result{}, err
+	}
 	var constraints provision.Constraints
 	if len(s.Record.Removing) > 0 {
 		if constraints.RemovalBlockers, err = r.remover.Prepare(ctx, s); err != nil {
@@ -125,6 +129,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		result = markResetting(result, constraints.RemovalBlockers)
 		result.After = cluster.Sooner(result.After, 5*time.Second) // A reset may end without an event.
 	}
+	result.After = cluster.Sooner(result.After, nodeRetry)
 	if removal.Releasable(s) {
 		result.After = cluster.Immediately // No apply is needed, so no event would follow.
 	}
@@ -136,6 +141,8 @@ func markResetting(result cluster.Result, blockers []string) cluster.Result {
 	for i, c := range result.Conditions {
 		if (c.Reason == cluster.ReasonRemovalWaits || c.Reason == cluster.ReasonTeardownWaits) && removal.OnlyResets(blockers) {
 			result.Conditions[i].Reason = "Resetting"
+		} else if c.Reason == cluster.ReasonRemovalWaits && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
+			result.Conditions[i].Reason = "Draining"
 		}
 	}
 	return result

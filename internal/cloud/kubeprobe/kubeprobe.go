@@ -1,5 +1,5 @@
-// Package kubeprobe checks whether a tenant's Kubernetes API is reachable and ready, and deletes
-// the Nodes of removed machines.
+// Package kubeprobe checks whether a tenant's Kubernetes API is reachable and ready, and makes the
+// few other requests that the controllers need.
 package kubeprobe
 
 import (
@@ -12,7 +12,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/url"
 	"strings"
 	"time"
 )
@@ -55,22 +54,6 @@ func (t Target) client() (*http.Client, error) {
 		TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12},
 	}
 	return &http.Client{Transport: transport, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}, nil
-}
-
-// DeleteNode deletes a Node if it exists, waiting at most timeout.
-func DeleteNode(ctx context.Context, t Target, name string, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	client, err := t.client()
-	if err != nil {
-		return err
-	}
-	defer client.CloseIdleConnections()
-	status, _, err := send(ctx, client, http.MethodDelete, strings.TrimSuffix(t.Endpoint, "/")+"/api/v1/nodes/"+url.PathEscape(name))
-	if err == nil && status/100 != 2 && status != http.StatusNotFound {
-		return fmt.Errorf("delete Node %s: %s responded with status %d", name, t.Endpoint, status)
-	}
-	return err
 }
 
 // Probe requests /readyz, waiting at most timeout.

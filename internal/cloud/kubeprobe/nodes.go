@@ -49,3 +49,43 @@ func LacksCNI(nodes []Node) bool {
 	return !slices.ContainsFunc(nodes, func(n Node) bool { return n.Ready().Status == "True" }) &&
 		slices.ContainsFunc(nodes, func(n Node) bool { return strings.Contains(n.Ready().Message, "NetworkPluginNotReady") })
 }
+
+// annotationCordoned marks a Node that [Client.Cordon] made unschedulable.
+const annotationCordoned = "rezuscloud.io/cordoned"
+
+// Node returns the Node of a host, or nil if there is none. Its name may include a domain.
+func (c *Client) Node(ctx context.Context, hostname string) (*Node, error) {
+	n := new(Node)
+	if err := c.get(ctx, nodePath(hostname), n); Code(err) != http.StatusNotFound {
+		return n, err
+	}
+	nodes, err := c.Nodes(ctx)
+	nodes = slices.DeleteFunc(nodes, func(n Node) bool { return !strings.HasPrefix(n.Metadata.Name, hostname+".") })
+	if err != nil || len(nodes) != 1 {
+		return nil, err
+	}
+	return &nodes[0], nil
+}
+
+// Cordon makes n unschedulable, unless it already is. It fails if n has changed since it was read.
+func (c *Client) Cordon(ctx context.Context, n *Node) error {
+	if n.Spec.Unschedulable {
+		return nil
+	}
+	return c.patchCordon(ctx, n, true, "true")
+}
+
+// Uncordon reverts Cordon. It leaves alone a Node that someone else cordoned.
+func (c *Client) Uncordon(ctx context.Context, n *Node) error {
+	if _, ours := n.Metadata.Annotations[annotationCordoned]; !ours {
+		return nil
+	}
+	return c.patchCordon(ctx, n, nil, nil)
+}
+
+func (c *Client) patchCordon(ctx context.Context, n *Node, unschedulable, annotation any) error {
+	return c.do(ctx, http.MethodPatch, nodePath(n.Metadata.Name), "application/merge-patch+json", map[string]any{
+		"metadata": map[string]any{"resourceVersion": n.Metadata.ResourceVersion, "annotations": map[string]any{annotationCordoned: annotation}},
+		"spec":     map[string]any{"unschedulable": unschedulable},
+	}, nil)
+}

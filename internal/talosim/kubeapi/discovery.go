@@ -53,6 +53,11 @@ func (s *Server) resourceList(w http.ResponseWriter, req *http.Request) {
 		list.APIResources = append(list.APIResources, metav1.APIResource{
 			Name: r.Plural, SingularName: strings.ToLower(r.Kind), Namespaced: r.Namespaced, Kind: r.Kind, Verbs: allVerbs, ShortNames: r.Short,
 		})
+		if r == Pods {
+			list.APIResources = append(list.APIResources, metav1.APIResource{
+				Name: "pods/eviction", Namespaced: true, Group: "policy", Version: "v1", Kind: "Eviction", Verbs: metav1.Verbs{"create"},
+			})
+		}
 		if r == Nodes || r == Namespaces || r == Pods {
 			list.APIResources = append(list.APIResources, metav1.APIResource{
 				Name: r.Plural + "/status", Namespaced: r.Namespaced, Kind: r.Kind, Verbs: metav1.Verbs{"get", "patch", "update"},

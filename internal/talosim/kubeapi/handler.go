@@ -60,7 +60,7 @@ func parseTarget(r *http.Request) (target, bool) {
 	if t.name != "" && t.resource.Namespaced && t.namespace == "" {
 		return t, false
 	}
-	return t, t.subresource == "" || t.subresource == "status"
+	return t, t.subresource == "" || t.subresource == "status" || t.subresource == "eviction" && t.resource == Pods && r.Method == http.MethodPost
 }
 
 func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
@@ -75,6 +75,8 @@ func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
 	}
 	var err error
 	switch {
+	case t.subresource == "eviction":
+		err = s.evict(w, r, t)
 	case r.Method == http.MethodGet && t.name == "":
 		err = s.list(w, r, t)
 	case r.Method == http.MethodGet:

@@ -1,6 +1,6 @@
 // Package kubeapi serves enough of the Kubernetes API for kubectl and client-go: health, version,
-// discovery, and get, list, watch, create, update, patch and delete on common resources. It
-// validates only names, and has no defaulting or controllers.
+// discovery, and get, list, watch, create, update, patch and delete on common resources, and
+// evictions. It validates only names, and has no defaulting or controllers.
 package kubeapi
 
 import (
@@ -10,6 +10,7 @@ import (
 	batchv1 "k8s.io/api/batch/v1"
 	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
+	policyv1 "k8s.io/api/policy/v1"
 	rbacv1 "k8s.io/api/rbac/v1"
 	storagev1 "k8s.io/api/storage/v1"
 	"k8s.io/apimachinery/pkg/runtime/schema"
@@ -41,8 +42,13 @@ var (
 	DaemonSets = &Resource{Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true, Short: []string{"ds"}, Type: appsv1.DaemonSet{}}
 )
 
+// PodDisruptionBudgets limit evictions.
+var PodDisruptionBudgets = &Resource{
+	Group: "policy", Version: "v1", Plural: "poddisruptionbudgets", Kind: "PodDisruptionBudget", Namespaced: true, Short: []string{"pdb"}, Type: policyv1.PodDisruptionBudget{},
+}
+
 var resources = []*Resource{
-	Nodes, Namespaces, Pods,
+	Nodes, Namespaces, Pods, PodDisruptionBudgets,
 	{Version: "v1", Plural: "services", Kind: "Service", Namespaced: true, Short: []string{"svc"}, Type: corev1.Service{}},
 	{Version: "v1", Plural: "configmaps", Kind: "ConfigMap", Namespaced: true, Short: []string{"cm"}, Type: corev1.ConfigMap{}},
 	{Version: "v1", Plural: "secrets", Kind: "Secret", Namespaced: true, Type: corev1.Secret{}},

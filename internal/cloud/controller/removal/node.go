@@ -2,38 +2,79 @@ package removal
 
 import (
 	"context"
-	"net"
+	"errors"
 	"slices"
+	"strings"
+	"time"
 
-	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
-	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// deleteNode deletes the Kubernetes Node of a removed machine. A failure is only logged, because
-// the removal may be what repairs the Kubernetes API.
-func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, entry apply.Removal) {
-	reused := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return s.Retained(m) && cluster.NodeName(m) == entry.Node })
-	if entry.Node == "" || reused || !s.Record.Bootstrapped || s.Tenant.Deleting() || clusterEnds(s) {
-		return
+// nodeRetry is how often the deletion of a Node is retried.
+const nodeRetry = 30 * time.Second
+
+// drain returns nil once the pods have left m, or need not. The removal can be canceled until then.
+func (r *Remover) drain(ctx context.Context, s *cluster.Snapshot, entry apply.Removal, m *cloud.Machine, peers []*cloud.Machine) error {
+	// A drain that has begun outlasts a disconnection, which may be brief.
+	dead := cluster.Disconnected(m) && m.Status.Drain == nil
+	if entry.Started || entry.Committed || entry.Ready || dead || clusterEnds(s) || !drain.Pending(s, m) {
+		return nil
 	}
-	// The endpoint may lead to the removed machine.
-	endpoints := []string{cloud.EndpointOf(s.Tenant)}
-	for _, m := range s.ControlPlane() {
-		if a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); err == nil && m.Status.Ready && s.Retained(m) {
-			endpoints = append(endpoints, "https://"+net.JoinHostPort(a.Host, "6443"))
+	if len(peers) > 0 && m.Status.Drain == nil {
+		// Evict nothing for a removal that could not start. Both rules are checked again afterward.
+		blocker := disruption.Blocker(s, m, disruption.Remove)
+		if blocker == "" {
+			blocker = disruption.QueryEtcd(ctx, r.Access, append(slices.Clone(peers), m)).QuorumBlocker(m, disruption.Remove, false)
+		}
+		if blocker != "" {
+			return errors.New(blocker)
 		}
 	}
-	creds, err := r.Access.Credentials(ctx, s.Tenant.Name)
+	return drain.Await(ctx, r.Store, s, m)
+}
+
+// Draining reports whether a blocker that Prepare returned is a drain.
+func Draining(blocker string) bool {
+	return strings.Contains(blocker, ": "+drain.ErrDraining.Error()+": ")
+}
+
+// deleteNode deletes the Kubernetes Node of a removed machine, and reports whether that is done. A
+// failure does not block the removal, which may be what repairs the Kubernetes API.
+func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name string) bool {
+	reused := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return s.Retained(m) && cluster.NodeName(m) == name })
+	if name == "" || reused || !s.Record.Bootstrapped || s.Tenant.Deleting() || clusterEnds(s) {
+		return true
+	}
+	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
 	if err == nil {
-		for _, endpoint := range endpoints {
-			creds.Kubernetes.Endpoint = endpoint
-			if err = kubeprobe.DeleteNode(ctx, creds.Kubernetes, entry.Node, r.Timing.APIProbeTimeout); err == nil {
-				return
-			}
-		}
+		defer client.Close()
+		ctx, cancel := context.WithTimeout(ctx, r.Timing.APIProbeTimeout)
+		defer cancel()
+		err = client.DeleteNode(ctx, name)
 	}
-	r.Logger.WarnContext(ctx, "failed to delete the Node of a removed machine; use kubectl delete node", "tenant", s.Tenant.Name, "node", entry.Node, "error", err)
+	if err != nil {
+		r.Logger.WarnContext(ctx, "failed to delete the Node of a removed machine; will retry", "tenant", s.Tenant.Name, "node", name, "error", err)
+	}
+	return err == nil
+}
+
+// DeleteStaleNodes retries the deletions of Nodes that Prepare could not complete. It returns the
+// delay until the next attempt, or zero if none is needed.
+func (r *Remover) DeleteStaleNodes(ctx context.Context, s *cluster.Snapshot) (time.Duration, error) {
+	if len(s.Record.StaleNodes) == 0 {
+		return 0, nil
+	}
+	name := s.Record.StaleNodes[0]
+	if !s.Tenant.Status.APIReady && !clusterEnds(s) || !r.deleteNode(ctx, s, name) {
+		return nodeRetry, nil
+	}
+	return cluster.Immediately, cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Record.StaleNodes = without(current.Record.StaleNodes, name)
+		return current.Record.Write(tx)
+	})
 }

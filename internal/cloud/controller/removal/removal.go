@@ -42,17 +42,18 @@ type Remover struct {
 // maxConcurrent limits how many removals of a tenant are prepared at once.
 const maxConcurrent = 64
 
-// Prepare takes the machines on the removal list out of etcd, resets them, deletes their Nodes and
-// marks them as ready to be destroyed. It returns a message for each removal that has to wait.
+// Prepare drains the machines on the removal list, takes them out of etcd, resets them, deletes their
+// Nodes and marks them as ready to be destroyed. It returns a message for each removal that has to wait.
 func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []string, err error) {
 	entries := s.Record.Removing
 	waits := make([]error, len(entries))
+	stale := make([]string, len(entries)) // Nodes that could not be deleted
 	var g errgroup.Group
 	g.SetLimit(maxConcurrent)
 	for i, entry := range entries {
 		g.Go(panics.Guard(func() error {
-			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Ready {
-				r.deleteNode(ctx, s, entry)
+			if waits[i] = r.prepare(ctx, s, entry); waits[i] == nil && !entry.Ready && !r.deleteNode(ctx, s, entry.Node) {
+				stale[i] = entry.Node
 			}
 			return nil
 		}))
@@ -74,6 +75,7 @@ func (r *Remover) Prepare(ctx context.Context, s *cluster.Snapshot) (blockers []
 		return blockers, nil
 	}
 	return blockers, cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Record.StaleNodes = append(current.Record.StaleNodes, without(stale, "")...)
 		for slot, ready := range changed {
 			if entry := current.Record.RemovalOf(slot); entry != nil {
 				entry.Ready = ready
@@ -94,6 +96,9 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 		return nil
 	}
 	peers, err := etcdPeers(s, m)
+	if err == nil {
+		err = r.drain(ctx, s, entry, m, peers)
+	}
 	switch {
 	case err != nil:
 		return err

@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -146,6 +147,7 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout
 		}
 	case cluster.Disconnected(m) && min(now.Sub(*m.Status.DisconnectedAt), now.Sub(r.RequestedAt)) >= machineTimeout:
 		return fmt.Sprintf("timed out: machine was unreachable for %s: %s", machineTimeout, r.Message)
+	case m.Status.Drain.In(cloudv1.DrainEvicting): // It has its own timeout.
 	case now.Sub(r.RequestedAt) >= queueTimeout:
 		return fmt.Sprintf("timed out: restart could not begin within %s: %s", queueTimeout, r.Message)
 	}
@@ -154,11 +156,14 @@ func timedOut(m *cloud.Machine, r cloudv1.Restart, now time.Time, machineTimeout
 
 func timestamp() *time.Time { return new(time.Now().UTC().Truncate(time.Second)) }
 
-// start acquires the disruption lock by storing r. The error says what blocks the restart.
+// start drains m, and acquires the disruption lock by storing r. The error says what blocks the restart.
 func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Restart, ready bool) error {
 	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
 	if err != nil {
 		return err
+	}
+	if m = s.Machine(m.Name); m == nil || m.Spec.Restart == nil || m.Spec.Restart.ID != r.ID {
+		return errors.New("the machine was modified concurrently")
 	}
 	if blocker := disruption.RestartBlocker(s, m); blocker != "" {
 		return errors.New(blocker)
@@ -168,6 +173,10 @@ func (c *Reconciler) start(ctx context.Context, m *cloud.Machine, r cloudv1.Rest
 		if blocker := disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).QuorumBlocker(m, disruption.Restart, ready); blocker != "" {
 			return errors.New(blocker)
 		}
+	}
+	// This passes only if the drain had finished in s, and so before etcd was queried.
+	if err := drain.Await(ctx, c.Store, s, m); err != nil {
+		return err
 	}
 	return cluster.Update(ctx, c.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		fresh := current.Machine(m.Name)

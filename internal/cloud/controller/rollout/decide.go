@@ -35,6 +35,11 @@ func (r *state) decide() decision {
 	for _, n := range r.nodes {
 		switch {
 		case n.step == nil:
+		case n.draining():
+			// Nothing was sent, so a step that cannot go on is dropped, which uncordons the Node.
+			if !n.needsStep() || !n.reachable || r.obstructed(n) {
+				d.done = append(d.done, n)
+			}
 		case r.completed(n):
 			d.done = append(d.done, n)
 		case n.step.Error == "":
@@ -50,6 +55,15 @@ func (r *state) decide() decision {
 		return d
 	}
 	return r.decideWorkers()
+}
+
+// obstructed reports whether n may no longer be disrupted: etcd cannot spare it, or the failure of
+// another worker has halted the rollout. A retry is exempt, because it may be what ends the halt.
+func (r *state) obstructed(n *node) bool {
+	if n.controlPlane {
+		return r.etcd.QuorumBlocker(n.machine, disruption.Update, n.healthy) != ""
+	}
+	return n.step.Failures == 0 && slices.ContainsFunc(r.nodes, func(o *node) bool { return !o.controlPlane && o.failed() })
 }
 
 // completed reports whether n has its step's change, is healthy, and has had time to settle.

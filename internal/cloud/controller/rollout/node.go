@@ -77,6 +77,8 @@ type node struct {
 	needs   change
 	step    *apply.Step // the change in progress, or nil
 	blocker string      // from disruption.Blocker
+	drains  bool        // its next change has to wait for a drain
+	planErr error       // why it is unknown whether that change reboots
 }
 
 // pending reports whether the rollout has anything to do or to wait for on n.

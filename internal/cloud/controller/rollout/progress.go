@@ -9,6 +9,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 )
 
 // Progress is the state of a rollout after a step.
@@ -46,7 +47,10 @@ func (r *state) progress(d decision) Progress {
 		case d.failed[n] != "", inStep && n.failed() && !starts:
 			failed = append(failed, name+": "+cmp.Or(d.failed[n], n.step.Error))
 		case starts, inStep:
-			active = append(active, name+n.needs.describeTarget())
+			if name += n.needs.describeTarget(); n.drains {
+				name += " after draining it: " + drain.Describe(n.machine)
+			}
+			active = append(active, name)
 			p.ControlPlaneBusy = p.ControlPlaneBusy || n.controlPlane
 		case !n.reachable:
 			unreachable = append(unreachable, name)

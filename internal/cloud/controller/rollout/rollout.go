@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/panics"
@@ -69,10 +70,11 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		return Progress{}, ctx.Err()
 	}
 	d := r.decide()
+	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err
 	}
-	return r.progress(d), u.sendAll(ctx, s.Tenant, d.start)
+	return r.progress(d), u.sendAll(ctx, s.Tenant, cluster.Filter(d.start, func(n *node) bool { return !n.drains }))
 }
 
 // newState builds the rollout's state from the stored machine statuses.
@@ -88,6 +90,9 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 			reachable: status.Connected, healthy: status.Connected && status.Ready && status.Stage == cloudv1.StageReady,
 			bootID: status.BootID, problem: status.LastError,
 			step: s.Record.StepOf(m.Name), blocker: disruption.Blocker(s, m, disruption.Update),
+		}
+		if n.blocker == "" && n.step == nil {
+			n.blocker = drain.Blocker(s, m, r.now)
 		}
 		n.needs = nextChange(n.desired.For(m, status.TalosVersion), n.controlPlane, machineapi.Observation{
 			TalosVersion: status.TalosVersion, KubernetesVersion: status.KubernetesVersion, ConfigDigest: status.ConfigDigest,
@@ -185,6 +190,9 @@ func (u *Updater) sendAll(ctx context.Context, t *cloud.Tenant, nodes []*node) e
 }
 
 func (u *Updater) send(ctx context.Context, n *node) (resp response) {
+	if n.planErr != nil {
+		return response{err: n.planErr}
+	}
 	if n.needs.kind == changeTalos {
 		version, _, _ := strings.Cut(n.needs.target, withSchematic)
 		image := n.desired.Install.Installer(n.machine.Status, version)
@@ -196,15 +204,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 		})
 		return response{reboots: true, err: err}
 	}
-	config, err := n.desired.GenerateFor(n.machine)
-	if err == nil && n.needs.kind == changeComponents {
-		image, _ := talos.AtVersion(n.desired.Images.Kubelet, n.needs.kubelet)
-		config, err = talos.WithKubelet(config, image)
-	}
-	if err != nil {
-		return response{err: err}
-	}
-	resp.err = u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
+	resp.err = u.configure(ctx, n, func(c *machineapi.Client, config []byte) error {
 		out, err := c.Configure(ctx, config)
 		resp.reboots = out.Reboots
 		if out.Cluster && n.controlPlane {
@@ -212,8 +212,22 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 		}
 		return err
 	})
-	if e, ok := errors.AsType[*machineapi.Error](resp.err); ok {
+	return resp
+}
+
+// configure calls f with the configuration of n's next change, and redacts it from f's error.
+func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
+	config, err := n.desired.GenerateFor(n.machine)
+	if err == nil && n.needs.kind == changeComponents {
+		image, _ := talos.AtVersion(n.desired.Images.Kubelet, n.needs.kubelet)
+		config, err = talos.WithKubelet(config, image)
+	}
+	if err != nil {
+		return err
+	}
+	err = u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error { return f(c, config) })
+	if e, ok := errors.AsType[*machineapi.Error](err); ok {
 		e.Message = talos.NewRedactor(config).Redact(e.Message)
 	}
-	return resp
+	return err
 }

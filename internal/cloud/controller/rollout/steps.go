@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -76,6 +77,13 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		return false
 	}
 	step := apply.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID}
+	if step.Draining = n.drains; step.Draining {
+		drain.Begin(m, now)
+		w.modified = append(w.modified, m)
+		if n.draining() {
+			step.Since = n.step.Since // Waiting causes no writes.
+		}
+	}
 	if old := w.Record.StepOf(m.Name); old == nil {
 		w.Record.Steps = append(w.Record.Steps, step)
 	} else {
@@ -84,7 +92,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		}
 		*old = step
 	}
-	if n.needs.isUpgrade() {
+	if n.needs.isUpgrade() && !n.drains {
 		s := w.status(n)
 		s.Stage, s.Ready, s.LastError = cloudv1.StageUpdating, false, ""
 		if talos.Older(s.RequestedTalos, n.desired.TalosVersion) {

@@ -51,6 +51,8 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"Removing", "machine is being removed"}
 	case step != nil && step.Error != "":
 		return readiness{"UpdateFailed", step.Error}
+	case s.Drain.In(cloudv1.DrainEvicting):
+		return readiness{"Draining", cmp.Or(s.Drain.Message, "machine is being drained")}
 	case step != nil:
 		return readiness{"Updating", "machine is being updated"}
 	case m.Spec.Restart.Pending():
@@ -61,6 +63,8 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
 	case !v.healthy(m):
 		return readiness{"NotHealthy", cmp.Or(s.LastError, "machine is in stage "+string(cmp.Or(s.Stage, cloudv1.StageInitializing)))}
+	case s.Drain != nil:
+		return readiness{"Uncordoning", cmp.Or(s.Drain.Message, "the Node is being uncordoned")}
 	case !known && !wasReady:
 		return readiness{"Reconciling", "the desired configuration is not available yet"}
 	case known && (s.ConfigDigest != desired.WithInstall(m).Digest || desired.For(m, s.TalosVersion).NeedsUpgrade(s.TalosVersion) || desired.Install.NextSchematic(s.Schematic, s.Install == nil) != ""):

@@ -51,6 +51,19 @@ func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, e
 	return out, nil
 }
 
+// NeedsReboot reports whether Configure would reboot the machine. It changes nothing.
+func (c *Client) NeedsReboot(ctx context.Context, text []byte) (reboots bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
+		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: true,
+	}))
+	for _, m := range resp.GetMessages() {
+		reboots = reboots || m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
+	}
+	return reboots, c.classify(ctx, "configure", err)
+}
+
 // Install sends a configuration to a machine in maintenance mode. It returns once the machine has
 // accepted it, which is before it is stored.
 func (c *Client) Install(ctx context.Context, text []byte) error {

@@ -1,0 +1,40 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+)
+
+// Kubernetes returns an admin client for the tenant's Kubernetes API. If the endpoint is not ready
+// within timeout, it tries the control-plane machines. The caller must close the client.
+func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout time.Duration) (*kubeprobe.Client, error) {
+	creds, err := c.Credentials(ctx, s.Tenant.Name)
+	if err != nil {
+		return nil, err
+	}
+	endpoints := []string{cloud.EndpointOf(s.Tenant)}
+	for _, m := range s.ControlPlane() {
+		if a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); err == nil && m.Status.Connected {
+			endpoints = append(endpoints, "https://"+net.JoinHostPort(a.Host, "6443"))
+		}
+	}
+	var problem string
+	for _, endpoint := range slices.Compact(endpoints) {
+		creds.Kubernetes.Endpoint = endpoint
+		result := kubeprobe.Probe(ctx, creds.Kubernetes, timeout)
+		if result.Ready {
+			return kubeprobe.NewClient(creds.Kubernetes)
+		}
+		problem = cmp.Or(problem, result.Message)
+	}
+	return nil, errors.New(problem)
+}

@@ -1,0 +1,202 @@
+// Package drain moves pods off a machine before it is rebooted or removed, and uncordons its Node
+// afterward.
+//
+// Inputs: a machine's status.drain, which an operation sets with [Begin] or [Await]; a snapshot of
+// its tenant; and the Node and its pods.
+//
+// Outputs: cordons and evictions, and their progress in status.drain.
+//
+// Only the [Reconciler] changes a Node, and only while status.drain is stored, so no crash can leave
+// one cordoned. Operations never release a drain: it ends when none of them needs it.
+package drain
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"sync"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	pollInterval = 2 * time.Second
+	passTimeout  = 30 * time.Second
+)
+
+// Reconciler is keyed by machine name. All exported fields are required.
+type Reconciler struct {
+	Store  store.Store
+	Access *access.Cache
+	Logger *slog.Logger
+	Timing cluster.Timing
+
+	// failing maps machine names to the time since which their drain has been unable to use the
+	// Kubernetes API. It need not be durable, because the drain's timeout is.
+	failing sync.Map
+}
+
+// Reconcile makes one pass over the machine's drain, if it has one.
+func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
+	m, err := cluster.LoadMachine(ctx, c.Store, name)
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return reconcile.Result{}, err
+	}
+	if err != nil || !m.Status.Drain.In(cloudv1.DrainEvicting) {
+		c.failing.Delete(name)
+	}
+	if err != nil || m.Status.Drain == nil || !cloud.Assigned(m) {
+		return reconcile.Result{}, nil
+	}
+	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
+	if err != nil {
+		return reconcile.Result{}, err
+	}
+	if m = s.Machine(name); m == nil || m.Status.Drain == nil {
+		return reconcile.Result{}, nil
+	}
+	next := c.step(ctx, s, m)
+	if ctx.Err() != nil {
+		return reconcile.Result{}, ctx.Err()
+	}
+	return reconcile.Result{After: min(pollInterval, c.Timing.ProbeInterval)}, c.record(ctx, s, m, next)
+}
+
+// step returns the next state of the drain of m, which is nil once the Node is uncordoned.
+func (c *Reconciler) step(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) *cloudv1.Drain {
+	ctx, cancel := context.WithTimeout(ctx, passTimeout)
+	defer cancel()
+	d := *m.Status.Drain
+	switch {
+	case d.In(cloudv1.DrainUncordoning):
+		err := c.withNode(ctx, s, d.Node, func(k *kubeprobe.Client, n *kubeprobe.Node) error { return k.Uncordon(ctx, n) })
+		if err == nil {
+			return nil
+		}
+		d.Message = err.Error()
+	case !needed(s, m):
+		// Store this first, so that no operation relies on the drain any longer.
+		d.Phase, d.Message = cloudv1.DrainUncordoning, ""
+	case d.In(cloudv1.DrainEvicting):
+		var finished bool
+		if finished, d.Message = c.evict(ctx, s, m); finished {
+			d.Phase, d.FinishedAt = cloudv1.DrainFinished, new(time.Now().UTC().Truncate(time.Second))
+		}
+		if finished && d.Message != "" {
+			c.Logger.WarnContext(ctx, "proceeding without a complete drain", "tenant", s.Tenant.Name, "machine", m.Name, "cause", d.Message)
+		}
+	}
+	return &d
+}
+
+// evict reports whether the drain is over. The message says what remains, or why it gave up.
+func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) (finished bool, message string) {
+	if why := exemption(s, m); why != "" {
+		return true, "skipped: " + why
+	}
+	d, timeout := m.Status.Drain, s.Tenant.Spec.Drain.Timeout()
+	var remaining []string
+	var dead bool
+	err := c.withNode(ctx, s, d.Node, func(k *kubeprobe.Client, n *kubeprobe.Node) (err error) {
+		// Without a kubelet, evicted pods never finish terminating.
+		if dead = n.Ready().Status == "Unknown"; !dead {
+			remaining, err = evictPods(ctx, k, n, d.StartedAt)
+		}
+		return err
+	})
+	if err == nil {
+		c.failing.Delete(m.Name)
+		message = "waiting for pods " + cluster.Summarize(remaining)
+	} else {
+		// A brief outage must not bypass the budgets. A long one may need this very operation.
+		since, _ := c.failing.LoadOrStore(m.Name, time.Now())
+		if code := kubeprobe.Code(err); code/100 != 4 && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
+			return true, "skipped: " + err.Error()
+		}
+		message = "waiting for the Kubernetes API: " + err.Error()
+	}
+	switch deadline := d.StartedAt.Add(timeout); {
+	case dead:
+		return true, "skipped: the kubelet is not reporting"
+	case err == nil && len(remaining) == 0:
+		return true, ""
+	case time.Now().Before(deadline):
+		return false, fmt.Sprintf("%s; proceeding regardless at %s (spec.drain.timeoutSeconds)", message, deadline.Format(time.RFC3339))
+	}
+	return true, fmt.Sprintf("timed out after %s %s", timeout, message)
+}
+
+// withNode calls f if the Node exists.
+func (c *Reconciler) withNode(ctx context.Context, s *cluster.Snapshot, name string, f func(*kubeprobe.Client, *kubeprobe.Node) error) error {
+	client, err := c.Access.Kubernetes(ctx, s, c.Timing.APIProbeTimeout)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	node, err := client.Node(ctx, name)
+	if err != nil || node == nil {
+		return err
+	}
+	return f(client, node)
+}
+
+// evictPods cordons n and requests the eviction of its pods. It describes those that are still
+// there, the refused ones first.
+func evictPods(ctx context.Context, client *kubeprobe.Client, n *kubeprobe.Node, since time.Time) ([]string, error) {
+	if err := client.Cordon(ctx, n); err != nil {
+		return nil, fmt.Errorf("cordon Node %s: %w", n.Metadata.Name, err)
+	}
+	pods, err := client.Pods(ctx, n.Metadata.Name)
+	if err != nil {
+		return nil, fmt.Errorf("list pods: %w", err)
+	}
+	var refused, terminating []string
+	for _, p := range pods {
+		if !p.Evictable(since) {
+			continue
+		}
+		var err error
+		if p.Metadata.DeletionTimestamp == nil {
+			err = client.Evict(ctx, p)
+		}
+		if name := p.Metadata.Namespace + "/" + p.Metadata.Name; err != nil {
+			refused = append(refused, fmt.Sprintf("%s (%s)", name, refusal(err)))
+		} else {
+			terminating = append(terminating, name+" (terminating)")
+		}
+	}
+	return append(refused, terminating...), nil
+}
+
+// refusal explains a failed eviction. Only the cause of a 429 names the budget.
+func refusal(err error) string {
+	if e, ok := errors.AsType[*kubeprobe.StatusError](err); ok && e.Code == http.StatusTooManyRequests && e.Details != nil && len(e.Details.Causes) > 0 {
+		return e.Details.Causes[0].Message
+	}
+	return err.Error()
+}
+
+// record stores next, unless an operation has changed the drain or has come to need it.
+func (c *Reconciler) record(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine, next *cloudv1.Drain) error {
+	old := *m.Status.Drain
+	if next != nil && *next == old {
+		return nil
+	}
+	return cluster.Update(ctx, c.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		fresh := current.Machine(m.Name)
+		if fresh == nil || !fresh.Status.Drain.In(old.Phase) || next.In(cloudv1.DrainUncordoning) && old.Phase != next.Phase && needed(current, fresh) {
+			return nil
+		}
+		fresh.Status.Drain = next
+		return cloud.Machines.Update(tx, fresh)
+	})
+}

@@ -1,0 +1,105 @@
+package drain
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// handover is how long an operation may take to start after its drain.
+const handover = 15 * time.Second
+
+// ErrDraining means that an operation is waiting for a drain.
+var ErrDraining = errors.New("draining")
+
+// Applies reports whether m is drained before it is disrupted.
+func Applies(s *cluster.Snapshot, m *cloud.Machine) bool { return exemption(s, m) == "" }
+
+// Pending reports whether a disruption of m still has to wait for a drain.
+func Pending(s *cluster.Snapshot, m *cloud.Machine) bool {
+	return Applies(s, m) && !m.Status.Drain.In(cloudv1.DrainFinished)
+}
+
+// exemption returns why draining m is unwanted or pointless, or "".
+func exemption(s *cluster.Snapshot, m *cloud.Machine) string {
+	switch {
+	case s.Tenant.Spec.Drain.Disabled:
+		return "draining is disabled"
+	case s.Tenant.Deleting() || cluster.Forced(m):
+		return "the machine is being deleted"
+	case !s.Record.Bootstrapped || m.Status.Role == "" || cluster.NodeName(m) == "":
+		return "the machine has not joined a cluster"
+	case len(s.Machines) == 1:
+		return "the cluster has no other machine"
+	}
+	return ""
+}
+
+// Begin requests a drain of m, unless one is under way or finished. The caller must store m, along
+// with the operation that needs the drain.
+func Begin(m *cloud.Machine, now time.Time) {
+	if d := m.Status.Drain; d == nil || d.In(cloudv1.DrainUncordoning) {
+		m.Status.Drain = &cloudv1.Drain{Phase: cloudv1.DrainEvicting, Node: cluster.NodeName(m), StartedAt: now.UTC().Truncate(time.Second)}
+	}
+}
+
+// Describe says what the drain of m is waiting for.
+func Describe(m *cloud.Machine) string {
+	if d := m.Status.Drain; d.In(cloudv1.DrainEvicting) && d.Message != "" {
+		return d.Message
+	}
+	return "cordoning the Node"
+}
+
+// Await requests a drain of m for its restart or removal, if [Pending] holds. It returns nil once
+// the operation may proceed, and otherwise an error that says what it is waiting for.
+func Await(ctx context.Context, db store.Store, s *cluster.Snapshot, m *cloud.Machine) error {
+	if !Pending(s, m) {
+		return nil
+	}
+	if !m.Status.Drain.In(cloudv1.DrainEvicting) {
+		err := cluster.Update(ctx, db, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+			fresh := current.Machine(m.Name)
+			if fresh == nil {
+				return store.ErrConflict
+			}
+			if blocker := Blocker(current, fresh, time.Now()); blocker != "" {
+				return fmt.Errorf("%w: %s", ErrDraining, blocker)
+			}
+			Begin(fresh, time.Now())
+			return cloud.Machines.Update(tx, fresh)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("%w: %s", ErrDraining, Describe(m))
+}
+
+// Blocker returns why m must not begin to drain, or "". Control-plane machines take turns. A drain
+// whose operation does not start soon after it loses its turn, because it may be waiting for m.
+func Blocker(s *cluster.Snapshot, m *cloud.Machine, now time.Time) string {
+	for _, other := range s.ControlPlane() {
+		d := other.Status.Drain
+		if other.Name != m.Name && cluster.IsControlPlane(m) && (d.In(cloudv1.DrainEvicting) || d.In(cloudv1.DrainFinished) && now.Sub(*d.FinishedAt) < handover) {
+			return cluster.Describe(other) + " goes first"
+		}
+	}
+	return ""
+}
+
+// needed reports whether an operation on m is under way, or is waiting to start.
+func needed(s *cluster.Snapshot, m *cloud.Machine) bool {
+	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
+	updating := step != nil && step.Error == "" && s.InRollout(m)
+	if m.Spec.Restart.InProgress() || removal != nil && (removal.Started || removal.Committed || removal.Ready) || updating && !step.Draining {
+		return true
+	}
+	return !s.Paused() && (m.Spec.Restart.Pending() && !m.Deleting() || removal != nil || updating)
+}

@@ -1,0 +1,31 @@
+package rollout
+
+import (
+	"context"
+
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// planDrains determines which of the nodes that are about to start must be drained first. A drain
+// counts as finished only if it was in s, which is older than the etcd health that admitted the node.
+func (u *Updater) planDrains(ctx context.Context, s *cluster.Snapshot, nodes []*node) {
+	forEach(nodes, func(_ int, n *node) {
+		switch {
+		case !drain.Applies(s, n.machine):
+		case n.step != nil && n.step.Error == "" && !drain.Pending(s, n.machine):
+			// Without a step, a finished drain may be about to be released.
+		case n.draining() || n.needs.kind == changeTalos:
+			n.drains = true
+		default:
+			n.planErr = u.configure(ctx, n, func(c *machineapi.Client, config []byte) (err error) {
+				n.drains, err = c.NeedsReboot(ctx, config)
+				return err
+			})
+		}
+	})
+}
+
+// draining reports whether n's step is waiting for a drain, and so has not changed the machine.
+func (n *node) draining() bool { return n.step != nil && n.step.Draining && n.step.Error == "" }
