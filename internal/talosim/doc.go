@@ -23,6 +23,8 @@
 //     accepted upgrade can still fail, and the machine then boots the old version.
 //   - Changing the kubelet or API server image restarts that component. Nodes, pods and /version
 //     report the running version.
+//   - Control planes publish abridged bootstrap manifests and the inline ones, and create their
+//     missing objects. They never update one.
 //   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.
 //   - A failed sequence, such as a graceful reset that cannot leave etcd, ends in a reboot.
 //

@@ -54,6 +54,7 @@ func (s *session) apiServerPod() {
 			return
 		}
 		s.setRunningImage(&s.apiserverImage, wanted)
+		s.createManifests()
 		s.logf("kubelet", "static pod kube-apiserver-%s is running", s.nodename())
 		restart := s.awaitImageChange(wanted, image)
 		s.setRunningImage(&s.apiserverImage, "")

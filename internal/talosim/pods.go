@@ -27,7 +27,7 @@ func staticPodImages(cfg config.Provider, apiserverImage string) map[string]stri
 }
 
 // podsOf returns a machine's static pods, plus kube-proxy and flannel if they are enabled.
-func podsOf(v view, cfg config.Provider) []pod {
+func podsOf(v view, cfg config.Provider, proxyImage string) []pod {
 	ip := v.addr.String()
 	var list []pod
 	add := func(name, image string, labels map[string]string) {
@@ -39,8 +39,8 @@ func podsOf(v view, cfg config.Provider) []pod {
 		}
 	}
 	suffix := stableHostname(v.nodeID)[6:]
-	if cfg.Cluster().Proxy().Enabled() {
-		add("kube-proxy-"+suffix, cfg.Cluster().Proxy().Image(), map[string]string{"k8s-app": "kube-proxy", "tier": "node"})
+	if proxyImage != "" {
+		add("kube-proxy-"+suffix, proxyImage, map[string]string{"k8s-app": "kube-proxy", "tier": "node"})
 	}
 	if cfg.Cluster().Network().CNI().Name() == constants.FlannelCNI {
 		add("kube-flannel-"+suffix, "ghcr.io/siderolabs/flannel:"+constants.FlannelVersion, map[string]string{"k8s-app": "flannel", "tier": "node"})
@@ -55,7 +55,7 @@ func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Ti
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
 		nodes[o.GetName()], cordoned[o.GetName()] = isReady(o), isCordoned(o)
 	}
-	dns := 0
+	dns, proxyImage := 0, c.proxyImage()
 	for _, o := range c.kube.List(kubeapi.Pods, "") {
 		node := kubeapi.String(o, "spec", "nodeName")
 		if _, ok := nodes[node]; !ok || o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0 {
@@ -69,7 +69,7 @@ func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Ti
 			continue
 		}
 		cfg, _ := v.session.config()
-		for _, p := range podsOf(v, cfg) {
+		for _, p := range podsOf(v, cfg, proxyImage) {
 			c.putPod(p, now)
 		}
 		if dns < 2 && !cordoned[v.hostname] && cfg.Cluster().CoreDNS().Enabled() {

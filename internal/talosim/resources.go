@@ -155,6 +155,7 @@ func (s *session) putConfig() {
 	cfg, _ := s.config()
 	s.put(configres.NewMachineConfigWithID(cfg, configres.ActiveID))
 	s.put(configres.NewMachineConfigWithID(s.persistentConfig(cfg), configres.PersistentID))
+	s.putManifests(cfg)
 	mt := configres.NewMachineType()
 	mt.SetMachineType(cfg.Machine().Type())
 	s.put(mt)

@@ -42,6 +42,10 @@ type Record struct {
 	StaleNodes []string `json:"staleNodes,omitempty"`
 	// Steps lists the rolling changes in progress.
 	Steps []Step `json:"steps,omitempty"`
+	// Manifests maps each object of the bootstrap manifests to the digest that the cluster has.
+	// ManifestSource identifies the machine configurations that they were last complete for.
+	Manifests      map[string]string `json:"manifests,omitempty"`
+	ManifestSource string            `json:"manifestSource,omitempty"`
 	// Queued is the run that is waiting for capacity.
 	Queued *QueuedRun `json:"queued,omitempty"`
 	// Run is the run that is active or not yet settled.

@@ -1,12 +1,13 @@
 // Package controller assembles the controllers that reconcile tenants and machines.
 //
-// The tenant controller runs five steps in order. Each takes a read-only [cluster.Snapshot] and
+// The tenant controller runs six steps in order. Each takes a read-only [cluster.Snapshot] and
 // documents its outputs in its package comment:
 //
 //	join       bootstraps etcd, and reconfigures machines that have lost their configuration
 //	allocate   binds machines to slots and selects the ones to remove
 //	removal    takes machines out of etcd, resets them and releases them
 //	rollout    upgrades and reconfigures running machines
+//	manifest   updates kube-proxy and the other bootstrap manifests
 //	provision  renders the OpenTofu configuration and applies it
 //
 // It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
@@ -33,6 +34,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
+	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/controller/probe"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
@@ -101,6 +103,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
+		manifests:   manifest.Syncer{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}
 	prober := &probe.Prober{

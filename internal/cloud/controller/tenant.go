@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/join"
+	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
@@ -31,6 +32,7 @@ type tenantReconciler struct {
 	remover     removal.Remover
 	joiner      join.Joiner
 	updater     rollout.Updater
+	manifests   manifest.Syncer
 	provisioner provision.Provisioner
 
 	// starved is the set of names of the tenants to wake when a machine becomes available.
@@ -121,10 +123,23 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 			return cluster.Result{After: cluster.Immediately}, nil
 		}
 	}
+	if s, err = r.manifests.Baseline(ctx, s); err != nil {
+		return cluster.Result{}, err
+	}
 	if constraints.Rollout, err = r.updater.Step(ctx, s); err != nil {
 		return cluster.NotApplied("NotCompared", err.Error(), 0), err
 	}
+	unsynced := r.manifests.Sync(ctx, s, constraints.Rollout.Outdated)
 	result, err := r.provisioner.Converge(ctx, s, constraints)
+	if unsynced != nil {
+		result.After = cluster.Sooner(result.After, r.Timing.ProbeInterval)
+		if cluster.Condition(result.Conditions, cloudv1.ConditionApplied).Status == meta.ConditionTrue {
+			result = result.Merge(cluster.NotApplied("ManifestsFailed", unsynced.Error(), 0))
+			result.Conditions = slices.DeleteFunc(result.Conditions, func(c meta.Condition) bool {
+				return c.Type == cloudv1.ConditionApplied && c.Status == meta.ConditionTrue
+			})
+		}
+	}
 	if len(constraints.RemovalBlockers) > 0 {
 		result = markResetting(result, constraints.RemovalBlockers)
 		result.After = cluster.Sooner(result.After, 5*time.Second) // A reset may end without an event.

@@ -30,9 +30,24 @@ func ImagesOf(text []byte) (Images, error) {
 	return out, nil
 }
 
-// WithKubelet returns the configuration with its kubelet image replaced.
-func WithKubelet(text []byte, image string) ([]byte, error) {
-	patch, err := json.Marshal(map[string]any{"machine": map[string]any{"kubelet": map[string]any{"image": image}}})
+// WithClientsAt returns a control-plane configuration in which the kubelet, controller manager and
+// scheduler have the given version. None of them may be newer than any API server.
+func WithClientsAt(text []byte, version string) ([]byte, error) {
+	cfg, err := load(text)
+	if err != nil {
+		return nil, err
+	}
+	kubelet, _ := AtVersion(cfg.Machine().Kubelet().Image(), version)
+	at := func(image string) map[string]any {
+		if VersionOf(image) == VersionOf(cfg.Cluster().APIServer().Image()) { // Otherwise a patch has pinned it.
+			image, _ = AtVersion(image, version)
+		}
+		return map[string]any{"image": image}
+	}
+	patch, err := json.Marshal(map[string]any{
+		"machine": map[string]any{"kubelet": map[string]any{"image": kubelet}},
+		"cluster": map[string]any{"controllerManager": at(cfg.Cluster().ControllerManager().Image()), "scheduler": at(cfg.Cluster().Scheduler().Image())},
+	})
 	if err != nil {
 		return nil, err
 	}

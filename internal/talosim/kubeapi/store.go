@@ -156,6 +156,21 @@ func (s *Store) Put(r *Resource, o Object) {
 	s.changed()
 }
 
+// CreateIfMissing stores o unless it exists, or its kind is not served.
+func (s *Store) CreateIfMissing(o Object) {
+	for _, r := range resources {
+		if r.APIVersion() != o.GetAPIVersion() || r.Kind != o.GetKind() {
+			continue
+		}
+		if r.Namespaced {
+			o.SetNamespace(cmp.Or(o.GetNamespace(), "default"))
+		}
+		if _, ok := s.Get(r, o.GetNamespace(), o.GetName()); !ok {
+			s.Put(r, o)
+		}
+	}
+}
+
 func (s *Store) put(r *Resource, o Object) {
 	s.rev++
 	old := s.objects[r][objectKey(o.GetNamespace(), o.GetName())]

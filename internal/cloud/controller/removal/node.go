@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -55,7 +56,10 @@ func (r *Remover) deleteNode(ctx context.Context, s *cluster.Snapshot, name stri
 		defer client.Close()
 		ctx, cancel := context.WithTimeout(ctx, r.Timing.APIProbeTimeout)
 		defer cancel()
-		err = client.DeleteNode(ctx, name)
+		var node *kubeprobe.Node
+		if node, err = client.Node(ctx, name); err == nil && node != nil {
+			err = client.DeleteNode(ctx, node.Metadata.Name)
+		}
 	}
 	if err != nil {
 		r.Logger.WarnContext(ctx, "failed to delete the Node of a removed machine; will retry", "tenant", s.Tenant.Name, "node", name, "error", err)

@@ -12,7 +12,7 @@ import (
 // Kinds of change. They are stored in the apply record.
 const (
 	changeTalos      = "upgrade"    // the Talos version
-	changeComponents = "components" // the Kubernetes control-plane components, but not the kubelet
+	changeComponents = "components" // the API server, but not the kubelet, controller manager or scheduler
 	changeConfig     = "configure"  // the entire machine configuration
 )
 
@@ -26,7 +26,7 @@ type change struct {
 	kind       string
 	target     string // the resulting version or configuration digest
 	kubernetes bool   // the Kubernetes version changes
-	kubelet    string // for changeComponents, the kubelet version to keep
+	kubelet    string // for changeComponents, the version that those keep
 }
 
 func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }

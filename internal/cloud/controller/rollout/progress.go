@@ -40,6 +40,8 @@ func (r *state) progress(d decision) Progress {
 			continue
 		}
 		p.Outdated[n.slot] = true
+		// Between two API servers, a machine that joined would have a newer kubelet than the rest.
+		p.ControlPlaneBusy = p.ControlPlaneBusy || len(d.done) > 0 && n.controlPlane && n.needs.kubernetes
 		if n.needs.isUpgrade() {
 			reason = "Upgrading"
 		}

@@ -219,8 +219,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
 	config, err := n.desired.GenerateFor(n.machine)
 	if err == nil && n.needs.kind == changeComponents {
-		image, _ := talos.AtVersion(n.desired.Images.Kubelet, n.needs.kubelet)
-		config, err = talos.WithKubelet(config, image)
+		config, err = talos.WithClientsAt(config, n.needs.kubelet)
 	}
 	if err != nil {
 		return err

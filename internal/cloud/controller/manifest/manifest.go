@@ -1,0 +1,201 @@
+// Package manifest updates the objects of a tenant's bootstrap manifests, such as kube-proxy and
+// CoreDNS. Talos creates those that are missing, but never changes one.
+//
+// Inputs: a snapshot, and the manifests that a control-plane machine renders from its configuration.
+//
+// Outputs: objects applied to the Kubernetes API, and their digests in the apply record.
+//
+// An object is applied only if its manifest has changed since it was first seen or last applied, so
+// edits in the cluster last until then.
+package manifest
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/kubeprobe"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	passTimeout = time.Minute
+	kubeProxy   = "DaemonSet.apps kube-system/kube-proxy"
+)
+
+// Syncer updates bootstrap manifests. All fields are required.
+type Syncer struct {
+	Store  store.Store
+	Access *access.Cache
+	Logger *slog.Logger
+	Timing cluster.Timing
+}
+
+// Baseline records the manifests of a tenant that has none recorded. Call it before a rollout can
+// change them. It returns the resulting snapshot, and only logs a failure to read them.
+func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
+	if len(s.Record.Manifests) > 0 || !s.Record.Bootstrapped || !slices.ContainsFunc(sources(s), connected) {
+		return s, nil
+	}
+	objects, err := y.read(ctx, s)
+	if err != nil {
+		y.Logger.WarnContext(ctx, "cannot read the bootstrap manifests", "tenant", s.Tenant.Name, "error", err)
+		return s, nil
+	}
+	digests, _ := compare(nil, objects)
+	if len(s.Record.Steps) > 0 {
+		digests[kubeProxy] = "unknown" // The rollout may have changed it already.
+	}
+	if err := y.record(ctx, s, digests, ""); err != nil {
+		return nil, err
+	}
+	next := *s
+	next.Record = new(*s.Record)
+	next.Record.Manifests = digests
+	return &next, nil
+}
+
+// Sync applies the objects that have changed. It waits until no control-plane slot is outdated,
+// because kube-proxy must not be newer than any API server. Call it again after an error.
+func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[string]bool) error {
+	machines := sources(s)
+	var versions []string
+	for _, m := range machines {
+		if outdated[cluster.Slot(m)] {
+			return nil
+		}
+		versions = append(versions, m.Status.TalosVersion+" "+m.Status.ConfigDigest)
+	}
+	source := digest(slices.Compact(slices.Sorted(slices.Values(versions))))
+	if len(s.Record.Manifests) == 0 || len(machines) == 0 || source == s.Record.ManifestSource {
+		return nil
+	}
+	objects, err := y.read(ctx, s)
+	if err != nil {
+		return fmt.Errorf("read the bootstrap manifests: %w", err)
+	}
+	digests, changed := compare(s.Record.Manifests, objects)
+	if err = y.apply(ctx, s, changed, digests); err != nil {
+		source = "" // Even a return to the previous source needs another pass.
+	}
+	return errors.Join(err, y.record(ctx, s, digests, source))
+}
+
+// sources returns the control-plane machines that render manifests.
+func sources(s *cluster.Snapshot) []*cloud.Machine {
+	return cluster.Filter(s.ControlPlane(), func(m *cloud.Machine) bool { return s.InRollout(m) && m.Status.ConfigDigest != "" })
+}
+
+func connected(m *cloud.Machine) bool { return m.Status.Connected }
+
+func (y *Syncer) read(ctx context.Context, s *cluster.Snapshot) (objects []map[string]any, err error) {
+	err = errors.New("no control-plane machine is reachable")
+	for _, m := range cluster.Filter(sources(s), connected) {
+		err = y.Access.Call(ctx, m, func(c *machineapi.Client) (err error) {
+			if objects, err = c.Manifests(ctx); err == nil && len(objects) == 0 {
+				return fmt.Errorf("%s has not rendered them yet", cluster.Describe(m))
+			}
+			return err
+		})
+		if err == nil {
+			break
+		}
+	}
+	return objects, err
+}
+
+// compare returns the known digests plus those of new objects, which Talos creates, and the objects
+// that have changed. Jobs are left alone: they are immutable, and applying one could run it again.
+// If several manifests define an object, the first counts, as it does for Talos.
+func compare(known map[string]string, objects []map[string]any) (digests map[string]string, changed []*unstructured.Unstructured) {
+	digests, seen := map[string]string{}, map[string]bool{}
+	maps.Copy(digests, known)
+	for _, fields := range objects {
+		o := &unstructured.Unstructured{Object: fields}
+		key := keyOf(o)
+		switch {
+		case seen[key] || strings.HasPrefix(key, "Job.batch "):
+		case known[key] == "":
+			digests[key] = digest(fields)
+		case known[key] != digest(fields):
+			changed = append(changed, o)
+		}
+		seen[key] = true
+	}
+	return digests, changed
+}
+
+func keyOf(o *unstructured.Unstructured) string {
+	return o.GroupVersionKind().GroupKind().String() + " " + strings.TrimPrefix(o.GetNamespace()+"/"+o.GetName(), "/")
+}
+
+func digest(v any) string {
+	text, _ := json.Marshal(v) // Whatever does not marshal cannot be applied either.
+	sum := sha256.Sum256(text)
+	return hex.EncodeToString(sum[:8])
+}
+
+// apply applies as many objects as it can, and updates their digests.
+func (y *Syncer) apply(ctx context.Context, s *cluster.Snapshot, objects []*unstructured.Unstructured, digests map[string]string) error {
+	if len(objects) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, passTimeout)
+	defer cancel()
+	client, err := y.Access.Kubernetes(ctx, s, y.Timing.APIProbeTimeout)
+	if err != nil {
+		return fmt.Errorf("update the bootstrap manifests: %w", err)
+	}
+	defer client.Close()
+	var failures []string
+	for _, o := range objects {
+		if err := client.Apply(ctx, o); err != nil {
+			failures = append(failures, fmt.Sprintf("%s (%s)", keyOf(o), explain(err)))
+			continue
+		}
+		digests[keyOf(o)] = digest(o.Object)
+		y.Logger.InfoContext(ctx, "updated bootstrap manifest", "tenant", s.Tenant.Name, "object", keyOf(o))
+	}
+	if len(failures) > 0 {
+		return fmt.Errorf("cannot update %s; correct or remove the manifest or, to change an immutable field, delete the object", cluster.Summarize(failures))
+	}
+	return nil
+}
+
+// explain omits the API server's message, which may quote secret values.
+func explain(err error) string {
+	e, ok := errors.AsType[*kubeprobe.StatusError](err)
+	if !ok {
+		return err.Error()
+	}
+	text := fmt.Sprintf("status %d %s", e.Code, http.StatusText(int(e.Code)))
+	if e.Details != nil && len(e.Details.Causes) > 0 && e.Details.Causes[0].Field != "" {
+		text += " for field " + e.Details.Causes[0].Field
+	}
+	return text
+}
+
+func (y *Syncer) record(ctx context.Context, s *cluster.Snapshot, digests map[string]string, source string) error {
+	if source == s.Record.ManifestSource && maps.Equal(digests, s.Record.Manifests) {
+		return nil
+	}
+	return cluster.Update(ctx, y.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		current.Record.Manifests, current.Record.ManifestSource = digests, source
+		return current.Record.Write(tx)
+	})
+}
