@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
@@ -248,4 +249,24 @@ func TestQuorumIsCheckedAfterDrain(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestDrainIsUndoneInKeptCluster(t *testing.T) {
+	withGuardedPod(t, 1, 1, "w-0", func(g *guarded) {
+		g.restart()
+		g.untilWaitingFor("guard")
+		g.update(func(tx store.Tx) error {
+			t, err := cloud.Tenants.Get(tx, "prod")
+			if err != nil {
+				return err
+			}
+			t.Annotations = map[string]string{cloudv1.AnnotationKeepCluster: "true"}
+			return cloud.Tenants.Update(tx, t)
+		})
+		g.delete(cloud.Tenants.Kind.Name, "prod")
+		g.until("the tenant is gone", func() bool { return g.snapshot("prod") == nil })
+		if g.cordoned() || g.disrupted() {
+			g.Errorf("cordoned = %t, disrupted = %t", g.cordoned(), g.disrupted())
+		}
+	})
 }

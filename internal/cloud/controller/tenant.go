@@ -187,6 +187,10 @@ func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (n
 // tearDown finalizes a deleted tenant: first its machines, then its state and secrets.
 func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
+		cordoned := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.Drain != nil })
+		if cordoned && cloud.KeepsCluster(s.Tenant) && time.Since(*s.Tenant.DeletionTimestamp) < r.Timing.UnreachableAfter {
+			return cluster.NotApplied("Uncordoning", "waiting for Nodes to be uncordoned", 2*time.Second), nil
+		}
 		if !provision.Destroyed(s) && !cloud.KeepsCluster(s.Tenant) {
 			s, err := r.remover.MarkAll(ctx, s.Tenant)
 			if err != nil {

@@ -96,6 +96,9 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, now time.Time) string {
 
 // needed reports whether an operation on m is under way, or is waiting to start.
 func needed(s *cluster.Snapshot, m *cloud.Machine) bool {
+	if cloud.KeepsCluster(s.Tenant) {
+		return false
+	}
 	removal, step := s.Record.RemovalOf(cluster.Slot(m)), s.Record.StepOf(m.Name)
 	updating := step != nil && step.Error == "" && s.InRollout(m)
 	if m.Spec.Restart.InProgress() || removal != nil && (removal.Started || removal.Committed || removal.Ready) || updating && !step.Draining {
