@@ -57,7 +57,7 @@ func TestCertificateRenewal(t *testing.T) {
 	})
 }
 
-// Call issues a new certificate each time, so retrying does not help a machine that lags.
+// A new certificate must be valid at once on a machine whose clock lags.
 func TestCallToleratesClockSkew(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newFixture(t)

@@ -98,6 +98,7 @@ func New(manager *reconcile.Manager, cfg Config) (*Controllers, error) {
 func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Controller) {
 	cfg.Timing = cfg.Timing.WithDefaults()
 	clients := access.NewCache(cfg.Applier, cfg.Dialer)
+	clients.ReuseConnections()
 	tenant := &tenantReconciler{
 		Config:      cfg,
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
@@ -150,7 +151,10 @@ func poolKey(e store.Event) []string {
 }
 
 // Close closes the connections to machines.
-func (c *Controllers) Close() { c.prober.Close() }
+func (c *Controllers) Close() {
+	c.prober.Close()
+	c.Access.Close()
+}
 
 // Plan returns what the tenant's next apply would do, including pending allocations and removals.
 // It returns store.ErrNotFound for an unknown tenant, and cloud.ErrRefused if nothing can be planned.

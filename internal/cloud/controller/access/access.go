@@ -50,6 +50,7 @@ type Cache struct {
 	Now func() time.Time
 
 	source  Secrets
+	idle    idleClients
 	mu      sync.Mutex
 	tenants map[string]*entry
 }
@@ -91,6 +92,7 @@ func (c *Cache) Loaded(tenant string) bool {
 
 // Forget evicts a tenant.
 func (c *Cache) Forget(tenant string) {
+	c.idle.drop(func(idle *idleClient) bool { return idle.peer.tenant == tenant })
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.tenants, tenant)
@@ -177,23 +179,40 @@ func (c *Cache) CallMaintenance(ctx context.Context, m *cloud.Machine, f func(*m
 	return f(client)
 }
 
-// Call runs f with a client like that of [Cache.Client]. It bypasses the cache, so that a decision
-// to disrupt or release a machine never rests on ErrLoading or on a cached error.
+// Call runs f with a client like that of [Cache.Client]. It loads the secrets itself, so that a
+// decision to disrupt or release a machine never rests on ErrLoading or on a cached error. f must
+// not use the client after it returns.
 func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
-	s, err := c.source.TenantSecrets(ctx, m.Labels[cloudv1.LabelTenant])
+	tenant := m.Labels[cloudv1.LabelTenant]
+	s, err := c.source.TenantSecrets(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	creds := machineapi.Credentials{Now: c.Now}
-	if creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
-		return err
+	want := peer{tenant, m.Spec.ManagementAddress, m.Status.Hardware.Identity(), s}
+	client := c.idle.take(ctx, m.Name, want)
+	if client == nil {
+		creds, err := c.talosCredentials(tenant, s)
+		if err != nil {
+			return err
+		}
+		if client, err = c.dial(ctx, m, &creds); err != nil {
+			return err
+		}
 	}
-	client, err := c.dial(ctx, m, &creds)
-	if err != nil {
-		return err
-	}
-	defer client.Close()
+	defer c.idle.put(m.Name, want, client)
 	return f(client)
+}
+
+// talosCredentials returns the cached client certificate if s issued it, or else a new one.
+func (c *Cache) talosCredentials(tenant string, s *talos.Secrets) (creds machineapi.Credentials, err error) {
+	e := c.entry(tenant)
+	e.mu.Lock()
+	creds, valid := e.Talos, e.Secrets == s && c.Now().Before(e.renewAt)
+	e.mu.Unlock()
+	if !valid {
+		creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL)
+	}
+	return creds, err
 }
 
 // Cause returns the text of a Talos API error without the operation and the machine's address.

@@ -78,8 +78,10 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 		if s, err = j.recordBootstrap(ctx, s); err != nil {
 			return nil, cluster.Result{}, err
 		}
-	} else if after = j.Timing.FastProbeInterval / 4; time.Since(a.bootstrap.since) >= j.Timing.UnreachableAfter {
+	} else if waited := time.Since(a.bootstrap.since); waited >= j.Timing.UnreachableAfter {
 		waits, after = append(waits, describeBootstrap(s, a.bootstrap)), j.Timing.ProbeInterval
+	} else {
+		after = min(max(j.Timing.FastProbeInterval/4, waited/4), j.Timing.ProbeInterval)
 	}
 	for _, m := range s.Machines {
 		switch {

@@ -74,11 +74,25 @@ func (r *state) progress(d decision) Progress {
 	} else if len(active) == 0 && d.blocker != "" {
 		p.Message += "; " + d.blocker
 	}
-	p.Result = updating(reason, p.Message, min(r.settle, pollInterval))
+	p.Result = updating(reason, p.Message, r.nextPoll(d))
 	if len(d.done) > 0 {
 		p.After = cluster.Immediately
 	}
 	return p
+}
+
+// nextPoll returns the delay until the machines are inspected again. It grows with the age of the
+// latest step, and is longest while the rollout is blocked.
+func (r *state) nextPoll(d decision) time.Duration {
+	after := r.settle
+	for _, n := range r.nodes {
+		if slices.Contains(d.start, n) {
+			after = min(after, pollInterval)
+		} else if n.step != nil {
+			after = min(after, max(pollInterval, r.now.Sub(n.step.Since)/10))
+		}
+	}
+	return after
 }
 
 func (c change) describeTarget() string {

@@ -104,17 +104,18 @@ func (u *Updater) newState(s *cluster.Snapshot, machines []*cloud.Machine, desir
 }
 
 // inspect refreshes the nodes that the next decision depends on: those with a step in progress, and
-// the entire control plane while any of it is outdated.
+// the entire control plane when its next machine is to be chosen.
 func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	controlPlane := slices.ContainsFunc(r.nodes, func(n *node) bool {
 		return n.controlPlane && (n.step != nil || n.needs.kind != "")
 	})
+	active := cluster.Find(r.nodes, func(n *node) bool { return n.controlPlane && n.step != nil })
 	forEach(r.nodes, func(_ int, n *node) {
-		if n.reachable && (n.step != nil || n.controlPlane && controlPlane) {
+		if n.reachable && (n.step != nil || n.controlPlane && controlPlane && active == nil) {
 			u.observe(ctx, s, n)
 		}
 	})
-	if !controlPlane {
+	if !controlPlane || active != nil && !r.eligible(active) {
 		return
 	}
 	r.etcd = disruption.QueryEtcd(ctx, u.Access, s.ControlPlane())
@@ -130,7 +131,7 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	defer cancel()
 	var o machineapi.Observation
 	err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) (err error) {
-		o, err = c.Observe(ctx)
+		o, err = c.ObserveSoftware(ctx)
 		return err
 	})
 	if err != nil {

@@ -50,6 +50,7 @@ type Client struct {
 	last    *lastError
 	machine machinepb.MachineServiceClient
 	cosi    state.State
+	config  atomic.Pointer[parsedConfig]
 }
 
 // Dialer creates clients that connect through it. It has the signature of [net.Dialer.DialContext].

@@ -5,10 +5,10 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"slices"
 
 	cosiv1alpha1 "github.com/cosi-project/runtime/api/v1alpha1"
 	"github.com/cosi-project/runtime/pkg/resource"
-	"github.com/cosi-project/runtime/pkg/safe"
 	configpb "github.com/siderolabs/talos/pkg/machinery/api/resource/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"github.com/siderolabs/talos/pkg/machinery/config/encoder"
@@ -46,7 +46,7 @@ func digest(p interface {
 // checkConfigSize is an interceptor that checks the configurations in a machine's responses, which
 // the resource client would parse without limits. The machine chooses the type of each resource.
 func checkConfigSize(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	if err := invoke(ctx, method, req, reply, cc, opts...); err != nil {
+	if err := invoke(ctx, method, req, reply, cc, opts...); err != nil || slices.Contains(opts, grpc.CallOption(unparsed{})) {
 		return err
 	}
 	return checkResource(reply)
@@ -81,31 +81,73 @@ func checkResource(message any) error {
 		if r.GetMetadata().GetType() != configres.MachineConfigType {
 			continue
 		}
-		var spec configpb.MachineConfigSpec
-		err := proto.Unmarshal(r.GetSpec().GetProtoSpec(), &spec)
-		if err == nil {
-			err = yamlbudget.Check(string(spec.GetYamlMarshalled()), talos.MaxConfigSize)
-		}
-		if err != nil {
-			return fmt.Errorf("read the machine's configuration: %w", err)
+		if _, err := configText(r.GetSpec().GetProtoSpec()); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// configText returns the YAML in an encoded resource spec, provided that it is safe to parse.
+func configText(encoded []byte) ([]byte, error) {
+	var spec configpb.MachineConfigSpec
+	err := proto.Unmarshal(encoded, &spec)
+	if err == nil {
+		err = yamlbudget.Check(string(spec.GetYamlMarshalled()), talos.MaxConfigSize)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the machine's configuration: %w", err)
+	}
+	return spec.GetYamlMarshalled(), nil
 }
 
 func configMetadata() resource.Metadata {
 	return resource.NewMetadata(configres.NamespaceName, configres.MachineConfigType, configres.ActiveID, resource.VersionUndefined)
 }
 
+// parsedConfig is what an observation takes from the configuration whose encoding has the given hash.
+type parsedConfig struct {
+	hash [sha256.Size]byte
+	Observation
+}
+
+// unparsed marks a call whose response bypasses the resource client, and so needs no checkConfigSize.
+type unparsed struct{ grpc.EmptyCallOption }
+
+// readConfig parses the configuration only if it differs from the last one, because parsing costs
+// more than the rest of an observation.
 func (c *Client) readConfig(ctx context.Context, o *Observation) error {
-	res, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.ActiveID)
+	resp, err := cosiv1alpha1.NewStateClient(c.conn).Get(ctx,
+		&cosiv1alpha1.GetRequest{Namespace: configres.NamespaceName, Type: configres.MachineConfigType, Id: configres.ActiveID}, unparsed{})
 	if err != nil {
 		return err
 	}
-	if o.ConfigDigest, err = digest(res.Provider()); err != nil {
+	encoded := resp.GetResource().GetSpec().GetProtoSpec()
+	parsed, hash := c.config.Load(), sha256.Sum256(encoded)
+	if parsed == nil || parsed.hash != hash {
+		parsed = &parsedConfig{hash: hash}
+		if err := parseConfig(encoded, &parsed.Observation); err != nil {
+			return err
+		}
+		c.config.Store(parsed)
+	}
+	o.ConfigDigest, o.Role = parsed.ConfigDigest, parsed.Role
+	o.APIServerVersion, o.KubernetesVersion = parsed.APIServerVersion, parsed.KubernetesVersion
+	return nil
+}
+
+func parseConfig(encoded []byte, o *Observation) error {
+	text, err := configText(encoded)
+	if err != nil {
 		return err
 	}
-	cfg := res.Config()
+	cfg, err := configloader.NewFromBytes(text)
+	if err != nil {
+		return err
+	}
+	if o.ConfigDigest, err = digest(cfg); err != nil {
+		return err
+	}
 	if cfg.Machine() == nil {
 		return nil
 	}

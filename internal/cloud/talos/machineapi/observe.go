@@ -114,6 +114,14 @@ func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 
 // Observe returns the machine's status, versions, hardware and network details.
 func (c *Client) Observe(ctx context.Context) (Observation, error) {
+	return c.observe(ctx, c.readSystem, c.readProcessors, c.readMemory, c.readDisks, c.readHostname, c.readAddresses,
+		c.readGateways, c.readPlatform)
+}
+
+// ObserveSoftware is like Observe, but leaves Hardware, Network, Platform and SecureBoot empty.
+func (c *Client) ObserveSoftware(ctx context.Context) (Observation, error) { return c.observe(ctx) }
+
+func (c *Client) observe(ctx context.Context, readers ...func(context.Context, *Observation) error) (Observation, error) {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
 	var o Observation
@@ -122,10 +130,7 @@ func (c *Client) Observe(ctx context.Context) (Observation, error) {
 		return o, c.classify(ctx, "observe", err)
 	}
 	o.Status = st
-	readers := []func(context.Context, *Observation) error{
-		c.readVersion, c.readSystem, c.readProcessors, c.readMemory, c.readDisks, c.readHostname, c.readAddresses,
-		c.readGateways, c.readExtensions, c.readPlatform,
-	}
+	readers = append(readers, c.readVersion, c.readExtensions)
 	if c.secured {
 		readers = append(readers, c.readConfig, c.readBootID)
 	}
