@@ -30,7 +30,8 @@ func defaultMAC(addr netip.Addr) string {
 	return net.HardwareAddr(append([]byte{0x52, 0x54}, addr.AsSlice()...)).String()
 }
 
-func (m *Machine) lease() netip.Addr {
+// Lease returns the DHCP address that the machine gets at its next boot.
+func (m *Machine) Lease() netip.Addr {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.rec.Address
@@ -39,7 +40,7 @@ func (m *Machine) lease() netip.Addr {
 // configureAddress gives the machine the first of the static addresses that it can use, or else its
 // lease.
 func (m *Machine) configureAddress(static []netip.Addr) {
-	addr := m.lease()
+	addr := m.Lease()
 	if i := slices.IndexFunc(static, func(a netip.Addr) bool { return a.Is4() && a.IsLoopback() }); i >= 0 {
 		addr = static[i]
 	}

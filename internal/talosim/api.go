@@ -68,6 +68,7 @@ func (s *session) openAPI(tlsConfig *tls.Config) error {
 	}
 	server := grpc.NewServer(
 		grpc.Creds(credentials.NewTLS(tlsConfig)),
+		grpc.NumStreamWorkers(4), // Growing a new stack for each request costs more than serving it.
 		grpc.MaxRecvMsgSize(constants.GRPCMaxMessageSize),
 		grpc.UnaryInterceptor(s.interceptUnary),
 		grpc.StreamInterceptor(s.interceptStream),

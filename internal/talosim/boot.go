@@ -166,6 +166,9 @@ func (s *session) reset(cmd command) {
 	s.phase(cmd, "reset", "resetSystemDisk", func() {
 		sleep(s.ctx, s.m.sim.timing.Wipe)
 	})
+	if s.ctx.Err() != nil {
+		return // The power failed before the wipe.
+	}
 	s.wipe(cmd)
 	if s.cluster != nil {
 		s.cluster.discardIfOrphaned()

@@ -16,6 +16,8 @@ import (
 //	POST   /machines/{address}/faults                 inject a Fault
 //	DELETE /machines/{address}/faults[/{kind}]        clear all faults, or one
 //	POST   /machines/{address}/power/{on|off|cycle}   control power
+//	DELETE /machines/{address}/disk                   replace the system disk with an empty one
+//	POST   /machines/{address}/swap/{other}           exchange two DHCP leases, in a power cut
 //
 // Errors are {"error": "..."}. The API is unauthenticated, so serve it on loopback only.
 func (s *Sim) Control() http.Handler {
@@ -44,7 +46,7 @@ func (s *Sim) Control() http.Handler {
 		})
 	}
 	handle("GET /machines/{address}", func(*http.Request, *Machine) error { return nil })
-	handle("DELETE /machines/{address}", func(_ *http.Request, m *Machine) error { return s.Remove(m.lease()) })
+	handle("DELETE /machines/{address}", func(_ *http.Request, m *Machine) error { return s.Remove(m.Lease()) })
 	handle("POST /machines/{address}/faults", func(r *http.Request, m *Machine) error {
 		var f Fault
 		if err := decodeStrict(r, &f); err != nil {
@@ -67,6 +69,17 @@ func (s *Sim) Control() http.Handler {
 			return errors.New("power action must be on, off or cycle")
 		}
 		return nil
+	})
+	handle("DELETE /machines/{address}/disk", func(_ *http.Request, m *Machine) error {
+		m.BlankDisk()
+		return nil
+	})
+	handle("POST /machines/{address}/swap/{other}", func(r *http.Request, m *Machine) error {
+		other, err := netip.ParseAddr(r.PathValue("other"))
+		if err != nil || s.Machine(other) == nil {
+			return errors.New("no machine at " + r.PathValue("other"))
+		}
+		return s.ChangeLeases(map[netip.Addr]netip.Addr{m.Lease(): other, other: m.Lease()})
 	})
 	return mux
 }

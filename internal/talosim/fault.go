@@ -34,10 +34,12 @@ const (
 	// FailUpgrade fails a Talos upgrade after it is accepted. The machine logs Fault.Reason and
 	// reboots into the old version.
 	FailUpgrade FaultKind = "fail-upgrade"
+	// PowerLoss power-cycles the machine the next time that it enters Fault.Stage, and then clears itself.
+	PowerLoss FaultKind = "power-loss"
 )
 
 // FaultKinds lists every kind of fault.
-var FaultKinds = []FaultKind{SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd, WrongClock, UnknownImage, FailUpgrade}
+var FaultKinds = []FaultKind{SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd, WrongClock, UnknownImage, FailUpgrade, PowerLoss}
 
 // Fault is an injected failure. It lasts until it is cleared or the simulator restarts.
 type Fault struct {
@@ -46,6 +48,8 @@ type Fault struct {
 	Delay time.Duration `json:"delay,omitempty"`
 	// Reason is the error message for RefuseConfig and FailUpgrade.
 	Reason string `json:"reason,omitempty"`
+	// Stage is the Talos machine stage for PowerLoss, such as "installing".
+	Stage string `json:"stage,omitempty"`
 }
 
 // Inject activates a fault immediately, replacing any fault of the same kind.

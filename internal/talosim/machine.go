@@ -128,6 +128,17 @@ func (m *Machine) State() State {
 	return st
 }
 
+// EtcdVoters returns the IDs of the voting members of the machine's cluster, in the format of
+// [State.EtcdMember]. It returns none unless the machine has booted with a config.
+func (m *Machine) EtcdVoters() (ids []string) {
+	if v, ok := m.view(); ok {
+		for _, member := range voters(v.cluster.memberList()) {
+			ids = append(ids, fmt.Sprintf("%016x", member.ID))
+		}
+	}
+	return ids
+}
+
 // version returns the installed Talos version, or that of the boot image if none is installed.
 func (m *Machine) version() string {
 	m.mu.Lock()

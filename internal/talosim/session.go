@@ -121,6 +121,10 @@ func (s *session) setStageBy(actor string, stage runtime.MachineStage) {
 	s.statusMu.Lock() // Otherwise publishStatus could announce the stage first, without the actor.
 	s.m.mu.Lock()
 	s.stage = stage
+	if f, ok := s.m.faults[PowerLoss]; ok && f.Stage == stage.String() {
+		delete(s.m.faults, PowerLoss)
+		s.cancel()
+	}
 	s.m.mu.Unlock()
 	s.publishStatusLocked(actor)
 	s.statusMu.Unlock()
