@@ -44,6 +44,10 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 	if tenant == nil || tenant.Deleting() || m.Deleting() || cloudv1.Role(m.Labels[cloudv1.LabelRole]) != cloudv1.RoleControlPlane {
 		return nil
 	}
+	// A machine that died before it ran etcd has no data to lose, and force does not wipe it.
+	if m.Annotations[cloudv1.AnnotationForceDelete] == "true" && m.Status.DisconnectedAt != nil && m.Status.EtcdMemberID == "" {
+		return nil
+	}
 	for _, s := range siblings {
 		if s.Name != m.Name && !s.Deleting() && cloudv1.Role(s.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane {
 			return nil

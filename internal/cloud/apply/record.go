@@ -111,6 +111,8 @@ type Run struct {
 	Trigger string `json:"trigger"`
 	Destroy bool   `json:"destroy,omitempty"`
 	Partial bool   `json:"partial,omitempty"`
+	// Addresses is as in [Spec].
+	Addresses map[string]string `json:"addresses,omitempty"`
 	// Projected is true if the record reflected the current state when the run started.
 	Projected   bool     `json:"projected,omitempty"`
 	ImportSlots []string `json:"sought,omitempty"`

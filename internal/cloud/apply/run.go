@@ -26,6 +26,8 @@ type Spec struct {
 	// Destroy marks a run that destroys the tenant's resources. Partial marks one that leaves
 	// unreachable machines to a later run.
 	Destroy, Partial bool
+	// Addresses holds the address at which the run reaches each machine, by machine name.
+	Addresses map[string]string
 	// Digest identifies the inputs. It becomes [Record.Applied] if the run succeeds.
 	Digest string
 	Stages []tofu.Stage
@@ -76,7 +78,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 	}
 	credential, now := rand.Text(), s.Now()
 	run := &Run{
-		Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest,
+		Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Addresses: spec.Addresses,
 		ImportSlots: spec.ImportSlots, Credential: hashCredential(credential),
 		Started: now, Deadline: now.Add(s.Deadline), Grace: s.Grace,
 	}

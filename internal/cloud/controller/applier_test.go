@@ -26,6 +26,7 @@ type fakeApplier struct {
 	Applier     // nil: Plan and RestoreState are not implemented
 	fixture     *fixture
 	maxParallel int
+	mayTimeOut  bool // machines may fail for good during a run
 	running     sync.WaitGroup
 
 	mu      sync.Mutex
@@ -49,6 +50,7 @@ type fakeConfig struct {
 		Machines map[string]struct {
 			fakeMachine
 			Patches []string `json:"config_patches"`
+			IDs     []string `json:"hardware_ids"`
 		}
 		Groups map[string]struct {
 			Cluster           string       `json:"cluster_name"`
@@ -77,6 +79,7 @@ func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
 	err = a.updateRecord(spec.UID, func(tx store.Tx, rec *apply.Record) error {
 		rec.Tenant = spec.Tenant
 		rec.Run = &apply.Run{Trigger: spec.Trigger, Destroy: spec.Destroy, Partial: spec.Partial, Digest: spec.Digest, Started: time.Now()}
+		rec.Run.Addresses = spec.Addresses
 		rec.Touched = slices.Compact(slices.Sorted(slices.Values(append(rec.Touched, spec.Slots...))))
 		if spec.Precondition != nil {
 			return spec.Precondition(tx)
@@ -92,7 +95,7 @@ func (a *fakeApplier) Begin(_ context.Context, spec apply.Spec) error {
 		defer a.release(spec)
 		// The earlier stages are subsets of the last.
 		err := a.run(ctx, spec, spec.Stages[len(spec.Stages)-1], state)
-		if err != nil && !errors.Is(err, context.Canceled) {
+		if err != nil && !errors.Is(err, context.Canceled) && (!a.mayTimeOut || !errors.Is(err, context.DeadlineExceeded)) {
 			a.fixture.t.Errorf("apply tenant %s: %v", spec.Tenant, err)
 		}
 		if err := a.finish(spec, state, err == nil); err != nil {
@@ -163,10 +166,11 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 		}
 		delete(state.machines, slot)
 	}
-	send := func(m fakeMachine, request talosCall) error {
-		return retry(ctx, func() error { return a.fixture.call(ctx, m.Endpoint, state.secrets, request) })
-	}
-	for slot, patched := range want.Locals.Machines {
+	for _, slot := range slices.Sorted(maps.Keys(want.Locals.Machines)) {
+		patched := want.Locals.Machines[slot]
+		if slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
+			continue
+		}
 		m := patched.fakeMachine
 		text, err := talos.Generate(talos.ConfigInput(want.Locals.Groups[m.Group]), state.secrets)
 		if err == nil {
@@ -175,10 +179,13 @@ func (a *fakeApplier) run(ctx context.Context, spec apply.Spec, stage tofu.Stage
 		if err != nil {
 			return err
 		}
-		if m.config = string(text); m == state.machines[slot] || slices.Contains(stage.Exclude, provision.MachineAddress(slot)) {
+		if m.config = string(text); m == state.machines[slot] {
 			continue
 		}
-		if err := send(m, applyConfig(text)); err != nil {
+		err = retry(ctx, func() error {
+			return a.fixture.callVerified(ctx, m.Endpoint, cloudv1.ParseIdentity(patched.IDs), state.secrets, applyConfig(text))
+		})
+		if err != nil {
 			return err
 		}
 		state.machines[slot] = m

@@ -103,9 +103,11 @@ func unreachableMachineIsDeferred(r *env) {
 	worker := first.Machines[1]
 	r.inject(worker, talosim.Fault{Kind: talosim.NetworkHang})
 	r.delete(cloud.Tenants.Kind.Name, "prod")
-	r.until("all others are reset, and the unreachable one is named", func() bool {
-		return r.simulated(cp).Config() == nil && r.notApplied("prod", "TeardownWaits", worker.Name)()
-	})
+	r.until("the unreachable worker is named", r.notApplied("prod", "TeardownWaits", worker.Name))
+	if r.simulated(cp).Config() == nil {
+		r.Error("the control plane was reset before the worker")
+	}
+	r.simulated(worker).PowerCycle() // It now needs the control plane to start its API.
 	r.clear(worker)
 	r.until("prod is gone", func() bool { return r.snapshot("prod") == nil })
 	r.until("all machines are in maintenance mode", r.idle)

@@ -10,6 +10,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -107,9 +108,15 @@ func (p *Provisioner) Spec(s *cluster.Snapshot) (apply.Spec, error) {
 }
 
 func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
+	addresses := map[string]string{}
+	for _, m := range s.Machines {
+		if slot := cluster.Slot(m); slices.Contains(cfg.slots, slot) && !slices.Contains(cfg.exclude, MachineAddress(slot)) && !cluster.Provisioned(m) {
+			addresses[m.Name] = m.Spec.ManagementAddress
+		}
+	}
 	return apply.Spec{
 		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: trigger, Digest: cfg.goal(),
-		Stages: cfg.stages, Guard: guard(s.Record), Slots: cfg.slots, ImportSlots: cfg.imports,
+		Stages: cfg.stages, Guard: guard(s.Record), Slots: cfg.slots, ImportSlots: cfg.imports, Addresses: addresses,
 		// A restart may have begun since the snapshot was read.
 		Precondition: func(r store.Reader) error {
 			current, err := cluster.Read(r, s.Tenant.Name)
@@ -165,6 +172,14 @@ func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster
 	}
 	result := cluster.NotApplied(reasonApplying, run.Trigger, 0)
 	for _, m := range s.Machines {
+		if address, ok := run.Addresses[m.Name]; ok && address != m.Spec.ManagementAddress {
+			// The run may be waiting at the old address. It gets a moment to finish in case it is not.
+			if result.After = p.Timing.YieldAfter/3 - time.Since(run.Started); result.After <= 0 {
+				result.After = time.Second
+				return result, p.Applier.Interrupt(ctx, uid)
+			}
+			return result, nil
+		}
 		// Machines that disconnected earlier were excluded from the run.
 		if !cluster.Disconnected(m) || m.Status.DisconnectedAt.Before(run.Started.Truncate(time.Second)) {
 			continue

@@ -108,6 +108,8 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 		return nil
 	case cluster.Disconnected(m):
 		return r.unreachable(m, entry)
+	case s.Tenant.Deleting() && cluster.IsControlPlane(m) && !m.Status.Maintenance && slices.ContainsFunc(s.Machines, needsTrustd(s)):
+		return errWorkersFirst
 	case !entry.Committed:
 		if err := r.update(ctx, s.Tenant, m, commit); err != nil {
 			return err

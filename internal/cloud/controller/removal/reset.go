@@ -16,11 +16,26 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-var errResetting = errors.New("reset is in progress")
+var (
+	errResetting    = errors.New("reset is in progress")
+	errWorkersFirst = errors.New("the workers are reset first")
+)
 
 // OnlyResets reports whether the blockers that Prepare returned will end without a user's help.
 func OnlyResets(blockers []string) bool {
-	return !slices.ContainsFunc(blockers, func(b string) bool { return !strings.HasSuffix(b, errResetting.Error()) })
+	return !slices.ContainsFunc(blockers, func(b string) bool {
+		return !strings.HasSuffix(b, errResetting.Error()) && !strings.HasSuffix(b, errWorkersFirst.Error())
+	})
+}
+
+// needsTrustd matches the workers that remain to be reset. A worker gets the certificate for its API
+// from a control-plane machine at every boot, so without one it could never be reset after a reboot.
+func needsTrustd(s *cluster.Snapshot) func(*cloud.Machine) bool {
+	return func(m *cloud.Machine) bool {
+		entry := s.Record.RemovalOf(cluster.Slot(m))
+		wiped := entry != nil && entry.Ready || m.Status.Connected && m.Status.Maintenance
+		return !cluster.IsControlPlane(m) && !cluster.Provisioned(m) && needsReset(s, m) && !wiped
+	}
 }
 
 // unreachable explains the wait for a disconnected machine, which may be rebooting after its reset.

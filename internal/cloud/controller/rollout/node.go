@@ -71,7 +71,7 @@ type node struct {
 
 	reachable, healthy bool
 	problem            string // why it is unhealthy
-	force              bool   // Talos would refuse an upgrade because an etcd member is unhealthy
+	force              bool   // Talos would refuse an upgrade for the sake of etcd's quorum
 	bootID             string
 
 	needs   change

@@ -121,8 +121,8 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	r.etcd = disruption.QueryEtcd(ctx, u.Access, s.ControlPlane())
 	voters, healthy := r.etcd.Voters()
 	for _, n := range r.nodes {
-		// The quorum rule decides instead, so that an unhealthy member can be upgraded.
-		n.force = n.controlPlane && healthy < voters
+		// The quorum rule decides instead, so that an unhealthy member, or one of two, can be upgraded.
+		n.force = n.controlPlane && (healthy < voters || len(r.etcd.Members) == 2)
 	}
 }
 

@@ -27,7 +27,7 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	}
 	message := cluster.Summarize(items)
 	if message != "" {
-		message += `; if a machine is permanently lost, run "freehold delete machine ID --force"`
+		message += `; if a machine has moved, edit its spec.managementAddress; if it is permanently lost, run "freehold delete machine ID --force"`
 	}
 	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", message, "AllAnswer")
 }

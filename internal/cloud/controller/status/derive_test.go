@@ -244,7 +244,7 @@ func TestUnreachableCondition(t *testing.T) {
 	s := v.tenantStatus()
 	want := []meta.Condition{{
 		Type: cloudv1.ConditionMachinesUnreachable, Status: meta.ConditionTrue, Reason: "NoAnswer",
-		Message: `m20 (10.0.0.20:50000): timed out; if a machine is permanently lost, run "freehold delete machine ID --force"`, LastTransitionTime: clustertest.Now,
+		Message: `m20 (10.0.0.20:50000): timed out; if a machine has moved, edit its spec.managementAddress; if it is permanently lost, run "freehold delete machine ID --force"`, LastTransitionTime: clustertest.Now,
 	}}
 	if diff := cmp.Diff(want, exceptReady(s.Conditions)); diff != "" {
 		t.Fatalf("(-want +got):\n%s", diff)

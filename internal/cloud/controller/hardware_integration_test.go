@@ -1,0 +1,72 @@
+//go:build integration
+
+package controller
+
+import (
+	"testing"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+func TestTwoControlPlanesAreUpgraded(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(2, 0, 0)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
+		r.until("both are upgraded", r.runs("prod", "1.12.7", "1.35.0", 2))
+	})
+}
+
+func TestOnlyControlPlaneDiesBeforeBootstrap(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(2)
+		r.createTenant("prod", 1, 0)
+		var m *cloud.Machine
+		r.until("the machine is installing", func() bool {
+			m = r.snapshot("prod").At("cp-0")
+			return m != nil && cluster.Installing(m)
+		})
+		r.simulated(m).PowerOff()
+		m.Annotations[cloudv1.AnnotationForceDelete] = "true"
+		if s := r.snapshot("prod"); cloud.CheckMachineDeletion(m, s.Tenant, s.Machines) != nil {
+			r.Fatal("the machine cannot be deleted with force")
+		}
+		r.forceDelete(m)
+		r.until("the spare takes over", func() bool { return r.unbound(m)() && r.settled("prod", 1)() })
+	})
+}
+
+// The fake applier fails the test if a run waits until its deadline.
+func TestRunIsRepeatedWhenItsMachineMoves(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(2)
+		r.createTenant("prod", 1, 0)
+		r.until("the run starts", func() bool { return r.snapshot("prod").Record.Run != nil })
+		r.rotateLeases(r.sim.Machines()...)
+		r.until("prod is active", r.settled("prod", 1))
+	})
+}
+
+func TestPowerLossAtEachStage(t *testing.T) {
+	for _, stage := range []string{"installing", "booting", "running", "upgrading", "rebooting", "resetting"} {
+		t.Run(stage, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				m := r.sim.Machine(r.register(1)[0])
+				if err := m.Inject(talosim.Fault{Kind: talosim.PowerLoss, Stage: stage}); err != nil {
+					r.Fatal(err)
+				}
+				r.createTenant("prod", 1, 0)
+				r.until("prod is active", r.settled("prod", 1))
+				r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
+				r.until("it is upgraded", r.runs("prod", "1.12.7", "1.35.0", 1))
+				r.delete(cloud.Tenants.Kind.Name, "prod")
+				r.until("prod is gone", func() bool { return r.snapshot("prod") == nil && r.idle() })
+				if len(m.Faults()) > 0 {
+					r.Error("the power never failed")
+				}
+			})
+		})
+	}
+}
