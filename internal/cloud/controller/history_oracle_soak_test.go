@@ -1,0 +1,224 @@
+//go:build integration && soak
+
+package controller
+
+import (
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// check compares what the simulator has recorded with what the user has asked for. It does not consult
+// the controllers' records.
+//
+//   - A machine is wiped only if it or its tenant was deleted, or for a scale-down of its role.
+//   - No wipe destroys the last copy of the etcd data, and lost data is never replaced by an empty cluster.
+//   - No reboot, upgrade or reset costs etcd its quorum. The exceptions are the documented ones: a control
+//     plane of two, and a member that fails after the operation has been requested.
+func (h *history) check() {
+	h.Helper()
+	hadData, wiped := h.holdsData(), ""
+	for _, m := range h.hosts {
+		before, now := m.last, m.State()
+		if m.last = now; now.Role != "" {
+			m.role = cloudv1.Role(now.Role)
+		}
+		voters := m.voters
+		if n := len(m.EtcdVoters()); n > 0 {
+			m.voters = n
+		}
+		if now.Resets > before.Resets {
+			h.logf("%s is wiped", m.name)
+			h.cure(m)
+			if wiped = m.name; !h.deleted && !m.deleted {
+				h.surplus[m.role]--
+			}
+			if h.surplus[m.role] < 0 {
+				h.failf("%s was wiped, but was not to be removed", m.name)
+			}
+		}
+		excused := h.deleted || h.pair && min(voters, m.voters) == 2 ||
+			m.excusedBoot == before.Boots || time.Since(m.otherFailedAt) <= 100*time.Millisecond
+		if now.QuorumLosses > before.QuorumLosses && !excused {
+			h.failf("stopping %s cost etcd, with %d voters, its quorum", m.name, voters)
+		}
+	}
+	switch hasData := h.holdsData(); {
+	case h.deleted:
+	case hadData && !hasData && wiped != "":
+		h.failf("wiping %s destroyed the last copy of the etcd data", wiped)
+	case h.dataLost && hasData:
+		h.failf("etcd was bootstrapped again")
+	case h.formed && !hasData:
+		h.dataLost = true
+	case !h.formed && hasData && slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Ready && m.last.EtcdMember != "" }):
+		h.formed = h.snapshot("prod").Tenant.Status.ControlPlaneReady
+	}
+}
+
+func (h *history) holdsData() bool {
+	return slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.EtcdMember != "" })
+}
+
+// mismatch returns how the simulated machines differ from what the user has asked for, or "".
+func (h *history) mismatch() string {
+	found := map[cloudv1.Role]int{}
+	for _, m := range h.hosts {
+		switch s := m.last; {
+		case m.forced || s.Role == "" && !s.Installed:
+		case h.deleted || m.deleted:
+			return m.name + " has not been wiped"
+		case !s.Ready || m.off:
+			return m.name + " is not ready"
+		case s.TalosVersion != "v"+h.talos:
+			return m.name + " runs Talos " + s.TalosVersion
+		case m.role == cloudv1.RoleControlPlane && (m.voters != h.count[m.role] || !slices.Contains(m.EtcdVoters(), s.EtcdMember)):
+			return fmt.Sprintf("%s is not one of %d etcd voters", m.name, h.count[m.role])
+		case !m.configHas("kubelet:v"+h.kubernetes) || !m.configHas(h.patchValue):
+			return m.name + " has an outdated configuration"
+		default:
+			found[m.role]++
+		}
+	}
+	for role, count := range h.count {
+		if found[role] != count && !h.deleted {
+			return fmt.Sprintf("%d machines run as %s", found[role], role)
+		}
+	}
+	return ""
+}
+
+func (m *host) configHas(text string) bool { return strings.Contains(string(m.Config()), text) }
+
+// recover waits until the tenant is as specified and says so. Whenever nothing has happened for a
+// while, the user applies a remedy that the conditions suggest.
+func (h *history) recover(dice *rand.Rand) {
+	const patience, limit = 20 * time.Second, 6 * time.Minute
+	done := func() bool {
+		if h.mismatch() != "" {
+			return false
+		}
+		return h.deleted && h.snapshot("prod") == nil || !h.deleted && h.settled("prod", h.size())()
+	}
+	for remedies, lastRemedy := 0, time.Now(); !h.await(patience, done); {
+		if h.applyRemedy(dice) {
+			remedies, lastRemedy = remedies+1, time.Now()
+		}
+		if time.Since(lastRemedy) >= limit || remedies > 30 {
+			h.failf("the tenant is not as specified (%s), and its conditions suggest no remedy that works", h.mismatch())
+		}
+	}
+	h.logf("done")
+}
+
+// applyRemedy does one thing that a condition suggests, and reports whether there was any. The user
+// knows the state of the hardware, but attends only to the machines that a condition names.
+func (h *history) applyRemedy(dice *rand.Rand) bool {
+	s := h.snapshot("prod")
+	if s == nil {
+		return false
+	}
+	for _, c := range s.Tenant.Status.Conditions {
+		if normal := c.Type == cloudv1.ConditionApplied || c.Type == meta.ConditionReady; normal == (c.Status == meta.ConditionTrue) {
+			continue
+		}
+		suggests := func(texts ...string) bool {
+			return slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(c.Message, text) })
+		}
+		for _, m := range s.Machines {
+			switch host := h.hardwareOf(m); {
+			case !suggests(m.Name) || host.forced:
+			case host.off && !host.dead && suggests("unreachable", "back online", "permanently lost"):
+				h.logf("%s: power on %s", c.Type, host.name)
+				host.off = false
+				host.PowerOn()
+				return true
+			case !host.off && !cloud.SameAddress(m.Spec.ManagementAddress, at(host.Lease())) && suggests("managementAddress"):
+				h.logf("%s: edit the address of %s", c.Type, host.name)
+				h.update(func(tx store.Tx) error { return cloud.MoveMachine(tx, m, at(host.Lease())) })
+				return true
+			case host.dead && suggests("--force") && h.deleteMachine(s, m, true):
+				h.pair = true // Its replacement may be a long time coming.
+				return true
+			case h.deleted && host.role == cloudv1.RoleWorker && !h.hasRole(cloudv1.RoleControlPlane) && !m.Status.Connected && suggests("--force"):
+				return h.deleteMachine(s, m, true) // Its API cannot start without a control plane.
+			case host.sick && !host.off && suggests("recover or delete"):
+				if dice.IntN(2) == 0 || !h.deleteMachine(s, m, false) {
+					h.logf("%s: repair etcd on %s", c.Type, host.name)
+					h.cure(host)
+				}
+				return true
+			}
+		}
+		switch sick := cluster.Find(h.hosts, func(m *host) bool { return m.sick && !m.off }); {
+		case suggests("register more machines", "add a control-plane machine") && !h.hasSpare():
+			h.logf("%s: register a machine", c.Type)
+			h.addHosts(1)
+			return true
+		case suggests("talosctl service etcd") && sick != nil:
+			h.logf("%s: repair etcd on %s", c.Type, sick.name)
+			h.cure(sick)
+			return true
+		case suggests("restore") && h.quorumLostForGood() && !h.deleted:
+			h.logf("%s: give up the tenant, which has no snapshot", c.Type)
+			h.deleteTenant()
+			return true
+		}
+	}
+	return false
+}
+
+// hasRole reports whether a machine that is not dead has a configuration for the role.
+func (h *history) hasRole(role cloudv1.Role) bool {
+	return slices.ContainsFunc(h.hosts, func(m *host) bool { return !m.dead && m.last.Installed && m.role == role })
+}
+
+func (h *history) hasSpare() bool {
+	return slices.ContainsFunc(h.unassigned(), func(m *cloud.Machine) bool { return m.Status.Connected && m.Status.Maintenance })
+}
+
+// quorumLostForGood reports whether etcd would have no quorum even if every machine that is not dead
+// were repaired.
+func (h *history) quorumLostForGood() bool {
+	var voters []string
+	for _, m := range h.hosts {
+		if voters = m.EtcdVoters(); voters != nil {
+			break
+		}
+	}
+	left := cluster.Filter(h.hosts, func(m *host) bool {
+		return !m.dead && m.last.EtcdMember != "" && (voters == nil || slices.Contains(voters, m.last.EtcdMember))
+	})
+	return 2*len(left) <= len(voters)
+}
+
+// failf ends the test, whose log has the history so far.
+func (h *history) failf(format string, args ...any) {
+	h.Helper()
+	var out strings.Builder
+	for _, m := range h.hosts {
+		s := m.last
+		fmt.Fprintf(&out, "\nhardware %s at %s: %s %s, ready %t, etcd member %q, sick %t, dead %t", m.name, s.Address, s.Stage, s.Role, s.Ready, s.EtcdMember, m.sick, m.dead)
+	}
+	if s := h.snapshot("prod"); s != nil {
+		for _, m := range s.Machines {
+			fmt.Fprintf(&out, "\n%s: hardware %s, %s, connected %t, etcd member %q %s",
+				cluster.Describe(m), h.hardwareOf(m).name, m.Status.Stage, m.Status.Connected, m.Status.EtcdMemberID, m.Status.LastError)
+		}
+		for _, c := range cluster.Filter(s.Tenant.Status.Conditions, func(c meta.Condition) bool { return c.Message != "" }) {
+			fmt.Fprintf(&out, "\n%s=%s %s: %s", c.Type, c.Status, c.Reason, c.Message)
+		}
+		work, _ := json.Marshal([]any{s.Record.Run, s.Record.Steps, s.Record.Removing})
+		fmt.Fprintf(&out, "\nbootstrap %s %t, slots %v, in progress %s", s.Record.Bootstrap, s.Record.Bootstrapped, s.Record.Slots, work)
+	}
+	h.Fatalf("seed %d: %s%s", h.seed, fmt.Sprintf(format, args...), &out)
+}
