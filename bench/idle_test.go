@@ -2,10 +2,16 @@ package bench
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -51,6 +57,74 @@ func BenchmarkIdleTenants(b *testing.B) {
 		// Two minutes include one of the Go runtime's periodic garbage collections.
 		b.ReportMetric(s.cpuPercent(2*time.Minute), "idle-cpu-%")
 	}
+}
+
+// BenchmarkIdleMachines measures the server's CPU use at rest, as a percentage of one core, with 30
+// tenants of 3 control planes and 7 workers. It does not count the simulator or OpenTofu, which are
+// separate processes. The baseline is the same server before the machines are registered.
+func BenchmarkIdleMachines(b *testing.B) {
+	const (
+		tenants, controlPlanes, workers = 30, 3, 7
+
+		tenant = `{"metadata":{"name":"t-%d"},"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6"}}`
+		group  = `{"metadata":{"labels":{"rezuscloud.io/role":%q}},"spec":{"count":%d,"providerClass":"metal"}}`
+	)
+	for b.Loop() {
+		s := startServer(b)
+		b.ReportMetric(s.cpuPercent(10*time.Second), "empty-cpu-%")
+		for _, address := range startSimulator(b, tenants*(controlPlanes+workers)) {
+			s.post("/api/v1/machines", fmt.Appendf(nil, `{"spec":{"managementAddress":%q}}`, address), http.StatusCreated, nil)
+		}
+		for i := range tenants {
+			groups := fmt.Sprintf("/api/v1/tenants/t-%d/node-groups", i)
+			s.post("/api/v1/tenants", fmt.Appendf(nil, tenant, i), http.StatusCreated, nil)
+			s.post(groups, fmt.Appendf(nil, group, "controlplane", controlPlanes), http.StatusCreated, nil)
+			s.post(groups, fmt.Appendf(nil, group, "worker", workers), http.StatusCreated, nil)
+		}
+		for i := range tenants {
+			s.untilReady(fmt.Sprintf("t-%d", i))
+		}
+		<-time.After(20 * time.Second)
+		// Five minutes include a drift check of each tenant, and two full observations of each machine.
+		b.ReportMetric(s.cpuPercent(5*time.Minute), "idle-cpu-%")
+	}
+}
+
+// startSimulator starts n machines, and returns their addresses.
+func startSimulator(tb testing.TB, n int) (addresses []string) {
+	tb.Helper()
+	cmd := exec.Command(filepath.Join(os.Getenv("FREEHOLD_BIN"), "talosim"), "--machines", strconv.Itoa(n), "--timing", "fast", "--control", "127.0.0.1:0")
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		tb.Fatal(err)
+	}
+	tb.Cleanup(func() {
+		_ = cmd.Process.Signal(syscall.SIGTERM)
+		_ = cmd.Wait()
+	})
+	var ready struct{ Machines []struct{ Address string } }
+	if err := json.NewDecoder(out).Decode(&ready); err != nil {
+		tb.Fatalf("the simulator is not ready: %v", err)
+	}
+	for _, m := range ready.Machines {
+		addresses = append(addresses, m.Address)
+	}
+	return addresses
+}
+
+func (s *server) untilReady(tenant string) {
+	wait.Within(s.tb, 15*time.Minute, tenant+" is ready", func() (any, bool) {
+		res, err := s.do(s.tb.Context(), http.MethodGet, "/api/v1/tenants/"+tenant, "", nil, s.client)
+		if err != nil {
+			return err, false
+		}
+		defer res.Body.Close()
+		data, _ := io.ReadAll(res.Body)
+		return string(data), bytes.Contains(data, []byte(`"type":"Ready","status":"True"`))
+	})
 }
 
 // cpuPercent returns the percentage of one core that the server uses during the next period.
