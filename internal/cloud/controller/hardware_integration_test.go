@@ -70,3 +70,15 @@ func TestPowerLossAtEachStage(t *testing.T) {
 		})
 	}
 }
+
+func TestStoppedRolloutDoesNotHideLostQuorum(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(1, 0, 0)
+		if err := r.simulated(s.Machines[0]).Inject(talosim.Fault{Kind: talosim.CorruptEtcd}); err != nil {
+			r.Fatal(err)
+		}
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
+		r.untilReported("prod", cloudv1.ConditionUpdating, "stopped at")
+		r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "no quorum")
+	})
+}

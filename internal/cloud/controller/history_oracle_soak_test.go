@@ -46,7 +46,7 @@ func (h *history) check() {
 				h.failf("%s was wiped, but was not to be removed", m.name)
 			}
 		}
-		excused := h.deleted || h.pair && min(voters, m.voters) == 2 ||
+		excused := h.deleted || min(voters, m.voters) == 2 && (h.pair || h.lacksHardware()) ||
 			m.excusedBoot == before.Boots || time.Since(m.otherFailedAt) <= 100*time.Millisecond
 		if now.QuorumLosses > before.QuorumLosses && !excused {
 			h.failf("stopping %s cost etcd, with %d voters, its quorum", m.name, voters)
@@ -63,6 +63,14 @@ func (h *history) check() {
 	case !h.formed && hasData && slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Ready && m.last.EtcdMember != "" }):
 		h.formed = h.snapshot("prod").Tenant.Status.ControlPlaneReady
 	}
+}
+
+// lacksHardware reports whether too few machines work for the control plane to have a third member.
+func (h *history) lacksHardware() bool {
+	usable := cluster.Filter(h.hosts, func(m *host) bool {
+		return !m.off && !m.deleted && (!m.last.Installed || m.role == cloudv1.RoleControlPlane)
+	})
+	return h.count[cloudv1.RoleControlPlane] > 2 && len(usable) <= 2
 }
 
 func (h *history) holdsData() bool {

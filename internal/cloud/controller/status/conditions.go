@@ -83,7 +83,9 @@ func (v *view) expectedDown(name string) bool {
 func (v *view) etcdExpected() bool {
 	machines := v.activeControlPlane()
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
-	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits || v.Paused()) &&
+	// A change that waits for etcd, or has failed, must not hide the reason.
+	stalled := v.Record.Bootstrapped && v.Record.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
+	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits || v.Paused() || stalled) &&
 		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }
