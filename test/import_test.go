@@ -169,6 +169,17 @@ func TestImportAndOperate(t *testing.T) {
 		t.Errorf("kubeconfig: %d %s", status, data)
 	}
 
+	own := tenant + "/patches/imported-worker-0-settings"
+	target := p.want(http.StatusOK, "GET", own, "").str("spec.targetMachine")
+	patch := func(machine, text string) string {
+		return fmt.Sprintf(`{"metadata":{"name":"own"},"spec":{"targetMachine":%q,"patch":%q}}`, machine, text)
+	}
+	p.wantRefusal(t, http.StatusBadRequest, "POST", tenant+"/patches", patch("unknown", "debug: true"), "spec.targetMachine")
+	p.wantRefusal(t, http.StatusBadRequest, "POST", tenant+"/patches", patch(target, "cluster: {network: {dnsDomain: lan}}"), "dnsDomain cannot be changed")
+	if diffs, _ := p.want(http.StatusCreated, "POST", tenant+"/patches?dryRun=true", patch(target, "debug: true")).at("dryRun.machines").([]any); len(diffs) != 1 {
+		t.Errorf("a patch for one machine changes %v", diffs)
+	}
+
 	// A new machine gets the shared settings, but no other machine's hostname.
 	spare := c.machines[3]
 	p.register(t, []string{spare.Address().String()})
@@ -185,7 +196,7 @@ func TestImportAndOperate(t *testing.T) {
 	}
 	p.change(t, tenant+"/node-groups/prod-worker", func(spec map[string]any) { spec["count"] = 1 })
 	p.untilReady(t, "prod")
-	p.want(http.StatusOK, "GET", tenant+"/patches/imported-worker-0-settings", "")
+	p.want(http.StatusOK, "GET", own, "")
 	p.want(http.StatusNotFound, "GET", tenant+"/patches/imported-worker-1-settings", "")
 
 	p.want(http.StatusOK, "DELETE", tenant, "")
@@ -212,6 +223,11 @@ func TestImportPausesAndKeepsCluster(t *testing.T) {
 	if result := p.want(http.StatusOK, "POST", tenant+"/import", request); !result.bool("tenant.spec.paused") || !strings.Contains(result.json(), "runs Kubernetes 1.34.2") {
 		t.Fatalf("import: %s", result.json())
 	}
+	p.want(http.StatusCreated, "POST", "/api/v1/users", `{"metadata":{"name":"ada"},"spec":{"role":"edit","password":"`+adminPassword+`"}}`)
+	editor := *p
+	editor.token = p.want(http.StatusOK, "POST", "/api/v1/auth/login", `{"username":"ada","password":"`+adminPassword+`"}`).str("token")
+	editor.wantRefusal(t, http.StatusForbidden, "DELETE", tenant+"?keepCluster=true", "", "keepCluster requires the admin role")
+
 	// Deleting a tenant normally ends its pause, which would let this restart begin.
 	id := p.want(http.StatusOK, "GET", tenant+"/machines", "").items()[0].str("metadata.name")
 	p.call("POST", tenant+"/machines/"+id+"/restart", "")

@@ -3,6 +3,7 @@ package cloud
 
 import (
 	"context"
+	"encoding/json"
 
 	"github.com/spf13/cobra"
 	"k8s.io/apimachinery/pkg/labels"
@@ -22,7 +23,7 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
 	mayHoldSecrets := []string{"patch", "values"}
-	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Wait: a.followTenant})
+	r.Extend("Tenant", resource.Hooks{HiddenFields: mayHoldSecrets, DeleteFlags: []string{"keep-cluster"}, Normalize: normalizeTenant, Wait: a.followTenant})
 	r.Extend("ConfigPatch", resource.Hooks{HiddenFields: mayHoldSecrets})
 	// Node groups start provisioning, so they are applied after the machines and patches they use.
 	r.Extend("NodeGroup", resource.Hooks{Order: 1, HiddenFields: mayHoldSecrets, Describe: a.describeNodeGroup})
@@ -43,6 +44,20 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"import":   {a.importCommand()},
 		"rollback": {a.rollbackCommand()},
 	}
+}
+
+// normalizeTenant fills in the omitted fields that the server preserves.
+func normalizeTenant(_ context.Context, _ *client.Client, desired, live *meta.Object) (err error) {
+	var spec, current map[string]json.RawMessage
+	if live != nil && json.Unmarshal(desired.Spec, &spec) == nil && json.Unmarshal(live.Spec, &current) == nil && spec != nil {
+		for _, name := range []string{"talosVersion", "diskEncryption"} {
+			if spec[name] == nil && current[name] != nil {
+				spec[name] = current[name]
+			}
+		}
+		desired.Spec, err = json.Marshal(spec)
+	}
+	return err
 }
 
 // tenantVerb completes a command that applies only to tenants, so that the kind may be omitted.
