@@ -37,30 +37,31 @@ const (
 
 // MachineStatus is the last observed state of a machine.
 type MachineStatus struct {
-	Connected          bool             `json:"connected" doc:"Whether the Talos API is reachable."`
-	Stage              Stage            `json:"stage,omitempty" doc:"One of initializing, installing, configuring, ready, restarting, stopping, off, updating or removing."`
-	Ready              bool             `json:"ready" doc:"Whether all services are healthy."`
-	Role               Role             `json:"role,omitempty" doc:"The role that the machine is configured with."`
-	TalosVersion       string           `json:"talosVersion,omitempty" doc:"The running Talos version."`
-	RequestedTalos     string           `json:"requestedTalosVersion,omitempty" doc:"The Talos version last requested for the machine. It is downgraded only if the spec falls below this."`
-	KubernetesVersion  string           `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
-	ConfigUpToDate     bool             `json:"configUpToDate" doc:"Whether the machine runs the desired configuration."`
-	ConfigDigest       string           `json:"configDigest,omitempty" doc:"A digest of the running configuration. It reveals no secrets."`
-	Maintenance        bool             `json:"maintenance" doc:"Whether the machine is in maintenance mode, waiting for a configuration."`
-	Hardware           Hardware         `json:"hardware,omitzero" doc:"The CPUs, memory and disks."`
-	Network            Network          `json:"network,omitzero" doc:"The hostname, addresses and gateways."`
-	Schematic          Schematic        `json:"schematic,omitzero" doc:"The image schematic and its extensions."`
-	Platform           string           `json:"platform,omitempty" doc:"The Talos platform, such as metal or openstack."`
-	SecureBoot         bool             `json:"secureBoot,omitempty" doc:"Whether the machine booted with Secure Boot."`
-	Install            *Install         `json:"install,omitempty" doc:"How the machine's installation differs from its node group's configuration."`
-	HadDataDisks       bool             `json:"hadDataDisks,omitempty" doc:"Whether the machine has run in its tenant with other internal disks than the system disk. If so, reinstalling it requires spec.installDisk."`
-	Drain              *Drain           `json:"drain,omitempty" doc:"The drain for a reboot or removal, until the Node is uncordoned."`
-	LastError          string           `json:"lastError" doc:"The most recent error, if any."`
-	DisconnectedAt     *time.Time       `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
-	BootID             string           `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
-	EtcdMemberID       string           `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
-	ObservedGeneration int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
-	Conditions         []meta.Condition `json:"conditions,omitempty"`
+	Connected          bool              `json:"connected" doc:"Whether the Talos API is reachable."`
+	Stage              Stage             `json:"stage,omitempty" doc:"One of initializing, installing, configuring, ready, restarting, stopping, off, updating or removing."`
+	Ready              bool              `json:"ready" doc:"Whether all services are healthy."`
+	Role               Role              `json:"role,omitempty" doc:"The role that the machine is configured with."`
+	TalosVersion       string            `json:"talosVersion,omitempty" doc:"The running Talos version."`
+	RequestedTalos     string            `json:"requestedTalosVersion,omitempty" doc:"The Talos version last requested for the machine. It is downgraded only if the spec falls below this."`
+	KubernetesVersion  string            `json:"kubernetesVersion,omitempty" doc:"The running Kubernetes version."`
+	ConfigUpToDate     bool              `json:"configUpToDate" doc:"Whether the machine runs the desired configuration."`
+	ConfigDigest       string            `json:"configDigest,omitempty" doc:"A digest of the running configuration. It reveals no secrets."`
+	Maintenance        bool              `json:"maintenance" doc:"Whether the machine is in maintenance mode, waiting for a configuration."`
+	Hardware           Hardware          `json:"hardware,omitzero" doc:"The CPUs, memory and disks."`
+	Network            Network           `json:"network,omitzero" doc:"The hostname, addresses and gateways."`
+	Schematic          Schematic         `json:"schematic,omitzero" doc:"The image schematic and its extensions."`
+	Platform           string            `json:"platform,omitempty" doc:"The Talos platform, such as metal or openstack."`
+	SecureBoot         bool              `json:"secureBoot,omitempty" doc:"Whether the machine booted with Secure Boot."`
+	Install            *Install          `json:"install,omitempty" doc:"How the machine's installation differs from its node group's configuration."`
+	Settings           *ResolvedSettings `json:"settings,omitempty" doc:"The machine's own settings, from its node group's spec.machines and the tenant's VIP."`
+	HadDataDisks       bool              `json:"hadDataDisks,omitempty" doc:"Whether the machine has run in its tenant with other internal disks than the system disk. If so, reinstalling it requires spec.installDisk."`
+	Drain              *Drain            `json:"drain,omitempty" doc:"The drain for a reboot or removal, until the Node is uncordoned."`
+	LastError          string            `json:"lastError" doc:"The most recent error, if any."`
+	DisconnectedAt     *time.Time        `json:"disconnectedAt,omitempty" doc:"When the machine became unreachable."`
+	BootID             string            `json:"bootId,omitempty" doc:"The kernel's boot ID, which changes with every reboot."`
+	EtcdMemberID       string            `json:"etcdMemberId,omitempty" doc:"The hexadecimal ID that the machine's etcd member last reported. It is kept until the machine is released."`
+	ObservedGeneration int64             `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`
+	Conditions         []meta.Condition  `json:"conditions,omitempty"`
 }
 
 // Install holds the install settings that were chosen for one machine.
@@ -106,6 +107,14 @@ type Network struct {
 	Hostname        string   `json:"hostname,omitempty"`
 	Addresses       []string `json:"addresses,omitempty"`
 	DefaultGateways []string `json:"defaultGateways,omitempty"`
+	Links           []Link   `json:"links,omitempty" doc:"The links that have the addresses."`
+}
+
+// Link is a network link and its addresses.
+type Link struct {
+	Name      string   `json:"name"`
+	MAC       string   `json:"mac,omitempty" doc:"The MAC address, if the link is physical and uses its permanent one."`
+	Addresses []string `json:"addresses,omitempty" doc:"With their prefix lengths."`
 }
 
 // Schematic identifies the Image Factory schematic that a machine was installed from.

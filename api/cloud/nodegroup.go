@@ -11,13 +11,14 @@ type NodeGroup = meta.Resource[NodeGroupSpec, NodeGroupStatus]
 
 // NodeGroupSpec is the desired state of a node group.
 type NodeGroupSpec struct {
-	Count          int             `json:"count" required:"true" doc:"The number of machines, at most 1000."`
-	ProviderClass  string          `json:"providerClass" doc:"The provider module that supplies the machines, such as metal or openstack. Immutable."`
-	ProviderConfig json.RawMessage `json:"providerConfig,omitempty" doc:"Provider-specific settings. The provider's status.configSchema describes them."`
-	TalosVersion   string          `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
-	Schematic      string          `json:"schematic,omitempty" doc:"Overrides the tenant's Image Factory schematic."`
-	MaxUnavailable int             `json:"maxUnavailable,omitempty" minimum:"0" doc:"The number of workers that a rolling update changes at once. Defaults to 1. Control-plane machines are always updated one at a time."`
-	ConfigPatches  []InlinePatch   `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after all others."`
+	Count          int               `json:"count" required:"true" doc:"The number of machines, at most 1000."`
+	ProviderClass  string            `json:"providerClass" doc:"The provider module that supplies the machines, such as metal or openstack. Immutable."`
+	ProviderConfig json.RawMessage   `json:"providerConfig,omitempty" doc:"Provider-specific settings. The provider's status.configSchema describes them."`
+	TalosVersion   string            `json:"talosVersion,omitempty" doc:"Overrides the tenant's Talos version."`
+	Schematic      string            `json:"schematic,omitempty" doc:"Overrides the tenant's Image Factory schematic."`
+	MaxUnavailable int               `json:"maxUnavailable,omitempty" minimum:"0" doc:"The number of workers that a rolling update changes at once. Defaults to 1. Control-plane machines are always updated one at a time."`
+	Machines       []MachineSettings `json:"machines,omitempty" doc:"The hostnames, static addresses and install disks of single machines. Only for the metal provider."`
+	ConfigPatches  []InlinePatch     `json:"configPatches,omitempty" doc:"Talos config patches for this group, applied after all others."`
 }
 
 // NodeGroupStatus is the observed state of a node group.

@@ -37,6 +37,9 @@ type ConfigSettings struct {
 	Fixed map[string]string
 	// Addresses holds the static addresses, each with the field that sets it.
 	Addresses map[netip.Addr]string
+	// These are empty unless a patch sets them.
+	Hostname          string
+	Nameservers, VIPs []netip.Addr
 }
 
 // ConfigCheck is the input of [TalosRules.CheckConfig]. Only Patches are applied, in order;

@@ -30,6 +30,9 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 			if err := rules.Talos.CheckConfig(check); err != nil {
 				return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
 			}
+			if name := s.patchedSetting(rules, check, m, machines); name != "" {
+				return fmt.Errorf("machine %s gets its %s from both a patch of its own and the node group's spec.machines or the tenant's VIP", m.Name, name)
+			}
 		}
 	}
 	return nil

@@ -42,6 +42,9 @@ type NodeGroupChange struct {
 	// Taken maps each canonical address in New to the stored name of another node group that lists
 	// it or owns the machine that has it, if any.
 	Taken map[string]string
+	// InUse maps each IP address that New adds, as a static one or in its providerConfig, to a
+	// description of whatever else has it, if anything does.
+	InUse map[string]string
 }
 
 // Validate returns all errors in the role label and the spec. An unchanged spec is always valid.
@@ -59,6 +62,7 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	errs = append(errs, c.validateProvider(rules, at)...)
 	errs = append(errs, c.validateTalosVersion(rules, at.Child("talosVersion"))...)
 	errs = append(errs, validateSchematic(s.Schematic, at.Child("schematic"))...)
+	errs = append(errs, c.validateEntries(at.Child("machines"))...)
 	errs = append(errs, validateMaxUnavailable(c.New, at.Child("maxUnavailable"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	if len(errs) == 0 {
@@ -81,6 +85,12 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
 		return field.ErrorList{field.Invalid(at.Child("configPatches"), field.OmitValueType{}, err.Error())}
 	}
+	if g, errs := after.settingsConflict(rules); g == c.New {
+		return errs
+	}
+	if errs := c.validateAssignments(at.Child("machines")); len(errs) > 0 {
+		return errs
+	}
 	if err := checkSettings(rules, before, after, c.TenantMachines); err != nil {
 		return field.ErrorList{field.Forbidden(at.Child("configPatches"), err.Error())}
 	}
@@ -101,6 +111,7 @@ func (c NodeGroupChange) Warnings(rules Rules) []string {
 	if c.Old == nil || changed {
 		out = rules.Providers.Warnings(c.New.Spec.ProviderClass, changed)
 	}
+	out = append(out, c.entryWarnings()...)
 	if GroupRole(c.New) != cloudv1.RoleControlPlane {
 		return out
 	}
@@ -260,6 +271,8 @@ func (c NodeGroupChange) validateAddresses(config json.RawMessage, at *field.Pat
 		if owner := c.Taken[a.String()]; owner != "" {
 			tenant, group := SplitName(owner)
 			errs = append(errs, field.Invalid(paths[i], a.String(), fmt.Sprintf("belongs to node group %q of tenant %q", group, tenant)))
+		} else if user := c.InUse[a.Host]; user != "" {
+			errs = append(errs, field.Invalid(paths[i], a.String(), "is in use by "+user))
 		}
 		errs = append(errs, validateOutside(a.Host, pods, services, paths[i])...)
 	}

@@ -41,6 +41,9 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 			}
 		}
 	}
+	if err := after.checkMachineSettings(rules); err != nil {
+		return err
+	}
 	shared := after.sharedAddresses(rules)
 	if len(shared) == 0 {
 		return nil
@@ -48,7 +51,7 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 	known := before.sharedAddresses(rules)
 	for _, a := range slices.SortedFunc(maps.Keys(shared), netip.Addr.Compare) {
 		if known[a] == "" {
-			return fmt.Errorf("%s gives the address %s to more than one machine; set it in the configPatches of a node group with a count of 1", shared[a], a)
+			return fmt.Errorf("%s gives the address %s to more than one machine; set it in a node group's spec.machines, or in the configPatches of one with a count of 1", shared[a], a)
 		}
 	}
 	return nil

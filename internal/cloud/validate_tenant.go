@@ -46,6 +46,8 @@ type TenantChange struct {
 	Groups   []*NodeGroup
 	Machines []*Machine
 	Patches  []*ConfigPatch
+	// VIPUser describes the machine, node group or other tenant that has the address of the VIP.
+	VIPUser string
 }
 
 // Validate returns all errors in the spec. An unchanged spec is always valid.
@@ -59,6 +61,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	pods, services, more := parseNetworks(s, at)
 	errs = append(errs, more...)
 	errs = append(errs, validateEndpoint(s.ControlPlaneEndpoint, pods, services, at.Child("controlPlaneEndpoint"))...)
+	errs = append(errs, c.validateVIP(pods, services, at.Child("controlPlaneVIP"))...)
 	if more = validatePlugins(s.Plugins, at.Child("plugins")); len(more) == 0 {
 		more = c.validateCNIChange(at.Child("plugins", "cni", "type"))
 	}
@@ -274,6 +277,9 @@ func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 	before, after := configSources{c.Old, c.Groups, c.Patches}, configSources{c.New, c.Groups, c.Patches}
 	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
 		return field.ErrorList{field.Invalid(patchesPath, field.OmitValueType{}, err.Error())}
+	}
+	if err := after.checkMachineSettings(rules); err != nil && s.ControlPlaneVIP != c.Old.Spec.ControlPlaneVIP {
+		return field.ErrorList{field.Invalid(field.NewPath("spec", "controlPlaneVIP"), s.ControlPlaneVIP, err.Error())}
 	}
 	if err := checkSettings(rules, before, after, c.Machines); err != nil {
 		return field.ErrorList{field.Forbidden(patchesPath, err.Error())}

@@ -8,6 +8,8 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+
+	"freehold.dev/freehold/internal/cloud/talos"
 )
 
 // FreeAddresses returns n distinct random loopback addresses (127.a.b.c, a >= 16) on which the
@@ -44,9 +46,66 @@ func (m *Machine) configureAddress(static []netip.Addr) {
 	if i := slices.IndexFunc(static, func(a netip.Addr) bool { return a.Is4() && a.IsLoopback() }); i >= 0 {
 		addr = static[i]
 	}
+	m.addrMu.Lock()
+	defer m.addrMu.Unlock()
 	m.addr.Store(&addr)
-	m.talosPort.setAddress(addr)
-	m.kubePort.setAddress(addr)
+	m.movePorts()
+}
+
+// VIP returns the virtual IP that the machine holds, or the zero value.
+func (m *Machine) VIP() netip.Addr {
+	m.addrMu.Lock()
+	defer m.addrMu.Unlock()
+	return m.vip
+}
+
+// setVIP reports whether it changed anything.
+func (m *Machine) setVIP(vip netip.Addr) bool {
+	m.addrMu.Lock()
+	defer m.addrMu.Unlock()
+	if m.vip == vip {
+		return false
+	}
+	m.vip = vip
+	m.movePorts()
+	return true
+}
+
+// movePorts requires m.addrMu.
+func (m *Machine) movePorts() {
+	if err := errors.Join(m.talosPort.setAddresses(m.Address(), m.vip), m.kubePort.setAddresses(m.Address(), m.vip)); err != nil {
+		m.log.Error("failed to move simulated machine", "error", err)
+	}
+}
+
+// electVIPs gives each virtual IP to one of the machines that are configured with it. As in Talos,
+// the election needs etcd, a candidate needs a running API server, and the holder keeps the address
+// for as long as it can.
+func (c *cluster) electVIPs() {
+	views, holders := c.views(), map[netip.Addr]*Machine{}
+	quorum, won := c.hasQuorum(views), map[*Machine]netip.Addr{}
+	for _, v := range views {
+		cfg, _ := v.session.config()
+		for _, vip := range talos.VirtualIPs(cfg) {
+			candidate := quorum && v.online && v.etcd != 0 && v.apiserverImage != "" && vip.Is4() && vip.IsLoopback()
+			if candidate && (holders[vip] == nil || v.m.VIP() == vip) {
+				holders[vip] = v.m
+			}
+		}
+	}
+	for vip, m := range holders {
+		won[m] = vip
+	}
+	for _, v := range views {
+		if v.m.VIP() != won[v.m] && v.m.setVIP(netip.Addr{}) {
+			v.session.putNetwork(v.session.nodename())
+		}
+	}
+	for _, v := range views {
+		if v.m.setVIP(won[v.m]) {
+			v.session.putNetwork(v.session.nodename())
+		}
+	}
 }
 
 // ChangeLeases simulates a power cut after which machines get other DHCP leases. leases maps old

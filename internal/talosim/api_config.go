@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"reflect"
 	"slices"
 	"time"
@@ -14,9 +15,11 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"github.com/siderolabs/talos/pkg/machinery/config/container"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
+	"github.com/siderolabs/talos/pkg/machinery/resources/network"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
@@ -195,6 +198,11 @@ func (s *session) activate(cfg config.Provider) {
 	s.cfgRev++
 	s.hostname = hostnameOf(cfg, s.nodeID)
 	s.m.mu.Unlock()
+	before := s.m.Address()
+	s.m.configureAddress(talos.StaticAddresses(cfg)) // This may cut off the response.
+	if before != s.m.Address() {
+		s.drop(network.NewAddressStatus(network.NamespaceName, network.AddressID(linkName, netip.PrefixFrom(before, 8))).Metadata())
+	}
 	s.putConfig()
 	s.m.changed()
 }

@@ -2,6 +2,7 @@ package talosim
 
 import (
 	"errors"
+	"net/netip"
 	"time"
 
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
@@ -36,6 +37,7 @@ func (m *Machine) boot() {
 	if s.installStaged() {
 		return
 	}
+	m.setVIP(netip.Addr{})
 	m.update((*record).applyUserData)
 	if config := m.Config(); config != nil {
 		cfg, err := configloader.NewFromBytes(config)

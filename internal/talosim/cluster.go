@@ -83,6 +83,7 @@ func (c *cluster) run(ctx context.Context) {
 	var saved uint64
 	for {
 		changed := c.notify.wait()
+		c.electVIPs()
 		next := c.reconcileNodes(time.Now())
 		if rev := c.kube.Revision(); rev != saved {
 			saved = rev

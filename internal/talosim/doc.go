@@ -37,8 +37,9 @@
 //     system:masters group has full access; other users can read health, version and discovery.
 //   - etcd is a member list and one shared store, with no log, elections or client port. A second
 //     bootstrap is rejected, whereas Talos would create a second etcd cluster.
-//   - A machine has one link and one address, in 127.0.0.0/8. A static address in that range takes
-//     effect at the next boot. Other network settings but the hostname are accepted and ignored.
+//   - A machine has one link and one address, in 127.0.0.0/8. A static address or a virtual IP in
+//     that range takes effect whatever link it names. Other network settings but the hostname, and
+//     disk encryption, are accepted and ignored.
 //   - Packet loss is simulated above TCP: connections are accepted but carry no data.
 //   - A machine's cluster identity follows a CA change only at the next boot.
 //   - RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The

@@ -29,6 +29,9 @@ type Machine struct {
 	cancel    context.CancelFunc
 	done      chan struct{}
 
+	addrMu sync.Mutex // serializes changes of the addresses
+	vip    netip.Addr
+
 	saveMu  sync.Mutex
 	mu      sync.Mutex
 	rec     *record

@@ -5,6 +5,7 @@ import (
 	stdx509 "crypto/x509"
 	"errors"
 	"net"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -55,15 +56,17 @@ type certificateCache struct {
 
 	mu       sync.Mutex
 	rev      int
+	addr     netip.Addr
 	issuedAt time.Time
 	cert     *tls.Certificate
 }
 
 func (c *certificateCache) get(s *session) (*tls.Certificate, error) {
 	cfg, rev := s.config()
+	addr := s.m.Address()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.cert != nil && c.rev == rev && s.m.now().Before(c.issuedAt.Add(certificateTTL/2)) {
+	if c.cert != nil && c.rev == rev && c.addr == addr && s.m.now().Before(c.issuedAt.Add(certificateTTL/2)) {
 		return c.cert, nil
 	}
 	cert, err := c.issue(cfg)
@@ -73,7 +76,7 @@ func (c *certificateCache) get(s *session) (*tls.Certificate, error) {
 		}
 		return nil, err
 	}
-	c.cert, c.rev, c.issuedAt = cert, rev, s.m.now()
+	c.cert, c.rev, c.addr, c.issuedAt = cert, rev, addr, s.m.now()
 	return cert, nil
 }
 

@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -26,6 +27,7 @@ type tcpPort struct {
 
 	mu       sync.Mutex
 	addr     netip.AddrPort
+	vip      netip.Addr // a second address, if valid
 	link     linkState
 	changed  chan struct{}
 	conns    map[*portConn]struct{}
@@ -81,26 +83,42 @@ func (p *tcpPort) state() (linkState, <-chan struct{}) {
 type portListener struct {
 	port  *tcpPort
 	tcp   net.Listener // guarded by port.mu; nil in linkRefuse
+	vip   net.Listener // likewise; nil without a VIP
 	conns chan net.Conn
 	done  chan struct{}
 	once  sync.Once
 }
 
 func (l *portListener) open() error {
-	tcp, err := l.port.bind("tcp4", l.port.addr.String())
+	if err := l.openAt(l.port.addr.Addr(), &l.tcp); err != nil {
+		return err
+	}
+	return l.openAt(l.port.vip, &l.vip)
+}
+
+// openAt replaces a socket with one that listens at addr, if that is valid.
+func (l *portListener) openAt(addr netip.Addr, socket *net.Listener) error {
+	if *socket != nil {
+		(*socket).Close()
+		*socket = nil
+	}
+	if !addr.IsValid() {
+		return nil
+	}
+	tcp, err := l.port.bind("tcp4", netip.AddrPortFrom(addr, l.port.addr.Port()).String())
 	if err != nil {
 		return fmt.Errorf("listen on simulated machine port: %w", err)
 	}
-	l.tcp = tcp
+	*socket = tcp
 	go func() {
 		for {
 			c, err := tcp.Accept()
 			if err != nil {
 				return
 			}
-			conn := &portConn{Conn: c, port: l.port, closed: make(chan struct{})}
+			conn := &portConn{Conn: c, addr: addr, port: l.port, closed: make(chan struct{})}
 			l.port.mu.Lock()
-			live := l.tcp == tcp
+			live := *socket == tcp
 			if live {
 				l.port.conns[conn] = struct{}{}
 			}
@@ -121,10 +139,12 @@ func (l *portListener) open() error {
 }
 
 func (l *portListener) closeSocket() {
-	if l.tcp != nil {
-		l.tcp.Close()
-		l.tcp = nil
+	for _, socket := range []net.Listener{l.tcp, l.vip} {
+		if socket != nil {
+			socket.Close()
+		}
 	}
+	l.tcp, l.vip = nil, nil
 }
 
 // Accept implements net.Listener.
@@ -158,11 +178,27 @@ func (l *portListener) Addr() net.Addr {
 	return net.TCPAddrFromAddrPort(l.port.addr)
 }
 
-// setAddress sets the address of the next listener.
-func (p *tcpPort) setAddress(addr netip.Addr) {
+// setAddresses moves the port to an address and an optional VIP, and closes the connections to the
+// addresses that it leaves.
+func (p *tcpPort) setAddresses(addr, vip netip.Addr) (err error) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.addr = netip.AddrPortFrom(addr, p.addr.Port())
+	if l := p.listener; l != nil && p.link != linkRefuse {
+		if addr != p.addr.Addr() {
+			err = l.openAt(addr, &l.tcp)
+		}
+		if vip != p.vip {
+			err = errors.Join(err, l.openAt(vip, &l.vip))
+		}
+	}
+	p.addr, p.vip = netip.AddrPortFrom(addr, p.addr.Port()), vip
+	conns := slices.Collect(maps.Keys(p.conns))
+	p.mu.Unlock()
+	for _, c := range conns {
+		if c.addr != addr && c.addr != vip {
+			c.Close()
+		}
+	}
+	return err
 }
 
 // closeConns closes all established connections.
@@ -189,6 +225,7 @@ func (p *tcpPort) close() {
 // portConn is a connection whose reads and writes block in linkHang.
 type portConn struct {
 	net.Conn
+	addr   netip.Addr // the local one
 	port   *tcpPort
 	once   sync.Once
 	closed chan struct{}

@@ -129,6 +129,9 @@ func (s *session) putNetwork(hostname string) {
 	for _, id := range []string{network.NodeAddressDefaultID, network.NodeAddressCurrentID, network.NodeAddressRoutedID, network.NodeAddressAccumulativeID} {
 		na := network.NewNodeAddress(network.NamespaceName, id)
 		na.TypedSpec().Addresses = []netip.Prefix{prefix}
+		if vip := s.m.VIP(); vip.IsValid() && id != network.NodeAddressDefaultID {
+			na.TypedSpec().Addresses = []netip.Prefix{prefix, netip.PrefixFrom(vip, 32)}
+		}
 		s.put(na)
 	}
 	h := network.NewHostnameStatus(network.NamespaceName, network.HostnameID)

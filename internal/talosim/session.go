@@ -2,6 +2,7 @@ package talosim
 
 import (
 	"context"
+	"net/netip"
 	"reflect"
 	"sync"
 	"time"
@@ -88,6 +89,7 @@ func newSession(m *Machine) *session {
 
 // end stops the session abruptly, like a power loss, and waits for its goroutines.
 func (s *session) end() {
+	defer s.m.setVIP(netip.Addr{})
 	s.m.mu.Lock()
 	s.ended = true
 	s.m.mu.Unlock()

@@ -68,9 +68,7 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 	if err != nil {
 		return nil, secretsError(input.Cluster, err)
 	}
-	if policy, err := talos.PatchedInstall(input); err == nil { // Redacted reports invalid patches.
-		input.Patches = append(input.Patches, policy.Patches(machine)...)
-	}
+	input = input.For(machine)
 	input.Patches = append(input.Patches, own...)
 	config, err := talos.Redacted(input, secrets)
 	if _, ok := errors.AsType[*talos.PatchError](err); ok {

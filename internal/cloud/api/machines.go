@@ -65,15 +65,28 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		},
 		GenerateName: func(*machineChange) (string, error) { return uuid.NewString(), nil },
 		Default:      defaultMachine,
-		Validate: func(c *machineChange) (field.ErrorList, error) {
-			return append(cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), cloud.ValidateInstallDisk(c.New)...), nil
-		},
+		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
 		// A machine whose configuration disagrees with its disk about encryption does not boot.
-		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) { s.Install = old.Install },
-		Derive:     func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
+		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) {
+			s.Install, s.Settings = old.Install, old.Settings
+		},
+		Derive: func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
 	}
+}
+
+func validateMachine(c *machineChange) (field.ErrorList, error) {
+	errs := append(cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), cloud.ValidateInstallDisk(c.New)...)
+	address := c.New.Spec.ManagementAddress
+	if len(errs) > 0 || c.Old != nil && address == c.Old.Spec.ManagementAddress {
+		return errs, nil
+	}
+	user, err := vipUser(c.Tx, address)
+	if user != "" {
+		errs = append(errs, field.Invalid(field.NewPath("spec", "managementAddress"), address, "is in use by "+user))
+	}
+	return errs, err
 }
 
 // defaultMachine discards the read-only fields of the requested spec.

@@ -3,6 +3,8 @@ package api
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -127,6 +129,7 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 		Machines:       t.machinesWith(cloudv1.LabelNodeGroup, name),
 		TenantMachines: t.machines,
 		Taken:          map[string]string{},
+		InUse:          map[string]string{},
 	}
 	addresses, _ := cloud.ConfigAddresses(group.Spec.ProviderConfig, nil)
 	// A longer list is invalid, and looking it up would delay other writers.
@@ -134,8 +137,53 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 		if c.Taken[address.String()], err = addressOwner(r, address.String(), group.Name); err != nil {
 			return c, err
 		}
+		if c.InUse[address.Host], err = vipUser(r, address.String()); err != nil {
+			return c, err
+		}
+	}
+	entries := group.Spec.Machines
+	for _, e := range entries[:min(len(entries), cloud.MaxMachineSettings)] {
+		host := cloud.StaticHost(e)
+		if host == "" || old != nil && slices.ContainsFunc(old.Spec.Machines, func(o cloudv1.MachineSettings) bool { return cloud.StaticHost(o) == host }) {
+			continue
+		}
+		// Conflicts among the group's own machines are found when their settings are resolved.
+		own := func(m *cloud.Machine) bool { return cloud.Assigned(m) || cloud.Matches(e, m) }
+		if c.InUse[host], err = hostUser(r, host, group.Name, own); err != nil {
+			return c, err
+		}
 	}
 	return c, nil
+}
+
+// vipUser describes the tenant whose VIP is the host of an address, or returns "".
+func vipUser(r store.Reader, address string) (string, error) {
+	tenant, err := cloud.VIPOwner(r, address)
+	if tenant == "" {
+		return "", err
+	}
+	return fmt.Sprintf("tenant %q as its control-plane VIP", tenant), nil
+}
+
+// hostUser describes what has an IP address, other than the given node group and its own machines,
+// or returns "".
+func hostUser(r store.Reader, host, group string, own func(*cloud.Machine) bool) (string, error) {
+	address := cloudv1.MachineAddress{Host: host, Port: cloudv1.DefaultTalosPort}.String()
+	if user, err := vipUser(r, address); user != "" || err != nil {
+		return user, err
+	}
+	if owner, err := addressOwner(r, address, group); owner != "" || err != nil {
+		tenant, name := cloud.SplitName(owner)
+		return fmt.Sprintf("node group %q of tenant %q", name, tenant), err
+	}
+	m, err := machineAt(r, address)
+	if errors.Is(err, store.ErrNotFound) {
+		return "", nil
+	}
+	if err != nil || own(m) {
+		return "", err
+	}
+	return "machine " + m.Name, nil
 }
 
 // addressOwner returns the stored name of a node group other than self that lists the address or

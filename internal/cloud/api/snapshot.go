@@ -116,8 +116,14 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 			continue
 		}
 		shared := [2]talos.ConfigInput{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
+		resolved := cloud.ResolveSettings(t.tenant, group, t.machines)
 		for _, m := range machines {
 			next := shared
+			if r, ok := resolved[m.Name]; ok && !reflect.DeepEqual(r.Settings, m.Status.Settings) {
+				changed := *m
+				changed.Status.Settings = r.Settings
+				next = [2]talos.ConfigInput{next[0].For(m), next[1].For(&changed)}
+			}
 			next[0].Patches = slices.Concat(next[0].Patches, cloud.MachinePatches(before.patches, m))
 			next[1].Patches = slices.Concat(next[1].Patches, cloud.MachinePatches(t.patches, m))
 			if reflect.DeepEqual(next[0], next[1]) {

@@ -110,6 +110,12 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 		}
 		change.Groups, change.Patches, change.Machines = t.groups, t.patches, t.machines
 	}
+	if vip := c.New.Spec.ControlPlaneVIP; vip != "" {
+		var err error
+		if change.VIPUser, err = hostUser(c.Tx, vip, "", func(*cloud.Machine) bool { return false }); err != nil {
+			return nil, err
+		}
+	}
 	return change.Validate(v.rulesIn(c.Tx)), nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"net/netip"
 
 	"github.com/siderolabs/talos/pkg/machinery/config"
+	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 )
 
 // StaticAddressesOf is like [StaticAddresses] for a YAML machine configuration.
@@ -17,12 +18,19 @@ func StaticAddressesOf(text []byte) ([]netip.Addr, error) {
 
 // StaticAddresses returns the addresses that cfg assigns to links and VLANs, without virtual IPs.
 func StaticAddresses(cfg config.Provider) (out []netip.Addr) {
+	for _, p := range staticPrefixes(cfg) {
+		out = append(out, p.Addr())
+	}
+	return out
+}
+
+func staticPrefixes(cfg config.Provider) (out []netip.Prefix) {
 	add := func(addresses []string) {
 		for _, text := range addresses {
 			if p, err := netip.ParsePrefix(text); err == nil {
-				out = append(out, p.Addr())
+				out = append(out, p)
 			} else if a, err := netip.ParseAddr(text); err == nil {
-				out = append(out, a)
+				out = append(out, netip.PrefixFrom(a, a.BitLen()))
 			}
 		}
 	}
@@ -34,8 +42,30 @@ func StaticAddresses(cfg config.Provider) (out []netip.Addr) {
 	}
 	for _, link := range cfg.NetworkCommonLinkConfigs() {
 		for _, a := range link.Addresses() {
-			out = append(out, a.Address().Addr())
+			out = append(out, a.Address())
 		}
+	}
+	return out
+}
+
+// VirtualIPs returns the shared addresses in cfg.
+func VirtualIPs(cfg config.Provider) (out []netip.Addr) {
+	add := func(vip configdoc.VIPConfig) {
+		if vip == nil {
+			return
+		}
+		if a, err := netip.ParseAddr(vip.IP()); err == nil {
+			out = append(out, a)
+		}
+	}
+	for _, device := range cfg.Machine().Network().Devices() {
+		add(device.VIPConfig())
+		for _, vlan := range device.Vlans() {
+			add(vlan.VIPConfig())
+		}
+	}
+	for _, doc := range cfg.NetworkVirtualIPConfigs() {
+		out = append(out, doc.VIP())
 	}
 	return out
 }

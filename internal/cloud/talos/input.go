@@ -34,11 +34,15 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 	}
 }
 
-// endpointPatches keeps service account tokens valid after the endpoint has moved, because Talos
-// derives their issuer and audience from it. It comes last, since a JSON patch may replace all
-// arguments at once, but leaves alone an argument that one of the layers sets.
+// endpointPatches adds the VIP to the API server's certificate, and keeps service account tokens
+// valid after the endpoint has moved, because Talos derives their issuer and audience from it. It
+// comes last, since a JSON patch may replace all arguments at once, but leaves alone an argument
+// that one of the layers sets.
 func endpointPatches(t *cloud.Tenant, layers []string) []string {
 	apiServer, args := object{}, object{}
+	if vip := t.Spec.ControlPlaneVIP; vip != "" {
+		apiServer["certSANs"] = []string{vip}
+	}
 	if issuer := cloud.IssuerOf(t); issuer != cloud.EndpointOf(t) {
 		for _, name := range []string{"service-account-issuer", "api-audiences"} {
 			if !slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, name) }) {
@@ -50,6 +54,14 @@ func endpointPatches(t *cloud.Tenant, layers []string) []string {
 		return nil
 	}
 	return []string{patchOf(object{"cluster": object{"apiServer": apiServer}})}
+}
+
+// For returns the input for the configuration of one machine of the node group.
+func (in ConfigInput) For(m *cloud.Machine) ConfigInput {
+	if policy, err := PatchedInstall(in); err == nil { // Using the input reports invalid patches.
+		in.Patches = slices.Concat(in.Patches, policy.Patches(m))
+	}
+	return in
 }
 
 // WithoutContract returns an input for the same configuration that needs only one Talos version, as

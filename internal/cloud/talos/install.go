@@ -21,7 +21,7 @@ const (
 
 var (
 	virtualDisk      = regexp.MustCompile(`^/dev/(loop|z?ram|dm-|md|nbd|rbd)\d`)
-	installFields    = regexp.MustCompile(`install|[eE]ncryption`)
+	installFields    = regexp.MustCompile(`install|[eE]ncryption|network|kind`)
 	factoryInstaller = regexp.MustCompile(`installer(?:-secureboot)?/([0-9a-f]{64})(?:$|[:@])`)
 )
 
@@ -39,6 +39,8 @@ type InstallPolicy struct {
 	Encrypt bool
 	// PatchEncrypts lists the system volumes whose encryption is left to a patch.
 	PatchEncrypts []string
+
+	network networkPolicy
 }
 
 // InstallPolicyOf returns the policy of a node group. objects are the tenant's config patches.
@@ -51,7 +53,12 @@ func InstallPolicyOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.Nod
 
 // PatchedInstall returns the policy that results from the patches of in.
 func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
+	contract, err := parseContract(cmp.Or(in.Contract, in.TalosVersion))
+	if err != nil {
+		return InstallPolicy{}, err
+	}
 	p := InstallPolicy{TalosVersion: in.TalosVersion}
+	p.network = networkPolicy{contract: contract, hostnameDocument: contract.MultidocNetworkConfigSupported()}
 	if !slices.ContainsFunc(in.Patches, func(patch string) bool { return installFields.MatchString(patch) }) {
 		return p, nil
 	}
@@ -62,7 +69,7 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	if err != nil {
 		return p, err
 	}
-	p.PatchEncrypts = encryptedVolumes(cfg)
+	p.PatchEncrypts, p.network = encryptedVolumes(cfg), networkPolicyOf(cfg, contract)
 	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil && raw.MachineConfig.MachineInstall != nil {
 		install := raw.MachineConfig.MachineInstall
 		p.DiskSelector = install.InstallDiskSelector != nil
@@ -80,7 +87,11 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 // safe choice, it returns the previous one with Error set.
 func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 	disks := m.Status.Hardware.BlockDevices
-	disk, problem := p.chooseDisk(m.Spec.InstallDisk, disks)
+	override, source := m.Spec.InstallDisk, "the machine's spec.installDisk"
+	if s := m.Status.Settings; override == "" && s != nil {
+		override, source = s.Entry.InstallDisk, "its installDisk in the node group's spec.machines"
+	}
+	disk, problem := p.chooseDisk(override, source, disks)
 	installed := slices.ContainsFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
 	if m.Status.HadDataDisks && !installed && m.Spec.InstallDisk == "" {
 		// With the system disk gone, a data disk may be the only candidate, or may have taken its name.
@@ -102,7 +113,7 @@ func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 }
 
 // chooseDisk returns no disk and no problem if a disk selector leaves the choice to Talos.
-func (p InstallPolicy) chooseDisk(override string, disks []cloudv1.BlockDevice) (disk, problem string) {
+func (p InstallPolicy) chooseDisk(override, source string, disks []cloudv1.BlockDevice) (disk, problem string) {
 	find := func(path string) int {
 		return slices.IndexFunc(disks, func(d cloudv1.BlockDevice) bool { return d.Name == path || slices.Contains(d.Links, path) })
 	}
@@ -110,9 +121,9 @@ func (p InstallPolicy) chooseDisk(override string, disks []cloudv1.BlockDevice) 
 	suitable := SuitableDisks(disks)
 	switch {
 	case override != "" && find(override) < 0:
-		return "", fmt.Sprintf("the machine has no disk %s, so correct its spec.installDisk", override)
+		return "", fmt.Sprintf("the machine has no disk %s, so correct %s", override, source)
 	case override != "" && system >= 0 && find(override) != system:
-		return "", fmt.Sprintf("Talos is already installed on %s, so wipe that disk or clear the machine's spec.installDisk", disks[system].Name)
+		return "", fmt.Sprintf("Talos is already installed on %s, so wipe that disk or clear %s", disks[system].Name, source)
 	case override != "":
 		return override, ""
 	case p.DiskSelector:
@@ -164,7 +175,12 @@ func (p InstallPolicy) Patches(m *cloud.Machine) (patches []string) {
 	if choice.Encrypted {
 		patches = append(patches, encryptionPatches(p.PatchEncrypts)...)
 	}
-	return patches
+	return append(patches, p.network.patches(m.Status.Settings)...)
+}
+
+// SettingsProblem returns why a machine that has no configuration yet cannot be given s, or "".
+func (p InstallPolicy) SettingsProblem(s *cloudv1.ResolvedSettings) string {
+	return p.network.problem(s)
 }
 
 func installPatch(install map[string]any) string {

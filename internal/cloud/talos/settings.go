@@ -22,7 +22,14 @@ func SettingsOf(in ConfigInput) (_ cloud.ConfigSettings, err error) {
 	if err != nil {
 		return cloud.ConfigSettings{}, err
 	}
-	return cloud.ConfigSettings{Fixed: fixedSettings(cfg), Addresses: staticAddresses(cfg)}, nil
+	s := cloud.ConfigSettings{Fixed: fixedSettings(cfg), Addresses: staticAddresses(cfg), VIPs: VirtualIPs(cfg)}
+	if h := cfg.NetworkHostnameConfig(); h != nil {
+		s.Hostname = h.Hostname()
+	}
+	if r := cfg.NetworkResolverConfig(); r != nil {
+		s.Nameservers = r.Resolvers()
+	}
+	return s, nil
 }
 
 func fixedSettings(cfg config.Provider) map[string]string {

@@ -2,9 +2,9 @@
 //
 // Inputs: a snapshot, the unassigned machines and the provider modules.
 //
-// Outputs, all written in the caller's transaction: machines bound to slots, their install disk and
-// image, surplus machines added to the removal list, the bootstrap machine, the control-plane
-// endpoint and the MachinesMissing condition. The package does no network I/O.
+// Outputs, all written in the caller's transaction: machines bound to slots, their settings, install
+// disk and image, surplus machines added to the removal list, the bootstrap machine, the
+// control-plane endpoint and the MachinesMissing condition. The package does no network I/O.
 package allocate
 
 import (
@@ -33,11 +33,12 @@ func Needed(s *cluster.Snapshot, modules *provider.Registry, policies Policies) 
 	}
 	return !slices.Equal(plannedRemovals(s, claimsOf(s, modules), time.Time{}), s.Record.Removing) ||
 		len(unadopted(s)) > 0 ||
+		len(policies.changedSettings(s)) > 0 ||
 		slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return policies.nextInstall(s, m) != nil }) ||
 		endpointSlot(s, provisioners) != s.Record.EndpointSlot ||
 		bootstrapCandidate(s) != nil ||
 		endpointSuccessor(s) != nil ||
-		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint) ||
+		s.Tenant.Status.ControlPlaneEndpoint != cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint) ||
 		Starved(s)
 }
 
@@ -65,7 +66,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 	}
 	before := *s.Record
 	a := &allocation{Snapshot: s, tx: tx, claims: claimsOf(s, modules), policies: policies}
-	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.chooseInstalls} {
+	for _, step := range []func() error{a.adopt, a.scheduleRemovals, a.bindGroups, a.resolveSettings, a.chooseInstalls} {
 		if err := step(); err != nil {
 			return nil, err
 		}
@@ -82,7 +83,7 @@ func Run(tx store.Tx, tenant string, modules *provider.Registry, policies Polici
 		}
 	}
 	status := &s.Tenant.Status
-	endpoint := cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint)
+	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint)
 	if endpoint != status.ControlPlaneEndpoint && (s.Record.Bootstrapped || len(s.Record.Slots) > 0) {
 		status.ServiceAccountIssuer = cmp.Or(status.ServiceAccountIssuer, status.ControlPlaneEndpoint)
 	}

@@ -49,6 +49,7 @@ func (a *allocation) bindFromPool(g *cloud.NodeGroup, claim provider.Claim) erro
 		}
 		a.pool = newPool(all)
 	}
+	a.pool.prefer(g, a.Groups)
 	for _, slot := range a.FreeSlots(g) {
 		m := a.pool.take(claim)
 		if m == nil {

@@ -1,7 +1,7 @@
 package allocate
 
 import (
-	"net"
+	"cmp"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -21,7 +21,7 @@ func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner
 			host = m
 		}
 	}
-	if host != nil && rec.Endpoint == "" && a.Tenant.Spec.ControlPlaneEndpoint == "" {
+	if host != nil && rec.Endpoint == "" && cloud.SpecifiedEndpoint(a.Tenant) == "" {
 		rec.Endpoint = endpointAt(host)
 	}
 	if m := endpointSuccessor(a.Snapshot); m != nil {
@@ -40,13 +40,14 @@ func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 	})
 }
 
-// endpointAt returns the Kubernetes API URL of m, or "" if its address is invalid.
+// endpointAt returns the Kubernetes API URL that m has once it is configured, or "" if its address
+// is invalid.
 func endpointAt(m *cloud.Machine) string {
-	a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-	if err != nil {
+	host := cmp.Or(cloud.StaticHost(cloud.SettingsOf(m).Entry), cloud.HostOf(m))
+	if host == "" {
 		return ""
 	}
-	return "https://" + net.JoinHostPort(a.Host, "6443")
+	return cloud.EndpointAt(host)
 }
 
 // endpointSuccessor returns the machine that takes over a derived endpoint whose machine is being
@@ -54,12 +55,12 @@ func endpointAt(m *cloud.Machine) string {
 // joined the cluster qualifies.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 	undecided := s.Record.EndpointSlot != "" || s.Record.Bootstrap == "" && !s.Record.Bootstrapped
-	if s.Record.Endpoint == "" && undecided || s.Tenant.Spec.ControlPlaneEndpoint != "" {
+	if s.Record.Endpoint == "" && undecided || cloud.SpecifiedEndpoint(s.Tenant) != "" {
 		return nil
 	}
 	for _, m := range cluster.Filter(s.ControlPlane(), s.Retained) {
 		switch {
-		case endpointAt(m) == s.Record.Endpoint:
+		case endpointAt(m) == s.Record.Endpoint, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Record.Endpoint:
 			return nil
 		case s.Record.Bootstrapped && !s.InState(m):
 		case best == nil || cluster.Disconnected(best) && !cluster.Disconnected(m):
@@ -74,7 +75,7 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 func endpointSlot(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) (slot string) {
 	rec := s.Record
 	current := s.Group(cluster.SlotGroup(rec.EndpointSlot))
-	if s.Tenant.Spec.ControlPlaneEndpoint != "" || rec.Endpoint != "" || current != nil && !current.Deleting() {
+	if cloud.SpecifiedEndpoint(s.Tenant) != "" || rec.Endpoint != "" || current != nil && !current.Deleting() {
 		return rec.EndpointSlot
 	}
 	for _, g := range s.Groups {

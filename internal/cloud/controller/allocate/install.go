@@ -1,6 +1,7 @@
 package allocate
 
 import (
+	"reflect"
 	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -53,6 +54,36 @@ func (a *allocation) chooseInstalls() error {
 	for _, m := range a.Machines {
 		if next := a.policies.nextInstall(a.Snapshot, m); next != nil {
 			m.Status.Install = next
+			if err := cloud.Machines.Update(a.tx, m); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// changedSettings returns the settings that differ from the stored ones, by machine name.
+func (p Policies) changedSettings(s *cluster.Snapshot) map[string]*cloudv1.ResolvedSettings {
+	changed := map[string]*cloudv1.ResolvedSettings{}
+	for _, g := range s.Groups {
+		for name, r := range cloud.ResolveSettings(s.Tenant, g, s.Machines) {
+			m := s.Machine(name)
+			if problem := p[cluster.GroupName(g)].SettingsProblem(r.Settings); problem != "" && m.Status.Maintenance && !s.Configured(m) {
+				r.Settings.Error = problem
+			}
+			if !reflect.DeepEqual(r.Settings, m.Status.Settings) {
+				changed[name] = r.Settings
+			}
+		}
+	}
+	return changed
+}
+
+func (a *allocation) resolveSettings() error {
+	changed := a.policies.changedSettings(a.Snapshot)
+	for _, m := range a.Machines {
+		if next, ok := changed[m.Name]; ok {
+			m.Status.Settings = next
 			if err := cloud.Machines.Update(a.tx, m); err != nil {
 				return err
 			}

@@ -66,6 +66,23 @@ func sameHardware(a, b *cloudv1.MachineStatus) bool {
 		len(a.Network.Addresses) > 0 && sets.New(a.Network.Addresses...).Equal(sets.New(b.Network.Addresses...))
 }
 
+// prefer moves the machines that have an entry in g to the front, and those that have one in another
+// of the groups to the back.
+func (p *pool) prefer(g *cloud.NodeGroup, groups []*cloud.NodeGroup) {
+	rank := map[*cloud.Machine]int{}
+	for _, m := range p.machines {
+		lists := func(g *cloud.NodeGroup) bool {
+			return slices.ContainsFunc(g.Spec.Machines, func(e cloudv1.MachineSettings) bool { return cloud.Matches(e, m) })
+		}
+		if lists(g) {
+			rank[m] = -1
+		} else if slices.ContainsFunc(groups, lists) {
+			rank[m] = 1
+		}
+	}
+	slices.SortStableFunc(p.machines, func(a, b *cloud.Machine) int { return cmp.Compare(rank[a], rank[b]) })
+}
+
 // take removes and returns the first machine that matches claim, or nil.
 func (p *pool) take(claim provider.Claim) *cloud.Machine {
 	for i, m := range p.machines {

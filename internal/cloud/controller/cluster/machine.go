@@ -122,10 +122,10 @@ func Summarize(items []string) string {
 
 // InstallProblem returns why m, which has no configuration, cannot be installed, or "".
 func InstallProblem(m *cloud.Machine) string {
-	if m.Status.Install == nil || m.Status.ConfigDigest != "" {
+	if m.Status.ConfigDigest != "" {
 		return ""
 	}
-	return m.Status.Install.Error
+	return cmp.Or(cloud.SettingsOf(m).Error, cmp.Or(m.Status.Install, &cloudv1.Install{}).Error)
 }
 
 // Installing reports whether m is installing Talos, and has neither failed nor timed out.

@@ -61,7 +61,7 @@ func (p *Prober) follow(ctx context.Context, m *cloud.Machine, s *session, cause
 	}
 	defer func() { s.searched = time.Now() }()
 	for _, address := range p.candidates(ctx, m) {
-		if address != m.Spec.ManagementAddress && p.isAt(ctx, m, address) {
+		if address != m.Spec.ManagementAddress && !p.isVIP(ctx, address) && p.isAt(ctx, m, address) {
 			return p.Store.Update(ctx, func(tx store.Tx) error {
 				current, err := cloud.Machines.Get(tx, m.Name)
 				if err != nil || keyOf(current) != s.key {
@@ -88,10 +88,24 @@ func (p *Prober) candidates(ctx context.Context, m *cloud.Machine) (addresses []
 	ctx, cancel := context.WithTimeout(ctx, p.Timing.MachineProbeTimeout)
 	defer cancel()
 	desired, _ := p.desired(ctx, m) // On failure, the next search tries again.
+	if host := cloud.StaticHost(cloud.SettingsOf(m).Entry); host != "" {
+		addresses = slices.Insert(addresses, 0, net.JoinHostPort(host, strconv.Itoa(int(current.Port))))
+	}
 	for _, a := range desired.StaticAddresses {
 		addresses = append(addresses, net.JoinHostPort(a.String(), strconv.Itoa(int(current.Port))))
 	}
 	return addresses
+}
+
+// isVIP reports whether address may be a tenant's VIP. A machine responds there, but only while etcd
+// is healthy and the machine holds it.
+func (p *Prober) isVIP(ctx context.Context, address string) bool {
+	var owner string
+	err := p.Store.View(ctx, func(r store.Reader) (err error) {
+		owner, err = cloud.VIPOwner(r, address)
+		return err
+	})
+	return err != nil || owner != ""
 }
 
 // isAt reports whether the hardware of m responds at address.

@@ -99,7 +99,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 	return doc, nil
 }
 
-// addInstallPatches gives the machines of a group their own install disk and image.
+// addInstallPatches gives the machines of a group their own installation and settings.
 func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Machine) error {
 	policyOf := sync.OnceValues(func() (talos.InstallPolicy, error) {
 		in.Endpoint = "" // It may be a template.
@@ -107,7 +107,7 @@ func (d *document) addInstallPatches(in talos.ConfigInput, machines []*cloud.Mac
 	})
 	for _, m := range machines {
 		slot, install := d.machines[cluster.Slot(m)], m.Status.Install
-		if slot == nil || install == nil || install.Disk+install.Image == "" && !install.Encrypted {
+		if slot == nil || m.Status.Settings == nil && (install == nil || install.Disk+install.Image == "" && !install.Encrypted) {
 			continue
 		}
 		policy, err := policyOf()

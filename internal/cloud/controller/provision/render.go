@@ -37,8 +37,8 @@ type rendered struct {
 }
 
 // deferred describes the unreachable machines, by what happens when they reconnect, and the
-// machines without an install disk.
-type deferred struct{ update, join, noDisk []string }
+// machines without an install disk or usable settings.
+type deferred struct{ update, join, noDisk, settings []string }
 
 func (d deferred) String() string {
 	var parts []string
@@ -51,6 +51,9 @@ func (d deferred) String() string {
 	add("add", d.join)
 	if len(d.noDisk) > 0 {
 		parts = append(parts, "no install disk for "+cluster.Summarize(d.noDisk))
+	}
+	if len(d.settings) > 0 {
+		parts = append(parts, "cannot use the settings of "+cluster.Summarize(d.settings))
 	}
 	return strings.Join(parts, "; ")
 }
@@ -136,7 +139,11 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 			cfg.deferred.join = append(cfg.deferred.join, cluster.Describe(m))
 			continue
 		case cluster.InstallProblem(m) != "":
-			cfg.deferred.noDisk = append(cfg.deferred.noDisk, cluster.Describe(m)+": "+cluster.InstallProblem(m))
+			list := &cfg.deferred.noDisk
+			if cloud.SettingsOf(m).Error != "" {
+				list = &cfg.deferred.settings
+			}
+			*list = append(*list, cluster.Describe(m)+": "+cluster.InstallProblem(m))
 			if !configured {
 				continue
 			}
@@ -207,7 +214,7 @@ func withAddresses(slots []provider.Slot, machines []*cloud.Machine) []provider.
 
 // endpointExpr returns the control-plane endpoint as an OpenTofu template, or "" if it is unknown.
 func endpointExpr(s *cluster.Snapshot, provisioners map[string]provider.Provisioner) string {
-	if known := cmp.Or(s.Tenant.Spec.ControlPlaneEndpoint, s.Record.Endpoint); known != "" {
+	if known := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint); known != "" {
 		return provider.Literal(known)
 	}
 	group := cluster.SlotGroup(s.Record.EndpointSlot)

@@ -93,7 +93,7 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 	delete(m.Annotations, cloudv1.AnnotationDeleteMachine)
 	delete(m.Annotations, cloudv1.AnnotationForceDelete)
 	m.Finalizers = without(m.Finalizers, cloudv1.FinalizerTeardown)
-	m.Spec.Restart, m.Status.Install = nil, nil
+	m.Spec.Restart, m.Status.Install, m.Status.Settings = nil, nil, nil
 	m.Status.Drain = nil
 	deleted := m.Deleting() && len(m.Finalizers) == 0
 	if !deleted {

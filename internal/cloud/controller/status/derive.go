@@ -16,6 +16,7 @@ import (
 
 // view holds everything that statuses are derived from. Its methods are pure.
 type view struct {
+	settings map[string]cloud.Resolution // by machine name; computed on first use
 	*cluster.Snapshot
 	probe            probeResult
 	desired          map[string]access.Desired // by node group; nil if unavailable

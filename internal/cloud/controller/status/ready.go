@@ -3,6 +3,8 @@ package status
 import (
 	"cmp"
 	"fmt"
+	"maps"
+	"reflect"
 	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -59,6 +61,10 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return readiness{"Restarting", cmp.Or(m.Spec.Restart.Message, "a restart was requested")}
 	case v.unreachable(m):
 		return readiness{"Unreachable", cmp.Or(s.LastError, "machine is unreachable")}
+	case v.settingsPending(m):
+		return readiness{"Reconciling", "the machine's settings have changed"}
+	case cloud.SettingsOf(m).Error != "":
+		return readiness{"InvalidSettings", s.Settings.Error}
 	case cluster.InstallProblem(m) != "":
 		return readiness{"NoInstallDisk", cluster.InstallProblem(m)}
 	case !v.healthy(m):
@@ -73,6 +79,18 @@ func (v *view) machineReadiness(m *cloud.Machine) readiness {
 		return v.applied() // Only an apply shows whether the instance matches the provider config.
 	}
 	return readiness{}
+}
+
+// settingsPending reports whether the tenant controller has yet to update the settings of m.
+func (v *view) settingsPending(m *cloud.Machine) bool {
+	if v.settings == nil {
+		v.settings = map[string]cloud.Resolution{}
+		for _, g := range v.Groups {
+			maps.Copy(v.settings, cloud.ResolveSettings(v.Tenant, g, v.Machines))
+		}
+	}
+	r, ok := v.settings[m.Name]
+	return ok && m.Status.ConfigDigest != "" && !reflect.DeepEqual(r.Settings, m.Status.Settings)
 }
 
 // unlisted reports whether g lists the addresses of its machines, and that of m is not among them.

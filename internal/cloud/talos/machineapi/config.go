@@ -132,6 +132,7 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 		c.config.Store(parsed)
 	}
 	o.ConfigDigest, o.Role = parsed.ConfigDigest, parsed.Role
+	o.Schematic.Installer, o.vips = parsed.Schematic.Installer, parsed.vips
 	o.APIServerVersion, o.KubernetesVersion = parsed.APIServerVersion, parsed.KubernetesVersion
 	return nil
 }
@@ -155,6 +156,9 @@ func parseConfig(encoded []byte, o *Observation) error {
 	if t := cfg.Machine().Type(); t == machine.TypeControlPlane || t == machine.TypeInit {
 		o.Role = cloudv1.RoleControlPlane
 		o.APIServerVersion = talos.VersionOf(cfg.Cluster().APIServer().Image())
+	}
+	for _, vip := range talos.VirtualIPs(cfg) {
+		o.vips = append(o.vips, vip.String())
 	}
 	o.KubernetesVersion = talos.VersionOf(cfg.Machine().Kubelet().Image())
 	return nil

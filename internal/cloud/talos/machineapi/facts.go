@@ -113,6 +113,46 @@ func (c *Client) readAddresses(ctx context.Context, o *Observation) error {
 	return err
 }
 
+func (c *Client) readLinks(ctx context.Context, o *Observation) error {
+	links, err := safe.StateListAll[*network.LinkStatus](ctx, c.cosi)
+	if err != nil {
+		return err
+	}
+	addresses, err := safe.StateListAll[*network.AddressStatus](ctx, c.cosi)
+	if err != nil {
+		return err
+	}
+	for l := range links.All() {
+		link := cloudv1.Link{Name: l.Metadata().ID()}
+		if spec := l.TypedSpec(); spec.Physical() && slices.Equal(spec.HardwareAddr, spec.PermanentAddr) {
+			link.MAC = spec.PermanentAddr.String()
+		}
+		for a := range addresses.All() {
+			if spec := a.TypedSpec(); spec.LinkName == link.Name {
+				link.Addresses = append(link.Addresses, spec.Address.String())
+			}
+		}
+		o.Network.Links = append(o.Network.Links, link)
+	}
+	return nil
+}
+
+// keepOwnAddresses drops the virtual IPs that the machine happens to hold, and then everything in
+// the links that is not among the node's addresses, such as the pod network.
+func (o *Observation) keepOwnAddresses() {
+	n := &o.Network
+	n.Addresses = slices.DeleteFunc(n.Addresses, func(a string) bool { return slices.Contains(o.vips, a) })
+	for i := range n.Links {
+		n.Links[i].Addresses = slices.DeleteFunc(n.Links[i].Addresses, func(prefix string) bool {
+			host, _, _ := strings.Cut(prefix, "/")
+			return !slices.Contains(n.Addresses, host)
+		})
+	}
+	n.Links = slices.DeleteFunc(n.Links, func(l cloudv1.Link) bool { return len(l.Addresses) == 0 })
+	// Statuses are compared with stored ones, in which an empty list is nil.
+	n.Addresses, n.Links = append([]string(nil), n.Addresses...), append([]cloudv1.Link(nil), n.Links...)
+}
+
 func (c *Client) readGateways(ctx context.Context, o *Observation) error {
 	list, err := safe.StateListAll[*network.RouteStatus](ctx, c.cosi)
 	if err != nil {

@@ -57,6 +57,7 @@ type Observation struct {
 	Hardware          cloudv1.Hardware
 	Network           cloudv1.Network
 	Schematic         cloudv1.Schematic
+	vips              []string // in the configuration
 	Platform          string
 	SecureBoot        bool
 }
@@ -115,7 +116,7 @@ func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 // Observe returns the machine's status, versions, hardware and network details.
 func (c *Client) Observe(ctx context.Context) (Observation, error) {
 	return c.observe(ctx, c.readSystem, c.readProcessors, c.readMemory, c.readDisks, c.readHostname, c.readAddresses,
-		c.readGateways, c.readPlatform)
+		c.readLinks, c.readGateways, c.readPlatform)
 }
 
 // ObserveSoftware is like Observe, but leaves Hardware, Network, Platform and SecureBoot empty.
@@ -144,6 +145,7 @@ func (c *Client) observe(ctx context.Context, readers ...func(context.Context, *
 		panics.Resume(err)
 		return Observation{}, c.classify(ctx, "observe", err)
 	}
+	o.keepOwnAddresses()
 	return o, nil
 }
 

@@ -1,0 +1,96 @@
+package api_test
+
+import (
+	"strings"
+	"testing"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+func TestDiskEncryptionIsDefaultedOnlyAtCreation(t *testing.T) {
+	p := newFixture(t)
+	if got := p.post("/api/v1/tenants", tenantBody("prod")).want(201).field("spec.diskEncryption"); got != "luks2" {
+		t.Errorf("new tenant: %v", got)
+	}
+	for _, stored := range []string{"", "none", "luks2"} {
+		p.update(func(tx store.Tx) error {
+			tenant, err := cloud.Tenants.Get(tx, "prod")
+			if err != nil {
+				return err
+			}
+			tenant.Spec.DiskEncryption = stored
+			return cloud.Tenants.Update(tx, tenant)
+		})
+		if got, _ := p.patch("/api/v1/tenants/prod", object{"spec": object{"diskEncryption": nil}}).want(200).field("spec.diskEncryption").(string); got != stored {
+			t.Errorf("an update changed %q to %q", stored, got)
+		}
+	}
+}
+
+func TestMachineSettingsAreValidated(t *testing.T) {
+	p := newFixture(t)
+	const tenant, group = "/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-control-plane"
+	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	p.post("/api/v1/tenants", tenantBody("other")).want(201)
+	p.post(tenant+"/node-groups", groupBody("controlplane", 3)).want(201)
+	p.machine("10.0.0.50")
+	spec := func(name string, value any) object { return object{"spec": object{name: value}} }
+	rejected := func(r *reply, field string) {
+		t.Helper()
+		r.wantError(400, "BadRequest", field)
+	}
+	first := object{"match": "10.0.0.101", "hostname": "a", "address": "10.0.0.11/24", "nameservers": []string{"10.0.0.1"}}
+	p.patch(group, spec("machines", []object{first})).want(200)
+	for _, vip := range []string{"10.0.0.10/24", "10.0.0.11", "10.0.0.50", "10.0.1.10", "10.96.0.5", "224.0.0.1"} {
+		rejected(p.patch(tenant, spec("controlPlaneVIP", vip)), "spec.controlPlaneVIP")
+	}
+	p.patch(tenant, spec("controlPlaneVIP", "10.0.0.10")).want(200)
+	rejected(p.patch("/api/v1/tenants/other", spec("controlPlaneVIP", "10.0.0.10")), "spec.controlPlaneVIP")
+	rejected(p.post("/api/v1/machines", spec("managementAddress", "10.0.0.10")), "spec.managementAddress")
+
+	for name, values := range map[string][]string{
+		"match":       {"", "a b", "10.0.0.101"},
+		"hostname":    {"A", "a.b", "a"},
+		"address":     {"10.0.0.12", "10.0.0.0/24", "10.0.0.255/24", "10.0.0.11/25", "10.0.0.10/24", "10.0.0.50/24", "10.0.1.12/24"},
+		"gateway":     {"x", "10.0.1.1", "10.0.0.12"},
+		"link":        {"eth 0"},
+		"installDisk": {"sda"},
+	} {
+		for _, value := range values {
+			second := object{"match": "52:54:00:00:00:01", "address": "10.0.0.12/24", name: value}
+			rejected(p.patch(group, spec("machines", []object{first, second})), "spec.machines[1]."+name)
+		}
+	}
+	for patch, name := range map[string]string{
+		`{apiVersion: v1alpha1, kind: HostnameConfig, auto: "off", hostname: b}`:           "hostname",
+		"machine: {network: {nameservers: [1.1.1.1]}}":                                     "nameservers",
+		"machine: {network: {interfaces: [{interface: eth0, addresses: [10.0.0.11/24]}]}}": "address",
+	} {
+		patches := spec("configPatches", []object{{"name": "p", "patch": patch}})
+		rejected(p.patch(group, patches), "spec.machines[0]."+name)
+		rejected(p.patch(tenant, patches), "spec.configPatches")
+	}
+
+	id := p.machine("10.0.0.101")
+	p.bind(id, "prod", "prod-control-plane", "controlplane")
+	p.update(func(tx store.Tx) error {
+		m, err := cloud.Machines.Get(tx, id)
+		if err != nil {
+			return err
+		}
+		m.Status.TalosVersion, m.Status.ConfigDigest, m.Status.Hardware.UUID = "1.12.6", "digest", id
+		m.Status.Network.Links = []cloudv1.Link{{Name: "eth0", Addresses: []string{"10.0.0.101/24"}}}
+		m.Status.Settings = &cloudv1.ResolvedSettings{Entry: cloudv1.MachineSettings{Match: "10.0.0.101", Hostname: "a"}}
+		return cloud.Machines.Update(tx, m)
+	})
+	first["address"] = "10.0.0.21/24"
+	if r := p.patch(group+"?dryRun=true", spec("machines", []object{first})).want(200); strings.Count(string(r.body), "10.0.0.21/24") != 2 {
+		t.Errorf("the dry run does not show the new address in a diff: %s", r.body)
+	}
+	first["hostname"] = "b"
+	rejected(p.patch(group, spec("machines", []object{first})), "spec.machines[0].hostname")
+	own := object{"targetMachine": id, "patch": "machine: {network: {nameservers: [1.1.1.1]}}"}
+	rejected(p.post(tenant+"/patches", object{"metadata": object{"name": "dns"}, "spec": own}), "spec.patch")
+}

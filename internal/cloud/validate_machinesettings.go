@@ -1,0 +1,273 @@
+package cloud
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/kernel/resource"
+)
+
+const (
+	// metalClass is the only provider class whose machines are configured one by one.
+	metalClass = "metal"
+	// MaxMachineSettings limits spec.machines, whose entries are compared with every machine.
+	MaxMachineSettings = 250
+	maxNameservers     = 6
+)
+
+var linkName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,14}$`)
+
+// parseHost parses an IP address that a machine can have. It requires the canonical form, so that
+// addresses can be compared as text.
+func parseHost(text string) (netip.Addr, error) {
+	a, err := netip.ParseAddr(text)
+	switch {
+	case err != nil || a.Zone() != "":
+		return a, errors.New("must be an IP address such as 192.168.1.10")
+	case !a.IsGlobalUnicast() && !a.IsLoopback():
+		return a, errors.New("must be a unicast address that is not link-local")
+	case a.Unmap().String() != text:
+		return a, fmt.Errorf("must be written as %s", a.Unmap())
+	}
+	return a, nil
+}
+
+// parseStatic parses the address of a link.
+func parseStatic(text string) (netip.Prefix, error) {
+	p, err := netip.ParsePrefix(text)
+	if err != nil || p.Bits() == 0 {
+		return p, errors.New("must be an IP address with a prefix length, such as 192.168.1.11/24")
+	}
+	if a := p.Addr(); a.Is4() && p.Bits() < 31 && (a == p.Masked().Addr() || !p.Contains(a.Next())) {
+		return p, errors.New("must not be the first or last address of its network")
+	}
+	host, _, _ := strings.Cut(text, "/")
+	_, err = parseHost(host)
+	return p, err
+}
+
+// validateEntry checks an entry of spec.machines by itself.
+func validateEntry(e cloudv1.MachineSettings, at *field.Path) (errs field.ErrorList) {
+	invalid := func(at *field.Path, value, why string) {
+		errs = append(errs, field.Invalid(at, resource.Truncate(value), why))
+	}
+	_, errAddress := cloudv1.ParseMachineAddress(e.Match) // A UUID is a valid host name.
+	if mac, _ := net.ParseMAC(e.Match); errAddress != nil && (e.Match == "" || !strings.EqualFold(mac.String(), e.Match)) {
+		invalid(at.Child("match"), e.Match, "must be a machine's name, UUID, MAC address or management address")
+	}
+	if e.Hostname != "" && len(validation.IsDNS1123Label(e.Hostname)) > 0 {
+		invalid(at.Child("hostname"), e.Hostname, "must be at most 63 lowercase letters, digits and inner hyphens, without a domain")
+	}
+	address, err := parseStatic(e.Address)
+	if e.Address != "" && err != nil {
+		invalid(at.Child("address"), e.Address, err.Error())
+	}
+	gateway, _ := netip.ParseAddr(e.Gateway)
+	onLink := address.Contains(gateway) || address.Addr().Is6() && gateway.Is6() && gateway.IsLinkLocalUnicast() && gateway.Zone() == ""
+	if e.Gateway != "" && e.Address == "" {
+		errs = append(errs, field.Forbidden(at.Child("gateway"), "requires address"))
+	} else if e.Gateway != "" && err == nil && (!onLink || gateway == address.Addr()) {
+		invalid(at.Child("gateway"), e.Gateway, fmt.Sprintf("must be another IP address in %s", address.Masked()))
+	}
+	if len(e.Nameservers) > maxNameservers {
+		return append(errs, field.TooMany(at.Child("nameservers"), len(e.Nameservers), maxNameservers))
+	}
+	for i, server := range e.Nameservers {
+		if a, err := netip.ParseAddr(server); err != nil || a.Zone() != "" || a.IsUnspecified() || a.IsMulticast() {
+			invalid(at.Child("nameservers").Index(i), server, "must be an IP address such as 192.168.1.1")
+		}
+	}
+	if e.Link != "" && !linkName.MatchString(e.Link) {
+		invalid(at.Child("link"), e.Link, "must be the name of a link, such as enp2s0")
+	}
+	if e.InstallDisk != "" && !devicePath.MatchString(e.InstallDisk) {
+		invalid(at.Child("installDisk"), e.InstallDisk, "must be a device path such as /dev/nvme0n1")
+	}
+	return errs
+}
+
+// validateEntries checks spec.machines by itself.
+func (c NodeGroupChange) validateEntries(at *field.Path) (errs field.ErrorList) {
+	entries := c.New.Spec.Machines
+	switch {
+	case len(entries) > MaxMachineSettings:
+		return field.ErrorList{field.TooMany(at, len(entries), MaxMachineSettings)}
+	case len(entries) > 0 && c.New.Spec.ProviderClass != metalClass:
+		return field.ErrorList{field.Forbidden(at, "is only allowed with the provider class metal")}
+	}
+	for i, e := range entries {
+		errs = append(errs, validateEntry(e, at.Index(i))...)
+		if user := c.InUse[StaticHost(e)]; user != "" {
+			errs = append(errs, field.Invalid(at.Index(i).Child("address"), e.Address, "is in use by "+user))
+		}
+	}
+	return errs
+}
+
+// validateAssignments rejects the entries that the group's running machines cannot change to. A
+// machine without a configuration reports its problem instead, which may resolve itself.
+func (c NodeGroupChange) validateAssignments(at *field.Path) (errs field.ErrorList) {
+	resolved := ResolveSettings(c.Tenant, c.New, c.TenantMachines)
+	for _, m := range c.Machines {
+		if r := resolved[m.Name]; r.field != "" && r.entry >= 0 && configured(m) && r.Settings.Error != SettingsOf(m).Error {
+			errs = append(errs, field.Forbidden(at.Index(r.entry).Child(r.field), r.Settings.Error))
+		}
+	}
+	return errs
+}
+
+// entryWarnings names the entries that have no machine, although the group has all of its own.
+func (c NodeGroupChange) entryWarnings() (out []string) {
+	if members := staying(c.New, c.Machines); len(members) >= c.New.Spec.Count {
+		_, unmatched := matchEntries(c.New.Spec.Machines, members)
+		for _, i := range unmatched[:min(len(unmatched), 3)] {
+			out = append(out, fmt.Sprintf("spec.machines[%d] matches none of the node group's machines", i))
+		}
+	}
+	return out
+}
+
+// validateVIP checks a new or changed VIP, and that the running control plane can hold it.
+func (c TenantChange) validateVIP(pods, services network, at *field.Path) field.ErrorList {
+	vip := c.New.Spec.ControlPlaneVIP
+	invalid := func(why string) field.ErrorList {
+		return field.ErrorList{field.Invalid(at, resource.Truncate(vip), why)}
+	}
+	if vip == "" {
+		return nil
+	}
+	if _, err := parseHost(vip); err != nil {
+		return invalid(err.Error())
+	}
+	if errs := validateOutside(vip, pods, services, at); errs != nil || c.Old != nil && vip == c.Old.Spec.ControlPlaneVIP {
+		return errs
+	}
+	if c.VIPUser != "" {
+		return invalid("is in use by " + c.VIPUser)
+	}
+	for _, m := range c.Machines {
+		if vip == HostOf(m) || slices.Contains(m.Status.Network.Addresses, vip) {
+			return invalid("is in use by machine " + m.Name)
+		}
+	}
+	for _, g := range c.Groups {
+		resolved := ResolveSettings(c.New, g, c.Machines)
+		for _, m := range c.Machines {
+			if r := resolved[m.Name]; r.field != "" && configured(m) && r.Settings.Error != SettingsOf(m).Error {
+				return invalid(fmt.Sprintf("cannot be given to machine %s: %s", m.Name, r.Settings.Error))
+			}
+		}
+	}
+	return nil
+}
+
+// settingsConflict returns the first node group whose machine settings or VIP conflict with an
+// earlier group, the tenant or a patch, and the errors in terms of that group's fields.
+func (s configSources) settingsConflict(rules Rules) (*NodeGroup, field.ErrorList) {
+	vip := s.tenant.Spec.ControlPlaneVIP
+	groups := slices.DeleteFunc(slices.Clone(s.groups), (*NodeGroup).Deleting)
+	if vip == "" && !slices.ContainsFunc(groups, func(g *NodeGroup) bool { return len(g.Spec.Machines) > 0 }) {
+		return nil, nil
+	}
+	users := map[string]string{"address " + vip: "the tenant's spec.controlPlaneVIP"}
+	patched := make([]ConfigSettings, len(groups))
+	for i, g := range groups {
+		if check := s.check(g); len(check.Patches) > 0 {
+			patched[i] = rules.Talos.Settings(check)
+		}
+		users["hostname "+patched[i].Hostname] = "a patch"
+		for a, field := range patched[i].Addresses {
+			users["address "+a.String()] = "a patch of " + field
+		}
+		for _, a := range patched[i].VIPs {
+			users["address "+a.String()] = "a VIP in a patch"
+		}
+	}
+	for i, g := range groups {
+		errs := append(s.vipConflicts(g, patched[i]), s.entryConflicts(g, patched[i], users)...)
+		if len(errs) > 0 {
+			return g, errs
+		}
+	}
+	return nil, nil
+}
+
+func (s configSources) vipConflicts(g *NodeGroup, patched ConfigSettings) field.ErrorList {
+	vip, err := netip.ParseAddr(s.tenant.Spec.ControlPlaneVIP)
+	switch at := field.NewPath("spec"); {
+	case err != nil:
+	case GroupRole(g) == cloudv1.RoleControlPlane && g.Spec.ProviderClass != metalClass:
+		return field.ErrorList{field.Forbidden(at.Child("providerClass"), "the tenant's spec.controlPlaneVIP requires a control plane of the class metal")}
+	case patched.Addresses[vip] != "" || slices.Contains(patched.VIPs, vip):
+		return field.ErrorList{field.Forbidden(at.Child("configPatches"), fmt.Sprintf("a patch also assigns %s, the tenant's spec.controlPlaneVIP", vip))}
+	}
+	return nil
+}
+
+// entryConflicts adds the values that the entries of g use to users.
+func (s configSources) entryConflicts(g *NodeGroup, patched ConfigSettings, users map[string]string) (errs field.ErrorList) {
+	pods, services, _ := parseNetworks(&s.tenant.Spec, field.NewPath("spec"))
+	_, name := SplitName(g.Name)
+	for i, e := range g.Spec.Machines {
+		at, vip := field.NewPath("spec", "machines").Index(i), s.tenant.Spec.ControlPlaneVIP
+		for _, f := range [][2]string{{"match", strings.ToLower(e.Match)}, {"hostname", e.Hostname}, {"address", StaticHost(e)}} {
+			key := f[0] + " " + f[1]
+			if f[1] != "" && users[key] != "" {
+				errs = append(errs, field.Invalid(at.Child(f[0]), f[1], "is also used by "+users[key]))
+			} else {
+				users[key] = fmt.Sprintf("%s of node group %q", at, name)
+			}
+		}
+		if e.Hostname != "" && patched.Hostname != "" {
+			errs = append(errs, field.Forbidden(at.Child("hostname"), "a patch also sets the hostname"))
+		}
+		if len(e.Nameservers) > 0 && len(patched.Nameservers) > 0 {
+			errs = append(errs, field.Forbidden(at.Child("nameservers"), "a patch also sets the nameservers"))
+		}
+		if vip != "" && e.Address != "" && GroupRole(g) == cloudv1.RoleControlPlane && !inNetwork(e.Address, vip) {
+			errs = append(errs, field.Invalid(at.Child("address"), e.Address, "must be in the same network as the tenant's spec.controlPlaneVIP, "+vip))
+		}
+		errs = append(errs, validateOutside(StaticHost(e), pods, services, at.Child("address"))...)
+	}
+	return errs
+}
+
+// checkMachineSettings is like settingsConflict, for a change to another object than the node group.
+func (s configSources) checkMachineSettings(rules Rules) error {
+	g, errs := s.settingsConflict(rules)
+	if g == nil {
+		return nil
+	}
+	_, name := SplitName(g.Name)
+	return fmt.Errorf("conflicts with node group %q: %w", name, errs[0])
+}
+
+// patchedSetting names a setting of m that the patches in check set as well, or returns "".
+func (s configSources) patchedSetting(rules Rules, check ConfigCheck, m *Machine, machines []*Machine) string {
+	for _, g := range s.groups {
+		own := ResolveSettings(s.tenant, g, machines)[m.Name].Settings
+		if own == nil {
+			continue
+		}
+		patched := rules.Talos.Settings(check)
+		address, _ := netip.ParseAddr(StaticHost(own.Entry))
+		switch vip, _ := netip.ParseAddr(own.VIP); {
+		case own.Entry.Hostname != "" && patched.Hostname != "":
+			return "hostname"
+		case len(own.Entry.Nameservers) > 0 && len(patched.Nameservers) > 0:
+			return "nameservers"
+		case patched.Addresses[address] != "" || slices.Contains(patched.VIPs, vip):
+			return "address"
+		}
+	}
+	return ""
+}
