@@ -4,6 +4,7 @@
 # make test              lint, hermetic tests and smoke tests; needs no root
 # make test-integration  tests with real components
 # make test-soak         chaos, slow guests, long random walks and fuzzing; PART= selects some
+# make test-talos        the part of test-soak that runs real Talos in QEMU
 # make generate          update the generated files
 # make bench             benchmarks, as ratios to a baseline from the same run
 #
@@ -14,7 +15,7 @@ VERSION    ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo u
 GO_LDFLAGS := -s -w -X main.version=$(VERSION)
 BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-talos)
 TOOLS      := tofu kubectl talosctl postgres versitygw openstack
-PART       ?= chaos guests random fuzz
+PART       ?= chaos guests talos random fuzz
 export CGO_ENABLED ?= 0
 
 # Keep make from expanding the $ in a regular expression.
@@ -22,7 +23,7 @@ override RUN := $(value RUN)
 export RUN
 
 # The binaries are phony because the go command tracks their dependencies.
-.PHONY: build demo dev test test-integration test-soak lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
+.PHONY: build demo dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
 
 build: $(BINARIES)
 
@@ -48,6 +49,9 @@ test-integration: build $(if $(PKG)$(RUN),,vuln)
 
 test-soak: build
 	@tools/test.sh $(PART)
+
+test-talos: bin/freehold
+	@tools/test.sh talos
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.
 lint:

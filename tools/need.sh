@@ -1,8 +1,8 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest
-# Three of these are directories: postgres (the server binaries), guest (the test guest's image) and
-# openstack (a mirror for --provider-mirror).
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|taloslab
+# Four of these are directories: postgres (the server binaries), guest (the test guest's image),
+# taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
 
@@ -97,6 +97,29 @@ guest() {
 	echo "$dir"
 }
 
+# taloslab prints the directory of the Talos lab's images, building them if necessary.
+taloslab() {
+	export PATH="$PATH:/usr/sbin:/sbin"
+	for need in dnsmasq mmdebstrap mksquashfs depmod objcopy xz; do
+		command -v $need >/dev/null || install "dnsmasq, mmdebstrap, squashfs-tools, kmod, binutils and xz" \
+			dnsmasq-base mmdebstrap squashfs-tools kmod binutils xz-utils
+	done
+	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/init taloslab/*.toml talosctl/go.mod | sha256sum | cut -c 1-16)
+	dir=$cache/taloslab-$key
+	if [ ! -d "$dir" ]; then
+		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba; the lab's Kubernetes comes from conda-forge" >&2; exit 1; }
+		binaries=$cache/taloslab-packages/bin
+		for package in github.com/siderolabs/talos/internal/app/machined github.com/siderolabs/talos/cmd/installer go.etcd.io/etcd/server/v3; do
+			name=$(basename $package | sed s/^v3$/etcd/)
+			(cd "$root/tools/talosctl" && CGO_ENABLED=0 ../build.sh "$name" $package \
+				-buildvcs=false -tags grpcnotrace,tcell_minimal -ldflags "-s -w" -o "$binaries/$name")
+		done
+		echo "==> Building the Talos lab (once; cached in $dir)" >&2
+		"$root/tools/taloslab/build.sh" "$dir" "$binaries" "$cache/taloslab-packages" >&2
+	fi
+	echo "$dir"
+}
+
 case ${1:-} in
 postgres)
 	found=$(postgres_bin)
@@ -161,8 +184,12 @@ guest)
 	qemu >/dev/null # needed to build and boot the image
 	guest
 	;;
+taloslab)
+	qemu >/dev/null
+	taloslab
+	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs one tier of tests, or parts of the soak tier. Use it through make; see CONTRIBUTING.md.
-#   [PKG=...] [RUN=...] [TEST_FLAGS=...] tools/test.sh fast|integration|chaos|guests|random|fuzz...
+#   [PKG=...] [RUN=...] [TEST_FLAGS=...] tools/test.sh fast|integration|chaos|guests|talos|random|fuzz...
 set -euf
 cd "$(dirname "$0")/.."
 PKG=${PKG:-./...} RUN=${RUN:-} TEST_FLAGS=${TEST_FLAGS:-}
@@ -22,8 +22,8 @@ die() {
 
 for part; do
 	case $part in
-	fast | integration | chaos | guests | random | fuzz) ;;
-	*) die "unknown PART \"$part\"; use chaos, guests, random or fuzz" ;;
+	fast | integration | chaos | guests | talos | random | fuzz) ;;
+	*) die "unknown PART \"$part\"; use chaos, guests, talos, random or fuzz" ;;
 	esac
 done
 if echo "$RUN" | grep -q '/[^(]*|'; then
@@ -70,6 +70,10 @@ prepare() {
 			need guest versitygw
 			;;
 		./test) need tofu kubectl postgres nginx openstack ;;
+		./test/talos)
+			[ "$(id -u)" = 0 ] || die "$package needs root"
+			need tofu kubectl talosctl taloslab
+			;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/talosim) need kubectl talosctl ;;
@@ -105,12 +109,18 @@ run_part() {
 		run_tagged integration 20m --rerun-fails=1 --rerun-fails-run-root-test --rerun-fails-abort-on-data-race
 		;;
 	chaos)
-		find_tests Test $(tagged 'integration && soak' | grep -vE 'metal|guest') || return 0
+		find_tests Test $(tagged 'integration && soak' | grep -vE 'metal|guest|test/talos/') || return 0
 		run_tagged integration,soak 90m
 		;;
 	guests)
 		find_tests Test $(tagged 'integration && soak' | grep -E 'metal|guest') || return 0
 		run_tagged integration,soak 90m
+		;;
+	talos)
+		find_tests Test $(tagged 'integration && soak' | grep test/talos/) || return 0
+		prepare
+		# The test only runs commands, so it needs no race detector. -v shows each step as it ends.
+		CGO_ENABLED=0 go test -v -count=1 -vet=off -tags integration,soak -timeout 3h -exec 'unshare --net' -run "$RUN" $packages $TEST_FLAGS
 		;;
 	random)
 		find_tests Test $(untagged | grep -v '^\./test/[^/]*$') || return 0
