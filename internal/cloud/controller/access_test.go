@@ -1,12 +1,14 @@
 package controller
 
 import (
+	"context"
 	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/bubble"
@@ -73,6 +75,34 @@ func TestCallToleratesClockSkew(t *testing.T) {
 			if err != nil {
 				t.Errorf("server clock offset %s: %v", skew, err)
 			}
+		}
+	})
+}
+
+// slowSecrets takes a minute to load secrets.
+type slowSecrets struct{ access.Secrets }
+
+func (s slowSecrets) TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error) {
+	select {
+	case <-time.After(time.Minute):
+		return s.Secrets.TenantSecrets(ctx, tenant)
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func TestOneCallersDeadlineIsNotCached(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		r.secrets.publish("prod", r.createCluster("prod", r.machines(1), 1).secrets)
+		cache := access.NewCache(slowSecrets{r.secrets}, r.dialer)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if _, err := cache.Credentials(ctx, "prod"); !errors.Is(err, context.DeadlineExceeded) {
+			t.Fatalf("with a short deadline: got %v, want a timeout", err)
+		}
+		if _, err := cache.Credentials(t.Context(), "prod"); err != nil {
+			t.Errorf("without a deadline: %v", err)
 		}
 	})
 }

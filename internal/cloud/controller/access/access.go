@@ -116,6 +116,9 @@ func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, er
 	s, err := c.source.TenantSecrets(ctx, tenant)
 	e.mu.Lock()
 	e.loading = false
+	if err != nil && ctx.Err() != nil {
+		return Credentials{}, err // This caller's deadline says nothing about the next one's.
+	}
 	// The secrets differ if the tenant was recreated under the same name.
 	if now := c.Now(); err == nil && (s != e.Secrets || !now.Before(e.renewAt)) {
 		err = e.renew(s, now)

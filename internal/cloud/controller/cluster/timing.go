@@ -49,11 +49,12 @@ func (t Timing) WithDefaults() Timing {
 	}
 }
 
-// NextProbe returns the normal or the fast probe interval, with 20% jitter.
-func (t Timing) NextProbe(fast bool) time.Duration {
+// NextProbe returns the normal or the fast probe interval, with 20% jitter. The fast one grows with
+// the time that the last probe took, so that probes do not starve a slow machine while it boots.
+func (t Timing) NextProbe(fast bool, took time.Duration) time.Duration {
 	d := t.ProbeInterval
 	if fast {
-		d = min(d, t.FastProbeInterval)
+		d = min(d, max(t.FastProbeInterval, 4*took))
 	}
 	return time.Duration(float64(d) * (0.8 + 0.4*rand.Float64()))
 }

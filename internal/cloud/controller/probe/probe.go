@@ -74,6 +74,7 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 	if wait := time.Until(s.due); wait > 0 && m.Revision == s.revision && !s.notified() {
 		return wait, nil // Our own write triggered this reconcile.
 	}
+	start := time.Now()
 	out := p.probe(ctx, m, s)
 	out.installing = p.installing(ctx, m, out.err)
 	if ctx.Err() != nil {
@@ -100,18 +101,19 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 	if err := p.follow(ctx, m, s, out.err); err != nil {
 		return 0, err
 	}
-	wait := interval(p.Timing, m, s.changed, now)
+	wait := interval(p.Timing, m, s.changed, now, now.Sub(start))
 	s.revision, s.due = m.Revision, now.Add(wait)
 	return wait, nil
 }
 
-// interval returns the delay until the next probe of m, given when its status last changed.
-func interval(t cluster.Timing, m *cloud.Machine, changed, now time.Time) time.Duration {
+// interval returns the delay until the next probe of m, given when its status last changed and
+// how long the last probe took.
+func interval(t cluster.Timing, m *cloud.Machine, changed, now time.Time, took time.Duration) time.Duration {
 	settled := m.Status.Maintenance
 	if cloud.Assigned(m) {
 		settled = m.Status.Stage == cloudv1.StageReady
 	}
-	wait := t.NextProbe((!settled || !m.Status.Connected) && now.Sub(changed) < fastPeriod)
+	wait := t.NextProbe((!settled || !m.Status.Connected) && now.Sub(changed) < fastPeriod, took)
 	if since := m.Status.DisconnectedAt; since != nil && m.Status.Ready {
 		// Probe again when the grace period ends.
 		wait = max(cluster.Immediately, min(wait, since.Add(t.UnreachableAfter).Sub(now)))

@@ -93,15 +93,18 @@ func TestProbeInterval(t *testing.T) {
 	for state, fast := range map[rune]bool{'m': true, 'i': true, 'c': true, 'r': false, 'u': true} {
 		m := clustertest.Machine(1, "w", cloudv1.RoleWorker, state)
 		m.Status.DisconnectedAt = nil
-		if got := interval(timing, m, clustertest.Now, clustertest.Now.Add(time.Minute)); (got < 2*time.Second) != fast {
+		if got := interval(timing, m, clustertest.Now, clustertest.Now.Add(time.Minute), 0); (got < 2*time.Second) != fast {
 			t.Errorf("%c: %v, fast %v", state, got, fast)
 		}
-		if got := interval(timing, m, clustertest.Now, clustertest.Now.Add(time.Hour)); got < 7*time.Second || got > 13*time.Second {
+		if got := interval(timing, m, clustertest.Now, clustertest.Now.Add(time.Hour), 0); got < 7*time.Second || got > 13*time.Second {
 			t.Errorf("%c: interval after an idle hour = %v", state, got)
+		}
+		if got := interval(timing, m, clustertest.Now, clustertest.Now, 5*time.Second); got < 7*time.Second || got > 13*time.Second {
+			t.Errorf("%c: interval after a slow probe = %v", state, got)
 		}
 	}
 	m := clustertest.Machine(1, "w", cloudv1.RoleWorker, 's')
-	if got := interval(timing, m, time.Time{}, clustertest.Now); got > time.Second {
+	if got := interval(timing, m, time.Time{}, clustertest.Now, 0); got > time.Second {
 		t.Errorf("interval = %v, want at most the remaining grace period of 1s", got)
 	}
 }

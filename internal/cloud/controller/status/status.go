@@ -104,7 +104,7 @@ func (c *Reconciler) derive(ctx context.Context, s *cluster.Snapshot) (_ reconci
 		defer cancel()
 		if v.desired, err = c.Access.DesiredByGroup(loadCtx, s); err != nil {
 			c.Logger.Debug("cannot determine desired machine configurations", "tenant", tenant, "error", err)
-			after = cluster.Sooner(after, c.Timing.NextProbe(true))
+			after = cluster.Sooner(after, c.Timing.NextProbe(true, 0))
 		}
 	}
 	if ctx.Err() != nil {
@@ -177,7 +177,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		v.probe = cached.result
 	}
 	v.probe = c.query(ctx, v)
-	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready)
+	after := c.Timing.NextProbe(v.probe.unknown || !v.tenantStatus().Ready, time.Since(v.now))
 	c.probes.Store(v.Tenant.Name, cachedProbe{key, v.probe, time.Now().Add(after)})
 	return v.probe, after
 }
