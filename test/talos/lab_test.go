@@ -164,28 +164,31 @@ func (l *lab) start(name, command string) (kill func()) {
 // machine is a QEMU guest with one disk, which ignores discard requests. It always boots the lab's
 // kernel, as a machine that boots from the network does.
 type machine struct {
-	name, address string
-	id            int
-	diskDevice    string // "scsi-hd" is /dev/sda and "virtio-blk-pci" is /dev/vdb
-	powerOff      func()
+	name       string
+	id         int
+	diskDevice string // "scsi-hd" is /dev/sda and "virtio-blk-pci" is /dev/vdb
+	powerOff   func()
 }
 
-// addMachine boots a machine with a blank disk. id is the last byte of its address: 11 or 12.
+// addMachine boots a machine with a blank disk. id is the last byte of its DHCP address: 11 or 12.
 func (l *lab) addMachine(name string, id int, diskDevice string) *machine {
-	m := &machine{name: name, address: fmt.Sprint("10.77.0.", id), id: id, diskDevice: diskDevice}
+	m := &machine{name: name, id: id, diskDevice: diskDevice}
 	l.run("ip tuntap add %s mode tap && ip link set %[1]s master br0 up", name)
 	l.bootBlank(m)
 	return m
 }
 
+// object returns the name of the machine's Freehold object, which is its UUID.
+func (m *machine) object() string { return fmt.Sprint("00000000-0000-4000-8000-0000000077", m.id) }
+
 // bootBlank gives a machine that is off a blank disk, and boots it.
 func (l *lab) bootBlank(m *machine) {
 	l.run("rm -f %s.raw && truncate -s 8G %[1]s.raw", m.name)
-	m.powerOff = l.start(m.name, fmt.Sprintf(`qemu-system-x86_64 -machine q35 -accel tcg -cpu Westmere,+rdrand -m 3072 \
-		-nodefaults -display none -serial stdio -uuid 00000000-0000-4000-8000-0000000077%[2]d \
+	m.powerOff = l.start(m.name, fmt.Sprintf(`qemu-system-x86_64 -machine q35 -accel tcg,thread=multi -cpu Westmere,+rdrand -smp 2 -m 3072 \
+		-nodefaults -display none -serial stdio -uuid %[5]s \
 		-kernel %[4]q/vmlinuz -initrd %[4]q/initrd -append "$(cat %[4]q/cmdline)" \
 		-drive id=root,file=%[4]q/rootfs.squashfs,format=raw,if=none,readonly=on -device virtio-blk-pci,drive=root \
 		-drive id=disk,file=%[1]s.raw,format=raw,if=none,cache=unsafe,discard=ignore -device virtio-scsi-pci -device %[3]s,drive=disk \
 		-netdev tap,id=net,ifname=%[1]s,script=no,downscript=no -device virtio-net-pci,netdev=net,mac=52:54:00:77:00:%[2]d,romfile=`,
-		m.name, m.id, m.diskDevice, l.images))
+		m.name, m.id, m.diskDevice, l.images, m.object()))
 }

@@ -10,18 +10,14 @@ import (
 	"freehold.dev/freehold/internal/testkit/pathtest"
 )
 
-func (l *lab) untilReady() {
-	l.t.Helper()
-	l.run("freehold wait tenant/lab --timeout %s", stepTimeout-time.Minute)
-}
-
 // TestTenantLifecycle follows one control plane and one worker from discovery to deletion, with
-// the commands that a user would type.
+// the commands that a user would type. kubectl, talosctl and the raw disks confirm the results.
 func TestTenantLifecycle(t *testing.T) {
 	l := startLab(t)
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
-	l.addMachine("control-plane", 11, "scsi-hd")
-	l.addMachine("worker", 12, "virtio-blk-pci")
+	controlPlane := l.addMachine("control-plane", 11, "scsi-hd")
+	worker := l.addMachine("worker", 12, "virtio-blk-pci")
+	const controlPlaneAddress, workerAddress = "10.77.0.11", "10.77.0.13" // The worker's is static.
 
 	l.step("discover", func(*testing.T) {
 		l.until("freehold discover %s && test $(freehold get machines -o name | wc -l) = 2", network)
@@ -32,11 +28,91 @@ func TestTenantLifecycle(t *testing.T) {
 		l.untilReady()
 		l.expect("^active$", "freehold get tenant lab -o jsonpath={.status.phase}")
 		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
+		l.expect("10.77.0.10:6443", "kubectl config view") // the VIP
+		l.expect(`(?s)\ncontrol-plane +NotReady.*\nworker +NotReady.* `+workerAddress, "kubectl get nodes -o wide")
+		l.run("freehold wait tenant/lab --for=condition=CNIMissing --timeout 0")
 	})
 	l.step("run a pod", func(*testing.T) {
-		l.run("freehold wait tenant/lab --for=condition=CNIMissing --timeout 5m")
 		l.run("kubectl apply -f cni.yaml -f workload.yaml")
-		l.until("kubectl logs deployment/web | grep started")
+		l.untilPodRuns()
 	})
-	l.step("hold", func(t *testing.T) { t.Fail() })
+	l.step("patch with reboot", func(t *testing.T) {
+		bootID, pod := l.bootID(workerAddress), l.run("kubectl get pods -o name")
+		l.run("freehold apply -f patch.yaml")
+		l.untilReady()
+		l.expect("LAB: patched", "talosctl -n %s get machineconfig -o yaml | grep LAB", workerAddress)
+		if l.bootID(workerAddress) == bootID {
+			t.Error("the worker did not reboot")
+		}
+		l.untilPodRuns() // The Node was uncordoned.
+		l.expect("^$", "kubectl get %s --ignore-not-found", pod)
+	})
+	l.step("upgrade Kubernetes", func(*testing.T) {
+		l.run("freehold patch tenant lab -p 'spec: {kubernetesVersion: 1.34.3}'")
+		l.untilReady()
+		l.expect("Server Version: v1.34.3", "kubectl version")
+		l.expect(`(?s)\ncontrol-plane .* v1.34.3\nworker .* v1.34.3$`, "kubectl get nodes")
+		l.expect("kube-proxy:v1.34.3", "kubectl -n kube-system get daemonset kube-proxy -o wide")
+		l.expect("upgrade", "freehold get etcd-snapshots -t lab")
+	})
+	l.step("restore a snapshot", func(*testing.T) {
+		l.run("kubectl create configmap before")
+		l.run("freehold create etcd-snapshot manual -t lab --wait")
+		l.run("kubectl create configmap after")
+		controlPlane.powerOff()
+		l.bootBlank(controlPlane)
+		l.until("freehold describe tenant lab | grep 'freehold restore tenant'")
+		l.run("freehold restore tenant lab --wait --timeout %s", waitTimeout)
+		l.untilReady()
+		l.expect("^configmap/before$", "kubectl get configmap before after --ignore-not-found -o name")
+		l.untilPodRuns()
+	})
+	l.step("release and import", func(t *testing.T) {
+		before := l.bootID(controlPlaneAddress) + l.bootID(workerAddress)
+		l.run("freehold delete tenant lab --keep-cluster")
+		l.run("freehold import tenant lab --talosconfig talosconfig --dry-run")
+		l.run("freehold import tenant lab --talosconfig talosconfig --wait")
+		if l.bootID(controlPlaneAddress)+l.bootID(workerAddress) != before {
+			t.Error("a machine rebooted")
+		}
+	})
+	token := ""
+	l.step("drain and scale down", func(*testing.T) {
+		token = l.run("talosctl -n %s get machineconfig v1alpha1 -o jsonpath={.spec} | sed -n 's/^ *token: //p'", workerAddress)
+		l.run("kubectl create poddisruptionbudget web-budget --selector app=web --min-available 1")
+		l.run("freehold scale node-group lab-worker -t lab --count 0")
+		l.until("freehold describe tenant lab | grep web-budget")
+		l.expect("Ready,SchedulingDisabled", "kubectl get node worker")
+		l.expect("Running", "kubectl get pods")
+		l.run("kubectl delete poddisruptionbudget web-budget")
+		l.untilReady()
+		l.expect("^node/control-plane$", "kubectl get nodes -o name")
+	})
+	l.step("delete", func(*testing.T) {
+		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
+		for _, m := range []*machine{controlPlane, worker} {
+			l.run("freehold wait machine %s --for=maintenance --timeout 2m", m.object())
+			l.run("talosctl -n 10.77.0.%d get disks --insecure", m.id)
+			m.powerOff()
+			l.expect("^0$", `tr -d "\0" <%s.raw | grep -acF "%s" || true`, m.name, token)
+		}
+	})
+}
+
+// waitTimeout lets a command report what it waits for before stepTimeout kills it.
+const waitTimeout = stepTimeout - time.Minute
+
+func (l *lab) untilReady() {
+	l.t.Helper()
+	l.run("freehold wait tenant/lab --timeout %s", waitTimeout)
+}
+
+func (l *lab) untilPodRuns() {
+	l.t.Helper()
+	l.until("kubectl logs deployment/web | grep started")
+}
+
+func (l *lab) bootID(address string) string {
+	l.t.Helper()
+	return l.run("talosctl -n %s read /proc/sys/kernel/random/boot_id", address)
 }

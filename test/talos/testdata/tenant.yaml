@@ -3,6 +3,7 @@ metadata: {name: lab}
 spec:
   kubernetesVersion: 1.33.4
   talosVersion: 1.12.6
+  controlPlaneVIP: 10.77.0.10
   plugins: {cni: {type: none}}
   clusterDiscovery: {disabled: true}
   configPatches:
@@ -28,11 +29,18 @@ tenant: lab
 metadata:
   name: control-plane
   labels: {rezuscloud.io/role: controlplane}
-spec: {count: 1, providerClass: metal, providerConfig: {addresses: [10.77.0.11]}}
+spec:
+  count: 1
+  providerClass: metal
+  providerConfig: {addresses: [10.77.0.11]}
+  machines: [{match: 10.77.0.11, hostname: control-plane}]
 ---
 kind: NodeGroup
 tenant: lab
 metadata:
   name: workers
   labels: {rezuscloud.io/role: worker}
-spec: {count: 1, providerClass: metal}
+spec:
+  count: 1
+  providerClass: metal
+  machines: [{match: 10.77.0.12, hostname: worker, address: 10.77.0.13/28, nameservers: [10.77.0.1]}]
