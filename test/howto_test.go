@@ -33,7 +33,7 @@ func TestHowToPagesWork(t *testing.T) {
 	work := t.TempDir()
 	env = append(env, "FREEHOLD_DATA="+filepath.Join(home, "data"), "NETWORK="+networkOfMachines(t, env))
 	for _, page := range []string{
-		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
+		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "restore-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
 		"import-a-cluster",
 		"../tutorial/first-stream", "run-a-process", "give-a-stream-secrets", "enroll-a-node", "manage-resources",
 		"read-the-audit-log", "back-up-a-server",

@@ -76,6 +76,7 @@ prepare() {
 			;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
+		./internal/kernel/blob) need versitygw ;;
 		./internal/talosim) need kubectl talosctl ;;
 		./internal/agent/engine/benthos) need postgres ;;
 		esac

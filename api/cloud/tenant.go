@@ -10,19 +10,20 @@ const DefaultTalosVersion = "1.12.6"
 
 // TenantSpec is the desired state of a tenant.
 type TenantSpec struct {
-	KubernetesVersion    string           `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
-	TalosVersion         string           `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
-	Schematic            string           `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
-	ControlPlaneEndpoint string           `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to controlPlaneVIP, or else to the address of the first control-plane machine."`
-	ControlPlaneVIP      string           `json:"controlPlaneVIP,omitempty" doc:"An unused IP address in the layer-2 network of the control plane, which one healthy machine holds at a time. Only for the metal provider."`
-	PodNetwork           []string         `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
-	ServiceNetwork       []string         `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
-	Plugins              Plugins          `json:"plugins,omitzero" doc:"The network and storage plugins."`
-	ClusterDiscovery     ClusterDiscovery `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
-	DiskEncryption       string           `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
-	ConfigPatches        []InlinePatch    `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
-	Drain                DrainPolicy      `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
-	Paused               bool             `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
+	KubernetesVersion    string             `json:"kubernetesVersion" doc:"The Kubernetes version without a leading v, such as 1.35.0."`
+	TalosVersion         string             `json:"talosVersion" required:"false" doc:"The Talos version without a leading v. Defaulted on creation; preserved if omitted from an update."`
+	Schematic            string             `json:"schematic,omitempty" doc:"The ID of the Image Factory schematic to install. Changing it upgrades the machines. By default each keeps the one that it runs. A patch of machine.install.image takes precedence."`
+	ControlPlaneEndpoint string             `json:"controlPlaneEndpoint,omitempty" doc:"The https URL of the Kubernetes API. Defaults to controlPlaneVIP, or else to the address of the first control-plane machine."`
+	ControlPlaneVIP      string             `json:"controlPlaneVIP,omitempty" doc:"An unused IP address in the layer-2 network of the control plane, which one healthy machine holds at a time. Only for the metal provider."`
+	PodNetwork           []string           `json:"podNetwork,omitempty" doc:"Pod CIDRs, at most one per IP family. Defaults to 10.244.0.0/16. Immutable once the tenant has machines."`
+	ServiceNetwork       []string           `json:"serviceNetwork,omitempty" doc:"Service CIDRs, at most one per IP family. Defaults to 10.96.0.0/12. Immutable once the tenant has machines."`
+	Plugins              Plugins            `json:"plugins,omitzero" doc:"The network and storage plugins."`
+	ClusterDiscovery     ClusterDiscovery   `json:"clusterDiscovery,omitzero" doc:"How machines discover each other. By default they contact the public service at discovery.talos.dev."`
+	DiskEncryption       string             `json:"diskEncryption,omitempty" enum:"luks2,none" doc:"Whether machines that join from now on encrypt their system volumes, so that a reset makes them unreadable. Defaults to luks2 on creation; preserved if omitted from an update."`
+	ConfigPatches        []InlinePatch      `json:"configPatches,omitempty" doc:"Talos config patches for all machines, applied in order before ConfigPatch objects."`
+	Drain                DrainPolicy        `json:"drain,omitzero" doc:"How machines are drained before a reboot or removal."`
+	Paused               bool               `json:"paused,omitempty" doc:"If true, no apply, update, removal or restart starts. Machines are still observed. Deleting the tenant overrides it."`
+	EtcdSnapshots        EtcdSnapshotPolicy `json:"etcdSnapshots,omitzero" doc:"Automatic etcd snapshots. By default, one is taken before each upgrade."`
 }
 
 // Values of TenantSpec.DiskEncryption. A stored tenant without one encrypts nothing.

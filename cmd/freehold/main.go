@@ -35,6 +35,11 @@ func rootCommand() *cobra.Command {
 	cli.Attach(root, cli.Options{Version: version})
 	for _, c := range serverCommands() {
 		c.GroupID = cli.GroupServer
+		// "restore FILE" shares its verb with the client's "restore tenant".
+		if verb, _, err := root.Find([]string{c.Name()}); err == nil && verb != root {
+			root.RemoveCommand(verb)
+			c.AddCommand(verb.Commands()...)
+		}
 		root.AddCommand(c)
 	}
 	root.AddCommand(versionCommand())

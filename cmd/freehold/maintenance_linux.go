@@ -52,7 +52,7 @@ a passphrase.`,
 func restoreCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
-		Short: "Restore a server's data directory from a backup",
+		Short: "Restore a server's data directory from a backup, or a tenant from an etcd snapshot",
 		Long: `Restore a backup into a new or empty data directory. A server started on it resumes from the
 desired state at the time of the backup. It leaves machines that were added later untouched, and
 destroys nothing without an operator's request or approval.

@@ -129,5 +129,9 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")
 	settings.PathFlag(f, "nats-creds", "credentials file for --nats-url")
 	settings.PathFlag(f, "nats-ca", "PEM CA bundle for --nats-url")
+	settings.PathFlag(f, "blob-dir", `directory for etcd snapshots (default: "blobs" in the data directory)`)
+	f.String("s3-url", "", "store etcd snapshots in this S3 bucket instead: https://HOST/BUCKET[/PREFIX]")
+	f.String("s3-region", "", "region of the bucket (default: ask the service)")
+	settings.PathFlag(f, "s3-creds", "file that contains ACCESS_KEY:SECRET_KEY for --s3-url")
 	f.String("log-level", logLevel, "debug, info, warn or error")
 }

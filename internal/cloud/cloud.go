@@ -11,5 +11,5 @@ const ClaimMachineAddress = "machine-address"
 
 // Kinds returns the stored kinds of this package.
 func Kinds() []store.Kind {
-	return []store.Kind{Tenants.Kind, NodeGroups.Kind, Machines.Kind, Providers.Kind, ConfigPatches.Kind, Applies.Kind}
+	return []store.Kind{Tenants.Kind, NodeGroups.Kind, Machines.Kind, Providers.Kind, ConfigPatches.Kind, Applies.Kind, EtcdSnapshots.Kind, EtcdRestores.Kind}
 }

@@ -53,8 +53,8 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; scale the node group up first, or delete the tenant",
-		ErrRefused, m.Name, tenant.Name)
+	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; scale the node group up first, or delete the tenant; if the machine is lost, first %s",
+		ErrRefused, m.Name, tenant.Name, RestoreRemedy(tenant.Name))
 }
 
 // KeepsCluster reports whether t was deleted with the request to leave its cluster running.

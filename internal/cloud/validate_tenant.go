@@ -68,6 +68,7 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	errs = append(errs, more...)
 	errs = append(errs, validateDiscovery(s.ClusterDiscovery, at.Child("clusterDiscovery", "endpoint"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
+	errs = append(errs, validateSnapshotPolicy(s.EtcdSnapshots, at.Child("etcdSnapshots"))...)
 	errs = append(errs, c.validateImmutable(at)...)
 	if n := s.Drain.TimeoutSeconds; n < 0 || n > cloudv1.MaxDrainTimeoutSeconds {
 		errs = append(errs, field.Invalid(at.Child("drain", "timeoutSeconds"), n, fmt.Sprintf("must be between 1 and %d", cloudv1.MaxDrainTimeoutSeconds)))

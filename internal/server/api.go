@@ -41,6 +41,7 @@ func (s *Server) buildAPI(context.Context) error {
 		Store: audited(s.Store), States: s.cloud.applies, Dialer: s.cloud.controllers.Access.Dialer,
 		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers},
 	})
+	cloudapi.RegisterSnapshotDownload(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	auditapi.Register(api, s.Store)
 	system.Register(api, system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health})

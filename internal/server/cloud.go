@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -20,6 +21,7 @@ type cloudPlane struct {
 	tofu        tofu.Binary
 	providers   *provider.Registry
 	applies     *apply.Service
+	snapshots   *etcdarchive.Archive
 	controllers *controller.Controllers
 }
 
@@ -35,6 +37,11 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 	if c.providers, err = s.config.providers(); err != nil {
 		return err
 	}
+	blobs, err := s.config.blobs()
+	if err != nil {
+		return err
+	}
+	c.snapshots = &etcdarchive.Archive{Blobs: blobs, DeriveKey: s.rootKey.Key}
 	publish := func(ctx context.Context) error { return cloudapi.PublishProviders(ctx, s.Store, c.providers.Objects()) }
 	if err := s.writeEventually(ctx, publish); err != nil {
 		return err
@@ -64,7 +71,7 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 		manager = nil
 	}
 	c.controllers, err = controller.New(manager, controller.Config{
-		Store: s.Store, Applier: c.applies, Modules: c.providers, Dialer: machineapi.TCP(), Logger: s.Logger,
+		Store: s.Store, Applier: c.applies, Modules: c.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle,

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"sigs.k8s.io/yaml"
@@ -17,6 +19,7 @@ import (
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	hubapi "freehold.dev/freehold/internal/hub/api"
+	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/resource"
 )
@@ -45,6 +48,10 @@ type Config struct {
 	NATSURL          string        `koanf:"nats-url"`
 	NATSCreds        string        `koanf:"nats-creds"`
 	NATSCA           string        `koanf:"nats-ca"`
+	BlobDir          string        `koanf:"blob-dir"`
+	S3URL            string        `koanf:"s3-url"`
+	S3Region         string        `koanf:"s3-region"`
+	S3Creds          string        `koanf:"s3-creds"`
 	LogLevel         string        `koanf:"log-level"`
 
 	// Version is the release that the server reports.
@@ -85,6 +92,10 @@ func (c *Config) Validate() error {
 		return errors.New("--change-settle cannot be negative")
 	case c.MaxKubeconfigTTL != 0 && (c.MaxKubeconfigTTL < cloudapi.MinTTL || c.MaxKubeconfigTTL > cloudapi.MaxTTL):
 		return fmt.Errorf("--max-kubeconfig-ttl must be from %s to %s", cloudapi.MinTTL, cloudapi.MaxTTL)
+	case c.S3URL != "" && c.BlobDir != "":
+		return errors.New("--blob-dir cannot be combined with --s3-url")
+	case (c.S3URL == "") != (c.S3Creds == ""):
+		return errors.New("--s3-url and --s3-creds must be set together")
 	case c.ApplyParallel < 0:
 		return errors.New("--apply-parallel cannot be negative")
 	}
@@ -112,6 +123,27 @@ func (c *Config) providers() (*provider.Registry, error) {
 		return nil, fmt.Errorf("--provider-defaults: %s: %w", c.ProviderDefaults, err)
 	}
 	return r, nil
+}
+
+// blobs returns the configured blob store. It does not contact it, so that the server can start
+// while the store is down.
+func (c *Config) blobs() (blob.Store, error) {
+	if c.S3URL == "" {
+		return blob.Dir(cmp.Or(c.BlobDir, c.Data.Join("blobs"))), nil
+	}
+	raw, err := os.ReadFile(c.S3Creds)
+	if err != nil {
+		return nil, fmt.Errorf("--s3-creds: %w", err)
+	}
+	access, secret, _ := strings.Cut(strings.TrimSpace(string(raw)), ":")
+	if access == "" || secret == "" {
+		return nil, fmt.Errorf("--s3-creds: %s must contain ACCESS_KEY:SECRET_KEY", c.S3Creds)
+	}
+	s3, err := blob.NewS3(blob.S3Config{URL: c.S3URL, Region: c.S3Region, AccessKey: access, SecretKey: secret})
+	if err != nil {
+		return nil, fmt.Errorf("--s3-url: %w", err)
+	}
+	return s3, nil
 }
 
 // certificate returns the configured serving certificate, or else a self-signed one.

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"slices"
 
 	"freehold.dev/freehold/internal/cloud"
@@ -23,6 +24,8 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.Tenants(rules),
 		cloudapi.NodeGroups(rules),
 		cloudapi.ConfigPatches(rules),
+		cloudapi.EtcdSnapshots(),
+		cloudapi.EtcdRestores(func(ctx context.Context, tenant string) bool { return s.cloud.controllers.EtcdHasQuorum(ctx, tenant) }),
 		cloudapi.Machines(rules),
 		cloudapi.Providers(),
 		applyapi.Applies(),

@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/siderolabs/talos/pkg/machinery/api/common"
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/constants"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -140,16 +138,4 @@ func (*machineService) EtcdDefragment(ctx context.Context, _ *emptypb.Empty) (*m
 		return nil, err
 	}
 	return &machineapi.EtcdDefragmentResponse{Messages: []*machineapi.EtcdDefragment{{}}}, nil
-}
-
-// EtcdSnapshot implements the machine API. The snapshot is JSON, not a bbolt database.
-func (*machineService) EtcdSnapshot(_ *machineapi.EtcdSnapshotRequest, out grpc.ServerStreamingServer[common.Data]) error {
-	s, err := controlPlaneSession(out.Context(), "etcd snapshot")
-	if err != nil {
-		return err
-	}
-	if !s.cluster.hasQuorum(s.cluster.views()) {
-		return fmt.Errorf("failed reading etcd snapshot: %w", errNoQuorum)
-	}
-	return sendData(out, s.cluster.kube.Snapshot())
 }

@@ -66,17 +66,14 @@ func (*machineService) Bootstrap(ctx context.Context, in *machineapi.BootstrapRe
 	if _, wrong := s.m.fault(WrongClock); wrong {
 		return nil, status.Error(codes.FailedPrecondition, "time is not in sync yet")
 	}
-	if in.GetRecoverEtcd() {
-		return nil, status.Error(codes.FailedPrecondition, "etcd recovery is not simulated")
-	}
 	if s.m.etcdMemberID() != 0 {
 		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
-	if len(s.cluster.memberList()) > 0 {
+	if len(s.cluster.memberList()) > 0 && !in.GetRecoverEtcd() {
 		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
 	s.m.mu.Lock()
-	s.bootstrapRequested = true
+	s.bootstrapRequested, s.recoverRequested = true, in.GetRecoverEtcd()
 	s.m.mu.Unlock()
 	s.bootstrapEtcd()
 	return &machineapi.BootstrapResponse{Messages: []*machineapi.Bootstrap{{}}}, nil

@@ -148,8 +148,3 @@ func (*machineService) Kubeconfig(_ *emptypb.Empty, out grpc.ServerStreamingServ
 	}
 	return sendData(out, b.Bytes())
 }
-
-// List implements the machine API. It always fails, because there is no file system.
-func (*machineService) List(in *machineapi.ListRequest, out grpc.ServerStreamingServer[machineapi.FileInfo]) error {
-	return status.Errorf(codes.Unknown, "lstat %s: no such file or directory", in.GetRoot())
-}

@@ -191,7 +191,7 @@ func (s *session) wipe(cmd command) {
 		case cmd.wipeState:
 			rec.Disk.Config, rec.Disk.NodeID = nil, ""
 		case cmd.wipeEphemeral:
-			rec.Disk.EtcdMember = 0
+			rec.Disk.EtcdMember, rec.Disk.EtcdUpload = 0, nil
 		}
 		rec.Off = !cmd.reboot
 	})

@@ -246,14 +246,17 @@ func (s *session) etcdService() {
 func (s *session) bootstrapEtcd() {
 	s.m.mu.Lock()
 	_, noImage := s.m.faults[UnknownImage]
-	start := s.bootstrapRequested && !noImage
+	start, create := s.bootstrapRequested && !noImage, s.cluster.bootstrap
+	if s.recoverRequested {
+		create = s.recoverEtcd
+	}
 	s.bootstrapRequested = s.bootstrapRequested && !start
 	s.m.mu.Unlock()
 	v, ok := s.m.view()
 	if !start || !ok {
 		return
 	}
-	id, err := s.cluster.bootstrap(v)
+	id, err := create(v)
 	if err != nil {
 		s.logf("etcd", "error bootstrapping: %s", err)
 		return

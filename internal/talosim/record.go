@@ -74,6 +74,8 @@ type disk struct {
 	NodeID string `json:"nodeId"`
 	// EtcdMember is the ID of the member that owns the etcd data directory, or 0 if it is empty.
 	EtcdMember uint64 `json:"etcdMember,omitempty"`
+	// EtcdUpload is the snapshot that a recovery starts from.
+	EtcdUpload []byte `json:"etcdUpload,omitempty"`
 }
 
 func newRecord(spec MachineSpec) (*record, error) {

@@ -64,7 +64,9 @@ type session struct {
 	ended              bool
 	stopping           bool
 	bootstrapRequested bool
-	etcdLeft           bool
+	// recoverRequested makes that bootstrap start from the uploaded snapshot.
+	recoverRequested bool
+	etcdLeft         bool
 
 	// Images of the running components, or "" if they are stopped. They can lag the config.
 	kubeletImage, apiserverImage string

@@ -24,7 +24,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/metal/snapshot/s3/s3test"
+	"freehold.dev/freehold/internal/testkit/s3test"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 

@@ -35,12 +35,13 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		a.planCommand(), a.approveCommand(), a.retryCommand(), a.kubeconfigCommand(), a.talosconfigCommand(), a.discoverCommand(),
 	}
 	return commands, map[string][]*cobra.Command{
-		"create":   {a.createTenantCommand(), a.createNodeGroupCommand(), a.createMachineCommand()},
+		"create":   {a.createTenantCommand(), a.createNodeGroupCommand(), a.createMachineCommand(), a.createSnapshotCommand()},
 		"scale":    {a.scaleCommand()},
 		"logs":     {a.machineLogsCommand(), a.applyLogsCommand()},
 		"restart":  {a.restartCommand()},
 		"cancel":   {a.cancelCommand()},
-		"export":   {a.exportStateCommand()},
+		"export":   {a.exportStateCommand(), a.exportSnapshotCommand()},
+		"restore":  {a.restoreCommand()},
 		"import":   {a.importCommand()},
 		"rollback": {a.rollbackCommand()},
 	}

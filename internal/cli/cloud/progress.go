@@ -115,7 +115,7 @@ func problems(conditions []meta.Condition, all bool) []string {
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !inProgress && (all || !pending)
 		case cloudv1.ConditionUpdating:
 			bad = c.Reason == reasonStopped
-		case cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable, cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
+		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable, cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
 		default:
 			bad = false
 		}

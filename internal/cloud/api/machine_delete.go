@@ -35,8 +35,12 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	if err != nil {
 		return err
 	}
-	// The machines of a deleted group are being removed already.
-	if g := t.group(m.Labels[cloudv1.LabelNodeGroup]); g == nil || !g.Deleting() {
+	restore, err := cloud.ActiveRestore(c.Tx, tenant)
+	if err != nil {
+		return err
+	}
+	// The machines of a deleted group are being removed already, and a restore replaces the data.
+	if g := t.group(m.Labels[cloudv1.LabelNodeGroup]); (g == nil || !g.Deleting()) && !cloud.DiscardsEtcd(restore) {
 		if err := cloud.CheckMachineDeletion(&m, t.tenant, t.machines); err != nil {
 			return ConflictIfRefused(err)
 		}

@@ -11,12 +11,14 @@
 //	provision  renders the OpenTofu configuration and applies it
 //
 // It owns a tenant's controlPlaneEndpoint and observedInputs, and the Applied, Blocked, Drifted,
-// Joining, MachinesMissing, Paused and Updating conditions. Four more controllers run independently:
+// Joining, MachinesMissing, Paused and Updating conditions. Six more controllers run independently:
 //
 //	probe      observes machines
 //	status     derives phases, counts and the Ready conditions
 //	restart    reboots machines on request
 //	drain      evicts pods before a reboot or removal, and uncordons the Node afterward
+//	snapshots  takes, schedules and prunes etcd snapshots
+//	restore    replaces etcd's data with a snapshot on request
 //
 // Where several controllers write one object, each rereads it in its transaction and changes only
 // its own fields. A tenant without machines is reconciled only when something changes.
@@ -32,6 +34,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/cloud/controller/join"
 	"freehold.dev/freehold/internal/cloud/controller/manifest"
@@ -39,8 +42,11 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/provision"
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/restart"
+	"freehold.dev/freehold/internal/cloud/controller/restore"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/controller/status"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -67,6 +73,7 @@ type Config struct {
 	Applier Applier
 	Modules *provider.Registry
 	Dialer  machineapi.Dialer
+	Archive *etcdarchive.Archive
 	Logger  *slog.Logger
 	Timing  cluster.Timing
 }
@@ -137,6 +144,13 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		Name: "drain", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: &drain.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 	}, {
+		Name: "snapshots", Sources: snapshots.Sources(), Workers: 4, BackoffMax: time.Minute,
+		Reconciler: &snapshots.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger},
+	}, {
+		Name: "restore", Sources: restore.Sources(), Workers: 4, BackoffMax: 30 * time.Second,
+		Debounce:   cfg.Timing.FastProbeInterval / 4, // Its own status updates wake it.
+		Reconciler: &restore.Reconciler{Store: cfg.Store, Access: clients, Archive: cfg.Archive, Logger: cfg.Logger, Timing: cfg.Timing},
+	}, {
 		Name: "restart", Sources: []reconcile.Source{{Query: machines}}, Workers: 16, BackoffMax: 30 * time.Second,
 		Reconciler: &restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timeout: cfg.Timing.MachineTimeout},
 	}}
@@ -154,6 +168,12 @@ func poolKey(e store.Event) []string {
 func (c *Controllers) Close() {
 	c.prober.Close()
 	c.Access.Close()
+}
+
+// EtcdHasQuorum reports whether any etcd member of the tenant responds and has quorum.
+func (c *Controllers) EtcdHasQuorum(ctx context.Context, tenant string) bool {
+	s, err := cluster.Load(ctx, c.tenant.Store, tenant)
+	return err == nil && len(disruption.QueryEtcd(ctx, c.Access, s.ControlPlane()).Healthy()) > 0
 }
 
 // Plan returns what the tenant's next apply would do, including pending allocations and removals.

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
@@ -33,6 +34,8 @@ type env struct {
 	access *access.Cache
 	// applier is set only in virtual time.
 	applier Applier
+	// blobs is the blob store. It is set only in virtual time.
+	blobs blob.Store
 	// crash stops the tenant controller in the middle of its work and starts a new one.
 	crash func()
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
@@ -56,6 +59,7 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 		scenario(&env{
 			T: t, store: fixture.store, sim: fixture.sim, access: access.NewCache(applier, fixture.dialer),
 			applier: applier,
+			blobs:   fixture.archive.Blobs,
 			crash:   func() { stop(); stop = start() },
 			timeout: virtualTimeout, sampleInterval: 100 * time.Millisecond,
 		})

@@ -24,9 +24,11 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
@@ -48,6 +50,7 @@ type fixture struct {
 	sim     *talosim.Sim
 	dialer  machineapi.Dialer
 	secrets *fakeSecrets
+	archive *etcdarchive.Archive
 }
 
 // fakeSecrets serves the secrets that a test publishes.
@@ -86,8 +89,13 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{
 		t: t, store: testkit.Store(t, cloud.Kinds()...), dialer: network.Dial,
 		sim:     newSim(t, talosim.Options{Timing: talosim.Demo, Listen: network.Listen}),
+		archive: newArchive(t.TempDir()),
 		secrets: &fakeSecrets{tenants: map[string]*talos.Secrets{}},
 	}
+}
+
+func newArchive(dir string) *etcdarchive.Archive {
+	return &etcdarchive.Archive{Blobs: blob.Dir(dir), DeriveKey: func(use string) []byte { return []byte(use) }}
 }
 
 func newSim(t *testing.T, options talosim.Options) *talosim.Sim {
@@ -123,13 +131,16 @@ func runControllers(t *testing.T, m *reconcile.Manager, controllers ...reconcile
 
 func (r *fixture) config(applier Applier) Config {
 	return Config{
-		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Logger: slog.New(slog.DiscardHandler),
+		Store: r.store, Applier: applier, Modules: provider.Default(), Dialer: r.dialer, Archive: r.archive, Logger: slog.New(slog.DiscardHandler),
 		Timing: cluster.Timing{SettleControlPlane: 5 * time.Second}, // Virtual time is free, but the polling in it is not.
 	}
 }
 
-// run runs only the named controllers.
+// run runs only the named controllers. The tenant controller brings the two that it waits for.
 func (r *fixture) run(m *reconcile.Manager, applier Applier, names ...string) (stop func()) {
+	if slices.Contains(names, TenantName) {
+		names = append(names, "snapshots", "restore")
+	}
 	c, all := build(m, r.config(applier))
 	r.t.Cleanup(c.Close)
 	return runControllers(r.t, m, cluster.Filter(all, func(c reconcile.Controller) bool { return slices.Contains(names, c.Name) })...)

@@ -29,9 +29,9 @@ import (
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/snapshot/s3"
-	"freehold.dev/freehold/internal/metal/snapshot/s3/s3test"
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/s3test"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 

@@ -94,6 +94,15 @@ func (s *Store) Reset() {
 	s.changed()
 }
 
+// Restore replaces all objects with those of a [Store.Snapshot]. Watches expire.
+func (s *Store) Restore(data []byte) {
+	from := NewStore(data, nil)
+	s.mu.Lock()
+	s.objects, s.changes, s.rev = from.objects, nil, max(s.rev, from.rev)+1
+	s.mu.Unlock()
+	s.changed()
+}
+
 // Snapshot returns the contents of the store as JSON.
 func (s *Store) Snapshot() []byte {
 	s.mu.Lock()

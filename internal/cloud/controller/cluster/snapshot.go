@@ -26,6 +26,7 @@ type Snapshot struct {
 	Machines []*cloud.Machine   // sorted by CompareSlots
 	Patches  []*cloud.ConfigPatch
 	Record   *apply.Record
+	Restore  *cloud.EtcdRestore // the one in progress, or nil
 }
 
 // Read returns a snapshot of the named tenant, or store.ErrNotFound.
@@ -47,6 +48,9 @@ func Read(r store.Reader, name string) (*Snapshot, error) {
 	}
 	slices.SortFunc(s.Machines, CompareSlots)
 	if s.Record, err = apply.ReadRecord(r, s.Tenant.UID); err != nil {
+		return nil, err
+	}
+	if s.Restore, err = cloud.ActiveRestore(r, name); err != nil {
 		return nil, err
 	}
 	s.Record.Tenant = name
@@ -80,10 +84,6 @@ func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.T
 // Sources returns the sources that wake a controller, keyed by tenant name, when an object in that
 // tenant's snapshot changes. Changes to the apply record produce no events.
 func Sources() []reconcile.Source {
-	parent := func(e store.Event) []string {
-		tenant, _ := cloud.SplitName(e.Object.Name)
-		return []string{tenant}
-	}
 	owner := func(e store.Event) []string {
 		if tenant := e.Object.Labels[cloudv1.LabelTenant]; tenant != "" {
 			return []string{tenant}
@@ -92,10 +92,17 @@ func Sources() []reconcile.Source {
 	}
 	return []reconcile.Source{
 		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}},
-		{Query: store.Query{Kind: cloud.NodeGroups.Kind.Name}, Keys: parent},
-		{Query: store.Query{Kind: cloud.ConfigPatches.Kind.Name}, Keys: parent},
+		{Query: store.Query{Kind: cloud.NodeGroups.Kind.Name}, Keys: ParentKey},
+		{Query: store.Query{Kind: cloud.ConfigPatches.Kind.Name}, Keys: ParentKey},
+		{Query: store.Query{Kind: cloud.EtcdRestores.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.Machines.Kind.Name}, Keys: owner},
 	}
+}
+
+// ParentKey maps an event of an object named "<tenant>/<name>" to its tenant.
+func ParentKey(e store.Event) []string {
+	tenant, _ := cloud.SplitName(e.Object.Name)
+	return []string{tenant}
 }
 
 // Inputs returns a digest that changes when the tenant's spec, node groups or config patches do.

@@ -52,6 +52,9 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 	if s.Paused() {
 		return cluster.ErrPaused.Error()
 	}
+	if s.Restore != nil && op == Update {
+		return "etcd is being restored"
+	}
 	for _, other := range s.Machines {
 		switch current := inProgress(s, other); {
 		case current == "":
@@ -73,7 +76,7 @@ func ScaleUpBlocker(s *cluster.Snapshot, slots []string) string {
 		g := s.Group(cluster.SlotGroup(slot))
 		return g != nil && cloud.GroupRole(g) == cloudv1.RoleControlPlane && !s.Record.HasSlot(slot)
 	})
-	if !s.Record.Bootstrapped || !grows {
+	if !s.Record.Bootstrapped || cloud.DiscardsEtcd(s.Restore) || !grows {
 		return ""
 	}
 	for _, m := range s.ControlPlane() {

@@ -71,7 +71,7 @@ func (j *Joiner) Step(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapsh
 	}
 	entry, _ := j.tenants.LoadOrStore(s.Tenant.Name, &attempts{configure: map[string]*attempt{}})
 	a := entry.(*attempts)
-	if s.Record.Bootstrapped || !slices.ContainsFunc(s.Machines, runsControlPlane) {
+	if s.Record.Bootstrapped || s.Restore != nil || !slices.ContainsFunc(s.Machines, runsControlPlane) {
 		a.bootstrap = attempt{}
 	} else if j.bootstrap(ctx, s, &a.bootstrap) {
 		var err error
@@ -222,7 +222,7 @@ func (j *Joiner) configure(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 // removeFormerMember removes the etcd member whose data m has lost. Otherwise m would join as a new
 // member, and the old one would count against the quorum forever.
 func (j *Joiner) removeFormerMember(ctx context.Context, s *cluster.Snapshot, m *cloud.Machine) error {
-	if !slices.ContainsFunc(s.Machines, runsControlPlane) {
+	if !slices.ContainsFunc(s.Machines, runsControlPlane) || cloud.DiscardsEtcd(s.Restore) {
 		return nil // No member is left. The machine must be configured to restore a snapshot.
 	}
 	if blocker := disruption.Blocker(s, m, disruption.Remove); blocker != "" {

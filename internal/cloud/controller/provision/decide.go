@@ -43,7 +43,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	// An apply that adds and removes nothing only records what a rollout did, so it can wait.
 	structural := rec.State == nil || !slices.Equal(cfg.slots, rec.Slots)
 	// No step can complete before bootstrap, which may need this apply to replace a machine.
-	etcdBusy := c.Rollout.ControlPlaneBusy && rec.Bootstrapped
+	etcdBusy := c.Rollout.ControlPlaneBusy && rec.Bootstrapped && s.Restore == nil
 	switch {
 	case cfg.blocker != "":
 		return decision{reason: reasonWaiting, message: cfg.blocker}

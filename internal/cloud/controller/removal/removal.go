@@ -218,7 +218,7 @@ func commit(s *cluster.Snapshot, entry *apply.Removal) error {
 // worker, before bootstrap, or if the cluster ends with m. It returns an error if m holds the only
 // copy and its replacement has not joined yet.
 func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) {
-	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || s.Tenant.Deleting() {
+	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || cloud.DiscardsEtcd(s.Restore) || s.Tenant.Deleting() {
 		return nil, nil
 	}
 	others := cluster.Filter(s.ControlPlane(), func(other *cloud.Machine) bool { return other.Name != m.Name && !s.Departed(other) })

@@ -70,6 +70,9 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 		return Progress{}, ctx.Err()
 	}
 	d := r.decide()
+	if err := u.awaitSnapshot(ctx, s, r, &d); err != nil {
+		return Progress{}, err
+	}
 	u.planDrains(ctx, s, d.start)
 	if d.start, err = u.record(ctx, s, r, d); err != nil {
 		return Progress{}, err

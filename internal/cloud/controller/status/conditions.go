@@ -58,8 +58,8 @@ func (v *view) etcdCondition() meta.Condition {
 	}
 	var message string
 	switch {
-	case v.Tenant.Deleting():
-	case len(etcd.Members) == 0 && v.etcdExpected():
+	case v.Tenant.Deleting() || v.Restore != nil:
+	case len(etcd.Members) == 0 && (v.etcdExpected() || v.controlPlaneLost()):
 		message = "etcd has no quorum or is not running; " + v.etcdRemedy()
 	case len(unknown) > 0:
 		message = fmt.Sprintf("%d of etcd's %d voting members are not machines of this tenant: %s; if they are permanently lost, run talosctl etcd remove-member",
@@ -90,6 +90,13 @@ func (v *view) etcdExpected() bool {
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }
 
+// controlPlaneLost reports whether every machine that could run a bootstrapped etcd is unreachable.
+func (v *view) controlPlaneLost() bool {
+	machines := v.activeControlPlane()
+	return v.Record.Bootstrapped && len(machines) > 0 &&
+		!slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return !v.unreachable(m) || v.expectedDown(m.Name) })
+}
+
 func (v *view) etcdRemedy() string {
 	var disconnected []string
 	for _, m := range v.activeControlPlane() {
@@ -98,9 +105,10 @@ func (v *view) etcdRemedy() string {
 		}
 	}
 	if len(disconnected) > 0 {
-		return "bring these machines back online: " + cluster.Summarize(disconnected)
+		return "bring these machines back online: " + cluster.Summarize(disconnected) +
+			"; if they are permanently lost, " + cloud.RestoreRemedy(v.Tenant.Name)
 	}
-	return "check talosctl service etcd; if its members are permanently lost, restore a snapshot with talosctl bootstrap --recover-from"
+	return "check talosctl service etcd; if its members are permanently lost, " + cloud.RestoreRemedy(v.Tenant.Name)
 }
 
 // versionCondition reports the machines that keep a later Talos version than their spec has.

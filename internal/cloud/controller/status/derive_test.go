@@ -323,7 +323,7 @@ func TestEtcdNotResponding(t *testing.T) {
 		want     string // substring of the message; empty for no condition
 	}{
 		{"machines healthy", "CP 3 rrr", long, "no quorum"},
-		{"machines waiting for etcd", "CP 3 ccc", long, "recover"},
+		{"machines waiting for etcd", "CP 3 ccc", long, "freehold restore tenant"},
 		{"most machines unreachable", "CP 3 cuu", long, "bring these machines back online: m11 (10.0.0.11:50000), m12 (10.0.0.12:50000)"},
 		{"all machines unreachable", "CP 3 uuu", long, ""},
 		{"machines unconfigured", "CP 3 iii", long, ""},

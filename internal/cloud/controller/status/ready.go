@@ -128,12 +128,21 @@ func (v *view) patchReadiness(p *cloud.ConfigPatch) readiness {
 	return r
 }
 
+func (v *view) restoreReadiness() readiness {
+	if v.Restore == nil {
+		return readiness{}
+	}
+	progress := cluster.Condition(v.Restore.Status.Conditions, meta.ConditionReady).Message
+	return readiness{"Restoring", fmt.Sprintf("restoring etcd snapshot %s: %s", v.Restore.Spec.Snapshot, progress)}
+}
+
 // tenantReadiness takes the newly derived status s.
 func (v *view) tenantReadiness(s cloudv1.TenantStatus) readiness {
 	missing := v.tenantCondition(cloudv1.ConditionMachinesMissing)
 	etcd := cluster.Condition(s.Conditions, cloudv1.ConditionEtcdUnhealthy)
 	return cmp.Or(
 		notReadyIf(v.Tenant.Deleting(), "Removing", "tenant is being deleted"),
+		v.restoreReadiness(),
 		notReadyIf(v.Desired(cloudv1.RoleControlPlane) == 0, "NoControlPlane", "no node group specifies a control-plane machine"),
 		notReadyIf(missing.Status == meta.ConditionTrue, missing.Type, missing.Message),
 		v.applied(),

@@ -24,9 +24,13 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
+// The server's credentials.
 const (
-	access = "freehold"
-	secret = "freehold-secret"
+	AccessKey = "freehold"
+	SecretKey = "freehold-secret"
+)
+
+const (
 	region = "us-east-1"
 	bucket = "snapshots"
 )
@@ -55,7 +59,7 @@ func New(t testing.TB) *Server {
 	}
 	cmd := exec.CommandContext(context.Background(), binary, "--port", "127.0.0.1:0", "--quiet", "posix", "--sidecar", meta, data)
 	cmd.Dir = dir
-	cmd.Env = []string{"ROOT_ACCESS_KEY=" + access, "ROOT_SECRET_KEY=" + secret, "HOME=" + dir}
+	cmd.Env = []string{"ROOT_ACCESS_KEY=" + AccessKey, "ROOT_SECRET_KEY=" + SecretKey, "HOME=" + dir}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -71,6 +75,9 @@ func New(t testing.TB) *Server {
 	s.do(http.MethodPut, "/"+bucket, nil)
 	return s
 }
+
+// BucketURL returns the URL of the bucket.
+func (s *Server) BucketURL() string { return s.URL + "/" + bucket }
 
 // listenPort returns the TCP port that a process listens on, or 0.
 func listenPort(pid int) int {
@@ -180,7 +187,7 @@ func (s *Server) presign(method, base, path string, query url.Values, at time.Ti
 	day, now := at.UTC().Format("20060102"), at.UTC().Format("20060102T150405Z")
 	scope := day + "/" + region + "/s3/aws4_request"
 	q := url.Values{
-		"X-Amz-Algorithm": {"AWS4-HMAC-SHA256"}, "X-Amz-Credential": {access + "/" + scope}, "X-Amz-Date": {now},
+		"X-Amz-Algorithm": {"AWS4-HMAC-SHA256"}, "X-Amz-Credential": {AccessKey + "/" + scope}, "X-Amz-Date": {now},
 		"X-Amz-Expires": {strconv.Itoa(int(valid.Seconds()))}, "X-Amz-SignedHeaders": {"host"},
 	}
 	for k, v := range query {
@@ -190,7 +197,7 @@ func (s *Server) presign(method, base, path string, query url.Values, at time.Ti
 	encoded := strings.ReplaceAll(q.Encode(), "+", "%20")
 	canonical := strings.Join([]string{method, path, encoded, "host:" + host + "\n", "host", "UNSIGNED-PAYLOAD"}, "\n")
 	digest := sha256.Sum256([]byte(canonical))
-	key := []byte("AWS4" + secret)
+	key := []byte("AWS4" + SecretKey)
 	for _, part := range []string{day, region, "s3", "aws4_request"} {
 		key = mac(key, part)
 	}

@@ -1,0 +1,105 @@
+package cloud
+
+import (
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// FinalizerSnapshotData keeps an etcd snapshot until its data has been deleted.
+const FinalizerSnapshotData = "rezuscloud.io/snapshot-data"
+
+// ConditionSnapshotsFailing is True while an automatic etcd snapshot of a tenant cannot be taken.
+const ConditionSnapshotsFailing = "SnapshotsFailing"
+
+// DefaultSnapshotRetention is the default of [EtcdSnapshotPolicy.Retain].
+const DefaultSnapshotRetention = 7
+
+// EtcdSnapshotPolicy configures the automatic etcd snapshots of a tenant.
+type EtcdSnapshotPolicy struct {
+	Interval          string `json:"interval,omitempty" doc:"The time between scheduled snapshots, such as 6h. At least 1m. By default there is no schedule."`
+	Retain            int    `json:"retain,omitempty" doc:"How many scheduled snapshots to keep, and how many taken before upgrades. At most 1000. Defaults to 7."`
+	SkipBeforeUpgrade bool   `json:"skipBeforeUpgrade,omitempty" doc:"Upgrade Talos and Kubernetes without taking a snapshot first."`
+}
+
+// EtcdSnapshot is an encrypted copy of a tenant's etcd database.
+type EtcdSnapshot = meta.Resource[EtcdSnapshotSpec, EtcdSnapshotStatus]
+
+// EtcdSnapshotSpec is the desired state of an etcd snapshot.
+type EtcdSnapshotSpec struct {
+	Description string `json:"description,omitempty" maxLength:"200" doc:"A note for operators."`
+}
+
+// SnapshotTrigger is the reason that an etcd snapshot was taken.
+type SnapshotTrigger string
+
+// Snapshot triggers. Manual snapshots are never pruned.
+const (
+	TriggerManual    SnapshotTrigger = "manual"
+	TriggerScheduled SnapshotTrigger = "scheduled"
+	TriggerUpgrade   SnapshotTrigger = "upgrade"
+)
+
+// SnapshotPhase is the progress of an etcd snapshot.
+type SnapshotPhase string
+
+// Snapshot phases.
+const (
+	SnapshotPending SnapshotPhase = "pending"
+	SnapshotReady   SnapshotPhase = "ready"
+	SnapshotFailed  SnapshotPhase = "failed"
+)
+
+// EtcdSnapshotStatus is the observed state of an etcd snapshot.
+type EtcdSnapshotStatus struct {
+	meta.Readiness
+	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready or failed."`
+	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, scheduled or upgrade."`
+	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
+	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or, until then, requested."`
+	Machine           string          `json:"machine,omitempty" doc:"The machine that it was taken from."`
+	KubernetesVersion string          `json:"kubernetesVersion,omitempty" doc:"The Kubernetes version of that machine."`
+	Size              int64           `json:"size,omitempty" doc:"The size of the decrypted snapshot in bytes."`
+	SHA256            string          `json:"sha256,omitempty" doc:"The digest of the decrypted snapshot."`
+	Key               string          `json:"key,omitempty" doc:"The location of the encrypted snapshot in the server's blob store."`
+}
+
+// EtcdRestore is a request to replace a tenant's etcd data with a snapshot. Deleting it cancels it.
+type EtcdRestore = meta.Resource[EtcdRestoreSpec, EtcdRestoreStatus]
+
+// EtcdRestoreSpec is immutable.
+type EtcdRestoreSpec struct {
+	Snapshot string `json:"snapshot,omitempty" doc:"The name of the etcd snapshot. Defaults to the newest ready one."`
+	Force    bool   `json:"force,omitempty" doc:"Restore even if etcd has quorum, discarding its data."`
+}
+
+// RestorePhase is the progress of a restore.
+type RestorePhase string
+
+// Restore phases, in order. No machine is wiped before RestoreWiping.
+const (
+	RestoreVerifying  RestorePhase = "verifying"
+	RestorePreparing  RestorePhase = "preparing"
+	RestoreWiping     RestorePhase = "wiping"
+	RestoreRecovering RestorePhase = "recovering"
+	RestoreDone       RestorePhase = "restored"
+	RestoreFailed     RestorePhase = "failed"
+)
+
+// Ended reports whether the phase is final.
+func (p RestorePhase) Ended() bool { return p == RestoreDone || p == RestoreFailed }
+
+// EtcdRestoreStatus is the observed state of a restore.
+type EtcdRestoreStatus struct {
+	meta.Readiness
+	Phase    RestorePhase `json:"phase,omitempty" doc:"One of verifying, preparing, wiping, recovering, restored or failed."`
+	Recovery EtcdRecovery `json:"recovery,omitzero" doc:"The latest attempt to start etcd from the snapshot."`
+}
+
+// EtcdRecovery is an attempt to start etcd from a snapshot.
+type EtcdRecovery struct {
+	Machine    string    `json:"machine,omitempty" doc:"The machine that the snapshot was uploaded to."`
+	BootID     string    `json:"bootId,omitempty" doc:"The boot of that machine at the time."`
+	UploadedAt time.Time `json:"uploadedAt,omitzero" doc:"When the upload finished."`
+	Accepted   bool      `json:"accepted,omitempty" doc:"Whether the machine accepted the request to start etcd from it."`
+}

@@ -1,0 +1,26 @@
+package client
+
+import (
+	"context"
+	"io"
+	"net/http"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+)
+
+// EtcdSnapshots returns the collection of a tenant's etcd snapshots.
+func EtcdSnapshots(c *Client, tenant string) Collection[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus] {
+	return Collection[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus]{c: c, path: tenantPath(tenant) + "/etcd-snapshots"}
+}
+
+// EtcdRestores returns the collection of a tenant's etcd restores.
+func EtcdRestores(c *Client, tenant string) Collection[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus] {
+	return Collection[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]{c: c, path: tenantPath(tenant) + "/etcd-restores"}
+}
+
+// DownloadEtcdSnapshot streams a decrypted etcd snapshot, which requires the admin role. Reading
+// fails if the download is incomplete. The caller must close the reader.
+func (c *Client) DownloadEtcdSnapshot(ctx context.Context, tenant, name string) (io.ReadCloser, error) {
+	path := EtcdSnapshots(c, tenant).one(name) + "/data"
+	return c.open(ctx, request{method: http.MethodGet, path: path, header: http.Header{"Accept": {"application/octet-stream"}}})
+}

@@ -1,0 +1,182 @@
+package cloud
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+func (a *app) createSnapshotCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "etcd-snapshot [NAME] -t TENANT",
+		Short:   "Take a snapshot of a tenant's etcd",
+		Long:    "Take a snapshot of a tenant's etcd. It is kept until you delete it or the tenant.",
+		Example: "  freehold create etcd-snapshot -t prod --wait",
+		Args:    cmdutil.MaxArgs(1),
+	}
+	var (
+		in      cloudv1.EtcdSnapshot
+		wait    bool
+		timeout time.Duration
+	)
+	cmd.Flags().StringVar(&in.Spec.Description, "description", "", "a note for operators")
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the snapshot is stored and verified")
+	return a.Action(cmd, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if t.Parent == "" {
+			return cmdutil.Usagef("--tenant is required")
+		}
+		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+		defer cancel()
+		in.Metadata.Name = t.Name
+		created, err := client.EtcdSnapshots(c, t.Parent).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		t.Name = created.Metadata.Name
+		if a.Printf("%s created\n", t); !wait {
+			return nil
+		}
+		return a.followProgress(ctx, t, nil)
+	})
+}
+
+// followProgress prints the messages of an object's Ready condition until it is True or the object
+// has failed. If until is not nil, it can end the wait earlier.
+func (a *app) followProgress(ctx context.Context, t resource.Target, until func(*meta.Object) bool) error {
+	var last string
+	err := a.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
+		var status meta.Readiness
+		_ = json.Unmarshal(o.Status, &status)
+		if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue {
+			return false, "", errors.New(c.Message)
+		}
+		ready := cmp.Or(meta.FindCondition(status.Conditions, meta.ConditionReady), &meta.Condition{})
+		if ready.Message != "" && ready.Message != last {
+			a.Notef("%s\n", ready.Message)
+		}
+		last = ready.Message
+		return ready.Status == meta.ConditionTrue || until != nil && until(o), last, nil
+	})
+	if err != nil {
+		return fmt.Errorf("wait for %s: %w", t, err)
+	}
+	return nil
+}
+
+func (a *app) exportSnapshotCommand() *cobra.Command {
+	return a.Action(&cobra.Command{
+		Use:     "etcd-snapshot NAME -t TENANT",
+		Short:   "Print a decrypted etcd snapshot",
+		Long:    "Print a decrypted etcd snapshot, for talosctl bootstrap --recover-from. This requires the admin role and is audited.",
+		Example: "  freehold export etcd-snapshot before-migration -t prod > prod.snapshot",
+	}, "Tenant", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		body, err := c.DownloadEtcdSnapshot(ctx, t.Parent, t.Name)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = body.Close() }()
+		if _, err := io.Copy(a.Out, body); err != nil {
+			return fmt.Errorf("download %s: the output is incomplete: %w", t, err)
+		}
+		return nil
+	})
+}
+
+func (a *app) restoreCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "tenant NAME",
+		Aliases: []string{"tenants", "tn"},
+		Short:   "Restore a tenant's etcd from a snapshot",
+		Long: `Restore a tenant that has lost its control plane, or etcd's quorum, from an etcd snapshot. Changes
+made in Kubernetes after the snapshot are lost. Control-plane machines that still have etcd data have
+their EPHEMERAL partition wiped. This requires the admin role.
+
+The restore waits until every control-plane machine is reachable or has been deleted with --force. It
+continues on the server; to cancel it, delete the etcd-restore.`,
+		Example: "  freehold restore tenant prod --wait\n  freehold restore tenant prod --snapshot before-migration --replace-unreachable --wait",
+	}
+	var (
+		in            cloudv1.EtcdRestore
+		wait, replace bool
+		timeout       time.Duration
+	)
+	cmd.Flags().StringVar(&in.Spec.Snapshot, "snapshot", "", "etcd snapshot to restore (default: the newest)")
+	cmd.Flags().BoolVar(&in.Spec.Force, "force", false, "restore even if etcd has quorum")
+	cmd.Flags().BoolVar(&replace, "replace-unreachable", false, "force-delete the unreachable control-plane machines, so that others replace them")
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "wait until the tenant is ready again")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, tenant resource.Target) error {
+		ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+		defer cancel()
+		// List them first, because the restore reboots the others.
+		lost, err := unreachableControlPlane(ctx, c, tenant.Name)
+		if err != nil {
+			return err
+		}
+		created, err := client.EtcdRestores(c, tenant.Name).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		t, err := a.Resolve(ctx, "etcd-restore", tenant.Name+"/"+created.Metadata.Name, nil)
+		if err != nil {
+			return err
+		}
+		a.Printf("%s created from etcd-snapshot/%s\n", t, created.Spec.Snapshot)
+		if replace {
+			if err := a.forget(ctx, c, t, lost); err != nil {
+				return err
+			}
+		}
+		if !wait {
+			return nil
+		}
+		if err := a.followProgress(ctx, t, nil); err != nil {
+			return err
+		}
+		return a.followTenant(ctx, c, tenant.Name, resource.Ready)
+	})
+}
+
+// unreachableControlPlane returns the names of the tenant's unreachable control-plane machines.
+func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (names []string, err error) {
+	list, err := client.TenantMachines(c, tenant).List(ctx, client.ListOptions{})
+	if err != nil {
+		return nil, err
+	}
+	for _, m := range list.Items {
+		installing := m.Status.Stage == cloudv1.StageInstalling && m.Status.LastError == ""
+		if cloudv1.Role(m.Metadata.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane && m.Status.DisconnectedAt != nil && !installing {
+			names = append(names, m.Metadata.Name)
+		}
+	}
+	return names, nil
+}
+
+// forget force-deletes machines, but not until the restore has verified its snapshot.
+func (a *app) forget(ctx context.Context, c *client.Client, restore resource.Target, machines []string) error {
+	err := a.followProgress(ctx, restore, func(o *meta.Object) bool {
+		var status cloudv1.EtcdRestoreStatus
+		return json.Unmarshal(o.Status, &status) == nil && status.Phase != cloudv1.RestoreVerifying
+	})
+	if err != nil {
+		return err
+	}
+	for _, name := range machines {
+		if _, err := client.TenantMachines(c, restore.Parent).Delete(ctx, name, client.DeleteOptions{Force: true}); err != nil {
+			return fmt.Errorf("delete machine %s: %w", name, err)
+		}
+		a.Printf("machine/%s deleted\n", name)
+	}
+	return nil
+}

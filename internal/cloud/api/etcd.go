@@ -1,0 +1,183 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"slices"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type (
+	snapshotChange = resource.Change[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus]
+	restoreChange  = resource.Change[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]
+)
+
+const downloadTimeout = time.Hour
+
+var messageColumn = meta.Column{Name: "MESSAGE", JSONPath: "{.status.conditions[0].message}"}
+
+// EtcdSnapshots defines the EtcdSnapshot kind.
+func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus] {
+	return &resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus]{
+		Info: &resource.Info{
+			Kind: "EtcdSnapshot", Singular: "etcd-snapshot", Plural: "etcd-snapshots",
+			Description: "An etcd snapshot is an encrypted copy of a tenant's Kubernetes objects.",
+			Storage:     cloud.EtcdSnapshots.Kind,
+			Parent:      TenantInfo,
+			ParentLabel: cloudv1.LabelTenant,
+			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			NewestFirst: true,
+			Finalizers:  []string{cloudv1.FinalizerSnapshotData},
+			Columns: []meta.Column{
+				{Name: "PHASE", JSONPath: "{.status.phase}"},
+				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},
+				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime},
+				{Name: "BYTES", JSONPath: "{.status.size}"},
+				{Name: "KUBERNETES", JSONPath: "{.status.kubernetesVersion}"},
+				messageColumn,
+			},
+		},
+		GenerateName: func(c *snapshotChange) (string, error) {
+			return cloud.TimestampedName(c.Tx, cloud.EtcdSnapshots.Kind, c.Parent, string(cloudv1.TriggerManual), time.Now()), nil
+		},
+		Default: func(_ context.Context, c *snapshotChange) error {
+			t, err := cloud.Tenants.Get(c.Tx, c.Parent)
+			if err == nil && c.Old == nil {
+				c.New.Status = cloud.NewEtcdSnapshot(t, c.Name, cloudv1.TriggerManual, time.Now()).Status
+			}
+			return err
+		},
+		BeforeDelete: func(_ context.Context, c *snapshotChange) error {
+			r, err := cloud.ActiveRestore(c.Tx, c.Parent)
+			if r != nil && r.Spec.Snapshot == c.Name {
+				return rest.Conflict("etcd snapshot %q is being restored; wait for etcd restore %q, or delete it", c.Name, r.Name)
+			}
+			return err
+		},
+		Derive: func(s *cloudv1.EtcdSnapshot) { s.Status.ObservedGeneration = s.Metadata.Generation },
+	}
+}
+
+// EtcdRestores defines the EtcdRestore kind. hasQuorum observes the named tenant's etcd.
+func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resource.Kind {
+	return &resource.Definition[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]{
+		Info: &resource.Info{
+			Kind: "EtcdRestore", Singular: "etcd-restore", Plural: "etcd-restores",
+			Description: "An etcd restore replaces a tenant's etcd data with a snapshot. Deleting it cancels it.",
+			Storage:     cloud.EtcdRestores.Kind,
+			Parent:      TenantInfo,
+			ParentLabel: cloudv1.LabelTenant,
+			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbDelete},
+			WriteRole:   rest.Admin,
+			NewestFirst: true, NoFinalizers: true,
+			Columns: []meta.Column{{Name: "PHASE", JSONPath: "{.status.phase}"}, {Name: "SNAPSHOT", JSONPath: "{.spec.snapshot}"}, messageColumn},
+		},
+		GenerateName: func(c *restoreChange) (string, error) {
+			return cloud.TimestampedName(c.Tx, cloud.EtcdRestores.Kind, c.Parent, "restore", time.Now()), nil
+		},
+		Default: func(ctx context.Context, c *restoreChange) error {
+			if err := admitRestore(c); err != nil {
+				return err
+			}
+			if !c.New.Spec.Force && resource.Compute(c.Tx, "quorum", func() bool { return hasQuorum(ctx, c.Parent) }) {
+				return rest.Conflict("etcd of tenant %q has quorum, and a restore would discard its data; to restore anyway, set spec.force (--force)", c.Parent)
+			}
+			return nil
+		},
+		AfterWrite: func(_ context.Context, c *restoreChange) error {
+			if c.Removed {
+				return nil
+			}
+			return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), c.Parent)
+		},
+		Derive: func(r *cloudv1.EtcdRestore) { r.Status.ObservedGeneration = r.Metadata.Generation },
+	}
+}
+
+// admitRestore resolves the snapshot of a new restore.
+func admitRestore(c *restoreChange) error {
+	t, errTenant := cloud.Tenants.Get(c.Tx, c.Parent)
+	active, errActive := cloud.ActiveRestore(c.Tx, c.Parent)
+	snapshots, err := cloud.ListEtcdSnapshots(c.Tx, c.Parent)
+	if err := errors.Join(errTenant, errActive, err); err != nil {
+		return err
+	}
+	spec := &c.New.Spec
+	i := slices.IndexFunc(snapshots, func(s *cloud.EtcdSnapshot) bool {
+		return cloud.Restorable(t, s) && (spec.Snapshot == "" || s.Name == cloud.SubName(c.Parent, spec.Snapshot))
+	})
+	switch {
+	case active != nil:
+		return rest.Conflict("etcd restore %q is in progress; wait for it, or delete it", active.Name)
+	case i < 0 && spec.Snapshot == "":
+		return rest.Conflict("tenant %q has no ready etcd snapshot", c.Parent)
+	case i < 0:
+		return resource.Invalid(field.Invalid(field.NewPath("spec", "snapshot"), resource.Truncate(spec.Snapshot), "must name a ready etcd snapshot of this tenant"))
+	}
+	_, spec.Snapshot = cloud.SplitName(snapshots[i].Name)
+	c.New.Status.Phase = cloudv1.RestoreVerifying
+	cloud.SetProgress(&c.New.Status.Readiness, false, false, "Restoring", "verifying the snapshot")
+	return nil
+}
+
+// SnapshotArchive opens decrypted etcd snapshots by their blob key.
+type SnapshotArchive interface {
+	Open(ctx context.Context, key string) (io.ReadCloser, error)
+}
+
+type downloads struct {
+	Store     store.Store
+	Snapshots SnapshotArchive
+	Caller    func(context.Context) string
+}
+
+type snapshotPath struct {
+	TenantPath
+	ID string `path:"id" doc:"The snapshot's name."`
+}
+
+// RegisterSnapshotDownload adds the route that serves the data of etcd snapshots.
+func RegisterSnapshotDownload(a *rest.API, db store.Store, archive SnapshotArchive, caller func(context.Context) string) {
+	s := &downloads{Store: db, Snapshots: archive, Caller: caller}
+	rest.Register(a, rest.Operation{
+		Method: http.MethodGet, Path: tenantPath + "/etcd-snapshots/{id}/data", ID: "download-etcd-snapshot", Access: rest.Admin,
+		Summary: "Download an etcd snapshot", Tags: []string{"Tenants"}, Produces: "application/octet-stream", MaxDuration: downloadTimeout,
+		Description: "Returns the decrypted snapshot, for talosctl bootstrap --recover-from. Every request is audited.",
+	}, s.downloadSnapshot)
+}
+
+func (s *downloads) downloadSnapshot(ctx context.Context, in *snapshotPath) (*rest.Stream, error) {
+	var snapshot *cloud.EtcdSnapshot
+	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+		if snapshot, err = EtcdSnapshots().Get(tx, resource.Ref{Parent: in.Name, Name: in.ID}); err != nil {
+			return err
+		}
+		if snapshot.Status.Phase != cloudv1.SnapshotReady || snapshot.Deleting() {
+			return rest.Conflict("etcd snapshot %q is not ready", in.ID)
+		}
+		entry := audit.NewEntry(ctx, s.Caller(ctx))
+		entry.Time, entry.Action = time.Now().UTC(), "download-etcd-snapshot"
+		entry.Kind, entry.Name, entry.UID = cloud.EtcdSnapshots.Kind.Name, snapshot.Name, snapshot.UID
+		return audit.Append(tx, entry)
+	})
+	if err != nil {
+		return nil, err
+	}
+	data, err := s.Snapshots.Open(ctx, snapshot.Status.Key)
+	if err != nil {
+		return nil, rest.Unavailable("read etcd snapshot %q: %s", in.ID, err)
+	}
+	return rest.Download(in.Name+"-"+in.ID+".snapshot", snapshot.Status.Size, data), nil
+}

@@ -1,0 +1,270 @@
+//go:build integration
+
+package controller
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+// namespaceRequest sends a request about a namespace to prod's Kubernetes API and returns the status.
+func (r *env) namespaceRequest(method, name string) int {
+	r.Helper()
+	creds, err := r.access.Credentials(r.Context(), "prod")
+	if err != nil {
+		r.Fatal(err)
+	}
+	pair, _ := tls.X509KeyPair(creds.Kubernetes.Certificate, creds.Kubernetes.Key)
+	transport := &http.Transport{DialContext: creds.Kubernetes.Dial, TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{pair}}}
+	defer transport.CloseIdleConnections()
+	url, body := cloud.EndpointOf(r.snapshot("prod").Tenant)+"/api/v1/namespaces", ""
+	if method == http.MethodGet {
+		url += "/" + name
+	} else {
+		body = fmt.Sprintf(`{"apiVersion":"v1","kind":"Namespace","metadata":{"name":%q}}`, name)
+	}
+	req, _ := http.NewRequestWithContext(r.Context(), method, url, strings.NewReader(body))
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := transport.RoundTrip(req)
+	if err != nil {
+		r.Fatal(err)
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode
+}
+
+func (r *env) etcdSnapshots() (list []*cloud.EtcdSnapshot) {
+	r.store.View(r.Context(), func(rd store.Reader) (err error) {
+		list, err = cloud.ListEtcdSnapshots(rd, "prod")
+		return err
+	})
+	return list
+}
+
+func (r *env) takeSnapshot(name string) *cloud.EtcdSnapshot {
+	r.Helper()
+	s := cloud.NewEtcdSnapshot(r.snapshot("prod").Tenant, name, cloudv1.TriggerManual, time.Now())
+	r.update(func(tx store.Tx) error { return cloud.EtcdSnapshots.Create(tx, s) })
+	r.untilSnapshotReady(s.Name)
+	return s
+}
+
+func (r *env) untilSnapshotReady(name string) {
+	r.Helper()
+	r.until("the snapshot is ready", func() bool {
+		return slices.ContainsFunc(r.etcdSnapshots(), func(s *cloud.EtcdSnapshot) bool { return s.Name == name && s.Status.Phase == cloudv1.SnapshotReady })
+	})
+}
+
+// snapshottedProd returns the control plane of a tenant with one worker. Its snapshot "good" has
+// the namespace "before", but not "after".
+func (r *env) snapshottedProd(controlPlanes, spare int) (machines []*talosim.Machine) {
+	r.Helper()
+	for _, m := range r.activeProd(controlPlanes, 1, spare).ControlPlane() {
+		machines = append(machines, r.simulated(m))
+	}
+	r.namespaceRequest(http.MethodPost, "before")
+	r.takeSnapshot("good")
+	if status := r.namespaceRequest(http.MethodPost, "after"); status != http.StatusCreated {
+		r.Fatalf("create namespace: %d", status)
+	}
+	return machines
+}
+
+func (r *env) requestRestore(force bool) {
+	r.Helper()
+	restore := &cloud.EtcdRestore{Spec: cloudv1.EtcdRestoreSpec{Snapshot: "good", Force: force}}
+	restore.Name, restore.Status.Phase = "prod/r", cloudv1.RestoreVerifying
+	r.update(func(tx store.Tx) error {
+		return errors.Join(cloud.EtcdRestores.Create(tx, restore), cloud.InvalidateReady(tx, "prod"))
+	})
+}
+
+func (r *env) untilRestore(phase cloudv1.RestorePhase, text string) {
+	r.Helper()
+	r.until(fmt.Sprintf("the restore is %s: %s", phase, text), func() (ok bool) {
+		r.store.View(r.Context(), func(rd store.Reader) error {
+			restore, err := cloud.EtcdRestores.Get(rd, "prod/r")
+			ok = err == nil && restore.Status.Phase == phase &&
+				strings.Contains(cluster.Condition(restore.Status.Conditions, meta.ConditionReady).Message, text)
+			return nil
+		})
+		return ok
+	})
+}
+
+func (r *env) untilRestored(controlPlanes int) {
+	r.Helper()
+	r.untilRestore(cloudv1.RestoreDone, "")
+	r.until("the tenant is ready", r.settled("prod", controlPlanes+1))
+	if before, after := r.namespaceRequest(http.MethodGet, "before"), r.namespaceRequest(http.MethodGet, "after"); before != 200 || after != 404 {
+		r.Errorf("namespaces from before and after the snapshot: %d and %d, want 200 and 404", before, after)
+	}
+	total, healthy := disruption.QueryEtcd(r.Context(), r.access, r.snapshot("prod").ControlPlane()).Voters()
+	if total != controlPlanes || healthy != total {
+		r.Errorf("%d of %d etcd members are healthy, want %d", healthy, total, controlPlanes)
+	}
+}
+
+func TestRestoreLostControlPlane(t *testing.T) {
+	for _, n := range []int{1, 3} {
+		t.Run(fmt.Sprint("blank disks/", n), func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				for _, m := range r.snapshottedProd(n, 0) {
+					m.BlankDisk()
+				}
+				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
+				r.requestRestore(false)
+				r.untilRestored(n)
+			})
+		})
+		t.Run(fmt.Sprint("replaced/", n), func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				for _, m := range r.snapshottedProd(n, n) {
+					m.PowerOff()
+				}
+				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
+				r.requestRestore(false)
+				r.untilRestore(cloudv1.RestorePreparing, "--force")
+				for _, m := range r.snapshot("prod").ControlPlane() {
+					r.forceDelete(m)
+				}
+				r.untilRestored(n)
+			})
+		})
+	}
+}
+
+func TestRestoreWipesSurvivors(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(3, 1)
+		machines[0].BlankDisk()
+		machines[1].PowerOff()
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
+		if machines[2].State().Resets != 0 {
+			r.Error("the survivor was wiped while another member could still return")
+		}
+		r.forceDelete(r.snapshot("prod").At("cp-1"))
+		r.untilRestored(3)
+	})
+}
+
+func TestRestoreSurvivesCrashes(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(3, 0)
+		machines[0].Inject(talosim.Fault{Kind: talosim.UnknownImage})
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestoreWiping, "")
+		machines[1].PowerCycle()
+		r.crash()
+		r.untilRestore(cloudv1.RestoreRecovering, "to pull etcd")
+		boots := machines[0].State().Boots
+		machines[0].PowerCycle()
+		r.crash()
+		r.until("the machine reboots", func() bool { return machines[0].State().Boots > boots })
+		machines[0].Clear("")
+		r.untilRestored(3)
+	})
+}
+
+func TestRestoreLeavesDataAlone(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(1, 0)
+		cancel := func() { r.delete(cloud.EtcdRestores.Kind.Name, "prod/r") }
+
+		machines[0].PowerOff()
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
+		machines[0].PowerOn()
+		r.untilRestore(cloudv1.RestoreFailed, "has quorum")
+		cancel()
+
+		r.setPaused(true)
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestoreVerifying, "paused")
+		cancel()
+		r.setPaused(false)
+
+		r.blobs.Put(r.Context(), r.etcdSnapshots()[0].Status.Key, strings.NewReader("damaged"))
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestoreFailed, "corrupt")
+
+		r.until("the tenant is ready", r.settled("prod", 2))
+		if machines[0].State().Resets != 0 || r.namespaceRequest(http.MethodGet, "after") != http.StatusOK {
+			r.Error("the data was lost")
+		}
+	})
+}
+
+func TestSnapshotLifecycle(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		dir := cloud.SnapshotDir(r.activeProd(1, 0, 0).Tenant)
+		stored := func(n int) func() bool {
+			return func() bool {
+				keys, _ := r.blobs.List(r.Context(), dir)
+				return len(keys) == n && len(r.etcdSnapshots()) == n
+			}
+		}
+		manual := r.takeSnapshot("manual")
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots = cloudv1.EtcdSnapshotPolicy{Interval: "1m", Retain: 2} })
+		r.until("two are scheduled", stored(3))
+		oldest := r.etcdSnapshots()[1].Name
+		r.until("the oldest is pruned", func() bool { return stored(3)() && r.etcdSnapshots()[1].Name != oldest })
+
+		// A database that was restored from a backup lacks the later snapshots.
+		r.update(func(tx store.Tx) error {
+			s, _ := cloud.EtcdSnapshots.Get(tx, manual.Name)
+			s.Finalizers = nil
+			errUpdate := cloud.EtcdSnapshots.Update(tx, s)
+			_, err := tx.Delete(cloud.EtcdSnapshots.Kind.Name, s.Name, 0)
+			return errors.Join(errUpdate, err)
+		})
+		r.crash()
+		r.untilSnapshotReady(manual.Name)
+
+		r.delete(cloud.Tenants.Kind.Name, "prod")
+		r.until("the snapshots are deleted with the tenant", stored(0))
+	})
+}
+
+func TestUpgradeWaitsForSnapshot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(1, 0, 0)
+		upgrade := func(version string) {
+			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = version })
+		}
+		upgrade("1.35.1")
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 1))
+		if list := r.etcdSnapshots(); len(list) != 1 || list[0].Status.KubernetesVersion != "1.35.0" || list[0].Status.Phase != cloudv1.SnapshotReady {
+			r.Fatalf("want one snapshot from before the upgrade, got %+v", list)
+		}
+
+		dir := filepath.Join(string(r.blobs.(blob.Dir)), "etcd")
+		if err := errors.Join(os.RemoveAll(dir), os.WriteFile(dir, nil, 0o600)); err != nil {
+			r.Fatal(err)
+		}
+		upgrade("1.35.2")
+		r.untilReported("prod", cloudv1.ConditionUpdating, "skipBeforeUpgrade")
+		r.untilReported("prod", cloudv1.ConditionSnapshotsFailing, "not a directory")
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.SkipBeforeUpgrade = true })
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.2", 1))
+	})
+}

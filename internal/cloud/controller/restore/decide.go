@@ -1,0 +1,77 @@
+package restore
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+)
+
+// member is an observation of a control-plane machine that may hold etcd data.
+type member struct {
+	machine *cloud.Machine
+	// problem says why the machine could not be observed. The other fields are then unset.
+	problem string
+	bootID  string
+	healthy bool // its etcd member has quorum
+	machineapi.EtcdFiles
+}
+
+// decision is the next step of a restore. At most one field is set.
+type decision struct {
+	done    bool
+	wait    string
+	wipe    []*cloud.Machine
+	recover *member
+}
+
+// decide starts etcd from the snapshot only while every member is observed to have no data. Old
+// members that kept theirs could otherwise form a second cluster.
+func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout time.Duration) decision {
+	if m := cluster.Find(members, func(m *member) bool { return m.machine.Name == last.Machine }); m != nil && m.problem == "" {
+		restored := m.Data && !m.Upload
+		underWay := m.bootID == last.BootID && (last.Accepted || m.Data)
+		switch {
+		case restored && m.healthy:
+			return decision{done: true}
+		case restored:
+			// The cluster may have been in use since, so it is never wiped again.
+			return decision{wait: fmt.Sprintf("waiting for etcd to start on %s; if it does not, check talosctl service etcd, or delete this restore and request another",
+				cluster.Describe(m.machine))}
+		case underWay && now.Sub(last.UploadedAt) < timeout:
+			return decision{wait: "waiting for " + cluster.Describe(m.machine) + " to pull etcd and load the snapshot"}
+		}
+	}
+	var (
+		d        decision
+		problems []string
+	)
+	for _, m := range members {
+		if m.problem != "" {
+			problems = append(problems, cluster.Describe(m.machine)+" "+m.problem)
+		} else if m.Data {
+			d.wipe = append(d.wipe, m.machine)
+		}
+	}
+	switch {
+	case len(members) == 0:
+		return decision{wait: "waiting for a control-plane machine; register one, or add it to the control-plane node group"}
+	case len(problems) > 0:
+		return decision{wait: "waiting for every control-plane machine: " + cluster.Summarize(problems)}
+	case len(d.wipe) == 0:
+		// A machine that has accepted a request may still act on it, so it is asked again.
+		d.recover = members[max(0, slices.IndexFunc(members, func(m *member) bool { return m.machine.Name == last.Machine }))]
+	}
+	return d
+}
+
+// mayHoldData reports whether m may have been configured and has not been given up.
+func mayHoldData(s *cluster.Snapshot, m *cloud.Machine) bool {
+	slot := cluster.Slot(m)
+	removal := s.Record.RemovalOf(slot)
+	return (s.InState(m) || slices.Contains(s.Record.Touched, slot)) && !cluster.Forced(m) && !s.Departed(m) && (removal == nil || !removal.Ready)
+}

@@ -1,0 +1,294 @@
+// Package restore replaces a tenant's etcd data with a snapshot. It verifies the snapshot, wipes
+// the etcd data of every control-plane machine, and starts a new cluster from the snapshot on one of
+// them. The others then join by themselves.
+//
+// Inputs: the tenant's active EtcdRestore, the blob store, and live observations of the machines.
+//
+// Outputs: requests to machines; the status of the EtcdRestore; Bootstrapped in the apply record.
+// Other controllers make way for a restore; see [cloud.DiscardsEtcd].
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/panics"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// retryDelay follows a failed request.
+const retryDelay = 5 * time.Second
+
+var errCanceled = errors.New("the restore was canceled")
+
+// Reconciler is keyed by tenant name. All exported fields are required.
+type Reconciler struct {
+	Store   store.Store
+	Access  *access.Cache
+	Archive *etcdarchive.Archive
+	Logger  *slog.Logger
+	Timing  cluster.Timing
+
+	// retryAt maps tenant names to the time of the next attempt after a failure. Reporting the
+	// failure would otherwise start that attempt at once.
+	retryAt sync.Map
+}
+
+// Sources returns what wakes the Reconciler. It polls while a restore is active.
+func Sources() []reconcile.Source {
+	return []reconcile.Source{
+		{Query: store.Query{Kind: cloud.EtcdRestores.Kind.Name}, Keys: cluster.ParentKey},
+		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}, Keys: func(e store.Event) []string {
+			if e.Object.DeletionTimestamp == nil && e.Type != store.Deleted {
+				return nil
+			}
+			return []string{e.Object.Name}
+		}},
+	}
+}
+
+// Reconcile advances the restore of one tenant.
+func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
+	s, err := cluster.Load(ctx, r.Store, tenant)
+	switch {
+	case errors.Is(err, store.ErrNotFound) || err == nil && s.Tenant.Deleting():
+		return reconcile.Result{}, r.deleteAll(ctx, tenant)
+	case err != nil || s.Restore == nil:
+		return reconcile.Result{}, err
+	}
+	if at, ok := r.retryAt.Load(tenant); ok && time.Now().Before(at.(time.Time)) {
+		return reconcile.Result{After: r.Timing.FastProbeInterval}, nil
+	}
+	r.retryAt.Delete(tenant)
+	switch err = r.step(ctx, s); {
+	case err == nil || errors.Is(err, errCanceled):
+		return reconcile.Result{After: r.Timing.FastProbeInterval}, nil
+	case ctx.Err() != nil:
+		return reconcile.Result{}, err
+	case !errors.Is(err, cluster.ErrPaused):
+		r.Logger.WarnContext(ctx, "etcd restore step failed", "tenant", tenant, "error", err)
+		r.retryAt.Store(tenant, time.Now().Add(retryDelay))
+	}
+	if err = r.report(ctx, s, "", err.Error()); errors.Is(err, errCanceled) {
+		err = nil
+	}
+	return reconcile.Result{After: retryDelay}, err
+}
+
+func (r *Reconciler) deleteAll(ctx context.Context, tenant string) error {
+	return r.Store.Update(ctx, func(tx store.Tx) error {
+		if t, err := cloud.Tenants.Get(tx, tenant); !errors.Is(err, store.ErrNotFound) && (err != nil || !t.Deleting()) {
+			return err
+		}
+		list, _, err := cloud.EtcdRestores.List(tx, store.Query{Prefix: cloud.SubName(tenant, "")})
+		for _, restore := range list {
+			if _, err := tx.Delete(cloud.EtcdRestores.Kind.Name, restore.Name, 0); err != nil {
+				return err
+			}
+		}
+		return err
+	})
+}
+
+func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
+	if s.Paused() {
+		return cluster.ErrPaused
+	}
+	phase := s.Restore.Status.Phase
+	if phase == cloudv1.RestoreVerifying {
+		err := r.read(ctx, s, "verified", func(_ context.Context, data io.Reader) error {
+			_, err := io.Copy(io.Discard, data)
+			return err
+		})
+		if errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound) || errors.Is(err, store.ErrNotFound) {
+			return r.report(ctx, s, cloudv1.RestoreFailed, fmt.Sprintf("%v; nothing was changed, so choose another snapshot", err))
+		} else if err != nil {
+			return err
+		}
+	}
+	// Machines that were thought lost may have returned since the request.
+	etcd := disruption.QueryEtcd(ctx, r.Access, s.ControlPlane())
+	if untouched := phase == cloudv1.RestoreVerifying || phase == cloudv1.RestorePreparing; untouched && !s.Restore.Spec.Force && len(etcd.Healthy()) > 0 {
+		return r.report(ctx, s, cloudv1.RestoreFailed, "etcd has quorum again, so nothing was wiped; to restore anyway, use --force")
+	}
+	if phase == cloudv1.RestoreVerifying {
+		return r.report(ctx, s, cloudv1.RestorePreparing, "inspecting the control-plane machines")
+	}
+	switch d := decide(r.observe(ctx, s, etcd), s.Restore.Status.Recovery, time.Now(), r.Timing.MachineTimeout); {
+	case d.done:
+		return r.finish(ctx, s)
+	case d.recover != nil:
+		return r.recover(ctx, s, d.recover)
+	case len(d.wipe) > 0:
+		return r.wipe(ctx, s, d.wipe)
+	default:
+		return r.report(ctx, s, "", d.wait)
+	}
+}
+
+func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disruption.Etcd) (members []*member) {
+	for _, m := range s.ControlPlane() {
+		if mayHoldData(s, m) {
+			members = append(members, &member{machine: m, healthy: etcd.Voting(m)})
+		}
+	}
+	forEach(members, func(o *member) {
+		switch m := o.machine; {
+		case cluster.Installing(m) || m.Status.Connected && m.Status.Maintenance:
+			o.problem = "is being installed"
+		case cluster.Disconnected(m):
+			o.problem = "is unreachable; " + cluster.ForceRemedy(m)
+		case !s.Retained(m):
+			o.problem = "is being removed"
+		default:
+			err := r.Access.Call(ctx, m, func(c *machineapi.Client) error {
+				boot, err := c.Boot(ctx)
+				if err != nil || boot.Stage == cloudv1.StageStopping {
+					o.problem = "is rebooting"
+					return err
+				}
+				o.bootID = boot.ID
+				o.EtcdFiles, err = c.EtcdFiles(ctx)
+				return err
+			})
+			if err != nil {
+				o.problem = "cannot be inspected yet: " + access.Cause(err)
+			}
+		}
+	})
+	return members
+}
+
+func forEach[T any](items []T, f func(T)) {
+	var g errgroup.Group
+	g.SetLimit(16)
+	for _, item := range items {
+		g.Go(panics.Guard(func() error { f(item); return nil }))
+	}
+	panics.Resume(g.Wait())
+}
+
+func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
+	var names []string
+	for _, m := range machines {
+		names = append(names, cluster.Describe(m))
+	}
+	err := r.proceed(ctx, s, cloudv1.RestoreWiping, "wiping the etcd data of "+cluster.Summarize(names), cloudv1.EtcdRecovery{})
+	if err != nil {
+		return err
+	}
+	for _, m := range machines {
+		r.Logger.InfoContext(ctx, "wiping etcd data for a restore", "tenant", s.Tenant.Name, "machine", m.Name)
+		err = errors.Join(err, r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.WipeEphemeral(ctx) }))
+	}
+	return err
+}
+
+// recover uploads the snapshot and starts etcd from it over one connection, and so within one boot.
+func (r *Reconciler) recover(ctx context.Context, s *cluster.Snapshot, m *member) error {
+	name := cluster.Describe(m.machine)
+	return r.Access.Call(ctx, m.machine, func(c *machineapi.Client) error {
+		if err := r.read(ctx, s, "uploaded", c.EtcdUpload); err != nil {
+			return err
+		}
+		attempt := cloudv1.EtcdRecovery{Machine: m.machine.Name, BootID: m.bootID, UploadedAt: time.Now().UTC()}
+		message := "starting etcd from the snapshot on " + name
+		if err := r.proceed(ctx, s, cloudv1.RestoreRecovering, message, attempt); err != nil {
+			return err
+		}
+		r.Logger.InfoContext(ctx, "recovering etcd", "tenant", s.Tenant.Name, "machine", m.machine.Name, "snapshot", s.Restore.Spec.Snapshot)
+		if err := c.EtcdRecover(ctx); err != nil {
+			return err
+		}
+		attempt.Accepted = true
+		return r.proceed(ctx, s, cloudv1.RestoreRecovering, message, attempt)
+	})
+}
+
+// finish restarts the workers' kubelets. Their caches are newer than the restored data, and one
+// whose Node is not in the snapshot registers only when it starts.
+func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
+	workers := cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
+		return m.Status.Role == cloudv1.RoleWorker && m.Status.Connected && s.Retained(m)
+	})
+	forEach(workers, func(m *cloud.Machine) {
+		if err := r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.RestartKubelet(ctx) }); err != nil {
+			r.Logger.WarnContext(ctx, "cannot restart the kubelet after a restore", "tenant", s.Tenant.Name, "machine", m.Name, "error", err)
+		}
+	})
+	return r.report(ctx, s, cloudv1.RestoreDone, "")
+}
+
+// read passes the decrypted snapshot to f, and reports the progress.
+func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, io.Reader) error) error {
+	var snapshot *cloud.EtcdSnapshot
+	err := r.Store.View(ctx, func(rd store.Reader) (err error) {
+		snapshot, err = cloud.EtcdSnapshots.Get(rd, cloud.SubName(s.Tenant.Name, s.Restore.Spec.Snapshot))
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return etcdarchive.Transfer(ctx, func(bytes int64) error {
+		return r.report(ctx, s, "", fmt.Sprintf("%s %d of %d MiB", verb, bytes>>20, snapshot.Status.Size>>20))
+	}, func(ctx context.Context, progress io.Writer) error {
+		data, err := r.Archive.Open(ctx, snapshot.Status.Key)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = data.Close() }()
+		return f(ctx, io.TeeReader(data, progress))
+	})
+}
+
+// report stores a message and, unless it is empty, a phase.
+func (r *Reconciler) report(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string) error {
+	return r.update(ctx, s, phase, message, func(store.Tx, *cluster.Snapshot) error { return nil })
+}
+
+// proceed records a step before it is sent. It fails if the restore was canceled or paused meanwhile.
+func (r *Reconciler) proceed(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string, attempt cloudv1.EtcdRecovery) error {
+	return r.update(ctx, s, phase, message, func(tx store.Tx, current *cluster.Snapshot) error {
+		if current.Paused() {
+			return cluster.ErrPaused
+		}
+		// Canceling the restore from here on must not lead to an empty cluster.
+		current.Restore.Status.Recovery, current.Record.Bootstrapped = attempt, true
+		return current.Record.Write(tx)
+	})
+}
+
+func (r *Reconciler) update(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string, f func(store.Tx, *cluster.Snapshot) error) error {
+	return cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
+		if current.Restore == nil || current.Restore.UID != s.Restore.UID || current.Tenant.Deleting() {
+			return errCanceled
+		}
+		if err := f(tx, current); err != nil {
+			return err
+		}
+		status := &current.Restore.Status
+		if phase != "" {
+			status.Phase = phase
+		}
+		reason := map[cloudv1.RestorePhase]string{cloudv1.RestoreDone: "Restored", cloudv1.RestoreFailed: "Failed"}[phase]
+		cloud.SetProgress(&status.Readiness, phase == cloudv1.RestoreDone, phase == cloudv1.RestoreFailed, cmp.Or(reason, "Restoring"), message)
+		return cloud.EtcdRestores.Update(tx, current.Restore)
+	})
+}

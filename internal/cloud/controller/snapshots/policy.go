@@ -1,0 +1,113 @@
+package snapshots
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// The functions in this file take a tenant's snapshots, newest first.
+
+func newest(t *cloud.Tenant, list []*cloud.EtcdSnapshot, trigger cloudv1.SnapshotTrigger) *cloud.EtcdSnapshot {
+	return cluster.Find(list, func(s *cloud.EtcdSnapshot) bool {
+		return s.Status.Trigger == trigger && !s.Deleting() && cloud.OwnsSnapshot(t, s)
+	})
+}
+
+// nextScheduled returns the time until the next scheduled snapshot, and false if there is no
+// schedule or the last one is still being attempted.
+func nextScheduled(t *cloud.Tenant, list []*cloud.EtcdSnapshot, now time.Time) (time.Duration, bool) {
+	interval, err := time.ParseDuration(t.Spec.EtcdSnapshots.Interval)
+	last := newest(t, list, cloudv1.TriggerScheduled)
+	switch {
+	case err != nil:
+		return 0, false
+	case last == nil:
+		return 0, true
+	}
+	return max(0, last.Status.TakenAt.Add(interval).Sub(now)), last.Status.Phase != cloudv1.SnapshotPending
+}
+
+// expired returns the snapshots to delete. An automatic snapshot expires only once enough newer
+// ones with its trigger are ready, so failures never displace a good one. t is nil if it is gone.
+func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRestore) []*cloud.EtcdSnapshot {
+	ready := map[cloudv1.SnapshotTrigger]int{}
+	return cluster.Filter(list, func(s *cloud.EtcdSnapshot) bool {
+		trigger := s.Status.Trigger
+		switch {
+		case s.Deleting():
+			return false
+		case t == nil || t.Deleting() || !cloud.OwnsSnapshot(t, s):
+			return true
+		case trigger == cloudv1.TriggerManual || restore != nil:
+			return false
+		case s.Status.Phase == cloudv1.SnapshotReady:
+			ready[trigger]++
+			return ready[trigger] > cmp.Or(t.Spec.EtcdSnapshots.Retain, cloudv1.DefaultSnapshotRetention)
+		case s.Status.Phase == cloudv1.SnapshotFailed:
+			return s != newest(t, list, trigger)
+		}
+		// An attempt that has failed is abandoned if the policy no longer asks for it.
+		policy := t.Spec.EtcdSnapshots
+		return readyCondition(s).Reason == reasonRetrying &&
+			(trigger == cloudv1.TriggerScheduled && policy.Interval == "" || trigger == cloudv1.TriggerUpgrade && policy.SkipBeforeUpgrade)
+	})
+}
+
+func readyCondition(s *cloud.EtcdSnapshot) meta.Condition {
+	return cluster.Condition(s.Status.Conditions, meta.ConditionReady)
+}
+
+// failing returns the tenant's SnapshotsFailing condition.
+func failing(t *cloud.Tenant, list []*cloud.EtcdSnapshot) meta.Condition {
+	var message string
+	for _, trigger := range []cloudv1.SnapshotTrigger{cloudv1.TriggerScheduled, cloudv1.TriggerUpgrade} {
+		if s := newest(t, list, trigger); s != nil && (readyCondition(s).Reason == reasonRetrying || s.Status.Phase == cloudv1.SnapshotFailed) {
+			message = fmt.Sprintf("etcd snapshot %s: %s", s.Name, readyCondition(s).Message)
+		}
+	}
+	return cluster.Abnormal(cloudv1.ConditionSnapshotsFailing, "NotTaken", message, "Taken")
+}
+
+func request(tx store.Tx, t *cloud.Tenant, trigger cloudv1.SnapshotTrigger, upgrade string) (*cloud.EtcdSnapshot, error) {
+	now := time.Now()
+	s := cloud.NewEtcdSnapshot(t, cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(trigger), now), trigger, now)
+	s.Status.Upgrade = upgrade
+	return s, cloud.EtcdSnapshots.Create(tx, s)
+}
+
+// BeforeUpgrade requests a snapshot for the upgrade to the described versions, unless the last one
+// before an upgrade was for the same. It returns why the upgrade must wait, or "".
+func BeforeUpgrade(ctx context.Context, db store.Store, s *cluster.Snapshot, versions string) (string, error) {
+	if !s.Record.Bootstrapped || s.Tenant.Spec.EtcdSnapshots.SkipBeforeUpgrade {
+		return "", nil
+	}
+	var last *cloud.EtcdSnapshot
+	err := db.Update(ctx, func(tx store.Tx) error {
+		list, err := cloud.ListEtcdSnapshots(tx, s.Tenant.Name)
+		switch last = newest(s.Tenant, list, cloudv1.TriggerUpgrade); {
+		case err != nil || last != nil && last.Status.Upgrade == versions:
+		case last != nil && last.Status.Phase == cloudv1.SnapshotPending:
+			last.Status.Upgrade = versions
+			err = cloud.EtcdSnapshots.Update(tx, last)
+		default:
+			last, err = request(tx, s.Tenant, cloudv1.TriggerUpgrade, versions)
+		}
+		return err
+	})
+	if err != nil || last.Status.Phase == cloudv1.SnapshotReady {
+		return "", err
+	}
+	message := "waiting for etcd snapshot " + last.Name
+	if c := readyCondition(last); c.Reason == reasonRetrying || last.Status.Phase == cloudv1.SnapshotFailed {
+		message += ": " + c.Message + "; delete it to try again now, or set spec.etcdSnapshots.skipBeforeUpgrade to upgrade without it"
+	}
+	return message, nil
+}

@@ -1,0 +1,44 @@
+package snapshots
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+)
+
+func TestExpired(t *testing.T) {
+	tenant := &cloud.Tenant{Spec: cloudv1.TenantSpec{EtcdSnapshots: cloudv1.EtcdSnapshotPolicy{Interval: "1h", Retain: 1}}}
+	tenant.Name, tenant.UID = "a", "uid"
+	successor := *tenant
+	successor.UID = "other"
+	var list []*cloud.EtcdSnapshot
+	for i, text := range []string{
+		"scheduled pending", "scheduled failed", "manual ready", "scheduled ready", "upgrade ready", "scheduled ready", "manual ready", "upgrade ready",
+	} {
+		trigger, phase, _ := strings.Cut(text, " ")
+		s := cloud.NewEtcdSnapshot(tenant, string(rune('0'+i)), cloudv1.SnapshotTrigger(trigger), time.Now())
+		s.Status.Phase = cloudv1.SnapshotPhase(phase)
+		list = append(list, s)
+	}
+	for name, c := range map[string]struct {
+		tenant  *cloud.Tenant
+		restore *cloud.EtcdRestore
+		want    string
+	}{
+		"retention":        {tenant, nil, "157"},
+		"during a restore": {tenant, &cloud.EtcdRestore{}, ""},
+		"tenant deleted":   {nil, nil, "01234567"},
+		"tenant recreated": {&successor, nil, "01234567"},
+	} {
+		var got string
+		for _, s := range expired(c.tenant, list, c.restore) {
+			got += strings.TrimPrefix(s.Name, "a/")
+		}
+		if got != c.want {
+			t.Errorf("%s: expired %q, want %q", name, got, c.want)
+		}
+	}
+}

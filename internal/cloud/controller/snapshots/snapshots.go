@@ -1,0 +1,344 @@
+// Package snapshots takes, schedules and prunes etcd snapshots.
+//
+// Inputs: a tenant, its EtcdSnapshot objects, the health of its etcd members and the blob store.
+//
+// Outputs: blobs; automatic EtcdSnapshot objects; the status and finalizer of every EtcdSnapshot;
+// the SnapshotsFailing condition.
+package snapshots
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/etcdarchive"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/retry"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// manualTimeout is how long a manual snapshot is retried. Automatic ones are retried indefinitely.
+	manualTimeout          = time.Minute
+	firstRetry, maxRetry   = 2 * time.Second, time.Minute
+	reasonRetrying         = "Retrying"
+	blobOperationTimeout   = 30 * time.Second
+	unreadableStoreRecheck = time.Minute
+)
+
+var errDeleted = errors.New("the snapshot was deleted")
+
+// Reconciler is keyed by tenant name. All exported fields are required.
+type Reconciler struct {
+	Store   store.Store
+	Access  *access.Cache
+	Archive *etcdarchive.Archive
+	Logger  *slog.Logger
+
+	listed  sync.Map // tenant name to the UID whose blobs this process has listed
+	retries sync.Map // snapshot UID to backoff
+}
+
+type backoff struct {
+	op       string
+	failures int
+	next     time.Time
+}
+
+// Sources returns what wakes the Reconciler. A tenant that has no endpoint has never had etcd.
+func Sources() []reconcile.Source {
+	return []reconcile.Source{
+		{Query: store.Query{Kind: cloud.EtcdSnapshots.Kind.Name}, Keys: cluster.ParentKey},
+		{Query: store.Query{Kind: cloud.EtcdRestores.Kind.Name}, Keys: cluster.ParentKey},
+		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}, Keys: func(e store.Event) []string {
+			var status struct{ ControlPlaneEndpoint string }
+			_ = json.Unmarshal(e.Object.Status, &status)
+			if status.ControlPlaneEndpoint == "" && e.Object.DeletionTimestamp == nil && e.Type != store.Deleted {
+				return nil
+			}
+			return []string{e.Object.Name}
+		}},
+	}
+}
+
+// Reconcile advances the snapshots of one tenant. Each write wakes it again. It outlives the tenant,
+// so that an unavailable blob store does not block the tenant's deletion.
+func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Result, error) {
+	var (
+		t       *cloud.Tenant
+		list    []*cloud.EtcdSnapshot
+		restore *cloud.EtcdRestore
+	)
+	err := r.Store.View(ctx, func(rd store.Reader) (err error) {
+		if t, err = cloud.Tenants.Get(rd, tenant); err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		if restore, err = cloud.ActiveRestore(rd, tenant); err != nil {
+			return err
+		}
+		list, err = cloud.ListEtcdSnapshots(rd, tenant)
+		return err
+	})
+	if err != nil {
+		return reconcile.Result{}, err
+	}
+	if len(expired(t, list, restore)) > 0 {
+		return reconcile.Result{After: cluster.Immediately}, r.prune(ctx, t, tenant)
+	}
+	var after time.Duration
+	for _, s := range list {
+		if s.Deleting() && slices.Contains(s.Finalizers, cloudv1.FinalizerSnapshotData) {
+			after = cluster.Sooner(after, r.attempt(ctx, s, "delete", r.finalize))
+		} else if !s.Deleting() && s.Status.Phase == cloudv1.SnapshotPending {
+			after = cluster.Sooner(after, r.attempt(ctx, s, "take", r.take))
+		}
+	}
+	if t == nil || t.Deleting() {
+		r.listed.Delete(tenant)
+		return reconcile.Result{After: after}, nil
+	}
+	if err := r.adopt(ctx, t, list); err != nil {
+		r.Logger.WarnContext(ctx, "cannot list etcd snapshots in the blob store", "tenant", tenant, "error", err)
+		after = cluster.Sooner(after, unreadableStoreRecheck)
+	}
+	next, err := r.schedule(ctx, t, list, restore)
+	return reconcile.Result{After: cluster.Sooner(after, next)}, errors.Join(err, r.report(ctx, t, list))
+}
+
+// prune decides again in its transaction, because a restore may have been requested meanwhile.
+func (r *Reconciler) prune(ctx context.Context, t *cloud.Tenant, tenant string) error {
+	return r.Store.Update(ctx, func(tx store.Tx) error {
+		current, errTenant := cloud.Tenants.Get(tx, tenant)
+		if t == nil && errors.Is(errTenant, store.ErrNotFound) {
+			errTenant = nil
+		}
+		restore, errRestore := cloud.ActiveRestore(tx, tenant)
+		list, err := cloud.ListEtcdSnapshots(tx, tenant)
+		if err := errors.Join(errTenant, errRestore, err); err != nil {
+			return err
+		}
+		for _, s := range expired(current, list, restore) {
+			if _, err := tx.Delete(cloud.EtcdSnapshots.Kind.Name, s.Name, 0); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// schedule requests a snapshot if one is due, and otherwise returns the time until one is.
+func (r *Reconciler) schedule(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRestore) (time.Duration, error) {
+	wait, ok := nextScheduled(t, list, time.Now())
+	switch {
+	case !ok || restore != nil:
+		return 0, nil
+	case wait > 0:
+		return wait, nil
+	}
+	s, err := cluster.Load(ctx, r.Store, t.Name)
+	if err != nil || !s.Record.Bootstrapped {
+		return 0, err
+	}
+	return 0, r.Store.Update(ctx, func(tx store.Tx) error {
+		_, err := request(tx, t, cloudv1.TriggerScheduled, "")
+		return err
+	})
+}
+
+func (r *Reconciler) report(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
+	c := failing(t, list)
+	if cluster.Condition(t.Status.Conditions, c.Type).Message == c.Message {
+		return nil
+	}
+	return cluster.Update(ctx, r.Store, t, func(tx store.Tx, current *cluster.Snapshot) error {
+		status := &current.Tenant.Status
+		status.Conditions = cluster.WithConditions(status.Conditions, time.Now(), c)
+		return cloud.Tenants.Update(tx, current.Tenant)
+	})
+}
+
+// adopt creates objects for the blobs that have none, once per process. There are such blobs if the
+// database was restored from a backup that predates them.
+func (r *Reconciler) adopt(ctx context.Context, t *cloud.Tenant, list []*cloud.EtcdSnapshot) error {
+	if uid, _ := r.listed.Load(t.Name); uid == t.UID {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, blobOperationTimeout)
+	defer cancel()
+	keys, err := r.Archive.Blobs.List(ctx, cloud.SnapshotDir(t))
+	if err != nil {
+		return err
+	}
+	for _, key := range keys {
+		if slices.ContainsFunc(list, func(s *cloud.EtcdSnapshot) bool { return s.Status.Key == key }) {
+			continue
+		}
+		err := r.Store.Update(ctx, func(tx store.Tx) error {
+			s := cloud.SnapshotFromKey(t, key)
+			if s == nil {
+				return nil
+			}
+			if _, err := cloud.EtcdSnapshots.Get(tx, s.Name); err == nil {
+				s.Name = cloud.SubName(t.Name, cloud.TimestampedName(tx, cloud.EtcdSnapshots.Kind, t.Name, string(s.Status.Trigger), s.Status.TakenAt))
+			}
+			return cloud.EtcdSnapshots.Create(tx, s)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	r.listed.Store(t.Name, t.UID)
+	return nil
+}
+
+// attempt runs an operation on s unless it failed too recently, and reports a failure in the status
+// of s. It returns the time until the next attempt, or zero.
+func (r *Reconciler) attempt(ctx context.Context, s *cloud.EtcdSnapshot, op string, f func(context.Context, *cloud.EtcdSnapshot) error) time.Duration {
+	entry, _ := r.retries.Load(s.UID)
+	b, _ := entry.(backoff)
+	if wait := time.Until(b.next); wait > 0 && b.op == op {
+		return wait
+	}
+	cause := f(ctx, s)
+	if cause == nil || errors.Is(cause, errDeleted) || ctx.Err() != nil {
+		r.retries.Delete(s.UID)
+		return 0
+	}
+	r.Logger.WarnContext(ctx, "etcd snapshot operation failed", "operation", op, "snapshot", s.Name, "error", cause)
+	final := !s.Deleting() && s.Status.Trigger == cloudv1.TriggerManual && b.failures > 0 && time.Since(s.CreatedAt) >= manualTimeout
+	err := r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+		if message := fmt.Sprintf("cannot %s the snapshot: %v", op, cause); final {
+			fail(s, message)
+		} else {
+			cloud.SetProgress(&s.Status.Readiness, false, false, reasonRetrying, message)
+		}
+	})
+	if final && err == nil {
+		r.retries.Delete(s.UID)
+		return 0
+	}
+	wait := retry.Delay(b.failures+1, firstRetry, maxRetry)
+	r.retries.Store(s.UID, backoff{op, b.failures + 1, time.Now().Add(wait)})
+	return wait
+}
+
+func fail(s *cloud.EtcdSnapshot, message string) {
+	s.Status.Phase = cloudv1.SnapshotFailed
+	cloud.SetProgress(&s.Status.Readiness, false, true, "Failed", message)
+}
+
+// update changes the stored s. It returns errDeleted if s has been deleted since it was read.
+func (r *Reconciler) update(ctx context.Context, s *cloud.EtcdSnapshot, change func(*cloud.EtcdSnapshot)) error {
+	return r.Store.Update(ctx, func(tx store.Tx) error {
+		current, err := cloud.EtcdSnapshots.Get(tx, s.Name)
+		if errors.Is(err, store.ErrNotFound) || err == nil && (current.UID != s.UID || current.Deleting() != s.Deleting()) {
+			return errDeleted
+		}
+		if err != nil {
+			return err
+		}
+		change(current)
+		return cloud.EtcdSnapshots.Update(tx, current)
+	})
+}
+
+func (r *Reconciler) finalize(ctx context.Context, s *cloud.EtcdSnapshot) error {
+	deleteCtx, cancel := context.WithTimeout(ctx, blobOperationTimeout)
+	defer cancel()
+	if err := r.Archive.Blobs.Delete(deleteCtx, s.Status.Key); err != nil {
+		return err
+	}
+	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+		s.Finalizers = slices.DeleteFunc(s.Finalizers, func(f string) bool { return f == cloudv1.FinalizerSnapshotData })
+	})
+}
+
+// take stores the snapshot unless its blob exists, and marks it ready once it has been read back.
+func (r *Reconciler) take(ctx context.Context, s *cloud.EtcdSnapshot) error {
+	var size int64
+	digest := sha256.New()
+	verify := func(ctx context.Context, progress io.Writer) (err error) {
+		size, err = r.Archive.Copy(ctx, io.MultiWriter(digest, progress), s.Status.Key)
+		return err
+	}
+	err := r.transfer(ctx, s, "verified", verify)
+	if errors.Is(err, blob.ErrNotFound) {
+		if err := r.capture(ctx, s); err != nil {
+			return err
+		}
+		err = r.transfer(ctx, s, "verified", verify)
+	}
+	if err != nil && !errors.Is(err, etcdarchive.ErrCorrupt) {
+		return err
+	}
+	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+		if err != nil {
+			fail(s, err.Error())
+			return
+		}
+		s.Status.Phase, s.Status.Size, s.Status.SHA256 = cloudv1.SnapshotReady, size, hex.EncodeToString(digest.Sum(nil))
+		cloud.SetProgress(&s.Status.Readiness, true, false, "Ready", "")
+	})
+}
+
+func (r *Reconciler) transfer(ctx context.Context, s *cloud.EtcdSnapshot, verb string, f func(context.Context, io.Writer) error) error {
+	return etcdarchive.Transfer(ctx, func(bytes int64) error {
+		return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+			if bytes > 0 { // Otherwise the last failure is more useful.
+				cloud.SetProgress(&s.Status.Readiness, false, false, "Transferring", fmt.Sprintf("%s %d MiB", verb, bytes>>20))
+			}
+		})
+	}, f)
+}
+
+// capture streams a snapshot from a healthy member to the archive.
+func (r *Reconciler) capture(ctx context.Context, s *cloud.EtcdSnapshot) error {
+	tenant, _ := cloud.SplitName(s.Name)
+	c, err := cluster.Load(ctx, r.Store, tenant)
+	switch {
+	case err != nil:
+		return err
+	case c.Restore != nil:
+		return errors.New("the tenant is being restored")
+	case !c.Record.Bootstrapped:
+		return errors.New("etcd has not been bootstrapped")
+	}
+	healthy := disruption.QueryEtcd(ctx, r.Access, c.ControlPlane()).Healthy()
+	if len(healthy) == 0 {
+		return errors.New("etcd has no healthy member")
+	}
+	// Retries take turns, because a member can be healthy and still fail to send a snapshot.
+	entry, _ := r.retries.Load(s.UID)
+	b, _ := entry.(backoff)
+	m, started := healthy[b.failures%len(healthy)], time.Now().UTC()
+	err = r.transfer(ctx, s, "stored", func(ctx context.Context, progress io.Writer) error {
+		return r.Access.Call(ctx, m, func(c *machineapi.Client) error {
+			data, err := c.EtcdSnapshot(ctx)
+			if err != nil {
+				return err
+			}
+			return r.Archive.Put(ctx, s.Status.Key, io.TeeReader(data, progress))
+		})
+	})
+	if err != nil {
+		return err
+	}
+	return r.update(ctx, s, func(s *cloud.EtcdSnapshot) {
+		s.Status.TakenAt, s.Status.Machine, s.Status.KubernetesVersion = started, m.Name, m.Status.KubernetesVersion
+	})
+}

@@ -1,0 +1,130 @@
+package cloud
+
+import (
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// EtcdSnapshot is a stored etcd snapshot, named "<tenant>/<name>".
+type EtcdSnapshot = store.Resource[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus]
+
+// EtcdSnapshots accesses stored etcd snapshots.
+var EtcdSnapshots = store.Type[cloudv1.EtcdSnapshotSpec, cloudv1.EtcdSnapshotStatus]{Kind: store.Kind{Name: "etcdsnapshot", Version: 1}}
+
+// EtcdRestore is a stored restore, named "<tenant>/<name>".
+type EtcdRestore = store.Resource[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]
+
+// EtcdRestores accesses stored restores.
+var EtcdRestores = store.Type[cloudv1.EtcdRestoreSpec, cloudv1.EtcdRestoreStatus]{Kind: store.Kind{Name: "etcdrestore", Version: 1}}
+
+const (
+	timestampLayout      = "20060102-150405"
+	minSnapshotInterval  = time.Minute
+	maxSnapshotRetention = 1000
+)
+
+// TimestampedName returns an unused name of the form "<prefix>-<time>" for a child of a tenant.
+func TimestampedName(r store.Reader, kind store.Kind, tenant, prefix string, now time.Time) string {
+	base := prefix + "-" + now.UTC().Format(timestampLayout)
+	for name, i := base, 2; ; name, i = fmt.Sprintf("%s-%d", base, i), i+1 {
+		if _, err := r.Get(kind.Name, SubName(tenant, name)); err != nil {
+			return name // Creating the object reports any error other than ErrNotFound.
+		}
+	}
+}
+
+// SnapshotDir returns the directory of a tenant's snapshots in the blob store.
+func SnapshotDir(t *Tenant) string { return "etcd/" + t.UID }
+
+// OwnsSnapshot reports whether s belongs to t rather than to an earlier tenant of the same name.
+func OwnsSnapshot(t *Tenant, s *EtcdSnapshot) bool { return path.Dir(s.Status.Key) == SnapshotDir(t) }
+
+// NewEtcdSnapshot returns a pending snapshot. Its blob key is fixed before any data is written, so
+// that every blob has an object, and holds what [SnapshotFromKey] needs.
+func NewEtcdSnapshot(t *Tenant, name string, trigger cloudv1.SnapshotTrigger, now time.Time) *EtcdSnapshot {
+	now = now.UTC()
+	s := &EtcdSnapshot{Status: cloudv1.EtcdSnapshotStatus{
+		Phase: cloudv1.SnapshotPending, Trigger: trigger, TakenAt: now,
+		Key: fmt.Sprintf("%s/%s_%s_%s.age", SnapshotDir(t), now.Format(timestampLayout), trigger, name),
+	}}
+	s.Name, s.Finalizers = SubName(t.Name, name), []string{cloudv1.FinalizerSnapshotData}
+	s.Labels = map[string]string{cloudv1.LabelTenant: t.Name}
+	SetProgress(&s.Status.Readiness, false, false, "Pending", "waiting to be taken")
+	return s
+}
+
+// SnapshotFromKey returns the pending snapshot of t that has a blob key, or nil if there can be none.
+func SnapshotFromKey(t *Tenant, key string) *EtcdSnapshot {
+	parts := strings.Split(strings.TrimSuffix(path.Base(key), ".age"), "_")
+	at, err := time.Parse(timestampLayout, parts[0])
+	if err != nil || len(parts) != 3 || len(validation.IsDNS1123Label(parts[2])) > 0 {
+		return nil
+	}
+	if s := NewEtcdSnapshot(t, parts[2], cloudv1.SnapshotTrigger(parts[1]), at); s.Status.Key == key {
+		return s
+	}
+	return nil
+}
+
+// SetProgress sets the conditions of a snapshot or restore. A failure is final, and ends waits.
+func SetProgress(r *meta.Readiness, ready, failed bool, reason, message string) {
+	c := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: reason, Message: message}
+	if ready {
+		c.Status = meta.ConditionTrue
+	}
+	meta.SetCondition(&r.Conditions, c, time.Now().UTC())
+	if failed {
+		c.Type, c.Status = meta.ConditionStalled, meta.ConditionTrue
+		meta.SetCondition(&r.Conditions, c, time.Now().UTC())
+	}
+}
+
+// ListEtcdSnapshots returns the snapshots under a tenant's name, newest first.
+func ListEtcdSnapshots(r store.Reader, tenant string) ([]*EtcdSnapshot, error) {
+	list, _, err := EtcdSnapshots.List(r, store.Query{Prefix: SubName(tenant, "")})
+	slices.SortStableFunc(list, func(a, b *EtcdSnapshot) int { return b.Status.TakenAt.Compare(a.Status.TakenAt) })
+	return list, err
+}
+
+// Restorable reports whether s is a complete snapshot of t that is not being deleted.
+func Restorable(t *Tenant, s *EtcdSnapshot) bool {
+	return s.Status.Phase == cloudv1.SnapshotReady && !s.Deleting() && OwnsSnapshot(t, s)
+}
+
+// ActiveRestore returns the tenant's restore that has not ended, or nil.
+func ActiveRestore(r store.Reader, tenant string) (*EtcdRestore, error) {
+	list, _, err := EtcdRestores.List(r, store.Query{Prefix: SubName(tenant, "")})
+	if i := slices.IndexFunc(list, func(r *EtcdRestore) bool { return !r.Status.Phase.Ended() }); i >= 0 {
+		return list[i], nil
+	}
+	return nil, err
+}
+
+// DiscardsEtcd reports whether an active restore, which may be nil, has verified its snapshot. The
+// tenant's etcd data and membership then need no protection.
+func DiscardsEtcd(r *EtcdRestore) bool { return r != nil && r.Status.Phase != cloudv1.RestoreVerifying }
+
+// RestoreRemedy returns the hint for restoring a tenant.
+func RestoreRemedy(tenant string) string {
+	return fmt.Sprintf(`restore a snapshot with "freehold restore tenant %s"`, tenant)
+}
+
+func validateSnapshotPolicy(p cloudv1.EtcdSnapshotPolicy, at *field.Path) (errs field.ErrorList) {
+	if d, err := time.ParseDuration(p.Interval); p.Interval != "" && (err != nil || d < minSnapshotInterval) {
+		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, such as 6h"))
+	}
+	if p.Retain < 0 || p.Retain > maxSnapshotRetention {
+		errs = append(errs, field.Invalid(at.Child("retain"), p.Retain, fmt.Sprintf("must be from 1 to %d", maxSnapshotRetention)))
+	}
+	return errs
+}

@@ -1,0 +1,148 @@
+package machineapi
+
+import (
+	"context"
+	"errors"
+	"io"
+	"path"
+	"slices"
+
+	"github.com/siderolabs/talos/pkg/machinery/api/common"
+	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
+	"github.com/siderolabs/talos/pkg/machinery/client"
+	"github.com/siderolabs/talos/pkg/machinery/constants"
+)
+
+// uploadChunk is the size of the messages of an upload.
+const uploadChunk = 256 << 10
+
+// EtcdSnapshot streams a snapshot of the machine's etcd member until ctx is done or the client is
+// closed. The stream can end early without an error, so the caller must verify its checksum.
+func (c *Client) EtcdSnapshot(ctx context.Context) (io.Reader, error) {
+	const op = "take an etcd snapshot"
+	stream, err := c.machine.EtcdSnapshot(ctx, &machinepb.EtcdSnapshotRequest{})
+	if err != nil {
+		return nil, c.classify(ctx, op, err)
+	}
+	return &chunkReader{next: func() ([]byte, error) {
+		data, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil, io.EOF
+		}
+		if message := data.GetMetadata().GetError(); message != "" {
+			err = errors.New(message)
+		}
+		return data.GetBytes(), c.classify(ctx, op, err)
+	}}, nil
+}
+
+type chunkReader struct {
+	next  func() ([]byte, error)
+	chunk []byte
+	err   error
+}
+
+func (r *chunkReader) Read(p []byte) (int, error) {
+	for len(r.chunk) == 0 {
+		if r.err != nil {
+			return 0, r.err
+		}
+		r.chunk, r.err = r.next()
+	}
+	n := copy(p, r.chunk)
+	r.chunk = r.chunk[n:]
+	return n, nil
+}
+
+// EtcdUpload sends the snapshot that [Client.EtcdRecover] starts from. If reading it fails, the
+// machine discards what it has received.
+func (c *Client) EtcdUpload(ctx context.Context, snapshot io.Reader) error {
+	const op = "upload the etcd snapshot"
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := c.machine.EtcdRecover(ctx)
+	if err != nil {
+		return c.classify(ctx, op, err)
+	}
+	for {
+		chunk := make([]byte, uploadChunk)
+		n, err := snapshot.Read(chunk)
+		if err != nil && err != io.EOF { //nolint:errorlint // as in io.Copy
+			return err
+		}
+		// CloseAndRecv returns the reason for a failed Send.
+		if n > 0 && stream.Send(&common.Data{Bytes: chunk[:n]}) != nil || err != nil {
+			_, err := client.FilterMessages(stream.CloseAndRecv())
+			return c.classify(ctx, op, err)
+		}
+	}
+}
+
+// EtcdRecover asks the machine to start a new etcd cluster from the uploaded snapshot. Like
+// [Client.Bootstrap], it returns before etcd has started, and a reboot cancels it.
+func (c *Client) EtcdRecover(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err := client.FilterMessages(c.machine.Bootstrap(ctx, &machinepb.BootstrapRequest{RecoverEtcd: true}))
+	return c.classify(ctx, "recover etcd", err)
+}
+
+// EtcdFiles is what a machine's disk holds of etcd.
+type EtcdFiles struct {
+	// Data reports whether the data directory has any contents.
+	Data bool
+	// Upload reports whether there is an uploaded snapshot. Talos deletes it once it is restored.
+	Upload bool
+}
+
+// EtcdFiles inspects the machine's disk. It fails until the EPHEMERAL partition is mounted.
+func (c *Client) EtcdFiles(ctx context.Context) (files EtcdFiles, err error) {
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	names, err := c.listDir(ctx, path.Dir(constants.EtcdDataPath))
+	files.Upload = slices.Contains(names, path.Base(constants.EtcdRecoverySnapshotPath))
+	if slices.Contains(names, path.Base(constants.EtcdDataPath)) {
+		names, err = c.listDir(ctx, constants.EtcdDataPath)
+		files.Data = len(names) > 0
+	}
+	return files, c.classify(ctx, "list etcd files", err)
+}
+
+func (c *Client) listDir(ctx context.Context, dir string) (names []string, err error) {
+	stream, err := c.machine.List(ctx, &machinepb.ListRequest{Root: dir})
+	if err != nil {
+		return nil, err
+	}
+	for {
+		switch info, err := stream.Recv(); {
+		case errors.Is(err, io.EOF):
+			return names, nil
+		case err != nil:
+			return nil, err
+		case info.GetError() != "":
+			return nil, errors.New(info.GetError())
+		case info.GetName() != dir:
+			names = append(names, path.Base(info.GetName()))
+		}
+	}
+}
+
+// WipeEphemeral erases the EPHEMERAL partition, which holds the etcd data, and reboots. The machine
+// keeps its configuration, and does not leave etcd first. It returns once the reset has started.
+func (c *Client) WipeEphemeral(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err := client.FilterMessages(c.machine.Reset(ctx, &machinepb.ResetRequest{
+		Reboot: true, Mode: machinepb.ResetRequest_SYSTEM_DISK,
+		SystemPartitionsToWipe: []*machinepb.ResetPartitionSpec{{Label: constants.EphemeralPartitionLabel, Wipe: true}},
+	}))
+	return c.classify(ctx, "wipe the etcd data", err)
+}
+
+// RestartKubelet restarts the kubelet. Pods keep running.
+func (c *Client) RestartKubelet(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err := client.FilterMessages(c.machine.ServiceRestart(ctx, &machinepb.ServiceRestartRequest{Id: "kubelet"}))
+	return c.classify(ctx, "restart the kubelet", err)
+}

@@ -1,0 +1,36 @@
+// Package blob stores large, immutable values outside the database, in a directory or in S3.
+package blob
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"strings"
+)
+
+// ErrNotFound means that no blob has the key.
+var ErrNotFound = errors.New("blob not found")
+
+// Store holds blobs by key. A key is a slash-separated path in which no element starts with a dot.
+// Calls may run concurrently, except that a Put must not overlap a Put or Delete of the same key.
+type Store interface {
+	// Put stores the contents of r, durably and atomically: if r returns an error or the process
+	// dies, the key keeps its previous blob, if any.
+	Put(ctx context.Context, key string, r io.Reader) error
+	// Get opens a blob, or returns ErrNotFound. The caller must close it.
+	Get(ctx context.Context, key string) (io.ReadCloser, error)
+	// Delete removes a blob, and anything that an interrupted Put of it left behind. A missing blob
+	// is not an error.
+	Delete(ctx context.Context, key string) error
+	// List returns the sorted keys that consist of dir, a slash and one more element.
+	List(ctx context.Context, dir string) ([]string, error)
+}
+
+func checkKey(key string) error {
+	if !fs.ValidPath(key) || strings.Contains("/"+key, "/.") {
+		return fmt.Errorf("invalid blob key %q", key)
+	}
+	return nil
+}

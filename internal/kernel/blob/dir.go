@@ -1,0 +1,111 @@
+package blob
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
+)
+
+// Dir is a [Store] in the named directory, which it creates when needed.
+type Dir string
+
+// paths returns the file of a blob and the one that Put writes first. That name is fixed, so that
+// crashes cannot accumulate files.
+func (d Dir) paths(key string) (file, partial string, err error) {
+	file = filepath.Join(string(d), filepath.FromSlash(key))
+	return file, filepath.Join(filepath.Dir(file), "."+filepath.Base(file)+".partial"), checkKey(key)
+}
+
+// Put implements [Store].
+func (d Dir) Put(ctx context.Context, key string, r io.Reader) error {
+	file, partial, err := d.paths(key)
+	if err != nil {
+		return err
+	}
+	if err := createDir(filepath.Dir(file)); err != nil {
+		return err
+	}
+	f, err := os.OpenFile(partial, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.Remove(partial) }()
+	if _, err = io.Copy(f, r); err == nil {
+		err = f.Sync()
+	}
+	if err := errors.Join(err, f.Close(), ctx.Err()); err != nil {
+		return err
+	}
+	if err := os.Rename(partial, file); err != nil {
+		return err
+	}
+	return atomicfile.SyncDir(filepath.Dir(file))
+}
+
+// createDir is like [os.MkdirAll], but durable.
+func createDir(dir string) error {
+	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := createDir(filepath.Dir(dir)); err != nil {
+		return err
+	}
+	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+		return err
+	}
+	return atomicfile.SyncDir(filepath.Dir(dir))
+}
+
+// Get implements [Store].
+func (d Dir) Get(_ context.Context, key string) (io.ReadCloser, error) {
+	file, _, err := d.paths(key)
+	if err != nil {
+		return nil, err
+	}
+	f, err := os.Open(file)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("%w: %s", ErrNotFound, key)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return f, nil
+}
+
+// Delete implements [Store].
+func (d Dir) Delete(_ context.Context, key string) error {
+	file, partial, err := d.paths(key)
+	if err != nil {
+		return err
+	}
+	return errors.Join(ignoreMissing(os.Remove(partial)), ignoreMissing(os.Remove(file)), ignoreMissing(atomicfile.SyncDir(filepath.Dir(file))))
+}
+
+// List implements [Store].
+func (d Dir) List(_ context.Context, dir string) (keys []string, err error) {
+	path, _, err := d.paths(dir)
+	if err != nil {
+		return nil, err
+	}
+	entries, err := os.ReadDir(path)
+	for _, e := range entries {
+		if !e.IsDir() && !strings.HasPrefix(e.Name(), ".") {
+			keys = append(keys, dir+"/"+e.Name())
+		}
+	}
+	return keys, ignoreMissing(err)
+}
+
+func ignoreMissing(err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}

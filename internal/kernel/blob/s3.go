@@ -1,0 +1,124 @@
+package blob
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+)
+
+// partSize is the memory that an upload uses. With S3's 10,000 parts it limits a blob to 156 GiB.
+const partSize = 16 << 20
+
+// S3Config locates a bucket.
+type S3Config struct {
+	// URL has the form https://HOST/BUCKET[/PREFIX].
+	URL string
+	// Region is looked up if it is empty.
+	Region               string
+	AccessKey, SecretKey string
+}
+
+// S3 is a [Store] in an S3 bucket.
+type S3 struct {
+	client         *minio.Client
+	bucket, prefix string
+}
+
+// NewS3 returns a store in an existing bucket. It does not contact the service.
+func NewS3(c S3Config) (*S3, error) {
+	u, err := url.Parse(c.URL)
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.RawQuery != "" ||
+		checkKey(strings.Trim(u.Path, "/")) != nil {
+		return nil, errors.New("the URL must have the form https://HOST/BUCKET[/PREFIX]")
+	}
+	s := &S3{}
+	s.bucket, s.prefix, _ = strings.Cut(strings.Trim(u.Path, "/"), "/")
+	s.client, err = minio.New(u.Host, &minio.Options{
+		Creds: credentials.NewStaticV4(c.AccessKey, c.SecretKey, ""), Secure: u.Scheme == "https", Region: c.Region, MaxRetries: 3,
+	})
+	return s, err
+}
+
+func (s *S3) object(key string) (string, error) { return path.Join(s.prefix, key), checkKey(key) }
+
+// Put implements [Store].
+func (s *S3) Put(ctx context.Context, key string, r io.Reader) error {
+	name, err := s.object(key)
+	if err != nil {
+		return err
+	}
+	if err := s.client.RemoveIncompleteUpload(ctx, s.bucket, name); err != nil {
+		return s.wrap("abort earlier uploads of", key, err)
+	}
+	_, err = s.client.PutObject(ctx, s.bucket, name, strictReader{r}, -1, minio.PutObjectOptions{PartSize: partSize, SendContentMd5: true})
+	return s.wrap("upload", key, err)
+}
+
+// strictReader wraps io.ErrUnexpectedEOF, which the client would take for the end of the last part.
+type strictReader struct{ io.Reader }
+
+func (r strictReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		err = fmt.Errorf("read: %s", err.Error())
+	}
+	return n, err
+}
+
+// Get implements [Store].
+func (s *S3) Get(ctx context.Context, key string) (io.ReadCloser, error) {
+	name, err := s.object(key)
+	if err != nil {
+		return nil, err
+	}
+	body, _, _, err := minio.Core{Client: s.client}.GetObject(ctx, s.bucket, name, minio.GetObjectOptions{})
+	if minio.ToErrorResponse(err).Code == minio.NoSuchKey {
+		return nil, fmt.Errorf("%w: %s", ErrNotFound, key)
+	}
+	return body, s.wrap("download", key, err)
+}
+
+// Delete implements [Store].
+func (s *S3) Delete(ctx context.Context, key string) error {
+	name, err := s.object(key)
+	if err != nil {
+		return err
+	}
+	if err = s.client.RemoveIncompleteUpload(ctx, s.bucket, name); err == nil {
+		err = s.client.RemoveObject(ctx, s.bucket, name, minio.RemoveObjectOptions{})
+	}
+	return s.wrap("delete", key, err)
+}
+
+// List implements [Store].
+func (s *S3) List(ctx context.Context, dir string) (keys []string, err error) {
+	name, err := s.object(dir)
+	if err != nil {
+		return nil, err
+	}
+	for o := range s.client.ListObjectsIter(ctx, s.bucket, minio.ListObjectsOptions{Prefix: name + "/"}) {
+		if o.Err != nil {
+			return nil, s.wrap("list", dir, o.Err)
+		}
+		if !strings.HasSuffix(o.Key, "/") {
+			keys = append(keys, dir+"/"+path.Base(o.Key))
+		}
+	}
+	slices.Sort(keys)
+	return keys, ctx.Err()
+}
+
+func (s *S3) wrap(op, key string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("S3 bucket %s: %s %s: %w", s.bucket, op, key, err)
+}

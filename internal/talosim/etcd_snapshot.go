@@ -1,0 +1,114 @@
+package talosim
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"path"
+
+	"github.com/siderolabs/talos/pkg/machinery/api/common"
+	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
+	"github.com/siderolabs/talos/pkg/machinery/constants"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// EtcdSnapshot implements the machine API. The snapshot is JSON rather than a bbolt database, but
+// like etcd's it ends with the SHA-256 of the preceding bytes. It needs no quorum.
+func (*machineService) EtcdSnapshot(_ *machineapi.EtcdSnapshotRequest, out grpc.ServerStreamingServer[common.Data]) error {
+	s, err := controlPlaneSession(out.Context(), "etcd snapshot")
+	if err != nil {
+		return err
+	}
+	if id := s.m.etcdMemberID(); id == 0 || !memberUp(s.cluster.views(), id) {
+		return errors.New("failed reading etcd snapshot: dial tcp 127.0.0.1:2379: connect: connection refused")
+	}
+	data := s.cluster.kube.Snapshot()
+	sum := sha256.Sum256(data)
+	return sendData(out, append(data, sum[:]...))
+}
+
+// EtcdRecover implements the machine API. It stores a snapshot on the disk without checking it.
+func (*machineService) EtcdRecover(in grpc.ClientStreamingServer[common.Data, machineapi.EtcdRecoverResponse]) error {
+	s, err := controlPlaneSession(in.Context(), "etcd recover")
+	if err != nil {
+		return err
+	}
+	if !s.hasService("etcd") {
+		return status.Error(codes.FailedPrecondition, "etcd service is not ready for recovery yet")
+	}
+	s.m.setEtcdUpload(nil)
+	var data []byte
+	for {
+		chunk, err := in.Recv()
+		if errors.Is(err, io.EOF) {
+			s.m.setEtcdUpload(data)
+			return in.SendAndClose(&machineapi.EtcdRecoverResponse{Messages: []*machineapi.EtcdRecover{{}}})
+		}
+		if err != nil {
+			return err
+		}
+		data = append(data, chunk.GetBytes()...)
+	}
+}
+
+func (m *Machine) setEtcdUpload(data []byte) {
+	m.update(func(r *record) {
+		if r.Disk != nil {
+			r.Disk.EtcdUpload = data
+		}
+	})
+}
+
+func (m *Machine) etcdUpload() []byte {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.rec.Disk == nil {
+		return nil
+	}
+	return m.rec.Disk.EtcdUpload
+}
+
+// recoverEtcd replaces the cluster with one member that has the data of the uploaded snapshot.
+// Members that kept their data fail, whereas real ones would go on as a separate cluster.
+func (s *session) recoverEtcd(v view) (uint64, error) {
+	upload := s.m.etcdUpload()
+	data := upload[:max(0, len(upload)-sha256.Size)]
+	if sum := sha256.Sum256(data); !bytes.Equal(sum[:], upload[len(data):]) {
+		return 0, errors.New("error verifying snapshot: it is missing, or its checksum does not match")
+	}
+	c, m := s.cluster, newMember(v, false)
+	c.kube.Restore(data)
+	c.mu.Lock()
+	c.members = []member{m}
+	c.mu.Unlock()
+	s.m.setEtcdUpload(nil)
+	return m.ID, nil
+}
+
+// List implements the machine API, but only for the directories that hold etcd's files.
+func (*machineService) List(in *machineapi.ListRequest, out grpc.ServerStreamingServer[machineapi.FileInfo]) error {
+	s, root := sessionFrom(out.Context()), path.Clean(in.GetRoot())
+	names := []string{"."}
+	switch mounted := s.hasService("etcd"); {
+	case mounted && root == path.Dir(constants.EtcdDataPath):
+		names = append(names, path.Base(constants.EtcdDataPath))
+		if s.m.etcdUpload() != nil {
+			names = append(names, path.Base(constants.EtcdRecoverySnapshotPath))
+		}
+	case !mounted || root != constants.EtcdDataPath:
+		return fmt.Errorf("lstat %s: no such file or directory", root)
+	case s.m.etcdMemberID() != 0:
+		names = append(names, "member")
+	}
+	for _, name := range names {
+		file := path.Join(root, name)
+		if err := out.Send(&machineapi.FileInfo{Name: file, RelativeName: name, IsDir: file != constants.EtcdRecoverySnapshotPath}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
