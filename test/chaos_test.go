@@ -20,10 +20,10 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestChaos has several users change tenants at random while machines fail and the server is
-// killed. Afterward every tenant must match its spec, no etcd may have lost quorum or data, every
-// change must be audited, and nothing may leak. FREEHOLD_CHAOS="12 40 40" sets the number of
-// tenants, changes per user, and kills.
+// TestChaos has several users change tenants at random while machines fail, lose power, disks
+// and addresses, and the server is killed. Afterward every tenant must match its spec, no etcd may
+// have lost quorum or data, every change must be audited, and nothing may leak.
+// FREEHOLD_CHAOS="12 40 40" sets the number of tenants, changes per user, and kills.
 func TestChaos(t *testing.T) {
 	t.Parallel()
 	testChaos(t, 3, 6, 4)
@@ -49,11 +49,12 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		return "", true
 	})
 	goroutines := p.metric(t, "go_goroutines")
+	sim.armPowerLosses(t)
 	for i := range tenants {
 		p.create(t, fmt.Sprintf("t%d", i), 1+2*(i%2), 1)
 	}
 
-	w := &chaosEnv{t: t, sim: sim, tenants: tenants}
+	w := &chaosEnv{t: t, sim: sim, tenants: tenants, excused: map[string]int{}}
 	w.address.Store(p.url)
 	var clients, others sync.WaitGroup
 	var ended atomic.Bool
@@ -74,6 +75,8 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		})
 	}
 	others.Go(func() { w.breakMachines(rand.New(rand.NewPCG(seed, 100)), &ended) })
+	operator := &user{chaosEnv: w, token: p.token, client: p.client, rng: rand.New(rand.NewPCG(seed, 102))}
+	clients.Go(func() { operator.failHardware(max(1, crashes/8), &ended) })
 	rng := rand.New(rand.NewPCG(seed, 101))
 	data := clusterUIDs{}
 	for i := range crashes {
@@ -90,11 +93,7 @@ func testChaos(t *testing.T, tenants, rounds, crashes int) {
 		p.untilConverged(t, fmt.Sprintf("t%d", i))
 		data.check(p, fmt.Sprintf("t%d", i))
 	}
-	for _, m := range sim.machines(t) {
-		if m.QuorumLosses != 0 {
-			t.Errorf("stopping machine %s cost etcd its quorum: %+v", m.Address, m)
-		}
-	}
+	w.assertQuorumKept()
 	changes := 0
 	for _, u := range all {
 		changes += len(u.changed)
@@ -206,18 +205,25 @@ type chaosEnv struct {
 	tenants int
 	// address is the server's URL, which changes at each start.
 	address atomic.Value
+	// excused counts, by hardware UUID, the times that failHardware has stopped an etcd peer of a machine.
+	excused map[string]int
 }
 
 // breakMachines partitions and heals workers and slows control plane boots until ended. It never
-// stops an etcd member, so any quorum loss is the server's fault.
+// stops an etcd member.
 func (w *chaosEnv) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
+	heal := func(address string) {
+		for _, kind := range []string{"network-refuse", "network-hang", "slow-boot"} {
+			w.sim.request(w.t, "DELETE", "/machines/"+address+"/faults/"+kind, "", nil)
+		}
+	}
 	broken := map[string]bool{}
 	for !ended.Load() {
 		machines := w.sim.machines(w.t)
 		m := machines[rng.IntN(len(machines))]
 		switch {
 		case broken[m.Address]:
-			w.sim.fault(w.t, m.Address, "")
+			heal(m.Address)
 			delete(broken, m.Address)
 		case m.Role == "worker":
 			w.sim.fault(w.t, m.Address, []string{`{"kind":"network-refuse"}`, `{"kind":"network-hang"}`}[rng.IntN(2)])
@@ -229,7 +235,7 @@ func (w *chaosEnv) breakMachines(rng *rand.Rand, ended *atomic.Bool) {
 		pause(w.t, time.Duration(rng.Int64N(int64(300*time.Millisecond))))
 	}
 	for _, a := range w.sim.addresses {
-		w.sim.fault(w.t, a, "")
+		heal(a)
 	}
 }
 
@@ -266,8 +272,12 @@ func (u *user) change() {
 		u.put(path, func(spec map[string]any) {
 			spec["configPatches"] = []any{map[string]any{"name": "round", "patch": patch}}
 		})
-	case 4: // rejected if it is a downgrade
-		u.put(path, func(spec map[string]any) { spec["kubernetesVersion"] = fmt.Sprintf("1.35.%d", u.rng.IntN(4)) })
+	case 4: // may be rejected if it is a downgrade
+		field, version := "kubernetesVersion", fmt.Sprintf("1.35.%d", u.rng.IntN(4))
+		if u.rng.IntN(2) == 0 {
+			field, version = "talosVersion", fmt.Sprintf("1.12.%d", 7+u.rng.IntN(2))
+		}
+		u.put(path, func(spec map[string]any) { spec[field] = version })
 	case 5, 6:
 		status, data := u.do("GET", path+"/machines", "", 0)
 		var list object

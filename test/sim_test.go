@@ -32,6 +32,8 @@ type simMachine struct {
 	Applies  int    `json:"applies"`
 	Resets   int    `json:"resets"`
 	Role     string `json:"role"`
+	// Cluster identifies the cluster in the machine's configuration.
+	Cluster string `json:"cluster"`
 	// QuorumLosses counts the requested shutdowns that cost etcd its quorum.
 	QuorumLosses int `json:"quorumLosses"`
 }
