@@ -4,6 +4,7 @@ package controller
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -20,7 +21,8 @@ import (
 // check compares what the simulator has recorded with what the user has asked for. It does not consult
 // the controllers' records.
 //
-//   - A machine is wiped only if it or its tenant was deleted, or for a scale-down of its role.
+//   - A machine is wiped only if it or its tenant was deleted, or for a scale-down of its role. A
+//     restore may wipe the etcd data of the control plane.
 //   - No wipe destroys the last copy of the etcd data, and lost data is never replaced by an empty cluster.
 //   - No reboot, upgrade or reset costs etcd its quorum. The exceptions are the documented ones: a control
 //     plane of two, and a member that fails after the operation has been requested.
@@ -36,7 +38,10 @@ func (h *history) check() {
 		if n := len(m.EtcdVoters()); n > 0 {
 			m.voters = n
 		}
-		if now.Resets > before.Resets {
+		if now.Resets > before.Resets && h.restores > 0 && m.role == cloudv1.RoleControlPlane && m.Config() != nil {
+			h.logf("the etcd data of %s is wiped", m.name)
+			h.cure(m)
+		} else if now.Resets > before.Resets {
 			h.logf("%s is wiped", m.name)
 			h.cure(m)
 			if wiped = m.name; !h.deleted && !m.deleted {
@@ -53,7 +58,7 @@ func (h *history) check() {
 		}
 	}
 	switch hasData := h.holdsData(); {
-	case h.deleted:
+	case h.deleted || h.restores > 0:
 	case hadData && !hasData && wiped != "":
 		h.failf("wiping %s destroyed the last copy of the etcd data", wiped)
 	case h.dataLost && hasData:
@@ -61,7 +66,12 @@ func (h *history) check() {
 	case h.formed && !hasData:
 		h.dataLost = true
 	case !h.formed && hasData && slices.ContainsFunc(h.hosts, func(m *host) bool { return m.last.Ready && m.last.EtcdMember != "" }):
-		h.formed = h.snapshot("prod").Tenant.Status.ControlPlaneReady
+		t := h.snapshot("prod").Tenant
+		if h.formed = t.Status.ControlPlaneReady; h.formed {
+			h.update(func(tx store.Tx) error {
+				return cloud.EtcdSnapshots.Create(tx, cloud.NewEtcdSnapshot(t, "first", cloudv1.TriggerManual, time.Now()))
+			})
+		}
 	}
 }
 
@@ -168,7 +178,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			}
 		}
 		switch sick := cluster.Find(h.hosts, func(m *host) bool { return m.sick && !m.off }); {
-		case suggests("register more machines", "add a control-plane machine") && !h.hasSpare():
+		case suggests("register more machines", "register one", "add a control-plane machine") && !h.hasSpare():
 			h.logf("%s: register a machine", c.Type)
 			h.addHosts(1)
 			return true
@@ -176,13 +186,31 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			h.logf("%s: repair etcd on %s", c.Type, sick.name)
 			h.cure(sick)
 			return true
-		case suggests("restore") && h.quorumLostForGood() && !h.deleted:
-			h.logf("%s: give up the tenant, which has no snapshot", c.Type)
-			h.deleteTenant()
+		case suggests("freehold restore") && s.Restore == nil && h.quorumLostForGood() && !h.deleted:
+			h.restore(s.Tenant)
 			return true
 		}
 	}
 	return false
+}
+
+// restore restores the latest snapshot. If the control plane was lost before it had one, the user gives
+// up the tenant.
+func (h *history) restore(t *cloud.Tenant) {
+	snapshot := cluster.Find(h.etcdSnapshots(), func(s *cloud.EtcdSnapshot) bool { return cloud.Restorable(t, s) })
+	if snapshot == nil {
+		h.logf("delete the tenant, which has no snapshot")
+		h.deleteTenant()
+		return
+	}
+	h.logf("restore %s", snapshot.Name)
+	h.restores++
+	restore := &cloud.EtcdRestore{Status: cloudv1.EtcdRestoreStatus{Phase: cloudv1.RestoreVerifying}}
+	restore.Name = cloud.SubName(t.Name, fmt.Sprint("restore-", h.restores))
+	_, restore.Spec.Snapshot = cloud.SplitName(snapshot.Name)
+	h.update(func(tx store.Tx) error {
+		return errors.Join(cloud.EtcdRestores.Create(tx, restore), cloud.InvalidateReady(tx, t.Name))
+	})
 }
 
 // hasRole reports whether a machine that is not dead has a configuration for the role.

@@ -55,6 +55,7 @@ type history struct {
 	talos, kubernetes string
 	patchValue        string
 	deleted           bool
+	restores          int
 
 	// What the oracles have concluded from that, and from the simulator.
 	surplus  map[cloudv1.Role]int // machines that scale-downs have given up, and that are not wiped yet
@@ -268,7 +269,7 @@ func (h *history) deleteMachine(s *cluster.Snapshot, m *cloud.Machine, force boo
 	if force {
 		m.Annotations[cloudv1.AnnotationForceDelete] = "true"
 	}
-	if m.Status.Hardware.UUID == "" && !force || cloud.CheckMachineDeletion(m, s.Tenant, s.Machines) != nil || m.Deleting() && !force {
+	if m.Status.Hardware.UUID == "" && !force || !cloud.DiscardsEtcd(s.Restore) && cloud.CheckMachineDeletion(m, s.Tenant, s.Machines) != nil || m.Deleting() && !force {
 		return false
 	}
 	host := h.hardwareOf(m)
