@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -51,27 +52,49 @@ func SetAddress(spec *cloudv1.MachineSpec, address string) {
 	spec.ManagementAddress = address
 }
 
+// MoveAddressClaim releases a machine's claim on one address and claims another. Either may be empty.
+// It returns [store.ErrClaimed] if another machine has the new one.
+func MoveAddressClaim(tx store.Tx, machine, from, to string) error {
+	if a, err := cloudv1.ParseMachineAddress(from); err == nil {
+		owner, err := tx.Claimed(ClaimMachineAddress, a.String())
+		if err == nil && owner == machine {
+			err = tx.Release(ClaimMachineAddress, a.String())
+		}
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+	}
+	if to == "" {
+		return nil
+	}
+	a, err := cloudv1.ParseMachineAddress(to)
+	if err != nil {
+		return fmt.Errorf("address %q of machine %s: %w", to, machine, err)
+	}
+	return tx.Claim(ClaimMachineAddress, a.String(), machine)
+}
+
 // MoveMachine stores the address at which the hardware of m was found. Another machine that is
 // registered there gets the previous address of m, which is where it is if the two were swapped.
 func MoveMachine(tx store.Tx, m *Machine, address string) error {
-	from, errFrom := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-	to, errTo := cloudv1.ParseMachineAddress(address)
-	if err := errors.Join(errFrom, errTo); err != nil || from == to {
+	from := m.Spec.ManagementAddress
+	to, err := cloudv1.ParseMachineAddress(address)
+	if err != nil || SameAddress(from, address) {
 		return err
 	}
-	move := func(m *Machine, text string, claim cloudv1.MachineAddress) error {
-		SetAddress(&m.Spec, text)
+	move := func(m *Machine, address string) error {
+		if err := MoveAddressClaim(tx, m.Name, m.Spec.ManagementAddress, address); err != nil {
+			return err
+		}
+		SetAddress(&m.Spec, address)
 		if !Assigned(m) {
 			m.Spec.FormerAddresses = nil
 		}
-		return errors.Join(tx.Claim(ClaimMachineAddress, claim.String(), m.Name), Machines.Update(tx, m))
-	}
-	if err := tx.Release(ClaimMachineAddress, from.String()); err != nil {
-		return err
+		return Machines.Update(tx, m)
 	}
 	owner, err := tx.Claimed(ClaimMachineAddress, to.String())
 	if errors.Is(err, store.ErrNotFound) {
-		return move(m, address, to)
+		return move(m, address)
 	}
 	if err != nil {
 		return err
@@ -80,5 +103,5 @@ func MoveMachine(tx store.Tx, m *Machine, address string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(tx.Release(ClaimMachineAddress, to.String()), move(other, m.Spec.ManagementAddress, from), move(m, address, to))
+	return errors.Join(tx.Release(ClaimMachineAddress, to.String()), move(m, address), move(other, from))
 }

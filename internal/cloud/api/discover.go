@@ -221,7 +221,7 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 	if err := cloud.Machines.Create(tx, m); err != nil {
 		return nil, false, err
 	}
-	return m, true, claimAddress(tx, m)
+	return m, true, claimAddress(tx, m, "")
 }
 
 // updateAddress moves an unreachable machine to the address where it was found.

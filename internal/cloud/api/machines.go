@@ -107,13 +107,15 @@ func defaultMachine(_ context.Context, c *machineChange) error {
 func afterMachineWrite(ctx context.Context, c *machineChange) error {
 	switch {
 	case c.Old == nil:
-		return claimAddress(c.Tx, c.New)
+		return claimAddress(c.Tx, c.New, "")
 	case c.Removed:
-		return releaseAddress(c.Tx, c.Old)
+		return cloud.MoveAddressClaim(c.Tx, c.Old.Name, c.Old.Spec.ManagementAddress, "")
+	case c.New.Spec.ManagementAddress != c.Old.Spec.ManagementAddress:
+		return claimAddress(c.Tx, c.New, c.Old.Spec.ManagementAddress)
 	case c.Parent != "" && c.New.Deleting():
 		return invalidateReady(ctx, c)
 	}
-	return moveAddress(c.Tx, c.Old, c.New)
+	return nil
 }
 
 // machineAt returns the machine that has claimed a canonical address, or [store.ErrNotFound].
@@ -125,16 +127,13 @@ func machineAt(r store.Reader, address string) (*cloud.Machine, error) {
 	return cloud.Machines.Get(r, name)
 }
 
-// claimAddress fails with a conflict if another machine has the same address.
-func claimAddress(tx store.Tx, m *cloud.Machine) error {
-	address, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
-	if err != nil {
+// claimAddress moves the claim of m from its previous address, if any. It fails with a conflict if
+// another machine has the new one.
+func claimAddress(tx store.Tx, m *cloud.Machine, previous string) error {
+	if err := cloud.MoveAddressClaim(tx, m.Name, previous, m.Spec.ManagementAddress); !errors.Is(err, store.ErrClaimed) {
 		return err
 	}
-	err = tx.Claim(cloud.ClaimMachineAddress, address.String(), m.Name)
-	if !errors.Is(err, store.ErrClaimed) {
-		return err
-	}
+	address, _ := addressOf(m)
 	owner, err := tx.Claimed(cloud.ClaimMachineAddress, address.String())
 	if err != nil {
 		return err
@@ -142,31 +141,6 @@ func claimAddress(tx store.Tx, m *cloud.Machine) error {
 	p := rest.Conflict("address %s is already registered to machine %s", address, owner)
 	p.Causes = []rest.Cause{{Field: "spec.managementAddress", Message: "Duplicate value: " + address.String()}}
 	return p
-}
-
-func releaseAddress(tx store.Tx, m *cloud.Machine) error {
-	address, ok := addressOf(m)
-	if !ok {
-		return nil
-	}
-	owner, err := tx.Claimed(cloud.ClaimMachineAddress, address.String())
-	if errors.Is(err, store.ErrNotFound) {
-		return nil
-	}
-	if err != nil || owner != m.Name {
-		return err
-	}
-	return tx.Release(cloud.ClaimMachineAddress, address.String())
-}
-
-func moveAddress(tx store.Tx, old, m *cloud.Machine) error {
-	if m.Spec.ManagementAddress == old.Spec.ManagementAddress {
-		return nil
-	}
-	if err := releaseAddress(tx, old); err != nil {
-		return err
-	}
-	return claimAddress(tx, m)
 }
 
 func addressOf(m *cloud.Machine) (cloudv1.MachineAddress, bool) {

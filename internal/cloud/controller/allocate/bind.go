@@ -205,7 +205,12 @@ func (a *allocation) adopt() error {
 
 func (a *allocation) adoptInstance(g *cloud.NodeGroup, instance apply.ProvisionedMachine) error {
 	if m := a.At(instance.Slot); m != nil {
-		return setAddress(a.tx, m, instance.Address) // The instance was recreated.
+		// The instance was recreated.
+		if err := cloud.MoveAddressClaim(a.tx, m.Name, m.Spec.ManagementAddress, instance.Address); err != nil {
+			return err
+		}
+		m.Spec.ManagementAddress = instance.Address
+		return cloud.Machines.Update(a.tx, m)
 	}
 	// Prefer the provider's ID as the name, if it is an unused UUID.
 	name := a.derivedName(instance.Slot, instance.ID)
@@ -224,21 +229,4 @@ func (a *allocation) adoptInstance(g *cloud.NodeGroup, instance apply.Provisione
 	}
 	m.Annotations = labels.Merge(m.Annotations, labels.Set{cluster.AnnotationOrigin: cluster.OriginProvider})
 	return a.bind(g, m, instance.Slot)
-}
-
-func setAddress(tx store.Tx, m *cloud.Machine, text string) error {
-	to, err := cloudv1.ParseMachineAddress(text)
-	if err != nil {
-		return fmt.Errorf("address %q of machine %s: %w", text, m.Name, err)
-	}
-	if from, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); err == nil {
-		if err := tx.Release(cloud.ClaimMachineAddress, from.String()); err != nil {
-			return err
-		}
-	}
-	if err := tx.Claim(cloud.ClaimMachineAddress, to.String(), m.Name); err != nil {
-		return err
-	}
-	m.Spec.ManagementAddress = text
-	return cloud.Machines.Update(tx, m)
 }

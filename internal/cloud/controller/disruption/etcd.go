@@ -2,6 +2,7 @@ package disruption
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
 	"slices"
@@ -69,6 +70,28 @@ func QueryEtcd(ctx context.Context, clients *access.Cache, machines []*cloud.Mac
 		}
 	}
 	return e
+}
+
+// RemoveMember removes the etcd member of m, unless the remaining members would lose quorum. machines
+// are those to query. If m is among them and healthy, it leaves by itself; otherwise a peer removes it.
+func RemoveMember(ctx context.Context, clients *access.Cache, m *cloud.Machine, machines []*cloud.Machine) error {
+	e := QueryEtcd(ctx, clients, machines)
+	if blocker := e.QuorumBlocker(m, Remove, false); blocker != "" {
+		return errors.New(blocker)
+	}
+	id, err := e.MemberOf(m)
+	if err != nil || id == 0 {
+		return err
+	}
+	if e.Voting(m) {
+		err := clients.Call(ctx, m, func(c *machineapi.Client) error { return c.EtcdLeave(ctx) })
+		if !errors.Is(err, machineapi.ErrUnreachable) && !errors.Is(err, machineapi.ErrUnauthorized) {
+			return err
+		}
+	}
+	// The quorum rule guarantees a healthy peer.
+	peer := cluster.Find(e.Healthy(), func(other *cloud.Machine) bool { return other.Name != m.Name })
+	return clients.Call(ctx, peer, func(c *machineapi.Client) error { return c.EtcdRemove(ctx, id) })
 }
 
 // Healthy returns the machines that run a healthy voting member.

@@ -228,13 +228,5 @@ func (j *Joiner) removeFormerMember(ctx context.Context, s *cluster.Snapshot, m 
 	if blocker := disruption.Blocker(s, m, disruption.Remove); blocker != "" {
 		return errors.New(blocker)
 	}
-	etcd := disruption.QueryEtcd(ctx, j.Access, s.ControlPlane())
-	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
-		return errors.New(blocker)
-	}
-	id, err := etcd.MemberOf(m)
-	if err != nil || id == 0 {
-		return err
-	}
-	return j.Access.Call(ctx, etcd.Healthy()[0], func(c *machineapi.Client) error { return c.EtcdRemove(ctx, id) })
+	return disruption.RemoveMember(ctx, j.Access, m, s.ControlPlane())
 }

@@ -112,8 +112,8 @@ func unbind(tx store.Tx, m *cloud.Machine) error {
 		}
 		deleted = len(m.Finalizers) == 0
 	}
-	if a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); deleted && err == nil {
-		return tx.Release(cloud.ClaimMachineAddress, a.String())
+	if deleted {
+		return cloud.MoveAddressClaim(tx, m.Name, m.Spec.ManagementAddress, "")
 	}
 	return nil
 }

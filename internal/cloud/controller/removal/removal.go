@@ -129,7 +129,11 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 		return r.unreachable(m, entry)
 	}
 	leave := func(offline bool) error {
-		if err := r.leaveEtcd(ctx, m, peers, offline); err != nil && !clusterEnds(s) {
+		queried := peers
+		if !offline {
+			queried = append(slices.Clone(peers), m)
+		}
+		if err := disruption.RemoveMember(ctx, r.Access, m, queried); err != nil && !clusterEnds(s) {
 			return err
 		}
 		return nil
@@ -230,28 +234,4 @@ func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) 
 		return nil, errors.New("it holds the only copy of the etcd data; add a control-plane machine first")
 	}
 	return peers, nil
-}
-
-// leaveEtcd removes the member on m, unless the remaining members would lose quorum. Only a healthy
-// member can leave by itself, so if m is offline, wiped or unhealthy, a peer removes it by its ID.
-func (r *Remover) leaveEtcd(ctx context.Context, m *cloud.Machine, peers []*cloud.Machine, offline bool) error {
-	if !offline {
-		peers = append(slices.Clone(peers), m)
-	}
-	etcd := disruption.QueryEtcd(ctx, r.Access, peers)
-	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
-		return errors.New(blocker)
-	}
-	id, err := etcd.MemberOf(m)
-	if err != nil || id == 0 {
-		return err
-	}
-	if etcd.Voting(m) {
-		err := r.Access.Call(ctx, m, func(c *machineapi.Client) error { return c.EtcdLeave(ctx) })
-		if !errors.Is(err, machineapi.ErrUnreachable) && !errors.Is(err, machineapi.ErrUnauthorized) {
-			return err
-		}
-	}
-	// The quorum rule guarantees a healthy peer, and peers precede m.
-	return r.Access.Call(ctx, etcd.Healthy()[0], func(c *machineapi.Client) error { return c.EtcdRemove(ctx, id) })
 }
