@@ -68,6 +68,8 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
+		// A reset returns a machine to DHCP, and can be confirmed only at its new address.
+		EditableWhileDeleting: true,
 		// A machine whose configuration disagrees with its disk about encryption does not boot.
 		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) {
 			s.Install, s.Settings = old.Install, old.Settings

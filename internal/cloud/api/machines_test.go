@@ -75,6 +75,24 @@ func createCluster(p *fixture) (cp string, workers []string) {
 	return cp, workers
 }
 
+func TestAddressIsEditableDuringTeardown(t *testing.T) {
+	p := newFixture(t)
+	cp, workers := createCluster(p)
+	const machines = "/api/v1/tenants/prod/machines/"
+	at := func(address string) object { return object{"spec": object{"managementAddress": address}} }
+	p.delete(machines + workers[0])
+	if moved := p.patch(machines+workers[0], at("10.0.0.20")).want(200); moved.field("metadata.deletionTimestamp") == nil {
+		t.Fatalf("the machine is not being deleted: %s", moved.body)
+	}
+	p.post("/api/v1/machines", at("10.0.0.20")).wantError(409, "Conflict")
+	p.machine("10.0.0.2")
+
+	if deleted := p.delete("/api/v1/tenants/prod"); deleted.field("metadata.deletionTimestamp") == nil {
+		t.Fatalf("the tenant is not being deleted: %s", deleted.body)
+	}
+	p.patch(machines+cp, at("10.0.0.21")).want(200)
+}
+
 func TestTenantMachines(t *testing.T) {
 	p := newFixture(t)
 	cp, workers := createCluster(p)

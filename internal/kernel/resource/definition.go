@@ -46,6 +46,9 @@ type Definition[S, T any] struct {
 	Redact func(spec *S)
 	// Derive sets the fields that are computed from the object whenever it is served.
 	Derive func(obj *meta.Resource[S, T])
+	// EditableWhileDeleting allows changes of the spec while the object or its parent is being
+	// deleted, for kinds whose teardown may need a correction.
+	EditableWhileDeleting bool
 	// KeepStatus copies from old the fields that a status update must not change.
 	KeepStatus func(status *T, old T)
 	// Join sets the fields that are computed from other objects. Changes to those objects cause no

@@ -135,7 +135,7 @@ func (d *Definition[S, T]) admit(ctx context.Context, c *Change[S, T]) error {
 }
 
 func (d *Definition[S, T]) validateSpec(c *Change[S, T]) (field.ErrorList, error) {
-	if c.Old != nil && !EqualJSON(c.New.Spec, c.Old.Spec) {
+	if c.Old != nil && !d.EditableWhileDeleting && !EqualJSON(c.New.Spec, c.Old.Spec) {
 		frozen := func(k *Info) field.ErrorList {
 			return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed while the "+words(k.Singular)+" is being deleted")}
 		}
