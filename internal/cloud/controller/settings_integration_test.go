@@ -40,20 +40,20 @@ func TestMachineSettingsAndVIP(t *testing.T) {
 		r.createTenant("lab", 0, 0)
 		r.setMachineSettings("lab", "cp", entries)
 		r.scale("lab", "cp", 3)
-		check := func(offset int) {
+		check := func(offset, boots int) {
 			r.Helper()
 			r.untilCurrent("lab", 3)
 			for i, sim := range sims {
 				m, want := r.snapshot("lab").Machine(fmt.Sprint("m", i+1)), static[offset+i].String()
-				if s := sim.State(); s.Hostname != entries[i].Hostname || s.Boots != 2 || s.QuorumLosses > 0 {
-					r.Errorf("machine %d = %+v, want %s after two boots", i, s, entries[i].Hostname)
+				if s := sim.State(); s.Hostname != entries[i].Hostname || s.Boots != boots || s.QuorumLosses > 0 {
+					r.Errorf("machine %d = %+v, want %s after %d boots", i, s, entries[i].Hostname, boots)
 				}
 				if cloud.HostOf(m) != want || !slices.Equal(m.Status.Network.Addresses, []string{want}) {
 					r.Errorf("machine %d is at %s with addresses %v, want only %s", i, cloud.HostOf(m), m.Status.Network.Addresses, want)
 				}
 			}
 		}
-		check(0)
+		check(0, 2)
 		first := r.snapshot("lab").Tenant.Status
 		if first.ServiceAccountIssuer != "" || sims[0].State().SystemDisk != "/dev/sdb" {
 			r.Errorf("issuer %q and disk %s, want an endpoint that never moved and /dev/sdb", first.ServiceAccountIssuer, sims[0].State().SystemDisk)
@@ -63,10 +63,10 @@ func TestMachineSettingsAndVIP(t *testing.T) {
 			entries[i].Address = static[3+i].String() + "/8"
 		}
 		r.setMachineSettings("lab", "cp", entries)
-		check(3)
+		check(3, 3)
 
 		r.updateSpec("lab", func(s *cloudv1.TenantSpec) { s.ControlPlaneVIP = vip.String() })
-		check(3)
+		check(3, 3)
 		if s := r.snapshot("lab").Tenant.Status; s.ControlPlaneEndpoint != cloud.EndpointAt(vip.String()) || s.ServiceAccountIssuer != first.ControlPlaneEndpoint {
 			r.Errorf("endpoint %s and issuer %s, want the VIP and %s", s.ControlPlaneEndpoint, s.ServiceAccountIssuer, first.ControlPlaneEndpoint)
 		}
@@ -103,6 +103,23 @@ func TestMachineWaitsForMistypedEntry(t *testing.T) {
 		r.untilCurrent("lab", 1)
 		if got := sim.State().Hostname; got != "a" {
 			r.Errorf("hostname = %s", got)
+		}
+	})
+}
+
+func TestOnlyControlPlaneLeavesDHCPAndReturns(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sim, static := r.registerHardware(talosim.MachineSpec{})[0], r.freeAddresses(1)[0]
+		r.createTenant("lab", 1, 0)
+		r.untilCurrent("lab", 1)
+		r.setMachineSettings("lab", "cp", []cloudv1.MachineSettings{{Match: "m0", Address: static.String() + "/8"}})
+		r.untilFollowed("lab", "cp-0", static)
+		r.untilCurrent("lab", 1)
+		r.setMachineSettings("lab", "cp", []cloudv1.MachineSettings{{Match: "m0"}})
+		r.untilFollowed("lab", "cp-0", sim.Lease())
+		r.untilCurrent("lab", 1)
+		if boots := sim.State().Boots; boots != 4 {
+			r.Errorf("%d boots, want one more for each move", boots)
 		}
 	})
 }

@@ -48,6 +48,19 @@ func staticPrefixes(cfg config.Provider) (out []netip.Prefix) {
 	return out
 }
 
+// MovesMachine reports whether replacing the configuration of the machine at host takes an address
+// from it: a static one, or the DHCP lease that its first static address replaces.
+func MovesMachine(from, to config.Provider, host string) bool {
+	before, after := staticAddresses(from), staticAddresses(to)
+	for a := range before {
+		if after[a] == "" {
+			return true
+		}
+	}
+	current, _ := netip.ParseAddr(host)
+	return len(before) == 0 && len(after) > 0 && after[current] == ""
+}
+
 // VirtualIPs returns the shared addresses in cfg.
 func VirtualIPs(cfg config.Provider) (out []netip.Addr) {
 	add := func(vip configdoc.VIPConfig) {

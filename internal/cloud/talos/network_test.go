@@ -77,3 +77,28 @@ func TestBondRequiresNamedLink(t *testing.T) {
 		t.Error(problem)
 	}
 }
+
+func TestMovesMachine(t *testing.T) {
+	for _, tt := range []struct {
+		name, from, to string
+		want           bool
+	}{
+		{"DHCP", "", "", false},
+		{"unchanged", "10.0.0.2/24", "10.0.0.2/24", false},
+		{"lease made static", "", "10.0.0.1/24", false},
+		{"second address", "10.0.0.1/24", "10.0.0.1/24, 10.1.0.1/24", false},
+		{"lease replaced", "", "10.0.0.2/24", true},
+		{"other address", "10.0.0.1/24", "10.0.0.2/24", true},
+		{"back to DHCP", "10.0.0.1/24", "", true},
+	} {
+		const format = "version: v1alpha1\nmachine: {network: {interfaces: [{interface: eth0, addresses: [%s]}]}}"
+		from, errFrom := configloader.NewFromBytes(fmt.Appendf(nil, format, tt.from))
+		to, errTo := configloader.NewFromBytes(fmt.Appendf(nil, format, tt.to))
+		if errFrom != nil || errTo != nil {
+			t.Fatal(errFrom, errTo)
+		}
+		if got := talos.MovesMachine(from, to, "10.0.0.1"); got != tt.want {
+			t.Errorf("%s: got %t, want %t", tt.name, got, tt.want)
+		}
+	}
+}

@@ -2,6 +2,7 @@ package machineapi
 
 import (
 	"context"
+	"net"
 	"reflect"
 	"time"
 
@@ -11,6 +12,8 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
+
+	"freehold.dev/freehold/internal/cloud/talos"
 )
 
 // UpgradeTimeout limits an upgrade request, which includes pulling the installer image.
@@ -27,9 +30,18 @@ type ConfigureResult struct {
 // Configure applies a new configuration to a configured machine, rebooting it only if necessary. It
 // returns once the machine has accepted the request.
 func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, error) {
+	return c.configure(ctx, text, false)
+}
+
+// NeedsReboot reports whether Configure would reboot the machine. It changes nothing.
+func (c *Client) NeedsReboot(ctx context.Context, text []byte) (bool, error) {
+	out, err := c.configure(ctx, text, true)
+	return out.Reboots, err
+}
+
+func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out ConfigureResult, err error) {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
-	var out ConfigureResult
 	next, err := configloader.NewFromBytes(text)
 	if err != nil {
 		return out, c.classify(ctx, "configure", err)
@@ -39,9 +51,13 @@ func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, e
 		return out, c.classify(ctx, "configure", err)
 	}
 	out.Cluster = clusterDiffers(now.Provider(), next)
-	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
-		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO,
-	}))
+	req := &machinepb.ApplyConfigurationRequest{Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: dryRun}
+	if host, _, _ := net.SplitHostPort(c.address); talos.MovesMachine(now.Provider(), next, host) {
+		// Talos would change the address live, but etcd, the API server and the CNI would go on
+		// advertising the one with which they started.
+		req.Mode = machinepb.ApplyConfigurationRequest_REBOOT
+	}
+	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, req))
 	if err != nil {
 		return out, c.classify(ctx, "configure", err)
 	}
@@ -49,19 +65,6 @@ func (c *Client) Configure(ctx context.Context, text []byte) (ConfigureResult, e
 		out.Reboots = out.Reboots || m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
 	}
 	return out, nil
-}
-
-// NeedsReboot reports whether Configure would reboot the machine. It changes nothing.
-func (c *Client) NeedsReboot(ctx context.Context, text []byte) (reboots bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
-	defer cancel()
-	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
-		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: true,
-	}))
-	for _, m := range resp.GetMessages() {
-		reboots = reboots || m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
-	}
-	return reboots, c.classify(ctx, "configure", err)
 }
 
 // Install sends a configuration to a machine in maintenance mode. It returns once the machine has
