@@ -59,6 +59,46 @@ func TestCertificateRenewal(t *testing.T) {
 	})
 }
 
+func TestConnectionIsReusedOnlyWhileItsChecksHold(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		c := r.createCluster("prod", r.machines(1), 1)
+		r.secrets.publish("prod", c.secrets)
+		r.configure(c)
+		cache, m := access.NewCache(r.secrets, r.dialer), r.machine(c.cp[0])
+		var passed atomic.Int64
+		cache.Now = func() time.Time { return time.Now().Add(time.Duration(passed.Load())) }
+		cache.ReuseConnections()
+		defer cache.Close()
+		var last *machineapi.Client
+		call := func() (reused bool, err error) {
+			if _, err := cache.Credentials(t.Context(), "prod"); err != nil {
+				return false, err
+			}
+			err = cache.Call(t.Context(), m, func(client *machineapi.Client) error {
+				reused, last = client == last, client
+				return nil
+			})
+			return reused, err
+		}
+		wait.NoError(t, "the connection is reused", func() error {
+			reused, err := call()
+			if err == nil && !reused {
+				err = errors.New("it is new")
+			}
+			return err
+		})
+		passed.Store(int64(access.CertificateTTL * 3 / 4))
+		if reused, err := call(); reused || err != nil {
+			t.Errorf("after a renewal: reused %t, error %v; want a new connection", reused, err)
+		}
+		m.Status.Hardware.UUID, m.Status.Hardware.MACAddresses = "8d7c2a52-6d0b-4a0e-9f3b-0c6f6a1e2b11", []string{"52:54:00:00:00:01"}
+		if _, err := call(); !errors.Is(err, machineapi.ErrUnreachable) {
+			t.Errorf("for other hardware: got %v, want ErrUnreachable", err)
+		}
+	})
+}
+
 // A new certificate must be valid at once on a machine whose clock lags.
 func TestCallToleratesClockSkew(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {

@@ -191,13 +191,13 @@ func (c *Cache) Call(ctx context.Context, m *cloud.Machine, f func(*machineapi.C
 	if err != nil {
 		return err
 	}
-	want := peer{tenant, m.Spec.ManagementAddress, m.Status.Hardware.Identity(), s}
+	creds, err := c.talosCredentials(tenant, s)
+	if err != nil {
+		return err
+	}
+	want := peer{tenant, m.Spec.ManagementAddress, m.Status.Hardware.Identity(), creds.Certificate}
 	client := c.idle.take(ctx, m.Name, want)
 	if client == nil {
-		creds, err := c.talosCredentials(tenant, s)
-		if err != nil {
-			return err
-		}
 		if client, err = c.dial(ctx, m, &creds); err != nil {
 			return err
 		}

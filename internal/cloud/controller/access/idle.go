@@ -7,7 +7,6 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
@@ -23,7 +22,7 @@ const (
 type peer struct {
 	tenant, address string
 	identity        cloudv1.Identity
-	secrets         *talos.Secrets
+	certificate     []byte // ours, which a machine checks only during the handshake
 }
 
 type idleClient struct {
@@ -48,7 +47,7 @@ func (p *idleClients) take(ctx context.Context, machine string, want peer) *mach
 		return nil
 	}
 	idle.timer.Stop()
-	if idle.peer.secrets == want.secrets && reflect.DeepEqual(idle.peer, want) {
+	if reflect.DeepEqual(idle.peer, want) {
 		ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 		defer cancel()
 		if _, err := idle.client.Status(ctx); err == nil {
