@@ -123,3 +123,35 @@ func TestOnlyControlPlaneLeavesDHCPAndReturns(t *testing.T) {
 		}
 	})
 }
+
+func TestMachineBehindVIPIsMovedAndReplaced(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sims, static := r.addHardware(4, ""), r.freeAddresses(5)
+		var entries []cloudv1.MachineSettings
+		for i, sim := range sims[:3] {
+			entries = append(entries, cloudv1.MachineSettings{Match: sim.Lease().String(), Hostname: fmt.Sprint("node", i), Address: static[i].String() + "/8"})
+		}
+		declare := func() {
+			r.update(func(tx store.Tx) error {
+				g, err := cloud.NodeGroups.Get(tx, cloud.SubName("lab", "cp"))
+				if err != nil {
+					return err
+				}
+				g.Spec.Count, g.Spec.Machines = 3, entries
+				g.Spec.ProviderConfig = fmt.Appendf(nil, `{"addresses":[%q,%q,%q]}`, entries[0].Match, entries[1].Match, entries[2].Match)
+				return cloud.NodeGroups.Update(tx, g)
+			})
+			r.untilCurrent("lab", 3)
+		}
+		r.createTenant("lab", 0, 0)
+		r.updateSpec("lab", func(s *cloudv1.TenantSpec) { s.ControlPlaneVIP = static[4].String() })
+		declare()
+		entries[0].Address = static[3].String() + "/8"
+		declare()
+		entries[0].Match = sims[3].Lease().String()
+		declare()
+		r.until("the successor has taken over", func() bool {
+			return sims[0].Config() == nil && sims[3].Address() == static[3] && sims[3].State().Hostname == "node0" && r.settled("lab", 3)()
+		})
+	})
+}
