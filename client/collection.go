@@ -3,10 +3,12 @@ package client
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 )
 
@@ -163,7 +165,18 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 	if o.ScaleDown {
 		q["scaleDown"] = "true"
 	}
-	return r.write(ctx, request{method: http.MethodDelete, path: r.one(name), query: q})
+	req := request{method: http.MethodDelete, path: r.one(name), query: q}
+	if o.KeepCluster {
+		// An older server would ignore the parameter and reset the machines.
+		preview, err := r.DryRun().write(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		if preview.Metadata.Annotations[cloudv1.AnnotationKeepCluster] != "true" {
+			return nil, fmt.Errorf("nothing was deleted: the server cannot keep the cluster of %q; upgrade the server first", name)
+		}
+	}
+	return r.write(ctx, req)
 }
 
 func (r Collection[S, T]) one(name string) string { return r.path + "/" + url.PathEscape(name) }
