@@ -236,6 +236,10 @@ func (c TenantChange) validateCNIChange(at *field.Path) field.ErrorList {
 	if c.Old == nil || len(c.Machines) == 0 {
 		return nil
 	}
+	if c.Old.Spec.Plugins.CNI.Type == CNINone && c.New.Spec.Plugins.CNI.Type == "" {
+		// The default would be installed for good, on top of the CNI that the user has installed.
+		return field.ErrorList{field.Required(at, "must be none to keep the cluster's own CNI, or else flannel or cilium")}
+	}
 	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != CNINone && before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
 		return field.ErrorList{field.Forbidden(at, fmt.Sprintf("cannot be changed from %s while the tenant has machines", before))}
 	}

@@ -171,6 +171,7 @@ func TestAddCNI(t *testing.T) {
 		p.patch(prod, specPatch("plugins", plugins("none"))).want(200)
 		p.post(prod+"/node-groups", groupBody("worker", 1)).want(201)
 		p.bind(p.machine("10.0.0.9"), "prod", "prod-worker", "worker")
+		p.patch(prod, specPatch("plugins", nil)).wantError(400, "BadRequest", "spec.plugins.cni.type")
 		p.patch(prod, with(inline("machine: {nodeLabels: {a: b}}"), "spec/plugins", plugins(cni))).want(200)
 		p.patch(prod, specPatch("plugins", plugins(other))).wantError(400, "BadRequest", "spec.plugins.cni.type")
 		p.patch(prod, specPatch("plugins", plugins("none"))).wantError(400, "BadRequest", "spec.plugins.cni.type")
