@@ -85,6 +85,8 @@ func TestTenantLifecycle(t *testing.T) {
 		l.expect("Ready,SchedulingDisabled", "kubectl get node worker")
 		l.expect("Running", "kubectl get pods")
 		l.run("kubectl delete poddisruptionbudget web-budget")
+		// The import could not learn the DHCP lease to which the reset returns the worker.
+		l.until("freehold discover %s && freehold get machine %s -o jsonpath={.spec.managementAddress} | grep -F 10.77.0.12", network, worker.object())
 		l.untilReady()
 		l.expect("^node/control-plane$", "kubectl get nodes -o name")
 	})

@@ -251,20 +251,25 @@ func TestQuorumIsCheckedAfterDrain(t *testing.T) {
 	}
 }
 
+func (r *env) deleteKeepingCluster(tenant string) {
+	r.Helper()
+	r.update(func(tx store.Tx) error {
+		t, err := cloud.Tenants.Get(tx, tenant)
+		if err != nil {
+			return err
+		}
+		t.Annotations = map[string]string{cloudv1.AnnotationKeepCluster: "true"}
+		return cloud.Tenants.Update(tx, t)
+	})
+	r.delete(cloud.Tenants.Kind.Name, tenant)
+	r.until("the tenant is gone", func() bool { return r.snapshot(tenant) == nil })
+}
+
 func TestDrainIsUndoneInKeptCluster(t *testing.T) {
 	withGuardedPod(t, 1, 1, "w-0", func(g *guarded) {
 		g.restart()
 		g.untilWaitingFor("guard")
-		g.update(func(tx store.Tx) error {
-			t, err := cloud.Tenants.Get(tx, "prod")
-			if err != nil {
-				return err
-			}
-			t.Annotations = map[string]string{cloudv1.AnnotationKeepCluster: "true"}
-			return cloud.Tenants.Update(tx, t)
-		})
-		g.delete(cloud.Tenants.Kind.Name, "prod")
-		g.until("the tenant is gone", func() bool { return g.snapshot("prod") == nil })
+		g.deleteKeepingCluster("prod")
 		if g.cordoned() || g.disrupted() {
 			g.Errorf("cordoned = %t, disrupted = %t", g.cordoned(), g.disrupted())
 		}

@@ -36,7 +36,7 @@ type env struct {
 	applier Applier
 	// blobs is the blob store. It is set only in virtual time.
 	blobs blob.Store
-	// crash stops the tenant controller in the middle of its work and starts a new one.
+	// crash stops the tenant and drain controllers in the middle of their work and starts new ones.
 	crash func()
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
 	timeout, sampleInterval time.Duration
@@ -47,13 +47,13 @@ type env struct {
 func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 	bubble.Test(t, func(t *testing.T) {
 		fixture := newFixture(t)
-		fixture.start()
+		fixture.run(reconcile.New(fixture.store, nil, nil), newFakeApplier(fixture, 0), proberName, "status")
 		applier := newFakeApplier(fixture, maxApplies)
 		start := func() (stop func()) {
 			applier.mu.Lock()
 			defer applier.mu.Unlock()
 			applier.manager = reconcile.New(fixture.store, nil, nil)
-			return fixture.run(applier.manager, applier, TenantName, "pool")
+			return fixture.run(applier.manager, applier, TenantName, "pool", "drain")
 		}
 		stop := start()
 		scenario(&env{

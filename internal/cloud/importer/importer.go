@@ -110,7 +110,7 @@ func (p *Plan) pauseForReboots(ctx context.Context, s *survey) {
 			return false, nil
 		}
 		err = s.call(ctx, m.node, func(c *machineapi.Client) (err error) {
-			reboots, err = c.WouldReboot(ctx, m.generated)
+			reboots, err = c.NeedsReboot(ctx, m.generated)
 			return err
 		})
 		return reboots, err
@@ -162,7 +162,7 @@ func (p *Plan) create(tx store.Tx) error {
 		if err := m.checkAvailable(tx, registered); err != nil {
 			return err
 		}
-		if err := m.bind(tx); err != nil {
+		if err := m.bind(tx, registered); err != nil {
 			return err
 		}
 	}
@@ -203,8 +203,9 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 	return err
 }
 
-// bind stores m. It takes over an unassigned machine that is registered at the same address.
-func (m *Machine) bind(tx store.Tx) error {
+// bind stores m. It takes over an unassigned machine that is registered at the same address, or
+// that has left another one. That is probably the DHCP lease to which a reset returns it.
+func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 	defer func() {
 		for _, patch := range m.patches {
 			patch.Spec.TargetMachine = m.Name
@@ -212,6 +213,12 @@ func (m *Machine) bind(tx store.Tx) error {
 	}()
 	address := m.node.address.String()
 	owner, err := tx.Claimed(cloud.ClaimMachineAddress, address)
+	moved := cluster.Find(registered, func(o *cloud.Machine) bool {
+		return !o.Status.Connected && cloud.HasHardware(o, m.Status.Hardware.Identity())
+	})
+	if errors.Is(err, store.ErrNotFound) && moved != nil {
+		owner, err = moved.Name, nil
+	}
 	if errors.Is(err, store.ErrNotFound) {
 		if id, err := uuid.Parse(m.Status.Hardware.Identity().UUID); err == nil {
 			if _, err := cloud.Machines.Get(tx, id.String()); errors.Is(err, store.ErrNotFound) {
@@ -227,9 +234,15 @@ func (m *Machine) bind(tx store.Tx) error {
 	if err != nil {
 		return err
 	}
+	if cloud.Assigned(old) {
+		return refused("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, old.Name)
+	}
 	old.Labels, old.Annotations = labels.Merge(old.Labels, m.Labels), labels.Merge(old.Annotations, m.Annotations)
 	old.Finalizers, old.Status = append(old.Finalizers, m.Finalizers...), m.Status
 	m.Machine = old
+	if !cloud.SameAddress(old.Spec.ManagementAddress, address) {
+		return cloud.MoveMachine(tx, old, address)
+	}
 	return cloud.Machines.Update(tx, old)
 }
 

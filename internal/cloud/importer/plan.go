@@ -73,6 +73,9 @@ func newPlan(name string, nodes []*node) (p *Plan, err error) {
 		if n.address.Host == n.config.Cluster().Endpoint().Hostname() {
 			p.warn("the control-plane endpoint is the address of %s; change spec.controlPlaneEndpoint before you remove that machine", n)
 		}
+		if len(talos.StaticAddresses(n.config)) > 0 {
+			p.warn(`a reset returns a machine from its static address to DHCP; after you remove one, run "freehold discover" to find it`)
+		}
 	}
 	return p, nil
 }
@@ -198,6 +201,13 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 	if _, _, err := p.generate(newGroup(p.Tenant, "", role), nil); err != nil {
 		p.Patches = before
 		p.warn("the settings that all %s machines share are not valid by themselves, so they are patched per machine, and new machines do not get them", role)
+	}
+	if settings, err := talos.SettingsOf(talos.InputOf(p.Tenant, p.Patches, newGroup(p.Tenant, "", role))); err == nil {
+		for _, vip := range talos.VirtualIPs(nodes[0].config) {
+			if !slices.Contains(settings.VIPs, vip) {
+				p.warn("new machines do not get the virtual IP %s, because it is in the patches of single machines", vip)
+			}
+		}
 	}
 	for i, m := range p.Machines[first:] {
 		if err := p.finish(m, fmt.Sprintf("imported-%s-%d", role, i)); err != nil {

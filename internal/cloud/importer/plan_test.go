@@ -67,6 +67,7 @@ func TestPlanReproducesConfigurations(t *testing.T) {
 		change            func([]*node)
 		shared, private   []string // text in the patches of roles, and only in those of machines
 		diff, paused      string
+		warning           string
 	}{
 		"defaults":           {contract: "1.12", shared: []string{"clusterName: home"}},
 		"aescbc":             {contract: "1.2"},
@@ -77,6 +78,13 @@ func TestPlanReproducesConfigurations(t *testing.T) {
 			all:          []string{`machine: {network: {hostname: nodeNN, nameservers: [10.0.0.53], interfaces: [{interface: eth0, addresses: [10.0.0.NN/24], vip: {ip: 10.0.0.99}}]}}`},
 			controlPlane: []string{`cluster: {apiServer: {certSANs: [k8s.lan]}}`},
 			shared:       []string{"10.0.0.53", "k8s.lan"}, private: []string{"node1", "node2", "10.0.0.1/24"},
+			warning: "do not get the virtual IP 10.0.0.99",
+		},
+		"encrypted volumes and VIP document": {
+			contract:     "1.12",
+			all:          []string{doc + "VolumeConfig\nname: STATE\nencryption: {provider: luks2, keys: [{slot: 0, nodeID: {}}]}"},
+			controlPlane: []string{doc + "Layer2VIPConfig\nname: 10.0.0.99\nlink: eth0"},
+			shared:       []string{"luks2", "10.0.0.99"},
 		},
 		"documents": {
 			contract: "1.12",
@@ -149,6 +157,9 @@ func TestPlanReproducesConfigurations(t *testing.T) {
 			}
 			if p.Tenant.Spec.Paused != (c.paused != "") || !strings.Contains(reasons, c.paused) {
 				t.Errorf("pause reasons = %q, want %q", reasons, c.paused)
+			}
+			if warnings := strings.Join(p.Warnings, "; "); !strings.Contains(warnings, c.warning) || c.warning == "" && strings.Contains(warnings, "virtual IP") {
+				t.Errorf("warnings = %q, want %q", warnings, c.warning)
 			}
 			for _, text := range c.shared {
 				if !strings.Contains(shared, text) {

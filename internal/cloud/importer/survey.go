@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"net/url"
 	"slices"
 	"strings"
@@ -56,21 +57,7 @@ func (n *node) setConfig(cfg config.Provider) (err error) {
 
 // atVirtualIP reports whether n was reached at an address that moves between machines.
 func (n *node) atVirtualIP() bool {
-	var vips []string
-	for _, d := range n.config.Machine().Network().Devices() {
-		if vip := d.VIPConfig(); vip != nil {
-			vips = append(vips, vip.IP())
-		}
-		for _, vlan := range d.Vlans() {
-			if vip := vlan.VIPConfig(); vip != nil {
-				vips = append(vips, vip.IP())
-			}
-		}
-	}
-	for _, vip := range n.config.NetworkVirtualIPConfigs() {
-		vips = append(vips, vip.VIP().String())
-	}
-	return slices.Contains(vips, n.address.Host)
+	return slices.ContainsFunc(talos.VirtualIPs(n.config), func(vip netip.Addr) bool { return vip.String() == n.address.Host })
 }
 
 // secrets returns the cluster's secrets, which only a control-plane machine has.
@@ -103,7 +90,7 @@ type member struct {
 
 // run starts from the explicit addresses, which must respond, and the hints, which need not.
 func (s *survey) run(ctx context.Context, explicit, hints []string) error {
-	var silent []string
+	var unreachable []string
 	addresses := slices.Concat(explicit, hints)
 	nodes, errs := inParallel(addresses, func(address string) (*node, error) { return s.read(ctx, address) })
 	for i, n := range nodes {
@@ -114,22 +101,22 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 		case i < len(explicit):
 			return refused("%v", errs[i])
 		default:
-			silent = append(silent, errs[i].Error())
+			unreachable = append(unreachable, errs[i].Error())
 		}
 	}
 	if len(s.nodes) == 0 {
-		return refused("no machine in the talosconfig responds: %s", strings.Join(silent, "; "))
+		return refused("no machine in the talosconfig responds: %s", strings.Join(unreachable, "; "))
 	}
 	complete, err := s.followLists(ctx)
 	switch {
 	case err != nil:
 		return err
-	case !complete && len(silent) > 0:
-		return refused("%s", strings.Join(silent, "; "))
+	case !complete && len(unreachable) > 0:
+		return refused("%s", strings.Join(unreachable, "; "))
 	case !complete:
 		s.warnings = append(s.warnings, "neither Kubernetes nor cluster discovery lists the workers, so only those in the talosconfig or the request were found")
 	}
-	for _, problem := range silent {
+	for _, problem := range unreachable {
 		s.warnings = append(s.warnings, "ignored an address in the talosconfig: "+problem)
 	}
 	slices.SortFunc(s.nodes, func(a, b *node) int {
@@ -215,16 +202,36 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 	}
 	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
 	for _, t.Endpoint = range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
-		var nodes []kubeprobe.NodeAddresses
-		if nodes, err = kubeprobe.TalosNodes(ctx, t, kubernetesTimeout); err == nil {
-			for _, n := range nodes {
-				members = append(members, member{n.Name, n.Addresses, fmt.Sprintf(`run "kubectl delete node %s"`, n.Name)})
-			}
+		if members, err = talosNodes(ctx, t); err == nil {
 			return members
 		}
 	}
 	s.warnings = append(s.warnings, fmt.Sprintf("cannot list the Kubernetes Nodes: %v", err))
 	return nil
+}
+
+// talosNodes lists the Nodes, except those that report another operating system than Talos.
+func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err error) {
+	ctx, cancel := context.WithTimeout(ctx, kubernetesTimeout)
+	defer cancel()
+	client, err := kubeprobe.NewClient(t)
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	nodes, err := client.Nodes(ctx)
+	for _, n := range nodes {
+		m := member{name: n.Metadata.Name, remedy: fmt.Sprintf(`run "kubectl delete node %s"`, n.Metadata.Name)}
+		for _, a := range n.Status.Addresses {
+			if strings.HasSuffix(a.Type, "IP") {
+				m.addresses = append(m.addresses, a.Address)
+			}
+		}
+		if system := n.Status.NodeInfo.OSImage; system == "" || strings.HasPrefix(system, "Talos") {
+			members = append(members, m)
+		}
+	}
+	return members, err
 }
 
 // resolve reads the members that have not been reached at one of their own addresses yet. An

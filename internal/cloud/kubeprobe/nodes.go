@@ -14,7 +14,11 @@ import (
 type Node struct {
 	Metadata metav1.ObjectMeta
 	Spec     struct{ Unschedulable bool }
-	Status   struct{ Conditions []NodeCondition }
+	Status   struct {
+		Conditions []NodeCondition
+		Addresses  []struct{ Type, Address string }
+		NodeInfo   struct{ OSImage string }
+	}
 }
 
 // NodeCondition is one condition of a Node.

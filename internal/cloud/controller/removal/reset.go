@@ -44,7 +44,8 @@ func (r *Remover) unreachable(m *cloud.Machine, entry apply.Removal) error {
 	if entry.Committed && at.After(entry.Since.Add(-time.Second)) && time.Since(*at) < r.Timing.UnreachableAfter {
 		return errResetting
 	}
-	return errors.New("machine is unreachable, so its reset cannot be confirmed; if it has a new DHCP lease, edit its spec.managementAddress; " + cluster.ForceRemedy(m))
+	return errors.New("machine is unreachable, so its reset cannot be confirmed; if it has a new DHCP lease, " +
+		`run "freehold discover" or edit its spec.managementAddress; ` + cluster.ForceRemedy(m))
 }
 
 // awaitReset polls until done returns true or an error. It gives up with errResetting after a

@@ -2,11 +2,8 @@ package machineapi
 
 import (
 	"context"
-	"slices"
 
 	"github.com/cosi-project/runtime/pkg/safe"
-	machinepb "github.com/siderolabs/talos/pkg/machinery/api/machine"
-	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/resources/cluster"
 	configres "github.com/siderolabs/talos/pkg/machinery/resources/config"
@@ -21,18 +18,6 @@ func (c *Client) Config(ctx context.Context) (config.Provider, error) {
 		return nil, c.classify(ctx, "read configuration", err)
 	}
 	return res.Provider(), nil
-}
-
-// WouldReboot reports whether [Client.Configure] would reboot the machine. It changes nothing.
-func (c *Client) WouldReboot(ctx context.Context, text []byte) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
-	defer cancel()
-	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
-		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: true,
-	}))
-	return slices.ContainsFunc(resp.GetMessages(), func(m *machinepb.ApplyConfiguration) bool {
-		return m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
-	}), c.classify(ctx, "check configuration", err)
 }
 
 // ClusterMember is a machine according to cluster discovery.

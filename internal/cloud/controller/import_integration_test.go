@@ -1,0 +1,103 @@
+//go:build integration
+
+package controller
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/api"
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/importer"
+	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
+)
+
+// SeedState implements [importer.States].
+func (a *fakeApplier) SeedState(tx store.Tx, rec *apply.Record, secrets *talos.Secrets, machines []apply.ConfiguredMachine) error {
+	state := &fakeState{secrets: secrets, machines: map[string]fakeMachine{}}
+	for _, m := range machines {
+		state.machines[m.Slot] = fakeMachine{cluster.SlotGroup(m.Slot), m.Node.Endpoint, string(m.Config)}
+		rec.Slots = append(rec.Slots, m.Slot)
+	}
+	rec.State, rec.Touched = &apply.StateInfo{}, rec.Slots
+	a.fixture.secrets.publish(rec.Tenant, secrets)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.states[rec.UID] = state
+	return rec.Write(tx)
+}
+
+func TestReleaseAndImport(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		sims := r.registerHardware(make([]talosim.MachineSpec, 4)...)
+		free := r.freeAddresses(2)
+		vip, static, lease := free[0].String(), free[1].String(), sims[3].Address().String()
+		r.createTenant("lab", 0, 0)
+		r.updateSpec("lab", func(s *cloudv1.TenantSpec) {
+			s.ControlPlaneVIP, s.DiskEncryption = vip, cloudv1.DiskEncryptionLUKS2
+			s.ConfigPatches = []cloudv1.InlinePatch{{Name: "san", Patch: "machine: {certSANs: [" + vip + "]}"}} // The import starts there.
+		})
+		r.setMachineSettings("lab", "cp", []cloudv1.MachineSettings{{Match: "m0", Hostname: "a"}, {Match: "m1", Hostname: "b"}, {Match: "m2", Hostname: "c"}})
+		r.setMachineSettings("lab", "w", []cloudv1.MachineSettings{{Match: "m3", Hostname: "worker", Address: static + "/8", Nameservers: []string{"10.0.0.53"}}})
+		r.scale("lab", "cp", 3)
+		r.scale("lab", "w", 1)
+		r.untilCurrent("lab", 4)
+
+		creds, err := r.access.Credentials(r.Context(), "lab")
+		if err != nil {
+			r.Fatal(err)
+		}
+		talosconfig, err := talos.Talosconfig(creds.Secrets, talos.TalosconfigRequest{Tenant: "lab", Endpoints: []string{vip}, TTL: time.Hour})
+		if err != nil {
+			r.Fatal(err)
+		}
+		states := func() (out []string) {
+			for _, sim := range sims {
+				out = append(out, fmt.Sprint(sim.State().BootID, " ", string(sim.Config())))
+			}
+			return out
+		}
+		before, stale := states(), &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: lease}}
+		stale.Name, stale.Status.Hardware = "stale", r.snapshot("lab").Machine("m3").Status.Hardware
+		r.deleteKeepingCluster("lab")
+
+		// The worker is registered at its DHCP lease, where it is found again after its reset.
+		r.update(func(tx store.Tx) error {
+			return errors.Join(cloud.Machines.Create(tx, stale), tx.Claim(cloud.ClaimMachineAddress, lease+":50000", stale.Name))
+		})
+		im := importer.Importer{
+			Store: r.store, States: r.applier.(*fakeApplier), Dialer: r.access.Dialer,
+			Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: provider.Default()},
+		}
+		p, err := im.Import(r.Context(), "lab", cloudv1.ImportRequest{Talosconfig: string(talosconfig)}, false)
+		if err != nil {
+			r.Fatal(err)
+		}
+		for _, m := range p.Machines {
+			if m.Diff != "" || cloud.HostOf(m.Machine) == vip {
+				r.Errorf("machine at %s has the diff %q", m.Spec.ManagementAddress, m.Diff)
+			}
+		}
+		r.untilCurrent("lab", 4)
+		if !slices.Equal(before, states()) {
+			r.Error("a machine was rebooted or reconfigured")
+		}
+
+		r.scale("lab", "lab-worker", 0)
+		r.untilCurrent("lab", 3)
+		r.delete(cloud.Tenants.Kind.Name, "lab")
+		r.until("the machines are reset", func() bool { return r.snapshot("lab") == nil && r.idle() })
+		if n := len(r.unassigned()); n != 4 {
+			r.Errorf("%d machines are in the pool, want 4", n)
+		}
+	})
+}
