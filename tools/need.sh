@@ -104,7 +104,7 @@ taloslab() {
 		command -v $need >/dev/null || install "dnsmasq, mmdebstrap, squashfs-tools, kmod, binutils and xz" \
 			dnsmasq-base mmdebstrap squashfs-tools kmod binutils xz-utils
 	done
-	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/init taloslab/*.toml talosctl/go.mod | sha256sum | cut -c 1-16)
+	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/cryptsetup taloslab/init taloslab/*.toml talosctl/go.mod | sha256sum | cut -c 1-16)
 	dir=$cache/taloslab-$key
 	if [ ! -d "$dir" ]; then
 		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba; the lab's Kubernetes comes from conda-forge" >&2; exit 1; }
