@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -148,23 +150,26 @@ continues on the server; to cancel it, delete the etcd-restore.`,
 	})
 }
 
-// unreachableControlPlane returns the names of the tenant's unreachable control-plane machines.
-func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (names []string, err error) {
+// unreachableControlPlane returns, by name, when the tenant's unreachable control-plane machines
+// disconnected.
+func unreachableControlPlane(ctx context.Context, c *client.Client, tenant string) (map[string]time.Time, error) {
 	list, err := client.TenantMachines(c, tenant).List(ctx, client.ListOptions{})
 	if err != nil {
 		return nil, err
 	}
+	since := map[string]time.Time{}
 	for _, m := range list.Items {
 		installing := m.Status.Stage == cloudv1.StageInstalling && m.Status.LastError == ""
 		if cloudv1.Role(m.Metadata.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane && m.Status.DisconnectedAt != nil && !installing {
-			names = append(names, m.Metadata.Name)
+			since[m.Metadata.Name] = *m.Status.DisconnectedAt
 		}
 	}
-	return names, nil
+	return since, nil
 }
 
-// forget force-deletes machines, but not until the restore has verified its snapshot.
-func (a *app) forget(ctx context.Context, c *client.Client, restore resource.Target, machines []string) error {
+// forget force-deletes machines, but not until the restore has verified its snapshot. It spares
+// any that has reconnected meanwhile, because it would keep running with its old etcd data.
+func (a *app) forget(ctx context.Context, c *client.Client, restore resource.Target, lost map[string]time.Time) error {
 	err := a.followProgress(ctx, restore, func(o *meta.Object) bool {
 		var status cloudv1.EtcdRestoreStatus
 		return json.Unmarshal(o.Status, &status) == nil && status.Phase != cloudv1.RestoreVerifying
@@ -172,7 +177,14 @@ func (a *app) forget(ctx context.Context, c *client.Client, restore resource.Tar
 	if err != nil {
 		return err
 	}
-	for _, name := range machines {
+	current, err := unreachableControlPlane(ctx, c, restore.Parent)
+	if err != nil {
+		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(lost)) {
+		if !current[name].Equal(lost[name]) {
+			continue
+		}
 		if _, err := client.TenantMachines(c, restore.Parent).Delete(ctx, name, client.DeleteOptions{Force: true}); err != nil {
 			return fmt.Errorf("delete machine %s: %w", name, err)
 		}

@@ -39,8 +39,9 @@ func (r *Registry) deleteCommand() *cobra.Command {
 		Short: "Delete resources and wait until they are gone",
 		Long: `Delete resources and wait until they are gone.
 
-Deleting a tenant releases its machines. Deleting a tenant's machine resets and unregisters it;
-its node group replaces it unless you pass --scale-down. Deleting a node stops its streams first.
+Deleting a tenant releases its machines and deletes its etcd snapshots, even with --keep-cluster.
+Deleting a tenant's machine resets and unregisters it; its node group replaces it unless you pass
+--scale-down. Deleting a node stops its streams first.
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
 immediately while its streams keep running.
 
@@ -89,9 +90,10 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	return cmd
 }
 
-// confirmTalosconfig warns that a kept cluster's secrets are erased. It asks only on a terminal.
+// confirmTalosconfig warns that a kept cluster's secrets and snapshots are erased. It asks only on
+// a terminal.
 func (d *deleter) confirmTalosconfig() bool {
-	d.Notef("The cluster keeps running, but its secrets are erased from the server. Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
+	d.Notef("The cluster keeps running, but its secrets and etcd snapshots are erased from the server. Only an unexpired talosconfig, downloaded beforehand, can manage or import it.\n")
 	tty, ok := ui.Terminal(d.In)
 	if !ok {
 		return true

@@ -128,6 +128,13 @@ func beforeTenantDelete(_ context.Context, c *tenantChange) error {
 	case c.Old.Deleting():
 		return rest.Conflict("cannot keep the cluster of tenant %q: it is already being deleted, and its machines are being reset", c.Name)
 	}
+	switch restore, err := cloud.ActiveRestore(c.Tx, c.Name); {
+	case err != nil:
+		return err
+	case restore != nil:
+		// Its etcd may have been wiped, and the snapshots are deleted with the tenant.
+		return rest.Conflict("cannot keep the cluster of tenant %q: etcd restore %q is in progress; wait for it, or delete it", c.Name, restore.Name)
+	}
 	t := *c.Old
 	t.Annotations = labels.Merge(t.Annotations, labels.Set{cloudv1.AnnotationKeepCluster: "true"})
 	return cloud.Tenants.Update(c.Tx, &t)

@@ -46,6 +46,8 @@ type Record struct {
 	// ManifestSource identifies the machine configurations that they were last complete for.
 	Manifests      map[string]string `json:"manifests,omitempty"`
 	ManifestSource string            `json:"manifestSource,omitempty"`
+	// ManifestUpdates maps the objects that have been updated to the time of the last update.
+	ManifestUpdates map[string]time.Time `json:"manifestUpdates,omitempty"`
 	// Queued is the run that is waiting for capacity.
 	Queued *QueuedRun `json:"queued,omitempty"`
 	// Run is the run that is active or not yet settled.

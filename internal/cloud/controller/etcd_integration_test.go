@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
 // namespaceRequest sends a request about a namespace to prod's Kubernetes API and returns the status.
@@ -164,6 +165,84 @@ func TestRestoreWipesSurvivors(t *testing.T) {
 		}
 		r.forceDelete(r.snapshot("prod").At("cp-1"))
 		r.untilRestored(3)
+	})
+}
+
+func TestRestoreIntoNewGroup(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.snapshottedProd(1, 0)
+		r.scale("prod", "w", 0)
+		r.until("the worker is gone", r.settled("prod", 1))
+		r.delete(cloud.NodeGroups.Kind.Name, "prod/cp")
+		r.until("the group is gone", func() bool { return r.snapshot("prod").Group("cp") == nil })
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestorePreparing, "waiting for a control-plane machine")
+		r.update(func(tx store.Tx) error { return createGroup(tx, "prod", "new", cloudv1.RoleControlPlane, 1, nil) })
+		r.scale("prod", "w", 1)
+		r.untilRestored(1)
+	})
+}
+
+func TestRestoreWithVIPAndSlowReboot(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(3, 0)
+		vip, err := talosim.FreeAddresses(1)
+		if err != nil {
+			r.Fatal(err)
+		}
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneVIP = vip[0].String() })
+		r.until("the endpoint is the VIP", func() bool {
+			s := r.snapshot("prod")
+			return cloud.EndpointOf(s.Tenant) == cloud.EndpointAt(vip[0].String()) && s.Tenant.Status.ObservedInputs == s.Inputs() && r.settled("prod", 4)()
+		})
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestoreWiping, "")
+		machines[1].PowerOff()
+		r.until("the machine disconnects", func() bool {
+			return slices.ContainsFunc(r.snapshot("prod").ControlPlane(), cluster.Disconnected)
+		})
+		r.until("it has been down for a while", func() bool {
+			return isTrue(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionMachinesUnreachable)
+		})
+		r.untilRestore(cloudv1.RestoreWiping, "is rebooting")
+		machines[1].PowerOn()
+		r.untilRestored(3)
+	})
+}
+
+func TestRestoreRepeatsLaterChanges(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(1, 1, 0)
+		kube, worker := r.simulated(s.At("cp-0")).Kubernetes(), cluster.NodeName(s.At("w-0"))
+		flannel, _ := kube.Get(kubeapi.DaemonSets, "kube-system", "kube-flannel")
+		kubeapi.Set(flannel, "edited", "spec", "template", "spec", "priorityClassName")
+		kube.Put(kubeapi.DaemonSets, flannel)
+		client, err := r.access.Kubernetes(r.Context(), s, time.Second)
+		if err != nil {
+			r.Fatal(err)
+		}
+		defer client.Close()
+		node, err := client.Node(r.Context(), worker)
+		if err != nil || client.Cordon(r.Context(), node) != nil {
+			r.Fatal("cannot cordon the worker")
+		}
+		r.takeSnapshot("good")
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.1" })
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 2))
+
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestoreDone, "")
+		r.until("the tenant is ready", r.settled("prod", 2))
+		kube = r.simulated(s.At("cp-0")).Kubernetes()
+		if o, _ := kube.Get(kubeapi.DaemonSets, "kube-system", "kube-proxy"); !strings.Contains(fmt.Sprint(o), "kube-proxy:v1.35.1") {
+			r.Error("kube-proxy has the version of the snapshot", r)
+		}
+		if o, _ := kube.Get(kubeapi.DaemonSets, "kube-system", "kube-flannel"); !strings.Contains(fmt.Sprint(o), "edited") {
+			r.Error("an edit to an unchanged manifest was overwritten")
+		}
+		if o, ok := kube.Get(kubeapi.Nodes, "", worker); !ok || kubeapi.Bool(o, "spec", "unschedulable") {
+			r.Error("the worker is missing or cordoned")
+		}
 	})
 }
 

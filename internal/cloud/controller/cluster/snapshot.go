@@ -105,7 +105,8 @@ func ParentKey(e store.Event) []string {
 	return []string{tenant}
 }
 
-// Inputs returns a digest that changes when the tenant's spec, node groups or config patches do.
+// Inputs returns a digest that changes when the tenant's spec, node groups or config patches do,
+// and when a restore begins or ends.
 func (s *Snapshot) Inputs() string {
 	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation)
 	for _, g := range s.Groups {
@@ -113,6 +114,9 @@ func (s *Snapshot) Inputs() string {
 	}
 	for _, p := range s.Patches {
 		text = fmt.Appendln(text, p.UID, p.Generation, p.Deleting())
+	}
+	if s.Restore != nil {
+		text = fmt.Appendln(text, s.Restore.UID)
 	}
 	sum := sha256.Sum256(text)
 	return hex.EncodeToString(sum[:8])

@@ -49,6 +49,17 @@ func Begin(m *cloud.Machine, now time.Time) {
 	}
 }
 
+// Recheck requests that the Node of m be uncordoned if a drain has left it cordoned, as it is in
+// an etcd snapshot that was taken during one. It reports whether the caller must store m.
+func Recheck(m *cloud.Machine, now time.Time) bool {
+	if m.Status.Drain != nil || m.Status.Role == "" || cluster.NodeName(m) == "" {
+		return false
+	}
+	Begin(m, now)
+	m.Status.Drain.Phase = cloudv1.DrainUncordoning
+	return true
+}
+
 // Describe says what the drain of m is waiting for.
 func Describe(m *cloud.Machine) string {
 	if d := m.Status.Drain; d.In(cloudv1.DrainEvicting) && d.Message != "" {

@@ -26,6 +26,7 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
@@ -36,6 +37,8 @@ import (
 const (
 	passTimeout = time.Minute
 	kubeProxy   = "DaemonSet.apps kube-system/kube-proxy"
+	// unknown is a digest that no manifest has.
+	unknown = "unknown"
 )
 
 // Syncer updates bootstrap manifests. All fields are required.
@@ -49,7 +52,7 @@ type Syncer struct {
 // Baseline records the manifests of a tenant that has none recorded. Call it before a rollout can
 // change them. It returns the resulting snapshot, and only logs a failure to read them.
 func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) (*cluster.Snapshot, error) {
-	if len(s.Record.Manifests) > 0 || !s.Record.Bootstrapped || !slices.ContainsFunc(sources(s), connected) {
+	if len(s.Record.Manifests) > 0 || !s.Record.Bootstrapped || s.Restore != nil || !slices.ContainsFunc(sources(s), connected) {
 		return s, nil
 	}
 	objects, err := y.read(ctx, s)
@@ -59,7 +62,7 @@ func (y *Syncer) Baseline(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 	}
 	digests, _ := compare(nil, objects)
 	if len(s.Record.Steps) > 0 {
-		digests[kubeProxy] = "unknown" // The rollout may have changed it already.
+		digests[kubeProxy] = unknown // The rollout may have changed it already.
 	}
 	if err := y.record(ctx, s, digests, ""); err != nil {
 		return nil, err
@@ -82,7 +85,7 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 		versions = append(versions, m.Status.TalosVersion+" "+m.Status.ConfigDigest)
 	}
 	source := digest(slices.Compact(slices.Sorted(slices.Values(versions))))
-	if len(s.Record.Manifests) == 0 || len(machines) == 0 || source == s.Record.ManifestSource {
+	if len(s.Record.Manifests) == 0 || len(machines) == 0 || s.Restore != nil || source == s.Record.ManifestSource {
 		return nil
 	}
 	objects, err := y.read(ctx, s)
@@ -94,6 +97,16 @@ func (y *Syncer) Sync(ctx context.Context, s *cluster.Snapshot, outdated map[str
 		source = "" // Even a return to the previous source needs another pass.
 	}
 	return errors.Join(err, y.record(ctx, s, digests, source))
+}
+
+// Rewind edits rec for a cluster whose data returns to an earlier time, so that Sync repeats the
+// updates since then. Other objects keep the edits that they had in the cluster.
+func Rewind(rec *apply.Record, to time.Time) {
+	for key, updated := range rec.ManifestUpdates {
+		if !updated.Before(to) {
+			rec.Manifests[key], rec.ManifestSource = unknown, ""
+		}
+	}
 }
 
 // sources returns the control-plane machines that render manifests.
@@ -195,7 +208,19 @@ func (y *Syncer) record(ctx context.Context, s *cluster.Snapshot, digests map[st
 		return nil
 	}
 	return cluster.Update(ctx, y.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
-		current.Record.Manifests, current.Record.ManifestSource = digests, source
-		return current.Record.Write(tx)
+		if current.Restore != nil {
+			return nil // The digests describe data that is being replaced.
+		}
+		rec := current.Record
+		if rec.ManifestUpdates == nil {
+			rec.ManifestUpdates = map[string]time.Time{}
+		}
+		for key, old := range rec.Manifests {
+			if digests[key] != old {
+				rec.ManifestUpdates[key] = time.Now().UTC()
+			}
+		}
+		rec.Manifests, rec.ManifestSource = digests, source
+		return rec.Write(tx)
 	})
 }

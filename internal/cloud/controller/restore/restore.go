@@ -4,7 +4,8 @@
 //
 // Inputs: the tenant's active EtcdRestore, the blob store, and live observations of the machines.
 //
-// Outputs: requests to machines; the status of the EtcdRestore; Bootstrapped in the apply record.
+// Outputs: requests to machines; the status of the EtcdRestore; Bootstrapped in the apply record;
+// requests to repeat the manifest updates and uncordons that the snapshot predates.
 // Other controllers make way for a restore; see [cloud.DiscardsEtcd].
 package restore
 
@@ -25,6 +26,8 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
+	"freehold.dev/freehold/internal/cloud/controller/manifest"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/blob"
@@ -149,10 +152,13 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 			members = append(members, &member{machine: m, healthy: etcd.Voting(m)})
 		}
 	}
+	wiping := s.Restore.Status.Phase == cloudv1.RestoreWiping
 	forEach(members, func(o *member) {
 		switch m := o.machine; {
 		case cluster.Installing(m) || m.Status.Connected && m.Status.Maintenance:
 			o.problem = "is being installed"
+		case cluster.Disconnected(m) && wiping && time.Since(*m.Status.DisconnectedAt) < r.Timing.MachineTimeout:
+			o.problem = "is rebooting"
 		case cluster.Disconnected(m):
 			o.problem = "is unreachable; " + cluster.ForceRemedy(m)
 		case !s.Retained(m):
@@ -271,8 +277,33 @@ func (r *Reconciler) proceed(ctx context.Context, s *cluster.Snapshot, phase clo
 		}
 		// Canceling the restore from here on must not lead to an empty cluster.
 		current.Restore.Status.Recovery, current.Record.Bootstrapped = attempt, true
+		if phase == cloudv1.RestoreRecovering {
+			if err := rewind(tx, current); err != nil {
+				return err
+			}
+		}
 		return current.Record.Write(tx)
 	})
+}
+
+// rewind makes other controllers repeat what they did in Kubernetes after the snapshot was taken.
+// The caller must store s.Record.
+func rewind(tx store.Tx, s *cluster.Snapshot) error {
+	snapshot, err := cloud.EtcdSnapshots.Get(tx, cloud.SubName(s.Tenant.Name, s.Restore.Spec.Snapshot))
+	if err != nil {
+		return err
+	}
+	manifest.Rewind(s.Record, snapshot.Status.TakenAt)
+	for _, m := range cluster.Filter(s.Machines, s.Retained) {
+		if drain.Recheck(m, time.Now()) {
+			if err := cloud.Machines.Update(tx, m); err != nil {
+				return err
+			}
+		}
+	}
+	// The tenant is not ready until its controller, which can miss a short restore, has made a pass.
+	s.Tenant.Status.ObservedInputs = ""
+	return cloud.Tenants.Update(tx, s.Tenant)
 }
 
 func (r *Reconciler) update(ctx context.Context, s *cluster.Snapshot, phase cloudv1.RestorePhase, message string, f func(store.Tx, *cluster.Snapshot) error) error {

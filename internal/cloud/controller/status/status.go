@@ -60,6 +60,7 @@ type cachedProbe struct {
 type probeKey struct {
 	uid, endpoint    string
 	members, healthy int // control-plane machines
+	restoring        bool
 }
 
 // Reconcile updates the statuses of one tenant. It requeues only tenants that have machines.
@@ -168,7 +169,7 @@ func (c *Reconciler) probe(ctx context.Context, v view) (probeResult, time.Durat
 		c.probes.Delete(v.Tenant.Name)
 		return probeResult{}, 0
 	}
-	key := probeKey{v.Tenant.UID, cloud.EndpointOf(v.Tenant), len(machines), v.counts(machines).Healthy}
+	key := probeKey{v.Tenant.UID, cloud.EndpointOf(v.Tenant), len(machines), v.counts(machines).Healthy, v.Restore != nil}
 	entry, _ := c.probes.Load(v.Tenant.Name)
 	if cached, ok := entry.(cachedProbe); ok && cached.key == key {
 		if v.now.Before(cached.expires) {

@@ -104,6 +104,9 @@ func (c *Client) EtcdFiles(ctx context.Context) (files EtcdFiles, err error) {
 	if slices.Contains(names, path.Base(constants.EtcdDataPath)) {
 		names, err = c.listDir(ctx, constants.EtcdDataPath)
 		files.Data = len(names) > 0
+	} else if err == nil && !slices.Contains(names, "containerd") {
+		// This may be a directory of the root file system, which says nothing about etcd's data.
+		return files, errors.New("the EPHEMERAL partition is not mounted")
 	}
 	return files, c.classify(ctx, "list etcd files", err)
 }
