@@ -48,13 +48,17 @@ type Reconciler struct {
 // Reconcile makes one pass over the machine's drain, if it has one.
 func (c *Reconciler) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
 	m, err := cluster.LoadMachine(ctx, c.Store, name)
-	if err != nil && !errors.Is(err, store.ErrNotFound) {
+	if errors.Is(err, store.ErrNotFound) {
+		c.failing.Delete(name)
+		return reconcile.Result{}, nil
+	}
+	if err != nil {
 		return reconcile.Result{}, err
 	}
-	if err != nil || !m.Status.Drain.In(cloudv1.DrainEvicting) {
+	if !m.Status.Drain.In(cloudv1.DrainEvicting) {
 		c.failing.Delete(name)
 	}
-	if err != nil || m.Status.Drain == nil || !cloud.Assigned(m) {
+	if m.Status.Drain == nil || !cloud.Assigned(m) {
 		return reconcile.Result{}, nil
 	}
 	s, err := cluster.Load(ctx, c.Store, m.Labels[cloudv1.LabelTenant])
