@@ -31,7 +31,7 @@ func TestKubectlConventions(t *testing.T) {
 		}
 	}
 	has(t, s.ok("get", "all"), "tenant/prod", "node-group/prod-worker", "machine/"+worker)
-	has(t, s.ok("explain", "ng", "--recursive"), "\n    count <integer> (required)\n    maxUnavailable")
+	has(t, s.ok("explain", "ng", "--recursive"), "\n    count <integer> (required)\n    machines")
 	has(t, s.ok("delete", "tenants", "--all", "--wait=false"), "tenant/prod")
 }
 
