@@ -168,6 +168,21 @@ func TestRestoreWipesSurvivors(t *testing.T) {
 	})
 }
 
+func TestOldRestoreSparesWorkingCluster(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(1, 0)
+		r.setPaused(true)
+		r.requestRestore(true)
+		<-time.After(61 * time.Minute)
+		r.setPaused(false)
+		r.untilRestore(cloudv1.RestoreFailed, "more than an hour old")
+		r.until("the tenant is ready", r.settled("prod", 2))
+		if machines[0].State().Resets != 0 {
+			r.Error("the control plane was wiped")
+		}
+	})
+}
+
 func TestRestoreIntoNewGroup(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.snapshottedProd(1, 0)

@@ -36,8 +36,13 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// retryDelay follows a failed request.
-const retryDelay = 5 * time.Second
+const (
+	// retryDelay follows a failed request.
+	retryDelay = 5 * time.Second
+	// forceTTL is how long after its creation a restore may wipe a cluster that has quorum. An older
+	// one may come from a server backup, and have completed long ago.
+	forceTTL = time.Hour
+)
 
 var errCanceled = errors.New("the restore was canceled")
 
@@ -139,6 +144,8 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 		return r.finish(ctx, s)
 	case d.recover != nil:
 		return r.recover(ctx, s, d.recover)
+	case len(d.wipe) > 0 && len(etcd.Healthy()) > 0 && time.Since(s.Restore.CreatedAt) > forceTTL:
+		return r.report(ctx, s, cloudv1.RestoreFailed, "etcd has quorum, and this restore is more than an hour old; to restore anyway, request it again with --force")
 	case len(d.wipe) > 0:
 		return r.wipe(ctx, s, d.wipe)
 	default:
