@@ -154,7 +154,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 		}
 		for _, m := range s.Machines {
 			switch host := h.hardwareOf(m); {
-			case !suggests(m.Name) || host.forced:
+			case !suggests(m.Name) || m.Annotations[cloudv1.AnnotationForceDelete] != "":
 			case host.off && !host.dead && suggests("unreachable", "back online", "permanently lost"):
 				h.logf("%s: power on %s", c.Type, host.name)
 				host.off = false
@@ -169,7 +169,7 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 				return true
 			case h.deleted && host.role == cloudv1.RoleWorker && !h.hasRole(cloudv1.RoleControlPlane) && !m.Status.Connected && suggests("--force"):
 				return h.deleteMachine(s, m, true) // Its API cannot start without a control plane.
-			case host.sick && !host.off && suggests("recover or delete"):
+			case host.sick && !host.off && suggests("recover "):
 				if dice.IntN(2) == 0 || !h.deleteMachine(s, m, false) {
 					h.logf("%s: repair etcd on %s", c.Type, host.name)
 					h.cure(host)

@@ -1,6 +1,7 @@
 package disruption
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -133,6 +134,12 @@ func (e Etcd) votersExcept(id uint64) (total, healthy int) {
 // members can never spare one. And without a quorum, a machine that Talos does not report as ready
 // has nothing to lose, so the operation may go ahead and perhaps repair it.
 func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
+	if len(e.Members) == 0 {
+		if op != Remove && !ready {
+			return ""
+		}
+		return e.noQuorum(m.Labels[cloudv1.LabelTenant])
+	}
 	var problems []string
 	complete := true
 	for _, r := range e.Reports {
@@ -146,12 +153,6 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 	remedy := "check talosctl etcd members"
 	if len(problems) > 0 {
 		remedy = "recover or delete " + cluster.Summarize(problems)
-	}
-	if len(e.Members) == 0 {
-		if op != Remove && !ready {
-			return ""
-		}
-		return "etcd has no quorum or is not responding; " + remedy
 	}
 	id, err := e.MemberOf(m)
 	if err != nil && op == Remove {
@@ -168,6 +169,19 @@ func (e Etcd) QuorumBlocker(m *cloud.Machine, op Operation, ready bool) string {
 		return ""
 	}
 	return fmt.Sprintf("%d of %d etcd members are healthy, leaving no quorum without %s; %s", healthy, voters, cluster.Slot(m), remedy)
+}
+
+// noQuorum names every machine that could bring the quorum back. Deleting one would not help, because
+// no member can be removed without a quorum.
+func (e Etcd) noQuorum(tenant string) string {
+	var problems []string
+	for _, r := range e.Reports {
+		if r.Problem != "" {
+			problems = append(problems, cluster.Describe(r.Machine)+": "+r.Problem)
+		}
+	}
+	return fmt.Sprintf("etcd has no quorum or is not responding; recover %s; if they are permanently lost, %s",
+		cmp.Or(cluster.Summarize(problems), "its members"), cloud.RestoreRemedy(tenant))
 }
 
 // MemberID returns the ID that m reported in this observation, or else the last one that it ever

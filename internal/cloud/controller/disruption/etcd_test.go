@@ -60,6 +60,17 @@ func TestQuorumBlocker(t *testing.T) {
 	}
 }
 
+// The machine that is to be removed may be the one that the quorum lacks.
+func TestBlockerWithoutQuorumNamesRemedies(t *testing.T) {
+	e := observe("ss")
+	got := e.QuorumBlocker(e.Reports[0].Machine, Remove, false)
+	for _, want := range []string{e.Reports[0].Machine.Name, e.Reports[1].Machine.Name, "freehold restore tenant"} {
+		if !strings.Contains(got, want) {
+			t.Errorf("%q is missing from %q", want, got)
+		}
+	}
+}
+
 func TestMemberOf(t *testing.T) {
 	status := func(e *Etcd, i int) *cloudv1.MachineStatus { return &e.Reports[i].Machine.Status }
 	swap := func(e *Etcd) {

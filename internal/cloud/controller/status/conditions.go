@@ -74,7 +74,7 @@ func (v *view) etcdCondition() meta.Condition {
 // just disconnected.
 func (v *view) expectedDown(name string) bool {
 	m, step := v.Machine(name), v.Record.StepOf(name)
-	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step != nil && step.Error == "" ||
+	return m == nil || !active(m) || m.Spec.Restart.InProgress() || step != nil && step.Error == "" && !m.Status.Maintenance ||
 		cluster.Disconnected(m) && !v.unreachable(m)
 }
 
