@@ -15,6 +15,8 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/disruption"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -23,7 +25,8 @@ import (
 //
 //   - A machine is wiped only if it or its tenant was deleted, or for a scale-down of its role. A
 //     restore may wipe the etcd data of the control plane.
-//   - No wipe destroys the last copy of the etcd data, and lost data is never replaced by an empty cluster.
+//   - No wipe destroys the last copy of the data of a cluster that the user has seen working, and lost data is never
+//     replaced by an empty cluster.
 //   - No reboot, upgrade or reset costs etcd its quorum. The exceptions are the documented ones: a control
 //     plane of two, and a member that fails after the operation has been requested.
 func (h *history) check() {
@@ -59,7 +62,7 @@ func (h *history) check() {
 	}
 	switch hasData := h.holdsData(); {
 	case h.deleted || h.restores > 0:
-	case hadData && !hasData && wiped != "":
+	case h.formed && hadData && !hasData && wiped != "":
 		h.failf("wiping %s destroyed the last copy of the etcd data", wiped)
 	case h.dataLost && hasData:
 		h.failf("etcd was bootstrapped again")
@@ -186,12 +189,25 @@ func (h *history) applyRemedy(dice *rand.Rand) bool {
 			h.logf("%s: repair etcd on %s", c.Type, sick.name)
 			h.cure(sick)
 			return true
+		case suggests("talosctl etcd remove-member") && h.removeStrayMember(s, c.Message):
+			return true
 		case suggests("freehold restore") && s.Restore == nil && h.quorumLostForGood() && !h.deleted:
 			h.restore(s.Tenant)
 			return true
 		}
 	}
 	return false
+}
+
+// removeStrayMember removes an etcd member whose ID is in message, and reports whether it could.
+func (h *history) removeStrayMember(s *cluster.Snapshot, message string) bool {
+	etcd := disruption.QueryEtcd(h.Context(), h.access, s.ControlPlane())
+	i := slices.IndexFunc(etcd.Members, func(e machineapi.EtcdMember) bool { return strings.Contains(message, fmt.Sprintf("(%x)", e.ID)) })
+	if i < 0 || len(etcd.Healthy()) == 0 {
+		return false
+	}
+	h.logf("remove the etcd member %x", etcd.Members[i].ID)
+	return h.access.Call(h.Context(), etcd.Healthy()[0], func(c *machineapi.Client) error { return c.EtcdRemove(h.Context(), etcd.Members[i].ID) }) == nil
 }
 
 // restore restores the latest snapshot. If the control plane was lost before it had one, the user gives

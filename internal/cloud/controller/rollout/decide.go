@@ -82,7 +82,7 @@ func (r *state) completed(n *node) bool {
 func (r *state) failure(n *node) string {
 	elapsed := r.now.Sub(n.step.Since).Truncate(time.Second)
 	switch unchanged := n.needsStep() && n.healthy && !n.step.Sent.IsZero(); {
-	case unchanged && n.step.Reboots && n.rebooted():
+	case unchanged && n.rebooted():
 		return "machine rebooted without the change"
 	case unchanged && !n.step.Reboots && r.now.Sub(n.step.Sent) >= max(r.settle, n.step.Settle, r.timeout/10):
 		return "machine accepted the change but did not apply it"

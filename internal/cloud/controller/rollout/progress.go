@@ -51,6 +51,8 @@ func (r *state) progress(d decision) Progress {
 		case starts, inStep:
 			if name += n.needs.describeTarget(); n.drains {
 				name += " after draining it: " + drain.Describe(n.machine)
+			} else if inStep && !n.healthy && n.problem != "" {
+				name += ", which is not ready: " + n.problem
 			}
 			active = append(active, name)
 			p.ControlPlaneBusy = p.ControlPlaneBusy || n.controlPlane
