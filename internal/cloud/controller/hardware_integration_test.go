@@ -3,6 +3,7 @@
 package controller
 
 import (
+	"strings"
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -35,6 +36,27 @@ func TestOnlyControlPlaneDiesBeforeBootstrap(t *testing.T) {
 		}
 		r.forceDelete(m)
 		r.until("the spare takes over", func() bool { return r.unbound(m)() && r.settled("prod", 1)() })
+	})
+}
+
+// A member can join before the server has observed the bootstrap, so the machine must not simply be wiped.
+func TestScaleDownWaitsForBootstrap(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.register(3)
+		for _, m := range r.sim.Machines() {
+			m.Inject(talosim.Fault{Kind: talosim.UnknownImage})
+		}
+		r.createTenant("prod", 3, 0)
+		r.untilReported("prod", cloudv1.ConditionJoining, "etcd has not started")
+		r.scale("prod", "cp", 1)
+		r.until("the removals wait", func() bool {
+			applied := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionApplied)
+			return strings.Contains(applied.Message, "etcd is being bootstrapped")
+		})
+		for _, m := range r.sim.Machines() {
+			m.Clear(talosim.UnknownImage)
+		}
+		r.until("one member remains", r.settled("prod", 1))
 	})
 }
 

@@ -110,6 +110,8 @@ func (r *Remover) prepare(ctx context.Context, s *cluster.Snapshot, entry apply.
 		return r.unreachable(m, entry)
 	case s.Tenant.Deleting() && cluster.IsControlPlane(m) && !m.Status.Maintenance && slices.ContainsFunc(s.Machines, needsTrustd(s)):
 		return errWorkersFirst
+	case cluster.IsControlPlane(m) && etcdIsForming(s):
+		return errors.New("etcd is being bootstrapped, and the machine may be joining it; see the Joining condition")
 	case !entry.Committed:
 		if err := r.update(ctx, s.Tenant, m, commit); err != nil {
 			return err
@@ -171,6 +173,14 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 		return err
 	}
 	return leave(true)
+}
+
+// etcdIsForming reports whether etcd may have members that have not been observed yet. Wiping one of
+// them without removing it could cost the new cluster its quorum for good.
+func etcdIsForming(s *cluster.Snapshot) bool {
+	first := s.At(s.Record.Bootstrap)
+	return !s.Record.Bootstrapped && !cloud.DiscardsEtcd(s.Restore) &&
+		first != nil && s.Retained(first) && first.Status.Connected && first.Status.Role == cloudv1.RoleControlPlane
 }
 
 // clusterEnds reports whether the entire control plane is being deleted, so quorum is of no use.
