@@ -125,7 +125,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	voters, healthy := r.etcd.Voters()
 	for _, n := range r.nodes {
 		// The quorum rule decides instead, so that an unhealthy member, or one of two, can be upgraded.
-		n.force = n.controlPlane && (healthy == 0 || healthy < voters || len(r.etcd.Members) == 2)
+		n.force = n.controlPlane && (healthy < voters || len(r.etcd.Members) == 2)
 	}
 }
 
