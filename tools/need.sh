@@ -100,9 +100,9 @@ guest() {
 # taloslab prints the directory of the Talos lab's images, building them if necessary.
 taloslab() {
 	export PATH="$PATH:/usr/sbin:/sbin"
-	for need in dnsmasq mmdebstrap mksquashfs depmod objcopy xz; do
-		command -v $need >/dev/null || install "dnsmasq, mmdebstrap, squashfs-tools, kmod, binutils and xz" \
-			dnsmasq-base mmdebstrap squashfs-tools kmod binutils xz-utils
+	for need in dnsmasq ip mmdebstrap mksquashfs depmod objcopy openssl xz; do
+		command -v $need >/dev/null || install "dnsmasq, iproute2, mmdebstrap, squashfs-tools, kmod, binutils, openssl and xz" \
+			dnsmasq-base iproute2 mmdebstrap squashfs-tools kmod binutils openssl xz-utils
 	done
 	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/cryptsetup taloslab/init taloslab/*.toml talosctl/go.mod | sha256sum | cut -c 1-16)
 	dir=$cache/taloslab-$key
@@ -185,7 +185,6 @@ guest)
 	guest
 	;;
 taloslab)
-	qemu >/dev/null
 	taloslab
 	;;
 *)

@@ -80,9 +80,13 @@ func (l *lab) step(name string, run func(t *testing.T)) {
 	parent.Logf("%s\nThe logs are in %s.", out, l.dir)
 	if *hold {
 		parent.Logf("Enter the lab with: nsenter -t %d -n env XDG_CONFIG_HOME=%s $SHELL", os.Getpid(), l.path("config"))
-		ctx, stop := signal.NotifyContext(parent.Context(), os.Interrupt, syscall.SIGTERM)
-		defer stop()
-		<-ctx.Done()
+		parent.Logf("Go on with the next step with: kill -USR1 %d", os.Getpid())
+		signals := make(chan os.Signal, 1)
+		signal.Notify(signals, os.Interrupt, syscall.SIGTERM, syscall.SIGUSR1)
+		defer signal.Stop(signals)
+		if <-signals == syscall.SIGUSR1 {
+			return
+		}
 	}
 	parent.FailNow()
 }
@@ -165,14 +169,14 @@ func (l *lab) start(name, command string) (kill func()) {
 // kernel, as a machine that boots from the network does.
 type machine struct {
 	name       string
-	id         int
+	id, cpus   int
 	diskDevice string // "scsi-hd" is /dev/sda and "virtio-blk-pci" is /dev/vdb
 	powerOff   func()
 }
 
 // addMachine boots a machine with a blank disk. id is the last byte of its DHCP address: 11 or 12.
-func (l *lab) addMachine(name string, id int, diskDevice string) *machine {
-	m := &machine{name: name, id: id, diskDevice: diskDevice}
+func (l *lab) addMachine(name string, id, cpus int, diskDevice string) *machine {
+	m := &machine{name: name, id: id, cpus: cpus, diskDevice: diskDevice}
 	l.run("ip tuntap add %s mode tap && ip link set %[1]s master br0 up", name)
 	l.bootBlank(m)
 	return m
@@ -184,11 +188,11 @@ func (m *machine) object() string { return fmt.Sprint("00000000-0000-4000-8000-0
 // bootBlank gives a machine that is off a blank disk, and boots it.
 func (l *lab) bootBlank(m *machine) {
 	l.run("rm -f %s.raw && truncate -s 8G %[1]s.raw", m.name)
-	m.powerOff = l.start(m.name, fmt.Sprintf(`qemu-system-x86_64 -machine q35 -accel tcg,thread=multi -cpu Westmere,+rdrand -smp 2 -m 3072 \
+	m.powerOff = l.start(m.name, fmt.Sprintf(`%[4]q/qemu -machine q35 -accel tcg -cpu Westmere,+rdrand -smp %[6]d -m 3072 \
 		-nodefaults -display none -serial stdio -uuid %[5]s \
 		-kernel %[4]q/vmlinuz -initrd %[4]q/initrd -append "$(cat %[4]q/cmdline)" \
 		-drive id=root,file=%[4]q/rootfs.squashfs,format=raw,if=none,readonly=on -device virtio-blk-pci,drive=root \
 		-drive id=disk,file=%[1]s.raw,format=raw,if=none,cache=unsafe,discard=ignore -device virtio-scsi-pci -device %[3]s,drive=disk \
 		-netdev tap,id=net,ifname=%[1]s,script=no,downscript=no -device virtio-net-pci,netdev=net,mac=52:54:00:77:00:%[2]d,romfile=`,
-		m.name, m.id, m.diskDevice, l.images, m.object()))
+		m.name, m.id, m.diskDevice, l.images, m.object(), m.cpus))
 }

@@ -15,8 +15,8 @@ import (
 func TestTenantLifecycle(t *testing.T) {
 	l := startLab(t)
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
-	controlPlane := l.addMachine("control-plane", 11, "scsi-hd")
-	worker := l.addMachine("worker", 12, "virtio-blk-pci")
+	controlPlane := l.addMachine("control-plane", 11, 2, "scsi-hd")
+	worker := l.addMachine("worker", 12, 1, "virtio-blk-pci")
 	const controlPlaneAddress, workerAddress = "10.77.0.11", "10.77.0.13" // The worker's is static.
 
 	l.step("discover", func(*testing.T) {

@@ -11,14 +11,16 @@ out=$1 binaries=$2 packages=$3
 
 kubernetes_versions=(1.33.4 1.34.3)
 debian_packages=busybox-static,containerd,containernetworking-plugins,cryptsetup-bin,dosfstools,e2fsprogs
-debian_packages+=,grub-pc-bin,grub2-common,iptables,kmod,lvm2,mount,nftables,runc,udev,xfsprogs
+debian_packages+=,grub-pc-bin,grub2-common,iptables,kmod,lvm2,mount,nftables,qemu-system-x86,runc,udev,xfsprogs
 debian_packages+=,linux-image-cloud-amd64/trixie-backports # Talos needs Linux 6.15 or later.
 # Talos's kernel has these built in.
 modules=(virtio_net virtio_blk virtio_scsi sd_mod loop squashfs overlay xfs vfat nls_cp437 nls_ascii
 	configfs br_netfilter nf_tables dm_crypt button)
-# Talos requires pti=on and slab_nomerge, and the kubelet oops=panic. The rest speeds up emulation.
+# Talos requires pti=on and slab_nomerge, and the kubelet oops=panic. The rest speeds up emulation,
+# above all highres=off: it keeps each Go process from waking up every 20 microseconds.
 cmdline="talos.platform=metal console=ttyS0 printk.devkmsg=on slab_nomerge pti=on nopti oops=panic
 	selinux=0 apparmor=0 audit=0 talos.auditd.disabled=1 talos.dashboard.disabled=1 init_on_alloc=0
+	highres=off nohz=off psi=0 preempt=none norandmaps hardened_usercopy=off randomize_kstack_offset=off lsm=yama
 	mitigations=off cryptomgr.notests no_timer_check tsc=reliable nosoftlockup sysctl.kernel.kexec_load_disabled=1"
 
 debian=$packages/debian-$(sha256sum <<<"$debian_packages" | cut -c 1-8)
@@ -129,6 +131,20 @@ boot_files() {
 	echo -n $cmdline >"$staging/cmdline"
 }
 
+# emulator adds the command "qemu". With two CPUs, guests of QEMU 7.2 (Debian 12) sometimes execute
+# stale code after the kernel has patched itself, and panic.
+emulator() {
+	skeleton out/emulator
+	add usr/bin "$debian/usr/bin/qemu-system-x86_64"
+	add firmware "$debian"/usr/share/{seabios/bios-256k,qemu/{kvmvapic,linuxboot_dma}}.bin
+	cat >"$staging/qemu" <<-EOF
+		#!/bin/sh
+		root=\$(dirname "\$0")/emulator
+		exec "\$root/lib64/ld-linux-x86-64.so.2" --library-path "\$root/$lib" "\$root/bin/qemu-system-x86_64" -L "\$root/firmware" "\$@"
+	EOF
+	chmod +x "$staging/qemu"
+}
+
 # image NAME TAG packs $root as an image's only layer. The tag "any" matches every tag.
 image() {
 	ln -s /run "$root/var/run"
@@ -138,10 +154,14 @@ image() {
 }
 
 images() {
+	# Without a certificate, the controller manager generates RSA keys at each start. Under emulation
+	# that outlasts its startup probe, which does not verify the certificate.
+	openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=lab -days 3650 -keyout - >"$work/serving.pem" 2>/dev/null
 	for version in "${kubernetes_versions[@]}"; do
 		for name in kubelet kube-{apiserver,controller-manager,scheduler,proxy}; do
 			skeleton image
 			add usr/local/bin "$packages/kubernetes-$version/$name"
+			cp "$work/serving.pem" "$root/etc"
 			if [[ $name = kubelet || $name = kube-proxy ]]; then
 				add_iptables
 				add usr/bin "$debian"/usr/bin/{mount,umount}
@@ -180,5 +200,6 @@ mkdir "$staging"
 download
 rootfs
 boot_files
+emulator
 images
 mv "$staging" "$out"

@@ -14,15 +14,26 @@ spec:
           registries:
             mirrors:
               "*": {endpoints: ["http://10.77.0.1:5000"]}
+          # The rest lets Kubernetes start and pass its probes on an emulated CPU.
+          kubelet:
+            extraConfig:
+              featureGates: {KubeletCrashLoopBackOffMax: true}
+              crashLoopBackOff: {maxContainerRestartPeriod: 30s}
         cluster:
           coreDNS: {disabled: true}
-          # Emulated, these miss their leases and startup probes unless they get most of the CPU.
+          apiServer:
+            env: &gc {GOGC: "300"}
+            auditPolicy: {apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: None}]}
+            extraArgs: {enable-priority-and-fairness: "false"}
+            resources: {requests: {cpu: 800m}} # The kubelet rejects requests beyond 1950m in total.
           controllerManager:
-            extraArgs: {leader-elect: "false"}
-            resources: {requests: {cpu: 300m}}
-          scheduler:
-            extraArgs: {leader-elect: "false"}
-            resources: {requests: {cpu: 300m}}
+            env: *gc
+            extraArgs:
+              leader-elect: "false"
+              tls-cert-file: /etc/serving.pem
+              tls-private-key-file: /etc/serving.pem
+              controllers: -garbagecollector,-resourcequota,-namespace,-horizontalpodautoscaling,-cronjob,-job,-statefulset,-attachdetach
+            resources: {requests: {cpu: 500m}}
 ---
 kind: NodeGroup
 tenant: lab
@@ -34,6 +45,24 @@ spec:
   providerClass: metal
   providerConfig: {addresses: [10.77.0.11]}
   machines: [{match: 10.77.0.11, hostname: control-plane}]
+  configPatches:
+    - name: scheduler # Talos's own pod has probes that an emulated scheduler rarely passes.
+      patch: |
+        machine:
+          controlPlane: {scheduler: {disabled: true}}
+          pods:
+            - apiVersion: v1
+              kind: Pod
+              metadata: {name: scheduler, namespace: kube-system}
+              spec:
+                hostNetwork: true
+                volumes: [{name: secrets, hostPath: {path: /system/secrets/kubernetes/kube-scheduler}}]
+                containers:
+                  - name: scheduler
+                    image: registry.k8s.io/kube-scheduler:v1.33.4
+                    command: [kube-scheduler, --kubeconfig=/secrets/kubeconfig, --leader-elect=false, --secure-port=0]
+                    volumeMounts: [{name: secrets, mountPath: /secrets}]
+                    resources: {requests: {cpu: 100m}}
 ---
 kind: NodeGroup
 tenant: lab
