@@ -66,7 +66,22 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 			return describe(other, string(current))
 		}
 	}
+	// An update does not wait for a third machine, which may never come. One that has begun holds the
+	// lock, so the removal waits for it.
+	if op == Update && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
+		return scalingPair(s, m)
+	}
 	return ""
+}
+
+// scalingPair returns a blocker if m is a ready member of a control plane that has two machines only
+// until it has finished scaling.
+func scalingPair(s *cluster.Snapshot, m *cloud.Machine) string {
+	desired := s.Desired(cloudv1.RoleControlPlane)
+	if !cluster.IsControlPlane(m) || !m.Status.Ready || desired == 2 || len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) != 2 {
+		return ""
+	}
+	return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
 }
 
 // ScaleUpBlocker returns why an apply of these slots must not start. etcd must not gain a member
@@ -98,8 +113,5 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 			return "a control-plane machine is being created and must not join etcd while a member is down"
 		}
 	}
-	if desired := s.Desired(cloudv1.RoleControlPlane); len(slices.DeleteFunc(s.ControlPlane(), s.Departed)) == 2 && desired != 2 {
-		return fmt.Sprintf("the control plane is scaling from 2 machines to %d, and etcd would lose quorum", desired)
-	}
-	return ""
+	return scalingPair(s, m)
 }

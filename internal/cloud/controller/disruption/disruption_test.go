@@ -60,7 +60,9 @@ func TestBlocker(t *testing.T) {
 		"self updating":                       {step("cp-0", apply.Step{Kind: "upgrade"}), "change remove worker-restart worker-change"},
 		"worker updating":                     {step("w-0", apply.Step{Kind: "upgrade"}), "restart change remove worker-change"},
 		"scaling from two to three":           {gone, "change remove worker-restart worker-change"},
-		"scaling from two to one":             {all(gone, count(1)), "change remove worker-restart worker-change"},
+		"scaling from two to one":             {all(gone, count(1)), "remove worker-restart worker-change"},
+		"scaling to one, self unhealthy":      {all(gone, count(1), unhealthy("cp-0")), "restart change remove worker-restart worker-change"},
+		"scaling to one, self updating":       {all(gone, count(1), step("cp-0", apply.Step{Kind: "upgrade"})), "change remove worker-restart worker-change"},
 		"two by design":                       {all(gone, count(2)), "restart change remove worker-restart worker-change"},
 	} {
 		t.Run(name, func(t *testing.T) {
