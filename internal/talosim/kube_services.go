@@ -48,6 +48,15 @@ func (s *session) apiServerPod() {
 		if !ok || !sleep(s.ctx, s.m.sim.timing.APIServer) {
 			return
 		}
+		if _, hangs := s.m.fault(HangAPIServer); hangs {
+			s.setRunningImage(&s.apiserverImage, wanted)
+			for range s.cluster.notify.changes(s.ctx) {
+				if _, hangs := s.m.fault(HangAPIServer); !hangs {
+					break
+				}
+			}
+			continue
+		}
 		stop, err := s.serveKube(wanted)
 		if err != nil {
 			s.m.log.Error("failed to start simulated Kubernetes API", "error", err)

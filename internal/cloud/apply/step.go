@@ -19,6 +19,8 @@ type Step struct {
 	// Reboots is true if the change needs a reboot. BootID is the boot ID before the change.
 	Reboots bool   `json:"reboots,omitempty"`
 	BootID  string `json:"bootId,omitempty"`
+	// Serving is true if the machine's API server was ready before the change, and so must be again.
+	Serving bool `json:"serving,omitempty"`
 	// Settle is how long the machine must stay healthy. Zero selects the default.
 	Settle time.Duration `json:"settle,omitempty"`
 	// Error is the last failure. The step is retried at RetryAt.

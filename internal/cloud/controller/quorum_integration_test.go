@@ -135,6 +135,26 @@ func TestDisruptionWithSickMember(t *testing.T) {
 	}
 }
 
+func TestUpgradeWaitsForEachAPIServer(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.activeProd(3, 0, 0).ControlPlane()
+		for _, m := range machines {
+			r.simulated(m).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
+		}
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.1" })
+		r.untilReported("prod", cloudv1.ConditionUpdating, "API server: cannot reach")
+		<-time.After(2 * time.Minute)
+		serving := cluster.Filter(machines, func(m *cloud.Machine) bool { return r.access.ProbeAPIServer(r.Context(), m, time.Second).Ready })
+		if len(serving) != 2 {
+			r.Errorf("%d API servers are ready, want 2", len(serving))
+		}
+		for _, m := range machines {
+			r.clear(m)
+		}
+		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 3))
+	})
+}
+
 func TestDeadMemberIsRemovedByID(t *testing.T) {
 	withSickMember(t, 3, func(r *env, healthy, dead *cloud.Machine) {
 		r.inject(dead, talosim.Fault{Kind: talosim.NetworkRefuse})

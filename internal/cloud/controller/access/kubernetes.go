@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"net"
 	"slices"
 	"time"
 
@@ -23,8 +22,8 @@ func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout tim
 	}
 	endpoints := []string{cloud.EndpointOf(s.Tenant)}
 	for _, m := range s.ControlPlane() {
-		if a, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress); err == nil && m.Status.Connected {
-			endpoints = append(endpoints, "https://"+net.JoinHostPort(a.Host, "6443"))
+		if m.Status.Connected {
+			endpoints = append(endpoints, cloud.EndpointAt(cloud.HostOf(m)))
 		}
 	}
 	var problem string
@@ -37,4 +36,14 @@ func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout tim
 		problem = cmp.Or(problem, result.Message)
 	}
 	return nil, errors.New(problem)
+}
+
+// ProbeAPIServer reports whether the API server on the control-plane machine m is ready.
+func (c *Cache) ProbeAPIServer(ctx context.Context, m *cloud.Machine, timeout time.Duration) kubeprobe.Result {
+	creds, err := c.Credentials(ctx, m.Labels[cloudv1.LabelTenant])
+	if err != nil {
+		return kubeprobe.Result{Message: err.Error()}
+	}
+	creds.Kubernetes.Endpoint = cloud.EndpointAt(cloud.HostOf(m))
+	return kubeprobe.Probe(ctx, creds.Kubernetes, timeout)
 }

@@ -71,6 +71,7 @@ type node struct {
 
 	reachable, healthy bool
 	problem            string // why it is unhealthy
+	serving            bool   // its own API server is ready
 	force              bool   // Talos would refuse an upgrade for the sake of etcd's quorum
 	bootID             string
 

@@ -116,6 +116,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 	forEach(r.nodes, func(_ int, n *node) {
 		if n.reachable && (n.step != nil || n.controlPlane && controlPlane && active == nil) {
 			u.observe(ctx, s, n)
+			u.observeAPIServer(ctx, n)
 		}
 	})
 	if !controlPlane || active != nil && !r.eligible(active) {
@@ -146,6 +147,18 @@ func (u *Updater) observe(ctx context.Context, s *cluster.Snapshot, n *node) {
 	}
 	n.healthy, n.bootID, n.problem = o.Ready && o.Stage == cloudv1.StageReady, o.BootID, strings.Join(o.Unmet, "; ")
 	n.needs = nextChange(n.desired.For(n.machine, o.TalosVersion), n.controlPlane, o)
+}
+
+// observeAPIServer makes a step wait for the API server. Talos reports a machine as ready once that
+// container runs, so a rollout could otherwise take down one API server after another.
+func (u *Updater) observeAPIServer(ctx context.Context, n *node) {
+	if !n.controlPlane || !n.healthy {
+		return
+	}
+	result := u.Access.ProbeAPIServer(ctx, n.machine, u.Timing.APIProbeTimeout)
+	if n.serving = result.Ready; !n.serving && n.step != nil && n.step.Serving && !n.needsStep() {
+		n.healthy, n.problem = false, "API server: "+result.Message
+	}
 }
 
 // forEach calls f concurrently for each node, and waits.

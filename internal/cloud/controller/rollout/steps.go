@@ -76,7 +76,7 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 	if m == nil || !w.InRollout(m) || disruption.Blocker(w.Snapshot, m, disruption.Update) != "" {
 		return false
 	}
-	step := apply.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID}
+	step := apply.Step{Slot: n.slot, Machine: m.Name, Kind: n.needs.kind, Target: n.needs.target, Since: now.UTC(), BootID: n.bootID, Serving: n.serving}
 	if step.Draining = n.drains; step.Draining {
 		drain.Begin(m, now)
 		w.modified = append(w.modified, m)
@@ -89,6 +89,10 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 	} else {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
+		}
+		// Only a corrected spec ends the wait for the API server, which it may have moved on purpose.
+		if corrected := old.Kind == step.Kind && old.Target != step.Target; old.Serving && !corrected {
+			step.Serving = true
 		}
 		*old = step
 	}
