@@ -107,7 +107,7 @@ type Network struct {
 	Hostname        string   `json:"hostname,omitempty"`
 	Addresses       []string `json:"addresses,omitempty"`
 	DefaultGateways []string `json:"defaultGateways,omitempty"`
-	Links           []Link   `json:"links,omitempty" doc:"The links that have the addresses."`
+	Links           []Link   `json:"links,omitempty" doc:"The physical links, and other links that have one of the addresses."`
 }
 
 // Link is a network link and its addresses.

@@ -121,7 +121,7 @@ func RestoreRemedy(tenant string) string {
 
 func validateSnapshotPolicy(p cloudv1.EtcdSnapshotPolicy, at *field.Path) (errs field.ErrorList) {
 	if d, err := time.ParseDuration(p.Interval); p.Interval != "" && (err != nil || d < minSnapshotInterval) {
-		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, such as 6h"))
+		errs = append(errs, field.Invalid(at.Child("interval"), field.OmitValueType{}, "must be a duration of at least 1m, in minutes or hours, such as 24h"))
 	}
 	if p.Retain < 0 || p.Retain > maxSnapshotRetention {
 		errs = append(errs, field.Invalid(at.Child("retain"), p.Retain, fmt.Sprintf("must be from 1 to %d", maxSnapshotRetention)))

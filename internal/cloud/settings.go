@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -137,6 +138,8 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 	return out
 }
 
+var physicalLinkName = regexp.MustCompile(`^(eth|en[opsx])[0-9a-z]+$`)
+
 // complete fills in what s leaves open, preferring earlier choices to new observations.
 func complete(s *cloudv1.ResolvedSettings, m *Machine) (field, problem string) {
 	old, e := SettingsOf(m), &s.Entry
@@ -152,9 +155,17 @@ func complete(s *cloudv1.ResolvedSettings, m *Machine) (field, problem string) {
 		return "", ""
 	}
 	if s.Link = e.Link; s.Link != "" {
+		var names []string
+		for _, l := range m.Status.Network.Links {
+			names = append(names, l.Name)
+		}
+		// Any other link may be created by a patch.
+		if s.Link != old.Link && physicalLinkName.MatchString(s.Link) && len(names) > 0 && !slices.Contains(names, s.Link) {
+			return "link", fmt.Sprintf("the machine has no link %s, only %s", s.Link, strings.Join(names, ", "))
+		}
 		return "", ""
 	}
-	links := m.Status.Network.Links
+	links := slices.DeleteFunc(slices.Clone(m.Status.Network.Links), func(l cloudv1.Link) bool { return len(l.Addresses) == 0 })
 	if old.Link != "" && old.Entry.Link == "" && old.Entry.Address == e.Address && old.VIP == s.VIP &&
 		(old.MAC == "" || slices.Contains(m.Status.Hardware.MACAddresses, old.MAC)) {
 		s.Link, s.MAC = old.Link, old.MAC

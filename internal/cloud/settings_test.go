@@ -25,6 +25,7 @@ func TestResolveSettings(t *testing.T) {
 		"by MAC, in the second network": {entries: entries{{Match: "52:54:00:00:00:AA", Address: "10.1.0.11/24"}}, want: "||eth1"},
 		"in a new network":              {entries: entries{{Match: "a", Address: "10.2.0.11/24"}}, want: "||eth0"},
 		"named link":                    {entries: entries{{Match: "a", Address: "10.0.0.11/24", Link: "bond0"}}, want: "|10.0.0.1|bond0"},
+		"missing link":                  {entries: entries{{Match: "a", Address: "10.0.0.11/24", Link: "eth9"}}, want: "has no link eth9"},
 		"VIP":                           {vip: "10.1.0.10", want: "||eth1"},
 		"VIP in no network":             {vip: "10.2.0.10", want: "no link is in the network of 10.2.0.10"},
 		"mistyped match":                {entries: entries{{Match: "10.0.0.110"}, {Match: "b"}}, want: "the entry for 10.0.0.110 has no machine"},

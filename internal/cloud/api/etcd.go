@@ -120,7 +120,7 @@ func admitRestore(c *restoreChange) error {
 	})
 	switch {
 	case active != nil:
-		return rest.Conflict("etcd restore %q is in progress; wait for it, or delete it", active.Name)
+		return rest.Conflict("etcd restore %q is in progress; wait for it, or cancel it with \"freehold delete etcd-restore %s\"", active.Name, active.Name)
 	case i < 0 && spec.Snapshot == "":
 		return rest.Conflict("tenant %q has no ready etcd snapshot", c.Parent)
 	case i < 0:

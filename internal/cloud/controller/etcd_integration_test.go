@@ -308,6 +308,73 @@ func TestRestoreLeavesDataAlone(t *testing.T) {
 	})
 }
 
+func TestRestoreChecksSnapshotBeforeWiping(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machines := r.snapshottedProd(3, 0)
+		machines[0].PowerOff()
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
+		r.blobs.Delete(r.Context(), r.etcdSnapshots()[0].Status.Key)
+		machines[0].PowerOn()
+		r.untilRestore(cloudv1.RestoreFailed, "nothing was wiped")
+		if machines[1].State().Resets != 0 {
+			r.Error("a machine was wiped")
+		}
+	})
+}
+
+func TestRestoreWithWaitingRemoval(t *testing.T) {
+	start := func(r *env) []*talosim.Machine {
+		machines := r.snapshottedProd(3, 0)
+		machines[0].PowerOff()
+		r.untilReported("prod", cloudv1.ConditionMachinesUnreachable, "--force")
+		r.editAndDelete(r.snapshot("prod").At("cp-1"), func(*cloud.Machine) {})
+		r.requestRestore(true)
+		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
+		<-time.After(time.Minute)
+		if machines[1].State().Resets != 0 {
+			r.Fatal("a member was wiped while the restore could still be canceled")
+		}
+		r.register(2)
+		return machines
+	}
+	t.Run("canceled", func(t *testing.T) {
+		inVirtualTime(t, 0, func(r *env) {
+			machines := start(r)
+			r.delete(cloud.EtcdRestores.Kind.Name, "prod/r")
+			machines[0].PowerOn()
+			r.until("the machine is replaced", func() bool { return machines[1].State().Resets > 0 && r.settled("prod", 4)() })
+			if voters := machines[2].EtcdVoters(); len(voters) != 3 {
+				r.Errorf("etcd has the voters %v, want three", voters)
+			}
+		})
+	})
+	t.Run("without a quorum", func(t *testing.T) {
+		inVirtualTime(t, 0, func(r *env) {
+			start(r)[2].BlankDisk()
+			r.forceDelete(r.snapshot("prod").At("cp-0"))
+			r.untilRestored(3)
+		})
+	})
+}
+
+func TestLastSnapshotOfEndedClusterIsKept(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.activeProd(1, 0, 0)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots = cloudv1.EtcdSnapshotPolicy{Interval: "1m", Retain: 1} })
+		r.until("a snapshot is requested", func() bool { return len(r.etcdSnapshots()) > 0 })
+		last := r.etcdSnapshots()[0].Name
+		r.untilSnapshotReady(last)
+		r.delete(cloud.NodeGroups.Kind.Name, "prod/cp")
+		r.until("the group is gone", func() bool { return r.snapshot("prod").Group("cp") == nil })
+		r.update(func(tx store.Tx) error { return createGroup(tx, "prod", "new", cloudv1.RoleControlPlane, 1, nil) })
+		<-time.After(3 * time.Minute)
+		if list := r.etcdSnapshots(); len(list) < 2 || list[len(list)-1].Name != last {
+			r.Errorf("want %s and a snapshot of the new cluster, got %+v", last, list)
+		}
+	})
+}
+
 func TestSnapshotLifecycle(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		dir := cloud.SnapshotDir(r.activeProd(1, 0, 0).Tenant)

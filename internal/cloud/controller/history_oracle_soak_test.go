@@ -210,8 +210,8 @@ func (h *history) removeStrayMember(s *cluster.Snapshot, message string) bool {
 	return h.access.Call(h.Context(), etcd.Healthy()[0], func(c *machineapi.Client) error { return c.EtcdRemove(h.Context(), etcd.Members[i].ID) }) == nil
 }
 
-// restore restores the latest snapshot. If the control plane was lost before it had one, the user gives
-// up the tenant.
+// restore restores the latest snapshot. If the control plane was lost before it had one, the user
+// deletes the tenant.
 func (h *history) restore(t *cloud.Tenant) {
 	snapshot := cluster.Find(h.etcdSnapshots(), func(s *cloud.EtcdSnapshot) bool { return cloud.Restorable(t, s) })
 	if snapshot == nil {

@@ -58,7 +58,7 @@ type history struct {
 	restores          int
 
 	// What the oracles have concluded from that, and from the simulator.
-	surplus  map[cloudv1.Role]int // machines that scale-downs have given up, and that are not wiped yet
+	surplus  map[cloudv1.Role]int // machines that scale-downs are to remove, and that are not wiped yet
 	pair     bool                 // the control plane has had to make do with two members
 	formed   bool                 // the user has seen a working control plane
 	dataLost bool                 // no disk holds its data any longer

@@ -35,6 +35,11 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 		}
 		if len(current.ControlPlane())+current.Desired(cloudv1.RoleControlPlane) == 0 {
 			// The cluster was ended on purpose, so a later control plane starts a new one.
+			if current.Record.Bootstrapped {
+				if err := markFinalSnapshot(tx, current.Tenant); err != nil {
+					return err
+				}
+			}
 			current.Record.Bootstrap, current.Record.Bootstrapped = "", false
 		}
 		for _, g := range r.drainedGroups(current) {
@@ -49,6 +54,17 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 		return nil, err
 	}
 	return cluster.Load(ctx, r.Store, s.Tenant.Name)
+}
+
+// markFinalSnapshot keeps the snapshots of a later, empty cluster from displacing the newest one.
+func markFinalSnapshot(tx store.Tx, t *cloud.Tenant) error {
+	list, err := cloud.ListEtcdSnapshots(tx, t.Name)
+	last := cluster.Find(list, func(s *cloud.EtcdSnapshot) bool { return cloud.Restorable(t, s) })
+	if last == nil {
+		return err
+	}
+	last.Status.Final = true
+	return cloud.EtcdSnapshots.Update(tx, last)
 }
 
 // deletePatchesOf deletes the config patches that target a machine that has left the tenant.

@@ -183,6 +183,12 @@ func etcdIsForming(s *cluster.Snapshot) bool {
 		first != nil && s.Retained(first) && first.Status.Connected && first.Status.Role == cloudv1.RoleControlPlane
 }
 
+// discarded reports whether a restore lets m be removed without regard for etcd. Until it starts
+// wiping, a restore can end without loss, so that applies only if the data of m is lost already.
+func discarded(s *cluster.Snapshot, m *cloud.Machine) bool {
+	return cloud.DiscardsEtcd(s.Restore) && (s.Restore.Status.Phase != cloudv1.RestorePreparing || cluster.Forced(m) || m.Status.Maintenance)
+}
+
 // clusterEnds reports whether the entire control plane is being deleted, so quorum is of no use.
 func clusterEnds(s *cluster.Snapshot) bool {
 	return !slices.ContainsFunc(s.Groups, func(g *cloud.NodeGroup) bool {
@@ -232,7 +238,7 @@ func commit(s *cluster.Snapshot, entry *apply.Removal) error {
 // worker, before bootstrap, or if the cluster ends with m. It returns an error if m holds the only
 // copy and its replacement has not joined yet.
 func etcdPeers(s *cluster.Snapshot, m *cloud.Machine) ([]*cloud.Machine, error) {
-	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || cloud.DiscardsEtcd(s.Restore) || s.Tenant.Deleting() {
+	if !cluster.IsControlPlane(m) || !s.Record.Bootstrapped || discarded(s, m) || s.Tenant.Deleting() {
 		return nil, nil
 	}
 	others := cluster.Filter(s.ControlPlane(), func(other *cloud.Machine) bool { return other.Name != m.Name && !s.Departed(other) })

@@ -69,7 +69,7 @@ func decide(members []*member, last cloudv1.EtcdRecovery, now time.Time, timeout
 	return d
 }
 
-// mayHoldData reports whether m may have been configured and has not been given up.
+// mayHoldData reports whether m may have been configured, and its removal is not complete.
 func mayHoldData(s *cluster.Snapshot, m *cloud.Machine) bool {
 	slot := cluster.Slot(m)
 	removal := s.Record.RemovalOf(slot)

@@ -44,7 +44,10 @@ const (
 	forceTTL = time.Hour
 )
 
-var errCanceled = errors.New("the restore was canceled")
+var (
+	errCanceled = errors.New("the restore was canceled")
+	errUnusable = errors.New("the snapshot cannot be used")
+)
 
 // Reconciler is keyed by tenant name. All exported fields are required.
 type Reconciler struct {
@@ -85,7 +88,11 @@ func (r *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 		return reconcile.Result{After: r.Timing.FastProbeInterval}, nil
 	}
 	r.retryAt.Delete(tenant)
-	switch err = r.step(ctx, s); {
+	err = r.step(ctx, s)
+	if errors.Is(err, errUnusable) {
+		err = r.report(ctx, s, cloudv1.RestoreFailed, fmt.Sprintf("%v; restore another snapshot", err))
+	}
+	switch {
 	case err == nil || errors.Is(err, errCanceled):
 		return reconcile.Result{After: r.Timing.FastProbeInterval}, nil
 	case ctx.Err() != nil:
@@ -121,13 +128,7 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 	}
 	phase := s.Restore.Status.Phase
 	if phase == cloudv1.RestoreVerifying {
-		err := r.read(ctx, s, "verified", func(_ context.Context, data io.Reader) error {
-			_, err := io.Copy(io.Discard, data)
-			return err
-		})
-		if errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound) || errors.Is(err, store.ErrNotFound) {
-			return r.report(ctx, s, cloudv1.RestoreFailed, fmt.Sprintf("%v; nothing was changed, so choose another snapshot", err))
-		} else if err != nil {
+		if err := r.verify(ctx, s); err != nil {
 			return err
 		}
 	}
@@ -153,6 +154,17 @@ func (r *Reconciler) step(ctx context.Context, s *cluster.Snapshot) error {
 	}
 }
 
+func (r *Reconciler) verify(ctx context.Context, s *cluster.Snapshot) error {
+	err := r.read(ctx, s, "verified", func(_ context.Context, data io.Reader) error {
+		_, err := io.Copy(io.Discard, data)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("%w; nothing was wiped", err)
+	}
+	return nil
+}
+
 func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disruption.Etcd) (members []*member) {
 	for _, m := range s.ControlPlane() {
 		if mayHoldData(s, m) {
@@ -168,6 +180,8 @@ func (r *Reconciler) observe(ctx context.Context, s *cluster.Snapshot, etcd disr
 			o.problem = "is rebooting"
 		case cluster.Disconnected(m):
 			o.problem = "is unreachable; " + cluster.ForceRemedy(m)
+		case !s.Retained(m) && s.Restore.Status.Phase == cloudv1.RestorePreparing:
+			o.Data = true // Its removal may be waiting for a quorum, which it needs until wiping starts.
 		case !s.Retained(m):
 			o.problem = "is being removed"
 		default:
@@ -199,6 +213,12 @@ func forEach[T any](items []T, f func(T)) {
 }
 
 func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
+	if s.Restore.Status.Phase == cloudv1.RestorePreparing {
+		// The wait for the machines may have been long.
+		if err := r.verify(ctx, s); err != nil {
+			return err
+		}
+	}
 	var names []string
 	for _, m := range machines {
 		names = append(names, cluster.Describe(m))
@@ -249,10 +269,16 @@ func (r *Reconciler) finish(ctx context.Context, s *cluster.Snapshot) error {
 	return r.report(ctx, s, cloudv1.RestoreDone, "")
 }
 
-// read passes the decrypted snapshot to f, and reports the progress.
-func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, io.Reader) error) error {
+// read passes the decrypted snapshot to f, and reports the progress. It returns errUnusable if the
+// snapshot is missing or corrupt.
+func (r *Reconciler) read(ctx context.Context, s *cluster.Snapshot, verb string, f func(context.Context, io.Reader) error) (err error) {
+	defer func() {
+		if errors.Is(err, etcdarchive.ErrCorrupt) || errors.Is(err, blob.ErrNotFound) || errors.Is(err, store.ErrNotFound) {
+			err = fmt.Errorf("%w: %w", errUnusable, err)
+		}
+	}()
 	var snapshot *cloud.EtcdSnapshot
-	err := r.Store.View(ctx, func(rd store.Reader) (err error) {
+	err = r.Store.View(ctx, func(rd store.Reader) (err error) {
 		snapshot, err = cloud.EtcdSnapshots.Get(rd, cloud.SubName(s.Tenant.Name, s.Restore.Spec.Snapshot))
 		return err
 	})

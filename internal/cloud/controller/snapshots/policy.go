@@ -46,7 +46,7 @@ func expired(t *cloud.Tenant, list []*cloud.EtcdSnapshot, restore *cloud.EtcdRes
 			return false
 		case t == nil || t.Deleting() || !cloud.OwnsSnapshot(t, s):
 			return true
-		case trigger == cloudv1.TriggerManual || restore != nil:
+		case trigger == cloudv1.TriggerManual || s.Status.Final || restore != nil:
 			return false
 		case s.Status.Phase == cloudv1.SnapshotReady:
 			ready[trigger]++

@@ -138,7 +138,8 @@ func (c *Client) readLinks(ctx context.Context, o *Observation) error {
 }
 
 // keepOwnAddresses drops the virtual IPs that the machine happens to hold, and then everything in
-// the links that is not among the node's addresses, such as the pod network.
+// the links that is not among the node's addresses, such as the pod network. Of the links
+// without an address, only the physical ones remain.
 func (o *Observation) keepOwnAddresses() {
 	n := &o.Network
 	n.Addresses = slices.DeleteFunc(n.Addresses, func(a string) bool { return slices.Contains(o.vips, a) })
@@ -148,7 +149,7 @@ func (o *Observation) keepOwnAddresses() {
 			return !slices.Contains(n.Addresses, host)
 		})
 	}
-	n.Links = slices.DeleteFunc(n.Links, func(l cloudv1.Link) bool { return len(l.Addresses) == 0 })
+	n.Links = slices.DeleteFunc(n.Links, func(l cloudv1.Link) bool { return len(l.Addresses) == 0 && l.MAC == "" })
 	// Statuses are compared with stored ones, in which an empty list is nil.
 	n.Addresses, n.Links = append([]string(nil), n.Addresses...), append([]cloudv1.Link(nil), n.Links...)
 }
