@@ -36,6 +36,50 @@ func (a *fakeApplier) SeedState(tx store.Tx, rec *apply.Record, secrets *talos.S
 	return rec.Write(tx)
 }
 
+// prepareImport returns a function that imports the cluster of a tenant once that has been released.
+func (r *env) prepareImport(tenant, endpoint string) func() *importer.Plan {
+	creds, err := r.access.Credentials(r.Context(), tenant)
+	if err != nil {
+		r.Fatal(err)
+	}
+	talosconfig, err := talos.Talosconfig(creds.Secrets, talos.TalosconfigRequest{Tenant: tenant, Endpoints: []string{endpoint}, TTL: time.Hour})
+	if err != nil {
+		r.Fatal(err)
+	}
+	return func() *importer.Plan {
+		im := importer.Importer{
+			Store: r.store, States: r.applier.(*fakeApplier), Dialer: r.access.Dialer,
+			Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: provider.Default()},
+		}
+		p, err := im.Import(r.Context(), tenant, cloudv1.ImportRequest{Talosconfig: string(talosconfig)}, false)
+		if err != nil {
+			r.Fatal(err)
+		}
+		return p
+	}
+}
+
+func TestImportedEndpointOutlivesItsMachine(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		s := r.activeProd(3, 0, 0)
+		endpoint := cloud.EndpointOf(s.Tenant)
+		hostsEndpoint := func(m *cloud.Machine) bool { return cloud.EndpointAt(cloud.HostOf(m)) == endpoint }
+		importProd := r.prepareImport("prod", cloud.HostOf(s.Machines[0]))
+		r.deleteKeepingCluster("prod")
+		importProd()
+		r.untilCurrent("prod", 3)
+		if got := cloud.EndpointOf(r.snapshot("prod").Tenant); got != endpoint {
+			r.Fatalf("the import changed the endpoint from %s to %s", endpoint, got)
+		}
+		r.editStored(cluster.Find(r.snapshot("prod").Machines, hostsEndpoint), func(m *cloud.Machine) {
+			m.Annotations[cloudv1.AnnotationDeleteMachine] = "true"
+		})
+		r.scale("prod", "prod-control-plane", 2)
+		r.until("the endpoint has moved", func() bool { return cloud.EndpointOf(r.snapshot("prod").Tenant) != endpoint })
+		r.untilCurrent("prod", 2)
+	})
+}
+
 func TestReleaseAndImport(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		sims := r.registerHardware(make([]talosim.MachineSpec, 4)...)
@@ -52,14 +96,7 @@ func TestReleaseAndImport(t *testing.T) {
 		r.scale("lab", "w", 1)
 		r.untilCurrent("lab", 4)
 
-		creds, err := r.access.Credentials(r.Context(), "lab")
-		if err != nil {
-			r.Fatal(err)
-		}
-		talosconfig, err := talos.Talosconfig(creds.Secrets, talos.TalosconfigRequest{Tenant: "lab", Endpoints: []string{vip}, TTL: time.Hour})
-		if err != nil {
-			r.Fatal(err)
-		}
+		importLab := r.prepareImport("lab", vip)
 		states := func() (out []string) {
 			for _, sim := range sims {
 				out = append(out, fmt.Sprint(sim.State().BootID, " ", string(sim.Config())))
@@ -74,15 +111,7 @@ func TestReleaseAndImport(t *testing.T) {
 		r.update(func(tx store.Tx) error {
 			return errors.Join(cloud.Machines.Create(tx, stale), tx.Claim(cloud.ClaimMachineAddress, lease+":50000", stale.Name))
 		})
-		im := importer.Importer{
-			Store: r.store, States: r.applier.(*fakeApplier), Dialer: r.access.Dialer,
-			Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: provider.Default()},
-		}
-		p, err := im.Import(r.Context(), "lab", cloudv1.ImportRequest{Talosconfig: string(talosconfig)}, false)
-		if err != nil {
-			r.Fatal(err)
-		}
-		for _, m := range p.Machines {
+		for _, m := range importLab().Machines {
 			if m.Diff != "" || cloud.HostOf(m.Machine) == vip {
 				r.Errorf("machine at %s has the diff %q", m.Spec.ManagementAddress, m.Diff)
 			}

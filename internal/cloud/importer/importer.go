@@ -259,5 +259,8 @@ func (p *Plan) seed(tx store.Tx, states States) error {
 		machines = append(machines, apply.ConfiguredMachine{Slot: slot, Node: f.Nodes[slot], Config: m.generated})
 	}
 	rec := &apply.Record{UID: p.Tenant.UID, Tenant: p.Tenant.Name, Bootstrap: machines[0].Slot, Bootstrapped: true}
+	if p.Tenant.Spec.ControlPlaneEndpoint == "" {
+		rec.Endpoint = p.Tenant.Status.ControlPlaneEndpoint
+	}
 	return states.SeedState(tx, rec, p.secrets, machines)
 }

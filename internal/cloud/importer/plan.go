@@ -70,7 +70,7 @@ func newPlan(name string, nodes []*node) (p *Plan, err error) {
 		if n.Platform != "" && n.Platform != "metal" {
 			p.warn("machines on the platform %s are imported as metal: Freehold resets them on removal, and never destroys their instances", n.Platform)
 		}
-		if n.address.Host == n.config.Cluster().Endpoint().Hostname() {
+		if n.address.Host == n.config.Cluster().Endpoint().Hostname() && p.Tenant.Spec.ControlPlaneEndpoint != "" {
 			p.warn("the control-plane endpoint is the address of %s; change spec.controlPlaneEndpoint before you remove that machine", n)
 		}
 		if len(talos.StaticAddresses(n.config)) > 0 {
@@ -119,8 +119,12 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 		return nil, refused("%v", err)
 	}
 	c := nodes[0].config.Cluster()
-	spec.ControlPlaneEndpoint = strings.TrimSuffix(c.Endpoint().String(), "/")
-	t.Status.ControlPlaneEndpoint = spec.ControlPlaneEndpoint
+	endpoint := strings.TrimSuffix(c.Endpoint().String(), "/")
+	t.Status.ControlPlaneEndpoint = endpoint
+	// The address of a machine stays out of the spec, so that another takes over when it is removed.
+	if !slices.ContainsFunc(nodes, func(n *node) bool { return n.isControlPlane() && cloud.EndpointAt(n.address.Host) == endpoint }) {
+		spec.ControlPlaneEndpoint = endpoint
+	}
 	if pods := c.Network().PodCIDRs(); !slices.Equal(pods, []string{cloud.DefaultPodNetwork}) {
 		spec.PodNetwork = pods
 	}
