@@ -21,7 +21,7 @@ const caWarningPeriod = 180 * 24 * time.Hour
 func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	var items []string
 	for _, m := range machines {
-		if v.unreachable(m) && active(m) {
+		if v.unreachable(m) && active(m) && !v.rebooting(m) {
 			items = append(items, fmt.Sprintf("%s (%s): %s", m.Name, m.Spec.ManagementAddress, cmp.Or(m.Status.LastError, "unreachable")))
 		}
 	}
@@ -32,11 +32,21 @@ func (v *view) unreachableCondition(machines []*cloud.Machine) meta.Condition {
 	return cluster.Abnormal(cloudv1.ConditionMachinesUnreachable, "NoAnswer", message, "AllAnswer")
 }
 
+// rebooting reports whether m was told to reboot and has not timed out yet. Firmware can take minutes.
+func (v *view) rebooting(m *cloud.Machine) bool {
+	step := v.Record.StepOf(m.Name)
+	return !v.Paused() && (m.Spec.Restart.InProgress() || step != nil && step.Reboots && step.Error == "" && v.InRollout(m))
+}
+
 // apiCondition reports an unready Kubernetes API, but not before a control-plane machine is healthy.
 func (v *view) apiCondition() meta.Condition {
 	var message string
-	if !v.Tenant.Deleting() && slices.ContainsFunc(v.ControlPlane(), v.healthy) {
+	reported := v.tenantCondition(cloudv1.ConditionAPINotReady).Status == meta.ConditionTrue
+	if !v.Tenant.Deleting() && (reported || slices.ContainsFunc(v.ControlPlane(), v.healthy)) {
 		message = v.probe.api.Message
+	}
+	if message != "" && !v.probe.api.Available && v.Tenant.Spec.ControlPlaneEndpoint != "" {
+		message += "; check that spec.controlPlaneEndpoint leads to a control-plane machine"
 	}
 	return cluster.Abnormal(cloudv1.ConditionAPINotReady, "NotReady", message, "Ready")
 }
@@ -66,6 +76,9 @@ func (v *view) etcdCondition() meta.Condition {
 			len(unknown), len(voters), strings.Join(unknown, ", "))
 	case len(unhealthy) > 0:
 		message = fmt.Sprintf("%d of etcd's %d voting members are unhealthy; recover or delete %s", len(unhealthy), len(voters), cluster.Summarize(unhealthy))
+	}
+	if message == "" && len(etcd.Members) == 0 {
+		return meta.Condition{Type: cloudv1.ConditionEtcdUnhealthy, Status: meta.ConditionUnknown, Reason: "NotObserved"}
 	}
 	return cluster.Abnormal(cloudv1.ConditionEtcdUnhealthy, "MembersUnhealthy", message, "Quorum")
 }

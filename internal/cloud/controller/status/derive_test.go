@@ -239,6 +239,29 @@ func TestLowestVersion(t *testing.T) {
 	}
 }
 
+func TestSlowRebootIsNotReportedAsUnreachable(t *testing.T) {
+	v := serving(newView("CP 1 r", "w 1 u"))
+	restart := &cloudv1.Restart{StartedAt: &v.now}
+	v.Machines[1].Spec.Restart = restart
+	if c := v.unreachableCondition(v.Machines); c.Status == meta.ConditionTrue {
+		t.Errorf("during the restart: %s", c.Message)
+	}
+	restart.FailedAt = &v.now
+	if c := v.unreachableCondition(v.Machines); c.Status != meta.ConditionTrue {
+		t.Error("the machine is not reported after its restart has failed")
+	}
+}
+
+func TestAPIStaysReportedWithoutHealthyControlPlane(t *testing.T) {
+	v := newView("CP 1 r")
+	v.probe.api.Message = "connection refused"
+	v.Tenant.Status = v.tenantStatus()
+	v.Machines[0] = clustertest.Machine(10, "CP", cloudv1.RoleControlPlane, 'u')
+	if c := v.apiCondition(); c.Status != meta.ConditionTrue {
+		t.Errorf("condition = %+v, want it to stay True", c)
+	}
+}
+
 func TestUnreachableCondition(t *testing.T) {
 	v := serving(newView("CP 1 r", "w 2 us"))
 	s := v.tenantStatus()
