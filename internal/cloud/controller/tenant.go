@@ -29,6 +29,7 @@ import (
 // tenantReconciler sequences the steps of the tenant controller and stores their conditions.
 type tenantReconciler struct {
 	Config
+	started     time.Time
 	remover     removal.Remover
 	joiner      join.Joiner
 	updater     rollout.Updater
@@ -188,7 +189,8 @@ func (r *tenantReconciler) allocate(ctx context.Context, s *cluster.Snapshot) (n
 func (r *tenantReconciler) tearDown(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
 	if slices.Contains(s.Tenant.Finalizers, cloudv1.FinalizerMachines) {
 		cordoned := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return m.Status.Drain != nil })
-		if cordoned && cloud.KeepsCluster(s.Tenant) && time.Since(*s.Tenant.DeletionTimestamp) < r.Timing.UnreachableAfter {
+		waited := min(time.Since(*s.Tenant.DeletionTimestamp), time.Since(r.started))
+		if cordoned && cloud.KeepsCluster(s.Tenant) && waited < r.Timing.UnreachableAfter {
 			return cluster.NotApplied("Uncordoning", "waiting for Nodes to be uncordoned", 2*time.Second), nil
 		}
 		if !provision.Destroyed(s) && !cloud.KeepsCluster(s.Tenant) {
