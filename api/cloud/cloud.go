@@ -70,8 +70,8 @@ const (
 	// ConditionJoining is True if etcd is slow to be bootstrapped, or if machines have lost their
 	// configuration, and says what they are waiting for.
 	ConditionJoining = "Joining"
-	// ConditionAPINotReady is True if the control-plane machines are ready but the Kubernetes API
-	// is not.
+	// ConditionAPINotReady becomes True if a control-plane machine is ready but the Kubernetes API
+	// is not, and stays True until the API is ready.
 	ConditionAPINotReady = "APINotReady"
 	// ConditionCNIMissing is True if the tenant has no managed CNI and its Nodes are waiting for one.
 	ConditionCNIMissing = "CNIMissing"

@@ -56,7 +56,7 @@ type EtcdSnapshotStatus struct {
 	Phase             SnapshotPhase   `json:"phase,omitempty" doc:"One of pending, ready or failed."`
 	Trigger           SnapshotTrigger `json:"trigger,omitempty" doc:"One of manual, scheduled or upgrade."`
 	Upgrade           string          `json:"upgrade,omitempty" doc:"The versions that the tenant was about to be upgraded to."`
-	Final             bool            `json:"final,omitempty" doc:"It is the last snapshot of a cluster whose control plane was deleted, so it does not expire."`
+	Final             bool            `json:"final,omitempty" doc:"Whether it is the last snapshot of a cluster whose control plane was deleted. It then does not expire."`
 	TakenAt           time.Time       `json:"takenAt,omitzero" doc:"When the snapshot was taken or, until then, requested."`
 	Machine           string          `json:"machine,omitempty" doc:"The machine that it was taken from."`
 	KubernetesVersion string          `json:"kubernetesVersion,omitempty" doc:"The Kubernetes version of that machine."`

@@ -111,7 +111,7 @@ func ActiveRestore(r store.Reader, tenant string) (*EtcdRestore, error) {
 }
 
 // DiscardsEtcd reports whether an active restore, which may be nil, has verified its snapshot. The
-// tenant's etcd data and membership then need no protection.
+// tenant's etcd membership then no longer blocks the replacement of lost machines.
 func DiscardsEtcd(r *EtcdRestore) bool { return r != nil && r.Status.Phase != cloudv1.RestoreVerifying }
 
 // RestoreRemedy returns the hint for restoring a tenant.

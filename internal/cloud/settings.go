@@ -138,7 +138,7 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 	return out
 }
 
-var physicalLinkName = regexp.MustCompile(`^(eth|en[opsx])[0-9a-z]+$`)
+var physicalLinkName = regexp.MustCompile(`^(eth\d+|en[ops]\d\w*)$`)
 
 // complete fills in what s leaves open, preferring earlier choices to new observations.
 func complete(s *cloudv1.ResolvedSettings, m *Machine) (field, problem string) {

@@ -80,7 +80,7 @@ func (l *lab) step(name string, run func(t *testing.T)) {
 	parent.Logf("%s\nThe logs are in %s.", out, l.dir)
 	if *hold {
 		parent.Logf("Enter the lab with: nsenter -t %d -n env XDG_CONFIG_HOME=%s $SHELL", os.Getpid(), l.path("config"))
-		parent.Logf("Go on with the next step with: kill -USR1 %d", os.Getpid())
+		parent.Logf("Continue with the next step with: kill -USR1 %d", os.Getpid())
 		signals := make(chan os.Signal, 1)
 		signal.Notify(signals, os.Interrupt, syscall.SIGTERM, syscall.SIGUSR1)
 		defer signal.Stop(signals)

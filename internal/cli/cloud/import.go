@@ -97,7 +97,7 @@ func (a *app) printImport(result *cloudv1.Import, dryRun bool) {
 		verb = "would be created"
 	}
 	t := result.Tenant
-	a.Printf("tenant/%s %s: Talos %s, Kubernetes %s, %s\n", t.Metadata.Name, verb, t.Spec.TalosVersion, t.Spec.KubernetesVersion, t.Spec.ControlPlaneEndpoint)
+	a.Printf("tenant/%s %s: Talos %s, Kubernetes %s, %s\n", t.Metadata.Name, verb, t.Spec.TalosVersion, t.Spec.KubernetesVersion, t.Status.ControlPlaneEndpoint)
 	for _, g := range result.NodeGroups {
 		a.Printf("node-group/%s %s: %s\n", g.Metadata.Name, verb, ui.Count(g.Spec.Count, "machine"))
 	}

@@ -66,8 +66,8 @@ func Blocker(s *cluster.Snapshot, m *cloud.Machine, op Operation) string {
 			return describe(other, string(current))
 		}
 	}
-	// An update does not wait for a third machine, which may never come. One that has begun holds the
-	// lock, so the removal waits for it.
+	// An update does not wait for a third machine, which may never come. An update in progress holds
+	// the lock, so the removal waits for it.
 	if op == Update && inProgress(s, m) == "" && s.Desired(cloudv1.RoleControlPlane) < 2 {
 		return scalingPair(s, m)
 	}

@@ -214,9 +214,12 @@ func forEach[T any](items []T, f func(T)) {
 
 func (r *Reconciler) wipe(ctx context.Context, s *cluster.Snapshot, machines []*cloud.Machine) error {
 	if s.Restore.Status.Phase == cloudv1.RestorePreparing {
-		// The wait for the machines may have been long.
+		// The wait for the machines may have been long, and so may this verification.
 		if err := r.verify(ctx, s); err != nil {
 			return err
+		}
+		if !s.Restore.Spec.Force && len(disruption.QueryEtcd(ctx, r.Access, s.ControlPlane()).Healthy()) > 0 {
+			return nil // The next pass reports it.
 		}
 	}
 	var names []string

@@ -90,8 +90,8 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
 		}
-		// Only a corrected spec ends the wait for the API server, which it may have moved on purpose.
-		if corrected := old.Kind == step.Kind && old.Target != step.Target; old.Serving && !corrected {
+		// A new spec after a failure ends the wait for the API server, which may have moved on purpose.
+		if corrected := old.Error != "" && old.Kind == step.Kind && old.Target != step.Target; old.Serving && !corrected {
 			step.Serving = true
 		}
 		*old = step

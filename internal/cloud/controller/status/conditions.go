@@ -46,7 +46,7 @@ func (v *view) apiCondition() meta.Condition {
 		message = v.probe.api.Message
 	}
 	if message != "" && !v.probe.api.Available && v.Tenant.Spec.ControlPlaneEndpoint != "" {
-		message += "; check that spec.controlPlaneEndpoint leads to a control-plane machine"
+		message += "; check that spec.controlPlaneEndpoint points to a control-plane machine"
 	}
 	return cluster.Abnormal(cloudv1.ConditionAPINotReady, "NotReady", message, "Ready")
 }
