@@ -53,6 +53,7 @@ func TestTenantLifecycle(t *testing.T) {
 		l.expect("Server Version: v1.34.3", "kubectl version")
 		l.expect(`(?s)\ncontrol-plane .* v1.34.3\nworker .* v1.34.3$`, "kubectl get nodes")
 		l.expect("kube-proxy:v1.34.3", "kubectl -n kube-system get daemonset kube-proxy -o wide")
+		l.until("kubectl -n kube-system rollout status daemonset kube-proxy --timeout 1m")
 		l.expect("upgrade", "freehold get etcd-snapshots -t lab")
 	})
 	l.step("restore a snapshot", func(*testing.T) {
@@ -91,12 +92,15 @@ func TestTenantLifecycle(t *testing.T) {
 		l.expect("^node/control-plane$", "kubectl get nodes -o name")
 	})
 	l.step("delete", func(*testing.T) {
+		const keySlots = `"keyslots":{"` // in the LUKS header, without which a volume is unreadable
+		const countMatches = `tr -d "\0" <%s.raw | grep -acF '%s' || true`
+		l.expect("^[1-9]", countMatches, controlPlane.name, keySlots)
 		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
 		for _, m := range []*machine{controlPlane, worker} {
 			l.run("freehold wait machine %s --for=maintenance --timeout 2m", m.object())
 			l.run("talosctl -n 10.77.0.%d get disks --insecure", m.id)
 			m.powerOff()
-			l.expect("^0$", `tr -d "\0" <%s.raw | grep -acF "%s" || true`, m.name, token)
+			l.expect("^0$", countMatches, m.name, token+"\n"+keySlots)
 		}
 	})
 }
