@@ -26,7 +26,7 @@ type change struct {
 	kind       string
 	target     string // the resulting version or configuration digest
 	kubernetes bool   // the Kubernetes version changes
-	kubelet    string // for changeComponents, the version that those keep
+	from, to   string // the Kubernetes version of the kubelet, and the desired one
 }
 
 func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }
@@ -41,17 +41,18 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 	configured := has.ConfigDigest == want.Digest
 	kubernetes := has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet)
 	schematic := want.Install.NextSchematic(has.Schematic, want.Adopted)
-	switch apiServer := talos.VersionOf(want.Images.APIServer); {
+	config := change{kind: changeConfig, target: want.Digest, kubernetes: kubernetes, from: has.KubernetesVersion, to: talos.VersionOf(want.Images.APIServer)}
+	switch {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
 		return upgradeTo(want.TalosVersion, schematic)
 	case schematic != "" && !want.NeedsUpgrade(has.TalosVersion):
 		return upgradeTo(has.TalosVersion, schematic)
 	case configured:
 		return change{}
-	case controlPlane && kubernetes && has.APIServerVersion != apiServer:
-		return change{kind: changeComponents, target: apiServer, kubernetes: true, kubelet: has.KubernetesVersion}
+	case controlPlane && kubernetes && has.APIServerVersion != config.to:
+		config.kind = changeComponents
 	}
-	return change{kind: changeConfig, target: want.Digest, kubernetes: kubernetes}
+	return config
 }
 
 // upgradeTo returns the change to a Talos version and, unless it is empty, to another schematic.
@@ -91,6 +92,17 @@ func (n *node) pending() bool {
 // needsStep reports whether n still needs the change that its step was started for.
 func (n *node) needsStep() bool {
 	return n.step != nil && n.needs.kind == n.step.Kind && n.needs.target == n.step.Target
+}
+
+// holdKubelet repeats a failed API server upgrade, with any configuration that was corrected since.
+// The kubelet would otherwise be next, ahead of the other API servers.
+func (n *node) holdKubelet() {
+	if n.healthy || n.step == nil || n.step.Kind != changeComponents {
+		return
+	}
+	if repeat := n.step.Error != "" || n.step.Sent.IsZero(); repeat && n.needs.kind == changeConfig && n.needs.kubernetes {
+		n.needs.kind = changeComponents
+	}
 }
 
 // failed reports whether n's step has failed and has not been superseded by a spec change.

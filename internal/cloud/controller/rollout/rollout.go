@@ -117,6 +117,7 @@ func (u *Updater) inspect(ctx context.Context, s *cluster.Snapshot, r *state) {
 		if n.reachable && (n.step != nil || n.controlPlane && controlPlane && active == nil) {
 			u.observe(ctx, s, n)
 			u.observeAPIServer(ctx, n)
+			n.holdKubelet()
 		}
 	})
 	if !controlPlane || active != nil && !r.eligible(active) {
@@ -236,7 +237,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
 	config, err := n.desired.GenerateFor(n.machine)
 	if err == nil && n.needs.kind == changeComponents {
-		config, err = talos.WithClientsAt(config, n.needs.kubelet)
+		config, err = talos.WithClientsAt(config, n.needs.from)
 	}
 	if err != nil {
 		return err

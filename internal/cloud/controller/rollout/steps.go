@@ -90,10 +90,9 @@ func (w *stepWriter) start(n *node, now time.Time) bool {
 		if old.Kind == step.Kind && old.Target == step.Target {
 			step.Failures = old.Failures
 		}
-		// A new spec after a failure ends the wait for the API server, which may have moved on purpose.
-		if corrected := old.Error != "" && old.Kind == step.Kind && old.Target != step.Target; old.Serving && !corrected {
-			step.Serving = true
-		}
+		// An edit after a failed patch ends the wait for the API server, which may have moved on purpose.
+		corrected := old.Error != "" && old.Kind == changeConfig && step.Kind == changeConfig && old.Target != step.Target
+		step.Serving = step.Serving || old.Serving && !corrected
 		*old = step
 	}
 	if n.needs.isUpgrade() && !n.drains {
