@@ -31,12 +31,12 @@ func TestRestoreReplacesUnreachable(t *testing.T) {
 
 				j := s.background("restore", "tenant", "prod", "--replace-unreachable")
 				j.err.await(t, "verifying the snapshot")
-				has(t, s.fails("delete", "tenant", "prod", "--keep-cluster"), "etcd snapshots are erased", "is in progress")
+				restore := strings.TrimSpace(s.ok("get", "etcd-restores", "-t", "prod", "-o", "jsonpath={.items[0].metadata.name}"))
+				has(t, s.fails("delete", "tenant", "prod", "--keep-cluster"), "etcd snapshots are erased", "freehold delete etcd-restore "+restore+" -t prod")
 				if c.returned {
 					s.putMachine(controlPlane, cloudv1.MachineStatus{Connected: true})
 				}
-				restore := s.ok("get", "etcd-restores", "-t", "prod", "-o", "jsonpath={.items[0].metadata.name}")
-				servertest.Put(t, s.server, cloud.EtcdRestores, cloud.SubName("prod", strings.TrimSpace(restore)), func(r *cloud.EtcdRestore) {
+				servertest.Put(t, s.server, cloud.EtcdRestores, cloud.SubName("prod", restore), func(r *cloud.EtcdRestore) {
 					r.Status.Phase = c.phase
 					cloud.SetProgress(&r.Status.Readiness, false, c.phase == cloudv1.RestoreFailed, "Test", "next")
 				})

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"slices"
@@ -120,7 +121,7 @@ func admitRestore(c *restoreChange) error {
 	})
 	switch {
 	case active != nil:
-		return rest.Conflict("etcd restore %q is in progress; wait for it, or cancel it with \"freehold delete etcd-restore %s\"", active.Name, active.Name)
+		return rest.Conflict("%s", restoreInProgress(active))
 	case i < 0 && spec.Snapshot == "":
 		return rest.Conflict("tenant %q has no ready etcd snapshot", c.Parent)
 	case i < 0:
@@ -180,4 +181,10 @@ func (s *downloads) downloadSnapshot(ctx context.Context, in *snapshotPath) (*re
 		return nil, rest.Unavailable("read etcd snapshot %q: %s", in.ID, err)
 	}
 	return rest.Download(in.Name+"-"+in.ID+".snapshot", snapshot.Status.Size, data), nil
+}
+
+// restoreInProgress describes an active restore that conflicts with a request.
+func restoreInProgress(r *cloud.EtcdRestore) string {
+	tenant, name := cloud.SplitName(r.Name)
+	return fmt.Sprintf(`etcd restore %q is in progress; wait for it, or cancel it with "freehold delete etcd-restore %[1]s -t %s"`, name, tenant)
 }

@@ -133,7 +133,7 @@ func beforeTenantDelete(_ context.Context, c *tenantChange) error {
 		return err
 	case restore != nil:
 		// Its etcd may have been wiped, and the snapshots are deleted with the tenant.
-		return rest.Conflict("cannot keep the cluster of tenant %q: etcd restore %q is in progress; wait for it, or delete it", c.Name, restore.Name)
+		return rest.Conflict("cannot keep the cluster of tenant %q: %s", c.Name, restoreInProgress(restore))
 	}
 	t := *c.Old
 	t.Annotations = labels.Merge(t.Annotations, labels.Set{cloudv1.AnnotationKeepCluster: "true"})
