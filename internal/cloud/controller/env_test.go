@@ -4,8 +4,10 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/netip"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -35,11 +37,24 @@ type env struct {
 	// applier is set only in virtual time.
 	applier Applier
 	// blobs is the blob store. It is set only in virtual time.
-	blobs blob.Store
+	blobs *hookedBlobs
 	// crash stops the tenant and drain controllers in the middle of their work and starts new ones.
 	crash func()
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
 	timeout, sampleInterval time.Duration
+}
+
+// hookedBlobs is a blob store that calls beforeGet, if it is set.
+type hookedBlobs struct {
+	blob.Store
+	beforeGet atomic.Pointer[func()]
+}
+
+func (b *hookedBlobs) Get(ctx context.Context, key string) (io.ReadCloser, error) {
+	if hook := b.beforeGet.Load(); hook != nil {
+		(*hook)()
+	}
+	return b.Store.Get(ctx, key)
 }
 
 // inVirtualTime runs a scenario in a synctest bubble, with a fake applier.
@@ -47,6 +62,8 @@ type env struct {
 func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 	bubble.Test(t, func(t *testing.T) {
 		fixture := newFixture(t)
+		blobs := &hookedBlobs{Store: fixture.archive.Blobs}
+		fixture.archive.Blobs = blobs
 		fixture.run(reconcile.New(fixture.store, nil, nil), newFakeApplier(fixture, 0), proberName, "status")
 		applier := newFakeApplier(fixture, maxApplies)
 		start := func() (stop func()) {
@@ -59,7 +76,7 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 		scenario(&env{
 			T: t, store: fixture.store, sim: fixture.sim, access: access.NewCache(applier, fixture.dialer),
 			applier: applier,
-			blobs:   fixture.archive.Blobs,
+			blobs:   blobs,
 			crash:   func() { stop(); stop = start() },
 			timeout: virtualTimeout, sampleInterval: 100 * time.Millisecond,
 		})

@@ -323,6 +323,26 @@ func TestRestoreChecksSnapshotBeforeWiping(t *testing.T) {
 	})
 }
 
+func TestRestoreSparesQuorumRegainedDuringVerification(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		machine := r.snapshottedProd(1, 0)[0]
+		machine.Inject(talosim.Fault{Kind: talosim.CorruptEtcd})
+		r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "no quorum")
+		verifications := 0
+		r.blobs.beforeGet.Store(new(func() {
+			if verifications++; verifications == 2 {
+				machine.Clear("")
+				<-time.After(20 * time.Second)
+			}
+		}))
+		r.requestRestore(false)
+		r.untilRestore(cloudv1.RestoreFailed, "has quorum again")
+		if machine.State().Resets != 0 {
+			r.Error("the control plane was wiped")
+		}
+	})
+}
+
 func TestRestoreWithWaitingRemoval(t *testing.T) {
 	start := func(r *env) []*talosim.Machine {
 		machines := r.snapshottedProd(3, 0)
@@ -418,7 +438,7 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 			r.Fatalf("want one snapshot from before the upgrade, got %+v", list)
 		}
 
-		dir := filepath.Join(string(r.blobs.(blob.Dir)), "etcd")
+		dir := filepath.Join(string(r.blobs.Store.(blob.Dir)), "etcd")
 		if err := errors.Join(os.RemoveAll(dir), os.WriteFile(dir, nil, 0o600)); err != nil {
 			r.Fatal(err)
 		}

@@ -12,6 +12,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
@@ -249,6 +250,28 @@ func TestSlowRebootIsNotReportedAsUnreachable(t *testing.T) {
 	restart.FailedAt = &v.now
 	if c := v.unreachableCondition(v.Machines); c.Status != meta.ConditionTrue {
 		t.Error("the machine is not reported after its restart has failed")
+	}
+}
+
+func TestSlowUpdateIsNotReportedAsUnreachable(t *testing.T) {
+	v := serving(newView("CP 1 r", "w 1 u"))
+	worker := v.Machines[1]
+	v.Record.Slots = []string{cluster.Slot(worker)}
+	for step, want := range map[apply.Step]meta.ConditionStatus{
+		{Machine: worker.Name, Reboots: true}:                     meta.ConditionFalse,
+		{Machine: worker.Name, Reboots: true, Error: "timed out"}: meta.ConditionTrue,
+		{Machine: worker.Name}:                                    meta.ConditionTrue,
+	} {
+		v.Record.Steps = []apply.Step{step}
+		if c := v.unreachableCondition(v.Machines); c.Status != want {
+			t.Errorf("step %+v: condition = %+v, want %s", step, c, want)
+		}
+	}
+}
+
+func TestEtcdHealthIsUnknownUntilObserved(t *testing.T) {
+	if c := newView("CP 1 m").etcdCondition(); c.Status != meta.ConditionUnknown {
+		t.Errorf("condition = %+v, want Unknown", c)
 	}
 }
 
