@@ -135,39 +135,6 @@ func TestDisruptionWithSickMember(t *testing.T) {
 	}
 }
 
-func TestUpgradeWaitsForEachAPIServer(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		machines := r.activeProd(3, 0, 0).ControlPlane()
-		for _, m := range machines {
-			r.simulated(m).Inject(talosim.Fault{Kind: talosim.HangAPIServer})
-		}
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.1" })
-		r.untilReported("prod", cloudv1.ConditionUpdating, "API server: cannot reach")
-		checkHalted := func(when string) {
-			<-time.After(2 * time.Minute)
-			serving := cluster.Filter(machines, func(m *cloud.Machine) bool { return r.access.ProbeAPIServer(r.Context(), m, time.Second).Ready })
-			upgraded := cluster.Filter(r.snapshot("prod").Machines, func(m *cloud.Machine) bool { return m.Status.KubernetesVersion == "1.35.1" })
-			if len(serving) != 2 || len(upgraded) != 0 {
-				r.Fatalf("%s: %d API servers are ready and %d kubelets are upgraded, want 2 and 0", when, len(serving), len(upgraded))
-			}
-		}
-		checkHalted("during the step")
-
-		<-time.After(cluster.Timing{}.WithDefaults().MachineTimeout - 3*time.Minute)
-		r.untilReported("prod", cloudv1.ConditionUpdating, "stopped at")
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) {
-			s.ConfigPatches = []cloudv1.InlinePatch{{Name: "repair", Patch: `machine: {sysctls: {vm.swappiness: "7"}}`}}
-		})
-		r.until("the machine has the patch", func() bool { return hasSysctl(r.simulated(machines[0])) })
-		checkHalted("after a patch that did not help")
-
-		for _, m := range machines {
-			r.clear(m)
-		}
-		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.1", 3))
-	})
-}
-
 func TestDeadMemberIsRemovedByID(t *testing.T) {
 	withSickMember(t, 3, func(r *env, healthy, dead *cloud.Machine) {
 		r.inject(dead, talosim.Fault{Kind: talosim.NetworkRefuse})

@@ -36,9 +36,13 @@ func (r *state) decide() decision {
 		switch {
 		case n.step == nil:
 		case n.draining():
-			// Nothing was sent, so a step that cannot go on is dropped, which uncordons the Node.
-			if !n.needsStep() || !n.reachable || r.obstructed(n) {
-				d.done = append(d.done, n)
+			switch {
+			case n.needsStep() && n.reachable && !r.obstructed(n):
+			case n.step.Serving && !n.serving:
+				// The step may have replaced a failed one, so dropping it would resume the rollout.
+				d.failed[n] = "drain was interrupted, and the API server is not ready"
+			default:
+				d.done = append(d.done, n) // Nothing was sent. Dropping the step uncordons the Node.
 			}
 		case r.completed(n):
 			d.done = append(d.done, n)
@@ -105,7 +109,8 @@ func (r *state) eligible(n *node) bool {
 		return true
 	case !n.needsStep():
 		// A different kind of change waits for the step, but a corrected spec supersedes it.
-		return n.step.Error != "" || n.step.Kind == n.needs.kind
+		reverted := n.step.Kind == changeComponents && !n.needs.isUpgrade()
+		return n.step.Error != "" || n.step.Kind == n.needs.kind || reverted
 	case n.step.Error != "":
 		return !r.now.Before(n.step.RetryAt)
 	}

@@ -93,6 +93,7 @@ func TestDecide(t *testing.T) {
 		"failed, in backoff":                    {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(1001, 0)}), "", ""},
 		"failed, backoff over":                  {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Error: "no", RetryAt: time.Unix(999, 0)}), "cp-0", ""},
 		"failed, then spec changed":             {newTestState("cp-0 cp-1 cp-2", "cp-0 cp-1").step("cp-0", apply.Step{Target: "old", Kind: changeConfig, Since: time.Unix(1000, 0), Error: "no", RetryAt: time.Unix(2000, 0)}), "cp-0", ""},
+		"API server upgrade reverted":           {newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", apply.Step{Kind: changeComponents, Sent: sent, Settle: time.Hour}), "cp-0", ""},
 		"a worker that failed stops the others": {newTestState("cp-0 w-0 w-1 v-0", "w-0 w-1 v-0").step("w-0", apply.Step{Error: "no", RetryAt: time.Unix(2000, 0)}), "", ""},
 		"an unavailable worker counts":          {func() *state { r := newTestState("cp-0 w-0 w-1", "w-0"); r.at("w-1").healthy = false; return r }(), "", "unavailable"},
 		"an unreachable worker does not count":  {newTestState("cp-0 w-0 w-1", "w-0").down("w-1"), "w-0", ""},
@@ -135,6 +136,18 @@ func TestStepCompletion(t *testing.T) {
 				t.Errorf("done %v, failed %v", d.done, d.failed)
 			}
 		})
+	}
+}
+
+func TestFailedUpgradeHoldsKubelet(t *testing.T) {
+	for _, kind := range []string{changeTalos, changeComponents} {
+		r := newTestState("cp-0 cp-1 cp-2", "cp-0").step("cp-0", apply.Step{Kind: kind, Target: "old", Error: "not ready"})
+		n := r.at("cp-0")
+		n.healthy, n.needs.kubernetes = false, true
+		n.holdKubelet()
+		if d := r.observeEtcd().decide(); len(d.start) != 1 || d.start[0].needs.kind != changeComponents {
+			t.Errorf("after a failed %s step: started %d nodes with %+v, want the API server", kind, len(d.start), n.needs)
+		}
 	}
 }
 

@@ -26,7 +26,8 @@ type change struct {
 	kind       string
 	target     string // the resulting version or configuration digest
 	kubernetes bool   // the Kubernetes version changes
-	from, to   string // the Kubernetes version of the kubelet, and the desired one
+	kubelet    string // the running version, which changeComponents keeps
+	apiServer  string // the desired version
 }
 
 func (c change) isUpgrade() bool { return c.kind == changeTalos || c.kubernetes }
@@ -39,9 +40,11 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 		return change{} // not observed yet
 	}
 	configured := has.ConfigDigest == want.Digest
-	kubernetes := has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet)
 	schematic := want.Install.NextSchematic(has.Schematic, want.Adopted)
-	config := change{kind: changeConfig, target: want.Digest, kubernetes: kubernetes, from: has.KubernetesVersion, to: talos.VersionOf(want.Images.APIServer)}
+	next := change{
+		kind: changeConfig, target: want.Digest, kubernetes: has.KubernetesVersion != talos.VersionOf(want.Images.Kubelet),
+		kubelet: has.KubernetesVersion, apiServer: talos.VersionOf(want.Images.APIServer),
+	}
 	switch {
 	case want.NeedsUpgrade(has.TalosVersion) && (configured || !talos.OlderMinor(want.TalosVersion, has.TalosVersion)):
 		return upgradeTo(want.TalosVersion, schematic)
@@ -49,10 +52,10 @@ func nextChange(want access.Desired, controlPlane bool, has machineapi.Observati
 		return upgradeTo(has.TalosVersion, schematic)
 	case configured:
 		return change{}
-	case controlPlane && kubernetes && has.APIServerVersion != config.to:
-		config.kind = changeComponents
+	case controlPlane && next.kubernetes && has.APIServerVersion != next.apiServer:
+		next.kind = changeComponents
 	}
-	return config
+	return next
 }
 
 // upgradeTo returns the change to a Talos version and, unless it is empty, to another schematic.
@@ -94,13 +97,11 @@ func (n *node) needsStep() bool {
 	return n.step != nil && n.needs.kind == n.step.Kind && n.needs.target == n.step.Target
 }
 
-// holdKubelet repeats a failed API server upgrade, with any configuration that was corrected since.
-// The kubelet would otherwise be next, ahead of the other API servers.
+// holdKubelet makes the API server the next change again while an upgrade has left n unhealthy. A
+// retry would otherwise upgrade the kubelet, ahead of the other API servers.
 func (n *node) holdKubelet() {
-	if n.healthy || n.step == nil || n.step.Kind != changeComponents {
-		return
-	}
-	if repeat := n.step.Error != "" || n.step.Sent.IsZero(); repeat && n.needs.kind == changeConfig && n.needs.kubernetes {
+	upgrading := n.step != nil && n.step.Kind != changeConfig
+	if n.controlPlane && upgrading && !n.healthy && n.needs.kind == changeConfig && n.needs.kubernetes {
 		n.needs.kind = changeComponents
 	}
 }

@@ -102,7 +102,7 @@ func (c change) describeTarget() string {
 	case changeTalos:
 		return " to Talos " + c.target
 	case changeComponents:
-		return " to Kubernetes " + c.to
+		return " to Kubernetes " + c.apiServer
 	}
 	return ""
 }

@@ -237,7 +237,7 @@ func (u *Updater) send(ctx context.Context, n *node) (resp response) {
 func (u *Updater) configure(ctx context.Context, n *node, f func(*machineapi.Client, []byte) error) error {
 	config, err := n.desired.GenerateFor(n.machine)
 	if err == nil && n.needs.kind == changeComponents {
-		config, err = talos.WithClientsAt(config, n.needs.from)
+		config, err = talos.WithClientsAt(config, n.needs.kubelet)
 	}
 	if err != nil {
 		return err
