@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|taloslab
-# Four of these are directories: postgres (the server binaries), guest (the test guest's image),
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|debian-guest|taloslab
+# Five of these are directories: postgres (the server binaries), guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
@@ -97,6 +97,18 @@ guest() {
 	echo "$dir"
 }
 
+# debian_guest prints the directory of the stock Debian guest, building it if necessary.
+debian_guest() {
+	dir=$cache/debian-guest-$(sha256sum <"$root/tools/guest/debian.sh" | cut -c 1-16)
+	if [ ! -d "$dir" ]; then
+		command -v mmdebstrap >/dev/null || install mmdebstrap mmdebstrap
+		echo "==> Building the Debian guest (once; cached in $dir)" >&2
+		mkdir -p "$cache"
+		PATH=$PATH:/usr/sbin:/sbin "$root/tools/guest/debian.sh" "$dir" >&2
+	fi
+	echo "$dir"
+}
+
 # taloslab prints the directory of the Talos lab's images, building them if necessary.
 taloslab() {
 	export PATH="$PATH:/usr/sbin:/sbin"
@@ -184,11 +196,15 @@ guest)
 	qemu >/dev/null # needed to build and boot the image
 	guest
 	;;
+debian-guest)
+	qemu >/dev/null
+	debian_guest
+	;;
 taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

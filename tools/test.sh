@@ -57,7 +57,7 @@ untagged() { grep -L "^//go:build integration" /dev/null $files; }
 need() {
 	for tool; do
 		path=$(tools/need.sh "$tool") || exit
-		export "FREEHOLD_$(echo "$tool" | tr a-z A-Z)=$path"
+		export "FREEHOLD_$(echo "$tool" | tr a-z- A-Z_)=$path"
 	done
 }
 
@@ -68,6 +68,7 @@ prepare() {
 		*metal* | ./tools/guest/*)
 			[ "$(id -u)" = 0 ] || die "$package needs root; run as root, or select other packages with PKG"
 			need guest versitygw
+			if [ "$part:$package" = guests:./test/metal ]; then need debian-guest; fi
 			;;
 		./test) need tofu kubectl postgres nginx openstack ;;
 		./test/talos)
