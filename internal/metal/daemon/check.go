@@ -52,7 +52,7 @@ func runChecks(ctx context.Context, cfg Config) (all []checkResult) {
 	all = append(all, checkQEMU(ctx, cfg)...)
 	all = append(all, checkTool("qemu-img", "install qemu-utils"))
 	all = append(all, checkCgroups(), checkSupervisor())
-	for _, f := range linux.Check(ctx, cfg.Uplink) {
+	for _, f := range linux.Check(ctx, cfg.NamePrefix, cfg.Uplink) {
 		all = append(all, checkResult{f.Name, checkStatus(f.Verdict), f.Detail})
 	}
 	all = append(all, checkCapacity(ctx, cfg)...)

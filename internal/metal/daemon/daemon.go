@@ -126,7 +126,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
 	}

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -39,19 +40,24 @@ func finding(name, detail string, err error) Finding {
 	return Finding{name, OK, detail}
 }
 
-// Check tests the host's network features in a temporary namespace and inspects the uplink. See
-// Config.Uplink for the argument.
-func Check(_ context.Context, uplink string) []Finding {
+// Check tests the host's network features in a temporary namespace, and inspects the uplink and the
+// host's firewall. See Config for the arguments.
+func Check(ctx context.Context, prefix, uplink string) []Finding {
 	ns, err := temporaryNamespace()
 	all := []Finding{finding("namespaces", "one network namespace per VM", err)}
 	if err != nil {
 		return all
 	}
 	defer ns.close()
-	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkLimits, checkWireGuard} {
+	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkInterlock, checkLimits, checkWireGuard} {
 		all = append(all, try(ns))
 	}
-	return append(all, checkUplink(uplink)...)
+	host, err := openNamespace(selfNamespace)
+	if err != nil {
+		return append(all, finding("uplink", "", err))
+	}
+	defer host.close()
+	return slices.Concat(all, checkUplink(host, uplink), checkFirewall(ctx, host, names{prefix}))
 }
 
 func checkTap(ns *namespace) Finding {
@@ -80,6 +86,21 @@ func checkTables(ns *namespace) Finding {
 		_, err = ns.ensureTable("guest", nil, digest, guest.build)
 	}
 	return finding("nftables", "load host and guest rules", err)
+}
+
+func checkInterlock(ns *namespace) Finding {
+	const name, detail = "interlock", "BPF tc filters and routing rules"
+	v, err := ns.view()
+	if err != nil {
+		return finding(name, detail, err)
+	}
+	defer v.Close()
+	i, err := loadInterlock(names{})
+	if err != nil {
+		return finding(name, detail, err)
+	}
+	defer i.close()
+	return finding(name, detail, errors.Join(i.ensureFilters(v, v.links["lo"]), v.ensureBlackhole(names{}.uncheckedMark())))
 }
 
 func checkLimits(ns *namespace) Finding {
@@ -112,12 +133,7 @@ func checkWireGuard(ns *namespace) Finding {
 	return finding(name, "in the kernel", err)
 }
 
-func checkUplink(uplink string) []Finding {
-	host, err := openNamespace(selfNamespace)
-	if err != nil {
-		return []Finding{finding("uplink", "", err)}
-	}
-	defer host.close()
+func checkUplink(host *namespace, uplink string) []Finding {
 	v, err := host.view()
 	if err != nil {
 		return []Finding{finding("uplink", "", err)}

@@ -98,6 +98,7 @@ func (n *Network) Close() error {
 		a.mu.Unlock()
 	}
 	clear(n.attachments)
+	n.shared.interlock.close()
 	n.host.close()
 	return nil
 }

@@ -348,7 +348,8 @@ func (m *testHost) dumpState(slot int) string {
 		slices.Sort(lines)
 		all += strings.Join(lines, "\n") + "\n" + n.run(m.t, "nft list ruleset | sed '/elements = .*expires/d'")
 	}
-	return all
+	return all + m.host.run(m.t, `{ ip rule; ip -6 rule; } | grep -v local
+		for link in $(ip -br link | sed 's/[@ ].*//' | sort); do tc filter show dev $link ingress; tc filter show dev $link egress; done | sed 's/ id [0-9]*//'`)
 }
 
 func TestEnsureRepairs(t *testing.T) {
@@ -396,6 +397,11 @@ func TestEnsureRepairs(t *testing.T) {
 		"sysctl -qw net.ipv4.conf.eth0.forwarding=0 net.ipv6.conf.all.forwarding=0",
 		"nft delete table inet " + table,
 		"nft flush chain inet " + table + " input",
+		"nft add table inet " + table + " '{ flags dormant; }'",
+		"tc qdisc del dev " + veth + " clsact",
+		"tc filter del dev " + veth + " egress",
+		"tc filter del dev " + m.net.mesh() + " ingress",
+		"ip rule del pref 0 blackhole; ip -6 rule del pref 0 blackhole",
 		"nft delete element inet " + table + " public { 192.0.2.77 }",
 		"nft add element inet " + table + " public { 192.0.2.1 }",
 		"umount -l " + m.net.path(1) + "; rm " + m.net.path(1),
@@ -420,7 +426,7 @@ func diff(a, b string) string { return cmp.Diff(strings.Split(a, "\n"), strings.
 
 func TestUpdateAndRemoveCleanUp(t *testing.T) {
 	m := newTestHost(t)
-	empty := m.host.run(t, "ip -o link; ip route; ip -6 route; nft list ruleset; ip neigh show proxy")
+	empty := m.host.run(t, "ip -o link; ip route; ip -6 route; ip rule; ip -6 rule; nft list ruleset; ip neigh show proxy")
 	full := meshed(metalv1.EgressUplink, 1)
 	full.PublicIPv4, full.PublicMbps, full.Firewall.Enabled = addr("192.0.2.77"), 10, true
 	bare := metalv1.NetworkSpec{Egress: metalv1.EgressNone}
@@ -446,7 +452,7 @@ func TestUpdateAndRemoveCleanUp(t *testing.T) {
 	if _, err := os.Stat(m.net.path(1)); !os.IsNotExist(err) {
 		t.Errorf("%s: %v", m.net.path(1), err)
 	}
-	if left := m.host.run(t, "ip -o link; ip route; ip -6 route; nft list ruleset; ip neigh show proxy"); left != empty {
+	if left := m.host.run(t, "ip -o link; ip route; ip -6 route; ip rule; ip -6 rule; nft list ruleset; ip neigh show proxy"); left != empty {
 		t.Errorf("left on the host:\n%s", diff(empty, left))
 	}
 }

@@ -176,21 +176,21 @@ func (t *nftQuery) generation() (uint32, error) {
 	return 0, errors.New("nftables reply has no generation")
 }
 
-// fingerprint hashes the table's chains, rules and sets, and the elements of the named sets.
+// fingerprint hashes the table's flags, chains, rules and sets, and the elements of the named sets.
 func (t *nftQuery) fingerprint(table string, sets []string) (sum [sha256.Size]byte, err error) {
 	h := sha256.New()
 	name := func(as uint16, s string) nl.Attribute { return nl.Attribute{Type: as, Data: append([]byte(s), 0)} }
 	dump := func(message uint16, attributes ...nl.Attribute) error {
 		replies, err := t.request(message, nl.Dump, attributes...)
 		for _, m := range replies {
-			// Skip chains of other tables, and the header, which contains the generation.
-			if message != unix.NFT_MSG_GETCHAIN || bytes.Contains(m.Data, append([]byte(table), 0)) {
+			// Skip other tables and their chains, and the header, which contains the generation.
+			if len(attributes) > 0 || bytes.Contains(m.Data, append([]byte(table), 0)) {
 				h.Write(m.Data[4:])
 			}
 		}
 		return err
 	}
-	err = dump(unix.NFT_MSG_GETCHAIN)
+	err = errors.Join(dump(unix.NFT_MSG_GETTABLE), dump(unix.NFT_MSG_GETCHAIN))
 	err = errors.Join(err, dump(unix.NFT_MSG_GETRULE, name(unix.NFTA_RULE_TABLE, table)))
 	err = errors.Join(err, dump(unix.NFT_MSG_GETSET, name(unix.NFTA_SET_TABLE, table)))
 	for _, s := range sets {
@@ -225,6 +225,15 @@ func masked(key expr.MetaKey, mask, want uint32) []expr.Any {
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native(mask), Xor: native(0)},
 		compare(expr.CmpOpEq, native(want)...),
 	}
+}
+
+func setMark(mark uint32) []expr.Any {
+	return []expr.Any{&expr.Immediate{Register: 1, Data: native(mark)}, &expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true}}
+}
+
+// toType matches destinations of an address type, such as RTN_LOCAL.
+func toType(kind uint32) []expr.Any {
+	return []expr.Any{&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, compare(expr.CmpOpEq, native(kind)...)}
 }
 
 func family(f byte) []expr.Any { return meta(expr.MetaKeyNFPROTO, f) }

@@ -71,11 +71,19 @@ func (h hostRules) build(r *ruleset) {
 	public := r.set(&nftables.Set{Name: "public", KeyType: nftables.TypeIPAddr, KeyByteOrder: binaryutil.BigEndian}, addresses)
 	source := r.set(&nftables.Set{Name: "public_of", IsMap: true, KeyType: nftables.TypeIFName, DataType: nftables.TypeIPAddr}, byInterface)
 
-	// Drop packets addressed to link addresses. Replies are translated to them only after this
-	// hook.
-	raw := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
-	r.rule(raw, to(n.links4()), drop())
-	r.rule(raw, to(n.links6()), drop())
+	// This chain runs after conntrack, but before NAT and before other tables set marks.
+	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRef(*nftables.ChainPriorityMangle-1), nftables.ChainPolicyAccept)
+	// Drop packets addressed to link addresses. Replies are translated to them only later.
+	r.rule(prerouting, to(n.links4()), drop())
+	r.rule(prerouting, to(n.links6()), drop())
+	// Release the interlock. The same chain protects the host, so that one cannot go without the
+	// other, even for a packet that is in flight while the table is deleted.
+	unchecked := meta(expr.MetaKeyMARK, native(n.uncheckedMark())...)
+	r.rule(prerouting, unchecked, established(), setMark(0))
+	for _, kind := range []uint32{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST} {
+		r.rule(prerouting, unchecked, toType(kind), drop())
+	}
+	r.rule(prerouting, unchecked, setMark(0))
 
 	// Neither local nor remote guests may connect to the host.
 	input := r.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
@@ -85,10 +93,18 @@ func (h hostRules) build(r *ruleset) {
 	}
 
 	fromVM, toVM := r.chain("from_vm"), r.chain("to_vm")
-	forward := r.hook("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-	r.rule(forward, vms(true), jump(fromVM))
-	r.rule(forward, vms(false), jump(toVM))
-	r.rule(forward, iif(n.mesh()), drop())
+	// A flushed base chain accepts everything, so there are two.
+	for _, name := range []string{"forward", "forward_backup"} {
+		forward := r.hook(name, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
+		r.rule(forward, vms(false), setMark(n.checkedMark()))
+		r.rule(forward, oif(n.mesh()), setMark(n.checkedMark()))
+		r.rule(forward, vms(true), jump(fromVM))
+		r.rule(forward, vms(true), drop())
+		r.rule(forward, vms(false), jump(toVM))
+		r.rule(forward, vms(false), drop())
+		r.rule(forward, iif(n.mesh()), drop())
+		r.rule(forward, oif(n.mesh()), drop())
+	}
 
 	r.rule(fromVM, established(), accept())
 	r.rule(fromVM, invalid(), drop())
@@ -112,7 +128,6 @@ func (h hostRules) build(r *ruleset) {
 	for _, uplink := range h.Uplinks {
 		r.rule(toVM, iif(uplink), inSet(public, false), accept())
 	}
-	r.rule(toVM, drop())
 
 	postrouting := r.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource, nftables.ChainPolicyAccept)
 	outside := [][]expr.Any{append(vms(false), inSet(public, false)...)}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
@@ -33,6 +34,10 @@ type shared struct {
 	// repaired reports whether repair has run since the last refresh.
 	repaired bool
 	table    *appliedTable
+	// inUse reports whether the table should exist.
+	inUse bool
+	// interlock is loaded by the first repair.
+	interlock interlock
 	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
 	info   hostInfo
@@ -54,14 +59,8 @@ func (s *shared) invalidate() { s.refreshedAt = time.Time{} }
 func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.refresh(); err != nil {
+	if err := s.refreshAndRepair(); err != nil {
 		return hostInfo{}, err
-	}
-	if !s.repaired {
-		if err := s.repair(); err != nil {
-			return hostInfo{}, err
-		}
-		s.repaired = true
 	}
 	if err := s.setPublic(slot, spec.PublicIPv4); err != nil {
 		return hostInfo{}, err
@@ -73,9 +72,37 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
 	return f, nil
 }
 
-// repair enables forwarding and installs the host's table.
-func (s *shared) repair() error {
-	err := s.network.host.do(func() error {
+// refreshAndRepair calls refresh, and repair if the cache had expired.
+func (s *shared) refreshAndRepair() error {
+	if err := s.refresh(); err != nil || s.repaired {
+		return err
+	}
+	err := s.repair()
+	s.repaired = err == nil
+	return err
+}
+
+// repair installs the host's table and its interlock, and then enables forwarding.
+func (s *shared) repair() (err error) {
+	s.inUse = true
+	if err := s.ensureTable(); err != nil {
+		return err
+	}
+	if s.interlock == nil {
+		if s.interlock, err = loadInterlock(s.network.names); err != nil {
+			return err
+		}
+	}
+	if err := s.view.ensureBlackhole(s.network.uncheckedMark()); err != nil {
+		return err
+	}
+	if mesh, ok := s.view.links[s.network.mesh()]; ok {
+		// The mesh may have been deleted since the last refresh.
+		if err := s.interlock.ensureFilters(s.view, mesh); err != nil && !errors.Is(err, unix.ENODEV) {
+			return err
+		}
+	}
+	return s.network.host.do(func() error {
 		if err := forwardIPv6(); err != nil {
 			return err
 		}
@@ -89,10 +116,6 @@ func (s *shared) repair() error {
 		}
 		return nil
 	})
-	if err != nil {
-		return err
-	}
-	return s.ensureTable()
 }
 
 // setPublic changes the slot's public address. It removes the old proxy ARP entry before updating
@@ -132,7 +155,13 @@ func (s *shared) recordPublic(name string, public netip.Addr) {
 func (s *shared) ensureTable() error {
 	n := s.network
 	rules := hostRules{Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public}
-	table, err := n.host.ensureTable(n.table(), s.table, digest(rules), rules.build)
+	sum := digest(rules)
+	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
+		if s.table != nil && s.table.digest == sum {
+			n.Log.Warn("another process changed the host's nftables table; restoring it", "table", n.table())
+		}
+		rules.build(r)
+	})
 	s.table = table
 	return err
 }
@@ -212,7 +241,8 @@ func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 func (s *shared) attach(want network.Attachment) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.refresh(); err != nil {
+	// The table was deleted if the last other VM went away before this one had its veth.
+	if err := s.refreshAndRepair(); err != nil {
 		return err
 	}
 	n, v := s.network, s.view
@@ -230,6 +260,9 @@ func (s *shared) attach(want network.Attachment) error {
 		)
 	})
 	if err != nil {
+		return err
+	}
+	if err := s.interlock.ensureFilters(v, link); err != nil {
 		return err
 	}
 	index := link.Attrs().Index
@@ -339,11 +372,11 @@ func (s *shared) deleteTableIfUnused() error {
 	if !s.unused() {
 		return nil
 	}
-	s.table = nil
+	s.table, s.inUse = nil, false
 	if err := s.network.host.deleteTable(s.network.table()); err != nil {
 		return fmt.Errorf("remove table %s: %w", s.network.table(), err)
 	}
-	return nil
+	return s.view.deleteBlackhole(s.network.uncheckedMark())
 }
 
 // slots returns the slots that have a veth or a public address.

@@ -1,0 +1,185 @@
+package linux
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+)
+
+const firewallCheck = "host firewall"
+
+var familyNames = map[nftables.TableFamily]string{nftables.TableFamilyINet: "inet", nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6"}
+
+// checkFirewall warns about each foreign chain that drops forwarded packets by default and has no
+// exception for VMs. Our table cannot overrule such a chain.
+func checkFirewall(ctx context.Context, host *namespace, n names) []Finding {
+	all, err := checkForwardChains(host, n)
+	if err != nil {
+		all = append(all, Finding{firewallCheck, Warn, "not checked: " + err.Error()})
+	}
+	all = append(all, checkLegacyFirewall(ctx, host, n, "ip")...)
+	all = append(all, checkLegacyFirewall(ctx, host, n, "ip6")...)
+	if len(all) == 0 {
+		return []Finding{{firewallCheck, OK, "no chain drops VM traffic by default"}}
+	}
+	return all
+}
+
+func blockedBy(chain, remedy string) Finding {
+	return Finding{firewallCheck, Warn, fmt.Sprintf("chain %s drops forwarded packets, so VMs have no uplink or mesh: %s", chain, remedy)}
+}
+
+func iptablesRemedy(command, chain string) string {
+	return fmt.Sprintf("run `%[1]s -I %[2]s -i fh+ -j ACCEPT; %[1]s -I %[2]s -o fh+ -j ACCEPT` now and at boot", command, chain)
+}
+
+func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
+	conn, err := nftables.New(nftables.WithNetNSFd(host.fd))
+	if err != nil {
+		return nil, err
+	}
+	chains, err := conn.ListChains()
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range chains {
+		family := familyNames[c.Table.Family]
+		if family == "" || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
+			continue
+		}
+		w := chainWalk{conn: conn, names: n, visited: map[string]bool{}, accepted: map[expr.MetaKey]bool{}}
+		if err := w.walk(c.Table, c.Name); err != nil {
+			return all, err
+		}
+		drops := w.dropsAll || c.Policy != nil && *c.Policy == nftables.ChainPolicyDrop
+		if !drops || w.acceptsAll || w.accepted[expr.MetaKeyIIFNAME] && w.accepted[expr.MetaKeyOIFNAME] {
+			continue
+		}
+		name := family + " " + c.Table.Name + " " + c.Name
+		remedy := fmt.Sprintf("run `nft 'insert rule %[1]s iifname \"fh*\" accept; insert rule %[1]s oifname \"fh*\" accept'` and add the rules to the firewall's configuration", name)
+		switch {
+		case c.Table.Name == "firewalld":
+			remedy = "add the interfaces fh+ to the trusted zone, and a policy that accepts traffic to that zone"
+		case w.visited["DOCKER-USER"]:
+			remedy = iptablesRemedy(family+"tables", "DOCKER-USER")
+		case c.Name == "FORWARD" && family != "inet":
+			remedy = iptablesRemedy(family+"tables", c.Name)
+		}
+		all = append(all, blockedBy(name, remedy))
+	}
+	return all, nil
+}
+
+// chainWalk follows the rules that apply to every packet of a VM. It ignores rules with any
+// condition other than one interface name.
+type chainWalk struct {
+	conn    *nftables.Conn
+	names   names
+	visited map[string]bool
+	// accepted holds the directions, as interface keys, in which VM traffic is accepted.
+	accepted map[expr.MetaKey]bool
+	// acceptsAll and dropsAll report an unconditional verdict, which ends the walk.
+	acceptsAll, dropsAll bool
+}
+
+func (w *chainWalk) walk(table *nftables.Table, chain string) error {
+	w.visited[chain] = true
+	rules, err := w.conn.GetRules(table, &nftables.Chain{Name: chain})
+	if err != nil {
+		return fmt.Errorf("read chain %s of table %s: %w", chain, table.Name, err)
+	}
+	for _, r := range rules {
+		e := slices.DeleteFunc(r.Exprs, isBookkeeping)
+		if key, ok := w.acceptsVMs(e); ok {
+			w.accepted[key] = true
+		}
+		if len(e) != 1 {
+			continue
+		}
+		switch e := e[0].(type) {
+		case *expr.Reject:
+			w.dropsAll = true
+		case *expr.Target:
+			w.dropsAll = e.Name == "REJECT"
+		case *expr.Verdict:
+			w.acceptsAll, w.dropsAll = e.Kind == expr.VerdictAccept, e.Kind == expr.VerdictDrop
+			if e.Chain != "" && !w.visited[e.Chain] {
+				err = w.walk(table, e.Chain)
+			}
+			if e.Kind != expr.VerdictJump {
+				return err
+			}
+		}
+		if err != nil || w.acceptsAll || w.dropsAll {
+			return err
+		}
+	}
+	return nil
+}
+
+func isBookkeeping(e expr.Any) bool {
+	switch e := e.(type) {
+	case *expr.Counter, *expr.Log:
+		return true
+	case *expr.Match:
+		return e.Name == "comment"
+	}
+	return false
+}
+
+// acceptsVMs reports whether a rule is like `iifname "fh*" accept`, and for which direction.
+func (w *chainWalk) acceptsVMs(e []expr.Any) (expr.MetaKey, bool) {
+	if len(e) != 3 {
+		return 0, false
+	}
+	load, _ := e[0].(*expr.Meta)
+	match, _ := e[1].(*expr.Cmp)
+	action, _ := e[2].(*expr.Verdict)
+	if load == nil || match == nil || action == nil {
+		return 0, false
+	}
+	// A wildcard is a name without the terminating NUL.
+	return load.Key, match.Op == expr.CmpOpEq && action.Kind == expr.VerdictAccept && w.names.matchesVMs(string(match.Data))
+}
+
+// matchesVMs reports whether the names of all veths start with prefix.
+func (n names) matchesVMs(prefix string) bool { return strings.HasPrefix("fh"+n.prefix, prefix) }
+
+var (
+	legacyDrop   = regexp.MustCompile(`(?m)^(-P FORWARD DROP|-A FORWARD -j (DROP|REJECT))`)
+	legacyAccept = regexp.MustCompile(`(?m)^-A \S+ -([io]) (\w+)\+ (-m comment --comment .* )?-j ACCEPT$`)
+)
+
+// checkLegacyFirewall inspects the rules of iptables-legacy, which are not in nftables.
+func checkLegacyFirewall(ctx context.Context, host *namespace, n names, family string) []Finding {
+	command := family + "tables-legacy"
+	var rules []byte
+	err := host.do(func() (err error) {
+		// Listing a table that is not in use would load it.
+		if tables, _ := os.ReadFile("/proc/thread-self/net/" + family + "_tables_names"); bytes.Contains(tables, []byte("filter")) {
+			rules, err = exec.CommandContext(ctx, command, "--wait", "--list-rules").Output()
+		}
+		return err
+	})
+	if err != nil {
+		return []Finding{{firewallCheck, Warn, fmt.Sprintf("not checked: %s: %v", command, err)}}
+	}
+	accepted := map[string]bool{}
+	for _, m := range legacyAccept.FindAllStringSubmatch(string(rules), -1) {
+		if n.matchesVMs(m[2]) {
+			accepted[m[1]] = true
+		}
+	}
+	if !legacyDrop.Match(rules) || len(accepted) == 2 {
+		return nil
+	}
+	return []Finding{blockedBy("FORWARD of "+command, iptablesRemedy(command, "FORWARD"))}
+}

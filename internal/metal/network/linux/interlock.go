@@ -1,0 +1,165 @@
+package linux
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+)
+
+// The interlock stops VM traffic whenever the host's table is missing, as it is after a firewall
+// reload. It consists of kernel state outside nftables, so it also holds while metald is down:
+//
+//   - A tc filter marks each packet from a VM or the mesh as unchecked, and a routing rule discards
+//     packets with that mark. The table clears it.
+//   - Another tc filter drops each packet that is forwarded to a VM or the mesh, unless the table
+//     has marked it as checked.
+
+func (n names) uncheckedMark() uint32 { return 0x66680000 | n.salt()<<2 }
+func (n names) checkedMark() uint32   { return n.uncheckedMark() + 1 }
+
+// Offsets in struct __sk_buff.
+const (
+	skbMark           = 8
+	skbIngressIfindex = 36
+)
+
+// filterName identifies our tc filters. Change it along with their programs, so that the filters of
+// running VMs are replaced.
+const filterName = "freehold-1"
+
+// interlock holds the programs of the tc filters, by tc parent.
+type interlock map[uint32]*ebpf.Program
+
+func loadInterlock(n names) (interlock, error) {
+	pass := asm.Mov.Imm(asm.R0, int32(netlink.TC_ACT_UNSPEC))
+	i := interlock{}
+	for parent, code := range map[uint32]asm.Instructions{
+		netlink.HANDLE_MIN_INGRESS: {
+			asm.Mov.Imm(asm.R2, int32(n.uncheckedMark())),
+			asm.StoreMem(asm.R1, skbMark, asm.R2, asm.Word),
+			pass,
+			asm.Return(),
+		},
+		netlink.HANDLE_MIN_EGRESS: {
+			pass,
+			asm.LoadMem(asm.R2, asm.R1, skbIngressIfindex, asm.Word),
+			asm.JEq.Imm(asm.R2, 0, "exit"), // sent by the host itself
+			asm.LoadMem(asm.R2, asm.R1, skbMark, asm.Word),
+			asm.JEq.Imm(asm.R2, int32(n.checkedMark()), "exit"),
+			asm.Mov.Imm(asm.R0, int32(netlink.TC_ACT_SHOT)),
+			asm.Return().WithSymbol("exit"),
+		},
+	} {
+		p, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SchedCLS, Instructions: code})
+		if err != nil {
+			i.close()
+			return nil, fmt.Errorf("load BPF program: %w", err)
+		}
+		i[parent] = p
+	}
+	return i, nil
+}
+
+// close releases the programs. Installed filters keep working.
+func (i interlock) close() {
+	for _, p := range i {
+		_ = p.Close()
+	}
+}
+
+// ensureFilters installs the tc filters on a link.
+func (i interlock) ensureFilters(v *view, link netlink.Link) error {
+	index, name := link.Attrs().Index, link.Attrs().Name
+	for parent, program := range i {
+		filters, err := v.FilterList(link, parent)
+		if err != nil {
+			return fmt.Errorf("list tc filters of %s: %w", name, err)
+		}
+		if slices.ContainsFunc(filters, func(f netlink.Filter) bool {
+			b, ok := f.(*netlink.BpfFilter)
+			return ok && b.Name == filterName
+		}) {
+			continue
+		}
+		clsact := netlink.QdiscAttrs{LinkIndex: index, Parent: netlink.HANDLE_CLSACT, Handle: netlink.MakeHandle(0xffff, 0)}
+		if err := v.QdiscAdd(&netlink.Clsact{QdiscAttrs: clsact}); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
+		}
+		err = v.FilterReplace(&netlink.BpfFilter{
+			FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: 1, Priority: 1, Protocol: unix.ETH_P_ALL},
+			Fd:          program.FD(), Name: filterName, DirectAction: true,
+		})
+		if err != nil {
+			return fmt.Errorf("add BPF filter to %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// blackholeRule returns the routing rule that discards packets with the mark. It claims to be the
+// kernel's, because systemd-networkd deletes all other rules that it did not create.
+func blackholeRule(family int, mark uint32) *netlink.Rule {
+	r := netlink.NewRule()
+	r.Family, r.Priority, r.Mark, r.Type, r.Protocol = family, 0, mark, nl.FR_ACT_BLACKHOLE, unix.RTPROT_KERNEL
+	return r
+}
+
+// ensureBlackhole installs the routing rules for the mark, ahead of the lookup of local addresses.
+func (v *view) ensureBlackhole(mark uint32) error {
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		if err := v.RuleAdd(blackholeRule(family, mark)); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("add routing rule: %w", err)
+		}
+		rules, err := v.RuleList(family)
+		if err != nil {
+			return fmt.Errorf("list routing rules: %w", err)
+		}
+		for _, r := range rules {
+			if r.Priority > 0 || r.Mark == mark {
+				break
+			}
+			if r.Table != unix.RT_TABLE_LOCAL {
+				continue
+			}
+			if err := v.ns.do(func() error { return requeueLocalRule(family) }); err != nil {
+				return fmt.Errorf("move the routing rule for local addresses: %w", err)
+			}
+		}
+	}
+	return nil
+}
+
+// requeueLocalRule moves the kernel's "lookup local" rule behind the other rules of priority 0. It
+// appends a copy, which package netlink refuses to do, before it deletes the original, so that the
+// host is never without one.
+func requeueLocalRule(family int) error {
+	request := func(message, flags int) error {
+		req := nl.NewNetlinkRequest(message, flags|unix.NLM_F_ACK)
+		req.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: uint8(family), Table: unix.RT_TABLE_LOCAL, Type: nl.FR_ACT_TO_TBL}})
+		req.AddData(nl.NewRtAttr(nl.FRA_PRIORITY, native(0)))
+		if message == unix.RTM_NEWRULE {
+			req.AddData(nl.NewRtAttr(nl.FRA_PROTOCOL, []byte{unix.RTPROT_KERNEL}))
+		}
+		_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+		return err
+	}
+	if err := request(unix.RTM_NEWRULE, unix.NLM_F_CREATE); err != nil {
+		return err
+	}
+	return request(unix.RTM_DELRULE, 0)
+}
+
+func (v *view) deleteBlackhole(mark uint32) error {
+	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
+		if err := v.RuleDel(blackholeRule(family, mark)); err != nil && !isNotExist(err) {
+			return fmt.Errorf("remove routing rule: %w", err)
+		}
+	}
+	return nil
+}
