@@ -10,6 +10,7 @@ type ImageSpec struct {
 	Kernel       *ImageSource `json:"kernel" required:"false" doc:"Required if boot is kernel, and not allowed otherwise."`
 	Initrd       *ImageSource `json:"initrd" required:"false"`
 	Cmdline      string       `json:"cmdline" required:"false"`
+	Firmware     Firmware     `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"Only if boot is disk. Defaults to bios. A VM keeps its firmware for life."`
 	CacheImage   bool         `json:"cache_image" required:"false" doc:"Keep the image when no VM uses it."`
 }
 
@@ -19,7 +20,16 @@ type Boot string
 // Boot methods.
 const (
 	BootKernel Boot = "kernel" // direct kernel boot, with the disk as the root file system
-	BootDisk   Boot = "disk"   // UEFI if the host has the firmware, otherwise BIOS
+	BootDisk   Boot = "disk"   // the firmware starts the boot loader on the disk
+)
+
+// Firmware is the firmware that boots a disk.
+type Firmware string
+
+// Firmware types.
+const (
+	FirmwareBIOS Firmware = "bios"
+	FirmwareUEFI Firmware = "uefi"
 )
 
 // ImageSource locates one file of an image.
@@ -30,11 +40,12 @@ type ImageSource struct {
 
 // Image is an [ImageSpec] without its sources.
 type Image struct {
-	Ref          string `json:"ref"`
-	Architecture string `json:"architecture"`
-	Boot         Boot   `json:"boot"`
-	Cmdline      string `json:"cmdline"`
-	CacheImage   bool   `json:"cache_image"`
+	Ref          string   `json:"ref"`
+	Architecture string   `json:"architecture"`
+	Boot         Boot     `json:"boot"`
+	Cmdline      string   `json:"cmdline"`
+	Firmware     Firmware `json:"firmware,omitzero" required:"false" enum:"bios,uefi"`
+	CacheImage   bool     `json:"cache_image"`
 }
 
 // ImageDigest identifies the content of an image.

@@ -16,6 +16,7 @@ import (
 const (
 	envPrefix      = "METALD_"
 	defaultBaseDir = "/var/lib/freehold/metald"
+	emulationUsage = "emulate VMs, which is slow, while KVM is unavailable"
 )
 
 func serveCommand() *cobra.Command {
@@ -26,7 +27,7 @@ func serveCommand() *cobra.Command {
 Virtual machines keep running after metald exits, and it adopts them when it starts again.
 Logs are written to standard error as JSON.
 
-metald requires root, QEMU, nftables and TLS credentials. Run "metald check" to verify them.`,
+metald requires root, KVM, QEMU, nftables and TLS credentials. Run "metald check" to verify them.`,
 		Example: `  metald serve --config /etc/freehold/metald.yaml`,
 		Args:    cobra.NoArgs,
 		RunE: withConfig(func(ctx context.Context, cfg daemon.Config, out io.Writer) error {
@@ -75,6 +76,7 @@ One line is printed to standard output when the host is ready.`,
 	}
 	f := cmd.Flags()
 	commonFlags(f, "127.0.0.1")
+	f.Bool("allow-emulation", true, emulationUsage)
 	settings.DataDirFlag(f, "data", "", "data directory (required)")
 	f.String("name-prefix", "", "prefix for network device names (default: derived from --data)")
 	return cmd
@@ -95,6 +97,7 @@ func withConfig(run func(context.Context, daemon.Config, io.Writer) error) func(
 
 func serveFlags(f *pflag.FlagSet) {
 	commonFlags(f, "")
+	f.Bool("allow-emulation", false, emulationUsage)
 	settings.DataDirFlag(f, "base-dir", defaultBaseDir, "directory for the database, disks, images and snapshots")
 	settings.PathFlag(f, "tls-cert", "PEM file with the host certificate")
 	settings.PathFlag(f, "tls-key", "PEM file with the host's private key")
@@ -115,5 +118,6 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.Int64("storage-mib", 0, "storage limit for VMs and images, in MiB (default: everything but the reserve)")
 	f.Int64("max-vms", 500, "maximum number of VMs")
 	f.Int("vm-uid-base", 200000, "start of the UID range for VM processes")
+	f.String("cpu-model", "", "QEMU CPU model of VMs, as a baseline for live migration between different CPUs (default: all features of this host)")
 	f.String("log-level", "info", "log level: debug, info, warn or error")
 }

@@ -68,7 +68,7 @@ func TestHostHowTo(t *testing.T) {
 	}
 	file := filepath.Join(h.base, "metald.yaml")
 	settings := strings.ReplaceAll(block("yaml", "tls-cert"), "/etc/freehold/pki", dir) + fmt.Sprintf(
-		"base-dir: %s\nname-prefix: %s\nlisten: 127.0.0.1:0\ncoordination-listen: 127.0.0.1:0\n", filepath.Join(h.base, "data"), h.prefix)
+		"allow-emulation: true\nbase-dir: %s\nname-prefix: %s\nlisten: 127.0.0.1:0\ncoordination-listen: 127.0.0.1:0\n", filepath.Join(h.base, "data"), h.prefix)
 	if err := os.WriteFile(file, []byte(settings), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -88,6 +88,13 @@ func TestHostHowTo(t *testing.T) {
 	var exit *exec.ExitError
 	if output, err := h.metald(t, "check", "--config", file, "--uplink", "wan7"); !errors.As(err, &exit) || !strings.Contains(output, "interface wan7 not found") {
 		t.Errorf("metald check with a missing uplink: %v\n%s", err, output)
+	}
+	hasKVM := regexp.MustCompile(`(?m)^ok +KVM`).MatchString(output)
+	if output, err := h.metald(t, "check", "--config", file, "--allow-emulation=false"); (err == nil) != hasKVM {
+		t.Errorf("metald check without emulation: %v\n%s", err, output)
+	}
+	if output, err := h.metald(t, "serve", "--config", file, "--cpu-model", "Z80"); err == nil || !strings.Contains(output, "--cpu-model") {
+		t.Errorf("metald serve with an unknown CPU model: %v\n%s", err, output)
 	}
 	if output, err := h.metald(t, "serve", "--config", file, "--tls-key", ""); err == nil || !strings.Contains(output, "--tls-key is required") {
 		t.Errorf("metald serve without a key: %v\n%s", err, output)

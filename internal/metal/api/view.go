@@ -15,7 +15,7 @@ func View(r *vm.Record) metalv1.VM {
 		CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB,
 		Image: metalv1.Image{
 			Ref: s.Image.Ref, Architecture: s.Image.Architecture, Boot: s.Image.Boot,
-			Cmdline: s.Image.Cmdline, CacheImage: s.Image.CacheImage,
+			Cmdline: s.Image.Cmdline, Firmware: s.Image.Firmware, CacheImage: s.Image.CacheImage,
 		},
 		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network,
 		Power: s.Power, Generation: s.Generation, RestartGeneration: s.RestartGeneration,

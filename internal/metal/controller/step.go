@@ -137,11 +137,17 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	c.cfg.Guest.Update(data)
 	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
 	cached.shutdownRequestedAt, cached.guestRetryAt, cached.guestAttempts = time.Time{}, time.Time{}, 0
-	err = c.cfg.Hypervisor.Launch(ctx, vm.Machine{
+	m := vm.Machine{
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: r.Spec.RestartGeneration, Compute: r.Spec.Compute,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
 		Disk: disk, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
-	})
+	}
+	if m.Hardware, err = c.pinHardware(ctx, r, m); errors.Is(err, store.ErrConflict) {
+		return nil // the spec changed concurrently, so decide again
+	} else if err != nil {
+		return err
+	}
+	err = c.cfg.Hypervisor.Launch(ctx, m)
 	if err != nil && !errors.Is(err, vm.ErrConflict) {
 		cached.image, cached.link = nil, nil // either may be stale
 	}
@@ -150,6 +156,20 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	}
 	c.cfg.Console.Attach(r.Name)
 	return nil
+}
+
+// pinHardware chooses the hardware for a launch of m and stores it in r.
+func (c *Controller) pinHardware(ctx context.Context, r *vm.Record, m vm.Machine) (vm.Hardware, error) {
+	status := r.Status
+	if pinned := status.Checkpoint.Hardware; pinned != nil {
+		m.Hardware = *pinned
+	}
+	hw, err := c.cfg.Hypervisor.PinHardware(ctx, m, r.Spec.Image.Firmware)
+	if err != nil {
+		return hw, err
+	}
+	status.Checkpoint.Hardware = &hw
+	return hw, c.updateStatus(ctx, r, status)
 }
 
 // updateGuest writes the seed for the next boot and pushes the same data to the running guest.

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/network/linux"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 // checkStatus is the outcome of one check.
@@ -60,20 +61,30 @@ func runChecks(ctx context.Context, cfg Config) (all []checkResult) {
 }
 
 func checkQEMU(ctx context.Context, cfg Config) []checkResult {
-	machine, err := qemu.Detect(ctx, qemu.DetectConfig{UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase})
+	machine, err := qemu.Detect(ctx, cfg.detectConfig())
 	if err != nil {
 		return []checkResult{{"QEMU", statusFail, err.Error()}}
 	}
 	all := []checkResult{{"QEMU", statusOK, fmt.Sprintf("%s, machine type %s", machine.Version, machine.Machine)}}
-	if machine.KVM {
+	switch {
+	case machine.Accelerator == vm.KVM:
 		all = append(all, checkResult{"KVM", statusOK, "available"})
-	} else {
+	case cfg.AllowEmulation:
 		all = append(all, checkResult{"KVM", statusWarn, "unavailable: VMs will be emulated, which is much slower"})
+	default:
+		all = append(all, checkResult{"KVM", statusFail, "unavailable: enable virtualization and load the kvm module, or set --allow-emulation"})
 	}
-	if machine.Firmware != nil {
-		return append(all, checkResult{"UEFI", statusOK, machine.Firmware.Code})
+	if machine.Accelerator == vm.KVM || cfg.AllowEmulation {
+		result := checkResult{"CPU model", statusOK, machine.CPU.Name}
+		if err := machine.Check(); err != nil {
+			result.status, result.detail = statusFail, fmt.Sprintf("%v: choose another --cpu-model", err)
+		}
+		all = append(all, result)
 	}
-	return append(all, checkResult{"UEFI", statusWarn, "firmware not found (Debian package ovmf): disks will boot with BIOS"})
+	if uefi := machine.InstalledUEFI(); uefi != nil {
+		return append(all, checkResult{"UEFI", statusOK, uefi.Code})
+	}
+	return append(all, checkResult{"UEFI", statusWarn, "firmware not found (Debian package ovmf): VMs that need UEFI cannot start"})
 }
 
 func checkTool(name, advice string) checkResult {

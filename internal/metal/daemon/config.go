@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 )
 
 // Config configures the daemon. Each tag names the metald flag that sets and documents the field.
@@ -31,6 +32,8 @@ type Config struct {
 	StorageMiB         int64  `koanf:"storage-mib"`
 	MaxVMs             int64  `koanf:"max-vms"`
 	VMUIDBase          int    `koanf:"vm-uid-base"`
+	AllowEmulation     bool   `koanf:"allow-emulation"`
+	CPUModel           string `koanf:"cpu-model"`
 	NamePrefix         string `koanf:"name-prefix"`
 	LogLevel           string `koanf:"log-level"`
 	Data               string `koanf:"data"`
@@ -111,6 +114,10 @@ func (cfg *Config) ensureBaseDir() error {
 }
 
 func databasePath(baseDir string) string { return filepath.Join(baseDir, "metald.db") }
+
+func (cfg *Config) detectConfig() qemu.DetectConfig {
+	return qemu.DetectConfig{UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase, AllowEmulation: cfg.AllowEmulation, CPUModel: cfg.CPUModel}
+}
 
 func (cfg *Config) meter() *host.Meter {
 	return &host.Meter{BaseDir: cfg.BaseDir, Limits: host.Limits{

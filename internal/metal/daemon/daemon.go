@@ -172,11 +172,13 @@ func (d *daemon) build(ctx context.Context) error {
 	meter := cfg.meter()
 	pool := storage.NewPool(meter)
 
-	machine, err := qemu.Detect(ctx, qemu.DetectConfig{UID: cfg.VMUIDBase + 1, GID: cfg.VMUIDBase})
+	machine, err := qemu.Detect(ctx, cfg.detectConfig())
 	if err != nil {
 		return err
 	}
-	if !machine.KVM {
+	if err := machine.Check(); err != nil {
+		d.logger.WarnContext(ctx, "VMs cannot start; each launch checks again", "error", err)
+	} else if machine.Accelerator != vm.KVM {
 		d.logger.WarnContext(ctx, "KVM is unavailable; VMs will be emulated, which is slow")
 	}
 	if d.hypervisor, err = d.newHypervisor(ctx, machine); err != nil {
@@ -239,7 +241,7 @@ func (d *daemon) build(ctx context.Context) error {
 	tokens := &token.Store{Store: d.store}
 	d.host = host.New(host.Config{
 		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool,
-		Logger: d.logger, Versions: versions(cfg.Version, machine),
+		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 	})
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
@@ -298,9 +300,9 @@ func listen(ctx context.Context, setting, address string) (net.Listener, error) 
 
 // versions returns the software versions that the host reports to Atlas.
 func versions(version string, machine qemu.Host) map[string]string {
-	v := map[string]string{"metald": version, "qemu": machine.Version, "go": runtime.Version(), "accelerator": "tcg"}
-	if machine.KVM {
-		v["accelerator"] = "kvm"
+	v := map[string]string{"metald": version, "qemu": machine.Version, "go": runtime.Version(), "accelerator": string(machine.Accelerator)}
+	if machine.Accelerator != vm.KVM && !machine.Config.AllowEmulation {
+		v["accelerator"] = "none"
 	}
 	var uts unix.Utsname
 	if unix.Uname(&uts) == nil {

@@ -58,8 +58,8 @@ type Config struct {
 	Mesh   Mesh
 	Pool   Pool
 	Logger *slog.Logger
-	// Versions are the software versions to report, keyed by component.
-	Versions map[string]string
+	// Versions returns the software versions to report, keyed by component.
+	Versions func() map[string]string
 }
 
 // Service handles sync requests from Atlas, the regional controller.
@@ -193,7 +193,7 @@ func (s *Service) report(ctx context.Context) (SyncResponse, error) {
 		}
 	}
 	versions := map[string]string{"mesh_public_key": s.Mesh.PublicKey()}
-	maps.Copy(versions, s.Versions)
+	maps.Copy(versions, s.Versions())
 	return SyncResponse{
 		Total: total,
 		Available: metalv1.Capacity{

@@ -77,7 +77,7 @@ func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service
 	return New(Config{
 		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w,
 		Logger:   slog.New(slog.DiscardHandler),
-		Versions: map[string]string{"metald": "test"},
+		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
 	})
 }
 

@@ -60,7 +60,13 @@ func validateBoot(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 		if strings.ContainsFunc(s.Cmdline, func(r rune) bool { return r < ' ' || r == 0x7f }) {
 			errs = append(errs, field.Invalid(at.Child("cmdline"), field.OmitValueType{}, "must not contain control characters"))
 		}
+		if s.Firmware != "" {
+			errs = append(errs, field.Forbidden(at.Child("firmware"), `must be empty when boot is "kernel"`))
+		}
 	case metalv1.BootDisk:
+		if all := []metalv1.Firmware{metalv1.FirmwareBIOS, metalv1.FirmwareUEFI}; s.Firmware != "" && !slices.Contains(all, s.Firmware) {
+			errs = append(errs, field.NotSupported(at.Child("firmware"), s.Firmware, all))
+		}
 		for _, f := range []struct {
 			name string
 			set  bool

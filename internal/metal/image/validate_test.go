@@ -33,6 +33,10 @@ func TestValidate(t *testing.T) {
 		{"a long ref", func(s *metalv1.ImageSpec) { s.Ref = strings.Repeat("a", 129) }, []string{"image.ref"}},
 		{"upper case", func(s *metalv1.ImageSpec) { s.Ref = "Debian" }, []string{"image.ref"}},
 		{"architecture", func(s *metalv1.ImageSpec) { s.Architecture = "x86_64" }, []string{"image.architecture"}},
+		{"firmware with kernel boot", func(s *metalv1.ImageSpec) { s.Firmware = metalv1.FirmwareUEFI }, []string{"image.firmware"}},
+		{"unknown firmware", func(s *metalv1.ImageSpec) {
+			s.Boot, s.Kernel, s.Initrd, s.Cmdline, s.Firmware = metalv1.BootDisk, nil, nil, "", "efi"
+		}, []string{"image.firmware"}},
 		{"boot", func(s *metalv1.ImageSpec) { s.Boot = "" }, []string{"image.boot"}},
 		{"no disk", func(s *metalv1.ImageSpec) { s.RootFS = nil }, []string{"image.rootfs"}},
 		{"no kernel", func(s *metalv1.ImageSpec) { s.Kernel = nil }, []string{"image.kernel"}},

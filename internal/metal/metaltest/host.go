@@ -34,6 +34,9 @@ type Fault struct {
 
 // Host is a simulated host. Create one with New.
 type Host struct {
+	// MachineType is the machine type that launches pin. HardwareError, if set, fails them.
+	MachineType   string
+	HardwareError error
 	// Inject, if set, returns the fault for a call such as "Hypervisor.Launch". It must not be
 	// changed concurrently with calls.
 	Inject func(call string) Fault

@@ -1,12 +1,16 @@
 package metaltest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
 	"slices"
 	"time"
 
+	"github.com/google/uuid"
+
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -48,6 +52,26 @@ func (h *Host) probe(id string) vm.Instance {
 	}
 	m := p.machine
 	return vm.Instance{State: p.state, RestartGeneration: m.RestartGeneration, Compute: m.Compute, StartedAt: p.started, Disk: m.Disk.Path}
+}
+
+// PinHardware keeps the UUID and firmware, and pins the host's machine type.
+func (hv hypervisor) PinHardware(_ context.Context, m vm.Machine, firmware metalv1.Firmware) (vm.Hardware, error) {
+	h := hv.host
+	return call(h, "Hypervisor.PinHardware", func() (vm.Hardware, error) {
+		if p := h.processes[m.ID]; p != nil {
+			if !p.late {
+				h.violated("%s was pinned while it had a process", m.ID)
+			}
+			return vm.Hardware{}, vm.ErrConflict
+		}
+		delete(h.late, m.ID)
+		hw := m.Hardware
+		if hw == (vm.Hardware{}) {
+			hw.UUID, hw.Firmware.Type = uuid.NewString(), cmp.Or(firmware, metalv1.FirmwareBIOS)
+		}
+		hw.MachineType = h.MachineType
+		return hw, h.HardwareError
+	})
 }
 
 func (hv hypervisor) Launch(_ context.Context, m vm.Machine) error {

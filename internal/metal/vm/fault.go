@@ -44,7 +44,7 @@ func isTransient(action Action, stopping bool, err error) bool {
 			return true
 		}
 	case DoLaunch:
-		if errors.Is(err, ErrConflict) {
+		if errors.Is(err, ErrConflict) && !errors.Is(err, ErrUnsupportedHardware) {
 			return true // the process already exists
 		}
 	}
@@ -79,6 +79,8 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: rejected.Message}
 	case errors.Is(err, ErrInsufficientCapacity):
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to " + action.String() + ": insufficient host capacity"}
+	case errors.As(err, &rejected) && errors.Is(err, ErrUnsupportedHardware):
+		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "cannot start the virtual machine: " + rejected.Message}
 	case errors.Is(err, image.ErrConflict):
 		return metalv1.Fault{Code: metalv1.CodeImageContentConflict, Message: "the image ref already exists on this host with different content; use a new ref"}
 	case errors.Is(err, image.ErrIntegrity):

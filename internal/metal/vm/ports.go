@@ -16,6 +16,11 @@ type Hypervisor interface {
 	Instances(ctx context.Context) ([]string, error)
 	// Probe returns the state of a VM's process, which is Absent if there is none.
 	Probe(ctx context.Context, id string) (Instance, error)
+	// PinHardware returns the hardware for the next launch of m. It keeps as much of m.Hardware as
+	// the host supports, and always its UUID and firmware. If m.Hardware is zero, it chooses new
+	// hardware with the image's firmware. It returns ErrUnsupportedHardware if the host cannot run
+	// the VM. It cancels an interrupted launch, and returns ErrConflict if the VM has a process.
+	PinHardware(ctx context.Context, m Machine, firmware metalv1.Firmware) (Hardware, error)
 	// Launch starts the process and returns once its monitor responds. It cleans up after an
 	// interrupted launch. It returns ErrConflict if the VM already has a process.
 	Launch(ctx context.Context, m Machine) error
@@ -68,6 +73,7 @@ type Machine struct {
 	Slot              int
 	RestartGeneration int64
 	Compute           metalv1.Compute
+	Hardware          Hardware
 	Boot              metalv1.Boot
 	Kernel, Initrd    string
 	Cmdline           string

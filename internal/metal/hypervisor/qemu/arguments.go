@@ -29,11 +29,11 @@ const (
 	cpuItem     = "opt/freehold/cpu-millicores"
 )
 
-// vmFiles holds the paths of per-VM files other than the disk and image.
+// vmFiles holds the paths of a VM's files other than the disk and image.
 type vmFiles struct {
-	// vars is the VM's UEFI variable store, or empty for BIOS.
-	vars      string
-	serialLog string
+	// code is the UEFI firmware and vars the VM's variable store. They are empty for BIOS.
+	code, vars string
+	serialLog  string
 }
 
 // cpus returns the number of vCPUs.
@@ -43,42 +43,33 @@ func cpus(c metalv1.Compute) int { return (c.CPUMillicores + 999) / 1000 }
 func codeBufferMiB(c metalv1.Compute) int { return min(max(c.MemoryMiB/8, 32), 256) }
 
 // memoryBytes returns the memory limit of the process: guest memory plus QEMU's overhead.
-func memoryBytes(h Host, c metalv1.Compute) int64 {
+func memoryBytes(m vm.Machine) int64 {
 	const overheadMiB = 256
-	n := int64(c.MemoryMiB) + overheadMiB
-	if !h.KVM {
-		n += int64(codeBufferMiB(c))
+	n := int64(m.Compute.MemoryMiB) + overheadMiB
+	if m.Hardware.Accelerator == vm.TCG {
+		n += int64(codeBufferMiB(m.Compute))
 	}
 	return n << 20
 }
 
-// arguments returns the QEMU command line for m.
-func arguments(h Host, m vm.Machine, f vmFiles) []string {
-	micro := h.MicroVM && m.Boot == metalv1.BootKernel
-	device := func(name, options string) string {
-		if micro {
-			return name + "-device," + options
-		}
-		return name + "-pci," + options
+// arguments returns the QEMU command line for m. What the guest sees depends only on m; see layout
+// before changing it.
+func arguments(binary string, m vm.Machine, f vmFiles) []string {
+	hw := m.Hardware
+	machine, accelerator := hw.MachineType, string(hw.Accelerator)
+	if hw.Accelerator == vm.TCG {
+		accelerator += fmt.Sprintf(",thread=multi,tb-size=%d", codeBufferMiB(m.Compute))
 	}
-	machine := h.Machine
-	if micro {
-		machine = "microvm"
-	}
-	accelerator, cpuModel := "kvm", "host"
-	if !h.KVM {
-		accelerator, cpuModel = fmt.Sprintf("tcg,thread=multi,tb-size=%d", codeBufferMiB(m.Compute)), "max"
-	}
-	uefi := m.Boot == metalv1.BootDisk && f.vars != ""
+	uefi := hw.Firmware.Type == metalv1.FirmwareUEFI
 	if uefi {
 		machine += ",pflash0=code,pflash1=vars"
 	}
 	a := []string{
-		h.Binary,
-		"-name", "guest=" + m.ID,
+		binary,
+		"-name", "guest=" + m.ID, "-uuid", hw.UUID,
 		"-nodefaults", "-no-user-config", "-display", "none",
 		"-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
-		"-machine", machine, "-accel", accelerator, "-cpu", cpuModel,
+		"-machine", machine, "-accel", accelerator, "-cpu", cpuOption(hw.CPU, m.Compute.MemoryMiB),
 		"-smp", strconv.Itoa(cpus(m.Compute)), "-m", strconv.Itoa(m.Compute.MemoryMiB),
 		// Start paused so that the booting guest does not delay the QMP handshake.
 		"-S",
@@ -97,42 +88,32 @@ func arguments(h Host, m vm.Machine, f vmFiles) []string {
 	a = append(a,
 		"-mon", "chardev=monitor,mode=control",
 		"-serial", "chardev:serial",
-		"-device", device("virtio-serial", "id=ports"),
+		"-device", "virtio-serial-pci,id=ports",
 		"-device", "virtserialport,bus=ports.0,chardev=agent,name=org.qemu.guest_agent.0",
-		"-object", "rng-builtin,id=rng", "-device", device("virtio-rng", "rng=rng"),
+		"-object", "rng-builtin,id=rng", "-device", "virtio-rng-pci,rng=rng",
 	)
 	if uefi {
 		a = append(a,
-			"-blockdev", blockdev(newRaw("code", h.Firmware.Code, true)),
+			"-blockdev", blockdev(newRaw("code", f.code, true)),
 			"-blockdev", blockdev(newRaw("vars", f.vars, false)))
 	}
 	a = append(a,
 		"-blockdev", blockdev(newLayer(m.Disk.Format, m.Disk.Path)),
-		"-device", device("virtio-blk", "id=disk,serial=disk,drive="+nodeName(m.Disk.Path)+",bootindex=1,werror=stop,rerror=report"))
+		"-device", "virtio-blk-pci,id=disk,serial=disk,drive="+nodeName(m.Disk.Path)+",bootindex=1,werror=stop,rerror=report")
 	if m.Seed != "" {
 		a = append(a,
 			"-blockdev", blockdev(newRaw("seed", m.Seed, true)),
-			"-device", device("virtio-blk", "id=seed,serial=seed,drive=seed"))
+			"-device", "virtio-blk-pci,id=seed,serial=seed,drive=seed")
 	}
 	if m.Link.Tap != "" {
 		nic := fmt.Sprintf("netdev=net,id=nic,mac=%s", m.MAC)
 		if m.Link.MTU > 0 {
 			nic += fmt.Sprintf(",host_mtu=%d", m.Link.MTU)
 		}
-		if !micro {
-			nic += ",romfile="
-		}
-		a = append(a, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", device("virtio-net", nic))
+		a = append(a, "-netdev", fmt.Sprintf("tap,id=net,fd=%d", launcher.TapFD), "-device", "virtio-net-pci,"+nic+",romfile=")
 	}
 	if m.Boot == metalv1.BootKernel {
 		cmdline := "console=ttyS0 root=/dev/vda rw panic=1"
-		if micro {
-			cmdline += " reboot=t" // microvm has no keyboard controller to reset it
-		}
-		if micro && !h.KVM && h.TSCKHz > 0 {
-			// With no reference clock for TSC calibration, the boot occasionally hangs.
-			cmdline += fmt.Sprintf(" tsc_early_khz=%d", h.TSCKHz)
-		}
 		if m.Cmdline != "" {
 			cmdline += " " + m.Cmdline
 		}

@@ -19,13 +19,17 @@ import (
 var update = flag.Bool("update", false, "update golden files")
 
 func TestCommandLines(t *testing.T) {
-	emulated := Host{Binary: "/usr/bin/qemu-system-x86_64", Machine: "pc-q35-7.2", TSCKHz: 2095995}
-	accelerated := emulated
-	accelerated.KVM, accelerated.MicroVM = true, true
-	uefi := emulated
-	uefi.Firmware = &Firmware{Code: "/usr/share/OVMF/OVMF_CODE_4M.fd", Vars: "/usr/share/OVMF/OVMF_VARS_4M.fd"}
-	microEmulated := emulated
-	microEmulated.MicroVM = true
+	const binary = "/usr/bin/qemu-system-x86_64"
+	emulated := vm.Hardware{
+		UUID: testUUID, Firmware: bios, MachineType: "pc-q35-7.2", Accelerator: vm.TCG, Layout: layout,
+		CPU: vm.CPU{Vendor: "GenuineIntel", Name: "Xeon, old", Family: 6, Model: 44, Stepping: 1, Level: 11, ExtendedLevel: 0x80000008, Features: "aes lm sse4.2"},
+	}
+	accelerated, uefi := emulated, emulated
+	accelerated.Accelerator, uefi.Firmware.Type = vm.KVM, metalv1.FirmwareUEFI
+	line := func(hw vm.Hardware, m vm.Machine, f vmFiles) []string {
+		m.Hardware = hw
+		return arguments(binary, m, f)
+	}
 	kernel := vm.Machine{
 		ID: "web-1", Slot: 3, RestartGeneration: 2, Compute: metalv1.Compute{CPUMillicores: 1500, MemoryMiB: 1024}, Boot: metalv1.BootKernel,
 		Kernel: "/base/images/ab/kernel", Initrd: "/base/images/ab/initrd", Cmdline: "quiet",
@@ -38,15 +42,14 @@ func TestCommandLines(t *testing.T) {
 		ID: "bare", Slot: 4, Compute: metalv1.Compute{CPUMillicores: 100, MemoryMiB: 128}, Boot: metalv1.BootKernel, Kernel: "/k",
 		Disk: vm.Disk{Path: "/base/with,comma/disk.2.qcow2", Format: image.Raw},
 	}
-	vars := vmFiles{vars: "/base/vms/web-1/vars.fd", serialLog: "/base/vms/web-1/serial.log"}
+	vars := vmFiles{code: "/usr/share/OVMF/OVMF_CODE_4M.fd", vars: "/base/vms/web-1/vars.fd", serialLog: "/base/vms/web-1/serial.log"}
 	plain := vmFiles{serialLog: "/base/with,comma/serial.log"}
 	for name, args := range map[string][]string{
-		"kernel-kvm":         arguments(accelerated, kernel, plain),
-		"kernel-tcg":         arguments(emulated, kernel, plain),
-		"kernel-tcg-microvm": arguments(microEmulated, kernel, plain),
-		"disk-uefi":          arguments(uefi, disk, vars),
-		"disk-bios-kvm":      arguments(accelerated, disk, plain),
-		"bare":               arguments(emulated, bare, plain),
+		"kernel-kvm":    line(accelerated, kernel, plain),
+		"kernel-tcg":    line(emulated, kernel, plain),
+		"disk-uefi":     line(uefi, disk, vars),
+		"disk-bios-kvm": line(accelerated, disk, plain),
+		"bare":          line(emulated, bare, plain),
 	} {
 		t.Run(name, func(t *testing.T) {
 			path := filepath.Join("testdata", name+".args")
@@ -73,7 +76,7 @@ func TestCommandLines(t *testing.T) {
 			}
 		})
 	}
-	if restart, compute, err := parseArguments(arguments(emulated, kernel, plain)); err != nil || restart != 2 || compute != kernel.Compute {
+	if restart, compute, err := parseArguments(line(emulated, kernel, plain)); err != nil || restart != 2 || compute != kernel.Compute {
 		t.Errorf("parseArguments = %d, %+v, %v", restart, compute, err)
 	}
 	if _, _, err := parseArguments([]string{"/usr/bin/qemu-system-x86_64", "-m", "128"}); err == nil {

@@ -1,7 +1,7 @@
 package qemu
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	_ "embed"
 	"errors"
@@ -10,38 +10,45 @@ import (
 	"os/exec"
 	"regexp"
 	"runtime"
-	"strconv"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
 
+	"github.com/google/uuid"
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 // Host describes the capabilities of the installed QEMU.
 type Host struct {
+	// Config is the configuration that the host was detected with.
+	Config DetectConfig
 	// Binary is the path of QEMU, and Version its version, such as "7.2.22".
 	Binary  string
 	Version string
-	// Machine is the newest versioned q35 machine type.
-	Machine string
-	// KVM reports whether a test guest ran under KVM as the VM user. KVMGroups are the
+	// Installed is the modification time of Binary.
+	Installed time.Time
+	// Machines are the versioned q35 machine types, of which Machine is the newest.
+	Machine  string
+	Machines []string
+	// Accelerator is KVM if a test guest ran under KVM as the VM user. KVMGroups are the
 	// supplementary groups needed to open /dev/kvm.
-	KVM       bool
-	KVMGroups []int
-	// MicroVM selects the microvm machine type for direct kernel boots. It is disabled under
-	// emulation, where an idle guest uses 5% of a CPU instead of 0.6%.
-	MicroVM bool
-	// TSCKHz is the host's TSC frequency, or 0 if unknown.
-	TSCKHz int
-	// Firmware is the UEFI firmware for disk boots. Nil selects BIOS.
-	Firmware *Firmware
+	Accelerator vm.Accelerator
+	KVMGroups   []int
+	// KVMHungAt is when the test guest timed out, or zero if it did not.
+	KVMHungAt time.Time
+	// CPU is the CPU of new VMs. MaxCPU has every feature that the accelerator supports.
+	CPU, MaxCPU vm.CPU
+	// UEFI lists the possible locations of UEFI firmware, in order of preference.
+	UEFI []UEFIFiles
 }
 
-// Firmware holds the paths of the shared UEFI code and of the variable store template.
-type Firmware struct {
+// UEFIFiles holds the paths of the shared UEFI code and of the variable store template.
+type UEFIFiles struct {
 	Code, Vars string
 }
 
@@ -51,6 +58,10 @@ type DetectConfig struct {
 	Binary string
 	// UID and GID are the credentials of the KVM probe.
 	UID, GID int
+	// AllowEmulation lets VMs start while KVM is unavailable.
+	AllowEmulation bool
+	// CPUModel is the QEMU CPU model of new VMs. If empty, they get all of the host's features.
+	CPUModel string
 }
 
 // ErrNoQEMU means that QEMU is missing or unusable.
@@ -58,7 +69,7 @@ var ErrNoQEMU = errors.New("no usable QEMU for x86-64: install qemu-system-x86 o
 
 var (
 	binaries  = []string{"qemu-system-x86_64", "/usr/libexec/qemu-kvm"}
-	firmwares = []Firmware{
+	firmwares = []UEFIFiles{
 		{"/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"},
 		{"/usr/share/edk2/ovmf/OVMF_CODE.fd", "/usr/share/edk2/ovmf/OVMF_VARS.fd"},
 		{"/usr/share/edk2/x64/OVMF_CODE.4m.fd", "/usr/share/edk2/x64/OVMF_VARS.4m.fd"},
@@ -66,6 +77,7 @@ var (
 		{"/usr/share/qemu/ovmf-x86_64-code.bin", "/usr/share/qemu/ovmf-x86_64-vars.bin"},
 	}
 	q35Alias   = regexp.MustCompile(`(?m)^q35\s.*\(alias of (pc-q35-[0-9a-z.-]+)\)`)
+	q35Type    = regexp.MustCompile(`(?m)^pc-q35-[0-9a-z.-]+`)
 	versionPat = regexp.MustCompile(`version (\S+)`)
 )
 
@@ -76,7 +88,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if c.Binary != "" {
 		names = []string{c.Binary}
 	}
-	var h Host
+	h := Host{Config: c, UEFI: firmwares}
 	for _, name := range names {
 		if path, err := exec.LookPath(name); err == nil {
 			if h.Binary, err = fspath.Abs(path); err != nil {
@@ -88,6 +100,7 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if h.Binary == "" {
 		return Host{}, ErrNoQEMU
 	}
+	h.Installed = modTime(h.Binary)
 	versionOutput, err := exec.CommandContext(ctx, h.Binary, "--version").Output()
 	if err != nil {
 		return Host{}, fmt.Errorf("%w: %w", ErrNoQEMU, err)
@@ -103,21 +116,89 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 	if m == nil {
 		return Host{}, fmt.Errorf("%w: no versioned q35 machine type", ErrNoQEMU)
 	}
-	h.Machine = string(m[1])
-	for _, f := range firmwares {
-		if exists(f.Code) && exists(f.Vars) {
-			h.Firmware = &f
-			break
-		}
-	}
-	h.TSCKHz = tscKHz()
-	h.KVMGroups = kvmGroups()
-	h.KVM = runsGuest(ctx, h.Binary, "kvm", syscall.Credential{Uid: uint32(c.UID), Gid: uint32(c.GID), Groups: toUint32s(h.KVMGroups)})
-	h.MicroVM = h.KVM && bytes.Contains(machines, []byte("\nmicrovm "))
-	if !h.KVM {
-		h.KVMGroups = nil
+	h.Machine, h.Machines = string(m[1]), q35Type.FindAllString(string(machines), -1)
+	h.probeKVM(ctx)
+	if err := h.detectCPU(ctx); err != nil {
+		return Host{}, err
 	}
 	return h, nil
+}
+
+// probeKVM sets the accelerator.
+func (h *Host) probeKVM(ctx context.Context) {
+	groups := kvmGroups()
+	cred := syscall.Credential{Uid: uint32(h.Config.UID), Gid: uint32(h.Config.GID), Groups: toUint32s(groups)}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	h.Accelerator, h.KVMGroups, h.KVMHungAt = vm.TCG, nil, time.Time{}
+	if runsGuest(ctx, h.Binary, "kvm", cred) {
+		h.Accelerator, h.KVMGroups = vm.KVM, groups
+	} else if ctx.Err() != nil {
+		h.KVMHungAt = time.Now()
+	}
+}
+
+// detectCPU sets the CPUs for the current accelerator.
+func (h *Host) detectCPU(ctx context.Context) (err error) {
+	if h.MaxCPU, err = expandCPU(ctx, h.Binary, h.Accelerator, "max"); err != nil {
+		return fmt.Errorf("%w: %w", ErrNoQEMU, err)
+	}
+	h.CPU = h.MaxCPU
+	if model := h.Config.CPUModel; model != "" && model != "host" {
+		if h.CPU, err = expandCPU(ctx, h.Binary, h.Accelerator, model); err != nil {
+			return fmt.Errorf("--cpu-model: %w", err)
+		}
+		if !slices.Contains(strings.Fields(h.CPU.Features), "lm") {
+			return fmt.Errorf("--cpu-model: %s is not a 64-bit CPU", model)
+		}
+	}
+	return nil
+}
+
+// Check returns an error that names what the host lacks to start a new BIOS VM.
+func (h Host) Check() error {
+	_, err := h.repin(vm.Hardware{UUID: uuid.Nil.String(), Firmware: vm.Firmware{Type: metalv1.FirmwareBIOS}})
+	return err
+}
+
+// hungProbeInterval spaces out the probes of a KVM that hangs. Each takes a CPU for probeTimeout.
+const hungProbeInterval = 5 * time.Minute
+
+// CurrentHost returns the host's capabilities as last detected.
+func (h *Hypervisor) CurrentHost() Host { return *h.host.Load() }
+
+// refreshHost detects what may have changed since the daemon started: KVM can become available, and
+// QEMU can be upgraded.
+func (h *Hypervisor) refreshHost(ctx context.Context) (host Host, err error) {
+	h.refreshing.Lock()
+	defer h.refreshing.Unlock()
+	host = h.CurrentHost()
+	before := host.Accelerator
+	switch {
+	case !modTime(host.Binary).Equal(host.Installed):
+		host, err = Detect(ctx, host.Config)
+	case before != vm.KVM && time.Since(host.KVMHungAt) >= hungProbeInterval:
+		if host.probeKVM(ctx); host.Accelerator != before {
+			err = host.detectCPU(ctx)
+		}
+	}
+	if err := cmp.Or(ctx.Err(), err); err != nil {
+		return Host{}, err
+	}
+	if host.Accelerator != before {
+		h.Logger.InfoContext(ctx, "accelerator changed; running VMs keep theirs until their next start", "accelerator", host.Accelerator)
+	}
+	h.host.Store(&host)
+	return host, nil
+}
+
+// modTime returns the zero time if the file is missing.
+func modTime(path string) time.Time {
+	info, err := os.Stat(path)
+	if err != nil {
+		return time.Time{}
+	}
+	return info.ModTime()
 }
 
 func exists(path string) bool {
@@ -145,21 +226,6 @@ func toUint32s(groups []int) []uint32 {
 	return u
 }
 
-func tscKHz() int {
-	info, err := os.ReadFile("/proc/cpuinfo")
-	if err != nil {
-		return 0
-	}
-	for line := range strings.Lines(string(info)) {
-		if name, value, _ := strings.Cut(line, ":"); strings.TrimSpace(name) == "cpu MHz" {
-			if mhz, err := strconv.ParseFloat(strings.TrimSpace(value), 64); err == nil {
-				return int(mhz * 1000)
-			}
-		}
-	}
-	return 0
-}
-
 //go:embed kvm/probe.bin
 var probe []byte
 
@@ -172,8 +238,6 @@ const (
 // runsGuest reports whether the probe guest runs to completion. Opening /dev/kvm is not enough: on
 // some hosts a VM can be created but its vCPU makes no progress.
 func runsGuest(ctx context.Context, binary, accelerator string, cred syscall.Credential) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
 	// The memfd and Pdeathsig ensure that nothing leaks if this process dies.
 	fd, err := unix.MemfdCreate("firmware", unix.MFD_CLOEXEC)
 	if err != nil {

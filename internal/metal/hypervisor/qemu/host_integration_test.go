@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 func TestAcceleratorProbe(t *testing.T) {
@@ -16,7 +18,7 @@ func TestAcceleratorProbe(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !strings.HasPrefix(h.Machine, "pc-q35-") || h.Version == "" || h.TSCKHz == 0 {
+	if !strings.HasPrefix(h.Machine, "pc-q35-") || h.Version == "" || h.CPU.Features == "" {
 		t.Errorf("Detect = %+v", h)
 	}
 	cred := syscall.Credential{Uid: 200000, Gid: 200000}
@@ -33,10 +35,7 @@ func TestAcceleratorProbe(t *testing.T) {
 	if runsGuest(ctx, h.Binary, "tcg", cred) {
 		t.Error("probe succeeded with a hung guest")
 	}
-	if _, err := os.Stat("/dev/kvm"); err != nil && h.KVM {
+	if _, err := os.Stat("/dev/kvm"); err != nil && h.Accelerator == vm.KVM {
 		t.Error("KVM enabled without /dev/kvm")
-	}
-	if h.MicroVM && !h.KVM {
-		t.Error("microvm enabled under emulation")
 	}
 }

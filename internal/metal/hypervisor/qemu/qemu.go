@@ -16,12 +16,12 @@ import (
 	"path/filepath"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
 	"github.com/moby/locker"
 
-	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
@@ -45,7 +45,8 @@ type Config struct {
 	NamePrefix string
 	// UIDBase is the GID of all VMs. A VM's UID is UIDBase plus its slot.
 	UIDBase int
-	Host    Host
+	// Host is the result of Detect. See [Hypervisor.CurrentHost] for later changes.
+	Host Host
 	// LaunchCommand is the argv prefix that runs launcher.Main.
 	LaunchCommand []string
 	Supervisor    Supervisor
@@ -73,6 +74,10 @@ type Hypervisor struct {
 
 	// vmLocks serialize changes to each VM's files.
 	vmLocks locker.Locker
+
+	// refreshing serializes updates of host.
+	refreshing sync.Mutex
+	host       atomic.Pointer[Host]
 }
 
 // New returns a Hypervisor. VMs that are already running are adopted on first use.
@@ -91,10 +96,12 @@ func New(c Config) (*Hypervisor, error) {
 		}
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	return &Hypervisor{
+	h := &Hypervisor{
 		Config: c, ctx: ctx, stop: stop, changed: func(string) {},
 		machines: map[string]*machine{},
-	}, nil
+	}
+	h.host.Store(&c.Host)
+	return h, nil
 }
 
 // OnChange sets the callback for VM state changes. The callback must not block.
@@ -279,13 +286,7 @@ func (h *Hypervisor) Kill(ctx context.Context, id string) error {
 				return err
 			}
 		}
-		claim, err := launcher.OpenClaim(h.vmDir(id))
-		switch {
-		case errors.Is(err, os.ErrNotExist), errors.Is(err, launcher.ErrRevoked):
-			return nil
-		case err == nil:
-			return errors.Join(claim.Revoke(), claim.Release())
-		case !errors.Is(err, launcher.ErrHeld):
+		if err := h.revokeLaunch(id); !errors.Is(err, launcher.ErrHeld) {
 			return err
 		}
 		// A launcher has just taken the lock, or the kernel has not released it yet.
@@ -295,6 +296,18 @@ func (h *Hypervisor) Kill(ctx context.Context, id string) error {
 		case <-time.After(pollInterval):
 		}
 	}
+}
+
+// revokeLaunch cancels any pending launch. It returns launcher.ErrHeld if the VM has a process.
+func (h *Hypervisor) revokeLaunch(id string) error {
+	claim, err := launcher.OpenClaim(h.vmDir(id))
+	if errors.Is(err, os.ErrNotExist) || errors.Is(err, launcher.ErrRevoked) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(claim.Revoke(), claim.Release())
 }
 
 // Remove deletes the VM's runtime files and cgroup. It returns vm.ErrConflict if the VM is running.
@@ -349,8 +362,8 @@ const (
 	serialName = "serial.log"
 )
 
-// Launch starts the VM. It returns vm.ErrConflict if the VM is already running and ErrLaunch if
-// QEMU fails to start.
+// Launch starts the VM. It returns vm.ErrUnsupportedHardware if the host cannot provide m.Hardware,
+// vm.ErrConflict if the VM is already running and ErrLaunch if QEMU fails to start.
 func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	defer h.lockVM(m.ID)()
 	ctx, cancel := context.WithTimeout(caller, h.LaunchTimeout)
@@ -365,7 +378,7 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 		Description: "Freehold virtual machine " + m.ID,
 		Command:     append(append([]string{}, h.LaunchCommand...), h.vmDir(m.ID)),
 		Log:         filepath.Join(h.vmDir(m.ID), logName),
-		Limits:      h.limits(m.Compute),
+		Limits:      limits(m),
 	})
 	if err != nil {
 		return h.launchFailed(m.ID, err)
@@ -422,6 +435,10 @@ func (h *Hypervisor) launchFailed(id string, err error) error {
 
 // prepare writes everything that the launcher needs.
 func (h *Hypervisor) prepare(m vm.Machine) (err error) {
+	host := h.CurrentHost()
+	if err := host.check(m.Hardware); err != nil {
+		return err
+	}
 	dir := h.vmDir(m.ID)
 	if err := ensureDir(dir, 0o710, h.UIDBase); err != nil {
 		return err
@@ -445,14 +462,14 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	if err := ensureFile(filepath.Join(dir, logName), os.O_TRUNC, 0, 0); err != nil {
 		return err
 	}
-	if m.Boot == metalv1.BootDisk && h.Host.Firmware != nil {
-		f.vars = filepath.Join(dir, varsName)
-		if err := ensureCopy(f.vars, h.Host.Firmware.Vars, uid, h.UIDBase); err != nil {
+	if uefi := host.uefiFiles(m.Hardware.Firmware); uefi != nil {
+		f.code, f.vars = uefi.Code, filepath.Join(dir, varsName)
+		if err := ensureCopy(f.vars, uefi.Vars, uid, h.UIDBase); err != nil {
 			return err
 		}
 	}
 	p := launcher.Plan{
-		Command: arguments(h.Host, m, f), UID: uid, GID: h.UIDBase, Groups: h.Host.KVMGroups,
+		Command: arguments(host.Binary, m, f), UID: uid, GID: h.UIDBase, Groups: host.KVMGroups,
 		Namespace: m.Link.Namespace, Tap: m.Link.Tap,
 	}
 	for _, name := range sockets {
@@ -460,7 +477,7 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	}
 	if h.Cgroups != nil {
 		group := h.Cgroups.Group(strconv.Itoa(m.Slot))
-		if err := group.Create(h.limits(m.Compute)); err != nil {
+		if err := group.Create(limits(m)); err != nil {
 			return err
 		}
 		p.CgroupProcs = group.ProcsFiles()
@@ -468,11 +485,12 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	return claim.SetPlan(p)
 }
 
-func (h *Hypervisor) limits(c metalv1.Compute) cgroup.Limits {
+func limits(m vm.Machine) cgroup.Limits {
+	c := m.Compute
 	return cgroup.Limits{
 		CPUMillicores: c.CPUMillicores,
 		CPUWeight:     min(max(c.CPUMillicores/10, 1), 10_000), // 100 per CPU
-		MemoryBytes:   memoryBytes(h.Host, c),
+		MemoryBytes:   memoryBytes(m),
 	}
 }
 

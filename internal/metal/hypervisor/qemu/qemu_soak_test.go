@@ -23,17 +23,14 @@ func TestDiskBoot(t *testing.T) {
 		t.Run(fmt.Sprintf("uefi=%v", uefi), func(t *testing.T) {
 			t.Parallel()
 			r := qemutest.New(t)
-			if r.Config.Host.Firmware == nil {
+			installed := r.Config.Host.InstalledUEFI()
+			if installed == nil {
 				t.Fatal("UEFI firmware not found: install ovmf")
 			}
-			template := r.Config.Host.Firmware.Vars
-			if !uefi {
-				r.Close()
-				r.Config.Host.Firmware = nil
-				r.Open()
-			}
+			template := installed.Vars
 			m := r.Machine("a", 1, diskBytes)
 			m.Boot, m.Kernel, m.Initrd, m.Cmdline, m.Compute.MemoryMiB = metalv1.BootDisk, "", "", "", 256
+			r.Pin(&m, map[bool]metalv1.Firmware{true: metalv1.FirmwareUEFI, false: metalv1.FirmwareBIOS}[uefi])
 			content, err := os.ReadFile(filepath.Join(os.Getenv("FREEHOLD_GUEST"), "disk.qcow2"))
 			if err != nil {
 				t.Fatal(err)

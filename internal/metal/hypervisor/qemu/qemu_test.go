@@ -288,45 +288,43 @@ func TestConcurrentLaunch(t *testing.T) {
 	untilProcesses(t, 1, "guest=a", r.Config.BaseDir)
 }
 
-func TestMachineTypes(t *testing.T) {
+func TestRebootAndPowerButton(t *testing.T) {
 	t.Parallel()
-	for _, micro := range []bool{false, true} {
-		t.Run(fmt.Sprintf("microvm=%v", micro), func(t *testing.T) {
-			t.Parallel()
-			r := qemutest.New(t, func(c *qemu.Config) { c.Host.MicroVM = micro })
-			m := r.Machine("a", 1, diskBytes)
-			m.Seed = filepath.Join(r.Config.BaseDir, "vms/a/seed.iso")
-			if err := os.WriteFile(m.Seed, make([]byte, mib), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			r.Own(m.Seed, 1)
-			g := r.Start(m)
-			boot, process := g.Run("boot"), identity(t, r, "a")
-			if disks := g.Run("disks"); disks != "disk seed" {
-				t.Errorf("disk order = %s", disks)
-			}
-			// A guest reboot keeps the process.
-			g.Send("reboot")
-			g.AwaitBoots(2)
-			if g.Run("boot") == boot {
-				t.Error("guest did not reboot")
-			}
-			if i := r.MustProbe("a"); i.State != vm.Running || identity(t, r, "a") != process {
-				t.Errorf("instance = %+v", i)
-			}
-			if err := r.PowerButton(t.Context(), "a"); err != nil {
-				t.Fatal(err)
-			}
-			r.Await("a", vm.Halted)
-			if identity(t, r, "a") != process {
-				t.Error("process was replaced")
-			}
-			r.Close()
-			r.Open()
-			if i := r.MustProbe("a"); i.State != vm.Halted {
-				t.Errorf("instance after restart = %+v", i)
-			}
-		})
+	r := qemutest.New(t)
+	m := r.Machine("a", 1, diskBytes)
+	m.Seed = filepath.Join(r.Config.BaseDir, "vms/a/seed.iso")
+	if err := os.WriteFile(m.Seed, make([]byte, mib), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	r.Own(m.Seed, 1)
+	g := r.Start(m)
+	boot, process := g.Run("boot"), identity(t, r, "a")
+	if disks := g.Run("disks"); disks != "disk seed" {
+		t.Errorf("disk order = %s", disks)
+	}
+	if id := g.Run("uuid"); id != m.Hardware.UUID {
+		t.Errorf("the guest's UUID is %s, want %s", id, m.Hardware.UUID)
+	}
+	// A guest reboot keeps the process.
+	g.Send("reboot")
+	g.AwaitBoots(2)
+	if g.Run("boot") == boot {
+		t.Error("guest did not reboot")
+	}
+	if i := r.MustProbe("a"); i.State != vm.Running || identity(t, r, "a") != process {
+		t.Errorf("instance = %+v", i)
+	}
+	if err := r.PowerButton(t.Context(), "a"); err != nil {
+		t.Fatal(err)
+	}
+	r.Await("a", vm.Halted)
+	if identity(t, r, "a") != process {
+		t.Error("process was replaced")
+	}
+	r.Close()
+	r.Open()
+	if i := r.MustProbe("a"); i.State != vm.Halted {
+		t.Errorf("instance after restart = %+v", i)
 	}
 }
 

@@ -93,7 +93,7 @@ func prepare(ctx context.Context) error {
 			return err
 		}
 	}
-	shared.host, err = qemu.Detect(ctx, qemu.DetectConfig{UID: UIDBase, GID: UIDBase})
+	shared.host, err = qemu.Detect(ctx, qemu.DetectConfig{UID: UIDBase, GID: UIDBase, AllowEmulation: true})
 	return err
 }
 
@@ -209,10 +209,22 @@ func (r *Rig) Machine(id string, slot int, diskBytes int64) vm.Machine {
 	path := filepath.Join(dir, "disk.0.qcow2")
 	r.QEMUImg("create", "-q", "-f", "qcow2", path, fmt.Sprint(diskBytes))
 	r.Own(path, slot)
-	return vm.Machine{
+	m := vm.Machine{
 		ID: id, Slot: slot, RestartGeneration: 1, Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 96}, Boot: metalv1.BootKernel,
 		Kernel: filepath.Join(shared.dir, "vmlinuz"), Initrd: filepath.Join(shared.dir, "initrd"), Cmdline: "quiet",
 		Disk: vm.Disk{Path: path, Format: image.QCOW2, Bytes: diskBytes}, MAC: fmt.Sprintf("52:54:00:00:00:%02x", slot),
+	}
+	r.Pin(&m, "")
+	return m
+}
+
+// Pin gives m new hardware with the firmware.
+func (r *Rig) Pin(m *vm.Machine, firmware metalv1.Firmware) {
+	r.t.Helper()
+	m.Hardware = vm.Hardware{}
+	var err error
+	if m.Hardware, err = r.PinHardware(r.t.Context(), *m, firmware); err != nil {
+		r.t.Fatal(err)
 	}
 }
 

@@ -2,6 +2,7 @@
 // port, then reads one command per line and replies with a line that starts with "= ":
 //
 //	boot                  print the boot ID
+//	uuid                  print the SMBIOS system UUID
 //	size                  print the disk size in bytes
 //	disks                 print the disk serial numbers in device order
 //	write AT LENGTH SEED  synchronously fill a 4096-aligned range of the disk
@@ -138,6 +139,9 @@ func execute(words []string) (string, error) {
 	switch {
 	case words[0] == "boot":
 		return boot(), nil
+	case words[0] == "uuid":
+		id, err := os.ReadFile("/sys/class/dmi/id/product_uuid")
+		return strings.TrimSpace(string(id)), err
 	case words[0] == "size":
 		return size()
 	case words[0] == "disks":

@@ -1,0 +1,168 @@
+package qemu
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/google/uuid"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// layout is the version of the devices that arguments creates. Increment it with any change that a
+// guest or a migration stream can observe.
+const layout = 1
+
+// PinHardware implements [vm.Hypervisor].
+func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware metalv1.Firmware) (vm.Hardware, error) {
+	host, err := h.refreshHost(ctx)
+	if err != nil {
+		return vm.Hardware{}, err
+	}
+	defer h.lockVM(m.ID)()
+	// An interrupted launch must not start later with the previous hardware.
+	if err := h.revokeLaunch(m.ID); errors.Is(err, launcher.ErrHeld) {
+		return vm.Hardware{}, fmt.Errorf("%w: virtual machine is already running", vm.ErrConflict)
+	} else if err != nil {
+		return vm.Hardware{}, err
+	}
+	hw := m.Hardware
+	if hw == (vm.Hardware{}) {
+		hw.UUID = uuid.NewString()
+		hw.Firmware = h.firstFirmware(host, m, firmware)
+	}
+	return host.repin(hw)
+}
+
+// firstFirmware chooses the firmware of a VM without pinned hardware. A VM that an older metald has
+// launched keeps the firmware that its files show.
+func (h *Hypervisor) firstFirmware(host Host, m vm.Machine, declared metalv1.Firmware) vm.Firmware {
+	dir := h.vmDir(m.ID)
+	varsBytes := fileSize(filepath.Join(dir, varsName))
+	launched := exists(filepath.Join(dir, logName))
+	if m.Boot != metalv1.BootDisk || varsBytes == 0 && (launched || declared != metalv1.FirmwareUEFI) {
+		return vm.Firmware{Type: metalv1.FirmwareBIOS}
+	}
+	for _, files := range host.UEFI {
+		if f := files.firmware(); f.CodeBytes > 0 && f.VarsBytes > 0 && (varsBytes == 0 || f.VarsBytes == varsBytes) {
+			return f
+		}
+	}
+	return vm.Firmware{Type: metalv1.FirmwareUEFI, VarsBytes: varsBytes} // not installed
+}
+
+// CheckHardware returns a *vm.RejectedError that wraps vm.ErrUnsupportedHardware if this host
+// cannot run a VM with hw. Unless live is set, it ignores what a launch can pin again.
+func (h *Hypervisor) CheckHardware(ctx context.Context, hw vm.Hardware, live bool) error {
+	host, err := h.refreshHost(ctx)
+	if err != nil {
+		return err
+	}
+	if live {
+		return host.check(hw)
+	}
+	_, err = host.repin(hw)
+	return err
+}
+
+// repin replaces the parts of hw that the host does not offer, except for the firmware and UUID.
+func (h Host) repin(hw vm.Hardware) (vm.Hardware, error) {
+	if !slices.Contains(h.Machines, hw.MachineType) {
+		hw.MachineType = h.Machine
+	}
+	if hw.Accelerator != h.Accelerator || len(h.lacksCPU(hw.CPU, h.CPU)) > 0 {
+		hw.Accelerator, hw.CPU = h.Accelerator, h.CPU
+	}
+	hw.Layout = layout
+	if err := h.check(hw); err != nil {
+		return vm.Hardware{}, err
+	}
+	return hw, nil
+}
+
+// check returns an error that names everything that the host lacks to provide exactly hw. It also
+// validates hw, which may come from another host.
+func (h Host) check(hw vm.Hardware) error {
+	var lacks []string
+	switch {
+	case h.Accelerator == vm.TCG && !h.Config.AllowEmulation:
+		lacks = append(lacks, "KVM (enable it, or set --allow-emulation)")
+	case hw.Accelerator != h.Accelerator:
+		lacks = append(lacks, fmt.Sprintf("accelerator %s (it uses %s)", hw.Accelerator, h.Accelerator))
+	default:
+		lacks = h.lacksCPU(hw.CPU, h.MaxCPU)
+	}
+	if !slices.Contains(h.Machines, hw.MachineType) {
+		lacks = append(lacks, "machine type "+hw.MachineType)
+	}
+	if hw.Layout != layout {
+		lacks = append(lacks, fmt.Sprintf("device layout %d (it has %d)", hw.Layout, layout))
+	}
+	switch f := hw.Firmware; {
+	case f == vm.Firmware{Type: metalv1.FirmwareBIOS} || h.uefiFiles(f) != nil:
+	case f.Type != metalv1.FirmwareUEFI:
+		lacks = append(lacks, fmt.Sprintf("firmware %q", f.Type))
+	case f.VarsBytes == 0:
+		lacks = append(lacks, "UEFI firmware (install OVMF)")
+	default:
+		lacks = append(lacks, fmt.Sprintf("UEFI firmware with %d KiB of flash for variables (install that build of OVMF)", f.VarsBytes>>10))
+	}
+	if len(lacks) > 0 {
+		return &vm.RejectedError{Err: vm.ErrUnsupportedHardware, Message: "this host lacks " + strings.Join(lacks, "; ")}
+	}
+	if id, err := uuid.Parse(hw.UUID); err != nil || id.String() != hw.UUID {
+		return &vm.RejectedError{Err: vm.ErrUnsupportedHardware, Message: fmt.Sprintf("hardware UUID %q is invalid", hw.UUID)}
+	}
+	return nil
+}
+
+// lacksCPU describes what have lacks to stand in for want.
+func (h Host) lacksCPU(want, have vm.CPU) (lacks []string) {
+	if h.Accelerator == vm.KVM && want.Vendor != have.Vendor {
+		lacks = append(lacks, "a CPU from vendor "+want.Vendor)
+	}
+	if missing := missingFeatures(want, have); len(missing) > 0 {
+		lacks = append(lacks, "CPU features "+strings.Join(missing, ", "))
+	}
+	return lacks
+}
+
+// uefiFiles returns the installed files that provide f, or nil.
+func (h Host) uefiFiles(f vm.Firmware) *UEFIFiles {
+	for _, files := range h.UEFI {
+		if f.CodeBytes > 0 && f.VarsBytes > 0 && files.firmware() == f {
+			return &files
+		}
+	}
+	return nil
+}
+
+// InstalledUEFI returns the firmware that new UEFI VMs get, or nil if there is none.
+func (h Host) InstalledUEFI() *UEFIFiles {
+	for _, files := range h.UEFI {
+		if found := h.uefiFiles(files.firmware()); found != nil {
+			return found
+		}
+	}
+	return nil
+}
+
+func (f UEFIFiles) firmware() vm.Firmware {
+	return vm.Firmware{Type: metalv1.FirmwareUEFI, CodeBytes: fileSize(f.Code), VarsBytes: fileSize(f.Vars)}
+}
+
+// fileSize returns 0 if the file is missing.
+func fileSize(path string) int64 {
+	info, err := os.Stat(path)
+	if err != nil {
+		return 0
+	}
+	return info.Size()
+}
