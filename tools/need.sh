@@ -67,10 +67,10 @@ install_postgres() {
 
 # qemu prints QEMU's path. It also installs the other prerequisites of a VM host.
 qemu() {
-	for need in qemu-system-x86_64 qemu-img mke2fs nft iptables-legacy ip sysctl script openssl curl python3 /usr/share/OVMF/OVMF_CODE_4M.fd; do
+	for need in qemu-system-x86_64 qemu-img mke2fs nft iptables-legacy ip sysctl script openssl curl python3 xz /usr/share/OVMF/OVMF_CODE_4M.fd; do
 		if ! { PATH=$PATH:/usr/sbin:/sbin command -v "$need" || [ -e "$need" ]; } >/dev/null; then
-			install "QEMU for x86-64, qemu-img, OVMF, e2fsprogs, nftables, iptables, iproute2, sysctl, script, openssl, curl and python3" \
-				qemu-system-x86 qemu-utils ovmf seabios e2fsprogs nftables iptables iproute2 procps bsdutils openssl curl python3
+			install "QEMU for x86-64, qemu-img, OVMF, e2fsprogs, nftables, iptables, iproute2, sysctl, script, openssl, curl, python3 and xz" \
+				qemu-system-x86 qemu-utils ovmf seabios e2fsprogs nftables iptables iproute2 procps bsdutils openssl curl python3 xz-utils
 			break
 		fi
 	done

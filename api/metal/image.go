@@ -6,7 +6,7 @@ type ImageSpec struct {
 	Ref          string       `json:"ref" required:"true" doc:"Identifies the content. Reusing a ref for different content is rejected."`
 	Architecture string       `json:"architecture" required:"true" enum:"amd64,arm64"`
 	Boot         Boot         `json:"boot" required:"true" enum:"kernel,disk" doc:"kernel boots the kernel and initrd directly; disk uses the boot loader on the disk."`
-	RootFS       *ImageSource `json:"rootfs" required:"true" doc:"A raw or qcow2 disk, optionally compressed with zstd or gzip."`
+	RootFS       *ImageSource `json:"rootfs" required:"true" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
 	Kernel       *ImageSource `json:"kernel" required:"false" doc:"Required if boot is kernel, and not allowed otherwise."`
 	Initrd       *ImageSource `json:"initrd" required:"false"`
 	Cmdline      string       `json:"cmdline" required:"false"`

@@ -28,17 +28,20 @@ const (
 var (
 	gzipMagic = []byte{0x1f, 0x8b}
 	zstdMagic = []byte{0x28, 0xb5, 0x2f, 0xfd}
+	xzMagic   = []byte("\xfd7zXZ\x00")
 	zeros     = make([]byte, block)
 )
 
+var errCorrupt = fmt.Errorf("%w: compressed data is corrupt or truncated", image.ErrIntegrity)
+
 func compressed(prefix []byte) bool {
-	return bytes.HasPrefix(prefix, gzipMagic) || bytes.HasPrefix(prefix, zstdMagic)
+	return bytes.HasPrefix(prefix, gzipMagic) || bytes.HasPrefix(prefix, zstdMagic) || bytes.HasPrefix(prefix, xzMagic)
 }
 
 // decompress writes the contents of src to a sparse file at path and returns their size and digest.
 func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path string) (size int64, digest string, err error) {
 	limit := f.library.limit(name)
-	plain, err := newDecompressor(src, limit)
+	plain, err := newDecompressor(ctx, src, limit)
 	if err != nil {
 		return 0, "", err
 	}
@@ -87,7 +90,7 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 			return 0, "", fmt.Errorf("%w: zstd window exceeds %d MiB", image.ErrIntegrity, maxWindow>>20)
 		}
 		if err != nil {
-			return 0, "", fmt.Errorf("%w: compressed data is corrupt or truncated", image.ErrIntegrity)
+			return 0, "", errCorrupt
 		}
 	}
 	if size == 0 {
@@ -121,14 +124,20 @@ func (p *decompressor) Read(b []byte) (int, error) {
 
 func (p *decompressor) Close() { p.close() }
 
-// newDecompressor returns a gzip or zstd reader for src. It fails early if the header declares a
-// size above limit.
-func newDecompressor(src *os.File, limit int64) (*decompressor, error) {
+// newDecompressor returns a gzip, xz or zstd reader for src. It fails early if the header declares
+// a size above limit.
+func newDecompressor(ctx context.Context, src *os.File, limit int64) (*decompressor, error) {
 	prefix, err := readPrefix(src, 64)
 	if err != nil {
 		return nil, err
 	}
-	errCorrupt := fmt.Errorf("%w: compression header is corrupt", image.ErrIntegrity)
+	if bytes.HasPrefix(prefix, xzMagic) {
+		r, err := newXZReader(ctx, src)
+		if err != nil {
+			return nil, err
+		}
+		return &decompressor{Reader: r, close: func() {}}, nil
+	}
 	if bytes.HasPrefix(prefix, gzipMagic) {
 		r, err := gzip.NewReader(src)
 		if err != nil {

@@ -1,7 +1,6 @@
 package library
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -277,13 +276,6 @@ func errTooLarge(limit int64) error {
 	return fmt.Errorf("%w: size exceeds the limit of %d MiB", image.ErrIntegrity, limit>>20)
 }
 
-// unsupportedFormats would otherwise be mistaken for raw disks.
-var unsupportedFormats = []struct{ name, magic string }{
-	{"xz", "\xfd7zXZ\x00"}, {"bzip2", "BZh"}, {"lz4", "\x04\x22\x4d\x18"}, {"zip", "PK\x03\x04"},
-	{"VMDK", "KDMV"}, {"VMDK", "# Disk DescriptorFile"}, {"VHDX", "vhdxfile"}, {"VHD", "conectix"}, {"VDI", "<<< "},
-	{"QED", "QED\x00"}, {"LUKS", "LUKS\xba\xbe"},
-}
-
 // probe returns a disk's format and virtual size, or image.ErrIntegrity if it is not safe to use.
 func (l *Library) probe(ctx context.Context, path string) (image.Format, int64, error) {
 	file, err := os.Open(path)
@@ -295,15 +287,13 @@ func (l *Library) probe(ctx context.Context, path string) (image.Format, int64, 
 	if err != nil {
 		return "", 0, fsutil.StripPath(err)
 	}
-	prefix, err := readPrefix(file, 64<<10)
+	prefix, err := readPrefix(file, probeBytes)
 	if err != nil {
 		return "", 0, err
 	}
 	if !qcow2.IsQCOW2(prefix) {
-		for _, f := range unsupportedFormats {
-			if bytes.HasPrefix(prefix, []byte(f.magic)) {
-				return "", 0, fmt.Errorf("%w: unsupported format %s; use raw or qcow2, optionally compressed with zstd or gzip", image.ErrIntegrity, f.name)
-			}
+		if err := checkRaw(prefix); err != nil {
+			return "", 0, err
 		}
 		return image.Raw, (info.Size() + 511) &^ 511, nil
 	}

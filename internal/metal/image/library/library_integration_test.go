@@ -4,11 +4,14 @@ package library_test
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/klauspost/compress/zstd"
 
@@ -40,6 +43,49 @@ func diskImage(t testing.TB) []byte {
 	return qemuImage(t, "qemu-img create -q -f qcow2 {} 8M", "qemu-io -f qcow2 -c write\u00a0-q\u00a0-P\u00a05\u00a00\u00a01M {}")
 }
 
+func xzed(t testing.TB, plain []byte, flags ...string) []byte {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), "xz", append([]string{"-0"}, flags...)...)
+	cmd.Stdin = bytes.NewReader(plain)
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return out
+}
+
+func TestBareFileSystems(t *testing.T) {
+	fx := newFixture(t)
+	for _, kind := range []string{"ext2", "ext4"} {
+		content := qemuImage(t, "mke2fs -q -t "+kind+" {} 4M")
+		fx.server.set(func() { fx.server.files["/disk"] = content })
+		if files, err := fx.ensure(fx.image(kind, "/disk", content), "vm"); err != nil || files.Format != image.Raw {
+			t.Errorf("%s: %+v, %v", kind, files, err)
+		}
+	}
+}
+
+// An image that qemu-img cannot open is not corrupt, and is accepted once it can.
+func TestUnreadableImageIsNotCorrupt(t *testing.T) {
+	fx := newFixture(t)
+	disk := diskImage(t)
+	fx.server.files["/disk"] = disk
+	spec := fx.image("debian", "/disk", disk)
+	if err := os.Chmod(filepath.Dir(fx.dir), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := fx.ensure(spec, "vm"); err == nil || errors.Is(err, image.ErrIntegrity) || !strings.Contains(err.Error(), "permissions") {
+		t.Errorf("error = %v, want one about permissions", err)
+	}
+	if err := os.Chmod(filepath.Dir(fx.dir), 0o711); err != nil {
+		t.Fatal(err)
+	}
+	fx.advance(2 * time.Hour)
+	if _, err := fx.ensure(spec, "vm"); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestCompressionDetection(t *testing.T) {
 	fx := newFixture(t)
 	raw := append(append(random(mib), make([]byte, 5*mib)...), 1)
@@ -53,6 +99,9 @@ func TestCompressionDetection(t *testing.T) {
 		"raw.gz":           {gzipped(t, raw), raw, gzipped(t, raw), image.Raw},
 		"raw.zst":          {zstded(t, raw), raw, zstded(t, raw), image.Raw},
 		"raw.zst-by-plain": {zstded(t, raw), raw, raw, image.Raw},
+		"raw.xz":           {xzed(t, raw, "-9"), raw, xzed(t, raw, "-9"), image.Raw},
+		"qcow2.xz-blocks":  {xzed(t, disk, "-T2", "--block-size=100k", "--check=sha256"), disk, disk, image.QCOW2},
+		"qcow2.xz-streams": {slices.Concat(xzed(t, disk[:999]), xzed(t, disk[999:]), make([]byte, 8)), disk, disk, image.QCOW2},
 		"qcow2":            {disk, disk, disk, image.QCOW2},
 		"qcow2.gz":         {gzipped(t, disk), disk, disk, image.QCOW2},
 		"qcow2.zst":        {zstded(t, disk), disk, zstded(t, disk), image.QCOW2},
@@ -78,7 +127,7 @@ func TestCompressionDetection(t *testing.T) {
 			}
 		}
 	}
-	if used := fx.pool.Used(); used > int64(3*len(raw)) {
+	if used := fx.pool.Used(); used > int64(4*len(raw)) {
 		t.Errorf("file is not sparse: %d bytes allocated", used)
 	}
 }
@@ -88,6 +137,7 @@ func TestInvalidImages(t *testing.T) {
 	disk := diskImage(t)
 	external := filepath.Join(t.TempDir(), "data")
 	bomb := gzipped(t, make([]byte, 9*mib))
+	packed := xzed(t, random(mib))
 	unsized := bytes.Buffer{}
 	z, err := zstd.NewWriter(&unsized)
 	if err != nil {
@@ -117,7 +167,18 @@ func TestInvalidImages(t *testing.T) {
 		"qcow2 header only":            {disk[:1000], "truncated"},
 		"future version":               {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "unsupported version 9"},
 		"a VMDK":                       {append([]byte("KDMV"), random(1000)...), "VMDK"},
-		"an xz":                        {append([]byte("\xfd7zXZ\x00"), random(1000)...), "xz"},
+		"invalid xz":                   {append([]byte("\xfd7zXZ\x00"), random(1000)...), "corrupt"},
+		"an xz bomb":                   {xzed(t, make([]byte, 9*mib)), "limit of 8 MiB"},
+		"truncated xz":                 {packed[:len(packed)/8*4], "truncated"},
+		"xz without an index":          {packed[:len(packed)-24], "truncated"},
+		"huge xz dictionary":           {slices.Concat(packed, xzed(t, disk, "--lzma2=dict=192M,mf=hc3")), "dictionary exceeds 128 MiB"},
+		"xz with a filter":             {xzed(t, disk, "--x86", "--lzma2"), "LZMA2"},
+		"compressed twice":             {xzed(t, gzipped(t, disk)), "not a disk image"},
+		"a web page":                   {[]byte("<!DOCTYPE html><title>Sign in</title>"), "not a disk image"},
+		"compressed text":              {xzed(t, bytes.Repeat([]byte("text\n"), mib)), "not a disk image"},
+		"zeros":                        {make([]byte, mib), "not a disk image"},
+		"a tarball":                    {gzipped(t, qemuImage(t, "tar -cf {} library.go")), "format tar"},
+		"a kernel":                     {append(random(0x202), "HdrS"...), "Linux kernel"},
 		"nothing":                      {nil, "empty"},
 		"compressed empty file":        {zstded(t, nil), "empty"},
 	} {

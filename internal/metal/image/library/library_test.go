@@ -283,10 +283,14 @@ func (b *lockedBuffer) String() string {
 	return b.b.String()
 }
 
+// random returns random data that, unless it is short, starts with a boot sector.
 func random(n int) []byte {
 	b := make([]byte, n)
 	r := rand.NewChaCha8([32]byte{1})
 	io.ReadFull(r, b)
+	if n >= 512 {
+		copy(b[510:], "\x55\xaa")
+	}
 	return b
 }
 
@@ -688,7 +692,7 @@ func TestDownloadUsesRenewedURL(t *testing.T) {
 func TestPrune(t *testing.T) {
 	fx := newFixture(t)
 	for _, name := range []string{"a", "b", "c", "d", "e"} {
-		disk := []byte(strings.Repeat(name, 1000))
+		disk := append(random(1000), name...)
 		fx.server.set(func() { fx.server.files["/"+name] = disk })
 		spec := fx.image(name, "/"+name, disk)
 		spec.CacheImage = name == "b"
@@ -751,7 +755,7 @@ func TestPrune(t *testing.T) {
 	prune("bce") // c is not pinned yet, but its VM has a record
 	fx.inUse = []string{"c"}
 	prune("bc")
-	if _, err := fx.ensure(fx.image("b", "/b", []byte(strings.Repeat("b", 1000))), "vm-b"); err != nil {
+	if _, err := fx.ensure(fx.image("b", "/b", append(random(1000), "b"...)), "vm-b"); err != nil {
 		t.Fatal(err)
 	}
 	fx.lib.Release(t.Context(), "vm-b")

@@ -34,6 +34,10 @@ func Check(ctx context.Context, user User, path string) error {
 		case 3: // leaked clusters are harmless
 			return nil
 		case 1, 2:
+			// qemu-img reports a file that it cannot open in the same way. Any file is a raw image.
+			if err := run(ctx, user, checkTimeout, "info", "-f", string(image.Raw), path); err != nil {
+				return fmt.Errorf("cannot read the file as UID %d; check the permissions of the base directory: %w", user.UID, err)
+			}
 			return malformed("metadata is corrupt")
 		}
 	}
