@@ -272,7 +272,7 @@ func (d *decision) recordExit() {
 	switch {
 	case cp.StopDeadline != nil:
 		d.status.State = metalv1.StateStopped
-	case cp.Process != nil && d.wantsProcess():
+	case cp.Process != nil && d.wantsProcess() && !d.obs.Instance.StoppedByHost:
 		d.status.State, d.status.Phase = metalv1.StateFailed, metalv1.PhaseLaunch
 		d.fail(DoLaunch, metalv1.Fault{Code: metalv1.CodeInternal, Message: "the virtual machine process exited unexpectedly and will be restarted"}, 0)
 	case cp.Process != nil:

@@ -199,6 +199,7 @@ func TestDecide(t *testing.T) {
 			check: func(s vm.Status) bool {
 				return s.Checkpoint.Process == nil && s.Checkpoint.Failures[vm.DoLaunch].Count == 1
 			}}},
+		"host reboot is not a failure":      {crashed(), func(s *scenario) { s.obs.Instance.StoppedByHost = true }, expect{do: vm.DoLaunch, state: metalv1.StateStopped, check: func(s vm.Status) bool { return s.Error == nil }}},
 		"relaunches after backoff":          {crashed(), func(s *scenario) { s.record(); s.now = s.now.Add(time.Second) }, expect{do: vm.DoLaunch, state: metalv1.StateFailed}},
 		"spec change skips backoff":         {crashed(), func(s *scenario) { s.record(); s.change(power(metalv1.PowerRunning)) }, expect{do: vm.DoLaunch}},
 		"restart skips backoff":             {crashed(), func(s *scenario) { s.record(); s.restart() }, expect{do: vm.DoLaunch}},

@@ -65,6 +65,8 @@ type Instance struct {
 	StartedAt         time.Time
 	// Disk is the path of the active overlay.
 	Disk string
+	// StoppedByHost is set if an Absent process ended because the host shut down or lost power.
+	StoppedByHost bool
 }
 
 // Machine holds the launch parameters of a VM.

@@ -202,6 +202,7 @@ func (h *Hypervisor) Probe(ctx context.Context, id string) (vm.Instance, error) 
 	absent := vm.Instance{State: vm.Absent}
 	m, err := h.machine(ctx, id)
 	if err != nil || m == nil {
+		absent.StoppedByHost = launcher.StoppedByHost(h.vmDir(id))
 		return absent, err
 	}
 	if err := truncateLog(filepath.Join(h.vmDir(id), logName)); err != nil {
@@ -209,6 +210,7 @@ func (h *Hypervisor) Probe(ctx context.Context, id string) (vm.Instance, error) 
 	}
 	i, err := m.probe(ctx)
 	if errors.Is(err, errExited) {
+		absent.StoppedByHost = launcher.StoppedByHost(h.vmDir(id))
 		return absent, nil
 	}
 	if errors.Is(err, errGuestFailed) {
@@ -377,6 +379,8 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 		Name:        fmt.Sprintf("freehold-%s%d-%s", h.NamePrefix, m.Slot, hex.EncodeToString(name)),
 		Description: "Freehold virtual machine " + m.ID,
 		Command:     append(append([]string{}, h.LaunchCommand...), h.vmDir(m.ID)),
+		Stop:        append(append([]string{}, h.LaunchCommand...), launcher.StopFlag, h.vmDir(m.ID), filepath.Join(h.socketDir(m.Slot), monitorSocket)),
+		StopTimeout: launcher.StopGrace + h.CommandTimeout,
 		Log:         filepath.Join(h.vmDir(m.ID), logName),
 		Limits:      limits(m),
 	})

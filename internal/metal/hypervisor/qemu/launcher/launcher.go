@@ -87,8 +87,16 @@ func Command(name string) ([]string, error) {
 }
 
 // Main runs the launcher. Its only argument is the VM directory. It returns an exit code on failure
-// and does not return on success.
+// and does not return on success. With StopFlag, the VM directory and the QMP socket, it shuts the
+// guest down instead.
 func Main(arguments []string, stderr io.Writer) int {
+	if len(arguments) == 3 && arguments[0] == StopFlag {
+		if err := stop(arguments[1], arguments[2]); err != nil {
+			fmt.Fprintln(stderr, "stop:", err)
+			return 1
+		}
+		return 0
+	}
 	if len(arguments) != 1 {
 		fmt.Fprintln(stderr, "usage: metald-launch DIRECTORY (internal command run by metald)")
 		return 2
@@ -115,7 +123,7 @@ func launch(dir string) error {
 	if claim.Holder.Start, err = StartTime(os.Getpid()); err != nil {
 		return err
 	}
-	claim.Holder.StartedAt = time.Now().UTC()
+	claim.Holder.StartedAt, claim.Holder.BootID = time.Now().UTC(), bootID()
 	if err := claim.write(); err != nil {
 		return err
 	}

@@ -40,6 +40,9 @@ type Holder struct {
 	// Start is the process start time in clock ticks. It guards against PID reuse.
 	Start     uint64    `json:"start,omitempty"`
 	StartedAt time.Time `json:"started_at,omitzero"`
+	BootID    string    `json:"boot_id,omitempty"`
+	// Stopping is set once systemd has begun to stop the process.
+	Stopping bool `json:"stopping,omitempty"`
 }
 
 // Claim grants exclusive access to the files of a VM that is not running.

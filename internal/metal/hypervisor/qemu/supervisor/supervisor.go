@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"syscall"
+	"time"
 
 	"freehold.dev/freehold/internal/kernel/cgroup"
 )
@@ -17,6 +18,10 @@ type Service struct {
 	Description string
 	// Command is an absolute path and its arguments.
 	Command []string
+	// Stop is a command that runs before the process is terminated, for up to StopTimeout. When the
+	// host shuts down, it runs after the caller has exited. Only Systemd uses it.
+	Stop        []string
+	StopTimeout time.Duration
 	// Log is a file that standard output and error are appended to.
 	Log string
 	// Limits are enforced only by Systemd.

@@ -141,6 +141,8 @@ func (s *systemd) handle(conn net.Conn, call *godbus.Message, serial uint32) err
 			reply.Type, reply.Body = godbus.TypeError, []any{"rejected"}
 			reply.Headers[godbus.FieldErrorName] = godbus.MakeVariant(s.startError)
 		}
+	case "GetUnitByPID":
+		reply.Body = []any{godbus.ObjectPath("/org/freedesktop/systemd1/unit/metald_2eservice")}
 	case "Get":
 		reply.Body = []any{godbus.MakeVariant(s.mainPID)}
 	default:
@@ -187,6 +189,7 @@ func send(conn net.Conn, m *godbus.Message, serial uint32) error {
 
 var service = Service{
 	Name: "freehold-3-0a1b", Description: "Freehold virtual machine web-1", Command: []string{"/usr/bin/metald", "vm-exec", "/$base/vms/web-1"},
+	Stop: []string{"/usr/bin/stop", "/$base"}, StopTimeout: time.Minute,
 	Log: "/base/vms/web-1/qemu.log", Limits: cgroup.Limits{CPUMillicores: 1500, CPUWeight: 150, MemoryBytes: 1 << 30},
 }
 
@@ -205,9 +208,12 @@ func TestSystemdStart(t *testing.T) {
 		}
 	}
 	want := []string{
+		fmt.Sprintf("/org/freedesktop/systemd1 GetUnitByPID [%d]", os.Getpid()),
 		`/org/freedesktop/systemd1 StartTransientUnit [freehold-3-0a1b.service fail [` +
 			`[Description "Freehold virtual machine web-1"] [Type "exec"] ` +
-			`[ExecStart [["/usr/bin/metald", ["/usr/bin/metald", "vm-exec", "/$$base/vms/web-1"], false]]] [Slice "freehold.slice"] ` +
+			`[ExecStart [["/usr/bin/metald", ["/usr/bin/metald", "vm-exec", "/$$base/vms/web-1"], false]]] ` +
+			`[ExecStop [["/usr/bin/stop", ["/usr/bin/stop", "/$$base"], false]]] [TimeoutStopUSec @t 60000000] ` +
+			`[Before ["metald.service"]] [After ["network.target", "remote-fs.target"]] [Slice "freehold.slice"] ` +
 			`[Environment ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C"]] [StandardInput "null"] ` +
 			`[StandardOutputFileToAppend "/base/vms/web-1/qemu.log"] [StandardErrorFileToAppend "/base/vms/web-1/qemu.log"] ` +
 			`[KillMode "process"] [Restart "no"] [CollectMode "inactive-or-failed"] ` +

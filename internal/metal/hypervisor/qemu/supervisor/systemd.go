@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
@@ -34,9 +35,13 @@ func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
 		return 0, fmt.Errorf("connect to systemd: %w", err)
 	}
 	defer conn.Close()
+	caller, err := conn.GetUnitNameByPID(ctx, uint32(os.Getpid()))
+	if err != nil {
+		return 0, fmt.Errorf("find the unit of this process: %w", err)
+	}
 	unit := v.Name + ".service"
 	result := make(chan string, 1)
-	if _, err := conn.StartTransientUnitContext(ctx, unit, "fail", properties(v), result); err != nil {
+	if _, err := conn.StartTransientUnitContext(ctx, unit, "fail", properties(v, caller), result); err != nil {
 		return 0, fmt.Errorf("start unit %s: %w", unit, err)
 	}
 	select {
@@ -58,20 +63,29 @@ func (s Systemd) Start(ctx context.Context, v Service) (int, error) {
 	return int(pid), nil
 }
 
-func properties(v Service) []dbus.Property {
-	set := func(name string, value any) dbus.Property {
-		return dbus.Property{Name: name, Value: godbus.MakeVariant(value)}
-	}
+func execProperty(name string, command []string) dbus.Property {
 	// systemd expands variables in the arguments, but not in the path of the binary.
-	command := slices.Clone(v.Command)
+	command = slices.Clone(command)
 	for i := 1; i < len(command); i++ {
 		command[i] = strings.ReplaceAll(command[i], "$", "$$")
+	}
+	return dbus.Property{Name: name, Value: dbus.PropExecStart(command, false).Value}
+}
+
+func properties(v Service, caller string) []dbus.Property {
+	set := func(name string, value any) dbus.Property {
+		return dbus.Property{Name: name, Value: godbus.MakeVariant(value)}
 	}
 	return []dbus.Property{
 		dbus.PropDescription(v.Description),
 		// With Type=exec, MainPID is set by the time the job completes.
 		dbus.PropType("exec"),
-		dbus.PropExecStart(command, false),
+		execProperty("ExecStart", v.Command),
+		execProperty("ExecStop", v.Stop),
+		set("TimeoutStopUSec", uint64(v.StopTimeout.Microseconds())),
+		// Units stop in the reverse order: after the caller, but while networks and storage work.
+		dbus.PropBefore(caller),
+		dbus.PropAfter("network.target", "remote-fs.target"),
 		dbus.PropSlice(Slice),
 		set("Environment", environment),
 		set("StandardInput", "null"),
