@@ -11,6 +11,8 @@ var (
 	ErrConflict = errors.New("image content conflict")
 	// ErrTooLarge means that the requested disk is smaller than its image.
 	ErrTooLarge = errors.New("image is larger than the disk")
+	// ErrNotBootable means that a disk shows no sign of a boot loader for either firmware.
+	ErrNotBootable = errors.New("the disk has neither BIOS boot code nor an EFI system partition; set image.firmware if it is bootable")
 	// ErrUnavailable means that the image server is unreachable or rejected the request. The
 	// download is retried later.
 	ErrUnavailable = errors.New("image download failed")

@@ -87,6 +87,8 @@ func faultOf(action Action, err error) metalv1.Fault {
 		return metalv1.Fault{Code: metalv1.CodeImageIntegrityFailed, Message: err.Error()}
 	case errors.Is(err, image.ErrTooLarge):
 		return metalv1.Fault{Code: metalv1.CodeInvalidRequest, Message: "disk_mib is smaller than the image; increase the disk size"}
+	case errors.Is(err, image.ErrNotBootable):
+		return metalv1.Fault{Code: metalv1.CodeInvalidRequest, Message: image.ErrNotBootable.Error()}
 	case errors.Is(err, network.ErrAddressInUse):
 		return metalv1.Fault{Code: metalv1.CodeConflict, Message: "an address is already in use by another virtual machine on this host"}
 	case errors.Is(err, image.ErrUnavailable):

@@ -18,8 +18,9 @@ type Hypervisor interface {
 	Probe(ctx context.Context, id string) (Instance, error)
 	// PinHardware returns the hardware for the next launch of m. It keeps as much of m.Hardware as
 	// the host supports, and always its UUID and firmware. If m.Hardware is zero, it chooses new
-	// hardware with the image's firmware. It returns ErrUnsupportedHardware if the host cannot run
-	// the VM. It cancels an interrupted launch, and returns ErrConflict if the VM has a process.
+	// hardware with the image's firmware, which it detects from the disk if firmware is empty. It
+	// returns ErrUnsupportedHardware if the host cannot run the VM. It cancels an interrupted
+	// launch, and returns ErrConflict if the VM has a process.
 	PinHardware(ctx context.Context, m Machine, firmware metalv1.Firmware) (Hardware, error)
 	// Launch starts the process and returns once its monitor responds. It cleans up after an
 	// interrupted launch. It returns ErrConflict if the VM already has a process.

@@ -13,6 +13,8 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -36,26 +38,39 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 	hw := m.Hardware
 	if hw == (vm.Hardware{}) {
 		hw.UUID = uuid.NewString()
-		hw.Firmware = h.firstFirmware(host, m, firmware)
+		if hw.Firmware, err = h.firstFirmware(ctx, host, m, firmware); err != nil {
+			return vm.Hardware{}, err
+		}
 	}
 	return host.repin(hw)
 }
 
 // firstFirmware chooses the firmware of a VM without pinned hardware. A VM that an older metald has
 // launched keeps the firmware that its files show.
-func (h *Hypervisor) firstFirmware(host Host, m vm.Machine, declared metalv1.Firmware) vm.Firmware {
+func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine, want metalv1.Firmware) (vm.Firmware, error) {
 	dir := h.vmDir(m.ID)
 	varsBytes := fileSize(filepath.Join(dir, varsName))
-	launched := exists(filepath.Join(dir, logName))
-	if m.Boot != metalv1.BootDisk || varsBytes == 0 && (launched || declared != metalv1.FirmwareUEFI) {
-		return vm.Firmware{Type: metalv1.FirmwareBIOS}
-	}
-	for _, files := range host.UEFI {
-		if f := files.firmware(); f.CodeBytes > 0 && f.VarsBytes > 0 && (varsBytes == 0 || f.VarsBytes == varsBytes) {
-			return f
+	switch {
+	case varsBytes > 0:
+		want = metalv1.FirmwareUEFI
+	case m.Boot != metalv1.BootDisk || exists(filepath.Join(dir, logName)):
+		want = metalv1.FirmwareBIOS
+	case want == "":
+		user := qcow2.User{UID: h.UIDBase + m.Slot, GID: h.UIDBase}
+		start, err := qcow2.ReadStart(ctx, user, m.Disk.Path, m.Disk.Format, image.BootProbeBytes)
+		if err != nil {
+			return vm.Firmware{}, fmt.Errorf("detect firmware: %w", err)
+		}
+		if want, err = image.DetectFirmware(start); err != nil {
+			return vm.Firmware{}, err
 		}
 	}
-	return vm.Firmware{Type: metalv1.FirmwareUEFI, VarsBytes: varsBytes} // not installed
+	for _, files := range host.UEFI {
+		if f := files.firmware(); f.Type == want && f.CodeBytes > 0 && f.VarsBytes > 0 && (varsBytes == 0 || f.VarsBytes == varsBytes) {
+			return f, nil
+		}
+	}
+	return vm.Firmware{Type: want, VarsBytes: varsBytes}, nil // BIOS, or UEFI that is not installed
 }
 
 // CheckHardware returns a *vm.RejectedError that wraps vm.ErrUnsupportedHardware if this host

@@ -6,12 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
+	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -98,4 +101,27 @@ func TestCPUBaseline(t *testing.T) {
 	if err := r.CurrentHost().Check(); err == nil || !strings.Contains(err.Error(), "avx512er") {
 		t.Errorf("Check with an unsupported baseline = %v", err)
 	}
+}
+
+func TestFirmwareIsDetectedFromDisk(t *testing.T) {
+	t.Parallel()
+	r := qemutest.New(t)
+	m := r.Machine("a", 1, diskBytes)
+	m.Boot, m.Hardware = metalv1.BootDisk, vm.Hardware{}
+	if _, err := r.PinHardware(t.Context(), m, ""); !errors.Is(err, image.ErrNotBootable) {
+		t.Errorf("PinHardware with an empty disk = %v", err)
+	}
+	// The test guest's disk supports both firmwares until its boot code is erased.
+	r.QEMUImg("convert", "-O", "qcow2", filepath.Join(os.Getenv("FREEHOLD_GUEST"), "disk.qcow2"), m.Disk.Path)
+	r.Own(m.Disk.Path, m.Slot)
+	if r.Pin(&m, ""); m.Hardware.Firmware.Type != metalv1.FirmwareBIOS {
+		t.Errorf("firmware of a disk with boot code = %+v", m.Hardware.Firmware)
+	}
+	if out, err := exec.CommandContext(t.Context(), "qemu-io", "-c", "write -z 0 440", m.Disk.Path).CombinedOutput(); err != nil {
+		t.Fatalf("qemu-io: %v: %s", err, out)
+	}
+	if r.Pin(&m, ""); m.Hardware.Firmware.Type != metalv1.FirmwareUEFI {
+		t.Errorf("firmware of a disk without boot code = %+v", m.Hardware.Firmware)
+	}
+	mustLaunch(t, r, m)
 }

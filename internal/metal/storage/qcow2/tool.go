@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"runtime"
 	"strconv"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/image"
 )
@@ -61,9 +64,29 @@ func Flatten(ctx context.Context, user User, from string, format image.Format, t
 	return run(ctx, user, copyTimeout, "convert", "-q", "-n", "--target-is-zero", "-f", string(format), "-O", string(image.QCOW2), from, to)
 }
 
+// ReadStart returns the first n bytes of the disk at path, or fewer if the disk is smaller.
+func ReadStart(ctx context.Context, user User, path string, format image.Format, n int) ([]byte, error) {
+	// qemu-img needs a file that it can open and seek in.
+	fd, err := unix.MemfdCreate("disk", unix.MFD_CLOEXEC)
+	if err != nil {
+		return nil, err
+	}
+	out := os.NewFile(uintptr(fd), "disk")
+	defer out.Close()
+	err = runTo(ctx, user, checkTimeout, out, "dd", "-f", string(format), "-O", string(image.Raw), "bs="+strconv.Itoa(n), "count=1", "if="+path, "of=/proc/self/fd/1")
+	if err != nil {
+		return nil, err
+	}
+	return io.ReadAll(io.LimitReader(out, int64(n)))
+}
+
 // run executes qemu-img with resource limits and, if this process is root, as an unprivileged user
 // without network access. Its output is discarded because it contains host paths.
 func run(ctx context.Context, user User, limit time.Duration, args ...string) error {
+	return runTo(ctx, user, limit, nil, args...)
+}
+
+func runTo(ctx context.Context, user User, limit time.Duration, stdout io.Writer, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	// The child sets its own limits: setting another user's requires CAP_SYS_RESOURCE, which root
@@ -71,7 +94,7 @@ func run(ctx context.Context, user User, limit time.Duration, args ...string) er
 	cmd := exec.CommandContext(ctx, "prlimit", append([]string{
 		"--as=" + strconv.Itoa(toolMemory), "--nofile=" + strconv.Itoa(toolFiles), "--core=0", "--", "qemu-img",
 	}, args...)...)
-	cmd.Dir = "/"
+	cmd.Dir, cmd.Stdout = "/", stdout
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() == 0 {
