@@ -9,14 +9,15 @@ import "time"
 // VMSpec is the request that creates a VM.
 type VMSpec struct {
 	Compute
-	DiskMiB  int64             `json:"disk_mib" required:"true" doc:"Disk size. A disk can grow later but cannot shrink."`
-	Image    ImageSpec         `json:"image" required:"true"`
-	Hostname string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
-	SSHKeys  []string          `json:"ssh_keys" required:"false" doc:"Lines of root's authorized_keys file. At most 100 keys of up to 16 KiB each."`
-	UserData string            `json:"user_data" required:"false" doc:"cloud-init user data. At most 64 KiB."`
-	Metadata map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
-	Network  NetworkSpec       `json:"network" required:"false"`
-	Power    PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running"`
+	DiskMiB        int64             `json:"disk_mib" required:"true" doc:"Disk size. A disk can grow later but cannot shrink."`
+	Image          ImageSpec         `json:"image" required:"true"`
+	Hostname       string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
+	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of root's authorized_keys file. At most 100 keys of up to 16 KiB each."`
+	UserData       string            `json:"user_data" required:"false" doc:"cloud-init user data. At most 64 KiB."`
+	UserDataBase64 string            `json:"user_data_base64,omitzero" required:"false" doc:"Binary user data, such as gzip, in standard base64. At most 64 KiB when decoded. Excludes user_data."`
+	Metadata       map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
+	Network        NetworkSpec       `json:"network" required:"false"`
+	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running"`
 }
 
 // Compute is a VM's CPU and memory allocation.

@@ -58,9 +58,14 @@ func (g *Guests) writeSeed(path string, d vm.GuestData) error {
 
 // seedFiles returns the contents of the seed by file name.
 func seedFiles(d vm.GuestData) (map[string][]byte, error) {
-	meta, err := yaml.Marshal(metaData{
-		InstanceID: d.ID, LocalHostname: d.Hostname, Hostname: d.Hostname, PublicKeys: d.SSHKeys, Metadata: d.Metadata,
-	})
+	m := metaData{InstanceID: quoted(d.ID), LocalHostname: quoted(d.Hostname), Hostname: quoted(d.Hostname), Metadata: map[quoted]quoted{}}
+	for _, key := range d.SSHKeys {
+		m.PublicKeys = append(m.PublicKeys, quoted(key))
+	}
+	for key, value := range d.Metadata {
+		m.Metadata[quoted(key)] = quoted(value)
+	}
+	meta, err := yaml.Marshal(m)
 	if err != nil {
 		return nil, err
 	}
@@ -73,13 +78,22 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 	return documents, nil
 }
 
+// quoted is a string that is always written in double quotes. cloud-init reads YAML 1.1, where many
+// more plain scalars than the encoder expects are dates, numbers or syntax errors.
+type quoted string
+
+// MarshalYAML implements [yaml.Marshaler].
+func (q quoted) MarshalYAML() (any, error) {
+	return &yaml.Node{Kind: yaml.ScalarNode, Style: yaml.DoubleQuotedStyle, Value: string(q)}, nil
+}
+
 // metaData is the NoCloud meta-data file. cloud-init reads local-hostname; Talos prefers hostname.
 type metaData struct {
-	InstanceID    string            `yaml:"instance-id"`
-	LocalHostname string            `yaml:"local-hostname"`
-	Hostname      string            `yaml:"hostname"`
-	PublicKeys    []string          `yaml:"public-keys"`
-	Metadata      map[string]string `yaml:"metadata,omitempty"`
+	InstanceID    quoted            `yaml:"instance-id"`
+	LocalHostname quoted            `yaml:"local-hostname"`
+	Hostname      quoted            `yaml:"hostname"`
+	PublicKeys    []quoted          `yaml:"public-keys"`
+	Metadata      map[quoted]quoted `yaml:"metadata,omitempty"`
 }
 
 // networkConfig is the subset of network-config version 2 that cloud-init, netplan and Talos all
@@ -91,7 +105,7 @@ type networkConfig struct {
 
 type ethernet struct {
 	Match struct {
-		MAC string `yaml:"macaddress"`
+		MAC quoted `yaml:"macaddress"`
 	} `yaml:"match"`
 	SetName     string         `yaml:"set-name"`
 	DHCP4       bool           `yaml:"dhcp4"`
@@ -115,7 +129,7 @@ const linkName = "eth0"
 
 func networkConfigOf(g network.GuestConfig) networkConfig {
 	e := ethernet{SetName: linkName, MTU: g.MTU, Addresses: g.Addresses}
-	e.Match.MAC = g.MAC
+	e.Match.MAC = quoted(g.MAC)
 	e.Nameservers.Addresses = g.DNS
 	for _, gateway := range g.Gateways {
 		e.Routes = append(e.Routes, route{To: netip.PrefixFrom(gateway, 0).Masked().String(), Via: gateway.String()})
@@ -130,7 +144,12 @@ func networkConfigOf(g network.GuestConfig) networkConfig {
 	return networkConfig{Version: 2, Ethernets: map[string]ethernet{linkName: e}}
 }
 
-const isoSector = 2048
+const (
+	isoSector = 2048
+	// seedBytes is the size of every seed, so that the guest's disk keeps its size when a migration
+	// replaces the file. The largest seed fits, and the unused part is a hole.
+	seedBytes = 16 << 20
+)
 
 // createISO writes an ISO 9660 image with Rock Ridge and Joliet names, staging the files in dir.
 func createISO(path, dir string, documents map[string][]byte) error {
@@ -156,7 +175,13 @@ func createISO(path, dir string, documents map[string][]byte) error {
 	if err := image.Finalize(iso9660.FinalizeOptions{RockRidge: true, Joliet: true, VolumeIdentifier: seedLabel}); err != nil {
 		return err
 	}
-	return normalizeISO(path)
+	if size > seedBytes {
+		return fmt.Errorf("the content exceeds %d bytes", seedBytes)
+	}
+	if err := normalizeISO(path); err != nil {
+		return err
+	}
+	return os.Truncate(path, seedBytes)
 }
 
 // normalizeISO sets all timestamps to a fixed date and pads the volume label with spaces instead of

@@ -15,6 +15,7 @@ import (
 	"github.com/diskfs/go-diskfs"
 	"github.com/diskfs/go-diskfs/filesystem"
 	"github.com/google/go-cmp/cmp"
+	"go.yaml.in/yaml/v4"
 
 	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/network"
@@ -188,6 +189,44 @@ func TestLargestSeed(t *testing.T) {
 	files := readSeed(t, path)
 	if files["user-data"] != data.UserData || strings.Count(files["meta-data"], strings.Repeat("k", 16<<10)) != 100 {
 		t.Error("seed is incomplete")
+	}
+	_, small := writeSeed(t, fullData())
+	var sizes [2]int64
+	for i, path := range []string{path, small} {
+		info, err := os.Stat(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		sizes[i] = info.Size()
+	}
+	if sizes[0] != sizes[1] {
+		t.Errorf("seed sizes %v depend on the content", sizes)
+	}
+}
+
+// awkwardStrings are not strings, or not valid, as plain scalars in YAML 1.1.
+var awkwardStrings = []string{
+	"0000-00-00", "2001-13-45 25:61:61", "=", "<<", "~", "No", "0b_", "0x_", "1_000", "1:30", "._", "", " a ", "\ta\n", "\n\n b\r\n",
+	"\x00\x1b\x7f", "a\u0085b\u2028c\u009f", "\ufeff\ufffe", "é😀", `"\`, "!!binary x", "*a", "---", strings.Repeat("long  line ", 30),
+}
+
+// Only double quotes mean the same in every YAML version.
+func TestSeedQuotesStrings(t *testing.T) {
+	for _, s := range awkwardStrings {
+		_, path := writeSeed(t, vm.GuestData{ID: "0000-00-00", Hostname: s, SSHKeys: []string{s}, Metadata: map[string]string{s: s}})
+		var meta map[string]yaml.Node
+		if err := yaml.Unmarshal([]byte(readSeed(t, path)["meta-data"]), &meta); err != nil {
+			t.Fatalf("%q: %v", s, err)
+		}
+		id, hostname, local := meta["instance-id"], meta["hostname"], meta["local-hostname"]
+		if id.Style != yaml.DoubleQuotedStyle {
+			t.Error("instance-id is not quoted")
+		}
+		for _, n := range []*yaml.Node{&hostname, &local, meta["public-keys"].Content[0], meta["metadata"].Content[0], meta["metadata"].Content[1]} {
+			if n.Style != yaml.DoubleQuotedStyle || n.Value != s {
+				t.Errorf("%q was written as %q in style %v", s, n.Value, n.Style)
+			}
+		}
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -245,6 +246,9 @@ func writeUnavailable(w http.ResponseWriter) {
 
 func writeText(w http.ResponseWriter, text string) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	if !utf8.ValidString(text) {
+		w.Header().Set("Content-Type", "application/octet-stream")
+	}
 	_, _ = io.WriteString(w, text)
 }
 

@@ -21,12 +21,21 @@ func Canonical(s metalv1.VMSpec, id string) metalv1.VMSpec {
 	}
 	s.Power = cmp.Or(s.Power, metalv1.PowerRunning)
 	s.Image = image.Canonical(s.Image)
-	s.SSHKeys = cloneNonNil(s.SSHKeys)
+	s.SSHKeys = canonicalKeys(s.SSHKeys)
 	if s.Metadata == nil {
 		s.Metadata = map[string]string{}
 	}
 	s.Network = canonicalNetwork(s.Network)
 	return s
+}
+
+// canonicalKeys removes the white space around each key, such as the newline of a .pub file.
+func canonicalKeys(keys []string) []string {
+	keys = cloneNonNil(keys)
+	for i, key := range keys {
+		keys[i] = strings.TrimSpace(key)
+	}
+	return keys
 }
 
 func canonicalNetwork(n metalv1.NetworkSpec) metalv1.NetworkSpec {

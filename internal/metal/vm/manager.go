@@ -68,6 +68,7 @@ func NewManager(cfg ManagerConfig) *Manager {
 // Create stores a new VM. Repeating the request refreshes the stored image URLs and returns the
 // current record. A different request for the same ID returns ErrConflict.
 func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*Record, error) {
+	rawKeys := spec.SSHKeys
 	spec = Canonical(spec, id)
 	errs := append(ValidateID(id, field.NewPath("id")), validateSpec(spec)...)
 	if a := spec.Image.Architecture; a != m.cfg.Architecture && len(errs) == 0 {
@@ -85,7 +86,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 		case errors.Is(err, store.ErrNotFound):
 			r, err = create(tx, id, spec)
 		case err == nil:
-			err = repeatCreate(tx, r, spec)
+			err = repeatCreate(tx, r, spec, rawKeys)
 		}
 		return err
 	})
@@ -113,11 +114,13 @@ func create(tx store.Tx, id string, spec metalv1.VMSpec) (*Record, error) {
 }
 
 // repeatCreate handles a create request for an existing VM.
-func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec) error {
+func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec, rawKeys []string) error {
+	untrimmed := spec // as earlier versions fingerprinted it
+	untrimmed.SSHKeys = cloneNonNil(rawKeys)
 	switch {
 	case r.Deleting():
 		return conflictf("the virtual machine is being deleted; create it again after the deletion finishes")
-	case r.Spec.Fingerprint != Fingerprint(spec):
+	case r.Spec.Fingerprint != Fingerprint(spec) && r.Spec.Fingerprint != Fingerprint(untrimmed):
 		return conflictf("a virtual machine with this ID already exists with a different spec; update it through its subresources or delete it first")
 	}
 	r.Spec.Image = spec.Image
@@ -350,7 +353,7 @@ func (m *Manager) SetNetwork(ctx context.Context, id string, n metalv1.NetworkSp
 // SetSSHKeys replaces the SSH keys and reports whether the running guest acknowledged them within
 // ApplyTimeout. If not, the controller delivers them later.
 func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *Record, applied bool, err error) {
-	keys = cloneNonNil(keys)
+	keys = canonicalKeys(keys)
 	if err := invalid(validateSSHKeys(keys)); err != nil {
 		return nil, false, err
 	}

@@ -1,6 +1,7 @@
 package vm
 
 import (
+	"encoding/base64"
 	"fmt"
 	"regexp"
 	"strings"
@@ -61,9 +62,7 @@ func validateSpec(s metalv1.VMSpec) field.ErrorList {
 	errs = append(errs, image.Validate(s.Image, field.NewPath("image"))...)
 	errs = append(errs, validateHostname(s.Hostname)...)
 	errs = append(errs, validateSSHKeys(s.SSHKeys)...)
-	if len(s.UserData) > MaxUserData {
-		errs = append(errs, field.TooLong(field.NewPath("user_data"), "", MaxUserData))
-	}
+	errs = append(errs, validateUserData(s)...)
 	errs = append(errs, validateMetadata(s.Metadata)...)
 	errs = append(errs, network.Validate(s.Network, field.NewPath("network"))...)
 	return append(errs, validatePower(s.Power, field.NewPath("power"))...)
@@ -117,11 +116,26 @@ func validateSSHKeys(keys []string) field.ErrorList {
 		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
 		case len(key) > MaxSSHKey:
 			errs = append(errs, field.TooLong(at.Index(i), "", MaxSSHKey))
-		case strings.ContainsAny(key, "\r\n") || err != nil:
+		case strings.ContainsAny(key, "\x00\r\n") || err != nil:
 			errs = append(errs, field.Invalid(at.Index(i), field.OmitValueType{}, "must be one line of an authorized_keys file, such as \"ssh-ed25519 AAAA… name\""))
 		}
 	}
 	return errs
+}
+
+func validateUserData(s metalv1.VMSpec) field.ErrorList {
+	at := field.NewPath("user_data_base64")
+	switch decoded, err := base64.StdEncoding.DecodeString(s.UserDataBase64); {
+	case len(s.UserData) > MaxUserData:
+		return field.ErrorList{field.TooLong(field.NewPath("user_data"), "", MaxUserData)}
+	case s.UserData != "" && s.UserDataBase64 != "":
+		return field.ErrorList{field.Forbidden(at, "cannot be combined with user_data")}
+	case err != nil:
+		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must be standard base64 with padding: "+err.Error())}
+	case len(decoded) > MaxUserData:
+		return field.ErrorList{field.TooLong(at, "", MaxUserData)}
+	}
+	return nil
 }
 
 func validateMetadata(metadata map[string]string) field.ErrorList {

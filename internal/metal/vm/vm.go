@@ -3,6 +3,7 @@
 package vm
 
 import (
+	"encoding/base64"
 	"errors"
 	"time"
 
@@ -138,6 +139,9 @@ func GuestDataOf(r *Record, uidBase int) GuestData {
 	d := GuestData{
 		ID: r.Name, UID: r.Spec.UID(uidBase), Version: r.Spec.Generation, Hostname: r.Spec.Hostname,
 		SSHKeys: r.Spec.SSHKeys, UserData: r.Spec.UserData, Metadata: r.Spec.Metadata,
+	}
+	if decoded, _ := base64.StdEncoding.DecodeString(r.Spec.UserDataBase64); len(decoded) > 0 {
+		d.UserData = string(decoded)
 	}
 	if n := r.Status.Checkpoint.Network; n != nil {
 		d.Network = *n

@@ -1,0 +1,43 @@
+package vm_test
+
+import (
+	"encoding/base64"
+	"slices"
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+const adaKey = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPzVfYtPs4QX3Vv0l3zSoVx0IcsNbGD9Sr1oHVLqXBPc ada"
+
+func TestKeysAreTrimmed(t *testing.T) {
+	d, ok := newFixture(t), must[*vm.Record](t)
+	spec := testSpec()
+	for _, key := range []string{adaKey + "\n", " " + adaKey + "\r\n", adaKey} {
+		spec.SSHKeys = []string{key}
+		ok(d.Create(t.Context(), "a", spec))
+		r, _, err := d.SetSSHKeys(t.Context(), "a", spec.SSHKeys)
+		if err != nil || !slices.Equal(r.Spec.SSHKeys, []string{adaKey}) || r.Spec.Generation != 1 {
+			t.Fatalf("%q: %+v, %v", key, r, err)
+		}
+	}
+}
+
+func TestBinaryUserData(t *testing.T) {
+	d := newFixture(t)
+	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
+	largest := strings.Repeat("\x1f\x8b\x00\xff", vm.MaxUserData/4)
+	spec := testSpec()
+	for _, bad := range [][2]string{{"", "not base64"}, {"text", encode("x")}, {"", encode(largest + "x")}} {
+		spec.UserData, spec.UserDataBase64 = bad[0], bad[1]
+		if _, err := d.Create(t.Context(), "a", spec); err == nil || !strings.Contains(err.Error(), "user_data_base64") {
+			t.Errorf("%.20q: %v", bad, err)
+		}
+	}
+	spec.UserData, spec.UserDataBase64 = "", encode(largest)+"\n"
+	must[*vm.Record](t)(d.Create(t.Context(), "a", spec))
+	if got := vm.GuestDataOf(must[*vm.Record](t)(d.Get(t.Context(), "a")), 0).UserData; got != largest {
+		t.Errorf("the guest gets %.20q", got)
+	}
+}
