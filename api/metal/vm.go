@@ -10,6 +10,7 @@ import "time"
 type VMSpec struct {
 	Compute
 	DiskMiB        int64             `json:"disk_mib" required:"true" doc:"Disk size. A disk can grow later but cannot shrink."`
+	DiskLimits     DiskLimits        `json:"disk_limits,omitzero" required:"false"`
 	Image          ImageSpec         `json:"image" required:"true"`
 	Hostname       string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
 	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of root's authorized_keys file. At most 100 keys of up to 16 KiB each."`
@@ -41,9 +42,16 @@ type Power struct {
 	State PowerState `json:"state" required:"true" enum:"running,stopped,paused"`
 }
 
-// Disk is the request that grows a VM's disk.
+// Disk is the request that grows a VM's disk and sets its limits.
 type Disk struct {
-	DiskMiB int64 `json:"disk_mib" required:"true" doc:"Must be at least the current size."`
+	DiskMiB int64       `json:"disk_mib" required:"true" doc:"Must be at least the current size."`
+	Limits  *DiskLimits `json:"disk_limits,omitzero" required:"false" doc:"Replaces both limits. If omitted, they are unchanged."`
+}
+
+// DiskLimits limits a guest's disk reads and writes combined.
+type DiskLimits struct {
+	ThroughputMiBps int64 `json:"throughput_mibps" required:"false" doc:"MiB per second. 0 means unlimited."`
+	IOPS            int64 `json:"iops" required:"false" doc:"Operations per second. 0 means unlimited."`
 }
 
 // SSHKeys is the request that replaces root's authorized keys.
@@ -75,6 +83,7 @@ type Desired struct {
 	CPUMillicores     int               `json:"cpu_millicores"`
 	MemoryMiB         int               `json:"memory_mib"`
 	DiskMiB           int64             `json:"disk_mib"`
+	DiskLimits        DiskLimits        `json:"disk_limits"`
 	Image             Image             `json:"image"`
 	Hostname          string            `json:"hostname"`
 	SSHKeys           []string          `json:"ssh_keys"`

@@ -256,3 +256,17 @@ func TestErrors(t *testing.T) {
 		t.Errorf("proxy error = %#v", err)
 	}
 }
+
+func TestDiskLimits(t *testing.T) {
+	c, _ := setup(t)
+	limits := metalv1.DiskLimits{ThroughputMiBps: 50, IOPS: 1000}
+	if v, err := c.SetDiskWithLimits(t.Context(), "web", 256, limits); err != nil || v.Desired.DiskLimits != limits || v.Desired.Generation != 2 {
+		t.Errorf("SetDiskWithLimits = %+v, %v", v, err)
+	}
+	if v, err := c.SetDisk(t.Context(), "web", 300); err != nil || v.Desired.DiskLimits != limits {
+		t.Errorf("SetDisk must keep the limits: %+v, %v", v, err)
+	}
+	if v, err := c.SetDiskWithLimits(t.Context(), "web", 300, metalv1.DiskLimits{}); err != nil || v.Desired.DiskLimits != (metalv1.DiskLimits{}) {
+		t.Errorf("SetDiskWithLimits must remove the limits: %+v, %v", v, err)
+	}
+}

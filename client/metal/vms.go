@@ -60,6 +60,12 @@ func (c *Client) SetDisk(ctx context.Context, id string, sizeMiB int64) (*metalv
 	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/disk", metalv1.Disk{DiskMiB: sizeMiB})
 }
 
+// SetDiskWithLimits is like SetDisk, but also replaces the disk's limits. To change only the limits,
+// pass the current size.
+func (c *Client) SetDiskWithLimits(ctx context.Context, id string, sizeMiB int64, limits metalv1.DiskLimits) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/disk", metalv1.Disk{DiskMiB: sizeMiB, Limits: &limits})
+}
+
 // SetNetwork replaces the whole network configuration, including the firewall. Egress must be set.
 func (c *Client) SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*metalv1.VM, error) {
 	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/network", metalv1.NetworkReplacement(withRuleLists(spec)))

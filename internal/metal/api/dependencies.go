@@ -29,7 +29,7 @@ type VMs interface {
 	SetPower(ctx context.Context, id string, power metalv1.PowerState) (*vm.Record, error)
 	Restart(ctx context.Context, id string) (*vm.Record, error)
 	SetCompute(ctx context.Context, id string, compute metalv1.Compute) (*vm.Record, error)
-	SetDisk(ctx context.Context, id string, diskMiB int64) (*vm.Record, error)
+	SetDisk(ctx context.Context, id string, disk metalv1.Disk) (*vm.Record, error)
 	SetNetwork(ctx context.Context, id string, spec metalv1.NetworkSpec) (*vm.Record, error)
 	SetSSHKeys(ctx context.Context, id string, keys []string) (r *vm.Record, applied bool, err error)
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)

@@ -12,7 +12,7 @@ import (
 func View(r *vm.Record) metalv1.VM {
 	s := r.Spec // stored in canonical form, so its collections are not nil
 	v := metalv1.VM{ID: r.Name, Observed: observedOf(r.Status), Desired: metalv1.Desired{
-		CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB,
+		CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB, DiskLimits: s.DiskLimits,
 		Image: metalv1.Image{
 			Ref: s.Image.Ref, Architecture: s.Image.Architecture, Boot: s.Image.Boot,
 			Cmdline: s.Image.Cmdline, Firmware: s.Image.Firmware, CacheImage: s.Image.CacheImage,

@@ -49,7 +49,7 @@ func (s *Server) registerVMs() {
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/compute", "set-compute", "Replace CPU and memory",
 		"A running VM applies the change at its next start and sets observed.restart_required until then. "+
 			"A memory increase that does not fit on the host is rejected with insufficient_capacity."), s.setCompute)
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/disk", "set-disk", "Grow the disk",
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/disk", "set-disk", "Grow the disk and set its limits",
 		"An increase that does not fit on the host is rejected with insufficient_capacity."), s.setDisk)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall", ""), s.setNetwork)
 	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
@@ -100,7 +100,7 @@ func (s *Server) setCompute(ctx context.Context, in *vmInput[metalv1.Compute]) (
 }
 
 func (s *Server) setDisk(ctx context.Context, in *vmInput[metalv1.Disk]) (*vmOutput, error) {
-	return s.accepted(s.VMs.SetDisk(ctx, in.ID, in.Body.DiskMiB))
+	return s.accepted(s.VMs.SetDisk(ctx, in.ID, in.Body))
 }
 
 func (s *Server) setNetwork(ctx context.Context, in *vmInput[metalv1.NetworkReplacement]) (*vmOutput, error) {

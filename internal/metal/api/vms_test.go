@@ -251,6 +251,8 @@ func TestInvalidBodies(t *testing.T) {
 		{"/power", ``, "empty"},
 		{"/compute", object{"cpu_millicores": 500}, "memory_mib"},
 		{"/disk", object{"disk_mib": nil}, "disk_mib"},
+		{"/disk", object{"disk_mib": 9000, "disk_limits": object{"iops": -1}}, "disk_limits.iops"},
+		{"/disk", object{"disk_mib": 9000, "disk_limits": object{"throughput_mibps": 1 << 50}}, "disk_limits.throughput_mibps"},
 		{"/ssh-keys", object{"keys": []any{}}, "keys"},
 		{"/metadata", object{"metadata": object{"a": 1}}, "metadata"},
 		{"/network", with(networkObject(), "firewall", omit), "firewall"},
@@ -356,7 +358,7 @@ func TestResponsesOmitSecrets(t *testing.T) {
 	}
 }
 
-const shape = "desired desired.cpu_millicores desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.started_at observed.state"
+const shape = "desired desired.cpu_millicores desired.disk_limits desired.disk_limits.iops desired.disk_limits.throughput_mibps desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.started_at observed.state"
 
 func walk(v any, at string, names *[]string) {
 	switch v := v.(type) {

@@ -260,7 +260,7 @@ func TestComputeChangeRequiresRestart(t *testing.T) {
 		t.Fatalf("status after the compute change: %s (restart required: %v)", describe(rec.Status), rec.Status.RestartRequired)
 	}
 	// Other changes are applied, but the observed generation does not advance.
-	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", 9000))
+	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 9000}))
 	r.settle()
 	if rec = r.get("a"); rec.Status.Generation != 1 || r.host.Disk("a").Bytes != 9000<<20 {
 		t.Fatalf("generation %d, disk of %d bytes", rec.Status.Generation, r.host.Disk("a").Bytes)
@@ -287,7 +287,7 @@ func TestGrowDisk(t *testing.T) {
 		ok[*vm.Record](r)(r.SetPower(t.Context(), "a", power))
 		r.settle()
 		mib := int64(9000 + i)
-		ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", mib))
+		ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: mib}))
 		r.settle()
 		if got := r.host.Disk("a").Bytes; got != mib<<20 {
 			t.Fatalf("%s: the disk has %d bytes", power, got)
@@ -401,7 +401,7 @@ func TestDiskSmallerThanImage(t *testing.T) {
 	}
 	r.host.FailImage("debian@1", nil)
 	r.host.FinishDownloads()
-	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", 9000))
+	ok[*vm.Record](r)(r.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 9000}))
 	r.settle()
 	r.host.FinishDownloads()
 	r.settle()

@@ -118,8 +118,9 @@ func (h *history) randomRequest() {
 		change = func() { m.spec.Compute = c }
 	case "disk":
 		mib := m.spec.DiskMiB + rapid.Int64Range(0, 2).Draw(h.t, "more")
-		_, err = h.SetDisk(ctx, id, mib)
-		change = func() { m.spec.DiskMiB = mib }
+		limits := metalv1.DiskLimits{IOPS: rapid.Int64Range(0, 2).Draw(h.t, "iops")}
+		_, err = h.SetDisk(ctx, id, metalv1.Disk{DiskMiB: mib, Limits: &limits})
+		change = func() { m.spec.DiskMiB, m.spec.DiskLimits = mib, limits }
 	case "network":
 		n := metalv1.NetworkSpec{Egress: metalv1.EgressMesh, MeshIPv4: netip.AddrFrom4([4]byte{10, 1, 0, byte(rapid.IntRange(1, 4).Draw(h.t, "address"))})}
 		_, err = h.SetNetwork(ctx, id, n)
@@ -295,7 +296,7 @@ func (h *history) checkStatus() {
 		}
 		a, _ := h.host.Attached(r.Spec.Slot)
 		seed, _, _ := h.host.GuestData(r.Name)
-		if i.Compute != r.Spec.Compute || h.host.Disk(r.Name).Bytes != r.Spec.DiskMiB<<20 || a.Spec.MeshIPv4 != r.Spec.Network.MeshIPv4 || seed.Metadata["k"] != r.Spec.Metadata["k"] {
+		if i.Compute != r.Spec.Compute || i.DiskLimits != r.Spec.DiskLimits || h.host.Disk(r.Name).Bytes != r.Spec.DiskMiB<<20 || a.Spec.MeshIPv4 != r.Spec.Network.MeshIPv4 || seed.Metadata["k"] != r.Spec.Metadata["k"] {
 			h.t.Fatalf("%s reports generation %d but has process %+v, disk size %d, network %v, metadata %v", r.Name, r.Status.Generation, i, h.host.Disk(r.Name).Bytes, a.Spec, seed.Metadata)
 		}
 	}
@@ -312,6 +313,9 @@ func (h *history) checkApplied(id string, m *model, r *vm.Record, i vm.Instance)
 	}
 	if got := h.host.Disk(id).Bytes; got != m.spec.DiskMiB<<20 {
 		h.t.Fatalf("%s: disk size = %d bytes, want %d MiB", id, got, m.spec.DiskMiB)
+	}
+	if i.State != vm.Absent && i.DiskLimits != m.spec.DiskLimits {
+		h.t.Fatalf("%s: disk limits = %+v, want %+v", id, i.DiskLimits, m.spec.DiskLimits)
 	}
 	a, attached := h.host.Attached(m.slot)
 	if attached != (i.State != vm.Absent) || attached && a.Spec.MeshIPv4 != m.spec.Network.MeshIPv4 {

@@ -38,6 +38,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 			return err
 		}
 		return c.cfg.Hypervisor.GrowDisk(ctx, id, bytes)
+	case vm.DoLimitDisk:
+		return c.cfg.Hypervisor.LimitDisk(ctx, id, r.Spec.DiskLimits)
 	case vm.DoAttach:
 		return c.attach(ctx, r, cached)
 	case vm.DoDetach, vm.DoRemoveNetwork:
@@ -140,7 +142,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	m := vm.Machine{
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: r.Spec.RestartGeneration, Compute: r.Spec.Compute,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
-		Disk: disk, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
+		Disk: disk, DiskLimits: r.Spec.DiskLimits, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}
 	if m.Hardware, err = c.pinHardware(ctx, r, m); errors.Is(err, store.ErrConflict) {
 		return nil // the spec changed concurrently, so decide again

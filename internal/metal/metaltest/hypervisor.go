@@ -51,7 +51,7 @@ func (h *Host) probe(id string) vm.Instance {
 		return vm.Instance{State: vm.Absent}
 	}
 	m := p.machine
-	return vm.Instance{State: p.state, RestartGeneration: m.RestartGeneration, Compute: m.Compute, StartedAt: p.started, Disk: m.Disk.Path}
+	return vm.Instance{State: p.state, RestartGeneration: m.RestartGeneration, Compute: m.Compute, StartedAt: p.started, Disk: m.Disk.Path, DiskLimits: m.DiskLimits}
 }
 
 // PinHardware keeps the UUID and firmware, and pins the host's machine type.
@@ -185,6 +185,10 @@ func (hv hypervisor) Resume(_ context.Context, id string) error {
 
 func (hv hypervisor) GrowDisk(_ context.Context, id string, bytes int64) error {
 	return hv.command("GrowDisk", id, func(*process) { hv.host.disks[id].Bytes = bytes })
+}
+
+func (hv hypervisor) LimitDisk(_ context.Context, id string, limits metalv1.DiskLimits) error {
+	return hv.command("LimitDisk", id, func(p *process) { p.machine.DiskLimits = limits })
 }
 
 func (hv hypervisor) SwitchOverlay(_ context.Context, id, path string) error {

@@ -23,6 +23,7 @@ const (
 	DoCreateDisk       Action = "make the disk"
 	DoGrowDisk         Action = "grow the disk"
 	DoGrowLiveDisk     Action = "grow the disk of the running guest"
+	DoLimitDisk        Action = "set the disk limits"
 	DoAttach           Action = "set up the network"
 	DoDetach           Action = "take the network away"
 	DoLaunch           Action = "start the process"
@@ -338,6 +339,9 @@ func (d *decision) alive() Step {
 	case d.spec.Power == metalv1.PowerPaused && d.obs.Instance.State == Running:
 		return d.do(DoPause)
 	case d.spec.Power == metalv1.PowerRunning && d.obs.Instance.State == Paused:
+		if d.obs.Instance.DiskLimits != d.spec.DiskLimits {
+			return d.do(DoLimitDisk) // an interrupted launch must not run without its limits
+		}
 		return d.do(DoResume)
 	case cp.NetworkDigest != d.spec.NetworkDigest():
 		cp.Attached = true
@@ -350,6 +354,8 @@ func (d *decision) alive() Step {
 		return d.do(DoRetryGuestUpdate)
 	case !d.obs.ImagePinned:
 		return d.do(DoPinImage)
+	case d.obs.Instance.DiskLimits != d.spec.DiskLimits:
+		return d.enter(metalv1.PhaseDisk, DoLimitDisk)
 	// Grow the disk last: it may wait a long time for capacity and must not block other changes.
 	case d.diskTooSmall() && d.obs.Image == nil:
 		return d.enter(metalv1.PhaseImage, DoFetchImage)

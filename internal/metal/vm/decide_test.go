@@ -138,6 +138,11 @@ func TestDecide(t *testing.T) {
 		"running VM pins image":       {running(), func(s *scenario) { s.obs.ImagePinned, s.obs.Image = false, nil }, expect{do: vm.DoPinImage, state: metalv1.StateRunning, phase: metalv1.PhaseReady}},
 		"ignores failed pin":          {running(), func(s *scenario) { s.obs.Image = nil }, expect{state: metalv1.StateRunning, phase: metalv1.PhaseReady}},
 
+		// Disk limits.
+		"limits running disk":         {running(), func(s *scenario) { s.change(func(d *vm.Desired) { d.DiskLimits.IOPS = 100 }) }, expect{do: vm.DoLimitDisk, check: notApplied}},
+		"removes disk limits":         {running(), func(s *scenario) { s.obs.Instance.DiskLimits.IOPS = 100 }, expect{do: vm.DoLimitDisk}},
+		"limits disk before resuming": {running(), func(s *scenario) { s.r.Spec.DiskLimits.IOPS, s.obs.Instance.State = 100, vm.Paused }, expect{do: vm.DoLimitDisk}},
+
 		// Power.
 		"resumes":                             {running(), func(s *scenario) { s.obs.Instance.State = vm.Paused }, expect{do: vm.DoResume, state: metalv1.StatePaused}},
 		"stays paused":                        {running(), func(s *scenario) { s.change(power(metalv1.PowerPaused)); s.obs.Instance.State = vm.Paused }, expect{state: metalv1.StatePaused, check: isApplied}},

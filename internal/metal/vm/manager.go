@@ -305,10 +305,12 @@ func (m *Manager) SetCompute(ctx context.Context, id string, c metalv1.Compute) 
 	})
 }
 
-// SetDisk grows the disk to mib. It returns an *InvalidError if mib is below the current size and
-// ErrInsufficientCapacity if the host cannot reserve the increase.
-func (m *Manager) SetDisk(ctx context.Context, id string, mib int64) (*Record, error) {
-	if err := invalid(validateDisk(mib)); err != nil {
+// SetDisk grows the disk and, unless disk.Limits is nil, replaces its limits. It returns an
+// *InvalidError if the disk would shrink and ErrInsufficientCapacity if the host cannot reserve the
+// increase.
+func (m *Manager) SetDisk(ctx context.Context, id string, disk metalv1.Disk) (*Record, error) {
+	mib := disk.DiskMiB
+	if err := invalid(validateDisk(mib, disk.Limits)); err != nil {
 		return nil, err
 	}
 	return m.resize(ctx, id, func(r *Record) error {
@@ -316,6 +318,9 @@ func (m *Manager) SetDisk(ctx context.Context, id string, mib int64) (*Record, e
 			return invalid(field.ErrorList{field.Invalid(field.NewPath("disk_mib"), mib, fmt.Sprintf("must be at least the current size of %d MiB", r.Spec.DiskMiB))})
 		}
 		r.Spec.DiskMiB = mib
+		if disk.Limits != nil {
+			r.Spec.DiskLimits = *disk.Limits
+		}
 		return nil
 	})
 }

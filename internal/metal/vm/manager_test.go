@@ -142,7 +142,7 @@ func TestCreateIsIdempotent(t *testing.T) {
 	}
 
 	// The original request still matches after the VM is updated.
-	ok(d.SetDisk(t.Context(), "web-1", 9000))
+	ok(d.SetDisk(t.Context(), "web-1", metalv1.Disk{DiskMiB: 9000}))
 	if r = ok(d.Create(t.Context(), "web-1", testSpec())); r.Spec.DiskMiB != 9000 {
 		t.Fatalf("repeated create reset the disk to %d MiB", r.Spec.DiskMiB)
 	}
@@ -249,7 +249,7 @@ func TestNoOpUpdateKeepsGeneration(t *testing.T) {
 		"compute": func() (*vm.Record, error) {
 			return d.SetCompute(t.Context(), "a", metalv1.Compute{CPUMillicores: 32_000, MemoryMiB: 2048})
 		},
-		"disk":    func() (*vm.Record, error) { return d.SetDisk(t.Context(), "a", 9000) },
+		"disk":    func() (*vm.Record, error) { return d.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 9000}) },
 		"network": func() (*vm.Record, error) { return d.SetNetwork(t.Context(), "a", n) },
 		"keys": func() (*vm.Record, error) {
 			r, _, err := d.SetSSHKeys(t.Context(), "a", []string{"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcmrtFFBBFROKuGzuCu4ZCEJXmLPWGtb6lKZi+X2kgv a"})
@@ -316,7 +316,7 @@ func TestSetPowerAfterGuestPowerOff(t *testing.T) {
 func TestDiskCannotShrink(t *testing.T) {
 	d := newFixture(t)
 	must[*vm.Record](t)(d.Create(t.Context(), "a", testSpec()))
-	_, err := d.SetDisk(t.Context(), "a", 8191)
+	_, err := d.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 8191})
 	wantInvalid(t, err, "disk_mib")
 }
 
@@ -347,9 +347,9 @@ func TestResizeChecksCapacity(t *testing.T) {
 	ok(compute("a", 1024))
 	ok(compute("b", 3072))
 
-	_, err = d.SetDisk(t.Context(), "a", 100_000-8192+1)
+	_, err = d.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 100_000 - 8192 + 1})
 	wantError(t, err, vm.ErrInsufficientCapacity)
-	ok(d.SetDisk(t.Context(), "a", 100_000-8192))
+	ok(d.SetDisk(t.Context(), "a", metalv1.Disk{DiskMiB: 100_000 - 8192}))
 
 	// If the host shrinks, VMs keep their reservations but cannot grow.
 	d.host.MemoryMiB = 1000

@@ -33,6 +33,8 @@ type Hypervisor interface {
 	Resume(ctx context.Context, id string) error
 	// GrowDisk resizes the disk of a running VM.
 	GrowDisk(ctx context.Context, id string, bytes int64) error
+	// LimitDisk replaces the disk limits of a running VM.
+	LimitDisk(ctx context.Context, id string, limits metalv1.DiskLimits) error
 	// SwitchOverlay atomically redirects a running VM's writes to the overlay at path, which must
 	// be backed by the current one. It is idempotent.
 	SwitchOverlay(ctx context.Context, id, path string) error
@@ -66,6 +68,8 @@ type Instance struct {
 	StartedAt         time.Time
 	// Disk is the path of the active overlay.
 	Disk string
+	// DiskLimits are the limits in effect.
+	DiskLimits metalv1.DiskLimits
 	// StoppedByHost is set if an Absent process ended because the host shut down or lost power.
 	StoppedByHost bool
 }
@@ -81,6 +85,7 @@ type Machine struct {
 	Kernel, Initrd    string
 	Cmdline           string
 	Disk              Disk
+	DiskLimits        metalv1.DiskLimits
 	// Seed is the path of the guest's NoCloud seed.
 	Seed string
 	MAC  string

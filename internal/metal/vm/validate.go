@@ -22,6 +22,8 @@ const (
 	MaxMemoryMiB     = 4 << 20
 	MinDiskMiB       = 16
 	MaxDiskMiB       = 64 << 20
+	MaxDiskMiBps     = 1_000_000
+	MaxDiskIOPS      = 100_000_000
 	MaxSSHKeys       = 100
 	// The remaining limits are in bytes. MaxMetadata applies to all keys and values combined.
 	MaxSSHKey   = 16 << 10
@@ -58,7 +60,7 @@ func ValidateID(id string, at *field.Path) field.ErrorList {
 // validateSpec validates a spec in canonical form.
 func validateSpec(s metalv1.VMSpec) field.ErrorList {
 	errs := validateCompute(s.Compute)
-	errs = append(errs, validateDisk(s.DiskMiB)...)
+	errs = append(errs, validateDisk(s.DiskMiB, &s.DiskLimits)...)
 	errs = append(errs, image.Validate(s.Image, field.NewPath("image"))...)
 	errs = append(errs, validateHostname(s.Hostname)...)
 	errs = append(errs, validateSSHKeys(s.SSHKeys)...)
@@ -73,8 +75,14 @@ func validateCompute(c metalv1.Compute) field.ErrorList {
 	return append(errs, validateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
 }
 
-func validateDisk(mib int64) field.ErrorList {
-	return validateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
+func validateDisk(mib int64, limits *metalv1.DiskLimits) field.ErrorList {
+	errs := validateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
+	if limits != nil {
+		at := field.NewPath("disk_limits")
+		errs = append(errs, validateRange(at.Child("throughput_mibps"), limits.ThroughputMiBps, 0, MaxDiskMiBps)...)
+		errs = append(errs, validateRange(at.Child("iops"), limits.IOPS, 0, MaxDiskIOPS)...)
+	}
+	return errs
 }
 
 func validateRange(at *field.Path, v, lo, hi int64) field.ErrorList {

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -43,10 +44,12 @@ type machine struct {
 	// started holds the launch parameters of the process.
 	started vm.Instance
 
-	// disks serializes access to the backing chain and guards top.
+	// disks serializes access to the backing chain and guards top and limits.
 	disks sync.Mutex
 	// top is the path of the active overlay, or empty if unknown.
 	top string
+	// limits are valid if top is set.
+	limits metalv1.DiskLimits
 }
 
 func newMachine(vmDir, socket string, p *process, timeout time.Duration, changed func()) *machine {
@@ -219,9 +222,9 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 		if err != nil {
 			return vm.Instance{}, err
 		}
-		m.top = disk.Path
+		m.top, m.limits = disk.Path, disk.Limits
 	}
-	i.Disk = m.top
+	i.Disk, i.DiskLimits = m.top, m.limits
 	return i, nil
 }
 
@@ -241,10 +244,18 @@ func stateOf(status string) (vm.InstanceState, error) {
 	}
 }
 
+// diskDevice is the QOM path of the device that the disk is attached to.
+const diskDevice = "/machine/peripheral/disk/virtio-backend"
+
+// isDisk reports whether a QMP reply names the disk. A microvm, which an older metald may have
+// started, uses the device's ID.
+func isDisk(device string) bool { return device == diskDevice || device == "disk" }
+
 // disk is the active layer of a backing chain.
 type disk struct {
-	Node, Path string
-	Bytes      int64
+	Device, Node, Path string
+	Bytes              int64
+	Limits             metalv1.DiskLimits
 	// Backing lists the backing files, nearest first.
 	Backing []string
 }
@@ -262,14 +273,17 @@ func (m *machine) disk(ctx context.Context) (disk, error) {
 			Node  string    `json:"node-name"`
 			File  string    `json:"file"`
 			Image imageInfo `json:"image"`
+			BPS   int64     `json:"bps"`
+			IOPS  int64     `json:"iops"`
 		} `json:"inserted"`
 	}
 	if err := m.execute(ctx, "query-block", nil, &blocks); err != nil {
 		return disk{}, err
 	}
 	for _, b := range blocks {
-		if b.Device == "disk" || strings.HasPrefix(b.Device, "/machine/peripheral/disk/") {
-			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
+		if isDisk(b.Device) {
+			d := disk{Device: b.Device, Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
+			d.Limits = metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS}
 			for i := b.Inserted.Image.Backing; i != nil; i = i.Backing {
 				d.Backing = append(d.Backing, filename(i.Filename))
 			}

@@ -401,7 +401,7 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	}
 	select {
 	case <-started.ready:
-		return h.startGuest(ctx, m.ID, started)
+		return h.startGuest(ctx, m, started)
 	case <-p.exited:
 		if other, err := launcher.FindHolder(ctx, h.vmDir(m.ID)); err != nil || other != nil {
 			return errors.Join(vm.ErrConflict, err)
@@ -417,14 +417,18 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	return h.launchFailed(m.ID, errors.Join(fmt.Errorf("connect to QMP: %w", started.connectError()), p.kill(killCtx)))
 }
 
-// startGuest unpauses a new VM. If the daemon dies first, the VM is later reported as paused.
-func (h *Hypervisor) startGuest(ctx context.Context, id string, started *machine) error {
-	_, err := started.probe(ctx) // query the disk before the guest competes for CPU
+// startGuest sets the disk limits of a new VM and unpauses it. If the daemon dies first, the VM is
+// later reported as paused.
+func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *machine) error {
+	err := started.limitDisk(ctx, m.DiskLimits)
+	if err == nil {
+		_, err = started.probe(ctx) // query the disk before the guest competes for CPU
+	}
 	if err == nil {
 		err = started.execute(ctx, "cont", nil, nil)
 	}
 	if err != nil {
-		return h.launchFailed(id, err)
+		return h.launchFailed(m.ID, err)
 	}
 	return nil
 }
