@@ -71,6 +71,7 @@ type VM struct {
 	Observed Observed    `json:"observed"`
 	Image    ImageDigest `json:"image"`
 	Network  Interface   `json:"network"`
+	Usage    *Usage      `json:"usage,omitzero" required:"false" doc:"Only if it was requested and the VM has a process."`
 }
 
 // VMList holds all VMs on a host, sorted by ID.

@@ -33,6 +33,28 @@ func (c *Client) ListVMs(ctx context.Context) ([]metalv1.VM, error) {
 	return list.VMs, err
 }
 
+// GetUsage returns a VM's resource usage, or nil if it has no process.
+func (c *Client) GetUsage(ctx context.Context, id string) (*metalv1.Usage, error) {
+	var v metalv1.VM
+	_, err := c.do(ctx, http.MethodGet, vmPath(id)+"?usage=true", nil, &v)
+	return v.Usage, err
+}
+
+// ListUsage returns the resource usage of the VMs that have a process, keyed by ID.
+func (c *Client) ListUsage(ctx context.Context) (map[string]metalv1.Usage, error) {
+	var list metalv1.VMList
+	if _, err := c.do(ctx, http.MethodGet, "/v1/vms?usage=true", nil, &list); err != nil {
+		return nil, err
+	}
+	usage := map[string]metalv1.Usage{}
+	for _, v := range list.VMs {
+		if v.Usage != nil {
+			usage[v.ID] = *v.Usage
+		}
+	}
+	return usage, nil
+}
+
 // DeleteVM starts tearing down a VM. GetVM returns the VM until the teardown is complete.
 func (c *Client) DeleteVM(ctx context.Context, id string) (*metalv1.VM, error) {
 	return call[metalv1.VM](ctx, c, http.MethodDelete, vmPath(id), nil)

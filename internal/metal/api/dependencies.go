@@ -16,6 +16,7 @@ type Dependencies struct {
 	Snapshots Snapshots
 	Host      Host
 	Consoles  Consoles
+	Usage     Usage
 	Tokens    Tokens
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)

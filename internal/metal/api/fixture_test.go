@@ -50,6 +50,7 @@ type fixture struct {
 	host          *fakeHost
 	consoles      *fakeConsoles
 	guest         *fakeGuest
+	usage         fakeUsage
 	key           ed25519.PrivateKey
 	logs          *logBuffer
 	mu            sync.Mutex
@@ -78,7 +79,7 @@ func newFixture(t *testing.T) *fixture {
 	r.consoles = &fakeConsoles{}
 	config := api.Config{Version: "test", AtlasName: "atlas", Logger: logger}
 	dependencies := api.Dependencies{
-		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Tokens: tokens,
+		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Wake: func(id string) { r.mu.Lock(); defer r.mu.Unlock(); r.woken = append(r.woken, id) },
 	}
 	r.atlas = r.serve(api.New(config, dependencies).Handler(), pki.NamedAtlas("atlas"))

@@ -26,6 +26,10 @@ type (
 		VMPath
 		Body B
 	}
+	vmQuery struct {
+		VMPath
+		UsageQuery
+	}
 	vmOutput struct {
 		Status int
 		Body   metalv1.VM
@@ -63,7 +67,7 @@ func (s *Server) registerVMs() {
 		"Returns 202 during teardown and 404 afterward."), s.deleteVM)
 }
 
-func (s *Server) listVMs(ctx context.Context, _ *struct{}) (*vmList, error) {
+func (s *Server) listVMs(ctx context.Context, in *UsageQuery) (*vmList, error) {
 	records, err := s.VMs.List(ctx)
 	if err != nil {
 		return nil, err
@@ -72,15 +76,18 @@ func (s *Server) listVMs(ctx context.Context, _ *struct{}) (*vmList, error) {
 	for i, r := range records {
 		out.Body.VMs[i] = View(r)
 	}
+	s.addUsage(ctx, *in, out.Body.VMs)
 	return out, nil
 }
 
-func (s *Server) getVM(ctx context.Context, in *VMPath) (*vmOutput, error) {
+func (s *Server) getVM(ctx context.Context, in *vmQuery) (*vmOutput, error) {
 	r, err := s.VMs.Get(ctx, in.ID)
 	if err != nil {
 		return nil, err
 	}
-	return &vmOutput{Status: http.StatusOK, Body: View(r)}, nil
+	vms := []metalv1.VM{View(r)}
+	s.addUsage(ctx, in.UsageQuery, vms)
+	return &vmOutput{Status: http.StatusOK, Body: vms[0]}, nil
 }
 
 func (s *Server) createVM(ctx context.Context, in *vmInput[metalv1.VMSpec]) (*vmOutput, error) {

@@ -245,7 +245,7 @@ func (d *daemon) build(ctx context.Context) error {
 	})
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
-		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Tokens: tokens, Wake: wake,
+		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
 	})
 	d.coordination = api.NewCoordination(config, api.Dependencies{})
 	return nil

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/singleflight"
+
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qmp"
@@ -43,6 +45,9 @@ type machine struct {
 	err       error
 	// started holds the launch parameters of the process.
 	started vm.Instance
+
+	// queries merges concurrent queries for usage counters.
+	queries singleflight.Group
 
 	// disks serializes access to the backing chain and guards top and limits.
 	disks sync.Mutex

@@ -1,0 +1,36 @@
+package api
+
+import (
+	"context"
+	"sync"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+)
+
+// Usage measures VMs.
+type Usage interface {
+	// Usage returns nil if the VM has no process. It returns within seconds even if the VM is hung.
+	Usage(ctx context.Context, id string) (*metalv1.Usage, error)
+}
+
+// UsageQuery holds the query parameter of the routes that read VMs.
+type UsageQuery struct {
+	Usage bool `query:"usage" doc:"Include the resource usage of each VM that has a process."`
+}
+
+// addUsage measures the VMs concurrently, so that the delays of hung ones do not add up.
+func (s *Server) addUsage(ctx context.Context, q UsageQuery, vms []metalv1.VM) {
+	if !q.Usage {
+		return
+	}
+	var wg sync.WaitGroup
+	for i := range vms {
+		wg.Go(func() {
+			var err error
+			if vms[i].Usage, err = s.Usage.Usage(ctx, vms[i].ID); err != nil && ctx.Err() == nil {
+				s.logger.WarnContext(ctx, "failed to read VM usage", "vm", vms[i].ID, "error", err)
+			}
+		})
+	}
+	wg.Wait()
+}

@@ -1,0 +1,97 @@
+package qemu
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/procfs"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
+)
+
+// usageTimeout bounds Usage.
+const usageTimeout = 2 * time.Second
+
+// Usage returns a VM's resource usage, or nil if it has no process. It omits the disk if QEMU does
+// not respond within two seconds; the rest comes from the kernel.
+func (h *Hypervisor) Usage(ctx context.Context, id string) (*metalv1.Usage, error) {
+	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
+	defer cancel()
+	m, err := h.machine(ctx, id)
+	if err != nil || m == nil {
+		return nil, err
+	}
+	usage := &metalv1.Usage{Disk: m.diskUsage(ctx, h.ctx)}
+	proc, err := procfs.NewProc(m.process.pid)
+	var stat procfs.ProcStat
+	if err == nil {
+		usage.Network = networkUsage(proc)
+		stat, err = proc.Stat() // last, because it confirms that the PID was not reused
+	}
+	switch {
+	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ESRCH), err == nil && stat.Starttime != m.process.start:
+		return nil, nil
+	case err != nil:
+		return nil, err
+	}
+	usage.CPUSeconds, usage.MemoryBytes = stat.CPUTime(), int64(stat.ResidentMemory())
+	return usage, nil
+}
+
+// diskUsage returns nil if the query fails or ctx is done first. The query runs under shared and
+// serves all callers, so that requests do not pile up on the socket of a hung process.
+func (m *machine) diskUsage(ctx, shared context.Context) *metalv1.DiskUsage {
+	select {
+	case result := <-m.queries.DoChan("blockstats", func() (any, error) { return m.queryBlockStats(shared) }):
+		usage, _ := result.Val.(*metalv1.DiskUsage)
+		return usage
+	case <-ctx.Done():
+		return nil
+	}
+}
+
+func (m *machine) queryBlockStats(ctx context.Context) (*metalv1.DiskUsage, error) {
+	var devices []struct {
+		Device string `json:"qdev"`
+		Stats  struct {
+			ReadBytes       int64 `json:"rd_bytes"`
+			WriteBytes      int64 `json:"wr_bytes"`
+			ReadOperations  int64 `json:"rd_operations"`
+			WriteOperations int64 `json:"wr_operations"`
+		} `json:"stats"`
+	}
+	if err := m.execute(ctx, "query-blockstats", nil, &devices); err != nil {
+		return nil, err
+	}
+	for _, d := range devices {
+		if isDisk(d.Device) {
+			usage := metalv1.DiskUsage(d.Stats)
+			return &usage, nil
+		}
+	}
+	return nil, errors.New("VM has no disk")
+}
+
+var tapName = regexp.MustCompile(`(?m)^iff:\s+(\S+)$`)
+
+// networkUsage reads the counters of the tap device that proc has open, or returns nil.
+func networkUsage(proc procfs.Proc) *metalv1.NetworkUsage {
+	info, _ := os.ReadFile(fmt.Sprintf("/proc/%d/fdinfo/%d", proc.PID, launcher.TapFD))
+	name := tapName.FindSubmatch(info)
+	if name == nil {
+		return nil
+	}
+	devices, _ := proc.NetDev()
+	tap, ok := devices[string(name[1])]
+	if !ok {
+		return nil
+	}
+	// The guest receives what the tap device transmits.
+	return &metalv1.NetworkUsage{ReceivedBytes: tap.TxBytes, SentBytes: tap.RxBytes, ReceivedPackets: tap.TxPackets, SentPackets: tap.RxPackets}
+}
