@@ -78,6 +78,17 @@ exec %s "$@"
 	if err := r.CheckHardware(t.Context(), hw, true); err != nil || r.CurrentHost().Version != "99.0" {
 		t.Errorf("after an upgrade: version %s, %v", r.CurrentHost().Version, err)
 	}
+
+	// The loss of KVM is noticed after one failed launch.
+	if err := errors.Join(r.Kill(t.Context(), "a"), os.Remove(loaded)); err != nil {
+		t.Fatal(err)
+	}
+	if err := r.Launch(t.Context(), m); !errors.Is(err, qemu.ErrLaunch) {
+		t.Fatalf("Launch after KVM was lost = %v", err)
+	}
+	if _, err := r.PinHardware(t.Context(), m, ""); !errors.Is(err, vm.ErrUnsupportedHardware) {
+		t.Errorf("PinHardware after KVM was lost = %v", err)
+	}
 }
 
 func TestCPUBaseline(t *testing.T) {

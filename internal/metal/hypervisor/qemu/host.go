@@ -167,7 +167,7 @@ const hungProbeInterval = 5 * time.Minute
 // CurrentHost returns the host's capabilities as last detected.
 func (h *Hypervisor) CurrentHost() Host { return *h.host.Load() }
 
-// refreshHost detects what may have changed since the daemon started: KVM can become available, and
+// refreshHost detects what may have changed since the daemon started: KVM can come and go, and
 // QEMU can be upgraded.
 func (h *Hypervisor) refreshHost(ctx context.Context) (host Host, err error) {
 	h.refreshing.Lock()
@@ -177,7 +177,7 @@ func (h *Hypervisor) refreshHost(ctx context.Context) (host Host, err error) {
 	switch {
 	case !modTime(host.Binary).Equal(host.Installed):
 		host, err = Detect(ctx, host.Config)
-	case before != vm.KVM && time.Since(host.KVMHungAt) >= hungProbeInterval:
+	case (before != vm.KVM || h.suspectKVM.Swap(false)) && time.Since(host.KVMHungAt) >= hungProbeInterval:
 		if host.probeKVM(ctx); host.Accelerator != before {
 			err = host.detectCPU(ctx)
 		}

@@ -78,6 +78,8 @@ type Hypervisor struct {
 	// refreshing serializes updates of host.
 	refreshing sync.Mutex
 	host       atomic.Pointer[Host]
+	// suspectKVM is set by a failed launch, so that the next one probes KVM again.
+	suspectKVM atomic.Bool
 }
 
 // New returns a Hypervisor. VMs that are already running are adopted on first use.
@@ -436,6 +438,7 @@ func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *mach
 // launchFailed logs err and returns ErrLaunch. QEMU's output contains host paths, so it stays in
 // its own log file.
 func (h *Hypervisor) launchFailed(id string, err error) error {
+	h.suspectKVM.Store(true)
 	h.Logger.Error("failed to start QEMU; see "+logName+" in the VM directory",
 		slog.String("vm", id), slog.Any("error", err))
 	return ErrLaunch
