@@ -139,7 +139,7 @@ func newRegion(t testing.TB) *region {
 			_, _ = io.WriteString(w, "hello "+q.RemoteAddr)
 		}))
 	}
-	r.images = newImageServer(t, r.outside)
+	r.images = newImageServer(t, r.outside, guestDir(t))
 	return r
 }
 
@@ -227,9 +227,8 @@ func guestDir(t testing.TB) string {
 	return dir
 }
 
-func newImageServer(t testing.TB, outside *namespace) *imageServer {
+func newImageServer(t testing.TB, outside *namespace, dir string) *imageServer {
 	t.Helper()
-	dir := guestDir(t)
 	s := &imageServer{digests: map[string]string{}, served: map[string]int{}}
 	sums, err := os.ReadFile(filepath.Join(dir, "SHA256SUMS"))
 	if err != nil {
