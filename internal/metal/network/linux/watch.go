@@ -27,11 +27,9 @@ func (n *Network) Run(ctx context.Context) error {
 	changed := make(chan struct{}, 1)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
-		for {
+		for ctx.Err() == nil {
 			// ENOBUFS means that events were lost. Their content does not matter.
-			if _, err := events.Receive(); ctx.Err() != nil {
-				return nil
-			} else if err != nil && !errors.Is(err, unix.ENOBUFS) {
+			if _, err := events.Receive(); err != nil && !errors.Is(err, unix.ENOBUFS) && ctx.Err() == nil {
 				return fmt.Errorf("watch nftables: %w", err)
 			}
 			select {
@@ -39,6 +37,7 @@ func (n *Network) Run(ctx context.Context) error {
 			default:
 			}
 		}
+		return nil
 	})
 	group.Go(func() error {
 		defer func() { _ = events.Close() }()
