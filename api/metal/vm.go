@@ -13,7 +13,7 @@ type VMSpec struct {
 	DiskLimits     DiskLimits        `json:"disk_limits,omitzero" required:"false"`
 	Image          ImageSpec         `json:"image" required:"true"`
 	Hostname       string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
-	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of root's authorized_keys file. At most 100 keys of up to 16 KiB each."`
+	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of an authorized_keys file, for cloud-init's default user or else for root. At most 100 keys of up to 16 KiB each."`
 	UserData       string            `json:"user_data" required:"false" doc:"cloud-init user data. At most 64 KiB."`
 	UserDataBase64 string            `json:"user_data_base64,omitzero" required:"false" doc:"Binary user data, such as gzip, in standard base64. At most 64 KiB when decoded. Excludes user_data."`
 	Metadata       map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
@@ -54,7 +54,7 @@ type DiskLimits struct {
 	IOPS            int64 `json:"iops" required:"false" doc:"Operations per second. 0 means unlimited."`
 }
 
-// SSHKeys is the request that replaces root's authorized keys.
+// SSHKeys is the request that replaces a VM's SSH keys.
 type SSHKeys struct {
 	SSHKeys []string `json:"ssh_keys" required:"true" doc:"At most 100 keys of up to 16 KiB each."`
 }
@@ -106,6 +106,7 @@ type Observed struct {
 	Addresses         []string   `json:"addresses"`
 	DiskUsedMiB       int64      `json:"disk_used_mib"`
 	RestartRequired   bool       `json:"restart_required" doc:"Whether a CPU or memory change is waiting for the next start."`
+	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
 }
 
 // State is a VM's observed lifecycle state.

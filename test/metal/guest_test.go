@@ -87,5 +87,8 @@ func TestUpdateKeysAndMetadata(t *testing.T) {
 	h.setPower("web", metalv1.PowerRunning)
 	h.waitConverged("web")
 	keys(grace)
+	if h.waitConverged("web").Observed.SSHKeysPending {
+		t.Error("the keys are still pending")
+	}
 	metadata(map[string]string{"role": "none"})
 }

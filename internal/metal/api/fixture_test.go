@@ -412,7 +412,8 @@ type fakeGuest struct {
 	applies bool
 }
 
-func (g *fakeGuest) Apply(context.Context, vm.GuestData) bool { return g.applies }
+func (g *fakeGuest) InstallKeys(context.Context, vm.GuestData) bool { return g.applies }
+func (g *fakeGuest) Apply(context.Context, vm.GuestData) bool       { return g.applies }
 
 type fakeHost struct {
 	vms    *faultyVMs

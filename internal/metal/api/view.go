@@ -25,6 +25,7 @@ func View(r *vm.Record) metalv1.VM {
 		v.Image.Digests[name] = source.SHA256
 	}
 	v.Network.MAC = s.MAC
+	v.Observed.SSHKeysPending = r.Status.KeysPending(s)
 	return v
 }
 

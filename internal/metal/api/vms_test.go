@@ -133,7 +133,7 @@ func TestObservedState(t *testing.T) {
 	})
 	a := r.get("/v1/vms/web-1").want(200)
 	got, err := json.Marshal(a.field("observed"))
-	want := `{"addresses":["10.64.0.5"],"disk_used_mib":77,"error":{"code":"insufficient_capacity","message":"insufficient memory"},"generation":1,"phase":"ready","restart_generation":0,"restart_required":true,"started_at":"2026-05-01T12:00:00Z","state":"running"}`
+	want := `{"addresses":["10.64.0.5"],"disk_used_mib":77,"error":{"code":"insufficient_capacity","message":"insufficient memory"},"generation":1,"phase":"ready","restart_generation":0,"restart_required":true,"ssh_keys_pending":false,"started_at":"2026-05-01T12:00:00Z","state":"running"}`
 	if err != nil || string(got) != want {
 		t.Errorf("%s", got)
 	}
@@ -358,7 +358,7 @@ func TestResponsesOmitSecrets(t *testing.T) {
 	}
 }
 
-const shape = "desired desired.cpu_millicores desired.disk_limits desired.disk_limits.iops desired.disk_limits.throughput_mibps desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.started_at observed.state"
+const shape = "desired desired.cpu_millicores desired.disk_limits desired.disk_limits.iops desired.disk_limits.throughput_mibps desired.disk_mib desired.generation desired.hostname desired.image desired.image.architecture desired.image.boot desired.image.cache_image desired.image.cmdline desired.image.ref desired.memory_mib desired.metadata desired.network desired.network.egress desired.network.firewall desired.network.firewall.egress desired.network.firewall.egress.ports desired.network.firewall.egress.prefixes desired.network.firewall.egress.protocol desired.network.firewall.enabled desired.network.firewall.ingress desired.network.firewall.ingress.ports desired.network.firewall.ingress.prefixes desired.network.firewall.ingress.protocol desired.network.mesh_ipv4 desired.network.mesh_ipv6 desired.network.private_mbps desired.network.public_ipv4 desired.network.public_mbps desired.power desired.restart_generation desired.ssh_keys id image image.digests image.digests.kernel image.digests.rootfs image.ref network network.mac observed observed.addresses observed.disk_used_mib observed.error observed.generation observed.phase observed.restart_generation observed.restart_required observed.ssh_keys_pending observed.started_at observed.state"
 
 func walk(v any, at string, names *[]string) {
 	switch v := v.(type) {

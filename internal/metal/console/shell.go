@@ -19,6 +19,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -117,7 +118,7 @@ func sessionKey() (ssh.Signer, string, error) {
 	if err != nil {
 		return nil, "", err
 	}
-	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(signer.PublicKey()))) + " freehold-console", nil
+	return signer, strings.TrimSpace(string(ssh.MarshalAuthorizedKey(signer.PublicKey()))) + guest.SessionKeySuffix, nil
 }
 
 func startShell(client *ssh.Client) (session, error) {

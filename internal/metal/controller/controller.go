@@ -155,7 +155,7 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 			return reconcile.Result{}, err
 		}
 		if step.Action == vm.DoNothing {
-			return reconcile.Result{After: cached.requeueAfter(step.After, obs, c.cfg.Now())}, nil
+			return reconcile.Result{After: step.After}, nil
 		}
 		if err := c.perform(ctx, step.Action, r, obs, cached); err != nil {
 			return c.handleFailure(ctx, r, obs, step.Action, err)

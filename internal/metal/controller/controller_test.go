@@ -310,8 +310,8 @@ func TestUpdateNetwork(t *testing.T) {
 	if !slices.Equal(rec.Status.Addresses, []string{"192.168.0.2", "10.1.0.1"}) {
 		t.Fatalf("addresses %v", rec.Status.Addresses)
 	}
-	seed, served, received := r.host.GuestData("a")
-	for _, d := range []vm.GuestData{seed, served, received} {
+	seed, served, _ := r.host.GuestData("a")
+	for _, d := range []vm.GuestData{seed, served} {
 		if len(d.Network.Addresses) != 2 {
 			t.Fatalf("guest network = %+v", d.Network)
 		}
@@ -330,32 +330,6 @@ func TestNetworkFailureKeepsGuestRunning(t *testing.T) {
 	r.host.Inject = nil
 	r.advance(time.Second)
 	r.want(r.get("a"), metalv1.StateRunning)
-}
-
-func TestGuestUpdateIsRetried(t *testing.T) {
-	r := newFixture(t)
-	r.running("a")
-	r.host.IgnoreUpdates("a", true)
-	_, applied, err := r.SetMetadata(t.Context(), "a", map[string]string{"k": "v"})
-	if err != nil || applied {
-		t.Fatalf("applied %v, %v", applied, err)
-	}
-	r.settle()
-	r.want(r.get("a"), metalv1.StateRunning) // the metadata service has the update
-	if seed, served, received := r.host.GuestData("a"); seed.Metadata["k"] != "v" || served.Metadata["k"] != "v" || received.Metadata["k"] == "v" {
-		t.Fatalf("seed %v, served %v, received %v", seed.Metadata, served.Metadata, received.Metadata)
-	}
-	r.advance(30 * time.Second)
-	r.host.IgnoreUpdates("a", false)
-	r.advance(time.Minute)
-	if _, _, received := r.host.GuestData("a"); received.Metadata["k"] != "v" {
-		t.Fatal("guest update was not retried")
-	}
-	calls := r.host.Calls()
-	r.advance(time.Hour)
-	if more := r.host.Calls() - calls; more > 60*3+40 {
-		t.Fatalf("%d calls in an idle hour", more)
-	}
 }
 
 func TestImageErrors(t *testing.T) {

@@ -84,7 +84,7 @@ func newFixtureWithStore(t tb, s store.Store) *fixture {
 	r := &fixture{t: t, host: metaltest.New(), store: s}
 	r.start()
 	r.Manager = vm.NewManager(vm.ManagerConfig{
-		Store: s, Host: plainHost{r}, Guest: plainGuest{r}, UIDBase: uidBase, Architecture: "amd64", Wake: r.wake,
+		Store: s, Host: plainHost{r}, Guest: plainGuest{fixture: r}, UIDBase: uidBase, Architecture: "amd64", Wake: r.wake,
 	})
 	return r
 }
@@ -97,11 +97,13 @@ func (h plainHost) Total(ctx context.Context) (metalv1.Capacity, error) {
 	return h.host.Ports(h.wake).Host.Total(ctx)
 }
 
-type plainGuest struct{ *fixture }
+type plainGuest struct {
+	vm.Guest
+	*fixture
+}
 
-func (g plainGuest) Seed(context.Context, vm.GuestData) (string, error) { panic("unexpected call") }
-func (g plainGuest) Remove(context.Context, string) error               { panic("unexpected call") }
-func (g plainGuest) Update(vm.GuestData)                                { panic("unexpected call") }
+func (g plainGuest) InstallKeys(ctx context.Context, d vm.GuestData) bool { return g.Apply(ctx, d) }
+
 func (g plainGuest) Apply(ctx context.Context, d vm.GuestData) bool {
 	defer g.suspendFaults()()
 	return g.host.Ports(g.wake).Guest.Apply(ctx, d)

@@ -24,8 +24,14 @@ type cache struct {
 	shutdownRequestedAt time.Time
 	seedDigest          string
 	served              guestVersion // the data that the metadata service has
-	guestRetryAt        time.Time    // zero unless a guest update is unacknowledged
-	guestAttempts       int
+	keys                keyAttempts
+}
+
+// keyAttempts counts the attempts to install one generation of SSH keys in one process.
+type keyAttempts struct {
+	generation int64
+	count      int
+	retryAt    time.Time
 }
 
 type guestVersion struct {
@@ -50,18 +56,6 @@ func (c *Controller) dropCache(id string) {
 	delete(c.caches, id)
 }
 
-// requeueAfter returns the shorter of after and the time to the next guest retry. Zero means never.
-func (cached *cache) requeueAfter(after time.Duration, obs vm.Observation, now time.Time) time.Duration {
-	if cached.guestRetryAt.IsZero() || obs.GuestRetryDue || obs.Instance.State != vm.Running {
-		return after // no retry is pending, or it is blocked on something else
-	}
-	untilRetry := max(cached.guestRetryAt.Sub(now), time.Millisecond)
-	if after == 0 {
-		return untilRetry
-	}
-	return min(after, untilRetry)
-}
-
 func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (obs vm.Observation, err error) {
 	if r.Deleting() {
 		return c.observeDeleted(ctx, r), nil
@@ -84,7 +78,10 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	if cached.link != nil && cached.linkDigest == r.Spec.NetworkDigest() {
 		obs.Link, obs.LinkStale = cached.link, now.Sub(cached.linkedAt) >= networkCheckInterval(r.Name)
 	}
-	obs.GuestRetryDue = !cached.guestRetryAt.IsZero() && !now.Before(cached.guestRetryAt)
+	if cached.keys.generation != r.Spec.SSHKeysGeneration {
+		cached.keys = keyAttempts{generation: r.Spec.SSHKeysGeneration}
+	}
+	obs.InstalledKeys, obs.KeysRetryAt = c.cfg.Guest.InstalledKeys(r.Name), cached.keys.retryAt
 	if obs.Instance.State != vm.Absent {
 		c.attachServices(r, cached)
 	}

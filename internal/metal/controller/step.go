@@ -48,9 +48,9 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 	case vm.DoLaunch:
 		return c.launch(ctx, r, obs, cached)
 	case vm.DoUpdateGuest:
-		return c.updateGuest(ctx, r, obs, cached)
-	case vm.DoRetryGuestUpdate:
-		c.pushGuestData(ctx, r, obs, cached)
+		return c.updateGuest(ctx, r, cached)
+	case vm.DoInstallKeys:
+		c.installKeys(ctx, r, cached)
 		return nil
 	case vm.DoPowerButton:
 		cached.shutdownRequestedAt = c.cfg.Now()
@@ -138,7 +138,7 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	}
 	c.cfg.Guest.Update(data)
 	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
-	cached.shutdownRequestedAt, cached.guestRetryAt, cached.guestAttempts = time.Time{}, time.Time{}, 0
+	cached.shutdownRequestedAt, cached.keys = time.Time{}, keyAttempts{}
 	m := vm.Machine{
 		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: r.Spec.RestartGeneration, Compute: r.Spec.Compute,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
@@ -174,35 +174,25 @@ func (c *Controller) pinHardware(ctx context.Context, r *vm.Record, m vm.Machine
 	return hw, c.updateStatus(ctx, r, status)
 }
 
-// updateGuest writes the seed for the next boot and pushes the same data to the running guest.
-func (c *Controller) updateGuest(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) error {
+// updateGuest writes the seed for the next boot and serves the same data to the running guest.
+func (c *Controller) updateGuest(ctx context.Context, r *vm.Record, cached *cache) error {
 	data := vm.GuestDataOf(r, c.cfg.UIDBase)
 	if _, err := c.cfg.Guest.Seed(ctx, data); err != nil {
 		return err
 	}
-	cached.seedDigest, cached.guestAttempts = data.Digest(), 0
-	c.pushGuestData(ctx, r, obs, cached)
+	c.cfg.Guest.Update(data)
+	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
 	return nil
 }
 
-// maxGuestAttempts bounds the pushes of one update. The metadata service still serves it afterward.
-const maxGuestAttempts = 5
-
-func (c *Controller) pushGuestData(ctx context.Context, r *vm.Record, obs vm.Observation, cached *cache) {
-	data := vm.GuestDataOf(r, c.cfg.UIDBase)
-	c.cfg.Guest.Update(data)
-	cached.served = guestVersion{data.Version, data.Digest()}
-	acknowledged := false
-	if obs.Instance.State == vm.Running {
-		applyCtx, cancel := context.WithTimeout(ctx, vm.ApplyTimeout)
-		acknowledged = c.cfg.Guest.Apply(applyCtx, data)
-		cancel()
-		cached.guestAttempts++
-	}
-	cached.guestRetryAt = time.Time{}
-	if !acknowledged && cached.guestAttempts < maxGuestAttempts {
-		cached.guestRetryAt = c.cfg.Now().Add(10 * time.Second << cached.guestAttempts)
-	}
+// installKeys makes one attempt and schedules the next; the observation shows whether it worked.
+// The delay grows only linearly, because the agent of a booting guest can take minutes to start.
+func (c *Controller) installKeys(ctx context.Context, r *vm.Record, cached *cache) {
+	ctx, cancel := context.WithTimeout(ctx, vm.ApplyTimeout)
+	defer cancel()
+	c.cfg.Guest.InstallKeys(ctx, vm.GuestDataOf(r, c.cfg.UIDBase))
+	cached.keys.count++
+	cached.keys.retryAt = c.cfg.Now().Add(min(time.Duration(cached.keys.count)*vm.ApplyTimeout, vm.MaxRetryDelay))
 }
 
 func (c *Controller) removeRuntime(ctx context.Context, id string) error {

@@ -184,7 +184,7 @@ func (d *daemon) build(ctx context.Context) error {
 	if d.hypervisor, err = d.newHypervisor(ctx, machine); err != nil {
 		return err
 	}
-	d.guests = guest.New(guest.Config{BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger})
+	d.guests = guest.New(guest.Config{BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake})
 	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, Metadata: d.guests, Log: d.logger})
 	if err != nil {
 		return err

@@ -16,10 +16,8 @@ import (
 )
 
 const (
-	// agentUser is the account whose SSH keys are managed.
-	agentUser = "root"
 	// maxReply limits the size of one reply, and maxStale the bytes skipped during sync.
-	maxReply = 64 << 10
+	maxReply = 512 << 10
 	maxStale = 1 << 20
 	// sentinel resets the agent's parser and precedes its reply to guest-sync-delimited.
 	sentinel = 0xff
@@ -68,7 +66,7 @@ func (a *agent) sync() error {
 	if _, err := a.conn.Write([]byte{sentinel}); err != nil {
 		return err
 	}
-	if err := a.send("guest-sync-delimited", map[string]any{"id": id}); err != nil {
+	if err := a.send("guest-sync-delimited", arguments{"id": id}); err != nil {
 		return err
 	}
 	return a.await(id)
@@ -102,8 +100,11 @@ func isConnError(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed) || errors.As(err, &network)
 }
 
-func (a *agent) send(command string, arguments any) error {
-	request, err := json.Marshal(map[string]any{"execute": command, "arguments": arguments})
+// arguments are the arguments of an agent command.
+type arguments map[string]any
+
+func (a *agent) send(command string, args arguments) error {
+	request, err := json.Marshal(map[string]any{"execute": command, "arguments": args})
 	if err != nil {
 		return err
 	}
@@ -140,11 +141,10 @@ func (a *agent) receive(result any) error {
 	return nil
 }
 
-// setKeys replaces root's authorized keys.
-func (a *agent) setKeys(keys []string) error {
-	err := a.send("guest-ssh-add-authorized-keys", map[string]any{"username": agentUser, "keys": keys, "reset": true})
-	if err != nil {
+// call runs a command and decodes its reply into result.
+func (a *agent) call(command string, args arguments, result any) error {
+	if err := a.send(command, args); err != nil {
 		return err
 	}
-	return a.receive(&struct{}{})
+	return a.receive(result)
 }

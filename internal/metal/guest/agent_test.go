@@ -37,7 +37,7 @@ func FuzzAgentReplies(f *testing.F) {
 		if !bytes.Contains(input, []byte("42")) {
 			t.Fatalf("%q accepted as a sync reply", input)
 		}
-		if err := a.setKeys(nil); err == nil && !bytes.Contains(input, []byte("return")) {
+		if err := a.call("guest-ping", arguments{}, &struct{}{}); err == nil && !bytes.Contains(input, []byte("return")) {
 			t.Fatalf("%q accepted as success", input)
 		}
 	})

@@ -10,12 +10,15 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 
+	"freehold.dev/freehold/internal/metal/guest"
+	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -26,10 +29,14 @@ type fakeAgent struct {
 	stale string
 	// failWith, if set, is the error returned for every command except sync.
 	failWith string
+	// exec, if set, runs the input of guest-exec. By default every script succeeds.
+	exec func(script string) (ok bool)
 
-	mu             sync.Mutex
-	sets           [][]string
-	open, failures int
+	mu       sync.Mutex
+	rootKeys []string
+	commands []string
+	results  []chan bool // of guest-exec, by PID
+	open     int
 }
 
 func startAgent(t *testing.T, base string) *fakeAgent {
@@ -73,45 +80,80 @@ func (a *fakeAgent) serve(conn net.Conn) {
 	fmt.Fprint(conn, a.stale)
 	lines := bufio.NewScanner(conn)
 	for lines.Scan() {
-		var request struct {
-			Execute   string
-			Arguments struct {
-				ID       int64
-				Username string
-				Keys     []string
-				Reset    bool
-			}
-		}
+		var request agentRequest
 		if err := json.Unmarshal(bytes.TrimLeft(lines.Bytes(), "\xff"), &request); err != nil {
 			fmt.Fprintf(conn, `{"error":{"class":"GenericError","desc":%q}}`+"\n", err.Error())
 			continue
 		}
-		switch {
-		case request.Execute == "guest-sync-delimited":
+		if request.Execute == "guest-sync-delimited" {
 			fmt.Fprintf(conn, "\xff{\"return\": %d}\n", request.Arguments.ID)
-		case a.failWith != "":
-			a.mu.Lock()
-			a.failures++
-			a.mu.Unlock()
-			fmt.Fprintf(conn, `{"error":{"class":"GenericError","desc":%q}}`+"\n", a.failWith)
-		case request.Execute == "guest-ssh-add-authorized-keys" && request.Arguments.Username == "root" && request.Arguments.Reset:
-			a.mu.Lock()
-			a.sets = append(a.sets, request.Arguments.Keys)
-			a.mu.Unlock()
-			fmt.Fprintln(conn, `{"return": {}}`)
-		default:
-			fmt.Fprintln(conn, `{"error":{"class":"CommandNotFound","desc":"unknown"}}`)
+			continue
 		}
+		_ = json.NewEncoder(conn).Encode(a.handle(request))
 	}
 }
 
-func (a *fakeAgent) last() []string {
+type agentRequest struct {
+	Execute   string
+	Arguments struct {
+		ID, PID int64
+		Keys    []string
+		Reset   bool
+		Input   []byte `json:"input-data"`
+	}
+}
+
+type object = map[string]any
+
+func (a *fakeAgent) handle(request agentRequest) object {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if len(a.sets) == 0 {
-		return nil
+	a.commands = append(a.commands, request.Execute)
+	if a.failWith != "" {
+		return object{"error": object{"class": "GenericError", "desc": a.failWith}}
 	}
-	return a.sets[len(a.sets)-1]
+	args, result := request.Arguments, any(object{})
+	switch request.Execute {
+	case "guest-exec":
+		done := make(chan bool, 1)
+		result, a.results = object{"pid": len(a.results)}, append(a.results, done)
+		go func() { done <- a.exec == nil || a.exec(string(args.Input)) }()
+	case "guest-exec-status":
+		select {
+		case ok := <-a.results[args.PID]:
+			result = object{"exited": true, "exitcode": map[bool]int{false: 1}[ok]}
+		default:
+		}
+	case "guest-ssh-get-authorized-keys":
+		result = object{"keys": slices.Clone(a.rootKeys)}
+	case "guest-ssh-add-authorized-keys", "guest-ssh-remove-authorized-keys":
+		a.rootKeys = slices.DeleteFunc(a.rootKeys, func(key string) bool { return args.Reset || slices.Contains(args.Keys, key) })
+		if strings.Contains(request.Execute, "add") {
+			a.rootKeys = append(a.rootKeys, args.Keys...)
+		}
+	default:
+		return object{"error": object{"class": "CommandNotFound", "desc": "unknown"}}
+	}
+	return object{"return": result}
+}
+
+// count returns how often the agent has received a command.
+func (a *fakeAgent) count(command string) int {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return len(slices.DeleteFunc(slices.Clone(a.commands), func(c string) bool { return c != command }))
+}
+
+func (a *fakeAgent) await(command string) {
+	a.t.Helper()
+	wait.Until(a.t, "the agent receives "+command, func() (int, bool) { n := a.count(command); return n, n > 0 })
+}
+
+// newKeys returns data whose keys changed in its latest generation.
+func newKeys(generation int64, keys ...string) vm.GuestData {
+	data := fullData()
+	data.Version, data.SSHKeysGeneration, data.SSHKeys = generation, generation, keys
+	return data
 }
 
 // timeoutContext returns a context that expires after wait.Timeout.
@@ -122,49 +164,101 @@ func timeoutContext(t *testing.T) context.Context {
 	return ctx
 }
 
-func TestApplyThroughAgent(t *testing.T) {
+func TestInstallKeysThroughAgent(t *testing.T) {
 	for name, stale := range map[string]string{
 		"clean":            "",
 		"partial reply":    `{"return": {"keys": ["ssh-`,
 		"stale reply":      "{\"return\": {}}\n\xff{\"return\": 12}\n",
 		"stale sync reply": "\xff{\"return\": {}}\n\xff\xff{\"return\": \"x\"}\n",
-		"noise":            strings.Repeat("n", 200<<10) + "\n",
+		"noise":            strings.Repeat("n", 600<<10) + "\n",
 	} {
 		t.Run(name, func(t *testing.T) {
 			guests, base := newGuests(t)
 			agent := startAgent(t, base)
 			agent.stale = stale
 			agent.run()
-			data := fullData()
-			if !guests.Apply(timeoutContext(t), data) {
-				t.Fatal("the keys are not applied")
+			for range 2 {
+				if !guests.InstallKeys(timeoutContext(t), newKeys(7)) || guests.InstalledKeys("web-1") != 7 {
+					t.Fatal("the keys are not installed")
+				}
 			}
-			if diff := cmp.Diff(data.SSHKeys, agent.last()); diff != "" {
-				t.Errorf("keys (-want +got):\n%s", diff)
-			}
-			data.Version, data.SSHKeys = 8, nil
-			if !guests.Apply(timeoutContext(t), data) || len(agent.last()) != 0 {
-				t.Errorf("keys = %q, want none", agent.last())
+			if n := agent.count("guest-exec"); n != 1 {
+				t.Errorf("the script ran %d times", n)
 			}
 		})
 	}
 }
 
+// A script that outlasts its request is not started again, and it may undo what the guest reports.
+func TestSlowKeyScript(t *testing.T) {
+	guests, base := newGuests(t)
+	agent, exit := startAgent(t, base), make(chan bool, 2)
+	agent.exec = func(string) bool { return <-exit }
+	agent.run()
+	ctx, cancel := context.WithCancel(t.Context())
+	installed := make(chan bool)
+	go func() { installed <- guests.InstallKeys(ctx, newKeys(7)) }()
+	agent.await("guest-exec-status")
+	cancel()
+	if <-installed {
+		t.Fatal("installed before the script exited")
+	}
+	guests.Update(newKeys(8))
+	serve(t, guests, "web-1").do(http.MethodPut, "/v1/ssh_keys_installed/8", nil)
+	if got := guests.InstalledKeys("web-1"); got != 0 {
+		t.Errorf("generation %d counts as installed while the script for 7 runs", got)
+	}
+	exit <- true
+	exit <- true
+	if !guests.InstallKeys(timeoutContext(t), newKeys(8)) || agent.count("guest-exec") != 2 {
+		t.Errorf("the script ran %d times, want once for each generation", agent.count("guest-exec"))
+	}
+}
+
+// An application that polls the metadata service says nothing about authorized_keys.
+func TestReadingKeysDoesNotInstallThem(t *testing.T) {
+	guests, base := newGuests(t)
+	agent := startAgent(t, base)
+	agent.exec = func(string) bool { return false }
+	agent.run()
+	guests.Update(newKeys(7))
+	s := serve(t, guests, "web-1")
+	installed := make(chan bool)
+	go func() { installed <- guests.InstallKeys(timeoutContext(t), newKeys(7)) }()
+	agent.await("guest-exec-status")
+	s.get("/v1")
+	s.get("/v1/ssh_keys")
+	if response, _ := s.do(http.MethodPut, "/v1/ssh_keys_installed/8", nil); response.StatusCode != http.StatusBadRequest {
+		t.Errorf("a future generation: %s", response.Status)
+	}
+	if got := guests.InstalledKeys("web-1"); got != 0 {
+		t.Errorf("generation %d counts as installed", got)
+	}
+	s.do(http.MethodPut, "/v1/ssh_keys_installed/7", nil)
+	if !<-installed {
+		t.Error("the guest's report was ignored")
+	}
+}
+
 func TestSessionKeys(t *testing.T) {
 	guests, base := newGuests(t)
-	agent := startAgent(t, base).run()
-	if guests.SetSessionKeys(timeoutContext(t), "web-1", []string{"ssh-ed25519 early"}) {
+	agent := startAgent(t, base)
+	const own, session = "ssh-ed25519 own", "ssh-ed25519 new" + guest.SessionKeySuffix
+	agent.rootKeys = []string{own, "ssh-ed25519 leftover" + guest.SessionKeySuffix}
+	agent.run()
+	if guests.SetSessionKeys(timeoutContext(t), "web-1", nil) {
 		t.Error("SetSessionKeys succeeded for an unknown VM")
 	}
-	data := fullData()
-	if !guests.Apply(timeoutContext(t), data) {
-		t.Fatal("the keys are not applied")
-	}
-	if want := append(data.SSHKeys[:2:2], "ssh-ed25519 early"); !cmp.Equal(agent.last(), want) {
-		t.Errorf("keys %q", agent.last())
-	}
-	if !guests.SetSessionKeys(timeoutContext(t), "web-1", nil) || !cmp.Equal(agent.last(), data.SSHKeys) {
-		t.Errorf("keys after the session %q", agent.last())
+	guests.Update(fullData())
+	for _, keys := range [][]string{{session}, nil} {
+		if !guests.SetSessionKeys(timeoutContext(t), "web-1", keys) {
+			t.Fatal("SetSessionKeys failed")
+		}
+		agent.mu.Lock()
+		if diff := cmp.Diff(append([]string{own}, keys...), agent.rootKeys); diff != "" {
+			t.Errorf("root's keys (-want +got):\n%s", diff)
+		}
+		agent.mu.Unlock()
 	}
 }
 
@@ -179,10 +273,7 @@ func TestApplyThroughMetadataService(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			guests, base := newGuests(t)
-			agent := startAgent(t, base)
-			agent.failWith = "unable to open '/root/.ssh/authorized_keys'"
-			agent.run()
+			guests, _ := newGuests(t)
 			data := fullData()
 			guests.Update(data)
 			s := serve(t, guests, data.ID)
@@ -207,22 +298,22 @@ func TestApplyThroughMetadataService(t *testing.T) {
 	}
 }
 
-func TestApplyToStoppedVM(t *testing.T) {
+func TestInstallKeysInStoppedVM(t *testing.T) {
 	guests, base := newGuests(t)
-	if guests.Apply(timeoutContext(t), fullData()) {
+	if guests.InstallKeys(timeoutContext(t), newKeys(7)) {
 		t.Error("applied without a process")
 	}
 	// A killed process leaves its socket behind.
 	agent := startAgent(t, base)
 	agent.l.(*net.UnixListener).SetUnlinkOnClose(false)
 	_ = agent.l.Close()
-	if guests.Apply(timeoutContext(t), fullData()) {
+	if guests.InstallKeys(timeoutContext(t), newKeys(7)) {
 		t.Error("applied by a dead process")
 	}
 }
 
 // Cancellation interrupts an agent that never replies or never stops sending.
-func TestApplyCancellation(t *testing.T) {
+func TestInstallKeysCancellation(t *testing.T) {
 	for name, stale := range map[string]string{"silent": "", "endless": "x"} {
 		t.Run(name, func(t *testing.T) {
 			guests, base := newGuests(t)
@@ -249,33 +340,29 @@ func TestApplyCancellation(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			applied := make(chan bool)
-			go func() { applied <- guests.Apply(ctx, fullData()) }()
+			go func() { applied <- guests.InstallKeys(ctx, newKeys(7)) }()
 			<-talk
 			cancel()
 			if <-applied {
-				t.Error("Apply = true without an acknowledgment")
+				t.Error("InstallKeys = true without an acknowledgment")
 			}
 			<-left
 		})
 	}
 }
 
-func TestRemoveUnblocksApply(t *testing.T) {
+func TestRemoveUnblocksInstallKeys(t *testing.T) {
 	guests, base := newGuests(t)
 	agent := startAgent(t, base)
 	agent.failWith = "no"
 	agent.run()
 	applied := make(chan bool)
-	go func() { applied <- guests.Apply(timeoutContext(t), fullData()) }()
-	wait.Until(t, "the agent fails a command", func() (int, bool) {
-		agent.mu.Lock()
-		defer agent.mu.Unlock()
-		return agent.failures, agent.failures > 0
-	})
+	go func() { applied <- guests.InstallKeys(timeoutContext(t), newKeys(7)) }()
+	agent.await("guest-exec")
 	if err := guests.Remove(t.Context(), "web-1"); err != nil {
 		t.Fatal(err)
 	}
 	if <-applied {
-		t.Error("Apply = true for a removed VM")
+		t.Error("InstallKeys = true for a removed VM")
 	}
 }

@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/tools/guest/machine"
@@ -186,8 +187,9 @@ func TestRealGuest(t *testing.T) {
 	}
 	second, secondKey := newKey(t)
 	data.Version, data.SSHKeys, data.Metadata = 2, []string{secondKey}, map[string]string{"role": "two"}
+	data.SSHKeysGeneration, data.FormerSSHKeys = 2, []string{firstKey}
 	m.Until("the guest accepts the new key", func() error {
-		if !guests.Apply(timeoutContext(t), data) {
+		if !guests.InstallKeys(timeoutContext(t), data) {
 			return errors.New("update timed out")
 		}
 		return nil
@@ -202,7 +204,7 @@ func TestRealGuest(t *testing.T) {
 
 	// Add and remove a session key.
 	session, sessionKey := newKey(t)
-	if !guests.SetSessionKeys(timeoutContext(t), data.ID, []string{sessionKey}) {
+	if !guests.SetSessionKeys(timeoutContext(t), data.ID, []string{sessionKey + guest.SessionKeySuffix}) {
 		t.Fatal("adding the session key failed")
 	}
 	expectKeys(t, m, session)
@@ -220,8 +222,8 @@ func TestRealGuest(t *testing.T) {
 	failing.failWith = "no"
 	failing.run()
 	third, thirdKey := newKey(t)
-	data.Version, data.SSHKeys = 3, []string{thirdKey}
-	if !guests.Apply(timeoutContext(t), data) {
+	data.Version, data.SSHKeysGeneration, data.SSHKeys = 3, 3, []string{thirdKey}
+	if !guests.InstallKeys(timeoutContext(t), data) {
 		t.Fatal("the guest does not read the metadata service")
 	}
 	expectKeys(t, m, third, second)

@@ -13,7 +13,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"sync"
 	"syscall"
@@ -28,6 +27,8 @@ type Config struct {
 	// UIDBase is the GID of all VMs. A VM's UID is UIDBase plus its slot.
 	UIDBase int
 	Logger  *slog.Logger
+	// Wake, if set, is called when a guest reports that it installed new SSH keys.
+	Wake func(id string)
 }
 
 // Guests implements vm.Guest. Its state is in memory, so Update must be called again after a
@@ -49,7 +50,12 @@ type machine struct {
 	sessionKeys []string
 	// etag identifies data and sessionKeys. acked is the last ETag that the guest acknowledged.
 	etag, acked string
-	// changed is closed when etag or acked changes or the VM is removed.
+	// scriptedKeys and reportedKeys are the generations of SSH keys that the agent installed and that
+	// the guest reported.
+	scriptedKeys, reportedKeys int64
+	// keyRun may be read with either Guests.mu or agentSem held. Writing it requires both.
+	keyRun *keyRun
+	// changed is closed when any of the above changes or the VM is removed.
 	changed chan struct{}
 	// agentSem serializes access to the guest agent, which serves one client at a time.
 	agentSem chan struct{}
@@ -57,6 +63,9 @@ type machine struct {
 
 // New returns an empty Guests.
 func New(cfg Config) *Guests {
+	if cfg.Wake == nil {
+		cfg.Wake = func(string) {}
+	}
 	return &Guests{cfg: cfg, vms: map[string]*machine{}}
 }
 
@@ -72,25 +81,10 @@ func (g *Guests) Update(d vm.GuestData) {
 	m.updateETag()
 }
 
-// Apply calls Update and reports whether the running guest received the data before ctx was done:
-// either its agent set the SSH keys, or it read them from the metadata service.
-//
-// The agent replaces all of root's authorized keys. It cannot deliver metadata, which the guest
-// must fetch from the service.
+// Apply implements [vm.Guest].
 func (g *Guests) Apply(ctx context.Context, d vm.GuestData) bool {
 	g.Update(d)
-	return g.push(ctx, d.ID)
-}
-
-// SetSessionKeys replaces root's temporary SSH keys and reports whether the guest received them.
-// They are not persisted. For an unknown VM, they take effect with the first Update.
-func (g *Guests) SetSessionKeys(ctx context.Context, id string, keys []string) bool {
-	g.mu.Lock()
-	m := g.machine(id)
-	m.sessionKeys = slices.Clone(keys)
-	m.updateETag()
-	g.mu.Unlock()
-	return g.push(ctx, id)
+	return g.await(ctx, d.ID, (*machine).upToDate)
 }
 
 // Remove deletes the VM's state and seed.
@@ -107,39 +101,19 @@ func (g *Guests) Remove(_ context.Context, id string) error {
 	return nil
 }
 
-// push waits for the guest to receive the current data and reports whether it did.
-func (g *Guests) push(ctx context.Context, id string) bool {
-	g.mu.Lock()
-	m, ok := g.vms[id]
-	if !ok || m.data == nil {
-		g.mu.Unlock()
-		return false
-	}
-	socket := filepath.Join(g.cfg.BaseDir, "run", strconv.Itoa(m.data.UID-g.cfg.UIDBase), "qga.sock")
-	g.mu.Unlock()
-
-	// Release the single agent connection before returning.
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	agentErr := make(chan error, 1)
-	wg.Go(func() { agentErr <- g.setKeys(ctx, m, socket) })
+// await reports whether cond, which runs with g.mu held, is true before ctx is done or the VM is
+// removed.
+func (g *Guests) await(ctx context.Context, id string, cond func(*machine) bool) bool {
 	for {
-		upToDate, removed, changed := g.state(id, m)
-		if upToDate || removed {
-			return upToDate
+		g.mu.Lock()
+		m, known := g.vms[id]
+		if !known || cond(m) {
+			g.mu.Unlock()
+			return known
 		}
+		changed := m.changed
+		g.mu.Unlock()
 		select {
-		case err := <-agentErr:
-			if err == nil {
-				return true
-			}
-			if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ECONNREFUSED) {
-				return false // the VM is not running
-			}
-			g.cfg.Logger.DebugContext(ctx, "guest agent failed; waiting for the guest to read the metadata service",
-				slog.String("vm", id), slog.Any("error", err))
 		case <-changed:
 		case <-ctx.Done():
 			return false
@@ -147,33 +121,41 @@ func (g *Guests) push(ctx context.Context, id string) bool {
 	}
 }
 
-// setKeys acquires the agent and sends it the keys that are current at that point.
-func (g *Guests) setKeys(ctx context.Context, m *machine, socket string) error {
+func (g *Guests) agentSocket(d vm.GuestData) string {
+	return filepath.Join(g.cfg.BaseDir, "run", strconv.Itoa(d.UID-g.cfg.UIDBase), "qga.sock")
+}
+
+// withAgent calls f with the only connection to the VM's agent. If the guest runs no agent, it
+// blocks until ctx is done.
+func (g *Guests) withAgent(ctx context.Context, d vm.GuestData, f func(*machine, *agent) error) error {
+	g.mu.Lock()
+	m, ok := g.vms[d.ID]
+	ok = ok && m.data != nil
+	g.mu.Unlock()
+	if !ok {
+		return fs.ErrNotExist
+	}
 	select {
 	case m.agentSem <- struct{}{}:
 		defer func() { <-m.agentSem }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	a, err := dialAgent(ctx, socket)
+	a, err := dialAgent(ctx, g.agentSocket(d))
 	if err != nil {
 		return err
 	}
 	defer a.close()
-	g.mu.Lock()
-	keys := m.keys()
-	g.mu.Unlock()
-	return a.setKeys(keys)
+	return f(m, a)
 }
 
-// state reports whether the guest is up to date and whether the VM was removed. The channel is
-// closed on the next change.
-func (g *Guests) state(id string, m *machine) (upToDate, removed bool, changed <-chan struct{}) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	removed = g.vms[id] != m
-	return !removed && m.acked == m.etag, removed, m.changed
+// notRunning reports whether an error from withAgent means that the VM has no process.
+func notRunning(err error) bool {
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ECONNREFUSED)
 }
+
+// upToDate reports whether the guest has read the current data from the metadata service.
+func (m *machine) upToDate() bool { return m.acked == m.etag }
 
 // ack records that the guest has the data identified by etag.
 func (g *Guests) ack(m *machine, etag string) {

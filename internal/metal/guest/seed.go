@@ -69,13 +69,27 @@ func seedFiles(d vm.GuestData) (map[string][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	documents := map[string][]byte{"meta-data": meta, "user-data": []byte(d.UserData)}
+	vendor, err := vendorData(d)
+	if err != nil {
+		return nil, err
+	}
+	documents := map[string][]byte{"meta-data": meta, "user-data": []byte(d.UserData), "vendor-data": vendor}
 	if d.Network.MAC != "" {
 		if documents["network-config"], err = yaml.Marshal(networkConfigOf(d.Network)); err != nil {
 			return nil, err
 		}
 	}
 	return documents, nil
+}
+
+// vendorData makes cloud-init apply the SSH keys and the network configuration at every boot. By
+// default it applies them only at the first.
+func vendorData(d vm.GuestData) ([]byte, error) {
+	parts, err := yaml.Marshal([]map[string]quoted{
+		{"type": "text/cloud-config", "content": "#cloud-config\nupdates: {network: {when: [boot-new-instance, boot]}}\n"},
+		{"type": "text/cloud-boothook", "filename": "freehold-ssh-keys", "content": quoted(keyScript(d, true))},
+	})
+	return append([]byte("#cloud-config-archive\n"), parts...), err
 }
 
 // quoted is a string that is always written in double quotes. cloud-init reads YAML 1.1, where many

@@ -129,6 +129,7 @@ func TestSeedContents(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			_, path := writeSeed(t, data)
 			files := readSeed(t, path)
+			delete(files, "vendor-data") // the key tests run its script
 			if *update {
 				for file, content := range files {
 					if err := os.MkdirAll(filepath.Join("testdata", name), 0o755); err != nil {

@@ -43,10 +43,11 @@ func (g *Guests) Serve(id string, l net.Listener) error {
 
 // view is a snapshot of the data served to a guest.
 type view struct {
-	Generation int64             `json:"generation"`
-	Hostname   string            `json:"hostname"`
-	SSHKeys    []string          `json:"ssh_keys"`
-	Metadata   map[string]string `json:"metadata"`
+	Generation        int64             `json:"generation"`
+	Hostname          string            `json:"hostname"`
+	SSHKeys           []string          `json:"ssh_keys"`
+	SSHKeysGeneration int64             `json:"ssh_keys_generation"`
+	Metadata          map[string]string `json:"metadata"`
 
 	id, userData string
 	mac          string
@@ -67,7 +68,7 @@ func (g *Guests) lookup(id string) (v view, m *machine, etag string, changed <-c
 		values = map[string]string{}
 	}
 	v = view{
-		Generation: d.Version, Hostname: d.Hostname, SSHKeys: m.keys(), Metadata: values,
+		Generation: d.Version, Hostname: d.Hostname, SSHKeys: m.keys(), SSHKeysGeneration: d.SSHKeysGeneration, Metadata: values,
 		id: d.ID, userData: d.UserData, mac: d.Network.MAC, addresses: d.Network.Addresses,
 	}
 	return v, m, m.etag, m.changed, true
@@ -92,6 +93,7 @@ func (g *Guests) handler(id string) http.Handler {
 	get("/v1/generation", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Generation) })
 	get("/v1/hostname", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Hostname) })
 	get("/v1/ssh_keys", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.SSHKeys) })
+	mux.HandleFunc("PUT /v1/ssh_keys_installed/{generation}", func(w http.ResponseWriter, r *http.Request) { g.serveInstalled(w, r, id) })
 	get("/v1/metadata", func(w http.ResponseWriter, _ *http.Request, v view) { writeJSON(w, v.Metadata) })
 	get("/v1/metadata/{key...}", func(w http.ResponseWriter, r *http.Request, v view) {
 		value, ok := v.Metadata[r.PathValue("key")]
@@ -151,6 +153,22 @@ func (g *Guests) serveAll(w http.ResponseWriter, r *http.Request, id string) {
 			g.ack(m, etag)
 		}
 		return
+	}
+}
+
+// serveInstalled accepts the guest's report that it installed a generation of SSH keys. Reading the
+// keys does not imply that: any process in the guest may read them.
+func (g *Guests) serveInstalled(w http.ResponseWriter, r *http.Request, id string) {
+	v, m, _, _, ok := g.lookup(id)
+	generation, err := strconv.ParseInt(r.PathValue("generation"), 10, 64)
+	switch {
+	case !ok:
+		writeUnavailable(w)
+	case err != nil || generation < 0 || generation > v.SSHKeysGeneration:
+		http.Error(w, "the path must end in a value of ssh_keys_generation", http.StatusBadRequest)
+	default:
+		g.reportKeys(id, m, generation)
+		w.WriteHeader(http.StatusNoContent)
 	}
 }
 

@@ -106,10 +106,11 @@ func TestMetadataPaths(t *testing.T) {
 	}
 
 	var all struct {
-		Generation int64             `json:"generation"`
-		Hostname   string            `json:"hostname"`
-		Keys       []string          `json:"ssh_keys"`
-		Metadata   map[string]string `json:"metadata"`
+		Generation     int64             `json:"generation"`
+		Hostname       string            `json:"hostname"`
+		Keys           []string          `json:"ssh_keys"`
+		KeysGeneration int64             `json:"ssh_keys_generation"`
+		Metadata       map[string]string `json:"metadata"`
 	}
 	_, body := s.get("/v1")
 	decoder := json.NewDecoder(strings.NewReader(body))

@@ -219,10 +219,19 @@ func (g guest) Apply(_ context.Context, d vm.GuestData) bool {
 	return acknowledged && err == nil
 }
 
+func (g guest) InstallKeys(ctx context.Context, d vm.GuestData) bool { return g.Apply(ctx, d) }
+
+func (g guest) InstalledKeys(id string) int64 {
+	g.host.mu.Lock()
+	defer g.host.mu.Unlock()
+	return g.host.received[id].SSHKeysGeneration
+}
+
 func (g guest) Remove(_ context.Context, id string) error {
 	return run(g.host, "Guest.Remove", func() error {
 		delete(g.host.seeds, id)
 		delete(g.host.served, id)
+		delete(g.host.received, id)
 		return nil
 	})
 }

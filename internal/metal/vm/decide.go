@@ -16,27 +16,27 @@ type Action string
 
 // Actions. The values are stored as the keys of [Checkpoint.Failures] and must not change.
 const (
-	DoNothing          Action = ""
-	DoAdmit            Action = "admit" // reserve host capacity
-	DoFetchImage       Action = "fetch the image"
-	DoPinImage         Action = "hold the image" // protect the image from pruning
-	DoCreateDisk       Action = "make the disk"
-	DoGrowDisk         Action = "grow the disk"
-	DoGrowLiveDisk     Action = "grow the disk of the running guest"
-	DoLimitDisk        Action = "set the disk limits"
-	DoAttach           Action = "set up the network"
-	DoDetach           Action = "take the network away"
-	DoLaunch           Action = "start the process"
-	DoUpdateGuest      Action = "tell the guest" // write the seed and push its data to the guest
-	DoRetryGuestUpdate Action = "tell the guest again"
-	DoPowerButton      Action = "press the power button"
-	DoKill             Action = "end the process"
-	DoPause            Action = "pause"
-	DoResume           Action = "resume"
-	DoRemoveRuntime    Action = "remove the process"
-	DoRemoveNetwork    Action = "remove the network"
-	DoRemoveDisk       Action = "remove the disk"
-	DoRemoveRecord     Action = "forget"
+	DoNothing       Action = ""
+	DoAdmit         Action = "admit" // reserve host capacity
+	DoFetchImage    Action = "fetch the image"
+	DoPinImage      Action = "hold the image" // protect the image from pruning
+	DoCreateDisk    Action = "make the disk"
+	DoGrowDisk      Action = "grow the disk"
+	DoGrowLiveDisk  Action = "grow the disk of the running guest"
+	DoLimitDisk     Action = "set the disk limits"
+	DoAttach        Action = "set up the network"
+	DoDetach        Action = "take the network away"
+	DoLaunch        Action = "start the process"
+	DoUpdateGuest   Action = "tell the guest" // write the seed and update the metadata service
+	DoInstallKeys   Action = "install the SSH keys"
+	DoPowerButton   Action = "press the power button"
+	DoKill          Action = "end the process"
+	DoPause         Action = "pause"
+	DoResume        Action = "resume"
+	DoRemoveRuntime Action = "remove the process"
+	DoRemoveNetwork Action = "remove the network"
+	DoRemoveDisk    Action = "remove the disk"
+	DoRemoveRecord  Action = "forget"
 )
 
 // actionText overrides the stored values that read poorly in messages.
@@ -81,8 +81,10 @@ type Observation struct {
 	LinkStale bool
 	// SeedDigest is the digest of the guest data last written to the seed.
 	SeedDigest string
-	// GuestRetryDue is set when an unacknowledged guest update should be sent again.
-	GuestRetryDue bool
+	// InstalledKeys is the latest generation of SSH keys that the guest has confirmed, or zero.
+	InstalledKeys int64
+	// KeysRetryAt is the earliest time for another attempt to install the current SSH keys.
+	KeysRetryAt time.Time
 	// ShutdownRequestedAt is the time of the last attempt to shut the guest down gracefully.
 	ShutdownRequestedAt time.Time
 	// LastAction is the action that just succeeded, if any.
@@ -153,6 +155,11 @@ func (d *decision) wantsProcess() bool {
 	return d.spec.Power != metalv1.PowerStopped && !d.status.poweredOff(d.spec)
 }
 
+// awaitsKeys reports whether a running guest has yet to confirm its SSH keys.
+func (d *decision) awaitsKeys() bool {
+	return d.obs.Instance.State == Running && d.status.KeysPending(d.spec)
+}
+
 // backoff returns the remaining delay if the action is backing off after a failure.
 func (d *decision) backoff(a Action) (time.Duration, bool) {
 	f, failed := d.status.Checkpoint.Failures[a]
@@ -185,6 +192,7 @@ func (d *decision) observe() {
 	if d.obs.SeedDigest != "" {
 		cp.SeedDigest = d.obs.SeedDigest
 	}
+	cp.InstalledKeys = max(cp.InstalledKeys, d.obs.InstalledKeys)
 	if i.State == Absent {
 		d.status.StartedAt, d.status.RestartRequired = nil, false
 		return
@@ -350,8 +358,8 @@ func (d *decision) alive() Step {
 		return d.do(DoAttach) // periodic check, so the phase does not change
 	case cp.SeedDigest != d.guestDigest():
 		return d.enter(metalv1.PhaseGuest, DoUpdateGuest)
-	case d.obs.GuestRetryDue && d.obs.Instance.State == Running:
-		return d.do(DoRetryGuestUpdate)
+	case d.awaitsKeys() && !d.inFuture(d.obs.KeysRetryAt, MaxRetryDelay):
+		return d.do(DoInstallKeys)
 	case !d.obs.ImagePinned:
 		return d.do(DoPinImage)
 	case d.obs.Instance.DiskLimits != d.spec.DiskLimits:
@@ -388,11 +396,15 @@ func (d *decision) resumeAfterIOError() Step {
 	return d.do(DoResume)
 }
 
-// settled marks the VM ready. The generation does not advance while a change awaits a restart.
+// settled marks the VM ready. The generation does not advance while a change awaits a restart, or
+// while a live guest may still accept replaced SSH keys.
 func (d *decision) settled() Step {
 	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
-	if !d.status.RestartRequired {
+	if !d.status.RestartRequired && (d.obs.Instance.State == Absent || !d.status.KeysPending(d.spec)) {
 		d.status.Generation = d.spec.Generation
+	}
+	if d.awaitsKeys() {
+		return d.wait(d.until(d.obs.KeysRetryAt))
 	}
 	return d.wait(0)
 }

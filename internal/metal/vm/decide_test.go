@@ -61,6 +61,14 @@ func running() *scenario {
 	return s
 }
 
+// replacedKeys returns a running VM whose new SSH keys are only in the seed.
+func replacedKeys() *scenario {
+	s := running()
+	s.change(func(d *vm.Desired) { d.SSHKeys, d.SSHKeysGeneration = []string{"key"}, 2 })
+	s.obs.SeedDigest = vm.GuestDataOf(s.r, 0).Digest()
+	return s
+}
+
 // stopped returns a converged, stopped VM.
 func stopped() *scenario {
 	s := prepared()
@@ -265,12 +273,13 @@ func TestDecide(t *testing.T) {
 			s.change(func(d *vm.Desired) { d.Metadata = map[string]string{"k": "v"} })
 			s.obs.SeedDigest = vm.GuestDataOf(s.r, 0).Digest()
 		}, expect{check: isApplied}},
-		"seed digest survives restart": {running(), func(s *scenario) { s.obs.SeedDigest = "" }, expect{phase: metalv1.PhaseReady}},
-		"retries guest update":         {running(), func(s *scenario) { s.obs.GuestRetryDue = true }, expect{do: vm.DoRetryGuestUpdate, phase: metalv1.PhaseReady}},
-		"no guest retry while paused": {running(), func(s *scenario) {
-			s.change(power(metalv1.PowerPaused))
-			s.obs.Instance.State, s.obs.GuestRetryDue = vm.Paused, true
-		}, expect{state: metalv1.StatePaused}},
+		"seed digest survives restart":     {running(), func(s *scenario) { s.obs.SeedDigest = "" }, expect{phase: metalv1.PhaseReady}},
+		"installs keys":                    {replacedKeys(), func(*scenario) {}, expect{do: vm.DoInstallKeys, check: notApplied}},
+		"pending keys hold the generation": {replacedKeys(), func(s *scenario) { s.obs.KeysRetryAt = s.now.Add(time.Minute) }, expect{after: time.Minute, check: notApplied}},
+		"confirmed keys converge":          {replacedKeys(), func(s *scenario) { s.obs.InstalledKeys = 2 }, expect{check: isApplied}},
+		"keys wait while paused": {replacedKeys(), func(s *scenario) {
+			s.r.Spec.Power, s.obs.Instance.State = metalv1.PowerPaused, vm.Paused
+		}, expect{state: metalv1.StatePaused, check: notApplied}},
 
 		// Observation.
 		"from unknown to running":    {running(), func(s *scenario) { s.r.Status.State = metalv1.StateUnknown }, expect{state: metalv1.StateRunning}},

@@ -37,7 +37,7 @@ func StatusAfterFailure(r *Record, obs Observation, action Action, err error, no
 
 func isTransient(action Action, stopping bool, err error) bool {
 	switch action {
-	case DoPinImage, DoPowerButton, DoRetryGuestUpdate:
+	case DoPinImage, DoPowerButton, DoInstallKeys:
 		return true
 	case DoResume:
 		if stopping {

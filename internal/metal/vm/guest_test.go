@@ -41,3 +41,26 @@ func TestBinaryUserData(t *testing.T) {
 		t.Errorf("the guest gets %.20q", got)
 	}
 }
+
+func TestFormerKeysLastUntilTheGuestConfirms(t *testing.T) {
+	d := newFixture(t)
+	key := func(name string) []string { return []string{adaKey + name} }
+	spec := testSpec()
+	spec.SSHKeys = key("1")
+	must[*vm.Record](t)(d.Create(t.Context(), "a", spec))
+	replace := func(name string, generation int64, former ...[]string) {
+		t.Helper()
+		r, _, err := d.SetSSHKeys(t.Context(), "a", key(name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !slices.Equal(r.Spec.FormerSSHKeys, slices.Concat(former...)) || r.Spec.SSHKeysGeneration != generation || !r.Status.KeysPending(r.Spec) {
+			t.Fatalf("after key %s: %+v", name, r.Spec)
+		}
+	}
+	replace("2", 2, key("1"))
+	replace("3", 3, key("1"), key("2"))
+	replace("3", 3, key("1"), key("2"))
+	d.observe(t, "a", func(s *vm.Status) { s.Checkpoint.InstalledKeys = 3 })
+	replace("4", 4, key("3"))
+}

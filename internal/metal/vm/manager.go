@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -355,17 +356,40 @@ func (m *Manager) SetNetwork(ctx context.Context, id string, n metalv1.NetworkSp
 	})
 }
 
-// SetSSHKeys replaces the SSH keys and reports whether the running guest acknowledged them within
+// SetSSHKeys replaces the SSH keys and reports whether the running guest installed them within
 // ApplyTimeout. If not, the controller delivers them later.
 func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *Record, applied bool, err error) {
 	keys = canonicalKeys(keys)
 	if err := invalid(validateSSHKeys(keys)); err != nil {
 		return nil, false, err
 	}
-	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.SSHKeys = keys })
+	pending := false
+	change := func(r *Record) {
+		replaceKeys(r, keys)
+		pending = r.Status.KeysPending(r.Spec)
+	}
+	return m.updateGuestData(ctx, id, change, func(ctx context.Context, d GuestData) bool { return !pending || m.cfg.Guest.InstallKeys(ctx, d) })
 }
 
-// SetMetadata is like SetSSHKeys, but replaces the metadata.
+// maxFormerKeyBytes bounds the record of a guest that never confirms its keys. The oldest keys are
+// kept, because those are the ones that its first boot installed.
+const maxFormerKeyBytes = 256 << 10
+
+func replaceKeys(r *Record, keys []string) {
+	s := &r.Spec
+	if slices.Equal(s.SSHKeys, keys) {
+		return
+	}
+	if !r.Status.KeysPending(*s) {
+		s.FormerSSHKeys = s.SSHKeys
+	} else if len(strings.Join(s.FormerSSHKeys, "")) < maxFormerKeyBytes {
+		s.FormerSSHKeys = slices.Compact(slices.Sorted(slices.Values(slices.Concat(s.FormerSSHKeys, s.SSHKeys))))
+	}
+	s.SSHKeys, s.SSHKeysGeneration = keys, s.Generation+1
+}
+
+// SetMetadata replaces the metadata and reports whether the running guest read it within
+// ApplyTimeout.
 func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *Record, applied bool, err error) {
 	if metadata == nil {
 		metadata = map[string]string{}
@@ -373,10 +397,10 @@ func (m *Manager) SetMetadata(ctx context.Context, id string, metadata map[strin
 	if err := invalid(validateMetadata(metadata)); err != nil {
 		return nil, false, err
 	}
-	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.Metadata = metadata })
+	return m.updateGuestData(ctx, id, func(r *Record) { r.Spec.Metadata = metadata }, m.cfg.Guest.Apply)
 }
 
-func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Record)) (*Record, bool, error) {
+func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Record), deliver func(context.Context, GuestData) bool) (*Record, bool, error) {
 	r, err := m.update(ctx, id, func(_ store.Tx, r *Record) error {
 		f(r)
 		return nil
@@ -386,5 +410,5 @@ func (m *Manager) updateGuestData(ctx context.Context, id string, f func(r *Reco
 	}
 	ctx, cancel := context.WithTimeout(ctx, ApplyTimeout)
 	defer cancel()
-	return r, m.cfg.Guest.Apply(ctx, GuestDataOf(r, m.cfg.UIDBase)), nil
+	return r, deliver(ctx, GuestDataOf(r, m.cfg.UIDBase)), nil
 }

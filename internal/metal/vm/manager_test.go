@@ -33,6 +33,8 @@ type fakeGuest struct {
 	updates      []vm.GuestData
 }
 
+func (l *fakeGuest) InstallKeys(ctx context.Context, d vm.GuestData) bool { return l.Apply(ctx, d) }
+
 func (l *fakeGuest) Apply(_ context.Context, d vm.GuestData) bool {
 	l.updates = append(l.updates, d)
 	return l.acknowledges

@@ -142,9 +142,14 @@ type Guest interface {
 	Seed(ctx context.Context, d GuestData) (string, error)
 	// Update replaces the data that the metadata service returns to the VM.
 	Update(d GuestData)
-	// Apply delivers keys and metadata through the guest agent or the metadata service. It reports
-	// whether the guest received them before ctx was done.
+	// Apply calls Update and reports whether the guest read the data before ctx was done.
 	Apply(ctx context.Context, d GuestData) bool
+	// InstallKeys calls Update and has the guest agent install the SSH keys and revoke the former
+	// ones. It reports whether the agent or the guest itself did so before ctx was done.
+	InstallKeys(ctx context.Context, d GuestData) bool
+	// InstalledKeys returns the latest SSHKeysGeneration that the guest has confirmed since the
+	// daemon started, or zero.
+	InstalledKeys(id string) int64
 	// Remove deletes the VM's data and seed.
 	Remove(ctx context.Context, id string) error
 }
@@ -160,6 +165,10 @@ type GuestData struct {
 	UserData string
 	Metadata map[string]string
 	Network  network.GuestConfig
+	// RecordUID distinguishes the VM from an earlier one with its ID, whose disk it may have.
+	RecordUID         string   `json:",omitzero"`
+	SSHKeysGeneration int64    `json:",omitzero"`
+	FormerSSHKeys     []string `json:",omitzero"`
 }
 
 // Console keeps the serial ports drained.

@@ -39,6 +39,10 @@ type Desired struct {
 	// PowerGeneration counts power state changes, and requests to start a guest that powered itself
 	// off.
 	PowerGeneration int64 `json:"power_generation"`
+	// SSHKeysGeneration is the generation of the last change to the SSH keys, or zero.
+	SSHKeysGeneration int64 `json:"ssh_keys_generation,omitzero"`
+	// FormerSSHKeys are earlier keys that the guest may have had at that change.
+	FormerSSHKeys []string `json:"former_ssh_keys,omitempty"`
 	// Fingerprint identifies the request that created the VM.
 	Fingerprint string `json:"fingerprint"`
 	// Slot is a positive number that is unique on the host while the record exists. Device names,
@@ -91,6 +95,8 @@ type Checkpoint struct {
 	NetworkDigest string               `json:"network_digest,omitempty"`
 	// SeedDigest is the digest of the guest data in the seed on disk.
 	SeedDigest string `json:"guest,omitempty"`
+	// InstalledKeys is the latest SSHKeysGeneration that the guest has confirmed.
+	InstalledKeys int64 `json:"installed_keys,omitzero"`
 }
 
 // PowerMark identifies the latest power and restart requests.
@@ -121,6 +127,9 @@ func (s Status) poweredOff(d Desired) bool {
 	return s.Checkpoint.PoweredOff != nil && *s.Checkpoint.PoweredOff == d.powerMark()
 }
 
+// KeysPending reports whether the guest has yet to confirm the last change to its SSH keys.
+func (s Status) KeysPending(d Desired) bool { return s.Checkpoint.InstalledKeys < d.SSHKeysGeneration }
+
 func (d Desired) powerMark() PowerMark {
 	return PowerMark{PowerGeneration: d.PowerGeneration, RestartGeneration: d.RestartGeneration}
 }
@@ -139,6 +148,7 @@ func GuestDataOf(r *Record, uidBase int) GuestData {
 	d := GuestData{
 		ID: r.Name, UID: r.Spec.UID(uidBase), Version: r.Spec.Generation, Hostname: r.Spec.Hostname,
 		SSHKeys: r.Spec.SSHKeys, UserData: r.Spec.UserData, Metadata: r.Spec.Metadata,
+		RecordUID: r.UID, SSHKeysGeneration: r.Spec.SSHKeysGeneration, FormerSSHKeys: r.Spec.FormerSSHKeys,
 	}
 	if decoded, _ := base64.StdEncoding.DecodeString(r.Spec.UserDataBase64); len(decoded) > 0 {
 		d.UserData = string(decoded)

@@ -13,10 +13,11 @@ const metadataService = "http://169.254.169.254/v1"
 
 // metadata is the response of the metadata service.
 type metadata struct {
-	Generation int64             `json:"generation"`
-	Hostname   string            `json:"hostname"`
-	SSHKeys    []string          `json:"ssh_keys"`
-	Metadata   map[string]string `json:"metadata"`
+	Generation        int64             `json:"generation"`
+	Hostname          string            `json:"hostname"`
+	SSHKeys           []string          `json:"ssh_keys"`
+	SSHKeysGeneration int64             `json:"ssh_keys_generation"`
+	Metadata          map[string]string `json:"metadata"`
 }
 
 // followMetadata long-polls the metadata service and applies each change.
@@ -25,7 +26,9 @@ func (g *guest) followMetadata(ctx context.Context) {
 	for ctx.Err() == nil {
 		m, tag, err := readMetadata(ctx, known)
 		if err == nil && tag != known {
-			err = g.identity.update(m)
+			if err = g.identity.update(m); err == nil {
+				err = reportKeys(ctx, m.SSHKeysGeneration)
+			}
 		}
 		if err != nil {
 			pause(ctx, time.Second)
@@ -36,6 +39,21 @@ func (g *guest) followMetadata(ctx context.Context) {
 			g.journal.start(journalInterval)
 		}
 	}
+}
+
+// reportKeys tells the host that a generation of SSH keys is installed.
+func reportKeys(ctx context.Context, generation int64) error {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodPut, fmt.Sprint(metadataService, "/ssh_keys_installed/", generation), nil)
+	if err != nil {
+		return err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
 }
 
 // readMetadata waits for metadata whose ETag differs from known. If the poll times out, it returns

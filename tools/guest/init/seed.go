@@ -3,9 +3,11 @@ package main
 import (
 	"bytes"
 	"cmp"
+	"compress/gzip"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -99,6 +101,11 @@ func parseSeed(read func(string) ([]byte, error)) (seed, error) {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		errs = append(errs, err)
 	}
+	if z, err := gzip.NewReader(bytes.NewReader(content)); err == nil {
+		if content, err = io.ReadAll(z); err != nil {
+			errs = append(errs, fmt.Errorf("user-data: %w", err))
+		}
+	}
 	s.userData = content
 	if bytes.HasPrefix(content, []byte("#cloud-config")) {
 		if err := yaml.Unmarshal(content, &s.config); err != nil {
@@ -140,13 +147,30 @@ func (i *identity) apply() error {
 		atomicfile.Write("/etc/hostname", []byte(name+"\n"), 0o644),
 		atomicfile.Write("/etc/hosts", []byte("127.0.0.1 localhost "+name+"\n::1 localhost "+name+"\n"), 0o644),
 	}
-	keys := slices.Concat(i.metadata.SSHKeys, i.seed.config.Keys)
-	content := strings.Join(keys, "\n")
-	if content != "" {
-		content += "\n"
+	return errors.Join(append(errs, installKeys(slices.Concat(i.metadata.SSHKeys, i.seed.config.Keys)))...)
+}
+
+// installKeys replaces the lines that the previous call added to root's authorized keys.
+func installKeys(keys []string) error {
+	record, content := filepath.Join(stateDir, "keys"), ""
+	for _, key := range keys {
+		content += key + "\n"
 	}
-	errs = append(errs, os.MkdirAll(filepath.Dir(authorizedKeys), 0o700), atomicfile.Write(authorizedKeys, []byte(content), 0o600))
-	return errors.Join(errs...)
+	previous, err := os.ReadFile(record)
+	if err == nil && string(previous) == content {
+		return nil
+	}
+	existing, _ := os.ReadFile(authorizedKeys)
+	ours, others := strings.Split(string(previous)+content, "\n"), ""
+	for line := range strings.SplitSeq(string(existing), "\n") {
+		if !slices.Contains(ours, line) {
+			others += line + "\n"
+		}
+	}
+	if err := errors.Join(os.MkdirAll(filepath.Dir(authorizedKeys), 0o700), atomicfile.Write(authorizedKeys, []byte(others+content), 0o600)); err != nil {
+		return err
+	}
+	return atomicfile.Write(record, []byte(content), 0o600)
 }
 
 func (i *identity) instance() string {

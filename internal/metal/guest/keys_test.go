@@ -1,0 +1,160 @@
+package guest_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v4"
+
+	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/pathtest"
+)
+
+const (
+	guard                    = `command="echo 'log in as \"debian\"';exit 142"`
+	oldKey, nextKey, handKey = "ssh-ed25519 AAAAold old", "ssh-rsa AAAAnew== it's $(new) é", "ssh-ed25519 AAAAold2 own"
+
+	rootFile, debianFile, bobFile = "root/.ssh/authorized_keys", "debian/.ssh/authorized_keys", "bob/.ssh/authorized_keys2"
+)
+
+// guestRoot is the root directory of a guest with the accounts root, debian and bob. Its cloud-init
+// provisions the first two.
+type guestRoot struct {
+	t   *testing.T
+	dir string
+}
+
+func newGuestRoot(t *testing.T) guestRoot {
+	g := guestRoot{t, t.TempDir()}
+	passwd := ""
+	for _, name := range []string{"root", "debian", "bob"} {
+		passwd += fmt.Sprintf("%s:x:%d:%d::%s:/bin/sh\n", name, os.Getuid(), os.Getgid(), filepath.Join(g.dir, name))
+		g.write(name+"/.profile", "")
+	}
+	g.write("etc/passwd", passwd)
+	g.write("var/lib/cloud/instance", "")
+	g.write("bin/cloud-init", "#!/bin/sh "+filepath.Join(g.dir, "bin/python")+"\n")
+	g.write("bin/python", "cat <<'END'\ndebian\nroot "+guard+"\nEND\n")
+	return g
+}
+
+func (g guestRoot) write(name, content string) {
+	g.t.Helper()
+	path := filepath.Join(g.dir, name)
+	pathtest.Must(g.t, os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(content), 0o700))
+}
+
+func (g guestRoot) expect(name string, lines ...string) {
+	g.t.Helper()
+	got, _ := os.ReadFile(filepath.Join(g.dir, name))
+	if want := strings.Join(append(lines, ""), "\n"); string(got) != want {
+		g.t.Errorf("%s:\n%s\nwant:\n%s", name, got, want)
+	}
+}
+
+func (g guestRoot) run(script string) error {
+	cmd := exec.CommandContext(g.t.Context(), "/bin/sh")
+	cmd.Env = []string{"FREEHOLD_TEST_ROOT=" + g.dir, "PATH=" + filepath.Join(g.dir, "bin") + ":" + os.Getenv("PATH")}
+	cmd.Stdin = strings.NewReader(script)
+	if output, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, output)
+	}
+	return nil
+}
+
+// bootHook returns the script that cloud-init finds in the seed of data.
+func bootHook(t *testing.T, data vm.GuestData) string {
+	t.Helper()
+	_, path := writeSeed(t, data)
+	var parts []struct{ Content string }
+	pathtest.Must(t, yaml.Unmarshal([]byte(readSeed(t, path)["vendor-data"]), &parts))
+	return parts[len(parts)-1].Content
+}
+
+func (g guestRoot) boot(data vm.GuestData) {
+	g.t.Helper()
+	pathtest.Must(g.t, g.run(bootHook(g.t, data)))
+}
+
+func TestKeyScriptTouchesOnlyOurKeys(t *testing.T) {
+	g := newGuestRoot(t)
+	g.boot(newKeys(0, oldKey))
+	g.expect(rootFile, guard+" "+oldKey)
+	g.expect(debianFile, oldKey)
+	g.write(debianFile, "# "+oldKey+"\n"+oldKey+"\n\n"+handKey)
+	g.write(bobFile, `from="10.0.0.1",command="a b" ssh-ed25519 AAAAold`+"\r\n"+handKey+"\n")
+
+	g.boot(newKeys(2, "no-pty "+nextKey))
+	g.boot(newKeys(0, oldKey)) // a reboot with the first seed
+	g.expect(rootFile, guard+" "+nextKey)
+	g.expect(debianFile, "# "+oldKey, "", handKey, "no-pty "+nextKey)
+	g.expect(bobFile, handKey)
+	g.expect("bob/.ssh/authorized_keys")
+
+	// A revoked key is no longer ours, and an empty list does not lose track of the accounts.
+	g.write(bobFile, oldKey+"\n")
+	g.boot(newKeys(3))
+	g.expect(rootFile)
+	g.boot(newKeys(4, nextKey))
+	g.expect(rootFile, guard+" "+nextKey)
+	g.expect(bobFile, oldKey)
+
+	// A VM restored under the same ID starts its generations again.
+	restored := newKeys(0, handKey)
+	restored.RecordUID = "other"
+	g.boot(restored)
+	g.expect(rootFile, guard+" "+handKey)
+}
+
+func TestKeyScriptInGuestThatNeverRanIt(t *testing.T) {
+	g := newGuestRoot(t)
+	pathtest.Must(t, os.Remove(filepath.Join(g.dir, "var/lib/cloud/instance"))) // no cloud-init
+	g.write("etc/ssh/sshd_config.d/keys.conf", "AuthorizedKeysFile "+g.dir+"/keys/%u\n")
+	g.write("keys/root", oldKey+"\n"+handKey+"\n")
+	g.write(debianFile, oldKey+"\n")
+	data := newKeys(2, nextKey)
+	data.FormerSSHKeys = []string{oldKey}
+	g.boot(data)
+	g.expect("keys/root", handKey, nextKey)
+	g.expect(debianFile)
+}
+
+func TestKeyScriptRevokesDespiteFailure(t *testing.T) {
+	g := newGuestRoot(t)
+	g.boot(newKeys(0, oldKey))
+	obstacle := rootFile + ".freehold"
+	g.write(obstacle+"/file", "")
+	if g.run(bootHook(t, newKeys(2, nextKey))) == nil {
+		t.Error("the script succeeded without updating root's keys")
+	}
+	g.expect(debianFile, nextKey)
+	pathtest.Must(t, os.RemoveAll(filepath.Join(g.dir, obstacle)))
+	g.boot(newKeys(3, handKey))
+	g.expect(rootFile, guard+" "+handKey)
+	g.expect(debianFile, handKey)
+}
+
+// cloud-init would add the keys of the seed after the agent had revoked them.
+func TestKeyScriptWaitsForCloudInit(t *testing.T) {
+	g := newGuestRoot(t)
+	g.write("run/cloud-init/status.json", `{"stage": "init"}`)
+	guests, base := newGuests(t)
+	agent := startAgent(t, base)
+	agent.exec = func(script string) bool {
+		if g.run(script) == nil {
+			t.Error("the script succeeded during provisioning")
+		}
+		g.expect(debianFile)
+		g.write("run/cloud-init/status.json", `{"stage": "modules-final"}`)
+		return g.run(script) == nil
+	}
+	agent.run()
+	if !guests.InstallKeys(timeoutContext(t), newKeys(2, handKey)) {
+		t.Error("the keys are not installed")
+	}
+	g.expect(debianFile, handKey)
+}
