@@ -105,7 +105,7 @@ type Observed struct {
 	StartedAt         *time.Time `json:"started_at"`
 	Addresses         []string   `json:"addresses"`
 	DiskUsedMiB       int64      `json:"disk_used_mib"`
-	RestartRequired   bool       `json:"restart_required" doc:"Whether a CPU or memory change is waiting for the next start."`
+	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory or a mesh address is waiting for the next start."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
 }
 

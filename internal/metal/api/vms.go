@@ -55,7 +55,8 @@ func (s *Server) registerVMs() {
 			"A memory increase that does not fit on the host is rejected with insufficient_capacity."), s.setCompute)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/disk", "set-disk", "Grow the disk and set its limits",
 		"An increase that does not fit on the host is rejected with insufficient_capacity."), s.setDisk)
-	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall", ""), s.setNetwork)
+	rest.Register(s.api, accept(http.MethodPut, vmPath+"/network", "set-network", "Replace the network configuration and firewall",
+		"A running guest configures a changed mesh address at its next start; observed.restart_required is set until then."), s.setNetwork)
 	const live = "Returns 200 if the running guest received the change, or 202 if it will be delivered later."
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/ssh-keys", "set-ssh-keys", "Replace the SSH keys", live), s.setSSHKeys)
 	rest.Register(s.api, accept(http.MethodPut, vmPath+"/metadata", "set-metadata", "Replace the metadata", live), s.setMetadata)

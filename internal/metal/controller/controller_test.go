@@ -316,6 +316,14 @@ func TestUpdateNetwork(t *testing.T) {
 			t.Fatalf("guest network = %+v", d.Network)
 		}
 	}
+	if !rec.Status.RestartRequired {
+		t.Error("the guest lacks its mesh address, but no restart is required")
+	}
+	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
+	r.advance(time.Minute)
+	if r.get("a").Status.RestartRequired {
+		t.Error("a restart is still required")
+	}
 }
 
 func TestNetworkFailureKeepsGuestRunning(t *testing.T) {

@@ -305,7 +305,8 @@ func (h *history) checkStatus() {
 // checkApplied checks that the host and the status both match the model.
 func (h *history) checkApplied(id string, m *model, r *vm.Record, i vm.Instance) {
 	compute := i.State == vm.Absent || i.Compute == m.spec.Compute
-	if compute != (r.Status.Generation == r.Spec.Generation) || compute == r.Status.RestartRequired {
+	meshMayWait := compute && i.State != vm.Absent && m.spec.Network.MeshIPv4.IsValid()
+	if compute != (r.Status.Generation == r.Spec.Generation) || compute == r.Status.RestartRequired && !meshMayWait {
 		h.t.Fatalf("%s: compute %v, desired %v; generation %d, desired %d; restart required: %v", id, i.Compute, m.spec.Compute, r.Status.Generation, r.Spec.Generation, r.Status.RestartRequired)
 	}
 	if r.Status.RestartGeneration != m.restarts || i.State != vm.Absent && i.RestartGeneration != m.restarts {

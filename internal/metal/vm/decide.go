@@ -182,6 +182,11 @@ func (d *decision) observe() {
 		cp.HasDisk = true
 		d.status.DiskUsedMiB = dampen(d.status.DiskUsedMiB, d.obs.Disk.UsedBytes>>20)
 	}
+	if i.State == Absent {
+		cp.BootAddresses = nil
+	} else if cp.BootAddresses == nil && cp.Network != nil {
+		cp.BootAddresses = cp.Network.Addresses
+	}
 	if d.obs.LastAction == DoDetach {
 		cp.Attached, cp.Network, cp.NetworkDigest = false, nil, ""
 	} else if d.obs.Link != nil {
@@ -200,7 +205,7 @@ func (d *decision) observe() {
 	compute := i.Compute
 	cp.Process, cp.Admitted = &compute, true
 	d.status.RestartGeneration = i.RestartGeneration
-	d.status.RestartRequired = i.Compute != d.spec.Compute
+	d.status.RestartRequired = i.Compute != d.spec.Compute || cp.Network != nil && !slices.Equal(cp.Network.Addresses, cp.BootAddresses)
 	if started := i.StartedAt.UTC().Truncate(time.Second); d.status.StartedAt == nil || started.Sub(*d.status.StartedAt).Abs() > 2*time.Second {
 		d.status.StartedAt = &started
 	}
@@ -396,11 +401,11 @@ func (d *decision) resumeAfterIOError() Step {
 	return d.do(DoResume)
 }
 
-// settled marks the VM ready. The generation does not advance while a change awaits a restart, or
-// while a live guest may still accept replaced SSH keys.
+// settled marks the VM ready. The generation does not advance while CPU or memory await a restart,
+// or while a live guest may still accept replaced SSH keys.
 func (d *decision) settled() Step {
 	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
-	if !d.status.RestartRequired && (d.obs.Instance.State == Absent || !d.status.KeysPending(d.spec)) {
+	if i := d.obs.Instance; i.State == Absent || i.Compute == d.spec.Compute && !d.status.KeysPending(d.spec) {
 		d.status.Generation = d.spec.Generation
 	}
 	if d.awaitsKeys() {

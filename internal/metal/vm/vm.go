@@ -5,6 +5,7 @@ package vm
 import (
 	"encoding/base64"
 	"errors"
+	"net/netip"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -95,6 +96,8 @@ type Checkpoint struct {
 	NetworkDigest string               `json:"network_digest,omitempty"`
 	// SeedDigest is the digest of the guest data in the seed on disk.
 	SeedDigest string `json:"guest,omitempty"`
+	// BootAddresses are the addresses in the seed that the current process started with.
+	BootAddresses []netip.Prefix `json:"boot_addresses,omitempty"`
 	// InstalledKeys is the latest SSHKeysGeneration that the guest has confirmed.
 	InstalledKeys int64 `json:"installed_keys,omitzero"`
 }
