@@ -20,6 +20,7 @@ type Snapshot struct {
 	Status           SnapshotStatus `json:"status" enum:"staged,uploading,completed,failed"`
 	CreatedAt        time.Time      `json:"created_at"`
 	ExpiresAt        time.Time      `json:"expires_at" doc:"When the snapshot will be deleted unless it is used again."`
+	Frozen           bool           `json:"frozen" doc:"Whether the guest agent flushed and froze the file systems. If not, a snapshot of a running VM lacks unsynced writes."`
 	Artifacts        []Artifact     `json:"artifacts"`
 	Error            *Fault         `json:"error" doc:"Why staging or uploading failed."`
 }

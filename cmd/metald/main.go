@@ -13,6 +13,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/daemon"
+	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 )
@@ -41,6 +42,7 @@ func rootCommand() *cobra.Command {
 	root.AddCommand(
 		hiddenCommand(daemon.VMExecCommand, func(args []string) int { return launcher.Main(args, os.Stderr) }),
 		hiddenCommand(daemon.MeshRunCommand, func(args []string) int { return mesh.Main(args, os.Stdout, os.Stderr) }),
+		hiddenCommand(daemon.GuestThawCommand, guest.ThawMain),
 	)
 	return root
 }

@@ -1,10 +1,12 @@
 package controller_test
 
 import (
+	"context"
 	"testing"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -48,4 +50,51 @@ func TestKeysStayPendingUntilInstalled(t *testing.T) {
 	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
 	r.settle()
 	expect(false, true)
+}
+
+func TestGuestIsAlwaysThawed(t *testing.T) {
+	for name, c := range map[string]struct {
+		call   string
+		fault  metaltest.Fault
+		frozen bool
+	}{
+		"no fault":           {frozen: true},
+		"freeze fails":       {call: "Guest.Freeze", fault: metaltest.Fault{FailBefore: true}},
+		"freeze times out":   {call: "Guest.Freeze", fault: metaltest.Fault{FailAfter: true}},
+		"crash after freeze": {call: "Guest.Freeze", fault: metaltest.Fault{CrashAfter: true}},
+		"thaw fails":         {call: "Guest.Thaw", fault: metaltest.Fault{FailBefore: true}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newFixture(t)
+			r.running("a")
+			r.host.Inject = func(call string) metaltest.Fault { return map[string]metaltest.Fault{c.call: c.fault}[call] }
+			func() {
+				defer func() {
+					if recover() != nil {
+						r.start()
+					}
+				}()
+				ctx, cancel := context.WithCancel(t.Context())
+				frozen, err := r.c.WhileFrozen(ctx, "a", func() error {
+					if c.frozen && !r.host.Frozen("a") {
+						t.Error("the guest is not frozen")
+					}
+					cancel()
+					return nil
+				})
+				if frozen != c.frozen || err != nil || ctx.Err() == nil {
+					t.Errorf("WhileFrozen = %v, %v; callback ran: %v", frozen, err, ctx.Err() != nil)
+				}
+			}()
+			r.advance(time.Minute)
+			if r.host.Frozen("a") && r.get("a").Status.Error == nil {
+				t.Error("the guest is frozen, but the VM reports no error")
+			}
+			r.host.Inject = nil
+			r.advance(vm.MaxRetryDelay)
+			if rec := r.get("a"); r.host.Frozen("a") || rec.Status.Checkpoint.Frozen || rec.Status.Error != nil {
+				t.Errorf("frozen: %v, status: %+v", r.host.Frozen("a"), rec.Status)
+			}
+		})
+	}
 }

@@ -52,6 +52,9 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 	case vm.DoInstallKeys:
 		c.installKeys(ctx, r, cached)
 		return nil
+	case vm.DoThaw:
+		_, err := c.thaw(ctx, r)
+		return err
 	case vm.DoPowerButton:
 		cached.shutdownRequestedAt = c.cfg.Now()
 		c.logShutdownError(ctx, id, a, c.cfg.Hypervisor.PowerButton(ctx, id))

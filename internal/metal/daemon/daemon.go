@@ -44,8 +44,9 @@ import (
 // Hidden subcommands that the binary must provide. The daemon runs them to start the processes that
 // outlive it.
 const (
-	VMExecCommand  = "vm-exec"  // calls launcher.Main
-	MeshRunCommand = "mesh-run" // calls mesh.Main
+	VMExecCommand    = "vm-exec"    // calls launcher.Main
+	MeshRunCommand   = "mesh-run"   // calls mesh.Main
+	GuestThawCommand = "guest-thaw" // calls guest.ThawMain
 )
 
 func kinds() []store.Kind { return []store.Kind{vm.Records.Kind, snapshot.Records.Kind} }
@@ -184,7 +185,9 @@ func (d *daemon) build(ctx context.Context) error {
 	if d.hypervisor, err = d.newHypervisor(ctx, machine); err != nil {
 		return err
 	}
-	d.guests = guest.New(guest.Config{BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake})
+	d.guests = guest.New(guest.Config{
+		BaseDir: cfg.BaseDir, UIDBase: cfg.VMUIDBase, Logger: d.logger, Wake: wake, ThawCommand: []string{"/proc/self/exe", GuestThawCommand},
+	})
 	d.network, err = linux.New(linux.Config{Prefix: cfg.NamePrefix, Uplink: cfg.Uplink, Metadata: d.guests, Log: d.logger})
 	if err != nil {
 		return err
@@ -230,7 +233,7 @@ func (d *daemon) build(ctx context.Context) error {
 	})
 	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
-		Exclusive: exclusive, Logger: d.logger,
+		Exclusive: exclusive, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger,
 	})
 	if err != nil {
 		return err

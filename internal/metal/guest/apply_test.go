@@ -37,6 +37,7 @@ type fakeAgent struct {
 	commands []string
 	results  []chan bool // of guest-exec, by PID
 	open     int
+	frozen   int
 }
 
 func startAgent(t *testing.T, base string) *fakeAgent {
@@ -124,6 +125,10 @@ func (a *fakeAgent) handle(request agentRequest) object {
 			result = object{"exited": true, "exitcode": map[bool]int{false: 1}[ok]}
 		default:
 		}
+	case "guest-fsfreeze-freeze":
+		result, a.frozen = 1, 1
+	case "guest-fsfreeze-thaw":
+		result, a.frozen = a.frozen, 0
 	case "guest-ssh-get-authorized-keys":
 		result = object{"keys": slices.Clone(a.rootKeys)}
 	case "guest-ssh-add-authorized-keys", "guest-ssh-remove-authorized-keys":

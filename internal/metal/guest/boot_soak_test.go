@@ -28,15 +28,14 @@ import (
 // network runs it to reach the metadata service.
 const bridgeCommand = "bridge"
 
-func TestMain(m *testing.M) {
-	if len(os.Args) == 3 && os.Args[1] == bridgeCommand {
-		if err := bridge(os.Args[2]); err != nil {
+func init() {
+	subcommands[bridgeCommand] = func(args []string) int {
+		if err := bridge(args[0]); err != nil {
 			fmt.Fprintln(os.Stderr, err)
-			os.Exit(1)
+			return 1
 		}
-		return
+		return 0
 	}
-	os.Exit(m.Run())
 }
 
 func bridge(address string) error {

@@ -27,6 +27,8 @@ type Config struct {
 	// UIDBase is the GID of all VMs. A VM's UID is UIDBase plus its slot.
 	UIDBase int
 	Logger  *slog.Logger
+	// ThawCommand runs ThawMain. Freeze requires it.
+	ThawCommand []string
 	// Wake, if set, is called when a guest reports that it installed new SSH keys.
 	Wake func(id string)
 }
@@ -57,6 +59,8 @@ type machine struct {
 	keyRun *keyRun
 	// changed is closed when any of the above changes or the VM is removed.
 	changed chan struct{}
+	// stopWatchdog is set from Freeze until Thaw.
+	stopWatchdog func()
 	// agentSem serializes access to the guest agent, which serves one client at a time.
 	agentSem chan struct{}
 }
@@ -90,11 +94,15 @@ func (g *Guests) Apply(ctx context.Context, d vm.GuestData) bool {
 // Remove deletes the VM's state and seed.
 func (g *Guests) Remove(_ context.Context, id string) error {
 	g.mu.Lock()
-	if m, ok := g.vms[id]; ok {
+	m, ok := g.vms[id]
+	if ok {
 		delete(g.vms, id)
 		m.wake()
 	}
 	g.mu.Unlock()
+	if ok {
+		g.replaceWatchdog(m, nil)
+	}
 	if err := os.Remove(g.seedPath(id)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove the seed: %w", err)
 	}

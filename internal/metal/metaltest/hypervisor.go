@@ -20,8 +20,9 @@ type process struct {
 	state   vm.InstanceState
 	started time.Time
 	// late is set if the process started after its Launch call had failed.
-	late bool
-	hung bool
+	late   bool
+	hung   bool
+	frozen bool
 }
 
 var errNoProcess = errors.New("no process")

@@ -227,6 +227,39 @@ func (g guest) InstalledKeys(id string) int64 {
 	return g.host.received[id].SSHKeysGeneration
 }
 
+func (g guest) HasAgent(_ context.Context, d vm.GuestData) bool {
+	g.host.mu.Lock()
+	defer g.host.mu.Unlock()
+	return !g.host.ignoreUpdates[d.ID]
+}
+
+func (g guest) Freeze(_ context.Context, d vm.GuestData) error {
+	_, err := g.setFrozen("Guest.Freeze", d.ID, true)
+	return err
+}
+
+func (g guest) Thaw(_ context.Context, d vm.GuestData) (bool, error) {
+	return g.setFrozen("Guest.Thaw", d.ID, false)
+}
+
+func (g guest) setFrozen(name, id string, frozen bool) (was bool, err error) {
+	return call(g.host, name, func() (bool, error) {
+		p := g.host.processes[id]
+		if p == nil || p.state != vm.Running {
+			return false, errNoProcess
+		}
+		was, p.frozen = p.frozen, frozen
+		return was, nil
+	})
+}
+
+// Frozen reports whether a guest's file systems are frozen.
+func (h *Host) Frozen(id string) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.processes[id] != nil && h.processes[id].frozen
+}
+
 func (g guest) Remove(_ context.Context, id string) error {
 	return run(g.host, "Guest.Remove", func() error {
 		delete(g.host.seeds, id)

@@ -97,7 +97,8 @@ func (h *host) open(ctx context.Context, log *slog.Logger) (err error) {
 	}
 	h.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: h.db, Dir: filepath.Join(h.base, "snapshots"), GID: gid, Disks: h.disks, Images: h, Pool: h.pool, Exclusive: h.exclusive,
-		Logger: log, Backoff: time.Millisecond, S3: s3.Client{StallTimeout: 30 * time.Second},
+		WhileFrozen: func(_ context.Context, _ string, f func() error) (bool, error) { return false, f() },
+		Logger:      log, Backoff: time.Millisecond, S3: s3.Client{StallTimeout: 30 * time.Second},
 		Now: func() time.Time { h.mu.Lock(); defer h.mu.Unlock(); return h.now },
 	})
 	return err

@@ -33,6 +33,7 @@ type State struct {
 	Chain     *Chain          `json:"chain"`
 	Artifacts []artifactState `json:"artifacts"`
 	Error     *metalv1.Fault  `json:"error"`
+	Frozen    bool            `json:"frozen,omitempty"`
 	// UploadRequests counts calls to Upload.
 	UploadRequests int64     `json:"asked"`
 	UsedAt         time.Time `json:"used_at"`
@@ -106,7 +107,7 @@ const finalizer = "metald/snapshot"
 // view returns the public representation of a snapshot.
 func view(r *Record) metalv1.Snapshot {
 	s := metalv1.Snapshot{
-		ID: r.Name, VirtualMachineID: r.Spec.VM, Status: r.Status.Status, Error: r.Status.Error,
+		ID: r.Name, VirtualMachineID: r.Spec.VM, Status: r.Status.Status, Error: r.Status.Error, Frozen: r.Status.Frozen,
 		CreatedAt: r.CreatedAt.UTC(), ExpiresAt: r.Status.UsedAt.Add(retention).UTC(),
 	}
 	for _, a := range r.Status.Artifacts {

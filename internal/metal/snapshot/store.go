@@ -41,7 +41,9 @@ type Config struct {
 	Pool   *storage.Pool
 	// Exclusive runs f while holding the VM's lock.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
-	Logger    *slog.Logger
+	// WhileFrozen runs f, within Exclusive, and reports whether the guest's file systems were frozen.
+	WhileFrozen func(ctx context.Context, id string, f func() error) (bool, error)
+	Logger      *slog.Logger
 
 	// Backoff is the initial delay between attempts of an S3 request (default 1 s).
 	Backoff time.Duration
@@ -211,8 +213,12 @@ func (s *Store) seal(ctx context.Context, r *Record) error {
 		}
 		r.Status.Artifacts = append(r.Status.Artifacts, artifactState{Name: a.name})
 	}
-	err = s.Exclusive(ctx, r.Spec.VM, func(ctx context.Context) error {
-		sealed, err := s.Disks.Seal(ctx, r.Spec.VM, dir)
+	err = s.Exclusive(ctx, r.Spec.VM, func(ctx context.Context) (err error) {
+		var sealed storage.Sealed
+		r.Status.Frozen, err = s.WhileFrozen(ctx, r.Spec.VM, func() (err error) {
+			sealed, err = s.Disks.Seal(ctx, r.Spec.VM, dir)
+			return err
+		})
 		if err == nil {
 			r.Status.Chain = &Chain{File: filepath.Base(sealed.Path), UID: sealed.Owner.UID, GID: sealed.Owner.GID}
 		}

@@ -29,6 +29,7 @@ const (
 	DoLaunch        Action = "start the process"
 	DoUpdateGuest   Action = "tell the guest" // write the seed and update the metadata service
 	DoInstallKeys   Action = "install the SSH keys"
+	DoThaw          Action = "thaw the guest's file systems"
 	DoPowerButton   Action = "press the power button"
 	DoKill          Action = "end the process"
 	DoPause         Action = "pause"
@@ -183,7 +184,7 @@ func (d *decision) observe() {
 		d.status.DiskUsedMiB = dampen(d.status.DiskUsedMiB, d.obs.Disk.UsedBytes>>20)
 	}
 	if i.State == Absent {
-		cp.BootAddresses = nil
+		cp.BootAddresses, cp.Frozen = nil, false
 	} else if cp.BootAddresses == nil && cp.Network != nil {
 		cp.BootAddresses = cp.Network.Addresses
 	}
@@ -338,6 +339,11 @@ func (d *decision) halted() Step {
 // alive decides for a guest that is running, paused or stuck.
 func (d *decision) alive() Step {
 	cp := &d.status.Checkpoint
+	// Thaw first, because a frozen guest cannot shut down, but let other changes pass a failed thaw.
+	frozen := cp.Frozen && d.obs.Instance.State == Running
+	if _, failed := d.backoff(DoThaw); frozen && !failed {
+		return d.do(DoThaw)
+	}
 	if cp.StopDeadline == nil && (!d.wantsProcess() || d.restarting()) {
 		deadline := d.now.Add(shutdownGrace)
 		cp.StopDeadline = &deadline
@@ -369,6 +375,8 @@ func (d *decision) alive() Step {
 		return d.do(DoPinImage)
 	case d.obs.Instance.DiskLimits != d.spec.DiskLimits:
 		return d.enter(metalv1.PhaseDisk, DoLimitDisk)
+	case frozen:
+		return d.do(DoThaw)
 	// Grow the disk last: it may wait a long time for capacity and must not block other changes.
 	case d.diskTooSmall() && d.obs.Image == nil:
 		return d.enter(metalv1.PhaseImage, DoFetchImage)

@@ -150,6 +150,12 @@ type Guest interface {
 	// InstalledKeys returns the latest SSHKeysGeneration that the guest has confirmed since the
 	// daemon started, or zero.
 	InstalledKeys(id string) int64
+	// HasAgent reports whether the guest agent responds before ctx is done.
+	HasAgent(ctx context.Context, d GuestData) bool
+	// Freeze flushes the guest's file systems and blocks writes to them. Call Thaw even if it fails.
+	Freeze(ctx context.Context, d GuestData) error
+	// Thaw undoes Freeze and reports whether any file system was frozen. It is idempotent.
+	Thaw(ctx context.Context, d GuestData) (wasFrozen bool, err error)
 	// Remove deletes the VM's data and seed.
 	Remove(ctx context.Context, id string) error
 }

@@ -98,6 +98,8 @@ type Checkpoint struct {
 	SeedDigest string `json:"guest,omitempty"`
 	// BootAddresses are the addresses in the seed that the current process started with.
 	BootAddresses []netip.Prefix `json:"boot_addresses,omitempty"`
+	// Frozen is set while the guest's file systems may be frozen.
+	Frozen bool `json:"frozen,omitempty"`
 	// InstalledKeys is the latest SSHKeysGeneration that the guest has confirmed.
 	InstalledKeys int64 `json:"installed_keys,omitzero"`
 }
