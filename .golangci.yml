@@ -99,6 +99,7 @@ linters:
           deny: *module
           allow:
             - freehold.dev/freehold/api
+            - freehold.dev/freehold/client/metal
             - freehold.dev/freehold/internal/kernel
             - freehold.dev/freehold/internal/testkit
             - freehold.dev/freehold/internal/metal

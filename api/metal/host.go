@@ -11,7 +11,7 @@ type Health struct {
 type Sync struct {
 	WireGuardPeers []Peer       `json:"wireguard_peers" required:"true" doc:"The other hosts in the mesh."`
 	Images         []ImageSpec  `json:"images" required:"true" doc:"Images to prefetch and keep, in addition to those that VMs use."`
-	TrustedKeys    []TrustedKey `json:"trusted_keys" required:"true" doc:"Public keys that verify console tokens."`
+	TrustedKeys    []TrustedKey `json:"trusted_keys" required:"true" doc:"Public keys that verify console tokens and migration grants."`
 }
 
 // Peer is another host in the WireGuard mesh.

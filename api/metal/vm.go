@@ -72,6 +72,8 @@ type VM struct {
 	Image    ImageDigest `json:"image"`
 	Network  Interface   `json:"network"`
 	Usage    *Usage      `json:"usage,omitzero" required:"false" doc:"Only if it was requested and the VM has a process."`
+	// Migration is nil unless the VM is locked.
+	Migration *VMMigration `json:"migration,omitempty" doc:"Set while a migration has locked the VM."`
 }
 
 // VMList holds all VMs on a host, sorted by ID.

@@ -60,6 +60,7 @@ func devCommand() *cobra.Command {
 		Short: "Run a development host with generated certificates",
 		Long: `Run a host like "metald serve", but on loopback and without any setup. A CA, a host certificate and
 a client certificate are generated in DATA/pki (ca.crt, node.crt, node.key, atlas.crt, atlas.key).
+Hosts that share a --pki directory trust each other and can migrate VMs.
 One line is printed to standard output when the host is ready.`,
 		Example: `  metald dev --data /tmp/metal
   curl --cacert /tmp/metal/pki/ca.crt --cert /tmp/metal/pki/atlas.crt --key /tmp/metal/pki/atlas.key https://127.0.0.1:9000/v1/vms`,
@@ -78,6 +79,7 @@ One line is printed to standard output when the host is ready.`,
 	commonFlags(f, "127.0.0.1")
 	f.Bool("allow-emulation", true, emulationUsage)
 	settings.DataDirFlag(f, "data", "", "data directory (required)")
+	settings.PathFlag(f, "pki", "certificate directory to share with other development hosts (default: DATA/pki)")
 	f.String("name-prefix", "", "prefix for network device names (default: derived from --data)")
 	return cmd
 }
@@ -110,7 +112,8 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	settings.PathFlag(f, "config", "YAML configuration file whose keys are flag names")
 	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
 	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
-	f.String("stream-listen", listenHost+":9002", "listen address for migration data (not used yet)")
+	f.String("stream-listen", listenHost+":9002", "listen address for migration data")
+	f.Bool("require-migration-grant", false, "let another host take a VM only with a grant that is signed by a trusted key")
 	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
 	f.String("uplink", "", "external network interface (default: the interface of the default route)")
 	f.Int64("memory-reserve-mib", 1024, "memory reserved for the host, in MiB")

@@ -5,6 +5,7 @@ package metal
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -228,7 +229,7 @@ func (h *host) client(name string) *http.Client {
 	if c, ok := h.clients[name]; ok {
 		return c
 	}
-	pki := filepath.Join(h.base, "pki")
+	pki := cmp.Or(h.region.pki, filepath.Join(h.base, "pki"))
 	pair, err := tls.LoadX509KeyPair(filepath.Join(pki, name+".crt"), filepath.Join(pki, name+".key"))
 	if err != nil {
 		h.t.Fatal(err)
@@ -446,7 +447,8 @@ func (h *host) cleanup() {
 		}
 	}
 	for _, id := range h.ids() {
-		if _, err := h.atlas().DeleteVM(context.Background(), id); err != nil {
+		h.endMigration(id)
+		if _, err := h.atlas().DeleteVM(context.Background(), id); err != nil && metalclient.ErrorCode(err) != metalv1.CodeNotFound {
 			h.t.Errorf("delete %s: %v", id, err)
 		}
 	}

@@ -101,28 +101,6 @@ func TestListeners(t *testing.T) {
 		}
 	}
 
-	t.Run("migrations return 501", func(t *testing.T) {
-		for _, route := range []string{
-			"PUT /source", "POST /snapshot", "POST /stream", "POST /stop", "POST /start", "POST /destroy", "DELETE ",
-		} {
-			method, path, _ := strings.Cut(route, " ")
-			url := h.coordination + "/v1/migrations/m-1" + path + "?virtual_machine_id=web"
-			request, err := http.NewRequestWithContext(t.Context(), method, url, http.NoBody)
-			if err != nil {
-				t.Fatal(err)
-			}
-			response, err := h.client("node").Do(request)
-			if err != nil {
-				t.Fatal(err)
-			}
-			data, _ := io.ReadAll(response.Body)
-			response.Body.Close()
-			if response.StatusCode != http.StatusNotImplemented || !strings.Contains(string(data), `"not_implemented"`) {
-				t.Errorf("%s: %s %s", route, response.Status, data)
-			}
-		}
-		h.call(http.StatusNotImplemented, http.MethodPut, "/v1/migrations/m-1", nil)
-	})
 	t.Run("the documentation needs no network", func(t *testing.T) {
 		if a := h.call(http.StatusOK, http.MethodGet, "/health", nil); a.str("status") != "ok" {
 			t.Errorf("%s", a.text)

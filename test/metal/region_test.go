@@ -37,6 +37,8 @@ type region struct {
 	images  *imageServer
 	hosts   int
 	bridge  netlink.Link
+	// pki is the certificate directory that the hosts share, if any.
+	pki string
 }
 
 // Addresses of the external servers, and the prefix that contains the hosts.

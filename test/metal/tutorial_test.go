@@ -16,14 +16,24 @@ import (
 
 var shellBlock = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
-// TestFirstVMTutorial runs the tutorial's commands in order.
 func TestFirstVMTutorial(t *testing.T) {
 	t.Parallel()
+	runGuide(t, "tutorial/first-vm.md")
+}
+
+func TestMigrationGuide(t *testing.T) {
+	t.Parallel()
+	runGuide(t, "how-to/migrate-a-vm.md")
+}
+
+// runGuide runs a page's commands in order. They must list a running VM.
+func runGuide(t *testing.T, name string) {
+	t.Helper()
 	root, err := filepath.Abs("../..")
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile(filepath.Join(root, "docs", "tutorial", "first-vm.md"))
+	page, err := os.ReadFile(filepath.Join(root, "docs", name))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -6,23 +6,33 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 // EnsureDir maintains a CA (ca.crt, ca.key) and a key pair for each subject (NAME.crt, NAME.key) in
-// a directory. It renews certificates with less than a third of their validity left.
+// a directory. It renews certificates with less than a third of their validity left, or that
+// lack one of the subject's hosts. Several processes may share the directory.
 func EnsureDir(path string, now time.Time, subjects map[string]Subject) error {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return fmt.Errorf("create certificate directory: %w", err)
+	}
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX); err != nil {
+		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	ca, err := ensureCA(path, now)
 	if err != nil {
 		return err
 	}
 	for name, subject := range subjects {
-		if isCurrent(path, name, ca, now) {
+		if isCurrent(path, name, subject.Hosts, ca, now) {
 			continue
 		}
 		pair, err := ca.Issue(subject, now)
@@ -54,14 +64,14 @@ func ensureCA(path string, now time.Time) (*CA, error) {
 	return ca, writePair(path, "ca", pair)
 }
 
-// isCurrent reports whether the pair exists, is signed by a and is not due for renewal.
-func isCurrent(path, name string, a *CA, now time.Time) bool {
+// isCurrent reports whether the pair exists, is signed by a, covers hosts and is not due for renewal.
+func isCurrent(path, name string, hosts []string, a *CA, now time.Time) bool {
 	pair, err := readPair(path, name)
 	if err != nil {
 		return false
 	}
 	c, err := parseCertificate(pair.Certificate)
-	return err == nil && c.CheckSignatureFrom(a.certificate) == nil && c.NotAfter.Sub(now) > CertificateValidity/3
+	return err == nil && c.CheckSignatureFrom(a.certificate) == nil && coversHosts(c, hosts) && c.NotAfter.Sub(now) > CertificateValidity/3
 }
 
 func readPair(path, name string) (Pair, error) {

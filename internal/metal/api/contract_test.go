@@ -198,21 +198,6 @@ func TestRouterVerifiesCertificate(t *testing.T) {
 	}
 }
 
-func TestMigrationsNotImplemented(t *testing.T) {
-	r := newFixture(t)
-	for _, route := range []string{"PUT /v1/migrations/m1", "GET /v1/migrations/m1", "POST /v1/migrations/m1/abort", "POST /v1/migrations/m1/finish"} {
-		method, path, _ := strings.Cut(route, " ")
-		r.send("atlas", r.atlas, method, path, nil).wantError(501, "not_implemented", false)
-	}
-	for _, route := range []string{"PUT /source", "POST /snapshot", "POST /stream", "POST /stop", "POST /start", "POST /destroy", "DELETE "} {
-		method, path, _ := strings.Cut(route, " ")
-		path = "/v1/migrations/m1" + path
-		r.send("node", r.coord, method, path+"?virtual_machine_id=web-1", nil).wantError(501, "not_implemented", false)
-		r.send("node", r.coord, method, path, nil).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
-		r.send("node", r.coord, method, path+"?virtual_machine_id=", nil).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
-	}
-}
-
 func TestSync(t *testing.T) {
 	r := newFixture(t)
 	r.put("/v1/vms/web-1", fullSpec()).want(202)

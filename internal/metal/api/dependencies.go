@@ -6,18 +6,21 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// Dependencies are the services behind the handlers. The coordination API uses none of them.
+// Dependencies are the services behind the handlers. The coordination API uses only Source.
 type Dependencies struct {
-	VMs       VMs
-	Snapshots Snapshots
-	Host      Host
-	Consoles  Consoles
-	Usage     Usage
-	Tokens    Tokens
+	VMs        VMs
+	Snapshots  Snapshots
+	Host       Host
+	Consoles   Consoles
+	Usage      Usage
+	Tokens     Tokens
+	Migrations Migrations
+	Source     Source
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)
 }
@@ -43,6 +46,26 @@ type Snapshots interface {
 	Get(ctx context.Context, id string) (metalv1.Snapshot, error)
 	Upload(ctx context.Context, id string, u metalv1.SnapshotUpload) (metalv1.Snapshot, error)
 	Delete(ctx context.Context, id string) error
+}
+
+// Migrations manages the migrations to this host. See [migration.Destination] for the contract.
+type Migrations interface {
+	Create(ctx context.Context, id string, spec metalv1.MigrationSpec) (*metalv1.Migration, error)
+	Get(ctx context.Context, id string) (*metalv1.Migration, error)
+	Finish(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
+	Abort(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
+}
+
+// Source serves the migrations from this host. See [migration.Source] for the contract.
+type Source interface {
+	Lock(ctx context.Context, ref migration.Ref, lock metalv1.SourceLock) (*metalv1.SourceVM, error)
+	Snapshot(ctx context.Context, ref migration.Ref, received int) (*metalv1.SourceSnapshot, error)
+	Stream(ctx context.Context, ref migration.Ref, req metalv1.StreamRequest) (*metalv1.Stream, error)
+	Stop(ctx context.Context, ref migration.Ref, received int) (*metalv1.SourceSnapshot, error)
+	Start(ctx context.Context, ref migration.Ref) error
+	Destroy(ctx context.Context, ref migration.Ref) error
+	Unlock(ctx context.Context, ref migration.Ref) error
+	Force(ctx context.Context, id string, finish bool) (*metalv1.Migration, error)
 }
 
 // Host applies the regional configuration. See [host.Service] for the contract.

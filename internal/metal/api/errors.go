@@ -12,6 +12,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
@@ -71,6 +72,9 @@ var domainErrors = []struct {
 }{
 	{vm.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "virtual machine not found"},
 	{snapshot.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "snapshot not found"},
+	{migration.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "migration not found"},
+	{migration.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the migration belongs to another destination host"},
+	{migration.ErrPending, http.StatusServiceUnavailable, metalv1.CodeUnavailable, ""},
 	{vm.ErrInsufficientCapacity, http.StatusConflict, metalv1.CodeInsufficientCapacity, "the host has insufficient capacity for the increase"},
 	{image.ErrConflict, http.StatusConflict, metalv1.CodeImageContentConflict, "the image ref already exists with different content; use a new ref"},
 	{vm.ErrConflict, http.StatusConflict, metalv1.CodeConflict, "the request conflicts with the state of the virtual machine"},

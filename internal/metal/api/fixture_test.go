@@ -30,6 +30,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/api"
 	"freehold.dev/freehold/internal/metal/host"
+	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
@@ -52,6 +53,7 @@ type fixture struct {
 	guest         *fakeGuest
 	usage         fakeUsage
 	key           ed25519.PrivateKey
+	requireGrant  bool
 	logs          *logBuffer
 	mu            sync.Mutex
 	woken         []string
@@ -64,7 +66,7 @@ func newFixture(t *testing.T) *fixture {
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
 	st, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "metald.db"), sqlite.Options{
-		Kinds: []store.Kind{vm.Records.Kind}, Logger: discard(),
+		Kinds: []store.Kind{vm.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}, Logger: discard(),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -80,10 +82,11 @@ func newFixture(t *testing.T) *fixture {
 	config := api.Config{Version: "test", AtlasName: "atlas", Logger: logger}
 	dependencies := api.Dependencies{
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
+		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
 		Wake: func(id string) { r.mu.Lock(); defer r.mu.Unlock(); r.woken = append(r.woken, id) },
 	}
 	r.atlas = r.serve(api.New(config, dependencies).Handler(), pki.NamedAtlas("atlas"))
-	r.coord = r.serve(api.NewCoordination(config, api.Dependencies{}).Handler(), pki.AnyNode)
+	r.coord = r.serve(api.NewCoordination(config, dependencies).Handler(), pki.AnyNode)
 	r.trust()
 	return r
 }

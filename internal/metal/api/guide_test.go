@@ -81,6 +81,11 @@ func TestGuideExamples(t *testing.T) {
 			r.finalize("web-1")
 		case "port 9001":
 			client, base = "node", r.coord
+			r.createWithDisk("web-2")
+		case "m-1 is ready":
+			r.setReady("m-1")
+		case "web-2 has stopped":
+			r.observe("web-2", func(rec *vm.Record) { rec.Status.Checkpoint.HoldApplied = true })
 		default:
 			t.Fatalf("unknown test directive %q", request.test)
 		}

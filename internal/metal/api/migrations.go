@@ -2,56 +2,127 @@ package api
 
 import (
 	"context"
+	"errors"
 	"net/http"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/metal/migration"
 )
 
 const migrationPath = "/v1/migrations/{id}"
 
 // MigrationPath holds the path parameter of a migration route.
 type MigrationPath struct {
-	ID string `path:"id" doc:"Migration ID."`
+	ID string `path:"id" doc:"Migration ID: 1 to 64 characters of a-z, 0-9 and '-'."`
 }
 
 // SourcePath holds the parameters of a source-side migration route.
 type SourcePath struct {
 	MigrationPath
 	VirtualMachineID string `query:"virtual_machine_id" required:"true" minLength:"1" doc:"ID of the VM being migrated."`
+	Attempt          int    `query:"attempt" minimum:"0" doc:"How often the destination has restarted the migration. Requests of earlier attempts are rejected."`
 }
+
+func (p SourcePath) ref(ctx context.Context) migration.Ref {
+	return migration.Ref{ID: p.ID, VM: p.VirtualMachineID, Destination: caller(ctx), Attempt: p.Attempt}
+}
+
+type (
+	migrationCreate struct {
+		MigrationPath
+		Body metalv1.MigrationSpec
+	}
+	migrationEnd struct {
+		MigrationPath
+		Force bool `query:"force" doc:"Do not wait for the other host, which must be lost for good. This is also accepted by the source."`
+	}
+	sourceInput[B any] struct {
+		SourcePath
+		Body B
+	}
+	output[B any] struct{ Body *B }
+)
+
+func respond[B any](body *B, err error) (*output[B], error) { return &output[B]{body}, err }
 
 const tagMigrations = "Migrations"
 
 // registerMigrations registers the destination-side routes.
 func (s *Server) registerMigrations() {
-	for _, op := range []rest.Operation{
-		route(tagMigrations, http.MethodPut, migrationPath, "create-migration", http.StatusNotImplemented, "Create or resume a migration to this host", ""),
-		route(tagMigrations, http.MethodGet, migrationPath, "get-migration", http.StatusNotImplemented, "Get a migration to this host", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/abort", "abort-migration", http.StatusNotImplemented, "Abort a migration to this host", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/finish", "finish-migration", http.StatusNotImplemented, "Finish a migration to this host", ""),
-	} {
-		op.Description = "Not implemented in this version. Returns 501 not_implemented."
-		rest.Register(s.api, op, func(context.Context, *MigrationPath) (*struct{}, error) { return nil, errNotImplemented() })
+	rest.Register(s.api, route(tagMigrations, http.MethodPut, migrationPath, "create-migration", http.StatusAccepted, "Create or resume a migration to this host",
+		"Repeating the request restarts a migration that has failed. A different request for the same ID returns 409."),
+		func(ctx context.Context, in *migrationCreate) (*output[metalv1.Migration], error) {
+			return respond(s.Migrations.Create(ctx, in.ID, in.Body))
+		})
+	rest.Register(s.api, route(tagMigrations, http.MethodGet, migrationPath, "get-migration", 0, "Get a migration to this host", ""),
+		func(ctx context.Context, in *MigrationPath) (*output[metalv1.Migration], error) {
+			return respond(s.Migrations.Get(ctx, in.ID))
+		})
+	rest.Register(s.api, route(tagMigrations, http.MethodPost, migrationPath+"/abort", "abort-migration", http.StatusAccepted, "Abort a migration to this host",
+		"Restores the VM on its source. If the guest has run here, its writes are discarded. Returns 409 after a finish request."),
+		func(ctx context.Context, in *migrationEnd) (*output[metalv1.Migration], error) {
+			return respond(s.endMigration(ctx, in, false))
+		})
+	rest.Register(s.api, route(tagMigrations, http.MethodPost, migrationPath+"/finish", "finish-migration", http.StatusAccepted, "Finish a migration to this host",
+		"Destroys the source's copy and unlocks the VM. Returns 409 unless the migration is ready or already finished."),
+		func(ctx context.Context, in *migrationEnd) (*output[metalv1.Migration], error) {
+			return respond(s.endMigration(ctx, in, true))
+		})
+}
+
+// endMigration finishes or aborts a migration. A forced request may be meant for the source.
+func (s *Server) endMigration(ctx context.Context, in *migrationEnd, finish bool) (*metalv1.Migration, error) {
+	end := s.Migrations.Abort
+	if finish {
+		end = s.Migrations.Finish
 	}
+	m, err := end(ctx, in.ID, in.Force)
+	if in.Force && errors.Is(err, migration.ErrNotFound) {
+		return s.Source.Force(ctx, in.ID, finish)
+	}
+	return m, err
 }
 
 // registerCoordination registers the source-side routes.
 func (s *Server) registerCoordination() {
-	for _, op := range []rest.Operation{
-		route(tagMigrations, http.MethodPut, migrationPath+"/source", "lock-source", http.StatusNotImplemented, "Lock the source", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/snapshot", "next-snapshot", http.StatusNotImplemented, "Request the next snapshot", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/stream", "stream-snapshot", http.StatusNotImplemented, "Start the one-shot snapshot server", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/stop", "stop-source", http.StatusNotImplemented, "Stop the source and take the final snapshot", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/start", "start-source", http.StatusNotImplemented, "Restore the source", ""),
-		route(tagMigrations, http.MethodPost, migrationPath+"/destroy", "destroy-source", http.StatusNotImplemented, "Destroy the stopped source", ""),
-		route(tagMigrations, http.MethodDelete, migrationPath, "unlock-source", http.StatusNotImplemented, "Unlock the source", ""),
-	} {
-		op.Description = "Not implemented in this version. Returns 501 not_implemented."
-		rest.Register(s.api, op, func(context.Context, *SourcePath) (*struct{}, error) { return nil, errNotImplemented() })
+	op := func(method, path, id string, status int, summary string) rest.Operation {
+		return route(tagMigrations, method, migrationPath+path, id, status, summary, "")
 	}
+	rest.Register(s.api, op(http.MethodPut, "/source", "lock-source", 0, "Lock the source"),
+		func(ctx context.Context, in *sourceInput[*metalv1.SourceLock]) (*output[metalv1.SourceVM], error) {
+			return respond(s.Source.Lock(ctx, in.ref(ctx), orZero(in.Body)))
+		})
+	rest.Register(s.api, op(http.MethodPost, "/snapshot", "next-snapshot", 0, "Request the next snapshot"),
+		func(ctx context.Context, in *sourceInput[*metalv1.SourceAck]) (*output[metalv1.SourceSnapshot], error) {
+			return respond(s.Source.Snapshot(ctx, in.ref(ctx), orZero(in.Body).ReceivedSequence))
+		})
+	rest.Register(s.api, op(http.MethodPost, "/stream", "stream-snapshot", 0, "Start the one-shot snapshot server"),
+		func(ctx context.Context, in *sourceInput[metalv1.StreamRequest]) (*output[metalv1.Stream], error) {
+			return respond(s.Source.Stream(ctx, in.ref(ctx), in.Body))
+		})
+	rest.Register(s.api, op(http.MethodPost, "/stop", "stop-source", 0, "Stop the source and take the final snapshot"),
+		func(ctx context.Context, in *sourceInput[*metalv1.SourceAck]) (*output[metalv1.SourceSnapshot], error) {
+			return respond(s.Source.Stop(ctx, in.ref(ctx), orZero(in.Body).ReceivedSequence))
+		})
+	rest.Register(s.api, op(http.MethodPost, "/start", "start-source", http.StatusNoContent, "Restore the source"),
+		func(ctx context.Context, in *SourcePath) (*struct{}, error) {
+			return nil, s.Source.Start(ctx, in.ref(ctx))
+		})
+	rest.Register(s.api, op(http.MethodPost, "/destroy", "destroy-source", http.StatusNoContent, "Destroy the stopped source"),
+		func(ctx context.Context, in *SourcePath) (*struct{}, error) {
+			return nil, s.Source.Destroy(ctx, in.ref(ctx))
+		})
+	rest.Register(s.api, op(http.MethodDelete, "", "unlock-source", http.StatusNoContent, "Unlock the source"),
+		func(ctx context.Context, in *SourcePath) (*struct{}, error) {
+			return nil, s.Source.Unlock(ctx, in.ref(ctx))
+		})
 }
 
-func errNotImplemented() error {
-	return &rest.Problem{Status: http.StatusNotImplemented, Reason: metalv1.CodeNotImplemented, Message: "migration is not implemented in this version of metald"}
+// orZero returns the value of an optional body.
+func orZero[B any](body *B) (value B) {
+	if body != nil {
+		value = *body
+	}
+	return value
 }

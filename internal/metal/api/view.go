@@ -26,6 +26,9 @@ func View(r *vm.Record) metalv1.VM {
 	}
 	v.Network.MAC = s.MAC
 	v.Observed.SSHKeysPending = r.Status.KeysPending(s)
+	if s.Lock != nil {
+		v.Migration = &s.Lock.VMMigration
+	}
 	return v
 }
 

@@ -60,6 +60,9 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 	if r.Deleting() {
 		return c.observeDeleted(ctx, r), nil
 	}
+	if r.Spec.Hold() == vm.HoldIdle {
+		return obs, nil // the disk is incomplete
+	}
 	if obs.Instance, err = c.cfg.Hypervisor.Probe(ctx, r.Name); err != nil {
 		if !stopRequested(r) {
 			return obs, err
@@ -91,7 +94,7 @@ func (c *Controller) observe(ctx context.Context, r *vm.Record, cached *cache) (
 // stopRequested reports whether a stop or restart is pending. Only then may an unresponsive process
 // be killed.
 func stopRequested(r *vm.Record) bool {
-	return r.Spec.Power == metalv1.PowerStopped || r.Spec.RestartGeneration > lastRestart(r)
+	return r.Spec.Power == metalv1.PowerStopped || r.Spec.Hold().Stops() || r.Spec.RestartGeneration > lastRestart(r)
 }
 
 // lastRestart returns the restart generation of the current process, which may never have

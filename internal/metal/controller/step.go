@@ -120,6 +120,7 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
 	link, err := c.cfg.Network.Ensure(ctx, network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
+		Standby: r.Spec.Hold().Standby(),
 	})
 	if err != nil {
 		return err
@@ -142,8 +143,10 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	c.cfg.Guest.Update(data)
 	cached.seedDigest, cached.served = data.Digest(), guestVersion{data.Version, data.Digest()}
 	cached.shutdownRequestedAt, cached.keys = time.Time{}, keyAttempts{}
+	process := r.Spec.NextProcess()
 	m := vm.Machine{
-		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: r.Spec.RestartGeneration, Compute: r.Spec.Compute,
+		ID: r.Name, Slot: r.Spec.Slot, RestartGeneration: process.RestartGeneration, Compute: process.Compute,
+		Paused: r.Spec.Hold() != vm.HoldNone, Incoming: r.Spec.Hold() == vm.HoldIncoming,
 		Boot: r.Spec.Image.Boot, Kernel: obs.Image.Kernel, Initrd: obs.Image.Initrd, Cmdline: r.Spec.Image.Cmdline,
 		Disk: disk, DiskLimits: r.Spec.DiskLimits, Seed: seed, MAC: r.Spec.MAC, Link: *obs.Link,
 	}

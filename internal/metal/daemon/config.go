@@ -37,6 +37,9 @@ type Config struct {
 	NamePrefix         string `koanf:"name-prefix"`
 	LogLevel           string `koanf:"log-level"`
 	Data               string `koanf:"data"`
+	PKI                string `koanf:"pki"`
+
+	RequireMigrationGrant bool `koanf:"require-migration-grant"`
 
 	// Version is the version of the binary.
 	Version string `koanf:"-"`

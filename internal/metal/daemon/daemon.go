@@ -33,6 +33,8 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/image/library"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/migration/transfer"
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/network/mesh"
 	"freehold.dev/freehold/internal/metal/snapshot"
@@ -49,7 +51,9 @@ const (
 	GuestThawCommand = "guest-thaw" // calls guest.ThawMain
 )
 
-func kinds() []store.Kind { return []store.Kind{vm.Records.Kind, snapshot.Records.Kind} }
+func kinds() []store.Kind {
+	return []store.Kind{vm.Records.Kind, snapshot.Records.Kind, migration.Records.Kind, migration.SourceRecords.Kind}
+}
 
 // daemon holds the components of metald.
 type daemon struct {
@@ -71,6 +75,7 @@ type daemon struct {
 	controller   *controller.Controller
 	controllers  *reconcile.Manager
 	host         *host.Service
+	transfers    *transfer.Server
 	atlas        *api.Server
 	coordination *api.Server
 }
@@ -100,7 +105,12 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return err
 	}
 	defer func() { err = errors.Join(err, d.store.Close()) }()
-	if err := d.build(ctx); err != nil {
+	stream, err := listen(ctx, "stream-listen", cfg.StreamListen)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = stream.Close() }()
+	if err := d.build(ctx, stream); err != nil {
 		return err
 	}
 	defer d.close()
@@ -127,7 +137,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
 	}
@@ -157,7 +167,7 @@ func requireRoot() error {
 }
 
 // build creates the components without starting them.
-func (d *daemon) build(ctx context.Context) error {
+func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	cfg := d.cfg
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -167,9 +177,6 @@ func (d *daemon) build(ctx context.Context) error {
 	}
 	d.controllers = reconcile.New(d.store, d.logger, registry)
 	wake := func(id string) { d.controllers.Wake(controller.Name, id) }
-	exclusive := func(ctx context.Context, id string, f func(context.Context) error) error {
-		return d.controller.Exclusive(ctx, id, f)
-	}
 	meter := cfg.meter()
 	pool := storage.NewPool(meter)
 
@@ -211,7 +218,7 @@ func (d *daemon) build(ctx context.Context) error {
 		return err
 	}
 	d.disks, err = storage.New(ctx, storage.Config{
-		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: exclusive, Logger: d.logger,
+		BaseDir: cfg.BaseDir, GID: cfg.VMUIDBase, Pool: pool, Hypervisor: d.hypervisor, Exclusive: d.unlessMigrating, Logger: d.logger,
 	})
 	if err != nil {
 		return err
@@ -233,7 +240,7 @@ func (d *daemon) build(ctx context.Context) error {
 	})
 	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
-		Exclusive: exclusive, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger,
+		Exclusive: d.unlessMigrating, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger,
 	})
 	if err != nil {
 		return err
@@ -246,11 +253,16 @@ func (d *daemon) build(ctx context.Context) error {
 		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 	})
+	migrations, source, err := d.buildMigrations(stream, pool, tokens)
+	if err != nil {
+		return err
+	}
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
+		Migrations: migrations, Source: source,
 	})
-	d.coordination = api.NewCoordination(config, api.Dependencies{})
+	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source})
 	return nil
 }
 

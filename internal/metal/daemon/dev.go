@@ -1,8 +1,10 @@
 package daemon
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"errors"
+	"net"
 	"path/filepath"
 	"strings"
 	"time"
@@ -11,7 +13,7 @@ import (
 )
 
 // PKIDir returns the directory of the certificates that PrepareDev creates.
-func (cfg *Config) PKIDir() string { return filepath.Join(cfg.BaseDir, "pki") }
+func (cfg *Config) PKIDir() string { return cmp.Or(cfg.PKI, filepath.Join(cfg.BaseDir, "pki")) }
 
 // PrepareDev configures a development host in the Data directory and creates its certificates.
 func (cfg *Config) PrepareDev() error {
@@ -32,11 +34,32 @@ func (cfg *Config) PrepareDev() error {
 	if err := cfg.ensureBaseDir(); err != nil {
 		return err
 	}
-	cfg.TLSCert, cfg.TLSKey, cfg.TLSCA = filepath.Join(cfg.PKIDir(), "node.crt"), filepath.Join(cfg.PKIDir(), "node.key"), filepath.Join(cfg.PKIDir(), "ca.crt")
-	return pki.EnsureDir(cfg.PKIDir(), time.Now(), map[string]pki.Subject{
+	hosts := []string{"127.0.0.1", "::1", "localhost"}
+	subjects := map[string]pki.Subject{
 		"atlas": {Name: cfg.AtlasName, Role: pki.Atlas},
-		"node":  {Name: "dev", Role: pki.Node, Hosts: []string{"127.0.0.1", "::1", "localhost"}},
-	})
+		"node":  {Name: "dev", Role: pki.Node, Hosts: hosts},
+	}
+	name := "node"
+	if cfg.PKI != "" {
+		// Each host needs a name of its own, and a certificate for the addresses that others use.
+		addresses, err := net.InterfaceAddrs()
+		if err != nil {
+			return err
+		}
+		for _, a := range addresses {
+			hosts = append(hosts, a.(*net.IPNet).IP.String())
+		}
+		for _, address := range []string{cfg.Listen, cfg.CoordinationListen} {
+			if host, _, _ := net.SplitHostPort(address); host != "" {
+				hosts = append(hosts, host)
+			}
+		}
+		name = "dev-" + cfg.NamePrefix
+		subjects[name] = pki.Subject{Name: name, Role: pki.Node, Hosts: hosts}
+	}
+	dir := cfg.PKIDir()
+	cfg.TLSCert, cfg.TLSKey, cfg.TLSCA = filepath.Join(dir, name+".crt"), filepath.Join(dir, name+".key"), filepath.Join(dir, "ca.crt")
+	return pki.EnsureDir(dir, time.Now(), subjects)
 }
 
 // derivePrefix gives each development host its own device name prefix.

@@ -37,6 +37,9 @@ type Attachment struct {
 	// UID owns the tap device.
 	UID  int
 	Spec metalv1.NetworkSpec
+	// Standby prepares the namespace, but the host neither routes nor announces the VM's addresses,
+	// because the VM may be running on another host.
+	Standby bool
 }
 
 // Link is the tap device to which QEMU attaches.

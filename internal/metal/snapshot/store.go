@@ -158,8 +158,8 @@ func (s *Store) Create(ctx context.Context, vmID string, memory bool) (metalv1.S
 		if err != nil {
 			return err
 		}
-		if source.Deleting() {
-			return &vm.RejectedError{Err: vm.ErrConflict, Message: "the virtual machine is being deleted"}
+		if err := vm.CheckMutable(source); err != nil {
+			return err
 		}
 		r.Spec = Source{VM: vmID, Image: source.Spec.Image}
 		r.Status = State{Phase: Sealing, Status: metalv1.SnapshotStaged, UsedAt: s.Now().UTC()}

@@ -36,7 +36,8 @@ type Config struct {
 	GID        int
 	Pool       *Pool
 	Hypervisor Hypervisor
-	// Exclusive runs f while holding the VM's lock.
+	// Exclusive runs f while holding the VM's lock. It returns vm.ErrConflict if the VM's layers
+	// must not be merged.
 	Exclusive func(ctx context.Context, id string, f func(context.Context) error) error
 	Logger    *slog.Logger
 

@@ -52,7 +52,7 @@ func (d *Disks) Flatten(ctx context.Context) {
 			}
 			return err
 		})
-		if err != nil && ctx.Err() == nil {
+		if err != nil && ctx.Err() == nil && !errors.Is(err, vm.ErrConflict) {
 			d.Logger.Warn("failed to flatten disk", slog.String("vm", id), slog.Any("error", err))
 		}
 	}

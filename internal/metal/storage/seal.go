@@ -31,18 +31,8 @@ const hardDepthFactor = 4
 // Seal returns vm.ErrNotFound, vm.ErrInsufficientCapacity, or vm.ErrConflict if the chain is too
 // long.
 func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
-	d.interrupt(id)
-	c, err := readChain(d.dir(id))
+	c, err := d.seal(ctx, id)
 	if err != nil {
-		return Sealed{}, err
-	}
-	if len(c.layers) >= hardDepthFactor*d.MaxDepth {
-		return Sealed{}, &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
-	}
-	if err := d.repair(ctx, id, c); err != nil {
-		return Sealed{}, err
-	}
-	if err := d.extend(ctx, id, c); err != nil {
 		return Sealed{}, err
 	}
 	for _, l := range c.layers {
@@ -61,6 +51,22 @@ func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
 		return Sealed{}, fsutil.StripPath(err)
 	}
 	return Sealed{Path: filepath.Join(dir, layerName(c.top().number)), Owner: c.top().owner}, nil
+}
+
+// seal redirects the VM's writes to a new overlay and returns the chain below it.
+func (d *Disks) seal(ctx context.Context, id string) (chain, error) {
+	d.interrupt(id)
+	c, err := readChain(d.dir(id))
+	if err != nil {
+		return chain{}, err
+	}
+	if len(c.layers) >= hardDepthFactor*d.MaxDepth {
+		return chain{}, &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
+	}
+	if err := d.repair(ctx, id, c); err != nil {
+		return chain{}, err
+	}
+	return c, d.extend(ctx, id, c)
 }
 
 // extend adds an overlay to the chain, then switches a running VM to it. If the daemon crashes in

@@ -35,11 +35,13 @@ type Store struct {
 	Now func() time.Time
 }
 
-// claims are the claims of a console token. The subject is the user.
+// claims are the claims of a token. The subject is a console's user or a migration's destination.
 type claims struct {
 	jwt.RegisteredClaims
 	VM   string              `json:"vm"`
-	Mode metalv1.ConsoleMode `json:"mode"`
+	Mode metalv1.ConsoleMode `json:"mode,omitempty"`
+	// Migration is the migration ID of a grant.
+	Migration string `json:"migration,omitempty"`
 }
 
 // Replace replaces the set of trusted keys. It returns [ErrInvalidKeys] for a duplicate ID and
@@ -181,12 +183,14 @@ func (s *Store) now() time.Time {
 
 // Sign issues a token for g. Hosts reject a token whose ttl exceeds [MaxTTL].
 func Sign(kid string, key ed25519.PrivateKey, g Grant, now time.Time, ttl time.Duration) (string, error) {
-	t := jwt.NewWithClaims(jwt.SigningMethodEdDSA, claims{
-		RegisteredClaims: jwt.RegisteredClaims{
-			ID: rand.Text(), Subject: g.User, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(ttl)),
-		},
-		VM: g.VM, Mode: g.Mode,
-	})
+	return sign(kid, key, claims{VM: g.VM, Mode: g.Mode}, g.User, now, ttl)
+}
+
+func sign(kid string, key ed25519.PrivateKey, c claims, subject string, now time.Time, ttl time.Duration) (string, error) {
+	c.RegisteredClaims = jwt.RegisteredClaims{
+		ID: rand.Text(), Subject: subject, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(ttl)),
+	}
+	t := jwt.NewWithClaims(jwt.SigningMethodEdDSA, c)
 	t.Header["kid"] = kid
 	return t.SignedString(key)
 }

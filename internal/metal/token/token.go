@@ -1,5 +1,5 @@
-// Package token verifies console tokens: single-use JWTs that Atlas signs for one VM, mode and
-// user.
+// Package token verifies the JWTs that Atlas signs: single-use console tokens for one VM, mode and
+// user, and migration grants.
 package token
 
 import (

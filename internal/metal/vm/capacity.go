@@ -14,6 +14,9 @@ func reservation(r *Record) metalv1.Capacity {
 	if p := r.Status.Checkpoint.Process; p != nil {
 		memory = max(memory, p.MemoryMiB)
 	}
+	if l := r.Spec.Lock; l != nil && l.Process != nil {
+		memory = max(memory, l.Process.MemoryMiB)
+	}
 	return metalv1.Capacity{
 		CPUMillicores: int64(r.Spec.CPUMillicores), MemoryMiB: int64(memory), StorageMiB: r.Spec.DiskMiB, VirtualMachineCount: 1,
 	}

@@ -123,6 +123,9 @@ func (d *decision) decide() Step {
 	if d.record.Deleting() {
 		return d.tearDown()
 	}
+	if d.spec.Hold() == HoldIdle {
+		return d.wait(0)
+	}
 	d.observe()
 	switch d.obs.Instance.State {
 	case Absent:
@@ -141,8 +144,13 @@ func (d *decision) diskBytes() int64                     { return d.spec.DiskMiB
 func (d *decision) restarting() bool {
 	return d.obs.Instance.RestartGeneration < d.spec.RestartGeneration
 }
-func (d *decision) diskTooSmall() bool              { return d.obs.Disk != nil && d.obs.Disk.Bytes < d.diskBytes() }
 func (d *decision) until(t time.Time) time.Duration { return max(t.Sub(d.now), time.Millisecond) }
+
+// diskTooSmall reports whether to grow the disk. A disk that is being handed over keeps its size.
+func (d *decision) diskTooSmall() bool {
+	hold := d.spec.Hold()
+	return d.obs.Disk != nil && d.obs.Disk.Bytes < d.diskBytes() && (hold == HoldNone || hold == HoldPaused)
+}
 
 // guestDigest returns the digest of the data that the guest should have.
 func (d *decision) guestDigest() string {
@@ -153,7 +161,7 @@ func (d *decision) guestDigest() string {
 
 // wantsProcess reports whether the VM should have a process.
 func (d *decision) wantsProcess() bool {
-	return d.spec.Power != metalv1.PowerStopped && !d.status.poweredOff(d.spec)
+	return d.spec.Power != metalv1.PowerStopped && !d.status.poweredOff(d.spec) && !d.spec.Hold().Stops()
 }
 
 // awaitsKeys reports whether a running guest has yet to confirm its SSH keys.
@@ -185,6 +193,8 @@ func (d *decision) observe() {
 	}
 	if i.State == Absent {
 		cp.BootAddresses, cp.Frozen = nil, false
+	} else if d.spec.Hold() == HoldIncoming {
+		cp.BootAddresses = d.spec.Lock.Process.BootAddresses
 	} else if cp.BootAddresses == nil && cp.Network != nil {
 		cp.BootAddresses = cp.Network.Addresses
 	}
@@ -213,7 +223,7 @@ func (d *decision) observe() {
 	switch i.State {
 	case Running:
 		d.status.State, cp.PoweredOff = metalv1.StateRunning, nil
-	case Paused:
+	case Paused, Incoming:
 		d.status.State = metalv1.StatePaused
 	case Stuck:
 		d.status.State = metalv1.StateFailed
@@ -260,7 +270,7 @@ func (d *decision) absent() Step {
 	if step, ready := d.ensureDisk(); !ready {
 		return step
 	}
-	if !d.wantsProcess() {
+	if !d.wantsProcess() || d.spec.Hold().leaving() {
 		switch {
 		case d.status.Checkpoint.Attached:
 			return d.do(DoDetach)
@@ -277,7 +287,7 @@ func (d *decision) absent() Step {
 		d.status.Checkpoint.Attached = true
 		return d.enter(metalv1.PhaseNetwork, DoAttach)
 	}
-	d.status.Checkpoint.LaunchedRestart = d.spec.RestartGeneration
+	d.status.Checkpoint.LaunchedRestart = d.spec.NextProcess().RestartGeneration
 	return d.enter(metalv1.PhaseLaunch, DoLaunch)
 }
 
@@ -339,6 +349,13 @@ func (d *decision) halted() Step {
 // alive decides for a guest that is running, paused or stuck.
 func (d *decision) alive() Step {
 	cp := &d.status.Checkpoint
+	if d.mustKill() {
+		cp.StopDeadline = cmp.Or(cp.StopDeadline, new(d.now))
+		return d.do(DoKill)
+	}
+	if hold := d.spec.Hold(); hold.arriving() || hold.leaving() {
+		return d.held()
+	}
 	// Thaw first, because a frozen guest cannot shut down, but let other changes pass a failed thaw.
 	frozen := cp.Frozen && d.obs.Instance.State == Running
 	if _, failed := d.backoff(DoThaw); frozen && !failed {
@@ -355,6 +372,9 @@ func (d *decision) alive() Step {
 		return d.resumeAfterIOError()
 	}
 	switch {
+	case cp.NetworkDigest == standbyDigest:
+		// A migrated guest must not send before its addresses are routed, or its connections break.
+		return d.do(DoAttach)
 	case d.spec.Power == metalv1.PowerPaused && d.obs.Instance.State == Running:
 		return d.do(DoPause)
 	case d.spec.Power == metalv1.PowerRunning && d.obs.Instance.State == Paused:
@@ -413,6 +433,7 @@ func (d *decision) resumeAfterIOError() Step {
 // or while a live guest may still accept replaced SSH keys.
 func (d *decision) settled() Step {
 	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
+	d.status.Checkpoint.HoldApplied = d.spec.Lock != nil
 	if i := d.obs.Instance; i.State == Absent || i.Compute == d.spec.Compute && !d.status.KeysPending(d.spec) {
 		d.status.Generation = d.spec.Generation
 	}

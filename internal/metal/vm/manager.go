@@ -48,7 +48,8 @@ type ManagerConfig struct {
 }
 
 // Manager validates and stores the desired state of VMs. Its methods return once a change is
-// durable; the controller applies it. A VM that is being deleted can be read but not changed.
+// durable; the controller applies it. A VM that is being deleted or migrated can be read but not
+// changed.
 //
 // Methods return ErrNotFound, *InvalidError, image.ErrConflict, a store error, or a *RejectedError
 // that wraps ErrConflict or ErrInsufficientCapacity.
@@ -85,7 +86,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 	err := m.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
 		switch r, err = Records.Get(tx, id); {
 		case errors.Is(err, store.ErrNotFound):
-			r, err = create(tx, id, spec)
+			r, err = create(tx, id, "", spec)
 		case err == nil:
 			err = repeatCreate(tx, r, spec, rawKeys)
 		}
@@ -98,7 +99,8 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 	return r, nil
 }
 
-func create(tx store.Tx, id string, spec metalv1.VMSpec) (*Record, error) {
+// create stores a new VM. An empty uid generates one.
+func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 	slot, err := freeSlot(tx, id)
 	if err != nil {
 		return nil, err
@@ -106,7 +108,7 @@ func create(tx store.Tx, id string, spec metalv1.VMSpec) (*Record, error) {
 	if err := claimAddresses(tx, id, metalv1.NetworkSpec{}, spec.Network); err != nil {
 		return nil, err
 	}
-	r := &Record{Metadata: store.Metadata{Name: id, Finalizers: []string{Finalizer}}}
+	r := &Record{Metadata: store.Metadata{Name: id, UID: uid, Finalizers: []string{Finalizer}}}
 	r.Spec = Desired{
 		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: MAC(id),
 	}
@@ -121,6 +123,8 @@ func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec, rawKeys []string)
 	switch {
 	case r.Deleting():
 		return conflictf("the virtual machine is being deleted; create it again after the deletion finishes")
+	case r.Spec.Lock != nil:
+		return checkUnlocked(r)
 	case r.Spec.Fingerprint != Fingerprint(spec) && r.Spec.Fingerprint != Fingerprint(untrimmed):
 		return conflictf("a virtual machine with this ID already exists with a different spec; update it through its subresources or delete it first")
 	}
@@ -188,7 +192,7 @@ func Finalize(tx store.Tx, r *Record) error {
 // Load reads a VM from s. It returns ErrNotFound if the VM does not exist.
 func Load(ctx context.Context, s store.Store, id string) (r *Record, err error) {
 	err = s.View(ctx, func(v store.Reader) error {
-		r, err = get(v, id)
+		r, err = Get(v, id)
 		return err
 	})
 	return r, err
@@ -203,7 +207,8 @@ func LoadAll(ctx context.Context, s store.Store) (records []*Record, err error) 
 	return records, err
 }
 
-func get(v store.Reader, id string) (*Record, error) {
+// Get reads a VM in a transaction. It returns ErrNotFound if the VM does not exist.
+func Get(v store.Reader, id string) (*Record, error) {
 	r, err := Records.Get(v, id)
 	if errors.Is(err, store.ErrNotFound) {
 		return nil, ErrNotFound
@@ -232,10 +237,14 @@ func (m *Manager) ImagesInUse(ctx context.Context) (refs []string, err error) {
 // Delete marks a VM for teardown. It has no effect on a VM that is already being deleted.
 func (m *Manager) Delete(ctx context.Context, id string) error {
 	return m.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		if _, err := get(tx, id); err != nil {
+		r, err := Get(tx, id)
+		if err != nil || r.Deleting() {
 			return err
 		}
-		_, err := tx.Delete(Records.Kind.Name, id, 0)
+		if err := checkUnlocked(r); err != nil {
+			return err
+		}
+		_, err = tx.Delete(Records.Kind.Name, id, 0)
 		return err
 	})
 }
@@ -243,11 +252,11 @@ func (m *Manager) Delete(ctx context.Context, id string) error {
 // update applies f to a VM in a transaction, and increments the generation if the spec changed.
 func (m *Manager) update(ctx context.Context, id string, f func(tx store.Tx, r *Record) error) (r *Record, err error) {
 	err = m.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		if r, err = get(tx, id); err != nil {
+		if r, err = Get(tx, id); err != nil {
 			return err
 		}
-		if r.Deleting() {
-			return conflictf("the virtual machine is being deleted")
+		if err := CheckMutable(r); err != nil {
+			return err
 		}
 		before := *r
 		if err := f(tx, r); err != nil {

@@ -57,6 +57,8 @@ const (
 	Halted InstanceState = "halted"
 	// Stuck means that the guest is paused on an I/O error, such as a full disk. It can be resumed.
 	Stuck InstanceState = "stuck"
+	// Incoming means that the process is waiting for the memory of a live migration.
+	Incoming InstanceState = "incoming"
 )
 
 // Instance describes a VM's process.
@@ -90,6 +92,9 @@ type Machine struct {
 	Seed string
 	MAC  string
 	Link network.Link
+	// Paused launches the process without running the guest. Incoming also makes it wait for a live
+	// migration instead of booting.
+	Paused, Incoming bool
 }
 
 // Disk is the top layer of a VM's backing chain.

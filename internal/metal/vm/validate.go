@@ -71,21 +71,22 @@ func validateSpec(s metalv1.VMSpec) field.ErrorList {
 }
 
 func validateCompute(c metalv1.Compute) field.ErrorList {
-	errs := validateRange(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), MinCPUMillicores, MaxCPUMillicores)
-	return append(errs, validateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
+	errs := ValidateRange(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), MinCPUMillicores, MaxCPUMillicores)
+	return append(errs, ValidateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
 }
 
 func validateDisk(mib int64, limits *metalv1.DiskLimits) field.ErrorList {
-	errs := validateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
+	errs := ValidateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
 	if limits != nil {
 		at := field.NewPath("disk_limits")
-		errs = append(errs, validateRange(at.Child("throughput_mibps"), limits.ThroughputMiBps, 0, MaxDiskMiBps)...)
-		errs = append(errs, validateRange(at.Child("iops"), limits.IOPS, 0, MaxDiskIOPS)...)
+		errs = append(errs, ValidateRange(at.Child("throughput_mibps"), limits.ThroughputMiBps, 0, MaxDiskMiBps)...)
+		errs = append(errs, ValidateRange(at.Child("iops"), limits.IOPS, 0, MaxDiskIOPS)...)
 	}
 	return errs
 }
 
-func validateRange(at *field.Path, v, lo, hi int64) field.ErrorList {
+// ValidateRange checks that v is between lo and hi, inclusive.
+func ValidateRange(at *field.Path, v, lo, hi int64) field.ErrorList {
 	if v >= lo && v <= hi {
 		return nil
 	}

@@ -50,6 +50,8 @@ type Desired struct {
 	// the UID and internal addresses derive from it.
 	Slot int    `json:"slot"`
 	MAC  string `json:"mac"`
+	// Lock is set while the VM is being migrated.
+	Lock *Lock `json:"lock,omitempty"`
 }
 
 // Status is the stored observed state of a VM. Only the controller writes it. See
@@ -88,6 +90,8 @@ type Checkpoint struct {
 	StopDeadline *time.Time `json:"stop,omitempty"`
 	// PoweredOff is set when the guest powers itself off. It stays off until the mark changes.
 	PoweredOff *PowerMark `json:"off,omitempty"`
+	// HoldApplied is set once the VM has reached the state that its current hold requires.
+	HoldApplied bool `json:"hold_applied,omitempty"`
 	// Failures holds recently failed actions. Decisions copy the map instead of modifying it.
 	Failures map[Action]Failure `json:"failures,omitempty"`
 	// Network is the guest's side of the last configured network. NetworkDigest identifies the spec
@@ -143,7 +147,15 @@ func (d Desired) powerMark() PowerMark {
 func (s Status) Equal(other Status) bool { return equalJSON(s, other) }
 
 // NetworkDigest returns the digest of the desired network.
-func (d Desired) NetworkDigest() string { return digest(d.Network) }
+func (d Desired) NetworkDigest() string {
+	if d.Hold().Standby() {
+		return standbyDigest
+	}
+	return digest(d.Network)
+}
+
+// standbyDigest needs no detail, because the network of a locked VM cannot change.
+const standbyDigest = "standby"
 
 // UID returns the user that runs the VM's process and owns its disk.
 func (d Desired) UID(base int) int { return base + d.Slot }

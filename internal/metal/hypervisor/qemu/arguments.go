@@ -78,6 +78,9 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", restartItem, m.RestartGeneration),
 		"-fw_cfg", fmt.Sprintf("name=%s,string=%d", cpuItem, m.Compute.CPUMillicores),
 	}
+	if m.Incoming {
+		a = append(a, "-incoming", "defer")
+	}
 	for i, name := range []string{"monitor", "serial", "agent"} {
 		chardev := fmt.Sprintf("socket,id=%s,fd=%d,server=on,wait=off", name, launcher.SocketFD+i)
 		if name == "serial" {

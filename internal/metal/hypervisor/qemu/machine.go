@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -37,6 +38,10 @@ type machine struct {
 	changed       func()
 	// ready is closed after the first successful QMP handshake.
 	ready chan struct{}
+	// advanced is signaled when a migration or block job changes state.
+	advanced chan struct{}
+	// stoppedAt is the time of the last STOP event.
+	stoppedAt atomic.Pointer[time.Time]
 
 	mu sync.Mutex
 	// While disconnected, client is nil and the connected channel is open.
@@ -60,7 +65,7 @@ type machine struct {
 func newMachine(vmDir, socket string, p *process, timeout time.Duration, changed func()) *machine {
 	return &machine{
 		vmDir: vmDir, socket: socket, process: p, timeout: timeout, changed: changed,
-		ready: make(chan struct{}), connected: make(chan struct{}),
+		ready: make(chan struct{}), connected: make(chan struct{}), advanced: make(chan struct{}, 1),
 	}
 }
 
@@ -157,8 +162,16 @@ func (m *machine) connectError() error {
 
 func (m *machine) event(name string) {
 	switch name {
-	case "SHUTDOWN", "STOP", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
+	case "STOP":
+		m.stoppedAt.Store(new(time.Now()))
 		m.changed()
+	case "SHUTDOWN", "RESUME", "RESET", "BLOCK_IO_ERROR", "GUEST_PANICKED":
+		m.changed()
+	case "MIGRATION", "JOB_STATUS_CHANGE":
+		select {
+		case m.advanced <- struct{}{}:
+		default:
+		}
 	}
 }
 
@@ -236,8 +249,10 @@ func (m *machine) probe(ctx context.Context) (vm.Instance, error) {
 // stateOf converts a QEMU run state. It returns errGuestFailed for fatal states.
 func stateOf(status string) (vm.InstanceState, error) {
 	switch status {
-	case "paused", "prelaunch", "postmigrate", "finish-migrate", "inmigrate", "save-vm", "restore-vm":
+	case "paused", "prelaunch", "postmigrate", "finish-migrate", "save-vm", "restore-vm":
 		return vm.Paused, nil
+	case "inmigrate":
+		return vm.Incoming, nil
 	case "shutdown":
 		return vm.Halted, nil
 	case "io-error":
@@ -323,7 +338,7 @@ func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 	if err != nil || d.Bytes >= bytes {
 		return err
 	}
-	if err := m.cancelFlatten(ctx); err != nil { // a block job prevents resizing
+	if err := m.cancelJob(ctx, flattenJob); err != nil { // a block job prevents resizing
 		return err
 	}
 	return m.execute(ctx, "block_resize", map[string]any{"node-name": d.Node, "size": bytes}, nil)
@@ -337,7 +352,7 @@ func (m *machine) switchOverlay(ctx context.Context, path string) error {
 	if err != nil || d.Path == path {
 		return err
 	}
-	if err := m.cancelFlatten(ctx); err != nil {
+	if err := m.cancelJob(ctx, flattenJob); err != nil {
 		return err
 	}
 	node := nodeName(path)
@@ -363,16 +378,19 @@ type job struct {
 	ID     string `json:"id"`
 	Status string `json:"status"`
 	Error  string `json:"error"`
+	// Current and Total are in bytes.
+	Current int64 `json:"current-progress"`
+	Total   int64 `json:"total-progress"`
 }
 
-// findFlattenJob returns the flatten job, or nil if there is none.
-func (m *machine) findFlattenJob(ctx context.Context) (*job, error) {
+// findJob returns the job with the given ID, or nil if there is none.
+func (m *machine) findJob(ctx context.Context, id string) (*job, error) {
 	var jobs []job
 	if err := m.execute(ctx, "query-jobs", nil, &jobs); err != nil {
 		return nil, err
 	}
 	for _, j := range jobs {
-		if j.ID == flattenJob {
+		if j.ID == id {
 			return &j, nil
 		}
 	}
@@ -388,7 +406,7 @@ const (
 func (m *machine) flatten(ctx context.Context, base, backing string) (done bool, err error) {
 	m.disks.Lock()
 	defer m.disks.Unlock()
-	j, err := m.findFlattenJob(ctx)
+	j, err := m.findJob(ctx, flattenJob)
 	switch {
 	case err != nil:
 		return false, err
@@ -441,27 +459,27 @@ func (m *machine) finalizeFlatten(ctx context.Context) error {
 	return m.execute(ctx, "job-finalize", map[string]any{"id": flattenJob}, nil)
 }
 
-// cancelFlatten cancels the flatten job, if any. Data already copied is kept.
-func (m *machine) cancelFlatten(ctx context.Context) error {
+// cancelJob cancels and dismisses a job, if it exists. Data already copied is kept.
+func (m *machine) cancelJob(ctx context.Context, id string) error {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
 	for canceled := false; ; {
-		j, err := m.findFlattenJob(ctx)
+		j, err := m.findJob(ctx, id)
 		switch {
 		case err != nil || j == nil:
 			return err
 		case j.Status == concluded:
-			return m.execute(ctx, "job-dismiss", map[string]any{"id": flattenJob}, nil)
+			return m.execute(ctx, "job-dismiss", map[string]any{"id": id}, nil)
 		case !canceled:
 			canceled = true
 			var qmpErr *qmp.Error // the job may have just finished
-			if err := m.execute(ctx, "job-cancel", map[string]any{"id": flattenJob}, nil); err != nil && !errors.As(err, &qmpErr) {
+			if err := m.execute(ctx, "job-cancel", map[string]any{"id": id}, nil); err != nil && !errors.As(err, &qmpErr) {
 				return err
 			}
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("cancel flatten job: %w", ctx.Err())
+			return fmt.Errorf("cancel %s job: %w", id, ctx.Err())
 		case <-time.After(pollInterval):
 		}
 	}

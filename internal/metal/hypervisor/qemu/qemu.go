@@ -426,7 +426,7 @@ func (h *Hypervisor) startGuest(ctx context.Context, m vm.Machine, started *mach
 	if err == nil {
 		_, err = started.probe(ctx) // query the disk before the guest competes for CPU
 	}
-	if err == nil {
+	if err == nil && !m.Paused {
 		err = started.execute(ctx, "cont", nil, nil)
 	}
 	if err != nil {

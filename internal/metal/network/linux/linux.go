@@ -149,7 +149,11 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	if err := n.openNamespace(a, want.Slot); err != nil {
 		return network.Link{}, err
 	}
-	host, err := n.shared.ensure(want.Slot, want.Spec)
+	routed := want
+	if want.Standby {
+		routed.Spec.PublicIPv4, routed.Spec.MeshIPv4, routed.Spec.MeshIPv6 = netip.Addr{}, netip.Addr{}, netip.Addr{}
+	}
+	host, err := n.shared.ensure(want.Slot, routed.Spec)
 	if err != nil {
 		return network.Link{}, err
 	}
@@ -175,7 +179,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	if err := n.ensureInside(a.ns, inside, want, host.mtu, mtu); err != nil {
 		return network.Link{}, err
 	}
-	if err := n.shared.attach(want); err != nil {
+	if err := n.shared.attach(routed); err != nil {
 		return network.Link{}, err
 	}
 	link := network.Link{Namespace: n.path(want.Slot), Tap: tapName, MTU: mtu, Guest: guestConfig(want, mtu)}
@@ -226,6 +230,9 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 		return err
 	}
 	if err := n.ensureTap(ns, v, want); err != nil {
+		return err
+	}
+	if err := ensureGatewayMAC(ns, v); err != nil {
 		return err
 	}
 	up, tap := v.index(innerName), v.index(tapName)

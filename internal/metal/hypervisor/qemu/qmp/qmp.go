@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -127,6 +128,23 @@ func (c *Client) Done() <-chan struct{} { return c.done }
 // It returns an *Error if QEMU rejects the command, ErrUnresponsive on timeout and ErrClosed if the
 // connection closes.
 func (c *Client) Execute(ctx context.Context, command string, arguments, result any) error {
+	return c.execute(ctx, command, arguments, result, nil)
+}
+
+// PassFile gives QEMU a copy of f, which a later command can refer to by name.
+func (c *Client) PassFile(ctx context.Context, name string, f syscall.Conn) error {
+	raw, err := f.SyscallConn()
+	if err != nil {
+		return err
+	}
+	controlErr := raw.Control(func(fd uintptr) {
+		err = c.execute(ctx, "getfd", map[string]string{"fdname": name}, nil, unix.UnixRights(int(fd)))
+	})
+	return errors.Join(controlErr, err)
+}
+
+// execute sends the command with the given ancillary data.
+func (c *Client) execute(ctx context.Context, command string, arguments, result any, oob []byte) error {
 	reply := make(chan message, 1)
 	c.mu.Lock()
 	c.next++
@@ -138,7 +156,7 @@ func (c *Client) Execute(ctx context.Context, command string, arguments, result 
 		delete(c.pending, id)
 		c.mu.Unlock()
 	}()
-	if err := c.write(command, arguments, id); err != nil {
+	if err := c.write(command, arguments, id, oob); err != nil {
 		return fmt.Errorf("%s: %w", command, err)
 	}
 	timer := time.NewTimer(c.timeout)
@@ -162,7 +180,7 @@ func (c *Client) Execute(ctx context.Context, command string, arguments, result 
 	}
 }
 
-func (c *Client) write(command string, arguments any, id uint64) error {
+func (c *Client) write(command string, arguments any, id uint64, oob []byte) error {
 	line, err := json.Marshal(struct {
 		Execute   string `json:"execute"`
 		Arguments any    `json:"arguments,omitempty"`
@@ -176,7 +194,13 @@ func (c *Client) write(command string, arguments any, id uint64) error {
 	if err := c.conn.SetWriteDeadline(time.Now().Add(c.timeout)); err != nil {
 		return errors.Join(ErrClosed, err)
 	}
-	_, err = c.conn.Write(line)
+	if oob != nil { // sent with the first byte
+		_, _, err = c.conn.(*net.UnixConn).WriteMsgUnix(line[:1], oob, nil)
+		line = line[1:]
+	}
+	if err == nil {
+		_, err = c.conn.Write(line)
+	}
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		// A partial write leaves the connection unusable.
 		return errors.Join(ErrUnresponsive, c.conn.Close())

@@ -132,7 +132,7 @@ func TestUnresponsiveMonitor(t *testing.T) {
 		if err := c.Execute(t.Context(), "hang", nil, nil); !errors.Is(err, ErrUnresponsive) {
 			t.Fatalf("%v", err)
 		}
-		if err := c.write("stop", nil, 2); err != nil {
+		if err := c.write("stop", nil, 2, nil); err != nil {
 			t.Fatalf("write after a timeout: %v", err)
 		}
 	})

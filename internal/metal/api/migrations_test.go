@@ -1,0 +1,177 @@
+package api_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/token"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// fakeSender describes every file as 4 KiB and sends nothing.
+type fakeSender struct{ migration.Sender }
+
+func (fakeSender) Describe(paths []string) (s metalv1.SourceSnapshot, _ error) {
+	for _, path := range paths {
+		s.Files, s.SizeBytes = append(s.Files, metalv1.SourceFile{Name: filepath.Base(path), LengthBytes: 4096}), s.SizeBytes+4096
+	}
+	return s, nil
+}
+
+func (fakeSender) OfferFiles(migration.Ref, metalv1.StreamRequest, []string) metalv1.Stream {
+	return metalv1.Stream{Port: 9002, Ticket: "V6JM4QZKXW2T7HPRB5DYCNLGFA"}
+}
+
+func (fakeSender) Cancel(string) {}
+
+// newSource returns a real source without a controller, whose disk gains a layer with each export.
+func (r *fixture) newSource(tokens *token.Store) *migration.Source {
+	var layers []string
+	return migration.NewSource(migration.SourceConfig{
+		Store: r.store, Sender: fakeSender{}, Now: time.Now, Logger: discard(),
+		ExportDisk: func(context.Context, string, bool) (_, _ []string, _ error) {
+			layers = append(layers, fmt.Sprintf("disk.%d.qcow2", len(layers)))
+			return append([]string{}, layers...), nil, nil
+		},
+		ExportImage: func(string) (_, _ []string) { return []string{"rootfs"}, []string{strings.Repeat("0", 64)} },
+		CheckGrant: func(v store.Reader, text string, want token.MigrationGrant) error {
+			if !r.requireGrant {
+				return nil
+			}
+			return tokens.CheckMigration(v, text, want)
+		},
+	})
+}
+
+func (r *fixture) createWithDisk(id string) {
+	r.t.Helper()
+	spec := fullSpec()
+	delete(spec, "network") // addresses are unique
+	r.put("/v1/vms/"+id, spec).want(202)
+	r.observe(id, func(rec *vm.Record) { rec.Status.Checkpoint.HasDisk = true })
+}
+
+// setReady records a migration as ready, and creates its VM.
+func (r *fixture) setReady(id string) {
+	r.t.Helper()
+	r.createWithDisk("db-1")
+	err := r.store.Update(r.t.Context(), func(tx store.Tx) error {
+		m, err := migration.Records.Get(tx, id)
+		if err != nil {
+			return err
+		}
+		disk := metalv1.Transfer{Sequence: 1, StartedAt: noon, FinishedAt: new(noon.Add(9 * time.Second)), TransferredMiB: 900, TotalMiB: 900, Completed: true}
+		m.Status.Step, m.Status.Transfers, m.Status.DowntimeMS = migration.StepReady, []metalv1.Transfer{disk, {Sequence: 2}}, new(int64(85))
+		return migration.Records.Update(tx, m)
+	})
+	if err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+func TestCreateMigration(t *testing.T) {
+	r := newFixture(t)
+	r.createWithDisk("here")
+	spec := func(changes object) object {
+		s := object{"virtual_machine_id": "web-1", "source": "https://192.0.2.11:9001"}
+		maps.Copy(s, changes)
+		return s
+	}
+	for field, changes := range map[string][]object{
+		"virtual_machine_id": {{"virtual_machine_id": "../x"}},
+		"source":             {{"source": "http://192.0.2.11:9001"}, {"source": "192.0.2.11:9001"}, {"source": "https://a:b@h:1"}, {"source": "https://h:1/v1"}},
+		"mode":               {{"mode": "warm"}},
+		"resize.memory_mib":  {{"resize": object{"memory_mib": -1}}},
+		"throughput_mibps":   {{"throughput_mibps": -1}},
+	} {
+		for _, c := range changes {
+			r.put("/v1/migrations/m", spec(c)).wantError(400, "invalid_request", false).mentions(field)
+		}
+	}
+	r.put("/v1/migrations/M", spec(nil)).wantError(400, "invalid_request", false).mentions("id")
+	r.put("/v1/migrations/m", spec(object{"resize": object{"memory_mib": 8192}})).wantError(409, "insufficient_capacity", false)
+	r.put("/v1/migrations/m", spec(object{"virtual_machine_id": "here"})).wantError(409, "conflict", false).mentions("already exists")
+	for _, route := range []string{"GET ", "POST /abort", "POST /finish", "POST /abort?force=true"} {
+		method, path, _ := strings.Cut(route, " ")
+		r.send("atlas", r.atlas, method, "/v1/migrations/m"+path, nil).wantError(404, "not_found", false)
+	}
+
+	r.put("/v1/migrations/m", spec(nil)).want(202)
+	r.put("/v1/migrations/m", spec(object{"mode": "cold", "grant": "renewed"})).want(202)
+	r.put("/v1/migrations/m", spec(object{"mode": "live"})).wantError(409, "conflict", false)
+	r.put("/v1/migrations/other", spec(nil)).wantError(409, "conflict", false).mentions("migration m ")
+	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("not ready")
+	r.post("/v1/migrations/m/finish?force=true", nil).wantError(409, "conflict", false)
+	r.post("/v1/migrations/m/abort", nil).want(202)
+	r.post("/v1/migrations/m/abort", nil).want(202)
+	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("aborted")
+}
+
+// source calls a coordination route of migration m.
+func (r *fixture) source(client, route, query string, body any) *response {
+	r.t.Helper()
+	method, path, _ := strings.Cut(route, " ")
+	return r.send(client, r.coord, method, "/v1/migrations/m"+path+"?"+query, body)
+}
+
+func TestSourceLock(t *testing.T) {
+	const query = "virtual_machine_id=web-1"
+	r := newFixture(t)
+	r.source("node", "PUT /source", query, nil).wantError(404, "not_found", false)
+	r.createWithDisk("web-1")
+	r.source("node", "PUT /source", query, nil).want(200)
+	r.source("node", "PUT /source", query, nil).want(200)
+	for route, body := range map[string]any{
+		"PUT /source": nil, "POST /snapshot": nil, "POST /stream": object{"sequence": 0}, "POST /stop": nil, "POST /start": nil, "POST /destroy": nil, "DELETE ": nil,
+	} {
+		r.source("node", route, "", body).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
+		r.source("node", route, "virtual_machine_id=other", body).wantError(409, "conflict", false)
+		r.source("posing", route, query, body).wantError(403, "forbidden", false)
+	}
+	r.send("node", r.coord, "PUT", "/v1/migrations/second/source?"+query, nil).wantError(409, "conflict", false).mentions("migration m;")
+	r.source("node", "POST /snapshot", query, object{"received_sequence": 3}).wantError(409, "conflict", false).mentions("received_sequence")
+	r.source("node", "POST /stream", query, object{"sequence": 0, "resume_token": "x"}).wantError(400, "invalid_request", false).mentions("resume_token")
+	r.source("node", "POST /destroy", query, nil).wantError(409, "conflict", false)
+	r.put("/v1/vms/web-1", fullSpec()).wantError(409, "conflict", false)
+	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).wantError(409, "conflict", false).mentions("migration m;")
+	r.delete("/v1/vms/web-1").wantError(409, "conflict", false)
+
+	// Only an operator can release a stopped source without its destination.
+	r.source("node", "POST /stop", query, nil).wantError(503, "unavailable", true)
+	r.source("node", "DELETE ", query, nil).wantError(409, "conflict", false)
+	r.post("/v1/migrations/m/abort", nil).wantError(404, "not_found", false)
+	r.post("/v1/migrations/m/abort?force=true", nil).want(202)
+	r.source("node", "POST /destroy", query, nil).wantError(409, "conflict", false)
+	r.source("node", "PUT /source", query, nil).wantError(409, "conflict", false)
+	r.delete("/v1/vms/web-1").want(202)
+}
+
+func TestMigrationGrants(t *testing.T) {
+	r := newFixture(t)
+	r.requireGrant = true
+	r.createWithDisk("web-1")
+	_, untrusted, _ := ed25519.GenerateKey(nil)
+	sign := func(key ed25519.PrivateKey, age time.Duration, migration, vm, destination string) string {
+		text, err := token.SignMigration("k1", key, token.MigrationGrant{Migration: migration, VM: vm, Destination: destination}, time.Now().Add(-age), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return text
+	}
+	for _, grant := range []string{
+		"", r.consoleToken("web-1", metalv1.ConsoleTTY), sign(untrusted, 0, "m", "web-1", "host-1"), sign(r.key, time.Hour, "m", "web-1", "host-1"),
+		sign(r.key, 0, "other", "web-1", "host-1"), sign(r.key, 0, "m", "other", "host-1"), sign(r.key, 0, "m", "web-1", "other"),
+	} {
+		r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": grant}).wantError(403, "forbidden", false).mentions("grant")
+	}
+	r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": sign(r.key, 0, "m", "web-1", "host-1")}).want(200)
+}

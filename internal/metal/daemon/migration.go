@@ -1,0 +1,69 @@
+package daemon
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	"time"
+
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/migration/transfer"
+	"freehold.dev/freehold/internal/metal/token"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// buildMigrations creates both sides of migrations. The source serves transfers on l.
+func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token.Store) (*migration.Destination, *migration.Source, error) {
+	d.transfers = &transfer.Server{
+		Listener: l, TLS: d.credentials.Server(pki.AnyNode), Hypervisor: d.hypervisor, Logger: d.logger,
+		Ended: func(id string) { d.controllers.Wake(migration.SourceController, id) },
+	}
+	source := migration.NewSource(migration.SourceConfig{
+		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive,
+		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
+			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
+				layers, others, err = d.disks.Export(ctx, id, seal)
+				return err
+			})
+			return layers, others, err
+		},
+		CheckGrant: func(r store.Reader, text string, want token.MigrationGrant) error {
+			if !d.cfg.RequireMigrationGrant {
+				return nil
+			}
+			return tokens.CheckMigration(r, text, want)
+		},
+		Wait: 40 * time.Second, Now: time.Now, Logger: d.logger, // longer than a guest may take to shut down
+	})
+	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor}
+	destination := migration.NewDestination(migration.DestinationConfig{
+		Store: d.store, Host: capacity, Disks: d.disks, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
+		UIDBase: d.cfg.VMUIDBase, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
+	})
+	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
+}
+
+// peerTLS returns the configuration for connecting to another host.
+func (d *daemon) peerTLS(serverName string) *tls.Config {
+	c := d.credentials.Client(serverName)
+	c.VerifyConnection = func(s tls.ConnectionState) error { return pki.AnyNode(s.PeerCertificates[0]) }
+	return c
+}
+
+// unlessMigrating runs f while holding the VM's lock. It returns vm.ErrConflict for a VM that is
+// being migrated, whose layers must stay as they are.
+func (d *daemon) unlessMigrating(ctx context.Context, id string, f func(context.Context) error) error {
+	return d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
+		r, err := vm.Load(ctx, d.store, id)
+		if err != nil {
+			return err
+		}
+		if err := vm.CheckMutable(r); err != nil {
+			return err
+		}
+		return f(ctx)
+	})
+}

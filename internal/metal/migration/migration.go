@@ -1,0 +1,143 @@
+// Package migration moves VMs between hosts. The [Destination] drives a migration, one recorded step
+// at a time, by calling the [Source]. Both control their copy of the VM through holds; see [vm.Hold].
+//
+// At most one copy runs, because of two rules:
+//
+//   - The destination runs the guest only after the source has recorded that its copy is stopped.
+//   - The source then runs the guest again only when the destination asks, which it does only after
+//     recording that it never will, and killing its own copy.
+//
+// No timeout overrides these rules. Only an operator can, when a host is lost.
+package migration
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+var (
+	// ErrNotFound means that the host has no record of the migration.
+	ErrNotFound = errors.New("migration not found")
+	// ErrForbidden means that the migration belongs to another destination.
+	ErrForbidden = errors.New("migration belongs to another host")
+	// ErrPending means that a request was recorded but has not taken effect yet. Repeat it.
+	ErrPending = errors.New("migration step is in progress")
+)
+
+const (
+	// lease is how long a source keeps a running VM locked without hearing from the destination.
+	lease = 15 * time.Minute
+	// retention is how long the record of a migration that has ended is kept.
+	retention = 7 * 24 * time.Hour
+	// pollInterval is how often a wait for the VM controller or the image library is checked.
+	pollInterval = 10 * time.Millisecond
+
+	maxGrantBytes      = 4096
+	maxThroughputMiBps = 1_000_000
+	maxTimeoutSeconds  = 86_400
+)
+
+func validateLimits(throughputMiBps, timeoutSeconds int) field.ErrorList {
+	return append(vm.ValidateRange(field.NewPath("throughput_mibps"), int64(throughputMiBps), 0, maxThroughputMiBps),
+		vm.ValidateRange(field.NewPath("timeout_seconds"), int64(timeoutSeconds), 0, maxTimeoutSeconds)...)
+}
+
+func rejectf(sentinel error, format string, args ...any) error {
+	return &vm.RejectedError{Err: sentinel, Message: fmt.Sprintf(format, args...)}
+}
+
+func conflictf(format string, args ...any) error { return rejectf(vm.ErrConflict, format, args...) }
+
+// get reads a record. It returns ErrNotFound if there is none.
+func get[S, T any](v store.Reader, t store.Type[S, T], id string) (*store.Resource[S, T], error) {
+	r, err := t.Get(v, id)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil, ErrNotFound
+	}
+	return r, err
+}
+
+// load is like get, in a transaction of its own.
+func load[S, T any](ctx context.Context, s store.Store, t store.Type[S, T], id string) (r *store.Resource[S, T], err error) {
+	err = s.View(ctx, func(v store.Reader) error {
+		r, err = get(v, t, id)
+		return err
+	})
+	return r, err
+}
+
+// expire deletes a record that ended more than the retention period ago. Otherwise it returns the
+// time that is left.
+func expire(ctx context.Context, s store.Store, kind store.Kind, m store.Metadata, now time.Time) (time.Duration, error) {
+	if left := m.UpdatedAt.Add(retention).Sub(now); left > 0 {
+		return left, nil
+	}
+	return 0, s.Update(ctx, func(tx store.Tx) error {
+		_, err := tx.Delete(kind.Name, m.Name, m.Revision)
+		return err
+	})
+}
+
+// poll calls f until it returns anything but ErrPending, or the timeout passes.
+func poll(ctx context.Context, timeout time.Duration, f func() error) error {
+	for deadline := time.Now().Add(timeout); ; {
+		if err := f(); !errors.Is(err, ErrPending) || !time.Now().Before(deadline) {
+			return err
+		}
+		select {
+		case <-time.After(pollInterval):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// awaitHold returns a VM once it has reached its hold, and ErrPending if it has not within timeout.
+func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, waitingFor string) (r *vm.Record, err error) {
+	err = poll(ctx, timeout, func() error {
+		if r, err = vm.Load(ctx, s, id); err != nil || r.Status.Checkpoint.HoldApplied {
+			return err
+		}
+		return pending(waitingFor, r)
+	})
+	return r, err
+}
+
+// awaitRemoval is like awaitHold, but waits for the teardown of a VM that the migration has locked.
+func awaitRemoval(ctx context.Context, s store.Store, timeout time.Duration, id, migration string) error {
+	return poll(ctx, timeout, func() error {
+		r, err := vm.Load(ctx, s, id)
+		if errors.Is(err, vm.ErrNotFound) || err == nil && !lockedBy(r, migration) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		return pending("be removed", r)
+	})
+}
+
+func lockedBy(r *vm.Record, migration string) bool {
+	return r.Spec.Lock != nil && r.Spec.Lock.ID == migration
+}
+
+// pending returns an ErrPending that says what a VM is expected to do, and what prevents it.
+func pending(waitingFor string, r *vm.Record) error {
+	if fault := r.Status.Error; fault != nil {
+		waitingFor += ": " + fault.Message
+	}
+	return rejectf(ErrPending, "waiting for the virtual machine to %s", waitingFor)
+}
+
+// deleteVM starts the teardown of a locked VM.
+func deleteVM(tx store.Tx, id string) error {
+	_, err := tx.Delete(vm.Records.Kind.Name, id, 0)
+	return err
+}

@@ -1,0 +1,538 @@
+package migration
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"sync"
+	"time"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/token"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// Ref identifies a migration in a request to its source.
+type Ref struct {
+	ID string `json:"-"`
+	VM string `json:"vm"`
+	// Destination is the common name of the caller's certificate.
+	Destination string `json:"destination"`
+	// Attempt counts the restarts of a failed migration. It fences off delayed requests.
+	Attempt int `json:"attempt"`
+}
+
+// SourceState is the state of a migration on its source.
+type SourceState string
+
+// Source states. An attempt passes through them in this order, skipping some.
+const (
+	Locked    SourceState = "locked"    // the guest keeps running
+	Sending   SourceState = "sending"   // a live transfer controls the guest
+	Sent      SourceState = "sent"      // the guest is paused, and the destination may run it
+	Stopped   SourceState = "stopped"   // the guest is stopping, after which the destination may run it
+	Restored  SourceState = "restored"  // the guest runs here again
+	Released  SourceState = "released"  // the VM is unlocked
+	Destroyed SourceState = "destroyed" // the VM is deleted
+)
+
+// handedOver reports whether the destination may be running the guest.
+func (s SourceState) handedOver() bool { return s == Sent || s == Stopped }
+func (s SourceState) ended() bool      { return s == Released || s == Destroyed }
+
+// SourceStatus is the stored progress of a migration on its source.
+type SourceStatus struct {
+	State SourceState `json:"state"`
+	// StartedAt identifies the process that the destination was told about.
+	StartedAt *time.Time `json:"started_at,omitempty"`
+	// Snapshot is the latest one. Its Layers are the first files in Paths.
+	Snapshot metalv1.SourceSnapshot `json:"snapshot"`
+	Paths    []string               `json:"paths,omitempty"`
+	Layers   int                    `json:"layers,omitempty"`
+	// Final is set if Snapshot is that of the stopped VM.
+	Final bool `json:"final,omitempty"`
+	// Received lists the layers that the destination has acknowledged.
+	Received []string `json:"received,omitempty"`
+}
+
+// SourceRecord is a stored migration from this host.
+type SourceRecord = store.Resource[Ref, SourceStatus]
+
+// SourceRecords is the store type of migrations from this host. A record's name is the migration ID.
+var SourceRecords = store.Type[Ref, SourceStatus]{Kind: store.Kind{Name: "migration-source", Version: 1}}
+
+// Sender serves transfers to destinations. A migration has at most one transfer at a time.
+type Sender interface {
+	// Describe returns the names and sizes of files.
+	Describe(paths []string) (metalv1.SourceSnapshot, error)
+	// OfferFiles prepares to send files.
+	OfferFiles(ref Ref, req metalv1.StreamRequest, paths []string) metalv1.Stream
+	// OfferLive prepares to send the running guest. The transfer calls begin before it touches the
+	// process, and commit before it tells the destination that the guest is complete.
+	OfferLive(ref Ref, req metalv1.StreamRequest, begin, commit func(context.Context) error) metalv1.Stream
+	// Active reports whether a transfer is on offer or in progress.
+	Active(id string) bool
+	// Cancel ends a migration's transfer, if any, and waits for it.
+	Cancel(id string)
+}
+
+// SourceConfig configures a Source. All fields are required.
+type SourceConfig struct {
+	Store  store.Store
+	Sender Sender
+	// ExportDisk, ExportImage and CancelLive are the methods of the storage, the image library and
+	// the hypervisor. ExportDisk must take the VM's lock.
+	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
+	ExportImage func(ref string) (paths, digests []string)
+	CancelLive  func(ctx context.Context, id string) error
+	// CheckGrant returns an error unless text allows the migration.
+	CheckGrant func(r store.Reader, text string, want token.MigrationGrant) error
+	// Wait is how long a request waits for the VM controller before it returns ErrPending.
+	Wait   time.Duration
+	Now    func() time.Time
+	Logger *slog.Logger
+}
+
+// Source serves the requests of destinations. Its methods are idempotent, and safe against requests
+// that arrive late. They return ErrNotFound, ErrForbidden, ErrPending and the errors of package vm.
+type Source struct {
+	SourceConfig
+	// contacts maps migration IDs to the time of their last request or transfer.
+	contacts sync.Map
+}
+
+// NewSource returns a Source.
+func NewSource(c SourceConfig) *Source { return &Source{SourceConfig: c} }
+
+// SourceController names the source's controller.
+const SourceController = "migration-source"
+
+// Controller returns the registration for the reconcile manager. Its keys are migration IDs.
+func (s *Source) Controller() reconcile.Controller {
+	return reconcile.Controller{
+		Name: SourceController, Sources: []reconcile.Source{{Query: store.Query{Kind: SourceRecords.Kind.Name}}},
+		Reconciler: s, Workers: 4, BackoffMax: time.Minute,
+	}
+}
+
+// get returns the record of the caller's migration.
+func (s *Source) get(v store.Reader, ref Ref) (*SourceRecord, error) {
+	r, err := get(v, SourceRecords, ref.ID)
+	switch {
+	case err != nil:
+		return nil, err
+	case r.Spec.Destination != ref.Destination:
+		return nil, ErrForbidden
+	case r.Spec.VM != ref.VM:
+		return nil, conflictf("migration %s moves virtual machine %s, not %s", ref.ID, r.Spec.VM, ref.VM)
+	case r.Spec.Attempt != ref.Attempt:
+		return nil, conflictf("migration %s is at attempt %d, not %d", ref.ID, r.Spec.Attempt, ref.Attempt)
+	}
+	s.contacts.Store(ref.ID, s.Now())
+	return r, nil
+}
+
+func (s *Source) load(ctx context.Context, ref Ref) (r *SourceRecord, err error) {
+	err = s.Store.View(ctx, func(v store.Reader) error {
+		r, err = s.get(v, ref)
+		return err
+	})
+	return r, err
+}
+
+// update applies f to the record of the caller's migration.
+func (s *Source) update(ctx context.Context, ref Ref, f func(tx store.Tx, st *SourceStatus) error) (r *SourceRecord, err error) {
+	var before SourceState
+	err = s.Store.Update(ctx, func(tx store.Tx) error {
+		if r, err = s.get(tx, ref); err != nil {
+			return err
+		}
+		before = r.Status.State
+		if err := f(tx, &r.Status); err != nil {
+			return err
+		}
+		return SourceRecords.Update(tx, r)
+	})
+	if err == nil && r.Status.State != before {
+		s.Logger.InfoContext(ctx, "migration source changed state", "migration", ref.ID, "vm", ref.VM, "state", r.Status.State)
+	}
+	return r, err
+}
+
+// advance moves from one state to the next and sets the VM's hold.
+func (s *Source) advance(ctx context.Context, ref Ref, from, to SourceState, hold vm.Hold) error {
+	_, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		if st.State != from {
+			return wrongState(st.State)
+		}
+		st.State = to
+		return vm.SetHold(tx, ref.VM, hold)
+	})
+	return err
+}
+
+func wrongState(s SourceState) error {
+	if s == Released {
+		return conflictf("the source has released the virtual machine: the migration was rolled back, expired or was aborted by force")
+	}
+	return conflictf("the request is not allowed while the source is %s", s)
+}
+
+// Lock locks the VM for the caller and describes it.
+func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (out *metalv1.SourceVM, err error) {
+	if errs := vm.ValidateID(ref.ID, field.NewPath("id")); len(errs) > 0 {
+		return nil, &vm.InvalidError{Errors: errs}
+	}
+	var machine *vm.Record
+	err = s.Store.Update(ctx, func(tx store.Tx) error {
+		machine, err = s.lock(tx, ref, lock.Grant)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	out = &metalv1.SourceVM{}
+	if out.VM, err = json.Marshal(vm.ExportOf(machine)); err != nil {
+		return nil, err
+	}
+	paths, digests := s.ExportImage(machine.Spec.Image.Ref)
+	if out.Image, err = s.Sender.Describe(paths); err != nil {
+		return nil, err
+	}
+	for i, digest := range digests {
+		out.Image.Files[i].SHA256 = digest
+	}
+	return out, nil
+}
+
+func (s *Source) lock(tx store.Tx, ref Ref, grant string) (*vm.Record, error) {
+	r, err := get(tx, SourceRecords, ref.ID)
+	switch {
+	case errors.Is(err, ErrNotFound):
+		r = &SourceRecord{Metadata: store.Metadata{Name: ref.ID}}
+	case err != nil:
+		return nil, err
+	case r.Spec.Destination != ref.Destination && r.Status.State.ended():
+		// Another host is reusing the ID.
+	case r.Spec.Destination == ref.Destination && r.Spec.VM == ref.VM && r.Spec.Attempt < ref.Attempt && r.Status.State.abandonable():
+		// The destination has started over, possibly without being able to unlock the VM.
+		if err := release(tx, r); err != nil {
+			return nil, err
+		}
+	default:
+		if _, err := s.get(tx, ref); err != nil {
+			return nil, err
+		}
+		if r.Status.State.ended() {
+			return nil, conflictf("migration %s has ended; use a new ID", ref.ID)
+		}
+		return vm.Get(tx, ref.VM)
+	}
+	if err := s.CheckGrant(tx, grant, token.MigrationGrant{Migration: ref.ID, VM: ref.VM, Destination: ref.Destination}); err != nil {
+		return nil, err
+	}
+	machine, err := vm.LockSource(tx, ref.VM, ref.ID)
+	if err != nil {
+		return nil, err
+	}
+	s.contacts.Store(ref.ID, s.Now())
+	r.Spec, r.Status = ref, SourceStatus{State: Locked, StartedAt: machine.Status.StartedAt}
+	if r.Revision == 0 {
+		return machine, SourceRecords.Create(tx, r)
+	}
+	return machine, SourceRecords.Update(tx, r)
+}
+
+// abandonable reports whether the VM can be unlocked without the destination's consent.
+func (s SourceState) abandonable() bool { return s == Locked || s == Restored || s == Released }
+
+func release(tx store.Tx, r *SourceRecord) error {
+	if r.Status.State == Released {
+		return nil
+	}
+	r.Status = SourceStatus{State: Released}
+	return vm.Unlock(tx, r.Spec.VM)
+}
+
+// Snapshot returns the snapshot that follows the received one, while the guest keeps running.
+func (s *Source) Snapshot(ctx context.Context, ref Ref, received int) (*metalv1.SourceSnapshot, error) {
+	r, err := s.load(ctx, ref)
+	if err != nil {
+		return nil, err
+	}
+	if err := cmp.Or(r.Status.expect(Locked), r.Status.checkReceived(received)); err != nil {
+		return nil, err
+	}
+	if received < r.Status.Snapshot.Sequence {
+		return &r.Status.Snapshot, nil
+	}
+	return s.nextSnapshot(ctx, ref, r.Status, received, false)
+}
+
+func (st SourceStatus) expect(want SourceState) error {
+	if st.State != want {
+		return wrongState(st.State)
+	}
+	return nil
+}
+
+// checkReceived accepts the latest snapshot, or the one before it in a repeated request.
+func (st SourceStatus) checkReceived(received int) error {
+	if latest := st.Snapshot.Sequence; received != latest && received != latest-1 {
+		return conflictf("received_sequence is %d, but the latest snapshot is %d", received, latest)
+	}
+	return nil
+}
+
+// nextSnapshot stores a snapshot of the layers that the destination lacks, unless a concurrent
+// request has done so.
+func (s *Source) nextSnapshot(ctx context.Context, ref Ref, before SourceStatus, received int, final bool) (*metalv1.SourceSnapshot, error) {
+	layers, others, err := s.ExportDisk(ctx, ref.VM, !final)
+	if err != nil {
+		return nil, err
+	}
+	next := before
+	if received == before.Snapshot.Sequence {
+		for _, f := range before.Snapshot.Files[:before.Layers] {
+			next.Received = append(next.Received, f.Name)
+		}
+	}
+	layers = slices.DeleteFunc(layers, func(path string) bool { return slices.Contains(next.Received, filepath.Base(path)) })
+	next.Paths, next.Layers, next.Final = slices.Concat(layers, others), len(layers), final
+	if next.Snapshot, err = s.Sender.Describe(next.Paths); err != nil {
+		return nil, err
+	}
+	next.Snapshot.Sequence = before.Snapshot.Sequence + 1
+	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		if err := st.expect(before.State); err != nil || st.Snapshot.Sequence != before.Snapshot.Sequence {
+			return err
+		}
+		machine, err := vm.Get(tx, ref.VM)
+		if err != nil {
+			return err
+		}
+		*st = next
+		st.Snapshot.PoweredOff = final && vm.PowerState(machine) != metalv1.State(machine.Spec.Power)
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &r.Status.Snapshot, nil
+}
+
+// Stop stops the VM, removes its network and returns the final snapshot. After a live transfer, it
+// kills the paused process, and the snapshot has no files.
+func (s *Source) Stop(ctx context.Context, ref Ref, received int) (*metalv1.SourceSnapshot, error) {
+	r, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		switch st.State {
+		case Locked:
+			st.State = Stopped
+			return cmp.Or(st.checkReceived(received), vm.SetHold(tx, ref.VM, vm.HoldStopped))
+		case Sent:
+			*st = SourceStatus{State: Stopped, Final: true, Snapshot: metalv1.SourceSnapshot{Sequence: st.Snapshot.Sequence + 1, Files: []metalv1.SourceFile{}}}
+			return vm.SetHold(tx, ref.VM, vm.HoldKilled)
+		}
+		return st.expect(Stopped)
+	})
+	if err != nil {
+		return nil, err
+	}
+	if _, err := awaitHold(ctx, s.Store, s.Wait, ref.VM, "shut down"); err != nil {
+		return nil, err
+	}
+	if r.Status.Final {
+		return &r.Status.Snapshot, nil
+	}
+	if err := r.Status.checkReceived(received); err != nil {
+		return nil, err
+	}
+	return s.nextSnapshot(ctx, ref, r.Status, received, true)
+}
+
+var resumeToken = regexp.MustCompile(`^([0-9]{1,4}:[0-9]{1,18})?$`)
+
+// Stream offers the base image, the latest snapshot or the running guest on the stream port.
+func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest) (*metalv1.Stream, error) {
+	errs := validateLimits(req.ThroughputMiBps, req.TimeoutSeconds)
+	if !resumeToken.MatchString(req.ResumeToken) {
+		errs = append(errs, field.Invalid(field.NewPath("resume_token"), field.OmitValueType{}, "must have the form FILE:OFFSET"))
+	}
+	if len(errs) > 0 {
+		return nil, &vm.InvalidError{Errors: errs}
+	}
+	r, err := s.load(ctx, ref)
+	if err != nil {
+		return nil, err
+	}
+	st := r.Status
+	if req.Live || st.State != Stopped {
+		if err := st.expect(Locked); err != nil {
+			return nil, err
+		}
+	}
+	switch latest := st.Snapshot.Sequence; {
+	case req.Live && req.Sequence == latest+1:
+		begin := func(ctx context.Context) error { return s.beginLive(ctx, ref, st) }
+		commit := func(ctx context.Context) error { return s.advance(ctx, ref, Sending, Sent, vm.HoldSent) }
+		return new(s.Sender.OfferLive(ref, req, begin, commit)), nil
+	case !req.Live && req.Sequence == 0:
+		machine, err := vm.Load(ctx, s.Store, ref.VM)
+		if err != nil {
+			return nil, err
+		}
+		st.Paths, _ = s.ExportImage(machine.Spec.Image.Ref)
+	case req.Live || req.Sequence != latest:
+		return nil, conflictf("sequence is %d, but the latest snapshot is %d", req.Sequence, latest)
+	}
+	return new(s.Sender.OfferFiles(ref, req, st.Paths)), nil
+}
+
+// beginLive takes the process from the VM controller, and checks that the destination has everything
+// but its memory and top layer.
+func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error {
+	if err := s.advance(ctx, ref, Locked, Sending, vm.HoldSending); err != nil {
+		return err
+	}
+	machine, err := awaitHold(ctx, s.Store, s.Wait, ref.VM, "become ready")
+	if err != nil {
+		return err
+	}
+	if now := machine.Status.StartedAt; now == nil || st.StartedAt == nil || !now.Equal(*st.StartedAt) {
+		return conflictf("the virtual machine stopped or restarted during the migration")
+	}
+	layers, _, err := s.ExportDisk(ctx, ref.VM, false)
+	if err == nil && len(layers) != len(st.Received)+st.Layers+1 {
+		err = conflictf("the disk has layers that are in no snapshot")
+	}
+	return err
+}
+
+// Start returns the VM to its desired state. The caller asserts that its own copy is not running.
+func (s *Source) Start(ctx context.Context, ref Ref) error {
+	r, err := s.load(ctx, ref)
+	if err != nil {
+		return err
+	}
+	s.Sender.Cancel(ref.ID)
+	if st := r.Status.State; st == Sending || st == Sent {
+		if err := s.CancelLive(ctx, ref.VM); err != nil {
+			return fmt.Errorf("cancel the live transfer: %w", err)
+		}
+	}
+	_, err = s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		switch st.State {
+		case Released:
+			return nil
+		case Destroyed:
+			return wrongState(st.State)
+		case Sending, Sent:
+			if r.Status.State == Locked {
+				return rejectf(ErrPending, "waiting for the live transfer to end")
+			}
+		}
+		*st = SourceStatus{State: Restored}
+		return vm.SetHold(tx, ref.VM, vm.HoldNone)
+	})
+	return err
+}
+
+// Unlock releases the VM. It returns vm.ErrConflict if the VM was stopped for the migration.
+func (s *Source) Unlock(ctx context.Context, ref Ref) error {
+	_, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		if st.State.ended() {
+			return nil
+		}
+		if !st.State.abandonable() {
+			return conflictf("the source is %s; start or destroy it first", st.State)
+		}
+		*st = SourceStatus{State: Released}
+		return vm.Unlock(tx, ref.VM)
+	})
+	if err == nil {
+		s.Sender.Cancel(ref.ID)
+	}
+	return err
+}
+
+// Destroy deletes the VM, which must have been stopped for the migration, and waits for its teardown.
+func (s *Source) Destroy(ctx context.Context, ref Ref) error {
+	_, err := s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {
+		if st.State == Destroyed {
+			return nil
+		}
+		if !st.State.handedOver() {
+			return wrongState(st.State)
+		}
+		*st = SourceStatus{State: Destroyed}
+		return deleteVM(tx, ref.VM)
+	})
+	if err != nil {
+		return err
+	}
+	s.Sender.Cancel(ref.ID)
+	return awaitRemoval(ctx, s.Store, s.Wait, ref.VM, ref.ID)
+}
+
+// Force ends a migration without its destination: it destroys the VM if finish is set, and
+// otherwise restores and unlocks it.
+func (s *Source) Force(ctx context.Context, id string, finish bool) (*metalv1.Migration, error) {
+	r, err := load(ctx, s.Store, SourceRecords, id)
+	if err != nil {
+		return nil, err
+	}
+	ref := r.Spec
+	ref.ID = id
+	out := &metalv1.Migration{ID: id, VirtualMachineID: ref.VM, Status: metalv1.MigrationCompleted, Transfers: []metalv1.Transfer{}}
+	if finish {
+		return out, s.Destroy(ctx, ref)
+	}
+	out.Status = metalv1.MigrationAborted
+	if err := s.Start(ctx, ref); err != nil {
+		return nil, err
+	}
+	return out, s.Unlock(ctx, ref)
+}
+
+// Reconcile restores a guest whose live transfer has failed, and ends abandoned migrations.
+func (s *Source) Reconcile(ctx context.Context, id string) (reconcile.Result, error) {
+	r, err := load(ctx, s.Store, SourceRecords, id)
+	if errors.Is(err, ErrNotFound) {
+		return reconcile.Result{}, nil
+	}
+	if err != nil {
+		return reconcile.Result{}, err
+	}
+	ref, now := r.Spec, s.Now()
+	ref.ID = id
+	switch st := r.Status.State; {
+	case st.ended():
+		s.contacts.Delete(id)
+		after, err := expire(ctx, s.Store, SourceRecords.Kind, r.Metadata, now)
+		return reconcile.Result{After: after}, err
+	case st.handedOver():
+		return reconcile.Result{}, nil
+	case s.Sender.Active(id):
+		s.contacts.Store(id, now)
+	case st == Sending:
+		if err := s.CancelLive(ctx, ref.VM); err != nil {
+			return reconcile.Result{}, fmt.Errorf("cancel the live transfer: %w", err)
+		}
+		return reconcile.Result{}, s.advance(ctx, ref, Sending, Restored, vm.HoldNone)
+	}
+	if last, _ := s.contacts.LoadOrStore(id, now); now.Sub(last.(time.Time)) < lease {
+		return reconcile.Result{After: lease / 15}, nil
+	}
+	s.Logger.WarnContext(ctx, "migration expired because its destination is unreachable", "migration", id, "vm", ref.VM)
+	return reconcile.Result{}, s.Unlock(ctx, ref)
+}

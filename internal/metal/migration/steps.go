@@ -1,0 +1,412 @@
+package migration
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+const (
+	// Copying while the guest runs ends once a snapshot is this small, or after this many rounds.
+	smallSnapshot = 32 << 20
+	maxRounds     = 4
+	// optionalTimeout bounds a request whose failure does not stop the migration.
+	optionalTimeout = 5 * time.Second
+)
+
+var errLaunch = errors.New("failed to launch the virtual machine")
+
+// step takes the recorded step. Every step but StepLive can be repeated after an interruption.
+func (a *attempt) step(ctx context.Context) error {
+	switch p := a.record.Status; p.Step {
+	case StepLock:
+		return a.lock(ctx)
+	case StepImage, StepCopy:
+		return a.copy(ctx)
+	case StepImport:
+		return a.importImage(ctx)
+	case StepSnapshot:
+		return a.snapshot(ctx, a.source.Snapshot)
+	case StepStop:
+		return a.snapshot(ctx, a.source.Stop)
+	case StepInstall:
+		return a.install(ctx)
+	case StepLaunch:
+		return a.launch(ctx)
+	case StepLive:
+		return a.receiveLive(ctx)
+	case StepStart:
+		return a.start(ctx)
+	case StepRelease:
+		// If this fails, the source stays paused until the migration is finished or aborted.
+		a.try(ctx, func(ctx context.Context) error {
+			_, err := a.source.Stop(ctx, p.received())
+			return err
+		})
+		return a.advance(ctx, StepReady, nil)
+	case StepDestroy:
+		return a.destroy(ctx)
+	case StepHalt:
+		if _, err := awaitHold(ctx, a.Store, a.Wait, a.vm, "stop"); err != nil {
+			return err
+		}
+		return a.advance(ctx, StepRestore, nil)
+	case StepRestore:
+		return a.restore(ctx)
+	case StepRemove:
+		if err := awaitRemoval(ctx, a.Store, a.Wait, a.vm, a.record.Name); err != nil {
+			return err
+		}
+		return a.advance(ctx, StepUnlock, nil)
+	case StepUnlock:
+		if err := a.undo(ctx, a.source.Unlock, false); err != nil {
+			return err
+		}
+		return a.advance(ctx, StepRolledBack, nil)
+	default:
+		return fmt.Errorf("unknown step %q", p.Step)
+	}
+}
+
+// received returns the sequence of the latest transfer.
+func (p Progress) received() int {
+	if len(p.Transfers) == 0 {
+		return 0
+	}
+	return p.transfer().Sequence
+}
+
+func (p Progress) transfer() *metalv1.Transfer { return &p.Transfers[len(p.Transfers)-1] }
+
+func (p *Progress) beginTransfer(s *metalv1.SourceSnapshot, now time.Time) {
+	p.Snapshot, p.ResumeToken = s, ""
+	p.Transfers = append(p.Transfers, metalv1.Transfer{Sequence: s.Sequence, StartedAt: now.UTC(), TotalMiB: mib(s.SizeBytes)})
+}
+
+func (p *Progress) endTransfer(now time.Time) {
+	t := p.transfer()
+	t.TransferredMiB, t.FinishedAt, t.Completed = t.TotalMiB, new(now.UTC()), true
+}
+
+// mib converts bytes to MiB, rounding up.
+func mib(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
+
+// lock locks the source, and creates the VM's record if this host can run it.
+func (a *attempt) lock(ctx context.Context) error {
+	source, err := a.source.Lock(ctx, metalv1.SourceLock{Grant: a.record.Spec.Grant})
+	if err != nil {
+		return err
+	}
+	var e vm.Export
+	decoder := json.NewDecoder(bytes.NewReader(source.VM))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&e); err != nil {
+		return conflictf("cannot read the source's virtual machine; upgrade metald on this host: %v", err)
+	}
+	live := a.record.Status.Live && e.Process != nil
+	if live && e.Hardware == nil {
+		return conflictf("the virtual machine was started by a metald without live migration; restart it, or use mode cold")
+	}
+	if !live {
+		e.Process = nil
+	}
+	if e.Hardware != nil {
+		if err := a.CheckHardware(ctx, *e.Hardware, live); err != nil {
+			return err
+		}
+	}
+	if err := a.Images.Check(e.Spec.Image); err != nil {
+		return err
+	}
+	next := StepSnapshot
+	if cached, _ := a.Images.Export(e.Spec.Image.Ref); len(cached) == 0 {
+		next = StepImage
+	}
+	total, err := a.Host.Total(ctx)
+	if err != nil {
+		return err
+	}
+	return a.advance(ctx, next, func(tx store.Tx, p *Progress) error {
+		p.Live, p.Imported = live, true
+		if next == StepImage {
+			source.Image.Sequence = 0
+			p.beginTransfer(&source.Image, a.Now())
+		}
+		return vm.Import(tx, total, a.vm, e, *a.record.Spec.Resize, a.record.Name)
+	})
+}
+
+// stage reserves space for the disk and everything that is being copied.
+func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err error) {
+	if r, err = vm.Load(ctx, a.Store, a.vm); err != nil {
+		return "", nil, err
+	}
+	p := a.record.Status
+	sealed := p.Bytes
+	if p.Step == StepImage {
+		sealed = p.Snapshot.SizeBytes
+	}
+	dir, err = a.Disks.Stage(ctx, a.vm, r.Spec.DiskMiB<<20+sealed)
+	return dir, r, err
+}
+
+func (a *attempt) streamRequest() metalv1.StreamRequest {
+	spec, p := a.record.Spec, a.record.Status
+	return metalv1.StreamRequest{
+		Sequence: p.received(), ResumeToken: p.ResumeToken, ThroughputMiBps: spec.ThroughputMiBps,
+		Live: p.Step == StepLive, TimeoutSeconds: spec.TimeoutSeconds,
+	}
+}
+
+// copy receives the base image or the latest snapshot.
+func (a *attempt) copy(ctx context.Context) error {
+	dir, _, err := a.stage(ctx)
+	if err != nil {
+		return err
+	}
+	p := a.record.Status
+	stored := p.transfer().TransferredMiB << 20
+	err = a.source.ReceiveFiles(ctx, a.streamRequest(), p.Snapshot.Files, dir, func(token string, bytes int64) error {
+		stored += bytes
+		return a.advance(ctx, p.Step, func(_ store.Tx, p *Progress) error {
+			p.ResumeToken, p.transfer().TransferredMiB = token, min(stored>>20, p.transfer().TotalMiB)
+			return nil
+		})
+	})
+	if err != nil {
+		return err
+	}
+	next := p.afterCopy()
+	return a.advance(ctx, next, func(_ store.Tx, p *Progress) error {
+		p.endTransfer(a.Now())
+		if next == StepStop {
+			p.StoppedAt = new(a.Now().UTC())
+		}
+		return nil
+	})
+}
+
+// afterCopy returns the step that follows a complete transfer.
+func (p Progress) afterCopy() Step {
+	switch {
+	case p.Step == StepImage:
+		return StepImport
+	case p.StoppedAt != nil:
+		return StepInstall
+	case p.Snapshot.SizeBytes > smallSnapshot && p.Snapshot.Sequence < maxRounds:
+		return StepSnapshot
+	case p.Live:
+		return StepInstall
+	}
+	return StepStop
+}
+
+func (a *attempt) importImage(ctx context.Context) error {
+	dir, r, err := a.stage(ctx)
+	if err != nil {
+		return err
+	}
+	// If the image is already being downloaded, that is as good.
+	if err := a.Images.Import(ctx, r.Spec.Image, dir, a.record.Status.Snapshot.Files); err != nil && !errors.Is(err, image.ErrFetching) {
+		return err
+	}
+	if _, err := a.awaitImage(ctx, r); err != nil {
+		return err
+	}
+	return a.advance(ctx, StepSnapshot, nil)
+}
+
+func (a *attempt) awaitImage(ctx context.Context, r *vm.Record) (files image.Files, err error) {
+	err = poll(ctx, a.Wait, func() error {
+		if files, err = a.Images.Ensure(ctx, r.Spec.Image, a.vm); errors.Is(err, image.ErrFetching) {
+			return rejectf(ErrPending, "waiting for the image to be installed")
+		}
+		return err
+	})
+	return files, err
+}
+
+// snapshot acknowledges the latest transfer and records the snapshot that the source returns.
+func (a *attempt) snapshot(ctx context.Context, request func(context.Context, int) (*metalv1.SourceSnapshot, error)) error {
+	received := a.record.Status.received()
+	s, err := request(ctx, received)
+	if err != nil {
+		return err
+	}
+	if s.Sequence <= received || s.SizeBytes < 0 || s.SizeBytes > vm.MaxDiskMiB<<24 {
+		return conflictf("the source returned an invalid snapshot")
+	}
+	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
+		p.beginTransfer(s, a.Now())
+		p.Bytes += s.SizeBytes
+		if s.PoweredOff {
+			return vm.SetPoweredOff(tx, a.vm)
+		}
+		return nil
+	})
+}
+
+func (a *attempt) install(ctx context.Context) error {
+	r, err := vm.Load(ctx, a.Store, a.vm)
+	if err != nil {
+		return err
+	}
+	base, err := a.awaitImage(ctx, r)
+	if err != nil {
+		return err
+	}
+	live, hold := a.record.Status.Live, vm.HoldPaused
+	if live {
+		hold = vm.HoldIncoming
+	}
+	if err := a.Disks.Install(ctx, a.vm, r.Spec.UID(a.UIDBase), base, r.Spec.DiskMiB<<20, live); err != nil {
+		return err
+	}
+	return a.advance(ctx, StepLaunch, func(tx store.Tx, _ *Progress) error { return vm.SetHold(tx, a.vm, hold) })
+}
+
+// launch waits for the paused process. It is the last chance to fail without losing any writes.
+func (a *attempt) launch(ctx context.Context) error {
+	err := poll(ctx, a.Wait, func() error {
+		r, err := vm.Load(ctx, a.Store, a.vm)
+		switch {
+		case err != nil || r.Status.Checkpoint.HoldApplied:
+			return err
+		case r.Status.State == metalv1.StateFailed && r.Status.Error != nil:
+			return fmt.Errorf("%w on the destination: %s", errLaunch, r.Status.Error.Message)
+		}
+		return pending("launch", r)
+	})
+	if err != nil {
+		return err
+	}
+	if !a.record.Status.Live {
+		return a.advance(ctx, StepStart, a.commit)
+	}
+	return a.advance(ctx, StepLive, nil)
+}
+
+// commit lets the guest run on this host.
+func (a *attempt) commit(tx store.Tx, p *Progress) error {
+	p.Committed = true
+	return vm.SetHold(tx, a.vm, vm.HoldNone)
+}
+
+func (a *attempt) receiveLive(ctx context.Context) error {
+	if a.record.Status.StoppedAt != nil {
+		return rejectf(ErrTransfer, "the live transfer was interrupted by a restart of the destination's metald")
+	}
+	err := a.advance(ctx, StepLive, func(_ store.Tx, p *Progress) error {
+		p.StoppedAt = new(a.Now().UTC())
+		p.beginTransfer(&metalv1.SourceSnapshot{Sequence: p.received() + 1}, a.Now())
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	var sent int64
+	var recordedAt time.Time
+	paused, err := a.source.ReceiveLive(ctx, a.streamRequest(), func(done, total int64) {
+		if sent = done; a.Now().Sub(recordedAt) < time.Second {
+			return
+		}
+		recordedAt = a.Now()
+		_ = a.advance(ctx, StepLive, func(_ store.Tx, p *Progress) error { // only for display
+			p.transfer().TransferredMiB, p.transfer().TotalMiB = done>>20, mib(total)
+			return nil
+		})
+	})
+	if err != nil {
+		return err
+	}
+	stoppedAt := a.Now().Add(-paused).UTC()
+	return a.advance(ctx, StepStart, func(tx store.Tx, p *Progress) error {
+		p.StoppedAt, p.transfer().TotalMiB = &stoppedAt, mib(sent)
+		p.endTransfer(a.Now())
+		return a.commit(tx, p)
+	})
+}
+
+// start waits until the VM is in its desired power state.
+func (a *attempt) start(ctx context.Context) error {
+	var startedAt time.Time
+	err := poll(ctx, a.Wait, func() error {
+		r, err := vm.Load(ctx, a.Store, a.vm)
+		if err != nil {
+			return err
+		}
+		if state := r.Status.State; state != vm.PowerState(r) || state != metalv1.StateRunning && !r.Status.Checkpoint.HoldApplied {
+			return pending("start", r)
+		}
+		startedAt = a.Now()
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	next := StepReady
+	if a.record.Status.Live {
+		next = StepRelease
+	}
+	return a.advance(ctx, next, func(_ store.Tx, p *Progress) error {
+		p.DowntimeMS = new(max(startedAt.Sub(*p.StoppedAt).Milliseconds(), 0))
+		return nil
+	})
+}
+
+func (a *attempt) destroy(ctx context.Context) error {
+	if a.record.Status.Force {
+		a.try(ctx, a.source.Destroy)
+	} else if err := a.source.Destroy(ctx); err != nil && metalclient.ErrorCode(err) != metalv1.CodeNotFound {
+		return err
+	}
+	return a.advance(ctx, StepCompleted, func(tx store.Tx, _ *Progress) error { return vm.Unlock(tx, a.vm) })
+}
+
+func (a *attempt) restore(ctx context.Context) error {
+	if err := a.undo(ctx, a.source.Start, a.record.Status.StoppedAt != nil); err != nil {
+		return err
+	}
+	return a.advance(ctx, StepRemove, func(tx store.Tx, p *Progress) error {
+		if !p.Committed {
+			return nil
+		}
+		return deleteVM(tx, a.vm)
+	})
+}
+
+// undo sends a rollback request. Unless the request is required, it gives up on a source that rejects
+// it or stays unreachable, because the source's lock then expires.
+func (a *attempt) undo(ctx context.Context, request func(context.Context) error, required bool) error {
+	p := a.record.Status
+	if p.Force || !p.Imported {
+		a.try(ctx, request)
+		return nil
+	}
+	err := request(ctx)
+	if err == nil || required && p.Committed {
+		return err
+	}
+	if _, permanent := classify(err); permanent || !required && p.timedOut(a.Now()) {
+		return nil
+	}
+	return err
+}
+
+// try sends a request once and logs its failure.
+func (a *attempt) try(ctx context.Context, request func(context.Context) error) {
+	ctx, cancel := context.WithTimeout(ctx, optionalTimeout)
+	defer cancel()
+	if err := request(ctx); err != nil {
+		a.Logger.InfoContext(ctx, "continuing the migration without its source", "migration", a.record.Name, "step", a.record.Status.Step, "error", err)
+	}
+}

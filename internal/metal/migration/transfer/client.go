@@ -1,0 +1,93 @@
+package transfer
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+	"strconv"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// requestTimeout bounds a request to the coordination API. The source responds sooner, even if it is
+// still waiting for a guest.
+const requestTimeout = 45 * time.Second
+
+// Client is the destination's side of transfers. All fields are required.
+type Client struct {
+	// TLS returns the configuration for connecting to a host.
+	TLS        func(serverName string) *tls.Config
+	Hypervisor Hypervisor
+}
+
+// Peer returns the source of a migration.
+func (c *Client) Peer(id string, req migration.Request) migration.Peer {
+	p := &peer{Client: c, vm: req.VirtualMachineID}
+	if u, err := url.Parse(req.Source); err == nil { // validated when the request was stored
+		p.host = u.Hostname()
+	}
+	// A kept connection could be one that a network failure has silently broken.
+	transport := &http.Transport{DialTLSContext: p.dial, DisableKeepAlives: true, ResponseHeaderTimeout: requestTimeout}
+	client := &http.Client{Transport: roundTripper{transport}, Timeout: 2 * requestTimeout}
+	p.Source = metalclient.NewSource(req.Source, client, id, req.VirtualMachineID, req.Attempt)
+	return p
+}
+
+type peer struct {
+	*Client
+	*metalclient.Source
+	host, vm string
+}
+
+// roundTripper marks network errors as migration.ErrTransfer.
+type roundTripper struct{ http.RoundTripper }
+
+func (t roundTripper) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := t.RoundTripper.RoundTrip(r)
+	if err != nil {
+		return nil, failed("call the source's coordination API", err)
+	}
+	return resp, nil
+}
+
+// failed returns a migration.ErrTransfer. The cause must not contain host paths.
+func failed(operation string, cause error) error {
+	return &vm.RejectedError{Err: migration.ErrTransfer, Message: fmt.Sprintf("%s: %v", operation, cause)}
+}
+
+func (p *peer) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	d := tls.Dialer{NetDialer: &net.Dialer{Timeout: connectTimeout}, Config: p.TLS(p.host)}
+	conn, err := d.DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	return abruptConn{conn.(*tls.Conn)}, nil
+}
+
+// open requests a transfer and calls receive with its n connections, which are closed when ctx is
+// done or receive returns.
+func (p *peer) open(ctx context.Context, req metalv1.StreamRequest, n int, receive func([]net.Conn) error) error {
+	stream, err := p.Stream(ctx, req)
+	if err != nil {
+		return err
+	}
+	conns := make([]net.Conn, n)
+	defer closeAll(conns...)
+	for i := range conns {
+		if conns[i], err = p.dial(ctx, "tcp", net.JoinHostPort(p.host, strconv.Itoa(stream.Port))); err == nil {
+			_, err = conns[i].Write(append([]byte(stream.Ticket), byte(i)))
+		}
+		if err != nil {
+			return failed("connect to the source's stream port", err)
+		}
+	}
+	defer context.AfterFunc(ctx, func() { closeAll(conns...) })()
+	return receive(conns)
+}

@@ -1,0 +1,217 @@
+package transfer
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	metalclient "freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// The connections of a live transfer. The last two are relayed between the QEMU processes.
+const (
+	controlConn = iota
+	diskConn
+	memoryConn
+	liveConns
+)
+
+const (
+	heartbeatInterval = 500 * time.Millisecond
+	// heartbeatTimeout is how long a dead destination can block the guest's writes, or keep it paused.
+	heartbeatTimeout   = 10 * time.Second
+	defaultLiveTimeout = 15 * time.Minute
+	// loadTimeout is how long the destination's QEMU may take to load what it has received.
+	loadTimeout = 30 * time.Second
+)
+
+// message is one line of JSON on the control connection. The destination sends only empty
+// heartbeats, starting when its QEMU is ready. The source ends with Done or Error.
+type message struct {
+	Sent  int64 `json:"sent,omitempty"`
+	Total int64 `json:"total,omitempty"`
+	// Done means that the source has recorded the handover. The guest has been paused for Paused.
+	Done   bool           `json:"done,omitempty"`
+	Paused time.Duration  `json:"paused_ns,omitempty"`
+	Error  *metalv1.Fault `json:"error,omitempty"`
+}
+
+// link is one end of a live transfer.
+type link struct {
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	conns   []net.Conn
+	lines   *bufio.Scanner
+	running sync.WaitGroup
+}
+
+func newLink(ctx context.Context, conns []net.Conn) *link {
+	l := &link{conns: conns, lines: bufio.NewScanner(conns[controlConn])}
+	l.ctx, l.cancel = context.WithCancelCause(ctx)
+	return l
+}
+
+func (l *link) close() {
+	l.cancel(nil)
+	closeAll(l.conns...)
+	l.running.Wait()
+}
+
+func (l *link) send(m message) error { return json.NewEncoder(l.conns[controlConn]).Encode(m) }
+
+func (l *link) receive() (m message, err error) {
+	if err := l.conns[controlConn].SetReadDeadline(time.Now().Add(heartbeatTimeout)); err != nil {
+		return m, err
+	}
+	if !l.lines.Scan() {
+		return m, cmp.Or(l.lines.Err(), io.ErrUnexpectedEOF)
+	}
+	return m, json.Unmarshal(l.lines.Bytes(), &m)
+}
+
+// heartbeat sends messages until the link is closed.
+func (l *link) heartbeat(next func() message) {
+	l.running.Go(func() {
+		for l.send(next()) == nil {
+			select {
+			case <-time.After(heartbeatInterval):
+			case <-l.ctx.Done():
+				return
+			}
+		}
+	})
+}
+
+// relay connects QEMU's sockets to the other host until either side closes them, or the link fails.
+func (l *link) relay(disk, memory net.Conn) {
+	context.AfterFunc(l.ctx, func() { closeAll(disk, memory) })
+	for _, c := range [][2]net.Conn{
+		{disk, l.conns[diskConn]}, {l.conns[diskConn], disk}, {memory, l.conns[memoryConn]}, {l.conns[memoryConn], memory},
+	} {
+		l.running.Go(func() {
+			_, _ = io.Copy(c[0], c[1]) // QEMU reports a broken stream
+			closeAll(c[0], c[1])
+		})
+	}
+}
+
+// OfferLive implements [migration.Sender].
+func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, commit func(context.Context) error) metalv1.Stream {
+	return s.offer(ref, liveConns, func(ctx context.Context, conns []net.Conn) error {
+		l := newLink(ctx, conns)
+		defer l.close()
+		var sent, total atomic.Int64
+		l.heartbeat(func() message { return message{Sent: sent.Load(), Total: total.Load()} })
+		if _, err := l.receive(); err != nil {
+			return err
+		}
+		l.running.Go(func() {
+			for {
+				if _, err := l.receive(); err != nil {
+					l.cancel(fmt.Errorf("receive the destination's heartbeat: %w", err))
+					closeAll(conns...)
+					return
+				}
+			}
+		})
+		timeout := cmp.Or(time.Duration(req.TimeoutSeconds)*time.Second, defaultLiveTimeout)
+		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: vm.ErrConflict, Message: fmt.Sprintf(
+			"the live transfer did not finish within %s; raise timeout_seconds or throughput_mibps, or use mode cold", timeout)})
+		defer cancel()
+		var pausedAt time.Time
+		err := begin(ctx)
+		if err == nil {
+			pausedAt, err = s.Hypervisor.SendLive(ctx, ref.VM, vm.SendOptions{
+				BytesPerSecond: int64(req.ThroughputMiBps) << 20,
+				Progress:       func(n, of int64) { sent.Store(n); total.Store(of) },
+			}, l.relay)
+		}
+		if err == nil {
+			err = commit(ctx)
+		}
+		if err != nil {
+			err = cmp.Or(context.Cause(ctx), err)
+			return errors.Join(err, l.send(message{Error: faultOf(err)}))
+		}
+		if err := l.send(message{Done: true, Sent: sent.Load(), Total: total.Load(), Paused: time.Since(pausedAt)}); err != nil {
+			return err
+		}
+		<-l.ctx.Done() // the relay has data in flight until the destination hangs up
+		return nil
+	})
+}
+
+// faultOf returns a fault that is safe to show to the destination.
+func faultOf(err error) *metalv1.Fault {
+	var rejected *vm.RejectedError
+	switch {
+	case errors.As(err, &rejected):
+		return &metalv1.Fault{Code: metalv1.CodeConflict, Message: rejected.Message}
+	case fsutil.IsFull(err):
+		return &metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to mirror the disk: a file system is full"}
+	}
+	return &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the live transfer broke off; see both hosts' logs, and repeat the request to try again"}
+}
+
+// ReceiveLive implements [migration.Peer].
+func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progress func(sent, total int64)) (paused time.Duration, err error) {
+	err = p.open(ctx, req, liveConns, func(conns []net.Conn) error {
+		l := newLink(ctx, conns)
+		defer l.close()
+		loaded := make(chan error, 1)
+		l.running.Go(func() {
+			err := p.Hypervisor.ReceiveLive(l.ctx, p.vm, func(disk, memory net.Conn) {
+				l.relay(disk, memory)
+				l.heartbeat(func() message { return message{} })
+			})
+			if loaded <- err; err != nil {
+				closeAll(conns[diskConn], conns[memoryConn]) // the source fails and says why
+			}
+		})
+		last, err := l.awaitSource(progress)
+		if err != nil {
+			l.cancel(nil)
+			return errors.Join(err, <-loaded)
+		}
+		doneAt := time.Now()
+		select {
+		case err = <-loaded:
+		case <-time.After(loadTimeout):
+			err = context.DeadlineExceeded
+		}
+		if err != nil {
+			return errors.Join(failed("load the guest", errors.New("see qemu.log on the destination")), err)
+		}
+		paused = last.Paused + time.Since(doneAt)
+		return nil
+	})
+	return paused, err
+}
+
+// awaitSource returns the message that confirms the handover.
+func (l *link) awaitSource(progress func(sent, total int64)) (message, error) {
+	for {
+		m, err := l.receive()
+		if err != nil {
+			return m, failed("receive the source's heartbeat", err)
+		}
+		if m.Error != nil {
+			return m, &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: m.Error.Code, Message: m.Error.Message}}
+		}
+		if progress(m.Sent, m.Total); m.Done {
+			return m, nil
+		}
+	}
+}

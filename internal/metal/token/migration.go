@@ -1,0 +1,35 @@
+package token
+
+import (
+	"crypto/ed25519"
+	"time"
+
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/vm"
+)
+
+// MigrationGrant allows one host to take one VM.
+type MigrationGrant struct {
+	Migration, VM string
+	// Destination is the common name of the host's certificate.
+	Destination string
+}
+
+// SignMigration issues a grant. Hosts reject a grant whose ttl exceeds [MaxTTL].
+func SignMigration(kid string, key ed25519.PrivateKey, g MigrationGrant, now time.Time, ttl time.Duration) (string, error) {
+	return sign(kid, key, claims{VM: g.VM, Migration: g.Migration}, g.Destination, now, ttl)
+}
+
+// CheckMigration returns [ErrForbidden] unless text is an unexpired grant for want that is signed
+// by a trusted key.
+func (s *Store) CheckMigration(r store.Reader, text string, want MigrationGrant) error {
+	keys, err := trustedKeys(r)
+	if err != nil {
+		return err
+	}
+	if c, _, err := s.verify(text, keys); err == nil && (MigrationGrant{c.Migration, c.VM, c.Subject}) == want {
+		return nil
+	}
+	return &vm.RejectedError{Err: ErrForbidden, Message: "grant: must be unexpired, signed by a trusted key, and issued for migration " +
+		want.Migration + " of virtual machine " + want.VM + " to host " + want.Destination}
+}

@@ -1,0 +1,252 @@
+package vm
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Lock marks a VM that belongs to a migration. Clients cannot change a locked VM.
+type Lock struct {
+	metalv1.VMMigration
+	Hold Hold `json:"hold,omitempty"`
+	// Process holds the launch parameters for HoldIncoming, which must match the source's process.
+	Process *Process `json:"process,omitempty"`
+}
+
+// Process holds the launch parameters of a process that can differ from the desired state.
+type Process struct {
+	metalv1.Compute
+	RestartGeneration int64          `json:"restart_generation"`
+	BootAddresses     []netip.Prefix `json:"boot_addresses,omitempty"`
+}
+
+// Hold overrides a locked VM's desired power state. It is how a migration controls the VM: it sets
+// a hold, and waits for the controller to set [Checkpoint.HoldApplied].
+type Hold string
+
+// Holds.
+const (
+	HoldNone Hold = ""
+	// HoldIdle leaves a VM whose disk has not arrived untouched.
+	HoldIdle Hold = "idle"
+	// HoldPaused launches the process without running the guest or routing its addresses.
+	HoldPaused Hold = "paused"
+	// HoldIncoming is like HoldPaused, but the process waits for the memory of a running guest.
+	HoldIncoming Hold = "incoming"
+	// HoldSending leaves the process to a live migration: it is not launched, paused or resumed.
+	HoldSending Hold = "sending"
+	// HoldSent is like HoldSending, but the VM's addresses are no longer routed.
+	HoldSent Hold = "sent"
+	// HoldStopped shuts the guest down gracefully and removes its network.
+	HoldStopped Hold = "stopped"
+	// HoldKilled is like HoldStopped, but the guest does not run another instruction.
+	HoldKilled Hold = "killed"
+)
+
+func (h Hold) arriving() bool { return h == HoldPaused || h == HoldIncoming }
+func (h Hold) leaving() bool  { return h == HoldSending || h == HoldSent }
+
+// Stops reports whether the hold requires the VM to have no process.
+func (h Hold) Stops() bool { return h == HoldStopped || h == HoldKilled }
+
+// Standby reports whether the host must not route the VM's addresses.
+func (h Hold) Standby() bool { return h.arriving() || h == HoldSent }
+
+// Hold returns the VM's hold.
+func (d Desired) Hold() Hold {
+	if d.Lock == nil {
+		return HoldNone
+	}
+	return d.Lock.Hold
+}
+
+// NextProcess returns the parameters of the VM's next launch.
+func (d Desired) NextProcess() Process {
+	if d.Hold() == HoldIncoming {
+		return *d.Lock.Process
+	}
+	return Process{Compute: d.Compute, RestartGeneration: d.RestartGeneration}
+}
+
+// CheckMutable returns ErrConflict if r is being deleted or migrated.
+func CheckMutable(r *Record) error {
+	if r.Deleting() {
+		return conflictf("the virtual machine is being deleted")
+	}
+	return checkUnlocked(r)
+}
+
+func checkUnlocked(r *Record) error {
+	if l := r.Spec.Lock; l != nil {
+		return conflictf("the virtual machine is locked by migration %s; finish or abort the migration first", l.ID)
+	}
+	return nil
+}
+
+// LockSource locks a VM for a migration to another host. It returns ErrNotFound or ErrConflict.
+func LockSource(tx store.Tx, id, migration string) (*Record, error) {
+	r, err := Get(tx, id)
+	if err != nil {
+		return nil, err
+	}
+	if err := CheckMutable(r); err != nil {
+		return nil, err
+	}
+	if !r.Status.Checkpoint.HasDisk {
+		return nil, conflictf("the virtual machine has no disk yet; wait for it, or create the virtual machine on the other host")
+	}
+	if r.Status.Checkpoint.Frozen {
+		return nil, conflictf("the guest's file systems are frozen for a snapshot; try again when it has been taken")
+	}
+	r.Spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}}
+	return r, Records.Update(tx, r)
+}
+
+// SetHold changes the hold of a locked VM.
+func SetHold(tx store.Tx, id string, h Hold) error {
+	r, err := Get(tx, id)
+	if err != nil || r.Spec.Hold() == h {
+		return err
+	}
+	if r.Spec.Lock == nil {
+		return fmt.Errorf("hold VM %s: not locked", id)
+	}
+	r.Spec.Lock.Hold, r.Status.Checkpoint.HoldApplied = h, false
+	return Records.Update(tx, r)
+}
+
+// Unlock removes a VM's lock and hold.
+func Unlock(tx store.Tx, id string) error {
+	r, err := Get(tx, id)
+	if err != nil {
+		return err
+	}
+	r.Spec.Lock, r.Status.Checkpoint.HoldApplied = nil, false
+	return Records.Update(tx, r)
+}
+
+// PowerState returns the state that r should be in, apart from its hold. It differs from the
+// desired power state if the guest has powered itself off.
+func PowerState(r *Record) metalv1.State {
+	if r.Status.poweredOff(r.Spec) {
+		return metalv1.StateStopped
+	}
+	return metalv1.State(r.Spec.Power)
+}
+
+// SetPoweredOff records that the guest powered itself off on the host that it came from.
+func SetPoweredOff(tx store.Tx, id string) error {
+	r, err := Get(tx, id)
+	if err != nil {
+		return err
+	}
+	r.Status.Checkpoint.PoweredOff = new(r.Spec.powerMark())
+	return Records.Update(tx, r)
+}
+
+// Export is the part of a VM's record that moves to another host.
+type Export struct {
+	UID           string    `json:"uid"`
+	InstalledKeys int64     `json:"installed_keys"`
+	Spec          Desired   `json:"spec"`
+	Hardware      *Hardware `json:"hardware,omitempty"`
+	// Process is nil if the VM has no process, or is about to lose it.
+	Process *Process `json:"process,omitempty"`
+}
+
+// ExportOf returns the part of r that moves to another host.
+func ExportOf(r *Record) Export {
+	e := Export{UID: r.UID, InstalledKeys: r.Status.Checkpoint.InstalledKeys, Spec: r.Spec, Hardware: r.Status.Checkpoint.Hardware}
+	e.Spec.Slot, e.Spec.Lock = 0, nil
+	if c := r.Status.Checkpoint.Process; c != nil && r.Status.Checkpoint.StopDeadline == nil &&
+		PowerState(r) != metalv1.StateStopped && r.Status.RestartGeneration >= r.Spec.RestartGeneration {
+		e.Process = &Process{*c, r.Status.RestartGeneration, r.Status.Checkpoint.BootAddresses}
+	}
+	return e
+}
+
+// ValidateResize validates the fields of a resize that are set.
+func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
+	errs := validateCompute(metalv1.Compute{CPUMillicores: cmp.Or(r.CPUMillicores, MinCPUMillicores), MemoryMiB: cmp.Or(r.MemoryMiB, MinMemoryMiB)})
+	errs = append(errs, validateDisk(cmp.Or(r.DiskMiB, MinDiskMiB), nil)...)
+	for _, e := range errs {
+		e.Field = at.Child(e.Field).String()
+	}
+	return errs
+}
+
+// Import creates the locked record of a VM that is arriving from another host, and reserves its
+// capacity and addresses. It returns an *InvalidError, ErrConflict or ErrInsufficientCapacity.
+func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize metalv1.Resize, migration string) error {
+	spec := e.Spec
+	spec.CPUMillicores, spec.MemoryMiB = cmp.Or(resize.CPUMillicores, spec.CPUMillicores), cmp.Or(resize.MemoryMiB, spec.MemoryMiB)
+	spec.DiskMiB = cmp.Or(resize.DiskMiB, spec.DiskMiB)
+	if !equalJSON(spec, e.Spec) {
+		spec.Generation++
+	}
+	errs := validateSpec(spec.VMSpec)
+	if spec.DiskMiB < e.Spec.DiskMiB {
+		errs = append(errs, field.Invalid(field.NewPath("resize", "disk_mib"), spec.DiskMiB, fmt.Sprintf("must be at least the current size of %d MiB", e.Spec.DiskMiB)))
+	}
+	if e.Process != nil {
+		errs = append(errs, validateCompute(e.Process.Compute)...)
+	}
+	if err := invalid(errs); err != nil {
+		return err
+	}
+	if err := CheckAbsent(tx, id); err != nil {
+		return err
+	}
+	r, err := create(tx, id, e.UID, spec.VMSpec)
+	if err != nil {
+		return err
+	}
+	spec.Slot, spec.MAC = r.Spec.Slot, r.Spec.MAC
+	spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
+	r.Spec = spec
+	if err := Admit(tx, total, r); err != nil {
+		return err
+	}
+	r.Status.Checkpoint = Checkpoint{Admitted: true, HasDisk: true, Hardware: e.Hardware, InstalledKeys: e.InstalledKeys}
+	return Records.Update(tx, r)
+}
+
+// CheckAbsent returns ErrConflict if the host has a VM with this ID.
+func CheckAbsent(v store.Reader, id string) error {
+	_, err := Get(v, id)
+	if errors.Is(err, ErrNotFound) {
+		return nil
+	}
+	return cmp.Or(err, conflictf("virtual machine %s already exists on this host", id))
+}
+
+// held decides for a process that a migration controls. Only its network is maintained.
+func (d *decision) held() Step {
+	if d.obs.Link == nil || d.obs.LinkStale {
+		return d.do(DoAttach)
+	}
+	return d.settled()
+}
+
+// mustKill reports whether a process must be killed without resuming it, because the guest may be
+// running on another host or its memory will never arrive.
+func (d *decision) mustKill() bool {
+	hold := d.spec.Hold()
+	return hold == HoldKilled || hold == HoldStopped && d.status.Checkpoint.HoldApplied ||
+		d.obs.Instance.State == Incoming && hold != HoldIncoming
+}
+
+// SendOptions configures the outgoing side of a live migration.
+type SendOptions struct {
+	// BytesPerSecond limits the background copying. Zero means no limit.
+	BytesPerSecond int64
+	// Progress receives the bytes sent and an estimate of the total.
+	Progress func(sent, total int64)
+}
