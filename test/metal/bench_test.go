@@ -49,13 +49,12 @@ func BenchmarkStart(b *testing.B) {
 		poll.Stop()
 		accepted = append(accepted, time.Since(start))
 		h.waitConverged(id)
-		arguments, err := os.ReadFile("/proc/" + h.processOf(id) + "/cmdline")
-		if err != nil {
-			b.Fatal(err)
-		}
+		arguments := h.argumentsOf(id)
 		h.setPower(id, metalv1.PowerStopped)
 		h.waitConverged(id)
-		byHand = append(byHand, h.startByHand(b, strings.Split(strings.TrimRight(string(arguments), "\x00"), "\x00")))
+		_, took, kill := h.startByHand(b, arguments, func(string) {})
+		kill()
+		byHand = append(byHand, took)
 		h.must(h.atlas().DeleteVM(b.Context(), id))
 		h.waitDeleted(id)
 	}
@@ -77,6 +76,16 @@ func (h *host) processOf(id string) string {
 	return ""
 }
 
+// argumentsOf returns the command line of a VM's process.
+func (h *host) argumentsOf(id string) []string {
+	h.t.Helper()
+	line, err := os.ReadFile("/proc/" + h.processOf(id) + "/cmdline")
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	return strings.Split(strings.TrimRight(string(line), "\x00"), "\x00")
+}
+
 func median(d []time.Duration) time.Duration {
 	d = slices.Sorted(slices.Values(d))
 	return d[len(d)/2]
@@ -88,14 +97,9 @@ var (
 )
 
 // startByHand times QEMU with a VM's arguments and disk, but with new sockets and user networking.
-func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
+func (h *host) startByHand(b *testing.B, arguments []string, events func(string)) (_ *qmp.Client, took time.Duration, kill func()) {
 	b.Helper()
-	dir, err := os.MkdirTemp("", "hand")
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer os.RemoveAll(dir)
-	monitor := ""
+	arguments, dir, monitor := slices.Clone(arguments), b.TempDir(), ""
 	for i, a := range arguments {
 		a = tapFD.ReplaceAllString(a, "user,id=$1")
 		if strings.HasPrefix(a, "socket,") && socketFD.MatchString(a) {
@@ -117,22 +121,23 @@ func (h *host) startByHand(b *testing.B, arguments []string) time.Duration {
 	if err := h.namespace.start(cmd); err != nil {
 		b.Fatal(err)
 	}
-	defer func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-	}()
+	kill = func() { _, _ = cmd.Process.Kill(), cmd.Wait() }
+	b.Cleanup(kill)
 	ctx, cancel := context.WithTimeout(b.Context(), wait.Timeout)
 	defer cancel()
 	poll := time.NewTicker(time.Millisecond)
 	defer poll.Stop()
 	for {
-		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, wait.Timeout, func(string) {})
+		monitor, err := qmp.Dial(ctx, monitor, cmd.Process.Pid, wait.Timeout, events)
 		if err == nil {
-			defer monitor.Close()
+			b.Cleanup(monitor.Close)
+			if !slices.Contains(arguments, "-S") {
+				return monitor, time.Since(start), kill
+			}
 			if err := monitor.Execute(ctx, "cont", nil, nil); err != nil {
 				b.Fatal(err)
 			}
-			return time.Since(start)
+			return monitor, time.Since(start), kill
 		}
 		select {
 		case <-poll.C:
