@@ -59,12 +59,18 @@ type host struct {
 type lockedBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer // Not embedded: io.Copy would bypass the lock through ReadFrom.
+	// observe, if set, is called after each write with everything that has been written.
+	observe func(all []byte)
 }
 
 func (b *lockedBuffer) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.buf.Write(p)
+	n, err := b.buf.Write(p)
+	if b.observe != nil {
+		b.observe(b.buf.Bytes())
+	}
+	return n, err
 }
 
 func (b *lockedBuffer) String() string {

@@ -66,7 +66,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 	}
 	a := []string{
 		binary,
-		"-name", "guest=" + m.ID, "-uuid", hw.UUID,
+		"-name", "debug-threads=on,guest=" + m.ID, "-uuid", hw.UUID,
 		"-nodefaults", "-no-user-config", "-display", "none",
 		"-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
 		"-machine", machine, "-accel", accelerator, "-cpu", cpuOption(hw.CPU, m.Compute.MemoryMiB),
