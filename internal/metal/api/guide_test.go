@@ -13,6 +13,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/api"
+	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -83,7 +84,8 @@ func TestGuideExamples(t *testing.T) {
 			client, base = "node", r.coord
 			r.createWithDisk("web-2")
 		case "m-1 is ready":
-			r.setReady("m-1")
+			r.createWithDisk("db-1")
+			r.setStep("m-1", migration.StepReady)
 		case "web-2 has stopped":
 			r.observe("web-2", func(rec *vm.Record) { rec.Status.Checkpoint.HoldApplied = true })
 		default:

@@ -77,11 +77,14 @@ func (s *Server) endMigration(ctx context.Context, in *migrationEnd, finish bool
 	if finish {
 		end = s.Migrations.Finish
 	}
-	m, err := end(ctx, in.ID, in.Force)
-	if in.Force && errors.Is(err, migration.ErrNotFound) {
-		return s.Source.Force(ctx, in.ID, finish)
+	// An earlier migration to this host may have had the same ID.
+	if m, err := s.Migrations.Get(ctx, in.ID); in.Force && (errors.Is(err, migration.ErrNotFound) ||
+		err == nil && m.Status != metalv1.MigrationRunning && m.Status != metalv1.MigrationReady) {
+		if m, err := s.Source.Force(ctx, in.ID, finish); !errors.Is(err, migration.ErrNotFound) {
+			return m, err
+		}
 	}
-	return m, err
+	return end(ctx, in.ID, in.Force)
 }
 
 // registerCoordination registers the source-side routes.

@@ -60,17 +60,16 @@ func (r *fixture) createWithDisk(id string) {
 	r.observe(id, func(rec *vm.Record) { rec.Status.Checkpoint.HasDisk = true })
 }
 
-// setReady records a migration as ready, and creates its VM.
-func (r *fixture) setReady(id string) {
+// setStep records a migration whose transfers are complete at the given step.
+func (r *fixture) setStep(id string, step migration.Step) {
 	r.t.Helper()
-	r.createWithDisk("db-1")
 	err := r.store.Update(r.t.Context(), func(tx store.Tx) error {
 		m, err := migration.Records.Get(tx, id)
 		if err != nil {
 			return err
 		}
 		disk := metalv1.Transfer{Sequence: 1, StartedAt: noon, FinishedAt: new(noon.Add(9 * time.Second)), TransferredMiB: 900, TotalMiB: 900, Completed: true}
-		m.Status.Step, m.Status.Transfers, m.Status.DowntimeMS = migration.StepReady, []metalv1.Transfer{disk, {Sequence: 2}}, new(int64(85))
+		m.Status.Step, m.Status.Transfers, m.Status.DowntimeMS = step, []metalv1.Transfer{disk, {Sequence: 2}}, new(int64(85))
 		return migration.Records.Update(tx, m)
 	})
 	if err != nil {
@@ -149,6 +148,8 @@ func TestSourceLock(t *testing.T) {
 	r.source("node", "POST /stop", query, nil).wantError(503, "unavailable", true)
 	r.source("node", "DELETE ", query, nil).wantError(409, "conflict", false)
 	r.post("/v1/migrations/m/abort", nil).wantError(404, "not_found", false)
+	r.put("/v1/migrations/m", object{"virtual_machine_id": "other", "source": "https://192.0.2.11:9001"}).want(202)
+	r.setStep("m", migration.StepCompleted) // an earlier migration to this host must not hide the source
 	r.post("/v1/migrations/m/abort?force=true", nil).want(202)
 	r.source("node", "POST /destroy", query, nil).wantError(409, "conflict", false)
 	r.source("node", "PUT /source", query, nil).wantError(409, "conflict", false)

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -242,7 +243,7 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 	if err != nil {
 		return err
 	}
-	if s.Sequence <= received || s.SizeBytes < 0 || s.SizeBytes > vm.MaxDiskMiB<<24 {
+	if s.Sequence <= received || s.SizeBytes < 0 || s.SizeBytes > vm.MaxDiskMiB<<24 || slices.ContainsFunc(s.Files, isImageFile) {
 		return conflictf("the source returned an invalid snapshot")
 	}
 	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
@@ -253,6 +254,14 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 		}
 		return nil
 	})
+}
+
+// isImageFile reports whether f has the name of a base image's file. A snapshot must not write to
+// those, because the library has linked them after verifying them.
+func isImageFile(f metalv1.SourceFile) bool {
+	all := &metalv1.ImageSource{}
+	_, ok := image.Sources(metalv1.ImageSpec{RootFS: all, Kernel: all, Initrd: all})[f.Name]
+	return ok
 }
 
 func (a *attempt) install(ctx context.Context) error {
@@ -384,8 +393,9 @@ func (a *attempt) restore(ctx context.Context) error {
 	})
 }
 
-// undo sends a rollback request. Unless the request is required, it gives up on a source that rejects
-// it or stays unreachable, because the source's lock then expires.
+// undo sends a rollback request. Unless the guest has run here, it accepts a source that has moved
+// on. Unless the request is required, it also gives up on one that rejects it or stays unreachable,
+// because the source's lock then expires.
 func (a *attempt) undo(ctx context.Context, request func(context.Context) error, required bool) error {
 	p := a.record.Status
 	if p.Force || !p.Imported {
@@ -396,7 +406,8 @@ func (a *attempt) undo(ctx context.Context, request func(context.Context) error,
 	if err == nil || required && p.Committed {
 		return err
 	}
-	if _, permanent := classify(err); permanent || !required && p.timedOut(a.Now()) {
+	fault, permanent := classify(err)
+	if fault.Code == metalv1.CodeNotFound || fault.Code == metalv1.CodeConflict || !required && (permanent || p.timedOut(a.Now())) {
 		return nil
 	}
 	return err
