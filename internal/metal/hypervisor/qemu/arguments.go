@@ -70,7 +70,7 @@ func arguments(binary string, m vm.Machine, f vmFiles) []string {
 		"-nodefaults", "-no-user-config", "-display", "none",
 		"-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
 		"-machine", machine, "-accel", accelerator, "-cpu", cpuOption(hw.CPU, m.Compute.MemoryMiB),
-		"-smp", strconv.Itoa(cpus(m.Compute)), "-m", strconv.Itoa(m.Compute.MemoryMiB),
+		"-smp", strconv.Itoa(cpus(m.Compute)), "-m", memoryOption(hw.Accelerator, m.Compute.MemoryMiB),
 		// Start paused so that the booting guest does not delay the QMP handshake.
 		"-S",
 		// Keep the process after a guest shutdown so that it can be distinguished from a crash.
@@ -164,6 +164,16 @@ func blockdev(v any) string {
 // escape doubles commas, which separate options.
 func escape(s string) string { return strings.ReplaceAll(s, ",", ",,") }
 
+// memoryOption returns the value of -m. An emulated guest gets 8 KiB extra: if the size is a multiple
+// of 256 KiB, QEMU 7.2 clears the dirty bitmap without resetting the emulator's TLB, and a live
+// migration then misses writes to memory.
+func memoryOption(accelerator vm.Accelerator, mib int) string {
+	if accelerator == vm.TCG {
+		return fmt.Sprintf("%dk", mib<<10+8)
+	}
+	return strconv.Itoa(mib)
+}
+
 // parseArguments recovers the launch parameters from a QEMU command line.
 func parseArguments(argv []string) (restart int64, c metalv1.Compute, err error) {
 	found := map[string]string{}
@@ -171,6 +181,11 @@ func parseArguments(argv []string) (restart int64, c metalv1.Compute, err error)
 		switch argv[i] {
 		case "-m":
 			found["-m"] = argv[i+1]
+			if text, ok := strings.CutSuffix(argv[i+1], "k"); ok {
+				if kib, err := strconv.Atoi(text); err == nil {
+					found["-m"] = strconv.Itoa(kib >> 10)
+				}
+			}
 		case "-fw_cfg":
 			if name, value, ok := strings.Cut(strings.TrimPrefix(argv[i+1], "name="), ",string="); ok {
 				found[name] = value

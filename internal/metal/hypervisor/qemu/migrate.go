@@ -148,8 +148,9 @@ func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, 
 	return pausedAt, m.switchOver(ctx)
 }
 
-// mirrorDisk returns once the destination has the top layer. From then on, each write of the guest
-// completes only when both hosts have it.
+// mirrorDisk returns once the destination has the top layer. Further writes follow in the
+// background. Do not use the copy mode write-blocking: QEMU 7.2 corrupts its heap if such a mirror
+// fails during a write, which crashes the guest on the source.
 func (m *machine) mirrorDisk(ctx context.Context, o vm.SendOptions) error {
 	d, err := m.disk(ctx)
 	if err != nil {
@@ -161,7 +162,7 @@ func (m *machine) mirrorDisk(ctx context.Context, o vm.SendOptions) error {
 		}},
 		// Without auto-dismiss, a failed job keeps its error until it is queried.
 		command{"blockdev-mirror", object{
-			"job-id": mirrorJob, "device": d.Node, "target": mirrorJob, "sync": "top", "copy-mode": "write-blocking",
+			"job-id": mirrorJob, "device": d.Node, "target": mirrorJob, "sync": "top",
 			"speed": o.BytesPerSecond, "auto-dismiss": false,
 		}})
 	if err != nil {

@@ -30,7 +30,7 @@ const (
 
 const (
 	heartbeatInterval = 500 * time.Millisecond
-	// heartbeatTimeout is how long a dead destination can block the guest's writes, or keep it paused.
+	// heartbeatTimeout is how long a dead destination can keep the guest paused.
 	heartbeatTimeout   = 10 * time.Second
 	defaultLiveTimeout = 15 * time.Minute
 	// loadTimeout is how long the destination's QEMU may take to load what it has received.
