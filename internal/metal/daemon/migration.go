@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"path/filepath"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/pki"
@@ -41,7 +42,8 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor}
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: d.disks, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
-		UIDBase: d.cfg.VMUIDBase, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
+		UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
+		Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
 }

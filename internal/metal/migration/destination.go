@@ -109,6 +109,9 @@ type DestinationConfig struct {
 	// CheckHardware returns vm.ErrConflict if this host cannot run the VM.
 	CheckHardware func(ctx context.Context, hw vm.Hardware, live bool) error
 	UIDBase       int
+	// Headroom is the path of a file that holds space on the store's file system, so that a rollback
+	// can be recorded when it is full. It is empty for a store that is not on disk.
+	Headroom string
 	// Wait is how long a step waits for the VM controller before it records what it is waiting for.
 	Wait   time.Duration
 	Now    func() time.Time

@@ -2,7 +2,9 @@ package migration
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
+	"os"
 	"slices"
 	"time"
 
@@ -117,7 +119,12 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 		return reconcile.Result{After: time.Millisecond}, nil
 	}
 	d.Logger.WarnContext(ctx, "migration step failed", "migration", id, "vm", a.vm, "step", r.Status.Step, "error", cause)
-	if err := a.fail(ctx, cause); err != nil && !errors.Is(err, errSuperseded) {
+	if err = a.fail(ctx, cause); isFull(cause) || isFull(err) {
+		if os.Remove(d.Headroom) == nil && isFull(err) {
+			err = a.fail(ctx, cause)
+		}
+	}
+	if err != nil && !errors.Is(err, errSuperseded) {
 		return reconcile.Result{}, err
 	}
 	delay := minRetryDelay
@@ -198,6 +205,19 @@ func (p Progress) timedOut(now time.Time) bool {
 	return p.Retry != nil && now.Sub(p.Retry.Since) >= timeout
 }
 
+func isFull(err error) bool { return fsutil.IsFull(err) || errors.Is(err, store.ErrFull) }
+
+// holdHeadroom creates the headroom file, unless it is complete. Random data cannot be compressed.
+func (d *Destination) holdHeadroom() error {
+	const size = 4 << 20
+	if info, err := os.Stat(d.Headroom); d.Headroom == "" || err == nil && info.Size() == size {
+		return nil
+	}
+	data := make([]byte, size)
+	_, _ = rand.Read(data)
+	return fsutil.StripPath(os.WriteFile(d.Headroom, data, 0o600))
+}
+
 // ErrTransfer means that the connection to the source has failed. Errors that wrap it must have a
 // message that is safe to show to clients.
 var ErrTransfer = errors.New("transfer failed")
@@ -214,7 +234,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "source: not a metald coordination API"}, false
 	case errors.As(err, &invalid):
 		return metalv1.Fault{Code: metalv1.CodeInvalidRequest, Message: invalid.Error()}, true
-	case fsutil.IsFull(err):
+	case isFull(err):
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "the destination's file system is full"}, true
 	}
 	for _, known := range []struct {
