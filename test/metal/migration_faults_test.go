@@ -202,6 +202,7 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 	c.moves++
 	c.id = fmt.Sprint("m-", c.moves)
 	boot, before := c.bootID(c.address), c.journalAfter(0)
+	c.slowJournal()
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var watchers sync.WaitGroup
 	var sampled []string
@@ -215,7 +216,7 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 	}
 	c.checkOwner(c.source)
 	after := c.checkJournal(before)
-	after = c.checkJournal(after) // the guest is still writing
+	c.slowJournal()
 	cancel()
 	watchers.Wait()
 	after = c.checkJournal(after)
@@ -225,7 +226,21 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 		}
 	}
 	if again := c.bootID(c.address); g.keepsRunning && again != boot {
-		c.t.Errorf("the guest rebooted: boot ID %s, then %s", boot, again)
+		console, _ := os.ReadFile(filepath.Join(c.source.base, "vms", migratingVM, "serial.log"))
+		c.t.Errorf("the guest rebooted: boot ID %s, then %s; console:\n%s", boot, again, tail(string(console), 40000))
+	}
+}
+
+// slowJournal keeps an emulated guest from using a whole CPU. It lasts until the next boot.
+func (c *chaos) slowJournal() {
+	c.t.Helper()
+	for _, method := range []string{http.MethodDelete, http.MethodPost} {
+		request, _ := http.NewRequestWithContext(c.t.Context(), method, "http://"+c.address+"/log?interval=100ms", nil)
+		response, err := c.outside.client().Do(request)
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		_ = response.Body.Close()
 	}
 }
 
@@ -233,7 +248,7 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 func (c *chaos) sampleJournal(ctx context.Context) (synced []string) {
 	client := c.outside.client()
 	client.Timeout = time.Second
-	for tick := time.Tick(100 * time.Millisecond); ctx.Err() == nil; <-tick {
+	for tick := time.Tick(300 * time.Millisecond); ctx.Err() == nil; <-tick {
 		request, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.address+"/log/lines", nil)
 		request.Header.Set("Range", "bytes=-300")
 		response, err := client.Do(request)

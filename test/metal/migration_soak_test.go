@@ -1,0 +1,275 @@
+//go:build integration && soak
+
+package metal
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+const cold, live = metalv1.MigrationCold, metalv1.MigrationLive
+
+// run runs a subtest on the shared hosts. A failure ends the parent, because it leaves them in an
+// unknown state.
+func (c *chaos) run(t *testing.T, name string, f func()) {
+	t.Helper()
+	use := func(t testing.TB) { c.t, c.a.t, c.b.t = t, t, t }
+	defer use(t)
+	if !t.Run(name, func(t *testing.T) { use(t); f() }) {
+		t.FailNow()
+	}
+}
+
+// Subtests are named MODE/STEP/FAULT.
+func TestMigrationFaults(t *testing.T) {
+	faults := []fault{killSource, killDestination, cutLink}
+	ending := []string{"destroy", "halt", "restore", "remove", "unlock"}
+	for mode, steps := range map[metalv1.MigrationMode][]string{
+		cold: {"lock", "snapshot", "copy", "stop", "final-copy", "install", "launch", "start", "ready"},
+		live: {"lock", "snapshot", "copy", "install", "launch", "live", "sending", "sent", "start", "release", "ready"},
+	} {
+		t.Run(string(mode), func(t *testing.T) {
+			t.Parallel()
+			c := newChaos(t)
+			for _, f := range faults {
+				for _, step := range slices.Concat(steps, ending) {
+					c.run(t, step+"/"+f.name, func() { c.interrupt(mode, step, f) })
+				}
+				// These steps need a destination without the image.
+				for _, step := range []string{"image", "import"} {
+					t.Run(step+"/"+f.name, func(t *testing.T) { newChaos(t).interrupt(mode, step, f) })
+				}
+			}
+			c.checkDisk()
+		})
+	}
+}
+
+// A mostly idle guest rarely flushes its TLB, which exposes writes that QEMU fails to track.
+func TestRepeatedLiveMigration(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	for range 12 {
+		c.move(guarantees{keepsRunning: true}, func() *host {
+			t.Log(*c.destination.migrate(c.id, from(c.source, live), metalv1.MigrationReady).DowntimeMS, "ms of downtime")
+			c.destination.finish(c.id)
+			return c.destination
+		})
+	}
+	c.checkDisk()
+}
+
+// checkDisk reads the journal after a reboot, because the guest's page cache could hide a bad disk.
+func (c *chaos) checkDisk() {
+	c.t.Helper()
+	journal := c.journalAfter(0)
+	c.source.must(c.source.atlas().RestartVM(c.t.Context(), migratingVM))
+	c.source.waitConverged(migratingVM)
+	c.checkJournal(journal)
+}
+
+// mustFail injects a fault at a step, and requires the migration to roll back while it lasts.
+func (c *chaos) mustFail(mode metalv1.MigrationMode, step string, inject func() (repair func())) (failure *metalv1.Fault) {
+	c.t.Helper()
+	c.move(guarantees{keepsRunning: mode == live}, func() *host {
+		frozen := c.reach(step, c.put(from(c.source, mode)))
+		defer inject()()
+		frozen.send(syscall.SIGCONT)
+		failure = c.destination.waitMigration(c.id, metalv1.MigrationFailed).Error
+		c.t.Log(toJSON(failure))
+		return c.source
+	})
+	return failure
+}
+
+func TestMigrationToFullDisk(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, "--storage-reserve-mib=0")
+	p.b.stop()
+	if err := unix.Mount("tmpfs", p.b.base, "tmpfs", 0, "size=640m,mode=711"); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		defer func() { _ = unix.Unmount(p.b.base, unix.MNT_DETACH) }()
+		p.b.cleanup()
+	})
+	p.b.start()
+	p.boot(p.a.spec(p.address))
+	c := &chaos{pair: p, source: p.a, destination: p.b}
+	fill := func() (empty func()) {
+		f, err := os.Create(filepath.Join(p.b.base, "filler"))
+		for block := make([]byte, 1<<20); err == nil; {
+			_, err = f.Write(block)
+		}
+		if _ = f.Close(); !errors.Is(err, syscall.ENOSPC) {
+			c.t.Fatal(err)
+		}
+		return func() { _ = os.Remove(f.Name()) }
+	}
+	for _, name := range []string{"cold/copy", "cold/final-copy", "live/copy", "live/sending"} {
+		c.run(t, name, func() {
+			mode, step, _ := strings.Cut(name, "/")
+			if failure := c.mustFail(metalv1.MigrationMode(mode), step, fill); failure.Code != metalv1.CodeInsufficientCapacity {
+				c.t.Errorf("want %s: %s", metalv1.CodeInsufficientCapacity, toJSON(failure))
+			}
+		})
+	}
+	c.checkDisk()
+}
+
+func TestMigrationOverCorruptingLink(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	// Handshakes and heartbeats are too short to match. A veth device does not verify checksums.
+	corrupt := func() func() {
+		return c.source.filter("output", "tcp sport 9002 meta length > 4000 @th,1600,32 set 0xdeadbeef")
+	}
+	for _, step := range []string{"copy", "final-copy"} {
+		c.run(t, "cold/"+step, func() {
+			c.interrupt(cold, step, fault{"corrupt", func(c *chaos) func() {
+				restore := corrupt()
+				return func() {
+					if m := c.awaitTrouble(); m.Error == nil || !strings.Contains(m.Error.Message, "bad record MAC") {
+						c.t.Errorf("the corruption was not reported: %s", toJSON(m))
+					}
+					restore()
+				}
+			}})
+		})
+	}
+	c.run(t, "live/sending", func() { c.mustFail(live, "sending", corrupt) })
+	c.checkDisk()
+}
+
+// signalQEMU signals the host's QEMU processes.
+func (h *host) signalQEMU(s syscall.Signal) {
+	for _, pids := range h.processes() {
+		for _, text := range pids {
+			if pid, err := strconv.Atoi(text); err == nil {
+				_ = syscall.Kill(pid, s)
+			}
+		}
+	}
+}
+
+func TestMigrationToHungReceiver(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	c.run(t, "metald", func() {
+		c.interrupt(live, "sending", fault{"hang", func(c *chaos) func() {
+			c.destination.send(syscall.SIGSTOP)
+			return func() {
+				defer c.destination.send(syscall.SIGCONT)
+				restored := fmt.Sprintf(`"migration":%q,"vm":%q,"state":"restored"`, c.id, migratingVM)
+				wait.Until(c.t, "the source takes the guest back", func() (string, bool) {
+					return "", strings.Contains(c.source.logs.String(), restored)
+				})
+				c.checkJournal(c.journalAfter(0))
+			}
+		}})
+	})
+	c.run(t, "qemu", func() {
+		c.mustFail(live, "sending", func() func() {
+			c.destination.signalQEMU(syscall.SIGSTOP)
+			return func() { c.destination.signalQEMU(syscall.SIGCONT) }
+		})
+	})
+}
+
+func TestMigrationToIncompatibleHost(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	if !strings.Contains(c.b.logs.String(), "KVM is unavailable") {
+		t.Skip("the destination is made incompatible by having neither KVM nor emulation")
+	}
+	c.b.stop()
+	c.b.flags = slices.Concat(c.b.flags, []string{"--allow-emulation=false"})
+	c.b.start()
+	for _, mode := range []metalv1.MigrationMode{cold, live} {
+		c.move(guarantees{keepsRunning: true}, func() *host {
+			m := c.b.migrate(c.id, from(c.a, mode), metalv1.MigrationFailed)
+			if len(m.Transfers) > 0 || !strings.Contains(m.Error.Message, "lacks KVM") {
+				t.Errorf("want a rejection before any transfer: %s", toJSON(m))
+			}
+			return c.a
+		})
+	}
+}
+
+func TestMigrationWithLostHost(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	lose := func(h *host, mode metalv1.MigrationMode, step string) {
+		frozen := c.reach(step, c.put(from(c.source, mode)))
+		h.kill()
+		h.signalQEMU(syscall.SIGKILL)
+		frozen.send(syscall.SIGCONT)
+	}
+	force := func(h *host, action string) {
+		wait.NoError(c.t, "a forced "+action+" is accepted", func() error {
+			a, err := h.try("POST", migrationPath(c.id)+"/"+action+"?force=true", nil)
+			if err == nil && a.status >= 300 {
+				err = errors.New(a.text)
+			}
+			return err
+		})
+	}
+	for mode, step := range map[metalv1.MigrationMode]string{cold: "final-copy", live: "sent"} {
+		c.run(t, string(mode)+"/destination", func() {
+			c.move(guarantees{keepsRunning: mode == live}, func() *host {
+				lose(c.destination, mode, step)
+				force(c.source, "abort")
+				c.checkJournal(c.journalAfter(0))
+				c.destination.start()
+				force(c.destination, "abort")
+				c.destination.waitMigration(c.id, metalv1.MigrationAborted)
+				return c.source
+			})
+		})
+		c.run(t, string(mode)+"/source", func() {
+			c.move(guarantees{keepsRunning: mode == live}, func() *host {
+				lose(c.source, mode, "start")
+				force(c.destination, "finish")
+				c.destination.waitMigration(c.id, metalv1.MigrationCompleted)
+				c.checkJournal(c.journalAfter(0))
+				c.source.start()
+				force(c.source, "finish")
+				return c.destination
+			})
+		})
+	}
+}
+
+// This test is not parallel, because its guest uses a whole CPU.
+func TestMigrationOfBusyGuest(t *testing.T) {
+	p := newPair(t)
+	spec := p.a.spec(p.address)
+	spec.Compute.MemoryMiB = 192
+	// The journal starts only once the guest is rewriting 16 MiB of memory in a loop.
+	spec.UserData = `#!/bin/sh
+mkdir -p /busy && mount -t tmpfs tmpfs /busy && yes | head -c 16777216 >/busy/a || exit
+while :; do dd if=/busy/a of=/busy/b bs=1M conv=notrunc; done >/dev/null 2>&1 &
+wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
+`
+	p.a.create(migratingVM, spec)
+	c := &chaos{pair: p, source: p.a, destination: p.b}
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		request := from(c.source, live)
+		request.ThroughputMiBps = 32
+		t.Log(toJSON(c.destination.migrate(c.id, request, metalv1.MigrationReady)))
+		c.destination.finish(c.id)
+		return c.destination
+	})
+}
