@@ -384,7 +384,7 @@ func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest)
 	switch latest := st.Snapshot.Sequence; {
 	case req.Live && req.Sequence == latest+1:
 		begin := func(ctx context.Context) error { return s.beginLive(ctx, ref, st) }
-		commit := func(ctx context.Context) error { return s.advance(ctx, ref, Sending, Sent, vm.HoldSent) }
+		commit := func(ctx context.Context) error { return s.commitLive(ctx, ref) }
 		return new(s.Sender.OfferLive(ref, req, begin, commit)), nil
 	case !req.Live && req.Sequence == 0:
 		machine, err := vm.Load(ctx, s.Store, ref.VM)
@@ -415,6 +415,15 @@ func (s *Source) beginLive(ctx context.Context, ref Ref, st SourceStatus) error 
 	if err == nil && len(layers) != len(st.Received)+st.Layers+1 {
 		err = conflictf("the disk has layers that are in no snapshot")
 	}
+	return err
+}
+
+// commitLive records the handover, and waits until this host no longer routes the VM's addresses.
+func (s *Source) commitLive(ctx context.Context, ref Ref) error {
+	if err := s.advance(ctx, ref, Sending, Sent, vm.HoldSent); err != nil {
+		return err
+	}
+	_, err := awaitHold(ctx, s.Store, s.Wait, ref.VM, "release its addresses")
 	return err
 }
 
