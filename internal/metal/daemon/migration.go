@@ -10,6 +10,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/migration/transfer"
 	"freehold.dev/freehold/internal/metal/token"
@@ -41,7 +42,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	})
 	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor}
 	destination := migration.NewDestination(migration.DestinationConfig{
-		Store: d.store, Host: capacity, Disks: d.disks, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
+		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
 		UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
 		Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
@@ -67,5 +68,34 @@ func (d *daemon) unlessMigrating(ctx context.Context, id string, f func(context.
 			return err
 		}
 		return f(ctx)
+	})
+}
+
+// arrivingDisks implements migration.Disks. It excludes the teardown that an abort starts, after
+// which a new directory or reservation would never be removed.
+type arrivingDisks struct{ *daemon }
+
+func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir string, err error) {
+	err = d.unlessDeleted(ctx, id, func() error {
+		dir, err = d.disks.Stage(ctx, id, bytes)
+		return err
+	})
+	return dir, err
+}
+
+func (d arrivingDisks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, overlay bool) error {
+	return d.unlessDeleted(ctx, id, func() error { return d.disks.Install(ctx, id, uid, base, bytes, overlay) })
+}
+
+func (d arrivingDisks) unlessDeleted(ctx context.Context, id string, f func() error) error {
+	return d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
+		r, err := vm.Load(ctx, d.store, id)
+		if err != nil {
+			return err
+		}
+		if r.Deleting() {
+			return vm.ErrNotFound
+		}
+		return f()
 	})
 }
