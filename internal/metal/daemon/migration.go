@@ -59,12 +59,17 @@ func (d *daemon) peerTLS(serverName string) *tls.Config {
 // unlessMigrating runs f while holding the VM's lock. It returns vm.ErrConflict for a VM that is
 // being migrated, whose layers must stay as they are.
 func (d *daemon) unlessMigrating(ctx context.Context, id string, f func(context.Context) error) error {
+	return d.exclusiveIf(ctx, id, vm.CheckMutable, f)
+}
+
+// exclusiveIf takes the VM's lock and runs f if the VM's record passes check.
+func (d *daemon) exclusiveIf(ctx context.Context, id string, check func(*vm.Record) error, f func(context.Context) error) error {
 	return d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
 		r, err := vm.Load(ctx, d.store, id)
 		if err != nil {
 			return err
 		}
-		if err := vm.CheckMutable(r); err != nil {
+		if err := check(r); err != nil {
 			return err
 		}
 		return f(ctx)
@@ -76,7 +81,7 @@ func (d *daemon) unlessMigrating(ctx context.Context, id string, f func(context.
 type arrivingDisks struct{ *daemon }
 
 func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir string, err error) {
-	err = d.unlessDeleted(ctx, id, func() error {
+	err = d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context) error {
 		dir, err = d.disks.Stage(ctx, id, bytes)
 		return err
 	})
@@ -84,18 +89,14 @@ func (d arrivingDisks) Stage(ctx context.Context, id string, bytes int64) (dir s
 }
 
 func (d arrivingDisks) Install(ctx context.Context, id string, uid int, base image.Files, bytes int64, overlay bool) error {
-	return d.unlessDeleted(ctx, id, func() error { return d.disks.Install(ctx, id, uid, base, bytes, overlay) })
+	return d.exclusiveIf(ctx, id, checkNotDeleting, func(ctx context.Context) error {
+		return d.disks.Install(ctx, id, uid, base, bytes, overlay)
+	})
 }
 
-func (d arrivingDisks) unlessDeleted(ctx context.Context, id string, f func() error) error {
-	return d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
-		r, err := vm.Load(ctx, d.store, id)
-		if err != nil {
-			return err
-		}
-		if r.Deleting() {
-			return vm.ErrNotFound
-		}
-		return f()
-	})
+func checkNotDeleting(r *vm.Record) error {
+	if r.Deleting() {
+		return vm.ErrNotFound
+	}
+	return nil
 }

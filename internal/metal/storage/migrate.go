@@ -11,17 +11,14 @@ import (
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
+	"freehold.dev/freehold/internal/metal/vm"
 )
 
 // A disk moves between hosts as the files of its chain. Their backing file names are relative and
 // the same on every host, so they need no conversion.
 
-const (
-	// stagingDir, in the VM's directory, receives the files.
-	stagingDir = "incoming"
-	// firmwareVars is the UEFI variable store, which moves with the disk.
-	firmwareVars = "vars.fd"
-)
+// stagingDir, in the VM's directory, receives the files.
+const stagingDir = "incoming"
 
 // Export returns the paths of a disk's layers, bottom first, and of the VM's other files. With
 // seal, it first redirects writes to a new overlay, which it omits. The caller must hold the VM's
@@ -40,7 +37,7 @@ func (d *Disks) Export(ctx context.Context, id string, seal bool) (layers, other
 	for _, l := range slices.Backward(c.layers) {
 		layers = append(layers, c.path(l.number))
 	}
-	vars := filepath.Join(d.dir(id), firmwareVars)
+	vars := filepath.Join(d.dir(id), vm.FirmwareVarsFile)
 	if _, err := os.Stat(vars); !errors.Is(err, os.ErrNotExist) {
 		return layers, []string{vars}, fsutil.StripPath(err)
 	}
@@ -73,7 +70,7 @@ func (d *Disks) Install(ctx context.Context, id string, uid int, base image.File
 		return fsutil.StripPath(err)
 	}
 	for _, e := range entries {
-		if _, isLayer := layerNumber(e.Name()); !isLayer && e.Name() != firmwareVars {
+		if _, isLayer := layerNumber(e.Name()); !isLayer && e.Name() != vm.FirmwareVarsFile {
 			continue
 		}
 		if err := d.installFile(id, e.Name(), uid); err != nil {

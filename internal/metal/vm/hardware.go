@@ -36,6 +36,10 @@ type Firmware struct {
 	VarsBytes int64 `json:"vars_bytes,omitempty"`
 }
 
+// FirmwareVarsFile is the name of the UEFI variable store in the VM's directory. It migrates with
+// the disk.
+const FirmwareVarsFile = "vars.fd"
+
 // Accelerator is the mechanism that runs a guest's instructions.
 type Accelerator string
 

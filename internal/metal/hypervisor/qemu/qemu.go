@@ -361,7 +361,7 @@ func (h *Hypervisor) removeCgroup(ctx context.Context, slot int) error {
 
 // File names in the VM directory.
 const (
-	varsName   = "vars.fd"
+	varsName   = vm.FirmwareVarsFile
 	logName    = "qemu.log"
 	serialName = "serial.log"
 )
