@@ -10,7 +10,7 @@ type ImageSpec struct {
 	Kernel       *ImageSource `json:"kernel" required:"false" doc:"Required if boot is kernel, and not allowed otherwise."`
 	Initrd       *ImageSource `json:"initrd" required:"false"`
 	Cmdline      string       `json:"cmdline" required:"false"`
-	Firmware     Firmware     `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"Only if boot is disk. By default, bios if the disk has boot code in its first sector, or else uefi if it has an EFI system partition. A VM keeps its firmware for life."`
+	Firmware     Firmware     `json:"firmware,omitzero" required:"false" enum:"bios,uefi" doc:"Only if boot is disk. By default, bios if the disk has boot code in its first sector, or else uefi if it has an EFI system partition. A VM's firmware never changes."`
 	CacheImage   bool         `json:"cache_image" required:"false" doc:"Keep the image when no VM uses it."`
 }
 

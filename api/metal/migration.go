@@ -136,7 +136,7 @@ type StreamRequest struct {
 	TimeoutSeconds  int    `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400"`
 }
 
-// Stream tells the destination where to fetch a transfer.
+// Stream holds the port and ticket with which the destination fetches a transfer.
 type Stream struct {
 	Port   int    `json:"port" doc:"The source's stream port."`
 	Ticket string `json:"ticket" doc:"Valid once, for 30 seconds, and only with the caller's certificate."`

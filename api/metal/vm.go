@@ -15,7 +15,7 @@ type VMSpec struct {
 	Hostname       string            `json:"hostname" required:"false" doc:"Defaults to the VM ID."`
 	SSHKeys        []string          `json:"ssh_keys" required:"false" doc:"Lines of an authorized_keys file, for cloud-init's default user or else for root. At most 100 keys of up to 16 KiB each."`
 	UserData       string            `json:"user_data" required:"false" doc:"cloud-init user data. At most 64 KiB."`
-	UserDataBase64 string            `json:"user_data_base64,omitzero" required:"false" doc:"Binary user data, such as gzip, in standard base64. At most 64 KiB when decoded. Excludes user_data."`
+	UserDataBase64 string            `json:"user_data_base64,omitzero" required:"false" doc:"Binary user data, such as gzip, in standard base64. At most 64 KiB when decoded. Cannot be combined with user_data."`
 	Metadata       map[string]string `json:"metadata" required:"false" doc:"Key-value pairs exposed to the guest. At most 64 KiB in total."`
 	Network        NetworkSpec       `json:"network" required:"false"`
 	Power          PowerState        `json:"power,omitempty" required:"false" enum:"running,stopped,paused" default:"running"`

@@ -113,7 +113,7 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
 	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
 	f.String("stream-listen", listenHost+":9002", "listen address for migration data")
-	f.Bool("require-migration-grant", false, "let another host take a VM only with a grant that is signed by a trusted key")
+	f.Bool("require-migration-grant", false, "require a grant signed by a trusted key to migrate a VM from this host")
 	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
 	f.String("uplink", "", "external network interface (default: the interface of the default route)")
 	f.Int64("memory-reserve-mib", 1024, "memory reserved for the host, in MiB")

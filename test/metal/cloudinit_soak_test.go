@@ -52,7 +52,7 @@ func newLoginKey(t *testing.T) loginKey {
 	return loginKey{s, string(ssh.MarshalAuthorizedKey(s.PublicKey()))}
 }
 
-// cloudInitVM is a VM with the stock Debian guest. key opens its default user.
+// cloudInitVM is a VM with the stock Debian guest. key logs in as its default user.
 type cloudInitVM struct {
 	*host
 	id, public string
@@ -115,7 +115,7 @@ func (v *cloudInitVM) replaceKey(t *testing.T) (old loginKey) {
 	return old
 }
 
-// checkKeys checks that old opens no account, and that root and bob redirect the current key.
+// checkKeys checks that old is rejected for every account, and that root and bob redirect the current key.
 func (v *cloudInitVM) checkKeys(old loginKey) {
 	v.t.Helper()
 	for _, user := range []string{"ada", "bob", "root"} {

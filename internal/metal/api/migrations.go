@@ -21,7 +21,7 @@ type MigrationPath struct {
 type SourcePath struct {
 	MigrationPath
 	VirtualMachineID string `query:"virtual_machine_id" required:"true" minLength:"1" doc:"ID of the VM being migrated."`
-	Attempt          int    `query:"attempt" minimum:"0" doc:"How often the destination has restarted the migration. Requests of earlier attempts are rejected."`
+	Attempt          int    `query:"attempt" minimum:"0" doc:"The number of times that the destination has restarted the migration. Requests of earlier attempts are rejected."`
 }
 
 func (p SourcePath) ref(ctx context.Context) migration.Ref {
@@ -35,7 +35,7 @@ type (
 	}
 	migrationEnd struct {
 		MigrationPath
-		Force bool `query:"force" doc:"Do not wait for the other host, which must be lost for good. This is also accepted by the source."`
+		Force bool `query:"force" doc:"Do not wait for the other host, which must be permanently lost. The source also accepts this request."`
 	}
 	sourceInput[B any] struct {
 		SourcePath

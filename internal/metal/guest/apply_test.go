@@ -220,7 +220,7 @@ func TestSlowKeyScript(t *testing.T) {
 	}
 }
 
-// An application that polls the metadata service says nothing about authorized_keys.
+// A read of the metadata service does not prove that authorized_keys was updated.
 func TestReadingKeysDoesNotInstallThem(t *testing.T) {
 	guests, base := newGuests(t)
 	agent := startAgent(t, base)

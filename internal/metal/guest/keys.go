@@ -20,7 +20,7 @@ var keysScript string
 const (
 	// SessionKeySuffix ends the line of every session key, so that a leftover one can be recognized.
 	SessionKeySuffix = " freehold-console"
-	// sessionUser is the account that session keys open.
+	// sessionUser is the account that session keys log in to.
 	sessionUser = "root"
 	// execPollInterval is how often to ask the agent whether the script has exited.
 	execPollInterval = 50 * time.Millisecond
@@ -73,13 +73,13 @@ func (m *machine) installedKeys() int64 {
 // reportKeys records that the guest installed a generation of keys by itself.
 func (g *Guests) reportKeys(id string, m *machine, generation int64) {
 	g.mu.Lock()
-	news := generation > m.reportedKeys
-	if news {
+	advanced := generation > m.reportedKeys
+	if advanced {
 		m.reportedKeys = generation
 		m.wake()
 	}
 	g.mu.Unlock()
-	if news {
+	if advanced {
 		g.cfg.Wake(id)
 	}
 }

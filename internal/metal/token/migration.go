@@ -8,7 +8,7 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// MigrationGrant allows one host to take one VM.
+// MigrationGrant authorizes the migration of one VM to one host.
 type MigrationGrant struct {
 	Migration, VM string
 	// Destination is the common name of the host's certificate.

@@ -84,7 +84,7 @@ func parseExpansion(transcript []byte) (vm.CPU, error) {
 	return vm.CPU{}, errors.New("no reply from QEMU")
 }
 
-// missingFeatures returns the features of want that have lacks.
+// missingFeatures returns the features that are in want but not in have.
 func missingFeatures(want, have vm.CPU) []string {
 	available := strings.Fields(have.Features)
 	return slices.DeleteFunc(strings.Fields(want.Features), func(f string) bool { return slices.Contains(available, f) })

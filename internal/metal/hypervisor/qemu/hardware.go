@@ -138,7 +138,7 @@ func (h Host) check(hw vm.Hardware) error {
 	return nil
 }
 
-// lacksCPU describes what have lacks to stand in for want.
+// lacksCPU describes the parts of want that are missing from have.
 func (h Host) lacksCPU(want, have vm.CPU) (lacks []string) {
 	if h.Accelerator == vm.KVM && want.Vendor != have.Vendor {
 		lacks = append(lacks, "a CPU from vendor "+want.Vendor)

@@ -115,8 +115,8 @@ func (m *machine) exportDisk(ctx context.Context) (net.Conn, error) {
 }
 
 // SendLive mirrors a VM's top layer and sends its memory. It passes ownership of QEMU's sockets to
-// connect. On success the guest is paused, and SendLive returns since when. After an error, close
-// the sockets and call CancelLive.
+// connect. On success the guest is paused, and SendLive returns the time of the pause. After an
+// error, close the sockets and call CancelLive.
 func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, connect func(disk, memory net.Conn)) (pausedAt time.Time, err error) {
 	m, err := h.runningMachine(ctx, id)
 	if err != nil {
@@ -266,7 +266,7 @@ func (m *machine) migration(ctx context.Context) (info migrationInfo, err error)
 	return info, err
 }
 
-func (i migrationInfo) failed() bool { return i.Status == "failed" || i.Status == "cancelled" } //nolint:misspell // QEMU's spelling
+func (i migrationInfo) failed() bool { return i.Status == "failed" || i.Status == "cancelled" }
 
 // CancelLive removes whatever an outgoing migration has left in the VM's process, if it has one.
 // QEMU resumes a guest whose migration was incomplete; after a complete one, call Resume.
@@ -324,7 +324,7 @@ func (m *machine) await(ctx context.Context, done func() (bool, error)) error {
 	}
 }
 
-// socketPair returns a connection whose other end QEMU knows by name.
+// socketPair returns a connection whose other end it passes to QEMU under name.
 func (m *machine) socketPair(ctx context.Context, name string) (net.Conn, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {

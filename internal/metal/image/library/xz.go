@@ -39,7 +39,7 @@ func newXZReader(ctx context.Context, src *os.File) (io.Reader, error) {
 	return r, nil
 }
 
-// checkXZ covers two gaps of the decoder: it allocates any dictionary that a block asks for, up to
+// checkXZ covers two gaps of the decoder: it allocates any dictionary that a block declares, up to
 // 4 GiB, and it accepts a file that ends between two blocks. Block headers are aligned and have a
 // checksum, so they can be found without trusting the rest of the file.
 func checkXZ(r *bufio.Reader) error {

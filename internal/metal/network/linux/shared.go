@@ -241,7 +241,7 @@ func (s *shared) meshPrefixes() (mesh []netip.Prefix) {
 func (s *shared) attach(want network.Attachment) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// The table was deleted if the last other VM went away before this one had its veth.
+	// The table was deleted if the last other VM was removed before this one had its veth.
 	if err := s.refreshAndRepair(); err != nil {
 		return err
 	}
