@@ -98,14 +98,14 @@ func withRuleLists(spec metalv1.NetworkSpec) metalv1.NetworkSpec {
 	return spec
 }
 
-// SetSSHKeys replaces root's authorized keys and reports whether the running guest has received
-// them. If not, the host delivers them later.
+// SetSSHKeys replaces the VM's SSH keys and reports whether the running guest has installed them.
+// If not, the replaced keys may still log in until Observed.SSHKeysPending is false.
 func (c *Client) SetSSHKeys(ctx context.Context, id string, keys []string) (vm *metalv1.VM, applied bool, err error) {
 	status, err := c.do(ctx, http.MethodPut, vmPath(id)+"/ssh-keys", metalv1.SSHKeys{SSHKeys: nonNil(keys)}, &vm)
 	return vm, status == http.StatusOK, err
 }
 
-// SetMetadata is like SetSSHKeys, but replaces the metadata.
+// SetMetadata replaces the VM's metadata and reports whether the running guest has read it.
 func (c *Client) SetMetadata(ctx context.Context, id string, metadata map[string]string) (vm *metalv1.VM, applied bool, err error) {
 	if metadata == nil {
 		metadata = map[string]string{}
