@@ -15,7 +15,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -27,10 +26,9 @@ type Kind string
 
 // Boot methods.
 const (
-	Q35     Kind = "q35"     // kernel and initrd, on PCI
-	MicroVM Kind = "microvm" // kernel and initrd, without PCI
-	UEFI    Kind = "uefi"    // disk boot with OVMF
-	BIOS    Kind = "bios"    // disk boot with SeaBIOS
+	Q35  Kind = "q35"  // kernel and initrd
+	UEFI Kind = "uefi" // disk boot with OVMF
+	BIOS Kind = "bios" // disk boot with SeaBIOS
 )
 
 // Options configures [Start].
@@ -109,30 +107,24 @@ func Start(t testing.TB, o Options) *Machine {
 func (m *Machine) arguments(o Options, monitor string) []string {
 	m.t.Helper()
 	guest := imageDir(m.t)
-	image, memory, bus := "rootfs.qcow2", "128", "pci"
-	var machine []string
+	image, memory := "disk.qcow2", "128"
+	var boot []string
 	switch o.Kind {
 	case Q35:
-		machine = []string{"-machine", "q35"}
-	case MicroVM:
-		bus = "device"
-		machine = []string{"-machine", "microvm"}
+		image = "rootfs.qcow2"
+		boot = []string{
+			"-kernel", filepath.Join(guest, "vmlinuz"), "-initrd", filepath.Join(guest, "initrd"),
+			"-append", "console=ttyS0 quiet panic=-1 reboot=t",
+		}
 	case BIOS:
-		image = "disk.qcow2"
-		machine = []string{"-machine", "q35"}
 	case UEFI:
-		image, memory = "disk.qcow2", "256" // the kernel's EFI stub crashes in 128
-		machine = []string{
-			"-machine", "q35",
+		memory = "256" // the kernel's EFI stub crashes in 128
+		boot = []string{
 			"-drive", "if=pflash,format=raw,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd",
 			"-drive", "if=pflash,format=raw,snapshot=on,file=/usr/share/OVMF/OVMF_VARS_4M.fd",
 		}
 	default:
 		m.t.Fatalf("unknown kind %q", o.Kind)
-	}
-	if image == "rootfs.qcow2" {
-		machine = append(machine, "-kernel", filepath.Join(guest, "vmlinuz"), "-initrd", filepath.Join(guest, "initrd"),
-			"-append", "console=ttyS0 quiet panic=-1 reboot=t tsc_early_khz="+strconv.Itoa(tscKHz()))
 	}
 	disk := o.Disk
 	if disk == "" {
@@ -149,32 +141,21 @@ func (m *Machine) arguments(o Options, monitor string) []string {
 	if o.Metadata != "" {
 		network += ",guestfwd=tcp:169.254.169.254:80-cmd:" + o.Metadata
 	}
-	arguments := append(machine,
-		"-accel", "tcg", "-m", memory, "-nodefaults", "-no-user-config", "-display", "none",
+	arguments := append(boot,
+		"-machine", "q35", "-accel", "tcg", "-m", memory, "-nodefaults", "-no-user-config", "-display", "none",
 		"-chardev", "file,id=serial,path="+m.consolePath(), "-serial", "chardev:serial",
 		"-qmp", "unix:"+monitor+",server=on,wait=off",
 		"-chardev", "socket,id=agent,server=on,wait=off,path="+m.AgentSocket,
 		"-blockdev", "driver=file,node-name=file,filename="+disk, "-blockdev", "driver=qcow2,node-name=disk,file=file",
-		"-device", "virtio-blk-"+bus+",drive=disk",
-		"-netdev", network, "-device", "virtio-net-"+bus+",netdev=net"+map[bool]string{true: ",romfile="}[bus == "pci"],
-		"-device", "virtio-serial-"+bus, "-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0",
-		"-device", "virtio-rng-"+bus,
+		"-device", "virtio-blk-pci,drive=disk",
+		"-netdev", network, "-device", "virtio-net-pci,netdev=net,romfile=",
+		"-device", "virtio-serial-pci", "-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0",
+		"-device", "virtio-rng-pci",
 	)
 	if o.Seed != "" {
-		arguments = append(arguments, "-blockdev", "driver=file,node-name=seed,read-only=on,filename="+o.Seed, "-device", "virtio-blk-"+bus+",drive=seed")
+		arguments = append(arguments, "-blockdev", "driver=file,node-name=seed,read-only=on,filename="+o.Seed, "-device", "virtio-blk-pci,drive=seed")
 	}
 	return arguments
-}
-
-// tscKHz returns the host's TSC frequency, which an emulated microvm cannot calibrate reliably.
-func tscKHz() int {
-	info, _ := os.ReadFile("/proc/cpuinfo")
-	found := regexp.MustCompile(`(?m)^cpu MHz\s*: ([0-9.]+)`).FindSubmatch(info)
-	if found == nil {
-		return 2_000_000
-	}
-	mhz, _ := strconv.ParseFloat(string(found[1]), 64)
-	return int(mhz * 1000)
 }
 
 func (m *Machine) consolePath() string { return filepath.Join(m.dir, "console.log") }

@@ -29,8 +29,8 @@ func describe(t *testing.T, m *machine.Machine) description {
 }
 
 // The soak tier covers the other boot methods.
-func TestMicroVMBootsTheGuest(t *testing.T) {
-	bootEach(t, machine.MicroVM)
+func TestKernelBoot(t *testing.T) {
+	bootEach(t, machine.Q35)
 }
 
 func bootEach(t *testing.T, kinds ...machine.Kind) {
