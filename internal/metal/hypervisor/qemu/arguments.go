@@ -164,9 +164,9 @@ func blockdev(v any) string {
 // escape doubles commas, which separate options.
 func escape(s string) string { return strings.ReplaceAll(s, ",", ",,") }
 
-// memoryOption returns the value of -m. An emulated guest gets 8 KiB extra, as a precaution: one
-// rebooted after a live migration. The suspected, unconfirmed cause is that QEMU 7.2 clears the
-// dirty bitmap without resetting the emulator's TLB if the size is a multiple of 256 KiB.
+// memoryOption returns the value of -m. An emulated guest gets 8 KiB extra, because QEMU before 9.0
+// can lose its writes during a live migration if the size is a multiple of 256 KiB. The code for
+// such sizes does not reset the emulator's TLB; see QEMU commit 03bfc2188f.
 func memoryOption(accelerator vm.Accelerator, mib int) string {
 	if accelerator == vm.TCG {
 		return fmt.Sprintf("%dk", mib<<10+8)
