@@ -124,7 +124,6 @@ type SourceSnapshot struct {
 type SourceFile struct {
 	Name        string `json:"name"`
 	LengthBytes int64  `json:"length_bytes"`
-	SHA256      string `json:"sha256,omitempty" doc:"Set for the files of the base image."`
 }
 
 // StreamRequest asks the source to serve one transfer.

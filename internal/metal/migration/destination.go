@@ -36,7 +36,7 @@ type Progress struct {
 	// Snapshot is the latest one. ResumeToken is how far it has been stored.
 	Snapshot    *metalv1.SourceSnapshot `json:"snapshot,omitempty"`
 	ResumeToken string                  `json:"resume_token,omitempty"`
-	// Bytes is the size of all disk snapshots so far.
+	// Bytes is the length of the files of all disk snapshots so far.
 	Bytes int64 `json:"bytes,omitempty"`
 
 	// Imported is set once the source is locked and the VM has a record here.
@@ -93,8 +93,8 @@ type Disks interface {
 // Images stores arriving images. See library.Library for the contract.
 type Images interface {
 	Check(spec metalv1.ImageSpec) error
-	Export(ref string) (paths, digests []string)
-	Import(ctx context.Context, spec metalv1.ImageSpec, dir string, files []metalv1.SourceFile) error
+	Export(spec metalv1.ImageSpec) (paths []string)
+	Import(spec metalv1.ImageSpec, dir string) error
 	Ensure(ctx context.Context, spec metalv1.ImageSpec, user string) (image.Files, error)
 }
 

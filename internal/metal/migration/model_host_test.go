@@ -527,14 +527,14 @@ func (s *simulator) Install(context.Context, string, int, image.Files, int64, bo
 
 func (*simulator) Check(metalv1.ImageSpec) error { return nil }
 
-func (s *simulator) Export(string) (paths, digests []string) {
+func (s *simulator) Export(metalv1.ImageSpec) []string {
 	if !s.h.image {
-		return nil, nil
+		return nil
 	}
-	return []string{"image"}, nil
+	return []string{"image"}
 }
 
-func (s *simulator) Import(context.Context, metalv1.ImageSpec, string, []metalv1.SourceFile) error {
+func (s *simulator) Import(metalv1.ImageSpec, string) error {
 	s.h.image = true
 	return nil
 }

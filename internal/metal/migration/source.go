@@ -93,7 +93,7 @@ type SourceConfig struct {
 	// ExportDisk, ExportImage and CancelLive are the methods of the storage, the image library and
 	// the hypervisor. ExportDisk must take the VM's lock.
 	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
-	ExportImage func(ref string) (paths, digests []string)
+	ExportImage func(spec metalv1.ImageSpec) (paths []string)
 	CancelLive  func(ctx context.Context, id string) error
 	// CheckGrant returns an error unless text allows the migration.
 	CheckGrant func(r store.Reader, text string, want token.MigrationGrant) error
@@ -205,12 +205,8 @@ func (s *Source) Lock(ctx context.Context, ref Ref, lock metalv1.SourceLock) (ou
 	if out.VM, err = json.Marshal(vm.ExportOf(machine)); err != nil {
 		return nil, err
 	}
-	paths, digests := s.ExportImage(machine.Spec.Image.Ref)
-	if out.Image, err = s.Sender.Describe(paths); err != nil {
+	if out.Image, err = s.Sender.Describe(s.ExportImage(machine.Spec.Image)); err != nil {
 		return nil, err
-	}
-	for i, digest := range digests {
-		out.Image.Files[i].SHA256 = digest
 	}
 	return out, nil
 }
@@ -391,7 +387,7 @@ func (s *Source) Stream(ctx context.Context, ref Ref, req metalv1.StreamRequest)
 		if err != nil {
 			return nil, err
 		}
-		st.Paths, _ = s.ExportImage(machine.Spec.Image.Ref)
+		st.Paths = s.ExportImage(machine.Spec.Image)
 	case req.Live || req.Sequence != latest:
 		return nil, conflictf("sequence is %d, but the latest snapshot is %d", req.Sequence, latest)
 	}

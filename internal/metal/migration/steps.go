@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -132,7 +131,7 @@ func (a *attempt) lock(ctx context.Context) error {
 		return err
 	}
 	next := StepSnapshot
-	if cached, _ := a.Images.Export(e.Spec.Image.Ref); len(cached) == 0 {
+	if len(a.Images.Export(e.Spec.Image)) == 0 {
 		next = StepImage
 	}
 	total, err := a.Host.Total(ctx)
@@ -155,12 +154,22 @@ func (a *attempt) stage(ctx context.Context) (dir string, r *vm.Record, err erro
 		return "", nil, err
 	}
 	p := a.record.Status
-	sealed := p.Bytes
-	if p.Step == StepImage {
-		sealed = p.Snapshot.SizeBytes
+	bytes := r.Spec.DiskMiB<<20 + p.Bytes
+	if p.Step == StepImage { // the library takes over this space before the disk arrives
+		bytes = max(bytes, length(p.Snapshot.Files))
 	}
-	dir, err = a.Disks.Stage(ctx, a.vm, r.Spec.DiskMiB<<20+sealed)
+	dir, err = a.Disks.Stage(ctx, a.vm, bytes)
 	return dir, r, err
+}
+
+// length returns the most that receiving the files can write, in bytes. The source's figure for the
+// amount of data is not enforced, because it changes when a file system turns a hole into zeros.
+func length(files []metalv1.SourceFile) (sum int64) {
+	const tooLarge = 1 << 56 // for any host, and small enough not to overflow
+	for _, f := range files {
+		sum = min(sum+min(max(f.LengthBytes, 0), tooLarge), tooLarge)
+	}
+	return sum
 }
 
 func (a *attempt) streamRequest() metalv1.StreamRequest {
@@ -220,10 +229,15 @@ func (a *attempt) importImage(ctx context.Context) error {
 		return err
 	}
 	// If the image is already being downloaded, that is as good.
-	if err := a.Images.Import(ctx, r.Spec.Image, dir, a.record.Status.Snapshot.Files); err != nil && !errors.Is(err, image.ErrFetching) {
-		return err
+	err = a.Images.Import(r.Spec.Image, dir)
+	imported := err == nil
+	if imported || errors.Is(err, image.ErrFetching) {
+		_, err = a.awaitImage(ctx, r)
 	}
-	if _, err := a.awaitImage(ctx, r); err != nil {
+	if imported && errors.Is(err, image.ErrUnavailable) {
+		return rejectf(image.ErrIntegrity, "the source has no copy of the image that matches its digests, and the URL cannot be used: %v", err)
+	}
+	if err != nil {
 		return err
 	}
 	return a.advance(ctx, StepSnapshot, nil)
@@ -246,25 +260,17 @@ func (a *attempt) snapshot(ctx context.Context, request func(context.Context, in
 	if err != nil {
 		return err
 	}
-	if s.Sequence <= received || s.SizeBytes < 0 || s.SizeBytes > vm.MaxDiskMiB<<24 || slices.ContainsFunc(s.Files, isImageFile) {
+	if s.Sequence <= received {
 		return conflictf("the source returned an invalid snapshot")
 	}
 	return a.advance(ctx, StepCopy, func(tx store.Tx, p *Progress) error {
 		p.beginTransfer(s, a.Now())
-		p.Bytes += s.SizeBytes
+		p.Bytes += length(s.Files)
 		if s.PoweredOff {
 			return vm.SetPoweredOff(tx, a.vm)
 		}
 		return nil
 	})
-}
-
-// isImageFile reports whether f has the name of a base image's file. A snapshot must not write to
-// those, because the library has linked them after verifying them.
-func isImageFile(f metalv1.SourceFile) bool {
-	all := &metalv1.ImageSource{}
-	_, ok := image.Sources(metalv1.ImageSpec{RootFS: all, Kernel: all, Initrd: all})[f.Name]
-	return ok
 }
 
 func (a *attempt) install(ctx context.Context) error {

@@ -2,7 +2,7 @@ package migration
 
 import (
 	"context"
-	"errors"
+	"math"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -10,13 +10,15 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-func TestSnapshotCannotOverwriteTheImage(t *testing.T) {
-	for _, name := range []string{"rootfs", "kernel", "initrd"} {
-		err := (&attempt{record: &Record{}}).snapshot(t.Context(), func(context.Context, int) (*metalv1.SourceSnapshot, error) {
-			return &metalv1.SourceSnapshot{Sequence: 1, Files: []metalv1.SourceFile{{Name: "disk.0.qcow2"}, {Name: name}}}, nil
-		})
-		if !errors.Is(err, vm.ErrConflict) {
-			t.Errorf("%s: %v", name, err)
+func TestLengthOfHostileFiles(t *testing.T) {
+	const disk = vm.MaxDiskMiB << 20
+	for _, lengths := range [][]int64{{math.MaxInt64}, {math.MaxInt64, math.MaxInt64, 2}, {disk, -disk}} {
+		var files []metalv1.SourceFile
+		for _, n := range lengths {
+			files = append(files, metalv1.SourceFile{LengthBytes: n})
+		}
+		if got := length(files); got < disk || got+disk < 0 {
+			t.Errorf("length of %v = %d", lengths, got)
 		}
 	}
 }

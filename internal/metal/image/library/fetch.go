@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/retry"
@@ -124,7 +125,7 @@ func (f *fetch) fetch(ctx context.Context) (*record, error) {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
 		r.Files[name] = s
-		f.verifiedBytes += fsutil.Allocated(filepath.Join(dir, name))
+		f.verifiedBytes += artifactUsage(filepath.Join(dir, name))
 	}
 	var err error
 	if r.Format, r.VirtualBytes, err = l.probe(ctx, filepath.Join(dir, rootfs)); err != nil {
@@ -145,7 +146,7 @@ func (f *fetch) install(dir string, r *record) error {
 		return err
 	}
 	for _, e := range entries {
-		if _, ok := r.Files[e.Name()]; !ok {
+		if _, ok := r.Files[strings.TrimSuffix(e.Name(), originalSuffix)]; !ok {
 			err = errors.Join(err, os.Remove(filepath.Join(dir, e.Name())))
 		}
 	}
@@ -172,15 +173,15 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	if s, ok := readFileRecord(path); ok && s.hasDigest(src.SHA256) {
 		return s, nil
 	}
-	d := &download{fetch: f, name: name, path: path + ".part"}
+	d := &download{fetch: f, name: name, path: path + partSuffix}
 	served, err := d.run(ctx)
 	if err != nil {
 		return fileRecord{}, err
 	}
 	s, err := f.verify(ctx, name, path, d.path, served, src.SHA256)
 	if errors.Is(err, image.ErrIntegrity) && d.resumed {
-		// The file may have changed between responses, or a power loss may have corrupted the
-		// partial download. Retry once from the start.
+		// The file may have changed between responses, been corrupted by a power loss, or been
+		// imported. Retry once from the start.
 		d.discard()
 		if served, err = d.run(ctx); err != nil {
 			return fileRecord{}, err
@@ -235,7 +236,10 @@ func (f *fetch) verify(ctx context.Context, name, path, part, served, want strin
 	if served != want && plain != want {
 		return fileRecord{}, mismatch(served, want)
 	}
-	return fileRecord{Bytes: size, Served: served, Plain: plain}, nil
+	if plain != want {
+		err = fsutil.StripPath(os.Rename(part, path+originalSuffix))
+	}
+	return fileRecord{Bytes: size, Served: served, Plain: plain}, err
 }
 
 // readPrefix returns up to n bytes from the start of file.

@@ -22,6 +22,12 @@ const (
 	kernel     = "kernel"
 	initrd     = "initrd"
 	recordName = "image.json"
+
+	// partSuffix marks a download that has not been verified.
+	partSuffix = ".part"
+	// originalSuffix marks a compressed download that is kept, because the spec's digest describes
+	// it and another host could not verify the decompressed file.
+	originalSuffix = ".original"
 )
 
 // record is the content of image.json.
@@ -86,9 +92,14 @@ func (r *record) check(dir string) error {
 
 func (r *record) allocated(dir string) (sum int64) {
 	for name := range r.Files {
-		sum += fsutil.Allocated(filepath.Join(dir, name))
+		sum += artifactUsage(filepath.Join(dir, name))
 	}
 	return sum
+}
+
+// artifactUsage returns the disk usage of an artifact and its original, in bytes.
+func artifactUsage(path string) int64 {
+	return fsutil.Allocated(path) + fsutil.Allocated(path+originalSuffix)
 }
 
 func readRecord(dir string) (*record, error) {

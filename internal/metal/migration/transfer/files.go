@@ -272,7 +272,13 @@ func (r *receiver) seek(at position) (err error) {
 	for ; r.at.file < len(r.files); r.at, r.file = (position{file: r.at.file + 1}), nil {
 		if r.file == nil {
 			f := r.files[r.at.file]
-			if r.file, err = os.OpenFile(filepath.Join(r.dir, f.Name), os.O_WRONLY|os.O_CREATE, 0o600); err != nil {
+			path := filepath.Join(r.dir, f.Name)
+			if r.at.offset == 0 { // an earlier file of this name may be linked into the image library
+				if err := fsutil.Remove(path); err != nil {
+					return err
+				}
+			}
+			if r.file, err = os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o600); err != nil {
 				return err
 			}
 			// Discard whatever is beyond the position, because holes are not sent.

@@ -147,3 +147,15 @@ func TestReceiverDistrustsTheSource(t *testing.T) {
 		}
 	}
 }
+
+// The image library links the files that it imports.
+func TestReceiverDoesNotWriteThroughLink(t *testing.T) {
+	c := &copier{t: t, paths: testFiles(t), dir: t.TempDir()}
+	linked := filepath.Join(t.TempDir(), "rootfs")
+	must(t, os.WriteFile(linked, []byte("verified"), 0o600), os.Link(linked, filepath.Join(c.dir, "vars.fd")))
+	_, err := c.copy(0, unchanged)
+	got, readErr := os.ReadFile(linked)
+	if must(t, err, readErr); string(got) != "verified" {
+		t.Error("the linked file was overwritten")
+	}
+}
