@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/migration/transfer"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -20,7 +21,7 @@ import (
 // buildMigrations creates both sides of migrations. The source serves transfers on l.
 func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token.Store) (*migration.Destination, *migration.Source, error) {
 	d.transfers = &transfer.Server{
-		Listener: l, TLS: d.credentials.Server(pki.AnyNode), Hypervisor: d.hypervisor, Logger: d.logger,
+		Listener: l, TLS: d.credentials.Server(pki.AnyNode), Hypervisor: d.hypervisor, Connections: d.connections, Logger: d.logger,
 		Ended: func(id string) { d.controllers.Wake(migration.SourceController, id) },
 	}
 	source := migration.NewSource(migration.SourceConfig{
@@ -40,13 +41,36 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		},
 		Wait: 40 * time.Second, Now: time.Now, Logger: d.logger, // longer than a guest may take to shut down
 	})
-	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor}
+	client := &transfer.Client{TLS: d.peerTLS, Hypervisor: d.hypervisor, RestoreConnections: d.restoreConnections}
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: client.Peer, CheckHardware: d.hypervisor.CheckHardware,
 		UIDBase: d.cfg.VMUIDBase, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
 		Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
+}
+
+// connections only logs a failure, as restoreConnections does. That is not worth a rollback, because
+// most connections resume without their state.
+func (d *daemon) connections(ctx context.Context, id string) (all []network.Connection) {
+	r, err := vm.Load(ctx, d.store, id)
+	if err == nil {
+		all, err = d.network.Connections(r.Spec.Slot, r.Spec.Network)
+	}
+	if err != nil {
+		d.logger.WarnContext(ctx, "failed to list the connections of a migrating VM", "vm", id, "error", err)
+	}
+	return all
+}
+
+func (d *daemon) restoreConnections(ctx context.Context, id string, all []network.Connection) {
+	r, err := vm.Load(ctx, d.store, id)
+	if err == nil {
+		err = d.network.RestoreConnections(r.Spec.Slot, r.Spec.Network, all)
+	}
+	if err != nil {
+		d.logger.WarnContext(ctx, "failed to restore the connections of a migrated VM", "vm", id, "error", err)
+	}
 }
 
 // peerTLS returns the configuration for connecting to another host.

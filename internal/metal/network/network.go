@@ -42,6 +42,21 @@ type Attachment struct {
 	Standby bool
 }
 
+// MaxConnections limits the connections that move with a VM, because its guest is paused meanwhile.
+const MaxConnections = 16384
+
+// Connection is a tracked connection of a VM. It is sent to other hosts as JSON.
+type Connection struct {
+	// Protocol is the IP protocol number.
+	Protocol uint8 `json:"protocol"`
+	// Guest is the local end as the guest sees it, and External as the remote end sees it.
+	Guest    netip.AddrPort `json:"guest"`
+	External netip.AddrPort `json:"external"`
+	Remote   netip.AddrPort `json:"remote"`
+	// TimeoutSeconds is how long it stays tracked without traffic.
+	TimeoutSeconds uint32 `json:"timeout_seconds"`
+}
+
 // Link is the tap device to which QEMU attaches.
 type Link struct {
 	// Namespace is the path of the network namespace.

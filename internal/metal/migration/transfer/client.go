@@ -13,6 +13,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -25,6 +26,8 @@ type Client struct {
 	// TLS returns the configuration for connecting to a host.
 	TLS        func(serverName string) *tls.Config
 	Hypervisor Hypervisor
+	// RestoreConnections tracks an arriving VM's network connections, as far as it can.
+	RestoreConnections func(ctx context.Context, id string, all []network.Connection)
 }
 
 // Peer returns the source of a migration.

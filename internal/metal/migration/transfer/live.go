@@ -17,6 +17,7 @@ import (
 	metalclient "freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -35,6 +36,8 @@ const (
 	defaultLiveTimeout = 15 * time.Minute
 	// loadTimeout is how long the destination's QEMU may take to load what it has received.
 	loadTimeout = 30 * time.Second
+
+	maxMessageBytes = 256 * network.MaxConnections
 )
 
 // message is one line of JSON on the control connection. The destination sends only empty
@@ -43,9 +46,10 @@ type message struct {
 	Sent  int64 `json:"sent,omitempty"`
 	Total int64 `json:"total,omitempty"`
 	// Done means that the source has recorded the handover. The guest has been paused for Paused.
-	Done   bool           `json:"done,omitempty"`
-	Paused time.Duration  `json:"paused_ns,omitempty"`
-	Error  *metalv1.Fault `json:"error,omitempty"`
+	Done        bool                 `json:"done,omitempty"`
+	Paused      time.Duration        `json:"paused_ns,omitempty"`
+	Connections []network.Connection `json:"connections,omitempty"`
+	Error       *metalv1.Fault       `json:"error,omitempty"`
 }
 
 // link is one end of a live transfer.
@@ -59,6 +63,7 @@ type link struct {
 
 func newLink(ctx context.Context, conns []net.Conn) *link {
 	l := &link{conns: conns, lines: bufio.NewScanner(conns[controlConn])}
+	l.lines.Buffer(nil, maxMessageBytes)
 	l.ctx, l.cancel = context.WithCancelCause(ctx)
 	return l
 }
@@ -145,7 +150,9 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 			err = cmp.Or(context.Cause(ctx), err)
 			return errors.Join(err, l.send(message{Error: faultOf(err)}))
 		}
-		if err := l.send(message{Done: true, Sent: sent.Load(), Total: total.Load(), Paused: time.Since(pausedAt)}); err != nil {
+		done := message{Done: true, Sent: sent.Load(), Total: total.Load(), Connections: s.Connections(ctx, ref.VM)}
+		done.Paused = time.Since(pausedAt)
+		if err := l.send(done); err != nil {
 			return err
 		}
 		<-l.ctx.Done() // the relay has data in flight until the destination hangs up
@@ -186,6 +193,7 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 			return errors.Join(err, <-loaded)
 		}
 		doneAt := time.Now()
+		p.RestoreConnections(ctx, p.vm, last.Connections)
 		select {
 		case err = <-loaded:
 		case <-time.After(loadTimeout):

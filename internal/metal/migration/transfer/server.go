@@ -19,6 +19,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/migration"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -43,6 +44,8 @@ type Server struct {
 	// TLS must verify client certificates.
 	TLS        *tls.Config
 	Hypervisor Hypervisor
+	// Connections returns a VM's network connections, as far as it can.
+	Connections func(ctx context.Context, id string) []network.Connection
 	// Ended is called with the migration ID after each transfer.
 	Ended  func(id string)
 	Logger *slog.Logger

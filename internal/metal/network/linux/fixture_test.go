@@ -153,17 +153,22 @@ func (m *testHost) config() Config {
 
 func (m *testHost) ensure(slot int, spec metalv1.NetworkSpec) network.Link {
 	m.t.Helper()
+	return m.attach(attachmentOf(slot, spec))
+}
+
+func (m *testHost) attach(a network.Attachment) network.Link {
+	m.t.Helper()
 	m.t.Cleanup(func() {
 		n, err := New(m.config())
 		if err != nil {
 			m.t.Fatal(err)
 		}
 		defer n.Close()
-		if err := n.Remove(context.Background(), slot); err != nil {
+		if err := n.Remove(context.Background(), a.Slot); err != nil {
 			m.t.Error(err)
 		}
 	})
-	link, err := m.net.Ensure(m.t.Context(), attachmentOf(slot, spec))
+	link, err := m.net.Ensure(m.t.Context(), a)
 	if err != nil {
 		m.t.Fatal(err)
 	}
@@ -178,17 +183,31 @@ func attachmentOf(slot int, spec metalv1.NetworkSpec) network.Attachment {
 type guest struct {
 	*namespace
 	t testing.TB
+	// unplug ends the relay.
+	unplug func()
 }
 
 func (m *testHost) guest(slot int, link network.Link) *guest {
 	m.t.Helper()
 	ns, _ := testNamespace(m.t, fmt.Sprintf("fht%sg%d", m.prefix, slot))
+	ns.run(m.t, fmt.Sprintf(`ip link set lo up
+		ip tuntap add eth0 mode tap
+		sysctl -qw net.ipv6.conf.eth0.accept_dad=0 net.ipv6.conf.eth0.accept_ra=0
+		ip link set eth0 address %s mtu %d up`, link.Guest.MAC, link.MTU))
+	g := &guest{namespace: ns, t: m.t}
+	g.plug(link)
+	return g
+}
+
+// plug relays frames between the guest and a VM's tap device.
+func (g *guest) plug(link network.Link) {
+	g.t.Helper()
 	of, err := openNamespace(link.Namespace)
 	if err != nil {
-		m.t.Fatal(err)
+		g.t.Fatal(err)
 	}
 	defer of.close()
-	a, b := openTap(m.t, of, link.Tap), openTap(m.t, ns, "eth0")
+	a, b := openTap(g.t, of, link.Tap), openTap(g.t, g.namespace, "eth0")
 	relay := func(to, from *os.File) {
 		frame := make([]byte, 65536)
 		for {
@@ -205,11 +224,8 @@ func (m *testHost) guest(slot int, link network.Link) *guest {
 	}
 	go relay(a, b)
 	go relay(b, a)
-	m.t.Cleanup(func() { a.Close(); b.Close() })
-	ns.run(m.t, fmt.Sprintf(`ip link set lo up
-		sysctl -qw net.ipv6.conf.eth0.accept_dad=0 net.ipv6.conf.eth0.accept_ra=0
-		ip link set eth0 address %s mtu %d up`, link.Guest.MAC, link.MTU))
-	return &guest{ns, m.t}
+	g.unplug = func() { a.Close(); b.Close() }
+	g.t.Cleanup(g.unplug)
 }
 
 func openTap(t testing.TB, ns *namespace, name string) *os.File {

@@ -162,6 +162,11 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		return network.Link{}, err
 	}
 	defer inside.Close()
+	if _, attached := inside.links[innerName]; want.Standby && !attached {
+		if err := n.forgetConnections(want.Spec); err != nil {
+			n.Log.Warn("failed to delete stale conntrack entries", "vm", want.ID, "error", err)
+		}
+	}
 	// Install the rules before the routes so that traffic is never unfiltered.
 	rules := guestRules{MAC: want.MAC, Link4: n.link4(want.Slot), Link6: n.link6(want.Slot), Spec: want.Spec}
 	for _, p := range host.mesh {

@@ -1,0 +1,192 @@
+package linux
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
+	"github.com/vishvananda/netns"
+	"golang.org/x/sys/unix"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
+)
+
+// A migrated VM's connections are recreated only in its own namespace, so the other host cannot
+// open a path that the VM's spec could not. They are translated there straight to the public or
+// mesh address. The host then has nothing to translate, and tracks them from whichever side sends
+// first.
+
+// Definitions from linux/netfilter that package nl lacks.
+const (
+	ctaNATSrc, ctaNATV4MinIP, ctaNATProto, ctaNATV6MinIP, ctaProtoNATPortMin = 6, 1, 3, 4, 1
+
+	ipsSeenReply, ipsAssured, ipsConfirmed = 1 << 1, 1 << 2, 1 << 3
+	tcpFlagBeLiberal                       = 8
+)
+
+// Connections returns the TCP and UDP connections of a VM that can continue on another host. If
+// there are more than network.MaxConnections, it omits those that would expire first.
+func (n *Network) Connections(slot int, spec metalv1.NetworkSpec) ([]network.Connection, error) {
+	ns, err := openNamespace(n.path(slot))
+	if err != nil {
+		return nil, err
+	}
+	defer ns.close()
+	var flows []*netlink.ConntrackFlow
+	err = ns.do(func() (err error) {
+		flows, err = netlink.ConntrackTableList(netlink.ConntrackTable, unix.AF_UNSPEC)
+		return err
+	})
+	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
+		return nil, fmt.Errorf("list connections: %w", err)
+	}
+	mesh, err := n.shared.currentMeshPrefixes()
+	if err != nil {
+		return nil, err
+	}
+	var all []network.Connection
+	for _, f := range flows {
+		if c, ok := connectionOf(f, spec, mesh); ok {
+			all = append(all, c)
+		}
+	}
+	slices.SortFunc(all, func(a, b network.Connection) int { return cmp.Compare(b.TimeoutSeconds, a.TimeoutSeconds) })
+	return all[:min(len(all), network.MaxConnections)], nil
+}
+
+func (s *shared) currentMeshPrefixes() ([]netip.Prefix, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.refresh(); err != nil {
+		return nil, err
+	}
+	return s.meshPrefixes(), nil
+}
+
+// connectionOf converts a flow of a VM's namespace. It reports false if the flow is closed, is for a
+// guest service, or depends on the host's own address.
+func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []netip.Prefix) (c network.Connection, ok bool) {
+	isGuest := func(a netip.Addr) bool {
+		return a == guest4 || network.PrivateIPv6.Contains(a) || a == spec.MeshIPv4 || a == spec.MeshIPv6
+	}
+	out, in := f.Forward, f.Reverse
+	if !isGuest(addrOf(out.SrcIP)) {
+		out, in = in, out
+	}
+	c = network.Connection{
+		Protocol: out.Protocol, TimeoutSeconds: f.TimeOut, Guest: netip.AddrPortFrom(addrOf(out.SrcIP), out.SrcPort),
+		External: netip.AddrPortFrom(addrOf(in.DstIP), in.DstPort), Remote: netip.AddrPortFrom(addrOf(in.SrcIP), in.SrcPort),
+	}
+	tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
+	open := c.Protocol == unix.IPPROTO_UDP || tcp != nil && tcp.State != nl.TCP_CONNTRACK_TIME_WAIT && tcp.State != nl.TCP_CONNTRACK_CLOSE
+	remote := c.Remote.Addr()
+	if !open || !remote.IsGlobalUnicast() || remote == gateway4 || remote == gateway6 {
+		return c, false
+	}
+	if slices.ContainsFunc(mesh, func(p netip.Prefix) bool { return p.Contains(remote) }) {
+		return c, hasAddress(spec, c.External.Addr())
+	}
+	c.External = netip.AddrPortFrom(spec.PublicIPv4, c.External.Port())
+	return c, remote.Is4() && spec.PublicIPv4.IsValid()
+}
+
+func addrOf(ip net.IP) netip.Addr {
+	a, _ := netip.AddrFromSlice(ip)
+	return a.Unmap()
+}
+
+// hasAddress reports whether a is the spec's public address or one of its mesh addresses.
+func hasAddress(spec metalv1.NetworkSpec, a netip.Addr) bool {
+	return a.IsValid() && (a == spec.PublicIPv4 || a == spec.MeshIPv4 || a == spec.MeshIPv6)
+}
+
+// RestoreConnections tracks connections from another host in the namespace of a VM that is on
+// standby. It continues after an error, and returns the first.
+func (n *Network) RestoreConnections(slot int, spec metalv1.NetworkSpec, all []network.Connection) error {
+	ns, err := openNamespace(n.path(slot))
+	if err != nil {
+		return err
+	}
+	defer ns.close()
+	socket, err := nl.GetNetlinkSocketAt(netns.NsHandle(ns.fd), netns.None(), unix.NETLINK_NETFILTER)
+	if err != nil {
+		return fmt.Errorf("open netlink: %w", err)
+	}
+	defer socket.Close()
+	sockets := map[int]*nl.SocketHandle{unix.NETLINK_NETFILTER: {Socket: socket}}
+	var first error
+	for _, c := range all[:min(len(all), network.MaxConnections)] {
+		err := errors.New("not an address of this virtual machine")
+		if hasAddress(spec, c.External.Addr()) {
+			request := createRequest(c)
+			request.Sockets = sockets
+			_, err = request.Execute(unix.NETLINK_NETFILTER, 0)
+		}
+		if err != nil && first == nil {
+			first = fmt.Errorf("restore the connection of %s with %s: %w", c.External, c.Remote, err)
+		}
+	}
+	return first
+}
+
+// createRequest returns the request that creates an established conntrack entry. It exists because
+// netlink.ConntrackCreate can set neither the status nor NAT.
+func createRequest(c network.Connection) *nl.NetlinkRequest {
+	family, srcIP, dstIP, natIP := uint8(unix.AF_INET), nl.CTA_IP_V4_SRC, nl.CTA_IP_V4_DST, ctaNATV4MinIP
+	if c.External.Addr().Is6() {
+		family, srcIP, dstIP, natIP = unix.AF_INET6, nl.CTA_IP_V6_SRC, nl.CTA_IP_V6_DST, ctaNATV6MinIP
+	}
+	nested := func(kind int, children ...*nl.RtAttr) *nl.RtAttr {
+		parent := nl.NewRtAttr(kind|unix.NLA_F_NESTED, nil)
+		for _, child := range children {
+			parent.AddChild(child)
+		}
+		return parent
+	}
+	ip := func(kind int, a netip.AddrPort) *nl.RtAttr { return nl.NewRtAttr(kind, a.Addr().AsSlice()) }
+	port := func(kind int, a netip.AddrPort) *nl.RtAttr { return nl.NewRtAttr(kind, nl.BEUint16Attr(a.Port())) }
+	tuple := func(kind int, src, dst netip.AddrPort) *nl.RtAttr {
+		return nested(kind, nested(nl.CTA_TUPLE_IP, ip(srcIP, src), ip(dstIP, dst)), nested(nl.CTA_TUPLE_PROTO,
+			nl.NewRtAttr(nl.CTA_PROTO_NUM, []byte{c.Protocol}), port(nl.CTA_PROTO_SRC_PORT, src), port(nl.CTA_PROTO_DST_PORT, dst)))
+	}
+	r := nl.NewNetlinkRequest(netlink.ConntrackTable<<8|nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_ACK|unix.NLM_F_CREATE)
+	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
+	r.AddData(tuple(nl.CTA_TUPLE_ORIG, c.Guest, c.Remote))
+	r.AddData(tuple(nl.CTA_TUPLE_REPLY, c.Remote, c.Guest))
+	r.AddData(nested(ctaNATSrc, ip(natIP, c.External), nested(ctaNATProto, port(ctaProtoNATPortMin, c.External))))
+	r.AddData(nl.NewRtAttr(nl.CTA_STATUS, nl.BEUint32Attr(ipsSeenReply|ipsAssured|ipsConfirmed)))
+	r.AddData(nl.NewRtAttr(nl.CTA_TIMEOUT, nl.BEUint32Attr(c.TimeoutSeconds)))
+	if c.Protocol == unix.IPPROTO_TCP {
+		liberal := []byte{tcpFlagBeLiberal, tcpFlagBeLiberal} // flags and mask; the windows are unknown
+		r.AddData(nested(nl.CTA_PROTOINFO, nested(nl.CTA_PROTOINFO_TCP,
+			nl.NewRtAttr(nl.CTA_PROTOINFO_TCP_STATE, []byte{nl.TCP_CONNTRACK_ESTABLISHED}),
+			nl.NewRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, liberal), nl.NewRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_REPLY, liberal))))
+	}
+	return r
+}
+
+// forgetConnections deletes the host's conntrack entries from an earlier stay of a VM. Their
+// sequence numbers and translations would break the connections that it brings back.
+func (n *Network) forgetConnections(spec metalv1.NetworkSpec) error {
+	return n.host.do(func() error {
+		_, err4 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET, staleFlows(spec))
+		_, err6 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET6, staleFlows(spec))
+		return errors.Join(err4, err6)
+	})
+}
+
+// staleFlows matches the flows of a VM's addresses, except those that the host translates for
+// another VM.
+type staleFlows metalv1.NetworkSpec
+
+// MatchConntrackFlow implements netlink.CustomConntrackFilter.
+func (s staleFlows) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
+	spec := metalv1.NetworkSpec(s)
+	return hasAddress(spec, addrOf(f.Reverse.DstIP)) || hasAddress(spec, addrOf(f.Forward.DstIP)) && f.Forward.SrcIP.Equal(f.Reverse.DstIP)
+}

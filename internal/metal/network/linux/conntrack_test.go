@@ -1,0 +1,95 @@
+//go:build integration
+
+package linux
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"testing"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// connectTo returns both ends of a TCP connection to an address of the other namespace.
+func (n *namespace) connectTo(t *testing.T, other *namespace, address string) (client, server net.Conn) {
+	t.Helper()
+	var l net.Listener
+	if err := other.do(func() (err error) { l, err = net.Listen("tcp", ":7"); return err }); err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	client, err := n.dial(t.Context(), "tcp", net.JoinHostPort(address, "7"))
+	if err == nil {
+		server, err = l.Accept()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { client.Close(); server.Close() })
+	return client, server
+}
+
+// The VM moves to other slots of one host, which therefore also has stale entries for it.
+func TestConnectionsSurviveMove(t *testing.T) {
+	const public, mesh4, mesh6, peer4, peer6 = "192.0.2.50", "100.64.1.1", "fd00:f1ee::1", "100.64.1.2", "fd00:f1ee::2"
+	m, addr := newTestHost(t), netip.MustParseAddr
+	link := m.ensure(9, metalv1.NetworkSpec{Egress: metalv1.EgressMesh, MeshIPv4: addr(peer4), MeshIPv6: addr(peer6)})
+	peer := m.guest(9, link).static(link.Guest).namespace
+	spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: addr(public), MeshIPv4: addr(mesh4), MeshIPv6: addr(mesh6)}
+	link = m.ensure(1, spec)
+	g := m.guest(1, link).static(link.Guest)
+
+	conns := map[string][2]net.Conn{}
+	for _, c := range []struct {
+		from, to *namespace
+		address  string
+	}{
+		{m.outside, g.namespace, public}, {peer, g.namespace, mesh4}, {peer, g.namespace, mesh6},
+		{g.namespace, m.outside, outside4}, {g.namespace, peer, peer4}, {g.namespace, peer, peer6},
+	} {
+		client, server := c.from.connectTo(t, c.to, c.address)
+		conns["the client of "+c.address] = [2]net.Conn{client, server}
+		client, server = c.from.connectTo(t, c.to, c.address)
+		conns["the server at "+c.address] = [2]net.Conn{server, client}
+	}
+
+	// From now on, the firewall admits only established connections.
+	spec.Firewall.Enabled = true
+	for slot := 1; slot < 3; slot++ {
+		moved, err := m.net.Connections(slot, spec)
+		if err != nil || len(moved) != len(conns) {
+			t.Fatalf("want %d connections: %v, %v", len(conns), moved, err)
+		}
+		g.unplug()
+		if err := m.net.Remove(t.Context(), slot); err != nil {
+			t.Fatal(err)
+		}
+		next := attachmentOf(slot+1, spec)
+		next.MAC, next.Standby = link.Guest.MAC, true
+		m.attach(next)
+		foreign := network.Connection{Protocol: moved[0].Protocol, Guest: moved[0].Guest, Remote: moved[0].Remote, External: netip.MustParseAddrPort(peer4 + ":1")}
+		if m.net.RestoreConnections(next.Slot, spec, []network.Connection{foreign}) == nil {
+			t.Error("restored a connection of another VM's address")
+		}
+		if err := m.net.RestoreConnections(next.Slot, spec, moved); err != nil {
+			t.Fatal(err)
+		}
+		next.Standby = false
+		g.plug(m.attach(next))
+
+		for first, ends := range conns {
+			for i, from := range ends {
+				_ = ends[1-i].SetDeadline(time.Now().Add(wait.Timeout))
+				_, _ = fmt.Fprint(from, "x")
+				if _, err := io.ReadFull(ends[1-i], make([]byte, 1)); err != nil {
+					t.Fatalf("move %d, after which %s sent first: %v", slot, first, err)
+				}
+			}
+		}
+	}
+}
