@@ -85,21 +85,14 @@ func BenchmarkLiveMigration(b *testing.B) {
 	p := newPair(b, "--log-level", "info")
 	start := time.Now()
 	p.boot(p.a.spec(p.address))
-	bootTime, echo := time.Since(start), p.openEcho()
+	bootTime := time.Since(start)
 	var pauses, silences, byHand []time.Duration
 	source, destination := p.a, p.b
 	for i := range 5 {
 		id := fmt.Sprint("m-", i)
-		m, err := destination.atlas().CreateMigration(b.Context(), id, from(source, metalv1.MigrationLive))
-		var longest time.Duration
-		for last := time.Now(); err == nil && m.Status == metalv1.MigrationRunning; {
-			<-time.After(20 * time.Millisecond)
-			echo()
-			longest, last = max(longest, time.Since(last)), time.Now()
-			m, err = destination.atlas().GetMigration(b.Context(), id)
-		}
-		m = destination.waitMigration(id, metalv1.MigrationReady)
-		pauses, silences = append(pauses, time.Duration(*m.DowntimeMS)*time.Millisecond), append(silences, longest)
+		stopEcho := p.startEcho()
+		m := destination.migrate(id, from(source, metalv1.MigrationLive), metalv1.MigrationReady)
+		pauses, silences = append(pauses, time.Duration(*m.DowntimeMS)*time.Millisecond), append(silences, stopEcho())
 		destination.finish(id)
 		source, destination = destination, source
 	}

@@ -5,6 +5,7 @@ package metal
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -189,7 +190,7 @@ func (c *chaos) interrupt(mode metalv1.MigrationMode, step string, f fault) {
 
 // guarantees says what a migration may do to the guest.
 type guarantees struct {
-	// keepsRunning forbids a reboot.
+	// keepsRunning forbids a reboot, and the loss of a TCP connection.
 	keepsRunning bool
 	// discardsWrites allows the loss of what the guest wrote after the migration began.
 	discardsWrites bool
@@ -208,8 +209,16 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 	var sampled []string
 	defer watchers.Wait()
 	defer cancel()
-	watchers.Go(func() { c.watchCopies(ctx) })
+	watchers.Go(func() {
+		if err := c.watchCopies(ctx); err != nil {
+			c.t.Error(err)
+		}
+	})
 	watchers.Go(func() { sampled = c.sampleJournal(ctx) })
+	stopEcho := func() time.Duration { return 0 }
+	if g.keepsRunning {
+		stopEcho = c.startEcho()
+	}
 
 	if migrate() != c.source {
 		c.source, c.destination = c.destination, c.source
@@ -217,6 +226,7 @@ func (c *chaos) move(g guarantees, migrate func() (owner *host)) {
 	c.checkOwner(c.source)
 	after := c.checkJournal(before)
 	c.slowJournal()
+	stopEcho()
 	cancel()
 	watchers.Wait()
 	after = c.checkJournal(after)
@@ -265,9 +275,11 @@ func (c *chaos) sampleJournal(ctx context.Context) (synced []string) {
 	return synced
 }
 
-// watchCopies fails the test if the guest runs on both hosts. A handover makes both vCPUs advance in
-// one interval, and saving or loading their state can do so in the adjacent ones.
-func (c *chaos) watchCopies(ctx context.Context) {
+var errTwoCopies = errors.New("the guest is running on both hosts")
+
+// watchCopies returns errTwoCopies if vCPUs run on both hosts. A handover makes both advance in one
+// interval, and saving or loading their state can do so in the adjacent ones.
+func (c *chaos) watchCopies(ctx context.Context) error {
 	var last [2]string
 	overlaps, seen := 0, false
 	for tick := time.Tick(200 * time.Millisecond); ctx.Err() == nil; <-tick {
@@ -284,23 +296,23 @@ func (c *chaos) watchCopies(ctx context.Context) {
 			overlaps = 0
 		}
 		if overlaps > 3 {
-			c.t.Error("the guest is running on both hosts")
-			return
+			return errTwoCopies
 		}
 	}
 	if !seen {
-		c.t.Error("no running vCPU was observed")
+		return errors.New("no running vCPU was observed")
 	}
+	return nil
 }
 
 // vcpuTime returns a text that changes whenever a vCPU thread on the host uses the CPU.
 func (h *host) vcpuTime() (times string) {
 	for _, pids := range h.processes() {
-		threads, _ := filepath.Glob("/proc/" + pids[0] + "/task/*/stat")
+		threads, _ := filepath.Glob("/proc/" + pids[0] + "/task/*")
 		for _, path := range threads {
-			stat, _ := os.ReadFile(path)
-			if name, rest, _ := strings.Cut(string(stat), ") "); strings.Contains(name, "(CPU ") {
-				times += fmt.Sprint(strings.Fields(rest)[11:13]) // user and system time
+			if name, _ := os.ReadFile(path + "/comm"); bytes.HasPrefix(name, []byte("CPU ")) {
+				stat, _ := os.ReadFile(path + "/schedstat") // in nanoseconds, unlike stat
+				times += string(stat)
 			}
 		}
 		break // all layers of the disk belong to one process

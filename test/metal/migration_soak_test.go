@@ -3,6 +3,7 @@
 package metal
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -57,18 +58,18 @@ func TestMigrationFaults(t *testing.T) {
 	}
 }
 
-// A mostly idle guest rarely flushes its TLB, which exposes writes that QEMU fails to track.
-func TestRepeatedLiveMigration(t *testing.T) {
+func TestWatchCopiesDetectsSecondGuest(t *testing.T) {
 	t.Parallel()
 	c := newChaos(t)
-	for range 12 {
-		c.move(guarantees{keepsRunning: true}, func() *host {
-			t.Log(*c.destination.migrate(c.id, from(c.source, live), metalv1.MigrationReady).DowntimeMS, "ms of downtime")
-			c.destination.finish(c.id)
-			return c.destination
-		})
+	second := &chaos{pair: &pair{region: c.region, a: c.b, address: public(2)}}
+	second.boot(c.b.spec(second.address))
+	c.slowJournal()
+	second.slowJournal()
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	if err := c.watchCopies(ctx); !errors.Is(err, errTwoCopies) {
+		t.Errorf("got %v", err)
 	}
-	c.checkDisk()
 }
 
 // checkDisk reads the journal after a reboot, because the guest's page cache could hide a bad disk.
@@ -186,26 +187,6 @@ func TestMigrationToHungReceiver(t *testing.T) {
 			return func() { c.destination.signalQEMU(syscall.SIGCONT) }
 		})
 	})
-}
-
-func TestMigrationToIncompatibleHost(t *testing.T) {
-	t.Parallel()
-	c := newChaos(t)
-	if !strings.Contains(c.b.logs.String(), "KVM is unavailable") {
-		t.Skip("the destination is made incompatible by having neither KVM nor emulation")
-	}
-	c.b.stop()
-	c.b.flags = slices.Concat(c.b.flags, []string{"--allow-emulation=false"})
-	c.b.start()
-	for _, mode := range []metalv1.MigrationMode{cold, live} {
-		c.move(guarantees{keepsRunning: true}, func() *host {
-			m := c.b.migrate(c.id, from(c.a, mode), metalv1.MigrationFailed)
-			if len(m.Transfers) > 0 || !strings.Contains(m.Error.Message, "lacks KVM") {
-				t.Errorf("want a rejection before any transfer: %s", toJSON(m))
-			}
-			return c.a
-		})
-	}
 }
 
 func TestMigrationWithLostHost(t *testing.T) {

@@ -3,17 +3,16 @@
 package metal
 
 import (
-	"bufio"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
-	"net/netip"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestColdMigration(t *testing.T) {
@@ -79,10 +78,15 @@ func TestLiveMigration(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	spec := p.a.spec(p.address)
-	spec.Network.Firewall = metalv1.Firewall{Enabled: true, Ingress: rules{{Protocol: "tcp", Prefixes: []netip.Prefix{netip.MustParsePrefix(outsidePrefix4)}}}, Egress: rules{}}
+	spec.Network = firewalled(p.address, "", "", metalv1.EgressUplink, rules{allow("tcp", "", outsidePrefix4)}, rules{})
 	p.boot(spec)
 	boot, journal := p.bootID(p.address), p.journalAfter(0)
-	echo := p.openEcho()
+	stopEcho := p.startEcho()
+
+	// Only its tracked state can admit the connection from here on.
+	closed := firewalled(p.address, "", "", metalv1.EgressUplink, rules{allow("tcp", "80", outsidePrefix4)}, rules{})
+	p.a.must(p.a.atlas().SetNetwork(t.Context(), migratingVM, closed))
+	p.a.waitConverged(migratingVM)
 
 	for i, move := range []struct{ from, to *host }{{p.a, p.b}, {p.b, p.a}} {
 		id := fmt.Sprint("m-", i)
@@ -91,7 +95,6 @@ func TestLiveMigration(t *testing.T) {
 			t.Errorf("want a live migration with a downtime: %s", toJSON(m))
 		}
 		t.Log(toJSON(m))
-		echo()
 		move.to.finish(id)
 		p.checkOwner(move.to)
 		journal = p.checkJournal(journal)
@@ -107,7 +110,7 @@ func TestLiveMigration(t *testing.T) {
 		t.Errorf("error of a migration that timed out: %s", toJSON(m))
 	}
 	p.checkOwner(p.a)
-	echo()
+	stopEcho()
 
 	// The guest's page cache could hide a disk that was mirrored wrongly.
 	journal = p.checkJournal(journal)
@@ -116,21 +119,37 @@ func TestLiveMigration(t *testing.T) {
 	p.checkJournal(journal)
 }
 
-// openEcho connects to the guest's echo service, and returns a function that uses that connection.
-func (p *pair) openEcho() func() {
+// startEcho keeps a TCP connection to the guest busy. The function that it returns ends that, fails
+// the test if the connection broke, and returns the longest wait for a reply.
+func (p *pair) startEcho() (stop func() time.Duration) {
 	p.t.Helper()
 	conn, err := p.outside.dial(p.t.Context(), "tcp", net.JoinHostPort(p.address, "7"))
 	if err != nil {
 		p.t.Fatal(err)
 	}
 	p.t.Cleanup(func() { _ = conn.Close() })
-	replies := bufio.NewReader(conn)
-	return func() {
-		p.t.Helper()
-		_ = conn.SetDeadline(time.Now().Add(wait.Timeout))
-		_, _ = fmt.Fprintln(conn, "ping")
-		if line, err := replies.ReadString('\n'); line != "ping\n" {
-			p.t.Fatalf("the TCP connection broke: %q, %v", line, err)
+	var longest time.Duration
+	var stopping atomic.Bool
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		for tick, last := time.Tick(20*time.Millisecond), false; err == nil && !last; <-tick {
+			start := time.Now()
+			last = stopping.Load()
+			_ = conn.SetDeadline(start.Add(migrationTimeout))
+			if _, err = conn.Write([]byte{'\n'}); err == nil {
+				_, err = conn.Read(make([]byte, 1))
+			}
+			longest = max(longest, time.Since(start))
 		}
+		done <- errors.Join(err, conn.Close())
+	}()
+	return func() time.Duration {
+		p.t.Helper()
+		stopping.Store(true)
+		if err := <-done; err != nil {
+			p.t.Fatalf("the TCP connection broke: %v", err)
+		}
+		return longest
 	}
 }

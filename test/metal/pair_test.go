@@ -32,8 +32,13 @@ type pair struct {
 // newPair starts two hosts. Each has the default ports to itself, in its own namespace.
 func newPair(t testing.TB, flags ...string) *pair {
 	t.Helper()
-	p := &pair{region: newRegion(t), address: public(1)}
-	p.pki = t.TempDir()
+	return newRegion(t).newPair(flags...)
+}
+
+func (r *region) newPair(flags ...string) *pair {
+	r.t.Helper()
+	p := &pair{region: r, address: public(1)}
+	p.pki = r.t.TempDir()
 	flags = append(flags, "--pki", p.pki, "--coordination-listen", ":9001", "--stream-listen", ":9002")
 	p.a, p.b = p.newHost(flags...), p.newHost(flags...)
 	return p
