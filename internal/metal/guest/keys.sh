@@ -13,6 +13,7 @@
 root=${FREEHOLD_TEST_ROOT:-}
 state=$root/var/lib/freehold/ssh-keys
 PATH=$PATH:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+export LC_ALL=C
 
 # Prints "name options" for each account to which cloud-init gives the keys of its data source.
 list_accounts='
@@ -39,9 +40,14 @@ if util.get_cfg_option_bool(init.cfg, "allow_public_ssh_keys", True):
 # Prints "action, owner, path, options" for each file in which sshd may look for keys.
 list_files='
 part == "accounts" { name = $1; sub(/^[^ ]* ?/, ""); options[name] = $0 }
-part == "sshd" && tolower($1) == "authorizedkeysfile" { for (i = 2; i <= NF; i++) patterns = patterns " " $i }
+part == "sshd" {
+	sub(/=/, " ")
+	if (FNR == 1) conditional = 0
+	if (tolower($1) == "match") conditional = tolower($2) != "all"
+	if (tolower($1) == "authorizedkeysfile") for (i = 2; i <= NF; i++) patterns[conditional] = patterns[conditional] " " $i
+}
 part == "passwd" && split($0, account, ":") >= 6 {
-	n = split(patterns " .ssh/authorized_keys .ssh/authorized_keys2", paths, " ")
+	n = split(patterns[0] " .ssh/authorized_keys .ssh/authorized_keys2" patterns[1], paths, " ")
 	add = account[1] in options
 	for (i = 1; i <= n; i++) {
 		path = paths[i]
@@ -62,13 +68,16 @@ part == "passwd" && split($0, account, ":") >= 6 {
 # content of one file. Keys are compared without their options and comments. The exit status is 3 if
 # the file needs no change.
 filter='
-function blob(  i) {
-	if ($1 ~ /^#/) return ""
-	for (i = 2; i <= NF; i++) if ($(i - 1) ~ /^(ssh|ecdsa|sk)-/ && match($i, /^AAAA[A-Za-z0-9+\/]+/)) {
-		type = i - 1
-		return substr($i, 1, RLENGTH)
-	}
-	return ""
+function blob(  start, masked, fields) {
+	start = "^[^ \t\"#]+[ \t]+AAAA[A-Za-z0-9+/]+"
+	bare = $0
+	sub(/^[ \t]+/, "", bare)
+	masked = bare
+	gsub(/\\"/, "__", masked)
+	if (bare !~ start && match(masked, /^[^#]([^ \t"]|"[^"]*")*[ \t]+/)) bare = substr(bare, RLENGTH + 1)
+	if (!match(bare, start)) return ""
+	split(substr(bare, 1, RLENGTH), fields, " ")
+	return fields[2]
 }
 { key = blob() }
 part == "ours" && $0 == "#current" { listing = 1 }
@@ -76,11 +85,7 @@ part == "ours" && key != "" {
 	ours[key] = 1
 	if (!listing) next
 	current[key] = 1
-	line = $0
-	if (ENVIRON["options"] != "") {
-		line = ENVIRON["options"]
-		for (i = type; i <= NF; i++) line = line " " $i
-	}
+	line = ENVIRON["options"] == "" ? $0 : ENVIRON["options"] " " bare
 	if (ENVIRON["action"] == "add") added = added line "\n"
 }
 part == "file" {
@@ -94,6 +99,7 @@ rewrite='
 set -euC
 [ "$action" = add ] || [ -r "$name" ] || exit 0
 [ -e "$name" ] || : >"$name"
+[ -f "$name" ]
 content=$(awk "$filter" part=ours - part=file "./$name") || exit $(($? != 3))
 new=./$name.freehold
 rm -f "$new"
@@ -114,6 +120,10 @@ edit() (
 		restorecon "$directory" 2>/dev/null
 	fi
 	cd "$directory" || exit
+	# A link to another account's directory would add the keys to that account.
+	if [ "$action" = add ] && [ "$(stat -c %u .)" != "${owner%:*}" ]; then
+		[ "$(pwd -P)" = "$(cd "${directory%/*}/" && pwd -P | sed 's,/$,,')/${directory##*/}" ] || exit
+	fi
 	export action options filter name="${path##*/}"
 	if [ -O . ]; then
 		exec sh -c "$rewrite"
@@ -136,8 +146,14 @@ save() {
 install_keys() {
 	done_vm= done_generation= failed=
 	[ ! -f "$state/done" ] || read -r done_vm done_generation <"$state/done"
-	# After a reboot from inside the guest, the seed can be older than the installed keys.
-	[ "$done_vm" != "$vm" ] || [ "$done_generation" -lt "$generation" ] || return 0
+	if [ "$done_vm" = "$vm" ] && [ "$done_generation" -ge "$generation" ]; then
+		# After a reboot from inside the guest, the seed can be older than the installed keys.
+		# cloud-init would install its keys again if it has lost its state.
+		if $booting && [ "$done_generation" -gt "$generation" ] && [ -d "$root/run/cloud-init" ]; then
+			echo "allow_public_ssh_keys: false" >>"$root/run/cloud-init/cloud.cfg"
+		fi
+		return 0
+	fi
 
 	if [ "$done_vm" = "$vm" ]; then
 		former=

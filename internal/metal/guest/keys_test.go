@@ -1,12 +1,15 @@
 package guest_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"go.yaml.in/yaml/v4"
 
@@ -57,7 +60,8 @@ func (g guestRoot) expect(name string, lines ...string) {
 }
 
 func (g guestRoot) run(script string) error {
-	cmd := exec.CommandContext(g.t.Context(), "/bin/sh")
+	cmd := exec.CommandContext(timeoutContext(g.t), "/bin/sh")
+	cmd.WaitDelay = time.Second
 	cmd.Env = []string{"FREEHOLD_TEST_ROOT=" + g.dir, "PATH=" + filepath.Join(g.dir, "bin") + ":" + os.Getenv("PATH")}
 	cmd.Stdin = strings.NewReader(script)
 	if output, err := cmd.CombinedOutput(); err != nil {
@@ -157,4 +161,63 @@ func TestKeyScriptWaitsForCloudInit(t *testing.T) {
 		t.Error("the keys are not installed")
 	}
 	g.expect(debianFile, handKey)
+}
+
+// After "cloud-init clean" and a reboot, cloud-init would install the keys of the old seed again.
+func TestKeyScriptDisablesKeysOfOutdatedSeed(t *testing.T) {
+	g := newGuestRoot(t)
+	const config, detected = "run/cloud-init/cloud.cfg", "datasource_list: [NoCloud]"
+	g.write(config, detected+"\n")
+	g.boot(newKeys(0, oldKey))
+	g.boot(newKeys(2, nextKey))
+	g.boot(newKeys(2, nextKey))
+	g.expect(config, detected)
+	g.boot(newKeys(0, oldKey))
+	g.expect(config, detected, "allow_public_ssh_keys: false")
+}
+
+func TestKeyScriptIgnoresKeysInOptionsAndComments(t *testing.T) {
+	g := newGuestRoot(t)
+	const mention = `command="echo \" ssh-ed25519 AAAAold x",no-pty `
+	g.boot(newKeys(0, mention+nextKey, oldKey))
+	g.expect(rootFile, guard+" "+nextKey, guard+" "+oldKey)
+	g.write(bobFile, "\t"+nextKey+"\nrsa-sha2-256\tAAAAnew==\n"+mention+handKey+" "+oldKey+"\n")
+	g.boot(newKeys(2))
+	g.expect(rootFile)
+	g.expect(debianFile)
+	g.expect(bobFile, mention+handKey+" "+oldKey)
+}
+
+func TestKeyScriptAddsNoKeysToFilesOfMatchBlocks(t *testing.T) {
+	g := newGuestRoot(t)
+	g.boot(newKeys(0, oldKey))
+	g.write("etc/ssh/sshd_config", "Match User bob\n\tAuthorizedKeysFile=.ssh/other\n")
+	g.write("bob/.ssh/other", oldKey+"\n")
+	g.boot(newKeys(2, nextKey))
+	g.expect("bob/.ssh/other")
+	g.expect(debianFile, nextKey)
+}
+
+// An account without sudo must not gain root's, or block the script, by replacing its own files.
+func TestKeyScriptDistrustsAccounts(t *testing.T) {
+	for name, replace := range map[string]func(dir string) error{
+		"link to root's directory": func(dir string) error {
+			return errors.Join(os.RemoveAll(dir), os.Symlink("../root/.ssh", dir))
+		},
+		"named pipe": func(dir string) error {
+			file := filepath.Join(dir, "authorized_keys")
+			return errors.Join(os.Remove(file), syscall.Mkfifo(file, 0o600))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			g := newGuestRoot(t)
+			g.boot(newKeys(0, oldKey))
+			g.write("etc/passwd", fmt.Sprintf("root:x:%d:0::%s/root:\ndebian:x:%d:0::%[2]s/debian:\n", os.Getuid(), g.dir, os.Getuid()+1))
+			pathtest.Must(t, replace(filepath.Join(g.dir, "debian/.ssh")))
+			if err := g.run(bootHook(t, newKeys(2, nextKey))); err == nil || !strings.Contains(err.Error(), debianFile) {
+				t.Errorf("the script does not name the file: %v", err)
+			}
+			g.expect(rootFile, guard+" "+nextKey)
+		})
+	}
 }
