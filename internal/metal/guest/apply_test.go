@@ -236,6 +236,10 @@ func TestReadingKeysDoesNotInstallThem(t *testing.T) {
 	if response, _ := s.do(http.MethodPut, "/v1/ssh_keys_installed/8", nil); response.StatusCode != http.StatusBadRequest {
 		t.Errorf("a future generation: %s", response.Status)
 	}
+	unprivileged := serveFrom(t, guests, "web-1", 1024)
+	if response, _ := unprivileged.do(http.MethodPut, "/v1/ssh_keys_installed/7", nil); response.StatusCode != http.StatusForbidden {
+		t.Errorf("an unprivileged report: %s", response.Status)
+	}
 	if got := guests.InstalledKeys("web-1"); got != 0 {
 		t.Errorf("generation %d counts as installed", got)
 	}

@@ -111,6 +111,22 @@ sync "$new"
 mv -f "$new" "./$name"
 sync .'
 
+# Confirms a generation from a privileged port. It keeps trying for an hour, in case metald is down.
+confirm='
+import http.client, random, sys, time
+
+deadline = time.monotonic() + 3600
+while time.monotonic() < deadline:
+    try:
+        c = http.client.HTTPConnection("169.254.169.254", timeout=10, source_address=("", random.randrange(665, 1024)))
+        c.request("PUT", "/v1/ssh_keys_installed/" + sys.argv[1])
+        if c.getresponse().status < 500:
+            break
+    except (OSError, http.client.HTTPException):
+        pass
+    time.sleep(5)
+'
+
 # edit applies $action to $path. It runs as the owner of the directory, who could otherwise redirect
 # root's writes with symbolic links.
 edit() (
@@ -198,11 +214,9 @@ main() {
 	exec 9>"$state/lock"
 	if command -v flock >/dev/null; then flock 9; fi
 	install_keys || return
-	! $booting || [ "$generation" = 0 ] || python -c '
-import http.client, sys
-c = http.client.HTTPConnection("169.254.169.254", timeout=10)
-c.request("PUT", "/v1/ssh_keys_installed/" + sys.argv[1])
-c.getresponse()' "$generation"
+	if $booting && [ "$generation" != 0 ]; then
+		(exec >/dev/null 2>&1 9>&- && python -c "$confirm" "$generation") &
+	fi
 }
 
 main </dev/null

@@ -221,3 +221,17 @@ func TestKeyScriptDistrustsAccounts(t *testing.T) {
 		})
 	}
 }
+
+// The confirmation can take an hour, and must hold up neither cloud-init nor the next run.
+func TestKeyScriptConfirmsInBackground(t *testing.T) {
+	g := newGuestRoot(t)
+	g.boot(newKeys(0, oldKey))
+	pipe := filepath.Join(g.dir, "pipe")
+	pathtest.Must(t, syscall.Mkfifo(pipe, 0o600))
+	g.write("bin/python", `echo "$3" >"`+pipe+`"`) // blocks until the pipe is opened
+	g.boot(newKeys(2, nextKey))
+	g.boot(newKeys(0, oldKey))
+	if got, err := exec.CommandContext(timeoutContext(t), "cat", pipe).Output(); string(got) != "2\n" {
+		t.Errorf("confirmed %q, %v", got, err)
+	}
+}

@@ -24,6 +24,8 @@ const (
 	requestTimeout = maxWait + 30*time.Second
 	// ec2Version is the EC2 metadata version that guests request by default.
 	ec2Version = "2009-04-04"
+	// firstUnprivilegedPort is the lowest port that any account in a guest can bind.
+	firstUnprivilegedPort = 1024
 )
 
 // Serve runs the metadata service for one VM until l is closed. It always returns an error.
@@ -157,11 +159,15 @@ func (g *Guests) serveAll(w http.ResponseWriter, r *http.Request, id string) {
 }
 
 // serveInstalled accepts the guest's report that it installed a generation of SSH keys. Reading the
-// keys does not imply that: any process in the guest may read them.
+// keys does not imply that: any process in the guest may read them. Only root may report, or the
+// holder of a replaced key could suppress its revocation.
 func (g *Guests) serveInstalled(w http.ResponseWriter, r *http.Request, id string) {
 	v, m, _, _, ok := g.lookup(id)
 	generation, err := strconv.ParseInt(r.PathValue("generation"), 10, 64)
+	client, _ := netip.ParseAddrPort(r.RemoteAddr)
 	switch {
+	case !client.IsValid() || client.Port() >= firstUnprivilegedPort:
+		http.Error(w, "the request must come from a source port below 1024", http.StatusForbidden)
 	case !ok:
 		writeUnavailable(w)
 	case err != nil || generation < 0 || generation > v.SSHKeysGeneration:

@@ -22,14 +22,38 @@ type metadataClient struct {
 	base string
 }
 
+// portListener makes every connection appear to come from one port.
+type portListener struct {
+	net.Listener
+	port int
+}
+
+type portConn struct {
+	net.Conn
+	port int
+}
+
+func (l portListener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	return portConn{c, l.port}, err
+}
+
+func (c portConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 2), Port: c.port} }
+
+// serve returns a client with root's privileges.
 func serve(t *testing.T, guests *guest.Guests, id string) metadataClient {
+	t.Helper()
+	return serveFrom(t, guests, id, 1023)
+}
+
+func serveFrom(t *testing.T, guests *guest.Guests, id string, port int) metadataClient {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	ended := make(chan error, 1)
-	go func() { ended <- guests.Serve(id, l) }()
+	go func() { ended <- guests.Serve(id, portListener{l, port}) }()
 	t.Cleanup(func() {
 		_ = l.Close()
 		if err := <-ended; !errors.Is(err, net.ErrClosed) {
