@@ -219,6 +219,7 @@ func TestCreateValidation(t *testing.T) {
 		"long label":                {"a", func(s *metalv1.VMSpec) { s.Hostname = strings.Repeat("a", 64) + ".example" }, []string{"hostname"}},
 		"malformed key":             {"a", func(s *metalv1.VMSpec) { s.SSHKeys = []string{key, "ssh-ed25519 ?"} }, []string{"ssh_keys[1]"}},
 		"two keys in one entry":     {"a", func(s *metalv1.VMSpec) { s.SSHKeys = []string{key + "\n" + key} }, []string{"ssh_keys[0]"}},
+		"key in a comment":          {"a", func(s *metalv1.VMSpec) { s.SSHKeys = []string{key + " a\u2028" + key} }, []string{"ssh_keys[0]"}},
 		"oversized key":             {"a", func(s *metalv1.VMSpec) { s.SSHKeys = []string{key + " " + strings.Repeat("a", 16<<10)} }, []string{"ssh_keys[0]"}},
 		"too many keys":             {"a", func(s *metalv1.VMSpec) { s.SSHKeys = slices.Repeat([]string{key}, 101) }, []string{"ssh_keys"}},
 		"user data":                 {"a", func(s *metalv1.VMSpec) { s.UserData = strings.Repeat("a", 64<<10+1) }, []string{"user_data"}},

@@ -115,6 +115,10 @@ func validateHostname(name string) field.ErrorList {
 	return nil
 }
 
+// lineBreaks are the characters at which cloud-init splits an authorized_keys file when it rewrites
+// it. A second key after one of them would get a line of its own, and never be revoked.
+const lineBreaks = "\n\v\f\r\x1c\x1d\x1e\u0085\u2028\u2029"
+
 func validateSSHKeys(keys []string) field.ErrorList {
 	at := field.NewPath("ssh_keys")
 	if len(keys) > MaxSSHKeys {
@@ -125,7 +129,7 @@ func validateSSHKeys(keys []string) field.ErrorList {
 		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
 		case len(key) > MaxSSHKey:
 			errs = append(errs, field.TooLong(at.Index(i), "", MaxSSHKey))
-		case strings.ContainsAny(key, "\x00\r\n") || err != nil:
+		case strings.ContainsAny(key, "\x00"+lineBreaks) || err != nil:
 			errs = append(errs, field.Invalid(at.Index(i), field.OmitValueType{}, "must be one line of an authorized_keys file, such as \"ssh-ed25519 AAAA… name\""))
 		}
 	}
