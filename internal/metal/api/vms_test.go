@@ -151,7 +151,10 @@ func TestGuestUpdateStatusCode(t *testing.T) {
 		status  int
 	}{{true, 200}, {false, 202}} {
 		r.guest.applies = c.applies
-		r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).want(c.status)
+		a := r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).want(c.status)
+		if a.field("observed.ssh_keys_pending") != !c.applies {
+			t.Errorf("status %d: %s", c.status, a.body)
+		}
 		r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).want(c.status)
 	}
 }

@@ -377,7 +377,11 @@ func (m *Manager) SetSSHKeys(ctx context.Context, id string, keys []string) (r *
 		replaceKeys(r, keys)
 		pending = r.Status.KeysPending(r.Spec)
 	}
-	return m.updateGuestData(ctx, id, change, func(ctx context.Context, d GuestData) bool { return !pending || m.cfg.Guest.InstallKeys(ctx, d) })
+	install := func(ctx context.Context, d GuestData) bool { return !pending || m.cfg.Guest.InstallKeys(ctx, d) }
+	if r, applied, err = m.updateGuestData(ctx, id, change, install); applied {
+		r.Status.Checkpoint.InstalledKeys = r.Spec.SSHKeysGeneration // the controller stores this
+	}
+	return r, applied, err
 }
 
 // maxFormerKeyBytes bounds the record of a guest that never confirms its keys. The oldest keys are
