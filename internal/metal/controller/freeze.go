@@ -66,6 +66,10 @@ func (c *Controller) setFrozen(ctx context.Context, id string, frozen bool) erro
 		if err != nil {
 			return err
 		}
+		// A migration may have started since the caller checked, and would not thaw the guest.
+		if err := vm.CheckMutable(r); frozen && err != nil {
+			return err
+		}
 		r.Status.Checkpoint.Frozen = frozen
 		return vm.Records.Update(tx, r)
 	})

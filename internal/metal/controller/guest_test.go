@@ -2,10 +2,12 @@ package controller_test
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/metaltest"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -96,5 +98,16 @@ func TestGuestIsAlwaysThawed(t *testing.T) {
 				t.Errorf("frozen: %v, status: %+v", r.host.Frozen("a"), rec.Status)
 			}
 		})
+	}
+}
+
+func TestMigratingGuestIsNotFrozen(t *testing.T) {
+	r := newFixture(t)
+	r.running("a")
+	if err := r.store.Update(t.Context(), func(tx store.Tx) error { _, err := vm.LockSource(tx, "a", "m"); return err }); err != nil {
+		t.Fatal(err)
+	}
+	if frozen, err := r.c.WhileFrozen(t.Context(), "a", func() error { return nil }); frozen || !errors.Is(err, vm.ErrConflict) {
+		t.Errorf("WhileFrozen = %v, %v; want a conflict", frozen, err)
 	}
 }
