@@ -52,6 +52,13 @@ func TestKeysStayPendingUntilInstalled(t *testing.T) {
 	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerRunning))
 	r.settle()
 	expect(false, true)
+
+	// A restart brings back a guest that powered itself off, without a new generation.
+	r.host.PowerOff("a")
+	r.advance(time.Minute)
+	r.host.IgnoreUpdates("a", true)
+	replace("powered off")
+	expect(true, false)
 }
 
 func TestGuestIsAlwaysThawed(t *testing.T) {

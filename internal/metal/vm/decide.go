@@ -430,11 +430,14 @@ func (d *decision) resumeAfterIOError() Step {
 }
 
 // settled marks the VM ready. The generation does not advance while CPU or memory await a restart,
-// or while a live guest may still accept replaced SSH keys.
+// or while the guest could run in this generation and still accept replaced SSH keys.
 func (d *decision) settled() Step {
 	d.status.Phase, d.status.Error = metalv1.PhaseReady, nil
 	d.status.Checkpoint.HoldApplied = d.spec.Lock != nil
-	if i := d.obs.Instance; i.State == Absent || i.Compute == d.spec.Compute && !d.status.KeysPending(d.spec) {
+	i := d.obs.Instance
+	computeApplied := i.State == Absent || i.Compute == d.spec.Compute
+	keysApplied := !d.status.KeysPending(d.spec) || i.State == Absent && d.spec.Power == metalv1.PowerStopped
+	if computeApplied && keysApplied {
 		d.status.Generation = d.spec.Generation
 	}
 	if d.awaitsKeys() {
