@@ -47,8 +47,30 @@ func TestCheckFirewall(t *testing.T) {
 			iptables-nft -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT`,
 			"ip filter FORWARD", "iptables -I DOCKER-USER", outside4,
 		},
-		"final reject":  {"ip6tables-nft -A FORWARD -j REJECT", "ip6 filter FORWARD", "ip6tables -I FORWARD", outside6},
-		"legacy":        {"iptables-legacy -P FORWARD DROP", "FORWARD of iptables-legacy", "iptables-legacy -I FORWARD", outside4},
+		"final reject": {"ip6tables-nft -A FORWARD -j REJECT", "ip6 filter FORWARD", "ip6tables -I FORWARD", outside6},
+		"legacy":       {"iptables-legacy -P FORWARD DROP", "FORWARD of iptables-legacy", "iptables-legacy -I FORWARD", outside4},
+		"legacy, accepted too late": {
+			"iptables-legacy -A FORWARD -j REJECT; iptables-legacy -A FORWARD -i fh+ -j ACCEPT; iptables-legacy -A FORWARD -o fh+ -j ACCEPT",
+			"FORWARD of iptables-legacy", "iptables-legacy -I FORWARD", outside4,
+		},
+		"legacy, in another chain": {
+			`ip6tables-legacy -N last; ip6tables-legacy -A FORWARD -j last; ip6tables-legacy -A last -m comment --comment 'deny "all"' -j DROP
+			ip6tables-legacy -N unused; ip6tables-legacy -A unused -i fh+ -j ACCEPT; ip6tables-legacy -A unused -o fh+ -j ACCEPT`,
+			"FORWARD of ip6tables-legacy", "ip6tables-legacy -I FORWARD", outside6,
+		},
+		"legacy mangle table": {"iptables-legacy -t mangle -P FORWARD DROP", "FORWARD of iptables-legacy -t mangle", "iptables-legacy -t mangle -I FORWARD", outside4},
+		"mangle table":        {"iptables-nft -t mangle -P FORWARD DROP", "ip mangle FORWARD", "iptables -t mangle -I FORWARD", outside4},
+		"ufw": {
+			`iptables-nft -P FORWARD DROP; iptables-nft -N ufw; iptables-nft -A FORWARD -j ufw
+			iptables-nft -A ufw -p icmp --icmp-type 8 -j ACCEPT; iptables-nft -A ufw -m addrtype --dst-type LOCAL -j RETURN
+			iptables-nft -A ufw -m limit --limit 3/min -j RETURN; iptables-nft -A ufw -p tcp -m multiport --dports 22,23 -j ACCEPT`,
+			"ip filter FORWARD", "iptables -I FORWARD", outside4,
+		},
+		"native rules": {
+			fmt.Sprintf(hook, "drop") + `; nft 'table inet filter { chain forward { ct state vmap { established : accept, invalid : drop }
+				tcp flags syn tcp option maxseg size set rt mtu; iifname { "a", "b" } accept; fib saddr . iif oif missing drop; }; }'`,
+			"inet filter forward", "nft 'insert", outside4,
+		},
 		"policy":        {fmt.Sprintf(hook, "drop"), "inet filter forward", "nft 'insert", outside4},
 		"one direction": {fmt.Sprintf(hook, "drop") + `; nft 'add rule inet filter forward iifname "fh*" accept'`, "inet filter forward", "nft 'insert", outside4},
 		"accepted too late": {

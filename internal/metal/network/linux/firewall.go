@@ -2,6 +2,7 @@ package linux
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -17,6 +18,9 @@ import (
 const firewallCheck = "host firewall"
 
 var familyNames = map[nftables.TableFamily]string{nftables.TableFamilyINet: "inet", nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6"}
+
+// forwardTables are the iptables tables that have a FORWARD chain.
+var forwardTables = []string{"filter", "mangle", "security"}
 
 // checkFirewall warns about each foreign chain that drops forwarded packets by default and has no
 // exception for VMs. Our table cannot overrule such a chain.
@@ -41,6 +45,14 @@ func iptablesRemedy(command, chain string) string {
 	return fmt.Sprintf("run `%[1]s -I %[2]s -i fh+ -j ACCEPT; %[1]s -I %[2]s -o fh+ -j ACCEPT` now and at boot", command, chain)
 }
 
+// tableFlag returns the iptables flag that selects a table, with a leading space.
+func tableFlag(table string) string {
+	if table == "filter" {
+		return ""
+	}
+	return " -t " + table
+}
+
 func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(host.fd))
 	if err != nil {
@@ -55,12 +67,13 @@ func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
 		if family == "" || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
 			continue
 		}
-		w := chainWalk{conn: conn, names: n, visited: map[string]bool{}, accepted: map[expr.MetaKey]bool{}}
-		if err := w.walk(c.Table, c.Name); err != nil {
-			return all, err
+		w := newChainWalk(n, func(chain string) ([]*nftables.Rule, error) {
+			return conn.GetRules(c.Table, &nftables.Chain{Name: chain})
+		})
+		if err := w.walk(c.Name); err != nil {
+			return all, fmt.Errorf("read table %s: %w", c.Table.Name, err)
 		}
-		drops := w.dropsAll || c.Policy != nil && *c.Policy == nftables.ChainPolicyDrop
-		if !drops || w.acceptsAll || w.accepted[expr.MetaKeyIIFNAME] && w.accepted[expr.MetaKeyOIFNAME] {
+		if !w.blocksVMs(c.Policy != nil && *c.Policy == nftables.ChainPolicyDrop) {
 			continue
 		}
 		name := family + " " + c.Table.Name + " " + c.Name
@@ -70,8 +83,8 @@ func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
 			remedy = "add the interfaces fh+ to the trusted zone, and a policy that accepts traffic to that zone"
 		case w.visited["DOCKER-USER"]:
 			remedy = iptablesRemedy(family+"tables", "DOCKER-USER")
-		case c.Name == "FORWARD" && family != "inet":
-			remedy = iptablesRemedy(family+"tables", c.Name)
+		case c.Name == "FORWARD" && family != "inet" && slices.Contains(forwardTables, c.Table.Name):
+			remedy = iptablesRemedy(family+"tables"+tableFlag(c.Table.Name), c.Name)
 		}
 		all = append(all, blockedBy(name, remedy))
 	}
@@ -81,7 +94,7 @@ func checkForwardChains(host *namespace, n names) (all []Finding, err error) {
 // chainWalk follows the rules that apply to every packet of a VM. It ignores rules with any
 // condition other than one interface name.
 type chainWalk struct {
-	conn    *nftables.Conn
+	rules   func(chain string) ([]*nftables.Rule, error)
 	names   names
 	visited map[string]bool
 	// accepted holds the directions, as interface keys, in which VM traffic is accepted.
@@ -90,11 +103,21 @@ type chainWalk struct {
 	acceptsAll, dropsAll bool
 }
 
-func (w *chainWalk) walk(table *nftables.Table, chain string) error {
+func newChainWalk(n names, rules func(chain string) ([]*nftables.Rule, error)) *chainWalk {
+	return &chainWalk{rules: rules, names: n, visited: map[string]bool{}, accepted: map[expr.MetaKey]bool{}}
+}
+
+// blocksVMs reports the result of walking a base chain.
+func (w *chainWalk) blocksVMs(policyDrops bool) bool {
+	excepted := w.acceptsAll || w.accepted[expr.MetaKeyIIFNAME] && w.accepted[expr.MetaKeyOIFNAME]
+	return (w.dropsAll || policyDrops) && !excepted
+}
+
+func (w *chainWalk) walk(chain string) error {
 	w.visited[chain] = true
-	rules, err := w.conn.GetRules(table, &nftables.Chain{Name: chain})
+	rules, err := w.rules(chain)
 	if err != nil {
-		return fmt.Errorf("read chain %s of table %s: %w", chain, table.Name, err)
+		return fmt.Errorf("chain %s: %w", chain, err)
 	}
 	for _, r := range rules {
 		e := slices.DeleteFunc(r.Exprs, isBookkeeping)
@@ -112,7 +135,7 @@ func (w *chainWalk) walk(table *nftables.Table, chain string) error {
 		case *expr.Verdict:
 			w.acceptsAll, w.dropsAll = e.Kind == expr.VerdictAccept, e.Kind == expr.VerdictDrop
 			if e.Chain != "" && !w.visited[e.Chain] {
-				err = w.walk(table, e.Chain)
+				err = w.walk(e.Chain)
 			}
 			if e.Kind != expr.VerdictJump {
 				return err
@@ -153,33 +176,51 @@ func (w *chainWalk) acceptsVMs(e []expr.Any) (expr.MetaKey, bool) {
 // matchesVMs reports whether the names of all veths start with prefix.
 func (n names) matchesVMs(prefix string) bool { return strings.HasPrefix("fh"+n.prefix, prefix) }
 
+// checkLegacyFirewall inspects the rules of iptables-legacy, which are not in nftables.
+func checkLegacyFirewall(ctx context.Context, host *namespace, n names, family string) (all []Finding) {
+	for _, table := range forwardTables {
+		command := family + "tables-legacy"
+		var listing []byte
+		err := host.do(func() (err error) {
+			// Listing a table that is not in use would load it.
+			if tables, _ := os.ReadFile("/proc/thread-self/net/" + family + "_tables_names"); bytes.Contains(tables, []byte(table)) {
+				listing, err = exec.CommandContext(ctx, command, "--wait", "--table", table, "--list-rules").Output()
+			}
+			return err
+		})
+		command += tableFlag(table)
+		w := newChainWalk(n, func(chain string) ([]*nftables.Rule, error) { return legacyRules(string(listing), chain), nil })
+		if err := cmp.Or(err, w.walk("FORWARD")); err != nil {
+			return append(all, Finding{firewallCheck, Warn, fmt.Sprintf("not checked: %s: %v", command, err)})
+		}
+		if w.blocksVMs(bytes.Contains(listing, []byte("-P FORWARD DROP\n"))) {
+			all = append(all, blockedBy("FORWARD of "+command, iptablesRemedy(command, "FORWARD")))
+		}
+	}
+	return all
+}
+
 var (
-	legacyDrop   = regexp.MustCompile(`(?m)^(-P FORWARD DROP|-A FORWARD -j (DROP|REJECT))`)
-	legacyAccept = regexp.MustCompile(`(?m)^-A \S+ -([io]) (\w+)\+ (-m comment --comment .* )?-j ACCEPT$`)
+	legacyRule     = regexp.MustCompile(`(?m)^-A (\S+) (?:(-[io]) (\w+)\+ )?(?:-m comment --comment (?:"(?:\\.|[^"\\])*"|[^"\s]+) )?-j (\S+)`)
+	legacyKeys     = map[string]expr.MetaKey{"-i": expr.MetaKeyIIFNAME, "-o": expr.MetaKeyOIFNAME}
+	legacyVerdicts = map[string]expr.VerdictKind{"ACCEPT": expr.VerdictAccept, "DROP": expr.VerdictDrop, "REJECT": expr.VerdictDrop, "RETURN": expr.VerdictReturn}
 )
 
-// checkLegacyFirewall inspects the rules of iptables-legacy, which are not in nftables.
-func checkLegacyFirewall(ctx context.Context, host *namespace, n names, family string) []Finding {
-	command := family + "tables-legacy"
-	var rules []byte
-	err := host.do(func() (err error) {
-		// Listing a table that is not in use would load it.
-		if tables, _ := os.ReadFile("/proc/thread-self/net/" + family + "_tables_names"); bytes.Contains(tables, []byte("filter")) {
-			rules, err = exec.CommandContext(ctx, command, "--wait", "--list-rules").Output()
+// legacyRules converts the rules of a chain that matter to a chainWalk.
+func legacyRules(listing, chain string) (rules []*nftables.Rule) {
+	for _, m := range legacyRule.FindAllStringSubmatch(listing, -1) {
+		if m[1] != chain {
+			continue
 		}
-		return err
-	})
-	if err != nil {
-		return []Finding{{firewallCheck, Warn, fmt.Sprintf("not checked: %s: %v", command, err)}}
-	}
-	accepted := map[string]bool{}
-	for _, m := range legacyAccept.FindAllStringSubmatch(string(rules), -1) {
-		if n.matchesVMs(m[2]) {
-			accepted[m[1]] = true
+		// A target such as LOG is like a chain without rules.
+		action := jump(&nftables.Chain{Name: m[4]})
+		if kind, ok := legacyVerdicts[m[4]]; ok {
+			action = verdict(kind)
 		}
+		if key, ok := legacyKeys[m[2]]; ok {
+			action = append(meta(key, []byte(m[3])...), action...)
+		}
+		rules = append(rules, &nftables.Rule{Exprs: action})
 	}
-	if !legacyDrop.Match(rules) || len(accepted) == 2 {
-		return nil
-	}
-	return []Finding{blockedBy("FORWARD of "+command, iptablesRemedy(command, "FORWARD"))}
+	return rules
 }
