@@ -19,6 +19,8 @@ import (
 //     packets with that mark. The table clears it.
 //   - Another tc filter drops each packet that is forwarded to a VM or the mesh, unless the table
 //     has marked it as checked.
+//
+// The same filters on the links of a VM's namespace stop forwarding while its table is missing.
 
 func (n names) uncheckedMark() uint32 { return 0x66680000 | n.salt()<<2 }
 func (n names) checkedMark() uint32   { return n.uncheckedMark() + 1 }

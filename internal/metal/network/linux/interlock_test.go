@@ -6,6 +6,8 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -104,10 +106,24 @@ func (m isolationTest) damages() []string {
 	return all
 }
 
+// ruleDeletions returns a command for each rule of the host's table that blocks packets.
+func (m isolationTest) ruleDeletions() (all []string) {
+	table, chain := "inet "+m.net.table(), ""
+	for line := range strings.Lines(m.host.run(m.t, "nft --handle list table "+table)) {
+		words := strings.Fields(line)
+		if strings.HasPrefix(line, "\tchain ") {
+			chain = words[1]
+		} else if slices.Contains(words, "drop") || slices.Contains(words, "reject") {
+			all = append(all, fmt.Sprintf("delete rule %s %s handle %s", table, chain, words[len(words)-1]))
+		}
+	}
+	return all
+}
+
 func TestIsolationFailsClosedWithoutDaemon(t *testing.T) {
 	m := newIsolationTest(t)
 	m.host.serve(t, 9000)
-	for _, damage := range m.damages() {
+	for _, damage := range append(m.damages(), m.ruleDeletions()...) {
 		m.net.Close()
 		m.host.run(t, "nft '"+damage+"'")
 		m.attack()
@@ -115,7 +131,9 @@ func TestIsolationFailsClosedWithoutDaemon(t *testing.T) {
 		m.outside.mustReach(t, hostUplink4, 9000, outside4)
 		m.outside.mustReach(t, hostUplink6, 9000, outside6)
 		m.start()
-		m.ensure(1, meshed(metalv1.EgressUplink, 1))
+		if _, err := m.net.Guard(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 		m.online.mustReach(t, outside4, 80, hostUplink4)
 		if t.Failed() {
 			t.Fatalf("after nft %s", damage)
@@ -134,10 +152,11 @@ func TestTableIsRestored(t *testing.T) {
 			t.Error(err)
 		}
 	})
+	m.ensure(3, publicSpec(3))
 	list := "nft list table inet " + m.net.table()
 	want := m.host.run(t, list)
-	// The last one overflows the socket that receives the events.
-	for _, damage := range append(m.damages(), "flush ruleset; table t { chain c { $(yes 'counter;' | head -n 3000) }; }") {
+	// Operators reload saved rulesets. The last one overflows the socket that receives the events.
+	for _, damage := range append(m.damages(), "flush ruleset\n"+want, want, "flush ruleset; table t { chain c { $(yes 'counter;' | head -n 3000) }; }") {
 		m.host.run(t, "nft -f - <<EOF\n"+damage+"\nEOF")
 		wait.NoError(t, "the table is restored after nft "+damage, func() error {
 			m.attack()
@@ -149,4 +168,53 @@ func TestTableIsRestored(t *testing.T) {
 		})
 		m.online.mustReach(t, outside4, 80, hostUplink4)
 	}
+}
+
+func TestVMTableFailsClosedAndIsRestored(t *testing.T) {
+	m := newTestHost(t)
+	spec := publicSpec(1)
+	spec.Firewall = metalv1.Firewall{Enabled: true, Egress: []metalv1.FirewallRule{{Protocol: "tcp", Prefixes: []netip.Prefix{single(addr(outside4))}}}}
+	a, b := m.ensure(1, spec), m.ensure(2, meshed(metalv1.EgressUplink, 2))
+	walled, open := m.guest(1, a).static(a.Guest), m.guest(2, b).static(b.Guest)
+	walled.forbid(t, "the VM with a firewall")
+	open.forbid(t, "another VM")
+	m.outside.forbid(t, "the uplink")
+	m.outside.serve(t, 80)
+	open.mustReach(t, outside6, 80, hostUplink6) // resolves the neighbors
+	nft := "ip netns exec " + m.net.namespace(1) + " nft "
+	want := m.host.run(t, nft+"list chain inet freehold forward")
+	for _, damage := range []string{"flush ruleset", "flush table inet freehold", "delete chain inet freehold forward", "add table inet freehold { flags dormant; }"} {
+		m.net.Close()
+		m.host.run(t, nft+"'"+damage+"'")
+		walled.sendForbidden(t, outside4, outside6, "10.77.0.2", "fd77::2")
+		open.sendForbidden(t, "10.77.0.1", "fd77::1")
+		m.start()
+		m.ensure(1, spec)
+		walled.mustReach(t, outside4, 80, spec.PublicIPv4.String())
+		if t.Failed() {
+			t.Fatalf("after nft %s", damage)
+		}
+	}
+	m.host.run(t, nft+"flush ruleset")
+	wait.Until(t, "the table is restored", func() (string, bool) {
+		got, _ := m.host.try(nft + "list chain inet freehold forward")
+		return got, got == want
+	})
+	walled.mustReach(t, outside4, 80, spec.PublicIPv4.String())
+}
+
+func TestSavedRulesetDoesNotReserveAddresses(t *testing.T) {
+	m := newTestHost(t)
+	m.outside.serve(t, 80)
+	spec := publicSpec(1)
+	m.ensure(1, spec)
+	saved := m.host.run(t, "nft list ruleset")
+	if err := m.net.Remove(t.Context(), 1); err != nil {
+		t.Fatal(err)
+	}
+	m.net.Close()
+	m.host.run(t, "nft -f - <<EOF\n"+saved+"EOF")
+	m.start()
+	link := m.ensure(2, spec)
+	m.guest(2, link).static(link.Guest).mustReach(t, outside4, 80, spec.PublicIPv4.String())
 }

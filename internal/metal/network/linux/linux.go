@@ -67,7 +67,7 @@ type Network struct {
 type attachment struct {
 	mu       sync.Mutex
 	ns       *namespace
-	table    *appliedTable
+	table    *guestTable
 	services *services
 }
 
@@ -108,6 +108,7 @@ func (a *attachment) reset() {
 		a.services.close()
 	}
 	if a.ns != nil {
+		a.table.close()
 		a.ns.close()
 	}
 	a.ns, a.table, a.services = nil, nil, nil
@@ -168,13 +169,13 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		}
 	}
 	// Install the rules before the routes so that traffic is never unfiltered.
-	rules := guestRules{MAC: want.MAC, Link4: n.link4(want.Slot), Link6: n.link6(want.Slot), Spec: want.Spec}
+	rules := guestRules{Prefix: n.Prefix, MAC: want.MAC, Link4: n.link4(want.Slot), Link6: n.link6(want.Slot), Spec: want.Spec}
 	for _, p := range host.mesh {
 		if own := p.Addr(); !p.IsSingleIP() || own != want.Spec.MeshIPv4 && own != want.Spec.MeshIPv6 {
 			rules.Mesh = append(rules.Mesh, p)
 		}
 	}
-	if a.table, err = a.ns.ensureTable("freehold", a.table, digest(rules), rules.build); err != nil {
+	if err := a.table.ensure(&rules); err != nil {
 		return network.Link{}, err
 	}
 	mtu := host.mtu
@@ -205,7 +206,7 @@ func (n *Network) openNamespace(a *attachment, slot int) error {
 		return nil
 	}
 	a.reset()
-	a.ns = ns
+	a.ns, a.table = ns, watchGuestTable(ns, n.Log.With("slot", slot))
 	return nil
 }
 
@@ -239,6 +240,13 @@ func (n *Network) ensureInside(ns *namespace, v *view, want network.Attachment, 
 	}
 	if err := ensureGatewayMAC(ns, v); err != nil {
 		return err
+	}
+	for _, name := range []string{innerName, tapName} {
+		if link, ok := v.links[name]; ok {
+			if err := n.shared.interlock.ensureFilters(v, link); err != nil {
+				return err
+			}
+		}
 	}
 	up, tap := v.index(innerName), v.index(tapName)
 	if err := errors.Join(v.ensureUp("lo", 0), v.ensureUp(innerName, upMTU), v.ensureUp(tapName, mtu)); err != nil {

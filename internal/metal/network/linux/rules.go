@@ -69,7 +69,8 @@ func (h hostRules) build(r *ruleset) {
 		byInterface = append(byInterface, nftables.SetElement{Key: ifname(name), Val: a.AsSlice()})
 	}
 	public := r.set(&nftables.Set{Name: "public", KeyType: nftables.TypeIPAddr, KeyByteOrder: binaryutil.BigEndian}, addresses)
-	source := r.set(&nftables.Set{Name: "public_of", IsMap: true, KeyType: nftables.TypeIFName, DataType: nftables.TypeIPAddr}, byInterface)
+	// Without the byte order, nft lists the names as empty and cannot load a ruleset that it saved.
+	source := r.set(&nftables.Set{Name: "public_of", IsMap: true, KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian, DataType: nftables.TypeIPAddr}, byInterface)
 
 	// This chain runs after conntrack, but before NAT and before other tables set marks.
 	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRef(*nftables.ChainPriorityMangle-1), nftables.ChainPolicyAccept)
@@ -92,10 +93,11 @@ func (h hostRules) build(r *ruleset) {
 		r.rule(input, match, drop())
 	}
 
-	fromVM, toVM := r.chain("from_vm"), r.chain("to_vm")
-	// A flushed base chain accepts everything, so there are two.
-	for _, name := range []string{"forward", "forward_backup"} {
-		forward := r.hook(name, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
+	// A packet must pass two copies of the forwarding rules, so that deleting a chain or a rule from
+	// one opens nothing.
+	for _, suffix := range []string{"", "_backup"} {
+		fromVM, toVM := r.chain("from_vm"+suffix), r.chain("to_vm"+suffix)
+		forward := r.hook("forward"+suffix, nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
 		r.rule(forward, vms(false), setMark(n.checkedMark()))
 		r.rule(forward, oif(n.mesh()), setMark(n.checkedMark()))
 		r.rule(forward, vms(true), jump(fromVM))
@@ -104,29 +106,29 @@ func (h hostRules) build(r *ruleset) {
 		r.rule(forward, vms(false), drop())
 		r.rule(forward, iif(n.mesh()), drop())
 		r.rule(forward, oif(n.mesh()), drop())
-	}
 
-	r.rule(fromVM, established(), accept())
-	r.rule(fromVM, invalid(), drop())
-	r.rule(fromVM, vms(false), inSet(public, false), mode(metalv1.EgressUplink), accept())
-	r.rule(fromVM, vms(false), inSet(public, false), reject())
-	for _, out := range [][]expr.Any{vms(false), oif(n.mesh())} {
-		r.rule(fromVM, out, mode(metalv1.EgressNone), reject())
-		// A VM without a mesh address could not receive replies.
-		r.rule(fromVM, out, from(n.links4()), reject())
-		r.rule(fromVM, out, from(n.links6()), reject())
-		r.rule(fromVM, out, accept())
-	}
-	for _, uplink := range h.Uplinks {
-		r.rule(fromVM, oif(uplink), mode(metalv1.EgressUplink), accept())
-	}
-	r.rule(fromVM, reject())
+		r.rule(fromVM, established(), accept())
+		r.rule(fromVM, invalid(), drop())
+		r.rule(fromVM, vms(false), inSet(public, false), mode(metalv1.EgressUplink), accept())
+		r.rule(fromVM, vms(false), inSet(public, false), reject())
+		for _, out := range [][]expr.Any{vms(false), oif(n.mesh())} {
+			r.rule(fromVM, out, mode(metalv1.EgressNone), reject())
+			// A VM without a mesh address could not receive replies.
+			r.rule(fromVM, out, from(n.links4()), reject())
+			r.rule(fromVM, out, from(n.links6()), reject())
+			r.rule(fromVM, out, accept())
+		}
+		for _, uplink := range h.Uplinks {
+			r.rule(fromVM, oif(uplink), mode(metalv1.EgressUplink), accept())
+		}
+		r.rule(fromVM, reject())
 
-	r.rule(toVM, established(), accept())
-	r.rule(toVM, invalid(), drop())
-	r.rule(toVM, iif(n.mesh()), accept())
-	for _, uplink := range h.Uplinks {
-		r.rule(toVM, iif(uplink), inSet(public, false), accept())
+		r.rule(toVM, established(), accept())
+		r.rule(toVM, invalid(), drop())
+		r.rule(toVM, iif(n.mesh()), accept())
+		for _, uplink := range h.Uplinks {
+			r.rule(toVM, iif(uplink), inSet(public, false), accept())
+		}
 	}
 
 	postrouting := r.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource, nftables.ChainPolicyAccept)
@@ -146,6 +148,7 @@ func (h hostRules) build(r *ruleset) {
 
 // guestRules holds the inputs of the table in a VM's namespace.
 type guestRules struct {
+	Prefix       string
 	MAC          string
 	Link4, Link6 netip.Addr
 	Spec         metalv1.NetworkSpec
@@ -170,6 +173,7 @@ func (g guestRules) buildAntiSpoofing(r *ruleset) {
 	own := r.set(&nftables.Set{Name: "self_made", KeyType: nftables.TypeIP6Addr, KeyByteOrder: binaryutil.BigEndian, Dynamic: true, HasTimeout: true,
 		Timeout: guestAddressTTL, Size: maxGuestAddresses}, nil)
 	c := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
+	r.rule(c, setMark(0)) // the first half of releasing the interlock
 	r.rule(c, []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, compare(expr.CmpOpNeq, ifname(tapName)...)}, accept())
 	mac, _ := net.ParseMAC(g.MAC)
 	r.rule(c, []expr.Any{&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}, compare(expr.CmpOpNeq, mac...)}, drop())
@@ -217,6 +221,8 @@ func (g guestRules) buildServices(r *ruleset) {
 func (g guestRules) buildFirewall(r *ruleset) {
 	forward := r.hook("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityFilter, nftables.ChainPolicyDrop)
 	ingress, egress := r.chain("ingress"), r.chain("egress")
+	// Release the interlock, but only for packets that have passed the anti-spoofing chain.
+	r.rule(forward, meta(expr.MetaKeyMARK, native(0)...), setMark(names{g.Prefix}.checkedMark()))
 	r.rule(forward, established(), accept())
 	r.rule(forward, invalid(), drop())
 	r.rule(forward, iif(innerName), oif(tapName), jump(ingress))

@@ -127,9 +127,13 @@ func (s *shared) setPublic(slot int, public netip.Addr) error {
 		return nil
 	}
 	for other, a := range s.public {
-		if other != name && a == public {
+		if a != public {
+			continue
+		}
+		if s.view.index(other) != 0 {
 			return fmt.Errorf("public address %s: %w", public, network.ErrAddressInUse)
 		}
+		delete(s.public, other) // stale, for example because the host booted with a saved ruleset
 	}
 	if prev.IsValid() {
 		if err := s.view.ensure(nil, func(e entry) bool { return e.kind == proxied && e.addr == prev }); err != nil {

@@ -1,10 +1,13 @@
 package linux
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	nl "github.com/mdlayher/netlink"
@@ -13,14 +16,19 @@ import (
 )
 
 const (
-	// restorePause is the minimum time between checks of the host's table.
+	// restorePause is the minimum time between checks of a table.
 	restorePause = 100 * time.Millisecond
 	restoreRetry = 2 * time.Second
 )
 
 // Run restores the host's table whenever another process changes it, until ctx is done.
 func (n *Network) Run(ctx context.Context) error {
-	events, err := nl.Dial(unix.NETLINK_NETFILTER, &nl.Config{NetNS: n.host.fd, Groups: 1 << (unix.NFNLGRP_NFTABLES - 1)})
+	return n.host.watchTables(ctx, n.Log, n.shared.restoreTable)
+}
+
+// watchTables calls restore at first and after changes to any table, until ctx is done.
+func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore func() error) error {
+	events, err := nl.Dial(unix.NETLINK_NETFILTER, &nl.Config{NetNS: n.fd, Groups: 1 << (unix.NFNLGRP_NFTABLES - 1)})
 	if err != nil {
 		return fmt.Errorf("watch nftables: %w", err)
 	}
@@ -43,15 +51,18 @@ func (n *Network) Run(ctx context.Context) error {
 		defer func() { _ = events.Close() }()
 		for ctx.Err() == nil {
 			var retry <-chan time.Time
-			if err := n.shared.restoreTable(); err != nil {
-				n.Log.Error("failed to restore the host's nftables table; VM traffic may be blocked", "error", err)
+			if err := restore(); err != nil {
+				log.Error("failed to restore an nftables table; VM traffic may be blocked", "error", err)
 				retry = time.After(restoreRetry)
 			}
 			// The jitter keeps daemons that share a host from disturbing each other's writes forever.
 			pause := time.After(restorePause + rand.N(restorePause))
 			select {
 			case <-changed:
-				<-pause
+				select {
+				case <-pause:
+				case <-ctx.Done():
+				}
 			case <-retry:
 			case <-ctx.Done():
 			}
@@ -69,4 +80,37 @@ func (s *shared) restoreTable() error {
 		return nil
 	}
 	return s.ensureTable()
+}
+
+// guestTable maintains the table in a VM's namespace.
+type guestTable struct {
+	ns *namespace
+	// close stops watching the table.
+	close func()
+
+	mu      sync.Mutex
+	rules   *guestRules
+	applied *appliedTable
+}
+
+func watchGuestTable(ns *namespace, log *slog.Logger) *guestTable {
+	ctx, cancel := context.WithCancel(context.Background())
+	var watcher sync.WaitGroup
+	t := &guestTable{ns: ns, close: func() { cancel(); watcher.Wait() }}
+	watcher.Go(func() {
+		if err := ns.watchTables(ctx, log, func() error { return t.ensure(nil) }); err != nil {
+			log.Error("failed to watch a VM's nftables table; only the periodic check will restore it", "error", err)
+		}
+	})
+	return t
+}
+
+// ensure installs rules or, if they are nil, the previous ones.
+func (t *guestTable) ensure(rules *guestRules) (err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.rules = cmp.Or(rules, t.rules); t.rules != nil {
+		t.applied, err = t.ns.ensureTable("freehold", t.applied, digest(t.rules), t.rules.build)
+	}
+	return err
 }
