@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/storage/qcow2"
 )
 
 const (
@@ -35,7 +37,9 @@ var (
 var errCorrupt = fmt.Errorf("%w: compressed data is corrupt or truncated", image.ErrIntegrity)
 
 func compressed(prefix []byte) bool {
-	return bytes.HasPrefix(prefix, gzipMagic) || bytes.HasPrefix(prefix, zstdMagic) || bytes.HasPrefix(prefix, xzMagic)
+	// A zstd file can start with a skippable frame, as those of pzstd do.
+	skippable := len(prefix) >= 4 && binary.LittleEndian.Uint32(prefix)&^0xf == 0x184d2a50
+	return skippable || bytes.HasPrefix(prefix, gzipMagic) || bytes.HasPrefix(prefix, zstdMagic) || bytes.HasPrefix(prefix, xzMagic)
 }
 
 // decompress writes the contents of src to a sparse file at path and returns their size and digest.
@@ -57,6 +61,7 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 
 	hash := sha256.New()
 	buffer := make([]byte, block)
+	var start []byte
 	used, reserved := fsutil.Allocated(src.Name()), int64(0)
 	for {
 		if err := ctx.Err(); err != nil {
@@ -65,6 +70,14 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 		n, err := io.ReadFull(plain, buffer)
 		if size += int64(n); size > limit {
 			return 0, "", errTooLarge(limit)
+		}
+		if name == rootfs && len(start) < probeBytes {
+			// Do not spend time and space on the rest of something that is not a disk.
+			if start = append(start, buffer[:n]...); len(start) >= probeBytes && !qcow2.IsQCOW2(start) {
+				if err := checkRaw(start); err != nil {
+					return 0, "", err
+				}
+			}
 		}
 		hash.Write(buffer[:n])
 		if !bytes.Equal(buffer[:n], zeros[:n]) {

@@ -99,6 +99,7 @@ func TestCompressionDetection(t *testing.T) {
 		"raw.gz":           {gzipped(t, raw), raw, gzipped(t, raw), image.Raw},
 		"raw.zst":          {zstded(t, raw), raw, zstded(t, raw), image.Raw},
 		"raw.zst-by-plain": {zstded(t, raw), raw, raw, image.Raw},
+		"raw.pzstd":        {append([]byte("\x50\x2a\x4d\x18\x04\x00\x00\x00size"), zstded(t, raw)...), raw, raw, image.Raw},
 		"raw.xz":           {xzed(t, raw, "-9"), raw, xzed(t, raw, "-9"), image.Raw},
 		"qcow2.xz-blocks":  {xzed(t, disk, "-T2", "--block-size=100k", "--check=sha256"), disk, disk, image.QCOW2},
 		"qcow2.xz-streams": {slices.Concat(xzed(t, disk[:999]), xzed(t, disk[999:]), make([]byte, 8)), disk, disk, image.QCOW2},
@@ -136,7 +137,7 @@ func TestInvalidImages(t *testing.T) {
 	fx := newFixture(t)
 	disk := diskImage(t)
 	external := filepath.Join(t.TempDir(), "data")
-	bomb := gzipped(t, make([]byte, 9*mib))
+	huge := append(random(512), make([]byte, 9*mib)...)
 	packed := xzed(t, random(mib))
 	unsized := bytes.Buffer{}
 	z, err := zstd.NewWriter(&unsized)
@@ -144,7 +145,7 @@ func TestInvalidImages(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 9 {
-		z.Write(make([]byte, mib))
+		z.Write(huge[:mib])
 		z.Flush()
 	}
 	z.Close()
@@ -156,8 +157,9 @@ func TestInvalidImages(t *testing.T) {
 		"compressed with backing file": {zstded(t, qemuImage(t, "qemu-img create -q -u -f qcow2 -b /etc/shadow -F raw {} 1M")), "backing file"},
 		"a data file":                  {qemuImage(t, "qemu-img create -q -f qcow2 -o data_file="+external+",data_file_raw=on {} 1M"), "external file"},
 		"snapshots":                    {qemuImage(t, "qemu-img create -q -f qcow2 {} 1M", "qemu-img snapshot -c one {}"), "internal snapshots"},
-		"a gzip bomb":                  {bomb, "limit of 8 MiB"},
-		"a zstd bomb":                  {zstded(t, make([]byte, 9*mib)), "limit of 8 MiB"},
+		"a gzip bomb":                  {gzipped(t, huge), "limit of 8 MiB"},
+		"a bomb that is not a disk":    {gzipped(t, huge[512:]), "not a disk image"},
+		"a zstd bomb":                  {zstded(t, huge), "limit of 8 MiB"},
 		"bomb of unknown size":         {unsized.Bytes(), "limit of 8 MiB"},
 		"too large":                    {make([]byte, 9*mib), "limit of 8 MiB"},
 		"truncated gzip":               {gzipped(t, random(mib))[:mib/2], "truncated"},
@@ -168,7 +170,7 @@ func TestInvalidImages(t *testing.T) {
 		"future version":               {append(append(bytes.Clone(disk[:4]), 0, 0, 0, 9), disk[8:]...), "unsupported version 9"},
 		"a VMDK":                       {append([]byte("KDMV"), random(1000)...), "VMDK"},
 		"invalid xz":                   {append([]byte("\xfd7zXZ\x00"), random(1000)...), "corrupt"},
-		"an xz bomb":                   {xzed(t, make([]byte, 9*mib)), "limit of 8 MiB"},
+		"an xz bomb":                   {xzed(t, huge), "limit of 8 MiB"},
 		"truncated xz":                 {packed[:len(packed)/8*4], "truncated"},
 		"xz without an index":          {packed[:len(packed)-24], "truncated"},
 		"huge xz dictionary":           {slices.Concat(packed, xzed(t, disk, "--lzma2=dict=192M,mf=hc3")), "dictionary exceeds 128 MiB"},
