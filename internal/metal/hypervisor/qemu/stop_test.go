@@ -70,8 +70,10 @@ func TestStopCommandShutsGuestDown(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(path, bytes.Replace(lock, []byte(boot), []byte("earlier"), 1), 0o600); err != nil {
-		t.Fatal(err)
+	for _, left := range [][]byte{nil, bytes.Replace(lock, []byte(boot), []byte("earlier"), 1)} {
+		if err := os.WriteFile(path, left, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		kill(true)
 	}
-	kill(true)
 }

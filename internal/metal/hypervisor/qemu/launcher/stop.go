@@ -100,7 +100,8 @@ func StoppedByHost(dir string) bool {
 	}
 	defer f.Close()
 	h, err := readHolder(f)
-	return err == nil && (h.Stopping || h.BootID != "" && h.BootID != bootID())
+	// The file is not synced, so a power loss soon after the launch can erase the holder.
+	return err == nil && (h.Stopping || h.PID == 0 || h.BootID != "" && h.BootID != bootID())
 }
 
 // bootID identifies the current boot of the host. It is empty if unknown.
