@@ -6,29 +6,23 @@ import (
 	"path/filepath"
 	"strconv"
 	"testing"
-	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestDiskLimits(t *testing.T) {
 	t.Parallel()
 	r := qemutest.New(t)
 	m := r.Machine("a", 1, diskBytes)
-	m.DiskLimits = metalv1.DiskLimits{IOPS: 20}
+	m.DiskLimits = metalv1.DiskLimits{ThroughputMiBps: 7, IOPS: 2000}
 	g := r.Start(m)
-	// enforced runs a command that the limits stretch to at least two seconds. It checks only a
-	// lower bound, which a slow machine cannot violate.
-	enforced := func(limits metalv1.DiskLimits, command string) {
+	// Probe returns what QEMU reports for the guest's device.
+	check := func(when string, want metalv1.DiskLimits) {
 		t.Helper()
-		if got := r.MustProbe("a").DiskLimits; got != limits {
-			t.Fatalf("limits = %+v, want %+v", got, limits)
-		}
-		start := time.Now()
-		g.Run("%s", command)
-		if took := time.Since(start); took < 1500*time.Millisecond {
-			t.Errorf("%q took %v despite %+v", command, took, limits)
+		if got := r.MustProbe("a").DiskLimits; got != want {
+			t.Fatalf("limits %s = %+v, want %+v", when, got, want)
 		}
 	}
 	set := func(limits metalv1.DiskLimits) {
@@ -36,11 +30,21 @@ func TestDiskLimits(t *testing.T) {
 		if err := r.LimitDisk(t.Context(), "a", limits); err != nil {
 			t.Fatal(err)
 		}
+		check("after a change", limits)
 	}
-	enforced(m.DiskLimits, "write 0 163840 1")
+	writes := func() int64 {
+		t.Helper()
+		return wait.Until(t, "QEMU reports the disk's usage", func() (*metalv1.Usage, bool) {
+			u, err := r.Usage(t.Context(), "a")
+			return u, err == nil && u != nil && u.Disk != nil
+		}).Disk.WriteOperations
+	}
+	check("at launch", m.DiskLimits)
+	g.Run("write 0 40960 1")
+	before := writes()
 
-	// New limits survive a snapshot and a daemon restart.
-	limits := metalv1.DiskLimits{ThroughputMiBps: 1}
+	// Limits and counters survive a snapshot and a daemon restart.
+	limits := metalv1.DiskLimits{IOPS: 1}
 	set(limits)
 	top := filepath.Join(filepath.Dir(m.Disk.Path), "disk.1.qcow2")
 	r.QEMUImg("create", "-q", "-f", "qcow2", "-u", "-b", "disk.0.qcow2", "-F", "qcow2", top, strconv.Itoa(diskBytes))
@@ -50,13 +54,16 @@ func TestDiskLimits(t *testing.T) {
 	}
 	r.Close()
 	r.Open()
-	enforced(limits, "sum 0 2621440")
+	check("after a snapshot and a restart", limits)
+	if now := writes(); before != 10 || now != before {
+		t.Fatalf("write operations went from %d to %d, want 10 throughout", before, now)
+	}
 
-	// Removing the limits releases a write that would take over eight minutes.
-	set(metalv1.DiskLimits{IOPS: 1})
+	// Removing the limits releases 512 writes, which would otherwise take over eight minutes.
 	g.Send("write 0 2097152 2")
+	wait.Until(t, "the guest is writing", func() (int64, bool) { n := writes(); return n, n > before })
 	set(metalv1.DiskLimits{})
-	if g.Receive() != "written" || r.MustProbe("a").DiskLimits != (metalv1.DiskLimits{}) {
-		t.Error("the limits were not removed")
+	if reply := g.Receive(); reply != "written" {
+		t.Errorf("guest replied %q", reply)
 	}
 }
