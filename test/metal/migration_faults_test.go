@@ -58,7 +58,7 @@ type fault struct {
 var (
 	killSource = fault{"kill-source", func(c *chaos) func() {
 		c.source.kill()
-		return func() { c.awaitTrouble(); c.source.start() }
+		return func() { c.awaitFault(); c.source.start() }
 	}}
 	killDestination = fault{"kill-destination", func(c *chaos) func() {
 		c.destination.kill()
@@ -67,7 +67,7 @@ var (
 	// The guest stays reachable, so that the journal is sampled during the partition.
 	cutLink = fault{"cut-link", func(c *chaos) func() {
 		restore := c.source.filter("input", "tcp dport { 9001, 9002 } drop", "output", "tcp sport { 9001, 9002 } drop")
-		return func() { c.awaitTrouble(); restore() }
+		return func() { c.awaitFault(); restore() }
 	}}
 )
 
@@ -91,8 +91,8 @@ func (h *host) filter(hooksAndRules ...string) (remove func()) {
 	return remove
 }
 
-// awaitTrouble waits until the destination has noticed a fault, or has no further need of the source.
-func (c *chaos) awaitTrouble() *metalv1.Migration {
+// awaitFault waits until the destination has noticed a fault, or has no further need of the source.
+func (c *chaos) awaitFault() *metalv1.Migration {
 	c.t.Helper()
 	return c.destination.untilMigration(c.id, "reports the fault", func(m *metalv1.Migration) bool {
 		return m.Error != nil || m.Status != metalv1.MigrationRunning

@@ -142,7 +142,7 @@ func TestMigrationOverCorruptingLink(t *testing.T) {
 			c.interrupt(cold, step, fault{"corrupt", func(c *chaos) func() {
 				restore := corrupt()
 				return func() {
-					if m := c.awaitTrouble(); m.Error == nil || !strings.Contains(m.Error.Message, "bad record MAC") {
+					if m := c.awaitFault(); m.Error == nil || !strings.Contains(m.Error.Message, "bad record MAC") {
 						c.t.Errorf("the corruption was not reported: %s", toJSON(m))
 					}
 					restore()

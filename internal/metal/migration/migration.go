@@ -32,7 +32,7 @@ var (
 )
 
 const (
-	// lease is how long a source keeps a running VM locked without hearing from the destination.
+	// lease is how long a source keeps a running VM locked without a request from the destination.
 	lease = 15 * time.Minute
 	// retention is how long the record of a migration that has ended is kept.
 	retention = 7 * 24 * time.Hour
@@ -128,7 +128,7 @@ func lockedBy(r *vm.Record, migration string) bool {
 	return r.Spec.Lock != nil && r.Spec.Lock.ID == migration
 }
 
-// pending returns an ErrPending that says what a VM is expected to do, and what prevents it.
+// pending returns an ErrPending that describes what a VM is expected to do, and what prevents it.
 func pending(waitingFor string, r *vm.Record) error {
 	if fault := r.Status.Error; fault != nil {
 		waitingFor += ": " + fault.Message

@@ -31,16 +31,16 @@ func TestModel(t *testing.T) {
 	} {
 		t.Run(fmt.Sprintf("%s,%s", c.mode, c.power), func(t *testing.T) {
 			t.Parallel()
-			m := &model{simulator: newSimulator(t), mode: c.mode, power: c.power, seen: map[world]*node{}}
+			m := &model{simulator: newSimulator(t), mode: c.mode, power: c.power, seen: map[modelState]*node{}}
 			m.search(c.faults)
 		})
 	}
 }
 
-// world is a state of the model.
-type world struct {
+// modelState is a state of the model.
+type modelState struct {
 	src, dst *host
-	// delayed holds requests that the destination has given up on, and that have yet to arrive.
+	// delayed holds requests that the destination has abandoned, and that have yet to arrive.
 	delayed [3]request
 	// copied has a bit for each layer of which the destination has every write.
 	copied uint
@@ -53,7 +53,7 @@ type world struct {
 }
 
 // write lets each running guest write. Doing so after every step is the worst case.
-func (w *world) write() {
+func (w *modelState) write() {
 	if w.src.process == vm.Running {
 		w.copied &^= 1 << w.src.top
 	}
@@ -65,7 +65,7 @@ func (w *world) write() {
 }
 
 // violation returns the invariant that w violates, if any.
-func (w world) violation() string {
+func (w modelState) violation() string {
 	onSource, onDestination := w.src.process == vm.Running, w.dst.process == vm.Running
 	switch p := &w.dst.migration.Status; {
 	case onSource && onDestination:
@@ -87,7 +87,7 @@ func (w world) violation() string {
 }
 
 // unsettled returns what is wrong with w as a final state, if anything.
-func (m *model) unsettled(w world) string {
+func (m *model) unsettled(w modelState) string {
 	home, other, want := w.src, w.dst, StepRolledBack
 	if w.finished {
 		home, other, want = w.dst, w.src, StepCompleted
@@ -121,7 +121,7 @@ const (
 )
 
 type node struct {
-	world
+	modelState
 	parent *node
 	event  string
 	fault  fault
@@ -132,7 +132,7 @@ type model struct {
 	*simulator
 	mode  metalv1.MigrationMode
 	power metalv1.PowerState
-	seen  map[world]*node
+	seen  map[modelState]*node
 	// queue holds states to visit with the current number of faults, and later those with one more.
 	queue, later []*node
 	// faulty is set while another fault is allowed.
@@ -142,7 +142,7 @@ type model struct {
 
 // search visits states in the order of their number of faults, so each is visited only once.
 func (m *model) search(faults int) {
-	m.later = []*node{{world: world{src: m.hostWithVM(m.power), dst: m.operate(m.emptyHost(), "create").host}}}
+	m.later = []*node{{modelState: modelState{src: m.hostWithVM(m.power), dst: m.operate(m.emptyHost(), "create").host}}}
 	for spent := range faults + 1 {
 		m.queue, m.later, m.faulty = m.later, nil, spent < faults
 		for i := 0; i < len(m.queue); i++ {
@@ -157,23 +157,23 @@ func (m *model) search(faults int) {
 
 // visit follows all progress from n. Without faults, every path must end in a settled state.
 func (m *model) visit(n *node) {
-	if seen := m.seen[n.world]; seen != nil {
+	if seen := m.seen[n.modelState]; seen != nil {
 		if seen.onPath {
 			m.report(n, "the migration can loop forever")
 		}
 		return
 	}
-	m.seen[n.world], n.onPath = n, true
+	m.seen[n.modelState], n.onPath = n, true
 	m.report(n, n.violation())
 	final := true
-	m.transitions(n.world, func(c cause, event string, f fault, w world) {
+	m.transitions(n.modelState, func(c cause, event string, f fault, w modelState) {
 		if f != noFault {
 			c = failure
 		}
-		if w.write(); w == n.world || c != progress && m.seen[w] != nil {
+		if w.write(); w == n.modelState || c != progress && m.seen[w] != nil {
 			return
 		}
-		switch next := (&node{world: w, parent: n, event: event, fault: f}); c {
+		switch next := (&node{modelState: w, parent: n, event: event, fault: f}); c {
 		case progress:
 			final = false
 			m.visit(next)
@@ -184,7 +184,7 @@ func (m *model) visit(n *node) {
 		}
 	})
 	if n.onPath = false; final {
-		m.report(n, m.unsettled(n.world))
+		m.report(n, m.unsettled(n.modelState))
 		m.completed = m.completed || n.finished
 	}
 }
@@ -226,9 +226,9 @@ func (m *model) operate(h *host, name string) output {
 }
 
 // emit receives a transition. One with a fault is a failure, whatever its cause.
-type emit func(c cause, event string, f fault, next world)
+type emit func(c cause, event string, f fault, next modelState)
 
-func (w world) with(src, dst *host) world {
+func (w modelState) with(src, dst *host) modelState {
 	w.src, w.dst = src, dst
 	return w
 }
@@ -241,7 +241,7 @@ func (m *model) possible(faults ...fault) []fault {
 	return faults
 }
 
-func (m *model) transitions(w world, emit emit) {
+func (m *model) transitions(w modelState, emit emit) {
 	for _, f := range append(m.possible(crash, launchFails), noFault) {
 		emit(progress, "source's VM controller", f, w.with(m.control(w.src, f), w.dst))
 		emit(progress, "destination's VM controller", f, w.with(w.src, m.control(w.dst, f)))
@@ -281,7 +281,7 @@ func (m *model) transitions(w world, emit emit) {
 }
 
 // destinationSteps emits the outcomes of one Destination.Reconcile.
-func (m *model) destinationSteps(w world, emit emit) {
+func (m *model) destinationSteps(w modelState, emit emit) {
 	if w.dst.receiving != nil {
 		return
 	}
@@ -334,7 +334,7 @@ func (m *model) destinationSteps(w world, emit emit) {
 }
 
 // liveSteps emits the next steps of both ends of a live transfer.
-func (m *model) liveSteps(w world, emit emit) {
+func (m *model) liveSteps(w modelState, emit emit) {
 	if start := w.dst.receiving; start != nil {
 		if w.src.offer == nil {
 			for _, f := range append(m.possible(crash, storeFull), noFault) {

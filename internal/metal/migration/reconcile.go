@@ -207,8 +207,8 @@ func (p Progress) timedOut(now time.Time) bool {
 
 func isFull(err error) bool { return fsutil.IsFull(err) || errors.Is(err, store.ErrFull) }
 
-// holdHeadroom creates the headroom file, unless it is complete. Random data cannot be compressed.
-func (d *Destination) holdHeadroom() error {
+// reserveHeadroom creates the headroom file, unless it is complete. Random data cannot be compressed.
+func (d *Destination) reserveHeadroom() error {
 	const size = 4 << 20
 	if info, err := os.Stat(d.Headroom); d.Headroom == "" || err == nil && info.Size() == size {
 		return nil

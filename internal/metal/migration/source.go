@@ -53,7 +53,7 @@ func (s SourceState) ended() bool      { return s == Released || s == Destroyed 
 // SourceStatus is the stored progress of a migration on its source.
 type SourceStatus struct {
 	State SourceState `json:"state"`
-	// StartedAt identifies the process that the destination was told about.
+	// StartedAt identifies the process that was described to the destination.
 	StartedAt *time.Time `json:"started_at,omitempty"`
 	// Snapshot is the latest one. Its Layers are the first files in Paths.
 	Snapshot metalv1.SourceSnapshot `json:"snapshot"`
@@ -78,7 +78,7 @@ type Sender interface {
 	// OfferFiles prepares to send files.
 	OfferFiles(ref Ref, req metalv1.StreamRequest, paths []string) metalv1.Stream
 	// OfferLive prepares to send the running guest. The transfer calls begin before it touches the
-	// process, and commit before it tells the destination that the guest is complete.
+	// process, and commit before it reports to the destination that the guest is complete.
 	OfferLive(ref Ref, req metalv1.StreamRequest, begin, commit func(context.Context) error) metalv1.Stream
 	// Active reports whether a transfer is on offer or in progress.
 	Active(id string) bool

@@ -102,7 +102,7 @@ func mib(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
 
 // lock locks the source, and creates the VM's record if this host can run it.
 func (a *attempt) lock(ctx context.Context) error {
-	if err := a.holdHeadroom(); err != nil {
+	if err := a.reserveHeadroom(); err != nil {
 		return err
 	}
 	source, err := a.source.Lock(ctx, metalv1.SourceLock{Grant: a.record.Spec.Grant})
@@ -228,7 +228,7 @@ func (a *attempt) importImage(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// If the image is already being downloaded, that is as good.
+	// If the image is already being downloaded, wait for that download.
 	err = a.Images.Import(r.Spec.Image, dir)
 	imported := err == nil
 	if imported || errors.Is(err, image.ErrFetching) {
@@ -403,7 +403,7 @@ func (a *attempt) restore(ctx context.Context) error {
 }
 
 // undo sends a rollback request. Unless the guest has run here, it accepts a source that has moved
-// on. Unless the request is required, it also gives up on one that rejects it or stays unreachable,
+// on. Unless the request is required, it also ignores one that rejects it or stays unreachable,
 // because the source's lock then expires.
 func (a *attempt) undo(ctx context.Context, request func(context.Context) error, required bool) error {
 	p := a.record.Status

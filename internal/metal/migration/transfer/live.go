@@ -169,7 +169,7 @@ func faultOf(err error) *metalv1.Fault {
 	case fsutil.IsFull(err):
 		return &metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to mirror the disk: a file system is full"}
 	}
-	return &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the live transfer broke off; see both hosts' logs, and repeat the request to try again"}
+	return &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the live transfer was interrupted; see both hosts' logs, and repeat the request to try again"}
 }
 
 // ReceiveLive implements [migration.Peer].
@@ -184,7 +184,7 @@ func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progr
 				l.heartbeat(func() message { return message{} })
 			})
 			if loaded <- err; err != nil {
-				closeAll(conns[diskConn], conns[memoryConn]) // the source fails and says why
+				closeAll(conns[diskConn], conns[memoryConn]) // the source fails and reports the cause
 			}
 		})
 		last, err := l.awaitSource(progress)
