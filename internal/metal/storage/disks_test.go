@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -186,6 +187,13 @@ func TestSealDepthLimit(t *testing.T) {
 	}
 	if d, err := fx.disks.Lookup(t.Context(), "a"); err != nil || d.Depth != 8 || sealed != 7 {
 		t.Errorf("disk after %d seals = %+v, %v", sealed, d, err)
+	}
+
+	// The disk can still migrate, although it cannot be flattened meanwhile.
+	first, _, err := fx.disks.Export(t.Context(), "a", true)
+	final, _, finalErr := fx.disks.Export(t.Context(), "a", false)
+	if err != nil || finalErr != nil || len(final) != 8 || !slices.Equal(first, final[:7]) {
+		t.Errorf("exported %v, %v, and then %v, %v", first, err, final, finalErr)
 	}
 }
 

@@ -26,7 +26,9 @@ const stagingDir = "incoming"
 func (d *Disks) Export(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 	var c chain
 	if seal {
-		c, err = d.seal(ctx, id)
+		if c, err = d.seal(ctx, id); errors.Is(err, errTooDeep) {
+			c.layers, err = c.layers[1:], nil // the top layer stays in use, and is sent last
+		}
 	} else {
 		d.interrupt(id)
 		c, err = readChain(d.dir(id))

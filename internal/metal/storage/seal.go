@@ -24,6 +24,8 @@ type Sealed struct {
 // hardDepthFactor times Config.MaxDepth is the hard limit on layers. Each one slows down reads.
 const hardDepthFactor = 4
 
+var errTooDeep = &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
+
 // Seal redirects the VM's writes to a new overlay and links the previous layers into dir, which
 // must be two levels below BaseDir. The caller must hold the VM's lock. An interruption leaves the
 // disk intact, with at most one extra layer.
@@ -53,18 +55,19 @@ func (d *Disks) Seal(ctx context.Context, id, dir string) (Sealed, error) {
 	return Sealed{Path: filepath.Join(dir, layerName(c.top().number)), Owner: c.top().owner}, nil
 }
 
-// seal redirects the VM's writes to a new overlay and returns the chain below it.
+// seal redirects the VM's writes to a new overlay and returns the chain below it. With
+// errTooDeep, it returns the unchanged chain.
 func (d *Disks) seal(ctx context.Context, id string) (chain, error) {
 	d.interrupt(id)
 	c, err := readChain(d.dir(id))
 	if err != nil {
 		return chain{}, err
 	}
-	if len(c.layers) >= hardDepthFactor*d.MaxDepth {
-		return chain{}, &vm.RejectedError{Err: vm.ErrConflict, Message: "the disk has too many snapshot layers waiting to be merged; try again later"}
-	}
 	if err := d.repair(ctx, id, c); err != nil {
 		return chain{}, err
+	}
+	if len(c.layers) >= hardDepthFactor*d.MaxDepth {
+		return c, errTooDeep
 	}
 	return c, d.extend(ctx, id, c)
 }
