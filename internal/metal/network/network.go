@@ -43,7 +43,7 @@ type Attachment struct {
 }
 
 // MaxConnections limits the connections that move with a VM, because its guest is paused meanwhile.
-const MaxConnections = 16384
+const MaxConnections = 8192
 
 // Connection is a tracked connection of a VM. It is sent to other hosts as JSON.
 type Connection struct {

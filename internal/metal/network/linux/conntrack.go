@@ -72,11 +72,8 @@ func (s *shared) currentMeshPrefixes() ([]netip.Prefix, error) {
 // connectionOf converts a flow of a VM's namespace. It reports false if the flow is closed, is for a
 // guest service, or depends on the host's own address.
 func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []netip.Prefix) (c network.Connection, ok bool) {
-	isGuest := func(a netip.Addr) bool {
-		return a == guest4 || network.PrivateIPv6.Contains(a) || a == spec.MeshIPv4 || a == spec.MeshIPv6
-	}
 	out, in := f.Forward, f.Reverse
-	if !isGuest(addrOf(out.SrcIP)) {
+	if !isGuest(spec, addrOf(out.SrcIP)) {
 		out, in = in, out
 	}
 	c = network.Connection{
@@ -85,15 +82,27 @@ func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []net
 	}
 	tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
 	open := c.Protocol == unix.IPPROTO_UDP || tcp != nil && tcp.State != nl.TCP_CONNTRACK_TIME_WAIT && tcp.State != nl.TCP_CONNTRACK_CLOSE
-	remote := c.Remote.Addr()
-	if !open || !remote.IsGlobalUnicast() || remote == gateway4 || remote == gateway6 {
-		return c, false
+	if !contains(mesh, c.Remote.Addr()) {
+		c.External = netip.AddrPortFrom(spec.PublicIPv4, c.External.Port())
 	}
-	if slices.ContainsFunc(mesh, func(p netip.Prefix) bool { return p.Contains(remote) }) {
-		return c, hasAddress(spec, c.External.Addr())
-	}
-	c.External = netip.AddrPortFrom(spec.PublicIPv4, c.External.Port())
-	return c, remote.Is4() && spec.PublicIPv4.IsValid()
+	return c, open && movable(c, spec)
+}
+
+// movable reports whether c leaves the namespace through one of the VM's own addresses, to a
+// destination that a firewall rule could allow.
+func movable(c network.Connection, spec metalv1.NetworkSpec) bool {
+	guest, external, remote := c.Guest.Addr(), c.External.Addr(), c.Remote.Addr()
+	return isGuest(spec, guest) && hasAddress(spec, external) && guest.Is4() == external.Is4() && remote.Is4() == external.Is4() &&
+		remote.IsGlobalUnicast() && remote.Zone() == "" && remote != gateway4 && remote != gateway6 && !contains(cloudMetadataPrefixes, remote)
+}
+
+func contains(prefixes []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+}
+
+// isGuest reports whether the guest may use a as a source address.
+func isGuest(spec metalv1.NetworkSpec, a netip.Addr) bool {
+	return a == guest4 || network.PrivateIPv6.Contains(a) || a != spec.PublicIPv4 && hasAddress(spec, a)
 }
 
 func addrOf(ip net.IP) netip.Addr {
@@ -122,8 +131,8 @@ func (n *Network) RestoreConnections(slot int, spec metalv1.NetworkSpec, all []n
 	sockets := map[int]*nl.SocketHandle{unix.NETLINK_NETFILTER: {Socket: socket}}
 	var first error
 	for _, c := range all[:min(len(all), network.MaxConnections)] {
-		err := errors.New("not an address of this virtual machine")
-		if hasAddress(spec, c.External.Addr()) {
+		err := errors.New("addresses are not allowed")
+		if movable(c, spec) {
 			request := createRequest(c)
 			request.Sockets = sockets
 			_, err = request.Execute(unix.NETLINK_NETFILTER, 0)
@@ -171,9 +180,9 @@ func createRequest(c network.Connection) *nl.NetlinkRequest {
 	return r
 }
 
-// forgetConnections deletes the host's conntrack entries from an earlier stay of a VM. Their
-// sequence numbers and translations would break the connections that it brings back.
-func (n *Network) forgetConnections(spec metalv1.NetworkSpec) error {
+// deleteStaleFlows deletes the conntrack entries that remain from when a VM last ran on this host.
+// Their sequence numbers and translations would break the connections that it brings back.
+func (n *Network) deleteStaleFlows(spec metalv1.NetworkSpec) error {
 	return n.host.do(func() error {
 		_, err4 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET, staleFlows(spec))
 		_, err6 := netlink.ConntrackDeleteFilters(netlink.ConntrackTable, unix.AF_INET6, staleFlows(spec))

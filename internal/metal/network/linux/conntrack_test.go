@@ -72,9 +72,14 @@ func TestConnectionsSurviveMove(t *testing.T) {
 		next := attachmentOf(slot+1, spec)
 		next.MAC, next.Standby = link.Guest.MAC, true
 		m.attach(next)
-		foreign := network.Connection{Protocol: moved[0].Protocol, Guest: moved[0].Guest, Remote: moved[0].Remote, External: netip.MustParseAddrPort(peer4 + ":1")}
-		if m.net.RestoreConnections(next.Slot, spec, []network.Connection{foreign}) == nil {
-			t.Error("restored a connection of another VM's address")
+		for _, ends := range [][3]string{
+			{mesh4, peer4, outside4}, {peer4, mesh4, outside4}, {mesh4, mesh4, "168.63.129.16"}, {mesh6, mesh6, "fd00:ec2::254%x"},
+		} {
+			at := func(i int) netip.AddrPort { return netip.AddrPortFrom(addr(ends[i]), 80) }
+			forged := network.Connection{Protocol: moved[0].Protocol, Guest: at(0), External: at(1), Remote: at(2), TimeoutSeconds: 60}
+			if m.net.RestoreConnections(next.Slot, spec, []network.Connection{forged}) == nil {
+				t.Errorf("restored %v", forged)
+			}
 		}
 		if err := m.net.RestoreConnections(next.Slot, spec, moved); err != nil {
 			t.Fatal(err)

@@ -164,7 +164,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	}
 	defer inside.Close()
 	if _, attached := inside.links[innerName]; want.Standby && !attached {
-		if err := n.forgetConnections(want.Spec); err != nil {
+		if err := n.deleteStaleFlows(want.Spec); err != nil {
 			n.Log.Warn("failed to delete stale conntrack entries", "vm", want.ID, "error", err)
 		}
 	}
