@@ -71,6 +71,10 @@ func (f *fetch) decompress(ctx context.Context, name string, src *os.File, path 
 		if size += int64(n); size > limit {
 			return 0, "", errTooLarge(limit)
 		}
+		// Otherwise the digest of a compressed kernel would match two different files.
+		if name == kernel && size == int64(n) && compressed(buffer[:n]) {
+			return 0, "", fmt.Errorf("%w: file is compressed twice", image.ErrIntegrity)
+		}
 		if name == rootfs && len(start) < probeBytes {
 			// Do not spend time and space on the rest of something that is not a disk.
 			if start = append(start, buffer[:n]...); len(start) >= probeBytes && !qcow2.IsQCOW2(start) {

@@ -173,6 +173,10 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	if s, ok := readFileRecord(path); ok && s.hasDigest(src.SHA256) {
 		return s, nil
 	}
+	// These describe other content, which is about to be overwritten.
+	if err := errors.Join(fsutil.Remove(path+".json"), fsutil.Remove(path+originalSuffix), fsutil.Sync(dir)); err != nil {
+		return fileRecord{}, err
+	}
 	d := &download{fetch: f, name: name, path: path + partSuffix}
 	served, err := d.run(ctx)
 	if err != nil {

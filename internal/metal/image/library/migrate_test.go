@@ -76,3 +76,37 @@ func TestImport(t *testing.T) {
 		})
 	}
 }
+
+// A source chooses the spec too, including its URLs, and can try several for one ref.
+func TestKernelCannotBeForged(t *testing.T) {
+	fx := newFixture(t)
+	disk, kernel := random(1000), random(2000)
+	packed := gzipped(t, kernel)
+	fx.server.files = map[string][]byte{"/k": packed, "/twice": gzipped(t, packed), "/d": disk}
+	spec := fx.image("debian", "/missing", disk)
+	spec.Boot = metalv1.BootKernel
+	fail := func(kernel *metalv1.ImageSource, want error) {
+		t.Helper()
+		spec.Kernel = kernel
+		if _, err := fx.ensure(spec, "vm"); !errors.Is(err, want) {
+			t.Fatalf("got %v, want %v", err, want)
+		}
+	}
+	fail(fx.source("/twice", packed), image.ErrIntegrity)
+
+	// The kernel is verified and kept, because the disk is only unavailable. A forgery overwrites it.
+	fail(fx.source("/k", packed), image.ErrUnavailable)
+	dir := t.TempDir()
+	spec.Kernel = fx.source("/missing", disk)
+	if err := errors.Join(os.WriteFile(filepath.Join(dir, "kernel"), gzipped(t, make([]byte, len(kernel))), 0o600), fx.lib.Import(spec, dir)); err != nil {
+		t.Fatal(err)
+	}
+	fail(spec.Kernel, image.ErrUnavailable)
+
+	spec.RootFS, spec.Kernel = fx.source("/d", disk), fx.source("/k", packed)
+	files, err := fx.ensure(spec, "vm")
+	if err != nil {
+		t.Fatal(err)
+	}
+	fx.wantContent(files.Kernel, kernel)
+}
