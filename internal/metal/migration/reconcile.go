@@ -77,6 +77,8 @@ const (
 	// source is then probably a wrong address.
 	lockTimeout = time.Minute
 	stepTimeout = 10 * time.Minute
+	// Decompressing or downloading an image reports no progress.
+	importTimeout = 6 * time.Hour
 
 	minRetryDelay = 250 * time.Millisecond
 	maxRetryDelay = 10 * time.Second
@@ -199,8 +201,11 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 // timedOut reports whether the step has been failing for too long.
 func (p Progress) timedOut(now time.Time) bool {
 	timeout := stepTimeout
-	if !p.Imported {
+	switch {
+	case !p.Imported:
 		timeout = lockTimeout
+	case p.Step == StepImport:
+		timeout = importTimeout
 	}
 	return p.Retry != nil && now.Sub(p.Retry.Since) >= timeout
 }

@@ -234,6 +234,12 @@ func (a *attempt) importImage(ctx context.Context) error {
 	if imported || errors.Is(err, image.ErrFetching) {
 		_, err = a.awaitImage(ctx, r)
 	}
+	if errors.Is(err, ErrPending) {
+		a.try(ctx, func(ctx context.Context) error { // renews the source's lease
+			_, err := a.source.Lock(ctx, metalv1.SourceLock{})
+			return err
+		})
+	}
 	if imported && errors.Is(err, image.ErrUnavailable) {
 		return rejectf(image.ErrIntegrity, "the source has no copy of the image that matches its digests, and the URL cannot be used: %v", err)
 	}

@@ -26,7 +26,7 @@ type Client struct {
 	// TLS returns the configuration for connecting to a host.
 	TLS        func(serverName string) *tls.Config
 	Hypervisor Hypervisor
-	// RestoreConnections tracks an arriving VM's network connections, as far as it can.
+	// RestoreConnections tracks an arriving VM's network connections, and skips any that fail.
 	RestoreConnections func(ctx context.Context, id string, all []network.Connection)
 }
 

@@ -131,7 +131,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 				}
 			}
 		})
-		timeout := cmp.Or(time.Duration(req.TimeoutSeconds)*time.Second, defaultLiveTimeout)
+		timeout := liveTimeout(req)
 		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: vm.ErrConflict, Message: fmt.Sprintf(
 			"the live transfer did not finish within %s; raise timeout_seconds or throughput_mibps, or use mode cold", timeout)})
 		defer cancel()
@@ -160,6 +160,10 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 	})
 }
 
+func liveTimeout(req metalv1.StreamRequest) time.Duration {
+	return cmp.Or(time.Duration(req.TimeoutSeconds)*time.Second, defaultLiveTimeout)
+}
+
 // faultOf returns a fault that is safe to show to the destination.
 func faultOf(err error) *metalv1.Fault {
 	var rejected *vm.RejectedError
@@ -174,6 +178,9 @@ func faultOf(err error) *metalv1.Fault {
 
 // ReceiveLive implements [migration.Peer].
 func (p *peer) ReceiveLive(ctx context.Context, req metalv1.StreamRequest, progress func(sent, total int64)) (paused time.Duration, err error) {
+	// The source enforces the timeout, unless it is faulty.
+	ctx, cancel := context.WithTimeout(ctx, liveTimeout(req)+2*loadTimeout)
+	defer cancel()
 	err = p.open(ctx, req, liveConns, func(conns []net.Conn) error {
 		l := newLink(ctx, conns)
 		defer l.close()

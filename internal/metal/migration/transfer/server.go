@@ -44,7 +44,7 @@ type Server struct {
 	// TLS must verify client certificates.
 	TLS        *tls.Config
 	Hypervisor Hypervisor
-	// Connections returns a VM's network connections, as far as it can.
+	// Connections returns a VM's network connections, or none after a failure.
 	Connections func(ctx context.Context, id string) []network.Connection
 	// Ended is called with the migration ID after each transfer.
 	Ended  func(id string)
