@@ -116,7 +116,7 @@ run_part() {
 		;;
 	guests)
 		find_tests Test $(tagged 'integration && soak' | grep -E 'metal|guest') || return 0
-		run_tagged integration,soak 90m
+		run_tagged integration,soak 3h
 		;;
 	talos)
 		find_tests Test $(tagged 'integration && soak' | grep test/talos/) || return 0

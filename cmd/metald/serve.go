@@ -60,7 +60,8 @@ func devCommand() *cobra.Command {
 		Short: "Run a development host with generated certificates",
 		Long: `Run a host like "metald serve", but on loopback and without any setup. A CA, a host certificate and
 a client certificate are generated in DATA/pki (ca.crt, node.crt, node.key, atlas.crt, atlas.key).
-Hosts that share a --pki directory trust each other and can migrate VMs.
+Hosts that share a --pki directory trust each other and can migrate VMs; each has its own
+certificate there, named dev-*.crt.
 One line is printed to standard output when the host is ready.`,
 		Example: `  metald dev --data /tmp/metal
   curl --cacert /tmp/metal/pki/ca.crt --cert /tmp/metal/pki/atlas.crt --key /tmp/metal/pki/atlas.key https://127.0.0.1:9000/v1/vms`,

@@ -72,7 +72,7 @@ var domainErrors = []struct {
 }{
 	{vm.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "virtual machine not found"},
 	{snapshot.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "snapshot not found"},
-	{migration.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "migration not found"},
+	{migration.ErrNotFound, http.StatusNotFound, metalv1.CodeNotFound, "migration not found on this host"},
 	{migration.ErrForbidden, http.StatusForbidden, metalv1.CodeForbidden, "the migration belongs to another destination host"},
 	{migration.ErrPending, http.StatusServiceUnavailable, metalv1.CodeUnavailable, ""},
 	{vm.ErrInsufficientCapacity, http.StatusConflict, metalv1.CodeInsufficientCapacity, "the host has insufficient capacity for the increase"},

@@ -44,6 +44,8 @@ func PrintVMs(out io.Writer, records []*vm.Record) error {
 		desired, code := string(r.Spec.Power), "-"
 		if r.Deleting() {
 			desired = "deleted"
+		} else if lock := r.Spec.Lock; lock != nil {
+			desired += " (locked by migration " + lock.ID + ")"
 		}
 		if r.Status.Error != nil {
 			code = r.Status.Error.Code

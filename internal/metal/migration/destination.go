@@ -171,8 +171,8 @@ func canonical(spec metalv1.MigrationSpec) metalv1.MigrationSpec {
 
 func validate(id string, spec metalv1.MigrationSpec) field.ErrorList {
 	errs := append(vm.ValidateID(id, field.NewPath("id")), vm.ValidateID(spec.VirtualMachineID, field.NewPath("virtual_machine_id"))...)
-	if u, err := url.Parse(spec.Source); err != nil || u.Hostname() == "" || spec.Source != "https://"+u.Host {
-		errs = append(errs, field.Invalid(field.NewPath("source"), field.OmitValueType{}, "must have the form https://HOST:PORT"))
+	if u, err := url.Parse(spec.Source); err != nil || u.Hostname() == "" || u.Port() == "" || spec.Source != "https://"+u.Host {
+		errs = append(errs, field.Invalid(field.NewPath("source"), field.OmitValueType{}, "must have the form https://HOST:PORT, where PORT is usually 9001"))
 	}
 	if modes := []metalv1.MigrationMode{metalv1.MigrationCold, metalv1.MigrationLive}; !slices.Contains(modes, spec.Mode) {
 		errs = append(errs, field.NotSupported(field.NewPath("mode"), spec.Mode, modes))

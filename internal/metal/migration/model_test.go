@@ -215,7 +215,7 @@ func (m *model) operate(h *host, name string) output {
 		var err error
 		switch name {
 		case "create":
-			_, err = m.destination.Create(ctx, modelID, metalv1.MigrationSpec{VirtualMachineID: modelVM, Source: "https://source.example", Mode: m.mode})
+			_, err = m.destination.Create(ctx, modelID, metalv1.MigrationSpec{VirtualMachineID: modelVM, Source: "https://source.example:9001", Mode: m.mode})
 		case "finish":
 			_, err = m.destination.Finish(ctx, modelID, false)
 		case "abort":

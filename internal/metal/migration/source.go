@@ -477,7 +477,7 @@ func (s *Source) Destroy(ctx context.Context, ref Ref) error {
 			return nil
 		}
 		if !st.State.handedOver() {
-			return wrongState(st.State)
+			return conflictf("the source is %s and has not handed the guest over, so it has the only complete copy; abort the migration instead", st.State)
 		}
 		*st = SourceStatus{State: Destroyed}
 		return deleteVM(tx, ref.VM)

@@ -2,6 +2,7 @@ package token
 
 import (
 	"crypto/ed25519"
+	"fmt"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
@@ -27,9 +28,17 @@ func (s *Store) CheckMigration(r store.Reader, text string, want MigrationGrant)
 	if err != nil {
 		return err
 	}
-	if c, _, err := s.verify(text, keys); err == nil && (MigrationGrant{c.Migration, c.VM, c.Subject}) == want {
+	c, _, err := s.verify(text, keys)
+	var problem string
+	switch {
+	case text == "":
+		problem = "required by this host"
+	case err != nil:
+		problem = "malformed, expired, or not signed by a key that this host trusts"
+	case MigrationGrant{c.Migration, c.VM, c.Subject} != want:
+		problem = fmt.Sprintf("must be issued for migration %s of virtual machine %s to host %s", want.Migration, want.VM, want.Destination)
+	default:
 		return nil
 	}
-	return &vm.RejectedError{Err: ErrForbidden, Message: "grant: must be unexpired, signed by a trusted key, and issued for migration " +
-		want.Migration + " of virtual machine " + want.VM + " to host " + want.Destination}
+	return &vm.RejectedError{Err: ErrForbidden, Message: "grant: " + problem}
 }

@@ -85,7 +85,7 @@ func CheckMutable(r *Record) error {
 
 func checkUnlocked(r *Record) error {
 	if l := r.Spec.Lock; l != nil {
-		return conflictf("the virtual machine is locked by migration %s; finish or abort the migration first", l.ID)
+		return conflictf("the virtual machine is locked by migration %s; finish or abort it on its destination host first", l.ID)
 	}
 	return nil
 }

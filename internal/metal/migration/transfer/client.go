@@ -55,7 +55,7 @@ type roundTripper struct{ http.RoundTripper }
 func (t roundTripper) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := t.RoundTripper.RoundTrip(r)
 	if err != nil {
-		return nil, failed("call the source's coordination API", err)
+		return nil, failed("call the source's coordination API (usually on port 9001)", err)
 	}
 	return resp, nil
 }
