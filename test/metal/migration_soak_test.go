@@ -6,8 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/testkit/pathtest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -109,15 +108,14 @@ func TestMigrationToFullDisk(t *testing.T) {
 	p.b.start()
 	p.boot(p.a.spec(p.address))
 	c := &chaos{pair: p, source: p.a, destination: p.b}
+	// Shrink the file system, because writing to it could keep a metald stopped past its heartbeat.
+	resize := func(size string) error { return unix.Mount("", p.b.base, "", unix.MS_REMOUNT, "size="+size) }
 	fill := func() (empty func()) {
-		f, err := os.Create(filepath.Join(p.b.base, "filler"))
-		for block := make([]byte, 1<<20); err == nil; {
-			_, err = f.Write(block)
-		}
-		if _ = f.Close(); !errors.Is(err, syscall.ENOSPC) {
-			c.t.Fatal(err)
-		}
-		return func() { _ = os.Remove(f.Name()) }
+		wait.NoError(c.t, "the file system is full", func() error {
+			var fs unix.Statfs_t
+			return errors.Join(unix.Statfs(p.b.base, &fs), resize(fmt.Sprint(int64(fs.Blocks-fs.Bfree)*fs.Bsize)))
+		})
+		return func() { pathtest.Must(c.t, resize("640m")) }
 	}
 	for _, name := range []string{"cold/copy", "cold/final-copy", "live/copy", "live/sending"} {
 		c.run(t, name, func() {
