@@ -4,6 +4,7 @@ package metal
 
 import (
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -50,6 +51,34 @@ func TestMigrationOfUEFIGuest(t *testing.T) {
 	c.succeed(cold)
 	c.succeed(live)
 	c.checkDisk()
+}
+
+// The VMs share an image that the destination lacks. One of them is paused.
+func TestMigrationOfTwoVMsAtOnce(t *testing.T) {
+	t.Parallel()
+	p := newPair(t)
+	p.a.create("paused", p.a.spec(public(2)))
+	p.boot(p.a.spec(p.address))
+	boot, journal := p.bootID(public(2)), p.journalAfter(0)
+	p.a.setPower("paused", metalv1.PowerPaused)
+	p.a.waitConverged("paused")
+	second := from(p.a, live)
+	second.VirtualMachineID = "paused"
+	p.b.call(http.StatusAccepted, http.MethodPut, migrationPath("m-2"), second)
+	p.b.migrate("m-1", from(p.a, live), metalv1.MigrationReady)
+	p.b.waitMigration("m-2", metalv1.MigrationReady)
+	p.b.finish("m-1")
+	p.b.finish("m-2")
+	p.checkOwner(p.b)
+	p.checkJournal(journal)
+	if v := p.b.waitConverged("paused"); v.Observed.State != metalv1.StatePaused {
+		t.Errorf("a paused VM is %s", v.Observed.State)
+	}
+	p.b.setPower("paused", metalv1.PowerRunning)
+	p.b.waitConverged("paused")
+	if again := p.bootID(public(2)); again != boot {
+		t.Errorf("the paused guest rebooted: boot ID %s, then %s", boot, again)
+	}
 }
 
 func TestMigrationOfMeshAddresses(t *testing.T) {

@@ -252,3 +252,23 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 		return c.destination
 	})
 }
+
+// The abort races with the step, which may still be creating files and processes.
+func TestMigrationAborts(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	for _, name := range []string{
+		"cold/image", "cold/lock", "cold/snapshot", "cold/copy", "cold/stop", "cold/final-copy", "cold/install", "cold/launch", "cold/start",
+		"live/install", "live/launch", "live/live", "live/sending", "live/sent", "live/start", "live/release",
+	} {
+		c.run(t, name, func() {
+			mode, step, _ := strings.Cut(name, "/")
+			c.move(guarantees{discardsWrites: true}, func() *host {
+				c.reach(step, c.put(from(c.source, metalv1.MigrationMode(mode)))).send(syscall.SIGCONT)
+				c.destination.abort(c.id)
+				return c.source
+			})
+		})
+	}
+	c.checkDisk()
+}
