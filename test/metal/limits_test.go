@@ -330,7 +330,7 @@ func TestInvalidImages(t *testing.T) {
 	}
 }
 
-// bomb returns a small gzip file that expands to 4 GiB.
+// bomb returns a small gzip file that expands to a raw disk of 4 GiB.
 func bomb(t *testing.T) []byte {
 	t.Helper()
 	var inner bytes.Buffer
@@ -338,7 +338,9 @@ func bomb(t *testing.T) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.Write(bytes.Repeat([]byte("bomb"), 4<<20)); err != nil {
+	data := bytes.Repeat([]byte("bomb"), 4<<20)
+	copy(data[510:], "\x55\xaa") // a boot sector, without which it is rejected before it is unpacked
+	if _, err := w.Write(data); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.Close(); err != nil {
