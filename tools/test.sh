@@ -79,7 +79,7 @@ prepare() {
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/talosim) need kubectl talosctl ;;
-		./internal/agent/engine/benthos) need postgres ;;
+		./internal/agent/engine/bento) need postgres ;;
 		esac
 	done
 }

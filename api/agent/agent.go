@@ -79,15 +79,17 @@ type Report struct {
 
 // StreamReport is the state of one stream.
 type StreamReport struct {
-	StreamID           string         `json:"stream_id"`
-	State              hubv1.State    `json:"state"`
-	Generation         int64          `json:"generation"`
-	ConfigVersion      string         `json:"config_version,omitempty"`
-	ConfigDigest       string         `json:"config_digest,omitempty" doc:"Digest of the content in use. A hub restored from a backup may reuse config version names."`
-	CompletedActions   []string       `json:"completed_actions,omitempty"`
-	InterruptedActions []string       `json:"interrupted_actions,omitempty"`
-	Error              *hubv1.Failure `json:"error,omitempty"`
-	Metrics            *hubv1.Metrics `json:"metrics,omitempty"`
+	StreamID             string                  `json:"stream_id"`
+	State                hubv1.State             `json:"state"`
+	Generation           int64                   `json:"generation"`
+	ConfigVersion        string                  `json:"config_version,omitempty"`
+	ConfigDigest         string                  `json:"config_digest,omitempty" doc:"Digest of the content in use. A hub restored from a backup may reuse config version names."`
+	CompletedActions     []string                `json:"completed_actions,omitempty"`
+	InterruptedActions   []string                `json:"interrupted_actions,omitempty"`
+	Error                *hubv1.Failure          `json:"error,omitempty"`
+	Metrics              *hubv1.Metrics          `json:"metrics,omitempty"`
+	HealthyConfigVersion string                  `json:"healthy_config_version,omitempty"`
+	Conditions           []hubv1.StreamCondition `json:"conditions,omitempty"`
 }
 
 // AttemptReport is the progress of a command: acknowledged (stored durably; repeated while it

@@ -42,6 +42,8 @@ const (
 	StateStarting State = "starting"
 	StateStopping State = "stopping"
 	StateFailed   State = "failed" // the engine exited or did not start; the agent retries
+	// StateCompleted means that a finite job reached its end. It satisfies the desired state running.
+	StateCompleted State = "completed"
 )
 
 // ValidDesired reports whether an operator may request s.
@@ -49,7 +51,7 @@ func (s State) ValidDesired() bool { return s == StateRunning || s == StateStopp
 
 // ValidObserved reports whether a node may report s.
 func (s State) ValidObserved() bool {
-	return s.ValidDesired() || s == StateStarting || s == StateStopping || s == StateFailed
+	return s.ValidDesired() || s == StateStarting || s == StateStopping || s == StateFailed || s == StateCompleted
 }
 
 // Desired is the target state of a stream.
@@ -63,14 +65,16 @@ type Desired struct {
 
 // Observed is the state of a stream as last reported by its node.
 type Observed struct {
-	State              State     `json:"state" doc:"One of running, stopped, absent, starting, stopping or failed."`
-	Generation         int64     `json:"generation" doc:"The latest generation that the node has accepted."`
-	ConfigVersion      string    `json:"config_version,omitempty" doc:"The config version in use."`
-	ConfigDigest       string    `json:"config_digest,omitempty" doc:"Digest of the content in use, if reported."`
-	CompletedActions   []string  `json:"completed_actions,omitempty" doc:"Recently completed restarts, oldest first."`
-	InterruptedActions []string  `json:"interrupted_actions,omitempty" doc:"Restarts that began but whose outcome is unknown."`
-	Failure            *Failure  `json:"failure,omitempty" doc:"Why the stream is not in the desired state."`
-	ReportedAt         time.Time `json:"reported_at" doc:"When this state was first reported."`
+	State                State             `json:"state" doc:"One of running, completed, stopped, absent, starting, stopping or failed."`
+	Generation           int64             `json:"generation" doc:"The latest generation that the node has accepted."`
+	ConfigVersion        string            `json:"config_version,omitempty" doc:"The config version in use."`
+	ConfigDigest         string            `json:"config_digest,omitempty" doc:"Digest of the content in use, if reported."`
+	CompletedActions     []string          `json:"completed_actions,omitempty" doc:"Recently completed restarts, oldest first."`
+	InterruptedActions   []string          `json:"interrupted_actions,omitempty" doc:"Restarts that began but whose outcome is unknown."`
+	Failure              *Failure          `json:"failure,omitempty" doc:"Why the stream is not in the desired state, or is running but unhealthy."`
+	HealthyConfigVersion string            `json:"healthy_config_version,omitempty" doc:"The latest config version that has proved healthy on the node."`
+	Conditions           []StreamCondition `json:"conditions,omitempty" doc:"Problems that do not prevent the stream from running."`
+	ReportedAt           time.Time         `json:"reported_at" doc:"When this state was first reported."`
 }
 
 // Settled reports whether the stream is neither starting nor stopping. Only then does Failure explain
@@ -83,6 +87,9 @@ func (o *Observed) Same(p *Observed) bool {
 		return false
 	}
 	if !slices.Equal(o.CompletedActions, p.CompletedActions) || !slices.Equal(o.InterruptedActions, p.InterruptedActions) {
+		return false
+	}
+	if o.HealthyConfigVersion != p.HealthyConfigVersion || !slices.Equal(o.Conditions, p.Conditions) {
 		return false
 	}
 	if o.Failure == nil || p.Failure == nil {
@@ -157,14 +164,15 @@ type LogLine struct {
 
 // Metrics are the counters and gauges that a node reports for a stream.
 type Metrics struct {
-	InputMessages  int64   `json:"input_messages" doc:"Messages received since the engine started."`
-	OutputMessages int64   `json:"output_messages" doc:"Messages sent since the engine started."`
-	Errors         int64   `json:"errors" doc:"Errors since the engine started."`
-	LagMessages    int64   `json:"lag_messages" doc:"Messages waiting at the input, or -1 if unknown."`
-	Restarts       int64   `json:"restarts" doc:"Engine restarts since the agent started."`
-	UptimeSeconds  float64 `json:"uptime_seconds" doc:"Time since the engine started."`
-	CPUSeconds     float64 `json:"cpu_seconds" doc:"CPU time used by the engine's processes."`
-	MemoryBytes    int64   `json:"memory_bytes" doc:"Memory used by the engine's processes."`
+	InputMessages  int64             `json:"input_messages" doc:"Messages received since the engine started."`
+	OutputMessages int64             `json:"output_messages" doc:"Messages sent since the engine started."`
+	Errors         int64             `json:"errors" doc:"Errors since the engine started."`
+	LagMessages    int64             `json:"lag_messages" doc:"Messages waiting at the input, or -1 if unknown."`
+	Restarts       int64             `json:"restarts" doc:"Engine restarts since the agent started."`
+	UptimeSeconds  float64           `json:"uptime_seconds" doc:"Time since the engine started."`
+	CPUSeconds     float64           `json:"cpu_seconds" doc:"CPU time used by the engine's processes."`
+	MemoryBytes    int64             `json:"memory_bytes" doc:"Memory used by the engine's processes."`
+	Components     []ComponentHealth `json:"components,omitempty" doc:"Health of each component of a pipeline, sorted by path."`
 }
 
 // StreamMetrics are the latest metrics of a stream and the rates derived from them.

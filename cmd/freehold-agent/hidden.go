@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
@@ -22,7 +22,7 @@ func superviseCommand() *cobra.Command {
 func streamHostCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "stream-host", Hidden: true, DisableFlagParsing: true,
-		Run: func(*cobra.Command, []string) { os.Exit(benthos.Host()) },
+		Run: func(*cobra.Command, []string) { os.Exit(bento.Host()) },
 	}
 }
 

@@ -21,7 +21,7 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/agent/hubtest"
@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 		case os.Args[1] == "supervise": // syscall.Exit skips the race detector's one-second delay
 			syscall.Exit(supervise.Main())
 		case os.Args[1] == "stream-host":
-			syscall.Exit(benthos.Host())
+			syscall.Exit(bento.Host())
 		case os.Args[1] == lint.Subcommand:
 			syscall.Exit(lint.Main(os.Args[2:]))
 		case rootHas(os.Args[1]):

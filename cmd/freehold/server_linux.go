@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -30,7 +30,7 @@ func serverCommands() []*cobra.Command {
 			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version)})
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
-		subprocess("stream-host", func(context.Context, []string) int { return benthos.Host() }),
+		subprocess("stream-host", func(context.Context, []string) int { return bento.Host() }),
 		subprocess(lint.Subcommand, func(_ context.Context, args []string) int { return lint.Main(args) }),
 	}
 }

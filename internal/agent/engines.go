@@ -8,7 +8,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
@@ -30,7 +30,7 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 		env := append(slices.Clone(c.BaseEnvironment), "FREEHOLD_NODE="+nodeID)
 		engines = map[hubv1.Engine]engine.Engine{
 			hubv1.EngineProcess: process.New(process.Config{Supervisor: s, Env: env}),
-			hubv1.EngineBenthos: benthos.New(benthos.Config{
+			hubv1.EngineBenthos: bento.New(bento.Config{
 				Supervisor: s, Command: c.HostCommand, Env: env, Lint: c.pipelineLinter(), NoCommands: c.DisableProcessEngine,
 			}),
 		}

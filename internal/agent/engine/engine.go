@@ -30,10 +30,22 @@ type Spec struct {
 	Content string
 	// Secret resolves ${secret:name}.
 	Secret func(name string) (string, error)
+	// Variable resolves ${NAME}, and reports whether the node defines it.
+	Variable func(name string) (string, bool)
 	// Limits are the node's limits. The config may set lower ones.
 	Limits Limits
 	// Log receives the run's output. It is safe for concurrent use and returns promptly.
 	Log func(source, line string)
+	// Health is called whenever the run's health changes, and not after Done is closed.
+	Health func(Health)
+}
+
+// Health is the current health of a run. The agent decides how long a problem must last to matter.
+type Health struct {
+	// Delivered means that an output has accepted a message during this run.
+	Delivered bool `json:"delivered,omitempty"`
+	// Problem describes an input or output that is disconnected or whose latest operation failed.
+	Problem *hubv1.Failure `json:"problem,omitempty"`
 }
 
 // Limits are the resource limits of a stream. Zero means unlimited.

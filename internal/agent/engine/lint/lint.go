@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/nodeconfig"
 )
@@ -45,8 +45,8 @@ func check(j job, content string) ([]hubv1.Lint, error) {
 	var lints []hubv1.Lint
 	switch j.Engine {
 	case hubv1.EngineBenthos:
-		if lints = benthos.Lint(content); len(lints) == 0 && j.NoCommands {
-			lints = benthos.LintCommands(content)
+		if lints = bento.Lint(content); len(lints) == 0 && j.NoCommands {
+			lints = bento.LintCommands(content)
 		}
 	case hubv1.EngineProcess:
 		lints = process.Lint(content)

@@ -1,4 +1,4 @@
-package benthos
+package bento
 
 import "freehold.dev/freehold/internal/agent/engine"
 

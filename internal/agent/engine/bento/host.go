@@ -1,4 +1,4 @@
-package benthos
+package bento
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/redpanda-data/benthos/v4/public/service"
+	"github.com/warpstreamlabs/bento/public/service"
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"

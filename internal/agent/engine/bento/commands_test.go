@@ -1,4 +1,4 @@
-package benthos_test
+package bento_test
 
 import (
 	"os"
@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 )
 
 const (
@@ -23,14 +23,14 @@ func TestLintCommands(t *testing.T) {
 		oneMessage + dropOutput + "processor_resources: [{label: a, command: {name: date}}]",
 		oneMessage + dropOutput + "pipeline: {processors: [{type: command, plugin: {name: date}}]}",
 	} {
-		if lints := benthos.Lint(content); len(lints) > 0 {
+		if lints := bento.Lint(content); len(lints) > 0 {
 			t.Errorf("%s: invalid: %v", content, lints)
 		}
-		if lints := benthos.LintCommands(content); len(lints) == 0 || !strings.Contains(lints[0].Message, "--disable-process-engine") {
+		if lints := bento.LintCommands(content); len(lints) == 0 || !strings.Contains(lints[0].Message, "--disable-process-engine") {
 			t.Errorf("%s: %v", content, lints)
 		}
 	}
-	if lints := benthos.LintCommands(oneMessage + "output: {http_client: {url: 'http://x', headers: {command: subprocess}}}"); len(lints) > 0 {
+	if lints := bento.LintCommands(oneMessage + "output: {http_client: {url: 'http://x', headers: {command: subprocess}}}"); len(lints) > 0 {
 		t.Errorf("a pipeline without commands: %v", lints)
 	}
 }
@@ -39,7 +39,7 @@ func TestLintCommands(t *testing.T) {
 func TestHostRefusesCommands(t *testing.T) {
 	for _, noCommands := range []bool{false, true} {
 		marker := filepath.Join(t.TempDir(), "marker")
-		n := newNode(t, func(c *benthos.Config) { c.NoCommands = noCommands })
+		n := newNode(t, func(c *bento.Config) { c.NoCommands = noCommands })
 		r := n.start(oneMessage + dropOutput + `pipeline: {processors: [{try: [{command: {name: touch, args_mapping: 'root = ["` + marker + `"]'}}]}]}`)
 		n.ended(r)
 		_, err := os.Stat(marker)

@@ -1,4 +1,4 @@
-package benthos_test
+package bento_test
 
 import (
 	"os"
@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 )
 
 func TestLintPositions(t *testing.T) {
@@ -23,26 +23,25 @@ func TestLintPositions(t *testing.T) {
 		{"syntax", "input:\n  - a\n b: [", 3, 0, "YAML"},
 		{"a list", "- a", 1, 1, "object"},
 		{"unknown field", "input:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 4, 0, "nonsense"},
-		{"unknown type", "input:\n  generate:\n    mapping: root = {}\noutput:\n  teleport: {}\n", 5, 0, "teleport"},
+		{"unknown type", "input:\n  generate:\n    mapping: root = {}\noutput:\n  teleport: {}\n", 5, 0, "component type"},
 		{"mapping", "input:\n  generate:\n    mapping: |\n      root = {}\n      root.x = = 3\noutput:\n  drop: {}\n", 5, 0, "expected"},
 		{"no output", "input:\n  generate:\n    mapping: root = {}\n", 1, 1, "output is missing"},
 		{"no input", "output:\n  drop: {}\n", 1, 1, "input is missing"},
 		{"input without type", "input: {}\noutput:\n  drop: {}\n", 1, 8, "input has no type"},
 		{"import", "input:\n  generate:\n    mapping: |\n      import \"/etc/passwd\"\n      root = {}\noutput:\n  drop: {}\n", 4, 0, "import"},
-		{"stdin", "input:\n  stdin: {}\noutput:\n  drop: {}\n", 2, 0, "stdin"},
 		{"shared server", "input:\n  http_server:\n    path: /post\noutput:\n  drop: {}\n", 2, 3, "requires an address"},
 		{"http", valid + "http:\n  enabled: true\n", 6, 1, "share no HTTP server"},
 		{"metrics", valid + "metrics:\n  none: {}\n", 6, 1, "agent collects"},
 		{"logger", valid + "logger:\n  file: {path: /tmp/x}\n", 7, 3, "only the level"},
 		{"variable", "input:\n  file:\n    paths: ['${WHERE}']\noutput:\n  drop: {}\n", 3, 13, "${WHERE:default}"},
 		{"secret", "input:\n  file:\n    paths: ['${secret:not good}']\noutput:\n  drop: {}\n", 3, 13, "secret"},
-		{"disabled linter", "# BENTHOS LINT DISABLE\ninput:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 5, 0, "nonsense"},
+		{"disabled linter", "# BENTO LINT DISABLE\ninput:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 5, 0, "nonsense"},
 		{"two documents", valid + "---\n" + valid, 6, 0, "more than one"},
-		{"missing dsn", "input:\n  generate:\n    mapping: root = {}\noutput:\n  postgres:\n    query: SELECT 1\n    args_mapping: root = []\n", 6, 0, "dsn"},
+		{"missing dsn", "input:\n  generate:\n    mapping: root = {}\noutput:\n  sql_raw:\n    driver: postgres\n    query: SELECT 1\n    args_mapping: root = []\n", 6, 0, "dsn"},
 		{"connector's field", "input:\n  nats_jetstream:\n    urls: [nats://x]\n    durable: d\n    deliver: some\noutput:\n  drop: {}\n", 5, 0, "some"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			lints := benthos.Lint(tt.content)
+			lints := bento.Lint(tt.content)
 			for _, l := range lints {
 				if l.Line < 1 || l.Column < 1 {
 					t.Errorf("no position: %+v", l)
@@ -62,7 +61,7 @@ func TestLintValidPipelines(t *testing.T) {
 input:
   nats_jetstream:
     urls: ["nats://127.0.0.1:4222"]
-    password: ${secret:nats.password}
+    auth: {user_jwt: "${secret:nats.jwt}"}
     stream: ORDERS
     durable: freehold
     max_ack_pending: ${PENDING:64}
@@ -73,7 +72,8 @@ pipeline:
         root.stream = "${FREEHOLD_STREAM}"
         root.at = now()
 output:
-  postgres:
+  sql_raw:
+    driver: postgres
     dsn: postgres://u:${secret:pg}@127.0.0.1/db
     query: INSERT INTO t VALUES ($1)
     args_mapping: root = [ this.id ]
@@ -84,7 +84,7 @@ shutdown_timeout: 5s
 		"json":      `{"input":{"generate":{"mapping":"root = {}"}},"output":{"drop":{}}}`,
 		"resources": "input: {generate: {mapping: 'root = {}'}}\npipeline: {processors: [{cache: {resource: c, operator: get, key: x}}]}\noutput: {drop: {}}\ncache_resources: [{label: c, memory: {}}]\n",
 	} {
-		if lints := benthos.Lint(content); len(lints) > 0 {
+		if lints := bento.Lint(content); len(lints) > 0 {
 			t.Errorf("%s: %+v", name, lints)
 		}
 	}
@@ -112,7 +112,7 @@ cache_resources:
   - label: c
     file: {directory: "` + marker + `"}
 `
-	lints := benthos.Lint(content)
+	lints := bento.Lint(content)
 	if len(lints) != 1 || !strings.Contains(lints[0].Message, "HUB_PASSWORD") || strings.Contains(lints[0].Message, "do-not-tell") {
 		t.Errorf("lints = %+v", lints)
 	}
@@ -137,7 +137,7 @@ func TestLintPathologicalInput(t *testing.T) {
 		"itself":             "a: &a [*a]\n",
 		"deep brackets":      "input: {generate: {mapping: 'root = " + strings.Repeat("(", 5000) + "'}}\noutput: {drop: {}}\n",
 	} {
-		if lints := benthos.Lint(content); len(lints) == 0 {
+		if lints := bento.Lint(content); len(lints) == 0 {
 			t.Errorf("%s: no lint errors", name)
 		}
 	}
@@ -147,12 +147,12 @@ func FuzzLint(f *testing.F) {
 	for _, s := range []string{
 		"input: {generate: {mapping: 'root = {}'}}\noutput: {drop: {}}", "a: &a [*a]", "input: ${secret:x}\noutput: ${A:b}",
 		"input:\n  broker:\n    inputs:\n      - file: {paths: [a]}\noutput:\n  switch:\n    cases:\n      - check: this.a == 1\n        output: {drop: {}}",
-		"# BENTHOS LINT DISABLE\n<<: {a: b}",
+		"# BENTO LINT DISABLE\n<<: {a: b}",
 	} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, content string) {
-		for _, l := range benthos.Lint(content) {
+		for _, l := range bento.Lint(content) {
 			if l.Line < 1 || l.Column < 1 || l.Message == "" {
 				t.Errorf("%+v", l)
 			}
@@ -166,7 +166,7 @@ func BenchmarkLint(b *testing.B) {
 			strings.Repeat("    - mapping: 'root.a = this.b.uppercase() + (this.c | \"x\").string()'\n", mappings) + "output: {drop: {}}\n"
 		b.Run(strconv.Itoa(mappings)+"-mappings", func(b *testing.B) {
 			for b.Loop() {
-				benthos.Lint(content)
+				bento.Lint(content)
 			}
 		})
 	}

@@ -1,4 +1,4 @@
-package benthos
+package bento
 
 import (
 	"cmp"
@@ -19,7 +19,7 @@ import (
 const maxNesting = 64
 
 // disableLint turns off the Benthos linter if a config starts with it.
-const disableLint = "# BENTHOS LINT DISABLE"
+const disableLint = "# BENTO LINT DISABLE"
 
 // Lint returns the errors in a config, sorted by position. It executes nothing and does no I/O,
 // but its cost is unbounded and it can overflow the stack: use package lint.

@@ -1,4 +1,4 @@
-package benthos
+package bento
 
 import (
 	hubv1 "freehold.dev/freehold/api/hub"

@@ -1,4 +1,4 @@
-package benthos
+package bento
 
 import (
 	"context"

@@ -1,4 +1,4 @@
-package benthos_test
+package bento_test
 
 import (
 	"context"
@@ -13,7 +13,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
@@ -27,14 +27,14 @@ func TestMain(m *testing.M) {
 		case "supervise":
 			os.Exit(supervise.Main())
 		case "stream-host":
-			os.Exit(benthos.Host())
+			os.Exit(bento.Host())
 		}
 	}
 	os.Exit(m.Run())
 }
 
 func lintInProcess(_ context.Context, content string) ([]hubv1.Lint, error) {
-	return benthos.Lint(content), nil
+	return bento.Lint(content), nil
 }
 
 // runLog collects stream output.
@@ -58,25 +58,25 @@ func (l *runLog) String() string {
 // node drives the engine as an agent would.
 type node struct {
 	t       *testing.T
-	engine  *benthos.Engine
+	engine  *bento.Engine
 	log     runLog
 	secrets map[string]string
 	runs    int
 }
 
-func newNode(t *testing.T, options ...func(*benthos.Config)) *node {
+func newNode(t *testing.T, options ...func(*bento.Config)) *node {
 	t.Helper()
 	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
 	if err != nil {
 		t.Fatal(err)
 	}
-	config := benthos.Config{
+	config := bento.Config{
 		Supervisor: s, Command: testkit.ReexecCommand("stream-host"), Env: process.BaseEnv(os.Environ()), Lint: lintInProcess,
 	}
 	for _, option := range options {
 		option(&config)
 	}
-	n := &node{t: t, secrets: map[string]string{}, engine: benthos.New(config)}
+	n := &node{t: t, secrets: map[string]string{}, engine: bento.New(config)}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log("the streams' log:\n" + n.log.String())
@@ -145,7 +145,7 @@ func (n *node) stop(r engine.Run) {
 // kill simulates a crash of the stream's process.
 func (n *node) kill(r engine.Run) {
 	n.t.Helper()
-	pid := benthos.Pid(r)
+	pid := bento.Pid(r)
 	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
 		n.t.Fatal(err)
 	}

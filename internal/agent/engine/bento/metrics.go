@@ -1,12 +1,10 @@
-package benthos
+package bento
 
 import (
 	"context"
 	"sync/atomic"
 
-	"github.com/redpanda-data/benthos/v4/public/service"
-
-	"freehold.dev/freehold/internal/agent/engine/benthos/natsjetstream"
+	"github.com/warpstreamlabs/bento/public/service"
 )
 
 // collector is a Benthos metrics exporter that sums over all components.
@@ -52,9 +50,6 @@ func (c *collector) NewTimerCtor(string, ...string) service.MetricsExporterTimer
 
 func (c *collector) NewGaugeCtor(name string, _ ...string) service.MetricsExporterGaugeCtor {
 	var sum *atomic.Int64
-	if name == natsjetstream.LagGauge {
-		sum = &c.lag
-	}
 	return func(...string) service.MetricsExporterGauge { return metric{sum} }
 }
 

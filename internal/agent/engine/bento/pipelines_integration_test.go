@@ -1,6 +1,6 @@
 //go:build integration
 
-package benthos_test
+package bento_test
 
 import (
 	"errors"

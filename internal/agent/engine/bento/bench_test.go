@@ -1,4 +1,4 @@
-package benthos_test
+package bento_test
 
 import (
 	"context"
@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/engine/benthos"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
@@ -23,7 +23,7 @@ func BenchmarkStart(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	e := benthos.New(benthos.Config{Supervisor: s, Command: []string{self, "stream-host"}, Env: process.BaseEnv(os.Environ()), Lint: lintInProcess})
+	e := bento.New(bento.Config{Supervisor: s, Command: []string{self, "stream-host"}, Env: process.BaseEnv(os.Environ()), Lint: lintInProcess})
 	var anonymous, resident, shim float64
 	n := 0
 	for b.Loop() {
@@ -37,7 +37,7 @@ func BenchmarkStart(b *testing.B) {
 		}
 		<-r.Ready()
 		b.StopTimer()
-		pid := benthos.Pid(r)
+		pid := bento.Pid(r)
 		anonymous += status(b, pid, "RssAnon:")
 		resident += status(b, pid, "VmRSS:")
 		shim += status(b, int(status(b, pid, "PPid:")*1024), "RssAnon:")

@@ -1,0 +1,48 @@
+package hub
+
+import "time"
+
+// CapabilityHealth marks a node that reports [Observed.HealthyConfigVersion]. On other nodes, every
+// version that converges counts as healthy.
+const CapabilityHealth = "health"
+
+// Failure codes that describe the health of a stream.
+const (
+	// CodeDisconnected means that an input or output is not connected.
+	CodeDisconnected = "disconnected"
+	// CodeComponentFailing means that an input or output is connected, but its operations fail.
+	CodeComponentFailing = "component_failing"
+	// CodeFellBack means that the desired version never became healthy, and the node runs the last
+	// healthy one instead.
+	CodeFellBack = "fell_back"
+	// CodeVariableMissing means that the config refers to a variable that the node does not define.
+	CodeVariableMissing = "variable_missing"
+)
+
+// ComponentHealth is the health of one input, processor or output of a pipeline.
+type ComponentHealth struct {
+	Path        string     `json:"path" doc:"Location in the config, such as output.broker.outputs.0."`
+	Label       string     `json:"label,omitempty" doc:"The component's label, if it has one."`
+	Kind        string     `json:"kind" doc:"One of input, processor or output."`
+	Type        string     `json:"type,omitempty" doc:"Name of the component, such as kafka_franz."`
+	Connected   *bool      `json:"connected,omitempty" doc:"Connection state. Unset for components without a connection."`
+	Healthy     bool       `json:"healthy" doc:"False while the component is disconnected or its operations fail."`
+	Messages    int64      `json:"messages" doc:"Messages received by an input, or sent by a processor or output."`
+	Errors      int64      `json:"errors" doc:"Failed operations and connection attempts since the engine started."`
+	LastError   string     `json:"last_error,omitempty" doc:"Text of the latest error. It remains after recovery."`
+	LastErrorAt *time.Time `json:"last_error_at,omitempty" doc:"Time of the latest error, by the node's clock."`
+}
+
+// StreamCondition is a problem that does not prevent a stream from running.
+type StreamCondition struct {
+	Type    string `json:"type" doc:"One of RestartRequired or LimitsNotEnforced."`
+	Message string `json:"message" doc:"Human-readable description."`
+}
+
+// Values of [StreamCondition.Type].
+const (
+	// ConditionRestartRequired means that a secret or variable changed after the stream started.
+	ConditionRestartRequired = "RestartRequired"
+	// ConditionLimitsNotEnforced means that the node cannot enforce the stream's CPU or memory limit.
+	ConditionLimitsNotEnforced = "LimitsNotEnforced"
+)
