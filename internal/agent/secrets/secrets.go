@@ -11,11 +11,12 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 )
 
 // Store looks up a node's secrets.
 type Store struct {
-	// Dir contains one file per secret, accessible only to its owner.
+	// Dir contains one file per secret. Symbolic links are followed.
 	Dir string
 	// Environment, if set, looks up FREEHOLD_SECRET_<NAME> for secrets that have no file.
 	Environment func(name string) (string, bool)
@@ -52,7 +53,8 @@ func Variable(name string) string {
 }
 
 func (s Store) fromFile(path string) (string, error) {
-	f, err := os.Open(path)
+	// Without O_NONBLOCK, opening a named pipe would wait for a writer.
+	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return "", err
 	}
@@ -63,8 +65,9 @@ func (s Store) fromFile(path string) (string, error) {
 		return "", err
 	case !info.Mode().IsRegular():
 		return "", fmt.Errorf("%s is not a regular file", path)
-	case info.Mode().Perm()&0o077 != 0:
-		return "", fmt.Errorf("%s is accessible to other users: run chmod 600 on it", path)
+	case info.Mode().Perm()&0o026 != 0:
+		return "", fmt.Errorf("%s has mode %04o, but must be readable only by its owner and group, and writable only by its owner: "+
+			"run chmod 600 or chmod 440 on it", path, info.Mode().Perm())
 	case info.Size() > MaxSize:
 		return "", fmt.Errorf("%s is larger than %d bytes", path, MaxSize)
 	}

@@ -1,9 +1,12 @@
 package secrets_test
 
 import (
+	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"freehold.dev/freehold/internal/agent/secrets"
@@ -33,11 +36,36 @@ func TestFileOverridesEnvironment(t *testing.T) {
 	}
 }
 
-func TestInsecureModeIsRejected(t *testing.T) {
+func TestFileModes(t *testing.T) {
 	s := secrets.Store{Dir: t.TempDir()}
-	write(t, s.Dir, "open", "x", 0o644)
-	if _, err := s.Get("open"); err == nil || !strings.Contains(err.Error(), "chmod 600") {
-		t.Errorf("%v", err)
+	for mode, accepted := range map[os.FileMode]bool{
+		0o400: true, 0o440: true, 0o600: true, 0o640: true, 0o750: true,
+		0o444: false, 0o604: false, 0o644: false, 0o660: false, 0o602: false,
+	} {
+		name := fmt.Sprintf("%04o", mode)
+		write(t, s.Dir, name, "x", mode)
+		got, err := s.Get(name)
+		if accepted && got != "x" || !accepted && (got != "" || err == nil || !strings.Contains(err.Error(), "has mode "+name)) {
+			t.Errorf("mode %s: %q, %v", name, got, err)
+		}
+	}
+}
+
+// Kubernetes rotates the secrets of a volume by replacing the link ..data.
+func TestSymbolicLinks(t *testing.T) {
+	s := secrets.Store{Dir: t.TempDir()}
+	if err := os.Symlink("..data/db", filepath.Join(s.Dir, "db")); err != nil {
+		t.Fatal(err)
+	}
+	for _, value := range []string{"old", "new"} {
+		version, link := t.TempDir(), filepath.Join(s.Dir, "..data_tmp")
+		write(t, version, "db", value, 0o440)
+		if err := errors.Join(os.Symlink(version, link), os.Rename(link, filepath.Join(s.Dir, "..data"))); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := s.Get("db"); got != value {
+			t.Errorf("Get = %q, %v; want %q", got, err, value)
+		}
 	}
 }
 
@@ -47,7 +75,10 @@ func TestGetErrors(t *testing.T) {
 	if err := os.Mkdir(filepath.Join(s.Dir, "folder"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"missing", "large", "folder", "../secrets_test.go", "", "a/b"} {
+	if err := syscall.Mkfifo(filepath.Join(s.Dir, "pipe"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range []string{"missing", "large", "pipe", "folder", "../secrets_test.go", "", "a/b"} {
 		if got, err := s.Get(name); err == nil {
 			t.Errorf("%q: %q", name, got)
 		}
