@@ -26,7 +26,7 @@ type Config struct {
 	// SuperviseCommand and HostCommand are the argv of the hidden "supervise" and "stream-host"
 	// subcommands.
 	SuperviseCommand, HostCommand []string
-	// Environment, if set, looks up secrets in environment variables.
+	// Environment, if set, looks up secrets and variables in the agent's environment.
 	Environment func(name string) (string, bool)
 	// BaseEnvironment is the environment inherited by streams.
 	BaseEnvironment []string
@@ -37,6 +37,8 @@ type Config struct {
 	Engines map[hubv1.Engine]engine.Engine
 	// capabilities is set by the engines method and advertised to the hub.
 	capabilities []string
+	// limitsErr is set by the engines method to the reason why limits cannot be enforced.
+	limitsErr error
 
 	Timing  Timing
 	Network Network

@@ -42,6 +42,7 @@ type driver struct {
 type liveRun struct {
 	engine.Run
 	stream string
+	refs   *references
 }
 
 const (
@@ -120,12 +121,13 @@ func (d *driver) engine(e Effect) (engine.Engine, *hubv1.Failure) {
 	return found, nil
 }
 
-func (d *driver) spec(e Effect) engine.Spec {
-	c := d.node.current.Load()
-	return engine.Spec{
-		Stream: e.Stream, Token: e.Token, Content: e.Content, Secret: secrets.Limit(d.redactor.Track(d.node.secret)), Limits: c.EngineLimits(),
+func (d *driver) spec(e Effect) (engine.Spec, *references) {
+	s := engine.Spec{
+		Stream: e.Stream, Token: e.Token, Content: e.Content,
 		Log: func(source, line string) { d.logs.Append(e.Stream, source, d.redactor.Redact(line)) },
 	}
+	refs := d.provide(e, &s)
+	return s, refs
 }
 
 // redact removes secrets from the failure's message in place.
@@ -149,7 +151,8 @@ func (d *driver) check(ctx context.Context, e Effect) *hubv1.Failure {
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
-	if cause = d.redact(failureOf(eng.Check(ctx, d.spec(e)))); cause != nil {
+	spec, _ := d.spec(e)
+	if cause = d.redact(failureOf(eng.Check(ctx, spec))); cause != nil {
 		d.logf(e, "config %s rejected: %s", e.ConfigVersion, cause.Message)
 	}
 	return cause
@@ -164,7 +167,8 @@ func (d *driver) start(ctx context.Context, e Effect) {
 	}
 	d.logf(e, "starting generation %d with %s", e.Generation, e.ConfigVersion)
 	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
-	run, err := eng.Start(timeoutCtx, d.spec(e))
+	spec, refs := d.spec(e)
+	run, err := eng.Start(timeoutCtx, spec)
 	cancel()
 	if err != nil {
 		cause := d.redact(failureOf(err))
@@ -172,7 +176,7 @@ func (d *driver) start(ctx context.Context, e Effect) {
 		d.core.Started(ctx, e.Stream, e.Token, cause)
 		return
 	}
-	if !d.add(e, run) {
+	if !d.add(e, run, refs) {
 		_ = run.Stop(ctx) // ctx is already canceled, so this kills the run
 		return
 	}
@@ -180,11 +184,11 @@ func (d *driver) start(ctx context.Context, e Effect) {
 	d.wg.Go(func() { d.watch(ctx, e, run) })
 }
 
-func (d *driver) add(e Effect, run engine.Run) bool {
+func (d *driver) add(e Effect, run engine.Run, refs *references) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if !d.draining {
-		d.runs[e.Token] = &liveRun{run, e.Stream}
+		d.runs[e.Token] = &liveRun{run, e.Stream, refs}
 	}
 	return !d.draining
 }

@@ -22,8 +22,8 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 		if err != nil {
 			return nil, err
 		}
-		if err := s.LimitsError(); err != nil {
-			c.Logger.Warn("stream resource limits are not enforced", "error", err)
+		if c.limitsErr = s.LimitsError(); c.limitsErr != nil {
+			c.Logger.Warn("stream resource limits are not enforced", "error", c.limitsErr)
 		} else {
 			c.capabilities = append(c.capabilities, "cgroup")
 		}

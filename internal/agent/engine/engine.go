@@ -2,6 +2,7 @@
 package engine
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -32,6 +33,8 @@ type Spec struct {
 	Secret func(name string) (string, error)
 	// Variable resolves ${NAME}, and reports whether the node defines it.
 	Variable func(name string) (string, bool)
+	// Exported names the variables that belong in the environment of a process stream.
+	Exported []string
 	// Limits are the node's limits. The config may set lower ones.
 	Limits Limits
 	// Log receives the run's output. It is safe for concurrent use and returns promptly.
@@ -52,6 +55,12 @@ type Health struct {
 type Limits struct {
 	CPUMillicores int
 	MemoryMiB     int
+}
+
+// Min returns the stricter of l and o for each resource.
+func (l Limits) Min(o Limits) Limits {
+	stricter := func(a, b int) int { return min(cmp.Or(a, b), cmp.Or(b, a)) }
+	return Limits{CPUMillicores: stricter(l.CPUMillicores, o.CPUMillicores), MemoryMiB: stricter(l.MemoryMiB, o.MemoryMiB)}
 }
 
 // Run is one run of a stream.

@@ -25,6 +25,10 @@ type Config struct {
 	Limits process.Limits `yaml:"limits"`
 	// Secrets is where ${secret:name} is looked up.
 	Secrets Secrets `yaml:"secrets"`
+	// Variables are the values of ${NAME} in pipelines, and the environment of processes.
+	Variables map[string]string `yaml:"variables"`
+	// VariablesFromEnvironment lets pipelines use the agent's environment too. It defaults to true.
+	VariablesFromEnvironment *bool `yaml:"variables_from_environment"`
 	// LogLevel overrides the agent's log level.
 	LogLevel LogLevel `yaml:"log_level"`
 }
@@ -48,9 +52,7 @@ func (l LogLevel) Level() (level slog.Level, given bool) {
 }
 
 // EngineLimits converts Limits for an engine.Spec.
-func (c *Config) EngineLimits() engine.Limits {
-	return engine.Limits{CPUMillicores: int(c.Limits.CPU), MemoryMiB: int(c.Limits.Memory)}
-}
+func (c *Config) EngineLimits() engine.Limits { return c.Limits.Engine() }
 
 // Parse decodes and validates a node configuration. It does no I/O.
 func Parse(content string) (Config, []hubv1.Lint) {
@@ -68,6 +70,7 @@ func Parse(content string) (Config, []hubv1.Lint) {
 			report(fmt.Sprintf("invalid label value %q: %s", c.Labels[name], reason), "labels", name)
 		}
 	}
+	c.lintVariables(report)
 	if c.Secrets.Dir != "" && !path.IsAbs(c.Secrets.Dir) {
 		report("secrets.folder must be an absolute path", "secrets", "folder")
 	}

@@ -1,6 +1,7 @@
 package nodeconfig_test
 
 import (
+	"fmt"
 	"log/slog"
 	"strings"
 	"testing"
@@ -43,6 +44,54 @@ func TestParseErrors(t *testing.T) {
 		_, lints := nodeconfig.Parse(content)
 		if len(lints) != 1 || lints[0].Line != want.line || !strings.Contains(lints[0].Message, want.text) {
 			t.Errorf("%q: %+v", content, lints)
+		}
+	}
+}
+
+func TestVariables(t *testing.T) {
+	environment := func(name string) (string, bool) { return "from the environment", name != "MISSING" }
+	const variables = "variables: {SITE: berlin, PORT: 0080, EMPTY: '', TLS: true}\n"
+	for _, tc := range []struct {
+		content, name, want string
+		defined             bool
+	}{
+		{variables, "SITE", "berlin", true},
+		{variables, "PORT", "0080", true},
+		{variables, "TLS", "true", true},
+		{variables, "EMPTY", "", true},
+		{variables, "OTHER", "from the environment", true},
+		{variables, "FREEHOLD_SECRET_DB", "", false},
+		{variables + "variables_from_environment: false", "OTHER", "", false},
+		{variables + "variables_from_environment: false", "SITE", "berlin", true},
+	} {
+		c, lints := nodeconfig.Parse(tc.content)
+		if got, defined := c.Variable(tc.name, environment); len(lints) > 0 || got != tc.want || defined != tc.defined {
+			t.Errorf("%s in %q = %q, %v; lints: %v", tc.name, tc.content, got, defined, lints)
+		}
+	}
+}
+
+func TestInvalidVariables(t *testing.T) {
+	repeated := func(n, size int) (entries string) {
+		for i := range n {
+			entries += fmt.Sprintf("V%d: %s, ", i, strings.Repeat("x", size))
+		}
+		return entries
+	}
+	for entries, want := range map[string]string{
+		"my-site: a":          `"my-site": a name has`,
+		"1ST: a":              `"1ST": a name has`,
+		"FREEHOLD_NODE: a":    "reserved",
+		`A: "a\0"`:            "NUL",
+		`A: "${secret:db}"`:   "cannot refer to a secret",
+		"A: [a]":              "variables.A: must not be a list",
+		"A: null":             "variables.A: must not be null",
+		repeated(1, 32<<10+1): "at most 32 KiB",
+		repeated(9, 30<<10):   "at most 256 KiB",
+		repeated(1001, 1):     "at most 1000",
+	} {
+		if _, lints := nodeconfig.Parse("variables: {" + entries + "}"); len(lints) != 1 || !strings.Contains(lints[0].Message, want) {
+			t.Errorf("%.40s: got %v, want %q", entries, lints, want)
 		}
 	}
 }

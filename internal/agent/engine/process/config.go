@@ -52,6 +52,11 @@ type Limits struct {
 	Memory Memory `yaml:"memory"`
 }
 
+// Engine converts l for an [engine.Spec].
+func (l Limits) Engine() engine.Limits {
+	return engine.Limits{CPUMillicores: int(l.CPU), MemoryMiB: int(l.Memory)}
+}
+
 // CPU is a CPU limit in millicores.
 type CPU int
 

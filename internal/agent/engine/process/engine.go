@@ -15,7 +15,6 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
-	"freehold.dev/freehold/internal/agent/secrets"
 )
 
 // Config configures an Engine.
@@ -87,13 +86,9 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 	if len(lints) > 0 {
 		return c, p, engine.InvalidConfig("line %d, column %d: %s", lints[0].Line, lints[0].Column, lints[0].Message)
 	}
-	env := slices.Clone(e.config.Env)
-	for name, value := range c.Env {
-		if value, err = secrets.Expand(value, s.Secret); err != nil {
-			return c, p, err
-		}
-		env = slices.DeleteFunc(env, func(v string) bool { return strings.HasPrefix(v, name+"=") })
-		env = append(env, name+"="+value)
+	env, err := environment(e.config.Env, c, s)
+	if err != nil {
+		return c, p, err
 	}
 	command, err := lookPath(c, env)
 	if err != nil {
@@ -102,20 +97,9 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 	return c, supervise.Program{
 		Token: s.Token, Argv: append([]string{command}, c.Args...), Env: env, Dir: c.Workdir,
 		StopSignal: syscall.Signal(c.StopSignal), StopTimeout: time.Duration(c.StopTimeout), StopGroup: true,
-		Limits: engine.Limits{
-			CPUMillicores: minLimit(int(c.Limits.CPU), s.Limits.CPUMillicores),
-			MemoryMiB:     minLimit(int(c.Limits.Memory), s.Limits.MemoryMiB),
-		},
+		Limits: c.Limits.Engine().Min(s.Limits),
 		Output: s.Log,
 	}, nil
-}
-
-// minLimit returns the lower of two limits, where 0 means unlimited.
-func minLimit(a, b int) int {
-	if a == 0 || b != 0 && b < a {
-		return b
-	}
-	return a
 }
 
 // lookPath is like exec.LookPath but searches the PATH in env.

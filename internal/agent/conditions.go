@@ -1,0 +1,133 @@
+package agent
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/agent/engine/process"
+	"freehold.dev/freehold/internal/agent/secrets"
+)
+
+// references records what a run took from the node when it started. The engine's lookups fill it in
+// before the run's first process starts, and it is read-only from then on.
+//
+// Its JSON form lets the next agent take over the run. It contains secret values, so it must stay
+// in memory. Values are bytes because JSON strings do not preserve invalid UTF-8.
+type references struct {
+	Secrets   map[string][]byte `json:"secrets,omitempty"`
+	Variables map[string]lookup `json:"variables,omitempty"`
+	// Requested holds the limits in the stream's own config, and Enforced those in effect.
+	Requested engine.Limits `json:"requested,omitzero"`
+	Enforced  engine.Limits `json:"enforced,omitzero"`
+}
+
+// lookup is the result of looking up a variable.
+type lookup struct {
+	Value   []byte `json:"value,omitempty"`
+	Defined bool   `json:"defined,omitempty"`
+}
+
+// provide sets the secrets, variables and limits of s, and returns the record of their use.
+func (d *driver) provide(e Effect, s *engine.Spec) *references {
+	c := d.node.current.Load()
+	r := &references{Secrets: map[string][]byte{}, Variables: map[string]lookup{}}
+	s.Secret = secrets.Limit(d.redactor.Track(func(name string) (string, error) {
+		if known, ok := r.Secrets[name]; ok {
+			return string(known), nil // one run never sees two values
+		}
+		value, err := d.node.secret(name)
+		if err == nil {
+			r.Secrets[name] = []byte(value)
+		}
+		return value, err
+	}))
+	s.Variable = func(name string) (string, bool) {
+		value, defined := c.Variable(name, d.node.config.Environment)
+		r.Variables[name] = lookup{[]byte(value), defined}
+		return value, defined
+	}
+	s.Exported, s.Limits = slices.Sorted(maps.Keys(c.Variables)), c.EngineLimits()
+	if e.Engine == hubv1.EngineProcess {
+		content, _ := process.Parse(e.Content) // the engine reports errors
+		r.Requested = content.Limits.Engine()
+	}
+	if d.node.config.limitsErr == nil {
+		r.Enforced = r.Requested.Min(s.Limits)
+	}
+	return r
+}
+
+// redactWith makes redactor remove the secrets of a run that an earlier agent started.
+func (r *references) redactWith(redactor *secrets.Redactor) {
+	for name, value := range r.Secrets {
+		_, _ = redactor.Track(func(string) (string, error) { return string(value), nil })(name)
+	}
+}
+
+// maxChanges limits the changes that one condition lists.
+const maxChanges = 5
+
+// conditions compares r with what the stream would get from the node now. The messages contain
+// names, but never values.
+func (r *references) conditions(stream string, node *nodeEngine) []hubv1.StreamCondition {
+	var out []hubv1.StreamCondition
+	changes := r.changes(node)
+	switch want := r.Requested.Min(node.current.Load().EngineLimits()); {
+	case want == r.Enforced:
+	case want != engine.Limits{} && node.config.limitsErr != nil:
+		out = append(out, hubv1.StreamCondition{
+			Type:    hubv1.ConditionLimitsNotEnforced,
+			Message: fmt.Sprintf("cannot enforce %s: %v", describeLimits(want), node.config.limitsErr),
+		})
+	case stream != hubv1.NodeConfig:
+		changes = append(changes, "the resource limits changed")
+	}
+	if more := len(changes) - maxChanges; more > 0 {
+		changes = append(changes[:maxChanges], fmt.Sprintf("and %d more", more))
+	}
+	if len(changes) > 0 {
+		out = append(out, hubv1.StreamCondition{
+			Type: hubv1.ConditionRestartRequired, Message: "since the stream started, " + strings.Join(changes, "; "),
+		})
+	}
+	return out
+}
+
+// changes describes the secrets and variables that no longer have the recorded values.
+func (r *references) changes(node *nodeEngine) (changes []string) {
+	for _, name := range slices.Sorted(maps.Keys(r.Secrets)) {
+		if value, err := node.secret(name); err != nil {
+			changes = append(changes, fmt.Sprintf("secret %q became unavailable, so a restart would fail (%v)", name, err))
+		} else if !bytes.Equal([]byte(value), r.Secrets[name]) {
+			changes = append(changes, fmt.Sprintf("secret %q changed", name))
+		}
+	}
+	c := node.current.Load()
+	for _, name := range slices.Sorted(maps.Keys(r.Variables)) {
+		switch value, defined := c.Variable(name, node.config.Environment); {
+		case defined && !r.Variables[name].Defined:
+			changes = append(changes, "variable "+name+" was set")
+		case !defined && r.Variables[name].Defined:
+			changes = append(changes, "variable "+name+" was unset")
+		case value != string(r.Variables[name].Value):
+			changes = append(changes, "variable "+name+" changed")
+		}
+	}
+	return changes
+}
+
+func describeLimits(l engine.Limits) string {
+	var parts []string
+	if l.CPUMillicores > 0 {
+		parts = append(parts, fmt.Sprintf("the CPU limit of %dm", l.CPUMillicores))
+	}
+	if l.MemoryMiB > 0 {
+		parts = append(parts, fmt.Sprintf("the memory limit of %dMi", l.MemoryMiB))
+	}
+	return strings.Join(parts, " and ")
+}
