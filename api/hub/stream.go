@@ -17,18 +17,19 @@ func ETag(generation int64) string { return `"generation-` + strconv.FormatInt(g
 
 // Stream is a workload on a node, with its desired and observed state.
 type Stream struct {
-	NodeID            string           `json:"node_id" doc:"The node that runs the stream."`
-	StreamID          string           `json:"stream_id" doc:"Name of the stream, unique on its node."`
-	Desired           *Desired         `json:"desired" doc:"Target state. Null if the node reported a stream that was never declared."`
-	Observed          *Observed        `json:"observed" doc:"State last reported by the node. Null before the first report."`
-	Convergence       ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the observed state compares with the desired state."`
-	ConvergenceReason string           `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
-	ConvergenceSince  time.Time        `json:"convergence_since" doc:"When the stream entered this convergence state."`
-	IntentID          string           `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
-	OperationID       string           `json:"operation_id,omitempty" doc:"Same as intent_id."`
-	AttemptID         string           `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`
-	CreatedAt         time.Time        `json:"created_at" doc:"When the stream was created."`
-	UpdatedAt         time.Time        `json:"updated_at" doc:"When the stream last changed."`
+	NodeID               string           `json:"node_id" doc:"The node that runs the stream."`
+	StreamID             string           `json:"stream_id" doc:"Name of the stream, unique on its node."`
+	Desired              *Desired         `json:"desired" doc:"Target state. Null if the node reported a stream that was never declared."`
+	Observed             *Observed        `json:"observed" doc:"State last reported by the node. Null before the first report."`
+	Convergence          ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the observed state compares with the desired state."`
+	ConvergenceReason    string           `json:"convergence_reason,omitempty" doc:"Machine-readable reason, such as node_offline or a failure code."`
+	ConvergenceSince     time.Time        `json:"convergence_since" doc:"When the stream entered this convergence state."`
+	HealthyConfigVersion string           `json:"healthy_config_version,omitempty" doc:"The last config version that proved healthy. On a node without the health capability, the last one that converged."`
+	IntentID             string           `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
+	OperationID          string           `json:"operation_id,omitempty" doc:"Same as intent_id."`
+	AttemptID            string           `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`
+	CreatedAt            time.Time        `json:"created_at" doc:"When the stream was created."`
+	UpdatedAt            time.Time        `json:"updated_at" doc:"When the stream last changed."`
 }
 
 // State is the desired or observed run state of a stream.
@@ -121,14 +122,14 @@ const (
 )
 
 // Removed reports whether a stream is a tombstone: desired absent and not known to be on its node.
-func Removed(d *Desired, c ConvergenceState) bool {
-	return d != nil && d.State == StateAbsent && (c == ConvergenceInSync || c == ConvergenceUnknown)
+func Removed(d *Desired, c ConvergenceState, reason string) bool {
+	return d != nil && d.State == StateAbsent && (c == ConvergenceInSync || c == ConvergenceUnknown || reason == ReasonNeverObserved)
 }
 
 // DesiredState is a request to create or update a stream.
 type DesiredState struct {
 	State         State  `json:"state" enum:"running,stopped,absent" doc:"Target state."`
-	ConfigVersion string `json:"config_version,omitempty" doc:"The config version to run. Defaults to the stream's current one."`
+	ConfigVersion string `json:"config_version,omitempty" doc:"The config version to run. Defaults to the desired one or, after a canceled operation, to the one on the node."`
 }
 
 // RestartAction is a request to restart a stream.

@@ -201,7 +201,7 @@ func TestRunPipeline(t *testing.T) {
 	h.Publish("cfg-2", hubv1.EngineBenthos, "input:\n  nothing_like_it: {}\n")
 	p := startAgent(t, data)
 	h.Send("copy", 1, hubv1.StateRunning, "cfg-1", "")
-	h.AwaitStream("copy", "to finish", func(s agentv1.StreamReport) bool { return s.Error != nil && s.Error.Code == "finished" })
+	h.AwaitStream("copy", "to finish", func(s agentv1.StreamReport) bool { return s.State == hubv1.StateCompleted })
 	if got, err := os.ReadFile(out); err != nil || string(got) != "one\ntwo\n" {
 		t.Errorf("%q %v", got, err)
 	}

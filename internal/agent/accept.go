@@ -36,6 +36,20 @@ func (c *Core) Accept(ctx context.Context, commands []agentv1.Command, receivedA
 	return b.commit(ctx)
 }
 
+// RemoveAll durably removes every stream, because the node was deleted.
+func (c *Core) RemoveAll(ctx context.Context) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.streams {
+		if r := &s.rec; r.Target.State != hubv1.StateAbsent {
+			s.retryNow(time.Time{})
+			r.Target.State, r.Target.ActionID, r.Applied, s.dirty = hubv1.StateAbsent, "", nil, true
+			s.interruptActions()
+		}
+	}
+	return c.save(ctx)
+}
+
 // batch is a set of commands that are accepted atomically.
 type batch struct {
 	core     *Core
@@ -91,7 +105,7 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 	}
 	s.retryNow(b.core.config.Now().Add(b.core.timing.ReadyWithin))
 	if target.Generation > known.Generation {
-		s.rec.Target = target
+		s.rec.Target, s.exits = target, 0
 		s.interruptActions()
 	}
 	s.rec.addAttempt(cmd.AttemptID, cmd.Generation)
@@ -140,8 +154,8 @@ func validateCommand(cmd *agentv1.Command) *hubv1.Failure {
 func (s *stream) retryNow(deadline time.Time) {
 	s.rec.Failure, s.lastFailure, s.check = nil, nil, nil
 	s.resetBackoff()
-	if s.run != nil && s.run.phase != ready {
-		s.run.deadline = deadline
+	if s.run != nil && s.run.phase != stopping {
+		s.run.deadline, s.run.abandoned = deadline, false
 	}
 	s.closeAttempt(failure(hubv1.ClassTransient, "superseded", "superseded by a newer command"))
 }

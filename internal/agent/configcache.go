@@ -165,8 +165,13 @@ func (c *Core) usedContents() map[contentKey]bool {
 	for _, s := range c.streams {
 		for _, r := range []*Record{&s.rec, &s.saved} {
 			used[r.Target.content()] = true
-			if r.Applied != nil {
-				used[r.Applied.content()] = true
+			for _, t := range []*Target{r.Applied, r.Healthy} {
+				if t != nil {
+					used[t.content()] = true
+				}
+			}
+			if r.LastRun != nil {
+				used[r.LastRun.Target.content()] = true
 			}
 		}
 	}

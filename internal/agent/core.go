@@ -32,6 +32,12 @@ type Timing struct {
 	FetchMin, FetchMax time.Duration
 	// StoreRetry is the delay after a failed database write (2s).
 	StoreRetry time.Duration
+	// UnhealthyAfter is how long a problem lasts before it is reported (10s), and FallBackAfter
+	// before an unproved version is replaced by the last healthy one (20s).
+	UnhealthyAfter, FallBackAfter time.Duration
+	// ProveAfter is how long a version must be ready without a problem to prove healthy (3s).
+	// ProveIdleAfter applies until it has delivered a message (30s).
+	ProveAfter, ProveIdleAfter time.Duration
 }
 
 func (t Timing) withDefaults() Timing {
@@ -42,6 +48,10 @@ func (t Timing) withDefaults() Timing {
 	t.FetchMin = cmp.Or(t.FetchMin, time.Second)
 	t.FetchMax = cmp.Or(t.FetchMax, 30*time.Second)
 	t.StoreRetry = cmp.Or(t.StoreRetry, 2*time.Second)
+	t.UnhealthyAfter = cmp.Or(t.UnhealthyAfter, 10*time.Second)
+	t.FallBackAfter = cmp.Or(t.FallBackAfter, 20*time.Second)
+	t.ProveAfter = cmp.Or(t.ProveAfter, 3*time.Second)
+	t.ProveIdleAfter = cmp.Or(t.ProveIdleAfter, 30*time.Second)
 	return t
 }
 
@@ -98,6 +108,9 @@ type stream struct {
 	// lastFailure is cleared when a run becomes ready.
 	lastFailure *hubv1.Failure
 	starts      int64
+	// exits counts the failed runs of an unproved version in this generation. Unlike failures, it
+	// survives the hub's retries.
+	exits int
 	// acked is the last report that the hub acknowledged.
 	acked *agentv1.StreamReport
 	// queuedAttempts holds the state in which each attempt was last queued for reporting.
@@ -198,6 +211,15 @@ func nextBoot(tx store.Tx) (int64, error) {
 // recoverRecord interrupts unfinished restarts and fails the attempt that was waiting for one.
 func recoverRecord(r *Record) (changed bool) {
 	changed = r.interruptActions()
+	if r.Finished != 0 {
+		if want := r.desired(); want != nil && want.Generation == r.Finished {
+			r.Completed = &Completion{Target: *want, Metrics: hubv1.Metrics{LagMessages: -1}}
+		}
+		r.Finished, changed = 0, true
+	}
+	if r.Failure != nil && r.Failure.Code == hubv1.CodeVariableMissing {
+		r.Failure, changed = nil, true // the agent's environment may define it now
+	}
 	if a := r.attempt(); a.open() && r.interrupted() {
 		a.State, a.Failure = hubv1.AttemptFailed, interruptedFailure(r.Target.ActionID)
 		changed = true
@@ -232,11 +254,12 @@ func (c *Core) Cleaned(ctx context.Context) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.streams {
-		s.rec.Runs = slices.DeleteFunc(s.rec.Runs, func(t string) bool {
-			old := slices.Contains(c.leftovers, t)
-			s.dirty = s.dirty || old
-			return old
-		})
+		for _, token := range slices.Clone(s.rec.Runs) {
+			if slices.Contains(c.leftovers, token) {
+				s.rec.removeRun(token)
+				s.dirty = true
+			}
+		}
 	}
 	c.leftovers = nil
 	return c.save(ctx)

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
 )
 
 type runPhase string
@@ -18,7 +19,7 @@ const (
 	stopping runPhase = "stopping"
 )
 
-// activeRun is a run started by the current boot.
+// activeRun is a run that the current boot started or adopted.
 type activeRun struct {
 	token  string
 	target Target
@@ -27,8 +28,22 @@ type activeRun struct {
 	action string
 	phase  runPhase
 	// deadline is when the open attempt fails if the run is not ready.
-	deadline time.Time
-	readyAt  time.Time
+	deadline  time.Time
+	readyAt   time.Time
+	stoppedAt time.Time
+
+	health engine.Health
+	// changedAt is when the current problem began or, without one, when the run became ready or
+	// recovered.
+	changedAt time.Time
+	// unhealthy is the problem to report. It keeps its text while the problem lasts, because the hub
+	// stores every change.
+	unhealthy  *hubv1.Failure
+	conditions []hubv1.StreamCondition
+	// adopted is set from adoption until the run's health is known.
+	adopted bool
+	// abandoned means that the stream is falling back from this run's version.
+	abandoned bool
 }
 
 // stepKind is the next step for a stream.
@@ -82,7 +97,9 @@ func (s *decisionInput) decide() stepKind {
 		return stepNone
 	case s.goal.State != hubv1.StateRunning:
 		return stepMarkApplied
-	case s.rec.Finished == s.goal.Generation, s.halted, s.now.Before(s.retryAt):
+	case s.rec.completed(s.goal) && s.goal.Generation == s.rec.Target.Generation:
+		return stepMarkApplied
+	case s.rec.completed(s.goal), s.halted, s.now.Before(s.retryAt):
 		return stepNone
 	}
 	return stepStart
@@ -97,7 +114,7 @@ func (s *decisionInput) decideRunning() stepKind {
 		return stepStop
 	case s.goal == nil:
 		return stepNone // keep running until the new config is downloaded
-	case !s.goal.sameVersion(&s.run.target) && !s.checked:
+	case !s.goal.sameVersion(&s.run.target) && !s.checked && s.goal.Generation == s.rec.Target.Generation:
 		return stepCheck
 	case !s.goal.sameVersion(&s.run.target):
 		return stepReplace
@@ -117,7 +134,7 @@ func observed(rec *Record, run *activeRun, failures int) hubv1.State {
 		switch {
 		case run.phase == stopping:
 			return hubv1.StateStopping
-		case run.phase == ready:
+		case run.phase == ready, run.unhealthy != nil:
 			return hubv1.StateRunning
 		case failures > 0:
 			return hubv1.StateFailed // stay failed during retries instead of flapping
@@ -129,8 +146,8 @@ func observed(rec *Record, run *activeRun, failures int) hubv1.State {
 		return hubv1.StateFailed
 	case rec.Failure == nil && rec.Target.State != hubv1.StateRunning:
 		return rec.Target.State
-	case rec.finished():
-		return hubv1.StateStopped
+	case rec.completed(rec.desired()):
+		return hubv1.StateCompleted
 	case failures > 0:
 		return hubv1.StateFailed
 	}

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -166,8 +167,13 @@ func (d *driver) start(ctx context.Context, e Effect) {
 		return
 	}
 	d.logf(e, "starting generation %d with %s", e.Generation, e.ConfigVersion)
-	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	spec, refs := d.spec(e)
+	spec.Health = func(h engine.Health) {
+		h.Problem = d.redact(cloneFailure(h.Problem))
+		d.core.Health(ctx, e.Stream, e.Token, h)
+		d.wake()
+	}
+	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	run, err := eng.Start(timeoutCtx, spec)
 	cancel()
 	if err != nil {
@@ -210,13 +216,13 @@ func (d *driver) watch(ctx context.Context, e Effect, run engine.Run) {
 	if draining {
 		return
 	}
-	cause := d.redact(cloneFailure(run.Err()))
-	if cause != nil {
+	if cause := d.redact(cloneFailure(run.Err())); cause != nil {
 		d.logf(e, "exited: %s", cause.Message)
+		d.core.Ended(ctx, e.Stream, e.Token, cause)
 	} else {
 		d.logf(e, "exited")
+		d.core.Completed(ctx, e.Stream, e.Token, run.Metrics())
 	}
-	d.core.Ended(ctx, e.Stream, e.Token, cause)
 	d.wake()
 }
 
@@ -253,8 +259,11 @@ func (d *driver) stop(ctx context.Context, e Effect) {
 	if e.Engine == hubv1.EngineNode && e.Final {
 		d.node.reset()
 	}
+	if e.Grace > 0 {
+		d.logf(e, "%s did not become healthy; falling back to the last healthy version", e.ConfigVersion)
+	}
 	d.logf(e, "stopping")
-	timeoutCtx, cancel := context.WithTimeout(ctx, stopTimeout)
+	timeoutCtx, cancel := context.WithTimeout(ctx, cmp.Or(e.Grace, stopTimeout))
 	defer cancel()
 	if err := run.Stop(timeoutCtx); err != nil && ctx.Err() == nil {
 		d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", e.Stream, "error", err)

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // EffectKind is the type of an Effect.
@@ -18,7 +17,8 @@ const (
 	EffectFetch EffectKind = "fetch"
 	// EffectCheck validates Content. Report the result to [Core.Checked].
 	EffectCheck EffectKind = "check"
-	// EffectStart starts a run. Report to [Core.Started], then [Core.Ready] and [Core.Ended].
+	// EffectStart starts a run. Report to [Core.Started], then [Core.Ready] and [Core.Health],
+	// then [Core.Ended] or [Core.Completed].
 	EffectStart EffectKind = "start"
 	// EffectStop drains a run. Report its exit to [Core.Ended].
 	EffectStop EffectKind = "stop"
@@ -37,6 +37,8 @@ type Effect struct {
 	Content       string
 	// Final means that no run will replace the one being stopped.
 	Final bool
+	// Grace, if not zero, is how long the run may drain before it is killed.
+	Grace time.Duration
 }
 
 // Effects returns the actions to perform now and the time by which to call it again. A zero time
@@ -84,6 +86,7 @@ func (p *pass) deferUntil(t time.Time) bool {
 
 func (p *pass) reconcile(s *stream) {
 	c := p.core
+	p.assess(s)
 	have := func(t *Target) bool { _, ok := c.contents[t.content()]; return ok }
 	if want := s.rec.desired(); want != nil && want.State == hubv1.StateRunning && !have(want) {
 		p.fetch(s, want)
@@ -108,7 +111,8 @@ func (p *pass) reconcile(s *stream) {
 		p.wait(s)
 	}
 	if s.id == hubv1.NodeConfig {
-		p.hold = s.run != nil && s.run.phase == launching
+		pending := !s.rec.reached() && s.rec.Failure == nil && s.lastFailure == nil
+		p.hold = pending || s.run != nil && s.run.phase == launching
 	}
 }
 
@@ -117,19 +121,12 @@ func (p *pass) wait(s *stream) {
 	switch {
 	case s.run == nil:
 		p.deferUntil(s.retryAt)
-		if s.rec.finished() {
-			s.closeAttempt(finishedFailure())
-		}
-	case s.run.phase != starting || s.run.deadline.IsZero():
+	case s.run.phase != starting || s.run.deadline.IsZero() || s.run.health.Problem != nil:
 	case !p.deferUntil(s.run.deadline):
 		s.run.deadline = time.Time{}
 		s.lastFailure = failure(hubv1.ClassTimeout, "not_ready", "stream started but is not ready yet")
 		s.closeAttempt(s.lastFailure)
 	}
-}
-
-func finishedFailure() *hubv1.Failure {
-	return failure(hubv1.ClassPermanent, "finished", "stream ran to completion; restart it to run it again")
 }
 
 func (p *pass) fetch(s *stream, want *Target) {
@@ -196,7 +193,7 @@ func (p *pass) start(s *stream, goal *Target) {
 			run.action = a.ID
 		}
 	}
-	s.rec.Runs = append(s.rec.Runs, run.token)
+	s.rec.Runs, s.rec.LastRun = append(s.rec.Runs, run.token), &StartedRun{Token: run.token, Target: *goal}
 	s.run, s.check, s.dirty = run, nil, true
 	s.starts++
 	e := c.effect(EffectStart, s, run.token, goal)
@@ -218,10 +215,13 @@ func (p *pass) replace(s *stream) {
 }
 
 func (p *pass) stop(s *stream, final bool) {
-	s.run.phase = stopping
+	s.run.phase, s.run.stoppedAt = stopping, p.now
 	s.interruptActions()
 	e := p.core.effect(EffectStop, s, s.run.token, &s.run.target)
 	e.Final, e.Engine = final, s.run.engine
+	if s.run.abandoned {
+		e.Grace = fallbackGrace
+	}
 	p.effects = append(p.effects, e)
 }
 
@@ -246,14 +246,7 @@ func (p *pass) commit() {
 // content reads the goal's config from the cache. An unreadable entry is evicted and refetched.
 func (p *pass) content(goal *Target) (string, bool) {
 	c, key := p.core, goal.content()
-	var out string
-	err := c.config.Store.View(p.ctx, func(r store.Reader) error {
-		content, err := readContent(r, key)
-		if err == nil {
-			out = content.Content
-		}
-		return err
-	})
+	out, err := c.readCached(p.ctx, goal)
 	if err != nil {
 		delete(c.contents, key)
 		p.deferUntil(p.now.Add(c.timing.FetchMin))
@@ -268,7 +261,8 @@ func (s *stream) markApplied() {
 		return
 	}
 	if !s.rec.reached() {
-		s.rec.Applied, s.dirty = new(s.rec.Target), true
+		s.rec.apply()
+		s.dirty = true
 	}
 	if s.rec.interrupted() && s.rec.Target.State == hubv1.StateRunning {
 		s.closeAttempt(interruptedFailure(s.rec.Target.ActionID))

@@ -41,6 +41,7 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 	for name := range engines {
 		c.capabilities = append(c.capabilities, string(name))
 	}
+	c.capabilities = append(c.capabilities, hubv1.CapabilityHealth)
 	slices.Sort(c.capabilities)
 	return engines, nil
 }

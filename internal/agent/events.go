@@ -52,24 +52,52 @@ func (c *Core) Started(ctx context.Context, id, token string, cause *hubv1.Failu
 // Ready records that a run has become ready.
 func (c *Core) Ready(ctx context.Context, id, token string) {
 	c.updateRun(ctx, id, token, func(s *stream) {
-		if s.run.phase == stopping {
+		run := s.run
+		if run.phase == stopping {
 			return
 		}
-		s.run.phase, s.run.readyAt = ready, c.config.Now()
-		if want := s.rec.desired(); want == nil || want.sameVersion(&s.run.target) {
-			s.lastFailure = nil
+		run.phase, run.readyAt = ready, c.config.Now()
+		if run.health.Problem == nil {
+			run.changedAt = run.readyAt
 		}
-		if a := s.rec.action(s.run.action); a != nil && a.State == ActionBegun {
-			a.State, s.dirty = ActionCompleted, true
+		if id == hubv1.NodeConfig && !s.rec.isHealthy(&run.target) {
+			s.prove(run.target)
+			c.retryRejected()
 		}
-		if s.rec.Failure == nil && s.rec.Target.State == hubv1.StateRunning && s.run.target.sameVersion(&s.rec.Target) && !s.rec.actionDue() {
-			s.markApplied()
-		}
+		s.runSucceeded(run)
 	})
 }
 
-// Ended records that all processes of a run have exited. The cause is nil if the run was stopped or
-// ran to completion.
+// runSucceeded records that run became ready or completed.
+func (s *stream) runSucceeded(run *activeRun) {
+	if want := s.rec.desired(); want == nil || want.sameVersion(&run.target) {
+		s.lastFailure = nil
+	}
+	if a := s.rec.action(run.action); a != nil && a.State == ActionBegun {
+		a.State, s.dirty = ActionCompleted, true
+	}
+	if s.runsTarget(run) {
+		s.markApplied()
+	}
+}
+
+// Completed records that a finite job reached its end, and that all its processes have exited.
+func (c *Core) Completed(ctx context.Context, id, token string, final hubv1.Metrics) {
+	c.updateRun(ctx, id, token, func(s *stream) {
+		run := s.run
+		c.handleExit(s, nil)
+		if run.phase == stopping {
+			return
+		}
+		s.runSucceeded(run)
+		final.MemoryBytes = 0
+		s.rec.Completed = &Completion{Target: run.target, Metrics: final}
+		s.rec.Healthy, s.rec.HealthyVersion = nil, run.target.ConfigVersion
+		s.interruptActions()
+	})
+}
+
+// Ended records that all processes of a run have exited. The cause is nil if the run was stopped.
 func (c *Core) Ended(ctx context.Context, id, token string, cause *hubv1.Failure) {
 	c.updateRun(ctx, id, token, func(s *stream) { c.handleExit(s, cause) })
 }
@@ -80,36 +108,40 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 	s.rec.removeRun(run.token)
 	if run.phase == stopping {
 		s.retryAt = time.Time{}
+		c.assessStopped(s, run)
 		return
 	}
 	if run.phase == ready && c.config.Now().Sub(run.readyAt) >= c.timing.StableAfter {
 		s.failures = 0
 	}
-	isTarget := s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target)
 	if cause != nil {
-		c.handleFailure(s, cause, run.target, isTarget)
-		return
+		c.handleFailure(s, cause, run.target, s.rec.Failure == nil && run.target.sameVersion(&s.rec.Target))
 	}
-	s.rec.Finished = run.target.Generation
-	if want := s.rec.desired(); want != nil && want.sameVersion(&run.target) {
-		s.rec.Finished = want.Generation
-	}
-	s.interruptActions()
 }
 
-// handleFailure records a failure of config. After a permanent failure, a target that was never
-// reached falls back to the last applied one, and one that was reached halts until the next command
-// or boot. Other failures are retried with backoff.
+// handleFailure records a failure of config. An unproved version that fails permanently or
+// repeatedly falls back to the last healthy one. Without one, after a permanent failure, a target
+// that was never reached leaves the applied one in effect, and one that was reached halts until the
+// next command or boot. Other failures are retried with backoff.
 func (c *Core) handleFailure(s *stream, cause *hubv1.Failure, config Target, isTarget bool) {
+	r := &s.rec
+	if s.run == nil && r.canFallBack(&config) {
+		if s.exits++; cause.Class.Blocks() || s.exits >= fallbackAfterExits {
+			s.fallBack(config, cause)
+			return
+		}
+	}
+	if cause.Class.Blocks() && r.Failure != nil && r.Failure.Code == hubv1.CodeFellBack {
+		// The fallback cannot run either, whereas the target may yet recover.
+		r.Failure, r.Applied, r.Healthy, s.dirty = nil, nil, nil, true
+		return
+	}
+	if isTarget && cause.Class.Blocks() && !r.reached() {
+		s.failTarget(cause)
+		return
+	}
 	if isTarget {
 		s.closeAttempt(cause)
-	}
-	if isTarget && cause.Class.Blocks() && !s.rec.reached() {
-		s.rec.Failure, s.dirty = cloneFailure(cause), true
-		s.lastFailure = nil
-		s.resetBackoff()
-		s.interruptActions()
-		return
 	}
 	if !s.failing.sameVersion(&config) {
 		s.resetBackoff()

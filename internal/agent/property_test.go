@@ -63,13 +63,13 @@ type randomWalk struct {
 var (
 	propStreams  = []string{"a", "b"}
 	propVersions = []string{"cfg-1", "cfg-2", "cfg-3"}
-	behaviors    = []string{"ok", "ok", "rejected", "rejected late", "fails", "finishes", "slow", "no secret"}
+	behaviors    = []string{"ok", "ok", "rejected", "rejected late", "fails", "finishes", "slow", "no secret", "idle", "unreachable", "unauthorized"}
 )
 
 func (c *randomWalk) step() {
 	switch rapid.SampledFrom([]string{
 		"command", "command", "redeliver", "look", "look", "look", "act", "act", "act", "progress", "progress", "progress",
-		"report", "clock", "engine", "hub", "disk", "crash", "doom", "clean", "clean",
+		"report", "clock", "engine", "hub", "disk", "crash", "doom", "clean", "clean", "adopt", "settle",
 	}).Draw(c.t, "step") {
 	case "command":
 		c.command()
@@ -97,6 +97,12 @@ func (c *randomWalk) step() {
 		c.boot()
 	case "doom":
 		c.store.Writes, c.store.Durable = rapid.IntRange(1, 4).Draw(c.t, "writes"), rapid.Bool().Draw(c.t, "durable")
+	case "adopt":
+		c.adopt()
+	case "settle":
+		if c.store.Writes == 0 {
+			c.settle()
+		}
 	case "clean":
 		c.clean()
 	}
@@ -161,7 +167,7 @@ func (c *randomWalk) someRun() {
 func (c *randomWalk) converge() {
 	c.store.Full, c.offline, c.store.Writes = false, false, 0
 	for version, behavior := range c.engine {
-		if behavior == "fails" || behavior == "slow" || behavior == "finishes" || behavior == "no secret" {
+		if behavior != "rejected" && behavior != "rejected late" {
 			c.engine[version] = "ok"
 		}
 	}
@@ -188,8 +194,8 @@ func (c *randomWalk) checkConverged(s StreamStatus) {
 	}
 	rejected := c.engine[s.Target.ConfigVersion] == "rejected" || c.engine[s.Target.ConfigVersion] == "rejected late"
 	switch {
-	case s.Target.State == hubv1.StateRunning && rec.finished():
-		if s.State != hubv1.StateStopped {
+	case s.Target.State == hubv1.StateRunning && rec.completed(rec.desired()):
+		if s.State != hubv1.StateCompleted {
 			c.t.Fatalf("%s has finished, and is %s", s.StreamID, s.State)
 		}
 		return

@@ -50,16 +50,37 @@ type Action struct {
 	State ActionState `json:"state"`
 }
 
+// Completion records that a finite job reached its end. It is immutable.
+type Completion struct {
+	Target  Target        `json:"target"`
+	Metrics hubv1.Metrics `json:"metrics"`
+}
+
+// StartedRun records what a run was started with, so that a later boot can adopt it. It is
+// immutable.
+type StartedRun struct {
+	Token  string `json:"token"`
+	Target Target `json:"target"`
+}
+
 // Record is the durable state of one stream.
 type Record struct {
 	// Target is the latest accepted generation, which never decreases. The record of a deleted
 	// stream remains as a tombstone.
 	Target Target `json:"target"`
-	// Applied is the latest generation that was reached. It is the fallback if Target fails.
+	// Applied is the latest generation that was reached and not abandoned. It is used if Target
+	// fails.
 	Applied *Target `json:"applied,omitempty"`
-	// Failure is set if Target failed permanently before it was reached.
+	// Healthy replaces Applied when a version fails before it has proved healthy. It is nil if the
+	// stream has since stopped or completed.
+	Healthy *Target `json:"healthy,omitempty"`
+	// HealthyVersion is the latest config version that proved healthy.
+	HealthyVersion string `json:"healthy_version,omitempty"`
+	// Failure is set if the agent has given up on Target.
 	Failure *hubv1.Failure `json:"failure,omitempty"`
-	// Finished is the generation that ran to completion. It is not run again.
+	// Completed is the job that ran to completion. Only a restart runs its version again.
+	Completed *Completion `json:"completed,omitempty"`
+	// Finished is the generation in which earlier releases recorded a completion.
 	Finished int64 `json:"finished,omitempty"`
 	// Attempts holds the most recent attempts, oldest first.
 	Attempts []Attempt `json:"attempts,omitempty"`
@@ -67,6 +88,8 @@ type Record struct {
 	Actions []Action `json:"actions,omitempty"`
 	// Runs are the tokens of runs that may have processes.
 	Runs []string `json:"runs,omitempty"`
+	// LastRun is the latest of Runs.
+	LastRun *StartedRun `json:"last_run,omitempty"`
 }
 
 const (
@@ -107,15 +130,35 @@ func (r *Record) desired() *Target {
 	return r.Applied
 }
 
-// finished reports whether the desired generation ran to completion.
-func (r *Record) finished() bool {
-	want := r.desired()
-	return want != nil && want.State == hubv1.StateRunning && r.Finished == want.Generation
+// completed reports whether t, which may be nil, asks for a job that has already run.
+func (r *Record) completed(t *Target) bool {
+	return t != nil && t.State == hubv1.StateRunning && r.Completed != nil && r.Completed.Target.sameVersion(t) &&
+		(t.Generation != r.Target.Generation || !r.actionDue())
 }
+
+func (r *Record) isHealthy(t *Target) bool { return r.Healthy != nil && r.Healthy.sameVersion(t) }
+
+// canFallBack reports whether t's version is unproved and there is a healthy one to return to.
+func (r *Record) canFallBack(t *Target) bool { return r.Healthy != nil && !r.Healthy.sameVersion(t) }
 
 // reached reports whether Target was ever applied.
 func (r *Record) reached() bool {
 	return r.Applied != nil && r.Applied.Generation == r.Target.Generation
+}
+
+// apply records that Target is reached, and forgets what that makes obsolete.
+func (r *Record) apply() {
+	r.Applied = new(r.Target)
+	absent := r.Target.State == hubv1.StateAbsent
+	if r.Target.State != hubv1.StateRunning {
+		r.Healthy = nil
+	}
+	if absent {
+		r.HealthyVersion = ""
+	}
+	if absent || r.Completed != nil && !r.Completed.Target.sameVersion(&r.Target) {
+		r.Completed = nil
+	}
 }
 
 // attempt returns the latest attempt, or nil.
@@ -155,6 +198,9 @@ func (r *Record) actionDue() bool {
 }
 
 func (r *Record) beginAction() {
+	if r.Completed != nil && r.Completed.Target.sameVersion(&r.Target) {
+		r.Completed = nil
+	}
 	r.Actions = append(r.Actions, Action{ID: r.Target.ActionID, State: ActionBegun})
 	r.Actions = r.Actions[max(0, len(r.Actions)-keptActions):]
 }
@@ -181,6 +227,9 @@ func (r *Record) actions(state ActionState) []string {
 
 func (r *Record) removeRun(token string) {
 	r.Runs = slices.DeleteFunc(r.Runs, func(t string) bool { return t == token })
+	if r.LastRun != nil && r.LastRun.Token == token {
+		r.LastRun = nil
+	}
 }
 
 // validStream matches stream IDs, which must be safe to use as file names.

@@ -77,18 +77,16 @@ func (c *Core) queueAttempts(s *stream) {
 func (s *stream) report() agentv1.StreamReport {
 	out := agentv1.StreamReport{
 		StreamID: s.id, State: observed(&s.rec, s.run, s.failures), Generation: s.saved.Target.Generation,
-		CompletedActions:   s.saved.actions(ActionCompleted),
-		InterruptedActions: s.saved.actions(ActionInterrupted),
+		CompletedActions:     s.saved.actions(ActionCompleted),
+		InterruptedActions:   s.saved.actions(ActionInterrupted),
+		HealthyConfigVersion: s.rec.HealthyVersion,
 	}
-	out.Error = cloneFailure(cmp.Or(s.rec.Failure, s.lastFailure))
+	cause := cmp.Or(s.rec.Failure, s.lastFailure)
 	config := cmp.Or(s.rec.desired(), &s.rec.Target)
 	if s.run != nil {
-		config = &s.run.target
+		config, cause, out.Conditions = &s.run.target, cmp.Or(cause, s.run.unhealthy), s.run.conditions
 	}
-	out.ConfigVersion, out.ConfigDigest = config.ConfigVersion, config.Digest
-	if out.Error == nil && s.run == nil && s.rec.finished() {
-		out.Error = finishedFailure()
-	}
+	out.ConfigVersion, out.ConfigDigest, out.Error = config.ConfigVersion, config.Digest, cloneFailure(cause)
 	return out
 }
 
@@ -112,7 +110,7 @@ func (s *stream) changed(r agentv1.StreamReport) bool {
 }
 
 // Report builds the next report: a full one if due, and otherwise the unacknowledged changes. A
-// heartbeat also includes open attempts and the metrics of running streams.
+// heartbeat also includes open attempts and the metrics of running and completed streams.
 func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics) agentv1.Report {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -136,16 +134,18 @@ func (c *Core) Report(heartbeat bool, metrics func(stream string) *hubv1.Metrics
 			}
 		}
 		current := s.report()
-		runs := s.run != nil && s.run.phase == ready
-		if !out.Full && !s.changed(current) && !(heartbeat && runs && metrics != nil) {
-			continue
+		changed := s.changed(current)
+		if current.State == hubv1.StateCompleted {
+			current.Metrics = new(s.rec.Completed.Metrics)
+		} else if metrics != nil && s.run != nil {
+			current.Metrics = metrics(id)
 		}
-		if metrics != nil && s.run != nil {
-			if current.Metrics = metrics(id); current.Metrics != nil {
-				current.Metrics.Restarts = max(0, s.starts-1)
-			}
+		if current.Metrics != nil {
+			current.Metrics.Restarts = max(0, s.starts-1)
 		}
-		out.Streams = append(out.Streams, current)
+		if out.Full || changed || heartbeat && current.Metrics != nil {
+			out.Streams = append(out.Streams, current)
+		}
 	}
 	return out
 }

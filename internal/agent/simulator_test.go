@@ -11,6 +11,7 @@ import (
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/storetest"
 	"freehold.dev/freehold/internal/testkit"
@@ -28,6 +29,8 @@ type simRun struct {
 	action                 string
 	boot                   int64
 	ready, stopping        bool
+	// health is the config's behavior when the run last reported its health.
+	health string
 }
 
 // simulator drives a Core synchronously with a simulated engine and hub, and checks invariants.
@@ -39,8 +42,9 @@ type simulator struct {
 	ids   int
 	runs  map[string]*simRun
 	// engine maps config versions to behaviors: "ok", "rejected" (by Check and Start), "rejected
-	// late" (the run exits), "no secret" (a transient Check and Start error), "fails", "finishes"
-	// or "slow".
+	// late" (the run exits), "no secret" (a transient Check and Start error), "fails", "finishes",
+	// "no variable", "slow", "idle" (never delivers), "unreachable" (never connects) or "unauthorized" (connects,
+	// but its writes fail).
 	engine  map[string]string
 	offline bool
 
@@ -114,6 +118,19 @@ func (w *simulator) boot() {
 		w.t.Fatalf("open the core: %v", err)
 	}
 	w.core = core
+}
+
+// adopt adopts the runs that survived the previous boot.
+func (w *simulator) adopt() {
+	for _, e := range w.core.Adoptable() {
+		if r := w.runs[e.Token]; r != nil {
+			if e.Content != content(r.version) {
+				w.t.Fatalf("run %s of %s is adopted with %q", r.token, r.version, e.Content)
+			}
+			r.boot, r.ready, r.health = w.core.Boot().Seq, false, ""
+			w.core.Adopted(ctx, e.Stream, e.Token)
+		}
+	}
 }
 
 func (w *simulator) clean() {
@@ -238,7 +255,7 @@ func (w *simulator) checkEffect(e Effect) {
 		}
 	case EffectStop:
 		rec := w.stored(e.Stream)
-		if !e.Final && rec.Failure == nil && rec.Target.ConfigVersion == w.runs[e.Token].version {
+		if !e.Final && rec.Failure == nil && rec.Target.ConfigVersion == w.runs[e.Token].version && e.Grace == 0 {
 			// Only a restart replaces a run with the same config.
 			a := rec.action(rec.Target.ActionID)
 			if a == nil || a.State != ActionBegun {
@@ -259,6 +276,7 @@ func (w *simulator) act(i int) {
 	behavior := w.engine[e.ConfigVersion]
 	rejected := failure(hubv1.ClassConfigRejected, "invalid_config", "no")
 	noSecret := failure(hubv1.ClassTransient, "secret_missing", "not here yet")
+	noVariable := failure(hubv1.ClassPermanent, hubv1.CodeVariableMissing, "SITE is not defined")
 	switch e.Kind {
 	case EffectFetch:
 		if w.offline {
@@ -268,6 +286,9 @@ func (w *simulator) act(i int) {
 		w.core.Fetched(ctx, e.ConfigVersion, e.Digest, &agentv1.ConfigContent{Engine: hubv1.EngineBenthos, Content: content(e.ConfigVersion)}, nil)
 	case EffectCheck:
 		switch behavior {
+		case "no variable":
+			w.core.Checked(ctx, e.Stream, e.Token, noVariable)
+			return
 		case "rejected":
 			w.core.Checked(ctx, e.Stream, e.Token, rejected)
 			return
@@ -278,6 +299,10 @@ func (w *simulator) act(i int) {
 		w.core.Checked(ctx, e.Stream, e.Token, nil)
 	case EffectStart:
 		switch behavior {
+		case "no variable":
+			delete(w.runs, e.Token)
+			w.core.Started(ctx, e.Stream, e.Token, noVariable)
+			return
 		case "rejected":
 			delete(w.runs, e.Token)
 			w.core.Started(ctx, e.Stream, e.Token, rejected)
@@ -289,7 +314,9 @@ func (w *simulator) act(i int) {
 		}
 		w.core.Started(ctx, e.Stream, e.Token, nil)
 	case EffectStop:
-		w.runs[e.Token].stopping = true
+		if r := w.runs[e.Token]; r != nil { // it may already have exited
+			r.stopping = true
+		}
 	}
 }
 
@@ -310,16 +337,28 @@ func (w *simulator) progress(r *simRun) {
 		end(failure(hubv1.ClassTransient, "exit_status", "it ended with status 1"))
 	case behavior == "rejected late":
 		end(failure(hubv1.ClassConfigRejected, "invalid_config", "no"))
-	case behavior == "slow":
-	case behavior == "finishes" && r.ready:
-		end(nil)
+	case behavior == "finishes":
+		delete(w.runs, r.token)
+		w.proven[r.action] = true
+		w.core.Completed(ctx, r.stream, r.token, hubv1.Metrics{OutputMessages: 3})
+	case r.health != "is "+behavior:
+		r.health = "is " + behavior
+		w.core.Health(ctx, r.stream, r.token, healthOf(behavior))
+	case behavior == "slow", behavior == "unreachable":
 	case !r.ready:
-		r.ready = true
-		if r.action != "" {
-			w.proven[r.action] = true
-		}
+		r.ready, w.proven[r.action] = true, true
 		w.core.Ready(ctx, r.stream, r.token)
 	}
+}
+
+func healthOf(behavior string) engine.Health {
+	switch behavior {
+	case "unreachable":
+		return engine.Health{Problem: failure(hubv1.ClassTransient, hubv1.CodeDisconnected, "connection refused")}
+	case "unauthorized":
+		return engine.Health{Problem: failure(hubv1.ClassTransient, hubv1.CodeComponentFailing, "401 Unauthorized")}
+	}
+	return engine.Health{Delivered: behavior != "idle" && behavior != "slow"}
 }
 
 // report builds a report and checks it against the actual runs.
@@ -348,10 +387,10 @@ func (w *simulator) checkReported(s agentv1.StreamReport) {
 	}
 	switch s.State {
 	case hubv1.StateRunning:
-		if len(live) != 1 || !live[0].ready || live[0].version != s.ConfigVersion {
+		if len(live) != 1 || !live[0].ready && s.Error == nil || live[0].version != s.ConfigVersion {
 			w.t.Fatalf("%s is reported running %s, but there is %+v", s.StreamID, s.ConfigVersion, live)
 		}
-	case hubv1.StateStopped, hubv1.StateAbsent:
+	case hubv1.StateStopped, hubv1.StateAbsent, hubv1.StateCompleted:
 		if len(live) > 0 {
 			w.t.Fatalf("%s is reported %s, but there is %+v", s.StreamID, s.State, live[0])
 		}
@@ -403,6 +442,20 @@ func (w *simulator) settle() {
 		}
 	}
 	w.t.Fatalf("simulation did not settle")
+}
+
+// advance settles at every wake-up that the core asks for during d.
+func (w *simulator) advance(d time.Duration) {
+	w.t.Helper()
+	for end := w.now.Add(d); ; {
+		w.settle()
+		_, wake := w.core.Effects(ctx)
+		if wake.IsZero() || wake.After(end) {
+			w.now = end
+			return
+		}
+		w.now = wake
+	}
 }
 
 func (w *simulator) tokens() []string {

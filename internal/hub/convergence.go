@@ -35,6 +35,8 @@ func compare(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hubv1.Converg
 			return hubv1.ConvergenceUnknown, hubv1.ReasonNodeOffline
 		}
 		return hubv1.ConvergenceInSync, ""
+	case intent.unhealthy(o):
+		return hubv1.ConvergenceDegraded, o.Failure.Code
 	}
 	switch intent.State {
 	case hubv1.IntentBlocked:
@@ -60,7 +62,7 @@ func compareInProgress(o *hubv1.Observed, intent *Intent, p hubv1.Presence) (hub
 	case intent.Attempt.Active():
 		return hubv1.ConvergenceApplying, ""
 	case offline && o == nil:
-		return hubv1.ConvergenceUnknown, hubv1.ReasonNeverObserved
+		return hubv1.ConvergencePending, hubv1.ReasonNeverObserved
 	case offline:
 		return hubv1.ConvergencePending, hubv1.ReasonNodeOffline
 	case intent.State == hubv1.IntentAccepted:

@@ -34,8 +34,8 @@ func TestConverge(t *testing.T) {
 		reason   string
 	}{
 		{"nothing is desired", older, nil, hubv1.PresenceOnline, hubv1.ConvergenceUnknown, hubv1.ReasonNoDesired},
-		{"never observed, never enrolled", nil, &Intent{State: hubv1.IntentAccepted}, hubv1.PresencePending, hubv1.ConvergenceUnknown, hubv1.ReasonNeverObserved},
-		{"never observed, offline", nil, &Intent{State: hubv1.IntentAccepted}, hubv1.PresenceOffline, hubv1.ConvergenceUnknown, hubv1.ReasonNeverObserved},
+		{"never observed, never enrolled", nil, &Intent{State: hubv1.IntentAccepted}, hubv1.PresencePending, hubv1.ConvergencePending, hubv1.ReasonNeverObserved},
+		{"never observed, offline", nil, &Intent{State: hubv1.IntentAccepted}, hubv1.PresenceOffline, hubv1.ConvergencePending, hubv1.ReasonNeverObserved},
 		{"never observed, online", nil, &Intent{State: hubv1.IntentAccepted}, hubv1.PresenceOnline, hubv1.ConvergencePending, ""},
 		{"accepted, offline", older, &Intent{State: hubv1.IntentAccepted}, hubv1.PresenceOffline, hubv1.ConvergencePending, hubv1.ReasonNodeOffline},
 		{"accepted, online", older, &Intent{State: hubv1.IntentAccepted}, hubv1.PresenceOnline, hubv1.ConvergencePending, ""},

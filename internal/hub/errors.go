@@ -9,10 +9,10 @@ import (
 
 // Errors of operator requests.
 var (
-	ErrNotRunning   = errors.New("cannot restart a stream whose desired state is not running")
+	ErrNotRunning   = errors.New("cannot restart a stream that is stopped, deleted or was never deployed")
 	ErrNodeDeleting = errors.New("node is being deleted")
 	ErrNodeExists   = errors.New("node already exists")
-	ErrNoRollback   = errors.New("cannot roll back: no other config version has converged")
+	ErrNoRollback   = errors.New("cannot roll back: no other config version is known to be healthy")
 )
 
 // Errors of agent requests.

@@ -18,10 +18,24 @@ type ReportInfo struct {
 	Jitter float64
 }
 
-// Satisfies reports whether o shows that d has been reached. actionDone means that an earlier
-// report confirmed the restart. Config versions of absent streams are not compared.
+// Satisfies reports whether o shows that d has been reached and, if d is running, that the stream
+// has no failure. actionDone means that an earlier report confirmed the restart.
 func Satisfies(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
-	if d == nil || o == nil || o.Generation != d.Generation || o.State != d.State {
+	return matches(d, o, actionDone) && (d.State != hubv1.StateRunning || o.Failure == nil)
+}
+
+// unhealthy reports whether o matches the intent, but has a failure that can clear by itself.
+func (i *Intent) unhealthy(o *hubv1.Observed) bool {
+	return matches(&i.Desired, o, i.ActionDone) && o.Failure != nil && !o.Failure.Class.Blocks()
+}
+
+// matches is like Satisfies, but ignores failures. Config versions of absent streams are not
+// compared.
+func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
+	if d == nil || o == nil || o.Generation != d.Generation {
+		return false
+	}
+	if o.State != d.State && (o.State != hubv1.StateCompleted || d.State != hubv1.StateRunning) {
 		return false
 	}
 	if d.State != hubv1.StateAbsent && !sameConfig(d, o) {
@@ -38,6 +52,7 @@ func sameConfig(d *hubv1.Desired, o *hubv1.Observed) bool {
 // Observe applies an observation to the stream's current intent and reports whether the intent
 // changed. It must not be called on the intents of earlier generations.
 func (i *Intent) Observe(now time.Time, o *hubv1.Observed, report ReportInfo) bool {
+	previous := i.Observed
 	changed := i.recordObserved(now, o)
 	switch {
 	case i.State == hubv1.IntentSuperseded || i.State == hubv1.IntentCanceled:
@@ -47,7 +62,7 @@ func (i *Intent) Observe(now time.Time, o *hubv1.Observed, report ReportInfo) bo
 	case o.Generation > i.Generation:
 		return i.observeAhead(now, o) || changed
 	case o.Generation == i.Generation:
-		return i.observeCurrent(now, o, report) || changed
+		return i.observeCurrent(now, previous, o, report) || changed
 	default:
 		return i.observeBehind(now, report) || changed
 	}
@@ -87,7 +102,6 @@ func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
 	if i.State == hubv1.IntentBlocked && i.Failure != nil && i.Failure.Code == CodeNodeAhead {
 		return false
 	}
-	i.FinishedAt = nil
 	i.block(now, hubv1.Failure{Class: hubv1.ClassIncompatible, Code: CodeNodeAhead, Message: fmt.Sprintf(
 		"node is at generation %d, ahead of the hub's generation %d; set the desired state again", o.Generation, i.Generation)})
 	return true
@@ -97,19 +111,23 @@ func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
 const CodeNodeAhead = "node_ahead"
 
 // observeCurrent handles a node that has accepted the generation but is not in the desired state.
-func (i *Intent) observeCurrent(now time.Time, o *hubv1.Observed, report ReportInfo) bool {
-	if i.State == hubv1.IntentConverged {
-		// The agent restarts a failed stream by itself.
-		return false
-	}
-	if id := i.Desired.ActionID; id != "" && !i.ActionDone && slices.Contains(o.InterruptedActions, id) {
-		if i.State == hubv1.IntentBlocked {
+func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, report ReportInfo) bool {
+	if f := i.blockingFailure(o); f != nil {
+		if i.State == hubv1.IntentBlocked && i.Failure != nil && *i.Failure == *f {
 			return false
 		}
-		i.block(now, failureInterrupted)
+		i.block(now, *f)
 		return true
 	}
+	if i.State == hubv1.IntentConverged {
+		// The agent restarts or reconnects the stream by itself.
+		return false
+	}
 	changed := false
+	if i.failureCleared(previous, o) {
+		// The node carries on by itself, and another attempt would not help.
+		i.State, i.Failure, i.Retry.NextAt, changed = hubv1.IntentConverging, nil, nil, true
+	}
 	switch a := i.Attempt; {
 	case a == nil:
 	case a.State == hubv1.AttemptDispatched:
@@ -123,15 +141,8 @@ func (i *Intent) observeCurrent(now time.Time, o *hubv1.Observed, report ReportI
 	if i.AwaitReport != nil && (resolved || !i.Attempt.ambiguous()) {
 		i.AwaitReport, i.Failure, changed = nil, nil, true
 	}
-	if f := o.Failure; f != nil && o.Settled() && !i.Attempt.Active() && (i.State == hubv1.IntentConverging || i.State == hubv1.IntentRetrying) {
-		switch {
-		case f.Class.Blocks():
-			i.block(now, *f)
-			changed = true
-		case i.State == hubv1.IntentConverging && (i.Failure == nil || *i.Failure != *f):
-			copied := *f
-			i.Failure, changed = &copied, true
-		}
+	if f := o.Failure; f != nil && o.Settled() && !i.Attempt.Active() && i.State == hubv1.IntentConverging && (i.Failure == nil || *i.Failure != *f) {
+		i.Failure, changed = new(*f), true
 	}
 	if resolved && i.State == hubv1.IntentConverging {
 		// Resending is harmless if the node has the same target. If it has a different target for
@@ -142,6 +153,30 @@ func (i *Intent) observeCurrent(now time.Time, o *hubv1.Observed, report ReportI
 		i.UpdatedAt = now
 	}
 	return changed
+}
+
+// failureCleared reports whether the node got past the failure for which the intent is blocked or
+// retrying: it now runs the target, or it no longer reports the failure.
+func (i *Intent) failureCleared(previous, o *hubv1.Observed) bool {
+	if i.State != hubv1.IntentBlocked {
+		return i.State == hubv1.IntentRetrying && i.unhealthy(o)
+	}
+	wasReported := previous != nil && previous.Generation == i.Generation && previous.Failure != nil && i.Failure != nil && *previous.Failure == *i.Failure
+	return i.unhealthy(o) || wasReported && i.Failure.Class.Blocks() && (o.Failure == nil || !o.Failure.Class.Blocks())
+}
+
+// blockingFailure returns the failure with which o, an observation of the current generation,
+// blocks the intent, or nil. An observed failure may predate an active attempt, so it counts only
+// after the attempt has ended.
+func (i *Intent) blockingFailure(o *hubv1.Observed) *hubv1.Failure {
+	// A fallback counts while the old version is still starting: a retry would undo it.
+	if f := o.Failure; f != nil && f.Class.Blocks() && (o.Settled() || f.Code == hubv1.CodeFellBack) && !i.Attempt.Active() {
+		return f
+	}
+	if i.actionPending() && slices.Contains(o.InterruptedActions, i.Desired.ActionID) {
+		return &failureInterrupted
+	}
+	return nil
 }
 
 // observeBehind handles a node that does not have the generation.

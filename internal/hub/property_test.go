@@ -49,7 +49,11 @@ func TestIntentInvariants(t *testing.T) {
 				o := drawObserved(t)
 				full := rapid.Bool().Draw(t, "full")
 				i.Observe(now, o, ReportInfo{Boot: boot, Full: full})
-				satisfied = Satisfies(&i.Desired, o, i.ActionDone)
+				satisfied = Satisfies(&i.Desired, o, i.ActionDone) && o.Failure == nil
+				blocking := o.Generation == i.Generation && o.Settled() && o.Failure != nil && o.Failure.Class.Blocks()
+				if blocking && !i.Attempt.Active() && (i.InProgress() || i.State == hubv1.IntentConverged) {
+					t.Fatalf("%s after the blocking observation %+v", i.State, o)
+				}
 			}
 			if i.State == hubv1.IntentConverged && before != hubv1.IntentConverged && !satisfied {
 				t.Fatalf("converged from %s without a matching observation", before)
@@ -89,7 +93,7 @@ var events = []string{"time", "boot", "dispatch", "dispatch", "acknowledge", "su
 
 func drawObserved(t *rapid.T) *hubv1.Observed {
 	o := &hubv1.Observed{
-		State:         rapid.SampledFrom([]hubv1.State{hubv1.StateRunning, hubv1.StateRunning, hubv1.StateStopped, hubv1.StateAbsent, hubv1.StateStarting, hubv1.StateFailed}).Draw(t, "state"),
+		State:         rapid.SampledFrom([]hubv1.State{hubv1.StateRunning, hubv1.StateRunning, hubv1.StateStopped, hubv1.StateAbsent, hubv1.StateStarting, hubv1.StateFailed, hubv1.StateCompleted}).Draw(t, "state"),
 		Generation:    rapid.SampledFrom([]int64{0, 3, 4, 4, 4, 5}).Draw(t, "generation"),
 		ConfigVersion: rapid.SampledFrom([]string{"", "cfg-1", "cfg-2", "cfg-2"}).Draw(t, "config"),
 	}
@@ -99,7 +103,7 @@ func drawObserved(t *rapid.T) *hubv1.Observed {
 	case 1:
 		o.InterruptedActions = []string{"r1"}
 	}
-	if o.State == hubv1.StateFailed {
+	if o.State == hubv1.StateFailed || rapid.IntRange(0, 3).Draw(t, "unhealthy") == 0 {
 		o.Failure = &hubv1.Failure{Class: rapid.SampledFrom([]hubv1.FailureClass{hubv1.ClassTransient, hubv1.ClassPermanent}).Draw(t, "class"), Code: "x"}
 	}
 	return o

@@ -1,6 +1,8 @@
 package hub
 
 import (
+	"slices"
+
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -10,11 +12,18 @@ type StreamSpec struct {
 	Desired *hubv1.Desired `json:"desired,omitempty"`
 	// IntentID identifies the current intent, which created the desired generation.
 	IntentID string `json:"intent_id,omitempty"`
-	// LastConverged and PreviousConverged are the last two distinct config versions that converged
-	// in the running state. They are the rollback targets.
-	LastConverged     string `json:"last_converged,omitempty"`
-	PreviousConverged string `json:"previous_converged,omitempty"`
+	// LastHealthy and PreviousHealthy are the last two distinct config versions that proved healthy
+	// or, on a node without [hubv1.CapabilityHealth], converged in the running state.
+	LastHealthy     string `json:"last_converged,omitempty"`
+	PreviousHealthy string `json:"previous_converged,omitempty"`
+	// Earlier holds up to maxEarlier config versions that were desired before, oldest first.
+	Earlier []string `json:"earlier,omitempty"`
+	// RolledBackFrom is the version that the latest rollback left. The node may still run it, and
+	// may not have noticed yet that it does not work.
+	RolledBackFrom string `json:"rolled_back_from,omitempty"`
 }
+
+const maxEarlier = 16
 
 // StreamStatus is the observed state of a stream and the fields derived from its current intent.
 type StreamStatus struct {
@@ -39,7 +48,7 @@ const (
 // StreamLabels returns the labels to store with a stream.
 func StreamLabels(spec *StreamSpec, status *StreamStatus) map[string]string {
 	l := map[string]string{LabelConvergence: string(status.Convergence.State)}
-	if hubv1.Removed(spec.Desired, status.Convergence.State) {
+	if hubv1.Removed(spec.Desired, status.Convergence.State, status.Convergence.Reason) {
 		l[LabelRemoved] = "true"
 	}
 	return l
@@ -56,11 +65,50 @@ func (s *StreamSpec) Generation() int64 {
 	return s.Desired.Generation
 }
 
-// RollbackTarget returns the most recently converged config version other than the desired one, or
-// "" if there is none.
-func (s *StreamSpec) RollbackTarget() string {
-	if s.Desired != nil && s.Desired.ConfigVersion != s.LastConverged {
-		return s.LastConverged
+// SetDesired records d as the desired state, which an operation of type verb requested.
+func (s *StreamSpec) SetDesired(d *hubv1.Desired, verb hubv1.Verb) {
+	if old := s.Desired; old != nil && old.ConfigVersion != d.ConfigVersion {
+		earlier := slices.DeleteFunc(slices.Clone(s.Earlier), func(v string) bool { return v == old.ConfigVersion })
+		s.Earlier = append(earlier[max(0, len(earlier)-maxEarlier+1):], old.ConfigVersion)
+		if verb == hubv1.VerbConfigRollback {
+			s.RolledBackFrom = old.ConfigVersion
+		}
 	}
-	return s.PreviousConverged
+	if s.RolledBackFrom == d.ConfigVersion {
+		s.RolledBackFrom = ""
+	}
+	s.Desired = d
+}
+
+// Assigned reports whether version is or recently was desired. A version that a node reports is
+// used only if it was assigned; otherwise, the node could obtain any config version by naming it.
+func (s *StreamSpec) Assigned(version string) bool {
+	return version != "" && s.Desired != nil &&
+		(version == s.Desired.ConfigVersion || version == s.LastHealthy || version == s.PreviousHealthy || slices.Contains(s.Earlier, version))
+}
+
+// MarkHealthy records version as the last healthy one, unless it was never assigned. It reports
+// whether s changed.
+func (s *StreamSpec) MarkHealthy(version string) bool {
+	if version == s.LastHealthy || !s.Assigned(version) {
+		return false
+	}
+	s.PreviousHealthy, s.LastHealthy = s.LastHealthy, version
+	return true
+}
+
+// RollbackTarget returns the config version to roll back to, or "" if there is none. It is the
+// first of these that is not the desired one: the version that o shows working, the last healthy
+// version, and the one before that. o may be nil.
+func (s *StreamSpec) RollbackTarget(o *hubv1.Observed) string {
+	working := ""
+	if o != nil && (o.State == hubv1.StateRunning || o.State == hubv1.StateCompleted) && o.Failure == nil && o.ConfigVersion != s.RolledBackFrom {
+		working = o.ConfigVersion
+	}
+	for _, version := range []string{working, s.LastHealthy, s.PreviousHealthy} {
+		if s.Assigned(version) && version != s.Desired.ConfigVersion {
+			return version
+		}
+	}
+	return ""
 }

@@ -199,7 +199,7 @@ func (i *Intent) HandleReenrollment(now time.Time) bool {
 
 func (i *Intent) block(now time.Time, f hubv1.Failure) {
 	i.State, i.Failure, i.UpdatedAt = hubv1.IntentBlocked, &f, now
-	i.AwaitReport, i.Retry.NextAt = nil, nil
+	i.AwaitReport, i.Retry.NextAt, i.FinishedAt = nil, nil, nil
 }
 
 var failureInterrupted = hubv1.Failure{Class: hubv1.ClassPermanent, Code: "action_interrupted", Message: "the outcome of the restart is unknown and it will not be retried; request a new restart"}

@@ -120,7 +120,7 @@ func TestIntentTransitions(t *testing.T) {
 
 		{name: "rejected config blocks while the previous one runs", steps: []step{sent, reports(starting), succeeded, reports(rejected)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "invalid_config"},
 		{name: "finishing before convergence blocks", steps: []step{sent, reports(starting), succeeded, reports(finished)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "finished"},
-		{name: "finishing after convergence does not block", steps: []step{sent, reports(reached), reports(finished)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "a blocking failure after convergence blocks", steps: []step{sent, reports(reached), reports(finished)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: "finished"},
 		{name: "failure is ignored until the stream settles", steps: []step{sent, reports(starting), succeeded, reports(stopping)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptSucceeded},
 
 		{name: "running does not confirm a restart", action: "r1", steps: []step{sent, reports(reached)}, state: hubv1.IntentConverging, attempt: hubv1.AttemptAcknowledged},

@@ -113,8 +113,8 @@ func TestRollbackTarget(t *testing.T) {
 		{"cfg-2", "cfg-2", "", ""},
 		{"cfg-2", "", "", ""},
 	} {
-		s := StreamSpec{Desired: &hubv1.Desired{ConfigVersion: c.desired}, LastConverged: c.last, PreviousConverged: c.previous}
-		if got := s.RollbackTarget(); got != c.target {
+		s := StreamSpec{Desired: &hubv1.Desired{ConfigVersion: c.desired}, LastHealthy: c.last, PreviousHealthy: c.previous}
+		if got := s.RollbackTarget(nil); got != c.target {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}

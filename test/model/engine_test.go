@@ -115,7 +115,10 @@ func (n *node) progress(r *run) bool {
 	case r.behavior == slow && !healed:
 		return false
 	case r.behavior == finishes && r.ready:
-		return end(nil)
+		delete(n.engine.runs, r.token)
+		n.sim.logf("%s: run of %s with %s completes", n.name, r.stream, r.version)
+		n.core.Completed(ctx, r.stream, r.token, hubv1.Metrics{})
+		return true
 	case r.ready:
 		return false
 	}

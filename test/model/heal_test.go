@@ -143,14 +143,13 @@ func (sim *simulation) checkEndOf(n *node, s hubv1.Stream) {
 	t := n.engineState(s.StreamID)
 	d := s.Desired
 	behavior := behaviorOf(sim.operator.contents[d.ConfigVersion])
-	bad := d.State == hubv1.StateRunning && (strings.HasPrefix(behavior, rejected) || behavior == finishes)
+	bad := d.State == hubv1.StateRunning && strings.HasPrefix(behavior, rejected)
 	switch {
 	case s.Convergence == hubv1.ConvergenceInSync:
-		if d.State == hubv1.StateRunning && (len(t.live) != 1 || t.live[0] != digestOf(sim.operator.contents[d.ConfigVersion])) || d.State != hubv1.StateRunning && len(t.live)+t.pending > 0 {
+		runs := d.State == hubv1.StateRunning && behavior != finishes
+		if runs && (len(t.live) != 1 || t.live[0] != digestOf(sim.operator.contents[d.ConfigVersion])) || !runs && len(t.live)+t.pending > 0 {
 			sim.t.Fatalf("%s/%s is in_sync, but the engine state is %+v: %s", n.name, s.StreamID, t, sim.describe(s))
 		}
-	case bad && s.Convergence == hubv1.ConvergenceDegraded:
-		// The stream converged before it failed.
 	case s.Convergence != hubv1.ConvergenceBlocked:
 		sim.t.Fatalf("%s/%s is neither in_sync nor blocked: %s", n.name, s.StreamID, sim.describe(s))
 	default:
@@ -167,7 +166,11 @@ func (sim *simulation) checkBlocked(s hubv1.Stream, bad bool) string {
 		if !sim.operator.cancels[s.IntentID] && !sim.hub.restored {
 			return "it was never canceled"
 		}
-	case "invalid_config", "finished":
+	case hubv1.CodeFellBack:
+		if behaviorOf(sim.operator.contents[s.Desired.ConfigVersion]) == healthy {
+			return "its config is healthy"
+		}
+	case "invalid_config":
 		if !bad {
 			return "its config is valid"
 		}

@@ -135,7 +135,8 @@ func (s *oracle) effect(n *node, e agent.Effect) {
 		if digestOf(e.Content) != e.Digest {
 			n.sim.t.Fatalf("%s: %s started with content that does not match %s", n.label, e.Stream, e.Digest)
 		}
-		if e.Generation > st.Target.Generation || e.Generation < s.reached[key] {
+		fallback := e.ConfigVersion == st.HealthyConfigVersion
+		if e.Generation > st.Target.Generation || e.Generation < s.reached[key] && !fallback {
 			n.sim.t.Fatalf("%s: %s is started at generation %d, accepted is %d, reached was %d", n.label, e.Stream, e.Generation, st.Target.Generation, s.reached[key])
 		}
 		if e.Generation == st.Target.Generation && action != "" && !slices.Contains(st.CompletedActions, action) && !slices.Contains(st.InterruptedActions, action) {
@@ -248,14 +249,22 @@ func (sim *simulation) checkInSync(key string, d *hubv1.Desired) {
 	sim.t.Helper()
 	p := sim.oracle.observations[key]
 	r := p.report
+	completed := r.State == hubv1.StateCompleted
+	if completed {
+		r.State = hubv1.StateRunning
+	}
 	switch {
 	case r.Generation != d.Generation || r.State != d.State || d.State != hubv1.StateAbsent && r.ConfigVersion != d.ConfigVersion:
 		sim.t.Fatalf("%s is in_sync with %+v, but the latest report is %+v", key, d, r)
 	case d.ActionID != "" && !sim.oracle.done[key+"/"+d.ActionID]:
 		sim.t.Fatalf("%s is in_sync, but no report confirmed restart %s", key, d.ActionID)
-	case d.State == hubv1.StateRunning && (len(p.engineState.live) != 1 || p.engineState.live[0] != digestOf(sim.operator.contents[d.ConfigVersion])):
+	case d.State == hubv1.StateRunning && r.Error != nil:
+		sim.t.Fatalf("%s is in_sync, but the latest report has the failure %+v", key, r.Error)
+	case completed && behaviorOf(sim.operator.contents[d.ConfigVersion]) != finishes:
+		sim.t.Fatalf("%s is in_sync and completed, but %s is not a finite job", key, d.ConfigVersion)
+	case d.State == hubv1.StateRunning && !completed && (len(p.engineState.live) != 1 || p.engineState.live[0] != digestOf(sim.operator.contents[d.ConfigVersion])):
 		sim.t.Fatalf("%s is in_sync with %+v (%q), but the engine state was %+v", key, d, sim.operator.contents[d.ConfigVersion], p.engineState)
-	case d.State != hubv1.StateRunning && len(p.engineState.live)+p.engineState.pending > 0:
+	case (d.State != hubv1.StateRunning || completed) && len(p.engineState.live)+p.engineState.pending > 0:
 		sim.t.Fatalf("%s is in_sync with %+v, but the engine state was %+v", key, d, p.engineState)
 	}
 }

@@ -2,6 +2,7 @@ package model
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"maps"
 	"net/http"
@@ -160,7 +161,7 @@ func (o *operator) do(p *write) *result {
 func (o *operator) serve(p *write) *result {
 	o.sim.t.Helper()
 	sim := o.sim
-	allowed, full := o.expectedErrors(p), sim.hub.store.Full
+	allowed, current, full := o.expectedErrors(p), o.current(p), sim.hub.store.Full
 	at := sim.hub.now()
 	out := sim.hub.serve(p.request())
 	sim.logf("hub: operator: %s: %s %s", p, out, generationOf(out))
@@ -172,7 +173,7 @@ func (o *operator) serve(p *write) *result {
 	case out.done() && p.cancel != "":
 		o.cancels[p.cancel] = true
 	case out.done():
-		o.recordAccepted(p, out)
+		o.recordAccepted(p, current, out)
 	case out.died:
 	case full:
 		if out.status != http.StatusServiceUnavailable {
@@ -225,7 +226,8 @@ func (o *operator) expectedErrors(p *write) []int {
 	if !declared && (p.restart || p.existing || p.rollback) {
 		return append(out, http.StatusNotFound)
 	}
-	if p.restart && t.desired.State != hubv1.StateRunning {
+	current := o.current(p)
+	if p.restart && (current.State != hubv1.StateRunning || current.ConfigVersion == "") {
 		out = append(out, http.StatusConflict)
 	}
 	if p.rollback && !o.canRollBack(p) {
@@ -233,7 +235,7 @@ func (o *operator) expectedErrors(p *write) []int {
 	}
 	if version := p.version; !p.restart && !p.rollback {
 		if version == "" {
-			version = t.desired.ConfigVersion
+			version = current.ConfigVersion
 		}
 		if o.contents[version] == "" && (p.state == hubv1.StateRunning || version != "") {
 			out = append(out, http.StatusUnprocessableEntity)
@@ -242,10 +244,36 @@ func (o *operator) expectedErrors(p *write) []int {
 	return out
 }
 
+// current returns the state and version that p's omitted fields default to: the desired ones or,
+// if the latest intent was canceled, those that the node reported.
+func (o *operator) current(p *write) hubv1.Desired {
+	t, declared := o.targets[p.node+"/"+p.stream]
+	if !declared {
+		return hubv1.Desired{}
+	}
+	d := t.desired
+	o.sim.hub.view(func(r store.Reader) error {
+		s, err := hub.Streams.Get(r, hubv1.StreamName(p.node, p.stream))
+		if err != nil || s.Status.IntentState != hubv1.IntentCanceled {
+			return err
+		}
+		seen := cmp.Or(s.Status.Observed, &hubv1.Observed{State: hubv1.StateAbsent})
+		d = hubv1.Desired{State: hubv1.StateRunning, ConfigVersion: s.Spec.LastHealthy}
+		if seen.State == hubv1.StateStopped || seen.State == hubv1.StateAbsent {
+			d.State = seen.State
+		}
+		if s.Spec.Assigned(seen.ConfigVersion) {
+			d.ConfigVersion = seen.ConfigVersion
+		}
+		return nil
+	})
+	return d
+}
+
 func (o *operator) canRollBack(p *write) (can bool) {
 	o.sim.hub.view(func(r store.Reader) error {
 		s, err := hub.Streams.Get(r, hubv1.StreamName(p.node, p.stream))
-		can = err == nil && s.Spec.RollbackTarget() != ""
+		can = err == nil && s.Spec.RollbackTarget(s.Status.Observed) != ""
 		return err
 	})
 	return can
@@ -266,19 +294,19 @@ func (o *operator) expectedCancelErrors(intent string) (out []int) {
 }
 
 // recordAccepted checks and records a committed write.
-func (o *operator) recordAccepted(p *write, out *result) {
+func (o *operator) recordAccepted(p *write, current hubv1.Desired, out *result) {
 	o.sim.t.Helper()
 	name := p.node + "/" + p.stream
 	before := o.targets[name]
 	now := o.read(p.node, p.stream)
 	want := hubv1.Desired{State: p.state, ConfigVersion: p.version, Generation: before.desired.Generation + 1, ActionID: now.desired.ActionID}
 	if want.State == "" {
-		if want.State = before.desired.State; want.State == "" || want.State == hubv1.StateAbsent {
+		if want.State = current.State; want.State == "" || want.State == hubv1.StateAbsent {
 			want.State = hubv1.StateRunning
 		}
 	}
 	if want.ConfigVersion == "" {
-		want.ConfigVersion = before.desired.ConfigVersion
+		want.ConfigVersion = current.ConfigVersion
 	}
 	if p.rollback {
 		want.ConfigVersion = now.desired.ConfigVersion

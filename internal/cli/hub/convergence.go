@@ -120,7 +120,7 @@ func (p *convergence) state() string {
 
 var reasons = map[string]string{
 	hubv1.ReasonNodeOffline:   "the node is offline",
-	hubv1.ReasonNeverObserved: "not yet reported by the node",
+	hubv1.ReasonNeverObserved: "the node is offline and has not received the stream",
 	hubv1.ReasonNoDesired:     "no desired state",
 	hubv1.ReasonCanceled:      "the operation was canceled",
 	hubv1.ReasonAmbiguous:     "outcome unknown until the node's next report",

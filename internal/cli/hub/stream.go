@@ -79,7 +79,7 @@ type streams struct {
 	configs configCache
 }
 
-func removed(s *hubv1.Stream) bool { return hubv1.Removed(s.Desired, s.Convergence) }
+func removed(s *hubv1.Stream) bool { return hubv1.Removed(s.Desired, s.Convergence, s.ConvergenceReason) }
 
 func desiredOf(s *hubv1.Stream) hubv1.Desired { return *cmp.Or(s.Desired, &hubv1.Desired{}) }
 

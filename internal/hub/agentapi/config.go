@@ -57,8 +57,7 @@ func assignedTo(r store.Reader, node, version string) (bool, error) {
 		return false, err
 	}
 	for _, st := range streams {
-		if d := st.Spec.Desired; d != nil && d.ConfigVersion == version ||
-			st.Spec.LastConverged == version || st.Spec.PreviousConverged == version {
+		if st.Spec.Assigned(version) {
 			return true, nil
 		}
 	}

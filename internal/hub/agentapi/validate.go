@@ -4,6 +4,7 @@ import (
 	"crypto/ed25519"
 	"encoding/base64"
 	"fmt"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -14,7 +15,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
-// Limits on agent input. Long messages are truncated; other violations are rejected.
+// Limits on agent input. Long messages and long lists of conditions or components are truncated;
+// other violations are rejected.
 const (
 	maxBootID     = 128
 	maxStreams    = 5000
@@ -25,6 +27,10 @@ const (
 	maxVersion    = 64
 	maxMessage    = 2 << 10
 	maxAttemptID  = 128
+	maxConditions = 8
+	// maxComponents is per stream. maxComponentError is the length of a component's last error.
+	maxComponents     = 128
+	maxComponentError = 512
 	// maxNumber is the largest integer that JSON represents exactly. It also keeps a reported
 	// generation from overflowing when incremented.
 	maxNumber = 1<<53 - 1
@@ -104,7 +110,7 @@ func validateSession(in *agentv1.SessionRequest) error {
 	return f.err()
 }
 
-// validateReport validates a report and truncates its failure messages in place.
+// validateReport validates a report and truncates its text in place.
 func validateReport(in *agentv1.Report) error {
 	var f fieldErrors
 	f.boot(in.BootID, in.BootSeq)
@@ -143,19 +149,65 @@ func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 	if s.Generation < 0 || s.Generation > maxNumber {
 		f.add(field("generation"), "must be 0 to %d", int64(maxNumber))
 	}
-	if len(s.ConfigVersion) > maxLabelText || !printable(s.ConfigVersion) {
-		f.add(field("config_version"), "must be at most %d printable ASCII characters", maxLabelText)
+	for _, id := range [][2]string{{"config_version", s.ConfigVersion}, {"config_digest", s.ConfigDigest}, {"healthy_config_version", s.HealthyConfigVersion}} {
+		if len(id[1]) > maxLabelText || !printable(id[1]) {
+			f.add(field(id[0]), "must be at most %d printable ASCII characters", maxLabelText)
+		}
 	}
-	if len(s.ConfigDigest) > maxLabelText || !printable(s.ConfigDigest) {
-		f.add(field("config_digest"), "must be at most %d printable ASCII characters", maxLabelText)
+	s.Conditions = s.Conditions[:min(len(s.Conditions), maxConditions)]
+	for j := range s.Conditions {
+		c := &s.Conditions[j]
+		if c.Type == "" || len(c.Type) > maxLabelText || !printable(c.Type) {
+			f.add(field(fmt.Sprintf("conditions[%d].type", j)), "must be 1 to %d printable ASCII characters", maxLabelText)
+		}
+		c.Message = truncate(c.Message, maxMessage)
 	}
 	f.actions(field("completed_actions"), s.CompletedActions)
 	f.actions(field("interrupted_actions"), s.InterruptedActions)
 	f.failure(field("error"), s.Error)
-	if m := s.Metrics; m != nil && (m.InputMessages < 0 || m.OutputMessages < 0 || m.Errors < 0 || m.LagMessages < -1 ||
-		m.Restarts < 0 || m.UptimeSeconds < 0 || m.CPUSeconds < 0 || m.MemoryBytes < 0) {
-		f.add(field("metrics"), "must not be negative")
+	if s.Metrics != nil {
+		f.metrics(field("metrics"), s.Metrics)
 	}
+}
+
+func (f *fieldErrors) metrics(field string, m *hubv1.Metrics) {
+	if m.InputMessages < 0 || m.OutputMessages < 0 || m.Errors < 0 || m.LagMessages < -1 ||
+		m.Restarts < 0 || m.UptimeSeconds < 0 || m.CPUSeconds < 0 || m.MemoryBytes < 0 {
+		f.add(field, "must not be negative")
+	}
+	for i := range m.Components {
+		c := &m.Components[i]
+		if c.Messages < 0 || c.Errors < 0 {
+			f.add(fmt.Sprintf("%s.components[%d]", field, i), "must not be negative")
+		}
+		for _, name := range []*string{&c.Path, &c.Label, &c.Kind, &c.Type} {
+			*name = truncate(*name, maxLabelText)
+		}
+		c.LastError = truncate(c.LastError, maxComponentError)
+	}
+	m.Components = limitComponents(m.Components)
+}
+
+// limitComponents returns up to maxComponents components with distinct paths, sorted by path. It
+// drops healthy processors first.
+func limitComponents(all []hubv1.ComponentHealth) []hubv1.ComponentHealth {
+	byPath := func(a, b hubv1.ComponentHealth) int { return strings.Compare(a.Path, b.Path) }
+	slices.SortStableFunc(all, byPath)
+	all = slices.CompactFunc(all, func(a, b hubv1.ComponentHealth) bool { return a.Path == b.Path })
+	if len(all) <= maxComponents {
+		return all
+	}
+	rank := func(c *hubv1.ComponentHealth) int {
+		switch {
+		case !c.Healthy:
+			return 0
+		case c.Kind != "processor":
+			return 1
+		}
+		return 2
+	}
+	slices.SortStableFunc(all, func(a, b hubv1.ComponentHealth) int { return rank(&a) - rank(&b) })
+	return slices.SortedFunc(slices.Values(all[:maxComponents]), byPath)
 }
 
 func (f *fieldErrors) actions(field string, ids []string) {
@@ -180,7 +232,7 @@ func (f *fieldErrors) failure(field string, failure *hubv1.Failure) {
 	if failure.Code == "" || len(failure.Code) > maxLabelText || !printable(failure.Code) {
 		f.add(field+".code", "must be 1 to %d printable ASCII characters", maxLabelText)
 	}
-	failure.Message = truncate(failure.Message)
+	failure.Message = truncate(failure.Message, maxMessage)
 }
 
 func (f *fieldErrors) attempt(i int, a *agentv1.AttemptReport) {
@@ -200,9 +252,9 @@ func (f *fieldErrors) attempt(i int, a *agentv1.AttemptReport) {
 	f.failure(field("failure"), a.Failure)
 }
 
-func truncate(text string) string {
-	if len(text) > maxMessage {
-		text = text[:maxMessage] + " …"
+func truncate(text string, limit int) string {
+	if len(text) > limit {
+		text = text[:limit] + " …"
 	}
 	return strings.ToValidUTF8(text, "")
 }

@@ -82,7 +82,7 @@ func rejectionEntry(r rest.Rejection) audit.Entry {
 	switch {
 	case stream != "":
 		e.Kind, e.Name = kindStream, hubv1.StreamName(node, stream)
-	case strings.HasPrefix(r.Operation.Path, nodePath+"/config/"):
+	case strings.HasPrefix(r.Operation.Path, nodePath+"/config"): // also /configuration
 		e.Kind, e.Name = kindStream, hubv1.StreamName(node, hubv1.NodeConfig)
 	case strings.HasPrefix(r.Operation.Path, nodesPath):
 		e.Kind, e.Name = kindNode, node

@@ -105,15 +105,8 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 	if err != nil {
 		return nil, err
 	}
-	if err := validateContent(&in.Body); err != nil {
+	if err := s.requireValid(ctx, &in.Body); err != nil {
 		return nil, err
-	}
-	found, err := s.Linter.Lint(ctx, in.Body.Engine, in.Body.Content)
-	if err != nil {
-		return nil, err
-	}
-	if len(found) > 0 {
-		return nil, problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
 	}
 	return commit(ctx, m, http.StatusCreated, func(tx store.Tx) (*change[hubv1.ConfigPublished], error) {
 		c, created, err := s.Ledger.PublishConfig(tx, in.Body.Engine, in.Body.Content, in.Body.Description, m.caller.User)
@@ -130,6 +123,18 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 		}
 		return out, nil
 	})
+}
+
+// requireValid returns an error unless the content can be published.
+func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) error {
+	if err := validateContent(in); err != nil {
+		return err
+	}
+	found, err := s.Linter.Lint(ctx, in.Engine, in.Content)
+	if err != nil || len(found) == 0 {
+		return err
+	}
+	return problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
 }
 
 func lintSummary(found []hubv1.Lint) string {

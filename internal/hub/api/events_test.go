@@ -140,8 +140,8 @@ func TestWatchStreams(t *testing.T) {
 	all.expect("MODIFIED node-a/orders applying")
 	fx.post("/nodes", object{"node_id": "node-c"}).want(201)
 	fx.run("node-c", "orders", cfg)
-	later.expect("ADDED node-c/orders unknown")
-	ofOrders.expect("MODIFIED node-a/orders applying", "ADDED node-c/orders unknown")
+	later.expect("ADDED node-c/orders pending")
+	ofOrders.expect("MODIFIED node-a/orders applying", "ADDED node-c/orders pending")
 	fx.send("admin", "DELETE", "/nodes/node-b?force=true", nil).want(202)
 	one.expect("DELETED node-b/orders pending")
 }

@@ -40,7 +40,8 @@ type (
 	restartPost struct {
 		StreamPath
 		ConditionalHeaders
-		Body *hubv1.RestartAction
+		ActionID string `header:"X-Action-ID" doc:"Alternative to action_id in the body."`
+		Body     *hubv1.RestartAction
 	}
 )
 
@@ -148,9 +149,16 @@ func (s *service) setDesiredState(ctx context.Context, in *desiredStatePut) (*re
 func (s *service) restartStream(ctx context.Context, in *restartPost) (*response[hubv1.StreamAccepted], error) {
 	action := cmp.Or(in.Body, &hubv1.RestartAction{})
 	var causes []rest.Cause
+	field := "action_id"
+	switch {
+	case action.ActionID == "":
+		field, action.ActionID = "X-Action-ID", in.ActionID
+	case in.ActionID != "" && in.ActionID != action.ActionID:
+		causes = append(causes, rest.Cause{Field: field, Message: "must be the same as the X-Action-ID header"})
+	}
 	if action.ActionID != "" {
 		if err := hubv1.ValidateID(action.ActionID); err != nil {
-			causes = append(causes, rest.Cause{Field: "action_id", Message: err.Error()})
+			causes = append(causes, rest.Cause{Field: field, Message: err.Error()})
 		}
 	}
 	return s.declare(ctx, action, causes, ledger.Mutation{Node: in.Node, Resource: in.Stream, Verb: hubv1.VerbRestart, ActionID: action.ActionID})
@@ -171,6 +179,11 @@ func (s *service) declare(ctx context.Context, body any, causes []rest.Cause, d 
 	if err := problem.Invalid(causes...); err != nil {
 		return nil, err
 	}
+	return m.commitIntent(ctx, d, checks...)
+}
+
+// commitIntent stores the intent of a valid request.
+func (m *mutation) commitIntent(ctx context.Context, d ledger.Mutation, checks ...check) (*response[hubv1.StreamAccepted], error) {
 	d.Principal, d.CorrelationID = m.caller.User, rest.RequestID(ctx)
 	return commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[hubv1.StreamAccepted], error) {
 		match, conditional, err := precondition(ctx)
@@ -183,7 +196,7 @@ func (s *service) declare(ctx context.Context, body any, causes []rest.Cause, d 
 				return nil, err
 			}
 		}
-		intent, err := s.Ledger.Declare(tx, d)
+		intent, err := m.Ledger.Declare(tx, d)
 		if err != nil {
 			return nil, err
 		}
@@ -198,8 +211,8 @@ func (s *service) declare(ctx context.Context, body any, causes []rest.Cause, d 
 	})
 }
 
-// check validates a mutation inside its transaction.
-type check func(store.Reader, *ledger.Mutation) error
+// check validates or completes a mutation inside its transaction.
+type check func(store.Tx, *ledger.Mutation) error
 
 type auditDetail struct {
 	IntentID      string      `json:"intent_id"`

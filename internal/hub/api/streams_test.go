@@ -166,7 +166,7 @@ func TestWriteToOfflineNode(t *testing.T) {
 	fx := newFixture(t)
 	fx.post("/nodes", object{"node_id": "node-a"}).want(201)
 	cfg := fx.config("command: one")
-	if a := fx.run("node-a", "orders", cfg); a.text("convergence") != "unknown" {
+	if a := fx.run("node-a", "orders", cfg); a.text("convergence") != "pending" {
 		t.Errorf("%s", a.body)
 	}
 	fx.put(orders+"/desired-state", object{"state": "stopped"}).want(202)
@@ -262,6 +262,48 @@ func TestNodeConfiguration(t *testing.T) {
 	if got := fx.get("/nodes/node-a/streams/__configuration__").want(200).text("desired.config_version"); got != own {
 		t.Errorf("config version %q", got)
 	}
+}
+
+func TestLegacyNodeConfiguration(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	const apply, rollback = "/nodes/node-a/configuration/apply", "/nodes/node-a/configuration/rollback/"
+	first := fx.post(apply, object{"format": "yaml", "content": "log: debug"}).want(202).text("config_version")
+	if c := fx.get("/config-versions/" + first).want(200); c.text("engine") != "node" || c.text("content") != "log: debug" {
+		t.Errorf("published %s", c.body)
+	}
+	second := fx.post(apply, object{"format": "json", "content": `{"log":"info"}`}).want(202).text("config_version")
+	op := fx.get(fx.post(rollback+first, nil).want(202).header.Get("Location"))
+	if op.text("resource_id") != "__configuration__" || op.text("operation") != "config_rollback" || op.text("config_version") != first {
+		t.Errorf("rollback created %s", op.body)
+	}
+	if got := fx.post(apply, object{"config_version": second}).want(202).text("config_version"); got != second {
+		t.Errorf("applied %s, want %s", got, second)
+	}
+	fx.post(apply, object{}).wantError(422, "validation_failed", "content")
+	fx.post(apply, object{"content": "log: warn", "config_version": first}).wantError(422, "validation_failed", "content")
+	fx.post(apply, object{"format": "toml", "content": "log = 1"}).wantError(422, "validation_failed", "format")
+	fx.post(apply, object{"content": "log: warn"}, "If-Match", `"generation-1"`).wantError(412, "generation_conflict")
+	fx.post(rollback+"cfg-77", nil).wantError(422, "validation_failed", "config_version")
+	if total := fx.get("/config-versions").field("total"); total != 2.0 {
+		t.Errorf("got %v config versions, want none from the rejected requests", total)
+	}
+}
+
+func TestActionIDHeader(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	fx.run("node-a", "orders", fx.config("command: one"))
+	for i, route := range []string{"/restart", "/actions/restart"} {
+		id := fmt.Sprint("deploy-", i)
+		if got := fx.post(orders+route, nil, "X-Action-ID", id, "Idempotency-Key", "k").want(202).text("action_id"); got != id {
+			t.Errorf("%s: action_id = %q, want %q", route, got, id)
+		}
+		fx.post(orders+route, nil, "X-Action-ID", "other", "Idempotency-Key", "k").wantError(409, "idempotency_key_reused")
+		fx.post(orders+route, nil, "X-Action-ID", id).wantError(422, "validation_failed", "action_id")
+	}
+	fx.post(orders+"/restart", object{"action_id": "a"}, "X-Action-ID", "b").wantError(422, "validation_failed", "action_id")
+	fx.post(orders+"/restart", nil, "X-Action-ID", "a b").wantError(422, "validation_failed", "X-Action-ID")
 }
 
 func TestListNodeStreams(t *testing.T) {

@@ -14,7 +14,8 @@ func wireStream(s *hub.Stream) hubv1.Stream {
 		NodeID: node, StreamID: resource, Desired: s.Spec.Desired, Observed: s.Status.Observed,
 		Convergence: s.Status.Convergence.State, ConvergenceReason: s.Status.Convergence.Reason, ConvergenceSince: s.Status.Convergence.Since,
 		IntentID: s.Spec.IntentID, OperationID: s.Spec.IntentID, AttemptID: s.Status.AttemptID,
-		CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
+		HealthyConfigVersion: s.Spec.LastHealthy,
+		CreatedAt:            s.CreatedAt, UpdatedAt: s.UpdatedAt,
 	}
 }
 

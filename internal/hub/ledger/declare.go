@@ -19,7 +19,8 @@ type Mutation struct {
 	Verb           hubv1.Verb
 	// State defaults to the current desired state, or to running for a new or absent stream.
 	State hubv1.State
-	// ConfigVersion defaults to the current one or, for a rollback, to the rollback target.
+	// ConfigVersion defaults to the current one or, for a rollback, to the rollback target. After a
+	// canceled intent, the current state and version are those on the node.
 	ConfigVersion string
 	// ActionID identifies a restart and must be unique for the stream. It is generated if empty.
 	ActionID                 string
@@ -71,14 +72,14 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 	var prev hubv1.Desired
 	declared := s != nil && s.Spec.Desired != nil
 	if declared {
-		prev = *s.Spec.Desired
+		prev = s.current()
 	}
 	if !declared && (m.Verb == hubv1.VerbRestart || m.Verb == hubv1.VerbConfigRollback) {
 		return prev, &hub.NotFoundError{Kind: "stream", ID: m.Node + "/" + m.Resource}
 	}
 	d := hubv1.Desired{State: m.State, ConfigVersion: m.ConfigVersion}
 	if m.Verb == hubv1.VerbConfigRollback && d.ConfigVersion == "" {
-		if d.ConfigVersion = s.Spec.RollbackTarget(); d.ConfigVersion == "" {
+		if d.ConfigVersion = s.Spec.RollbackTarget(s.Status.Observed); d.ConfigVersion == "" {
 			return prev, hub.ErrNoRollback
 		}
 	}
@@ -91,13 +92,35 @@ func (l *Ledger) resolveTarget(tx store.Tx, s *stream, m *Mutation) (hubv1.Desir
 		d.ConfigVersion = prev.ConfigVersion
 	}
 	if m.Verb == hubv1.VerbRestart {
-		if prev.State != hubv1.StateRunning {
+		if prev.State != hubv1.StateRunning || prev.ConfigVersion == "" {
 			return prev, hub.ErrNotRunning
 		}
-		d.State, d.ConfigVersion, d.ConfigDigest = prev.State, prev.ConfigVersion, prev.ConfigDigest
-		return d, l.assignActionID(tx, s, m, &d)
+		d.State, d.ConfigVersion = prev.State, prev.ConfigVersion
+		if err := l.assignActionID(tx, s, m, &d); err != nil {
+			return prev, err
+		}
 	}
 	return d, validateTarget(tx, m.Resource, &d, &prev)
+}
+
+// current returns the state and config version that a mutation of a declared stream starts from.
+// After a cancellation, they are what the node has, so that the canceled change is not applied.
+func (s *stream) current() hubv1.Desired {
+	if s.Status.IntentState != hubv1.IntentCanceled {
+		return *s.Spec.Desired
+	}
+	o := s.Status.Observed
+	if o == nil {
+		return hubv1.Desired{State: hubv1.StateAbsent}
+	}
+	d := hubv1.Desired{State: o.State, ConfigVersion: o.ConfigVersion}
+	if !d.State.ValidDesired() {
+		d.State = hubv1.StateRunning
+	}
+	if !s.Spec.Assigned(d.ConfigVersion) {
+		d.ConfigVersion = s.Spec.LastHealthy
+	}
+	return d
 }
 
 // assignActionID sets d.ActionID. It rejects a reused ID, which the node would treat as already
@@ -137,11 +160,11 @@ func validateTarget(r store.Reader, resource string, d, prev *hubv1.Desired) err
 	}
 	if d.ConfigVersion == "" {
 		if d.State == hubv1.StateRunning {
-			return hub.Invalid("config_version", "is required because the stream has no config version yet")
+			return hub.Invalid("config_version", "is required because no config version has been deployed yet")
 		}
 		return nil
 	}
-	if d.ConfigVersion == prev.ConfigVersion {
+	if d.ConfigVersion == prev.ConfigVersion && prev.ConfigDigest != "" {
 		d.ConfigDigest = prev.ConfigDigest
 		return nil
 	}
@@ -189,7 +212,8 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	}
 	o.Name = o.Status.ID
 	nt.intents[o.Name] = o
-	s.Spec.Desired, s.Spec.IntentID, s.changed = &d, o.Name, true
+	s.Spec.SetDesired(&d, m.Verb)
+	s.Spec.IntentID, s.changed = o.Name, true
 	nt.updateStatus(s, o)
 	return o, nil
 }

@@ -172,6 +172,7 @@ type agentStream struct {
 	completed   []string
 	interrupted []string
 	failure     *hubv1.Failure
+	healthy     string
 }
 
 // agent is a minimal correct agent: it rejects older generations and never repeats an action.
@@ -253,6 +254,7 @@ func (a *agent) report(full bool) *agentv1.Report {
 		r.Streams = append(r.Streams, agentv1.StreamReport{
 			StreamID: id, State: t.state, Generation: t.desired.Generation, ConfigVersion: t.desired.ConfigVersion,
 			CompletedActions: slices.Clone(t.completed), InterruptedActions: slices.Clone(t.interrupted), Error: t.failure,
+			HealthyConfigVersion: t.healthy,
 		})
 	}
 	for _, result := range a.results {

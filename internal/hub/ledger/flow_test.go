@@ -53,7 +53,7 @@ func TestStreamConverges(t *testing.T) {
 	fx.expect("n", "orders", "in_sync")
 	fx.expectState(i.ID, hubv1.IntentConverged)
 	s := fx.stream("n", "orders")
-	if s.Status.AttemptID != "" || s.Spec.LastConverged != fx.config {
+	if s.Status.AttemptID != "" || s.Spec.LastHealthy != fx.config {
 		t.Fatalf("stream %+v %+v", s.Spec, s.Status)
 	}
 	fx.view(func(r store.Reader) error {
@@ -69,7 +69,7 @@ func TestOfflineNodeGetsLatestGeneration(t *testing.T) {
 	a := fx.online("n")
 	fx.presence("n", hubv1.PresenceOffline)
 	first := fx.declare("n", "orders", hubv1.StateRunning)
-	fx.expect("n", "orders", "unknown never_observed")
+	fx.expect("n", "orders", "pending never_observed")
 	second := fx.declare("n", "orders", hubv1.StateStopped)
 	third := fx.declare("n", "orders", hubv1.StateRunning)
 	fx.now = fx.now.Add(24 * time.Hour)

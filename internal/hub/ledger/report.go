@@ -124,6 +124,9 @@ func (nt *nodeTxn) readCost() int {
 		if o.Failure != nil {
 			size += len(o.Failure.Message)
 		}
+		for _, c := range o.Conditions {
+			size += len(c.Type) + len(c.Message)
+		}
 	}
 	return size / discount >> 10
 }
@@ -216,6 +219,7 @@ func observed(r *agentv1.StreamReport) *hubv1.Observed {
 	return &hubv1.Observed{
 		State: r.State, Generation: r.Generation, ConfigVersion: r.ConfigVersion, ConfigDigest: r.ConfigDigest,
 		CompletedActions: r.CompletedActions, InterruptedActions: r.InterruptedActions, Failure: r.Error,
+		HealthyConfigVersion: r.HealthyConfigVersion, Conditions: r.Conditions,
 	}
 }
 
@@ -242,17 +246,24 @@ func (nt *nodeTxn) observe(s *stream, o *hubv1.Observed, info hub.ReportInfo) er
 func (nt *nodeTxn) observeIntent(s *stream, current *operation, info hub.ReportInfo) {
 	if current.Status.Observe(nt.now, s.Status.Observed, info) {
 		current.changed = true
-		s.updateRollbackTarget(&current.Status)
 	}
+	nt.updateHealthyVersions(s, &current.Status)
 	nt.updateStatus(s, current)
 }
 
-func (s *stream) updateRollbackTarget(i *hub.Intent) {
-	version := i.Desired.ConfigVersion
-	if i.State != hubv1.IntentConverged || i.Desired.State != hubv1.StateRunning || version == s.Spec.LastConverged {
-		return
+// updateHealthyVersions updates the rollback targets from the stream's latest observation.
+func (nt *nodeTxn) updateHealthyVersions(s *stream, i *hub.Intent) {
+	o, healthy := s.Status.Observed, ""
+	switch {
+	case nt.reportsHealth:
+		healthy = o.HealthyConfigVersion
+	case i.State == hubv1.IntentConverged && i.Desired.State == hubv1.StateRunning:
+		healthy = i.Desired.ConfigVersion
 	}
-	s.Spec.PreviousConverged, s.Spec.LastConverged, s.changed = s.Spec.LastConverged, version, true
+	s.changed = s.Spec.MarkHealthy(healthy) || s.changed
+	if i.Failure != nil && i.Failure.Code == hubv1.CodeFellBack && s.Spec.PreviousHealthy == i.Desired.ConfigVersion {
+		s.Spec.PreviousHealthy, s.changed = "", true // it worked once, but no longer does
+	}
 }
 
 // resolveOpenIntents applies a full report to the open intents. They may be waiting for one even if

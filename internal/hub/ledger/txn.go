@@ -44,6 +44,8 @@ type nodeTxn struct {
 	presence hubv1.Presence
 	streams  map[string]*stream
 	intents  map[string]*operation
+	// reportsHealth is set if the node has [hubv1.CapabilityHealth].
+	reportsHealth bool
 
 	cursor        hub.Cursor
 	cursorChanged bool
@@ -53,6 +55,7 @@ func (l *Ledger) begin(r store.Reader, node *hub.Node) (*nodeTxn, error) {
 	nt := &nodeTxn{
 		l: l, r: r, now: l.now(), node: node.Name, uid: node.UID, presence: node.Status.Presence,
 		streams: map[string]*stream{}, intents: map[string]*operation{},
+		reportsHealth: slices.Contains(node.Status.Capabilities, hubv1.CapabilityHealth),
 	}
 	return nt, nt.loadCursor()
 }
