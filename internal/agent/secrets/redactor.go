@@ -26,14 +26,14 @@ func (r *Redactor) Track(get func(name string) (string, error)) func(name string
 	return func(name string) (string, error) {
 		value, err := get(name)
 		if err == nil {
-			r.add(value)
+			r.Add(value)
 		}
 		return value, err
 	}
 }
 
-// add registers each line of value in its plain, quoted and URL-escaped forms.
-func (r *Redactor) add(value string) {
+// Add registers each line of value in its plain, quoted and URL-escaped forms.
+func (r *Redactor) Add(value string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	before := len(r.values)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -84,15 +85,23 @@ func shutdownTimeout(content string) time.Duration {
 
 // Start starts the pipeline in a new process.
 func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
-	j, err := e.prepare(ctx, s)
+	var used []string
+	recording := s
+	recording.Secret = func(name string) (string, error) {
+		value, err := s.Secret(name)
+		used = append(used, value)
+		return value, err
+	}
+	j, err := e.prepare(ctx, recording)
 	if err != nil {
 		return nil, err
 	}
+	j.Secrets = slices.Compact(slices.Sorted(slices.Values(used)))
 	input, err := json.Marshal(j)
 	if err != nil {
 		return nil, engine.InvalidConfig("%v", err)
 	}
-	r := &run{spec: s, started: time.Now(), ready: make(chan struct{}), counters: counters{Lag: -1}}
+	r := &run{spec: s, started: time.Now(), ready: make(chan struct{})}
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
@@ -111,11 +120,8 @@ type run struct {
 	ready   chan struct{}
 
 	mu       sync.Mutex
-	isReady  bool
-	finished bool
-	failed   *hubv1.Failure
+	status   status
 	panicked string
-	counters counters
 }
 
 // output logs a line of process output and remembers any panic message.
@@ -135,19 +141,23 @@ func (r *run) handleEvent(line []byte) {
 	}
 	if n.Log != "" {
 		r.spec.Log("engine", n.Log)
+		return
 	}
 	r.mu.Lock()
-	defer r.mu.Unlock()
-	if n.Ready && !r.isReady {
-		r.isReady = true
+	before := r.status
+	n.Ready = n.Ready || before.Ready
+	r.status = n.status
+	r.mu.Unlock()
+	// A run that starts with a problem must not appear ready and healthy first.
+	if r.spec.Health != nil && !reflect.DeepEqual(n.Health, before.Health) {
+		h := n.Health
+		if h.Problem != nil {
+			h.Problem = new(*h.Problem)
+		}
+		r.spec.Health(h)
+	}
+	if n.Ready && !before.Ready {
 		close(r.ready)
-	}
-	r.finished = r.finished || n.Finished
-	if n.Failed != nil {
-		r.failed = n.Failed
-	}
-	if n.Metrics != nil {
-		r.counters = *n.Metrics
 	}
 }
 
@@ -162,12 +172,12 @@ func (r *run) Err() *hubv1.Failure {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case exit.Stopped, r.finished && exit.Code == 0:
+	case exit.Stopped, r.status.Finished && exit.Code == 0:
 		return nil
 	case exit.OutOfMemory:
 		return &hubv1.Failure{Class: hubv1.ClassCapacity, Code: "out_of_memory", Message: "stream was killed: memory limit exceeded"}
-	case r.failed != nil:
-		return r.failed
+	case r.status.Failed != nil:
+		return r.status.Failed
 	case r.panicked != "":
 		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "crashed", Message: "the stream crashed: " + r.panicked}
 	case exit.Lost:
@@ -182,8 +192,9 @@ func (r *run) Metrics() hubv1.Metrics {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return hubv1.Metrics{
-		InputMessages: r.counters.Input, OutputMessages: r.counters.Output, Errors: r.counters.Errors,
-		LagMessages: r.counters.Lag, UptimeSeconds: time.Since(r.started).Seconds(),
-		CPUSeconds: usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
+		InputMessages: r.status.Input, OutputMessages: r.status.Output, Errors: r.status.Errors,
+		Components: slices.Clone(r.status.Components), UptimeSeconds: time.Since(r.started).Seconds(),
+		LagMessages: -1, // Bento has no such metric
+		CPUSeconds:  usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
 	}
 }

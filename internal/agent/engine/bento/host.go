@@ -1,6 +1,7 @@
 package bento
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,13 +9,13 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"os/signal"
 	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -24,11 +25,11 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
+	"freehold.dev/freehold/internal/agent/secrets"
 )
 
 const (
-	readyPoll     = 20 * time.Millisecond
-	metricsPeriod = time.Second
+	statusPeriod = time.Second
 	// listenGrace is how long to wait for an http_server component to report a listen error.
 	listenGrace = 250 * time.Millisecond
 )
@@ -37,7 +38,7 @@ const (
 // events to file descriptor 3. SIGTERM drains the pipeline.
 func Host() int {
 	syscall.CloseOnExec(3)
-	h := &host{events: json.NewEncoder(os.NewFile(3, "status")), counters: newCollector(), failed: make(chan hubv1.Failure, 1)}
+	h := &host{events: os.NewFile(3, "status"), failed: make(chan hubv1.Failure, 1)}
 	// Keep draining if the agent dies and its pipes close.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	terminated := make(chan os.Signal, 1)
@@ -49,8 +50,10 @@ func Host() int {
 		// The Go runtime does not see the cgroup limit. Collect garbage before being OOM-killed.
 		debug.SetMemoryLimit(int64(h.job.MemoryMiB) << 20 / 10 * 9)
 	}
+	for _, value := range h.job.Secrets {
+		h.redactor.Add(value)
+	}
 	if failed := h.run(terminated); failed != nil {
-		h.send(hostEvent{Failed: failed})
 		return 1
 	}
 	return 0
@@ -58,54 +61,76 @@ func Host() int {
 
 type host struct {
 	job      job
-	counters *collector
-	// failed receives failures that Benthos only logs.
+	redactor secrets.Redactor
+	monitor  *monitor
+	ready    atomic.Bool
+	// failed receives failures that Bento only logs.
 	failed chan hubv1.Failure
-
-	mu     sync.Mutex
-	events *json.Encoder
+	// events takes one line per write, and is safe for concurrent use.
+	events io.Writer
 }
 
-func (h *host) send(n hostEvent) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	_ = h.events.Encode(n)
+func (h *host) log(text string) {
+	text = h.redactor.Redact(text)
+	line, _ := json.Marshal(hostEvent{Log: text[:min(len(text), supervise.MaxLine/2)]})
+	if len(line) >= supervise.MaxLine {
+		line, _ = json.Marshal(hostEvent{Log: text[:supervise.MaxLine/8]}) // an escape takes up to six bytes
+	}
+	_, _ = h.events.Write(append(line, '\n'))
 }
 
+func (h *host) status() status {
+	s := h.monitor.read()
+	s.Ready = h.ready.Load()
+	return s
+}
+
+// run runs the pipeline and sends its final status.
 func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
-	stream, endpoints, failed := h.build()
+	ctx, cancel := context.WithCancel(context.Background())
+	topology, config := describe(h.job.Config)
+	h.monitor = newMonitor(topology, h.redactor.Redact, ctx.Done())
+	var reporter sync.WaitGroup
+	reporter.Go(func() { h.report(ctx) })
+	finished, failed := h.runStream(ctx, config, terminated)
+	cancel()
+	reporter.Wait()
+	s := h.status()
+	if s.Finished = finished; finished {
+		s.Health.Problem = nil
+	}
 	if failed != nil {
-		return failed
+		failed.Message = h.monitor.errorText(failed.Message)
+		s.Failed = failed
+	}
+	_, _ = h.events.Write(s.encode())
+	return failed
+}
+
+func (h *host) runStream(ctx context.Context, config string, terminated <-chan os.Signal) (finished bool, _ *hubv1.Failure) {
+	stream, failed := h.build(config)
+	if failed != nil {
+		return false, failed
 	}
 	ended := make(chan error, 1)
-	go func() { ended <- stream.Run(context.Background()) }()
-	runCtx, cancelRun := context.WithCancel(context.Background())
-	var watchers sync.WaitGroup
-	readyCtx, cancelReady := context.WithCancel(runCtx)
-	watchers.Go(func() { h.awaitReady(readyCtx, endpoints) })
-	watchers.Go(func() { h.reportMetrics(runCtx) })
-	defer func() {
-		cancelRun()
-		watchers.Wait()
-		c := h.counters.read()
-		h.send(hostEvent{Metrics: &c})
-	}()
+	go func() { ended <- stream.Run(context.WithoutCancel(ctx)) }()
+	readyCtx, cancelReady := context.WithCancel(ctx)
 	defer cancelReady()
+	go h.awaitReady(readyCtx, stream)
 	select {
 	case err := <-ended:
 		if err != nil {
-			return startFailure(err)
+			return false, startFailure(err)
 		}
-		h.send(hostEvent{Finished: true})
-		return nil
+		failed = h.monitor.incomplete()
+		return failed == nil, failed
 	case <-terminated:
-		h.drain(stream)
-		return nil
 	case failure := <-h.failed:
-		cancelReady() // do not report readiness while draining
-		h.drain(stream)
-		return &failure
+		failed = &failure
 	}
+	cancelReady() // do not report readiness while draining
+	h.drain(stream)
+	return false, failed
 }
 
 // drain delivers in-flight messages. Any that miss the timeout remain unacknowledged.
@@ -113,34 +138,33 @@ func (h *host) drain(stream *service.Stream) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.job.Grace)
 	defer cancel()
 	if err := stream.Stop(ctx); err != nil {
-		h.send(hostEvent{Log: "failed to drain stream: " + err.Error()})
+		h.log("failed to drain stream: " + err.Error())
 	}
 }
 
-func (h *host) build() (*service.Stream, *endpoints, *hubv1.Failure) {
+func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 	env, err := environment(h.job.Without...)
 	if err != nil {
-		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
+		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
-	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.counters, nil }
+	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
 	if err := env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter); err != nil {
-		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
+		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	b := env.NewStreamBuilder()
-	e := &endpoints{}
 	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(h.job.Config)}))
-	b.SetHTTPMux(e)
-	if err := b.SetYAML(h.job.Config); err != nil {
-		return nil, nil, &engine.InvalidConfig("%v", err).Failure
+	b.SetHTTPMux(noEndpoints{})
+	if err := b.SetYAML(config); err != nil {
+		return nil, &engine.InvalidConfig("%v", err).Failure
 	}
 	if err := b.SetMetricsYAML("freehold: {}"); err != nil {
-		return nil, nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
+		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	stream, err := b.Build()
 	if err != nil {
-		return nil, nil, startFailure(err)
+		return nil, startFailure(err)
 	}
-	return stream, e, nil
+	return stream, nil
 }
 
 // startFailure classifies operating system errors as transient and all others as config errors.
@@ -172,39 +196,16 @@ func logLevel(config string) slog.Level {
 	return level
 }
 
-// endpoints captures the /ready handler from the endpoints that Benthos registers.
-type endpoints struct {
-	mu    sync.Mutex
-	ready http.HandlerFunc
-}
+// noEndpoints keeps Bento from serving its own HTTP API.
+type noEndpoints struct{}
 
 // HandleFunc implements service.HTTPMultiplexer.
-func (e *endpoints) HandleFunc(pattern string, handler func(http.ResponseWriter, *http.Request)) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if pattern == "/ready" {
-		e.ready = handler
-	}
-}
+func (noEndpoints) HandleFunc(string, func(http.ResponseWriter, *http.Request)) {}
 
-func (e *endpoints) isReady() bool {
-	e.mu.Lock()
-	handler := e.ready
-	e.mu.Unlock()
-	if handler == nil {
-		return false
-	}
-	response := httptest.NewRecorder()
-	handler(response, &http.Request{Method: http.MethodGet})
-	return response.Code == http.StatusOK
-}
-
-func (h *host) awaitReady(ctx context.Context, e *endpoints) {
-	tick := time.NewTicker(readyPoll)
-	defer tick.Stop()
-	for !e.isReady() {
+func (h *host) awaitReady(ctx context.Context, stream *service.Stream) {
+	for start := time.Now(); !stream.IsReady(); {
 		select {
-		case <-tick.C:
+		case <-time.After(min(5*time.Millisecond+time.Since(start)/10, statusPeriod)):
 		case <-ctx.Done():
 			return
 		}
@@ -217,44 +218,63 @@ func (h *host) awaitReady(ctx context.Context, e *endpoints) {
 			return
 		}
 	}
-	h.send(hostEvent{Ready: true})
+	h.ready.Store(true)
+	h.monitor.notify()
 }
 
-func (h *host) reportMetrics(ctx context.Context) {
-	tick := time.NewTicker(metricsPeriod)
+// report sends the status whenever it has changed, until ctx is done.
+func (h *host) report(ctx context.Context) {
+	tick := time.NewTicker(statusPeriod)
 	defer tick.Stop()
-	last := counters{}
+	var last []byte
 	for {
 		select {
 		case <-tick.C:
+		case <-h.monitor.changed:
 		case <-ctx.Done():
 			return
 		}
-		if c := h.counters.read(); c != last {
-			last = c
-			h.send(hostEvent{Metrics: &c})
+		if line := h.status().encode(); !bytes.Equal(line, last) {
+			last = line
+			_, _ = h.events.Write(line)
 		}
 	}
 }
 
-// logHandler forwards Benthos logs to the agent.
-type logHandler struct {
-	host  *host
-	level slog.Level
-	attrs []slog.Attr
+// fatalFailure returns the failure for a logged error from which Bento does not recover, or nil.
+func fatalFailure(message string) *hubv1.Failure {
+	if reason, ok := strings.CutPrefix(message, "Server error: "); ok {
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "listen_failed", Message: reason}
+	}
+	// The NATS client gives up after two minutes, and most components never replace it.
+	if strings.HasSuffix(message, ": nats: connection closed") && !strings.HasPrefix(message, "Failed to connect ") {
+		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeDisconnected, Message: message}
+	}
+	return nil
 }
 
-func (l *logHandler) Enabled(_ context.Context, level slog.Level) bool {
-	return level >= l.level || level >= slog.LevelError
+// logHandler passes all of Bento's logs to the monitor, and those of the configured level to the
+// agent.
+type logHandler struct {
+	host        *host
+	level       slog.Level
+	path, label string
+	attrs       []slog.Attr
 }
+
+func (*logHandler) Enabled(context.Context, slog.Level) bool { return true }
 
 func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	message := strings.TrimSpace(r.Message)
-	// http_server reports listen errors only in the log.
-	if reason, listening := strings.CutPrefix(message, "Server error: "); listening && r.Level >= slog.LevelError {
-		select {
-		case l.host.failed <- hubv1.Failure{Class: hubv1.ClassTransient, Code: "listen_failed", Message: reason}:
-		default:
+	if c := l.host.monitor.find(l.path, l.label); c != nil {
+		c.log(r.Level, message)
+	}
+	if r.Level >= slog.LevelError {
+		if failure := fatalFailure(message); failure != nil {
+			select {
+			case l.host.failed <- *failure:
+			default:
+			}
 		}
 	}
 	if r.Level < l.level {
@@ -268,17 +288,31 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 		}
 		return true
 	}
+	if !strings.HasPrefix(l.label, generatedLabel) {
+		each(slog.String("label", l.label))
+	}
+	each(slog.String("path", l.host.monitor.topology.pathOf(l.path, l.label)))
 	for _, a := range l.attrs {
 		each(a)
 	}
 	r.Attrs(each)
-	text := line.String()
-	l.host.send(hostEvent{Log: text[:min(len(text), supervise.MaxLine/2)]})
+	l.host.log(line.String())
 	return nil
 }
 
 func (l *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return &logHandler{host: l.host, level: l.level, attrs: slices.Concat(l.attrs, attrs)}
+	next := *l
+	for _, a := range attrs {
+		switch a.Key {
+		case "path":
+			next.path = strings.TrimPrefix(a.Value.String(), "root.")
+		case "label":
+			next.label = a.Value.String()
+		default:
+			next.attrs = append(slices.Clip(next.attrs), a)
+		}
+	}
+	return &next
 }
 
 func (l *logHandler) WithGroup(string) slog.Handler { return l }

@@ -1,9 +1,13 @@
 package bento
 
 import (
+	"encoding/json"
+	"slices"
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/agent/engine/supervise"
 )
 
 // job is the JSON input of a host process.
@@ -14,20 +18,47 @@ type job struct {
 	MemoryMiB int           `json:"memory_mib,omitempty"`
 	// Without names components that the pipeline cannot use.
 	Without []string `json:"without,omitempty"`
+	// Secrets are the values that the host removes from errors and logs.
+	Secrets []string `json:"secrets,omitempty"`
 }
 
-// hostEvent is a JSON line from the host process to the agent.
+// hostEvent is a JSON line from the host process to the agent: a log entry, which starts with
+// {"log":, or else a status.
 type hostEvent struct {
-	Ready    bool           `json:"ready,omitempty"`
-	Finished bool           `json:"finished,omitempty"`
-	Failed   *hubv1.Failure `json:"failed,omitempty"`
-	Log      string         `json:"log,omitempty"`
-	Metrics  *counters      `json:"metrics,omitempty"`
+	Log string `json:"log,omitempty"`
+	status
 }
 
-type counters struct {
-	Input  int64 `json:"input"`
-	Output int64 `json:"output"`
-	Errors int64 `json:"errors"`
-	Lag    int64 `json:"lag"`
+// status is the complete state of a run. Each replaces the previous one, so an agent that adopts
+// the run needs only the latest.
+type status struct {
+	Ready      bool                    `json:"ready,omitempty"`
+	Finished   bool                    `json:"finished,omitempty"`
+	Failed     *hubv1.Failure          `json:"failed,omitempty"`
+	Health     engine.Health           `json:"health,omitzero"`
+	Input      int64                   `json:"input,omitempty"`
+	Output     int64                   `json:"output,omitempty"`
+	Errors     int64                   `json:"errors,omitempty"`
+	Components []hubv1.ComponentHealth `json:"components,omitempty"`
+}
+
+// encode returns s as a line of less than [supervise.MaxLine] bytes, which also bounds the stream's
+// share of a report. It leaves out components as needed, starting with healthy processors.
+func (s status) encode() []byte {
+	for {
+		line, _ := json.Marshal(s) // cannot fail
+		if len(line) < supervise.MaxLine-1 || len(s.Components) == 0 {
+			return append(line, '\n')
+		}
+		s.Components = mostImportant(s.Components, min(len(s.Components)-1, len(s.Components)*supervise.MaxLine/len(line)))
+	}
+}
+
+// mostImportant returns n of the components, in their original order.
+func mostImportant(components []hubv1.ComponentHealth, n int) []hubv1.ComponentHealth {
+	rank := func(c hubv1.ComponentHealth) int {
+		return slices.Index([]bool{!c.Healthy, c.Kind != kindProcessor, c.Errors > 0, true}, true)
+	}
+	kept := slices.SortedStableFunc(slices.Values(components), func(a, b hubv1.ComponentHealth) int { return rank(a) - rank(b) })[:n]
+	return slices.DeleteFunc(slices.Clone(components), func(c hubv1.ComponentHealth) bool { return !slices.Contains(kept, c) })
 }

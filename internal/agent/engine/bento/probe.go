@@ -1,0 +1,222 @@
+package bento
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v4"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	probePeriod  = 5 * time.Second
+	probeTimeout = 4 * time.Second
+	maxAddresses = 8
+)
+
+// addressFields are the fields in which Bento's inputs and outputs name their servers.
+var addressFields = []string{
+	"url", "urls", "address", "addresses", "seed_brokers", "endpoint", "nsqd_tcp_address", "nsqd_tcp_addresses",
+	"lookupd_http_addresses",
+}
+
+// unprobed components listen, or have peers for which a bare connection has side effects.
+var unprobed = []string{"http_server", "socket_server", "socket", "sftp"}
+
+// defaultPorts is keyed by URL scheme or, for an address without one, by component type.
+var defaultPorts = map[string]string{
+	"http": "80", "https": "443", "ws": "80", "wss": "443", "amqp": "5672", "amqps": "5671", "nats": "4222",
+	"redis": "6379", "rediss": "6379", "postgres": "5432", "postgresql": "5432", "mysql": "3306", "kafka_franz": "9092",
+}
+
+var (
+	// urlAuthority is more lenient than url.Parse, because a path may contain interpolations.
+	urlAuthority = regexp.MustCompile(`^(?:([a-z0-9+]+)://)?(?:[^/?#]*@)?([\w.-]+|\[[0-9a-fA-F:.]+\])(?::(\d+))?(?:[/?#]|$)`)
+	mysqlAddress = regexp.MustCompile(`(?:^|@)(tcp|unix)\(([^)]+)\)/[^/]*$`)
+	dsnSetting   = regexp.MustCompile(`(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|(\S*))`)
+)
+
+// target is the servers of an input or output.
+type target struct {
+	// addresses are alternatives. Each is host:port or the path of a Unix socket.
+	addresses []string
+	// sparing means that the server counts bare connections against the client: MySQL blocks a host
+	// after max_connect_errors of them.
+	sparing bool
+}
+
+// targetOf returns the servers in a component's fields, leaving out those that it cannot determine.
+func targetOf(typ string, conf *yaml.Node) (t target) {
+	if slices.Contains(unprobed, typ) || scalar(conf, "proxy_url") != "" {
+		return t
+	}
+	if dsn := scalar(conf, "dsn"); dsn != "" {
+		driver := scalar(conf, "driver")
+		if a := databaseAddress(driver, dsn); a != "" {
+			t = target{addresses: []string{a}, sparing: driver == "mysql"}
+		}
+		return t
+	}
+	for _, field := range addressFields {
+		for _, value := range append(descend(conf, "", field), descend(conf, "", field+".*")...) {
+			list := []string{value.node.Value}
+			if typ != "http_client" && typ != "websocket" {
+				list = strings.Split(value.node.Value, ",")
+			}
+			for _, text := range list {
+				if a := serverAddress(typ, strings.TrimSpace(text)); a != "" && len(t.addresses) < maxAddresses {
+					t.addresses = append(t.addresses, a)
+				}
+			}
+		}
+	}
+	return t
+}
+
+// serverAddress returns the host:port of a URL or address, or "" if it is unknown or behind a proxy.
+func serverAddress(defaultScheme, text string) string {
+	m := urlAuthority.FindStringSubmatch(text)
+	if m == nil {
+		return ""
+	}
+	port := cmp.Or(m[3], defaultPorts[cmp.Or(m[1], defaultScheme)])
+	if port == "" {
+		return ""
+	}
+	address := m[2] + ":" + port
+	proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: strings.Replace(m[1], "ws", "http", 1), Host: address}})
+	if proxy != nil {
+		return ""
+	}
+	return address
+}
+
+func databaseAddress(driver, dsn string) string {
+	switch {
+	case driver == "mysql":
+		m := mysqlAddress.FindStringSubmatch(dsn)
+		if m == nil {
+			return ""
+		}
+		if m[1] == "unix" {
+			return m[2]
+		}
+		return serverAddress(driver, m[2])
+	case driver != "postgres":
+		return ""
+	case strings.HasPrefix(dsn, "postgres"):
+		if strings.Contains(dsn, "host=") || strings.Contains(dsn, "port=") {
+			return ""
+		}
+		return serverAddress(driver, dsn)
+	}
+	settings := map[string]string{"port": defaultPorts[driver]}
+	for _, m := range dsnSetting.FindAllStringSubmatch(dsn, -1) {
+		settings[m[1]] = m[2] + m[3]
+	}
+	if strings.HasPrefix(settings["host"], "/") {
+		return settings["host"] + "/.s.PGSQL." + settings["port"]
+	}
+	return serverAddress(driver, net.JoinHostPort(settings["host"], settings["port"]))
+}
+
+// prober checks the servers of one component. Many clients reconnect silently or connect only to
+// write, so Bento does not see their outages.
+type prober struct {
+	target
+	// resolved caches the IP addresses of the servers.
+	resolved []netip.AddrPort
+	// dialed means that the latest check succeeded by dialing.
+	dialed bool
+}
+
+// check returns an error if none of the servers is reachable. It dials only if the process has no
+// working connection to any of them.
+func (p *prober) check(ctx context.Context) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	peers := livePeers()
+	connected := func(a netip.AddrPort) bool { return peers[a] }
+	if !slices.ContainsFunc(p.resolved, connected) {
+		p.resolve(ctx)
+	}
+	if slices.ContainsFunc(p.resolved, connected) {
+		p.dialed = false
+		return nil
+	}
+	if p.sparing && p.dialed {
+		return nil
+	}
+	results := make(chan error, len(p.addresses))
+	for _, address := range p.addresses {
+		go func() { results <- dial(ctx, address) }()
+	}
+	for range p.addresses {
+		if err = <-results; err == nil {
+			break
+		}
+	}
+	p.dialed = err == nil
+	return err
+}
+
+func (p *prober) resolve(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout/2)
+	defer cancel()
+	p.resolved = nil
+	for _, address := range p.addresses {
+		host, portText, _ := net.SplitHostPort(address)
+		port, err := strconv.ParseUint(portText, 10, 16)
+		if err != nil {
+			continue
+		}
+		ips, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // dial reports the error
+		for _, ip := range ips {
+			p.resolved = append(p.resolved, netip.AddrPortFrom(ip.Unmap(), uint16(port)))
+		}
+	}
+}
+
+func dial(ctx context.Context, address string) error {
+	network := "tcp"
+	if strings.HasPrefix(address, "/") {
+		network = "unix"
+	}
+	conn, err := new(net.Dialer).DialContext(ctx, network, address)
+	if err != nil {
+		return err
+	}
+	return conn.Close()
+}
+
+// livePeers returns the remote addresses of the process's established TCP connections, except those
+// whose data or keepalives go unanswered.
+func livePeers() map[netip.AddrPort]bool {
+	peers := map[netip.AddrPort]bool{}
+	entries, _ := os.ReadDir("/proc/self/fd")
+	for _, entry := range entries {
+		fd, _ := strconv.Atoi(entry.Name())
+		info, err := unix.GetsockoptTCPInfo(fd, unix.IPPROTO_TCP, unix.TCP_INFO)
+		if err != nil || info.State != unix.BPF_TCP_ESTABLISHED || info.Retransmits > 0 || info.Probes > 0 {
+			continue
+		}
+		peer, _ := unix.Getpeername(fd)
+		switch peer := peer.(type) {
+		case *unix.SockaddrInet4:
+			peers[netip.AddrPortFrom(netip.AddrFrom4(peer.Addr), uint16(peer.Port))] = true
+		case *unix.SockaddrInet6:
+			peers[netip.AddrPortFrom(netip.AddrFrom16(peer.Addr).Unmap(), uint16(peer.Port))] = true
+		}
+	}
+	return peers
+}

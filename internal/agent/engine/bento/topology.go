@@ -1,0 +1,260 @@
+package bento
+
+import (
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v4"
+)
+
+// Component kinds.
+const (
+	kindInput     = "input"
+	kindProcessor = "processor"
+	kindOutput    = "output"
+)
+
+// generatedLabel is the prefix of the labels that describe adds.
+const generatedLabel = "freehold_"
+
+// wrappers maps each input or output that contains others to the path of its children, where "*"
+// stands for every element of a list.
+var wrappers = map[string]string{
+	"input.batched": "child", "input.broker": "inputs.*", "input.read_until": "input", "input.sequence": "inputs.*",
+	"output.broker": "outputs.*", "output.drop_on": "output", "output.fallback": "*", "output.reject_errored": "",
+	"output.retry": "output", "output.switch": "cases.*.output",
+}
+
+// description is what the config says about a component.
+type description struct {
+	path, label, kind, typ string
+	target                 target
+	// stallAfter is how long a write may take. Zero means that there is no limit.
+	stallAfter time.Duration
+	handling   handling
+}
+
+// handling is what the enclosing outputs do when an output fails.
+type handling struct {
+	// dropErrors matches the errors for which a message is dropped.
+	dropErrors []*regexp.Regexp
+	// dropBlocked means that messages are dropped while the output does not take them.
+	dropBlocked bool
+	// fallback means that a failed message goes to another output.
+	fallback bool
+}
+
+var anyError = regexp.MustCompile("")
+
+func (h handling) drops(err string) bool {
+	return slices.ContainsFunc(h.dropErrors, func(r *regexp.Regexp) bool { return r.MatchString(err) })
+}
+
+// within returns the handling for a child of the wrapper typ, whose fields are in conf.
+func (h handling) within(typ string, conf, child *yaml.Node) handling {
+	h.dropErrors = slices.Clip(h.dropErrors)
+	switch typ {
+	case "retry":
+		if n := scalar(conf, "max_retries"); n == "" || n == "0" {
+			return handling{dropBlocked: h.dropBlocked} // errors do not reach the enclosing output
+		}
+	case "drop_on":
+		h.dropBlocked = h.dropBlocked || scalar(conf, "back_pressure") != ""
+		if scalar(conf, "error") == "true" {
+			h.dropErrors = append(h.dropErrors, anyError)
+		}
+		for _, pattern := range descend(conf, "", "error_patterns.*") {
+			if r, err := regexp.Compile(pattern.node.Value); err == nil {
+				h.dropErrors = append(h.dropErrors, r)
+			}
+		}
+	case "fallback":
+		if i := slices.Index(conf.Content, child); i+1 < len(conf.Content) {
+			h.fallback = true
+			if typeOf(conf.Content[i+1]) == "drop" {
+				h.dropErrors = append(h.dropErrors, anyError)
+			}
+		}
+	}
+	return h
+}
+
+// topology describes the components of a config.
+type topology struct {
+	root *yaml.Node
+	// endpoints holds the innermost inputs and outputs, by label or, without one, by path.
+	endpoints map[string]description
+	// resources holds the handling of the outputs that refer to each resource.
+	resources map[string]handling
+	relabeled bool
+}
+
+// describe returns the topology of config, and config with a label on every nested input and
+// output. Bento's own paths do not identify them: all cases of a switch have the same one.
+func describe(config string) (*topology, string) {
+	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}}
+	var document yaml.Node
+	if yaml.Unmarshal([]byte(config), &document) != nil || len(document.Content) == 0 {
+		return t, config // Bento reports the error
+	}
+	t.root = withoutAliases(document.Content[0], nil)
+	for _, kind := range []string{kindInput, kindOutput} {
+		for _, c := range slices.Concat(descend(t.root, "", kind), descend(t.root, "", kind+"_resources.*")) {
+			t.walk(kind, c, t.resources[scalar(c.node, "label")])
+		}
+	}
+	if t.relabeled {
+		if text, err := yaml.Marshal(t.root); err == nil {
+			config = string(text)
+		}
+	}
+	return t, config
+}
+
+func (t *topology) walk(kind string, c located, h handling) {
+	typ := typeOf(c.node)
+	conf := child(c.node, typ)
+	if conf == nil {
+		return
+	}
+	if typ == "resource" {
+		t.resources[conf.Value] = h
+		return
+	}
+	if children, ok := wrappers[kind+"."+typ]; ok {
+		for _, inner := range descend(conf, c.path+"."+typ, children) {
+			t.walk(kind, inner, h.within(typ, conf, inner.node))
+		}
+		return
+	}
+	d := description{path: c.path, label: scalar(c.node, "label"), kind: kind, typ: typ, target: targetOf(typ, conf), handling: h}
+	if scalar(conf, "rate_limit") == "" {
+		timeout, _ := time.ParseDuration(scalar(conf, "timeout"))
+		d.stallAfter = max(stallAfter, timeout)
+	}
+	key := d.label
+	switch {
+	case key != "":
+	case c.path == kind:
+		key = c.path
+	default:
+		key, t.relabeled = generatedLabel+strings.ReplaceAll(c.path, ".", "_"), true
+		if empty := child(c.node, "label"); empty != nil {
+			empty.SetString(key)
+		} else {
+			c.node.Content = append(c.node.Content, &yaml.Node{Kind: yaml.ScalarNode, Value: "label"}, &yaml.Node{Kind: yaml.ScalarNode, Value: key})
+		}
+	}
+	t.endpoints[key] = d
+}
+
+// lookup describes the component that Bento identifies by path and label.
+func (t *topology) lookup(kind, path, label string) description {
+	if d, ok := t.endpoints[componentKey(path, label)]; ok && d.kind == kind {
+		return d
+	}
+	d := description{path: path, label: label, kind: kind}
+	if path == kind+"_resources" {
+		path += ".*"
+	}
+	for _, c := range descend(t.root, "", path) {
+		if scalar(c.node, "label") == label {
+			d.path, d.typ = c.path, typeOf(c.node)
+		}
+	}
+	return d
+}
+
+// pathOf returns the location in the config of what Bento identifies by path and label.
+func (t *topology) pathOf(path, label string) string {
+	if d, ok := t.endpoints[label]; ok {
+		return d.path
+	}
+	return path
+}
+
+func componentKey(path, label string) string {
+	if label != "" {
+		return label
+	}
+	return path
+}
+
+// located is a node and its path from the root of the config.
+type located struct {
+	node *yaml.Node
+	path string
+}
+
+// descend returns the nodes that match a dot-separated pattern below n, whose path is at.
+func descend(n *yaml.Node, at, pattern string) (found []located) {
+	if n == nil {
+		return nil
+	}
+	if pattern == "" {
+		return []located{{n, strings.TrimPrefix(at, ".")}}
+	}
+	step, rest, _ := strings.Cut(pattern, ".")
+	if n.Kind != yaml.SequenceNode {
+		return descend(child(n, step), at+"."+step, rest)
+	}
+	for i, element := range n.Content {
+		if index := strconv.Itoa(i); step == "*" || step == index {
+			found = append(found, descend(element, at+"."+index, rest)...)
+		}
+	}
+	return found
+}
+
+// child returns the value of a key of a mapping, or nil.
+func child(n *yaml.Node, key string) *yaml.Node {
+	if n == nil || n.Kind != yaml.MappingNode {
+		return nil
+	}
+	var merged *yaml.Node
+	for pair := range slices.Chunk(n.Content, 2) {
+		switch pair[0].Value {
+		case key:
+			return pair[1]
+		case "<<":
+			merged = child(pair[1], key)
+		}
+	}
+	return merged
+}
+
+func scalar(n *yaml.Node, key string) string {
+	if value := child(n, key); value != nil {
+		return value.Value
+	}
+	return ""
+}
+
+// typeOf returns the type of a component, such as kafka.
+func typeOf(n *yaml.Node) string {
+	if typ := scalar(n, "type"); typ != "" || n.Kind != yaml.MappingNode {
+		return typ
+	}
+	for pair := range slices.Chunk(n.Content, 2) {
+		if key := pair[0].Value; key != "label" && key != "processors" {
+			return key
+		}
+	}
+	return ""
+}
+
+// withoutAliases returns a copy of n in which each alias is replaced by a copy of its anchor.
+func withoutAliases(n *yaml.Node, parents []*yaml.Node) *yaml.Node {
+	if n.Alias != nil && !slices.Contains(parents, n.Alias) {
+		n = n.Alias
+	}
+	c := *n
+	c.Anchor, c.Content = "", nil
+	for _, inner := range n.Content {
+		c.Content = append(c.Content, withoutAliases(inner, append(parents, n)))
+	}
+	return &c
+}
