@@ -95,6 +95,7 @@ func (p *server) join(t *testing.T, r *proxy, name string) *node {
 	if out, err := enroll.CombinedOutput(); err != nil {
 		t.Fatalf("enroll: %v\n%s", err, out)
 	}
+	t.Cleanup(n.stopStreams) // runs after the agent is killed
 	n.run()
 	return n
 }
@@ -102,6 +103,14 @@ func (p *server) join(t *testing.T, r *proxy, name string) *node {
 func (n *node) run() {
 	n.t.Helper()
 	n.process, _ = launch(n.t, nil, "freehold-agent", "run", "--data", n.data, "--log-level", "debug")
+}
+
+// stopStreams stops the streams that the agent has left running.
+func (n *node) stopStreams() {
+	n.t.Helper()
+	if out, err := exec.Command(filepath.Join(bin, "freehold-agent"), "stop-streams", "--data", n.data).CombinedOutput(); err != nil {
+		n.t.Errorf("stop-streams: %v\n%s", err, out)
+	}
 }
 
 // publish publishes content and returns its config version.
@@ -206,25 +215,25 @@ func TestStreamsSurviveCrashes(t *testing.T) {
 	flowing("messages")
 	started("at first", 1)
 
-	// Restart the agent.
+	// Streams outlive the agent, and the next one adopts them.
 	n.kill()
-	n.run()
-	started("after the agent's crash", 2)
 	flowing("messages after the agent's crash")
+	n.run()
 
 	// A change reaches the agent after the server restarts.
 	p.crash(t)
 	r.setTarget(t, p)
 	p.want(http.StatusAccepted, "POST", streamPath("edge-1", "job")+"/actions/restart", `{"action_id":"once"}`)
 	p.untilInSync(t, "edge-1", "job", 2)
-	started("after one restart", 3)
+	started("after one restart", 2)
 
-	// The agent restores its streams even while the server is down.
+	// After a reboot, the agent restores its streams even while the server is down.
 	p.kill()
 	n.kill()
+	n.stopStreams()
 	n.run()
 	flowing("messages while the server is down")
-	started("after the agent's second crash", 4)
+	started("after the reboot", 3)
 	p.boot(t)
 	r.setTarget(t, p)
 	p.untilInSync(t, "edge-1", "job", 2)
@@ -242,7 +251,7 @@ func TestStreamsSurviveCrashes(t *testing.T) {
 	if alive(got[len(got)-1]) {
 		t.Error("the process of a deleted node is still running")
 	}
-	if len(got) != 4 {
+	if len(got) != 3 {
 		t.Errorf("starts at the end: %v", got)
 	}
 }

@@ -44,7 +44,7 @@ func rootCommand() *cobra.Command {
 		},
 	}
 	root.SetVersionTemplate("freehold-agent {{.Version}}\n")
-	root.AddCommand(enrollCommand(), runCommand(), statusCommand(), versionCommand(), superviseCommand(), streamHostCommand(), lintCommand())
+	root.AddCommand(enrollCommand(), runCommand(), stopStreamsCommand(), statusCommand(), versionCommand(), superviseCommand(), streamHostCommand(), lintCommand())
 	return root
 }
 
@@ -84,8 +84,9 @@ func config(cmd *cobra.Command) (agent.Config, error) {
 func runCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "run", Short: "Run the agent", Args: cobra.NoArgs,
-		Long: `Run the streams of an enrolled node. On SIGINT or SIGTERM, drain them and exit.
-Streams keep running while the server is unreachable and resume after a reboot.
+		Long: `Run the streams of an enrolled node. Streams keep running while the server is unreachable, and
+resume after a reboot. They also keep running when the agent exits, and the next agent adopts them.
+To stop them too, use --stop-streams-on-exit or "freehold-agent stop-streams".
 Logs are written to standard error as JSON.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c, err := config(cmd)
@@ -102,12 +103,35 @@ Logs are written to standard error as JSON.`,
 			if c.DisableProcessEngine && os.Geteuid() == 0 {
 				c.Logger.Warn("pipelines can write any file as root, which defeats --disable-process-engine; run the agent as another user")
 			}
+			c.StopStreamsOnExit, _ = cmd.Flags().GetBool("stop-streams-on-exit")
 			return agent.Run(cmd.Context(), c)
 		},
 	}
 	dataFlag(cmd)
 	cmd.Flags().String("log-level", "info", "debug, info, warn or error; the node configuration overrides it")
 	cmd.Flags().Bool("disable-process-engine", false, "reject process streams, and pipelines that run commands; the server cannot override it")
+	cmd.Flags().Bool("stop-streams-on-exit", false, "drain the streams on SIGINT or SIGTERM instead of leaving them running")
+	return cmd
+}
+
+func stopStreamsCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "stop-streams", Short: "Stop the streams that a stopped agent has left running", Args: cobra.NoArgs,
+		Long: `Drain all streams of this node, and kill those that take longer than 30 seconds. Stop the agent
+first. The desired state does not change, so the next agent starts the streams again.`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := config(cmd)
+			if err != nil {
+				return err
+			}
+			stopped, err := agent.StopStreams(cmd.Context(), c)
+			if err == nil {
+				_, err = fmt.Fprintf(cmd.OutOrStdout(), "streams stopped: %d\n", stopped)
+			}
+			return err
+		},
+	}
+	dataFlag(cmd)
 	return cmd
 }
 

@@ -26,7 +26,7 @@ func TestCrashLeavesNoOrphansOrDuplicates(t *testing.T) {
 	generation := int64(1)
 	const kills = 12
 	for i := range kills {
-		before, boot := starts(dir), h.Boot()
+		boot := h.Boot()
 		p := startAgent(t, data)
 		if i == 0 {
 			h.Send("orders", generation, hubv1.StateRunning, "cfg-1", "")
@@ -40,8 +40,8 @@ func TestCrashLeavesNoOrphansOrDuplicates(t *testing.T) {
 			})
 		case 1:
 			wait.Until(t, "the program is started", func() (int, bool) {
-				n := starts(dir)
-				return n, n > before
+				pid := programPID(t, dir)
+				return pid, pid != 0
 			})
 		case 2:
 			h.AwaitState("orders", hubv1.StateRunning, generation)
@@ -52,10 +52,9 @@ func TestCrashLeavesNoOrphansOrDuplicates(t *testing.T) {
 		}
 		_ = p.end(t, unix.SIGKILL)
 		if rand.IntN(2) == 0 {
-			wait.Until(t, "the program exits with its agent", func() (int, bool) {
-				pid := programPID(t, dir)
-				return pid, pid == 0
-			})
+			if out, err := run(t, "stop-streams", "--data", data); err != nil {
+				t.Fatalf("%v: %s", err, out)
+			}
 		}
 	}
 	p := startAgent(t, data)

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -119,9 +120,17 @@ type agentProcess struct {
 	wait func() error // Cmd.Wait, safe for repeated and concurrent calls.
 }
 
-func startAgent(t *testing.T, data string) *agentProcess {
+func startAgent(t *testing.T, data string, flags ...string) *agentProcess {
 	t.Helper()
-	p := &agentProcess{Cmd: exec.Command(executable(t), "run", "--data", data, "--log-level", "debug"), log: &bytes.Buffer{}}
+	return startBinary(t, executable(t), data, flags...)
+}
+
+// startBinary starts an agent in its own process group, as a shell would.
+func startBinary(t *testing.T, binary, data string, flags ...string) *agentProcess {
+	t.Helper()
+	args := append([]string{"run", "--data", data, "--log-level", "debug"}, flags...)
+	p := &agentProcess{Cmd: exec.Command(binary, args...), log: &bytes.Buffer{}}
+	p.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	p.wait = sync.OnceValue(p.Wait)
 	p.Stderr = p.log
 	if err := p.Start(); err != nil {
@@ -137,9 +146,10 @@ func startAgent(t *testing.T, data string) *agentProcess {
 	return p
 }
 
-func (p *agentProcess) end(t *testing.T, signal os.Signal) error {
+// end signals the agent's process group, as a terminal would, and waits for the agent.
+func (p *agentProcess) end(t *testing.T, signal syscall.Signal) error {
 	t.Helper()
-	if err := p.Process.Signal(signal); err != nil {
+	if err := syscall.Kill(-p.Process.Pid, signal); err != nil {
 		t.Fatal(err)
 	}
 	ended := make(chan error, 1)
@@ -153,6 +163,13 @@ func enrolled(t *testing.T) (h *hubtest.Hub, data string) {
 	if out, err := run(t, "enroll", "--data", data, "--server", h.URL, "--node", "node-a", "--token", hubtest.Token, "--labels", "site=berlin"); err != nil || !strings.Contains(out, "node node-a is enrolled") {
 		t.Fatalf("%v: %s", err, out)
 	}
+	t.Cleanup(func() {
+		self := []string{executable(t)}
+		c := agent.Config{Data: data, SuperviseCommand: self, HostCommand: self, Network: agent.Network{Drain: time.Millisecond}}
+		if _, err := agent.StopStreams(context.Background(), c); err != nil {
+			t.Error(err)
+		}
+	})
 	return h, data
 }
 
@@ -169,7 +186,7 @@ func TestRunProcessAndStatus(t *testing.T) {
 	h, data := enrolled(t)
 	dir := t.TempDir()
 	h.Publish("cfg-1", hubv1.EngineProcess, content(t, dir))
-	p := startAgent(t, data)
+	p := startAgent(t, data, "--stop-streams-on-exit")
 	if a := h.AwaitAttempt(h.Send("orders", 1, hubv1.StateRunning, "cfg-1", "")); a.State != hubv1.AttemptSucceeded {
 		t.Fatalf("%+v", a)
 	}
@@ -187,7 +204,10 @@ func TestRunProcessAndStatus(t *testing.T) {
 	var s agent.Status
 	out, err = run(t, "status", "--data", data, "-o", "json")
 	if err != nil || json.Unmarshal([]byte(out), &s) != nil || s.Running || s.NodeID != "node-a" || len(s.Streams) != 1 {
-		t.Errorf("%v:\n%s", err, out)
+		t.Fatalf("%v:\n%s", err, out)
+	}
+	if s.Streams[0].State != hubv1.StateStopped {
+		t.Errorf("the stream is %s, want stopped", s.Streams[0].State)
 	}
 }
 
@@ -246,7 +266,7 @@ func TestSettingsComeFromTheEnvironment(t *testing.T) {
 		}
 	}
 	slices.Sort(names)
-	if strings.Join(names, " ") != "enroll run status version" {
+	if strings.Join(names, " ") != "enroll run status stop-streams version" {
 		t.Errorf("%v", names)
 	}
 }

@@ -16,12 +16,15 @@ import (
 
 func TestDisableProcessEngine(t *testing.T) {
 	h, data := enrolled(t)
-	dir := t.TempDir()
+	dir, piped := t.TempDir(), t.TempDir()
 	h.Publish("cfg-1", hubv1.EngineProcess, content(t, dir))
 	h.Publish("cfg-2", hubv1.EngineBenthos, "input: {subprocess: {name: date}}\noutput: {drop: {}}")
 	h.Publish("cfg-3", hubv1.EngineBenthos, "input: {generate: {mapping: root = 1}}\noutput: {drop: {}}")
 	p := startAgent(t, data)
 	h.AwaitAttempt(h.Send("old", 1, hubv1.StateRunning, "cfg-1", ""))
+	h.Publish("cfg-4", hubv1.EngineBenthos, "input: {subprocess: {name: "+executable(t)+", args: [program, "+piped+"]}}\noutput: {drop: {}}")
+	h.AwaitAttempt(h.Send("piped", 1, hubv1.StateRunning, "cfg-4", ""))
+	untilProgramRuns(t, piped)
 	_ = p.end(t, unix.SIGKILL)
 
 	t.Setenv("FREEHOLD_AGENT_DISABLE_PROCESS_ENGINE", "true")
@@ -38,7 +41,7 @@ func TestDisableProcessEngine(t *testing.T) {
 	if a := h.AwaitAttempt(h.Send("pipeline", 1, hubv1.StateRunning, "cfg-3", "")); a.State != hubv1.AttemptSucceeded {
 		t.Errorf("a pipeline without commands: %+v", a.Failure)
 	}
-	if programPID(t, dir) != 0 {
+	if programPID(t, dir) != 0 || programPID(t, piped) != 0 {
 		t.Error("the program is still running")
 	}
 	if s, err := agent.ReadStatus(t.Context(), data); err != nil || slices.Contains(s.Capabilities, "process") || !slices.Contains(s.Capabilities, "benthos") {

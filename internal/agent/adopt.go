@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 
-	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -14,9 +13,9 @@ func (c *Core) Adoptable() []Effect {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var effects []Effect
-	for _, id := range c.streamIDs() {
+	for _, id := range c.passOrder() {
 		s := c.streams[id]
-		if run := s.rec.LastRun; run != nil && id != hubv1.NodeConfig && slices.Contains(c.leftovers, run.Token) {
+		if run := s.rec.LastRun; run != nil && slices.Contains(c.leftovers, run.Token) {
 			if content, err := c.readCached(context.Background(), &run.Target); err == nil {
 				e := c.effect(EffectStart, s, run.Token, &run.Target)
 				e.Content = content
@@ -43,6 +42,25 @@ func (c *Core) Adopted(_ context.Context, id, token string) {
 		deadline: c.config.Now().Add(c.timing.ReadyWithin),
 	}
 	s.starts++
+}
+
+// Stopping records that a run is being stopped without an [EffectStop] of this boot. Its exit is
+// then neither a failure nor a completion.
+func (c *Core) Stopping(ctx context.Context, id, token string) {
+	c.updateRun(ctx, id, token, func(s *stream) {
+		if s.run.phase != stopping {
+			s.run.phase, s.run.stoppedAt = stopping, c.config.Now()
+			s.interruptActions()
+		}
+	})
+}
+
+// ExitSaved reports whether the store no longer lists a run as one that may have processes.
+func (c *Core) ExitSaved(id, token string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.streams[id]
+	return s == nil || !slices.Contains(s.saved.Runs, token)
 }
 
 // readCached returns the content of t's config.

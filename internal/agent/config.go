@@ -33,6 +33,8 @@ type Config struct {
 	// DisableProcessEngine rejects process streams, and pipelines that run commands. It must come
 	// only from the node's operator, never from the hub.
 	DisableProcessEngine bool
+	// StopStreamsOnExit drains the streams when the agent exits, instead of leaving them to the next.
+	StopStreamsOnExit bool
 	// Engines, if set, replaces the built-in engines.
 	Engines map[hubv1.Engine]engine.Engine
 	// capabilities is set by the engines method and advertised to the hub.
@@ -57,7 +59,7 @@ type Network struct {
 	RejectedRetry time.Duration
 	// Request is the request timeout, excluding the long poll (30s).
 	Request time.Duration
-	// Drain is how long streams have to stop when the agent shuts down (30s).
+	// Drain is how long streams have to stop for StopStreamsOnExit and [StopStreams] (30s).
 	Drain time.Duration
 }
 
@@ -89,6 +91,7 @@ func (c *Config) prepare() error {
 func (c *Config) database() string { return filepath.Join(c.Data, "agent.db") }
 func (c *Config) secrets() string  { return filepath.Join(c.Data, "secrets") }
 func (c *Config) logs() string     { return filepath.Join(c.Data, "logs") }
+func (c *Config) runs() string     { return filepath.Join(c.Data, "runs") }
 
 // socketName is the status socket in the data directory.
 const socketName = "agent.sock"

@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -36,14 +37,18 @@ type driver struct {
 
 	mu   sync.Mutex
 	runs map[string]*liveRun
-	// draining is set at shutdown. Runs that exit afterward are not reported to the core.
-	draining bool
 }
 
 type liveRun struct {
 	engine.Run
 	stream string
 	refs   *references
+
+	// mu orders the callbacks of the run. They are held back until the core knows the run.
+	mu       sync.Mutex
+	known    bool
+	health   engine.Health
+	stopping bool
 }
 
 const (
@@ -64,7 +69,7 @@ func (d *driver) wake() {
 	d.notify()
 }
 
-// run reconciles until ctx is canceled. It leaves streams running; see [driver.drain].
+// run reconciles until ctx is canceled. See [driver.leave] for what becomes of the runs.
 func (d *driver) run(ctx context.Context) {
 	for {
 		effects, at := d.core.Effects(ctx)
@@ -97,9 +102,13 @@ func (d *driver) do(ctx context.Context, e Effect) {
 	switch e.Kind {
 	case EffectFetch:
 		content, cause := d.fetch(ctx, e.ConfigVersion)
-		d.core.Fetched(ctx, e.ConfigVersion, e.Digest, content, cause)
+		if ctx.Err() == nil {
+			d.core.Fetched(ctx, e.ConfigVersion, e.Digest, content, cause)
+		}
 	case EffectCheck:
-		d.core.Checked(ctx, e.Stream, e.Token, d.check(ctx, e))
+		if cause := d.check(ctx, e); ctx.Err() == nil {
+			d.core.Checked(ctx, e.Stream, e.Token, cause)
+		}
 	case EffectStart:
 		d.start(ctx, e)
 	case EffectStop:
@@ -167,55 +176,103 @@ func (d *driver) start(ctx context.Context, e Effect) {
 		return
 	}
 	d.logf(e, "starting generation %d with %s", e.Generation, e.ConfigVersion)
+	spec, run := d.newRun(ctx, e)
+	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	var err error
+	if run.Run, err = eng.Start(timeoutCtx, spec); err != nil {
+		if ctx.Err() == nil { // otherwise the agent is exiting, which says nothing about the config
+			cause := d.redact(failureOf(err))
+			d.logf(e, "failed to start: %s", cause.Message)
+			d.core.Started(ctx, e.Stream, e.Token, cause)
+		}
+		return
+	}
+	d.add(e, run)
+	d.core.Started(ctx, e.Stream, e.Token, nil)
+	d.relay(ctx, e, run, func() { run.known = true })
+	d.wg.Go(func() { d.watch(ctx, e, run, run.Ready()) })
+}
+
+// newRun returns the spec of a run that is about to be started or adopted, and the liveRun that the
+// spec's callbacks update.
+func (d *driver) newRun(ctx context.Context, e Effect) (engine.Spec, *liveRun) {
 	spec, refs := d.spec(e)
+	run := &liveRun{stream: e.Stream, refs: refs}
 	spec.Health = func(h engine.Health) {
 		h.Problem = d.redact(cloneFailure(h.Problem))
-		d.core.Health(ctx, e.Stream, e.Token, h)
-		d.wake()
+		d.relay(ctx, e, run, func() { run.health = h })
 	}
-	timeoutCtx, cancel := context.WithTimeout(ctx, startTimeout)
-	run, err := eng.Start(timeoutCtx, spec)
-	cancel()
-	if err != nil {
-		cause := d.redact(failureOf(err))
-		d.logf(e, "failed to start: %s", cause.Message)
-		d.core.Started(ctx, e.Stream, e.Token, cause)
-		return
+	spec.Stopping = func() { d.relay(ctx, e, run, func() { run.stopping = true }) }
+	spec.Memo = func() []byte {
+		memo, _ := json.Marshal(refs) // cannot fail
+		return memo
 	}
-	if !d.add(e, run, refs) {
-		_ = run.Stop(ctx) // ctx is already canceled, so this kills the run
-		return
+	spec.Recall = func(memo []byte) {
+		*refs = references{}
+		if err := json.Unmarshal(memo, refs); err != nil {
+			d.logger.ErrorContext(ctx, "failed to read which secrets an adopted stream uses; its log may show them", "stream", e.Stream, "error", err)
+		}
+		refs.redactWith(&d.redactor)
 	}
-	d.core.Started(ctx, e.Stream, e.Token, nil)
-	d.wg.Go(func() { d.watch(ctx, e, run) })
+	return spec, run
 }
 
-func (d *driver) add(e Effect, run engine.Run, refs *references) bool {
+// relay applies a change to run and, once the core knows the run, reports the result.
+func (d *driver) relay(ctx context.Context, e Effect, run *liveRun, change func()) {
+	run.mu.Lock()
+	defer run.mu.Unlock()
+	if change(); !run.known {
+		return
+	}
+	if run.stopping {
+		d.core.Stopping(ctx, e.Stream, e.Token)
+	}
+	d.core.Health(ctx, e.Stream, e.Token, run.health)
+	d.wake()
+}
+
+func (d *driver) add(e Effect, run *liveRun) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !d.draining {
-		d.runs[e.Token] = &liveRun{run, e.Stream, refs}
-	}
-	return !d.draining
+	d.runs[e.Token] = run
 }
 
-// watch reports the run's readiness and exit to the core.
-func (d *driver) watch(ctx context.Context, e Effect, run engine.Run) {
-	select {
-	case <-run.Ready():
-		d.logf(e, "running")
-		d.core.Ready(ctx, e.Stream, e.Token)
-		d.wake()
-	case <-run.Done():
+// watch reports the run's readiness and exit to the core, until the agent exits.
+func (d *driver) watch(ctx context.Context, e Effect, run *liveRun, ready <-chan struct{}) {
+	for !isClosed(run.Done()) {
+		select {
+		case <-ready:
+			ready = nil
+			d.logf(e, "running")
+			d.core.Ready(ctx, e.Stream, e.Token)
+			d.wake()
+		case <-run.Done():
+		case <-ctx.Done():
+			if d.leave(ctx, e, run) {
+				return
+			}
+		}
 	}
-	<-run.Done()
+	d.exited(ctx, e, run)
+	d.release(ctx, e, run)
+}
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// exited reports the result of a run that is done.
+func (d *driver) exited(ctx context.Context, e Effect, run *liveRun) {
+	ctx = context.WithoutCancel(ctx)
 	d.mu.Lock()
 	delete(d.runs, e.Token)
-	draining := d.draining
 	d.mu.Unlock()
-	if draining {
-		return
-	}
 	if cause := d.redact(cloneFailure(run.Err())); cause != nil {
 		d.logf(e, "exited: %s", cause.Message)
 		d.core.Ended(ctx, e.Stream, e.Token, cause)
@@ -263,53 +320,13 @@ func (d *driver) stop(ctx context.Context, e Effect) {
 		d.logf(e, "%s did not become healthy; falling back to the last healthy version", e.ConfigVersion)
 	}
 	d.logf(e, "stopping")
-	timeoutCtx, cancel := context.WithTimeout(ctx, cmp.Or(e.Grace, stopTimeout))
+	// The agent's exit must not cut the drain short. Stop returns when the run is detached.
+	timeoutCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cmp.Or(e.Grace, stopTimeout))
 	defer cancel()
 	if err := run.Stop(timeoutCtx); err != nil && ctx.Err() == nil {
 		d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", e.Stream, "error", err)
 		d.logf(e, "did not stop cleanly: %v", err)
 	}
-}
-
-// clean kills processes from earlier boots. It retries until it succeeds, so that no stream runs
-// twice.
-func (d *driver) clean(ctx context.Context, retry time.Duration) {
-	for {
-		err := d.cleanOnce(ctx)
-		if err == nil || ctx.Err() != nil {
-			return
-		}
-		d.logger.ErrorContext(ctx, "failed to kill processes from an earlier boot; streams will not start until they exit", "error", err)
-		wait(ctx, retry)
-	}
-}
-
-func (d *driver) cleanOnce(ctx context.Context) error {
-	tokens := d.core.Leftovers()
-	ctx, cancel := context.WithTimeout(ctx, cleanTimeout)
-	defer cancel()
-	for name, eng := range d.engines {
-		if err := eng.Clean(ctx, tokens); err != nil {
-			return fmt.Errorf("clean up after engine %s: %w", name, err)
-		}
-	}
-	return d.core.Cleaned(ctx)
-}
-
-// drain stops all runs, killing them if ctx expires, and prevents new ones.
-func (d *driver) drain(ctx context.Context) {
-	d.mu.Lock()
-	d.draining = true
-	var stops sync.WaitGroup
-	for _, run := range d.runs {
-		stops.Go(func() {
-			if err := run.Stop(ctx); err != nil {
-				d.logger.WarnContext(ctx, "stream did not stop cleanly", "stream", run.stream, "error", err)
-			}
-		})
-	}
-	d.mu.Unlock()
-	stops.Wait()
 }
 
 // metrics returns the metrics of all runs by stream ID.

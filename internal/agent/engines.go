@@ -18,7 +18,7 @@ import (
 func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) {
 	engines := maps.Clone(c.Engines)
 	if engines == nil {
-		s, err := supervise.New(supervise.Config{Command: c.SuperviseCommand, Logger: c.Logger})
+		s, err := c.supervisor()
 		if err != nil {
 			return nil, err
 		}
@@ -44,6 +44,10 @@ func (c *Config) engines(nodeID string) (map[hubv1.Engine]engine.Engine, error) 
 	c.capabilities = append(c.capabilities, hubv1.CapabilityHealth)
 	slices.Sort(c.capabilities)
 	return engines, nil
+}
+
+func (c *Config) supervisor() (*supervise.Supervisor, error) {
+	return supervise.New(supervise.Config{Command: c.SuperviseCommand, Dir: c.runs(), Logger: c.Logger})
 }
 
 // pipelineLinter returns a function that lints pipelines outside the agent's process. The hub may

@@ -58,6 +58,10 @@ func (n *nodeEngine) Start(_ context.Context, s engine.Spec) (engine.Run, error)
 	return newNodeRun(), nil
 }
 
+func (n *nodeEngine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
+	return n.Start(ctx, s)
+}
+
 func (n *nodeEngine) apply(c *nodeconfig.Config) {
 	n.current.Store(c)
 	if n.config.LogLevel != nil {
@@ -99,6 +103,8 @@ func (r *nodeRun) Ready() <-chan struct{} { return r.ready }
 func (r *nodeRun) Done() <-chan struct{}  { return r.done }
 func (r *nodeRun) Err() *hubv1.Failure    { return nil }
 func (r *nodeRun) Metrics() hubv1.Metrics { return hubv1.Metrics{LagMessages: -1} }
+func (r *nodeRun) Detach()                {}
+func (r *nodeRun) Release()               {}
 func (r *nodeRun) Stop(context.Context) error {
 	r.once.Do(func() { close(r.done) })
 	return nil

@@ -17,8 +17,9 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// Run runs the agent until ctx is canceled, then drains all streams and returns nil. It returns an
-// error if the data directory is in use, corrupt or not enrolled.
+// Run runs the agent until ctx is canceled, and then returns nil. Streams keep running unless
+// StopStreamsOnExit is set. It returns an error if the data directory is in use, corrupt or not
+// enrolled.
 func Run(ctx context.Context, c Config) (err error) {
 	if err := c.prepare(); err != nil {
 		return err
@@ -125,6 +126,9 @@ type agent struct {
 
 const maxLogRequests = 16
 
+// reportAfterAdoption is how long an unresponsive supervisor can delay the first report.
+const reportAfterAdoption = 3 * time.Second
+
 func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engine.Engine) (*agent, error) {
 	client, err := agentapi.New(agentapi.Options{
 		Server: id.Server, CAFile: id.CAFile, Fingerprint: id.Fingerprint, UserAgent: userAgent(c.Version), Timeout: c.Network.Request,
@@ -161,25 +165,24 @@ func (a *agent) run(ctx context.Context) (err error) {
 		"boot", boot.Seq, "version", a.config.Version, "capabilities", a.config.capabilities)
 	var wg sync.WaitGroup
 	wg.Go(func() { a.serve(ctx, socket) })
+	adoptionDone := make(chan struct{})
 	wg.Go(func() {
-		a.driver.clean(ctx, a.config.Network.RetryMin)
-		a.driver.run(ctx)
+		adopted := a.driver.adoptAll(ctx)
+		close(adoptionDone)
+		if a.driver.clean(ctx, adopted, a.config.Network.RetryMin); ctx.Err() == nil {
+			a.driver.run(ctx)
+		}
 	})
+	// An earlier report would show running streams as starting.
+	waitUntil(ctx, time.Now().Add(reportAfterAdoption), adoptionDone)
 	wg.Go(func() { a.reportLoop(ctx) })
 	wg.Go(func() { a.pollLoop(ctx) })
 	<-ctx.Done()
 	_ = socket.Close()
-	a.drain(ctx)
+	a.config.Logger.InfoContext(ctx, "agent exiting", "stop_streams", a.config.StopStreamsOnExit)
 	wg.Wait()
 	a.driver.wg.Wait() // only after the loops that add to it have exited
 	return nil
-}
-
-func (a *agent) drain(ctx context.Context) {
-	timeoutCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), a.config.Network.Drain)
-	defer cancel()
-	a.config.Logger.InfoContext(timeoutCtx, "stopping streams")
-	a.driver.drain(timeoutCtx)
 }
 
 func (a *agent) wakeReporter() {

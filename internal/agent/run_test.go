@@ -70,6 +70,15 @@ func (e *fakeEngine) Start(ctx context.Context, s engine.Spec) (engine.Run, erro
 	return r, nil
 }
 
+func (e *fakeEngine) Adopt(_ context.Context, s engine.Spec) (engine.Run, error) {
+	r := e.run(s.Stream)
+	if r == nil || r.spec.Token != s.Token {
+		return nil, errors.New("no such run")
+	}
+	r.spec = s
+	return r, nil
+}
+
 func (e *fakeEngine) Clean(context.Context, []string) error { return nil }
 
 func (e *fakeEngine) run(stream string) *fakeRun {
@@ -92,7 +101,9 @@ func (r *fakeRun) end(err *hubv1.Failure) {
 func (r *fakeRun) Ready() <-chan struct{}     { return r.ready }
 func (r *fakeRun) Done() <-chan struct{}      { return r.done }
 func (r *fakeRun) Err() *hubv1.Failure        { return r.err }
-func (r *fakeRun) Stop(context.Context) error { r.end(nil); return nil }
+func (r *fakeRun) Stop(context.Context) error { r.spec.Stopping(); r.end(nil); return nil }
+func (r *fakeRun) Detach()                    {}
+func (r *fakeRun) Release()                   {}
 func (r *fakeRun) Metrics() hubv1.Metrics {
 	return hubv1.Metrics{InputMessages: 7, LagMessages: -1}
 }
@@ -137,7 +148,7 @@ func newNode(t *testing.T) *node {
 	return &node{t: t, data: t.TempDir(), logs: &syncBuffer{}}
 }
 
-// start starts the agent with a new engine and stops it when the test ends.
+// start starts the agent with a new engine, as after a reboot, and stops it when the test ends.
 func (n *node) start(h *hubtest.Hub) {
 	n.t.Helper()
 	n.engine = newFakeEngine()
@@ -242,9 +253,6 @@ func TestStreamsSurviveHubOutage(t *testing.T) {
 	n.untilRunning("orders").end(&hubv1.Failure{Class: hubv1.ClassTransient, Code: "exit_status", Message: "it broke"})
 	n.untilRunning("orders")
 	n.mustStop()
-	if n.engine.run("orders") != nil {
-		t.Fatal("the agent left a run behind")
-	}
 	n.start(h) // starts cached streams without the hub
 	n.untilRunning("orders")
 	h.FailWith(0, "")

@@ -9,10 +9,12 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -112,7 +114,7 @@ func ReadStatus(ctx context.Context, data string) (*Status, error) {
 	if openErr != nil {
 		return nil, fmt.Errorf("query agent: %w; open its database: %w", err, openErr)
 	}
-	s, err = storedStatus(ctx, db)
+	s, err = storedStatus(ctx, db, c.runs())
 	return s, errors.Join(err, db.Close())
 }
 
@@ -129,8 +131,8 @@ func queryStatus(ctx context.Context, data string) (*Status, error) {
 	return s, json.NewDecoder(conn).Decode(s)
 }
 
-// storedStatus returns the status of a stopped agent from its database.
-func storedStatus(ctx context.Context, db store.Store) (*Status, error) {
+// storedStatus returns the status of a stopped agent from its database and its runs.
+func storedStatus(ctx context.Context, db store.Store, runs string) (*Status, error) {
 	id, err := loadIdentity(ctx, db)
 	if err != nil {
 		return nil, err
@@ -145,7 +147,9 @@ func storedStatus(ctx context.Context, db store.Store) (*Status, error) {
 		for _, rec := range all {
 			stored := &stream{id: rec.Name, rec: rec.Spec, saved: rec.Spec}
 			st := StreamStatus{StreamReport: stored.report(), Target: rec.Spec.Target}
-			if st.State == hubv1.StateStarting {
+			if slices.ContainsFunc(rec.Spec.Runs, func(token string) bool { return supervise.Running(ctx, runs, token) }) {
+				st.State = hubv1.StateRunning
+			} else if st.State == hubv1.StateStarting {
 				st.State = hubv1.StateStopped
 			}
 			s.Streams = append(s.Streams, st)

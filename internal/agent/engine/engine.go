@@ -18,6 +18,10 @@ type Engine interface {
 	// Start starts a run without waiting for it to become ready. Classified failures are returned
 	// as an [*Error]. The run outlives ctx.
 	Start(ctx context.Context, s Spec) (Run, error)
+	// Adopt takes over the run s.Token, which an earlier agent started with s.Content and which may
+	// have exited since. When it returns, the run and the callbacks of s reflect the run's current
+	// state. If it fails, the agent passes the token to Clean.
+	Adopt(ctx context.Context, s Spec) (Run, error)
 	// Clean kills the processes of earlier runs with the given tokens and waits for them to exit.
 	Clean(ctx context.Context, tokens []string) error
 }
@@ -41,6 +45,13 @@ type Spec struct {
 	Log func(source, line string)
 	// Health is called whenever the run's health changes, and not after Done is closed.
 	Health func(Health)
+	// Stopping, if set, is called when the run begins to stop, whether through Stop or because an
+	// earlier agent or a signal asked for it. A run that is done without it has ended by itself.
+	Stopping func()
+	// Memo, if set, is called by Start after its last lookup. The result is kept with the run, in
+	// memory only, and Adopt passes it to Recall before it uses any other callback.
+	Memo   func() []byte
+	Recall func(memo []byte)
 }
 
 // Health is the current health of a run. The agent decides how long a problem must last to matter.
@@ -76,6 +87,12 @@ type Run interface {
 	// Stop drains the run and waits for it to exit. It kills the run if ctx is done first.
 	Stop(ctx context.Context) error
 	Metrics() hubv1.Metrics
+	// Detach leaves the run, in whatever state, to the next agent. It returns promptly and makes
+	// Stop return. A stop in progress continues.
+	Detach()
+	// Release discards a run that is done. Until then, the next agent can adopt it to learn its
+	// result.
+	Release()
 }
 
 // Error is a failure that is reported to the hub with its class and code.

@@ -30,6 +30,7 @@ type Hub struct {
 	changed chan struct{}
 	boot    agent.Boot
 	seq     int64
+	first   []agentv1.StreamReport
 	streams map[string]agentv1.StreamReport
 	// attempts holds the latest report of each attempt.
 	attempts map[string]agentv1.AttemptReport
@@ -145,6 +146,9 @@ func (h *Hub) report(w http.ResponseWriter, r *http.Request) {
 	case h.seq == 0 && !in.Full:
 		fail(w, http.StatusConflict, agentv1.CodeFullReportRequired, nil)
 		return
+	}
+	if h.seq == 0 {
+		h.first = in.Streams
 	}
 	h.seq = in.ReportSeq
 	h.reports++
@@ -289,6 +293,13 @@ func (h *Hub) Boot() int64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.boot.Seq
+}
+
+// FirstReport returns the streams in the first report of the latest boot; see [Hub.AwaitBoot].
+func (h *Hub) FirstReport() []agentv1.StreamReport {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.first
 }
 
 // AwaitReports waits for the given number of additional reports.

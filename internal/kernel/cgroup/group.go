@@ -1,6 +1,7 @@
 package cgroup
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -45,6 +46,22 @@ type Group struct {
 	// dirs maps each v1 controller, or the single key unified, to a directory.
 	dirs         map[string]string
 	ignoreLimits bool
+}
+
+type groupJSON struct {
+	Dirs         map[string]string `json:"dirs,omitempty"`
+	IgnoreLimits bool              `json:"ignore_limits,omitempty"`
+}
+
+// MarshalJSON encodes the reference for another process, which may be in a different cgroup.
+func (g Group) MarshalJSON() ([]byte, error) { return json.Marshal(groupJSON{g.dirs, g.ignoreLimits}) }
+
+// UnmarshalJSON implements [json.Unmarshaler].
+func (g *Group) UnmarshalJSON(data []byte) error {
+	var j groupJSON
+	err := json.Unmarshal(data, &j)
+	g.dirs, g.ignoreLimits = j.Dirs, j.IgnoreLimits
+	return err
 }
 
 func (g Group) isV2() bool { return g.dirs[unified] != "" }

@@ -48,7 +48,8 @@ func (s *sandbox) runLocalNode(ctx context.Context, token string) error {
 		Data: s.config.Data.Join("node"), Version: s.config.Version, Logger: s.Logger.With("node", localNode),
 		SuperviseCommand: []string{self, "supervise"}, HostCommand: []string{self, "stream-host"},
 		Environment: os.LookupEnv, BaseEnvironment: process.BaseEnv(os.Environ()),
-		Enrollment: &agent.Enrollment{Server: s.URL, NodeID: localNode, Token: token},
+		Enrollment:        &agent.Enrollment{Server: s.URL, NodeID: localNode, Token: token},
+		StopStreamsOnExit: true,
 	}
 	if err := os.MkdirAll(filepath.Join(c.Data, "secrets"), 0o700); err != nil {
 		return fmt.Errorf("create directory of node %s: %w", localNode, err)

@@ -19,7 +19,7 @@ func BenchmarkStart(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	s, err := supervise.New(supervise.Config{Command: []string{self, "supervise"}})
+	s, err := supervise.New(supervise.Config{Command: []string{self, "supervise"}, Dir: b.TempDir()})
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -101,11 +101,11 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	if err != nil {
 		return nil, engine.InvalidConfig("%v", err)
 	}
-	r := &run{spec: s, started: time.Now(), ready: make(chan struct{})}
+	r := &run{spec: s, ready: make(chan struct{})}
 	r.process, err = e.config.Supervisor.Start(ctx, supervise.Program{
 		Token: s.Token, Argv: e.config.Command, Env: append(slices.Clone(e.config.Env), "FREEHOLD_STREAM="+s.Stream),
 		Input: input, StopSignal: syscall.SIGTERM, StopTimeout: j.Grace + forceAfter,
-		Limits: s.Limits, Output: r.output, Status: r.handleEvent,
+		Limits: s.Limits, LogPrefix: `{"log":`, Memo: s.Memo, Observer: r.observer(),
 	})
 	if err != nil {
 		return nil, engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
@@ -116,7 +116,6 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 type run struct {
 	spec    engine.Spec
 	process *supervise.Process
-	started time.Time
 	ready   chan struct{}
 
 	mu       sync.Mutex
@@ -193,7 +192,7 @@ func (r *run) Metrics() hubv1.Metrics {
 	defer r.mu.Unlock()
 	return hubv1.Metrics{
 		InputMessages: r.status.Input, OutputMessages: r.status.Output, Errors: r.status.Errors,
-		Components: slices.Clone(r.status.Components), UptimeSeconds: time.Since(r.started).Seconds(),
+		Components: slices.Clone(r.status.Components), UptimeSeconds: r.process.Uptime().Seconds(),
 		LagMessages: -1, // Bento has no such metric
 		CPUSeconds:  usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
 	}

@@ -66,7 +66,7 @@ type node struct {
 
 func newNode(t *testing.T, options ...func(*bento.Config)) *node {
 	t.Helper()
-	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
+	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise"), Dir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}

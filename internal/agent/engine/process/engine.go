@@ -70,14 +70,28 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 	if err := e.config.Supervisor.LimitsError(); err != nil && program.Limits != (engine.Limits{}) {
 		s.Log("engine", "resource limits are not enforced: "+err.Error())
 	}
-	started := time.Now()
 	p, err := e.config.Supervisor.Start(ctx, program)
 	if err != nil {
 		return nil, startFailure(content, err)
 	}
-	r := &run{process: p, content: content, started: started, ready: make(chan struct{})}
-	go r.await()
-	return r, nil
+	return newRun(p, content), nil
+}
+
+// Adopt takes over a program that an earlier agent started.
+func (e *Engine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
+	content, lints := Parse(s.Content)
+	if len(lints) > 0 {
+		return nil, engine.InvalidConfig("%s", lints[0].Message)
+	}
+	p, err := e.config.Supervisor.Adopt(ctx, s.Token, observer(s))
+	if err != nil {
+		return nil, err
+	}
+	return newRun(p, content), nil
+}
+
+func observer(s engine.Spec) supervise.Observer {
+	return supervise.Observer{Output: s.Log, Stopping: s.Stopping, Recall: s.Recall}
 }
 
 // program resolves a spec against this node's secrets, PATH and limits.
@@ -98,7 +112,7 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 		Token: s.Token, Argv: append([]string{command}, c.Args...), Env: env, Dir: c.Workdir,
 		StopSignal: syscall.Signal(c.StopSignal), StopTimeout: time.Duration(c.StopTimeout), StopGroup: true,
 		Limits: c.Limits.Engine().Min(s.Limits),
-		Output: s.Log,
+		Memo:   s.Memo, Observer: observer(s),
 	}, nil
 }
 
@@ -156,18 +170,29 @@ func isDir(path string) bool {
 type run struct {
 	process *supervise.Process
 	content Content
-	started time.Time
 	ready   chan struct{}
 }
 
-// await closes ready when the program has run for long enough.
-func (r *run) await() {
-	select {
-	case <-time.After(time.Duration(r.content.ReadyAfter)):
+func newRun(p *supervise.Process, c Content) *run {
+	r := &run{process: p, content: c, ready: make(chan struct{})}
+	remaining := time.Duration(c.ReadyAfter) - p.Uptime()
+	if remaining <= 0 {
 		close(r.ready)
-	case <-r.process.Done():
+		return r
 	}
+	time.AfterFunc(remaining, func() {
+		select {
+		case <-p.Done():
+		default:
+			close(r.ready)
+		}
+	})
+	return r
 }
+
+func (r *run) Detach() { r.process.Detach() }
+
+func (r *run) Release() { r.process.Release() }
 
 func (r *run) Ready() <-chan struct{} { return r.ready }
 
@@ -206,7 +231,7 @@ func exitFailure(exit supervise.Exit, c Content) *hubv1.Failure {
 func (r *run) Metrics() hubv1.Metrics {
 	usage := r.process.Usage()
 	return hubv1.Metrics{
-		LagMessages: -1, UptimeSeconds: time.Since(r.started).Seconds(),
+		LagMessages: -1, UptimeSeconds: r.process.Uptime().Seconds(),
 		CPUSeconds: usage.CPUSeconds, MemoryBytes: usage.MemoryBytes,
 	}
 }

@@ -48,7 +48,7 @@ func (l *log) has(line string) bool { return slices.Contains(l.get(), line) }
 
 func newEngine(t *testing.T) *process.Engine {
 	t.Helper()
-	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
+	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise"), Dir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,6 +78,7 @@ func start(t *testing.T, content string, out *log) engine.Run {
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		_ = r.Stop(ctx)
+		r.Release()
 	})
 	return r
 }

@@ -1,11 +1,12 @@
-// Package supervise runs programs so that none of their processes outlives the agent.
+// Package supervise runs programs that outlive the agent, and lets the next agent adopt them.
 //
 // Each program runs under a shim, which is the agent's binary (see [Main]) in a new session. The
-// shim is a child subreaper, so it adopts daemonized descendants, and it exits after the last of
-// them. If the agent dies, the shim's command pipe closes and it stops the program. If the shim
-// dies, the kernel kills the program's main process, and [Supervisor.Clean] finds the rest by their
-// cgroup or by the token in their environment.
+// shim is a child subreaper, so it adopts daemonized descendants. It listens on a socket in the
+// run's directory. Whether or not an agent is attached, it reads the program's output, enforces a
+// stop in progress and keeps the exit status. It stops the program and exits when the socket is
+// deleted or it receives SIGTERM.
 //
-// A process escapes only if the shim is killed and the process has both replaced its environment
-// and left its cgroup.
+// If the shim dies, the kernel kills the program's main process, and [Supervisor.Clean] finds the
+// rest by their cgroup or by the token in their environment. A process escapes only if the shim is
+// killed and the process has both replaced its environment and left its cgroup.
 package supervise

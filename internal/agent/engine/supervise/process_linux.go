@@ -1,320 +1,383 @@
 package supervise
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
+	"net"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
 
-	"freehold.dev/freehold/internal/kernel/cgroup"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
-// Process is a started program.
+const (
+	// shimGrace is how long the shim has to carry out a command.
+	shimGrace = 5 * time.Second
+	// launchTimeout and adoptTimeout bound the wait for a shim's first reply.
+	launchTimeout = time.Minute
+	adoptTimeout  = 10 * time.Second
+	// detachGrace is how long an exiting agent waits for events that are on their way.
+	detachGrace = time.Second
+	// killGrace bounds the wait after SIGKILL, which does not end an uninterruptible sleep.
+	killGrace = 10 * time.Second
+)
+
+// Process is the agent's attachment to a run. It must end with Detach or Release.
 type Process struct {
 	supervisor *Supervisor
-	program    Program
-	group      cgroup.Group
-	shim       *exec.Cmd
-	commands   *os.File
+	token      string
+	observer   Observer
+	run        runInfo
+	// conn is nil if the run was read from its exit file.
+	conn *connection
 
-	started  chan struct{} // closed once the program is running or startErr is set
-	startErr *StartError
-	pid      int
-	done     chan struct{}
+	done chan struct{}
+	// attached is canceled by Detach.
+	attached context.Context
+	detach   context.CancelFunc
+	watcher  sync.WaitGroup
 
-	mu      sync.Mutex
-	exit    Exit
-	exited  bool
+	mu    sync.Mutex
+	state state
+	// stateAt is when state was received.
+	stateAt time.Time
+	// stopped means that Stop was called.
 	stopped bool
 	last    Usage
 }
 
+func (s *Supervisor) newProcess(token string, o Observer) *Process {
+	p := &Process{supervisor: s, token: token, observer: o, done: make(chan struct{})}
+	p.attached, p.detach = context.WithCancel(context.Background())
+	return p
+}
+
 // Start starts a program and returns once it is running. It returns a [*StartError] if the program
-// cannot be executed. If ctx is canceled first, the program is killed.
+// cannot be executed. After any error, nothing is left running.
 func (s *Supervisor) Start(ctx context.Context, program Program) (*Process, error) {
 	if err := program.validate(); err != nil {
 		return nil, &StartError{Program: "", Err: err}
 	}
-	p := &Process{supervisor: s, program: program, started: make(chan struct{}), done: make(chan struct{})}
-	if err := p.launch(); err != nil {
+	p := s.newProcess(program.Token, program.Observer)
+	hello, err := p.launch(ctx, program)
+	if err != nil {
+		p.disconnect()
+		if killErr := s.killNow(ctx, p.token); killErr != nil {
+			return nil, errors.Join(err, killErr)
+		}
+		_ = os.RemoveAll(s.dir(p.token))
 		return nil, err
 	}
-	select {
-	case <-p.started:
-		if p.startErr != nil {
-			<-p.done
-			return nil, p.startErr
-		}
-		return p, nil
-	case <-ctx.Done():
-		p.Kill()
-		<-p.done
-		return nil, fmt.Errorf("start %s: %w", program.Argv[0], ctx.Err())
-	}
+	p.follow(hello)
+	return p, nil
 }
 
-// pipes holds the agent's and the shim's ends of each pipe.
-type pipes struct{ ours, theirs []*os.File }
+func (p *Process) launch(ctx context.Context, program Program) (event, error) {
+	s := p.supervisor
+	start := &startCommand{
+		Run: runInfo{
+			StopTimeout: program.StopTimeout, Group: s.group(p.token),
+			CPUMillicores: program.Limits.CPUMillicores, MemoryMiB: program.Limits.MemoryMiB,
+		},
+		Socket: filepath.Join(s.dir(p.token), socketName),
+		Argv:   program.Argv, Env: append(slices.Clone(program.Env), TokenVariable+"="+p.token), Dir: program.Dir, Input: program.Input,
+		StopSignal: int(program.StopSignal), StopGroup: program.StopGroup,
+		Status: program.Status != nil, LogPrefix: program.LogPrefix, Leave: s.cgroups.Self().ProcsFiles(),
+	}
+	if program.Memo != nil {
+		start.Run.Memo = program.Memo()
+	}
+	if err := start.Run.Group.Create(start.Run.limits()); err != nil {
+		return event{}, fmt.Errorf("set up cgroup: %w", err)
+	}
+	if err := p.spawn(ctx, start.Socket); err != nil {
+		return event{}, fmt.Errorf("%w: %w", ErrShim, err)
+	}
+	hello, err := p.conn.greet(ctx, command{Start: start}, launchTimeout)
+	switch {
+	case hello.Failed != "":
+		err = &StartError{Program: program.Argv[0], Err: err}
+	case err != nil:
+		err = fmt.Errorf("%w: %w", ErrShim, errors.Join(err, ctx.Err()))
+	}
+	return hello, err
+}
 
-// in creates a pipe that the shim reads, and out one that it writes.
-func (p *pipes) in() (*os.File, error)  { return p.add(false) }
-func (p *pipes) out() (*os.File, error) { return p.add(true) }
-
-func (p *pipes) add(shimWrites bool) (*os.File, error) {
-	r, w, err := os.Pipe()
+// spawn creates the run's socket, connects to it and starts a shim that inherits it.
+func (p *Process) spawn(ctx context.Context, socket string) error {
+	if err := os.MkdirAll(filepath.Dir(socket), 0o700); err != nil {
+		return err
+	}
+	listener, err := fspath.Listen(ctx, socket)
 	if err != nil {
-		return nil, fmt.Errorf("create pipe: %w", err)
+		return err
 	}
-	if shimWrites {
-		p.ours, p.theirs = append(p.ours, r), append(p.theirs, w)
-		return r, nil
+	defer func() { _ = listener.Close() }()
+	if err := os.Chmod(socket, 0o600); err != nil {
+		return err
 	}
-	p.ours, p.theirs = append(p.ours, w), append(p.theirs, r)
-	return w, nil
-}
-
-func closeAll(files []*os.File) {
-	for _, f := range files {
-		_ = f.Close()
+	file, err := listener.(*net.UnixListener).File()
+	if err != nil {
+		return err
 	}
-}
-
-func (p *Process) launch() (err error) {
-	var fds pipes
-	defer func() {
-		closeAll(fds.theirs)
-		if err != nil {
-			closeAll(fds.ours)
-		}
-	}()
-	ends := make([]*os.File, 0, 6)
-	// The index is the shim's file descriptor number.
-	for _, pipe := range []func() (*os.File, error){fds.in, fds.out, fds.out, fds.out, fds.in, fds.out} {
-		end, err := pipe()
-		if err != nil {
-			return err
-		}
-		ends = append(ends, end)
+	defer func() { _ = file.Close() }()
+	if p.conn, err = dial(ctx, filepath.Dir(socket)); err != nil {
+		return err
 	}
-	p.group = p.supervisor.group(p.program.Token)
-	limits := p.program.Limits
-	if err := p.group.Create(cgroup.Limits{
-		CPUMillicores: limits.CPUMillicores, MemoryBytes: int64(limits.MemoryMiB) << 20, OOMKillAll: limits.MemoryMiB > 0,
-	}); err != nil {
-		_ = p.group.Remove()
-		return fmt.Errorf("set up cgroup: %w", err)
-	}
+	// The shim shares neither the agent's terminal nor its output.
 	argv := p.supervisor.config.Command
-	p.shim = &exec.Cmd{
-		Path: argv[0], Args: argv,
-		Stdin: fds.theirs[0], Stdout: fds.theirs[1], Stderr: fds.theirs[2], ExtraFiles: fds.theirs[3:],
-		Env:         []string{TokenVariable + "=" + p.program.Token},
+	shim := &exec.Cmd{
+		Path: argv[0], Args: argv, ExtraFiles: []*os.File{file}, Env: []string{TokenVariable + "=" + p.token},
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true},
 	}
-	if err := p.shim.Start(); err != nil {
-		_ = p.group.Remove()
-		return fmt.Errorf("%w: %w", ErrShim, err)
+	if err := shim.Start(); err != nil {
+		return err
 	}
-	closeAll(fds.theirs)
-	fds.theirs = nil
-	p.commands = ends[0]
-	p.send(command{Start: &startCommand{
-		Argv: p.program.Argv, Env: append(p.program.Env, TokenVariable+"="+p.program.Token), Dir: p.program.Dir,
-		StopSignal: int(p.program.StopSignal), StopTimeout: p.program.StopTimeout, StopGroup: p.program.StopGroup,
-		Status: p.program.Status != nil, Enter: p.group.ProcsFiles(), Leave: p.supervisor.cgroups.Self().ProcsFiles(),
-	}})
-	go p.watch(ends)
+	go func() { _ = shim.Wait() }() // lasts as long as the shim, to reap it
 	return nil
 }
 
-// watch owns the goroutines and files of the run.
-func (p *Process) watch(ends []*os.File) {
-	var readers sync.WaitGroup
-	readers.Go(func() { readLines(ends[1], func(l []byte) { p.program.Output("stdout", text(l)) }) })
-	readers.Go(func() { readLines(ends[2], func(l []byte) { p.program.Output("stderr", text(l)) }) })
-	readers.Go(func() {
-		// The program is not required to read its input.
-		_, _ = ends[4].Write(p.program.Input)
-		_ = ends[4].Close()
-	})
-	readers.Go(func() {
-		readLines(ends[5], func(l []byte) {
-			if p.program.Status != nil {
-				p.program.Status(l)
-			}
-		})
-	})
-	gone := p.readEvents(ends[3])
-	_ = p.shim.Wait()
-	if !gone {
-		p.killOrphans()
+// Adopt attaches to a run that an earlier agent started. The run may have exited since. Before
+// Adopt returns, o has received the buffered output and the current state. If it fails, the caller
+// must pass the token to Clean.
+func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Process, error) {
+	p := s.newProcess(token, o)
+	var hello event
+	var err error
+	if p.conn, err = dial(ctx, s.dir(token)); err == nil {
+		hello, err = p.conn.greet(ctx, command{Attach: true}, adoptTimeout)
 	}
-	p.drain(&readers, ends)
-	p.finish(gone)
-	closeAll(ends)
-	close(p.done)
-}
-
-// readEvents handles shim events until the pipe closes. It reports whether all processes exited.
-func (p *Process) readEvents(status io.Reader) (gone bool) {
-	decoder := json.NewDecoder(bufio.NewReader(status))
-	running := false
-	markStarted := func(startErr *StartError) {
-		if !running {
-			running, p.startErr = true, startErr
-			close(p.started)
+	if err != nil {
+		p.disconnect()
+		p.conn = nil
+		hello = event{State: p.completion()}
+		if hello.State == nil || s.killNow(ctx, token) != nil {
+			return nil, err
 		}
 	}
-	defer func() { markStarted(&StartError{Program: p.program.Argv[0], Err: ErrShim}) }()
+	if hello.Run != nil && o.Recall != nil {
+		o.Recall(hello.Run.Memo)
+	}
+	p.follow(hello)
+	if hello.State.Exit == nil {
+		// The limits are lost if the controllers were disabled so that the agent could start.
+		if err := p.run.Group.Create(p.run.limits()); err != nil {
+			s.config.Logger.WarnContext(ctx, "failed to restore the resource limits of an adopted run", "run", token, "error", err)
+		}
+	}
+	return p, nil
+}
+
+// completion returns the state in the run's exit file, or nil.
+func (p *Process) completion() *state {
+	var e event
+	raw, err := os.ReadFile(filepath.Join(p.supervisor.dir(p.token), exitName))
+	if err != nil || json.Unmarshal(raw, &e) != nil || e.check() != nil || e.State.Exit == nil {
+		return nil
+	}
+	return e.State
+}
+
+// follow handles the first event, and later ones in the background.
+func (p *Process) follow(hello event) {
+	if hello.Run != nil {
+		p.run, p.run.Memo = *hello.Run, nil
+	}
+	p.handle(hello)
+	if p.conn != nil {
+		p.watcher.Go(p.watch)
+	}
+}
+
+func (p *Process) watch() {
+	defer p.disconnect()
 	for {
 		var e event
-		if decoder.Decode(&e) != nil {
-			return gone
+		if p.conn.decoder.Decode(&e) != nil {
+			break
 		}
-		switch {
-		case e.Started != 0:
-			p.pid = e.Started
-			markStarted(nil)
-		case e.Failed != "":
-			var err error = syscall.Errno(e.Errno)
-			if e.Errno == 0 {
-				err = errors.New(e.Failed)
-			}
-			markStarted(&StartError{Program: p.program.Argv[0], Err: err})
-			gone = true
-		case e.Exited != nil:
-			p.mu.Lock()
-			p.exit, p.exited = *e.Exited, true
-			p.mu.Unlock()
-		case e.Gone:
-			gone = true
-		}
+		p.handle(e)
 	}
-}
-
-// killOrphans kills the processes left behind by a killed shim.
-func (p *Process) killOrphans() {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	if p.isDone() || p.attached.Err() != nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(p.attached, time.Minute)
 	defer cancel()
-	if err := p.supervisor.Clean(ctx, []string{p.program.Token}); err != nil {
+	if err := p.supervisor.kill(ctx, []string{p.token}); err != nil {
+		if p.attached.Err() != nil {
+			return // the next agent tries again
+		}
 		p.supervisor.config.Logger.Error("failed to kill processes after their supervisor died", "error", err)
 	}
-}
-
-// drain waits for the remaining output. It times out in case an escaped process holds a pipe open.
-func (p *Process) drain(readers *sync.WaitGroup, ends []*os.File) {
-	deadline := time.AfterFunc(5*time.Second, func() { closeAll(ends) })
-	defer deadline.Stop()
-	readers.Wait()
-}
-
-func (p *Process) finish(gone bool) {
-	stats := p.group.Stats()
-	if state := p.shim.ProcessState; stats.CPU == 0 && state != nil {
-		// There is no cgroup. The shim's CPU time includes that of the processes it reaped.
-		stats.CPU = state.UserTime() + state.SystemTime()
+	final := p.completion()
+	if final == nil {
+		uptime := p.Uptime()
+		p.mu.Lock()
+		stopped := p.stopped || p.state.Stopping
+		final = &state{Uptime: uptime, Status: p.state.Status, Stopping: stopped, Exit: &Exit{Code: -1, Lost: true, Stopped: stopped}}
+		p.mu.Unlock()
 	}
-	_ = p.group.Remove()
+	p.handle(event{State: final})
+}
+
+func (p *Process) isDone() bool {
+	select {
+	case <-p.done:
+		return true
+	default:
+		return false
+	}
+}
+
+func (p *Process) handle(e event) {
+	o := p.observer
+	for _, l := range e.Lines {
+		if l.Source != statusSource {
+			o.Output(l.Source, l.Text)
+		} else if o.Status != nil {
+			o.Status([]byte(l.Text))
+		}
+	}
+	if e.Dropped > 0 {
+		// The notice comes last, because the lines may push earlier ones out of the stream's log.
+		o.Output("agent", fmt.Sprintf("dropped %d earlier lines of output while the agent was not reading", e.Dropped))
+	}
+	if e.State == nil || p.isDone() {
+		return
+	}
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.last = Usage{CPUSeconds: max(p.last.CPUSeconds, stats.CPU.Seconds())}
-	if !p.exited {
-		p.exit = Exit{Code: -1, Lost: !gone}
+	before := p.state
+	p.state, p.stateAt = *e.State, time.Now()
+	p.mu.Unlock()
+	if e.State.Status != before.Status && o.Status != nil {
+		o.Status([]byte(e.State.Status))
 	}
-	p.exit.OutOfMemory = stats.OOMKilled
-	p.exit.Stopped = p.stopped
-	p.exited = true
+	if e.State.Stopping && !before.Stopping && o.Stopping != nil {
+		o.Stopping()
+	}
+	if e.State.Exit != nil {
+		close(p.done)
+	}
 }
 
 func (p *Process) send(o command) {
+	if p.isDone() || p.attached.Err() != nil {
+		return
+	}
 	// The write fails only if the shim has exited. SIGCONT undoes any SIGSTOP from the program.
-	_ = json.NewEncoder(p.commands).Encode(o)
-	_ = p.shim.Process.Signal(syscall.SIGCONT)
+	_ = json.NewEncoder(p.conn).Encode(o)
+	_ = syscall.Kill(p.run.ShimPID, syscall.SIGCONT)
 }
 
-// Done returns a channel that is closed when all processes of the run have exited.
+func (p *Process) disconnect() {
+	if p.conn != nil {
+		_ = p.conn.Close()
+	}
+}
+
+// Detach leaves the run to the next agent. The observer receives no events after it returns.
+func (p *Process) Detach() {
+	p.detach()
+	if p.conn != nil {
+		// The shim finishes the event that it is sending, and closes the connection.
+		_ = p.conn.CloseWrite()
+		_ = p.conn.SetReadDeadline(time.Now().Add(detachGrace))
+	}
+	p.watcher.Wait()
+}
+
+// Release discards a run that is done, which makes its shim exit.
+func (p *Process) Release() {
+	if err := os.RemoveAll(p.supervisor.dir(p.token)); err != nil {
+		p.supervisor.config.Logger.Warn("failed to delete the directory of a run", "error", err)
+	}
+	p.Detach()
+	_ = p.run.Group.Remove()
+}
+
+// Done returns a channel that is closed when all processes of the program have exited.
 func (p *Process) Done() <-chan struct{} { return p.done }
 
 // Exit returns the exit status. It is valid once Done is closed.
 func (p *Process) Exit() Exit {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.exit
+	if p.state.Exit == nil {
+		return Exit{}
+	}
+	return *p.state.Exit
 }
 
-// Stop stops the program gracefully and waits for it. If ctx is canceled, the program is killed.
+// Stop stops the program gracefully and waits for it. If ctx is done first, the program is killed.
+// After Detach, Stop returns nil, and the shim enforces the deadline of ctx.
 func (p *Process) Stop(ctx context.Context) error {
 	p.mu.Lock()
-	p.stopped = p.stopped || !p.exited
+	p.stopped = true
 	p.mu.Unlock()
-	p.send(command{Stop: true})
-	// The shim enforces StopTimeout, but the program may have suspended the shim.
-	grace := time.NewTimer(p.program.StopTimeout + shimGrace)
-	defer grace.Stop()
-	select {
-	case <-p.done:
-		return nil
-	case <-ctx.Done():
-	case <-grace.C:
+	timeout := p.run.StopTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = max(1, min(timeout, time.Until(deadline)))
 	}
-	p.Kill()
-	// A process in uninterruptible sleep does not exit on SIGKILL.
-	select {
-	case <-p.done:
+	p.send(command{Stop: timeout})
+	// The shim enforces the timeout, but the program may have suspended the shim.
+	if p.await(ctx.Done(), timeout+shimGrace) {
 		return nil
-	case <-time.After(10 * time.Second):
-		return fmt.Errorf("processes of run %s did not exit after SIGKILL", p.program.Token)
 	}
+	p.send(command{Kill: true})
+	if p.await(nil, shimGrace) {
+		return nil
+	}
+	p.disconnect() // makes watch kill the shim and all other processes
+	if p.await(nil, killGrace) {
+		return nil
+	}
+	return fmt.Errorf("processes of run %s did not exit after SIGKILL", p.token)
 }
 
-// shimGrace is how long the shim has to carry out a command.
-const shimGrace = 5 * time.Second
+// await reports whether the run was done or detached before the timeout or cancellation.
+func (p *Process) await(canceled <-chan struct{}, timeout time.Duration) bool {
+	select {
+	case <-p.done:
+		return true
+	case <-p.attached.Done():
+		return true
+	case <-canceled:
+	case <-time.After(timeout):
+	}
+	return false
+}
 
-// Kill kills the run without waiting. If the shim does not respond, it is killed too.
-func (p *Process) Kill() {
-	p.send(command{Kill: true})
-	timer := time.AfterFunc(shimGrace, func() { _ = p.shim.Process.Kill() })
-	go func() {
-		<-p.done
-		timer.Stop()
-	}()
+// Uptime returns how long the program has been running, or how long it ran.
+func (p *Process) Uptime() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.state.Exit != nil {
+		return p.state.Uptime
+	}
+	return p.state.Uptime + time.Since(p.stateAt)
 }
 
 // Usage returns the total usage of the run's processes, or the final value after it has exited.
 func (p *Process) Usage() Usage {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.exited {
-		return p.last
+	if p.state.Exit != nil {
+		return Usage{CPUSeconds: max(p.last.CPUSeconds, p.state.CPU.Seconds())}
 	}
-	if s := p.group.Stats(); s.CPU > 0 && s.MemoryBytes > 0 {
+	if s := p.run.Group.Stats(); s.CPU > 0 && s.MemoryBytes > 0 {
 		p.last = Usage{CPUSeconds: s.CPU.Seconds(), MemoryBytes: s.MemoryBytes}
 	} else {
-		p.last = treeUsage(p.shim.Process.Pid)
+		p.last = treeUsage(p.run.ShimPID)
 	}
 	return p.last
 }
 
 // Pid returns the PID of the main process.
-func (p *Process) Pid() int { return p.pid }
-
-func readLines(from io.Reader, to func([]byte)) {
-	r := bufio.NewReaderSize(from, MaxLine)
-	for {
-		line, _, err := r.ReadLine()
-		if err != nil {
-			return
-		}
-		to(line)
-	}
-}
-
-func text(line []byte) string { return string(bytes.ToValidUTF8(line, []byte("\uFFFD"))) }
+func (p *Process) Pid() int { return p.run.PID }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/kernel/cgroup"
 )
 
 // TokenVariable is the environment variable that marks every process of a run.
@@ -15,43 +16,103 @@ const TokenVariable = "FREEHOLD_RUN"
 // MaxLine is the maximum length of an output line in bytes. Longer lines are split.
 const MaxLine = 8 << 10
 
-// orphanGrace is how long a program may drain after the agent dies.
+// maxStatusLine is the maximum length of a status line in bytes.
+const maxStatusLine = 64 << 10
+
+// orphanGrace is how long a program may drain after its socket is deleted.
 const orphanGrace = 10 * time.Second
 
 // leftoverGrace is how long other processes have to stop after the main process exits.
 const leftoverGrace = 5 * time.Second
 
-// command is a JSON line from the agent to the shim.
+// protocolVersion is the version of the messages below. A shim outlives upgrades of the agent, so
+// fields may be added but must keep their meaning. An agent does not adopt a run whose shim has a
+// version that it does not know.
+const protocolVersion = 1
+
+// Files in the directory of a run.
+const (
+	socketName = "shim.sock"
+	// exitName holds the final state of a program that completed. It survives a reboot.
+	exitName = "exit.json"
+)
+
+// command is a JSON line from the agent to the shim. The shim replies to the first command of a
+// connection with an event that has Version and State.
 type command struct {
+	// Start is the first command that a shim receives. It implies Attach.
 	Start *startCommand `json:"start,omitempty"`
-	// Stop sends the stop signal and kills the program after StopTimeout.
-	Stop bool `json:"stop,omitempty"`
-	Kill bool `json:"kill,omitempty"`
+	// Attach subscribes to events, replacing any other connection.
+	Attach bool `json:"attach,omitempty"`
+	// Stop sends the stop signal and kills the program after this long.
+	Stop time.Duration `json:"stop,omitempty"`
+	Kill bool          `json:"kill,omitempty"`
 }
 
 type startCommand struct {
-	Argv        []string      `json:"argv"`
-	Env         []string      `json:"env"`
-	Dir         string        `json:"dir,omitempty"`
-	StopSignal  int           `json:"stop_signal"`
-	StopTimeout time.Duration `json:"stop_timeout"`
-	StopGroup   bool          `json:"stop_group"`
-	// Status passes the shim's descriptor 5 to the program as descriptor 3.
-	Status bool `json:"status"`
-	// The shim joins the cgroup.procs files in Enter before it forks and those in Leave afterward.
-	Enter []string `json:"enter,omitempty"`
+	Run        runInfo  `json:"run"`
+	Socket     string   `json:"socket"`
+	Argv       []string `json:"argv"`
+	Env        []string `json:"env"`
+	Dir        string   `json:"dir,omitempty"`
+	Input      []byte   `json:"input,omitempty"`
+	StopSignal int      `json:"stop_signal"`
+	StopGroup  bool     `json:"stop_group"`
+	// Status gives the program a pipe as descriptor 3.
+	Status    bool   `json:"status"`
+	LogPrefix string `json:"log_prefix,omitempty"`
+	// The shim forks in the run's cgroup, and then joins the cgroup.procs files in Leave.
 	Leave []string `json:"leave,omitempty"`
+}
+
+// runInfo is the part of a run's description that every attached agent needs.
+type runInfo struct {
+	PID         int           `json:"pid"`
+	ShimPID     int           `json:"shim_pid"`
+	StopTimeout time.Duration `json:"stop_timeout"`
+	// Group is the run's cgroup, which need not be below that of a later agent.
+	Group         cgroup.Group `json:"group"`
+	CPUMillicores int          `json:"cpu_millicores,omitempty"`
+	MemoryMiB     int          `json:"memory_mib,omitempty"`
+	Memo          []byte       `json:"memo,omitempty"`
+}
+
+func (r *runInfo) limits() cgroup.Limits {
+	return cgroup.Limits{CPUMillicores: r.CPUMillicores, MemoryBytes: int64(r.MemoryMiB) << 20, OOMKillAll: r.MemoryMiB > 0}
 }
 
 // event is a JSON line from the shim to the agent.
 type event struct {
-	Started int `json:"started,omitempty"`
+	Version int `json:"version,omitempty"`
 	// Failed is the start error, and Errno its error number, if any.
 	Failed string `json:"failed,omitempty"`
 	Errno  int    `json:"errno,omitempty"`
-	Exited *Exit  `json:"exited,omitempty"`
-	// Gone means that all processes have exited.
-	Gone bool `json:"gone,omitempty"`
+	// Run is set in the first event after Attach.
+	Run   *runInfo `json:"run,omitempty"`
+	Lines []line   `json:"lines,omitempty"`
+	// Dropped counts the lines before Lines that did not fit into the shim's buffer.
+	Dropped int `json:"dropped,omitempty"`
+	// State is set if it has changed.
+	State *state `json:"state,omitempty"`
+}
+
+type line struct {
+	// Source is "stdout", "stderr" or statusSource.
+	Source string `json:"source"`
+	Text   string `json:"text"`
+}
+
+const statusSource = "status"
+
+// state is the complete current state of a run.
+type state struct {
+	Uptime time.Duration `json:"uptime"`
+	// Status is the program's latest snapshot.
+	Status   string `json:"status,omitempty"`
+	Stopping bool   `json:"stopping,omitempty"`
+	// Exit and CPU are set once all processes have exited.
+	Exit *Exit         `json:"exit,omitempty"`
+	CPU  time.Duration `json:"cpu,omitempty"`
 }
 
 // Exit is the exit status of a program's main process.
@@ -63,7 +124,7 @@ type Exit struct {
 	OutOfMemory bool `json:"out_of_memory,omitempty"`
 	// Lost means that the shim was killed, so the exit status is unknown.
 	Lost bool `json:"lost,omitempty"`
-	// Stopped means that Stop was called before the process exited.
+	// Stopped means that the process was asked to stop before it exited.
 	Stopped bool `json:"stopped,omitempty"`
 }
 
@@ -85,7 +146,9 @@ var ErrShim = errors.New("process supervisor failed to start")
 type Config struct {
 	// Command is the argv of the subcommand that calls [Main].
 	Command []string
-	Logger  *slog.Logger
+	// Dir holds a private directory for each run. It is created if necessary.
+	Dir    string
+	Logger *slog.Logger
 }
 
 // Program describes a run.
@@ -104,10 +167,27 @@ type Program struct {
 	StopTimeout time.Duration
 	StopGroup   bool
 	Limits      engine.Limits
-	// Output receives each line of output. The source is "stdout" or "stderr".
+	// LogPrefix marks the status lines that are log entries; see [Observer.Status].
+	LogPrefix string
+	// Memo, if set, returns data that the shim keeps in memory for [Observer.Recall].
+	Memo func() []byte
+	Observer
+}
+
+// Observer receives the events of a run, one at a time. Only Output is required.
+type Observer struct {
+	// Output receives each line of output, with the source "stdout" or "stderr", and notices about
+	// dropped lines, with the source "agent".
 	Output func(source, line string)
-	// Status, if set, receives each line that the program writes to file descriptor 3.
+	// Status receives the lines that the program writes to file descriptor 3. Those that lack the
+	// LogPrefix must be complete snapshots in JSON: all but the latest may be skipped, and the
+	// latest is repeated on adoption. After a reboot, only its numbers and booleans remain.
 	Status func(line []byte)
+	// Stopping is called once the program has been asked to stop, by any agent or by a signal to
+	// the shim.
+	Stopping func()
+	// Recall receives the Memo of an adopted run before any other event.
+	Recall func(memo []byte)
 }
 
 // Usage is the resource usage of a run.

@@ -3,70 +3,35 @@
 package supervise_test
 
 import (
-	"bufio"
 	"context"
+	"errors"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
+	"strconv"
+	"syscall"
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestAgentCrashStopsProcesses(t *testing.T) {
+func TestSuspendedShimIsNotAdopted(t *testing.T) {
 	t.Parallel()
-	killedAgent(t, "agent", detach+`; echo main $$; while :; do sleep 0.05; done`)
-}
-
-// Killing the agent during a graceful stop must shorten the one-hour grace period.
-func TestAgentCrashDuringStop(t *testing.T) {
-	t.Parallel()
-	killedAgent(t, "stopping agent", `trap 'echo main $$' TERM; `+detach+`; while :; do sleep 0.05; done`)
-}
-
-// killedAgent kills an agent once the script has printed its two PIDs, and waits for both to exit.
-func killedAgent(t *testing.T, kind, script string) {
-	t.Helper()
-	self, err := os.Executable()
-	if err != nil {
+	var out lines
+	dir := t.TempDir()
+	s, p := startIn(t, dir, shell(token(t), "exec sleep 600", out.add))
+	shim := strconv.Itoa(parent(t, p.Pid()))
+	p.Detach()
+	if err := syscall.Kill(parent(t, p.Pid()), syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
-	agent := exec.Command(self, kind, token(t), script)
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
+	untilProcContains(t, shim+"/stat", ") T ")
+	if _, err := s.Adopt(t.Context(), token(t), supervise.Observer{Output: out.add}); !errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatalf("Adopt = %v", err)
 	}
-	t.Cleanup(func() {
-		// Remove the cgroup, as the next agent would.
-		if err := s.Clean(context.Background(), []string{token(t)}); err != nil {
-			t.Error(err)
-		}
-	})
-	output, err := agent.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := agent.Start(); err != nil {
-		t.Fatal(err)
-	}
-	pids := map[string]string{}
-	for scanner := bufio.NewScanner(output); len(pids) < 2 && scanner.Scan(); {
-		if name, pid, ok := strings.Cut(scanner.Text(), " "); ok {
-			pids[name] = pid
-		}
-	}
-	if len(pids) != 2 {
-		t.Fatalf("processes: %v", pids)
-	}
-	_ = agent.Process.Kill()
-	_ = agent.Wait()
-	for name, pid := range pids {
-		wait.Until(t, "the "+name+" process exits", func() ([]byte, bool) {
-			stat, _ := os.ReadFile("/proc/" + pid + "/stat")
-			return stat, !alive(t, pid)
-		})
+	if err := s.Clean(t.Context(), []string{token(t)}); err != nil || alive(t, shim) || alive(t, strconv.Itoa(p.Pid())) {
+		t.Errorf("Clean = %v, and left a process", err)
 	}
 }
 
@@ -97,10 +62,7 @@ func TestStopWithSuspendedShim(t *testing.T) {
 
 func TestMemoryLimit(t *testing.T) {
 	var out lines
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := newSupervisor(t, t.TempDir())
 	if err := s.LimitsError(); err != nil {
 		if os.Geteuid() != 0 {
 			t.Fatal("cgroup limits require root: ", err)
@@ -109,10 +71,7 @@ func TestMemoryLimit(t *testing.T) {
 	}
 	program := shell(token(t), `x=$(head -c 300000000 /dev/zero | tr '\0' x); echo survived`, out.add)
 	program.Limits.MemoryMiB = 32
-	p, err := s.Start(t.Context(), program)
-	if err != nil {
-		t.Fatal(err)
-	}
+	_, p := start(t, program)
 	if exit := done(t, p); !exit.OutOfMemory {
 		t.Errorf("exit = %+v, output %v", exit, out.get())
 	}

@@ -19,7 +19,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// The test binary also acts as the shim and as an agent.
+// The test binary also acts as the shim.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
@@ -30,48 +30,25 @@ func TestMain(m *testing.M) {
 				_ = syscall.Exec(os.Args[2], os.Args[2:], os.Environ())
 			}
 			os.Exit(1)
-		case "agent", "stopping agent":
-			os.Exit(agent(os.Args[2], os.Args[3], os.Args[1] != "agent"))
 		}
 	}
 	os.Exit(m.Run())
 }
 
-func newSupervisor() (*supervise.Supervisor, error) {
-	return supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise")})
-}
-
-// agent runs a shell script until it is killed. If stop is set, it begins a graceful stop once the
-// detached process has started.
-func agent(token, script string, stop bool) int {
-	s, err := newSupervisor()
+// newSupervisor returns the Supervisor of an agent with the given directory.
+func newSupervisor(t *testing.T, dir string) *supervise.Supervisor {
+	t.Helper()
+	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise"), Dir: dir})
 	if err != nil {
-		return 1
+		t.Fatal(err)
 	}
-	up := make(chan struct{}, 1)
-	program := shell(token, script, func(_, line string) {
-		if strings.HasPrefix(line, "detached") {
-			up <- struct{}{}
-		}
-		_, _ = os.Stdout.WriteString(line + "\n")
-	})
-	program.StopTimeout = time.Hour
-	p, err := s.Start(context.Background(), program)
-	if err != nil {
-		return 1
-	}
-	if stop {
-		<-up
-		_ = p.Stop(context.Background())
-	}
-	<-p.Done()
-	return 0
+	return s
 }
 
 func shell(token, script string, output func(source, line string)) supervise.Program {
 	return supervise.Program{
 		Token: token, Argv: []string{"/bin/sh", "-c", script}, Env: []string{"PATH=" + os.Getenv("PATH")},
-		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Output: output,
+		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Observer: supervise.Observer{Output: output},
 	}
 }
 
@@ -107,17 +84,21 @@ func (l *lines) untilLine(t *testing.T, prefix string) string {
 
 func start(t *testing.T, program supervise.Program) (*supervise.Supervisor, *supervise.Process) {
 	t.Helper()
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
+	return startIn(t, t.TempDir(), program)
+}
+
+func startIn(t *testing.T, dir string, program supervise.Program) (*supervise.Supervisor, *supervise.Process) {
+	t.Helper()
+	s := newSupervisor(t, dir)
 	p, err := s.Start(t.Context(), program)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
-		p.Kill()
-		done(t, p)
+		p.Detach()
+		if err := s.Clean(context.Background(), []string{program.Token}); err != nil {
+			t.Error(err)
+		}
 	})
 	return s, p
 }
@@ -206,13 +187,10 @@ func TestLongLinesAreSplit(t *testing.T) {
 }
 
 func TestStartError(t *testing.T) {
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := newSupervisor(t, t.TempDir())
 	program := shell(token(t), "", func(string, string) {})
 	program.Argv = []string{"/no/such/program"}
-	_, err = s.Start(t.Context(), program)
+	_, err := s.Start(t.Context(), program)
 	var startErr *supervise.StartError
 	if !errors.As(err, &startErr) || !errors.Is(err, syscall.ENOENT) {
 		t.Errorf("error = %v", err)
@@ -225,7 +203,7 @@ func TestStartError(t *testing.T) {
 
 func TestShimStartError(t *testing.T) {
 	for _, argv := range []string{"/no/such/supervisor", "/bin/true"} {
-		s, err := supervise.New(supervise.Config{Command: []string{argv}})
+		s, err := supervise.New(supervise.Config{Command: []string{argv}, Dir: t.TempDir()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -358,10 +336,7 @@ func TestClean(t *testing.T) {
 		_ = spared.Process.Kill()
 		_ = spared.Wait()
 	}()
-	s, err := newSupervisor()
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := newSupervisor(t, t.TempDir())
 	if err := s.Clean(t.Context(), []string{mine}); err != nil {
 		t.Fatal(err)
 	}
