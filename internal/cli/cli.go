@@ -74,11 +74,13 @@ func Attach(root *cobra.Command, o Options) {
 		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),
 		verb("run", "Run a stream from a configuration file"),
 		verb("scale", "Set the size of a node group"),
+		withSubcommands(a.setCommand(), actions("set")...),
 		verb("start", "Start a stream"),
 		verb("stop", "Stop a stream"),
-		verb("top", "Show stream metrics"))
+		verb("top", "Show stream metrics"),
+		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
-	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.setCommand(), a.auditCommand())
+	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.auditCommand())
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))
 	group(GroupOther, "Other:")
 	addCompletion(root)

@@ -142,7 +142,7 @@ func detectEngine(content string) hubv1.Engine {
 		return hubv1.EngineBenthos
 	case keys.Has("command"):
 		return hubv1.EngineProcess
-	case keys.HasAny("labels", "limits", "secrets", "log_level"):
+	case keys.HasAny("labels", "limits", "secrets", "variables", "variables_from_environment", "log_level"):
 		return hubv1.EngineNode
 	}
 	return ""

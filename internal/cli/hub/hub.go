@@ -26,7 +26,7 @@ type app struct{ *resource.Registry }
 // Register adds the Hub kinds to r and returns the KIND subcommands of each verb.
 func Register(r *resource.Registry) map[string][]*cobra.Command {
 	a := &app{r}
-	r.Register(a.nodeKind(), configVersionKind(), a.streamKind(), operationKind())
+	r.Register(a.nodeKind(), configVersionKind(), a.streamKind(), operationKind(), variableKind())
 	return map[string][]*cobra.Command{
 		"create":    {a.createNodeCommand(), a.createConfigVersionCommand()},
 		"run":       {a.runCommand()},
@@ -35,6 +35,8 @@ func Register(r *resource.Registry) map[string][]*cobra.Command {
 		"restart":   {a.restartCommand()},
 		"rollback":  {a.rollbackStreamCommand(), a.rollbackNodeCommand()},
 		"configure": {a.configureCommand()},
+		"set":       {a.setVariableCommand()},
+		"unset":     {a.unsetVariableCommand()},
 		"enroll":    {a.enrollCommand()},
 		"cancel":    {a.cancelCommand()},
 		"export":    {a.exportCommand()},

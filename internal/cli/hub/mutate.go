@@ -21,17 +21,22 @@ type mutation struct {
 
 // mutationCommand completes a stream or node command that starts an operation and can wait for it.
 func (a *app) mutationCommand(cmd *cobra.Command, submit func(context.Context, mutation) (*hubv1.StreamAccepted, error)) *cobra.Command {
-	var options client.MutationOptions
-	cmdutil.MutationFlags(cmd, &options)
-	wait := cmd.Flags().Bool("wait", false, "show progress until the change converges or fails")
-	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "maximum time to wait")
 	parent := ""
 	if cmd.Name() == "stream" {
 		parent = "Node"
 	}
-	return a.Action(cmd, parent, func(ctx context.Context, c *client.Client, t resource.Target) error {
+	return a.Action(cmd, parent, a.mutate(cmd, submit))
+}
+
+// mutate defines the flags of a mutation, and returns the function that performs it.
+func (a *app) mutate(cmd *cobra.Command, submit func(context.Context, mutation) (*hubv1.StreamAccepted, error)) func(context.Context, *client.Client, resource.Target) error {
+	var options client.MutationOptions
+	cmdutil.MutationFlags(cmd, &options)
+	wait := cmd.Flags().Bool("wait", false, "show progress until the change converges or fails")
+	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "maximum time to wait")
+	return func(ctx context.Context, c *client.Client, t resource.Target) error {
 		m, subject := mutation{hub: c.Hub(), node: t.Name, options: options}, "configuration of node "+t.Name
-		if parent != "" {
+		if t.Parent != "" {
 			m.node, m.stream, subject = t.Parent, t.Name, "stream "+hubv1.StreamName(t.Parent, t.Name)
 		}
 		accepted, err := submit(ctx, m)
@@ -45,7 +50,7 @@ func (a *app) mutationCommand(cmd *cobra.Command, submit func(context.Context, m
 		ctx, cancel := cmdutil.WithTimeout(ctx, *timeout)
 		defer cancel()
 		return a.follow(ctx, m.hub, newConvergence(subject, accepted, a.Now()))
-	})
+	}
 }
 
 func (a *app) runCommand() *cobra.Command {
@@ -104,7 +109,8 @@ func (a *app) rollbackNodeCommand() *cobra.Command {
 func (a *app) configureCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "node NAME",
-		Short:   "Set a node's configuration: labels, limits and secret sources",
+		Short:   "Set a node's configuration: labels, limits, variables and secret sources",
+		Long:    "Replace a node's whole configuration. To change only variables, use 'freehold set variable'.",
 		Example: "  freehold configure node edge-7 -f node.yaml --wait",
 	}
 	configVersion := a.configSourceFlags(cmd, hubv1.EngineNode)

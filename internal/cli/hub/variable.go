@@ -1,0 +1,238 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v4"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+type variableSpec struct {
+	Value string `json:"value" doc:"The value in the node's desired configuration."`
+}
+
+func variableKind() *resource.Kind {
+	return &resource.Kind{
+		APIResource: meta.APIResource{
+			Kind: "Variable", Singular: "variable", Plural: "variables", ShortNames: []string{"var", "vars"},
+			Description: "A value in a node's configuration that its streams use as ${NAME}. It is ready when its node is. Change it with 'freehold set variable'.",
+			Parent:      "Node", ParentLabel: labelNode,
+			Verbs:   []meta.Verb{meta.VerbList, meta.VerbGet},
+			Columns: []meta.Column{nodeColumn, nameColumn, {Name: "VALUE", JSONPath: "{.spec.value}"}},
+		},
+		ListsAcrossParents: true,
+		Type:               reflect.TypeFor[meta.Resource[variableSpec, resource.Status]](),
+		Open: func(c *client.Client, node string) resource.Collection {
+			return variables{nodes: nodes{hub: c.Hub(), configs: configCache{}}, node: node}
+		},
+	}
+}
+
+// variables lists the variables of one node or, if node is empty, of all nodes.
+type variables struct {
+	resource.ReadOnly
+	nodes nodes
+	node  string
+}
+
+func (c variables) Get(ctx context.Context, name string) (*meta.Object, error) {
+	all, err := c.List(ctx, resource.Query{})
+	if i := slices.IndexFunc(all, func(o meta.Object) bool { return o.Metadata.Name == name }); i >= 0 {
+		return &all[i], nil
+	}
+	return nil, cmp.Or(err, resource.NotFound("variable", name))
+}
+
+func (c variables) List(ctx context.Context, _ resource.Query) (items []meta.Object, err error) {
+	var owners []meta.Object
+	if c.node == "" {
+		owners, err = c.nodes.List(ctx, resource.Query{})
+	} else {
+		var n *meta.Object
+		if n, err = c.nodes.Get(ctx, c.node); err == nil {
+			owners = append(owners, *n)
+		}
+	}
+	for _, n := range owners {
+		spec, _, err := decodeSpecs[configSpec](&n, nil)
+		var config struct{ Variables map[string]string }
+		if err := cmp.Or(err, yaml.Unmarshal([]byte(spec.Config), &config)); err != nil {
+			return nil, fmt.Errorf("read the configuration of node %s: %w", n.Metadata.Name, err)
+		}
+		var status resource.Status
+		if err := json.Unmarshal(n.Status, &status); err != nil {
+			return nil, err
+		}
+		for _, name := range slices.Sorted(maps.Keys(config.Variables)) {
+			m := meta.Metadata{Name: name, Generation: n.Metadata.Generation, Labels: map[string]string{labelNode: n.Metadata.Name}}
+			items = append(items, *resource.NewObject(m, variableSpec{config.Variables[name]}, status))
+		}
+	}
+	return items, err
+}
+
+const variableHelp = `The rest of the node's configuration is kept. The node need not be online or enrolled.
+Running streams keep the old values, and get the condition RestartRequired if they use them.
+To list variables, run 'freehold get variables'.`
+
+func (a *app) setVariableCommand() *cobra.Command {
+	return a.variableCommand(&cobra.Command{
+		Use:     "variable NODE NAME=VALUE...",
+		Short:   "Set variables of a node",
+		Long:    "Set variables of a node. Every user can read them, so use secrets for passwords.\n\n" + variableHelp,
+		Example: "  freehold set variable edge-7 SITE=hamburg BROKER=tcp://10.7.0.2:1883 --wait",
+	}, func(arg string) (variableEdit, error) {
+		name, value, found := strings.Cut(arg, "=")
+		if !found || !utf8.ValidString(arg) {
+			return variableEdit{}, cmdutil.Usagef("%q is not of the form NAME=VALUE, in UTF-8", arg)
+		}
+		return variableEdit{name, &value}, nil
+	})
+}
+
+func (a *app) unsetVariableCommand() *cobra.Command {
+	return a.variableCommand(&cobra.Command{
+		Use:     "variable NODE NAME...",
+		Short:   "Remove variables from a node",
+		Long:    "Remove variables from a node. Names that are not set are ignored.\n\n" + variableHelp,
+		Example: "  freehold unset variable edge-7 BROKER",
+	}, func(arg string) (variableEdit, error) {
+		if strings.Contains(arg, "=") {
+			return variableEdit{}, cmdutil.Usagef("%q is not a variable name", arg)
+		}
+		return variableEdit{name: arg}, nil
+	})
+}
+
+// variableEdit sets a variable or, if value is nil, removes it.
+type variableEdit struct {
+	name  string
+	value *string
+}
+
+// variableCommand completes a command whose arguments are a node and the edits to its variables.
+func (a *app) variableCommand(cmd *cobra.Command, parse func(arg string) (variableEdit, error)) *cobra.Command {
+	var edits []variableEdit
+	run := a.mutate(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
+		return retryVariableEdits(ctx, m, edits)
+	})
+	cmd.Aliases, cmd.ValidArgsFunction = []string{"variables", "var", "vars"}, a.CompleteNames("node", nil)
+	node := cmd.Flags().StringP("node", "n", "", "the node, instead of the first argument")
+	_ = cmd.RegisterFlagCompletionFunc("node", cmd.ValidArgsFunction)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		if *node != "" {
+			args = append([]string{*node}, args...)
+		}
+		if args = cmdutil.TrimKind("node", args, 2); len(args) < 2 || strings.Contains(args[0], "=") {
+			return cmdutil.Usagef("a node and at least one variable are required")
+		}
+		for _, arg := range args[1:] {
+			edit, err := parse(arg)
+			if err != nil {
+				return err
+			}
+			edits = append(edits, edit)
+		}
+		return run(ctx, c, resource.Target{Name: args[0]})
+	})
+	return cmd
+}
+
+// maxEditAttempts limits the retries after someone else changed the configuration.
+const maxEditAttempts = 20
+
+func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
+	for attempt := 1; ; attempt++ {
+		accepted, err := applyVariableEdits(ctx, m, edits)
+		e, _ := errors.AsType[*client.Error](err)
+		if e == nil || e.Reason != hubv1.CodeGenerationConflict || m.options.IfGeneration != nil || attempt == maxEditAttempts {
+			return accepted, err
+		}
+		if err := cmdutil.Sleep(ctx, rand.N(time.Duration(attempt)*50*time.Millisecond)); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// applyVariableEdits changes the node's configuration, provided that nobody else does meanwhile.
+func applyVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
+	n, err := nodes{hub: m.hub, configs: configCache{}}.Get(ctx, m.node)
+	if err != nil {
+		return nil, err
+	}
+	spec, _, err := decodeSpecs[configSpec](n, nil)
+	if err != nil {
+		return nil, err
+	}
+	content, err := editVariables(string(spec.Config), edits)
+	if err != nil {
+		return nil, fmt.Errorf("edit the configuration of node %s: %w", m.node, err)
+	}
+	published, err := m.hub.PublishConfig(ctx, hubv1.ConfigContent{Engine: hubv1.EngineNode, Content: content}, client.MutationOptions{})
+	if lints := client.Lints(err); len(lints) > 0 {
+		return nil, errors.New(lints[0].Message) // its position is in a file that the user has not seen
+	}
+	if err != nil {
+		return nil, err
+	}
+	m.options.IfGeneration = cmp.Or(m.options.IfGeneration, &n.Metadata.Generation)
+	return m.hub.ApplyNodeConfig(ctx, m.node, published.ConfigVersion, m.options)
+}
+
+// editVariables applies edits to a valid node configuration, and keeps its comments and key order.
+func editVariables(content string, edits []variableEdit) (string, error) {
+	var doc yaml.Node
+	if err := yaml.Unmarshal([]byte(content), &doc); err != nil {
+		return "", err
+	}
+	if len(doc.Content) == 0 {
+		doc = yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{{Kind: yaml.MappingNode}}}
+	}
+	root := doc.Content[0]
+	mapping := root.Content[entry(root, "variables")+1]
+	if len(mapping.Content) == 0 {
+		mapping.Kind, mapping.Style = yaml.MappingNode, 0
+	}
+	for _, edit := range edits {
+		i := entry(mapping, edit.name)
+		if edit.value == nil {
+			mapping.Content = slices.Delete(mapping.Content, i, i+2)
+			continue
+		}
+		value := mapping.Content[i+1]
+		value.Kind, value.Tag, value.Style, value.Value = yaml.ScalarNode, "!!str", yaml.DoubleQuotedStyle, *edit.value
+	}
+	var out strings.Builder
+	encoder := yaml.NewEncoder(&out)
+	encoder.SetIndent(2)
+	err := cmp.Or(encoder.Encode(&doc), encoder.Close())
+	return out.String(), err
+}
+
+// entry returns the index of key in mapping.Content, after adding it with an empty node if needed.
+func entry(mapping *yaml.Node, key string) int {
+	for i := 0; i < len(mapping.Content); i += 2 {
+		if mapping.Content[i].Value == key {
+			return i
+		}
+	}
+	mapping.Content = append(mapping.Content, &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: key}, &yaml.Node{})
+	return len(mapping.Content) - 2
+}
