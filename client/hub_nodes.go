@@ -34,7 +34,7 @@ func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration
 }
 
 // DeleteNode deletes a node once its streams have stopped. With force, it deletes the node
-// immediately and leaves the streams running.
+// immediately, and the agent stops the streams when it next connects.
 func (h Hub) DeleteNode(ctx context.Context, node string, force bool, o MutationOptions) (*hubv1.NodeDeletion, error) {
 	r := request{method: http.MethodDelete, path: nodePath(node), header: o.header()}
 	if force {

@@ -180,7 +180,8 @@ const (
 	CodeSessionExpired      = "session_expired"      // renew the session
 	CodeSessionSuperseded   = "session_superseded"   // a newer boot of this node exists
 	CodeIdentityConflict    = "identity_conflict"    // another agent uses this node's identity
-	CodeNotEnrolled         = "not_enrolled"         // the node was deleted or re-enrolled
+	CodeNotEnrolled         = "not_enrolled"         // the node is unknown or was re-enrolled
+	CodeNodeDeleted         = "node_deleted"         // an operator deleted the node: stop its streams
 	CodeProtocolUnsupported = "protocol_unsupported"
 	CodeChallenge           = "challenge_required"
 )

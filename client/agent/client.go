@@ -131,6 +131,13 @@ func (c *Client) Session(ctx context.Context, in agentv1.SessionRequest, key ed2
 	return out, nil
 }
 
+// Deleted reports whether the hub states that the node of in's refresh credential was deleted. It
+// does not start a session. It returns false if the hub is unreachable or does not know the node.
+func (c *Client) Deleted(ctx context.Context, in agentv1.SessionRequest) bool {
+	err := c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/session", body: in, public: true}, nil)
+	return HasCode(err, agentv1.CodeNodeDeleted)
+}
+
 // Report sends a report. An [agentv1.CodeStaleReport] error carries an [Error.Cursor].
 func (c *Client) Report(ctx context.Context, in agentv1.Report) (*agentv1.ReportResponse, error) {
 	out := &agentv1.ReportResponse{}

@@ -13,7 +13,9 @@ import (
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
+	hubv1 "freehold.dev/freehold/api/hub"
 	agentapi "freehold.dev/freehold/client/agent"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
@@ -65,18 +67,19 @@ func Enroll(ctx context.Context, c Config, e Enrollment) (*Identity, error) {
 	if err := c.prepare(); err != nil {
 		return nil, err
 	}
-	if _, err := c.engines(e.NodeID); err != nil {
+	engines, err := c.engines(e.NodeID)
+	if err != nil {
 		return nil, err
 	}
 	s, err := c.openStore(ctx, true)
 	if err != nil {
 		return nil, err
 	}
-	id, err := enroll(ctx, s, c, e)
+	id, err := enroll(ctx, s, c, e, engines)
 	return id, errors.Join(err, s.Close())
 }
 
-func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identity, error) {
+func enroll(ctx context.Context, s store.Store, c Config, e Enrollment, engines map[hubv1.Engine]engine.Engine) (*Identity, error) {
 	client, err := agentapi.New(agentapi.Options{Server: e.Server, CAFile: e.CAFile, Fingerprint: e.Fingerprint, UserAgent: userAgent(c.Version)})
 	if err != nil {
 		return nil, err
@@ -85,6 +88,11 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identi
 	pending, boot, err := prepareEnrollment(ctx, s, c.Data, e)
 	if err != nil {
 		return nil, err
+	}
+	if c.wasDeleted(ctx, s, boot) {
+		if err := forgetStreams(ctx, s, engines); err != nil {
+			return nil, fmt.Errorf("remove the streams of deleted node %s: %w", e.NodeID, err)
+		}
 	}
 	resp, err := client.Enroll(ctx, agentv1.EnrollRequest{
 		NodeID: e.NodeID, EnrollmentToken: e.Token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version,

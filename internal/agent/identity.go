@@ -6,6 +6,8 @@ import (
 	"errors"
 	"time"
 
+	agentv1 "freehold.dev/freehold/api/agent"
+	agentapi "freehold.dev/freehold/client/agent"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -28,6 +30,19 @@ type Identity struct {
 
 // Key returns the node's private key.
 func (i *Identity) Key() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(i.Seed) }
+
+func (i *Identity) client(c *Config) (*agentapi.Client, error) {
+	return agentapi.New(agentapi.Options{
+		Server: i.Server, CAFile: i.CAFile, Fingerprint: i.Fingerprint, UserAgent: userAgent(c.Version), Timeout: c.Network.Request,
+	})
+}
+
+func (i *Identity) sessionRequest(boot Boot, c *Config) agentv1.SessionRequest {
+	return agentv1.SessionRequest{
+		NodeID: i.NodeID, RefreshCredential: i.RefreshCredential, BootID: boot.ID, BootSeq: boot.Seq,
+		ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version, Capabilities: c.capabilities,
+	}
+}
 
 var identities = store.Type[Identity, struct{}]{Kind: store.Kind{Name: "agentidentity", Version: 1}}
 

@@ -23,6 +23,8 @@ type link struct {
 	request agentv1.SessionRequest
 	network Network
 	logger  *slog.Logger
+	// deleted is called whenever the hub states that this node was deleted.
+	deleted func(context.Context)
 
 	mu        sync.Mutex
 	expiresAt time.Time
@@ -52,10 +54,7 @@ const sessionMargin = 5 * time.Minute
 func newLink(client *agentapi.Client, id *Identity, boot Boot, c *Config) *link {
 	return &link{
 		client: client, key: id.Key(), network: c.Network, logger: c.Logger,
-		request: agentv1.SessionRequest{
-			NodeID: id.NodeID, RefreshCredential: id.RefreshCredential, BootID: boot.ID, BootSeq: boot.Seq,
-			ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: c.Version, Capabilities: c.capabilities,
-		},
+		request:  id.sessionRequest(boot, c),
 		state:    LinkState{Server: client.Server(), Since: time.Now().UTC()},
 		renewing: make(chan struct{}, 1),
 	}
@@ -84,6 +83,9 @@ func (l *link) doNow(ctx context.Context, call func(context.Context) error) erro
 	}
 	if ctx.Err() == nil {
 		l.recordResult(ctx, err)
+	}
+	if agentapi.HasCode(err, agentv1.CodeNodeDeleted) {
+		l.deleted(ctx)
 	}
 	return err
 }
@@ -144,7 +146,8 @@ func (l *link) ensureSession(ctx context.Context) error {
 var operatorHints = map[string]string{
 	agentv1.CodeSessionSuperseded:   "a newer boot of this node is connected, so its data directory was copied or restored from a backup; delete the copy or enroll this node again",
 	agentv1.CodeIdentityConflict:    "another agent uses this node's identity, so its data directory was copied; delete the copy or enroll this machine as a separate node",
-	agentv1.CodeNotEnrolled:         "the node was deleted or enrolled on another machine; enroll it again",
+	agentv1.CodeNotEnrolled:         "the hub does not know this node, or it was enrolled on another machine; its streams keep running; enroll it again",
+	agentv1.CodeNodeDeleted:         "the node was deleted, so its streams are removed; to use this machine again, create the node and enroll it",
 	agentv1.CodeProtocolUnsupported: "unsupported protocol version; install an agent version that the hub supports",
 }
 

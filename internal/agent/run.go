@@ -33,7 +33,7 @@ func Run(ctx context.Context, c Config) (err error) {
 	if err != nil {
 		return err
 	}
-	id, err := c.identity(ctx, s)
+	id, err := c.identity(ctx, s, engines)
 	if err != nil {
 		return ignoreIfCanceled(ctx, err)
 	}
@@ -70,7 +70,7 @@ func (c *Config) nodeID(ctx context.Context, s store.Store) string {
 }
 
 // identity returns the node's identity, enrolling first if necessary.
-func (c *Config) identity(ctx context.Context, s store.Store) (*Identity, error) {
+func (c *Config) identity(ctx context.Context, s store.Store, engines map[hubv1.Engine]engine.Engine) (*Identity, error) {
 	id, err := loadIdentity(ctx, s)
 	if c.Enrollment == nil || err == nil && id.TokenHash == tokenHash(c.Enrollment.Token) {
 		return id, err
@@ -79,7 +79,7 @@ func (c *Config) identity(ctx context.Context, s store.Store) (*Identity, error)
 		return nil, err
 	}
 	for failures := 0; ; failures++ {
-		id, err := enroll(ctx, s, *c, *c.Enrollment)
+		id, err := enroll(ctx, s, *c, *c.Enrollment, engines)
 		var unreachable *agentapi.ConnectError
 		if err == nil || ctx.Err() != nil || !errors.As(err, &unreachable) {
 			return id, err
@@ -130,9 +130,7 @@ const maxLogRequests = 16
 const reportAfterAdoption = 3 * time.Second
 
 func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engine.Engine) (*agent, error) {
-	client, err := agentapi.New(agentapi.Options{
-		Server: id.Server, CAFile: id.CAFile, Fingerprint: id.Fingerprint, UserAgent: userAgent(c.Version), Timeout: c.Network.Request,
-	})
+	client, err := id.client(c)
 	if err != nil {
 		return nil, err
 	}
@@ -144,6 +142,7 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
 		report: make(chan struct{}, 1), logSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
+	a.link.deleted = a.removeStreams
 	node := newNodeEngine(c)
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{

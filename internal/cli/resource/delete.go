@@ -43,7 +43,7 @@ Deleting a tenant releases its machines and deletes its etcd snapshots, even wit
 Deleting a tenant's machine resets and unregisters it; its node group replaces it unless you pass
 --scale-down. Deleting a node stops its streams first.
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
-immediately while its streams keep running.
+immediately; its agent stops the streams as soon as it can reach the server.
 
 With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,

@@ -10,6 +10,7 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -45,13 +46,28 @@ func checkCredential(r store.Reader, c *claims) (*hub.Node, error) {
 	n, err := hub.Nodes.Get(r, c.Subject)
 	switch {
 	case errors.Is(err, store.ErrNotFound) || err == nil && n.UID != c.NodeUID:
-		return nil, notEnrolled("node %q was deleted; register it again and enroll with the new token", c.Subject)
+		return nil, missingNode(r, c)
 	case err != nil:
 		return nil, err
 	case n.Status.Credential == nil || n.Status.Credential.ID != c.Credential:
 		return nil, notEnrolled("credential revoked: node %q was re-enrolled", c.Subject)
 	}
 	return n, nil
+}
+
+// missingNode returns the error for a valid token whose node does not exist. Only a recorded
+// deletion makes the agent stop its streams.
+func missingNode(r store.Reader, c *claims) error {
+	at, err := ledger.DeletedAt(r, c.NodeUID)
+	switch {
+	case err != nil:
+		return err
+	case at == "":
+		return notEnrolled("this server has no record of the enrollment of node %q; enroll it again", c.Subject)
+	}
+	p := problem.New(http.StatusUnauthorized, agentv1.CodeNodeDeleted, fmt.Sprintf("node %q was deleted at %s", c.Subject, at), nil)
+	p.Header = http.Header{"Retry-After": {"60"}} // makes agents that predate the code back off
+	return p
 }
 
 // checkSession is like checkCredential, but also requires c to be from the node's latest boot.

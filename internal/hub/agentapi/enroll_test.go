@@ -232,16 +232,54 @@ func TestDeletionRevokesCredentials(t *testing.T) {
 		return err
 	})
 	_, err := a.client.Report(t.Context(), a.next(false))
-	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNotEnrolled)
-	wantCode(t, a.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNodeDeleted)
+	wantCode(t, a.renew(), http.StatusUnauthorized, agentv1.CodeNodeDeleted)
 
 	// Requests from the old agent must not affect a new node with the same name.
 	b := fx.online("node-a")
 	fx.presence.Poll("node-a", fx.node("node-a").UID)
 	_, err = a.client.Commands(t.Context(), 0)
-	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, err, http.StatusUnauthorized, agentv1.CodeNodeDeleted)
 	if _, known := fx.presence.LastReport("node-a"); !known {
 		t.Error("the old agent's request cleared the new agent's reports")
 	}
 	b.report(false)
+}
+
+func TestOnlyARecordedDeletionIsReported(t *testing.T) {
+	fx := newFixture(t)
+	lost, replaced := fx.online("lost"), fx.online("replaced")
+	token, e := fx.ledger.NewEnrollment(0)
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.RenewEnrollment(tx, "replaced", e)
+		return err
+	})
+	successor := fx.newAgent("replaced")
+	successor.mustEnroll(token)
+	// This is what remains of a node after a restore from a backup that predates it.
+	n := fx.node("lost")
+	fx.update(func(tx store.Tx) error {
+		n.Finalizers = nil
+		if err := hub.Nodes.Update(tx, n); err != nil {
+			return err
+		}
+		_, err := tx.Delete(hub.Nodes.Kind.Name, "lost", 0)
+		return err
+	})
+	wantCode(t, lost.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+	wantCode(t, replaced.renew(), http.StatusUnauthorized, agentv1.CodeNotEnrolled)
+
+	namesake := fx.online("lost")
+	for _, name := range []string{"lost", "replaced"} {
+		fx.update(func(tx store.Tx) error {
+			_, err := fx.ledger.DeleteNode(tx, ledgerDeletion(name))
+			return err
+		})
+	}
+	fx.restart()
+	for a, want := range map[*agent]bool{lost: false, namesake: true, replaced: true, successor: true} {
+		if got := fx.client().Deleted(t.Context(), a.sessionRequest()); got != want {
+			t.Errorf("%s: Deleted = %v, want %v", a.name, got, want)
+		}
+	}
 }

@@ -30,7 +30,7 @@ type (
 	nodeDelete struct {
 		NodePath
 		MutationHeaders
-		Force bool `query:"force" doc:"Delete the node immediately, without stopping its streams. Requires the admin role."`
+		Force bool `query:"force" doc:"Delete the node immediately, without waiting for it. Its agent stops the streams when it next connects. Requires the admin role."`
 	}
 	enrollmentCreate struct {
 		NodePath

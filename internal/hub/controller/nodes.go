@@ -64,6 +64,9 @@ func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, e
 	if err != nil {
 		return reconcile.Result{}, err
 	}
+	if n.Status.Presence == hubv1.PresencePending {
+		c.Presence.Wake(name) // an open poll belongs to a deleted node of the same name
+	}
 	if n.Deleting() {
 		gone, err := c.finalize(ctx, n)
 		if err != nil || gone {

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"errors"
+	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
@@ -137,7 +138,26 @@ func (l *Ledger) removeNode(tx store.Tx, node *hub.Node) error {
 	if err := tx.DeleteBlob(cursorBlob(node.UID)); err != nil {
 		return err
 	}
+	if node.Status.Credential != nil {
+		if err := tx.PutBlob(tombstoneBlob(node.UID), nt.now.AppendFormat(nil, time.RFC3339)); err != nil {
+			return err
+		}
+	}
 	return dropNode(tx, node)
+}
+
+// tombstoneBlob holds the time at which an enrolled node was deleted. It never expires, because the
+// node's agent can return at any time and must then stop its streams.
+func tombstoneBlob(uid string) string { return "hub/deleted/" + uid }
+
+// DeletedAt returns when the enrolled node with the given UID was deleted, in RFC 3339 format. It
+// returns "" if there is no record of that, as for a node that is missing from a restored backup.
+func DeletedAt(r store.Reader, uid string) (string, error) {
+	at, err := r.Blob(tombstoneBlob(uid))
+	if errors.Is(err, store.ErrNotFound) {
+		return "", nil
+	}
+	return string(at), err
 }
 
 // dropNode deletes the node object, ignoring finalizers.
