@@ -61,6 +61,13 @@ func printStatus(out io.Writer, s *agent.Status) error {
 		}
 		line("%s\t%s\t%s\t%d\t%s\t%d\t%s", st.StreamID, st.State, st.Target.State, st.Generation, st.ConfigVersion, st.Restarts, describeError(st.Error))
 	}
+	header := "\nSTREAM\tCONDITION\tMESSAGE\n"
+	for _, st := range s.Streams {
+		for _, c := range st.Conditions {
+			line("%s%s\t%s\t%s", header, st.StreamID, c.Type, c.Message)
+			header = ""
+		}
+	}
 	return w.Flush()
 }
 

@@ -2,10 +2,12 @@ package agent
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
@@ -66,6 +68,43 @@ func (d *driver) provide(e Effect, s *engine.Spec) *references {
 func (r *references) redactWith(redactor *secrets.Redactor) {
 	for name, value := range r.Secrets {
 		_, _ = redactor.Track(func(string) (string, error) { return string(value), nil })(name)
+	}
+}
+
+// conditionLoop keeps the conditions of all runs current. It polls, because secret files can be
+// behind symbolic links or on file systems that do not report changes.
+func (a *agent) conditionLoop(ctx context.Context) {
+	interval := a.config.Network.Heartbeat / 3
+	for ctx.Err() == nil {
+		a.driver.updateConditions()
+		a.wakeReporter()
+		wait(ctx, interval/20) // limits the rate while many streams start
+		waitUntil(ctx, time.Now().Add(interval), a.recheck)
+	}
+}
+
+// streamsChanged wakes the loops that depend on the state of the streams.
+func (a *agent) streamsChanged() {
+	select {
+	case a.recheck <- struct{}{}:
+	default:
+	}
+	a.wakeReporter()
+}
+
+func (d *driver) updateConditions() {
+	// Adopted runs must not be compared with the defaults that apply until the node configuration
+	// has been restored.
+	if slices.ContainsFunc(d.core.Streams(), func(s StreamStatus) bool {
+		return s.StreamID == hubv1.NodeConfig && s.State == hubv1.StateStarting
+	}) {
+		return
+	}
+	d.mu.Lock()
+	runs := maps.Clone(d.runs)
+	d.mu.Unlock()
+	for token, run := range runs {
+		d.core.SetConditions(run.stream, token, run.refs.conditions(run.stream, d.node))
 	}
 }
 

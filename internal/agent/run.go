@@ -111,8 +111,8 @@ type agent struct {
 	link     *link
 	logs     *streamlog.Store
 	driver   *driver
-	// report wakes the reporter.
-	report chan struct{}
+	// report wakes reportLoop, and recheck wakes conditionLoop.
+	report, recheck chan struct{}
 	// logSlots limits concurrent log requests.
 	logSlots  chan struct{}
 	startedAt time.Time
@@ -142,12 +142,12 @@ func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engi
 		config: c, core: core, identity: id, link: newLink(client, id, core.Boot(), c), logs: logs,
 		report: make(chan struct{}, 1), logSlots: make(chan struct{}, maxLogRequests), startedAt: time.Now().UTC(), reported: make(chan struct{}),
 	}
-	a.link.deleted = a.removeStreams
+	a.link.deleted, a.recheck = a.removeStreams, make(chan struct{}, 1)
 	node := newNodeEngine(c)
 	engines[hubv1.EngineNode] = node
 	a.driver = &driver{
 		core: core, engines: engines, node: node, logs: logs, fetch: a.link.fetchConfig, logger: c.Logger,
-		notify: a.wakeReporter, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
+		notify: a.streamsChanged, wakeCh: make(chan struct{}, 1), runs: map[string]*liveRun{},
 	}
 	return a, nil
 }
@@ -176,6 +176,7 @@ func (a *agent) run(ctx context.Context) (err error) {
 	waitUntil(ctx, time.Now().Add(reportAfterAdoption), adoptionDone)
 	wg.Go(func() { a.reportLoop(ctx) })
 	wg.Go(func() { a.pollLoop(ctx) })
+	wg.Go(func() { a.conditionLoop(ctx) })
 	<-ctx.Done()
 	_ = socket.Close()
 	a.config.Logger.InfoContext(ctx, "agent exiting", "stop_streams", a.config.StopStreamsOnExit)
