@@ -20,6 +20,12 @@ type edge struct {
 	server *server
 }
 
+func newEdge(t *testing.T, p *server, name string) edge {
+	n := &node{t: t, name: name, data: t.TempDir()}
+	t.Cleanup(n.stopStreams)
+	return edge{n, p}
+}
+
 // cli runs freehold as the administrator, and returns its output.
 func (e edge) cli(stdin string, args ...string) string {
 	e.t.Helper()
@@ -86,7 +92,7 @@ func TestNodeSettingsAndDeletion(t *testing.T) {
 			t.Parallel()
 			own := *p
 			own.process = &process{t: t} // report failures to the subtest
-			test(t, edge{&node{t: t, name: name, data: t.TempDir()}, &own})
+			test(t, newEdge(t, &own, name))
 		})
 	}
 }
@@ -205,7 +211,7 @@ func testDeleteOfflineNode(t *testing.T, e edge) {
 	e.cli("", "delete", "node", e.name, "--force")
 
 	// Another machine takes the name before the first one returns.
-	successor := edge{&node{t: t, name: e.name, data: t.TempDir()}, e.server}
+	successor := newEdge(t, e.server, e.name)
 	successor.create()()
 	successor.run()
 	kept, _, _ := successor.startSingleton()
