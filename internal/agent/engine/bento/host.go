@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"os"
 	"os/signal"
@@ -148,7 +149,7 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	exporter := func(*service.ParsedConfig, *service.Logger) (service.MetricsExporter, error) { return h.monitor, nil }
-	if err := env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter); err != nil {
+	if err := errors.Join(env.RegisterMetricsExporter("freehold", service.NewConfigSpec(), exporter), registerMQTTSession(env)); err != nil {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	b := env.NewStreamBuilder()
@@ -167,11 +168,12 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 	return stream, nil
 }
 
-// startFailure classifies operating system errors as transient and all others as config errors.
+// startFailure classifies operating system and network errors as transient, and all others as config
+// errors. The kafka output fails to start if it cannot connect.
 func startFailure(err error) *hubv1.Failure {
-	var errno syscall.Errno
+	var network net.Error // includes syscall.Errno
 	var path *os.PathError
-	if errors.As(err, &errno) || errors.As(err, &path) {
+	if errors.As(err, &network) || errors.As(err, &path) || strings.Contains(err.Error(), "run out of available brokers") {
 		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "start_failed", Message: err.Error()}
 	}
 	return &engine.InvalidConfig("%v", err).Failure

@@ -32,7 +32,14 @@ type monitor struct {
 }
 
 func newMonitor(t *topology, redact func(string) string, done <-chan struct{}) *monitor {
-	return &monitor{topology: t, redact: redact, done: done, changed: make(chan struct{}, 1), components: map[string]*component{}}
+	m := &monitor{topology: t, redact: redact, done: done, changed: make(chan struct{}, 1), components: map[string]*component{}}
+	// The kafka output connects before it creates its counters, which can take minutes.
+	for key, d := range t.endpoints {
+		if d.kind == kindOutput {
+			m.register(d.kind, d.path, key)
+		}
+	}
+	return m
 }
 
 func (m *monitor) notify() {

@@ -89,11 +89,12 @@ type topology struct {
 	endpoints map[string]description
 	// resources holds the handling of the outputs that refer to each resource.
 	resources map[string]handling
-	relabeled bool
+	edited    bool
 }
 
 // describe returns the topology of config, and config with a label on every nested input and
-// output. Bento's own paths do not identify them: all cases of a switch have the same one.
+// output. Bento's own paths do not identify them: all cases of a switch have the same one. It
+// also selects [mqttSessionInput] where that applies.
 func describe(config string) (*topology, string) {
 	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}}
 	var document yaml.Node
@@ -106,7 +107,7 @@ func describe(config string) (*topology, string) {
 			t.walk(kind, c, t.resources[scalar(c.node, "label")])
 		}
 	}
-	if t.relabeled {
+	if t.edited {
 		if text, err := yaml.Marshal(t.root); err == nil {
 			config = string(text)
 		}
@@ -135,13 +136,16 @@ func (t *topology) walk(kind string, c located, h handling) {
 		timeout, _ := time.ParseDuration(scalar(conf, "timeout"))
 		d.stallAfter = max(stallAfter, timeout)
 	}
+	if kind == kindInput && useMQTTSession(c.node) {
+		t.edited = true
+	}
 	key := d.label
 	switch {
 	case key != "":
 	case c.path == kind:
 		key = c.path
 	default:
-		key, t.relabeled = generatedLabel+strings.ReplaceAll(c.path, ".", "_"), true
+		key, t.edited = generatedLabel+strings.ReplaceAll(c.path, ".", "_"), true
 		if empty := child(c.node, "label"); empty != nil {
 			empty.SetString(key)
 		} else {

@@ -1,0 +1,203 @@
+package bento
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	mqtt "github.com/eclipse/paho.mqtt.golang"
+	"github.com/warpstreamlabs/bento/public/service"
+	"go.yaml.in/yaml/v4"
+)
+
+// mqttSessionInput replaces Bento's mqtt input when the config asks for a persistent session.
+// Bento's acknowledges a message on receipt, so a crash loses the messages in flight, and it ignores
+// the backlog that a broker sends before the subscription is renewed. This one has the same fields.
+const mqttSessionInput = "mqtt_session"
+
+// useMQTTSession switches an mqtt input with a persistent session to [mqttSessionInput], and
+// reports whether it did.
+func useMQTTSession(input *yaml.Node) bool {
+	conf := child(input, "mqtt")
+	if clean, err := strconv.ParseBool(scalar(conf, "clean_session")); err != nil || clean {
+		return false
+	}
+	for i, n := range input.Content {
+		if n.Value == "mqtt" && (i%2 == 0 || input.Content[i-1].Value == "type") {
+			n.Value = mqttSessionInput
+		}
+	}
+	return true
+}
+
+func registerMQTTSession(env *service.Environment) error {
+	original, ok := env.GetInputConfig("mqtt")
+	if !ok {
+		return errors.New("the mqtt input is not registered")
+	}
+	spec := service.NewConfigSpec()
+	fields, err := original.FormatJSON()
+	if err == nil {
+		err = spec.EncodeJSON(fields)
+	}
+	if err != nil {
+		return fmt.Errorf("copy the fields of the mqtt input: %w", err)
+	}
+	return env.RegisterInput(mqttSessionInput, spec, func(conf *service.ParsedConfig, _ *service.Resources) (service.Input, error) {
+		s, err := newMQTTSession(conf)
+		if err != nil {
+			return nil, err
+		}
+		return service.AutoRetryNacksToggled(conf, s)
+	})
+}
+
+// mqttSession acknowledges each message once it has been delivered.
+type mqttSession struct {
+	options *mqtt.ClientOptions
+	topics  map[string]byte
+	// conn is nil while disconnected.
+	conn atomic.Pointer[mqttConn]
+}
+
+func newMQTTSession(conf *service.ParsedConfig) (*mqttSession, error) {
+	var errs []error
+	text := func(path ...string) string { v, err := conf.FieldString(path...); errs = append(errs, err); return v }
+	number := func(path ...string) int { v, err := conf.FieldInt(path...); errs = append(errs, err); return v }
+	flag := func(path ...string) bool { v, err := conf.FieldBool(path...); errs = append(errs, err); return v }
+
+	urls, urlsErr := conf.FieldURLList("urls")
+	topics, topicsErr := conf.FieldStringList("topics")
+	timeout, timeoutErr := conf.FieldDuration("connect_timeout")
+	tlsConfig, useTLS, tlsErr := conf.FieldTLSToggled("tls")
+	o := mqtt.NewClientOptions().SetCleanSession(false).SetAutoAckDisabled(true).SetAutoReconnect(false).
+		SetClientID(text("client_id")).SetUsername(text("user")).SetPassword(text("password")).
+		SetConnectTimeout(timeout).SetKeepAlive(time.Duration(number("keepalive")) * time.Second)
+	for _, u := range urls {
+		o.AddBroker(u.String())
+	}
+	if conf.Contains("dynamic_client_id_suffix") && text("dynamic_client_id_suffix") != "" {
+		o.ClientID += rand.Text()[:21]
+	}
+	if useTLS {
+		o.SetTLSConfig(tlsConfig)
+	}
+	if flag("will", "enabled") {
+		o.SetWill(text("will", "topic"), text("will", "payload"), byte(number("will", "qos")), flag("will", "retained"))
+	}
+	s := &mqttSession{options: o, topics: map[string]byte{}}
+	for _, topic := range topics {
+		s.topics[topic] = byte(number("qos"))
+	}
+	return s, errors.Join(append(errs, urlsErr, topicsErr, timeoutErr, tlsErr)...)
+}
+
+// Connect does not wait for the subscription, whose confirmation may be queued behind a backlog.
+func (s *mqttSession) Connect(context.Context) error {
+	c := &mqttConn{messages: make(chan mqtt.Message, 64)}
+	c.ctx, c.lose = context.WithCancelCause(context.Background())
+	options := *s.options
+	options.OnConnectionLost = func(_ mqtt.Client, err error) { c.lose(fmt.Errorf("connection lost: %w", err)) }
+	options.DefaultPublishHandler = func(_ mqtt.Client, m mqtt.Message) {
+		select {
+		case c.messages <- m:
+		case <-c.ctx.Done():
+		}
+	}
+	c.client = mqtt.NewClient(&options)
+	if token := c.client.Connect(); token.Wait() && token.Error() != nil {
+		c.lose(nil)
+		return token.Error()
+	}
+	go c.subscribe(s.topics)
+	s.conn.Store(c)
+	return nil
+}
+
+func (s *mqttSession) Read(ctx context.Context) (*service.Message, service.AckFunc, error) {
+	c := s.conn.Load()
+	if c == nil {
+		return nil, nil, service.ErrNotConnected
+	}
+	select {
+	case m := <-c.messages:
+		message := service.NewMessage(m.Payload())
+		for key, value := range map[string]any{
+			"mqtt_duplicate": m.Duplicate(), "mqtt_qos": int(m.Qos()), "mqtt_retained": m.Retained(),
+			"mqtt_topic": m.Topic(), "mqtt_message_id": int(m.MessageID()),
+		} {
+			message.MetaSetMut(key, value)
+		}
+		return message, c.track(m), nil
+	case <-c.ctx.Done():
+		_ = s.Close(ctx)
+		return nil, nil, context.Cause(c.ctx)
+	case <-ctx.Done():
+		return nil, nil, ctx.Err()
+	}
+}
+
+func (s *mqttSession) Close(context.Context) error {
+	if c := s.conn.Swap(nil); c != nil {
+		c.lose(nil)
+		c.client.Disconnect(1000) // milliseconds in which to send the last acknowledgments
+	}
+	return nil
+}
+
+// mqttConn is one connection of a session.
+type mqttConn struct {
+	client   mqtt.Client
+	messages chan mqtt.Message
+	// ctx ends with the connection.
+	ctx  context.Context
+	lose context.CancelCauseFunc
+
+	mu sync.Mutex
+	// inFlight holds the unacknowledged messages in order of arrival.
+	inFlight []*mqttDelivery
+}
+
+type mqttDelivery struct {
+	message mqtt.Message
+	done    bool
+}
+
+func (c *mqttConn) subscribe(topics map[string]byte) {
+	token := c.client.SubscribeMultiple(topics, nil).(*mqtt.SubscribeToken)
+	select {
+	case <-token.Done():
+	case <-c.ctx.Done():
+		return
+	}
+	if err := token.Error(); err != nil {
+		c.lose(fmt.Errorf("subscribe: %w", err))
+	}
+	for topic, granted := range token.Result() {
+		if granted > 2 {
+			c.lose(fmt.Errorf("the broker refused the subscription to %q", topic))
+		}
+	}
+}
+
+// track returns the function that completes m. MQTT requires acknowledgments in order of arrival,
+// and has no negative ones: without auto_replay_nacks, a rejected message is dropped.
+func (c *mqttConn) track(m mqtt.Message) service.AckFunc {
+	d := &mqttDelivery{message: m}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.inFlight = append(c.inFlight, d)
+	return func(context.Context, error) error {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for d.done = true; len(c.inFlight) > 0 && c.inFlight[0].done; c.inFlight = c.inFlight[1:] {
+			c.inFlight[0].message.Ack()
+		}
+		return nil
+	}
+}
