@@ -130,8 +130,8 @@ linters:
           msg: write to an injected writer, or log with slog
     misspell:
       locale: US
-      # These are part of the wire format.
-      ignore-rules: [cancelled, enrolment, enrol]
+      # These are part of the wire format, or names.
+      ignore-rules: [cancelled, enrolment, enrol, mosquitto]
     revive:
       rules:
         - name: exported

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|debian-guest|taloslab
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|debian-guest|taloslab
 # Five of these are directories: postgres (the server binaries), guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
@@ -63,6 +63,21 @@ install_postgres() {
 		echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
 	fi
 	install "a PostgreSQL server (initdb and postgres); no cluster has to run" postgresql
+}
+
+# broker BINARY PACKAGE prints the binary's path, installing it if necessary. Debian would start the
+# package's service now and at every boot; a temporary mask prevents both.
+broker() {
+	export PATH="/usr/lib/rabbitmq/bin:$PATH:/usr/sbin"
+	if ! command -v "$1" >/dev/null; then
+		if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
+			units="$2.service ${3:-}"
+			systemctl -q mask --runtime $units
+			trap 'systemctl -q unmask --runtime $units; systemctl -q disable $units 2>/dev/null || true' EXIT
+		fi
+		install "$1; its service does not have to run" "$2"
+	fi
+	command -v "$1"
 }
 
 # qemu prints QEMU's path. It also installs the other prerequisites of a VM host.
@@ -174,6 +189,21 @@ golangci-lint)
 versitygw)
 	build versitygw "$(pinned versitygw github.com/versity/versitygw)" github.com/versity/versitygw/cmd/versitygw ""
 	;;
+mosquitto)
+	broker mosquitto mosquitto
+	;;
+redis)
+	broker redis-server redis-server
+	;;
+rabbitmq)
+	broker rabbitmq-server rabbitmq-server "epmd.service epmd.socket"
+	;;
+mariadb)
+	broker mariadbd mariadb-server-core
+	;;
+kfake)
+	build kfake "$(pinned kfake github.com/twmb/franz-go/pkg/kfake)" . ""
+	;;
 openstack)
 	module=github.com/terraform-provider-openstack/terraform-provider-openstack/v3
 	version=$(pinned openstack $module)
@@ -204,7 +234,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|openstack|qemu|guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -79,7 +79,10 @@ prepare() {
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/talosim) need kubectl talosctl ;;
-		./internal/agent/engine/bento) need postgres ;;
+		./internal/agent/engine/bento)
+			need postgres versitygw mosquitto redis kfake
+			if [ "$part" = chaos ]; then need rabbitmq mariadb; fi
+			;;
 		esac
 	done
 }

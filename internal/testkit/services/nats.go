@@ -1,7 +1,8 @@
-// Package services starts real NATS and PostgreSQL servers for stream tests.
+// Package services starts real brokers and databases for stream tests.
 package services
 
 import (
+	"strconv"
 	"testing"
 
 	"github.com/nats-io/nats-server/v2/server"
@@ -17,25 +18,40 @@ const (
 	NATSPassword = "a $ecret: \"x\""
 )
 
-// NATS runs an in-process JetStream server until the test ends, and returns a connection to it.
+// NATSServer runs an in-process JetStream server until the test ends.
+func NATSServer(t testing.TB) *Server {
+	t.Helper()
+	dir, port := t.TempDir(), Port(t)
+	number, _ := strconv.Atoi(port)
+	return serve(t, port, func() func() {
+		s, err := server.NewServer(&server.Options{
+			Host: "127.0.0.1", Port: number, JetStream: true, StoreDir: dir, NoLog: true, NoSigs: true,
+			Username: NATSUser, Password: NATSPassword,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.Start()
+		if !s.ReadyForConnections(wait.Timeout) {
+			t.Fatal("NATS did not start")
+		}
+		return func() {
+			s.Shutdown()
+			s.WaitForShutdown()
+		}
+	})
+}
+
+// NATS runs a [NATSServer] and returns a connection to it.
 func NATS(t testing.TB) jetstream.JetStream {
 	t.Helper()
-	s, err := server.NewServer(&server.Options{
-		Host: "127.0.0.1", Port: server.RANDOM_PORT, JetStream: true, StoreDir: t.TempDir(), NoLog: true, NoSigs: true,
-		Username: NATSUser, Password: NATSPassword,
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s.Start()
-	t.Cleanup(func() {
-		s.Shutdown()
-		s.WaitForShutdown()
-	})
-	if !s.ReadyForConnections(wait.Timeout) {
-		t.Fatal("NATS did not start")
-	}
-	nc, err := nats.Connect(s.ClientURL(), nats.UserInfo(NATSUser, NATSPassword))
+	return JetStream(t, NATSServer(t))
+}
+
+// JetStream connects to a [NATSServer] until the test ends.
+func JetStream(t testing.TB, s *Server) jetstream.JetStream {
+	t.Helper()
+	nc, err := nats.Connect(s.Address, nats.UserInfo(NATSUser, NATSPassword))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -33,11 +33,9 @@ func postgresDir(t testing.TB) string {
 
 // Database is a PostgreSQL server.
 type Database struct {
-	// DSN connects over a Unix socket.
-	DSN     string
-	t       testing.TB
-	command func() *exec.Cmd
-	running *exec.Cmd
+	*Server
+	// DSN connects as the user "freehold".
+	DSN string
 }
 
 // Postgres runs a server until the test ends. If the test runs as root, the server runs as another
@@ -68,38 +66,26 @@ func Postgres(t testing.TB) *Database {
 	if out, err := run("initdb", "-D", data, "-U", "freehold", "--auth=trust", "--no-sync", "-E", "UTF8").CombinedOutput(); err != nil {
 		t.Fatalf("initdb: %v\n%s", err, out)
 	}
-	db := &Database{t: t, DSN: "host=" + dir + " user=freehold dbname=postgres", command: func() *exec.Cmd {
-		return run("postgres", "-D", data, "-k", dir, "-c", "listen_addresses=", "-c", "fsync=off", "-c", "shared_buffers=16MB")
-	}}
-	db.Start()
-	t.Cleanup(db.Stop)
-	return db
-}
-
-// Start restarts the server after Stop, with the same data.
-func (db *Database) Start() {
-	db.t.Helper()
-	db.running = db.command()
-	if err := db.running.Start(); err != nil {
-		db.t.Fatal(err)
-	}
-	wait.NoError(db.t, "PostgreSQL accepts connections", func() error {
-		c, err := pgx.Connect(db.t.Context(), db.DSN)
-		if err != nil {
-			return err
+	port := Port(t)
+	db := &Database{DSN: "host=127.0.0.1 port=" + port + " user=freehold dbname=postgres sslmode=disable"}
+	db.Server = serve(t, port, func() func() {
+		cmd := run("postgres", "-D", data, "-k", dir, "-h", "127.0.0.1", "-p", port, "-c", "fsync=off", "-c", "shared_buffers=16MB")
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
 		}
-		return c.Close(db.t.Context())
+		wait.NoError(t, "PostgreSQL accepts connections", func() error {
+			c, err := pgx.Connect(t.Context(), db.DSN)
+			if err != nil {
+				return err
+			}
+			return c.Close(t.Context())
+		})
+		return func() {
+			_ = cmd.Process.Signal(syscall.SIGINT) // terminates all sessions
+			_ = cmd.Wait()
+		}
 	})
-}
-
-// Stop stops the server, terminating all sessions.
-func (db *Database) Stop() {
-	if db.running == nil {
-		return
-	}
-	_ = db.running.Process.Signal(syscall.SIGINT)
-	_ = db.running.Wait()
-	db.running = nil
+	return db
 }
 
 // Exec runs a statement.

@@ -1,0 +1,80 @@
+package services
+
+import (
+	"os"
+	"os/user"
+	"path/filepath"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/s3test"
+)
+
+func currentUser(t testing.TB) string {
+	t.Helper()
+	u, err := user.Current()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return u.Username
+}
+
+// Mosquitto runs an MQTT broker with persistent sessions until the test ends.
+func Mosquitto(t testing.TB) *Server {
+	t.Helper()
+	dir, port := t.TempDir(), Port(t)
+	config := writeFile(t, filepath.Join(dir, "mosquitto.conf"),
+		"listener %s 127.0.0.1\nuser %s\nallow_anonymous true\npersistence true\nmax_queued_messages 0\n", port, currentUser(t))
+	return serve(t, port, process(t, dir, nil, tool(t, "mosquitto"), "-c", config))
+}
+
+// Redis runs a server with an append-only file until the test ends.
+func Redis(t testing.TB) *Server {
+	t.Helper()
+	port := Port(t)
+	return serve(t, port, process(t, t.TempDir(), nil, tool(t, "redis"), "--bind", "127.0.0.1", "--port", port, "--appendonly", "yes"))
+}
+
+// Kafka runs kfake with one topic of two partitions until the test ends.
+func Kafka(t testing.TB, topic string) *Server {
+	t.Helper()
+	dir, port := t.TempDir(), Port(t)
+	return serve(t, port, process(t, dir, nil, tool(t, "kfake"), port, dir, topic))
+}
+
+// S3 runs versitygw with one bucket and the credentials of [s3test] until the test ends.
+func S3(t testing.TB, bucket string) *Server {
+	t.Helper()
+	data, port := t.TempDir(), Port(t)
+	if err := os.Mkdir(filepath.Join(data, bucket), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	env := []string{"ROOT_ACCESS_KEY=" + s3test.AccessKey, "ROOT_SECRET_KEY=" + s3test.SecretKey}
+	return serve(t, port, process(t, data, env,
+		tool(t, "versitygw"), "--port", "127.0.0.1:"+port, "--quiet", "posix", "--sidecar", t.TempDir(), data))
+}
+
+// RabbitMQ runs an AMQP broker until the test ends. The user and password are "guest".
+func RabbitMQ(t testing.TB) *Server {
+	t.Helper()
+	dir, port, epmdPort := t.TempDir(), Port(t), Port(t)
+	// Erlang would otherwise start a port mapper that outlives the test.
+	serve(t, epmdPort, process(t, dir, nil, "epmd", "-address", "127.0.0.1", "-port", epmdPort))
+	config := writeFile(t, filepath.Join(dir, "rabbitmq.conf"), "listeners.tcp.1 = 127.0.0.1:%s\n", port)
+	return serve(t, port, process(t, dir, []string{
+		"ERL_EPMD_PORT=" + epmdPort, "RABBITMQ_DIST_PORT=" + Port(t), "RABBITMQ_NODENAME=test@localhost",
+		"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
+		"RABBITMQ_CONFIG_FILE=" + config, "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir, "RABBITMQ_LOGS=-",
+		"RABBITMQ_ENABLED_PLUGINS_FILE=" + filepath.Join(dir, "plugins"),
+	}, tool(t, "rabbitmq")))
+}
+
+// MariaDB runs a server with the database "test" until the test ends. It accepts any user.
+func MariaDB(t testing.TB) *Server {
+	t.Helper()
+	dir, port := t.TempDir(), Port(t)
+	if err := os.Mkdir(filepath.Join(dir, "test"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	return serve(t, port, process(t, dir, nil, tool(t, "mariadb"), "--no-defaults", "--skip-grant-tables", "--datadir="+dir,
+		"--user="+currentUser(t), "--bind-address=127.0.0.1", "--port="+port, "--socket=socket", "--innodb-log-file-size=8M"))
+}

@@ -1,0 +1,129 @@
+package services
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// Server is a server on loopback that keeps its address and data across restarts.
+type Server struct {
+	// Address is host:port.
+	Address string
+
+	t     testing.TB
+	start func() (stop func())
+	stop  func()
+}
+
+// Start restarts the server after Stop, and waits until it accepts connections.
+func (s *Server) Start() {
+	s.t.Helper()
+	s.stop = s.start()
+	wait.NoError(s.t, "the server listens", func() error {
+		c, err := new(net.Dialer).DialContext(s.t.Context(), "tcp", s.Address)
+		if err != nil {
+			return err
+		}
+		return c.Close()
+	})
+}
+
+// Stop shuts the server down and closes its connections.
+func (s *Server) Stop() {
+	if s.stop != nil {
+		s.stop()
+		s.stop = nil
+	}
+}
+
+func serve(t testing.TB, port string, start func() (stop func())) *Server {
+	t.Helper()
+	s := &Server{Address: "127.0.0.1:" + port, t: t, start: start}
+	t.Cleanup(s.Stop)
+	s.Start()
+	return s
+}
+
+const firstPort, portCount = 10000, 20000
+
+var nextPort = func() *atomic.Int32 {
+	var n atomic.Int32
+	n.Store(rand.Int32N(portCount))
+	return &n
+}()
+
+// Port returns an unused port below the ephemeral range, so that no client takes it while its server
+// is stopped.
+func Port(t testing.TB) string {
+	t.Helper()
+	for range portCount {
+		port := strconv.Itoa(firstPort + int(nextPort.Add(1))%portCount)
+		if l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:"+port); err == nil {
+			l.Close()
+			return port
+		}
+	}
+	t.Fatal("no unused port")
+	return ""
+}
+
+// tool returns the path of a binary that tools/need.sh provides.
+func tool(t testing.TB, name string) string {
+	t.Helper()
+	variable := "FREEHOLD_" + strings.ToUpper(name)
+	path := os.Getenv(variable)
+	if path == "" {
+		t.Fatalf("%s is not set: use make, or set it to $(tools/need.sh %s)", variable, name)
+	}
+	return path
+}
+
+// process returns a function that starts a command in dir. The command's output is logged if the
+// test fails.
+func process(t testing.TB, dir string, env []string, argv ...string) func() (stop func()) {
+	t.Helper()
+	output, err := os.Create(filepath.Join(t.TempDir(), "output"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		output.Close()
+		if text, _ := os.ReadFile(output.Name()); t.Failed() {
+			t.Logf("output of %s:\n%s", argv[0], text[max(0, len(text)-2000):])
+		}
+	})
+	return func() func() {
+		ctx, cancel := context.WithCancel(context.Background())
+		cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
+		cmd.Dir, cmd.Stdout, cmd.Stderr = dir, output, output
+		cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir}, env...)
+		cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, wait.Timeout
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
+		}
+		return func() {
+			cancel()
+			_ = cmd.Wait()
+		}
+	}
+}
+
+func writeFile(t testing.TB, path, format string, args ...any) string {
+	t.Helper()
+	if err := os.WriteFile(path, fmt.Appendf(nil, format, args...), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
