@@ -39,7 +39,7 @@ func (h Hub) RestartStream(ctx context.Context, node, stream, actionID string, o
 	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/actions/restart", body, o)
 }
 
-// RollbackConfig reverts a stream to its previously converged config version.
+// RollbackConfig reverts a stream to the last config version that worked.
 func (h Hub) RollbackConfig(ctx context.Context, node, stream string, o MutationOptions) (*hubv1.StreamAccepted, error) {
 	return mutate[hubv1.StreamAccepted](ctx, h, http.MethodPost, streamPath(node, stream)+"/config/rollback", nil, o)
 }
@@ -63,4 +63,9 @@ func (h Hub) Logs(ctx context.Context, node, stream string, o LogOptions) (*hubv
 // Metrics returns a stream's latest reported metrics.
 func (h Hub) Metrics(ctx context.Context, node, stream string) (*hubv1.StreamMetrics, error) {
 	return fetch[hubv1.StreamMetrics](ctx, h.c, streamPath(node, stream)+"/metrics", nil)
+}
+
+// MetricsHistory returns a stream's activity during about the last 15 minutes.
+func (h Hub) MetricsHistory(ctx context.Context, node, stream string) (*hubv1.MetricsHistory, error) {
+	return fetch[hubv1.MetricsHistory](ctx, h.c, streamPath(node, stream)+"/metrics/history", nil)
 }

@@ -186,3 +186,22 @@ type StreamMetrics struct {
 	OutputPerSecond float64 `json:"output_per_second" doc:"Output rate between the last two reports."`
 	ErrorsPerSecond float64 `json:"errors_per_second" doc:"Error rate between the last two reports."`
 }
+
+// MetricsHistory is the recent activity of a stream. The server keeps it only in memory.
+type MetricsHistory struct {
+	NodeID   string         `json:"node_id" doc:"Name of the node."`
+	StreamID string         `json:"stream_id" doc:"Name of the stream."`
+	Items    []MetricsPoint `json:"items" doc:"Up to 64 periods, oldest first. There are none for times when the node did not report."`
+}
+
+// MetricsPoint is the activity of a stream during one period, usually of 15 seconds.
+type MetricsPoint struct {
+	Time            time.Time `json:"time" doc:"End of the period."`
+	Seconds         float64   `json:"seconds" doc:"Length of the period."`
+	InputPerSecond  float64   `json:"input_per_second" doc:"Average input rate."`
+	OutputPerSecond float64   `json:"output_per_second" doc:"Average output rate."`
+	ErrorsPerSecond float64   `json:"errors_per_second" doc:"Average error rate."`
+	CPUCores        float64   `json:"cpu_cores" doc:"Average CPU use, where 1 is one core."`
+	MemoryBytes     int64     `json:"memory_bytes" doc:"Memory in use at the end of the period."`
+	Failing         bool      `json:"failing" doc:"Whether the node reported a failure of the stream during the period."`
+}

@@ -132,6 +132,68 @@ func TestRunWaitBlocked(t *testing.T) {
 	})
 }
 
+func TestUnhealthyStream(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		s.ok("run", "stream", "local/orders", "-f", "orders.yaml")
+		local.converge("orders")
+		r := agentv1.StreamReport{StreamID: "orders", State: hubv1.StateRunning, Generation: 1, ConfigVersion: "cfg-1"}
+		for i, sent := range []int64{0, 1500, 2250, 2250} {
+			<-time.After(15 * time.Second)
+			r.Metrics = &hubv1.Metrics{InputMessages: sent, OutputMessages: sent, LagMessages: -1, CPUSeconds: float64(3 * i), MemoryBytes: 48 << 20}
+			if i == 3 {
+				r.Error = &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeDisconnected, Message: "output (nats): connection refused"}
+				r.Conditions = []hubv1.StreamCondition{{Type: hubv1.ConditionRestartRequired, Message: "secret token changed"}}
+				r.Metrics.Errors, r.Metrics.Components = 6, []hubv1.ComponentHealth{
+					{Path: "input", Label: "shop", Kind: "input", Type: "generate", Healthy: true, Messages: sent},
+					{Path: "output", Kind: "output", Type: "nats", Connected: new(false), Messages: sent, Errors: 6, LastError: "connection refused", LastErrorAt: new(time.Now())},
+				}
+			}
+			local.send(agentv1.Report{Streams: []agentv1.StreamReport{r}})
+		}
+		golden(t, "stream-health", s.transcript("get streams", "describe stream local/orders", "top streams"))
+	})
+}
+
+func TestRunWaitCompletes(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		j := s.background("run", "stream", "local/copy", "-f", "orders.yaml", "--wait")
+		local.report(hubv1.AttemptSucceeded, agentv1.StreamReport{StreamID: "copy", State: hubv1.StateCompleted, Metrics: &hubv1.Metrics{InputMessages: 3, OutputMessages: 3}})
+		j.exits(t, 0)
+		has(t, j.out.String(), "stream local/copy: in_sync, completed (3 messages in, 3 out, 0 errors)")
+	})
+}
+
+func TestRunWaitHealthy(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		servertest.Put(t, s.server, hub.Nodes, "local", func(n *hub.Node) { n.Status.Capabilities = []string{hubv1.CapabilityHealth} })
+		deploy := func(file string) *job {
+			j := s.background("run", "stream", "local/orders", "-f", file, "--wait-healthy")
+			local.converge("orders")
+			j.err.await(t, "has not proved healthy yet")
+			return j
+		}
+		j := deploy("orders.yaml")
+		generic := s.background("wait", "stream/local/orders", "--for", "condition=Healthy")
+		want(t, generic.out.String())
+		local.report(hubv1.AttemptSucceeded, agentv1.StreamReport{StreamID: "orders", HealthyConfigVersion: "cfg-1"})
+		j.exits(t, 0)
+		generic.exits(t, 0)
+		has(t, j.out.String(), "stream local/orders: in_sync, healthy")
+
+		j = deploy("ticker.yaml")
+		local.send(agentv1.Report{Streams: []agentv1.StreamReport{{
+			StreamID: "orders", State: hubv1.StateRunning, Generation: 2, ConfigVersion: "cfg-1", HealthyConfigVersion: "cfg-1",
+			Error: &hubv1.Failure{Class: hubv1.ClassPermanent, Code: hubv1.CodeFellBack, Message: "401 Unauthorized"},
+		}}})
+		j.exits(t, 1, "is blocked: 401 Unauthorized (fell_back")
+		has(t, s.ok("get", "streams"), "blocked (fell_back)", "cfg-2 (running cfg-1)", "401 Unauthorized")
+
+		j = deploy("ticker.yaml")
+		s.ok("stop", "stream", "local/orders")
+		j.exits(t, 1, "was superseded")
+	})
+}
+
 func TestRunWaitEndsEarly(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		j := s.background("run", "stream", "far/orders", "-f", "orders.yaml", "--wait")

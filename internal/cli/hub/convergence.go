@@ -3,6 +3,7 @@ package hub
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -16,6 +17,8 @@ type convergence struct {
 	started  time.Time
 	stream   *hubv1.Stream
 	op       *hubv1.Operation
+	// untilHealthy extends the wait until the config version has proved healthy.
+	untilHealthy bool
 	// lastFailure suppresses repeats: the stream, the operation and each retry report the same one.
 	lastFailure string
 }
@@ -38,9 +41,16 @@ func (p *convergence) observeStream(s *hubv1.Stream) []ui.Note {
 	if previous, current := observedText(old.Observed), observedText(s.Observed); current != previous && s.Observed != nil {
 		notes = append(notes, ui.Note{Text: "observed: " + current})
 	}
-	notes = append(notes, p.failed(failureOf(s.Observed))...)
+	if s.Observed != nil && s.Observed.Generation == p.accepted.Generation {
+		notes = append(notes, p.failed(failureOf(s.Observed))...)
+		for _, c := range s.Observed.Conditions {
+			if old.Observed == nil || old.Observed.Generation != s.Observed.Generation || !slices.Contains(old.Observed.Conditions, c) {
+				notes = append(notes, ui.Warning(c.Type+": "+c.Message))
+			}
+		}
+	}
 	if s.Convergence != old.Convergence || s.ConvergenceReason != old.ConvergenceReason {
-		notes = append(notes, ui.Note{Text: convergenceText(s.Convergence, s.ConvergenceReason)})
+		notes = append(notes, ui.Note{Text: p.state()})
 	}
 	return notes
 }
@@ -55,7 +65,7 @@ func (p *convergence) observeOperation(o *hubv1.Operation) []ui.Note {
 	if text := attemptText(o); text != "" && text != attemptText(old) {
 		notes = append(notes, ui.Note{Text: text})
 	}
-	if o.State == hubv1.IntentConverged && (p.stream == nil || p.stream.Convergence != hubv1.ConvergenceInSync) {
+	if o.State == hubv1.IntentConverged && !p.untilHealthy && (p.stream == nil || p.stream.Convergence != hubv1.ConvergenceInSync) {
 		notes = append(notes, ui.Note{Text: string(hubv1.ConvergenceInSync)}) // the stream's own event would arrive after the wait ends
 	}
 	if o.Failure != nil && o.State != hubv1.IntentConverged {
@@ -77,15 +87,19 @@ func (p *convergence) failed(text string) []ui.Note {
 
 func (p *convergence) Done() (bool, error) {
 	if s := p.stream; s != nil && s.IntentID == p.accepted.IntentID && s.Convergence == hubv1.ConvergenceInSync {
-		return true, nil
+		return !p.untilHealthy || provedHealthy(s), nil
 	}
 	o := p.op
 	if o == nil {
 		return false, nil
 	}
-	switch o.State {
+	state := o.State
+	if state == hubv1.IntentConverged && p.untilHealthy && p.stream != nil && p.stream.IntentID != o.IntentID {
+		state = hubv1.IntentSuperseded
+	}
+	switch state {
 	case hubv1.IntentConverged:
-		return true, nil
+		return !p.untilHealthy, nil
 	case hubv1.IntentBlocked:
 		reason := cmp.Or(o.ConvergenceReason, "unknown reason")
 		if o.Failure != nil {
@@ -115,7 +129,11 @@ func (p *convergence) state() string {
 	if p.stream == nil {
 		return string(p.accepted.Convergence)
 	}
-	return convergenceText(p.stream.Convergence, p.stream.ConvergenceReason)
+	text := convergenceText(p.stream.Convergence, p.stream.ConvergenceReason)
+	if p.untilHealthy && p.stream.Convergence == hubv1.ConvergenceInSync && !provedHealthy(p.stream) {
+		text += ", but " + p.accepted.ConfigVersion + " has not proved healthy yet"
+	}
+	return text
 }
 
 var reasons = map[string]string{

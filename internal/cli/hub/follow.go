@@ -20,7 +20,13 @@ func (a *app) follow(ctx context.Context, h client.Hub, p *convergence) error {
 	err := ui.NewScreen(a.Err, a.Getenv).Follow(ctx, a.Now, p, f.watchStream, f.pollOperation)
 	switch {
 	case err == nil:
-		a.Printf("%s: in_sync\n", p.subject)
+		details := completionText(ctx, h, p.accepted.NodeID, p.accepted.StreamID)
+		if details == "" && p.untilHealthy {
+			details = ", healthy"
+		}
+		a.Printf("%s: in_sync%s\n", p.subject, details)
+	case errors.Is(err, context.Canceled) && p.untilHealthy:
+		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait stream/%s --for condition=Healthy\n", hubv1.StreamName(p.accepted.NodeID, p.accepted.StreamID))
 	case errors.Is(err, context.Canceled):
 		a.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait operation/%s\n", p.accepted.IntentID)
 	case errors.Is(err, cmdutil.ErrTimeout):

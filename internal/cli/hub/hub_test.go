@@ -64,17 +64,15 @@ func TestConvergenceLines(t *testing.T) {
 
 func TestTopSortsByCPUAndFitsHeight(t *testing.T) {
 	v, later := &topView{sortBy: "cpu"}, epoch.Add(10*time.Second)
-	for round := range 3 { // the last round repeats the previous report
-		var rows []topRow
-		for _, name := range []string{"a", "b", "c", "d", "e", "f"} {
-			m := &hubv1.StreamMetrics{ReportedAt: &epoch}
-			if name == "d" && round > 0 {
-				m.ReportedAt, m.CPUSeconds = &later, 5
-			}
-			rows = append(rows, topRow{stream: hubv1.Stream{NodeID: "local", StreamID: name, Convergence: hubv1.ConvergencePending}, metrics: m})
+	var rows []topRow
+	for _, name := range []string{"a", "b", "c", "d", "e", "f"} {
+		row := topRow{stream: hubv1.Stream{NodeID: "local", StreamID: name, Convergence: hubv1.ConvergencePending}, metrics: &hubv1.StreamMetrics{ReportedAt: &epoch}}
+		if name == "d" {
+			row.history = []hubv1.MetricsPoint{{CPUCores: 2}, {CPUCores: 0.5}}
 		}
-		v.update(rows)
+		rows = append(rows, row)
 	}
+	v.update(rows)
 	lines := v.lines(&ui.Screen{}, later, 8)
 	if len(lines) != 6 || lines[0] != "6 streams, 6 pending" || !strings.HasPrefix(lines[2], "local   d ") || !strings.Contains(lines[2], "50%") || lines[5] != "… and 3 more" {
 		t.Fatalf("%d lines:\n%s", len(lines), strings.Join(lines, "\n"))

@@ -34,6 +34,10 @@ func (a *app) mutate(cmd *cobra.Command, submit func(context.Context, mutation) 
 	cmdutil.MutationFlags(cmd, &options)
 	wait := cmd.Flags().Bool("wait", false, "show progress until the change converges or fails")
 	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "maximum time to wait")
+	waitHealthy := false
+	if cmd.Name() == "stream" {
+		cmd.Flags().BoolVar(&waitHealthy, "wait-healthy", false, "like --wait, but also wait until a running version has proved healthy")
+	}
 	return func(ctx context.Context, c *client.Client, t resource.Target) error {
 		m, subject := mutation{hub: c.Hub(), node: t.Name, options: options}, "configuration of node "+t.Name
 		if t.Parent != "" {
@@ -44,12 +48,14 @@ func (a *app) mutate(cmd *cobra.Command, submit func(context.Context, mutation) 
 			return err
 		}
 		a.Printf("%s: %s accepted: %s\n", subject, accepted.IntentID, desiredText(accepted))
-		if !*wait {
+		if !*wait && !waitHealthy {
 			return nil
 		}
 		ctx, cancel := cmdutil.WithTimeout(ctx, *timeout)
 		defer cancel()
-		return a.follow(ctx, m.hub, newConvergence(subject, accepted, a.Now()))
+		p := newConvergence(subject, accepted, a.Now())
+		p.untilHealthy = waitHealthy && accepted.DesiredState == hubv1.StateRunning
+		return a.follow(ctx, m.hub, p)
 	}
 }
 
@@ -93,14 +99,14 @@ func (a *app) restartCommand() *cobra.Command {
 }
 
 func (a *app) rollbackStreamCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "stream NODE/NAME", Short: "Restore a stream's previous converged configuration"}
+	cmd := &cobra.Command{Use: "stream NODE/NAME", Short: "Restore a stream's last configuration that worked"}
 	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return m.hub.RollbackConfig(ctx, m.node, m.stream, m.options)
 	})
 }
 
 func (a *app) rollbackNodeCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "node NAME", Short: "Restore a node's previous converged configuration"}
+	cmd := &cobra.Command{Use: "node NAME", Short: "Restore a node's last configuration that worked"}
 	return a.mutationCommand(cmd, func(ctx context.Context, m mutation) (*hubv1.StreamAccepted, error) {
 		return m.hub.RollbackNodeConfig(ctx, m.node, m.options)
 	})

@@ -116,7 +116,7 @@ func (a *app) cancelCommand() *cobra.Command {
 		Use:     "operation NAME",
 		Aliases: []string{"operations", "op"},
 		Short:   "Cancel an operation",
-		Long:    "Cancel an operation. The stream is blocked until its next change. Commands already sent to the node are not undone.",
+		Long:    "Cancel an operation. The stream is blocked until its next change, which starts from what the node runs.\nCommands already sent to the node are not undone.",
 		Example: "  freehold cancel operation intent-4-17",
 	}, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		o, err := c.Hub().CancelOperation(ctx, t.Name, client.MutationOptions{})

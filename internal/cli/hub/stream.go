@@ -30,7 +30,9 @@ type streamStatus struct {
 	resource.Status
 	Convergence          hubv1.ConvergenceState `json:"convergence" enum:"unknown,pending,applying,in_sync,degraded,blocked" doc:"How the node's report compares with the spec."`
 	Reason               string                 `json:"reason,omitempty" doc:"Why the stream is not in sync."`
-	Summary              string                 `json:"summary" doc:"The convergence and reason, for display."`
+	Summary              string                 `json:"summary" doc:"The convergence, reason and conditions, for display."`
+	ConfigSummary        string                 `json:"configSummary,omitempty" doc:"The desired config version and, if it differs, the running one, for display."`
+	HealthyConfigVersion string                 `json:"healthyConfigVersion,omitempty" doc:"The last config version that proved healthy."`
 	DesiredConfigVersion string                 `json:"desiredConfigVersion,omitempty" doc:"The config version that holds spec.config."`
 	Operation            string                 `json:"operation,omitempty" doc:"The latest operation."`
 	State                hubv1.State            `json:"state,omitempty" doc:"The state that the node reported."`
@@ -52,11 +54,11 @@ func (a *app) streamKind() *resource.Kind {
 				{Name: "DESIRED", JSONPath: "{.spec.state}"},
 				{Name: "OBSERVED", JSONPath: "{.status.state}"},
 				{Name: "CONVERGENCE", JSONPath: "{.status.summary}"},
-				{Name: "CONFIG", JSONPath: "{.status.desiredConfigVersion}"},
+				{Name: "CONFIG", JSONPath: "{.status.configSummary}"},
 				{Name: "GEN", JSONPath: "{.metadata.generation}"},
 				sinceColumn,
 				{Name: "OPERATION", JSONPath: "{.status.operation}", Wide: true},
-				{Name: "FAILURE", JSONPath: "{.status.failure.message}", Wide: true},
+				{Name: "FAILURE", JSONPath: "{.status.failure.message}"},
 			},
 		},
 		Hooks: resource.Hooks{
@@ -79,7 +81,9 @@ type streams struct {
 	configs configCache
 }
 
-func removed(s *hubv1.Stream) bool { return hubv1.Removed(s.Desired, s.Convergence, s.ConvergenceReason) }
+func removed(s *hubv1.Stream) bool {
+	return hubv1.Removed(s.Desired, s.Convergence, s.ConvergenceReason)
+}
 
 func desiredOf(s *hubv1.Stream) hubv1.Desired { return *cmp.Or(s.Desired, &hubv1.Desired{}) }
 
@@ -94,6 +98,7 @@ func readiness(s *hubv1.Stream) resource.Status {
 	if s.Convergence == hubv1.ConvergenceBlocked {
 		status.MarkStalled()
 	}
+	status.Conditions = append(status.Conditions, healthConditions(s)...)
 	return status
 }
 
@@ -111,13 +116,11 @@ func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *me
 		spec.configSpec, err = c.configs.get(ctx, c.hub, desired.ConfigVersion)
 	}
 	status := streamStatus{
-		Status: readiness(s), Convergence: s.Convergence, Reason: s.ConvergenceReason, Summary: string(s.Convergence),
+		Status: readiness(s), Convergence: s.Convergence, Reason: s.ConvergenceReason, Summary: summary(s),
+		ConfigSummary: configSummary(s), HealthyConfigVersion: s.HealthyConfigVersion,
 		DesiredConfigVersion: desired.ConfigVersion, Operation: s.IntentID,
 		State: observed.State, ConfigVersion: observed.ConfigVersion, Failure: observed.Failure,
 		ReportedGeneration: observed.Generation, ReportedAt: observed.ReportedAt,
-	}
-	if status.Reason != "" {
-		status.Summary += " (" + status.Reason + ")"
 	}
 	return resource.NewObject(m, spec, status), err
 }
@@ -258,6 +261,12 @@ func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Descri
 		section.Field("Memory", bytesText(m.MemoryBytes))
 		section.Time("Reported", *m.ReportedAt)
 		d.Section("Metrics", section.String())
+		describeComponents(d, m.Components)
 	}
+	history, err := streamHistory(ctx, c.Hub(), node, name)
+	if err != nil {
+		return err
+	}
+	describeHistory(d, history)
 	return a.DescribeRelated(ctx, d, "Operation", node, resource.Query{Fields: fields.OneTermEqualSelector("spec.stream", name)})
 }

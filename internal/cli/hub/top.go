@@ -24,7 +24,9 @@ func (a *app) topCommand() *cobra.Command {
 		Use:   "stream [NAME]",
 		Short: "Show the throughput, errors, lag, CPU and memory of streams",
 		Long: `Show stream metrics. On a terminal the table refreshes until interrupted; otherwise it is printed once.
-Rates are computed from the last two reports, which nodes send every 15 seconds and on changes.`,
+Rates are computed from the last two reports, which nodes send every 15 seconds and on changes.
+TREND shows the output rate during the last three minutes, with ! where a failing stream sent nothing.
+Failures are listed below the table.`,
 		Example: "  freehold top streams\n  freehold top streams --node local --sort cpu",
 		Args:    cmdutil.MaxArgs(1),
 	}
@@ -46,19 +48,23 @@ Rates are computed from the last two reports, which nodes send every 15 seconds 
 type topView struct {
 	node, stream, sortBy string
 	rows                 []topRow
-	cpu                  map[string]cpuSample // the previous sample of each stream
 }
 
-type cpuSample struct {
-	at      time.Time
-	seconds float64
-	percent float64 // since the sample before; -1 if unknown
-}
+// trendLength is the number of periods in the TREND column.
+const trendLength = 12
 
 type topRow struct {
 	stream  hubv1.Stream
 	metrics *hubv1.StreamMetrics // nil until reported
-	cpu     float64
+	history []hubv1.MetricsPoint
+}
+
+// cpu returns the cores used in the latest period, or -1 if unknown.
+func (r *topRow) cpu() float64 {
+	if len(r.history) == 0 {
+		return -1
+	}
+	return r.history[len(r.history)-1].CPUCores
 }
 
 func (r *topRow) name() string { return hubv1.StreamName(r.stream.NodeID, r.stream.StreamID) }
@@ -68,7 +74,7 @@ func (r *topRow) sortKeys() map[string]float64 {
 	m := cmp.Or(r.metrics, &hubv1.StreamMetrics{})
 	return map[string]float64{
 		"name": 0, "in": m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
-		"lag": float64(m.LagMessages), "cpu": r.cpu, "memory": float64(m.MemoryBytes),
+		"lag": float64(m.LagMessages), "cpu": r.cpu(), "memory": float64(m.MemoryBytes),
 	}
 }
 
@@ -103,7 +109,7 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	rows := make([]topRow, 0, len(streams))
 	for _, s := range streams {
 		if (v.stream == "" || s.StreamID == v.stream) && (s.Desired == nil || s.Desired.State != hubv1.StateAbsent) {
-			rows = append(rows, topRow{stream: s, cpu: -1})
+			rows = append(rows, topRow{stream: s})
 		}
 	}
 	if v.stream != "" && len(rows) == 0 {
@@ -113,7 +119,10 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	g.SetLimit(8)
 	for i := range rows {
 		g.Go(func() (err error) {
-			rows[i].metrics, err = streamMetrics(ctx, h, rows[i].stream.NodeID, rows[i].stream.StreamID)
+			r := &rows[i]
+			if r.metrics, err = streamMetrics(ctx, h, r.stream.NodeID, r.stream.StreamID); err == nil && r.metrics != nil {
+				r.history, err = streamHistory(ctx, h, r.stream.NodeID, r.stream.StreamID)
+			}
 			return err
 		})
 	}
@@ -124,34 +133,18 @@ func (v *topView) read(ctx context.Context, h client.Hub) error {
 	return nil
 }
 
-// update replaces the rows and computes the CPU usage between each stream's last two reports.
+// update replaces the rows and sorts them.
 func (v *topView) update(rows []topRow) {
-	now := map[string]cpuSample{}
-	for i := range rows {
-		m := rows[i].metrics
-		if m == nil {
-			continue
-		}
-		last, ok := v.cpu[rows[i].name()]
-		next := cpuSample{*m.ReportedAt, m.CPUSeconds, -1}
-		switch took := next.at.Sub(last.at).Seconds(); {
-		case ok && took <= 0:
-			next = last
-		case ok && next.seconds >= last.seconds:
-			next.percent = 100 * (next.seconds - last.seconds) / took
-		}
-		now[rows[i].name()], rows[i].cpu = next, next.percent
-	}
 	slices.SortFunc(rows, func(a, b topRow) int {
 		return cmp.Or(cmp.Compare(b.sortKeys()[v.sortBy], a.sortKeys()[v.sortBy]), strings.Compare(a.name(), b.name()))
 	})
-	v.cpu, v.rows = now, rows
+	v.rows = rows
 }
 
 // lines renders the table to fit height, or in full if height is 0.
 func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
 	var t ui.Table
-	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "ERR/S", "IN", "OUT", "ERRORS", "LAG", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
+	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS", "LAG", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
 	states := map[hubv1.ConvergenceState]int{}
 	for i := range v.rows {
 		r := &v.rows[i]
@@ -164,6 +157,11 @@ func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
 		lines = append(lines[:height-4], fmt.Sprintf("… and %d more", more))
 	}
 	lines[0] = l.Paint(ui.Bold, lines[0])
+	for i := range v.rows {
+		if r := &v.rows[i]; failureOf(r.stream.Observed) != "" && (height == 0 || len(lines) < height-2) {
+			lines = append(lines, l.Paint(ui.Red, "! "+r.name()+": "+strings.Join(strings.Fields(r.stream.Observed.Failure.Message), " ")))
+		}
+	}
 	return append([]string{ui.Count(len(v.rows), "stream") + statesText(states)}, lines...)
 }
 
@@ -180,18 +178,22 @@ func statesText(states map[hubv1.ConvergenceState]int) string {
 
 func (r *topRow) cells(now time.Time) []string {
 	head := []string{r.stream.NodeID, r.stream.StreamID, string(r.stream.Convergence)}
+	if o := r.stream.Observed; r.stream.Convergence == hubv1.ConvergenceInSync && o != nil && o.State != hubv1.StateRunning {
+		head[2] = string(o.State) // explains why there is no traffic
+	}
 	m := r.metrics
 	if m == nil {
-		return append(head, make([]string, 12)...)
+		return append(head, make([]string, 13)...)
 	}
 	lag, cpu := "", ""
 	if m.LagMessages >= 0 {
 		lag = short(m.LagMessages)
 	}
-	if r.cpu >= 0 {
-		cpu = fmt.Sprintf("%.0f%%", r.cpu)
+	if r.cpu() >= 0 {
+		cpu = percent(r.cpu())
 	}
-	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
+	trend, _ := sparkline(r.history[max(0, len(r.history)-trendLength):], outputRate)
+	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), trend, rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
 		short(m.Errors), lag, cpu, bytesText(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
 }
 

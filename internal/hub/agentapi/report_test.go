@@ -253,6 +253,29 @@ func TestLongMessagesAreTruncated(t *testing.T) {
 	}
 }
 
+func TestHealthIsLimited(t *testing.T) {
+	fx := newFixture(t)
+	a := fx.online("node-a")
+	long := "\x1b[2J" + strings.Repeat("é", 2000)
+	s := running("orders", 1, "")
+	s.HealthyConfigVersion, s.Metrics = "cfg-1", &hubv1.Metrics{}
+	for i := range 200 {
+		s.Conditions = append(s.Conditions, hubv1.StreamCondition{Type: hubv1.ConditionRestartRequired, Message: long})
+		s.Metrics.Components = append(s.Metrics.Components, hubv1.ComponentHealth{Path: fmt.Sprint("pipeline.processors.", i%150), Kind: "processor", Healthy: true})
+	}
+	s.Metrics.Components = append(s.Metrics.Components, hubv1.ComponentHealth{Path: "zzz", Kind: "output", LastError: long})
+	a.report(false, s)
+	o := fx.stream("node-a", "orders").Status.Observed
+	if m := o.Conditions[0].Message; o.HealthyConfigVersion != "cfg-1" || len(o.Conditions) != 8 || len(m) > 3<<10 || strings.Contains(m, "\x1b") {
+		t.Errorf("stored healthy version %q and %d conditions, the first %q", o.HealthyConfigVersion, len(o.Conditions), m)
+	}
+	m, _ := fx.presence.Metrics("node-a", "orders")
+	kept := m.Counters.Components
+	if last := kept[len(kept)-1]; len(kept) != 128 || kept[0].Path == kept[1].Path || last.Path != "zzz" || len(last.LastError) > 1<<10 {
+		t.Errorf("kept %d components, the last %+v", len(kept), last)
+	}
+}
+
 func TestUnknownPathErrorFormat(t *testing.T) {
 	fx := newFixture(t)
 	for path, status := range map[string]int{"/agent/v1/nothing": 404, "/agent/v1": 404, "/agent/v1/reports": 405} {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode"
 	"unicode/utf8"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -256,5 +257,11 @@ func truncate(text string, limit int) string {
 	if len(text) > limit {
 		text = text[:limit] + " …"
 	}
-	return strings.ToValidUTF8(text, "")
+	// The text may quote a remote server, and is shown on terminals.
+	return strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) && r != '\n' && r != '\t' {
+			return ' '
+		}
+		return r
+	}, strings.ToValidUTF8(text, ""))
 }

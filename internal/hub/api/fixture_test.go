@@ -35,6 +35,7 @@ import (
 type live struct {
 	reported map[string]time.Time
 	metrics  map[string]api.StreamMetrics
+	history  map[string][]hubv1.MetricsPoint
 	logs     func(context.Context, string, string, api.LogQuery) (agentv1.LogResponse, error)
 }
 
@@ -44,6 +45,8 @@ func (l *live) Metrics(node, stream string) (api.StreamMetrics, bool) {
 	m, ok := l.metrics[node+"/"+stream]
 	return m, ok
 }
+
+func (l *live) History(node, stream string) []hubv1.MetricsPoint { return l.history[node+"/"+stream] }
 
 func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (agentv1.LogResponse, error) {
 	if l.logs == nil {

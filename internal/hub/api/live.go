@@ -15,6 +15,8 @@ type Live interface {
 	LastReport(node string) (time.Time, bool)
 	// Metrics returns the stream's latest metrics since the server started, if any.
 	Metrics(node, stream string) (StreamMetrics, bool)
+	// History returns the stream's recent activity, oldest first.
+	History(node, stream string) []hubv1.MetricsPoint
 	// Logs fetches log lines from the node. It returns [ErrNodeUnavailable] if the node is offline
 	// or times out, and [ErrNoLog] if it has no log for the stream.
 	Logs(ctx context.Context, node, stream string, q LogQuery) (agentv1.LogResponse, error)
@@ -30,7 +32,8 @@ var (
 type StreamMetrics struct {
 	ReportedAt time.Time
 	Counters   hubv1.Metrics
-	// BeforeAt is the time of the previous sample, or zero if there is none.
+	// BeforeAt is the time of the previous sample, or zero if there is none. Before is zero if the
+	// engine restarted in between.
 	BeforeAt time.Time
 	Before   hubv1.Metrics
 }

@@ -85,3 +85,17 @@ func TestGetStreamMetrics(t *testing.T) {
 		t.Errorf("%s", a.body)
 	}
 }
+
+func TestGetStreamMetricsHistory(t *testing.T) {
+	fx := newFixture(t)
+	fx.node("node-a")
+	fx.get(orders+"/metrics/history").wantError(404, "not_found")
+	fx.run("node-a", "orders", fx.config("command: one"))
+	if a := fx.get(orders + "/metrics/history").want(200); string(mustField(t, a, "items")) != "[]" {
+		t.Errorf("%s", a.body)
+	}
+	fx.live.history = map[string][]hubv1.MetricsPoint{"node-a/orders": {{Time: time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)}}}
+	if got := fx.get(orders + "/metrics/history").want(200).column("time"); len(got) != 1 || got[0] != "2026-05-01T12:00:00Z" {
+		t.Errorf("got times %q", got)
+	}
+}

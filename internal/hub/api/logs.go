@@ -25,6 +25,7 @@ type (
 	}
 	logsOutput    struct{ Body hubv1.StreamLogs }
 	metricsOutput struct{ Body hubv1.StreamMetrics }
+	historyOutput struct{ Body hubv1.MetricsHistory }
 )
 
 func (s *service) registerLive(a *rest.API) {
@@ -33,6 +34,7 @@ func (s *service) registerLive(a *rest.API) {
 	logs.Description = "Fetches the logs from the node. Returns 503 node_unavailable if the node is offline."
 	rest.Register(a, logs, s.logs)
 	rest.Register(a, tag.get(streamPath+"/metrics", "get-stream-metrics", "Get a stream's latest metrics"), s.metrics)
+	rest.Register(a, tag.get(streamPath+"/metrics/history", "get-stream-metrics-history", "Get a stream's recent rates, health and resource use"), s.history)
 }
 
 func (s *service) logs(ctx context.Context, in *logsInput) (*logsOutput, error) {
@@ -80,6 +82,13 @@ func (s *service) metrics(ctx context.Context, in *StreamPath) (*metricsOutput, 
 		out.ErrorsPerSecond = rate(m, func(c *hubv1.Metrics) int64 { return c.Errors })
 	}
 	return &metricsOutput{out}, nil
+}
+
+func (s *service) history(ctx context.Context, in *StreamPath) (*historyOutput, error) {
+	if _, err := s.stream(ctx, in); err != nil {
+		return nil, err
+	}
+	return &historyOutput{hubv1.MetricsHistory{NodeID: in.Node, StreamID: in.Stream, Items: nonNil(s.Live.History(in.Node, in.Stream))}}, nil
 }
 
 // rate returns a counter's increase per second. A decrease is treated as a reset to zero.

@@ -53,19 +53,19 @@ func nodeOfAbsent(e store.Event) []string {
 // Reconcile implements [reconcile.Reconciler].
 func (c *Nodes) Reconcile(ctx context.Context, name string) (reconcile.Result, error) {
 	var n *hub.Node
+	known := c.Presence.UID(name) // read first, so that it cannot belong to a newer node
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
 		n, err = hub.Nodes.Get(r, name)
 		return err
 	})
+	if errors.Is(err, store.ErrNotFound) || err == nil && n.UID != known {
+		c.Presence.Forget(name, known) // also makes an open poll notice the deletion
+	}
 	if errors.Is(err, store.ErrNotFound) {
-		c.Presence.Wake(name) // make an open poll notice the deletion
 		return reconcile.Result{}, nil
 	}
 	if err != nil {
 		return reconcile.Result{}, err
-	}
-	if n.Status.Presence == hubv1.PresencePending {
-		c.Presence.Wake(name) // an open poll belongs to a deleted node of the same name
 	}
 	if n.Deleting() {
 		gone, err := c.finalize(ctx, n)

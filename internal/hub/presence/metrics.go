@@ -1,47 +1,119 @@
 package presence
 
 import (
+	"maps"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/api"
 )
 
-// maxStreams limits the streams per node for which metrics are kept.
-const maxStreams = 2000
+// Limits on the streams and components of one node for which metrics are kept.
+const (
+	maxStreams    = 2000
+	maxComponents = 8192
+)
 
-// samples holds the last two metric samples of a stream.
+// samples holds the latest metrics of a stream and their history.
 type samples struct {
-	at, beforeAt   time.Time
-	latest, before hubv1.Metrics
+	state   hubv1.State
+	failing bool
+	// metrics.ReportedAt is zero until the stream has reported metrics.
+	metrics api.StreamMetrics
+	// since is the end of the time that history accounts for. It is zero if the next counters
+	// cannot be compared with the previous ones.
+	since time.Time
+	// ended means that the run that reported the metrics is over.
+	ended   bool
+	history history
 }
 
-// recordMetrics stores a report's metrics. A full report drops those of unlisted streams.
-func (n *node) recordMetrics(in *agentv1.Report, now time.Time) {
-	old := n.streams
+// recordMetrics stores a report's metrics. It drops those of absent streams. interrupted means that
+// the agent restarted or was offline since its previous report.
+func (n *node) recordMetrics(in *agentv1.Report, now time.Time, interrupted bool) {
 	if in.Full {
-		n.streams = nil
+		listed := make(map[string]bool, len(in.Streams))
+		for i := range in.Streams {
+			listed[in.Streams[i].StreamID] = true
+		}
+		maps.DeleteFunc(n.streams, func(id string, _ *samples) bool { return !listed[id] })
+	}
+	components := 0
+	for _, c := range n.streams {
+		components += len(c.metrics.Counters.Components)
+		if interrupted {
+			c.since = time.Time{}
+		}
 	}
 	for i := range in.Streams {
 		s := &in.Streams[i]
-		if s.Metrics == nil {
+		c := n.streams[s.StreamID]
+		switch {
+		case s.State == hubv1.StateAbsent || s.StreamID == hubv1.NodeConfig:
+			delete(n.streams, s.StreamID)
 			continue
-		}
-		c := old[s.StreamID]
-		if c == nil {
+		case c == nil && len(n.streams) >= maxStreams:
+			continue
+		case c == nil:
 			c = &samples{}
-		} else {
-			c.before, c.beforeAt = c.latest, c.at
-		}
-		c.latest, c.at = *s.Metrics, now
-		if n.streams == nil {
-			n.streams = make(map[string]*samples, len(in.Streams))
-		}
-		if _, ok := n.streams[s.StreamID]; ok || len(n.streams) < maxStreams {
 			n.streams[s.StreamID] = c
 		}
+		kept := &c.metrics.Counters.Components
+		components -= len(*kept)
+		c.record(s, now)
+		if components+len(*kept) > maxComponents {
+			*kept = nil
+		}
+		components += len(*kept)
 	}
+	for _, c := range n.streams {
+		if c.ended {
+			c.advance(now, &hubv1.Metrics{}) // also if unlisted: heartbeats omit streams without a run
+		}
+	}
+}
+
+func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
+	c.state, c.failing = s.State, s.Error != nil || s.State == hubv1.StateFailed
+	m := &c.metrics
+	switch {
+	case s.Metrics != nil:
+		m.Before, m.BeforeAt = m.Counters, c.since
+		m.Before.Components = nil
+		if c.ended || restarted(&m.Before, s.Metrics) {
+			m.Before = hubv1.Metrics{}
+		}
+		m.Counters, m.ReportedAt, c.ended = *s.Metrics, now, false
+		c.advance(now, &m.Before)
+	case s.State != hubv1.StateRunning:
+		// The counters of the last run remain, but nothing else about it is true any more.
+		m.Counters.MemoryBytes, m.Counters.UptimeSeconds, m.Counters.LagMessages, m.Counters.Components = 0, 0, -1, nil
+		m.BeforeAt, c.ended = time.Time{}, true
+	}
+}
+
+// restarted reports whether two samples belong to different runs. A new run's counters may already
+// exceed the old ones.
+func restarted(before, after *hubv1.Metrics) bool {
+	return after.Restarts > before.Restarts || after.UptimeSeconds < before.UptimeSeconds ||
+		after.InputMessages < before.InputMessages || after.OutputMessages < before.OutputMessages
+}
+
+// advance adds the time until now to the history, with the increase of the counters over before.
+func (c *samples) advance(now time.Time, before *hubv1.Metrics) {
+	m := &c.metrics.Counters
+	p := period{end: now.UnixMilli(), failing: c.failing, memoryKiB: float32(m.MemoryBytes) / 1024}
+	if !c.since.IsZero() {
+		p.seconds = float32(max(0, now.Sub(c.since).Seconds()))
+		if !c.ended {
+			p.input, p.output = float32(m.InputMessages-before.InputMessages), float32(m.OutputMessages-before.OutputMessages)
+			p.errors, p.cpu = float32(max(0, m.Errors-before.Errors)), float32(min(max(0, m.CPUSeconds-before.CPUSeconds), maxCPUSeconds))
+		}
+	}
+	c.history.add(p)
+	c.since = now
 }
 
 // Metrics implements [api.Live].
@@ -52,6 +124,55 @@ func (r *Registry) Metrics(name, stream string) (api.StreamMetrics, bool) {
 	if n == nil || n.streams[stream] == nil {
 		return api.StreamMetrics{}, false
 	}
-	c := n.streams[stream]
-	return api.StreamMetrics{ReportedAt: c.at, Counters: c.latest, BeforeAt: c.beforeAt, Before: c.before}, true
+	m := n.streams[stream].metrics
+	if !n.online(r.now()) {
+		m.BeforeAt = time.Time{} // the rates are unknown
+	}
+	return m, !m.ReportedAt.IsZero()
+}
+
+// History implements [api.Live].
+func (r *Registry) History(name, stream string) []hubv1.MetricsPoint {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	n := r.nodes[name]
+	if n == nil || n.streams[stream] == nil {
+		return nil
+	}
+	return n.streams[stream].history.points(r.now())
+}
+
+func (n *node) online(now time.Time) bool {
+	return !n.lastReport.IsZero() && now.Sub(n.lastReport) < hub.OfflineAfter
+}
+
+// Sample is the latest report about a stream.
+type Sample struct {
+	Node, Stream string
+	State        hubv1.State
+	// Healthy means that the stream is running or completed, and has no failure.
+	Healthy bool
+	// Metrics is nil if the stream has reported none. Its components must not be modified.
+	Metrics *hubv1.Metrics
+}
+
+// Samples returns the streams of the nodes that are online, in no particular order.
+func (r *Registry) Samples() []Sample {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var all []Sample
+	now := r.now()
+	for name, n := range r.nodes {
+		if !n.online(now) {
+			continue
+		}
+		for id, c := range n.streams {
+			s := Sample{Node: name, Stream: id, State: c.state, Healthy: !c.failing && (c.state == hubv1.StateRunning || c.state == hubv1.StateCompleted)}
+			if !c.metrics.ReportedAt.IsZero() {
+				s.Metrics = new(c.metrics.Counters)
+			}
+			all = append(all, s)
+		}
+	}
+	return all
 }

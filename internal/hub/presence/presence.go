@@ -65,7 +65,7 @@ func (r *Registry) entry(name, uid string) *node {
 		if n != nil {
 			r.drop(n)
 		}
-		n = &node{uid: uid, reporting: make(chan struct{}, 1)}
+		n = &node{uid: uid, reporting: make(chan struct{}, 1), streams: map[string]*samples{}}
 		r.nodes[name] = n
 	}
 	return n
@@ -86,6 +86,16 @@ func (r *Registry) Forget(name, uid string) {
 		r.drop(n)
 		delete(r.nodes, name)
 	}
+}
+
+// UID returns the UID of the node's entry, or "" if there is none.
+func (r *Registry) UID(name string) string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if n := r.nodes[name]; n != nil {
+		return n.uid
+	}
+	return ""
 }
 
 // LastReport implements [api.Live].
@@ -116,8 +126,8 @@ func (r *Registry) ReportAges() []time.Duration {
 	now := r.now()
 	ages := make([]time.Duration, 0, len(r.nodes))
 	for _, n := range r.nodes {
-		if age := now.Sub(n.lastReport); !n.lastReport.IsZero() && age < hub.OfflineAfter {
-			ages = append(ages, age)
+		if n.online(now) {
+			ages = append(ages, now.Sub(n.lastReport))
 		}
 	}
 	return ages
@@ -166,14 +176,12 @@ func (p *ReportLock) Accept(in *agentv1.Report) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	cursor := agentv1.Cursor{BootSeq: in.BootSeq, ReportSeq: in.ReportSeq}
-	if n.cursor.BootSeq != in.BootSeq {
-		n.streams = nil
-	}
+	interrupted := n.cursor.BootSeq != in.BootSeq || !n.online(now)
 	n.cursor, n.lastReport = cursor, now
 	if in.Full {
 		n.fullSeen, n.fullRequested = true, time.Time{}
 	}
-	n.recordMetrics(in, now)
+	n.recordMetrics(in, now, interrupted)
 }
 
 // RequestFull reports whether to request a full report now. One is needed if required is set or the
