@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"slices"
 	"sync"
@@ -27,7 +28,11 @@ func (d *driver) adoptAll(ctx context.Context) (adopted []string) {
 				defer mu.Unlock()
 				adopted = append(adopted, e.Token)
 			case ctx.Err() == nil:
-				d.logger.WarnContext(ctx, "cannot adopt stream; killing what is left of it", "stream", e.Stream, "error", err)
+				level := slog.LevelWarn
+				if errors.Is(err, supervise.ErrGone) {
+					level = slog.LevelInfo // normal after a reboot
+				}
+				d.logger.Log(ctx, level, "cannot adopt stream; killing what is left of it", "stream", e.Stream, "error", err)
 				d.logf(e, "cannot adopt the previous run: %s", d.redactor.Redact(err.Error()))
 			}
 		}

@@ -2,6 +2,7 @@ package supervise_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -166,8 +167,8 @@ func TestShutdownIsNotCompletion(t *testing.T) {
 		t.Fatal(err)
 	}
 	o.untilGone(o.shim)
-	if p, err := newSupervisor(t, o.dir).Adopt(t.Context(), token(t), supervise.Observer{}); err == nil {
-		t.Errorf("adopted a run with exit %+v", p.Exit())
+	if p, err := newSupervisor(t, o.dir).Adopt(t.Context(), token(t), supervise.Observer{}); !errors.Is(err, supervise.ErrGone) {
+		t.Errorf("Adopt = %+v, %v", p, err)
 	}
 }
 

@@ -26,6 +26,9 @@ func newConnection(conn net.Conn) *connection {
 // dial connects to the shim of the run in dir.
 func dial(ctx context.Context, dir string) (*connection, error) {
 	conn, err := fspath.Dial(ctx, filepath.Join(dir, socketName))
+	if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ENOENT) {
+		return nil, ErrGone
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -142,6 +142,9 @@ func (e *StartError) Unwrap() error { return e.Err }
 // ErrShim means that the shim itself failed to start.
 var ErrShim = errors.New("process supervisor failed to start")
 
+// ErrGone means that a run cannot be adopted because its shim has exited, as after a reboot.
+var ErrGone = errors.New("its supervisor is no longer running")
+
 // Config configures a Supervisor.
 type Config struct {
 	// Command is the argv of the subcommand that calls [Main].

@@ -107,6 +107,7 @@ func (s *Supervisor) StopAll(ctx context.Context) (stopped int, err error) {
 			defer p.Detach()
 			if p.Stop(ctx) == nil && p.Exit().Stopped {
 				count.Add(1)
+				p.Release()
 			}
 		})
 	}
