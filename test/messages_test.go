@@ -4,6 +4,7 @@ package test
 
 import (
 	"fmt"
+	"net/url"
 	"os"
 	"path/filepath"
 	"testing"
@@ -15,7 +16,7 @@ import (
 )
 
 // TestMessagesSurviveAgentKills kills the agent while it copies messages from JetStream to
-// PostgreSQL. Every message must arrive at least once.
+// PostgreSQL. The stream is not interrupted, so every message must arrive once, without redelivery.
 func TestMessagesSurviveAgentKills(t *testing.T) {
 	t.Parallel()
 	testAgentKills(t, 3)
@@ -44,7 +45,7 @@ func testAgentKills(t *testing.T, kills int) {
 	if err := os.MkdirAll(filepath.Join(n.data, "secrets"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	for name, value := range map[string]string{"dsn": db.DSN, "nats": services.NATSPassword} {
+	for name, value := range map[string]string{"dsn": db.DSN, "nats": url.PathEscape(services.NATSPassword)} {
 		if err := os.WriteFile(filepath.Join(n.data, "secrets", name), []byte(value), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -53,19 +54,18 @@ func testAgentKills(t *testing.T, kills int) {
 	version := p.publish(t, "benthos", `
 input:
   nats_jetstream:
-    urls: ["`+js.Conn().ConnectedUrl()+`"]
-    user: `+services.NATSUser+`
-    password: "${secret:nats}"
+    urls: ["nats://`+services.NATSUser+`:${secret:nats}@`+js.Conn().ConnectedAddr()+`"]
     stream: ORDERS
+    subject: orders.>
     durable: orders
-    ack_wait: 3s
+    ack_wait: 1h
 output:
-  postgres:
+  sql_raw:
+    driver: postgres
     dsn: ${secret:dsn}
     query: INSERT INTO orders (id) SELECT $1::bigint FROM pg_sleep(0.02)
     args_mapping: root = [ this.id ]
     max_in_flight: 4
-    batching: {count: 10, period: 20ms}
 `)
 	p.setDesiredState("edge-1", "orders", "running", version)
 	p.untilInSync(t, "edge-1", "orders", 1)
@@ -87,5 +87,7 @@ output:
 		}
 		return "", true
 	})
-	t.Logf("%d messages, %d deliveries", published, db.Count("SELECT count(*) FROM orders"))
+	if got := db.Count("SELECT count(*) FROM orders"); got != published {
+		t.Errorf("%d deliveries of %d messages", got, published)
+	}
 }

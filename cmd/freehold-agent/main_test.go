@@ -77,7 +77,7 @@ func program(dir string) {
 	}
 	_, _ = fmt.Fprintln(f, os.Getpid())
 	_, _ = fmt.Fprintln(os.Stdout, "the program runs")
-	select {}
+	<-time.After(time.Hour) // without cgo, the runtime would end an empty select as a deadlock
 }
 
 // programPID returns the process that holds the lock in dir, or 0. It only queries the lock:
