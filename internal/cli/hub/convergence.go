@@ -41,10 +41,10 @@ func (p *convergence) observeStream(s *hubv1.Stream) []ui.Note {
 	if previous, current := observedText(old.Observed), observedText(s.Observed); current != previous && s.Observed != nil {
 		notes = append(notes, ui.Note{Text: "observed: " + current})
 	}
-	if s.Observed != nil && s.Observed.Generation == p.accepted.Generation {
+	if p.concerns(s.Observed) {
 		notes = append(notes, p.failed(failureOf(s.Observed))...)
 		for _, c := range s.Observed.Conditions {
-			if old.Observed == nil || old.Observed.Generation != s.Observed.Generation || !slices.Contains(old.Observed.Conditions, c) {
+			if !p.concerns(old.Observed) || !slices.Contains(old.Observed.Conditions, c) {
 				notes = append(notes, ui.Warning(c.Type+": "+c.Message))
 			}
 		}
@@ -53,6 +53,11 @@ func (p *convergence) observeStream(s *hubv1.Stream) []ui.Note {
 		notes = append(notes, ui.Note{Text: p.state()})
 	}
 	return notes
+}
+
+// concerns reports whether o describes the outcome of the operation, and not the run that it replaces.
+func (p *convergence) concerns(o *hubv1.Observed) bool {
+	return o != nil && o.Generation == p.accepted.Generation && o.State != hubv1.StateStopping && o.ConfigVersion == p.accepted.ConfigVersion
 }
 
 func (p *convergence) observeOperation(o *hubv1.Operation) []ui.Note {

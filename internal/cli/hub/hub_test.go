@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -59,6 +60,18 @@ func TestConvergenceLines(t *testing.T) {
 	}
 	if got := p.at(6 * time.Second); !strings.Contains(got, "✓ stream local/orders  in_sync  6.0s") {
 		t.Error(got)
+	}
+}
+
+func TestConvergenceIgnoresFailureOfReplacedVersion(t *testing.T) {
+	p := newConvergence("stream local/orders", &hubv1.StreamAccepted{Generation: 4, ConfigVersion: "cfg-3"}, epoch)
+	for _, version := range []string{"cfg-2", "cfg-3"} {
+		notes := p.observeStream(&hubv1.Stream{Desired: &hubv1.Desired{Generation: 4}, Observed: &hubv1.Observed{
+			State: hubv1.StateRunning, Generation: 4, ConfigVersion: version, Failure: &hubv1.Failure{Message: version + " is disconnected"},
+		}})
+		if warned := slices.ContainsFunc(notes, func(n ui.Note) bool { return n.Warning }); warned != (version == "cfg-3") {
+			t.Errorf("%s: got %+v", version, notes)
+		}
 	}
 }
 
