@@ -285,3 +285,19 @@ func TestRunsOfALostDatabaseAreKilled(t *testing.T) {
 	startAgent(t, data)
 	wait.Until(t, "the program is killed", func() (int, bool) { return programPID(t, dir), programPID(t, dir) == 0 })
 }
+
+func TestSecretRotatedWhileTheAgentIsDown(t *testing.T) {
+	t.Parallel()
+	h, data := enrolled(t)
+	secret := filepath.Join(data, "secrets", "key")
+	must(t, os.Mkdir(filepath.Dir(secret), 0o700))
+	must(t, os.WriteFile(secret, []byte("hunter2"), 0o600))
+	p := startAgent(t, data)
+	deploy(t, h, "pipeline", hubv1.EngineBenthos, "input: {generate: {mapping: root = 1}}\noutput: {file: {path: '"+t.TempDir()+"/${secret:key}'}}")
+	_ = p.end(t, unix.SIGKILL)
+	must(t, os.WriteFile(secret, []byte("rotated"), 0o600))
+	startAgent(t, data)
+	h.AwaitStream("pipeline", "to require a restart", func(s agentv1.StreamReport) bool {
+		return len(s.Conditions) == 1 && s.Conditions[0].Type == hubv1.ConditionRestartRequired
+	})
+}
