@@ -69,7 +69,7 @@ type operation struct {
 }
 
 // hubPath matches the paths whose errors have the Hub's envelope.
-var hubPath = regexp.MustCompile(`^/api/v1/(nodes|streams|operations|config-versions)(/|$)`)
+var hubPath = regexp.MustCompile(`^/api/v1/(nodes|streams|operations|config-versions|components)(/|$)`)
 
 func TestDocumentDescribesEveryOperation(t *testing.T) {
 	for name, render := range map[string]func(*testing.T) []byte{"operator API": document, "VM host": metalDocument} {

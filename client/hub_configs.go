@@ -30,3 +30,8 @@ func (h Hub) Configs(ctx context.Context, engine hubv1.Engine, limit int) ([]hub
 func (h Hub) Config(ctx context.Context, version string) (*hubv1.ConfigVersion, error) {
 	return fetch[hubv1.ConfigVersion](ctx, h.c, api+"/config-versions/"+url.PathEscape(version), nil)
 }
+
+// Components lists the components that pipelines can use, sorted by type and name.
+func (h Hub) Components(ctx context.Context) ([]hubv1.PipelineComponent, error) {
+	return pages(ctx, h, api+"/components", params{}, 0, func(c hubv1.PipelineComponent) string { return c.Type + "." + c.Name })
+}

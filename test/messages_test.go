@@ -54,7 +54,7 @@ func testAgentKills(t *testing.T, kills int) {
 	version := p.publish(t, "benthos", `
 input:
   nats_jetstream:
-    urls: ["nats://`+services.NATSUser+`:${secret:nats}@`+js.Conn().ConnectedAddr()+`"]
+    urls: ["nats://`+services.NATSUser+`:${secret:nats|url}@`+js.Conn().ConnectedAddr()+`"]
     stream: ORDERS
     subject: orders.>
     durable: orders

@@ -22,6 +22,17 @@ const (
 	EngineNode    Engine = "node" // the node's own configuration
 )
 
+// EngineBento is accepted in requests as another name for [EngineBenthos].
+const EngineBento Engine = "bento"
+
+// Canonical returns the name under which the server stores and reports e.
+func (e Engine) Canonical() Engine {
+	if e == EngineBento {
+		return EngineBenthos
+	}
+	return e
+}
+
 // ConfigVersion is an immutable configuration for an engine.
 type ConfigVersion struct {
 	ConfigVersion string    `json:"config_version" doc:"Server-assigned name, such as cfg-17."`
@@ -36,7 +47,7 @@ type ConfigVersion struct {
 
 // ConfigContent is a request to publish or validate a configuration.
 type ConfigContent struct {
-	Engine      Engine `json:"engine" enum:"benthos,process,node" doc:"The runtime that the content is written for."`
+	Engine      Engine `json:"engine" enum:"benthos,bento,process,node" doc:"The runtime that the content is written for. bento is another name for benthos."`
 	Content     string `json:"content" doc:"The configuration, at most 1 MiB."`
 	Description string `json:"description,omitempty" doc:"Free-form description, at most 1024 bytes."`
 }
@@ -46,19 +57,42 @@ type ConfigPublished struct {
 	ConfigVersion string `json:"config_version" doc:"Server-assigned name, such as cfg-17."`
 	Digest        string `json:"digest" doc:"Digest of the content, as sha256:HEX."`
 	Engine        Engine `json:"engine" doc:"The runtime that the content is written for."`
+	Warnings      []Lint `json:"warnings,omitempty" doc:"Settings that are ignored or risky, in source order."`
 }
 
 // ConfigValidation is the response to validating a configuration.
 type ConfigValidation struct {
-	Valid bool   `json:"valid" doc:"Whether the content has no errors."`
-	Lints []Lint `json:"lints" doc:"The errors, in source order."`
+	Valid    bool   `json:"valid" doc:"Whether the content has no errors."`
+	Lints    []Lint `json:"lints" doc:"The errors, in source order."`
+	Warnings []Lint `json:"warnings,omitempty" doc:"Settings that are ignored or risky, in source order."`
 }
 
-// Lint is an error in a configuration.
+// Lint is an error or a warning in a configuration.
 type Lint struct {
 	Line    int    `json:"line" doc:"Line number starting at 1, or 0 if unknown."`
 	Column  int    `json:"column" doc:"Column number starting at 1, or 0 if unknown."`
-	Message string `json:"message" doc:"Description of the error."`
+	Message string `json:"message" doc:"Description of the problem."`
+	Warning bool   `json:"warning,omitempty" doc:"Whether the configuration is valid despite the problem."`
+}
+
+// SplitLints separates errors from warnings.
+func SplitLints(lints []Lint) (errs, warnings []Lint) {
+	for _, l := range lints {
+		if l.Warning {
+			warnings = append(warnings, l)
+		} else {
+			errs = append(errs, l)
+		}
+	}
+	return errs, warnings
+}
+
+// PipelineComponent is a component that pipelines can use.
+type PipelineComponent struct {
+	Type    string `json:"type" enum:"buffer,cache,input,output,processor,rate_limit,scanner" doc:"Where in a pipeline it can appear."`
+	Name    string `json:"name" doc:"The key that selects it in a configuration, such as kafka_franz."`
+	Status  string `json:"status" doc:"Its maturity in Bento: stable, beta, experimental or deprecated."`
+	Summary string `json:"summary" doc:"What it does."`
 }
 
 // ConfigReference is a request to apply a config version.

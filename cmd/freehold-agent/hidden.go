@@ -18,7 +18,7 @@ func superviseCommand() *cobra.Command {
 	}
 }
 
-// streamHostCommand runs one Benthos pipeline.
+// streamHostCommand runs one Bento pipeline.
 func streamHostCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "stream-host", Hidden: true, DisableFlagParsing: true,

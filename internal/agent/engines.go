@@ -57,7 +57,7 @@ func (c *Config) pipelineLinter() func(context.Context, string) ([]hubv1.Lint, e
 	// deadlines expire before Time does, so on an overloaded node the failure is transient.
 	linter := lint.New(lint.Config{
 		Limits: lint.Limits{MemoryMiB: 512, StackMiB: 64, CPU: 20 * time.Second, Time: 2 * startTimeout},
-		Wait:   startTimeout, NoCommands: c.DisableProcessEngine, Logger: c.Logger,
+		Wait:   startTimeout, Rules: bento.Rules{Stored: true, NoCommands: c.DisableProcessEngine}, Logger: c.Logger,
 	})
 	return func(ctx context.Context, content string) ([]hubv1.Lint, error) {
 		// With each config as a caller of its own, a slow one occupies only one slot.

@@ -86,6 +86,9 @@ func TestConfigVersionCommands(t *testing.T) {
 			"create cv -f bad.yaml", "create cv -f bad.yaml --dry-run", "create cv -f ticker.yaml --dry-run", "create cv -f odd.yaml", "create cv -f odd.yaml --engine process",
 			"create cv", "get cv -o wide", "get cv --field-selector spec.engine=process", "describe cv cfg-1", "export cv/cfg-1", "describe cv cfg-9",
 			"run stream local/orders -f bad.yaml", "config get-contexts", "context list"))
+		s.file("traced.yaml", benthosConfig+"tracer: {jaeger: {}}\n")
+		golden(t, "components", s.transcript("create cv -f traced.yaml --dry-run", "create cv -f traced.yaml --engine bento",
+			"get components --field-selector spec.type=rate_limit", "get component output.drop -o wide", "get component drop"))
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"time"
 
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/hub/agentapi"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	hubcontroller "freehold.dev/freehold/internal/hub/controller"
@@ -37,6 +38,7 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, hubapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Linter: s.buildLinter(), Live: s.hub.presence, Sealer: s.rootKey,
+		Components: bento.Components,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)
 			return hubapi.Caller{User: c.User, Admin: c.Role.Allows(identity.RoleAdmin)}

@@ -3,6 +3,7 @@ package secrets
 import (
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 )
@@ -40,7 +41,7 @@ func (r *Redactor) Add(value string) {
 	for line := range strings.Lines(value) {
 		line = strings.TrimSpace(line)
 		quoted := strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(line)
-		for _, form := range []string{line, quoted, url.PathEscape(line), url.QueryEscape(line)} {
+		for _, form := range []string{line, quoted, url.PathEscape(line), url.QueryEscape(line), urlEncode(line), strings.Trim(strconv.Quote(line), `"`)} {
 			if len(form) >= minRedactedLen && !slices.Contains(r.values, form) {
 				r.values = append(r.values, form)
 			}

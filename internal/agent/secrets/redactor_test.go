@@ -9,7 +9,7 @@ import (
 
 func TestRedactor(t *testing.T) {
 	values := map[string]string{
-		"password": `p"ss w/rd`, "longer": `p"ss w/rd-2`, "key": "-----BEGIN KEY-----\nabcdefgh\nijklmnop\n", "short": "abc", "empty": "",
+		"password": `p"ss w/rd`, "longer": `p"ss w/rd-2`, "key": "-----BEGIN KEY-----\nabcdefgh\nijklmnop\n", "dsn": "a@b c:d", "short": "abc", "empty": "",
 	}
 	var redactor secrets.Redactor
 	if text := `p"ss w/rd`; redactor.Redact(text) != text {
@@ -33,6 +33,7 @@ func TestRedactor(t *testing.T) {
 		`login p"ss w/rd failed`:          "login ••• failed",
 		`"p\"ss w/rd"`:                    `"•••"`,
 		`http://u:p%22ss%20w%2Frd@host/`:  "http://u:•••@host/",
+		`u:a%40b%20c%3Ad@host`:            "u:•••@host",
 		`q=p%22ss+w%2Frd`:                 "q=•••",
 		`p"ss w/rd-2`:                     "•••",
 		"bad key: ijklmnop, abcdefgh":     "bad key: •••, •••",

@@ -3,6 +3,7 @@ package secrets
 import (
 	"errors"
 	"fmt"
+	"net/url"
 	"regexp"
 	"strings"
 
@@ -12,6 +13,12 @@ import (
 
 var reference = regexp.MustCompile(`\$\{secret:([^}]*)\}?`)
 
+// urlSuffix follows the name in a reference whose value is percent-encoded.
+const urlSuffix = "|url"
+
+// urlEncode returns a form of s that is valid in any part of a URL.
+func urlEncode(s string) string { return strings.ReplaceAll(url.QueryEscape(s), "+", "%20") }
+
 // HasReference reports whether text refers to a secret.
 func HasReference(text string) bool { return strings.Contains(text, "${secret:") }
 
@@ -19,8 +26,8 @@ func HasReference(text string) bool { return strings.Contains(text, "${secret:")
 func CheckReferences(text string) error {
 	var errs []error
 	for _, m := range reference.FindAllStringSubmatch(text, -1) {
-		if !strings.HasSuffix(m[0], "}") || !validName.MatchString(m[1]) {
-			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name}, where name consists of letters, digits, '.', '_' and '-'", m[0]))
+		if !strings.HasSuffix(m[0], "}") || !validName.MatchString(strings.TrimSuffix(m[1], urlSuffix)) {
+			errs = append(errs, fmt.Errorf("invalid secret reference %q: use ${secret:name} or ${secret:name|url}, where name consists of letters, digits, '.', '_' and '-'", m[0]))
 		}
 	}
 	return errors.Join(errs...)
@@ -36,13 +43,16 @@ func Expand(text string, resolve func(name string) (string, error)) (string, err
 		if failed != nil {
 			return ""
 		}
-		name := reference.FindStringSubmatch(match)[1]
+		name, encode := strings.CutSuffix(reference.FindStringSubmatch(match)[1], urlSuffix)
 		value, err := resolve(name)
 		if errors.Is(err, errTooLarge) {
 			failed = engine.InvalidConfig("%v", err)
 		} else if err != nil {
 			// Transient, so that the stream starts once an operator adds the secret.
 			failed = engine.Errorf(hubv1.ClassTransient, "secret_missing", "read secret %q: %v", name, err)
+		}
+		if encode {
+			return urlEncode(value)
 		}
 		return value
 	})

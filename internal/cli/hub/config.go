@@ -25,7 +25,7 @@ import (
 // configSpec is the configuration in the spec of a stream or node. In normalized form, the content
 // is inline and ConfigVersion is empty, so that manifests are portable between servers.
 type configSpec struct {
-	Engine        hubv1.Engine `json:"engine,omitempty" enum:"benthos,process,node" doc:"The engine that runs the configuration. Detected by default."`
+	Engine        hubv1.Engine `json:"engine,omitempty" enum:"benthos,bento,process,node" doc:"The engine that runs the configuration. Detected by default."`
 	Config        configText   `json:"config,omitempty" doc:"The configuration, as a string or a YAML mapping. If omitted, the current one is kept."`
 	ConfigVersion string       `json:"configVersion,omitempty" doc:"A published config version to use. It overrides config and engine."`
 }
@@ -86,12 +86,13 @@ func (s *configSpec) normalize(ctx context.Context, h client.Hub, current config
 			err = errors.New("cannot detect the engine of spec.config; set spec.engine")
 		}
 	}
+	s.Engine = s.Engine.Canonical()
 	return err
 }
 
 // publish stores the configuration and returns its version, or "" if it is empty. A dry run only
-// validates it. source names the configuration in errors.
-func (s *configSpec) publish(ctx context.Context, h client.Hub, source, description string, dryRun bool) (string, error) {
+// validates it. source names the configuration in errors and in the warnings that env prints.
+func (s *configSpec) publish(ctx context.Context, env *cmdutil.Env, h client.Hub, source, description string, dryRun bool) (string, error) {
 	if s.Config == "" {
 		return "", nil
 	}
@@ -101,12 +102,14 @@ func (s *configSpec) publish(ctx context.Context, h client.Hub, source, descript
 		if err != nil {
 			return "", err
 		}
+		printWarnings(env, source, result.Warnings)
 		return "", lintError(source, result.Lints)
 	}
 	published, err := h.PublishConfig(ctx, content, client.MutationOptions{})
 	if err != nil {
 		return "", cmp.Or(lintError(source, client.Lints(err)), err)
 	}
+	printWarnings(env, source, published.Warnings)
 	return published.ConfigVersion, nil
 }
 
@@ -117,13 +120,22 @@ func lintError(source string, lints []hubv1.Lint) error {
 	}
 	lines := []string{source + " has " + ui.Count(len(lints), "error")}
 	for _, l := range lints {
-		position := source
-		if l.Line > 0 {
-			position += strings.TrimSuffix(fmt.Sprintf(":%d:%d", l.Line, l.Column), ":0")
-		}
-		lines = append(lines, position+": "+strings.TrimSpace(l.Message))
+		lines = append(lines, formatLint(source, l))
 	}
 	return errors.New(strings.Join(lines, "\n"))
+}
+
+func formatLint(source string, l hubv1.Lint) string {
+	if l.Line > 0 {
+		source += strings.TrimSuffix(fmt.Sprintf(":%d:%d", l.Line, l.Column), ":0")
+	}
+	return source + ": " + strings.TrimSpace(l.Message)
+}
+
+func printWarnings(env *cmdutil.Env, source string, warnings []hubv1.Lint) {
+	for _, w := range warnings {
+		env.Notef("Warning: %s\n", formatLint(source, w))
+	}
 }
 
 var topLevelKey = regexp.MustCompile(`(?m)^"?([a-z_]+)"?\s*:`)
@@ -156,7 +168,7 @@ func (f *configFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVarP(&f.file, "filename", "f", "", "configuration file, or - for standard input")
 	cmd.Flags().StringVar(&f.description, "description", "", "description of the config version")
 	if f.engine == "" {
-		cmd.Flags().StringVar(&f.engine, "engine", "", "benthos, process or node; default: detected from the content")
+		cmd.Flags().StringVar(&f.engine, "engine", "", "benthos (or bento), process or node; default: detected from the content")
 		cmdutil.CompleteFlag(cmd, "engine", "benthos", "process", "node")
 	}
 }
@@ -184,7 +196,7 @@ func (a *app) configSourceFlags(cmd *cobra.Command, engine hubv1.Engine) func(co
 // publishFile publishes or validates f.file. summary is a line for the user, empty after an error.
 func (a *app) publishFile(ctx context.Context, h client.Hub, f *configFlags, dryRun bool) (version, summary string, err error) {
 	name, data, err := a.ReadFile(f.file, hubv1.MaxConfigSize)
-	spec := configSpec{Engine: cmp.Or(hubv1.Engine(f.engine), detectEngine(string(data))), Config: configText(data)}
+	spec := configSpec{Engine: cmp.Or(hubv1.Engine(f.engine).Canonical(), detectEngine(string(data))), Config: configText(data)}
 	switch {
 	case err != nil:
 		return "", "", err
@@ -193,7 +205,7 @@ func (a *app) publishFile(ctx context.Context, h client.Hub, f *configFlags, dry
 	case spec.Engine == "":
 		return "", "", fmt.Errorf("cannot detect the engine of %s, which has no input, output or command; use --engine", name)
 	}
-	if version, err = spec.publish(ctx, h, name, f.description, dryRun); err != nil {
+	if version, err = spec.publish(ctx, a.Env, h, name, f.description, dryRun); err != nil {
 		return "", "", err
 	}
 	if dryRun {

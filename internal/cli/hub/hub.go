@@ -26,7 +26,7 @@ type app struct{ *resource.Registry }
 // Register adds the Hub kinds to r and returns the KIND subcommands of each verb.
 func Register(r *resource.Registry) map[string][]*cobra.Command {
 	a := &app{r}
-	r.Register(a.nodeKind(), configVersionKind(), a.streamKind(), operationKind(), variableKind())
+	r.Register(a.nodeKind(), configVersionKind(), componentKind(), a.streamKind(), operationKind(), variableKind())
 	return map[string][]*cobra.Command{
 		"create":    {a.createNodeCommand(), a.createConfigVersionCommand()},
 		"run":       {a.runCommand()},

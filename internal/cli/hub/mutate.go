@@ -63,7 +63,7 @@ func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "stream NODE/NAME",
 		Short: "Publish a configuration and run it as a stream",
-		Long: `Publish a Benthos or process configuration and run it as a stream, which is created or updated.
+		Long: `Publish a Bento pipeline or process configuration and run it as a stream, which is created or updated.
 An offline node receives the change when it reconnects. For Stream manifests, use 'freehold apply'.`,
 		Example: "  freehold run stream local/orders -f orders.yaml --wait\n  freehold run stream orders -n local --config-version cfg-17",
 	}

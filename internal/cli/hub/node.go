@@ -155,7 +155,7 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 	case live != nil && !maps.Equal(m.Labels, live.Metadata.Labels):
 		return nil, errors.New("a node's labels cannot be changed after registration")
 	}
-	version, err := spec.publish(ctx, c.hub, "spec.config", "", dryRun)
+	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
 	if err != nil || dryRun {
 		return desired, err
 	}

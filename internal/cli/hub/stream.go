@@ -17,6 +17,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 	"freehold.dev/freehold/internal/cli/ui"
 )
@@ -46,7 +47,7 @@ func (a *app) streamKind() *resource.Kind {
 	return &resource.Kind{
 		APIResource: meta.APIResource{
 			Kind: "Stream", Singular: "stream", Plural: "streams",
-			Description: "A Benthos pipeline or a process that runs on a node.",
+			Description: "A Bento pipeline or a process that runs on a node.",
 			Parent:      "Node", ParentLabel: labelNode,
 			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
 			Columns: []meta.Column{
@@ -68,7 +69,7 @@ func (a *app) streamKind() *resource.Kind {
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[streamSpec, streamStatus]](),
 		Open: func(c *client.Client, node string) resource.Collection {
-			return streams{hub: c.Hub(), node: node, configs: configCache{}}
+			return streams{hub: c.Hub(), env: a.Env, node: node, configs: configCache{}}
 		},
 	}
 }
@@ -77,6 +78,7 @@ func (a *app) streamKind() *resource.Kind {
 // stream for its generation; the adapter treats such a stream as deleted.
 type streams struct {
 	hub     client.Hub
+	env     *cmdutil.Env
 	node    string
 	configs configCache
 }
@@ -210,7 +212,7 @@ func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun b
 	if err != nil {
 		return nil, err
 	}
-	version, err := spec.publish(ctx, c.hub, "spec.config", "", dryRun)
+	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
 	if err != nil || dryRun {
 		return desired, err
 	}

@@ -25,6 +25,7 @@ const (
 	streamPath     = streamsPath + "/{stream_id}"
 	operationsPath = "/api/v1/operations"
 	configsPath    = "/api/v1/config-versions"
+	componentsPath = "/api/v1/components"
 	allStreamsPath = "/api/v1/streams"
 	eventsPath     = allStreamsPath + "/events"
 )
@@ -43,7 +44,9 @@ type Config struct {
 	Store  store.Store
 	Ledger *ledger.Ledger
 	Linter Linter
-	Live   Live
+	// Components returns the components that the Linter accepts in pipelines.
+	Components func() []hubv1.PipelineComponent
+	Live       Live
 	// Sealer encrypts responses stored for idempotent retries, which may contain tokens.
 	Sealer idempotency.Sealer
 	// Caller returns the caller of an authenticated request.
@@ -63,7 +66,7 @@ type Limit struct {
 // Configure returns c with the Hub's path prefixes, correlation header and error format. record
 // receives an audit entry for each rejected mutation.
 func Configure(c rest.Config, record func(audit.Entry)) rest.Config {
-	c.Prefixes = []string{nodesPath, allStreamsPath, operationsPath, configsPath}
+	c.Prefixes = []string{nodesPath, allStreamsPath, operationsPath, configsPath, componentsPath}
 	c.CorrelationHeader, c.Envelope, c.Problem = problem.CorrelationHeader, problem.Envelope, problem.FromError
 	c.OnRejected = func(r rest.Rejection) {
 		if r.Operation.ID != validateID {

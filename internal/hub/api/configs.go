@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"slices"
 
 	"k8s.io/apimachinery/pkg/labels"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -27,6 +29,10 @@ type (
 	configList struct {
 		rest.NumberedPage
 		Engine string `query:"engine" doc:"Filter by engine: benthos, process or node."`
+	}
+	componentList struct {
+		rest.NumberedPage
+		Type string `query:"type" enum:"buffer,cache,input,output,processor,rate_limit,scanner" doc:"Filter by type."`
 	}
 	configPath struct {
 		ID string `path:"config_version" doc:"Name of the config version, such as cfg-17."`
@@ -56,15 +62,23 @@ func (s *service) registerConfigs(a *rest.API) {
 	validate := tag.write(http.MethodPost, configsPath+"/validate", validateID, http.StatusOK, "Validate a configuration", "Stores nothing.")
 	validate.Access, validate.MaxBody = rest.View, maxConfigBody
 	rest.Register(a, validate, s.validateConfig)
+	rest.Register(a, tag.get(componentsPath, "list-components", "List the components that pipelines can use"), s.listComponents)
+}
+
+func (s *service) listComponents(_ context.Context, in *componentList) (*page[hubv1.PipelineComponent], error) {
+	all := slices.DeleteFunc(s.Components(), func(c hubv1.PipelineComponent) bool { return in.Type != "" && c.Type != in.Type })
+	offset, limit := in.Bounds()
+	items := nonNil(all[min(offset, len(all)):min(offset+limit, len(all))])
+	return &page[hubv1.PipelineComponent]{Body: meta.Page[hubv1.PipelineComponent]{Items: items, Page: in.Page, PageSize: limit, Total: len(all)}}, nil
 }
 
 func (s *service) listConfigs(ctx context.Context, in *configList) (*page[hubv1.ConfigVersion], error) {
 	q := store.Query{NewestFirst: true}
-	if in.Engine != "" {
-		if err := oneOf("engine", hubv1.Engine(in.Engine), engines); err != nil {
+	if engine := hubv1.Engine(in.Engine).Canonical(); engine != "" {
+		if err := oneOf("engine", engine, engines); err != nil {
 			return nil, err
 		}
-		q.Selector = labels.SelectorFromValidatedSet(labels.Set{hub.LabelEngine: in.Engine})
+		q.Selector = labels.SelectorFromValidatedSet(labels.Set{hub.LabelEngine: string(engine)})
 	}
 	return listPage(ctx, s.Store, hub.Configs, q, in.NumberedPage, func(_ store.Reader, c *hub.Config) (hubv1.ConfigVersion, error) {
 		return wireConfig(c), nil
@@ -85,8 +99,9 @@ func (s *service) getConfig(ctx context.Context, in *configPath) (*configOutput,
 	return out, err
 }
 
-// validateContent checks the request fields. It does not lint the content.
+// validateContent checks the request fields and resolves an engine alias. It does not lint.
 func validateContent(in *hubv1.ConfigContent) error {
+	in.Engine = in.Engine.Canonical()
 	causes := validateEnum("engine", in.Engine, engines)
 	switch {
 	case in.Content == "":
@@ -105,7 +120,8 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 	if err != nil {
 		return nil, err
 	}
-	if err := s.requireValid(ctx, &in.Body); err != nil {
+	warnings, err := s.requireValid(ctx, &in.Body)
+	if err != nil {
 		return nil, err
 	}
 	return commit(ctx, m, http.StatusCreated, func(tx store.Tx) (*change[hubv1.ConfigPublished], error) {
@@ -114,7 +130,7 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 			return nil, err
 		}
 		out := &change[hubv1.ConfigPublished]{
-			body:     hubv1.ConfigPublished{ConfigVersion: c.Name, Digest: c.Spec.Digest, Engine: c.Spec.Engine},
+			body:     hubv1.ConfigPublished{ConfigVersion: c.Name, Digest: c.Spec.Digest, Engine: c.Spec.Engine, Warnings: warnings},
 			location: configsPath + "/" + c.Name,
 			kind:     kindConfig, name: c.Name, uid: c.UID, detail: map[string]any{"digest": c.Spec.Digest, "created": created},
 		}
@@ -126,15 +142,15 @@ func (s *service) publishConfig(ctx context.Context, in *configCreate) (*respons
 }
 
 // requireValid returns an error unless the content can be published.
-func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) error {
+func (s *service) requireValid(ctx context.Context, in *hubv1.ConfigContent) (warnings []hubv1.Lint, _ error) {
 	if err := validateContent(in); err != nil {
-		return err
+		return nil, err
 	}
 	found, err := s.Linter.Lint(ctx, in.Engine, in.Content)
-	if err != nil || len(found) == 0 {
-		return err
+	if found, warnings = hubv1.SplitLints(found); err != nil || len(found) == 0 {
+		return warnings, err
 	}
-	return problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
+	return nil, problem.New(http.StatusUnprocessableEntity, hubv1.CodeValidationFailed, lintSummary(found), lintDetails{found})
 }
 
 func lintSummary(found []hubv1.Lint) string {
@@ -157,5 +173,6 @@ func (s *service) validateConfig(ctx context.Context, in *configValidate) (*vali
 	if err != nil {
 		return nil, err
 	}
-	return &validationOutput{hubv1.ConfigValidation{Valid: len(found) == 0, Lints: nonNil(found)}}, nil
+	found, warnings := hubv1.SplitLints(found)
+	return &validationOutput{hubv1.ConfigValidation{Valid: len(found) == 0, Lints: nonNil(found), Warnings: warnings}}, nil
 }

@@ -72,3 +72,33 @@ func TestConfigVersionValidation(t *testing.T) {
 		t.Errorf("%v versions", n)
 	}
 }
+
+func TestConfigWarnings(t *testing.T) {
+	fx := newFixture(t)
+	body := object{"engine": "bento", "content": "risky"}
+	want := []any{object{"line": 1.0, "column": 2.0, "message": "risky is ignored", "warning": true}}
+	v := fx.post("/config-versions/validate", body).want(200)
+	if diff := cmp.Diff([]any{true, []any{}, want}, []any{v.field("valid"), v.field("lints"), v.field("warnings")}); diff != "" {
+		t.Error(diff)
+	}
+	for _, status := range []int{201, 200} {
+		a := fx.post("/config-versions", body).want(status)
+		if diff := cmp.Diff(want, a.field("warnings")); diff != "" || a.text("engine") != "benthos" {
+			t.Errorf("engine %s: %s", a.text("engine"), diff)
+		}
+		body["engine"] = "benthos"
+	}
+	if n := fx.get("/config-versions?engine=bento").field("total"); n != 1.0 {
+		t.Errorf("%v config versions", n)
+	}
+}
+
+func TestListComponents(t *testing.T) {
+	fx := newFixture(t)
+	for query, want := range map[string]string{"": "file kafka drop", "type=input&page_size=1&page=2": "kafka", "page=9": ""} {
+		if got := strings.Join(fx.get("/components?"+query).want(200).column("name"), " "); got != want {
+			t.Errorf("%s: got %q, want %q", query, got, want)
+		}
+	}
+	fx.get("/components?type=none").wantError(400, "bad_request")
+}

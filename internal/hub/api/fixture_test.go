@@ -58,10 +58,16 @@ func (l *live) Logs(ctx context.Context, node, stream string, q api.LogQuery) (a
 // linter reports lints for content that contains "bad", and fails on "broken".
 type linter struct{}
 
+func components() []hubv1.PipelineComponent {
+	return []hubv1.PipelineComponent{{Type: "input", Name: "file"}, {Type: "input", Name: "kafka"}, {Type: "output", Name: "drop"}}
+}
+
 func (linter) Lint(_ context.Context, _ hubv1.Engine, content string) ([]hubv1.Lint, error) {
 	switch {
 	case strings.Contains(content, "broken"):
 		return nil, io.ErrUnexpectedEOF
+	case strings.Contains(content, "risky"):
+		return []hubv1.Lint{{Line: 1, Column: 2, Message: "risky is ignored", Warning: true}}, nil
 	case strings.Contains(content, "bad"):
 		return []hubv1.Lint{{Line: 2, Column: 3, Message: "bad is not recognized"}, {Line: 4, Column: 1, Message: "worse"}}, nil
 	}
@@ -139,7 +145,7 @@ func newFixtureIn(t testing.TB, dir string, options ...func(*api.Config)) *fixtu
 	base.Document = main
 	fx.rest = rest.New(mux, api.Configure(base, recorder.Record))
 	config := api.Config{
-		Store: fx.store, Ledger: fx.ledger, Linter: linter{}, Live: fx.live, Sealer: root, Now: fx.clock.Now,
+		Store: fx.store, Ledger: fx.ledger, Linter: linter{}, Components: components, Live: fx.live, Sealer: root, Now: fx.clock.Now,
 		Caller: func(ctx context.Context) api.Caller {
 			c := identity.FromContext(ctx)
 			return api.Caller{User: c.User, Admin: c.Role == identity.RoleAdmin}

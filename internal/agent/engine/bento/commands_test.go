@@ -16,26 +16,28 @@ const (
 )
 
 func TestLintCommands(t *testing.T) {
+	noCommands := bento.Rules{NoCommands: true}
 	for _, content := range []string{
 		"input: {subprocess: {name: date}}\n" + dropOutput,
 		oneMessage + "output: {broker: {outputs: [{subprocess: {name: cat}}]}}",
 		oneMessage + dropOutput + "pipeline: {processors: [{try: [{subprocess: {name: cat}}]}]}",
 		oneMessage + dropOutput + "processor_resources: [{label: a, command: {name: date}}]",
 		oneMessage + dropOutput + "pipeline: {processors: [{type: command, plugin: {name: date}}]}",
+		oneMessage + dropOutput + "tests: [&a {command: {name: date}}]\npipeline: {processors: [{<<: *a}]}",
 	} {
-		if lints := bento.Lint(content); len(lints) > 0 {
+		if lints, _ := hubv1.SplitLints(bento.Lint(content)); len(lints) > 0 {
 			t.Errorf("%s: invalid: %v", content, lints)
 		}
-		if lints := bento.LintCommands(content); len(lints) == 0 || !strings.Contains(lints[0].Message, "--disable-process-engine") {
+		if lints, _ := hubv1.SplitLints(noCommands.Lint(content)); len(lints) == 0 || !strings.Contains(lints[0].Message, "--disable-process-engine") {
 			t.Errorf("%s: %v", content, lints)
 		}
 	}
-	if lints := bento.LintCommands(oneMessage + "output: {http_client: {url: 'http://x', headers: {command: subprocess}}}"); len(lints) > 0 {
+	if lints := noCommands.Lint(oneMessage + "output: {http_client: {url: 'http://x', headers: {command: subprocess}}}"); len(lints) > 0 {
 		t.Errorf("a pipeline without commands: %v", lints)
 	}
 }
 
-// The test's linter accepts commands, as if a variable had hidden them.
+// The test's linter accepts commands, as if they were added while the stream runs.
 func TestHostRefusesCommands(t *testing.T) {
 	for _, noCommands := range []bool{false, true} {
 		marker := filepath.Join(t.TempDir(), "marker")

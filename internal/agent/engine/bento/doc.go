@@ -1,7 +1,10 @@
-// Package bento is the engine that runs Benthos pipelines. Each runs in its own process (see
-// [Host]), which isolates crashes and leaks and allows resource limits.
+// Package bento is the engine that runs Bento pipelines, under the engine name "benthos". Each runs
+// in its own process (see [Host]), which isolates crashes and leaks and allows resource limits.
 //
-// It provides the components of the MIT-licensed Benthos core, plus nats_jetstream and postgres. A
-// message is acknowledged only after the output accepts it, so delivery is at least once if the
-// source redelivers: a broker does, a file is reread from the start, and an HTTP client must retry.
+// components.go selects the components. A message is acknowledged only after the output accepts it,
+// so delivery is at least once if the source redelivers: a broker does, a file is reread from the
+// start, and an HTTP client must retry.
+//
+// Bento substitutes variables in the text of a config. This package instead substitutes them in the
+// parsed config, guided by Bento's schema, so that a value cannot change the config's structure.
 package bento

@@ -11,8 +11,6 @@ import (
 	"syscall"
 	"time"
 
-	"go.yaml.in/yaml/v4"
-
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
@@ -25,14 +23,14 @@ type Config struct {
 	Command []string
 	// Env is the environment of stream processes.
 	Env []string
-	// Lint returns the errors in a config. An error means that the check itself failed.
+	// Lint returns the errors and warnings in a config. An error means that the check itself failed.
 	Lint func(ctx context.Context, content string) ([]hubv1.Lint, error)
 	// NoCommands removes the components that run commands. Lint should report them too, but cannot
-	// be relied on, because variables can change a config when it starts.
+	// be relied on, because a dynamic input or output adds components while it runs.
 	NoCommands bool
 }
 
-// Engine implements [engine.Engine] for Benthos pipelines.
+// Engine implements [engine.Engine] for Bento pipelines.
 type Engine struct{ config Config }
 
 // New returns an Engine.
@@ -41,7 +39,7 @@ func New(c Config) *Engine { return &Engine{config: c} }
 // forceAfter is how long after its drain timeout a host process is killed.
 const forceAfter = 5 * time.Second
 
-// Check validates the config and resolves its secrets.
+// Check validates the config and resolves its variables and secrets.
 func (e *Engine) Check(ctx context.Context, s engine.Spec) error {
 	_, err := e.prepare(ctx, s)
 	return err
@@ -57,30 +55,33 @@ func (e *Engine) prepare(ctx context.Context, s engine.Spec) (job, error) {
 	if err != nil {
 		return job{}, err
 	}
-	if len(lints) > 0 {
-		l := lints[0]
-		return job{}, engine.InvalidConfig("line %d, column %d: %s", l.Line, l.Column, l.Message)
+	if errs, _ := hubv1.SplitLints(lints); len(errs) > 0 {
+		return job{}, engine.InvalidConfig("line %d, column %d: %s", errs[0].Line, errs[0].Column, errs[0].Message)
 	}
-	config, err := resolve(s.Content, s.Secret)
-	if err != nil {
-		return job{}, err
-	}
-	j := job{Config: config, Grace: shutdownTimeout(s.Content), MemoryMiB: s.Limits.MemoryMiB}
+	j, err := resolve(s.Content, s.Secret, func(name string) (string, bool) { return e.variable(s, name) })
+	j.MemoryMiB = s.Limits.MemoryMiB
 	if e.config.NoCommands {
 		j.Without = commandComponents
 	}
-	return j, nil
+	return j, err
 }
 
-// shutdownTimeout returns the config's shutdown_timeout, or the default.
-func shutdownTimeout(content string) time.Duration {
-	var c struct {
-		Timeout time.Duration `yaml:"shutdown_timeout"`
+// variable looks name up in the node's variables, then in the environment of stream processes.
+func (e *Engine) variable(s engine.Spec, name string) (string, bool) {
+	if name == "FREEHOLD_STREAM" {
+		return s.Stream, true
 	}
-	if yaml.Unmarshal([]byte(content), &c) == nil && c.Timeout > 0 {
-		return c.Timeout
+	if s.Variable != nil && name != "FREEHOLD_NODE" {
+		if value, ok := s.Variable(name); ok {
+			return value, true
+		}
 	}
-	return engine.StopGrace
+	for _, variable := range e.config.Env {
+		if value, ok := strings.CutPrefix(variable, name+"="); ok {
+			return value, true
+		}
+	}
+	return "", false
 }
 
 // Start starts the pipeline in a new process.

@@ -3,7 +3,7 @@ package bento
 import (
 	"errors"
 	"fmt"
-	"slices"
+	"os"
 
 	"github.com/warpstreamlabs/bento/public/bloblang"
 	"github.com/warpstreamlabs/bento/public/service"
@@ -11,16 +11,23 @@ import (
 	"freehold.dev/freehold/internal/agent/engine"
 )
 
-// environment returns the available components. Bloblang imports are disabled so that a config is
-// self-contained. Bento cannot remove a component, so the inputs, processors and outputs named in
-// without are replaced with ones that fail.
-func environment(without ...string) (*service.Environment, error) {
+// commandComponents are the components that run commands.
+var commandComponents = []string{"command", "subprocess"}
+
+// environment returns the components for j, and provides its secrets and variables to all Bloblang
+// in this process. Bento cannot remove a component, so those in j.Without are replaced with ones
+// that fail.
+func (j *job) environment() (*service.Environment, error) {
 	env := service.NewEnvironment()
-	env.UseBloblangEnvironment(bloblang.GlobalEnvironment().WithDisabledImports())
-	var errs []error
-	for _, name := range without {
+	env.UseBloblangEnvironment(bloblang.GlobalEnvironment())
+	// Parts of Bento, such as error_handling, look functions up only in the global environment.
+	errs := []error{registerSecrets(bloblang.GlobalEnvironment(), j.NamedSecrets)}
+	for name, value := range j.Variables {
+		errs = append(errs, os.Setenv(name, value))
+	}
+	for _, name := range j.Without {
 		disabled := fmt.Errorf("%s is %s", name, engine.CommandsDisabled)
-		spec := service.NewConfigSpec().Field(service.NewAnyField("")).LintRule(fmt.Sprintf("root = %q", disabled))
+		spec := service.NewConfigSpec().Field(service.NewAnyField(""))
 		errs = append(errs,
 			env.RegisterInput(name, spec, func(*service.ParsedConfig, *service.Resources) (service.Input, error) {
 				return nil, disabled
@@ -35,7 +42,28 @@ func environment(without ...string) (*service.Environment, error) {
 	return env, errors.Join(errs...)
 }
 
-// isAllowedVariable reports whether a config may refer to ${name}.
-func isAllowedVariable(name string) bool {
-	return slices.Contains([]string{"FREEHOLD_STREAM", "FREEHOLD_NODE", "HOME", "TMPDIR", "TZ", "USER"}, name)
+// lintEnvironment returns an environment that reads no files: each import yields an unused map.
+func lintEnvironment() (*service.Environment, error) {
+	env := service.NewEnvironment()
+	functions := bloblang.NewEnvironment()
+	err := registerSecrets(functions, nil)
+	imports := 0
+	env.UseBloblangEnvironment(functions.WithCustomImporter(func(string) ([]byte, error) {
+		imports++
+		return fmt.Appendf(nil, "map imported_%d {\nroot = this\n}\nroot = this", imports), nil
+	}))
+	return env, err
+}
+
+// registerSecrets adds the function secret to env.
+func registerSecrets(env *bloblang.Environment, values map[string][]byte) error {
+	spec := bloblang.NewPluginSpec().Param(bloblang.NewStringParam("name"))
+	return env.RegisterFunctionV2("secret", spec, func(args *bloblang.ParsedParams) (bloblang.Function, error) {
+		name, err := args.GetString("name")
+		value, ok := values[name]
+		if err == nil && !ok {
+			err = fmt.Errorf("secret %q is not named in the config", name)
+		}
+		return func() (any, error) { return string(value), nil }, err
+	})
 }

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 }
 
 func lintInProcess(_ context.Context, content string) ([]hubv1.Lint, error) {
-	return bento.Lint(content), nil
+	return bento.Rules{Stored: true}.Lint(content), nil
 }
 
 // runLog collects stream output.
@@ -57,11 +57,12 @@ func (l *runLog) String() string {
 
 // node drives the engine as an agent would.
 type node struct {
-	t       *testing.T
-	engine  *bento.Engine
-	log     runLog
-	secrets map[string]string
-	runs    int
+	t         *testing.T
+	engine    *bento.Engine
+	log       runLog
+	secrets   map[string]string
+	variables map[string]string
+	runs      int
 }
 
 func newNode(t *testing.T, options ...func(*bento.Config)) *node {
@@ -90,6 +91,7 @@ func (n *node) spec(content string) engine.Spec {
 	return engine.Spec{
 		Stream: "orders", Token: strings.ReplaceAll(n.t.Name(), "/", ".") + "-" + strconv.Itoa(os.Getpid()) + "-" + strconv.Itoa(n.runs),
 		Content: content, Log: n.log.add,
+		Variable: func(name string) (string, bool) { value, ok := n.variables[name]; return value, ok },
 		Secret: func(name string) (string, error) {
 			if value, ok := n.secrets[name]; ok {
 				return value, nil

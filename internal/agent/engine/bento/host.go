@@ -109,6 +109,11 @@ func (h *host) run(terminated <-chan os.Signal) *hubv1.Failure {
 }
 
 func (h *host) runStream(ctx context.Context, config string, terminated <-chan os.Signal) (finished bool, _ *hubv1.Failure) {
+	if s := h.job.Server; s != nil {
+		if err := s.probe(ctx); err != nil {
+			return false, listenFailure(err)
+		}
+	}
 	stream, failed := h.build(config)
 	if failed != nil {
 		return false, failed
@@ -144,7 +149,7 @@ func (h *host) drain(stream *service.Stream) {
 }
 
 func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
-	env, err := environment(h.job.Without...)
+	env, err := h.job.environment()
 	if err != nil {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
@@ -154,7 +159,9 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 	}
 	b := env.NewStreamBuilder()
 	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(h.job.Config)}))
-	b.SetHTTPMux(noEndpoints{})
+	if h.job.Server == nil {
+		b.SetHTTPMux(noEndpoints{})
+	}
 	if err := b.SetYAML(config); err != nil {
 		return nil, &engine.InvalidConfig("%v", err).Failure
 	}
@@ -209,6 +216,15 @@ func (h *host) awaitReady(ctx context.Context, stream *service.Stream) {
 		select {
 		case <-time.After(min(5*time.Millisecond+time.Since(start)/10, statusPeriod)):
 		case <-ctx.Done():
+			return
+		}
+	}
+	if s := h.job.Server; s != nil {
+		if err := s.await(ctx); err != nil {
+			select {
+			case h.failed <- *listenFailure(err):
+			default:
+			}
 			return
 		}
 	}

@@ -2,159 +2,197 @@ package bento
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
+	"unicode/utf8"
 
+	"github.com/warpstreamlabs/bento/public/service"
 	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine/strict"
+	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/secrets"
 )
 
-// maxNesting limits bracket depth in a string, because the Bloblang parser backtracks.
+// maxNesting limits bracket depth in Bloblang, because its parser backtracks.
 const maxNesting = 64
 
-// disableLint turns off the Benthos linter if a config starts with it.
-const disableLint = "# BENTO LINT DISABLE"
+// Rules adapt the lint to a node. The zero value is for publishing a config.
+type Rules struct {
+	// Stored means that a server has accepted the config, possibly an older server with fewer
+	// checks. Problems that need not keep it from running are then warnings.
+	Stored bool
+	// NoCommands rejects the components that run commands.
+	NoCommands bool
+}
 
-// Lint returns the errors in a config, sorted by position. It executes nothing and does no I/O,
-// but its cost is unbounded and it can overflow the stack: use package lint.
-func Lint(content string) []hubv1.Lint {
-	root, lints := strict.Parse(content)
+// Lint checks a config that is about to be published. See [Rules.Lint].
+func Lint(content string) []hubv1.Lint { return Rules{}.Lint(content) }
+
+// Lint returns the errors and warnings in a config, sorted by position. It executes nothing and does
+// no I/O, but its cost is unbounded and it can overflow the stack: use package lint.
+func (r Rules) Lint(content string) []hubv1.Lint {
+	root, lints := parse(content)
 	if len(lints) > 0 {
 		return lints
 	}
-	var w walker
-	w.topLevel(root)
-	w.walk(root)
-	if !w.fatal {
-		w.lints = append(w.lints, benthosLints(content)...)
+	l := &linter{Rules: r, lines: strings.Split(content, "\n"), partial: map[*yaml.Node]bool{}}
+	p := load(root, l.substitute)
+	defined := p.resourceLabels()
+	for _, v := range p.values {
+		if err := v.check(defined); err != nil && !v.unknown {
+			p.unchecked[v.node] = !r.Stored
+			p.report(v.node, r.Stored, "%s: %v", v.name(), err)
+		}
 	}
-	slices.SortStableFunc(w.lints, func(a, b hubv1.Lint) int {
-		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
+	for _, c := range p.components {
+		if r.NoCommands && slices.Contains(commandComponents, c.name) {
+			p.errorf(c.key, "the command and subprocess components are %s", engine.CommandsDisabled)
+		}
+		// Freehold's former connector needed neither.
+		if bind := text(c.config, "bind"); c.kind == "input" && c.name == "nats_jetstream" && text(c.config, "subject") == "" && (bind == "" || bind == "false") {
+			p.errorf(c.key, "nats_jetstream needs a subject, or bind: true to use an existing consumer")
+		}
+	}
+	if !l.tooDeep {
+		l.runBento(p)
+	}
+	slices.SortFunc(p.lints, func(a, b hubv1.Lint) int {
+		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column), cmp.Compare(a.Message, b.Message))
 	})
-	return w.lints
+	return slices.Compact(p.lints) // aliases repeat their anchor's problems
 }
 
-var secretReference = regexp.MustCompile(`\$\{secret:[^}\n]*\}`)
-
-// benthosLints runs the Benthos linter without the named components. Secret references are replaced
-// with placeholders of the same length to preserve columns.
-func benthosLints(content string, without ...string) []hubv1.Lint {
-	env, err := environment(without...)
-	if err != nil {
-		return []hubv1.Lint{{Line: 1, Column: 1, Message: err.Error()}}
-	}
-	linter := env.FullConfigSchema("", "").NewStreamConfigLinter().SetSkipEnvVarCheck(true).
-		SetEnvVarLookupFunc(func(_ context.Context, name string) (string, bool) { return "x", isAllowedVariable(name) })
-	text := secretReference.ReplaceAllStringFunc(content, func(m string) string { return strings.Repeat("x", len(m)) })
-	if strings.HasPrefix(text, disableLint) {
-		text = "# (lint)" + strings.TrimPrefix(text, disableLint)
-	}
-	found, err := linter.LintYAML([]byte(text))
-	if err != nil {
-		return []hubv1.Lint{{Line: 1, Column: 1, Message: err.Error()}}
-	}
-	lints := make([]hubv1.Lint, 0, len(found))
-	for _, l := range found {
-		lints = append(lints, hubv1.Lint{Line: max(1, l.Line), Column: max(1, l.Column), Message: cmp.Or(l.What, "invalid value")})
-	}
-	return lints
+type linter struct {
+	Rules
+	lines []string
+	// partial holds the values with stand-ins that leave their Bloblang syntax intact.
+	partial map[*yaml.Node]bool
+	// tooDeep means that the config is unsafe to pass to Bento's linter.
+	tooDeep bool
 }
 
-// walker enforces Freehold's additional restrictions.
-type walker struct {
-	lints []hubv1.Lint
-	// fatal means that the config is unsafe to pass to the Benthos linter.
-	fatal bool
-}
+// standIn replaces the values that only nodes know. It is valid in most places, including Bloblang.
+const standIn = "1"
 
-func (w *walker) report(at *yaml.Node, format string, args ...any) {
-	w.lints = append(w.lints, hubv1.Lint{Line: max(1, at.Line), Column: max(1, at.Column), Message: fmt.Sprintf(format, args...)})
-}
+var importStatement = regexp.MustCompile(`(?m)^\s*(import|from)\s+"`)
 
-// reservedFields are the top-level fields that the agent manages.
-var reservedFields = map[string]string{
-	"http":           "streams share no HTTP server: set an address on http_server instead",
-	"metrics":        "not supported: the agent collects metrics",
-	"tracer":         "not supported",
-	"shutdown_delay": "not supported",
-}
-
-func (w *walker) topLevel(root *yaml.Node) {
-	if root.Kind != yaml.MappingNode {
-		w.fatal = true
-		w.report(root, "a pipeline must be an object with input, pipeline and output")
-		return
-	}
-	fields := map[string]*yaml.Node{}
-	for i := 0; i+1 < len(root.Content); i += 2 {
-		key := root.Content[i]
-		fields[key.Value] = root.Content[i+1]
-		if reason, reserved := reservedFields[key.Value]; reserved {
-			w.report(key, "%s: %s", key.Value, reason)
-		}
-	}
-	for _, required := range []string{"input", "output"} {
-		if n := fields[required]; n == nil {
-			w.report(root, "%s is missing", required)
-		} else if n.Kind == yaml.ScalarNode || n.Kind == yaml.MappingNode && len(n.Content) == 0 {
-			w.report(n, "%s has no type", required)
-		}
-	}
-	if logger := fields["logger"]; logger != nil && logger.Kind == yaml.MappingNode {
-		for i := 0; i+1 < len(logger.Content); i += 2 {
-			if key := logger.Content[i]; key.Value != "level" {
-				w.report(key, "logger.%s: only the level can be set", key.Value)
-			}
-		}
-	}
-}
-
-func (w *walker) walk(n *yaml.Node) {
-	switch n.Kind {
-	case yaml.ScalarNode:
-		w.scalar(n)
-	case yaml.MappingNode:
-		for i := 0; i+1 < len(n.Content); i += 2 {
-			w.httpServer(n.Content[i], n.Content[i+1])
-		}
-	}
-	for _, c := range n.Content {
-		w.walk(c)
-	}
-}
-
-func (w *walker) httpServer(key, value *yaml.Node) {
-	if key.Value != "http_server" || value.Kind != yaml.MappingNode {
-		return
-	}
-	for i := 0; i+1 < len(value.Content); i += 2 {
-		if value.Content[i].Value == "address" && value.Content[i+1].Value != "" {
-			return
-		}
-	}
-	w.report(key, "http_server requires an address, such as 127.0.0.1:8090")
-}
-
-var variableReference = regexp.MustCompile(`\$\{([0-9A-Za-z_.]+)\}`)
-
-func (w *walker) scalar(n *yaml.Node) {
-	if nesting(n.Value) > maxNesting {
-		w.fatal = true
-		w.report(n, "brackets are nested deeper than %d", maxNesting)
-	}
+func (l *linter) substitute(p *pipeline, v *value) {
+	n, isCode := v.node, false
 	if err := secrets.CheckReferences(n.Value); err != nil {
-		w.report(n, "%v", err)
+		p.errorf(n, "%v", err)
 	}
-	for _, m := range variableReference.FindAllStringSubmatch(n.Value, -1) {
-		if !isAllowedVariable(m[1]) {
-			w.report(n, "${%s}: streams cannot read the agent's environment; use ${%s:default} or ${secret:name}", m[1], m[1])
+	expanded, lexed := expand(v, func(u use) (string, bool) {
+		if u.name == "" {
+			l.checkSecret(p, v, u)
 		}
+		v.unknown = v.unknown || !u.hasDefault
+		isCode = isCode || !u.hasDefault && u.at == inCode
+		return standIn, !u.hasDefault
+	})
+	if lexed.at != inPlainText && nesting(expanded) > maxNesting {
+		l.tooDeep = true
+		p.errorf(n, "brackets are nested deeper than %d", maxNesting)
+	}
+	for _, name := range lexed.secrets {
+		if secrets.CheckReferences("${secret:"+name+"}") != nil {
+			p.errorf(n, `%s: the argument of secret() must be a secret's name in quotes, as in secret("api-token")`, v.name())
+		}
+	}
+	if v.field.Bloblang && importStatement.MatchString(expanded) {
+		p.warnf(n, "%s: imported files are read on the node and are not part of the config version", v.name())
+	}
+	if !reference.MatchString(n.Value) {
+		return
+	}
+	if v.unknown {
+		p.unchecked[n], l.partial[n] = true, !isCode
+		if v.field.Kind == "map" || v.field.Kind == "array" {
+			expanded = ""
+		} else if v.field.Type == "bool" {
+			expanded = "true"
+		}
+	}
+	if err := v.assign(expanded); err != nil {
+		p.unchecked[n] = true
+		p.errorf(n, "%s: %v", v.name(), err)
+	}
+}
+
+var (
+	beforeUserinfo = regexp.MustCompile(`://[^/?#\s]*$`)
+	afterUserinfo  = regexp.MustCompile(`^[^/?#\s]*@`)
+	beforeQuery    = regexp.MustCompile(`://\S*\?\S*$`)
+	dsnPassword    = regexp.MustCompile(`(^|\s)password\s*=\s*'?$`)
+)
+
+// checkSecret reports a reference at which some values would be read as syntax.
+func (l *linter) checkSecret(p *pipeline, v *value, u use) {
+	name, encoded := strings.CutSuffix(strings.TrimPrefix(u.text[:len(u.text)-1], "${secret:"), "|url")
+	before, after := u.before[max(0, len(u.before)-256):], u.after[:min(len(u.after), 256)]
+	switch {
+	case u.at == inCode || u.at == inString || u.at == inRawString:
+		p.report(v.node, l.Stored, `%s: %s is not allowed in Bloblang, where its value could become code: use secret(%q)`, v.name(), u.text, name)
+	case encoded, u.at == inComment:
+	case beforeUserinfo.MatchString(before) && afterUserinfo.MatchString(after), beforeQuery.MatchString(before):
+		p.warnf(v.node, "%s: characters such as / # @ & in %s would break the URL: use ${secret:%s|url}", v.name(), u.text, name)
+	case v.field.Name == "dsn" && dsnPassword.MatchString(before):
+		p.warnf(v.node, "dsn: spaces and quotes in %s would break the DSN: use postgres://USER:${secret:%s|url}@HOST/DATABASE", u.text, name)
+	}
+}
+
+var lineNumber = regexp.MustCompile(`\bline \d+$`)
+
+// runBento adds the errors of Bento's linter, at their positions in the original text.
+func (l *linter) runBento(p *pipeline) {
+	env, err := lintEnvironment()
+	var found []service.Lint
+	e := encode(p.root)
+	if err == nil {
+		found, err = env.FullConfigSchema("", "").NewStreamConfigLinter().LintYAML([]byte(e.out.String()))
+	}
+	if err != nil {
+		p.errorf(p.root, "%v", err)
+	}
+	for _, f := range found {
+		n, index := e.source(f.Line)
+		lint := hubv1.Lint{Line: max(1, n.Line), Column: max(1, n.Column), Message: cmp.Or(f.What, "invalid value")}
+		switch {
+		case f.Type == service.LintBadBloblang && (l.partial[n] || !p.unchecked[n]):
+			l.locate(&lint, n, index, f.Column-1)
+		case p.unchecked[n], f.Type == service.LintCustom && p.containsUnchecked(n):
+			continue
+		case f.Type == service.LintDuplicateLabel:
+			lint.Message = lineNumber.ReplaceAllStringFunc(f.What, func(m string) string {
+				line, _ := strconv.Atoi(strings.TrimPrefix(m, "line "))
+				first, _ := e.source(line)
+				return fmt.Sprint("line ", first.Line)
+			})
+		}
+		p.lints = append(p.lints, lint)
+	}
+}
+
+// containsUnchecked reports whether a rule for n as a whole may have seen a stand-in.
+func (p *pipeline) containsUnchecked(n *yaml.Node) bool {
+	return p.unchecked[n] || slices.ContainsFunc(n.Content, p.containsUnchecked)
+}
+
+// locate moves lint to a column of the line of n's value with the given index, if that line appears
+// verbatim in the config.
+func (l *linter) locate(lint *hubv1.Lint, n *yaml.Node, index, column int) {
+	if n.Style == yaml.LiteralStyle {
+		lint.Line += 1 + index
+	}
+	lines := strings.SplitN(n.Value, "\n", index+2)
+	if lint.Line > len(l.lines) || index >= len(lines) {
+		return
+	}
+	if before, _, ok := strings.Cut(l.lines[lint.Line-1], lines[index]); ok {
+		lint.Column = utf8.RuneCountInString(before) + max(1, column)
 	}
 }
 

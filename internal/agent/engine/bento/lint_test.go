@@ -7,85 +7,117 @@ import (
 	"strings"
 	"testing"
 
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/bento"
 )
 
+// withProcessor returns a config with a processor that starts at line 4, column 5.
+func withProcessor(processor string) string {
+	return oneMessage + "pipeline:\n  processors:\n  - " + processor + "\n" + dropOutput
+}
+
+// Each config has one problem, at the position marked with », whose message contains the text.
 func TestLintPositions(t *testing.T) {
-	const valid = "input:\n  generate:\n    mapping: root = {}\noutput:\n  drop: {}\n"
-	for _, tt := range []struct {
-		name    string
-		content string
-		line    int
-		column  int // 0 matches any column
-		message string
-	}{
-		{"empty", "", 1, 1, "empty"},
-		{"syntax", "input:\n  - a\n b: [", 3, 0, "YAML"},
-		{"a list", "- a", 1, 1, "object"},
-		{"unknown field", "input:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 4, 0, "nonsense"},
-		{"unknown type", "input:\n  generate:\n    mapping: root = {}\noutput:\n  teleport: {}\n", 5, 0, "component type"},
-		{"mapping", "input:\n  generate:\n    mapping: |\n      root = {}\n      root.x = = 3\noutput:\n  drop: {}\n", 5, 0, "expected"},
-		{"no output", "input:\n  generate:\n    mapping: root = {}\n", 1, 1, "output is missing"},
-		{"no input", "output:\n  drop: {}\n", 1, 1, "input is missing"},
-		{"input without type", "input: {}\noutput:\n  drop: {}\n", 1, 8, "input has no type"},
-		{"import", "input:\n  generate:\n    mapping: |\n      import \"/etc/passwd\"\n      root = {}\noutput:\n  drop: {}\n", 4, 0, "import"},
-		{"shared server", "input:\n  http_server:\n    path: /post\noutput:\n  drop: {}\n", 2, 3, "requires an address"},
-		{"http", valid + "http:\n  enabled: true\n", 6, 1, "share no HTTP server"},
-		{"metrics", valid + "metrics:\n  none: {}\n", 6, 1, "agent collects"},
-		{"logger", valid + "logger:\n  file: {path: /tmp/x}\n", 7, 3, "only the level"},
-		{"variable", "input:\n  file:\n    paths: ['${WHERE}']\noutput:\n  drop: {}\n", 3, 13, "${WHERE:default}"},
-		{"secret", "input:\n  file:\n    paths: ['${secret:not good}']\noutput:\n  drop: {}\n", 3, 13, "secret"},
-		{"disabled linter", "# BENTO LINT DISABLE\ninput:\n  generate:\n    mapping: root = {}\n    nonsense: 1\noutput:\n  drop: {}\n", 5, 0, "nonsense"},
-		{"two documents", valid + "---\n" + valid, 6, 0, "more than one"},
-		{"missing dsn", "input:\n  generate:\n    mapping: root = {}\noutput:\n  sql_raw:\n    driver: postgres\n    query: SELECT 1\n    args_mapping: root = []\n", 6, 0, "dsn"},
-		{"connector's field", "input:\n  nats_jetstream:\n    urls: [nats://x]\n    durable: d\n    deliver: some\noutput:\n  drop: {}\n", 5, 0, "some"},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			lints := bento.Lint(tt.content)
-			for _, l := range lints {
-				if l.Line < 1 || l.Column < 1 {
-					t.Errorf("no position: %+v", l)
-				}
-				if l.Line == tt.line && (tt.column == 0 || l.Column == tt.column) && strings.Contains(l.Message, tt.message) {
-					return
-				}
+	const valid = oneMessage + dropOutput
+	check := func(warning bool, cases map[string]string) {
+		for marked, message := range cases {
+			before, after, _ := strings.Cut(marked, "»")
+			want := hubv1.Lint{Line: 1 + strings.Count(before, "\n"), Column: len(before) - strings.LastIndex(before, "\n"), Warning: warning}
+			lints := bento.Lint(before + after)
+			if len(lints) == 1 && strings.Contains(lints[0].Message, message) {
+				want.Message = lints[0].Message
 			}
-			t.Errorf("%+v, want %d:%d %s", lints, tt.line, tt.column, tt.message)
-		})
+			if len(lints) != 1 || lints[0] != want {
+				t.Errorf("%s\ngot %+v, want %+v with %q", marked, lints, want, message)
+			}
+		}
 	}
+	check(false, map[string]string{
+		"»":                         "empty",
+		"»- a":                      "object",
+		valid + "»---\n" + valid:    "more than one",
+		"»" + dropOutput:            "input is missing",
+		"input: »{}\n" + dropOutput: "input has no type",
+		"# BENTO LINT DISABLE\n" + valid + "»nonsense: 1":                              "nonsense",
+		"input: {»nats_jetstream: {urls: [a], stream: b, durable: c}}\n" + dropOutput:  "needs a subject",
+		"input: {»stdin: {}}\n" + dropOutput:                                           "no standard input",
+		"input: {»gcp_pubsub: {project: a}}\n" + dropOutput:                            `input "gcp_pubsub" is not available; run 'freehold get components'`,
+		"input: {label: a, »kafak: {}}\n" + dropOutput:                                 `did you mean "kafka"`,
+		"input: {type: »s3}\n" + dropOutput:                                            `"s3" is not available`,
+		oneMessage + "output: {fallback: [{»postgres: {}}]}":                           "use sql_raw",
+		oneMessage + "output: {drop: {}, »stdout: {}}":                                 "two types",
+		oneMessage + "output: {sql_raw: »{driver: mysql, query: x}}":                   "dsn is required",
+		oneMessage + "output: {nats_jetstream: {urls: [a], subject: b, »password: c}}": "|url}@HOST",
+		oneMessage + "output: {file: {path: '${A}', »nonsense: 1}}":                    "nonsense",
+		valid + "cache_resources:\n- {label: a, noop: {}}\n- {label: »a, noop: {}}":    "at line 4",
+
+		withProcessor("mapping: |\n      root = {}\n      root.x = »= 3"):                      "expected",
+		withProcessor(`mapping: »root = "${SITE}".upercase()`):                                 "upercase",
+		withProcessor("sleep: {duration: »5 minutes}"):                                         "not a duration",
+		withProcessor("sleep: {duration: »${PAUSE:5}}"):                                        "not a duration",
+		withProcessor("http: {url: x, timeout: »5}"):                                           "timeout: ",
+		withProcessor("http: {url: x, retries: »many}"):                                        "not a number",
+		withProcessor("http: {url: x, parallel: »maybe}"):                                      "not true or false",
+		withProcessor("http: {url: x, rate_limit: »r}"):                                        "rate_limit_resources",
+		withProcessor("resource: »r"):                                                          "processor_resources",
+		withProcessor("rate_limit: {resource: »r}"):                                            "rate_limit_resources",
+		withProcessor("dedupe: {key: a, cache: »c}"):                                           "cache_resources",
+		withProcessor("cache: {key: a, operator: get, resource: »c}"):                          "cache_resources",
+		withProcessor("workflow: {order: [[a, »b]], branches: {a: {processors: [noop: {}]}}}"): "processor_resources",
+		withProcessor("compress: {algorithm: »bzip2}"):                                         "zstd",
+		withProcessor("unarchive: {format: »rar}"):                                             "archive format",
+		withProcessor("log: {message: a, level: »loud}"):                                       "WARN",
+		withProcessor("sql_raw: {driver: »oracle, dsn: a, query: b}"):                          "mysql, postgres, sqlite",
+		valid + "shutdown_timeout: »soon":                                                      "not a duration",
+		valid + "cache_resources: [{label: a, multilevel: [a, »b]}]":                           `"b" is not defined`,
+		"input: {resource: »a}\n" + dropOutput + "output_resources: [{label: a, drop: {}}]":    "input_resources",
+		"input: {generate: {mapping: root = 1, interval: »1 sec}}\n" + dropOutput:              "cron",
+		"input: {file: {paths: [a], codec: »zstd/lines}}\n" + dropOutput:                       "unknown codec",
+		"input: {file: {paths: [a], scanner: {decompress: {algorithm: »zip}}}}\n" + dropOutput: "zstd",
+		oneMessage + "output: {stdout: {codec: »csv}}":                                         "unknown codec",
+		oneMessage + "output: {broker: {outputs: [drop: {}], batching: {period: »1d}}}":        "not a duration",
+
+		oneMessage + "output: »${OUTPUT}":                                      "not a component",
+		withProcessor("»${TYPE:noop}: {}"):                                     "not a component",
+		withProcessor("log: {message: »'${secret:not good}'}"):                 "invalid secret reference",
+		withProcessor(`mapping: »root = "${secret:q}"`):                        `use secret("q")`,
+		withProcessor(`log: {message: »'${! {"a": "}"}.a + "${secret:q}" }'}`): `use secret("q")`,
+		withProcessor(`mapping: »root = secret(this.name)`):                    "name in quotes",
+	})
+	check(true, map[string]string{
+		"»" + oneMessage: "output is missing",
+		valid + "»http: {address: '0.0.0.0:4195'}":                                              "http is ignored",
+		valid + "»metrics: {prometheus: {}}":                                                    "metrics is ignored",
+		valid + "»tracer: {jaeger: {agent_address: a}}":                                         "tracer is ignored",
+		valid + "»shutdown_delay: 5s":                                                           "shutdown_delay is ignored",
+		valid + "»tests: [{name: a}]":                                                           "tests is ignored",
+		valid + "logger: {level: WARN, »format: json}":                                          "logger.format is ignored",
+		valid + "error_handling: {strategy: reject, »log: {enabled: true}}":                     "error_handling.log is ignored",
+		"input: {»http_server: {}}\n" + dropOutput:                                              "0.0.0.0:4195",
+		withProcessor("mapping: »|\n      import \"/missing\"\n      root = this.apply(\"a\")"): "read on the node",
+		withProcessor("http: {url: »'https://u:${secret:p}@host/'}"):                            "${secret:p|url}",
+		withProcessor("http: {url: »'https://host/?key=${secret:p}'}"):                          "${secret:p|url}",
+		withProcessor("sql_raw: {driver: postgres, query: a, dsn: »'password=${secret:p}'}"):    "${secret:p|url}",
+	})
 }
 
 func TestLintValidPipelines(t *testing.T) {
-	for name, content := range map[string]string{
-		"secrets and variables": `
-input:
-  nats_jetstream:
-    urls: ["nats://127.0.0.1:4222"]
-    auth: {user_jwt: "${secret:nats.jwt}"}
-    stream: ORDERS
-    durable: freehold
-    max_ack_pending: ${PENDING:64}
-pipeline:
-  processors:
-    - mapping: |
-        root = this
-        root.stream = "${FREEHOLD_STREAM}"
-        root.at = now()
-output:
-  sql_raw:
-    driver: postgres
-    dsn: postgres://u:${secret:pg}@127.0.0.1/db
-    query: INSERT INTO t VALUES ($1)
-    args_mapping: root = [ this.id ]
-    batching: {count: 10, period: 1s}
-logger: {level: DEBUG}
-shutdown_timeout: 5s
-`,
-		"json":      `{"input":{"generate":{"mapping":"root = {}"}},"output":{"drop":{}}}`,
-		"resources": "input: {generate: {mapping: 'root = {}'}}\npipeline: {processors: [{cache: {resource: c, operator: get, key: x}}]}\noutput: {drop: {}}\ncache_resources: [{label: c, memory: {}}]\n",
+	for _, content := range []string{
+		`{"input":{"generate":{"mapping":"root = {}","count":"${N}"}},"output":{"drop":{}}}`,
+		"input: {generate: {mapping: root = 1, interval: 'TZ=Europe/Berlin 0 * * * *'}}\n" + dropOutput,
+		"input: {nats_jetstream: {urls: [${URL}], subject: a, queue: q, auth: {nkey_file: f}, ack_wait: ${WAIT}, deliver: ${FROM}}}\n" + dropOutput,
+		"input: {kafka_franz: {seed_brokers: ${BROKERS}, topics: [${TOPIC}], consumer_group: ${GROUP}, tls: {enabled: ${TLS}}}}\n" + dropOutput,
+		"input: {dynamic: {}}\nhttp: {address: '${LISTEN}'}\nmetrics: {none: {}}\n" + dropOutput,
+		withProcessor("resource: a") + "processor_resources: [{label: ${LABEL}, noop: {}}]",
+		withProcessor("sleep: {duration: '${! this.pause }'}"),
+		withProcessor("compress: {algorithm: zstd}"),
+		withProcessor("mapping: root = this.${METHOD}() + ${N} + secret(\"a\")"),
+		withProcessor("mapping: |\n      # not ${secret:a}\n      root = this.secret"),
+		withProcessor("http: {url: 'https://u:${secret:p|url}@${secret:host}/${! @a }', headers: {a: '${! @a } ${secret:p}'}}"),
+		withProcessor("sql_raw: {driver: mysql, query: a, dsn: 'u:${secret:p}@tcp(host)/db'}"),
 	} {
 		if lints := bento.Lint(content); len(lints) > 0 {
-			t.Errorf("%s: %+v", name, lints)
+			t.Errorf("%s\n%+v", content, lints)
 		}
 	}
 }
@@ -105,6 +137,7 @@ pipeline:
         root.file = file("/etc/passwd")
         root.password = env("HUB_PASSWORD")
         root.other = "${HUB_PASSWORD}"
+    - sleep: {duration: "${HUB_PASSWORD:unset}"}
     - command: {name: touch, args_mapping: 'root = ["` + marker + `"]'}
 output:
   file: {path: "` + marker + `"}
@@ -113,7 +146,7 @@ cache_resources:
     file: {directory: "` + marker + `"}
 `
 	lints := bento.Lint(content)
-	if len(lints) != 1 || !strings.Contains(lints[0].Message, "HUB_PASSWORD") || strings.Contains(lints[0].Message, "do-not-tell") {
+	if len(lints) != 1 || !strings.Contains(lints[0].Message, `"unset" is not a duration`) {
 		t.Errorf("lints = %+v", lints)
 	}
 	if entries, _ := os.ReadDir(dir); len(entries) > 0 {

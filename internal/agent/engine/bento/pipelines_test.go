@@ -179,8 +179,7 @@ func TestInvalidConfig(t *testing.T) {
 		}
 	}
 	// Errors found while constructing components are reported by the run.
-	n.secrets["timeout"] = "soon"
-	r := n.start("input: {generate: {mapping: 'root = {}'}}\noutput: {http_client: {url: 'http://x', timeout: '${secret:timeout}'}}")
+	r := n.start("input: {generate: {mapping: 'root = {}'}}\noutput: {broker: {outputs: []}}")
 	n.ended(r)
 	if f := r.Err(); f == nil || f.Class != hubv1.ClassConfigRejected {
 		t.Errorf("failure = %+v", f)

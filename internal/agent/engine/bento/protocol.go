@@ -12,7 +12,7 @@ import (
 
 // job is the JSON input of a host process.
 type job struct {
-	// Config has its secrets resolved.
+	// Config has its variables and secrets resolved.
 	Config    string        `json:"config"`
 	Grace     time.Duration `json:"grace"`
 	MemoryMiB int           `json:"memory_mib,omitempty"`
@@ -20,6 +20,11 @@ type job struct {
 	Without []string `json:"without,omitempty"`
 	// Secrets are the values that the host removes from errors and logs.
 	Secrets []string `json:"secrets,omitempty"`
+	// NamedSecrets and Variables hold the values of the config's calls to secret() and env().
+	NamedSecrets map[string][]byte `json:"named_secrets,omitempty"`
+	Variables    map[string]string `json:"variables,omitempty"`
+	// Server is nil unless a component needs the shared HTTP server.
+	Server *sharedServer `json:"server,omitempty"`
 }
 
 // hostEvent is a JSON line from the host process to the agent: a log entry, which starts with

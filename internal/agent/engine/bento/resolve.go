@@ -5,84 +5,154 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
+	"time"
 
-	"go.yaml.in/yaml/v4"
-
+	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
-	"freehold.dev/freehold/internal/agent/engine/strict"
 	"freehold.dev/freehold/internal/agent/secrets"
 )
 
-// interpolation matches Benthos variable references.
-var interpolation = regexp.MustCompile(`\$\{[0-9A-Za-z_.]+(:((\$\{[^}]+\})|[^}])*)?(\|[0-9A-Za-z]+)?\}`)
+const (
+	// maxSubstituted limits the bytes that references add to a config.
+	maxSubstituted = 8 << 20
+	// maxResolved limits a config after it is encoded again, which escapes those bytes.
+	maxResolved = 16 << 20
+)
 
-// transformed matches references with a transform, which cannot be escaped.
-var transformed = regexp.MustCompile(`\$\{[0-9A-Za-z_.]+(:[^}]*)?\|[0-9A-Za-z]+\}`)
+// resolver substitutes the variables and secrets of a node.
+type resolver struct {
+	secret   func(name string) (string, error)
+	variable func(name string) (string, bool)
 
-var digits = regexp.MustCompile(`^(0|[1-9][0-9]{0,17})$`)
+	job     job
+	missing []string
+	size    int
+	// err is the first failure other than a missing variable.
+	err error
+}
 
-// resolve substitutes secrets into content. Their values cannot become YAML syntax or variable
-// references.
-func resolve(content string, value func(name string) (string, error)) (string, error) {
-	if !secrets.HasReference(content) {
-		return content, nil
-	}
-	root, lints := strict.Parse(content)
+// resolve returns the job for content, which must have passed the lint.
+func resolve(content string, secret func(string) (string, error), variable func(string) (string, bool)) (job, error) {
+	root, lints := parse(content)
 	if len(lints) > 0 {
-		return "", engine.InvalidConfig("%s", lints[0].Message)
+		return job{}, engine.InvalidConfig("%s", lints[0].Message)
 	}
-	safe := func(name string) (string, error) {
-		v, err := value(name)
-		if err != nil {
-			return "", err
+	r := &resolver{secret: secret, variable: variable, job: job{NamedSecrets: map[string][]byte{}, Variables: map[string]string{}}}
+	p := load(root, r.substitute)
+	if len(r.missing) > 0 {
+		slices.Sort(r.missing)
+		return job{}, engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing,
+			"no value for ${%s} on this node: set it under variables in the node configuration, or give it a default, as in ${%s:default}",
+			strings.Join(slices.Compact(r.missing), "}, ${"), r.missing[0])
+	}
+	labels := p.resourceLabels()
+	for _, v := range p.values {
+		if len(v.variables)+len(v.secrets) > 0 {
+			r.reject(v, v.check(labels))
 		}
-		if strings.Contains(v, "${!") || transformed.MatchString(v) {
-			return "", errors.New("value contains a ${...} expression that Benthos would evaluate")
-		}
-		return interpolation.ReplaceAllStringFunc(v, func(m string) string { return "${{" + m[2:] + "}" }), nil
 	}
-	if err := resolveNode(root, safe); err != nil {
-		return "", err
+	if r.err != nil {
+		return job{}, r.err
 	}
-	var out limitedBuilder
-	encoder := yaml.NewEncoder(&out)
-	if err := cmp.Or(encoder.Encode(root), encoder.Close()); err != nil {
-		return "", engine.InvalidConfig("%v", err)
+	if r.job.Config = encode(root).out.String(); len(r.job.Config) > maxResolved {
+		return job{}, engine.InvalidConfig("config exceeds %d MiB after substituting variables and secrets", maxResolved>>20)
 	}
-	return out.text.String(), nil
+	r.job.Server, r.job.Grace = p.server, engine.StopGrace
+	if d, _ := time.ParseDuration(text(root, "shutdown_timeout")); d > 0 {
+		r.job.Grace = d
+	}
+	return r.job, nil
 }
 
-// maxResolved limits a config after it is encoded again, which escapes and indents its secrets.
-const maxResolved = 16 << 20
-
-type limitedBuilder struct{ text strings.Builder }
-
-func (b *limitedBuilder) Write(p []byte) (int, error) {
-	if b.text.Len()+len(p) > maxResolved {
-		return 0, fmt.Errorf("config exceeds %d MiB after substituting secrets", maxResolved>>20)
+// reject records that v is unusable, unless err is nil. It uses the codes for absent values, after
+// which the agent retries when the node changes.
+func (r *resolver) reject(v *value, err error) {
+	if err == nil || r.err != nil {
+		return
 	}
-	return b.text.Write(p)
+	where := fmt.Sprintf("line %d: %s: %v", v.node.Line, v.name(), err)
+	if len(v.variables) > 0 {
+		r.err = engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing, "no usable value for ${%s} on this node: %s", strings.Join(v.variables, "}, ${"), where)
+	} else {
+		r.err = engine.Errorf(hubv1.ClassTransient, "secret_missing", "no usable value for %s on this node: %s", strings.Join(v.secrets, ", "), where)
+	}
 }
 
-func resolveNode(n *yaml.Node, value func(string) (string, error)) error {
-	if n.Kind == yaml.ScalarNode && secrets.HasReference(n.Value) {
-		expanded, err := secrets.Expand(n.Value, value)
-		if err != nil {
-			return err
+func (r *resolver) substitute(_ *pipeline, v *value) {
+	isCollection := v.field.Kind == "array" || v.field.Kind == "map"
+	expanded, l := expand(v, func(u use) (string, bool) {
+		s, ok := r.get(v, u)
+		if r.size += len(s); r.size > maxSubstituted {
+			r.err = cmp.Or[error](r.err, engine.InvalidConfig("variables and secrets expand to more than %d MiB", maxSubstituted>>20))
+			return "", true
 		}
-		// An unquoted reference to a number, such as a port, stays a number.
-		if n.Style != 0 || !digits.MatchString(expanded) {
-			n.Tag, n.Style = "!!str", yaml.DoubleQuotedStyle
-		} else {
-			n.Tag = "!!int"
+		if isCollection {
+			return s, ok // escaped below, after it is parsed
 		}
-		n.Value = expanded
+		s, err := escape(s, u)
+		r.reject(v, err)
+		return s, ok
+	})
+	if reference.MatchString(v.node.Value) {
+		r.reject(v, v.assign(expanded))
 	}
-	for _, c := range n.Content {
-		if err := resolveNode(c, value); err != nil {
-			return err
+	for i, item := range v.node.Content {
+		if v.field.Interpolated && (v.field.Kind == "array" || i%2 == 1) && len(v.variables)+len(v.secrets) > 0 {
+			item.Value, _ = escape(item.Value, use{at: inTemplateText})
 		}
 	}
-	return nil
+	for _, name := range l.secrets {
+		if _, done := r.job.NamedSecrets[name]; !done {
+			s, err := secrets.Expand("${secret:"+name+"}", r.secret)
+			r.job.NamedSecrets[name], r.err = []byte(s), cmp.Or(r.err, err)
+		}
+	}
+	for _, name := range slices.DeleteFunc(l.variables, func(name string) bool { return name == "" }) {
+		if s, ok := r.variable(name); ok {
+			r.job.Variables[name] = s
+		}
+	}
+}
+
+// get returns the value of a reference, or false if its default applies.
+func (r *resolver) get(v *value, u use) (string, bool) {
+	if u.at == inComment {
+		return "", true
+	}
+	if u.name == "" {
+		s, err := secrets.Expand(u.text, r.secret)
+		v.secrets, r.err = append(v.secrets, u.text), cmp.Or(r.err, err)
+		return s, true
+	}
+	s, ok := r.variable(u.name)
+	if s == "" && u.hasDefault {
+		return "", false
+	}
+	if !ok {
+		r.missing = append(r.missing, u.name)
+	}
+	v.variables = append(v.variables, u.name)
+	return s, true
+}
+
+var inert = regexp.MustCompile(`^[\w.-]*$`)
+
+// escape returns the text that stands for s at the position of u. Only a variable outside of any
+// Bloblang string is code. Secrets appear in Bloblang only in configs that predate the lint for it.
+func escape(s string, u use) (string, error) {
+	switch {
+	case u.at == inTemplateText:
+		return strings.ReplaceAll(s, "{!", `{${!"!"}`), nil
+	case u.at == inString:
+		quoted := strconv.Quote(s)
+		return quoted[1 : len(quoted)-1], nil
+	case u.at == inRawString && strings.Contains(`"`+s+`"`, `"""`) && s != "",
+		u.at == inRawString && strings.HasSuffix(s, `"`),
+		u.at == inCode && u.name == "" && !inert.MatchString(s):
+		return "", errors.New(`the value would become Bloblang code: use secret("NAME") or env("NAME")`)
+	}
+	return s, nil
 }

@@ -108,9 +108,7 @@ func describe(config string) (*topology, string) {
 		}
 	}
 	if t.edited {
-		if text, err := yaml.Marshal(t.root); err == nil {
-			config = string(text)
-		}
+		config = encode(t.root).out.String() // yaml.Marshal would expose values to Bento's substitution
 	}
 	return t, config
 }

@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	maxLints = 100
+	maxLints    = 100
+	maxWarnings = 20
 	// maxMessage is in bytes. Messages can quote the config.
 	maxMessage = 1 << 10
 )
@@ -26,16 +27,16 @@ const (
 // processes in virtual time.
 type InProcess struct{}
 
-// Lint returns up to 100 errors found in content. It fails if the engine is unknown.
+// Lint returns up to 100 errors, then up to 20 warnings. It fails if the engine is unknown.
 func (InProcess) Lint(_ context.Context, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
 	return check(job{Engine: engine}, content)
 }
 
 // job describes the work of a child process. The content is sent separately.
 type job struct {
-	Engine     hubv1.Engine
-	NoCommands bool
-	Limits     Limits
+	Engine hubv1.Engine
+	Rules  bento.Rules
+	Limits Limits
 }
 
 func check(j job, content string) ([]hubv1.Lint, error) {
@@ -45,9 +46,7 @@ func check(j job, content string) ([]hubv1.Lint, error) {
 	var lints []hubv1.Lint
 	switch j.Engine {
 	case hubv1.EngineBenthos:
-		if lints = bento.Lint(content); len(lints) == 0 && j.NoCommands {
-			lints = bento.LintCommands(content)
-		}
+		lints = j.Rules.Lint(content)
 	case hubv1.EngineProcess:
 		lints = process.Lint(content)
 	case hubv1.EngineNode:
@@ -55,7 +54,8 @@ func check(j job, content string) ([]hubv1.Lint, error) {
 	default:
 		return nil, fmt.Errorf("unknown engine %q", j.Engine)
 	}
-	lints = lints[:min(len(lints), maxLints)]
+	errs, warnings := hubv1.SplitLints(lints)
+	lints = append(errs[:min(len(errs), maxLints)], warnings[:min(len(warnings), maxWarnings)]...)
 	for i, l := range lints {
 		if len(l.Message) > maxMessage {
 			lints[i].Message = strings.ToValidUTF8(l.Message[:maxMessage], "") + "…"

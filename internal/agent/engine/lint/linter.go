@@ -11,6 +11,7 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
 )
 
@@ -30,9 +31,9 @@ type Config struct {
 	Limits  Limits
 	// Wait is how long a config may wait for a child process.
 	Wait time.Duration
-	// NoCommands rejects pipelines that run commands.
-	NoCommands bool
-	Logger     *slog.Logger
+	// Rules apply to pipelines.
+	Rules  bento.Rules
+	Logger *slog.Logger
 }
 
 // Subcommand is the name of the hidden subcommand that calls [Main].
@@ -51,7 +52,8 @@ const (
 type Linter struct {
 	config Config
 	queue  *ratelimit.Queue
-	valid  *lru.Cache[digest, struct{}]
+	// valid holds the warnings of valid configs.
+	valid *lru.Cache[digest, []hubv1.Lint]
 
 	mu sync.Mutex
 	// failure is the error of the latest child process.
@@ -68,23 +70,23 @@ func New(c Config) *Linter {
 	if c.Command == nil {
 		c.Command = []string{"/proc/self/exe", Subcommand}
 	}
-	valid, _ := lru.New[digest, struct{}](cacheSize) // fails only for a size below 1
+	valid, _ := lru.New[digest, []hubv1.Lint](cacheSize) // fails only for a size below 1
 	return &Linter{config: c, queue: ratelimit.NewQueue(slots, c.Wait), valid: valid}
 }
 
-// Lint returns up to 100 errors found in content. Exceeding a limit is such an error. Each caller
-// runs one child process at a time, so that none can starve the others.
+// Lint returns up to 100 errors, then up to 20 warnings. Exceeding a limit is such an error. Each
+// caller runs one child process at a time, so that none can starve the others.
 //
 // It returns [ratelimit.ErrBusy] if no slot became free within Config.Wait, and the cause of ctx if
 // that is done. Any other error means that the child failed for a reason other than the config.
 func (l *Linter) Lint(ctx context.Context, caller string, engine hubv1.Engine, content string) ([]hubv1.Lint, error) {
 	key := digest{engine, sha256.Sum256([]byte(content))}
-	if _, ok := l.valid.Get(key); ok {
-		return nil, nil
+	if warnings, ok := l.valid.Get(key); ok {
+		return warnings, nil
 	}
 	lints, err := l.lint(ctx, caller, engine, content)
-	if err == nil && len(lints) == 0 {
-		l.valid.Add(key, struct{}{})
+	if errs, warnings := hubv1.SplitLints(lints); err == nil && len(errs) == 0 {
+		l.valid.Add(key, warnings)
 	}
 	return lints, err
 }
@@ -95,7 +97,7 @@ func (l *Linter) lint(ctx context.Context, caller string, engine hubv1.Engine, c
 		return nil, err
 	}
 	defer release()
-	lints, err := runChild(ctx, l.config.Command, job{Engine: engine, NoCommands: l.config.NoCommands, Limits: l.config.Limits}, content)
+	lints, err := runChild(ctx, l.config.Command, job{Engine: engine, Rules: l.config.Rules, Limits: l.config.Limits}, content)
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
