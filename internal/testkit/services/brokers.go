@@ -62,7 +62,7 @@ func RabbitMQ(t testing.TB) *Server {
 	config := writeFile(t, filepath.Join(dir, "rabbitmq.conf"), "listeners.tcp.1 = 127.0.0.1:%s\n", port)
 	return serve(t, port, process(t, dir, []string{
 		"ERL_EPMD_PORT=" + epmdPort, "RABBITMQ_DIST_PORT=" + Port(t), "RABBITMQ_NODENAME=test@localhost",
-		"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
+		"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=+S 1 +sbwt none +sbwtdcpu none +sbwtdio none -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
 		"RABBITMQ_CONFIG_FILE=" + config, "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir, "RABBITMQ_LOGS=-",
 		"RABBITMQ_ENABLED_PLUGINS_FILE=" + filepath.Join(dir, "plugins"),
 	}, tool(t, "rabbitmq")))

@@ -22,6 +22,8 @@ const (
 	// fallbackFailures is how many consecutive failures make a problem of an output that has a
 	// fallback. Fewer are taken to be bad messages, which the fallback is there to handle.
 	fallbackFailures = 3
+	// natsGivesUp is a little less than the time after which the NATS client stops reconnecting.
+	natsGivesUp = 100 * time.Second
 )
 
 // component tracks the health of an input, processor or output. It is safe for concurrent use.
@@ -40,7 +42,8 @@ type component struct {
 	// networked means that the component is known to have a connection.
 	networked bool
 	// unreachable is the error of the latest probe.
-	unreachable string
+	unreachable      string
+	unreachableSince time.Time
 	// closed means that an input has ended, and unread that it did so after a failed read.
 	closed, unread bool
 
@@ -165,11 +168,26 @@ func (c *component) probed(err error) {
 		}
 		return
 	}
+	if c.unreachable == "" {
+		c.unreachableSince = time.Now()
+	}
 	c.unreachable = err.Error()
 	if !c.connectFailed {
 		c.errors++
 		c.lastError, c.lastErrorAt = c.unreachable, time.Now()
 	}
+}
+
+// abandoned returns a failure if the outage has lasted so long that only a new process recovers from
+// it. Some NATS inputs wait forever, without an error, once their client has stopped reconnecting.
+func (c *component) abandoned() *hubv1.Failure {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.kind != kindInput || !strings.HasPrefix(c.typ, "nats") || !c.connectingSince.IsZero() ||
+		c.closed || c.unreachable == "" || time.Since(c.unreachableSince) < natsGivesUp {
+		return nil
+	}
+	return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeDisconnected, Message: c.name() + ": " + c.unreachable}
 }
 
 // diagnose returns the component's current fault. One that blocks messages takes precedence over one

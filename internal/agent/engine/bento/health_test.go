@@ -15,8 +15,8 @@ import (
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
-// A script is a list of events, durations to wait, and the expected state: "ok", "handled" or the
-// code of the problem.
+// A script is a list of events, durations to wait, and the expected state: "ok", "handled",
+// "abandoned" or the code of the problem.
 func TestComponentHealth(t *testing.T) {
 	const (
 		input    = "input: {label: x, redis_list: {}}"
@@ -39,6 +39,8 @@ func TestComponentHealth(t *testing.T) {
 		"outage explains failures":   {output, "up write fail unreachable disconnected reachable 3s ok"},
 		"traffic outweighs a probe":  {output, "up write sent unreachable ok"},
 		"buffered writes":            {"output: {label: x, nats: {}}", "up write sent unreachable disconnected write sent disconnected"},
+		"long NATS outage":           {"input: {label: x, nats: {}}", "up unreachable 90s unreachable disconnected 15s abandoned"},
+		"NATS down at the start":     {"input: {label: x, nats: {}}", "refused unreachable 1h disconnected"},
 		"an input that has ended":    {input, "up end unreachable ok"},
 		"stalled write":              {output, "up write 9s ok 2s component_failing 1h component_failing sent ok"},
 		"slow but steady writes":     {output, "up write write 8s sent 8s ok"},
@@ -95,7 +97,9 @@ func play(t *testing.T, config, script string) {
 		}
 		h, f := c.health()
 		got := f.code
-		if f.handled {
+		if c.abandoned() != nil {
+			got = "abandoned"
+		} else if f.handled {
 			got = "handled"
 		} else if got == "" {
 			got = "ok"

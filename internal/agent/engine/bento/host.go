@@ -39,7 +39,7 @@ const (
 // events to file descriptor 3. SIGTERM drains the pipeline.
 func Host() int {
 	syscall.CloseOnExec(3)
-	h := &host{events: os.NewFile(3, "status"), failed: make(chan hubv1.Failure, 1)}
+	h := &host{events: os.NewFile(3, "status")}
 	// Keep draining if the agent dies and its pipes close.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	terminated := make(chan os.Signal, 1)
@@ -65,8 +65,6 @@ type host struct {
 	redactor secrets.Redactor
 	monitor  *monitor
 	ready    atomic.Bool
-	// failed receives failures that Bento only logs.
-	failed chan hubv1.Failure
 	// events takes one line per write, and is safe for concurrent use.
 	events io.Writer
 }
@@ -131,8 +129,7 @@ func (h *host) runStream(ctx context.Context, config string, terminated <-chan o
 		failed = h.monitor.incomplete()
 		return failed == nil, failed
 	case <-terminated:
-	case failure := <-h.failed:
-		failed = &failure
+	case failed = <-h.monitor.failed:
 	}
 	cancelReady() // do not report readiness while draining
 	h.drain(stream)
@@ -221,10 +218,7 @@ func (h *host) awaitReady(ctx context.Context, stream *service.Stream) {
 	}
 	if s := h.job.Server; s != nil {
 		if err := s.await(ctx); err != nil {
-			select {
-			case h.failed <- *listenFailure(err):
-			default:
-			}
+			h.monitor.fail(listenFailure(err))
 			return
 		}
 	}
@@ -288,12 +282,7 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 		c.log(r.Level, message)
 	}
 	if r.Level >= slog.LevelError {
-		if failure := fatalFailure(message); failure != nil {
-			select {
-			case l.host.failed <- *failure:
-			default:
-			}
-		}
+		l.host.monitor.fail(fatalFailure(message))
 	}
 	if r.Level < l.level {
 		return nil

@@ -24,6 +24,8 @@ type monitor struct {
 	redact   func(string) string
 	// changed is signaled by events that should be reported without delay.
 	changed chan struct{}
+	// failed receives failures from which Bento does not recover.
+	failed chan *hubv1.Failure
 	// done ends the probes.
 	done <-chan struct{}
 
@@ -32,7 +34,10 @@ type monitor struct {
 }
 
 func newMonitor(t *topology, redact func(string) string, done <-chan struct{}) *monitor {
-	m := &monitor{topology: t, redact: redact, done: done, changed: make(chan struct{}, 1), components: map[string]*component{}}
+	m := &monitor{
+		topology: t, redact: redact, done: done, components: map[string]*component{},
+		changed: make(chan struct{}, 1), failed: make(chan *hubv1.Failure, 1),
+	}
 	// The kafka output connects before it creates its counters, which can take minutes.
 	for key, d := range t.endpoints {
 		if d.kind == kindOutput {
@@ -45,6 +50,17 @@ func newMonitor(t *topology, redact func(string) string, done <-chan struct{}) *
 func (m *monitor) notify() {
 	select {
 	case m.changed <- struct{}{}:
+	default:
+	}
+}
+
+// fail ends the run, unless f is nil.
+func (m *monitor) fail(f *hubv1.Failure) {
+	if f == nil {
+		return
+	}
+	select {
+	case m.failed <- f:
 	default:
 	}
 }
@@ -76,12 +92,15 @@ func (m *monitor) keepProbing(c *component) {
 	p := prober{target: c.target}
 	tick := time.NewTicker(probePeriod)
 	defer tick.Stop()
+	var messages int64
 	for {
-		if !c.needsProbe() {
-			p.dialed = false
-		} else {
+		if h, _ := c.health(); h.Messages != messages {
+			messages, p.dialed = h.Messages, false // a proper connection resets the server's count
+		}
+		if c.needsProbe() {
 			c.probed(p.check(context.Background()))
 			m.notify()
+			m.fail(c.abandoned())
 		}
 		select {
 		case <-tick.C:
