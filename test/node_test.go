@@ -164,7 +164,7 @@ func testUnenforcedLimits(t *testing.T, e edge) {
 	e.until("pipe", "LimitsNotEnforced", false)
 }
 
-// startSingleton runs a process stream, and returns its PID and its config.
+// startSingleton runs a [singletonProcess] as the stream "job", and returns its PID too.
 func (e edge) startSingleton() (pid, config string, starts func() []string) {
 	config, starts = singletonProcess(e.t)
 	e.runStream("job", config, "--wait")
@@ -225,7 +225,9 @@ func testDeleteOfflineNode(t *testing.T, e edge) {
 	successor.kill()
 	e.cli("", "delete", "node", e.name, "--force")
 	successor.create()()
+	successor.run()
 	untilExited(t, kept)
+	successor.stop()
 	if out := successor.agent("status"); strings.Contains(out, "\njob") {
 		t.Errorf("the deleted node's stream remains:\n%s", out)
 	}

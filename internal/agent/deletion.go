@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	hubv1 "freehold.dev/freehold/api/hub"
-	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -38,34 +36,14 @@ func (c *Config) wasDeleted(ctx context.Context, s store.Store, boot Boot) bool 
 	return client.Deleted(ctx, id.sessionRequest(boot, c))
 }
 
-// forgetStreams kills the processes of all stored streams and deletes their records, whose
-// generations would conflict with those of a new node.
-func forgetStreams(ctx context.Context, s store.Store, engines map[hubv1.Engine]engine.Engine) error {
-	var all []*store.Resource[Record, struct{}]
-	err := s.View(ctx, func(r store.Reader) (err error) {
-		all, _, err = records.List(r, store.Query{})
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	var tokens []string
+// forgetStreams deletes all stream records, whose generations would conflict with those of a new
+// node. The next agent kills the runs that have no record.
+func forgetStreams(tx store.Tx) error {
+	all, _, err := records.List(tx, store.Query{})
 	for _, r := range all {
-		tokens = append(tokens, r.Spec.Runs...)
-	}
-	cleanCtx, cancel := context.WithTimeout(ctx, cleanTimeout)
-	defer cancel()
-	for _, eng := range engines {
-		if err := eng.Clean(cleanCtx, tokens); err != nil {
+		if _, err := tx.Delete(records.Kind.Name, r.Name, 0); err != nil {
 			return err
 		}
 	}
-	return s.Update(ctx, func(tx store.Tx) error {
-		for _, r := range all {
-			if _, err := tx.Delete(records.Kind.Name, r.Name, 0); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	return err
 }

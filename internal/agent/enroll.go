@@ -13,9 +13,7 @@ import (
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
-	hubv1 "freehold.dev/freehold/api/hub"
 	agentapi "freehold.dev/freehold/client/agent"
-	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 )
@@ -67,19 +65,18 @@ func Enroll(ctx context.Context, c Config, e Enrollment) (*Identity, error) {
 	if err := c.prepare(); err != nil {
 		return nil, err
 	}
-	engines, err := c.engines(e.NodeID)
-	if err != nil {
+	if _, err := c.engines(e.NodeID); err != nil {
 		return nil, err
 	}
 	s, err := c.openStore(ctx, true)
 	if err != nil {
 		return nil, err
 	}
-	id, err := enroll(ctx, s, c, e, engines)
+	id, err := enroll(ctx, s, c, e)
 	return id, errors.Join(err, s.Close())
 }
 
-func enroll(ctx context.Context, s store.Store, c Config, e Enrollment, engines map[hubv1.Engine]engine.Engine) (*Identity, error) {
+func enroll(ctx context.Context, s store.Store, c Config, e Enrollment) (*Identity, error) {
 	client, err := agentapi.New(agentapi.Options{Server: e.Server, CAFile: e.CAFile, Fingerprint: e.Fingerprint, UserAgent: userAgent(c.Version)})
 	if err != nil {
 		return nil, err
@@ -90,7 +87,7 @@ func enroll(ctx context.Context, s store.Store, c Config, e Enrollment, engines 
 		return nil, err
 	}
 	if c.wasDeleted(ctx, s, boot) {
-		if err := forgetStreams(ctx, s, engines); err != nil {
+		if err := s.Update(ctx, forgetStreams); err != nil {
 			return nil, fmt.Errorf("remove the streams of deleted node %s: %w", e.NodeID, err)
 		}
 	}

@@ -33,7 +33,7 @@ func Run(ctx context.Context, c Config) (err error) {
 	if err != nil {
 		return err
 	}
-	id, err := c.identity(ctx, s, engines)
+	id, err := c.identity(ctx, s)
 	if err != nil {
 		return ignoreIfCanceled(ctx, err)
 	}
@@ -70,7 +70,7 @@ func (c *Config) nodeID(ctx context.Context, s store.Store) string {
 }
 
 // identity returns the node's identity, enrolling first if necessary.
-func (c *Config) identity(ctx context.Context, s store.Store, engines map[hubv1.Engine]engine.Engine) (*Identity, error) {
+func (c *Config) identity(ctx context.Context, s store.Store) (*Identity, error) {
 	id, err := loadIdentity(ctx, s)
 	if c.Enrollment == nil || err == nil && id.TokenHash == tokenHash(c.Enrollment.Token) {
 		return id, err
@@ -79,7 +79,7 @@ func (c *Config) identity(ctx context.Context, s store.Store, engines map[hubv1.
 		return nil, err
 	}
 	for failures := 0; ; failures++ {
-		id, err := enroll(ctx, s, *c, *c.Enrollment, engines)
+		id, err := enroll(ctx, s, *c, *c.Enrollment)
 		var unreachable *agentapi.ConnectError
 		if err == nil || ctx.Err() != nil || !errors.As(err, &unreachable) {
 			return id, err
