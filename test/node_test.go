@@ -73,6 +73,7 @@ func (e edge) until(stream, text string, want bool) (got string) {
 
 func (e edge) untilLogged(stream, text string) {
 	e.t.Helper()
+	e.until(stream, `"convergence":"in_sync"`, true) // logs require an online node
 	wait.Until(e.t, "stream "+stream+" logs "+text, func() (string, bool) {
 		out := e.cli("", "logs", "stream", e.name+"/"+stream)
 		return out, strings.Contains(out, text)
@@ -116,7 +117,6 @@ func testVariables(t *testing.T, e edge) {
 
 	e.cli("", "set", "variable", e.name, "LINE=3", "SITE=hamburg")
 	e.untilLogged("line", "on 3.")
-	e.until("line", `"convergence":"in_sync"`, true)
 	e.until("pipe", "variable SITE changed", true)
 	e.until("shell", "variable SITE changed", true)
 	e.cli("", "restart", "stream", e.name+"/pipe")
