@@ -26,6 +26,11 @@ func (h Hub) RegisterNode(ctx context.Context, in hubv1.NodeRegistration, o Muta
 	return mutate[hubv1.NodeEnrollment](ctx, h, http.MethodPost, api+"/nodes", in, o)
 }
 
+// LabelNode sets labels of a node and removes those whose value is nil.
+func (h Hub) LabelNode(ctx context.Context, node string, labels map[string]*string, o MutationOptions) (*hubv1.Node, error) {
+	return mutate[hubv1.Node](ctx, h, http.MethodPatch, nodePath(node), hubv1.NodePatch{Labels: labels}, o)
+}
+
 // RenewEnrollment issues a new enrollment token for an existing node. Using it revokes the previous
 // agent's credentials. A ttl of 0 selects the server's default.
 func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration, o MutationOptions) (*hubv1.NodeEnrollment, error) {

@@ -7,6 +7,7 @@ import (
 	"net/url"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	hubv1 "freehold.dev/freehold/api/hub"
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/api/meta"
 )
@@ -58,6 +59,11 @@ func TenantMachines(c *Client, tenant string) Collection[cloudv1.MachineSpec, cl
 // Providers returns the read-only collection of provider modules.
 func Providers(c *Client) Collection[cloudv1.ProviderSpec, cloudv1.ProviderStatus] {
 	return Collection[cloudv1.ProviderSpec, cloudv1.ProviderStatus]{c: c, path: api + "/providers"}
+}
+
+// Rollouts returns the collection of rollouts.
+func Rollouts(c *Client) Collection[hubv1.RolloutSpec, hubv1.RolloutStatus] {
+	return Collection[hubv1.RolloutSpec, hubv1.RolloutStatus]{c: c, path: api + "/rollouts"}
 }
 
 // Users returns the collection of users.

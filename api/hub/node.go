@@ -7,7 +7,7 @@ type Node struct {
 	NodeID          string                   `json:"node_id" doc:"Unique name of the node."`
 	State           Presence                 `json:"state" enum:"pending,online,offline" doc:"Whether the agent is reporting. A node is pending until it enrolls."`
 	Since           time.Time                `json:"since" doc:"When the node entered this state."`
-	Labels          map[string]string        `json:"labels" doc:"Labels from the agent, overridden by those set at registration."`
+	Labels          map[string]string        `json:"labels" doc:"Labels from the agent, overridden by those that operators set."`
 	AgentVersion    string                   `json:"agent_version,omitempty" doc:"Version of freehold-agent on the node."`
 	ProtocolVersion int                      `json:"protocol_version,omitempty" doc:"Agent protocol version in use."`
 	Capabilities    []string                 `json:"capabilities" doc:"Features that the agent supports: benthos, process, cgroup."`
@@ -44,6 +44,11 @@ type NodeRegistration struct {
 	NodeID               string            `json:"node_id" doc:"Unique name: 1 to 128 letters, digits, dots, underscores and hyphens."`
 	Labels               map[string]string `json:"labels,omitempty" doc:"Up to 64 labels in Kubernetes syntax."`
 	EnrollmentTTLSeconds int               `json:"enrolment_ttl_seconds,omitempty" doc:"Lifetime of the enrollment token. Default 900, at most 604800."`
+}
+
+// NodePatch is a request to change the labels of a node.
+type NodePatch struct {
+	Labels map[string]*string `json:"labels" doc:"The labels to set. A null value removes the label. Other labels are kept."`
 }
 
 // EnrollmentRequest is a request for a new enrollment token for an existing node.

@@ -28,6 +28,7 @@ type Stream struct {
 	IntentID             string           `json:"intent_id,omitempty" doc:"The operation that created the desired generation."`
 	OperationID          string           `json:"operation_id,omitempty" doc:"Same as intent_id."`
 	AttemptID            string           `json:"attempt_id,omitempty" doc:"The attempt in progress, if any."`
+	Rollout              string           `json:"rollout,omitempty" doc:"The rollout that manages the stream, if any."`
 	CreatedAt            time.Time        `json:"created_at" doc:"When the stream was created."`
 	UpdatedAt            time.Time        `json:"updated_at" doc:"When the stream last changed."`
 }

@@ -72,6 +72,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("restart", "Restart machines or a stream"),
 		verb("restore", "Restore a tenant from an etcd snapshot"),
 		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),
+		withSubcommands(&cobra.Command{Use: "rollout", Short: "Roll out a stream to many nodes"}, hub.RolloutCommands(a.Registry)...),
 		verb("run", "Run a stream from a configuration file"),
 		verb("scale", "Set the size of a node group"),
 		withSubcommands(a.setCommand(), actions("set")...),

@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"maps"
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
@@ -87,6 +88,14 @@ var Nodes = store.Type[NodeSpec, NodeStatus]{Kind: store.Kind{Name: "hubnode", V
 
 // Node is a stored node.
 type Node = store.Resource[NodeSpec, NodeStatus]
+
+// NodeLabels returns the labels that the agent sent at enrollment, overridden by the node's own.
+func NodeLabels(n *Node) map[string]string {
+	labels := map[string]string{}
+	maps.Copy(labels, n.Status.AgentLabels)
+	maps.Copy(labels, n.Labels)
+	return labels
+}
 
 // NodeFinalizer delays the deletion of a node until its streams are absent.
 const NodeFinalizer = "freehold.dev/streams"

@@ -21,6 +21,8 @@ type StreamSpec struct {
 	// RolledBackFrom is the version that the latest rollback left. The node may still run it, and
 	// may not have noticed yet that it does not work.
 	RolledBackFrom string `json:"rolled_back_from,omitempty"`
+	// Claim is set while a rollout manages the stream.
+	Claim *Claim `json:"claim,omitempty"`
 }
 
 const maxEarlier = 16
@@ -50,6 +52,9 @@ func StreamLabels(spec *StreamSpec, status *StreamStatus) map[string]string {
 	l := map[string]string{LabelConvergence: string(status.Convergence.State)}
 	if hubv1.Removed(spec.Desired, status.Convergence.State, status.Convergence.Reason) {
 		l[LabelRemoved] = "true"
+	}
+	if spec.Claim != nil {
+		l[LabelRollout] = spec.Claim.Rollout
 	}
 	return l
 }

@@ -202,4 +202,7 @@ func (i *Intent) block(now time.Time, f hubv1.Failure) {
 	i.AwaitReport, i.Retry.NextAt, i.FinishedAt = nil, nil, nil
 }
 
-var failureInterrupted = hubv1.Failure{Class: hubv1.ClassPermanent, Code: "action_interrupted", Message: "the outcome of the restart is unknown and it will not be retried; request a new restart"}
+// CodeActionInterrupted is the failure code for a restart whose outcome is unknown.
+const CodeActionInterrupted = "action_interrupted"
+
+var failureInterrupted = hubv1.Failure{Class: hubv1.ClassPermanent, Code: CodeActionInterrupted, Message: "the outcome of the restart is unknown and it will not be retried; request a new restart"}

@@ -11,6 +11,7 @@ import (
 	hubcontroller "freehold.dev/freehold/internal/hub/controller"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/hub/presence"
+	"freehold.dev/freehold/internal/hub/rollout"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -19,10 +20,15 @@ import (
 type hubPlane struct {
 	ledger   *ledger.Ledger
 	presence *presence.Registry
+	linter   hubapi.Linter
 }
 
 func (s *Server) buildHub(context.Context) error {
-	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
+	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now), linter: s.buildLinter()}
+	rollouts := &rollout.Controller{Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger}
+	if err := rollouts.Add(s.controllers); err != nil {
+		return err
+	}
 	controllers, err := hubcontroller.New(hubcontroller.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Logger: s.Logger, Registry: s.metrics,
 	})
@@ -37,7 +43,7 @@ func (s *Server) buildHub(context.Context) error {
 func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, error) {
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, hubapi.Config{
-		Store: s.Store, Ledger: s.hub.ledger, Linter: s.buildLinter(), Live: s.hub.presence, Sealer: s.rootKey,
+		Store: s.Store, Ledger: s.hub.ledger, Linter: s.hub.linter, Live: s.hub.presence, Sealer: s.rootKey,
 		Components: bento.Components,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)

@@ -8,6 +8,7 @@ import (
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/hub"
+	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -29,6 +30,7 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.Machines(rules),
 		cloudapi.Providers(),
 		applyapi.Applies(),
+		hubapi.Rollouts(s.hub.ledger, s.hub.linter),
 		s.Identity.Users(),
 		s.Identity.Tokens(),
 	}, s.config.Hooks.Resources...)

@@ -27,6 +27,8 @@ type app struct{ *resource.Registry }
 func Register(r *resource.Registry) map[string][]*cobra.Command {
 	a := &app{r}
 	r.Register(a.nodeKind(), configVersionKind(), componentKind(), a.streamKind(), operationKind(), variableKind())
+	// Rollouts are applied last, because their streams may need the configuration of the nodes.
+	r.Extend("Rollout", resource.Hooks{Order: 2, Normalize: normalizeRollout})
 	return map[string][]*cobra.Command{
 		"create":    {a.createNodeCommand(), a.createConfigVersionCommand()},
 		"run":       {a.runCommand()},

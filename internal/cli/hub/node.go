@@ -153,7 +153,7 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 	case len(m.Annotations) > 0:
 		return nil, errors.New("nodes do not support annotations")
 	case live != nil && !maps.Equal(m.Labels, live.Metadata.Labels):
-		return nil, errors.New("a node's labels cannot be changed after registration")
+		return c.writeLabels(ctx, desired, live, dryRun)
 	}
 	version, err := spec.publish(ctx, c.env, c.hub, "spec.config", "", dryRun)
 	if err != nil || dryRun {
@@ -167,6 +167,32 @@ func (c nodes) Write(ctx context.Context, desired, live *meta.Object, dryRun boo
 	}
 	if version != "" {
 		_, err = c.hub.ApplyNodeConfig(ctx, m.Name, version, client.MutationOptions{IfGeneration: &m.Generation})
+	}
+	return desired, err
+}
+
+// writeLabels changes the labels of a node, and its configuration only if that differs too.
+func (c nodes) writeLabels(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
+	old, changes := live.Metadata.Labels, map[string]*string{}
+	for key := range old {
+		if _, kept := desired.Metadata.Labels[key]; !kept {
+			changes[key] = nil
+		}
+	}
+	for key, value := range desired.Metadata.Labels {
+		if was, ok := old[key]; !ok || was != value {
+			changes[key] = &value
+		}
+	}
+	// The configuration goes first: it may define variables for the streams that the labels attract.
+	spec, current, err := decodeSpecs[configSpec](desired, live)
+	if err == nil && spec != current {
+		unlabeled := *desired
+		unlabeled.Metadata.Labels = old
+		_, err = c.Write(ctx, &unlabeled, live, dryRun)
+	}
+	if err == nil && !dryRun {
+		_, err = c.hub.LabelNode(ctx, desired.Metadata.Name, changes, client.MutationOptions{})
 	}
 	return desired, err
 }

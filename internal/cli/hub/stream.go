@@ -110,6 +110,9 @@ func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *me
 		Name: s.StreamID, Generation: desired.Generation, CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
 		Labels: map[string]string{labelNode: s.NodeID},
 	}
+	if s.Rollout != "" {
+		m.Labels[labelRollout] = s.Rollout
+	}
 	if desired.State == hubv1.StateAbsent {
 		m.DeletionTimestamp = &s.ConvergenceSince // the Hub does not report the exact time
 	}
@@ -205,7 +208,9 @@ func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.
 
 func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
 	m := desired.Metadata
-	if len(m.Annotations) > 0 || len(m.Labels) > 0 && !maps.Equal(m.Labels, map[string]string{labelNode: c.node}) {
+	labels := maps.Clone(m.Labels)
+	delete(labels, labelRollout)
+	if len(m.Annotations) > 0 || len(labels) > 0 && !maps.Equal(labels, map[string]string{labelNode: c.node}) {
 		return nil, errors.New("streams do not support custom labels or annotations")
 	}
 	spec, _, err := decodeSpecs[streamSpec](desired, nil)

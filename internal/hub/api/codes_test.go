@@ -60,8 +60,8 @@ func TestUnknownRouteErrorFormat(t *testing.T) {
 	} {
 		fx.get(path).wantError(404, "not_found")
 	}
-	a := fx.send("edit", "PATCH", "/nodes/a", nil).wantError(405, "method_not_allowed")
-	if got := a.header.Get("Allow"); got != "DELETE, GET, HEAD, OPTIONS" {
+	a := fx.send("edit", "PUT", "/nodes/a", nil).wantError(405, "method_not_allowed")
+	if got := a.header.Get("Allow"); got != "DELETE, GET, HEAD, OPTIONS, PATCH" {
 		t.Errorf("Allow %q", got)
 	}
 	fx.send("edit", "DELETE", "/streams/events", nil).wantError(405, "method_not_allowed")

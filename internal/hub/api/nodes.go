@@ -27,6 +27,11 @@ type (
 		MutationHeaders
 		Body hubv1.NodeRegistration
 	}
+	nodePatch struct {
+		NodePath
+		MutationHeaders
+		Body hubv1.NodePatch
+	}
 	nodeDelete struct {
 		NodePath
 		MutationHeaders
@@ -46,6 +51,8 @@ func (s *service) registerNodes(a *rest.API) {
 	rest.Register(a, tag.write(http.MethodPost, nodesPath, "register-node", http.StatusCreated, "Register a node",
 		"The response contains the agent's enrollment token, which cannot be retrieved later."), s.registerNode)
 	rest.Register(a, tag.get(nodePath, "get-node", "Get a node"), s.getNode)
+	rest.Register(a, tag.write(http.MethodPatch, nodePath, "label-node", http.StatusOK, "Change a node's labels",
+		"Rollouts select nodes by their labels."), s.labelNode)
 	rest.Register(a, tag.write(http.MethodDelete, nodePath, "delete-node", http.StatusAccepted, "Delete a node",
 		"Stops the node's streams and deletes the node once its agent reports them absent. A node that never enrolled or has no streams is deleted immediately."), s.deleteNode)
 	rest.Register(a, tag.write(http.MethodPost, nodePath+"/enrolment", "renew-enrolment", http.StatusCreated, "Create a new enrollment token",
@@ -136,6 +143,38 @@ func (s *service) enrollmentChange(tx store.Tx, n *hub.Node, token string) (*cha
 		location: nodesPath + "/" + n.Name,
 		kind:     kindNode, name: n.Name, uid: n.UID, detail: map[string]any{"token_expires_at": expires},
 	}, nil
+}
+
+func (s *service) labelNode(ctx context.Context, in *nodePatch) (*response[hubv1.Node], error) {
+	m, err := s.begin(ctx, in.Body)
+	if err != nil {
+		return nil, err
+	}
+	return commit(ctx, m, http.StatusOK, func(tx store.Tx) (*change[hubv1.Node], error) {
+		n, err := s.Ledger.Node(tx, in.Node)
+		if err != nil {
+			return nil, err
+		}
+		if n.Labels == nil {
+			n.Labels = map[string]string{}
+		}
+		for key, value := range in.Body.Labels {
+			if value != nil {
+				n.Labels[key] = *value
+				continue
+			}
+			delete(n.Labels, key)
+			delete(n.Status.AgentLabels, key)
+		}
+		if err := problem.Invalid(validateLabels(n.Labels)...); err != nil {
+			return nil, err
+		}
+		if err := hub.Nodes.Update(tx, n); err != nil {
+			return nil, err
+		}
+		w, err := s.renderNode(tx, n)
+		return &change[hubv1.Node]{body: w, kind: kindNode, name: n.Name, uid: n.UID, detail: map[string]any{"labels": w.Labels}}, err
+	})
 }
 
 const maxLabels = 64

@@ -1,8 +1,6 @@
 package api
 
 import (
-	"maps"
-
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -14,17 +12,14 @@ func wireStream(s *hub.Stream) hubv1.Stream {
 		NodeID: node, StreamID: resource, Desired: s.Spec.Desired, Observed: s.Status.Observed,
 		Convergence: s.Status.Convergence.State, ConvergenceReason: s.Status.Convergence.Reason, ConvergenceSince: s.Status.Convergence.Since,
 		IntentID: s.Spec.IntentID, OperationID: s.Spec.IntentID, AttemptID: s.Status.AttemptID,
-		HealthyConfigVersion: s.Spec.LastHealthy,
-		CreatedAt:            s.CreatedAt, UpdatedAt: s.UpdatedAt,
+		HealthyConfigVersion: s.Spec.LastHealthy, Rollout: s.Labels[hub.LabelRollout],
+		CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
 	}
 }
 
 func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
-	labels := map[string]string{}
-	maps.Copy(labels, n.Status.AgentLabels)
-	maps.Copy(labels, n.Labels)
 	return hubv1.Node{
-		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: labels,
+		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n),
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
 		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
 		Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,

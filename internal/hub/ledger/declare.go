@@ -26,6 +26,8 @@ type Mutation struct {
 	ActionID                 string
 	Match                    hub.Match
 	Principal, CorrelationID string
+	// Claim, if set, replaces the stream's claim.
+	Claim *hub.Claim
 }
 
 // Declare creates a new generation and intent, superseding the previous intent. It does not wait
@@ -214,6 +216,9 @@ func (nt *nodeTxn) declare(tx store.Tx, s *stream, d hubv1.Desired, m *Mutation)
 	nt.intents[o.Name] = o
 	s.Spec.SetDesired(&d, m.Verb)
 	s.Spec.IntentID, s.changed = o.Name, true
+	if m.Claim != nil {
+		s.Spec.Claim = m.Claim
+	}
 	nt.updateStatus(s, o)
 	return o, nil
 }
@@ -229,6 +234,14 @@ func (nt *nodeTxn) supersede(s *stream) error {
 	o.Status.Convergence = s.Status.Convergence
 	o.changed = o.Status.Supersede(nt.now) || o.changed
 	return nil
+}
+
+// SetClaim replaces the claim of a stream without creating a generation. A nil claim releases the
+// stream. It returns [store.ErrConflict] if s is not the stored revision.
+func (l *Ledger) SetClaim(tx store.Tx, s hub.Stream, claim *hub.Claim) error {
+	s.Spec.Claim = claim
+	s.Labels = hub.StreamLabels(&s.Spec, &s.Status)
+	return hub.Streams.Update(tx, &s)
 }
 
 // Cancel cancels an intent. An attempt that was already dispatched still records its outcome.

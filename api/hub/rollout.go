@@ -1,0 +1,140 @@
+package hub
+
+import (
+	"encoding/json"
+	"errors"
+	"strconv"
+	"strings"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Rollout runs one config version as a stream on every node that matches a selector.
+type Rollout = meta.Resource[RolloutSpec, RolloutStatus]
+
+// RolloutSpec is the desired state of a rollout.
+type RolloutSpec struct {
+	Stream        string `json:"stream,omitempty" doc:"Name of the stream on each node. Defaults to the rollout's name. Immutable."`
+	Selector      string `json:"selector,omitempty" doc:"Label selector for nodes, such as region=eu,tier!=lab. If empty, all nodes match."`
+	ConfigVersion string `json:"configVersion,omitempty" doc:"The config version to run. Changing it starts a new revision."`
+	Config        string `json:"config,omitempty" writeOnly:"true" doc:"A configuration to publish. The server replaces it with its configVersion."`
+	Engine        Engine `json:"engine,omitempty" writeOnly:"true" enum:"benthos,process" doc:"The engine of config. Defaults to benthos; the CLI detects it."`
+
+	Canary                  Amount   `json:"canary,omitempty" doc:"Number or percentage of nodes in the first wave. Defaults to 1; 0 means no canary."`
+	Waves                   []Amount `json:"waves,omitempty" doc:"Cumulative numbers or percentages of nodes for the waves after the canary. A final wave covers the rest."`
+	MaxUnavailable          Amount   `json:"maxUnavailable,omitempty" doc:"Number or percentage of nodes that may have been updated without being healthy yet. Defaults to 25%."`
+	SoakSeconds             *int     `json:"soakSeconds,omitempty" doc:"How long a node must stay healthy to pass. Defaults to 30."`
+	ProgressDeadlineSeconds int      `json:"progressDeadlineSeconds,omitempty" doc:"How long an online node may take to become healthy. Defaults to 600."`
+
+	State   RolloutState `json:"state,omitempty" enum:"running,paused,canceled" doc:"Whether the rollout may change nodes. If omitted from an update it is kept, except that a new config version ends a cancellation."`
+	Retries int          `json:"retries,omitempty" doc:"Increase it to repeat a rollout that rolled back, or else to update failed and overridden nodes again. It never decreases."`
+}
+
+// RolloutState is the state that an operator requests for a rollout.
+type RolloutState string
+
+// Values of [RolloutState].
+const (
+	RolloutStateRunning  RolloutState = "running"
+	RolloutStatePaused   RolloutState = "paused"
+	RolloutStateCanceled RolloutState = "canceled"
+)
+
+// RolloutPhase summarizes the progress of a rollout.
+type RolloutPhase string
+
+// Values of [RolloutPhase].
+const (
+	RolloutProgressing RolloutPhase = "progressing"
+	RolloutCompleted   RolloutPhase = "completed" // later nodes are still updated
+	RolloutRollingBack RolloutPhase = "rollingBack"
+	RolloutRolledBack  RolloutPhase = "rolledBack"
+	RolloutPaused      RolloutPhase = "paused"
+	RolloutCanceled    RolloutPhase = "canceled"
+)
+
+// ConditionConflict is True if another rollout selects the same stream on one of a rollout's nodes.
+const ConditionConflict = "Conflict"
+
+// RolloutStatus is the observed state of a rollout.
+type RolloutStatus struct {
+	meta.Readiness
+	Phase    RolloutPhase     `json:"phase,omitempty" enum:"progressing,completed,rollingBack,rolledBack,paused,canceled" doc:"Summary of the progress."`
+	Message  string           `json:"message,omitempty" doc:"What the rollout is waiting for, or how it ended."`
+	Current  RolloutRevision  `json:"current,omitzero" doc:"The latest revision."`
+	Stable   RolloutRevision  `json:"stable,omitzero" doc:"The latest revision that completed. After a rollback, nodes that join get this one."`
+	Retries  int              `json:"retries,omitempty" doc:"The latest spec.retries that was observed."`
+	Wave     int              `json:"wave,omitempty" doc:"The wave in progress, starting at 1 and counting the canary."`
+	Waves    int              `json:"waves,omitempty" doc:"The number of waves, while one is in progress."`
+	Nodes    RolloutNodes     `json:"nodes" doc:"The matching nodes, counted by state."`
+	Failure  *RolloutProblem  `json:"failure,omitempty" doc:"Why the current revision was rolled back."`
+	Problems []RolloutProblem `json:"problems,omitempty" doc:"Up to 10 of the failed, conflicting and overridden nodes."`
+}
+
+// RolloutRevision is one attempt to roll out a config version.
+type RolloutRevision struct {
+	Revision      int64  `json:"revision" doc:"Starts at 1 and increases with each new config version, retry after a rollback, and resumption after a cancellation."`
+	ConfigVersion string `json:"configVersion" doc:"The config version."`
+}
+
+// RolloutNodes counts the nodes of a rollout. Total is the sum of the other fields.
+type RolloutNodes struct {
+	Total       int `json:"total" doc:"Nodes that match the selector."`
+	Updated     int `json:"updated" doc:"Nodes that have stayed healthy on the config version for the soak time."`
+	Soaking     int `json:"soaking,omitempty" doc:"Nodes that are healthy, but not yet for the soak time."`
+	Updating    int `json:"updating,omitempty" doc:"Nodes that are being updated or restored."`
+	Pending     int `json:"pending,omitempty" doc:"Online nodes that wait for their turn."`
+	Offline     int `json:"offline,omitempty" doc:"Nodes that catch up when they come online."`
+	Failed      int `json:"failed,omitempty" doc:"Nodes whose stream is blocked, degraded or past the progress deadline."`
+	Restored    int `json:"restored,omitempty" doc:"After a rollback, nodes that are back at their earlier state or never left it."`
+	Overridden  int `json:"overridden,omitempty" doc:"Nodes whose stream an operator changed after the rollout did."`
+	Conflicting int `json:"conflicting,omitempty" doc:"Nodes whose stream belongs to another rollout."`
+}
+
+// RolloutProblem explains why a node does not run a rollout's config version.
+type RolloutProblem struct {
+	Node    string `json:"node" doc:"Name of the node."`
+	Reason  string `json:"reason" doc:"The stream's failure code, or progress_deadline, conflict or overridden."`
+	Message string `json:"message" doc:"Human-readable cause, such as the connector's error."`
+}
+
+// Values of [RolloutProblem.Reason] other than failure codes.
+const (
+	ReasonProgressDeadline = "progress_deadline"
+	ReasonConflict         = "conflict"
+	ReasonOverridden       = "overridden"
+)
+
+// Amount is a number of nodes, such as "3", or a percentage, such as "25%". It also decodes from a
+// JSON number.
+type Amount string
+
+// UnmarshalJSON implements [json.Unmarshaler].
+func (a *Amount) UnmarshalJSON(data []byte) error {
+	if json.Unmarshal(data, (*string)(a)) == nil {
+		return nil
+	}
+	var n json.Number
+	if json.Unmarshal(data, &n) != nil {
+		return errors.New("must be a number or a percentage")
+	}
+	*a = Amount(n)
+	return nil
+}
+
+// Parse returns the number in a. ok is false unless it is a whole number, and at most 100 for a
+// percentage.
+func (a Amount) Parse() (n int, percent, ok bool) {
+	digits, percent := strings.CutSuffix(string(a), "%")
+	u, err := strconv.ParseUint(digits, 10, 31)
+	return int(u), percent, err == nil && (!percent || u <= 100)
+}
+
+// Of returns the number of nodes that a stands for, at most total. Percentages are rounded up.
+func (a Amount) Of(total int) int {
+	n, percent, _ := a.Parse()
+	if percent {
+		n = (n*total + 99) / 100
+	}
+	return min(n, total)
+}

@@ -1,0 +1,271 @@
+package hub
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+// labelRollout holds the rollout that manages a stream.
+const labelRollout = "freehold.dev/rollout"
+
+// normalizeRollout lets spec.config be a mapping, and detects its engine.
+func normalizeRollout(_ context.Context, _ *client.Client, desired, _ *meta.Object) error {
+	var spec map[string]json.RawMessage
+	var inline configSpec
+	if json.Unmarshal(desired.Spec, &spec) != nil || json.Unmarshal(desired.Spec, &inline) != nil || inline.Config == "" {
+		return nil //nolint:nilerr // the server reports malformed fields
+	}
+	var err error
+	spec["config"], _ = json.Marshal(inline.Config)
+	spec["engine"], _ = json.Marshal(cmp.Or(inline.Engine, detectEngine(string(inline.Config))))
+	desired.Spec, err = json.Marshal(spec)
+	return err
+}
+
+// RolloutCommands returns the subcommands of "rollout".
+func RolloutCommands(r *resource.Registry) []*cobra.Command {
+	a := &app{r}
+	setState := func(state hubv1.RolloutState) func(*hubv1.Rollout) error {
+		return func(r *hubv1.Rollout) error {
+			if r.Spec.State == hubv1.RolloutStateCanceled && state == hubv1.RolloutStatePaused {
+				return fmt.Errorf("rollout %s is canceled; to start it again: freehold rollout resume %[1]s", r.Metadata.Name)
+			}
+			if r.Spec.State == state && r.Status.Failure != nil && state == hubv1.RolloutStateRunning {
+				return fmt.Errorf("rollout %s has rolled back; to try again: freehold rollout retry %[1]s", r.Metadata.Name)
+			}
+			r.Spec.State = state
+			return nil
+		}
+	}
+	return []*cobra.Command{
+		a.rolloutStartCommand(),
+		a.rolloutStatusCommand(),
+		a.rolloutChangeCommand("pause", "paused", "Stop changing nodes until the rollout is resumed", setState(hubv1.RolloutStatePaused)),
+		a.rolloutChangeCommand("resume", "resumed", "Continue a paused or canceled rollout", setState(hubv1.RolloutStateRunning)),
+		a.rolloutChangeCommand("cancel", "canceled", "End a rollout and leave every node as it is", setState(hubv1.RolloutStateCanceled)),
+		a.rolloutChangeCommand("retry", "retried", "Repeat a rollout that rolled back, or update its failed and overridden nodes", func(r *hubv1.Rollout) error {
+			r.Spec.State = hubv1.RolloutStateRunning
+			r.Spec.Retries++
+			return nil
+		}),
+	}
+}
+
+// rolloutCommand completes a command whose argument is NAME or rollout/NAME.
+func (a *app) rolloutCommand(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		return cmdutil.ExactArgs("NAME")(cmd, cmdutil.TrimKind("rollout", args, 1))
+	}
+	cmd.ValidArgsFunction = a.CompleteNames("rollout", nil)
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		return run(ctx, c, cmdutil.TrimKind("rollout", args, 1)[0])
+	})
+	return cmd
+}
+
+func (a *app) rolloutChangeCommand(verb, outcome, short string, change func(*hubv1.Rollout) error) *cobra.Command {
+	return a.rolloutCommand(&cobra.Command{Use: verb + " NAME", Short: short}, func(ctx context.Context, c *client.Client, name string) error {
+		_, err := client.Rollouts(c).Modify(ctx, name, change)
+		if err == nil {
+			a.Printf("rollout/%s %s\n", name, outcome)
+		}
+		return err
+	})
+}
+
+func (a *app) rolloutStartCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "start NAME",
+		Short: "Publish a configuration and roll it out",
+		Long: `Publish a configuration and roll it out as the stream NAME. A new rollout needs --selector and has the
+default strategy; an existing one keeps its settings. To set the strategy, use a Rollout manifest.`,
+		Example: "  freehold rollout start orders -f orders.yaml --selector region=eu --wait",
+	}
+	configVersion := a.configSourceFlags(cmd, "")
+	selector := cmd.Flags().StringP("selector", "l", "", "label selector for the nodes; '' selects all")
+	var wait bool
+	var timeout time.Duration
+	cmdutil.WaitFlags(cmd, &wait, &timeout, false, "show progress until the rollout ends")
+	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
+		version, err := configVersion(ctx, c.Hub())
+		if err != nil {
+			return err
+		}
+		outcome, selected := "configured", cmd.Flags().Changed("selector")
+		_, err = client.Rollouts(c).Modify(ctx, name, func(r *hubv1.Rollout) error {
+			if selected {
+				r.Spec.Selector = *selector
+			}
+			if r.Spec.ConfigVersion == version && r.Status.Failure != nil {
+				r.Spec.Retries++
+			}
+			r.Spec.ConfigVersion, r.Spec.State = version, hubv1.RolloutStateRunning
+			return nil
+		})
+		if client.IsNotFound(err) {
+			if !selected {
+				return cmdutil.Usagef("--selector is required for a new rollout; use --selector '' for all nodes")
+			}
+			outcome = "created"
+			_, err = client.Rollouts(c).Create(ctx, &hubv1.Rollout{Metadata: meta.Metadata{Name: name}, Spec: hubv1.RolloutSpec{Selector: *selector, ConfigVersion: version}})
+		}
+		if err != nil {
+			return err
+		}
+		a.Printf("rollout/%s %s\n", name, outcome)
+		if !wait {
+			return nil
+		}
+		return a.followRollout(ctx, c, name, true, timeout)
+	})
+}
+
+func (a *app) rolloutStatusCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "status NAME",
+		Short: "Show the progress of a rollout until it ends",
+		Long: `Show the progress of a rollout until it ends. The exit status is 0 if it completed, and 1 if it rolled
+back, was canceled, has failed or conflicting nodes, or has not ended in time.`,
+		Example: "  freehold apply -f rollout.yaml && freehold rollout status orders",
+	}
+	var wait bool
+	var timeout time.Duration
+	cmdutil.WaitFlags(cmd, &wait, &timeout, true, "wait until the rollout ends")
+	return a.rolloutCommand(cmd, func(ctx context.Context, c *client.Client, name string) error {
+		return a.followRollout(ctx, c, name, wait, timeout)
+	})
+}
+
+// followRollout shows a rollout's progress on standard error and its outcome on standard output.
+func (a *app) followRollout(ctx context.Context, c *client.Client, name string, wait bool, timeout time.Duration) error {
+	ctx, cancel := cmdutil.WithTimeout(ctx, timeout)
+	defer cancel()
+	if _, err := client.Rollouts(c).Get(ctx, name); err != nil {
+		return err
+	}
+	p := &rolloutProgress{name: name, wait: wait, started: a.Now()}
+	err := ui.NewScreen(a.Err, a.Getenv).Follow(ctx, a.Now, p, func(ctx context.Context, send func(ui.Update)) error {
+		for e, err := range client.Rollouts(c).Watch(ctx, client.WatchOptions{Name: name, OnRetry: ui.RetryWarner(send)}) {
+			switch {
+			case err != nil:
+				return err
+			case e.Type == meta.Deleted:
+				return fmt.Errorf("rollout %s was deleted", name)
+			case e.Type != meta.Bookmark && e.Object.Status.ObservedGeneration >= e.Object.Metadata.Generation:
+				send(func(time.Time) []ui.Note { return p.observe(&e.Object.Status) })
+			}
+		}
+		return nil
+	})
+	switch {
+	case err == nil:
+		a.Printf("rollout/%s completed: %s\n", name, p.status.Message)
+	case errors.Is(err, context.Canceled):
+		a.Notef("\nThe rollout continues on the server. To resume waiting:\n  freehold rollout status %s\n", name)
+	case errors.Is(err, cmdutil.ErrTimeout):
+		return fmt.Errorf("rollout %s: %w: %s", name, err, cmp.Or(p.status.Message, "the server has not observed it yet"))
+	}
+	return err
+}
+
+// rolloutProgress is the [ui.Model] of a rollout.
+type rolloutProgress struct {
+	name    string
+	wait    bool
+	started time.Time
+	status  hubv1.RolloutStatus
+}
+
+func (p *rolloutProgress) observe(s *hubv1.RolloutStatus) []ui.Note {
+	old := p.status
+	if p.status = *s; old.Message == s.Message && old.Nodes == s.Nodes {
+		return nil
+	}
+	return []ui.Note{ui.Notef("%s; %s", rolloutCounts(s.Nodes), s.Message)}
+}
+
+func (p *rolloutProgress) holds(conditionType string) bool {
+	c := meta.FindCondition(p.status.Conditions, conditionType)
+	return c != nil && c.Status == meta.ConditionTrue
+}
+
+func (p *rolloutProgress) Done() (bool, error) {
+	switch s := &p.status; {
+	case p.holds(meta.ConditionReady):
+		return true, nil
+	case s.Phase == hubv1.RolloutRolledBack:
+		return true, fmt.Errorf("rollout %s: %s\n  roll out a corrected config, or try again: freehold rollout retry %[1]s", p.name, s.Message)
+	case p.holds(meta.ConditionStalled):
+		return true, fmt.Errorf("rollout %s: %s\n  for details: freehold describe rollout %[1]s", p.name, s.Message)
+	case !p.wait && s.Phase != "":
+		return true, fmt.Errorf("rollout %s has not ended: %s", p.name, s.Message)
+	}
+	return false, nil
+}
+
+func rolloutCounts(n hubv1.RolloutNodes) string {
+	var text strings.Builder
+	fmt.Fprintf(&text, "%d/%d updated", n.Updated, n.Total)
+	for _, c := range []struct {
+		n     int
+		state string
+	}{
+		{n.Soaking, "soaking"}, {n.Updating, "updating"}, {n.Restored, "restored"}, {n.Failed, "failed"},
+		{n.Offline, "offline"}, {n.Overridden, "overridden"}, {n.Conflicting, "conflicting"},
+	} {
+		if c.n > 0 {
+			fmt.Fprintf(&text, ", %d %s", c.n, c.state)
+		}
+	}
+	return text.String()
+}
+
+func (p *rolloutProgress) Lines(screen *ui.Screen, now time.Time) []string {
+	s, elapsed := &p.status, now.Sub(p.started)
+	mark := screen.Spinner(elapsed)
+	if done, err := p.Done(); done && err == nil {
+		mark = screen.Paint(ui.Green, "✓")
+	} else if done {
+		mark = screen.Paint(ui.Red, "✗")
+	}
+	return []string{
+		fmt.Sprintf("%s %s  %s  %s  %s", mark, screen.Paint(ui.Bold, "rollout "+p.name), s.Current.ConfigVersion, s.Phase, screen.Paint(ui.Dim, ui.Elapsed(elapsed))),
+		"    " + rolloutBar(screen, s.Nodes) + "  " + rolloutCounts(s.Nodes),
+		"    " + strings.Join(strings.Fields(s.Message), " "), // an error may span lines
+	}
+}
+
+// rolloutBar draws the updated, active and failed nodes as shares of all nodes.
+func rolloutBar(screen *ui.Screen, n hubv1.RolloutNodes) string {
+	const width = 30
+	var bar strings.Builder
+	nodes, drawn := 0, 0
+	add := func(count int, style, cell string) {
+		nodes += count
+		end := nodes * width / max(n.Total, 1)
+		if count > 0 {
+			end = max(end, drawn+1) // a canary is visible in any fleet
+		}
+		end = min(max(end, drawn), width)
+		bar.WriteString(screen.Paint(style, strings.Repeat(cell, end-drawn)))
+		drawn = end
+	}
+	add(n.Updated, ui.Green, "█")
+	add(n.Soaking+n.Updating, ui.Yellow, "▒")
+	add(n.Failed, ui.Red, "x")
+	return bar.String() + screen.Paint(ui.Dim, strings.Repeat("░", width-drawn))
+}

@@ -1,0 +1,87 @@
+package cli
+
+import (
+	"testing"
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+)
+
+const rolloutManifest = `kind: Rollout
+metadata: {name: orders}
+spec:
+  selector: site
+  canary: 1
+  waves: [50%]
+  soakSeconds: 0
+  config:
+    command: /usr/bin/yes
+`
+
+func TestRolloutCommands(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, local *testAgent) {
+		s.file("rollout.yaml", rolloutManifest)
+		text := s.transcript("apply -f rollout.yaml --dry-run", "get config-versions", "apply -f rollout.yaml", "apply -f rollout.yaml",
+			"rollout status orders --wait=false", "rollout status rollout/orders --timeout 5s")
+		j := s.background("rollout", "status", "orders")
+		local.converge("orders")
+		j.exits(t, 0, "1/2 updated, 1 offline")
+		want(t, j.out.String(), "rollout/orders completed: cfg-1 runs on 1 of 2 nodes")
+		text += s.transcript("get rollouts -o wide", "get streams -l freehold.dev/rollout=orders -o name", "get operations --field-selector spec.correlationId=rollout-orders",
+			"rollout pause orders", "apply -f rollout.yaml", "get rollout orders -o jsonpath={.spec.state}", "rollout resume orders")
+
+		j = s.background("rollout", "start", "orders", "-f", "orders.yaml", "--wait")
+		<-time.After(time.Second)
+		local.fail("orders")
+		<-time.After(time.Second)
+		local.converge("orders")
+		j.exits(t, 1, "rolled back cfg-2, which failed on node local: exited with status 3 (exit_status)", "freehold rollout retry orders")
+		golden(t, "rollout", text+s.transcript("wait rollout/orders", "rollout resume orders", "rollout retry orders", "rollout cancel orders", "rollout status orders",
+			"rollout pause orders", "apply -f rollout.yaml", "get rollout orders -o jsonpath={.spec.state},{.spec.retries}", "delete rollout orders", "rollout status orders",
+			"rollout start other --config-version cfg-1", "rollout start other --config-version cfg-1 -l site=local", "rollout status"))
+	})
+}
+
+func TestRolloutValidation(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		s.ok("rollout", "start", "orders", "-f", "orders.yaml", "-l", "none")
+		s.ok("create", "config-version", "-f", "node.yaml")
+		for patch, field := range map[string]string{
+			"stream: other":                           "spec.stream",
+			"stream: " + hubv1.NodeConfig:             "spec.stream",
+			"selector: 'a in'":                        "spec.selector",
+			"selector: {a: b}":                        "spec.selector",
+			"configVersion: null":                     "spec.configVersion",
+			"configVersion: cfg-9":                    "spec.configVersion",
+			"configVersion: cfg-2":                    "is a node configuration",
+			"config: 'inptu: 1'":                      "spec.config",
+			"config: 'a: 1', configVersion: cfg-2":    "cannot be combined",
+			"config: 'log_level: info', engine: node": "spec.engine",
+			"engine: process":                         "spec.engine",
+			"canary: -1":                              "spec.canary",
+			"canary: 1.5":                             "spec.canary",
+			"canary: true":                            "spec.canary",
+			"maxUnavailable: 0":                       "spec.maxUnavailable",
+			"maxUnavailable: 101%":                    "spec.maxUnavailable",
+			"waves: [50%, 10%]":                       "spec.waves[1]",
+			"soakSeconds: -1":                         "spec.soakSeconds",
+			"progressDeadlineSeconds: 99999999":       "spec.progressDeadlineSeconds",
+			"state: stopped":                          "spec.state",
+			"retries: -1":                             "spec.retries",
+		} {
+			has(t, s.fails("patch", "rollout", "orders", "-p", "spec: {"+patch+"}"), field)
+		}
+	})
+}
+
+func TestLabelNode(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		s.ok("configure", "node", "local", "-f", "node.yaml")
+		s.ok("rollout", "start", "orders", "-f", "orders.yaml", "-l", "tier=edge")
+		want(t, s.ok("label", "node", "local", "tier=edge", "site-"), "node/local labeled")
+		<-time.After(time.Second)
+		has(t, s.ok("get", "node", "local", "-o", "jsonpath={.metadata.labels} generation {.metadata.generation}"), `{"tier":"edge"} generation 1`)
+		want(t, s.ok("get", "streams", "-o", "name"), "stream/local/orders")
+		has(t, s.fails("label", "node", "local", "tier=not valid", "--overwrite"), "labels[tier]")
+	})
+}

@@ -1,0 +1,182 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Defaults and limits of a rollout.
+const (
+	defaultSoakSeconds     = 30
+	defaultDeadlineSeconds = 600
+	maxRolloutSeconds      = 30 * 24 * 3600
+	maxWaves               = 32
+	maxSelector            = 4096
+)
+
+type rolloutChange = resource.Change[hubv1.RolloutSpec, hubv1.RolloutStatus]
+
+// Rollouts defines the Rollout kind. It needs l and linter only to publish spec.config.
+func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
+	return &resource.Definition[hubv1.RolloutSpec, hubv1.RolloutStatus]{
+		Info: &resource.Info{
+			Kind: "Rollout", Singular: "rollout", Plural: "rollouts", ShortNames: []string{"ro"},
+			Description:  "A rollout runs one config version as a stream on every node that matches a selector. It updates the nodes in waves, and rolls back if one fails.",
+			Storage:      hub.Rollouts.Kind,
+			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			NoFinalizers: true,
+			Columns: []meta.Column{
+				{Name: "STREAM", JSONPath: "{.spec.stream}"},
+				{Name: "CONFIG", JSONPath: "{.spec.configVersion}"},
+				{Name: "PHASE", JSONPath: "{.status.phase}"},
+				{Name: "UPDATED", JSONPath: "{.status.nodes.updated}/{.status.nodes.total}"},
+				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`},
+				{Name: "SELECTOR", JSONPath: "{.spec.selector}", Default: "<all>"},
+				{Name: "STABLE", JSONPath: "{.status.stable.configVersion}", Wide: true},
+				{Name: "MESSAGE", JSONPath: "{.status.message}", Wide: true},
+			},
+		},
+		Default: func(ctx context.Context, c *rolloutChange) error {
+			if err := publishInline(ctx, c, l, linter); err != nil {
+				return err
+			}
+			defaultRollout(c)
+			return nil
+		},
+		Validate: validateRollout,
+	}
+}
+
+// publishInline replaces spec.config with its config version.
+func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, linter Linter) error {
+	s, path := &c.New.Spec, field.NewPath("spec")
+	engine := cmp.Or(s.Engine, hubv1.EngineBenthos)
+	switch {
+	case s.Config == "" && s.Engine != "":
+		return resource.Invalid(field.Forbidden(path.Child("engine"), "requires spec.config"))
+	case s.Config == "":
+		return nil
+	case s.ConfigVersion != "" && (c.Old == nil || s.ConfigVersion != c.Old.Spec.ConfigVersion): // a patch repeats the old one
+		return resource.Invalid(field.Forbidden(path.Child("config"), "cannot be combined with spec.configVersion"))
+	case engine != hubv1.EngineBenthos && engine != hubv1.EngineProcess:
+		return resource.Invalid(field.NotSupported(path.Child("engine"), resource.Truncate(string(engine)), []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess}))
+	}
+	content := s.Config
+	err := resource.Compute(c.Tx, "lint", func() error {
+		found, err := linter.Lint(ctx, engine, content)
+		if err == nil && len(found) > 0 {
+			return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(found)})
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	config, _, err := l.PublishConfig(c.Tx, engine, content, "rollout "+resource.Truncate(c.Name), rest.CallerName(ctx))
+	if err != nil {
+		return err
+	}
+	s.ConfigVersion, s.Config, s.Engine = config.Name, "", ""
+	return nil
+}
+
+func defaultRollout(c *rolloutChange) {
+	s := &c.New.Spec
+	if c.Old != nil {
+		// Applying a manifest again must not undo what the rollout commands did.
+		old := &c.Old.Spec
+		s.Stream = cmp.Or(s.Stream, old.Stream)
+		if s.Retries >= 0 {
+			s.Retries = max(s.Retries, old.Retries)
+		}
+		if old.State != hubv1.RolloutStateCanceled || s.ConfigVersion == old.ConfigVersion {
+			s.State = cmp.Or(s.State, old.State)
+		}
+	}
+	s.Stream = cmp.Or(s.Stream, c.Name)
+	s.State = cmp.Or(s.State, hubv1.RolloutStateRunning)
+	s.Canary = cmp.Or(s.Canary, "1")
+	s.MaxUnavailable = cmp.Or(s.MaxUnavailable, "25%")
+	s.SoakSeconds = cmp.Or(s.SoakSeconds, new(defaultSoakSeconds))
+	s.ProgressDeadlineSeconds = cmp.Or(s.ProgressDeadlineSeconds, defaultDeadlineSeconds)
+}
+
+func validateRollout(c *rolloutChange) (field.ErrorList, error) {
+	s, path := &c.New.Spec, field.NewPath("spec")
+	errs := validateStrategy(s, path)
+	if err := hubv1.ValidateID(s.Stream); err != nil {
+		errs = append(errs, field.Invalid(path.Child("stream"), resource.Truncate(s.Stream), err.Error()))
+	} else if c.Old != nil && s.Stream != c.Old.Spec.Stream {
+		errs = append(errs, field.Forbidden(path.Child("stream"), "is immutable; create another rollout"))
+	}
+	if len(s.Selector) > maxSelector {
+		errs = append(errs, field.TooLong(path.Child("selector"), "", maxSelector))
+	} else if _, err := labels.Parse(s.Selector); err != nil {
+		errs = append(errs, field.Invalid(path.Child("selector"), resource.Truncate(s.Selector), err.Error()))
+	}
+	if states := []hubv1.RolloutState{hubv1.RolloutStateRunning, hubv1.RolloutStatePaused, hubv1.RolloutStateCanceled}; !slices.Contains(states, s.State) {
+		errs = append(errs, field.NotSupported(path.Child("state"), resource.Truncate(string(s.State)), states))
+	}
+	if s.Retries < 0 {
+		errs = append(errs, field.Invalid(path.Child("retries"), s.Retries, "must not be negative"))
+	}
+	path = path.Child("configVersion")
+	if s.ConfigVersion == "" {
+		return append(errs, field.Required(path, "set spec.configVersion or spec.config")), nil
+	}
+	switch config, err := hub.Configs.Get(c.Tx, s.ConfigVersion); {
+	case errors.Is(err, store.ErrNotFound):
+		errs = append(errs, field.NotFound(path, resource.Truncate(s.ConfigVersion)))
+	case err != nil:
+		return nil, err
+	case config.Spec.Engine == hubv1.EngineNode:
+		errs = append(errs, field.Invalid(path, s.ConfigVersion, "is a node configuration, not a stream configuration"))
+	}
+	return errs, nil
+}
+
+func validateStrategy(s *hubv1.RolloutSpec, path *field.Path) (errs field.ErrorList) {
+	amount := func(path *field.Path, a hubv1.Amount, least int) {
+		if n, _, ok := a.Parse(); !ok || n < least {
+			errs = append(errs, field.Invalid(path, resource.Truncate(string(a)),
+				fmt.Sprintf("must be a whole number of at least %d, or a percentage from %d%% to 100%%", least, least)))
+		}
+	}
+	amount(path.Child("canary"), s.Canary, 0)
+	amount(path.Child("maxUnavailable"), s.MaxUnavailable, 1)
+	if len(s.Waves) > maxWaves {
+		return append(errs, field.TooMany(path.Child("waves"), len(s.Waves), maxWaves))
+	}
+	largest := map[bool]int{} // by unit
+	for i, wave := range s.Waves {
+		amount(path.Child("waves").Index(i), wave, 1)
+		if n, percent, ok := wave.Parse(); ok && n > 0 {
+			if n <= largest[percent] {
+				errs = append(errs, field.Invalid(path.Child("waves").Index(i), string(wave), "must be larger than the earlier waves, because sizes are cumulative"))
+			}
+			largest[percent] = n
+		}
+	}
+	seconds := func(name string, n int) {
+		if n < 0 || n > maxRolloutSeconds {
+			errs = append(errs, field.Invalid(path.Child(name), n, fmt.Sprintf("must be between 0 and %d (30 days)", maxRolloutSeconds)))
+		}
+	}
+	seconds("soakSeconds", *s.SoakSeconds)
+	seconds("progressDeadlineSeconds", s.ProgressDeadlineSeconds)
+	return errs
+}

@@ -1,0 +1,47 @@
+package hub
+
+import (
+	"time"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Rollouts is the store type of rollouts.
+var Rollouts = store.Type[hubv1.RolloutSpec, hubv1.RolloutStatus]{Kind: store.Kind{Name: "rollout", Version: 1}}
+
+// Rollout is a stored rollout.
+type Rollout = store.Resource[hubv1.RolloutSpec, hubv1.RolloutStatus]
+
+// LabelRollout holds the name of the rollout that has claimed a stored stream.
+const LabelRollout = "rollout"
+
+// Claim is a rollout's record of one node. It is stored with the node's stream, so that it is
+// written together with the intent and the rollout's own size does not depend on the fleet's.
+type Claim struct {
+	Rollout string `json:"rollout"`
+	UID     string `json:"uid"`
+	// Revision is the rollout's revision that the node was last given.
+	Revision int64 `json:"revision,omitempty"`
+	// ConfigVersion is the version of Revision. It is empty once the node was rolled back.
+	ConfigVersion string `json:"config_version,omitempty"`
+	// At is when the rollout last changed the stream.
+	At time.Time `json:"at"`
+	// Passed records that the node stayed healthy for the soak time, or finished rolling back.
+	Passed bool `json:"passed,omitempty"`
+	// Retries is the latest value of spec.retries that was applied to the node. Requeued means that
+	// it asked for another update.
+	Retries  int  `json:"retries,omitempty"`
+	Requeued bool `json:"requeued,omitempty"`
+	// Previous is what a rollback restores.
+	Previous Baseline `json:"previous,omitzero"`
+}
+
+// Baseline is the state of a stream before a rollout changed it.
+type Baseline struct {
+	State         hubv1.State `json:"state"`
+	ConfigVersion string      `json:"config_version,omitempty"`
+	// Revision is the earlier [Claim.Revision], if any.
+	Revision  int64 `json:"revision,omitempty"`
+	Unhealthy bool  `json:"unhealthy,omitempty"`
+}

@@ -1,0 +1,454 @@
+// Package rollout updates a stream on many nodes, wave by wave. [Decide] holds the logic and
+// [Controller] applies its decisions.
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/internal/hub"
+)
+
+// Clock is the time of a decision.
+type Clock struct {
+	Now time.Time
+	// Started is when the server started. Nodes were not observed before, so earlier time counts
+	// toward neither a soak nor a deadline.
+	Started time.Time
+}
+
+// Plan is the result of [Decide]. The statuses must be stored before the steps are taken.
+type Plan struct {
+	// Statuses has one element for each rollout.
+	Statuses []hubv1.RolloutStatus
+	Steps    []Step
+	// After is the time until a soak or deadline ends, or 0 if there is none.
+	After time.Duration
+}
+
+// Step is a write to the stream of one node.
+type Step struct {
+	Node *Node
+	// Claim replaces the stream's claim. If it is nil, the stream is released.
+	Claim *hub.Claim
+	// Verb, if set, declares State and ConfigVersion.
+	Verb          hubv1.Verb
+	State         hubv1.State
+	ConfigVersion string
+}
+
+// Decide returns the next steps of all the rollouts of one stream name, oldest first. It does not
+// modify its arguments.
+func Decide(rollouts []*hub.Rollout, nodes []*Node, clock Clock) Plan {
+	decisions := make([]*decision, len(rollouts))
+	for i, r := range rollouts {
+		decisions[i] = newDecision(r, clock)
+	}
+	var members []*member
+	for _, n := range nodes {
+		members = append(members, assign(n, decisions))
+	}
+	var plan Plan
+	for _, d := range decisions {
+		d.decide()
+		plan.Statuses = append(plan.Statuses, d.status)
+		plan.After = sooner(plan.After, d.after)
+	}
+	for _, m := range members {
+		stored, next := m.Stream.Spec.Claim, m.step.Claim
+		if m.step.Verb != "" || (stored == nil) != (next == nil) || next != nil && *next != *stored {
+			plan.Steps = append(plan.Steps, m.step)
+		}
+	}
+	return plan
+}
+
+// assign gives a node to the rollout that has already claimed its stream, or else to the oldest
+// one that selects it. The others only report the conflict, so rollouts never fight.
+func assign(n *Node, decisions []*decision) *member {
+	m := &member{Node: n, step: Step{Node: n}}
+	set := labels.Set(hub.NodeLabels(n.Node))
+	var owner *decision
+	var matching []*decision
+	for _, d := range decisions {
+		if n.Deleting() || !d.selector.Matches(set) {
+			continue
+		}
+		matching = append(matching, d)
+		if c := n.Stream.Spec.Claim; c != nil && c.UID == d.UID {
+			owner, m.step.Claim = d, new(*c)
+		}
+	}
+	if len(matching) == 0 {
+		return m
+	}
+	owner = cmp.Or(owner, matching[0])
+	owner.members = append(owner.members, m)
+	for _, d := range matching {
+		if d != owner {
+			d.lost = append(d.lost, *n.problem(hubv1.ReasonConflict, fmt.Sprintf("stream %s belongs to rollout %s", d.Spec.Stream, owner.Name)))
+			owner.contested = cmp.Or(owner.contested, fmt.Sprintf("rollout %s also selects stream %s on node %s", d.Name, d.Spec.Stream, n.Name))
+		}
+	}
+	return m
+}
+
+type nodeState int
+
+const (
+	pending nodeState = iota
+	updating
+	soaking
+	passed
+	failed
+	overridden
+	offline
+	numStates
+)
+
+// member is a node that belongs to a rollout.
+type member struct {
+	*Node
+	// step.Claim is a copy of the stored claim that the decision may change. It is nil until the
+	// rollout has updated the node.
+	step  Step
+	state nodeState
+	// cause is set if the node is failed or overridden.
+	cause *hubv1.RolloutProblem
+}
+
+// decision is the evaluation of one rollout.
+type decision struct {
+	*hub.Rollout
+	Clock
+	selector labels.Selector
+	members  []*member
+	// lost describes the matching nodes that belong to other rollouts. contested describes one of
+	// the members that another rollout selects.
+	lost      []hubv1.RolloutProblem
+	contested string
+
+	status hubv1.RolloutStatus
+	after  time.Duration
+}
+
+func newDecision(r *hub.Rollout, clock Clock) *decision {
+	d := &decision{Rollout: r, Clock: clock, status: r.Status, selector: labels.Nothing()}
+	s := &d.status
+	if r.Spec.State == hubv1.RolloutStateCanceled {
+		s.Stable = hubv1.RolloutRevision{} // the nodes are released, so there is nothing to maintain
+		return d
+	}
+	if selector, err := labels.Parse(r.Spec.Selector); err == nil { // the API has validated it
+		d.selector = selector
+	}
+	retried := s.Failure != nil && r.Spec.Retries > s.Retries
+	if s.Current.ConfigVersion != r.Spec.ConfigVersion || s.Phase == hubv1.RolloutCanceled || retried {
+		s.Current = hubv1.RolloutRevision{Revision: s.Current.Revision + 1, ConfigVersion: r.Spec.ConfigVersion}
+		s.Failure = nil
+	}
+	s.Retries = r.Spec.Retries
+	return d
+}
+
+func (d *decision) decide() {
+	s := &d.status
+	s.Wave, s.Waves = 0, 0
+	switch {
+	case d.Spec.State == hubv1.RolloutStateCanceled:
+		s.Phase = hubv1.RolloutCanceled
+	case s.Failure != nil:
+		d.rollBack()
+	case s.Stable == s.Current:
+		s.Phase = hubv1.RolloutCompleted
+		d.catchUp()
+	default:
+		d.progress()
+	}
+	d.report()
+}
+
+func (d *decision) paused() bool { return d.Spec.State == hubv1.RolloutStatePaused }
+
+// progress works on the first wave whose nodes have not all passed, or begins the rollback.
+func (d *decision) progress() {
+	s := &d.status
+	s.Phase = hubv1.RolloutProgressing
+	d.assessAll(s.Current)
+	n := d.count()
+	// A node that was already unhealthy cannot condemn a version, unless no other node vouches for it.
+	unproved := n[passed]+n[soaking]+n[updating] == 0
+	for _, m := range d.members {
+		if m.state == failed && !d.paused() && (unproved || !m.step.Claim.Previous.Unhealthy) {
+			s.Failure = m.cause
+			d.rollBack()
+			return
+		}
+	}
+	done, unavailable := n[passed]+n[failed], n[updating]
+	if n[passed] == 0 || d.paused() {
+		done, unavailable = n[passed], n[updating]+n[failed]
+	}
+	total := n[pending] + n[updating] + n[soaking] + n[passed] + n[failed]
+	limits := d.waveLimits(total)
+	wave := slices.IndexFunc(limits, func(limit int) bool { return done < limit })
+	switch {
+	case wave >= 0:
+		s.Wave, s.Waves = wave+1, len(limits)
+		d.start(s.Current, min(limits[wave]-(total-n[pending]), d.maxUnavailable()-unavailable))
+	case n[passed] > 0:
+		s.Phase, s.Stable = hubv1.RolloutCompleted, s.Current
+	}
+}
+
+// waveLimits returns the cumulative sizes of the waves that are not empty.
+func (d *decision) waveLimits(total int) (limits []int) {
+	last := 0
+	for _, amount := range slices.Concat([]hubv1.Amount{d.Spec.Canary}, d.Spec.Waves, []hubv1.Amount{"100%"}) {
+		if n := amount.Of(total); n > last {
+			limits, last = append(limits, n), n
+		}
+	}
+	return limits
+}
+
+// maxUnavailable is relative to the online nodes, because the others are unavailable already.
+func (d *decision) maxUnavailable() int {
+	online := 0
+	for _, m := range d.members {
+		if m.online() {
+			online++
+		}
+	}
+	return d.Spec.MaxUnavailable.Of(online)
+}
+
+// catchUp gives the stable revision to nodes that missed it. Their failures are only reported: the
+// version has passed elsewhere, and the agent falls back or recovers by itself.
+func (d *decision) catchUp() {
+	d.assessAll(d.status.Stable)
+	for _, m := range d.members {
+		if m.state == failed && !m.online() {
+			m.state, m.cause = offline, nil
+		}
+	}
+	d.start(d.status.Stable, d.maxUnavailable()-d.count()[updating])
+}
+
+func (d *decision) count() (n [numStates]int) {
+	for _, m := range d.members {
+		n[m.state]++
+	}
+	return n
+}
+
+func (d *decision) assessAll(target hubv1.RolloutRevision) {
+	for _, m := range d.members {
+		m.state, m.cause = d.assess(m, target)
+		if c := m.step.Claim; c != nil && c.Retries < d.Spec.Retries {
+			c.Retries = d.Spec.Retries
+			c.Requeued = c.Requeued || m.state == failed || m.state == overridden
+			m.state, m.cause = d.assess(m, target)
+		}
+		if m.state == pending && m.healthy(target.ConfigVersion) {
+			d.claim(m, target) // it needs no intent
+			m.state, m.cause = d.assess(m, target)
+		}
+	}
+}
+
+// assess compares a node with the target, and records in its claim that it has passed.
+func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *hubv1.RolloutProblem) {
+	c := m.step.Claim
+	if c == nil || c.Revision < target.Revision || c.Requeued {
+		if !m.online() {
+			return offline, nil
+		}
+		return pending, nil
+	}
+	if !m.desires(target.ConfigVersion) || m.interrupted() {
+		return overridden, m.problem(hubv1.ReasonOverridden, "the stream was changed outside the rollout")
+	}
+	switch f := m.failure(); {
+	case f != nil:
+		return failed, f
+	case c.Passed:
+		return passed, nil
+	case !m.online():
+		return offline, nil
+	case m.healthy(target.ConfigVersion):
+		if !d.reached(latest(m.unchangedSince(), d.Started).Add(d.soak())) {
+			return soaking, nil
+		}
+		c.Passed = true
+		return passed, nil
+	}
+	return d.await(m)
+}
+
+func (d *decision) soak() time.Duration {
+	if d.Spec.SoakSeconds == nil {
+		return 0
+	}
+	return time.Duration(*d.Spec.SoakSeconds) * time.Second
+}
+
+func (d *decision) deadline() time.Duration {
+	return time.Duration(d.Spec.ProgressDeadlineSeconds) * time.Second
+}
+
+// await applies the progress deadline to a node that is not healthy yet. A stream that restarts
+// while it soaks gets new time, but one that keeps changing state cannot do so forever.
+func (d *decision) await(m *member) (nodeState, *hubv1.RolloutProblem) {
+	began, c := latest(m.step.Claim.At, m.Status.Since, d.Started), m.Stream.Status.Convergence
+	extension := min(max(c.Since.Sub(began), 0), d.soak())
+	if !d.reached(began.Add(extension + d.deadline())) {
+		return updating, nil
+	}
+	return failed, m.problem(hubv1.ReasonProgressDeadline, fmt.Sprintf("not healthy after %s; the stream is %s", d.deadline(), c.State))
+}
+
+// reached reports whether t has passed. If not, it schedules another decision for that time.
+func (d *decision) reached(t time.Time) bool {
+	remaining := t.Sub(d.Now)
+	if remaining > 0 {
+		d.after = sooner(d.after, remaining)
+	}
+	return remaining <= 0
+}
+
+// sooner returns the shorter of two delays, where 0 means never.
+func sooner(a, b time.Duration) time.Duration {
+	if a == 0 || b != 0 && b < a {
+		return b
+	}
+	return a
+}
+
+// start updates up to limit pending nodes. Those left on an unfinished revision go first, and those
+// that were already unhealthy go last, because they make poor canaries.
+func (d *decision) start(target hubv1.RolloutRevision, limit int) {
+	if d.paused() || limit <= 0 {
+		return
+	}
+	var first, next, last []*member
+	for _, m := range d.members {
+		switch {
+		case m.state != pending:
+		case d.baseline(m).Unhealthy:
+			last = append(last, m)
+		case d.unfinished(m):
+			first = append(first, m)
+		default:
+			next = append(next, m)
+		}
+	}
+	queue := slices.Concat(first, next, last)
+	for _, m := range queue[:min(limit, len(queue))] {
+		d.claim(m, target)
+		d.declare(m, hubv1.VerbSetState, hubv1.StateRunning, target.ConfigVersion)
+	}
+}
+
+// unfinished reports whether the node is declared to run a revision that has not completed.
+func (d *decision) unfinished(m *member) bool {
+	c := m.step.Claim
+	return c != nil && c.Revision > d.status.Stable.Revision && c.ConfigVersion != "" && m.desires(c.ConfigVersion)
+}
+
+// baseline returns what a rollback would restore. That is never an unfinished revision.
+func (d *decision) baseline(m *member) hub.Baseline {
+	if d.unfinished(m) {
+		return m.step.Claim.Previous
+	}
+	b := m.baseline()
+	if c := m.step.Claim; c != nil {
+		b.Revision = c.Revision
+	}
+	return b
+}
+
+func (d *decision) claim(m *member, target hubv1.RolloutRevision) {
+	m.step.Claim = &hub.Claim{
+		Rollout: d.Name, UID: d.UID, Revision: target.Revision, ConfigVersion: target.ConfigVersion,
+		At: d.Now, Retries: d.Spec.Retries, Previous: d.baseline(m),
+	}
+}
+
+func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, version string) {
+	m.step.Verb, m.step.State, m.step.ConfigVersion = verb, state, version
+	m.state = updating
+	if !m.online() {
+		m.state = offline
+	}
+	d.after = sooner(d.after, d.deadline())
+}
+
+// rollBack restores every node that runs an unfinished revision. Only the nodes on which it still
+// works wait for maxUnavailable.
+func (d *decision) rollBack() {
+	s := &d.status
+	var working []*member
+	for _, m := range d.members {
+		m.state, m.cause = d.assessRollback(m)
+		switch {
+		case m.state != pending || d.paused():
+		case m.inSync():
+			working = append(working, m)
+		default:
+			d.restore(m)
+		}
+	}
+	budget := d.maxUnavailable() - d.count()[updating]
+	for _, m := range working {
+		if budget > 0 {
+			if d.restore(m); m.state == updating {
+				budget--
+			}
+		}
+	}
+	s.Phase = hubv1.RolloutRolledBack
+	n, declared := d.count(), slices.ContainsFunc(d.members, func(m *member) bool { return m.step.Verb != "" })
+	switch {
+	case n[pending]+n[updating] > 0 || declared:
+		s.Phase = hubv1.RolloutRollingBack
+	case s.Stable.Revision > 0:
+		d.catchUp()
+	}
+}
+
+// assessRollback is like assess, for the state that the node had before.
+func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) {
+	c := m.step.Claim
+	switch {
+	case d.unfinished(m):
+		return pending, nil
+	case !m.online():
+		return offline, nil
+	case c == nil || c.ConfigVersion != "":
+		return passed, nil
+	}
+	c.Passed = c.Passed || m.inSync()
+	switch f := m.failure(); {
+	case f != nil:
+		return failed, f
+	case c.Passed:
+		return passed, nil
+	}
+	return d.await(m)
+}
+
+func (d *decision) restore(m *member) {
+	previous := m.step.Claim.Previous
+	m.step.Claim = &hub.Claim{Rollout: d.Name, UID: d.UID, Revision: previous.Revision, At: d.Now, Retries: d.Spec.Retries}
+	if previous.State == hubv1.StateRunning && m.desires(previous.ConfigVersion) {
+		m.step.Claim.Passed, m.state = true, passed
+		return
+	}
+	d.declare(m, hubv1.VerbConfigRollback, previous.State, cmp.Or(previous.ConfigVersion, m.Stream.Spec.Desired.ConfigVersion))
+}

@@ -1,0 +1,139 @@
+package rollout
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
+)
+
+const (
+	maxProblems = 10
+	// maxNames limits the nodes that a message names.
+	maxNames = 3
+)
+
+// report completes the status. It depends on the time only through the states of the nodes, so
+// that a rollout at rest is not written.
+func (d *decision) report() {
+	s, n := &d.status, d.count()
+	s.ObservedGeneration = d.Generation
+	s.Nodes = hubv1.RolloutNodes{
+		Total: len(d.members) + len(d.lost), Updated: n[passed], Soaking: n[soaking], Updating: n[updating], Pending: n[pending],
+		Offline: n[offline], Failed: n[failed], Overridden: n[overridden], Conflicting: len(d.lost),
+	}
+	if s.Failure != nil {
+		s.Nodes.Updated, s.Nodes.Restored = 0, n[passed]
+	}
+	problems := slices.Concat(d.causes(failed), d.lost, d.causes(overridden))
+	s.Problems = problems[:min(len(problems), maxProblems)]
+
+	ready := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse}
+	var stalled bool
+	ready.Reason, s.Message, stalled = d.summarize(n)
+	if d.paused() {
+		s.Phase = hubv1.RolloutPaused
+	}
+	if ready.Message = s.Message; ready.Reason == reasonCompleted {
+		ready.Status = meta.ConditionTrue
+	}
+	conflict := d.contested
+	if len(d.lost) > 0 {
+		conflict = describe(d.lost)
+	}
+	s.Conditions = slices.Clone(s.Conditions)
+	meta.SetCondition(&s.Conditions, ready, d.Now)
+	d.setCondition(stalled, meta.ConditionStalled, ready.Reason, s.Message)
+	d.setCondition(conflict != "", hubv1.ConditionConflict, "SelectorsOverlap", conflict)
+}
+
+// setCondition adds a condition that is True, or removes it.
+func (d *decision) setCondition(holds bool, conditionType, reason, message string) {
+	list := &d.status.Conditions
+	if !holds {
+		*list = slices.DeleteFunc(*list, func(c meta.Condition) bool { return c.Type == conditionType })
+		return
+	}
+	meta.SetCondition(list, meta.Condition{Type: conditionType, Status: meta.ConditionTrue, Reason: reason, Message: message}, d.Now)
+}
+
+const reasonCompleted = "Completed"
+
+// summarize returns the reason and message of the Ready condition, and whether only an operator
+// can make it true.
+func (d *decision) summarize(n [numStates]int) (reason, message string, stalled bool) {
+	s := &d.status
+	version := s.Current.ConfigVersion
+	switch {
+	case s.Phase == hubv1.RolloutCanceled:
+		return "Canceled", "canceled; the nodes keep their current streams", true
+	case d.paused() && n[failed] > 0:
+		return "Paused", "paused; " + describe(d.causes(failed)), false
+	case d.paused():
+		return "Paused", "paused; no node is changed until the rollout is resumed", false
+	case s.Phase == hubv1.RolloutRollingBack:
+		return "RollingBack", fmt.Sprintf("rolling back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
+	case s.Phase == hubv1.RolloutRolledBack:
+		return "RolledBack", fmt.Sprintf("rolled back %s, which failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), true
+	case n[updating] > 0:
+		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to become healthy on %s", version, d.names(updating)), false
+	case n[soaking] > 0:
+		return meta.ReasonReconciling, d.stage() + fmt.Sprintf("waiting for %s to stay healthy for %s on %s", version, d.soak(), d.names(soaking)), false
+	case n[failed] > 0:
+		return "NodesFailed", fmt.Sprintf("%s failed on %s", version, describe(d.causes(failed))), true
+	case len(d.lost) > 0:
+		return hubv1.ConditionConflict, "conflict on " + describe(d.lost), true
+	case s.Phase == hubv1.RolloutCompleted:
+		return reasonCompleted, fmt.Sprintf("%s runs on %d of %d nodes", version, n[passed], len(d.members)), false
+	case n[offline] > 0:
+		return "NodesOffline", "waiting for a node to come online: " + d.names(offline), false
+	case n[overridden] > 0:
+		return "Overridden", describe(d.causes(overridden)), true
+	}
+	return "NoNodes", fmt.Sprintf("waiting for a node that matches the selector %q", d.Spec.Selector), false
+}
+
+// stage returns the prefix of a message that names the wave in progress.
+func (d *decision) stage() string {
+	s := &d.status
+	switch {
+	case s.Waves <= 1:
+		return ""
+	case s.Wave == 1 && d.Spec.Canary.Of(1) > 0:
+		return "canary: "
+	}
+	return fmt.Sprintf("wave %d of %d: ", s.Wave, s.Waves)
+}
+
+func (d *decision) causes(state nodeState) (causes []hubv1.RolloutProblem) {
+	for _, m := range d.members {
+		if m.state == state {
+			causes = append(causes, *m.cause)
+		}
+	}
+	return causes
+}
+
+func (d *decision) names(state nodeState) string {
+	var names []string
+	for _, m := range d.members {
+		if m.state == state {
+			names = append(names, m.Name)
+		}
+	}
+	if len(names) > maxNames {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:maxNames], ", "), len(names)-maxNames)
+	}
+	return strings.Join(names, ", ")
+}
+
+// describe returns the first of the problems, and the number of the others.
+func describe(problems []hubv1.RolloutProblem) string {
+	p, others := problems[0], ""
+	if len(problems) > 1 {
+		others = fmt.Sprintf(" and %d more", len(problems)-1)
+	}
+	return fmt.Sprintf("node %s%s: %s (%s)", p.Node, others, p.Message, p.Reason)
+}
