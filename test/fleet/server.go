@@ -165,17 +165,7 @@ func (s *Server) transport() *http.Transport {
 // Operators creates n users with the edit role and returns a client for each.
 func (s *Server) Operators(ctx context.Context, n int) []client.Hub {
 	s.tb.Helper()
-	t := s.transport()
-	t.MaxIdleConnsPerHost, t.MaxConnsPerHost = 64, 64
-	anonymous, err := client.New(client.Config{Server: base, HTTPClient: &http.Client{Transport: t}, Timeout: time.Minute})
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	session, err := anonymous.Login(ctx, "admin", password)
-	if err != nil {
-		s.tb.Fatal(err)
-	}
-	admin := anonymous.WithToken(session.Token)
+	admin := s.Admin(ctx)
 	operators := make([]client.Hub, n)
 	for i := range operators {
 		name := fmt.Sprintf("operator-%d", i)
@@ -187,9 +177,25 @@ func (s *Server) Operators(ctx context.Context, n int) []client.Hub {
 		if err != nil {
 			s.tb.Fatal(err)
 		}
-		operators[i] = anonymous.WithToken(token.Token).Hub()
+		operators[i] = admin.WithToken(token.Token).Hub()
 	}
 	return operators
+}
+
+// Admin returns a client that is logged in as the administrator.
+func (s *Server) Admin(ctx context.Context) *client.Client {
+	s.tb.Helper()
+	t := s.transport()
+	t.MaxIdleConnsPerHost, t.MaxConnsPerHost = 64, 64
+	anonymous, err := client.New(client.Config{Server: base, HTTPClient: &http.Client{Transport: t}, Timeout: time.Minute})
+	if err != nil {
+		s.tb.Fatal(err)
+	}
+	session, err := anonymous.Login(ctx, "admin", password)
+	if err != nil {
+		s.tb.Fatal(err)
+	}
+	return anonymous.WithToken(session.Token)
 }
 
 // setUpTLS writes the server's certificate and returns a client configuration that trusts it.
