@@ -76,15 +76,23 @@ func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, lint
 		return resource.Invalid(field.NotSupported(path.Child("engine"), resource.Truncate(string(engine)), []hubv1.Engine{hubv1.EngineBenthos, hubv1.EngineProcess}))
 	}
 	content := s.Config
-	err := resource.Compute(c.Tx, "lint", func() error {
-		found, err := linter.Lint(ctx, engine, content)
-		if err == nil && len(found) > 0 {
-			return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(found)})
-		}
-		return err
+	type lintResult struct {
+		found []hubv1.Lint
+		err   error
+	}
+	result := resource.Compute(c.Tx, "lint", func() (r lintResult) {
+		r.found, r.err = linter.Lint(ctx, engine, content)
+		return r
 	})
-	if err != nil {
-		return err
+	if result.err != nil {
+		return result.err
+	}
+	found, warnings := hubv1.SplitLints(result.found)
+	if len(found) > 0 {
+		return rest.Invalid(rest.Cause{Field: "spec.config", Message: lintSummary(found)})
+	}
+	for _, w := range warnings {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("spec.config, line %d: %s", w.Line, w.Message))
 	}
 	config, _, err := l.PublishConfig(c.Tx, engine, content, "rollout "+resource.Truncate(c.Name), rest.CallerName(ctx))
 	if err != nil {
