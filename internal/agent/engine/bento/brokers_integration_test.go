@@ -128,7 +128,7 @@ func testConnectors(t *testing.T, connectors map[string]connector) {
 // and over HTTP back to the test.
 func (c connector) test(t *testing.T) {
 	n, broker := newNode(t), c.start(t)
-	source, sink := &source{address: "127.0.0.1:" + services.Port(t)}, &sink{ids: map[int64]int{}}
+	source, sink := &source{address: "127.0.0.1:" + services.Port(t)}, &sink{ids: map[string]int{}}
 	receiver := httptest.NewServer(sink)
 	t.Cleanup(receiver.Close)
 	start := func(input, output string) *observed {
@@ -284,11 +284,11 @@ type sink struct {
 	held    atomic.Int64
 
 	mu  sync.Mutex
-	ids map[int64]int
+	ids map[string]int
 }
 
 func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	var message struct{ ID int64 }
+	var message struct{ ID json.Number } // MySQL returns a string
 	if err := json.NewDecoder(r.Body).Decode(&message); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
@@ -300,7 +300,7 @@ func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.ids[message.ID]++
+	s.ids[message.ID.String()]++
 }
 
 func (s *sink) hasAll(sent int64) error {
@@ -308,7 +308,7 @@ func (s *sink) hasAll(sent int64) error {
 	defer s.mu.Unlock()
 	var missing []int64
 	for id := int64(1); id <= sent; id++ {
-		if s.ids[id] == 0 {
+		if s.ids[fmt.Sprint(id)] == 0 {
 			missing = append(missing, id)
 		}
 	}
