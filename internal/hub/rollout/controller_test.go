@@ -239,12 +239,13 @@ func TestLateFailureIsOnlyReported(t *testing.T) {
 
 func TestNewVersionMidway(t *testing.T) {
 	withStable(t, "abcd", func(fx *fixture) {
-		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.Waves = v2, []hubv1.Amount{"2"} })
+		fx.edit("r", func(s *hubv1.RolloutSpec) { s.ConfigVersion, s.MaxUnavailable = v2, "1" })
 		fx.wave()
 		fx.desired("2211")
 		fx.edit("r", version(v3))
-		fx.desired("3211")
-		fx.agent("a").run(refused)
+		fx.desired("2311") // b was still being updated, so choosing a would make two nodes unavailable
+		fx.agent("b").run(refused)
+		fx.work()
 		fx.desired("1111")
 		fx.edit("r", version(v1))
 		fx.complete()

@@ -330,25 +330,28 @@ func sooner(a, b time.Duration) time.Duration {
 	return a
 }
 
-// start updates up to limit pending nodes. Those left on an unfinished revision go first, and those
-// that were already unhealthy go last, because they make poor canaries.
+// start updates up to limit pending nodes. Those left on an unfinished revision go first, beginning
+// with the ones that it has made unavailable. Those that were already unhealthy go last, because
+// they make poor canaries.
 func (d *decision) start(target hubv1.RolloutRevision, limit int) {
 	if d.paused() || limit <= 0 {
 		return
 	}
-	var first, next, last []*member
+	var unavailable, first, next, last []*member
 	for _, m := range d.members {
 		switch {
 		case m.state != pending:
 		case d.baseline(m).Unhealthy:
 			last = append(last, m)
+		case d.unfinished(m) && !m.healthy(m.step.Claim.ConfigVersion):
+			unavailable = append(unavailable, m)
 		case d.unfinished(m):
 			first = append(first, m)
 		default:
 			next = append(next, m)
 		}
 	}
-	queue := slices.Concat(first, next, last)
+	queue := slices.Concat(unavailable, first, next, last)
 	for _, m := range queue[:min(limit, len(queue))] {
 		d.claim(m, target)
 		d.declare(m, hubv1.VerbSetState, hubv1.StateRunning, target.ConfigVersion)
