@@ -33,15 +33,13 @@ func (r *Redactor) Track(get func(name string) (string, error)) func(name string
 	}
 }
 
-// Add registers each line of value in its plain, quoted and URL-escaped forms.
+// Add registers each line of value in the [forms] that errors give it.
 func (r *Redactor) Add(value string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	before := len(r.values)
 	for line := range strings.Lines(value) {
-		line = strings.TrimSpace(line)
-		quoted := strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(line)
-		for _, form := range []string{line, quoted, url.PathEscape(line), url.QueryEscape(line), urlEncode(line), strings.Trim(strconv.Quote(line), `"`)} {
+		for _, form := range forms(strings.TrimSpace(line)) {
 			if len(form) >= minRedactedLen && !slices.Contains(r.values, form) {
 				r.values = append(r.values, form)
 			}
@@ -57,6 +55,27 @@ func (r *Redactor) Add(value string) {
 		pairs = append(pairs, v, placeholder)
 	}
 	r.replacer = strings.NewReplacer(pairs...)
+}
+
+// forms returns line as it is, quoted and URL-escaped, and the parts of it that url.Parse quotes when
+// a password in a URL is not escaped.
+func forms(line string) []string {
+	beforeFragment, _, _ := strings.Cut(line, "#")
+	var all []string
+	for _, s := range []string{line, beforeFragment} {
+		all = append(all, s, strings.NewReplacer(`\`, `\\`, `"`, `\"`).Replace(s), strings.Trim(strconv.Quote(s), `"`))
+	}
+	all = append(all, url.PathEscape(line), url.QueryEscape(line), urlEncode(line), (&url.URL{Path: line}).EscapedPath())
+	address := line
+	if !strings.Contains(line, "://") {
+		address = "scheme://user:" + line + "@host"
+	}
+	if _, err := url.Parse(address); err != nil {
+		if _, port, ok := strings.Cut(err.Error(), `: invalid port ":`); ok {
+			all = append(all, ":"+strings.TrimSuffix(port, `" after host`))
+		}
+	}
+	return all
 }
 
 // Redact replaces all tracked values in text.

@@ -2,6 +2,9 @@ package secrets_test
 
 import (
 	"errors"
+	"fmt"
+	"net/url"
+	"strings"
 	"testing"
 
 	"freehold.dev/freehold/internal/agent/secrets"
@@ -41,6 +44,23 @@ func TestRedactor(t *testing.T) {
 	} {
 		if got := redactor.Redact(text); got != want {
 			t.Errorf("%s: got %s, want %s", text, got, want)
+		}
+	}
+}
+
+func TestRedactorKnowsWhatURLsMakeOfAValue(t *testing.T) {
+	for _, c := range []struct{ format, value string }{
+		{"postgres://u:%s@db/x", "hunter2/tail"},
+		{"postgres://u:%s@db/x", "hunter2?tail"},
+		{"postgres://u:%s@db/x", "a/hunter2#tail"},
+		{"%s", "postgres://u:hunter2/a#b@db/x"},
+		{"http://host/%s", "hunter2 é&/x"},
+	} {
+		var redactor secrets.Redactor
+		redactor.Add(c.value)
+		text := fmt.Sprint(url.Parse(fmt.Sprintf(c.format, c.value)))
+		if got := redactor.Redact(text); !strings.Contains(text, "hunter2") || strings.Contains(got, "hunter2") {
+			t.Errorf("%s became %s", text, got)
 		}
 	}
 }
