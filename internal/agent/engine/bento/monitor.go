@@ -135,8 +135,27 @@ func (m *monitor) read() (s status) {
 			s.Health.Problem = &hubv1.Failure{Class: hubv1.ClassTransient, Code: f.code, Message: m.errorText(c.name() + ": " + f.cause)}
 		}
 	}
-	s.Health.Delivered = s.Output > 0
+	if s.Health.Delivered = s.Output > 0; !s.Health.Delivered && s.Health.Problem == nil {
+		s.Health.Problem = m.rejectsAll(s.Input)
+	}
 	return s
+}
+
+// rejectsAll returns a problem if one component has caused all the received messages to be rejected.
+// Rejecting some is what the config asks for.
+func (m *monitor) rejectsAll(received int64) *hubv1.Failure {
+	components := m.sorted()
+	rejectErrored := child(child(m.topology.root, kindOutput), "reject_errored") != nil &&
+		!slices.ContainsFunc(components, func(c *component) bool { return c.typ == "catch" })
+	for _, c := range components {
+		h, _ := c.health()
+		rejects := c.typ == "reject" && !c.handling.fallback && !c.handling.drops(h.LastError) || c.kind == kindProcessor && rejectErrored
+		if rejects && received >= fallbackFailures && h.Errors >= received && h.LastErrorAt != nil && time.Since(*h.LastErrorAt) < forgetAfter {
+			message := m.errorText(c.name() + ": every message is rejected: " + h.LastError)
+			return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeComponentFailing, Message: message}
+		}
+	}
+	return nil
 }
 
 // incomplete returns a failure if an input ended because of an error. Bento does not distinguish that
