@@ -283,6 +283,21 @@ func TestPauseAndCancel(t *testing.T) {
 	})
 }
 
+// A cancellation releases the canary, so the resumed rollout has no claim that says what it had.
+func TestRollbackRestoresReleasedCanary(t *testing.T) {
+	withStable(t, "abc", func(fx *fixture) {
+		fx.edit("r", version(v2))
+		fx.edit("r", state(hubv1.RolloutStateCanceled))
+		fx.agent("a").fallBack()
+		fx.edit("r", state(hubv1.RolloutStateRunning))
+		fx.desired("221")
+		fx.agent("b").run(refused)
+		fx.desired("111")
+		fx.work()
+		fx.expect("r", hubv1.RolloutRolledBack)
+	})
+}
+
 func TestManualChanges(t *testing.T) {
 	withStable(t, "abc", func(fx *fixture) {
 		fx.edit("r", version(v2))

@@ -427,9 +427,12 @@ func (d *decision) rollBack() {
 
 // assessRollback is like assess, for the state that the node had before.
 func (d *decision) assessRollback(m *member) (nodeState, *hubv1.RolloutProblem) {
-	c := m.step.Claim
+	c, bad := m.step.Claim, d.status.Current
 	switch {
 	case d.unfinished(m):
+		return pending, nil
+	case c == nil && m.desires(bad.ConfigVersion) && m.baseline().ConfigVersion != bad.ConfigVersion:
+		d.claim(m, bad) // it was released, and has fallen back from the version
 		return pending, nil
 	case !m.online():
 		return offline, nil
