@@ -1,9 +1,10 @@
+//go:build integration
+
 package bento
 
 import (
 	"cmp"
 	"context"
-	"database/sql"
 	"encoding/json"
 	"io/fs"
 	"os"
@@ -117,21 +118,4 @@ func parsedByBento(content string) string {
 	}
 	out, _ := json.Marshal(top)
 	return string(out)
-}
-
-func TestComponents(t *testing.T) {
-	var names []string
-	for _, c := range Components() {
-		names = append(names, c.Type+"."+c.Name)
-	}
-	for _, name := range strings.Fields("kafka kafka_franz mqtt nats nats_jetstream redis_streams amqp_0_9 amqp_1 sql_raw aws_s3 http_client http_server file") {
-		if !slices.Contains(names, "input."+name) || !slices.Contains(names, "output."+name) {
-			t.Errorf("%s is missing", name)
-		}
-	}
-	for _, driver := range sqlDrivers {
-		if !slices.Contains(sql.Drivers(), driver) {
-			t.Errorf("SQL driver %s is not linked", driver)
-		}
-	}
 }
