@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -66,8 +65,8 @@ func (d *driver) provide(e Effect, s *engine.Spec) *references {
 
 // redactWith makes redactor remove the secrets of a run that an earlier agent started.
 func (r *references) redactWith(redactor *secrets.Redactor) {
-	for name, value := range r.Secrets {
-		_, _ = redactor.Track(func(string) (string, error) { return string(value), nil })(name)
+	for _, value := range r.Secrets {
+		redactor.Add(string(value))
 	}
 }
 
@@ -142,7 +141,7 @@ func (r *references) changes(node *nodeEngine) (changes []string) {
 	for _, name := range slices.Sorted(maps.Keys(r.Secrets)) {
 		if value, err := node.secret(name); err != nil {
 			changes = append(changes, fmt.Sprintf("secret %q became unavailable, so a restart would fail (%v)", name, err))
-		} else if !bytes.Equal([]byte(value), r.Secrets[name]) {
+		} else if value != string(r.Secrets[name]) {
 			changes = append(changes, fmt.Sprintf("secret %q changed", name))
 		}
 	}

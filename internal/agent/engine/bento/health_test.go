@@ -127,7 +127,6 @@ func TestAddresses(t *testing.T) {
 		`sql_raw: {driver: postgres, dsn: "host=/run"}`:                              "/run/.s.PGSQL.5432",
 		`sql_raw: {driver: mysql, dsn: "u:p/@tcp(a)/db?x=1"}`:                        "a:3306",
 		`sql_raw: {driver: sqlite, dsn: "file:1"}`:                                   "",
-		`mqtt: {<<: {urls: ["tcp://a:1"]}}`:                                          "a:1",
 	} {
 		topology, _ := describe("output: {" + config + "}")
 		if got := strings.Join(topology.endpoints["output"].target.addresses, " "); got != want {

@@ -21,7 +21,6 @@ import (
 	"time"
 
 	"github.com/warpstreamlabs/bento/public/service"
-	"go.yaml.in/yaml/v4"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
@@ -155,7 +154,7 @@ func (h *host) build(config string) (*service.Stream, *hubv1.Failure) {
 		return nil, &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "start_failed", Message: err.Error()}
 	}
 	b := env.NewStreamBuilder()
-	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(h.job.Config)}))
+	b.SetLogger(slog.New(&logHandler{host: h, level: logLevel(text(lookup(h.monitor.topology.root, "logger"), "level"))}))
 	if h.job.Server == nil {
 		b.SetHTTPMux(noEndpoints{})
 	}
@@ -183,22 +182,15 @@ func startFailure(err error) *hubv1.Failure {
 	return &engine.InvalidConfig("%v", err).Failure
 }
 
-func logLevel(config string) slog.Level {
-	var c struct {
-		Logger struct {
-			Level string `yaml:"level"`
-		} `yaml:"logger"`
+// logLevel converts the name of one of Bento's levels. The default is INFO.
+func logLevel(name string) (level slog.Level) {
+	switch strings.ToUpper(name) {
+	case "TRACE", "ALL":
+		return slog.LevelDebug - 4
+	case "OFF", "NONE", "FATAL":
+		return slog.LevelError + 4
 	}
-	level := slog.LevelInfo
-	if yaml.Unmarshal([]byte(config), &c) == nil {
-		switch strings.ToUpper(c.Logger.Level) {
-		case "TRACE", "ALL":
-			return slog.LevelDebug - 4
-		case "OFF", "NONE", "FATAL":
-			return slog.LevelError + 4
-		}
-		_ = level.UnmarshalText([]byte(c.Logger.Level))
-	}
+	_ = level.UnmarshalText([]byte(name))
 	return level
 }
 

@@ -145,7 +145,7 @@ func (m *monitor) read() (s status) {
 // Rejecting some is what the config asks for.
 func (m *monitor) rejectsAll(received int64) *hubv1.Failure {
 	components := m.sorted()
-	rejectErrored := child(child(m.topology.root, kindOutput), "reject_errored") != nil &&
+	rejectErrored := lookup(lookup(m.topology.root, kindOutput), "reject_errored") != nil &&
 		!slices.ContainsFunc(components, func(c *component) bool { return c.typ == "catch" })
 	for _, c := range components {
 		h, _ := c.health()

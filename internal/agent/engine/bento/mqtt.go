@@ -23,8 +23,8 @@ const mqttSessionInput = "mqtt_session"
 // useMQTTSession switches an mqtt input with a persistent session to [mqttSessionInput], and
 // reports whether it did.
 func useMQTTSession(input *yaml.Node) bool {
-	conf := child(input, "mqtt")
-	if clean, err := strconv.ParseBool(scalar(conf, "clean_session")); err != nil || clean {
+	conf := lookup(input, "mqtt")
+	if clean, err := strconv.ParseBool(text(conf, "clean_session")); err != nil || clean {
 		return false
 	}
 	for i, n := range input.Content {

@@ -57,11 +57,11 @@ type target struct {
 
 // targetOf returns the servers in a component's fields, leaving out those that it cannot determine.
 func targetOf(typ string, conf *yaml.Node) (t target) {
-	if slices.Contains(unprobed, typ) || scalar(conf, "proxy_url") != "" {
+	if slices.Contains(unprobed, typ) || text(conf, "proxy_url") != "" {
 		return t
 	}
-	if dsn := scalar(conf, "dsn"); dsn != "" {
-		driver := scalar(conf, "driver")
+	if dsn := text(conf, "dsn"); dsn != "" {
+		driver := text(conf, "driver")
 		if a := databaseAddress(driver, dsn); a != "" {
 			t = target{addresses: []string{a}, sparing: driver == "mysql"}
 		}
@@ -73,8 +73,8 @@ func targetOf(typ string, conf *yaml.Node) (t target) {
 			if typ != "http_client" && typ != "websocket" {
 				list = strings.Split(value.node.Value, ",")
 			}
-			for _, text := range list {
-				if a := serverAddress(typ, strings.TrimSpace(text)); a != "" && len(t.addresses) < maxAddresses {
+			for _, item := range list {
+				if a := serverAddress(typ, strings.TrimSpace(item)); a != "" && len(t.addresses) < maxAddresses {
 					t.addresses = append(t.addresses, a)
 				}
 			}

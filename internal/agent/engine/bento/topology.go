@@ -58,12 +58,12 @@ func (h handling) within(typ string, conf, child *yaml.Node) handling {
 	h.dropErrors = slices.Clip(h.dropErrors)
 	switch typ {
 	case "retry":
-		if n := scalar(conf, "max_retries"); n == "" || n == "0" {
+		if n := text(conf, "max_retries"); n == "" || n == "0" {
 			return handling{dropBlocked: h.dropBlocked} // errors do not reach the enclosing output
 		}
 	case "drop_on":
-		h.dropBlocked = h.dropBlocked || scalar(conf, "back_pressure") != ""
-		if scalar(conf, "error") == "true" {
+		h.dropBlocked = h.dropBlocked || text(conf, "back_pressure") != ""
+		if text(conf, "error") == "true" {
 			h.dropErrors = append(h.dropErrors, anyError)
 		}
 		for _, pattern := range descend(conf, "", "error_patterns.*") {
@@ -94,17 +94,18 @@ type topology struct {
 
 // describe returns the topology of config, and config with a label on every nested input and
 // output. Bento's own paths do not identify them: all cases of a switch have the same one. It
-// also selects [mqttSessionInput] where that applies.
+// also selects [mqttSessionInput] where that applies. config comes from [resolve], so it has no
+// aliases or merge keys.
 func describe(config string) (*topology, string) {
 	t := &topology{endpoints: map[string]description{}, resources: map[string]handling{}}
 	var document yaml.Node
 	if yaml.Unmarshal([]byte(config), &document) != nil || len(document.Content) == 0 {
 		return t, config // Bento reports the error
 	}
-	t.root = withoutAliases(document.Content[0], nil)
+	t.root = document.Content[0]
 	for _, kind := range []string{kindInput, kindOutput} {
 		for _, c := range slices.Concat(descend(t.root, "", kind), descend(t.root, "", kind+"_resources.*")) {
-			t.walk(kind, c, t.resources[scalar(c.node, "label")])
+			t.walk(kind, c, t.resources[text(c.node, "label")])
 		}
 	}
 	if t.edited {
@@ -115,7 +116,7 @@ func describe(config string) (*topology, string) {
 
 func (t *topology) walk(kind string, c located, h handling) {
 	typ := typeOf(c.node)
-	conf := child(c.node, typ)
+	conf := lookup(c.node, typ)
 	if conf == nil {
 		return
 	}
@@ -129,9 +130,9 @@ func (t *topology) walk(kind string, c located, h handling) {
 		}
 		return
 	}
-	d := description{path: c.path, label: scalar(c.node, "label"), kind: kind, typ: typ, target: targetOf(typ, conf), handling: h}
-	if scalar(conf, "rate_limit") == "" {
-		timeout, _ := time.ParseDuration(scalar(conf, "timeout"))
+	d := description{path: c.path, label: text(c.node, "label"), kind: kind, typ: typ, target: targetOf(typ, conf), handling: h}
+	if text(conf, "rate_limit") == "" {
+		timeout, _ := time.ParseDuration(text(conf, "timeout"))
 		d.stallAfter = max(stallAfter, timeout)
 	}
 	if kind == kindInput && useMQTTSession(c.node) {
@@ -144,10 +145,10 @@ func (t *topology) walk(kind string, c located, h handling) {
 		key = c.path
 	default:
 		key, t.edited = generatedLabel+strings.ReplaceAll(c.path, ".", "_"), true
-		if empty := child(c.node, "label"); empty != nil {
+		if empty := lookup(c.node, "label"); empty != nil {
 			empty.SetString(key)
 		} else {
-			c.node.Content = append(c.node.Content, &yaml.Node{Kind: yaml.ScalarNode, Value: "label"}, &yaml.Node{Kind: yaml.ScalarNode, Value: key})
+			c.node.Content = append(c.node.Content, newScalar("!!str", "label"), newScalar("!!str", key))
 		}
 	}
 	t.endpoints[key] = d
@@ -163,7 +164,7 @@ func (t *topology) lookup(kind, path, label string) description {
 		path += ".*"
 	}
 	for _, c := range descend(t.root, "", path) {
-		if scalar(c.node, "label") == label {
+		if text(c.node, "label") == label {
 			d.path, d.typ = c.path, typeOf(c.node)
 		}
 	}
@@ -201,7 +202,7 @@ func descend(n *yaml.Node, at, pattern string) (found []located) {
 	}
 	step, rest, _ := strings.Cut(pattern, ".")
 	if n.Kind != yaml.SequenceNode {
-		return descend(child(n, step), at+"."+step, rest)
+		return descend(lookup(n, step), at+"."+step, rest)
 	}
 	for i, element := range n.Content {
 		if index := strconv.Itoa(i); step == "*" || step == index {
@@ -211,33 +212,9 @@ func descend(n *yaml.Node, at, pattern string) (found []located) {
 	return found
 }
 
-// child returns the value of a key of a mapping, or nil.
-func child(n *yaml.Node, key string) *yaml.Node {
-	if n == nil || n.Kind != yaml.MappingNode {
-		return nil
-	}
-	var merged *yaml.Node
-	for pair := range slices.Chunk(n.Content, 2) {
-		switch pair[0].Value {
-		case key:
-			return pair[1]
-		case "<<":
-			merged = child(pair[1], key)
-		}
-	}
-	return merged
-}
-
-func scalar(n *yaml.Node, key string) string {
-	if value := child(n, key); value != nil {
-		return value.Value
-	}
-	return ""
-}
-
 // typeOf returns the type of a component, such as kafka.
 func typeOf(n *yaml.Node) string {
-	if typ := scalar(n, "type"); typ != "" || n.Kind != yaml.MappingNode {
+	if typ := text(n, "type"); typ != "" || n.Kind != yaml.MappingNode {
 		return typ
 	}
 	for pair := range slices.Chunk(n.Content, 2) {
@@ -246,17 +223,4 @@ func typeOf(n *yaml.Node) string {
 		}
 	}
 	return ""
-}
-
-// withoutAliases returns a copy of n in which each alias is replaced by a copy of its anchor.
-func withoutAliases(n *yaml.Node, parents []*yaml.Node) *yaml.Node {
-	if n.Alias != nil && !slices.Contains(parents, n.Alias) {
-		n = n.Alias
-	}
-	c := *n
-	c.Anchor, c.Content = "", nil
-	for _, inner := range n.Content {
-		c.Content = append(c.Content, withoutAliases(inner, append(parents, n)))
-	}
-	return &c
 }

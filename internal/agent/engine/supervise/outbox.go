@@ -14,7 +14,7 @@ const (
 	stallAfter = time.Second
 )
 
-// outbox holds what the shim has yet to tell an agent. When it is full, it slows the program down
+// outbox holds what the shim has yet to send to an agent. When it is full, it slows the program down
 // to the pace of an agent that is reading, and otherwise drops the oldest lines.
 type outbox struct {
 	started time.Time
