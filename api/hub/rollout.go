@@ -18,7 +18,7 @@ type RolloutSpec struct {
 	Selector      string `json:"selector,omitempty" doc:"Label selector for nodes, such as region=eu,tier!=lab. If empty, all nodes match."`
 	ConfigVersion string `json:"configVersion,omitempty" doc:"The config version to run. Changing it starts a new revision."`
 	Config        string `json:"config,omitempty" writeOnly:"true" doc:"A configuration to publish. The server replaces it with its configVersion."`
-	Engine        Engine `json:"engine,omitempty" writeOnly:"true" enum:"benthos,process" doc:"The engine of config. Defaults to benthos; the CLI detects it."`
+	Engine        Engine `json:"engine,omitempty" writeOnly:"true" enum:"benthos,bento,process" doc:"The engine of config. Defaults to benthos; the CLI detects it."`
 
 	Canary                  Amount   `json:"canary,omitempty" doc:"Number or percentage of nodes in the first wave. Defaults to 1; 0 means no canary."`
 	Waves                   []Amount `json:"waves,omitempty" doc:"Cumulative numbers or percentages of nodes for the waves after the canary. A final wave covers the rest."`

@@ -169,7 +169,7 @@ type Metrics struct {
 	InputMessages  int64             `json:"input_messages" doc:"Messages received since the engine started."`
 	OutputMessages int64             `json:"output_messages" doc:"Messages sent since the engine started."`
 	Errors         int64             `json:"errors" doc:"Errors since the engine started."`
-	LagMessages    int64             `json:"lag_messages" doc:"Messages waiting at the input, or -1 if unknown."`
+	LagMessages    int64             `json:"lag_messages" doc:"Messages waiting at the input, or -1 if unknown. Current agents always report -1."`
 	Restarts       int64             `json:"restarts" doc:"Engine restarts since the agent started."`
 	UptimeSeconds  float64           `json:"uptime_seconds" doc:"Time since the engine started."`
 	CPUSeconds     float64           `json:"cpu_seconds" doc:"CPU time used by the engine's processes."`

@@ -22,7 +22,7 @@ import (
 func (a *app) topCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "stream [NAME]",
-		Short: "Show the throughput, errors, lag, CPU and memory of streams",
+		Short: "Show the throughput, errors, CPU and memory of streams",
 		Long: `Show stream metrics. On a terminal the table refreshes until interrupted; otherwise it is printed once.
 Rates are computed from the last two reports, which nodes send every 15 seconds and on changes.
 TREND shows the output rate during the last three minutes, with ! where a failing stream sent nothing.
@@ -74,7 +74,7 @@ func (r *topRow) sortKeys() map[string]float64 {
 	m := cmp.Or(r.metrics, &hubv1.StreamMetrics{})
 	return map[string]float64{
 		"name": 0, "in": m.InputPerSecond, "out": m.OutputPerSecond, "errors": m.ErrorsPerSecond,
-		"lag": float64(m.LagMessages), "cpu": r.cpu(), "memory": float64(m.MemoryBytes),
+		"cpu": r.cpu(), "memory": float64(m.MemoryBytes),
 	}
 }
 
@@ -144,7 +144,7 @@ func (v *topView) update(rows []topRow) {
 // lines renders the table to fit height, or in full if height is 0.
 func (v *topView) lines(l *ui.Screen, now time.Time, height int) []string {
 	var t ui.Table
-	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS", "LAG", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
+	t.Add("NODE", "STREAM", "STATE", "IN/S", "OUT/S", "TREND", "ERR/S", "IN", "OUT", "ERRORS", "CPU", "MEMORY", "RESTARTS", "UP", "SEEN")
 	states := map[hubv1.ConvergenceState]int{}
 	for i := range v.rows {
 		r := &v.rows[i]
@@ -183,18 +183,15 @@ func (r *topRow) cells(now time.Time) []string {
 	}
 	m := r.metrics
 	if m == nil {
-		return append(head, make([]string, 13)...)
+		return append(head, make([]string, 12)...)
 	}
-	lag, cpu := "", ""
-	if m.LagMessages >= 0 {
-		lag = short(m.LagMessages)
-	}
+	cpu := ""
 	if r.cpu() >= 0 {
 		cpu = percent(r.cpu())
 	}
 	trend, _ := sparkline(r.history[max(0, len(r.history)-trendLength):], outputRate)
 	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), trend, rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
-		short(m.Errors), lag, cpu, bytesText(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
+		short(m.Errors), cpu, bytesText(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
 }
 
 // rate formats a per-second rate.

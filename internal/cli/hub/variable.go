@@ -171,7 +171,7 @@ func retryVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (
 	}
 }
 
-// applyVariableEdits changes the node's configuration, provided that nobody else does meanwhile.
+// applyVariableEdits changes the node's configuration, and fails if it changes concurrently.
 func applyVariableEdits(ctx context.Context, m mutation, edits []variableEdit) (*hubv1.StreamAccepted, error) {
 	n, err := nodes{hub: m.hub, configs: configCache{}}.Get(ctx, m.node)
 	if err != nil {

@@ -64,7 +64,7 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 // publishInline replaces spec.config with its config version.
 func publishInline(ctx context.Context, c *rolloutChange, l *ledger.Ledger, linter Linter) error {
 	s, path := &c.New.Spec, field.NewPath("spec")
-	engine := cmp.Or(s.Engine, hubv1.EngineBenthos)
+	engine := cmp.Or(s.Engine.Canonical(), hubv1.EngineBenthos)
 	switch {
 	case s.Config == "" && s.Engine != "":
 		return resource.Invalid(field.Forbidden(path.Child("engine"), "requires spec.config"))

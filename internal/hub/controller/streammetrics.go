@@ -18,8 +18,8 @@ type streamCollector struct {
 	presence *presence.Registry
 	all      []*prometheus.Desc
 
-	healthy, input, output, errors, restarts, cpu, memory, lag *prometheus.Desc
-	componentHealthy, componentErrors                          *prometheus.Desc
+	healthy, input, output, errors, restarts, cpu, memory *prometheus.Desc
+	componentHealthy, componentErrors                     *prometheus.Desc
 }
 
 func newStreamCollector(p *presence.Registry) *streamCollector {
@@ -36,7 +36,6 @@ func newStreamCollector(p *presence.Registry) *streamCollector {
 	c.restarts = desc("restarts_total", "Engine restarts since the agent started.")
 	c.cpu = desc("cpu_seconds_total", "CPU time used since the engine started.")
 	c.memory = desc("memory_bytes", "Memory used by the engine's processes.")
-	c.lag = desc("lag_messages", "Messages waiting at the input, if known.")
 	c.componentHealthy = desc("component_healthy", "0 while the component is disconnected or its operations fail.", "path", "kind", "type")
 	c.componentErrors = desc("component_errors_total", "Failed operations and connection attempts since the engine started.", "path", "kind", "type")
 	return c
@@ -69,9 +68,6 @@ func (c *streamCollector) Collect(ch chan<- prometheus.Metric) {
 		send(c.restarts, counter, float64(m.Restarts))
 		send(c.cpu, counter, m.CPUSeconds)
 		send(c.memory, gauge, float64(m.MemoryBytes))
-		if m.LagMessages >= 0 {
-			send(c.lag, gauge, float64(m.LagMessages))
-		}
 		for _, p := range exportedComponents(m.Components) {
 			send(c.componentHealthy, gauge, indicator(p.Healthy), p.Path, p.Kind, p.Type)
 			send(c.componentErrors, counter, float64(p.Errors), p.Path, p.Kind, p.Type)

@@ -92,7 +92,7 @@ func TestStreamSeriesEnd(t *testing.T) {
 				m.Components = append(m.Components, hubv1.ComponentHealth{Path: fmt.Sprint("output.broker.outputs.", i), Kind: "output"})
 			}
 			a.report(orders(m))
-			if got, want := len(p.streamSeries()), 8+2*16; got != want {
+			if got, want := len(p.streamSeries()), 7+2*16; got != want {
 				t.Errorf("got %d series, want %d", got, want)
 			}
 			end(p, a)

@@ -88,7 +88,7 @@ func (c *samples) record(s *agentv1.StreamReport, now time.Time) {
 		m.Counters, m.ReportedAt, c.ended = *s.Metrics, now, false
 		c.advance(now, &m.Before)
 	case s.State != hubv1.StateRunning:
-		// The counters of the last run remain, but nothing else about it is true any more.
+		// The counters of the last run remain, but its gauges and components no longer apply.
 		m.Counters.MemoryBytes, m.Counters.UptimeSeconds, m.Counters.LagMessages, m.Counters.Components = 0, 0, -1, nil
 		m.BeforeAt, c.ended = time.Time{}, true
 	}
