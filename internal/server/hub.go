@@ -25,7 +25,7 @@ type hubPlane struct {
 
 func (s *Server) buildHub(context.Context) error {
 	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now), linter: s.buildLinter()}
-	rollouts := &rollout.Controller{Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger}
+	rollouts := &rollout.Controller{Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger, LastReport: s.hub.presence.LastReport}
 	if err := rollouts.Add(s.controllers); err != nil {
 		return err
 	}

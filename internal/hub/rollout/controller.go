@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/selection"
 
+	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
@@ -28,6 +29,8 @@ const (
 	debounce = 100 * time.Millisecond
 	// batchSize limits the steps in a transaction, so that other writers are not delayed.
 	batchSize = 50
+	// silentAfter is the age of a node's latest report at which it has missed a heartbeat.
+	silentAfter = agentv1.HeartbeatInterval + 5*time.Second
 )
 
 // errStale means that a rollout changed after the plan was made, which also requeues its key.
@@ -39,6 +42,8 @@ type Controller struct {
 	Store  store.Store
 	Ledger *ledger.Ledger
 	Logger *slog.Logger
+	// LastReport returns the time of a node's latest report since the server started, if any.
+	LastReport func(node string) (time.Time, bool)
 
 	manager *reconcile.Manager
 	started time.Time
@@ -79,11 +84,12 @@ func streamID(e store.Event) []string {
 func (c *Controller) Reconcile(ctx context.Context, stream string) (reconcile.Result, error) {
 	var rollouts []*hub.Rollout
 	var nodes []*Node
+	asOf := time.Now()
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
 		if rollouts, _, err = hub.Rollouts.List(r, store.Query{NewestFirst: true}); err != nil || stream == nodesKey {
 			return err
 		}
-		nodes, err = c.loadNodes(r, stream)
+		nodes, err = c.loadNodes(r, stream, asOf)
 		return err
 	})
 	if err != nil {
@@ -123,14 +129,17 @@ func ignoreStale(err error) error {
 	return err
 }
 
-func (c *Controller) loadNodes(r store.Reader, stream string) ([]*Node, error) {
+// loadNodes reads from a snapshot that contains every report up to asOf. A later report may be
+// missing from it, so it does not count.
+func (c *Controller) loadNodes(r store.Reader, stream string, asOf time.Time) ([]*Node, error) {
 	stored, _, err := hub.Nodes.List(r, store.Query{})
 	if err != nil {
 		return nil, err
 	}
 	nodes := make([]*Node, len(stored))
 	for i, n := range stored {
-		nodes[i] = &Node{Node: n}
+		at, reported := c.LastReport(n.Name)
+		nodes[i] = &Node{Node: n, Silent: !reported || at.After(asOf) || asOf.Sub(at) > silentAfter}
 		s, err := hub.Streams.Get(r, hubv1.StreamName(n.Name, stream))
 		if errors.Is(err, store.ErrNotFound) {
 			continue

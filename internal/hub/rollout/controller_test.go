@@ -401,6 +401,26 @@ func TestDowntimeIsNeitherSoakNorDeadline(t *testing.T) {
 	})
 }
 
+func TestSilentCanaryDoesNotPass(t *testing.T) {
+	for _, restarted := range []bool{false, true} {
+		withFleet(t, "ab", func(fx *fixture) {
+			fx.create("r", v1)
+			fx.agent("a").prove()
+			fx.silent.Store("a", time.Now())
+			if restarted {
+				fx.stop()
+				fx.silent.Store("a", time.Time{})
+				fx.start()
+			}
+			fx.pass(2 * soak)
+			fx.desired("1-")
+			fx.silent.Delete("a")
+			fx.pass(silentRecheck + time.Second)
+			fx.desired("11")
+		})
+	}
+}
+
 // TestKilledAfterEachTransaction fails in the second wave, under a controller that is replaced after
 // a few writes.
 func TestKilledAfterEachTransaction(t *testing.T) {

@@ -285,11 +285,18 @@ func (d *decision) assess(m *member, target hubv1.RolloutRevision) (nodeState, *
 		if !d.reached(latest(m.unchangedSince(), d.Started).Add(d.soak())) {
 			return soaking, nil
 		}
+		if m.Silent {
+			d.after = sooner(d.after, silentRecheck)
+			return soaking, nil
+		}
 		c.Passed = true
 		return passed, nil
 	}
 	return d.await(m)
 }
+
+// silentRecheck is how often to look for a silent node's next heartbeat, which is not stored.
+const silentRecheck = 2 * time.Second
 
 func (d *decision) soak() time.Duration {
 	if d.Spec.SoakSeconds == nil {

@@ -43,6 +43,9 @@ type fixture struct {
 	// controlled is the controller's view of the store.
 	controlled *mortalStore
 	stop       func()
+	// silent holds the time of the last report of each node that has stopped sending heartbeats. The
+	// time is zero if the server has restarted since.
+	silent sync.Map
 }
 
 // mortalStore counts reads and writes, and fails all writes after the first limit.
@@ -90,7 +93,7 @@ func (fx *fixture) startLimited(limit int64) {
 	log := slog.New(slog.DiscardHandler)
 	fx.controlled = &mortalStore{Store: fx.store, limit: limit}
 	m := reconcile.New(fx.store, log, prometheus.NewRegistry())
-	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log}).Add(m); err != nil {
+	if err := (&Controller{Store: fx.controlled, Ledger: fx.ledger, Logger: log, LastReport: fx.lastReport}).Add(m); err != nil {
 		fx.t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -100,6 +103,14 @@ func (fx *fixture) startLimited(limit int64) {
 		cancel()
 		wg.Wait()
 	}
+}
+
+func (fx *fixture) lastReport(node string) (time.Time, bool) {
+	if v, ok := fx.silent.Load(node); ok {
+		at, _ := v.(time.Time)
+		return at, !at.IsZero()
+	}
+	return time.Now(), true
 }
 
 func (fx *fixture) pass(d time.Duration) {

@@ -16,6 +16,9 @@ type Node struct {
 	Stream hub.Stream
 	// IntentError is the error of the stream's current intent, if that is blocked.
 	IntentError string
+	// Silent is set if the node has missed a heartbeat or has not reported since the server started.
+	// It may still count as online, but what is stored about its stream may be out of date.
+	Silent bool
 }
 
 func (n *Node) online() bool { return n.Status.Presence == hubv1.PresenceOnline }
