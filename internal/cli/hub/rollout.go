@@ -224,7 +224,7 @@ func rolloutCounts(n hubv1.RolloutNodes) string {
 		n     int
 		state string
 	}{
-		{n.Soaking, "soaking"}, {n.Updating, "updating"}, {n.Restored, "restored"}, {n.Failed, "failed"},
+		{n.Soaking, "soaking"}, {n.Updating, "updating"}, {n.Restored, "unchanged or restored"}, {n.Failed, "failed"},
 		{n.Offline, "offline"}, {n.Overridden, "overridden"}, {n.Conflicting, "conflicting"},
 	} {
 		if c.n > 0 {
