@@ -45,7 +45,7 @@ func resolve(content string, secret func(string) (string, error), variable func(
 	if len(r.missing) > 0 {
 		slices.Sort(r.missing)
 		return job{}, engine.Errorf(hubv1.ClassPermanent, hubv1.CodeVariableMissing,
-			"no value for ${%s} on this node: set it under variables in the node configuration, or give it a default, as in ${%s:default}",
+			"no value for ${%s} on this node: set it with 'freehold set variable', or give it a default, as in ${%s:default}",
 			strings.Join(slices.Compact(r.missing), "}, ${"), r.missing[0])
 	}
 	labels := p.resourceLabels()

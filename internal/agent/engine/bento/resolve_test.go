@@ -86,7 +86,7 @@ func TestUnusableValues(t *testing.T) {
 		return hubv1.Failure{Class: hubv1.ClassTransient, Code: "secret_missing", Message: message}
 	}
 	for processor, want := range map[string]hubv1.Failure{
-		`http: {url: "${B}${A}${B}", retries: ${C}}`: missing("${A}, ${B}, ${C} on this node: set it under variables"),
+		`http: {url: "${B}${A}${B}", retries: ${C}}`: missing("${A}, ${B}, ${C} on this node: set it with 'freehold set variable'"),
 		`http: {retries: ${TEXT}}`:                   missing(`${TEXT} on this node: line 1: retries: "a\" + 1" is not a number`),
 		`http: {timeout: ${TEXT}}`:                   missing("not a duration"),
 		`http: {drop_on: ${NESTED}}`:                 missing("list of values"),
