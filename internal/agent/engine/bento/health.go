@@ -46,11 +46,14 @@ type component struct {
 	unreachableSince time.Time
 	// closed means that an input has ended, and unread that it did so after a failed read.
 	closed, unread bool
+	closedAt       time.Time
 
 	// failures counts consecutive failed operations, the first of them at failingSince.
 	failures     int
 	failingSince time.Time
 	failedAt     time.Time
+	// gaveUpAt is when a write last ended in failure, after any retries of the client.
+	gaveUpAt time.Time
 	// writes counts the writes in progress. None has ended since writingSince.
 	writes       int
 	writingSince time.Time
@@ -122,13 +125,14 @@ func (c *component) log(level slog.Level, message string) {
 		}
 		return
 	case has("Waiting for pending acks "):
-		c.closed = true
+		c.closed, c.closedAt = true, now
 		return
 	case has("Rejecting message: "):
 		c.endWrite(now)
 	case has("Failed to send message to "):
 		c.endWrite(now)
 		c.failed(now)
+		c.gaveUpAt = now
 	case has("Failed to read message: "):
 		c.errors++
 		c.unread = true
@@ -146,6 +150,16 @@ func (c *component) failed(now time.Time) {
 	}
 	c.failures++
 	c.failedAt = now
+}
+
+// lostMessage reports whether an output failed for good to write a message of a job whose inputs had
+// all ended at inputEnd. Some inputs, such as file, do not resend a message after their end.
+func (c *component) lostMessage(inputEnd time.Time, delivered bool) bool {
+	h := c.handling
+	if c.kind != kindOutput || c.gaveUpAt.IsZero() || h.fallback || h.drops(c.lastError) {
+		return false
+	}
+	return !delivered || !inputEnd.IsZero() && !c.gaveUpAt.Before(inputEnd) && (!h.retried || c.failures > 0)
 }
 
 // needsProbe reports whether nothing else shows that the component's server is reachable.

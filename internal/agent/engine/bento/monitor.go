@@ -158,15 +158,29 @@ func (m *monitor) rejectsAll(received int64) *hubv1.Failure {
 	return nil
 }
 
-// incomplete returns a failure if an input ended because of an error. Bento does not distinguish that
-// from the end of the data. The failure is permanent, because another run would repeat what was read.
+// incomplete returns a failure if an input ended because of an error, or an output lost a message.
+// Bento does not distinguish either from success. The failure is permanent, because another run would
+// repeat what was read.
 func (m *monitor) incomplete() *hubv1.Failure {
+	var inputEnd time.Time
 	for _, c := range m.sorted() {
 		c.mu.Lock()
 		failed, cause := c.unread || c.kind == kindInput && c.connectFailed, c.lastError
+		if c.closedAt.After(inputEnd) {
+			inputEnd = c.closedAt
+		}
 		c.mu.Unlock()
 		if failed {
 			return &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "input_failed", Message: c.name() + " ended early: " + cause}
+		}
+	}
+	delivered := m.read().Health.Delivered
+	for _, c := range m.sorted() {
+		c.mu.Lock()
+		lost, cause := c.lostMessage(inputEnd, delivered), c.lastError
+		c.mu.Unlock()
+		if lost {
+			return &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "output_failed", Message: c.name() + " did not deliver every message: " + cause}
 		}
 	}
 	return nil

@@ -2,6 +2,7 @@ package bento_test
 
 import (
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -160,5 +161,41 @@ func TestJobWhoseInputFailsDoesNotComplete(t *testing.T) {
 	n.ended(r)
 	if f := r.Err(); f == nil || f.Code != "input_failed" || !strings.Contains(f.Message, "invalid character") {
 		t.Errorf("failure = %+v", f)
+	}
+}
+
+func TestJobThatLosesMessagesDoesNotComplete(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "in")
+	if err := os.WriteFile(path, []byte("a\nb\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	// The first write of the last line fails, after the input has ended.
+	const sink = `{http_client: {url: "%s", retries: 0, timeout: 1m}}`
+	for output, want := range map[string]string{
+		sink:                              "output_failed",
+		"{retry: {output: " + sink + "}}": "",
+		"{broker: {outputs: [" + sink + ", {drop: {}}]}}": "",
+		"{fallback: [" + sink + ", {drop: {}}]}":          "",
+	} {
+		n := newNode(t)
+		var failed atomic.Bool
+		inputEnded := make(chan struct{})
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+			if body, _ := io.ReadAll(req.Body); strings.Contains(string(body), "b") && !failed.Swap(true) {
+				<-inputEnded
+				w.WriteHeader(http.StatusUnauthorized)
+			}
+		}))
+		t.Cleanup(server.Close)
+		r := n.observe(fmt.Sprintf("logger: {level: DEBUG}\ninput: {file: {paths: [%q]}}\noutput: "+output, path, server.URL))
+		wait.Until(t, "the input has ended", func() (string, bool) {
+			return n.log.String(), strings.Contains(n.log.String(), "Waiting for pending acks ")
+		})
+		close(inputEnded)
+		n.ended(r)
+		if f := r.Err(); (f == nil) != (want == "") || f != nil && (f.Code != want || !strings.Contains(f.Message, "401")) {
+			t.Errorf("%s: failure = %+v, want %q", output, f, want)
+		}
 	}
 }

@@ -45,6 +45,8 @@ type handling struct {
 	dropBlocked bool
 	// fallback means that a failed message goes to another output.
 	fallback bool
+	// retried means that an enclosing output repeats a failed write.
+	retried bool
 }
 
 var anyError = regexp.MustCompile("")
@@ -57,9 +59,14 @@ func (h handling) drops(err string) bool {
 func (h handling) within(typ string, conf, child *yaml.Node) handling {
 	h.dropErrors = slices.Clip(h.dropErrors)
 	switch typ {
+	case "broker":
+		h.retried = h.retried || slices.Contains([]string{"", "fan_out", "fan_out_sequential"}, text(conf, "pattern"))
+	case "switch":
+		h.retried = h.retried || text(conf, "retry_until_success") == "true"
 	case "retry":
+		h.retried = true
 		if n := text(conf, "max_retries"); n == "" || n == "0" {
-			return handling{dropBlocked: h.dropBlocked} // errors do not reach the enclosing output
+			return handling{dropBlocked: h.dropBlocked, retried: true} // errors do not reach the enclosing output
 		}
 	case "drop_on":
 		h.dropBlocked = h.dropBlocked || text(conf, "back_pressure") != ""
