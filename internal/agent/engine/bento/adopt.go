@@ -24,10 +24,11 @@ func (e *Engine) Adopt(ctx context.Context, s engine.Spec) (engine.Run, error) {
 }
 
 // checkCommands returns an error if content runs commands that are now disabled. To keep adoption
-// fast, it lints only configs that mention such a component.
+// fast, it lints only configs that mention such a component, or that could hide its name in an
+// escape sequence or a tagged value.
 func (e *Engine) checkCommands(ctx context.Context, content string) error {
 	mentioned := func(name string) bool { return strings.Contains(content, name) }
-	if !e.config.NoCommands || !slices.ContainsFunc(commandComponents, mentioned) {
+	if !e.config.NoCommands || !slices.ContainsFunc(append([]string{`\`, "!!"}, commandComponents...), mentioned) {
 		return nil
 	}
 	lints, err := e.config.Lint(ctx, content)

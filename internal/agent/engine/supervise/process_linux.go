@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -153,6 +154,9 @@ func (s *Supervisor) Adopt(ctx context.Context, token string, o Observer) (*Proc
 	var err error
 	if p.conn, err = dial(ctx, s.dir(token)); err == nil {
 		hello, err = p.conn.greet(ctx, command{Attach: true}, adoptTimeout)
+	}
+	if errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || errors.Is(err, io.EOF) {
+		err = ErrGone // it was exiting
 	}
 	if err != nil {
 		p.disconnect()
