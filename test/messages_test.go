@@ -4,7 +4,6 @@ package test
 
 import (
 	"fmt"
-	"net/url"
 	"os"
 	"path/filepath"
 	"testing"
@@ -45,7 +44,7 @@ func testAgentKills(t *testing.T, kills int) {
 	if err := os.MkdirAll(filepath.Join(n.data, "secrets"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	for name, value := range map[string]string{"dsn": db.DSN, "nats": url.PathEscape(services.NATSPassword)} {
+	for name, value := range map[string]string{"dsn": db.DSN, "nats": services.NATSPassword} {
 		if err := os.WriteFile(filepath.Join(n.data, "secrets", name), []byte(value), 0o600); err != nil {
 			t.Fatal(err)
 		}
