@@ -10,9 +10,12 @@ export FREEHOLD_BIN="$PWD/bin" FREEHOLD_NATS_LISTEN=127.0.0.1:0 PATH="$PATH:/usr
 export CGO_ENABLED=1 GORACE=atexit_sleep_ms=50
 
 # Instrumenting SQLite, cryptography and compression would dominate the run time. The linter runs vet.
+# Do not list a package that uses sync.Map, such as the SQLite driver: the linker may pick its
+# uninstrumented copy of the generic code, and every use of a sync.Map is then reported as a race.
 flags="-count=1 -vet=off -race"
-for tree in modernc.org crypto/internal golang.org/x/crypto github.com/klauspost/compress; do
-	flags="$flags -gcflags=$tree/...=-race=false"
+for pattern in modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory crypto/internal/... \
+	golang.org/x/crypto/... github.com/klauspost/compress/...; do
+	flags="$flags -gcflags=$pattern=-race=false"
 done
 
 die() {
