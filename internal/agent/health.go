@@ -114,7 +114,7 @@ func (s *stream) fallBack(bad Target, cause *hubv1.Failure) {
 	s.failTarget(cause)
 }
 
-// failTarget gives up on the target until the next command.
+// failTarget marks the target as failed until the next command.
 func (s *stream) failTarget(cause *hubv1.Failure) {
 	s.closeAttempt(cause)
 	s.rec.Failure, s.lastFailure, s.dirty = cloneFailure(cause), nil, true

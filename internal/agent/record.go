@@ -76,7 +76,7 @@ type Record struct {
 	Healthy *Target `json:"healthy,omitempty"`
 	// HealthyVersion is the latest config version that proved healthy.
 	HealthyVersion string `json:"healthy_version,omitempty"`
-	// Failure is set if the agent has given up on Target.
+	// Failure is set if Target failed and is no longer retried.
 	Failure *hubv1.Failure `json:"failure,omitempty"`
 	// Completed is the job that ran to completion. Only a restart runs its version again.
 	Completed *Completion `json:"completed,omitempty"`

@@ -72,13 +72,13 @@ func TestSymbolicLinks(t *testing.T) {
 func TestGetErrors(t *testing.T) {
 	s := secrets.Store{Dir: t.TempDir()}
 	write(t, s.Dir, "large", strings.Repeat("x", secrets.MaxSize+1), 0o600)
-	if err := os.Mkdir(filepath.Join(s.Dir, "folder"), 0o700); err != nil {
+	if err := os.Mkdir(filepath.Join(s.Dir, "directory"), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	if err := syscall.Mkfifo(filepath.Join(s.Dir, "pipe"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"missing", "large", "pipe", "folder", "../secrets_test.go", "", "a/b"} {
+	for _, name := range []string{"missing", "large", "pipe", "directory", "../secrets_test.go", "", "a/b"} {
 		if got, err := s.Get(name); err == nil {
 			t.Errorf("%q: %q", name, got)
 		}

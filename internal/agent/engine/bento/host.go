@@ -250,7 +250,7 @@ func fatalFailure(message string) *hubv1.Failure {
 	if reason, ok := strings.CutPrefix(message, "Server error: "); ok {
 		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: "listen_failed", Message: reason}
 	}
-	// The NATS client gives up after two minutes, and most components never replace it.
+	// The NATS client stops reconnecting after two minutes, and most components never replace it.
 	if strings.HasSuffix(message, ": nats: connection closed") && !strings.HasPrefix(message, "Failed to connect ") {
 		return &hubv1.Failure{Class: hubv1.ClassTransient, Code: hubv1.CodeDisconnected, Message: message}
 	}
