@@ -199,11 +199,40 @@ func TestRestart(t *testing.T) {
 	wantAttempt(t, w, "orders", hubv1.AttemptSucceeded, "")
 }
 
+func TestRestartThatCannotStartKeepsOldRun(t *testing.T) {
+	for behavior, code := range map[string]string{"no variable": hubv1.CodeVariableMissing, "no secret": "secret_missing"} {
+		t.Run(behavior, func(t *testing.T) {
+			w := newSimulator(t, openTestStore(t))
+			mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
+			w.settle()
+			before := w.tokens()
+			w.engine["cfg-1"] = behavior
+			restart := command("orders", 2, hubv1.StateRunning, "cfg-1", "act")
+			mustAccept(t, w, restart)
+			w.settle()
+			want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", code)
+			wantAttempt(t, w, "orders", hubv1.AttemptFailed, code)
+			if !slices.Equal(before, w.tokens()) {
+				t.Fatalf("runs changed from %v to %v", before, w.tokens())
+			}
+			w.engine["cfg-1"], restart.AttemptID = "ok", "again"
+			mustAccept(t, w, restart)
+			w.settle()
+			want(t, w, "orders", hubv1.StateRunning, 2, "cfg-1", "")
+			if got := w.state("orders"); !slices.Equal(got.CompletedActions, []string{"act"}) {
+				t.Fatalf("completed: %v", got.CompletedActions)
+			}
+		})
+	}
+}
+
 func TestInterruptedRestartIsNotRepeated(t *testing.T) {
 	w := newSimulator(t, openTestStore(t))
 	mustAccept(t, w, command("orders", 1, hubv1.StateRunning, "cfg-1", ""))
 	w.settle()
 	mustAccept(t, w, command("orders", 2, hubv1.StateRunning, "cfg-1", "act"))
+	w.reconcile()
+	w.act(0)      // checks the config
 	w.reconcile() // records the restart and stops the old run
 	w.boot()
 	w.clean()

@@ -51,7 +51,7 @@ type stepKind int
 
 const (
 	stepNone stepKind = iota
-	// stepCheck validates the new config while the old run continues.
+	// stepCheck validates the next run's config, variables and secrets while the old run continues.
 	stepCheck
 	stepStart
 	// stepReplace drains a run to make way for another. stepStop drains it with no successor.
@@ -114,15 +114,15 @@ func (s *decisionInput) decideRunning() stepKind {
 		return stepStop
 	case s.goal == nil:
 		return stepNone // keep running until the new config is downloaded
-	case !s.goal.sameVersion(&s.run.target) && !s.checked && s.goal.Generation == s.rec.Target.Generation:
+	}
+	isTarget := s.goal.Generation == s.rec.Target.Generation
+	replace := !s.goal.sameVersion(&s.run.target) || isTarget && s.rec.actionDue()
+	switch {
+	case replace && isTarget && !s.checked:
 		return stepCheck
-	case !s.goal.sameVersion(&s.run.target):
+	case replace:
 		return stepReplace
-	case s.goal.Generation != s.rec.Target.Generation:
-		return stepNone
-	case s.rec.actionDue():
-		return stepReplace
-	case s.run.phase == ready:
+	case isTarget && s.run.phase == ready:
 		return stepMarkApplied
 	}
 	return stepNone
