@@ -55,7 +55,7 @@ func TestRolloutStopsAtCanary(t *testing.T) {
 		r.setTarget(t, p)
 	}
 	spec := pipeline(sink.URL)
-	spec["soakSeconds"], spec["maxUnavailable"] = 0, 2
+	spec["engine"], spec["soakSeconds"], spec["maxUnavailable"] = "bento", 0, 2
 	p.want(http.StatusCreated, "POST", "/api/v1/rollouts", object{"metadata": object{"name": "orders"}, "spec": spec}.json())
 	good := until("the first version", func(o object) bool { return o.num("status.nodes.updated") == len(nodes) }).str("spec.configVersion")
 

@@ -86,6 +86,9 @@ func TestFailedCanaryRollsBack(t *testing.T) {
 				if g := fx.stream("b").Spec.Generation(); g != 1 {
 					t.Errorf("node b has generation %d", g)
 				}
+				fx.edit("r", state(hubv1.RolloutStatePaused))
+				fx.expect("r", hubv1.RolloutPaused, c.want)
+				fx.edit("r", state(hubv1.RolloutStateRunning))
 				fx.join("d")
 				fx.desired("1111")
 				fx.edit("r", retry)

@@ -69,6 +69,8 @@ func (d *decision) summarize(n [numStates]int) (reason, message string, stalled 
 	switch {
 	case s.Phase == hubv1.RolloutCanceled:
 		return "Canceled", "canceled; the nodes keep their current streams", true
+	case d.paused() && s.Failure != nil:
+		return "Paused", fmt.Sprintf("paused; %s failed on %s", version, describe([]hubv1.RolloutProblem{*s.Failure})), false
 	case d.paused() && n[failed] > 0:
 		return "Paused", "paused; " + describe(d.causes(failed)), false
 	case d.paused():
