@@ -62,7 +62,7 @@ func TestBentoExamples(t *testing.T) {
 	t.Parallel()
 	reference := service.GlobalEnvironment().FullConfigSchema("", "").NewStreamConfigLinter().SetSkipEnvVarCheck(true).
 		SetEnvVarLookupFunc(func(context.Context, string) (string, bool) { return "", false })
-	cannotRun := regexp.MustCompile(`no standard input|resource "[^"]*" is not defined|has no type|needs a subject|driver: "\w+" is not available`)
+	cannotRun := regexp.MustCompile(`resource "[^"]*" is not defined|has no type|needs a subject|driver: "\w+" is not available`)
 	counts := map[string]int{}
 	for content, source := range bentoExamples(t) {
 		var top map[string]any

@@ -52,6 +52,9 @@ func (r Rules) Lint(content string) []hubv1.Lint {
 		if r.NoCommands && slices.Contains(commandComponents, c.name) {
 			p.errorf(c.key, "the command and subprocess components are %s", engine.CommandsDisabled)
 		}
+		if c.kind == "input" && c.name == "stdin" {
+			p.warnf(c.key, "stdin ends at once without a message, because streams have no standard input")
+		}
 		// Freehold's former connector needed neither.
 		if bind := text(c.config, "bind"); c.kind == "input" && c.name == "nats_jetstream" && text(c.config, "subject") == "" && (bind == "" || bind == "false") {
 			p.errorf(c.key, "nats_jetstream needs a subject, or bind: true to use an existing consumer")

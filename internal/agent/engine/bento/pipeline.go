@@ -200,8 +200,6 @@ func unknownComponent(kind, name string) string {
 	switch {
 	case reference.MatchString(name):
 		return problem + ": " + onlyValues
-	case kind == "input" && name == "stdin":
-		return problem + ": streams have no standard input; " + listHint
 	case kind == "input" && name == "postgres":
 		return problem + ": use sql_raw or sql_select with driver: postgres; " + listHint
 	case kind == "output" && name == "postgres":

@@ -63,7 +63,6 @@ var catalog = sync.OnceValue(func() map[string]map[string]func() *componentSpec 
 			all[kind][name] = sync.OnceValue(func() *componentSpec { return mustDecode[componentSpec](view.FormatJSON()) })
 		})
 	}
-	delete(all["input"], "stdin")
 	return all
 })
 
