@@ -1,6 +1,7 @@
 package bento_test
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,6 +35,21 @@ func TestLintCommands(t *testing.T) {
 	}
 	if lints := noCommands.Lint(oneMessage + "output: {http_client: {url: 'http://x', headers: {command: subprocess}}}"); len(lints) > 0 {
 		t.Errorf("a pipeline without commands: %v", lints)
+	}
+}
+
+func TestAdoptionRefusesCommands(t *testing.T) {
+	n := newNode(t, func(c *bento.Config) {
+		c.NoCommands = true
+		c.Lint = func(_ context.Context, content string) ([]hubv1.Lint, error) {
+			return bento.Rules{NoCommands: true}.Lint(content), nil
+		}
+	})
+	for _, key := range []string{"subprocess", `"\x73ubprocess"`} {
+		_, err := n.engine.Adopt(t.Context(), n.spec("input: {"+key+": {name: date}}\n"+dropOutput))
+		if err == nil || !strings.Contains(err.Error(), "--disable-process-engine") {
+			t.Errorf("%s: %v", key, err)
+		}
 	}
 }
 

@@ -271,7 +271,7 @@ func (*logHandler) Enabled(context.Context, slog.Level) bool { return true }
 func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	message := strings.TrimSpace(r.Message)
 	if c := l.host.monitor.find(l.path, l.label); c != nil {
-		c.log(r.Level, message)
+		c.log(l.withCause(r.Level, message))
 	}
 	if r.Level >= slog.LevelError {
 		l.host.monitor.fail(fatalFailure(message))
@@ -297,6 +297,18 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	r.Attrs(each)
 	l.host.log(line.String())
 	return nil
+}
+
+// withCause appends the attribute "err" to a message. Only the client of kafka_franz sets it, and that
+// logs a failed handshake, including one with wrong credentials, only for debugging.
+func (l *logHandler) withCause(level slog.Level, message string) (slog.Level, string) {
+	if message == "connection initialization failed" {
+		level = slog.LevelError
+	}
+	if i := slices.IndexFunc(l.attrs, func(a slog.Attr) bool { return a.Key == "err" }); i >= 0 {
+		message += ": " + l.attrs[i].Value.String()
+	}
+	return level, message
 }
 
 func (l *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {

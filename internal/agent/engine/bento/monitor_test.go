@@ -3,6 +3,7 @@ package bento_test
 import (
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -92,6 +93,33 @@ output_resources:
 		c := r.component("output_resources.0")
 		return c, c.Connected != nil && !*c.Connected
 	})
+}
+
+func TestKafkaInputWithFailingHandshakeIsAProblem(t *testing.T) {
+	t.Parallel()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { listener.Close() })
+	go func() {
+		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+			conn.Close()
+		}
+	}()
+	r := newNode(t).observe(`input: {kafka_franz: {seed_brokers: ["` + listener.Addr().String() + `"], topics: [a], consumer_group: g}}` + "\n" + dropOutput)
+	if p := r.problem(); !strings.HasPrefix(p.Message, "input (kafka_franz): connection initialization failed: ") {
+		t.Errorf("problem = %+v", p)
+	}
+}
+
+func TestStdinIsEmpty(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	r := n.start("input: {stdin: {}}\n" + dropOutput)
+	if n.ended(r); r.Err() != nil || r.Metrics().InputMessages != 0 {
+		t.Errorf("failure = %+v, metrics = %+v", r.Err(), r.Metrics())
+	}
 }
 
 func TestRejectingEveryMessageIsAProblem(t *testing.T) {
