@@ -52,6 +52,8 @@ type component struct {
 	failures     int
 	failingSince time.Time
 	failedAt     time.Time
+	// failedBroker is the Kafka broker that failed last, if the failures began with a broker's.
+	failedBroker string
 	// gaveUpAt is when a write last ended in failure, after any retries of the client.
 	gaveUpAt time.Time
 	// writes counts the writes in progress. None has ended since writingSince.
@@ -146,7 +148,7 @@ func (c *component) log(level slog.Level, message string) {
 
 func (c *component) failed(now time.Time) {
 	if c.failures == 0 || c.kind == kindInput && now.Sub(c.failedAt) >= forgetAfter {
-		c.failures, c.failingSince = 0, now
+		c.failures, c.failingSince, c.failedBroker = 0, now, ""
 	}
 	c.failures++
 	c.failedAt = now

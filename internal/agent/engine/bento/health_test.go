@@ -16,10 +16,11 @@ import (
 )
 
 // A script is a list of events, durations to wait, and the expected state: "ok", "handled",
-// "abandoned" or the code of the problem.
+// "abandoned" or the code of the problem. A Kafka event is a failure or a response, and its broker.
 func TestComponentHealth(t *testing.T) {
 	const (
 		input    = "input: {label: x, redis_list: {}}"
+		kafka    = "input: {label: x, kafka_franz: {}}"
 		plain    = "{label: x, http_client: {}}"
 		output   = "output: " + plain
 		fallback = "output: {fallback: [" + plain + ", {file: {}}]}"
@@ -35,6 +36,12 @@ func TestComponentHealth(t *testing.T) {
 		"an old failure expires":     {output, "up write fail 29s component_failing 4s ok"},
 		"one failed read":            {input, "up unreadable ok 1m unreadable ok"},
 		"failing reads":              {input, "up unreadable 3s unreadable component_failing received ok"},
+		"Kafka recovers while idle":  {kafka, "up eof:1 3s eof:1 component_failing Fetch:1 3s ok"},
+		"two short Kafka outages":    {kafka, "up eof:1 Metadata:1 5s eof:1 ok"},
+		"one bad Kafka seed":         {kafka, "up dial:seed_0 Metadata:seed_1 5s dial:seed_0 ok"},
+		"wrong advertised address":   {kafka, "up dial:1 Metadata:seed_0 3s dial:1 component_failing"},
+		"Kafka requires SASL":        {kafka, "up eof:1 ApiVersions:1 3s eof:1 component_failing"},
+		"Kafka responds with errors": {kafka, "up error dial:seed_0 Fetch:1 3s error component_failing"},
 		"silent outage":              {input, "up unreachable disconnected 1h disconnected reachable 3s ok"},
 		"outage explains failures":   {output, "up write fail unreachable disconnected reachable 3s ok"},
 		"traffic outweighs a probe":  {output, "up write sent unreachable ok"},
@@ -93,6 +100,17 @@ func play(t *testing.T, config, script string) {
 		}
 		if event, ok := events[step]; ok {
 			event()
+			continue
+		}
+		if event, broker, ok := strings.Cut(step, ":"); ok {
+			switch event {
+			case "dial":
+				c.logKafka(slog.LevelWarn, "unable to open connection to broker: refused", broker, true)
+			case "eof":
+				c.logKafka(slog.LevelDebug, "read from broker errored, killing connection: EOF", broker, true)
+			default:
+				c.logKafka(slog.LevelDebug, "read "+event+" v1", broker, false)
+			}
 			continue
 		}
 		h, f := c.health()

@@ -271,7 +271,7 @@ func (*logHandler) Enabled(context.Context, slog.Level) bool { return true }
 func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	message := strings.TrimSpace(r.Message)
 	if c := l.host.monitor.find(l.path, l.label); c != nil {
-		c.log(l.withCause(r.Level, message))
+		l.record(c, r.Level, message)
 	}
 	if r.Level >= slog.LevelError {
 		l.host.monitor.fail(fatalFailure(message))
@@ -299,16 +299,24 @@ func (l *logHandler) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-// withCause appends the attribute "err" to a message. Only the client of kafka_franz sets it, and that
-// logs a failed handshake, including one with wrong credentials, only for debugging.
-func (l *logHandler) withCause(level slog.Level, message string) (slog.Level, string) {
-	if message == "connection initialization failed" {
-		level = slog.LevelError
+// record passes a message to a component. Only the client of kafka_franz sets the attributes "broker"
+// and "err".
+func (l *logHandler) record(c *component, level slog.Level, message string) {
+	var broker, err string
+	for _, a := range l.attrs {
+		switch {
+		case a.Key == "broker":
+			broker = a.Value.String()
+		case a.Key == "err" && a.Value.String() != "<nil>":
+			err = a.Value.String()
+			message += ": " + err
+		}
 	}
-	if i := slices.IndexFunc(l.attrs, func(a slog.Attr) bool { return a.Key == "err" }); i >= 0 {
-		message += ": " + l.attrs[i].Value.String()
+	if broker == "" {
+		c.log(level, message)
+		return
 	}
-	return level, message
+	c.logKafka(level, message, broker, err != "")
 }
 
 func (l *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
