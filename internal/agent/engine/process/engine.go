@@ -50,7 +50,7 @@ var baseVariables = []string{
 	"HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
 }
 
-// Check validates the config and resolves its secrets and command.
+// Check validates the config and resolves its secrets, working directory and command.
 func (e *Engine) Check(_ context.Context, s engine.Spec) error {
 	_, _, err := e.program(s)
 	return err
@@ -104,6 +104,9 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 	if err != nil {
 		return c, p, err
 	}
+	if c.Workdir != "" && !isDir(c.Workdir) {
+		return c, p, engine.Errorf(hubv1.ClassPermanent, "start_failed", "workdir %s does not exist", c.Workdir)
+	}
 	command, err := lookPath(c, env)
 	if err != nil {
 		return c, p, err
@@ -119,6 +122,13 @@ func (e *Engine) program(s engine.Spec) (c Content, p supervise.Program, err err
 // lookPath is like exec.LookPath but searches the PATH in env.
 func lookPath(c Content, env []string) (string, error) {
 	if strings.Contains(c.Command, "/") {
+		file := c.Command
+		if c.Workdir != "" && !filepath.IsAbs(file) {
+			file = c.Workdir + "/" + file
+		}
+		if _, err := exec.LookPath(file); err != nil {
+			return "", execFailure(c, err)
+		}
 		return c.Command, nil
 	}
 	for _, variable := range env {
@@ -153,13 +163,16 @@ func startFailure(c Content, err error) error {
 		return engine.Errorf(hubv1.ClassTransient, "start_failed", "%v", err)
 	case errors.Is(err, syscall.EAGAIN), errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EMFILE):
 		return engine.Errorf(hubv1.ClassCapacity, "start_failed", "%v", err)
-	case errors.Is(err, syscall.ENOENT) && c.Workdir != "" && !isDir(c.Workdir):
-		return engine.Errorf(hubv1.ClassPermanent, "start_failed", "workdir %s does not exist", c.Workdir)
-	case errors.Is(err, exec.ErrNotFound), errors.Is(err, syscall.ENOENT):
-		return engine.Errorf(hubv1.ClassPermanent, "command_not_found", "command %q not found%s", c.Command, hint(c))
 	default:
-		return engine.Errorf(hubv1.ClassPermanent, "start_failed", "%v", err)
+		return execFailure(c, err)
 	}
+}
+
+func execFailure(c Content, err error) error {
+	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, syscall.ENOENT) {
+		return engine.Errorf(hubv1.ClassPermanent, "command_not_found", "command %q not found%s", c.Command, hint(c))
+	}
+	return engine.Errorf(hubv1.ClassPermanent, "start_failed", "%v", err)
 }
 
 func isDir(path string) bool {

@@ -168,16 +168,21 @@ func TestStartFailures(t *testing.T) {
 		{"command: no-such-program", hubv1.ClassPermanent, "command_not_found", "no-such-program"},
 		{"command: sleep 600", hubv1.ClassPermanent, "command_not_found", "put arguments in args"},
 		{"command: /no/such/program", hubv1.ClassPermanent, "command_not_found", "/no/such/program"},
+		{"command: ./true\nworkdir: /etc", hubv1.ClassPermanent, "command_not_found", "./true"},
 		{"command: /etc/passwd", hubv1.ClassPermanent, "start_failed", "permission denied"},
 		{"command: /bin/true\nworkdir: /no/such/folder", hubv1.ClassPermanent, "start_failed", "workdir"},
 		{"command: /bin/true\nenv: {A: '${secret:absent}'}", hubv1.ClassTransient, "secret_missing", "absent"},
 		{"comand: /bin/true", hubv1.ClassConfigRejected, "invalid_config", "line 1, column 1"},
 	} {
 		var out log
-		_, err := newEngine(t).Start(t.Context(), spec(t, tt.content, &out))
-		var failed *engine.Error
-		if !errors.As(err, &failed) || failed.Failure.Class != tt.class || failed.Failure.Code != tt.code || !strings.Contains(failed.Failure.Message, tt.message) {
-			t.Errorf("%s:\n%v, want %s %s %s", tt.content, err, tt.class, tt.code, tt.message)
+		e, s := newEngine(t), spec(t, tt.content, &out)
+		_, startErr := e.Start(t.Context(), s)
+		// Check must fail too, or the agent would stop a working run for this one.
+		for method, err := range map[string]error{"Start": startErr, "Check": e.Check(t.Context(), s)} {
+			var failed *engine.Error
+			if !errors.As(err, &failed) || failed.Failure.Class != tt.class || failed.Failure.Code != tt.code || !strings.Contains(failed.Failure.Message, tt.message) {
+				t.Errorf("%s of %s:\n%v, want %s %s %s", method, tt.content, err, tt.class, tt.code, tt.message)
+			}
 		}
 	}
 }
@@ -189,8 +194,8 @@ func TestCheckStartsNothing(t *testing.T) {
 	if err := e.Check(t.Context(), spec(t, "command: touch\nargs: ["+marker+"]", &out)); err != nil {
 		t.Error(err)
 	}
-	if err := e.Check(t.Context(), spec(t, "command: no-such-program", &out)); err == nil {
-		t.Error("Check accepted a missing command")
+	if err := e.Check(t.Context(), spec(t, "command: ./true\nworkdir: /bin", &out)); err != nil {
+		t.Error(err)
 	}
 	if _, err := os.Stat(marker); err == nil {
 		t.Error("the program ran")
