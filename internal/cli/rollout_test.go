@@ -45,6 +45,8 @@ func TestRolloutCommands(t *testing.T) {
 func TestRolloutValidation(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.ok("rollout", "start", "orders", "-f", "orders.yaml", "-l", "none")
+		s.ok("rollout", "pause", "orders")
+		has(t, s.ok("rollout", "start", "orders", "-f", "orders.yaml"), "rollout/orders configured and resumed")
 		s.ok("create", "config-version", "-f", "node.yaml")
 		for patch, field := range map[string]string{
 			"stream: other":                           "spec.stream",

@@ -92,7 +92,8 @@ func (a *app) rolloutStartCommand() *cobra.Command {
 		Use:   "start NAME",
 		Short: "Publish a configuration and roll it out",
 		Long: `Publish a configuration and roll it out as the stream NAME. A new rollout needs --selector and has the
-default strategy; an existing one keeps its settings. To set the strategy, use a Rollout manifest.`,
+default strategy; an existing one keeps its strategy and selector, and is resumed if it is paused or
+canceled. To set the strategy, use a Rollout manifest.`,
 		Example: "  freehold rollout start orders -f orders.yaml --selector region=eu --wait",
 	}
 	configVersion := a.configSourceFlags(cmd, "")
@@ -112,6 +113,9 @@ default strategy; an existing one keeps its settings. To set the strategy, use a
 			}
 			if r.Spec.ConfigVersion == version && r.Status.Failure != nil {
 				r.Spec.Retries++
+			}
+			if r.Spec.State == hubv1.RolloutStatePaused || r.Spec.State == hubv1.RolloutStateCanceled {
+				outcome = "configured and resumed"
 			}
 			r.Spec.ConfigVersion, r.Spec.State = version, hubv1.RolloutStateRunning
 			return nil
