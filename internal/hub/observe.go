@@ -120,8 +120,14 @@ func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, repo
 		return true
 	}
 	if i.State == hubv1.IntentConverged {
-		// The agent restarts or reconnects the stream by itself.
-		return false
+		if !o.Settled() || o.Failure != nil {
+			// The agent restarts or reconnects the stream by itself.
+			return false
+		}
+		// The node has another target for this generation, because the hub was restored from a backup,
+		// and only passed through the desired state. Resending makes it report the conflict.
+		i.reopen(now)
+		return true
 	}
 	changed := false
 	if i.failureCleared(previous, o) {
