@@ -175,6 +175,10 @@ func (i *Intent) failureCleared(previous, o *hubv1.Observed) bool {
 // blocks the intent, or nil. An observed failure may predate an active attempt, so it counts only
 // after the attempt has ended.
 func (i *Intent) blockingFailure(o *hubv1.Observed) *hubv1.Failure {
+	// After a conflict, o describes the node's own target and not this intent.
+	if a := i.Attempt; a != nil && failureCode(a.Result) == hubv1.CodeGenerationConflict {
+		return a.Result
+	}
 	// A fallback counts while the old version is still starting: a retry would undo it.
 	if f := o.Failure; f != nil && f.Class.Blocks() && (o.Settled() || f.Code == hubv1.CodeFellBack) && !i.Attempt.Active() {
 		return f

@@ -31,6 +31,9 @@ func nodeDeleted(i *Intent)  { i.Abandon(noon) }
 func fails(c hubv1.FailureClass) step {
 	return func(i *Intent) { i.Fail(noon, hubv1.Failure{Class: c, Code: "start_failed"}, 0.5) }
 }
+func conflicts(i *Intent) {
+	i.Fail(noon, hubv1.Failure{Class: hubv1.ClassIncompatible, Code: "generation_conflict"}, 0.5)
+}
 func reports(o *hubv1.Observed) step {
 	return func(i *Intent) { i.Observe(noon, o, ReportInfo{Boot: boot1.ID}) }
 }
@@ -110,6 +113,8 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "another version after convergence requeues", steps: []step{sent, fails(hubv1.ClassIncompatible), reports(reached), reports(observed(hubv1.StateCompleted, 4, "cfg-7"))}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
 		{name: "another state after convergence requeues", steps: []step{sent, reports(reached), reports(observed(hubv1.StateStopped, 4, "cfg-2"))}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptSucceeded, due: true},
 		{name: "starting again after convergence is left to the agent", steps: []step{sent, reports(reached), reports(starting)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
+		{name: "a conflict outweighs the failure of the node's own target", steps: []step{sent, conflicts, reports(rejected)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "generation_conflict"},
+		{name: "a conflict outlasts a passing match", steps: []step{sent, conflicts, reports(reached), reports(starting)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "generation_conflict"},
 		{name: "a node that is ahead blocks", steps: []step{reportsFully(ahead)}, state: hubv1.IntentBlocked, failure: CodeNodeAhead},
 		{name: "node ahead of a converged intent blocks", steps: []step{sent, reports(reached), reportsFully(ahead)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: CodeNodeAhead},
 		{name: "node no longer ahead requeues", steps: []step{reportsFully(ahead), reportsFully(gone)}, state: hubv1.IntentAccepted, due: true},
