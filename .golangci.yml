@@ -93,6 +93,16 @@ linters:
             - freehold.dev/freehold/internal/kernel
             - freehold.dev/freehold/internal/testkit
             - freehold.dev/freehold/internal/hub
+        atlas:
+          files: ["**/internal/atlas/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/client/metal
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/testkit
+            - freehold.dev/freehold/internal/atlas
         metal:
           files: ["**/internal/metal/**", "!$test"]
           list-mode: lax

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/url"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	hubv1 "freehold.dev/freehold/api/hub"
 	identityv1 "freehold.dev/freehold/api/identity"
@@ -64,6 +65,46 @@ func Providers(c *Client) Collection[cloudv1.ProviderSpec, cloudv1.ProviderStatu
 // Rollouts returns the collection of rollouts.
 func Rollouts(c *Client) Collection[hubv1.RolloutSpec, hubv1.RolloutStatus] {
 	return Collection[hubv1.RolloutSpec, hubv1.RolloutStatus]{c: c, path: api + "/rollouts"}
+}
+
+// Hosts returns the collection of VM hosts.
+func Hosts(c *Client) Collection[atlasv1.HostSpec, atlasv1.HostStatus] {
+	return Collection[atlasv1.HostSpec, atlasv1.HostStatus]{c: c, path: api + "/hosts"}
+}
+
+// HostTokens returns the collection of tokens with which hosts join.
+func HostTokens(c *Client) Collection[atlasv1.HostTokenSpec, atlasv1.HostTokenStatus] {
+	return Collection[atlasv1.HostTokenSpec, atlasv1.HostTokenStatus]{c: c, path: api + "/host-tokens"}
+}
+
+// Images returns the collection of VM images.
+func Images(c *Client) Collection[atlasv1.ImageSpec, atlasv1.ImageStatus] {
+	return Collection[atlasv1.ImageSpec, atlasv1.ImageStatus]{c: c, path: api + "/images"}
+}
+
+// VirtualMachines returns the collection of virtual machines.
+func VirtualMachines(c *Client) Collection[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+	return Collection[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{c: c, path: api + "/virtual-machines"}
+}
+
+// VMSnapshots returns the collection of VM snapshots.
+func VMSnapshots(c *Client) Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus] {
+	return Collection[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{c: c, path: api + "/vm-snapshots"}
+}
+
+// AddressPools returns the collection of address pools.
+func AddressPools(c *Client) Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus] {
+	return Collection[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{c: c, path: api + "/address-pools"}
+}
+
+// ReservedAddresses returns the collection of reserved addresses.
+func ReservedAddresses(c *Client) Collection[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus] {
+	return Collection[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{c: c, path: api + "/reserved-addresses"}
+}
+
+// Migrations returns the collection of VM migrations.
+func Migrations(c *Client) Collection[atlasv1.MigrationSpec, atlasv1.MigrationStatus] {
+	return Collection[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{c: c, path: api + "/migrations"}
 }
 
 // Users returns the collection of users.

@@ -43,6 +43,7 @@ func (s *Server) buildAPI(context.Context) error {
 	})
 	cloudapi.RegisterSnapshotDownload(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
+	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)
 	system.Register(api, system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health})
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.

@@ -21,7 +21,7 @@ import (
 // dependencies only in hooks.
 func (s *Server) resources() resource.Registry {
 	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers}
-	return append(resource.Registry{
+	return slices.Concat(resource.Registry{
 		cloudapi.Tenants(rules),
 		cloudapi.NodeGroups(rules),
 		cloudapi.ConfigPatches(rules),
@@ -33,7 +33,7 @@ func (s *Server) resources() resource.Registry {
 		hubapi.Rollouts(s.hub.ledger, s.hub.linter),
 		s.Identity.Users(),
 		s.Identity.Tokens(),
-	}, s.config.Hooks.Resources...)
+	}, s.atlasResources(), s.config.Hooks.Resources)
 }
 
 // storeKinds returns every kind in the server's store.

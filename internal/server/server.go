@@ -48,6 +48,7 @@ type Server struct {
 	controllers *reconcile.Manager
 	cloud       cloudPlane
 	hub         hubPlane
+	atlas       atlasPlane
 	handler     http.Handler
 
 	tls               *tls.Config // nil for plain HTTP
@@ -76,7 +77,7 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 			err = errors.Join(err, closer())
 		}
 	}()
-	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildEvents, s.buildAPI} {
+	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildAtlas, s.buildEvents, s.buildAPI} {
 		if err := build(ctx); err != nil {
 			return err
 		}

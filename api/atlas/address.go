@@ -1,0 +1,39 @@
+package atlas
+
+import (
+	"net/netip"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// AddressPool is a set of unused IPv4 addresses on the hosts' LAN, which VMs get as public addresses.
+type AddressPool = meta.Resource[AddressPoolSpec, AddressPoolStatus]
+
+// AddressPoolSpec is the desired state of an address pool.
+type AddressPoolSpec struct {
+	Ranges  []string `json:"ranges" doc:"Addresses, ranges and prefixes, such as 192.0.2.9, 192.0.2.100-192.0.2.199 and 192.0.2.64/28."`
+	Default bool     `json:"default,omitempty" doc:"Use this pool for VMs that name none. A region's only pool is always the default."`
+}
+
+// AddressPoolStatus is the observed state of an address pool.
+type AddressPoolStatus struct {
+	meta.Readiness
+	Total     int64 `json:"total" required:"false" doc:"The number of addresses."`
+	Allocated int64 `json:"allocated" required:"false" doc:"The number of addresses in use."`
+}
+
+// ReservedAddress is a public address that exists before its VM and outlives it.
+type ReservedAddress = meta.Resource[ReservedAddressSpec, ReservedAddressStatus]
+
+// ReservedAddressSpec is the desired state of a reserved address. The request that creates it fills
+// in both fields, which cannot be changed.
+type ReservedAddressSpec struct {
+	AddressPool string     `json:"addressPool,omitempty" doc:"The pool to take the address from. By default, the default pool."`
+	Address     netip.Addr `json:"address,omitzero" doc:"The address. By default, any free one."`
+}
+
+// ReservedAddressStatus is the observed state of a reserved address.
+type ReservedAddressStatus struct {
+	meta.Readiness
+	VirtualMachine string `json:"virtualMachine,omitempty" doc:"The VM that uses the address."`
+}

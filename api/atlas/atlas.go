@@ -1,0 +1,24 @@
+// Package atlas defines the wire types of the Atlas API: VM hosts, images, virtual machines and their
+// addresses, snapshots and migrations. Import it as atlasv1.
+package atlas
+
+// Finalizer is removed from an Atlas object once nothing of it remains on hosts or in the blob store.
+const Finalizer = "freehold.dev/atlas"
+
+// Resources is an amount of CPU, memory and disk.
+type Resources struct {
+	CPUMillicores int64 `json:"cpuMillicores,omitempty" doc:"CPU in thousandths of a CPU."`
+	MemoryMiB     int64 `json:"memoryMiB,omitempty" doc:"Memory in MiB."`
+	DiskMiB       int64 `json:"diskMiB,omitempty" doc:"Disk space in MiB."`
+}
+
+// Add returns the sum of r and other.
+func (r Resources) Add(other Resources) Resources {
+	return Resources{r.CPUMillicores + other.CPUMillicores, r.MemoryMiB + other.MemoryMiB, r.DiskMiB + other.DiskMiB}
+}
+
+// Progress is the state of a transfer.
+type Progress struct {
+	Bytes      int64 `json:"bytes" doc:"Bytes transferred so far."`
+	TotalBytes int64 `json:"totalBytes,omitempty" doc:"Bytes to transfer. Omitted if unknown."`
+}

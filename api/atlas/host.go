@@ -1,0 +1,101 @@
+package atlas
+
+import (
+	"net/netip"
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Host is a machine that runs metald. It is created by joining, and removed by deleting it.
+type Host = meta.Resource[HostSpec, HostStatus]
+
+// HostSpec is the desired state of a host.
+type HostSpec struct {
+	Unschedulable bool `json:"unschedulable,omitempty" doc:"Place no further VMs on the host."`
+	Drain         bool `json:"drain,omitempty" doc:"Migrate all VMs to other hosts. Implies unschedulable."`
+}
+
+// HostStatus is the observed state of a host. Ready is True while the host responds.
+type HostStatus struct {
+	meta.Readiness
+	Registration Registration      `json:"registration,omitzero" doc:"What the host reported when it joined."`
+	Certificate  HostCertificate   `json:"certificate,omitzero" doc:"The host's current certificate."`
+	Versions     map[string]string `json:"versions,omitempty" doc:"Software versions, keyed by component."`
+	Capacity     Allocation        `json:"capacity,omitzero" doc:"What the host offers to VMs."`
+	Allocated    Allocation        `json:"allocated,omitzero" doc:"What is reserved for VMs, including incoming and unknown ones."`
+	UnknownVMs   []UnknownVM       `json:"unknownVMs,omitempty" doc:"VMs on the host that the server has no record of. They are never deleted."`
+}
+
+// ConditionDrained is present while spec.drain is set. It is True once the host has no VMs, and
+// otherwise says what the drain is waiting for.
+const ConditionDrained = "Drained"
+
+// Registration says how a host and the server reach each other.
+type Registration struct {
+	Address          netip.Addr `json:"address" doc:"The IP address at which the server and other hosts reach the host."`
+	APIPort          int        `json:"apiPort" doc:"The TCP port of the Metal API."`
+	CoordinationPort int        `json:"coordinationPort" doc:"The TCP port that other hosts call during a migration."`
+	MeshPort         int        `json:"meshPort" doc:"The UDP port of the WireGuard mesh."`
+	MeshPublicKey    string     `json:"meshPublicKey" doc:"The host's WireGuard key, in base64."`
+	Architecture     string     `json:"architecture" enum:"amd64,arm64" doc:"The host's CPU architecture."`
+	ServerURL        string     `json:"serverURL" doc:"The URL at which the host and its VMs reach the server."`
+}
+
+// HostCertificate identifies a host's certificate.
+type HostCertificate struct {
+	Fingerprint string    `json:"fingerprint" doc:"The digest of the public key, as sha256:HEX. The server accepts no other key for this host."`
+	ExpiresAt   time.Time `json:"expiresAt" doc:"When the certificate expires unless the host renews it."`
+}
+
+// Allocation is the resources of a number of VMs.
+type Allocation struct {
+	Resources
+	VirtualMachines int64 `json:"virtualMachines,omitempty" doc:"The number of VMs."`
+}
+
+// UnknownVM is a VM that the server has no record of, for example after a restore from a backup.
+type UnknownVM struct {
+	ID string `json:"id" doc:"The VM's ID on its host."`
+	Resources
+	Addresses []netip.Addr `json:"addresses,omitempty" doc:"Its mesh and public addresses, which no other VM is given."`
+}
+
+// HostToken lets one host join.
+type HostToken = meta.Resource[HostTokenSpec, HostTokenStatus]
+
+// HostTokenSpec is the desired state of a host token. The host inherits the token's labels.
+type HostTokenSpec struct {
+	ExpiresAt time.Time `json:"expiresAt,omitzero" doc:"When the token expires. The default is 24 hours after its creation."`
+}
+
+// HostTokenStatus is the observed state of a host token.
+type HostTokenStatus struct {
+	meta.Readiness
+	Token string `json:"token,omitempty" doc:"The secret. It is returned only by the request that creates the token."`
+	Host  string `json:"host,omitempty" doc:"The host that has used the token."`
+}
+
+// Routes that hosts call. They need no session.
+const (
+	JoinPath  = "/api/v1/host-join"  // POST a JoinRequest, get Certificates
+	RenewPath = "/api/v1/host-renew" // POST a RenewRequest, get Certificates
+)
+
+// JoinRequest adds a host to the region. Repeating it with the same token and key is safe.
+type JoinRequest struct {
+	Token        string       `json:"token" doc:"The secret of a host token."`
+	CSR          string       `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
+	Registration Registration `json:"registration"`
+}
+
+// RenewRequest asks for a new certificate for the key that a host joined with.
+type RenewRequest struct {
+	CSR string `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
+}
+
+// Certificates is the response to a [JoinRequest] or [RenewRequest].
+type Certificates struct {
+	Certificate string `json:"certificate" doc:"The host's PEM certificate."`
+	CA          string `json:"ca" doc:"The regional CA's PEM certificate."`
+}

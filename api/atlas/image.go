@@ -1,0 +1,78 @@
+package atlas
+
+import (
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// Image is a disk, and optionally a kernel, that VMs boot from. It is Ready once the blob store has
+// all of its files.
+type Image = meta.Resource[ImageSpec, ImageStatus]
+
+// ImageSpec is the desired state of an image. It cannot be changed.
+type ImageSpec struct {
+	Snapshot string       `json:"snapshot,omitempty" doc:"The VM snapshot to copy. Excludes all other fields."`
+	RootFS   *ImageSource `json:"rootfs,omitempty" doc:"A raw or qcow2 disk, optionally compressed with zstd, gzip or xz."`
+	Kernel   *ImageSource `json:"kernel,omitempty" doc:"A kernel to boot directly, instead of the disk's boot loader."`
+	Initrd   *ImageSource `json:"initrd,omitempty" doc:"The kernel's initial RAM disk."`
+	Boot
+}
+
+// Boot describes how an image boots.
+type Boot struct {
+	Architecture string `json:"architecture,omitempty" enum:"amd64,arm64" doc:"The CPU architecture. The default is amd64."`
+	Cmdline      string `json:"cmdline,omitempty" doc:"Additional kernel arguments. Requires a kernel."`
+	Firmware     string `json:"firmware,omitempty" enum:"bios,uefi" doc:"The firmware for an image without a kernel. By default it is detected."`
+}
+
+// ImageSource says where one file of an image comes from.
+type ImageSource struct {
+	URL    string `json:"url,omitempty" doc:"The HTTP or HTTPS URL that the server downloads. If omitted, the file must be uploaded to /api/v1/images/NAME/files/FILE."`
+	SHA256 string `json:"sha256,omitempty" doc:"The expected hex digest of the file as it is served or uploaded."`
+}
+
+// ImageStatus is the observed state of an image.
+type ImageStatus struct {
+	meta.Readiness
+	Content  Content   `json:"content,omitzero" doc:"The files that are stored."`
+	Progress *Progress `json:"progress,omitempty" doc:"The download in progress."`
+}
+
+// The files of an image or snapshot.
+const (
+	FileRootFS = "rootfs"
+	FileKernel = "kernel"
+	FileInitrd = "initrd"
+)
+
+// Content is what an image or snapshot has in the blob store.
+type Content struct {
+	Boot
+	Files   map[string]File `json:"files,omitempty" doc:"The files, keyed by rootfs, kernel and initrd."`
+	DiskMiB int64           `json:"diskMiB,omitempty" doc:"The smallest disk that a VM can have. Omitted if unknown."`
+}
+
+// File is a file in the blob store.
+type File struct {
+	SHA256    string `json:"sha256" doc:"The hex digest of the stored bytes."`
+	SizeBytes int64  `json:"sizeBytes" doc:"The stored size."`
+}
+
+// VMSnapshot is a copy of a VM's disk. It is Ready once it is in the blob store, and outlives its VM.
+type VMSnapshot = meta.Resource[VMSnapshotSpec, VMSnapshotStatus]
+
+// VMSnapshotSpec is the desired state of a snapshot. It cannot be changed.
+type VMSnapshotSpec struct {
+	VirtualMachine string `json:"virtualMachine" doc:"The VM to copy."`
+}
+
+// VMSnapshotStatus is the observed state of a snapshot.
+type VMSnapshotStatus struct {
+	meta.Readiness
+	TakenAt   time.Time `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
+	Frozen    bool      `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
+	Resources Resources `json:"resources,omitzero" doc:"The VM's size, which is the default for a VM that restores the snapshot."`
+	Content   Content   `json:"content,omitzero" doc:"The files that are stored."`
+	Progress  *Progress `json:"progress,omitempty" doc:"The upload in progress."`
+}

@@ -1,0 +1,60 @@
+package atlas
+
+import "freehold.dev/freehold/api/meta"
+
+// Migration moves a VM to another host. It is Ready once it has completed, and Stalled if it failed.
+// Deleting it cancels it, unless the VM already runs on the destination.
+type Migration = meta.Resource[MigrationSpec, MigrationStatus]
+
+// MigrationSpec is the desired state of a migration. It cannot be changed.
+type MigrationSpec struct {
+	VirtualMachine  string `json:"virtualMachine" doc:"The VM to move."`
+	Host            string `json:"host,omitempty" doc:"The destination. By default, the best host that the VM fits on."`
+	Mode            string `json:"mode,omitempty" enum:"auto,live,cold" doc:"live keeps the guest running, and cold reboots it. auto, the default, is live where possible."`
+	ThroughputMiBps int    `json:"throughputMiBps,omitempty" doc:"Limit on the transfer rate."`
+}
+
+// Migration modes.
+const (
+	MigrationAuto = "auto"
+	MigrationLive = "live"
+	MigrationCold = "cold"
+)
+
+// LabelReason says why the server created a migration or snapshot. Users' own do not have it.
+const LabelReason = "freehold.dev/reason"
+
+// Values of [LabelReason].
+const (
+	ReasonDrain    = "drain"
+	ReasonResize   = "resize"
+	ReasonSchedule = "schedule"
+)
+
+// MigrationStatus is the observed state of a migration.
+type MigrationStatus struct {
+	meta.Readiness
+	Phase       MigrationPhase `json:"phase,omitempty" enum:"Pending,Copying,Switching,Finishing,RollingBack,Completed,Failed" doc:"The current step."`
+	Source      string         `json:"source,omitempty" doc:"The host that the VM leaves."`
+	Destination string         `json:"destination,omitempty" doc:"The host that the VM moves to."`
+	Mode        string         `json:"mode,omitempty" enum:"live,cold" doc:"How the VM moves."`
+	Progress    *Progress      `json:"progress,omitempty" doc:"The disk and memory transferred."`
+	DowntimeMS  int64          `json:"downtimeMS,omitempty" doc:"How long the guest was stopped, excluding the boot after a cold migration."`
+}
+
+// MigrationPhase is a step of a migration.
+type MigrationPhase string
+
+// Migration phases.
+const (
+	MigrationPending     MigrationPhase = "Pending"
+	MigrationCopying     MigrationPhase = "Copying"
+	MigrationSwitching   MigrationPhase = "Switching" // the guest stops on the source and starts on the destination
+	MigrationFinishing   MigrationPhase = "Finishing" // the source's copy is being deleted
+	MigrationRollingBack MigrationPhase = "RollingBack"
+	MigrationCompleted   MigrationPhase = "Completed"
+	MigrationFailed      MigrationPhase = "Failed" // the VM is still on the source
+)
+
+// Done reports whether a migration in this phase has ended.
+func (p MigrationPhase) Done() bool { return p == MigrationCompleted || p == MigrationFailed }

@@ -1,0 +1,137 @@
+package atlas
+
+import (
+	"net/netip"
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+// VirtualMachine is a VM that the server places on a host. It is Ready when its host has applied the
+// spec and the VM is in the desired power state.
+type VirtualMachine = meta.Resource[VirtualMachineSpec, VirtualMachineStatus]
+
+// VirtualMachineSpec is the desired state of a VM. By default a VM has 1 CPU, 1 GiB of memory and a
+// disk of 10 GiB, or its image's size if that is larger.
+type VirtualMachineSpec struct {
+	Image    string `json:"image,omitempty" doc:"The image to boot from. Cannot be changed."`
+	Snapshot string `json:"snapshot,omitempty" doc:"The VM snapshot to restore, instead of an image. Cannot be changed."`
+	Resources
+	DiskLimits     DiskLimits        `json:"diskLimits,omitzero" doc:"Limits on disk reads and writes combined."`
+	Power          PowerState        `json:"power,omitempty" enum:"running,stopped,paused" doc:"The desired power state. The default is running."`
+	Restarts       int64             `json:"restarts,omitempty" doc:"Incrementing this restarts the VM, or starts a guest that powered itself off."`
+	Hostname       string            `json:"hostname,omitempty" doc:"The guest's hostname. The default is the VM's name. Cannot be changed."`
+	SSHKeys        []string          `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file."`
+	UserData       string            `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role. Cannot be changed."`
+	UserDataBase64 string            `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
+	Metadata       map[string]string `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
+	Network        Network           `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
+	Placement      Placement         `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
+	Snapshots      *SnapshotSchedule `json:"snapshots,omitempty" doc:"Take snapshots on a schedule."`
+	StreamNode     bool              `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
+}
+
+// PowerState is a VM's desired power state.
+type PowerState string
+
+// Power states.
+const (
+	PowerRunning PowerState = "running"
+	PowerStopped PowerState = "stopped"
+	PowerPaused  PowerState = "paused"
+)
+
+// DiskLimits limits a guest's disk. Zero means unlimited.
+type DiskLimits struct {
+	ThroughputMiBps int64 `json:"throughputMiBps,omitempty" doc:"MiB per second."`
+	IOPS            int64 `json:"iops,omitempty" doc:"Operations per second."`
+}
+
+// Special values in [Network].
+const (
+	DefaultNetwork = "default"
+	NoAddressPool  = "none"
+)
+
+// Network is the network configuration of a VM.
+type Network struct {
+	Name            string    `json:"name,omitempty" doc:"VMs reach each other on the mesh only if they have the same network name. The default is default. Cannot be changed."`
+	AddressPool     string    `json:"addressPool,omitempty" doc:"The pool of the VM's public address, or none. By default, the default pool if there is one. Cannot be changed."`
+	ReservedAddress string    `json:"reservedAddress,omitempty" doc:"The reserved address to use as the public address, instead of one from a pool. Cannot be changed."`
+	Egress          string    `json:"egress,omitempty" enum:"uplink,mesh,none" doc:"What the VM can reach: the uplink and the mesh (the default), only the mesh, or nothing."`
+	PrivateMbps     int       `json:"privateMbps,omitempty" doc:"Rate limit for mesh traffic in each direction."`
+	PublicMbps      int       `json:"publicMbps,omitempty" doc:"Rate limit for all other traffic in each direction."`
+	Firewall        *Firewall `json:"firewall,omitempty" doc:"If set, only replies and the traffic that a rule allows pass."`
+}
+
+// Firewall is an allowlist.
+type Firewall struct {
+	Ingress []FirewallRule `json:"ingress,omitempty" doc:"Connections that the VM may accept."`
+	Egress  []FirewallRule `json:"egress,omitempty" doc:"Connections that the VM may open. To reach another network, name a prefix inside the mesh's range."`
+}
+
+// FirewallRule allows traffic to or from a set of prefixes.
+type FirewallRule struct {
+	Protocol string         `json:"protocol" enum:"any,tcp,udp,icmp" doc:"The IP protocol."`
+	Ports    string         `json:"ports,omitempty" doc:"A port (N) or range (N-M), for tcp and udp only. By default, all ports."`
+	Prefixes []netip.Prefix `json:"prefixes,omitempty" doc:"IPv4 or IPv6 prefixes without host bits. By default, all addresses."`
+}
+
+// Placement constrains the host of a VM.
+type Placement struct {
+	HostSelector string `json:"hostSelector,omitempty" doc:"A label selector that the host must match. Every host has the label freehold.dev/host with its name."`
+	Group        string `json:"group,omitempty" doc:"VMs with the same group are spread over hosts, and a drain moves only one of them at a time."`
+	AntiAffinity string `json:"antiAffinity,omitempty" enum:"preferred,required" doc:"With required, two VMs of the group never share a host. The default is preferred."`
+}
+
+// LabelHost is the label that holds a host's own name.
+const LabelHost = "freehold.dev/host"
+
+// Values of [Placement.AntiAffinity].
+const (
+	AntiAffinityPreferred = "preferred"
+	AntiAffinityRequired  = "required"
+)
+
+// SnapshotSchedule takes snapshots of a VM at an interval.
+type SnapshotSchedule struct {
+	Interval string `json:"interval" doc:"The time between snapshots, such as 24h."`
+	Keep     int    `json:"keep,omitempty" doc:"How many scheduled snapshots to keep. The default is 7."`
+}
+
+// VirtualMachineStatus is the observed state of a VM.
+type VirtualMachineStatus struct {
+	meta.Readiness
+	State           State         `json:"state,omitempty" enum:"Pending,Creating,Running,Paused,Stopped,Failed,Unknown,Lost" doc:"The VM's state as last observed."`
+	Host            string        `json:"host,omitempty" doc:"The host that has the VM."`
+	ID              string        `json:"id,omitempty" doc:"The VM's ID on its host. Set once the host has accepted the VM."`
+	MeshIPv4        netip.Addr    `json:"meshIPv4,omitzero" doc:"The address at which VMs of the same network reach this one."`
+	PublicIPv4      netip.Addr    `json:"publicIPv4,omitzero" doc:"The VM's address on the LAN."`
+	StartedAt       time.Time     `json:"startedAt,omitzero" doc:"When the guest last started."`
+	Restarts        int64         `json:"restarts,omitempty" doc:"The last value of spec.restarts that the host has accepted."`
+	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU or memory is waiting for the next start."`
+	SSHKeysPending  bool          `json:"sshKeysPending,omitempty" doc:"Whether the guest has yet to confirm the last change to the SSH keys."`
+	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
+	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
+}
+
+// Reservation is capacity that a VM holds on a host.
+type Reservation struct {
+	Host string `json:"host" doc:"The host's name."`
+	Resources
+}
+
+// State is a VM's observed state.
+type State string
+
+// VM states.
+const (
+	StatePending  State = "Pending"  // not placed yet
+	StateCreating State = "Creating" // placed, but never started
+	StateRunning  State = "Running"
+	StatePaused   State = "Paused"
+	StateStopped  State = "Stopped"
+	StateFailed   State = "Failed"  // the host cannot run it, and keeps trying
+	StateUnknown  State = "Unknown" // its host is unreachable or cannot observe it
+	StateLost     State = "Lost"    // its host was removed, or no longer has it
+)

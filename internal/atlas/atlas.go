@@ -1,0 +1,132 @@
+// Package atlas holds what the controllers of a region share: the stored kinds and the accounting of
+// host capacity.
+//
+// Its subpackages each define some kinds, with their routes and controllers.
+package atlas
+
+import (
+	"encoding/json"
+	"slices"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// The stored objects.
+type (
+	Host            = store.Resource[atlasv1.HostSpec, atlasv1.HostStatus]
+	VM              = store.Resource[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
+	Image           = store.Resource[atlasv1.ImageSpec, atlasv1.ImageStatus]
+	Snapshot        = store.Resource[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]
+	AddressPool     = store.Resource[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]
+	ReservedAddress = store.Resource[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]
+	Migration       = store.Resource[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
+)
+
+// Indexes of [VMs].
+const (
+	// ByHost has each host on which a VM holds a reservation, or [Unplaced].
+	ByHost = "host"
+	// BySpec has the [Reference] of each thing that a VM's spec names.
+	BySpec = "spec"
+)
+
+// ByVM indexes [Snapshots] and [Migrations] by the name of their VM.
+const ByVM = "vm"
+
+// Unplaced is the value of [ByHost] for a VM without a reservation. No host can have this name.
+const Unplaced = "-"
+
+// Reference returns a value of [BySpec]. field is the JSON name of the spec's field: image, snapshot,
+// group, network, addressPool or reservedAddress.
+func Reference(field, name string) string { return field + "/" + name }
+
+// The stored kinds.
+var (
+	Hosts             = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{Kind: store.Kind{Name: "host"}}
+	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image"}}
+	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
+	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
+	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf}}}
+	Migrations        = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
+	// VMs must be written with [SaveVM] if their reservations may have changed.
+	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
+		Kind: store.Kind{Name: "virtualmachine", Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf}},
+	}
+)
+
+type indexes = map[string]func(*store.Object) []string
+
+func vmOf(o *store.Object) []string {
+	var spec struct{ VirtualMachine string }
+	_ = json.Unmarshal(o.Spec, &spec) // a malformed object fails when it is read
+	return []string{spec.VirtualMachine}
+}
+
+func hostsOf(o *store.Object) (hosts []string) {
+	var status struct{ Reservations []atlasv1.Reservation }
+	_ = json.Unmarshal(o.Status, &status)
+	for _, r := range status.Reservations {
+		hosts = append(hosts, r.Host)
+	}
+	if len(hosts) == 0 {
+		return []string{Unplaced}
+	}
+	return hosts
+}
+
+func referencesOf(o *store.Object) (references []string) {
+	var spec atlasv1.VirtualMachineSpec
+	_ = json.Unmarshal(o.Spec, &spec)
+	for field, name := range map[string]string{
+		"image": spec.Image, "snapshot": spec.Snapshot, "group": spec.Placement.Group, "network": spec.Network.Name,
+		"addressPool": spec.Network.AddressPool, "reservedAddress": spec.Network.ReservedAddress,
+	} {
+		if name != "" {
+			references = append(references, Reference(field, name))
+		}
+	}
+	slices.Sort(references)
+	return references
+}
+
+// FindVMs returns the VMs that have value in index, sorted by name.
+func FindVMs(r store.Reader, index, value string) ([]*VM, error) {
+	vms, _, err := VMs.List(r, store.Query{Index: index, Value: value})
+	return vms, err
+}
+
+// Connect returns a client for a host's Metal API. It verifies the host's identity.
+type Connect func(*Host) *metal.Client
+
+// MetalID returns the ID of a VM or migration on hosts. Objects that had the same name at different
+// times have different IDs.
+func MetalID(m *store.Metadata) string {
+	const nameLength, uidLength = 51, 12 // an ID has at most 64 characters
+	uid := strings.ReplaceAll(m.UID, "-", "")
+	return m.Name[:min(len(m.Name), nameLength)] + "-" + uid[max(0, len(uid)-uidLength):]
+}
+
+// IsTrue reports whether the condition of the given type is True.
+func IsTrue(r meta.Readiness, conditionType string) bool {
+	c := meta.FindCondition(r.Conditions, conditionType)
+	return c != nil && c.Status == meta.ConditionTrue
+}
+
+// SetCondition sets a condition to True or False.
+func SetCondition(r *meta.Readiness, conditionType string, holds bool, reason, message string) {
+	status := meta.ConditionFalse
+	if holds {
+		status = meta.ConditionTrue
+	}
+	meta.SetCondition(&r.Conditions, meta.Condition{Type: conditionType, Status: status, Reason: reason, Message: message}, time.Now().UTC())
+}
+
+// RemoveCondition removes the condition of the given type, if there is one.
+func RemoveCondition(r *meta.Readiness, conditionType string) {
+	r.Conditions = slices.DeleteFunc(r.Conditions, func(c meta.Condition) bool { return c.Type == conditionType })
+}

@@ -1,0 +1,77 @@
+package atlas
+
+import (
+	"errors"
+	"slices"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Reserved returns what vm holds on host, and whether it holds anything.
+func Reserved(vm *VM, host string) (atlasv1.Resources, bool) {
+	for _, r := range vm.Status.Reservations {
+		if r.Host == host {
+			return r.Resources, true
+		}
+	}
+	return atlasv1.Resources{}, false
+}
+
+// Reserve sets what vm holds on host. It does not check that the host has room.
+func Reserve(vm *VM, host string, size atlasv1.Resources) {
+	Release(vm, host)
+	vm.Status.Reservations = append(vm.Status.Reservations, atlasv1.Reservation{Host: host, Resources: size})
+}
+
+// Release removes what vm holds on host.
+func Release(vm *VM, host string) {
+	vm.Status.Reservations = slices.DeleteFunc(vm.Status.Reservations, func(r atlasv1.Reservation) bool { return r.Host == host })
+}
+
+// SaveVM updates vm and the allocations of the hosts on which its reservations have changed. That
+// includes all of its hosts if the update removes the VM.
+func SaveVM(tx store.Tx, vm *VM) error {
+	old, err := VMs.Get(tx, vm.Name)
+	if err != nil {
+		return err
+	}
+	if err := VMs.Update(tx, vm); err != nil {
+		return err
+	}
+	removed := vm.Deleting() && len(vm.Finalizers) == 0
+	for _, r := range slices.Concat(old.Status.Reservations, vm.Status.Reservations) {
+		if !removed && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
+			continue
+		}
+		host, err := Hosts.Get(tx, r.Host)
+		if errors.Is(err, store.ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		if err := SaveHost(tx, host); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs.
+func SaveHost(tx store.Tx, host *Host) error {
+	vms, err := FindVMs(tx, ByHost, host.Name)
+	if err != nil {
+		return err
+	}
+	var sum atlasv1.Resources
+	for _, vm := range vms {
+		size, _ := Reserved(vm, host.Name)
+		sum = sum.Add(size)
+	}
+	for _, vm := range host.Status.UnknownVMs {
+		sum = sum.Add(vm.Resources)
+	}
+	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(len(vms) + len(host.Status.UnknownVMs))}
+	return Hosts.Update(tx, host)
+}
