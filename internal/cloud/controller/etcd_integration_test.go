@@ -238,8 +238,11 @@ func TestRestoreRepeatsLaterChanges(t *testing.T) {
 		}
 		defer client.Close()
 		node, err := client.Node(r.Context(), worker)
-		if err != nil || client.Cordon(r.Context(), node) != nil {
-			r.Fatal("cannot cordon the worker")
+		if err == nil {
+			err = client.Cordon(r.Context(), node)
+		}
+		if err != nil {
+			r.Fatalf("cordon the worker: %v", err)
 		}
 		r.takeSnapshot("good")
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.KubernetesVersion = "1.35.1" })

@@ -89,8 +89,13 @@ func (c *conn) SetReadDeadline(t time.Time) error {
 
 func (c *conn) Read(p []byte) (int, error) {
 	for {
-		if n, err := c.Conn.Read(p); !os.IsTimeout(err) || !c.rearm() {
+		n, err := c.Conn.Read(p)
+		if !os.IsTimeout(err) {
 			return n, err
+		}
+		if !c.rearm() {
+			// Unlike bufconn's error, this one is temporary, so it does not break a TLS connection.
+			return n, os.ErrDeadlineExceeded
 		}
 	}
 }
