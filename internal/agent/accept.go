@@ -95,7 +95,8 @@ func (b *batch) add(cmd *agentv1.Command) *hubv1.Failure {
 		return failure(hubv1.ClassIncompatible, "stale_generation",
 			fmt.Sprintf("node has already accepted generation %d, which is newer than %d", known.Generation, target.Generation))
 	case target.Generation == known.Generation && !known.matches(&target):
-		return failure(hubv1.ClassIncompatible, "generation_conflict", fmt.Sprintf("node has already accepted generation %d with a different spec", known.Generation))
+		return failure(hubv1.ClassIncompatible, hubv1.CodeGenerationConflict,
+			fmt.Sprintf("node has already accepted generation %d with a different spec", known.Generation))
 	}
 	if _, before := b.undo[s]; !before {
 		b.undo[s] = s.copy()
