@@ -223,7 +223,7 @@ func TestOpenConsole(t *testing.T) {
 	key := metalv1.TrustedKey{ID: "k", Type: "OKP", Curve: "Ed25519", X: base64.RawURLEncoding.EncodeToString(public)}
 	_, err = c.Sync(t.Context(), metalv1.Sync{TrustedKeys: []metalv1.TrustedKey{key}})
 	check(t, err)
-	signed, err := token.Sign("k", private, token.Grant{VM: "web", Mode: metalv1.ConsoleSSH, User: "ada"}, time.Now(), token.MaxTTL)
+	signed, err := metal.Signer{KeyID: "k", Key: private}.ConsoleToken("web", "ssh", "ada")
 	check(t, err)
 
 	conn, err := c.OpenConsole(t.Context(), "web", metalv1.ConsoleSSH, signed)

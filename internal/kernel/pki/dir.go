@@ -70,7 +70,7 @@ func isCurrent(path, name string, hosts []string, a *CA, now time.Time) bool {
 	if err != nil {
 		return false
 	}
-	c, err := parseCertificate(pair.Certificate)
+	c, err := ParseCertificate(pair.Certificate)
 	return err == nil && c.CheckSignatureFrom(a.certificate) == nil && coversHosts(c, hosts) && c.NotAfter.Sub(now) > CertificateValidity/3
 }
 

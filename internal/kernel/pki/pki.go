@@ -80,7 +80,7 @@ func NewCA(name string, now time.Time) (*CA, error) {
 
 // LoadCA parses a CA's certificate and key.
 func LoadCA(p Pair) (*CA, error) {
-	certificate, err := parseCertificate(p.Certificate)
+	certificate, err := ParseCertificate(p.Certificate)
 	if err != nil {
 		return nil, fmt.Errorf("parse CA certificate: %w", err)
 	}
@@ -100,14 +100,35 @@ func LoadCA(p Pair) (*CA, error) {
 // PEM returns the CA's certificate and private key.
 func (a *CA) PEM() (Pair, error) { return encode(a.certificate.Raw, a.key) }
 
+// Certificate returns the CA's PEM certificate.
+func (a *CA) Certificate() []byte { return encodeCertificate(a.certificate.Raw) }
+
+// Pool returns a pool that trusts only the CA.
+func (a *CA) Pool() *x509.CertPool {
+	pool := x509.NewCertPool()
+	pool.AddCert(a.certificate)
+	return pool
+}
+
 // Issue generates a key and a certificate for s.
 func (a *CA) Issue(s Subject, now time.Time) (Pair, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return Pair{}, fmt.Errorf("generate key for %s: %w", s.Name, err)
 	}
+	certificate, err := a.Sign(&key.PublicKey, s, now)
+	if err != nil {
+		return Pair{}, err
+	}
+	keyPEM, err := encodeKey(key)
+	return Pair{Certificate: certificate, Key: keyPEM}, err
+}
+
+// Sign returns a PEM certificate for s and key, which usually comes from [ParseCSR]. It expires
+// [CertificateValidity] after now.
+func (a *CA) Sign(key *ecdsa.PublicKey, s Subject, now time.Time) ([]byte, error) {
 	if s.Name == "" || s.Role == "" {
-		return Pair{}, errors.New("certificate name and role are required")
+		return nil, errors.New("certificate name and role are required")
 	}
 	template := &x509.Certificate{
 		Subject:   pkix.Name{CommonName: s.Name, Organization: []string{string(s.Role)}},
@@ -116,11 +137,11 @@ func (a *CA) Issue(s Subject, now time.Time) (Pair, error) {
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	}
 	addHosts(template, s.Hosts)
-	der, err := x509.CreateCertificate(rand.Reader, template, a.certificate, key.Public(), a.key)
+	der, err := x509.CreateCertificate(rand.Reader, template, a.certificate, key, a.key)
 	if err != nil {
-		return Pair{}, fmt.Errorf("sign the certificate of %s: %w", s.Name, err)
+		return nil, fmt.Errorf("sign the certificate of %s: %w", s.Name, err)
 	}
-	return encode(der, key)
+	return encodeCertificate(der), nil
 }
 
 // HasRole reports whether c was issued for role.
@@ -139,17 +160,24 @@ func addHosts(template *x509.Certificate, hosts []string) {
 }
 
 func encode(der []byte, key *ecdsa.PrivateKey) (Pair, error) {
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		return Pair{}, err
-	}
-	return Pair{
-		Certificate: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
-		Key:         pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
-	}, nil
+	keyPEM, err := encodeKey(key)
+	return Pair{Certificate: encodeCertificate(der), Key: keyPEM}, err
 }
 
-func parseCertificate(data []byte) (*x509.Certificate, error) {
+func encodeCertificate(der []byte) []byte {
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+func encodeKey(key *ecdsa.PrivateKey) ([]byte, error) {
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return nil, err
+	}
+	return pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), nil
+}
+
+// ParseCertificate parses the first certificate in PEM data.
+func ParseCertificate(data []byte) (*x509.Certificate, error) {
 	block, _ := pem.Decode(data)
 	if block == nil || block.Type != "CERTIFICATE" {
 		return nil, errors.New("no PEM certificate found")

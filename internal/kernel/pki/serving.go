@@ -184,7 +184,9 @@ func (s *ServingCert) Fingerprint() string {
 }
 
 // Fingerprint returns the SHA-256 digest of the certificate's public key as "sha256:HEX".
-func Fingerprint(c *x509.Certificate) string {
-	sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
+func Fingerprint(c *x509.Certificate) string { return fingerprint(c.RawSubjectPublicKeyInfo) }
+
+func fingerprint(publicKeyInfo []byte) string {
+	sum := sha256.Sum256(publicKeyInfo)
 	return "sha256:" + hex.EncodeToString(sum[:])
 }

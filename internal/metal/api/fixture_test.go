@@ -22,6 +22,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -185,7 +186,7 @@ func (r *fixture) trust() {
 
 func (r *fixture) consoleToken(vmID string, mode metalv1.ConsoleMode) string {
 	r.t.Helper()
-	text, err := token.Sign("k1", r.key, token.Grant{VM: vmID, Mode: mode, User: "ada"}, time.Now(), time.Minute)
+	text, err := metal.Signer{KeyID: "k1", Key: r.key}.ConsoleToken(vmID, string(mode), "ada")
 	if err != nil {
 		r.t.Fatal(err)
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
@@ -162,7 +163,8 @@ func TestMigrationGrants(t *testing.T) {
 	r.createWithDisk("web-1")
 	_, untrusted, _ := ed25519.GenerateKey(nil)
 	sign := func(key ed25519.PrivateKey, age time.Duration, migration, vm, destination string) string {
-		text, err := token.SignMigration("k1", key, token.MigrationGrant{Migration: migration, VM: vm, Destination: destination}, time.Now().Add(-age), time.Minute)
+		signer := metal.Signer{KeyID: "k1", Key: key, TTL: time.Minute, Now: func() time.Time { return time.Now().Add(-age) }}
+		text, err := signer.MigrationGrant(migration, vm, destination)
 		if err != nil {
 			t.Fatal(err)
 		}

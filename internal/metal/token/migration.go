@@ -1,9 +1,7 @@
 package token
 
 import (
-	"crypto/ed25519"
 	"fmt"
-	"time"
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -14,11 +12,6 @@ type MigrationGrant struct {
 	Migration, VM string
 	// Destination is the common name of the host's certificate.
 	Destination string
-}
-
-// SignMigration issues a grant. Hosts reject a grant whose ttl exceeds [MaxTTL].
-func SignMigration(kid string, key ed25519.PrivateKey, g MigrationGrant, now time.Time, ttl time.Duration) (string, error) {
-	return sign(kid, key, claims{VM: g.VM, Migration: g.Migration}, g.Destination, now, ttl)
 }
 
 // CheckMigration returns [ErrForbidden] unless text is an unexpired grant for want that is signed

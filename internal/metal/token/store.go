@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -134,7 +133,7 @@ func (s *Store) verify(text string, keys map[string]ed25519.PublicKey) (*claims,
 		return nil, "", ErrUnauthorized
 	}
 	switch {
-	case c.IssuedAt == nil || c.IssuedAt.After(now.Add(clockSkew)) || c.ExpiresAt.Sub(c.IssuedAt.Time) > MaxTTL:
+	case c.IssuedAt == nil || c.IssuedAt.After(now.Add(clockSkew)) || c.ExpiresAt.Sub(c.IssuedAt.Time) > metalv1.MaxTokenTTL:
 		return nil, "", ErrUnauthorized
 	case c.ID == "" || c.Subject == "":
 		return nil, "", ErrUnauthorized
@@ -157,7 +156,7 @@ func (s *Store) markUsed(tx store.Tx, kid string, c *claims) error {
 	if err != nil {
 		return err
 	}
-	// Only a prefix of the table can be trimmed, so an expired row may linger for up to MaxTTL.
+	// Only a prefix of the table can be trimmed, so an expired row may linger for one token lifetime.
 	var below int64
 	for _, row := range oldest {
 		if at, err := time.Parse(time.RFC3339, string(bytes.TrimSpace(row.Data))); err == nil && at.After(s.now()) {
@@ -179,18 +178,4 @@ func (s *Store) now() time.Time {
 		return s.Now()
 	}
 	return time.Now()
-}
-
-// Sign issues a token for g. Hosts reject a token whose ttl exceeds [MaxTTL].
-func Sign(kid string, key ed25519.PrivateKey, g Grant, now time.Time, ttl time.Duration) (string, error) {
-	return sign(kid, key, claims{VM: g.VM, Mode: g.Mode}, g.User, now, ttl)
-}
-
-func sign(kid string, key ed25519.PrivateKey, c claims, subject string, now time.Time, ttl time.Duration) (string, error) {
-	c.RegisteredClaims = jwt.RegisteredClaims{
-		ID: rand.Text(), Subject: subject, IssuedAt: jwt.NewNumericDate(now), ExpiresAt: jwt.NewNumericDate(now.Add(ttl)),
-	}
-	t := jwt.NewWithClaims(jwt.SigningMethodEdDSA, c)
-	t.Header["kid"] = kid
-	return t.SignedString(key)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/metal/token"
@@ -44,7 +45,7 @@ var grant = token.Grant{VM: "web-1", Mode: metalv1.ConsoleTTY, User: "ada"}
 
 func sign(t *testing.T, kid string, key ed25519.PrivateKey, g token.Grant, at time.Time, ttl time.Duration) string {
 	t.Helper()
-	text, err := token.Sign(kid, key, g, at, ttl)
+	text, err := metal.Signer{KeyID: kid, Key: key, TTL: ttl, Now: func() time.Time { return at }}.ConsoleToken(g.VM, string(g.Mode), g.User)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -154,7 +155,7 @@ func TestBadTokens(t *testing.T) {
 		"wrong key":       sign(t, "k1", untrusted, grant, start, time.Minute),
 		"expired":         sign(t, "k1", private, grant, start.Add(-2*time.Minute), time.Minute),
 		"from the future": sign(t, "k1", private, grant, start.Add(2*time.Minute), time.Minute),
-		"too long":        sign(t, "k1", private, grant, start, token.MaxTTL+time.Second),
+		"too long":        sign(t, "k1", private, grant, start, metalv1.MaxTokenTTL+time.Second),
 		"cut":             parts[0] + "." + parts[1] + ".",
 		"swapped payload": parts[0] + "." + strings.Split(sign(t, "k1", private, token.Grant{VM: "x", Mode: metalv1.ConsoleTTY, User: "ada"}, start, time.Minute), ".")[1] + "." + parts[2],
 		"none":            signClaims(jwt.SigningMethodNone, jwt.UnsafeAllowNoneSignatureType, full("")),

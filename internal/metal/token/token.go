@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 )
@@ -30,9 +29,6 @@ type Grant struct {
 	Mode metalv1.ConsoleMode
 	User string
 }
-
-// MaxTTL is the maximum lifetime of a token.
-const MaxTTL = 5 * time.Minute
 
 // Key is a public key that verifies tokens.
 type Key struct {
