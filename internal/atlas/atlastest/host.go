@@ -1,0 +1,296 @@
+package atlastest
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+)
+
+// Host is a simulated metald. It is an [http.Handler] and, with fault injection, an
+// [http.RoundTripper]. It serves no snapshots and no console; see [Host.Handle].
+type Host struct {
+	Name         string
+	Registration atlasv1.Registration
+
+	region    *Region
+	mux       *http.ServeMux
+	startedAt time.Time
+
+	capacity            atlasv1.Allocation
+	vms                 map[string]*machine
+	migrations, sources map[string]*migration // to and from this host
+	lastSync            []byte
+	mutations           []string
+	down                bool
+	lose                int
+	intercept           func(*http.Request) Fault
+	migrationFault      *metalv1.Fault
+}
+
+// Fault is what happens to a request.
+type Fault int
+
+// Faults.
+const (
+	NoFault      Fault = iota
+	LoseRequest        // the call fails and the host does not see it
+	LoseResponse       // the host handles the call, which then fails
+	Hang               // the call blocks until its context is done, and the host does not see it
+)
+
+// lock locks the region, after which the host has done all work that is due.
+func (h *Host) lock() (unlock func()) {
+	h.region.mu.Lock()
+	h.region.active = slices.DeleteFunc(h.region.active, (*migration).advance)
+	for _, m := range h.vms {
+		h.reconcile(m)
+	}
+	return h.region.mu.Unlock
+}
+
+// SetDown makes the host unreachable for the server and for other hosts. Its guests keep running.
+func (h *Host) SetDown(down bool) {
+	defer h.lock()()
+	h.down = down
+}
+
+// SetCapacity changes what the host offers.
+func (h *Host) SetCapacity(capacity atlasv1.Allocation) {
+	defer h.lock()()
+	h.capacity = capacity
+}
+
+// LoseResponses makes the next n mutations fail after the host has handled them.
+func (h *Host) LoseResponses(n int) {
+	defer h.lock()()
+	h.lose = n
+}
+
+// Intercept makes f decide the fate of each request while the host is up. f may block, may be
+// called concurrently, and may be nil.
+func (h *Host) Intercept(f func(*http.Request) Fault) {
+	defer h.lock()()
+	h.intercept = f
+}
+
+// Handle adds a route, such as "POST /v1/vms/{id}/snapshots". The handler may call the methods of h.
+func (h *Host) Handle(pattern string, handler http.HandlerFunc) { h.mux.Handle(pattern, handler) }
+
+// Mutations returns the requests that the host has received since the last call, other than reads
+// and syncs, in the form "PUT /v1/vms/ID/power".
+func (h *Host) Mutations() (requests []string) {
+	defer h.lock()()
+	requests, h.mutations = h.mutations, nil
+	return requests
+}
+
+// LastSync returns the last configuration that the host has received.
+func (h *Host) LastSync() metalv1.Sync {
+	defer h.lock()()
+	return h.synced()
+}
+
+func (h *Host) synced() (s metalv1.Sync) {
+	_ = json.Unmarshal(h.lastSync, &s) // it is empty before the first sync
+	return s
+}
+
+// Client returns a client for the host.
+func (h *Host) Client() *metal.Client {
+	return metal.New("https://"+h.Name, &http.Client{Transport: h})
+}
+
+func isMutation(req *http.Request) bool {
+	return req.Method != http.MethodGet && req.URL.Path != "/v1/sync"
+}
+
+func (h *Host) faultOf(req *http.Request) Fault {
+	if h == nil {
+		return LoseRequest
+	}
+	h.region.mu.Lock()
+	fault, intercept := NoFault, h.intercept
+	if h.down {
+		fault = LoseRequest
+	} else if h.lose > 0 && isMutation(req) {
+		h.lose--
+		fault = LoseResponse
+	}
+	h.region.mu.Unlock()
+	if fault == NoFault && intercept != nil {
+		return intercept(req)
+	}
+	return fault
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (h *Host) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.Body != nil {
+		defer req.Body.Close()
+	}
+	fault := h.faultOf(req)
+	if fault == Hang {
+		<-req.Context().Done()
+	}
+	if err := req.Context().Err(); err != nil {
+		return nil, err
+	}
+	if fault == LoseRequest {
+		return nil, errors.New("connection refused")
+	}
+	w, served := httptest.NewRecorder(), *req // the mux modifies the request
+	if served.Body == nil {
+		served.Body = http.NoBody
+	}
+	h.ServeHTTP(w, &served)
+	if fault == LoseResponse {
+		return nil, errors.New("connection reset by peer")
+	}
+	return w.Result(), nil
+}
+
+// ServeHTTP implements [http.Handler].
+func (h *Host) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+	if isMutation(req) {
+		h.region.mu.Lock()
+		h.mutations = append(h.mutations, req.Method+" "+req.URL.Path)
+		h.region.mu.Unlock()
+	}
+	h.mux.ServeHTTP(w, req)
+}
+
+func faultf(code, format string, args ...any) *metalv1.Fault {
+	return &metalv1.Fault{Code: code, Message: fmt.Sprintf(format, args...)}
+}
+
+// WriteJSON writes a response.
+func WriteJSON(w http.ResponseWriter, status int, body any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(body) // the client is gone
+}
+
+// WriteError writes the error response for a code such as [metalv1.CodeNotFound].
+func WriteError(w http.ResponseWriter, code, message string) {
+	status := http.StatusInternalServerError
+	switch code {
+	case metalv1.CodeInvalidRequest:
+		status = http.StatusBadRequest
+	case metalv1.CodeForbidden:
+		status = http.StatusForbidden
+	case metalv1.CodeNotFound:
+		status = http.StatusNotFound
+	case metalv1.CodeConflict, metalv1.CodeInsufficientCapacity, metalv1.CodeImageContentConflict:
+		status = http.StatusConflict
+	case metalv1.CodeUnavailable:
+		status = http.StatusServiceUnavailable
+	}
+	WriteJSON(w, status, metalv1.Failure{Error: metalv1.FailureDetail{Code: code, Message: message, Retryable: status >= http.StatusInternalServerError}})
+}
+
+// none is the body of a request that has none.
+type none struct{}
+
+// handle adds a route whose handler runs with the region locked. The response is encoded afterward,
+// so the slices and maps in it must never be modified.
+func handle[In any](h *Host, pattern string, status int, f func(*http.Request, In) (any, *metalv1.Fault)) {
+	h.Handle(pattern, func(w http.ResponseWriter, req *http.Request) {
+		var in In
+		if _, empty := any(in).(none); !empty {
+			decoder := json.NewDecoder(req.Body)
+			decoder.DisallowUnknownFields()
+			if err := decoder.Decode(&in); err != nil {
+				WriteError(w, metalv1.CodeInvalidRequest, err.Error())
+				return
+			}
+		}
+		unlock := h.lock()
+		out, fault := f(req, in)
+		unlock()
+		if fault != nil {
+			WriteError(w, fault.Code, fault.Message)
+			return
+		}
+		WriteJSON(w, status, out)
+	})
+}
+
+func (h *Host) route() {
+	h.Handle("/", func(w http.ResponseWriter, _ *http.Request) { WriteError(w, metalv1.CodeNotFound, "no such route") })
+	h.Handle("GET /health", func(w http.ResponseWriter, _ *http.Request) {
+		WriteJSON(w, http.StatusOK, metalv1.Health{Status: "ok"})
+	})
+	h.Handle("POST /v1/sync", h.sync)
+	h.routeVMs()
+	h.routeMigrations()
+}
+
+// maxBody is the size of the largest request that metald accepts.
+const maxBody = 1 << 20
+
+// sync does not decode the request, which in a large region costs more than the server's own work.
+func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
+	var body bytes.Buffer
+	body.Grow(int(max(req.ContentLength, 0)) + bytes.MinRead)
+	if n, err := body.ReadFrom(io.LimitReader(req.Body, maxBody+1)); err != nil || n > maxBody {
+		WriteError(w, metalv1.CodeInvalidRequest, "the request body is incomplete or larger than 1 MiB")
+		return
+	}
+	unlock := h.lock()
+	h.lastSync = body.Bytes()
+	report := metalv1.HostReport{
+		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
+		VirtualMachines: []metalv1.VMReport{},
+		Host:            metalv1.HostInfo{Versions: map[string]string{"metald": "test"}, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
+	}
+	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
+		m := h.vms[id]
+		report.VirtualMachines = append(report.VirtualMachines, metalv1.VMReport{ID: id, Generation: m.generation, Observed: m.observed})
+	}
+	unlock()
+	WriteJSON(w, http.StatusOK, report)
+}
+
+func (h *Host) total() metalv1.Capacity {
+	c := h.capacity
+	return metalv1.Capacity{CPUMillicores: c.CPUMillicores, MemoryMiB: c.MemoryMiB, StorageMiB: c.DiskMiB, VirtualMachineCount: c.VirtualMachines}
+}
+
+// available returns the capacity that is not held by VMs other than except.
+func (h *Host) available(except *machine) metalv1.Capacity {
+	c := h.total()
+	for _, m := range h.vms {
+		if m.admitted && m != except {
+			c.CPUMillicores = max(0, c.CPUMillicores-int64(m.spec.CPUMillicores))
+			c.MemoryMiB = max(0, c.MemoryMiB-m.memoryMiB())
+			c.StorageMiB = max(0, c.StorageMiB-m.spec.DiskMiB)
+			c.VirtualMachineCount = max(0, c.VirtualMachineCount-1)
+		}
+	}
+	return c
+}
+
+// fits checks that m can have the given amounts.
+func (h *Host) fits(m *machine, memoryMiB, diskMiB int64) *metalv1.Fault {
+	const format = "insufficient %s: %d MiB requested, %d MiB available; move the virtual machine to another host or free capacity"
+	switch free := h.available(m); {
+	case !m.admitted && free.VirtualMachineCount == 0:
+		return faultf(metalv1.CodeInsufficientCapacity, "insufficient VM slots: 1 requested, 0 available")
+	case memoryMiB > free.MemoryMiB:
+		return faultf(metalv1.CodeInsufficientCapacity, format, "memory", memoryMiB, free.MemoryMiB)
+	case diskMiB > free.StorageMiB:
+		return faultf(metalv1.CodeInsufficientCapacity, format, "storage", diskMiB, free.StorageMiB)
+	}
+	return nil
+}

@@ -1,0 +1,346 @@
+package atlastest
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+)
+
+// machine is a VM on one host.
+type machine struct {
+	id                   string
+	spec                 metalv1.VMSpec
+	fingerprint          string
+	generation, restarts int64
+	observed             metalv1.Observed
+	changedAt            time.Time
+	// process is the size that the guest was started with. It is zero if the guest is not running.
+	process                        metalv1.Compute
+	admitted, deleting, poweredOff bool
+	fault                          *metalv1.Fault
+	lock                           *metalv1.VMMigration
+	// held is set while a migration keeps this copy from running.
+	held bool
+}
+
+func (m *machine) memoryMiB() int64 { return int64(max(m.spec.MemoryMiB, m.process.MemoryMiB)) }
+
+func (m *machine) stop(state metalv1.State) {
+	m.process, m.observed.State, m.observed.StartedAt, m.observed.RestartRequired = metalv1.Compute{}, state, nil, false
+}
+
+// reconcile applies the desired state of m, if that is due.
+func (h *Host) reconcile(m *machine) {
+	if !m.held && time.Since(m.changedAt) >= h.region.Delay {
+		h.apply(m)
+	}
+}
+
+func (h *Host) apply(m *machine) {
+	o := &m.observed
+	if m.deleting {
+		delete(h.vms, m.id)
+		return
+	}
+	if o.Error = m.fault; o.Error == nil && !m.admitted {
+		o.Error = h.fits(m, m.memoryMiB(), m.spec.DiskMiB)
+		m.admitted = o.Error == nil
+	}
+	if o.Error != nil {
+		m.stop(metalv1.StateFailed)
+		return
+	}
+	if m.restarts != o.RestartGeneration {
+		m.stop(metalv1.StateStopped)
+		m.poweredOff, o.RestartGeneration = false, m.restarts
+	}
+	if m.spec.Power == metalv1.PowerStopped || m.poweredOff {
+		m.stop(metalv1.StateStopped)
+	} else {
+		if m.process == (metalv1.Compute{}) {
+			m.process, o.StartedAt = m.spec.Compute, new(time.Now().UTC())
+		}
+		o.State, o.RestartRequired = metalv1.State(m.spec.Power), m.process != m.spec.Compute
+	}
+	if o.Phase, o.SSHKeysPending = metalv1.PhaseReady, false; !o.RestartRequired {
+		o.Generation = m.generation
+	}
+	if address := m.spec.Network.MeshIPv4; address.IsValid() && len(o.Addresses) == 0 {
+		o.Addresses = []string{address.String()}
+	}
+}
+
+func (m *machine) view() metalv1.VM {
+	s, i := m.spec, m.spec.Image
+	return metalv1.VM{
+		ID: m.id, Observed: m.observed, Migration: m.lock,
+		Desired: metalv1.Desired{
+			CPUMillicores: s.CPUMillicores, MemoryMiB: s.MemoryMiB, DiskMiB: s.DiskMiB, DiskLimits: s.DiskLimits,
+			Image:    metalv1.Image{Ref: i.Ref, Architecture: i.Architecture, Boot: i.Boot, Cmdline: i.Cmdline, Firmware: i.Firmware, CacheImage: i.CacheImage},
+			Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Network: s.Network, Power: s.Power,
+			Generation: m.generation, RestartGeneration: m.restarts,
+		},
+		Image:   metalv1.ImageDigest{Ref: i.Ref, Digests: map[string]string{"rootfs": i.RootFS.SHA256}},
+		Network: metalv1.Interface{MAC: "52:54:00:00:00:01"},
+	}
+}
+
+func (h *Host) views() []metalv1.VM {
+	all := []metalv1.VM{}
+	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
+		all = append(all, h.vms[id].view())
+	}
+	return all
+}
+
+// VMs returns the host's VMs, sorted by ID, even if it is down.
+func (h *Host) VMs() []metalv1.VM {
+	defer h.lock()()
+	return h.views()
+}
+
+// VM returns a VM, or nil if the host does not have it.
+func (h *Host) VM(id string) *metalv1.VM {
+	defer h.lock()()
+	if m := h.vms[id]; m != nil {
+		return new(m.view())
+	}
+	return nil
+}
+
+// Spec returns a VM's desired state, including its user data and image URLs. The VM must exist.
+func (h *Host) Spec(id string) metalv1.VMSpec {
+	defer h.lock()()
+	return h.vms[id].spec
+}
+
+// Seed adds a VM and applies its spec at once, without validation. The image may be omitted.
+func (h *Host) Seed(id string, spec metalv1.VMSpec) {
+	defer h.lock()()
+	spec.Image.RootFS = cmp.Or(spec.Image.RootFS, &metalv1.ImageSource{})
+	h.apply(h.add(id, canonical(id, spec)))
+}
+
+// Forget removes a VM without a trace.
+func (h *Host) Forget(id string) {
+	defer h.lock()()
+	delete(h.vms, id)
+}
+
+// PowerOff makes a guest power itself off. The VM must exist.
+func (h *Host) PowerOff(id string) {
+	defer h.lock()()
+	h.vms[id].poweredOff = true
+	h.vms[id].stop(metalv1.StateStopped)
+}
+
+// FailVM makes a VM fail with fault, until it is called with nil. The VM must exist.
+func (h *Host) FailVM(id string, fault *metalv1.Fault) {
+	defer h.lock()()
+	h.vms[id].fault = fault
+}
+
+// metalSpec approximates the request that created vm.
+func metalSpec(vm *atlas.VM) metalv1.VMSpec {
+	s := vm.Spec
+	return metalv1.VMSpec{
+		Compute: metalv1.Compute{CPUMillicores: int(s.CPUMillicores), MemoryMiB: int(s.MemoryMiB)}, DiskMiB: s.DiskMiB,
+		Image: metalv1.ImageSpec{
+			Ref: s.Image, Architecture: "amd64", Boot: metalv1.BootDisk,
+			RootFS: &metalv1.ImageSource{URL: "https://server.test/rootfs", SHA256: digest(s.Image)},
+		},
+		Hostname: s.Hostname, SSHKeys: s.SSHKeys, Metadata: s.Metadata, Power: metalv1.PowerState(s.Power),
+		Network: metalv1.NetworkSpec{MeshIPv4: vm.Status.MeshIPv4, PublicIPv4: vm.Status.PublicIPv4},
+	}
+}
+
+func canonical(id string, s metalv1.VMSpec) metalv1.VMSpec {
+	s.Hostname, s.Power = cmp.Or(s.Hostname, id), cmp.Or(s.Power, metalv1.PowerRunning)
+	s.SSHKeys = append([]string{}, s.SSHKeys...)
+	for i, key := range s.SSHKeys {
+		s.SSHKeys[i] = strings.TrimSpace(key)
+	}
+	if s.Metadata == nil {
+		s.Metadata = map[string]string{}
+	}
+	n := &s.Network
+	n.Egress = cmp.Or(n.Egress, metalv1.EgressUplink)
+	n.Firewall.Ingress = append([]metalv1.FirewallRule{}, n.Firewall.Ingress...)
+	n.Firewall.Egress = append([]metalv1.FirewallRule{}, n.Firewall.Egress...)
+	return s
+}
+
+// fingerprint identifies a canonical spec, except for the query strings of its URLs.
+func fingerprint(s metalv1.VMSpec) string {
+	for _, source := range []**metalv1.ImageSource{&s.Image.RootFS, &s.Image.Kernel, &s.Image.Initrd} {
+		if *source != nil {
+			url, _, _ := strings.Cut((*source).URL, "?")
+			*source = &metalv1.ImageSource{URL: url, SHA256: (*source).SHA256}
+		}
+	}
+	data, _ := json.Marshal(s) // plain data
+	return digest(string(data))
+}
+
+// validate makes the checks of metald that depend on how the server builds a request.
+func (h *Host) validate(id string, s metalv1.VMSpec) *metalv1.Fault {
+	n, prefixes := s.Network, 0
+	for _, rule := range slices.Concat(n.Firewall.Ingress, n.Firewall.Egress) {
+		prefixes += len(rule.Prefixes)
+	}
+	switch {
+	case s.CPUMillicores < 100 || s.CPUMillicores > 32000 || s.MemoryMiB < 64 || s.DiskMiB < 16:
+		return faultf(metalv1.CodeInvalidRequest, "invalid request: cpu_millicores, memory_mib or disk_mib is out of range")
+	case s.Image.RootFS == nil || (s.Image.Boot == metalv1.BootKernel) != (s.Image.Kernel != nil):
+		return faultf(metalv1.CodeInvalidRequest, "invalid request: image: the files do not match the boot method")
+	case n.PublicIPv4.IsValid() && n.Egress != metalv1.EgressUplink:
+		return faultf(metalv1.CodeInvalidRequest, `invalid request: public_ipv4: requires egress "uplink"`)
+	case prefixes > 50:
+		return faultf(metalv1.CodeInvalidRequest, "invalid request: firewall: must have at most 50 prefix entries over all rules")
+	}
+	for _, other := range h.vms {
+		o := other.spec.Network
+		if other.id != id && (n.MeshIPv4.IsValid() && n.MeshIPv4 == o.MeshIPv4 || n.PublicIPv4.IsValid() && n.PublicIPv4 == o.PublicIPv4) {
+			return faultf(metalv1.CodeConflict, "an address is already in use by another virtual machine on this host")
+		}
+	}
+	return nil
+}
+
+func (h *Host) add(id string, spec metalv1.VMSpec) *machine {
+	h.vms[id] = &machine{
+		id: id, spec: spec, fingerprint: fingerprint(spec), generation: 1, changedAt: time.Now(),
+		observed: metalv1.Observed{State: metalv1.StateCreated, Addresses: []string{}},
+	}
+	return h.vms[id]
+}
+
+func (m *machine) checkMutable() *metalv1.Fault {
+	switch {
+	case m == nil:
+		return faultf(metalv1.CodeNotFound, "virtual machine not found")
+	case m.deleting:
+		return faultf(metalv1.CodeConflict, "the virtual machine is being deleted")
+	case m.lock != nil:
+		return faultf(metalv1.CodeConflict, "the virtual machine is locked by migration %s", m.lock.ID)
+	}
+	return nil
+}
+
+func (h *Host) createVM(req *http.Request, spec metalv1.VMSpec) (any, *metalv1.Fault) {
+	id := req.PathValue("id")
+	spec = canonical(id, spec)
+	if fault := h.validate(id, spec); fault != nil {
+		return nil, fault
+	}
+	m := h.vms[id]
+	if m == nil {
+		return h.add(id, spec).view(), nil
+	}
+	if fault := m.checkMutable(); fault != nil {
+		return nil, fault
+	}
+	if m.fingerprint != fingerprint(spec) {
+		return nil, faultf(metalv1.CodeConflict, "a virtual machine with this ID already exists with a different spec")
+	}
+	m.spec.Image = spec.Image
+	return m.view(), nil
+}
+
+// subresource adds a route that changes a VM. f edits a copy of the spec.
+func subresource[In any](h *Host, method, name string, f func(m *machine, spec *metalv1.VMSpec, in In) *metalv1.Fault) {
+	handle(h, method+" /v1/vms/{id}/"+name, http.StatusAccepted, func(req *http.Request, in In) (any, *metalv1.Fault) {
+		m := h.vms[req.PathValue("id")]
+		if fault := m.checkMutable(); fault != nil {
+			return nil, fault
+		}
+		spec := m.spec
+		if fault := cmp.Or(f(m, &spec, in), h.validate(m.id, spec)); fault != nil {
+			return nil, fault
+		}
+		if spec = canonical(m.id, spec); fingerprint(spec) != fingerprint(m.spec) {
+			m.observed.SSHKeysPending = m.observed.SSHKeysPending || !slices.Equal(spec.SSHKeys, m.spec.SSHKeys)
+			m.spec, m.changedAt = spec, time.Now()
+			m.generation++
+		}
+		return m.view(), nil
+	})
+}
+
+func (h *Host) routeVMs() {
+	handle(h, "PUT /v1/vms/{id}", http.StatusAccepted, h.createVM)
+	handle(h, "GET /v1/vms", http.StatusOK, func(*http.Request, none) (any, *metalv1.Fault) {
+		return metalv1.VMList{VMs: h.views()}, nil
+	})
+	handle(h, "GET /v1/vms/{id}", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		m := h.vms[req.PathValue("id")]
+		if m == nil {
+			return nil, m.checkMutable()
+		}
+		vm := m.view()
+		if started := m.observed.StartedAt; started != nil && req.URL.Query().Get("usage") == "true" {
+			vm.Usage = &metalv1.Usage{CPUSeconds: time.Since(*started).Seconds(), MemoryBytes: int64(m.process.MemoryMiB) << 20}
+		}
+		return vm, nil
+	})
+	handle(h, "DELETE /v1/vms/{id}", http.StatusAccepted, func(req *http.Request, _ none) (any, *metalv1.Fault) {
+		m := h.vms[req.PathValue("id")]
+		if m == nil || m.lock != nil {
+			return nil, m.checkMutable()
+		}
+		if !m.deleting {
+			m.deleting, m.changedAt, m.observed.Phase = true, time.Now(), metalv1.PhaseTeardownRuntime
+		}
+		return m.view(), nil
+	})
+	subresource(h, http.MethodPut, "power", func(m *machine, spec *metalv1.VMSpec, in metalv1.Power) *metalv1.Fault {
+		if m.poweredOff && in.State == spec.Power {
+			m.generation++
+			m.changedAt = time.Now()
+		}
+		m.poweredOff, spec.Power = false, in.State
+		return nil
+	})
+	subresource(h, http.MethodPost, "restart", func(m *machine, spec *metalv1.VMSpec, _ none) *metalv1.Fault {
+		if spec.Power != metalv1.PowerRunning {
+			return faultf(metalv1.CodeConflict, "cannot restart the virtual machine: its desired power state is %s, not running", spec.Power)
+		}
+		m.restarts++
+		m.changedAt = time.Now()
+		return nil
+	})
+	subresource(h, http.MethodPut, "compute", func(m *machine, spec *metalv1.VMSpec, in metalv1.Compute) *metalv1.Fault {
+		if spec.Compute = in; int64(in.MemoryMiB) > m.memoryMiB() {
+			return h.fits(m, int64(in.MemoryMiB), 0)
+		}
+		return nil
+	})
+	subresource(h, http.MethodPut, "disk", func(m *machine, spec *metalv1.VMSpec, in metalv1.Disk) *metalv1.Fault {
+		if in.DiskMiB < spec.DiskMiB {
+			return faultf(metalv1.CodeInvalidRequest, "invalid request: disk_mib: must be at least the current size of %d MiB", spec.DiskMiB)
+		}
+		if spec.DiskMiB, spec.DiskLimits = in.DiskMiB, *cmp.Or(in.Limits, &spec.DiskLimits); in.DiskMiB > m.spec.DiskMiB {
+			return h.fits(m, 0, in.DiskMiB)
+		}
+		return nil
+	})
+	subresource(h, http.MethodPut, "network", func(_ *machine, spec *metalv1.VMSpec, in metalv1.NetworkSpec) *metalv1.Fault {
+		spec.Network = in
+		return nil
+	})
+	subresource(h, http.MethodPut, "ssh-keys", func(_ *machine, spec *metalv1.VMSpec, in metalv1.SSHKeys) *metalv1.Fault {
+		spec.SSHKeys = in.SSHKeys
+		return nil
+	})
+	subresource(h, http.MethodPut, "metadata", func(_ *machine, spec *metalv1.VMSpec, in metalv1.Metadata) *metalv1.Fault {
+		spec.Metadata = in.Metadata
+		return nil
+	})
+}
