@@ -233,8 +233,8 @@ func (a *API) authorize(r *http.Request, access Access) (context.Context, error)
 	return ctx, a.config.Authorize(ctx, access)
 }
 
-// reauthorize repeats the access check during a long-running request.
-func (a *API) reauthorize(r *http.Request, access Access) error {
+// Reauthorize repeats the access check during a long-running request.
+func (a *API) Reauthorize(r *http.Request, access Access) error {
 	if access == Public {
 		return nil
 	}

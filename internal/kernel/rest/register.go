@@ -177,7 +177,7 @@ func (ad adapter) Handle(doc *huma.Operation, handler func(huma.Context)) {
 			}
 			x := &exchange{
 				humaContext: humago.NewContext(doc, r, w), r: r, w: w, body: body, out: new(bytes.Buffer),
-				reauthorize: func(access Access) error { return a.reauthorize(r, cmp.Or(access, g.op.Access)) },
+				reauthorize: func(access Access) error { return a.Reauthorize(r, cmp.Or(access, g.op.Access)) },
 				handled:     func() { timeout.Stop(); release() },
 			}
 			handler(x)
