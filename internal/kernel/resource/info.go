@@ -55,7 +55,7 @@ type Info struct {
 	Columns        []meta.Column
 	AlternateNames []string
 
-	// Finalizers are added on creation.
+	// Finalizers are added on creation. Only an admin can remove them, with ?force=true.
 	Finalizers []string
 	// NoFinalizers forbids finalizers, so that deletion is always immediate.
 	NoFinalizers bool

@@ -170,7 +170,8 @@ func (k *Info) validateFinalizers(finalizers []string, old *store.Metadata, forc
 		}
 	}
 	for _, f := range old.Finalizers {
-		if !force && strings.HasPrefix(f, reservedPrefix) && !slices.Contains(finalizers, f) {
+		owned := strings.HasPrefix(f, reservedPrefix) || slices.Contains(k.Finalizers, f)
+		if !force && owned && !slices.Contains(finalizers, f) {
 			errs = append(errs, field.Forbidden(path, f+" is removed by its controller; an admin can remove it with ?force=true"))
 		}
 	}
