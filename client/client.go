@@ -102,6 +102,9 @@ type request struct {
 	body   any // sent as JSON unless nil
 	header http.Header
 	wait   time.Duration // extends the timeout of a request that is expected to be slow
+
+	stream io.Reader // sent instead of body, with the length size
+	size   int64
 }
 
 // params holds query parameters. Empty values are not sent.
@@ -221,6 +224,9 @@ func (c *Client) newRequest(ctx context.Context, r request) (*http.Request, erro
 	req, err := http.NewRequestWithContext(ctx, r.method, c.Server()+r.path, &body)
 	if err != nil {
 		return nil, err
+	}
+	if r.stream != nil {
+		req.Body, req.GetBody, req.ContentLength = io.NopCloser(r.stream), nil, r.size
 	}
 	query := url.Values{}
 	for name, value := range r.query {

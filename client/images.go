@@ -1,0 +1,24 @@
+package client
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/url"
+)
+
+// UploadImageFile streams one file of an existing image: rootfs, kernel or initrd. size is the length
+// of r, or -1 if it is unknown. It returns once the server has stored the file. It has no timeout and
+// does not retry; a failed upload stores nothing and can be repeated.
+func (c *Client) UploadImageFile(ctx context.Context, image, file string, r io.Reader, size int64) error {
+	body, err := c.open(ctx, request{
+		method: http.MethodPut, path: "/api/v1/images/" + url.PathEscape(image) + "/files/" + url.PathEscape(file),
+		// Expect lets the server reject the request before the file is sent.
+		header: http.Header{"Content-Type": {"application/octet-stream"}, "Expect": {"100-continue"}},
+		stream: r, size: size,
+	})
+	if err != nil {
+		return err
+	}
+	return body.Close()
+}
