@@ -92,8 +92,8 @@ func (a *app) rolloutStartCommand() *cobra.Command {
 		Use:   "start NAME",
 		Short: "Publish a configuration and roll it out",
 		Long: `Publish a configuration and roll it out as the stream NAME. A new rollout needs --selector and has the
-default strategy; an existing one keeps its strategy and selector, and is resumed if it is paused or
-canceled. To set the strategy, use a Rollout manifest.`,
+default strategy. An existing one keeps its strategy, and its selector unless --selector replaces it,
+and is resumed if it is paused or canceled. To set the strategy, use a Rollout manifest.`,
 		Example: "  freehold rollout start orders -f orders.yaml --selector region=eu --wait",
 	}
 	configVersion := a.configSourceFlags(cmd, "")
