@@ -58,7 +58,7 @@ func vmCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return console.AttachTerminal(cmd.Context(), conn, cmd.InOrStdin(), cmd.OutOrStdout())
+			return metal.AttachTerminal(cmd.Context(), conn, cmd.InOrStdin(), cmd.OutOrStdout())
 		},
 	}
 	cmd := &cobra.Command{

@@ -330,7 +330,7 @@ func TestLocalConsole(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		return AttachTerminal(ctx, conn, in, out)
+		return metal.AttachTerminal(ctx, conn, in, out)
 	}
 	go func() { detached <- attach("a", metalv1.ConsoleTTY, in, out) }()
 	wait.Until(t, "the prompt appears", func() (string, bool) {

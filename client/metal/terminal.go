@@ -1,0 +1,100 @@
+package metal
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/coder/websocket"
+	"golang.org/x/term"
+)
+
+const (
+	detachKey      = 0x1d // Ctrl-]
+	resizeInterval = 200 * time.Millisecond
+)
+
+// AttachTerminal connects in and out to a console until ctx is done, the console closes or the user
+// types Ctrl-]. If in is a terminal, it is put in raw mode meanwhile. AttachTerminal closes conn.
+func AttachTerminal(ctx context.Context, conn *websocket.Conn, in io.Reader, out io.Writer) error {
+	defer func() { _ = conn.CloseNow() }()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	if f, ok := in.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		state, err := term.MakeRaw(int(f.Fd()))
+		if err != nil {
+			return fmt.Errorf("set terminal to raw mode: %w", err)
+		}
+		defer func() { _ = term.Restore(int(f.Fd()), state) }()
+		go forwardResizes(ctx, conn, int(f.Fd()))
+	}
+	go func() { cancel(forwardInput(ctx, conn, in)) }()
+	for {
+		_, data, err := conn.Read(ctx)
+		if err != nil {
+			return exitError(ctx, err)
+		}
+		if _, err := out.Write(data); err != nil {
+			return err
+		}
+	}
+}
+
+var errDetached = errors.New("detached")
+
+// exitError converts a read error to the result of AttachTerminal, which is nil for a normal exit.
+func exitError(ctx context.Context, err error) error {
+	if cause := context.Cause(ctx); errors.Is(cause, errDetached) || errors.Is(cause, context.Canceled) {
+		return nil
+	}
+	var closed websocket.CloseError
+	if errors.As(err, &closed) {
+		if closed.Code == websocket.StatusNormalClosure {
+			return nil
+		}
+		return errors.New(closed.Reason)
+	}
+	return err
+}
+
+// forwardInput sends input to the console. EOF leaves the console open.
+func forwardInput(ctx context.Context, conn *websocket.Conn, in io.Reader) error {
+	buf := make([]byte, 4096)
+	for {
+		n, err := in.Read(buf)
+		data, _, detached := strings.Cut(string(buf[:n]), string(rune(detachKey)))
+		if len(data) > 0 {
+			if err := conn.Write(ctx, websocket.MessageBinary, []byte(data)); err != nil {
+				return err
+			}
+		}
+		if detached {
+			return errDetached
+		}
+		if err != nil {
+			<-ctx.Done()
+			return ctx.Err()
+		}
+	}
+}
+
+// forwardResizes sends the terminal size initially and whenever it changes. It polls, because
+// Windows has no SIGWINCH.
+func forwardResizes(ctx context.Context, conn *websocket.Conn, fd int) {
+	var sent [2]int
+	for tick := time.Tick(resizeInterval); ; {
+		if cols, rows, err := term.GetSize(fd); err == nil && cols > 0 && rows > 0 && sent != [2]int{cols, rows} {
+			sent = [2]int{cols, rows}
+			_ = conn.Write(ctx, websocket.MessageText, fmt.Appendf(nil, `{"resize":{"cols":%d,"rows":%d}}`, cols, rows))
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+		}
+	}
+}
