@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"freehold.dev/freehold/internal/cli/atlas"
 	"freehold.dev/freehold/internal/cli/cloud"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/demo"
@@ -30,14 +31,15 @@ const (
 	groupResources = "resources"
 	groupActions   = "actions"
 	groupTenants   = "tenants"
+	groupVMs       = "vms"
 	groupAccess    = "access"
 )
 
 // errInterrupted means that the user aborted a prompt.
 var errInterrupted = errors.New("interrupted")
 
-// kubectlFlags maps kubectl's flag names to their equivalents.
-var kubectlFlags = map[string]string{"all-namespaces": "all-tenants", "replicas": "count"}
+// flagAliases maps other names of flags, mostly kubectl's, to their equivalents.
+var flagAliases = map[string]string{"all-namespaces": "all-tenants", "replicas": "count", "label": "labels"}
 
 type app struct{ *resource.Registry }
 
@@ -46,9 +48,10 @@ func Attach(root *cobra.Command, o Options) {
 	a := &app{resource.NewRegistry(cmdutil.NewEnv(o))}
 	a.configureRoot(root)
 	tenantCommands, cloudActions := cloud.Register(a.Registry)
+	vmCommands, atlasActions := atlas.Register(a.Registry)
 	hubActions, userActions := hub.Register(a.Registry), a.registerIdentity()
 	actions := func(verb string) []*cobra.Command {
-		return slices.Concat(cloudActions[verb], hubActions[verb], userActions[verb])
+		return slices.Concat(cloudActions[verb], hubActions[verb], atlasActions[verb], userActions[verb])
 	}
 	verb := func(name, short string) *cobra.Command { return verbCommand(name, short, actions(name)) }
 	group := func(id, title string, commands ...*cobra.Command) {
@@ -69,18 +72,25 @@ func Attach(root *cobra.Command, o Options) {
 		verb("export", "Print the raw content of a config version, state version or etcd snapshot"),
 		verb("import", "Import a running Talos cluster as a tenant"),
 		verb("logs", "Print the logs of a machine, stream or apply"),
-		verb("restart", "Restart machines or a stream"),
+		verb("restart", "Restart machines, a stream or a VM"),
 		verb("restore", "Restore a tenant from an etcd snapshot"),
 		verb("rollback", "Roll back a stream, a node's configuration or a tenant's state"),
 		withSubcommands(&cobra.Command{Use: "rollout", Short: "Roll out a stream to many nodes"}, hub.RolloutCommands(a.Registry)...),
 		verb("run", "Run a stream from a configuration file"),
 		verb("scale", "Set the size of a node group"),
 		withSubcommands(a.setCommand(), actions("set")...),
-		verb("start", "Start a stream"),
-		verb("stop", "Stop a stream"),
+		verb("start", "Start a stream or a VM"),
+		verb("stop", "Stop a stream or a VM"),
 		verb("top", "Show stream metrics"),
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
+	group(groupVMs, "VMs and hosts:", append(vmCommands,
+		verb("cordon", "Place no further VMs on a host"),
+		verb("drain", "Move all VMs off a host"),
+		verb("migrate", "Move a VM to another host"),
+		verb("pause", "Suspend a VM in memory"),
+		verb("resize", "Change the CPUs, memory or disk of a VM"),
+		verb("uncordon", "Let a host take VMs again"))...)
 	group(groupAccess, "Access:", a.loginCommand(), a.logoutCommand(), a.whoamiCommand(), a.contextCommand(), a.auditCommand())
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))
 	group(GroupOther, "Other:")
@@ -95,7 +105,7 @@ func (a *app) configureRoot(root *cobra.Command) {
 	root.SetErr(a.Err)
 	withSubcommands(root)
 	root.SetGlobalNormalizationFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		return pflag.NormalizedName(cmp.Or(kubectlFlags[name], name))
+		return pflag.NormalizedName(cmp.Or(flagAliases[name], name))
 	})
 	root.SetFlagErrorFunc(cmdutil.FlagError)
 	// Hide the connection flags from commands that do not contact a server.

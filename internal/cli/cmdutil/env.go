@@ -132,6 +132,29 @@ func sameServer(a, b string) bool {
 	return errA == nil && errB == nil && urlA.String() == urlB.String()
 }
 
+// RemoteAccess describes how a command on another machine reaches the server: its URL, the flag with
+// which to trust it, with a leading space, and advice for the user, who knows that machine as noun.
+func (e *Env) RemoteAccess(noun string) (server, trust, notes string, err error) {
+	conn, err := e.Connection()
+	if err != nil {
+		return "", "", "", err
+	}
+	u, err := client.ParseServer(conn.Server)
+	if err != nil {
+		return "", "", "", err
+	}
+	if conn.Fingerprint != "" {
+		trust = " --fingerprint " + conn.Fingerprint
+	} else if conn.CertificateAuthority != "" {
+		trust = " --certificate-authority ca.pem"
+		notes = fmt.Sprintf("\nCopy %s to the %s as ca.pem.\n", conn.CertificateAuthority, noun)
+	}
+	if client.IsLoopback(u.Hostname()) {
+		notes += fmt.Sprintf("\n%s is a loopback address. On another host, use an address that it can reach.\n", u)
+	}
+	return u.String(), trust, notes, nil
+}
+
 // Client returns the shared client for [Env.Connection].
 func (e *Env) Client() (*client.Client, error) {
 	if e.client != nil {

@@ -2,7 +2,6 @@ package hub
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -64,23 +63,9 @@ func (a *app) enrollmentCommand(cmd *cobra.Command, outcome string, issue issueT
 
 // printAgentCommands writes only commands to standard output, so that it can be piped to a shell.
 func (a *app) printAgentCommands(e *hubv1.NodeEnrollment) error {
-	conn, err := a.Connection()
+	server, trust, notes, err := a.RemoteAccess("node")
 	if err != nil {
 		return err
-	}
-	server, err := client.ParseServer(conn.Server)
-	if err != nil {
-		return err
-	}
-	var trust, notes string
-	if conn.Fingerprint != "" {
-		trust = " --fingerprint " + conn.Fingerprint
-	} else if conn.CertificateAuthority != "" {
-		trust = " --certificate-authority ca.pem"
-		notes = fmt.Sprintf("\nCopy %s to the node as ca.pem.\n", conn.CertificateAuthority)
-	}
-	if client.IsLoopback(server.Hostname()) {
-		notes += fmt.Sprintf("\n%s is a loopback address. On another host, use an address that it can reach.\n", server)
 	}
 	a.Printf("freehold-agent enroll --server %s --node %s --token %s%s\nfreehold-agent run\n", server, e.NodeID, e.EnrollmentToken, trust)
 	a.Notef("%s", notes)

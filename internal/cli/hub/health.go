@@ -121,7 +121,7 @@ func describeHistory(d *ui.Description, points []hubv1.MetricsPoint) {
 	graph("Output", perSecond, outputRate)
 	graph("Errors", perSecond, func(p hubv1.MetricsPoint) float64 { return p.ErrorsPerSecond })
 	graph("CPU", percent, func(p hubv1.MetricsPoint) float64 { return p.CPUCores })
-	graph("Memory", func(v float64) string { return bytesText(max(1, int64(v))) }, func(p hubv1.MetricsPoint) float64 { return float64(p.MemoryBytes) })
+	graph("Memory", func(v float64) string { return ui.Bytes(max(1, int64(v))) }, func(p hubv1.MetricsPoint) float64 { return float64(p.MemoryBytes) })
 	d.Section("History (last "+ui.Since(points[0].Time.Add(-ui.Seconds(points[0].Seconds)), d.Now)+")", section.String())
 }
 

@@ -265,7 +265,7 @@ func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Descri
 			section.Field("Lag", fmt.Sprintf("%d messages", m.LagMessages))
 		}
 		section.Field("Process", fmt.Sprintf("up %s, %d restarts, %.1fs of CPU", ui.Age(ui.Seconds(m.UptimeSeconds)), m.Restarts, m.CPUSeconds))
-		section.Field("Memory", bytesText(m.MemoryBytes))
+		section.Field("Memory", ui.Bytes(m.MemoryBytes))
 		section.Time("Reported", *m.ReportedAt)
 		d.Section("Metrics", section.String())
 		describeComponents(d, m.Components)

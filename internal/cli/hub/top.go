@@ -191,7 +191,7 @@ func (r *topRow) cells(now time.Time) []string {
 	}
 	trend, _ := sparkline(r.history[max(0, len(r.history)-trendLength):], outputRate)
 	return append(head, rate(m.InputPerSecond), rate(m.OutputPerSecond), trend, rate(m.ErrorsPerSecond), short(m.InputMessages), short(m.OutputMessages),
-		short(m.Errors), cpu, bytesText(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
+		short(m.Errors), cpu, ui.Bytes(m.MemoryBytes), fmt.Sprint(m.Restarts), ui.Age(ui.Seconds(m.UptimeSeconds)), ui.Since(*m.ReportedAt, now)+" ago")
 }
 
 // rate formats a per-second rate.
@@ -216,14 +216,4 @@ func short(n int64) string {
 		return fmt.Sprintf("%.1fM", float64(n)/1e6)
 	}
 	return fmt.Sprintf("%.1fG", float64(n)/1e9)
-}
-
-func bytesText(n int64) string {
-	switch {
-	case n <= 0:
-		return ""
-	case n < 1<<30:
-		return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
-	}
-	return fmt.Sprintf("%.1f GiB", float64(n)/(1<<30))
 }

@@ -45,6 +45,9 @@ Deleting a tenant's machine resets and unregisters it; its node group replaces i
 With --force, a machine is forgotten without being contacted or reset, and a node is removed
 immediately; its agent stops the streams as soon as it can reach the server.
 
+Deleting a VM erases its disk, but keeps its snapshots. A host that has VMs must be drained first.
+With --force, a dead host is removed anyway, and its VMs become Lost.
+
 With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,
 		Example: "  freehold delete tenant prod\n  freehold delete stream local/orders --wait=false\n  freehold delete -f prod.yaml",
@@ -52,7 +55,7 @@ server erases the cluster's secrets, so first run "freehold talosconfig NAME --t
 	scope, files := r.targetFlags(cmd), r.filenameFlag(cmd)
 	selected := selectionFlags(cmd)
 	cmd.Flags().BoolVar(&d.options.ScaleDown, "scale-down", false, "for machines: reduce the node group's count instead of replacing the machine")
-	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines and nodes: do not wait for them to respond (requires the admin role)")
+	cmd.Flags().BoolVar(&d.options.Force, "force", false, "for machines, nodes and hosts: do not wait for them to respond (requires the admin role)")
 	cmd.Flags().BoolVar(&d.options.KeepCluster, "keep-cluster", false, "for tenants: leave the cluster running; download a talosconfig first (requires the admin role)")
 	cmd.Flags().BoolVar(&d.ignoreNotFound, "ignore-not-found", false, "succeed if a resource does not exist")
 	cmdutil.MutationFlags(cmd, &d.options.MutationOptions)
@@ -138,6 +141,13 @@ func (d *deleter) run(ctx context.Context, targets []Target) error {
 		if parent := (Target{Kind: t.Kind.parent, Name: t.Parent}); slices.Contains(targets, parent) {
 			d.Printf("%s will be deleted with %s\n", t, parent)
 			return nil
+		}
+		if d.wait && t.Kind.DeleteAfterUsers && slices.ContainsFunc(pending, func(p Target) bool { return p.Kind != t.Kind }) {
+			users := pending
+			pending = nil
+			if err := d.waitAll(ctx, users, Deleted, d.timeout); err != nil {
+				return fmt.Errorf("%s was not deleted: %w", t, err)
+			}
 		}
 		gone, err := d.request(ctx, &t)
 		switch {

@@ -47,6 +47,9 @@ type Hooks struct {
 	HiddenFields []string
 	// DeleteFlags are the kind-specific flags of the delete command that the kind accepts.
 	DeleteFlags []string
+	// DeleteAfterUsers means that the server refuses to delete an object that is in use, so delete
+	// first waits for the objects of other kinds that precede it.
+	DeleteAfterUsers bool
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
 

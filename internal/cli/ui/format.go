@@ -57,3 +57,14 @@ func Indent(text string) string {
 	}
 	return b.String()
 }
+
+// Bytes formats a size in MiB or GiB. It returns "" unless n is positive.
+func Bytes(n int64) string {
+	switch {
+	case n <= 0:
+		return ""
+	case n < 1<<30:
+		return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
+	}
+	return fmt.Sprintf("%.1f GiB", float64(n)/(1<<30))
+}

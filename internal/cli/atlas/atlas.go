@@ -1,0 +1,75 @@
+// Package atlas implements the commands and hooks for hosts, images and virtual machines.
+package atlas
+
+import (
+	"context"
+	"encoding/json"
+
+	"github.com/spf13/cobra"
+	"k8s.io/apimachinery/pkg/fields"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+type app struct{ *resource.Registry }
+
+// Register adds the Atlas hooks to r. It returns the top-level commands, and the KIND subcommands
+// of each verb.
+func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
+	a := &app{r}
+	// Each kind is applied after those that it refers to, and before the node groups that use it.
+	r.Extend("Host", resource.Hooks{
+		Order: -4, DeleteAfterUsers: true, DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
+	})
+	r.Extend("AddressPool", resource.Hooks{Order: -4, DeleteAfterUsers: true})
+	r.Extend("ReservedAddress", resource.Hooks{Order: -3, DeleteAfterUsers: true})
+	r.Extend("Image", resource.Hooks{Order: -3, DeleteAfterUsers: true, Wait: a.waitHook("Image")})
+	r.Extend("VirtualMachine", resource.Hooks{
+		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, Wait: a.waitHook("VirtualMachine"),
+		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
+	})
+	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
+	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
+
+	return []*cobra.Command{a.consoleCommand()}, map[string][]*cobra.Command{
+		"create": {
+			a.createHostTokenCommand(), a.createPoolCommand(), a.createReservedAddressCommand(),
+			a.createImageCommand(), a.createVMCommand(), a.createSnapshotCommand(),
+		},
+		"start":    {a.startCommand()},
+		"stop":     {a.powerCommand(atlasv1.PowerStopped, "stop", "Shut a VM down, by force after 30 seconds")},
+		"pause":    {a.powerCommand(atlasv1.PowerPaused, "pause", "Suspend a VM in memory until it is started")},
+		"restart":  {a.restartCommand()},
+		"resize":   {a.resizeCommand()},
+		"migrate":  {a.migrateCommand()},
+		"cordon":   {a.cordonCommand()},
+		"uncordon": {a.uncordonCommand()},
+		"drain":    {a.drainCommand()},
+	}
+}
+
+// describeRelated returns a hook that lists the objects of the given kinds whose field at path
+// names the described object.
+func (a *app) describeRelated(path string, kinds ...string) func(context.Context, *client.Client, *ui.Description, *meta.Object) error {
+	return func(ctx context.Context, _ *client.Client, d *ui.Description, o *meta.Object) error {
+		for _, kind := range kinds {
+			if err := a.DescribeRelated(ctx, d, kind, "", resource.Query{Fields: fields.OneTermEqualSelector(path, o.Metadata.Name)}); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+// patchSpec merges spec into the spec of the named object.
+func patchSpec[S, T any](ctx context.Context, c client.Collection[S, T], name string, spec any) (*meta.Resource[S, T], error) {
+	patch, err := json.Marshal(map[string]any{"spec": spec})
+	if err != nil {
+		return nil, err
+	}
+	return c.Patch(ctx, name, patch)
+}

@@ -1,0 +1,115 @@
+package atlas
+
+import (
+	"bytes"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+const (
+	maxKeyFile  = 1 << 20
+	maxUserData = 64 << 10
+)
+
+func (a *app) createVMCommand() *cobra.Command {
+	cmd := vmCommand("Create a virtual machine")
+	cmd.Use = "vm NAME --image IMAGE | --snapshot SNAPSHOT"
+	cmd.Long = `Create a virtual machine. By default it has 1 CPU, 1 GiB of memory, a disk of 10 GiB or its image's
+size, and an address from the default pool. A snapshot brings the size of its VM.
+
+Firewalls, rate limits and other settings need a manifest; see 'freehold explain vm.spec'.`
+	cmd.Example = "  freehold create vm web --image debian --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
+		"  freehold create vm db --image debian --cpus 4 --memory 8Gi --disk 100Gi --snapshot-interval 24h\n" +
+		"  freehold create vm db-copy --snapshot before-upgrade"
+	var in atlasv1.VirtualMachine
+	var schedule atlasv1.SnapshotSchedule
+	spec, f := &in.Spec, cmd.Flags()
+	a.nameFlag(cmd, &spec.Image, "image", "Image", "image to boot from")
+	a.nameFlag(cmd, &spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to restore")
+	resourceFlags(cmd, &spec.Resources)
+	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated")
+	userData := f.String("user-data", "", "`file` of cloud-init user data, or - for standard input")
+	f.StringVar(&spec.Network.Name, "network", "", "VMs reach each other on the mesh only within a network; default: default")
+	a.nameFlag(cmd, &spec.Network.AddressPool, "address-pool", "AddressPool", "pool of the public address, or none; default: the default pool")
+	a.nameFlag(cmd, &spec.Network.ReservedAddress, "reserved-address", "ReservedAddress", "reserved address to use as the public address")
+	f.StringVar(&spec.Placement.HostSelector, "host-selector", "", "label selector that the host must match")
+	f.StringVar(&spec.Placement.Group, "group", "", "spread the VMs of this group over hosts")
+	f.BoolVar(&spec.StreamNode, "stream-node", false, "install the agent with cloud-init and enroll the VM as a node")
+	f.StringVar(&schedule.Interval, "snapshot-interval", "", "take a snapshot at this interval, such as 24h")
+	f.IntVar(&schedule.Keep, "snapshot-keep", 0, "number of scheduled snapshots to keep; default: 7")
+	labelsFlag(cmd, &in.Metadata.Labels)
+	wait := a.waitFlags(cmd, "wait until the VM runs; the guest may still be booting")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) (err error) {
+		switch {
+		case (spec.Image == "") == (spec.Snapshot == ""):
+			return cmdutil.Usagef("use either --image or --snapshot")
+		case schedule.Interval != "":
+			spec.Snapshots = &schedule
+		case schedule.Keep != 0:
+			return cmdutil.Usagef("--snapshot-keep requires --snapshot-interval")
+		}
+		if spec.SSHKeys, err = a.readSSHKeys(*keyFiles); err != nil {
+			return err
+		}
+		if err := a.readUserData(*userData, spec); err != nil {
+			return err
+		}
+		in.Metadata.Name = t.Name
+		if _, err := client.VirtualMachines(c).Create(ctx, &in); err != nil {
+			return err
+		}
+		a.Printf("%s created\n", t)
+		return wait.forVM(ctx, t)
+	})
+}
+
+// readSSHKeys returns the keys in files of the authorized_keys format. It refuses a private key,
+// which must not reach the server.
+func (a *app) readSSHKeys(files []string) (keys []string, err error) {
+	for _, file := range files {
+		name, data, err := a.ReadFile(file, maxKeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("--ssh-key: %w", err)
+		}
+		if bytes.Contains(data, []byte("PRIVATE KEY")) || bytes.HasPrefix(data, []byte("PuTTY-User-Key-File")) {
+			return nil, fmt.Errorf("--ssh-key: %s is a private key and was not sent; use the public key, whose name usually ends in .pub", name)
+		}
+		before := len(keys)
+		for line := range strings.Lines(string(data)) {
+			if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+				keys = append(keys, line)
+			}
+		}
+		if len(keys) == before {
+			return nil, fmt.Errorf("--ssh-key: %s contains no keys", name)
+		}
+	}
+	return keys, nil
+}
+
+// readUserData sets the user data from file, if one is named. Binary data, such as gzip, is encoded.
+func (a *app) readUserData(file string, spec *atlasv1.VirtualMachineSpec) error {
+	if file == "" {
+		return nil
+	}
+	_, data, err := a.ReadFile(file, maxUserData)
+	switch {
+	case err != nil:
+		return fmt.Errorf("--user-data: %w", err)
+	case utf8.Valid(data) && !bytes.Contains(data, []byte{0}):
+		spec.UserData = string(data)
+	default:
+		spec.UserDataBase64 = base64.StdEncoding.EncodeToString(data)
+	}
+	return nil
+}

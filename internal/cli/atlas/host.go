@@ -1,0 +1,102 @@
+package atlas
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+func (a *app) createHostTokenCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "host-token [NAME]",
+		Short: "Print the command with which a host joins",
+		Long: "Create a single-use token and print the command with which a host joins. The host inherits the\n" +
+			"token's labels. The token is not shown again.",
+		Example: "  freehold create host-token --labels rack=b\n  freehold create host-token --ttl 1h -o jsonpath={.status.token}",
+		Args:    cmdutil.MaxArgs(1),
+	}
+	var in atlasv1.HostToken
+	labelsFlag(cmd, &in.Metadata.Labels)
+	ttl := cmd.Flags().Duration("ttl", 0, "lifetime of the token; default: 24h")
+	output := a.FormatFlag(cmd)
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if cmd.Flags().Changed("ttl") {
+			if *ttl <= 0 {
+				return cmdutil.Usagef("--ttl must be positive")
+			}
+			in.Spec.ExpiresAt = a.Now().Add(*ttl).UTC()
+		}
+		server, trust, notes, err := a.RemoteAccess("host")
+		if err != nil {
+			return err
+		}
+		in.Metadata.Name = t.Name
+		token, err := client.HostTokens(c).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		if output.Structured() {
+			return output.Print(token)
+		}
+		t.Name = token.Metadata.Name
+		remaining := token.Spec.ExpiresAt.Sub(a.Now())
+		if remaining > 2*time.Minute {
+			remaining = remaining.Round(time.Minute)
+		}
+		// Only the command goes to standard output, so that it can be piped to a shell.
+		a.Notef("%s created. Run this on the host as root within %s, and then start 'metald serve':\n\n", t, ui.Age(remaining))
+		a.Printf("metald join --server %s --token %s%s\n", server, token.Status.Token, trust)
+		a.Notef("%s", notes)
+		return nil
+	})
+}
+
+func (a *app) cordonCommand() *cobra.Command {
+	cmd := &cobra.Command{Use: "host NAME", Short: "Place no further VMs on a host; its VMs keep running"}
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		return a.patchHost(ctx, c, t, "cordoned", map[string]bool{"unschedulable": true})
+	})
+}
+
+func (a *app) uncordonCommand() *cobra.Command {
+	cmd := &cobra.Command{Use: "host NAME", Short: "Let a host take VMs again, and end its drain"}
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		return a.patchHost(ctx, c, t, "uncordoned", map[string]bool{"unschedulable": false, "drain": false})
+	})
+}
+
+func (a *app) drainCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "host NAME",
+		Short: "Move all VMs off a host",
+		Long: "Move all VMs to other hosts, live where possible, and place no further VMs on this one. The drain\n" +
+			"lasts until 'freehold uncordon host NAME'.",
+		Example: "  freehold drain host h2 --wait",
+	}
+	wait := a.waitFlags(cmd, "wait until the host has no VMs")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if err := a.patchHost(ctx, c, t, "is draining", map[string]bool{"drain": true}); err != nil || !wait.enabled {
+			return err
+		}
+		if err := wait.until(ctx, t, drained, nil); err != nil {
+			return err
+		}
+		a.Printf("%s drained\n", t)
+		return nil
+	})
+}
+
+func (a *app) patchHost(ctx context.Context, c *client.Client, t resource.Target, outcome string, spec map[string]bool) error {
+	_, err := patchSpec(ctx, client.Hosts(c), t.Name, spec)
+	if err == nil {
+		a.Printf("%s %s\n", t, outcome)
+	}
+	return err
+}

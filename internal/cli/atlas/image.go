@@ -1,0 +1,229 @@
+package atlas
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"os"
+	"reflect"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+)
+
+// imageFlags are the flags of create image that do not map to a field of the spec.
+type imageFlags struct{ url, file, sha256, kernel, initrd string }
+
+func (a *app) createImageCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "image NAME --url URL | --file FILE | --snapshot SNAPSHOT",
+		Short: "Create an image that VMs boot from",
+		Long: `Create an image from a raw or qcow2 disk, optionally compressed with zstd, gzip or xz, or from a VM
+snapshot. The server downloads a URL; a file is uploaded. If an upload is interrupted, repeat the
+command: it sends the files that the server lacks.`,
+		Example: "  freehold create image debian --url https://example.com/debian-13.qcow2 --wait\n" +
+			"  freehold create image tiny --file rootfs.zst --kernel vmlinuz --initrd initrd.img\n" +
+			"  freehold create image golden --snapshot web-configured",
+	}
+	var in atlasv1.Image
+	var sources imageFlags
+	f := cmd.Flags()
+	f.StringVar(&sources.url, "url", "", "HTTP or HTTPS URL of the disk")
+	f.StringVar(&sources.file, "file", "", "disk to upload")
+	a.nameFlag(cmd, &in.Spec.Snapshot, "snapshot", "VMSnapshot", "VM snapshot to copy")
+	f.StringVar(&sources.sha256, "sha256", "", "expected digest of the disk, as it is served or uploaded")
+	f.StringVar(&sources.kernel, "kernel", "", "file or URL of a kernel to boot instead of the disk's boot loader")
+	f.StringVar(&sources.initrd, "initrd", "", "file or URL of the kernel's initial RAM disk")
+	f.StringVar(&in.Spec.Cmdline, "cmdline", "", "additional kernel arguments")
+	f.StringVar(&in.Spec.Firmware, "firmware", "", "bios or uefi, for an image without a kernel; default: detected")
+	f.StringVar(&in.Spec.Architecture, "architecture", "", "amd64 (default) or arm64")
+	cmdutil.CompleteFlag(cmd, "firmware", "bios", "uefi")
+	cmdutil.CompleteFlag(cmd, "architecture", "amd64", "arm64")
+	labelsFlag(cmd, &in.Metadata.Labels)
+	cmd.MarkFlagsOneRequired("url", "file", "snapshot")
+	cmd.MarkFlagsMutuallyExclusive("url", "file", "snapshot")
+	cmd.MarkFlagsMutuallyExclusive("sha256", "snapshot")
+	wait := a.waitFlags(cmd, "wait until the image is ready")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		uploads, err := a.setSources(ctx, &in.Spec, sources)
+		if err != nil {
+			return err
+		}
+		in.Metadata.Name = t.Name
+		if err := a.createImage(ctx, c, t, &in, uploads); err != nil || !wait.enabled {
+			return err
+		}
+		return wait.forReady(ctx, t)
+	})
+}
+
+// upload is a local file of an image.
+type upload struct{ role, path string }
+
+// setSources fills in the files of spec and returns those to upload. Their digests go into the spec,
+// so that the server detects corruption, and a repeated command recognizes its own image.
+func (a *app) setSources(ctx context.Context, spec *atlasv1.ImageSpec, f imageFlags) (uploads []upload, err error) {
+	isURL := func(s string) bool { return strings.Contains(s, "://") }
+	for _, file := range []struct {
+		role, location, digest string
+		remote                 bool
+		source                 **atlasv1.ImageSource
+	}{
+		{atlasv1.FileRootFS, cmp.Or(f.url, f.file), strings.TrimPrefix(strings.ToLower(f.sha256), "sha256:"), f.url != "", &spec.RootFS},
+		{atlasv1.FileKernel, f.kernel, "", isURL(f.kernel), &spec.Kernel},
+		{atlasv1.FileInitrd, f.initrd, "", isURL(f.initrd), &spec.Initrd},
+	} {
+		switch {
+		case file.location == "":
+		case file.remote:
+			*file.source = &atlasv1.ImageSource{URL: file.location, SHA256: file.digest}
+		default:
+			h := sha256.New()
+			err := a.transferFile(ctx, "", file.location, func(r io.Reader, _ int64) error {
+				_, err := io.Copy(h, r)
+				return err
+			})
+			if err != nil {
+				return nil, err
+			}
+			digest := hex.EncodeToString(h.Sum(nil))
+			if file.digest != "" && file.digest != digest {
+				return nil, fmt.Errorf("the SHA-256 digest of %s is %s, not %s", file.location, digest, file.digest)
+			}
+			*file.source = &atlasv1.ImageSource{SHA256: digest}
+			uploads = append(uploads, upload{file.role, file.location})
+		}
+	}
+	return uploads, nil
+}
+
+// createImage creates an image and uploads its files, or resumes an earlier attempt to do so.
+func (a *app) createImage(ctx context.Context, c *client.Client, t resource.Target, in *atlasv1.Image, uploads []upload) error {
+	image, err := client.Images(c).Create(ctx, in)
+	outcome := "created"
+	if client.IsConflict(err) && len(uploads) > 0 {
+		if existing, getErr := client.Images(c).Get(ctx, t.Name); getErr == nil && existing.Metadata.DeletionTimestamp == nil {
+			if !sameImage(existing.Spec, in.Spec) {
+				return fmt.Errorf("%s already exists with other content; use another name, or delete it first", t)
+			}
+			image, outcome, err = existing, "already exists with the same content", nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+	a.Printf("%s %s\n", t, outcome)
+	for _, u := range uploads {
+		if _, stored := image.Status.Content.Files[u.role]; stored {
+			continue
+		}
+		err := a.transferFile(ctx, "uploading", u.path, func(r io.Reader, size int64) error {
+			return c.UploadImageFile(ctx, t.Name, u.role, r, size)
+		})
+		if err != nil {
+			if ctx.Err() != nil || client.IsTransient(err) {
+				a.Notef("%s is incomplete. To upload it, repeat the command.\n", t)
+			}
+			return fmt.Errorf("upload %s: %w", u.path, err)
+		}
+		a.Printf("%s %s uploaded\n", t, u.role)
+	}
+	return nil
+}
+
+// sameImage reports whether the stored spec is the requested one, to which the server adds defaults.
+func sameImage(stored, requested atlasv1.ImageSpec) bool {
+	stored.Architecture, requested.Architecture = cmp.Or(stored.Architecture, "amd64"), cmp.Or(requested.Architecture, "amd64")
+	return reflect.DeepEqual(stored, requested)
+}
+
+// transferFile passes a regular file to consume, and shows how much of it has been read. Without an
+// activity to name, it does so only on a terminal.
+func (a *app) transferFile(ctx context.Context, activity, path string, consume func(r io.Reader, size int64) error) error {
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	if !info.Mode().IsRegular() {
+		return fmt.Errorf("%s is not a regular file", path)
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }()
+	display, r := a.newDisplay(), &countingReader{Reader: f}
+	defer display.clear()
+	done := make(chan error, 1)
+	go func() { done <- consume(r, info.Size()) }()
+	for tick := time.Tick(200 * time.Millisecond); ; {
+		select {
+		case err := <-done:
+			return err
+		case <-ctx.Done():
+			_ = f.Close() // ends consume
+			<-done
+			return context.Cause(ctx)
+		case <-tick:
+			if activity != "" || display.screen.IsTerminal() {
+				display.transfer(cmp.Or(activity, "reading")+" "+path+": ", &atlasv1.Progress{Bytes: r.n.Load(), TotalBytes: info.Size()})
+			}
+		}
+	}
+}
+
+type countingReader struct {
+	io.Reader
+	n atomic.Int64
+}
+
+func (r *countingReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	r.n.Add(int64(n))
+	return n, err
+}
+
+func (a *app) createSnapshotCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "vm-snapshot [NAME] --vm VM",
+		Short:   "Take a snapshot of a VM's disk",
+		Long:    "Take a snapshot of a VM's disk while it runs. The snapshot outlives the VM, and can be restored on\nany host with 'freehold create vm NAME --snapshot SNAPSHOT'.",
+		Example: "  freehold create vm-snapshot before-upgrade --vm web --wait",
+		Args:    cmdutil.MaxArgs(1),
+	}
+	var in atlasv1.VMSnapshot
+	a.nameFlag(cmd, &in.Spec.VirtualMachine, "vm", "VirtualMachine", "VM to copy")
+	_ = cmd.MarkFlagRequired("vm")
+	labelsFlag(cmd, &in.Metadata.Labels)
+	wait := a.waitFlags(cmd, "wait until the snapshot is stored")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		in.Metadata.Name = t.Name
+		created, err := client.VMSnapshots(c).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		t.Name = created.Metadata.Name
+		if a.Printf("%s created\n", t); !wait.enabled {
+			return nil
+		}
+		return wait.forReady(ctx, t)
+	})
+}
+
+func (w *waiter) forReady(ctx context.Context, t resource.Target) error {
+	err := w.until(ctx, t, resource.Ready, nil)
+	if err == nil {
+		w.Printf("%s is ready\n", t)
+	}
+	return err
+}

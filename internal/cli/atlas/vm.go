@@ -1,0 +1,203 @@
+package atlas
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+// vmCommand returns the KIND in "VERB vm NAME".
+func vmCommand(short string) *cobra.Command {
+	return &cobra.Command{Use: "vm NAME", Aliases: []string{"vms", "virtual-machine", "virtual-machines"}, Short: short}
+}
+
+// forVM waits, if that was requested, until a VM is ready, and prints its state, host and address.
+func (w *waiter) forVM(ctx context.Context, t resource.Target) error {
+	if !w.enabled {
+		return nil
+	}
+	var s atlasv1.VirtualMachineStatus
+	if err := w.until(ctx, t, resource.Ready, &s); err != nil {
+		return err
+	}
+	address := ""
+	if s.PublicIPv4.IsValid() {
+		address = " at " + s.PublicIPv4.String()
+	} else if s.MeshIPv4.IsValid() {
+		address = " at mesh address " + s.MeshIPv4.String()
+	}
+	w.Printf("%s is %s on host %s%s\n", t, strings.ToLower(string(s.State)), s.Host, address)
+	if s.RestartRequired {
+		w.noteRestart(t)
+	}
+	return nil
+}
+
+func (a *app) noteRestart(t resource.Target) {
+	a.Notef("A restart is required to change the CPUs or memory: freehold restart vm %s\n", t.Name)
+}
+
+// changeCommand completes a command that changes a VM and can wait for the outcome.
+func (a *app) changeCommand(cmd *cobra.Command, verb string, change func(ctx context.Context, c *client.Client, name string) error) *cobra.Command {
+	wait := a.waitFlags(cmd, "wait until the host has applied the change")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if err := change(ctx, c, t.Name); err != nil {
+			return err
+		}
+		a.Printf("%s %s requested\n", t, verb)
+		return wait.forVM(ctx, t)
+	})
+}
+
+func (a *app) powerCommand(power atlasv1.PowerState, verb, short string) *cobra.Command {
+	return a.changeCommand(vmCommand(short), verb, func(ctx context.Context, c *client.Client, name string) error {
+		_, err := patchSpec(ctx, client.VirtualMachines(c), name, atlasv1.VirtualMachineSpec{Power: power})
+		return err
+	})
+}
+
+func (a *app) startCommand() *cobra.Command {
+	cmd := vmCommand("Start a VM that is stopped or paused, or whose guest powered itself off")
+	return a.changeCommand(cmd, "start", func(ctx context.Context, c *client.Client, name string) error {
+		_, err := client.VirtualMachines(c).Modify(ctx, name, func(vm *atlasv1.VirtualMachine) error {
+			if poweredItselfOff(vm) {
+				vm.Spec.Restarts++
+			}
+			vm.Spec.Power = atlasv1.PowerRunning
+			return nil
+		})
+		return err
+	})
+}
+
+// poweredItselfOff reports whether vm is stopped although it should run, and no start is under way.
+func poweredItselfOff(vm *atlasv1.VirtualMachine) bool {
+	s := vm.Status
+	return vm.Spec.Power == atlasv1.PowerRunning && s.State == atlasv1.StateStopped &&
+		s.ObservedGeneration >= vm.Metadata.Generation && s.Restarts >= vm.Spec.Restarts
+}
+
+func (a *app) restartCommand() *cobra.Command {
+	return a.changeCommand(vmCommand("Shut a VM down and boot it again"), "restart", func(ctx context.Context, c *client.Client, name string) error {
+		_, err := client.VirtualMachines(c).Modify(ctx, name, func(vm *atlasv1.VirtualMachine) error {
+			if vm.Spec.Power != atlasv1.PowerRunning {
+				return fmt.Errorf("cannot restart VM %s, which is %s; use 'freehold start vm %[1]s'", name, vm.Spec.Power)
+			}
+			vm.Spec.Restarts++
+			return nil
+		})
+		return err
+	})
+}
+
+func (a *app) resizeCommand() *cobra.Command {
+	cmd := vmCommand("Change the CPUs, memory or disk of a VM")
+	cmd.Long = "Change the size of a VM. A disk grows while the guest runs, and cannot shrink. CPUs and memory\n" +
+		"change at the next start. If the VM no longer fits on its host, it moves to another."
+	cmd.Example = "  freehold resize vm web --memory 4Gi --disk 40Gi --wait"
+	var size atlasv1.Resources
+	resourceFlags(cmd, &size)
+	wait := a.waitFlags(cmd, "wait until the host has accepted the size")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
+		if size == (atlasv1.Resources{}) {
+			return cmdutil.Usagef("--cpus, --memory or --disk is required")
+		}
+		before, err := client.VirtualMachines(c).Get(ctx, t.Name)
+		if err != nil {
+			return err
+		}
+		vm, err := patchSpec(ctx, client.VirtualMachines(c), t.Name, size)
+		if err != nil {
+			return err
+		}
+		old, now := before.Spec.Resources, vm.Spec.Resources
+		if old == now {
+			a.Printf("%s unchanged\n", t)
+		} else {
+			a.Printf("%s resize requested\n", t)
+		}
+		booted := vm.Status.State == atlasv1.StateRunning || vm.Status.State == atlasv1.StatePaused
+		if !wait.enabled && booted && (old.CPUMillicores != now.CPUMillicores || old.MemoryMiB != now.MemoryMiB) {
+			a.noteRestart(t)
+		}
+		return wait.forVM(ctx, t)
+	})
+}
+
+func (a *app) migrateCommand() *cobra.Command {
+	cmd := vmCommand("Move a VM to another host")
+	cmd.Long = "Move a VM to another host. It keeps its addresses. To cancel, delete the migration."
+	cmd.Example = "  freehold migrate vm web --wait\n  freehold migrate vm web --to h2 --mode cold"
+	var in atlasv1.Migration
+	a.nameFlag(cmd, &in.Spec.Host, "to", "Host", "destination; default: the best host that the VM fits on")
+	cmd.Flags().StringVar(&in.Spec.Mode, "mode", "", "live keeps the guest running, and cold reboots it; default: auto, which is live where possible")
+	cmdutil.CompleteFlag(cmd, "mode", atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold)
+	wait := a.waitFlags(cmd, "show progress until the migration ends")
+	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, vm resource.Target) error {
+		in.Spec.VirtualMachine = vm.Name
+		created, err := client.Migrations(c).Create(ctx, &in)
+		if err != nil {
+			return err
+		}
+		t, err := a.Resolve(ctx, "Migration", created.Metadata.Name, nil)
+		if err != nil {
+			return err
+		}
+		if a.Printf("%s created\n", t); !wait.enabled {
+			return nil
+		}
+		var s atlasv1.MigrationStatus
+		if err := wait.until(ctx, t, resource.Ready, &s); err != nil {
+			return err
+		}
+		a.Printf("%s moved from %s to %s (%s, downtime %d ms)\n", vm, s.Source, s.Destination, s.Mode, s.DowntimeMS)
+		return nil
+	})
+}
+
+func (a *app) consoleCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "console VM",
+		Short: "Attach to the serial console of a VM, or open a root shell",
+		Long: `Attach to the serial console of a VM and show its recent output. Press Ctrl-] to detach.
+
+With --ssh, open a root shell on the guest's SSH server instead. That needs no key or network route.
+The end of piped input does not end the session: send "exit" to a shell, or Ctrl-].`,
+		Example:           "  freehold console web\n  echo 'uptime; exit' | freehold console web --ssh",
+		ValidArgsFunction: a.CompleteNames("VirtualMachine", nil),
+	}
+	ssh := cmd.Flags().Bool("ssh", false, "open a root shell instead of the serial console")
+	cmd.RunE = a.WithClient(func(ctx context.Context, c *client.Client, args []string) error {
+		args = cmdutil.TrimKind("virtual-machine", cmdutil.TrimKind("vm", args, 1), 1)
+		if err := cmdutil.ExactArgs("VM")(cmd, args); err != nil {
+			return err
+		}
+		mode := metalv1.ConsoleTTY
+		if *ssh {
+			mode = metalv1.ConsoleSSH
+		}
+		conn, err := c.OpenConsole(ctx, args[0], mode)
+		if err != nil {
+			return err
+		}
+		if _, ok := ui.Terminal(a.In); ok {
+			a.Notef("Connected to %s. Press Ctrl-] to detach.\n", args[0])
+			defer a.Notef("\n")
+		}
+		if err := metal.AttachTerminal(ctx, conn, a.In, a.Out); err != nil {
+			return fmt.Errorf("console of %s: %w", args[0], err)
+		}
+		return ctx.Err()
+	})
+	return cmd
+}

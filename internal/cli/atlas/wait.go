@@ -1,0 +1,156 @@
+package atlas
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/cmdutil"
+	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/ui"
+)
+
+// waiter holds the values of --wait and --timeout.
+type waiter struct {
+	*app
+	enabled bool
+	timeout time.Duration
+}
+
+func (a *app) waitFlags(cmd *cobra.Command, usage string) *waiter {
+	w := &waiter{app: a}
+	cmdutil.WaitFlags(cmd, &w.enabled, &w.timeout, false, usage)
+	return w
+}
+
+// until shows the progress of t until it reaches goal, and then decodes its status into status
+// unless that is nil.
+func (w *waiter) until(ctx context.Context, t resource.Target, goal resource.Goal, status any) error {
+	ctx, cancel := cmdutil.WithTimeout(ctx, w.timeout)
+	defer cancel()
+	o, err := w.follow(ctx, t, goal)
+	if errors.Is(err, context.Canceled) && !w.Ephemeral {
+		w.Notef("\nThe change continues on the server. To resume waiting:\n  freehold wait %s --for=%s\n", t, goal)
+	}
+	if err != nil {
+		return fmt.Errorf("wait for %s: %w", t, err)
+	}
+	if status == nil {
+		return nil
+	}
+	return json.Unmarshal(o.Status, status)
+}
+
+// waitHook makes the generic wait and delete commands show progress.
+func (a *app) waitHook(kind string) func(context.Context, *client.Client, string, resource.Goal) error {
+	return func(ctx context.Context, _ *client.Client, name string, goal resource.Goal) error {
+		t, err := a.Resolve(ctx, kind, name, nil)
+		if err == nil {
+			_, err = a.follow(ctx, t, goal)
+		}
+		return err
+	}
+}
+
+// drained is the goal of a drain.
+const drained resource.Goal = "condition=" + atlasv1.ConditionDrained
+
+// follow shows the progress of t on standard error until it reaches goal, and returns its last state.
+func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal) (last *meta.Object, err error) {
+	display := a.newDisplay()
+	defer display.clear()
+	err = a.WaitUntil(ctx, t, func(o *meta.Object) (bool, string, error) {
+		last = o
+		s := assess(o, goal)
+		if !s.done && s.err == nil {
+			display.message(s.message)
+			display.transfer("", s.progress)
+		}
+		return s.done, s.reason, s.err
+	})
+	return last, err
+}
+
+// assessment is the state of a wait.
+type assessment struct {
+	done     bool
+	reason   string // what to report on a timeout
+	message  string // what the object is waiting for, if it says
+	progress *atlasv1.Progress
+	err      error // the object is stalled
+}
+
+// assess compares o with goal. It ignores a status that predates the spec.
+func assess(o *meta.Object, goal resource.Goal) (s assessment) {
+	var status struct {
+		meta.Readiness
+		Progress *atlasv1.Progress `json:"progress"`
+	}
+	_ = json.Unmarshal(o.Status, &status) // a missing status is an unobserved one
+	s.done, s.reason = goal.Check(o)
+	if s.done || status.ObservedGeneration < o.Metadata.Generation {
+		return s
+	}
+	shown := meta.ConditionReady
+	if goal == drained {
+		shown = atlasv1.ConditionDrained
+	}
+	if c := meta.FindCondition(status.Conditions, shown); c != nil && c.Status != meta.ConditionTrue {
+		s.message, s.progress = cmp.Or(c.Message, c.Reason), status.Progress
+		if goal == resource.Deleted {
+			s.reason += ": " + s.message
+		}
+	}
+	// An object that stalled earlier, such as a failed migration, can still be deleted.
+	if c := meta.FindCondition(status.Conditions, meta.ConditionStalled); c != nil && c.Status == meta.ConditionTrue && (goal == resource.Ready || goal == drained) {
+		s.err = errors.New(cmp.Or(c.Message, c.Reason))
+	}
+	return s
+}
+
+// display prints messages as they change, and the progress of a transfer.
+type display struct {
+	screen *ui.Screen
+	last   string
+	tenths int64 // of the transfer, when it was last printed
+}
+
+func (a *app) newDisplay() *display { return &display{screen: ui.NewScreen(a.Err, a.Getenv)} }
+
+func (d *display) message(text string) {
+	if text != "" && text != d.last {
+		d.last = text
+		d.screen.Println(text)
+	}
+}
+
+// transfer redraws one line on a terminal. Otherwise it prints a line for each tenth.
+func (d *display) transfer(prefix string, p *atlasv1.Progress) {
+	if p == nil {
+		d.clear()
+		return
+	}
+	text, tenths := prefix+formatBytes(p.Bytes), int64(0)
+	if p.TotalBytes > 0 {
+		percent := min(100*p.Bytes/p.TotalBytes, 100)
+		text, tenths = fmt.Sprintf("%s of %s (%d%%)", text, formatBytes(p.TotalBytes), percent), percent/10
+	}
+	if d.screen.IsTerminal() {
+		d.screen.Draw([]string{text})
+	} else if tenths != d.tenths {
+		d.tenths = tenths
+		d.screen.Println(text)
+	}
+}
+
+func (d *display) clear() { d.screen.Draw(nil) }
+
+func formatBytes(n int64) string { return cmp.Or(ui.Bytes(n), "0 MiB") }
