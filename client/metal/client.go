@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"strings"
 
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 )
 
@@ -54,7 +55,17 @@ func ErrorCode(err error) string {
 func responseError(resp *http.Response) error {
 	body, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<20)) // the status is useful even without a body
 	var failure metalv1.Failure
-	if json.Unmarshal(body, &failure) != nil || failure.Error.Code == "" {
+	var fromServer meta.Failure // see Region
+	if json.Unmarshal(body, &fromServer) == nil && fromServer.Reason != "" {
+		failure.Error.Code, failure.Error.Message = fromServer.Reason, fromServer.Message
+		if fromServer.Details != nil {
+			for _, c := range fromServer.Details.Causes {
+				if !strings.Contains(fromServer.Message, c.Message) {
+					failure.Error.Message += "; " + c.Field + ": " + c.Message
+				}
+			}
+		}
+	} else if json.Unmarshal(body, &failure) != nil || failure.Error.Code == "" {
 		failure.Error.Message = cmp.Or(strings.TrimSpace(string(body)), http.StatusText(resp.StatusCode))
 	}
 	return &Error{StatusCode: resp.StatusCode, FailureDetail: failure.Error}

@@ -38,7 +38,7 @@ func rootCommand() *cobra.Command {
 		SilenceErrors: true, SilenceUsage: true,
 	}
 	root.SetVersionTemplate("metald {{.Version}}\n")
-	root.AddCommand(serveCommand(), devCommand(), checkCommand(), vmCommand(), versionCommand())
+	root.AddCommand(joinCommand(), serveCommand(), devCommand(), checkCommand(), vmCommand(), versionCommand())
 	root.AddCommand(
 		hiddenCommand(daemon.VMExecCommand, func(args []string) int { return launcher.Main(args, os.Stderr) }),
 		hiddenCommand(daemon.MeshRunCommand, func(args []string) int { return mesh.Main(args, os.Stdout, os.Stderr) }),

@@ -27,7 +27,8 @@ func serveCommand() *cobra.Command {
 Virtual machines keep running after metald exits, and it adopts them when it starts again.
 Logs are written to standard error as JSON.
 
-metald requires root, KVM, QEMU, nftables and TLS credentials. Run "metald check" to verify them.`,
+metald requires root, KVM, QEMU, nftables and TLS credentials, which "metald join" obtains.
+Run "metald check" to verify them.`,
 		Example: `  metald serve --config /etc/freehold/metald.yaml`,
 		Args:    cobra.NoArgs,
 		RunE: withConfig(func(ctx context.Context, cfg daemon.Config, out io.Writer) error {
@@ -114,7 +115,7 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
 	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
 	f.String("stream-listen", listenHost+":9002", "listen address for migration data")
-	f.Bool("require-migration-grant", false, "require a grant signed by a trusted key to migrate a VM from this host")
+	f.Bool("require-migration-grant", false, "require a grant signed by a trusted key to migrate a VM from this host (always on after metald join)")
 	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
 	f.String("uplink", "", "external network interface (default: the interface of the default route)")
 	f.Int64("memory-reserve-mib", 1024, "memory reserved for the host, in MiB")

@@ -137,8 +137,11 @@ func checkCapacity(ctx context.Context, cfg Config) []checkResult {
 
 func checkCredentials(cfg Config) checkResult {
 	const name = "credentials"
-	if cfg.TLSCert == "" && cfg.TLSKey == "" && cfg.TLSCA == "" {
-		return checkResult{name, statusWarn, "not checked: --tls-cert, --tls-key and --tls-ca are not set"}
+	if _, err := cfg.applyMembership(); err != nil {
+		return checkResult{name, statusFail, err.Error()}
+	}
+	if !cfg.hasTLSSettings() {
+		return checkResult{name, statusWarn, "not checked: the host has not joined a server, and --tls-cert, --tls-key and --tls-ca are not set"}
 	}
 	if _, err := cfg.credentials(); err != nil {
 		return checkResult{name, statusFail, err.Error()}

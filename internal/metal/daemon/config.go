@@ -83,7 +83,7 @@ func (cfg *Config) logger() (*slog.Logger, error) {
 func (cfg *Config) credentials() (*pki.Credentials, error) {
 	for name, path := range map[string]string{"tls-cert": cfg.TLSCert, "tls-key": cfg.TLSKey, "tls-ca": cfg.TLSCA} {
 		if path == "" {
-			return nil, fmt.Errorf("--%s is required: metald needs a host certificate, its key and the regional CA", name)
+			return nil, fmt.Errorf(`--%s is required: metald needs a host certificate, its key and the regional CA; to get them from a server, run "metald join"`, name)
 		}
 	}
 	c, err := pki.Load(pki.Files{Certificate: cfg.TLSCert, Key: cfg.TLSKey, CA: cfg.TLSCA})

@@ -33,11 +33,14 @@ import (
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/supervisor"
 	"freehold.dev/freehold/internal/metal/image/library"
+	"freehold.dev/freehold/internal/metal/membership"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/migration/transfer"
 	"freehold.dev/freehold/internal/metal/network/linux"
 	"freehold.dev/freehold/internal/metal/network/mesh"
+	"freehold.dev/freehold/internal/metal/outbound"
 	"freehold.dev/freehold/internal/metal/snapshot"
+	"freehold.dev/freehold/internal/metal/snapshot/s3"
 	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -60,6 +63,7 @@ type daemon struct {
 	cfg         Config
 	logger      *slog.Logger
 	credentials *pki.Credentials
+	server      outbound.Origin // zero unless the host has joined a region
 
 	store        store.Store
 	hypervisor   *qemu.Hypervisor
@@ -94,7 +98,10 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if d.logger, err = cfg.logger(); err != nil {
 		return err
 	}
-	if d.credentials, err = cfg.credentials(); err != nil {
+	if err := d.loadMembership(ctx); err != nil {
+		return err
+	}
+	if d.credentials, err = d.cfg.credentials(); err != nil {
 		return err
 	}
 	if err := cfg.ensureBaseDir(); err != nil {
@@ -140,6 +147,9 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.consoles.Run, d.network.Run, d.transfers.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
+	}
+	if d.server.URL != nil {
+		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger) })
 	}
 	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "after", time.Since(start).String())
 	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })
@@ -211,7 +221,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	d.images, err = library.New(library.Config{
-		Dir: filepath.Join(cfg.BaseDir, "images"), GID: cfg.VMUIDBase, Pool: pool, Logger: d.logger, Wake: wake,
+		Dir: filepath.Join(cfg.BaseDir, "images"), GID: cfg.VMUIDBase, Pool: pool, Logger: d.logger, Wake: wake, Server: d.server,
 		InUse: func(ctx context.Context) ([]string, error) { return d.vms.ImagesInUse(ctx) },
 	})
 	if err != nil {
@@ -240,7 +250,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	})
 	d.snapshots, err = snapshot.New(ctx, snapshot.Config{
 		Store: d.store, Dir: filepath.Join(cfg.BaseDir, "snapshots"), GID: cfg.VMUIDBase, Disks: d.disks, Images: d.images, Pool: pool,
-		Exclusive: d.unlessMigrating, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger,
+		Exclusive: d.unlessMigrating, WhileFrozen: d.controller.WhileFrozen, Logger: d.logger, S3: s3.Client{Server: d.server},
 	})
 	if err != nil {
 		return err

@@ -11,6 +11,8 @@ import (
 	"net/http"
 	"syscall"
 	"time"
+
+	"freehold.dev/freehold/client/metal"
 )
 
 // ErrStalled is the cancellation cause of a transfer that has stopped making progress.
@@ -56,6 +58,7 @@ func Reason(ctx context.Context, err error) string {
 		dns         *net.DNSError
 		timeout     net.Error
 		certificate *tls.CertificateVerificationError
+		mismatch    *metal.FingerprintError
 	)
 	switch {
 	case errors.Is(context.Cause(ctx), ErrStalled), errors.Is(err, ErrStalled):
@@ -66,7 +69,7 @@ func Reason(ctx context.Context, err error) string {
 		return "DNS lookup failed"
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return "connection refused"
-	case errors.As(err, &certificate):
+	case errors.As(err, &certificate), errors.As(err, &mismatch):
 		return "server certificate is not trusted"
 	case errors.As(err, &timeout) && timeout.Timeout():
 		return "request timed out"

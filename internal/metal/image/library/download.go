@@ -31,7 +31,8 @@ const maxBackoffFactor = 30
 var errRangeMismatch = errors.New("server returned an inconsistent range")
 
 func newClient(c Config) *http.Client {
-	return &http.Client{Transport: outbound.Transport(c.StallTimeout), CheckRedirect: func(req *http.Request, via []*http.Request) error {
+	transport := c.Server.Wrap(outbound.Transport(c.StallTimeout))
+	return &http.Client{Transport: transport, CheckRedirect: func(req *http.Request, via []*http.Request) error {
 		// The Referer header would leak the signed URL to the next server.
 		req.Header.Del("Referer")
 		if len(via) >= 10 {

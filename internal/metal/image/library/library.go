@@ -24,6 +24,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
+	"freehold.dev/freehold/internal/metal/outbound"
 	"freehold.dev/freehold/internal/metal/storage"
 )
 
@@ -39,6 +40,8 @@ type Config struct {
 	// Wake is called from a download's goroutine, for each user of the image, when it ends.
 	Wake   func(user string)
 	Logger *slog.Logger
+	// Server is the server that the host has joined, if any.
+	Server outbound.Origin
 
 	// MaxBytes limits a disk's size, both as served and decompressed (default 64 GiB).
 	MaxBytes int64

@@ -54,6 +54,8 @@ type Part struct {
 type Client struct {
 	// StallTimeout is how long a request may go without progress (default 1 min).
 	StallTimeout time.Duration
+	// Server is the server that the host has joined, if any.
+	Server outbound.Origin
 }
 
 // PutPart uploads n bytes of body, starting at offset, and returns the part's ETag.
@@ -115,7 +117,7 @@ func (c Client) do(ctx context.Context, method, target string, header http.Heade
 	req.ContentLength = n
 	req.Header = header
 	req.Header.Set("User-Agent", "freehold-metald")
-	resp, err := newHTTPClient(stallTimeout).Do(req)
+	resp, err := c.newHTTPClient(stallTimeout).Do(req)
 	if err != nil {
 		return nil, nil, &Error{text: outbound.Reason(ctx, err)}
 	}
@@ -138,11 +140,11 @@ func (c Client) stallTimeout() time.Duration { return cmp.Or(c.StallTimeout, tim
 
 // newHTTPClient returns a client for one request. It follows only same-origin redirects, so that
 // disk contents cannot be diverted to another server.
-func newHTTPClient(timeout time.Duration) *http.Client {
+func (c Client) newHTTPClient(timeout time.Duration) *http.Client {
 	transport := outbound.Transport(timeout)
 	transport.DisableKeepAlives = true // parts are large, so connection reuse gains little
 	transport.ExpectContinueTimeout = time.Second
-	return &http.Client{Transport: transport, CheckRedirect: func(req *http.Request, via []*http.Request) error {
+	return &http.Client{Transport: c.Server.Wrap(transport), CheckRedirect: func(req *http.Request, via []*http.Request) error {
 		req.Header.Del("Referer")
 		if !sameOrigin(req.URL, via[0].URL) || len(via) >= 5 {
 			return http.ErrUseLastResponse

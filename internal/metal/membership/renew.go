@@ -1,0 +1,106 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"slices"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/atomicfile"
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/retry"
+)
+
+const (
+	// checkInterval bounds every wait, because timers do not follow changes of the clock.
+	checkInterval = time.Hour
+	firstRetry    = 5 * time.Second
+)
+
+// Run renews the host's certificate until ctx is done: whenever a third of its validity is left, and
+// at once, which tells a host that was removed while it was down.
+func (d Dir) Run(ctx context.Context, logger *slog.Logger) error {
+	d.run(ctx, logger, d.renew)
+	return nil
+}
+
+func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Context) error) {
+	backoff := retry.NewBackOff(firstRetry, checkInterval)
+	for pending := true; ; {
+		wait := checkInterval
+		if pending || d.isDue() {
+			err := renew(ctx)
+			pending = err != nil
+			switch {
+			case ctx.Err() != nil:
+				return
+			case err == nil:
+				backoff.Reset()
+				logger.InfoContext(ctx, "renewed the host certificate")
+			case slices.Contains([]string{"Unauthorized", "Forbidden", "NotFound"}, metal.ErrorCode(err)):
+				logger.ErrorContext(ctx, `this host was removed from its region; its VMs keep running; `+
+					`to add it again, run "metald join" with a new token`, "error", err)
+			default:
+				wait = backoff.NextBackOff()
+				logger.WarnContext(ctx, "failed to renew the host certificate", "error", err, "retryIn", wait.String())
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(wait):
+		}
+	}
+}
+
+// isDue reports whether the certificate is unreadable or has at most a third of its validity left.
+func (d Dir) isDue() bool {
+	data, err := os.ReadFile(d.Files().Certificate)
+	if err != nil {
+		return true
+	}
+	c, err := pki.ParseCertificate(data)
+	return err != nil || time.Until(c.NotAfter) <= c.NotAfter.Sub(c.NotBefore)/3
+}
+
+// renew replaces the certificate, but never the CA. It reads the membership anew, because the host
+// may have joined again.
+func (d Dir) renew(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	m, err := d.Load()
+	if err != nil {
+		return err
+	}
+	if m == nil {
+		return errors.New(recordFile + " was deleted")
+	}
+	region, err := d.Connect(m)
+	if err != nil {
+		return err
+	}
+	key, err := os.ReadFile(d.Files().Key)
+	if err != nil {
+		return err
+	}
+	csr, err := pki.NewCSR(m.Name, key)
+	if err != nil {
+		return err
+	}
+	issued, err := region.Renew(ctx, atlasv1.RenewRequest{CSR: string(csr)})
+	if err != nil {
+		return err
+	}
+	ca, err := os.ReadFile(d.Files().CA)
+	if err != nil {
+		return err
+	}
+	if err := checkCertificate([]byte(issued.Certificate), key, ca); err != nil {
+		return err
+	}
+	return atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600)
+}
