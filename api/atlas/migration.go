@@ -1,6 +1,10 @@
 package atlas
 
-import "freehold.dev/freehold/api/meta"
+import (
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
 
 // Migration moves a VM to another host. It is Ready once it has completed, and Stalled if it failed.
 // Deleting it cancels it, unless the VM already runs on the destination.
@@ -34,13 +38,19 @@ const (
 // MigrationStatus is the observed state of a migration.
 type MigrationStatus struct {
 	meta.Readiness
-	Phase       MigrationPhase `json:"phase,omitempty" enum:"Pending,Copying,Switching,Finishing,RollingBack,Completed,Failed" doc:"The current step."`
-	Source      string         `json:"source,omitempty" doc:"The host that the VM leaves."`
-	Destination string         `json:"destination,omitempty" doc:"The host that the VM moves to."`
-	Mode        string         `json:"mode,omitempty" enum:"live,cold" doc:"How the VM moves."`
-	Progress    *Progress      `json:"progress,omitempty" doc:"The disk and memory transferred."`
-	DowntimeMS  int64          `json:"downtimeMS,omitempty" doc:"How long the guest was stopped, excluding the boot after a cold migration."`
+	Phase            MigrationPhase `json:"phase,omitempty" enum:"Pending,Copying,Switching,Finishing,RollingBack,Completed,Failed" doc:"The current step."`
+	Source           string         `json:"source,omitempty" doc:"The host that the VM leaves."`
+	Destination      string         `json:"destination,omitempty" doc:"The host that the VM moves to."`
+	Mode             string         `json:"mode,omitempty" enum:"live,cold" doc:"How the VM moves."`
+	Progress         *Progress      `json:"progress,omitempty" doc:"The disk and memory transferred."`
+	DowntimeMS       int64          `json:"downtimeMS,omitempty" doc:"How long the guest was stopped, excluding the boot after a cold migration."`
+	StartedAt        time.Time      `json:"startedAt,omitzero" doc:"When the destination was reserved."`
+	ID               string         `json:"id,omitempty" doc:"The migration's ID on hosts."`
+	VirtualMachineID string         `json:"virtualMachineID,omitempty" doc:"The VM's ID on hosts. A later VM of the same name is not moved."`
 }
+
+// ConditionLive is present, and False, if a migration in mode auto had to fall back to cold.
+const ConditionLive = "Live"
 
 // MigrationPhase is a step of a migration.
 type MigrationPhase string
@@ -53,7 +63,7 @@ const (
 	MigrationFinishing   MigrationPhase = "Finishing" // the source's copy is being deleted
 	MigrationRollingBack MigrationPhase = "RollingBack"
 	MigrationCompleted   MigrationPhase = "Completed"
-	MigrationFailed      MigrationPhase = "Failed" // the VM is still on the source
+	MigrationFailed      MigrationPhase = "Failed" // the VM is on the source, unless a host was lost
 )
 
 // Done reports whether a migration in this phase has ended.

@@ -73,5 +73,8 @@ func SaveHost(tx store.Tx, host *Host) error {
 		sum = sum.Add(vm.Resources)
 	}
 	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(len(vms) + len(host.Status.UnknownVMs))}
+	if host.Status.Allocated.VirtualMachines > 0 && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
+		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
+	}
 	return Hosts.Update(tx, host)
 }
