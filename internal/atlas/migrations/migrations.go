@@ -1,0 +1,212 @@
+// Package migrations moves VMs between hosts. It defines the Migration kind, the controller that
+// drives each migration on its destination, and the controller that drains hosts.
+//
+// While a VM's status.migration is set, only this package changes the VM's host and reservations.
+// A Pending migration holds nothing.
+package migrations
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"slices"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type change = resource.Change[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
+
+const maxThroughputMiBps = 1_000_000
+
+// Definition defines the Migration kind.
+func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationStatus] {
+	return &resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{
+		Info: &resource.Info{
+			Kind: "Migration", Singular: "migration", Plural: "migrations",
+			Description:   "A migration moves a VM to another host. Deleting it cancels it, unless the VM already runs there.",
+			Storage:       atlas.Migrations.Kind,
+			Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			NewestFirst:   true,
+			Finalizers:    []string{atlasv1.Finalizer},
+			ManagedLabels: []string{atlasv1.LabelReason},
+			Columns: []meta.Column{
+				{Name: "VM", JSONPath: "{.spec.virtualMachine}"},
+				{Name: "SOURCE", JSONPath: "{.status.source}"},
+				{Name: "DESTINATION", JSONPath: "{.status.destination}"},
+				{Name: "MODE", JSONPath: "{.status.mode}"},
+				{Name: "PHASE", JSONPath: "{.status.phase}"},
+				{Name: "BYTES", JSONPath: "{.status.progress.bytes}"},
+				{Name: "TOTAL", JSONPath: "{.status.progress.totalBytes}"},
+				{Name: "DOWNTIME-MS", JSONPath: "{.status.downtimeMS}"},
+				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
+			},
+		},
+		GenerateName: func(c *change) (string, error) { return generateName(c.Input.Spec.VirtualMachine), nil },
+		Default: func(_ context.Context, c *change) error {
+			c.New.Spec.Mode = cmp.Or(c.New.Spec.Mode, atlasv1.MigrationAuto)
+			return nil
+		},
+		Validate: validate,
+	}
+}
+
+// generateName returns a valid name even if vm is not one, so that only the spec gets an error.
+func generateName(vm string) string {
+	if len(new(resource.Info).CheckName(vm)) > 0 {
+		vm = "vm"
+	}
+	return vm[:min(len(vm), 54)] + "-" + strings.ToLower(rand.Text()[:8])
+}
+
+func validate(c *change) (errs field.ErrorList, err error) {
+	spec, path := c.New.Spec, field.NewPath("spec")
+	if c.Old != nil {
+		if spec != c.Old.Spec {
+			errs = append(errs, field.Forbidden(path, "cannot be changed; delete the migration and create another"))
+		}
+		return errs, nil
+	}
+	if modes := []string{atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold}; !slices.Contains(modes, spec.Mode) {
+		errs = append(errs, field.NotSupported(path.Child("mode"), resource.Truncate(spec.Mode), modes))
+	}
+	if n := spec.ThroughputMiBps; n < 0 || n > maxThroughputMiBps {
+		errs = append(errs, field.Invalid(path.Child("throughputMiBps"), n, "must be between 0 and 1000000"))
+	}
+	vm, vmErr := find(c.Tx, atlas.VMs, spec.VirtualMachine)
+	host, hostErr := find(c.Tx, atlas.Hosts, spec.Host)
+	if err := cmp.Or(vmErr, hostErr); err != nil {
+		return nil, err
+	}
+	switch {
+	case spec.VirtualMachine == "":
+		errs = append(errs, field.Required(path.Child("virtualMachine"), ""))
+	case vm == nil:
+		errs = append(errs, field.NotFound(path.Child("virtualMachine"), resource.Truncate(spec.VirtualMachine)))
+	}
+	switch {
+	case spec.Host == "":
+	case host == nil:
+		errs = append(errs, field.NotFound(path.Child("host"), resource.Truncate(spec.Host)))
+	case vm != nil && vm.Status.Host == spec.Host && vm.Status.Migration == "":
+		errs = append(errs, field.Invalid(path.Child("host"), spec.Host, "the VM is already on this host"))
+	}
+	if len(errs) > 0 {
+		return errs, nil
+	}
+	c.New.Status = pendingStatus(vm)
+	return nil, admit(c.Tx, vm)
+}
+
+// admit makes way for a user's migration of vm. It replaces one that the server has yet to start.
+func admit(tx store.Tx, vm *atlas.VM) error {
+	if problem := immovable(vm); problem != "" {
+		return rest.Conflict("cannot migrate VM %q: it %s", vm.Name, problem)
+	}
+	other, err := Unfinished(tx, vm)
+	switch {
+	case other == nil:
+		return err
+	case other.Status.Phase != atlasv1.MigrationPending || !automatic(other):
+		return rest.Conflict("cannot migrate VM %q: migration %q has not finished; wait for it, or delete it", vm.Name, other.Name)
+	}
+	fail(&other.Status, reasonCanceled, "replaced by a manual migration")
+	return atlas.Migrations.Update(tx, other)
+}
+
+// immovable returns a predicate that says why vm cannot be migrated, or "".
+func immovable(vm *atlas.VM) string {
+	switch {
+	case vm.Deleting():
+		return "is being deleted"
+	case vm.Status.State == atlasv1.StateLost:
+		return "is lost; delete it, or restore it from a snapshot"
+	case vm.Status.Host == "":
+		return "has not been placed on a host yet"
+	}
+	return ""
+}
+
+// Start creates a migration of vm on the server's own behalf, unless vm has an unfinished one. reason
+// is a value of [atlasv1.LabelReason]. The migration stays Pending until the move is safe for the
+// VM's group, and backs off after earlier failures, so Start may be called on every reconcile.
+func Start(tx store.Tx, vm *atlas.VM, reason string) error {
+	if m, err := Unfinished(tx, vm); m != nil || err != nil {
+		return err
+	}
+	return atlas.Migrations.Create(tx, newMigration(vm, reason))
+}
+
+func newMigration(vm *atlas.VM, reason string) *atlas.Migration {
+	return &atlas.Migration{
+		Metadata: store.Metadata{
+			Name: generateName(vm.Name), Finalizers: []string{atlasv1.Finalizer}, Labels: map[string]string{atlasv1.LabelReason: reason},
+		},
+		Spec:   atlasv1.MigrationSpec{VirtualMachine: vm.Name, Mode: atlasv1.MigrationAuto},
+		Status: pendingStatus(vm),
+	}
+}
+
+func pendingStatus(vm *atlas.VM) atlasv1.MigrationStatus {
+	s := atlasv1.MigrationStatus{Source: vm.Status.Host, VirtualMachineID: atlas.MetalID(&vm.Metadata)}
+	s.ObservedGeneration = 1 // the spec never changes
+	report(&s, atlasv1.MigrationPending, "waiting to start")
+	return s
+}
+
+// automatic reports whether the server created m.
+func automatic(m *atlas.Migration) bool { return m.Labels[atlasv1.LabelReason] != "" }
+
+// History returns the stored migrations of vm, newest first.
+func History(r store.Reader, vm *atlas.VM) ([]*atlas.Migration, error) {
+	list, _, err := atlas.Migrations.List(r, store.Query{Index: atlas.ByVM, Value: vm.Name, NewestFirst: true})
+	id := atlas.MetalID(&vm.Metadata)
+	return slices.DeleteFunc(list, func(m *atlas.Migration) bool { return m.Status.VirtualMachineID != id }), err
+}
+
+// Unfinished returns the migration of vm that has not ended, or nil. Its Ready condition says what it
+// is waiting for.
+func Unfinished(r store.Reader, vm *atlas.VM) (*atlas.Migration, error) {
+	list, err := History(r, vm)
+	for _, m := range list {
+		if !m.Status.Phase.Done() {
+			return m, nil
+		}
+	}
+	return nil, err
+}
+
+// find returns the named object, or nil if there is none.
+func find[S, T any](r store.Reader, t store.Type[S, T], name string) (*store.Resource[S, T], error) {
+	obj, err := t.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil, nil
+	}
+	return obj, err
+}
+
+// Reasons of a failure.
+const (
+	reasonFailed   = "Failed"
+	reasonCanceled = "Canceled"
+	reasonHostLost = "HostLost"
+)
+
+// report sets the phase and explains it in the Ready condition.
+func report(s *atlasv1.MigrationStatus, phase atlasv1.MigrationPhase, message string) {
+	s.Phase = phase
+	atlas.SetCondition(&s.Readiness, meta.ConditionReady, phase == atlasv1.MigrationCompleted, string(phase), message)
+}
+
+func fail(s *atlasv1.MigrationStatus, reason, message string) {
+	report(s, atlasv1.MigrationFailed, message)
+	atlas.SetCondition(&s.Readiness, meta.ConditionStalled, true, reason, message)
+}
