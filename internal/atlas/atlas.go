@@ -6,6 +6,7 @@ package atlas
 
 import (
 	"encoding/json"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -38,6 +39,18 @@ const (
 // ByVM indexes [Snapshots] and [Migrations] by the name of their VM.
 const ByVM = "vm"
 
+// ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, those
+// of its unknown VMs, and the [NetworkOf] each of the latter.
+const ByAddress = "address"
+
+// NetworkBits is the length of the part of the mesh prefix that one network gets.
+const NetworkBits = 20
+
+// NetworkOf returns the prefix of the network that has a mesh address.
+func NetworkOf(address netip.Addr) netip.Prefix {
+	return netip.PrefixFrom(address, NetworkBits).Masked()
+}
+
 // Unplaced is the value of [ByHost] for a VM without a reservation. No host can have this name.
 const Unplaced = "-"
 
@@ -47,7 +60,7 @@ func Reference(field, name string) string { return field + "/" + name }
 
 // The stored kinds.
 var (
-	Hosts             = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{Kind: store.Kind{Name: "host"}}
+	Hosts             = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{Kind: store.Kind{Name: "host", Indexes: indexes{ByAddress: addressesOf}}}
 	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image"}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
 	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
@@ -65,6 +78,21 @@ func vmOf(o *store.Object) []string {
 	var spec struct{ VirtualMachine string }
 	_ = json.Unmarshal(o.Spec, &spec) // a malformed object fails when it is read
 	return []string{spec.VirtualMachine}
+}
+
+func addressesOf(o *store.Object) []string {
+	var status struct {
+		Registration struct{ Address string }
+		UnknownVMs   []atlasv1.UnknownVM
+	}
+	_ = json.Unmarshal(o.Status, &status)
+	values := []string{status.Registration.Address}
+	for _, vm := range status.UnknownVMs {
+		for _, a := range vm.Addresses {
+			values = append(values, a.String(), NetworkOf(a).String())
+		}
+	}
+	return values
 }
 
 func hostsOf(o *store.Object) (hosts []string) {

@@ -74,7 +74,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 	h := &Host{
 		Name: name,
 		Registration: atlasv1.Registration{
-			Address: netip.AddrFrom4([4]byte{198, 18, byte(n >> 8), byte(n)}), APIPort: 9000, CoordinationPort: 9001, MeshPort: 51820,
+			Address: netip.AddrFrom4([4]byte{172, 16, byte(n >> 8), byte(n)}), APIPort: 9000, CoordinationPort: 9001, MeshPort: 51820,
 			MeshPublicKey: base64.StdEncoding.EncodeToString(key[:]), Architecture: "amd64", ServerURL: "https://server.test",
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
