@@ -1,0 +1,231 @@
+package addresses
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+
+	"go4.org/netipx"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Limits of a pool.
+const maxRanges, maxAddresses = 256, 1 << 16
+
+var verbs = []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete}
+
+type poolChange = resource.Change[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]
+
+// Pools defines the AddressPool kind for a region with the given mesh prefix.
+func Pools(mesh netip.Prefix) *resource.Definition[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus] {
+	return &resource.Definition[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{
+		Info: &resource.Info{
+			Kind: "AddressPool", Singular: "address-pool", Plural: "address-pools",
+			Description: "An address pool is a set of unused IPv4 addresses on the hosts' LAN, which VMs get as public addresses.",
+			Storage:     atlas.AddressPools.Kind, Verbs: verbs, NoFinalizers: true,
+			WriteRole: rest.Admin, // hosts answer ARP requests for the addresses
+			Columns: []meta.Column{
+				{Name: "RANGES", JSONPath: "{.spec.ranges[*]}"},
+				{Name: "ALLOCATED", JSONPath: "{.status.allocated}/{.status.total}"},
+				{Name: "DEFAULT", JSONPath: "{.spec.default}", Format: meta.FormatBool},
+			},
+		},
+		Validate: func(c *poolChange) (field.ErrorList, error) { return validatePool(c, mesh) },
+		BeforeDelete: func(_ context.Context, c *poolChange) error {
+			if err := checkUnused(c.Tx, c.Name, "delete", func(netip.Addr) bool { return true }); err != nil {
+				return err
+			}
+			return c.Tx.DeleteBlob(poolBlobs + c.Name)
+		},
+		Derive: func(p *atlasv1.AddressPool) { p.Status.Readiness = resource.Ready(p.Metadata) },
+	}
+}
+
+// parseRange parses an address, a range or a prefix.
+func parseRange(s string) (netipx.IPRange, error) {
+	r, _ := netipx.ParseIPRange(s)
+	if a, err := netip.ParseAddr(s); err == nil {
+		r = netipx.IPRangeFrom(a, a)
+	} else if p, err := netip.ParsePrefix(s); err == nil {
+		if p != p.Masked() {
+			return r, fmt.Errorf("has host bits set; use %s", p.Masked())
+		}
+		r = hostRange(p)
+	}
+	if !r.IsValid() || !r.From().Is4() {
+		return netipx.IPRange{}, errors.New("must be an IPv4 address, range or prefix, such as 192.0.2.9, 192.0.2.100-192.0.2.199 or 192.0.2.64/28")
+	}
+	return r, nil
+}
+
+// addressesOf returns the addresses of a pool that has been validated.
+func addressesOf(pool *atlas.AddressPool) *netipx.IPSet {
+	var b netipx.IPSetBuilder
+	for _, s := range pool.Spec.Ranges {
+		r, _ := parseRange(s)
+		b.AddRange(r)
+	}
+	set, _ := b.IPSet()
+	return set
+}
+
+func size(set *netipx.IPSet) (n int64) {
+	for _, r := range set.Ranges() {
+		n += int64(binary.BigEndian.Uint32(r.To().AsSlice())-binary.BigEndian.Uint32(r.From().AsSlice())) + 1
+	}
+	return n
+}
+
+// validatePool also sets status.total.
+func validatePool(c *poolChange, mesh netip.Prefix) (errs field.ErrorList, _ error) {
+	pool, path := c.New, field.NewPath("spec", "ranges")
+	switch n := len(pool.Spec.Ranges); {
+	case pool.Name == atlasv1.NoAddressPool:
+		return field.ErrorList{field.Invalid(field.NewPath("metadata", "name"), pool.Name, "is reserved for VMs without a public address")}, nil
+	case n == 0:
+		return field.ErrorList{field.Required(path, "specify at least one address, range or prefix")}, nil
+	case n > maxRanges:
+		return field.ErrorList{field.TooMany(path, n, maxRanges)}, nil
+	}
+	pools, _, err := atlas.AddressPools.List(c.Tx, store.Query{})
+	if err != nil {
+		return nil, err
+	}
+	others := map[*atlas.AddressPool]*netipx.IPSet{}
+	for _, other := range pools {
+		if other.Name == pool.Name {
+			continue
+		}
+		if pool.Spec.Default && other.Spec.Default {
+			return nil, rest.Conflict("address pool %q is already the default; set its spec.default to false first", other.Name)
+		}
+		others[other] = addressesOf(other)
+	}
+	for i, s := range pool.Spec.Ranges {
+		if err := validateRange(s, mesh, others); err != nil {
+			errs = append(errs, field.Invalid(path.Index(i), resource.Truncate(s), err.Error()))
+		}
+	}
+	if len(errs) > 0 {
+		return errs, nil
+	}
+	set := addressesOf(pool)
+	if pool.Status.Total = size(set); pool.Status.Total > maxAddresses {
+		return field.ErrorList{field.Invalid(path, pool.Status.Total, fmt.Sprintf("must have at most %d addresses", maxAddresses))}, nil
+	}
+	if c.Old == nil || set.Equal(addressesOf(c.Old)) {
+		return nil, nil
+	}
+	return nil, checkUnused(c.Tx, pool.Name, "remove addresses from", func(a netip.Addr) bool { return a.IsValid() && !set.Contains(a) })
+}
+
+func validateRange(s string, mesh netip.Prefix, others map[*atlas.AddressPool]*netipx.IPSet) error {
+	r, err := parseRange(s)
+	if err != nil {
+		return err
+	}
+	for _, p := range unusable {
+		if r.Overlaps(netipx.RangeOfPrefix(p)) {
+			return fmt.Errorf("overlaps the reserved range %s", p)
+		}
+	}
+	if r.Overlaps(netipx.RangeOfPrefix(mesh)) {
+		return fmt.Errorf("overlaps the mesh %s; see the server's --mesh-prefix", mesh)
+	}
+	for other, set := range others {
+		if set.OverlapsRange(r) {
+			return fmt.Errorf("overlaps address pool %q", other.Name)
+		}
+	}
+	return nil
+}
+
+// checkUnused returns a 409 that names the users of a pool whose address is affected. A VM that is
+// waiting for an address has the zero address.
+func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) bool) error {
+	vms, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("addressPool", pool))
+	if err != nil {
+		return err
+	}
+	reserved, _, err := atlas.ReservedAddresses.List(r, store.Query{})
+	if err != nil {
+		return err
+	}
+	var users []string
+	for _, vm := range vms {
+		if affected(vm.Status.PublicIPv4) {
+			users = append(users, ownerOf(vm))
+		}
+	}
+	for _, a := range reserved {
+		if a.Spec.AddressPool == pool && affected(a.Spec.Address) {
+			users = append(users, reservedOwner(a.Name))
+		}
+	}
+	const maxNames = 5
+	if len(users) == 0 {
+		return nil
+	}
+	if more := len(users) - maxNames; more > 0 {
+		users = append(users[:maxNames], fmt.Sprintf("and %d more", more))
+	}
+	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool, strings.Join(users, ", "))
+}
+
+// defaultPool returns the name of the default pool, or "" if there is none.
+func defaultPool(r store.Reader) (string, error) {
+	pools, _, err := atlas.AddressPools.List(r, store.Query{})
+	for _, pool := range pools {
+		if pool.Spec.Default || len(pools) == 1 {
+			return pool.Name, nil
+		}
+	}
+	return "", err
+}
+
+// allocate gives a free address of a pool to owner.
+func allocate(tx store.Tx, name, owner string) (address netip.Addr, _ error) {
+	pool, err := atlas.AddressPools.Get(tx, name)
+	if err != nil {
+		return address, fmt.Errorf("get address pool %q: %w", name, err)
+	}
+	last, err := load[netip.Addr](tx, poolBlobs+name)
+	if set := addressesOf(pool); err == nil && pool.Status.Allocated < size(set) {
+		address, err = nextFree(tx, set.Ranges(), last)
+	}
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	if !address.IsValid() {
+		return address, fmt.Errorf("%w in address pool %q; add a range to it, or delete a VM or reserved address that uses it", ErrExhausted, name)
+	}
+	return address, errors.Join(claim(tx, pool, address, owner), save(tx, poolBlobs+name, address))
+}
+
+func claim(tx store.Tx, pool *atlas.AddressPool, address netip.Addr, owner string) error {
+	pool.Status.Allocated++
+	return errors.Join(tx.Claim(claimIndex, address.String(), owner), atlas.AddressPools.Update(tx, pool))
+}
+
+// free returns an address to its pool, if it belongs to owner.
+func free(tx store.Tx, name string, address netip.Addr, owner string) error {
+	if freed, err := release(tx, address, owner); !freed {
+		return err
+	}
+	pool, err := atlas.AddressPools.Get(tx, name)
+	if err != nil {
+		return fmt.Errorf("get address pool %q: %w", name, err)
+	}
+	pool.Status.Allocated--
+	return atlas.AddressPools.Update(tx, pool)
+}

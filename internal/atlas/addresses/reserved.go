@@ -1,0 +1,148 @@
+package addresses
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type reservedChange = resource.Change[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]
+
+// Reserved defines the ReservedAddress kind.
+func Reserved() *resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus] {
+	return &resource.Definition[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{
+		Info: &resource.Info{
+			Kind: "ReservedAddress", Singular: "reserved-address", Plural: "reserved-addresses",
+			Description: "A reserved address is a public address that exists before its VM and outlives it.",
+			Storage:     atlas.ReservedAddresses.Kind, Verbs: verbs, NoFinalizers: true,
+			Columns: []meta.Column{
+				{Name: "ADDRESS", JSONPath: "{.spec.address}"},
+				{Name: "POOL", JSONPath: "{.spec.addressPool}"},
+				{Name: "VM", JSONPath: "{.status.virtualMachine}"},
+			},
+		},
+		Validate: func(c *reservedChange) (field.ErrorList, error) {
+			if c.Old == nil {
+				return choosePool(c.Tx, &c.New.Spec)
+			}
+			// A manifest that leaves the choice to the server can be applied again.
+			spec, old := &c.New.Spec, c.Old.Spec
+			if spec.AddressPool, spec.Address = cmp.Or(spec.AddressPool, old.AddressPool), cmp.Or(spec.Address, old.Address); *spec != old {
+				return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed")}, nil
+			}
+			return nil, nil
+		},
+		BeforeDelete: func(_ context.Context, c *reservedChange) error {
+			users, err := atlas.FindVMs(c.Tx, atlas.BySpec, atlas.Reference("reservedAddress", c.Name))
+			if len(users) > 0 {
+				return rest.Conflict("cannot delete %s: in use by %s", reservedOwner(c.Name), ownerOf(users[0]))
+			}
+			return err
+		},
+		AfterWrite: func(_ context.Context, c *reservedChange) error {
+			switch {
+			case c.Removed:
+				return free(c.Tx, c.Old.Spec.AddressPool, c.Old.Spec.Address, reservedOwner(c.Name))
+			case c.Old == nil:
+				return reserve(c.Tx, c.New)
+			}
+			return nil
+		},
+		Derive: func(a *atlasv1.ReservedAddress) { a.Status.Readiness = resource.Ready(a.Metadata) },
+	}
+}
+
+func reservedOwner(name string) string { return fmt.Sprintf("reserved address %q", name) }
+
+// choosePool sets and validates the pool of a new reserved address. An address implies its pool.
+func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.ErrorList, err error) {
+	path := field.NewPath("spec", "addressPool")
+	if spec.AddressPool != "" {
+		if errs, err := checkExists(r, atlas.AddressPools.Kind, spec.AddressPool, path); errs != nil || err != nil || !spec.Address.IsValid() {
+			return errs, err
+		}
+	}
+	if !spec.Address.IsValid() {
+		if spec.AddressPool, err = defaultPool(r); spec.AddressPool == "" {
+			return field.ErrorList{field.Required(path, "the region has no default address pool")}, err
+		}
+		return nil, nil
+	}
+	pools, _, err := atlas.AddressPools.List(r, store.Query{Name: spec.AddressPool})
+	for _, pool := range pools {
+		if addressesOf(pool).Contains(spec.Address) {
+			spec.AddressPool = pool.Name
+			return nil, nil
+		}
+	}
+	detail := "must be in an address pool"
+	if spec.AddressPool != "" {
+		detail = fmt.Sprintf("must be in address pool %q", spec.AddressPool)
+	}
+	return field.ErrorList{field.Invalid(field.NewPath("spec", "address"), resource.Truncate(spec.Address.String()), detail)}, err
+}
+
+// reserve claims the address of a reserved address that has just been created.
+func reserve(tx store.Tx, a *atlas.ReservedAddress) (err error) {
+	spec := &a.Spec
+	if !spec.Address.IsValid() {
+		if spec.Address, err = allocate(tx, spec.AddressPool, reservedOwner(a.Name)); errors.Is(err, ErrExhausted) {
+			return rest.Conflict("%s", err)
+		} else if err != nil {
+			return err
+		}
+		return atlas.ReservedAddresses.Update(tx, a)
+	}
+	user, err := userOf(tx, spec.Address)
+	if err != nil {
+		return err
+	}
+	if user != "" {
+		return rest.Conflict("address %s is in use by %s", spec.Address, user)
+	}
+	pool, err := atlas.AddressPools.Get(tx, spec.AddressPool)
+	if err != nil {
+		return err
+	}
+	return claim(tx, pool, spec.Address, reservedOwner(a.Name))
+}
+
+// attach records that vm uses a reserved address, and returns the address.
+func attach(tx store.Tx, name, vm string) (netip.Addr, error) {
+	a, err := atlas.ReservedAddresses.Get(tx, name)
+	if err != nil {
+		return netip.Addr{}, fmt.Errorf("get %s: %w", reservedOwner(name), err)
+	}
+	user, err := hostUsing(tx, a.Spec.Address)
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	if user != "" {
+		return netip.Addr{}, fmt.Errorf("%w: %s is in use by %s", ErrExhausted, reservedOwner(name), user)
+	}
+	a.Status.VirtualMachine = vm
+	return a.Spec.Address, atlas.ReservedAddresses.Update(tx, a)
+}
+
+func detach(tx store.Tx, name, vm string) error {
+	a, err := atlas.ReservedAddresses.Get(tx, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil
+	}
+	if err != nil || a.Status.VirtualMachine != vm {
+		return err
+	}
+	a.Status.VirtualMachine = ""
+	return atlas.ReservedAddresses.Update(tx, a)
+}

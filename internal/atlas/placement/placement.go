@@ -1,0 +1,134 @@
+// Package placement chooses the host of a VM.
+//
+// It counts capacity as metald does: a VM holds its memory, its disk's full size and one slot
+// whether or not it runs, and CPU is oversubscribed. metald subtracts its own reserves from the
+// capacity that it reports.
+package placement
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+)
+
+// Host is a candidate for a VM.
+type Host struct {
+	Name         string
+	Labels       labels.Set
+	Architecture string
+	// Unavailable, if set, says why the host accepts no VMs, such as "cordoned".
+	Unavailable         string
+	Capacity, Allocated atlasv1.Allocation
+}
+
+// Request describes a VM that needs a host.
+type Request struct {
+	atlasv1.Resources
+	// Architecture and Selector are optional.
+	Architecture string
+	Selector     labels.Selector
+	// Exclude lists the hosts that already have the VM.
+	Exclude []string
+	// Group holds the other members of the VM's group, keyed by host.
+	Group map[string]Members
+	// Exclusive forbids sharing a host with a member of the group.
+	Exclusive bool
+}
+
+// Members describes the VMs of one group on one host.
+type Members struct {
+	Count int
+	// Exclusive is set if any of them must not share its host with another member.
+	Exclusive bool
+}
+
+// NoFitError explains why no host can take a VM. It omits amounts that change with every placement,
+// so that it can be stored in a condition.
+type NoFitError struct{ message string }
+
+func (e *NoFitError) Error() string { return e.message }
+
+// Choose returns the best host for vm, or a [*NoFitError]. It prefers the fewest members of the
+// group, then the lowest share of CPU allocated once vm is added, then the most free memory. The
+// result does not depend on the order of hosts.
+func Choose(vm Request, hosts []Host) (string, error) {
+	var best *Host
+	for i := range hosts {
+		if h := &hosts[i]; vm.obstacle(h) == "" && (best == nil || vm.prefers(h, best)) {
+			best = h
+		}
+	}
+	if best == nil {
+		return "", vm.explain(hosts)
+	}
+	return best.Name, nil
+}
+
+// obstacle returns why h cannot take the VM, or "". Reasons that rarely change come first.
+func (vm *Request) obstacle(h *Host) string {
+	switch members := vm.Group[h.Name]; {
+	case slices.Contains(vm.Exclude, h.Name):
+		return "already has the VM"
+	case vm.Selector != nil && !vm.Selector.Matches(h.Labels):
+		return "does not match spec.placement.hostSelector"
+	case vm.Architecture != "" && vm.Architecture != h.Architecture:
+		return "not the image's architecture"
+	case h.Unavailable != "":
+		return h.Unavailable
+	case members.Count > 0 && (vm.Exclusive || members.Exclusive):
+		return "has a VM of the same group, and anti-affinity is required"
+	case vm.MemoryMiB > h.freeMemoryMiB():
+		return "insufficient memory"
+	case vm.DiskMiB > h.Capacity.DiskMiB-h.Allocated.DiskMiB:
+		return "insufficient disk space"
+	case h.Allocated.VirtualMachines >= h.Capacity.VirtualMachines:
+		return "VM limit reached"
+	}
+	return ""
+}
+
+func (h *Host) freeMemoryMiB() int64 { return h.Capacity.MemoryMiB - h.Allocated.MemoryMiB }
+
+// prefers reports whether a ranks before b.
+func (vm *Request) prefers(a, b *Host) bool {
+	order := cmp.Or(
+		cmp.Compare(vm.Group[a.Name].Count, vm.Group[b.Name].Count),
+		cmp.Compare(vm.load(a), vm.load(b)),
+		cmp.Compare(b.freeMemoryMiB(), a.freeMemoryMiB()),
+	)
+	return order < 0 || order == 0 && a.Name < b.Name
+}
+
+func (vm *Request) load(h *Host) float64 {
+	return float64(h.Allocated.CPUMillicores+vm.CPUMillicores) / float64(max(h.Capacity.CPUMillicores, 1))
+}
+
+// maxNames limits how many hosts an explanation names for each obstacle.
+const maxNames = 8
+
+func (vm *Request) explain(hosts []Host) *NoFitError {
+	if len(hosts) == 0 {
+		return &NoFitError{"the region has no hosts; add one with metald join"}
+	}
+	byObstacle := map[string][]string{}
+	for i := range hosts {
+		obstacle := vm.obstacle(&hosts[i])
+		byObstacle[obstacle] = append(byObstacle[obstacle], hosts[i].Name)
+	}
+	var parts []string
+	for obstacle, names := range byObstacle {
+		slices.Sort(names)
+		list := strings.Join(names[:min(len(names), maxNames)], ", ")
+		if len(names) > maxNames {
+			list += fmt.Sprintf(" and %d more", len(names)-maxNames)
+		}
+		parts = append(parts, list+": "+obstacle)
+	}
+	slices.Sort(parts)
+	return &NoFitError{fmt.Sprintf("no host can take a VM with %d MiB of memory and %d MiB of disk (%s)", vm.MemoryMiB, vm.DiskMiB, strings.Join(parts, "; "))}
+}

@@ -1,0 +1,155 @@
+package placement
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/labels"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Region places VMs within one transaction. Loading it reads every host, so place many VMs with one.
+type Region struct {
+	reader store.Reader
+	hosts  []Host // sorted by name
+	groups map[string]map[string]Members
+}
+
+// Load reads the hosts. The result is valid as long as r is.
+func Load(r store.Reader) (*Region, error) {
+	stored, _, err := atlas.Hosts.List(r, store.Query{})
+	if err != nil {
+		return nil, err
+	}
+	region := &Region{reader: r, hosts: make([]Host, len(stored)), groups: map[string]map[string]Members{}}
+	for i, h := range stored {
+		region.hosts[i] = Host{
+			Name: h.Name, Labels: h.Labels, Architecture: h.Status.Registration.Architecture, Unavailable: unavailable(h),
+			Capacity: h.Status.Capacity, Allocated: h.Status.Allocated,
+		}
+	}
+	return region, nil
+}
+
+func unavailable(h *atlas.Host) string {
+	switch {
+	case h.Deleting():
+		return "being deleted"
+	case h.Spec.Drain:
+		return "draining"
+	case h.Spec.Unschedulable:
+		return "cordoned"
+	case !atlas.IsTrue(h.Status.Readiness, meta.ConditionReady):
+		return "not ready"
+	}
+	return ""
+}
+
+// Place reserves capacity for vm on the best host on which it has no reservation yet. If only is
+// set, no other host is considered. The caller must store vm with [atlas.SaveVM] in the same
+// transaction. Place returns a [*NoFitError] if there is no such host.
+//
+// It reserves the size in the spec, but no less memory than vm holds now: a guest that moves live
+// keeps the memory that it was started with.
+func (r *Region) Place(vm *atlas.VM, architecture, only string) (host string, err error) {
+	p := vm.Spec.Placement
+	req := Request{Resources: vm.Spec.Resources, Architecture: architecture, Exclusive: isExclusive(vm)}
+	for _, held := range vm.Status.Reservations {
+		req.Exclude, req.MemoryMiB = append(req.Exclude, held.Host), max(req.MemoryMiB, held.MemoryMiB)
+	}
+	if p.HostSelector != "" {
+		if req.Selector, err = labels.Parse(p.HostSelector); err != nil {
+			return "", &NoFitError{"invalid spec.placement.hostSelector: " + err.Error()}
+		}
+	}
+	if req.Group, err = r.group(p.Group); err != nil {
+		return "", err
+	}
+	candidates := r.hosts
+	if only != "" {
+		i, found := r.find(only)
+		if !found {
+			return "", &NoFitError{fmt.Sprintf("host %q does not exist", only)}
+		}
+		candidates = r.hosts[i : i+1]
+	}
+	if host, err = Choose(req, candidates); err != nil {
+		return "", err
+	}
+	atlas.Reserve(vm, host, req.Resources)
+	i, _ := r.find(host)
+	allocated := &r.hosts[i].Allocated
+	allocated.Resources = allocated.Add(req.Resources)
+	allocated.VirtualMachines++
+	if req.Group != nil {
+		addMember(req.Group, host, vm)
+	}
+	return host, nil
+}
+
+func (r *Region) find(name string) (int, bool) {
+	return slices.BinarySearchFunc(r.hosts, name, func(h Host, name string) int { return strings.Compare(h.Name, name) })
+}
+
+func isExclusive(vm *atlas.VM) bool {
+	return vm.Spec.Placement.AntiAffinity == atlasv1.AntiAffinityRequired
+}
+
+func addMember(group map[string]Members, host string, vm *atlas.VM) {
+	group[host] = Members{Count: group[host].Count + 1, Exclusive: group[host].Exclusive || isExclusive(vm)}
+}
+
+// group returns the members of a group by host, or nil if name is empty. A VM that is migrating
+// counts on both of its hosts.
+func (r *Region) group(name string) (map[string]Members, error) {
+	if group, loaded := r.groups[name]; loaded || name == "" {
+		return group, nil
+	}
+	vms, err := atlas.FindVMs(r.reader, atlas.BySpec, atlas.Reference("group", name))
+	if err != nil {
+		return nil, err
+	}
+	group := map[string]Members{}
+	for _, vm := range vms {
+		for _, held := range vm.Status.Reservations {
+			addMember(group, held.Host, vm)
+		}
+	}
+	r.groups[name] = group
+	return group, nil
+}
+
+// Grow raises the reservation of vm on its host to the size in its spec, and reports whether that
+// fits. It never lowers an amount, and changes nothing if it returns false. A cordoned host still
+// lets its VMs grow. The caller must store vm with [atlas.SaveVM] in the same transaction.
+func Grow(r store.Reader, vm *atlas.VM) (fits bool, err error) {
+	held, placed := atlas.Reserved(vm, vm.Status.Host)
+	want := atlasv1.Resources{
+		CPUMillicores: max(held.CPUMillicores, vm.Spec.CPUMillicores),
+		MemoryMiB:     max(held.MemoryMiB, vm.Spec.MemoryMiB),
+		DiskMiB:       max(held.DiskMiB, vm.Spec.DiskMiB),
+	}
+	if !placed || want == held {
+		return placed, nil
+	}
+	host, err := atlas.Hosts.Get(r, vm.Status.Host)
+	if errors.Is(err, store.ErrNotFound) {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	capacity, allocated := host.Status.Capacity, host.Status.Allocated
+	if want.MemoryMiB-held.MemoryMiB > max(0, capacity.MemoryMiB-allocated.MemoryMiB) ||
+		want.DiskMiB-held.DiskMiB > max(0, capacity.DiskMiB-allocated.DiskMiB) {
+		return false, nil
+	}
+	atlas.Reserve(vm, host.Name, want)
+	return true, nil
+}
