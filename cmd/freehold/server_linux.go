@@ -133,5 +133,6 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.String("s3-url", "", "store etcd snapshots in this S3 bucket instead: https://HOST/BUCKET[/PREFIX]")
 	f.String("s3-region", "", "region of the bucket (default: ask the service)")
 	settings.PathFlag(f, "s3-creds", "file that contains ACCESS_KEY:SECRET_KEY for --s3-url")
+	f.String("mesh-prefix", "10.64.0.0/11", "private IPv4 range of the VM mesh, of which each network gets a /20; cannot be changed while VMs exist")
 	f.String("log-level", logLevel, "debug, info, warn or error")
 }

@@ -52,6 +52,7 @@ type Config struct {
 	S3URL            string        `koanf:"s3-url"`
 	S3Region         string        `koanf:"s3-region"`
 	S3Creds          string        `koanf:"s3-creds"`
+	MeshPrefix       string        `koanf:"mesh-prefix"`
 	LogLevel         string        `koanf:"log-level"`
 
 	// Version is the release that the server reports.
