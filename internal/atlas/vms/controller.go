@@ -1,0 +1,122 @@
+package vms
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"sync"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Config configures a [Controller].
+type Config struct {
+	Store   store.Store
+	Connect atlas.Connect
+	// Mesh is the prefix of mesh addresses.
+	Mesh netip.Prefix
+	// ImageSpec tells a host where to fetch an image.
+	ImageSpec func(atlasv1.Content, *atlas.Host) metalv1.ImageSpec
+	// UserData returns the complete user data of a VM that has spec.streamNode. It is called before
+	// each attempt to create the VM on its host.
+	UserData func(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error)
+}
+
+const (
+	schedulerName = "vm-scheduler"
+	vmName        = "virtual-machine"
+	reportsName   = "vm-reports"
+
+	// One host can occupy only workersPerHost of the workers, for at most hostTimeout each.
+	workers, workersPerHost = 128, 2
+	hostTimeout             = 15 * time.Second
+
+	minPoll, maxPoll = 100 * time.Millisecond, 5 * time.Second
+	slowPoll         = 30 * time.Second
+)
+
+// Controller places VMs and applies their specs to hosts.
+type Controller struct {
+	cfg  Config
+	wake func(controller, key string)
+
+	mu sync.Mutex
+	// reports has what each host last reported.
+	reports map[string]*hostReport
+	// gates has the hosts that are being called.
+	gates map[string]*gate
+	// refusals has the VMs whose host recently refused to resize them.
+	refusals map[string]refusal
+}
+
+// New returns a controller. It does nothing until it is added to a running manager.
+func New(cfg Config) *Controller {
+	return &Controller{
+		cfg: cfg, wake: func(string, string) {},
+		reports: map[string]*hostReport{}, gates: map[string]*gate{}, refusals: map[string]refusal{},
+	}
+}
+
+// Add registers the scheduler and the VM controller with m.
+func (c *Controller) Add(m *reconcile.Manager) error {
+	c.wake = m.Wake
+	return errors.Join(
+		m.Add(reconcile.Controller{
+			Name: schedulerName, Sources: schedulerSources(), Reconciler: reconcile.Func(c.schedule),
+			Debounce: 20 * time.Millisecond, MaxDebounce: 250 * time.Millisecond, Resync: time.Minute, BackoffMax: slowPoll,
+		}),
+		m.Add(reconcile.Controller{
+			Name: vmName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}}},
+			Reconciler: reconcile.Func(c.reconcile), Workers: workers, BackoffMax: slowPoll,
+		}),
+		m.Add(reconcile.Controller{
+			Name: reportsName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}},
+			Reconciler: reconcile.Func(c.compareReport), Debounce: 100 * time.Millisecond, MaxDebounce: time.Second, BackoffMax: slowPoll,
+		}),
+	)
+}
+
+// gate limits the concurrent reconciles of one host's VMs, without making workers wait.
+type gate struct {
+	active  int
+	waiting map[string]struct{}
+}
+
+// enter reports whether vm may call host now. If so, the caller must call leave. If not, vm is
+// usually woken when there is room, but must also retry on its own.
+func (c *Controller) enter(host, vm string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	g := c.gates[host]
+	if g == nil {
+		g = &gate{waiting: map[string]struct{}{}}
+		c.gates[host] = g
+	}
+	if g.active == workersPerHost {
+		g.waiting[vm] = struct{}{}
+		return false
+	}
+	delete(g.waiting, vm)
+	g.active++
+	return true
+}
+
+func (c *Controller) leave(host string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	g := c.gates[host]
+	g.active--
+	for vm := range g.waiting {
+		delete(g.waiting, vm)
+		c.wake(vmName, vm)
+		break
+	}
+	if g.active == 0 && len(g.waiting) == 0 {
+		delete(c.gates, host)
+	}
+}

@@ -1,0 +1,238 @@
+package vms
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+)
+
+// Reasons of the Ready condition.
+const (
+	reasonImageNotReady   = "ImageNotReady"
+	reasonUnschedulable   = "Unschedulable"
+	reasonNoAddress       = "NoAddress"
+	reasonHostUnreachable = "HostUnreachable"
+	reasonHostError       = "HostError"
+	reasonRefused         = "Refused"
+	reasonLost            = "Lost"
+	reasonMigrating       = "Migrating"
+	reasonResizeBlocked   = "ResizeBlocked"
+	reasonPoweredOff      = "PoweredOff"
+	reasonRestartRequired = "RestartRequired"
+	reasonSSHKeysPending  = "SSHKeysPending"
+	reasonDeleting        = "Deleting"
+)
+
+// conditionRefused is present while the host lacks the capacity to admit a VM that never ran.
+const conditionRefused = "Refused"
+
+// pace says how soon a VM needs another look.
+type pace int
+
+const (
+	paceIdle pace = iota // only a change or a host's report
+	paceSlow
+	paceFast // a change is in flight
+)
+
+// verdict is the readiness of a VM.
+type verdict struct {
+	ready, stalled  bool
+	reason, message string
+	pace            pace
+}
+
+func waiting(p pace, reason, format string, args ...any) verdict {
+	return verdict{reason: reason, message: fmt.Sprintf(format, args...), pace: p}
+}
+
+func stalled(p pace, reason, format string, args ...any) verdict {
+	v := waiting(p, reason, format, args...)
+	v.stalled = true
+	return v
+}
+
+// apply sets the conditions of vm. Apply one verdict per write: with two, a transition time could
+// change although the condition does not, and each write would cause the next.
+func (v verdict) apply(vm *atlas.VM) {
+	r := &vm.Status.Readiness
+	r.ObservedGeneration = vm.Generation
+	atlas.SetCondition(r, meta.ConditionReady, v.ready, v.reason, v.message)
+	for conditionType, holds := range map[string]bool{meta.ConditionStalled: v.stalled, conditionRefused: v.reason == reasonRefused} {
+		if holds {
+			atlas.SetCondition(r, conditionType, true, v.reason, v.message)
+		} else {
+			atlas.RemoveCondition(r, conditionType)
+		}
+	}
+}
+
+var states = map[metalv1.State]atlasv1.State{
+	metalv1.StateCreated: atlasv1.StateCreating, metalv1.StateRunning: atlasv1.StateRunning,
+	metalv1.StatePaused: atlasv1.StatePaused, metalv1.StateStopped: atlasv1.StateStopped,
+	metalv1.StateDestroyed: atlasv1.StateStopped, metalv1.StateFailed: atlasv1.StateFailed,
+}
+
+func stateOf(o *metalv1.Observed) atlasv1.State { return cmp.Or(states[o.State], atlasv1.StateUnknown) }
+
+func sizeOf(d *metalv1.Desired) atlasv1.Resources {
+	return atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB}
+}
+
+func larger(a, b atlasv1.Resources) atlasv1.Resources {
+	return atlasv1.Resources{
+		CPUMillicores: max(a.CPUMillicores, b.CPUMillicores), MemoryMiB: max(a.MemoryMiB, b.MemoryMiB), DiskMiB: max(a.DiskMiB, b.DiskMiB),
+	}
+}
+
+// needsResize ignores a disk that is larger than the spec, as after a restore from a backup.
+func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
+	want := vm.Spec.Resources
+	want.DiskMiB = max(want.DiskMiB, d.DiskMiB)
+	return want != sizeOf(d)
+}
+
+// observe copies what the host reports to the status of vm.
+func observe(vm *atlas.VM, seen *metalv1.VM) {
+	s, d, o := &vm.Status, &seen.Desired, &seen.Observed
+	s.ID, s.State, s.RestartRequired, s.SSHKeysPending = seen.ID, stateOf(o), o.RestartRequired, o.SSHKeysPending
+	if o.StartedAt != nil {
+		s.StartedAt = o.StartedAt.UTC()
+	}
+
+	// A restart that the host has counted, but the status has not, was requested before a crash.
+	if d.RestartGeneration > s.HostRestarts && s.Restarts < vm.Spec.Restarts {
+		s.Restarts++
+	}
+	s.HostRestarts = d.RestartGeneration
+	if vm.Spec.Power != atlasv1.PowerRunning || d.Power == metalv1.PowerStopped && o.State == metalv1.StateStopped {
+		s.Restarts = vm.Spec.Restarts // there is no running guest to restart
+	}
+
+	held, _ := atlas.Reserved(vm, s.Host)
+	size := sizeOf(d)
+	if o.Generation != d.Generation || o.RestartRequired || needsResize(vm, d) {
+		size = larger(size, held) // the process may still have the old size
+	}
+	if size != held {
+		atlas.Reserve(vm, s.Host, size)
+	}
+}
+
+// action is a request to a host.
+type action int
+
+const (
+	doNothing action = iota
+	doPower
+	doNetwork
+	doSSHKeys
+	doMetadata
+	doDiskLimits
+	doResize
+	doRestart
+)
+
+// decide returns the next request that brings the host's desired state closer to the spec. Starting
+// and restarting come last, so that the guest boots with the other changes.
+func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, resizeBlocked bool) action {
+	s := &vm.Spec
+	power := metalv1.PowerState(s.Power)
+	switch {
+	case d.Power != power && power == metalv1.PowerStopped:
+		return doPower
+	case !equalNetworks(d.Network, network):
+		return doNetwork
+	case !slices.Equal(d.SSHKeys, s.SSHKeys):
+		return doSSHKeys
+	case !maps.Equal(d.Metadata, s.Metadata):
+		return doMetadata
+	case d.DiskLimits != metalv1.DiskLimits(s.DiskLimits):
+		return doDiskLimits
+	case needsResize(vm, d) && !resizeBlocked:
+		return doResize
+	case d.Power != power:
+		return doPower
+	case vm.Status.Restarts < s.Restarts:
+		return doRestart
+	}
+	return doNothing
+}
+
+func equalNetworks(a, b metalv1.NetworkSpec) bool {
+	equalRules := func(a, b metalv1.FirewallRule) bool {
+		return a.Protocol == b.Protocol && a.Ports == b.Ports && slices.Equal(a.Prefixes, b.Prefixes)
+	}
+	return a.Egress == b.Egress && a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6 &&
+		a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps && a.Firewall.Enabled == b.Firewall.Enabled &&
+		slices.EqualFunc(a.Firewall.Ingress, b.Firewall.Ingress, equalRules) &&
+		slices.EqualFunc(a.Firewall.Egress, b.Firewall.Egress, equalRules)
+}
+
+// neverAdmitted reports whether the host has refused vm before it created a disk for it.
+func neverAdmitted(vm *atlas.VM, o *metalv1.Observed) bool {
+	return o.Error != nil && o.Error.Code == metalv1.CodeInsufficientCapacity &&
+		o.Phase == "" && o.Generation == 0 && o.DiskUsedMiB == 0 && vm.Status.StartedAt.IsZero()
+}
+
+// judge returns the readiness of a VM whose host has accepted the whole spec.
+func judge(vm *atlas.VM, seen *metalv1.VM) verdict {
+	host, d, o := vm.Status.Host, &seen.Desired, &seen.Observed
+	if neverAdmitted(vm, o) {
+		return waiting(paceFast, reasonRefused, "host %s: %s", host, o.Error.Message)
+	}
+	if o.Error != nil {
+		v := waiting(paceFast, reasonHostError, "host %s: %s", host, o.Error.Message)
+		// The host has no generation for an error, so only one that a new spec cannot cure stalls.
+		v.stalled = o.Error.Code == metalv1.CodeImageContentConflict || o.Error.Code == metalv1.CodeImageIntegrityFailed ||
+			o.Error.Code == metalv1.CodeInvalidRequest && d.Generation == 1
+		if v.stalled {
+			v.pace = paceSlow
+		}
+		return v
+	}
+	// A change that waits for the guest holds the generation back, although the host has finished.
+	current := o.Generation == d.Generation
+	finished := o.Phase == metalv1.PhaseReady && o.RestartGeneration >= d.RestartGeneration && (current || o.RestartRequired || o.SSHKeysPending)
+	switch {
+	case o.State == metalv1.StateUnknown:
+		return waiting(paceFast, reasonHostError, "host %s cannot observe the VM; stop, restart and delete still work", host)
+	case finished && o.State == metalv1.StateStopped && d.Power != metalv1.PowerStopped:
+		v := waiting(paceFast, reasonPoweredOff, `the guest powered itself off; start it with "freehold restart vm %s"`, vm.Name)
+		if current { // otherwise the host may not have seen a request to start it yet
+			v.stalled, v.pace = true, paceIdle
+		}
+		return v
+	case !finished || string(o.State) != string(d.Power):
+		// The phase is left out, because each new message is a write.
+		return inProgress(vm)
+	}
+	v := verdict{ready: true}
+	var notes []string
+	if o.SSHKeysPending {
+		v.reason, notes = reasonSSHKeysPending, append(notes, "the guest has not confirmed the new SSH keys, so replaced keys may still log in")
+	}
+	if o.RestartRequired {
+		v.reason, notes = reasonRestartRequired, append(notes, fmt.Sprintf(`a change takes effect at the next start; run "freehold restart vm %s"`, vm.Name))
+	}
+	v.message = strings.Join(notes, "; ")
+	return v
+}
+
+func inProgress(vm *atlas.VM) verdict {
+	return waiting(paceFast, meta.ReasonReconciling, "waiting for host %s to apply the spec", vm.Status.Host)
+}
+
+// differs reports whether the status of vm does not reflect its host's report.
+func differs(vm *atlas.VM, o *metalv1.Observed) bool {
+	s := &vm.Status
+	return s.State != stateOf(o) || s.RestartRequired != o.RestartRequired || s.SSHKeysPending != o.SSHKeysPending ||
+		o.StartedAt != nil && !o.StartedAt.Equal(s.StartedAt) || o.Error != nil && atlas.IsTrue(s.Readiness, meta.ConditionReady)
+}

@@ -1,0 +1,143 @@
+// Package vms defines the VirtualMachine kind, places VMs on hosts and keeps each host's copy in step
+// with the spec.
+package vms
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type change = resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
+
+// redacted replaces user data for the view role. In an update, it keeps the stored value.
+const redacted = "[redacted]"
+
+const (
+	defaultCPUMillicores = 1000
+	defaultMemoryMiB     = 1024
+	defaultDiskMiB       = 10 << 10
+)
+
+// Definition defines the VirtualMachine kind for a region with the given mesh prefix.
+func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+	return &resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
+		Info: &resource.Info{
+			Kind: "VirtualMachine", Singular: "virtual-machine", Plural: "virtual-machines", ShortNames: []string{"vm", "vms"},
+			Description: "A virtual machine runs on a host that the server chooses.",
+			Storage:     atlas.VMs.Kind,
+			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+			RevealRole:  rest.Edit,
+			Finalizers:  []string{atlasv1.Finalizer},
+			Columns: []meta.Column{
+				{Name: "STATE", JSONPath: "{.status.state}", Default: string(atlasv1.StatePending)},
+				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`, Default: "False"},
+				{Name: "HOST", JSONPath: "{.status.host}"},
+				{Name: "ADDRESS", JSONPath: "{.status.publicIPv4}"},
+				{Name: "CPU", JSONPath: "{.spec.cpuMillicores}m"},
+				{Name: "MEMORY", JSONPath: "{.spec.memoryMiB}Mi"},
+				{Name: "DISK", JSONPath: "{.spec.diskMiB}Mi"},
+				{Name: "IMAGE", JSONPath: "{.spec.image}{.spec.snapshot}", Wide: true},
+				{Name: "NETWORK", JSONPath: "{.spec.network.name}", Wide: true},
+				{Name: "MESH-ADDRESS", JSONPath: "{.status.meshIPv4}", Wide: true},
+				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
+			},
+		},
+		Default:  setDefaults,
+		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
+		AfterWrite: func(_ context.Context, c *change) error {
+			if !c.Removed {
+				return nil
+			}
+			return releaseRemoved(c.Tx, c.Old)
+		},
+		Redact: func(s *atlasv1.VirtualMachineSpec) {
+			for _, data := range []*string{&s.UserData, &s.UserDataBase64} {
+				if *data != "" {
+					*data = redacted
+				}
+			}
+		},
+	}
+}
+
+// setDefaults completes the spec. An update takes omitted values from the stored spec, so that
+// applying the same manifest again changes nothing.
+func setDefaults(_ context.Context, c *change) error {
+	s := &c.New.Spec
+	var base atlasv1.VirtualMachineSpec
+	if c.Old != nil {
+		base = c.Old.Spec
+		if s.UserData == redacted {
+			s.UserData = base.UserData
+		}
+		if s.UserDataBase64 == redacted {
+			s.UserDataBase64 = base.UserDataBase64
+		}
+		if s.Network.ReservedAddress == base.Network.ReservedAddress {
+			s.Network.AddressPool = cmp.Or(s.Network.AddressPool, base.Network.AddressPool)
+		}
+	} else if (s.Image == "") != (s.Snapshot == "") {
+		source, err := images.Resolve(c.Tx, s)
+		if err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		base.Resources = source.Resources
+		base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
+	}
+	s.CPUMillicores = cmp.Or(s.CPUMillicores, base.CPUMillicores, defaultCPUMillicores)
+	s.MemoryMiB = cmp.Or(s.MemoryMiB, base.MemoryMiB, defaultMemoryMiB)
+	s.DiskMiB = cmp.Or(s.DiskMiB, base.DiskMiB, defaultDiskMiB)
+	s.Power = cmp.Or(s.Power, base.Power, atlasv1.PowerRunning)
+	s.Restarts = cmp.Or(s.Restarts, base.Restarts)
+	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)
+	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, atlasv1.DefaultNetwork)
+	s.Network.Egress = cmp.Or(s.Network.Egress, base.Network.Egress, egressUplink)
+
+	// Hosts trim keys, and the controller compares their lists with this one.
+	var keys []string
+	for _, key := range s.SSHKeys {
+		keys = append(keys, strings.TrimSpace(key))
+	}
+	s.SSHKeys = keys
+	return nil
+}
+
+// releaseRemoved frees what a VM still held when its finalizer was removed by force.
+func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
+	if err := addresses.Release(tx, vm); err != nil {
+		return err
+	}
+	for _, r := range vm.Status.Reservations {
+		host, err := find(tx, atlas.Hosts, r.Host)
+		if err == nil && host != nil {
+			err = atlas.SaveHost(tx, host)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// find returns the named object, or nil if it does not exist.
+func find[S, T any](r store.Reader, kind store.Type[S, T], name string) (*store.Resource[S, T], error) {
+	obj, err := kind.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		err = nil
+	}
+	return obj, err
+}

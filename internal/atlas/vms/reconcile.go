@@ -1,0 +1,403 @@
+package vms
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+	"unicode/utf8"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// run is one reconcile of one VM. Each of its writes requires that the VM is still as it was read,
+// so nothing is concluded from a response that is older than a migration.
+type run struct {
+	*Controller
+	vm *atlas.VM
+	id string
+	// stored is the status in the store.
+	stored atlasv1.VirtualMachineStatus
+	// host is nil if it has been removed.
+	host   *atlas.Host
+	client *metal.Client
+}
+
+// errSuperseded ends a run that has handed over to the next one, by writing the VM.
+var errSuperseded = errors.New("superseded")
+
+// hostError is the failure of a call to a host.
+type hostError struct{ error }
+
+func (e hostError) Unwrap() error { return e.error }
+
+func fromHost(seen *metalv1.VM, err error) (*metalv1.VM, error) {
+	if err != nil {
+		return nil, hostError{err}
+	}
+	return seen, nil
+}
+
+func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
+	r := &run{Controller: c}
+	err := c.cfg.Store.View(ctx, func(v store.Reader) (err error) {
+		if r.vm, err = find(v, atlas.VMs, name); err == nil && r.vm != nil && r.vm.Status.Host != "" {
+			r.host, err = find(v, atlas.Hosts, r.vm.Status.Host)
+		}
+		return err
+	})
+	if err != nil || r.vm == nil || r.vm.Status.Host == "" && !r.vm.Deleting() {
+		return reconcile.Result{}, err
+	}
+	r.id, r.stored = atlas.MetalID(&r.vm.Metadata), cloneStatus(r.vm.Status)
+	if r.host != nil && isReady(r.host) {
+		if !c.enter(r.host.Name, name) {
+			return reconcile.Result{After: maxPoll}, nil
+		}
+		defer c.leave(r.host.Name)
+		r.client = c.cfg.Connect(r.host)
+	}
+
+	limited, cancel := context.WithTimeout(ctx, hostTimeout)
+	defer cancel()
+	v, err := r.step(limited)
+	failure, failed := errors.AsType[hostError](err)
+	if failed && ctx.Err() == nil {
+		v, err = r.failed(failure), nil
+	}
+	if err == nil {
+		v.apply(r.vm)
+		err = r.save(ctx)
+	}
+	switch {
+	case errors.Is(err, errSuperseded), errors.Is(err, store.ErrConflict):
+		return reconcile.Result{}, nil // the change has queued the VM again
+	case err != nil:
+		return reconcile.Result{}, err
+	case failed:
+		return reconcile.Result{}, reconcile.Expected(fmt.Errorf("host %s: %w", r.vm.Status.Host, failure))
+	case v.pace == paceFast:
+		return reconcile.Result{After: min(max(time.Since(r.vm.UpdatedAt)/8, minPoll), maxPoll)}, nil
+	case v.pace == paceSlow:
+		return reconcile.Result{After: slowPoll}, nil
+	}
+	return reconcile.Result{}, nil
+}
+
+func cloneStatus(s atlasv1.VirtualMachineStatus) atlasv1.VirtualMachineStatus {
+	s.Conditions, s.Reservations = slices.Clone(s.Conditions), slices.Clone(s.Reservations)
+	return s
+}
+
+// save stores the status if it has changed.
+func (r *run) save(ctx context.Context) error {
+	if resource.EqualJSON(r.vm.Status, r.stored) {
+		return nil
+	}
+	return r.update(ctx, func(store.Tx, *atlas.VM) error { return nil })
+}
+
+// update stores the VM as f changes it. It returns store.ErrConflict if someone else has written it.
+func (r *run) update(ctx context.Context, f func(tx store.Tx, vm *atlas.VM) error) error {
+	var vm atlas.VM
+	err := r.cfg.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
+		switch current, err := tx.Get(atlas.VMs.Kind.Name, r.vm.Name); {
+		case errors.Is(err, store.ErrNotFound), err == nil && current.Revision != r.vm.Revision:
+			return store.ErrConflict
+		case err != nil:
+			return err
+		}
+		vm = *r.vm
+		vm.Status = cloneStatus(vm.Status)
+		if err := f(tx, &vm); err != nil {
+			return err
+		}
+		return atlas.SaveVM(tx, &vm)
+	})
+	if err == nil {
+		*r.vm, r.stored = vm, cloneStatus(vm.Status)
+	}
+	return err
+}
+
+// failed returns the verdict for a failed call. Its message is the same for each repetition.
+func (r *run) failed(err error) verdict {
+	rejection, ok := errors.AsType[*metal.Error](err)
+	if !ok {
+		if v := r.lastVerdict(); v.ready && r.stored.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
+			return v // the host's own readiness decides whether the VM becomes Unknown
+		}
+		return waiting(paceIdle, reasonHostUnreachable, "host %s did not respond; retrying", r.vm.Status.Host)
+	}
+	v := waiting(paceIdle, reasonHostError, "host %s: %s", r.vm.Status.Host, rejection.Message)
+	if rejection.Code == metalv1.CodeInternal || rejection.Code == "" { // the text may contain a request ID
+		v.message = fmt.Sprintf("host %s returned HTTP %d; see its log", r.vm.Status.Host, rejection.StatusCode)
+	}
+	v.stalled = rejection.Code == metalv1.CodeInvalidRequest || rejection.Code == metalv1.CodeImageContentConflict
+	return v
+}
+
+func (r *run) lastVerdict() verdict {
+	c := cmp.Or(meta.FindCondition(r.stored.Conditions, meta.ConditionReady), &meta.Condition{})
+	return verdict{ready: c.Status == meta.ConditionTrue, reason: c.Reason, message: c.Message}
+}
+
+// step does what can be done now, and returns the VM's readiness.
+func (r *run) step(ctx context.Context) (verdict, error) {
+	s := &r.vm.Status
+	switch {
+	case r.host != nil && r.client == nil:
+		s.State = atlasv1.StateUnknown
+		return waiting(paceIdle, reasonHostUnreachable,
+			`host %[1]s is unreachable, and the VM may still be running there; if the host is gone for good, run "freehold delete host %[1]s --force"`, s.Host), nil
+	case s.Migration != "":
+		return r.migrating(ctx)
+	case r.host == nil:
+		return r.missing(ctx)
+	}
+	seen, err := fromHost(r.client.GetVM(ctx, r.id))
+	switch {
+	case metal.ErrorCode(err) == metalv1.CodeNotFound:
+		return r.missing(ctx)
+	case err != nil:
+		return verdict{}, err
+	case seen.Migration != nil:
+		s.State = stateOf(&seen.Observed)
+		return waiting(paceSlow, reasonMigrating,
+			"host %s has locked the VM for migration %s, which the server is not running; finish or abort it through the destination's API",
+			s.Host, seen.Migration.ID), nil
+	case r.vm.Deleting() || r.relocating():
+		return r.delete(ctx, seen)
+	}
+	return r.converge(ctx, seen)
+}
+
+// migrating leaves the hosts to the migration controller. A VM stays Ready while it moves, unless
+// something waits for the migration to end.
+func (r *run) migrating(ctx context.Context) (verdict, error) {
+	s := &r.vm.Status
+	if s.State == atlasv1.StateUnknown && r.client != nil {
+		switch seen, err := fromHost(r.client.GetVM(ctx, r.id)); {
+		case err == nil:
+			s.State = stateOf(&seen.Observed)
+		case metal.ErrorCode(err) != metalv1.CodeNotFound:
+			return verdict{}, err
+		}
+	}
+	if v := r.lastVerdict(); v.ready && s.ObservedGeneration == r.vm.Generation && !r.vm.Deleting() {
+		return v, nil
+	}
+	return awaitMigration(paceIdle, s.Migration), nil
+}
+
+func awaitMigration(p pace, name string) verdict {
+	return waiting(p, reasonMigrating, `waiting for migration %[1]s to end; see "freehold describe migration %[1]s"`, name)
+}
+
+// missing handles a VM that its host does not have.
+func (r *run) missing(ctx context.Context) (verdict, error) {
+	s := &r.vm.Status
+	if err := r.follow(ctx); err != nil {
+		return verdict{}, err
+	}
+	switch {
+	case r.vm.Deleting():
+		return verdict{}, cmp.Or(r.update(ctx, finalize), errSuperseded)
+	case r.host == nil:
+		s.State = atlasv1.StateLost
+		return stalled(paceIdle, reasonLost, "host %s was removed; join it again to recover the VM, or delete the VM", s.Host), nil
+	case r.relocating():
+		return verdict{}, cmp.Or(r.update(ctx, finishRelocation), errSuperseded)
+	case s.ID != "":
+		s.State = atlasv1.StateLost
+		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
+	}
+	return r.create(ctx)
+}
+
+// follow moves the record of a missing VM to the host that has it, as after the server was restored
+// from a backup that is older than a migration. It returns nil if there is no such host.
+func (r *run) follow(ctx context.Context) error {
+	name := r.reportedElsewhere(r.id, r.vm.Status.Host)
+	if name == "" {
+		return nil
+	}
+	var host *atlas.Host
+	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
+		host, err = find(v, atlas.Hosts, name)
+		return err
+	})
+	if err != nil || host == nil || !isReady(host) {
+		return err
+	}
+	seen, err := r.cfg.Connect(host).GetVM(ctx, r.id)
+	if metal.ErrorCode(err) == metalv1.CodeNotFound {
+		return nil
+	}
+	if err != nil {
+		return reconcile.Expected(fmt.Errorf("find the VM on host %s: %w", name, err))
+	}
+	return cmp.Or(r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
+		host, err := atlas.Hosts.Get(tx, name)
+		if err != nil {
+			return err
+		}
+		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
+		vm.Status.Host, vm.Status.ID, vm.Status.Reservations = name, r.id, nil
+		atlas.Reserve(vm, name, sizeOf(&seen.Desired))
+		return atlas.SaveHost(tx, host)
+	}), errSuperseded)
+}
+
+func (r *run) create(ctx context.Context) (verdict, error) {
+	vm := r.vm
+	vm.Status.State = atlasv1.StateCreating
+	var source images.Source
+	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
+		source, err = resolve(v, &vm.Spec)
+		return err
+	})
+	if err != nil || !source.Ready {
+		return waiting(paceFast, reasonImageNotReady, "%s", source.Message), err
+	}
+	size, _ := atlas.Reserved(vm, vm.Status.Host) // a later change is a resize
+	spec := metalv1.VMSpec{
+		Compute: computeOf(size), DiskMiB: size.DiskMiB, DiskLimits: metalv1.DiskLimits(vm.Spec.DiskLimits),
+		Image: r.cfg.ImageSpec(source.Content, r.host), Hostname: vm.Spec.Hostname, SSHKeys: vm.Spec.SSHKeys,
+		UserData: vm.Spec.UserData, UserDataBase64: vm.Spec.UserDataBase64, Metadata: vm.Spec.Metadata,
+		Network: addresses.NetworkSpec(vm, r.cfg.Mesh), Power: metalv1.PowerState(vm.Spec.Power),
+	}
+	if vm.Spec.StreamNode && r.cfg.UserData != nil {
+		data, err := r.cfg.UserData(ctx, vm, r.host)
+		if err != nil {
+			return waiting(paceFast, meta.ReasonReconciling, "prepare the stream node: %s", err), nil
+		}
+		spec.UserData, spec.UserDataBase64 = string(data), ""
+		if !utf8.Valid(data) {
+			spec.UserData, spec.UserDataBase64 = "", base64.StdEncoding.EncodeToString(data)
+		}
+	}
+	seen, err := fromHost(r.client.CreateVM(ctx, r.id, spec))
+	if err != nil {
+		return verdict{}, err
+	}
+	vm.Status.Restarts = vm.Spec.Restarts
+	return r.converge(ctx, seen)
+}
+
+func computeOf(size atlasv1.Resources) metalv1.Compute {
+	return metalv1.Compute{CPUMillicores: int(size.CPUMillicores), MemoryMiB: int(size.MemoryMiB)}
+}
+
+// converge sends the host each part of the spec that it lacks.
+func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err error) {
+	vm := r.vm
+	network := addresses.NetworkSpec(vm, r.cfg.Mesh)
+	var (
+		sent    []action
+		blocked *verdict
+	)
+	for {
+		observe(vm, seen)
+		next := decide(vm, &seen.Desired, network, blocked != nil)
+		if next == doNothing {
+			break
+		}
+		if slices.Contains(sent, next) {
+			return waiting(paceSlow, reasonHostError, "host %s accepted a change but does not report it; check its version", vm.Status.Host), nil
+		}
+		// These say whether a restart is due, so they must be durable before the host is changed.
+		if vm.Status.Restarts != r.stored.Restarts || vm.Status.HostRestarts != r.stored.HostRestarts {
+			if err := r.save(ctx); err != nil {
+				return v, err
+			}
+		}
+		if next == doResize {
+			seen, blocked, err = r.resize(ctx, seen)
+		} else {
+			seen, err = fromHost(r.send(ctx, next, &seen.Desired, network))
+		}
+		switch {
+		case err != nil:
+			return v, err
+		case blocked != nil && !blocked.stalled:
+			return *blocked, nil // a restart waits for the migration, to apply the new size
+		case next == doRestart:
+			vm.Status.Restarts = vm.Spec.Restarts
+		}
+		if next != doResize || blocked == nil {
+			sent = append(sent, next)
+		}
+	}
+	v = judge(vm, seen)
+	switch {
+	case blocked != nil:
+		if v.pace == paceFast {
+			blocked.pace = paceFast
+		}
+		return *blocked, nil
+	case len(sent) > 0 && seen.Observed.Generation != seen.Desired.Generation:
+		return inProgress(vm), nil // the response shows what the host observed before the request
+	case v.reason == reasonRefused:
+		return v, r.relocate(ctx)
+	}
+	return v, nil
+}
+
+func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network metalv1.NetworkSpec) (seen *metalv1.VM, err error) {
+	s := &r.vm.Spec
+	switch a {
+	case doPower:
+		seen, err = r.client.SetPower(ctx, r.id, metalv1.PowerState(s.Power))
+	case doNetwork:
+		seen, err = r.client.SetNetwork(ctx, r.id, network)
+	case doSSHKeys:
+		seen, _, err = r.client.SetSSHKeys(ctx, r.id, s.SSHKeys)
+	case doMetadata:
+		seen, _, err = r.client.SetMetadata(ctx, r.id, s.Metadata)
+	case doDiskLimits:
+		seen, err = r.client.SetDiskWithLimits(ctx, r.id, d.DiskMiB, metalv1.DiskLimits(s.DiskLimits))
+	case doRestart:
+		seen, err = r.client.RestartVM(ctx, r.id)
+	default:
+		err = fmt.Errorf("unknown action %d", a)
+	}
+	return seen, err
+}
+
+// delete asks the host to tear the VM down. The record remains until the host no longer has it.
+func (r *run) delete(ctx context.Context, seen *metalv1.VM) (verdict, error) {
+	s := &r.vm.Status
+	if _, err := fromHost(r.client.DeleteVM(ctx, r.id)); err != nil && metal.ErrorCode(err) != metalv1.CodeNotFound {
+		return verdict{}, err
+	}
+	s.State = stateOf(&seen.Observed)
+	v := waiting(paceFast, reasonDeleting, "waiting for host %s to delete the VM", s.Host)
+	if fault := seen.Observed.Error; fault != nil {
+		v.message += ": " + fault.Message
+	}
+	return v, nil
+}
+
+// finalize releases everything that a VM holds. No host may have it.
+func finalize(tx store.Tx, vm *atlas.VM) error {
+	if err := addresses.Release(tx, vm); err != nil {
+		return err
+	}
+	vm.Status = atlasv1.VirtualMachineStatus{Readiness: vm.Status.Readiness, State: atlasv1.StateStopped}
+	vm.Finalizers = slices.DeleteFunc(slices.Clone(vm.Finalizers), func(f string) bool { return f == atlasv1.Finalizer })
+	waiting(paceIdle, reasonDeleting, "the VM is deleted; waiting for its other finalizers").apply(vm)
+	return nil
+}

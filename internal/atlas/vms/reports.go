@@ -1,0 +1,149 @@
+package vms
+
+import (
+	"context"
+	"maps"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// recompareAfter is how long an unchanged report is assumed to still match the store.
+const recompareAfter = time.Minute
+
+// hostReport is what a host last reported, and what was last compared with the store. The maps are
+// keyed by ID and never modified. They are nil before the first report.
+type hostReport struct {
+	latest, compared map[string]metalv1.VMReport
+	comparedAt       time.Time
+	// ready and uid describe the host as it was then.
+	ready bool
+	uid   string
+}
+
+// Observe takes a host's report of its VMs, and has those reconciled whose status differs from it.
+// It does not block.
+func (c *Controller) Observe(host string, vms []metalv1.VMReport) {
+	latest := make(map[string]metalv1.VMReport, len(vms))
+	for _, vm := range vms {
+		latest[vm.ID] = vm
+	}
+	c.mu.Lock()
+	r := c.reportOf(host)
+	r.latest = latest
+	due := r.due()
+	c.mu.Unlock()
+	if due {
+		c.wake(reportsName, host)
+	}
+}
+
+// reportOf requires c.mu.
+func (c *Controller) reportOf(host string) *hostReport {
+	if c.reports[host] == nil {
+		c.reports[host] = &hostReport{}
+	}
+	return c.reports[host]
+}
+
+func (r *hostReport) due() bool {
+	return r.latest != nil && (r.compared == nil || time.Since(r.comparedAt) >= recompareAfter || !maps.EqualFunc(r.latest, r.compared, equalReports))
+}
+
+func equalReports(a, b metalv1.VMReport) bool {
+	x, y := &a.Observed, &b.Observed
+	return a.Generation == b.Generation && x.Generation == y.Generation && x.RestartGeneration == y.RestartGeneration &&
+		x.State == y.State && x.Phase == y.Phase && x.RestartRequired == y.RestartRequired && x.SSHKeysPending == y.SSHKeysPending &&
+		(x.Error == nil) == (y.Error == nil) && (x.StartedAt == nil) == (y.StartedAt == nil) && (x.StartedAt == nil || x.StartedAt.Equal(*y.StartedAt))
+}
+
+// compareReport wakes the VMs that are affected by a change in a host's readiness or report.
+func (c *Controller) compareReport(ctx context.Context, name string) (reconcile.Result, error) {
+	return reconcile.Result{}, c.cfg.Store.View(ctx, func(r store.Reader) error {
+		host, err := find(r, atlas.Hosts, name)
+		if err != nil {
+			return err
+		}
+		ready, uid := false, ""
+		if host != nil {
+			ready, uid = isReady(host), host.UID
+		}
+		c.mu.Lock()
+		last := *c.reportOf(name)
+		c.mu.Unlock()
+		all := host == nil || uid != last.uid || ready != last.ready
+		if !all && !last.due() {
+			return nil
+		}
+		if err := c.wakeAffected(r, name, last, all); err != nil {
+			return err
+		}
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		report := c.reportOf(name)
+		report.compared, report.comparedAt, report.ready, report.uid = last.latest, time.Now(), ready, uid
+		if host == nil {
+			delete(c.reports, name)
+		}
+		return nil
+	})
+}
+
+func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport, all bool) error {
+	vms, err := atlas.FindVMs(r, atlas.ByHost, host)
+	if err != nil {
+		return err
+	}
+	unexpected := maps.Clone(report.latest)
+	for _, vm := range vms {
+		id := atlas.MetalID(&vm.Metadata)
+		delete(unexpected, id)
+		now, found := report.latest[id]
+		before, known := report.compared[id]
+		changed := known && now.Generation != before.Generation
+		if all || vm.Status.Host == host && (!found && vm.Status.State != atlasv1.StateLost || found && (changed || differs(vm, &now.Observed))) {
+			c.wake(vmName, vm.Name)
+		}
+	}
+	for id := range unexpected {
+		// The ID starts with the VM's name, or with as much of it as fits.
+		end := strings.LastIndex(id, "-")
+		if end <= 0 {
+			continue
+		}
+		candidates, _, err := atlas.VMs.List(r, store.Query{Prefix: id[:end]})
+		if err != nil {
+			return err
+		}
+		for _, vm := range candidates {
+			if vm.Status.State == atlasv1.StateLost && atlas.MetalID(&vm.Metadata) == id {
+				c.wake(vmName, vm.Name)
+			}
+		}
+	}
+	return nil
+}
+
+// reportedElsewhere returns the host that reports the VM with the given ID, if there is exactly one
+// other than except.
+func (c *Controller) reportedElsewhere(id, except string) (host string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for name, report := range c.reports {
+		if _, found := report.latest[id]; found && name != except {
+			if host != "" {
+				return ""
+			}
+			host = name
+		}
+	}
+	return host
+}
+
+func isReady(host *atlas.Host) bool { return atlas.IsTrue(host.Status.Readiness, meta.ConditionReady) }

@@ -1,0 +1,175 @@
+package vms
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// batchSize bounds a transaction of the scheduler, for which all other writers wait.
+const batchSize = 100
+
+var unplaced = store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.ByHost, Value: atlas.Unplaced}
+
+// schedulerSources selects whatever can make a VM placeable. A released reservation changes its host.
+func schedulerSources() []reconcile.Source {
+	key := []string{"region"}
+	always := func(store.Event) []string { return key }
+	sources := []reconcile.Source{
+		{Query: unplaced, Keys: always},
+		{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: func(e store.Event) []string {
+			if e.Object.Deleting() {
+				return key // its addresses become free
+			}
+			return nil
+		}},
+	}
+	for _, kind := range []store.Kind{atlas.Hosts.Kind, atlas.Images.Kind, atlas.Snapshots.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind} {
+		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
+	}
+	return sources
+}
+
+// schedule places all unplaced VMs that can be placed, oldest first.
+func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, error) {
+	var names []string
+	err := c.cfg.Store.View(ctx, func(r store.Reader) error {
+		list, err := r.List(unplaced)
+		if err != nil {
+			return err
+		}
+		byAge := func(a, b *store.Object) int { return a.CreatedAt.Compare(b.CreatedAt) }
+		for _, o := range slices.SortedStableFunc(slices.Values(list.Objects), byAge) {
+			names = append(names, o.Name)
+		}
+		return nil
+	})
+	if err != nil {
+		return reconcile.Result{}, err
+	}
+	for names := range slices.Chunk(names, batchSize) {
+		err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
+			b := &batch{tx: tx, mesh: c.cfg.Mesh, sources: map[[2]string]images.Source{}, failures: map[any]verdict{}}
+			for _, name := range names {
+				if err := b.schedule(name); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return reconcile.Result{}, err
+		}
+	}
+	return reconcile.Result{}, nil
+}
+
+// batch is one transaction of the scheduler.
+type batch struct {
+	tx   store.Tx
+	mesh netip.Prefix
+	// region is loaded on first use.
+	region  *placement.Region
+	sources map[[2]string]images.Source
+	// failures is keyed by sizeRequest and addressRequest. A batch frees nothing, so a request that has
+	// failed would fail again.
+	failures map[any]verdict
+}
+
+type sizeRequest struct {
+	atlasv1.Resources
+	atlasv1.Placement
+	architecture string
+}
+
+type addressRequest struct{ network, pool, reserved string }
+
+func (b *batch) schedule(name string) error {
+	vm, err := find(b.tx, atlas.VMs, name)
+	if err != nil || vm == nil || vm.Deleting() || vm.Status.Host != "" {
+		return err
+	}
+	before := cloneStatus(vm.Status)
+	v, err := b.place(vm)
+	if err != nil {
+		return err
+	}
+	if vm.Status.Host == "" {
+		vm.Status = cloneStatus(before)
+		vm.Status.State = atlasv1.StatePending
+	}
+	if v.apply(vm); resource.EqualJSON(vm.Status, before) {
+		return nil
+	}
+	return atlas.SaveVM(b.tx, vm)
+}
+
+// place gives vm a reservation and addresses, and sets status.host if it got both.
+func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
+	s := &vm.Spec
+	source, ok := b.sources[[2]string{s.Image, s.Snapshot}]
+	if !ok {
+		if source, err = resolve(b.tx, s); err != nil {
+			return v, err
+		}
+		b.sources[[2]string{s.Image, s.Snapshot}] = source
+	}
+	switch {
+	case !source.Ready:
+		return waiting(paceIdle, reasonImageNotReady, "%s", source.Message), nil
+	case s.DiskMiB < source.Content.DiskMiB:
+		return stalled(paceIdle, reasonUnschedulable, "spec.diskMiB must be at least %d, the size of %q", source.Content.DiskMiB, cmp.Or(s.Image, s.Snapshot)), nil
+	}
+	size := sizeRequest{s.Resources, s.Placement, source.Content.Architecture}
+	address := addressRequest{s.Network.Name, s.Network.AddressPool, s.Network.ReservedAddress}
+	if v = cmp.Or(b.failures[size], b.failures[address]); v.reason != "" {
+		return v, nil
+	}
+	if b.region == nil {
+		if b.region, err = placement.Load(b.tx); err != nil {
+			return v, err
+		}
+	}
+	host, err := b.region.Place(vm, size.architecture, "")
+	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
+		v = waiting(paceIdle, reasonUnschedulable, "%s", noFit)
+		v.stalled, err = allHostsReady(b.tx) // another host may be about to join or return
+		b.failures[size] = v
+		return v, err
+	}
+	if err != nil {
+		return v, err
+	}
+	if err = addresses.Assign(b.tx, vm, b.mesh); errors.Is(err, addresses.ErrExhausted) {
+		b.region = nil // it has counted vm
+		b.failures[address] = stalled(paceIdle, reasonNoAddress, "%s", err)
+		return b.failures[address], nil
+	}
+	vm.Status.Host, vm.Status.State, vm.Status.Restarts = host, atlasv1.StateCreating, s.Restarts
+	return inProgress(vm), err
+}
+
+func allHostsReady(r store.Reader) (bool, error) {
+	hosts, _, err := atlas.Hosts.List(r, store.Query{})
+	return !slices.ContainsFunc(hosts, func(h *atlas.Host) bool { return !isReady(h) }), err
+}
+
+// resolve is like images.Resolve, but treats a source that is gone as not ready.
+func resolve(r store.Reader, s *atlasv1.VirtualMachineSpec) (images.Source, error) {
+	source, err := images.Resolve(r, s)
+	if errors.Is(err, store.ErrNotFound) {
+		return images.Source{Message: "image or snapshot " + cmp.Or(s.Image, s.Snapshot) + " no longer exists; create it again, or delete the VM"}, nil
+	}
+	return source, err
+}

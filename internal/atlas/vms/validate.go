@@ -1,0 +1,249 @@
+package vms
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"golang.org/x/crypto/ssh"
+	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/images"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// The limits that metald enforces. A test compares them with its own.
+const (
+	minCPUMillicores, maxCPUMillicores = 100, 32_000
+	minMemoryMiB, maxMemoryMiB         = 64, 4 << 20
+	minDiskMiB, maxDiskMiB             = 16, 64 << 20
+	maxDiskMiBps, maxDiskIOPS          = 1_000_000, 100_000_000
+	maxMbps                            = 1_000_000
+	maxSSHKeys, maxSSHKey              = 100, 16 << 10
+	maxUserData, maxMetadata           = 64 << 10, 64 << 10
+	// maxSSHKeyTotal keeps a create request below the host's limit of 1 MiB.
+	maxSSHKeyTotal = 128 << 10
+)
+
+const egressUplink = "uplink"
+
+var (
+	specPath    = field.NewPath("spec")
+	networkPath = specPath.Child("network")
+)
+
+func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
+	if c.Old != nil && resource.EqualJSON(c.New.Spec, c.Old.Spec) {
+		return nil, nil
+	}
+	s := &c.New.Spec
+	errs := slices.Concat(validateSpec(s), addresses.ValidateFirewall(c.New, mesh))
+	if c.Old != nil {
+		errs = append(errs, validateUpdate(s, c.Old)...)
+	} else {
+		sourceErrs, err := validateSource(c.Tx, s)
+		if err != nil {
+			return nil, err
+		}
+		addressErrs, err := addresses.Admit(c.Tx, c.New)
+		if err != nil {
+			return nil, err
+		}
+		errs = slices.Concat(errs, sourceErrs, addressErrs)
+	}
+	return errs, nil
+}
+
+// validateSource checks the image or snapshot of a new VM.
+func validateSource(r store.Reader, s *atlasv1.VirtualMachineSpec) (field.ErrorList, error) {
+	kind, name, path := atlas.Images.Kind.Name, s.Image, specPath.Child("image")
+	switch {
+	case s.Image == "" && s.Snapshot == "":
+		return field.ErrorList{field.Required(path, "name an image, or set spec.snapshot")}, nil
+	case s.Image != "" && s.Snapshot != "":
+		return field.ErrorList{field.Forbidden(specPath.Child("snapshot"), "cannot be combined with spec.image")}, nil
+	case s.Snapshot != "":
+		kind, name, path = atlas.Snapshots.Kind.Name, s.Snapshot, specPath.Child("snapshot")
+	}
+	switch obj, err := r.Get(kind, name); {
+	case errors.Is(err, store.ErrNotFound):
+		return field.ErrorList{field.NotFound(path, resource.Truncate(name))}, nil
+	case err != nil:
+		return nil, err
+	case obj.Deleting():
+		return field.ErrorList{field.Invalid(path, name, "is being deleted")}, nil
+	}
+	source, err := images.Resolve(r, s)
+	if err != nil || s.DiskMiB >= source.Content.DiskMiB {
+		return nil, err
+	}
+	return field.ErrorList{field.Invalid(specPath.Child("diskMiB"), s.DiskMiB,
+		fmt.Sprintf("must be at least %d, the size of %q", source.Content.DiskMiB, name))}, nil
+}
+
+func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.ErrorList) {
+	old := &vm.Spec
+	immutable := func(path *field.Path, same bool) {
+		if !same {
+			errs = append(errs, field.Forbidden(path, "cannot be changed; create a new VM instead"))
+		}
+	}
+	immutable(specPath.Child("image"), s.Image == old.Image)
+	immutable(specPath.Child("snapshot"), s.Snapshot == old.Snapshot)
+	immutable(specPath.Child("hostname"), s.Hostname == old.Hostname)
+	immutable(specPath.Child("userData"), s.UserData == old.UserData)
+	immutable(specPath.Child("userDataBase64"), s.UserDataBase64 == old.UserDataBase64)
+	immutable(specPath.Child("streamNode"), s.StreamNode == old.StreamNode)
+	immutable(networkPath.Child("name"), s.Network.Name == old.Network.Name)
+	immutable(networkPath.Child("addressPool"), s.Network.AddressPool == old.Network.AddressPool)
+	immutable(networkPath.Child("reservedAddress"), s.Network.ReservedAddress == old.Network.ReservedAddress)
+	if s.Restarts < old.Restarts {
+		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, fmt.Sprintf("cannot decrease from %d", old.Restarts)))
+	}
+	// An increase for which no host has reserved space can still be taken back.
+	var floor int64
+	for _, r := range vm.Status.Reservations {
+		floor = max(floor, r.DiskMiB)
+	}
+	if s.DiskMiB < min(floor, old.DiskMiB) {
+		errs = append(errs, field.Invalid(specPath.Child("diskMiB"), s.DiskMiB, fmt.Sprintf("must be at least %d: a disk cannot shrink", floor)))
+	}
+	return errs
+}
+
+// validateSpec checks the fields of a defaulted spec that depend on nothing else.
+func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
+	errs := slices.Concat(
+		between(specPath.Child("cpuMillicores"), s.CPUMillicores, minCPUMillicores, maxCPUMillicores),
+		between(specPath.Child("memoryMiB"), s.MemoryMiB, minMemoryMiB, maxMemoryMiB),
+		between(specPath.Child("diskMiB"), s.DiskMiB, minDiskMiB, maxDiskMiB),
+		between(specPath.Child("diskLimits", "throughputMiBps"), s.DiskLimits.ThroughputMiBps, 0, maxDiskMiBps),
+		between(specPath.Child("diskLimits", "iops"), s.DiskLimits.IOPS, 0, maxDiskIOPS),
+		between(networkPath.Child("privateMbps"), int64(s.Network.PrivateMbps), 0, maxMbps),
+		between(networkPath.Child("publicMbps"), int64(s.Network.PublicMbps), 0, maxMbps),
+		oneOf(specPath.Child("power"), s.Power, atlasv1.PowerRunning, atlasv1.PowerStopped, atlasv1.PowerPaused),
+		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
+		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
+		validateHostname(s.Hostname), validateSSHKeys(s.SSHKeys), validateUserData(s), validateMetadata(s.Metadata),
+		validatePlacement(s.Placement), images.ValidateSchedule(s.Snapshots, specPath.Child("snapshots")),
+	)
+	if s.Restarts < 0 {
+		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, "must not be negative"))
+	}
+	return errs
+}
+
+func between(path *field.Path, value, low, high int64) field.ErrorList {
+	if value >= low && value <= high {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(path, value, fmt.Sprintf("must be between %d and %d", low, high))}
+}
+
+func oneOf[S ~string](path *field.Path, value S, allowed ...S) field.ErrorList {
+	if slices.Contains(allowed, value) {
+		return nil
+	}
+	return field.ErrorList{field.NotSupported(path, resource.Truncate(string(value)), allowed)}
+}
+
+func invalid(path *field.Path, value string, messages []string) field.ErrorList {
+	if len(messages) == 0 {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(path, resource.Truncate(value), messages[0])}
+}
+
+func validateHostname(name string) field.ErrorList {
+	const maxLength = 253
+	valid := len(name) <= maxLength && !strings.ContainsFunc(name, func(r rune) bool { return r > 'z' })
+	for label := range strings.SplitSeq(name, ".") {
+		valid = valid && len(validation.IsDNS1123Label(strings.ToLower(label))) == 0
+	}
+	if valid {
+		return nil
+	}
+	return field.ErrorList{field.Invalid(specPath.Child("hostname"), resource.Truncate(name),
+		"must be at most 253 characters: dot-separated labels of 1 to 63 letters, digits or hyphens that do not start or end with a hyphen")}
+}
+
+func validateSSHKeys(keys []string) (errs field.ErrorList) {
+	// cloud-init splits an authorized_keys file at any of these.
+	const lineBreaks = "\x00\n\v\f\r\x1c\x1d\x1e\u0085\u2028\u2029"
+	path := specPath.Child("sshKeys")
+	switch {
+	case len(keys) > maxSSHKeys:
+		return field.ErrorList{field.TooMany(path, len(keys), maxSSHKeys)}
+	case len(strings.Join(keys, "")) > maxSSHKeyTotal:
+		return field.ErrorList{field.TooLong(path, "", maxSSHKeyTotal)}
+	}
+	for i, key := range keys {
+		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
+		case len(key) > maxSSHKey:
+			errs = append(errs, field.TooLong(path.Index(i), "", maxSSHKey))
+		case err != nil || strings.ContainsAny(key, lineBreaks):
+			errs = append(errs, field.Invalid(path.Index(i), field.OmitValueType{}, `must be one line of an authorized_keys file, such as "ssh-ed25519 AAAA… name"`))
+		}
+	}
+	return errs
+}
+
+func validateUserData(s *atlasv1.VirtualMachineSpec) field.ErrorList {
+	text, binary := specPath.Child("userData"), specPath.Child("userDataBase64")
+	switch decoded, err := base64.StdEncoding.DecodeString(s.UserDataBase64); {
+	case s.UserData == redacted:
+		return field.ErrorList{field.Invalid(text, redacted, "is a placeholder; read the VM with the edit role to get its user data")}
+	case len(s.UserData) > maxUserData:
+		return field.ErrorList{field.TooLong(text, "", maxUserData)}
+	case s.UserData != "" && s.UserDataBase64 != "":
+		return field.ErrorList{field.Forbidden(binary, "cannot be combined with spec.userData")}
+	case err != nil:
+		return field.ErrorList{field.Invalid(binary, field.OmitValueType{}, "must be standard base64 with padding: "+err.Error())}
+	case len(decoded) > maxUserData:
+		return field.ErrorList{field.TooLong(binary, "", maxUserData)}
+	}
+	return nil
+}
+
+func validateMetadata(metadata map[string]string) (errs field.ErrorList) {
+	const maxKey = 255
+	path, size := specPath.Child("metadata"), 0
+	for _, key := range slices.Sorted(maps.Keys(metadata)) {
+		size += len(key) + len(metadata[key])
+		if key == "" || len(key) > maxKey || strings.ContainsFunc(key, func(r rune) bool { return r <= ' ' || r == 0x7f }) {
+			errs = append(errs, field.Invalid(path, resource.Truncate(key), "a key must have 1 to 255 bytes and no spaces or control characters"))
+		}
+	}
+	if size > maxMetadata {
+		return field.ErrorList{field.TooLong(path, "", maxMetadata)}
+	}
+	return errs
+}
+
+func validatePlacement(p atlasv1.Placement) field.ErrorList {
+	const maxSelector = 1 << 10
+	path := specPath.Child("placement")
+	errs := invalid(path.Child("group"), p.Group, validation.IsValidLabelValue(p.Group))
+	if len(p.HostSelector) > maxSelector {
+		errs = append(errs, field.TooLong(path.Child("hostSelector"), "", maxSelector))
+	} else if _, err := labels.Parse(p.HostSelector); err != nil {
+		errs = append(errs, field.Invalid(path.Child("hostSelector"), resource.Truncate(p.HostSelector), err.Error()))
+	}
+	if p.AntiAffinity == "" {
+		return errs
+	}
+	if p.Group == "" {
+		errs = append(errs, field.Required(path.Child("group"), "antiAffinity applies to a group"))
+	}
+	return append(errs, oneOf(path.Child("antiAffinity"), p.AntiAffinity, atlasv1.AntiAffinityPreferred, atlasv1.AntiAffinityRequired)...)
+}
