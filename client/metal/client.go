@@ -114,6 +114,11 @@ func (c *Client) Health(ctx context.Context) error {
 	return err
 }
 
+// Report returns the host's status, like [Client.Sync], without changing its configuration.
+func (c *Client) Report(ctx context.Context) (*metalv1.HostReport, error) {
+	return call[metalv1.HostReport](ctx, c, http.MethodGet, "/v1/host", nil)
+}
+
 // Sync replaces the host's mesh peers, prefetched images and trusted keys, and returns its status.
 // A nil or empty list removes all entries.
 func (c *Client) Sync(ctx context.Context, s metalv1.Sync) (*metalv1.HostReport, error) {

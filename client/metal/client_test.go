@@ -47,6 +47,10 @@ func (h fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespon
 	return host.SyncResponse{Uptime: time.Minute}, err
 }
 
+func (fakeHost) Report(context.Context) (host.SyncResponse, error) {
+	return host.SyncResponse{Uptime: time.Minute}, nil
+}
+
 // Open returns a console that prints its mode.
 func (fakeHost) Open(_ context.Context, g token.Grant) (http.Handler, error) {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -190,6 +194,9 @@ func TestGuestUpdatesReportApplied(t *testing.T) {
 func TestHealthAndSync(t *testing.T) {
 	c, _ := setup(t)
 	check(t, c.Health(t.Context()))
+	if report, err := c.Report(t.Context()); err != nil || report.Host.Uptime != "1m0s" {
+		t.Errorf("Report() = %+v, %v", report, err)
+	}
 	for _, s := range []metalv1.Sync{{}, {WireGuardPeers: []metalv1.Peer{{Node: "no-prefixes"}}}} {
 		if report, err := c.Sync(t.Context(), s); err != nil || report.Host.Uptime != "1m0s" {
 			t.Errorf("Sync(%+v) = %+v, %v", s, report, err)

@@ -232,6 +232,7 @@ func (h *Host) route() {
 		WriteJSON(w, http.StatusOK, metalv1.Health{Status: "ok"})
 	})
 	h.Handle("POST /v1/sync", h.sync)
+	h.Handle("GET /v1/host", h.report)
 	h.routeVMs()
 	h.routeMigrations()
 }
@@ -249,6 +250,12 @@ func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
 	}
 	unlock := h.lock()
 	h.lastSync = body.Bytes()
+	unlock()
+	h.report(w, req)
+}
+
+func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
+	unlock := h.lock()
 	report := metalv1.HostReport{
 		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
 		VirtualMachines: []metalv1.VMReport{},

@@ -71,6 +71,7 @@ type Source interface {
 // Host applies the regional configuration. See [host.Service] for the contract.
 type Host interface {
 	Sync(ctx context.Context, r host.SyncRequest) (host.SyncResponse, error)
+	Report(ctx context.Context) (host.SyncResponse, error)
 }
 
 // Consoles opens VM consoles.

@@ -66,6 +66,10 @@ func (h *fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespo
 	if err := h.tokens.Store.Update(ctx, func(tx store.Tx) error { return token.Replace(tx, r.TrustedKeys) }); err != nil {
 		return host.SyncResponse{}, err
 	}
+	return h.Report(ctx)
+}
+
+func (h *fakeHost) Report(ctx context.Context) (host.SyncResponse, error) {
 	records, err := h.vms.List(ctx)
 	return host.SyncResponse{
 		Total: h.total, Available: h.total, VirtualMachines: records,

@@ -20,6 +20,16 @@ type (
 func (s *Server) registerSync() {
 	rest.Register(s.api, route("Host", http.MethodPost, "/v1/sync", "sync", 0, "Replace the regional configuration and get the host status",
 		"Each list replaces the previous one. An empty list removes all entries."), s.sync)
+	rest.Register(s.api, route("Host", http.MethodGet, "/v1/host", "get-host", 0, "Get the host status",
+		"The response is that of a sync, but the configuration is left unchanged."), s.report)
+}
+
+func (s *Server) report(ctx context.Context, _ *struct{}) (*syncOutput, error) {
+	report, err := s.Host.Report(ctx)
+	if err != nil {
+		return nil, notFoundAsUnavailable(err)
+	}
+	return &syncOutput{reportOf(report)}, nil
 }
 
 func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {

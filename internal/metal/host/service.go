@@ -112,7 +112,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 	case s.changed <- struct{}{}:
 	default:
 	}
-	return s.report(ctx)
+	return s.Report(ctx)
 }
 
 // putIfChanged skips redundant writes: syncs arrive every few seconds and rarely change anything.
@@ -175,7 +175,8 @@ func (s *Service) apply(ctx context.Context) error {
 	return errors.Join(s.Mesh.Ensure(ctx, wanted.Peers), s.Images.Sync(ctx, wanted.Images))
 }
 
-func (s *Service) report(ctx context.Context) (SyncResponse, error) {
+// Report returns the host's status.
+func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	total, err := s.Meter.Total(ctx)
 	if err != nil {
 		return SyncResponse{}, err
