@@ -1,0 +1,90 @@
+package hosts
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// caBlob holds the sealed certificate and key of the regional CA. It is also the seal's purpose.
+const caBlob = "atlas/ca"
+
+// CA is the regional CA. It is created on first use, so a server starts without writing it.
+type CA struct {
+	store  store.Store
+	root   *secrets.Root
+	loaded atomic.Pointer[pki.CA]
+}
+
+// NewCA returns the CA that s holds, sealed with root.
+func NewCA(s store.Store, root *secrets.Root) *CA { return &CA{store: s, root: root} }
+
+func (c *CA) load(ctx context.Context) (*pki.CA, error) {
+	if ca := c.loaded.Load(); ca != nil {
+		return ca, nil
+	}
+	var sealed []byte
+	err := c.store.View(ctx, func(r store.Reader) (err error) {
+		sealed, err = r.Blob(caBlob)
+		return err
+	})
+	if errors.Is(err, store.ErrNotFound) {
+		sealed, err = c.create(ctx)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("load the regional CA: %w", err)
+	}
+	data, err := c.root.Unseal(sealed, caBlob)
+	if err != nil {
+		return nil, fmt.Errorf("unseal the regional CA: %w", err)
+	}
+	var pair pki.Pair
+	if err := json.Unmarshal(data, &pair); err != nil {
+		return nil, fmt.Errorf("decode the regional CA: %w", err)
+	}
+	ca, err := pki.LoadCA(pair)
+	c.loaded.Store(ca)
+	return ca, err
+}
+
+// create stores a new CA unless a concurrent call has, and returns the stored one.
+func (c *CA) create(ctx context.Context) (sealed []byte, _ error) {
+	ca, err := pki.NewCA("Freehold region", time.Now())
+	if err != nil {
+		return nil, err
+	}
+	pair, err := ca.PEM()
+	if err != nil {
+		return nil, err
+	}
+	data, err := json.Marshal(pair)
+	if err != nil {
+		return nil, err
+	}
+	err = c.store.Update(ctx, func(tx store.Tx) (err error) {
+		if sealed, err = tx.Blob(caBlob); !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		sealed = c.root.Seal(data, caBlob)
+		return tx.PutBlob(caBlob, sealed)
+	})
+	return sealed, err
+}
+
+// NewSigner returns the signer of console tokens and migration grants, whose key derives from root.
+func NewSigner(root *secrets.Root) metal.Signer {
+	key := ed25519.NewKeyFromSeed(root.Key("freehold atlas signing key"))
+	// A host rejects a different key under a known ID, such as the key of its previous region.
+	id := sha256.Sum256(key.Public().(ed25519.PublicKey))
+	return metal.Signer{KeyID: fmt.Sprintf("atlas-%x", id[:8]), Key: key}
+}

@@ -1,0 +1,80 @@
+// Package hosts manages the hosts of a region: their join tokens and certificates, the server's
+// connections to them, and the sync that configures their mesh and collects their status.
+package hosts
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+)
+
+const readyCondition = `.status.conditions[?(@.type=="Ready")]`
+
+var hostInfo = &resource.Info{
+	Kind: "Host", Singular: "host", Plural: "hosts",
+	Description:   "A host runs metald and the VMs that the server places on it. It is created by `metald join`.",
+	Storage:       atlas.Hosts.Kind,
+	Verbs:         []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
+	WriteRole:     rest.Admin,
+	NoFinalizers:  true,
+	ManagedLabels: []string{atlasv1.LabelHost},
+	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs. They become Lost, and are not stopped."},
+	Columns: []meta.Column{
+		{Name: "READY", JSONPath: "{" + readyCondition + ".status}"},
+		{Name: "CORDONED", JSONPath: "{.spec.unschedulable}", Format: meta.FormatBool},
+		{Name: "DRAIN", JSONPath: "{.spec.drain}", Format: meta.FormatBool},
+		{Name: "ADDRESS", JSONPath: "{.status.registration.address}"},
+		{Name: "VMS", JSONPath: "{.status.allocated.virtualMachines}", Default: "0"},
+		{Name: "MEMORY-MIB", JSONPath: "{.status.allocated.memoryMiB}/{.status.capacity.memoryMiB}"},
+		{Name: "DISK-MIB", JSONPath: "{.status.allocated.diskMiB}/{.status.capacity.diskMiB}"},
+		{Name: "MILLICORES", JSONPath: "{.status.allocated.cpuMillicores}/{.status.capacity.cpuMillicores}", Wide: true},
+		{Name: "REASON", JSONPath: "{" + readyCondition + ".reason}", Wide: true},
+		{Name: "VERSION", JSONPath: "{.status.versions.metald}", Wide: true},
+		{Name: "UNKNOWN-VMS", JSONPath: "{.status.unknownVMs[*].id}", Wide: true},
+	},
+}
+
+// Definition defines the Host kind.
+func Definition() resource.Kind {
+	return &resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus]{
+		Info:         hostInfo,
+		BeforeDelete: beforeDelete,
+		// Placement reads the spec, so a change is in effect once it is stored.
+		Derive: func(h *atlasv1.Host) { h.Status.ObservedGeneration = h.Metadata.Generation },
+	}
+}
+
+func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv1.HostStatus]) error {
+	if !c.Flags[resource.FlagForce] {
+		vms, err := atlas.FindVMs(c.Tx, atlas.ByHost, c.Name)
+		if err != nil {
+			return err
+		}
+		var names []string
+		for _, vm := range vms {
+			names = append(names, vm.Name)
+		}
+		for _, vm := range c.Old.Status.UnknownVMs {
+			names = append(names, vm.ID+" (unknown)")
+		}
+		if len(names) > 0 {
+			return rest.Conflict("host %q has virtual machines: %s; drain the host or delete them, or delete it with force if it is dead",
+				c.Name, abbreviate(names))
+		}
+	}
+	return release(c.Tx, c.Old.Status.Registration)
+}
+
+func abbreviate(names []string) string {
+	const shown = 10
+	if len(names) <= shown {
+		return strings.Join(names, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(names[:shown], ", "), len(names)-shown)
+}

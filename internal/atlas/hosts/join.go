@@ -1,0 +1,233 @@
+package hosts
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"time"
+
+	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/ratelimit"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	maxJoinBody = 16 << 10
+	// The limit on each client's requests that change nothing. Any number of hosts can therefore
+	// join and renew from behind one address.
+	attemptBurst, attemptInterval = 30, 2 * time.Second
+	// minRenewal is the least time by which a renewal extends a certificate.
+	minRenewal = 24 * time.Hour
+)
+
+type routes struct {
+	store    store.Store
+	ca       *CA
+	mesh     netip.Prefix
+	attempts *ratelimit.Keyed[netip.Prefix]
+}
+
+type (
+	joinInput  struct{ Body atlasv1.JoinRequest }
+	renewInput struct{ Body atlasv1.RenewRequest }
+	issued     = resource.Response[atlasv1.Certificates]
+)
+
+// Register adds the routes that create a host token, join a host and renew its certificate. mesh is
+// the prefix of the VMs' mesh addresses.
+func Register(api *rest.API, s store.Store, ca *CA, mesh netip.Prefix) {
+	r := &routes{store: s, ca: ca, mesh: mesh, attempts: ratelimit.New[netip.Prefix](attemptBurst, attemptInterval, time.Now)}
+	rest.Register(api, rest.Operation{
+		Method: http.MethodPost, Path: tokensPath, ID: "create-host-token", Access: rest.Admin, Status: http.StatusCreated,
+		Summary: "Create host token", Tags: []string{"Host tokens"},
+		Description: "The response contains the secret, which cannot be retrieved again.",
+	}, r.createToken)
+	rest.Register(api, rest.Operation{
+		Method: http.MethodPost, Path: atlasv1.JoinPath, ID: "join-host", Access: rest.Public, MaxBody: maxJoinBody,
+		Summary: "Join a host", Tags: []string{"Hosts"},
+		Description: "Repeating the request is safe. With a new token and the same key, it changes the host's registration.",
+	}, func(ctx context.Context, in *joinInput) (*issued, error) {
+		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) { return r.join(ctx, csr, &in.Body) })
+	})
+	rest.Register(api, rest.Operation{
+		Method: http.MethodPost, Path: atlasv1.RenewPath, ID: "renew-host-certificate", Access: rest.Public, MaxBody: maxJoinBody,
+		Summary: "Renew a host's certificate", Tags: []string{"Hosts"},
+		Description: "The request must be signed by the key that the host joined with. The old certificate may have expired.",
+	}, func(ctx context.Context, in *renewInput) (*issued, error) {
+		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) { return r.renew(ctx, csr) })
+	})
+}
+
+// issue signs a certificate request for the host that admit returns, with the stored address and
+// expiry. admit also reports whether it changed the store.
+func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR) (*atlas.Host, bool, error)) (*issued, error) {
+	client := ratelimit.ClientPrefix(rest.ClientAddr(rest.Request(ctx)))
+	if wait := r.attempts.Delay(client); wait > 0 {
+		return nil, rest.TooMany(wait, "too many attempts from this address; try again later")
+	}
+	var changed bool
+	defer func() {
+		if !changed {
+			r.attempts.Charge(client, 1)
+		}
+	}()
+	csr, err := pki.ParseCSR([]byte(request))
+	if err != nil {
+		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), field.OmitValueType{}, resource.Truncate(err.Error())))
+	}
+	if errs := hostInfo.CheckName(csr.Name); len(errs) > 0 {
+		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), resource.Truncate(csr.Name), "its common name is not a valid host name: "+errs[0].ErrorBody()))
+	}
+	host, changed, err := admit(csr)
+	if err != nil {
+		return nil, err
+	}
+	rest.MarkAudited(ctx) // otherwise each replay would write an audit entry
+	ca, err := r.ca.load(ctx)
+	if err != nil {
+		return nil, err
+	}
+	subject := pki.Subject{Name: host.Name, Role: pki.Node, Hosts: []string{host.Status.Registration.Address.String()}}
+	certificate, err := ca.Sign(csr.PublicKey, subject, host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity))
+	if err != nil {
+		return nil, err
+	}
+	return &issued{Body: atlasv1.Certificates{Certificate: string(certificate), CA: string(ca.Certificate())}}, nil
+}
+
+func newExpiry() time.Time {
+	return time.Now().Add(pki.CertificateValidity).UTC().Truncate(time.Second)
+}
+
+func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinRequest) (host *atlas.Host, changed bool, _ error) {
+	if err := resource.Invalid(validateRegistration(req.Registration, r.mesh)...); err != nil {
+		return nil, false, err
+	}
+	err := r.store.Update(ctx, func(tx store.Tx) error {
+		found, _, err := tokens.List(tx, store.Query{Index: byDigest, Value: digest(req.Token)})
+		if err != nil {
+			return err
+		}
+		if len(found) == 0 {
+			return rest.Unauthorized("the host token is invalid or has been deleted; %s", newTokenHint)
+		}
+		if host, err = atlas.Hosts.Get(tx, csr.Name); err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		t := found[0]
+		if err := checkJoin(t, host, csr, req.Registration); err != nil {
+			return err
+		}
+		if changed = t.Status.Host == ""; !changed {
+			return nil
+		}
+		if host, err = register(tx, host, t, csr, req.Registration); err != nil {
+			return err
+		}
+		return record(ctx, tx, host, map[string]any{"token": t.Name, "address": req.Registration.Address, "fingerprint": csr.Fingerprint})
+	})
+	return host, changed && err == nil, err
+}
+
+const newTokenHint = `create another with "freehold create host-token"`
+
+// checkJoin returns an error unless a request is a new join or repeats the one that used t. host has
+// the requested name, or is nil.
+func checkJoin(t *token, host *atlas.Host, csr *pki.CSR, registration atlasv1.Registration) error {
+	sameKey := host != nil && host.Status.Certificate.Fingerprint == csr.Fingerprint
+	switch {
+	case t.Status.Host == csr.Name && sameKey && host.Status.Registration == registration:
+		return nil
+	case t.Status.Host != "":
+		return rest.Conflict("host token %q was already used by host %q; %s", t.Name, t.Status.Host, newTokenHint)
+	case !time.Now().Before(t.Spec.ExpiresAt):
+		return rest.Unauthorized("host token %q expired at %s; %s", t.Name, t.Spec.ExpiresAt.Format(time.RFC3339), newTokenHint)
+	case host != nil && !sameKey:
+		return rest.Conflict("host %q already exists with another key; choose another name, or delete that host if this one replaces it", host.Name)
+	}
+	return nil
+}
+
+// register uses t to update host, or to create it if it is nil.
+func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registration atlasv1.Registration) (*atlas.Host, error) {
+	exists := host != nil
+	if !exists {
+		host = &atlas.Host{Metadata: store.Metadata{Name: csr.Name}}
+	} else if err := release(tx, host.Status.Registration); err != nil {
+		return nil, err
+	}
+	if err := claim(tx, registration, host.Name); err != nil {
+		return nil, err
+	}
+	host.Labels = labels.Merge(host.Labels, t.Labels)
+	host.Labels[atlasv1.LabelHost] = host.Name
+	host.Status.Registration = registration
+	host.Status.Certificate = atlasv1.HostCertificate{Fingerprint: csr.Fingerprint, ExpiresAt: newExpiry()}
+	if !atlas.IsTrue(host.Status.Readiness, meta.ConditionReady) {
+		atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, reasonJoining,
+			fmt.Sprintf(`waiting for metald at %s; run "metald serve" on the host`, apiAddress(registration)))
+	}
+	if !exists {
+		if err := atlas.Hosts.Create(tx, host); err != nil {
+			return nil, err
+		}
+	}
+	// VMs that were lost with an earlier host of this name still hold their reservations.
+	if err := atlas.SaveHost(tx, host); err != nil {
+		return nil, err
+	}
+	t.Status.Host = host.Name
+	return host, tokens.Update(tx, t)
+}
+
+// renew extends a host's certificate. Anyone who has seen a request can replay it, so it writes at
+// most once per minRenewal. A replay gains nothing: certificates are public.
+func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, changed bool, _ error) {
+	load := func(v store.Reader) (err error) {
+		host, err = atlas.Hosts.Get(v, csr.Name)
+		if errors.Is(err, store.ErrNotFound) || err == nil && host.Status.Certificate.Fingerprint != csr.Fingerprint {
+			return rest.Forbidden(`host %q is not in the region, or joined with another key; run "metald join" with a new token`, csr.Name)
+		}
+		if err == nil {
+			// The gain is negative if the clock was ahead at the last renewal.
+			gain := newExpiry().Sub(host.Status.Certificate.ExpiresAt)
+			changed = gain >= minRenewal || gain < -time.Minute
+		}
+		return err
+	}
+	if err := r.store.View(ctx, load); err != nil || !changed {
+		return host, false, err
+	}
+	err := r.store.Update(ctx, func(tx store.Tx) error {
+		if err := load(tx); err != nil || !changed {
+			return err
+		}
+		host.Status.Certificate.ExpiresAt = newExpiry()
+		if err := atlas.Hosts.Update(tx, host); err != nil {
+			return err
+		}
+		return record(ctx, tx, host, host.Status.Certificate)
+	})
+	return host, changed && err == nil, err
+}
+
+// record audits a request that host has made.
+func record(ctx context.Context, tx store.Tx, host *atlas.Host, detail any) error {
+	e, err := audit.NewEntry(ctx, "host:"+host.Name).WithDetail(detail)
+	if err != nil {
+		return err
+	}
+	e.Time, e.Action, e.Kind, e.Name, e.UID = time.Now().UTC(), rest.OperationID(ctx), atlas.Hosts.Kind.Name, host.Name, host.UID
+	return audit.Append(tx, e)
+}

@@ -1,0 +1,163 @@
+package hosts
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+)
+
+const (
+	// pollInterval is how often a host is asked for its status.
+	pollInterval   = 5 * time.Second
+	requestTimeout = 10 * time.Second
+	// gracePeriod is how long a host may fail before it is not Ready. It outlasts a restart of
+	// metald. Until then, it is tried every retryInterval.
+	gracePeriod, retryInterval = 20 * time.Second, 500 * time.Millisecond
+	// coalesceDelay is the least time for which a sync that is not urgent waits for further changes.
+	coalesceDelay = 50 * time.Millisecond
+	// An unchanged configuration is sent again after one to two times resendInterval, in case it was
+	// replaced by hand.
+	resendInterval = 5 * time.Minute
+)
+
+// session is the state of the exchange with one host. It belongs to one goroutine.
+type session struct {
+	*Syncer
+	name string
+	// host is the latest version that the session has seen.
+	host *atlas.Host
+	// failingSince is zero if the last exchange succeeded.
+	failingSince time.Time
+	resendAt     time.Time
+	// cost is the size of the last sync. See syncRate.
+	cost int
+	// recordFailed keeps a lasting store error from being logged every time.
+	recordFailed bool
+}
+
+// serve syncs a member, starting after delay, until it is removed or ctx is done.
+func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
+	s.table.mu.Lock()
+	wake := s.table.members[name].wake
+	s.table.mu.Unlock()
+	poll := time.NewTimer(delay)
+	defer poll.Stop()
+	select {
+	case <-ctx.Done():
+	case <-poll.C:
+	}
+	x := &session{Syncer: s, name: name}
+	// turn fires when the rate limit admits a sync.
+	var turn <-chan time.Time
+	for polled, admitted := false, false; ctx.Err() == nil; {
+		host, u := s.table.peek(name, upToDate)
+		if host == nil {
+			x.dismiss(ctx)
+			if s.table.forget(name) {
+				return
+			}
+			continue
+		}
+		joined := !sameJoin(x.host, host)
+		if x.host = host; joined {
+			x.failingSince = time.Time{}
+		}
+		// A failing host is tried only when it is polled.
+		healthy := x.failingSince.IsZero()
+		send := joined || u == urgent || admitted && u == outdated
+		switch {
+		case polled || send && healthy:
+			poll.Reset(x.exchange(ctx, send || !healthy))
+			polled, admitted = false, false
+			continue
+		case u == outdated && healthy && turn == nil:
+			turn = time.After(max(coalesceDelay, s.limiter.ReserveN(time.Now(), min(x.cost, syncRate)).Delay()))
+		}
+		admitted = false
+		select {
+		case <-ctx.Done():
+		case <-wake:
+		case <-poll.C:
+			polled = true
+		case <-turn:
+			admitted, turn = true, nil
+		}
+	}
+}
+
+// exchange gets and records the host's status, sends its configuration if send is set, and returns
+// the time until the next poll.
+func (x *session) exchange(ctx context.Context, send bool) time.Duration {
+	started := time.Now()
+	report, unknown, err := x.call(ctx, send)
+	switch {
+	case ctx.Err() != nil:
+	case err == nil:
+		x.failingSince = time.Time{}
+		x.record(ctx, unknown, reported(report))
+		if x.config.Observe != nil {
+			x.config.Observe(x.name, report.VirtualMachines)
+		}
+		if time.Now().After(x.resendAt) {
+			x.table.peek(x.name, outdated)
+		}
+	default:
+		if x.failingSince.IsZero() {
+			x.failingSince = started
+		}
+		if time.Since(x.failingSince) < gracePeriod {
+			return retryInterval
+		}
+		x.record(ctx, x.host.Status.UnknownVMs, failed(err))
+	}
+	return pollInterval
+}
+
+// call returns the host's report and its VMs that seem to be unknown.
+func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostReport, unknown []atlasv1.UnknownVM, err error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	client := x.config.Connect(x.host)
+	// The configuration can be large, so a failing host must respond before it is built.
+	if !send || !x.failingSince.IsZero() {
+		report, err = client.Report(ctx)
+	}
+	if send && err == nil {
+		peers := x.table.peers(x.name, x.config.Mesh)
+		x.cost, x.resendAt = 0, time.Now().Add(resendInterval+rand.N(resendInterval))
+		for _, p := range peers {
+			x.cost += peerCost + len(p.AllowedPrefixes)
+		}
+		report, err = client.Sync(ctx, metalv1.Sync{WireGuardPeers: peers, TrustedKeys: []metalv1.TrustedKey{x.config.TrustedKey}})
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	// A VM that was deleted or moved since the report is not in the list that follows, because its
+	// reservation is released only once it is gone. record drops the VMs that are merely new.
+	ids, recorded := x.table.strangers(x.name, report.VirtualMachines), x.host.Status.UnknownVMs
+	if len(ids) == 0 || !send && slices.EqualFunc(ids, recorded, func(id string, vm atlasv1.UnknownVM) bool { return id == vm.ID }) {
+		return report, recorded[:len(ids)], nil
+	}
+	vms, err := client.ListVMs(ctx)
+	return report, describe(vms, ids), err
+}
+
+// dismiss tries once to remove the peers and keys of a removed host. If that fails, the host still
+// has no access, because the other hosts drop it as a peer.
+func (x *session) dismiss(ctx context.Context) {
+	if x.host == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if _, err := x.config.Connect(x.host).Sync(ctx, metalv1.Sync{}); err != nil {
+		x.config.Logger.Info("cannot clear the peers and keys of a removed host", "host", x.name, "error", err)
+	}
+	x.host = nil
+}

@@ -1,0 +1,135 @@
+package hosts
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"net/url"
+	"slices"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// The reasons for which a host is not Ready.
+const (
+	reasonJoining        = "Joining"
+	reasonUnreachable    = "Unreachable"
+	reasonUntrusted      = "Untrusted"
+	reasonSyncFailed     = "SyncFailed"
+	reasonMeshKeyChanged = "MeshKeyChanged"
+)
+
+// meshKeyVersion is the entry of a host's versions that holds its mesh key.
+const meshKeyVersion = "mesh_public_key"
+
+// reported returns the change to a host's status after it has sent report.
+func reported(report *metalv1.HostReport) func(*atlasv1.HostStatus) {
+	return func(s *atlasv1.HostStatus) {
+		total := report.Capacity.Total
+		s.Capacity.CPUMillicores, s.Capacity.MemoryMiB, s.Capacity.VirtualMachines = total.CPUMillicores, total.MemoryMiB, total.VirtualMachineCount
+		s.Capacity.DiskMiB = steadyDisk(s.Capacity.DiskMiB, total.StorageMiB)
+		s.Versions = maps.Clone(report.Host.Versions)
+		delete(s.Versions, meshKeyVersion)
+		if key := report.Host.Versions[meshKeyVersion]; key != "" && key != s.Registration.MeshPublicKey {
+			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reasonMeshKeyChanged,
+				`the host's mesh key is not the one that it joined with; run "metald join" with a new token`)
+			return
+		}
+		atlas.SetCondition(&s.Readiness, meta.ConditionReady, true, "", "")
+	}
+}
+
+// steadyDisk returns the disk capacity to record. A host derives it from the free space, which
+// changes constantly. The result never exceeds measured, and is at most 2% below it.
+func steadyDisk(recorded, measured int64) int64 {
+	switch margin := measured / 100; {
+	case recorded > measured:
+		return measured - margin
+	case recorded < measured-2*margin:
+		return measured
+	}
+	return recorded
+}
+
+// failed returns the change to a host's status once it has been failing for the grace period. The
+// message changes only with the reason, because each attempt can fail in different words.
+func failed(err error) func(*atlasv1.HostStatus) {
+	if request, ok := errors.AsType[*url.Error](err); ok {
+		err = request.Err
+	}
+	reason, remedy := reasonUnreachable, "check that metald is running, or delete the host with force if it is dead"
+	_, unverified := errors.AsType[*tls.CertificateVerificationError](err)
+	op, _ := errors.AsType[*net.OpError](err)
+	if _, responded := errors.AsType[*metal.Error](err); responded {
+		reason, remedy = reasonSyncFailed, "see metald's log"
+	} else if unverified || op != nil && op.Op == "remote error" { // a TLS alert
+		reason, remedy = reasonUntrusted, `check the clocks of the host and the server, or run "metald join" with a new token`
+	}
+	return func(s *atlasv1.HostStatus) {
+		if c := meta.FindCondition(s.Conditions, meta.ConditionReady); c == nil || c.Reason != reason {
+			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reason,
+				fmt.Sprintf("sync with %s: %.500v; %s", apiAddress(s.Registration), err, remedy))
+		}
+	}
+}
+
+// describe returns those of vms whose ID is in ids, which is sorted.
+func describe(vms []metalv1.VM, ids []string) (unknown []atlasv1.UnknownVM) {
+	for _, vm := range vms {
+		if _, ok := slices.BinarySearch(ids, vm.ID); !ok {
+			continue
+		}
+		d := vm.Desired
+		u := atlasv1.UnknownVM{ID: vm.ID, Resources: atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB}}
+		for _, a := range []netip.Addr{d.Network.MeshIPv4, d.Network.PublicIPv4} {
+			if a.IsValid() {
+				u.Addresses = append(u.Addresses, a)
+			}
+		}
+		unknown = append(unknown, u)
+	}
+	return unknown
+}
+
+// record applies change to the host's status, and stores those of unknown that have no reservation.
+// It opens no transaction if nothing changes. After an error, the next exchange tries again.
+func (x *session) record(ctx context.Context, unknown []atlasv1.UnknownVM, change func(*atlasv1.HostStatus)) {
+	before, after := x.host.Status, x.host.Status
+	after.Conditions, after.UnknownVMs = slices.Clone(after.Conditions), unknown
+	if change(&after); resource.EqualJSON(before, after) {
+		return
+	}
+	err := x.config.Store.Update(ctx, func(tx store.Tx) error {
+		host, err := atlas.Hosts.Get(tx, x.name)
+		if err != nil || !sameJoin(host, x.host) {
+			return err
+		}
+		vms, err := atlas.FindVMs(tx, atlas.ByHost, x.name)
+		if err != nil {
+			return err
+		}
+		host.Status.UnknownVMs = slices.DeleteFunc(slices.Clone(unknown), func(u atlasv1.UnknownVM) bool {
+			return slices.ContainsFunc(vms, func(vm *atlas.VM) bool { return atlas.MetalID(&vm.Metadata) == u.ID })
+		})
+		change(&host.Status)
+		return atlas.SaveHost(tx, host)
+	})
+	failure := err != nil && !errors.Is(err, store.ErrNotFound) && ctx.Err() == nil
+	if failure && !x.recordFailed {
+		x.config.Logger.Warn("cannot record the status of a host; will retry", "host", x.name, "error", err)
+	}
+	x.recordFailed = failure
+	if c := meta.FindCondition(after.Conditions, meta.ConditionReady); err == nil && c.Status != meta.ConditionTrue && atlas.IsTrue(before.Readiness, c.Type) {
+		x.config.Logger.Warn("host is not ready", "host", x.name, "reason", c.Reason, "message", c.Message)
+	}
+}
