@@ -5,19 +5,28 @@ import (
 	"fmt"
 	"net/netip"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
+	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
 
 // atlasPlane holds the components that manage VMs.
 type atlasPlane struct {
-	mesh netip.Prefix
+	mesh    netip.Prefix
+	ca      *hosts.CA
+	connect atlas.Connect
+	signer  metal.Signer
 }
 
 // atlasResources returns the kinds of Atlas. See [Server.resources].
 func (s *Server) atlasResources() resource.Registry {
 	return resource.Registry{
+		hosts.Definition(),
+		hosts.TokenDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
 	}
@@ -27,7 +36,27 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := s.setMesh(ctx); err != nil {
 		return fmt.Errorf("--mesh-prefix: %w", err)
 	}
-	return nil
+	s.connectHosts()
+	return s.syncHosts(nil)
+}
+
+// connectHosts sets up the server's credentials for hosts.
+func (s *Server) connectHosts() {
+	s.atlas.ca, s.atlas.signer = hosts.NewCA(s.Store, s.rootKey), hosts.NewSigner(s.rootKey)
+	if s.atlas.connect = s.config.Hooks.Connect; s.atlas.connect == nil {
+		connector := hosts.NewConnector(s.atlas.ca)
+		s.atlas.connect = connector.Connect
+		s.onClose(connector.Close)
+	}
+}
+
+// syncHosts adds the controllers of hosts and their tokens. See [hosts.Config] for observe.
+func (s *Server) syncHosts(observe func(host string, vms []metalv1.VMReport)) error {
+	syncer := hosts.NewSyncer(hosts.Config{
+		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, TrustedKey: s.atlas.signer.TrustedKey(), Observe: observe,
+	})
+	s.workers = append(s.workers, syncer.Run)
+	return hosts.TokenCollector{Store: s.Store}.Add(s.controllers)
 }
 
 func (s *Server) setMesh(ctx context.Context) (err error) {
@@ -39,4 +68,5 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 
 // serveAtlas registers the routes that the kinds' definitions do not generate.
 func (s *Server) serveAtlas(api *rest.API) {
+	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 }

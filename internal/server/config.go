@@ -16,6 +16,7 @@ import (
 
 	"sigs.k8s.io/yaml"
 
+	"freehold.dev/freehold/internal/atlas"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	hubapi "freehold.dev/freehold/internal/hub/api"
@@ -72,6 +73,8 @@ type Hooks struct {
 	Linter hubapi.Linter
 	// NoCloudControllers leaves the status of tenants, node groups and machines to the test.
 	NoCloudControllers bool
+	// Connect replaces the mutual TLS connections to hosts.
+	Connect atlas.Connect
 	// BcryptCost replaces the default cost of password hashes.
 	BcryptCost int
 }
