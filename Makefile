@@ -13,7 +13,7 @@
 SHELL      := /bin/sh
 VERSION    ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 GO_LDFLAGS := -s -w -X main.version=$(VERSION)
-BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-talos)
+BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
 TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack
 PART       ?= chaos guests talos random fuzz
 export CGO_ENABLED ?= 0

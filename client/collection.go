@@ -150,12 +150,14 @@ type DeleteOptions struct {
 	// KeepCluster forgets a tenant and its machines, but leaves its cluster running. The cluster's
 	// secrets are erased, so get a talosconfig first. It requires the admin role.
 	KeepCluster bool
+	// ResourceVersion, if not zero, makes the request fail with a conflict if the object has another.
+	ResourceVersion int64
 }
 
 // Delete requests deletion and returns the object, which remains until its finalizers are removed.
 // Repeating the request meanwhile is not an error.
 func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptions) (*meta.Resource[S, T], error) {
-	q := params{}
+	q := params{"resourceVersion": positive(o.ResourceVersion)}
 	if o.Force {
 		q["force"] = "true"
 	}

@@ -32,6 +32,9 @@ func Layers(spec *cloudv1.TenantSpec, objects []*ConfigPatch, role cloudv1.Role,
 
 // MachinePatches returns the patches that target only m, by name. They apply after its [Layers].
 func MachinePatches(objects []*ConfigPatch, m *Machine) (out []string) {
+	if m.Labels[cloudv1.LabelProvider] == ClassAtlas {
+		out = append(out, CertificatePatch(cloudv1.Role(m.Labels[cloudv1.LabelRole]), HostOf(m)))
+	}
 	own := slices.DeleteFunc(slices.Clone(objects), func(p *ConfigPatch) bool {
 		return p.Spec.TargetMachine == "" || p.Spec.TargetMachine != m.Name || p.Deleting()
 	})

@@ -26,7 +26,7 @@ func (s *Server) buildAPI(context.Context) error {
 	config := rest.Config{
 		Title: "Freehold", Version: s.config.Version, Prefixes: []string{"/"}, Logger: s.Logger, Metrics: metrics,
 		Description:  "The operator API of Freehold.",
-		Authenticate: users.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
+		Authenticate: s.authenticateRuns(users.Authenticate), Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 		Problem: identityapi.Problem,
 	}
 	resources := s.resources()
@@ -59,5 +59,6 @@ func (s *Server) buildAPI(context.Context) error {
 	if wrap := s.config.Hooks.Middleware; wrap != nil {
 		s.handler = wrap(s.handler)
 	}
+	s.apiBuilt.Store(true)
 	return nil
 }

@@ -53,7 +53,7 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 	c.applies, err = apply.New(ctx, apply.Config{
 		Store: s.Store, Dir: s.config.Data.runs(), Root: s.rootKey, Logger: s.Logger, Listen: s.config.Hooks.Listen,
 		Tofu: c.tofu, Mirror: s.config.ProviderMirror, Machines: c.providers, Supervisor: []string{self, "tofu-run"},
-		Deadline: s.config.ApplyDeadline, MaxParallel: s.config.ApplyParallel,
+		Deadline: s.config.ApplyDeadline, MaxParallel: s.config.ApplyParallel, ProviderAPI: s.serveRun,
 		Wake: func(tenant string) { s.controllers.Wake(controller.TenantName, tenant) },
 	})
 	if err != nil {

@@ -14,6 +14,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -50,6 +51,7 @@ type Server struct {
 	hub         hubPlane
 	atlas       atlasPlane
 	handler     http.Handler
+	apiBuilt    atomic.Bool // whether handler is set
 
 	tls               *tls.Config // nil for plain HTTP
 	fingerprint       string

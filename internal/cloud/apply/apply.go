@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
 	"runtime"
 	"time"
 
@@ -53,6 +54,9 @@ type Config struct {
 	Mirror string
 	// Machines extracts provisioned machines from the state. It may be nil.
 	Machines Machines
+	// ProviderAPI, if set, serves the API requests of built-in providers; see [tofu.ServerUser]. They
+	// come from an active run of the given tenant, or from a plan if they only read.
+	ProviderAPI func(w http.ResponseWriter, r *http.Request, tenant, uid string)
 	// Supervisor is the command that calls [tofu.RunMain].
 	Supervisor []string
 	Logger     *slog.Logger

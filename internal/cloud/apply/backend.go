@@ -35,6 +35,30 @@ func (s *Service) StateHandler() http.Handler {
 	return mux
 }
 
+// runHandler serves the loopback listener: the state backend and [Config.ProviderAPI].
+func (s *Service) runHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("/", s.StateHandler())
+	if s.ProviderAPI == nil {
+		return mux
+	}
+	mux.HandleFunc(tofu.ProviderPath("{name}")+"/", func(w http.ResponseWriter, r *http.Request) {
+		var rec *Record
+		err := s.Store.View(r.Context(), func(tx store.Reader) (err error) {
+			rec, err = s.authorize(tx, r)
+			return err
+		})
+		if err != nil {
+			s.writeError(w, r, err)
+			return
+		}
+		tenant := r.PathValue("name")
+		serve := func(w http.ResponseWriter, r *http.Request) { s.ProviderAPI(w, r, tenant, rec.UID) }
+		http.StripPrefix(tofu.ProviderPath(tenant), http.HandlerFunc(serve)).ServeHTTP(w, r)
+	})
+	return mux
+}
+
 var (
 	errUnauthorized = errors.New("credential does not belong to an active run of this tenant")
 	errReadOnly     = errors.New("credential is read-only")

@@ -67,11 +67,13 @@ func (s *Service) plan(ctx context.Context, spec Spec, state []byte) (*Plan, err
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+	credential, revoke := s.grantRead(readGrant{uid: spec.UID})
+	defer revoke()
 	req := tofu.Request{
 		Run: rand.Text()[:8], Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, PlanOnly: true,
 		// The last stage includes the earlier ones.
 		Stages: spec.Stages[len(spec.Stages)-1:], Guard: spec.Guard,
-		Credential: rand.Text(), Passphrase: rand.Text() + rand.Text(), Deadline: s.Now().Add(s.Deadline), Grace: planGrace, State: state,
+		Credential: credential, Passphrase: rand.Text() + rand.Text(), Deadline: s.Now().Add(s.Deadline), Grace: planGrace, State: state,
 	}
 	err := s.Store.View(ctx, func(r store.Reader) error {
 		rec, err := ReadRecord(r, spec.UID)

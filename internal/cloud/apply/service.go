@@ -77,7 +77,7 @@ func New(ctx context.Context, c Config) (*Service, error) {
 		startFailures: map[string]startFailure{},
 	}
 	s.ctx, s.cancel = context.WithCancel(context.WithoutCancel(ctx))
-	s.server = rest.NewServer(s.StateHandler(), rest.ServeOptions{Logger: c.Logger})
+	s.server = rest.NewServer(s.runHandler(), rest.ServeOptions{Logger: c.Logger})
 	s.wg.Go(func() { _ = s.server.Serve(l) })
 	s.tofuCheck = newBinaryCheck(c.Tofu.Path, c.Tofu.Check)
 	s.supervisorCheck = newBinaryCheck(c.Supervisor[0], func(ctx context.Context) error { return tofu.CheckSupervisor(ctx, c.Supervisor) })

@@ -83,8 +83,10 @@ type Group struct {
 	Slots  []Slot
 	// Tenant and UID name and tag the created resources, so that they can be imported later.
 	Tenant, UID string
-	// UserData is an expression for the group's machine configuration.
-	UserData string
+	Role        cloudv1.Role
+	// UserData is an expression for the group's machine configuration, and Inputs one for the object
+	// from which it is generated.
+	UserData, Inputs string
 }
 
 // Slot is a stable position in a node group.
@@ -99,6 +101,9 @@ type Slot struct {
 	Untracked bool
 	// Surplus is true if the machine is no longer wanted. It may be imported, but is never created.
 	Surplus bool
+	// Prune is true if a surplus slot keeps its resources only if it has a machine. An earlier stage
+	// without Prune imports the others, so that this one destroys them.
+	Prune bool
 }
 
 // Node locates a slot's Talos API. Its fields are literals or "${…}" expressions.
@@ -138,7 +143,7 @@ func NewRegistry(modules ...Module) *Registry {
 }
 
 // Default returns a registry of all built-in modules.
-func Default() *Registry { return NewRegistry(Metal{}, newOpenStack(), newOCI()) }
+func Default() *Registry { return NewRegistry(Metal{}, newOpenStack(), newOCI(), newAtlas()) }
 
 // WithDefaults is like [Default], but adds operator-defined providerConfig defaults, keyed by class.
 func WithDefaults(defaults map[string]json.RawMessage) (*Registry, error) {

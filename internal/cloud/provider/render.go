@@ -85,3 +85,13 @@ func forEach(slots []Slot, found string) string {
 func importBlock(resource, ids string) map[string]any {
 	return map[string]any{"for_each": "${" + ids + "}", "to": resource + "[each.key]", "id": "${each.value}"}
 }
+
+// ConfigurationData returns the body of a talos_machine_configuration data source. inputs is an
+// expression like [Group.Inputs].
+func ConfigurationData(inputs string) map[string]any {
+	body := map[string]any{"machine_secrets": "${talos_machine_secrets.cluster.machine_secrets}", "docs": false, "examples": false}
+	for _, name := range []string{"cluster_name", "cluster_endpoint", "machine_type", "talos_version", "kubernetes_version", "config_patches"} {
+		body[name] = "${" + inputs + "." + name + "}"
+	}
+	return body
+}

@@ -24,7 +24,11 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		version = g.Spec.TalosVersion
 	}
 	layers := cloud.Layers(&t.Spec, objects, cloud.GroupRole(g), g.Spec.ConfigPatches)
-	patches := append(basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision), layers...)
+	patches := basePatches(t.Spec, cloud.GroupRole(g), t.Status.CNIRevision)
+	if g.Spec.ProviderClass == cloud.ClassAtlas {
+		patches = append(patches, atlasPatch(t.Spec, cloud.GroupRole(g), layers))
+	}
+	patches = append(patches, layers...)
 	if cloud.GroupRole(g) == cloudv1.RoleControlPlane {
 		patches = append(patches, endpointPatches(t, layers)...)
 	}

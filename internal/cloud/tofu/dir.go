@@ -39,13 +39,15 @@ func (d Dir) outcome(id string) string  { return filepath.Join(d.run(id), "outco
 // Log returns the path of a run's log, which holds tofu's redacted JSON lines.
 func (d Dir) Log(id string) string { return filepath.Join(d.run(id), "log.jsonl") }
 
+const backendURLFile = "backend.url"
+
 // backendURL returns the path of the file that [PublishBackend] writes.
-func (d Dir) backendURL() string { return filepath.Join(filepath.Dir(string(d)), "backend.url") }
+func (d Dir) backendURL() string { return filepath.Join(filepath.Dir(string(d)), backendURLFile) }
 
 // PublishBackend records the URL of the server's state backend for the supervisors under root. The
 // URL changes when the server restarts.
 func PublishBackend(root, url string) error {
-	return atomicfile.Write(filepath.Join(root, "backend.url"), []byte(url), 0o600)
+	return atomicfile.Write(filepath.Join(root, backendURLFile), []byte(url), 0o600)
 }
 
 // Outcome returns the outcome of a finished run, or ErrNoOutcome.

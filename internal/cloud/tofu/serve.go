@@ -54,7 +54,7 @@ type reattachAddr struct{ Network, String string }
 
 // serve starts a server for each provider. Runs cannot share servers: a server holds one provider
 // configuration, and stopping it would affect every run.
-func serve(ctx context.Context, providers Providers) (*providerServers, error) {
+func serve(ctx context.Context, providers Providers, run *Request) (*providerServers, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	s := &providerServers{}
 	s.stop = func() {
@@ -65,8 +65,12 @@ func serve(ctx context.Context, providers Providers) (*providerServers, error) {
 	for source, factory := range providers {
 		ready, closed := make(chan *plugin.ReattachConfig), make(chan struct{})
 		failed := make(chan error, 1)
+		p := factory()
+		if user, ok := p.(ServerUser); ok {
+			user.UseServer(serverTransport{run})
+		}
 		s.done.Go(func() {
-			failed <- tf6server.Serve(source, providerserver.NewProtocol6(factory()),
+			failed <- tf6server.Serve(source, providerserver.NewProtocol6(p),
 				tf6server.WithDebug(ctx, ready, closed),
 				tf6server.WithGoPluginLogger(hclog.NewNullLogger()),
 				tf6server.WithoutLogStderrOverride(),

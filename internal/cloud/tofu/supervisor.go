@@ -104,7 +104,7 @@ func (s *supervisor) main(ctx context.Context, signals <-chan os.Signal) error {
 	}
 	defer s.proxy.close()
 	s.redact.known = append(s.redact.known, s.proxy.password)
-	if s.servers, err = serve(ctx, s.providers); err != nil {
+	if s.servers, err = serve(ctx, s.providers, &s.req); err != nil {
 		return err
 	}
 	defer s.servers.stop()

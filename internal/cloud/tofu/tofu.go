@@ -46,7 +46,7 @@ type Request struct {
 	State []byte `json:"state,omitempty"`
 	// Passphrase encrypts the state and the saved plan.
 	Passphrase string `json:"passphrase"`
-	// Credential is the run's password for the server's state backend.
+	// Credential is the run's password for the server's state backend and for [ServerUser] providers.
 	Credential string `json:"credential"`
 	// Deadline is when tofu is interrupted. Grace is the time it then has to save its state.
 	Deadline time.Time     `json:"deadline"`

@@ -79,6 +79,7 @@ func (p *Provisioner) buildDocument(s *cluster.Snapshot, slots []provider.Slot, 
 		err := doc.addGroup(module, input, provider.Group{
 			Name: name, Config: g.Spec.ProviderConfig, Slots: byGroup[name], Tenant: s.Tenant.Name, UID: s.Tenant.UID,
 			UserData: fmt.Sprintf("data.talos_machine_configuration.group[%q].machine_configuration", name),
+			Inputs:   fmt.Sprintf("local.groups[%q]", name), Role: input.Role,
 		})
 		if err != nil {
 			return nil, fmt.Errorf("node group %q: %w", name, err)
@@ -203,18 +204,11 @@ func (d *document) encode() []byte {
 	}
 	if len(d.groups) > 0 {
 		root["locals"] = map[string]any{"groups": d.groups, "machines": d.machines}
-		d.data["talos_machine_configuration"] = map[string]any{"group": map[string]any{
-			"for_each":           "${local.groups}",
-			"cluster_name":       "${each.value.cluster_name}",
-			"cluster_endpoint":   "${each.value.cluster_endpoint}",
-			"machine_type":       "${each.value.machine_type}",
-			"machine_secrets":    "${talos_machine_secrets.cluster.machine_secrets}",
-			"talos_version":      "${each.value.talos_version}",
-			"kubernetes_version": "${each.value.kubernetes_version}",
-			"config_patches":     "${each.value.config_patches}",
-			"docs":               false,
-			"examples":           false,
-		}}
+		group := provider.ConfigurationData("each.value")
+		group["for_each"] = "${local.groups}"
+		configurations := map[string]any{"group": group}
+		maps.Copy(configurations, d.data["talos_machine_configuration"])
+		d.data["talos_machine_configuration"] = configurations
 		root["data"] = d.data
 	}
 	if len(d.imports) > 0 {

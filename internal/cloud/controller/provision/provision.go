@@ -114,9 +114,12 @@ func specOf(s *cluster.Snapshot, cfg *rendered, trigger string) apply.Spec {
 			addresses[m.Name] = m.Spec.ManagementAddress
 		}
 	}
+	// The state has no machine for an untracked slot, but may have its address.
+	allowed := guard(s.Record)
+	allowed.Slots = append(allowed.Slots, cfg.imports...)
 	return apply.Spec{
 		UID: s.Tenant.UID, Tenant: s.Tenant.Name, Trigger: trigger, Digest: cfg.goal(),
-		Stages: cfg.stages, Guard: guard(s.Record), Slots: cfg.slots, ImportSlots: cfg.imports, Addresses: addresses,
+		Stages: cfg.stages, Guard: allowed, Slots: cfg.slots, ImportSlots: cfg.imports, Addresses: addresses,
 		// A restart may have begun since the snapshot was read.
 		Precondition: func(r store.Reader) error {
 			current, err := cluster.Read(r, s.Tenant.Name)

@@ -1,6 +1,7 @@
 package provision
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"fmt"
@@ -101,15 +102,29 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 		cfg.blocker = cmp.Or(cfg.deferred.String(), "there is no control-plane machine yet")
 		return cfg, nil
 	}
-	doc, err := p.buildDocument(s, withAddresses(instances, machines), endpoint)
+	slots := withAddresses(instances, machines)
+	doc, err := p.buildDocument(s, slots, endpoint)
 	if err != nil {
 		return nil, err
 	}
-	cfg.config = doc.encode()
+	find := doc.encode()
+	cfg.config = find
+	if slices.ContainsFunc(slots, func(slot provider.Slot) bool { return slot.Surplus }) {
+		for i := range slots {
+			slots[i].Prune = slots[i].Surplus
+		}
+		if doc, err = p.buildDocument(s, slots, endpoint); err != nil {
+			return nil, err
+		}
+		cfg.config = doc.encode()
+	}
 	cfg.digest = fmt.Sprintf("%x", sha256.Sum256(cfg.config))
 	if rec.State == nil {
 		// Store the secrets first, so that a killed run cannot leave a machine whose keys are lost.
 		cfg.stages = append(cfg.stages, tofu.Stage{Name: "secrets", Config: p.newDocument(s).encode()})
+	}
+	if !bytes.Equal(find, cfg.config) {
+		cfg.stages = append(cfg.stages, tofu.Stage{Name: "find", Config: find, Exclude: cfg.exclude})
 	}
 	cfg.stages = append(cfg.stages, tofu.Stage{Name: "machines", Config: cfg.config, Exclude: cfg.exclude})
 	return cfg, nil

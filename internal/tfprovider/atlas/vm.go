@@ -1,0 +1,204 @@
+package atlas
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"time"
+
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/int64planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
+	"github.com/hashicorp/terraform-plugin-framework/types"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+)
+
+const (
+	maxUserData = 64 << 10
+	// stallTimeout is how long a new VM may stay unplaced or failed. Waiting longer would only hide
+	// the reason from the user.
+	stallTimeout = 15 * time.Second
+)
+
+// vmResource is atlas_virtual_machine. It has no attribute for the host, so a migration is not drift.
+type vmResource struct{ baseResource }
+
+type vmModel struct {
+	baseModel
+	Image           types.String `tfsdk:"image"`
+	CPUMillicores   types.Int64  `tfsdk:"cpu_millicores"`
+	MemoryMiB       types.Int64  `tfsdk:"memory_mib"`
+	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
+	UserData        types.String `tfsdk:"user_data"`
+	Network         types.String `tfsdk:"network"`
+	ReservedAddress types.String `tfsdk:"reserved_address"`
+	HostSelector    types.String `tfsdk:"host_selector"`
+	PlacementGroup  types.String `tfsdk:"placement_group"`
+	PublicIPv4      types.String `tfsdk:"public_ipv4"`
+	MeshIPv4        types.String `tfsdk:"mesh_ipv4"`
+}
+
+func vms(c *client.Client) objects[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+	return objects[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{client.VirtualMachines(c)}
+}
+
+func (r *vmResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
+	resp.TypeName = req.ProviderTypeName + "_virtual_machine"
+}
+
+func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+	size := func(description string) schema.Attribute {
+		return schema.Int64Attribute{Optional: true, Computed: true, Description: description,
+			PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()}}
+	}
+	text := func(value, description string, modifiers []planmodifier.String) schema.StringAttribute {
+		return schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(value), PlanModifiers: modifiers, Description: description}
+	}
+	userData := text("", "NoCloud user data of at most 64 KiB.", replace)
+	userData.Sensitive = true
+	resp.Schema = schema.Schema{
+		Description: "A virtual machine. Creating it waits until it runs, and deleting it until it is gone.",
+		Attributes: withBase(map[string]schema.Attribute{
+			"image":            schema.StringAttribute{Required: true, PlanModifiers: replace, Description: "The image to boot from."},
+			"cpu_millicores":   size("CPU in thousandths of a CPU."),
+			"memory_mib":       size("Memory in MiB."),
+			"disk_mib":         size("Disk size in MiB. It cannot shrink."),
+			"user_data":        userData,
+			"network":          text(atlasv1.DefaultNetwork, "VMs reach each other on the mesh only within a network.", replace),
+			"reserved_address": text("", "The name of the reserved address to use as the public address.", replace),
+			"host_selector":    text("", "A label selector that the host must match.", nil),
+			"placement_group":  text("", "VMs of one group are spread over hosts where possible.", nil),
+			"public_ipv4":      schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the LAN, if any."},
+			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
+		}),
+	}
+}
+
+func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
+	return atlasv1.VirtualMachineSpec{
+		Image: m.Image.ValueString(), UserData: m.UserData.ValueString(),
+		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
+		Network:   atlasv1.Network{Name: m.Network.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
+		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
+	}
+}
+
+// complete sets the attributes that the server chooses.
+func (m *vmModel) complete(vm *atlasv1.VirtualMachine) {
+	address := func(a netip.Addr) types.String {
+		text, _ := a.MarshalText() // empty for the zero value
+		return types.StringValue(string(text))
+	}
+	m.ID, m.PublicIPv4, m.MeshIPv4 = types.StringValue(vm.Metadata.UID), address(vm.Status.PublicIPv4), address(vm.Status.MeshIPv4)
+	for attribute, value := range map[*types.Int64]int64{&m.CPUMillicores: vm.Spec.CPUMillicores, &m.MemoryMiB: vm.Spec.MemoryMiB, &m.DiskMiB: vm.Spec.DiskMiB} {
+		if attribute.IsUnknown() {
+			*attribute = types.Int64Value(value)
+		}
+	}
+}
+
+func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+	var m vmModel
+	if failed(&resp.Diagnostics, req.Plan.Get(ctx, &m)) {
+		return
+	}
+	vm, err := createVM(ctx, r.client, m.ref(), m.allLabels(), m.spec())
+	if vm != nil {
+		// After an error, OpenTofu keeps the VM as tainted, and replaces it in the next apply.
+		m.complete(vm)
+		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
+	}
+	report(&resp.Diagnostics, "Failed to create VM "+m.Name, err)
+}
+
+// createVM creates or adopts a VM and waits until it runs. It returns the VM, if there is one, even
+// with an error.
+func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]string, spec atlasv1.VirtualMachineSpec) (*atlasv1.VirtualMachine, error) {
+	if n := len(spec.UserData); n > maxUserData {
+		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; in a Talos configuration, replace large inline manifests with extraManifests", n, maxUserData)
+	}
+	vm, err := vms(c).ensure(ctx, r, labels, spec)
+	if err != nil {
+		return nil, err
+	}
+	r.uid = vm.Metadata.UID
+	progressed := time.Now()
+	err = poll(ctx, createTimeout, func(ctx context.Context) error {
+		current, err := vms(c).find(ctx, r)
+		if err != nil {
+			progressed = time.Now()
+			return err
+		}
+		if current == nil {
+			return fmt.Errorf("%s was deleted before it started", r.name)
+		}
+		vm = current
+		notRunning := fmt.Errorf("the VM is %s: %s", vm.Status.State, readyMessage(vm.Status.Readiness))
+		switch vm.Status.State {
+		case atlasv1.StateRunning:
+			return nil
+		case atlasv1.StateCreating, atlasv1.StateUnknown, "":
+			progressed = time.Now()
+		}
+		if time.Since(progressed) > stallTimeout {
+			return notRunning
+		}
+		return pendingError{notRunning}
+	})
+	return vm, err
+}
+
+func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
+	var m vmModel
+	if failed(&resp.Diagnostics, req.State.Get(ctx, &m)) {
+		return
+	}
+	vm, err := vms(r.client).read(ctx, m.ref())
+	if report(&resp.Diagnostics, "Failed to read VM "+m.Name, err) {
+		return
+	}
+	// A Lost VM still exists: it may return with its host, and only a user can give up its disk.
+	if vm == nil {
+		resp.State.RemoveResource(ctx)
+		return
+	}
+	m.refresh(vm.Metadata)
+	m.complete(vm)
+	s := vm.Spec
+	m.CPUMillicores, m.MemoryMiB, m.DiskMiB = types.Int64Value(s.CPUMillicores), types.Int64Value(s.MemoryMiB), types.Int64Value(s.DiskMiB)
+	m.Image, m.Network, m.ReservedAddress = types.StringValue(s.Image), types.StringValue(s.Network.Name), types.StringValue(s.Network.ReservedAddress)
+	m.HostSelector, m.PlacementGroup = types.StringValue(s.Placement.HostSelector), types.StringValue(s.Placement.Group)
+	if m.UserData.IsNull() { // It is immutable, and redacted for some roles.
+		m.UserData = types.StringValue(s.UserData)
+	}
+	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
+}
+
+func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
+	var m, old vmModel
+	if failed(&resp.Diagnostics, req.Plan.Get(ctx, &m)) || failed(&resp.Diagnostics, req.State.Get(ctx, &old)) {
+		return
+	}
+	s := m.spec()
+	err := vms(r.client).patch(ctx, m.ref(), m.labelPatch(old.baseModel), map[string]any{
+		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
+		"placement": map[string]any{"hostSelector": s.Placement.HostSelector, "group": s.Placement.Group},
+	})
+	if !report(&resp.Diagnostics, "Failed to update VM "+m.Name, err) {
+		resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
+	}
+}
+
+func (r *vmResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
+	var m vmModel
+	if failed(&resp.Diagnostics, req.State.Get(ctx, &m)) {
+		return
+	}
+	err := vms(r.client).remove(ctx, m.ref(), func(s atlasv1.VirtualMachineStatus) meta.Readiness { return s.Readiness })
+	report(&resp.Diagnostics, "Failed to delete VM "+m.Name, err)
+}
