@@ -34,6 +34,12 @@ func (c *Client) AbortMigration(ctx context.Context, id string, force bool) (*me
 	return call[metalv1.Migration](ctx, c, http.MethodPost, migrationPath(id)+"/abort?force="+strconv.FormatBool(force), nil)
 }
 
+// CancelMigration is like AbortMigration, but returns a conflict once the guest may have run on this
+// host, so it never loses a write.
+func (c *Client) CancelMigration(ctx context.Context, id string) (*metalv1.Migration, error) {
+	return call[metalv1.Migration](ctx, c, http.MethodPost, migrationPath(id)+"/abort?keep_writes=true", nil)
+}
+
 // Source calls the coordination API of a migration's source host, as its destination does. All of
 // its methods are idempotent.
 type Source struct {

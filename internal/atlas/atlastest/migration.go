@@ -252,6 +252,8 @@ func (h *Host) endMigration(req *http.Request, finish bool) (any, *metalv1.Fault
 		return nil, faultf(metalv1.CodeConflict, "cannot finish migration %s: it is %s, not ready", id, m.Status)
 	case finished:
 		return nil, faultf(metalv1.CodeConflict, "cannot abort migration %s: it was finished", id)
+	case m.committed && !m.aborted && req.URL.Query().Get("keep_writes") == "true":
+		return nil, faultf(metalv1.CodeConflict, "cannot abort migration %s without losing writes", id)
 	case m.ended():
 		m.aborted, m.Status = true, metalv1.MigrationAborted
 	default:

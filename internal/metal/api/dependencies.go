@@ -53,6 +53,7 @@ type Migrations interface {
 	Create(ctx context.Context, id string, spec metalv1.MigrationSpec) (*metalv1.Migration, error)
 	Get(ctx context.Context, id string) (*metalv1.Migration, error)
 	Finish(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
+	Cancel(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
 	Abort(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
 }
 

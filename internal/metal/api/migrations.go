@@ -37,6 +37,11 @@ type (
 		MigrationPath
 		Force bool `query:"force" doc:"Do not wait for the other host, which must be permanently lost. The source also accepts this request."`
 	}
+	migrationAbort struct {
+		MigrationPath
+		Force      bool `query:"force" doc:"Do not wait for the other host, which must be permanently lost. The source also accepts this request."`
+		KeepWrites bool `query:"keep_writes" doc:"Return 409 instead of discarding what the guest may have written on the destination."`
+	}
 	sourceInput[B any] struct {
 		SourcePath
 		Body B
@@ -61,8 +66,11 @@ func (s *Server) registerMigrations() {
 		})
 	rest.Register(s.api, route(tagMigrations, http.MethodPost, migrationPath+"/abort", "abort-migration", http.StatusAccepted, "Abort a migration to this host",
 		"Restores the VM on its source. If the guest has run here, its writes are discarded. Returns 409 after a finish request."),
-		func(ctx context.Context, in *migrationEnd) (*output[metalv1.Migration], error) {
-			return respond(s.endMigration(ctx, in, false))
+		func(ctx context.Context, in *migrationAbort) (*output[metalv1.Migration], error) {
+			if in.KeepWrites {
+				return respond(s.Migrations.Cancel(ctx, in.ID, in.Force))
+			}
+			return respond(s.endMigration(ctx, &migrationEnd{in.MigrationPath, in.Force}, false))
 		})
 	rest.Register(s.api, route(tagMigrations, http.MethodPost, migrationPath+"/finish", "finish-migration", http.StatusAccepted, "Finish a migration to this host",
 		"Destroys the source's copy and unlocks the VM. Returns 409 unless the migration is ready or already finished."),

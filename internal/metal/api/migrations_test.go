@@ -71,6 +71,7 @@ func (r *fixture) setStep(id string, step migration.Step) {
 		}
 		disk := metalv1.Transfer{Sequence: 1, StartedAt: noon, FinishedAt: new(noon.Add(9 * time.Second)), TransferredMiB: 900, TotalMiB: 900, Completed: true}
 		m.Status.Step, m.Status.Transfers, m.Status.DowntimeMS = step, []metalv1.Transfer{disk, {Sequence: 2}}, new(int64(85))
+		m.Status.Committed = step == migration.StepReady
 		return migration.Records.Update(tx, m)
 	})
 	if err != nil {
@@ -114,6 +115,16 @@ func TestCreateMigration(t *testing.T) {
 	r.post("/v1/migrations/m/abort", nil).want(202)
 	r.post("/v1/migrations/m/abort", nil).want(202)
 	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("aborted")
+}
+
+func TestAbortCanKeepWrites(t *testing.T) {
+	r := newFixture(t)
+	for _, id := range []string{"early", "late"} {
+		r.put("/v1/migrations/"+id, object{"virtual_machine_id": id, "source": "https://192.0.2.11:9001"}).want(202)
+	}
+	r.setStep("late", migration.StepReady)
+	r.post("/v1/migrations/early/abort?keep_writes=true", nil).want(202)
+	r.post("/v1/migrations/late/abort?keep_writes=true", nil).wantError(409, "conflict", false).mentions("losing writes")
 }
 
 // source calls a coordination route of migration m.

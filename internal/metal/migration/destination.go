@@ -228,9 +228,22 @@ func (d *Destination) Finish(ctx context.Context, id string, force bool) (*metal
 // Abort requests a rollback, unless the migration is being finished. With force, the rollback
 // completes even if the source is unreachable.
 func (d *Destination) Abort(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
+	return d.abort(ctx, id, force, false)
+}
+
+// Cancel is like Abort, but returns vm.ErrConflict instead of discarding what the guest may have
+// written on this host.
+func (d *Destination) Cancel(ctx context.Context, id string, force bool) (*metalv1.Migration, error) {
+	return d.abort(ctx, id, force, true)
+}
+
+func (d *Destination) abort(ctx context.Context, id string, force, keepWrites bool) (*metalv1.Migration, error) {
 	return d.request(ctx, id, force, func(tx store.Tx, r *Record) error {
 		if s := r.Status.Step; s == StepDestroy || s == StepCompleted {
 			return conflictf("cannot abort migration %s: it was finished", id)
+		}
+		if keepWrites && r.Status.Committed && !r.Status.Aborted {
+			return conflictf("cannot abort migration %s without losing writes: the guest may have run on this host", id)
 		}
 		r.Status.Aborted = true
 		if r.Status.Step.rollingBack() {
