@@ -73,6 +73,10 @@ func validate(c *change) (errs field.ErrorList, err error) {
 		if spec != c.Old.Spec {
 			errs = append(errs, field.Forbidden(path, "cannot be changed; delete the migration and create another"))
 		}
+		if active(c.Old) && !slices.Contains(c.New.Finalizers, atlasv1.Finalizer) {
+			errs = append(errs, field.Forbidden(field.NewPath("metadata", "finalizers"),
+				"the hosts have locked the VM; if one of them is permanently lost, delete it with force"))
+		}
 		return errs, nil
 	}
 	if modes := []string{atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold}; !slices.Contains(modes, spec.Mode) {
@@ -164,6 +168,11 @@ func pendingStatus(vm *atlas.VM) atlasv1.MigrationStatus {
 
 // automatic reports whether the server created m.
 func automatic(m *atlas.Migration) bool { return m.Labels[atlasv1.LabelReason] != "" }
+
+// active reports whether m holds its VM and a reservation.
+func active(m *atlas.Migration) bool {
+	return m.Status.Phase != atlasv1.MigrationPending && !m.Status.Phase.Done()
+}
 
 // History returns the stored migrations of vm, newest first.
 func History(r store.Reader, vm *atlas.VM) ([]*atlas.Migration, error) {

@@ -115,3 +115,25 @@ func RestartBlocker(s *cluster.Snapshot, m *cloud.Machine) string {
 	}
 	return scalingPair(s, m)
 }
+
+// MoveBlocker returns why the control-plane machine with the given management address must not be
+// taken down by something other than the tenant's controllers, such as a move to another host. The
+// machine need not be bound yet. The only member of a control plane waits just for its own operations.
+func MoveBlocker(s *cluster.Snapshot, address string) string {
+	if s.Tenant.Deleting() {
+		return ""
+	}
+	if s.Restore != nil {
+		return "etcd is being restored"
+	}
+	for _, m := range s.ControlPlane() {
+		if op := inProgress(s, m); op != "" {
+			return describe(m, string(op))
+		}
+		a, _ := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress) // an invalid address matches nothing
+		if a.Host != address && !s.Departed(m) && (!m.Status.Connected || !m.Status.Ready) {
+			return describe(m, "is not healthy")
+		}
+	}
+	return ""
+}

@@ -1,0 +1,303 @@
+package migrations
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+)
+
+const (
+	// switchPoll bounds how long the mesh keeps routing to the source of a guest that has left it. A
+	// TCP peer retransmits after 0.2, 0.6 and 1.4 seconds.
+	switchPoll = 50 * time.Millisecond
+	// nearSwitchMiB is the remainder of a transfer below which the switch may come within slowPoll.
+	nearSwitchMiB = 1024
+	fastPoll      = 200 * time.Millisecond
+	slowPoll      = 500 * time.Millisecond
+	errorPoll     = time.Second
+	// progressInterval is the least time between two writes that change only the progress.
+	progressInterval = 2 * time.Second
+)
+
+// request is a call to a host.
+type request int
+
+// All requests but reclaim go to the destination.
+const (
+	none request = iota
+	get
+	create // sent only if get finds nothing, because it would restart a failed migration
+	cancel // an abort that is refused if it would lose writes
+	abort
+	finish
+	forceAbort
+	forceFinish
+	reclaim // a forced abort on the source
+)
+
+// state is what the store knows about a migration.
+type state struct {
+	migration *atlas.Migration
+	// These are nil if they no longer exist.
+	vm                  *atlas.VM
+	source, destination *atlas.Host
+	// unsafe is why the guest must not be shut down for an automatic cold migration, if it must not.
+	unsafe string
+}
+
+// response is the outcome of a request.
+type response struct {
+	to        request
+	migration *metalv1.Migration
+	err       error
+}
+
+// plan is the next step of an active migration.
+type plan struct {
+	status atlasv1.MigrationStatus
+	// host is the VM's new host, or empty to leave it. Once the status is not active, the VM keeps
+	// only the reservation on its host.
+	host string
+	// send is the next request. It is sent after a change of host has been stored.
+	send request
+	poll time.Duration
+}
+
+// first returns the request with which a reconcile starts.
+func (s state) first() request {
+	switch {
+	case s.destination != nil:
+		return get
+	case s.source != nil:
+		return reclaim
+	}
+	return none
+}
+
+// switched reports whether the VM has been assigned to the destination.
+func (s state) switched() bool {
+	return s.vm != nil && s.vm.Status.Host == s.migration.Status.Destination
+}
+
+// cancellation returns why the migration should be rolled back, or "".
+func (s state) cancellation() string {
+	switch {
+	case s.vm == nil || s.vm.Deleting():
+		return "the VM was deleted"
+	case s.migration.Deleting():
+		return "the migration was deleted"
+	case s.unsafe != "":
+		return "the guest cannot be rebooted now: " + s.unsafe
+	}
+	return ""
+}
+
+// decide returns what follows from a host's response.
+func decide(s state, r response, now time.Time) plan {
+	p := plan{status: s.migration.Status, poll: errorPoll}
+	p.status.Conditions = slices.Clone(p.status.Conditions)
+	status, code := &p.status, metal.ErrorCode(r.err)
+	switch missing := r.to == get && code == metalv1.CodeNotFound; {
+	case r.to == none:
+		fail(status, reasonHostLost, fmt.Sprintf("hosts %s and %s were both removed", status.Source, status.Destination))
+	case r.to == reclaim:
+		p.reclaimed(s, r.err)
+	case r.err == nil:
+		p.follow(s, r.migration, now)
+	case missing && s.source == nil:
+		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed", status.Source))
+	case missing && s.switched(): // the destination has lost its data, or its record has expired
+		p.send = reclaim
+	case missing:
+		// Even if the migration is canceled: only a record stops an earlier request that is still on its way.
+		p.send = create
+	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):
+		fail(status, reasonFailed, fmt.Sprintf("host %s refused the VM: %v", status.Destination, r.err))
+	case code == metalv1.CodeConflict: // the migration has moved on since it was read
+		p.poll = switchPoll
+	default:
+		report(status, status.Phase, hostError(s.destination, r.err))
+		if isReady(s.destination) { // the switch may not wait
+			p.poll = fastPoll
+		}
+	}
+	return p
+}
+
+// reclaimed handles the source's response to a forced abort.
+func (p *plan) reclaimed(s state, err error) {
+	status, code := &p.status, metal.ErrorCode(err)
+	lost := fmt.Sprintf("host %s was removed or has lost the migration", status.Destination)
+	// The source has no record either before it was locked, or long after it deleted its copy.
+	deleted := code == metalv1.CodeConflict || code == metalv1.CodeNotFound && s.switched()
+	switch {
+	case deleted && s.destination != nil:
+		p.host = status.Destination
+		report(status, atlasv1.MigrationCompleted, "")
+	case deleted:
+		p.host = status.Destination
+		fail(status, reasonHostLost, fmt.Sprintf("%s after host %s had deleted its copy; the VM is lost", lost, status.Source))
+	case err == nil || code == metalv1.CodeNotFound:
+		p.host = status.Source
+		fail(status, reasonHostLost, fmt.Sprintf("%s; the VM is on host %s, without anything that it wrote on host %s", lost, status.Source, status.Destination))
+	default:
+		report(status, atlasv1.MigrationRollingBack, hostError(s.source, err))
+	}
+}
+
+// follow handles the destination's record of the migration.
+func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
+	status := &p.status
+	status.Mode, status.Progress = cmp.Or(string(m.Mode), status.Mode), progressOf(m)
+	if m.DowntimeMS != nil {
+		status.DowntimeMS = *m.DowntimeMS
+	}
+	switch m.Status {
+	case metalv1.MigrationCompleted:
+		p.host = status.Destination
+		report(status, atlasv1.MigrationCompleted, "")
+		return
+	case metalv1.MigrationFailed, metalv1.MigrationAborted:
+		p.rolledBack(s, m, now)
+		return
+	}
+
+	live, sourceLost, canceled := m.Mode == metalv1.MigrationLive, s.source == nil, s.cancellation()
+	phase, message := atlasv1.MigrationCopying, "copying the VM to host "+status.Destination
+	p.poll = fastPoll
+	switch {
+	case m.Status == metalv1.MigrationReady || m.Phase == metalv1.MigrationFinishing:
+		phase, message, p.host = atlasv1.MigrationFinishing, "deleting the copy on host "+status.Source, status.Destination
+		if sourceLost {
+			p.send = forceFinish
+		} else if m.Status == metalv1.MigrationReady {
+			p.send = finish
+		}
+	case m.Phase == metalv1.MigrationRollback:
+		phase, message = atlasv1.MigrationRollingBack, "rolling back"
+		if sourceLost && m.DowntimeMS != nil { // an operator aborted it, but only this copy is left
+			p.send = forceFinish
+		} else if sourceLost {
+			p.send = forceAbort
+		}
+	case m.Phase == metalv1.MigrationStarting:
+		phase, message = atlasv1.MigrationSwitching, "starting the guest on host "+status.Destination
+		// A live migration cannot roll back by itself any more, and the source has stopped routing the
+		// guest's addresses. A cold one still can, and its guest has yet to boot.
+		if live {
+			p.host = status.Destination
+		}
+		if m.Error != nil && (s.vm == nil || s.vm.Deleting()) { // it does not start, and its disk is not wanted
+			p.send = abort
+		}
+	default:
+		if m.Phase == metalv1.MigrationStopping {
+			phase, message = atlasv1.MigrationSwitching, "shutting the guest down on host "+status.Source
+		}
+		if p.poll = slowPoll; live && remainingMiB(m) < nearSwitchMiB {
+			p.poll = switchPoll
+		}
+		if canceled != "" || sourceLost {
+			p.send = cancel
+		}
+	}
+	if m.Error != nil {
+		message += ": " + m.Error.Message
+		p.poll = max(p.poll, fastPoll)
+	}
+	switch {
+	case m.Phase == metalv1.MigrationStarting && m.Error != nil:
+		message += fmt.Sprintf("; fix the cause, or %s to return the VM to host %s", giveUp(status.Destination), status.Source)
+	case !sourceLost && !isReady(s.source):
+		message += "; " + unreachable(status.Source)
+	}
+	report(status, phase, message)
+}
+
+// rolledBack ends the migration, or makes it Pending again if another attempt can succeed.
+func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
+	status, fault := &p.status, cmp.Or(m.Error, &metalv1.Fault{Message: "it was aborted"})
+	p.host, status.DowntimeMS = status.Source, 0
+	switch canceled := s.cancellation(); {
+	case s.source == nil:
+		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed before the VM had moved; the VM is lost", status.Source))
+	case canceled != "":
+		fail(status, reasonCanceled, canceled)
+	case s.migration.Spec.Mode == atlasv1.MigrationAuto && requestedMode(s.migration) == metalv1.MigrationLive && incompatible(fault):
+		message := fmt.Sprintf("the guest is rebooted, because host %s cannot take it live: %s", status.Destination, fault.Message)
+		atlas.SetCondition(&status.Readiness, atlasv1.ConditionLive, false, "Incompatible", message)
+		restart(status)
+	case fault.Code == metalv1.CodeForbidden && now.Sub(status.StartedAt) >= metalv1.MaxTokenTTL: // the grant has expired
+		restart(status)
+	default:
+		fail(status, reasonFailed, fmt.Sprintf("host %s: %s; the VM is still on host %s", status.Destination, fault.Message, status.Source))
+	}
+}
+
+func restart(s *atlasv1.MigrationStatus) {
+	s.Destination, s.Mode, s.ID, s.Progress, s.StartedAt = "", "", "", nil, time.Time{}
+	report(s, atlasv1.MigrationPending, "waiting to start again")
+}
+
+// incompatible reports whether a fault means that the destination cannot provide the virtual hardware
+// of the running guest. The Metal API has no code of its own for that.
+func incompatible(f *metalv1.Fault) bool {
+	return f.Code == metalv1.CodeConflict && (strings.HasPrefix(f.Message, "this host lacks ") || strings.HasSuffix(f.Message, "use mode cold"))
+}
+
+// requestedMode returns the mode to ask the destination for. It moves a stopped VM cold in any case.
+func requestedMode(m *atlas.Migration) metalv1.MigrationMode {
+	if m.Spec.Mode == atlasv1.MigrationCold || meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive) != nil {
+		return metalv1.MigrationCold
+	}
+	return metalv1.MigrationLive
+}
+
+func progressOf(m *metalv1.Migration) *atlasv1.Progress {
+	if len(m.Transfers) == 0 {
+		return nil
+	}
+	var p atlasv1.Progress
+	for _, t := range m.Transfers {
+		p.Bytes += t.TransferredMiB << 20
+		p.TotalBytes += max(t.TotalMiB, t.TransferredMiB) << 20
+	}
+	return &p
+}
+
+func remainingMiB(m *metalv1.Migration) (n int64) {
+	for _, t := range m.Transfers {
+		n += max(t.TotalMiB-t.TransferredMiB, 0)
+	}
+	return n
+}
+
+func isReady(h *atlas.Host) bool { return atlas.IsTrue(h.Status.Readiness, meta.ConditionReady) }
+
+func giveUp(host string) string {
+	return fmt.Sprintf(`power the host off and run "freehold delete host %s --force"`, host)
+}
+
+func unreachable(host string) string {
+	return fmt.Sprintf("host %s is not responding; if it is permanently lost, %s", host, giveUp(host))
+}
+
+// hostError describes a failed request. It omits the text of network errors, which varies with every
+// attempt; the host's own status has it.
+func hostError(h *atlas.Host, err error) string {
+	switch {
+	case metal.ErrorCode(err) != "":
+		return fmt.Sprintf("host %s: %v", h.Name, err)
+	case isReady(h):
+		return fmt.Sprintf("waiting for host %s to respond", h.Name)
+	}
+	return unreachable(h.Name)
+}

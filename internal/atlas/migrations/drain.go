@@ -1,0 +1,144 @@
+package migrations
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// drainConcurrency is how many VMs a drain moves at a time.
+	drainConcurrency = 2
+	// maxDetails is how many VMs the Drained condition describes.
+	maxDetails = 8
+)
+
+// drain reconciles a host's spec.drain. A completed migration wakes it, by changing the host's
+// allocation. Anything else that a VM waits for is polled.
+func (c *Controller) drain(ctx context.Context, name string) (result reconcile.Result, err error) {
+	var host *atlas.Host
+	err = c.Store.View(ctx, func(r store.Reader) (err error) {
+		host, err = find(r, atlas.Hosts, name)
+		return err
+	})
+	if host == nil || !host.Spec.Drain && meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
+		return result, err
+	}
+	err = c.Store.Update(ctx, func(tx store.Tx) error {
+		host, err := find(tx, atlas.Hosts, name)
+		if host == nil {
+			return err
+		}
+		if !host.Spec.Drain {
+			atlas.RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained)
+			return atlas.SaveHost(tx, host)
+		}
+		// Store the condition first: its age tells this drain's failures from those of earlier ones.
+		if meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
+			atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, false, "", "")
+			if err := atlas.SaveHost(tx, host); err != nil {
+				return err
+			}
+		}
+		report, err := (&starter{Controller: c, tx: tx}).evacuate(host)
+		if err != nil {
+			return err
+		}
+		if report.remaining > 0 {
+			result.After = waitPoll
+		}
+		reason, message := report.describe()
+		atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, report.remaining == 0, reason, message)
+		return atlas.SaveHost(tx, host) // starting a migration changes only the destination
+	})
+	return result, err
+}
+
+// drainReport describes the VMs that remain on a host.
+type drainReport struct {
+	remaining, moving int
+	details           []string
+}
+
+func (r *drainReport) add(vm, detail string) { r.details = append(r.details, vm+": "+detail) }
+
+func (r *drainReport) describe() (reason, message string) {
+	if r.remaining == 0 {
+		return "Empty", "the host has no VMs"
+	}
+	if reason = "Migrating"; r.moving == 0 {
+		reason = "Waiting"
+	}
+	parts := append([]string{fmt.Sprintf("VMs remaining: %d, moving: %d", r.remaining, r.moving)}, r.details[:min(len(r.details), maxDetails)]...)
+	if more := len(r.details) - maxDetails; more > 0 {
+		parts = append(parts, fmt.Sprintf("%d more are waiting", more))
+	}
+	return reason, strings.Join(parts, ". ")
+}
+
+func countMoving(vms []*atlas.VM) (n int) {
+	for _, vm := range vms {
+		if vm.Status.Migration != "" {
+			n++
+		}
+	}
+	return n
+}
+
+// evacuate starts as many migrations from host as it may. Unlike other migrations, these are created
+// only once they can start, so stopping a drain leaves nothing behind.
+func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
+	vms, err := atlas.FindVMs(s.tx, atlas.ByHost, host.Name)
+	if err != nil {
+		return nil, err
+	}
+	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs)}
+	if r.remaining > 0 && !isReady(host) {
+		r.details = append(r.details, unreachable(host.Name))
+	}
+	free := drainConcurrency - countMoving(vms)
+	for _, vm := range vms {
+		m, err := Unfinished(s.tx, vm)
+		switch {
+		case err != nil:
+			return nil, err
+		case m != nil:
+		case immovable(vm) != "":
+			r.add(vm.Name, "it "+immovable(vm))
+			continue
+		case vm.Status.Host != host.Name:
+			r.add(vm.Name, "it is still being created")
+			continue
+		case free <= 0 || !isReady(host):
+			continue
+		default:
+			m = newMigration(vm, atlasv1.ReasonDrain)
+			waitFor, err := s.start(m, vm, host)
+			if err != nil {
+				return nil, err
+			}
+			if waitFor != "" {
+				r.add(vm.Name, waitFor)
+				continue
+			}
+			if err := atlas.Migrations.Create(s.tx, m); err != nil {
+				return nil, err
+			}
+			free--
+		}
+		if active(m) {
+			r.moving++
+		}
+		r.add(vm.Name, fmt.Sprintf("migration %s: %s", m.Name, message(m)))
+	}
+	for _, vm := range host.Status.UnknownVMs {
+		r.add(vm.ID, "the server does not know this VM and cannot move it; delete it on the host, or remove the host with force")
+	}
+	return r, nil
+}

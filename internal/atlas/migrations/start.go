@@ -1,0 +1,139 @@
+package migrations
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// The delay between the automatic migrations of a VM doubles with each failure.
+const minBackoff, maxBackoff = 10 * time.Second, 15 * time.Minute
+
+// starter starts migrations in one transaction.
+type starter struct {
+	*Controller
+	tx     store.Tx
+	region *placement.Region // loaded on first use
+}
+
+// start reserves a destination for a Pending migration and gives it the VM, or else returns what it
+// has to wait for. It stores vm, but not m.
+func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (waitFor string, err error) {
+	switch {
+	case !isReady(source):
+		return unreachable(source.Name), nil
+	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
+		return "the VM is still being created", nil
+	}
+	if automatic(m) {
+		if waitFor, err = s.automaticWait(vm, source); waitFor != "" || err != nil {
+			return waitFor, err
+		}
+	}
+	if s.region == nil {
+		if s.region, err = placement.Load(s.tx); err != nil {
+			return "", err
+		}
+	}
+	destination, err := s.region.Place(vm, source.Status.Registration.Architecture, m.Spec.Host)
+	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
+		return noFit.Error(), nil
+	}
+	if err != nil {
+		return "", err
+	}
+	vm.Status.Migration = m.Name
+
+	status := &m.Status
+	status.Source, status.Destination, status.Mode, status.StartedAt = source.Name, destination, string(requestedMode(m)), time.Now().UTC()
+	status.ID = attemptID(m.Name, status.StartedAt, vm.Revision)
+	report(status, atlasv1.MigrationCopying, "copying the VM to host "+destination)
+	return "", atlas.SaveVM(s.tx, vm)
+}
+
+// attemptID returns an ID that no other attempt has, even after the store is restored from a backup.
+func attemptID(name string, now time.Time, revision int64) string {
+	return name[:min(len(name), 40)] + "-" + strconv.FormatInt(now.Unix(), 36) + "-" + strconv.FormatInt(revision, 36)
+}
+
+// automaticWait returns why the server must not move vm yet, although a user may.
+func (s *starter) automaticWait(vm *atlas.VM, source *atlas.Host) (string, error) {
+	history, err := History(s.tx, vm)
+	if err != nil {
+		return "", err
+	}
+	// A new drain does not inherit the failures of an earlier one.
+	drain := cmp.Or(meta.FindCondition(source.Status.Conditions, atlasv1.ConditionDrained), &meta.Condition{})
+	if waitFor := backoff(history, drain.LastTransitionTime, time.Now()); waitFor != "" {
+		return waitFor, nil
+	}
+	return s.disruptionWait(s.tx, vm)
+}
+
+// backoff describes the last failure in history, which is newest first, until it is time to retry.
+func backoff(history []*atlas.Migration, since, now time.Time) string {
+	var last *atlas.Migration
+	var delay time.Duration
+	for _, m := range history {
+		if m.Status.Phase == atlasv1.MigrationCompleted || m.CreatedAt.Before(since) {
+			break
+		}
+		if m.Status.Phase == atlasv1.MigrationFailed && automatic(m) && m.Status.Destination != "" {
+			last, delay = cmp.Or(last, m), min(max(2*delay, minBackoff), maxBackoff)
+		}
+	}
+	if last == nil || now.Sub(last.UpdatedAt) >= delay {
+		return ""
+	}
+	return fmt.Sprintf("migration %s failed and is retried after %v (to avoid host %s, cordon it): %s",
+		last.Name, delay, last.Status.Destination, message(last))
+}
+
+// message returns what a migration is doing, or why it failed.
+func message(m *atlas.Migration) string {
+	return cmp.Or(meta.FindCondition(m.Status.Conditions, meta.ConditionReady), &meta.Condition{}).Message
+}
+
+// disruptionWait returns why moving vm now could take down more than its service can spare.
+func (c *Controller) disruptionWait(r store.Reader, vm *atlas.VM) (waitFor string, err error) {
+	if group := vm.Spec.Placement.Group; group != "" {
+		members, err := atlas.FindVMs(r, atlas.BySpec, atlas.Reference("group", group))
+		if err != nil {
+			return "", err
+		}
+		waitFor = groupWait(vm, members)
+	}
+	if waitFor == "" && vm.Status.State == atlasv1.StateRunning && c.CanDisrupt != nil {
+		waitFor, err = c.CanDisrupt(r, vm)
+	}
+	if waitFor != "" {
+		waitFor += fmt.Sprintf(`; to move it anyway, run "freehold migrate vm %s"`, vm.Name)
+	}
+	return waitFor, err
+}
+
+// groupWait lets one member of a group move at a time, and no running member while another is
+// unexpectedly down. That includes live moves, which stop the guest if a host fails at the wrong time.
+func groupWait(vm *atlas.VM, members []*atlas.VM) string {
+	down := []atlasv1.State{atlasv1.StateStopped, atlasv1.StateFailed, atlasv1.StateUnknown, atlasv1.StateLost}
+	for _, other := range members {
+		switch {
+		case other.Name == vm.Name:
+		case other.Status.Migration != "":
+			return fmt.Sprintf("VM %s of the same group is moving", other.Name)
+		case vm.Status.State == atlasv1.StateRunning && !other.Deleting() &&
+			other.Spec.Power == atlasv1.PowerRunning && slices.Contains(down, other.Status.State):
+			return fmt.Sprintf("VM %s of the same group is %s", other.Name, other.Status.State)
+		}
+	}
+	return ""
+}
