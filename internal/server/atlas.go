@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/hosts"
+	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -29,6 +30,7 @@ func (s *Server) atlasResources() resource.Registry {
 		hosts.TokenDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
+		migrations.Definition(),
 	}
 }
 
@@ -37,6 +39,12 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return fmt.Errorf("--mesh-prefix: %w", err)
 	}
 	s.connectHosts()
+	mover := migrations.New(migrations.Config{
+		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt,
+	})
+	if err := mover.Add(s.controllers); err != nil {
+		return err
+	}
 	return s.syncHosts(nil)
 }
 

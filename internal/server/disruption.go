@@ -23,8 +23,8 @@ type controlPlaneGuard struct {
 	settle time.Duration
 }
 
-func newControlPlaneGuard(t cluster.Timing) controlPlaneGuard {
-	t = t.WithDefaults()
+func newControlPlaneGuard() controlPlaneGuard {
+	t := cluster.Timing{}.WithDefaults()
 	return controlPlaneGuard{startedAt: time.Now(), settle: 2*t.ProbeInterval + t.MachineProbeTimeout}
 }
 
