@@ -70,9 +70,12 @@ type VMSnapshotSpec struct {
 // VMSnapshotStatus is the observed state of a snapshot.
 type VMSnapshotStatus struct {
 	meta.Readiness
-	TakenAt   time.Time `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
-	Frozen    bool      `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
-	Resources Resources `json:"resources,omitzero" doc:"The VM's size, which is the default for a VM that restores the snapshot."`
-	Content   Content   `json:"content,omitzero" doc:"The files that are stored."`
-	Progress  *Progress `json:"progress,omitempty" doc:"The upload in progress."`
+	VirtualMachineUID string    `json:"virtualMachineUID,omitempty" doc:"The UID of the VM. Another VM with the same name is never copied."`
+	Host              string    `json:"host,omitempty" doc:"The host that took the snapshot."`
+	ID                string    `json:"id,omitempty" doc:"The ID of the host's copy, until that is deleted."`
+	TakenAt           time.Time `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
+	Frozen            bool      `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
+	Resources         Resources `json:"resources,omitzero" doc:"The VM's size, which is the default for a VM that restores the snapshot."`
+	Content           Content   `json:"content,omitzero" doc:"The files that are stored."`
+	Progress          *Progress `json:"progress,omitempty" doc:"The upload in progress. The server accepts data from the host only while this is set."`
 }

@@ -51,6 +51,10 @@ func NetworkOf(address netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(address, NetworkBits).Masked()
 }
 
+// ByBlob indexes [Images] and [Snapshots] by the digests of their files and, during a transfer, by
+// their own UID.
+const ByBlob = "blob"
+
 // Unplaced is the value of [ByHost] for a VM without a reservation. No host can have this name.
 const Unplaced = "-"
 
@@ -61,10 +65,10 @@ func Reference(field, name string) string { return field + "/" + name }
 // The stored kinds.
 var (
 	Hosts             = store.Type[atlasv1.HostSpec, atlasv1.HostStatus]{Kind: store.Kind{Name: "host", Indexes: indexes{ByAddress: addressesOf}}}
-	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image"}}
+	Images            = store.Type[atlasv1.ImageSpec, atlasv1.ImageStatus]{Kind: store.Kind{Name: "image", Indexes: indexes{ByBlob: blobsOf}}}
 	AddressPools      = store.Type[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]{Kind: store.Kind{Name: "addresspool"}}
 	ReservedAddresses = store.Type[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]{Kind: store.Kind{Name: "reservedaddress"}}
-	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf}}}
+	Snapshots         = store.Type[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{Kind: store.Kind{Name: "vmsnapshot", Indexes: indexes{ByVM: vmOf, ByBlob: blobsOf}}}
 	Migrations        = store.Type[atlasv1.MigrationSpec, atlasv1.MigrationStatus]{Kind: store.Kind{Name: "migration", Indexes: indexes{ByVM: vmOf}}}
 	// VMs must be written with [SaveVM] if their reservations may have changed.
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
@@ -93,6 +97,22 @@ func addressesOf(o *store.Object) []string {
 		}
 	}
 	return values
+}
+
+func blobsOf(o *store.Object) (ids []string) {
+	var status struct {
+		Content  atlasv1.Content
+		Progress *atlasv1.Progress
+	}
+	_ = json.Unmarshal(o.Status, &status)
+	for _, f := range status.Content.Files {
+		ids = append(ids, f.SHA256)
+	}
+	if status.Progress != nil {
+		ids = append(ids, o.UID)
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 func hostsOf(o *store.Object) (hosts []string) {
