@@ -14,13 +14,16 @@ import (
 var ErrNotFound = errors.New("blob not found")
 
 // Store holds blobs by key. A key is a slash-separated path in which no element starts with a dot.
-// Calls may run concurrently, except that a Put must not overlap a Put or Delete of the same key.
+// Calls may run concurrently, except that a Put or Move must not overlap another write of its keys.
 type Store interface {
 	// Put stores the contents of r, durably and atomically: if r returns an error or the process
 	// dies, the key keeps its previous blob, if any.
 	Put(ctx context.Context, key string, r io.Reader) error
 	// Get opens a blob, or returns ErrNotFound. The caller must close it.
 	Get(ctx context.Context, key string) (io.ReadCloser, error)
+	// Move gives an existing blob another key, and replaces that key's blob atomically. If it fails,
+	// both keys may have the blob.
+	Move(ctx context.Context, from, to string) error
 	// Delete removes a blob, and anything that an interrupted Put of it left behind. A missing blob
 	// is not an error.
 	Delete(ctx context.Context, key string) error

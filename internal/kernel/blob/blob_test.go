@@ -53,6 +53,11 @@ func testStore(t *testing.T, s Store, size int) {
 		t.Fatal(err)
 	}
 	expect("a/large", []byte("replaced"))
+	if err := errors.Join(s.Put(ctx, "a/new", bytes.NewReader(large)), s.Move(ctx, "a/new", "c/moved"), s.Move(ctx, "c/moved", "a/large")); err != nil {
+		t.Fatal(err)
+	}
+	expect("a/large", large)
+	expectKeys("a/empty", "a/large")
 	for _, key := range []string{"a/large", "a/large", "never/stored"} {
 		if err := s.Delete(ctx, key); err != nil {
 			t.Fatal(err)

@@ -79,6 +79,22 @@ func (d Dir) Get(_ context.Context, key string) (io.ReadCloser, error) {
 	return f, nil
 }
 
+// Move implements [Store].
+func (d Dir) Move(_ context.Context, from, to string) error {
+	source, _, errFrom := d.paths(from)
+	target, _, errTo := d.paths(to)
+	if err := errors.Join(errFrom, errTo); err != nil {
+		return err
+	}
+	if err := createDir(filepath.Dir(target)); err != nil {
+		return err
+	}
+	if err := os.Rename(source, target); err != nil {
+		return err
+	}
+	return errors.Join(atomicfile.SyncDir(filepath.Dir(target)), atomicfile.SyncDir(filepath.Dir(source)))
+}
+
 // Delete implements [Store].
 func (d Dir) Delete(_ context.Context, key string) error {
 	file, partial, err := d.paths(key)

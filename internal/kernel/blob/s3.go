@@ -86,6 +86,23 @@ func (s *S3) Get(ctx context.Context, key string) (io.ReadCloser, error) {
 	return body, s.wrap("download", key, err)
 }
 
+// Move implements [Store]. The service copies the data.
+func (s *S3) Move(ctx context.Context, from, to string) error {
+	source, errFrom := s.object(from)
+	target, errTo := s.object(to)
+	if err := errors.Join(errFrom, errTo); err != nil {
+		return err
+	}
+	if err := s.client.RemoveIncompleteUpload(ctx, s.bucket, target); err != nil {
+		return s.wrap("abort earlier uploads of", to, err)
+	}
+	_, err := s.client.ComposeObject(ctx, minio.CopyDestOptions{Bucket: s.bucket, Object: target}, minio.CopySrcOptions{Bucket: s.bucket, Object: source})
+	if err != nil {
+		return s.wrap("copy", from, err)
+	}
+	return s.Delete(ctx, from)
+}
+
 // Delete implements [Store].
 func (s *S3) Delete(ctx context.Context, key string) error {
 	name, err := s.object(key)

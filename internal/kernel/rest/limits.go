@@ -120,6 +120,8 @@ type admission struct {
 
 	// responding is read by the eviction callback, which must not wait for mu.
 	responding atomic.Bool
+	// bulk is set if the handler does not keep the request body in memory.
+	bulk atomic.Bool
 
 	mu                sync.Mutex
 	evicted, finished bool
@@ -214,7 +216,9 @@ type meteredBody struct {
 func (b meteredBody) Read(p []byte) (int, error) {
 	b.transfer(beingHandled, waitingForClient)
 	n, err := b.ReadCloser.Read(p)
-	b.claim.Grow(2 * int64(n))
+	if !b.bulk.Load() {
+		b.claim.Grow(2 * int64(n))
+	}
 	if err != nil {
 		b.transfer(waitingForClient, beingHandled)
 	}
