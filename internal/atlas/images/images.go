@@ -4,12 +4,16 @@
 package images
 
 import (
+	"errors"
 	"fmt"
+	"net/http"
+	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -24,12 +28,67 @@ type Config struct {
 
 // Service runs the controllers and routes of images and snapshots. Only one may use a store at a time.
 type Service struct {
-	cfg Config
+	cfg   Config
+	blobs *library
+	// web downloads images.
+	web *http.Client
+	// partSize is the smallest part of a snapshot's upload.
+	partSize int64
+	wake     func(controller, key string)
 }
 
 // New returns a Service. Call [Service.Add] before it serves requests.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg}
+	s := &Service{cfg: cfg, web: newWebClient(), partSize: defaultPartSize, wake: func(string, string) {}}
+	s.blobs = &library{
+		db: cfg.Store, blobs: cfg.Blobs, locks: map[string]chan struct{}{},
+		wake: func(id string) { s.wake(collectorController, id) },
+	}
+	return s
+}
+
+// Names of the controllers.
+const (
+	imageController     = "atlas-images"
+	snapshotController  = "atlas-snapshots"
+	scheduleController  = "atlas-snapshot-schedules"
+	collectorController = "atlas-blobs"
+)
+
+const (
+	// transfers limits both the concurrent downloads and the snapshots that are being verified.
+	transfers       = 8
+	transferTimeout = 12 * time.Hour
+	// stallTimeout is how long a transfer may make no progress.
+	stallTimeout = time.Minute
+	// pollInterval is the time between two looks at work in progress.
+	pollInterval = time.Second
+	// recheckInterval is the time between two looks for a blob that is missing.
+	recheckInterval = time.Minute
+)
+
+// Add registers the controllers.
+func (s *Service) Add(m *reconcile.Manager) error {
+	s.wake = m.Wake
+	images, snapshots := store.Query{Kind: atlas.Images.Kind.Name}, store.Query{Kind: atlas.Snapshots.Kind.Name}
+	blobIDs := func(e store.Event) []string { return atlas.Images.Kind.Indexes[atlas.ByBlob](e.Object) }
+	err := errors.Join(
+		m.Add(reconcile.Controller{
+			Name: imageController, Sources: []reconcile.Source{{Query: images}}, Workers: transfers, Timeout: transferTimeout,
+			Reconciler: paced(s.cfg.Store, atlas.Images, 5*time.Minute, s.reconcileImage),
+		}),
+		m.Add(reconcile.Controller{
+			Name: snapshotController, Sources: []reconcile.Source{{Query: snapshots}}, Workers: transfers, Timeout: transferTimeout,
+			Reconciler: paced(s.cfg.Store, atlas.Snapshots, time.Minute, s.reconcileSnapshot),
+		}),
+		m.Add(reconcile.Controller{Name: scheduleController, Sources: scheduleSources(), Reconciler: reconcile.Func(s.reconcileSchedule)}),
+		m.Add(reconcile.Controller{
+			Name: collectorController, Sources: []reconcile.Source{{Query: images, Keys: blobIDs}, {Query: snapshots, Keys: blobIDs}},
+			Reconciler: reconcile.Func(s.blobs.collect), Timeout: time.Hour,
+		}),
+	)
+	m.Wake(collectorController, allBlobs)
+	return err
 }
 
 // Source is the image or snapshot that a VM boots from.

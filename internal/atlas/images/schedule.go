@@ -1,18 +1,29 @@
 package images
 
 import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
+	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 const (
 	minInterval          = time.Minute
 	defaultKeep, maxKeep = 7, 1000
+	// retryInterval replaces a longer interval after a failed snapshot.
+	retryInterval = time.Hour
 )
 
 // ValidateSchedule checks the snapshot schedule of a VM, which may be nil.
@@ -27,4 +38,118 @@ func ValidateSchedule(s *atlasv1.SnapshotSchedule, path *field.Path) (errs field
 		errs = append(errs, field.Invalid(path.Child("keep"), s.Keep, fmt.Sprintf("must be between 1 and %d", maxKeep)))
 	}
 	return errs
+}
+
+var scheduled = labels.Set{atlasv1.LabelReason: atlasv1.ReasonSchedule}
+
+func scheduleSources() []reconcile.Source {
+	return []reconcile.Source{
+		{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: func(e store.Event) []string {
+			if !bytes.Contains(e.Object.Spec, []byte(`"snapshots"`)) { // most VMs have no schedule
+				return nil
+			}
+			return []string{e.Object.Name}
+		}},
+		{Query: store.Query{Kind: atlas.Snapshots.Kind.Name, Selector: scheduled.AsSelector()}, Keys: func(e store.Event) []string {
+			return atlas.Snapshots.Kind.Indexes[atlas.ByVM](e.Object)
+		}},
+	}
+}
+
+// plan is what a schedule has to do.
+type plan struct {
+	// due is when to take the next snapshot. It is zero if that depends on a change.
+	due   time.Time
+	prune []*atlas.Snapshot
+}
+
+// planSchedule decides for a VM with a schedule, given the scheduled snapshots with its name.
+func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
+	interval, err := time.ParseDuration(vm.Spec.Snapshots.Interval)
+	if err != nil || vm.Deleting() {
+		return plan{}
+	}
+	snapshots = slices.DeleteFunc(slices.Clone(snapshots), func(s *atlas.Snapshot) bool {
+		return s.Deleting() || s.Status.VirtualMachineUID != vm.UID
+	})
+	slices.SortFunc(snapshots, func(a, b *atlas.Snapshot) int { return b.CreatedAt.Compare(a.CreatedAt) })
+
+	p.due = vm.CreatedAt.Add(interval)
+	if len(snapshots) > 0 {
+		p.due = snapshots[0].CreatedAt.Add(interval)
+	}
+	keep, wait := cmp.Or(vm.Spec.Snapshots.Keep, defaultKeep), vm.Status.ID == ""
+	for i, s := range snapshots {
+		switch {
+		case isStored(s):
+			if keep--; keep < 0 {
+				p.prune = append(p.prune, s)
+			}
+		case !isStalled(s.Status.Readiness):
+			wait = true
+		case i == 0: // the latest failure remains as the explanation
+			p.due = s.CreatedAt.Add(min(interval, retryInterval))
+		default:
+			p.prune = append(p.prune, s)
+		}
+	}
+	if wait {
+		p.due = time.Time{}
+	}
+	return p
+}
+
+// loadPlan returns the plan for the named VM, without the snapshots that are in use.
+func loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
+	vm, err := atlas.VMs.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) || err == nil && vm.Spec.Snapshots == nil {
+		return nil, plan{}, nil
+	}
+	if err != nil {
+		return nil, plan{}, err
+	}
+	snapshots, _, err := atlas.Snapshots.List(r, store.Query{Index: atlas.ByVM, Value: name, Selector: scheduled.AsSelector()})
+	if err != nil {
+		return nil, plan{}, err
+	}
+	p := planSchedule(vm, snapshots)
+	p.prune = slices.DeleteFunc(p.prune, func(s *atlas.Snapshot) bool {
+		users, failure := usersOf(r, "snapshot", s.Name)
+		err = cmp.Or(err, failure)
+		return len(users) > 0
+	})
+	return vm, p, err
+}
+
+func (p plan) isDue(now time.Time) bool { return !p.due.IsZero() && !now.Before(p.due) }
+
+func (s *Service) reconcileSchedule(ctx context.Context, name string) (reconcile.Result, error) {
+	now := time.Now()
+	var p plan
+	if err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { _, p, err = loadPlan(r, name); return err }); err != nil {
+		return reconcile.Result{}, err
+	}
+	if !p.isDue(now) && len(p.prune) == 0 {
+		return reconcile.Result{After: max(0, p.due.Sub(now))}, nil
+	}
+	return reconcile.Result{After: pollInterval}, s.cfg.Store.Update(ctx, func(tx store.Tx) error {
+		vm, p, err := loadPlan(tx, name)
+		if err != nil {
+			return err
+		}
+		for _, old := range p.prune {
+			if _, err := tx.Delete(atlas.Snapshots.Kind.Name, old.Name, 0); err != nil {
+				return err
+			}
+		}
+		if !p.isDue(now) {
+			return nil
+		}
+		snapshot := &atlas.Snapshot{Spec: atlasv1.VMSnapshotSpec{VirtualMachine: name}, Status: newSnapshotStatus(vm)}
+		snapshot.Labels, snapshot.Finalizers = labels.Merge(scheduled, nil), []string{atlasv1.Finalizer}
+		if snapshot.Name, err = snapshotName(tx, name, now); err != nil {
+			return err
+		}
+		return atlas.Snapshots.Create(tx, snapshot)
+	})
 }

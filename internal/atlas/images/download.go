@@ -1,0 +1,155 @@
+package images
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// progressInterval is the time between two updates of a download's progress.
+const progressInterval = 2 * time.Second
+
+var (
+	errStalled         = fmt.Errorf("no data for %s", stallTimeout)
+	errMetadataAddress = permanentf("link-local and cloud metadata addresses are not allowed")
+)
+
+// checkAddress rejects a host that is the IP address of a cloud's metadata service, which would hand
+// out the server's credentials. Other private addresses are allowed, because mirrors have them.
+func checkAddress(host string) error {
+	// These services of AWS, Google and Alibaba are not link-local.
+	others := []string{"fd00:ec2::254", "fd20:ce::254", "100.100.100.200"}
+	addr, _ := netip.ParseAddr(host) // a name is checked once it is resolved
+	if addr = addr.Unmap().WithZone(""); addr.IsLinkLocalUnicast() || slices.Contains(others, addr.String()) {
+		return errMetadataAddress
+	}
+	return nil
+}
+
+func newWebClient() *http.Client {
+	dialer := &net.Dialer{Timeout: 10 * time.Second, Control: func(_, address string, _ syscall.RawConn) error {
+		host, _, _ := net.SplitHostPort(address)
+		return checkAddress(host)
+	}}
+	return &http.Client{
+		Transport: &http.Transport{
+			Proxy: http.ProxyFromEnvironment, DialContext: dialer.DialContext, TLSHandshakeTimeout: 10 * time.Second,
+			DisableKeepAlives: true, DisableCompression: true, // the digest covers the bytes as served
+		},
+		CheckRedirect: func(req *http.Request, via []*http.Request) error {
+			req.Header.Del("Referer") // it has the previous URL's query
+			if len(via) >= 10 {
+				return permanentf("too many redirects")
+			}
+			return checkAddress(req.URL.Hostname())
+		},
+	}
+}
+
+// download stores one file of img from its URL, and reports its progress in the status. It returns
+// [store.ErrNotFound] if img is deleted meanwhile, and [store.ErrConflict] if a file is uploaded.
+func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (err error) {
+	var reporter sync.WaitGroup
+	defer reporter.Wait()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer func() {
+		if err != nil && ctx.Err() != nil {
+			err = context.Cause(ctx)
+		}
+	}()
+	body := &watchedBody{watchdog: time.AfterFunc(stallTimeout, func() { cancel(errStalled) })}
+	defer body.watchdog.Stop()
+	reporter.Go(func() {
+		for tick := time.Tick(progressInterval); ; {
+			select {
+			case <-ctx.Done():
+				return
+			case <-tick:
+			}
+			if err := s.reportProgress(ctx, img, file, body); err != nil {
+				cancel(err)
+			}
+		}
+	})
+
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, sourceOf(&img.Spec, file).URL, http.NoBody)
+	if err != nil {
+		return permanentf("invalid URL")
+	}
+	req.Header.Set("User-Agent", "freehold")
+	resp, err := s.web.Do(req)
+	if withURL, ok := errors.AsType[*url.Error](err); ok {
+		err = withURL.Err
+	}
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	switch code := resp.StatusCode; {
+	case code >= http.StatusInternalServerError, code == http.StatusRequestTimeout, code == http.StatusTooManyRequests:
+		return fmt.Errorf("the response is %d %s", code, http.StatusText(code))
+	case code != http.StatusOK:
+		return permanentf("the response is %d %s", code, http.StatusText(code))
+	case resp.ContentLength > maxBytes(file):
+		return errTooLarge(maxBytes(file))
+	}
+	body.source = resp.Body
+	body.total.Store(max(resp.ContentLength, 0))
+	return s.addFile(ctx, img, file, body)
+}
+
+func (s *Service) reportProgress(ctx context.Context, img *atlas.Image, file string, body *watchedBody) error {
+	return s.cfg.Store.Update(ctx, func(tx store.Tx) error {
+		latest, err := current(tx, atlas.Images, img)
+		if err != nil {
+			return err
+		}
+		if fileArrived(img, latest) {
+			return store.ErrConflict
+		}
+		p := &atlasv1.Progress{Bytes: body.read.Load(), TotalBytes: body.total.Load()}
+		if p.Bytes == 0 {
+			return nil // keep the explanation of the previous attempt
+		}
+		latest.Status.Progress = p
+		setState(&latest.Status.Readiness, reasonDownloading, "downloading "+file+percent(p))
+		return atlas.Images.Update(tx, latest)
+	})
+}
+
+func percent(p *atlasv1.Progress) string {
+	if p.TotalBytes == 0 {
+		return ""
+	}
+	return fmt.Sprintf(" (%d%%)", 100*p.Bytes/p.TotalBytes)
+}
+
+// watchedBody counts what is read, and lets the watchdog fire only if a read blocks.
+type watchedBody struct {
+	source      io.Reader
+	watchdog    *time.Timer
+	read, total atomic.Int64
+}
+
+func (b *watchedBody) Read(p []byte) (int, error) {
+	b.watchdog.Reset(stallTimeout)
+	defer b.watchdog.Stop()
+	n, err := b.source.Read(p)
+	b.read.Add(int64(n))
+	return n, err
+}

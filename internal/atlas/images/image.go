@@ -1,0 +1,183 @@
+package images
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// maxBytes returns the size of the largest file that hosts accept.
+func maxBytes(file string) int64 {
+	if file == atlasv1.FileRootFS {
+		return 64 << 30
+	}
+	return 1 << 30
+}
+
+// needs returns the first file that the server has to download for img, if any, and the files that
+// have to be uploaded. lost names the files that have disappeared from the blob store.
+func needs(img *atlas.Image, lost []string) (download string, uploads []string) {
+	for _, name := range fileNames {
+		source := sourceOf(&img.Spec, name)
+		_, stored := img.Status.Content.Files[name]
+		switch {
+		case source == nil, stored && !slices.Contains(lost, name):
+		case source.URL == "":
+			uploads = append(uploads, name)
+		case download == "":
+			download = name
+		}
+	}
+	return download, uploads
+}
+
+// describeImage sets the conditions of img, after giving it the files of its snapshot if possible. It
+// keeps the conditions that a download has set.
+func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
+	state := &img.Status.Readiness
+	if img.Spec.Snapshot != "" && len(img.Status.Content.Files) == 0 {
+		switch s, err := atlas.Snapshots.Get(r, img.Spec.Snapshot); {
+		case err != nil && !errors.Is(err, store.ErrNotFound):
+			return err
+		case err != nil || !isStored(s) && isStalled(s.Status.Readiness):
+			setState(state, reasonFailed, fmt.Sprintf("snapshot %q has failed; delete the image", img.Spec.Snapshot))
+			return nil
+		case !isStored(s):
+			setState(state, reasonPending, fmt.Sprintf("waiting for snapshot %q", s.Name))
+			return nil
+		default:
+			img.Status.Content = s.Status.Content
+		}
+	}
+	download, uploads := needs(img, lost)
+	if download != "" {
+		if !slices.Contains([]string{reasonDownloading, reasonRetrying, reasonFailed}, reasonOf(*state)) {
+			setState(state, reasonPending, "waiting to download "+download)
+		}
+		return nil
+	}
+	img.Status.Progress = nil
+	switch {
+	case len(lost) > 0 && img.Spec.Snapshot != "":
+		setState(state, reasonBlobMissing, describeLost(img.Status.Content, lost)+"; restore the blob store, or delete the image")
+	case len(lost) > 0:
+		setState(state, reasonBlobMissing, describeLost(img.Status.Content, lost)+"; restore the blob store, or upload the file to "+uploadPath(img, lost[0]))
+	case len(uploads) > 0:
+		setState(state, reasonAwaitingUpload, fmt.Sprintf("waiting for %s; upload with PUT %s", strings.Join(uploads, " and "), uploadPath(img, uploads[0])))
+	default:
+		setState(state, reasonStored, "")
+	}
+	return nil
+}
+
+func describeLost(c atlasv1.Content, lost []string) string {
+	return fmt.Sprintf("the blob store has lost %s (%s)", lost[0], fileKey(c.Files[lost[0]].SHA256))
+}
+
+func uploadPath(img *atlas.Image, file string) string {
+	return "/api/v1/images/" + img.Name + "/files/" + file
+}
+
+func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Duration, error) {
+	lost, err := s.blobs.missing(ctx, img.Status.Content.Files)
+	if err != nil {
+		return 0, err
+	}
+	var described *atlas.Image
+	err = s.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
+		if described, err = current(tx, atlas.Images, img); err != nil {
+			return err
+		}
+		if described.Revision != img.Revision {
+			return store.ErrConflict // lost may be stale
+		}
+		if err := describeImage(tx, described, lost); err != nil {
+			return err
+		}
+		return atlas.Images.Update(tx, described)
+	})
+	if err != nil {
+		return 0, err
+	}
+	switch file, _ := needs(described, lost); {
+	case file != "" && !isStalled(described.Status.Readiness):
+		return 0, s.reportDownload(ctx, described, file, s.download(ctx, described, file))
+	case len(lost) > 0:
+		return recheckInterval, nil
+	case reasonOf(described.Status.Readiness) == reasonPending:
+		return pollInterval, nil
+	}
+	return 0, nil
+}
+
+// reportDownload records the failure of a download, if any, and returns it if a retry may help.
+func (s *Service) reportDownload(ctx context.Context, img *atlas.Image, file string, failure error) error {
+	if failure == nil || errors.Is(failure, store.ErrNotFound) || errors.Is(failure, store.ErrConflict) {
+		return failure
+	}
+	failure = fmt.Errorf("download %s from %s: %w", file, resource.Truncate(redactURL(sourceOf(&img.Spec, file).URL)), failure)
+	reason, remedy := reasonRetrying, "the server will try again"
+	if isPermanent(failure) {
+		reason, remedy = reasonFailed, "create the image again, or upload the file to "+uploadPath(img, file)
+	}
+	err := edit(ctx, s.cfg.Store, atlas.Images, img, func(latest *atlas.Image) {
+		if !fileArrived(img, latest) {
+			latest.Status.Progress = nil
+			setState(&latest.Status.Readiness, reason, failure.Error()+"; "+remedy)
+		}
+	})
+	if err != nil || reason == reasonFailed {
+		return err
+	}
+	return reconcile.Expected(failure)
+}
+
+// fileArrived reports whether a file was stored between two versions of an image.
+func fileArrived(before, after *atlas.Image) bool {
+	return len(after.Status.Content.Files) != len(before.Status.Content.Files) || reasonOf(after.Status.Readiness) == reasonStored
+}
+
+// addFile stores r as a file of img. A file that img already has cannot change.
+func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r io.Reader) error {
+	want := cmp.Or(img.Status.Content.Files[file].SHA256, sourceOf(&img.Spec, file).SHA256)
+	return s.blobs.add(ctx, r, want, maxBytes(file), func(tx store.Tx, f received) error {
+		img, err := current(tx, atlas.Images, img)
+		if err != nil {
+			return err
+		}
+		content := &img.Status.Content
+		if old, ok := content.Files[file]; ok && old != f.File {
+			return store.ErrConflict
+		}
+		setFile(content, file, f)
+		if reasonOf(img.Status.Readiness) != reasonStored {
+			img.Status.Progress = nil
+			setState(&img.Status.Readiness, reasonPending, "") // discards the state of a download
+		}
+		if err := describeImage(tx, img, nil); err != nil {
+			return err
+		}
+		return atlas.Images.Update(tx, img)
+	})
+}
+
+func setFile(c *atlasv1.Content, name string, f received) {
+	if c.Files == nil {
+		c.Files = map[string]atlasv1.File{}
+	}
+	c.Files[name] = f.File
+	if name == atlasv1.FileRootFS {
+		c.DiskMiB = f.diskMiB
+	}
+}

@@ -1,0 +1,265 @@
+package images
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"strings"
+	"time"
+	"unicode"
+
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type (
+	imageChange    = resource.Change[atlasv1.ImageSpec, atlasv1.ImageStatus]
+	snapshotChange = resource.Change[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]
+)
+
+var (
+	verbs         = []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete}
+	stateColumn   = meta.Column{Name: "STATE", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`}
+	messageColumn = meta.Column{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`}
+	bytesColumn   = meta.Column{Name: "BYTES", JSONPath: "{.status.content.files.*.sizeBytes}", Format: meta.FormatSum}
+	diskColumn    = meta.Column{Name: "DISK-MIB", JSONPath: "{.status.content.diskMiB}"}
+)
+
+// ImageDefinition defines the Image kind.
+func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStatus] {
+	return &resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStatus]{
+		Info: &resource.Info{
+			Kind: "Image", Singular: "image", Plural: "images", ShortNames: []string{"img"},
+			Description: "An image is a disk, and optionally a kernel, that VMs boot from.",
+			Storage:     atlas.Images.Kind,
+			Verbs:       verbs, RevealRole: rest.Edit, NoFinalizers: true,
+			Columns: []meta.Column{stateColumn, {Name: "ARCH", JSONPath: "{.status.content.architecture}"}, diskColumn, bytesColumn, messageColumn},
+		},
+		Default: func(_ context.Context, c *imageChange) error {
+			spec := &c.New.Spec
+			if spec.Snapshot == "" {
+				spec.Architecture = cmp.Or(spec.Architecture, defaultArchitecture)
+			}
+			mapSources(spec, func(s *atlasv1.ImageSource) { s.SHA256 = strings.ToLower(s.SHA256) })
+			if c.Old != nil {
+				return nil
+			}
+			c.New.Status.Content.Boot = spec.Boot
+			return describeImage(c.Tx, c.New, nil)
+		},
+		Validate: func(c *imageChange) (field.ErrorList, error) {
+			if c.Old != nil {
+				return unchanged(c.Old.Spec, c.New.Spec), nil
+			}
+			return validateImage(c.Tx, &c.New.Spec)
+		},
+		BeforeDelete: func(_ context.Context, c *imageChange) error { return checkUnused(c.Tx, "image", c.Name) },
+		Redact: func(spec *atlasv1.ImageSpec) {
+			mapSources(spec, func(s *atlasv1.ImageSource) { s.URL = redactURL(s.URL) })
+		},
+	}
+}
+
+// mapSources replaces each source of spec with a copy to which it applies f.
+func mapSources(spec *atlasv1.ImageSpec, f func(*atlasv1.ImageSource)) {
+	for _, source := range []**atlasv1.ImageSource{&spec.RootFS, &spec.Kernel, &spec.Initrd} {
+		if *source != nil {
+			changed := **source
+			f(&changed)
+			*source = &changed
+		}
+	}
+}
+
+// fileNames lists the files of an image, smallest first.
+var fileNames = []string{atlasv1.FileKernel, atlasv1.FileInitrd, atlasv1.FileRootFS}
+
+// sourceOf returns the source of the named file, or nil.
+func sourceOf(spec *atlasv1.ImageSpec, file string) *atlasv1.ImageSource {
+	return map[string]*atlasv1.ImageSource{atlasv1.FileRootFS: spec.RootFS, atlasv1.FileKernel: spec.Kernel, atlasv1.FileInitrd: spec.Initrd}[file]
+}
+
+// redactURL removes the parts of a URL that may hold credentials.
+func redactURL(raw string) string {
+	u, err := url.Parse(raw)
+	if err != nil {
+		return ""
+	}
+	if u.User != nil {
+		u.User = url.User("REDACTED")
+	}
+	if u.RawQuery != "" {
+		u.RawQuery = "REDACTED"
+	}
+	u.Fragment = ""
+	return u.String()
+}
+
+func unchanged[S any](before, after S) field.ErrorList {
+	if resource.EqualJSON(before, after) {
+		return nil
+	}
+	return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed")}
+}
+
+// Limits of an image's spec, in bytes. Linux truncates its command line at 2048.
+const maxURL, maxCmdline = 8192, 2047
+
+var digestPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
+
+func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorList, err error) {
+	path := field.NewPath("spec")
+	if spec.Snapshot != "" {
+		if *spec != (atlasv1.ImageSpec{Snapshot: spec.Snapshot}) {
+			errs = append(errs, field.Forbidden(path.Child("snapshot"), "excludes all other fields"))
+		}
+		_, err := Resolve(r, &atlasv1.VirtualMachineSpec{Snapshot: spec.Snapshot})
+		if errors.Is(err, store.ErrNotFound) {
+			return append(errs, field.NotFound(path.Child("snapshot"), resource.Truncate(spec.Snapshot))), nil
+		}
+		return errs, err
+	}
+	if spec.RootFS == nil {
+		errs = append(errs, field.Required(path.Child("rootfs"), "set it, or spec.snapshot; use {} for a file that you will upload"))
+	}
+	for _, name := range fileNames {
+		errs = append(errs, validateSource(sourceOf(spec, name), path.Child(name))...)
+	}
+	if spec.Kernel == nil && spec.Initrd != nil {
+		errs = append(errs, field.Forbidden(path.Child("initrd"), "requires a kernel"))
+	}
+	if spec.Kernel != nil && spec.Firmware != "" {
+		errs = append(errs, field.Forbidden(path.Child("firmware"), "applies only to an image without a kernel"))
+	}
+	switch cmdline := path.Child("cmdline"); {
+	case spec.Cmdline != "" && spec.Kernel == nil:
+		errs = append(errs, field.Forbidden(cmdline, "requires a kernel"))
+	case len(spec.Cmdline) > maxCmdline:
+		errs = append(errs, field.TooLong(cmdline, "", maxCmdline))
+	case strings.ContainsFunc(spec.Cmdline, unicode.IsControl):
+		errs = append(errs, field.Invalid(cmdline, field.OmitValueType{}, "must not contain control characters"))
+	}
+	return errs, nil
+}
+
+func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorList) {
+	if s == nil {
+		return nil
+	}
+	if s.SHA256 != "" && !digestPattern.MatchString(s.SHA256) {
+		errs = append(errs, field.Invalid(path.Child("sha256"), resource.Truncate(s.SHA256), "must be 64 hexadecimal digits"))
+	}
+	switch u, err := url.Parse(s.URL); {
+	case s.URL == "":
+	case len(s.URL) > maxURL:
+		errs = append(errs, field.TooLong(path.Child("url"), "", maxURL))
+	case err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https":
+		errs = append(errs, field.Invalid(path.Child("url"), field.OmitValueType{}, "must be an absolute http or https URL"))
+	case checkAddress(u.Hostname()) != nil:
+		errs = append(errs, field.Forbidden(path.Child("url"), errMetadataAddress.Error()))
+	}
+	return errs
+}
+
+// SnapshotDefinition defines the VMSnapshot kind.
+func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus] {
+	return &resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]{
+		Info: &resource.Info{
+			Kind: "VMSnapshot", Singular: "vm-snapshot", Plural: "vm-snapshots", ShortNames: []string{"vmsnap"},
+			Description: "A VM snapshot is a copy of a VM's disk that can be restored on any host.",
+			Storage:     atlas.Snapshots.Kind,
+			Verbs:       verbs, NewestFirst: true,
+			Finalizers: []string{atlasv1.Finalizer}, ManagedLabels: []string{atlasv1.LabelReason},
+			Columns: []meta.Column{
+				{Name: "VM", JSONPath: "{.spec.virtualMachine}"}, stateColumn,
+				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime}, diskColumn, bytesColumn, messageColumn,
+			},
+		},
+		GenerateName: func(c *snapshotChange) (string, error) {
+			name := c.Input.Spec.VirtualMachine
+			if _, err := c.Tx.Get(atlas.VMs.Kind.Name, name); err != nil {
+				name = "snapshot" // Validate reports the problem
+			}
+			return snapshotName(c.Tx, name, time.Now())
+		},
+		Validate:     admitSnapshot,
+		BeforeDelete: func(_ context.Context, c *snapshotChange) error { return checkUnused(c.Tx, "snapshot", c.Name) },
+	}
+}
+
+// admitSnapshot validates a snapshot, and binds a new one to its VM.
+func admitSnapshot(c *snapshotChange) (field.ErrorList, error) {
+	if c.Old != nil {
+		return unchanged(c.Old.Spec, c.New.Spec), nil
+	}
+	name, path := c.New.Spec.VirtualMachine, field.NewPath("spec", "virtualMachine")
+	switch vm, err := atlas.VMs.Get(c.Tx, name); {
+	case name == "":
+		return field.ErrorList{field.Required(path, "")}, nil
+	case errors.Is(err, store.ErrNotFound):
+		return field.ErrorList{field.NotFound(path, resource.Truncate(name))}, nil
+	case err != nil:
+		return nil, err
+	case vm.Deleting():
+		return nil, rest.Conflict("virtual machine %q is being deleted", name)
+	default:
+		c.New.Status = newSnapshotStatus(vm)
+		return nil, nil
+	}
+}
+
+// snapshotName returns an unused name for a snapshot of vm.
+func snapshotName(r store.Reader, vm string, now time.Time) (string, error) {
+	const maxPrefix = 40 // leaves room for the time and a counter in 63 characters
+	base := vm[:min(len(vm), maxPrefix)] + now.UTC().Format("-20060102-150405")
+	for name, n := base, 2; ; name, n = fmt.Sprintf("%s-%d", base, n), n+1 {
+		if _, err := r.Get(atlas.Snapshots.Kind.Name, name); errors.Is(err, store.ErrNotFound) {
+			return name, nil
+		} else if err != nil {
+			return "", err
+		}
+	}
+}
+
+// usersOf describes the objects that need an image or snapshot. kind is "image" or "snapshot".
+func usersOf(r store.Reader, kind, name string) (users []string, err error) {
+	vms, err := r.List(store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.BySpec, Value: atlas.Reference(kind, name)})
+	if err != nil {
+		return nil, err
+	}
+	for _, vm := range vms.Objects {
+		users = append(users, fmt.Sprintf("virtual machine %q", vm.Name))
+	}
+	if kind == "image" {
+		return users, nil
+	}
+	images, _, err := atlas.Images.List(r, store.Query{})
+	for _, img := range images {
+		if img.Spec.Snapshot == name && len(img.Status.Content.Files) == 0 {
+			users = append(users, fmt.Sprintf("image %q", img.Name))
+		}
+	}
+	return users, err
+}
+
+func checkUnused(r store.Reader, kind, name string) error {
+	users, err := usersOf(r, kind, name)
+	if err != nil || len(users) == 0 {
+		return err
+	}
+	const maxListed = 5
+	list := strings.Join(users[:min(len(users), maxListed)], ", ")
+	if len(users) > maxListed {
+		list += fmt.Sprintf(" and %d more", len(users)-maxListed)
+	}
+	return rest.Conflict("%s %q is used by %s; delete the users first", kind, name, list)
+}

@@ -1,0 +1,193 @@
+package images
+
+import (
+	"cmp"
+	"context"
+	"crypto/md5"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Hosts upload snapshots with the multipart protocol of S3. The server stores each part as a blob,
+// so that an upload survives a restart of either side, and joins them once the host is done.
+const (
+	defaultPartSize = 32 << 20
+	// maxParts keeps the URLs within the size of a request to a host.
+	maxParts = 1000
+	// maxPartBytes is the limit of S3.
+	maxPartBytes = 5 << 30
+)
+
+// parts returns the size and number of the parts of an artifact.
+func (s *Service) parts(a metalv1.Artifact) (size int64, count int) {
+	size = max(s.partSize, (a.StoredSizeBytes+maxParts-1)/maxParts)
+	return size, int((a.StoredSizeBytes + size - 1) / size)
+}
+
+func partKey(uid, number string) string { return incomingKey(uid + "." + number) }
+
+// uploadRequest returns the same request for each call, so repeating it resumes the upload.
+func (s *Service) uploadRequest(snapshot *atlas.Snapshot, host *atlas.Host, artifacts []metalv1.Artifact) (req metalv1.SnapshotUpload) {
+	for _, a := range artifacts {
+		path := uploadsPath + snapshot.UID + "/" + a.Name
+		size, count := s.parts(a)
+		upload := metalv1.ArtifactUpload{Name: a.Name, UploadID: snapshot.UID + "-" + a.Name, PartSizeBytes: size, CompleteURL: s.signedURL(host, path)}
+		for n := 1; n <= count; n++ {
+			upload.Parts = append(upload.Parts, metalv1.PartTarget{Number: n, URL: s.signedURL(host, fmt.Sprintf("%s/%d", path, n))})
+		}
+		req.Artifacts = append(req.Artifacts, upload)
+	}
+	return req
+}
+
+// checkUploading returns an error unless the snapshot with the given UID accepts data.
+func (s *Service) checkUploading(ctx context.Context, uid string) error {
+	return s.cfg.Store.View(ctx, func(r store.Reader) error {
+		found, err := referrers(r, uid, 1)
+		if err == nil && len(found) == 0 {
+			return rest.NotFound("the snapshot is not being uploaded")
+		}
+		return err
+	})
+}
+
+// putPart is UploadPart of S3.
+func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
+	ctx, uid := r.Context(), r.PathValue("uid")
+	if err := s.checkUploading(ctx, uid); err != nil {
+		return err
+	}
+	w, body := rest.Bulk(w, r, stallTimeout)
+	sum := md5.New()
+	body = io.TeeReader(body, sum)
+	var err error
+	if key := partKey(uid, r.PathValue("part")); r.PathValue("file") == atlasv1.FileRootFS {
+		err = s.blobs.write(ctx, uid, key, func() error { return s.cfg.Blobs.Put(ctx, key, body) })
+	} else {
+		_, err = io.Copy(io.Discard, body) // the host insists on sending files that the server has
+	}
+	if err != nil {
+		return rest.Unavailable("store the part: %s", err)
+	}
+	if want := r.Header.Get("Content-Md5"); want != "" && want != base64.StdEncoding.EncodeToString(sum.Sum(nil)) {
+		return rest.Unavailable("the part does not match its Content-MD5; send it again")
+	}
+	w.Header().Set("ETag", fmt.Sprintf(`"%x"`, sum.Sum(nil)))
+	w.WriteHeader(http.StatusOK)
+	return nil
+}
+
+// completeUpload is CompleteMultipartUpload of S3. It leaves the work to the controller, which is
+// not limited by the host's timeout.
+func (s *Service) completeUpload(w http.ResponseWriter, r *http.Request) error {
+	if err := s.checkUploading(r.Context(), r.PathValue("uid")); err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "application/xml")
+	_, _ = io.WriteString(w, "<CompleteMultipartUploadResult/>") // the host repeats the request if this fails
+	return nil
+}
+
+// assemble joins the parts of a snapshot's disk, verifies it and makes the snapshot ready.
+func (s *Service) assemble(ctx context.Context, snapshot *atlas.Snapshot, disk metalv1.Artifact) error {
+	_, count := s.parts(disk)
+	r, w := io.Pipe()
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		w.CloseWithError(copyVerified(w, &partReader{ctx: ctx, blobs: s.cfg.Blobs, uid: snapshot.UID, count: count}, disk))
+	}()
+	defer func() {
+		_ = r.Close()
+		<-done
+	}()
+	err := s.blobs.add(ctx, r, "", disk.StoredSizeBytes, func(tx store.Tx, f received) error {
+		latest, err := current(tx, atlas.Snapshots, snapshot)
+		if err != nil {
+			return err
+		}
+		status := &latest.Status
+		setFile(&status.Content, atlasv1.FileRootFS, f)
+		status.Progress, status.Resources.DiskMiB = nil, max(status.Resources.DiskMiB, f.diskMiB)
+		setState(&status.Readiness, reasonStored, "")
+		return atlas.Snapshots.Update(tx, latest)
+	})
+	if err != nil {
+		return fmt.Errorf("store the disk: %w", err)
+	}
+	return nil
+}
+
+// copyVerified copies the compressed parts to w, and fails unless they decompress to the artifact.
+func copyVerified(w io.Writer, parts *partReader, a metalv1.Artifact) error {
+	defer parts.close()
+	plain, err := newZstdReader(io.TeeReader(parts, w))
+	if err != nil {
+		return err
+	}
+	defer plain.Close()
+	sum := sha256.New()
+	n, err := io.Copy(sum, io.LimitReader(plain, a.SizeBytes+1))
+	switch {
+	case errors.Is(parts.err, blob.ErrNotFound):
+		return permanentf("a part of the upload has disappeared: %w", parts.err)
+	case parts.err != nil:
+		return parts.err
+	case err != nil || n != a.SizeBytes || hex.EncodeToString(sum.Sum(nil)) != a.SHA256:
+		return permanentf("the upload does not match the host's digest")
+	}
+	return nil
+}
+
+// partReader reads the parts of an upload in order.
+type partReader struct {
+	ctx         context.Context
+	blobs       blob.Store
+	uid         string
+	count, last int
+	part        io.ReadCloser
+	// err is the failure of the blob store, which the decoder could mistake for corrupt data.
+	err error
+}
+
+func (r *partReader) Read(p []byte) (int, error) {
+	if r.err = cmp.Or(r.err, r.ctx.Err()); r.err != nil {
+		return 0, r.err
+	}
+	if r.part == nil {
+		if r.last == r.count {
+			return 0, io.EOF
+		}
+		part, err := r.blobs.Get(r.ctx, partKey(r.uid, fmt.Sprint(r.last+1)))
+		if r.err = err; err != nil {
+			return 0, err
+		}
+		r.part, r.last = part, r.last+1
+	}
+	n, err := r.part.Read(p)
+	if errors.Is(err, io.EOF) {
+		r.close()
+		return n, nil
+	}
+	r.err = err
+	return n, err
+}
+
+func (r *partReader) close() {
+	if r.part != nil {
+		_ = r.part.Close()
+		r.part = nil
+	}
+}

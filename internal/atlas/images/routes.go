@@ -1,0 +1,156 @@
+package images
+
+import (
+	"context"
+	"crypto/hmac"
+	"errors"
+	"io"
+	"net/http"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// handler returns an error only if it has not started its response.
+type handler func(http.ResponseWriter, *http.Request) error
+
+// Register adds the route that receives the files of images, and the signed routes of hosts.
+func (s *Service) Register(api *rest.API) {
+	handle := func(op rest.Operation, h handler) {
+		api.Handle(op, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if err := h(w, r); err != nil {
+				api.Fail(w, r, err)
+			}
+		}))
+	}
+	handle(rest.Operation{
+		Method: http.MethodPut, Path: "/api/v1/images/{name}/files/{file}", ID: "upload-image-file", Access: rest.Edit,
+		Summary: "Upload a file of an image", Tags: []string{"Images"}, Consumes: "application/octet-stream",
+		Description: "Stores the rootfs, kernel or initrd of an image, and returns 204. A failed upload stores nothing and can be repeated.",
+		MaxBody:     maxBytes(atlasv1.FileRootFS) + 1,
+	}, s.uploadFile)
+
+	signed := func(method, path, id string, maxBody int64, h handler) {
+		op := rest.Operation{Method: method, Path: path, ID: id, Access: rest.Public, Hidden: true, Quiet: true, MaxBody: maxBody}
+		handle(op, func(w http.ResponseWriter, r *http.Request) error {
+			if err := s.authenticate(r); err != nil {
+				return err
+			}
+			return h(w, r)
+		})
+	}
+	signed(http.MethodGet, filesPath+"{digest}/{size}", "download-host-file", 0, s.serveFile)
+	signed(http.MethodPut, uploadsPath+"{uid}/{file}/{part}", "upload-snapshot-part", maxPartBytes, s.putPart)
+	signed(http.MethodPost, uploadsPath+"{uid}/{file}", "complete-snapshot-upload", 0, s.completeUpload)
+}
+
+// authenticate verifies the signature of a host's request.
+func (s *Service) authenticate(r *http.Request) error {
+	ctx, query := r.Context(), r.URL.Query()
+	var host *atlas.Host
+	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { host, err = atlas.Hosts.Get(r, query.Get("host")); return err })
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return err
+	}
+	if err != nil || !hmac.Equal([]byte(query.Get("signature")), []byte(s.signature(host, r.URL.Path))) {
+		return rest.Forbidden("the signature is invalid, or its host was removed")
+	}
+	rest.ChargeTo(ctx, "host:"+host.Name)
+	rest.MarkAudited(ctx) // the request that created the snapshot was audited
+	return nil
+}
+
+func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
+	digest := r.PathValue("digest")
+	file, err := s.cfg.Blobs.Get(r.Context(), fileKey(digest))
+	if errors.Is(err, blob.ErrNotFound) {
+		if err := s.recheck(r.Context(), digest); err != nil {
+			return err
+		}
+		return rest.NotFound("the blob store does not have %s", fileKey(digest))
+	}
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	w, _ = rest.Bulk(w, r, stallTimeout)
+	w.Header().Set("Content-Type", "application/octet-stream")
+	w.Header().Set("ETag", `"`+digest+`"`)
+	if seeker, ok := file.(io.ReadSeeker); ok {
+		http.ServeContent(w, r, "", time.Time{}, seeker)
+		return nil
+	}
+	w.Header().Set("Content-Length", r.PathValue("size"))
+	if r.Method != http.MethodHead {
+		_, _ = io.Copy(w, file) // the host sees a body that is too short, and retries
+	}
+	return nil
+}
+
+// recheck has the images and snapshots with a file look for their blobs.
+func (s *Service) recheck(ctx context.Context, digest string) error {
+	controllers := map[string]string{atlas.Images.Kind.Name: imageController, atlas.Snapshots.Kind.Name: snapshotController}
+	return s.cfg.Store.View(ctx, func(r store.Reader) error {
+		found, err := referrers(r, digest, 0)
+		for _, obj := range found {
+			s.wake(controllers[obj.Kind], obj.Name)
+		}
+		return err
+	})
+}
+
+func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
+	ctx, name, file := r.Context(), r.PathValue("name"), r.PathValue("file")
+	var img *atlas.Image
+	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		img, err = ImageDefinition().Get(r, resource.Ref{Name: name})
+		return err
+	})
+	switch {
+	case err != nil:
+		return err
+	case sourceOf(&img.Spec, file) == nil:
+		return rest.NotFound("the spec of image %q has no file %q", name, resource.Truncate(file))
+	case r.ContentLength > maxBytes(file):
+		return rest.BadRequest("upload %s: %s", file, errTooLarge(maxBytes(file)))
+	}
+	w, body := rest.Bulk(w, r, stallTimeout)
+	received := &failureReader{Reader: body}
+	_, exists := img.Status.Content.Files[file]
+	switch err := s.addFile(ctx, img, file, received); {
+	case errors.As(received.err, new(*rest.Problem)):
+		return received.err
+	case received.err != nil:
+		return rest.BadRequest("upload %s: read the request body: %s", file, received.err)
+	case errors.Is(err, store.ErrNotFound):
+		return rest.NotFound("image %q was deleted during the upload", name)
+	case errors.Is(err, store.ErrConflict), exists && isPermanent(err):
+		return rest.Conflict("image %q already has a different %s, which cannot be changed; create another image", name, file)
+	case isPermanent(err):
+		return rest.BadRequest("upload %s: %s", file, err)
+	case err != nil:
+		return rest.Unavailable("store %s of image %q: %s", file, name, err)
+	}
+	s.wake(imageController, name)
+	w.WriteHeader(http.StatusNoContent)
+	return nil
+}
+
+// failureReader remembers a failure of its source, to tell it from one of the blob store.
+type failureReader struct {
+	io.Reader
+	err error
+}
+
+func (r *failureReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if err != nil && !errors.Is(err, io.EOF) {
+		r.err = err
+	}
+	return n, err
+}

@@ -1,0 +1,257 @@
+package images
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const (
+	// A failure is final if it happens takeDeadline after a snapshot was requested and it has not been
+	// taken, or storeDeadline after it was taken.
+	takeDeadline, storeDeadline = time.Hour, 6 * time.Hour
+	// deleteDeadline is how long a deletion waits for the host, which expires its copy by itself.
+	deleteDeadline = time.Minute
+
+	callTimeout = 30 * time.Second
+	// createTimeout is generous, because each lost response leaves a copy on the host until it expires.
+	createTimeout = 2 * time.Minute
+)
+
+func newSnapshotStatus(vm *atlas.VM) (status atlasv1.VMSnapshotStatus) {
+	status.VirtualMachineUID = vm.UID
+	setState(&status.Readiness, reasonPending, "waiting to take the snapshot")
+	return status
+}
+
+// isStored reports whether a snapshot has reached the blob store.
+func isStored(s *atlas.Snapshot) bool {
+	_, ok := s.Status.Content.Files[atlasv1.FileRootFS]
+	return ok
+}
+
+func (s *Service) editSnapshot(ctx context.Context, snapshot *atlas.Snapshot, f func(*atlas.Snapshot)) error {
+	return edit(ctx, s.cfg.Store, atlas.Snapshots, snapshot, f)
+}
+
+func (s *Service) reconcileSnapshot(ctx context.Context, snapshot *atlas.Snapshot) (time.Duration, error) {
+	switch {
+	case snapshot.Deleting():
+		return 0, s.finalize(ctx, snapshot)
+	case isStored(snapshot):
+		after, err := s.checkStored(ctx, snapshot)
+		return after, errors.Join(err, s.deleteCopy(ctx, snapshot))
+	case isStalled(snapshot.Status.Readiness):
+		return 0, s.deleteCopy(ctx, snapshot)
+	}
+	step, deadline := s.take, snapshot.CreatedAt.Add(takeDeadline)
+	if snapshot.Status.ID != "" {
+		step, deadline = s.fetch, snapshot.Status.TakenAt.Add(storeDeadline)
+	}
+	failure := step(ctx, snapshot)
+	if failure == nil || errors.Is(failure, store.ErrNotFound) {
+		return pollInterval, failure
+	}
+	if isPermanent(failure) || time.Now().After(deadline) {
+		return 0, s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
+			latest.Status.Progress, latest.Status.Content = nil, atlasv1.Content{}
+			setState(&latest.Status.Readiness, reasonFailed, failure.Error()+"; delete this snapshot and take a new one")
+		})
+	}
+	message := fmt.Sprintf("%s; trying until %s", failure, deadline.UTC().Format(time.RFC3339))
+	if err := s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) { setState(&latest.Status.Readiness, reasonRetrying, message) }); err != nil {
+		return 0, err
+	}
+	return 0, reconcile.Expected(failure)
+}
+
+// reachable returns the named host if it is ready. The error is permanent if the host was removed.
+func (s *Service) reachable(ctx context.Context, name string) (host *atlas.Host, err error) {
+	err = s.cfg.Store.View(ctx, func(r store.Reader) (err error) { host, err = atlas.Hosts.Get(r, name); return err })
+	switch {
+	case errors.Is(err, store.ErrNotFound):
+		return nil, permanentf("host %q was removed", name)
+	case err == nil && !atlas.IsTrue(host.Status.Readiness, meta.ConditionReady):
+		return nil, fmt.Errorf("host %q is not ready", name)
+	}
+	return host, err
+}
+
+// loadVM returns the VM of a snapshot if a host can copy it now.
+func loadVM(r store.Reader, snapshot *atlas.Snapshot) (*atlas.VM, error) {
+	name := snapshot.Spec.VirtualMachine
+	switch vm, err := atlas.VMs.Get(r, name); {
+	case err != nil && !errors.Is(err, store.ErrNotFound):
+		return nil, err
+	case err != nil || vm.UID != snapshot.Status.VirtualMachineUID || vm.Deleting():
+		return nil, permanentf("virtual machine %q was deleted", name)
+	case vm.Status.Migration != "":
+		return nil, fmt.Errorf("waiting for migration %q of virtual machine %q", vm.Status.Migration, name)
+	case vm.Status.ID == "" || vm.Status.Host == "":
+		return nil, fmt.Errorf("waiting for a host to create virtual machine %q", name)
+	default:
+		return vm, nil
+	}
+}
+
+// take has the VM's host create a copy, and records its ID. The call is not idempotent: if the response
+// is lost or the server dies, the next attempt creates another copy, and the host expires the first.
+func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
+	var vm *atlas.VM
+	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { vm, err = loadVM(r, snapshot); return err })
+	if err != nil {
+		return err
+	}
+	host, err := s.reachable(ctx, vm.Status.Host)
+	if err != nil {
+		return err
+	}
+	call, cancel := context.WithTimeout(ctx, createTimeout)
+	defer cancel()
+	taken, err := s.cfg.Connect(host).CreateSnapshot(call, vm.Status.ID, metalv1.SnapshotRequest{})
+	if err != nil {
+		return fmt.Errorf("take the snapshot on host %q: %w", host.Name, err)
+	}
+	return s.cfg.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
+		latest, err := current(tx, atlas.Snapshots, snapshot)
+		if err != nil {
+			return err
+		}
+		status := &latest.Status
+		status.Host, status.ID, status.TakenAt, status.Frozen = host.Name, taken.ID, time.Now().UTC(), taken.Frozen
+		status.Resources = vm.Spec.Resources
+		// The snapshot shares the kernel and initrd of the VM's source. The host's own copies would not
+		// boot: it compresses them, and passes a compressed initrd to the kernel as it is.
+		_, errVM := current(tx, atlas.VMs, vm)
+		source, err := Resolve(tx, &vm.Spec)
+		switch err = errors.Join(err, errVM); {
+		case errors.Is(err, store.ErrNotFound):
+			setState(&status.Readiness, reasonFailed, fmt.Sprintf("virtual machine %q was deleted; delete this snapshot", vm.Name))
+		case err != nil:
+			return err
+		default:
+			delete(source.Content.Files, atlasv1.FileRootFS)
+			status.Content = atlasv1.Content{Boot: source.Content.Boot, Files: source.Content.Files}
+			setState(&status.Readiness, reasonStaging, fmt.Sprintf("host %q is compressing the disk", host.Name))
+		}
+		return atlas.Snapshots.Update(tx, latest)
+	})
+}
+
+// fetch does the next step in moving the host's copy to the blob store.
+func (s *Service) fetch(ctx context.Context, snapshot *atlas.Snapshot) error {
+	host, err := s.reachable(ctx, snapshot.Status.Host)
+	if err != nil {
+		return err
+	}
+	call, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	client := s.cfg.Connect(host)
+	remote, err := client.GetSnapshot(call, snapshot.Status.ID)
+	if metal.ErrorCode(err) == metalv1.CodeNotFound {
+		return permanentf("host %q no longer has its copy", host.Name)
+	}
+	if err != nil {
+		return fmt.Errorf("read the snapshot on host %q: %w", host.Name, err)
+	}
+	i := slices.IndexFunc(remote.Artifacts, func(a metalv1.Artifact) bool { return a.Name == atlasv1.FileRootFS })
+	staged := i >= 0 && !slices.ContainsFunc(remote.Artifacts, func(a metalv1.Artifact) bool { return a.SHA256 == "" })
+	switch {
+	case !staged && remote.Error != nil:
+		return permanentf("compress the disk on host %q: %s", host.Name, remote.Error.Message)
+	case !staged:
+		return nil
+	case remote.Status == metalv1.SnapshotCompleted:
+		return s.assemble(ctx, snapshot, remote.Artifacts[i])
+	}
+
+	// This comes first, because the server rejects parts for a snapshot without progress.
+	if err := s.reportUpload(ctx, snapshot, remote.Artifacts[i]); err != nil || remote.Status == metalv1.SnapshotUploading {
+		return err
+	}
+	if _, err := client.UploadSnapshot(call, remote.ID, s.uploadRequest(snapshot, host, remote.Artifacts)); err != nil {
+		return fmt.Errorf("start the upload on host %q: %w", host.Name, err)
+	}
+	if remote.Error != nil { // the request has resumed the upload; this makes the next one wait
+		return fmt.Errorf("host %q failed to upload to %s: %s", host.Name, host.Status.Registration.ServerURL, remote.Error.Message)
+	}
+	return nil
+}
+
+func (s *Service) reportUpload(ctx context.Context, snapshot *atlas.Snapshot, disk metalv1.Artifact) error {
+	p := &atlasv1.Progress{TotalBytes: disk.StoredSizeBytes}
+	for _, part := range disk.Parts {
+		p.Bytes += part.SizeBytes
+	}
+	if old := snapshot.Status.Progress; old != nil && *old == *p {
+		return nil // an earlier failure remains visible until there is progress
+	}
+	return s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
+		latest.Status.Progress = p
+		setState(&latest.Status.Readiness, reasonUploading, fmt.Sprintf("host %q is uploading the disk%s", snapshot.Status.Host, percent(p)))
+	})
+}
+
+// checkStored makes the conditions of a stored snapshot reflect whether its blobs still exist.
+func (s *Service) checkStored(ctx context.Context, snapshot *atlas.Snapshot) (after time.Duration, err error) {
+	lost, err := s.blobs.missing(ctx, snapshot.Status.Content.Files)
+	if err != nil {
+		return 0, err
+	}
+	reason, message := reasonStored, ""
+	if len(lost) > 0 {
+		reason, after = reasonBlobMissing, recheckInterval
+		message = describeLost(snapshot.Status.Content, lost) + "; restore the blob store, or delete the snapshot"
+	}
+	if reason == reasonOf(snapshot.Status.Readiness) {
+		return after, nil
+	}
+	return after, s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) { setState(&latest.Status.Readiness, reason, message) })
+}
+
+// deleteCopy deletes the host's copy of a snapshot, if there is one.
+func (s *Service) deleteCopy(ctx context.Context, snapshot *atlas.Snapshot) error {
+	if snapshot.Status.ID == "" {
+		return nil
+	}
+	host, err := s.reachable(ctx, snapshot.Status.Host)
+	if err == nil {
+		call, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+		err = s.cfg.Connect(host).DeleteSnapshot(call, snapshot.Status.ID)
+	}
+	if err != nil && !isPermanent(err) && metal.ErrorCode(err) != metalv1.CodeNotFound {
+		return reconcile.Expected(fmt.Errorf("delete the copy on host %q: %w", snapshot.Status.Host, err))
+	}
+	return s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) { latest.Status.ID = "" })
+}
+
+// finalize lets a deleted snapshot go. The collector then deletes its blobs.
+func (s *Service) finalize(ctx context.Context, snapshot *atlas.Snapshot) error {
+	if !slices.Contains(snapshot.Finalizers, atlasv1.Finalizer) {
+		return nil
+	}
+	failure := s.deleteCopy(ctx, snapshot)
+	if time.Since(*snapshot.DeletionTimestamp) >= deleteDeadline {
+		failure = nil
+	}
+	err := s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
+		latest.Status.Progress = nil // ends an upload, during which the host keeps its copy
+		if failure != nil {
+			setState(&latest.Status.Readiness, reasonDeleting, fmt.Sprintf("%s; giving up after %s", failure, deleteDeadline))
+			return
+		}
+		latest.Finalizers = slices.DeleteFunc(latest.Finalizers, func(f string) bool { return f == atlasv1.Finalizer })
+	})
+	return errors.Join(err, failure)
+}
