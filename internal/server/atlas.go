@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/hosts"
+	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -21,6 +22,7 @@ type atlasPlane struct {
 	ca      *hosts.CA
 	connect atlas.Connect
 	signer  metal.Signer
+	images  *images.Service
 }
 
 // atlasResources returns the kinds of Atlas. See [Server.resources].
@@ -28,6 +30,8 @@ func (s *Server) atlasResources() resource.Registry {
 	return resource.Registry{
 		hosts.Definition(),
 		hosts.TokenDefinition(),
+		images.ImageDefinition(),
+		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
 		migrations.Definition(),
@@ -39,6 +43,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return fmt.Errorf("--mesh-prefix: %w", err)
 	}
 	s.connectHosts()
+	if err := s.storeImages(); err != nil {
+		return err
+	}
 	mover := migrations.New(migrations.Config{
 		Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer, CanDisrupt: newControlPlaneGuard().canDisrupt,
 	})
@@ -56,6 +63,18 @@ func (s *Server) connectHosts() {
 		s.atlas.connect = connector.Connect
 		s.onClose(connector.Close)
 	}
+}
+
+// storeImages adds the controllers of images and snapshots.
+func (s *Server) storeImages() error {
+	blobs, err := s.config.blobs()
+	if err != nil {
+		return err
+	}
+	s.atlas.images = images.New(images.Config{
+		Store: audited(s.Store), Blobs: blobs, SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
+	})
+	return s.atlas.images.Add(s.controllers)
 }
 
 // syncHosts adds the controllers of hosts and their tokens. See [hosts.Config] for observe.
@@ -77,4 +96,5 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 // serveAtlas registers the routes that the kinds' definitions do not generate.
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
+	s.atlas.images.Register(api)
 }
