@@ -26,14 +26,20 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		Order: -4, DeleteAfterUsers: true, DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine"),
 	})
 	r.Extend("AddressPool", resource.Hooks{Order: -4, DeleteAfterUsers: true})
-	r.Extend("ReservedAddress", resource.Hooks{Order: -3, DeleteAfterUsers: true})
+	r.Extend("ReservedAddress", resource.Hooks{
+		Order: -3, DeleteAfterUsers: true, References: map[string]string{"AddressPool": "{.addressPool}"},
+	})
 	r.Extend("Image", resource.Hooks{Order: -3, DeleteAfterUsers: true, Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
 		Order: -2, HiddenFields: []string{"userData", "userDataBase64"}, Wait: a.waitHook("VirtualMachine"),
 		Describe: a.describeRelated("spec.virtualMachine", "VMSnapshot", "Migration"),
+		References: map[string]string{
+			"Image": "{.image}", "AddressPool": "{.network.addressPool}", "ReservedAddress": "{.network.reservedAddress}",
+		},
 	})
-	r.Extend("VMSnapshot", resource.Hooks{Wait: a.waitHook("VMSnapshot")})
-	r.Extend("Migration", resource.Hooks{Wait: a.waitHook("Migration")})
+	ofVM := map[string]string{"VirtualMachine": "{.virtualMachine}"}
+	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, Wait: a.waitHook("VMSnapshot")})
+	r.Extend("Migration", resource.Hooks{References: ofVM, Wait: a.waitHook("Migration")})
 
 	return []*cobra.Command{a.consoleCommand()}, map[string][]*cobra.Command{
 		"create": {

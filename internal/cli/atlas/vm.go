@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/client/metal"
@@ -83,7 +84,8 @@ func (a *app) startCommand() *cobra.Command {
 // poweredItselfOff reports whether vm is stopped although it should run, and no start is under way.
 func poweredItselfOff(vm *atlasv1.VirtualMachine) bool {
 	s := vm.Status
-	return vm.Spec.Power == atlasv1.PowerRunning && s.State == atlasv1.StateStopped &&
+	ready := meta.FindCondition(s.Conditions, meta.ConditionReady)
+	return vm.Spec.Power == atlasv1.PowerRunning && s.State == atlasv1.StateStopped && ready != nil && ready.Reason != meta.ReasonReconciling &&
 		s.ObservedGeneration >= vm.Metadata.Generation && s.Restarts >= vm.Spec.Restarts
 }
 
@@ -160,7 +162,14 @@ func (a *app) migrateCommand() *cobra.Command {
 		if err := wait.until(ctx, t, resource.Ready, &s); err != nil {
 			return err
 		}
-		a.Printf("%s moved from %s to %s (%s, downtime %d ms)\n", vm, s.Source, s.Destination, s.Mode, s.DowntimeMS)
+		how := s.Mode
+		if s.DowntimeMS > 0 {
+			how += fmt.Sprintf(", downtime %d ms", s.DowntimeMS)
+		}
+		a.Printf("%s moved from %s to %s (%s)\n", vm, s.Source, s.Destination, how)
+		if live := meta.FindCondition(s.Conditions, atlasv1.ConditionLive); live != nil && live.Status == meta.ConditionFalse {
+			a.Notef("Warning: %s\n", live.Message)
+		}
 		return nil
 	})
 }

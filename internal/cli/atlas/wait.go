@@ -85,7 +85,7 @@ type assessment struct {
 	reason   string // what to report on a timeout
 	message  string // what the object is waiting for, if it says
 	progress *atlasv1.Progress
-	err      error // the object is stalled
+	err      error // the goal cannot be reached
 }
 
 // assess compares o with goal. It ignores a status that predates the spec.
@@ -101,7 +101,10 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 	}
 	shown := meta.ConditionReady
 	if goal == drained {
-		shown = atlasv1.ConditionDrained
+		var spec atlasv1.HostSpec
+		if shown = atlasv1.ConditionDrained; json.Unmarshal(o.Spec, &spec) == nil && !spec.Drain {
+			s.err = errors.New("the drain was canceled")
+		}
 	}
 	if c := meta.FindCondition(status.Conditions, shown); c != nil && c.Status != meta.ConditionTrue {
 		s.message, s.progress = cmp.Or(c.Message, c.Reason), status.Progress

@@ -159,10 +159,26 @@ func (a applier) create(ctx context.Context, m *manifest) (change, error) {
 			return change{}, err
 		}
 	}
+	if dryRun == dryRunServer && a.refersToCreated(m) {
+		dryRun = dryRunClient // the server would reject the missing reference
+	}
 	desired := &meta.Object{Metadata: meta.Metadata{Name: m.Name}}
 	m.mergeInto(desired)
 	after, err := m.write(ctx, desired, nil, dryRun)
 	return change{after: after}, err
+}
+
+// refersToCreated reports whether m may refer to an object that an earlier manifest creates. An
+// omitted reference counts, because the server may default it.
+func (a applier) refersToCreated(m *manifest) bool {
+	for t, created := range a.created {
+		if path, ok := m.Kind.References[t.Kind.Kind]; ok && created {
+			if name := evaluate(path, unstructured(m.spec)); name == "" || name == t.Name {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // write stores desired unless it equals live, which is nil for a new object.

@@ -41,6 +41,8 @@ type Kind struct {
 type Hooks struct {
 	// Order sorts manifests for apply, lowest first. Ties keep the discovery order.
 	Order int
+	// References maps each kind that the spec can name to the JSONPath of that name in the spec.
+	References map[string]string
 	// DefaultLimit bounds the lists of kinds that record history.
 	DefaultLimit int
 	// HiddenFields are the spec keys, at any depth, whose values describe omits.
