@@ -182,7 +182,7 @@ func TestGuestPowersOff(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		f.create("web")
 		f.Host("h1").PowerOff(f.ready("web").Status.ID)
-		equal(t, "state", f.reason("web", reasonPoweredOff, "freehold restart vm web").Status.State, atlasv1.StateStopped)
+		equal(t, "state", f.reason("web", reasonPoweredOff, "freehold start vm web").Status.State, atlasv1.StateStopped)
 		f.atRest()
 		f.update("web", func(s *spec) { s.Restarts++ })
 		equal(t, "state", f.ready("web").Status.State, atlasv1.StateRunning)

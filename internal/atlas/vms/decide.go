@@ -205,7 +205,7 @@ func judge(vm *atlas.VM, seen *metalv1.VM) verdict {
 	case o.State == metalv1.StateUnknown:
 		return waiting(paceFast, reasonHostError, "host %s cannot observe the VM; stop, restart and delete still work", host)
 	case finished && o.State == metalv1.StateStopped && d.Power != metalv1.PowerStopped:
-		v := waiting(paceFast, reasonPoweredOff, `the guest powered itself off; start it with "freehold restart vm %s"`, vm.Name)
+		v := waiting(paceFast, reasonPoweredOff, `the guest powered itself off; start it with "freehold start vm %s"`, vm.Name)
 		if current { // otherwise the host may not have seen a request to start it yet
 			v.stalled, v.pace = true, paceIdle
 		}

@@ -38,7 +38,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		},
 	})
 	ofVM := map[string]string{"VirtualMachine": "{.virtualMachine}"}
-	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, Wait: a.waitHook("VMSnapshot")})
+	r.Extend("VMSnapshot", resource.Hooks{References: ofVM, DeleteAfterUsers: true, Wait: a.waitHook("VMSnapshot")})
 	r.Extend("Migration", resource.Hooks{References: ofVM, Wait: a.waitHook("Migration")})
 
 	return []*cobra.Command{a.consoleCommand()}, map[string][]*cobra.Command{

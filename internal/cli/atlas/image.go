@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
@@ -123,8 +124,10 @@ func (a *app) createImage(ctx context.Context, c *client.Client, t resource.Targ
 		return err
 	}
 	a.Printf("%s %s\n", t, outcome)
+	// A stalled image may have lost the files that it lists.
+	stalled := meta.FindCondition(image.Status.Conditions, meta.ConditionStalled) != nil
 	for _, u := range uploads {
-		if _, stored := image.Status.Content.Files[u.role]; stored {
+		if _, stored := image.Status.Content.Files[u.role]; stored && !stalled {
 			continue
 		}
 		err := a.transferFile(ctx, "uploading", u.path, func(r io.Reader, size int64) error {
@@ -176,7 +179,7 @@ func (a *app) transferFile(ctx context.Context, activity, path string, consume f
 			return context.Cause(ctx)
 		case <-tick:
 			if activity != "" || display.screen.IsTerminal() {
-				display.transfer(cmp.Or(activity, "reading")+" "+path+": ", &atlasv1.Progress{Bytes: r.n.Load(), TotalBytes: info.Size()})
+				display.show(cmp.Or(activity, "reading")+" "+path, &atlasv1.Progress{Bytes: r.n.Load(), TotalBytes: info.Size()})
 			}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -71,8 +72,7 @@ func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal)
 		last = o
 		s := assess(o, goal)
 		if !s.done && s.err == nil {
-			display.message(s.message)
-			display.transfer("", s.progress)
+			display.show(s.message, s.progress)
 		}
 		return s.done, s.reason, s.err
 	})
@@ -122,35 +122,33 @@ func assess(o *meta.Object, goal resource.Goal) (s assessment) {
 // display prints messages as they change, and the progress of a transfer.
 type display struct {
 	screen *ui.Screen
-	last   string
-	tenths int64 // of the transfer, when it was last printed
+	last   string // identifies the last line that was printed
 }
 
 func (a *app) newDisplay() *display { return &display{screen: ui.NewScreen(a.Err, a.Getenv)} }
 
-func (d *display) message(text string) {
-	if text != "" && text != d.last {
-		d.last = text
-		d.screen.Println(text)
-	}
-}
+var percentage = regexp.MustCompile(` ?\(\d+%\)`)
 
-// transfer redraws one line on a terminal. Otherwise it prints a line for each tenth.
-func (d *display) transfer(prefix string, p *atlasv1.Progress) {
-	if p == nil {
-		d.clear()
-		return
+// show prints message if it is new. If p is not nil, it redraws one line on a terminal, and otherwise
+// also prints a line for each tenth of the transfer.
+func (d *display) show(message string, p *atlasv1.Progress) {
+	key := message
+	if p != nil {
+		key = percentage.ReplaceAllString(message, "")
+		message = key + ": " + formatBytes(p.Bytes)
+		if p.TotalBytes > 0 {
+			percent := min(100*p.Bytes/p.TotalBytes, 100)
+			message += fmt.Sprintf(" of %s (%d%%)", formatBytes(p.TotalBytes), percent)
+			key += fmt.Sprint(percent / 10)
+		}
+		if d.screen.IsTerminal() {
+			d.screen.Draw([]string{message})
+			return
+		}
 	}
-	text, tenths := prefix+formatBytes(p.Bytes), int64(0)
-	if p.TotalBytes > 0 {
-		percent := min(100*p.Bytes/p.TotalBytes, 100)
-		text, tenths = fmt.Sprintf("%s of %s (%d%%)", text, formatBytes(p.TotalBytes), percent), percent/10
-	}
-	if d.screen.IsTerminal() {
-		d.screen.Draw([]string{text})
-	} else if tenths != d.tenths {
-		d.tenths = tenths
-		d.screen.Println(text)
+	if message != "" && key != d.last {
+		d.last = key
+		d.screen.Println(message)
 	}
 }
 
