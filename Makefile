@@ -1,5 +1,6 @@
 # make build             build every binary into bin/
 # make demo              create a tenant on simulated machines, use it, and delete it
+# make demo-region       run VMs and a tenant on two hosts, and drain one; needs root
 # make dev               run a sandbox server until Ctrl-C
 # make test              lint, hermetic tests and smoke tests; needs no root
 # make test-integration  tests with real components
@@ -23,7 +24,7 @@ override RUN := $(value RUN)
 export RUN
 
 # The binaries are phony because the go command tracks their dependencies.
-.PHONY: build demo dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
+.PHONY: build demo demo-region dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
 
 build: $(BINARIES)
 
@@ -33,9 +34,12 @@ $(BINARIES): bin/%:
 $(TOOLS):
 	@tools/need.sh $@ >/dev/null
 
-# The guest image that VM tests boot. It is cached; build/guest links to it.
+# The guest images that VM tests and the sandbox boot. They are cached; build/ links to them.
 guest:
-	@mkdir -p build && dir=$$(tools/need.sh guest) && ln -sfn "$$dir" build/guest
+	@mkdir -p build && for name in guest talosim-guest; do dir=$$(tools/need.sh $$name) && ln -sfn "$$dir" build/$$name || exit; done
+
+demo-region: bin/freehold bin/metald bin/metald-launch guest
+	@tofu=$$(tools/need.sh tofu) && FREEHOLD_TOFU=$$tofu exec bin/freehold demo --region
 
 demo dev: bin/freehold
 	@tofu=$$(tools/need.sh tofu) && echo "==> Using $$tofu" >&2 && FREEHOLD_TOFU=$$tofu exec bin/freehold $@

@@ -91,9 +91,14 @@ func devCommand() *cobra.Command {
 
 No configuration is needed. Resources and the machines' disks persist in the data directory. The
 command saves the client context "dev" and makes it current, so "freehold get tenants" works in
-another terminal. Use --log-level info to log each request and apply.`,
+another terminal. Use --log-level info to log each request and apply.
+
+As root, --hosts adds real VM hosts, each in a network namespace, with an address pool and the images
+"sandbox" and "sandbox-talos". This machine can reach their VMs, but the VMs cannot reach the internet.
+Stopping the sandbox powers them off, and they boot again at its next start.`,
 		Example: `  freehold dev
-  freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12`,
+  freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12
+  freehold dev --hosts 2`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config := sandbox.Config{Server: server.Config{Version: version}}
@@ -109,6 +114,9 @@ another terminal. Use --log-level info to log each request and apply.`,
 	f.String("listen", "127.0.0.1:8080", "API listen address")
 	f.Int("machines", 5, "minimum number of simulated machines")
 	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
+	f.Int("hosts", 0, "number of VM hosts; requires root")
+	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
+	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)
 	return cmd
 }
 

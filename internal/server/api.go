@@ -55,9 +55,9 @@ func (s *Server) buildAPI(context.Context) error {
 		return err
 	}
 	s.API = api
-	s.handler = api.Handler(others...)
+	s.Handler = api.Handler(others...)
 	if wrap := s.config.Hooks.Middleware; wrap != nil {
-		s.handler = wrap(s.handler)
+		s.Handler = wrap(s.Handler)
 	}
 	s.apiBuilt.Store(true)
 	return nil

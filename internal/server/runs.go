@@ -37,7 +37,7 @@ func (s *Server) serveRun(w http.ResponseWriter, r *http.Request, tenant, uid st
 		http.Error(w, "the server is starting", http.StatusServiceUnavailable)
 		return
 	}
-	s.handler.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), runRequest{}, runTenant{tenant, uid})))
+	s.Handler.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), runRequest{}, runTenant{tenant, uid})))
 }
 
 // authenticateRuns lets the requests from [Server.serveRun] edit the VMs and reserved addresses that

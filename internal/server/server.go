@@ -40,6 +40,8 @@ type Server struct {
 	Identity *identity.Service
 	// API is the operator API.
 	API *rest.API
+	// Handler serves all routes.
+	Handler http.Handler
 
 	config      Config
 	rootKey     *secrets.Root
@@ -50,8 +52,7 @@ type Server struct {
 	cloud       cloudPlane
 	hub         hubPlane
 	atlas       atlasPlane
-	handler     http.Handler
-	apiBuilt    atomic.Bool // whether handler is set
+	apiBuilt    atomic.Bool // whether Handler is set
 
 	tls               *tls.Config // nil for plain HTTP
 	fingerprint       string
@@ -103,7 +104,7 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 	s.addHealthCheck("workers", workers.Health)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
-		return rest.Serve(ctx, listener, s.handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
+		return rest.Serve(ctx, listener, s.Handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
 	})
 	for _, worker := range s.workers {
 		group.Go(func() error { return workers.Run(ctx, worker) })

@@ -31,12 +31,13 @@ func Command(env *cmdutil.Env, attach func(*cobra.Command, cmdutil.Options)) *co
 		Use:   "demo",
 		Short: "Create, use and delete a tenant in a temporary sandbox",
 		Long: "Start 'freehold dev' in a temporary directory, create a tenant, use its kubeconfig and talosconfig,\n" +
-			"delete the tenant, and clean up.",
+			"delete the tenant, and clean up. With --region, the tenant runs in VMs on two hosts, one of which is drained.",
 		Args: cmdutil.MaxArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return d.run(cmd.Context()) },
 	}
 	cmd.Flags().IntVar(&d.controlPlanes, "control-planes", 1, "number of control-plane machines")
 	cmd.Flags().IntVar(&d.workers, "workers", 2, "number of worker machines")
+	cmd.Flags().BoolVar(&d.region, "region", false, "use real VMs instead of simulated machines; requires root and QEMU")
 	return cmd
 }
 
@@ -44,6 +45,7 @@ type demo struct {
 	*cmdutil.Env
 	attach                 func(*cobra.Command, cmdutil.Options)
 	controlPlanes, workers int
+	region                 bool
 
 	out    *ui.Screen
 	dir    string
@@ -57,7 +59,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 		return fmt.Errorf("create a temporary directory: %w", err)
 	}
 	defer func() { err = cmp.Or(err, os.RemoveAll(d.dir)) }()
-	if d.server, err = startSandbox(ctx, d.dir, d.controlPlanes+d.workers, d.env); err != nil {
+	if d.server, err = startSandbox(ctx, d.dir, d.sandboxFlags(), d.env); err != nil {
 		return err
 	}
 	// Abort the current step if the server exits.
@@ -73,22 +75,46 @@ func (d *demo) run(ctx context.Context) (err error) {
 	return cmp.Or(err, d.server.stop())
 }
 
+func (d *demo) sandboxFlags() []string {
+	if d.region {
+		return []string{"--machines", "0", "--hosts", "2"}
+	}
+	return []string{"--machines", fmt.Sprint(d.controlPlanes + d.workers)}
+}
+
+type step struct {
+	outcome string
+	run     func(context.Context) error
+}
+
+// story is a list of steps, a summary of them, and the commands with which to start on one's own.
+type story struct {
+	steps                     []step
+	summary, sandbox, command string
+}
+
+func (d *demo) tenantStory() story {
+	return story{summary: "Created a tenant, used its kubeconfig and deleted it.", sandbox: "freehold dev",
+		command: "freehold create tenant mine --control-planes 1 --workers 2 --wait", steps: []step{
+			{"server ready", d.awaitServer},
+			{"machines probed", d.listUnassigned},
+			{"tenant active", d.create},
+			{"kubeconfig used", d.useKubeconfig},
+			{"talosconfig used", d.useTalosconfig},
+			{"tenant inspected", d.showMachines},
+			{"tenant deleted", d.delete},
+			{"machines released", d.listUnassigned},
+		}}
+}
+
 func (d *demo) runSteps(ctx context.Context) error {
+	story := d.tenantStory()
+	if d.region {
+		story = d.regionStory()
+	}
 	var timings ui.Table
 	started := d.Now()
-	for _, step := range []struct {
-		outcome string
-		run     func(context.Context) error
-	}{
-		{"server ready", d.awaitServer},
-		{"machines probed", d.listUnassigned},
-		{"tenant active", d.create},
-		{"kubeconfig used", d.useKubeconfig},
-		{"talosconfig used", d.useTalosconfig},
-		{"tenant inspected", d.showMachines},
-		{"tenant deleted", d.delete},
-		{"machines released", d.listUnassigned},
-	} {
+	for _, step := range story.steps {
 		start := d.Now()
 		if err := step.run(ctx); err != nil {
 			return err
@@ -98,9 +124,9 @@ func (d *demo) runSteps(ctx context.Context) error {
 	timings.Add("total", ui.Elapsed(d.Now().Sub(started)))
 	d.title("Timings")
 	d.out.Println(ui.Indent(timings.Flush()))
-	d.out.Println(d.out.Paint(ui.Green, "✓") + " Created a tenant, used its kubeconfig and deleted it.")
-	d.out.Println("  To try it yourself, run 'freehold dev' and then, in another terminal:")
-	d.out.Println("  freehold create tenant mine --control-planes 1 --workers 2 --wait")
+	d.out.Println(d.out.Paint(ui.Green, "✓") + " " + story.summary)
+	d.out.Println("  To try it yourself, run '" + story.sandbox + "' and then, in another terminal:")
+	d.out.Println("  " + story.command)
 	return nil
 }
 
@@ -129,10 +155,9 @@ func (d *demo) env(name string) string {
 }
 
 func (d *demo) awaitServer(ctx context.Context) error {
-	machines := d.controlPlanes + d.workers
-	d.out.Println(d.out.Paint(ui.Bold, "Start a server with simulated Talos machines"))
+	d.out.Println(d.out.Paint(ui.Bold, "Start a sandbox"))
 	d.out.Println(d.out.Paint(ui.Dim, "$ DEMO="+fspath.Quote(d.dir)))
-	d.out.Println(d.out.Paint(ui.Dim, fmt.Sprintf("$ freehold dev --data $DEMO/data --listen 127.0.0.1:0 --machines %d", machines)))
+	d.out.Println(d.out.Paint(ui.Dim, "$ freehold dev --data $DEMO/data --listen 127.0.0.1:0 "+strings.Join(d.sandboxFlags(), " ")))
 	ready, err := d.server.ready(ctx)
 	if err != nil {
 		return err
@@ -189,8 +214,11 @@ func (d *demo) await(ctx context.Context, timeout time.Duration, missing func() 
 
 func (d *demo) create(ctx context.Context) error {
 	d.title("Create a Kubernetes cluster on %d machines", d.controlPlanes+d.workers)
-	return d.freehold(ctx, "create", "tenant", demoTenant, "--control-planes", fmt.Sprint(d.controlPlanes), "--workers", fmt.Sprint(d.workers),
-		"--wait", "--timeout", "5m")
+	args := []string{"create", "tenant", demoTenant, "--control-planes", fmt.Sprint(d.controlPlanes), "--workers", fmt.Sprint(d.workers)}
+	if d.region {
+		args = append(args, "--provider", "atlas")
+	}
+	return d.freehold(ctx, append(args, "--wait", "--timeout", "5m")...)
 }
 
 func (d *demo) useKubeconfig(ctx context.Context) error {

@@ -29,8 +29,8 @@ const (
 	stopTimeout  = 30 * time.Second
 )
 
-// startSandbox starts "freehold dev" with all of its files in dir.
-func startSandbox(ctx context.Context, dir string, machines int, getenv func(string) string) (*sandbox, error) {
+// startSandbox starts "freehold dev" with extra flags and all of its files in dir.
+func startSandbox(ctx context.Context, dir string, flags []string, getenv func(string) string) (*sandbox, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, fmt.Errorf("locate the freehold binary: %w", err)
@@ -46,9 +46,8 @@ func startSandbox(ctx context.Context, dir string, machines int, getenv func(str
 	s := &sandbox{dir: dir, readyLine: make(chan string, 1), done: make(chan struct{})}
 	// The child must outlive an interrupted step, so only stop terminates it.
 	ctx, s.terminate = context.WithCancel(context.WithoutCancel(ctx))
-	cmd := exec.CommandContext(ctx, self, "dev",
-		"--data", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0", "--machines", fmt.Sprint(machines),
-		"--log-level", "info")
+	cmd := exec.CommandContext(ctx, self, "dev", "--data", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0", "--log-level", "info")
+	cmd.Args = append(cmd.Args, flags...)
 	cmd.Stderr = log
 	cmd.Env = append(sandboxEnv(getenv), "TMPDIR="+temporary)
 	cmd.SysProcAttr = childAttributes()

@@ -1,4 +1,5 @@
-// Package sandbox runs a server together with simulated machines and a local stream node.
+// Package sandbox runs a server together with simulated machines, a local stream node and,
+// optionally, VM hosts.
 package sandbox
 
 import (
@@ -37,11 +38,15 @@ type Config struct {
 	Server        server.Config `koanf:",squash"`
 	Machines      int           `koanf:"machines"`
 	MachineTiming string        `koanf:"machine-timing"`
+	Hosts         int           `koanf:"hosts"`
+	Guest         string        `koanf:"guest"`
+	TalosimGuest  string        `koanf:"talosim-guest"`
 }
 
 type sandbox struct {
 	*server.Server
 	config server.Config
+	client *client.Client
 }
 
 // Run runs a sandbox until ctx is canceled. It saves the client context "dev", then writes the
@@ -50,11 +55,21 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	if c.Machines < 0 || c.Machines > 500 {
 		return errors.New("--machines must be between 0 and 500")
 	}
+	if c.Hosts < 0 || c.Hosts > maxHosts {
+		return fmt.Errorf("--hosts must be between 0 and %d", maxHosts)
+	}
 	if err := c.Server.Validate(); err != nil {
 		return err
 	}
+	var hosts *region
+	if c.Hosts > 0 {
+		var err error
+		if hosts, err = newRegion(&c); err != nil {
+			return err
+		}
+	}
 	c.Server.PlainHTTP, c.Server.TLSCert, c.Server.TLSKey = true, "", ""
-	if c.Server.ChangeSettle == 0 && c.Machines > 0 {
+	if c.Server.ChangeSettle == 0 && c.Machines+c.Hosts > 0 {
 		c.Server.ChangeSettle = time.Second // Simulated machines react immediately.
 	}
 	sim, err := startMachines(c)
@@ -68,10 +83,18 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 		if err != nil {
 			return err
 		}
-		if err := s.PrintReady(out, fmt.Sprintf("machines=%d", len(sim.Machines())), "node="+localNode); err != nil {
-			return err
+		fields := []string{fmt.Sprintf("machines=%d", len(sim.Machines())), "node=" + localNode}
+		ready := func(ctx context.Context) error {
+			if err := s.PrintReady(out, fields...); err != nil {
+				return err
+			}
+			return s.runLocalNode(ctx, token)
 		}
-		return s.runLocalNode(ctx, token)
+		if hosts == nil {
+			return ready(ctx)
+		}
+		fields = append(fields, fmt.Sprintf("hosts=%d", c.Hosts))
+		return hosts.run(ctx, s, ready)
 	})
 }
 
@@ -134,6 +157,7 @@ func (s *sandbox) register(ctx context.Context, sim *talosim.Sim) (enrollmentTok
 	if err != nil {
 		return "", err
 	}
+	s.client = c
 	for _, m := range sim.Machines() {
 		machine := &cloudv1.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: m.Address().String()}}
 		machine.Metadata.Labels = map[string]string{"freehold.dev/sandbox": "true"}
