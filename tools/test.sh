@@ -74,6 +74,10 @@ prepare() {
 			if [ "$part:$package" = guests:./test/metal ]; then need debian-guest; fi
 			;;
 		./test) need tofu kubectl postgres nginx openstack ;;
+		./test/atlas)
+			[ "$(id -u)" = 0 ] || die "$package needs root"
+			need guest talosim-guest tofu kubectl
+			;;
 		./test/talos)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
 			need tofu kubectl talosctl taloslab

@@ -1,0 +1,272 @@
+//go:build integration
+
+// Package atlas tests the server, metald and the CLI together, with real QEMU guests. The tests run
+// "freehold dev --hosts" in a network namespace without an uplink.
+package atlas
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/cli/config"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+func TestMain(m *testing.M) {
+	const isolated = "FREEHOLD_TEST_ISOLATED"
+	if os.Getenv(isolated) != "" {
+		os.Exit(m.Run())
+	}
+	args := append([]string{"unshare", "--net", "sh", "-c", `ip link set lo up && exec "$@"`, "sh"}, os.Args...)
+	path, err := exec.LookPath(args[0])
+	if err == nil {
+		err = syscall.Exec(path, args, append(os.Environ(), isolated+"=1"))
+	}
+	fmt.Fprintln(os.Stderr, "enter a network namespace:", err)
+	os.Exit(1)
+}
+
+var hosts = []string{"h1", "h2"}
+
+// sandbox is a "freehold dev" process with two hosts.
+type sandbox struct {
+	*testing.T
+	*process
+}
+
+type process struct {
+	dir    string
+	cmd    *exec.Cmd
+	client *client.Client
+}
+
+// startSandbox starts a sandbox. When the test ends, it stops it and checks that nothing remains.
+func startSandbox(t *testing.T) sandbox {
+	s := sandbox{t, &process{dir: t.TempDir()}}
+	t.Cleanup(func() {
+		if err := s.signal(syscall.SIGTERM); err != nil {
+			t.Errorf("stop the sandbox: %v", err)
+		}
+		for _, pattern := range []string{"/run/netns/fh-" + s.id() + "*", s.baseDir("")} {
+			if left, _ := filepath.Glob(pattern); len(left) > 0 {
+				t.Errorf("the sandbox left %v", left)
+			}
+		}
+		if t.Failed() {
+			for _, name := range []string{"server.log", "data/hosts/h1.log", "data/hosts/h2.log"} {
+				log, _ := os.ReadFile(filepath.Join(s.dir, name))
+				t.Logf("%s:\n%s", name, log[max(0, len(log)-6000):])
+			}
+		}
+	})
+	s.start()
+	return s
+}
+
+// run runs a subtest, unless an earlier one has failed and left the sandbox in an unknown state.
+func (s sandbox) run(name string, f func(sandbox)) {
+	if !s.Failed() {
+		s.Run(name, func(t *testing.T) { f(sandbox{t, s.process}) })
+	}
+}
+
+func (s sandbox) must(err error) {
+	s.Helper()
+	if err != nil {
+		s.Fatal(err)
+	}
+}
+
+func (s sandbox) getenv(name string) string {
+	return map[string]string{"XDG_CONFIG_HOME": filepath.Join(s.dir, "config")}[name]
+}
+
+func (s sandbox) command(binary string, args ...string) *exec.Cmd {
+	cmd := exec.Command(filepath.Join(os.Getenv("FREEHOLD_BIN"), binary), args...)
+	cmd.Env = append(os.Environ(), "XDG_CONFIG_HOME="+s.getenv("XDG_CONFIG_HOME"))
+	return cmd
+}
+
+func (s sandbox) start() {
+	s.Helper()
+	log, err := os.OpenFile(filepath.Join(s.dir, "server.log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	s.must(err)
+	defer log.Close()
+	s.cmd = s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(len(hosts)))
+	s.cmd.Stderr = log
+	out, err := s.cmd.StdoutPipe()
+	s.must(err)
+	s.must(s.cmd.Start())
+	if !bufio.NewScanner(out).Scan() {
+		s.Fatal("the sandbox exited before it was ready")
+	}
+	path, err := config.Path(s.getenv)
+	s.must(err)
+	saved, err := config.Load(path)
+	s.must(err)
+	dev, _ := saved.Get("dev")
+	s.client, err = client.New(client.Config{Server: dev.Server, Token: dev.Token})
+	s.must(err)
+}
+
+// signal ends the server and waits for it.
+func (s sandbox) signal(signal syscall.Signal) error {
+	_ = s.cmd.Process.Signal(signal)
+	return s.cmd.Wait()
+}
+
+func (s sandbox) killServer() {
+	s.Helper()
+	_ = s.signal(syscall.SIGKILL)
+	s.start()
+}
+
+// killHosts kills each metald. The sandbox restarts them.
+func (s sandbox) killHosts() {
+	s.Helper()
+	wait.Until(s, "a metald is killed", func() (killed []string, ok bool) {
+		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", s.cmd.Process.Pid))
+		for _, list := range lists {
+			children, _ := os.ReadFile(list)
+			for child := range strings.FieldsSeq(string(children)) {
+				name, _ := os.ReadFile("/proc/" + child + "/comm")
+				if pid, _ := strconv.Atoi(child); string(name) == "metald\n" && syscall.Kill(pid, syscall.SIGKILL) == nil {
+					killed = append(killed, child)
+				}
+			}
+		}
+		return killed, len(killed) > 0
+	})
+}
+
+func (s sandbox) id() string {
+	id, _ := os.ReadFile(filepath.Join(s.dir, "data/hosts/id"))
+	return string(id)
+}
+
+func (s sandbox) baseDir(host string) string { return filepath.Join("/run/freehold-dev-"+s.id(), host) }
+
+// freehold runs the CLI with space-separated arguments and returns its output.
+func (s sandbox) freehold(format string, args ...any) string {
+	s.Helper()
+	line := fmt.Sprintf(format, args...)
+	out, err := s.command("freehold", strings.Fields(line)...).CombinedOutput()
+	if err != nil {
+		s.Fatalf("freehold %s: %v\n%s", line, err, out)
+	}
+	return string(out)
+}
+
+// fails requires cmd to fail with a message that contains want.
+func (s sandbox) fails(cmd *exec.Cmd, want string) {
+	s.Helper()
+	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), want) {
+		s.Errorf("%v: %v, want an error with %q\n%s", cmd.Args[1:], err, want, out)
+	}
+}
+
+func (s sandbox) vm(name string) atlasv1.VirtualMachineStatus {
+	s.Helper()
+	vm, err := client.VirtualMachines(s.client).Get(s.Context(), name)
+	s.must(err)
+	return vm.Status
+}
+
+// request sends one request to the HTTP server in a guest, at its public address.
+func (s sandbox) request(vm, path string) (body string, ok bool) {
+	s.Helper()
+	c := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
+	resp, err := c.Get("http://" + s.vm(vm).PublicIPv4.String() + path)
+	if err != nil {
+		return err.Error(), false
+	}
+	defer resp.Body.Close()
+	data, err := io.ReadAll(resp.Body)
+	return strings.TrimSpace(string(data)), err == nil && resp.StatusCode == http.StatusOK
+}
+
+// get repeats a request until it succeeds.
+func (s sandbox) get(vm, path string) string {
+	s.Helper()
+	return wait.Until(s, vm+" serves "+path, func() (string, bool) { return s.request(vm, path) })
+}
+
+// meshRequest returns the path that makes a guest fetch the hostname of vm over the mesh.
+func (s sandbox) meshRequest(vm string) string {
+	return "/try?url=http://" + s.vm(vm).MeshIPv4.String() + "/hostname"
+}
+
+// shell runs a command through "freehold console", and waits for a line of output.
+func (s sandbox) shell(want, command string, args ...string) {
+	s.Helper()
+	cmd := s.command("freehold", append([]string{"console"}, args...)...)
+	screen, err := os.CreateTemp(s.dir, "screen")
+	s.must(err)
+	defer screen.Close()
+	cmd.Stdout, cmd.Stderr = screen, screen
+	keyboard, err := cmd.StdinPipe()
+	s.must(err)
+	s.must(cmd.Start())
+	defer func() { _, _ = cmd.Process.Kill(), cmd.Wait() }()
+	wait.Until(s, "the console prints "+want, func() (string, bool) {
+		_, _ = io.WriteString(keyboard, command+"\n")
+		text, _ := os.ReadFile(screen.Name())
+		return string(text[max(0, len(text)-2000):]), strings.Contains(string(text), want)
+	})
+}
+
+// converged waits until exactly the named VMs exist, each on one host with one reservation and one
+// address, and no migration is in progress.
+func (s sandbox) converged(names ...string) {
+	s.Helper()
+	wait.NoError(s, fmt.Sprintf("only the VMs %v exist", names), func() error {
+		vms, err := client.VirtualMachines(s.client).List(s.Context(), client.ListOptions{})
+		if err != nil {
+			return err
+		}
+		var found []string
+		ids := map[string][]string{}
+		for _, vm := range vms.Items {
+			if vm.Status.State != atlasv1.StateRunning || vm.Status.Migration != "" || len(vm.Status.Reservations) != 1 {
+				return fmt.Errorf("VM %s: %+v", vm.Metadata.Name, vm.Status)
+			}
+			found, ids[vm.Status.Host] = append(found, vm.Metadata.Name), append(ids[vm.Status.Host], vm.Status.ID)
+		}
+		if !slices.Equal(found, names) {
+			return fmt.Errorf("the server has %v", found)
+		}
+		for _, name := range hosts {
+			host, err := client.Hosts(s.client).Get(s.Context(), name)
+			if err != nil {
+				return err
+			}
+			var disks []string
+			entries, _ := os.ReadDir(filepath.Join(s.baseDir(name), "vms"))
+			for _, e := range entries {
+				disks = append(disks, e.Name())
+			}
+			slices.Sort(ids[name])
+			if !slices.Equal(disks, ids[name]) || host.Status.Allocated.VirtualMachines != int64(len(disks)) {
+				return fmt.Errorf("host %s has the disks %v and the allocation %+v, want %v", name, disks, host.Status.Allocated, ids[name])
+			}
+		}
+		pool, err := client.AddressPools(s.client).Get(s.Context(), "sandbox")
+		if err == nil && pool.Status.Allocated != int64(len(names)) {
+			return fmt.Errorf("%d addresses are allocated", pool.Status.Allocated)
+		}
+		return err
+	})
+}

@@ -1,0 +1,137 @@
+//go:build integration
+
+package atlas
+
+import (
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+const small = "--image sandbox --memory 128Mi --disk 512Mi"
+
+func TestVirtualMachines(t *testing.T) {
+	s := startSandbox(t)
+	s.freehold("wait host/h1 host/h2 --for=ready")
+	s.freehold("create vm a %s --group pair --wait", small)
+	s.freehold("create vm b %s --group pair --wait", small)
+	if host := s.vm("a").Host; host == s.vm("b").Host {
+		t.Fatalf("both VMs of the group are on %s", host)
+	}
+
+	s.run("networks are isolated", func(s sandbox) {
+		s.freehold("create vm other %s --network other --wait", small)
+		if got := s.get("a", s.meshRequest("b")); !strings.Contains(got, "b") {
+			s.Errorf("a reached %q over the mesh, want b", got)
+		}
+		s.get("other", "/hostname")
+		for _, pair := range [][2]string{{"other", "a"}, {"other", "b"}, {"a", "other"}} {
+			dial := "/dial?proto=tcp&send=hello&timeout=1s&addr=" + s.vm(pair[1]).MeshIPv4.String() + ":7"
+			if reply, ok := s.request(pair[0], dial); ok {
+				s.Errorf("%s reached %s over the mesh: %s", pair[0], pair[1], reply)
+			}
+		}
+		s.freehold("delete vm other")
+	})
+
+	s.run("a snapshot is restored on another host", func(s sandbox) {
+		s.shell("saved=0", "echo kept > /marker && sync; echo saved=$?", "a", "--ssh")
+		s.freehold("create vm-snapshot first --vm a --wait")
+		s.freehold("create vm copy --snapshot first --host-selector %s=%s --wait", atlasv1.LabelHost, s.vm("b").Host)
+		s.shell("marker=kept", "echo marker=$(cat /marker)", "copy")
+		s.freehold("delete vm copy")
+		s.freehold("delete vm-snapshot first")
+	})
+
+	s.run("addresses follow a live migration", func(s sandbox) {
+		boot := s.get("a", "/boot-id")
+		for range 2 {
+			before := s.vm("a")
+			s.Log(s.freehold("migrate vm a --wait"))
+			if after := s.vm("a"); after.Host == before.Host || after.PublicIPv4 != before.PublicIPv4 || after.MeshIPv4 != before.MeshIPv4 {
+				s.Errorf("before the migration: %+v\nafter it: %+v", before, after)
+			}
+			s.get("b", s.meshRequest("a"))
+			if s.get("a", "/boot-id") != boot {
+				s.Error("the guest rebooted")
+			}
+		}
+	})
+
+	s.run("a resize takes effect at the next start", func(s sandbox) {
+		boot := s.get("b", "/boot-id")
+		s.freehold("resize vm b --memory 160Mi --disk 600Mi --wait")
+		if !s.vm("b").RestartRequired {
+			s.Error("no restart is required")
+		}
+		s.freehold("restart vm b --wait")
+		if s.get("b", "/boot-id") == boot || s.vm("b").RestartRequired {
+			s.Errorf("the guest did not restart: %+v", s.vm("b"))
+		}
+		s.freehold("stop vm b --wait")
+		if reply, ok := s.request("a", "/dial?proto=tcp&timeout=1s&addr="+url.QueryEscape(s.vm("b").MeshIPv4.String()+":7")); ok {
+			s.Errorf("the stopped guest replied: %s", reply)
+		}
+		s.freehold("delete vm b")
+		s.converged("a")
+	})
+
+	s.run("bad input is rejected", func(s sandbox) {
+		s.fails(s.command("freehold", "create", "vm", "x", "--image", "missing"), "spec.image")
+		s.fails(s.command("freehold", "delete", "image", "sandbox"), "use")
+		s.fails(s.command("freehold", "delete", "address-pool", "sandbox"), "use")
+		token, err := client.HostTokens(s.client).Create(s.Context(), &atlasv1.HostToken{})
+		s.must(err)
+		dir, err := os.MkdirTemp("", "metal") // other users must be able to search it
+		s.must(err)
+		defer os.RemoveAll(dir)
+		s.must(os.Chmod(dir, 0o711))
+		join := []string{"join", "--server", "http://127.0.0.1:8080", "--token", token.Status.Token}
+		s.must(s.command("metald", append(join, "--name", "h3", "--address", "192.0.2.3", "--base-dir", filepath.Join(dir, "h3"))...).Run())
+		s.fails(s.command("metald", append(join, "--name", "h4", "--address", "192.0.2.4", "--base-dir", filepath.Join(dir, "h4"))...), "used")
+		s.freehold("delete host h3")
+	})
+
+	for name, kill := range map[string]func(sandbox){"the server": sandbox.killServer, "metald": sandbox.killHosts} {
+		s.run(name+" is killed during create, migrate and delete", func(s sandbox) {
+			s.freehold("create vm victim %s", small)
+			wait.Until(s, "the VM is placed", func() (string, bool) { host := s.vm("victim").Host; return host, host != "" })
+			kill(s)
+			s.converged("a", "victim")
+			s.get("victim", "/hostname")
+
+			migration, err := client.Migrations(s.client).Create(s.Context(), &atlasv1.Migration{Spec: atlasv1.MigrationSpec{VirtualMachine: "victim"}})
+			s.must(err)
+			wait.Until(s, "the migration has started", func() (*atlasv1.Migration, bool) {
+				m, err := client.Migrations(s.client).Get(s.Context(), migration.Metadata.Name)
+				return m, err == nil && m.Status.Destination != ""
+			})
+			kill(s)
+			s.converged("a", "victim")
+			s.get("a", s.meshRequest("victim"))
+
+			_, err = client.VirtualMachines(s.client).Delete(s.Context(), "victim", client.DeleteOptions{})
+			s.must(err)
+			kill(s)
+			s.converged("a")
+		})
+	}
+
+	s.run("VMs boot again when the sandbox restarts", func(s sandbox) {
+		boot := s.get("a", "/boot-id")
+		s.must(s.signal(syscall.SIGTERM))
+		s.start()
+		if s.get("a", "/boot-id") == boot {
+			s.Error("the guest kept running")
+		}
+		s.freehold("delete vm a")
+		s.converged()
+	})
+}
