@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 )
@@ -34,6 +35,7 @@ func (s *Server) atlasResources() resource.Registry {
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
+		vms.Definition(s.atlas.mesh),
 		migrations.Definition(),
 	}
 }
@@ -52,7 +54,11 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := mover.Add(s.controllers); err != nil {
 		return err
 	}
-	return s.syncHosts(nil)
+	machines := vms.New(vms.Config{Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec})
+	if err := machines.Add(s.controllers); err != nil {
+		return err
+	}
+	return s.syncHosts(machines.Observe)
 }
 
 // connectHosts sets up the server's credentials for hosts.
@@ -96,5 +102,6 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 // serveAtlas registers the routes that the kinds' definitions do not generate.
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
+	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
 	s.atlas.images.Register(api)
 }

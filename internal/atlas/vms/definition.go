@@ -32,8 +32,12 @@ const (
 	defaultDiskMiB       = 10 << 10
 )
 
-// Definition defines the VirtualMachine kind for a region with the given mesh prefix.
-func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+// Admit validates a new VM whose spec has been defaulted.
+type Admit func(store.Reader, *atlas.VM) (field.ErrorList, error)
+
+// Definition defines the VirtualMachine kind for a region with the given mesh prefix. A new VM must
+// also pass each of admit.
+func Definition(mesh netip.Prefix, admit ...Admit) *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
 	return &resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Info: &resource.Info{
 			Kind: "VirtualMachine", Singular: "virtual-machine", Plural: "virtual-machines", ShortNames: []string{"vm", "vms"},
@@ -57,7 +61,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			},
 		},
 		Default:  setDefaults,
-		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
+		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh, admit) },
 		AfterWrite: func(_ context.Context, c *change) error {
 			if !c.Removed {
 				return nil

@@ -42,30 +42,28 @@ var (
 	networkPath = specPath.Child("network")
 )
 
-func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
+func validate(c *change, mesh netip.Prefix, admit []Admit) (field.ErrorList, error) {
 	if c.Old != nil && resource.EqualJSON(c.New.Spec, c.Old.Spec) {
 		return nil, nil
 	}
 	s := &c.New.Spec
 	errs := slices.Concat(validateSpec(s), addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
-		errs = append(errs, validateUpdate(s, c.Old)...)
-	} else {
-		sourceErrs, err := validateSource(c.Tx, s)
+		return append(errs, validateUpdate(s, c.Old)...), nil
+	}
+	for _, check := range append([]Admit{validateSource, addresses.Admit}, admit...) {
+		more, err := check(c.Tx, c.New)
 		if err != nil {
 			return nil, err
 		}
-		addressErrs, err := addresses.Admit(c.Tx, c.New)
-		if err != nil {
-			return nil, err
-		}
-		errs = slices.Concat(errs, sourceErrs, addressErrs)
+		errs = append(errs, more...)
 	}
 	return errs, nil
 }
 
 // validateSource checks the image or snapshot of a new VM.
-func validateSource(r store.Reader, s *atlasv1.VirtualMachineSpec) (field.ErrorList, error) {
+func validateSource(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
+	s := &vm.Spec
 	kind, name, path := atlas.Images.Kind.Name, s.Image, specPath.Child("image")
 	switch {
 	case s.Image == "" && s.Snapshot == "":
