@@ -248,9 +248,11 @@ func (h *Host) sync(w http.ResponseWriter, req *http.Request) {
 		WriteError(w, metalv1.CodeInvalidRequest, "the request body is incomplete or larger than 1 MiB")
 		return
 	}
-	unlock := h.lock()
-	h.lastSync = body.Bytes()
-	unlock()
+	if !h.region.DiscardSyncs {
+		unlock := h.lock()
+		h.lastSync = body.Bytes()
+		unlock()
+	}
 	h.report(w, req)
 }
 

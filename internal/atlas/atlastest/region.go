@@ -38,6 +38,8 @@ type Region struct {
 	Delay, MigrationTime time.Duration
 	// RequireGrants makes the source of a migration verify its grant with the keys of the last sync.
 	RequireGrants bool
+	// DiscardSyncs saves the memory that [Host.LastSync] and RequireGrants need.
+	DiscardSyncs bool
 
 	t testing.TB
 
