@@ -45,18 +45,18 @@ type Config struct {
 // can delay the others.
 type Syncer struct {
 	config  Config
-	table   table
+	table   *table
 	limiter *rate.Limiter
 }
 
 // NewSyncer returns a Syncer. Call Run to start it.
 func NewSyncer(config Config) *Syncer {
-	return &Syncer{config: config, limiter: rate.NewLimiter(syncRate, syncRate)}
+	return &Syncer{config: config, table: newTable(), limiter: rate.NewLimiter(syncRate, syncRate)}
 }
 
 // Run syncs the hosts until ctx is done. It returns an error if the store is closed first.
 func (s *Syncer) Run(ctx context.Context) error {
-	s.table.vms, s.table.members = map[string]*endpoint{}, map[string]*member{}
+	s.table = newTable() // Run is called again after a panic
 	group, ctx := errgroup.WithContext(ctx)
 	start := func(f func() error) { group.Go(func() error { return panics.Catch(f) }) }
 	follow := func(kind store.Kind, handle func(store.Batch)) error {

@@ -2,9 +2,11 @@ package hosts
 
 import (
 	"cmp"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
+	"unique"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -20,29 +22,40 @@ type table struct {
 	mu      sync.Mutex
 	vms     map[string]*endpoint // by atlas.MetalID
 	members map[string]*member   // by name
+	// byHost has the VMs with a reservation on each host, sorted by address.
+	byHost map[string][]*endpoint
+	// routed counts the VMs that have a route for each address.
+	routed map[netip.Addr]int
 }
+
+func newTable() *table {
+	return &table{vms: map[string]*endpoint{}, members: map[string]*member{}, byHost: map[string][]*endpoint{}, routed: map[netip.Addr]int{}}
+}
+
+// A handle is a name that is cheap to compare, which a sync does for every VM of the region.
+type handle = unique.Handle[string]
 
 // endpoint is the part of a VM that the mesh depends on.
 type endpoint struct {
 	route
-	network string
+	network handle
 	// reserved lists the hosts on which the VM has a reservation.
 	reserved []string
 }
 
 type route struct {
 	address netip.Addr
-	host    string
+	host    handle
 	global  bool
 }
 
 func endpointOf(vm *atlas.VM, mesh netip.Prefix) *endpoint {
-	e := &endpoint{network: vm.Spec.Network.Name}
+	e := &endpoint{network: unique.Make(vm.Spec.Network.Name)}
 	for _, r := range vm.Status.Reservations {
 		e.reserved = append(e.reserved, r.Host)
 	}
-	if vm.Status.Host != "" && vm.Status.MeshIPv4.IsValid() {
-		e.route = route{vm.Status.MeshIPv4, vm.Status.Host, namesMesh(vm.Spec.Network.Firewall, mesh)}
+	if slices.Contains(e.reserved, vm.Status.Host) && vm.Status.MeshIPv4.Is4() {
+		e.route = route{vm.Status.MeshIPv4, unique.Make(vm.Status.Host), namesMesh(vm.Spec.Network.Firewall, mesh)}
 	}
 	return e
 }
@@ -74,7 +87,7 @@ type member struct {
 	// wake receives a value when urgency rises.
 	wake chan struct{}
 	// networks and global describe the routes that the host was last given.
-	networks map[string]bool
+	networks map[handle]bool
 	global   bool
 }
 
@@ -96,30 +109,48 @@ func (m *member) needs(e *endpoint) bool {
 func (t *table) setVM(id string, e *endpoint) {
 	none := &endpoint{}
 	old := cmp.Or(t.vms[id], none)
-	if e == nil {
-		e = none
-		delete(t.vms, id)
-	} else {
-		t.vms[id] = e
+	if e = cmp.Or(e, none); old.route == e.route && slices.Equal(old.reserved, e.reserved) {
+		return
 	}
-	if old.route != e.route || !slices.Equal(old.reserved, e.reserved) {
-		for _, name := range slices.Concat(old.reserved, e.reserved) {
-			if m := t.members[name]; m != nil {
-				m.mark(outdated)
-			}
+	t.remove(id, old)
+	if e != none {
+		t.add(id, e)
+	}
+	for _, name := range slices.Concat(old.reserved, e.reserved) {
+		if m := t.members[name]; m != nil {
+			m.mark(outdated)
 		}
 	}
 	if old.route == e.route {
 		return
 	}
 	u := outdated
-	if old.host != "" && e.host != "" && old.host != e.host {
+	if old.address.IsValid() && e.address.IsValid() && old.host != e.host {
 		u = urgent
 	}
 	for name, m := range t.members {
 		if m.needs(old) || m.needs(e) || slices.Contains(e.reserved, name) {
 			m.mark(u)
 		}
+	}
+}
+
+func (t *table) add(id string, e *endpoint) {
+	t.vms[id] = e
+	t.routed[e.address]++
+	for _, host := range e.reserved {
+		i, _ := slices.BinarySearchFunc(t.byHost[host], e, func(a, b *endpoint) int { return a.address.Compare(b.address) })
+		t.byHost[host] = slices.Insert(t.byHost[host], i, e)
+	}
+}
+
+func (t *table) remove(id string, e *endpoint) {
+	delete(t.vms, id)
+	if t.routed[e.address]--; t.routed[e.address] <= 0 {
+		delete(t.routed, e.address)
+	}
+	for _, host := range e.reserved {
+		t.byHost[host] = slices.DeleteFunc(t.byHost[host], func(other *endpoint) bool { return other == e })
 	}
 }
 
@@ -189,61 +220,41 @@ func (t *table) strangers(host string, vms []metalv1.VMReport) (ids []string) {
 
 // peers returns the peers of a member, sorted, and marks it as up to date.
 func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
-	hosts, known := t.take(name)
-	slices.SortFunc(hosts, func(a, b *atlas.Host) int { return cmp.Compare(a.Name, b.Name) })
-	prefixes, seen := make(map[string][]netip.Prefix, len(hosts)), make(map[[4]byte]bool, len(known))
-	// metald rejects the whole list if an address has two owners. A known VM takes precedence.
-	add := func(host string, a netip.Addr) {
-		if a.Is4() && !seen[a.As4()] {
-			seen[a.As4()], prefixes[host] = true, append(prefixes[host], netip.PrefixFrom(a, a.BitLen()))
-		}
-	}
-	for _, e := range known {
-		add(e.host, e.address)
-	}
-	peers := make([]metalv1.Peer, 0, len(hosts))
-	for _, h := range hosts {
-		for _, vm := range h.Status.UnknownVMs {
-			for _, a := range vm.Addresses {
-				if mesh.Contains(a) {
-					add(h.Name, a)
-				}
-			}
-		}
-		if r := h.Status.Registration; h.Name != name {
-			slices.SortFunc(prefixes[h.Name], netip.Prefix.Compare)
-			peers = append(peers, metalv1.Peer{
-				Node: h.Name, PublicKey: r.MeshPublicKey, Endpoint: netip.AddrPortFrom(r.Address, uint16(r.MeshPort)).String(),
-				AllowedPrefixes: prefixes[h.Name],
-			})
-		}
-	}
-	return peers
-}
-
-// take returns all hosts and the VMs whose routes a member needs.
-func (t *table) take(name string) (hosts []*atlas.Host, needed []*endpoint) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	m := t.members[name]
-	m.networks, m.global = map[string]bool{}, false
+	m.networks, m.global = map[handle]bool{}, false
 	if m.host != nil { // a removal remains urgent
 		m.urgency, m.global = upToDate, len(m.host.Status.UnknownVMs) > 0
 	}
-	for _, e := range t.vms {
-		if slices.Contains(e.reserved, name) {
-			m.networks[e.network], m.global = true, m.global || e.global
+	for _, e := range t.byHost[name] {
+		m.networks[e.network], m.global = true, m.global || e.global
+	}
+	peers, unknown := make([]metalv1.Peer, 0, len(t.members)), map[netip.Addr]bool{}
+	for _, other := range slices.Sorted(maps.Keys(t.members)) {
+		host := t.members[other].host
+		if host == nil {
+			continue
+		}
+		prefixes, owner := make([]netip.Prefix, 0, len(t.byHost[other])), unique.Make(other)
+		for _, e := range t.byHost[other] {
+			if e.host == owner && m.needs(e) {
+				prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
+			}
+		}
+		// metald rejects the whole list if an address has two owners. Known VMs have unique addresses,
+		// and take precedence.
+		for _, vm := range host.Status.UnknownVMs {
+			for _, a := range vm.Addresses {
+				if mesh.Contains(a) && t.routed[a] == 0 && !unknown[a] {
+					unknown[a], prefixes = true, append(prefixes, netip.PrefixFrom(a, 32))
+				}
+			}
+		}
+		if r := &host.Status.Registration; other != name {
+			endpoint := netip.AddrPortFrom(r.Address, uint16(r.MeshPort)).String()
+			peers = append(peers, metalv1.Peer{Node: other, PublicKey: r.MeshPublicKey, Endpoint: endpoint, AllowedPrefixes: prefixes})
 		}
 	}
-	for _, e := range t.vms {
-		if m.needs(e) {
-			needed = append(needed, e)
-		}
-	}
-	for _, other := range t.members {
-		if other.host != nil {
-			hosts = append(hosts, other.host)
-		}
-	}
-	return hosts, needed
+	return peers
 }
