@@ -31,6 +31,10 @@ type VirtualMachineSpec struct {
 	StreamNode     bool              `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
 }
 
+// ConditionEnrolled is present once a VM with spec.streamNode has a node. It is True when the guest's
+// agent has enrolled.
+const ConditionEnrolled = "Enrolled"
+
 // PowerState is a VM's desired power state.
 type PowerState string
 

@@ -64,6 +64,8 @@ type Enrollment struct {
 	// Hash is the hex-encoded SHA-256 of the token.
 	Hash      string    `json:"hash"`
 	ExpiresAt time.Time `json:"expires_at"`
+	// Standing means that the token does not expire until it is used. ExpiresAt is set then.
+	Standing bool `json:"standing,omitempty"`
 	// UsedBy is the public key that redeemed the token. Only that key may use it again.
 	UsedBy string `json:"used_by,omitempty"`
 }

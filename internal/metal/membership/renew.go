@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"os"
-	"slices"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -41,7 +40,7 @@ func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Co
 			case err == nil:
 				backoff.Reset()
 				logger.InfoContext(ctx, "renewed the host certificate")
-			case slices.Contains([]string{"Unauthorized", "Forbidden", "NotFound"}, metal.ErrorCode(err)):
+			case metal.ErrorCode(err) == "Forbidden":
 				logger.ErrorContext(ctx, `this host was removed from its region; its VMs keep running; `+
 					`to add it again, run "metald join" with a new token`, "error", err)
 			default:

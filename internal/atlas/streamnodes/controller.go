@@ -1,0 +1,116 @@
+package streamnodes
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Add adds the controller, whose keys are the names of VMs. It needs no finalizer: at startup, each
+// node that belongs to a VM is reconciled, whether or not the VM still exists.
+func (s *Service) Add(m *reconcile.Manager) error {
+	owned := func(e store.Event) []string {
+		if e.Object.Annotations[annotationOwner] == "" {
+			return nil
+		}
+		return []string{e.Object.Name}
+	}
+	return m.Add(reconcile.Controller{
+		Name: "stream-node", Reconciler: reconcile.Func(s.reconcile),
+		Sources: []reconcile.Source{
+			{Query: store.Query{Kind: atlas.VMs.Kind.Name}},
+			{Query: store.Query{Kind: s.Nodes.Kind()}, Keys: owned},
+		},
+	})
+}
+
+// reconcile takes the write lock only if something has to change.
+func (s *Service) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
+	var writes []func(store.Tx) error
+	err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		writes, err = s.plan(r, name)
+		return err
+	})
+	if err != nil || len(writes) == 0 {
+		return reconcile.Result{}, err
+	}
+	return reconcile.Result{}, s.Store.Update(ctx, func(tx store.Tx) error {
+		writes, err := s.plan(tx, name)
+		for i := 0; err == nil && i < len(writes); i++ {
+			err = writes[i](tx)
+		}
+		return err
+	})
+}
+
+// plan returns the writes that bring the VM and the node with the given name into step.
+func (s *Service) plan(r store.Reader, name string) (writes []func(store.Tx) error, _ error) {
+	vm, err := liveVM(r, name)
+	if err != nil {
+		return nil, err
+	}
+	node, err := s.Nodes.Get(r, name)
+	if err != nil {
+		return nil, err
+	}
+	switch {
+	case node == nil || node.Annotations[annotationOwner] == "":
+		node = nil
+	case vm == nil || vm.UID != node.Annotations[annotationOwner]:
+		node = nil
+		writes = append(writes, func(tx store.Tx) error { return s.Nodes.Delete(tx, name) })
+	default:
+		if labels, annotations := nodeMetadata(vm, node); !maps.Equal(labels, node.Labels) || !maps.Equal(annotations, node.Annotations) {
+			writes = append(writes, func(tx store.Tx) error { return s.Nodes.SetMetadata(tx, name, labels, annotations) })
+		}
+	}
+	if vm != nil && setEnrolled(vm, node) {
+		writes = append(writes, func(tx store.Tx) error { return atlas.SaveVM(tx, vm) })
+	}
+	return writes, nil
+}
+
+// nodeMetadata returns the labels and annotations that the node of vm should have. Labels that were
+// set on the node itself are kept, unless the VM has the same key.
+func nodeMetadata(vm *atlas.VM, node *Node) (labels, annotations map[string]string) {
+	labels, annotations = map[string]string{}, map[string]string{}
+	maps.Copy(labels, node.Labels)
+	for key := range strings.SplitSeq(node.Annotations[annotationLabels], ",") {
+		delete(labels, key)
+	}
+	maps.Copy(labels, vm.Labels)
+	maps.Copy(annotations, node.Annotations)
+	annotations[annotationOwner] = vm.UID
+	annotations[annotationLabels] = strings.Join(slices.Sorted(maps.Keys(vm.Labels)), ",")
+	return labels, annotations
+}
+
+// setEnrolled sets the VM's Enrolled condition and reports whether it changed. node is nil if the VM
+// has none.
+func setEnrolled(vm *atlas.VM, node *Node) bool {
+	old := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionEnrolled)
+	var reason, message string
+	switch {
+	case node == nil && old == nil: // not a stream node, or Ready says what its creation waits for
+		return false
+	case node == nil:
+		reason, message = "NodeDeleted", `the VM's node was deleted; run "freehold create node `+vm.Name+`" and enroll the guest by hand, or replace the VM`
+	case node.Enrolled:
+		reason = "Enrolled"
+	default:
+		reason, message = "WaitingForAgent", `the guest has not enrolled yet; it needs cloud-init, systemd, curl and a route to the server; `+
+			`see "journalctl -u freehold-agent" in the guest`
+	}
+	if old != nil && old.Reason == reason {
+		return false
+	}
+	atlas.SetCondition(&vm.Status.Readiness, atlasv1.ConditionEnrolled, message == "", reason, message)
+	return true
+}

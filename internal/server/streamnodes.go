@@ -1,0 +1,68 @@
+package server
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"freehold.dev/freehold/internal/atlas/streamnodes"
+	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// buildStreamNodes connects Atlas to the Hub.
+func (s *Server) buildStreamNodes() error {
+	nodes := &streamnodes.Service{
+		Store: s.Store, Nodes: hubNodes{s.hub.ledger}, Key: s.rootKey.Key("freehold stream node tokens"), Agent: s.config.AgentBinary,
+	}
+	if nodes.Agent == "" {
+		self, err := os.Executable()
+		if err != nil {
+			return fmt.Errorf("locate freehold-agent: %w; set --agent-binary", err)
+		}
+		nodes.Agent = filepath.Join(filepath.Dir(self), "freehold-agent")
+	}
+	// Only the self-signed certificate keeps its key, and guests behind a proxy never see it.
+	if s.config.TLSCert == "" && len(s.config.TrustedProxies) == 0 {
+		nodes.Fingerprint = s.fingerprint
+	}
+	s.atlas.streamNodes = nodes
+	return nodes.Add(s.controllers)
+}
+
+// hubNodes implements [streamnodes.Nodes].
+type hubNodes struct{ ledger *ledger.Ledger }
+
+func (hubNodes) Kind() string { return hub.Nodes.Kind.Name }
+
+func (hubNodes) Get(r store.Reader, name string) (*streamnodes.Node, error) {
+	node, err := hub.Nodes.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &streamnodes.Node{Metadata: node.Metadata, Enrolled: node.Status.Credential != nil}, nil
+}
+
+func (h hubNodes) Create(tx store.Tx, name, token string) error {
+	_, err := h.ledger.RegisterNode(tx, name, nil, ledger.StandingEnrollment(token))
+	return err
+}
+
+func (hubNodes) SetMetadata(tx store.Tx, name string, labels, annotations map[string]string) error {
+	node, err := hub.Nodes.Get(tx, name)
+	if err != nil {
+		return err
+	}
+	node.Labels, node.Annotations = labels, annotations
+	return hub.Nodes.Update(tx, node)
+}
+
+func (h hubNodes) Delete(tx store.Tx, name string) error {
+	_, err := h.ledger.DeleteNode(tx, ledger.Deletion{Node: name, Force: true})
+	return err
+}
