@@ -54,7 +54,7 @@ type Config struct {
 	S3Region         string        `koanf:"s3-region"`
 	S3Creds          string        `koanf:"s3-creds"`
 	MeshPrefix       string        `koanf:"mesh-prefix"`
-	AgentBinary string `koanf:"agent-binary"`
+	AgentBinary      string        `koanf:"agent-binary"`
 	LogLevel         string        `koanf:"log-level"`
 
 	// Version is the release that the server reports.

@@ -68,7 +68,9 @@ func (s *Service) Admit(r store.Reader, vm *atlas.VM) (errs field.ErrorList, _ e
 	if !vm.Spec.StreamNode {
 		return nil, nil
 	}
-	reject := func(message string) { errs = append(errs, field.Forbidden(field.NewPath("spec", "streamNode"), message)) }
+	reject := func(message string) {
+		errs = append(errs, field.Forbidden(field.NewPath("spec", "streamNode"), message))
+	}
 	if egress := vm.Spec.Network.Egress; egress == "mesh" || egress == "none" {
 		reject(`requires spec.network.egress "uplink", so that the agent can reach the server`)
 	}

@@ -282,3 +282,26 @@ func TestForceDeleteNode(t *testing.T) {
 	b.work()
 	fx.expect("n", "orders", "in_sync")
 }
+
+func TestStandingEnrollmentExpiresOnlyAfterItsUse(t *testing.T) {
+	fx := newFixture(t)
+	fx.update(func(tx store.Tx) error {
+		_, err := fx.ledger.RegisterNode(tx, "n", nil, StandingEnrollment("token"))
+		return err
+	})
+	for _, step := range []struct {
+		after time.Duration
+		key   string
+		want  error
+	}{
+		{2 * hub.MaxEnrollmentTTL, "key", nil},
+		{time.Minute, "other", hub.ErrInvalidEnrollment},
+		{time.Minute, "key", nil},
+		{hub.EnrollmentTTL, "key", hub.ErrInvalidEnrollment},
+	} {
+		fx.now = fx.now.Add(step.after)
+		if _, err := fx.tryEnroll("token", step.key, hub.Boot{ID: "b", Seq: 1}); !errors.Is(err, step.want) {
+			t.Fatalf("%+v: error = %v", step, err)
+		}
+	}
+}
