@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
+	"freehold.dev/freehold/internal/atlas/streamnodes"
 	"freehold.dev/freehold/internal/atlas/vms"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -24,6 +25,8 @@ type atlasPlane struct {
 	connect atlas.Connect
 	signer  metal.Signer
 	images  *images.Service
+
+	streamNodes *streamnodes.Service
 }
 
 // atlasResources returns the kinds of Atlas. See [Server.resources].
@@ -35,7 +38,7 @@ func (s *Server) atlasResources() resource.Registry {
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
-		vms.Definition(s.atlas.mesh),
+		s.admitStreamNodes(vms.Definition(s.atlas.mesh)),
 		migrations.Definition(),
 	}
 }
@@ -54,7 +57,12 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := mover.Add(s.controllers); err != nil {
 		return err
 	}
-	machines := vms.New(vms.Config{Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec})
+	if err := s.buildStreamNodes(); err != nil {
+		return err
+	}
+	machines := vms.New(vms.Config{
+		Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec, UserData: s.atlas.streamNodes.UserData,
+	})
 	if err := machines.Add(s.controllers); err != nil {
 		return err
 	}
@@ -104,4 +112,5 @@ func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
 	s.atlas.images.Register(api)
+	s.atlas.streamNodes.Register(api)
 }

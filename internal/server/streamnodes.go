@@ -6,9 +6,13 @@ import (
 	"os"
 	"path/filepath"
 
+	"k8s.io/apimachinery/pkg/util/validation/field"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas/streamnodes"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -30,6 +34,18 @@ func (s *Server) buildStreamNodes() error {
 	}
 	s.atlas.streamNodes = nodes
 	return nodes.Add(s.controllers)
+}
+
+// admitStreamNodes extends the validation of new VMs by that of spec.streamNode.
+func (s *Server) admitStreamNodes(d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
+	validate := d.Validate
+	d.Validate = func(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) (field.ErrorList, error) {
+		if errs, err := validate(c); err != nil || len(errs) > 0 || c.Old != nil {
+			return errs, err
+		}
+		return s.atlas.streamNodes.Admit(c.Tx, c.New)
+	}
+	return d
 }
 
 // hubNodes implements [streamnodes.Nodes].
