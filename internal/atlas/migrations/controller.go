@@ -46,18 +46,18 @@ type Controller struct{ Config }
 // New returns a Controller.
 func New(c Config) *Controller { return &Controller{c} }
 
-// Add registers the migration and drain controllers.
+// Add registers the controllers.
 func (c *Controller) Add(m *reconcile.Manager) error {
-	migrations := store.Query{Kind: atlas.Migrations.Kind.Name}
+	add := func(name string, kind store.Kind, workers int, f reconcile.Func) error {
+		return m.Add(reconcile.Controller{
+			Name: name, Reconciler: f, Workers: workers, BackoffMax: 10 * time.Second,
+			Sources: []reconcile.Source{{Query: store.Query{Kind: kind.Name}}},
+		})
+	}
 	return errors.Join(
-		m.Add(reconcile.Controller{
-			Name: "migration", Reconciler: reconcile.Func(c.reconcile), Workers: workers, BackoffMax: 10 * time.Second,
-			Sources: []reconcile.Source{{Query: migrations}},
-		}),
-		m.Add(reconcile.Controller{
-			Name: "drain", Reconciler: reconcile.Func(c.drain), BackoffMax: 10 * time.Second,
-			Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}},
-		}),
+		add("migration", atlas.Migrations.Kind, workers, c.reconcile),
+		add("migration-adoption", atlas.Hosts.Kind, 4, c.adopt),
+		add("host-drain", atlas.Hosts.Kind, 1, c.drain),
 	)
 }
 

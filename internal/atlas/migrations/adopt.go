@@ -1,0 +1,100 @@
+package migrations
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+const adoptPoll = 10 * time.Second
+
+// adopt takes over the migrations to a host that the store has no record of, as after a restore from
+// a backup. Nothing else would ever finish them. Their VMs appear among the host's unknown ones.
+func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.Result, err error) {
+	var candidates []state
+	err = c.Store.View(ctx, func(r store.Reader) error {
+		host, err := find(r, atlas.Hosts, name)
+		if host == nil {
+			return err
+		}
+		for _, unknown := range host.Status.UnknownVMs {
+			// An ID is the VM's name, possibly truncated, and a suffix.
+			vms, _, err := atlas.VMs.List(r, store.Query{Prefix: unknown.ID[:max(strings.LastIndexByte(unknown.ID, '-'), 1)]})
+			if err != nil {
+				return err
+			}
+			if i := slices.IndexFunc(vms, func(vm *atlas.VM) bool { return vm.Status.ID == unknown.ID }); i >= 0 {
+				source, err := find(r, atlas.Hosts, vms[i].Status.Host)
+				if err != nil {
+					return err
+				}
+				candidates = append(candidates, state{vm: vms[i], source: source, destination: host})
+			}
+		}
+		return nil
+	})
+	for _, s := range candidates {
+		result.After = adoptPoll
+		if s.source != nil && s.vm.Status.Migration == "" && isReady(s.source) && isReady(s.destination) {
+			err = cmp.Or(c.adoptOne(ctx, s), err)
+		}
+	}
+	return result, err
+}
+
+// adoptOne records the migration of s.vm if both hosts are taking part in the same one. That excludes
+// the stale copy on a host that was given up and has returned.
+func (c *Controller) adoptOne(ctx context.Context, s state) error {
+	call, stop := context.WithTimeout(ctx, requestTimeout)
+	defer stop()
+	from, fromErr := c.Connect(s.source).GetVM(call, s.vm.Status.ID)
+	to, toErr := c.Connect(s.destination).GetVM(call, s.vm.Status.ID)
+	switch err := cmp.Or(fromErr, toErr); {
+	case metal.ErrorCode(err) == metalv1.CodeNotFound:
+		return nil
+	case err != nil:
+		return reconcile.Expected(fmt.Errorf("look for a migration of VM %s: %w", s.vm.Name, err))
+	case from.Migration == nil || to.Migration == nil || from.Migration.ID != to.Migration.ID || to.Migration.Role != metalv1.RoleDestination:
+		return nil
+	}
+	return c.Store.Update(ctx, func(tx store.Tx) error {
+		vm, vmErr := find(tx, atlas.VMs, s.vm.Name)
+		host, hostErr := find(tx, atlas.Hosts, s.destination.Name)
+		if vm == nil || host == nil || vm.UID != s.vm.UID || vm.Status.Migration != "" || vm.Status.Host != s.source.Name {
+			return cmp.Or(vmErr, hostErr)
+		}
+		switch waiting, err := Unfinished(tx, vm); {
+		case err != nil:
+			return err
+		case waiting != nil:
+			fail(&waiting.Status, reasonCanceled, "the hosts are already moving the VM")
+			if err := atlas.Migrations.Update(tx, waiting); err != nil {
+				return err
+			}
+		}
+		m := newMigration(vm, "")
+		m.Labels, m.Status.ID, m.Status.Destination, m.Status.StartedAt = nil, to.Migration.ID, host.Name, time.Now().UTC()
+		report(&m.Status, atlasv1.MigrationCopying, "resuming a migration that the hosts had begun")
+		if err := atlas.Migrations.Create(tx, m); err != nil {
+			return err
+		}
+		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == to.ID })
+		if err := atlas.SaveHost(tx, host); err != nil {
+			return err
+		}
+		d := &to.Desired
+		atlas.Reserve(vm, host.Name, atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB})
+		vm.Status.Migration = m.Name
+		return atlas.SaveVM(tx, vm)
+	})
+}
