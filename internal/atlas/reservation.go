@@ -1,6 +1,7 @@
 package atlas
 
 import (
+	"encoding/json"
 	"errors"
 	"slices"
 
@@ -60,19 +61,27 @@ func SaveVM(tx store.Tx, vm *VM) error {
 
 // SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs.
 func SaveHost(tx store.Tx, host *Host) error {
-	vms, err := FindVMs(tx, ByHost, host.Name)
+	vms, err := tx.List(store.Query{Kind: VMs.Kind.Name, Index: ByHost, Value: host.Name})
 	if err != nil {
 		return err
 	}
 	var sum atlasv1.Resources
-	for _, vm := range vms {
-		size, _ := Reserved(vm, host.Name)
-		sum = sum.Add(size)
+	for _, vm := range vms.Objects {
+		// Decoding whole VMs would be most of the cost of a placement.
+		var status struct{ Reservations []atlasv1.Reservation }
+		if err := json.Unmarshal(vm.Status, &status); err != nil {
+			return store.DecodeError(err)
+		}
+		for _, r := range status.Reservations {
+			if r.Host == host.Name {
+				sum = sum.Add(r.Resources)
+			}
+		}
 	}
 	for _, vm := range host.Status.UnknownVMs {
 		sum = sum.Add(vm.Resources)
 	}
-	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(len(vms) + len(host.Status.UnknownVMs))}
+	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(vms.Total + len(host.Status.UnknownVMs))}
 	if host.Status.Allocated.VirtualMachines > 0 && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
 		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
 	}

@@ -52,13 +52,15 @@ type Controller struct {
 	gates map[string]*gate
 	// refusals has the VMs whose host recently refused to resize them.
 	refusals map[string]refusal
+	// echoes has the VMs that are being reconciled, or whose last reconcile has written them.
+	echoes map[string]echo
 }
 
 // New returns a controller. It does nothing until it is added to a running manager.
 func New(cfg Config) *Controller {
 	return &Controller{
 		cfg: cfg, wake: func(string, string) {},
-		reports: map[string]*hostReport{}, gates: map[string]*gate{}, refusals: map[string]refusal{},
+		reports: map[string]*hostReport{}, gates: map[string]*gate{}, refusals: map[string]refusal{}, echoes: map[string]echo{},
 	}
 }
 
@@ -72,13 +74,77 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 		}),
 		m.Add(reconcile.Controller{
 			Name: vmName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.VMs.Kind.Name}}},
-			Reconciler: reconcile.Func(c.reconcile), Workers: workers, BackoffMax: slowPoll,
+			Reconciler: reconcile.Func(c.reconcileUnlessEcho), Workers: workers, BackoffMax: slowPoll,
 		}),
 		m.Add(reconcile.Controller{
 			Name: reportsName, Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Hosts.Kind.Name}}},
 			Reconciler: reconcile.Func(c.compareReport), Debounce: 100 * time.Millisecond, MaxDebounce: time.Second, BackoffMax: slowPoll,
 		}),
 	)
+}
+
+// echo is the outcome of a reconcile that wrote its VM, and so caused another one.
+type echo struct {
+	revision int64
+	result   reconcile.Result
+}
+
+// reconcileUnlessEcho skips a reconcile whose only cause is the previous one, which would otherwise
+// double the calls to hosts.
+func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (result reconcile.Result, err error) {
+	c.mu.Lock()
+	last := c.echoes[name]
+	c.echoes[name] = echo{}
+	c.mu.Unlock()
+	var written int64
+	defer func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if _, quiet := c.echoes[name]; quiet && written != 0 && err == nil {
+			c.echoes[name] = echo{written, result}
+		} else {
+			delete(c.echoes, name)
+		}
+	}()
+
+	r := &run{Controller: c}
+	err = c.cfg.Store.View(ctx, func(v store.Reader) error {
+		o, err := v.Get(atlas.VMs.Kind.Name, name)
+		if errors.Is(err, store.ErrNotFound) {
+			return nil
+		}
+		if err == nil && o.Revision == last.revision {
+			result = last.result
+			return nil
+		}
+		if err == nil {
+			r.vm, err = atlas.VMs.Decode(o)
+		}
+		if err == nil && r.vm.Status.Host != "" {
+			r.host, err = find(v, atlas.Hosts, r.vm.Status.Host)
+		}
+		return err
+	})
+	if err != nil || r.vm == nil || r.vm.Status.Host == "" && !r.vm.Deleting() {
+		return result, err
+	}
+	read := r.vm.Revision
+	result, err = r.reconcile(ctx)
+	if errors.Is(err, errSuperseded) || errors.Is(err, store.ErrConflict) {
+		return reconcile.Result{}, nil // the change has queued the VM again
+	}
+	if r.vm.Revision != read {
+		written = r.vm.Revision
+	}
+	return result, err
+}
+
+// wakeVM has a VM reconciled for a cause other than a change to it.
+func (c *Controller) wakeVM(name string) {
+	c.mu.Lock()
+	delete(c.echoes, name)
+	c.mu.Unlock()
+	c.wake(vmName, name)
 }
 
 // gate limits the concurrent reconciles of one host's VMs, without making workers wait.

@@ -50,24 +50,14 @@ func fromHost(seen *metalv1.VM, err error) (*metalv1.VM, error) {
 	return seen, nil
 }
 
-func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
-	r := &run{Controller: c}
-	err := c.cfg.Store.View(ctx, func(v store.Reader) (err error) {
-		if r.vm, err = find(v, atlas.VMs, name); err == nil && r.vm != nil && r.vm.Status.Host != "" {
-			r.host, err = find(v, atlas.Hosts, r.vm.Status.Host)
-		}
-		return err
-	})
-	if err != nil || r.vm == nil || r.vm.Status.Host == "" && !r.vm.Deleting() {
-		return reconcile.Result{}, err
-	}
+func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 	r.id, r.stored = atlas.MetalID(&r.vm.Metadata), cloneStatus(r.vm.Status)
 	if r.host != nil && isReady(r.host) {
-		if !c.enter(r.host.Name, name) {
+		if !r.enter(r.host.Name, r.vm.Name) {
 			return reconcile.Result{After: maxPoll}, nil
 		}
-		defer c.leave(r.host.Name)
-		r.client = c.cfg.Connect(r.host)
+		defer r.leave(r.host.Name)
+		r.client = r.cfg.Connect(r.host)
 	}
 
 	limited, cancel := context.WithTimeout(ctx, hostTimeout)
@@ -82,8 +72,6 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		err = r.save(ctx)
 	}
 	switch {
-	case errors.Is(err, errSuperseded), errors.Is(err, store.ErrConflict):
-		return reconcile.Result{}, nil // the change has queued the VM again
 	case err != nil:
 		return reconcile.Result{}, err
 	case failed:
@@ -175,7 +163,7 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 		return verdict{}, err
 	case seen.Migration != nil:
 		s.State = stateOf(&seen.Observed)
-		return waiting(paceSlow, reasonMigrating,
+		return waiting(paceFast, reasonMigrating,
 			"host %s has locked the VM for migration %s, which the server is not running; finish or abort it through the destination's API",
 			s.Host, seen.Migration.ID), nil
 	case r.vm.Deleting() || r.relocating():

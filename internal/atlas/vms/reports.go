@@ -108,7 +108,7 @@ func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport
 		before, known := report.compared[id]
 		changed := known && now.Generation != before.Generation
 		if all || vm.Status.Host == host && (!found && vm.Status.State != atlasv1.StateLost || found && (changed || differs(vm, &now.Observed))) {
-			c.wake(vmName, vm.Name)
+			c.wakeVM(vm.Name)
 		}
 	}
 	for id := range unexpected {
@@ -123,7 +123,7 @@ func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport
 		}
 		for _, vm := range candidates {
 			if vm.Status.State == atlasv1.StateLost && atlas.MetalID(&vm.Metadata) == id {
-				c.wake(vmName, vm.Name)
+				c.wakeVM(vm.Name)
 			}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
@@ -18,7 +19,7 @@ import (
 )
 
 // batchSize bounds a transaction of the scheduler, for which all other writers wait.
-const batchSize = 100
+const batchSize = 200
 
 var unplaced = store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.ByHost, Value: atlas.Unplaced}
 
@@ -59,7 +60,9 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 		return reconcile.Result{}, err
 	}
 	for names := range slices.Chunk(names, batchSize) {
+		var took time.Duration
 		err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
+			defer func(start time.Time) { took = time.Since(start) }(time.Now())
 			b := &batch{tx: tx, mesh: c.cfg.Mesh, sources: map[[2]string]images.Source{}, failures: map[any]verdict{}}
 			for _, name := range names {
 				if err := b.schedule(name); err != nil {
@@ -70,6 +73,11 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 		})
 		if err != nil {
 			return reconcile.Result{}, err
+		}
+		// Leave half of the time to other writers. This also lets the next batch fill up.
+		select {
+		case <-ctx.Done():
+		case <-time.After(took):
 		}
 	}
 	return reconcile.Result{}, nil
