@@ -62,6 +62,13 @@ func Definition(mesh netip.Prefix, admit ...Admit) *resource.Definition[atlasv1.
 		},
 		Default:  setDefaults,
 		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh, admit) },
+		BeforeDelete: func(_ context.Context, c *change) error {
+			// Deleting is a way out of every stall, but changes no generation to tell waiting clients so.
+			vm := *c.Old
+			vm.Status = cloneStatus(vm.Status)
+			atlas.RemoveCondition(&vm.Status.Readiness, meta.ConditionStalled)
+			return atlas.VMs.Update(c.Tx, &vm)
+		},
 		AfterWrite: func(_ context.Context, c *change) error {
 			if !c.Removed {
 				return nil

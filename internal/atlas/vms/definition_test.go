@@ -127,6 +127,16 @@ func TestUpdate(t *testing.T) {
 	})
 }
 
+func TestDeletionClearsStalled(t *testing.T) {
+	inRegion(t, nil, func(t *testing.T, f *fixture) {
+		f.create("web")
+		f.await("web", "is stalled", isStalled)
+		f.stop()
+		f.delete("web")
+		equal(t, "stalled", isStalled(f.vm("web")), false)
+	})
+}
+
 func TestForcedRemovalLeaksNothing(t *testing.T) {
 	inRegion(t, []string{"h1"}, func(t *testing.T, f *fixture) {
 		f.addPool("192.0.2.10-192.0.2.10")
