@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto/hmac"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -125,6 +127,8 @@ func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 	switch err := s.addFile(ctx, img, file, received); {
 	case errors.As(received.err, new(*rest.Problem)):
 		return received.err
+	case errors.Is(received.err, os.ErrDeadlineExceeded):
+		return &rest.Problem{Status: http.StatusRequestTimeout, Reason: rest.ReasonBadRequest, Message: fmt.Sprintf("upload %s: %s", file, errStalled)}
 	case received.err != nil:
 		return rest.BadRequest("upload %s: read the request body: %s", file, received.err)
 	case errors.Is(err, store.ErrNotFound):
