@@ -68,11 +68,13 @@ func TestConnect(t *testing.T) {
 		sign := func(ca *pki.CA, name string, role pki.Role) pki.Pair {
 			return pki.Pair{Certificate: must(ca.Sign(key, pki.Subject{Name: name, Role: role, Hosts: []string{address}}, time.Now())), Key: m.key}
 		}
+		longAgo := time.Now().Add(-pki.CertificateValidity - time.Hour)
 		for _, impostor := range []struct {
 			pair pki.Pair
 			want string
 		}{
 			{sign(must(pki.NewCA("other", time.Now())), "h1", pki.Node), "unknown authority"},
+			{pki.Pair{Certificate: must(ca.Sign(key, pki.Subject{Name: "h1", Role: pki.Node, Hosts: []string{address}}, longAgo)), Key: m.key}, "expired"},
 			{sign(ca, "h2", pki.Node), `not to host "h1"`},
 			{sign(ca, "h1", pki.Atlas), `not to host "h1"`},
 			{must(ca.Issue(pki.Subject{Name: "h1", Role: pki.Node, Hosts: []string{address}}, time.Now())), "joined with"},
@@ -94,12 +96,11 @@ func TestConnect(t *testing.T) {
 			}
 			pass(pollInterval)
 		}
-		pass(pki.CertificateValidity)
-		if err := call(joined); err == nil {
-			t.Error("accepted an expired certificate")
-		}
-		if err := call(pki.Pair{Certificate: []byte(f.renew(m, 200, "").Certificate), Key: m.key}); err != nil {
-			t.Errorf("after both first certificates have expired: %v", err)
+		pass(idleTimeout)
+		old := must(ca.Issue(pki.Subject{Name: clientName, Role: pki.Atlas}, longAgo))
+		c.certificate.Store(new(must(tls.X509KeyPair(old.Certificate, old.Key))))
+		if err := call(joined); err != nil || dials.Load() != 2 {
+			t.Errorf("with an expired client certificate, after %d dials: %v", dials.Load(), err)
 		}
 	})
 }

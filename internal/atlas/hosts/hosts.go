@@ -67,7 +67,7 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 			names = append(names, vm.ID+" (unknown)")
 		}
 		if len(names) > 0 {
-			return rest.Conflict("host %q has virtual machines: %s; drain the host or delete them, or delete it with force if it is dead",
+			return rest.Conflict("host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
 				c.Name, abbreviate(names))
 		}
 	}

@@ -280,7 +280,7 @@ func TestRenew(t *testing.T) {
 		ca := f.admit(m).CA
 		f.renew(machine{m.Host, must(pki.NewKey())}, 403, "another key")
 
-		pass(pki.CertificateValidity + time.Hour)
+		atlastest.Edit(f.Region, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Certificate.ExpiresAt = time.Now().Add(-time.Hour) })
 		want := newExpiry()
 		f.renew(m, 200, "")
 		before := f.writes()
