@@ -136,11 +136,21 @@ func (c *Client) OpenConsole(ctx context.Context, id string, mode metalv1.Consol
 // OpenLocalConsole is like [Client.OpenConsole], but connects to the console.sock file in metald's
 // base directory. It requires root instead of a certificate and token.
 func OpenLocalConsole(ctx context.Context, socketPath, id string, mode metalv1.ConsoleMode) (*websocket.Conn, error) {
+	return local(socketPath).OpenConsole(ctx, id, mode, "")
+}
+
+// DeleteLocalVM is like [Client.DeleteVM], but connects like [OpenLocalConsole].
+func DeleteLocalVM(ctx context.Context, socketPath, id string) error {
+	_, err := local(socketPath).do(ctx, http.MethodDelete, vmPath(id), nil, nil)
+	return err
+}
+
+func local(socketPath string) *Client {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, "unix", socketPath)
 		},
 	}
-	return New("http://localhost", &http.Client{Transport: transport}).OpenConsole(ctx, id, mode, "")
+	return New("http://localhost", &http.Client{Transport: transport})
 }

@@ -1,9 +1,12 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
+	"time"
 
 	"github.com/coder/websocket"
 	"github.com/spf13/cobra"
@@ -68,6 +71,36 @@ func vmCommand() *cobra.Command {
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return settings.Load(cmd, envPrefix, &cfg) },
 	}
 	settings.DataDirFlag(cmd.PersistentFlags(), "base-dir", defaultBaseDir, `data directory of the host (--data for "metald dev")`)
-	cmd.AddCommand(list, describe, attach)
+	cmd.AddCommand(list, describe, attach, deleteVMCommand(&cfg))
+	return cmd
+}
+
+func deleteVMCommand(cfg *daemon.Config) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "delete ID", Short: "Delete a virtual machine that the server does not know", Args: cobra.ExactArgs(1),
+		Long: `Stop a virtual machine and erase its disk. This is for a VM that the server reports as unknown.
+Delete any other with "freehold delete vm", or it becomes Lost.`,
+	}
+	yes := cmd.Flags().Bool("yes", false, "confirm that the disk is to be erased")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if _, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0]); err != nil {
+			return err
+		}
+		if !*yes {
+			return fmt.Errorf("deleting virtual machine %q erases its disk; confirm with --yes", args[0])
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), time.Minute)
+		defer cancel()
+		_, err := fspath.Socket(console.SocketPath(cfg.BaseDir), func(address string) (struct{}, error) {
+			return struct{}{}, metal.DeleteLocalVM(ctx, address, args[0])
+		})
+		if errors.Is(err, os.ErrNotExist) {
+			return errors.New("metald is not running; start it to delete a virtual machine")
+		}
+		if err == nil {
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "virtual machine %s is being deleted\n", args[0])
+		}
+		return err
+	}
 	return cmd
 }

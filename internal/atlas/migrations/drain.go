@@ -138,7 +138,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		r.add(vm.Name, fmt.Sprintf("migration %s: %s", m.Name, message(m)))
 	}
 	for _, vm := range host.Status.UnknownVMs {
-		r.add(vm.ID, "the server does not know this VM and cannot move it; delete it on the host, or remove the host with force")
+		r.add(vm.ID, `the server does not know this VM and cannot move it; delete it on the host with "metald vm delete", or remove the host with force`)
 	}
 	return r, nil
 }

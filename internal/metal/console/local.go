@@ -20,8 +20,8 @@ import (
 // SocketPath returns the path of the local console socket, which only root can open.
 func SocketPath(baseDir string) string { return filepath.Join(baseDir, "console.sock") }
 
-// serveLocal serves the console route on the local socket. It requires no token, because anyone who
-// can open the socket can also read the disks.
+// serveLocal serves consoles and the deletion of VMs on the local socket. It requires no token,
+// because anyone who can open the socket can also read and erase the disks.
 func (b *Broker) serveLocal(ctx context.Context) error {
 	l, err := listenLocal(SocketPath(b.cfg.BaseDir))
 	if err != nil {
@@ -36,19 +36,31 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 		}
 		h, err := b.Open(r.Context(), token.Grant{VM: r.PathValue("id"), Mode: mode, User: "root@host"})
 		if err != nil {
-			status := http.StatusServiceUnavailable
-			switch {
-			case errors.Is(err, vm.ErrNotFound):
-				status = http.StatusNotFound
-			case errors.Is(err, vm.ErrConflict):
-				status = http.StatusConflict
-			}
-			http.Error(w, err.Error(), status)
+			failLocal(w, err)
 			return
 		}
 		h.ServeHTTP(w, r)
 	})
+	mux.HandleFunc("DELETE /v1/vms/{id}", func(w http.ResponseWriter, r *http.Request) {
+		if err := b.cfg.DeleteVM(r.Context(), r.PathValue("id")); err != nil {
+			failLocal(w, err)
+			return
+		}
+		b.cfg.Logger.InfoContext(r.Context(), "virtual machine deleted on the local socket", "vm", r.PathValue("id"))
+		w.WriteHeader(http.StatusAccepted)
+	})
 	return rest.Serve(ctx, l, mux, rest.ServeOptions{Logger: b.cfg.Logger})
+}
+
+func failLocal(w http.ResponseWriter, err error) {
+	status := http.StatusServiceUnavailable
+	switch {
+	case errors.Is(err, vm.ErrNotFound):
+		status = http.StatusNotFound
+	case errors.Is(err, vm.ErrConflict):
+		status = http.StatusConflict
+	}
+	http.Error(w, err.Error(), status)
 }
 
 // listenLocal listens on a Unix socket, replacing a stale one. The caller must remove it.

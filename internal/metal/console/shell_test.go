@@ -298,6 +298,23 @@ func (b *lockedBuffer) String() string {
 	return b.buf.String()
 }
 
+func TestLocalDelete(t *testing.T) {
+	d := newFixture(t)
+	d.config.DeleteVM = func(_ context.Context, id string) error { return map[string]error{"locked": vm.ErrConflict}[id] }
+	d.restart()
+	ctx, cancel := context.WithCancel(t.Context())
+	served := make(chan error, 1)
+	go func() { served <- d.broker.Run(ctx) }()
+	wait.NoError(t, "a deletion is accepted", func() error { return metal.DeleteLocalVM(ctx, SocketPath(d.base), "a") })
+	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked"); err == nil || !strings.Contains(err.Error(), "409") {
+		t.Errorf("deleting a locked VM: %v", err)
+	}
+	cancel()
+	if err := <-served; err != nil {
+		t.Error(err)
+	}
+}
+
 func TestLocalConsole(t *testing.T) {
 	d := newFixture(t)
 	s, _ := d.withSSHD("a")

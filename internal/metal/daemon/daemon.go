@@ -235,6 +235,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.consoles = console.New(console.Config{
 		Store: d.store, BaseDir: cfg.BaseDir, Dial: d.network.Dial, Keys: d.guests, Logger: d.logger, Registry: registry,
+		DeleteVM: func(ctx context.Context, id string) error { return d.vms.Delete(ctx, id) },
 	})
 	d.controller = controller.New(controller.Config{
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase,
