@@ -22,7 +22,7 @@ type VirtualMachineSpec struct {
 	Restarts       int64             `json:"restarts,omitempty" doc:"Incrementing this restarts the VM, or starts a guest that powered itself off."`
 	Hostname       string            `json:"hostname,omitempty" doc:"The guest's hostname. The default is the VM's name. Cannot be changed."`
 	SSHKeys        []string          `json:"sshKeys,omitempty" doc:"Lines of an authorized_keys file."`
-	UserData       string            `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role. Cannot be changed."`
+	UserData       string            `json:"userData,omitempty" doc:"NoCloud user data of at most 64 KiB. Redacted for the view role, and in a tenant's VMs for all roles. Cannot be changed."`
 	UserDataBase64 string            `json:"userDataBase64,omitempty" doc:"Binary user data in base64, instead of userData."`
 	Metadata       map[string]string `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
 	Network        Network           `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`

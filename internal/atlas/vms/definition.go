@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
@@ -23,7 +24,7 @@ import (
 
 type change = resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
 
-// redacted replaces user data for the view role. In an update, it keeps the stored value.
+// redacted replaces user data that the caller may not read. In an update, it keeps the stored value.
 const redacted = "[redacted]"
 
 const (
@@ -75,13 +76,21 @@ func Definition(mesh netip.Prefix, admit ...Admit) *resource.Definition[atlasv1.
 			}
 			return releaseRemoved(c.Tx, c.Old)
 		},
-		Redact: func(s *atlasv1.VirtualMachineSpec) {
-			for _, data := range []*string{&s.UserData, &s.UserDataBase64} {
-				if *data != "" {
-					*data = redacted
-				}
+		Redact: redact,
+		Derive: func(vm *atlasv1.VirtualMachine) {
+			// A machine's configuration contains its tenant's secrets, which no role may read.
+			if vm.Metadata.Labels[cloudv1.LabelTenant] != "" {
+				redact(&vm.Spec)
 			}
 		},
+	}
+}
+
+func redact(s *atlasv1.VirtualMachineSpec) {
+	for _, data := range []*string{&s.UserData, &s.UserDataBase64} {
+		if *data != "" {
+			*data = redacted
+		}
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
@@ -43,6 +44,10 @@ var (
 )
 
 func validate(c *change, mesh netip.Prefix, admit []Admit) (field.ErrorList, error) {
+	const tenant = cloudv1.LabelTenant // it keeps the user data redacted
+	if c.Old != nil && c.Old.Labels[tenant] != "" && c.New.Labels[tenant] != c.Old.Labels[tenant] {
+		return field.ErrorList{field.Forbidden(field.NewPath("metadata", "labels").Key(tenant), "cannot be changed")}, nil
+	}
 	if c.Old != nil && resource.EqualJSON(c.New.Spec, c.Old.Spec) {
 		return nil, nil
 	}
