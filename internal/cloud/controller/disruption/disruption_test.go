@@ -132,3 +132,28 @@ func TestScaleUpBlocksRestart(t *testing.T) {
 		t.Error("restart allowed while cp-3 is being created")
 	}
 }
+
+func TestMoveBlocker(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(clustertest.Builder)
+		want   string
+	}{
+		"idle":             {func(clustertest.Builder) {}, ""},
+		"self unhealthy":   {func(s clustertest.Builder) { s.At("cp-0").Status.Ready = false }, ""},
+		"worker unhealthy": {func(s clustertest.Builder) { s.At("w-0").Status.Ready = false }, ""},
+		"peer unhealthy":   {func(s clustertest.Builder) { s.At("cp-1").Status.Ready = false }, "is not healthy"},
+		"peer just left":   {func(s clustertest.Builder) { s.At("cp-1").Status.Connected = false }, "is not healthy"},
+		"peer restarting":  {func(s clustertest.Builder) { s.At("cp-1").Spec.Restart = &cloudv1.Restart{StartedAt: &clustertest.Now} }, "is restarting"},
+		"alone":            {func(s clustertest.Builder) { s.Machines = s.Machines[:1]; s.Machines[0].Status.Ready = false }, ""},
+		"tenant deleted": {func(s clustertest.Builder) {
+			s.At("cp-1").Status.Ready, s.Tenant.DeletionTimestamp = false, &clustertest.Now
+		}, ""},
+	} {
+		s := clustertest.Full()
+		c.change(s)
+		address, _, _ := strings.Cut(s.At("cp-0").Spec.ManagementAddress, ":")
+		if got := MoveBlocker(s.Snapshot, address); (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
