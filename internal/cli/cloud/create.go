@@ -20,6 +20,7 @@ import (
 type groupFlags struct {
 	provider  string
 	selector  string
+	image     string
 	addresses []string
 }
 
@@ -27,19 +28,27 @@ func (f *groupFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.provider, "provider", "metal", "provider of the machines")
 	cmd.Flags().StringVar(&f.selector, "selector", "", "for the metal provider, a label selector for unassigned machines")
 	cmd.Flags().StringSliceVar(&f.addresses, "address", nil, "for the metal provider, the addresses of the machines, as HOST[:PORT]")
+	cmd.Flags().StringVar(&f.image, "image", "", "for the atlas provider, the Talos image of the VMs; default: from the server's --provider-defaults")
 }
 
 // config returns a node group's providerConfig.
 func (f *groupFlags) config(addresses []string) (json.RawMessage, error) {
+	config := map[string]any{}
 	switch {
 	case len(addresses) == 1:
-		return json.Marshal(map[string]string{"address": addresses[0]})
+		config["address"] = addresses[0]
 	case len(addresses) > 1:
-		return json.Marshal(map[string][]string{"addresses": addresses})
+		config["addresses"] = addresses
 	case f.selector != "":
-		return json.Marshal(map[string]string{"selector": f.selector})
+		config["selector"] = f.selector
 	}
-	return nil, nil
+	if f.image != "" {
+		config["image"] = f.image
+	}
+	if len(config) == 0 {
+		return nil, nil
+	}
+	return json.Marshal(config)
 }
 
 type tenantFlags struct {
@@ -61,6 +70,7 @@ func (a *app) createTenantCommand() *cobra.Command {
 		Long: "Create a tenant (a Kubernetes cluster). --control-planes and --workers also create the node groups\n" +
 			"NAME-control-plane and NAME-worker.",
 		Example: "  freehold create tenant prod --control-planes 3 --workers 5 --wait\n" +
+			"  freehold create tenant prod --provider atlas --image talos --control-planes 3 --workers 5\n" +
 			"  freehold create tenant lab --control-planes 1 --address 10.0.0.9\n" +
 			"  freehold create tenant prod --kubernetes-version 1.34.2 --endpoint https://prod.example.com:6443",
 		Args: cmdutil.ExactArgs("NAME"),

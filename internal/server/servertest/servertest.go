@@ -58,11 +58,14 @@ func New(t testing.TB) *Server { return Start(t, Config(t)) }
 func Start(t testing.TB, config server.Config) *Server { return start(t, config, &http.Transport{}) }
 
 // NewInMemory is like [New] but uses an in-memory network, so it works in virtual time. The server
-// is reachable only through HTTPClient.
-func NewInMemory(t testing.TB) *Server {
+// is reachable only through HTTPClient. edits change its configuration.
+func NewInMemory(t testing.TB, edits ...func(*server.Config)) *Server {
 	var network memnet.Network
 	config := Config(t)
 	config.Listen, config.Hooks.Listen = "127.0.0.1:8080", network.Listen
+	for _, edit := range edits {
+		edit(&config)
+	}
 	return start(t, config, &http.Transport{DialContext: network.Dial})
 }
 
