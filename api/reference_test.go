@@ -41,7 +41,7 @@ func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 	tests := testNames(t, "..")
 	row := regexp.MustCompile("(?m)^\\| `([A-Z]+ /[^`]*)` \\| (\\w+) \\| (.*) \\|$")
 	name := regexp.MustCompile("`(Test\\w+)`")
-	for _, page := range []string{"cloud-api.md", "hub-api.md"} {
+	for _, page := range []string{"cloud-api.md", "hub-api.md", "atlas-api.md"} {
 		text, err := os.ReadFile(filepath.Join("../docs/reference", page))
 		if err != nil {
 			t.Fatal(err)
@@ -56,7 +56,9 @@ func TestReferenceListsEveryRouteWithItsTests(t *testing.T) {
 			if op.Access != role {
 				t.Errorf("%s: %s needs the role %s, not %s", page, route, op.Access, role)
 			}
-			delete(optional, op.Tags[0])
+			if page != "atlas-api.md" { // it omits the generic routes
+				delete(optional, op.Tags[0])
+			}
 			delete(want, route)
 			if !name.MatchString(m[3]) {
 				t.Errorf("%s: %s has no test", page, route)
