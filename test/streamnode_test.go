@@ -75,7 +75,7 @@ exec sh -c "$2"`
 func TestStreamNode(t *testing.T) {
 	t.Parallel()
 	p := startServer(t, t.TempDir())
-	host, cli, disk := joinSimulatedHost(t, p), newEdge(t, p, "other").cli, guestDisk(t.TempDir())
+	host, cli, disk := joinSimulatedHost(t, p), edge{&node{t: t, data: t.TempDir()}, p}.cli, guestDisk(t.TempDir())
 	image := filepath.Join(t.TempDir(), "disk.raw")
 	if err := os.WriteFile(image, make([]byte, 1<<20), 0o600); err != nil {
 		t.Fatal(err)
