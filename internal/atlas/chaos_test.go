@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"net/http"
 	"net/netip"
 	"slices"
 	"sync"
@@ -34,8 +35,8 @@ import (
 var chaosSeed = flag.Uint64("chaos.seed", 0, "run TestChaos with only this seed")
 
 // TestChaos runs the controllers of hosts, VMs, migrations and drains together, under random
-// requests, host outages, lost responses and restarts. A seed fixes the actions, but not how the
-// controllers interleave.
+// requests, host outages, lost responses and restarts. A seed fixes the actions, but not the delays
+// or how the controllers interleave.
 func TestChaos(t *testing.T) {
 	seeds := []uint64{1, 2}
 	for !testing.Short() && len(seeds) < 30 {
@@ -96,14 +97,34 @@ func newChaos(t *testing.T, seed uint64) *chaos {
 	return c
 }
 
+// slowLink delays requests and responses, so that controllers act on stale ones and are stopped in
+// the middle of calls.
+type slowLink struct{ host *atlastest.Host }
+
+func (l slowLink) RoundTrip(req *http.Request) (*http.Response, error) {
+	delay := func() {
+		select {
+		case <-time.After(rand.N(20*time.Millisecond) * rand.N[time.Duration](6) * rand.N[time.Duration](6)):
+		case <-req.Context().Done():
+		}
+	}
+	delay()
+	defer delay()
+	return l.host.RoundTrip(req)
+}
+
+func (c *chaos) connect(h *atlas.Host) *metal.Client {
+	return metal.New("https://"+h.Name, &http.Client{Transport: slowLink{c.Host(h.Name)}})
+}
+
 func (c *chaos) start() {
 	signer := metal.Signer{KeyID: "test", Key: ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))}
 	machines := vms.New(vms.Config{
-		Store: c.Store, Connect: c.Connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec,
+		Store: c.Store, Connect: c.connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec,
 	})
-	stopManager := c.Run(machines.Add, migrations.New(migrations.Config{Store: c.Store, Connect: c.Connect, Signer: signer}).Add)
+	stopManager := c.Run(machines.Add, migrations.New(migrations.Config{Store: c.Store, Connect: c.connect, Signer: signer}).Add)
 	syncer := hosts.NewSyncer(hosts.Config{
-		Store: c.Store, Connect: c.Connect, Logger: slog.New(slog.DiscardHandler),
+		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe,
 	})
 	ctx, cancel := context.WithCancel(c.t.Context())
