@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|debian-guest|taloslab
-# Five of these are directories: postgres (the server binaries), guest and debian-guest (VM images),
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|talosim-guest|debian-guest|taloslab
+# Six of these are directories: postgres (the server binaries), guest, talosim-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
@@ -108,6 +108,24 @@ guest() {
 		echo "building the guest for VM tests (once; it goes to $dir)" >&2
 		mkdir -p "$cache"
 		(cd "$root" && PATH=$PATH:/usr/sbin:/sbin go run ./tools/guest/build -o "$dir" -packages "$cache/guest-packages") >&2
+	fi
+	echo "$dir"
+}
+
+# talosim_guest prints the directory of the guest that simulates Talos, building it if necessary.
+talosim_guest() {
+	base=$(guest)
+	cd "$root"
+	# Only this module's packages have no version.
+	sources=$(CGO_ENABLED=0 go list -deps -f '{{with .Module}}{{if .Main}}{{range $.GoFiles}}{{slice $.ImportPath (len $.Module.Path)}}/{{.}} {{end}}{{end}}{{end}}' ./tools/guest/talosim)
+	key=$({
+		basename "$base"
+		for file in $sources /go.mod /tools/guest/talosim.sh; do cat ".$file"; done
+	} | sha256sum | cut -c 1-16)
+	dir=$cache/talosim-guest-$key
+	if [ ! -e "$dir/SHA256SUMS" ]; then
+		echo "==> Building the guest that simulates Talos (once; cached in $dir)" >&2
+		PATH=$PATH:/usr/sbin:/sbin tools/guest/talosim.sh "$base" "$dir" >&2
 	fi
 	echo "$dir"
 }
@@ -226,6 +244,10 @@ guest)
 	qemu >/dev/null # needed to build and boot the image
 	guest
 	;;
+talosim-guest)
+	qemu >/dev/null
+	talosim_guest
+	;;
 debian-guest)
 	qemu >/dev/null
 	debian_guest
@@ -234,7 +256,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -245,6 +245,10 @@ func (s *session) peerSession(node string) (*session, error) {
 		open := t != nil && m.link == linkUp && !t.ended
 		up := open && t.apid && t.cluster != nil
 		maintenance := open && t.cluster == nil && t.stage == runtime.MachineStageMaintenance
+		if t == s && s.m.sim.networked {
+			// A real machine reaches its own translated address through its host.
+			named = named || slices.Contains(s.cfg.Machine().Security().CertSANs(), node)
+		}
 		m.mu.Unlock()
 		switch {
 		case !named:

@@ -196,7 +196,7 @@ func (s *session) activate(cfg config.Provider) {
 	s.m.mu.Lock()
 	s.cfg = cfg
 	s.cfgRev++
-	s.hostname = hostnameOf(cfg, s.nodeID)
+	s.hostname = hostnameOf(cfg, s.m.rec.Hostname, s.nodeID)
 	s.m.mu.Unlock()
 	before := s.m.Address()
 	s.m.configureAddress(talos.StaticAddresses(cfg)) // This may cut off the response.

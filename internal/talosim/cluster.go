@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -18,6 +19,7 @@ import (
 type clusterRecord struct {
 	ID      string          `json:"id"`
 	Members []member        `json:"members,omitempty"`
+	Seen    []uint64        `json:"seen,omitempty"`
 	Objects json.RawMessage `json:"objects,omitempty"`
 }
 
@@ -29,9 +31,11 @@ type cluster struct {
 	kube *kubeapi.Store
 	// notify signals any change to the membership, a machine or a Kubernetes object.
 	notify notifier
+	peers  peers
 
 	mu      sync.Mutex
 	members []member
+	seen    []uint64 // see membership
 	pending map[string]time.Time
 	saveMu  sync.Mutex
 }
@@ -43,7 +47,8 @@ func clusterID(ca *x509.PEMEncodedCertificateAndKey) string {
 }
 
 func newCluster(s *Sim, r *clusterRecord) *cluster {
-	c := &cluster{sim: s, id: r.ID, members: r.Members, pending: map[string]time.Time{}}
+	c := &cluster{sim: s, id: r.ID, members: r.Members, seen: r.Seen, pending: map[string]time.Time{}}
+	c.peers.byAddr = map[netip.Addr]remote{}
 	c.kube = kubeapi.NewStore(r.Objects, c.notify.broadcast)
 	s.wg.Go(func() { c.run(s.ctx) })
 	return c
@@ -53,7 +58,8 @@ func newCluster(s *Sim, r *clusterRecord) *cluster {
 func (c *cluster) save() {
 	c.saveMu.Lock()
 	defer c.saveMu.Unlock()
-	r := &clusterRecord{ID: c.id, Members: c.memberList()}
+	r := &clusterRecord{ID: c.id}
+	r.Members, r.Seen = c.membership()
 	var err error
 	if len(r.Members) == 0 {
 		err = c.sim.dir.remove(clustersDir, c.id)
@@ -74,7 +80,7 @@ func (c *cluster) views() []view {
 			list = append(list, v)
 		}
 	}
-	return list
+	return append(list, c.peers.views(c)...)
 }
 
 // run reconciles Nodes and persists changes until ctx is canceled.
@@ -83,7 +89,9 @@ func (c *cluster) run(ctx context.Context) {
 	var saved uint64
 	for {
 		changed := c.notify.wait()
-		c.electVIPs()
+		if !c.sim.networked {
+			c.electVIPs()
+		}
 		next := c.reconcileNodes(time.Now())
 		if rev := c.kube.Revision(); rev != saved {
 			saved = rev

@@ -28,6 +28,17 @@
 //   - Evictions honor PodDisruptionBudgets. An evicted pod terminates only while its kubelet runs.
 //   - A failed sequence, such as a graceful reset that cannot leave etcd, ends in a reboot.
 //
+// # Networked machines
+//
+// With [Options.Networked], each machine has its own process, as in a VM. It asks the host of the
+// cluster endpoint for its own address, and then exchanges state with the etcd members at theirs.
+// Every machine stores a copy of the members and the Kubernetes objects. This is not consensus:
+//
+//   - The copy of the objects with the most changes wins, so one of two writes through different API
+//     servers within a second can be lost.
+//   - The exchange is not encrypted, and includes the machines' configs.
+//   - Requests are not proxied to other machines. Virtual IPs and etcd recovery are not supported.
+//
 // # Limitations
 //
 //   - No workloads run. There is no kubelet or scheduler, and the only controller maintains Nodes

@@ -14,6 +14,8 @@ type member struct {
 	PeerURL   string `json:"peerURL"`
 	ClientURL string `json:"clientURL"`
 	Learner   bool   `json:"learner,omitempty"`
+	// Seq is greater than that of the members that were there when this one joined.
+	Seq int `json:"seq,omitempty"`
 }
 
 // Errors that reach clients use the exact text of etcd or Talos.
@@ -144,6 +146,7 @@ func (c *cluster) join(v view) (uint64, error) {
 		return 0, err
 	}
 	m := newMember(v, true)
+	m.Seq = c.members[len(c.members)-1].Seq + 1
 	c.members = append(remaining, m)
 	return m.ID, nil
 }
@@ -181,6 +184,9 @@ func (c *cluster) remove(id uint64) error {
 
 // discardIfOrphaned deletes the cluster's data if no member's data directory exists anymore.
 func (c *cluster) discardIfOrphaned() {
+	if c.sim.networked {
+		return // The other disks are unknown.
+	}
 	held := map[uint64]bool{}
 	for _, m := range c.sim.Machines() {
 		held[m.etcdMemberID()] = true

@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -127,12 +128,12 @@ func stableHostname(seed string) string {
 	return "talos-" + h[:3] + "-" + h[3:6]
 }
 
-// hostnameOf returns the configured hostname, or a default derived from nodeID.
-func hostnameOf(cfg config.Provider, nodeID string) string {
+// hostnameOf returns the configured hostname, the platform's, or a default derived from nodeID.
+func hostnameOf(cfg config.Provider, platform, nodeID string) string {
 	if h := cfg.NetworkHostnameConfig(); h != nil && h.Hostname() != "" {
 		return h.Hostname()
 	}
-	return stableHostname(nodeID)
+	return cmp.Or(platform, stableHostname(nodeID))
 }
 
 func newNodeID() string {

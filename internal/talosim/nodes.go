@@ -34,7 +34,7 @@ func isCordoned(node kubeapi.Object) bool { return kubeapi.Bool(node, "spec", "u
 // next pending transition, or the zero time if there is none.
 func (c *cluster) reconcileNodes(now time.Time) time.Time {
 	views := c.views()
-	if !c.serving(views) {
+	if !c.serving(views) || !c.runsControllers(views) {
 		c.pending = map[string]time.Time{}
 		return time.Time{}
 	}

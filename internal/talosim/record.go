@@ -43,6 +43,8 @@ type MachineSpec struct {
 	// UserData is a machine config used when the disk has none. As with a cloud image, the machine
 	// then skips maintenance mode and installation.
 	UserData string `json:"userData,omitempty"`
+	// Hostname is the name that the platform gives the machine. One in the config takes precedence.
+	Hostname string `json:"hostname,omitempty"`
 }
 
 // record is a machine's persistent state.
@@ -79,9 +81,6 @@ type disk struct {
 }
 
 func newRecord(spec MachineSpec) (*record, error) {
-	if !spec.Address.Is4() || !spec.Address.IsLoopback() {
-		return nil, fmt.Errorf("simulated machine address %q must be in 127.0.0.0/8", spec.Address)
-	}
 	if spec.UUID == "" {
 		spec.UUID = uuid.NewSHA1(uuid.NameSpaceURL, []byte("talosim:"+spec.Address.String())).String()
 	} else if _, err := uuid.Parse(spec.UUID); err != nil {

@@ -105,7 +105,10 @@ func (s *session) putVolumes(device string, diskSize uint64) {
 // putNetwork publishes the network and time resources.
 func (s *session) putNetwork(hostname string) {
 	addr := s.m.Address()
-	prefix := netip.PrefixFrom(addr, 8)
+	prefix := netip.PrefixFrom(addr, 32)
+	if addr.IsLoopback() {
+		prefix = netip.PrefixFrom(addr, 8)
+	}
 	parsed, _ := net.ParseMAC(s.m.rec.MAC) // It is validated and immutable.
 	mac := nethelpers.HardwareAddr(parsed)
 	link := network.NewLinkStatus(network.NamespaceName, linkName)

@@ -38,6 +38,9 @@ type Options struct {
 	Timing Timing
 	// Listen opens the machines' ports. The default is [net.Listen].
 	Listen ListenFunc
+	// Networked is for a simulator with one machine, at any IPv4 address, that forms a cluster with
+	// the machines of other simulators.
+	Networked bool
 }
 
 // ListenFunc has the signature of [net.Listen].
@@ -50,6 +53,8 @@ type Sim struct {
 	listen ListenFunc
 	dir    stateDir
 	meta   state.CoreState
+
+	networked bool
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -83,13 +88,14 @@ func New(opts Options) (*Sim, error) {
 		return nil, fmt.Errorf("load simulated clusters: %w", err)
 	}
 	s := &Sim{
-		log:      opts.Logger,
-		timing:   cmp.Or(opts.Timing, Demo),
-		listen:   opts.Listen,
-		dir:      dir,
-		meta:     meta,
-		machines: map[netip.Addr]*Machine{},
-		clusters: map[string]*cluster{},
+		log:       opts.Logger,
+		timing:    cmp.Or(opts.Timing, Demo),
+		listen:    opts.Listen,
+		dir:       dir,
+		meta:      meta,
+		networked: opts.Networked,
+		machines:  map[netip.Addr]*Machine{},
+		clusters:  map[string]*cluster{},
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	for _, c := range clusters {
@@ -107,6 +113,9 @@ func New(opts Options) (*Sim, error) {
 // Add creates a machine and powers it on. Without user data, it enters maintenance mode after
 // Timing.Boot.
 func (s *Sim) Add(spec MachineSpec) (*Machine, error) {
+	if !spec.Address.Is4() || !spec.Address.IsLoopback() && !s.networked {
+		return nil, fmt.Errorf("simulated machine address %q must be in 127.0.0.0/8", spec.Address)
+	}
 	r, err := newRecord(spec)
 	if err != nil {
 		return nil, err

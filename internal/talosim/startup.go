@@ -20,13 +20,16 @@ func (s *session) bootConfigured(cfg config.Provider) {
 	if d := s.m.rec.Disk; d != nil { // BlankDisk may have just ended this boot.
 		s.nodeID = d.NodeID
 	}
-	s.hostname = hostnameOf(cfg, s.nodeID)
+	s.hostname = hostnameOf(cfg, s.m.rec.Hostname, s.nodeID)
 	s.m.mu.Unlock()
 	s.putHardware()
 	s.putConfig()
 	s.setStage(runtime.MachineStageBooting)
 	s.wg.Go(s.startServices)
 	s.wg.Go(s.syncResources)
+	if s.m.sim.networked {
+		s.wg.Go(s.exchangeState)
+	}
 }
 
 // startServices starts the services in the same order as Talos, and enters the running stage once

@@ -103,6 +103,18 @@ func (s *Store) Restore(data []byte) {
 	s.changed()
 }
 
+// Replicate is like [Store.Restore], but also takes over the snapshot's revision. It does nothing
+// unless that is newer.
+func (s *Store) Replicate(data []byte) {
+	from := NewStore(data, nil)
+	s.mu.Lock()
+	if from.rev > s.rev {
+		s.objects, s.changes, s.rev = from.objects, nil, from.rev
+	}
+	s.mu.Unlock()
+	s.changed()
+}
+
 // Snapshot returns the contents of the store as JSON.
 func (s *Store) Snapshot() []byte {
 	s.mu.Lock()

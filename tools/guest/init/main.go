@@ -120,12 +120,21 @@ func (g *guest) prepare(ctx context.Context) error {
 // portsDir holds links to the virtio serial ports by name, as udev would create.
 const portsDir = "/dev/virtio-ports"
 
+// service is a binary that a derived image may add. It finds the user data in /run/user-data.
+const service = "/sbin/service"
+
 // serve starts all services and blocks until shutdown.
 func (g *guest) serve(ctx context.Context) {
 	go g.processes.reap(ctx)
 	go g.processes.supervise(ctx, "/sbin/dropbear", "-F", "-E", "-R", "-s", "-p", "22")
 	if port := filepath.Join(portsDir, "org.qemu.guest_agent.0"); exists(port) {
 		go g.processes.supervise(ctx, "/sbin/qemu-ga", "-m", "virtio-serial", "-p", port, "-t", "/run")
+	}
+	if exists(service) {
+		if err := os.WriteFile("/run/user-data", g.identity.seed.userData, 0o600); err != nil {
+			g.logf("%v", err)
+		}
+		go g.processes.supervise(ctx, service)
 	}
 	if err := g.listen(ctx); err != nil {
 		g.logf("%v", err)

@@ -1,0 +1,142 @@
+package talosim
+
+import (
+	"bytes"
+	"context"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"sync"
+	"syscall"
+	"time"
+)
+
+// peerPort is where networked machines exchange their state. It stands in for the ports of etcd,
+// trustd and the kubelet.
+const peerPort = "2380"
+
+// exchangeState serves this machine's peers and polls the etcd members until the session ends.
+func (s *session) exchangeState() {
+	c := s.cluster
+	defer c.peers.forget(func(netip.Addr, remote) bool { return true })
+	listener, err := s.m.sim.listen("tcp4", net.JoinHostPort(s.m.Address().String(), peerPort))
+	if err != nil {
+		s.m.log.Error("failed to listen for other simulated machines", "error", err)
+		return
+	}
+	server := &http.Server{Handler: http.HandlerFunc(s.servePeer), ReadTimeout: peerTimeout, IdleTimeout: time.Minute}
+	client := &http.Client{Transport: &http.Transport{}, Timeout: peerTimeout}
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = server.Serve(listener) })
+	defer client.CloseIdleConnections()
+	defer wg.Wait()
+	defer server.Close()
+
+	var busy sync.Map // An unreachable machine must not delay the others.
+	start := func(host string, call func()) {
+		if _, running := busy.LoadOrStore(host, true); !running {
+			wg.Go(func() {
+				defer busy.Delete(host)
+				call()
+			})
+		}
+	}
+	for again := true; again; again = sleep(s.ctx, s.m.sim.timing.NodeReady) {
+		if c.peers.forget(func(_ netip.Addr, p remote) bool { return time.Since(p.heard) > peerTimeout }) {
+			c.notify.broadcast()
+		}
+		for _, m := range c.memberList() {
+			if u, err := url.Parse(m.PeerURL); err == nil {
+				addr, _ := netip.ParseAddr(u.Hostname())
+				start(addr.String(), func() { s.exchangeWith(client, addr) })
+			}
+		}
+		if c.hasQuorum(c.views()) {
+			continue
+		}
+		// The endpoint may be translated. It only reveals the address at which to reach its machine.
+		cfg, _ := s.config()
+		start("endpoint", func() {
+			var addr netip.Addr
+			if s.callPeer(client, http.MethodGet, cfg.Cluster().Endpoint().Hostname(), nil, &addr) == nil {
+				s.exchangeWith(client, addr)
+			}
+		})
+	}
+}
+
+func (s *session) exchangeWith(client *http.Client, addr netip.Addr) {
+	if addr == s.m.Address() {
+		return
+	}
+	var in message
+	out, err := s.messageFor(addr)
+	if err == nil {
+		err = s.callPeer(client, http.MethodPost, addr.String(), out, &in)
+	}
+	if err == nil {
+		err = s.cluster.receive(in)
+	}
+	if errors.Is(err, syscall.ECONNREFUSED) && s.cluster.peers.forget(func(a netip.Addr, _ remote) bool { return a == addr }) {
+		s.cluster.notify.broadcast()
+	}
+	if err != nil && !errors.Is(err, context.Canceled) {
+		s.m.log.Debug("failed to reach another simulated machine", "peer", addr, "error", err)
+	}
+}
+
+func (s *session) callPeer(client *http.Client, method, host string, out, in any) error {
+	body, err := json.Marshal(out)
+	if err != nil {
+		return err
+	}
+	req, err := http.NewRequestWithContext(s.ctx, method, "http://"+net.JoinHostPort(host, peerPort), bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	if method == http.MethodPost {
+		cfg, _ := s.config()
+		req.Header.Set("Authorization", cfg.Machine().Security().Token())
+	}
+	resp, err := client.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s returned %s", host, resp.Status)
+	}
+	return json.NewDecoder(resp.Body).Decode(in)
+}
+
+// servePeer returns the machine's address for a GET, and otherwise exchanges messages with a machine
+// that has the cluster's token.
+func (s *session) servePeer(w http.ResponseWriter, r *http.Request) {
+	if r.Method == http.MethodGet {
+		_ = json.NewEncoder(w).Encode(s.m.Address())
+		return
+	}
+	cfg, _ := s.config()
+	if subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte(cfg.Machine().Security().Token())) != 1 {
+		http.Error(w, "wrong machine token", http.StatusForbidden)
+		return
+	}
+	var in, out message
+	err := json.NewDecoder(r.Body).Decode(&in)
+	if err == nil {
+		err = s.cluster.receive(in)
+	}
+	if err == nil {
+		out, err = s.messageFor(in.Machine.Spec.Address)
+	}
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	_ = json.NewEncoder(w).Encode(out)
+}
