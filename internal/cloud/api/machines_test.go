@@ -235,7 +235,7 @@ func TestDeleteLastControlPlane(t *testing.T) {
 func TestProvidersAreListed(t *testing.T) {
 	p := newFixture(t)
 	list := p.get("/api/v1/providers").want(200)
-	if list.field("total") != 3.0 {
+	if list.field("total") != 4.0 {
 		t.Errorf("%s", list.body)
 	}
 	if oci := p.get("/api/v1/providers/oci").want(200); oci.field("status.experimental") != true {

@@ -239,7 +239,8 @@ func (rec *Record) HasSlot(slot string) bool {
 	return slices.Contains(rec.Slots, slot) || slices.ContainsFunc(rec.Provisioned, func(m ProvisionedMachine) bool { return m.Slot == slot })
 }
 
-func (rec *Record) touch(slots []string) {
+// Touch adds slots to [Record.Touched].
+func (rec *Record) Touch(slots []string) {
 	rec.Touched = append(rec.Touched, slots...)
 	slices.Sort(rec.Touched)
 	rec.Touched = slices.Compact(rec.Touched)

@@ -115,7 +115,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
 		rec.Queued, rec.Hold = nil, nil
 		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
-		rec.touch(spec.Slots)
+		rec.Touch(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.Write(tx))
 	})
 	if err != nil {

@@ -57,7 +57,7 @@ func (s *Service) SeedState(tx store.Tx, rec *Record, secrets *talos.Secrets, ma
 		return err
 	}
 	slices.Sort(rec.Slots)
-	rec.touch(rec.Slots)
+	rec.Touch(rec.Slots)
 	rec.Projected = 1
 	return s.putState(tx, rec, "import", body)
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
+	"strings"
 
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -96,11 +97,15 @@ func (Atlas) Machine(_ string, attributes json.RawMessage) (Machine, error) {
 	return Machine{ID: a.ID, Address: a.Address, Fingerprint: a.Labels[tagFingerprint]}, err
 }
 
-// atlasName returns an expression for the name of a slot's VM and address, TENANT-GROUP-INDEX. slot
-// is an expression for the slot's key.
+// atlasName returns an expression for the name of a slot's VM and address. That is the slot's
+// key if it starts with the tenant's name, as by default, and otherwise TENANT--KEY. No two slots of a
+// tenant may have the same name. slot is an expression for the key.
 func atlasName(g Group, slot string) string {
 	const maxPrefix, hashLength = 58, 8 // a name has at most 63 characters
-	prefix := g.Tenant + "-" + g.Name
+	prefix := g.Name
+	if !strings.HasPrefix(prefix, g.Tenant+"-") || strings.HasPrefix(prefix, g.Tenant+"--") {
+		prefix = g.Tenant + "--" + prefix
+	}
 	if len(prefix) > maxPrefix {
 		prefix = prefix[:maxPrefix-hashLength] + fingerprint(prefix)[:hashLength]
 	}

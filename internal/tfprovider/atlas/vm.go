@@ -20,7 +20,7 @@ import (
 
 const (
 	maxUserData = 64 << 10
-	// stallTimeout is how long a new VM may stay unplaced or failed. Waiting longer would only hide
+	// stallTimeout is how long a new VM may stay unplaced or stalled. Waiting longer would only hide
 	// the reason from the user.
 	stallTimeout = 15 * time.Second
 )
@@ -143,7 +143,9 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 		case atlasv1.StateRunning:
 			return nil
 		case atlasv1.StateCreating, atlasv1.StateUnknown, "":
-			progressed = time.Now()
+			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionStalled); c == nil || c.Status != meta.ConditionTrue {
+				progressed = time.Now()
+			}
 		}
 		if time.Since(progressed) > stallTimeout {
 			return notRunning

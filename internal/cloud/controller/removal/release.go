@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -23,7 +24,9 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 	}
 	err := cluster.Update(ctx, r.Store, s.Tenant, func(tx store.Tx, current *cluster.Snapshot) error {
 		for _, entry := range completed(current.Record) {
+			var hasAddress bool
 			if m := current.Machine(entry.Machine); m != nil && cluster.Slot(m) == entry.Slot {
+				hasAddress = m.Labels[cloudv1.LabelProvider] == cloud.ClassAtlas
 				if err := unbind(tx, m); err != nil {
 					return err
 				}
@@ -32,6 +35,10 @@ func (r *Remover) Release(ctx context.Context, s *cluster.Snapshot) (*cluster.Sn
 				return err
 			}
 			current.Record.Forget(entry.Slot)
+			if last := current.Record.Last; hasAddress && last != nil && last.Result != string(tofu.Succeeded) {
+				// The run that destroyed the VM may not have released its address.
+				current.Record.Touch([]string{entry.Slot})
+			}
 		}
 		if len(current.ControlPlane())+current.Desired(cloudv1.RoleControlPlane) == 0 {
 			// The cluster was ended on purpose, so a later control plane starts a new one.

@@ -1,0 +1,43 @@
+package talos
+
+import (
+	"slices"
+	"testing"
+
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
+)
+
+func TestVMsUseTheMesh(t *testing.T) {
+	for name, c := range map[string]struct {
+		cni, patch string
+		flannel    bool
+	}{
+		"default":       {flannel: true},
+		"no CNI":        {cni: cloud.CNINone},
+		"CNI by patch":  {patch: `{"cluster":{"network":{"cni":{"name":"none"}}}}`},
+		"another patch": {patch: `{"machine":{"nodeLabels":{"a":"b"}}}`, flannel: true},
+	} {
+		tenant, g := &cloud.Tenant{}, &cloud.NodeGroup{}
+		tenant.Name, tenant.Spec.TalosVersion, tenant.Spec.Plugins.CNI.Type = "prod", cloudv1.DefaultTalosVersion, c.cni
+		g.Labels, g.Spec.ProviderClass = map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}, cloud.ClassAtlas
+		if c.patch != "" {
+			g.Spec.ConfigPatches = []cloudv1.InlinePatch{{Name: "p", Patch: c.patch}}
+		}
+		in := InputOf(tenant, nil, g)
+		in.Patches = append(in.Patches, cloud.CertificatePatch(in.Role, "192.0.2.7"))
+		if err := CheckConfig(in); err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		cfg, _ := preview(in, nil)
+		machine, cluster := cfg.Machine(), cfg.Cluster()
+		if !slices.Equal(machine.Kubelet().NodeIP().ValidSubnets(), meshSubnets) || !slices.Equal(cluster.Etcd().AdvertisedSubnets(), meshSubnets) ||
+			!slices.Contains(machine.Security().CertSANs(), "192.0.2.7") || !slices.Contains(cluster.CertSANs(), "192.0.2.7") ||
+			machine.Install().Disk() != "/dev/vda" {
+			t.Errorf("%s: the configuration lacks some of %s", name, in.Patches)
+		}
+		if args := cluster.Network().CNI().Flannel().ExtraArgs(); len(args) > 0 != c.flannel {
+			t.Errorf("%s: flannel's arguments: %q", name, args)
+		}
+	}
+}

@@ -1,0 +1,4 @@
+package server
+
+// ServeRun exposes serveRun.
+var ServeRun = (*Server).serveRun

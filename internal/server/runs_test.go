@@ -1,0 +1,42 @@
+package server_test
+
+import (
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/server"
+	"freehold.dev/freehold/internal/server/servertest"
+)
+
+func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
+	s := servertest.New(t)
+	servertest.Put(t, s, atlas.AddressPools, "lan", func(p *atlas.AddressPool) { p.Spec.Ranges = []string{"192.0.2.0/28"} })
+	servertest.Put(t, s, atlas.VMs, "theirs", func(vm *atlas.VM) { vm.Labels = map[string]string{atlasv1.LabelOwner: "other"} })
+	const own = `{"metadata":{"name":"ours","labels":{"freehold.dev/owner":"uid"}},"spec":{}}`
+	for _, c := range []struct {
+		method, path, body string
+		want               int
+	}{
+		{"POST", "reserved-addresses", own, 201},
+		{"GET", "reserved-addresses/ours", "", 200},
+		{"GET", "reserved-addresses?labelSelector=freehold.dev/owner%3Duid", "", 200},
+		{"POST", "reserved-addresses", strings.Replace(own, "uid", "other", 1), 403},
+		{"GET", "virtual-machines", "", 403},
+		{"GET", "virtual-machines?labelSelector=freehold.dev/owner%3Dother", "", 403},
+		{"GET", "virtual-machines/theirs", "", 404},
+		{"GET", "virtual-machines/events", "", 404},
+		{"DELETE", "virtual-machines/theirs", "", 404},
+		{"GET", "virtual-machines/theirs/usage", "", 403},
+		{"GET", "tenants", "", 403},
+		{"DELETE", "address-pools/lan", "", 403},
+	} {
+		w, r := httptest.NewRecorder(), httptest.NewRequest(c.method, "/api/v1/"+c.path, strings.NewReader(c.body))
+		r.Header.Set("Content-Type", "application/json")
+		if server.ServeRun(s.Server, w, r, "prod", "uid"); w.Code != c.want {
+			t.Errorf("%s %s: got %d %s, want %d", c.method, c.path, w.Code, w.Body, c.want)
+		}
+	}
+}

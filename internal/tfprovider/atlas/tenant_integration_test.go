@@ -1,0 +1,307 @@
+//go:build integration
+
+package atlas_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/wait"
+	atlasprovider "freehold.dev/freehold/internal/tfprovider/atlas"
+	talosprovider "freehold.dev/freehold/internal/tfprovider/talos"
+)
+
+func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && os.Args[1] == "tofu-run" {
+		os.Exit(tofu.RunMain(context.Background(), os.Args[2:], tofu.Providers{
+			talosprovider.Address: talosprovider.NewEmbedded("test"), atlasprovider.Address: atlasprovider.New("test"),
+		}))
+	}
+	os.Exit(tofutest.Run(m))
+}
+
+// cloud is a server with real OpenTofu and simulated hosts, whose VMs are simulated Talos machines.
+type cloud struct {
+	*servertest.Server
+	t      *testing.T
+	data   string
+	region *atlastest.Region
+	sim    *talosim.Sim
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func newCloud(t *testing.T) *cloud {
+	var region atomic.Pointer[atlastest.Region]
+	config := servertest.Config(t)
+	config.Tofu, config.ApplyDeadline, config.ApplyDebounce = os.Getenv("FREEHOLD_TOFU"), 5*time.Minute, 100*time.Millisecond
+	config.ChangeSettle, config.Hooks.NoCloudControllers = time.Millisecond, false
+	config.Hooks.Connect = func(h *atlas.Host) *metal.Client { return region.Load().Connect(h) }
+	c := &cloud{t: t, data: must(filepath.EvalSymlinks(string(config.Data))), sim: must(talosim.New(talosim.Options{Timing: talosim.Fast}))}
+	t.Cleanup(func() { c.sim.Close() })
+	c.Server = servertest.Start(t, config)
+	c.region = atlastest.NewRegionIn(t, c.Store)
+	region.Store(c.region)
+	c.region.AddHost("h1", atlastest.Capacity(4096))
+	c.region.AddHost("h2", atlastest.Capacity(4096))
+	c.region.AddImage("talos")
+	pool := &atlas.AddressPool{}
+	for _, a := range must(talosim.FreeAddresses(5)) {
+		pool.Spec.Ranges = append(pool.Spec.Ranges, a.String())
+	}
+	must(client.AddressPools(c.Admin).Create(t.Context(), &atlasv1.AddressPool{Metadata: meta.Metadata{Name: "lan"}, Spec: pool.Spec}))
+	var wg sync.WaitGroup
+	wg.Go(c.runGuests)
+	t.Cleanup(wg.Wait)
+	return c
+}
+
+// runGuests keeps a simulated machine at the public address of each running VM.
+func (c *cloud) runGuests() {
+	booted := map[netip.Addr]string{}
+	for ctx := c.t.Context(); ctx.Err() == nil; <-time.After(50 * time.Millisecond) {
+		vms := atlastest.List(c.region, atlas.VMs)
+		for addr, uid := range booted {
+			if !slices.ContainsFunc(vms, func(vm *atlas.VM) bool { return vm.UID == uid }) {
+				c.sim.Remove(addr)
+				delete(booted, addr)
+			}
+		}
+		for _, vm := range vms {
+			if addr := vm.Status.PublicIPv4; vm.Status.State == atlasv1.StateRunning && vm.Spec.UserData != "" && booted[addr] == "" {
+				booted[addr] = vm.UID
+				spec := talosim.MachineSpec{Address: addr, Hostname: vm.Name, UserData: vm.Spec.UserData, Disks: []talosim.DiskSpec{{Name: "vda", GiB: 20}}}
+				if _, err := c.sim.Add(spec); err != nil {
+					c.t.Error(err)
+				}
+			}
+		}
+	}
+}
+
+func (c *cloud) createTenant() {
+	must(client.Tenants(c.Admin).Create(c.t.Context(), &cloudv1.Tenant{Metadata: meta.Metadata{Name: "prod"}, Spec: cloudv1.TenantSpec{KubernetesVersion: "1.35.0"}}))
+	for name, role := range map[string]cloudv1.Role{"prod-cp": cloudv1.RoleControlPlane, "prod-w": cloudv1.RoleWorker} {
+		g := &cloudv1.NodeGroup{
+			Metadata: meta.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelRole: string(role)}},
+			Spec:     cloudv1.NodeGroupSpec{ProviderClass: "atlas", Count: 1, ProviderConfig: json.RawMessage(`{"image":"talos","memoryMiB":512}`)},
+		}
+		must(client.NodeGroups(c.Admin, "prod").Create(c.t.Context(), g))
+	}
+}
+
+func (c *cloud) editWorkers(spec string) {
+	must(client.NodeGroups(c.Admin, "prod").Patch(c.t.Context(), "prod-w", []byte(`{"spec":`+spec+`}`)))
+}
+
+func (c *cloud) until(what string, observe func() (any, bool)) {
+	c.t.Helper()
+	wait.Within(c.t, 4*time.Minute, what, observe)
+}
+
+func (c *cloud) awaitCondition(kind string, status meta.ConditionStatus, message string) {
+	c.t.Helper()
+	c.until(fmt.Sprintf("%s to be %s: %s", kind, status, message), func() (any, bool) {
+		s := must(client.Tenants(c.Admin).Get(c.t.Context(), "prod")).Status
+		got := meta.FindCondition(s.Conditions, kind)
+		return s.Conditions, got != nil && got.Status == status && strings.Contains(got.Message, message)
+	})
+}
+
+// awaitObjects waits until exactly these VMs and reserved addresses exist.
+func (c *cloud) awaitObjects(want ...string) {
+	c.t.Helper()
+	c.until(fmt.Sprint("the VMs and addresses ", want), func() (any, bool) {
+		var vms, addresses []string
+		for _, vm := range atlastest.List(c.region, atlas.VMs) {
+			vms = append(vms, vm.Name)
+		}
+		for _, a := range atlastest.List(c.region, atlas.ReservedAddresses) {
+			addresses = append(addresses, a.Name)
+		}
+		tenant, _ := client.Tenants(c.Admin).Get(c.t.Context(), "prod")
+		return []any{vms, addresses, tenant}, slices.Equal(vms, want) && slices.Equal(addresses, want)
+	})
+}
+
+func (c *cloud) awaitReady(vms ...string) {
+	c.t.Helper()
+	c.awaitObjects(vms...)
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+}
+
+func (c *cloud) deleteTenant() {
+	must(client.Tenants(c.Admin).Delete(c.t.Context(), "prod", client.DeleteOptions{}))
+}
+
+func (c *cloud) awaitDeletion() {
+	c.t.Helper()
+	c.until("the tenant to be deleted", func() (any, bool) {
+		tenant, err := client.Tenants(c.Admin).Get(c.t.Context(), "prod")
+		return tenant, client.IsNotFound(err)
+	})
+}
+
+func (c *cloud) vm(name string) *atlas.VM { return atlastest.Get(c.region, atlas.VMs, name) }
+
+// killApply calls start, and holds the response to the creation of an object in the collection. It
+// then calls meanwhile and kills the run, which has not recorded the object.
+func (c *cloud) killApply(collection string, start, meanwhile func()) {
+	c.t.Helper()
+	var created atomic.Bool
+	c.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		if r.Method != http.MethodPost || r.URL.Path != "/api/v1/"+collection {
+			next.ServeHTTP(w, r)
+			return
+		}
+		next.ServeHTTP(httptest.NewRecorder(), r)
+		created.Store(true)
+		<-r.Context().Done()
+	})
+	start()
+	c.until("a request to create "+collection, func() (any, bool) { return nil, created.Load() })
+	var pids []int
+	for _, dir := range must(filepath.Glob("/proc/[0-9]*")) {
+		if cwd, _ := os.Readlink(dir + "/cwd"); strings.HasPrefix(cwd, c.data+"/") {
+			pids = append(pids, must(strconv.Atoi(filepath.Base(dir))))
+		}
+	}
+	for _, pid := range pids {
+		syscall.Kill(pid, syscall.SIGSTOP)
+	}
+	meanwhile()
+	c.Intercept(nil)
+	for _, pid := range pids {
+		syscall.Kill(pid, syscall.SIGKILL)
+	}
+}
+
+func TestTenantOnVMs(t *testing.T) {
+	c := newCloud(t)
+	c.createTenant()
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	cp, worker := c.vm("prod-cp-0"), c.vm("prod-w-0")
+	if l := cp.Labels; l[cloudv1.LabelTenant] != "prod" || l[cloudv1.LabelNodeGroup] != "prod-cp" || l[cloudv1.LabelRole] != "controlplane" {
+		t.Errorf("labels: %v", l)
+	}
+	if cp.Spec.Network.Name != worker.Spec.Network.Name || cp.Spec.Placement.Group == "" || worker.Spec.Placement.Group != "" {
+		t.Errorf("control plane: %+v %+v, worker: %+v %+v", cp.Spec.Network, cp.Spec.Placement, worker.Spec.Network, worker.Spec.Placement)
+	}
+	for _, vm := range []*atlas.VM{cp, worker} {
+		if config := string(c.sim.Machine(vm.Status.PublicIPv4).Config()); config != vm.Spec.UserData {
+			t.Errorf("%s was reconfigured after its first boot", vm.Name)
+		}
+		if !strings.Contains(vm.Spec.UserData, "- "+vm.Status.PublicIPv4.String()+"\n") {
+			t.Errorf("the certificates of %s lack its public address", vm.Name)
+		}
+	}
+
+	t.Log("a migration and a foreign label are not drift")
+	must(client.Migrations(c.Admin).Create(t.Context(), &atlasv1.Migration{Metadata: meta.Metadata{Name: "m"}, Spec: atlasv1.MigrationSpec{VirtualMachine: cp.Name}}))
+	must(client.VirtualMachines(c.Admin).Patch(t.Context(), cp.Name, []byte(`{"metadata":{"labels":{"a":"b"}}}`)))
+	c.until("the migration", func() (any, bool) { s := c.vm(cp.Name).Status; return s, s.Host != cp.Status.Host })
+	if plan := must(c.Admin.Plan(t.Context(), "prod")); len(plan.Changes) > 0 {
+		t.Errorf("plan: %+v", plan.Changes)
+	}
+
+	t.Log("changes do not replace the VM")
+	c.editWorkers(`{"providerConfig":{"hostSelector":"!broken"},"configPatches":[{"name":"l","patch":"{\"machine\":{\"nodeLabels\":{\"a\":\"b\"}}}"}]}`)
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	if now := c.vm(worker.Name); now.UID != worker.UID || now.Spec.Placement.HostSelector != "!broken" {
+		t.Errorf("worker: %+v %+v", now.Metadata, now.Spec.Placement)
+	}
+
+	t.Log("a lost VM is replaced by deleting its machine")
+	c.region.Host(worker.Status.Host).Forget(worker.Status.ID)
+	c.until("the VM to be lost", func() (any, bool) { s := c.vm(worker.Name).Status; return s, s.State == atlasv1.StateLost })
+	c.sim.Machine(worker.Status.PublicIPv4).PowerOff()
+	must(client.TenantMachines(c.Admin, "prod").Delete(t.Context(), worker.UID, client.DeleteOptions{Force: true}))
+	c.until("the lost VM to be deleted", func() (any, bool) {
+		vm, err := client.VirtualMachines(c.Admin).Get(t.Context(), worker.Name)
+		return err, client.IsNotFound(err) || vm.Metadata.UID != worker.UID
+	})
+	c.awaitCondition(meta.ConditionReady, meta.ConditionTrue, "")
+
+	t.Log("a VM that fits nowhere says why")
+	c.editWorkers(`{"count":2,"providerConfig":{"memoryMiB":8192}}`)
+	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "h2")
+	c.editWorkers(`{"count":0}`)
+	c.awaitReady("prod-cp-0")
+	c.deleteTenant()
+	c.awaitDeletion()
+	c.awaitObjects()
+}
+
+func TestKilledApplies(t *testing.T) {
+	c := newCloud(t)
+	c.createTenant()
+	c.awaitReady("prod-cp-0", "prod-w-0")
+	scale := func(n int) func() { return func() { c.editWorkers(fmt.Sprintf(`{"count":%d}`, n)) } }
+
+	t.Log("an address that is no longer wanted is released")
+	c.killApply("reserved-addresses", scale(2), scale(1))
+	c.awaitReady("prod-cp-0", "prod-w-0")
+
+	t.Log("a VM is adopted")
+	var uid string
+	c.killApply("virtual-machines", scale(2), func() { uid = c.vm("prod-w-1").UID })
+	c.awaitReady("prod-cp-0", "prod-w-0", "prod-w-1")
+	if c.vm("prod-w-1").UID != uid {
+		t.Error("the VM was created again")
+	}
+
+	t.Log("a VM that is no longer wanted is deleted")
+	c.killApply("virtual-machines", scale(3), scale(2))
+	c.awaitReady("prod-cp-0", "prod-w-0", "prod-w-1")
+
+	t.Log("the tenant's deletion finds its VMs")
+	c.killApply("virtual-machines", scale(3), c.deleteTenant)
+	c.awaitDeletion()
+	c.awaitObjects()
+}
+
+func TestForeignVMIsLeftAlone(t *testing.T) {
+	c := newCloud(t)
+	foreign := must(client.VirtualMachines(c.Admin).Create(t.Context(), &atlasv1.VirtualMachine{
+		Metadata: meta.Metadata{Name: "prod-w-0", Labels: map[string]string{cloudv1.LabelTenant: "prod", atlasv1.LabelOwner: "someone"}},
+		Spec:     atlasv1.VirtualMachineSpec{Image: "talos"},
+	}))
+	c.createTenant()
+	c.awaitCondition(cloudv1.ConditionApplied, meta.ConditionFalse, "already exists")
+	c.deleteTenant()
+	c.awaitDeletion()
+	vms, addresses := atlastest.List(c.region, atlas.VMs), atlastest.List(c.region, atlas.ReservedAddresses)
+	if len(vms) != 1 || vms[0].UID != foreign.Metadata.UID || vms[0].Deleting() || len(addresses) > 0 {
+		t.Errorf("VMs: %+v, addresses: %+v", vms, addresses)
+	}
+}
