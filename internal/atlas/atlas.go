@@ -6,6 +6,8 @@ package atlas
 
 import (
 	"encoding/json"
+	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
@@ -142,6 +144,15 @@ func referencesOf(o *store.Object) (references []string) {
 	return references
 }
 
+// Lookup returns the named object, or nil if it does not exist.
+func Lookup[S, T any](r store.Reader, kind store.Type[S, T], name string) (*store.Resource[S, T], error) {
+	obj, err := kind.Get(r, name)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil, nil
+	}
+	return obj, err
+}
+
 // FindVMs returns the VMs that have value in index, sorted by name.
 func FindVMs(r store.Reader, index, value string) ([]*VM, error) {
 	vms, _, err := VMs.List(r, store.Query{Index: index, Value: value})
@@ -165,6 +176,9 @@ func IsTrue(r meta.Readiness, conditionType string) bool {
 	return c != nil && c.Status == meta.ConditionTrue
 }
 
+// HostReady reports whether the Ready condition of host is True.
+func HostReady(host *Host) bool { return IsTrue(host.Status.Readiness, meta.ConditionReady) }
+
 // SetCondition sets a condition to True or False.
 func SetCondition(r *meta.Readiness, conditionType string, holds bool, reason, message string) {
 	status := meta.ConditionFalse
@@ -177,4 +191,17 @@ func SetCondition(r *meta.Readiness, conditionType string, holds bool, reason, m
 // RemoveCondition removes the condition of the given type, if there is one.
 func RemoveCondition(r *meta.Readiness, conditionType string) {
 	r.Conditions = slices.DeleteFunc(r.Conditions, func(c meta.Condition) bool { return c.Type == conditionType })
+}
+
+// RemoveFinalizer removes [atlasv1.Finalizer] from m. Copies of m are not affected.
+func RemoveFinalizer(m *store.Metadata) {
+	m.Finalizers = slices.DeleteFunc(slices.Clone(m.Finalizers), func(f string) bool { return f == atlasv1.Finalizer })
+}
+
+// Abbreviate joins up to limit names with commas, and counts the rest.
+func Abbreviate(names []string, limit int) string {
+	if len(names) <= limit {
+		return strings.Join(names, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"strings"
 
 	"go4.org/netipx"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -172,14 +171,10 @@ func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) 
 			users = append(users, reservedOwner(a.Name))
 		}
 	}
-	const maxNames = 5
 	if len(users) == 0 {
 		return nil
 	}
-	if more := len(users) - maxNames; more > 0 {
-		users = append(users[:maxNames], fmt.Sprintf("and %d more", more))
-	}
-	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool, strings.Join(users, ", "))
+	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool, atlas.Abbreviate(users, 5))
 }
 
 // defaultPool returns the name of the default pool, or "" if there is none.

@@ -4,8 +4,6 @@ package hosts
 
 import (
 	"context"
-	"fmt"
-	"strings"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
@@ -68,16 +66,8 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		}
 		if len(names) > 0 {
 			return rest.Conflict("host %q has virtual machines: %s; drain it or delete them first, or use force if it is dead",
-				c.Name, abbreviate(names))
+				c.Name, atlas.Abbreviate(names, 10))
 		}
 	}
 	return release(c.Tx, c.Old.Status.Registration)
-}
-
-func abbreviate(names []string) string {
-	const shown = 10
-	if len(names) <= shown {
-		return strings.Join(names, ", ")
-	}
-	return fmt.Sprintf("%s and %d more", strings.Join(names[:shown], ", "), len(names)-shown)
 }

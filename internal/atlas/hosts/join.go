@@ -174,7 +174,7 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 	host.Labels[atlasv1.LabelHost] = host.Name
 	host.Status.Registration = registration
 	host.Status.Certificate = atlasv1.HostCertificate{Fingerprint: csr.Fingerprint, ExpiresAt: newExpiry()}
-	if !atlas.IsTrue(host.Status.Readiness, meta.ConditionReady) {
+	if !atlas.HostReady(host) {
 		atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, reasonJoining,
 			fmt.Sprintf(`waiting for metald at %s; run "metald serve" on the host`, apiAddress(registration)))
 	}

@@ -256,10 +256,5 @@ func checkUnused(r store.Reader, kind, name string) error {
 	if err != nil || len(users) == 0 {
 		return err
 	}
-	const maxListed = 5
-	list := strings.Join(users[:min(len(users), maxListed)], ", ")
-	if len(users) > maxListed {
-		list += fmt.Sprintf(" and %d more", len(users)-maxListed)
-	}
-	return rest.Conflict("%s %q is used by %s; delete the users first", kind, name, list)
+	return rest.Conflict("%s %q is used by %s; delete the users first", kind, name, atlas.Abbreviate(users, 5))
 }

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
-	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
@@ -81,7 +80,7 @@ func (s *Service) reachable(ctx context.Context, name string) (host *atlas.Host,
 	switch {
 	case errors.Is(err, store.ErrNotFound):
 		return nil, permanentf("host %q was removed", name)
-	case err == nil && !atlas.IsTrue(host.Status.Readiness, meta.ConditionReady):
+	case err == nil && !atlas.HostReady(host):
 		return nil, fmt.Errorf("host %q is not ready", name)
 	}
 	return host, err
@@ -251,7 +250,7 @@ func (s *Service) finalize(ctx context.Context, snapshot *atlas.Snapshot) error 
 			setState(&latest.Status.Readiness, reasonDeleting, fmt.Sprintf("%s; giving up after %s", failure, deleteDeadline))
 			return
 		}
-		latest.Finalizers = slices.DeleteFunc(latest.Finalizers, func(f string) bool { return f == atlasv1.Finalizer })
+		atlas.RemoveFinalizer(&latest.Metadata)
 	})
 	return errors.Join(err, failure)
 }

@@ -23,7 +23,7 @@ const adoptPoll = 10 * time.Second
 func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.Result, err error) {
 	var candidates []state
 	err = c.Store.View(ctx, func(r store.Reader) error {
-		host, err := find(r, atlas.Hosts, name)
+		host, err := atlas.Lookup(r, atlas.Hosts, name)
 		if host == nil {
 			return err
 		}
@@ -34,7 +34,7 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 				return err
 			}
 			if i := slices.IndexFunc(vms, func(vm *atlas.VM) bool { return vm.Status.ID == unknown.ID }); i >= 0 {
-				source, err := find(r, atlas.Hosts, vms[i].Status.Host)
+				source, err := atlas.Lookup(r, atlas.Hosts, vms[i].Status.Host)
 				if err != nil {
 					return err
 				}
@@ -45,7 +45,7 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 	})
 	for _, s := range candidates {
 		result.After = adoptPoll
-		if s.source != nil && s.vm.Status.Migration == "" && isReady(s.source) && isReady(s.destination) {
+		if s.source != nil && s.vm.Status.Migration == "" && atlas.HostReady(s.source) && atlas.HostReady(s.destination) {
 			err = cmp.Or(c.adoptOne(ctx, s), err)
 		}
 	}
@@ -68,8 +68,8 @@ func (c *Controller) adoptOne(ctx context.Context, s state) error {
 		return nil
 	}
 	return c.Store.Update(ctx, func(tx store.Tx) error {
-		vm, vmErr := find(tx, atlas.VMs, s.vm.Name)
-		host, hostErr := find(tx, atlas.Hosts, s.destination.Name)
+		vm, vmErr := atlas.Lookup(tx, atlas.VMs, s.vm.Name)
+		host, hostErr := atlas.Lookup(tx, atlas.Hosts, s.destination.Name)
 		if vm == nil || host == nil || vm.UID != s.vm.UID || vm.Status.Migration != "" || vm.Status.Host != s.source.Name {
 			return cmp.Or(vmErr, hostErr)
 		}

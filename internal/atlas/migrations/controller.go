@@ -63,20 +63,20 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 
 // load returns the state of the named migration. Its migration is nil if there is none.
 func load(r store.Reader, name string) (s state, err error) {
-	if s.migration, err = find(r, atlas.Migrations, name); s.migration == nil {
+	if s.migration, err = atlas.Lookup(r, atlas.Migrations, name); s.migration == nil {
 		return s, err
 	}
 	status := &s.migration.Status
 	var errs [3]error
-	if s.vm, errs[0] = find(r, atlas.VMs, s.migration.Spec.VirtualMachine); s.vm != nil && atlas.MetalID(&s.vm.Metadata) != status.VirtualMachineID {
+	if s.vm, errs[0] = atlas.Lookup(r, atlas.VMs, s.migration.Spec.VirtualMachine); s.vm != nil && atlas.MetalID(&s.vm.Metadata) != status.VirtualMachineID {
 		s.vm = nil
 	}
 	source := status.Source
 	if status.Phase == atlasv1.MigrationPending && s.vm != nil {
 		source = s.vm.Status.Host
 	}
-	s.source, errs[1] = find(r, atlas.Hosts, source)
-	s.destination, errs[2] = find(r, atlas.Hosts, cmp.Or(status.Destination, s.migration.Spec.Host))
+	s.source, errs[1] = atlas.Lookup(r, atlas.Hosts, source)
+	s.destination, errs[2] = atlas.Lookup(r, atlas.Hosts, cmp.Or(status.Destination, s.migration.Spec.Host))
 	return s, cmp.Or(errs[:]...)
 }
 
@@ -268,7 +268,7 @@ func (c *Controller) collect(ctx context.Context, m *atlas.Migration) (reconcile
 			return err
 		}
 		released := *m
-		released.Finalizers = slices.DeleteFunc(slices.Clone(m.Finalizers), func(f string) bool { return f == atlasv1.Finalizer })
+		atlas.RemoveFinalizer(&released.Metadata)
 		return atlas.Migrations.Update(tx, &released)
 	})
 }

@@ -125,7 +125,7 @@ func decide(s state, r response, now time.Time) plan {
 		p.poll = switchPoll
 	default:
 		report(status, status.Phase, hostError(s.destination, r.err))
-		if isReady(s.destination) { // the switch may not wait
+		if atlas.HostReady(s.destination) { // the switch may not wait
 			p.poll = fastPoll
 		}
 	}
@@ -216,7 +216,7 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 	switch {
 	case m.Phase == metalv1.MigrationStarting && m.Error != nil:
 		message += fmt.Sprintf("; fix the cause, or %s to return the VM to host %s", giveUp(status.Destination), status.Source)
-	case !sourceLost && !isReady(s.source):
+	case !sourceLost && !atlas.HostReady(s.source):
 		message += "; " + unreachable(status.Source)
 	}
 	report(status, phase, message)
@@ -280,8 +280,6 @@ func remainingMiB(m *metalv1.Migration) (n int64) {
 	return n
 }
 
-func isReady(h *atlas.Host) bool { return atlas.IsTrue(h.Status.Readiness, meta.ConditionReady) }
-
 func giveUp(host string) string {
 	return fmt.Sprintf(`power the host off and run "freehold delete host %s --force"`, host)
 }
@@ -296,7 +294,7 @@ func hostError(h *atlas.Host, err error) string {
 	switch {
 	case metal.ErrorCode(err) != "":
 		return fmt.Sprintf("host %s: %v", h.Name, err)
-	case isReady(h):
+	case atlas.HostReady(h):
 		return fmt.Sprintf("waiting for host %s to respond", h.Name)
 	}
 	return unreachable(h.Name)

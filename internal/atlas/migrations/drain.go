@@ -24,14 +24,14 @@ const (
 func (c *Controller) drain(ctx context.Context, name string) (result reconcile.Result, err error) {
 	var host *atlas.Host
 	err = c.Store.View(ctx, func(r store.Reader) (err error) {
-		host, err = find(r, atlas.Hosts, name)
+		host, err = atlas.Lookup(r, atlas.Hosts, name)
 		return err
 	})
 	if host == nil || !host.Spec.Drain && meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
 		return result, err
 	}
 	err = c.Store.Update(ctx, func(tx store.Tx) error {
-		host, err := find(tx, atlas.Hosts, name)
+		host, err := atlas.Lookup(tx, atlas.Hosts, name)
 		if host == nil {
 			return err
 		}
@@ -99,7 +99,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		return nil, err
 	}
 	r := &drainReport{remaining: len(vms) + len(host.Status.UnknownVMs)}
-	if r.remaining > 0 && !isReady(host) {
+	if r.remaining > 0 && !atlas.HostReady(host) {
 		r.details = append(r.details, unreachable(host.Name))
 	}
 	free := drainConcurrency - countMoving(vms)
@@ -115,7 +115,7 @@ func (s *starter) evacuate(host *atlas.Host) (*drainReport, error) {
 		case vm.Status.Host != host.Name:
 			r.add(vm.Name, "it is still being created")
 			continue
-		case free <= 0 || !isReady(host):
+		case free <= 0 || !atlas.HostReady(host):
 			continue
 		default:
 			m = newMigration(vm, atlasv1.ReasonDrain)

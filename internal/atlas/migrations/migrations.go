@@ -9,7 +9,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"slices"
 	"strings"
 
@@ -85,8 +84,8 @@ func validate(c *change) (errs field.ErrorList, err error) {
 	if n := spec.ThroughputMiBps; n < 0 || n > maxThroughputMiBps {
 		errs = append(errs, field.Invalid(path.Child("throughputMiBps"), n, "must be between 0 and 1000000"))
 	}
-	vm, vmErr := find(c.Tx, atlas.VMs, spec.VirtualMachine)
-	host, hostErr := find(c.Tx, atlas.Hosts, spec.Host)
+	vm, vmErr := atlas.Lookup(c.Tx, atlas.VMs, spec.VirtualMachine)
+	host, hostErr := atlas.Lookup(c.Tx, atlas.Hosts, spec.Host)
 	if err := cmp.Or(vmErr, hostErr); err != nil {
 		return nil, err
 	}
@@ -191,15 +190,6 @@ func Unfinished(r store.Reader, vm *atlas.VM) (*atlas.Migration, error) {
 		}
 	}
 	return nil, err
-}
-
-// find returns the named object, or nil if there is none.
-func find[S, T any](r store.Reader, t store.Type[S, T], name string) (*store.Resource[S, T], error) {
-	obj, err := t.Get(r, name)
-	if errors.Is(err, store.ErrNotFound) {
-		return nil, nil
-	}
-	return obj, err
 }
 
 // Reasons of a failure.

@@ -29,7 +29,7 @@ type starter struct {
 // has to wait for. It stores vm, but not m.
 func (s *starter) start(m *atlas.Migration, vm *atlas.VM, source *atlas.Host) (waitFor string, err error) {
 	switch {
-	case !isReady(source):
+	case !atlas.HostReady(source):
 		return unreachable(source.Name), nil
 	case vm.Status.ID == "" || vm.Status.State == atlasv1.StateCreating:
 		return "the VM is still being created", nil

@@ -14,6 +14,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
 )
 
 // Host is a candidate for a VM.
@@ -123,11 +124,7 @@ func (vm *Request) explain(hosts []Host) *NoFitError {
 	var parts []string
 	for obstacle, names := range byObstacle {
 		slices.Sort(names)
-		list := strings.Join(names[:min(len(names), maxNames)], ", ")
-		if len(names) > maxNames {
-			list += fmt.Sprintf(" and %d more", len(names)-maxNames)
-		}
-		parts = append(parts, list+": "+obstacle)
+		parts = append(parts, atlas.Abbreviate(names, maxNames)+": "+obstacle)
 	}
 	slices.Sort(parts)
 	return &NoFitError{fmt.Sprintf("no host can take a VM with %d MiB of memory and %d MiB of disk (%s)", vm.MemoryMiB, vm.DiskMiB, strings.Join(parts, "; "))}

@@ -9,7 +9,6 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -45,7 +44,7 @@ func unavailable(h *atlas.Host) string {
 		return "draining"
 	case h.Spec.Unschedulable:
 		return "cordoned"
-	case !atlas.IsTrue(h.Status.Readiness, meta.ConditionReady):
+	case !atlas.HostReady(h):
 		return "not ready"
 	}
 	return ""

@@ -121,7 +121,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 			r.vm, err = atlas.VMs.Decode(o)
 		}
 		if err == nil && r.vm.Status.Host != "" {
-			r.host, err = find(v, atlas.Hosts, r.vm.Status.Host)
+			r.host, err = atlas.Lookup(v, atlas.Hosts, r.vm.Status.Host)
 		}
 		return err
 	})

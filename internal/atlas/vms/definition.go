@@ -142,7 +142,7 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 		return err
 	}
 	for _, r := range vm.Status.Reservations {
-		host, err := find(tx, atlas.Hosts, r.Host)
+		host, err := atlas.Lookup(tx, atlas.Hosts, r.Host)
 		if err == nil && host != nil {
 			err = atlas.SaveHost(tx, host)
 		}
@@ -151,13 +151,4 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 		}
 	}
 	return nil
-}
-
-// find returns the named object, or nil if it does not exist.
-func find[S, T any](r store.Reader, kind store.Type[S, T], name string) (*store.Resource[S, T], error) {
-	obj, err := kind.Get(r, name)
-	if errors.Is(err, store.ErrNotFound) {
-		err = nil
-	}
-	return obj, err
 }

@@ -52,7 +52,7 @@ func fromHost(seen *metalv1.VM, err error) (*metalv1.VM, error) {
 
 func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 	r.id, r.stored = atlas.MetalID(&r.vm.Metadata), cloneStatus(r.vm.Status)
-	if r.host != nil && isReady(r.host) {
+	if r.host != nil && atlas.HostReady(r.host) {
 		if !r.enter(r.host.Name, r.vm.Name) {
 			return reconcile.Result{After: maxPoll}, nil
 		}
@@ -224,10 +224,10 @@ func (r *run) follow(ctx context.Context) error {
 	}
 	var host *atlas.Host
 	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
-		host, err = find(v, atlas.Hosts, name)
+		host, err = atlas.Lookup(v, atlas.Hosts, name)
 		return err
 	})
-	if err != nil || host == nil || !isReady(host) {
+	if err != nil || host == nil || !atlas.HostReady(host) {
 		return err
 	}
 	seen, err := r.cfg.Connect(host).GetVM(ctx, r.id)
@@ -385,7 +385,7 @@ func finalize(tx store.Tx, vm *atlas.VM) error {
 		return err
 	}
 	vm.Status = atlasv1.VirtualMachineStatus{Readiness: vm.Status.Readiness, State: atlasv1.StateStopped}
-	vm.Finalizers = slices.DeleteFunc(slices.Clone(vm.Finalizers), func(f string) bool { return f == atlasv1.Finalizer })
+	atlas.RemoveFinalizer(&vm.Metadata)
 	waiting(paceIdle, reasonDeleting, "the VM is deleted; waiting for its other finalizers").apply(vm)
 	return nil
 }

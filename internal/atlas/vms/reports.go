@@ -7,7 +7,6 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
-	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -66,13 +65,13 @@ func equalReports(a, b metalv1.VMReport) bool {
 // compareReport wakes the VMs that are affected by a change in a host's readiness or report.
 func (c *Controller) compareReport(ctx context.Context, name string) (reconcile.Result, error) {
 	return reconcile.Result{}, c.cfg.Store.View(ctx, func(r store.Reader) error {
-		host, err := find(r, atlas.Hosts, name)
+		host, err := atlas.Lookup(r, atlas.Hosts, name)
 		if err != nil {
 			return err
 		}
 		ready, uid := false, ""
 		if host != nil {
-			ready, uid = isReady(host), host.UID
+			ready, uid = atlas.HostReady(host), host.UID
 		}
 		c.mu.Lock()
 		last := *c.reportOf(name)
@@ -145,5 +144,3 @@ func (c *Controller) reportedElsewhere(id, except string) (host string) {
 	}
 	return host
 }
-
-func isReady(host *atlas.Host) bool { return atlas.IsTrue(host.Status.Readiness, meta.ConditionReady) }

@@ -73,12 +73,12 @@ func locate(r store.Reader, name string) (*atlas.VM, *atlas.Host, error) {
 	if vm.Status.ID == "" {
 		return nil, nil, rest.Conflict("virtual machine %q is not on a host yet", name)
 	}
-	switch host, err := find(r, atlas.Hosts, vm.Status.Host); {
+	switch host, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host); {
 	case err != nil:
 		return nil, nil, err
 	case host == nil:
 		return nil, nil, rest.Conflict("virtual machine %q is lost: host %s was removed", name, vm.Status.Host)
-	case !isReady(host):
+	case !atlas.HostReady(host):
 		return nil, nil, rest.Unavailable("host %s is unreachable", host.Name)
 	default:
 		return vm, host, nil

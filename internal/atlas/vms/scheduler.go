@@ -104,7 +104,7 @@ type sizeRequest struct {
 type addressRequest struct{ network, pool, reserved string }
 
 func (b *batch) schedule(name string) error {
-	vm, err := find(b.tx, atlas.VMs, name)
+	vm, err := atlas.Lookup(b.tx, atlas.VMs, name)
 	if err != nil || vm == nil || vm.Deleting() || vm.Status.Host != "" {
 		return err
 	}
@@ -170,7 +170,7 @@ func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
 
 func allHostsReady(r store.Reader) (bool, error) {
 	hosts, _, err := atlas.Hosts.List(r, store.Query{})
-	return !slices.ContainsFunc(hosts, func(h *atlas.Host) bool { return !isReady(h) }), err
+	return !slices.ContainsFunc(hosts, func(h *atlas.Host) bool { return !atlas.HostReady(h) }), err
 }
 
 // resolve is like images.Resolve, but treats a source that is gone as not ready.
