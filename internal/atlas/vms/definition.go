@@ -33,12 +33,8 @@ const (
 	defaultDiskMiB       = 10 << 10
 )
 
-// Admit validates a new VM whose spec has been defaulted.
-type Admit func(store.Reader, *atlas.VM) (field.ErrorList, error)
-
-// Definition defines the VirtualMachine kind for a region with the given mesh prefix. A new VM must
-// also pass each of admit.
-func Definition(mesh netip.Prefix, admit ...Admit) *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
+// Definition defines the VirtualMachine kind for a region with the given mesh prefix.
+func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus] {
 	return &resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Info: &resource.Info{
 			Kind: "VirtualMachine", Singular: "virtual-machine", Plural: "virtual-machines", ShortNames: []string{"vm", "vms"},
@@ -62,7 +58,7 @@ func Definition(mesh netip.Prefix, admit ...Admit) *resource.Definition[atlasv1.
 			},
 		},
 		Default:  setDefaults,
-		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh, admit) },
+		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
 			// Deleting is a way out of every stall, but changes no generation to tell waiting clients so.
 			vm := *c.Old

@@ -43,7 +43,7 @@ var (
 	networkPath = specPath.Child("network")
 )
 
-func validate(c *change, mesh netip.Prefix, admit []Admit) (field.ErrorList, error) {
+func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	const tenant = cloudv1.LabelTenant // it keeps the user data redacted
 	if c.Old != nil && c.Old.Labels[tenant] != "" && c.New.Labels[tenant] != c.Old.Labels[tenant] {
 		return field.ErrorList{field.Forbidden(field.NewPath("metadata", "labels").Key(tenant), "cannot be changed")}, nil
@@ -56,7 +56,7 @@ func validate(c *change, mesh netip.Prefix, admit []Admit) (field.ErrorList, err
 	if c.Old != nil {
 		return append(errs, validateUpdate(s, c.Old)...), nil
 	}
-	for _, check := range append([]Admit{validateSource, addresses.Admit}, admit...) {
+	for _, check := range []func(store.Reader, *atlas.VM) (field.ErrorList, error){validateSource, addresses.Admit} {
 		more, err := check(c.Tx, c.New)
 		if err != nil {
 			return nil, err
