@@ -47,10 +47,10 @@ func needs(img *atlas.Image, lost []string) (download string, uploads []string) 
 func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 	state := &img.Status.Readiness
 	if img.Spec.Snapshot != "" && len(img.Status.Content.Files) == 0 {
-		switch s, err := atlas.Snapshots.Get(r, img.Spec.Snapshot); {
-		case err != nil && !errors.Is(err, store.ErrNotFound):
+		switch s, err := atlas.Lookup(r, atlas.Snapshots, img.Spec.Snapshot); {
+		case err != nil:
 			return err
-		case err != nil || !isStored(s) && isStalled(s.Status.Readiness):
+		case s == nil || !isStored(s) && isStalled(s.Status.Readiness):
 			setState(state, reasonFailed, fmt.Sprintf("snapshot %q has failed; delete the image", img.Spec.Snapshot))
 			return nil
 		case !isStored(s):
