@@ -75,11 +75,12 @@ func newCloud(t *testing.T) *cloud {
 	c.region.AddHost("h1", atlastest.Capacity(4096))
 	c.region.AddHost("h2", atlastest.Capacity(4096))
 	c.region.AddImage("talos")
-	pool := &atlas.AddressPool{}
-	for _, a := range must(talosim.FreeAddresses(5)) {
-		pool.Spec.Ranges = append(pool.Spec.Ranges, a.String())
-	}
-	must(client.AddressPools(c.Admin).Create(t.Context(), &atlasv1.AddressPool{Metadata: meta.Metadata{Name: "lan"}, Spec: pool.Spec}))
+	// The API rejects loopback addresses.
+	servertest.Put(t, c.Server, atlas.AddressPools, "lan", func(pool *atlas.AddressPool) {
+		for _, a := range must(talosim.FreeAddresses(5)) {
+			pool.Spec.Ranges = append(pool.Spec.Ranges, a.String())
+		}
+	})
 	var wg sync.WaitGroup
 	wg.Go(c.runGuests)
 	t.Cleanup(wg.Wait)
