@@ -153,7 +153,7 @@ func TestMigratingVMCountsOnBothHosts(t *testing.T) {
 	r.AddVM("a", "h1", member)
 	r.AddVM("b", "", member)
 	r.AddVM("c", "", member)
-	atlastest.Edit(r, atlas.VMs, "a", func(vm *atlas.VM) { vm.Spec.MemoryMiB = 512 })
+	atlastest.Edit(r, atlas.VMs, "a", func(vm *atlas.VM) { vm.Spec.MemoryMiB, vm.Spec.DiskMiB = 512, 16 })
 	expect(t, place(r, "", "a"), "h2")
 	expect(t, place(r, "", "b", "c"), "h3", "h1, h2, h3: has a VM of the same group")
 	if held, _ := atlas.Reserved(atlastest.Get(r, atlas.VMs, "a"), "h2"); held != size {

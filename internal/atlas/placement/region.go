@@ -54,13 +54,14 @@ func unavailable(h *atlas.Host) string {
 // set, no other host is considered. The caller must store vm with [atlas.SaveVM] in the same
 // transaction. Place returns a [*NoFitError] if there is no such host.
 //
-// It reserves the size in the spec, but no less memory than vm holds now: a guest that moves live
-// keeps the memory that it was started with.
+// It reserves the size in the spec, but no less memory or disk than vm holds now: a guest that moves
+// live keeps the memory that it was started with, and a disk cannot shrink.
 func (r *Region) Place(vm *atlas.VM, architecture, only string) (host string, err error) {
 	p := vm.Spec.Placement
 	req := Request{Resources: vm.Spec.Resources, Architecture: architecture, Exclusive: isExclusive(vm)}
 	for _, held := range vm.Status.Reservations {
 		req.Exclude, req.MemoryMiB = append(req.Exclude, held.Host), max(req.MemoryMiB, held.MemoryMiB)
+		req.DiskMiB = max(req.DiskMiB, held.DiskMiB)
 	}
 	if p.HostSelector != "" {
 		if req.Selector, err = labels.Parse(p.HostSelector); err != nil {
