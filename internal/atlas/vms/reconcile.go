@@ -237,6 +237,10 @@ func (r *run) follow(ctx context.Context) error {
 	if err != nil {
 		return reconcile.Expected(fmt.Errorf("find the VM on host %s: %w", name, err))
 	}
+	// A host that was given up during a migration returns with a locked copy, which it refuses to delete.
+	if seen.Migration != nil && r.vm.Deleting() {
+		return nil
+	}
 	return cmp.Or(r.update(ctx, func(tx store.Tx, vm *atlas.VM) error {
 		host, err := atlas.Hosts.Get(tx, name)
 		if err != nil {
