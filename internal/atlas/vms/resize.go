@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"slices"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -145,6 +146,14 @@ func (r *run) relocate(ctx context.Context) error {
 func (r *run) relocating() bool {
 	s := &r.vm.Status
 	return s.ID == "" && s.Migration == "" && len(s.Reservations) > 1
+}
+
+// cancelRelocation leaves a VM on the host that has started it after all, for example while the server
+// was down. Its disk may have data by now.
+func cancelRelocation(_ store.Tx, vm *atlas.VM) error {
+	s := &vm.Status
+	s.Reservations = slices.DeleteFunc(s.Reservations, func(held atlasv1.Reservation) bool { return held.Host != s.Host })
+	return nil
 }
 
 func finishRelocation(_ store.Tx, vm *atlas.VM) error {
