@@ -128,6 +128,12 @@ func (h *Host) Seed(id string, spec metalv1.VMSpec) {
 	h.apply(h.add(id, canonical(id, spec)))
 }
 
+// LockVM locks a VM as the source of a migration that no host is running.
+func (h *Host) LockVM(id, migration string) {
+	defer h.lock()()
+	h.vms[id].lock = &metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}
+}
+
 // Forget removes a VM without a trace.
 func (h *Host) Forget(id string) {
 	defer h.lock()()

@@ -266,6 +266,38 @@ func TestRefusedVMIsPlacedAgain(t *testing.T) {
 	})
 }
 
+func TestDeletedVMIsNotFollowedToALockedCopy(t *testing.T) {
+	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
+		f.create("web", on("h1"))
+		id := f.ready("web").Status.ID
+		f.Host("h2").Seed(id, f.Host("h1").Spec(id))
+		f.Host("h2").LockVM(id, "move")
+		f.atRest()
+		f.delete("web")
+		f.gone("web")
+		equal(t, "VMs on h1", len(f.Host("h1").VMs()), 0)
+	})
+}
+
+func TestRelocationSparesAVMThatHasStarted(t *testing.T) {
+	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
+		f.create("web", on("h1"))
+		f.ready("web")
+		f.stop()
+		f.Host("h1").Mutations()
+		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) {
+			vm.Status.ID = ""
+			atlas.Reserve(vm, "h2", vm.Spec.Resources)
+		})
+		f.start()
+		vm := f.await("web", "has an ID", func(vm *atlas.VM) bool { return vm.Status.ID != "" })
+		equal(t, "host", vm.Status.Host, "h1")
+		equal(t, "reservations", len(vm.Status.Reservations), 1)
+		equal(t, "mutations", len(f.Host("h1").Mutations()), 0)
+		f.consistent()
+	})
+}
+
 func TestHungHostBlocksNoOthers(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		capacity := atlastest.Capacity(1 << 20)
