@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strconv"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -52,29 +53,55 @@ func (s *Service) uploadRequest(snapshot *atlas.Snapshot, host *atlas.Host, arti
 	return req
 }
 
-// checkUploading returns an error unless the snapshot with the given UID accepts data.
-func (s *Service) checkUploading(ctx context.Context, uid string) error {
-	return s.cfg.Store.View(ctx, func(r store.Reader) error {
-		found, err := referrers(r, uid, 1)
-		if err == nil && len(found) == 0 {
+// maxStoredBytes bounds the size that a host may declare for a disk. It leaves ample room for the
+// overhead of the image format and of compression.
+func maxStoredBytes(diskMiB int64) int64 { return (diskMiB + diskMiB/8 + 64) << 20 }
+
+// uploadSize returns the declared size of the disk of the snapshot with the given UID, or an error
+// if the snapshot does not accept data.
+func (s *Service) uploadSize(ctx context.Context, uid string) (size int64, err error) {
+	err = s.cfg.Store.View(ctx, func(r store.Reader) error {
+		found, _, err := atlas.Snapshots.List(r, store.Query{Index: atlas.ByBlob, Value: uid, Limit: 1})
+		if err != nil {
+			return err
+		}
+		if len(found) == 0 || found[0].Status.Progress == nil {
 			return rest.NotFound("the snapshot is not being uploaded")
 		}
-		return err
+		size = found[0].Status.Progress.TotalBytes
+		return nil
 	})
+	return size, err
+}
+
+// partLimit returns the size of a part of a disk of total bytes, or 0 if there is no such part.
+func (s *Service) partLimit(total int64, number string) int64 {
+	size, count := s.parts(metalv1.Artifact{StoredSizeBytes: total})
+	n, err := strconv.Atoi(number)
+	if err != nil || n < 1 || n > count {
+		return 0
+	}
+	return min(size, total-int64(n-1)*size)
 }
 
 // putPart is UploadPart of S3.
 func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 	ctx, uid := r.Context(), r.PathValue("uid")
-	if err := s.checkUploading(ctx, uid); err != nil {
+	total, err := s.uploadSize(ctx, uid)
+	if err != nil {
 		return err
 	}
 	w, body := rest.Bulk(w, r, stallTimeout)
 	sum := md5.New()
 	body = io.TeeReader(body, sum)
-	var err error
-	if key := partKey(uid, r.PathValue("part")); r.PathValue("file") == atlasv1.FileRootFS {
-		err = s.blobs.write(ctx, uid, key, func() error { return s.cfg.Blobs.Put(ctx, key, body) })
+	if r.PathValue("file") == atlasv1.FileRootFS {
+		number := r.PathValue("part")
+		key, limit := partKey(uid, number), s.partLimit(total, number)
+		if limit == 0 || r.ContentLength > limit {
+			return rest.BadRequest("part %s exceeds the declared size of the disk, which leaves it %d bytes", number, limit)
+		}
+		limited := http.MaxBytesReader(nil, io.NopCloser(body), limit) // the length may be unknown
+		err = s.blobs.write(ctx, uid, key, func() error { return s.cfg.Blobs.Put(ctx, key, limited) })
 	} else {
 		_, err = io.Copy(io.Discard, body) // the host insists on sending files that the server has
 	}
@@ -92,7 +119,7 @@ func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 // completeUpload is CompleteMultipartUpload of S3. It leaves the work to the controller, which is
 // not limited by the host's timeout.
 func (s *Service) completeUpload(w http.ResponseWriter, r *http.Request) error {
-	if err := s.checkUploading(r.Context(), r.PathValue("uid")); err != nil {
+	if _, err := s.uploadSize(r.Context(), r.PathValue("uid")); err != nil {
 		return err
 	}
 	w.Header().Set("Content-Type", "application/xml")

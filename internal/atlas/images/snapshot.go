@@ -128,7 +128,9 @@ func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 		}
 		status := &latest.Status
 		status.Host, status.ID, status.TakenAt, status.Frozen = host.Name, taken.ID, time.Now().UTC(), taken.Frozen
+		held, _ := atlas.Reserved(vm, host.Name) // after a restore, a disk can be larger than its spec
 		status.Resources = vm.Spec.Resources
+		status.Resources.DiskMiB = max(status.Resources.DiskMiB, held.DiskMiB)
 		// The snapshot shares the kernel and initrd of the VM's source. The host's own copies would not
 		// boot: it compresses them, and passes a compressed initrd to the kernel as it is.
 		_, errVM := current(tx, atlas.VMs, vm)
@@ -170,6 +172,9 @@ func (s *Service) fetch(ctx context.Context, snapshot *atlas.Snapshot) error {
 		return permanentf("compress the disk on host %q: %s", host.Name, remote.Error.Message)
 	case !staged:
 		return nil
+	case remote.Artifacts[i].StoredSizeBytes > maxStoredBytes(snapshot.Status.Resources.DiskMiB):
+		return permanentf("host %q declares %d bytes, too many for a disk of %d MiB",
+			host.Name, remote.Artifacts[i].StoredSizeBytes, snapshot.Status.Resources.DiskMiB)
 	case remote.Status == metalv1.SnapshotCompleted:
 		return s.assemble(ctx, snapshot, remote.Artifacts[i])
 	}

@@ -35,6 +35,8 @@ type copies struct {
 	// stored is what the host uploads, and hold keeps it from sending more than the first part.
 	stored []byte
 	hold   bool
+	// padding is added to the size that the host declares.
+	padding int64
 }
 
 // withVM runs test with the VM web on h1. Its image has a kernel.
@@ -111,6 +113,7 @@ func (c *copies) step(s *metalv1.Snapshot) {
 	c.with(func() { u, stored, hold = c.uploads[s.ID], c.stored, c.hold })
 	a := &s.Artifacts[0]
 	a.SHA256, a.SizeBytes, a.StoredSizeBytes = digest(saved), int64(len(saved)), int64(len(stored))
+	c.with(func() { a.StoredSizeBytes += c.padding })
 	if s.Status != metalv1.SnapshotUploading || hold && len(a.Parts) > 0 {
 		return
 	}
@@ -203,6 +206,32 @@ func TestSnapshotSurvivesLostResponsesAndRestarts(t *testing.T) {
 	})
 }
 
+func TestPartsCannotExceedTheDeclaredSize(t *testing.T) {
+	withVM(t, func(t *testing.T, f *fixture, c *copies) {
+		c.with(func() { c.hold = true })
+		must(f.createSnapshot("s", "web"))
+		pass(10 * time.Second)
+		var parts []metalv1.PartTarget
+		c.with(func() { parts = c.uploads["1"].Parts })
+		for i, part := range slices.Collect(slices.Chunk(savedStored, int(f.partSize))) {
+			long := make([]byte, len(part)+1)
+			if code, body := f.send(http.MethodPut, parts[i].URL, nil, long); code != http.StatusBadRequest {
+				t.Errorf("part %d with an extra byte: %d %s", i+1, code, body)
+			}
+			chunked := must(http.NewRequestWithContext(t.Context(), http.MethodPut, parts[i].URL, strings.NewReader(string(long))))
+			chunked.ContentLength = -1
+			resp, err := f.http.Do(chunked)
+			f.ok(err)
+			if f.ok(resp.Body.Close()); resp.StatusCode == http.StatusOK {
+				t.Errorf("part %d was accepted with an extra byte and no Content-Length", i+1)
+			}
+		}
+		c.with(func() { c.hold = false })
+		pass(time.Minute)
+		await(f, atlas.Snapshots, "s", reasonStored, "")
+	})
+}
+
 func TestSnapshotFailures(t *testing.T) {
 	uploading := func(f *fixture, c *copies) {
 		c.with(func() { c.hold = true })
@@ -227,6 +256,10 @@ func TestSnapshotFailures(t *testing.T) {
 		},
 		"does not match": func(f *fixture, c *copies) {
 			c.with(func() { c.stored = zstdOf(disk) })
+			must(f.createSnapshot("s", "web"))
+		},
+		"too many for a disk": func(f *fixture, c *copies) {
+			c.with(func() { c.padding = 1 << 40 })
 			must(f.createSnapshot("s", "web"))
 		},
 		"no longer has its copy": func(f *fixture, c *copies) {
