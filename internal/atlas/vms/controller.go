@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -44,6 +45,9 @@ const (
 type Controller struct {
 	cfg  Config
 	wake func(controller, key string)
+
+	// informed is set once every Ready host has reported. See awaitReports.
+	informed atomic.Bool
 
 	mu sync.Mutex
 	// reports has what each host last reported.

@@ -298,6 +298,43 @@ func TestRelocationSparesAVMThatHasStarted(t *testing.T) {
 	})
 }
 
+func TestNothingIsCreatedBeforeHostsHaveReported(t *testing.T) {
+	inRegion(t, twoHosts, func(t *testing.T, f *fixture) {
+		f.create("web", on("h1"))
+		id := f.ready("web").Status.ID
+		f.stop()
+		// The backup is older than the VM's creation, and the VM has moved since.
+		f.Host("h2").Seed(id, f.Host("h1").Spec(id))
+		f.Host("h1").Forget(id)
+		atlastest.Edit(f.Region, atlas.VMs, "web", func(vm *atlas.VM) { vm.Status.ID, vm.Status.State = "", atlasv1.StateCreating })
+		f.create("new", on("h2"))
+		f.lateReports = true
+		f.start()
+		f.reason("web", meta.ReasonReconciling, "each host to report")
+		equal(t, "host before the reports", f.reason("new", meta.ReasonReconciling, "each host to report").Status.Host, "")
+		equal(t, "host", f.ready("web").Status.Host, "h2")
+		f.ready("new")
+		f.consistent()
+	})
+}
+
+func TestUnreachableHostDoesNotDelayCreation(t *testing.T) {
+	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
+		f.stop()
+		f.Update(func(tx store.Tx) error {
+			h := &atlas.Host{Metadata: store.Metadata{Name: "dead"}}
+			atlas.SetCondition(&h.Status.Readiness, meta.ConditionReady, true, "", "")
+			return atlas.Hosts.Create(tx, h)
+		})
+		f.start()
+		f.create("web", on("h1"))
+		f.reason("web", meta.ReasonReconciling, "each host to report")
+		f.atRest()
+		atlastest.Edit(f.Region, atlas.Hosts, "dead", func(h *atlas.Host) { h.Status.Conditions = nil })
+		f.ready("web")
+	})
+}
+
 func TestHungHostBlocksNoOthers(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		capacity := atlastest.Capacity(1 << 20)

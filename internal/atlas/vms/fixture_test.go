@@ -34,6 +34,8 @@ type fixture struct {
 	t *testing.T
 	// stop stops the controller.
 	stop func()
+	// lateReports makes start omit the reports that hosts send at once.
+	lateReports bool
 }
 
 func newFixture(t *testing.T) *fixture {
@@ -63,6 +65,18 @@ func (f *fixture) start() {
 			return []byte(vm.Spec.UserData + "agent"), nil
 		},
 	})
+	report := func() {
+		for _, h := range f.Hosts() {
+			var reports []metalv1.VMReport
+			for _, vm := range h.VMs() {
+				reports = append(reports, metalv1.VMReport{ID: vm.ID, Generation: vm.Desired.Generation, Observed: vm.Observed})
+			}
+			c.Observe(h.Name, reports)
+		}
+	}
+	if !f.lateReports {
+		report()
+	}
 	stop := f.Run(c.Add)
 	ctx, cancel := context.WithCancel(f.t.Context())
 	f.stop = func() { cancel(); stop() }
@@ -73,13 +87,7 @@ func (f *fixture) start() {
 				return
 			case <-time.After(10 * time.Second):
 			}
-			for _, h := range f.Hosts() {
-				var reports []metalv1.VMReport
-				for _, vm := range h.VMs() {
-					reports = append(reports, metalv1.VMReport{ID: vm.ID, Generation: vm.Desired.Generation, Observed: vm.Observed})
-				}
-				c.Observe(h.Name, reports)
-			}
+			report()
 		}
 	}()
 }

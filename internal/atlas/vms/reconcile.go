@@ -199,6 +199,10 @@ func awaitMigration(p pace, name string) verdict {
 // missing handles a VM that its host does not have.
 func (r *run) missing(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
+	early, err := r.awaitReports(ctx) // before follow, which reads the reports
+	if err != nil {
+		return verdict{}, err
+	}
 	if err := r.follow(ctx); err != nil {
 		return verdict{}, err
 	}
@@ -213,6 +217,8 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	case s.ID != "":
 		s.State = atlasv1.StateLost
 		return stalled(paceIdle, reasonLost, "host %s no longer has the VM; delete it, and restore a snapshot if there is one", s.Host), nil
+	case early.reason != "":
+		return early, nil
 	}
 	return r.create(ctx)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -41,6 +42,32 @@ func (c *Controller) Observe(host string, vms []metalv1.VMReport) {
 	if due {
 		c.wake(reportsName, host)
 	}
+}
+
+// awaitReports returns a reason to wait until each Ready host has reported once since the server
+// started, and the zero verdict from then on. The store may have been restored from a backup, and
+// then lacks VMs and addresses that hosts have. An unreachable host soon stops being Ready.
+func (c *Controller) awaitReports(ctx context.Context) (v verdict, err error) {
+	if c.informed.Load() {
+		return v, nil
+	}
+	var hosts []*atlas.Host
+	err = c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
+		hosts, _, err = atlas.Hosts.List(r, store.Query{})
+		return err
+	})
+	if err != nil {
+		return v, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, host := range hosts {
+		if r := c.reports[host.Name]; atlas.HostReady(host) && (r == nil || r.latest == nil) {
+			return waiting(paceFast, meta.ReasonReconciling, "the server has just started; waiting for each host to report or time out"), nil
+		}
+	}
+	c.informed.Store(true)
+	return v, nil
 }
 
 // reportOf requires c.mu.

@@ -21,6 +21,9 @@ import (
 // batchSize bounds a transaction of the scheduler, for which all other writers wait.
 const batchSize = 200
 
+// reportPoll is how often the scheduler checks whether all hosts have sent their first report.
+const reportPoll = 250 * time.Millisecond
+
 var unplaced = store.Query{Kind: atlas.VMs.Kind.Name, Index: atlas.ByHost, Value: atlas.Unplaced}
 
 // schedulerSources selects whatever can make a VM placeable. A released reservation changes its host.
@@ -44,8 +47,12 @@ func schedulerSources() []reconcile.Source {
 
 // schedule places all unplaced VMs that can be placed, oldest first.
 func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, error) {
+	early, err := c.awaitReports(ctx)
+	if err != nil {
+		return reconcile.Result{}, err
+	}
 	var names []string
-	err := c.cfg.Store.View(ctx, func(r store.Reader) error {
+	err = c.cfg.Store.View(ctx, func(r store.Reader) error {
 		list, err := r.List(unplaced)
 		if err != nil {
 			return err
@@ -63,7 +70,7 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 		var took time.Duration
 		err := c.cfg.Store.Update(ctx, func(tx store.Tx) error {
 			defer func(start time.Time) { took = time.Since(start) }(time.Now())
-			b := &batch{tx: tx, mesh: c.cfg.Mesh, sources: map[[2]string]images.Source{}, failures: map[any]verdict{}}
+			b := &batch{tx: tx, mesh: c.cfg.Mesh, early: early, sources: map[[2]string]images.Source{}, failures: map[any]verdict{}}
 			for _, name := range names {
 				if err := b.schedule(name); err != nil {
 					return err
@@ -80,6 +87,9 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 		case <-time.After(took):
 		}
 	}
+	if early.reason != "" {
+		return reconcile.Result{After: reportPoll}, nil
+	}
 	return reconcile.Result{}, nil
 }
 
@@ -87,6 +97,8 @@ func (c *Controller) schedule(ctx context.Context, _ string) (reconcile.Result, 
 type batch struct {
 	tx   store.Tx
 	mesh netip.Prefix
+	// early is the verdict of awaitReports.
+	early verdict
 	// region is loaded on first use.
 	region  *placement.Region
 	sources map[[2]string]images.Source
@@ -125,6 +137,9 @@ func (b *batch) schedule(name string) error {
 
 // place gives vm a reservation and addresses, and sets status.host if it got both.
 func (b *batch) place(vm *atlas.VM) (v verdict, err error) {
+	if b.early.reason != "" {
+		return b.early, nil
+	}
 	s := &vm.Spec
 	source, ok := b.sources[[2]string{s.Image, s.Snapshot}]
 	if !ok {
