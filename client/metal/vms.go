@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"strconv"
 
 	"github.com/coder/websocket"
 
@@ -139,9 +140,10 @@ func OpenLocalConsole(ctx context.Context, socketPath, id string, mode metalv1.C
 	return local(socketPath).OpenConsole(ctx, id, mode, "")
 }
 
-// DeleteLocalVM is like [Client.DeleteVM], but connects like [OpenLocalConsole].
-func DeleteLocalVM(ctx context.Context, socketPath, id string) error {
-	_, err := local(socketPath).do(ctx, http.MethodDelete, vmPath(id), nil, nil)
+// DeleteLocalVM is like [Client.DeleteVM], but connects like [OpenLocalConsole]. With force, it
+// also deletes a VM that a migration has locked.
+func DeleteLocalVM(ctx context.Context, socketPath, id string, force bool) error {
+	_, err := local(socketPath).do(ctx, http.MethodDelete, vmPath(id)+"?force="+strconv.FormatBool(force), nil, nil)
 	return err
 }
 

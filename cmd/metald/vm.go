@@ -79,20 +79,28 @@ func deleteVMCommand(cfg *daemon.Config) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete ID", Short: "Delete a virtual machine that the server does not know", Args: cobra.ExactArgs(1),
 		Long: `Stop a virtual machine and erase its disk. This is for a VM that the server reports as unknown.
-Delete any other with "freehold delete vm", or it becomes Lost.`,
+Delete any other with "freehold delete vm", or it becomes Lost.
+
+A host that was removed during a migration returns with a locked copy. --force ends the migration on
+this host and erases that copy without starting it, even if no other host has the VM.`,
 	}
 	yes := cmd.Flags().Bool("yes", false, "confirm that the disk is to be erased")
+	force := cmd.Flags().Bool("force", false, "delete the VM even if a migration has locked it")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if _, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0]); err != nil {
+		records, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0])
+		if err != nil {
 			return err
+		}
+		if lock := records[0].Spec.Lock; lock != nil && !*force {
+			return fmt.Errorf("virtual machine %q is locked by migration %s; if that cannot end, delete this copy with --force", args[0], lock.ID)
 		}
 		if !*yes {
 			return fmt.Errorf("deleting virtual machine %q erases its disk; confirm with --yes", args[0])
 		}
 		ctx, cancel := context.WithTimeout(cmd.Context(), time.Minute)
 		defer cancel()
-		_, err := fspath.Socket(console.SocketPath(cfg.BaseDir), func(address string) (struct{}, error) {
-			return struct{}{}, metal.DeleteLocalVM(ctx, address, args[0])
+		_, err = fspath.Socket(console.SocketPath(cfg.BaseDir), func(address string) (struct{}, error) {
+			return struct{}{}, metal.DeleteLocalVM(ctx, address, args[0], *force)
 		})
 		if errors.Is(err, os.ErrNotExist) {
 			return errors.New("metald is not running; start it to delete a virtual machine")

@@ -51,8 +51,8 @@ type Config struct {
 	// Dial connects to a port of the guest in a slot.
 	Dial func(ctx context.Context, slot, port int) (net.Conn, error)
 	Keys SessionKeys
-	// DeleteVM deletes a VM on a request to the local socket.
-	DeleteVM func(ctx context.Context, id string) error
+	// DeleteVM deletes a VM on a request to the local socket. force overrides a migration's lock.
+	DeleteVM func(ctx context.Context, id string, force bool) error
 	// Logger and Registry are optional.
 	Logger   *slog.Logger
 	Registry prometheus.Registerer

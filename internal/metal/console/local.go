@@ -42,11 +42,12 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 		h.ServeHTTP(w, r)
 	})
 	mux.HandleFunc("DELETE /v1/vms/{id}", func(w http.ResponseWriter, r *http.Request) {
-		if err := b.cfg.DeleteVM(r.Context(), r.PathValue("id")); err != nil {
+		force := r.URL.Query().Get("force") == "true"
+		if err := b.cfg.DeleteVM(r.Context(), r.PathValue("id"), force); err != nil {
 			failLocal(w, err)
 			return
 		}
-		b.cfg.Logger.InfoContext(r.Context(), "virtual machine deleted on the local socket", "vm", r.PathValue("id"))
+		b.cfg.Logger.InfoContext(r.Context(), "virtual machine deleted on the local socket", "vm", r.PathValue("id"), "force", force)
 		w.WriteHeader(http.StatusAccepted)
 	})
 	return rest.Serve(ctx, l, mux, rest.ServeOptions{Logger: b.cfg.Logger})

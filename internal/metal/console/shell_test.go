@@ -300,13 +300,21 @@ func (b *lockedBuffer) String() string {
 
 func TestLocalDelete(t *testing.T) {
 	d := newFixture(t)
-	d.config.DeleteVM = func(_ context.Context, id string) error { return map[string]error{"locked": vm.ErrConflict}[id] }
+	d.config.DeleteVM = func(_ context.Context, id string, force bool) error {
+		if id == "locked" && !force {
+			return vm.ErrConflict
+		}
+		return nil
+	}
 	d.restart()
 	ctx, cancel := context.WithCancel(t.Context())
 	served := make(chan error, 1)
 	go func() { served <- d.broker.Run(ctx) }()
-	wait.NoError(t, "a deletion is accepted", func() error { return metal.DeleteLocalVM(ctx, SocketPath(d.base), "a") })
-	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked"); err == nil || !strings.Contains(err.Error(), "409") {
+	wait.NoError(t, "a deletion is accepted", func() error { return metal.DeleteLocalVM(ctx, SocketPath(d.base), "a", false) })
+	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked", true); err != nil {
+		t.Errorf("forced deletion: %v", err)
+	}
+	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked", false); err == nil || !strings.Contains(err.Error(), "409") {
 		t.Errorf("deleting a locked VM: %v", err)
 	}
 	cancel()

@@ -233,9 +233,19 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if err != nil {
 		return err
 	}
+	var (
+		migrations *migration.Destination
+		source     *migration.Source
+	)
 	d.consoles = console.New(console.Config{
 		Store: d.store, BaseDir: cfg.BaseDir, Dial: d.network.Dial, Keys: d.guests, Logger: d.logger, Registry: registry,
-		DeleteVM: func(ctx context.Context, id string) error { return d.vms.Delete(ctx, id) },
+		DeleteVM: func(ctx context.Context, id string, force bool) error {
+			err := d.vms.Delete(ctx, id)
+			if force && errors.Is(err, vm.ErrConflict) {
+				return migration.Discard(ctx, source, migrations, id)
+			}
+			return err
+		},
 	})
 	d.controller = controller.New(controller.Config{
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase,
@@ -264,7 +274,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		Store: d.store, Meter: meter, VMs: d.vms, Images: d.images, Mesh: d.mesh, Pool: pool,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 	})
-	migrations, source, err := d.buildMigrations(stream, pool, tokens)
+	migrations, source, err = d.buildMigrations(stream, pool, tokens)
 	if err != nil {
 		return err
 	}
