@@ -69,7 +69,7 @@ func (s *shared) currentMeshPrefixes() ([]netip.Prefix, error) {
 	return s.meshPrefixes(), nil
 }
 
-// connectionOf converts a flow of a VM's namespace. It reports false if the flow is closed, is for a
+// connectionOf converts a flow of a VM's namespace. It reports false if the flow is not open, is for a
 // guest service, or depends on the host's own address.
 func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []netip.Prefix) (c network.Connection, ok bool) {
 	out, in := f.Forward, f.Reverse
@@ -81,7 +81,9 @@ func connectionOf(f *netlink.ConntrackFlow, spec metalv1.NetworkSpec, mesh []net
 		External: netip.AddrPortFrom(addrOf(in.DstIP), in.DstPort), Remote: netip.AddrPortFrom(addrOf(in.SrcIP), in.SrcPort),
 	}
 	tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
-	open := c.Protocol == unix.IPPROTO_UDP || tcp != nil && tcp.State != nl.TCP_CONNTRACK_TIME_WAIT && tcp.State != nl.TCP_CONNTRACK_CLOSE
+	// An unanswered SYN must be tracked anew: an established entry would drop its retransmissions.
+	open := c.Protocol == unix.IPPROTO_UDP ||
+		tcp != nil && !slices.Contains([]uint8{nl.TCP_CONNTRACK_SYN_SENT, nl.TCP_CONNTRACK_TIME_WAIT, nl.TCP_CONNTRACK_CLOSE}, tcp.State)
 	if !contains(mesh, c.Remote.Addr()) {
 		c.External = netip.AddrPortFrom(spec.PublicIPv4, c.External.Port())
 	}
