@@ -74,7 +74,11 @@ func newCloud(t *testing.T) *cloud {
 	region.Store(c.region)
 	c.region.AddHost("h1", atlastest.Capacity(4096))
 	c.region.AddHost("h2", atlastest.Capacity(4096))
-	c.region.AddImage("talos")
+	image := &atlasv1.Image{Metadata: meta.Metadata{Name: "talos"}, Spec: atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}}}
+	must(client.Images(c.Admin).Create(t.Context(), image))
+	if err := c.Admin.UploadImageFile(t.Context(), "talos", atlasv1.FileRootFS, strings.NewReader(strings.Repeat("\x00", 1<<20)), 1<<20); err != nil {
+		t.Fatal(err)
+	}
 	// The API rejects loopback addresses.
 	servertest.Put(t, c.Server, atlas.AddressPools, "lan", func(pool *atlas.AddressPool) {
 		for _, a := range must(talosim.FreeAddresses(5)) {
