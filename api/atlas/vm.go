@@ -120,6 +120,9 @@ type VirtualMachineStatus struct {
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 }
 
+// ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image or snapshot.
+const ReasonImageNotReady = "ImageNotReady"
+
 // Reservation is capacity that a VM holds on a host.
 type Reservation struct {
 	Host string `json:"host" doc:"The host's name."`

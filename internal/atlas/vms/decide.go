@@ -15,7 +15,7 @@ import (
 
 // Reasons of the Ready condition.
 const (
-	reasonImageNotReady   = "ImageNotReady"
+	reasonImageNotReady   = atlasv1.ReasonImageNotReady
 	reasonUnschedulable   = "Unschedulable"
 	reasonNoAddress       = "NoAddress"
 	reasonHostUnreachable = "HostUnreachable"

@@ -146,6 +146,10 @@ func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]st
 			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionStalled); c == nil || c.Status != meta.ConditionTrue {
 				progressed = time.Now()
 			}
+		case atlasv1.StatePending:
+			if c := meta.FindCondition(vm.Status.Conditions, meta.ConditionReady); c != nil && c.Reason == atlasv1.ReasonImageNotReady {
+				progressed = time.Now()
+			}
 		}
 		if time.Since(progressed) > stallTimeout {
 			return notRunning
