@@ -19,15 +19,21 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The stored objects.
 type (
-	Host            = store.Resource[atlasv1.HostSpec, atlasv1.HostStatus]
-	VM              = store.Resource[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
-	Image           = store.Resource[atlasv1.ImageSpec, atlasv1.ImageStatus]
-	Snapshot        = store.Resource[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]
-	AddressPool     = store.Resource[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]
+	// Host is a stored host.
+	Host = store.Resource[atlasv1.HostSpec, atlasv1.HostStatus]
+	// VM is a stored virtual machine.
+	VM = store.Resource[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
+	// Image is a stored image.
+	Image = store.Resource[atlasv1.ImageSpec, atlasv1.ImageStatus]
+	// Snapshot is a stored VM snapshot.
+	Snapshot = store.Resource[atlasv1.VMSnapshotSpec, atlasv1.VMSnapshotStatus]
+	// AddressPool is a stored address pool.
+	AddressPool = store.Resource[atlasv1.AddressPoolSpec, atlasv1.AddressPoolStatus]
+	// ReservedAddress is a stored reserved address.
 	ReservedAddress = store.Resource[atlasv1.ReservedAddressSpec, atlasv1.ReservedAddressStatus]
-	Migration       = store.Resource[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
+	// Migration is a stored migration.
+	Migration = store.Resource[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
 )
 
 // Indexes of [VMs].

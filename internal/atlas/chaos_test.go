@@ -51,7 +51,7 @@ func TestChaos(t *testing.T) {
 				c := newChaos(t, seed)
 				for range 120 {
 					c.act()
-					<-time.After(pick[time.Duration](c, 0, 0, 50, 300, 1000, 3000) * time.Millisecond)
+					<-time.After(time.Duration(pick(c, 0, 0, 50, 300, 1000, 3000)) * time.Millisecond)
 					c.checkSafety()
 				}
 				c.heal()
@@ -104,7 +104,7 @@ type slowLink struct{ host *atlastest.Host }
 func (l slowLink) RoundTrip(req *http.Request) (*http.Response, error) {
 	delay := func() {
 		select {
-		case <-time.After(rand.N(20*time.Millisecond) * rand.N[time.Duration](6) * rand.N[time.Duration](6)):
+		case <-time.After(time.Duration(rand.N(20_000)*rand.N(6)*rand.N(6)) * time.Microsecond):
 		case <-req.Context().Done():
 		}
 	}

@@ -175,8 +175,7 @@ func (a *app) transferFile(ctx context.Context, activity, path string, consume f
 			return err
 		case <-ctx.Done():
 			_ = f.Close() // ends consume
-			<-done
-			return context.Cause(ctx)
+			return cmp.Or(context.Cause(ctx), <-done)
 		case <-tick:
 			if activity != "" || display.screen.IsTerminal() {
 				display.show(cmp.Or(activity, "reading")+" "+path, &atlasv1.Progress{Bytes: r.n.Load(), TotalBytes: info.Size()})
