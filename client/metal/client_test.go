@@ -47,6 +47,10 @@ func (h fakeHost) Sync(ctx context.Context, r host.SyncRequest) (host.SyncRespon
 	return host.SyncResponse{Uptime: time.Minute}, err
 }
 
+func (fakeHost) Report(context.Context) (host.SyncResponse, error) {
+	return host.SyncResponse{Uptime: time.Minute}, nil
+}
+
 // Open returns a console that prints its mode.
 func (fakeHost) Open(_ context.Context, g token.Grant) (http.Handler, error) {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -190,6 +194,9 @@ func TestGuestUpdatesReportApplied(t *testing.T) {
 func TestHealthAndSync(t *testing.T) {
 	c, _ := setup(t)
 	check(t, c.Health(t.Context()))
+	if report, err := c.Report(t.Context()); err != nil || report.Host.Uptime != "1m0s" {
+		t.Errorf("Report() = %+v, %v", report, err)
+	}
 	for _, s := range []metalv1.Sync{{}, {WireGuardPeers: []metalv1.Peer{{Node: "no-prefixes"}}}} {
 		if report, err := c.Sync(t.Context(), s); err != nil || report.Host.Uptime != "1m0s" {
 			t.Errorf("Sync(%+v) = %+v, %v", s, report, err)
@@ -223,7 +230,7 @@ func TestOpenConsole(t *testing.T) {
 	key := metalv1.TrustedKey{ID: "k", Type: "OKP", Curve: "Ed25519", X: base64.RawURLEncoding.EncodeToString(public)}
 	_, err = c.Sync(t.Context(), metalv1.Sync{TrustedKeys: []metalv1.TrustedKey{key}})
 	check(t, err)
-	signed, err := token.Sign("k", private, token.Grant{VM: "web", Mode: metalv1.ConsoleSSH, User: "ada"}, time.Now(), token.MaxTTL)
+	signed, err := metal.Signer{KeyID: "k", Key: private}.ConsoleToken("web", "ssh", "ada")
 	check(t, err)
 
 	conn, err := c.OpenConsole(t.Context(), "web", metalv1.ConsoleSSH, signed)

@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/sandbox"
+	"freehold.dev/freehold/internal/tfprovider/atlas"
 	"freehold.dev/freehold/internal/tfprovider/talos"
 )
 
@@ -27,7 +28,7 @@ func serverCommands() []*cobra.Command {
 	return []*cobra.Command{
 		serverCommand(), devCommand(), backupCommand(), restoreCommand(), resetPasswordCommand(),
 		subprocess("tofu-run", func(ctx context.Context, args []string) int {
-			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version)})
+			return tofu.RunMain(ctx, args, tofu.Providers{talos.Address: talos.NewEmbedded(version), atlas.Address: atlas.New(version)})
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
 		subprocess("stream-host", func(context.Context, []string) int { return bento.Host() }),
@@ -90,9 +91,14 @@ func devCommand() *cobra.Command {
 
 No configuration is needed. Resources and the machines' disks persist in the data directory. The
 command saves the client context "dev" and makes it current, so "freehold get tenants" works in
-another terminal. Use --log-level info to log each request and apply.`,
+another terminal. Use --log-level info to log each request and apply.
+
+As root, --hosts adds real VM hosts, each in a network namespace, with an address pool and the images
+"sandbox" and "sandbox-talos". This machine can reach their VMs, but the VMs cannot reach the internet.
+Stopping the sandbox powers them off, and they boot again at its next start.`,
 		Example: `  freehold dev
-  freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12`,
+  freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12
+  freehold dev --hosts 2`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config := sandbox.Config{Server: server.Config{Version: version}}
@@ -108,6 +114,9 @@ another terminal. Use --log-level info to log each request and apply.`,
 	f.String("listen", "127.0.0.1:8080", "API listen address")
 	f.Int("machines", 5, "minimum number of simulated machines")
 	f.String("machine-timing", "demo", "speed of the simulated machines: demo or fast")
+	f.Int("hosts", 0, "number of VM hosts; requires root")
+	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
+	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)
 	return cmd
 }
 
@@ -129,9 +138,11 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")
 	settings.PathFlag(f, "nats-creds", "credentials file for --nats-url")
 	settings.PathFlag(f, "nats-ca", "PEM CA bundle for --nats-url")
-	settings.PathFlag(f, "blob-dir", `directory for etcd snapshots (default: "blobs" in the data directory)`)
-	f.String("s3-url", "", "store etcd snapshots in this S3 bucket instead: https://HOST/BUCKET[/PREFIX]")
+	settings.PathFlag(f, "blob-dir", `directory for images and snapshots (default: "blobs" in the data directory)`)
+	f.String("s3-url", "", "store images and snapshots in this S3 bucket instead: https://HOST/BUCKET[/PREFIX]")
 	f.String("s3-region", "", "region of the bucket (default: ask the service)")
 	settings.PathFlag(f, "s3-creds", "file that contains ACCESS_KEY:SECRET_KEY for --s3-url")
+	f.String("mesh-prefix", "10.64.0.0/11", "private IPv4 range of the VM mesh, of which each network gets a /20; cannot be changed while VMs exist")
+	settings.PathFlag(f, "agent-binary", "freehold-agent binary that VMs install to become stream nodes (default: the one next to this binary)")
 	f.String("log-level", logLevel, "debug, info, warn or error")
 }

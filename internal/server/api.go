@@ -26,7 +26,7 @@ func (s *Server) buildAPI(context.Context) error {
 	config := rest.Config{
 		Title: "Freehold", Version: s.config.Version, Prefixes: []string{"/"}, Logger: s.Logger, Metrics: metrics,
 		Description:  "The operator API of Freehold.",
-		Authenticate: users.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
+		Authenticate: s.authenticateRuns(users.Authenticate), Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 		Problem: identityapi.Problem,
 	}
 	resources := s.resources()
@@ -43,6 +43,7 @@ func (s *Server) buildAPI(context.Context) error {
 	})
 	cloudapi.RegisterSnapshotDownload(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
+	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)
 	system.Register(api, system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health})
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.
@@ -54,9 +55,10 @@ func (s *Server) buildAPI(context.Context) error {
 		return err
 	}
 	s.API = api
-	s.handler = api.Handler(others...)
+	s.Handler = api.Handler(others...)
 	if wrap := s.config.Hooks.Middleware; wrap != nil {
-		s.handler = wrap(s.handler)
+		s.Handler = wrap(s.Handler)
 	}
+	s.apiBuilt.Store(true)
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 
 	"sigs.k8s.io/yaml"
 
+	"freehold.dev/freehold/internal/atlas"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	hubapi "freehold.dev/freehold/internal/hub/api"
@@ -52,6 +53,8 @@ type Config struct {
 	S3URL            string        `koanf:"s3-url"`
 	S3Region         string        `koanf:"s3-region"`
 	S3Creds          string        `koanf:"s3-creds"`
+	MeshPrefix       string        `koanf:"mesh-prefix"`
+	AgentBinary      string        `koanf:"agent-binary"`
 	LogLevel         string        `koanf:"log-level"`
 
 	// Version is the release that the server reports.
@@ -71,6 +74,8 @@ type Hooks struct {
 	Linter hubapi.Linter
 	// NoCloudControllers leaves the status of tenants, node groups and machines to the test.
 	NoCloudControllers bool
+	// Connect replaces the mutual TLS connections to hosts.
+	Connect atlas.Connect
 	// BcryptCost replaces the default cost of password hashes.
 	BcryptCost int
 }

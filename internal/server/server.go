@@ -14,6 +14,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -39,6 +40,8 @@ type Server struct {
 	Identity *identity.Service
 	// API is the operator API.
 	API *rest.API
+	// Handler serves all routes.
+	Handler http.Handler
 
 	config      Config
 	rootKey     *secrets.Root
@@ -48,7 +51,8 @@ type Server struct {
 	controllers *reconcile.Manager
 	cloud       cloudPlane
 	hub         hubPlane
-	handler     http.Handler
+	atlas       atlasPlane
+	apiBuilt    atomic.Bool // whether Handler is set
 
 	tls               *tls.Config // nil for plain HTTP
 	fingerprint       string
@@ -76,7 +80,7 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 			err = errors.Join(err, closer())
 		}
 	}()
-	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildEvents, s.buildAPI} {
+	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildAtlas, s.buildEvents, s.buildAPI} {
 		if err := build(ctx); err != nil {
 			return err
 		}
@@ -100,7 +104,7 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 	s.addHealthCheck("workers", workers.Health)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
-		return rest.Serve(ctx, listener, s.handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
+		return rest.Serve(ctx, listener, s.Handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
 	})
 	for _, worker := range s.workers {
 		group.Go(func() error { return workers.Run(ctx, worker) })

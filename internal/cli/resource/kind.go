@@ -41,12 +41,17 @@ type Kind struct {
 type Hooks struct {
 	// Order sorts manifests for apply, lowest first. Ties keep the discovery order.
 	Order int
+	// References maps each kind that the spec can name to the JSONPath of that name in the spec.
+	References map[string]string
 	// DefaultLimit bounds the lists of kinds that record history.
 	DefaultLimit int
 	// HiddenFields are the spec keys, at any depth, whose values describe omits.
 	HiddenFields []string
 	// DeleteFlags are the kind-specific flags of the delete command that the kind accepts.
 	DeleteFlags []string
+	// DeleteAfterUsers means that the server refuses to delete an object that is in use, so delete
+	// first waits for the objects of other kinds that precede it.
+	DeleteAfterUsers bool
 	// AlwaysQualified prints names as PARENT/NAME even if the user selected the parent.
 	AlwaysQualified bool
 

@@ -53,6 +53,7 @@ type Migrations interface {
 	Create(ctx context.Context, id string, spec metalv1.MigrationSpec) (*metalv1.Migration, error)
 	Get(ctx context.Context, id string) (*metalv1.Migration, error)
 	Finish(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
+	Cancel(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
 	Abort(ctx context.Context, id string, force bool) (*metalv1.Migration, error)
 }
 
@@ -71,6 +72,7 @@ type Source interface {
 // Host applies the regional configuration. See [host.Service] for the contract.
 type Host interface {
 	Sync(ctx context.Context, r host.SyncRequest) (host.SyncResponse, error)
+	Report(ctx context.Context) (host.SyncResponse, error)
 }
 
 // Consoles opens VM consoles.

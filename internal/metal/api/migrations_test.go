@@ -11,6 +11,7 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
@@ -70,6 +71,7 @@ func (r *fixture) setStep(id string, step migration.Step) {
 		}
 		disk := metalv1.Transfer{Sequence: 1, StartedAt: noon, FinishedAt: new(noon.Add(9 * time.Second)), TransferredMiB: 900, TotalMiB: 900, Completed: true}
 		m.Status.Step, m.Status.Transfers, m.Status.DowntimeMS = step, []metalv1.Transfer{disk, {Sequence: 2}}, new(int64(85))
+		m.Status.Committed = step == migration.StepReady
 		return migration.Records.Update(tx, m)
 	})
 	if err != nil {
@@ -113,6 +115,16 @@ func TestCreateMigration(t *testing.T) {
 	r.post("/v1/migrations/m/abort", nil).want(202)
 	r.post("/v1/migrations/m/abort", nil).want(202)
 	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("aborted")
+}
+
+func TestAbortCanKeepWrites(t *testing.T) {
+	r := newFixture(t)
+	for _, id := range []string{"early", "late"} {
+		r.put("/v1/migrations/"+id, object{"virtual_machine_id": id, "source": "https://192.0.2.11:9001"}).want(202)
+	}
+	r.setStep("late", migration.StepReady)
+	r.post("/v1/migrations/early/abort?keep_writes=true", nil).want(202)
+	r.post("/v1/migrations/late/abort?keep_writes=true", nil).wantError(409, "conflict", false).mentions("losing writes")
 }
 
 // source calls a coordination route of migration m.
@@ -162,7 +174,8 @@ func TestMigrationGrants(t *testing.T) {
 	r.createWithDisk("web-1")
 	_, untrusted, _ := ed25519.GenerateKey(nil)
 	sign := func(key ed25519.PrivateKey, age time.Duration, migration, vm, destination string) string {
-		text, err := token.SignMigration("k1", key, token.MigrationGrant{Migration: migration, VM: vm, Destination: destination}, time.Now().Add(-age), time.Minute)
+		signer := metal.Signer{KeyID: "k1", Key: key, TTL: time.Minute, Now: func() time.Time { return time.Now().Add(-age) }}
+		text, err := signer.MigrationGrant(migration, vm, destination)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -298,6 +298,31 @@ func (b *lockedBuffer) String() string {
 	return b.buf.String()
 }
 
+func TestLocalDelete(t *testing.T) {
+	d := newFixture(t)
+	d.config.DeleteVM = func(_ context.Context, id string, force bool) error {
+		if id == "locked" && !force {
+			return vm.ErrConflict
+		}
+		return nil
+	}
+	d.restart()
+	ctx, cancel := context.WithCancel(t.Context())
+	served := make(chan error, 1)
+	go func() { served <- d.broker.Run(ctx) }()
+	wait.NoError(t, "a deletion is accepted", func() error { return metal.DeleteLocalVM(ctx, SocketPath(d.base), "a", false) })
+	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked", true); err != nil {
+		t.Errorf("forced deletion: %v", err)
+	}
+	if err := metal.DeleteLocalVM(ctx, SocketPath(d.base), "locked", false); err == nil || !strings.Contains(err.Error(), "409") {
+		t.Errorf("deleting a locked VM: %v", err)
+	}
+	cancel()
+	if err := <-served; err != nil {
+		t.Error(err)
+	}
+}
+
 func TestLocalConsole(t *testing.T) {
 	d := newFixture(t)
 	s, _ := d.withSSHD("a")
@@ -330,7 +355,7 @@ func TestLocalConsole(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		return AttachTerminal(ctx, conn, in, out)
+		return metal.AttachTerminal(ctx, conn, in, out)
 	}
 	go func() { detached <- attach("a", metalv1.ConsoleTTY, in, out) }()
 	wait.Until(t, "the prompt appears", func() (string, bool) {

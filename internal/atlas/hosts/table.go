@@ -1,0 +1,260 @@
+package hosts
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"unique"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/atlas"
+)
+
+// table is an in-memory copy of what determines the mesh. It tracks which hosts need a sync.
+//
+// A host has every other host as a peer, but only the routes of the networks that it has
+// reservations for. A global VM can talk to other networks, so every host has its route, and its
+// own hosts have every route. So does an unknown VM, whose network is unknown.
+type table struct {
+	mu      sync.Mutex
+	vms     map[string]*endpoint // by atlas.MetalID
+	members map[string]*member   // by name
+	// byHost has the VMs with a reservation on each host, sorted by address.
+	byHost map[string][]*endpoint
+	// routed counts the VMs that have a route for each address.
+	routed map[netip.Addr]int
+}
+
+func newTable() *table {
+	return &table{vms: map[string]*endpoint{}, members: map[string]*member{}, byHost: map[string][]*endpoint{}, routed: map[netip.Addr]int{}}
+}
+
+// A handle is a name that is cheap to compare, which a sync does for every VM of the region.
+type handle = unique.Handle[string]
+
+// endpoint is the part of a VM that the mesh depends on.
+type endpoint struct {
+	route
+	network handle
+	// reserved lists the hosts on which the VM has a reservation.
+	reserved []string
+}
+
+type route struct {
+	address netip.Addr
+	host    handle
+	global  bool
+}
+
+func endpointOf(vm *atlas.VM, mesh netip.Prefix) *endpoint {
+	e := &endpoint{network: unique.Make(vm.Spec.Network.Name)}
+	for _, r := range vm.Status.Reservations {
+		e.reserved = append(e.reserved, r.Host)
+	}
+	if slices.Contains(e.reserved, vm.Status.Host) && vm.Status.MeshIPv4.Is4() {
+		e.route = route{vm.Status.MeshIPv4, unique.Make(vm.Status.Host), namesMesh(vm.Spec.Network.Firewall, mesh)}
+	}
+	return e
+}
+
+// namesMesh reports whether an egress rule names a prefix inside the mesh, which is how a VM reaches
+// another network.
+func namesMesh(f *atlasv1.Firewall, mesh netip.Prefix) bool {
+	return f != nil && slices.ContainsFunc(f.Egress, func(r atlasv1.FirewallRule) bool {
+		return slices.ContainsFunc(r.Prefixes, func(p netip.Prefix) bool { return p.Bits() >= mesh.Bits() && mesh.Contains(p.Addr()) })
+	})
+}
+
+// urgency is how soon a host needs a sync.
+type urgency int
+
+const (
+	upToDate urgency = iota
+	// outdated hosts share a rate limit.
+	outdated
+	// urgent hosts are synced at once, because connections are stalled until then.
+	urgent
+)
+
+// member is a host. The table's mutex guards its fields.
+type member struct {
+	// host is nil once the host is removed. It is replaced, never modified.
+	host    *atlas.Host
+	urgency urgency
+	// wake receives a value when urgency rises.
+	wake chan struct{}
+	// networks and global describe the routes that the host was last given.
+	networks map[handle]bool
+	global   bool
+}
+
+func (m *member) mark(u urgency) {
+	if u > m.urgency {
+		m.urgency = u
+		select {
+		case m.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+func (m *member) needs(e *endpoint) bool {
+	return e.address.IsValid() && (e.global || m.global || m.networks[e.network])
+}
+
+// setVM records a change to a VM. e is nil if it was removed. The caller holds the mutex.
+func (t *table) setVM(id string, e *endpoint) {
+	none := &endpoint{}
+	old := cmp.Or(t.vms[id], none)
+	if e = cmp.Or(e, none); old.route == e.route && slices.Equal(old.reserved, e.reserved) {
+		return
+	}
+	t.remove(id, old)
+	if e != none {
+		t.add(id, e)
+	}
+	for _, name := range slices.Concat(old.reserved, e.reserved) {
+		if m := t.members[name]; m != nil {
+			m.mark(outdated)
+		}
+	}
+	if old.route == e.route {
+		return
+	}
+	u := outdated
+	if old.address.IsValid() && e.address.IsValid() && old.host != e.host {
+		u = urgent
+	}
+	for name, m := range t.members {
+		if m.needs(old) || m.needs(e) || slices.Contains(e.reserved, name) {
+			m.mark(u)
+		}
+	}
+}
+
+func (t *table) add(id string, e *endpoint) {
+	t.vms[id] = e
+	t.routed[e.address]++
+	for _, host := range e.reserved {
+		i, _ := slices.BinarySearchFunc(t.byHost[host], e, func(a, b *endpoint) int { return a.address.Compare(b.address) })
+		t.byHost[host] = slices.Insert(t.byHost[host], i, e)
+	}
+}
+
+func (t *table) remove(id string, e *endpoint) {
+	delete(t.vms, id)
+	if t.routed[e.address]--; t.routed[e.address] <= 0 {
+		delete(t.routed, e.address)
+	}
+	for _, host := range e.reserved {
+		t.byHost[host] = slices.DeleteFunc(t.byHost[host], func(other *endpoint) bool { return other == e })
+	}
+}
+
+// setHost records a change to a host, which is nil if it was removed. It reports whether it added a
+// member. The caller holds the mutex.
+func (t *table) setHost(name string, host *atlas.Host) (added bool) {
+	m := t.members[name]
+	if added = m == nil; added {
+		if host == nil {
+			return false
+		}
+		m = &member{wake: make(chan struct{}, 1)}
+		t.members[name] = m
+	}
+	old := m.host
+	m.host = host
+	if !sameJoin(old, host) {
+		m.mark(urgent)
+	} else if slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses) {
+		return added
+	}
+	for _, m := range t.members {
+		m.mark(outdated)
+	}
+	return added
+}
+
+// sameJoin reports whether a and b are versions of one host that has not joined again in between.
+func sameJoin(a, b *atlas.Host) bool {
+	return a != nil && b != nil && a.UID == b.UID && a.Status.Registration == b.Status.Registration
+}
+
+func sameAddresses(a, b atlasv1.UnknownVM) bool { return slices.Equal(a.Addresses, b.Addresses) }
+
+// peek returns a member's host and urgency, after raising the latter to at least u.
+func (t *table) peek(name string, u urgency) (*atlas.Host, urgency) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	m := t.members[name]
+	m.urgency = max(m.urgency, u)
+	return m.host, m.urgency
+}
+
+// forget deletes a member and reports true, unless its host has joined again.
+func (t *table) forget(name string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.members[name].host != nil {
+		return false
+	}
+	delete(t.members, name)
+	return true
+}
+
+// strangers returns the IDs of the reported VMs that have no reservation on the host.
+func (t *table) strangers(host string, vms []metalv1.VMReport) (ids []string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, vm := range vms {
+		if e := t.vms[vm.ID]; e == nil || !slices.Contains(e.reserved, host) {
+			ids = append(ids, vm.ID)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// peers returns the peers of a member, sorted, and marks it as up to date.
+func (t *table) peers(name string, mesh netip.Prefix) []metalv1.Peer {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	m := t.members[name]
+	m.networks, m.global = map[handle]bool{}, false
+	if m.host != nil { // a removal remains urgent
+		m.urgency, m.global = upToDate, len(m.host.Status.UnknownVMs) > 0
+	}
+	for _, e := range t.byHost[name] {
+		m.networks[e.network], m.global = true, m.global || e.global
+	}
+	peers, unknown := make([]metalv1.Peer, 0, len(t.members)), map[netip.Addr]bool{}
+	for _, other := range slices.Sorted(maps.Keys(t.members)) {
+		host := t.members[other].host
+		if host == nil {
+			continue
+		}
+		prefixes, owner := make([]netip.Prefix, 0, len(t.byHost[other])), unique.Make(other)
+		for _, e := range t.byHost[other] {
+			if e.host == owner && m.needs(e) {
+				prefixes = append(prefixes, netip.PrefixFrom(e.address, 32))
+			}
+		}
+		// metald rejects the whole list if an address has two owners. Known VMs have unique addresses,
+		// and take precedence.
+		for _, vm := range host.Status.UnknownVMs {
+			for _, a := range vm.Addresses {
+				if mesh.Contains(a) && t.routed[a] == 0 && !unknown[a] {
+					unknown[a], prefixes = true, append(prefixes, netip.PrefixFrom(a, 32))
+				}
+			}
+		}
+		if r := &host.Status.Registration; other != name {
+			endpoint := netip.AddrPortFrom(r.Address, uint16(r.MeshPort)).String()
+			peers = append(peers, metalv1.Peer{Node: other, PublicKey: r.MeshPublicKey, Endpoint: endpoint, AllowedPrefixes: prefixes})
+		}
+	}
+	return peers
+}

@@ -1,0 +1,89 @@
+package atlas
+
+import (
+	"encoding/json"
+	"errors"
+	"slices"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Reserved returns what vm holds on host, and whether it holds anything.
+func Reserved(vm *VM, host string) (atlasv1.Resources, bool) {
+	for _, r := range vm.Status.Reservations {
+		if r.Host == host {
+			return r.Resources, true
+		}
+	}
+	return atlasv1.Resources{}, false
+}
+
+// Reserve sets what vm holds on host. It does not check that the host has room.
+func Reserve(vm *VM, host string, size atlasv1.Resources) {
+	Release(vm, host)
+	vm.Status.Reservations = append(vm.Status.Reservations, atlasv1.Reservation{Host: host, Resources: size})
+}
+
+// Release removes what vm holds on host.
+func Release(vm *VM, host string) {
+	vm.Status.Reservations = slices.DeleteFunc(vm.Status.Reservations, func(r atlasv1.Reservation) bool { return r.Host == host })
+}
+
+// SaveVM updates vm and the allocations of the hosts on which its reservations have changed. That
+// includes all of its hosts if the update removes the VM.
+func SaveVM(tx store.Tx, vm *VM) error {
+	old, err := VMs.Get(tx, vm.Name)
+	if err != nil {
+		return err
+	}
+	if err := VMs.Update(tx, vm); err != nil {
+		return err
+	}
+	removed := vm.Deleting() && len(vm.Finalizers) == 0
+	for _, r := range slices.Concat(old.Status.Reservations, vm.Status.Reservations) {
+		if !removed && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
+			continue
+		}
+		host, err := Hosts.Get(tx, r.Host)
+		if errors.Is(err, store.ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		if err := SaveHost(tx, host); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs.
+func SaveHost(tx store.Tx, host *Host) error {
+	vms, err := tx.List(store.Query{Kind: VMs.Kind.Name, Index: ByHost, Value: host.Name})
+	if err != nil {
+		return err
+	}
+	var sum atlasv1.Resources
+	for _, vm := range vms.Objects {
+		// Decoding whole VMs would be most of the cost of a placement.
+		var status struct{ Reservations []atlasv1.Reservation }
+		if err := json.Unmarshal(vm.Status, &status); err != nil {
+			return store.DecodeError(err)
+		}
+		for _, r := range status.Reservations {
+			if r.Host == host.Name {
+				sum = sum.Add(r.Resources)
+			}
+		}
+	}
+	for _, vm := range host.Status.UnknownVMs {
+		sum = sum.Add(vm.Resources)
+	}
+	host.Status.Allocated = atlasv1.Allocation{Resources: sum, VirtualMachines: int64(vms.Total + len(host.Status.UnknownVMs))}
+	if host.Status.Allocated.VirtualMachines > 0 && IsTrue(host.Status.Readiness, atlasv1.ConditionDrained) {
+		RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained) // so that no reader sees a stale True
+	}
+	return Hosts.Update(tx, host)
+}
