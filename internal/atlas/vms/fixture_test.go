@@ -34,12 +34,14 @@ type fixture struct {
 	t *testing.T
 	// stop stops the controller.
 	stop func()
+	// report passes the hosts' reports to the controller.
+	report func()
 	// lateReports makes start omit the reports that hosts send at once.
 	lateReports bool
 }
 
 func newFixture(t *testing.T) *fixture {
-	f := &fixture{Region: atlastest.NewRegion(t), t: t}
+	f := &fixture{Region: atlastest.NewRegion(t), t: t, report: func() {}}
 	f.Delay = time.Second
 	f.AddImage("debian")
 	return f
@@ -74,7 +76,7 @@ func (f *fixture) start() {
 			c.Observe(h.Name, reports)
 		}
 	}
-	if !f.lateReports {
+	if f.report = report; !f.lateReports {
 		report()
 	}
 	stop := f.Run(c.Add)
@@ -90,6 +92,12 @@ func (f *fixture) start() {
 			report()
 		}
 	}()
+}
+
+// AddHost adds a Ready host. Like a real one, it has reported by then.
+func (f *fixture) AddHost(name string, capacity atlasv1.Allocation) *atlastest.Host {
+	defer f.report()
+	return f.Region.AddHost(name, capacity)
 }
 
 func (f *fixture) addPool(addressRange string) {
