@@ -49,15 +49,18 @@ const (
 func TestMain(m *testing.M) { os.Exit(tofutest.Run(m)) }
 
 // BenchmarkRegion creates 10,000 VMs with public addresses, and measures the time from the first
-// request until all are Ready, and until every host has its mesh routes. It then measures the server
-// at rest. The baseline creates as many reserved addresses, which have no controller.
+// request until all are placed, until all are Ready, and until every host has its mesh routes. It
+// then measures the server at rest. The baseline creates as many reserved addresses, which have no
+// controller.
 func BenchmarkRegion(b *testing.B) {
 	for b.Loop() {
 		fx := newFixture(b)
 		started, cpu, revision := time.Now(), fx.cpu(), fx.region.Revision()
 		fx.createAll(fx.createVM)
 		b.ReportMetric(time.Since(started).Seconds(), "accepted-s")
-		fx.awaitReady()
+		fx.awaitAll("placed", func(s *atlasv1.VirtualMachineStatus) bool { return s.Host != "" })
+		b.ReportMetric(time.Since(started).Seconds(), "placed-s")
+		fx.awaitAll("ready", func(s *atlasv1.VirtualMachineStatus) bool { return atlas.IsTrue(s.Readiness, meta.ConditionReady) })
 		ready := time.Since(started)
 		b.ReportMetric(ready.Seconds(), "ready-s")
 		b.ReportMetric(fx.cpu()-cpu, "ready-cpu-s")
@@ -163,20 +166,21 @@ func (fx *fixture) reserveAddress(i int) error {
 	return err
 }
 
-// awaitReady watches the store instead of the API, to add little to the measurement.
-func (fx *fixture) awaitReady() {
+// awaitAll waits until each VM has been in a state. It watches the store instead of the API, to add
+// little to the measurement.
+func (fx *fixture) awaitAll(state string, is func(*atlasv1.VirtualMachineStatus) bool) {
 	w, err := fx.server.Store.Watch(fx.ctx, 0, store.Query{Kind: atlas.VMs.Kind.Name})
 	fx.must(err)
 	defer w.Close()
-	for ready := map[string]bool{}; len(ready) < *vms; {
+	for done := map[string]bool{}; len(done) < *vms; {
 		batch, err := w.Next(fx.ctx)
 		if err != nil {
-			fx.b.Fatalf("%d VMs are ready: %v", len(ready), err)
+			fx.b.Fatalf("%d VMs are %s: %v", len(done), state, err)
 		}
 		for _, e := range batch.Events {
-			var status meta.Readiness
-			if fx.must(json.Unmarshal(e.Object.Status, &status)); atlas.IsTrue(status, meta.ConditionReady) {
-				ready[e.Object.Name] = true
+			var status atlasv1.VirtualMachineStatus
+			if fx.must(json.Unmarshal(e.Object.Status, &status)); is(&status) {
+				done[e.Object.Name] = true
 			}
 		}
 	}
