@@ -65,5 +65,6 @@ func EndpointWarning(t *Tenant, controlPlanes int) string {
 	if controlPlanes < 2 || SpecifiedEndpoint(t) != "" {
 		return ""
 	}
-	return "the endpoint is the address of one control-plane machine, and fails with it: set the tenant's spec.controlPlaneVIP or spec.controlPlaneEndpoint"
+	return "the endpoint is the address of one control-plane machine, and fails with it: " +
+		"set the tenant's spec.controlPlaneEndpoint to a load balancer or, if the machines share a link, set spec.controlPlaneVIP"
 }
