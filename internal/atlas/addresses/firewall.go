@@ -17,9 +17,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 )
 
-// maxPrefixes is metald's limit on the prefixes of all rules together.
-const maxPrefixes = 50
-
 var (
 	everywhere = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 	protocols  = []string{"any", "tcp", "udp", "icmp"}
@@ -124,8 +121,8 @@ func ValidateFirewall(vm *atlas.VM, mesh netip.Prefix) field.ErrorList {
 	for _, rule := range slices.Concat(f.Ingress, f.Egress) {
 		written += max(len(rule.Prefixes), 1)
 	}
-	if written > maxPrefixes {
-		return field.ErrorList{field.Invalid(path, written, fmt.Sprintf("must have at most %d prefixes over all rules", maxPrefixes))}
+	if written > metalv1.MaxFirewallPrefixes {
+		return field.ErrorList{field.Invalid(path, written, fmt.Sprintf("must have at most %d prefixes over all rules", metalv1.MaxFirewallPrefixes))}
 	}
 	if errs := append(validateRules(f.Ingress, path.Child("ingress")), validateRules(f.Egress, path.Child("egress"))...); len(errs) > 0 {
 		return errs
@@ -135,10 +132,10 @@ func ValidateFirewall(vm *atlas.VM, mesh netip.Prefix) field.ErrorList {
 	for _, rule := range slices.Concat(converted.Ingress, converted.Egress) {
 		count += len(rule.Prefixes)
 	}
-	if count > maxPrefixes {
+	if count > metalv1.MaxFirewallPrefixes {
 		return field.ErrorList{field.Invalid(path, count, fmt.Sprintf(
 			"must have at most %d prefixes over all rules, where all addresses count as 2 for ingress and, because other networks are excluded, "+
-				"as %d for egress; use port ranges or narrower prefixes", maxPrefixes, mesh.Bits()+2))}
+				"as %d for egress; use port ranges or narrower prefixes", metalv1.MaxFirewallPrefixes, mesh.Bits()+2))}
 	}
 	return nil
 }

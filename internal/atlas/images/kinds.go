@@ -15,6 +15,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -111,9 +112,6 @@ func unchanged[S any](before, after S) field.ErrorList {
 	return field.ErrorList{field.Forbidden(field.NewPath("spec"), "cannot be changed")}
 }
 
-// Limits of an image's spec, in bytes. Linux truncates its command line at 2048.
-const maxURL, maxCmdline = 8192, 2047
-
 var digestPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
 func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorList, err error) {
@@ -143,8 +141,8 @@ func validateImage(r store.Reader, spec *atlasv1.ImageSpec) (errs field.ErrorLis
 	switch cmdline := path.Child("cmdline"); {
 	case spec.Cmdline != "" && spec.Kernel == nil:
 		errs = append(errs, field.Forbidden(cmdline, "requires a kernel"))
-	case len(spec.Cmdline) > maxCmdline:
-		errs = append(errs, field.TooLong(cmdline, "", maxCmdline))
+	case len(spec.Cmdline) > metalv1.MaxCmdline:
+		errs = append(errs, field.TooLong(cmdline, "", metalv1.MaxCmdline))
 	case strings.ContainsFunc(spec.Cmdline, unicode.IsControl):
 		errs = append(errs, field.Invalid(cmdline, field.OmitValueType{}, "must not contain control characters"))
 	}
@@ -160,8 +158,8 @@ func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorL
 	}
 	switch u, err := url.Parse(s.URL); {
 	case s.URL == "":
-	case len(s.URL) > maxURL:
-		errs = append(errs, field.TooLong(path.Child("url"), "", maxURL))
+	case len(s.URL) > metalv1.MaxImageURL:
+		errs = append(errs, field.TooLong(path.Child("url"), "", metalv1.MaxImageURL))
 	case err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https":
 		errs = append(errs, field.Invalid(path.Child("url"), field.OmitValueType{}, "must be an absolute http or https URL"))
 	case checkAddress(u.Hostname()) != nil:

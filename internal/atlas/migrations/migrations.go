@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -16,6 +17,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -23,8 +25,6 @@ import (
 )
 
 type change = resource.Change[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
-
-const maxThroughputMiBps = 1_000_000
 
 // Definition defines the Migration kind.
 func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationStatus] {
@@ -81,8 +81,8 @@ func validate(c *change) (errs field.ErrorList, err error) {
 	if modes := []string{atlasv1.MigrationAuto, atlasv1.MigrationLive, atlasv1.MigrationCold}; !slices.Contains(modes, spec.Mode) {
 		errs = append(errs, field.NotSupported(path.Child("mode"), resource.Truncate(spec.Mode), modes))
 	}
-	if n := spec.ThroughputMiBps; n < 0 || n > maxThroughputMiBps {
-		errs = append(errs, field.Invalid(path.Child("throughputMiBps"), n, "must be between 0 and 1000000"))
+	if n := spec.ThroughputMiBps; n < 0 || n > metalv1.MaxMigrationMiBps {
+		errs = append(errs, field.Invalid(path.Child("throughputMiBps"), n, fmt.Sprintf("must be between 0 and %d", metalv1.MaxMigrationMiBps)))
 	}
 	vm, vmErr := atlas.Lookup(c.Tx, atlas.VMs, spec.VirtualMachine)
 	host, hostErr := atlas.Lookup(c.Tx, atlas.Hosts, spec.Host)

@@ -20,6 +20,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -261,7 +262,7 @@ func TestUserDataKeepsTheUsersOwn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			data, err := userData(&c.spec, install{Token: "secret"})
 			check(t, err)
-			if len(data) > maxUserData {
+			if len(data) > metalv1.MaxUserData {
 				t.Errorf("%d bytes", len(data))
 			}
 			data, err = ownUserData(&atlasv1.VirtualMachineSpec{UserDataBase64: base64.StdEncoding.EncodeToString(data)})
@@ -277,7 +278,7 @@ func TestUserDataKeepsTheUsersOwn(t *testing.T) {
 }
 
 func TestOversizedUserDataIsRejected(t *testing.T) {
-	noise := make([]byte, maxUserData)
+	noise := make([]byte, metalv1.MaxUserData)
 	_, _ = rand.Read(noise)
 	for _, encoded := range []string{base64.StdEncoding.EncodeToString(noise), gzipBase64(strings.Repeat("#", maxExpanded+1))} {
 		if _, err := userData(&atlasv1.VirtualMachineSpec{UserDataBase64: encoded}, install{}); err == nil {

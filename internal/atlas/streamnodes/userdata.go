@@ -14,14 +14,11 @@ import (
 	"text/template"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-const (
-	// maxUserData is the most that a host accepts.
-	maxUserData = 64 << 10
-	// maxExpanded limits the size of compressed user data after decompression.
-	maxExpanded = 1 << 20
-)
+// maxExpanded limits the size of compressed user data after decompression.
+const maxExpanded = 1 << 20
 
 //go:embed install.sh.tmpl
 var installText string
@@ -78,15 +75,15 @@ func userData(spec *atlasv1.VirtualMachineSpec, i install) ([]byte, error) {
 		return nil, err
 	}
 	fmt.Fprintf(&doc, "\n--%s--\n", boundary)
-	if doc.Len() <= maxUserData {
+	if doc.Len() <= metalv1.MaxUserData {
 		return doc.Bytes(), nil
 	}
 	var compressed bytes.Buffer
 	w := gzip.NewWriter(&compressed)
 	_, _ = w.Write(doc.Bytes()) // a buffer does not fail
 	_ = w.Close()
-	if compressed.Len() > maxUserData {
-		return nil, fmt.Errorf("with the agent's installer, the user data exceeds %d KiB even when compressed; shorten it", maxUserData>>10)
+	if compressed.Len() > metalv1.MaxUserData {
+		return nil, fmt.Errorf("with the agent's installer, the user data exceeds %d KiB even when compressed; shorten it", metalv1.MaxUserData>>10)
 	}
 	return compressed.Bytes(), nil
 }

@@ -3,34 +3,18 @@ package vms
 import (
 	"errors"
 	"net/netip"
-	"slices"
 	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/metal/network"
-	metalvm "freehold.dev/freehold/internal/metal/vm"
 )
-
-func TestLimitsAreThoseOfHosts(t *testing.T) {
-	ours := []int{
-		minCPUMillicores, maxCPUMillicores, minMemoryMiB, maxMemoryMiB, minDiskMiB, maxDiskMiB, maxDiskMiBps, maxDiskIOPS,
-		maxSSHKeys, maxSSHKey, maxUserData, maxMetadata, maxMbps,
-	}
-	theirs := []int{
-		metalvm.MinCPUMillicores, metalvm.MaxCPUMillicores, metalvm.MinMemoryMiB, metalvm.MaxMemoryMiB, metalvm.MinDiskMiB, metalvm.MaxDiskMiB,
-		metalvm.MaxDiskMiBps, metalvm.MaxDiskIOPS, metalvm.MaxSSHKeys, metalvm.MaxSSHKey, metalvm.MaxUserData, metalvm.MaxMetadata, network.MaxMbps,
-	}
-	if !slices.Equal(ours, theirs) {
-		t.Errorf("limits = %v, want %v", ours, theirs)
-	}
-}
 
 func rejects(t *testing.T, err error, path string) {
 	t.Helper()
@@ -64,7 +48,7 @@ func TestCreateRejects(t *testing.T) {
 		{"spec.hostname", func(s *spec) { s.Hostname = "\u212a" }},
 		{"spec.sshKeys[0]", func(s *spec) { s.SSHKeys = []string{"id_ed25519.pub"} }},
 		{"spec.sshKeys[0]", func(s *spec) { s.SSHKeys = []string{sshKey + "\n" + sshKey} }},
-		{"spec.userData", func(s *spec) { s.UserData = strings.Repeat("x", maxUserData+1) }},
+		{"spec.userData", func(s *spec) { s.UserData = strings.Repeat("x", metalv1.MaxUserData+1) }},
 		{"spec.userData", func(s *spec) { s.UserData = redacted }},
 		{"spec.userDataBase64", func(s *spec) { s.UserDataBase64 = "?" }},
 		{"spec.metadata", func(s *spec) { s.Metadata = map[string]string{"a b": ""} }},

@@ -16,6 +16,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/images"
@@ -23,18 +24,8 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// The limits that metald enforces. A test compares them with its own.
-const (
-	minCPUMillicores, maxCPUMillicores = 100, 32_000
-	minMemoryMiB, maxMemoryMiB         = 64, 4 << 20
-	minDiskMiB, maxDiskMiB             = 16, 64 << 20
-	maxDiskMiBps, maxDiskIOPS          = 1_000_000, 100_000_000
-	maxMbps                            = 1_000_000
-	maxSSHKeys, maxSSHKey              = 100, 16 << 10
-	maxUserData, maxMetadata           = 64 << 10, 64 << 10
-	// maxSSHKeyTotal keeps a create request below the host's limit of 1 MiB.
-	maxSSHKeyTotal = 128 << 10
-)
+// maxSSHKeyTotal keeps a create request below the host's limit of 1 MiB.
+const maxSSHKeyTotal = 128 << 10
 
 const egressUplink = "uplink"
 
@@ -127,13 +118,13 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 // validateSpec checks the fields of a defaulted spec that depend on nothing else.
 func validateSpec(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 	errs := slices.Concat(
-		between(specPath.Child("cpuMillicores"), s.CPUMillicores, minCPUMillicores, maxCPUMillicores),
-		between(specPath.Child("memoryMiB"), s.MemoryMiB, minMemoryMiB, maxMemoryMiB),
-		between(specPath.Child("diskMiB"), s.DiskMiB, minDiskMiB, maxDiskMiB),
-		between(specPath.Child("diskLimits", "throughputMiBps"), s.DiskLimits.ThroughputMiBps, 0, maxDiskMiBps),
-		between(specPath.Child("diskLimits", "iops"), s.DiskLimits.IOPS, 0, maxDiskIOPS),
-		between(networkPath.Child("privateMbps"), int64(s.Network.PrivateMbps), 0, maxMbps),
-		between(networkPath.Child("publicMbps"), int64(s.Network.PublicMbps), 0, maxMbps),
+		between(specPath.Child("cpuMillicores"), s.CPUMillicores, metalv1.MinCPUMillicores, metalv1.MaxCPUMillicores),
+		between(specPath.Child("memoryMiB"), s.MemoryMiB, metalv1.MinMemoryMiB, metalv1.MaxMemoryMiB),
+		between(specPath.Child("diskMiB"), s.DiskMiB, metalv1.MinDiskMiB, metalv1.MaxDiskMiB),
+		between(specPath.Child("diskLimits", "throughputMiBps"), s.DiskLimits.ThroughputMiBps, 0, metalv1.MaxDiskMiBps),
+		between(specPath.Child("diskLimits", "iops"), s.DiskLimits.IOPS, 0, metalv1.MaxDiskIOPS),
+		between(networkPath.Child("privateMbps"), int64(s.Network.PrivateMbps), 0, metalv1.MaxNetworkMbps),
+		between(networkPath.Child("publicMbps"), int64(s.Network.PublicMbps), 0, metalv1.MaxNetworkMbps),
 		oneOf(specPath.Child("power"), s.Power, atlasv1.PowerRunning, atlasv1.PowerStopped, atlasv1.PowerPaused),
 		oneOf(networkPath.Child("egress"), s.Network.Egress, egressUplink, "mesh", "none"),
 		invalid(networkPath.Child("name"), s.Network.Name, validation.IsDNS1123Label(s.Network.Name)),
@@ -185,15 +176,15 @@ func validateSSHKeys(keys []string) (errs field.ErrorList) {
 	const lineBreaks = "\x00\n\v\f\r\x1c\x1d\x1e\u0085\u2028\u2029"
 	path := specPath.Child("sshKeys")
 	switch {
-	case len(keys) > maxSSHKeys:
-		return field.ErrorList{field.TooMany(path, len(keys), maxSSHKeys)}
+	case len(keys) > metalv1.MaxSSHKeys:
+		return field.ErrorList{field.TooMany(path, len(keys), metalv1.MaxSSHKeys)}
 	case len(strings.Join(keys, "")) > maxSSHKeyTotal:
 		return field.ErrorList{field.TooLong(path, "", maxSSHKeyTotal)}
 	}
 	for i, key := range keys {
 		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
-		case len(key) > maxSSHKey:
-			errs = append(errs, field.TooLong(path.Index(i), "", maxSSHKey))
+		case len(key) > metalv1.MaxSSHKey:
+			errs = append(errs, field.TooLong(path.Index(i), "", metalv1.MaxSSHKey))
 		case err != nil || strings.ContainsAny(key, lineBreaks):
 			errs = append(errs, field.Invalid(path.Index(i), field.OmitValueType{}, `must be one line of an authorized_keys file, such as "ssh-ed25519 AAAA… name"`))
 		}
@@ -206,14 +197,14 @@ func validateUserData(s *atlasv1.VirtualMachineSpec) field.ErrorList {
 	switch decoded, err := base64.StdEncoding.DecodeString(s.UserDataBase64); {
 	case s.UserData == redacted:
 		return field.ErrorList{field.Invalid(text, redacted, "is a placeholder; read the VM with the edit role to get its user data")}
-	case len(s.UserData) > maxUserData:
-		return field.ErrorList{field.TooLong(text, "", maxUserData)}
+	case len(s.UserData) > metalv1.MaxUserData:
+		return field.ErrorList{field.TooLong(text, "", metalv1.MaxUserData)}
 	case s.UserData != "" && s.UserDataBase64 != "":
 		return field.ErrorList{field.Forbidden(binary, "cannot be combined with spec.userData")}
 	case err != nil:
 		return field.ErrorList{field.Invalid(binary, field.OmitValueType{}, "must be standard base64 with padding: "+err.Error())}
-	case len(decoded) > maxUserData:
-		return field.ErrorList{field.TooLong(binary, "", maxUserData)}
+	case len(decoded) > metalv1.MaxUserData:
+		return field.ErrorList{field.TooLong(binary, "", metalv1.MaxUserData)}
 	}
 	return nil
 }
@@ -227,8 +218,8 @@ func validateMetadata(metadata map[string]string) (errs field.ErrorList) {
 			errs = append(errs, field.Invalid(path, resource.Truncate(key), "a key must have 1 to 255 bytes and no spaces or control characters"))
 		}
 	}
-	if size > maxMetadata {
-		return field.ErrorList{field.TooLong(path, "", maxMetadata)}
+	if size > metalv1.MaxMetadata {
+		return field.ErrorList{field.TooLong(path, "", metalv1.MaxMetadata)}
 	}
 	return errs
 }

@@ -11,15 +11,13 @@ import (
 	"github.com/spf13/cobra"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
-const (
-	maxKeyFile  = 1 << 20
-	maxUserData = 64 << 10
-)
+const maxKeyFile = 1 << 20
 
 func (a *app) createVMCommand() *cobra.Command {
 	cmd := vmCommand("Create a virtual machine")
@@ -102,7 +100,7 @@ func (a *app) readUserData(file string, spec *atlasv1.VirtualMachineSpec) error 
 	if file == "" {
 		return nil
 	}
-	_, data, err := a.ReadFile(file, maxUserData)
+	_, data, err := a.ReadFile(file, metalv1.MaxUserData)
 	switch {
 	case err != nil:
 		return fmt.Errorf("--user-data: %w", err)

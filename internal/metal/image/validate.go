@@ -12,13 +12,6 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-// Limits of an image spec, in bytes. Signed URLs are long, and Linux truncates its command line at
-// 2048 bytes.
-const (
-	MaxURL     = 8192
-	MaxCmdline = 2047
-)
-
 // Architectures lists the valid image architectures, by their GOARCH names.
 var Architectures = []string{"amd64", "arm64"}
 
@@ -54,8 +47,8 @@ func validateBoot(s metalv1.ImageSpec, at *field.Path) field.ErrorList {
 		if s.Kernel == nil {
 			errs = append(errs, field.Required(at.Child("kernel"), `must be set when boot is "kernel"`))
 		}
-		if len(s.Cmdline) > MaxCmdline {
-			errs = append(errs, field.TooLong(at.Child("cmdline"), s.Cmdline, MaxCmdline))
+		if len(s.Cmdline) > metalv1.MaxCmdline {
+			errs = append(errs, field.TooLong(at.Child("cmdline"), s.Cmdline, metalv1.MaxCmdline))
 		}
 		if strings.ContainsFunc(s.Cmdline, func(r rune) bool { return r < ' ' || r == 0x7f }) {
 			errs = append(errs, field.Invalid(at.Child("cmdline"), field.OmitValueType{}, "must not contain control characters"))
@@ -107,8 +100,8 @@ func validateSource(s *metalv1.ImageSource, at *field.Path) field.ErrorList {
 }
 
 func checkURL(raw string) string {
-	if len(raw) > MaxURL {
-		return fmt.Sprintf("must not be longer than %d bytes", MaxURL)
+	if len(raw) > metalv1.MaxImageURL {
+		return fmt.Sprintf("must not be longer than %d bytes", metalv1.MaxImageURL)
 	}
 	u, err := url.Parse(raw)
 	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {

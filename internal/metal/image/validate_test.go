@@ -43,10 +43,10 @@ func TestValidate(t *testing.T) {
 		{"disk boot with kernel", func(s *metalv1.ImageSpec) { s.Boot = metalv1.BootDisk }, []string{"image.kernel", "image.initrd", "image.cmdline"}},
 		{"file URL", func(s *metalv1.ImageSpec) { s.RootFS.URL = "file:///etc/shadow" }, []string{"image.rootfs.url"}},
 		{"no host", func(s *metalv1.ImageSpec) { s.Kernel.URL = "https:///vmlinuz" }, []string{"image.kernel.url"}},
-		{"a long URL", func(s *metalv1.ImageSpec) { s.Initrd.URL += strings.Repeat("a", MaxURL) }, []string{"image.initrd.url"}},
+		{"a long URL", func(s *metalv1.ImageSpec) { s.Initrd.URL += strings.Repeat("a", metalv1.MaxImageURL) }, []string{"image.initrd.url"}},
 		{"a short digest", func(s *metalv1.ImageSpec) { s.RootFS.SHA256 = "abc" }, []string{"image.rootfs.sha256"}},
 		{"non-hex digest", func(s *metalv1.ImageSpec) { s.RootFS.SHA256 = strings.Repeat("g", 64) }, []string{"image.rootfs.sha256"}},
-		{"a long command line", func(s *metalv1.ImageSpec) { s.Cmdline = strings.Repeat("a", MaxCmdline+1) }, []string{"image.cmdline"}},
+		{"a long command line", func(s *metalv1.ImageSpec) { s.Cmdline = strings.Repeat("a", metalv1.MaxCmdline+1) }, []string{"image.cmdline"}},
 		{"newline in command line", func(s *metalv1.ImageSpec) { s.Cmdline = "quiet\ninit=/bin/sh" }, []string{"image.cmdline"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -197,7 +197,7 @@ func begin(tx store.Tx, total metalv1.Capacity, r *Record) error {
 		}
 	}
 	atLeast := &vm.Record{}
-	atLeast.Spec.MemoryMiB, atLeast.Spec.DiskMiB = cmp.Or(r.Spec.Resize.MemoryMiB, vm.MinMemoryMiB), cmp.Or(r.Spec.Resize.DiskMiB, vm.MinDiskMiB)
+	atLeast.Spec.MemoryMiB, atLeast.Spec.DiskMiB = cmp.Or(r.Spec.Resize.MemoryMiB, metalv1.MinMemoryMiB), cmp.Or(r.Spec.Resize.DiskMiB, metalv1.MinDiskMiB)
 	r.Status = Progress{Step: StepLock, Live: r.Spec.Mode == metalv1.MigrationLive}
 	return cmp.Or(vm.CheckAbsent(tx, id), vm.Admit(tx, total, atLeast))
 }

@@ -18,6 +18,7 @@ import (
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -39,13 +40,12 @@ const (
 	// pollInterval is how often a wait for the VM controller or the image library is checked.
 	pollInterval = 10 * time.Millisecond
 
-	maxGrantBytes      = 4096
-	maxThroughputMiBps = 1_000_000
-	maxTimeoutSeconds  = 86_400
+	maxGrantBytes     = 4096
+	maxTimeoutSeconds = 86_400
 )
 
 func validateLimits(throughputMiBps, timeoutSeconds int) field.ErrorList {
-	return append(vm.ValidateRange(field.NewPath("throughput_mibps"), int64(throughputMiBps), 0, maxThroughputMiBps),
+	return append(vm.ValidateRange(field.NewPath("throughput_mibps"), int64(throughputMiBps), 0, metalv1.MaxMigrationMiBps),
 		vm.ValidateRange(field.NewPath("timeout_seconds"), int64(timeoutSeconds), 0, maxTimeoutSeconds)...)
 }
 

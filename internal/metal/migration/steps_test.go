@@ -7,11 +7,10 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	metalclient "freehold.dev/freehold/client/metal"
-	"freehold.dev/freehold/internal/metal/vm"
 )
 
 func TestLengthOfHostileFiles(t *testing.T) {
-	const disk = vm.MaxDiskMiB << 20
+	const disk = metalv1.MaxDiskMiB << 20
 	for _, lengths := range [][]int64{{math.MaxInt64}, {math.MaxInt64, math.MaxInt64, 2}, {disk, -disk}} {
 		var files []metalv1.SourceFile
 		for _, n := range lengths {

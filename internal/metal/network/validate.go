@@ -13,13 +13,6 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-const (
-	// MaxPrefixes limits the total number of prefixes in a firewall's rules.
-	MaxPrefixes = 50
-	// MaxMbps is the highest configurable rate limit.
-	MaxMbps = 1_000_000
-)
-
 // Validate returns all errors in s, with field paths relative to path.
 func Validate(s metalv1.NetworkSpec, path *field.Path) field.ErrorList {
 	var errs field.ErrorList
@@ -69,8 +62,8 @@ func reserved(a netip.Addr) bool {
 }
 
 func validateRate(mbps int, path *field.Path) field.ErrorList {
-	if mbps < 0 || mbps > MaxMbps {
-		return field.ErrorList{field.Invalid(path, mbps, fmt.Sprintf("must be 0 (no limit) to %d megabits per second", MaxMbps))}
+	if mbps < 0 || mbps > metalv1.MaxNetworkMbps {
+		return field.ErrorList{field.Invalid(path, mbps, fmt.Sprintf("must be 0 (no limit) to %d megabits per second", metalv1.MaxNetworkMbps))}
 	}
 	return nil
 }
@@ -81,11 +74,11 @@ func validateFirewall(f metalv1.Firewall, path *field.Path) field.ErrorList {
 		entries += len(r.Prefixes)
 	}
 	// Return early so that an oversized request cannot produce a huge error list.
-	if rules > MaxPrefixes {
-		return field.ErrorList{field.Invalid(path, rules, fmt.Sprintf("must have at most %d rules", MaxPrefixes))}
+	if rules > metalv1.MaxFirewallPrefixes {
+		return field.ErrorList{field.Invalid(path, rules, fmt.Sprintf("must have at most %d rules", metalv1.MaxFirewallPrefixes))}
 	}
-	if entries > MaxPrefixes {
-		return field.ErrorList{field.Invalid(path, entries, fmt.Sprintf("must have at most %d prefix entries over all rules", MaxPrefixes))}
+	if entries > metalv1.MaxFirewallPrefixes {
+		return field.ErrorList{field.Invalid(path, entries, fmt.Sprintf("must have at most %d prefix entries over all rules", metalv1.MaxFirewallPrefixes))}
 	}
 	return append(validateRules(f.Ingress, path.Child("ingress")), validateRules(f.Egress, path.Child("egress"))...)
 }

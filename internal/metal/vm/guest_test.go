@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -27,7 +28,7 @@ func TestKeysAreTrimmed(t *testing.T) {
 func TestBinaryUserData(t *testing.T) {
 	d := newFixture(t)
 	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
-	largest := strings.Repeat("\x1f\x8b\x00\xff", vm.MaxUserData/4)
+	largest := strings.Repeat("\x1f\x8b\x00\xff", metalv1.MaxUserData/4)
 	spec := testSpec()
 	for _, bad := range [][2]string{{"", "not base64"}, {"text", encode("x")}, {"", encode(largest + "x")}} {
 		spec.UserData, spec.UserDataBase64 = bad[0], bad[1]

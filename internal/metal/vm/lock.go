@@ -174,8 +174,8 @@ func ExportOf(r *Record) Export {
 
 // ValidateResize validates the fields of a resize that are set.
 func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
-	errs := validateCompute(metalv1.Compute{CPUMillicores: cmp.Or(r.CPUMillicores, MinCPUMillicores), MemoryMiB: cmp.Or(r.MemoryMiB, MinMemoryMiB)})
-	errs = append(errs, validateDisk(cmp.Or(r.DiskMiB, MinDiskMiB), nil)...)
+	errs := validateCompute(metalv1.Compute{CPUMillicores: cmp.Or(r.CPUMillicores, metalv1.MinCPUMillicores), MemoryMiB: cmp.Or(r.MemoryMiB, metalv1.MinMemoryMiB)})
+	errs = append(errs, validateDisk(cmp.Or(r.DiskMiB, metalv1.MinDiskMiB), nil)...)
 	for _, e := range errs {
 		e.Field = at.Child(e.Field).String()
 	}

@@ -14,23 +14,6 @@ import (
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// Limits of a VM spec.
-const (
-	MinCPUMillicores = 100
-	MaxCPUMillicores = 32_000
-	MinMemoryMiB     = 64
-	MaxMemoryMiB     = 4 << 20
-	MinDiskMiB       = 16
-	MaxDiskMiB       = 64 << 20
-	MaxDiskMiBps     = 1_000_000
-	MaxDiskIOPS      = 100_000_000
-	MaxSSHKeys       = 100
-	// The remaining limits are in bytes. MaxMetadata applies to all keys and values combined.
-	MaxSSHKey   = 16 << 10
-	MaxUserData = 64 << 10
-	MaxMetadata = 64 << 10
-)
-
 // InvalidError reports the fields of a request that failed validation.
 type InvalidError struct{ Errors field.ErrorList }
 
@@ -71,16 +54,16 @@ func validateSpec(s metalv1.VMSpec) field.ErrorList {
 }
 
 func validateCompute(c metalv1.Compute) field.ErrorList {
-	errs := ValidateRange(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), MinCPUMillicores, MaxCPUMillicores)
-	return append(errs, ValidateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), MinMemoryMiB, MaxMemoryMiB)...)
+	errs := ValidateRange(field.NewPath("cpu_millicores"), int64(c.CPUMillicores), metalv1.MinCPUMillicores, metalv1.MaxCPUMillicores)
+	return append(errs, ValidateRange(field.NewPath("memory_mib"), int64(c.MemoryMiB), metalv1.MinMemoryMiB, metalv1.MaxMemoryMiB)...)
 }
 
 func validateDisk(mib int64, limits *metalv1.DiskLimits) field.ErrorList {
-	errs := ValidateRange(field.NewPath("disk_mib"), mib, MinDiskMiB, MaxDiskMiB)
+	errs := ValidateRange(field.NewPath("disk_mib"), mib, metalv1.MinDiskMiB, metalv1.MaxDiskMiB)
 	if limits != nil {
 		at := field.NewPath("disk_limits")
-		errs = append(errs, ValidateRange(at.Child("throughput_mibps"), limits.ThroughputMiBps, 0, MaxDiskMiBps)...)
-		errs = append(errs, ValidateRange(at.Child("iops"), limits.IOPS, 0, MaxDiskIOPS)...)
+		errs = append(errs, ValidateRange(at.Child("throughput_mibps"), limits.ThroughputMiBps, 0, metalv1.MaxDiskMiBps)...)
+		errs = append(errs, ValidateRange(at.Child("iops"), limits.IOPS, 0, metalv1.MaxDiskIOPS)...)
 	}
 	return errs
 }
@@ -121,14 +104,14 @@ const lineBreaks = "\n\v\f\r\x1c\x1d\x1e\u0085\u2028\u2029"
 
 func validateSSHKeys(keys []string) field.ErrorList {
 	at := field.NewPath("ssh_keys")
-	if len(keys) > MaxSSHKeys {
-		return field.ErrorList{field.TooMany(at, len(keys), MaxSSHKeys)}
+	if len(keys) > metalv1.MaxSSHKeys {
+		return field.ErrorList{field.TooMany(at, len(keys), metalv1.MaxSSHKeys)}
 	}
 	var errs field.ErrorList
 	for i, key := range keys {
 		switch _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(key)); {
-		case len(key) > MaxSSHKey:
-			errs = append(errs, field.TooLong(at.Index(i), "", MaxSSHKey))
+		case len(key) > metalv1.MaxSSHKey:
+			errs = append(errs, field.TooLong(at.Index(i), "", metalv1.MaxSSHKey))
 		case strings.ContainsAny(key, "\x00"+lineBreaks) || err != nil:
 			errs = append(errs, field.Invalid(at.Index(i), field.OmitValueType{}, "must be one line of an authorized_keys file, such as \"ssh-ed25519 AAAA… name\""))
 		}
@@ -139,14 +122,14 @@ func validateSSHKeys(keys []string) field.ErrorList {
 func validateUserData(s metalv1.VMSpec) field.ErrorList {
 	at := field.NewPath("user_data_base64")
 	switch decoded, err := base64.StdEncoding.DecodeString(s.UserDataBase64); {
-	case len(s.UserData) > MaxUserData:
-		return field.ErrorList{field.TooLong(field.NewPath("user_data"), "", MaxUserData)}
+	case len(s.UserData) > metalv1.MaxUserData:
+		return field.ErrorList{field.TooLong(field.NewPath("user_data"), "", metalv1.MaxUserData)}
 	case s.UserData != "" && s.UserDataBase64 != "":
 		return field.ErrorList{field.Forbidden(at, "cannot be combined with user_data")}
 	case err != nil:
 		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must be standard base64 with padding: "+err.Error())}
-	case len(decoded) > MaxUserData:
-		return field.ErrorList{field.TooLong(at, "", MaxUserData)}
+	case len(decoded) > metalv1.MaxUserData:
+		return field.ErrorList{field.TooLong(at, "", metalv1.MaxUserData)}
 	}
 	return nil
 }
@@ -161,8 +144,8 @@ func validateMetadata(metadata map[string]string) field.ErrorList {
 			errs = append(errs, field.Invalid(at.Key(key), field.OmitValueType{}, "key must be 1 to 255 bytes and contain no spaces or control characters"))
 		}
 	}
-	if size > MaxMetadata {
-		return field.ErrorList{field.TooLong(at, "", MaxMetadata)}
+	if size > metalv1.MaxMetadata {
+		return field.ErrorList{field.TooLong(at, "", metalv1.MaxMetadata)}
 	}
 	return errs
 }

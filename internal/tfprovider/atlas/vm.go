@@ -15,15 +15,13 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
 )
 
-const (
-	maxUserData = 64 << 10
-	// stallTimeout is how long a new VM may stay unplaced or stalled. Waiting longer would only hide
-	// the reason from the user.
-	stallTimeout = 15 * time.Second
-)
+// stallTimeout is how long a new VM may stay unplaced or stalled. Waiting longer would only hide
+// the reason from the user.
+const stallTimeout = 15 * time.Second
 
 // vmResource is atlas_virtual_machine. It has no attribute for the host, so a migration is not drift.
 type vmResource struct{ baseResource }
@@ -119,8 +117,8 @@ func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, res
 // createVM creates or adopts a VM and waits until it runs. It returns the VM, if there is one, even
 // with an error.
 func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]string, spec atlasv1.VirtualMachineSpec) (*atlasv1.VirtualMachine, error) {
-	if n := len(spec.UserData); n > maxUserData {
-		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; in a Talos configuration, replace large inline manifests with extraManifests", n, maxUserData)
+	if n := len(spec.UserData); n > metalv1.MaxUserData {
+		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; in a Talos configuration, replace large inline manifests with extraManifests", n, metalv1.MaxUserData)
 	}
 	vm, err := vms(c).ensure(ctx, r, labels, spec)
 	if err != nil {
