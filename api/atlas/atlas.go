@@ -21,6 +21,11 @@ func (r Resources) Add(other Resources) Resources {
 	return Resources{r.CPUMillicores + other.CPUMillicores, r.MemoryMiB + other.MemoryMiB, r.DiskMiB + other.DiskMiB}
 }
 
+// Max returns the larger of each amount in r and other.
+func (r Resources) Max(other Resources) Resources {
+	return Resources{max(r.CPUMillicores, other.CPUMillicores), max(r.MemoryMiB, other.MemoryMiB), max(r.DiskMiB, other.DiskMiB)}
+}
+
 // Progress is the state of a transfer.
 type Progress struct {
 	Bytes      int64 `json:"bytes" doc:"Bytes transferred so far."`

@@ -5,6 +5,7 @@
 package atlas
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -176,10 +178,20 @@ func MetalID(m *store.Metadata) string {
 	return m.Name[:min(len(m.Name), nameLength)] + "-" + uid[max(0, len(uid)-uidLength):]
 }
 
+// SizeOf returns the size of a VM on its host.
+func SizeOf(d *metalv1.Desired) atlasv1.Resources {
+	return atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB}
+}
+
 // IsTrue reports whether the condition of the given type is True.
 func IsTrue(r meta.Readiness, conditionType string) bool {
 	c := meta.FindCondition(r.Conditions, conditionType)
 	return c != nil && c.Status == meta.ConditionTrue
+}
+
+// ReadyCondition returns the Ready condition, or the zero value if there is none.
+func ReadyCondition(r meta.Readiness) meta.Condition {
+	return *cmp.Or(meta.FindCondition(r.Conditions, meta.ConditionReady), &meta.Condition{})
 }
 
 // HostReady reports whether the Ready condition of host is True.

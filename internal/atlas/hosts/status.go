@@ -76,7 +76,7 @@ func failed(err error) func(*atlasv1.HostStatus) {
 		reason, remedy = reasonUntrusted, `check the clocks of the host and the server, or run "metald join" with a new token`
 	}
 	return func(s *atlasv1.HostStatus) {
-		if c := meta.FindCondition(s.Conditions, meta.ConditionReady); c == nil || c.Reason != reason {
+		if atlas.ReadyCondition(s.Readiness).Reason != reason {
 			atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reason,
 				fmt.Sprintf("sync with %s: %.500v; %s", apiAddress(s.Registration), err, remedy))
 		}
@@ -89,8 +89,8 @@ func describe(vms []metalv1.VM, ids []string) (unknown []atlasv1.UnknownVM) {
 		if _, ok := slices.BinarySearch(ids, vm.ID); !ok {
 			continue
 		}
-		d := vm.Desired
-		u := atlasv1.UnknownVM{ID: vm.ID, Resources: atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB}}
+		d := &vm.Desired
+		u := atlasv1.UnknownVM{ID: vm.ID, Resources: atlas.SizeOf(d)}
 		for _, a := range []netip.Addr{d.Network.MeshIPv4, d.Network.PublicIPv4} {
 			if a.IsValid() {
 				u.Addresses = append(u.Addresses, a)

@@ -62,7 +62,7 @@ func describeImage(r store.Reader, img *atlas.Image, lost []string) error {
 	}
 	download, uploads := needs(img, lost)
 	if download != "" {
-		if !slices.Contains([]string{reasonDownloading, reasonRetrying, reasonFailed}, reasonOf(*state)) {
+		if !slices.Contains([]string{reasonDownloading, reasonRetrying, reasonFailed}, atlas.ReadyCondition(*state).Reason) {
 			setState(state, reasonPending, "waiting to download "+download)
 		}
 		return nil
@@ -115,7 +115,7 @@ func (s *Service) reconcileImage(ctx context.Context, img *atlas.Image) (time.Du
 		return 0, s.reportDownload(ctx, described, file, s.download(ctx, described, file))
 	case len(lost) > 0:
 		return recheckInterval, nil
-	case reasonOf(described.Status.Readiness) == reasonPending:
+	case atlas.ReadyCondition(described.Status.Readiness).Reason == reasonPending:
 		return pollInterval, nil
 	}
 	return 0, nil
@@ -145,7 +145,7 @@ func (s *Service) reportDownload(ctx context.Context, img *atlas.Image, file str
 
 // fileArrived reports whether a file was stored between two versions of an image.
 func fileArrived(before, after *atlas.Image) bool {
-	return len(after.Status.Content.Files) != len(before.Status.Content.Files) || reasonOf(after.Status.Readiness) == reasonStored
+	return len(after.Status.Content.Files) != len(before.Status.Content.Files) || atlas.ReadyCondition(after.Status.Readiness).Reason == reasonStored
 }
 
 // addFile stores r as a file of img. A file that img already has cannot change.
@@ -161,7 +161,7 @@ func (s *Service) addFile(ctx context.Context, img *atlas.Image, file string, r 
 			return store.ErrConflict
 		}
 		setFile(content, file, f)
-		if reasonOf(img.Status.Readiness) != reasonStored {
+		if atlas.ReadyCondition(img.Status.Readiness).Reason != reasonStored {
 			img.Status.Progress = nil
 			setState(&img.Status.Readiness, reasonPending, "") // discards the state of a download
 		}

@@ -217,7 +217,7 @@ func (s *Service) checkStored(ctx context.Context, snapshot *atlas.Snapshot) (af
 		reason, after = reasonBlobMissing, recheckInterval
 		message = describeLost(snapshot.Status.Content, lost) + "; restore the blob store, or delete the snapshot"
 	}
-	if reason == reasonOf(snapshot.Status.Readiness) {
+	if reason == atlas.ReadyCondition(snapshot.Status.Readiness).Reason {
 		return after, nil
 	}
 	return after, s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) { setState(&latest.Status.Readiness, reason, message) })

@@ -309,7 +309,7 @@ func TestSchedule(t *testing.T) {
 			t.Helper()
 			var got []string
 			for _, s := range atlastest.List(f.Region, atlas.Snapshots) {
-				got = append(got, strings.TrimPrefix(s.Name, "web-20000101-")[:2]+":"+reasonOf(s.Status.Readiness))
+				got = append(got, strings.TrimPrefix(s.Name, "web-20000101-")[:2]+":"+atlas.ReadyCondition(s.Status.Readiness).Reason)
 			}
 			if strings.Join(got, " ") != want {
 				t.Fatalf("the snapshots by hour are %v, want %s", got, want)

@@ -39,13 +39,6 @@ func setState(r *meta.Readiness, reason, message string) {
 	}
 }
 
-func reasonOf(r meta.Readiness) string {
-	if c := meta.FindCondition(r.Conditions, meta.ConditionReady); c != nil {
-		return c.Reason
-	}
-	return ""
-}
-
 func isStalled(r meta.Readiness) bool { return atlas.IsTrue(r, meta.ConditionStalled) }
 
 // permanentError is a failure that a retry would repeat.

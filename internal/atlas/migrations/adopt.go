@@ -92,8 +92,7 @@ func (c *Controller) adoptOne(ctx context.Context, s state) error {
 		if err := atlas.SaveHost(tx, host); err != nil {
 			return err
 		}
-		d := &to.Desired
-		atlas.Reserve(vm, host.Name, atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB})
+		atlas.Reserve(vm, host.Name, atlas.SizeOf(&to.Desired))
 		vm.Status.Migration = m.Name
 		return atlas.SaveVM(tx, vm)
 	})

@@ -100,7 +100,7 @@ func backoff(history []*atlas.Migration, since, now time.Time) string {
 
 // message returns what a migration is doing, or why it failed.
 func message(m *atlas.Migration) string {
-	return cmp.Or(meta.FindCondition(m.Status.Conditions, meta.ConditionReady), &meta.Condition{}).Message
+	return atlas.ReadyCondition(m.Status.Readiness).Message
 }
 
 // disruptionWait returns why moving vm now could take down more than its service can spare.

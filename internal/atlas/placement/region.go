@@ -130,11 +130,7 @@ func (r *Region) group(name string) (map[string]Members, error) {
 // lets its VMs grow. The caller must store vm with [atlas.SaveVM] in the same transaction.
 func Grow(r store.Reader, vm *atlas.VM) (fits bool, err error) {
 	held, placed := atlas.Reserved(vm, vm.Status.Host)
-	want := atlasv1.Resources{
-		CPUMillicores: max(held.CPUMillicores, vm.Spec.CPUMillicores),
-		MemoryMiB:     max(held.MemoryMiB, vm.Spec.MemoryMiB),
-		DiskMiB:       max(held.DiskMiB, vm.Spec.DiskMiB),
-	}
+	want := held.Max(vm.Spec.Resources)
 	if !placed || want == held {
 		return placed, nil
 	}

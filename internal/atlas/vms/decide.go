@@ -82,21 +82,11 @@ var states = map[metalv1.State]atlasv1.State{
 
 func stateOf(o *metalv1.Observed) atlasv1.State { return cmp.Or(states[o.State], atlasv1.StateUnknown) }
 
-func sizeOf(d *metalv1.Desired) atlasv1.Resources {
-	return atlasv1.Resources{CPUMillicores: int64(d.CPUMillicores), MemoryMiB: int64(d.MemoryMiB), DiskMiB: d.DiskMiB}
-}
-
-func larger(a, b atlasv1.Resources) atlasv1.Resources {
-	return atlasv1.Resources{
-		CPUMillicores: max(a.CPUMillicores, b.CPUMillicores), MemoryMiB: max(a.MemoryMiB, b.MemoryMiB), DiskMiB: max(a.DiskMiB, b.DiskMiB),
-	}
-}
-
 // needsResize ignores a disk that is larger than the spec, as after a restore from a backup.
 func needsResize(vm *atlas.VM, d *metalv1.Desired) bool {
 	want := vm.Spec.Resources
 	want.DiskMiB = max(want.DiskMiB, d.DiskMiB)
-	return want != sizeOf(d)
+	return want != atlas.SizeOf(d)
 }
 
 // observe copies what the host reports to the status of vm.
@@ -117,9 +107,9 @@ func observe(vm *atlas.VM, seen *metalv1.VM) {
 	}
 
 	held, _ := atlas.Reserved(vm, s.Host)
-	size := sizeOf(d)
+	size := atlas.SizeOf(d)
 	if o.Generation != d.Generation || o.RestartRequired || needsResize(vm, d) {
-		size = larger(size, held) // the process may still have the old size
+		size = size.Max(held) // the process may still have the old size
 	}
 	if size != held {
 		atlas.Reserve(vm, s.Host, size)

@@ -138,7 +138,7 @@ func (r *run) failed(err error) verdict {
 }
 
 func (r *run) lastVerdict() verdict {
-	c := cmp.Or(meta.FindCondition(r.stored.Conditions, meta.ConditionReady), &meta.Condition{})
+	c := atlas.ReadyCondition(r.stored.Readiness)
 	return verdict{ready: c.Status == meta.ConditionTrue, reason: c.Reason, message: c.Message}
 }
 
@@ -256,7 +256,7 @@ func (r *run) follow(ctx context.Context) error {
 		}
 		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
 		vm.Status.Host, vm.Status.ID, vm.Status.Reservations = name, r.id, nil
-		atlas.Reserve(vm, name, sizeOf(&seen.Desired))
+		atlas.Reserve(vm, name, atlas.SizeOf(&seen.Desired))
 		return atlas.SaveHost(tx, host)
 	}), errSuperseded)
 }

@@ -56,7 +56,7 @@ func (r *run) resize(ctx context.Context, seen *metalv1.VM) (_ *metalv1.VM, bloc
 	maps.DeleteFunc(r.refusals, func(_ string, old refusal) bool { return time.Since(old.at) >= resizeCooldown })
 	r.refusals[r.id] = refusal{host, want, time.Now()}
 	r.mu.Unlock()
-	blocked, err = r.reserve(ctx, new(larger(held, sizeOf(&seen.Desired))))
+	blocked, err = r.reserve(ctx, new(held.Max(atlas.SizeOf(&seen.Desired))))
 	return seen, blocked, err
 }
 
@@ -100,7 +100,7 @@ func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
 		}
 	}
 	if failed != nil {
-		cause := cmp.Or(meta.FindCondition(failed.Status.Conditions, meta.ConditionReady), &meta.Condition{}).Message
+		cause := atlas.ReadyCondition(failed.Status.Readiness).Message
 		return stalled(paceSlow, reasonResizeBlocked,
 			"the new size does not fit on host %s, and migration %s failed: %s; it is retried after 10 minutes or once it is deleted, unless the spec is reverted",
 			vm.Status.Host, failed.Name, cause), nil
