@@ -6,6 +6,7 @@ package atlas
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -161,6 +162,15 @@ func Lookup[S, T any](r store.Reader, kind store.Type[S, T], name string) (*stor
 	return obj, err
 }
 
+// Load is like [Lookup], but opens its own transaction.
+func Load[S, T any](ctx context.Context, s store.Store, kind store.Type[S, T], name string) (obj *store.Resource[S, T], err error) {
+	err = s.View(ctx, func(r store.Reader) (err error) {
+		obj, err = Lookup(r, kind, name)
+		return err
+	})
+	return obj, err
+}
+
 // FindVMs returns the VMs that have value in index, sorted by name.
 func FindVMs(r store.Reader, index, value string) ([]*VM, error) {
 	vms, _, err := VMs.List(r, store.Query{Index: index, Value: value})
@@ -176,6 +186,19 @@ func MetalID(m *store.Metadata) string {
 	const nameLength, uidLength = 51, 12 // an ID has at most 64 characters
 	uid := strings.ReplaceAll(m.UID, "-", "")
 	return m.Name[:min(len(m.Name), nameLength)] + "-" + uid[max(0, len(uid)-uidLength):]
+}
+
+// LookupByMetalID returns the VM with the given [MetalID], or nil if there is none.
+func LookupByMetalID(r store.Reader, id string) (*VM, error) {
+	end := strings.LastIndex(id, "-")
+	if end <= 0 {
+		return nil, nil
+	}
+	vms, _, err := VMs.List(r, store.Query{Prefix: id[:end]}) // the name may be truncated
+	if i := slices.IndexFunc(vms, func(vm *VM) bool { return MetalID(&vm.Metadata) == id }); i >= 0 {
+		return vms[i], err
+	}
+	return nil, err
 }
 
 // SizeOf returns the size of a VM on its host.

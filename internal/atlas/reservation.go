@@ -2,7 +2,6 @@ package atlas
 
 import (
 	"encoding/json"
-	"errors"
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -45,18 +44,20 @@ func SaveVM(tx store.Tx, vm *VM) error {
 		if !removed && slices.Contains(old.Status.Reservations, r) && slices.Contains(vm.Status.Reservations, r) {
 			continue
 		}
-		host, err := Hosts.Get(tx, r.Host)
-		if errors.Is(err, store.ErrNotFound) {
-			continue
-		}
-		if err != nil {
-			return err
-		}
-		if err := SaveHost(tx, host); err != nil {
+		if err := RefreshHost(tx, r.Host); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// RefreshHost recomputes the allocation of the named host, if it exists.
+func RefreshHost(tx store.Tx, name string) error {
+	host, err := Lookup(tx, Hosts, name)
+	if host == nil {
+		return err
+	}
+	return SaveHost(tx, host)
 }
 
 // SaveHost updates host, after recomputing its allocation from its reservations and unknown VMs.

@@ -136,11 +136,8 @@ func attach(tx store.Tx, name, vm string) (netip.Addr, error) {
 }
 
 func detach(tx store.Tx, name, vm string) error {
-	a, err := atlas.ReservedAddresses.Get(tx, name)
-	if errors.Is(err, store.ErrNotFound) {
-		return nil
-	}
-	if err != nil || a.Status.VirtualMachine != vm {
+	a, err := atlas.Lookup(tx, atlas.ReservedAddresses, name)
+	if a == nil || a.Status.VirtualMachine != vm {
 		return err
 	}
 	a.Status.VirtualMachine = ""

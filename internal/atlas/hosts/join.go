@@ -122,7 +122,7 @@ func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinReques
 		if len(found) == 0 {
 			return rest.Unauthorized("the host token is invalid or has been deleted; %s", newTokenHint)
 		}
-		if host, err = atlas.Hosts.Get(tx, csr.Name); err != nil && !errors.Is(err, store.ErrNotFound) {
+		if host, err = atlas.Lookup(tx, atlas.Hosts, csr.Name); err != nil {
 			return err
 		}
 		t := found[0]

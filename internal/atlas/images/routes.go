@@ -54,12 +54,11 @@ func (s *Service) Register(api *rest.API) {
 // authenticate verifies the signature of a host's request.
 func (s *Service) authenticate(r *http.Request) error {
 	ctx, query := r.Context(), r.URL.Query()
-	var host *atlas.Host
-	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { host, err = atlas.Hosts.Get(r, query.Get("host")); return err })
-	if err != nil && !errors.Is(err, store.ErrNotFound) {
+	host, err := atlas.Load(ctx, s.cfg.Store, atlas.Hosts, query.Get("host"))
+	if err != nil {
 		return err
 	}
-	if err != nil || !hmac.Equal([]byte(query.Get("signature")), []byte(s.signature(host, r.URL.Path))) {
+	if host == nil || !hmac.Equal([]byte(query.Get("signature")), []byte(s.signature(host, r.URL.Path))) {
 		return rest.Forbidden("the signature is invalid, or its host was removed")
 	}
 	rest.ChargeTo(ctx, "host:"+host.Name)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -101,11 +100,8 @@ func planSchedule(vm *atlas.VM, snapshots []*atlas.Snapshot) (p plan) {
 
 // loadPlan returns the plan for the named VM, without the snapshots that are in use.
 func loadPlan(r store.Reader, name string) (*atlas.VM, plan, error) {
-	vm, err := atlas.VMs.Get(r, name)
-	if errors.Is(err, store.ErrNotFound) || err == nil && vm.Spec.Snapshots == nil {
-		return nil, plan{}, nil
-	}
-	if err != nil {
+	vm, err := atlas.Lookup(r, atlas.VMs, name)
+	if vm == nil || vm.Spec.Snapshots == nil {
 		return nil, plan{}, err
 	}
 	snapshots, _, err := atlas.Snapshots.List(r, store.Query{Index: atlas.ByVM, Value: name, Selector: scheduled.AsSelector()})

@@ -75,24 +75,26 @@ func (s *Service) reconcileSnapshot(ctx context.Context, snapshot *atlas.Snapsho
 }
 
 // reachable returns the named host if it is ready. The error is permanent if the host was removed.
-func (s *Service) reachable(ctx context.Context, name string) (host *atlas.Host, err error) {
-	err = s.cfg.Store.View(ctx, func(r store.Reader) (err error) { host, err = atlas.Hosts.Get(r, name); return err })
-	switch {
-	case errors.Is(err, store.ErrNotFound):
+func (s *Service) reachable(ctx context.Context, name string) (*atlas.Host, error) {
+	switch host, err := atlas.Load(ctx, s.cfg.Store, atlas.Hosts, name); {
+	case err != nil:
+		return nil, err
+	case host == nil:
 		return nil, permanentf("host %q was removed", name)
-	case err == nil && !atlas.HostReady(host):
+	case !atlas.HostReady(host):
 		return nil, fmt.Errorf("host %q is not ready", name)
+	default:
+		return host, nil
 	}
-	return host, err
 }
 
 // loadVM returns the VM of a snapshot if a host can copy it now.
 func loadVM(r store.Reader, snapshot *atlas.Snapshot) (*atlas.VM, error) {
 	name := snapshot.Spec.VirtualMachine
-	switch vm, err := atlas.VMs.Get(r, name); {
-	case err != nil && !errors.Is(err, store.ErrNotFound):
+	switch vm, err := atlas.Lookup(r, atlas.VMs, name); {
+	case err != nil:
 		return nil, err
-	case err != nil || vm.UID != snapshot.Status.VirtualMachineUID || vm.Deleting():
+	case vm == nil || vm.UID != snapshot.Status.VirtualMachineUID || vm.Deleting():
 		return nil, permanentf("virtual machine %q was deleted", name)
 	case vm.Status.Migration != "":
 		return nil, fmt.Errorf("waiting for migration %q of virtual machine %q", vm.Status.Migration, name)

@@ -85,14 +85,13 @@ func paced[S, T any](
 	}
 	var backoffs sync.Map // by name
 	return func(ctx context.Context, name string) (reconcile.Result, error) {
-		var obj *store.Resource[S, T]
-		err := db.View(ctx, func(r store.Reader) (err error) { obj, err = kind.Get(r, name); return err })
-		if errors.Is(err, store.ErrNotFound) {
-			backoffs.Delete(name)
-			return reconcile.Result{}, nil
-		}
+		obj, err := atlas.Load(ctx, db, kind, name)
 		if err != nil {
 			return reconcile.Result{}, err
+		}
+		if obj == nil {
+			backoffs.Delete(name)
+			return reconcile.Result{}, nil
 		}
 		value, _ := backoffs.Load(name)
 		b, _ := value.(backoff)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -28,17 +27,16 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 			return err
 		}
 		for _, unknown := range host.Status.UnknownVMs {
-			// An ID is the VM's name, possibly truncated, and a suffix.
-			vms, _, err := atlas.VMs.List(r, store.Query{Prefix: unknown.ID[:max(strings.LastIndexByte(unknown.ID, '-'), 1)]})
+			vm, err := atlas.LookupByMetalID(r, unknown.ID)
 			if err != nil {
 				return err
 			}
-			if i := slices.IndexFunc(vms, func(vm *atlas.VM) bool { return vm.Status.ID == unknown.ID }); i >= 0 {
-				source, err := atlas.Lookup(r, atlas.Hosts, vms[i].Status.Host)
+			if vm != nil && vm.Status.ID == unknown.ID {
+				source, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host)
 				if err != nil {
 					return err
 				}
-				candidates = append(candidates, state{vm: vms[i], source: source, destination: host})
+				candidates = append(candidates, state{vm: vm, source: source, destination: host})
 			}
 		}
 		return nil

@@ -22,11 +22,7 @@ const (
 // drain reconciles a host's spec.drain. A completed migration wakes it, by changing the host's
 // allocation. Anything else that a VM waits for is polled.
 func (c *Controller) drain(ctx context.Context, name string) (result reconcile.Result, err error) {
-	var host *atlas.Host
-	err = c.Store.View(ctx, func(r store.Reader) (err error) {
-		host, err = atlas.Lookup(r, atlas.Hosts, name)
-		return err
-	})
+	host, err := atlas.Load(ctx, c.Store, atlas.Hosts, name)
 	if host == nil || !host.Spec.Drain && meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
 		return result, err
 	}

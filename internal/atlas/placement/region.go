@@ -1,7 +1,6 @@
 package placement
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -134,11 +133,8 @@ func Grow(r store.Reader, vm *atlas.VM) (fits bool, err error) {
 	if !placed || want == held {
 		return placed, nil
 	}
-	host, err := atlas.Hosts.Get(r, vm.Status.Host)
-	if errors.Is(err, store.ErrNotFound) {
-		return false, nil
-	}
-	if err != nil {
+	host, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host)
+	if host == nil {
 		return false, err
 	}
 	capacity, allocated := host.Status.Capacity, host.Status.Allocated

@@ -138,11 +138,7 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 		return err
 	}
 	for _, r := range vm.Status.Reservations {
-		host, err := atlas.Lookup(tx, atlas.Hosts, r.Host)
-		if err == nil && host != nil {
-			err = atlas.SaveHost(tx, host)
-		}
-		if err != nil {
+		if err := atlas.RefreshHost(tx, r.Host); err != nil {
 			return err
 		}
 	}

@@ -230,11 +230,7 @@ func (r *run) follow(ctx context.Context) error {
 	if name == "" {
 		return nil
 	}
-	var host *atlas.Host
-	err := r.cfg.Store.View(ctx, func(v store.Reader) (err error) {
-		host, err = atlas.Lookup(v, atlas.Hosts, name)
-		return err
-	})
+	host, err := atlas.Load(ctx, r.cfg.Store, atlas.Hosts, name)
 	if err != nil || host == nil || !atlas.HostReady(host) {
 		return err
 	}

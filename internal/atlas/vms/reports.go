@@ -3,7 +3,6 @@ package vms
 import (
 	"context"
 	"maps"
-	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -138,19 +137,12 @@ func (c *Controller) wakeAffected(r store.Reader, host string, report hostReport
 		}
 	}
 	for id := range unexpected {
-		// The ID starts with the VM's name, or with as much of it as fits.
-		end := strings.LastIndex(id, "-")
-		if end <= 0 {
-			continue
-		}
-		candidates, _, err := atlas.VMs.List(r, store.Query{Prefix: id[:end]})
+		vm, err := atlas.LookupByMetalID(r, id)
 		if err != nil {
 			return err
 		}
-		for _, vm := range candidates {
-			if vm.Status.State == atlasv1.StateLost && atlas.MetalID(&vm.Metadata) == id {
-				c.wakeVM(vm.Name)
-			}
+		if vm != nil && vm.Status.State == atlasv1.StateLost {
+			c.wakeVM(vm.Name)
 		}
 	}
 	return nil
