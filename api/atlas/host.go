@@ -28,10 +28,10 @@ type HostStatus struct {
 }
 
 // ConditionDrained is present while spec.drain is set. It is True once the host has no VMs, and
-// otherwise says what the drain is waiting for.
+// otherwise reports what the drain is waiting for.
 const ConditionDrained = "Drained"
 
-// Registration says how a host and the server reach each other.
+// Registration describes how a host and the server reach each other.
 type Registration struct {
 	Address          netip.Addr `json:"address" doc:"The IP address at which the server and other hosts reach the host."`
 	APIPort          int        `json:"apiPort" doc:"The TCP port of the Metal API."`
@@ -89,7 +89,7 @@ type JoinRequest struct {
 	Registration Registration `json:"registration"`
 }
 
-// RenewRequest asks for a new certificate for the key that a host joined with.
+// RenewRequest requests a new certificate for the key that a host joined with.
 type RenewRequest struct {
 	CSR string `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
 }

@@ -26,7 +26,7 @@ type Boot struct {
 	Firmware     string `json:"firmware,omitempty" enum:"bios,uefi" doc:"The firmware for an image without a kernel. By default it is detected."`
 }
 
-// ImageSource says where one file of an image comes from.
+// ImageSource is the origin of one file of an image.
 type ImageSource struct {
 	URL    string `json:"url,omitempty" doc:"The HTTP or HTTPS URL that the server downloads. If omitted, the file must be uploaded to /api/v1/images/NAME/files/FILE."`
 	SHA256 string `json:"sha256,omitempty" doc:"The expected hex digest of the file as it is served or uploaded."`

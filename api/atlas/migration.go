@@ -25,7 +25,7 @@ const (
 	MigrationCold = "cold"
 )
 
-// LabelReason says why the server created a migration or snapshot. Users' own do not have it.
+// LabelReason records why the server created a migration or snapshot. Those created by users omit it.
 const LabelReason = "freehold.dev/reason"
 
 // Values of [LabelReason].

@@ -49,7 +49,7 @@ type peerState struct {
 // remote is a machine in another process.
 type remote struct {
 	last          message
-	heard         time.Time
+	lastSeen      time.Time
 	config        config.Provider // nil until it has been received
 	configVersion string
 }
@@ -160,7 +160,7 @@ func (c *cluster) receive(in message) (err error) {
 	}
 
 	in.Config, in.Objects = nil, nil
-	next.last, next.heard = in, time.Now()
+	next.last, next.lastSeen = in, time.Now()
 	c.peers.mu.Lock()
 	if old := c.peers.byAddr[addr]; old.last.Machine.BootID != in.Machine.BootID || old.last.Seq < in.Seq {
 		changed = changed || old.configVersion != next.configVersion || !reflect.DeepEqual(old.last.Machine, in.Machine)

@@ -47,7 +47,7 @@ func (s *session) exchangeState() {
 		}
 	}
 	for again := true; again; again = sleep(s.ctx, s.m.sim.timing.NodeReady) {
-		if c.peers.forget(func(_ netip.Addr, p remote) bool { return time.Since(p.heard) > peerTimeout }) {
+		if c.peers.forget(func(_ netip.Addr, p remote) bool { return time.Since(p.lastSeen) > peerTimeout }) {
 			c.notify.broadcast()
 		}
 		for _, m := range c.memberList() {

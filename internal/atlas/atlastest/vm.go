@@ -134,7 +134,7 @@ func (h *Host) LockVM(id, migration string) {
 	h.vms[id].lock = &metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}
 }
 
-// Forget removes a VM without a trace.
+// Forget removes a VM at once, as if the host had lost its data.
 func (h *Host) Forget(id string) {
 	defer h.lock()()
 	delete(h.vms, id)

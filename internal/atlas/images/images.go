@@ -61,9 +61,9 @@ const (
 	transferTimeout = 12 * time.Hour
 	// stallTimeout is how long a transfer may make no progress.
 	stallTimeout = time.Minute
-	// pollInterval is the time between two looks at work in progress.
+	// pollInterval is the interval between checks of work in progress.
 	pollInterval = time.Second
-	// recheckInterval is the time between two looks for a blob that is missing.
+	// recheckInterval is the interval between checks for a missing blob.
 	recheckInterval = time.Minute
 )
 
@@ -75,11 +75,11 @@ func (s *Service) Add(m *reconcile.Manager) error {
 	err := errors.Join(
 		m.Add(reconcile.Controller{
 			Name: imageController, Sources: []reconcile.Source{{Query: images}}, Workers: transfers, Timeout: transferTimeout,
-			Reconciler: paced(s.cfg.Store, atlas.Images, 5*time.Minute, s.reconcileImage),
+			Reconciler: withBackoff(s.cfg.Store, atlas.Images, 5*time.Minute, s.reconcileImage),
 		}),
 		m.Add(reconcile.Controller{
 			Name: snapshotController, Sources: []reconcile.Source{{Query: snapshots}}, Workers: transfers, Timeout: transferTimeout,
-			Reconciler: paced(s.cfg.Store, atlas.Snapshots, time.Minute, s.reconcileSnapshot),
+			Reconciler: withBackoff(s.cfg.Store, atlas.Snapshots, time.Minute, s.reconcileSnapshot),
 		}),
 		m.Add(reconcile.Controller{Name: scheduleController, Sources: scheduleSources(), Reconciler: reconcile.Func(s.reconcileSchedule)}),
 		m.Add(reconcile.Controller{
@@ -94,7 +94,7 @@ func (s *Service) Add(m *reconcile.Manager) error {
 // Source is the image or snapshot that a VM boots from.
 type Source struct {
 	Content atlasv1.Content
-	// Ready reports whether hosts can download Content. If not, Message says why.
+	// Ready reports whether hosts can download Content. If not, Message is the reason.
 	Ready   bool
 	Message string
 	// Resources is the size of a snapshot's VM. It is zero for an image.

@@ -32,7 +32,7 @@ import (
 type library struct {
 	db    store.Store
 	blobs blob.Store
-	// wake has the collector examine an ID.
+	// wake queues an ID for the collector.
 	wake func(id string)
 
 	mu    sync.Mutex

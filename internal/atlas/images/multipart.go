@@ -103,7 +103,7 @@ func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 		limited := http.MaxBytesReader(nil, io.NopCloser(body), limit) // the length may be unknown
 		err = s.blobs.write(ctx, uid, key, func() error { return s.cfg.Blobs.Put(ctx, key, limited) })
 	} else {
-		_, err = io.Copy(io.Discard, body) // the host insists on sending files that the server has
+		_, err = io.Copy(io.Discard, body) // the host also sends files that the server already has
 	}
 	if err != nil {
 		return rest.Unavailable("store the part: %s", err)

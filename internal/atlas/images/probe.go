@@ -17,7 +17,7 @@ const (
 	diskHeaderBytes = 1024
 	// maxWindow bounds a decoder's memory. Hosts have the same limit.
 	maxWindow = 128 << 20
-	// maxDiskBytes bounds the sizes that headers are believed to declare.
+	// maxDiskBytes is the largest plausible size in a disk header.
 	maxDiskBytes = 1 << 50
 )
 

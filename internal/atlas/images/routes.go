@@ -93,7 +93,7 @@ func (s *Service) serveFile(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// recheck has the images and snapshots with a file look for their blobs.
+// recheck queues the images and snapshots that refer to digest, so that their blobs are checked.
 func (s *Service) recheck(ctx context.Context, digest string) error {
 	controllers := map[string]string{atlas.Images.Kind.Name: imageController, atlas.Snapshots.Kind.Name: snapshotController}
 	return s.cfg.Store.View(ctx, func(r store.Reader) error {
@@ -144,7 +144,7 @@ func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// failureReader remembers a failure of its source, to tell it from one of the blob store.
+// failureReader records a read error, to distinguish it from an error of the blob store.
 type failureReader struct {
 	io.Reader
 	err error

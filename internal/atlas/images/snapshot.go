@@ -105,7 +105,7 @@ func loadVM(r store.Reader, snapshot *atlas.Snapshot) (*atlas.VM, error) {
 	}
 }
 
-// take has the VM's host create a copy, and records its ID. The call is not idempotent: if the response
+// take creates a copy on the VM's host, and records its ID. The call is not idempotent: if the response
 // is lost or the server dies, the next attempt creates another copy, and the host expires the first.
 func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 	var vm *atlas.VM
@@ -242,7 +242,7 @@ func (s *Service) deleteCopy(ctx context.Context, snapshot *atlas.Snapshot) erro
 	return s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) { latest.Status.ID = "" })
 }
 
-// finalize lets a deleted snapshot go. The collector then deletes its blobs.
+// finalize removes a deleted snapshot's finalizer. The collector then deletes its blobs.
 func (s *Service) finalize(ctx context.Context, snapshot *atlas.Snapshot) error {
 	if !slices.Contains(snapshot.Finalizers, atlasv1.Finalizer) {
 		return nil
@@ -254,7 +254,7 @@ func (s *Service) finalize(ctx context.Context, snapshot *atlas.Snapshot) error 
 	err := s.editSnapshot(ctx, snapshot, func(latest *atlas.Snapshot) {
 		latest.Status.Progress = nil // ends an upload, during which the host keeps its copy
 		if failure != nil {
-			setState(&latest.Status.Readiness, reasonDeleting, fmt.Sprintf("%s; giving up after %s", failure, deleteDeadline))
+			setState(&latest.Status.Readiness, reasonDeleting, fmt.Sprintf("%s; retrying for up to %s", failure, deleteDeadline))
 			return
 		}
 		atlas.RemoveFinalizer(&latest.Metadata)

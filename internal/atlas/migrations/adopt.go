@@ -51,7 +51,7 @@ func (c *Controller) adopt(ctx context.Context, name string) (result reconcile.R
 }
 
 // adoptOne records the migration of s.vm if both hosts are taking part in the same one. That excludes
-// the stale copy on a host that was given up and has returned.
+// the stale copy on a host that was force-removed and has rejoined.
 func (c *Controller) adoptOne(ctx context.Context, s state) error {
 	call, stop := context.WithTimeout(ctx, requestTimeout)
 	defer stop()

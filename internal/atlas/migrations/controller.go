@@ -89,7 +89,7 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		// The copy can take hours, so check again until the guest is shut down.
 		if m := s.migration; automatic(m) && active(m) && m.Status.Mode == atlasv1.MigrationCold &&
 			m.Status.Phase != atlasv1.MigrationSwitching && s.vm.Status.State == atlasv1.StateRunning {
-			s.unsafe, err = c.disruptionWait(r, s.vm)
+			s.rebootBlocker, err = c.disruptionWait(r, s.vm)
 		}
 		return err
 	})
@@ -113,7 +113,7 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 	return reconcile.Result{After: p.poll}, cmp.Or(ctx.Err(), c.save(ctx, s, p))
 }
 
-// pending starts a Pending migration, says what it waits for, or ends it.
+// pending starts a Pending migration, records what it waits for, or ends it.
 func (c *Controller) pending(tx store.Tx, name string) error {
 	s, err := load(tx, name)
 	m := s.migration

@@ -205,7 +205,7 @@ func TestOnlyIncompatibilityFallsBackToCold(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.h2.FailMigrations(&lacks)
 		name := f.migrate("web", "")
-		wait.Within(t, patience, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
+		wait.Within(t, waitTimeout, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
 		f.h2.FailMigrations(nil)
 		m := f.await(name, atlasv1.MigrationCompleted, "")
 		if c := meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive); c == nil || !strings.Contains(c.Message, "avx2") {

@@ -49,8 +49,8 @@ type state struct {
 	// These are nil if they no longer exist.
 	vm                  *atlas.VM
 	source, destination *atlas.Host
-	// unsafe is why the guest must not be shut down for an automatic cold migration, if it must not.
-	unsafe string
+	// rebootBlocker, if set, is why an automatic cold migration must not shut the guest down.
+	rebootBlocker string
 }
 
 // response is the outcome of a request.
@@ -94,8 +94,8 @@ func (s state) cancellation() string {
 		return "the VM was deleted"
 	case s.migration.Deleting():
 		return "the migration was deleted"
-	case s.unsafe != "":
-		return "the guest cannot be rebooted now: " + s.unsafe
+	case s.rebootBlocker != "":
+		return "the guest cannot be rebooted now: " + s.rebootBlocker
 	}
 	return ""
 }
@@ -190,7 +190,7 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 		}
 	case m.Phase == metalv1.MigrationStarting:
 		phase, message = atlasv1.MigrationSwitching, "starting the guest on host "+status.Destination
-		// A live migration cannot roll back by itself any more, and the source has stopped routing the
+		// A live migration can no longer roll back by itself, and the source has stopped routing the
 		// guest's addresses. A cold one still can, and its guest has yet to boot.
 		if live {
 			p.host = status.Destination
@@ -215,7 +215,7 @@ func (p *plan) follow(s state, m *metalv1.Migration, now time.Time) {
 	}
 	switch {
 	case m.Phase == metalv1.MigrationStarting && m.Error != nil:
-		message += fmt.Sprintf("; fix the cause, or %s to return the VM to host %s", giveUp(status.Destination), status.Source)
+		message += fmt.Sprintf("; fix the cause, or %s to return the VM to host %s", forceRemoveHint(status.Destination), status.Source)
 	case !sourceLost && !atlas.HostReady(s.source):
 		message += "; " + unreachable(status.Source)
 	}
@@ -253,7 +253,7 @@ func incompatible(f *metalv1.Fault) bool {
 	return f.Code == metalv1.CodeConflict && (strings.HasPrefix(f.Message, "this host lacks ") || strings.HasSuffix(f.Message, "use mode cold"))
 }
 
-// requestedMode returns the mode to ask the destination for. It moves a stopped VM cold in any case.
+// requestedMode returns the mode to request. The destination always moves a stopped VM cold.
 func requestedMode(m *atlas.Migration) metalv1.MigrationMode {
 	if m.Spec.Mode == atlasv1.MigrationCold || meta.FindCondition(m.Status.Conditions, atlasv1.ConditionLive) != nil {
 		return metalv1.MigrationCold
@@ -280,12 +280,12 @@ func remainingMiB(m *metalv1.Migration) (n int64) {
 	return n
 }
 
-func giveUp(host string) string {
+func forceRemoveHint(host string) string {
 	return fmt.Sprintf(`power the host off and run "freehold delete host %s --force"`, host)
 }
 
 func unreachable(host string) string {
-	return fmt.Sprintf("host %s is not responding; if it is permanently lost, %s", host, giveUp(host))
+	return fmt.Sprintf("host %s is not responding; if it is permanently lost, %s", host, forceRemoveHint(host))
 }
 
 // hostError describes a failed request. It omits the text of network errors, which varies with every

@@ -35,7 +35,7 @@ func (c *Controller) drain(ctx context.Context, name string) (result reconcile.R
 			atlas.RemoveCondition(&host.Status.Readiness, atlasv1.ConditionDrained)
 			return atlas.SaveHost(tx, host)
 		}
-		// Store the condition first: its age tells this drain's failures from those of earlier ones.
+		// Store the condition first: its age separates this drain's failures from earlier ones.
 		if meta.FindCondition(host.Status.Conditions, atlasv1.ConditionDrained) == nil {
 			atlas.SetCondition(&host.Status.Readiness, atlasv1.ConditionDrained, false, "", "")
 			if err := atlas.SaveHost(tx, host); err != nil {

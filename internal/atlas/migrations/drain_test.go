@@ -29,7 +29,7 @@ func (f *fixture) drained(host string) *meta.Condition {
 
 func (f *fixture) awaitDrain(host, text string) {
 	f.t.Helper()
-	wait.Within(f.t, patience, text, func() (*meta.Condition, bool) {
+	wait.Within(f.t, waitTimeout, text, func() (*meta.Condition, bool) {
 		c := f.drained(host)
 		return c, c != nil && strings.Contains(c.Message, text) && (c.Status == meta.ConditionTrue) == (text == empty)
 	})
@@ -180,7 +180,7 @@ func TestColdMoveIsCanceledIfAMemberFailsDuringTheCopy(t *testing.T) {
 		f.drain("h1", true)
 		f.awaitDrain("h1", "moving: 1")
 		name := f.migrations()[0].Name
-		wait.Within(t, patience, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
+		wait.Within(t, waitTimeout, "the cold attempt", func() (*atlas.Migration, bool) { m := f.awaitCopy(name); return m, m.Status.Mode == "cold" })
 		f.h2.FailMigrations(nil)
 		f.editVM("peer", func(vm *atlas.VM) { vm.Status.State = atlasv1.StateFailed })
 		f.await(name, atlasv1.MigrationFailed, "VM peer of the same group is Failed")

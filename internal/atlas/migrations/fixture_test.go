@@ -94,12 +94,12 @@ func (f *fixture) migrate(vm, mode string) string {
 	return name
 }
 
-const patience = 20 * time.Minute
+const waitTimeout = 20 * time.Minute
 
 // await returns a migration once it is in phase and its message contains text.
 func (f *fixture) await(name string, phase atlasv1.MigrationPhase, text string) *atlas.Migration {
 	f.t.Helper()
-	return wait.Within(f.t, patience, string(phase)+": "+text, func() (*atlas.Migration, bool) {
+	return wait.Within(f.t, waitTimeout, string(phase)+": "+text, func() (*atlas.Migration, bool) {
 		m := atlastest.Get(f.Region, atlas.Migrations, name)
 		return m, m != nil && m.Status.Phase == phase && strings.Contains(message(m), text)
 	})
@@ -108,7 +108,7 @@ func (f *fixture) await(name string, phase atlasv1.MigrationPhase, text string) 
 // awaitCopy returns a migration once its destination has locked the VM.
 func (f *fixture) awaitCopy(name string) *atlas.Migration {
 	f.t.Helper()
-	return wait.Within(f.t, patience, "the copy begins", func() (*atlas.Migration, bool) {
+	return wait.Within(f.t, waitTimeout, "the copy begins", func() (*atlas.Migration, bool) {
 		m := atlastest.Get(f.Region, atlas.Migrations, name)
 		if m.Status.Destination == "" {
 			return m, false
@@ -120,7 +120,7 @@ func (f *fixture) awaitCopy(name string) *atlas.Migration {
 
 func (f *fixture) awaitRemoval(name string) {
 	f.t.Helper()
-	wait.Within(f.t, patience, "the migration is removed", func() (*atlas.Migration, bool) {
+	wait.Within(f.t, waitTimeout, "the migration is removed", func() (*atlas.Migration, bool) {
 		m := atlastest.Get(f.Region, atlas.Migrations, name)
 		return m, m == nil
 	})

@@ -109,7 +109,7 @@ func validate(c *change) (errs field.ErrorList, err error) {
 	return nil, admit(c.Tx, vm)
 }
 
-// admit makes way for a user's migration of vm. It replaces one that the server has yet to start.
+// admit checks that a user may migrate vm, and cancels its automatic migration if that is Pending.
 func admit(tx store.Tx, vm *atlas.VM) error {
 	if problem := immovable(vm); problem != "" {
 		return rest.Conflict("cannot migrate VM %q: it %s", vm.Name, problem)
@@ -125,7 +125,7 @@ func admit(tx store.Tx, vm *atlas.VM) error {
 	return atlas.Migrations.Update(tx, other)
 }
 
-// immovable returns a predicate that says why vm cannot be migrated, or "".
+// immovable returns why vm cannot be migrated, as a phrase such as "is being deleted", or "".
 func immovable(vm *atlas.VM) string {
 	switch {
 	case vm.Deleting():
@@ -180,8 +180,8 @@ func History(r store.Reader, vm *atlas.VM) ([]*atlas.Migration, error) {
 	return slices.DeleteFunc(list, func(m *atlas.Migration) bool { return m.Status.VirtualMachineID != id }), err
 }
 
-// Unfinished returns the migration of vm that has not ended, or nil. Its Ready condition says what it
-// is waiting for.
+// Unfinished returns the migration of vm that has not ended, or nil. Its Ready condition reports what
+// it is waiting for.
 func Unfinished(r store.Reader, vm *atlas.VM) (*atlas.Migration, error) {
 	list, err := History(r, vm)
 	for _, m := range list {

@@ -22,7 +22,7 @@ type Host struct {
 	Name         string
 	Labels       labels.Set
 	Architecture string
-	// Unavailable, if set, says why the host accepts no VMs, such as "cordoned".
+	// Unavailable, if set, is why the host accepts no VMs, such as "cordoned".
 	Unavailable         string
 	Capacity, Allocated atlasv1.Allocation
 }

@@ -50,7 +50,7 @@ func (s *Service) reconcile(ctx context.Context, name string) (reconcile.Result,
 	})
 }
 
-// plan returns the writes that bring the VM and the node with the given name into step.
+// plan returns the writes that reconcile the VM and the node with the given name.
 func (s *Service) plan(r store.Reader, name string) (writes []func(store.Tx) error, _ error) {
 	vm, err := liveVM(r, name)
 	if err != nil {
@@ -98,7 +98,7 @@ func setEnrolled(vm *atlas.VM, node *Node) bool {
 	old := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionEnrolled)
 	var reason, message string
 	switch {
-	case node == nil && old == nil: // not a stream node, or Ready says what its creation waits for
+	case node == nil && old == nil: // not a stream node, or Ready reports what its creation waits for
 		return false
 	case node == nil:
 		reason, message = "NodeDeleted", `the VM's node was deleted; run "freehold create node `+vm.Name+`" and enroll the guest by hand, or replace the VM`

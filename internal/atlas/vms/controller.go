@@ -21,7 +21,7 @@ type Config struct {
 	Connect atlas.Connect
 	// Mesh is the prefix of mesh addresses.
 	Mesh netip.Prefix
-	// ImageSpec tells a host where to fetch an image.
+	// ImageSpec returns the spec with which a host downloads an image.
 	ImageSpec func(atlasv1.Content, *atlas.Host) metalv1.ImageSpec
 	// UserData returns the complete user data of a VM that has spec.streamNode. It is called before
 	// each attempt to create the VM on its host.
@@ -46,8 +46,8 @@ type Controller struct {
 	cfg  Config
 	wake func(controller, key string)
 
-	// informed is set once every Ready host has reported. See awaitReports.
-	informed atomic.Bool
+	// allReported is set once every Ready host has reported. See awaitReports.
+	allReported atomic.Bool
 
 	mu sync.Mutex
 	// reports has what each host last reported.
@@ -104,7 +104,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	defer func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if _, quiet := c.echoes[name]; quiet && written != 0 && err == nil {
+		if _, notWoken := c.echoes[name]; notWoken && written != 0 && err == nil {
 			c.echoes[name] = echo{written, result}
 		} else {
 			delete(c.echoes, name)
@@ -143,7 +143,7 @@ func (c *Controller) reconcileUnlessEcho(ctx context.Context, name string) (resu
 	return result, err
 }
 
-// wakeVM has a VM reconciled for a cause other than a change to it.
+// wakeVM queues a VM for a cause other than a change to it.
 func (c *Controller) wakeVM(name string) {
 	c.mu.Lock()
 	delete(c.echoes, name)

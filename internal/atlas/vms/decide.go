@@ -33,7 +33,7 @@ const (
 // conditionRefused is present while the host lacks the capacity to admit a VM that never ran.
 const conditionRefused = "Refused"
 
-// pace says how soon a VM needs another look.
+// pace is how soon a VM must be reconciled again.
 type pace int
 
 const (
@@ -172,8 +172,8 @@ func neverAdmitted(vm *atlas.VM, o *metalv1.Observed) bool {
 		o.Phase == "" && o.Generation == 0 && o.DiskUsedMiB == 0 && vm.Status.StartedAt.IsZero()
 }
 
-// judge returns the readiness of a VM whose host has accepted the whole spec.
-func judge(vm *atlas.VM, seen *metalv1.VM) verdict {
+// readinessOf returns the readiness of a VM whose host has accepted the whole spec.
+func readinessOf(vm *atlas.VM, seen *metalv1.VM) verdict {
 	host, d, o := vm.Status.Host, &seen.Desired, &seen.Observed
 	if neverAdmitted(vm, o) {
 		return waiting(paceFast, reasonRefused, "host %s: %s", host, o.Error.Message)

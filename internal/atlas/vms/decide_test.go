@@ -45,7 +45,7 @@ func TestJudge(t *testing.T) {
 			Observed: observed{State: metalv1.StateRunning, Phase: metalv1.PhaseReady, Generation: 2, RestartGeneration: 1},
 		}
 		c.edit(&seen.Observed)
-		got := judge(&atlas.VM{}, seen)
+		got := readinessOf(&atlas.VM{}, seen)
 		got.message = ""
 		equal(t, name, got, c.want)
 	}

@@ -149,7 +149,7 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 	case r.host != nil && r.client == nil:
 		s.State = atlasv1.StateUnknown
 		return waiting(paceIdle, reasonHostUnreachable,
-			`host %[1]s is unreachable, and the VM may still be running there; if the host is gone for good, run "freehold delete host %[1]s --force"`, s.Host), nil
+			`host %[1]s is unreachable, and the VM may still be running there; if the host is permanently lost, run "freehold delete host %[1]s --force"`, s.Host), nil
 	case s.Migration != "":
 		return r.migrating(ctx)
 	case r.host == nil:
@@ -241,7 +241,7 @@ func (r *run) follow(ctx context.Context) error {
 	if err != nil {
 		return reconcile.Expected(fmt.Errorf("find the VM on host %s: %w", name, err))
 	}
-	// A host that was given up during a migration returns with a locked copy, which it refuses to delete.
+	// A host that was force-removed during a migration rejoins with a locked copy, which it refuses to delete.
 	if seen.Migration != nil && r.vm.Deleting() {
 		return nil
 	}
@@ -314,7 +314,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 		if slices.Contains(sent, next) {
 			return waiting(paceSlow, reasonHostError, "host %s accepted a change but does not report it; check its version", vm.Status.Host), nil
 		}
-		// These say whether a restart is due, so they must be durable before the host is changed.
+		// These determine whether a restart is due, so they must be durable before the host is changed.
 		if vm.Status.Restarts != r.stored.Restarts || vm.Status.HostRestarts != r.stored.HostRestarts {
 			if err := r.save(ctx); err != nil {
 				return v, err
@@ -337,7 +337,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM) (v verdict, err er
 			sent = append(sent, next)
 		}
 	}
-	v = judge(vm, seen)
+	v = readinessOf(vm, seen)
 	switch {
 	case blocked != nil:
 		if v.pace == paceFast {

@@ -26,7 +26,7 @@ type hostReport struct {
 	uid   string
 }
 
-// Observe takes a host's report of its VMs, and has those reconciled whose status differs from it.
+// Observe records a host's report of its VMs, and queues those whose status differs from it.
 // It does not block.
 func (c *Controller) Observe(host string, vms []metalv1.VMReport) {
 	latest := make(map[string]metalv1.VMReport, len(vms))
@@ -47,7 +47,7 @@ func (c *Controller) Observe(host string, vms []metalv1.VMReport) {
 // started, and the zero verdict from then on. The store may have been restored from a backup, and
 // then lacks VMs and addresses that hosts have. An unreachable host soon stops being Ready.
 func (c *Controller) awaitReports(ctx context.Context) (v verdict, err error) {
-	if c.informed.Load() {
+	if c.allReported.Load() {
 		return v, nil
 	}
 	var hosts []*atlas.Host
@@ -65,7 +65,7 @@ func (c *Controller) awaitReports(ctx context.Context) (v verdict, err error) {
 			return waiting(paceFast, meta.ReasonReconciling, "the server has just started; waiting for each host to report or time out"), nil
 		}
 	}
-	c.informed.Store(true)
+	c.allReported.Store(true)
 	return v, nil
 }
 

@@ -25,7 +25,7 @@ const (
 	relocateAfter = 15 * time.Second
 )
 
-// refusal records that a host had no room for a size, although the accounting said so.
+// refusal records that a host had no room for a size, although its recorded capacity was sufficient.
 type refusal struct {
 	host string
 	size atlasv1.Resources
@@ -40,7 +40,7 @@ func (r *run) resize(ctx context.Context, seen *metalv1.VM) (_ *metalv1.VM, bloc
 	if blocked, err = r.reserve(ctx, nil); err != nil || blocked != nil {
 		return seen, blocked, err
 	}
-	// Memory goes first, because that change can be taken back if the disk does not fit.
+	// Memory goes first, because that change can be reverted if the disk does not fit.
 	next := seen
 	if d := &seen.Desired; d.CPUMillicores != int(want.CPUMillicores) || d.MemoryMiB != int(want.MemoryMiB) {
 		next, err = fromHost(r.client.SetCompute(ctx, r.id, computeOf(want)))
@@ -85,7 +85,7 @@ func (r *run) reserve(ctx context.Context, restore *atlasv1.Resources) (blocked 
 }
 
 func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
-	const wayOut = "the VM keeps its size until there is room, or until the spec is reverted"
+	const remedy = "the VM keeps its size until there is room, or until the spec is reverted"
 	past, err := migrations.History(tx, vm)
 	if err != nil {
 		return verdict{}, err
@@ -109,7 +109,7 @@ func (r *run) moveToResize(tx store.Tx, vm *atlas.VM) (verdict, error) {
 	trial.Status = cloneStatus(vm.Status)
 	err = r.placeElsewhere(tx, &trial)
 	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
-		return stalled(paceSlow, reasonResizeBlocked, "the new size does not fit on host %s, and %s; %s", vm.Status.Host, noFit, wayOut), nil
+		return stalled(paceSlow, reasonResizeBlocked, "the new size does not fit on host %s, and %s; %s", vm.Status.Host, noFit, remedy), nil
 	}
 	if err != nil {
 		return verdict{}, err

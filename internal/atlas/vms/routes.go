@@ -64,7 +64,7 @@ func Register(api *rest.API, cfg Routes) {
 	doc.Responses["101"] = &huma.Response{Description: "The connection was upgraded to a WebSocket."}
 }
 
-// locate returns a VM and its host, or a problem if the host cannot be asked about it.
+// locate returns a VM and its host, or an API error if the VM has no reachable host.
 func locate(r store.Reader, name string) (*atlas.VM, *atlas.Host, error) {
 	vm, err := atlas.VMs.Get(r, name)
 	if err != nil {
@@ -190,7 +190,7 @@ func (s *routes) openConsole(r *http.Request) (*websocket.Conn, error) {
 	return conn, nil
 }
 
-// awaitEnd waits until a console must be closed, and returns what to tell the user.
+// awaitEnd waits until a console must be closed, and returns the close frame for the user.
 func (s *routes) awaitEnd(r *http.Request, ended <-chan error) websocket.CloseError {
 	tick := time.NewTicker(reauthorizeInterval)
 	defer tick.Stop()

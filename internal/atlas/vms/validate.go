@@ -104,7 +104,7 @@ func validateUpdate(s *atlasv1.VirtualMachineSpec, vm *atlas.VM) (errs field.Err
 	if s.Restarts < old.Restarts {
 		errs = append(errs, field.Invalid(specPath.Child("restarts"), s.Restarts, fmt.Sprintf("cannot decrease from %d", old.Restarts)))
 	}
-	// An increase for which no host has reserved space can still be taken back.
+	// An increase for which no host has reserved space can still be reverted.
 	var floor int64
 	for _, r := range vm.Status.Reservations {
 		floor = max(floor, r.DiskMiB)

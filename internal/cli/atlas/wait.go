@@ -83,7 +83,7 @@ func (a *app) follow(ctx context.Context, t resource.Target, goal resource.Goal)
 type assessment struct {
 	done     bool
 	reason   string // what to report on a timeout
-	message  string // what the object is waiting for, if it says
+	message  string // what the object is waiting for, if known
 	progress *atlasv1.Progress
 	err      error // the goal cannot be reached
 }

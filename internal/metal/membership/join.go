@@ -124,7 +124,7 @@ func sourceAddress(ctx context.Context, server *url.URL) (netip.Addr, error) {
 	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap(), nil
 }
 
-// ensureKey returns the host's key. A new key is stored before the server learns of it.
+// ensureKey returns the host's key. A new key is stored before the server sees its public key.
 func (d Dir) ensureKey() ([]byte, error) {
 	key, err := os.ReadFile(d.Files().Key)
 	if !errors.Is(err, fs.ErrNotExist) {

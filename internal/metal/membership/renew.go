@@ -21,7 +21,7 @@ const (
 )
 
 // Run renews the host's certificate until ctx is done: whenever a third of its validity is left, and
-// at once, which tells a host that was removed while it was down.
+// at startup, to detect that the host was removed while it was down.
 func (d Dir) Run(ctx context.Context, logger *slog.Logger) error {
 	d.run(ctx, logger, d.renew)
 	return nil

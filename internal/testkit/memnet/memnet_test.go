@@ -10,7 +10,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/memnet"
 )
 
-// crypto/tls gives up a connection after any read error that a socket's timeout would not return.
+// crypto/tls abandons a connection after any read error that a socket's timeout would not return.
 func TestReadTimesOutLikeASocket(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		var network memnet.Network

@@ -166,7 +166,7 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	if report(&resp.Diagnostics, "Failed to read VM "+m.Name, err) {
 		return
 	}
-	// A Lost VM still exists: it may return with its host, and only a user can give up its disk.
+	// A Lost VM still exists: it may return with its host, and only a user may discard its disk.
 	if vm == nil {
 		resp.State.RemoveResource(ctx)
 		return
