@@ -113,7 +113,7 @@ type VirtualMachineStatus struct {
 	PublicIPv4      netip.Addr    `json:"publicIPv4,omitzero" doc:"The VM's address on the LAN."`
 	StartedAt       time.Time     `json:"startedAt,omitzero" doc:"When the guest last started."`
 	Restarts        int64         `json:"restarts,omitempty" doc:"The last value of spec.restarts that the host has accepted."`
-	HostRestarts    int64         `json:"hostRestarts,omitempty" doc:"The host's own count of restarts at that time. It tells whether an interrupted request was accepted."`
+	HostRestarts    int64         `json:"hostRestarts,omitempty" doc:"The host's own count of restarts at that time. It shows whether an interrupted request was accepted."`
 	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU or memory is waiting for the next start."`
 	SSHKeysPending  bool          `json:"sshKeysPending,omitempty" doc:"Whether the guest has yet to confirm the last change to the SSH keys."`
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`

@@ -49,7 +49,7 @@ func Register(api *rest.API, cfg Routes) {
 	rest.Register(api, rest.Operation{
 		Method: http.MethodGet, Path: vmPath + "/usage", ID: "get-virtual-machine-usage", Access: rest.View, Tags: tags,
 		Summary:     "Get the resource usage of a virtual machine",
-		Description: "Asks the VM's host. Counters can reset whenever the VM starts or moves. A VM without a process is a conflict.",
+		Description: "Queries the VM's host. Counters can reset whenever the VM starts or moves. A VM without a process is a conflict.",
 	}, s.usage)
 	api.Handle(rest.Operation{
 		Method: http.MethodGet, Path: vmPath + "/console", ID: "open-console", Access: rest.Edit, Tags: tags,
