@@ -105,8 +105,8 @@ func loadVM(r store.Reader, snapshot *atlas.Snapshot) (*atlas.VM, error) {
 	}
 }
 
-// take creates a copy on the VM's host, and records its ID. The call is not idempotent: if the response
-// is lost or the server dies, the next attempt creates another copy, and the host expires the first.
+// take creates a copy on the VM's host, and records its ID. The call is not idempotent: if the
+// response is lost or the server dies, the next attempt creates another copy, and the first expires.
 func (s *Service) take(ctx context.Context, snapshot *atlas.Snapshot) error {
 	var vm *atlas.VM
 	err := s.cfg.Store.View(ctx, func(r store.Reader) (err error) { vm, err = loadVM(r, snapshot); return err })

@@ -69,8 +69,8 @@ func edit[S, T any](ctx context.Context, db store.Store, kind store.Type[S, T], 
 	})
 }
 
-// withBackoff returns a reconciler that calls step with each object. step returns when to call it again, or
-// 0 if the object has settled.
+// withBackoff returns a reconciler that calls step with each object. step returns when to call it
+// again, or 0 if the object has settled.
 //
 // After a failure, step is not called until a backoff of at most maxDelay has passed. The manager's
 // backoff would not do: a step reports its failure in the status, and every change ends that backoff.

@@ -60,7 +60,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 		Default:  setDefaults,
 		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
-			// Deletion resolves any stall but keeps the generation, so waiting clients would see a stale condition.
+			// Deletion ends any stall. It keeps the generation, so clients cannot detect a stale Stalled.
 			vm := *c.Old
 			vm.Status = cloneStatus(vm.Status)
 			atlas.RemoveCondition(&vm.Status.Readiness, meta.ConditionStalled)

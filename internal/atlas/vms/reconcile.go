@@ -241,7 +241,7 @@ func (r *run) follow(ctx context.Context) error {
 	if err != nil {
 		return reconcile.Expected(fmt.Errorf("find the VM on host %s: %w", name, err))
 	}
-	// A host that was force-removed during a migration rejoins with a locked copy, which it refuses to delete.
+	// A host force-removed during a migration rejoins with a locked copy, which it refuses to delete.
 	if seen.Migration != nil && r.vm.Deleting() {
 		return nil
 	}
