@@ -117,6 +117,7 @@ type VirtualMachineStatus struct {
 	RestartRequired bool          `json:"restartRequired,omitempty" doc:"Whether a change to CPU or memory is waiting for the next start."`
 	SSHKeysPending  bool          `json:"sshKeysPending,omitempty" doc:"Whether the guest has yet to confirm the last change to the SSH keys."`
 	Migration       string        `json:"migration,omitempty" doc:"The migration that is moving the VM."`
+	LastMigrationID string        `json:"lastMigrationID,omitempty" doc:"The hosts' ID of the last migration that ended. A host that missed its end is updated when it returns."`
 	Reservations    []Reservation `json:"reservations,omitempty" doc:"The capacity that the VM holds: on its host and, while it migrates, on the destination."`
 }
 

@@ -246,7 +246,7 @@ func (c *Controller) save(ctx context.Context, s state, p plan) error {
 		if vm != nil && vm.Status.Migration == m.Name {
 			vm.Status.Host = cmp.Or(p.host, vm.Status.Host)
 			if !active(m) {
-				vm.Status.Migration = ""
+				vm.Status.Migration, vm.Status.LastMigrationID = "", s.migration.Status.ID
 				vm.Status.Reservations = slices.DeleteFunc(vm.Status.Reservations, func(r atlasv1.Reservation) bool { return r.Host != vm.Status.Host })
 			}
 			if err := atlas.SaveVM(tx, vm); err != nil {

@@ -161,6 +161,8 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 		return r.missing(ctx)
 	case err != nil:
 		return verdict{}, err
+	case seen.Migration != nil && seen.Migration.ID == s.LastMigrationID:
+		return waiting(paceFast, reasonMigrating, "waiting for host %s to unlock the VM", s.Host), r.unlock(ctx, seen.Migration)
 	case seen.Migration != nil:
 		s.State = stateOf(&seen.Observed)
 		return waiting(paceFast, reasonMigrating,
@@ -172,6 +174,19 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 		return r.delete(ctx, seen)
 	}
 	return r.converge(ctx, seen)
+}
+
+// unlock ends a migration on a host that was force-removed during it and has rejoined. The migration
+// left the VM on this host, so its copy is the one to keep.
+func (r *run) unlock(ctx context.Context, m *metalv1.VMMigration) error {
+	end := r.client.AbortMigration
+	if m.Role == metalv1.RoleDestination {
+		end = r.client.FinishMigration
+	}
+	if _, err := end(ctx, m.ID, true); err != nil {
+		return hostError{err}
+	}
+	return nil
 }
 
 // migrating leaves the hosts to the migration controller. A VM stays Ready while it moves, unless
@@ -252,6 +267,7 @@ func (r *run) follow(ctx context.Context) error {
 		}
 		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
 		vm.Status.Host, vm.Status.ID, vm.Status.Reservations = name, r.id, nil
+		vm.Status.LastMigrationID = "" // a copy that it locks on this host is stale
 		atlas.Reserve(vm, name, atlas.SizeOf(&seen.Desired))
 		return atlas.SaveHost(tx, host)
 	}), errSuperseded)
