@@ -76,6 +76,7 @@ type VMSnapshotStatus struct {
 	TakenAt           time.Time `json:"takenAt,omitzero" doc:"The moment that the snapshot captures."`
 	Frozen            bool      `json:"frozen,omitempty" doc:"Whether the guest agent flushed and froze the file systems."`
 	Resources         Resources `json:"resources,omitzero" doc:"The VM's size, which is the default for a VM that restores the snapshot."`
+	Network           Network   `json:"network,omitzero" doc:"The VM's network settings, which are the default for a VM that restores the snapshot. They name no pool or reserved address."`
 	Content           Content   `json:"content,omitzero" doc:"The files that are stored."`
 	Progress          *Progress `json:"progress,omitempty" doc:"The upload in progress. The server accepts data from the host only while this is set."`
 }

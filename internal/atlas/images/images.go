@@ -97,8 +97,9 @@ type Source struct {
 	// Ready reports whether hosts can download Content. If not, Message is the reason.
 	Ready   bool
 	Message string
-	// Resources is the size of a snapshot's VM. It is zero for an image.
+	// Resources and Network are those of a snapshot's VM. They are zero for an image.
 	Resources atlasv1.Resources
+	Network   atlasv1.Network
 }
 
 // Resolve returns the image or snapshot that spec names. It returns [store.ErrNotFound] if that does
@@ -109,7 +110,7 @@ func Resolve(r store.Reader, spec *atlasv1.VirtualMachineSpec) (Source, error) {
 		if err != nil {
 			return Source{}, err
 		}
-		return newSource("snapshot", &s.Metadata, s.Status.Readiness, Source{Content: s.Status.Content, Resources: s.Status.Resources})
+		return newSource("snapshot", &s.Metadata, s.Status.Readiness, Source{Content: s.Status.Content, Resources: s.Status.Resources, Network: s.Status.Network})
 	}
 	img, err := atlas.Images.Get(r, spec.Image)
 	if err != nil {

@@ -28,7 +28,11 @@ const (
 )
 
 func newSnapshotStatus(vm *atlas.VM) (status atlasv1.VMSnapshotStatus) {
-	status.VirtualMachineUID = vm.UID
+	status.VirtualMachineUID, status.Network = vm.UID, vm.Spec.Network
+	status.Network.ReservedAddress = ""
+	if status.Network.AddressPool != atlasv1.NoAddressPool { // the pool may not outlive the snapshot
+		status.Network.AddressPool = ""
+	}
 	setState(&status.Readiness, reasonPending, "waiting to take the snapshot")
 	return status
 }

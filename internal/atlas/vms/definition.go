@@ -51,6 +51,7 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 				{Name: "CPU", JSONPath: "{.spec.cpuMillicores}m"},
 				{Name: "MEMORY", JSONPath: "{.spec.memoryMiB}Mi"},
 				{Name: "DISK", JSONPath: "{.spec.diskMiB}Mi"},
+				{Name: "MIGRATION", JSONPath: "{.status.migration}", Wide: true},
 				{Name: "IMAGE", JSONPath: "{.spec.image}{.spec.snapshot}", Wide: true},
 				{Name: "NETWORK", JSONPath: "{.spec.network.name}", Wide: true},
 				{Name: "MESH-ADDRESS", JSONPath: "{.status.meshIPv4}", Wide: true},
@@ -112,6 +113,7 @@ func setDefaults(_ context.Context, c *change) error {
 			return err
 		}
 		base.Resources = source.Resources
+		inheritNetwork(&s.Network, source.Network)
 		base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
 	}
 	s.CPUMillicores = cmp.Or(s.CPUMillicores, base.CPUMillicores, defaultCPUMillicores)
@@ -130,6 +132,16 @@ func setDefaults(_ context.Context, c *change) error {
 	}
 	s.SSHKeys = keys
 	return nil
+}
+
+// inheritNetwork completes n from a snapshot, so that a restored VM is no more exposed than its
+// original unless its spec says so.
+func inheritNetwork(n *atlasv1.Network, from atlasv1.Network) {
+	if n.ReservedAddress == "" {
+		n.AddressPool = cmp.Or(n.AddressPool, from.AddressPool)
+	}
+	n.Name, n.Egress, n.Firewall = cmp.Or(n.Name, from.Name), cmp.Or(n.Egress, from.Egress), cmp.Or(n.Firewall, from.Firewall)
+	n.PrivateMbps, n.PublicMbps = cmp.Or(n.PrivateMbps, from.PrivateMbps), cmp.Or(n.PublicMbps, from.PublicMbps)
 }
 
 // releaseRemoved frees what a VM still held when its finalizer was removed by force.

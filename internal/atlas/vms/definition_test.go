@@ -70,8 +70,11 @@ func TestDefaults(t *testing.T) {
 	f := newFixture(t)
 	f.AddImage("large", func(i *atlas.Image) { i.Status.Content.DiskMiB = 20000 })
 	size := atlasv1.Resources{CPUMillicores: 500, MemoryMiB: 256, DiskMiB: 512}
+	private := atlasv1.Network{Name: "backend", AddressPool: atlasv1.NoAddressPool, Egress: egressUplink, PublicMbps: 5, Firewall: &atlasv1.Firewall{}}
+	f.addPool("192.0.2.10-192.0.2.19")
 	f.Update(func(tx store.Tx) error {
-		return atlas.Snapshots.Create(tx, &atlas.Snapshot{Metadata: store.Metadata{Name: "nightly"}, Status: atlasv1.VMSnapshotStatus{Resources: size}})
+		status := atlasv1.VMSnapshotStatus{Resources: size, Network: private}
+		return atlas.Snapshots.Create(tx, &atlas.Snapshot{Metadata: store.Metadata{Name: "nightly"}, Status: status})
 	})
 	f.create("plain")
 	f.create("large", func(s *spec) { s.Image = "large" })
@@ -79,6 +82,11 @@ func TestDefaults(t *testing.T) {
 	equal(t, "default size", f.vm("plain").Spec.Resources, atlasv1.Resources{CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 10240})
 	equal(t, "disk for a large image", f.vm("large").Spec.DiskMiB, 20000)
 	equal(t, "size from a snapshot", f.vm("restored").Spec.Resources, size)
+	if got := f.vm("restored").Spec.Network; !resource.EqualJSON(got, private) {
+		t.Errorf("network from a snapshot = %+v, want %+v", got, private)
+	}
+	f.create("public", func(s *spec) { s.Image, s.Snapshot, s.Network.AddressPool = "", "nightly", "lan" })
+	equal(t, "pool of a restored VM", f.vm("public").Spec.Network.AddressPool, "lan")
 }
 
 func TestUpdate(t *testing.T) {

@@ -23,7 +23,7 @@ func (a *app) createVMCommand() *cobra.Command {
 	cmd := vmCommand("Create a virtual machine")
 	cmd.Use = "vm NAME --image IMAGE | --snapshot SNAPSHOT"
 	cmd.Long = `Create a virtual machine. By default it has 1 CPU, 1 GiB of memory, a disk of 10 GiB or its image's
-size, and an address from the default pool. A snapshot brings the size of its VM.
+size, and an address from the default pool. A snapshot brings the size and network of its VM.
 
 Firewalls, rate limits and other settings need a manifest; see 'freehold explain vm.spec'.`
 	cmd.Example = "  freehold create vm web --image debian --ssh-key ~/.ssh/id_ed25519.pub --wait\n" +
