@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"sync/atomic"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -35,6 +36,9 @@ type Service struct {
 	// partSize is the smallest part of a snapshot's upload.
 	partSize int64
 	wake     func(controller, key string)
+	// partError is the blob store's error for the latest part of a snapshot, or nil. Hosts report only
+	// the status code.
+	partError atomic.Pointer[error]
 }
 
 // New returns a Service. Call [Service.Add] before it serves requests.

@@ -100,8 +100,13 @@ func (s *Service) putPart(w http.ResponseWriter, r *http.Request) error {
 		if limit == 0 || r.ContentLength > limit {
 			return rest.BadRequest("part %s exceeds the declared size of the disk, which leaves it %d bytes", number, limit)
 		}
-		limited := http.MaxBytesReader(nil, io.NopCloser(body), limit) // the length may be unknown
+		limited := &failureReader{Reader: http.MaxBytesReader(nil, io.NopCloser(body), limit)} // the length may be unknown
 		err = s.blobs.write(ctx, uid, key, func() error { return s.cfg.Blobs.Put(ctx, key, limited) })
+		if err == nil {
+			s.partError.Store(nil)
+		} else if limited.err == nil && ctx.Err() == nil {
+			s.partError.Store(new(err))
+		}
 	} else {
 		_, err = io.Copy(io.Discard, body) // the host also sends files that the server already has
 	}

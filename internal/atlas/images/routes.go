@@ -137,6 +137,8 @@ func (s *Service) uploadFile(w http.ResponseWriter, r *http.Request) error {
 	case isPermanent(err):
 		return rest.BadRequest("upload %s: %s", file, err)
 	case err != nil:
+		// Closing the connection while the client is sending would lose the response.
+		_, _ = io.Copy(io.Discard, body)
 		return rest.Unavailable("store %s of image %q: %s", file, name, err)
 	}
 	s.wake(imageController, name)

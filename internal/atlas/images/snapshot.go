@@ -192,10 +192,14 @@ func (s *Service) fetch(ctx context.Context, snapshot *atlas.Snapshot) error {
 	if _, err := client.UploadSnapshot(call, remote.ID, s.uploadRequest(snapshot, host, remote.Artifacts)); err != nil {
 		return fmt.Errorf("start the upload on host %q: %w", host.Name, err)
 	}
-	if remote.Error != nil { // the request has resumed the upload; this makes the next one wait
-		return fmt.Errorf("host %q failed to upload to %s: %s", host.Name, host.Status.Registration.ServerURL, remote.Error.Message)
+	// The request has resumed a failed upload. An error makes the next one wait.
+	switch cause := s.partError.Load(); {
+	case remote.Error == nil:
+		return nil
+	case cause != nil:
+		return fmt.Errorf("write to the blob store: %w", *cause)
 	}
-	return nil
+	return fmt.Errorf("host %q failed to upload to %s: %s", host.Name, host.Status.Registration.ServerURL, remote.Error.Message)
 }
 
 func (s *Service) reportUpload(ctx context.Context, snapshot *atlas.Snapshot, disk metalv1.Artifact) error {

@@ -2,8 +2,11 @@ package images
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -228,6 +231,19 @@ func TestPartsCannotExceedTheDeclaredSize(t *testing.T) {
 		}
 		c.with(func() { c.hold = false })
 		pass(time.Minute)
+		await(f, atlas.Snapshots, "s", reasonStored, "")
+	})
+}
+
+func TestBlobStoreErrorIsReported(t *testing.T) {
+	withVM(t, func(t *testing.T, f *fixture, _ *copies) {
+		incoming := filepath.Join(f.dir, "images", "incoming")
+		f.ok(errors.Join(os.RemoveAll(incoming), os.WriteFile(incoming, nil, 0o600)))
+		f.ok(f.createImage("large", atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}}))
+		f.fails(f.upload("large", "rootfs", make([]byte, 4<<20)), "not a directory")
+		must(f.createSnapshot("s", "web"))
+		await(f, atlas.Snapshots, "s", reasonRetrying, "write to the blob store")
+		f.ok(os.Remove(incoming))
 		await(f, atlas.Snapshots, "s", reasonStored, "")
 	})
 }
