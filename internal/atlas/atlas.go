@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -50,8 +51,8 @@ const (
 // ByVM indexes [Snapshots] and [Migrations] by the name of their VM.
 const ByVM = "vm"
 
-// ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, those
-// of its unknown VMs, and the [NetworkOf] each of the latter.
+// ByAddress indexes [Hosts] by the addresses that must not be given to a VM: the host's own, its
+// server's, those of its unknown VMs, and the [NetworkOf] each of the latter.
 const ByAddress = "address"
 
 // NetworkBits is the length of the part of the mesh prefix that one network gets.
@@ -97,11 +98,14 @@ func vmOf(o *store.Object) []string {
 
 func addressesOf(o *store.Object) []string {
 	var status struct {
-		Registration struct{ Address string }
+		Registration struct{ Address, ServerURL string }
 		UnknownVMs   []atlasv1.UnknownVM
 	}
 	_ = json.Unmarshal(o.Status, &status)
 	values := []string{status.Registration.Address}
+	if server, err := url.Parse(status.Registration.ServerURL); err == nil && server.Hostname() != "" {
+		values = append(values, server.Hostname())
+	}
 	for _, vm := range status.UnknownVMs {
 		for _, a := range vm.Addresses {
 			values = append(values, a.String(), NetworkOf(a).String())

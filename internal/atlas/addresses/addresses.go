@@ -40,11 +40,11 @@ func userOf(r store.Reader, value fmt.Stringer) (string, error) {
 }
 
 func hostUsing(r store.Reader, value fmt.Stringer) (string, error) {
-	hosts, err := r.List(store.Query{Kind: atlas.Hosts.Kind.Name, Index: atlas.ByAddress, Value: value.String()})
+	hosts, err := r.List(store.Query{Kind: atlas.Hosts.Kind.Name, Index: atlas.ByAddress, Value: value.String(), Limit: 1})
 	if err != nil || len(hosts.Objects) == 0 {
 		return "", err
 	}
-	return fmt.Sprintf("host %q or an unknown VM on it", hosts.Objects[0].Name), nil
+	return fmt.Sprintf("host %q, its server or an unknown VM on it", hosts.Objects[0].Name), nil
 }
 
 // nextFree returns the first free address after last, starting over at the end of the sorted
@@ -111,7 +111,11 @@ func Admit(r store.Reader, vm *atlas.VM) (field.ErrorList, error) {
 	case hasPool(vm):
 		return checkExists(r, atlas.AddressPools.Kind, n.AddressPool, path.Child("addressPool"))
 	case n.AddressPool == "" && uplink:
-		name, err := defaultPool(r)
+		name, ambiguous, err := defaultPool(r)
+		if ambiguous {
+			return field.ErrorList{field.Required(path.Child("addressPool"),
+				`there are several address pools and no default; name a pool or "none", or set a pool's spec.default`)}, nil
+		}
 		n.AddressPool = cmp.Or(name, atlasv1.NoAddressPool)
 		return nil, err
 	}

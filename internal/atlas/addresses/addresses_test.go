@@ -130,9 +130,9 @@ func TestAdmit(t *testing.T) {
 	f.gets("none", atlasv1.Network{AddressPool: "none"}, "10.64.0.3")
 	f.gets("mesh-only", atlasv1.Network{Egress: "mesh"}, "10.64.0.4")
 	f.expect(f.pool("b", "192.0.2.99"), "")
-	f.gets("no-default", atlasv1.Network{}, "10.64.0.5")
+	f.expect(f.create("no-default", atlasv1.Network{}), "spec.network.addressPool")
 	f.expect(put(f, pools, "b", atlasv1.AddressPoolSpec{Ranges: []string{"192.0.2.99"}, Default: true}), "")
-	f.gets("default", atlasv1.Network{}, "10.64.0.6 192.0.2.99")
+	f.gets("default", atlasv1.Network{}, "10.64.0.5 192.0.2.99")
 	f.expect(f.create("x", atlasv1.Network{AddressPool: "c"}), "spec.network.addressPool")
 	f.expect(f.create("x", atlasv1.Network{ReservedAddress: "c"}), "spec.network.reservedAddress")
 	f.expect(f.create("x", atlasv1.Network{AddressPool: "a", ReservedAddress: "c"}), "cannot be combined")
@@ -196,9 +196,10 @@ func TestReservedAddress(t *testing.T) {
 
 func TestAddressesOfHostsAndUnknownVMsAreSkipped(t *testing.T) {
 	f := newFixture(t)
-	f.expect(f.pool("lan", "192.0.2.1-192.0.2.4"), "")
+	f.expect(f.pool("lan", "192.0.2.1-192.0.2.5"), "")
 	f.expect(f.reserve("www", "192.0.2.4"), "")
 	f.AddHost("h1", atlastest.Capacity(1024), func(h *atlas.Host) {
+		h.Status.Registration.ServerURL = "https://192.0.2.5:8080"
 		h.Status.Registration.Address = netip.MustParseAddr("192.0.2.1")
 		h.Status.UnknownVMs = []atlasv1.UnknownVM{{ID: "x", Addresses: []netip.Addr{
 			netip.MustParseAddr("10.64.0.7"), netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("192.0.2.4"),

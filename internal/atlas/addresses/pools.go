@@ -177,15 +177,16 @@ func checkUnused(r store.Reader, pool, action string, affected func(netip.Addr) 
 	return rest.Conflict("cannot %s address pool %q: in use by %s", action, pool, atlas.Abbreviate(users, 5))
 }
 
-// defaultPool returns the name of the default pool, or "" if there is none.
-func defaultPool(r store.Reader) (string, error) {
+// defaultPool returns the name of the default pool, or "" if there is none. ambiguous reports whether
+// that is because there are several pools.
+func defaultPool(r store.Reader) (name string, ambiguous bool, err error) {
 	pools, _, err := atlas.AddressPools.List(r, store.Query{})
 	for _, pool := range pools {
 		if pool.Spec.Default || len(pools) == 1 {
-			return pool.Name, nil
+			return pool.Name, false, nil
 		}
 	}
-	return "", err
+	return "", len(pools) > 0, err
 }
 
 // allocate gives a free address of a pool to owner.

@@ -74,7 +74,7 @@ func choosePool(r store.Reader, spec *atlasv1.ReservedAddressSpec) (_ field.Erro
 		}
 	}
 	if !spec.Address.IsValid() {
-		if spec.AddressPool, err = defaultPool(r); spec.AddressPool == "" {
+		if spec.AddressPool, _, err = defaultPool(r); spec.AddressPool == "" {
 			return field.ErrorList{field.Required(path, "the region has no default address pool")}, err
 		}
 		return nil, nil

@@ -194,6 +194,7 @@ var guestFiles = map[string]string{atlasv1.FileRootFS: "rootfs.qcow2", atlasv1.F
 // populate creates the address pool and the images, unless they exist.
 func (r *region) populate(ctx context.Context, c *client.Client) error {
 	pool := &atlasv1.AddressPool{Metadata: meta.Metadata{Name: poolName}}
+	pool.Spec.Default = true
 	pool.Spec.Ranges = []string{fmt.Sprintf("%s-%s", r.address(firstPoolAddress), r.address(lastPoolAddress))}
 	if err := createIfMissing(ctx, client.AddressPools(c), pool); err != nil {
 		return fmt.Errorf("create address pool %s: %w", poolName, err)
