@@ -52,12 +52,12 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 	case <-poll.C:
 	}
 	x := &session{Syncer: s, name: name}
-	// turn fires when the rate limit admits a sync.
-	var turn <-chan time.Time
+	// admission fires when the rate limit admits a sync.
+	var admission <-chan time.Time
 	for polled, admitted := false, false; ctx.Err() == nil; {
 		host, u := s.table.peek(name, upToDate)
 		if host == nil {
-			x.dismiss(ctx)
+			x.clearConfig(ctx)
 			if s.table.forget(name) {
 				return
 			}
@@ -75,8 +75,8 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 			poll.Reset(x.exchange(ctx, send || !healthy))
 			polled, admitted = false, false
 			continue
-		case u == outdated && healthy && turn == nil:
-			turn = time.After(max(coalesceDelay, s.limiter.ReserveN(time.Now(), min(x.cost, syncRate)).Delay()))
+		case u == outdated && healthy && admission == nil:
+			admission = time.After(max(coalesceDelay, s.limiter.ReserveN(time.Now(), min(x.cost, syncRate)).Delay()))
 		}
 		admitted = false
 		select {
@@ -84,8 +84,8 @@ func (s *Syncer) serve(ctx context.Context, name string, delay time.Duration) {
 		case <-wake:
 		case <-poll.C:
 			polled = true
-		case <-turn:
-			admitted, turn = true, nil
+		case <-admission:
+			admitted, admission = true, nil
 		}
 	}
 }
@@ -140,7 +140,7 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	}
 	// A VM that was deleted or moved since the report is not in the list that follows, because its
 	// reservation is released only once it is gone. record drops the VMs that are merely new.
-	ids, recorded := x.table.strangers(x.name, report.VirtualMachines), x.host.Status.UnknownVMs
+	ids, recorded := x.table.unreserved(x.name, report.VirtualMachines), x.host.Status.UnknownVMs
 	if len(ids) == 0 || !send && slices.EqualFunc(ids, recorded, func(id string, vm atlasv1.UnknownVM) bool { return id == vm.ID }) {
 		return report, recorded[:len(ids)], nil
 	}
@@ -148,9 +148,9 @@ func (x *session) call(ctx context.Context, send bool) (report *metalv1.HostRepo
 	return report, describe(vms, ids), err
 }
 
-// dismiss tries once to remove the peers and keys of a removed host. If that fails, the host still
+// clearConfig tries once to remove the peers and keys of a removed host. If that fails, the host still
 // has no access, because the other hosts drop it as a peer.
-func (x *session) dismiss(ctx context.Context) {
+func (x *session) clearConfig(ctx context.Context) {
 	if x.host == nil {
 		return
 	}

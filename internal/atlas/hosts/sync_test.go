@@ -267,7 +267,7 @@ func TestRemovedHost(t *testing.T) {
 		pass(coalesceDelay)
 		f.wantPeers("h1", "h2[10.64.0.3]")
 
-		// The host joins again while it is being dismissed.
+		// The host joins again while its configuration is being cleared.
 		m.Intercept(func(*http.Request) atlastest.Fault { <-time.After(time.Second); return atlastest.NoFault })
 		f.call("DELETE /api/v1/hosts/h2?force=true", nil, 200, "")
 		pass(time.Millisecond)

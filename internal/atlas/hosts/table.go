@@ -205,8 +205,8 @@ func (t *table) forget(name string) bool {
 	return true
 }
 
-// strangers returns the IDs of the reported VMs that have no reservation on the host.
-func (t *table) strangers(host string, vms []metalv1.VMReport) (ids []string) {
+// unreserved returns the IDs of the reported VMs that have no reservation on the host.
+func (t *table) unreserved(host string, vms []metalv1.VMReport) (ids []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, vm := range vms {
