@@ -22,7 +22,11 @@ func atlasPatch(spec cloudv1.TenantSpec, role cloudv1.Role, layers []string) str
 	if role != cloudv1.RoleControlPlane {
 		return patchOf(patch)
 	}
-	cluster := object{"etcd": object{"advertisedSubnets": meshSubnets}}
+	cluster := object{
+		"etcd": object{"advertisedSubnets": meshSubnets},
+		// Traffic to the public address arrives at the shared one, which kube-proxy ignores by default.
+		"proxy": object{"extraArgs": object{"nodeport-addresses": "0.0.0.0/0"}},
+	}
 	// Talos rejects flannel's settings if a patch selects another CNI.
 	patched := slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, "cni") })
 	if cni := spec.Plugins.CNI.Type; !patched && (cni == "" || cni == cloud.CNIFlannel) {

@@ -33,7 +33,7 @@ func TestVMsUseTheMesh(t *testing.T) {
 		machine, cluster := cfg.Machine(), cfg.Cluster()
 		if !slices.Equal(machine.Kubelet().NodeIP().ValidSubnets(), meshSubnets) || !slices.Equal(cluster.Etcd().AdvertisedSubnets(), meshSubnets) ||
 			!slices.Contains(machine.Security().CertSANs(), "192.0.2.7") || !slices.Contains(cluster.CertSANs(), "192.0.2.7") ||
-			machine.Install().Disk() != "/dev/vda" {
+			machine.Install().Disk() != "/dev/vda" || len(cluster.Proxy().ExtraArgs()) != 1 {
 			t.Errorf("%s: the configuration lacks some of %s", name, in.Patches)
 		}
 		if args := cluster.Network().CNI().Flannel().ExtraArgs(); len(args) > 0 != c.flannel {
