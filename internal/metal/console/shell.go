@@ -89,7 +89,7 @@ func (b *Broker) login(ctx context.Context, r *vm.Record) (*ssh.Client, error) {
 		select {
 		case <-ctx.Done():
 			b.cfg.Logger.Info("SSH login to guest failed", slog.String("vm", r.Name), slog.String("request_id", rest.RequestID(ctx)), slog.String("error", reason(err)))
-			return nil, rest.Unavailable("SSH login failed: the guest must run an SSH server on port 22 and load root's keys from the metadata service or the guest agent")
+			return nil, rest.Unavailable("SSH login failed: the guest must have booted, run an SSH server on port 22 and load root's keys from the metadata service or the guest agent")
 		case <-time.After(loginRetryInterval):
 		}
 	}

@@ -70,6 +70,10 @@ func (p *atlasProvider) Configure(ctx context.Context, req provider.ConfigureReq
 	if p.transport != nil {
 		config = client.Config{Server: "http://localhost", HTTPClient: &http.Client{Transport: p.transport}}
 	}
+	if config.Server == "" {
+		resp.Diagnostics.AddError("Invalid provider configuration", `set the argument "server" or the environment variable FREEHOLD_SERVER`)
+		return
+	}
 	config.UserAgent = "terraform-provider-atlas/" + p.version
 	c, err := client.New(config)
 	if err != nil {
