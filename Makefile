@@ -54,7 +54,7 @@ test-integration: build $(if $(PKG)$(RUN),,vuln)
 test-soak: build
 	@tools/test.sh $(PART)
 
-test-talos: bin/freehold
+test-talos: bin/freehold bin/metald bin/metald-launch
 	@tools/test.sh talos
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.

@@ -145,11 +145,11 @@ debian_guest() {
 # taloslab prints the directory of the Talos lab's images, building them if necessary.
 taloslab() {
 	export PATH="$PATH:/usr/sbin:/sbin"
-	for need in dnsmasq ip mmdebstrap mksquashfs depmod objcopy openssl xz; do
-		command -v $need >/dev/null || install "dnsmasq, iproute2, mmdebstrap, squashfs-tools, kmod, binutils, openssl and xz" \
-			dnsmasq-base iproute2 mmdebstrap squashfs-tools kmod binutils openssl xz-utils
+	for need in dnsmasq ip mmdebstrap mksquashfs depmod objcopy openssl sfdisk xz; do
+		command -v $need >/dev/null || install "dnsmasq, iproute2, mmdebstrap, squashfs-tools, kmod, binutils, openssl, fdisk and xz" \
+			dnsmasq-base iproute2 mmdebstrap squashfs-tools kmod binutils openssl fdisk xz-utils
 	done
-	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/cryptsetup taloslab/init taloslab/*.toml talosctl/go.mod | sha256sum | cut -c 1-16)
+	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/cryptsetup taloslab/init taloslab/*.toml flannel/go.mod talosctl/go.mod | sha256sum | cut -c 1-16)
 	dir=$cache/taloslab-$key
 	if [ ! -d "$dir" ]; then
 		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba; the lab's Kubernetes comes from conda-forge" >&2; exit 1; }
@@ -159,6 +159,8 @@ taloslab() {
 			(cd "$root/tools/talosctl" && CGO_ENABLED=0 ../build.sh "$name" $package \
 				-buildvcs=false -tags grpcnotrace,tcell_minimal -ldflags "-s -w" -o "$binaries/$name")
 		done
+		(cd "$root/tools/flannel" && CGO_ENABLED=1 ../build.sh flanneld github.com/flannel-io/flannel \
+			-buildvcs=false -ldflags "-s -w" -o "$binaries/flanneld")
 		echo "==> Building the Talos lab (once; cached in $dir)" >&2
 		"$root/tools/taloslab/build.sh" "$dir" "$binaries" "$cache/taloslab-packages" >&2
 	fi

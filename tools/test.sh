@@ -77,10 +77,11 @@ prepare() {
 		./test/atlas)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
 			need guest talosim-guest tofu kubectl
+			if [ "$part" = guests ]; then need debian-guest; fi
 			;;
 		./test/talos)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need tofu kubectl talosctl taloslab
+			need tofu kubectl talosctl taloslab guest talosim-guest
 			;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;

@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -35,11 +36,12 @@ const (
 	stepTimeout = 30 * time.Minute
 )
 
-// lab is a network without an uplink, with DHCP, a registry mirror and a Freehold server.
+// lab is a network without an uplink, with DHCP and a registry mirror.
 type lab struct {
-	t      *testing.T
-	images string // the output of tools/taloslab/build.sh
-	dir    string // logs, disks and the server's data
+	root   *testing.T
+	t      *testing.T // the current step
+	images string     // the output of tools/taloslab/build.sh
+	dir    string     // logs, disks and the server's data
 	env    []string
 }
 
@@ -48,23 +50,33 @@ func startLab(t *testing.T) *lab {
 	if links, err := net.Interfaces(); err != nil || len(links) != 1 || os.Getenv("FREEHOLD_TALOSLAB") == "" {
 		t.Fatal(`the lab needs its images and an empty network namespace; run "make test-talos"`)
 	}
-	dir, err := filepath.Abs("../../build/taloslab")
+	dir, err := filepath.Abs("../../build/taloslab/" + t.Name())
 	pathtest.Must(t, err, os.RemoveAll(dir), os.MkdirAll(dir, 0o700))
-	l := &lab{t: t, images: os.Getenv("FREEHOLD_TALOSLAB"), dir: dir}
+	l := &lab{root: t, t: t, images: os.Getenv("FREEHOLD_TALOSLAB"), dir: dir}
 	l.env = append(os.Environ(), "XDG_CONFIG_HOME="+l.path("config"), "KUBECONFIG="+l.path("kubeconfig"),
 		"TALOSCONFIG="+l.path("talosconfig"), "FREEHOLD_ADMIN_PASSWORD=correct horse battery staple",
 		"PATH="+strings.Join([]string{os.Getenv("FREEHOLD_BIN"), filepath.Dir(os.Getenv("FREEHOLD_KUBECTL")),
 			filepath.Dir(os.Getenv("FREEHOLD_TALOSCTL")), os.Getenv("PATH")}, ":"))
 
 	l.run("ip link set lo up && ip link add br0 up type bridge && ip address add %s/28 dev br0", hostAddress)
+	t.Cleanup(func() { // for the next test
+		links, _ := net.Interfaces()
+		for _, link := range links[1:] {
+			_ = exec.Command("ip", "link", "delete", link.Name).Run()
+		}
+	})
 	serveRegistry(t, net.JoinHostPort(hostAddress, registryPort), filepath.Join(l.images, "images"))
 	l.start("dnsmasq", "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --log-facility=- --user=root --interface=br0"+
 		" --no-resolv --no-hosts --address=/#/ --log-queries --leasefile-ro --no-ping --dhcp-range=10.77.0.0,static,12h"+
 		" --dhcp-host=52:54:00:77:00:11,10.77.0.11 --dhcp-host=52:54:00:77:00:12,10.77.0.12")
+	return l
+}
+
+func (l *lab) startServer() {
+	l.t.Helper()
 	l.start("server", "freehold server --data data --listen 127.0.0.1:8080")
 	l.until(`printf %%s "$FREEHOLD_ADMIN_PASSWORD" |
 		freehold login https://127.0.0.1:8080 --username admin --password-stdin --certificate-authority data/tls.crt`)
-	return l
 }
 
 func (l *lab) path(name string) string { return filepath.Join(l.dir, name) }
@@ -94,7 +106,7 @@ func (l *lab) step(name string, run func(t *testing.T)) {
 func (l *lab) command(ctx context.Context, script string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, "bash", "-eo", "pipefail", "-c", script)
 	cmd.Dir, cmd.Env, cmd.WaitDelay = l.dir, l.env, time.Second
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	return cmd
 }
 
@@ -151,18 +163,20 @@ func (l *lab) openLog(name string) *os.File {
 }
 
 // start runs a command in the background, with its output in NAME.log, and returns a function
-// that kills it. It is killed at the latest when the test binary exits.
-func (l *lab) start(name, command string) (kill func()) {
+// that terminates it. It is terminated at the latest when the test ends.
+func (l *lab) start(name, command string) (stop func()) {
 	l.t.Helper()
 	log := l.openLog(name)
 	defer log.Close()
 	cmd := l.command(context.Background(), "exec "+command)
 	cmd.Stdout, cmd.Stderr = log, log
 	pathtest.Must(l.t, cmd.Start())
-	return func() {
-		_ = cmd.Process.Kill()
+	stop = sync.OnceFunc(func() {
+		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait()
-	}
+	})
+	l.root.Cleanup(stop)
+	return stop
 }
 
 // machine is a QEMU guest with one disk, which ignores discard requests. It always boots the lab's

@@ -14,6 +14,7 @@ import (
 // the commands that a user would type. kubectl, talosctl and the raw disks confirm the results.
 func TestTenantLifecycle(t *testing.T) {
 	l := startLab(t)
+	l.startServer()
 	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
 	controlPlane := l.addMachine("control-plane", 11, 2, "scsi-hd")
 	worker := l.addMachine("worker", 12, 1, "virtio-blk-pci")

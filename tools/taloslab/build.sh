@@ -1,7 +1,7 @@
 #!/bin/bash
 # Assembles Talos and its container images for test/talos. See README.md.
 #   build.sh OUTPUT BINARIES PACKAGES
-# BINARIES contains machined, installer and etcd. PACKAGES caches the downloads.
+# BINARIES contains machined, installer, etcd and flanneld. PACKAGES caches the downloads.
 # Never run machined or the installer on the host: they rewrite sysctls, mounts and disks.
 set -euo pipefail
 export PATH=$PATH:/usr/sbin:/sbin
@@ -14,7 +14,7 @@ debian_packages=busybox-static,containerd,containernetworking-plugins,cryptsetup
 debian_packages+=,grub-pc-bin,grub2-common,iptables,kmod,lvm2,mount,nftables,qemu-system-x86,runc,udev,xfsprogs
 debian_packages+=,linux-image-cloud-amd64/trixie-backports # Talos needs Linux 6.15 or later.
 # Talos's kernel has these built in.
-modules=(virtio_net virtio_blk virtio_scsi sd_mod loop squashfs overlay xfs vfat nls_cp437 nls_ascii
+modules=(virtio_net virtio_blk virtio_scsi sd_mod loop squashfs overlay xfs vfat isofs nls_cp437 nls_ascii
 	configfs br_netfilter nf_tables dm_crypt button)
 # Talos requires pti=on and slab_nomerge, and the kubelet oops=panic. The rest speeds up emulation,
 # above all highres=off: it keeps each Go process from waking up every 20 microseconds.
@@ -131,6 +131,17 @@ boot_files() {
 	echo -n $cmdline >"$staging/cmdline"
 }
 
+# nocloud adds an image for VMs, which have only one disk. As in Talos's own images, the initramfs
+# contains the root file system, and the META partition marks the disk as installed.
+nocloud() {
+	local dir=$staging/nocloud
+	mkdir "$dir"
+	(cd "$staging" && cat initrd && "$debian/usr/bin/busybox" cpio -o -H newc <<<rootfs.squashfs 2>/dev/null) >"$dir/initrd"
+	echo -n ${cmdline/=metal/=nocloud} >"$dir/cmdline"
+	truncate -s 4M "$dir/disk.raw"
+	sfdisk --quiet --label gpt "$dir/disk.raw" <<<"start=1MiB, size=1MiB, name=META"
+}
+
 # emulator adds the command "qemu". With two CPUs, guests of QEMU 7.2 (Debian 12) sometimes execute
 # stale code after the kernel has patched itself, and panic.
 emulator() {
@@ -175,6 +186,13 @@ images() {
 	image etcd any
 
 	skeleton image
+	add opt/bin "$binaries/flanneld"
+	add usr/bin "$debian/usr/bin/busybox"
+	ln -s busybox "$root/usr/bin/cp"
+	add_iptables
+	image flannel any
+
+	skeleton image
 	add usr/bin "$debian/usr/bin/busybox"
 	printf '#!/bin/busybox sh\ntrap exit TERM\nsleep 999999 &\nwait\n' >"$root/usr/bin/pause"
 	chmod +x "$root/usr/bin/pause"
@@ -200,6 +218,7 @@ mkdir "$staging"
 download
 rootfs
 boot_files
+nocloud
 emulator
 images
 mv "$staging" "$out"

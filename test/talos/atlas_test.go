@@ -1,0 +1,90 @@
+//go:build integration && soak
+
+package talos
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/pathtest"
+)
+
+// TestTenantOnVMs runs a tenant of the class atlas on two real hosts: first one node, then a second
+// one on the other host, which is finally drained.
+func TestTenantOnVMs(t *testing.T) {
+	l := startLab(t)
+	pathtest.Must(t, os.CopyFS(l.dir, os.DirFS("testdata")))
+	// The hosts get a copy of the lab's QEMU that VM users can read.
+	qemu := l.run("mktemp -d")
+	t.Cleanup(func() { _ = os.RemoveAll(qemu) })
+	l.run("cp -r %[1]q/emulator %[2]q && cp %[1]q/qemu %[2]q/qemu-system-x86_64 && chmod 755 %[2]q", l.images, qemu)
+	// Emulating the vector instructions of a recent CPU is slower than doing without them. The default
+	// mesh prefix contains the registry's address.
+	l.start("server", `env PATH="`+qemu+`:$PATH" METALD_CPU_MODEL=Westmere freehold dev --data data --machines 0 --hosts 2 --mesh-prefix 10.128.0.0/11`)
+	const controlPlane, worker = "lab--control-plane-0", "lab--workers-0"
+	status := func(vm, field string) string {
+		return l.run("freehold get vm %s -o jsonpath={.status.%s}", vm, field)
+	}
+	// The kubelet and flannel must use the mesh address, and not the one that all guests share.
+	expectMeshAddress := func(vm string) {
+		address := status(vm, "meshIPv4")
+		l.expect(`\n`+vm+` +Ready .* `+regexp.QuoteMeta(address)+" ", "kubectl get nodes -o wide")
+		l.until("kubectl describe node %s | grep 'flannel.*public-ip'", vm)
+		l.expect("public-ip: "+regexp.QuoteMeta(address)+"\n", "kubectl describe node %s", vm)
+	}
+
+	l.step("create", func(*testing.T) {
+		l.until("freehold wait host/h1 host/h2 --for=ready")
+		l.run(`cd %q && freehold create image talos --file nocloud/disk.raw --kernel vmlinuz --initrd nocloud/initrd \
+			--cmdline "$(cat nocloud/cmdline)" --wait`, l.images)
+		l.writeTenantOnVMs("vms.yaml")
+		l.run("freehold cordon host h2 && freehold apply -f vms.yaml")
+		l.untilReady()
+		l.run("freehold kubeconfig lab --file kubeconfig && freehold talosconfig lab --file talosconfig")
+		l.run("kubectl wait node/%s --for=condition=Ready --timeout %s", controlPlane, waitTimeout)
+		expectMeshAddress(controlPlane)
+		l.expect("https://"+regexp.QuoteMeta(status(controlPlane, "meshIPv4"))+":2380", "talosctl -n %s etcd members", status(controlPlane, "publicIPv4"))
+	})
+	l.step("add a worker", func(*testing.T) {
+		l.run("freehold uncordon host h2 && freehold cordon host h1")
+		l.run("freehold scale node-group workers -t lab --count 1")
+		l.untilReady()
+		l.run("kubectl wait node/%s --for=condition=Ready --timeout %s", worker, waitTimeout)
+		expectMeshAddress(worker)
+	})
+	// Each request enters at the control plane's public address and crosses the mesh.
+	serves := func() {
+		l.until("curl -fsS -m 20 http://%s:30080/hostname | grep -x %s", status(controlPlane, "publicIPv4"), worker)
+		l.untilPodRuns()
+	}
+	l.step("serve a NodePort", func(*testing.T) {
+		l.run("kubectl label namespace default pod-security.kubernetes.io/enforce=privileged && kubectl apply -f nodeport.yaml")
+		serves()
+	})
+	l.step("drain a host", func(t *testing.T) {
+		address := status(worker, "publicIPv4")
+		bootID := l.bootID(address)
+		l.run("freehold uncordon host h1 && freehold drain host h2 --wait --timeout %s", waitTimeout)
+		if host := status(worker, "host"); host != "h1" || l.bootID(address) != bootID {
+			t.Errorf("the worker is on %s, and did not move live", host)
+		}
+		serves()
+	})
+	l.step("delete", func(*testing.T) {
+		l.run("freehold delete tenant lab --timeout %s", waitTimeout)
+		l.expect("^$", "freehold get vms -o name; freehold get reserved-addresses -o name")
+	})
+}
+
+// writeTenantOnVMs converts tenant.yaml to the class atlas and the default CNI, without workers.
+func (l *lab) writeTenantOnVMs(name string) {
+	text := strings.NewReplacer(
+		"providerClass: metal", "providerClass: atlas",
+		"  count: 1\n  providerClass: metal\n  machines:", "  count: 0\n  providerClass: atlas\n  providerConfig: {image: talos, cpuMillicores: 1000, memoryMiB: 2048, diskMiB: 8192}\n#",
+		"{addresses: [10.77.0.11]}", "{image: talos, cpuMillicores: 2000, memoryMiB: 3072, diskMiB: 8192}",
+		"  machines:", "#", "  controlPlaneVIP:", "#", "  plugins:", "#",
+	).Replace(l.run("cat tenant.yaml"))
+	pathtest.Must(l.t, os.WriteFile(l.path(name), []byte(text), 0o600))
+}
