@@ -95,7 +95,15 @@ func redact(s *atlasv1.VirtualMachineSpec) {
 // applying the same manifest again changes nothing.
 func setDefaults(_ context.Context, c *change) error {
 	s := &c.New.Spec
-	var base atlasv1.VirtualMachineSpec
+	var source images.Source
+	if (s.Image == "") != (s.Snapshot == "") {
+		var err error
+		if source, err = images.Resolve(c.Tx, s); err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+	}
+	base := atlasv1.VirtualMachineSpec{Resources: source.Resources, Network: source.Network}
+	base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
 	if c.Old != nil {
 		base = c.Old.Spec
 		if s.UserData == redacted {
@@ -104,17 +112,9 @@ func setDefaults(_ context.Context, c *change) error {
 		if s.UserDataBase64 == redacted {
 			s.UserDataBase64 = base.UserDataBase64
 		}
-		if s.Network.ReservedAddress == base.Network.ReservedAddress {
-			s.Network.AddressPool = cmp.Or(s.Network.AddressPool, base.Network.AddressPool)
-		}
-	} else if (s.Image == "") != (s.Snapshot == "") {
-		source, err := images.Resolve(c.Tx, s)
-		if err != nil && !errors.Is(err, store.ErrNotFound) {
-			return err
-		}
-		base.Resources = source.Resources
-		inheritNetwork(&s.Network, source.Network)
-		base.DiskMiB = max(cmp.Or(base.DiskMiB, defaultDiskMiB), source.Content.DiskMiB)
+	}
+	if s.Network.ReservedAddress == base.Network.ReservedAddress {
+		s.Network.AddressPool = cmp.Or(s.Network.AddressPool, base.Network.AddressPool)
 	}
 	s.CPUMillicores = cmp.Or(s.CPUMillicores, base.CPUMillicores, defaultCPUMillicores)
 	s.MemoryMiB = cmp.Or(s.MemoryMiB, base.MemoryMiB, defaultMemoryMiB)
@@ -124,6 +124,10 @@ func setDefaults(_ context.Context, c *change) error {
 	s.Hostname = cmp.Or(s.Hostname, base.Hostname, c.New.Name)
 	s.Network.Name = cmp.Or(s.Network.Name, base.Network.Name, atlasv1.DefaultNetwork)
 	s.Network.Egress = cmp.Or(s.Network.Egress, base.Network.Egress, egressUplink)
+	// Omitting one of these removes it, but a restored VM falls back to that of its original.
+	s.Network.Firewall = cmp.Or(s.Network.Firewall, source.Network.Firewall)
+	s.Network.PrivateMbps = cmp.Or(s.Network.PrivateMbps, source.Network.PrivateMbps)
+	s.Network.PublicMbps = cmp.Or(s.Network.PublicMbps, source.Network.PublicMbps)
 
 	// Hosts trim keys, and the controller compares their lists with this one.
 	var keys []string
@@ -132,16 +136,6 @@ func setDefaults(_ context.Context, c *change) error {
 	}
 	s.SSHKeys = keys
 	return nil
-}
-
-// inheritNetwork completes n from a snapshot, so that a restored VM is no more exposed than its
-// original unless its spec says so.
-func inheritNetwork(n *atlasv1.Network, from atlasv1.Network) {
-	if n.ReservedAddress == "" {
-		n.AddressPool = cmp.Or(n.AddressPool, from.AddressPool)
-	}
-	n.Name, n.Egress, n.Firewall = cmp.Or(n.Name, from.Name), cmp.Or(n.Egress, from.Egress), cmp.Or(n.Firewall, from.Firewall)
-	n.PrivateMbps, n.PublicMbps = cmp.Or(n.PrivateMbps, from.PrivateMbps), cmp.Or(n.PublicMbps, from.PublicMbps)
 }
 
 // releaseRemoved frees what a VM still held when its finalizer was removed by force.

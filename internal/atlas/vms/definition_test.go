@@ -82,6 +82,8 @@ func TestDefaults(t *testing.T) {
 	equal(t, "default size", f.vm("plain").Spec.Resources, atlasv1.Resources{CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 10240})
 	equal(t, "disk for a large image", f.vm("large").Spec.DiskMiB, 20000)
 	equal(t, "size from a snapshot", f.vm("restored").Spec.Resources, size)
+	f.update("restored", func(s *spec) { *s = spec{Snapshot: "nightly"} })
+	equal(t, "generation after applying the manifest again", f.vm("restored").Generation, 1)
 	if got := f.vm("restored").Spec.Network; !resource.EqualJSON(got, private) {
 		t.Errorf("network from a snapshot = %+v, want %+v", got, private)
 	}
