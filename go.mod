@@ -2,6 +2,8 @@ module freehold.dev/freehold
 
 go 1.26.6
 
+ignore node_modules
+
 require (
 	filippo.io/age v1.3.2
 	github.com/agnivade/levenshtein v1.2.2

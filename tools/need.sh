@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|talosim-guest|debian-guest|taloslab
-# Six of these are directories: postgres (the server binaries), guest, talosim-guest and debian-guest (VM images),
+#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab
+# Seven of these are directories: postgres (the server binaries), node-modules, guest, talosim-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
@@ -167,6 +167,17 @@ taloslab() {
 	echo "$dir"
 }
 
+# node_modules prints the directory of the console's npm packages, installing them if necessary.
+node_modules() {
+	cd "$root/internal/web"
+	if ! cmp -s package-lock.json node_modules/.installed; then
+		command -v npm >/dev/null || { echo "tools/need.sh: install Node.js 20 or later, with npm" >&2; exit 1; }
+		npm ci --no-audit --no-fund >&2
+		cp package-lock.json node_modules/.installed
+	fi
+	echo "$PWD/node_modules"
+}
+
 case ${1:-} in
 postgres)
 	found=$(postgres_bin)
@@ -239,6 +250,13 @@ nginx)
 	command -v nginx >/dev/null || install nginx nginx-light
 	command -v nginx
 	;;
+chromium)
+	command -v chromium >/dev/null || install Chromium chromium fonts-inter fonts-dejavu-core
+	command -v chromium
+	;;
+node-modules)
+	node_modules
+	;;
 qemu)
 	qemu
 	;;
@@ -258,7 +276,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -79,6 +79,10 @@ prepare() {
 			need guest talosim-guest tofu kubectl
 			if [ "$part" = guests ]; then need debian-guest; fi
 			;;
+		./test/console)
+			[ "$(id -u)" = 0 ] || die "$package needs root"
+			need guest talosim-guest tofu kubectl chromium node-modules
+			;;
 		./test/talos)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
 			need tofu kubectl talosctl taloslab guest talosim-guest

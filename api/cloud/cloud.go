@@ -1,6 +1,8 @@
 // Package cloud defines the wire types of the Cloud API: tenants and their resources.
 package cloud
 
+import "freehold.dev/freehold/api/meta"
+
 // Well-known labels. Clients set LabelRole on node groups; the server sets the others.
 const (
 	LabelTenant    = "rezuscloud.io/tenant"
@@ -94,7 +96,7 @@ const (
 
 // Redacted replaces config patches and Helm values for users with the view role. In an update, it
 // keeps the stored value.
-const Redacted = "[redacted]"
+const Redacted = meta.Redacted
 
 // InlinePatch is a Talos config patch embedded in a tenant or node group.
 type InlinePatch struct {

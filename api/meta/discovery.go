@@ -34,6 +34,9 @@ type APIResource struct {
 	ParentPath string `json:"parentPath,omitempty" doc:"The collection of one parent's objects; {parent} stands for the parent's name. If path is also set, create objects at path, and delete those that have a parent here."`
 	SchemaPath string `json:"schemaPath" doc:"The route that returns the kind's JSON Schema, with field descriptions and without references."`
 
+	ReadRole  string `json:"readRole,omitempty" enum:"view,edit,admin" doc:"The role that may read objects."`
+	WriteRole string `json:"writeRole,omitempty" enum:"view,edit,admin" doc:"The role that may create, change and delete objects."`
+
 	Verbs          []Verb   `json:"verbs"`
 	Columns        []Column `json:"columns" doc:"All table columns in order, including the name and age."`
 	AlternateNames []string `json:"alternateNames,omitempty" doc:"JSONPath templates of values that clients accept in place of metadata.name, such as a machine's hostname."`
@@ -77,6 +80,9 @@ type Column struct {
 
 // ColumnFormat selects how a client presents the output of a column's template.
 type ColumnFormat string
+
+// Redacted replaces a secret that the caller may not read.
+const Redacted = "[redacted]"
 
 // Column formats.
 const (

@@ -12,10 +12,11 @@ type ServerVersion struct {
 
 // ServerStatus describes the server's health.
 type ServerStatus struct {
-	Status     string            `json:"status" enum:"ok,degraded"`
-	Components []ComponentStatus `json:"components" doc:"Health of each server component."`
-	StartedAt  time.Time         `json:"startedAt"`
-	Version    ServerVersion     `json:"version"`
+	Status      string            `json:"status" enum:"ok,degraded"`
+	Components  []ComponentStatus `json:"components" doc:"Health of each server component."`
+	StartedAt   time.Time         `json:"startedAt"`
+	Version     ServerVersion     `json:"version"`
+	Fingerprint string            `json:"fingerprint,omitempty" doc:"The fingerprint that nodes and hosts pin, if the request reached the server's self-signed certificate directly."`
 }
 
 // ComponentStatus is the result of a health check.

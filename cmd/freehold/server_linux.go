@@ -91,7 +91,8 @@ func devCommand() *cobra.Command {
 
 No configuration is needed. Resources and the machines' disks persist in the data directory. The
 command saves the client context "dev" and makes it current, so "freehold get tenants" works in
-another terminal. Use --log-level info to log each request and apply.
+another terminal. It also prints the URL and password of the web console. Use --log-level info to log
+each request and apply.
 
 As root, --hosts adds real VM hosts, each in a network namespace, with an address pool and the images
 "sandbox" and "sandbox-talos". This machine can reach their VMs, but the VMs cannot reach the internet.

@@ -250,3 +250,10 @@ func Abbreviate(names []string, limit int) string {
 	}
 	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
 }
+
+// SummarizeProgress adds the progress of a transfer, which may be nil, to a summary.
+func SummarizeProgress(p *atlasv1.Progress, s *meta.Summary) {
+	if p != nil {
+		s.Done, s.Total = p.Bytes, p.TotalBytes
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 const (
@@ -40,6 +41,7 @@ func (s *Service) Tokens() *resource.Definition[identityv1.APITokenSpec, identit
 			CustomVerbs:     []meta.Verb{meta.VerbCreate}, // the response also carries the secret
 			NoFinalizers:    true,
 			AllowEventsName: true,
+			Health:          summary.Rules{"Expired": meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "EXPIRES", JSONPath: "{.spec.expiresAt}", Format: meta.FormatTime},
 				{Name: "LAST-USED", JSONPath: "{.status.lastUsed}", Format: meta.FormatTime, Default: "never"},

@@ -8,11 +8,14 @@ import (
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	applyapi "freehold.dev/freehold/internal/cloud/apply/api"
 	"freehold.dev/freehold/internal/cloud/importer"
+	hubapi "freehold.dev/freehold/internal/hub/api"
 	identityapi "freehold.dev/freehold/internal/identity/api"
 	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/summary"
 	"freehold.dev/freehold/internal/system"
+	"freehold.dev/freehold/internal/web"
 )
 
 // buildAPI registers every route.
@@ -45,7 +48,13 @@ func (s *Server) buildAPI(context.Context) error {
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)
-	system.Register(api, system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health})
+	summary.Register(api, summary.Config{Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Authorize: identityapi.Authorize})
+	status := system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health}
+	if s.config.TLSCert == "" {
+		status.Fingerprint = s.fingerprint
+	}
+	system.Register(api, status)
+	web.Register(api, identityapi.CookieName)
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.
 	mux.Handle("/api/v1/tenants/{name}/state", s.cloud.applies.StateHandler())
 	mux.Handle("/api/v1/tenants/{name}/state/lock", s.cloud.applies.StateHandler())

@@ -20,6 +20,8 @@ type Config struct {
 	Version  string
 	OpenTofu string
 	Health   *Health
+	// Fingerprint is that of the server's certificate, if it is self-signed.
+	Fingerprint string
 	// Metrics, if set, is served at /metrics.
 	Metrics prometheus.Gatherer
 }
@@ -83,6 +85,9 @@ func Register(a *rest.API, c Config) {
 		s := meta.ServerStatus{Status: ok, Components: components, StartedAt: started, Version: version}
 		if slices.ContainsFunc(s.Components, func(c meta.ComponentStatus) bool { return c.Status != ok }) {
 			s.Status = "degraded"
+		}
+		if rest.Request(ctx).Header.Get("X-Forwarded-For") == "" { // a proxy has its own certificate
+			s.Fingerprint = c.Fingerprint
 		}
 		return &statusOutput{Body: s}, nil
 	})

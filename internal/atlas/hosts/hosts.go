@@ -4,12 +4,14 @@ package hosts
 
 import (
 	"context"
+	"fmt"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 const readyCondition = `.status.conditions[?(@.type=="Ready")]`
@@ -23,6 +25,10 @@ var hostInfo = &resource.Info{
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs. They become Lost, and are not stopped."},
+	Health: summary.Rules{
+		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
+		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
+	},
 	Columns: []meta.Column{
 		{Name: "READY", JSONPath: "{" + readyCondition + ".status}"},
 		{Name: "CORDONED", JSONPath: "{.spec.unschedulable}", Format: meta.FormatBool},
@@ -45,6 +51,7 @@ var hostInfo = &resource.Info{
 func Definition() resource.Kind {
 	return &resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus]{
 		Info:         hostInfo,
+		Summarize:    summarize,
 		BeforeDelete: beforeDelete,
 		// Placement reads the spec, so a change is in effect once it is stored.
 		Derive: func(h *atlasv1.Host) { h.Status.ObservedGeneration = h.Metadata.Generation },
@@ -70,4 +77,25 @@ func beforeDelete(_ context.Context, c *resource.Change[atlasv1.HostSpec, atlasv
 		}
 	}
 	return release(c.Tx, c.Old.Status.Registration)
+}
+
+func summarize(h *atlasv1.Host, s *meta.Summary) {
+	s.Address = h.Status.Registration.Address.String()
+	if n := len(h.Status.UnknownVMs); n > 0 {
+		message := fmt.Sprintf("the server has no record of %d of the host's VMs", n)
+		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: "UnknownVMs", Message: message, LastTransitionTime: s.Since})
+	}
+	switch drained := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionDrained); {
+	case drained != nil && drained.Status != meta.ConditionTrue:
+		health := meta.HealthProgressing
+		if drained.Reason == "Waiting" {
+			health = meta.HealthWarning
+		}
+		summary.Raise(s, health, meta.Condition{Reason: "Draining", Message: drained.Message, LastTransitionTime: drained.LastTransitionTime})
+	case s.Health != meta.HealthHealthy:
+	case drained != nil:
+		s.Health, s.Reason, s.Since = meta.HealthIdle, atlasv1.ConditionDrained, drained.LastTransitionTime
+	case h.Spec.Unschedulable:
+		s.Reason = "Cordoned"
+	}
 }

@@ -19,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 const (
@@ -60,6 +61,7 @@ func TokenDefinition() *resource.Definition[atlasv1.HostTokenSpec, atlasv1.HostT
 			WriteRole:     rest.Admin,
 			NoFinalizers:  true,
 			ManagedLabels: []string{atlasv1.LabelHost},
+			Health:        summary.Rules{"Used": meta.HealthIdle, "Expired": meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{" + readyCondition + ".reason}", Default: "Unused"},
 				{Name: "HOST", JSONPath: "{.status.host}"},

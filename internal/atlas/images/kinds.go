@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 type (
@@ -43,8 +44,12 @@ func ImageDefinition() *resource.Definition[atlasv1.ImageSpec, atlasv1.ImageStat
 			Description: "An image is a disk, and optionally a kernel, that VMs boot from.",
 			Storage:     atlas.Images.Kind,
 			Verbs:       verbs, RevealRole: rest.Edit, NoFinalizers: true,
+			Health: summary.Rules{
+				reasonRetrying: meta.HealthWarning,
+			},
 			Columns: []meta.Column{stateColumn, {Name: "ARCH", JSONPath: "{.status.content.architecture}"}, diskColumn, bytesColumn, messageColumn},
 		},
+		Summarize: func(i *atlasv1.Image, s *meta.Summary) { atlas.SummarizeProgress(i.Status.Progress, s) },
 		Default: func(_ context.Context, c *imageChange) error {
 			spec := &c.New.Spec
 			if spec.Snapshot == "" {
@@ -177,6 +182,9 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 			Storage:     atlas.Snapshots.Kind,
 			Verbs:       verbs, NewestFirst: true,
 			Finalizers: []string{atlasv1.Finalizer}, ManagedLabels: []string{atlasv1.LabelReason},
+			Health: summary.Rules{
+				reasonRetrying: meta.HealthWarning,
+			},
 			Columns: []meta.Column{
 				{Name: "VM", JSONPath: "{.spec.virtualMachine}"}, stateColumn,
 				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime}, diskColumn, bytesColumn, messageColumn,
@@ -189,6 +197,7 @@ func SnapshotDefinition() *resource.Definition[atlasv1.VMSnapshotSpec, atlasv1.V
 			}
 			return snapshotName(c.Tx, name, time.Now())
 		},
+		Summarize:    func(v *atlasv1.VMSnapshot, s *meta.Summary) { atlas.SummarizeProgress(v.Status.Progress, s) },
 		Validate:     admitSnapshot,
 		BeforeDelete: func(_ context.Context, c *snapshotChange) error { return checkUnused(c.Tx, "snapshot", c.Name) },
 	}

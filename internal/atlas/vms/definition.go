@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 type change = resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]
@@ -43,6 +44,11 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			RevealRole:  rest.Edit,
 			Finalizers:  []string{atlasv1.Finalizer},
+			Health: summary.Rules{
+				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
+				reasonRestartRequired: meta.HealthWarning,
+				reasonSSHKeysPending:  meta.HealthWarning,
+			},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{.status.state}", Default: string(atlasv1.StatePending)},
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`, Default: "False"},
@@ -58,8 +64,9 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
 			},
 		},
-		Default:  setDefaults,
-		Validate: func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
+		Summarize: summarize,
+		Default:   setDefaults,
+		Validate:  func(c *change) (field.ErrorList, error) { return validate(c, mesh) },
 		BeforeDelete: func(_ context.Context, c *change) error {
 			// Deletion ends any stall. It keeps the generation, so clients cannot detect a stale Stalled.
 			vm := *c.Old
@@ -149,4 +156,19 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 		}
 	}
 	return nil
+}
+
+func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
+	s.Host = vm.Status.Host
+	if vm.Status.PublicIPv4.IsValid() {
+		s.Address = vm.Status.PublicIPv4.String()
+	}
+	if s.Health == meta.HealthHealthy {
+		if s.Reason = string(vm.Status.State); vm.Status.State != atlasv1.StateRunning {
+			s.Health = meta.HealthIdle
+		}
+	}
+	if vm.Status.Migration != "" {
+		summary.Raise(s, meta.HealthProgressing, meta.Condition{Reason: "Migrating", LastTransitionTime: s.UpdatedAt})
+	}
 }

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 type machineChange = resource.Change[cloudv1.MachineSpec, cloudv1.MachineStatus]
@@ -40,6 +42,11 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 				`{.metadata.labels.rezuscloud\.io/node-group}-{.metadata.annotations.rezuscloud\.io/slot}`,
 				"{.status.network.hostname}",
 			},
+			Health: summary.Rules{
+				"Unreachable": meta.HealthFailing, "UpdateFailed": meta.HealthFailing,
+				"InvalidSettings": meta.HealthFailing, "NoInstallDisk": meta.HealthFailing,
+				"Unassigned": meta.HealthIdle,
+			},
 			Columns: []meta.Column{
 				resource.LabelColumn("TENANT", cloudv1.LabelTenant),
 				resource.LabelColumn("NODE-GROUP", cloudv1.LabelNodeGroup),
@@ -64,6 +71,7 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 			),
 		},
 		GenerateName: func(*machineChange) (string, error) { return uuid.NewString(), nil },
+		Summarize:    summarizeMachine,
 		Default:      defaultMachine,
 		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
@@ -148,4 +156,12 @@ func claimAddress(tx store.Tx, m *cloud.Machine, previous string) error {
 func addressOf(m *cloud.Machine) (cloudv1.MachineAddress, bool) {
 	address, err := cloudv1.ParseMachineAddress(m.Spec.ManagementAddress)
 	return address, err == nil
+}
+
+func summarizeMachine(m *cloudv1.Machine, s *meta.Summary) {
+	s.Address = m.Spec.ManagementAddress
+	s.Title = cmp.Or(m.Status.Network.Hostname, s.Address)
+	if since := m.Status.DisconnectedAt; since != nil && s.Health == meta.HealthIdle {
+		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: "Unreachable", Message: m.Status.LastError, LastTransitionTime: *since})
+	}
 }

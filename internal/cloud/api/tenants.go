@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 const flagKeepCluster = "keepCluster"
@@ -32,6 +33,17 @@ var TenantInfo = &resource.Info{
 		flagKeepCluster: "Forget the tenant, its machines and its secrets, but leave its cluster running. Download a talosconfig first. Requires the admin role.",
 	},
 	AdminDeleteFlags: []string{flagKeepCluster},
+	Health: summary.Rules{
+		cloudv1.ConditionBlocked: meta.HealthFailing, cloudv1.ConditionMachinesUnreachable: meta.HealthFailing,
+		cloudv1.ConditionEtcdUnhealthy: meta.HealthFailing, "Failed": meta.HealthFailing,
+		"TeardownFailed": meta.HealthFailing, "ManifestsFailed": meta.HealthFailing,
+		"NotRenderable": meta.HealthFailing, "InternalError": meta.HealthFailing,
+		cloudv1.ConditionMachinesMissing: meta.HealthWarning, cloudv1.ConditionAPINotReady: meta.HealthWarning,
+		cloudv1.ConditionCNIMissing: meta.HealthWarning, cloudv1.ConditionDrifted: meta.HealthWarning,
+		cloudv1.ConditionCAExpiring: meta.HealthWarning, cloudv1.ConditionSnapshotsFailing: meta.HealthWarning,
+		cloudv1.ConditionPaused: meta.HealthWarning, "NoControlPlane": meta.HealthWarning,
+		"Cancelled": meta.HealthWarning,
+	},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
 		{Name: "READY", JSONPath: "{.status.ready}", Format: meta.FormatBool},

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 // Defaults and limits of a rollout.
@@ -39,6 +40,12 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 			Storage:      hub.Rollouts.Kind,
 			Verbs:        []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			NoFinalizers: true,
+			Health: summary.Rules{
+				"Paused": meta.HealthWarning, "RollingBack": meta.HealthWarning,
+				"NodesOffline": meta.HealthWarning, "NoNodes": meta.HealthWarning,
+				"Overridden": meta.HealthWarning, hubv1.ConditionConflict: meta.HealthWarning,
+				"Canceled": meta.HealthIdle,
+			},
 			Columns: []meta.Column{
 				{Name: "STREAM", JSONPath: "{.spec.stream}"},
 				{Name: "CONFIG", JSONPath: "{.spec.configVersion}"},
@@ -49,6 +56,9 @@ func Rollouts(l *ledger.Ledger, linter Linter) resource.Kind {
 				{Name: "STABLE", JSONPath: "{.status.stable.configVersion}", Wide: true},
 				{Name: "MESSAGE", JSONPath: "{.status.message}", Wide: true},
 			},
+		},
+		Summarize: func(r *hubv1.Rollout, s *meta.Summary) {
+			s.Done, s.Total = int64(r.Status.Nodes.Updated), int64(r.Status.Nodes.Total)
 		},
 		Default: func(ctx context.Context, c *rolloutChange) error {
 			if err := publishInline(ctx, c, l, linter); err != nil {

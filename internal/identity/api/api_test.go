@@ -204,6 +204,9 @@ func TestCookiesNeedTheSameOriginToWrite(t *testing.T) {
 	}
 	f.want(409, call{method: "POST", path: "/api/v1/users", body: body, header: map[string]string{"Cookie": cookie, "Origin": "https://example.com"}})
 	f.want(200, call{method: "GET", path: "/api/v1/users", header: map[string]string{"Cookie": cookie}})
+	for origin, status := range map[string]int{"https://example.com": 200, "https://example.com:8443": 403} {
+		f.want(status, call{method: "GET", path: "/api/v1/users", header: map[string]string{"Cookie": cookie, "Upgrade": "WebSocket", "Origin": origin}})
+	}
 	if r := f.do(call{method: "POST", path: "/api/v1/auth/login", body: `{"username":"admin","password":"pw-admin"}`, header: map[string]string{"Sec-Fetch-Site": "cross-site"}}); r.StatusCode != 403 {
 		t.Errorf("a login from another site: %d", r.StatusCode)
 	}

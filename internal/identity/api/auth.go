@@ -55,8 +55,13 @@ func credential(r *http.Request) (token string, cookie bool, err error) {
 	return c.Value, true, nil
 }
 
-// checkSameOrigin requires a mutating request to prove that it comes from the same origin.
+// checkSameOrigin requires a mutating request or a WebSocket handshake to prove that it comes from
+// the same origin.
 func (a *API) checkSameOrigin(r *http.Request) error {
+	if strings.Contains(strings.ToLower(strings.Join(r.Header["Upgrade"], ",")), "websocket") {
+		r = r.Clone(r.Context())
+		r.Method = http.MethodPost
+	}
 	switch r.Method {
 	case http.MethodGet, http.MethodHead, http.MethodOptions:
 		return nil

@@ -62,7 +62,7 @@ func (c *collection) operation(method, path, verb, noun string) rest.Operation {
 		Summary: capitalize(verb) + " " + words(noun), Tags: []string{capitalize(words(c.Plural))},
 	}
 	if method != http.MethodGet {
-		op.Access = cmp.Or(c.WriteRole, rest.Edit)
+		op.Access = c.writeRole()
 	}
 	return op
 }

@@ -54,6 +54,8 @@ type Definition[S, T any] struct {
 	// Join sets the fields that are computed from other objects. Changes to those objects cause no
 	// watch event.
 	Join func(r store.Reader, obj *meta.Resource[S, T]) error
+	// Summarize completes the summary that is derived from the conditions and Info.Health.
+	Summarize func(obj *meta.Resource[S, T], s *meta.Summary)
 	// Convert is for a kind whose wire format is not [meta.Resource]. It applies to watch events
 	// and the schema; all other verbs of such a kind must be CustomVerbs.
 	Convert func(obj meta.Resource[S, T]) any

@@ -54,6 +54,8 @@ func (k *Info) apiResource() meta.APIResource {
 		Description:    k.Description,
 		SchemaPath:     meta.DiscoveryPath + "/" + k.Plural + "/schema",
 		Verbs:          slices.Concat(k.verbs(), k.CustomVerbs),
+		ReadRole:       string(k.readRole()),
+		WriteRole:      string(k.writeRole()),
 		Columns:        k.columns(),
 		AlternateNames: k.AlternateNames,
 	}

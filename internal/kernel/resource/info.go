@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 // Info is the part of a [Definition] that is independent of its Go types. Kind, Singular, Plural
@@ -54,6 +55,8 @@ type Info struct {
 	// Columns are the table columns other than the name, the age and a required parent.
 	Columns        []meta.Column
 	AlternateNames []string
+	// Health classifies the states that are not simply ready, stalled or in progress.
+	Health summary.Rules
 
 	// Finalizers are added on creation. Only an admin can remove them, with ?force=true.
 	Finalizers []string
@@ -97,6 +100,8 @@ func (k *Info) Locate(obj *store.Object) (parent, name string) {
 }
 
 func (k *Info) readRole() rest.Access { return cmp.Or(k.ReadRole, rest.View) }
+
+func (k *Info) writeRole() rest.Access { return cmp.Or(k.WriteRole, rest.Edit) }
 
 func (k *Info) verbs() []meta.Verb {
 	if k.Verbs != nil {

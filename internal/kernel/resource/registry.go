@@ -18,6 +18,7 @@ type Kind interface {
 
 	register(*collection)
 	watchPart(context.Context, store.Store, store.Query, bool) watch.Part
+	summarize(store.Reader, *store.Object) (*meta.Summary, any, error)
 	wireType() reflect.Type
 }
 

@@ -50,7 +50,7 @@ type sandbox struct {
 }
 
 // Run runs a sandbox until ctx is canceled. It saves the client context "dev", then writes the
-// ready line to out.
+// ready line and the console's login to out.
 func Run(ctx context.Context, c Config, out io.Writer) error {
 	if c.Machines < 0 || c.Machines > 500 {
 		return errors.New("--machines must be between 0 and 500")
@@ -72,6 +72,11 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	if c.Server.ChangeSettle == 0 && c.Machines+c.Hosts > 0 {
 		c.Server.ChangeSettle = time.Second // Simulated machines react immediately.
 	}
+	var password string
+	if c.Server.AdminPassword == "" {
+		password = savedPassword(c.Server.Data)
+		c.Server.AdminPassword = password
+	}
 	sim, err := startMachines(c)
 	if err != nil {
 		return err
@@ -83,9 +88,16 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 		if err != nil {
 			return err
 		}
+		login, err := s.consoleLogin(ctx, password)
+		if err != nil {
+			return err
+		}
 		fields := []string{fmt.Sprintf("machines=%d", len(sim.Machines())), "node=" + localNode}
 		ready := func(ctx context.Context) error {
 			if err := s.PrintReady(out, fields...); err != nil {
+				return err
+			}
+			if _, err := fmt.Fprintln(out, login); err != nil {
 				return err
 			}
 			return s.runLocalNode(ctx, token)

@@ -1,0 +1,49 @@
+package meta
+
+import "time"
+
+// SummariesPath is the route that returns a [SummaryList].
+const SummariesPath = "/api/v1/summaries"
+
+// Health classifies how an object's observed state compares with its desired state.
+type Health string
+
+// Health values, from the most to the least urgent.
+const (
+	HealthFailing     Health = "failing"     // not as desired, and unlikely to recover by itself
+	HealthWarning     Health = "warning"     // at risk, or waiting for an operator
+	HealthProgressing Health = "progressing" // moving toward the desired state
+	HealthHealthy     Health = "healthy"
+	HealthIdle        Health = "idle" // stopped or unused, as desired
+)
+
+// Summary describes an object of any kind in a common form.
+type Summary struct {
+	Kind    string            `json:"kind" doc:"A kind from discovery, Node or Stream."`
+	Parent  string            `json:"parent,omitempty" doc:"The tenant, node or user that the object belongs to."`
+	Name    string            `json:"name"`
+	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
+	Labels  map[string]string `json:"labels,omitempty"`
+	Host    string            `json:"host,omitempty" doc:"The host of a virtual machine."`
+	Address string            `json:"address,omitempty" doc:"The network address of a machine, host or virtual machine."`
+
+	Health  Health    `json:"health" enum:"failing,warning,progressing,healthy,idle"`
+	Reason  string    `json:"reason,omitempty" doc:"The machine-readable cause of the health."`
+	Message string    `json:"message,omitempty" doc:"The human-readable cause of the health."`
+	Since   time.Time `json:"since" doc:"When the condition that determines the health last changed."`
+	Done    int64     `json:"done,omitempty" doc:"The finished part of the work in progress, in the unit of total."`
+	Total   int64     `json:"total,omitempty" doc:"The amount of work in progress, if it is known."`
+
+	CreatedAt time.Time `json:"createdAt"`
+	UpdatedAt time.Time `json:"updatedAt"`
+	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted output of each column's template, or its length for the format length."`
+}
+
+// SummaryList is one page of summaries.
+type SummaryList struct {
+	Metadata ListMetadata              `json:"metadata"`
+	Items    []Summary                 `json:"items"`
+	Total    int                       `json:"total" doc:"The number of matches on all pages."`
+	Counts   map[string]map[Health]int `json:"counts" doc:"The number of objects by kind and health that match all filters except health."`
+	Columns  []Column                  `json:"columns,omitempty" doc:"In a table, the columns of the kind."`
+}

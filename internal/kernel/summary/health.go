@@ -1,0 +1,62 @@
+// Package summary serves the health of objects of all kinds in one list that can be searched,
+// filtered and counted.
+package summary
+
+import (
+	"slices"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+var byUrgency = []meta.Health{meta.HealthFailing, meta.HealthWarning, meta.HealthProgressing, meta.HealthHealthy, meta.HealthIdle}
+
+// compareHealth orders the more urgent health first.
+func compareHealth(a, b meta.Health) int {
+	return slices.Index(byUrgency, a) - slices.Index(byUrgency, b)
+}
+
+// Rules maps reasons of the Ready condition, and types of other conditions that are True, to the
+// health that they indicate.
+type Rules map[string]meta.Health
+
+// Of summarizes an object by its conditions. Unless rules say otherwise, it is failing if it is
+// stalled, healthy if it is ready, and progressing in all other cases.
+func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
+	s := meta.Summary{Labels: m.Labels, CreatedAt: m.CreatedAt, UpdatedAt: m.UpdatedAt}
+	ready := meta.FindCondition(status.Conditions, meta.ConditionReady)
+	switch {
+	case ready == nil || status.ObservedGeneration < m.Generation:
+		s.Health, s.Reason, s.Since = meta.HealthProgressing, meta.ReasonReconciling, m.UpdatedAt
+	case rules[ready.Reason] != "":
+		set(&s, rules[ready.Reason], *ready)
+	case ready.Status == meta.ConditionTrue:
+		set(&s, meta.HealthHealthy, *ready)
+	default:
+		set(&s, meta.HealthProgressing, *ready)
+	}
+	if m.DeletionTimestamp != nil && compareHealth(s.Health, meta.HealthProgressing) >= 0 {
+		s.Health, s.Reason, s.Since = meta.HealthProgressing, "Deleting", *m.DeletionTimestamp
+	}
+	for _, c := range status.Conditions {
+		switch {
+		case c.Status != meta.ConditionTrue:
+		case c.Type == meta.ConditionStalled && rules[c.Reason] == "" && status.ObservedGeneration >= m.Generation:
+			Raise(&s, meta.HealthFailing, c)
+		case rules[c.Type] != "":
+			c.Reason = c.Type
+			Raise(&s, rules[c.Type], c)
+		}
+	}
+	return s
+}
+
+// Raise sets the health of s and its cause, unless s already has one that is at least as urgent.
+func Raise(s *meta.Summary, health meta.Health, cause meta.Condition) {
+	if compareHealth(health, s.Health) < 0 {
+		set(s, health, cause)
+	}
+}
+
+func set(s *meta.Summary, health meta.Health, cause meta.Condition) {
+	s.Health, s.Reason, s.Message, s.Since = health, cause.Reason, cause.Message, cause.LastTransitionTime
+}

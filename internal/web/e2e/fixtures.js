@@ -1,0 +1,195 @@
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import fs from "node:fs";
+import os from "node:os";
+import path from "node:path";
+import readline from "node:readline";
+import { promisify } from "node:util";
+import { test as base, expect } from "@playwright/test";
+import axe from "axe-core";
+
+export { expect };
+
+/** A "freehold dev" process. */
+class Sandbox {
+  dir = fs.mkdtempSync(path.join(os.tmpdir(), "console-"));
+  binary = path.join(process.env.FREEHOLD_BIN, "freehold");
+  env = { ...process.env, XDG_CONFIG_HOME: this.dir };
+
+  constructor(flags) {
+    this.flags = flags.split(" ");
+  }
+
+  /** Starts the sandbox, at its previous address if it has one, and reads the login that it prints. */
+  async start() {
+    const listen = this.url ? new URL(this.url).host : "127.0.0.1:0";
+    const log = path.join(this.dir, "server.log");
+    this.process = spawn(
+      this.binary,
+      ["dev", "--data", path.join(this.dir, "data"), "--listen", listen, ...this.flags],
+      {
+        env: this.env,
+        stdio: ["ignore", "pipe", fs.openSync(log, "a")],
+      },
+    );
+    this.exited = once(this.process, "exit");
+    for await (const line of readline.createInterface(this.process.stdout)) {
+      const login = line.match(/^Console: (\S+) +user: admin +password: (\S+)$/);
+      if (login) return ([, this.url, this.password] = login);
+    }
+    throw new Error(`the sandbox exited:\n${fs.readFileSync(log)}`);
+  }
+
+  async stop(signal) {
+    this.process.kill(signal);
+    await this.exited;
+  }
+
+  /** Runs the CLI with space-separated arguments, and returns its output. */
+  async cli(args, input) {
+    const run = promisify(execFile)(this.binary, args.split(" "), { env: this.env });
+    run.child.stdin.on("error", () => {}).end(input);
+    return (await run).stdout.trim();
+  }
+
+  /** Returns the process IDs of the hosts' daemons. */
+  hostDaemons() {
+    const tasks = `/proc/${this.process.pid}/task`;
+    const read = (file) => (fs.existsSync(file) ? fs.readFileSync(file, "utf8") : "");
+    const children = fs.readdirSync(tasks).flatMap((task) => read(`${tasks}/${task}/children`).split(" "));
+    return children.filter((pid) => pid && read(`/proc/${pid}/comm`) === "metald\n").map(Number);
+  }
+}
+
+/** Helpers for the page of a test. */
+class Console {
+  /** Matches the browser errors that a test provokes. Any other one fails it. */
+  expectedErrors = [];
+
+  constructor(page, sandbox) {
+    Object.assign(this, { page, sandbox, main: page.getByRole("main"), dialog: page.getByRole("dialog") });
+  }
+
+  async logIn(url = "/", user = "admin", password = this.sandbox.password) {
+    await this.page.goto(url);
+    await this.fill({ User: user, Password: password });
+    await this.click("Log in");
+    await expect(this.page.getByRole("search")).toBeVisible();
+  }
+
+  /** Fills in fields by their labels. */
+  async fill(values) {
+    for (const [label, value] of Object.entries(values)) {
+      const field = this.page
+        .getByLabel(label, { exact: true })
+        .and(this.page.locator("input, select, textarea, [contenteditable]"));
+      if (await field.evaluate((element) => element.tagName === "SELECT")) await field.selectOption(value);
+      else if (await field.evaluate((element) => element.isContentEditable)) await this.replaceText(field, value);
+      else await field.fill(value);
+    }
+  }
+
+  async replaceText(editor, text) {
+    await editor.press("ControlOrMeta+a");
+    await editor.evaluate((element, text) => {
+      const clipboardData = new DataTransfer();
+      clipboardData.setData("text/plain", text);
+      element.dispatchEvent(new ClipboardEvent("paste", { clipboardData, bubbles: true, cancelable: true }));
+    }, text);
+  }
+
+  async click(name) {
+    const scope = (await this.dialog.count()) ? this.dialog : this.page;
+    await scope.getByRole("button", { name, exact: true }).click();
+  }
+
+  /** Opens the dialog of an action, fills it in and submits it. */
+  async act(name, values = {}) {
+    await expect(this.dialog).toHaveCount(0);
+    const button = this.main.getByRole("button", { name, exact: true, includeHidden: true }).first();
+    await button.waitFor({ state: "attached" });
+    if (!(await button.isVisible())) await this.main.getByLabel("More actions").click();
+    await button.click();
+    await expect(this.dialog).toBeVisible();
+    await this.fill(values);
+    await this.click(name);
+  }
+
+  tab = (name) =>
+    this.page.getByRole("navigation", { name: "Sections" }).getByRole("link", { name, exact: true }).click();
+
+  card = (title) => this.main.locator(".card", { has: this.page.getByRole("heading", { name: title, exact: true }) });
+
+  expectStatus = (text) => expect(this.page.locator(".page-header .badge")).toHaveText(text);
+
+  /** Checks the accessibility and phone layout of the page, and saves screenshots to build/console. */
+  async review(name) {
+    const { page } = this;
+    await expect(page.getByRole("heading", { level: 1 })).toBeAttached();
+    await expect(page.locator(".loading, .editor:empty")).toHaveCount(0);
+    await page.evaluate(axe.source);
+    const desktop = page.viewportSize();
+    for (const [variant, colorScheme, viewport] of [
+      ["light", "light", desktop],
+      ["phone", "dark", { width: 390, height: 800 }],
+    ]) {
+      await page.emulateMedia({ colorScheme });
+      await page.setViewportSize(viewport);
+      const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ["violations"], preload: false }));
+      const serious = violations.filter((v) => ["serious", "critical"].includes(v.impact));
+      expect
+        .soft(
+          serious.flatMap((v) => v.nodes.map((node) => `${v.id}: ${node.html}`)),
+          `${name}, ${variant}`,
+        )
+        .toEqual([]);
+      const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+      expect.soft(overflow, `horizontal overflow of ${name}, ${variant}`).toBeLessThanOrEqual(0);
+      await page.screenshot({ path: `../../build/console/${name}.${variant}.png`, fullPage: true, caret: "initial" });
+    }
+    await page.emulateMedia({ colorScheme: "light" });
+    await page.setViewportSize(desktop);
+  }
+
+  /** Reviews the pages at these URLs. */
+  async tour(prefix, urls) {
+    for (const url of urls) {
+      await this.page.goto(url);
+      await this.review(`${prefix}-${url.replace("/ui", "").replace(/\W+/g, "-").slice(1) || "overview"}`);
+    }
+  }
+}
+
+export const test = base.extend({
+  flags: ["", { option: true, scope: "worker" }],
+  sandbox: [
+    async ({ flags }, use) => {
+      const sandbox = new Sandbox(flags);
+      await sandbox.start();
+      await use(sandbox);
+      await sandbox.stop("SIGTERM");
+      fs.rmSync(sandbox.dir, { recursive: true, force: true, maxRetries: 5 });
+    },
+    { scope: "worker", timeout: 120_000 },
+  ],
+  baseURL: ({ sandbox }, use) => use(sandbox.url),
+  ui: async ({ page, sandbox }, use) => {
+    const ui = new Console(page, sandbox);
+    const errors = [];
+    page.on(
+      "console",
+      (message) => message.type() === "error" && errors.push(`${message.text()} ${message.location().url}`),
+    );
+    page.on("pageerror", (error) => errors.push(error.stack));
+    page.on(
+      "request",
+      (r) => r.url().includes(sandbox.url) || r.url().startsWith("data:") || errors.push(`requested ${r.url()}`),
+    );
+    page.on(
+      "dialog",
+      (dialog) => (dialog.type() === "beforeunload" || errors.push(`opened ${dialog.type()}`), dialog.accept()),
+    );
+    await use(ui);
+    expect(errors.filter((error) => !ui.expectedErrors.some((pattern) => pattern.test(error)))).toEqual([]);
+  },
+});

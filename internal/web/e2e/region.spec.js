@@ -1,0 +1,288 @@
+import { execFileSync } from "node:child_process";
+import http from "node:http";
+import { expect, test } from "./fixtures.js";
+
+test.use({ flags: "--machines 5 --hosts 2 --machine-timing fast" });
+test.describe.configure({ mode: "serial" });
+
+test("a tenant is created, and its kubeconfig works", async ({ page, ui }) => {
+  ui.expectedErrors.push(/status of 400.*dryRun/);
+  await ui.logIn("/ui/new/tenants");
+  const roles = page.getByRole("combobox", { name: /^Role of/ });
+  await roles.nth(0).selectOption("Control plane");
+  await roles.nth(1).selectOption("Worker");
+  await ui.fill({ Name: "prod", "Kubernetes version": "latest" });
+  await ui.click("Create tenant");
+  await expect(page.getByLabel("Kubernetes version")).toHaveAttribute("aria-invalid", "true");
+  await ui.fill({ "Kubernetes version": "1.34.2" });
+  await ui.review("tenant-form");
+  await ui.click("Create tenant");
+  await expect(ui.card("Machines").locator("tbody tr")).toHaveCount(2);
+  await ui.review("tenant-forming");
+  await ui.expectStatus("Ready");
+
+  const [download] = await Promise.all([page.waitForEvent("download"), ui.click("Download kubeconfig")]);
+  expect(download.suggestedFilename()).toBe("prod.kubeconfig");
+  const nodes = execFileSync(process.env.FREEHOLD_KUBECTL, [
+    "--kubeconfig",
+    await download.path(),
+    "get",
+    "nodes",
+    "-o",
+    "name",
+  ]);
+  expect(String(nodes).trim().split("\n")).toHaveLength(2);
+});
+
+test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui }) => {
+  await ui.logIn("/ui/tenants/prod");
+  await page.getByRole("row", { name: "prod-worker" }).getByRole("button", { name: "Scale" }).click();
+  await ui.dialog.getByRole("combobox").first().waitFor();
+  const unused = await ui.dialog.getByRole("combobox").evaluateAll((all) => all.findIndex((select) => !select.value));
+  await ui.dialog.getByRole("combobox").nth(unused).selectOption("Member");
+  await ui.review("tenant-scale");
+  await ui.click("Scale");
+  await expect(ui.card("Node groups")).toContainText("2 of 2");
+
+  await ui.tab("Patches");
+  await page.getByRole("link", { name: "Create patch" }).click();
+  await ui.fill({ Name: "rack" });
+  await ui.click("Dry run");
+  await expect(ui.main.locator(".added").filter({ hasText: "example.com/rack" })).toBeVisible();
+  await ui.review("patch");
+  await ui.click("Create patch");
+  await ui.expectStatus("Ready");
+
+  await page.goto("/ui/tenants/prod");
+  await ui.act("Upgrade", { "Kubernetes version": "1.35.0" });
+  await expect(page.getByRole("progressbar", { name: "Kubernetes 1.35.0" })).toHaveAttribute("value", "3");
+  await ui.expectStatus("Ready");
+  await ui.tab("etcd");
+  await ui.act("Take snapshot", { Name: "manual" });
+  await expect(page.getByRole("row", { name: /^manual/ })).toContainText(/ready/i);
+  await ui.tab("Applies");
+  await expect(page.getByRole("log")).toContainText("Apply complete");
+  await ui.review("tenant-applies");
+  await ui.act("Plan");
+  await expect(ui.dialog).toContainText("0 to destroy");
+
+  await page.goto("/ui/tenants/prod");
+  await ui.card("Machines").getByRole("link").first().click();
+  await expect(ui.card("Hardware")).toContainText("GiB");
+  await ui.review("machine");
+  await ui.tab("Logs");
+  await expect(page.getByRole("log")).not.toContainText("No output yet");
+});
+
+test("a plan that destroys resources is approved", async ({ page, ui, sandbox }) => {
+  // An older state lists a machine that has since left the tenant.
+  const { items } = JSON.parse(await sandbox.cli("get state-versions -t prod -o json"));
+  const version = Math.max(...items.map((item) => item.metadata.name));
+  await ui.logIn("/ui/node-groups/prod/prod-worker");
+  await ui.click("Scale");
+  await ui.dialog.getByRole("combobox").first().waitFor();
+  const member = await ui.dialog.getByRole("combobox").evaluateAll((all) => all.findIndex((select) => select.value));
+  await ui.dialog.getByRole("combobox").nth(member).selectOption("Not used");
+  await ui.click("Scale");
+  await expect(ui.dialog).toBeHidden();
+  await sandbox.cli("wait tenant/prod");
+  await sandbox.cli(`rollback tenant prod --to-state-version ${version}`);
+
+  await page.goto("/");
+  await page.getByRole("link", { name: "Review the plan" }).click();
+  await expect(ui.card("Latest apply")).toContainText("Needs approval");
+  await ui.review("tenant-blocked");
+  await ui.act("Approve plan", { "Type prod to confirm": "prod" });
+  await expect(ui.card("Latest apply")).toContainText(/Succeeded.*Approved by\s*admin/s);
+  await ui.expectStatus("Ready");
+});
+
+test("a VM is created, and its terminal works", async ({ page, ui }) => {
+  await ui.logIn("/ui/new/virtual-machines");
+  await ui.fill({ Name: "web", Image: "sandbox", "Memory (MiB)": "128", "Disk (MiB)": "512" });
+  await ui.review("vm-form");
+  await ui.click("Create virtual machine");
+  await ui.expectStatus("Running");
+  await ui.tab("Terminal");
+  await expect(ui.main).toContainText("Connected");
+  await expect(async () => {
+    await page.keyboard.type(`printf '\\033[38;2;1;200;3msum=%d\\033[0m\\n' $((6*7))\n`);
+    await expect(page.locator(".xterm-rows")).toContainText("sum=42", { timeout: 5000 });
+  }).toPass();
+  await expect(page.getByText("sum=42").first()).toHaveCSS("color", "rgb(1, 200, 3)");
+  await ui.review("vm-terminal");
+  await page.keyboard.press("Control+]");
+  await expect(page.getByLabel("Connection")).toBeFocused();
+});
+
+test("another origin can neither write nor open a terminal", async ({ page, ui, sandbox }) => {
+  await ui.logIn();
+  // Another port is the same site, so the browser sends the session cookie.
+  const attacker = http.createServer((_, response) => response.end("<!doctype html>")).listen(0, "127.0.0.1");
+  const other = await page.context().newPage();
+  await other.goto(`http://127.0.0.1:${attacker.address().port}`);
+  const outcome = await other.evaluate(async (url) => {
+    await fetch(`${url}/api/v1/auth/logout`, { method: "POST", mode: "no-cors", credentials: "include" });
+    const socket = new WebSocket(`${url.replace("http", "ws")}/api/v1/virtual-machines/web/console?mode=ssh`);
+    return new Promise((resolve) => (socket.onopen = socket.onerror = (event) => resolve(event.type)));
+  }, sandbox.url);
+  attacker.close().closeAllConnections();
+  expect(outcome).toBe("error");
+  await page.goto("/ui/audit?action=open-ssh-console");
+  await expect(ui.main).toContainText("No requests match");
+});
+
+test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
+  await ui.logIn("/ui/virtual-machines/web");
+  await expect(ui.card("Memory").locator(".u-legend")).toContainText("MiB");
+  await ui.review("vm");
+  await ui.act("Take snapshot", { Name: "first" });
+  await ui.expectStatus("Stored");
+  await page.goto("/ui/virtual-machines/web");
+  await ui.act("Migrate");
+  await ui.expectStatus("Completed");
+  await ui.review("migration");
+
+  const host = await sandbox.cli("get vm web -o jsonpath={.status.host}");
+  await page.goto(`/ui/hosts/${host}`);
+  await ui.act("Drain");
+  await ui.expectStatus("Drained");
+  await ui.act("Uncordon");
+  await ui.expectStatus("Ready");
+
+  await page.goto("/ui/virtual-machines/web");
+  await ui.act("Resize", { "Memory (MiB)": "160" });
+  await ui.expectStatus("Restart required");
+  await ui.act("Stop");
+  await ui.expectStatus("Stopped");
+  await ui.click("Start");
+  await ui.expectStatus("Running");
+
+  await page.goto("/ui/new/images");
+  await ui.fill({ Name: "uploaded", Source: "file" });
+  await page.getByLabel("File").setInputFiles(`${process.env.FREEHOLD_GUEST}/rootfs.qcow2`);
+  await ui.click("Create image");
+  await ui.expectStatus("Stored");
+  await ui.review("image");
+});
+
+test("a tenant runs on VMs, and the topology shows what a host's loss affects", async ({ page, ui, sandbox }) => {
+  await sandbox.cli(
+    "rollout start telemetry -f -",
+    "input:\n  generate: {interval: 50ms, mapping: root = 1}\noutput:\n  drop: {}\n",
+  );
+  await ui.logIn("/ui/new/tenants");
+  await ui.fill({ Name: "lab", "Run on": "atlas", "Control planes": "1", Workers: "1" });
+  await ui.click("Create tenant");
+  await expect(ui.card("Node groups").locator("tbody tr")).toHaveCount(2);
+  await ui.tour("progressing", ["/"]);
+  await sandbox.cli("wait tenant/lab");
+  const host = await sandbox.cli("get vms -l rezuscloud.io/role=controlplane -o jsonpath={.items[0].status.host}");
+  await page.goto("/ui/topology");
+  await page.getByRole("link", { name: new RegExp(`^${host}`) }).click();
+  await expect(ui.card(`If ${host} goes down`)).toContainText(/lab loses 1 of 1 control plane.*no quorum/);
+  await ui.review("topology-impact");
+  await ui.tour("busy", [
+    "/",
+    "/ui/topology",
+    "/ui/tenants",
+    "/ui/tenants/prod",
+    "/ui/machines",
+    "/ui/hosts",
+    `/ui/hosts/${host}`,
+    "/ui/virtual-machines",
+  ]);
+});
+
+test("the view role can change nothing", async ({ page, ui, sandbox }) => {
+  await sandbox.cli("create user viewer --role view --password-stdin", "only looking");
+  await ui.logIn("/", "viewer", "only looking");
+  const { items } = await (await page.request.get("/api/v1/summaries?limit=500")).json();
+  const { items: kinds } = await (await page.request.get("/api/v1/api-resources")).json();
+  expect(items.map((s) => s.kind)).not.toContain("User");
+
+  // Visit every tab of one object of each kind.
+  for (const s of new Map(items.map((s) => [s.kind, s])).values()) {
+    const { plural, path } = kinds.find((k) => k.kind === s.kind) ?? {
+      plural: `${s.kind.toLowerCase()}s`,
+      path: !s.parent,
+    };
+    const expectNoControls = async () => {
+      await expect(ui.main.locator(".loading")).toHaveCount(0);
+      await expect(
+        ui.main.locator("button:not(.code *, .problems *), .menu, a[href*='/new/'], .cm-content:not([aria-readonly])"),
+      ).toHaveCount(0);
+    };
+    await page.goto(`/ui/${plural}`);
+    await expect(ui.main.getByRole("table")).toBeVisible();
+    await expectNoControls();
+    await page.goto(`/ui/${plural}/${path ? "" : `${s.parent}/`}${s.name}`);
+    const tabs = page.getByRole("navigation", { name: "Sections" }).getByRole("link");
+    await tabs.first().waitFor();
+    for (const tab of await tabs.all()) {
+      await expect(tab).not.toHaveText("Terminal");
+      await tab.click();
+      await expectNoControls();
+    }
+  }
+
+  // The server rejects every write from the page, except those to the user's own credentials.
+  ui.expectedErrors.push(/status of 403/);
+  const allowed = await page.evaluate(async () => {
+    const { paths } = await (await fetch("/openapi.json")).json();
+    const allowed = [];
+    for (const [path, operations] of Object.entries(paths)) {
+      for (const method of Object.keys(operations)) {
+        if (method === "get" || /\/(auth\/|host-join|host-renew)/.test(path)) continue;
+        const { status } = await fetch(path.replace(/{\w+}/g, "prod"), { method: method.toUpperCase() });
+        if (status !== 403) allowed.push(path);
+      }
+    }
+    return allowed;
+  });
+  ui.expectedErrors.push(/config-versions\/validate/);
+  expect(allowed).toEqual(["/api/v1/config-versions/validate"]);
+});
+
+test("the overview explains failures in every layer", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 503.*usage/);
+  await sandbox.cli("create vm huge --image sandbox --memory 4000Gi");
+  await sandbox.cli("create tenant big --control-planes 3 --workers 9");
+  const config =
+    "input:\n  generate: {interval: 100ms, mapping: root = 1}\noutput:\n  socket: {network: tcp, address: 127.0.0.1:1}\n";
+  await sandbox.cli(
+    "apply -f -",
+    JSON.stringify({ kind: "Stream", node: "local", metadata: { name: "orders" }, spec: { config } }),
+  );
+  const [daemon] = sandbox.hostDaemons();
+  process.kill(daemon, "SIGSTOP");
+  try {
+    await ui.logIn();
+    const item = (text) => ui.card("Needs attention").getByRole("listitem").filter({ hasText: text });
+    await expect(item(/^huge/)).toContainText(/memory.*add a host/s);
+    await expect(item(/^big/)).toContainText("Register more machines");
+    await expect(item(/^orders/)).toContainText("connection refused");
+    await expect(item(/^h\d/)).toContainText("Check that metald is running");
+    const host = await item(/^h\d/).getByRole("link").first().getAttribute("href");
+    await ui.tour("failing", [
+      "/",
+      "/ui/topology",
+      "/ui/tenants/big",
+      "/ui/virtual-machines",
+      "/ui/virtual-machines/huge",
+      host,
+      "/ui/streams/local/orders",
+    ]);
+  } finally {
+    process.kill(daemon, "SIGCONT");
+  }
+
+  await page.goto("/ui/virtual-machines/huge");
+  await ui.act("Delete", { "Type huge to confirm": "hug" });
+  await expect(ui.dialog).toContainText(/disk and its addresses will be lost.*Does not match/s);
+  await ui.review("delete");
+  await ui.fill({ "Type huge to confirm": "huge" });
+  await ui.click("Delete");
+  await expect(page.getByRole("link", { name: "web" })).toBeVisible();
+  await expect(page.getByRole("link", { name: "huge" })).toBeHidden();
+});

@@ -1,0 +1,17 @@
+import { defineConfig } from "@playwright/test";
+
+export default defineConfig({
+  testDir: "e2e",
+  outputDir: "../../build/console/results",
+  reporter: "list",
+  workers: 1,
+  timeout: 300_000,
+  expect: { timeout: +process.env.T || 90_000 },
+  use: {
+    viewport: { width: 1360, height: 860 },
+    actionTimeout: +process.env.T || 60_000,
+    reducedMotion: "reduce",
+    screenshot: "only-on-failure",
+    launchOptions: { executablePath: process.env.FREEHOLD_CHROMIUM },
+  },
+});

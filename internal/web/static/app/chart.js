@@ -1,0 +1,60 @@
+import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { useTask } from "./live.js";
+import { Card } from "./ui.js";
+
+// These have enough contrast in both color schemes.
+const colors = { blue: "#4c7cf0", green: "#2a9d74", red: "#e5534b", axis: "#808895", grid: "#80889526" };
+
+/** A line chart. `times` are in seconds, and `series` is a list of [name, color, values]. */
+export function Chart({ title, times, series, format, binary }) {
+  const parent = useRef();
+  const [plot, setPlot] = useState();
+  useTask(async (signal) => {
+    const { uPlot } = await import("../lib/chart.js");
+    if (signal.aborted) return;
+    const size = () => ({ width: parent.current.clientWidth, height: 170 });
+    const axis = {
+      stroke: colors.axis,
+      grid: { stroke: colors.grid, width: 1 },
+      ticks: { show: false },
+      font: "11px system-ui",
+    };
+    const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString(undefined, { hourCycle: "h23" });
+    const incrs = binary ? Array.from({ length: 50 }, (_, i) => 2 ** i) : undefined;
+    const options = {
+      ...size(),
+      cursor: { y: false, drag: { x: false } },
+      scales: {
+        x: { range: (_, min, max) => [Math.min(min, max - 120), max] },
+        y: { range: (_, min, max) => [0, Math.max(max * 1.15, binary ? 1024 : 0.1)] },
+      },
+      axes: [
+        { ...axis, space: 80, size: 28, values: (_, ticks) => ticks.map(clock) },
+        { ...axis, size: 70, incrs, values: (_, ticks) => ticks.map(format) },
+      ],
+      series: [
+        { label: "Time", value: (u, v) => ((v ?? u.data[0].at(-1)) ? clock(v ?? u.data[0].at(-1)) : "") },
+        ...series.map(([label, color]) => ({
+          label,
+          stroke: colors[color],
+          fill: `${colors[color]}14`,
+          width: 1.5,
+          points: { size: 4 },
+          value: (u, v, i) => ((v ??= u.data[i].at(-1)) == null ? "" : format(v)),
+        })),
+      ],
+    };
+    const chart = new uPlot(options, [[], ...series.map(() => [])], parent.current);
+    const observer = new ResizeObserver(() => parent.current && chart.setSize(size()));
+    observer.observe(parent.current);
+    signal.addEventListener("abort", () => (observer.disconnect(), chart.destroy()));
+    setPlot(chart);
+  }, []);
+  useEffect(() => plot?.setData([times, ...series.map(([, , values]) => values)]));
+  return html`<${Card} title=${title}
+    ><div class="chart">
+      <div ref=${parent}></div>
+      ${times.length === 0 && html`<p class="muted">Waiting for samples…</p>`}
+    </div><//
+  >`;
+}

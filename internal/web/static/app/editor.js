@@ -1,0 +1,203 @@
+import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { concerns, Fields, initialValues, useSubmit } from "./form.js";
+import { capitalize } from "./format.js";
+import { delay, useTask } from "./live.js";
+import { Card, Code, Diff, Notice } from "./ui.js";
+
+/** A YAML editor that marks `problems`, each with a `message` and optionally a `line`, `column` and `warning`. */
+function CodeEditor({ name, value, onChange, problems, readOnly }) {
+  const parent = useRef();
+  const [editor, setEditor] = useState();
+  const [error, setError] = useState();
+  const latest = useRef();
+  latest.current = { value, onChange };
+
+  useTask(
+    async (signal) => {
+      const cm = await import("../lib/editor.js").catch(setError);
+      if (!cm || signal.aborted) return;
+      const view = new cm.EditorView({
+        parent: parent.current,
+        doc: latest.current.value,
+        extensions: [
+          cm.lineNumbers(),
+          cm.lintGutter(),
+          cm.history(),
+          cm.keymap.of([...cm.defaultKeymap, ...cm.historyKeymap]),
+          cm.yaml(),
+          cm.syntaxHighlighting(cm.classHighlighter),
+          cm.EditorState.readOnly.of(readOnly),
+          cm.EditorView.lineWrapping,
+          cm.EditorView.cspNonce.of(document.documentElement.dataset.nonce),
+          cm.EditorView.contentAttributes.of({ "aria-label": name, tabindex: 0 }),
+          cm.EditorView.updateListener.of((update) => {
+            const text = update.docChanged && update.state.doc.toString();
+            if (update.docChanged && !update.transactions[0].isUserEvent("reset")) latest.current.onChange(text);
+          }),
+        ],
+      });
+      signal.addEventListener("abort", () => view.destroy());
+      setEditor({ cm, view });
+    },
+    [readOnly],
+  );
+
+  useEffect(() => {
+    const doc = editor?.view.state.doc;
+    const { value } = latest.current;
+    if (doc && doc.toString() !== value)
+      editor.view.dispatch({ changes: { from: 0, to: doc.length, insert: value }, userEvent: "reset" });
+  }, [editor, value]);
+
+  useEffect(() => {
+    if (!editor) return;
+    const { state } = editor.view;
+    const marks = problems
+      .filter((p) => p.line)
+      .map(({ line, message, warning }) => {
+        const { from, to, text } = state.doc.line(Math.min(line, state.doc.lines));
+        return { from: from + text.search(/\S|$/), to, message, severity: warning ? "warning" : "error" };
+      });
+    editor.view.dispatch(editor.cm.setDiagnostics(state, marks));
+  }, [editor, JSON.stringify(problems)]);
+
+  function goTo(line) {
+    const { doc } = editor.view.state;
+    editor.view.dispatch({ selection: { anchor: doc.line(Math.min(line, doc.lines)).from }, scrollIntoView: true });
+    editor.view.focus();
+  }
+
+  return html`
+    ${error && html`<${Notice}>The editor could not be loaded. Reload the page.<//>`}
+    <div class="editor" ref=${parent}></div>
+    <ul class="problems" aria-label="Problems" aria-live="polite">
+      ${problems.map(
+        (p) => html`
+          <li class=${p.warning ? "warning" : "failing"}>
+            ${p.line > 0 && html`<button type="button" class="small" onClick=${() => goTo(p.line)}>Line ${p.line}</button>`}
+            <span>${p.field && `${p.field}: `}${p.message}</span>
+          </li>
+        `,
+      )}
+    </ul>
+  `;
+}
+
+// Unsaved edits survive navigation within the console.
+const drafts = new Map();
+
+/**
+ * Edits the text `source`, which may change on the server meanwhile. `id` identifies the draft.
+ *
+ * `save`, `preview`, `lint` and `equivalent` are called with the text and the values of `fields`.
+ * `save` also gets the source that the edit is based on. `preview` returns content to show, `lint`
+ * a list of problems, and `locate(text, field)` the line of a field that an error names.
+ */
+export function SourceEditor({
+  id,
+  name,
+  source,
+  creating,
+  readOnly,
+  fields = [],
+  save,
+  saveLabel = "Save",
+  preview,
+  lint,
+  locate,
+  equivalent,
+}) {
+  const form = useRef();
+  const [draft, storeDraft] = useState(drafts.get(id));
+  const [values, setValues] = useState(() => draft?.values ?? initialValues(fields));
+  const [lints, setLints] = useState([]);
+  const [effects, setEffects] = useState();
+  const { busy, error, run, clear } = useSubmit(form);
+  const text = draft?.text ?? source;
+  const dirty = text !== source;
+  const conflict = dirty && !creating && !busy && draft.base !== source;
+
+  function setDraft(next) {
+    if (next) drafts.set(id, { ...next, values });
+    else drafts.delete(id);
+    storeDraft(next);
+    setEffects();
+  }
+
+  function onChange(text) {
+    setDraft(text === source ? undefined : { text, base: draft?.base ?? source });
+    if (error) clear();
+  }
+
+  useEffect(() => {
+    const warn = (event) => dirty && event.preventDefault();
+    addEventListener("beforeunload", warn);
+    return () => removeEventListener("beforeunload", warn);
+  }, [dirty]);
+
+  useTask(
+    async (signal) => {
+      await delay(500, signal);
+      if (!lint || signal.aborted) return;
+      const found = await lint(text, values).catch((e) => [{ message: `Not checked: ${e.message}`, warning: true }]);
+      if (!signal.aborted) setLints(found);
+    },
+    [text, values.engine],
+  );
+
+  function onSubmit(event) {
+    event.preventDefault();
+    if (conflict) return;
+    run(async () => {
+      await save(text, values, draft?.base ?? source);
+      setDraft();
+    });
+  }
+
+  const causes = (error?.causes ?? []).filter((cause) => !fields.some((field) => concerns(field, cause)));
+  const problems =
+    causes.length > 0 ? causes.map((cause) => ({ line: locate?.(text, cause.field ?? ""), ...cause })) : lints;
+  return html`
+    <form class="form" ref=${form} onSubmit=${onSubmit}>
+      ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
+      ${
+        conflict &&
+        html`
+          <${Notice} health="warning">
+            <strong>This was changed by someone else while you were editing.</strong> Their change is below. To keep it,
+            make it in your text too.
+            <${Diff} before=${draft.base} after=${source} />
+            <button type="button" onClick=${() => (setDraft({ text, base: source }), clear())}>
+              Continue with my text
+            </button>
+          <//>
+        `
+      }
+      <div>
+        <${CodeEditor}
+          name=${name}
+          value=${text}
+          onChange=${onChange}
+          problems=${problems}
+          readOnly=${Boolean(readOnly)}
+        />
+      </div>
+      ${error && !error.causes?.length && !conflict && html`<${Notice}>${capitalize(error.message)}<//>`}
+      ${dirty && !creating && html`<${Card} title="Your changes"><${Diff} before=${source} after=${text} /><//>`}
+      ${effects}
+      ${
+        !readOnly &&
+        html`
+          ${equivalent && html`<div class="equivalent"><span class="muted">Equivalent</span><${Code} text=${equivalent(text, values)} /></div>`}
+          <div class="buttons">
+            ${dirty && html`<button type="button" onClick=${() => (setDraft(), clear())}>Discard changes</button>`}
+            ${preview && html`<button type="button" onClick=${() => run(async () => setEffects(await preview(text, values)))}>Dry run</button>`}
+            <button class="primary" aria-busy=${busy} disabled=${conflict || (!dirty && !creating)}>
+              ${saveLabel}
+            </button>
+          </div>
+        `
+      }
+    </form>
+  `;
+}

@@ -1,0 +1,142 @@
+import { html } from "../lib/core.js";
+import { Field } from "./form.js";
+import { capitalize, label, sum } from "./format.js";
+import { kinds, summaries } from "./kinds.js";
+import { useQuery } from "./live.js";
+import { setFilters, useParams } from "./router.js";
+import { Card, healthIcons, link, Loaded, ObjectLink, pageNumber, Pager, Status, Table, Time } from "./ui.js";
+
+const pageSize = 50;
+
+// Every table starts with the name and status, which replace these columns.
+const replacedColumns = ["NAME", "READY", "REASON", "MESSAGE"];
+
+function cell({ name, format, default: fallback }, text) {
+  if (format === "bool") return /^true$/i.test(text) ? "Yes" : "No";
+  if (!text.trim()) return html`<span class="muted">${fallback && !fallback.startsWith("<") ? fallback : "–"}</span>`;
+  if (format === "age" || format === "time") return html`<${Time} value=${text} age=${format === "age"} />`;
+  if (format === "sum") return sum(text.trim().split(/\s+/), Number);
+  const kind = { HOST: "Host", TENANT: "Tenant", NODE: "Node", VM: "VirtualMachine", ROLLOUT: "Rollout" }[name];
+  return kind ? link(kind, text) : text;
+}
+
+export const kindAndParent = (s) => capitalize(kinds[s.kind].noun) + (s.parent ? ` in ${s.parent}` : "");
+
+function SummaryTable({ list, omit, empty }) {
+  const cause = (s) =>
+    s.health !== "healthy" &&
+    s.health !== "idle" &&
+    s.message &&
+    html`<div class="cause" title=${s.message}>${s.message}</div>`;
+  const progress = (s) =>
+    s.health === "progressing" && s.total > 0 && ` ${Math.floor((100 * (s.done ?? 0)) / s.total)}%`;
+  const columns = [
+    ["Name", (s) => html`<${ObjectLink} to=${s} />`],
+    !list.columns && ["Kind", kindAndParent],
+    ["Status", (s) => html`<${Status} of=${s} />${progress(s)}${cause(s)}`],
+    ...(list.columns ?? []).map(
+      (c, i) =>
+        !c.wide && ![...replacedColumns, ...omit].includes(c.name) && [label(c.name), (s) => cell(c, s.cells[i])],
+    ),
+  ];
+  return html`<${Table}
+    columns=${columns}
+    rows=${list.items}
+    rowKey=${(s) => `${s.kind}/${s.parent}/${s.name}`}
+    empty=${empty}
+  />`;
+}
+
+const newestFirst = ["Apply", "EtcdRestore", "EtcdSnapshot", "Migration", "VMSnapshot"];
+
+function listQuery(kind, filter, params) {
+  return summaries({ kind, table: Boolean(kind), sort: newestFirst.includes(kind) && "created", ...filter, ...params });
+}
+
+const redundantColumns = (kind, filter) => [filter.parent && kinds[kind].parent.toUpperCase(), filter.host && "HOST"];
+
+/** The objects of a kind, or of all kinds, with filters and pages that are kept in the URL. */
+export function ObjectList({ kind, filter = {}, empty, Below }) {
+  const params = useParams();
+  const { q, health, labelSelector, sort } = params;
+  const page = pageNumber(params);
+  const range = { limit: pageSize, offset: (page - 1) * pageSize };
+  const query = useQuery(listQuery(kind, filter, { q, health, labelSelector, ...(sort && { sort }), ...range }), {
+    keep: true,
+  });
+  const total = (health) =>
+    sum(Object.values(query.data?.counts ?? {}), (counts) => sum(health.split(","), (h) => counts[h]));
+  const healthOptions = { "": "Any" };
+  for (const h of ["failing,warning", ...Object.keys(healthIcons)]) {
+    healthOptions[h] = `${h.includes(",") ? "Needs attention" : label(h)} (${total(h)})`;
+  }
+  const fields = [
+    {
+      name: "q",
+      label: "Filter",
+      type: "search",
+      placeholder: "Name, address or label",
+      attributes: { maxlength: 200 },
+    },
+    { name: "labelSelector", label: "Label selector", placeholder: "key=value" },
+    { name: "health", label: "Health", options: healthOptions },
+    {
+      name: "sort",
+      label: "Sort by",
+      options: { "": "Default", health: "Health", created: "Newest", updated: "Last changed" },
+    },
+  ];
+  const filtered = q || health || labelSelector || page > 1;
+  return html`
+    <${Filters} fields=${fields} error=${query.error} />
+    ${
+      !query.error?.causes?.length &&
+      html`
+        <${Loaded} query=${query}>
+          ${(list) => html`
+            <${Card}
+              ><${SummaryTable}
+                list=${list}
+                omit=${redundantColumns(kind, filter)}
+                empty=${filtered ? "Nothing matches these filters." : (empty ?? "None yet.")}
+            /><//>
+            ${Below && html`<${Below} names=${list.items.map((s) => s.name)} />`}
+            <${Pager} page=${page} size=${pageSize} total=${list.total} />
+          `}
+        <//>
+      `
+    }
+  `;
+}
+
+/** Inputs for the query parameters that `fields` name. */
+export function Filters({ fields, error }) {
+  const params = useParams();
+  return html`
+    <div class="filters" role="group" aria-label="Filters">
+      ${fields.map(
+        (field) => html`
+          <${Field}
+            field=${field}
+            value=${params[field.name] ?? field.value}
+            error=${error?.causes?.find((cause) => cause.field.startsWith(field.name))?.message}
+            onChange=${(value) => setFilters({ [field.name]: value })}
+          />
+        `,
+      )}
+    </div>
+  `;
+}
+
+/** A card with the first objects of a list. */
+export function ObjectCard({ title, kind, filter, actions, more, empty = "None." }) {
+  const query = useQuery(listQuery(kind, filter, { limit: 20 }));
+  const all = query.data?.total > 20 && html`<a href=${more}>View all ${query.data.total}</a>`;
+  return html`
+    <${Card} title=${title} actions=${[all, actions]}>
+      <${Loaded} query=${query}
+        >${(list) => html`<${SummaryTable} list=${list} omit=${redundantColumns(kind, filter)} empty=${empty} />`}<//
+      >
+    <//>
+  `;
+}

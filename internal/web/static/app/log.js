@@ -1,0 +1,50 @@
+import { html, useLayoutEffect, useRef, useState } from "../lib/core.js";
+import { readLines, send } from "./api.js";
+import { capitalize } from "./format.js";
+import { delay, useStream } from "./live.js";
+import { Notice } from "./ui.js";
+
+const maxLines = 2000;
+
+/** Yields the lines of a plain text log. */
+export async function* textLog(url, signal) {
+  yield* readLines(await send("GET", url, undefined, { signal }));
+}
+
+/**
+ * Follows a log. `read(url, signal)` yields batches of lines. The log is read again after a failure
+ * and, if it is `endless`, after its end.
+ */
+export function Log({ url, read = textLog, endless }) {
+  const [lines, setLines] = useState([]);
+  const [error, setError] = useState();
+  const box = useRef();
+  const atEnd = useRef(true);
+  useStream(
+    async (signal) => {
+      setLines([]);
+      while (!signal.aborted) {
+        try {
+          let all = [];
+          for await (const batch of read(url, signal)) {
+            setLines((all = [...all, ...batch.filter(Boolean)].slice(-maxLines)));
+            setError();
+          }
+          if (!endless) return;
+        } catch (error) {
+          if (!signal.aborted) setError(error);
+          if (error.status === 410) return;
+        }
+        await delay(3000, signal);
+      }
+    },
+    [url],
+  );
+  useLayoutEffect(() => void (atEnd.current && (box.current.scrollTop = box.current.scrollHeight)), [lines]);
+  const onScroll = ({ target }) => (atEnd.current = target.scrollHeight - target.scrollTop - target.clientHeight < 24);
+  return html`
+    ${error && html`<${Notice} health="warning">${error.status ? capitalize(error.message) : "The log was interrupted. Reconnecting…"}<//>`}
+    <pre class="log" role="log" aria-label="Log" tabindex="0" ref=${box} onScroll=${onScroll}>
+${lines.join("\n") || "No output yet."}</pre>
+  `;
+}

@@ -1,0 +1,238 @@
+import { html, render, useEffect, useErrorBoundary, useRef, useState } from "../lib/core.js";
+import { api } from "./api.js";
+import { ActionDialog, Dialog, Form } from "./form.js";
+import { discover, kinds, summaries } from "./kinds.js";
+import { connected, delay, useLiveUpdates, useQuery, useTask } from "./live.js";
+import { AccountPage, AuditPage, StatusPage } from "./pages/admin.js";
+import { DocsPage } from "./pages/docs.js";
+import { OverviewPage } from "./pages/overview.js";
+import { CreatePage, KindsPage, ListPage, ObjectPage, SearchPage } from "./pages/resource.js";
+import { TopologyPage } from "./pages/topology.js";
+import { route } from "./router.js";
+import { Search } from "./search.js";
+import { can, session, toast, toasts } from "./store.js";
+import { Card, Empty, Icon, Notice, Page } from "./ui.js";
+
+const pages = new Map([
+  ["/", OverviewPage],
+  ["/docs", DocsPage],
+  ["/ui/account", AccountPage],
+  ["/ui/audit", AuditPage],
+  ["/ui/resources", KindsPage],
+  ["/ui/search", SearchPage],
+  ["/ui/status", StatusPage],
+  ["/ui/topology", TopologyPage],
+]);
+
+/** Renders /ui/KIND, /ui/KIND/[PARENT/]NAME, /ui/new/KIND, or one of `pages`. */
+function Content({ pathname }) {
+  const [error] = useErrorBoundary((error) => console.error(error));
+  if (error) return html`<${Page} title="Error"><${Notice}>This page could not be shown: ${error.message}<//><//>`;
+  if (pages.has(pathname)) return html`<${pages.get(pathname)} />`;
+  const [first, ...rest] = pathname.split("/").slice(2).filter(Boolean).map(decodeURIComponent);
+  const kind = Object.values(kinds).find((k) => k.plural === (first === "new" ? rest[0] : first));
+  if (kind && !can(kind.readRole))
+    return html`<${Page} title=${kind.title}><${Notice}>This requires the ${kind.readRole} role.<//><//>`;
+  if (kind && first === "new") return html`<${CreatePage} kind=${kind} />`;
+  if (kind && rest.length === 0) return html`<${ListPage} kind=${kind} />`;
+  if (kind && rest.length === (kind.nested ? 2 : 1))
+    return html`<${ObjectPage} target=${{ kind: kind.kind, parent: rest.at(-2), name: rest.at(-1) }} />`;
+  return html`<${Page} title="Not found"
+    ><${Card}
+      ><${Empty}>There is no such page. <a href="/">Go to the overview.</a><//><//
+    ><//
+  >`;
+}
+
+// An entry is [icon, kind] or [icon, title, URL, role].
+const navigation = {
+  "": [
+    ["layout-dashboard", "Overview", "/"],
+    ["waypoints", "Topology", "/ui/topology"],
+  ],
+  Kubernetes: [
+    ["boxes", "Tenant"],
+    ["cpu", "Machine"],
+  ],
+  Virtualization: [
+    ["server", "Host"],
+    ["monitor", "VirtualMachine"],
+    ["disc", "Image"],
+    ["camera", "VMSnapshot"],
+    ["arrow-right-left", "Migration"],
+    ["network", "AddressPool"],
+  ],
+  Streaming: [
+    ["workflow", "Stream"],
+    ["git-branch", "Rollout"],
+    ["radio-tower", "Node"],
+  ],
+  Administration: [
+    ["users", "User"],
+    ["scroll-text", "Audit log", "/ui/audit", "admin"],
+    ["activity", "Server status", "/ui/status"],
+    ["list", "All resources", "/ui/resources"],
+    ["book-open", "API reference", "/docs"],
+  ],
+};
+
+function Navigation({ pathname }) {
+  const counts = useQuery(summaries({ limit: 1 })).data?.counts ?? {};
+  const entry = ([icon, name, href = `/ui/${kinds[name].plural}`, role = kinds[name]?.readRole ?? "view"]) => {
+    const { failing = 0, warning = 0 } = counts[name] ?? {};
+    const current = `${pathname.replace("/ui/new/", "/ui/")}/`.startsWith(`${href}/`);
+    return (
+      can(role) &&
+      html`
+        <a href=${href} aria-current=${current ? "page" : undefined}>
+          <${Icon} name=${icon} />${kinds[name]?.title ?? name}
+          ${failing + warning > 0 && html`<span class="badge end ${failing ? "failing" : "warning"}">${failing + warning}<span class="hidden"> need attention</span></span>`}
+        </a>
+      `
+    );
+  };
+  return Object.entries(navigation).map(
+    ([title, entries]) => html`${title && html`<div class="group">${title}</div>`}${entries.map(entry)}`,
+  );
+}
+
+function setTheme(theme) {
+  if (theme) localStorage.theme = document.documentElement.dataset.theme = theme;
+}
+
+function toggleTheme() {
+  const dark =
+    (document.documentElement.dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "")) ===
+    "dark";
+  setTheme(dark ? "light" : "dark");
+}
+
+const brand = html`<a class="brand" href="/"><img src="/static/logo.svg" alt="" />Freehold</a>`;
+
+function Login() {
+  const previous = session.get();
+  async function submit(credentials) {
+    const { user, role } = await api.post("/auth/login", credentials);
+    if (previous && previous.user !== user) return location.reload();
+    await discover();
+    session.set({ user, role });
+  }
+  const fields = [
+    {
+      name: "username",
+      label: "User",
+      value: previous?.user,
+      required: true,
+      attributes: { autocomplete: "username", autofocus: !previous },
+    },
+    {
+      name: "password",
+      label: "Password",
+      type: "password",
+      required: true,
+      attributes: { autocomplete: "current-password" },
+    },
+  ];
+  return html`<${Form}
+    fields=${fields}
+    submit=${submit}
+    submitLabel="Log in"
+    intro=${previous && "Log in again to continue. Your input is kept."}
+  />`;
+}
+
+function logOut() {
+  api.post("/auth/logout").then(
+    () => location.assign("/"),
+    (error) => toast(error.message, "failing"),
+  );
+}
+
+const iconButton = (name, label, onClick, props) =>
+  html`<button class="quiet" aria-label=${label} title=${label} onClick=${onClick} ...${props}>
+    <${Icon} name=${name} />
+  </button>`;
+
+const Toasts = () => html`
+  <div class="toasts" aria-live="polite">
+    ${toasts.use().map((t) => html`<${Notice} health=${t.health} action=${iconButton("x", "Dismiss", t.dismiss)}>${t.text}<//>`)}
+  </div>
+`;
+
+function Console({ user, expired }) {
+  const { pathname } = route.use();
+  const online = connected.use();
+  const main = useRef();
+  const [menuOpen, setMenuOpen] = useState(false);
+  useLiveUpdates(!expired);
+  useEffect(() => {
+    let previous = route.get().pathname;
+    return route.subscribe((url) => {
+      setMenuOpen(false);
+      if (url.pathname === previous) return;
+      previous = url.pathname;
+      main.current.focus({ preventScroll: true });
+      scrollTo(0, 0);
+    });
+  }, []);
+  return html`
+    <a class="skip button" href="#main">Skip to the content</a>
+    <header class="top">
+      ${iconButton("menu", "Menu", () => setMenuOpen(!menuOpen), { id: "menu", "aria-expanded": menuOpen })} ${brand}
+      <${Search} />
+      <a class="button quiet end" href="/ui/account" aria-label="Account of ${user}"
+        ><${Icon} name="key-round" /><span class="user">${user}</span></a
+      >
+      ${iconButton("sun-moon", "Switch between light and dark", toggleTheme)}
+      ${iconButton("log-out", "Log out", logOut)}
+    </header>
+    <nav class="sidebar ${menuOpen ? "open" : ""}" aria-label="Main"><${Navigation} pathname=${pathname} /></nav>
+    <main id="main" tabindex="-1" ref=${main}>
+      ${
+        !online &&
+        !expired &&
+        html`<div class="offline">
+          <${Notice} health="warning"
+            ><strong>Connection lost.</strong> What you see may be out of date. Reconnecting…<//
+          >
+        </div>`
+      }
+      <${Content} key=${pathname} pathname=${pathname} />
+    </main>
+    <${ActionDialog} />
+    ${expired && html`<${Dialog} title="Your session has ended"><${Login} /><//>`}
+    <${Toasts} />
+  `;
+}
+
+function App() {
+  const user = session.use();
+  const { pathname } = route.use();
+  const [checking, setChecking] = useState(document.documentElement.dataset.anonymous !== "true");
+  const [error, setError] = useState();
+  useTask(async (signal) => {
+    while (checking && !signal.aborted) {
+      try {
+        const { user, role } = await api.get("/auth/whoami");
+        await discover();
+        return session.set({ user, role });
+      } catch (error) {
+        if (error.status === 401) return setChecking(false);
+        setError(error);
+        await delay(2000, signal);
+      }
+    }
+  }, []);
+  if (user) return html`<${Console} ...${user} />`;
+  if (checking) return error && html`<main class="login">${brand}<${Notice}>${error.message} Retrying…<//></main>`;
+  if (pathname === "/docs") return html`<main class="public">${brand}<${DocsPage} /></main>`;
+  return html`<main class="login">
+    ${brand}<${Card}
+      ><h1>Log in</h1>
+      <${Login} /><//
+    ><a href="/docs">API reference</a>
+  </main>`;
+}
+
+setTheme(localStorage.theme);
+render(html`<${App} />`, document.body.appendChild(Object.assign(document.createElement("div"), { id: "app" })));

@@ -1,0 +1,167 @@
+// Creates and edits objects of any kind as YAML.
+import { html, parseDocument } from "../lib/core.js";
+import { api, ApiError } from "./api.js";
+import { SourceEditor } from "./editor.js";
+import { cli, toYAML } from "./format.js";
+import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
+import { useQuery } from "./live.js";
+import { navigate } from "./router.js";
+import { Schema } from "./schema.js";
+import { can, toast } from "./store.js";
+import { Card, Code, Diff, Disclosure, Loaded, Notice } from "./ui.js";
+
+const useSchema = (kind) => useQuery(kinds[kind].schemaPath.replace("/api/v1", ""));
+
+export async function lintYAML(text) {
+  return parseDocument(text).errors.map((e) => ({
+    line: e.linePos?.[0].line,
+    message: e.message.replace(/ at line \d+, column [^]*/, ""),
+  }));
+}
+
+async function parse(text) {
+  const problems = await lintYAML(text);
+  const object = problems.length === 0 && parseDocument(text).toJS();
+  if (problems.length === 0 && typeof object?.metadata !== "object")
+    problems.push({ field: "metadata", message: "is required" });
+  if (problems.length > 0) throw new ApiError(400, "invalid YAML", problems);
+  return object;
+}
+
+/** Returns the line of a field such as "spec.machines[0].match", or else of its closest ancestor. */
+function locate(text, field) {
+  let node = parseDocument(text).contents;
+  let offset = 0;
+  for (const [, bracketed, plain] of field.matchAll(/\[([^\]]*)\]|([^.[]+)/g)) {
+    const step = bracketed ?? plain;
+    const item = node?.items?.find((item, i) => String(item.key ? item.key.value : i) === step);
+    if (!item) break;
+    offset = (item.key ?? item).range[0];
+    node = item.key ? item.value : item;
+  }
+  return text.slice(0, offset).split("\n").length;
+}
+
+/** Shows the response to a dry run. */
+export function dryRunResult({ dryRun }) {
+  const machines = dryRun?.machines ?? [];
+  return html`
+    <${Notice} health="healthy"
+      >The change is valid, and was not saved.
+      ${dryRun && machines.length === 0 && "No machine's configuration would change."}<//
+    >
+    ${machines.map(
+      (m, i) =>
+        html`<${Card}
+          ><${Disclosure} summary="Machine ${m.name} in ${m.nodeGroup}" open=${i === 0}><${Diff} unified=${m.diff} /><//
+        ><//>`,
+    )}
+  `;
+}
+
+/**
+ * Replaces an object with `change(latest)`, if `format(latest)` is still `base`. Status updates also
+ * change the resourceVersion, so that alone cannot identify a conflict.
+ */
+export async function update(target, { format, base, change, dryRun }) {
+  for (let attempt = 1; ; attempt++) {
+    const latest = await api.get(objectPath(target));
+    if (!dryRun && format(latest) !== base)
+      throw new ApiError(409, "not saved, because someone else has changed the object");
+    const next = change(latest);
+    next.metadata = { ...next.metadata, resourceVersion: latest.metadata.resourceVersion };
+    try {
+      return await api.put(objectPath(target) + (dryRun ? "?dryRun=true" : ""), next);
+    } catch (error) {
+      if (error.status !== 409 || attempt === 3) throw error;
+    }
+  }
+}
+
+const fieldReference = (schema) =>
+  html`<${Card}
+    ><${Disclosure} summary="Field reference"><${Schema} schema=${schema.properties.spec} /><//
+  ><//>`;
+
+/** The YAML tab of an object. */
+export function ManifestEditor({ target, object }) {
+  const kind = kinds[target.kind];
+  const full = html`<${Card}
+    ><${Disclosure} summary="Whole object, with status" open=${!kind.verbs.includes("update")}
+      ><${Code} text=${toYAML(object)} /><//
+  ><//>`;
+  const schema = useSchema(target.kind);
+  if (!kind.verbs.includes("update")) return full;
+  return html`
+    <${Loaded} query=${schema}>
+      ${(schema) => {
+        const nonEmpty = (map) => (Object.keys(map ?? {}).length ? map : undefined);
+        const writable = ([name]) => !schema.properties.spec.properties?.[name]?.readOnly;
+        const format = ({ metadata: { name, labels, annotations }, spec }) =>
+          toYAML({
+            kind: kind.kind,
+            metadata: { name, labels: nonEmpty(labels), annotations: nonEmpty(annotations) },
+            spec: Object.fromEntries(Object.entries(spec).filter(writable)),
+          });
+        const put = async (text, options) => {
+          const edited = await parse(text);
+          return update(target, { format, change: () => ({ ...edited }), ...options });
+        };
+        return html`
+          <${SourceEditor}
+            id="yaml:${object.metadata.uid}"
+            name="YAML"
+            source=${format(object)}
+            readOnly=${!can(kind.writeRole)}
+            lint=${lintYAML}
+            locate=${locate}
+            preview=${async (text) => dryRunResult(await put(text, { dryRun: true }))}
+            save=${async (text, _, base) => {
+              await put(text, { base });
+              toast(`Saved ${target.name}.`);
+            }}
+            equivalent=${() => cli("edit", ...cliArgs(target))}
+          />
+          ${fieldReference(schema)} ${full}
+        `;
+      }}
+    <//>
+  `;
+}
+
+/** Creates an object from YAML, starting with the fields that its schema requires. */
+export function ManifestCreator({ kind, parent }) {
+  const k = kinds[kind];
+  const blank = ({ type, enum: values }) =>
+    values?.[0] ?? { integer: 0, boolean: false, array: [], object: {} }[[type].flat()[0]] ?? "";
+  const post = async (text, values, query = "") =>
+    api.post(collectionPath(kind, values.parent) + query, await parse(text));
+  async function save(text, values) {
+    const { metadata } = await post(text, values);
+    navigate(pageOf({ kind, parent: values.parent, name: metadata.name }));
+  }
+  return html`
+    <${Loaded} query=${useSchema(kind)}>
+      ${(schema) => {
+        const { required, properties } = schema.properties.spec;
+        const spec = Object.fromEntries((required ?? []).map((name) => [name, blank(properties[name])]));
+        return html`
+          <${SourceEditor}
+            id="new:${kind}:${parent}"
+            name="YAML"
+            creating
+            source=${toYAML({ kind, metadata: { name: "" }, spec })}
+            fields=${k.nested ? [{ name: "parent", label: k.parent, kind: k.parent, value: parent, required: true }] : []}
+            lint=${lintYAML}
+            locate=${locate}
+            preview=${async (text, values) => dryRunResult(await post(text, values, "?dryRun=true"))}
+            save=${save}
+            saveLabel="Create"
+            equivalent=${(_, values) => cli("apply", "-f", "FILE", { [kinds[k.parent]?.singular]: values.parent })}
+          />
+          ${fieldReference(schema)}
+        `;
+      }}
+    <//>
+  `;
+}

@@ -1,0 +1,112 @@
+import { html } from "../../lib/core.js";
+import { api, path } from "../api.js";
+import { Actions } from "../form.js";
+import { cli, duration, label } from "../format.js";
+import { objectPath } from "../kinds.js";
+import { ObjectList } from "../list.js";
+import { useQuery } from "../live.js";
+import { Log } from "../log.js";
+import { Badge, Card, Facts, link, Notice, Steps, Table, time } from "../ui.js";
+
+const phases = ["preparing", "planning", "checking", "applying", "saving", "done"];
+
+const isActive = (apply) => ["queued", "running"].includes(apply.result);
+
+const planSummary = ({ add = 0, change = 0, destroy = 0 }) =>
+  `${add} to add, ${change} to change, ${destroy} to destroy`;
+
+const approve = (tenant, apply) =>
+  apply.result === "blocked" && {
+    label: "Approve plan",
+    primary: true,
+    danger: html`These resources will be destroyed or replaced, and their data will be lost:
+      <ul>
+        ${apply.blocked.map((address) => html`<li><code>${address}</code></li>`)}
+      </ul>`,
+    confirm: tenant,
+    submit: () => api.post(path`/tenants/${tenant}/applies`, { approve: apply.planId }),
+    equivalent: () => cli("approve", tenant, apply.planId),
+    done: "The plan is approved.",
+  };
+
+const cancel = (tenant, apply) =>
+  isActive(apply) && {
+    label: "Cancel apply",
+    danger: "Finished steps are not undone. The tenant waits until you start another apply or change it.",
+    submit: () => api.delete(path`/tenants/${tenant}/applies/${apply.id}`),
+    equivalent: () => cli("cancel", "apply", apply.id, { tenant }),
+  };
+
+const plan = (tenant) => ({
+  label: "Plan",
+  intro: "Compares the tenant with its machines, and changes nothing. This can take a few minutes.",
+  equivalent: () => cli("plan", tenant),
+  async submit(_, { signal }) {
+    const { summary, changes } = await api.post(path`/tenants/${tenant}/plan`, undefined, { signal });
+    const attribute = (a) => html`<div class="muted">${a.name}: ${a.before} → ${a.after}</div>`;
+    const columns = [
+      ["Resource", (c) => html`<code>${c.address}</code>${c.attributes?.map(attribute)}`],
+      ["Action", (c) => (c.blocked ? html`<${Badge} health="failing">${c.action}, needs approval<//>` : c.action)],
+    ];
+    return html`<p>${planSummary(summary)}.</p>
+      <${Card}><${Table} columns=${columns} rows=${changes ?? []} empty="Nothing would change." /><//>`;
+  },
+});
+
+function Progress({ tenant, apply, title, actions }) {
+  const health = { pending: "idle", running: "progressing", done: "healthy", failed: "failing" };
+  const columns = [
+    ["Resource", (r) => html`<code>${r.address}</code>`],
+    ["Action", (r) => r.action],
+    ["State", (r) => html`<${Badge} health=${health[r.state]}>${label(r.state)}<//>`],
+    ["Duration", (r) => r.seconds > 0 && duration(r.seconds)],
+  ];
+  const facts = {
+    Apply: link("Apply", apply.id, tenant),
+    Result: isActive(apply)
+      ? html`<${Steps} steps=${phases.map(label)} current=${phases.indexOf(apply.phase)} />`
+      : label(apply.result),
+    Trigger: apply.trigger,
+    Started: html`${time(apply.startedAt)}, for ${duration(apply.seconds)}`,
+    Plan: planSummary(apply.plan ?? {}),
+    "Needs approval": apply.blocked?.join(", "),
+    "Approved by": apply.approvedBy,
+  };
+  return html`
+    <${Card} title=${title} actions=${actions}>
+      <${Facts} of=${facts} />
+      ${apply.error && html`<${Notice}>${apply.error}<//>`}
+      ${apply.resources?.length > 0 && html`<${Table} columns=${columns} rows=${apply.resources} />`}
+    <//>
+    <${Log} url=${`${objectPath({ kind: "Apply", parent: tenant, name: apply.id })}/log`} />
+  `;
+}
+
+/** The applies tab of a tenant. */
+export function Applies({ target: { name: tenant } }) {
+  const latest = useQuery(path`/tenants/${tenant}/applies?limit=1`).data?.items[0];
+  const start = {
+    label: "Apply now",
+    visible: true,
+    run: () => api.post(path`/tenants/${tenant}/applies`, {}),
+    done: "An apply was requested.",
+  };
+  const actions = html`<${Actions}
+    of=${[{ ...plan(tenant), visible: true }, (latest && (cancel(tenant, latest) || approve(tenant, latest))) || start]}
+  />`;
+  return html`
+    ${latest ? html`<${Progress} tenant=${tenant} apply=${latest} title="Latest apply" actions=${actions} />` : html`<div class="row">${actions}</div>`}
+    <${ObjectList}
+      kind="Apply"
+      filter=${{ parent: tenant }}
+      empty="The first apply starts once the tenant has a control plane."
+    />
+  `;
+}
+
+export const applyView = {
+  Overview: ({ target, object }) => html`<${Progress} tenant=${target.parent} apply=${object} title="Progress" />`,
+  listActions: () => [],
+  actions: (target, apply) => [cancel(target.parent, apply), approve(target.parent, apply)],
+  deletion: () => null,
+};

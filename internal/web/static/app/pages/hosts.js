@@ -1,0 +1,134 @@
+import { html } from "../../lib/core.js";
+import { joinInstructions, labelsField, metadataOf, patchSpec } from "../actions.js";
+import { api, listAll } from "../api.js";
+import { cli, count, cpus, label, mebibytes, sum } from "../format.js";
+import { pageOf } from "../kinds.js";
+import { ObjectCard, ObjectList } from "../list.js";
+import { useQuery } from "../live.js";
+import { Bar, Card, Facts, time } from "../ui.js";
+import { Usage } from "../usage.js";
+import { ActiveMigrations } from "./migrations.js";
+
+/** Bars for the resources that VMs have reserved on hosts. */
+export function Capacity({ hosts }) {
+  const bar = (name, field, format, limit) =>
+    html`<${Bar}
+      name=${name}
+      value=${sum(hosts, (h) => h.status.allocated?.[field])}
+      max=${sum(hosts, (h) => h.status.capacity?.[field])}
+      format=${format}
+      limit=${limit}
+    />`;
+  return [
+    bar("CPU", "cpuMillicores", cpus),
+    bar("Memory", "memoryMiB", mebibytes, true),
+    bar("Disk", "diskMiB", mebibytes, true),
+  ];
+}
+
+export const addHost = {
+  label: "Add host",
+  role: "admin",
+  primary: true,
+  intro: "Creates a token with which one Linux machine joins as a VM host.",
+  fields: [labelsField],
+  equivalent: (v) => cli("create", "host-token", { labels: v.labels.replaceAll(" ", "") }),
+  async submit(v) {
+    const instructions = await joinInstructions("host");
+    const { status } = await api.post("/host-tokens", { metadata: metadataOf(v), spec: {} });
+    return instructions(["metald", "join"], { token: status.token }, "metald serve");
+  },
+};
+
+/** The capacity of the hosts on one page of a list. */
+function Cards({ names }) {
+  const hosts = useQuery("/hosts", { load: listAll }).data?.filter((h) => names.includes(h.metadata.name)) ?? [];
+  return html`
+    <div class="cards">
+      ${hosts.map(
+        (h) => html`
+          <${Card}
+            key=${h.metadata.name}
+            title=${h.metadata.name}
+            actions=${html`<span class="muted">${count(h.status.allocated?.virtualMachines ?? 0, "VM")}</span>`}
+          >
+            <div class="padded"><${Capacity} hosts=${[h]} /></div>
+          <//>
+        `,
+      )}
+    </div>
+  `;
+}
+
+function Overview({ target, object: host, summary }) {
+  const { registration = {}, versions = {}, certificate, unknownVMs } = host.status;
+  const vms = useQuery(`vms:${target.name}`, {
+    load: () => listAll("/summaries", { kind: "VirtualMachine", host: target.name, health: "healthy,warning" }),
+  });
+  const facts = {
+    Address: registration.address,
+    Architecture: registration.architecture,
+    Scheduling: host.spec.drain ? "Drained" : host.spec.unschedulable ? "Cordoned" : "Accepts VMs",
+    ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
+    "Certificate expires": time(certificate?.expiresAt),
+    "Unknown VMs": unknownVMs?.map((vm) => vm.id).join(", "),
+  };
+  return html`
+    <${ActiveMigrations} match=${({ source, destination }) => [source, destination].includes(target.name)} />
+    <div class="grid">
+      <${Card} title="Host" actions=${html`<a href="/ui/topology?host=${target.name}">What if it goes down?</a>`}
+        ><${Facts} of=${facts}
+      /><//>
+      <${Card} title="Reserved capacity"
+        ><div class="padded"><${Capacity} hosts=${[host]} /></div
+      ><//>
+    </div>
+    <${ObjectCard}
+      title="Virtual machines"
+      kind="VirtualMachine"
+      filter=${{ host: target.name }}
+      more=${pageOf(target, "vms")}
+    />
+    ${summary.health !== "failing" && vms.data?.length > 0 && html`<${Usage} vms=${vms.data.map((s) => s.name)} />`}
+  `;
+}
+
+const HostVMs = ({ target }) => html`<${ObjectList} kind="VirtualMachine" filter=${{ host: target.name }} />`;
+
+function actions(target, { spec, status }) {
+  const action = (label, intro, change) => ({
+    ...patchSpec(target, () => change),
+    label,
+    intro,
+    title: `${label} ${target.name}`,
+    visible: true,
+    equivalent: () => cli(label.toLowerCase(), "host", target.name),
+  });
+  const vms = count(status.allocated?.virtualMachines ?? 0, "VM");
+  return [
+    !spec.drain &&
+      action("Drain", `Moves ${vms} to other hosts, and accepts no new ones. A VM that cannot move live is rebooted.`, {
+        drain: true,
+      }),
+    spec.drain || spec.unschedulable
+      ? action("Uncordon", "The host accepts VMs again, and its drain ends.", { drain: false, unschedulable: false })
+      : action("Cordon", "The host accepts no new VMs. Its VMs keep running.", { unschedulable: true }),
+  ];
+}
+
+export const hostViews = {
+  Host: {
+    Overview,
+    actions,
+    BelowList: Cards,
+    listActions: () => [addHost],
+    tabs: () => ({ vms: ["Virtual machines", HostVMs] }),
+    deletion: (target) => ({
+      danger:
+        "The host loses its access, and must join again to be used. If you force the deletion, its VMs become lost and are not stopped.",
+      confirm: target.name,
+      fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs" }],
+    }),
+  },
+  HostToken: { listActions: () => [addHost] },
+};

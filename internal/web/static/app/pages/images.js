@@ -1,0 +1,122 @@
+import { html } from "../../lib/core.js";
+import { create, nameField } from "../actions.js";
+import { api, path, upload } from "../api.js";
+import { Form } from "../form.js";
+import { bytes, cli, mebibytes } from "../format.js";
+import { createPage, pageOf } from "../kinds.js";
+import { navigate } from "../router.js";
+import { toast } from "../store.js";
+import { Bar, Card, Facts, link, Table } from "../ui.js";
+
+const uploadFile = (image, name, file, { signal, onProgress }) =>
+  upload(path`/images/${image}/files/${name}`, file, {
+    signal,
+    onProgress: (value, max) => onProgress({ name: "Uploaded", value, max, format: bytes }),
+  });
+
+const from = (source) => (v) => v.source === source;
+
+const imageForm = {
+  fields: [
+    nameField,
+    {
+      name: "source",
+      label: "Source",
+      options: { url: "Download from a URL", file: "Upload a file", snapshot: "Copy a VM snapshot" },
+    },
+    {
+      name: "url",
+      label: "URL",
+      type: "url",
+      path: "spec.rootfs.url",
+      required: true,
+      help: "A raw or qcow2 disk, optionally compressed.",
+      when: from("url"),
+    },
+    {
+      name: "file",
+      label: "File",
+      type: "file",
+      required: true,
+      help: "A raw or qcow2 disk, optionally compressed.",
+      when: from("file"),
+    },
+    {
+      name: "snapshot",
+      label: "Snapshot",
+      kind: "VMSnapshot",
+      path: "spec.snapshot",
+      required: true,
+      when: from("snapshot"),
+    },
+    {
+      name: "sha256",
+      label: "SHA-256",
+      path: "spec.rootfs.sha256",
+      help: "If set, the file is verified.",
+      when: (v) => v.source !== "snapshot",
+    },
+  ],
+  submitLabel: "Create image",
+  equivalent: (v) =>
+    cli("create", "image", v.name || "NAME", {
+      [v.source]: v.source === "file" ? v.file?.name : v[v.source],
+      sha256: v.source !== "snapshot" && v.sha256,
+    }),
+  async submit(v, context) {
+    const rootfs = { url: v.source === "url" ? v.url : undefined, sha256: v.sha256 || undefined };
+    const image = { metadata: { name: v.name }, spec: v.source === "snapshot" ? { snapshot: v.snapshot } : { rootfs } };
+    if (v.source !== "file") return create("Image", image);
+    await api.post("/images", image);
+    // The image's page can repeat a failed upload.
+    await uploadFile(v.name, "rootfs", v.file, context).catch((error) =>
+      toast(`Image ${v.name}: ${error.message}`, "failing"),
+    );
+    if (!context.signal.aborted) navigate(pageOf({ kind: "Image", name: v.name }));
+  },
+};
+
+function Overview({ object: { spec, status } }) {
+  const { content = {}, progress } = status;
+  const facts = {
+    Source: spec.rootfs?.url ?? (link("VMSnapshot", spec.snapshot) || "Upload"),
+    Architecture: content.architecture ?? spec.architecture,
+    Firmware: content.firmware,
+    "Smallest disk": content.diskMiB && mebibytes(content.diskMiB),
+  };
+  const columns = [
+    ["File", ([name]) => name],
+    ["Size", ([, f]) => bytes(f.sizeBytes)],
+    ["SHA-256", ([, f]) => html`<code>${f.sha256}</code>`],
+  ];
+  return html`
+    <${Card} title="Image">
+      <${Facts} of=${facts} />
+      ${progress && html`<div class="padded"><${Bar} name="Downloaded" value=${progress.bytes} max=${progress.totalBytes} format=${bytes} /></div>`}
+    <//>
+    <${Card} title="Files"
+      ><${Table} columns=${columns} rows=${Object.entries(content.files ?? {})} empty="No file is stored yet."
+    /><//>
+  `;
+}
+
+export const imageViews = {
+  Image: {
+    Overview,
+    New: () => html`<${Card}><${Form} ...${imageForm} /><//>`,
+    actions: (target, { spec, status }) => [
+      { label: "Create virtual machine", href: createPage("VirtualMachine", { image: target.name }), visible: true },
+      ...["rootfs", "kernel", "initrd"].map(
+        (name) =>
+          spec[name] &&
+          !status.content?.files?.[name] && {
+            label: `Upload ${name}`,
+            visible: true,
+            fields: [{ name: "file", label: "File", type: "file", required: true }],
+            submit: (v, context) => uploadFile(target.name, name, v.file, context),
+          },
+      ),
+    ],
+    deletion: () => ({ danger: "The image's files will be lost. No further VM can be created from it." }),
+  },
+};

@@ -1,0 +1,105 @@
+import { html } from "../../lib/core.js";
+import { joinInstructions, labelsField, nameField } from "../actions.js";
+import { api, withQuery } from "../api.js";
+import { ActionButton } from "../form.js";
+import { cli, label, parseLabels } from "../format.js";
+import { createPage, objectPath } from "../kinds.js";
+import { ObjectCard } from "../list.js";
+import { can } from "../store.js";
+import { Card, Facts, time } from "../ui.js";
+import { Operations } from "./streams.js";
+
+async function enroll(url, body) {
+  const instructions = await joinInstructions("node");
+  const { node_id: node, enrolment_token: token, token_expires_at: expires } = await api.post(url, body);
+  return html`${instructions(["freehold-agent", "enroll"], { node, token }, "freehold-agent run")}
+    <p class="muted">It expires ${time(expires)}.</p>`;
+}
+
+export const addNode = {
+  label: "Enroll node",
+  primary: true,
+  intro: "Registers a Linux machine that runs streams, and creates its enrollment token.",
+  fields: [{ ...nameField, path: "node_id" }, labelsField],
+  submit: (v) => enroll("/nodes", { node_id: v.name, labels: parseLabels(v.labels) }),
+  equivalent: (v) => cli("create", "node", v.name || "NAME", { labels: v.labels.replaceAll(" ", "") }),
+};
+
+function Overview({ target: { name: parent }, object: node }) {
+  const facts = {
+    State: html`${label(node.state)} since ${time(node.since)}`,
+    "Last report": time(node.last_report_at),
+    Agent: node.agent_version,
+    Capabilities: node.capabilities.join(", "),
+  };
+  const create = html`<${ActionButton}
+    small
+    action=${{ label: "Create stream", href: createPage("Stream", { parent }) }}
+  />`;
+  return html`
+    <${Card} title="Node"><${Facts} of=${facts} /><//>
+    <${ObjectCard}
+      title="Streams"
+      kind="Stream"
+      filter=${{ parent }}
+      actions=${create}
+      more=${withQuery("/ui/streams", { parent })}
+    />
+  `;
+}
+
+function editLabels(target, node) {
+  const removed = Object.fromEntries(Object.keys(node.labels).map((name) => [name, null]));
+  const changes = (v) =>
+    Object.entries({ ...removed, ...parseLabels(v.labels) }).filter(([name, value]) => node.labels[name] !== value);
+  return {
+    label: "Edit labels",
+    visible: true,
+    intro: "Rollouts select nodes by their labels.",
+    fields: [
+      {
+        ...labelsField,
+        value: Object.entries(node.labels)
+          .map((pair) => pair.join("="))
+          .join(", "),
+      },
+    ],
+    submit: (v) => api.patch(objectPath(target), { labels: Object.fromEntries(changes(v)) }, "application/json"),
+    equivalent: (v) =>
+      cli(
+        "label",
+        "node",
+        target.name,
+        ...changes(v).map(([name, value]) => (value === null ? `${name}-` : `${name}=${value}`)),
+      ),
+  };
+}
+
+export const nodeViews = {
+  Node: {
+    Overview,
+    Events: ({ target }) => html`<${Operations} node=${target.name} />`,
+    listActions: () => [addNode],
+    actions: (target, node) => [
+      editLabels(target, node),
+      {
+        label: "New enrollment token",
+        intro: "Using the new token revokes the node's current credentials.",
+        submit: () => enroll(`${objectPath(target)}/enrolment`, {}),
+        equivalent: () => cli("enroll", "node", target.name),
+      },
+    ],
+    deletion: (target) => ({
+      danger: "The node's streams will be stopped and removed with their local state, and its agent loses access.",
+      confirm: target.name,
+      fields: [
+        {
+          name: "force",
+          type: "checkbox",
+          label: "The node is lost: do not wait for its streams to stop",
+          when: () => can("admin"),
+        },
+      ],
+    }),
+  },
+};

@@ -1,0 +1,183 @@
+import { html } from "../../lib/core.js";
+import { listAll, withQuery } from "../api.js";
+import { ActionButton } from "../form.js";
+import { capitalize, count, label, sum } from "../format.js";
+import { createPage, kinds, summaries } from "../kinds.js";
+import { kindAndParent } from "../list.js";
+import { useQuery } from "../live.js";
+import { remedy } from "../remedies.js";
+import { Badge, Bar, Card, Empty, healthIcons, Icon, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
+import { addHost, Capacity } from "./hosts.js";
+import { registerMachine } from "./machines.js";
+import { addNode } from "./nodes.js";
+
+// A tenant already reports the problems of these kinds.
+const coveredByTenant = ["Apply", "ConfigPatch", "NodeGroup"];
+
+const overviewKinds = () => Object.keys(kinds).filter((kind) => !coveredByTenant.includes(kind));
+
+const total = (counts = {}) => sum(Object.values(counts), Number);
+
+function Tile({ kind, counts = {} }) {
+  const present = Object.keys(healthIcons).filter((health) => counts[health]);
+  return html`
+    <a class="card tile" href="/ui/${kinds[kind].plural}">
+      <span class="muted">${kinds[kind].title}</span>
+      <strong>${total(counts).toLocaleString("en")}</strong>
+      <span class="row"
+        >${present.map((health) => html`<${Badge} health=${health}>${counts[health]} ${health}<//>`)}</span
+      >
+    </a>
+  `;
+}
+
+function FirstSteps({ counts }) {
+  const has = (kind) => total(counts[kind]) > 0;
+  const create = (kind, label) => ({ label, href: createPage(kind), role: kinds[kind].writeRole });
+  const paths = [
+    [
+      "boxes",
+      "Run Kubernetes",
+      "Boot machines into Talos maintenance mode, and form a cluster from them.",
+      [
+        ["Machine", registerMachine],
+        ["Tenant", create("Tenant", "Create tenant")],
+      ],
+    ],
+    [
+      "monitor",
+      "Run virtual machines",
+      "Join Linux hosts, add a disk image, and let the server place VMs.",
+      [
+        ["Host", addHost],
+        ["Image", create("Image", "Create image")],
+        ["VirtualMachine", create("VirtualMachine", "Create VM")],
+      ],
+    ],
+    [
+      "workflow",
+      "Run streams",
+      "Enroll a node, and run data pipelines or processes on it.",
+      [
+        ["Node", addNode],
+        ["Stream", create("Stream", "Create stream")],
+      ],
+    ],
+  ];
+  return html`
+    <${Card} title="First steps">
+      <div class="first-steps">
+        ${paths.map(([icon, title, text, steps]) => {
+          const next = steps.find(([kind]) => !has(kind))?.[0];
+          return html`
+            <div>
+              <h3><${Icon} name=${icon} />${title}</h3>
+              <p class="muted">${text}</p>
+              <div class="row">
+                ${steps.map(([kind, action]) =>
+                  has(kind)
+                    ? html`<${Badge} health="healthy">${count(total(counts[kind]), kinds[kind].noun)}<//>`
+                    : html`<${ActionButton} action=${{ ...action, primary: kind === next }} />`,
+                )}
+              </div>
+            </div>
+          `;
+        })}
+      </div>
+    <//>
+  `;
+}
+
+/** A card that lists the summaries matching `params`. `children(summary)` adds details to each. */
+function Feed({ title, params, empty, more, children }) {
+  const query = useQuery(summaries({ kind: overviewKinds(), ...params }));
+  const all = query.data?.total > params.limit && html`<a href=${withQuery("/ui/search", more)}>View all</a>`;
+  const item = (s) => html`
+    <li key="${s.kind}/${s.parent}/${s.name}">
+      <div class="row">
+        <${ObjectLink} to=${s} /><span class="muted">${kindAndParent(s)}</span><${Status} of=${s} />
+        <span class="muted end">${time(params.sort === "updated" ? s.updatedAt : s.since)}</span>
+      </div>
+      ${children?.(s)}
+    </li>
+  `;
+  return html`
+    <${Card} title=${title} actions=${all}>
+      <${Loaded} query=${query}
+        >${({ items }) =>
+          items.length
+            ? html`<ul class="feed">
+                ${items.map(item)}
+              </ul>`
+            : html`<${Empty}>${empty}<//>`}<//
+      >
+    <//>
+  `;
+}
+
+const message = (s) => s.message && html`<p class="clamp" title=${s.message}>${capitalize(s.message)}</p>`;
+
+function problem(s) {
+  const { advice, text, href } = remedy(s);
+  return html`${message(s)}
+    <p><span class="muted">${advice}</span> <a href=${href}>${text}</a></p>`;
+}
+
+const work = (s) =>
+  html`${message(s)}${s.total > 0 && html`<${Bar} name="Progress" value=${Math.floor((100 * (s.done ?? 0)) / s.total)} max=${100} format=${(n) => `${n}%`} />`}`;
+
+export function OverviewPage() {
+  const query = useQuery(summaries({ limit: 1 }));
+  const hosts = useQuery("/hosts", { load: listAll }).data ?? [];
+  const failing = useQuery("/status", { poll: 15000 }).data?.components.filter((c) => c.status !== "ok") ?? [];
+  const attention = { health: "failing,warning", sort: "health" };
+  return html`
+    <${Page} title="Overview" description="What differs from the desired state, why, and what to do about it.">
+      ${failing.map((c) => html`<${Notice} action=${html`<a class="button" href="/ui/status">Server status</a>`}><strong>Server: ${label(c.name)}.</strong> ${c.message}<//>`)}
+      <${Loaded} query=${query}>
+        ${({ counts }) => html`
+          ${["Tenant", "VirtualMachine", "Stream"].every((kind) => !total(counts[kind])) && html`<${FirstSteps} counts=${counts} />`}
+          <div class="tiles">
+            ${["Tenant", "Machine", "Host", "VirtualMachine", "Stream", "Node"].map((kind) => html`<${Tile} kind=${kind} counts=${counts[kind]} />`)}
+          </div>
+          <div class="split">
+            <div class="stack">
+              <${Feed}
+                title="Needs attention"
+                params=${{ ...attention, limit: 15 }}
+                more=${attention}
+                empty=${html`<${Badge} health="healthy">Nothing needs attention<//>`}
+                >${problem}<//
+              >
+              <${Feed}
+                title="In progress"
+                params=${{ health: "progressing", limit: 10 }}
+                more=${{ health: "progressing" }}
+                empty="Nothing is in progress."
+                >${work}<//
+              >
+            </div>
+            <div class="stack">
+              <${Card} title="Capacity">
+                <div class="padded">
+                  ${hosts.length > 0 && html`<${Capacity} hosts=${hosts} />`}
+                  <${Bar}
+                    name="Machines in use"
+                    value=${total(counts.Machine) - (counts.Machine.idle ?? 0)}
+                    max=${total(counts.Machine)}
+                  />
+                </div>
+              <//>
+              <${Feed}
+                title="Recent changes"
+                params=${{ kind: overviewKinds().filter((k) => kinds[k].readRole === "view" && k !== "Provider"), sort: "updated", limit: 8 }}
+                more=${{ sort: "updated" }}
+                empty="Nothing has changed yet."
+              />
+            </div>
+          </div>
+        `}
+      <//>
+    <//>
+  `;
+}

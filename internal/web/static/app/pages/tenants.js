@@ -1,0 +1,443 @@
+import { html } from "../../lib/core.js";
+import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
+import { api, download, fieldError, listAll, path, saveLink, withQuery } from "../api.js";
+import { SourceEditor } from "../editor.js";
+import { ActionButton, Form } from "../form.js";
+import { cli, count, toYAML } from "../format.js";
+import { collectionPath, conditionOf, createPage, labels, objectPath, pageOf, summaries } from "../kinds.js";
+import { ObjectCard, ObjectList } from "../list.js";
+import { delay, useQuery } from "../live.js";
+import { dryRunResult, lintYAML, update } from "../manifest.js";
+import { navigate } from "../router.js";
+import { can, toast } from "../store.js";
+import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Table } from "../ui.js";
+import { Applies, applyView } from "./applies.js";
+import { machinePicker, machineTitle, picked, roleNames, Stage } from "./machines.js";
+
+const onMachines = (v) => v.provider === "metal";
+const onVMs = (v) => v.provider === "atlas";
+const countField = { type: "number", required: true, attributes: { min: 0, max: 1000 } };
+
+const providerField = {
+  name: "provider",
+  label: "Run on",
+  options: { metal: "Registered machines", atlas: "New virtual machines" },
+};
+const imageField = {
+  name: "image",
+  label: "Talos image",
+  kind: "Image",
+  path: "spec.providerConfig",
+  placeholder: "The server's default",
+  when: onVMs,
+};
+const pickerField = {
+  name: "machines",
+  label: "Machines",
+  value: {},
+  control: machinePicker(roleNames),
+  path: ["spec.providerConfig", "spec.count"],
+  when: onMachines,
+};
+
+/** Returns the node group of a role from the values of a form. `size` is for VMs. */
+function nodeGroup(name, role, v, size) {
+  const addresses = picked(v.machines, role);
+  const spec = onVMs(v)
+    ? { count: Number(size), providerClass: "atlas", providerConfig: v.image ? { image: v.image } : undefined }
+    : { count: addresses.length, providerClass: "metal", providerConfig: { addresses } };
+  return { kind: "NodeGroup", metadata: { name, labels: { [labels.role]: role } }, spec };
+}
+
+function tenantManifests(v) {
+  const spec = {
+    kubernetesVersion: v.kubernetesVersion,
+    talosVersion: v.talosVersion || undefined,
+    controlPlaneVIP: v.vip || undefined,
+  };
+  const groups = [
+    nodeGroup(`${v.name}-control-plane`, "controlplane", v, v.controlPlanes),
+    nodeGroup(`${v.name}-worker`, "worker", v, v.workers),
+  ];
+  return [{ kind: "Tenant", metadata: metadataOf(v), spec }, ...groups.filter((g) => g.spec.count > 0)];
+}
+
+async function createTenant(v, { signal }) {
+  const [tenant, ...groups] = tenantManifests(v);
+  const target = { kind: "Tenant", name: v.name };
+  await api.post("/tenants?dryRun=true", tenant);
+  if (groups[0]?.metadata.labels[labels.role] !== "controlplane") {
+    throw fieldError(onVMs(v) ? "controlPlanes" : "machines", "at least one machine must be a control plane");
+  }
+  await api.post("/tenants", tenant);
+  // Node groups can be validated only once their tenant exists. If they are invalid, remove the
+  // empty tenant, so that the form can be submitted again.
+  try {
+    for (const group of groups) await api.post(`${collectionPath("NodeGroup", v.name)}?dryRun=true`, group);
+  } catch (error) {
+    await api.delete(objectPath(target));
+    for (let i = 0; i < 40 && !signal.aborted && (await api.get(summaries(target))).total > 0; i++)
+      await delay(250, signal);
+    throw error;
+  }
+  for (const group of groups) {
+    await api
+      .post(collectionPath("NodeGroup", v.name), group)
+      .catch((e) => toast(`Node group ${group.metadata.name} was not created: ${e.message}`, "failing"));
+  }
+  navigate(pageOf(target));
+}
+
+const tenantForm = {
+  fields: [
+    nameField,
+    labelsField,
+    {
+      name: "kubernetesVersion",
+      label: "Kubernetes version",
+      path: "spec.kubernetesVersion",
+      value: "1.35.0",
+      required: true,
+    },
+    { name: "talosVersion", label: "Talos version", path: "spec.talosVersion", placeholder: "The server's default" },
+    providerField,
+    imageField,
+    {
+      name: "vip",
+      label: "Control plane VIP",
+      path: "spec.controlPlaneVIP",
+      help: "An unused address that keeps the API reachable if a machine fails.",
+      when: onMachines,
+    },
+    { ...countField, name: "controlPlanes", label: "Control planes", value: "3", path: "spec.count", when: onVMs },
+    { ...countField, name: "workers", label: "Workers", value: "2", when: onVMs },
+    {
+      ...pickerField,
+      help: "Talos is installed on the chosen machines, which erases their install disks. Three control planes survive the loss of one.",
+    },
+  ],
+  submit: createTenant,
+  submitLabel: "Create tenant",
+  equivalent: (v) =>
+    tenantManifests(v)
+      .map((m, i) => toYAML(i ? { kind: m.kind, tenant: v.name, ...m } : m))
+      .join("---\n"),
+};
+
+function addNodeGroup(tenant) {
+  const manifest = (v) => {
+    const machines = Object.fromEntries(picked(v.machines, "member").map((address) => [address, v.role]));
+    return nodeGroup(v.name, v.role, { ...v, machines }, v.count);
+  };
+  return {
+    label: "Add node group",
+    fields: [
+      nameField,
+      { name: "role", label: "Role", options: roleNames, value: "worker", path: "metadata.labels" },
+      providerField,
+      imageField,
+      { ...countField, name: "count", label: "Machines", value: "1", path: "spec.count", when: onVMs },
+      { ...pickerField, control: machinePicker({ member: "Add" }) },
+    ],
+    submit: (v) => api.post(collectionPath("NodeGroup", tenant), manifest(v)),
+    equivalent: (v) => toYAML({ kind: "NodeGroup", tenant, ...manifest(v) }),
+  };
+}
+
+function scale(target, { spec }) {
+  const listed = [spec.providerConfig?.address ?? [], spec.providerConfig?.addresses ?? []].flat();
+  const action = {
+    label: "Scale",
+    title: `Scale ${target.name}`,
+    intro: "Machines that leave the group are drained and then reset or destroyed, which erases their data.",
+  };
+  if (listed.length === 0) {
+    const fields = [{ ...countField, name: "count", label: "Machines", value: String(spec.count), path: "spec.count" }];
+    return { ...action, fields, ...patchSpec(target, (v) => ({ count: Number(v.count) })) };
+  }
+  // Machines have their address with a port.
+  const members = listed.map((a) => (/^[^:]*$/.test(a) ? `${a}:50000` : a));
+  const value = Object.fromEntries(members.map((address) => [address, "member"]));
+  return {
+    ...action,
+    fields: [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }],
+    ...patchSpec(target, (v) => {
+      const addresses = picked(v.machines, "member");
+      return {
+        count: addresses.length,
+        providerConfig: { address: null, addresses: addresses.length ? addresses : null },
+      };
+    }),
+  };
+}
+
+const roleOf = (object) => roleNames[object.metadata.labels?.[labels.role]];
+
+function Machines({ query }) {
+  const columns = [
+    ["Name", (m) => html`<${ObjectLink} to=${{ kind: "Machine", name: m.metadata.name, title: machineTitle(m) }} />`],
+    ["Role", roleOf],
+    [
+      "Stage",
+      (m) =>
+        html`<${Stage} machine=${m} />
+          <div class="cause">${conditionOf(m, "Ready")?.message}</div>`,
+    ],
+    ["Address", (m) => m.spec.managementAddress],
+    ["Talos", (m) => m.status.talosVersion],
+    ["Kubernetes", (m) => m.status.kubernetesVersion],
+  ];
+  const sorted = (machines) =>
+    machines.toSorted((a, b) => roleOf(a)?.localeCompare(roleOf(b)) || machineTitle(a).localeCompare(machineTitle(b)));
+  return html`
+    <${Card} title="Machines">
+      <${Loaded} query=${query}
+        >${(machines) => html`<${Table} columns=${columns} rows=${sorted(machines).slice(0, 100)} rowKey=${(m) => m.metadata.name} empty="No machine has been assigned yet." />`}<//
+      >
+    <//>
+  `;
+}
+
+function Overview({ target: { name }, object: { spec, status } }) {
+  const machines = useQuery(path`/tenants/${name}/machines`, { load: listAll });
+  const groups = useQuery(collectionPath("NodeGroup", name), { load: listAll });
+  const all = machines.data ?? [];
+  const groupOf = (m) => groups.data?.find((g) => g.metadata.name === m.metadata.labels[labels.nodeGroup]);
+  const running = (field, desired) => all.filter((m) => m.status[field]?.replace(/^v/, "") === desired(m)).length;
+  const check = (ok, yes, no) =>
+    html`<${Badge} health=${ok ? "healthy" : status.phase === "forming" ? "idle" : "failing"}>${ok ? yes : no}<//>`;
+  const facts = {
+    Endpoint: status.controlPlaneEndpoint,
+    "Kubernetes API": check(status.apiReady, "Ready", "Not ready"),
+    "Control plane": check(status.controlPlaneReady, "Ready, with quorum", "Not ready"),
+    "Network plugin": spec.plugins?.cni?.type ?? "flannel",
+    "Pod network": spec.podNetwork?.join(", "),
+  };
+  const target = (g) => ({ kind: "NodeGroup", parent: name, name: g.metadata.name });
+  const columns = [
+    ["Name", (g) => link("NodeGroup", g.metadata.name, name)],
+    ["Role", roleOf],
+    ["Provider", (g) => g.spec.providerClass],
+    ["Healthy", (g) => `${g.status.machines?.healthy ?? 0} of ${g.spec.count}`],
+    ["", (g) => html`<${ActionButton} small action=${scale(target(g), g)} />`],
+  ];
+  return html`
+    <div class="grid">
+      <${Card} title="Cluster"><${Facts} of=${facts} /><//>
+      <${Card} title="Machines in the desired state">
+        <div class="padded">
+          <${Bar} name="Healthy" value=${status.machines?.healthy} max=${status.machines?.total} />
+          <${Bar}
+            name="Kubernetes ${spec.kubernetesVersion}"
+            value=${running("kubernetesVersion", () => spec.kubernetesVersion)}
+            max=${all.length}
+          />
+          <${Bar}
+            name="Talos ${spec.talosVersion}"
+            value=${running("talosVersion", (m) => groupOf(m)?.spec.talosVersion ?? spec.talosVersion)}
+            max=${all.length}
+          />
+        </div>
+      <//>
+    </div>
+    <${Card} title="Node groups" actions=${html`<${ActionButton} small action=${addNodeGroup(name)} />`}>
+      <${Loaded} query=${groups}
+        >${(rows) => html`<${Table} columns=${columns} rows=${rows} rowKey=${(g) => g.metadata.name} empty="Add a control plane to form the cluster." />`}<//
+      >
+    <//>
+    <${Machines} query=${machines} />
+  `;
+}
+
+const Patches = ({ target: { name: parent } }) => html`
+  <${ObjectCard}
+    title="Config patches"
+    kind="ConfigPatch"
+    filter=${{ parent }}
+    more=${withQuery("/ui/patches", { parent })}
+    actions=${html`<${ActionButton} small action=${{ label: "Create patch", href: createPage("ConfigPatch", { parent }) }} />`}
+    empty="A patch changes the Talos configuration of the tenant's machines."
+  />
+`;
+
+function NewPatch({ parent }) {
+  const manifest = (patch, v) => ({
+    kind: "ConfigPatch",
+    metadata: { name: v.name },
+    spec: { targetRole: v.role || undefined, patch },
+  });
+  const fields = [
+    { name: "tenant", label: "Tenant", kind: "Tenant", value: parent, required: true },
+    nameField,
+    { name: "role", label: "Applies to", path: "spec.targetRole", options: { "": "All machines", ...roleNames } },
+  ];
+  async function preview(patch, v) {
+    if (!v.tenant) throw fieldError("tenant", "is required");
+    return dryRunResult(await api.post(`${collectionPath("ConfigPatch", v.tenant)}?dryRun=true`, manifest(patch, v)));
+  }
+  return html`
+    <${SourceEditor}
+      id="new-patch:${parent}"
+      name="Patch"
+      creating
+      source=${"machine:\n  nodeLabels:\n    example.com/rack: a\n"}
+      fields=${fields}
+      lint=${lintYAML}
+      preview=${preview}
+      save=${(patch, v) => create("ConfigPatch", manifest(patch, v), v.tenant)}
+      saveLabel="Create patch"
+      equivalent=${(patch, v) => toYAML({ kind: "ConfigPatch", tenant: v.tenant, ...manifest(patch, v) })}
+    />
+  `;
+}
+
+function PatchEditor({ target, object }) {
+  const format = (o) => o.spec.patch;
+  const put = (patch, options) =>
+    update(target, { format, change: (o) => ({ ...o, spec: { ...o.spec, patch } }), ...options });
+  return html`
+    <p>
+      Applies to: ${link("Machine", object.spec.targetMachine) || roleNames[object.spec.targetRole] || "All machines"}
+    </p>
+    <${SourceEditor}
+      id="patch:${object.metadata.uid}"
+      name="Patch"
+      source=${format(object)}
+      readOnly=${!can("edit")}
+      lint=${lintYAML}
+      preview=${async (patch) => dryRunResult(await put(patch, { dryRun: true }))}
+      save=${(patch, _, base) => put(patch, { base })}
+      equivalent=${() => cli("edit", "patch", target.name, { tenant: target.parent })}
+    />
+  `;
+}
+
+function Etcd({ target: { name: parent } }) {
+  const take = {
+    label: "Take snapshot",
+    fields: [optionalName, { name: "description", label: "Description", path: "spec.description" }],
+    submit: (v) =>
+      api.post(collectionPath("EtcdSnapshot", parent), {
+        metadata: metadataOf(v),
+        spec: { description: v.description },
+      }),
+    equivalent: (v) =>
+      cli("create", "etcd-snapshot", v.name || undefined, { tenant: parent, description: v.description }),
+  };
+  return html`
+    <${ObjectCard}
+      title="Snapshots"
+      kind="EtcdSnapshot"
+      filter=${{ parent }}
+      more=${withQuery("/ui/etcd-snapshots", { parent })}
+      actions=${html`<${ActionButton} small action=${take} />`}
+    />
+    <${ObjectCard}
+      title="Restores"
+      kind="EtcdRestore"
+      filter=${{ parent }}
+      more=${withQuery("/ui/etcd-restores", { parent })}
+    />
+  `;
+}
+
+const TenantMachines = ({ target }) => html`<${ObjectList} kind="Machine" filter=${{ parent: target.name }} />`;
+
+const credential = (tenant, name) => ({
+  label: `Download ${name}`,
+  run: () => download(path`/tenants/${tenant}/${name}`, `${tenant}.${name}`),
+});
+
+export const tenantViews = {
+  Tenant: {
+    Overview,
+    New: () => html`<${Card}><${Form} ...${tenantForm} /><//>`,
+    tabs: () => ({
+      machines: ["Machines", TenantMachines],
+      applies: ["Applies", Applies],
+      patches: ["Patches", Patches],
+      etcd: ["etcd", Etcd],
+    }),
+    actions: (target, { spec }) => [
+      { ...credential(target.name, "kubeconfig"), primary: true },
+      {
+        label: "Upgrade",
+        visible: true,
+        intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
+        fields: [
+          {
+            name: "kubernetesVersion",
+            label: "Kubernetes version",
+            path: "spec.kubernetesVersion",
+            value: spec.kubernetesVersion,
+            required: true,
+          },
+          {
+            name: "talosVersion",
+            label: "Talos version",
+            path: "spec.talosVersion",
+            value: spec.talosVersion,
+            required: true,
+          },
+        ],
+        ...patchSpec(target, (v) => v),
+      },
+      credential(target.name, "talosconfig"),
+      {
+        label: spec.paused ? "Resume" : "Pause",
+        intro: spec.paused
+          ? "Pending changes will be applied."
+          : "No apply, update, removal or restart will start. Machines are still observed.",
+        ...patchSpec(target, () => ({ paused: !spec.paused })),
+      },
+    ],
+    deletion: (target, { status }) => ({
+      danger: `The cluster will be lost with all of its workloads, volumes and secrets. Its ${count(status.machines?.total ?? 0, "machine")} will be reset or destroyed.`,
+      confirm: target.name,
+    }),
+  },
+  NodeGroup: {
+    actions: (target, group) => [scale(target, group)],
+    deletion: (target, { spec }) => ({
+      danger: `Its ${count(spec.count, "machine")} will be reset or destroyed, which erases all data on them.`,
+      confirm: target.name,
+    }),
+  },
+  ConfigPatch: {
+    New: NewPatch,
+    Overview: PatchEditor,
+    deletion: () => ({ danger: "The patch will be lost, and its machines reconfigured without it. They may reboot." }),
+  },
+  EtcdSnapshot: {
+    actions: (target, { status }) =>
+      status.phase === "ready"
+        ? [
+            {
+              label: "Download",
+              role: "admin",
+              visible: true,
+              run: () => saveLink(`/api/v1${objectPath(target)}/data`, `${target.name}.db`),
+            },
+            {
+              label: "Restore",
+              role: "admin",
+              visible: true,
+              danger: `The etcd data of ${target.parent} will be erased. All changes to Kubernetes objects since this snapshot will be lost.`,
+              confirm: target.parent,
+              fields: [
+                { name: "force", type: "checkbox", label: "Restore even if etcd has quorum", path: "spec.force" },
+              ],
+              submit: (v) =>
+                create(
+                  "EtcdRestore",
+                  { metadata: {}, spec: { snapshot: target.name, force: Boolean(v.force) } },
+                  target.parent,
+                ),
+              equivalent: (v) => cli("restore", "tenant", target.parent, { snapshot: target.name, force: v.force }),
+            },
+          ]
+        : [],
+    deletion: () => ({ danger: "The snapshot's data will be lost. The cluster can no longer be restored from it." }),
+  },
+  Apply: applyView,
+};

@@ -1,0 +1,172 @@
+import { html } from "../../lib/core.js";
+import { listAll } from "../api.js";
+import { count, label } from "../format.js";
+import { kinds, labels, pageOf } from "../kinds.js";
+import { Filters } from "../list.js";
+import { useQuery } from "../live.js";
+import { useParams, withParams } from "../router.js";
+import { buildTopology, tenantImpact } from "../topology.js";
+import { Badge, Card, Empty, healthIcons, Icon, Loaded, ObjectLink, Page, pageNumber, Pager } from "../ui.js";
+
+const groupsPerPage = 12;
+const maxMembers = 24;
+const box = { width: 250, height: 42, pitch: 50 };
+const columnX = [0, 350, 700];
+const icons = {
+  Host: "server",
+  VirtualMachine: "monitor",
+  Machine: "cpu",
+  Node: "radio-tower",
+  Tenant: "boxes",
+  Stream: "workflow",
+};
+
+const useTopology = () =>
+  useQuery("topology", {
+    load: async () => buildTopology(await listAll("/summaries", { kind: Object.keys(icons), sort: "health" })),
+  });
+
+/** Positions the boxes of the groups in three columns, and returns them with the edges between them. */
+function layout(groups, selected) {
+  const boxes = [];
+  const edges = [];
+  const workloads = new Map();
+  let y = 0;
+  for (const group of groups) {
+    const active = !selected || group === selected;
+    const hidden = group.members.length - maxMembers;
+    const rows = group.members
+      .slice(0, maxMembers)
+      .sort((a, b) => (b.tenant?.name ?? "").localeCompare(a.tenant?.name ?? ""));
+    if (hidden > 0) rows.push({ title: `${hidden} more`, streams: [] });
+    const href = group.host && withParams({ host: group === selected ? "" : group.title });
+    const root = {
+      column: 0,
+      y: y + (Math.max(0, rows.length - 1) * box.pitch) / 2,
+      summary: group.host,
+      title: group.title,
+      href,
+      active,
+    };
+    boxes.push(root);
+    for (const { summary, title, tenant, streams } of rows) {
+      const member = { column: 1, y, summary, title, active, href: title && group.host && pageOf(group.host, "vms") };
+      boxes.push(member);
+      edges.push([root, member]);
+      for (const workload of [tenant ?? [], streams].flat()) {
+        if (!workloads.has(workload)) workloads.set(workload, { column: 2, summary: workload, sources: [] });
+        workloads.get(workload).sources.push(member);
+        edges.push([member, workloads.get(workload)]);
+      }
+      y += box.pitch;
+    }
+    y += rows.length ? 20 : box.pitch + 20;
+  }
+  // Each workload is level with the middle of its members, unless that place is taken.
+  for (const w of workloads.values()) {
+    Object.assign(w, { y: (w.sources[0].y + w.sources.at(-1).y) / 2, active: w.sources.some((s) => s.active) });
+  }
+  let free = 0;
+  for (const w of [...workloads.values()].sort((a, b) => a.y - b.y)) {
+    w.y = Math.max(w.y, free);
+    free = w.y + box.pitch;
+    boxes.push(w);
+  }
+  return { boxes, edges, height: Math.max(y - 20, free) };
+}
+
+function Box({ column, y, summary: s, title = s.title ?? s.name, href = s && pageOf(s), active }) {
+  const role = { controlplane: "control plane", worker: "worker" }[s?.labels?.[labels.role]];
+  const content = html`
+    ${s && html`<${Icon} name=${icons[s.kind]} />`}
+    <span
+      ><strong>${title}</strong
+      >${s && html`<small>${label(role ?? kinds[s.kind].noun)} · ${label(s.reason || s.health)}</small>`}</span
+    >
+    ${s && html`<${Icon} name=${healthIcons[s.health]} />`}
+  `;
+  const props = {
+    class: `node ${s?.health ?? "group"} ${active ? "" : "inactive"}`,
+    style: { left: `${columnX[column]}px`, top: `${y}px` },
+    title,
+  };
+  return href ? html`<a href=${href} ...${props}>${content}</a>` : html`<div ...${props}>${content}</div>`;
+}
+
+function Graph({ groups, selected }) {
+  const { boxes, edges, height } = layout(groups, selected);
+  const curve = ([from, to]) => {
+    const [x1, x2] = [columnX[from.column] + box.width, columnX[to.column]];
+    const [y1, y2] = [from.y + box.height / 2, to.y + box.height / 2];
+    const style =
+      from.active && to.active && selected ? "selected" : from.summary?.health === "failing" ? "failing" : "";
+    return html`<path class=${style} d="M${x1} ${y1}C${(x1 + x2) / 2} ${y1} ${(x1 + x2) / 2} ${y2} ${x2} ${y2}" />`;
+  };
+  const id = (b) => (b.summary ? pageOf(b.summary) : `${b.title}@${b.y}`);
+  return html`
+    <div class="scroll padded">
+      <div class="graph-headings">
+        <h2>Hosts</h2>
+        <h2>VMs, machines and nodes</h2>
+        <h2>Tenants and streams</h2>
+      </div>
+      <div class="graph" style=${{ height: `${height}px` }}>
+        <svg class="edges" aria-hidden="true">${edges.map(curve)}</svg>
+        ${boxes.map((b) => html`<${Box} key=${id(b)} ...${b} />`)}
+      </div>
+    </div>
+  `;
+}
+
+function Impact({ groups, group }) {
+  const links = (list) => list.slice(0, 30).map((s, i) => html`${i > 0 && ", "}<${ObjectLink} to=${s} />`);
+  const item = (health, title, content) =>
+    html`<li>
+      <div class="row"><${Badge} health=${health}>${title}<//><span>${content}</span></div>
+    </li>`;
+  const running = group.members.filter((m) => m.summary.health !== "idle");
+  const streams = running.flatMap((m) => m.streams).filter((s) => s.health !== "idle");
+  return html`
+    <${Card} title="If ${group.title} goes down" actions=${html`<a href=${pageOf(group.host)}>Open the host</a>`}>
+      <ul class="feed">
+        ${running.length === 0 && item("healthy", "No impact", "No VM is running on it.")}
+        ${running.length > 0 && item("failing", `${count(running.length, "VM")} down`, links(running.map((m) => m.summary)))}
+        ${tenantImpact(groups, group).map((t) => item(t.health, "Tenant", html`<${ObjectLink} to=${t.tenant} /> ${t.text}`))}
+        ${streams.length > 0 && item("failing", `${count(streams.length, "stream")} down`, links(streams))}
+      </ul>
+    <//>
+  `;
+}
+
+export function TopologyPage() {
+  const params = useParams();
+  const page = pageNumber(params);
+  const query = useTopology();
+  const text = (params.q ?? "").toLowerCase();
+  const matches = ({ title, members }) =>
+    [
+      title,
+      ...members.flatMap((m) => [m.summary, m.tenant ?? [], m.streams].flat().map((s) => s.title ?? s.name)),
+    ].some((name) => name.toLowerCase().includes(text));
+  return html`
+    <${Page} title="Topology" description="What runs where. Select a host to see what is affected if it goes down.">
+      <${Loaded} query=${query}>
+        ${(groups) => {
+          const selected = groups.find((g) => g.host && g.title === params.host);
+          const found = groups.filter(matches);
+          const shown = found.slice((page - 1) * groupsPerPage, page * groupsPerPage);
+          return html`
+            <${Filters}
+              fields=${[{ name: "q", label: "Filter", type: "search", placeholder: "Host, VM, tenant or stream" }]}
+            />
+            ${selected && html`<${Impact} groups=${groups} group=${selected} />`}
+            <${Card}>
+              ${shown.length ? html`<${Graph} groups=${shown} selected=${selected} />` : html`<${Empty}>${groups.length ? "Nothing matches this filter." : "There are no hosts, tenants or nodes yet."}<//>`}
+            <//>
+            <${Pager} page=${page} size=${groupsPerPage} total=${found.length} />
+          `;
+        }}
+      <//>
+    <//>
+  `;
+}

@@ -1,0 +1,215 @@
+import { html } from "../../lib/core.js";
+import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
+import { listAll } from "../api.js";
+import { ActionButton, Form } from "../form.js";
+import { cli, cpus, mebibytes, toYAML } from "../format.js";
+import { conditionOf, createPage, labels, pageOf } from "../kinds.js";
+import { useQuery } from "../live.js";
+import { useParams } from "../router.js";
+import { can } from "../store.js";
+import { Terminal } from "../terminal.js";
+import { Card, Facts, link, Loaded, Table, time } from "../ui.js";
+import { Usage } from "../usage.js";
+import { ActiveMigrations } from "./migrations.js";
+
+function sizeFields({ cpuMillicores, memoryMiB, diskMiB } = {}) {
+  const field = (name, label, path, value, attributes) => ({
+    name,
+    label,
+    path,
+    type: "number",
+    value: value ? String(value) : "",
+    placeholder: "Default",
+    attributes,
+  });
+  return [
+    field("cpus", "CPUs", "spec.cpuMillicores", cpuMillicores / 1000, { min: 0.001, step: "any" }),
+    field("memory", "Memory (MiB)", "spec.memoryMiB", memoryMiB, { min: 1 }),
+    field("disk", "Disk (MiB)", "spec.diskMiB", diskMiB, { min: 1 }),
+  ];
+}
+
+const sizeOf = (v) => ({
+  cpuMillicores: Math.round(v.cpus * 1000) || undefined,
+  memoryMiB: Number(v.memory) || undefined,
+  diskMiB: Number(v.disk) || undefined,
+});
+
+function manifest(v) {
+  const keys = v.sshKeys.split("\n").filter((line) => line.trim());
+  const spec = {
+    [v.source]: v[v.source],
+    ...sizeOf(v),
+    placement: v.hostSelector ? { hostSelector: v.hostSelector } : undefined,
+    network: v.pool ? { addressPool: v.pool } : undefined,
+    sshKeys: keys.length ? keys : undefined,
+    userData: v.userData || undefined,
+    streamNode: v.streamNode || undefined,
+  };
+  return { kind: "VirtualMachine", metadata: metadataOf(v), spec };
+}
+
+function New() {
+  const { image, snapshot } = useParams();
+  const fields = [
+    nameField,
+    labelsField,
+    {
+      name: "source",
+      label: "Boot from",
+      options: { image: "An image", snapshot: "A snapshot" },
+      value: snapshot ? "snapshot" : "image",
+    },
+    {
+      name: "image",
+      label: "Image",
+      kind: "Image",
+      path: "spec.image",
+      value: image,
+      required: true,
+      when: (v) => v.source === "image",
+    },
+    {
+      name: "snapshot",
+      label: "Snapshot",
+      kind: "VMSnapshot",
+      path: "spec.snapshot",
+      value: snapshot,
+      required: true,
+      when: (v) => v.source === "snapshot",
+    },
+    ...sizeFields(),
+    { name: "pool", label: "Address pool", kind: "AddressPool", path: "spec.network", placeholder: "Default" },
+    { name: "hostSelector", label: "Host selector", path: "spec.placement", placeholder: "key=value" },
+    { name: "sshKeys", label: "SSH public keys", type: "textarea", path: "spec.sshKeys", help: "One key per line." },
+    { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
+    { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
+  ];
+  return html`<${Card}
+    ><${Form}
+      fields=${fields}
+      submit=${(v) => create("VirtualMachine", manifest(v))}
+      submitLabel="Create virtual machine"
+      equivalent=${(v) => toYAML(manifest(v))}
+  /><//>`;
+}
+
+function Overview({ target, object: { metadata, spec, status } }) {
+  const machine = {
+    State: `${status.state ?? "Pending"} (desired: ${spec.power ?? "running"})`,
+    Size: [cpus(spec.cpuMillicores), `${mebibytes(spec.memoryMiB)} memory`, `${mebibytes(spec.diskMiB)} disk`].join(
+      " · ",
+    ),
+    Image: link("Image", spec.image),
+    Snapshot: link("VMSnapshot", spec.snapshot),
+    Started: time(status.startedAt),
+    Tenant: link("Tenant", metadata.labels?.[labels.tenant]),
+    "Stream node": spec.streamNode && link("Node", target.name),
+  };
+  const location = {
+    Host: link("Host", status.host) || "Not placed",
+    "Public address": status.publicIPv4,
+    "Mesh address": status.meshIPv4,
+    Network: spec.network?.name,
+    "Placement group": spec.placement?.group,
+  };
+  return html`
+    ${status.migration && html`<${ActiveMigrations} match=${(_, { virtualMachine }) => virtualMachine === target.name} />`}
+    <div class="grid">
+      <${Card} title="Virtual machine"><${Facts} of=${machine} /><//>
+      <${Card} title="Placement and network"><${Facts} of=${location} /><//>
+    </div>
+    ${status.state === "Running" && html`<${Usage} vms=${[target.name]} />`}
+  `;
+}
+
+const takeSnapshot = (vm) => ({
+  label: "Take snapshot",
+  intro: "Copies the VM's disk to the server. The VM keeps running.",
+  fields: [optionalName],
+  submit: (v) => create("VMSnapshot", { metadata: metadataOf(v), spec: { virtualMachine: vm } }),
+  equivalent: (v) => cli("create", "vm-snapshot", v.name || undefined, { vm }),
+});
+
+const restore = (snapshot) => ({ label: "Restore as a new VM", href: createPage("VirtualMachine", { snapshot }) });
+
+function Snapshots({ target }) {
+  const query = useQuery("/vm-snapshots", { load: listAll });
+  const columns = [
+    ["Name", (s) => link("VMSnapshot", s.metadata.name)],
+    ["State", (s) => conditionOf(s, "Ready")?.reason],
+    ["Taken", (s) => time(s.status.takenAt)],
+    ["", (s) => html`<${ActionButton} small action=${restore(s.metadata.name)} />`],
+  ];
+  return html`
+    <${Card} title="Snapshots" actions=${html`<${ActionButton} small action=${takeSnapshot(target.name)} />`}>
+      <${Loaded} query=${query}
+        >${(all) => html`<${Table} columns=${columns} rows=${all.filter((s) => s.spec.virtualMachine === target.name)} empty="This VM has no snapshots." />`}<//
+      >
+    <//>
+  `;
+}
+
+function actions(target, { spec, status }) {
+  const vm = target.name;
+  const running = (spec.power ?? "running") === "running";
+  const power = (label, change, more) => ({
+    ...patchSpec(target, () => change),
+    label,
+    title: `${label} ${vm}`,
+    equivalent: () => cli(label.toLowerCase(), "vm", vm),
+    ...more,
+  });
+  const shutdown =
+    "The guest is asked to shut down, and is powered off if it does not. Unsaved data in its memory is lost.";
+  const start = power("Start", { power: "running" });
+  return [
+    running
+      ? { label: "Open terminal", href: pageOf(target, "terminal"), visible: true }
+      : { label: "Start", primary: true, run: start.submit },
+    spec.power !== "stopped" && power("Stop", { power: "stopped" }, { danger: shutdown, visible: true }),
+    running && power("Restart", { restarts: (spec.restarts ?? 0) + 1 }, { danger: shutdown }),
+    {
+      label: "Resize",
+      intro: "CPU and memory change at the next start. A disk can only grow.",
+      fields: sizeFields(spec),
+      ...patchSpec(target, sizeOf),
+    },
+    {
+      label: "Migrate",
+      intro: `The VM is on ${status.host ?? "no host"}.`,
+      fields: [
+        { name: "host", label: "Destination", kind: "Host", path: "spec.host", placeholder: "The best host" },
+        {
+          name: "mode",
+          label: "Mode",
+          path: "spec.mode",
+          options: { auto: "Live if possible", live: "Live only", cold: "Cold, with a reboot" },
+        },
+      ],
+      submit: (v) =>
+        create("Migration", { metadata: {}, spec: { virtualMachine: vm, host: v.host || undefined, mode: v.mode } }),
+      equivalent: (v) => cli("migrate", "vm", vm, { to: v.host, mode: v.mode }),
+    },
+    takeSnapshot(vm),
+  ];
+}
+
+const Console = ({ target }) => html`<${Terminal} vm=${target.name} />`;
+
+export const vmViews = {
+  VirtualMachine: {
+    New,
+    Overview,
+    actions,
+    tabs: () => ({ ...(can("edit") && { terminal: ["Terminal", Console] }), snapshots: ["Snapshots", Snapshots] }),
+    deletion: (target, { spec }) => ({
+      danger: `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk and its addresses will be lost. Its snapshots are kept.`,
+      confirm: target.name,
+    }),
+  },
+  VMSnapshot: {
+    actions: (target) => [restore(target.name)],
+    deletion: () => ({ danger: "The copy of the disk will be lost. No VM can be restored from it afterward." }),
+  },
+};

@@ -1,0 +1,60 @@
+import { pageOf } from "./kinds.js";
+
+// The next step for a kind and reason, as [advice, link text, tab]. "*" matches other reasons.
+const remedies = {
+  Tenant: {
+    Blocked: ["Approve the plan, or revert the change that caused it.", "Review the plan", "applies"],
+    Failed: ["Read the log of the last apply. It is retried automatically.", "Open the applies", "applies"],
+    TeardownFailed: ["Read the log of the last apply. It is retried automatically.", "Open the applies", "applies"],
+    Cancelled: ["Start an apply to continue.", "Open the applies", "applies"],
+    Drifted: ["Plan to see the difference, and apply to revert it.", "Open the applies", "applies"],
+    MachinesMissing: ["Register more machines, or scale the node group down.", "Open the node groups"],
+    MachinesUnreachable: ["Check the power and network of the machines.", "Open the machines", "machines"],
+    EtcdUnhealthy: ["Recover the control plane, or restore a snapshot.", "Open the snapshots", "etcd"],
+    SnapshotsFailing: ["Check why the last snapshot failed.", "Open the snapshots", "etcd"],
+    NoControlPlane: ["Add a node group with the control plane role.", "Open the tenant"],
+    Paused: ["Resume the tenant to apply changes.", "Open the tenant"],
+  },
+  Machine: {
+    Unreachable: ["Check its power and network. If its address has changed, edit the address.", "Open the machine"],
+    NoInstallDisk: ["Set spec.installDisk.", "Edit the machine", "yaml"],
+    UpdateFailed: ["Read the machine's logs.", "Open the logs", "logs"],
+  },
+  Host: {
+    Unreachable: ["Check that metald is running and reachable.", "Open the host"],
+    Draining: ["Free capacity on other hosts, or stop the remaining VMs.", "Open the host"],
+  },
+  VirtualMachine: {
+    HostUnreachable: ["Bring its host back. The VM is never started elsewhere automatically.", "Open the VM"],
+    Unschedulable: ["Make it smaller, free capacity, or add a host.", "Open the VM"],
+    NoAddress: ["Add addresses to the pool, or delete unused VMs.", "Open the VM"],
+    RestartRequired: ["Restart it to apply the new size.", "Open the VM"],
+    PoweredOff: ["Restart it, or stop it to accept this state.", "Open the VM"],
+    Lost: ["Restore a snapshot as a new VM, and delete this one.", "Open the snapshots", "snapshots"],
+  },
+  Image: { "*": ["Check the source. To change it, delete the image and add it again.", "Open the image"] },
+  Migration: { "*": ["Fix the cause, delete this migration, and migrate again.", "Open the migration"] },
+  Node: { offline: ["Check that freehold-agent is running and can reach the server.", "Open the node"] },
+  Stream: {
+    node_offline: ["Bring its node back online.", "Open the stream"],
+    invalid_config: ["Correct the configuration.", "Edit the configuration", "config"],
+    fell_back: [
+      "The previous version is running. Correct the new one, or roll back.",
+      "Compare the versions",
+      "versions",
+    ],
+    "*": ["Read its logs. Then correct the configuration, or roll back.", "Open the logs", "logs"],
+  },
+  Rollout: {
+    Paused: ["Resume or cancel it.", "Open the rollout"],
+    NoNodes: ["Label a node, or change the selector.", "Edit the rollout", "yaml"],
+    "*": ["Fix the cause and retry, or publish another version.", "Open the rollout"],
+  },
+};
+
+/** Returns what to do about a summary that needs attention, as `{advice, text, href}`. */
+export function remedy(summary) {
+  const byReason = remedies[summary.kind] ?? {};
+  const [advice, text = "View the details", tab] = byReason[summary.reason] ?? byReason["*"] ?? [];
+  return { advice, text, tab, href: pageOf(summary, tab) };
+}

@@ -1,0 +1,35 @@
+import { createStore } from "./store.js";
+
+/** The current URL. */
+export const route = createStore(new URL(location.href));
+
+export function navigate(url, { replace } = {}) {
+  history[replace ? "replaceState" : "pushState"](null, "", url);
+  route.set(new URL(location.href));
+}
+
+/** Returns the query parameters of the current URL as an object. */
+export const useParams = () => Object.fromEntries(route.use().searchParams);
+
+/** Returns the current URL with some parameters changed. An empty value removes a parameter. */
+export function withParams(params) {
+  const url = new URL(route.get());
+  for (const [name, value] of Object.entries(params)) {
+    if (value) url.searchParams.set(name, value);
+    else url.searchParams.delete(name);
+  }
+  return url.pathname + url.search;
+}
+
+/** Changes filters without a history entry, and returns to the first page. */
+export const setFilters = (params) => navigate(withParams({ ...params, page: "" }), { replace: true });
+
+addEventListener("popstate", () => route.set(new URL(location.href)));
+addEventListener("click", (event) => {
+  const href = event.target.closest?.("a")?.getAttribute("href") ?? "";
+  const modified = event.ctrlKey || event.metaKey || event.shiftKey || event.altKey;
+  if (!modified && !event.defaultPrevented && /^\/(ui\/|docs|\?|$)/.test(href)) {
+    event.preventDefault();
+    navigate(href);
+  }
+});

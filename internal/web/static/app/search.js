@@ -1,0 +1,78 @@
+import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { withQuery } from "./api.js";
+import { pageOf, summaries } from "./kinds.js";
+import { kindAndParent } from "./list.js";
+import { useQuery } from "./live.js";
+import { navigate } from "./router.js";
+import { Icon, Status } from "./ui.js";
+
+/** The global search. "/" and Ctrl+K move the focus to it. */
+export function Search() {
+  const input = useRef();
+  const [text, setText] = useState("");
+  const [active, setActive] = useState(-1);
+  const q = text.trim();
+  const { data } = useQuery(q ? summaries({ q, limit: 8 }) : null, { keep: true });
+  const items = (q && data?.items) || [];
+
+  useEffect(() => {
+    const focus = (event) => {
+      const typing = event.target.closest("input, textarea, select, [contenteditable]");
+      if (!((event.key === "/" && !typing) || (event.key === "k" && (event.ctrlKey || event.metaKey)))) return;
+      event.preventDefault();
+      input.current.focus();
+    };
+    addEventListener("keydown", focus);
+    return () => removeEventListener("keydown", focus);
+  }, []);
+
+  function open(summary) {
+    navigate(summary ? pageOf(summary) : withQuery("/ui/search", { q }));
+    setText("");
+  }
+
+  function onKeyDown(event) {
+    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    if (step) setActive(Math.max(-1, Math.min(items.length - 1, active + step)));
+    else if (event.key === "Enter") open(items[active]);
+    else return;
+    event.preventDefault();
+  }
+
+  return html`
+    <div class="search" role="search">
+      <${Icon} name="search" />
+      <input
+        ref=${input}
+        type="search"
+        role="combobox"
+        aria-label="Search"
+        aria-controls="results"
+        aria-expanded=${items.length > 0}
+        aria-activedescendant=${items[active] && `result-${active}`}
+        placeholder="Search everything"
+        maxlength="200"
+        value=${text}
+        onInput=${(event) => (setText(event.target.value), setActive(-1))}
+        onKeyDown=${onKeyDown}
+      />
+      <kbd aria-hidden="true">/</kbd>
+      <ul
+        id="results"
+        role="listbox"
+        aria-label="Results"
+        hidden=${items.length === 0}
+        onMouseDown=${(event) => event.preventDefault()}
+      >
+        ${items.map(
+          (s, i) => html`
+            <li id="result-${i}" class="row" role="option" aria-selected=${i === active} onClick=${() => open(s)}>
+              <strong>${s.title ?? s.name}</strong><span class="muted">${kindAndParent(s)}</span
+              ><span class="end"><${Status} of=${s} /></span>
+            </li>
+          `,
+        )}
+      </ul>
+    </div>
+  `;
+}

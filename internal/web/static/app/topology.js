@@ -1,0 +1,60 @@
+// Derives the topology, and the impact of losing a host, from summaries.
+import { count, groupBy } from "./format.js";
+import { labels } from "./kinds.js";
+
+/**
+ * Returns the groups of a topology. Each has a `title`, a `host` if it is one, and `members`: its
+ * VMs, machines or nodes. Each member has a `summary`, and the `tenant` and `streams` that run on it.
+ */
+export function buildTopology(summaries) {
+  const all = Object.fromEntries(groupBy(summaries, (s) => s.kind));
+  const { Host = [], VirtualMachine = [], Machine = [], Tenant = [], Node = [], Stream = [] } = all;
+  const tenants = new Map(Tenant.map((s) => [s.name, s]));
+  const streams = groupBy(Stream, (s) => s.parent);
+  const member = (summary) => ({
+    summary,
+    tenant: tenants.get(summary.labels?.[labels.tenant]),
+    // A VM that runs streams is enrolled as a node of the same name.
+    streams: (summary.kind !== "Machine" && streams.get(summary.name)) || [],
+  });
+  const vmNames = new Set(VirtualMachine.map((s) => s.name));
+  const hostNames = new Set(Host.map((s) => s.name));
+  const vms = groupBy(VirtualMachine, (s) => (hostNames.has(s.host) ? s.host : ""));
+  return [
+    ...Host.map((host) => ({ title: host.name, host, members: vms.get(host.name) ?? [] })),
+    { title: "No host", members: vms.get("") ?? [] },
+    { title: "Other machines", members: Machine.filter((s) => s.parent && s.labels?.[labels.provider] !== "atlas") },
+    { title: "Other nodes", members: Node.filter((s) => !vmNames.has(s.name)) },
+  ]
+    .filter((group) => group.host || group.members.length > 0)
+    .map((group) => ({ ...group, members: group.members.map(member) }));
+}
+
+const isControlPlane = (m) => m.summary.labels[labels.role] === "controlplane";
+
+/** Returns what the tenants on a group's host lose with it, as `{tenant, health, text}`. */
+export function tenantImpact(groups, group) {
+  const everywhere = groups.flatMap((g) => g.members);
+  const tenants = new Set(group.members.map((m) => m.tenant).filter(Boolean));
+  return [...tenants].map((tenant) => {
+    const members = everywhere.filter((m) => m.tenant === tenant);
+    const planes = members.filter(isControlPlane);
+    const workers = members.filter((m) => !isControlPlane(m));
+    const lost = (list) => list.filter((m) => group.members.includes(m)).length;
+    const remaining = planes.filter(
+      (m) => !group.members.includes(m) && !["failing", "idle"].includes(m.summary.health),
+    );
+    const quorum = remaining.length > planes.length / 2;
+    const losses = [
+      [planes, "control plane"],
+      [workers, "worker"],
+    ]
+      .filter(([list]) => lost(list))
+      .map(([list, noun]) => `${lost(list)} of ${count(list.length, noun)}`);
+    return {
+      tenant,
+      health: quorum ? "warning" : "failing",
+      text: `loses ${losses.join(" and ")}; ${quorum ? "etcd keeps its quorum" : "etcd has no quorum, so the Kubernetes API is down"}`,
+    };
+  });
+}

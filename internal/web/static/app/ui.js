@@ -1,0 +1,217 @@
+// Presentational components. All text is rendered as text nodes, never as HTML.
+import { h, html, icons, structuredPatch, useEffect, useState } from "../lib/core.js";
+import { capitalize, duration, label } from "./format.js";
+import { pageOf } from "./kinds.js";
+import { connected } from "./live.js";
+import { withParams } from "./router.js";
+import { createStore, toast } from "./store.js";
+
+export const Icon = ({ name }) =>
+  html`<svg class="icon" viewBox="0 0 24 24" aria-hidden="true">
+    ${icons[name].map(([tag, props]) => h(tag, props))}
+  </svg>`;
+
+/** The icon of each health value, most urgent first. */
+export const healthIcons = {
+  failing: "circle-exclamation-point",
+  warning: "triangle-exclamation-point",
+  progressing: "loader-circle",
+  healthy: "circle-check",
+  idle: "circle-minus",
+};
+
+export const Badge = ({ health, children }) =>
+  html`<span class="badge ${health}"><${Icon} name=${healthIcons[health]} />${children ?? label(health)}</span>`;
+
+/** The health of a summary, labeled with its reason. */
+export const Status = ({ of }) =>
+  html`<${Badge} health=${of.health}>${label(of.reason || (of.health === "healthy" ? "ready" : of.health))}<//>`;
+
+export const ObjectLink = ({ to, tab }) =>
+  to.name ? html`<a href=${pageOf(to, tab)}>${to.title || to.name}</a>` : null;
+
+export const link = (kind, name, parent) => name && html`<${ObjectLink} to=${{ kind, name, parent }} />`;
+
+const clock = createStore(Date.now());
+setInterval(() => document.hidden || clock.set(Date.now()), 5000);
+
+/** A time relative to now. With `age`, it omits "ago". */
+export function Time({ value, age }) {
+  clock.use();
+  const date = new Date(value);
+  if (!(date > 0)) return null;
+  const seconds = (Date.now() - date) / 1000;
+  const text = age ? duration(seconds) : seconds < -60 ? `in ${duration(-seconds)}` : `${duration(seconds)} ago`;
+  return html`<time datetime=${value} title=${date.toLocaleString()}>${text}</time>`;
+}
+
+export const time = (value) => value && html`<${Time} value=${value} />`;
+
+export function Page({ title, status, crumbs = [], description, actions, children }) {
+  useEffect(() => void (document.title = `${title} · Freehold`), [title]);
+  return html`
+    <header class="page-header">
+      <div>
+        ${crumbs.length > 0 && html`<nav class="crumbs" aria-label="Breadcrumbs">${crumbs.map(([text, href]) => html`<a href=${href}>${text}</a>`)}</nav>`}
+        <div class="row">
+          <h1>${title}</h1>
+          ${status}
+        </div>
+        ${description && html`<p class="muted">${description}</p>`}
+      </div>
+      <div class="row">${actions}</div>
+    </header>
+    ${children}
+  `;
+}
+
+export const Card = ({ title, actions, children }) => html`
+  <section class="card">
+    ${
+      title &&
+      html`<header>
+        <h2>${title}</h2>
+        <div class="row">${actions}</div>
+      </header>`
+    }
+    ${children}
+  </section>
+`;
+
+export const Empty = ({ children }) => html`<div class="empty">${children}</div>`;
+
+export const Notice = ({ health = "failing", action, children }) => html`
+  <div class="notice ${health}" role=${health === "failing" ? "alert" : "status"}>
+    <${Icon} name=${healthIcons[health]} />
+    <div>${children}</div>
+    ${action}
+  </div>
+`;
+
+/** Renders `children(data)` for the result of useQuery, and its error unless the connection is lost. */
+export function Loaded({ query: { data, error }, children }) {
+  const online = connected.use();
+  return html`
+    ${error && (online || data === undefined) && html`<${Notice}>${capitalize(error.message)}<//>`}
+    ${data === undefined ? !error && html`<div class="empty loading">Loading…</div>` : children(data)}
+  `;
+}
+
+/** `columns` is a list of [heading, row => content]. Falsy entries are skipped. */
+export function Table({ columns, rows, rowKey, empty }) {
+  if (rows.length === 0) return html`<${Empty}>${empty}<//>`;
+  columns = columns.filter(Boolean);
+  return html`
+    <div class="scroll" tabindex="0">
+      <table>
+        <thead>
+          <tr>
+            ${columns.map(([name]) => (name ? html`<th scope="col">${name}</th>` : html`<td></td>`))}
+          </tr>
+        </thead>
+        <tbody>
+          ${rows.map(
+            (row, i) =>
+              html`<tr key=${rowKey?.(row) ?? i}>
+                ${columns.map(([name, cell]) => html`<td data-column=${name}>${cell(row)}</td>`)}
+              </tr>`,
+          )}
+        </tbody>
+      </table>
+    </div>
+  `;
+}
+
+export const pageNumber = (params) => Math.min(Math.max(1, parseInt(params.page) || 1), 1e6);
+
+export function Pager({ page, size, total }) {
+  if (total <= size && page === 1) return null;
+  const last = Math.max(1, Math.ceil(total / size));
+  const step = (text, to, enabled) =>
+    html`<a class="button" role="link" aria-disabled=${!enabled} href=${enabled ? withParams({ page: to }) : undefined}
+      >${text}</a
+    >`;
+  return html`
+    <nav class="pager" aria-label="Pages">
+      <span class="muted">Page ${page} of ${last}, ${total.toLocaleString("en")} in total</span>
+      ${step("Previous", Math.min(page - 1, last), page > 1)} ${step("Next", page + 1, page < last)}
+    </nav>
+  `;
+}
+
+/** A list of names and values. Entries without a value are skipped. */
+export const Facts = ({ of }) => html`
+  <dl class="facts">
+    ${Object.entries(of).map(
+      ([name, value]) =>
+        (value || value === 0) &&
+        html`<div>
+          <dt>${name}</dt>
+          <dd>${value}</dd>
+        </div>`,
+    )}
+  </dl>
+`;
+
+export const tags = (labels) =>
+  Object.keys(labels ?? {}).length > 0 &&
+  html`<span class="tags">${Object.entries(labels).map(([name, value]) => html`<code>${name}=${value}</code>`)}</span>`;
+
+/** A bar for `value` of `max`. With `limit`, its color warns as it fills up. */
+export function Bar({ name, value = 0, max, format = String, limit }) {
+  const share = max ? value / max : 0;
+  const health = limit && share >= 0.95 ? "failing" : limit && share >= 0.8 ? "warning" : "progressing";
+  return html`
+    <div class="bar ${health}">
+      <div><span>${name}</span><span class="muted">${format(value)} of ${format(max ?? 0)}</span></div>
+      <progress aria-label=${name} value=${value} max=${max || 1}></progress>
+    </div>
+  `;
+}
+
+/** A sequence of steps, of which the one at index `current` is in progress. */
+export const Steps = ({ steps, current, failed }) => html`
+  <ol class="steps">
+    ${steps.map((step, i) => {
+      const health = i < current ? "healthy" : i > current ? "idle" : failed ? "failing" : "progressing";
+      return html`<li aria-current=${i === current ? "step" : undefined}><${Badge} health=${health}>${step}<//></li>`;
+    })}
+  </ol>
+`;
+
+export function Code({ text }) {
+  const [copied, setCopied] = useState();
+  const copy = () =>
+    navigator.clipboard.writeText(text).then(
+      () => setCopied(text),
+      (error) => toast(error.message, "failing"),
+    );
+  return html`
+    <div class="code">
+      <pre tabindex="0">${text}</pre>
+      ${navigator.clipboard && html`<button type="button" class="small" onClick=${copy}>${copied === text ? "Copied" : "Copy"}</button>`}
+    </div>
+  `;
+}
+
+/** Shows a unified diff, or the difference between the texts `before` and `after`. */
+export function Diff({ unified, before, after }) {
+  const lines = unified?.trimEnd().split("\n") ??
+    structuredPatch("", "", before, after, "", "", { timeout: 1000 })?.hunks.flatMap((hunk) => [
+      `@@ line ${hunk.newStart}`,
+      ...hunk.lines,
+    ]) ?? ["The difference is too large to show."];
+  if (lines.length === 0) return html`<${Empty}>No differences.<//>`;
+  const classes = { "+": "added", "-": "removed", "@": "muted" };
+  return html`<pre class="diff" tabindex="0">
+${lines.map((line) => line[0] !== "\\" && html`<div class=${classes[line[0]]}>${line}</div>`)}</pre>`;
+}
+
+/** Content that is rendered only while it is expanded. */
+export function Disclosure({ summary, open: initial = false, children }) {
+  const [open, setOpen] = useState(initial);
+  return html`<details open=${open} onToggle=${(e) => setOpen(e.target.open)}>
+    <summary>${summary}</summary>
+    ${open && children}
+  </details>`;
+}

@@ -1,0 +1,73 @@
+import { html, useRef, useState } from "../lib/core.js";
+import { api, path } from "./api.js";
+import { Chart } from "./chart.js";
+import { bytes, number, sum } from "./format.js";
+import { delay, useStream } from "./live.js";
+
+const maxPoints = 150;
+
+/** Graphs the combined usage of running VMs. The server keeps no history, so it starts empty. */
+export function Usage({ vms }) {
+  const [points, setPoints] = useState([]);
+  const names = useRef();
+  names.current = vms;
+  useStream(async (signal) => {
+    let previous = new Map();
+    while (!signal.aborted) {
+      const samples = new Map();
+      for (const vm of names.current) {
+        const usage = signal.aborted ? null : await api.get(path`/virtual-machines/${vm}/usage`).catch(() => null);
+        if (usage) samples.set(vm, { ...usage, time: Date.now() / 1000 });
+      }
+      const pairs = [...samples].filter(([vm]) => previous.has(vm)).map(([vm, sample]) => [previous.get(vm), sample]);
+      // Counters restart when a VM starts or moves.
+      const rate = (counter) => sum(pairs, ([a, b]) => Math.max(0, counter(b) - counter(a) || 0) / (b.time - a.time));
+      const point = {
+        time: Date.now() / 1000,
+        cpu: rate((u) => u.cpu_seconds),
+        memory: sum([...samples.values()], (u) => u.memory_bytes),
+        read: rate((u) => u.disk?.read_bytes),
+        written: rate((u) => u.disk?.write_bytes),
+        received: rate((u) => u.network?.received_bytes),
+        sent: rate((u) => u.network?.sent_bytes),
+      };
+      if (pairs.length > 0) setPoints((old) => [...old, point].slice(-maxPoints));
+      previous = samples;
+      await delay(Math.max(2000, 200 * samples.size), signal);
+    }
+  }, []);
+  const of = (name) => points.map((point) => point[name]);
+  const perSecond = (n) => `${bytes(n)}/s`;
+  return html`
+    <div class="grid">
+      <${Chart} title="CPU" times=${of("time")} format=${number} series=${[["CPUs in use", "blue", of("cpu")]]} />
+      <${Chart}
+        title="Memory"
+        times=${of("time")}
+        binary
+        format=${bytes}
+        series=${[["In use", "blue", of("memory")]]}
+      />
+      <${Chart}
+        title="Disk"
+        times=${of("time")}
+        binary
+        format=${perSecond}
+        series=${[
+          ["Read", "blue", of("read")],
+          ["Written", "green", of("written")],
+        ]}
+      />
+      <${Chart}
+        title="Network"
+        times=${of("time")}
+        binary
+        format=${perSecond}
+        series=${[
+          ["Received", "blue", of("received")],
+          ["Sent", "green", of("sent")],
+        ]}
+      />
+    </div>
+  `;
+}
