@@ -15,15 +15,17 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// connectTo returns both ends of a TCP connection to an address of the other namespace.
+// connectTo returns both ends of a TCP connection to an address of the other namespace. It uses a
+// new port each time, because a process that a parallel test forks can keep a closed listener open.
 func (n *namespace) connectTo(t *testing.T, other *namespace, address string) (client, server net.Conn) {
 	t.Helper()
 	var l net.Listener
-	if err := other.do(func() (err error) { l, err = net.Listen("tcp", ":7"); return err }); err != nil {
+	if err := other.do(func() (err error) { l, err = net.Listen("tcp", ":0"); return err }); err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	client, err := n.dial(t.Context(), "tcp", net.JoinHostPort(address, "7"))
+	_, port, _ := net.SplitHostPort(l.Addr().String())
+	client, err := n.dial(t.Context(), "tcp", net.JoinHostPort(address, port))
 	if err == nil {
 		server, err = l.Accept()
 	}
