@@ -25,6 +25,7 @@ type Summary struct {
 	Title   string            `json:"title,omitempty" doc:"A more readable name, such as a machine's hostname."`
 	Labels  map[string]string `json:"labels,omitempty"`
 	Host    string            `json:"host,omitempty" doc:"The host of a virtual machine."`
+	Node    string            `json:"node,omitempty" doc:"The stream node that a virtual machine is enrolled as."`
 	Address string            `json:"address,omitempty" doc:"The network address of a machine, host or virtual machine."`
 
 	Health  Health    `json:"health" enum:"failing,warning,progressing,healthy,idle"`

@@ -60,7 +60,7 @@ func TestSummaries(t *testing.T) {
 	s := servertest.New(t)
 	putTenant(t, s, "a", meta.ConditionTrue, "")
 	putTenant(t, s, "b", meta.ConditionFalse, "Applying")
-	putTenant(t, s, "c", meta.ConditionFalse, "Failed")
+	putTenant(t, s, "c", meta.ConditionFalse, "NoControlPlane")
 	servertest.Put(t, s, hub.Nodes, "edge", func(n *hub.Node) { n.Status.Presence = hubv1.PresenceOffline })
 	for query, want := range map[string]string{
 		"kind=Tenant":                        "a b c",
@@ -83,9 +83,9 @@ func TestSummaries(t *testing.T) {
 		}
 	}
 
-	putTenant(t, s, "b", meta.ConditionFalse, "Failed")
+	putTenant(t, s, "b", meta.ConditionFalse, "NoControlPlane")
 	servertest.Remove(t, s, cloud.Tenants, "c")
-	list, got := summaries(t, s, s.Token, "kind=Tenant&health=failing&table=true")
+	list, got := summaries(t, s, s.Token, "kind=Tenant&health=warning&table=true")
 	if counts := list.Counts["Tenant"]; got != "b" || len(counts) != 2 || counts[meta.HealthHealthy] != 1 || list.Items[0].Cells[0] != "b" {
 		t.Errorf("after the changes: %+v", list)
 	}

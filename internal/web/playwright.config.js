@@ -6,10 +6,10 @@ export default defineConfig({
   reporter: "list",
   workers: 1,
   timeout: 300_000,
-  expect: { timeout: +process.env.T || 90_000 },
+  expect: { timeout: 90_000 },
   use: {
     viewport: { width: 1360, height: 860 },
-    actionTimeout: +process.env.T || 60_000,
+    actionTimeout: 60_000,
     reducedMotion: "reduce",
     screenshot: "only-on-failure",
     launchOptions: { executablePath: process.env.FREEHOLD_CHROMIUM },

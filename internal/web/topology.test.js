@@ -41,7 +41,7 @@ test("streams are shown on the VM that is their node", () => {
   ]);
   const groups = buildTopology([
     { kind: "Host", name: "h1" },
-    { kind: "VirtualMachine", name: "web", host: "h1" },
+    { kind: "VirtualMachine", name: "web", host: "h1", node: "web" },
     ...nodes,
   ]);
   const streams = groups.map((g) => [g.title, ...g.members.flatMap((m) => m.streams.map((s) => s.name))]);

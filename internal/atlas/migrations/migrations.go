@@ -50,7 +50,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 			},
 		},
 		GenerateName: func(c *change) (string, error) { return generateName(c.Input.Spec.VirtualMachine), nil },
-		Summarize:    func(m *atlasv1.Migration, s *meta.Summary) { atlas.SummarizeProgress(m.Status.Progress, s) },
+		Summarize:    summarize,
 		Default: func(_ context.Context, c *change) error {
 			c.New.Spec.Mode = cmp.Or(c.New.Spec.Mode, atlasv1.MigrationAuto)
 			return nil
@@ -209,4 +209,11 @@ func report(s *atlasv1.MigrationStatus, phase atlasv1.MigrationPhase, message st
 func fail(s *atlasv1.MigrationStatus, reason, message string) {
 	report(s, atlasv1.MigrationFailed, message)
 	atlas.SetCondition(&s.Readiness, meta.ConditionStalled, true, reason, message)
+}
+
+func summarize(m *atlasv1.Migration, s *meta.Summary) {
+	atlas.SummarizeProgress(m.Status.Progress, s)
+	if s.Reason == reasonCanceled {
+		s.Health = meta.HealthIdle
+	}
 }

@@ -160,6 +160,9 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 
 func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 	s.Host = vm.Status.Host
+	if vm.Spec.StreamNode {
+		s.Node = s.Name
+	}
 	if vm.Status.PublicIPv4.IsValid() {
 		s.Address = vm.Status.PublicIPv4.String()
 	}

@@ -161,6 +161,9 @@ func addressOf(m *cloud.Machine) (cloudv1.MachineAddress, bool) {
 func summarizeMachine(m *cloudv1.Machine, s *meta.Summary) {
 	s.Address = m.Spec.ManagementAddress
 	s.Title = cmp.Or(m.Status.Network.Hostname, s.Address)
+	if s.Reason == "NotHealthy" && m.Status.Connected && m.Status.LastError != "" {
+		s.Health = meta.HealthWarning
+	}
 	if since := m.Status.DisconnectedAt; since != nil && s.Health == meta.HealthIdle {
 		summary.Raise(s, meta.HealthWarning, meta.Condition{Reason: "Unreachable", Message: m.Status.LastError, LastTransitionTime: *since})
 	}

@@ -34,15 +34,17 @@ var TenantInfo = &resource.Info{
 	},
 	AdminDeleteFlags: []string{flagKeepCluster},
 	Health: summary.Rules{
-		cloudv1.ConditionBlocked: meta.HealthFailing, cloudv1.ConditionMachinesUnreachable: meta.HealthFailing,
-		cloudv1.ConditionEtcdUnhealthy: meta.HealthFailing, "Failed": meta.HealthFailing,
-		"TeardownFailed": meta.HealthFailing, "ManifestsFailed": meta.HealthFailing,
-		"NotRenderable": meta.HealthFailing, "InternalError": meta.HealthFailing,
-		cloudv1.ConditionMachinesMissing: meta.HealthWarning, cloudv1.ConditionAPINotReady: meta.HealthWarning,
-		cloudv1.ConditionCNIMissing: meta.HealthWarning, cloudv1.ConditionDrifted: meta.HealthWarning,
-		cloudv1.ConditionCAExpiring: meta.HealthWarning, cloudv1.ConditionSnapshotsFailing: meta.HealthWarning,
-		cloudv1.ConditionPaused: meta.HealthWarning, "NoControlPlane": meta.HealthWarning,
-		"Cancelled": meta.HealthWarning,
+		cloudv1.ConditionBlocked:             meta.HealthFailing,
+		cloudv1.ConditionEtcdUnhealthy:       meta.HealthFailing,
+		cloudv1.ConditionMachinesUnreachable: meta.HealthFailing,
+		cloudv1.ConditionAPINotReady:         meta.HealthWarning,
+		cloudv1.ConditionCAExpiring:          meta.HealthWarning,
+		cloudv1.ConditionCNIMissing:          meta.HealthWarning,
+		cloudv1.ConditionDrifted:             meta.HealthWarning,
+		cloudv1.ConditionMachinesMissing:     meta.HealthWarning,
+		cloudv1.ConditionPaused:              meta.HealthWarning,
+		cloudv1.ConditionSnapshotsFailing:    meta.HealthWarning,
+		"NoControlPlane":                     meta.HealthWarning,
 	},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
@@ -66,6 +68,7 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		AfterWrite: afterTenantWrite,
 		Snapshot:   snapshotTenant,
 		Redact:     redactTenant,
+		Summarize:  summarizeTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
@@ -167,4 +170,19 @@ func invalidateReady[S, T any](_ context.Context, c *resource.Change[S, T]) erro
 		return nil
 	}
 	return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), cmp.Or(c.Parent, c.Name))
+}
+
+// summarizeTenant adds the failures of applies and updates, which the Ready condition may not show.
+func summarizeTenant(t *cloudv1.Tenant, s *meta.Summary) {
+	for _, c := range t.Status.Conditions {
+		if c.Type != cloudv1.ConditionApplied && c.Type != cloudv1.ConditionUpdating {
+			continue
+		}
+		switch c.Reason {
+		case "Failed", "TeardownFailed", "ManifestsFailed", "NotRenderable", "InternalError", "Stopped":
+			summary.Raise(s, meta.HealthFailing, c)
+		case "Cancelled", "RemovalWaits", "TeardownWaits", "NotCompared", "NotSettled":
+			summary.Raise(s, meta.HealthWarning, c)
+		}
+	}
 }

@@ -14,7 +14,8 @@ func (r Registry) Summaries() []summary.Source {
 	for _, kind := range r {
 		k := kind.Describe()
 		sources = append(sources, summary.Source{
-			Kind: k.Kind, StoredKind: k.Storage.Name, Access: k.readRole(), Columns: k.columns(), Summarize: kind.summarize,
+			Kind: k.Kind, StoredKind: k.Storage.Name, Access: k.readRole(), Columns: k.columns(),
+			NewestFirst: k.NewestFirst, Summarize: kind.summarize,
 		})
 	}
 	return sources

@@ -17,6 +17,8 @@ type Source struct {
 	// Access is required to see the kind.
 	Access  rest.Access
 	Columns []meta.Column
+	// NewestFirst is the default order of the kind's table.
+	NewestFirst bool
 	// Summarize returns the summary of an object, without its kind and cells, and the value that
 	// the columns are evaluated on. Neither may contain secrets. A nil summary omits the object.
 	Summarize func(store.Reader, *store.Object) (*meta.Summary, any, error)

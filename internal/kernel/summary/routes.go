@@ -61,7 +61,7 @@ type listInput struct {
 	Host   string        `query:"host" doc:"Match only virtual machines on this host."`
 	Health []meta.Health `query:"health" enum:"failing,warning,progressing,healthy,idle" doc:"Comma-separated health values. By default, all."`
 	Search string        `query:"q" maxLength:"200" doc:"Words that must all occur in the name, parent, title, host, address or labels, in any case."`
-	Sort   string        `query:"sort" enum:"name,health,created,updated" default:"name" doc:"The order. The most urgent health and the latest time come first."`
+	Sort   string        `query:"sort" enum:"name,health,created,updated" doc:"The order. The most urgent health and the latest time come first. The default is name, or the kind's own order in a table."`
 	Table  bool          `query:"table" doc:"Also return columns and cells. Requires exactly one kind."`
 }
 
@@ -75,6 +75,9 @@ func (s *server) list(ctx context.Context, in *listInput) (*listOutput, error) {
 	sources, err := s.selectSources(ctx, in)
 	if err != nil {
 		return nil, err
+	}
+	if in.Table && in.Sort == "" && sources[in.Kinds[0]].NewestFirst {
+		in.Sort = "created"
 	}
 	words := strings.Fields(strings.ToLower(in.Search))
 	matches := func(e *entry) bool {

@@ -44,5 +44,5 @@ func (s *sandbox) consoleLogin(ctx context.Context, generated string) (string, e
 	if current := bcrypt.CompareHashAndPassword([]byte(hash), []byte(generated)) == nil; current {
 		return line + generated, atomicfile.Write(s.config.Data.Join(passwordFile), []byte(generated), 0o600)
 	}
-	return line + "as you set it; to reset it, stop the sandbox and run: freehold reset-password --data " + fspath.Quote(string(s.config.Data)), nil
+	return line + "unchanged; to reset it, stop the sandbox and run: freehold reset-password --data " + fspath.Quote(string(s.config.Data)), nil
 }

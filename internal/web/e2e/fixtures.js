@@ -99,6 +99,8 @@ class Console {
   }
 
   async click(name) {
+    // The queries of a page can still be running when its object is deleted.
+    if (name === "Delete") this.expectedErrors.push(/status of 404/);
     const scope = (await this.dialog.count()) ? this.dialog : this.page;
     await scope.getByRole("button", { name, exact: true }).click();
   }

@@ -74,29 +74,6 @@ test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui 
   await expect(page.getByRole("log")).not.toContainText("No output yet");
 });
 
-test("a plan that destroys resources is approved", async ({ page, ui, sandbox }) => {
-  // An older state lists a machine that has since left the tenant.
-  const { items } = JSON.parse(await sandbox.cli("get state-versions -t prod -o json"));
-  const version = Math.max(...items.map((item) => item.metadata.name));
-  await ui.logIn("/ui/node-groups/prod/prod-worker");
-  await ui.click("Scale");
-  await ui.dialog.getByRole("combobox").first().waitFor();
-  const member = await ui.dialog.getByRole("combobox").evaluateAll((all) => all.findIndex((select) => select.value));
-  await ui.dialog.getByRole("combobox").nth(member).selectOption("Not used");
-  await ui.click("Scale");
-  await expect(ui.dialog).toBeHidden();
-  await sandbox.cli("wait tenant/prod");
-  await sandbox.cli(`rollback tenant prod --to-state-version ${version}`);
-
-  await page.goto("/");
-  await page.getByRole("link", { name: "Review the plan" }).click();
-  await expect(ui.card("Latest apply")).toContainText("Needs approval");
-  await ui.review("tenant-blocked");
-  await ui.act("Approve plan", { "Type prod to confirm": "prod" });
-  await expect(ui.card("Latest apply")).toContainText(/Succeeded.*Approved by\s*admin/s);
-  await ui.expectStatus("Ready");
-});
-
 test("a VM is created, and its terminal works", async ({ page, ui }) => {
   await ui.logIn("/ui/new/virtual-machines");
   await ui.fill({ Name: "web", Image: "sandbox", "Memory (MiB)": "128", "Disk (MiB)": "512" });
@@ -168,7 +145,7 @@ test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
 
 test("a tenant runs on VMs, and the topology shows what a host's loss affects", async ({ page, ui, sandbox }) => {
   await sandbox.cli(
-    "rollout start telemetry -f -",
+    "rollout start telemetry --selector= -f -",
     "input:\n  generate: {interval: 50ms, mapping: root = 1}\noutput:\n  drop: {}\n",
   );
   await ui.logIn("/ui/new/tenants");
@@ -192,6 +169,49 @@ test("a tenant runs on VMs, and the topology shows what a host's loss affects", 
     `/ui/hosts/${host}`,
     "/ui/virtual-machines",
   ]);
+});
+
+test("a plan that destroys resources is approved", async ({ page, ui, sandbox }) => {
+  // Replace the worker's VM with one in another network, which OpenTofu cannot change in place.
+  const { metadata, spec } = JSON.parse(await sandbox.cli("get vm lab-worker-0 -o json"));
+  await ui.logIn("/ui/tenants/lab");
+  await ui.act("Pause");
+  await ui.expectStatus("Paused");
+  await sandbox.cli("delete vm lab-worker-0");
+  const vm = {
+    kind: "VirtualMachine",
+    metadata: { name: metadata.name, labels: metadata.labels },
+    spec: { ...spec, userData: undefined, network: { name: "other" } },
+  };
+  await sandbox.cli("apply -f -", JSON.stringify(vm));
+  await ui.act("Resume");
+
+  await expect
+    .poll(() => sandbox.cli("get machines -t lab -o jsonpath={.items[*].status.disconnectedAt}"))
+    .not.toBe("");
+
+  // Cause applies: the first one adopts the VM, and the next one plans to replace it.
+  const change = (hostSelector) =>
+    sandbox.cli(
+      `patch node-group lab-worker -t lab -p ${JSON.stringify({ spec: { providerConfig: { hostSelector } } })}`,
+    );
+  const changed = new Set();
+  await expect
+    .poll(async () => {
+      const [{ metadata, status }] = JSON.parse(await sandbox.cli("get applies -t lab -o json")).items;
+      if (status.result === "succeeded" && !changed.has(metadata.name))
+        await change(`!key${changed.add(metadata.name).size}`);
+      return status.result;
+    })
+    .toBe("blocked");
+
+  await page.goto("/");
+  await page.getByRole("link", { name: "Review the plan" }).click();
+  await expect(ui.card("Latest apply")).toContainText("Needs approval");
+  await ui.review("tenant-blocked");
+  await ui.act("Approve plan", { "Type lab to confirm": "lab" });
+  await expect(page.getByRole("row", { name: "approved by admin" })).toContainText("Succeeded");
+  expect(await sandbox.cli("get vm lab-worker-0 -o jsonpath={.spec.network.name}")).toBe(spec.network.name);
 });
 
 test("the view role can change nothing", async ({ page, ui, sandbox }) => {
@@ -279,7 +299,7 @@ test("the overview explains failures in every layer", async ({ page, ui, sandbox
 
   await page.goto("/ui/virtual-machines/huge");
   await ui.act("Delete", { "Type huge to confirm": "hug" });
-  await expect(ui.dialog).toContainText(/disk and its addresses will be lost.*Does not match/s);
+  await expect(ui.dialog).toContainText(/disk will be lost.*Does not match/s);
   await ui.review("delete");
   await ui.fill({ "Type huge to confirm": "huge" });
   await ui.click("Delete");

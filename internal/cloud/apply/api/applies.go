@@ -36,6 +36,11 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 				{Name: "ERROR", JSONPath: "{.status.error}", Wide: true},
 			},
 		},
+		Summarize: func(_ *meta.Resource[struct{}, cloudv1.Apply], s *meta.Summary) {
+			if s.Health == meta.HealthFailing {
+				s.Health = meta.HealthIdle // it has ended, and the tenant reports whether the problem remains
+			}
+		},
 		Convert: func(obj meta.Resource[struct{}, cloudv1.Apply]) any { return wireApply(obj) },
 	}
 }

@@ -57,7 +57,7 @@ export async function joinInstructions(noun) {
   const { fingerprint } = await api.get("/status");
   const loopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
   return (join, flags, start) => html`
-    <p>Run this on the ${noun} as root:</p>
+    <p>Run this on the ${noun}${noun === "host" && " as root"}:</p>
     <${Code} text=${`${command(...join, { server: location.origin, ...flags, fingerprint })}\n${start}`} />
     ${loopback && html`<p class="muted">On another machine, replace ${location.host} with an address that it can reach.</p>`}
     ${secretNotice}

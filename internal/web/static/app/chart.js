@@ -25,8 +25,8 @@ export function Chart({ title, times, series, format, binary }) {
       ...size(),
       cursor: { y: false, drag: { x: false } },
       scales: {
-        x: { range: (_, min, max) => [Math.min(min, max - 120), max] },
-        y: { range: (_, min, max) => [0, Math.max(max * 1.15, binary ? 1024 : 0.1)] },
+        x: { range: ({ data: [x] }) => (x.length ? [Math.min(x[0], x.at(-1) - 120), x.at(-1)] : [null, null]) },
+        y: { range: (_, min, max) => [0, Math.max(max * 1.15, binary ? 1024 : 1)] },
       },
       axes: [
         { ...axis, space: 80, size: 28, values: (_, ticks) => ticks.map(clock) },

@@ -2,7 +2,7 @@ import { html, useEffect, useRef, useState } from "../lib/core.js";
 import { concerns, Fields, initialValues, useSubmit } from "./form.js";
 import { capitalize } from "./format.js";
 import { delay, useTask } from "./live.js";
-import { Card, Code, Diff, Notice } from "./ui.js";
+import { Card, Diff, Equivalent, Notice } from "./ui.js";
 
 /** A YAML editor that marks `problems`, each with a `message` and optionally a `line`, `column` and `warning`. */
 function CodeEditor({ name, value, onChange, problems, readOnly }) {
@@ -121,13 +121,14 @@ export function SourceEditor({
     if (next) drafts.set(id, { ...next, values });
     else drafts.delete(id);
     storeDraft(next);
-    setEffects();
   }
 
   function onChange(text) {
     setDraft(text === source ? undefined : { text, base: draft?.base ?? source });
     if (error) clear();
   }
+
+  useEffect(() => draft && setDraft(draft), [values]);
 
   useEffect(() => {
     const warn = (event) => dirty && event.preventDefault();
@@ -184,14 +185,14 @@ export function SourceEditor({
       </div>
       ${error && !error.causes?.length && !conflict && html`<${Notice}>${capitalize(error.message)}<//>`}
       ${dirty && !creating && html`<${Card} title="Your changes"><${Diff} before=${source} after=${text} /><//>`}
-      ${effects}
+      ${effects?.text === text && effects.values === values && effects.content}
       ${
         !readOnly &&
         html`
-          ${equivalent && html`<div class="equivalent"><span class="muted">Equivalent</span><${Code} text=${equivalent(text, values)} /></div>`}
+          ${equivalent && html`<${Equivalent} text=${equivalent(text, values)} />`}
           <div class="buttons">
             ${dirty && html`<button type="button" onClick=${() => (setDraft(), clear())}>Discard changes</button>`}
-            ${preview && html`<button type="button" onClick=${() => run(async () => setEffects(await preview(text, values)))}>Dry run</button>`}
+            ${preview && html`<button type="button" onClick=${() => run(async () => setEffects({ text, values, content: await preview(text, values) }))}>Dry run</button>`}
             <button class="primary" aria-busy=${busy} disabled=${conflict || (!dirty && !creating)}>
               ${saveLabel}
             </button>

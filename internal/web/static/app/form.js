@@ -1,16 +1,16 @@
 // Declarative forms, and the dialogs and buttons that open them.
-import { html, useEffect, useId, useLayoutEffect, useRef, useState } from "../lib/core.js";
+import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "../lib/core.js";
 import { fieldError, listAll } from "./api.js";
 import { capitalize, words } from "./format.js";
 import { refresh, useQuery } from "./live.js";
 import { route } from "./router.js";
 import { can, createStore, toast } from "./store.js";
-import { Bar, Code, Icon, Notice } from "./ui.js";
+import { Bar, Equivalent, Icon, Notice } from "./ui.js";
 
 /** A select of the objects of a kind. */
-function ObjectSelect({ field: { kind, filter, placeholder }, ...props }) {
-  const { data = [] } = useQuery(`options:${kind}:${JSON.stringify(filter)}`, {
-    load: () => listAll("/summaries", { kind, ...filter }),
+function ObjectSelect({ field: { kind, placeholder }, ...props }) {
+  const { data = [] } = useQuery(`options:${kind}`, {
+    load: () => listAll("/summaries", { kind }),
   });
   const names = new Map(data.map((s) => [s.name, s.title ?? s.name]));
   if (props.value && !names.has(props.value)) names.set(props.value, props.value);
@@ -83,24 +83,32 @@ export const concerns = (field, cause) =>
     .some((p) => cause.field === p || [".", "["].some((s) => cause.field?.startsWith(p + s)));
 
 /** Renders the fields whose `when(values)` holds, each with its errors. */
-export const Fields = ({ fields, values, setValues, error }) => html`
-  <div class="fields">
-    ${fields.map(
-      (field) =>
-        (field.when?.(values) ?? true) &&
-        html`<${Field}
-          key=${field.name}
-          field=${field}
-          value=${values[field.name]}
-          error=${error?.causes
-            ?.filter((cause) => concerns(field, cause))
-            .map((cause) => cause.message)
-            .join("; ")}
-          onChange=${(value) => setValues((old) => ({ ...old, [field.name]: value }))}
-        />`,
-    )}
-  </div>
-`;
+export function Fields({ fields, values, setValues, error }) {
+  // An error no longer applies to a field that has been changed since.
+  const rejected = useMemo(() => values, [error]);
+  const errorOf = (field) =>
+    values[field.name] === rejected[field.name]
+      ? error?.causes
+          ?.filter((cause) => concerns(field, cause))
+          .map((cause) => cause.message)
+          .join("; ")
+      : undefined;
+  return html`
+    <div class="fields">
+      ${fields.map(
+        (field) =>
+          (field.when?.(values) ?? true) &&
+          html`<${Field}
+            key=${field.name}
+            field=${field}
+            value=${values[field.name]}
+            error=${errorOf(field)}
+            onChange=${(value) => setValues((old) => ({ ...old, [field.name]: value }))}
+          />`,
+      )}
+    </div>
+  `;
+}
 
 /** Returns `{busy, error, run}`. `run(task)` runs one task at a time, and moves the focus to its error. */
 export function useSubmit(form) {
@@ -164,7 +172,7 @@ export function Form({ intro, danger, confirm, fields = [], submit, submitLabel,
     <form class="form" ref=${form} onSubmit=${onSubmit}>
       ${intro && html`<div>${intro}</div>`} ${danger && html`<${Notice} health="warning">${danger}<//>`}
       ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
-      ${equivalent && html`<div class="equivalent"><span class="muted">Equivalent</span><${Code} text=${equivalent(values)} /></div>`}
+      ${equivalent && html`<${Equivalent} text=${equivalent(values)} />`}
       ${error && !atFields && html`<${Notice}>${capitalize(error.message)}<//>`}
       ${busy && progress && html`<${Bar} ...${progress} />`}
       <div class="buttons">

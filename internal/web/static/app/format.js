@@ -2,7 +2,8 @@ import { stringify } from "../lib/core.js";
 
 export const toYAML = (value) => stringify(value, { lineWidth: 0, aliasDuplicateObjects: false, compat: "yaml-1.1" });
 
-export const capitalize = (text = "") => text.charAt(0).toUpperCase() + text.slice(1);
+/** Capitalizes a sentence, unless it starts with an identifier. */
+export const capitalize = (text = "") => text.replace(/^[a-z](?=[a-z']*( |$))/, (c) => c.toUpperCase());
 
 const acronyms = /\b(api|ca|cni|cpus?|id|ip|mac|ssh|url|uuid|vip|vms?)\b/g;
 
@@ -15,7 +16,13 @@ export function words(name = "") {
     .replace(acronyms, (word) => word.toUpperCase().replace(/S$/, "s"));
 }
 
-export const label = (name) => capitalize(words(name));
+const renamed = new Map([
+  ["authority ends", "CA expiring"],
+  ["cancelled", "canceled"],
+  ["qemu", "QEMU"],
+]);
+
+export const label = (name) => capitalize(renamed.get(words(name)) ?? words(name));
 
 export const count = (n, noun) => `${n.toLocaleString("en")} ${noun}${n === 1 ? "" : "s"}`;
 
@@ -40,7 +47,12 @@ export function duration(seconds) {
   return `${Math.max(0, Math.round(seconds / size))}${unit}`;
 }
 
+export const percent = (value = 0, max) => `${Math.floor((100 * value) / max)}%`;
+
 export const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
+
+/** Adds up the counts by health in a list of summaries. */
+export const total = (counts = {}) => sum(Object.values(counts), Number);
 
 /** Like Map.groupBy, which Node.js 20 lacks. */
 export function groupBy(items, keyOf) {
@@ -54,6 +66,13 @@ export function parseLabels(text) {
   const pairs = text.split(/[\s,]+/).filter(Boolean);
   return pairs.length ? Object.fromEntries(pairs.map((pair) => pair.match(/^([^=]*)=?(.*)$/).slice(1))) : undefined;
 }
+
+/** Converts the text of a labels field to the value of a --labels flag. */
+export const labelsFlag = (text) =>
+  text
+    .split(/[\s,]+/)
+    .filter(Boolean)
+    .join(",");
 
 const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 

@@ -28,6 +28,8 @@ const hubKinds = [
   },
 ].map((kind) => ({ ...kind, verbs: [], readRole: "view", writeRole: "edit" }));
 
+export const roleNames = { controlplane: "Control plane", worker: "Worker" };
+
 /** The API resources by kind. */
 export const kinds = {};
 

@@ -1,6 +1,6 @@
 import { html } from "../lib/core.js";
 import { Field } from "./form.js";
-import { capitalize, label, sum } from "./format.js";
+import { bytes, label, mebibytes, number, percent, sum } from "./format.js";
 import { kinds, summaries } from "./kinds.js";
 import { useQuery } from "./live.js";
 import { setFilters, useParams } from "./router.js";
@@ -8,19 +8,36 @@ import { Card, healthIcons, link, Loaded, ObjectLink, pageNumber, Pager, Status,
 
 const pageSize = 50;
 
-// Every table starts with the name and status, which replace these columns.
-const replacedColumns = ["NAME", "READY", "REASON", "MESSAGE"];
+// The name and status, or the capacity bars of hosts, replace these columns.
+const replacedColumns = [
+  "NAME",
+  "READY",
+  "STATE",
+  "RESULT",
+  "REASON",
+  "MESSAGE",
+  "MEMORY-MIB",
+  "MEMORY-USED",
+  "DISK-MIB",
+  "DISK-USED",
+];
 
 function cell({ name, format, default: fallback }, text) {
   if (format === "bool") return /^true$/i.test(text) ? "Yes" : "No";
   if (!text.trim()) return html`<span class="muted">${fallback && !fallback.startsWith("<") ? fallback : "–"}</span>`;
   if (format === "age" || format === "time") return html`<${Time} value=${text} age=${format === "age"} />`;
-  if (format === "sum") return sum(text.trim().split(/\s+/), Number);
+  const total = sum(text.trim().split(/\s+/), Number);
+  if ((name === "BYTES" || name === "TOTAL") && !Number.isNaN(total)) return bytes(total);
+  if (format === "sum") return total;
+  if (/^\d+Mi$/.test(text)) return mebibytes(parseInt(text));
+  if (name === "CPU") return number(parseInt(text) / 1000);
+
   const kind = { HOST: "Host", TENANT: "Tenant", NODE: "Node", VM: "VirtualMachine", ROLLOUT: "Rollout" }[name];
   return kind ? link(kind, text) : text;
 }
 
-export const kindAndParent = (s) => capitalize(kinds[s.kind].noun) + (s.parent ? ` in ${s.parent}` : "");
+export const kindAndParent = (s) =>
+  label(s.kind) + (s.parent ? ` ${s.kind === "Stream" ? "on" : "of"} ${s.parent}` : "");
 
 function SummaryTable({ list, omit, empty }) {
   const cause = (s) =>
@@ -28,8 +45,7 @@ function SummaryTable({ list, omit, empty }) {
     s.health !== "idle" &&
     s.message &&
     html`<div class="cause" title=${s.message}>${s.message}</div>`;
-  const progress = (s) =>
-    s.health === "progressing" && s.total > 0 && ` ${Math.floor((100 * (s.done ?? 0)) / s.total)}%`;
+  const progress = (s) => s.health === "progressing" && s.total > 0 && ` ${percent(s.done, s.total)}`;
   const columns = [
     ["Name", (s) => html`<${ObjectLink} to=${s} />`],
     !list.columns && ["Kind", kindAndParent],
@@ -47,10 +63,8 @@ function SummaryTable({ list, omit, empty }) {
   />`;
 }
 
-const newestFirst = ["Apply", "EtcdRestore", "EtcdSnapshot", "Migration", "VMSnapshot"];
-
 function listQuery(kind, filter, params) {
-  return summaries({ kind, table: Boolean(kind), sort: newestFirst.includes(kind) && "created", ...filter, ...params });
+  return summaries({ kind, table: Boolean(kind), ...filter, ...params });
 }
 
 const redundantColumns = (kind, filter) => [filter.parent && kinds[kind].parent.toUpperCase(), filter.host && "HOST"];

@@ -7,7 +7,7 @@ import { Notice } from "./ui.js";
 const maxLines = 2000;
 
 /** Yields the lines of a plain text log. */
-export async function* textLog(url, signal) {
+async function* textLog(url, signal) {
   yield* readLines(await send("GET", url, undefined, { signal }));
 }
 

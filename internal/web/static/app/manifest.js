@@ -47,8 +47,8 @@ export function dryRunResult({ dryRun }) {
   const machines = dryRun?.machines ?? [];
   return html`
     <${Notice} health="healthy"
-      >The change is valid, and was not saved.
-      ${dryRun && machines.length === 0 && "No machine's configuration would change."}<//
+      >The change is valid, and was not
+      saved.${dryRun && machines.length === 0 && " No machine's configuration would change."}<//
     >
     ${machines.map(
       (m, i) =>
@@ -157,7 +157,7 @@ export function ManifestCreator({ kind, parent }) {
             preview=${async (text, values) => dryRunResult(await post(text, values, "?dryRun=true"))}
             save=${save}
             saveLabel="Create"
-            equivalent=${(_, values) => cli("apply", "-f", "FILE", { [kinds[k.parent]?.singular]: values.parent })}
+            equivalent=${(text, { parent }) => `freehold apply -f - <<'EOF'\n${parent ? `${kinds[k.parent].singular}: ${parent}\n` : ""}${text.trimEnd()}\nEOF`}
           />
           ${fieldReference(schema)}
         `;

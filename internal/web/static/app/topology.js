@@ -14,17 +14,17 @@ export function buildTopology(summaries) {
   const member = (summary) => ({
     summary,
     tenant: tenants.get(summary.labels?.[labels.tenant]),
-    // A VM that runs streams is enrolled as a node of the same name.
-    streams: (summary.kind !== "Machine" && streams.get(summary.name)) || [],
+
+    streams: streams.get(summary.kind === "Node" ? summary.name : summary.node) ?? [],
   });
-  const vmNames = new Set(VirtualMachine.map((s) => s.name));
+  const enrolled = new Set(VirtualMachine.map((s) => s.node));
   const hostNames = new Set(Host.map((s) => s.name));
   const vms = groupBy(VirtualMachine, (s) => (hostNames.has(s.host) ? s.host : ""));
   return [
     ...Host.map((host) => ({ title: host.name, host, members: vms.get(host.name) ?? [] })),
     { title: "No host", members: vms.get("") ?? [] },
     { title: "Other machines", members: Machine.filter((s) => s.parent && s.labels?.[labels.provider] !== "atlas") },
-    { title: "Other nodes", members: Node.filter((s) => !vmNames.has(s.name)) },
+    { title: "Other nodes", members: Node.filter((s) => !enrolled.has(s.name)) },
   ]
     .filter((group) => group.host || group.members.length > 0)
     .map((group) => ({ ...group, members: group.members.map(member) }));
@@ -54,7 +54,7 @@ export function tenantImpact(groups, group) {
     return {
       tenant,
       health: quorum ? "warning" : "failing",
-      text: `loses ${losses.join(" and ")}; ${quorum ? "etcd keeps its quorum" : "etcd has no quorum, so the Kubernetes API is down"}`,
+      text: `loses ${losses.join(" and ")}; ${quorum ? "etcd keeps its quorum, and the API stays up unless its endpoint is on this host" : "etcd has no quorum, so the Kubernetes API is down"}`,
     };
   });
 }

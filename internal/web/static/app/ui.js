@@ -1,6 +1,6 @@
 // Presentational components. All text is rendered as text nodes, never as HTML.
 import { h, html, icons, structuredPatch, useEffect, useState } from "../lib/core.js";
-import { capitalize, duration, label } from "./format.js";
+import { capitalize, duration, label, percent } from "./format.js";
 import { pageOf } from "./kinds.js";
 import { connected } from "./live.js";
 import { withParams } from "./router.js";
@@ -157,13 +157,16 @@ export const tags = (labels) =>
   Object.keys(labels ?? {}).length > 0 &&
   html`<span class="tags">${Object.entries(labels).map(([name, value]) => html`<code>${name}=${value}</code>`)}</span>`;
 
-/** A bar for `value` of `max`. With `limit`, its color warns as it fills up. */
-export function Bar({ name, value = 0, max, format = String, limit }) {
+/** A bar for `value` of `max`, as a percentage unless it has a `format`. With `limit`, its color warns as it fills up. */
+export function Bar({ name, value = 0, max, format, limit }) {
   const share = max ? value / max : 0;
   const health = limit && share >= 0.95 ? "failing" : limit && share >= 0.8 ? "warning" : "progressing";
   return html`
     <div class="bar ${health}">
-      <div><span>${name}</span><span class="muted">${format(value)} of ${format(max ?? 0)}</span></div>
+      <div>
+        <span>${name}</span
+        ><span class="muted">${format ? `${format(value)} of ${format(max ?? 0)}` : percent(value, max || 1)}</span>
+      </div>
       <progress aria-label=${name} value=${value} max=${max || 1}></progress>
     </div>
   `;
@@ -194,9 +197,16 @@ export function Code({ text }) {
   `;
 }
 
+/** The command or YAML that has the same effect as a form. */
+export const Equivalent = ({ text }) =>
+  html`<div class="equivalent"><span class="muted">Equivalent</span><${Code} text=${text} /></div>`;
+
 /** Shows a unified diff, or the difference between the texts `before` and `after`. */
 export function Diff({ unified, before, after }) {
-  const lines = unified?.trimEnd().split("\n") ??
+  const lines = unified
+    ?.replace(/^--- .*\n\+\+\+ .*\n/, "")
+    .trimEnd()
+    .split("\n") ??
     structuredPatch("", "", before, after, "", "", { timeout: 1000 })?.hunks.flatMap((hunk) => [
       `@@ line ${hunk.newStart}`,
       ...hunk.lines,

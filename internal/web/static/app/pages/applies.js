@@ -2,7 +2,7 @@ import { html } from "../../lib/core.js";
 import { api, path } from "../api.js";
 import { Actions } from "../form.js";
 import { cli, duration, label } from "../format.js";
-import { objectPath } from "../kinds.js";
+import { conditionOf, objectPath } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useQuery } from "../live.js";
 import { Log } from "../log.js";
@@ -35,6 +35,14 @@ const cancel = (tenant, apply) =>
     danger: "Finished steps are not undone. The tenant waits until you start another apply or change it.",
     submit: () => api.delete(path`/tenants/${tenant}/applies/${apply.id}`),
     equivalent: () => cli("cancel", "apply", apply.id, { tenant }),
+  };
+
+const retry = (tenant, apply) =>
+  !["succeeded", "blocked"].includes(apply.result) && {
+    label: "Retry now",
+    visible: true,
+    run: () => api.post(path`/tenants/${tenant}/applies`, {}),
+    done: "An apply was requested.",
   };
 
 const plan = (tenant) => ({
@@ -83,17 +91,11 @@ function Progress({ tenant, apply, title, actions }) {
 }
 
 /** The applies tab of a tenant. */
-export function Applies({ target: { name: tenant } }) {
+export function Applies({ target: { name: tenant }, object }) {
   const latest = useQuery(path`/tenants/${tenant}/applies?limit=1`).data?.items[0];
-  const start = {
-    label: "Apply now",
-    visible: true,
-    run: () => api.post(path`/tenants/${tenant}/applies`, {}),
-    done: "An apply was requested.",
-  };
-  const actions = html`<${Actions}
-    of=${[{ ...plan(tenant), visible: true }, (latest && (cancel(tenant, latest) || approve(tenant, latest))) || start]}
-  />`;
+  const blocked = conditionOf(object, "Blocked")?.status === "True";
+  const next = latest && (cancel(tenant, latest) || (blocked && approve(tenant, latest)) || retry(tenant, latest));
+  const actions = html`<${Actions} of=${[{ ...plan(tenant), visible: true }, next]} />`;
   return html`
     ${latest ? html`<${Progress} tenant=${tenant} apply=${latest} title="Latest apply" actions=${actions} />` : html`<div class="row">${actions}</div>`}
     <${ObjectList}
@@ -107,6 +109,6 @@ export function Applies({ target: { name: tenant } }) {
 export const applyView = {
   Overview: ({ target, object }) => html`<${Progress} tenant=${target.parent} apply=${object} title="Progress" />`,
   listActions: () => [],
-  actions: (target, apply) => [cancel(target.parent, apply), approve(target.parent, apply)],
+  actions: (target, apply) => [cancel(target.parent, apply)],
   deletion: () => null,
 };

@@ -1,7 +1,7 @@
 import { html } from "../../lib/core.js";
 import { joinInstructions, labelsField, metadataOf, patchSpec } from "../actions.js";
 import { api, listAll } from "../api.js";
-import { cli, count, cpus, label, mebibytes, sum } from "../format.js";
+import { cli, count, cpus, label, labelsFlag, mebibytes, sum } from "../format.js";
 import { pageOf } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
 import { useQuery } from "../live.js";
@@ -30,9 +30,9 @@ export const addHost = {
   label: "Add host",
   role: "admin",
   primary: true,
-  intro: "Creates a token with which one Linux machine joins as a VM host.",
+  intro: "Creates a single-use join token for a VM host.",
   fields: [labelsField],
-  equivalent: (v) => cli("create", "host-token", { labels: v.labels.replaceAll(" ", "") }),
+  equivalent: (v) => cli("create", "host-token", { labels: labelsFlag(v.labels) }),
   async submit(v) {
     const instructions = await joinInstructions("host");
     const { status } = await api.post("/host-tokens", { metadata: metadataOf(v), spec: {} });
@@ -68,7 +68,7 @@ function Overview({ target, object: host, summary }) {
   const facts = {
     Address: registration.address,
     Architecture: registration.architecture,
-    Scheduling: host.spec.drain ? "Drained" : host.spec.unschedulable ? "Cordoned" : "Accepts VMs",
+    Scheduling: host.spec.drain || host.spec.unschedulable ? "Accepts no new VMs" : "Accepts VMs",
     ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
     "Certificate expires": time(certificate?.expiresAt),
     "Unknown VMs": unknownVMs?.map((vm) => vm.id).join(", "),
@@ -76,7 +76,7 @@ function Overview({ target, object: host, summary }) {
   return html`
     <${ActiveMigrations} match=${({ source, destination }) => [source, destination].includes(target.name)} />
     <div class="grid">
-      <${Card} title="Host" actions=${html`<a href="/ui/topology?host=${target.name}">What if it goes down?</a>`}
+      <${Card} title="Host" actions=${html`<a href="/ui/topology?host=${target.name}">Failure impact</a>`}
         ><${Facts} of=${facts}
       /><//>
       <${Card} title="Reserved capacity"

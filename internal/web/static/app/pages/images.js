@@ -82,7 +82,7 @@ function Overview({ object: { spec, status } }) {
     Source: spec.rootfs?.url ?? (link("VMSnapshot", spec.snapshot) || "Upload"),
     Architecture: content.architecture ?? spec.architecture,
     Firmware: content.firmware,
-    "Smallest disk": content.diskMiB && mebibytes(content.diskMiB),
+    "Minimum disk size": content.diskMiB && mebibytes(content.diskMiB),
   };
   const columns = [
     ["File", ([name]) => name],
@@ -117,6 +117,6 @@ export const imageViews = {
           },
       ),
     ],
-    deletion: () => ({ danger: "The image's files will be lost. No further VM can be created from it." }),
+    deletion: () => ({ danger: "The image's files will be deleted. No further VM can be created from it." }),
   },
 };

@@ -1,8 +1,8 @@
 import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf } from "../actions.js";
 import { api, ApiError, listAll, path, readLines, send, withQuery } from "../api.js";
-import { bytes, cli, count, label, mebibytes, parseLabels, sum } from "../format.js";
-import { labels } from "../kinds.js";
+import { bytes, cli, count, label, labelsFlag, mebibytes, parseLabels, sum } from "../format.js";
+import { labels, roleNames } from "../kinds.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
 import { Log } from "../log.js";
@@ -13,8 +13,6 @@ import { Badge, Card, Facts, link, Loaded, Notice, Steps, Table } from "../ui.js
 const tenantOf = (m) => m.metadata.labels?.[labels.tenant];
 
 export const machineTitle = (m) => m.status.network?.hostname || m.spec.managementAddress || m.metadata.name;
-
-export const roleNames = { controlplane: "Control plane", worker: "Worker" };
 
 function hardwareOf({ status: { hardware = {} } }) {
   const { processors = [], memoryModules = [], blockDevices = [] } = hardware;
@@ -70,11 +68,17 @@ export function machinePicker(roles, include = []) {
       ["Hostname", (m) => m.status.network?.hostname],
       ["Hardware", hardwareOf],
     ];
-    const available = (m) => !tenantOf(m) || include.includes(address(m)) || value[address(m)];
+    // A listed address may have no machine, for example after that machine has moved.
+    const available = (all) => [
+      ...include
+        .filter((a) => !all.some((m) => address(m) === a))
+        .map((a) => ({ spec: { managementAddress: a }, status: {} })),
+      ...all.filter((m) => !tenantOf(m) || include.includes(address(m)) || value[address(m)]),
+    ];
     const empty = html`No machine is available. <a href="/ui/machines">Register machines</a> first.`;
     return html`<${Card}
       ><${Loaded} query=${query}
-        >${(all) => html`<${Table} columns=${columns} rows=${all.filter(available)} rowKey=${address} empty=${empty} />`}<//
+        >${(all) => html`<${Table} columns=${columns} rows=${available(all)} rowKey=${address} empty=${empty} />`}<//
       ><//
     >`;
   };
@@ -92,14 +96,14 @@ export const registerMachine = {
     labelsField,
   ],
   submit: (v) => create("Machine", { metadata: metadataOf(v), spec: { managementAddress: v.address } }),
-  equivalent: (v) => cli("create", "machine", { address: v.address, labels: v.labels.replaceAll(" ", "") }),
+  equivalent: (v) => cli("create", "machine", { address: v.address, labels: labelsFlag(v.labels) }),
 };
 
 const scanNetwork = {
   label: "Scan network",
   intro: "Registers every machine that is running Talos in maintenance mode.",
   fields: [{ name: "cidr", label: "Network", required: true, placeholder: "10.0.0.0/24" }, labelsField],
-  equivalent: (v) => cli("discover", v.cidr || "CIDR", { labels: v.labels.replaceAll(" ", "") }),
+  equivalent: (v) => cli("discover", v.cidr || "CIDR", { labels: labelsFlag(v.labels) }),
   async submit({ cidr, labels }, { signal, onProgress }) {
     const response = await send(
       "POST",
@@ -109,7 +113,7 @@ const scanNetwork = {
     );
     for await (const lines of readLines(response)) {
       for (const { scanned, total, result } of lines.filter(Boolean).map((line) => JSON.parse(line))) {
-        onProgress({ name: "Addresses scanned", value: scanned, max: total });
+        onProgress({ name: "Addresses scanned", format: String, value: scanned, max: total });
         if (!result) continue;
         const added = result.items.filter((item) => item.new).length;
         return html`<${Notice} health="healthy"
@@ -204,7 +208,7 @@ export const machineViews = {
     deletion: (target, m) =>
       tenantOf(m)
         ? {
-            danger: `The machine leaves the tenant ${tenantOf(m)} and is reset, which erases its data.`,
+            danger: `The machine leaves the tenant ${tenantOf(m)} and is unregistered. It is reset, which erases its data; if it is lost, its disk keeps the tenant's secrets.`,
             confirm: target.title,
             fields: [
               { name: "scaleDown", type: "checkbox", label: "Scale its node group down instead of replacing it" },
@@ -217,6 +221,6 @@ export const machineViews = {
             ],
             submit: ({ scaleDown, force }) => api.delete(withQuery(machinePath(m), { scaleDown, force })),
           }
-        : { danger: "The machine's registration and labels will be lost. The machine itself is not changed." },
+        : { danger: "The machine's registration and labels will be deleted. The machine itself is not changed." },
   },
 };

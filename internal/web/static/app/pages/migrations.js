@@ -44,7 +44,7 @@ export const migrationViews = {
     Overview: Progress,
     deletion: (_, { status }) =>
       ["Completed", "Failed"].includes(status.phase)
-        ? { danger: "Only the record of the migration will be lost." }
+        ? { danger: "Only the record of the migration will be deleted." }
         : {
             label: "Cancel migration",
             danger: "The data copied so far will be discarded, unless the VM already runs on the destination.",

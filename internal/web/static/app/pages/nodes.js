@@ -2,7 +2,7 @@ import { html } from "../../lib/core.js";
 import { joinInstructions, labelsField, nameField } from "../actions.js";
 import { api, withQuery } from "../api.js";
 import { ActionButton } from "../form.js";
-import { cli, label, parseLabels } from "../format.js";
+import { cli, label, labelsFlag, parseLabels } from "../format.js";
 import { createPage, objectPath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
 import { can } from "../store.js";
@@ -22,7 +22,7 @@ export const addNode = {
   intro: "Registers a Linux machine that runs streams, and creates its enrollment token.",
   fields: [{ ...nameField, path: "node_id" }, labelsField],
   submit: (v) => enroll("/nodes", { node_id: v.name, labels: parseLabels(v.labels) }),
-  equivalent: (v) => cli("create", "node", v.name || "NAME", { labels: v.labels.replaceAll(" ", "") }),
+  equivalent: (v) => cli("create", "node", v.name || "NAME", { labels: labelsFlag(v.labels) }),
 };
 
 function Overview({ target: { name: parent }, object: node }) {
@@ -70,6 +70,7 @@ function editLabels(target, node) {
         "label",
         "node",
         target.name,
+        { overwrite: true },
         ...changes(v).map(([name, value]) => (value === null ? `${name}-` : `${name}=${value}`)),
       ),
   };

@@ -1,8 +1,8 @@
 import { html } from "../../lib/core.js";
 import { listAll, withQuery } from "../api.js";
 import { ActionButton } from "../form.js";
-import { capitalize, count, label, sum } from "../format.js";
-import { createPage, kinds, summaries } from "../kinds.js";
+import { capitalize, count, label, total } from "../format.js";
+import { createPage, kinds, labels, summaries } from "../kinds.js";
 import { kindAndParent } from "../list.js";
 import { useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
@@ -15,8 +15,6 @@ import { addNode } from "./nodes.js";
 const coveredByTenant = ["Apply", "ConfigPatch", "NodeGroup"];
 
 const overviewKinds = () => Object.keys(kinds).filter((kind) => !coveredByTenant.includes(kind));
-
-const total = (counts = {}) => sum(Object.values(counts), Number);
 
 function Tile({ kind, counts = {} }) {
   const present = Object.keys(healthIcons).filter((health) => counts[health]);
@@ -124,11 +122,12 @@ function problem(s) {
 }
 
 const work = (s) =>
-  html`${message(s)}${s.total > 0 && html`<${Bar} name="Progress" value=${Math.floor((100 * (s.done ?? 0)) / s.total)} max=${100} format=${(n) => `${n}%`} />`}`;
+  html`${message(s)}${s.total > 0 && html`<${Bar} name="Progress" value=${s.done} max=${s.total} />`}`;
 
 export function OverviewPage() {
   const query = useQuery(summaries({ limit: 1 }));
   const hosts = useQuery("/hosts", { load: listAll }).data ?? [];
+  const assigned = useQuery(summaries({ kind: "Machine", labelSelector: labels.tenant, limit: 1 })).data?.total;
   const failing = useQuery("/status", { poll: 15000 }).data?.components.filter((c) => c.status !== "ok") ?? [];
   const attention = { health: "failing,warning", sort: "health" };
   return html`
@@ -161,11 +160,7 @@ export function OverviewPage() {
               <${Card} title="Capacity">
                 <div class="padded">
                   ${hosts.length > 0 && html`<${Capacity} hosts=${hosts} />`}
-                  <${Bar}
-                    name="Machines in use"
-                    value=${total(counts.Machine) - (counts.Machine.idle ?? 0)}
-                    max=${total(counts.Machine)}
-                  />
+                  <${Bar} name="Machines in use" format=${String} value=${assigned} max=${total(counts.Machine)} />
                 </div>
               <//>
               <${Feed}

@@ -14,7 +14,7 @@ import { html } from "../../lib/core.js";
 import { deleteAction } from "../actions.js";
 import { api, withQuery } from "../api.js";
 import { Actions } from "../form.js";
-import { capitalize, label, toYAML } from "../format.js";
+import { capitalize, label, total, toYAML } from "../format.js";
 import { createPage, kinds, objectPath, pageOf, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useQuery } from "../live.js";
@@ -194,8 +194,10 @@ function Overview(props) {
     ["Message", (c) => c.message],
     ["Changed", (c) => time(c.lastTransitionTime)],
   ];
-  // Conditions that report the absence of a problem are in the YAML tab.
-  const conditions = object.status?.conditions?.filter((c) => c.type === "Ready" || c.status === "True" || c.message);
+  // Conditions that have nothing to report are in the YAML tab.
+  const conditions = object.status?.conditions?.filter(
+    (c) => c.message || (c.type === "Ready") !== (c.status === "True"),
+  );
   const { parent } = kinds[target.kind];
   const facts = {
     [parent]: link(parent, summary.parent),
@@ -278,7 +280,7 @@ export function KindsPage() {
         ${({ counts }) => {
           const columns = [
             ["Name", (k) => html`<a href="/ui/${k.plural}">${k.title}</a>`],
-            ["Objects", (k) => Object.values(counts[k.kind]).reduce((a, b) => a + b, 0)],
+            ["Objects", (k) => total(counts[k.kind])],
             ["Description", (k) => k.description],
           ];
           const rows = Object.values(kinds)

@@ -43,8 +43,8 @@ const New = () => html`
         name: "waves",
         label: "Later waves",
         path: "spec.waves",
-        placeholder: "25%, 50%",
-        help: "Cumulative. A final wave covers the rest.",
+        placeholder: "None",
+        help: "Cumulative, such as 25%, 50%. A final wave covers the rest.",
       },
       {
         name: "soak",
@@ -78,7 +78,7 @@ function waveLabels({ canary = "1", waves = [] }, total) {
 
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
-  const stream = spec.stream ?? target.name;
+  const labelSelector = `freehold.dev/rollout=${target.name}`;
   const waves = waveLabels(spec, total);
   const current = status.phase === "completed" ? waves.length : (status.wave ?? 0) - 1;
   const facts = {
@@ -101,14 +101,14 @@ function Overview({ target, object: { spec, status } }) {
   return html`
     <${Card} title="Progress"
       ><${Facts} of=${facts} />
-      <div class="padded"><${Bar} name="Nodes updated" value=${states.updated} max=${total} /></div
+      <div class="padded"><${Bar} format=${String} name="Nodes updated" value=${states.updated} max=${total} /></div
     ><//>
     ${problems.length > 0 && html`<${Card} title="Problems"><${Table} columns=${columns} rows=${problems} /><//>`}
     <${ObjectCard}
       title="Streams"
       kind="Stream"
-      filter=${{ name: stream, sort: "health" }}
-      more=${withQuery("/ui/streams", { q: `/${stream}` })}
+      filter=${{ labelSelector, sort: "health" }}
+      more=${withQuery("/ui/streams", { labelSelector })}
       empty="No node has the stream yet."
     />
   `;
@@ -125,7 +125,10 @@ function Config({ target, object }) {
           readOnly=${!can("edit")}
           lint=${(text) => lintConfig(text, { engine })}
           save=${async (config) => {
-            const change = (o) => ({ ...o, spec: { ...o.spec, configVersion: undefined, config, engine } });
+            const change = (o) => ({
+              ...o,
+              spec: { ...o.spec, configVersion: undefined, config, engine, state: "running" },
+            });
             await update(target, { format: (o) => o.spec.configVersion, base, change });
             toast("Rolling out the new version.");
           }}
@@ -149,7 +152,7 @@ function actions(target, { spec, status }) {
   const retriable = status.phase === "rolledBack" || status.nodes?.failed || status.nodes?.overridden;
   return [
     running
-      ? action("Pause", "No further node is changed until you resume.", { state: "paused" }, true)
+      ? action("Pause", "No more nodes are updated until you resume.", { state: "paused" }, true)
       : action("Resume", "The rollout continues.", { state: "running" }, true),
     retriable &&
       action("Retry", "Failed and overridden nodes are updated again.", { retries: (spec.retries ?? 0) + 1 }, true),
@@ -166,7 +169,7 @@ export const rolloutViews = {
     tabs: () => ({ config: ["Configuration", Config] }),
     deletion: () => ({
       danger:
-        "The rollout and its progress will be lost. Its streams keep running, but nodes that join no longer get them.",
+        "The rollout and its progress will be deleted. Its streams keep running, but nodes that join no longer get them.",
     }),
   },
 };

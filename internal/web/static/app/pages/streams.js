@@ -4,7 +4,7 @@ import { api, ApiError, fieldError, path, send, withQuery } from "../api.js";
 import { Chart } from "../chart.js";
 import { SourceEditor } from "../editor.js";
 import { ActionButton } from "../form.js";
-import { bytes, cli, duration, label, number, toYAML } from "../format.js";
+import { bytes, cli, count, duration, label, number, toYAML } from "../format.js";
 import { cliArgs, objectPath, pageOf, summaries } from "../kinds.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
@@ -64,7 +64,7 @@ function New({ parent }) {
   }
   return html`
     <${SourceEditor}
-      id="new-stream"
+      id="new-stream:${parent}"
       name="Configuration"
       creating
       source=${exampleConfig}
@@ -100,7 +100,7 @@ function Metrics({ target }) {
   const usage =
     now?.reported_at &&
     html`<span class="muted"
-      >Up ${duration(now.uptime_seconds)} · ${bytes(now.memory_bytes)} memory · ${now.restarts} restarts</span
+      >Up ${duration(now.uptime_seconds)} · ${bytes(now.memory_bytes)} memory · ${count(now.restarts, "restart")}</span
     >`;
   return html`
     <div class="grid">
@@ -246,7 +246,13 @@ export function Operations({ node, stream }) {
   const query = useQuery(withQuery("/operations", { node_id: node, resource_id: stream, page, page_size: 25 }), {
     keep: true,
   });
-  const cancel = (o) => !o.finished_at && { label: "Cancel", run: () => api.delete(path`/operations/${o.intent_id}`) };
+  const cancel = (o) =>
+    !o.finished_at && {
+      label: "Cancel operation",
+      danger: "What the node has already done is not undone, and the stream is blocked until its next change.",
+      submit: () => api.delete(path`/operations/${o.intent_id}`),
+      equivalent: () => cli("cancel", "operation", o.intent_id),
+    };
   const columns = [
     ["Time", (o) => time(o.created_at)],
     !stream && ["Stream", (o) => link("Stream", o.stream_id, node)],

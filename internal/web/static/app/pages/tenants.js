@@ -4,7 +4,7 @@ import { api, download, fieldError, listAll, path, saveLink, withQuery } from ".
 import { SourceEditor } from "../editor.js";
 import { ActionButton, Form } from "../form.js";
 import { cli, count, toYAML } from "../format.js";
-import { collectionPath, conditionOf, createPage, labels, objectPath, pageOf, summaries } from "../kinds.js";
+import { collectionPath, conditionOf, createPage, labels, objectPath, pageOf, roleNames, summaries } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
 import { delay, useQuery } from "../live.js";
 import { dryRunResult, lintYAML, update } from "../manifest.js";
@@ -12,7 +12,7 @@ import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
 import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Table } from "../ui.js";
 import { Applies, applyView } from "./applies.js";
-import { machinePicker, machineTitle, picked, roleNames, Stage } from "./machines.js";
+import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
 const onMachines = (v) => v.provider === "metal";
 const onVMs = (v) => v.provider === "atlas";
@@ -226,13 +226,15 @@ function Overview({ target: { name }, object: { spec, status } }) {
       <${Card} title="Cluster"><${Facts} of=${facts} /><//>
       <${Card} title="Machines in the desired state">
         <div class="padded">
-          <${Bar} name="Healthy" value=${status.machines?.healthy} max=${status.machines?.total} />
+          <${Bar} format=${String} name="Healthy" value=${status.machines?.healthy} max=${status.machines?.total} />
           <${Bar}
+            format=${String}
             name="Kubernetes ${spec.kubernetesVersion}"
             value=${running("kubernetesVersion", () => spec.kubernetesVersion)}
             max=${all.length}
           />
           <${Bar}
+            format=${String}
             name="Talos ${spec.talosVersion}"
             value=${running("talosVersion", (m) => groupOf(m)?.spec.talosVersion ?? spec.talosVersion)}
             max=${all.length}
@@ -392,7 +394,7 @@ export const tenantViews = {
       },
     ],
     deletion: (target, { status }) => ({
-      danger: `The cluster will be lost with all of its workloads, volumes and secrets. Its ${count(status.machines?.total ?? 0, "machine")} will be reset or destroyed.`,
+      danger: `The cluster will be lost with all of its workloads, volumes, secrets and etcd snapshots. Its ${count(status.machines?.total ?? 0, "machine")} will be reset or destroyed.`,
       confirm: target.name,
     }),
   },
@@ -406,7 +408,9 @@ export const tenantViews = {
   ConfigPatch: {
     New: NewPatch,
     Overview: PatchEditor,
-    deletion: () => ({ danger: "The patch will be lost, and its machines reconfigured without it. They may reboot." }),
+    deletion: () => ({
+      danger: "The patch will be deleted, and its machines reconfigured without it. They may reboot.",
+    }),
   },
   EtcdSnapshot: {
     actions: (target, { status }) =>
@@ -422,7 +426,7 @@ export const tenantViews = {
               label: "Restore",
               role: "admin",
               visible: true,
-              danger: `The etcd data of ${target.parent} will be erased. All changes to Kubernetes objects since this snapshot will be lost.`,
+              danger: `The control plane machines of ${target.parent} reboot, and their EPHEMERAL partitions are wiped. All changes to Kubernetes objects since this snapshot will be lost.`,
               confirm: target.parent,
               fields: [
                 { name: "force", type: "checkbox", label: "Restore even if etcd has quorum", path: "spec.force" },
@@ -437,7 +441,16 @@ export const tenantViews = {
             },
           ]
         : [],
-    deletion: () => ({ danger: "The snapshot's data will be lost. The cluster can no longer be restored from it." }),
+    deletion: () => ({ danger: "The snapshot's data will be deleted. The cluster can no longer be restored from it." }),
+  },
+  EtcdRestore: {
+    deletion: (_, { status }) =>
+      ["restored", "failed"].includes(status.phase)
+        ? {}
+        : {
+            label: "Cancel restore",
+            danger: "Machines that were already wiped stay wiped, so etcd may need another restore.",
+          },
   },
   Apply: applyView,
 };

@@ -1,7 +1,7 @@
 import { html } from "../../lib/core.js";
 import { listAll } from "../api.js";
 import { count, label } from "../format.js";
-import { kinds, labels, pageOf } from "../kinds.js";
+import { labels, pageOf, roleNames } from "../kinds.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
 import { useParams, withParams } from "../router.js";
@@ -23,7 +23,11 @@ const icons = {
 
 const useTopology = () =>
   useQuery("topology", {
-    load: async () => buildTopology(await listAll("/summaries", { kind: Object.keys(icons), sort: "health" })),
+    async load() {
+      const summaries = await listAll("/summaries", { kind: Object.keys(icons) });
+      const urgency = (s) => Math.min(2, Object.keys(healthIcons).indexOf(s.health));
+      return buildTopology(summaries.sort((a, b) => urgency(a) - urgency(b)));
+    },
   });
 
 /** Positions the boxes of the groups in three columns, and returns them with the edges between them. */
@@ -76,12 +80,12 @@ function layout(groups, selected) {
 }
 
 function Box({ column, y, summary: s, title = s.title ?? s.name, href = s && pageOf(s), active }) {
-  const role = { controlplane: "control plane", worker: "worker" }[s?.labels?.[labels.role]];
+  const role = roleNames[s?.labels?.[labels.role]];
   const content = html`
     ${s && html`<${Icon} name=${icons[s.kind]} />`}
     <span
       ><strong>${title}</strong
-      >${s && html`<small>${label(role ?? kinds[s.kind].noun)} · ${label(s.reason || s.health)}</small>`}</span
+      >${s && html`<small>${role ?? label(s.kind)} · ${label(s.reason || s.health)}</small>`}</span
     >
     ${s && html`<${Icon} name=${healthIcons[s.health]} />`}
   `;

@@ -171,7 +171,8 @@ function actions(target, { spec, status }) {
     running && power("Restart", { restarts: (spec.restarts ?? 0) + 1 }, { danger: shutdown }),
     {
       label: "Resize",
-      intro: "CPU and memory change at the next start. A disk can only grow.",
+      intro:
+        "CPU and memory change at the next start. A disk can only grow. If the VM no longer fits on its host, it is migrated.",
       fields: sizeFields(spec),
       ...patchSpec(target, sizeOf),
     },
@@ -203,13 +204,20 @@ export const vmViews = {
     Overview,
     actions,
     tabs: () => ({ ...(can("edit") && { terminal: ["Terminal", Console] }), snapshots: ["Snapshots", Snapshots] }),
-    deletion: (target, { spec }) => ({
-      danger: `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk and its addresses will be lost. Its snapshots are kept.`,
+    deletion: (target, { metadata, spec }) => ({
+      danger: [
+        `The VM will be powered off, and its ${mebibytes(spec.diskMiB)} disk will be lost. Its snapshots are kept.`,
+        spec.network?.reservedAddress ? "" : " Its addresses are released.",
+        spec.streamNode ? " Its node and streams are deleted without being drained." : "",
+        metadata.labels?.[labels.tenant]
+          ? " Its tenant will create it again with an empty disk; delete its machine instead."
+          : "",
+      ],
       confirm: target.name,
     }),
   },
   VMSnapshot: {
     actions: (target) => [restore(target.name)],
-    deletion: () => ({ danger: "The copy of the disk will be lost. No VM can be restored from it afterward." }),
+    deletion: () => ({ danger: "The copy of the disk will be deleted. No VM can be restored from it afterward." }),
   },
 };
