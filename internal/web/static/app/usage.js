@@ -46,7 +46,7 @@ export function Usage({ vms }) {
         times=${of("time")}
         binary
         format=${bytes}
-        series=${[["In use", "blue", of("memory")]]}
+        series=${[["On the host, with QEMU", "blue", of("memory")]]}
       />
       <${Chart}
         title="Disk"

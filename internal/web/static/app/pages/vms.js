@@ -165,7 +165,7 @@ function actions(target, { spec, status }) {
   const start = power("Start", { power: "running" });
   return [
     running
-      ? { label: "Open terminal", href: pageOf(target, "terminal"), visible: true }
+      ? status.host && { label: "Open terminal", href: pageOf(target, "terminal"), visible: true }
       : { label: "Start", primary: true, run: start.submit },
     spec.power !== "stopped" && power("Stop", { power: "stopped" }, { danger: shutdown, visible: true }),
     running && power("Restart", { restarts: (spec.restarts ?? 0) + 1 }, { danger: shutdown }),
