@@ -135,6 +135,7 @@ test("a rollout runs, and a node is enrolled", async ({ page, ui }) => {
   await expect(page.getByText("Rolling out the new version.")).toBeVisible();
   await ui.tab("Overview");
   await expect(ui.card("Progress")).toContainText("Canary: 1 node");
+  await expect(ui.card("Streams").getByRole("link", { name: "heartbeat" }).first()).toBeVisible();
   await ui.review("rollout");
 
   await page.goto("/ui/nodes");

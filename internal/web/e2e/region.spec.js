@@ -40,6 +40,7 @@ test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui 
   await ui.dialog.getByRole("combobox").first().waitFor();
   const unused = await ui.dialog.getByRole("combobox").evaluateAll((all) => all.findIndex((select) => !select.value));
   await ui.dialog.getByRole("combobox").nth(unused).selectOption("Member");
+  await expect(ui.dialog).not.toContainText("Not connected");
   await ui.review("tenant-scale");
   await ui.click("Scale");
   await expect(ui.card("Node groups")).toContainText("2 of 2");
@@ -110,6 +111,8 @@ test("another origin can neither write nor open a terminal", async ({ page, ui, 
 });
 
 test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
+  // A usage sample can be requested just as the VM stops.
+  ui.expectedErrors.push(/status of 409.*usage/);
   await ui.logIn("/ui/virtual-machines/web");
   await expect(ui.card("Memory").locator(".u-legend")).toContainText("MiB");
   await ui.review("vm");

@@ -24,12 +24,20 @@ const pages = new Map([
   ["/ui/topology", TopologyPage],
 ]);
 
+function decodeSegment(segment) {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
 /** Renders /ui/KIND, /ui/KIND/[PARENT/]NAME, /ui/new/KIND, or one of `pages`. */
 function Content({ pathname }) {
   const [error] = useErrorBoundary((error) => console.error(error));
   if (error) return html`<${Page} title="Error"><${Notice}>This page could not be shown: ${error.message}<//><//>`;
   if (pages.has(pathname)) return html`<${pages.get(pathname)} />`;
-  const [first, ...rest] = pathname.split("/").slice(2).filter(Boolean).map(decodeURIComponent);
+  const [first, ...rest] = pathname.split("/").slice(2).filter(Boolean).map(decodeSegment);
   const kind = Object.values(kinds).find((k) => k.plural === (first === "new" ? rest[0] : first));
   if (kind && !can(kind.readRole))
     return html`<${Page} title=${kind.title}><${Notice}>This requires the ${kind.readRole} role.<//><//>`;

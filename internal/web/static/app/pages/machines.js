@@ -49,7 +49,8 @@ export function Stage({ machine: { status } }) {
 export function machinePicker(roles, include = []) {
   return function MachinePicker({ value, onChange }) {
     const query = useQuery("/machines", { load: listAll });
-    const address = (m) => m.spec.managementAddress;
+    const address = ({ spec }) =>
+      include.find((a) => a === `${spec.managementAddress}:50000`) ?? spec.managementAddress;
     const select = (m) => html`
       <select
         aria-label="Role of ${address(m)}"

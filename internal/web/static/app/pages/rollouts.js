@@ -78,7 +78,7 @@ function waveLabels({ canary = "1", waves = [] }, total) {
 
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
-  const labelSelector = `freehold.dev/rollout=${target.name}`;
+  const labelSelector = `rollout=${target.name}`;
   const waves = waveLabels(spec, total);
   const current = status.phase === "completed" ? waves.length : (status.wave ?? 0) - 1;
   const facts = {

@@ -155,7 +155,7 @@ function scale(target, { spec }) {
     const fields = [{ ...countField, name: "count", label: "Machines", value: String(spec.count), path: "spec.count" }];
     return { ...action, fields, ...patchSpec(target, (v) => ({ count: Number(v.count) })) };
   }
-  // Machines have their address with a port.
+  // A machine may have its address with or without the default port.
   const members = listed.map((a) => (/^[^:]*$/.test(a) ? `${a}:50000` : a));
   const value = Object.fromEntries(members.map((address) => [address, "member"]));
   return {

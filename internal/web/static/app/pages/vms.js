@@ -174,7 +174,10 @@ function actions(target, { spec, status }) {
       intro:
         "CPU and memory change at the next start. A disk can only grow. If the VM no longer fits on its host, it is migrated.",
       fields: sizeFields(spec),
-      ...patchSpec(target, sizeOf),
+      // Send only what the user changed, to keep concurrent changes to the other fields.
+      ...patchSpec(target, (v) =>
+        Object.fromEntries(Object.entries(sizeOf(v)).filter(([name, value]) => value !== spec[name])),
+      ),
     },
     {
       label: "Migrate",
