@@ -56,6 +56,18 @@ const (
 	PhaseRemoving  Phase = "removing"
 )
 
+// Reasons of the Applied condition.
+const (
+	ReasonApplyFailed   = "Failed"
+	ReasonApplyCanceled = "Cancelled"
+	ReasonRemovalWaits  = "RemovalWaits"  // only a blocked removal remains
+	ReasonTeardownWaits = "TeardownWaits" // the same, for a deleted tenant
+	ReasonInternalError = "InternalError" // a controller panicked; also a reason of Ready
+)
+
+// ReasonStopped is the reason of the Updating condition after a machine failed to update.
+const ReasonStopped = "Stopped"
+
 // Condition types of tenants and node groups.
 const (
 	// ConditionApplied is True if the last apply succeeded. Otherwise it carries the first error.

@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 type change = resource.Change[atlasv1.MigrationSpec, atlasv1.MigrationStatus]
@@ -37,6 +38,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 			NewestFirst:   true,
 			Finalizers:    []string{atlasv1.Finalizer},
 			ManagedLabels: []string{atlasv1.LabelReason},
+			Health:        summary.Rules{reasonCanceled: meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "VM", JSONPath: "{.spec.virtualMachine}"},
 				{Name: "SOURCE", JSONPath: "{.status.source}"},
@@ -50,7 +52,7 @@ func Definition() *resource.Definition[atlasv1.MigrationSpec, atlasv1.MigrationS
 			},
 		},
 		GenerateName: func(c *change) (string, error) { return generateName(c.Input.Spec.VirtualMachine), nil },
-		Summarize:    summarize,
+		Summarize:    func(m *atlasv1.Migration, s *meta.Summary) { atlas.SummarizeProgress(m.Status.Progress, s) },
 		Default: func(_ context.Context, c *change) error {
 			c.New.Spec.Mode = cmp.Or(c.New.Spec.Mode, atlasv1.MigrationAuto)
 			return nil
@@ -209,11 +211,4 @@ func report(s *atlasv1.MigrationStatus, phase atlasv1.MigrationPhase, message st
 func fail(s *atlasv1.MigrationStatus, reason, message string) {
 	report(s, atlasv1.MigrationFailed, message)
 	atlas.SetCondition(&s.Readiness, meta.ConditionStalled, true, reason, message)
-}
-
-func summarize(m *atlasv1.Migration, s *meta.Summary) {
-	atlas.SummarizeProgress(m.Status.Progress, s)
-	if s.Reason == reasonCanceled {
-		s.Health = meta.HealthIdle
-	}
 }

@@ -77,13 +77,10 @@ func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
 	return append(notes, p.newProblems(t)...)
 }
 
-// reasonStopped is the reason of the Updating condition after a machine failed to update.
-const reasonStopped = "Stopped"
-
 // rolloutText describes a healthy rollout, or returns "".
 func rolloutText(t *cloudv1.Tenant) string {
 	for _, c := range t.Status.Conditions {
-		if c.Type == cloudv1.ConditionUpdating && c.Status == meta.ConditionTrue && c.Reason != reasonStopped {
+		if c.Type == cloudv1.ConditionUpdating && c.Status == meta.ConditionTrue && c.Reason != cloudv1.ReasonStopped {
 			return "rollout: " + c.Message
 		}
 	}
@@ -114,7 +111,7 @@ func problems(conditions []meta.Condition, all bool) []string {
 			pending := c.Reason == "Waiting" || c.Reason == "Queued"
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !inProgress && (all || !pending)
 		case cloudv1.ConditionUpdating:
-			bad = c.Reason == reasonStopped
+			bad = c.Reason == cloudv1.ReasonStopped
 		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable, cloudv1.ConditionBlocked, cloudv1.ConditionDrifted:
 		default:
 			bad = false

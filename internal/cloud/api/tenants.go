@@ -20,6 +20,9 @@ const flagKeepCluster = "keepCluster"
 
 type tenantChange = resource.Change[cloudv1.TenantSpec, cloudv1.TenantStatus]
 
+// applied is the prefix of the health rules for reasons of the Applied condition.
+const applied = cloudv1.ConditionApplied + "/"
+
 // TenantInfo is the parent of the kinds that belong to a tenant.
 var TenantInfo = &resource.Info{
 	Kind: "Tenant", Singular: "tenant", Plural: "tenants", ShortNames: []string{"tn"},
@@ -45,6 +48,18 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionPaused:              meta.HealthWarning,
 		cloudv1.ConditionSnapshotsFailing:    meta.HealthWarning,
 		"NoControlPlane":                     meta.HealthWarning,
+
+		cloudv1.ConditionUpdating + "/" + cloudv1.ReasonStopped: meta.HealthFailing,
+		applied + cloudv1.ReasonApplyFailed:                     meta.HealthFailing,
+		applied + cloudv1.ReasonInternalError:                   meta.HealthFailing,
+		applied + "ManifestsFailed":                             meta.HealthFailing,
+		applied + "NotRenderable":                               meta.HealthFailing,
+		applied + "TeardownFailed":                              meta.HealthFailing,
+		applied + cloudv1.ReasonApplyCanceled:                   meta.HealthWarning,
+		applied + cloudv1.ReasonRemovalWaits:                    meta.HealthWarning,
+		applied + cloudv1.ReasonTeardownWaits:                   meta.HealthWarning,
+		applied + "NotCompared":                                 meta.HealthWarning,
+		applied + "NotSettled":                                  meta.HealthWarning,
 	},
 	Columns: []meta.Column{
 		{Name: "PHASE", JSONPath: "{.status.phase}"},
@@ -68,7 +83,6 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		AfterWrite: afterTenantWrite,
 		Snapshot:   snapshotTenant,
 		Redact:     redactTenant,
-		Summarize:  summarizeTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
 			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
@@ -170,19 +184,4 @@ func invalidateReady[S, T any](_ context.Context, c *resource.Change[S, T]) erro
 		return nil
 	}
 	return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), cmp.Or(c.Parent, c.Name))
-}
-
-// summarizeTenant adds the failures of applies and updates, which the Ready condition may not show.
-func summarizeTenant(t *cloudv1.Tenant, s *meta.Summary) {
-	for _, c := range t.Status.Conditions {
-		if c.Type != cloudv1.ConditionApplied && c.Type != cloudv1.ConditionUpdating {
-			continue
-		}
-		switch c.Reason {
-		case "Failed", "TeardownFailed", "ManifestsFailed", "NotRenderable", "InternalError", "Stopped":
-			summary.Raise(s, meta.HealthFailing, c)
-		case "Cancelled", "RemovalWaits", "TeardownWaits", "NotCompared", "NotSettled":
-			summary.Raise(s, meta.HealthWarning, c)
-		}
-	}
 }

@@ -89,7 +89,7 @@ func TestPanicShowsInCondition(t *testing.T) {
 			if _, err := broken.Reconcile(r.Context(), "prod"); panics.From(err) == nil {
 				r.Fatalf("Reconcile = %v, want a panic", err)
 			}
-			if c := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, condition); c.Reason != cluster.ReasonInternalError {
+			if c := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, condition); c.Reason != cloudv1.ReasonInternalError {
 				r.Errorf("%s = %+v", condition, c)
 			}
 			r.until("prod recovers", func() bool {

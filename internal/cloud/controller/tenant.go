@@ -74,7 +74,7 @@ func (r *tenantReconciler) Reconcile(ctx context.Context, name string) (reconcil
 		return err
 	})
 	if panics.From(err) != nil {
-		result = cluster.NotApplied(cluster.ReasonInternalError, cluster.PanicMessage, 0)
+		result = cluster.NotApplied(cloudv1.ReasonInternalError, cluster.PanicMessage, 0)
 	}
 	if result.After = cluster.Sooner(result.After, joined.After); len(result.Conditions) > 0 {
 		result.Conditions = append(slices.Concat(result.Conditions, joined.Conditions), pausedCondition(s), endpointCondition(s))
@@ -155,9 +155,9 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 // markResetting distinguishes removals that are under way from those that need attention.
 func markResetting(result cluster.Result, blockers []string) cluster.Result {
 	for i, c := range result.Conditions {
-		if (c.Reason == cluster.ReasonRemovalWaits || c.Reason == cluster.ReasonTeardownWaits) && removal.OnlyResets(blockers) {
+		if (c.Reason == cloudv1.ReasonRemovalWaits || c.Reason == cloudv1.ReasonTeardownWaits) && removal.OnlyResets(blockers) {
 			result.Conditions[i].Reason = "Resetting"
-		} else if c.Reason == cluster.ReasonRemovalWaits && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
+		} else if c.Reason == cloudv1.ReasonRemovalWaits && removal.OnlyResets(slices.DeleteFunc(slices.Clone(blockers), removal.Draining)) {
 			result.Conditions[i].Reason = "Draining"
 		}
 	}

@@ -3,6 +3,7 @@
 package summary
 
 import (
+	"cmp"
 	"slices"
 
 	"freehold.dev/freehold/api/meta"
@@ -15,8 +16,10 @@ func compareHealth(a, b meta.Health) int {
 	return slices.Index(byUrgency, a) - slices.Index(byUrgency, b)
 }
 
-// Rules maps reasons of the Ready condition, and types of other conditions that are True, to the
-// health that they indicate.
+// Rules maps conditions to the health that they indicate. A key is one of:
+//   - a reason of the Ready or Stalled condition;
+//   - the type of another condition, which matches if it is True;
+//   - "TYPE/REASON", which matches a condition with any status.
 type Rules map[string]meta.Health
 
 // Of summarizes an object by its conditions. Unless rules say otherwise, it is failing if it is
@@ -24,8 +27,12 @@ type Rules map[string]meta.Health
 func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 	s := meta.Summary{Labels: m.Labels, CreatedAt: m.CreatedAt, UpdatedAt: m.UpdatedAt}
 	ready := meta.FindCondition(status.Conditions, meta.ConditionReady)
+	stalled := meta.FindCondition(status.Conditions, meta.ConditionStalled)
+	current := status.ObservedGeneration >= m.Generation
 	switch {
-	case ready == nil || status.ObservedGeneration < m.Generation:
+	case current && stalled != nil && stalled.Status == meta.ConditionTrue:
+		set(&s, cmp.Or(rules[stalled.Reason], rules[stalled.Type], meta.HealthFailing), *stalled)
+	case !current || ready == nil:
 		s.Health, s.Reason, s.Since = meta.HealthProgressing, meta.ReasonReconciling, m.UpdatedAt
 	case rules[ready.Reason] != "":
 		set(&s, rules[ready.Reason], *ready)
@@ -38,13 +45,15 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 		s.Health, s.Reason, s.Since = meta.HealthProgressing, "Deleting", *m.DeletionTimestamp
 	}
 	for _, c := range status.Conditions {
-		switch {
-		case c.Status != meta.ConditionTrue:
-		case c.Type == meta.ConditionStalled && rules[c.Reason] == "" && status.ObservedGeneration >= m.Generation:
-			Raise(&s, meta.HealthFailing, c)
-		case rules[c.Type] != "":
+		if health := rules[c.Type]; health != "" && c.Status == meta.ConditionTrue {
 			c.Reason = c.Type
-			Raise(&s, rules[c.Type], c)
+			Raise(&s, health, c)
+		}
+	}
+	// These come last, so that a cause such as an unreachable machine wins over the failure it explains.
+	for _, c := range status.Conditions {
+		if health := rules[c.Type+"/"+c.Reason]; health != "" {
+			Raise(&s, health, c)
 		}
 	}
 	return s

@@ -13,6 +13,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/summary"
 )
 
 // Applies defines the Apply kind.
@@ -27,6 +28,8 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 			Verbs:       []meta.Verb{meta.VerbWatch},
 			CustomVerbs: []meta.Verb{meta.VerbList, meta.VerbGet},
 			NewestFirst: true,
+			// A failed apply has ended, and the tenant reports whether the problem remains.
+			Health: summary.Rules{meta.ConditionStalled: meta.HealthIdle},
 			Columns: []meta.Column{
 				{Name: "RESULT", JSONPath: "{.status.result}"},
 				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},
@@ -35,11 +38,6 @@ func Applies() *resource.Definition[struct{}, cloudv1.Apply] {
 				{Name: "PHASE", JSONPath: "{.status.phase}", Wide: true},
 				{Name: "ERROR", JSONPath: "{.status.error}", Wide: true},
 			},
-		},
-		Summarize: func(_ *meta.Resource[struct{}, cloudv1.Apply], s *meta.Summary) {
-			if s.Health == meta.HealthFailing {
-				s.Health = meta.HealthIdle // it has ended, and the tenant reports whether the problem remains
-			}
 		},
 		Convert: func(obj meta.Resource[struct{}, cloudv1.Apply]) any { return wireApply(obj) },
 	}

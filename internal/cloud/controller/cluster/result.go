@@ -10,21 +10,12 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// ReasonRemovalWaits is the reason of the Applied condition when only a blocked removal remains.
-const ReasonRemovalWaits = "RemovalWaits"
-
-// ReasonTeardownWaits is the same for a deleted tenant.
-const ReasonTeardownWaits = "TeardownWaits"
-
 // ReasonPaused is the reason of the Applied and Paused conditions of a paused tenant.
 const ReasonPaused = "Paused"
 
-// ReasonInternalError and PanicMessage describe a condition that a controller's panic left unknown.
-// The message omits the panic's value, which may be secret.
-const (
-	ReasonInternalError = "InternalError"
-	PanicMessage        = "a controller panicked and is being retried; see the server's log, and revert the last change if this persists"
-)
+// PanicMessage describes a condition that a controller's panic left unknown. It omits the panic's
+// value, which may be secret.
+const PanicMessage = "a controller panicked and is being retried; see the server's log, and revert the last change if this persists"
 
 // Immediately is the requeue delay of a step that has more to do right away.
 const Immediately = time.Millisecond

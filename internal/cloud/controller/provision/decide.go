@@ -19,7 +19,6 @@ const (
 	reasonApplied  = "Applied"
 	reasonApplying = "Applying"
 	reasonWaiting  = "Waiting"
-	reasonCanceled = "Cancelled"
 )
 
 // decision is the next state of the Applied condition. reasonApplying means that a run must start.
@@ -51,7 +50,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 		return decideApplied(rec, cfg, c.RemovalBlockers)
 	case rec.Holds(cfg.digest):
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
-		return decision{reason: reasonCanceled, message: message}
+		return decision{reason: cloudv1.ReasonApplyCanceled, message: message}
 	case len(c.Rollout.Outdated) > 0 && (etcdBusy || !structural):
 		return decision{reason: "Updating", message: c.Rollout.Message}
 	}
@@ -65,7 +64,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 			return decision{reason: "Blocked", message: last.Message, blocked: blocked}
 		}
 		if wait := rec.RetryAt.Sub(now); wait > 0 {
-			return decision{reason: "Failed", message: last.Message, after: wait}
+			return decision{reason: cloudv1.ReasonApplyFailed, message: last.Message, after: wait}
 		}
 	}
 	return decision{reason: reasonApplying, message: trigger(rec, cfg)}
@@ -74,7 +73,7 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 // decideApplied reports what remains once everything that can be applied has been.
 func decideApplied(rec *apply.Record, cfg *rendered, removalBlockers []string) decision {
 	if len(removalBlockers) > 0 {
-		return decision{reason: cluster.ReasonRemovalWaits, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
+		return decision{reason: cloudv1.ReasonRemovalWaits, message: strings.Join(removalBlockers, "; "), after: blockedRetry}
 	}
 	deferred := cfg.deferred
 	if rec.Applied == cfg.digest {

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -87,7 +88,7 @@ func (p *Provisioner) begin(ctx context.Context, spec apply.Spec) (decision, err
 	case errors.Is(err, errScaleUpBlocked), errors.Is(err, cluster.ErrPaused):
 		d = decision{reason: reasonWaiting, message: err.Error(), after: time.Second}
 	case errors.Is(err, apply.ErrHeld):
-		d.reason, d.after = reasonCanceled, cluster.Immediately
+		d.reason, d.after = cloudv1.ReasonApplyCanceled, cluster.Immediately
 	case err != nil:
 		err = fmt.Errorf("apply tenant %q: %w", spec.Tenant, err)
 		return decision{reason: "NotStarted", message: err.Error()}, err
@@ -215,7 +216,7 @@ func (p *Provisioner) Destroy(ctx context.Context, s *cluster.Snapshot, blockers
 	}
 	partial := len(blockers) > 0
 	if partial && len(rec.Provisioned) == 0 {
-		return cluster.NotApplied(cluster.ReasonTeardownWaits, strings.Join(blockers, "; "), blockedRetry), nil
+		return cluster.NotApplied(cloudv1.ReasonTeardownWaits, strings.Join(blockers, "; "), blockedRetry), nil
 	}
 	config, imports, err := p.renderImports(s)
 	if err != nil {

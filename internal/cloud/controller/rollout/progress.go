@@ -71,7 +71,7 @@ func (r *state) progress(d decision) Progress {
 		p.Message += "; waiting to update unreachable machines: " + cluster.Summarize(unreachable)
 	}
 	if len(failed) > 0 {
-		reason = "Stopped"
+		reason = cloudv1.ReasonStopped
 		p.Message = fmt.Sprintf("stopped at %s; retrying with backoff, or as soon as the spec changes; %s", cluster.Summarize(failed), p.Message)
 	} else if len(active) == 0 && d.blocker != "" {
 		p.Message += "; " + d.blocker

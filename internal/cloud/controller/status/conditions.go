@@ -98,7 +98,7 @@ func (v *view) etcdExpected() bool {
 	applied := v.tenantCondition(cloudv1.ConditionApplied)
 	// A change that waits for etcd, or has failed, must not hide the reason.
 	stalled := v.Record.Bootstrapped && v.Record.Run == nil && !slices.ContainsFunc(machines, func(m *cloud.Machine) bool { return v.expectedDown(m.Name) })
-	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cluster.ReasonRemovalWaits || v.Paused() || stalled) &&
+	settled := (applied.Status == meta.ConditionTrue || applied.Reason == cloudv1.ReasonRemovalWaits || v.Paused() || stalled) &&
 		v.now.Sub(applied.LastTransitionTime) >= v.unreachableAfter
 	return slices.ContainsFunc(machines, mayRunEtcd) && (settled || v.counts(machines).Healthy == len(machines))
 }

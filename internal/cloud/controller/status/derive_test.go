@@ -373,7 +373,7 @@ func TestEtcdNotResponding(t *testing.T) {
 		{"most machines unreachable", "CP 3 cuu", long, "bring these machines back online: m11 (10.0.0.11:50000), m12 (10.0.0.12:50000)"},
 		{"all machines unreachable", "CP 3 uuu", long, ""},
 		{"machines unconfigured", "CP 3 iii", long, ""},
-		{"removal blocked", "CP 2 ccc", applied(meta.ConditionFalse, cluster.ReasonRemovalWaits, time.Hour), "no quorum"},
+		{"removal blocked", "CP 2 ccc", applied(meta.ConditionFalse, cloudv1.ReasonRemovalWaits, time.Hour), "no quorum"},
 		{"bootstrap in progress", "CP 3 ccc", applied(meta.ConditionFalse, "Applying", time.Hour), ""},
 		{"just bootstrapped", "CP 3 ccc", applied(meta.ConditionTrue, "Applied", time.Second), ""},
 		{"never bootstrapped", "CP 3 ccc", meta.Condition{}, ""},

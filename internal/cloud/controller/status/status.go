@@ -84,7 +84,7 @@ func (c *Reconciler) Reconcile(ctx context.Context, tenant string) (reconcile.Re
 
 // reportPanic keeps the tenant from appearing ready while its status cannot be derived.
 func (c *Reconciler) reportPanic(ctx context.Context, s *cluster.Snapshot) error {
-	failed := readiness{cluster.ReasonInternalError, cluster.PanicMessage}.condition()
+	failed := readiness{cloudv1.ReasonInternalError, cluster.PanicMessage}.condition()
 	if cluster.Condition(s.Tenant.Status.Conditions, failed.Type).Reason == failed.Reason {
 		return nil
 	}
