@@ -7,14 +7,17 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	hubv1 "freehold.dev/freehold/api/hub"
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server/servertest"
 )
 
@@ -97,6 +100,76 @@ func TestSummaries(t *testing.T) {
 	}
 	if _, got := summaries(t, s, s.Token, "kind=Tenant"); got != "b d" {
 		t.Errorf("after the change log was compacted: %q", got)
+	}
+}
+
+func TestSummaryHealth(t *testing.T) {
+	s := servertest.New(t)
+	// status takes triples of a type, a status and a reason.
+	status := func(text string) meta.Readiness {
+		r := meta.Readiness{ObservedGeneration: 1}
+		for c := range slices.Chunk(strings.Fields(text), 3) {
+			r.Conditions = append(r.Conditions, meta.Condition{Type: c[0], Status: meta.ConditionStatus(c[1]), Reason: c[2]})
+		}
+		return r
+	}
+	check := func(kind, name, want string) {
+		t.Helper()
+		list, _ := summaries(t, s, s.Token, "kind="+kind+"&name="+name)
+		if got := string(list.Items[0].Health) + " " + list.Items[0].Reason; got != want {
+			t.Errorf("%s: got %q, want %q", kind, got, want)
+		}
+	}
+	for conditions, want := range map[string]string{
+		"Ready False Failed Applied False Failed":                      "failing Failed",
+		"Ready False Failed Applied False Failed EtcdUnhealthy True x": "failing EtcdUnhealthy",
+		"Ready False Cancelled Applied False Cancelled":                "warning Cancelled",
+		"Ready False Applying Applied False Applying":                  "progressing Applying",
+		"Ready False Updating Updating True Stopped":                   "failing Stopped",
+	} {
+		servertest.Put(t, s, cloud.Tenants, "a", func(r *cloud.Tenant) {
+			r.Status.ObservedGeneration, r.Status.Conditions = 1, status(conditions).Conditions
+		})
+		check("Tenant", "a", want)
+	}
+	now := time.Now()
+	for _, tt := range []struct {
+		reason, want string
+		status       cloudv1.MachineStatus
+	}{
+		{reason: "UpdateFailed", want: "failing UpdateFailed"},
+		{reason: "Unassigned", want: "idle Unassigned"},
+		{"Unassigned", "warning Unreachable", cloudv1.MachineStatus{DisconnectedAt: &now}},
+		{"NotHealthy", "progressing NotHealthy", cloudv1.MachineStatus{Connected: true}},
+		{"NotHealthy", "warning NotHealthy", cloudv1.MachineStatus{Connected: true, LastError: "kubelet is down"}},
+	} {
+		tt.status.ObservedGeneration, tt.status.Conditions = 1, status("Ready False "+tt.reason).Conditions
+		servertest.Put(t, s, cloud.Machines, "m", func(r *cloud.Machine) { r.Status = tt.status })
+		check("Machine", "m", tt.want)
+	}
+	for want, apply := range map[string]cloudv1.Apply{
+		"progressing running": {Result: "running"},
+		"healthy succeeded":   {Result: "succeeded", FinishedAt: &now},
+		"idle failed":         {Result: "failed", FinishedAt: &now},
+	} {
+		servertest.Put(t, s, cloud.Applies, "a/1", func(r *store.Resource[struct{}, cloudv1.Apply]) { r.Status = apply })
+		check("Apply", "1", want)
+	}
+	for reason, health := range map[string]string{"Canceled": "idle", "HostLost": "failing"} {
+		servertest.Put(t, s, atlas.Migrations, "m", func(r *atlas.Migration) { r.Status.Readiness = status("Ready False Failed Stalled True " + reason) })
+		check("Migration", "m", health+" "+reason)
+	}
+}
+
+func TestSummaryTableIsNewestFirst(t *testing.T) {
+	s := servertest.New(t)
+	for _, name := range []string{"b", "a", "c"} {
+		servertest.Put(t, s, cloud.Applies, "prod/"+name, func(*store.Resource[struct{}, cloudv1.Apply]) {})
+	}
+	for query, want := range map[string]string{"table=true": "c a b", "table=true&sort=name": "a b c"} {
+		if _, got := summaries(t, s, s.Token, "kind=Apply&"+query); got != want {
+			t.Errorf("%s: got %q, want %q", query, got, want)
+		}
 	}
 }
 
