@@ -33,6 +33,21 @@ type Stream struct {
 	UpdatedAt            time.Time        `json:"updated_at" doc:"When the stream last changed."`
 }
 
+// Labels that the CLI and summaries show.
+const (
+	LabelNode    = "freehold.dev/node"    // the node of a stream, variable or operation
+	LabelRollout = "freehold.dev/rollout" // the rollout that manages a stream
+)
+
+// Labels returns the stream's public labels.
+func (s *Stream) Labels() map[string]string {
+	labels := map[string]string{LabelNode: s.NodeID}
+	if s.Rollout != "" {
+		labels[LabelRollout] = s.Rollout
+	}
+	return labels
+}
+
 // State is the desired or observed run state of a stream.
 type State string
 

@@ -202,6 +202,17 @@ func TestSummariesRevealOnlyWhatTheRoleMayRead(t *testing.T) {
 	}
 }
 
+func TestStreamSummariesHavePublicLabels(t *testing.T) {
+	s := servertest.New(t)
+	servertest.Put(t, s, hub.Streams, hubv1.StreamName("edge", "orders"), func(r *hub.Stream) {
+		r.Labels = map[string]string{hub.LabelRollout: "r", hub.LabelConvergence: "pending"}
+	})
+	list, got := summaries(t, s, s.Token, "labelSelector=freehold.dev/rollout%3Dr,freehold.dev/node%3Dedge")
+	if got != "orders" || len(list.Items[0].Labels) != 2 {
+		t.Errorf("got %+v", list.Items)
+	}
+}
+
 func TestSummaryEvents(t *testing.T) {
 	s := servertest.New(t)
 	_, _, body := open(t, s, meta.SummariesPath+"/events", "Authorization", "Bearer "+s.Token)

@@ -10,11 +10,8 @@ import (
 	"freehold.dev/freehold/internal/cli/resource"
 )
 
-// labelNode holds the node of a stream or operation.
-const labelNode = "freehold.dev/node"
-
 var (
-	nodeColumn = resource.LabelColumn("NODE", labelNode)
+	nodeColumn = resource.LabelColumn("NODE", hubv1.LabelNode)
 	nameColumn = meta.Column{Name: "NAME", JSONPath: "{.metadata.name}"}
 	ageColumn  = meta.Column{Name: "AGE", JSONPath: "{.metadata.createdAt}", Format: meta.FormatAge}
 	// sinceColumn relies on Ready being the first condition.

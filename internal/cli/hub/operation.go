@@ -44,7 +44,7 @@ func operationKind() *resource.Kind {
 		APIResource: meta.APIResource{
 			Kind: "Operation", Singular: "operation", Plural: "operations", ShortNames: []string{"op"},
 			Description: "The record of an accepted change to a stream or a node's configuration.",
-			Parent:      "Node", ParentLabel: labelNode, Path: "/api/v1/operations",
+			Parent:      "Node", ParentLabel: hubv1.LabelNode, Path: "/api/v1/operations",
 			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet},
 			Columns: []meta.Column{
 				nameColumn, nodeColumn,
@@ -88,7 +88,7 @@ func operationObject(o *hubv1.Operation) *meta.Object {
 	if o.FinishedAt != nil {
 		status.Duration = ui.Elapsed(o.FinishedAt.Sub(o.CreatedAt))
 	}
-	m := meta.Metadata{Name: o.IntentID, Generation: 1, CreatedAt: o.CreatedAt, UpdatedAt: o.UpdatedAt, Labels: map[string]string{labelNode: o.NodeID}}
+	m := meta.Metadata{Name: o.IntentID, Generation: 1, CreatedAt: o.CreatedAt, UpdatedAt: o.UpdatedAt, Labels: map[string]string{hubv1.LabelNode: o.NodeID}}
 	return resource.NewObject(m, operationSpec{
 		Stream: o.ResourceID, Type: o.Operation, State: o.DesiredState, Generation: o.Generation,
 		ConfigVersion: o.ConfigVersion, ActionID: o.ActionID, User: o.Principal, CorrelationID: o.CorrelationID,

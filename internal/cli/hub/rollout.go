@@ -19,9 +19,6 @@ import (
 	"freehold.dev/freehold/internal/cli/ui"
 )
 
-// labelRollout holds the rollout that manages a stream.
-const labelRollout = "freehold.dev/rollout"
-
 // normalizeRollout lets spec.config be a mapping, and detects its engine.
 func normalizeRollout(_ context.Context, _ *client.Client, desired, _ *meta.Object) error {
 	var spec map[string]json.RawMessage

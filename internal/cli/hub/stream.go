@@ -48,7 +48,7 @@ func (a *app) streamKind() *resource.Kind {
 		APIResource: meta.APIResource{
 			Kind: "Stream", Singular: "stream", Plural: "streams",
 			Description: "A Bento pipeline or a process that runs on a node.",
-			Parent:      "Node", ParentLabel: labelNode,
+			Parent:      "Node", ParentLabel: hubv1.LabelNode,
 			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
 			Columns: []meta.Column{
 				nodeColumn, nameColumn,
@@ -108,10 +108,7 @@ func (c streams) object(ctx context.Context, s *hubv1.Stream, brief bool) (_ *me
 	desired, observed := desiredOf(s), cmp.Or(s.Observed, &hubv1.Observed{})
 	m := meta.Metadata{
 		Name: s.StreamID, Generation: desired.Generation, CreatedAt: s.CreatedAt, UpdatedAt: s.UpdatedAt,
-		Labels: map[string]string{labelNode: s.NodeID},
-	}
-	if s.Rollout != "" {
-		m.Labels[labelRollout] = s.Rollout
+		Labels: s.Labels(),
 	}
 	if desired.State == hubv1.StateAbsent {
 		m.DeletionTimestamp = &s.ConvergenceSince // the Hub does not report the exact time
@@ -209,8 +206,8 @@ func normalizeStream(ctx context.Context, c *client.Client, desired, live *meta.
 func (c streams) Write(ctx context.Context, desired, live *meta.Object, dryRun bool) (*meta.Object, error) {
 	m := desired.Metadata
 	labels := maps.Clone(m.Labels)
-	delete(labels, labelRollout)
-	if len(m.Annotations) > 0 || len(labels) > 0 && !maps.Equal(labels, map[string]string{labelNode: c.node}) {
+	delete(labels, hubv1.LabelRollout)
+	if len(m.Annotations) > 0 || len(labels) > 0 && !maps.Equal(labels, map[string]string{hubv1.LabelNode: c.node}) {
 		return nil, errors.New("streams do not support custom labels or annotations")
 	}
 	spec, _, err := decodeSpecs[streamSpec](desired, nil)
@@ -251,7 +248,7 @@ func streamMetrics(ctx context.Context, h client.Hub, node, stream string) (*hub
 }
 
 func (a *app) describeStream(ctx context.Context, c *client.Client, d *ui.Description, o *meta.Object) error {
-	node, name := o.Metadata.Labels[labelNode], o.Metadata.Name
+	node, name := o.Metadata.Labels[hubv1.LabelNode], o.Metadata.Name
 	m, err := streamMetrics(ctx, c.Hub(), node, name)
 	if err != nil {
 		return err

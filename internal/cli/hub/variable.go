@@ -33,7 +33,7 @@ func variableKind() *resource.Kind {
 		APIResource: meta.APIResource{
 			Kind: "Variable", Singular: "variable", Plural: "variables", ShortNames: []string{"var", "vars"},
 			Description: "A value in a node's configuration that its streams use as ${NAME}. It is ready when its node is. Change it with 'freehold set variable'.",
-			Parent:      "Node", ParentLabel: labelNode,
+			Parent:      "Node", ParentLabel: hubv1.LabelNode,
 			Verbs:   []meta.Verb{meta.VerbList, meta.VerbGet},
 			Columns: []meta.Column{nodeColumn, nameColumn, {Name: "VALUE", JSONPath: "{.spec.value}"}},
 		},
@@ -81,7 +81,7 @@ func (c variables) List(ctx context.Context, _ resource.Query) (items []meta.Obj
 			return nil, err
 		}
 		for _, name := range slices.Sorted(maps.Keys(config.Variables)) {
-			m := meta.Metadata{Name: name, Generation: n.Metadata.Generation, Labels: map[string]string{labelNode: n.Metadata.Name}}
+			m := meta.Metadata{Name: name, Generation: n.Metadata.Generation, Labels: map[string]string{hubv1.LabelNode: n.Metadata.Name}}
 			items = append(items, *resource.NewObject(m, variableSpec{config.Variables[name]}, status))
 		}
 	}

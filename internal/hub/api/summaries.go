@@ -77,7 +77,7 @@ func summarizeStream(_ store.Reader, stored *store.Object) (*meta.Summary, any, 
 		return nil, nil, nil
 	}
 	s := &meta.Summary{
-		Parent: st.NodeID, Name: st.StreamID, Labels: stored.Labels, CreatedAt: st.CreatedAt, UpdatedAt: st.UpdatedAt,
+		Parent: st.NodeID, Name: st.StreamID, Labels: st.Labels(), CreatedAt: st.CreatedAt, UpdatedAt: st.UpdatedAt,
 		Health: streamHealth[st.Convergence], Reason: cmp.Or(st.ConvergenceReason, string(st.Convergence)), Since: st.ConvergenceSince,
 	}
 	if st.StreamID == hubv1.NodeConfig {
