@@ -43,7 +43,7 @@ func (c *Client) CancelApply(ctx context.Context, tenant, id string) (*cloudv1.A
 	return call[cloudv1.Apply](ctx, c, request{method: http.MethodDelete, path: appliesPath(tenant) + "/" + url.PathEscape(id)})
 }
 
-// RequestApply approves a blocked plan, or starts an apply without waiting for the retry delay.
+// RequestApply approves a blocked plan, or retries a failed, canceled or blocked apply now.
 func (c *Client) RequestApply(ctx context.Context, tenant string, in cloudv1.ApplyRequest) (*cloudv1.ApplyRequested, error) {
 	return call[cloudv1.ApplyRequested](ctx, c, request{method: http.MethodPost, path: appliesPath(tenant), body: in})
 }

@@ -109,6 +109,7 @@ type Approval struct {
 // allows.
 type ApplyRequested struct {
 	Approval *Approval `json:"approval,omitempty"`
+	Retried  bool      `json:"retried,omitempty" doc:"Whether a failed, canceled or blocked apply is retried."`
 }
 
 // StateVersion is a version of a tenant's OpenTofu state.

@@ -24,7 +24,7 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 	s.putApply(cloudv1.Apply{ID: "a-1", Trigger: "first apply", Seconds: 12.5, Result: "succeeded", Plan: cloudv1.PlanSummary{Add: 4}})
 	s.putApply(blocked)
 	s.stub("GET "+prod+"/applies/a-2/log", 200, "2026-05-28T09:00:00.000Z Plan: 1 to add\n")
-	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{})
+	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{Retried: true})
 	s.stub("DELETE "+prod+"/applies/a-2", 202, blocked)
 	s.stub("POST "+prod+"/plan", 200, cloudv1.Plan{
 		ID: "5f1d0c2ab93e7744", Blocked: true, Summary: cloudv1.PlanSummary{Add: 2, Change: 1, Destroy: 1},
@@ -44,6 +44,8 @@ func testApplyHistoryCommands(t *testing.T, s *shell) {
 		"get state-versions -t prod", "export state-version 7 -t prod", "export state-version prod/x", "rollback tenant prod --to-state-version 7", "plan"))
 	s.stub("POST "+prod+"/plan", 200, cloudv1.Plan{})
 	want(t, s.ok("plan", "prod"), "No changes: tenant prod is up to date.")
+	s.stub("POST "+prod+"/applies", 202, cloudv1.ApplyRequested{})
+	want(t, s.ok("retry", "prod"), "Tenant prod has no failed or canceled apply to retry.")
 }
 
 func TestMigratedApplyKeepsItsAge(t *testing.T) {

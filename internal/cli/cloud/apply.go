@@ -136,11 +136,15 @@ func (a *app) retryCommand() *cobra.Command {
 		Short:   "Retry a tenant's failed or canceled apply now",
 		Example: "  freehold retry prod && freehold wait tenant/prod",
 	}, 1, func(ctx context.Context, c *client.Client, args []string) error {
-		if _, err := c.RequestApply(ctx, args[0], cloudv1.ApplyRequest{}); err != nil {
-			return err
+		result, err := c.RequestApply(ctx, args[0], cloudv1.ApplyRequest{})
+		switch {
+		case err != nil:
+		case result.Retried:
+			a.Printf("tenant/%s apply requested\n", args[0])
+		default:
+			a.Printf("Tenant %s has no failed or canceled apply to retry.\n", args[0])
 		}
-		a.Printf("tenant/%s apply requested\n", args[0])
-		return nil
+		return err
 	})
 }
 

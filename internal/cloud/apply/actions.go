@@ -67,12 +67,14 @@ func (s *Service) Approve(ctx context.Context, tenant, plan, by string) (*cloudv
 }
 
 // Retry clears the tenant's backoff and hold on behalf of user by, so that the next apply starts
-// immediately. A blocked tenant is planned again.
-func (s *Service) Retry(ctx context.Context, tenant, by string) error {
-	return s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(_ store.Tx, rec *Record) error {
+// immediately. A blocked tenant is planned again. It reports whether there was anything to retry.
+func (s *Service) Retry(ctx context.Context, tenant, by string) (retried bool, err error) {
+	err = s.updateAudited(ctx, tenant, by, "retry-apply", nil, func(_ store.Tx, rec *Record) error {
+		retried = rec.Hold != nil || rec.Failures > 0
 		rec.Hold, rec.Failures, rec.RetryAt, rec.Drift = nil, 0, time.Time{}, nil
 		return nil
 	})
+	return retried, err
 }
 
 // Cancel stops a queued or running apply on behalf of user by, and puts its configuration on [Hold].

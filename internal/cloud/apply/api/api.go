@@ -19,7 +19,7 @@ type Runner interface {
 	Log(ctx context.Context, tenant, id string) (*apply.Log, error)
 	Cancel(ctx context.Context, tenant, id, by string) (*cloudv1.Apply, error)
 	Approve(ctx context.Context, tenant, plan, by string) (*cloudv1.Approval, error)
-	Retry(ctx context.Context, tenant, by string) error
+	Retry(ctx context.Context, tenant, by string) (bool, error)
 	StateVersions(ctx context.Context, tenant string) ([]apply.StateInfo, error)
 	StateVersion(ctx context.Context, tenant string, version int64) ([]byte, error)
 }

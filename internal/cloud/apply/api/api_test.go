@@ -158,10 +158,12 @@ func TestCancelApply(t *testing.T) {
 	wantError(t, err, "Conflict", "already finished: cancelled")
 	_, err = c.CancelApply(t.Context(), "prod", "none")
 	wantError(t, err, "NotFound")
-	if _, err := c.RequestApply(t.Context(), "prod", cloudv1.ApplyRequest{}); err != nil || held() {
-		t.Errorf("still on hold after a retry request: %v", err)
+	for _, want := range []bool{true, false} {
+		if got, err := c.RequestApply(t.Context(), "prod", cloudv1.ApplyRequest{}); err != nil || held() || got.Retried != want {
+			t.Errorf("retry: got %+v, %v, held %t; want retried %t", got, err, held(), want)
+		}
 	}
-	if got := d.audit(); !slices.Equal(got, []string{"cancel-apply by edit-user", "retry-apply by edit-user"}) {
+	if got := d.audit(); !slices.Equal(got, []string{"cancel-apply by edit-user", "retry-apply by edit-user", "retry-apply by edit-user"}) {
 		t.Errorf("audit %v", got)
 	}
 }

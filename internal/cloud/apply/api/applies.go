@@ -105,9 +105,9 @@ func (s *service) registerApplies(a *rest.API) {
 	}, s.log)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodPost, Path: all, ID: "request-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
-		Summary: "Approve a blocked plan, or apply now",
+		Summary: "Approve a blocked plan, or retry an apply",
 		Description: "With approve, approves exactly the plan with that ID; a different plan needs its own approval. " +
-			"With an empty object, applies the current spec immediately, even after a failure, a cancellation or a blocked plan.",
+			"With an empty object, retries a failed, canceled or blocked apply immediately, if there is one.",
 	}, s.request)
 	rest.Register(a, rest.Operation{
 		Method: http.MethodDelete, Path: one, ID: "cancel-apply", Access: rest.Edit, Tags: tags, Status: http.StatusAccepted,
@@ -142,7 +142,8 @@ func (s *service) log(ctx context.Context, in *applyPath) (*rest.Stream, error) 
 func (s *service) request(ctx context.Context, in *requestInput) (*requestOutput, error) {
 	by := s.Caller(ctx)
 	if in.Body.Approve == "" {
-		return &requestOutput{}, problem(s.Applies.Retry(ctx, in.Name, by))
+		retried, err := s.Applies.Retry(ctx, in.Name, by)
+		return &requestOutput{cloudv1.ApplyRequested{Retried: retried}}, problem(err)
 	}
 	approval, err := s.Applies.Approve(ctx, in.Name, in.Body.Approve, by)
 	return &requestOutput{cloudv1.ApplyRequested{Approval: approval}}, problem(err)
