@@ -73,7 +73,7 @@ const (
 type Column struct {
 	Name     string       `json:"name" doc:"The heading, in uppercase."`
 	JSONPath string       `json:"jsonPath" doc:"A kubectl JSONPath template, such as {.status.machines.healthy}/{.status.machines.total}. Missing fields are empty."`
-	Format   ColumnFormat `json:"format,omitempty" enum:"bool,age,time,sum,length" doc:"How to present the template's output. By default it is printed as is."`
+	Format   ColumnFormat `json:"format,omitempty" enum:"bool,age,time,sum,length,bytes,mebibytes,millicores" doc:"How to present the template's output. By default it is printed as is."`
 	Default  string       `json:"default,omitempty" doc:"The text to print if the template's output is empty."`
 	Wide     bool         `json:"wide,omitempty" doc:"Show the column only in wide output."`
 }
@@ -86,9 +86,12 @@ const Redacted = "[redacted]"
 
 // Column formats.
 const (
-	FormatBool   ColumnFormat = "bool"   // True or False; empty is False
-	FormatAge    ColumnFormat = "age"    // the time since a timestamp: "5m"
-	FormatTime   ColumnFormat = "time"   // a timestamp relative to now: "5m ago", "in 30d"
-	FormatSum    ColumnFormat = "sum"    // the sum of space-separated integers
-	FormatLength ColumnFormat = "length" // the length in bytes
+	FormatBool       ColumnFormat = "bool"       // True or False; empty is False
+	FormatAge        ColumnFormat = "age"        // the time since a timestamp: "5m"
+	FormatTime       ColumnFormat = "time"       // a timestamp relative to now: "5m ago", "in 30d"
+	FormatSum        ColumnFormat = "sum"        // the sum of space-separated integers
+	FormatLength     ColumnFormat = "length"     // the length in bytes
+	FormatBytes      ColumnFormat = "bytes"      // the sum of space-separated sizes in bytes: "1.5 GiB"
+	FormatMebibytes  ColumnFormat = "mebibytes"  // a size in MiB
+	FormatMillicores ColumnFormat = "millicores" // thousandths of a CPU
 )

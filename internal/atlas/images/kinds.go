@@ -32,8 +32,8 @@ var (
 	verbs         = []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete}
 	stateColumn   = meta.Column{Name: "STATE", JSONPath: `{.status.conditions[?(@.type=="Ready")].reason}`}
 	messageColumn = meta.Column{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`}
-	bytesColumn   = meta.Column{Name: "BYTES", JSONPath: "{.status.content.files.*.sizeBytes}", Format: meta.FormatSum}
-	diskColumn    = meta.Column{Name: "DISK-MIB", JSONPath: "{.status.content.diskMiB}"}
+	bytesColumn   = meta.Column{Name: "SIZE", JSONPath: "{.status.content.files.*.sizeBytes}", Format: meta.FormatBytes}
+	diskColumn    = meta.Column{Name: "DISK", JSONPath: "{.status.content.diskMiB}", Format: meta.FormatMebibytes}
 )
 
 // ImageDefinition defines the Image kind.

@@ -172,11 +172,18 @@ func formatCell(c meta.Column, text string, now time.Time) string {
 			return text
 		}
 		return strconv.Itoa(len(text))
-	case meta.FormatSum:
+	case meta.FormatMebibytes:
+		return text + "Mi"
+	case meta.FormatMillicores:
+		return text + "m"
+	case meta.FormatSum, meta.FormatBytes:
 		var sum int64
 		for word := range strings.FieldsSeq(text) {
 			n, _ := strconv.ParseInt(word, 10, 64)
 			sum += n
+		}
+		if c.Format == meta.FormatBytes && sum > 0 {
+			return ui.Bytes(sum)
 		}
 		return strconv.FormatInt(sum, 10)
 	case meta.FormatAge, meta.FormatTime:

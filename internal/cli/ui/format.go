@@ -58,11 +58,15 @@ func Indent(text string) string {
 	return b.String()
 }
 
-// Bytes formats a size in MiB or GiB. It returns "" unless n is positive.
+// Bytes formats a size in B, KiB, MiB or GiB. It returns "" unless n is positive.
 func Bytes(n int64) string {
 	switch {
 	case n <= 0:
 		return ""
+	case n < 1<<10:
+		return fmt.Sprintf("%d B", n)
+	case n < 1<<20:
+		return fmt.Sprintf("%.1f KiB", float64(n)/(1<<10))
 	case n < 1<<30:
 		return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
 	}

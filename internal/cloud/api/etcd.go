@@ -45,7 +45,7 @@ func EtcdSnapshots() *resource.Definition[cloudv1.EtcdSnapshotSpec, cloudv1.Etcd
 				{Name: "PHASE", JSONPath: "{.status.phase}"},
 				{Name: "TRIGGER", JSONPath: "{.status.trigger}"},
 				{Name: "TAKEN", JSONPath: "{.status.takenAt}", Format: meta.FormatTime},
-				{Name: "BYTES", JSONPath: "{.status.size}"},
+				{Name: "SIZE", JSONPath: "{.status.size}", Format: meta.FormatBytes},
 				{Name: "KUBERNETES", JSONPath: "{.status.kubernetesVersion}"},
 				messageColumn,
 			},

@@ -35,7 +35,7 @@ func ConfigPatches(rules cloud.Rules) resource.Kind {
 			Columns: []meta.Column{
 				{Name: "ROLE", JSONPath: "{.spec.targetRole}", Default: "<all>"},
 				{Name: "MACHINE", JSONPath: "{.spec.targetMachine}", Wide: true},
-				{Name: "BYTES", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
+				{Name: "SIZE", JSONPath: "{.spec.patch}", Format: meta.FormatLength},
 			},
 			OperationIDs: strings.NewReplacer("-patch", "-config-patch"),
 		},

@@ -27,7 +27,6 @@ func Summaries() []summary.Source {
 			{Name: "NODE", JSONPath: "{.node_id}"},
 			{Name: "DESIRED", JSONPath: "{.desired.state} {.desired.config_version}"},
 			{Name: "OBSERVED", JSONPath: "{.observed.state} {.observed.config_version}"},
-			{Name: "CONVERGENCE", JSONPath: "{.convergence}"},
 			{Name: "ROLLOUT", JSONPath: "{.rollout}"},
 			age,
 		},

@@ -13,6 +13,7 @@ const replacedColumns = [
   "NAME",
   "READY",
   "STATE",
+  "PHASE",
   "RESULT",
   "REASON",
   "MESSAGE",
@@ -22,15 +23,14 @@ const replacedColumns = [
   "DISK-USED",
 ];
 
+const numberFormats = { sum: String, length: bytes, bytes, mebibytes, millicores: (n) => number(n / 1000) };
+
 function cell({ name, format, default: fallback }, text) {
   if (format === "bool") return /^true$/i.test(text) ? "Yes" : "No";
   if (!text.trim()) return html`<span class="muted">${fallback && !fallback.startsWith("<") ? fallback : "–"}</span>`;
   if (format === "age" || format === "time") return html`<${Time} value=${text} age=${format === "age"} />`;
   const total = sum(text.trim().split(/\s+/), Number);
-  if ((name === "BYTES" || name === "TOTAL") && !Number.isNaN(total)) return bytes(total);
-  if (format === "sum") return total;
-  if (/^\d+Mi$/.test(text)) return mebibytes(parseInt(text));
-  if (name === "CPU") return number(parseInt(text) / 1000);
+  if (numberFormats[format] && !Number.isNaN(total)) return numberFormats[format](total);
 
   const kind = { HOST: "Host", TENANT: "Tenant", NODE: "Node", VM: "VirtualMachine", ROLLOUT: "Rollout" }[name];
   return kind ? link(kind, text) : text;
