@@ -64,8 +64,8 @@ type RolloutStatus struct {
 	Current  RolloutRevision  `json:"current,omitzero" doc:"The latest revision."`
 	Stable   RolloutRevision  `json:"stable,omitzero" doc:"The latest revision that completed. After a rollback, nodes that join get this one."`
 	Retries  int              `json:"retries,omitempty" doc:"The latest spec.retries that was observed."`
-	Wave     int              `json:"wave,omitempty" doc:"The wave in progress, starting at 1 and counting the canary."`
-	Waves    int              `json:"waves,omitempty" doc:"The number of waves, while one is in progress."`
+	Wave     int              `json:"wave,omitempty" doc:"The wave that is in progress or has failed, starting at 1 and counting the canary."`
+	Waves    int              `json:"waves,omitempty" doc:"The number of waves, if wave is set."`
 	Nodes    RolloutNodes     `json:"nodes" doc:"The matching nodes, counted by state."`
 	Failure  *RolloutProblem  `json:"failure,omitempty" doc:"Why the current revision was rolled back."`
 	Problems []RolloutProblem `json:"problems,omitempty" doc:"Up to 10 of the failed, conflicting and overridden nodes."`

@@ -79,8 +79,8 @@ func TestFailedCanaryRollsBack(t *testing.T) {
 				fx.desired("111")
 				fx.expect("r", hubv1.RolloutRollingBack, c.want)
 				fx.work()
-				if s := fx.expect("r", hubv1.RolloutRolledBack, c.want); s.Nodes != (hubv1.RolloutNodes{Total: 3, Restored: 3}) {
-					t.Errorf("nodes = %+v", s.Nodes)
+				if s := fx.expect("r", hubv1.RolloutRolledBack, c.want); s.Nodes != (hubv1.RolloutNodes{Total: 3, Restored: 3}) || s.Wave != 1 {
+					t.Errorf("nodes = %+v, wave = %d", s.Nodes, s.Wave)
 				}
 				fx.conditions("r", "Stalled")
 				if g := fx.stream("b").Spec.Generation(); g != 1 {

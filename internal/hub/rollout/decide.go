@@ -403,6 +403,9 @@ func (d *decision) declare(m *member, verb hubv1.Verb, state hubv1.State, versio
 // works wait for maxUnavailable.
 func (d *decision) rollBack() {
 	s := &d.status
+	if s.Current == d.Status.Current {
+		s.Wave, s.Waves = d.Status.Wave, d.Status.Waves // the wave that failed
+	}
 	var working []*member
 	for _, m := range d.members {
 		m.state, m.cause = d.assessRollback(m)
