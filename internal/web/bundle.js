@@ -5,7 +5,7 @@ import esbuild from "esbuild";
 
 const iconNames =
   `activity arrow-right-left book-open boxes camera circle-exclamation-point circle-check circle-minus cpu disc ellipsis
-  git-branch key-round layout-dashboard list loader-circle log-out menu monitor network radio-tower scroll-text
+  git-branch key-round layout-dashboard list loader-circle log-out menu monitor network pencil radio-tower scroll-text
   search server sun-moon triangle-exclamation-point users waypoints workflow x`.split(/\s+/);
 const iconNodes = JSON.parse(fs.readFileSync("node_modules/lucide-static/icon-nodes.json"));
 
@@ -17,7 +17,7 @@ const bundles = {
     export { h, render } from "preact";
     export * from "preact/hooks";
     export { html } from "htm/preact";
-    export { parseDocument, stringify } from "yaml";
+    export { parseAllDocuments, parseDocument, Scalar, stringify, visit } from "yaml";
     export { structuredPatch } from "diff";
     export const icons = ${JSON.stringify(Object.fromEntries(iconNames.map((name) => [name, iconNodes[name]])))};`,
   "editor.js": `

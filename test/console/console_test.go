@@ -31,4 +31,6 @@ func TestConsoleSources(t *testing.T) { run(t, "npm", "run", "--silent", "check"
 
 func TestConsoleInBrowser(t *testing.T) { runBrowser(t, "general.spec.js") }
 
+func TestConsoleEditing(t *testing.T) { runBrowser(t, "editing.spec.js") }
+
 func TestConsoleWithRegion(t *testing.T) { runBrowser(t, "region.spec.js") }

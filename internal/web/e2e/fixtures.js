@@ -52,6 +52,12 @@ class Sandbox {
     return (await run).stdout.trim();
   }
 
+  /** Runs a shell command that can call the CLI. */
+  shell = (command) =>
+    promisify(execFile)("sh", ["-c", command], {
+      env: { ...this.env, PATH: `${process.env.FREEHOLD_BIN}:${process.env.PATH}` },
+    });
+
   /** Returns the process IDs of the hosts' daemons. */
   hostDaemons() {
     const tasks = `/proc/${this.process.pid}/task`;
@@ -100,13 +106,32 @@ class Console {
 
   async click(name) {
     // The queries of a page can still be running when its object is deleted.
-    if (name === "Delete") this.expectedErrors.push(/status of 404/);
+    if (name === "Delete")
+      this.expectedErrors.push(new RegExp(`status of 404.*/${new URL(this.page.url()).pathname.split("/").pop()}\\b`));
     const scope = (await this.dialog.count()) ? this.dialog : this.page;
     await scope.getByRole("button", { name, exact: true }).click();
   }
 
   /** Opens the dialog of an action, fills it in and submits it. */
-  async act(name, values = {}) {
+  async act(name, values) {
+    await this.open(name, values);
+    // Check that the CLI knows the flags of the equivalent command.
+    for (const command of await this.equivalents()) await this.sandbox.shell(`${command} --help`);
+    await this.click(name);
+  }
+
+  /** Runs the equivalent command of an action instead of submitting it. */
+  async actInShell(name, values) {
+    await this.open(name, values);
+    const [command] = await this.equivalents();
+    await this.click("Cancel");
+    await this.sandbox.shell(command);
+  }
+
+  equivalents = () => this.dialog.locator(".equivalent pre", { hasText: /^freehold / }).allTextContents();
+
+  /** Opens the dialog of an action, and fills it in. */
+  async open(name, values = {}) {
     await expect(this.dialog).toHaveCount(0);
     const button = this.main.getByRole("button", { name, exact: true, includeHidden: true }).first();
     await button.waitFor({ state: "attached" });
@@ -114,7 +139,6 @@ class Console {
     await button.click();
     await expect(this.dialog).toBeVisible();
     await this.fill(values);
-    await this.click(name);
   }
 
   tab = (name) =>

@@ -34,7 +34,7 @@ test("a tenant is created, and its kubeconfig works", async ({ page, ui }) => {
   expect(String(nodes).trim().split("\n")).toHaveLength(2);
 });
 
-test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui }) => {
+test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui, sandbox }) => {
   await ui.logIn("/ui/tenants/prod");
   await page.getByRole("row", { name: "prod-worker" }).getByRole("button", { name: "Scale" }).click();
   await ui.dialog.getByRole("combobox").first().waitFor();
@@ -42,8 +42,20 @@ test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui 
   await ui.dialog.getByRole("combobox").nth(unused).selectOption("Member");
   await expect(ui.dialog).not.toContainText("Not connected");
   await ui.review("tenant-scale");
+
+  // A machine that someone else adds meanwhile stays in the group.
+  const selects = await ui.dialog.getByRole("combobox").evaluateAll((all) => all.map((s) => [s.ariaLabel, s.value]));
+  const other = selects.find(([, value]) => !value)[0].replace("Role of ", "");
+  const group = async () => JSON.parse(await sandbox.cli("get node-group prod-worker -t prod -o json")).spec;
+  const addresses = [...(await group()).providerConfig.addresses, other];
+  await sandbox.cli(
+    `patch node-group prod-worker -t prod -p ${JSON.stringify({ spec: { count: 2, providerConfig: { addresses } } })}`,
+  );
   await ui.click("Scale");
-  await expect(ui.card("Node groups")).toContainText("2 of 2");
+  await expect(ui.dialog.locator(".added").last()).toContainText(other);
+  await ui.click("Scale");
+  await expect(ui.card("Node groups")).toContainText("3 of 3");
+  expect((await group()).providerConfig.addresses).toEqual(expect.arrayContaining(addresses));
 
   await ui.tab("Patches");
   await page.getByRole("link", { name: "Create patch" }).click();
@@ -56,12 +68,15 @@ test("the tenant is scaled, patched, upgraded and backed up", async ({ page, ui 
 
   await page.goto("/ui/tenants/prod");
   await ui.act("Upgrade", { "Kubernetes version": "1.35.0" });
-  await expect(page.getByRole("progressbar", { name: "Kubernetes 1.35.0" })).toHaveAttribute("value", "3");
+  await expect(page.getByRole("progressbar", { name: "Kubernetes 1.35.0" })).toHaveAttribute("value", "4");
   await ui.expectStatus("Ready");
   await ui.tab("etcd");
   await ui.act("Take snapshot", { Name: "manual" });
   await expect(page.getByRole("row", { name: /^manual/ })).toContainText(/ready/i);
-  await ui.tab("Applies");
+  await page.getByRole("link", { name: "manual", exact: true }).click();
+  await expect(ui.card("Snapshot")).toContainText("SHA-256");
+  await ui.review("etcd-snapshot");
+  await page.goto("/ui/tenants/prod?tab=applies");
   await expect(page.getByRole("log")).toContainText("Apply complete");
   await ui.review("tenant-applies");
   await ui.act("Plan");
@@ -118,8 +133,11 @@ test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
   await ui.review("vm");
   await ui.act("Take snapshot", { Name: "first" });
   await ui.expectStatus("Stored");
+  await ui.review("vm-snapshot");
   await page.goto("/ui/virtual-machines/web");
-  await ui.act("Migrate");
+  await ui.open("Migrate");
+  await expect(page.getByLabel("Destination").getByRole("option")).toHaveCount(2);
+  await ui.click("Migrate");
   await ui.expectStatus("Completed");
   await ui.review("migration");
 
@@ -131,7 +149,10 @@ test("the VM is resized, copied and moved", async ({ page, ui, sandbox }) => {
   await ui.expectStatus("Ready");
 
   await page.goto("/ui/virtual-machines/web");
-  await ui.act("Resize", { "Memory (MiB)": "160" });
+  await ui.open("Resize", { "Memory (MiB)": "160" });
+  await sandbox.cli('patch vm web -p {"spec":{"diskMiB":640}}');
+  await ui.click("Resize");
+  await expect(ui.card("Virtual machine")).toContainText("160 MiB memory · 640 MiB disk");
   await ui.expectStatus("Restart required");
   await ui.act("Stop");
   await ui.expectStatus("Stopped");

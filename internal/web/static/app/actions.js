@@ -1,7 +1,9 @@
 // Actions that several kinds share. See form.js for their properties.
 import { html } from "../lib/core.js";
 import { api, withQuery } from "./api.js";
-import { cli, command, parseLabels } from "./format.js";
+import { rebase, unlessChanged } from "./conflicts.js";
+import { initialValues } from "./form.js";
+import { cli, command, parseLabels, same, toYAML } from "./format.js";
 import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
 import { navigate } from "./router.js";
 import { Code, Notice } from "./ui.js";
@@ -24,12 +26,32 @@ export async function create(kind, object, parent) {
   navigate(pageOf({ kind, parent, name: metadata.name }));
 }
 
-/** Returns the properties of an action that merges `spec(values)` into an object's spec. */
-export const patchSpec = (target, spec) => ({
-  role: kinds[target.kind].writeRole,
-  submit: (values) => api.patch(objectPath(target), { spec: spec(values) }),
-  equivalent: (values) => cli("patch", ...cliArgs(target), "-p", JSON.stringify({ spec: spec(values) })),
-});
+/**
+ * Returns the properties of an action that merges `change(values, spec)` into an object's spec.
+ * `fieldsOf(spec)` returns its fields. Only the input that the user changed is applied, to the latest spec.
+ */
+export function patchSpec(target, object, change, fieldsOf = () => []) {
+  function patchOf(values, { spec }) {
+    const rebased = rebase(initialValues(fieldsOf(object.spec)), values ?? {}, initialValues(fieldsOf(spec)));
+    return Object.fromEntries(Object.entries(change(rebased, spec)).filter(([key, value]) => !same(value, spec[key])));
+  }
+  return {
+    role: kinds[target.kind].writeRole,
+    fields: fieldsOf(object.spec),
+    submit: unlessChanged(target, object, {
+      format: ({ metadata: { uid }, spec }) => toYAML({ uid, spec }),
+      conflicts: (seen, latest, values) =>
+        seen.metadata.uid !== latest.metadata.uid ||
+        Object.keys(patchOf(values, object)).some((key) => !same(seen.spec[key], latest.spec[key])),
+      write: (latest, values) =>
+        api.patch(objectPath(target), {
+          metadata: { resourceVersion: latest.metadata.resourceVersion },
+          spec: patchOf(values, latest),
+        }),
+    }),
+    equivalent: (values) => cli("patch", ...cliArgs(target), "-p", JSON.stringify({ spec: patchOf(values, object) })),
+  };
+}
 
 /** Returns the action that deletes an object. The values of its `fields` become query parameters. */
 export function deleteAction(target, options) {
@@ -57,7 +79,7 @@ export async function joinInstructions(noun) {
   const { fingerprint } = await api.get("/status");
   const loopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
   return (join, flags, start) => html`
-    <p>Run this on the ${noun}${noun === "host" && " as root"}:</p>
+    <p>Install <code>${join[0]}</code> on the ${noun}, and run this there${noun === "host" && " as root"}:</p>
     <${Code} text=${`${command(...join, { server: location.origin, ...flags, fingerprint })}\n${start}`} />
     ${loopback && html`<p class="muted">On another machine, replace ${location.host} with an address that it can reach.</p>`}
     ${secretNotice}

@@ -1,7 +1,9 @@
 import { html, useEffect, useRef, useState } from "../lib/core.js";
+import { discardDrafts, useDraft } from "./drafts.js";
 import { concerns, Fields, initialValues, useSubmit } from "./form.js";
-import { capitalize } from "./format.js";
+import { capitalize, same } from "./format.js";
 import { delay, useTask } from "./live.js";
+import { route } from "./router.js";
 import { Card, Diff, Equivalent, Notice } from "./ui.js";
 
 /** A YAML editor that marks `problems`, each with a `message` and optionally a `line`, `column` and `warning`. */
@@ -83,20 +85,17 @@ function CodeEditor({ name, value, onChange, problems, readOnly }) {
   `;
 }
 
-// Unsaved edits survive navigation within the console.
-const drafts = new Map();
-
 /**
- * Edits the text `source`, which may change on the server meanwhile. `id` identifies the draft.
+ * Edits the text `source`, which may change on the server meanwhile.
  *
  * `save`, `preview`, `lint` and `equivalent` are called with the text and the values of `fields`.
- * `save` also gets the source that the edit is based on. `preview` returns content to show, `lint`
- * a list of problems, and `locate(text, field)` the line of a field that an error names.
+ * `save` also gets the source that the edit is based on, and returns the new source if that is not
+ * the text. `preview` returns content to show, `lint` a list of problems, and `locate(text, field)` the
+ * line of a field that an error names.
  */
 export function SourceEditor({
-  id,
   name,
-  source,
+  source: loaded,
   creating,
   readOnly,
   fields = [],
@@ -108,33 +107,33 @@ export function SourceEditor({
   equivalent,
 }) {
   const form = useRef();
-  const [draft, storeDraft] = useState(drafts.get(id));
-  const [values, setValues] = useState(() => draft?.values ?? initialValues(fields));
+  const [draft, setDraft] = useDraft();
+  const [saved, setSaved] = useState();
   const [lints, setLints] = useState([]);
   const [effects, setEffects] = useState();
   const { busy, error, run, clear } = useSubmit(form);
-  const text = draft?.text ?? source;
-  const dirty = text !== source;
-  const conflict = dirty && !creating && !busy && draft.base !== source;
 
-  function setDraft(next) {
-    if (next) drafts.set(id, { ...next, values });
-    else drafts.delete(id);
-    storeDraft(next);
+  // What was just saved stands in for the source until that has been loaded again.
+  const outdated = saved?.replaces === loaded;
+  useEffect(() => void (outdated || setSaved()), [saved, outdated]);
+  const source = outdated ? saved.source : loaded;
+
+  const unedited = { text: source, base: source, values: initialValues(fields) };
+  const { text, base, values } = draft ?? unedited;
+  const dirty = text !== source;
+  const conflict = dirty && !creating && !busy && base !== source;
+
+  function edit(change) {
+    setDraft((old = unedited) => {
+      const next = { ...old, ...change(old) };
+      return (next.text !== source || !same(next.values, unedited.values)) && next;
+    });
   }
 
   function onChange(text) {
-    setDraft(text === source ? undefined : { text, base: draft?.base ?? source });
+    edit(() => ({ text }));
     if (error) clear();
   }
-
-  useEffect(() => draft && setDraft(draft), [values]);
-
-  useEffect(() => {
-    const warn = (event) => dirty && event.preventDefault();
-    addEventListener("beforeunload", warn);
-    return () => removeEventListener("beforeunload", warn);
-  }, [dirty]);
 
   useTask(
     async (signal) => {
@@ -150,8 +149,12 @@ export function SourceEditor({
     event.preventDefault();
     if (conflict) return;
     run(async () => {
-      await save(text, values, draft?.base ?? source);
-      setDraft();
+      const { pathname } = route.get();
+      const stored = (await save(text, values, base)) ?? text;
+      if (creating) return discardDrafts(pathname);
+      setSaved({ source: stored, replaces: loaded });
+      // Keep what was typed while the request ran.
+      setDraft((old) => old && old.text !== text && { ...old, base: stored });
     });
   }
 
@@ -160,15 +163,15 @@ export function SourceEditor({
     causes.length > 0 ? causes.map((cause) => ({ line: locate?.(text, cause.field ?? ""), ...cause })) : lints;
   return html`
     <form class="form" ref=${form} onSubmit=${onSubmit}>
-      ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
+      ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${(change) => edit((old) => ({ values: change(old.values) }))} error=${error} />`}
       ${
         conflict &&
         html`
           <${Notice} health="warning">
             <strong>This was changed by someone else while you were editing.</strong> Their change is below. To keep it,
             make it in your text too.
-            <${Diff} before=${draft.base} after=${source} />
-            <button type="button" onClick=${() => (setDraft({ text, base: source }), clear())}>
+            <${Diff} before=${base} after=${source} />
+            <button type="button" onClick=${() => (edit(() => ({ base: source })), clear())}>
               Continue with my text
             </button>
           <//>
@@ -185,13 +188,13 @@ export function SourceEditor({
       </div>
       ${error && !error.causes?.length && !conflict && html`<${Notice}>${capitalize(error.message)}<//>`}
       ${dirty && !creating && html`<${Card} title="Your changes"><${Diff} before=${source} after=${text} /><//>`}
-      ${effects?.text === text && effects.values === values && effects.content}
+      ${effects?.text === text && same(effects.values, values) && effects.content}
       ${
         !readOnly &&
         html`
           ${equivalent && html`<${Equivalent} text=${equivalent(text, values)} />`}
           <div class="buttons">
-            ${dirty && html`<button type="button" onClick=${() => (setDraft(), clear())}>Discard changes</button>`}
+            ${draft && html`<button type="button" onClick=${() => (setDraft(), clear())}>Discard changes</button>`}
             ${preview && html`<button type="button" onClick=${() => run(async () => setEffects({ text, values, content: await preview(text, values) }))}>Dry run</button>`}
             <button class="primary" aria-busy=${busy} disabled=${conflict || (!dirty && !creating)}>
               ${saveLabel}

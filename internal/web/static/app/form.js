@@ -1,18 +1,19 @@
 // Declarative forms, and the dialogs and buttons that open them.
 import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "../lib/core.js";
 import { fieldError, listAll } from "./api.js";
-import { capitalize, words } from "./format.js";
+import { discardDrafts, useDraft } from "./drafts.js";
+import { capitalize, same, words } from "./format.js";
 import { refresh, useQuery } from "./live.js";
 import { route } from "./router.js";
 import { can, createStore, toast } from "./store.js";
-import { Bar, Equivalent, Icon, Notice } from "./ui.js";
+import { Bar, Card, Diff, Equivalent, Icon, Notice } from "./ui.js";
 
-/** A select of the objects of a kind. */
-function ObjectSelect({ field: { kind, placeholder }, ...props }) {
+/** A select of the objects of a kind, other than the one named `except`. */
+function ObjectSelect({ field: { kind, except, placeholder }, ...props }) {
   const { data = [] } = useQuery(`options:${kind}`, {
     load: () => listAll("/summaries", { kind }),
   });
-  const names = new Map(data.map((s) => [s.name, s.title ?? s.name]));
+  const names = new Map(data.filter((s) => s.name !== except).map((s) => [s.name, s.title ?? s.name]));
   if (props.value && !names.has(props.value)) names.set(props.value, props.value);
   return html`
     <select ...${props}>
@@ -137,12 +138,26 @@ const isContent = (value) => Array.isArray(value) || Boolean(value?.props);
 /**
  * A form. `submit(values, {signal, onProgress})` may return content to show in its place, such as a
  * secret. `equivalent(values)` returns the command or YAML that has the same effect. `danger` says
- * what will be lost, and `confirm` is a name that the user must type.
+ * what will be lost, and `confirm` is a name that the user must type. `state` is `[values, setValues]`,
+ * if the caller keeps the input.
  */
-export function Form({ intro, danger, confirm, fields = [], submit, submitLabel, equivalent, onDone, onCancel }) {
+export function Form({
+  intro,
+  danger,
+  confirm,
+  fields = [],
+  state,
+  submit,
+  submitLabel,
+  equivalent,
+  onDone,
+  onCancel,
+  cancelLabel = "Cancel",
+}) {
   if (confirm) fields = [...fields, { name: "confirm", label: `Type ${confirm} to confirm`, required: true }];
   const form = useRef();
-  const [values, setValues] = useState(() => initialValues(fields));
+  const ownState = useState(() => initialValues(fields));
+  const [values, setValues] = state ?? ownState;
   const [result, setResult] = useState();
   const [progress, setProgress] = useState();
   const [canceled] = useState(() => new AbortController());
@@ -173,14 +188,38 @@ export function Form({ intro, danger, confirm, fields = [], submit, submitLabel,
       ${intro && html`<div>${intro}</div>`} ${danger && html`<${Notice} health="warning">${danger}<//>`}
       ${fields.length > 0 && html`<${Fields} fields=${fields} values=${values} setValues=${setValues} error=${error} />`}
       ${equivalent && html`<${Equivalent} text=${equivalent(values)} />`}
-      ${error && !atFields && html`<${Notice}>${capitalize(error.message)}<//>`}
+      ${error && !atFields && html`<${Notice}>${capitalize(error.message)}${error.diff && html` Their change is below. Submit again to apply yours on top of it.<${Diff} ...${error.diff} />`}<//>`}
       ${busy && progress && html`<${Bar} ...${progress} />`}
       <div class="buttons">
-        ${onCancel && html`<button type="button" onClick=${onCancel}>Cancel</button>`}
+        ${onCancel && html`<button type="button" autofocus=${fields.length === 0} onClick=${onCancel}>${cancelLabel}</button>`}
         <button class=${danger ? "danger" : "primary"} aria-busy=${busy}>${submitLabel}</button>
       </div>
     </form>
   `;
+}
+
+/** A form that fills a page, and keeps its input as a draft. */
+export function PageForm(props) {
+  const [draft, setDraft] = useDraft();
+  const initial = initialValues(props.fields);
+  const setValues = (change) =>
+    setDraft((old) => {
+      const values = change(old?.values ?? initial);
+      return !same(values, initial) && { values };
+    });
+  async function submit(...args) {
+    const { pathname } = route.get();
+    await props.submit(...args);
+    discardDrafts(pathname);
+  }
+  return html`<${Card}
+    ><${Form}
+      ...${props}
+      state=${[draft?.values ?? initial, setValues]}
+      submit=${submit}
+      onCancel=${draft && (() => setDraft())}
+      cancelLabel="Discard changes"
+  /><//>`;
 }
 
 /** A modal dialog. Without `onClose`, the user cannot dismiss it. */
@@ -239,10 +278,17 @@ async function perform(action) {
 }
 
 export function ActionButton({ action, small }) {
+  const [busy, setBusy] = useState(false);
+  async function onClick(event) {
+    if (busy || event.detail > 1) return; // a double click counts once
+    setBusy(true);
+    await perform(action);
+    setBusy(false);
+  }
   if (!action || !can(action.role ?? "edit")) return null;
   const style = `button ${action.primary ? "primary" : ""} ${small ? "small" : ""} ${action.danger ? "destructive" : ""}`;
   if (action.href) return html`<a class=${style} href=${action.href}>${action.label}</a>`;
-  return html`<button type="button" class=${style} onClick=${() => perform(action)}>${action.label}</button>`;
+  return html`<button type="button" class=${style} aria-busy=${busy} onClick=${onClick}>${action.label}</button>`;
 }
 
 /** Buttons for the actions that the user may perform. Falsy entries are skipped. */
@@ -255,6 +301,17 @@ export function Actions({ of }) {
     menu.current.open = false;
     menu.current.firstChild.focus();
   };
+  function onKeyDown(event) {
+    if (event.key === "Escape") close();
+    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    if (!step) return;
+    event.preventDefault();
+    menu.current.open = true;
+    const items = [...menu.current.lastChild.children];
+    const current = items.indexOf(event.target);
+    items.at(current < 0 ? Math.min(step, 0) : (current + step) % items.length).focus();
+  }
+  // The menu closes before an action opens its dialog, which returns the focus to where it was then.
   return html`
     ${allowed.filter((action) => !hidden.includes(action)).map(button)}
     ${
@@ -263,11 +320,11 @@ export function Actions({ of }) {
         <details
           class="menu"
           ref=${menu}
-          onKeyDown=${(e) => e.key === "Escape" && close()}
+          onKeyDown=${onKeyDown}
           onFocusOut=${(e) => e.relatedTarget && !menu.current.contains(e.relatedTarget) && (menu.current.open = false)}
         >
           <summary class="button" aria-label="More actions"><${Icon} name="ellipsis" /></summary>
-          <div onClick=${close}>${hidden.map(button)}</div>
+          <div onClickCapture=${close}>${hidden.map(button)}</div>
         </details>
       `
     }

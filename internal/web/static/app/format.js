@@ -1,6 +1,21 @@
-import { stringify } from "../lib/core.js";
+import { Scalar, stringify } from "../lib/core.js";
 
-export const toYAML = (value) => stringify(value, { lineWidth: 0, aliasDuplicateObjects: false, compat: "yaml-1.1" });
+// The library's block scalars lose the spaces of a line that has nothing else.
+const quoteBlankLines = (_, value) =>
+  typeof value === "string" && /^[ \t]+$/m.test(value)
+    ? Object.assign(new Scalar(value), { type: Scalar.QUOTE_DOUBLE })
+    : value;
+
+export const toYAML = (value) =>
+  stringify(value, quoteBlankLines, {
+    lineWidth: 0,
+    aliasDuplicateObjects: false,
+    compat: "yaml-1.1",
+    doubleQuotedAsJSON: true,
+  });
+
+/** Reports whether two values have the same JSON encoding. */
+export const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
 
 /** Capitalizes a sentence, unless it starts with an identifier. */
 export const capitalize = (text = "") => text.replace(/^[a-z](?=[a-z']*( |$))/, (c) => c.toUpperCase());

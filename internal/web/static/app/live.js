@@ -9,6 +9,8 @@ const silenceMs = 15000; // three heartbeats
 
 /** Whether the data is live. */
 export const connected = createStore(true);
+/** The number of queries that have been waiting for the server for a long time. */
+export const overdue = createStore(0);
 const changes = createStore();
 
 /** Runs all queries again. */
@@ -45,34 +47,52 @@ export function useStream(task, deps) {
   useTask((signal) => shown && task(signal), [shown, ...deps]);
 }
 
-/** Follows the server's changes while `enabled`. */
+/** Calls `report({online, changed})` for each line of the server's stream, and whenever that ends. */
+async function follow(signal, report) {
+  while (!signal.aborted) {
+    const silence = new AbortController();
+    const watchdog = createWatchdog(() => silence.abort());
+    try {
+      const options = { signal: AbortSignal.any([signal, silence.signal]) };
+      const response = await send("GET", "/summaries/events", undefined, options);
+      report({ online: true, changed: true });
+      for await (const lines of readLines(response)) {
+        watchdog.reset();
+        report({ online: true, changed: lines.some(Boolean) });
+      }
+    } catch {
+      // Every end of the stream is handled below.
+    }
+    watchdog.stop();
+    if (!signal.aborted) report({ online: false });
+    await delay(reconnectMs, signal);
+  }
+}
+
+/** Calls `expire` unless it is reset within `silenceMs`. */
+function createWatchdog(expire) {
+  let timer = setTimeout(expire, silenceMs);
+  const stop = () => clearTimeout(timer);
+  return { stop, reset: () => (stop(), (timer = setTimeout(expire, silenceMs))) };
+}
+
+/** Follows the server's changes while `enabled`. To save connections, one visible tab does so for all. */
 export function useLiveUpdates(enabled) {
   useStream(
     async (signal) => {
-      while (enabled && !signal.aborted) {
-        const silence = new AbortController();
-        let timer;
-        const expectData = () => {
-          clearTimeout(timer);
-          timer = setTimeout(() => silence.abort(), silenceMs);
-        };
-        try {
-          expectData();
-          const options = { signal: AbortSignal.any([signal, silence.signal]) };
-          const response = await send("GET", "/summaries/events", undefined, options);
-          connected.set(true);
-          refresh();
-          for await (const lines of readLines(response)) {
-            expectData();
-            if (lines.some(Boolean)) refresh();
-          }
-        } catch {
-          // Every end of the stream is handled below.
-        }
-        clearTimeout(timer);
-        if (!signal.aborted) connected.set(false);
-        await delay(reconnectMs, signal);
+      if (!enabled) return;
+      const watchdog = createWatchdog(() => connected.set(false));
+      const tabs = new BroadcastChannel("changes");
+      signal.addEventListener("abort", () => (watchdog.stop(), tabs.close()));
+      function receive({ online, changed }) {
+        watchdog.reset();
+        if (changed || (online && !connected.get())) refresh();
+        connected.set(online);
       }
+      tabs.onmessage = (event) => receive(event.data);
+      const lead = () => follow(signal, (news) => signal.aborted || (receive(news), tabs.postMessage(news)));
+      // Locks exist only in secure contexts. The request is rejected if the signal aborts it.
+      await (navigator.locks?.request("changes", { signal }, lead).catch(() => {}) ?? lead());
     },
     [enabled],
   );
@@ -98,6 +118,8 @@ export function useQuery(key, { load = api.get, poll, keep } = {}) {
         wake = new AbortController();
         const started = performance.now();
         let next = poll ?? 60000; // relative times also change
+        let late = false;
+        const watchdog = createWatchdog(() => ((late = true), overdue.set(overdue.get() + 1)));
         try {
           const data = await load(key);
           if (!signal.aborted) setState({ key, data });
@@ -107,6 +129,8 @@ export function useQuery(key, { load = api.get, poll, keep } = {}) {
           if (!signal.aborted)
             setState((old) => ({ key, error, data: transient && old.key === key ? old.data : undefined }));
         }
+        watchdog.stop();
+        if (late) overdue.set(overdue.get() - 1);
         // A slow query is repeated less often.
         await delay(Math.max(minRefreshMs, 2 * Math.min(performance.now() - started, 1500)), signal);
         if (!wake.signal.aborted && !signal.aborted) await delay(next, AbortSignal.any([signal, wake.signal]));

@@ -1,8 +1,9 @@
 import { html, render, useEffect, useErrorBoundary, useRef, useState } from "../lib/core.js";
 import { api } from "./api.js";
+import { drafts } from "./drafts.js";
 import { ActionDialog, Dialog, Form } from "./form.js";
 import { discover, kinds, summaries } from "./kinds.js";
-import { connected, delay, useLiveUpdates, useQuery, useTask } from "./live.js";
+import { connected, delay, overdue, useLiveUpdates, useQuery, useTask } from "./live.js";
 import { AccountPage, AuditPage, StatusPage } from "./pages/admin.js";
 import { DocsPage } from "./pages/docs.js";
 import { OverviewPage } from "./pages/overview.js";
@@ -104,6 +105,29 @@ function Navigation({ pathname }) {
   );
 }
 
+function Drafts() {
+  const links = Object.entries(drafts.use()).map(
+    ([url, { title }]) => html`<a href=${url}><${Icon} name="pencil" />${title}</a>`,
+  );
+  return (
+    links.length > 0 &&
+    html`<div class="group">Unsaved changes</div>
+      ${links}`
+  );
+}
+
+/** Says why the page may be out of date. */
+function ConnectionNotice() {
+  const [online, slow] = [connected.use(), overdue.use() > 0];
+  if (online && !slow) return null;
+  const [title, advice] = online
+    ? ["Waiting for the server.", "If many console windows show logs, close some of them."]
+    : ["Connection lost.", "Reconnecting…"];
+  return html`<div class="offline">
+    <${Notice} health="warning"><strong>${title}</strong>${` What you see may be out of date. ${advice}`}<//>
+  </div>`;
+}
+
 function setTheme(theme) {
   if (theme) localStorage.theme = document.documentElement.dataset.theme = theme;
 }
@@ -169,10 +193,15 @@ const Toasts = () => html`
 
 function Console({ user, expired }) {
   const { pathname } = route.use();
-  const online = connected.use();
   const main = useRef();
   const [menuOpen, setMenuOpen] = useState(false);
   useLiveUpdates(!expired);
+  // An admin can change the role, and a login in another tab changes the user.
+  const { data: identity } = useQuery(expired ? null : "/auth/whoami");
+  useEffect(
+    () => identity && session.set({ ...session.get(), user: identity.user, role: identity.role }),
+    [identity?.user, identity?.role],
+  );
   useEffect(() => {
     let previous = route.get().pathname;
     return route.subscribe((url) => {
@@ -194,17 +223,11 @@ function Console({ user, expired }) {
       ${iconButton("sun-moon", "Switch between light and dark", toggleTheme)}
       ${iconButton("log-out", "Log out", logOut)}
     </header>
-    <nav class="sidebar ${menuOpen ? "open" : ""}" aria-label="Main"><${Navigation} pathname=${pathname} /></nav>
+    <nav class="sidebar ${menuOpen ? "open" : ""}" aria-label="Main">
+      <${Navigation} pathname=${pathname} /><${Drafts} />
+    </nav>
     <main id="main" tabindex="-1" ref=${main}>
-      ${
-        !online &&
-        !expired &&
-        html`<div class="offline">
-          <${Notice} health="warning"
-            ><strong>Connection lost.</strong> What you see may be out of date. Reconnecting…<//
-          >
-        </div>`
-      }
+      ${!expired && html`<${ConnectionNotice} />`}
       <${Content} key=${pathname} pathname=${pathname} />
     </main>
     <${ActionDialog} />

@@ -1,6 +1,7 @@
 // Creates and edits objects of any kind as YAML.
-import { html, parseDocument } from "../lib/core.js";
-import { api, ApiError } from "./api.js";
+import { html, parseAllDocuments, parseDocument, visit } from "../lib/core.js";
+import { api, ApiError, listAll } from "./api.js";
+import { ConflictError, withLatest } from "./conflicts.js";
 import { SourceEditor } from "./editor.js";
 import { cli, toYAML } from "./format.js";
 import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
@@ -12,15 +13,37 @@ import { Card, Code, Diff, Disclosure, Loaded, Notice } from "./ui.js";
 
 const useSchema = (kind) => useQuery(kinds[kind].schemaPath.replace("/api/v1", ""));
 
+const lineAt = (text, offset) => text.slice(0, offset).split("\n").length;
+
 export async function lintYAML(text) {
-  return parseDocument(text).errors.map((e) => ({
-    line: e.linePos?.[0].line,
-    message: e.message.replace(/ at line \d+, column [^]*/, ""),
-  }));
+  return parseAllDocuments(text)
+    .flatMap((document) => document.errors)
+    .map((e) => ({ line: e.linePos?.[0].line, message: e.message.replace(/ at line \d+, column [^]*/, "") }));
+}
+
+/** Also reports what cannot be sent as one JSON object without changing it. */
+async function lintManifest(text) {
+  const problems = await lintYAML(text);
+  const add = (node, message) => void problems.push({ line: lineAt(text, node.range[0]), message });
+  const [document, ...others] = parseAllDocuments(text);
+  const second = others.find((other) => other.contents?.value !== null);
+  if (second) add(second, "Only one object is allowed here. For several, use freehold apply -f.");
+  visit(document ?? null, {
+    Scalar(_, node) {
+      if (typeof node.value === "number" && !(Math.abs(node.value) <= Number.MAX_SAFE_INTEGER))
+        add(node, "A browser cannot send this number exactly. Use the CLI, or make it a string.");
+    },
+    Alias(_, node, ancestors) {
+      const anchor = node.resolve(document);
+      if (!anchor || ancestors.includes(anchor))
+        add(node, "An alias must refer to an earlier value that does not contain it.");
+    },
+  });
+  return problems;
 }
 
 async function parse(text) {
-  const problems = await lintYAML(text);
+  const problems = await lintManifest(text);
   const object = problems.length === 0 && parseDocument(text).toJS();
   if (problems.length === 0 && typeof object?.metadata !== "object")
     problems.push({ field: "metadata", message: "is required" });
@@ -39,12 +62,14 @@ function locate(text, field) {
     offset = (item.key ?? item).range[0];
     node = item.key ? item.value : item;
   }
-  return text.slice(0, offset).split("\n").length;
+  return lineAt(text, offset);
 }
 
 /** Shows the response to a dry run. */
-export function dryRunResult({ dryRun }) {
+export async function dryRunResult({ dryRun }) {
   const machines = dryRun?.machines ?? [];
+  const known = machines.length > 0 ? await listAll("/summaries", { kind: "Machine" }) : [];
+  const title = ({ name }) => known.find((s) => s.name === name)?.title ?? name;
   return html`
     <${Notice} health="healthy"
       >The change is valid, and was not
@@ -53,30 +78,21 @@ export function dryRunResult({ dryRun }) {
     ${machines.map(
       (m, i) =>
         html`<${Card}
-          ><${Disclosure} summary="Machine ${m.name} in ${m.nodeGroup}" open=${i === 0}><${Diff} unified=${m.diff} /><//
+          ><${Disclosure} summary="Machine ${title(m)} in ${m.nodeGroup}" open=${i === 0}
+            ><${Diff} unified=${m.diff} /><//
         ><//>`,
     )}
   `;
 }
 
-/**
- * Replaces an object with `change(latest)`, if `format(latest)` is still `base`. Status updates also
- * change the resourceVersion, so that alone cannot identify a conflict.
- */
-export async function update(target, { format, base, change, dryRun }) {
-  for (let attempt = 1; ; attempt++) {
-    const latest = await api.get(objectPath(target));
-    if (!dryRun && format(latest) !== base)
-      throw new ApiError(409, "not saved, because someone else has changed the object");
+/** Replaces an object with `change(latest)`, if `format(latest)` is still `base`. */
+export const update = (target, { format, base, change, dryRun }) =>
+  withLatest(target, (latest) => {
+    if (!dryRun && format(latest) !== base) throw new ConflictError(base, format(latest));
     const next = change(latest);
     next.metadata = { ...next.metadata, resourceVersion: latest.metadata.resourceVersion };
-    try {
-      return await api.put(objectPath(target) + (dryRun ? "?dryRun=true" : ""), next);
-    } catch (error) {
-      if (error.status !== 409 || attempt === 3) throw error;
-    }
-  }
-}
+    return api.put(objectPath(target) + (dryRun ? "?dryRun=true" : ""), next);
+  });
 
 const fieldReference = (schema) =>
   html`<${Card}
@@ -109,16 +125,16 @@ export function ManifestEditor({ target, object }) {
         };
         return html`
           <${SourceEditor}
-            id="yaml:${object.metadata.uid}"
             name="YAML"
             source=${format(object)}
             readOnly=${!can(kind.writeRole)}
-            lint=${lintYAML}
+            lint=${lintManifest}
             locate=${locate}
             preview=${async (text) => dryRunResult(await put(text, { dryRun: true }))}
             save=${async (text, _, base) => {
-              await put(text, { base });
+              const saved = await put(text, { base });
               toast(`Saved ${target.name}.`);
+              return format(saved);
             }}
             equivalent=${() => cli("edit", ...cliArgs(target))}
           />
@@ -129,8 +145,8 @@ export function ManifestEditor({ target, object }) {
   `;
 }
 
-/** Creates an object from YAML, starting with the fields that its schema requires. */
-export function ManifestCreator({ kind, parent }) {
+/** Creates an object from YAML, starting with `initial` or else with the fields that its schema requires. */
+export function ManifestCreator({ kind, parent, initial }) {
   const k = kinds[kind];
   const blank = ({ type, enum: values }) =>
     values?.[0] ?? { integer: 0, boolean: false, array: [], object: {} }[[type].flat()[0]] ?? "";
@@ -147,12 +163,11 @@ export function ManifestCreator({ kind, parent }) {
         const spec = Object.fromEntries((required ?? []).map((name) => [name, blank(properties[name])]));
         return html`
           <${SourceEditor}
-            id="new:${kind}:${parent}"
             name="YAML"
             creating
-            source=${toYAML({ kind, metadata: { name: "" }, spec })}
+            source=${toYAML(initial ?? { kind, metadata: { name: "" }, spec })}
             fields=${k.nested ? [{ name: "parent", label: k.parent, kind: k.parent, value: parent, required: true }] : []}
-            lint=${lintYAML}
+            lint=${lintManifest}
             locate=${locate}
             preview=${async (text, values) => dryRunResult(await post(text, values, "?dryRun=true"))}
             save=${save}

@@ -7,7 +7,11 @@ const remedies = {
     Failed: ["Read the log of the last apply. It is retried automatically.", "Open the applies", "applies"],
     TeardownFailed: ["Read the log of the last apply. It is retried automatically.", "Open the applies", "applies"],
     Cancelled: ["Start an apply to continue.", "Open the applies", "applies"],
-    Drifted: ["Plan to see the difference, and apply to revert it.", "Open the applies", "applies"],
+    Drifted: [
+      "An apply repairs the difference automatically, unless it needs approval.",
+      "Open the applies",
+      "applies",
+    ],
     MachinesMissing: ["Register more machines, or scale the node group down.", "Open the node groups"],
     MachinesUnreachable: ["Check the power and network of the machines.", "Open the machines", "machines"],
     EtcdUnhealthy: ["Recover the control plane, or restore a snapshot.", "Open the snapshots", "etcd"],
@@ -52,7 +56,7 @@ const remedies = {
   Rollout: {
     Paused: ["Resume or cancel it.", "Open the rollout"],
     NoNodes: ["Label a node, or change the selector.", "Edit the rollout", "yaml"],
-    "*": ["Fix the cause and retry, or publish another version.", "Open the rollout"],
+    "*": ["Correct the configuration, or fix the cause and retry.", "Edit the configuration", "config"],
   },
 };
 

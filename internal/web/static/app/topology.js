@@ -14,7 +14,6 @@ export function buildTopology(summaries) {
   const member = (summary) => ({
     summary,
     tenant: tenants.get(summary.labels?.[labels.tenant]),
-
     streams: streams.get(summary.kind === "Node" ? summary.name : summary.node) ?? [],
   });
   const enrolled = new Set(VirtualMachine.map((s) => s.node));

@@ -1,7 +1,7 @@
 import { html } from "../../lib/core.js";
 import { create, nameField, patchSpec, secretNotice } from "../actions.js";
 import { api, fieldError, listAll, path, withQuery } from "../api.js";
-import { ActionButton, Form } from "../form.js";
+import { ActionButton, PageForm } from "../form.js";
 import { capitalize, cli, label } from "../format.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
@@ -13,7 +13,11 @@ const roleField = {
   name: "role",
   label: "Role",
   path: "spec.role",
-  options: { view: "view: read only, without secrets", edit: "edit: change workloads", admin: "admin: everything" },
+  options: {
+    view: "view: read only, including logs and stream configs",
+    edit: "edit: change workloads",
+    admin: "admin: everything",
+  },
 };
 
 const passwordField = (name, label, autocomplete = "new-password") => ({
@@ -193,23 +197,32 @@ const userForm = {
 
 export const adminViews = {
   User: {
-    New: () => html`<${Card}><${Form} ...${userForm} /><//>`,
+    New: () => html`<${PageForm} ...${userForm} />`,
+    manifest: ({ name, role }) => ({ kind: "User", metadata: { name }, spec: { role, password: "" } }),
     Overview: ({ target, object: { spec, status } }) => html`
       <${Card} title="User"><${Facts} of=${{ Role: spec.role, "Last login": time(status.lastLogin) ?? "Never" }} /><//>
       <${Tokens} user=${target.name} />
     `,
-    actions: (target, { spec }) => [
+    actions: (target, user) => [
       {
         label: "Change role",
         visible: true,
-        fields: [{ ...roleField, value: spec.role }],
-        ...patchSpec(target, (v) => v),
+        ...patchSpec(
+          target,
+          user,
+          (v) => v,
+          (spec) => [{ ...roleField, value: spec.role }],
+        ),
       },
       {
-        ...patchSpec(target, (v) => v),
+        ...patchSpec(
+          target,
+          user,
+          (v) => v,
+          () => [{ ...passwordField("password", "New password"), path: "spec.password" }],
+        ),
         label: "Set password",
         visible: true,
-        fields: [{ ...passwordField("password", "New password"), path: "spec.password" }],
         equivalent: () => cli("set", "password", target.name),
         done: "The password was set.",
       },

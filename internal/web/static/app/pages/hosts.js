@@ -95,9 +95,10 @@ function Overview({ target, object: host, summary }) {
 
 const HostVMs = ({ target }) => html`<${ObjectList} kind="VirtualMachine" filter=${{ host: target.name }} />`;
 
-function actions(target, { spec, status }) {
+function actions(target, host) {
+  const { spec, status } = host;
   const action = (label, intro, change) => ({
-    ...patchSpec(target, () => change),
+    ...patchSpec(target, host, () => change),
     label,
     intro,
     title: `${label} ${target.name}`,

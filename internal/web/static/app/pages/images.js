@@ -1,7 +1,7 @@
 import { html } from "../../lib/core.js";
 import { create, nameField } from "../actions.js";
 import { api, path, upload } from "../api.js";
-import { Form } from "../form.js";
+import { PageForm } from "../form.js";
 import { bytes, cli, mebibytes } from "../format.js";
 import { createPage, pageOf } from "../kinds.js";
 import { navigate } from "../router.js";
@@ -15,6 +15,15 @@ const uploadFile = (image, name, file, { signal, onProgress }) =>
   });
 
 const from = (source) => (v) => v.source === source;
+
+function manifest(v) {
+  const rootfs = { url: v.source === "url" ? v.url : undefined, sha256: v.sha256 || undefined };
+  return {
+    kind: "Image",
+    metadata: { name: v.name },
+    spec: v.source === "snapshot" ? { snapshot: v.snapshot } : { rootfs },
+  };
+}
 
 const imageForm = {
   fields: [
@@ -64,8 +73,7 @@ const imageForm = {
       sha256: v.source !== "snapshot" && v.sha256,
     }),
   async submit(v, context) {
-    const rootfs = { url: v.source === "url" ? v.url : undefined, sha256: v.sha256 || undefined };
-    const image = { metadata: { name: v.name }, spec: v.source === "snapshot" ? { snapshot: v.snapshot } : { rootfs } };
+    const image = manifest(v);
     if (v.source !== "file") return create("Image", image);
     await api.post("/images", image);
     // The image's page can repeat a failed upload.
@@ -103,7 +111,8 @@ function Overview({ object: { spec, status } }) {
 export const imageViews = {
   Image: {
     Overview,
-    New: () => html`<${Card}><${Form} ...${imageForm} /><//>`,
+    New: () => html`<${PageForm} ...${imageForm} />`,
+    manifest,
     actions: (target, { spec, status }) => [
       { label: "Create virtual machine", href: createPage("VirtualMachine", { image: target.name }), visible: true },
       ...["rootfs", "kernel", "initrd"].map(

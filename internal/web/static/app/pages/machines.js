@@ -42,6 +42,8 @@ export function Stage({ machine: { status } }) {
   return html`<${Steps} steps=${stages.map(label)} current=${current} />`;
 }
 
+const withPort = (address) => (address?.includes(":") ? address : `${address}:50000`);
+
 /**
  * Returns a form control that gives unassigned machines, and those at the addresses `include`, one
  * of `roles` ({role: text}). Its value maps addresses to roles.
@@ -50,7 +52,7 @@ export function machinePicker(roles, include = []) {
   return function MachinePicker({ value, onChange }) {
     const query = useQuery("/machines", { load: listAll });
     const address = ({ spec }) =>
-      include.find((a) => a === `${spec.managementAddress}:50000`) ?? spec.managementAddress;
+      include.find((a) => withPort(a) === withPort(spec.managementAddress)) ?? spec.managementAddress;
     const select = (m) => html`
       <select
         aria-label="Role of ${address(m)}"

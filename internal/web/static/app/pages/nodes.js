@@ -3,11 +3,12 @@ import { joinInstructions, labelsField, nameField } from "../actions.js";
 import { api, withQuery } from "../api.js";
 import { ActionButton } from "../form.js";
 import { cli, label, labelsFlag, parseLabels } from "../format.js";
-import { createPage, objectPath } from "../kinds.js";
+import { createPage, objectPath, summaries } from "../kinds.js";
 import { ObjectCard } from "../list.js";
+import { useQuery } from "../live.js";
 import { can } from "../store.js";
-import { Card, Facts, time } from "../ui.js";
-import { Operations } from "./streams.js";
+import { Card, Facts, Loaded, time } from "../ui.js";
+import { Config, nodeConfigName, Operations } from "./streams.js";
 
 async function enroll(url, body) {
   const instructions = await joinInstructions("node");
@@ -48,6 +49,14 @@ function Overview({ target: { name: parent }, object: node }) {
   `;
 }
 
+function NodeConfig({ target: { name: parent } }) {
+  const target = { kind: "Stream", parent, name: nodeConfigName };
+  const load = async (url) => ((await api.get(summaries(target))).total > 0 ? api.get(url) : {});
+  return html`<${Loaded} query=${useQuery(objectPath(target), { load })}
+    >${(object) => html`<${Config} target=${target} object=${object} />`}<//
+  >`;
+}
+
 function editLabels(target, node) {
   const removed = Object.fromEntries(Object.keys(node.labels).map((name) => [name, null]));
   const changes = (v) =>
@@ -81,6 +90,7 @@ export const nodeViews = {
     Overview,
     Events: ({ target }) => html`<${Operations} node=${target.name} />`,
     listActions: () => [addNode],
+    tabs: () => ({ config: ["Configuration", NodeConfig] }),
     actions: (target, node) => [
       editLabels(target, node),
       {

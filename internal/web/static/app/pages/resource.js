@@ -1,6 +1,7 @@
 // The list, detail and creation pages of every kind. A kind's view, which is optional, extends them:
 //
 //   New                       the component that creates an object, instead of the YAML editor
+//   manifest(values, text)    the object that the input to New describes, for "Write YAML"
 //   listActions()             the actions of the list, instead of a link to New
 //   BelowList                 a component that gets the `names` on a page of the list
 //   Overview                  a component for the first tab, above the conditions
@@ -13,14 +14,15 @@
 import { html } from "../../lib/core.js";
 import { deleteAction } from "../actions.js";
 import { api, withQuery } from "../api.js";
-import { Actions } from "../form.js";
+import { discardDrafts, drafts, draftsOn } from "../drafts.js";
+import { ActionButton, Actions } from "../form.js";
 import { capitalize, label, total, toYAML } from "../format.js";
 import { createPage, kinds, objectPath, pageOf, summaries } from "../kinds.js";
 import { ObjectList } from "../list.js";
 import { useQuery } from "../live.js";
 import { ManifestCreator, ManifestEditor } from "../manifest.js";
 import { remedy } from "../remedies.js";
-import { useParams } from "../router.js";
+import { route, useParams, withParams } from "../router.js";
 import { can } from "../store.js";
 import {
   Card,
@@ -74,13 +76,18 @@ function listActions(k, parent) {
 
 export function ListPage({ kind: k }) {
   const { parent } = useParams();
+  const within = k.parent && parent;
+  const plural = k.title.replace(/^.[a-z]/, (s) => s.toLowerCase());
+  const description = within
+    ? html`Only those of the ${kinds[k.parent].noun} ${link(k.parent, within)}. <a href="/ui/${k.plural}">Show all</a>`
+    : k.description;
   return html`
-    <${Page} title=${k.title} description=${k.description} actions=${html`<${Actions} of=${listActions(k, parent)} />`}>
+    <${Page} title=${k.title} description=${description} actions=${html`<${Actions} of=${listActions(k, parent)} />`}>
       <${ObjectList}
         Below=${views[k.kind]?.BelowList}
         kind=${k.kind}
-        filter=${{ parent: k.parent && parent }}
-        empty="There are no ${k.title.replace(/^.[a-z]/, (s) => s.toLowerCase())} yet."
+        filter=${{ parent: within }}
+        empty=${within ? `The ${kinds[k.parent].noun} ${within} has no ${plural}, or does not exist.` : `There are no ${plural} yet.`}
       />
     <//>
   `;
@@ -90,10 +97,16 @@ export function CreatePage({ kind: k }) {
   const { parent, yaml } = useParams();
   const Form = views[k.kind]?.New;
   const generic = k.verbs.includes("create");
-  const toggle = Form &&
-    generic && { label: yaml ? "Use the form" : "Write YAML", href: createPage(k.kind, { parent, yaml: !yaml }) };
+  const toggle = Form && generic && { label: yaml ? "Use the form" : "Write YAML", href: withParams({ yaml: !yaml }) };
   const New = Form && !(yaml && generic) ? Form : generic && ManifestCreator;
-  let content = html`<${New} kind=${k.kind} parent=${parent} />`;
+  const draft = yaml && drafts.get()[withParams({ yaml: false })];
+  const initial = draft && views[k.kind]?.manifest?.(draft.values, draft.text);
+  let content = html`<${New}
+    key=${withParams({})}
+    kind=${k.kind}
+    parent=${draft?.values.tenant ?? parent}
+    initial=${initial}
+  />`;
   if (!New) content = html`<${Notice}>This kind cannot be created here.<//>`;
   if (!can(k.writeRole)) content = html`<${Notice}>This requires the ${k.writeRole} role.<//>`;
   return html`<${Page}
@@ -126,7 +139,8 @@ export function ObjectPage({ target }) {
     : [[k.title, `/ui/${k.plural}`]];
   if (!object) {
     const missing = () =>
-      html`<${Card}><${Empty}>The ${k.noun} ${target.name} does not exist. It may have been deleted.<//><//>`;
+      html`<${Card}><${Empty}>The ${k.noun} ${target.name} does not exist. It may have been deleted.<//><//
+        ><${OrphanedDrafts} />`;
     return html`<${Page} title=${target.name} crumbs=${crumbs}><${Loaded} query=${query}>${missing}<//><//>`;
   }
 
@@ -157,11 +171,26 @@ export function ObjectPage({ target }) {
   `;
 }
 
+/** Shows what was being edited when the object was deleted. */
+function OrphanedDrafts() {
+  drafts.use();
+  const { pathname } = route.get();
+  const discard = html`<${ActionButton}
+    small
+    action=${{ label: "Discard changes", role: "view", run: () => discardDrafts(pathname) }}
+  />`;
+  return draftsOn(pathname).map(
+    ({ text }) => html`<${Card} title="Your unsaved text" actions=${discard}><${Code} text=${text} /><//>`,
+  );
+}
+
 const WholeObject = ({ object }) => html`<${Card}><${Code} text=${toYAML(object)} /><//>`;
+
+const hasCause = ({ health }) => health !== "healthy" && health !== "idle";
 
 /** Says why an object differs from its desired state, and what to do about it. */
 function Cause({ summary, tab: current }) {
-  if (summary.health === "healthy" || summary.health === "idle") return null;
+  if (!hasCause(summary)) return null;
   const { advice, text, tab, href } = summary.health === "progressing" ? {} : remedy(summary);
   if (!summary.message && !advice) return null;
   return html`
@@ -194,9 +223,9 @@ function Overview(props) {
     ["Message", (c) => c.message],
     ["Changed", (c) => time(c.lastTransitionTime)],
   ];
-  // Conditions that have nothing to report are in the YAML tab.
-  const conditions = object.status?.conditions?.filter(
-    (c) => c.message || (c.type === "Ready") !== (c.status === "True"),
+  // Conditions that have nothing to report, or that repeat the cause above, are in the YAML tab.
+  const conditions = object.status?.conditions?.filter((c) =>
+    c.message ? !hasCause(summary) || c.message !== summary.message : (c.type === "Ready") !== (c.status === "True"),
   );
   const { parent } = kinds[target.kind];
   const facts = {

@@ -1,15 +1,17 @@
 import { html } from "../../lib/core.js";
 import { create, nameField, patchSpec } from "../actions.js";
-import { withQuery } from "../api.js";
+import { api, withQuery } from "../api.js";
+import { withLatest } from "../conflicts.js";
 import { SourceEditor } from "../editor.js";
 import { cli, count, label, toYAML } from "../format.js";
+import { objectPath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
-import { update } from "../manifest.js";
+
 import { can, toast } from "../store.js";
 import { Bar, Card, Facts, link, Loaded, Steps, Table } from "../ui.js";
-import { engineField, exampleConfig, lintConfig, useConfig } from "./streams.js";
+import { checkConfig, engineField, exampleConfig, lintConfig, useConfig } from "./streams.js";
 
-function manifest(config, { name, selector, engine, canary, waves, soak }) {
+function manifest({ name, selector, engine, canary, waves, soak }, config) {
   const amounts = waves.split(/[\s,]+/).filter(Boolean);
   const spec = {
     selector: selector || undefined,
@@ -24,7 +26,6 @@ function manifest(config, { name, selector, engine, canary, waves, soak }) {
 
 const New = () => html`
   <${SourceEditor}
-    id="new-rollout"
     name="Configuration"
     creating
     source=${exampleConfig}
@@ -56,9 +57,9 @@ const New = () => html`
       },
     ]}
     lint=${lintConfig}
-    save=${(config, v) => create("Rollout", manifest(config, v))}
+    save=${(config, v) => create("Rollout", manifest(v, config))}
     saveLabel="Start rollout"
-    equivalent=${(config, v) => toYAML(manifest(config, v))}
+    equivalent=${(config, v) => toYAML(manifest(v, config))}
   />
 `;
 
@@ -78,7 +79,7 @@ function waveLabels({ canary = "1", waves = [] }, total) {
 
 function Overview({ target, object: { spec, status } }) {
   const { total = 0, ...states } = status.nodes ?? {};
-  const labelSelector = `rollout=${target.name}`;
+  const labelSelector = `freehold.dev/rollout=${target.name}`;
   const waves = waveLabels(spec, total);
   const current = status.phase === "completed" ? waves.length : (status.wave ?? 0) - 1;
   const facts = {
@@ -86,13 +87,14 @@ function Overview({ target, object: { spec, status } }) {
     Waves: waves.length > 0 && html`<${Steps} steps=${waves} current=${current} failed=${Boolean(status.failure)} />`,
     Nodes: Object.entries(states)
       .filter(([, n]) => n)
-      .map(([state, n]) => `${n} ${state}`)
+      .map(([state, n]) => `${n} ${state === "restored" ? "restored or never changed" : state}`)
       .join(", "),
     Selector: spec.selector || "All nodes",
     Version: status.current?.configVersion,
+    "Failed on": link("Node", status.failure?.node),
     "Last completed": status.stable?.configVersion,
   };
-  const problems = [status.failure ?? [], status.problems ?? []].flat();
+  const { problems = [] } = status;
   const columns = [
     ["Node", (p) => link("Node", p.node)],
     ["Reason", (p) => label(p.reason)],
@@ -115,55 +117,89 @@ function Overview({ target, object: { spec, status } }) {
 }
 
 function Config({ target, object }) {
+  const paused = object.spec.state === "paused";
+  async function save(config, base, engine) {
+    const { spec } = await withLatest(target, async ({ metadata: { resourceVersion }, spec }) => {
+      await checkConfig(spec.configVersion, base);
+      // Without a state, a paused rollout stays paused and a canceled one starts again.
+      return api.patch(objectPath(target), {
+        metadata: { resourceVersion },
+        spec: { configVersion: null, state: null, config, engine },
+      });
+    });
+    toast(
+      spec.state === "paused"
+        ? "Saved. The new version is rolled out when you resume."
+        : "Rolling out the new version.",
+    );
+  }
   return html`
     <${Loaded} query=${useConfig(object.spec.configVersion)}>
-      ${({ content, engine, config_version: base }) => html`
+      ${({ content, engine }) => html`
         <${SourceEditor}
-          id="rollout:${object.metadata.uid}"
           name="Configuration"
           source=${content}
           readOnly=${!can("edit")}
           lint=${(text) => lintConfig(text, { engine })}
-          save=${async (config) => {
-            const change = (o) => ({
-              ...o,
-              spec: { ...o.spec, configVersion: undefined, config, engine, state: "running" },
-            });
-            await update(target, { format: (o) => o.spec.configVersion, base, change });
-            toast("Rolling out the new version.");
-          }}
-          saveLabel="Roll out"
-          equivalent=${() => cli("rollout", "start", target.name, "-f", "FILE")}
+          save=${(config, _, base) => save(config, base, engine)}
+          saveLabel=${paused ? "Save" : "Roll out"}
+          equivalent=${!paused && (() => cli("rollout", "start", target.name, "-f", "FILE"))}
         />
       `}
     <//>
   `;
 }
 
-function actions(target, { spec, status }) {
-  const action = (label, intro, change, visible) => ({
+function actions(target, rollout) {
+  const { spec, status } = rollout;
+  const action = (label, intro, change, args, visible) => ({
+    ...patchSpec(target, rollout, (_, spec) => change(spec)),
     label,
     intro,
     visible,
     title: `${label}: ${target.name}`,
-    ...patchSpec(target, () => change),
+    equivalent: () => cli("rollout", args[0], target.name, ...args.slice(1)),
   });
+  const setState = (state) => () => ({ state });
   const running = (spec.state ?? "running") === "running";
   const retriable = status.phase === "rolledBack" || status.nodes?.failed || status.nodes?.overridden;
+  const stable = status.stable?.configVersion;
   return [
     running
-      ? action("Pause", "No more nodes are updated until you resume.", { state: "paused" }, true)
-      : action("Resume", "The rollout continues.", { state: "running" }, true),
+      ? action(
+          "Pause",
+          "No more nodes are updated until you resume.",
+          setState("paused"),
+          ["pause"],
+          status.phase === "progressing",
+        )
+      : action("Resume", "The rollout continues.", setState("running"), ["resume"], true),
     retriable &&
-      action("Retry", "Failed and overridden nodes are updated again.", { retries: (spec.retries ?? 0) + 1 }, true),
+      action(
+        "Retry",
+        "Failed and overridden nodes are updated again.",
+        ({ retries = 0 }) => ({ retries: retries + 1 }),
+        ["retry"],
+        true,
+      ),
+    stable &&
+      stable !== spec.configVersion &&
+      action(
+        `Return to ${stable}`,
+        `Rolls out ${stable}, the last version that completed, instead of ${spec.configVersion}.`,
+        () => ({ configVersion: stable, state: "running" }),
+        ["start", { "config-version": stable }],
+        true,
+      ),
     spec.state !== "canceled" &&
-      action("Cancel rollout", "Every node keeps the version that it has now.", { state: "canceled" }),
+      action("Cancel rollout", "Every node keeps the version that it has now.", setState("canceled"), ["cancel"]),
   ];
 }
 
 export const rolloutViews = {
   Rollout: {
     New,
+    manifest,
     Overview,
     actions,
     tabs: () => ({ config: ["Configuration", Config] }),

@@ -1,7 +1,8 @@
 import { html } from "../../lib/core.js";
 import { nameField } from "../actions.js";
-import { api, ApiError, fieldError, path, send, withQuery } from "../api.js";
+import { api, fieldError, path, send, withQuery } from "../api.js";
 import { Chart } from "../chart.js";
+import { ConflictError, unlessChanged, withLatest } from "../conflicts.js";
 import { SourceEditor } from "../editor.js";
 import { ActionButton } from "../form.js";
 import { bytes, cli, count, duration, label, number, toYAML } from "../format.js";
@@ -42,6 +43,26 @@ async function getConfig(version) {
 
 export const useConfig = (version) => useQuery(version ?? null, { load: getConfig, keep: true });
 
+/** Throws a ConflictError unless a config version has the content `base`. */
+export async function checkConfig(version, base) {
+  const { content } = await getConfig(version);
+  if (content !== base) throw new ConflictError(base, content);
+}
+
+/** Returns a submit function that calls `write(latest)`, unless the desired state or version has changed. */
+const unlessRedeployed = (target, stream, write) =>
+  unlessChanged(target, stream, {
+    format: ({ desired }) => toYAML({ state: desired?.state, version: desired?.config_version }),
+    write,
+  });
+
+function ConfigDiff({ from, to }) {
+  const [before, after] = [useConfig(from), useConfig(to)];
+  return html`<${Loaded} query=${before}
+    >${(a) => html`<${Loaded} query=${after}>${(b) => html`<${Diff} before=${a.content} after=${b.content} />`}<//>`}<//
+  >`;
+}
+
 /** Makes a request conditional on the generation of a stream. */
 const ifUnchanged = (stream) => ({ headers: { "If-Match": `"generation-${stream.desired?.generation ?? 0}"` } });
 
@@ -52,6 +73,7 @@ const publish = async (engine, content) => (await api.post("/config-versions", {
 function New({ parent }) {
   async function save(content, { node, name, engine }) {
     const target = { kind: "Stream", parent: node, name };
+    if (/^\.\.?$/.test(name)) throw fieldError("name", "must start with a letter or digit"); // a URL cannot contain it
     if ((await api.get(summaries(target))).total > 0) throw fieldError("name", `already exists on ${node}`);
     const desired = { state: "running", config_version: await publish(engine, content) };
     await setDesired(target, desired, { headers: { "If-None-Match": "*" } }).catch(async (error) => {
@@ -64,7 +86,6 @@ function New({ parent }) {
   }
   return html`
     <${SourceEditor}
-      id="new-stream:${parent}"
       name="Configuration"
       creating
       source=${exampleConfig}
@@ -146,36 +167,54 @@ function Overview({ target, object: stream, summary }) {
       /><//>
       <${Card} title="Convergence"><${Facts} of=${convergence} /><//>
     </div>
-    ${!isNodeConfig(stream) && html`<${Metrics} target=${target} />`}
+    ${!isNodeConfig(target) && html`<${Metrics} target=${target} />`}
   `;
 }
 
-const isNodeConfig = (stream) => stream.stream_id === "__configuration__";
+export const nodeConfigName = "__configuration__";
 
-function Config({ target, object: stream }) {
-  const query = useConfig(stream.desired?.config_version);
-  if (!stream.desired?.config_version) return html`<${Card}><${Empty}>The stream has no desired configuration.<//><//>`;
+const isNodeConfig = (target) => target.name === nodeConfigName;
+
+/** Makes a stream or node use a config version. The stream keeps its desired state. */
+function applyConfig(target, latest, config_version) {
+  const base = objectPath(isNodeConfig(target) ? { kind: "Node", name: target.parent } : target);
+  return api.post(`${base}/config/apply`, { config_version }, ifUnchanged(latest));
+}
+
+const applyCommand = (target, flags) =>
+  isNodeConfig(target) ? cli("configure", "node", target.parent, flags) : cli("run", ...cliArgs(target), flags);
+
+const emptyNodeConfig = { engine: "node", content: "variables: {}\n" };
+
+/** Edits the configuration of a stream or node. A node may have none yet. */
+export function Config({ target, object: stream }) {
+  const version = stream.desired?.config_version;
+  const query = useConfig(version);
+  if (!version && !isNodeConfig(target))
+    return html`<${Card}><${Empty}>The stream has no desired configuration.<//><//>`;
   async function save(content, base, engine) {
-    const latest = await api.get(objectPath(target));
-    if ((await getConfig(latest.desired.config_version)).content !== base)
-      throw new ApiError(409, "not deployed, because someone else has changed the stream");
-    const version = await publish(engine, content);
-    await setDesired(target, { state: latest.desired.state, config_version: version }, ifUnchanged(latest));
-    toast(`Deploying ${version}.`);
+    async function write(latest) {
+      if (latest.desired) await checkConfig(latest.desired.config_version, base);
+      const next = await publish(engine, content);
+      await (isNodeConfig(target)
+        ? applyConfig(target, latest, next)
+        : setDesired(target, { state: latest.desired.state, config_version: next }, ifUnchanged(latest)));
+      toast(`Deploying ${next}.`);
+    }
+    await (version ? withLatest(target, write) : write(stream));
   }
   return html`
     ${stream.rollout && html`<p>A change here overrides the rollout ${link("Rollout", stream.rollout)} on this node.</p>`}
-    <${Loaded} query=${query}>
+    <${Loaded} query=${version ? query : { data: emptyNodeConfig }}>
       ${({ content, engine }) => html`
         <${SourceEditor}
-          id=${objectPath(target)}
           name="Configuration"
           source=${content}
-          readOnly=${!can("edit") || isNodeConfig(stream)}
+          readOnly=${!can("edit")}
           lint=${(text) => lintConfig(text, { engine })}
           save=${(text, _, base) => save(text, base, engine)}
           saveLabel="Deploy"
-          equivalent=${() => cli("edit", ...cliArgs(target))}
+          equivalent=${() => (isNodeConfig(target) ? applyCommand(target, { filename: "FILE" }) : cli("edit", ...cliArgs(target)))}
         />
       `}
     <//>
@@ -203,15 +242,16 @@ function Versions({ target, object: stream }) {
     withQuery("/operations", { node_id: target.parent, resource_id: target.name, page_size: 100 }),
   );
   const versions = [...new Set([stream.desired, ...(data?.items ?? [])].map((o) => o?.config_version).filter(Boolean))];
-  const { to = versions[0], from = versions[1] ?? versions[0] } = params;
-  const [before, after] = [useConfig(from), useConfig(to)];
+  const [from, to] = [params.from || (versions[1] ?? versions[0]), params.to || versions[0]];
   const notes = { [stream.healthy_config_version]: " (last healthy)", [stream.desired?.config_version]: " (desired)" };
   const options = Object.fromEntries(versions.map((version) => [version, version + (notes[version] ?? "")]));
   const deploy = (version) =>
     version !== stream.desired.config_version && {
       label: `Deploy ${version}`,
-      intro: `The stream will run ${version} instead of ${stream.desired.config_version}.`,
-      submit: () => api.post(`${objectPath(target)}/config/apply`, { config_version: version }, ifUnchanged(stream)),
+      intro: html`<p>This changes ${stream.desired.config_version} as follows:</p>
+        <${ConfigDiff} from=${stream.desired.config_version} to=${version} />`,
+      submit: unlessRedeployed(target, stream, (latest) => applyConfig(target, latest, version)),
+      equivalent: () => applyCommand(target, { "config-version": version }),
     };
   if (versions.length === 0) return html`<${Card}><${Empty}>The stream has no configuration.<//><//>`;
   return html`
@@ -225,9 +265,7 @@ function Versions({ target, object: stream }) {
       title="Changes from ${from} to ${to}"
       actions=${stream.desired && [...new Set([from, to])].map((version) => html`<${ActionButton} small action=${deploy(version)} />`)}
     >
-      <${Loaded} query=${before}
-        >${(a) => html`<${Loaded} query=${after}>${(b) => html`<${Diff} before=${a.content} after=${b.content} />`}<//>`}<//
-      >
+      <${ConfigDiff} from=${from} to=${to} />
     <//>
   `;
 }
@@ -280,29 +318,32 @@ export function Operations({ node, stream }) {
 }
 
 function actions(target, stream) {
-  if (isNodeConfig(stream)) return [];
-  const post = (route) => () => api.post(`${objectPath(target)}/${route}`, {}, ifUnchanged(stream));
-  const confirmed = (label, verb, route, intro) => ({
+  if (isNodeConfig(target)) return [];
+  const post = (route, options) => api.post(`${objectPath(target)}/${route}`, {}, options);
+  const confirmed = (label, verb, intro, submit = () => post(verb)) => ({
     label,
     intro,
+    submit,
     title: `${label} ${target.name}`,
-    submit: post(route),
     equivalent: () => cli(verb, ...cliArgs(target)),
   });
   const running = stream.desired?.state === "running";
   return [
     running
-      ? {
-          ...confirmed("Stop", "stop", "stop", "The stream stops processing messages until you start it."),
-          visible: true,
-        }
-      : { label: "Start", primary: true, run: post("start") },
-    running && confirmed("Restart", "restart", "restart", "The stream is stopped and started again."),
+      ? { ...confirmed("Stop", "stop", "The stream stops processing messages until you start it."), visible: true }
+      : { label: "Start", primary: true, run: () => post("start", ifUnchanged(stream)) },
+    running &&
+      confirmed(
+        "Restart",
+        "restart",
+        "The stream is stopped and started again.",
+        unlessRedeployed(target, stream, (latest) => post("restart", ifUnchanged(latest))),
+      ),
     confirmed(
       "Roll back",
       "rollback",
-      "config/rollback",
       "The stream returns to the previous version that was healthy.",
+      unlessRedeployed(target, stream, (latest) => post("config/rollback", ifUnchanged(latest))),
     ),
   ];
 }
@@ -315,14 +356,16 @@ export const streamViews = {
     Events: ({ target }) => html`<${Operations} node=${target.parent} stream=${target.name} />`,
     tabs: (stream) => ({
       config: ["Configuration", Config],
-      ...(!isNodeConfig(stream) && { logs: ["Logs", Logs] }),
+      ...(stream.stream_id !== nodeConfigName && { logs: ["Logs", Logs] }),
       versions: ["Versions", Versions],
     }),
     deletion: (target, stream) =>
-      !isNodeConfig(stream) && {
+      !isNodeConfig(target) && {
         danger:
           "The stream will be stopped, and its logs and local state on the node will be lost. Its config versions are kept.",
-        submit: () => setDesired(target, { state: "absent" }, ifUnchanged(stream)),
+        submit: unlessRedeployed(target, stream, (latest) =>
+          setDesired(target, { state: "absent" }, ifUnchanged(latest)),
+        ),
       },
   },
 };

@@ -2,15 +2,15 @@ import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
 import { api, download, fieldError, listAll, path, saveLink, withQuery } from "../api.js";
 import { SourceEditor } from "../editor.js";
-import { ActionButton, Form } from "../form.js";
-import { cli, count, toYAML } from "../format.js";
+import { ActionButton, PageForm } from "../form.js";
+import { bytes, cli, count, label, toYAML } from "../format.js";
 import { collectionPath, conditionOf, createPage, labels, objectPath, pageOf, roleNames, summaries } from "../kinds.js";
 import { ObjectCard, ObjectList } from "../list.js";
 import { delay, useQuery } from "../live.js";
 import { dryRunResult, lintYAML, update } from "../manifest.js";
 import { navigate } from "../router.js";
 import { can, toast } from "../store.js";
-import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Table } from "../ui.js";
+import { Badge, Bar, Card, Facts, link, Loaded, ObjectLink, Steps, Table, time } from "../ui.js";
 import { Applies, applyView } from "./applies.js";
 import { machinePicker, machineTitle, picked, Stage } from "./machines.js";
 
@@ -144,32 +144,38 @@ function addNodeGroup(tenant) {
   };
 }
 
-function scale(target, { spec }) {
-  const listed = [spec.providerConfig?.address ?? [], spec.providerConfig?.addresses ?? []].flat();
-  const action = {
-    label: "Scale",
-    title: `Scale ${target.name}`,
-    intro: "Machines that leave the group are drained and then reset or destroyed, which erases their data.",
-  };
-  if (listed.length === 0) {
-    const fields = [{ ...countField, name: "count", label: "Machines", value: String(spec.count), path: "spec.count" }];
-    return { ...action, fields, ...patchSpec(target, (v) => ({ count: Number(v.count) })) };
-  }
-  // A machine may have its address with or without the default port.
-  const members = listed.map((a) => (/^[^:]*$/.test(a) ? `${a}:50000` : a));
+const listedAddresses = ({ providerConfig = {} }) =>
+  [providerConfig.address ?? [], providerConfig.addresses ?? []].flat();
+
+function scaleFields(spec) {
+  const members = listedAddresses(spec);
+  if (members.length === 0)
+    return [{ ...countField, name: "count", label: "Machines", value: String(spec.count), path: "spec.count" }];
   const value = Object.fromEntries(members.map((address) => [address, "member"]));
-  return {
-    ...action,
-    fields: [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }],
-    ...patchSpec(target, (v) => {
-      const addresses = picked(v.machines, "member");
-      return {
-        count: addresses.length,
-        providerConfig: { address: null, addresses: addresses.length ? addresses : null },
-      };
-    }),
-  };
+  return [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }];
 }
+
+function scaledSpec(v, spec) {
+  if (listedAddresses(spec).length === 0) return { count: Number(v.count) };
+  const addresses = picked(v.machines, "member");
+  return { count: addresses.length, providerConfig: { address: null, addresses: addresses.length ? addresses : null } };
+}
+
+const scale = (target, group) => ({
+  label: "Scale",
+  title: `Scale ${target.name}`,
+  intro: "Machines that leave the group are drained and then reset or destroyed, which erases their data.",
+  ...patchSpec(target, group, scaledSpec, scaleFields),
+});
+
+const versionFields = (spec) =>
+  Object.entries({ kubernetesVersion: "Kubernetes version", talosVersion: "Talos version" }).map(([name, label]) => ({
+    name,
+    label,
+    path: `spec.${name}`,
+    value: spec[name],
+    required: true,
+  }));
 
 const roleOf = (object) => roleNames[object.metadata.labels?.[labels.role]];
 
@@ -262,12 +268,13 @@ const Patches = ({ target: { name: parent } }) => html`
   />
 `;
 
+const patchManifest = (v, patch) => ({
+  kind: "ConfigPatch",
+  metadata: { name: v.name },
+  spec: { targetRole: v.role || undefined, patch },
+});
+
 function NewPatch({ parent }) {
-  const manifest = (patch, v) => ({
-    kind: "ConfigPatch",
-    metadata: { name: v.name },
-    spec: { targetRole: v.role || undefined, patch },
-  });
   const fields = [
     { name: "tenant", label: "Tenant", kind: "Tenant", value: parent, required: true },
     nameField,
@@ -275,20 +282,21 @@ function NewPatch({ parent }) {
   ];
   async function preview(patch, v) {
     if (!v.tenant) throw fieldError("tenant", "is required");
-    return dryRunResult(await api.post(`${collectionPath("ConfigPatch", v.tenant)}?dryRun=true`, manifest(patch, v)));
+    return dryRunResult(
+      await api.post(`${collectionPath("ConfigPatch", v.tenant)}?dryRun=true`, patchManifest(v, patch)),
+    );
   }
   return html`
     <${SourceEditor}
-      id="new-patch:${parent}"
       name="Patch"
       creating
       source=${"machine:\n  nodeLabels:\n    example.com/rack: a\n"}
       fields=${fields}
       lint=${lintYAML}
       preview=${preview}
-      save=${(patch, v) => create("ConfigPatch", manifest(patch, v), v.tenant)}
+      save=${(patch, v) => create("ConfigPatch", patchManifest(v, patch), v.tenant)}
       saveLabel="Create patch"
-      equivalent=${(patch, v) => toYAML({ kind: "ConfigPatch", tenant: v.tenant, ...manifest(patch, v) })}
+      equivalent=${(patch, v) => toYAML({ kind: "ConfigPatch", tenant: v.tenant, ...patchManifest(v, patch) })}
     />
   `;
 }
@@ -302,13 +310,12 @@ function PatchEditor({ target, object }) {
       Applies to: ${link("Machine", object.spec.targetMachine) || roleNames[object.spec.targetRole] || "All machines"}
     </p>
     <${SourceEditor}
-      id="patch:${object.metadata.uid}"
       name="Patch"
       source=${format(object)}
       readOnly=${!can("edit")}
       lint=${lintYAML}
       preview=${async (patch) => dryRunResult(await put(patch, { dryRun: true }))}
-      save=${(patch, _, base) => put(patch, { base })}
+      save=${(patch, _, base) => put(patch, { base }).then(format)}
       equivalent=${() => cli("edit", "patch", target.name, { tenant: target.parent })}
     />
   `;
@@ -343,6 +350,30 @@ function Etcd({ target: { name: parent } }) {
   `;
 }
 
+function SnapshotOverview({ object: { spec, status } }) {
+  const facts = {
+    Description: spec.description,
+    Taken: time(status.takenAt),
+    Trigger: [label(status.trigger), status.upgrade].filter(Boolean).join(" to "),
+    Machine: link("Machine", status.machine),
+    Kubernetes: status.kubernetesVersion,
+    Size: status.size && bytes(status.size),
+    "SHA-256": status.sha256 && html`<code>${status.sha256}</code>`,
+  };
+  return html`<${Card} title="Snapshot"><${Facts} of=${facts} /><//>`;
+}
+
+function RestoreOverview({ target, object: { spec, status } }) {
+  const phases = ["verifying", "preparing", "wiping", "recovering", "restored"];
+  const current = status.phase === "restored" ? phases.length : phases.indexOf(status.phase ?? "verifying");
+  const facts = {
+    Snapshot: link("EtcdSnapshot", spec.snapshot, target.parent),
+    Phase: current < 0 ? label(status.phase) : html`<${Steps} steps=${phases.map(label)} current=${current} />`,
+    "Restored on": link("Machine", status.recovery?.machine),
+  };
+  return html`<${Card} title="Restore"><${Facts} of=${facts} /><//>`;
+}
+
 const TenantMachines = ({ target }) => html`<${ObjectList} kind="Machine" filter=${{ parent: target.name }} />`;
 
 const credential = (tenant, name) => ({
@@ -353,44 +384,29 @@ const credential = (tenant, name) => ({
 export const tenantViews = {
   Tenant: {
     Overview,
-    New: () => html`<${Card}><${Form} ...${tenantForm} /><//>`,
+    New: () => html`<${PageForm} ...${tenantForm} />`,
+    manifest: (v) => tenantManifests(v)[0],
     tabs: () => ({
       machines: ["Machines", TenantMachines],
       applies: ["Applies", Applies],
       patches: ["Patches", Patches],
       etcd: ["etcd", Etcd],
     }),
-    actions: (target, { spec }) => [
+    actions: (target, tenant) => [
       { ...credential(target.name, "kubeconfig"), primary: true },
       {
         label: "Upgrade",
         visible: true,
         intro: "Machines are upgraded one at a time, starting with the control plane. A Talos upgrade reboots them.",
-        fields: [
-          {
-            name: "kubernetesVersion",
-            label: "Kubernetes version",
-            path: "spec.kubernetesVersion",
-            value: spec.kubernetesVersion,
-            required: true,
-          },
-          {
-            name: "talosVersion",
-            label: "Talos version",
-            path: "spec.talosVersion",
-            value: spec.talosVersion,
-            required: true,
-          },
-        ],
-        ...patchSpec(target, (v) => v),
+        ...patchSpec(target, tenant, (v) => v, versionFields),
       },
       credential(target.name, "talosconfig"),
       {
-        label: spec.paused ? "Resume" : "Pause",
-        intro: spec.paused
+        label: tenant.spec.paused ? "Resume" : "Pause",
+        intro: tenant.spec.paused
           ? "Pending changes will be applied."
           : "No apply, update, removal or restart will start. Machines are still observed.",
-        ...patchSpec(target, () => ({ paused: !spec.paused })),
+        ...patchSpec(target, tenant, () => ({ paused: !tenant.spec.paused })),
       },
     ],
     deletion: (target, { status }) => ({
@@ -407,12 +423,14 @@ export const tenantViews = {
   },
   ConfigPatch: {
     New: NewPatch,
+    manifest: patchManifest,
     Overview: PatchEditor,
     deletion: () => ({
       danger: "The patch will be deleted, and its machines reconfigured without it. They may reboot.",
     }),
   },
   EtcdSnapshot: {
+    Overview: SnapshotOverview,
     actions: (target, { status }) =>
       status.phase === "ready"
         ? [
@@ -429,7 +447,12 @@ export const tenantViews = {
               danger: `The control plane machines of ${target.parent} reboot, and their EPHEMERAL partitions are wiped. All changes to Kubernetes objects since this snapshot will be lost.`,
               confirm: target.parent,
               fields: [
-                { name: "force", type: "checkbox", label: "Restore even if etcd has quorum", path: "spec.force" },
+                {
+                  name: "force",
+                  type: "checkbox",
+                  label: "Force: restore even if etcd has quorum",
+                  path: "spec.force",
+                },
               ],
               submit: (v) =>
                 create(
@@ -444,6 +467,7 @@ export const tenantViews = {
     deletion: () => ({ danger: "The snapshot's data will be deleted. The cluster can no longer be restored from it." }),
   },
   EtcdRestore: {
+    Overview: RestoreOverview,
     deletion: (_, { status }) =>
       ["restored", "failed"].includes(status.phase)
         ? {}

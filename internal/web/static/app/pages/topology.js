@@ -10,8 +10,9 @@ import { Badge, Card, Empty, healthIcons, Icon, Loaded, ObjectLink, Page, pageNu
 
 const groupsPerPage = 12;
 const maxMembers = 24;
-const box = { width: 250, height: 42, pitch: 50 };
-const columnX = [0, 350, 700];
+// Horizontal sizes are percentages, and vertical ones are pixels.
+const box = { width: 29, height: 42, pitch: 50 };
+const columnX = [0, 35.5, 71];
 const icons = {
   Host: "server",
   VirtualMachine: "monitor",
@@ -91,7 +92,7 @@ function Box({ column, y, summary: s, title = s.title ?? s.name, href = s && pag
   `;
   const props = {
     class: `node ${s?.health ?? "group"} ${active ? "" : "inactive"}`,
-    style: { left: `${columnX[column]}px`, top: `${y}px` },
+    style: { left: `${columnX[column]}%`, top: `${y}px` },
     title,
   };
   return href ? html`<a href=${href} ...${props}>${content}</a>` : html`<div ...${props}>${content}</div>`;
@@ -108,14 +109,16 @@ function Graph({ groups, selected }) {
   };
   const id = (b) => (b.summary ? pageOf(b.summary) : `${b.title}@${b.y}`);
   return html`
-    <div class="scroll padded">
+    <div class="padded">
       <div class="graph-headings">
         <h2>Hosts</h2>
         <h2>VMs, machines and nodes</h2>
         <h2>Tenants and streams</h2>
       </div>
       <div class="graph" style=${{ height: `${height}px` }}>
-        <svg class="edges" aria-hidden="true">${edges.map(curve)}</svg>
+        <svg class="edges" viewBox="0 0 100 ${height}" preserveAspectRatio="none" aria-hidden="true">
+          ${edges.map(curve)}
+        </svg>
         ${boxes.map((b) => html`<${Box} key=${id(b)} ...${b} />`)}
       </div>
     </div>

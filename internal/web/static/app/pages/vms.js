@@ -1,14 +1,14 @@
 import { html } from "../../lib/core.js";
 import { create, labelsField, metadataOf, nameField, optionalName, patchSpec } from "../actions.js";
 import { listAll } from "../api.js";
-import { ActionButton, Form } from "../form.js";
-import { cli, cpus, mebibytes, toYAML } from "../format.js";
+import { ActionButton, PageForm } from "../form.js";
+import { bytes, cli, cpus, mebibytes, sum, toYAML } from "../format.js";
 import { conditionOf, createPage, labels, pageOf } from "../kinds.js";
 import { useQuery } from "../live.js";
 import { useParams } from "../router.js";
 import { can } from "../store.js";
 import { Terminal } from "../terminal.js";
-import { Card, Facts, link, Loaded, Table, time } from "../ui.js";
+import { Bar, Card, Facts, link, Loaded, Table, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { ActiveMigrations } from "./migrations.js";
 
@@ -85,13 +85,12 @@ function New() {
     { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
     { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
   ];
-  return html`<${Card}
-    ><${Form}
-      fields=${fields}
-      submit=${(v) => create("VirtualMachine", manifest(v))}
-      submitLabel="Create virtual machine"
-      equivalent=${(v) => toYAML(manifest(v))}
-  /><//>`;
+  return html`<${PageForm}
+    fields=${fields}
+    submit=${(v) => create("VirtualMachine", manifest(v))}
+    submitLabel="Create virtual machine"
+    equivalent=${(v) => toYAML(manifest(v))}
+  />`;
 }
 
 function Overview({ target, object: { metadata, spec, status } }) {
@@ -150,11 +149,28 @@ function Snapshots({ target }) {
   `;
 }
 
-function actions(target, { spec, status }) {
+function SnapshotOverview({ object: { spec, status } }) {
+  const { takenAt, frozen, content, progress } = status;
+  const facts = {
+    "Virtual machine": link("VirtualMachine", spec.virtualMachine),
+    Taken: time(takenAt),
+    "File systems": takenAt && (frozen ? "Flushed by the guest agent" : "As after a power loss"),
+    Size: content?.files && bytes(sum(Object.values(content.files), (file) => file.sizeBytes)),
+  };
+  return html`
+    <${Card} title="Snapshot">
+      <${Facts} of=${facts} />
+      ${progress && html`<div class="padded"><${Bar} name="Uploaded" value=${progress.bytes} max=${progress.totalBytes} format=${bytes} /></div>`}
+    <//>
+  `;
+}
+
+function actions(target, object) {
+  const { spec, status } = object;
   const vm = target.name;
   const running = (spec.power ?? "running") === "running";
   const power = (label, change, more) => ({
-    ...patchSpec(target, () => change),
+    ...patchSpec(target, object, (_, spec) => change(spec)),
     label,
     title: `${label} ${vm}`,
     equivalent: () => cli(label.toLowerCase(), "vm", vm),
@@ -162,28 +178,31 @@ function actions(target, { spec, status }) {
   });
   const shutdown =
     "The guest is asked to shut down, and is powered off if it does not. Unsaved data in its memory is lost.";
-  const start = power("Start", { power: "running" });
+  const start = power("Start", () => ({ power: "running" }));
   return [
     running
       ? status.host && { label: "Open terminal", href: pageOf(target, "terminal"), visible: true }
       : { label: "Start", primary: true, run: start.submit },
-    spec.power !== "stopped" && power("Stop", { power: "stopped" }, { danger: shutdown, visible: true }),
-    running && power("Restart", { restarts: (spec.restarts ?? 0) + 1 }, { danger: shutdown }),
+    spec.power !== "stopped" && power("Stop", () => ({ power: "stopped" }), { danger: shutdown, visible: true }),
+    running && power("Restart", ({ restarts = 0 }) => ({ restarts: restarts + 1 }), { danger: shutdown }),
     {
       label: "Resize",
       intro:
         "CPU and memory change at the next start. A disk can only grow. If the VM no longer fits on its host, it is migrated.",
-      fields: sizeFields(spec),
-      // Send only what the user changed, to keep concurrent changes to the other fields.
-      ...patchSpec(target, (v) =>
-        Object.fromEntries(Object.entries(sizeOf(v)).filter(([name, value]) => value !== spec[name])),
-      ),
+      ...patchSpec(target, object, sizeOf, sizeFields),
     },
     {
       label: "Migrate",
       intro: `The VM is on ${status.host ?? "no host"}.`,
       fields: [
-        { name: "host", label: "Destination", kind: "Host", path: "spec.host", placeholder: "The best host" },
+        {
+          name: "host",
+          label: "Destination",
+          kind: "Host",
+          except: status.host,
+          path: "spec.host",
+          placeholder: "The best host",
+        },
         {
           name: "mode",
           label: "Mode",
@@ -204,6 +223,7 @@ const Console = ({ target }) => html`<${Terminal} vm=${target.name} />`;
 export const vmViews = {
   VirtualMachine: {
     New,
+    manifest,
     Overview,
     actions,
     tabs: () => ({ ...(can("edit") && { terminal: ["Terminal", Console] }), snapshots: ["Snapshots", Snapshots] }),
@@ -220,6 +240,7 @@ export const vmViews = {
     }),
   },
   VMSnapshot: {
+    Overview: SnapshotOverview,
     actions: (target) => [restore(target.name)],
     deletion: () => ({ danger: "The copy of the disk will be deleted. No VM can be restored from it afterward." }),
   },
