@@ -1,7 +1,8 @@
 // Input is never lost, and neither is someone else's change.
 import { expect, test } from "./fixtures.js";
 
-test.use({ flags: "--machines 0" });
+// Files with the same flags share a sandbox, and general.spec.js needs an empty one.
+test.use({ flags: "--machines 1" });
 
 const pool = (name, range) => `kind: AddressPool\nmetadata:\n  name: ${name}\nspec:\n  ranges:\n    - ${range}\n`;
 const pipeline = (n) => `input:\n  generate: {interval: 1s, mapping: root = ${n}}\noutput:\n  drop: {}\n`;
@@ -26,7 +27,13 @@ test("a dialog keeps a concurrent change, and shows one that conflicts", async (
   await expect(ui.dialog.locator(".added")).toContainText("1.34.3");
   expect(await spec("kubernetesVersion")).toBe("1.34.3");
   await ui.review("dialog-conflict");
+  // The original value is now a change too.
+  await ui.fill({ "Kubernetes version": "1.34.2" });
   await ui.click("Upgrade");
+  await expect.poll(() => spec("kubernetesVersion")).toBe("1.34.2");
+  await expect(ui.dialog).toBeHidden();
+  await expect(ui.main).toContainText("Kubernetes 1.34.2");
+  await ui.act("Upgrade", { "Kubernetes version": "1.34.4" });
   await expect(ui.main).toContainText("Kubernetes 1.34.4");
 
   await ui.main.getByLabel("More actions").press("ArrowUp");
@@ -52,6 +59,13 @@ test("a form's input survives navigation, and carries over to YAML", async ({ pa
   await ui.click("Create");
   await expect(page.getByRole("heading", { level: 1 })).toHaveText("drafted");
   await expect(navigation).not.toContainText("Unsaved");
+
+  await page.goto("/ui/new/users?yaml=");
+  await ui.fill({ Password: "not for the next user" });
+  await ui.click("Log out");
+  await expect(ui.dialog).toContainText("unsaved changes will be lost");
+  await ui.click("Log out");
+  await expect(page.getByRole("heading", { name: "Log in" })).toBeVisible();
 });
 
 test("an editor's text survives a slow save and the deletion of its object", async ({ page, ui, sandbox }) => {
@@ -108,8 +122,14 @@ test("a stream's dialogs follow its changes", async ({ page, ui, sandbox }) => {
   expect(starts).toHaveLength(1);
 });
 
-test("a node is configured, and returned to an earlier configuration", async ({ page, ui }) => {
+test("a node is configured, and returned to an earlier configuration", async ({ page, ui, sandbox }) => {
   await ui.logIn("/ui/nodes/local?tab=config");
+  await ui.open("Edit labels", { Labels: "rack=mine" });
+  await sandbox.cli("label node local rack=theirs");
+  await ui.click("Edit labels");
+  await expect(ui.dialog.locator(".added")).toContainText("rack: theirs");
+  await ui.click("Cancel");
+
   for (const site of ["berlin", "paris"]) {
     await ui.fill({ Configuration: `variables:\n  SITE: ${site}\n` });
     await ui.click("Deploy");

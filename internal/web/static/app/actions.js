@@ -1,7 +1,7 @@
 // Actions that several kinds share. See form.js for their properties.
 import { html } from "../lib/core.js";
 import { api, withQuery } from "./api.js";
-import { rebase, unlessChanged } from "./conflicts.js";
+import { markChanged, rebase, unlessChanged } from "./conflicts.js";
 import { initialValues } from "./form.js";
 import { cli, command, parseLabels, same, toYAML } from "./format.js";
 import { cliArgs, collectionPath, kinds, objectPath, pageOf } from "./kinds.js";
@@ -31,24 +31,32 @@ export async function create(kind, object, parent) {
  * `fieldsOf(spec)` returns its fields. Only the input that the user changed is applied, to the latest spec.
  */
 export function patchSpec(target, object, change, fieldsOf = () => []) {
+  const fields = fieldsOf(object.spec);
+  let base = initialValues(fields);
   function patchOf(values, { spec }) {
-    const rebased = rebase(initialValues(fieldsOf(object.spec)), values ?? {}, initialValues(fieldsOf(spec)));
+    const rebased = rebase(base, values, initialValues(fieldsOf(spec)));
     return Object.fromEntries(Object.entries(change(rebased, spec)).filter(([key, value]) => !same(value, spec[key])));
   }
+  const save = unlessChanged(target, object, {
+    format: ({ metadata: { uid }, spec }) => toYAML({ uid, spec }),
+    conflicts: (seen, latest, values) =>
+      seen.metadata.uid !== latest.metadata.uid ||
+      Object.keys({ ...patchOf(values, object), ...patchOf(values, latest) }).some(
+        (key) => !same(seen.spec[key], latest.spec[key]),
+      ),
+    write: (latest, values) =>
+      api.patch(objectPath(target), {
+        metadata: { resourceVersion: latest.metadata.resourceVersion },
+        spec: patchOf(values, latest),
+      }),
+  });
   return {
     role: kinds[target.kind].writeRole,
-    fields: fieldsOf(object.spec),
-    submit: unlessChanged(target, object, {
-      format: ({ metadata: { uid }, spec }) => toYAML({ uid, spec }),
-      conflicts: (seen, latest, values) =>
-        seen.metadata.uid !== latest.metadata.uid ||
-        Object.keys(patchOf(values, object)).some((key) => !same(seen.spec[key], latest.spec[key])),
-      write: (latest, values) =>
-        api.patch(objectPath(target), {
-          metadata: { resourceVersion: latest.metadata.resourceVersion },
-          spec: patchOf(values, latest),
-        }),
-    }),
+    fields,
+    submit(values = {}) {
+      base = markChanged(base, values);
+      return save(values);
+    },
     equivalent: (values) => cli("patch", ...cliArgs(target), "-p", JSON.stringify({ spec: patchOf(values, object) })),
   };
 }

@@ -40,6 +40,12 @@ export function unlessChanged(target, object, { format, conflicts = (a, b) => fo
     });
 }
 
+/** Returns `base` with null wherever `mine` differs, so that rebase treats any later value there as a change. */
+export function markChanged(base, mine) {
+  if (typeof mine !== "object") return mine === base ? base : null;
+  return Object.fromEntries(Object.keys(mine).map((key) => [key, markChanged(base?.[key], mine[key])]));
+}
+
 /** Applies the changes from `base` to `mine` to `theirs`. Objects are merged by key. */
 export function rebase(base, mine, theirs) {
   if (typeof mine !== "object") return mine === base ? theirs : mine;

@@ -8,15 +8,14 @@ export const drafts = createStore({});
 
 addEventListener("beforeunload", (event) => Object.keys(drafts.get()).length > 0 && event.preventDefault());
 
-const isOn = (pathname, url) => url.split("?")[0] === pathname;
+/** Returns the drafts on all tabs of a page, as [URL, draft]. */
+export const draftsOn = (pathname) => Object.entries(drafts.get()).filter(([url]) => url.split("?")[0] === pathname);
 
-/** Returns the drafts on all tabs of a page. */
-export const draftsOn = (pathname) =>
-  Object.entries(drafts.get()).flatMap(([url, d]) => (isOn(pathname, url) ? d : []));
+export const discardDrafts = (urls) =>
+  drafts.set(Object.fromEntries(Object.entries(drafts.get()).filter(([url]) => !urls.includes(url))));
 
-/** Discards the drafts on all tabs of a page. */
-export const discardDrafts = (pathname) =>
-  drafts.set(Object.fromEntries(Object.entries(drafts.get()).filter(([url]) => !isOn(pathname, url))));
+/** Returns the URLs of the current creation page as a form and as YAML. */
+export const creationURLs = () => [false, true].map((yaml) => withParams({ yaml }));
 
 /** Returns the draft of the current URL, and a function that sets it to `change(draft)` or, without one, discards it. */
 export function useDraft() {

@@ -1,9 +1,8 @@
 import { html, useEffect, useRef, useState } from "../lib/core.js";
-import { discardDrafts, useDraft } from "./drafts.js";
+import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { concerns, Fields, initialValues, useSubmit } from "./form.js";
 import { capitalize, same } from "./format.js";
 import { delay, useTask } from "./live.js";
-import { route } from "./router.js";
 import { Card, Diff, Equivalent, Notice } from "./ui.js";
 
 /** A YAML editor that marks `problems`, each with a `message` and optionally a `line`, `column` and `warning`. */
@@ -114,7 +113,7 @@ export function SourceEditor({
   const { busy, error, run, clear } = useSubmit(form);
 
   // What was just saved stands in for the source until that has been loaded again.
-  const outdated = saved?.replaces === loaded;
+  const outdated = saved?.replaces === loaded && !error?.diff;
   useEffect(() => void (outdated || setSaved()), [saved, outdated]);
   const source = outdated ? saved.source : loaded;
 
@@ -149,9 +148,9 @@ export function SourceEditor({
     event.preventDefault();
     if (conflict) return;
     run(async () => {
-      const { pathname } = route.get();
+      const urls = creationURLs();
       const stored = (await save(text, values, base)) ?? text;
-      if (creating) return discardDrafts(pathname);
+      if (creating) return discardDrafts(urls);
       setSaved({ source: stored, replaces: loaded });
       // Keep what was typed while the request ran.
       setDraft((old) => old && old.text !== text && { ...old, base: stored });

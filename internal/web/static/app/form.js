@@ -1,7 +1,7 @@
 // Declarative forms, and the dialogs and buttons that open them.
 import { html, useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "../lib/core.js";
 import { fieldError, listAll } from "./api.js";
-import { discardDrafts, useDraft } from "./drafts.js";
+import { creationURLs, discardDrafts, useDraft } from "./drafts.js";
 import { capitalize, same, words } from "./format.js";
 import { refresh, useQuery } from "./live.js";
 import { route } from "./router.js";
@@ -208,9 +208,9 @@ export function PageForm(props) {
       return !same(values, initial) && { values };
     });
   async function submit(...args) {
-    const { pathname } = route.get();
+    const urls = creationURLs();
     await props.submit(...args);
-    discardDrafts(pathname);
+    discardDrafts(urls);
   }
   return html`<${Card}
     ><${Form}
@@ -266,7 +266,7 @@ export function ActionDialog() {
 // the role that it needs (default edit), `done` the message after its success, and `then` a function
 // to call afterward. Only a `primary` or `visible` action stays outside the menu.
 
-async function perform(action) {
+export async function perform(action) {
   if (!action.run) return openAction.set(action);
   try {
     await action.run();

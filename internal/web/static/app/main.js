@@ -1,7 +1,7 @@
 import { html, render, useEffect, useErrorBoundary, useRef, useState } from "../lib/core.js";
 import { api } from "./api.js";
 import { drafts } from "./drafts.js";
-import { ActionDialog, Dialog, Form } from "./form.js";
+import { ActionDialog, Dialog, Form, perform } from "./form.js";
 import { discover, kinds, summaries } from "./kinds.js";
 import { connected, delay, overdue, useLiveUpdates, useQuery, useTask } from "./live.js";
 import { AccountPage, AuditPage, StatusPage } from "./pages/admin.js";
@@ -11,7 +11,7 @@ import { CreatePage, KindsPage, ListPage, ObjectPage, SearchPage } from "./pages
 import { TopologyPage } from "./pages/topology.js";
 import { route } from "./router.js";
 import { Search } from "./search.js";
-import { can, session, toast, toasts } from "./store.js";
+import { can, session, toasts } from "./store.js";
 import { Card, Empty, Icon, Notice, Page } from "./ui.js";
 
 const pages = new Map([
@@ -174,10 +174,13 @@ function Login() {
 }
 
 function logOut() {
-  api.post("/auth/logout").then(
-    () => location.assign("/"),
-    (error) => toast(error.message, "failing"),
-  );
+  async function submit() {
+    await api.post("/auth/logout");
+    drafts.set({});
+    location.assign("/");
+  }
+  const unsaved = Object.keys(drafts.get()).length > 0;
+  perform(unsaved ? { label: "Log out", danger: "Your unsaved changes will be lost.", submit } : { run: submit });
 }
 
 const iconButton = (name, label, onClick, props) =>

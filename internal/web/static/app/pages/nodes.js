@@ -1,8 +1,9 @@
 import { html } from "../../lib/core.js";
 import { joinInstructions, labelsField, nameField } from "../actions.js";
 import { api, withQuery } from "../api.js";
+import { unlessChanged } from "../conflicts.js";
 import { ActionButton } from "../form.js";
-import { cli, label, labelsFlag, parseLabels } from "../format.js";
+import { cli, label, labelsFlag, parseLabels, toYAML } from "../format.js";
 import { createPage, objectPath, summaries } from "../kinds.js";
 import { ObjectCard } from "../list.js";
 import { useQuery } from "../live.js";
@@ -73,7 +74,11 @@ function editLabels(target, node) {
           .join(", "),
       },
     ],
-    submit: (v) => api.patch(objectPath(target), { labels: Object.fromEntries(changes(v)) }, "application/json"),
+    submit: unlessChanged(target, node, {
+      format: ({ labels }) => toYAML(labels),
+      conflicts: (seen, latest, v) => changes(v).some(([name]) => seen.labels[name] !== latest.labels[name]),
+      write: (_, v) => api.patch(objectPath(target), { labels: Object.fromEntries(changes(v)) }, "application/json"),
+    }),
     equivalent: (v) =>
       cli(
         "label",

@@ -99,7 +99,7 @@ export function CreatePage({ kind: k }) {
   const generic = k.verbs.includes("create");
   const toggle = Form && generic && { label: yaml ? "Use the form" : "Write YAML", href: withParams({ yaml: !yaml }) };
   const New = Form && !(yaml && generic) ? Form : generic && ManifestCreator;
-  const draft = yaml && drafts.get()[withParams({ yaml: false })];
+  const draft = yaml ? drafts.get()[withParams({ yaml: false })] : undefined;
   const initial = draft && views[k.kind]?.manifest?.(draft.values, draft.text);
   let content = html`<${New}
     key=${withParams({})}
@@ -174,13 +174,13 @@ export function ObjectPage({ target }) {
 /** Shows what was being edited when the object was deleted. */
 function OrphanedDrafts() {
   drafts.use();
-  const { pathname } = route.get();
-  const discard = html`<${ActionButton}
-    small
-    action=${{ label: "Discard changes", role: "view", run: () => discardDrafts(pathname) }}
-  />`;
-  return draftsOn(pathname).map(
-    ({ text }) => html`<${Card} title="Your unsaved text" actions=${discard}><${Code} text=${text} /><//>`,
+  const discard = (url) =>
+    html`<${ActionButton}
+      small
+      action=${{ label: "Discard changes", role: "view", run: () => discardDrafts([url]) }}
+    />`;
+  return draftsOn(route.get().pathname).map(
+    ([url, { text }]) => html`<${Card} title="Your unsaved text" actions=${discard(url)}><${Code} text=${text} /><//>`,
   );
 }
 

@@ -6,7 +6,6 @@ import { SourceEditor } from "../editor.js";
 import { cli, count, label, toYAML } from "../format.js";
 import { objectPath } from "../kinds.js";
 import { ObjectCard } from "../list.js";
-
 import { can, toast } from "../store.js";
 import { Bar, Card, Facts, link, Loaded, Steps, Table } from "../ui.js";
 import { checkConfig, engineField, exampleConfig, lintConfig, useConfig } from "./streams.js";

@@ -155,8 +155,8 @@ function scaleFields(spec) {
   return [{ ...pickerField, when: undefined, value, control: machinePicker({ member: "Member" }, members) }];
 }
 
-function scaledSpec(v, spec) {
-  if (listedAddresses(spec).length === 0) return { count: Number(v.count) };
+function scaledSpec(v) {
+  if (!v.machines) return { count: Number(v.count) };
   const addresses = picked(v.machines, "member");
   return { count: addresses.length, providerConfig: { address: null, addresses: addresses.length ? addresses : null } };
 }
