@@ -14,6 +14,8 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/configloader"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
+
+	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
 // peerTimeout is how long a machine in another process counts as running after its last message.
@@ -24,7 +26,7 @@ type message struct {
 	// Seq orders the messages of one boot.
 	Seq      uint64
 	Machine  peerState
-	Revision uint64
+	Position kubeapi.Position
 	// Members and Seen replicate the etcd membership; see [mergeMembers].
 	Members []member
 	Seen    []uint64
@@ -111,7 +113,7 @@ func (s *session) messageFor(addr netip.Addr) (message, error) {
 	c.peers.seq++
 	out, to := message{Seq: c.peers.seq}, c.peers.byAddr[addr]
 	c.peers.mu.Unlock()
-	out.HasConfig, out.Revision = to.configVersion, c.kube.Revision()
+	out.HasConfig, out.Position = to.configVersion, c.kube.Position()
 	out.Members, out.Seen = c.membership()
 	v, _ := s.m.view()
 	cfg, rev := s.config()
@@ -125,7 +127,7 @@ func (s *session) messageFor(addr netip.Addr) (message, error) {
 		Stage: v.stage, Etcd: v.etcd, Trustd: v.trustd != nil,
 		APIDHealthy: s.serviceHealthy("apid") == nil, KubeletHealthy: s.serviceHealthy("kubelet") == nil,
 	}
-	if to.last.Revision < out.Revision {
+	if out.Position.After(to.last.Position) {
 		out.Objects = c.kube.Snapshot()
 	}
 	var err error
@@ -146,7 +148,7 @@ func (c *cluster) receive(in message) (err error) {
 		}
 		next.configVersion = in.Machine.ConfigVersion
 	}
-	if in.Objects != nil && in.Revision > c.kube.Revision() {
+	if in.Objects != nil && in.Position.After(c.kube.Position()) {
 		c.kube.Replicate(in.Objects)
 	}
 	c.membership() // Update c.seen.

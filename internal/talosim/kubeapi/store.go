@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"sync"
@@ -34,14 +35,27 @@ type Store struct {
 
 	mu      sync.Mutex
 	rev     uint64
+	tag     uint32 // see [Position]
 	objects map[*Resource]map[string]Object
 	changes []change
 	waiters chan struct{}
 }
 
+// Position orders the states of a store's replicas. Tag is random for each change, and breaks the tie
+// between replicas that reach the same revision with different changes.
+type Position struct {
+	Revision uint64 `json:"revision"`
+	Tag      uint32 `json:"tag"`
+}
+
+// After reports whether a replica at p replaces one at q.
+func (p Position) After(q Position) bool {
+	return cmp.Or(cmp.Compare(p.Revision, q.Revision), cmp.Compare(p.Tag, q.Tag)) > 0
+}
+
 type snapshot struct {
-	Revision uint64                      `json:"revision"`
-	Objects  map[string][]map[string]any `json:"objects"`
+	Position
+	Objects map[string][]map[string]any `json:"objects"`
 }
 
 func (r *Resource) key() string { return r.Group + "/" + r.Version + "/" + r.Plural }
@@ -56,7 +70,7 @@ func NewStore(data []byte, onChange func()) *Store {
 		s.seed()
 		return s
 	}
-	s.rev = snap.Revision
+	s.rev, s.tag = snap.Revision, snap.Tag
 	for _, r := range resources {
 		for _, m := range snap.Objects[r.key()] {
 			s.set(r, &unstructured.Unstructured{Object: m})
@@ -98,18 +112,18 @@ func (s *Store) Reset() {
 func (s *Store) Restore(data []byte) {
 	from := NewStore(data, nil)
 	s.mu.Lock()
-	s.objects, s.changes, s.rev = from.objects, nil, max(s.rev, from.rev)+1
+	s.objects, s.changes, s.rev, s.tag = from.objects, nil, max(s.rev, from.rev)+1, rand.Uint32()
 	s.mu.Unlock()
 	s.changed()
 }
 
-// Replicate is like [Store.Restore], but also takes over the snapshot's revision. It does nothing
+// Replicate is like [Store.Restore], but also takes over the snapshot's position. It does nothing
 // unless that is newer.
 func (s *Store) Replicate(data []byte) {
 	from := NewStore(data, nil)
 	s.mu.Lock()
-	if from.rev > s.rev {
-		s.objects, s.changes, s.rev = from.objects, nil, from.rev
+	if from.Position().After(Position{s.rev, s.tag}) {
+		s.objects, s.changes, s.rev, s.tag = from.objects, nil, from.rev, from.tag
 	}
 	s.mu.Unlock()
 	s.changed()
@@ -119,7 +133,7 @@ func (s *Store) Replicate(data []byte) {
 func (s *Store) Snapshot() []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	snap := snapshot{Revision: s.rev, Objects: map[string][]map[string]any{}}
+	snap := snapshot{Position: Position{s.rev, s.tag}, Objects: map[string][]map[string]any{}}
 	for r, objects := range s.objects {
 		for _, o := range objects {
 			snap.Objects[r.key()] = append(snap.Objects[r.key()], o.Object)
@@ -137,6 +151,13 @@ func (s *Store) Revision() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.rev
+}
+
+// Position returns the position of the latest change.
+func (s *Store) Position() Position {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return Position{s.rev, s.tag}
 }
 
 // Get returns a copy of an object.
@@ -257,6 +278,7 @@ func (s *Store) delete(r *Resource, o Object) {
 }
 
 func (s *Store) log(c change) {
+	s.tag = rand.Uint32()
 	s.changes = append(s.changes, c)
 	s.changes = s.changes[max(0, len(s.changes)-maxChanges):]
 }
