@@ -1,13 +1,14 @@
 // Package store defines a transactional object store with a watchable change log.
 //
-// The server, the VM host daemon and the node agent all use it. Package sqlite implements [Store];
-// package storetest is the conformance suite for implementations.
+// The server, the VM host daemon and the node agent all use it. Packages sqlite and postgres
+// implement [Store]; package storetest is the conformance suite for implementations.
 package store
 
 import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -30,6 +31,11 @@ var (
 	ErrFull = errors.New("no space left for the store")
 	// ErrCorrupt means that stored data is damaged or lost.
 	ErrCorrupt = errors.New("database is corrupt or incomplete")
+	// ErrUnavailable means that the database cannot be reached. The store recovers by itself. A
+	// failed update has changed nothing, unless the error is also ErrOutcomeUnknown.
+	ErrUnavailable = errors.New("database is unavailable")
+	// ErrOutcomeUnknown is the ErrUnavailable of an update that may or may not have been committed.
+	ErrOutcomeUnknown = fmt.Errorf("%w: the outcome of the commit is unknown", ErrUnavailable)
 	// ErrClosed means that the store was closed.
 	ErrClosed = errors.New("store is closed")
 )

@@ -22,7 +22,7 @@ const (
 	verifyUnchanged = time.Hour
 	// verifyWait is how long Check waits for a verification that it starts.
 	verifyWait = 500 * time.Millisecond
-	// probeInterval limits the writes with which Check tests whether a failure has ended.
+	// probeInterval limits the writes with which Check tests whether reserved blocks are usable.
 	probeInterval = time.Second
 	// minFree is the free space, in bytes, below which the disk counts as full.
 	minFree = 256 << 10
@@ -37,7 +37,6 @@ type checker struct {
 	modified [2]int64 // of the database and the write-ahead log
 	pause    time.Duration
 	err      error
-	probed   time.Time
 }
 
 // Check implements [store.Store].
@@ -69,23 +68,10 @@ func (db *database) Check(ctx context.Context) error {
 	c := &db.checker
 	c.mu.Lock()
 	verifyErr := c.err
-	probe := db.writer.failure.Load() != nil && time.Since(c.probed) >= probeInterval
-	if probe {
-		c.probed = time.Now()
-	}
 	c.mu.Unlock()
-	// Unless it is a probe, the update is empty and shows only that the writer is responsive.
-	err := db.Update(ctx, func(tx store.Tx) error {
-		if !probe {
-			return nil
-		}
-		const name = "system/readiness"
-		return errors.Join(tx.PutBlob(name, []byte("probe")), tx.DeleteBlob(name))
-	})
-	if failure := db.writer.failure.Load(); failure != nil {
-		return *failure
-	}
-	return cmp.Or(err, verifyErr)
+	// The empty update shows only that the writer is responsive.
+	err := db.Update(ctx, func(store.Tx) error { return nil })
+	return cmp.Or(db.CheckWrites(ctx), err, verifyErr)
 }
 
 // checkFiles returns an error if the open files are no longer the ones at the store's path.

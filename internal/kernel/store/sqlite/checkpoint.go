@@ -33,5 +33,5 @@ func (l *wal) truncateIfLarge(c *conn) error {
 	// Views that start after the checkpoint read the database file and do not block truncation.
 	c.SetBusyTimeout(walBusyTimeout)
 	defer c.SetBlockOnBusy()
-	return c.exec("PRAGMA wal_checkpoint(TRUNCATE)")
+	return c.Exec("PRAGMA wal_checkpoint(TRUNCATE)")
 }

@@ -5,33 +5,34 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"testing"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestWALTruncation(t *testing.T) {
-	db := openStopped(t)
-	w := db.writer
-	w.wal.limit = 1 << 20
+	path := filepath.Join(t.TempDir(), "store.db")
+	db := mustOpen(t, path).(*database)
+	log := wal{path: db.files.walPath, limit: 1 << 20}
+	c, err := connect(path, readerCacheKiB, false)
+	must(t, err)
+	defer c.Close()
 	size := func() int64 {
-		info, err := os.Stat(w.wal.path)
+		info, err := os.Stat(log.path)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return info.Size()
 	}
 	write := func(name string) {
-		r := newRequest(context.Background(), func(tx store.Tx) error {
-			return errors.Join(creates(name)(tx), tx.PutBlob(name, make([]byte, 100<<10)))
-		})
-		if w.commit([]*request{r}); r.err != nil {
-			t.Fatal(r.err)
-		}
+		must(t, db.Update(t.Context(), func(tx store.Tx) error {
+			return errors.Join(tx.Create(&store.Object{Kind: "thing", Name: name}), tx.PutBlob(name, make([]byte, 100<<10)))
+		}))
 	}
 	truncateIfLarge := func() {
-		w.wal.checked = w.wal.checked.Add(-walCheckInterval)
-		if err := w.wal.truncateIfLarge(w.conn); err != nil {
+		log.checked = log.checked.Add(-walCheckInterval)
+		if err := log.truncateIfLarge(c); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -44,7 +45,7 @@ func TestWALTruncation(t *testing.T) {
 		if before < 5<<20 || size() != before {
 			t.Errorf("with an open view: %d bytes, then %d", before, size())
 		}
-		l, err := r.List(store.Query{Kind: "tenant"})
+		l, err := r.List(store.Query{Kind: "thing"})
 		if err == nil && len(l.Objects) != 0 {
 			t.Errorf("the view saw later writes")
 		}
@@ -58,12 +59,25 @@ func TestWALTruncation(t *testing.T) {
 	}
 	write("after")
 	if err := db.View(context.Background(), func(r store.Reader) error {
-		l, err := r.List(store.Query{Kind: "tenant"})
+		l, err := r.List(store.Query{Kind: "thing"})
 		if err == nil && len(l.Objects) != 101 {
 			t.Errorf("%d objects, want 101", len(l.Objects))
 		}
 		return err
 	}); err != nil {
 		t.Fatal(err)
+	}
+}
+
+func TestCommitsAreFlushed(t *testing.T) {
+	c := mustOpen(t, filepath.Join(t.TempDir(), "store.db")).(*database).conns[0]
+	for pragma, want := range map[string]int64{"synchronous": 2 /* FULL */} {
+		if got, err := c.int64("PRAGMA " + pragma); got != want || err != nil {
+			t.Errorf("%s is %d (%v), want %d", pragma, got, err, want)
+		}
+	}
+	var mode string
+	if err := c.Query(func(r row) error { mode = r.Text(0); return nil }, "PRAGMA journal_mode"); mode != "wal" || err != nil {
+		t.Errorf("journal mode %q, %v", mode, err)
 	}
 }

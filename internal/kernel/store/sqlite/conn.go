@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"net/url"
 	"strings"
+	"syscall"
 
 	"zombiezen.com/go/sqlite"
 
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // conn is a database connection. It is not safe for concurrent use.
@@ -22,7 +24,19 @@ type conn struct {
 }
 
 // row is the current row of a query.
-type row = *sqlite.Stmt
+type row = sqlstore.Row
+
+// stmtRow implements [sqlstore.Row].
+type stmtRow struct{ *sqlite.Stmt }
+
+func (r stmtRow) Int64(column int) int64 { return r.ColumnInt64(column) }
+func (r stmtRow) Text(column int) string { return r.ColumnText(column) }
+
+func (r stmtRow) Bytes(column int) []byte {
+	b := make([]byte, r.ColumnLen(column))
+	r.ColumnBytes(column, b)
+	return b
+}
 
 // checkpointPages is the length of the write-ahead log that triggers a checkpoint. A longer log
 // coalesces more writes to the same page.
@@ -83,12 +97,11 @@ func (c *conn) script(sql string) error {
 	return nil
 }
 
-// exec runs a statement that returns no rows.
-func (c *conn) exec(sql string, args ...any) error { return c.query(nil, sql, args...) }
+// Exec implements [sqlstore.Conn].
+func (c *conn) Exec(sql string, args ...any) error { return c.Query(nil, sql, args...) }
 
-// query runs a statement and calls each for every row. The prepared statement is cached for the
-// life of the connection, so sql must come from a small set.
-func (c *conn) query(each func(row) error, sql string, args ...any) error {
+// Query implements [sqlstore.Conn].
+func (c *conn) Query(each func(row) error, sql string, args ...any) error {
 	s, err := c.Prepare(sql)
 	if err != nil {
 		return c.prepareError(err)
@@ -100,8 +113,8 @@ func (c *conn) query(each func(row) error, sql string, args ...any) error {
 	return s.Reset()
 }
 
-// queryOnce is like query but does not cache the statement.
-func (c *conn) queryOnce(each func(row) error, sql string, args ...any) error {
+// QueryOnce implements [sqlstore.Conn].
+func (c *conn) QueryOnce(each func(row) error, sql string, args ...any) error {
 	s, _, err := c.PrepareTransient(sql)
 	if err != nil {
 		return c.prepareError(err)
@@ -121,17 +134,11 @@ func (c *conn) prepareError(err error) error {
 	return c.damage.observe(err)
 }
 
-// run calls query if the statement is cacheable, and queryOnce otherwise.
-func (c *conn) run(cacheable bool, each func(row) error, sql string, args ...any) error {
-	if cacheable {
-		return c.query(each, sql, args...)
-	}
-	return c.queryOnce(each, sql, args...)
-}
-
 func step(s *sqlite.Stmt, each func(row) error, args []any) error {
 	for i, a := range args {
 		switch a := a.(type) {
+		case nil:
+			s.BindNull(i + 1)
 		case string:
 			s.BindText(i+1, a)
 		case []byte:
@@ -150,7 +157,7 @@ func step(s *sqlite.Stmt, each func(row) error, args []any) error {
 			return err
 		}
 		if each != nil {
-			if err := each(s); err != nil {
+			if err := each(stmtRow{s}); err != nil {
 				return err
 			}
 		}
@@ -159,8 +166,8 @@ func step(s *sqlite.Stmt, each func(row) error, args []any) error {
 
 // int64 returns the integer result of a query, or 0 if there is no row.
 func (c *conn) int64(sql string, args ...any) (n int64, err error) {
-	err = c.query(func(r row) error {
-		n = r.ColumnInt64(0)
+	err = c.Query(func(r row) error {
+		n = r.Int64(0)
 		return nil
 	}, sql, args...)
 	return n, err
@@ -171,18 +178,14 @@ func (c *conn) transact(f func() error) error {
 	if err := c.rollback(); err != nil {
 		return err
 	}
-	if err := c.exec("BEGIN IMMEDIATE"); err != nil {
+	if err := c.Exec("BEGIN IMMEDIATE"); err != nil {
 		return err
 	}
+	defer func() { _ = c.rollback() }() // retried before the next transaction
 	if err := f(); err != nil {
-		_ = c.rollback() // retried before the next transaction
 		return err
 	}
-	if err := c.exec("COMMIT"); err != nil {
-		_ = c.rollback()
-		return err
-	}
-	return nil
+	return c.Exec("COMMIT")
 }
 
 // rollback rolls back the transaction, unless SQLite already did so after an error.
@@ -190,12 +193,37 @@ func (c *conn) rollback() error {
 	if c.AutocommitEnabled() {
 		return nil
 	}
-	return c.exec("ROLLBACK")
+	return c.Exec("ROLLBACK")
 }
 
-// columnBytes copies a column.
-func columnBytes(r row, column int) []byte {
-	b := make([]byte, r.ColumnLen(column))
-	r.ColumnBytes(column, b)
-	return b
+// Insert implements [sqlstore.WriteConn].
+func (c *conn) Insert(_, sql string, args ...any) (int64, error) {
+	err := c.Exec(sql, append([]any{nil}, args...)...) // SQLite replaces NULL with the next ID.
+	return c.LastInsertRowID(), err
+}
+
+// Savepoint implements [sqlstore.WriteConn].
+func (c *conn) Savepoint() error { return c.Exec("SAVEPOINT request") }
+
+// Release implements [sqlstore.WriteConn].
+func (c *conn) Release(keep bool) error {
+	if !keep {
+		if err := c.Exec("ROLLBACK TO request"); err != nil {
+			return err
+		}
+	}
+	return c.Exec("RELEASE request")
+}
+
+// Writes implements [sqlstore.WriteConn].
+func (c *conn) Writes() int64 {
+	n, _ := c.int64("SELECT total_changes()")
+	return n
+}
+
+// isFull reports whether err is due to a lack of space.
+func isFull(err error) bool {
+	code := sqlite.ErrCode(err)
+	return code.ToPrimary() == sqlite.ResultFull || code == sqlite.ResultIOErrSHMSize || code == sqlite.ResultIOErrSHMOpen ||
+		errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

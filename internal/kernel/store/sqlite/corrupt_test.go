@@ -150,7 +150,7 @@ func TestCorruptionIsRemembered(t *testing.T) {
 		s := mustOpen(t, filepath.Join(t.TempDir(), "store.db"))
 		populate(t, s, "a")
 		exec := func(sql string) {
-			must(t, s.(*database).writer.submit(t.Context(), func(t *tx) error { return t.exec(sql) }))
+			must(t, s.Update(t.Context(), func(store.Tx) error { return s.(*database).conns[0].Exec(sql) }))
 		}
 		exec("UPDATE objects SET data = " + c.data)
 		c.use(s)
@@ -255,7 +255,7 @@ func TestCheckWritesOnlyAfterFailure(t *testing.T) {
 			t.Errorf("checking an idle store wrote to it or verified it again: %v", err)
 		}
 
-		exec := func(sql string) { must(t, db.writer.conn.exec(sql)) }
+		exec := func(sql string) { must(t, db.conns[0].Exec(sql)) }
 		exec("CREATE TRIGGER fault BEFORE INSERT ON blobs BEGIN SELECT RAISE(ABORT, 'injected fault'); END")
 		_ = s.Update(t.Context(), func(tx store.Tx) error { return tx.PutBlob("a", []byte("1")) })
 		for range 2 {

@@ -11,27 +11,22 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // Inspect calls f with a read-only snapshot of the store at path, which another process may have
 // open. It returns [os.ErrNotExist] if there is no store, and an error if the schema version
 // differs.
 func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.Reader) error) (err error) {
-	set, err := newKindSet(kinds)
-	if err != nil {
-		return fmt.Errorf("inspect store: %w", err)
-	}
 	return withReadOnly(ctx, path, "inspect", func(c *conn) error {
-		if err := c.exec("BEGIN"); err != nil {
+		if err := c.Exec("BEGIN"); err != nil {
 			return err
 		}
 		revision, err := lastRevision(c)
 		if err != nil {
 			return err
 		}
-		r := &reader{conn: c, kinds: set, revision: revision}
-		defer func() { r.ended = true }()
-		return f(r)
+		return sqlstore.Inspect(c, revision, kinds, f)
 	})
 }
 

@@ -14,7 +14,7 @@ func Snapshot(ctx context.Context, path, to string) error {
 	if err != nil {
 		return fmt.Errorf("copy store: %w", err)
 	}
-	err = withReadOnly(ctx, path, "copy", func(c *conn) error { return c.exec("VACUUM INTO ?", to) })
+	err = withReadOnly(ctx, path, "copy", func(c *conn) error { return c.Exec("VACUUM INTO ?", to) })
 	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return errors.Join(err, os.Remove(to))
 	}
@@ -44,9 +44,9 @@ func BumpRevision(ctx context.Context, path string) (err error) {
 			return err
 		}
 		return errors.Join(
-			c.exec("DELETE FROM log"),
-			c.exec("UPDATE sqlite_sequence SET seq = ? WHERE name = 'log'", revision+revisionBump),
-			c.exec("UPDATE facts SET value = ? WHERE name = 'compacted'", revision+revisionBump),
+			c.Exec("DELETE FROM log"),
+			c.Exec("UPDATE sqlite_sequence SET seq = ? WHERE name = 'log'", revision+revisionBump),
+			c.Exec("UPDATE facts SET value = ? WHERE name = 'compacted'", revision+revisionBump),
 		)
 	})
 	if err != nil {

@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // Options configures a store. Zero fields take their defaults.
@@ -55,11 +56,7 @@ func (o Options) withDefaults() Options {
 		o.Logger = slog.New(slog.DiscardHandler)
 	}
 	o.Remedy = cmp.Or(o.Remedy, "restore the data directory from a backup")
-	o.Keep = cmp.Or(o.Keep, 24*time.Hour)
-	o.KeepEntries = cmp.Or(o.KeepEntries, 10_000)
-	o.CompactEvery = cmp.Or(o.CompactEvery, 10*time.Minute)
 	o.Readers = cmp.Or(o.Readers, 4)
-	o.RecentBytes = cmp.Or(o.RecentBytes, 8<<20)
 	return o
 }
 
@@ -68,12 +65,14 @@ const (
 	readerCacheKiB = 512
 )
 
-// database implements [store.Store].
+// database implements [store.Store] and [sqlstore.Backend].
 type database struct {
-	kinds   kindSet
-	lock    *os.File
-	writer  *writer
-	feed    *feed
+	*sqlstore.Store
+	logger *slog.Logger
+	lock   *os.File
+	// head and wal belong to the writer.
+	head    sqlstore.Head
+	wal     wal
 	readers chan *conn
 	// conns holds every connection, the writer's first.
 	conns []*conn
@@ -103,7 +102,8 @@ var _ store.Store = (*database)(nil)
 // store, or was written by a newer release. It returns [store.ErrCorrupt] if the store at path has
 // been lost, or has lost committed updates.
 func Open(ctx context.Context, path string, options Options) (store.Store, error) {
-	kinds, err := newKindSet(options.Kinds)
+	options = options.withDefaults()
+	db, err := newDatabase(options)
 	if err != nil {
 		return nil, fmt.Errorf("open store: %w", err)
 	}
@@ -118,12 +118,9 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	if path, err = fspath.Target(link); err != nil {
 		return nil, fmt.Errorf("open store: %w", err)
 	}
-	lock, err := lockFile(ctx, path)
-	if err != nil {
+	if db.lock, err = lockFile(ctx, path); err != nil {
 		return nil, err
 	}
-	db := &database{kinds: kinds, lock: lock}
-	options = options.withDefaults()
 	err = db.prepare(path, markedPath(link, path), options)
 	if err == nil && options.Verify {
 		_, err = db.verify(ctx)
@@ -136,8 +133,17 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 		return nil, errors.Join(fmt.Errorf("open store %s: %w", path, err), db.release())
 	}
 	db.damage.logger = options.Logger // Until now, errors were returned.
-	db.start(options)
+	db.ctx, db.stop = context.WithCancel(context.Background())
+	db.Start(db.head.Revision)
 	return db, nil
+}
+
+func newDatabase(o Options) (db *database, err error) {
+	db = &database{logger: o.Logger}
+	db.Store, err = sqlstore.New(db, sqlstore.Options{
+		Kinds: o.Kinds, Logger: o.Logger, Keep: o.Keep, KeepEntries: o.KeepEntries, CompactEvery: o.CompactEvery, RecentBytes: o.RecentBytes,
+	})
+	return db, err
 }
 
 // prepare opens the connections and migrates the file. marked is the result of [markedPath].
@@ -179,7 +185,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	if err := checkRevision(c, marked, mark); err != nil {
 		return err
 	}
-	if err := reindex(c, db.kinds); err != nil {
+	if err := c.transact(func() error { _, err := db.Reindex(c); return err }); err != nil {
 		return err
 	}
 	revision, err := lastRevision(c)
@@ -199,14 +205,8 @@ func (db *database) prepare(path, marked string, o Options) error {
 	for _, r := range db.conns[1:] {
 		db.readers <- r
 	}
-	db.feed = newFeed(revision, o.RecentBytes)
-	db.writer = &writer{
-		conn: c, wal: wal{path: db.files.walPath, limit: walLimit},
-		mark: db.mark, checkFiles: db.checkFiles, afterCommit: db.leaveExclusive,
-		kinds: db.kinds, feed: db.feed, logger: o.Logger,
-		revision: revision, now: time.UnixMicro(newest).UTC(),
-		queue: make(chan *request), closing: make(chan struct{}), stopped: make(chan struct{}),
-	}
+	db.head = sqlstore.Head{Revision: revision, Time: time.UnixMicro(newest).UTC()}
+	db.wal = wal{path: db.files.walPath, limit: walLimit}
 	return nil
 }
 
@@ -235,7 +235,7 @@ func (db *database) connectAll(exclusive bool) error {
 		}
 		c.Conn = opened.Conn
 		// The first read opens the write-ahead log.
-		if err := c.exec("PRAGMA user_version"); err != nil {
+		if err := c.Exec("PRAGMA user_version"); err != nil {
 			return err
 		}
 	}
@@ -260,9 +260,9 @@ func (db *database) disconnect() error {
 
 // leaveExclusive replaces exclusive connections once there is space, so that other processes can
 // read the store again. The writer calls it between transactions. It does not wait for views.
-func (db *database) leaveExclusive() {
+func (db *database) leaveExclusive() error {
 	if !db.exclusive.Load() || db.disk.full(db.path) || db.checkFiles() != nil || !db.reconnecting.TryLock() {
-		return
+		return nil
 	}
 	defer db.reconnecting.Unlock()
 	for range cap(db.readers) {
@@ -270,21 +270,14 @@ func (db *database) leaveExclusive() {
 		case r := <-db.readers:
 			defer func() { db.readers <- r }()
 		default:
-			return
+			return nil
 		}
 	}
-	if err := db.connect(); err != nil {
-		db.writer.logger.Error("reopening the store failed", "error", err)
-		db.writer.failure.Store(&err)
+	err := db.connect()
+	if err != nil {
+		db.logger.Error("reopening the store failed", "error", err)
 	}
-}
-
-func (db *database) start(o Options) {
-	ctx, stop := context.WithCancel(context.Background())
-	db.ctx, db.stop = ctx, stop
-	go db.writer.run(nil)
-	db.background.Go(func() { db.compactLoop(ctx, o) })
-	db.background.Go(func() { db.feed.notifyLoop(ctx.Done()) })
+	return err
 }
 
 // lastRevision returns the highest revision issued so far.
@@ -292,33 +285,21 @@ func lastRevision(c *conn) (int64, error) {
 	return c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'log'")
 }
 
-// View implements [store.Store].
-func (db *database) View(ctx context.Context, f func(store.Reader) error) error {
-	return db.view(ctx, func(r *reader) error { return f(r) })
-}
-
-func (db *database) view(ctx context.Context, f func(*reader) error) (err error) {
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	select {
-	case <-db.writer.closing:
-		return store.ErrClosed
-	default:
-	}
+// Read implements [sqlstore.Backend].
+func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error) (err error) {
 	var c *conn
 	select {
 	case c = <-db.readers:
 	case <-ctx.Done():
 		return ctx.Err()
-	case <-db.writer.closing:
+	case <-db.ctx.Done():
 		return store.ErrClosed
 	}
 	defer func() {
 		err = db.damage.observe(err)
 		db.readers <- c
 	}()
-	if err := c.exec("BEGIN"); err != nil {
+	if err := c.Exec("BEGIN"); err != nil {
 		return fmt.Errorf("begin view: %w", err)
 	}
 	defer func() {
@@ -330,24 +311,49 @@ func (db *database) view(ctx context.Context, f func(*reader) error) (err error)
 	if err != nil {
 		return fmt.Errorf("begin view: %w", err)
 	}
-	r := &reader{conn: c, kinds: db.kinds, revision: revision, ctx: ctx}
-	defer func() { r.ended = true }()
-	return f(r)
+	return f(c, revision)
 }
 
-// Update implements [store.Store].
-func (db *database) Update(ctx context.Context, f func(store.Tx) error) error {
-	return db.writer.submit(ctx, func(t *tx) error { return f(t) })
+// Write implements [sqlstore.Backend].
+func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) error {
+	c, head := db.conns[0], db.head
+	err := db.checkFiles()
+	if err == nil {
+		err = c.transact(func() error { return f(c, &head) })
+	}
+	switch {
+	case isFull(err):
+		return fmt.Errorf("%w: %w", store.ErrFull, err)
+	case err != nil:
+		return fmt.Errorf("write to the store: %w", err)
+	case head.Revision != db.head.Revision:
+		writeMark(db.mark, head.Revision)
+	}
+	db.head = head
+	return nil
+}
+
+// Observe implements [sqlstore.Backend].
+func (db *database) Observe(err error) error { return db.damage.observe(err) }
+
+// Maintain implements [sqlstore.Backend].
+func (db *database) Maintain() error {
+	if err := db.leaveExclusive(); err != nil {
+		return err
+	}
+	if err := db.wal.truncateIfLarge(db.conns[0]); err != nil {
+		db.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
+	}
+	return nil
 }
 
 // Close implements [store.Store]. It rejects new updates and views and waits for running ones.
 func (db *database) Close() error {
 	db.closeOnce.Do(func() {
-		close(db.writer.closing)
 		db.checker.mu.Lock() // No verification starts after this.
 		db.stop()
 		db.checker.mu.Unlock()
-		<-db.writer.stopped
+		db.Stop()
 		db.background.Wait()
 		for range cap(db.readers) {
 			<-db.readers

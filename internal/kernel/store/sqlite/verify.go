@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"strings"
+
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // Verify reads the whole store at path, which another process may have open. It returns
@@ -18,8 +20,8 @@ func Verify(ctx context.Context, path string, intact func(name string, data []by
 // verify checks the structure of the file and decodes every row, because SQLite does not check the
 // contents of values.
 func verify(c *conn, intact func(name string, data []byte) bool) error {
-	err := c.queryOnce(func(r row) error {
-		if text := r.ColumnText(0); text != "ok" {
+	err := c.QueryOnce(func(r row) error {
+		if text := r.Text(0); text != "ok" {
 			return corruptf("%s", strings.Join(strings.Fields(strings.TrimPrefix(text, "*** in database main ***")), " "))
 		}
 		return nil
@@ -28,7 +30,7 @@ func verify(c *conn, intact func(name string, data []byte) bool) error {
 		return err
 	}
 	value := func(r row) bool {
-		return intact == nil || intact(r.ColumnText(1), columnBytes(r, 2))
+		return intact == nil || intact(r.Text(1), r.Bytes(2))
 	}
 	// Each query names every column, which checks the schema too.
 	for _, table := range []struct {
@@ -48,9 +50,9 @@ func verify(c *conn, intact func(name string, data []byte) bool) error {
 		if table.valid == nil {
 			sql += " LIMIT 0"
 		}
-		err := c.queryOnce(func(r row) error {
+		err := c.QueryOnce(func(r row) error {
 			if !table.valid(r) {
-				return corruptf("row %d of table %s cannot be decoded", r.ColumnInt64(0), table.name)
+				return corruptf("row %d of table %s cannot be decoded", r.Int64(0), table.name)
 			}
 			return nil
 		}, sql)
@@ -61,17 +63,6 @@ func verify(c *conn, intact func(name string, data []byte) bool) error {
 	return nil
 }
 
-func validObject(r row) bool {
-	rec, err := decodeRecord(columnBytes(r, 3))
-	return err == nil && rec.object.Kind == r.ColumnText(1) && rec.object.Name == r.ColumnText(2) && checkJSON(rec.object) == nil
-}
+func validObject(r row) bool { return sqlstore.ValidObject(r.Text(1), r.Text(2), r.Bytes(3)) }
 
-func validChanges(r row) bool {
-	changes, err := decodeChanges(columnBytes(r, 2))
-	for _, c := range changes {
-		if checkJSON(c.object) != nil {
-			return false
-		}
-	}
-	return err == nil
-}
+func validChanges(r row) bool { return sqlstore.ValidChanges(r.Bytes(2)) }

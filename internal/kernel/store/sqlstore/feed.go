@@ -1,6 +1,7 @@
-package sqlite
+package sqlstore
 
 import (
+	"errors"
 	"maps"
 	"runtime"
 	"slices"
@@ -43,14 +44,14 @@ const (
 // maxRecent bounds the number of commits that are held in memory.
 const maxRecent = 8192
 
-func newFeed(revision int64, maxSize int) *feed {
+func newFeed(maxSize int) *feed {
 	return &feed{
-		first: revision + 1, maxSize: maxSize, subscribers: map[string]map[*watcher]struct{}{},
+		maxSize: maxSize, subscribers: map[string]map[*watcher]struct{}{},
 		dirty: map[string]struct{}{}, pending: make(chan struct{}, 1),
 	}
 }
 
-// publish makes commits visible to watchers, in order.
+// publish makes commits visible to watchers, in order. It ignores those that already are.
 func (f *feed) publish(commits []*commit) {
 	if len(commits) == 0 {
 		return
@@ -60,6 +61,9 @@ func (f *feed) publish(commits []*commit) {
 	// The first revision that changes each kind.
 	kinds := map[string]int64{}
 	for _, c := range commits {
+		if c.revision != f.first+int64(len(f.recent)) {
+			continue
+		}
 		f.recent = append(f.recent, c)
 		f.size += c.size
 		for i := range c.changes {
@@ -75,11 +79,72 @@ func (f *feed) publish(commits []*commit) {
 				w.nextMatch.Store(revision)
 			}
 		}
-		f.dirty[kind] = struct{}{}
+		f.markDirty(kind)
 	}
+}
+
+func (f *feed) markDirty(kind string) {
+	f.dirty[kind] = struct{}{}
 	select {
 	case f.pending <- struct{}{}:
 	default:
+	}
+}
+
+// last returns the latest revision that the feed has reached.
+func (f *feed) last() int64 {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	return f.first + int64(len(f.recent)) - 1
+}
+
+// catchUp advances the feed to revision, which other processes have committed. known is the result
+// of last from before revision was read.
+func (f *feed) catchUp(c Conn, kinds kindSet, known, revision int64) error {
+	if revision < known {
+		f.jump(revision, true)
+		return nil
+	}
+	last := f.last()
+	if last >= revision {
+		return nil
+	}
+	if revision-last <= scanLimit {
+		err := c.Query(func(r Row) error {
+			decoded, err := kinds.decodeCommit(r.Int64(0), r.Bytes(1))
+			if err != nil {
+				return errStopScan // Watchers get the error when they read the log.
+			}
+			f.publish([]*commit{decoded})
+			return nil
+		}, "SELECT revision, changes FROM log WHERE revision > ? AND revision <= ? ORDER BY revision", last, revision)
+		if err != nil && !errors.Is(err, errStopScan) {
+			return err
+		}
+	}
+	f.jump(revision, false)
+	return nil
+}
+
+// jump moves the feed forward to revision without the commits in between, which watchers then read
+// from the log table, unless they were compacted. If lost is set, the database has lost commits that
+// watchers may have seen: the feed moves back, and all watches end.
+func (f *feed) jump(revision int64, lost bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	next := f.first + int64(len(f.recent))
+	if revision < next && !lost {
+		return
+	}
+	f.recent, f.size, f.first = nil, 0, revision+1
+	for kind, watchers := range f.subscribers {
+		for w := range watchers {
+			w.nextMatch.CompareAndSwap(0, next)
+			if lost {
+				w.lost.Store(true)
+			}
+		}
+		f.markDirty(kind)
 	}
 }
 

@@ -1,4 +1,4 @@
-package sqlite
+package sqlstore
 
 import (
 	"context"
@@ -11,28 +11,36 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// openStopped opens a store without starting its writer, so that the test controls batching.
-func openStopped(t *testing.T) *database {
+// OpenSQLite is set by the external test package, which may import package sqlite.
+var OpenSQLite func(path string, kinds []store.Kind) (store.Store, error)
+
+func (db *Store) unwrap() *Store { return db }
+
+// openStopped opens a store and stops its writer, so that the test controls batching.
+func openStopped(t *testing.T) *Store {
 	t.Helper()
-	kinds, err := newKindSet([]store.Kind{{Name: "tenant"}, {Name: "machine"}})
+	s, err := OpenSQLite(filepath.Join(t.TempDir(), "store.db"), []store.Kind{{Name: "tenant"}, {Name: "machine"}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	path := filepath.Join(t.TempDir(), "store.db")
-	lock, err := lockFile(t.Context(), path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	db := &database{kinds: kinds, lock: lock}
-	if err := db.prepare(path, path, Options{}.withDefaults()); err != nil {
-		t.Fatal(err)
-	}
+	db := s.(interface{ unwrap() *Store }).unwrap()
+	db.Stop()
+	db.writer.closing = make(chan struct{})
 	t.Cleanup(func() {
-		if err := db.release(); err != nil {
+		if err := s.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 	return db
+}
+
+// write runs a statement on the writer's connection and returns its integer result, if any.
+func write(db *Store, sql string) (n int64, err error) {
+	err = db.backend.Write(func(c WriteConn, _ *Head) error {
+		n, err = queryInt(c, sql)
+		return err
+	})
+	return n, err
 }
 
 func newRequest(ctx context.Context, f func(store.Tx) error) *request {
@@ -52,7 +60,7 @@ func TestBatchIsolatesFailures(t *testing.T) {
 			db := openStopped(t)
 			// Fail in the middle of a statement. ROLLBACK also aborts the transaction, as a full
 			// disk does.
-			if err := db.writer.conn.exec("CREATE TRIGGER fault BEFORE INSERT ON blobs WHEN new.name = 'poison' BEGIN SELECT RAISE(" + fault + ", 'injected fault'); END"); err != nil {
+			if _, err := write(db, "CREATE TRIGGER fault BEFORE INSERT ON blobs WHEN new.name = 'poison' BEGIN SELECT RAISE("+fault+", 'injected fault'); END"); err != nil {
 				t.Fatal(err)
 			}
 			poison := func(tx store.Tx) error {
@@ -105,7 +113,7 @@ func TestGroupCommit(t *testing.T) {
 	for _, name := range names {
 		batch = append(batch, newRequest(context.Background(), creates(name)))
 	}
-	first := db.writer.revision + 1
+	first := db.feed.last() + 1
 	commits, n, err := db.writer.tryCommit(batch)
 	if err != nil || n != len(batch) {
 		t.Fatal(n, err)
@@ -123,7 +131,7 @@ func TestGroupCommit(t *testing.T) {
 func TestCommitWakesOnlyChangedKinds(t *testing.T) {
 	db := openStopped(t)
 	watch := func(kind string) *watcher {
-		w, err := db.Watch(context.Background(), db.writer.revision, store.Query{Kind: kind})
+		w, err := db.Watch(context.Background(), db.feed.last(), store.Query{Kind: kind})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -140,40 +148,27 @@ func TestCommitWakesOnlyChangedKinds(t *testing.T) {
 	}
 }
 
-func TestCommitsAreFlushed(t *testing.T) {
-	db := openStopped(t)
-	for pragma, want := range map[string]int64{"synchronous": 2 /* FULL */} {
-		if got, err := db.writer.conn.int64("PRAGMA " + pragma); got != want || err != nil {
-			t.Errorf("%s is %d (%v), want %d", pragma, got, err, want)
-		}
-	}
-	var mode string
-	if err := db.writer.conn.query(func(r row) error { mode = r.ColumnText(0); return nil }, "PRAGMA journal_mode"); mode != "wal" || err != nil {
-		t.Errorf("journal mode %q, %v", mode, err)
-	}
-}
-
 func TestPageLimitReturnsErrFull(t *testing.T) {
 	db := openStopped(t)
-	pages, err := db.writer.conn.int64("PRAGMA page_count")
+	pages, err := write(db, "PRAGMA page_count")
 	if err != nil {
 		t.Fatal(err)
 	}
 	limit := func(n int64) {
-		if _, err := db.writer.conn.int64("PRAGMA max_page_count = " + strconv.FormatInt(n, 10)); err != nil {
+		if _, err := write(db, "PRAGMA max_page_count = "+strconv.FormatInt(n, 10)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	limit(pages + 20)
 	big := make([]byte, 200<<10)
-	write := func(tx store.Tx) error { return errors.Join(creates("b")(tx), tx.PutBlob("big", big)) }
-	fits, tooBig := newRequest(context.Background(), creates("a")), newRequest(context.Background(), write)
+	writeBig := func(tx store.Tx) error { return errors.Join(creates("b")(tx), tx.PutBlob("big", big)) }
+	fits, tooBig := newRequest(context.Background(), creates("a")), newRequest(context.Background(), writeBig)
 	db.writer.commit([]*request{fits, tooBig})
 	if fits.err != nil || !errors.Is(tooBig.err, store.ErrFull) {
 		t.Errorf("small write: %v; large write: %v, want ErrFull", fits.err, tooBig.err)
 	}
 	limit(pages + 1000)
-	again := newRequest(context.Background(), write)
+	again := newRequest(context.Background(), writeBig)
 	db.writer.commit([]*request{again})
 	if again.err != nil {
 		t.Errorf("after raising the limit: %v", again.err)

@@ -1,9 +1,10 @@
-package sqlite
+package sqlstore
 
 import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -66,10 +67,10 @@ func (r *reader) list(k *kind, q store.Query) (*store.List, error) {
 // eachObject calls f for the objects of one page, until it returns false.
 func (r *reader) eachObject(k *kind, p plan, offset, limit int, f func(*store.Object) bool) error {
 	if limit <= 0 {
-		limit = -1
+		limit = math.MaxInt32
 	}
-	err := r.conn.run(p.cacheable, func(row row) error {
-		rec, err := k.decode(columnBytes(row, 0))
+	err := r.run(p, func(row Row) error {
+		rec, err := k.decode(row.Bytes(0))
 		if err == nil && !f(rec.object) {
 			return errStopScan
 		}
@@ -82,11 +83,19 @@ func (r *reader) eachObject(k *kind, p plan, offset, limit int, f func(*store.Ob
 }
 
 func (r *reader) count(p plan) (n int, err error) {
-	err = r.conn.run(p.cacheable, func(row row) error {
-		n = row.ColumnInt(0)
+	err = r.run(p, func(row Row) error {
+		n = int(row.Int64(0))
 		return nil
 	}, p.countSQL(), p.args...)
 	return n, err
+}
+
+// run runs a statement of p.
+func (r *reader) run(p plan, each func(Row) error, sql string, args ...any) error {
+	if p.cacheable {
+		return r.conn.Query(each, sql, args...)
+	}
+	return r.conn.QueryOnce(each, sql, args...)
 }
 
 // plan is a query translated to SQL. Candidates come from one driving table, d: the terms of the

@@ -1,4 +1,4 @@
-package sqlite
+package sqlstore
 
 import (
 	"context"
@@ -14,7 +14,7 @@ var errTxDone = errors.New("transaction has already ended")
 
 // reader implements [store.Reader] on a connection with an open transaction.
 type reader struct {
-	conn     *conn
+	conn     Conn
 	kinds    kindSet
 	revision int64
 	ended    bool
@@ -51,9 +51,9 @@ func (r *reader) load(kindName, name string) (storedRecord, error) {
 	if err != nil {
 		return found, err
 	}
-	err = r.conn.query(func(row row) (err error) {
-		found.id = row.ColumnInt64(0)
-		found.record, err = k.decode(columnBytes(row, 1))
+	err = r.conn.Query(func(row Row) (err error) {
+		found.id = row.Int64(0)
+		found.record, err = k.decode(row.Bytes(1))
 		return err
 	}, "SELECT id, data FROM objects WHERE kind = ? AND name = ?", kindName, name)
 	if err == nil && found.object == nil {
@@ -78,8 +78,8 @@ func (r *reader) Claimed(index, value string) (string, error) {
 		return "", errTxDone
 	}
 	owner, found := "", false
-	err := r.conn.query(func(row row) error {
-		owner, found = row.ColumnText(0), true
+	err := r.conn.Query(func(row Row) error {
+		owner, found = row.Text(0), true
 		return nil
 	}, "SELECT owner FROM claims WHERE field = ? AND value = ?", index, value)
 	if err == nil && !found {
@@ -97,8 +97,8 @@ func (r *reader) Blob(name string) ([]byte, error) {
 		return nil, errTxDone
 	}
 	var data []byte
-	err := r.conn.query(func(row row) error {
-		data = columnBytes(row, 0)
+	err := r.conn.Query(func(row Row) error {
+		data = row.Bytes(0)
 		return nil
 	}, "SELECT data FROM blobs WHERE name = ?", name)
 	if err == nil && data == nil {
@@ -116,11 +116,11 @@ func (r *reader) Blobs(prefix string) ([]store.BlobInfo, error) {
 		return nil, errTxDone
 	}
 	var infos []store.BlobInfo
-	err := r.conn.query(func(row row) error {
+	err := r.conn.Query(func(row Row) error {
 		infos = append(infos, store.BlobInfo{
-			Name:      row.ColumnText(0),
-			Size:      row.ColumnInt64(1),
-			CreatedAt: time.UnixMicro(row.ColumnInt64(2)).UTC(),
+			Name:      row.Text(0),
+			Size:      row.Int64(1),
+			CreatedAt: time.UnixMicro(row.Int64(2)).UTC(),
 		})
 		return nil
 	}, "SELECT name, size, created FROM blobs WHERE name >= ? AND name < ? ORDER BY name", prefix, afterPrefix(prefix))
@@ -153,12 +153,12 @@ func (r *reader) Scan(table string, s store.Scan) ([]store.Entry, error) {
 		sql, args = sql+limitSQL, append(args, s.Limit)
 	}
 	var entries []store.Entry
-	err := r.conn.query(func(row row) error {
+	err := r.conn.Query(func(row Row) error {
 		entries = append(entries, store.Entry{
-			ID:   row.ColumnInt64(0),
-			Time: time.UnixMicro(row.ColumnInt64(1)).UTC(),
-			Key:  row.ColumnText(2),
-			Data: columnBytes(row, 3),
+			ID:   row.Int64(0),
+			Time: time.UnixMicro(row.Int64(1)).UTC(),
+			Key:  row.Text(2),
+			Data: row.Bytes(3),
 		})
 		return nil
 	}, sql, args...)

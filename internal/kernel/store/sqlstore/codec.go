@@ -1,8 +1,9 @@
-package sqlite
+package sqlstore
 
 import (
 	"cmp"
 	"encoding/binary"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -129,7 +130,7 @@ func appendTerms(b []byte, terms []term) []byte {
 	return b
 }
 
-var errCorrupt = corruptf("a record cannot be decoded")
+var errCorrupt = fmt.Errorf("%w: a record cannot be decoded", store.ErrCorrupt)
 
 // decodeRecord is the inverse of record.encode. Spec and Status alias data.
 func decodeRecord(data []byte) (record, error) {
@@ -261,4 +262,16 @@ func (d *decoder) record() record {
 	o.Spec = d.bytes()
 	o.Status = d.bytes()
 	return r
+}
+
+// ValidObject reports whether data is a well-formed value for the named row of the objects table.
+func ValidObject(kind, name string, data []byte) bool {
+	rec, err := decodeRecord(data)
+	return err == nil && rec.object.Kind == kind && rec.object.Name == name && checkJSON(rec.object) == nil
+}
+
+// ValidChanges reports whether data is a well-formed value of the log table.
+func ValidChanges(data []byte) bool {
+	changes, err := decodeChanges(data)
+	return err == nil && !slices.ContainsFunc(changes, func(c change) bool { return checkJSON(c.object) != nil })
 }

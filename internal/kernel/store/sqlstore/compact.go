@@ -1,4 +1,4 @@
-package sqlite
+package sqlstore
 
 import (
 	"context"
@@ -13,7 +13,7 @@ import (
 const compactChunk = 500
 
 // Compact implements [store.Store].
-func (db *database) Compact(ctx context.Context, keep time.Duration, min int) error {
+func (db *Store) Compact(ctx context.Context, keep time.Duration, min int) error {
 	for {
 		more := false
 		err := db.writer.submit(ctx, func(t *tx) (err error) {
@@ -33,8 +33,8 @@ func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
 		return false, errTxDone
 	}
 	last, scanned := int64(0), 0
-	err = t.conn.query(func(r row) error {
-		revision, at := r.ColumnInt64(0), r.ColumnInt64(1)
+	err = t.conn.Query(func(r Row) error {
+		revision, at := r.Int64(0), r.Int64(1)
 		if revision > t.revision-min || at >= cutoff.UnixMicro() {
 			return errStopScan
 		}
@@ -57,7 +57,8 @@ func (t *tx) compact(cutoff time.Time, min int64) (more bool, err error) {
 var errStopScan = errors.New("stop scan")
 
 // compactLoop compacts the log periodically until ctx is done.
-func (db *database) compactLoop(ctx context.Context, o Options) {
+func (db *Store) compactLoop(ctx context.Context) {
+	o := db.options
 	ticker := time.NewTicker(o.CompactEvery)
 	defer ticker.Stop()
 	for {

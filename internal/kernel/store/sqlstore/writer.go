@@ -1,17 +1,13 @@
-package sqlite
+package sqlstore
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"slices"
 	"sync/atomic"
-	"syscall"
 	"time"
-
-	"zombiezen.com/go/sqlite"
 
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -26,25 +22,32 @@ const maxBatchBytes = 4 << 20
 // errGoexit is returned for a callback that exits its goroutine, as testing.T.Fatal does.
 var errGoexit = errors.New("update callback called runtime.Goexit")
 
+// errNotRun is returned for the updates that were queued behind a commit with an unknown outcome.
+var errNotRun = fmt.Errorf("%w: the connection was lost", store.ErrUnavailable)
+
 // request is a queued update.
 type request struct {
 	ctx  context.Context
 	f    func(*tx) error
 	err  error
 	done chan struct{}
+	// taken is set by the writer when it first runs f, or by a caller that stops waiting. started
+	// records the former.
+	taken   atomic.Bool
+	started bool
 }
 
 // writer owns the only connection that writes. It implements group commit: all waiting updates
 // share one transaction and one fsync.
 type writer struct {
-	conn   *conn
-	wal    wal
-	kinds  kindSet
-	feed   *feed
-	logger *slog.Logger
-	// revision is the last committed revision.
-	revision int64
-	// now is the time of the last batch. It never decreases, even if the clock does.
+	backend Backend
+	kinds   kindSet
+	feed    *feed
+	logger  *slog.Logger
+	// stale holds the kinds that another process had reindexed as of [Head.Layout] layout.
+	stale  map[*kind]int64
+	layout int64
+	// now is the time of the current batch.
 	now     time.Time
 	queue   chan *request
 	closing chan struct{}
@@ -53,11 +56,6 @@ type writer struct {
 	current *request
 	// failure is the error of the last transaction, unless a later one has written.
 	failure atomic.Pointer[error]
-	// mark is the file at markPath.
-	mark *os.File
-	// checkFiles is called before each transaction, and afterCommit after each batch.
-	checkFiles  func() error
-	afterCommit func()
 }
 
 // submit queues f and waits for its result. Canceling ctx has no effect once f has started.
@@ -70,7 +68,14 @@ func (w *writer) submit(ctx context.Context, f func(*tx) error) error {
 	}
 	select {
 	case w.queue <- r:
-		<-r.done
+		select {
+		case <-r.done:
+		case <-ctx.Done():
+			if r.taken.CompareAndSwap(false, true) {
+				return ctx.Err()
+			}
+			<-r.done
+		}
 		return r.err
 	case <-ctx.Done():
 		return context.Cause(ctx)
@@ -89,10 +94,9 @@ func (w *writer) run(batch []*request) {
 		}
 	}()
 	for {
-		w.commit(batch)
-		w.afterCommit()
-		if err := w.wal.truncateIfLarge(w.conn); err != nil {
-			w.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
+		_ = w.commit(batch) // The requests have received the error.
+		if err := w.backend.Maintain(); err != nil {
+			w.failure.Store(&err)
 		}
 		select {
 		case r := <-w.queue:
@@ -106,7 +110,7 @@ func (w *writer) run(batch []*request) {
 // restart continues in a new goroutine after a callback called runtime.Goexit.
 func (w *writer) restart(exited *request, batch []*request) {
 	w.current = nil
-	exited.err = errors.Join(errGoexit, w.conn.rollback())
+	exited.err = errGoexit
 	close(exited.done)
 	go w.run(slices.DeleteFunc(batch, (*request).completed))
 }
@@ -136,17 +140,31 @@ func (w *writer) gather(first *request) []*request {
 
 // commit commits a batch and completes its requests. If the transaction fails, each request is
 // retried alone, so that one cannot fail the others.
-func (w *writer) commit(batch []*request) {
+//
+// If the database is unavailable, nothing is retried: the commit may have succeeded. All waiting
+// requests then fail, instead of each waiting for its own timeout, and commit returns their error.
+func (w *writer) commit(batch []*request) error {
 	for len(batch) > 0 {
 		commits, n, err := w.tryCommit(batch)
+		if errors.Is(err, store.ErrUnavailable) {
+			w.failure.Store(&err)
+			fail(batch[:n], err)
+			if errors.Is(err, store.ErrOutcomeUnknown) {
+				err = errNotRun
+			}
+			w.failQueued(batch[n:], err)
+			return err
+		}
 		if err != nil && len(batch) > 1 {
 			for i := range batch {
-				w.commit(batch[i : i+1])
+				if err := w.commit(batch[i : i+1]); err != nil {
+					fail(batch[i+1:], err)
+					return err
+				}
 			}
-			return
+			return nil
 		}
 		if err != nil {
-			err = writeError(err)
 			w.failure.Store(&err)
 			batch[0].err, n = err, 1
 		}
@@ -156,84 +174,108 @@ func (w *writer) commit(batch []*request) {
 		}
 		batch = batch[n:]
 	}
+	return nil
+}
+
+// failQueued fails batch and the requests that are queued now.
+func (w *writer) failQueued(batch []*request, err error) {
+	for {
+		select {
+		case r := <-w.queue:
+			batch = append(batch, r)
+		default:
+			fail(batch, err)
+			return
+		}
+	}
+}
+
+func fail(batch []*request, err error) {
+	for _, r := range batch {
+		r.err = err
+		close(r.done)
+	}
 }
 
 // tryCommit runs the first n requests in one transaction, where n is limited by maxBatchBytes. On
-// error, nothing is committed.
+// error, nothing is committed, unless the error is [store.ErrOutcomeUnknown].
 func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err error) {
-	revision, size := w.revision, 0
-	if now := time.Now().UTC().Truncate(time.Microsecond); now.After(w.now) {
-		w.now = now
-	}
-	if err := w.checkFiles(); err != nil {
-		return nil, 0, err
-	}
 	recovered := false
-	err = w.conn.transact(func() error {
-		changed := w.changedRows()
-		defer func() { recovered = w.changedRows() > changed }()
-		for n < len(batch) && size < maxBatchBytes {
-			c, err := w.runRequest(batch[n], revision)
+	err = w.backend.Write(func(c WriteConn, head *Head) error {
+		if err := w.synchronize(c, head); err != nil {
+			return err
+		}
+		// An empty transaction succeeds on any disk, so it does not show that a failure has ended.
+		if w.failure.Load() != nil {
+			before := c.Writes()
+			defer func() { recovered = c.Writes() > before }()
+		}
+		for size := 0; n < len(batch) && size < maxBatchBytes; n++ {
+			commit, err := w.runRequest(c, batch[n], head.Revision)
 			if err != nil {
 				return err
 			}
-			if c != nil {
-				commits, revision, size = append(commits, c), c.revision, size+c.size
+			if commit != nil {
+				commits, head.Revision, size = append(commits, commit), commit.revision, size+commit.size
 			}
-			n++
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, 0, err
+		return nil, n, err
 	}
 	if recovered && !slices.ContainsFunc(batch[:n], func(r *request) bool { return r.err != nil }) {
 		w.failure.Store(nil)
 	}
-	if revision != w.revision {
-		writeMark(w.mark, revision)
-	}
-	w.revision = revision
 	return commits, n, nil
 }
 
-// changedRows returns the number of rows that the connection has written, or 0 if there is no
-// failure to recover from. An empty transaction succeeds on any disk, so it proves nothing.
-func (w *writer) changedRows() int64 {
-	if w.failure.Load() == nil {
-		return 0
+// synchronize takes account of what other processes have written, and advances the time.
+func (w *writer) synchronize(c Conn, head *Head) error {
+	if now := time.Now().UTC().Truncate(time.Microsecond); now.After(head.Time) {
+		head.Time = now
 	}
-	n, _ := w.conn.int64("SELECT total_changes()")
-	return n
+	w.now = head.Time
+	if head.Layout != w.layout {
+		stale, err := w.kinds.stale(c)
+		if err != nil {
+			return err
+		}
+		w.stale, w.layout = stale, head.Layout
+	}
+	return w.feed.catchUp(c, w.kinds, w.feed.last(), head.Revision)
 }
 
 // runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
 // The callback's error is stored in r.err. The returned error is a database error, which aborts the
 // whole transaction.
-func (w *writer) runRequest(r *request, revision int64) (*commit, error) {
+func (w *writer) runRequest(conn WriteConn, r *request, revision int64) (*commit, error) {
 	if r.err = r.ctx.Err(); r.err != nil {
 		return nil, nil
 	}
-	if err := w.conn.exec("SAVEPOINT request"); err != nil {
+	if r.started = r.started || r.taken.CompareAndSwap(false, true); !r.started {
+		return nil, nil
+	}
+	if err := conn.Savepoint(); err != nil {
 		return nil, err
 	}
 	t := &tx{
-		reader: reader{conn: w.conn, kinds: w.kinds, revision: revision},
+		reader: reader{conn: conn, kinds: w.kinds, revision: revision},
+		writer: w,
+		writes: conn,
 		now:    w.now,
 		next:   revision + 1,
 	}
 	defer func() { t.ended = true }()
-	r.err = w.conn.damage.observe(w.call(r, t))
-	var c *commit
-	if r.err == nil || t.dbErr != nil {
-		var err error
-		if c, err = t.finish(); err != nil {
-			return nil, err
-		}
-	} else if err := w.conn.exec("ROLLBACK TO request"); err != nil {
+	r.err = w.backend.Observe(w.call(r, t))
+	if r.err != nil && t.dbErr == nil {
+		return nil, conn.Release(false)
+	}
+	c, err := t.finish()
+	if err != nil {
 		return nil, err
 	}
-	return c, w.conn.exec("RELEASE request")
+	return c, conn.Release(true)
 }
 
 // call runs the callback and converts a panic to an error.
@@ -245,19 +287,4 @@ func (w *writer) call(r *request, t *tx) error {
 		w.logger.Error("store update panicked", "error", p, "stack", p.Stack)
 	}
 	return err
-}
-
-// writeError converts a database error to a store error.
-func writeError(err error) error {
-	if isFull(err) {
-		return fmt.Errorf("%w: %w", store.ErrFull, err)
-	}
-	return fmt.Errorf("write to the store: %w", err)
-}
-
-// isFull reports whether err is due to a lack of space.
-func isFull(err error) bool {
-	code := sqlite.ErrCode(err)
-	return code.ToPrimary() == sqlite.ResultFull || code == sqlite.ResultIOErrSHMSize || code == sqlite.ResultIOErrSHMOpen ||
-		errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }

@@ -1,4 +1,4 @@
-package sqlite
+package sqlstore
 
 import (
 	"cmp"
@@ -18,9 +18,12 @@ import (
 // scanLimit bounds how many log entries a watcher reads in one view of the store.
 const scanLimit = 1000
 
+// readAheadLimit replaces scanLimit if [Options.ReadAhead] is set.
+const readAheadLimit = 128
+
 // watcher implements [store.Watcher]. Next and Ready must not be called concurrently.
 type watcher struct {
-	db *database
+	db *Store
 	queries
 	// initial is set until the snapshot has been delivered.
 	initial bool
@@ -29,6 +32,10 @@ type watcher struct {
 	// nextMatch is a lower bound on the next revision that may match, or 0 if there is none. The
 	// feed maintains it.
 	nextMatch atomic.Int64
+	// backlog holds the batches up to cursor that were read ahead from the log table.
+	backlog []store.Batch
+	// lost is set if the database has gone back to an earlier revision.
+	lost atomic.Bool
 	// woken is signaled when a watched kind changes.
 	woken     chan struct{}
 	closed    chan struct{}
@@ -36,7 +43,7 @@ type watcher struct {
 }
 
 // Watch implements [store.Store].
-func (db *database) Watch(ctx context.Context, since int64, qs ...store.Query) (store.Watcher, error) {
+func (db *Store) Watch(ctx context.Context, since int64, qs ...store.Query) (store.Watcher, error) {
 	if len(qs) == 0 {
 		return nil, fmt.Errorf("watch requires at least one query")
 	}
@@ -95,8 +102,8 @@ func (w *watcher) Next(ctx context.Context) (store.Batch, error) {
 			return batch, nil
 		}
 		if !inMemory {
-			if batch, err := w.readLog(ctx); err != nil || len(batch.Events) > 0 {
-				return batch, err
+			if err := w.readLog(ctx); err != nil {
+				return store.Batch{}, err
 			}
 			continue
 		}
@@ -117,8 +124,11 @@ func (w *watcher) checkOpen(ctx context.Context) error {
 	case <-w.db.writer.stopped:
 		return store.ErrClosed
 	default:
-		return ctx.Err()
 	}
+	if w.lost.Load() {
+		return fmt.Errorf("%w: the database has gone back to an earlier revision", store.ErrCompacted)
+	}
+	return ctx.Err()
 }
 
 // snapshot returns the current state and moves the cursor to its revision.
@@ -152,6 +162,11 @@ func (w *watcher) snapshot(ctx context.Context) (store.Batch, error) {
 // readFeed returns the next matching batch from memory, or an empty one. inMemory is false if the
 // watcher has fallen behind the feed.
 func (w *watcher) readFeed() (batch store.Batch, inMemory bool) {
+	if len(w.backlog) > 0 {
+		batch = w.backlog[0]
+		w.backlog = slices.Delete(w.backlog, 0, 1)
+		return batch, true
+	}
 	for {
 		c, inMemory := w.db.feed.next(w)
 		if c == nil {
@@ -172,25 +187,29 @@ func (w *watcher) Ready() (store.Batch, bool) {
 	return batch, len(batch.Events) > 0
 }
 
-// readLog returns the next matching batch from the log table, or an empty one after scanLimit
-// entries.
-func (w *watcher) readLog(ctx context.Context) (batch store.Batch, err error) {
-	cursor := w.cursor
-	err = w.db.view(ctx, func(r *reader) error {
+// readLog advances the cursor in the log table and adds the matching batches to the backlog.
+func (w *watcher) readLog(ctx context.Context) error {
+	cursor, limit, room := w.cursor, scanLimit, w.db.options.ReadAhead
+	if room > 0 {
+		limit = readAheadLimit
+	}
+	var batches []store.Batch
+	err := w.db.view(ctx, func(r *reader) error {
 		if err := r.checkRetained(cursor); err != nil {
 			return err
 		}
-		return r.eachCommit(cursor, scanLimit, func(c *commit) bool {
+		return r.eachCommit(cursor, limit, func(c *commit) bool {
 			cursor = c.revision
-			batch = store.Batch{Revision: c.revision, Events: w.events(c.changes)}
-			return len(batch.Events) == 0
+			if events := w.events(c.changes); len(events) > 0 {
+				batches, room = append(batches, store.Batch{Revision: c.revision, Events: events}), room-c.size
+			}
+			return room >= 0
 		})
 	})
-	if err != nil {
-		return store.Batch{}, err
+	if err == nil {
+		w.cursor, w.backlog = cursor, batches
 	}
-	w.cursor = cursor
-	return batch, nil
+	return err
 }
 
 type queries []store.Query
@@ -286,7 +305,7 @@ func (r *reader) checkRetained(revision int64) error {
 
 // compacted returns the highest revision that was deleted from the log.
 func (r *reader) compacted() (int64, error) {
-	revision, err := r.conn.int64("SELECT value FROM facts WHERE name = 'compacted'")
+	revision, err := queryInt(r.conn, "SELECT value FROM facts WHERE name = 'compacted'")
 	if err != nil {
 		return 0, fmt.Errorf("read the log: %w", err)
 	}
@@ -295,8 +314,8 @@ func (r *reader) compacted() (int64, error) {
 
 // eachCommit calls f for up to limit commits after the given revision, until f returns false.
 func (r *reader) eachCommit(after int64, limit int, f func(*commit) bool) error {
-	err := r.conn.query(func(row row) error {
-		c, err := r.kinds.decodeCommit(row.ColumnInt64(0), columnBytes(row, 1))
+	err := r.conn.Query(func(row Row) error {
+		c, err := r.kinds.decodeCommit(row.Int64(0), row.Bytes(1))
 		if err == nil && !f(c) {
 			return errStopScan
 		}
@@ -321,5 +340,5 @@ func (s kindSet) decodeCommit(revision int64, data []byte) (*commit, error) {
 			return nil, err
 		}
 	}
-	return &commit{revision: revision, changes: changes, size: len(data)}, nil
+	return &commit{revision: revision, changes: changes, size: len(data) + changeOverhead*len(changes)}, nil
 }

@@ -1,4 +1,4 @@
-package sqlite
+package sqlstore
 
 import (
 	"slices"
@@ -11,14 +11,16 @@ import (
 )
 
 // explainQuery returns the output of EXPLAIN QUERY PLAN for a query.
-func explainQuery(t *testing.T, db *database, q store.Query) (page, count []string) {
+func explainQuery(t *testing.T, db *Store, q store.Query) (page, count []string) {
 	t.Helper()
 	p := planOf(q)
 	explain := func(sql string, args ...any) (lines []string) {
-		if err := db.writer.conn.queryOnce(func(r row) error {
-			lines = append(lines, r.ColumnText(3))
-			return nil
-		}, "EXPLAIN QUERY PLAN "+sql, args...); err != nil {
+		if err := db.backend.Read(t.Context(), func(c Conn, _ int64) error {
+			return c.QueryOnce(func(r Row) error {
+				lines = append(lines, r.Text(3))
+				return nil
+			}, "EXPLAIN QUERY PLAN "+sql, args...)
+		}); err != nil {
 			t.Fatal(err)
 		}
 		return lines

@@ -1,8 +1,9 @@
-package sqlite
+package sqlstore
 
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -16,7 +17,9 @@ import (
 // tx is one update: a savepoint in the writer's transaction.
 type tx struct {
 	reader
-	now time.Time
+	writer *writer
+	writes WriteConn
+	now    time.Time
 	// next is the revision that the update gets if it changes an object.
 	next    int64
 	changes []change
@@ -35,7 +38,26 @@ func (t *tx) exec(sql string, args ...any) error {
 	if t.ended {
 		return errTxDone
 	}
-	return t.recordErr(t.conn.exec(sql, args...))
+	return t.recordErr(t.conn.Exec(sql, args...))
+}
+
+// insert is like exec, for [WriteConn.Insert].
+func (t *tx) insert(table, sql string, args ...any) (int64, error) {
+	if t.ended {
+		return 0, errTxDone
+	}
+	id, err := t.writes.Insert(table, sql, args...)
+	return id, t.recordErr(err)
+}
+
+// writableKind returns the named kind, unless another process has indexed it with a different
+// definition. A write would then leave that process's indexes incomplete.
+func (t *tx) writableKind(name string) (*kind, error) {
+	k, err := t.kind(name)
+	if _, stale := t.writer.stale[k]; stale {
+		return nil, fmt.Errorf("%w: another release of Freehold has reindexed kind %q; run the same release on all replicas", store.ErrUnavailable, name)
+	}
+	return k, err
 }
 
 func (t *tx) recordErr(err error) error {
@@ -57,14 +79,14 @@ func (t *tx) create(o *store.Object) error {
 	if err := checkJSON(o); err != nil {
 		return err
 	}
-	k, err := t.kind(o.Kind)
+	k, err := t.writableKind(o.Kind)
 	if err != nil {
 		return err
 	}
 	if o.Name == "" {
 		return fmt.Errorf("name is required")
 	}
-	id, err := t.conn.int64("SELECT id FROM objects WHERE kind = ? AND name = ?", o.Kind, o.Name)
+	id, err := queryInt(t.conn, "SELECT id FROM objects WHERE kind = ? AND name = ?", o.Kind, o.Name)
 	if err != nil {
 		return t.recordErr(err)
 	}
@@ -78,10 +100,10 @@ func (t *tx) create(o *store.Object) error {
 	obj.Generation, obj.Revision = 1, t.next
 	obj.CreatedAt, obj.UpdatedAt, obj.DeletionTimestamp = t.now, t.now, nil
 	rec, data := k.newRecord(&obj)
-	if err := t.exec("INSERT INTO objects (kind, name, data) VALUES (?, ?, ?)", o.Kind, o.Name, data); err != nil {
+	stored := storedRecord{record: rec}
+	if stored.id, err = t.insert("objects", "INSERT INTO objects (id, kind, name, data) VALUES (?, ?, ?, ?)", o.Kind, o.Name, data); err != nil {
 		return err
 	}
-	stored := storedRecord{record: rec, id: t.conn.LastInsertRowID()}
 	if err := t.recordErr(insertTerms(t.conn, stored, rec.terms())); err != nil {
 		return err
 	}
@@ -102,7 +124,7 @@ func (t *tx) update(o *store.Object) error {
 	if err := checkJSON(o); err != nil {
 		return err
 	}
-	k, err := t.kind(o.Kind)
+	k, err := t.writableKind(o.Kind)
 	if err != nil {
 		return err
 	}
@@ -146,7 +168,7 @@ func (t *tx) Delete(kind, name string, revision int64) (*store.Object, error) {
 }
 
 func (t *tx) delete(kindName, name string, revision int64) (*store.Object, error) {
-	k, err := t.kind(kindName)
+	k, err := t.writableKind(kindName)
 	if err != nil {
 		return nil, err
 	}
@@ -249,17 +271,15 @@ func (t *tx) finish() (*commit, error) {
 
 // Claim implements [store.Tx].
 func (t *tx) Claim(index, value, owner string) error {
-	if err := t.exec("INSERT INTO claims (field, value, owner) VALUES (?, ?, ?) ON CONFLICT DO NOTHING", index, value, owner); err != nil {
-		return fmt.Errorf("claim %s %q: %w", index, value, err)
-	}
-	if t.conn.Changes() == 1 {
-		return nil
-	}
 	holder, err := t.Claimed(index, value)
-	if err != nil {
-		return err
-	}
-	if holder != owner {
+	switch {
+	case errors.Is(err, store.ErrNotFound):
+		if err := t.exec("INSERT INTO claims (field, value, owner) VALUES (?, ?, ?)", index, value, owner); err != nil {
+			return fmt.Errorf("claim %s %q: %w", index, value, err)
+		}
+	case err != nil:
+		return t.recordErr(err)
+	case holder != owner:
 		return fmt.Errorf("%s %q: %w by %s", index, value, store.ErrClaimed, holder)
 	}
 	return nil
@@ -288,11 +308,11 @@ func (t *tx) DeleteBlob(name string) error {
 
 // Append implements [store.Tx].
 func (t *tx) Append(table, key string, data []byte) (int64, error) {
-	err := t.exec("INSERT INTO entries (list, key, time, data) VALUES (?, ?, ?, ?)", table, key, t.now.UnixMicro(), data)
+	id, err := t.insert("entries", "INSERT INTO entries (id, list, key, time, data) VALUES (?, ?, ?, ?, ?)", table, key, t.now.UnixMicro(), data)
 	if err != nil {
 		return 0, fmt.Errorf("append to table %q: %w", table, err)
 	}
-	return t.conn.LastInsertRowID(), nil
+	return id, nil
 }
 
 // Trim implements [store.Tx].
@@ -312,9 +332,9 @@ func (k *kind) newRecord(o *store.Object) (record, []byte) {
 	return rec, data
 }
 
-func insertTerms(c *conn, r storedRecord, terms []term) error {
+func insertTerms(c Conn, r storedRecord, terms []term) error {
 	for _, t := range terms {
-		err := c.exec("INSERT INTO terms (kind, field, value, name, id) VALUES (?, ?, ?, ?, ?)",
+		err := c.Exec("INSERT INTO terms (kind, field, value, name, id) VALUES (?, ?, ?, ?, ?)",
 			r.object.Kind, t.field, t.value, r.object.Name, r.id)
 		if err != nil {
 			return err
@@ -323,9 +343,9 @@ func insertTerms(c *conn, r storedRecord, terms []term) error {
 	return nil
 }
 
-func deleteTerms(c *conn, r storedRecord, terms []term) error {
+func deleteTerms(c Conn, r storedRecord, terms []term) error {
 	for _, t := range terms {
-		err := c.exec("DELETE FROM terms WHERE kind = ? AND field = ? AND value = ? AND name = ?",
+		err := c.Exec("DELETE FROM terms WHERE kind = ? AND field = ? AND value = ? AND name = ?",
 			r.object.Kind, t.field, t.value, r.object.Name)
 		if err != nil {
 			return err
