@@ -89,6 +89,7 @@ prepare() {
 			;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
+		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/talosim) need kubectl talosctl ;;
 		./internal/agent/engine/bento)

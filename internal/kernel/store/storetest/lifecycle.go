@@ -90,10 +90,13 @@ func testKinds(t *testing.T, b Backend) {
 
 func testLifecycle(t *testing.T, b Backend) {
 	cases{
-		"SecondOpenFails": func(t *testing.T, f *fixture) {
-			if s, err := b.Open(ctx, f.dir, f.kinds); err == nil {
+		"SecondOpen": func(t *testing.T, f *fixture) {
+			s, err := b.Open(ctx, f.dir, f.kinds)
+			if err == nil {
 				_ = s.Close()
-				t.Error("the store was opened twice")
+			}
+			if (err == nil) != b.Shared {
+				t.Errorf("opening the store again: %v", err)
 			}
 			f.create(tenant("a"))
 			f.reopen()

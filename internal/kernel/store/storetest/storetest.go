@@ -19,6 +19,8 @@ import (
 type Backend struct {
 	// Open opens or creates a store in dir.
 	Open func(ctx context.Context, dir string, kinds []store.Kind) (store.Store, error)
+	// Shared is set if a store may have several handles at once.
+	Shared bool
 }
 
 type group struct {
@@ -44,6 +46,9 @@ func Run(t *testing.T, b Backend) {
 		{"Properties", testProperties},
 		{"Crashes", func(t *testing.T, b Backend) { RunCrashes(t, b, 10) }},
 	})
+	if b.Shared {
+		runGroups(t, b, []group{{"Shared", testShared}})
+	}
 }
 
 // RunWatches runs only the tests that involve watches, for a backend with several ways to read its

@@ -32,6 +32,17 @@ func testClaims(t *testing.T, b Backend) {
 				return err
 			})
 		},
+		"ArbitraryBytes": func(t *testing.T, f *fixture) {
+			sorted := []string{"B", "a", "a\x00", "a\x00b", "a-b", "a\\x", "ab", "a\xff"}
+			for _, s := range sorted {
+				f.create(machine(s, "key", s))
+				f.update(func(tx store.Tx) error {
+					return errors.Join(tx.Claim(s, s, s), tx.PutBlob(s, nil), errOf(tx.Append(s, s, nil)))
+				})
+			}
+			expect(t, f.names(store.Query{Kind: "machine"}), sorted...)
+			expect(t, f.names(store.Query{Kind: "machine", Prefix: "a\x00"}), sorted[2:4]...)
+		},
 		"Release": func(t *testing.T, f *fixture) {
 			release := func(tx store.Tx) error { return tx.Release("address", "10.0.0.1") }
 			f.update(release)

@@ -1,0 +1,298 @@
+//go:build integration
+
+package postgres_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/postgres"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
+	"freehold.dev/freehold/internal/kernel/store/storetest"
+	"freehold.dev/freehold/internal/testkit/services"
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// backend gives each directory a schema. The processes that the crash test starts inherit the server.
+func backend(t *testing.T, o sqlstore.Options) storetest.Backend {
+	const variable = "FREEHOLD_STORETEST_DSN"
+	dsn := os.Getenv(variable)
+	if dsn == "" {
+		dsn = services.Postgres(t).DSN
+		t.Setenv(variable, dsn)
+	}
+	var mu sync.Mutex
+	return storetest.Backend{Shared: true, Open: func(ctx context.Context, dir string, kinds []store.Kind) (store.Store, error) {
+		schema := fmt.Sprintf("s%.8x", sha256.Sum256([]byte(dir)))
+		c, err := pgconn.Connect(t.Context(), dsn)
+		if err != nil {
+			return nil, err
+		}
+		mu.Lock()
+		err = errors.Join(c.Exec(t.Context(), "CREATE SCHEMA IF NOT EXISTS "+schema).Close(), c.Close(t.Context()))
+		mu.Unlock()
+		if err != nil {
+			return nil, err
+		}
+		o := o
+		o.Kinds = kinds
+		return postgres.Open(ctx, dsn+" search_path="+schema, o)
+	}}
+}
+
+func TestContract(t *testing.T) { storetest.Run(t, backend(t, sqlstore.Options{})) }
+
+// With a tiny feed, watchers read the log table.
+func TestWatchFromLogTable(t *testing.T) {
+	storetest.RunWatches(t, backend(t, sqlstore.Options{RecentBytes: 1}))
+}
+
+var (
+	options = sqlstore.Options{Kinds: []store.Kind{{Name: "tenant"}}}
+	tenants = store.Query{Kind: "tenant"}
+)
+
+func must(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func open(t *testing.T, dsn string) store.Store {
+	t.Helper()
+	s, err := postgres.Open(t.Context(), dsn, options)
+	must(t, err)
+	t.Cleanup(func() { _ = s.Close() })
+	return s
+}
+
+func create(s store.Store, name string) error {
+	return s.Update(context.Background(), func(tx store.Tx) error { return tx.Create(&store.Object{Kind: "tenant", Name: name}) })
+}
+
+func get(s store.Store, name string) error {
+	return s.View(context.Background(), func(r store.Reader) error { _, err := r.Get("tenant", name); return err })
+}
+
+func next(t *testing.T, w store.Watcher) (store.Batch, error) {
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	return w.Next(ctx)
+}
+
+// watch returns a watcher that has consumed its snapshot.
+func watch(t *testing.T, s store.Store) store.Watcher {
+	t.Helper()
+	w, err := s.Watch(t.Context(), 0, tenants)
+	must(t, err)
+	_, err = next(t, w)
+	must(t, err)
+	return w
+}
+
+func wantEvents(t *testing.T, w store.Watcher, names ...string) {
+	t.Helper()
+	for _, name := range names {
+		if b, err := next(t, w); err != nil || b.Events[0].Object.Name != name {
+			t.Fatalf("got %+v, %v; want an event for %q", b, err, name)
+		}
+	}
+}
+
+func wantError(t *testing.T, want error, errs ...error) {
+	t.Helper()
+	for i, err := range errs {
+		if !errors.Is(err, want) {
+			t.Errorf("call %d: got %v, want %v", i, err, want)
+		}
+	}
+}
+
+func TestRestart(t *testing.T) {
+	db := services.Postgres(t)
+	a, b := open(t, db.DSN), open(t, db.DSN)
+	w := watch(t, b)
+	must(t, create(a, "1"))
+	for range 20 { // Fill the pool.
+		must(t, get(a, "1"))
+	}
+	db.Stop()
+	db.Start()
+	must(t, get(a, "1"), create(a, "2"), a.Check(t.Context()))
+
+	db.Stop()
+	wantError(t, store.ErrUnavailable, get(a, "1"), create(a, "lost"), a.Check(t.Context()))
+	db.Start()
+	must(t, a.Check(t.Context()), create(a, "3"), create(b, "4"))
+	wantEvents(t, w, "1", "2", "3", "4")
+}
+
+func TestNetworkFaults(t *testing.T) {
+	db := services.Postgres(t)
+	// setUp returns a handle behind a proxy and a direct one, in a new database.
+	setUp := func(t *testing.T) (proxy *services.Proxy, proxied, direct store.Store) {
+		name := strings.ToLower(strings.TrimPrefix(t.Name(), "TestNetworkFaults/"))
+		db.Exec("CREATE DATABASE " + name)
+		proxy = services.NewProxy(t, db.Address, 0)
+		return proxy, open(t, "postgres://freehold@"+proxy.Address+"/"+name+"?sslmode=disable"), open(t, db.DSN+" dbname="+name)
+	}
+	// The cases mostly wait, so they need not be limited like parallel tests.
+	var group sync.WaitGroup
+	defer group.Wait()
+	run := func(name string, f func(t *testing.T, proxy *services.Proxy, proxied, direct store.Store)) {
+		group.Go(func() {
+			t.Run(name, func(t *testing.T) {
+				proxy, proxied, direct := setUp(t)
+				defer proxy.Filter(nil)
+				f(t, proxy, proxied, direct)
+			})
+		})
+	}
+	drop := func(bool, []byte) []byte { return nil }
+
+	run("BlackHole", func(t *testing.T, proxy *services.Proxy, proxied, direct store.Store) {
+		w := watch(t, proxied)
+		proxy.Filter(drop)
+		// One after the other, these calls would take minutes.
+		const calls = 100
+		errs := make(chan error, 2*calls)
+		for range calls {
+			go func() { errs <- create(proxied, "lost") }()
+			go func() { errs <- proxied.Check(t.Context()) }()
+		}
+		must(t, create(direct, "1"), create(direct, "2"))
+		for range 2 * calls {
+			wantError(t, store.ErrUnavailable, wait.Receive(t, "a call fails", errs))
+		}
+		proxy.Filter(nil)
+		wait.NoError(t, "the store recovers", func() error { return create(proxied, "3") })
+		wantEvents(t, w, "1", "2", "3")
+	})
+	run("CompactedPastTail", func(t *testing.T, proxy *services.Proxy, proxied, direct store.Store) {
+		w := watch(t, proxied)
+		proxy.Filter(drop)
+		must(t, create(direct, "1"), create(direct, "2"), direct.Compact(t.Context(), 0, 1))
+		proxy.Cut()
+		proxy.Filter(nil)
+		wait.NoError(t, "the store recovers", func() error { return proxied.Check(t.Context()) })
+		_, err := next(t, w)
+		wantError(t, store.ErrCompacted, err)
+		w = watch(t, proxied)
+		must(t, create(direct, "3"))
+		wantEvents(t, w, "3")
+	})
+	run("FrozenInCallback", func(t *testing.T, _ *services.Proxy, frozen, direct store.Store) {
+		err := frozen.Update(t.Context(), func(tx store.Tx) error {
+			return errors.Join(tx.Create(&store.Object{Kind: "tenant", Name: "lost"}), create(direct, "1"))
+		})
+		wantError(t, store.ErrUnavailable, err)
+		wantError(t, store.ErrNotFound, get(direct, "lost"))
+		must(t, get(frozen, "1"), create(frozen, "2"))
+	})
+	run("FrozenInPipeline", func(t *testing.T, proxy *services.Proxy, proxied, direct store.Store) {
+		put := func(data string) error {
+			return proxied.Update(t.Context(), func(tx store.Tx) error {
+				return errors.Join(tx.PutBlob("a", nil), tx.PutBlob("b", []byte(data)))
+			})
+		}
+		must(t, put("prepare the statements"))
+		stalled, failed := make(chan struct{}), make(chan error, 1)
+		var cut atomic.Bool
+		proxy.Filter(func(_ bool, data []byte) []byte {
+			if cut.Load() {
+				return nil
+			}
+			before, _, found := bytes.Cut(data, []byte("stall here"))
+			if found {
+				cut.Store(true)
+				close(stalled)
+			}
+			return before
+		})
+		go func() { failed <- put("stall here") }()
+		wait.Receive(t, "the pipeline stalls", stalled)
+		must(t, create(direct, "1"))
+		wantError(t, store.ErrUnavailable, wait.Receive(t, "the update fails", failed))
+	})
+	run("UnknownOutcome", func(t *testing.T, proxy *services.Proxy, proxied, direct store.Store) {
+		w := watch(t, proxied)
+		proxy.Filter(func(toServer bool, data []byte) []byte {
+			if !toServer && bytes.Contains(data, []byte("COMMIT")) {
+				proxy.Cut()
+				return nil
+			}
+			return data
+		})
+		runs := 0
+		err := proxied.Update(t.Context(), func(tx store.Tx) error {
+			runs++
+			return tx.Create(&store.Object{Kind: "tenant", Name: "1"})
+		})
+		if wantError(t, store.ErrOutcomeUnknown, err); runs != 1 {
+			t.Errorf("the callback ran %d times", runs)
+		}
+		must(t, get(direct, "1"))
+		wantEvents(t, w, "1")
+	})
+}
+
+func TestDatabaseErrors(t *testing.T) {
+	db := services.Postgres(t)
+	db.Exec("ALTER DATABASE postgres SET synchronous_commit = off")
+	s := open(t, db.DSN)
+	db.Exec(`CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+		IF current_setting('synchronous_commit') = 'off' THEN RAISE 'asynchronous commit'; END IF;
+		IF new.name = 'full' THEN RAISE disk_full; END IF;
+		RETURN new; END $$`)
+	db.Exec("CREATE TRIGGER fault BEFORE INSERT ON objects FOR EACH ROW EXECUTE FUNCTION fault()")
+
+	t.Run("DiskFullFailsOnlyItsUpdate", func(t *testing.T) {
+		var group sync.WaitGroup
+		for i := range 20 {
+			group.Go(func() { wantError(t, store.ErrFull, create(s, "full")) })
+			group.Go(func() { wantError(t, nil, create(s, fmt.Sprint(i))) })
+		}
+		group.Wait()
+	})
+	t.Run("LostCommitsEndWatches", func(t *testing.T) {
+		must(t, create(s, "lost"))
+		w := watch(t, s)
+		db.Exec(`DELETE FROM objects WHERE name = 'lost'; DELETE FROM log WHERE revision = (SELECT revision FROM freehold_head);
+			UPDATE freehold_head SET revision = revision - 1`)
+		must(t, create(s, "same revision"))
+		_, err := next(t, w)
+		wantError(t, store.ErrCompacted, err)
+	})
+	t.Run("NewerSchema", func(t *testing.T) {
+		db.Exec("UPDATE freehold_head SET version = version + 1")
+		_, opened := postgres.Open(t.Context(), db.DSN, options)
+		for _, err := range []error{opened, create(s, "a"), s.Check(t.Context())} {
+			if err == nil || !strings.Contains(err.Error(), "upgrade Freehold") {
+				t.Errorf("got %v", err)
+			}
+		}
+	})
+	t.Run("PasswordIsNotShown", func(t *testing.T) {
+		for _, url := range []string{
+			"postgres://nobody:hunter2@" + db.Address + "/postgres", "postgres://u:hunter2@127.0.0.1:1/db",
+			"postgres://u:hunter2%zz@host/db", "postgres://u:hunter2/x@host/db", "postgres://u:a@hunter2@127.0.0.1:1/db",
+			"postgres:/u:hunter2@host", "postgres://u:hunter2@host/db?sslmode=wrong", "postgres://u:1/hunter2@127.0.0.1:1/db",
+		} {
+			if _, err := postgres.Open(t.Context(), url, options); err == nil || strings.Contains(err.Error(), "hunter2") {
+				t.Errorf("%s: %v", url, err)
+			}
+		}
+	})
+}

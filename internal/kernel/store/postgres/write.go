@@ -1,0 +1,83 @@
+package postgres
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
+)
+
+// writerSettings make a writer look at the holder of the lock twice a second, and end its own session
+// if it stops between statements.
+const writerSettings = `
+	SET lock_timeout = '500ms';
+	SET idle_in_transaction_session_timeout = '4s';`
+
+// evictSQL ends the session that holds the lock if it has been waiting for its client for 3 seconds.
+// No timeout of the server covers a session that waits in the middle of a pipeline or of a result.
+// xmax is the transaction that has locked the row.
+const evictSQL = `
+	SELECT a.pid::bigint, pg_terminate_backend(a.pid)::int::bigint
+	FROM pg_catalog.pg_stat_activity AS a
+	WHERE a.backend_xid = (SELECT xmax FROM freehold_head)
+		AND a.wait_event_type = 'Client' AND a.state_change < clock_timestamp() - interval '3 seconds'`
+
+// Write implements [sqlstore.Backend].
+func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) error {
+	err := db.write(context.Background(), func(c *conn, head *sqlstore.Head) error { return f(c, head) })
+	if err != nil {
+		return fmt.Errorf("write to the store: %w", err)
+	}
+	return nil
+}
+
+func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) error) error {
+	var head sqlstore.Head
+	if err := db.begin(ctx, time.Now().Add(beginTimeout), &db.writer, writerSettings, func(c *conn) (err error) {
+		head, err = db.lock(c)
+		return err
+	}); err != nil {
+		return err
+	}
+	defer db.end(&db.writer)
+	c := db.writer.conn
+	revision, writes := head.Revision, c.writes
+	if err := f(c, &head); err != nil {
+		return err
+	}
+	if c.writes == writes {
+		return c.err // Unlike a commit, the rollback does not wait for the disk.
+	}
+	c.saveHead(head)
+	if head.Revision != revision {
+		c.later("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
+	}
+	return c.commit()
+}
+
+// lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline.
+func (db *database) lock(c *conn) (sqlstore.Head, error) {
+	for {
+		c.later(beginWrite)
+		v, err := c.head("SELECT version, revision, time, layout, last_object, last_entry FROM freehold_head FOR UPDATE")
+		if err == nil {
+			c.lastID = map[string]int64{"objects": v[4], "entries": v[5]}
+			return sqlstore.Head{Revision: v[1], Time: time.UnixMicro(v[2]).UTC(), Layout: v[3]}, nil
+		}
+		if sqlState(err) != codeLockTimeout || time.Until(c.deadline) < time.Second {
+			return sqlstore.Head{}, err
+		}
+		c.rollback()
+		// This fails if the holder has another role. Its own timeouts then have to do.
+		if evicted, _ := c.ints(evictSQL); evicted != nil {
+			db.logger.Warn("ended a database session that stalled while it held the store's lock", "pid", evicted[0])
+		}
+		c.rollback()
+	}
+}
+
+func (c *conn) saveHead(head sqlstore.Head) {
+	c.later("UPDATE freehold_head SET revision = ?, time = ?, layout = ?, last_object = ?, last_entry = ?",
+		head.Revision, head.Time.UnixMicro(), head.Layout, c.lastID["objects"], c.lastID["entries"])
+}
