@@ -271,6 +271,9 @@ func (s *Service) writeError(w http.ResponseWriter, r *http.Request, err error) 
 		http.Error(w, err.Error(), http.StatusConflict)
 	case errors.Is(err, store.ErrFull):
 		http.Error(w, "no space left to store the state", http.StatusInsufficientStorage)
+	case errors.Is(err, store.ErrUnavailable):
+		w.Header().Set("Retry-After", "2")
+		http.Error(w, "the database is unavailable", http.StatusServiceUnavailable)
 	case r.Context().Err() != nil:
 		http.Error(w, "request canceled", http.StatusServiceUnavailable)
 	default:

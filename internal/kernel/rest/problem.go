@@ -154,6 +154,13 @@ func ReasonOf(p *Problem) string {
 // that err was wrapped with should name the object.
 func StoreProblem(err error) *Problem {
 	switch {
+	case errors.Is(err, store.ErrUnavailable):
+		p := Unavailable("the database is unavailable; try again")
+		if errors.Is(err, store.ErrOutcomeUnknown) {
+			p = Unavailable("the database became unavailable during the commit, so the outcome is unknown; check whether the change was made before you try again")
+		}
+		p.Header = http.Header{"Retry-After": {"2"}}
+		return p
 	case errors.Is(err, store.ErrConflict):
 		return Modified()
 	case errors.Is(err, store.ErrNotFound):
@@ -192,7 +199,7 @@ func (a *API) toProblem(ctx context.Context, err error) *Problem {
 	}
 	p := StoreProblem(err)
 	switch {
-	case errors.Is(err, store.ErrFull), errors.Is(err, store.ErrCorrupt): // the only store problems that are logged
+	case errors.Is(err, store.ErrFull), errors.Is(err, store.ErrCorrupt), errors.Is(err, store.ErrUnavailable): // the only store problems that are logged
 	case p != nil:
 		return p
 	case errors.Is(err, ratelimit.ErrBusy):
