@@ -76,6 +76,7 @@ Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the 
 	f := cmd.Flags()
 	addServerFlags(f, "info")
 	settings.DataDirFlag(f, "data", defaultDataDir, "data directory; it contains secrets")
+	addDatabaseFlags(f)
 	f.String("listen", ":8080", "API listen address")
 	settings.PathFlag(f, "tls-cert", "PEM certificate chain; reloaded when the file changes")
 	settings.PathFlag(f, "tls-key", "PEM private key for --tls-cert")
@@ -119,6 +120,12 @@ Stopping the sandbox powers them off, and they boot again at its next start.`,
 	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
 	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)
 	return cmd
+}
+
+// addDatabaseFlags adds the flags of [server.Storage], except for --data.
+func addDatabaseFlags(f *pflag.FlagSet) {
+	f.String("database-url", "", "use this PostgreSQL database instead of SQLite: postgres://USER@HOST/DATABASE; if it has a password, set FREEHOLD_DATABASE_URL instead")
+	settings.PathFlag(f, "root-key-file", `file that contains the root key, 32 bytes in base64; FREEHOLD_ROOT_KEY may hold the key instead (default with SQLite: "root.key" in the data directory)`)
 }
 
 // addServerFlags adds the flags that "server" and "dev" share.

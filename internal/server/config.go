@@ -29,6 +29,9 @@ import (
 // "freehold server --help" documents.
 type Config struct {
 	Data             DataDir       `koanf:"data"`
+	DatabaseURL      string        `koanf:"database-url"`
+	RootKey          string        `koanf:"root-key"` // has no flag, which other users could read
+	RootKeyFile      string        `koanf:"root-key-file"`
 	Listen           string        `koanf:"listen"`
 	TLSCert          string        `koanf:"tls-cert"`
 	TLSKey           string        `koanf:"tls-key"`

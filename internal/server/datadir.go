@@ -47,6 +47,13 @@ func (d DataDir) used() bool {
 
 // checkRootKey returns an error if the next start would not find the root secret that is in use.
 func (s *Server) checkRootKey(ctx context.Context) (string, error) {
+	if s.config.RootKey != "" || s.config.RootKeyFile != "" {
+		root, err := s.config.storage().givenKey()
+		if err == nil && !root.Equal(s.rootKey) {
+			err = errors.New("--root-key-file has changed; the server cannot start again until you put the key back")
+		}
+		return "", err
+	}
 	err := s.Store.View(ctx, func(r store.Reader) error { return secrets.Check(r, s.config.Data.rootKey()) })
 	if _, unreadable := errors.AsType[*os.PathError](err); unreadable || errors.Is(err, secrets.ErrMismatch) {
 		return "", fmt.Errorf("%w; the server cannot start again without it: before you restart, put the file back, "+

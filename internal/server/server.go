@@ -135,22 +135,17 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 		return fmt.Errorf("--data: %w", err)
 	}
 	s.health = system.NewHealth(s.Logger, time.Now)
-	if !s.config.PlainHTTP {
-		certificate, err := s.config.certificate(s.Logger)
-		if err != nil {
-			return err
-		}
-		s.tls, s.fingerprint = certificate.Config(), certificate.Fingerprint()
-		s.addHealthCheck("certificate", certificate.Health)
-	}
 
-	s.Store, err = s.config.Data.openStore(ctx, s.storeKinds(), s.Logger)
+	s.Store, err = s.config.storage().openStore(ctx, s.storeKinds(), s.Logger)
 	if err != nil {
 		return err
 	}
 	s.onClose(s.Store.Close)
 	s.health.Add(system.Checker{Name: "store", Required: true, Check: func(ctx context.Context) (string, error) { return "", s.Store.Check(ctx) }})
-	if s.rootKey, err = secrets.Open(ctx, s.Store, s.config.Data.rootKey()); err != nil {
+	if s.rootKey, err = s.config.storage().openRootKey(ctx, s.Store); err != nil {
+		return err
+	}
+	if err := s.buildTLS(ctx); err != nil {
 		return err
 	}
 	s.health.Add(system.Checker{Name: "root-key", Check: s.checkRootKey})

@@ -88,10 +88,16 @@ func (d Dir) explainExit(req Request, exit *os.ProcessState) {
 	_ = writeJSON(d.outcome(req.Run), Outcome{Run: req.Run, Result: Failed, Error: f, Progress: progress, Finished: time.Now()})
 }
 
-// environment returns the supervisor's environment, without the admin password. It also recreates
+// serverSecrets lists the variables that the supervisor must not inherit.
+var serverSecrets = []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "PGPASSWORD", "PGSSLPASSWORD"}
+
+// environment returns the supervisor's environment, without the server's secrets. It also recreates
 // the socket directory, where a killed supervisor may have left sockets.
 func (d Dir) environment() ([]string, error) {
-	env := slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FREEHOLD_ADMIN_PASSWORD=") })
+	env := slices.DeleteFunc(os.Environ(), func(v string) bool {
+		name, _, _ := strings.Cut(v, "=")
+		return slices.Contains(serverSecrets, name)
+	})
 	if err := os.RemoveAll(d.sockets()); err != nil {
 		return nil, err
 	}

@@ -11,7 +11,9 @@ import (
 )
 
 func TestSupervisorEnvironment(t *testing.T) {
-	t.Setenv("FREEHOLD_ADMIN_PASSWORD", "hunter2")
+	for _, name := range []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL"} {
+		t.Setenv(name, "hunter2")
+	}
 	f := Dir(t.TempDir())
 	left := filepath.Join(f.sockets(), "plugin1")
 	if err := os.MkdirAll(left, 0o700); err != nil {

@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"bytes"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -18,6 +19,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 )
 
 // ServingValidity is the lifetime of a self-signed certificate. It is renewed when a third remains.
@@ -95,6 +98,30 @@ func selfSign(dir string, hosts []string, now time.Time) error {
 		return err
 	}
 	return writePair(dir, "tls", pair)
+}
+
+// ServingKey returns the PEM key that [SelfSignedServingCert] uses in dir, or a new one if there is
+// none. It writes nothing.
+func ServingKey(dir string) ([]byte, error) {
+	key, err := servingKey(filepath.Join(dir, "tls.key"))
+	if err != nil {
+		return nil, err
+	}
+	pair, err := encode(nil, key)
+	return pair.Key, err
+}
+
+// SetServingKey makes [SelfSignedServingCert] use the PEM key in dir. It removes the certificate of
+// any other key.
+func SetServingKey(dir string, key []byte) error {
+	path := filepath.Join(dir, "tls.key")
+	if current, _ := os.ReadFile(path); bytes.Equal(current, key) {
+		return nil
+	}
+	if err := os.Remove(filepath.Join(dir, "tls.crt")); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return atomicfile.Write(path, key, 0o600)
 }
 
 func servingKey(path string) (*ecdsa.PrivateKey, error) {

@@ -8,6 +8,8 @@ import (
 	"crypto/hkdf"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/subtle"
+	"encoding/base64"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -23,6 +25,9 @@ import (
 // ErrMismatch means that the root secret is missing, malformed or not the database's.
 var ErrMismatch = errors.New("root secret does not match the database")
 
+// ErrUnbound means that the database has no root secret yet.
+var ErrUnbound = errors.New("the database has not been set up by a server")
+
 const (
 	size = 32 // of the secret and derived keys, in bytes
 	// checkBlob can be unsealed only with the right secret. These two values must not change.
@@ -34,7 +39,53 @@ const (
 type Root struct {
 	secret []byte
 	aead   cipher.AEAD
+	// source names where a secret from [Parse] came from.
+	source string
 }
+
+// Parse returns the root secret in text, which is in base64 or hexadecimal. Errors name it as source.
+func Parse(source string, text []byte) (*Root, error) {
+	if secret, err := base64.StdEncoding.DecodeString(strings.TrimSpace(string(text))); err == nil && len(secret) == size {
+		text = hex.AppendEncode(nil, secret)
+	}
+	root, err := parse(text)
+	if err != nil {
+		return nil, fmt.Errorf("%s must be %d bytes in base64, or %d hexadecimal digits", source, size, 2*size)
+	}
+	root.source = source
+	return root, nil
+}
+
+// Check returns an error unless r is the root secret of the database, or ErrUnbound if that has none.
+func (r *Root) Check(db store.Reader) error {
+	switch sealed, err := readCheck(db); {
+	case err != nil:
+		return err
+	case sealed == nil:
+		return ErrUnbound
+	default:
+		if _, err := r.Unseal(sealed, checkPurpose); err != nil {
+			return fmt.Errorf("%s is not the root key of this database: use the key with which the installation was created", r.source)
+		}
+		return nil
+	}
+}
+
+// Bind is like Check, but makes r the root secret of a database that has none.
+func (r *Root) Bind(tx store.Tx) error {
+	if err := r.Check(tx); !errors.Is(err, ErrUnbound) {
+		return err
+	}
+	return tx.PutBlob(checkBlob, r.Seal([]byte("freehold"), checkPurpose))
+}
+
+// Equal reports whether both secrets are the same.
+func (r *Root) Equal(other *Root) bool {
+	return subtle.ConstantTimeCompare(r.secret, other.secret) == 1
+}
+
+// Export returns the secret in the format that [Open] reads.
+func (r *Root) Export() []byte { return append(hex.AppendEncode(nil, r.secret), '\n') }
 
 // Open reads the root secret, 64 hexadecimal digits, from path and removes any group and other
 // permissions from the file. It generates the file if neither it nor a database secret exists. It

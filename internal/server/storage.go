@@ -1,0 +1,126 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+
+	"freehold.dev/freehold/internal/kernel/pki"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/postgres"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
+)
+
+// Storage locates the database and the root key of an installation. The fields are those of [Config].
+type Storage struct {
+	Data        DataDir `koanf:"data"`
+	DatabaseURL string  `koanf:"database-url"`
+	RootKey     string  `koanf:"root-key"`
+	RootKeyFile string  `koanf:"root-key-file"`
+}
+
+func (c *Config) storage() Storage {
+	return Storage{Data: c.Data, DatabaseURL: c.DatabaseURL, RootKey: c.RootKey, RootKeyFile: c.RootKeyFile}
+}
+
+// givenKey returns the root key that the operator has supplied, or nil if it is the one in the data
+// directory.
+func (st Storage) givenKey() (*secrets.Root, error) {
+	switch {
+	case st.RootKey != "" && st.RootKeyFile != "":
+		return nil, errors.New("FREEHOLD_ROOT_KEY cannot be combined with --root-key-file")
+	case st.RootKey != "":
+		return secrets.Parse("FREEHOLD_ROOT_KEY", []byte(st.RootKey))
+	case st.RootKeyFile != "":
+		text, err := os.ReadFile(st.RootKeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("--root-key-file: %w", err)
+		}
+		return secrets.Parse("--root-key-file "+st.RootKeyFile, text)
+	case st.DatabaseURL != "":
+		return nil, errors.New(`--database-url requires FREEHOLD_ROOT_KEY or --root-key-file; for a new installation, generate a key with "openssl rand -base64 32"`)
+	}
+	return nil, nil
+}
+
+// openStore opens or creates the database.
+func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slog.Logger) (store.Store, error) {
+	if _, err := st.givenKey(); err != nil {
+		return nil, err
+	}
+	if st.DatabaseURL == "" {
+		return st.Data.openStore(ctx, kinds, logger)
+	}
+	s, err := postgres.Open(ctx, st.DatabaseURL, sqlstore.Options{Kinds: kinds, Logger: logger})
+	if err != nil {
+		return nil, fmt.Errorf("--database-url: %w", err)
+	}
+	return s, nil
+}
+
+// openRootKey returns the root key of s. A new database is bound to the given key, or to a new one.
+func (st Storage) openRootKey(ctx context.Context, s store.Store) (*secrets.Root, error) {
+	root, err := st.givenKey()
+	if err != nil {
+		return nil, err
+	}
+	if root == nil {
+		return secrets.Open(ctx, s, st.Data.rootKey())
+	}
+	if err := s.View(ctx, root.Check); !errors.Is(err, secrets.ErrUnbound) {
+		return root, err
+	}
+	if _, err := os.Stat(st.Data.database()); err == nil && st.DatabaseURL != "" {
+		return nil, fmt.Errorf(`--database-url names an empty database, but %s holds an installation: move it with "freehold backup" and "freehold restore --database-url", or set --data to an empty directory`, st.Data)
+	}
+	return root, s.Update(ctx, root.Bind)
+}
+
+// tlsKeyBlob holds the sealed key of the self-signed certificate in a PostgreSQL database.
+const tlsKeyBlob = "system/tls-key"
+
+// buildTLS loads or creates the serving certificate.
+func (s *Server) buildTLS(ctx context.Context) error {
+	if s.config.PlainHTTP {
+		return nil
+	}
+	if s.config.DatabaseURL != "" && s.config.TLSCert == "" {
+		if err := s.shareTLSKey(ctx); err != nil {
+			return fmt.Errorf("share the key of the self-signed certificate: %w", err)
+		}
+	}
+	certificate, err := s.config.certificate(s.Logger)
+	if err != nil {
+		return err
+	}
+	s.tls, s.fingerprint = certificate.Config(), certificate.Fingerprint()
+	s.addHealthCheck("certificate", certificate.Health)
+	return nil
+}
+
+// shareTLSKey gives this replica the key that all of them use, so that they have one fingerprint.
+func (s *Server) shareTLSKey(ctx context.Context) error {
+	var sealed []byte
+	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
+		if sealed, err = tx.Blob(tlsKeyBlob); !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		key, err := pki.ServingKey(string(s.config.Data))
+		if err != nil {
+			return err
+		}
+		sealed = s.rootKey.Seal(key, tlsKeyBlob)
+		return tx.PutBlob(tlsKeyBlob, sealed)
+	})
+	if err != nil {
+		return err
+	}
+	key, err := s.rootKey.Unseal(sealed, tlsKeyBlob)
+	if err != nil {
+		return err
+	}
+	return pki.SetServingKey(string(s.config.Data), key)
+}
