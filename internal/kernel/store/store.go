@@ -255,7 +255,7 @@ const Oldest int64 = -1
 type Watcher interface {
 	// Next blocks until the next matching batch. It returns ErrCompacted if the cursor has fallen
 	// behind the retained log, and ErrClosed if the watcher or store is closed. It may be called
-	// again after a context error.
+	// again after a context error or ErrUnavailable.
 	Next(ctx context.Context) (Batch, error)
 	// Ready returns the next batch if that needs no waiting or I/O. If ok is false, call Next.
 	Ready() (b Batch, ok bool)

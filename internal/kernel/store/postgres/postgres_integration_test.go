@@ -86,7 +86,16 @@ func get(s store.Store, name string) error {
 	return s.View(context.Background(), func(r store.Reader) error { _, err := r.Get("tenant", name); return err })
 }
 
-func next(t *testing.T, w store.Watcher) (store.Batch, error) {
+// next returns the result of w.Next once the database is available.
+func next(t *testing.T, w store.Watcher) (b store.Batch, err error) {
+	wait.Until(t, "the watch resumes", func() (any, bool) {
+		b, err = tryNext(t, w)
+		return err, !errors.Is(err, store.ErrUnavailable)
+	})
+	return b, err
+}
+
+func tryNext(t *testing.T, w store.Watcher) (store.Batch, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
 	return w.Next(ctx)
@@ -176,6 +185,8 @@ func TestNetworkFaults(t *testing.T) {
 		for range 2 * calls {
 			wantError(t, store.ErrUnavailable, wait.Receive(t, "a call fails", errs))
 		}
+		_, err := tryNext(t, w)
+		wantError(t, store.ErrUnavailable, err)
 		proxy.Filter(nil)
 		wait.NoError(t, "the store recovers", func() error { return create(proxied, "3") })
 		wantEvents(t, w, "1", "2", "3")

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -19,13 +20,14 @@ const (
 
 // tail delivers the commits of other handles to watchers until the store is closed.
 func (db *database) tail() {
-	failing := false
+	failing, current := false, time.Now()
 	for {
 		err := db.listen(func() {
 			if failing {
 				db.logger.Info("reconnected to the database", "database", db.String())
+				db.SetStalled(nil)
 			}
-			failing = false
+			failing, current = false, time.Now()
 		})
 		if db.ctx.Err() != nil {
 			return
@@ -33,7 +35,9 @@ func (db *database) tail() {
 		if !failing {
 			db.logger.Warn("following the change log failed; will retry", "database", db.String(), "error", err)
 		}
-		failing = true
+		if failing = true; time.Since(current) >= callTimeout {
+			db.SetStalled(fmt.Errorf("follow the change log: %w", err))
+		}
 		select {
 		case <-time.After(reconnectDelay):
 		case <-db.ctx.Done():

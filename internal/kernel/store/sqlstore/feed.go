@@ -30,6 +30,7 @@ type feed struct {
 	// size and maxSize are in bytes.
 	size, maxSize int
 	subscribers   map[string]map[*watcher]struct{}
+	stalled       error
 	// dirty holds the kinds whose watchers have yet to be notified; pending wakes notifyLoop.
 	dirty   map[string]struct{}
 	pending chan struct{}
@@ -146,6 +147,25 @@ func (f *feed) jump(revision int64, lost bool) {
 		}
 		f.markDirty(kind)
 	}
+}
+
+// SetStalled makes watchers return err, if it is not nil, instead of waiting. They would otherwise
+// appear to be idle while other processes commit.
+func (db *Store) SetStalled(err error) {
+	f := db.feed
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.stalled = err; err != nil {
+		for kind := range f.subscribers {
+			f.markDirty(kind)
+		}
+	}
+}
+
+func (f *feed) stallError() error {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	return f.stalled
 }
 
 // notifyLoop wakes the watchers of changed kinds until stop is closed.

@@ -107,6 +107,9 @@ func (w *watcher) Next(ctx context.Context) (store.Batch, error) {
 			}
 			continue
 		}
+		if err := w.db.feed.stallError(); err != nil {
+			return store.Batch{}, err
+		}
 		select {
 		case <-w.woken:
 		case <-w.closed:
