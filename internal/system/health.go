@@ -2,8 +2,10 @@ package system
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"slices"
 	"sync"
 	"time"
@@ -146,6 +148,13 @@ func (h *Health) record(c *component, message string, err error) {
 		h.logger.Error("component is unhealthy", slog.String("component", c.Name), slog.String("error", c.status.Message))
 	} else if before.Status != "" {
 		h.logger.Info("component recovered", slog.String("component", c.Name))
+	}
+}
+
+// ServeHTTP runs every check, and responds with a JSON array of [meta.ComponentStatus].
+func (h *Health) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if components, err := h.Check(r.Context(), all); err == nil {
+		_ = json.NewEncoder(w).Encode(components) // fails only if the client has disconnected
 	}
 }
 

@@ -20,6 +20,8 @@ type Config struct {
 	Version  string
 	OpenTofu string
 	Health   *Health
+	// Leader, if set, returns the components that only the leader among replicas runs.
+	Leader func(context.Context) []meta.ComponentStatus
 	// Fingerprint is that of the server's certificate, if it is self-signed.
 	Fingerprint string
 	// Metrics, if set, is served at /metrics.
@@ -48,7 +50,7 @@ func Register(a *rest.API, c Config) {
 	version := meta.ServerVersion{Version: c.Version, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH, OpenTofu: c.OpenTofu}
 	started := time.Now().UTC().Truncate(time.Second)
 	op := func(path, id string, access rest.Access, summary string) rest.Operation {
-		return rest.Operation{Method: http.MethodGet, Path: path, ID: id, Access: access, Summary: summary, Tags: []string{"System"}}
+		return rest.Operation{Method: http.MethodGet, Path: path, ID: id, Access: access, Summary: summary, Tags: []string{"System"}, AnyReplica: true}
 	}
 	rest.Register(a, op("/healthz", "get-health", rest.Public, "Check liveness"), func(context.Context, *struct{}) (*probeOutput, error) {
 		return &probeOutput{Body: Probe{Status: ok}}, nil
@@ -81,6 +83,9 @@ func Register(a *rest.API, c Config) {
 		components, err := c.Health.Check(ctx, all)
 		if err != nil {
 			return nil, err
+		}
+		if c.Leader != nil {
+			components = append(components, c.Leader(ctx)...)
 		}
 		s := meta.ServerStatus{Status: ok, Components: components, StartedAt: started, Version: version}
 		if slices.ContainsFunc(s.Components, func(c meta.ComponentStatus) bool { return c.Status != ok }) {

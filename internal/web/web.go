@@ -34,7 +34,7 @@ const policy = "default-src 'none'; script-src 'self'; style-src 'self' 'nonce-%
 // document of api at /openapi.json. sessionCookie is the name of the cookie that a login sets.
 func Register(api *rest.API, sessionCookie string) {
 	get := func(path, id string, h http.HandlerFunc) {
-		api.Handle(rest.Operation{Method: http.MethodGet, Path: path, ID: id, Access: rest.Public, Hidden: true}, gzhttp.GzipHandler(h))
+		api.Handle(rest.Operation{Method: http.MethodGet, Path: path, ID: id, Access: rest.Public, Hidden: true, AnyReplica: true}, gzhttp.GzipHandler(h))
 	}
 	index := template.Must(template.New("index").Parse(indexHTML))
 	for _, path := range []string{"/{$}", "/ui/{path...}", "/docs"} {

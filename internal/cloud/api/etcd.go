@@ -82,7 +82,7 @@ func EtcdRestores(hasQuorum func(ctx context.Context, tenant string) bool) resou
 			ParentLabel: cloudv1.LabelTenant,
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbDelete},
 			WriteRole:   rest.Admin,
-			NewestFirst: true, NoFinalizers: true,
+			NewestFirst: true, NoFinalizers: true, WriteOnLeader: true,
 			Columns: []meta.Column{{Name: "PHASE", JSONPath: "{.status.phase}"}, {Name: "SNAPSHOT", JSONPath: "{.spec.snapshot}"}, messageColumn},
 		},
 		GenerateName: func(c *restoreChange) (string, error) {

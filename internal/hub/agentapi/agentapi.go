@@ -42,6 +42,8 @@ type Config struct {
 	Logger  *slog.Logger
 	// Metrics, if set, records HTTP request metrics.
 	Metrics *rest.Metrics
+	// Leader is as in [rest.Config].
+	Leader http.RoundTripper
 	// Registry, if set, receives the agent API's metrics.
 	Registry prometheus.Registerer
 	// Audit, if set, records rejected credential requests. It must not block.
@@ -76,7 +78,7 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 		return nil, err
 	}
 	s.api = rest.New(mux, rest.Config{
-		Title: "Freehold Hub: agents", Version: c.Version, Prefixes: []string{Prefix}, Logger: c.Logger, Metrics: c.Metrics,
+		Title: "Freehold Hub: agents", Version: c.Version, Prefixes: []string{Prefix}, Logger: c.Logger, Metrics: c.Metrics, Leader: c.Leader,
 		Envelope: problem.Envelope, Problem: toProblem, CorrelationHeader: problem.CorrelationHeader,
 		Authenticate: s.authenticate, Authorize: authorize, Caller: caller,
 	})

@@ -22,6 +22,7 @@ type eventsInput struct {
 func (s *service) registerEvents(a *rest.API) {
 	events := routeGroup("Streams").get(eventsPath, "watch-streams", "List or watch stream events")
 	events.Description = watch.Description
+	events.AnyReplica = true
 	rest.Register(a, events, s.events)
 	const event = "StreamEvent"
 	schemas := a.OpenAPI().Components.Schemas

@@ -93,7 +93,7 @@ func (a *API) registerAuth(api *rest.API) {
 		Description: "The session's token is also set as a cookie for browsers."}, a.login)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/logout", ID: "logout", Tags: []string{"Auth"}, Access: rest.View,
 		Summary: "End the session"}, a.logout)
-	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View,
+	rest.Register(api, rest.Operation{Method: http.MethodGet, Path: "/api/v1/auth/whoami", ID: "whoami", Tags: []string{"Auth"}, Access: rest.View, AnyReplica: true,
 		Summary: "Get the authenticated user"}, a.whoami)
 	rest.Register(api, rest.Operation{Method: http.MethodPost, Path: "/api/v1/auth/password", ID: "change-password", Tags: []string{"Auth"}, Access: rest.View,
 		MaxBody: maxCredentialsBody, Summary: "Change the authenticated user's password",

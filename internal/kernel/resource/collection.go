@@ -58,11 +58,11 @@ func (c *collection) operation(method, path, verb, noun string) rest.Operation {
 		noun = c.Parent.Singular + "-" + noun
 	}
 	op := rest.Operation{
-		Method: method, Path: path, ID: verb + "-" + noun, Access: c.readRole(),
+		Method: method, Path: path, ID: verb + "-" + noun, Access: c.readRole(), AnyReplica: true,
 		Summary: capitalize(verb) + " " + words(noun), Tags: []string{capitalize(words(c.Plural))},
 	}
 	if method != http.MethodGet {
-		op.Access = c.writeRole()
+		op.Access, op.AnyReplica = c.writeRole(), !c.WriteOnLeader
 	}
 	return op
 }

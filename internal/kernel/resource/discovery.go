@@ -31,13 +31,13 @@ func (s *server) registerDiscovery() {
 	}
 
 	rest.Register(s.api, rest.Operation{
-		Method: http.MethodGet, Path: meta.DiscoveryPath, ID: "list-api-resources", Access: rest.View,
+		Method: http.MethodGet, Path: meta.DiscoveryPath, ID: "list-api-resources", Access: rest.View, AnyReplica: true,
 		Summary: "List the resource kinds", Tags: []string{"Discovery"},
 	}, func(context.Context, *struct{}) (*Response[meta.APIResourceList], error) {
 		return &Response[meta.APIResourceList]{list}, nil
 	})
 	rest.Register(s.api, rest.Operation{
-		Method: http.MethodGet, Path: meta.DiscoveryPath + "/{name}/schema", ID: "get-api-resource-schema", Access: rest.View,
+		Method: http.MethodGet, Path: meta.DiscoveryPath + "/{name}/schema", ID: "get-api-resource-schema", Access: rest.View, AnyReplica: true,
 		Summary: "Get the JSON Schema of a kind", Tags: []string{"Discovery"},
 	}, func(_ context.Context, in *schemaInput) (*Response[any], error) {
 		schema, ok := schemas[in.Plural]

@@ -45,6 +45,8 @@ type Info struct {
 	ReadRole, WriteRole rest.Access
 	// RevealRole is the role that is exempt from [Definition.Redact]. By default, none is.
 	RevealRole rest.Access
+	// WriteOnLeader sends writes to the leader among replicas, for hooks that need its state.
+	WriteOnLeader bool
 	// NewestFirst orders lists by creation instead of by name.
 	NewestFirst bool
 	// DeleteFlags maps extra boolean query parameters of DELETE to their descriptions.

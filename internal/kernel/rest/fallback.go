@@ -44,7 +44,7 @@ func canonical(p string) bool {
 }
 
 func (a *API) fallbackRoute(path string) *route {
-	return a.route(Operation{ID: "unknown", Access: a.config.FallbackAccess, Path: path})
+	return a.route(Operation{ID: "unknown", Access: a.config.FallbackAccess, Path: path, AnyReplica: true})
 }
 
 func (a *API) notFound(w *response, r *http.Request) {

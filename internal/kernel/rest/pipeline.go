@@ -44,6 +44,8 @@ type request struct {
 	failure error
 	// onRejected, if set, is called before an error response is sent.
 	onRejected func(*Problem)
+	// forwarded is set if the leader served the request.
+	forwarded bool
 	// audited is set by MarkAudited.
 	audited atomic.Bool
 }
@@ -187,6 +189,10 @@ func (a *API) serve(rt *route, w http.ResponseWriter, r *http.Request, next func
 			return
 		}
 	}
+	if a.config.Leader != nil && !rt.op.AnyReplica {
+		a.forward(rt, rw, r)
+		return
+	}
 	if err := rt.checkDryRun(r); err != nil {
 		a.fail(rw, r, err)
 		return
@@ -298,6 +304,8 @@ func (a *API) handlePanic(w *response, r *http.Request, reason any) (abort bool)
 func (a *API) log(rt *route, w *response, r *http.Request, req *request, elapsed time.Duration) {
 	level := slog.LevelInfo
 	switch {
+	case req.forwarded:
+		level = slog.LevelDebug
 	case req.caller == "" && w.status >= 400 && r.Context().Err() != nil:
 		level = slog.LevelDebug // a flood of abandoned requests must not queue up behind the log
 	case w.status == http.StatusServiceUnavailable && req.failure == nil:

@@ -74,6 +74,9 @@ type Config struct {
 	// OnAccepted is called after every successful mutation, unless the handler called
 	// [MarkAudited]. It must not block.
 	OnAccepted func(Mutation)
+	// Leader, if set, receives the authorized requests of every operation that is not marked
+	// [Operation].AnyReplica. It must set the scheme and host of their URLs.
+	Leader http.RoundTripper
 	// Document, if set, is another API whose OpenAPI document this one shares.
 	Document *API
 	// SecuritySchemes are documented for non-public operations. The default is a bearer token, with
@@ -105,6 +108,8 @@ type Operation struct {
 	Hidden bool
 	// Quiet logs successful requests at debug level, like reads.
 	Quiet bool
+	// AnyReplica marks an operation that needs no state outside the store; see [Config].Leader.
+	AnyReplica bool
 	// MaxDuration extends the time limit of 50 seconds for a slow operation.
 	MaxDuration time.Duration
 }

@@ -42,12 +42,12 @@ func Register(api *rest.API, config Config) {
 	s := &server{Config: config, index: newIndex(config.Sources)}
 	tags := []string{"Summaries"}
 	rest.Register(api, rest.Operation{
-		Method: http.MethodGet, Path: meta.SummariesPath, ID: "list-summaries", Access: rest.View, Tags: tags,
+		Method: http.MethodGet, Path: meta.SummariesPath, ID: "list-summaries", Access: rest.View, AnyReplica: true, Tags: tags,
 		Summary:     "Search objects of all kinds",
 		Description: "Returns the health of each object and its cause. Kinds that the caller may not read are omitted.",
 	}, s.list)
 	rest.Register(api, rest.Operation{
-		Method: http.MethodGet, Path: meta.SummariesPath + "/events", ID: "watch-summaries", Access: rest.View, Tags: tags,
+		Method: http.MethodGet, Path: meta.SummariesPath + "/events", ID: "watch-summaries", Access: rest.View, AnyReplica: true, Tags: tags,
 		Summary: "Wait for changes to objects of any kind", Produces: "application/json",
 		Description: `Streams a line such as {"resourceVersion":42} after changes, and an empty line every 5 seconds otherwise.`,
 	}, s.watch)

@@ -30,7 +30,7 @@ type listOutput struct {
 // Register adds GET /api/v1/audit.
 func Register(a *rest.API, s store.Store) {
 	rest.Register(a, rest.Operation{
-		Method: http.MethodGet, Path: "/api/v1/audit", ID: "list-audit", Access: rest.Admin, Tags: []string{"Audit"},
+		Method: http.MethodGet, Path: "/api/v1/audit", ID: "list-audit", Access: rest.Admin, AnyReplica: true, Tags: []string{"Audit"},
 		Summary: "List audit entries",
 		Description: "Lists up to 10000 matching entries, newest first; use until to reach older ones. Accepted changes are " +
 			"recorded atomically with the change. Rejected requests are recorded asynchronously, on a best-effort basis.",
