@@ -73,8 +73,13 @@ type Config struct {
 	MaxParallel int
 	// BackoffMin and BackoffMax bound the retry delay after a failed run (defaults 10s and 5m).
 	BackoffMin, BackoffMax time.Duration
-	// KeepStates and KeepRuns are the numbers of state versions and run directories retained per
-	// tenant (defaults 50 and 10).
+	// Replica names this server and its Dir among those that share Store. If it is set, call
+	// [Service.Lead] before starting runs.
+	Replica string
+	// Lease is how long the other replicas wait for a run whose owner is unresponsive (default 30s).
+	Lease time.Duration
+	// KeepStates and KeepRuns are the numbers of state versions and of logs retained per tenant
+	// (defaults 50 and 10).
 	KeepStates, KeepRuns int
 	Now                  func() time.Time
 }
@@ -102,6 +107,7 @@ func (c *Config) setDefaults() error {
 	}
 	c.Deadline = positiveOr(c.Deadline, 30*time.Minute)
 	c.Grace = positiveOr(c.Grace, time.Minute)
+	c.Lease = positiveOr(c.Lease, 30*time.Second)
 	c.BackoffMin = positiveOr(c.BackoffMin, 10*time.Second)
 	c.BackoffMax = positiveOr(c.BackoffMax, 5*time.Minute)
 	c.MaxParallel = positiveOr(c.MaxParallel, max(8, 2*runtime.NumCPU()))

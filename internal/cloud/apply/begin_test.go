@@ -74,7 +74,6 @@ func TestQueuedApplyVisibleDuringStart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer log.Close()
 	calls := 0
 	w.setHook(func() {
 		if rec := d.record(); rec.Last != nil {
@@ -84,8 +83,8 @@ func TestQueuedApplyVisibleDuringStart(t *testing.T) {
 		if a, err := d.Apply(t.Context(), "prod", id); err != nil || a.FinishedAt != nil {
 			t.Errorf("call %d: %+v, %v", calls, a, err)
 		}
-		if done, err := log.finished(t.Context()); err != nil || done {
-			t.Errorf("call %d: log finished = %v, %v", calls, done, err)
+		if _, err := log.read(t.Context()); err != nil {
+			t.Errorf("call %d: read the log: %v", calls, err)
 		}
 	})
 	last := d.apply(spec)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -106,30 +107,46 @@ func pruneApplies(tx store.Tx, rec *Record, keep int) error {
 	return nil
 }
 
-// publishProgress copies a run's progress to its apply whenever it has changed, at most once per
-// progressInterval, until ctx is done.
-func (s *Service) publishProgress(ctx context.Context, uid string, run Run) {
+// publish copies a run's progress and log to the store once per progressInterval, until ctx is done.
+// On a replica, it also renews the run's lease and passes on the leader's requests to stop.
+func (s *Service) publish(ctx context.Context, uid string, run Run) {
 	tick := time.NewTicker(progressInterval)
 	defer tick.Stop()
-	var published time.Time
+	dir := s.dir(uid)
+	interrupt := sync.OnceValue(func() error { return dir.Interrupt(run.ID) })
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-tick.C:
 		}
-		p, err := s.dir(uid).Progress(run.ID)
-		if err != nil || p.Updated.Equal(published) {
-			continue
-		}
-		err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
-			if rec.Run == nil || rec.Run.ID != run.ID {
+		progress, progressErr := dir.Progress(run.ID)
+		lease := s.newLease()
+		var owned, stop bool
+		err := s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+			if owned = rec.Run != nil && rec.Run.ID == run.ID; !owned {
 				return nil
 			}
-			return putApply(tx, rec, runningApply(run, p))
+			stop = rec.Run.Interrupt || rec.Hold != nil && rec.Hold.Run == run.ID
+			logged := rec.Run.Logged
+			err := errors.Join(renewLease(tx, uid, lease), s.appendLog(tx, rec))
+			if rec.Run.Logged != logged {
+				err = errors.Join(err, rec.Write(tx))
+			}
+			if progressErr == nil {
+				err = errors.Join(err, putApply(tx, rec, runningApply(run, progress)))
+			}
+			return err
 		})
-		if err == nil { // Otherwise the next tick retries.
-			published = p.Updated
+		switch {
+		case err != nil || lease == nil: // The next tick retries.
+		case !owned:
+			_ = dir.Renew(run.ID, 0)
+		default:
+			_ = dir.Renew(run.ID, lease.Expires) // If this keeps failing, the run stops.
+			if stop {
+				_ = interrupt()
+			}
 		}
 	}
 }

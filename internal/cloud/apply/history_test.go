@@ -98,7 +98,7 @@ func TestProgressIsThrottled(t *testing.T) {
 			return n
 		}
 		before := revision()
-		go d.publishProgress(t.Context(), d.tenant.UID, *d.record().Run)
+		go d.publish(t.Context(), d.tenant.UID, *d.record().Run)
 		for i := 1; i <= 100; i++ {
 			progress := fmt.Sprintf(`{"plan":{"add":%d},"updated":%q}`, i, time.Now().Format(time.RFC3339Nano))
 			d.writeFile(d.tenant.UID, "runs/run-1/progress.json", progress)

@@ -7,7 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
+	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -17,21 +19,69 @@ import (
 // ErrNoLog means that the apply's log has been pruned.
 var ErrNoLog = errors.New("the log is no longer available")
 
-const logPollInterval = 100 * time.Millisecond
+const (
+	// logTable holds whole lines of text, keyed by run ID, in rows of about logRowBytes.
+	logTable    = "apply-logs"
+	logRowBytes = 64 << 10
+
+	logPollInterval = 250 * time.Millisecond
+)
+
+// appendLog copies the new output of rec.Run from its file to the store. The caller must write rec.
+func (s *Service) appendLog(tx store.Tx, rec *Record) error {
+	f, err := os.Open(s.dir(rec.UID).Log(rec.Run.ID))
+	if errors.Is(err, os.ErrNotExist) {
+		return nil // No output yet, or the run is remote.
+	}
+	if err != nil {
+		return err
+	}
+	defer f.Close() //nolint:errcheck // read-only
+	reader := bufio.NewReader(io.NewSectionReader(f, rec.Run.Logged, math.MaxInt64-rec.Run.Logged))
+	var row []byte
+	for {
+		line, err := reader.ReadBytes('\n')
+		if err == nil {
+			rec.Run.Logged += int64(len(line))
+			if text := tofu.LogText(line); text != "" {
+				row = append(append(row, text...), '\n')
+			}
+		}
+		if len(row) >= logRowBytes || err != nil && len(row) > 0 {
+			if _, err := tx.Append(logTable, rec.Run.ID, row); err != nil {
+				return err
+			}
+			row = nil
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// pruneLogs deletes all but the tenant's newest keep logs. The caller must write rec.
+func pruneLogs(tx store.Tx, rec *Record, keep int) error {
+	for ; len(rec.Logs) > keep; rec.Logs = rec.Logs[1:] {
+		if err := tx.Trim(logTable, rec.Logs[0], math.MaxInt64); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // Log follows the OpenTofu output of an apply.
 type Log struct {
-	service *Service
+	store   store.Store
 	uid, id string
-	path    string
-	file    *os.File
-	reader  *bufio.Reader
-	partial []byte
-	done    bool
+	// after is the ID of the last row that was returned.
+	after int64
 }
 
-// Log opens an apply's log, which the caller must close. It returns store.ErrNotFound if the tenant
-// or apply does not exist, and ErrNoLog if the log has been pruned.
+// Log returns an apply's log. It returns store.ErrNotFound if the tenant or apply does not exist, and
+// ErrNoLog if the log has been pruned.
 func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 	a, err := s.Apply(ctx, tenant, id)
 	if err != nil {
@@ -45,95 +95,45 @@ func (s *Service) Log(ctx context.Context, tenant, id string) (*Log, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &Log{service: s, uid: rec.UID, id: id, path: s.dir(rec.UID).Log(id)}
-	if err := l.open(); err != nil {
-		return nil, err
-	}
-	if l.done = a.FinishedAt != nil; l.done && l.file == nil {
+	if a.FinishedAt != nil && !slices.Contains(rec.Logs, id) {
 		return nil, fmt.Errorf("apply %s: %w: only the last %d logs are retained", id, ErrNoLog, s.KeepRuns)
 	}
-	return l, nil
-}
-
-func (l *Log) open() error {
-	f, err := os.Open(l.path)
-	if errors.Is(err, os.ErrNotExist) {
-		return nil // No output yet.
-	}
-	if err != nil {
-		return err
-	}
-	l.file, l.reader = f, bufio.NewReader(f)
-	return nil
-}
-
-// Close closes the log file.
-func (l *Log) Close() error {
-	if l.file == nil {
-		return nil
-	}
-	return l.file.Close()
+	return &Log{store: s.Store, uid: rec.UID, id: id}, nil
 }
 
 // Next blocks until more lines are available. It returns io.EOF once the apply has finished and all
 // lines have been read.
 func (l *Log) Next(ctx context.Context) ([][]byte, error) {
-	tick := time.NewTicker(logPollInterval)
-	defer tick.Stop()
 	for {
-		lines, err := l.read()
-		if err != nil || len(lines) > 0 {
+		lines, err := l.read(ctx)
+		// A stream cannot report an outage, and would look complete.
+		if err != nil && !errors.Is(err, store.ErrUnavailable) || len(lines) > 0 {
 			return lines, err
-		}
-		if l.done {
-			return nil, io.EOF
-		}
-		if l.done, err = l.finished(ctx); err != nil {
-			return nil, err
-		}
-		if l.done {
-			continue // Read the final lines.
 		}
 		select {
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-tick.C:
+		case <-time.After(logPollInterval):
 		}
 	}
 }
 
-// maxLines limits the lines returned by one call to Next.
-const maxLines = 500
-
-func (l *Log) read() ([][]byte, error) {
-	if l.file == nil {
-		if err := l.open(); err != nil || l.file == nil {
-			return nil, err
-		}
-	}
-	var lines [][]byte
-	for len(lines) < maxLines {
-		part, err := l.reader.ReadBytes('\n')
-		l.partial = append(l.partial, part...)
-		if errors.Is(err, io.EOF) {
-			break
-		}
+// read is like Next but does not block.
+func (l *Log) read(ctx context.Context) (lines [][]byte, err error) {
+	err = l.store.View(ctx, func(r store.Reader) error {
+		rows, err := r.Scan(logTable, store.Scan{Key: l.id, After: l.after, Limit: 1})
 		if err != nil {
-			return nil, err
+			return err
 		}
-		if text := tofu.LogText(l.partial); text != "" {
-			lines = append(lines, bytes.Split([]byte(text), []byte("\n"))...)
+		if len(rows) > 0 {
+			l.after, lines = rows[0].ID, bytes.Split(bytes.TrimSuffix(rows[0].Data, []byte("\n")), []byte("\n"))
+			return nil
 		}
-		l.partial = l.partial[:0]
-	}
-	return lines, nil
-}
-
-// finished reports whether the apply is neither queued nor running.
-func (l *Log) finished(ctx context.Context) (bool, error) {
-	rec, err := l.service.Record(ctx, l.uid)
-	if err != nil {
-		return false, err
-	}
-	return (rec.Queued == nil || rec.Queued.ID != l.id) && (rec.Run == nil || rec.Run.ID != l.id), nil
+		rec, err := ReadRecord(r, l.uid)
+		if err == nil && (rec.Queued == nil || rec.Queued.ID != l.id) && (rec.Run == nil || rec.Run.ID != l.id) {
+			return io.EOF
+		}
+		return err
+	})
+	return lines, err
 }

@@ -76,6 +76,17 @@ func (s *Service) dequeueLocked(tenant string) {
 	s.expiry[tenant] = time.AfterFunc(startTimeout, func() { s.expireQueued(tenant) })
 }
 
+// clearQueue empties the queue in memory, and leaves the queued applies to the next leader.
+func (s *Service) clearQueue() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, timer := range s.expiry {
+		timer.Stop()
+	}
+	clear(s.expiry)
+	s.waiting = nil
+}
+
 // expireQueued deletes the tenant's queued apply unless the tenant has rejoined the queue.
 func (s *Service) expireQueued(tenant string) {
 	if !s.track() {

@@ -52,6 +52,10 @@ type Record struct {
 	Queued *QueuedRun `json:"queued,omitempty"`
 	// Run is the run that is active or not yet settled.
 	Run *Run `json:"run,omitempty"`
+	// Owner is the [Config.Replica] that started the latest run.
+	Owner string `json:"owner,omitempty"`
+	// Logs lists the finished runs whose logs are stored, oldest first.
+	Logs []string `json:"logs,omitempty"`
 	// Last is the result of the most recent finished run.
 	Last *RunResult `json:"last,omitempty"`
 	// Failures counts consecutive failed runs. The next attempt is due at RetryAt.
@@ -125,6 +129,10 @@ type Run struct {
 	Started    time.Time     `json:"started"`
 	Deadline   time.Time     `json:"deadline"`
 	Grace      time.Duration `json:"grace"`
+	// Logged is the number of bytes of the log file that have been stored.
+	Logged int64 `json:"logged,omitempty"`
+	// Interrupt asks the owner to interrupt the run.
+	Interrupt bool `json:"interrupt,omitempty"`
 	// Approval is the approval in effect when the run started.
 	Approval *cloudv1.Approval `json:"approval,omitempty"`
 }

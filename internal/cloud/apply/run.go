@@ -84,7 +84,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 	}
 	req := tofu.Request{
 		Tenant: spec.Tenant, Tofu: s.Tofu.Path, Template: s.template, Stages: spec.Stages, Guard: spec.Guard,
-		Credential: credential, Deadline: run.Deadline, Grace: run.Grace,
+		Credential: credential, Deadline: run.Deadline, Grace: run.Grace, Lease: s.newLease(),
 	}
 	err = s.withRecord(ctx, spec.UID, func(tx store.Tx, rec *Record) (err error) {
 		if rec.Run != nil {
@@ -113,7 +113,7 @@ func (s *Service) begin(ctx context.Context, spec Spec) (*Run, error) {
 			run.ID = rec.Queued.ID
 		}
 		rec.Tenant, rec.Run, rec.Lock = spec.Tenant, run, reservedLock(run)
-		rec.Queued, rec.Hold = nil, nil
+		rec.Owner, rec.Queued, rec.Hold = s.Replica, nil, nil
 		run.Touched = slices.DeleteFunc(slices.Clone(spec.Slots), func(s string) bool { return slices.Contains(rec.Touched, s) })
 		rec.Touch(spec.Slots)
 		return errors.Join(putApply(tx, rec, runningApply(*run, tofu.Progress{})), rec.Write(tx))
@@ -149,14 +149,14 @@ func (s *Service) monitor(uid, tenant string, run Run) {
 		defer s.release(uid)
 		ctx, stop := context.WithCancel(s.ctx)
 		defer stop()
-		s.wg.Go(func() { s.publishProgress(ctx, uid, run) })
+		s.wg.Go(func() { s.publish(ctx, uid, run) })
 		err := s.dir(uid).Wait(s.ctx, run.Deadline, run.Grace)
 		if s.ctx.Err() != nil {
 			return // The next server process adopts the run.
 		}
 		if err == nil {
 			// After a panic, the controller settles the run and reports it.
-			err = panics.Catch(func() error { return s.settle(s.ctx, uid, nil) })
+			err = panics.Catch(func() error { return s.settleOwn(uid, run.ID) })
 		}
 		if err != nil && s.ctx.Err() == nil {
 			s.Logger.Error("failed to settle run; will retry", "tenant", tenant, "run", run.ID, "error", err)
@@ -165,7 +165,7 @@ func (s *Service) monitor(uid, tenant string, run Run) {
 }
 
 // Settle records the result of a run that exited while it was not being monitored, if there is one.
-// It returns ErrRunning if a run is still active.
+// It returns ErrRunning if a run is still active, or if it is remote and its lease has not expired.
 func (s *Service) Settle(ctx context.Context, uid, tenant string) error {
 	if err := s.acquire(uid, tenant, true); err != nil {
 		return err
@@ -178,13 +178,28 @@ func (s *Service) Settle(ctx context.Context, uid, tenant string) error {
 	if busy {
 		return ErrRunning
 	}
-	return s.settle(ctx, uid, nil)
+	var abandoned *tofu.Outcome
+	err = s.Store.View(ctx, func(r store.Reader) error {
+		rec, err := ReadRecord(r, uid)
+		if err != nil || rec.Run == nil || !s.isRemote(rec) {
+			return err
+		}
+		abandoned = &tofu.Outcome{
+			Result: tofu.Killed, Finished: s.Now(),
+			Error: &tofu.Failure{Summary: fmt.Sprintf("Replica %s stopped responding; the run will be retried", rec.Owner)},
+		}
+		return s.checkAbandoned(r, rec)
+	})
+	if err != nil {
+		return err
+	}
+	return s.settle(ctx, uid, abandoned)
 }
 
 // settle recovers the states that an exited run left behind, and records its outcome and the new
-// projection. It is idempotent, so it can be repeated after a crash. notStarted, if set, is the
-// outcome of a run that has no process.
-func (s *Service) settle(ctx context.Context, uid string, notStarted *tofu.Outcome) error {
+// projection. It is idempotent, so it can be repeated after a crash. known, if set, is the
+// outcome of a run that has no process on this machine.
+func (s *Service) settle(ctx context.Context, uid string, known *tofu.Outcome) error {
 	rec, err := s.Record(ctx, uid)
 	if err != nil || rec.Run == nil {
 		return err
@@ -195,8 +210,8 @@ func (s *Service) settle(ctx context.Context, uid string, notStarted *tofu.Outco
 	}
 	dir := s.dir(uid)
 	outcome, err := dir.Outcome(run.ID)
-	if notStarted != nil {
-		outcome, err = *notStarted, nil
+	if known != nil {
+		outcome, err = *known, nil
 	} else if errors.Is(err, tofu.ErrNoOutcome) {
 		outcome, err = s.killedOutcome(dir, run), nil
 	}
@@ -231,6 +246,15 @@ func (s *Service) settle(ctx context.Context, uid string, notStarted *tofu.Outco
 		if rec.Run == nil || rec.Run.ID != run.ID {
 			return nil
 		}
+		if s.isRemote(rec) {
+			if err := s.checkAbandoned(tx, rec); err != nil {
+				return err
+			}
+		}
+		rec.Logs = append(rec.Logs, run.ID)
+		if err := errors.Join(s.appendLog(tx, rec), pruneLogs(tx, rec, s.KeepRuns)); err != nil {
+			return err
+		}
 		switch {
 		case projected != nil:
 			rec.setProjection(projected)
@@ -250,6 +274,7 @@ func (s *Service) settle(ctx context.Context, uid string, notStarted *tofu.Outco
 	if err != nil {
 		return err
 	}
+	s.leases.Delete(uid)
 	s.Logger.InfoContext(ctx, "apply finished", "tenant", rec.Tenant, "run", run.ID, "result", outcome.Result, "error", errorMessage(outcome))
 	return dir.Prune(s.KeepRuns)
 }
@@ -336,6 +361,9 @@ func (s *Service) recoverStates(ctx context.Context, uid, tenant string) error {
 		err := l.Err
 		if err == nil {
 			err = s.withRecord(ctx, uid, func(tx store.Tx, rec *Record) error {
+				if s.isRemote(rec) {
+					return fmt.Errorf("%w: replica %s has applied the tenant since", ErrStateConflict, rec.Owner)
+				}
 				rec.Tenant = tenant
 				by := "leftover"
 				if rec.Run != nil {
@@ -378,11 +406,20 @@ func (s *Service) Interrupt(ctx context.Context, uid string) error {
 	if err != nil || rec.Run == nil {
 		return err
 	}
-	return s.dir(uid).Interrupt(rec.Run.ID)
+	if !s.isRemote(rec) {
+		return s.dir(uid).Interrupt(rec.Run.ID)
+	}
+	return s.withRecord(ctx, uid, func(tx store.Tx, current *Record) error {
+		if current.Run == nil || current.Run.ID != rec.Run.ID || current.Run.Interrupt {
+			return nil
+		}
+		current.Run.Interrupt = true
+		return current.Write(tx)
+	})
 }
 
 // Erase deletes a tenant's working directory, state, key, record, applies and cached secrets. It is
-// idempotent, and returns ErrRunning while a run is active.
+// idempotent, and returns ErrRunning while a run is active on this machine.
 func (s *Service) Erase(ctx context.Context, uid string) error {
 	if s.IsActive(uid) {
 		return ErrRunning
@@ -408,7 +445,7 @@ func (s *Service) Erase(ctx context.Context, uid string) error {
 				return err
 			}
 		}
-		return errors.Join(pruneApplies(tx, rec, 0), tx.Trim(versionTable, uid, math.MaxInt64))
+		return errors.Join(pruneApplies(tx, rec, 0), pruneLogs(tx, rec, 0), tx.Trim(versionTable, uid, math.MaxInt64))
 	})
 }
 

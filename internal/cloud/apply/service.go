@@ -42,6 +42,7 @@ type Service struct {
 
 	readers sync.Map // SHA-256 of a password → readGrant
 	secrets sync.Map // UID → *talos.Secrets
+	leases  sync.Map // UID → *lease.Observer of a remote run
 	pulls   singleflight.Group
 
 	mu      sync.Mutex
@@ -199,11 +200,10 @@ func (s *Service) activeUIDs() []string {
 
 func (s *Service) dir(uid string) tofu.Dir { return tofu.Dir(filepath.Join(s.Dir, uid)) }
 
-// adopt resumes the work of the previous server process and removes orphaned directories.
-func (s *Service) adopt(ctx context.Context) error {
-	known := map[string]bool{}
-	var pending []*Record
-	err := s.Store.View(ctx, func(r store.Reader) error {
+// readPending returns the set of UIDs that have stored data, and the records with unfinished work.
+func (s *Service) readPending(ctx context.Context) (known map[string]bool, pending []*Record, err error) {
+	known = map[string]bool{}
+	err = s.Store.View(ctx, func(r store.Reader) error {
 		infos, err := r.Blobs(blobPrefix)
 		if err != nil {
 			return err
@@ -227,6 +227,12 @@ func (s *Service) adopt(ctx context.Context) error {
 		}
 		return nil
 	})
+	return known, pending, err
+}
+
+// adopt resumes the work of the previous server process and removes orphaned directories.
+func (s *Service) adopt(ctx context.Context) error {
+	known, pending, err := s.readPending(ctx)
 	if err != nil {
 		return err
 	}
@@ -239,10 +245,15 @@ func (s *Service) adopt(ctx context.Context) error {
 }
 
 // adoptTenant migrates the tenant's history and monitors its run if that is still active. The
-// controller settles a run that has exited, and queues an apply again if it is still needed.
+// controller settles a run that has exited, unless a replica owns it, and queues an apply again if it
+// is still needed.
 func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
 	err := s.withRecord(ctx, rec.UID, func(tx store.Tx, rec *Record) error {
-		if err := errors.Join(migrateHistory(tx, rec), dropQueued(tx, rec)); err != nil || rec.Run == nil {
+		err := migrateHistory(tx, rec)
+		if s.Replica == "" { // Otherwise the queue is the leader's.
+			err = errors.Join(err, dropQueued(tx, rec))
+		}
+		if err != nil || rec.Run == nil {
 			return err
 		}
 		// A run started by an earlier release has no apply object yet.
@@ -251,11 +262,11 @@ func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
 		}
 		return putApply(tx, rec, runningApply(*rec.Run, tofu.Progress{}))
 	})
-	if err != nil || rec.Run == nil {
+	if err != nil || rec.Run == nil || s.isRemote(rec) {
 		return err
 	}
 	busy, err := s.dir(rec.UID).Busy()
-	if busy && s.acquire(rec.UID, rec.Tenant, true) == nil {
+	if (busy || rec.Owner != "") && s.acquire(rec.UID, rec.Tenant, true) == nil {
 		s.Logger.InfoContext(ctx, "adopted running apply", "tenant", rec.Tenant, "run", rec.Run.ID)
 		s.monitor(rec.UID, rec.Tenant, *rec.Run)
 	}
@@ -264,7 +275,7 @@ func (s *Service) adoptTenant(ctx context.Context, rec *Record) error {
 
 // removeOrphans removes the directories of unknown tenants, unless they contain leftover states. A
 // directory is created after its record and removed before it, so directories without any records
-// at all mean ErrDatabaseLost.
+// at all mean ErrDatabaseLost, unless another replica may have erased the tenants.
 func (s *Service) removeOrphans(known map[string]bool) error {
 	entries, err := os.ReadDir(s.Dir)
 	if err != nil {
@@ -276,7 +287,7 @@ func (s *Service) removeOrphans(known map[string]bool) error {
 			orphans = append(orphans, e.Name())
 		}
 	}
-	if len(known) == 0 && len(orphans) > 0 {
+	if len(known) == 0 && len(orphans) > 0 && s.Replica == "" {
 		return fmt.Errorf("%w: %s has working directories for %d tenants, but the database has none: restore the database from a backup, or move the directory away to start over",
 			ErrDatabaseLost, s.Dir, len(orphans))
 	}

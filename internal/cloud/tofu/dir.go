@@ -19,7 +19,7 @@ import (
 //	run.lock      held by every process of the active run
 //	work/         main.tf.json, .terraform, the saved plan, errored.tfstate
 //	s/            sockets of the providers
-//	runs/<run>/   progress.json, log.jsonl, outcome.json, supervisor.json, spool/<serial>.tfstate
+//	runs/<run>/   progress.json, log.jsonl, outcome.json, supervisor.json, lease.json, spool/<serial>.tfstate
 type Dir string
 
 // socketDir is addressed by relative paths, because an absolute one can be too long for a socket.

@@ -211,6 +211,13 @@ func (p *proxy) deliver(ctx context.Context) error {
 	}
 }
 
+// uploaded reports whether the server has every state. It returns an error if it never will.
+func (p *proxy) uploaded() (bool, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.pending) == 0, p.rejected
+}
+
 // errRejected is a permanent upload failure.
 var errRejected = errors.New("the server rejected the state")
 

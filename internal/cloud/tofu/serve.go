@@ -57,10 +57,10 @@ type reattachAddr struct{ Network, String string }
 func serve(ctx context.Context, providers Providers, run *Request) (*providerServers, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	s := &providerServers{}
-	s.stop = func() {
+	s.stop = sync.OnceFunc(func() {
 		cancel()
 		s.wait()
-	}
+	})
 	configs := map[string]reattachConfig{}
 	for source, factory := range providers {
 		ready, closed := make(chan *plugin.ReattachConfig), make(chan struct{})

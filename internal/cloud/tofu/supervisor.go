@@ -86,7 +86,7 @@ type supervisor struct {
 }
 
 // main runs the stages and writes the outcome. If it returns an error, no outcome was written.
-func (s *supervisor) main(ctx context.Context, signals <-chan os.Signal) error {
+func (s *supervisor) main(ctx context.Context, signals chan os.Signal) error {
 	s.started = time.Now()
 	s.redact.known = append(cloudSecrets(), s.req.Passphrase, s.req.Credential)
 	if err := s.open(); err != nil {
@@ -112,6 +112,9 @@ func (s *supervisor) main(ctx context.Context, signals <-chan os.Signal) error {
 	var background sync.WaitGroup
 	background.Go(func() { s.proxy.forward(ctx) })
 	background.Go(func() { s.watchdog(ctx, signals) })
+	if s.req.Lease != nil {
+		background.Go(func() { s.guardLease(ctx, signals) })
+	}
 
 	outcome := s.stages(ctx)
 	s.setPhase(PhaseSaving, "")
@@ -183,6 +186,11 @@ func (f failedError) Error() string { return f.String() }
 // stage plans, checks and applies one configuration. It returns the changes that the guard blocked.
 func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, err error) {
 	s.setPhase(PhasePreparing, stage.Name)
+	if s.req.Lease != nil {
+		if err := s.awaitUpload(); err != nil {
+			return nil, err
+		}
+	}
 	config := filepath.Join(s.dir.work(), "main.tf.json")
 	if err := replaceFile(config, stage.Config); err != nil {
 		return nil, err

@@ -51,6 +51,8 @@ type Request struct {
 	// Deadline is when tofu is interrupted. Grace is the time it then has to save its state.
 	Deadline time.Time     `json:"deadline"`
 	Grace    time.Duration `json:"grace"`
+	// Lease is set if the server has replicas.
+	Lease *Lease `json:"lease,omitempty"`
 }
 
 // Stage is one plan and its apply. Stages run in order until one fails; the state is durable between them.

@@ -91,15 +91,15 @@ type (
 func (s *service) registerApplies(a *rest.API) {
 	const all, one = tenantPath + "/applies", tenantPath + "/applies/{id}"
 	rest.Register(a, rest.Operation{
-		Method: http.MethodGet, Path: all, ID: "list-applies", Access: rest.View, Tags: tags,
+		Method: http.MethodGet, Path: all, ID: "list-applies", Access: rest.View, AnyReplica: true, Tags: tags,
 		Summary:     "List a tenant's applies",
 		Description: "Returns the queued or running apply and the last 200 finished ones, newest first.",
 	}, s.list)
 	rest.Register(a, rest.Operation{
-		Method: http.MethodGet, Path: one, ID: "get-apply", Access: rest.View, Tags: tags, Summary: "Get an apply",
+		Method: http.MethodGet, Path: one, ID: "get-apply", Access: rest.View, AnyReplica: true, Tags: tags, Summary: "Get an apply",
 	}, s.get)
 	rest.Register(a, rest.Operation{
-		Method: http.MethodGet, Path: one + "/log", ID: "get-apply-log", Access: rest.View, Tags: tags, Produces: "text/plain",
+		Method: http.MethodGet, Path: one + "/log", ID: "get-apply-log", Access: rest.View, AnyReplica: true, Tags: tags, Produces: "text/plain",
 		Summary:     "Get an apply's log",
 		Description: "Streams OpenTofu's output, with secrets redacted, until the apply finishes. The logs of the last ten applies are kept.",
 	}, s.log)
@@ -136,7 +136,7 @@ func (s *service) log(ctx context.Context, in *applyPath) (*rest.Stream, error) 
 	if err != nil {
 		return nil, problem(err)
 	}
-	return rest.TextStream(l.Next, func() { _ = l.Close() }), nil
+	return rest.TextStream(l.Next, nil), nil
 }
 
 func (s *service) request(ctx context.Context, in *requestInput) (*requestOutput, error) {

@@ -161,16 +161,26 @@ func guard(rec *apply.Record) (g tofu.Guard) {
 // Monitor tends the run in s.Record.Run: it records the outcome of one that has exited, and
 // interrupts one that is no longer worth waiting for.
 func (p *Provisioner) Monitor(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
-	run, uid := s.Record.Run, s.Tenant.UID
-	if !p.Applier.IsActive(uid) {
-		switch err := p.Applier.Settle(ctx, uid, s.Tenant.Name); {
-		case errors.Is(err, apply.ErrRunning):
-			return cluster.Result{After: time.Second}, nil
-		case err != nil:
-			return cluster.NotApplied("NotSettled", err.Error(), 0), err
-		}
-		return cluster.Result{After: cluster.Immediately}, nil
+	if p.Applier.IsActive(s.Tenant.UID) {
+		return p.monitorActive(ctx, s)
 	}
+	err := p.Applier.Settle(ctx, s.Tenant.UID, s.Tenant.Name)
+	if _, unresponsive := errors.AsType[*apply.OwnerError](err); unresponsive {
+		return cluster.NotApplied(reasonApplying, err.Error(), time.Second), nil
+	}
+	switch {
+	case errors.Is(err, apply.ErrRunning): // No wake-up follows a run on another replica.
+		result, err := p.monitorActive(ctx, s)
+		result.After = time.Second
+		return result, err
+	case err != nil:
+		return cluster.NotApplied("NotSettled", err.Error(), 0), err
+	}
+	return cluster.Result{After: cluster.Immediately}, nil
+}
+
+func (p *Provisioner) monitorActive(ctx context.Context, s *cluster.Snapshot) (cluster.Result, error) {
+	run, uid := s.Record.Run, s.Tenant.UID
 	if s.Tenant.Deleting() && !run.Destroy {
 		return cluster.Result{After: 10 * time.Second}, p.Applier.Interrupt(ctx, uid)
 	}

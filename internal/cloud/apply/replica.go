@@ -1,0 +1,99 @@
+package apply
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/kernel/lease"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+// Among replicas, only the leader starts runs, but a run stays with the replica that started it. That
+// owner renews the run's lease, stores its log and settles it, even after it has lost the leadership.
+// The leader abandons a run only when the lease has expired; see [tofu.Lease].
+
+// Lead prepares the service for a term as the leader, which lasts until ctx is done.
+func (s *Service) Lead(ctx context.Context) error {
+	s.secrets.Clear() // Another leader may have restored a state.
+	s.leases.Clear()  // Owners get a full lease to recover from an outage.
+	context.AfterFunc(ctx, s.clearQueue)
+	_, pending, err := s.readPending(ctx)
+	for _, rec := range pending {
+		err = errors.Join(err, s.withRecord(ctx, rec.UID, dropQueued))
+	}
+	return err
+}
+
+// isRemote reports whether another replica started the tenant's latest run.
+func (s *Service) isRemote(rec *Record) bool { return rec.Owner != "" && rec.Owner != s.Replica }
+
+// newLease returns the lease of a run whose next transaction has yet to start, or nil if the service
+// is not a replica.
+func (s *Service) newLease() *tofu.Lease {
+	if s.Replica == "" {
+		return nil
+	}
+	return &tofu.Lease{Duration: s.Lease, Expires: tofu.Uptime() + s.Lease}
+}
+
+func renewLease(tx store.Tx, uid string, l *tofu.Lease) error {
+	if l == nil {
+		return nil
+	}
+	return tx.PutBlob(blobName(uid, "lease"), fmt.Append(nil, l.Expires))
+}
+
+// checkAbandoned returns an error that wraps ErrRunning, unless the lease of a remote run has expired.
+func (s *Service) checkAbandoned(r store.Reader, rec *Record) error {
+	renewal, err := r.Blob(blobName(rec.UID, "lease"))
+	if err != nil && !errors.Is(err, store.ErrNotFound) {
+		return err
+	}
+	observer, _ := s.leases.LoadOrStore(rec.UID, new(lease.Observer))
+	switch age := observer.(*lease.Observer).Age(append([]byte(rec.Run.ID), renewal...)); {
+	case age >= s.Lease:
+		return nil
+	case age >= s.Lease/3:
+		return &OwnerError{Replica: rec.Owner, Lease: s.Lease}
+	}
+	return ErrRunning
+}
+
+// OwnerError means that the replica that owns a run has stopped renewing its lease. It wraps
+// ErrRunning.
+type OwnerError struct {
+	Replica string
+	Lease   time.Duration
+}
+
+func (e *OwnerError) Error() string {
+	return fmt.Sprintf("replica %s, which runs the apply, is not responding; waiting up to %s for its lease to expire", e.Replica, e.Lease)
+}
+
+func (e *OwnerError) Unwrap() error { return ErrRunning }
+
+// settleOwn settles a run of this service. A replica retries, because only the leader has a
+// controller that would, and only the owner has the run's outcome and leftover states.
+func (s *Service) settleOwn(uid, run string) error {
+	deadline := time.Now().Add(s.Lease)
+	for {
+		rec, err := s.Record(s.ctx, uid)
+		if err == nil && rec.Run != nil && rec.Run.ID == run {
+			err = s.settle(s.ctx, uid, nil)
+		}
+		if errors.Is(err, store.ErrUnavailable) {
+			deadline = time.Now().Add(s.Lease)
+		}
+		if err == nil || s.Replica == "" || time.Now().After(deadline) {
+			return err
+		}
+		select {
+		case <-s.ctx.Done():
+			return err
+		case <-time.After(progressInterval):
+		}
+	}
+}
