@@ -24,6 +24,9 @@ const (
 	maxMessages  = 100_000
 	maxBytes     = 30 << 20
 	maxConsumers = 1000
+	// In a cluster, the stream survives the loss of one server.
+	clusterReplicas  = 3
+	codeNotClustered = 10074
 	// ownerKey is the stream metadata key that holds the publishing server's ID.
 	ownerKey = "freehold.dev/plane"
 )
@@ -56,12 +59,18 @@ func openJournal(ctx context.Context, nc *nats.Conn, serverID string) (*journal,
 	}
 	j.stream, err = j.js.Stream(ctx, meta.EventStream)
 	if errors.Is(err, jetstream.ErrStreamNotFound) {
-		j.stream, err = j.js.CreateStream(ctx, jetstream.StreamConfig{
+		config := jetstream.StreamConfig{
 			Name: meta.EventStream, Subjects: []string{meta.EventStream + ".>"},
 			Description: "Ordered change events of a Freehold server",
 			Metadata:    map[string]string{ownerKey: serverID},
-			MaxMsgs:     maxMessages, MaxBytes: maxBytes, MaxConsumers: maxConsumers, AllowDirect: true,
-		})
+			MaxMsgs:     maxMessages, MaxBytes: maxBytes, MaxConsumers: maxConsumers, AllowDirect: true, Replicas: clusterReplicas,
+		}
+		if j.stream, err = j.js.CreateStream(ctx, config); errors.Is(err, &jetstream.APIError{ErrorCode: codeNotClustered}) {
+			config.Replicas = 1
+			j.stream, err = j.js.CreateStream(ctx, config)
+		} else if err != nil {
+			err = fmt.Errorf("%w; in a cluster of fewer than %d servers, create the stream yourself", err, clusterReplicas)
+		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open the stream %q: %w", meta.EventStream, err)
