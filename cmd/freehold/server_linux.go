@@ -78,6 +78,8 @@ Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the 
 	settings.DataDirFlag(f, "data", defaultDataDir, "data directory; it contains secrets")
 	addDatabaseFlags(f)
 	f.String("listen", ":8080", "API listen address")
+	f.String("peer-listen", ":7444", "with --database-url, listen address for requests from other replicas")
+	f.String("peer-address", "", "HOST[:PORT] at which other replicas reach --peer-listen (default: its address, else this machine's first)")
 	settings.PathFlag(f, "tls-cert", "PEM certificate chain; reloaded when the file changes")
 	settings.PathFlag(f, "tls-key", "PEM private key for --tls-cert")
 	f.Bool("plain-http", false, "serve without TLS, for use behind a TLS proxy")

@@ -20,14 +20,10 @@ import (
 
 // buildAPI registers every route.
 func (s *Server) buildAPI(context.Context) error {
-	metrics, err := rest.NewMetrics(s.metrics)
-	if err != nil {
-		return err
-	}
 	mux := http.NewServeMux()
 	users := identityapi.New(s.Identity)
 	config := rest.Config{
-		Title: "Freehold", Version: s.config.Version, Prefixes: []string{"/"}, Logger: s.Logger, Metrics: metrics,
+		Title: "Freehold", Version: s.config.Version, Prefixes: []string{"/"}, Logger: s.Logger, Metrics: s.requests, Leader: s.forwardTo,
 		Description:  "The operator API of Freehold.",
 		Authenticate: s.authenticateRuns(users.Authenticate), Authorize: identityapi.Authorize, Caller: identityapi.Caller,
 		Problem: identityapi.Problem,
@@ -37,27 +33,23 @@ func (s *Server) buildAPI(context.Context) error {
 	resources.Register(api, resource.Config{Store: audited(s.Store), Authorize: identityapi.Authorize})
 	users.Register(api)
 	cloudapi.Register(api, cloudapi.Config{
-		Store: audited(s.Store), Secrets: s.cloud.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
+		Store: audited(s.Store), Secrets: s.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
 		MaxCredentialTTL: s.config.MaxKubeconfigTTL,
 	})
 	cloudapi.RegisterImport(api, &importer.Importer{
-		Store: audited(s.Store), States: s.cloud.applies, Dialer: s.cloud.controllers.Access.Dialer,
-		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers},
+		Store: audited(s.Store), States: s.applies, Dialer: s.cloud.controllers.Access.Dialer,
+		Rules: cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers},
 	})
 	cloudapi.RegisterSnapshotDownload(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
-	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.cloud.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
+	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)
 	summary.Register(api, summary.Config{Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Authorize: identityapi.Authorize})
-	status := system.Config{Version: s.config.Version, OpenTofu: s.cloud.tofu.Version, Metrics: s.metrics, Health: s.health}
-	if s.config.TLSCert == "" {
-		status.Fingerprint = s.fingerprint
-	}
-	system.Register(api, status)
+	system.Register(api, s.status)
 	web.Register(api, identityapi.CookieName)
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.
-	mux.Handle("/api/v1/tenants/{name}/state", s.cloud.applies.StateHandler())
-	mux.Handle("/api/v1/tenants/{name}/state/lock", s.cloud.applies.StateHandler())
+	mux.Handle("/api/v1/tenants/{name}/state", s.applies.StateHandler())
+	mux.Handle("/api/v1/tenants/{name}/state/lock", s.applies.StateHandler())
 	config.Document = api
 	others, err := s.serveHub(mux, config)
 	if err != nil {
@@ -65,9 +57,5 @@ func (s *Server) buildAPI(context.Context) error {
 	}
 	s.API = api
 	s.Handler = api.Handler(others...)
-	if wrap := s.config.Hooks.Middleware; wrap != nil {
-		s.Handler = wrap(s.Handler)
-	}
-	s.apiBuilt.Store(true)
 	return nil
 }

@@ -11,16 +11,12 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
-	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/cloud/tofu"
 )
 
 // cloudPlane holds the components that manage tenants.
 type cloudPlane struct {
-	tofu        tofu.Binary
-	providers   *provider.Registry
-	applies     *apply.Service
 	snapshots   *etcdarchive.Archive
 	controllers *controller.Controllers
 }
@@ -29,20 +25,18 @@ type cloudPlane struct {
 // run that needs longer continues on its own, and the next server adopts it.
 const applyShutdownGrace = 20 * time.Second
 
-func (s *Server) buildCloud(ctx context.Context) (err error) {
-	c := &s.cloud
-	if c.tofu, err = tofu.Find(ctx, s.config.Tofu); err != nil {
-		return err
-	}
-	if c.providers, err = s.config.providers(); err != nil {
-		return err
-	}
-	blobs, err := s.config.blobs()
+// buildApplies starts the service that runs OpenTofu. Every replica has one, because a run outlasts
+// the term of the leader that started it.
+func (s *Server) buildApplies(ctx context.Context) error {
+	binary, err := tofu.Find(ctx, s.config.Tofu)
 	if err != nil {
 		return err
 	}
-	c.snapshots = &etcdarchive.Archive{Blobs: blobs, DeriveKey: s.rootKey.Key}
-	publish := func(ctx context.Context) error { return cloudapi.PublishProviders(ctx, s.Store, c.providers.Objects()) }
+	s.status.OpenTofu = binary.Version
+	if s.providers, err = s.config.providers(); err != nil {
+		return err
+	}
+	publish := func(ctx context.Context) error { return cloudapi.PublishProviders(ctx, s.Store, s.providers.Objects()) }
 	if err := s.writeEventually(ctx, publish); err != nil {
 		return err
 	}
@@ -50,28 +44,52 @@ func (s *Server) buildCloud(ctx context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("locate the freehold binary: %w", err)
 	}
-	c.applies, err = apply.New(ctx, apply.Config{
+	config := apply.Config{
 		Store: s.Store, Dir: s.config.Data.runs(), Root: s.rootKey, Logger: s.Logger, Listen: s.config.Hooks.Listen,
-		Tofu: c.tofu, Mirror: s.config.ProviderMirror, Machines: c.providers, Supervisor: []string{self, "tofu-run"},
-		Deadline: s.config.ApplyDeadline, MaxParallel: s.config.ApplyParallel, ProviderAPI: s.serveRun,
-		Wake: func(tenant string) { s.controllers.Wake(controller.TenantName, tenant) },
-	})
-	if err != nil {
+		Tofu: binary, Mirror: s.config.ProviderMirror, Machines: s.providers, Supervisor: []string{self, "tofu-run"},
+		Deadline: s.config.ApplyDeadline, MaxParallel: s.config.ApplyParallel, ProviderAPI: s.serveRun, Wake: s.wakeTenant,
+	}
+	if s.replica != nil {
+		config.Replica = s.replica.name
+	}
+	if s.applies, err = apply.New(ctx, config); err != nil {
 		return err
 	}
 	s.onClose(func() error {
 		grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), applyShutdownGrace)
 		defer cancel()
-		return c.applies.Close(grace)
+		return s.applies.Close(grace)
 	})
-	s.addHealthCheck("applies", c.applies.Health)
+	s.addHealthCheck("applies", s.applies.Health)
+	return nil
+}
 
+// wakeTenant wakes the tenant controller if this process runs it. One that starts later reconciles
+// every tenant anyway.
+func (s *Server) wakeTenant(tenant string) {
+	if s.replica != nil {
+		s = s.replica.leader.Load()
+	} else if !s.apiBuilt.Load() {
+		return
+	}
+	if s != nil {
+		s.controllers.Wake(controller.TenantName, tenant)
+	}
+}
+
+func (s *Server) buildCloud(context.Context) error {
+	blobs, err := s.config.blobs()
+	if err != nil {
+		return err
+	}
+	c := &s.cloud
+	c.snapshots = &etcdarchive.Archive{Blobs: blobs, DeriveKey: s.rootKey.Key}
 	manager := s.controllers
 	if s.config.Hooks.NoCloudControllers {
 		manager = nil
 	}
 	c.controllers, err = controller.New(manager, controller.Config{
-		Store: s.Store, Applier: c.applies, Modules: c.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
+		Store: s.Store, Applier: s.applies, Modules: s.providers, Dialer: machineapi.TCP(), Archive: c.snapshots, Logger: s.Logger,
 		Timing: cluster.Timing{
 			Debounce: s.config.ApplyDebounce, UnreachableAfter: s.config.UnreachableAfter, MachineTimeout: s.config.MachineTimeout,
 			Settle: s.config.ChangeSettle, SettleControlPlane: s.config.ChangeSettle,

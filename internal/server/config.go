@@ -33,6 +33,8 @@ type Config struct {
 	RootKey          string        `koanf:"root-key"` // has no flag, which other users could read
 	RootKeyFile      string        `koanf:"root-key-file"`
 	Listen           string        `koanf:"listen"`
+	PeerListen       string        `koanf:"peer-listen"`
+	PeerAddress      string        `koanf:"peer-address"`
 	TLSCert          string        `koanf:"tls-cert"`
 	TLSKey           string        `koanf:"tls-key"`
 	PlainHTTP        bool          `koanf:"plain-http"`

@@ -30,6 +30,11 @@ func (s *Server) buildEvents(context.Context) error {
 	if s.config.NATSURL == "" && (s.config.NATSListen == "" || s.config.NATSListen == "off") {
 		return nil
 	}
+	if s.config.NATSURL == "" && s.replica != nil {
+		// Each leader would number the same events differently, so subscribers could not resume.
+		s.addHealthCheck("events", func() (string, error) { return "off: with --database-url, events need --nats-url", nil })
+		return nil
+	}
 	c := events.Config{
 		Store: s.Store, Log: s.storeKinds(), Kinds: published(s.resources()), Logger: s.Logger, Registry: s.metrics,
 		ServerID: hex.EncodeToString(s.rootKey.Key("freehold event stream")[:8]),

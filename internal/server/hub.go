@@ -20,11 +20,10 @@ import (
 type hubPlane struct {
 	ledger   *ledger.Ledger
 	presence *presence.Registry
-	linter   hubapi.Linter
 }
 
 func (s *Server) buildHub(context.Context) error {
-	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now), linter: s.buildLinter()}
+	s.hub = hubPlane{ledger: ledger.New(ledger.Config{}), presence: presence.New(time.Now)}
 	rollouts := &rollout.Controller{Store: s.Store, Ledger: s.hub.ledger, Logger: s.Logger, LastReport: s.hub.presence.LastReport}
 	if err := rollouts.Add(s.controllers); err != nil {
 		return err
@@ -43,7 +42,7 @@ func (s *Server) buildHub(context.Context) error {
 func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, error) {
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, hubapi.Config{
-		Store: s.Store, Ledger: s.hub.ledger, Linter: s.hub.linter, Live: s.hub.presence, Sealer: s.rootKey,
+		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey,
 		Components: bento.Components,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)
@@ -52,7 +51,8 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	})
 	agents, err := agentapi.New(mux, agentapi.Config{
 		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
-		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Registry: s.metrics, Audit: s.audit.Record,
+		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Leader: config.Leader,
+		Registry: s.metrics, Audit: s.audit.Record,
 	})
 	if err != nil {
 		return nil, err

@@ -8,15 +8,14 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine/lint"
-	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/hub/problem"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
 )
 
-func (s *Server) buildLinter() hubapi.Linter {
-	if s.config.Hooks.Linter != nil {
-		return s.config.Hooks.Linter
+func (s *Server) buildLinter(context.Context) error {
+	if s.linter = s.config.Hooks.Linter; s.linter != nil {
+		return nil
 	}
 	// Wait and Time together stay below the 30 seconds after which clients time out.
 	l := lint.New(lint.Config{
@@ -25,7 +24,8 @@ func (s *Server) buildLinter() hubapi.Linter {
 	})
 	s.addHealthCheck("linter", l.Health)
 	s.workers = append(s.workers, l.Run)
-	return userLinter{l}
+	s.linter = userLinter{l}
+	return nil
 }
 
 // userLinter lints on behalf of a request's user and converts failures to API errors.

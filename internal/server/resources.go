@@ -20,7 +20,7 @@ import (
 // It is first called before the server's components exist, so definitions may use their
 // dependencies only in hooks.
 func (s *Server) resources() resource.Registry {
-	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.cloud.providers}
+	rules := cloud.Rules{Talos: cloudapi.TalosRules{}, Providers: s.providers}
 	return slices.Concat(resource.Registry{
 		cloudapi.Tenants(rules),
 		cloudapi.NodeGroups(rules),
@@ -30,7 +30,7 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.Machines(rules),
 		cloudapi.Providers(),
 		applyapi.Applies(),
-		hubapi.Rollouts(s.hub.ledger, s.hub.linter),
+		hubapi.Rollouts(s.hub.ledger, s.linter),
 		s.Identity.Users(),
 		s.Identity.Tokens(),
 	}, s.atlasResources(), s.config.Hooks.Resources)

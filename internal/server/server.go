@@ -21,6 +21,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"golang.org/x/sync/errgroup"
 
+	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/provider"
+	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -33,33 +36,49 @@ import (
 
 // Server is a running server. [Run] passes it to its ready callback.
 type Server struct {
+	kernel
 	// URL is the base URL of the API.
-	URL      string
-	Logger   *slog.Logger
-	Store    store.Store
-	Identity *identity.Service
+	URL string
 	// API is the operator API.
 	API *rest.API
 	// Handler serves all routes.
 	Handler http.Handler
 
-	config      Config
-	rootKey     *secrets.Root
 	metrics     *prometheus.Registry
 	health      *system.Health
-	audit       *audit.Recorder
 	controllers *reconcile.Manager
 	cloud       cloudPlane
 	hub         hubPlane
 	atlas       atlasPlane
-	apiBuilt    atomic.Bool // whether Handler is set
+	// forwardTo is set in the assembly that serves a replica's API; see [replica].
+	forwardTo http.RoundTripper
+	apiBuilt  atomic.Bool // whether Handler is set
 
-	tls               *tls.Config // nil for plain HTTP
-	fingerprint       string
 	generatedPassword string
 
 	workers []func(context.Context) error
 	closers []func() error
+}
+
+// kernel holds the components that exist once in a process, however often the planes are assembled.
+type kernel struct {
+	Logger   *slog.Logger
+	Store    store.Store
+	Identity *identity.Service
+
+	config     Config
+	rootKey    *secrets.Root
+	audit      *audit.Recorder
+	supervisor *system.Workers
+	requests   *rest.Metrics
+	status     system.Config
+	providers  *provider.Registry
+	applies    *apply.Service
+	linter     hubapi.Linter
+	replica    *replica // nil with SQLite
+
+	tls         *tls.Config // nil for plain HTTP
+	fingerprint string
 }
 
 // Run starts a server, calls ready once it accepts requests, and serves until ctx is canceled or a
@@ -73,24 +92,21 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 	if err != nil {
 		return fmt.Errorf("--trusted-proxies: %w", err)
 	}
-	s := &Server{config: config}
-	defer func() {
-		err = explainDamage(err)
-		for _, closer := range slices.Backward(s.closers) {
-			err = errors.Join(err, closer())
-		}
-	}()
-	for _, build := range []func(context.Context) error{s.buildKernel, s.buildCloud, s.buildHub, s.buildAtlas, s.buildEvents, s.buildAPI} {
-		if err := build(ctx); err != nil {
-			return err
-		}
+	s := &Server{kernel: kernel{config: config}}
+	defer func() { err = errors.Join(explainDamage(err), s.close()) }()
+	buildRest := s.buildPlanes
+	if config.DatabaseURL != "" {
+		buildRest = s.buildReplica
 	}
+	if err := buildAll(ctx, s.buildKernel, s.buildApplies, s.buildLinter, buildRest); err != nil {
+		return err
+	}
+	if wrap := config.Hooks.Middleware; wrap != nil {
+		s.Handler = wrap(s.Handler)
+	}
+	s.apiBuilt.Store(true)
 
-	listen := config.Hooks.Listen
-	if listen == nil {
-		listen = net.Listen
-	}
-	listener, err := listen("tcp", config.Listen)
+	listener, err := s.listen(config.Listen)
 	if err != nil {
 		return fmt.Errorf("%w; choose another address with --listen or FREEHOLD_LISTEN", err)
 	}
@@ -100,17 +116,43 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 		return errors.Join(err, listener.Close())
 	}
 
-	workers := &system.Workers{Logger: s.Logger}
-	s.addHealthCheck("workers", workers.Health)
+	s.addHealthCheck("workers", s.supervisor.Health)
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		return rest.Serve(ctx, listener, s.Handler, rest.ServeOptions{Logger: s.Logger, TLS: s.tls, TrustedProxies: proxies})
 	})
 	for _, worker := range s.workers {
-		group.Go(func() error { return workers.Run(ctx, worker) })
+		group.Go(func() error { return s.supervisor.Run(ctx, worker) })
 	}
 	group.Go(func() error { return ready(ctx, s) })
 	return group.Wait()
+}
+
+func buildAll(ctx context.Context, steps ...func(context.Context) error) error {
+	for _, build := range steps {
+		if err := build(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// buildPlanes creates the planes, their controllers and the API. Among replicas, only the leader runs
+// the workers that this adds.
+func (s *Server) buildPlanes(ctx context.Context) error {
+	s.controllers = reconcile.New(s.Store, s.Logger, s.metrics)
+	s.onClose(s.controllers.Close)
+	s.addHealthCheck("controllers", s.controllers.Health)
+	s.workers = append(s.workers, s.controllers.Run)
+	return buildAll(ctx, s.buildCloud, s.buildHub, s.buildAtlas, s.buildEvents, s.buildAPI)
+}
+
+func (s *Server) listen(address string) (net.Listener, error) {
+	listen := s.config.Hooks.Listen
+	if listen == nil {
+		listen = net.Listen
+	}
+	return listen("tcp", address)
 }
 
 // PrintReady writes the line that scripts wait for, with extra key=value fields.
@@ -149,6 +191,11 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 		return err
 	}
 	s.health.Add(system.Checker{Name: "root-key", Check: s.checkRootKey})
+	if s.config.DatabaseURL != "" {
+		if err := s.joinReplicas(); err != nil {
+			return err
+		}
+	}
 	s.Identity, err = identity.New(identity.Config{
 		Store: audited(s.Store), Logger: s.Logger, BcryptCost: s.config.Hooks.BcryptCost,
 		SigningKey: s.rootKey.Key("freehold identity signing key"),
@@ -160,16 +207,29 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 	s.metrics = prometheus.NewRegistry()
 	s.metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	s.metrics.MustRegister(s.health)
-	s.controllers = reconcile.New(s.Store, s.Logger, s.metrics)
-	s.addHealthCheck("controllers", s.controllers.Health)
+	if s.requests, err = rest.NewMetrics(s.metrics); err != nil {
+		return err
+	}
+	s.status = system.Config{Version: s.config.Version, Metrics: s.metrics, Health: s.health}
+	if s.config.TLSCert == "" {
+		s.status.Fingerprint = s.fingerprint
+	}
+	s.supervisor = &system.Workers{Logger: s.Logger}
 	s.audit = audit.NewRecorder(s.Store, s.Logger, time.Now)
 	s.addHealthCheck("audit", s.audit.Health)
-	s.workers = append(s.workers, s.health.Run, s.Identity.Run, s.controllers.Run, s.audit.Run)
+	s.workers = append(s.workers, s.health.Run, s.Identity.Run, s.audit.Run)
 	return nil
 }
 
 // onClose registers f to be called after the workers stop, in reverse order of registration.
 func (s *Server) onClose(f func() error) { s.closers = append(s.closers, f) }
+
+func (s *Server) close() (err error) {
+	for _, closer := range slices.Backward(s.closers) {
+		err = errors.Join(err, closer())
+	}
+	return err
+}
 
 // addHealthCheck adds a component to the status endpoint. Its failure does not affect readiness.
 func (s *Server) addHealthCheck(name string, check func() (string, error)) {

@@ -83,6 +83,16 @@ func (m *Manager) logUnknown(controller string, keys ...string) {
 	m.log.Error("cannot wake unknown controller", "controller", controller, "keys", keys)
 }
 
+// Close frees the queues of a manager that may never have run.
+func (m *Manager) Close() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, r := range m.runners {
+		r.close()
+	}
+	return nil
+}
+
 // Run runs the controllers until ctx is done, and waits for them to stop. It returns an error if
 // the store is closed first. It may be called only once.
 func (m *Manager) Run(ctx context.Context) error {

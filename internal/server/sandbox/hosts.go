@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -21,6 +22,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/server"
 )
 
 const (
@@ -75,6 +77,16 @@ func newRegion(c *Config) (*region, error) {
 		err = os.WriteFile(c.Server.ProviderDefaults, []byte(providerDefaults), 0o600)
 	}
 	return r, err
+}
+
+// RunHosts runs only the hosts of a sandbox, for a server elsewhere to which api and handler lead.
+// It calls ready once they serve requests.
+func RunHosts(ctx context.Context, c Config, api *client.Client, handler http.Handler, ready func(context.Context) error) error {
+	r, err := newRegion(&c)
+	if err != nil {
+		return err
+	}
+	return r.run(ctx, &sandbox{Server: &server.Server{Handler: handler}, client: api}, ready)
 }
 
 // run runs the hosts until ctx is canceled, and then powers off their VMs. It calls ready once the

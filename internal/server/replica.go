@@ -1,0 +1,245 @@
+package server
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
+	"golang.org/x/sync/errgroup"
+
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/lease"
+	"freehold.dev/freehold/internal/kernel/peer"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/system"
+)
+
+// replica is the part of a server that exists only with a shared database.
+//
+// A replica assembles the planes once without their workers, to serve the API. That assembly forwards
+// every operation that needs the planes' state to the leader's peer address, even if the leader is
+// this replica. For each term as the leader, it assembles the planes again, so that a term starts as
+// a restarted server does and inherits nothing stale.
+type replica struct {
+	name    string
+	elector *lease.Elector
+	peers   *peer.Network
+	// leader is the assembly of the current term, or nil.
+	leader atomic.Pointer[Server]
+}
+
+const (
+	// handoverGrace is how long forwarded requests may continue when a term ends.
+	handoverGrace = 3 * time.Second
+	// electionPause is enough for another replica to take over a released lease.
+	electionPause = 2 * time.Second
+	// peerHealthPath serves the leader's components on the peer address.
+	peerHealthPath    = "/peer/health"
+	peerHealthTimeout = 3 * time.Second
+)
+
+// joinReplicas makes s a replica. It must be called before anything uses s.Store.
+func (s *Server) joinReplicas() error {
+	name, err := s.claimReplicaName()
+	if err != nil {
+		return err
+	}
+	elector := lease.NewElector(s.Store, s.Logger)
+	peers, err := peer.New(s.rootKey.Key("freehold replica tls"), elector)
+	if err != nil {
+		return err
+	}
+	s.onClose(peers.Close)
+	s.Store, s.replica = lease.Fence(s.Store), &replica{name: name, elector: elector, peers: peers}
+	return nil
+}
+
+// claimReplicaName locks the data directory, and returns the name that is stored in it. The name
+// identifies the directory, because OpenTofu runs belong to their working directories.
+func (s *Server) claimReplicaName() (string, error) {
+	f, err := os.OpenFile(s.config.Data.Join("replica"), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return "", fmt.Errorf("--data: %w", err)
+	}
+	s.onClose(f.Close)
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		return "", fmt.Errorf("--data: lock %s: %w; each replica needs a data directory of its own", f.Name(), err)
+	}
+	stored, err := io.ReadAll(f)
+	if name := strings.TrimSpace(string(stored)); name != "" || err != nil {
+		return name, err
+	}
+	host, _ := os.Hostname()
+	name := strings.ToLower(host + "-" + rand.Text()[:6])
+	_, err = fmt.Fprintln(f, name)
+	return name, errors.Join(err, f.Sync())
+}
+
+// newAssembly returns a server that shares the kernel of s, but has its own health checks, metrics,
+// workers and closers.
+func (s *Server) newAssembly() *Server {
+	a := &Server{kernel: s.kernel, metrics: prometheus.NewRegistry(), health: system.NewHealth(s.Logger, time.Now)}
+	a.metrics.MustRegister(a.health)
+	return a
+}
+
+// buildReplica builds the API of a replica, and adds the worker that campaigns for the leadership.
+func (s *Server) buildReplica(ctx context.Context) error {
+	r := s.replica
+	listener, err := s.listen(s.config.PeerListen)
+	if err != nil {
+		return fmt.Errorf("%w; choose another address with --peer-listen", err)
+	}
+	s.onClose(func() error { _ = listener.Close(); return nil }) // campaign may have closed it
+	address, err := peer.Advertise(s.config.PeerAddress, listener.Addr())
+	if err != nil {
+		return fmt.Errorf("--peer-address: %w", err)
+	}
+	s.Logger.Info("running as a replica", "replica", r.name, "address", address)
+	s.workers = append(s.workers, func(ctx context.Context) error {
+		return s.campaign(ctx, listener, lease.Holder{Name: r.name, Address: address})
+	})
+	s.health.Add(system.Checker{Name: "leader", Check: r.checkLeader})
+	if s.config.S3URL == "" && s.config.BlobDir == "" {
+		s.addHealthCheck("blobs", r.checkLocalBlobs)
+	}
+	s.metrics.MustRegister(prometheus.NewGaugeFunc(
+		prometheus.GaugeOpts{Name: "freehold_leader", Help: "Whether this replica is the leader."},
+		func() float64 {
+			if r.leader.Load() == nil {
+				return 0
+			}
+			return 1
+		}))
+	s.status.Metrics = prometheus.Gatherers{s.metrics, r}
+	s.status.Leader = func(ctx context.Context) []meta.ComponentStatus {
+		components, _ := r.leaderHealth(ctx) // checkLeader reports the error
+		return components
+	}
+
+	front := s.newAssembly()
+	front.forwardTo = r.peers
+	s.onClose(front.close)
+	if err := front.buildPlanes(ctx); err != nil {
+		return err
+	}
+	s.API, s.Handler = front.API, front.Handler
+	return nil
+}
+
+// campaign leads whenever it gets the lease, until ctx is done. A term ends by closing its listener,
+// so that other replicas know that a request has not been received.
+func (s *Server) campaign(ctx context.Context, listener net.Listener, self lease.Holder) error {
+	defer func() {
+		// Requests in progress may be waiting for a successor.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), electionPause)
+		defer cancel()
+		s.replica.elector.Follow(ctx)
+	}()
+	for {
+		term, err := s.replica.elector.Acquire(ctx, self)
+		if err != nil {
+			return nil //nolint:nilerr // ctx is done
+		}
+		err = s.lead(ctx, term, listener)
+		_ = listener.Close()
+		term.Release(ctx)
+		if ctx.Err() != nil {
+			return nil
+		}
+		s.Logger.Warn("no longer the leader", "error", err)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(electionPause):
+		}
+		if listener, err = s.listen(listener.Addr().String()); err != nil {
+			return fmt.Errorf("--peer-listen: %w", err)
+		}
+	}
+}
+
+// lead runs the planes and serves them to the replicas until ctx is done or the term ends.
+func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listener) (err error) {
+	ctx, cancel := term.Bind(ctx)
+	defer cancel()
+	leader := s.newAssembly()
+	leader.requests = nil // the replica that receives a request counts it
+	defer func() { err = errors.Join(err, context.Cause(ctx), leader.close()) }()
+	if err := leader.buildPlanes(ctx); err != nil {
+		return err
+	}
+	s.replica.leader.Store(leader)
+	defer s.replica.leader.Store(nil)
+	if err := s.applies.Lead(ctx); err != nil {
+		return err
+	}
+
+	group, groupCtx := errgroup.WithContext(ctx)
+	for _, worker := range append(leader.workers, leader.health.Run) {
+		group.Go(func() error { return s.supervisor.Run(groupCtx, worker) })
+	}
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == peerHealthPath {
+			leader.health.ServeHTTP(w, r)
+			return
+		}
+		ctx, cancel := term.Bind(r.Context())
+		defer cancel()
+		leader.Handler.ServeHTTP(w, r.WithContext(ctx))
+	})
+	group.Go(func() error {
+		return s.replica.peers.Serve(groupCtx, listener, handler, rest.ServeOptions{Logger: s.Logger, Grace: handoverGrace})
+	})
+	return group.Wait()
+}
+
+// Gather implements [prometheus.Gatherer] for the metrics of the current term.
+func (r *replica) Gather() ([]*dto.MetricFamily, error) {
+	if leader := r.leader.Load(); leader != nil {
+		return leader.metrics.Gather()
+	}
+	return nil, nil
+}
+
+// leaderHealth returns the status of the components that only the leader runs.
+func (r *replica) leaderHealth(ctx context.Context) (components []meta.ComponentStatus, err error) {
+	ctx, cancel := context.WithTimeout(ctx, peerHealthTimeout)
+	defer cancel()
+	err = r.peers.Get(ctx, peerHealthPath, &components)
+	return components, err
+}
+
+// checkLeader returns an error unless there is a leader and this replica can reach it.
+func (r *replica) checkLeader(ctx context.Context) (string, error) {
+	if _, err := r.leaderHealth(ctx); err != nil {
+		return "", err
+	}
+	leader, _, err := r.elector.Leader()
+	if err != nil {
+		return "", err
+	}
+	if leader.Name == r.name {
+		return fmt.Sprintf("this replica, %s, is the leader", r.name), nil
+	}
+	return fmt.Sprintf("this replica, %s, follows %s at %s", r.name, leader.Name, leader.Address), nil
+}
+
+// checkLocalBlobs returns an error if a replica whose blobs are in its data directory is not alone.
+func (r *replica) checkLocalBlobs() (string, error) {
+	if leader, _, err := r.elector.Leader(); err == nil && leader.Name != r.name {
+		return "", errors.New("each replica has its own images, snapshots and backups; set --s3-url, or set --blob-dir to a shared directory")
+	}
+	return "in the data directory, which suits only one replica", nil
+}
