@@ -76,7 +76,7 @@ prepare() {
 		./test) need tofu kubectl postgres nginx openstack ;;
 		./test/atlas)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need guest talosim-guest tofu kubectl
+			need guest talosim-guest tofu kubectl postgres nginx
 			if [ "$part" = guests ]; then need debian-guest; fi
 			;;
 		./test/console)

@@ -2,6 +2,8 @@
 package services
 
 import (
+	"fmt"
+	"net/url"
 	"strconv"
 	"testing"
 
@@ -21,13 +23,16 @@ const (
 // NATSServer runs an in-process JetStream server until the test ends.
 func NATSServer(t testing.TB) *Server {
 	t.Helper()
-	dir, port := t.TempDir(), Port(t)
-	number, _ := strconv.Atoi(port)
+	return serveNATS(t, server.Options{Username: NATSUser, Password: NATSPassword})
+}
+
+func serveNATS(t testing.TB, o server.Options) *Server {
+	t.Helper()
+	port := Port(t)
+	o.Host, o.JetStream, o.StoreDir, o.NoLog, o.NoSigs = "127.0.0.1", true, t.TempDir(), true, true
+	o.Port, _ = strconv.Atoi(port)
 	return serve(t, port, func() func() {
-		s, err := server.NewServer(&server.Options{
-			Host: "127.0.0.1", Port: number, JetStream: true, StoreDir: dir, NoLog: true, NoSigs: true,
-			Username: NATSUser, Password: NATSPassword,
-		})
+		s, err := server.NewServer(o.Clone())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -40,6 +45,23 @@ func NATSServer(t testing.TB) *Server {
 			s.WaitForShutdown()
 		}
 	})
+}
+
+// NATSCluster runs an in-process JetStream cluster of n servers, without authentication, until the
+// test ends.
+func NATSCluster(t testing.TB, n int) (servers []*Server) {
+	t.Helper()
+	routes := make([]*url.URL, n)
+	for i := range routes {
+		routes[i] = &url.URL{Scheme: "nats", Host: "127.0.0.1:" + Port(t)}
+	}
+	for i, route := range routes {
+		routePort, _ := strconv.Atoi(route.Port())
+		servers = append(servers, serveNATS(t, server.Options{
+			ServerName: fmt.Sprint("n", i), Routes: routes, Cluster: server.ClusterOpts{Name: "test", Host: "127.0.0.1", Port: routePort},
+		}))
+	}
+	return servers
 }
 
 // NATS runs a [NATSServer] and returns a connection to it.
