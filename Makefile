@@ -7,7 +7,7 @@
 # make test-soak         chaos, slow guests, long random walks and fuzzing; PART= selects some
 # make test-talos        the part of test-soak that runs real Talos in QEMU
 # make generate          update the generated files
-# make bench             benchmarks, as ratios to a baseline from the same run
+# make bench             benchmarks, as ratios to a baseline from the same run, and a table of the targets
 #
 # PKG= and RUN= select tests in every tier. See CONTRIBUTING.md.
 
@@ -67,9 +67,12 @@ vuln:
 generate:
 	@go generate ./...
 
-bench: build tofu guest
+# Without micromamba there is no Kubernetes to compare with. A failed benchmark shows as "not measured".
+bench: build tofu postgres guest
 	@FREEHOLD_BIN="$(CURDIR)/bin" FREEHOLD_TOFU=$$(tools/need.sh tofu) FREEHOLD_GUEST=$$(tools/need.sh guest) \
-		FREEHOLD_NATS_LISTEN=127.0.0.1:0 go test -tags integration -p 1 -run '^$$' -bench . -benchtime 1x ./bench/... ./test/metal
+		FREEHOLD_KUBERNETES=$$(tools/need.sh kubernetes) FREEHOLD_NATS_LISTEN=127.0.0.1:0 \
+		go test -tags integration -vet=off -p 1 -timeout 1h -run '^$$' -bench "$${RUN:-.}" -benchtime 1x ./bench/... ./test/metal | tee build/bench.txt
+	@go run ./bench/report <build/bench.txt
 
 clean:
 	rm -rf bin build

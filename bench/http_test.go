@@ -43,7 +43,7 @@ type server struct {
 }
 
 // startServer starts the binary in $FREEHOLD_BIN with an empty data directory.
-func startServer(tb testing.TB) *server {
+func startServer(tb testing.TB, args ...string) *server {
 	tb.Helper()
 	bin := os.Getenv("FREEHOLD_BIN")
 	if bin == "" {
@@ -56,6 +56,7 @@ func startServer(tb testing.TB) *server {
 	}}}
 	s.cmd = exec.Command(filepath.Join(bin, "freehold"), "server", "--data", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0",
 		"--tls-cert", certFile, "--tls-key", keyFile, "--log-level", "warn")
+	s.cmd.Args = append(s.cmd.Args, args...)
 	s.cmd.Env = append(os.Environ(), "FREEHOLD_ADMIN_PASSWORD="+benchPassword)
 	s.cmd.Stderr = os.Stderr
 	out, err := s.cmd.StdoutPipe()
@@ -113,15 +114,18 @@ func (s *server) post(path string, body []byte, want int, out any) {
 }
 
 // residentMiB returns the server's resident memory.
-func (s *server) residentMiB() float64 {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", s.cmd.Process.Pid))
+func (s *server) residentMiB() float64 { return memoryMiB(s.tb, s.cmd.Process.Pid, "VmRSS") }
+
+// memoryMiB returns a field of /proc/PID/status.
+func memoryMiB(tb testing.TB, pid int, field string) float64 {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	if err != nil {
-		s.tb.Fatal(err)
+		tb.Fatal(err)
 	}
-	_, rest, _ := strings.Cut(string(status), "VmRSS:")
+	_, rest, _ := strings.Cut(string(status), field+":")
 	kib, err := strconv.Atoi(strings.Fields(rest)[0])
 	if err != nil {
-		s.tb.Fatal(err)
+		tb.Fatal(err)
 	}
 	return float64(kib) / 1024
 }

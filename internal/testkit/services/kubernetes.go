@@ -1,0 +1,84 @@
+package services
+
+import (
+	"crypto/tls"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+// KubernetesToken is the bearer token of a [ControlPlane]'s administrator.
+const KubernetesToken = "secret"
+
+// ControlPlane is kube-apiserver with etcd. Its certificate is self-signed.
+type ControlPlane struct {
+	URL string
+	// Kubeconfig is the path of the administrator's.
+	Kubeconfig string
+	PIDs       []int
+
+	t   testing.TB
+	dir string
+}
+
+// Kubernetes runs a control plane with its data in dir until the test ends.
+func Kubernetes(t testing.TB, dir string) *ControlPlane {
+	t.Helper()
+	etcd, port := "http://127.0.0.1:"+Port(t), Port(t)
+	c := &ControlPlane{URL: "https://127.0.0.1:" + port, t: t, dir: dir}
+	c.Kubeconfig = writeFile(t, filepath.Join(dir, "kubeconfig"), `current-context: test
+clusters: [{name: test, cluster: {server: %q, insecure-skip-tls-verify: true}}]
+users: [{name: test, user: {token: %s}}]
+contexts: [{name: test, context: {cluster: test, user: test}}]`, c.URL, KubernetesToken)
+	writeFile(t, filepath.Join(dir, "tokens"), "%s,admin,admin,system:masters\n", KubernetesToken)
+	key := exec.CommandContext(t.Context(), "openssl", "ecparam", "-genkey", "-name", "prime256v1", "-noout", "-out", filepath.Join(dir, "key"))
+	if out, err := key.CombinedOutput(); err != nil {
+		t.Fatalf("openssl: %v\n%s", err, out)
+	}
+	c.Start("etcd", "--listen-client-urls="+etcd, "--advertise-client-urls="+etcd, "--listen-peer-urls=http://127.0.0.1:0")
+	c.Start("kube-apiserver", "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir=certs",
+		"--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.0.0.0/24", "--token-auth-file=tokens",
+		"--service-account-issuer=test", "--service-account-key-file=key", "--service-account-signing-key-file=key")
+	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true}
+	wait.NoError(t, "kube-apiserver is ready", func() error {
+		req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, c.URL+"/readyz", nil)
+		req.Header.Set("Authorization", "Bearer "+KubernetesToken)
+		res, err := transport.RoundTrip(req)
+		if err != nil {
+			return err
+		}
+		defer res.Body.Close()
+		if res.StatusCode != http.StatusOK {
+			return fmt.Errorf("/readyz returned %s", res.Status)
+		}
+		return nil
+	})
+	return c
+}
+
+// Start runs another component, such as kube-controller-manager, until the test ends.
+func (c *ControlPlane) Start(name string, args ...string) {
+	c.t.Helper()
+	log, err := os.Create(filepath.Join(c.dir, name+".log"))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	defer log.Close()
+	cmd := exec.CommandContext(c.t.Context(), filepath.Join(tool(c.t, "kubernetes"), name), args...)
+	cmd.Dir, cmd.Stdout, cmd.Stderr = c.dir, log, log
+	if err := cmd.Start(); err != nil {
+		c.t.Fatal(err)
+	}
+	c.PIDs = append(c.PIDs, cmd.Process.Pid)
+	c.t.Cleanup(func() {
+		_ = cmd.Wait()
+		if text, _ := os.ReadFile(log.Name()); c.t.Failed() {
+			c.t.Logf("output of %s:\n%s", name, text[max(0, len(text)-2000):])
+		}
+	})
+}
