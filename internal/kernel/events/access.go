@@ -17,6 +17,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"freehold.dev/freehold/internal/kernel/ratelimit"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // Caller is an authenticated client of the embedded server.
@@ -210,7 +211,9 @@ func (c *subscriber) handshake(ctx context.Context) error {
 	if c.options, c.token = connect.connectOptions, connect.Token; c.token == "" {
 		c.token = connect.Password
 	}
-	if c.caller, err = c.checkToken(ctx); err != nil {
+	if c.caller, err = c.checkToken(ctx); errors.Is(err, store.ErrUnavailable) {
+		return err // Clients stop reconnecting if they are told that their credential is wrong.
+	} else if err != nil {
 		return errUnauthorized
 	}
 	return c.conn.SetDeadline(time.Time{})

@@ -91,13 +91,13 @@ func (f *failures) record(s subject, err error) {
 	}
 }
 
-// expected reports whether err says nothing about the health of a controller. A full disk is
-// reported by the store, which notices sooner when it ends.
+// expected reports whether err says nothing about the health of a controller. A full disk or an
+// unavailable database is reported by the store, which notices sooner when it ends.
 func expected(err error) bool {
 	_, marked := errors.AsType[expectedError](err)
 	_, retry := RetryDelay(err)
 	return marked || retry || errors.Is(err, store.ErrConflict) || errors.Is(err, store.ErrClaimed) ||
-		errors.Is(err, store.ErrFull) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+		errors.Is(err, store.ErrFull) || errors.Is(err, store.ErrUnavailable) || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
 // forget removes the failures of a source.
