@@ -42,8 +42,19 @@ type Database struct {
 // user, as PostgreSQL requires.
 func Postgres(t testing.TB) *Database {
 	t.Helper()
+	return postgres(t, "", "-c", "fsync=off", "-c", "shared_buffers=16MB")
+}
+
+// DurablePostgres is like [Postgres], but has the default settings and its data on disk.
+func DurablePostgres(t testing.TB) *Database {
+	t.Helper()
+	return postgres(t, "/var/tmp")
+}
+
+func postgres(t testing.TB, parent string, settings ...string) *Database {
+	t.Helper()
 	binDir := postgresDir(t)
-	dir, err := os.MkdirTemp("", "fh-pg-")
+	dir, err := os.MkdirTemp(parent, "fh-pg-")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,7 +80,7 @@ func Postgres(t testing.TB) *Database {
 	port := Port(t)
 	db := &Database{DSN: "host=127.0.0.1 port=" + port + " user=freehold dbname=postgres sslmode=disable"}
 	db.Server = serve(t, port, func() func() {
-		cmd := run("postgres", "-D", data, "-k", dir, "-h", "127.0.0.1", "-p", port, "-c", "fsync=off", "-c", "shared_buffers=16MB")
+		cmd := run("postgres", append([]string{"-D", data, "-k", dir, "-h", "127.0.0.1", "-p", port}, settings...)...)
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // Proxy forwards TCP connections on loopback, and injects latency and faults.
@@ -86,7 +88,9 @@ func (p *Proxy) forward(to, from net.Conn, toServer bool, latency time.Duration)
 			data = (*filter)(toServer, data)
 		}
 		if latency > 0 {
-			<-time.After(latency)
+			// Go's timers would round the delay up to a millisecond.
+			delay := unix.NsecToTimespec(int64(latency))
+			_ = unix.Nanosleep(&delay, nil)
 		}
 		_, _ = to.Write(data) // The other direction notices a failure.
 	}
