@@ -3,13 +3,11 @@ package main
 import (
 	"errors"
 	"fmt"
-	"io"
-	"os"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/server"
@@ -21,6 +19,7 @@ func backupCommand() *cobra.Command {
 		Short: "Back up a server's data to a file",
 		Long: `Write a consistent snapshot of the database, the tenants' OpenTofu state and the server's keys to
 FILE. The server may be running. Run this command on the server's machine, as the server's user.
+With PostgreSQL, it can run anywhere, given --database-url and the root key.
 
 A backup grants access to everything that the server manages. Store it securely, or encrypt it with
 a passphrase.`,
@@ -28,11 +27,11 @@ a passphrase.`,
   freehold backup /backup/freehold.backup --passphrase-file /etc/freehold/backup.pass`,
 		Args: oneFile,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			dir, passphrase, err := loadBackupFlags(cmd)
+			storage, passphrase, err := loadBackupFlags(cmd)
 			if err != nil {
 				return err
 			}
-			manifest, err := server.Backup(cmd.Context(), dir, args[0], passphrase, version)
+			manifest, err := server.Backup(cmd.Context(), storage, args[0], passphrase, version)
 			if err != nil {
 				return err
 			}
@@ -41,7 +40,7 @@ a passphrase.`,
 				size += f.Size
 			}
 			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Backed up %s to %s: %d files, %d KiB.\n",
-				dir, args[0], len(manifest.Files), (size+1023)/1024)
+				describe(storage), args[0], len(manifest.Files), (size+1023)/1024)
 			return err
 		},
 	}
@@ -57,20 +56,23 @@ func restoreCommand() *cobra.Command {
 desired state at the time of the backup. It leaves machines that were added later untouched, and
 destroys nothing without an operator's request or approval.
 
+With --database-url, the data goes into that PostgreSQL database, which must be empty. A backup of
+either SQLite or PostgreSQL can be restored into either.
+
 Stop the original server first: otherwise both would manage the same machines.`,
 		Example: `  freehold restore /backup/freehold.backup --data /var/lib/freehold`,
 		Args:    oneFile,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			dir, passphrase, err := loadBackupFlags(cmd)
+			storage, passphrase, err := loadBackupFlags(cmd)
 			if err != nil {
 				return err
 			}
-			manifest, err := server.Restore(cmd.Context(), dir, args[0], passphrase)
+			manifest, err := server.Restore(cmd.Context(), storage, args[0], passphrase)
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s. Keep the server's other settings as they were.\nStart the server: freehold server --data %s\n",
-				dir, manifest.CreatedAt.Local().Format(time.DateTime), fspath.Quote(string(dir)))
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "Restored %s as of %s. Keep the server's other settings as they were.\n%s\n",
+				describe(storage), manifest.CreatedAt.Local().Format(time.DateTime), startHint(storage))
 			return err
 		},
 	}
@@ -78,12 +80,34 @@ Stop the original server first: otherwise both would manage the same machines.`,
 	return cmd
 }
 
+// describe names the storage without its URL, which may contain a password.
+func describe(storage server.Storage) string {
+	if storage.DatabaseURL != "" {
+		return "the PostgreSQL database"
+	}
+	return string(storage.Data)
+}
+
+// startHint explains how to start a restored installation.
+func startHint(storage server.Storage) string {
+	start := "Start the server: freehold server --data " + fspath.Quote(string(storage.Data))
+	switch key := fspath.Quote(storage.Data.Join("root.key")); {
+	case storage.RootKey != "" || storage.RootKeyFile != "":
+		return start + "\nGive it the same database and root key settings as this command."
+	case storage.DatabaseURL != "":
+		return start + " --database-url URL --root-key-file " + key +
+			"\nEvery replica needs the root key: copy that file, or set FREEHOLD_ROOT_KEY to its contents."
+	}
+	return start
+}
+
 func resetPasswordCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "reset-password [USER]",
 		Short: "Reset a lost administrator password",
-		Long: `Generate and print a new password for USER (default "admin"), and end that user's sessions. Stop
-the server first, and run this command on its machine, as its user.
+		Long: `Generate and print a new password for USER (default "admin"), and end that user's sessions. With
+SQLite, stop the server first, and run this command on its machine, as its user. With PostgreSQL, the
+servers can keep running; set --database-url and the root key.
 
 If an administrator can still log in, use "freehold set password" instead.`,
 		Example: `  freehold reset-password --data /var/lib/freehold`,
@@ -97,7 +121,7 @@ If an administrator can still log in, use "freehold set password" instead.`,
 			if len(args) > 0 {
 				user = args[0]
 			}
-			password, err := server.ResetPassword(cmd.Context(), config.Data, user)
+			password, err := server.ResetPassword(cmd.Context(), config.Storage, user)
 			if err != nil {
 				return err
 			}
@@ -106,6 +130,7 @@ If an administrator can still log in, use "freehold set password" instead.`,
 		},
 	}
 	settings.DataDirFlag(cmd.Flags(), "data", defaultDataDir, "the server's data directory")
+	addDatabaseFlags(cmd.Flags())
 	return cmd
 }
 
@@ -117,8 +142,8 @@ func oneFile(cmd *cobra.Command, args []string) error {
 }
 
 type maintenanceConfig struct {
-	Data           server.DataDir `koanf:"data"`
-	PassphraseFile string         `koanf:"passphrase-file"`
+	server.Storage `koanf:",squash"`
+	PassphraseFile string `koanf:"passphrase-file"`
 }
 
 func loadMaintenanceConfig(cmd *cobra.Command) (config maintenanceConfig, err error) {
@@ -130,30 +155,17 @@ func loadMaintenanceConfig(cmd *cobra.Command) (config maintenanceConfig, err er
 
 func addBackupFlags(cmd *cobra.Command) {
 	settings.DataDirFlag(cmd.Flags(), "data", defaultDataDir, "the server's data directory")
+	addDatabaseFlags(cmd.Flags())
 	settings.PathFlag(cmd.Flags(), "passphrase-file", "file containing the encryption passphrase, or - for standard input")
 }
 
-func loadBackupFlags(cmd *cobra.Command) (dir server.DataDir, passphrase string, err error) {
+func loadBackupFlags(cmd *cobra.Command) (storage server.Storage, passphrase string, err error) {
 	config, err := loadMaintenanceConfig(cmd)
-	dir, path := config.Data, config.PassphraseFile
-	if err != nil || path == "" {
-		return dir, "", err
+	if err != nil || config.PassphraseFile == "" {
+		return config.Storage, "", err
 	}
-	in := cmd.InOrStdin()
-	if path != "-" {
-		f, err := os.Open(path)
-		if err != nil {
-			return "", "", fmt.Errorf("--passphrase-file: %w", err)
-		}
-		defer f.Close()
-		in = f
+	if passphrase, err = backup.ReadPassphrase(config.PassphraseFile, cmd.InOrStdin()); err != nil {
+		err = fmt.Errorf("--passphrase-file: %w", err)
 	}
-	text, err := io.ReadAll(io.LimitReader(in, 64<<10))
-	if err != nil {
-		return "", "", fmt.Errorf("--passphrase-file: %w", err)
-	}
-	if passphrase = strings.TrimRight(string(text), "\r\n"); passphrase == "" {
-		return "", "", errors.New("--passphrase-file: the passphrase is empty")
-	}
-	return dir, passphrase, nil
+	return config.Storage, passphrase, err
 }

@@ -83,6 +83,9 @@ Each setting comes from its flag, else from FREEHOLD_<FLAG_NAME>, else from the 
 	settings.PathFlag(f, "tls-cert", "PEM certificate chain; reloaded when the file changes")
 	settings.PathFlag(f, "tls-key", "PEM private key for --tls-cert")
 	f.Bool("plain-http", false, "serve without TLS, for use behind a TLS proxy")
+	f.Duration("backup-interval", 0, "interval of scheduled backups to the blob store (default: none)")
+	f.Int("backup-keep", 7, "number of scheduled backups to keep")
+	settings.PathFlag(f, "backup-passphrase-file", "file that contains the passphrase of scheduled backups")
 	return cmd
 }
 

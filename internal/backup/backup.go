@@ -135,6 +135,24 @@ type nopCloser struct{ io.Writer }
 
 func (nopCloser) Close() error { return nil }
 
+// ReadPassphrase returns the passphrase in the file at path, or in stdin if that is set and path is "-".
+func ReadPassphrase(path string, stdin io.Reader) (string, error) {
+	in := stdin
+	if path != "-" || in == nil {
+		f, err := os.Open(path)
+		if err != nil {
+			return "", err
+		}
+		defer func() { _ = f.Close() }()
+		in = f
+	}
+	text, err := io.ReadAll(io.LimitReader(in, 64<<10))
+	if text = bytes.TrimRight(text, "\r\n"); err == nil && len(text) == 0 {
+		err = errors.New("the passphrase is empty")
+	}
+	return string(text), err
+}
+
 // ageHeader starts every age-encrypted file.
 const ageHeader = "age-encryption.org/"
 

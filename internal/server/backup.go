@@ -14,17 +14,26 @@ import (
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/postgres"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
-// Backup writes a snapshot of dir to file, encrypted if passphrase is not empty. A server may be
-// running on dir. version is recorded in the manifest. If dir is damaged, file is left unchanged.
-func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) (*backup.Manifest, error) {
-	if err := dir.requireDatabase(); err != nil {
+// leaseBlob records which replica is the leader. It means nothing to a restored installation.
+const leaseBlob = "lease/leader"
+
+// Backup writes a snapshot of an installation to file, encrypted if passphrase is not empty. Servers
+// may be running. version is recorded in the manifest. If the data is damaged, file is left unchanged.
+//
+// Whatever the backend, the archive holds the files of a data directory with SQLite.
+func Backup(ctx context.Context, st Storage, file, passphrase, version string) (*backup.Manifest, error) {
+	if err := st.requireDatabase(ctx); err != nil {
 		return nil, err
 	}
+	dir := st.Data
 	file, err := fspath.Target(file)
 	if err == nil {
 		file, err = fspath.Abs(file)
@@ -49,7 +58,7 @@ func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) 
 	}
 	m := &backup.Manifest{Program: "freehold " + version, CreatedAt: time.Now().UTC()}
 	copied := filepath.Join(staging, databaseName)
-	if err := snapshot(ctx, dir, copied); err != nil {
+	if err := snapshot(ctx, st, DataDir(staging)); err != nil {
 		return nil, fmt.Errorf("%s was not written: %w", file, explainDamage(err))
 	}
 	if err := m.Add(databaseName, copied); err != nil {
@@ -80,9 +89,16 @@ func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) 
 	if err != nil {
 		return nil, err
 	}
-	for _, path := range []string{dir.rootKey(), dir.Join("tls.key"), dir.Join("tls.crt")} {
+	keys, certificates := dir, dir
+	if st.hasGivenKey() {
+		keys = DataDir(staging)
+	}
+	if st.DatabaseURL != "" {
+		certificates = DataDir(staging)
+	}
+	for _, path := range []string{keys.rootKey(), certificates.Join("tls.key"), certificates.Join("tls.crt")} {
 		err := m.Add(filepath.Base(path), path)
-		if errors.Is(err, fs.ErrNotExist) && path != dir.rootKey() {
+		if errors.Is(err, fs.ErrNotExist) && path != keys.rootKey() {
 			continue // the certificate is not self-signed
 		}
 		if err != nil {
@@ -92,20 +108,92 @@ func Backup(ctx context.Context, dir DataDir, file, passphrase, version string) 
 	return m, m.Write(file, passphrase)
 }
 
-// snapshot copies the database of dir. It verifies the original, because copying can hide damage,
-// and the copy, because the original may change in between.
-func snapshot(ctx context.Context, dir DataDir, to string) error {
-	if err := verifyDatabase(ctx, dir.database(), dir.rootKey()); err != nil {
+// snapshot copies the database to the directory to, along with the keys that are not files in the
+// data directory. It verifies an SQLite original, because copying can hide damage, and the copy,
+// because the original may change in between.
+func snapshot(ctx context.Context, st Storage, to DataDir) error {
+	root, err := st.givenKey()
+	if err == nil && root != nil {
+		err = os.WriteFile(to.rootKey(), root.Export(), 0o600)
+	}
+	if err != nil {
 		return err
 	}
-	if err := sqlite.Snapshot(ctx, dir.database(), to); err != nil {
+	if st.DatabaseURL != "" {
+		err = exportDatabase(ctx, st.DatabaseURL, root, to)
+	} else if err = verifyDatabase(ctx, st.Data.database(), st.checkKey); err == nil {
+		err = sqlite.Snapshot(ctx, st.Data.database(), to.database())
+	}
+	if err != nil {
 		return err
 	}
-	return verifyDatabase(ctx, to, dir.rootKey())
+	return verifyDatabase(ctx, to.database(), st.checkKey)
 }
 
-// Restore verifies and extracts a backup into dir, which must be empty or not exist.
-func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup.Manifest, error) {
+// exportDatabase converts the PostgreSQL database at url to the files of a data directory.
+func exportDatabase(ctx context.Context, url string, root *secrets.Root, to DataDir) error {
+	if err := postgres.Export(ctx, url, func(s sqlstore.Source) error { return sqlite.Import(to.database(), s) }); err != nil {
+		return err
+	}
+	var sealed []byte
+	err := to.edit(ctx, func(tx store.Tx) (err error) {
+		if sealed, err = tx.Blob(tlsKeyBlob); err != nil && !errors.Is(err, store.ErrNotFound) {
+			return err
+		}
+		return errors.Join(tx.DeleteBlob(tlsKeyBlob), tx.DeleteBlob(leaseBlob))
+	})
+	if err != nil || sealed == nil {
+		return err
+	}
+	key, err := root.Unseal(sealed, tlsKeyBlob)
+	if err != nil {
+		return fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
+	}
+	return os.WriteFile(to.Join("tls.key"), key, 0o600)
+}
+
+// prepareForPostgres adds to the database in dir what replicas cannot read from files.
+func prepareForPostgres(ctx context.Context, dir DataDir) error {
+	root, err := Storage{RootKeyFile: dir.rootKey()}.givenKey()
+	if err != nil {
+		return err
+	}
+	key, err := os.ReadFile(dir.Join("tls.key"))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return dir.edit(ctx, func(tx store.Tx) error {
+		if err := tx.DeleteBlob(leaseBlob); err != nil || key == nil {
+			return err
+		}
+		return tx.PutBlob(tlsKeyBlob, root.Seal(key, tlsKeyBlob))
+	})
+}
+
+// importDatabase copies the database in dir to the empty PostgreSQL database at url.
+func importDatabase(ctx context.Context, dir DataDir, url string) error {
+	var imported error // is returned separately, because Export would add the temporary path
+	err := sqlite.Export(ctx, dir.database(), func(s sqlstore.Source) error {
+		imported = postgres.Import(ctx, url, s)
+		return nil
+	})
+	return errors.Join(imported, err)
+}
+
+// edit runs one update on the database in a staging directory.
+func (d DataDir) edit(ctx context.Context, f func(store.Tx) error) error {
+	s, err := sqlite.Open(ctx, d.database(), sqlite.Options{MustExist: true})
+	if err != nil {
+		return err
+	}
+	return errors.Join(s.Update(ctx, f), s.Close())
+}
+
+// Restore verifies and extracts a backup into the data directory, which must be empty or not exist,
+// and into the PostgreSQL database, if any, which must be empty. The root key is written to the data
+// directory, unless st has one, which must then be the backup's.
+func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.Manifest, error) {
+	dir := st.Data
 	if err := os.MkdirAll(string(dir), 0o700); err != nil {
 		return nil, fmt.Errorf("--data: %w", err)
 	}
@@ -126,8 +214,15 @@ func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup
 	if err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
 	}
-	if err := verifyDatabase(ctx, DataDir(staging).database(), DataDir(staging).rootKey()); err != nil {
+	staged := Storage{Data: DataDir(staging)}
+	if err := verifyDatabase(ctx, staged.Data.database(), staged.checkKey); err != nil {
 		return nil, fmt.Errorf("restore %s: the backup is unusable; try an earlier one: %w", file, err)
+	}
+	if st.hasGivenKey() {
+		// The operator keeps the key elsewhere, so it is not written to the data directory.
+		if err := sqlite.Inspect(ctx, staged.Data.database(), nil, st.checkKey); err != nil {
+			return nil, fmt.Errorf("restore %s: %w", file, err)
+		}
 	}
 	if err := sqlite.BumpRevision(ctx, filepath.Join(staging, databaseName)); err != nil {
 		return nil, fmt.Errorf("restore %s: %w", file, err)
@@ -135,8 +230,13 @@ func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup
 	if entries, err = os.ReadDir(staging); err != nil {
 		return nil, err
 	}
+	if st.DatabaseURL != "" {
+		if err := prepareForPostgres(ctx, staged.Data); err != nil {
+			return nil, fmt.Errorf("restore %s: %w", file, err)
+		}
+	}
 	for _, e := range entries {
-		if e.Name() == databaseName {
+		if e.Name() == databaseName || e.Name() == filepath.Base(dir.rootKey()) && st.hasGivenKey() {
 			continue
 		}
 		if err := os.Rename(filepath.Join(staging, e.Name()), dir.Join(e.Name())); err != nil {
@@ -147,7 +247,17 @@ func Restore(ctx context.Context, dir DataDir, file, passphrase string) (*backup
 	if err := atomicfile.SyncDir(string(dir)); err != nil {
 		return nil, err
 	}
-	if err := os.Rename(filepath.Join(staging, databaseName), dir.database()); err != nil {
+	if st.DatabaseURL != "" {
+		err := importDatabase(ctx, staged.Data, st.DatabaseURL)
+		if err != nil && !errors.Is(err, store.ErrOutcomeUnknown) {
+			for _, e := range entries {
+				_ = os.RemoveAll(dir.Join(e.Name())) // The directory was empty.
+			}
+		}
+		if err != nil {
+			return nil, fmt.Errorf("restore %s: --database-url: %w", file, err)
+		}
+	} else if err := os.Rename(filepath.Join(staging, databaseName), dir.database()); err != nil {
 		return nil, err
 	}
 	// Restore may have created the directory too, but not in a parent that it cannot access.

@@ -121,12 +121,12 @@ func TestBackupAndRestore(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	m, err := server.Backup(t.Context(), dir, file, "", "test")
+	m, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if *keep != "" {
-		if _, err := server.Backup(t.Context(), dir, filepath.Join("testdata", *keep+".backup"), "", *keep); err != nil {
+		if _, err := server.Backup(t.Context(), server.Storage{Data: dir}, filepath.Join("testdata", *keep+".backup"), "", *keep); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -140,14 +140,14 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 
 	restored := server.DataDir(filepath.Join(t.TempDir(), "data"))
-	if _, err := server.Restore(t.Context(), restored, file, ""); err != nil {
+	if _, err := server.Restore(t.Context(), server.Storage{Data: restored}, file, ""); err != nil {
 		t.Fatal(err)
 	}
 	after := readAll(t, startOn(t, restored).Admin)
 	if diff := cmp.Diff(before, after); diff != "" {
 		t.Error(diff)
 	}
-	if _, err := server.Restore(t.Context(), restored, file, ""); err == nil || !strings.Contains(err.Error(), "is not empty") {
+	if _, err := server.Restore(t.Context(), server.Storage{Data: restored}, file, ""); err == nil || !strings.Contains(err.Error(), "is not empty") {
 		t.Errorf("restore into a used directory: %v", err)
 	}
 }
@@ -158,13 +158,13 @@ func TestFailedRestoreLeavesDirectoryEmpty(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := server.DataDir(t.TempDir())
-	if _, err := server.Restore(t.Context(), dir, file, ""); !errors.Is(err, backup.ErrCorrupt) {
+	if _, err := server.Restore(t.Context(), server.Storage{Data: dir}, file, ""); !errors.Is(err, backup.ErrCorrupt) {
 		t.Errorf("%v", err)
 	}
 	if left, err := os.ReadDir(string(dir)); err != nil || len(left) > 0 {
 		t.Errorf("left %v, %v", left, err)
 	}
-	if _, err := server.Backup(t.Context(), dir, file, "", "test"); err == nil {
+	if _, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test"); err == nil {
 		t.Error("Backup succeeded without a database")
 	}
 }
@@ -180,7 +180,7 @@ func TestOpensDataOfEarlierReleases(t *testing.T) {
 	for _, file := range files {
 		t.Run(filepath.Base(file), func(t *testing.T) {
 			dir := server.DataDir(filepath.Join(t.TempDir(), "data"))
-			if _, err := server.Restore(t.Context(), dir, file, ""); err != nil {
+			if _, err := server.Restore(t.Context(), server.Storage{Data: dir}, file, ""); err != nil {
 				t.Fatal(err)
 			}
 			s := startOn(t, dir)

@@ -62,6 +62,10 @@ type Config struct {
 	AgentBinary      string        `koanf:"agent-binary"`
 	LogLevel         string        `koanf:"log-level"`
 
+	BackupInterval       time.Duration `koanf:"backup-interval"`
+	BackupKeep           int           `koanf:"backup-keep"`
+	BackupPassphraseFile string        `koanf:"backup-passphrase-file"`
+
 	// Version is the release that the server reports.
 	Version string `koanf:"-"`
 	Hooks   Hooks  `koanf:"-"`

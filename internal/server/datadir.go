@@ -47,7 +47,7 @@ func (d DataDir) used() bool {
 
 // checkRootKey returns an error if the next start would not find the root secret that is in use.
 func (s *Server) checkRootKey(ctx context.Context) (string, error) {
-	if s.config.RootKey != "" || s.config.RootKeyFile != "" {
+	if s.config.storage().hasGivenKey() {
 		root, err := s.config.storage().givenKey()
 		if err == nil && !root.Equal(s.rootKey) {
 			err = errors.New("--root-key-file has changed; the server cannot start again until you put the key back")
@@ -82,8 +82,8 @@ func intact(name string, data []byte) bool {
 }
 
 // verifyDatabase returns an error unless the database at path is intact, has been set up by a
-// server and belongs to the root secret at keyPath.
-func verifyDatabase(ctx context.Context, path, keyPath string) error {
+// server and passes checkKey.
+func verifyDatabase(ctx context.Context, path string, checkKey func(store.Reader) error) error {
 	if err := sqlite.Verify(ctx, path, intact); err != nil {
 		return err
 	}
@@ -95,7 +95,7 @@ func verifyDatabase(ctx context.Context, path, keyPath string) error {
 		if users == 0 {
 			return fmt.Errorf("%w: it has no users", store.ErrCorrupt)
 		}
-		return secrets.Check(r, keyPath)
+		return checkKey(r)
 	})
 }
 

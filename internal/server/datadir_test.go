@@ -34,7 +34,7 @@ func stoppedServer(t *testing.T) (dir server.DataDir, file string) {
 	s := startOn(t, dir)
 	populate(t, s.Admin)
 	s.Stop()
-	_, err := server.Backup(t.Context(), dir, file, "", "test")
+	_, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test")
 	check(t, err)
 	return dir, file
 }
@@ -44,7 +44,7 @@ func wantNoBackup(t *testing.T, dir server.DataDir, file string) {
 	t.Helper()
 	before, err := os.ReadFile(file)
 	check(t, err)
-	if _, err := server.Backup(t.Context(), dir, file, "", "test"); err == nil || !strings.Contains(err.Error(), remedy) {
+	if _, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test"); err == nil || !strings.Contains(err.Error(), remedy) {
 		t.Errorf("Backup: %v", err)
 	}
 	if after, err := os.ReadFile(file); err != nil || !bytes.Equal(before, after) {
@@ -81,7 +81,7 @@ func TestDamagedDirectoryIsRefused(t *testing.T) {
 					t.Errorf("Run: %v", err)
 				}
 				wantNoBackup(t, dir, file)
-				if _, err := server.ResetPassword(t.Context(), dir, "admin"); err == nil || !strings.Contains(err.Error(), remedy) {
+				if _, err := server.ResetPassword(t.Context(), server.Storage{Data: dir}, "admin"); err == nil || !strings.Contains(err.Error(), remedy) {
 					t.Errorf("ResetPassword: %v", err)
 				}
 			}
@@ -131,10 +131,10 @@ func TestCorruptionIsReported(t *testing.T) {
 	bad, m := filepath.Join(t.TempDir(), "bad.backup"), &backup.Manifest{}
 	check(t, m.Add("freehold.db", db), m.Add("root.key", dir.Join("root.key")), m.Write(bad, ""))
 	restored := server.DataDir(t.TempDir())
-	if _, err := server.Restore(t.Context(), restored, bad, ""); err == nil || !strings.Contains(err.Error(), "try an earlier one") {
+	if _, err := server.Restore(t.Context(), server.Storage{Data: restored}, bad, ""); err == nil || !strings.Contains(err.Error(), "try an earlier one") {
 		t.Errorf("Restore: %v", err)
 	}
-	_, err = server.Restore(t.Context(), restored, file, "")
+	_, err = server.Restore(t.Context(), server.Storage{Data: restored}, file, "")
 	check(t, err)
 	if status, err := startOn(t, restored).Admin.Status(t.Context()); err != nil || status.Status != "ok" {
 		t.Errorf("restored server: %+v, %v", status, err)

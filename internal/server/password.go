@@ -8,10 +8,10 @@ import (
 	"freehold.dev/freehold/internal/kernel/settings"
 )
 
-// ResetPassword gives the named user a random password and returns it. It fails if a server is
-// running on dir.
-func ResetPassword(ctx context.Context, dir DataDir, name string) (password string, err error) {
-	if err := dir.requireDatabase(); err != nil {
+// ResetPassword gives the named user a random password and returns it. With SQLite, it fails if a
+// server is running.
+func ResetPassword(ctx context.Context, storage Storage, name string) (password string, err error) {
+	if err := storage.requireDatabase(ctx); err != nil {
 		return "", err
 	}
 	logger, err := settings.Logger("warn")
@@ -19,13 +19,15 @@ func ResetPassword(ctx context.Context, dir DataDir, name string) (password stri
 		return "", err
 	}
 	defer func() { err = explainDamage(err) }()
-	st, err := dir.openStore(ctx, kinds(), logger)
+	st, err := storage.openStore(ctx, kinds(), logger)
 	if err != nil {
 		return "", err
 	}
 	defer func() { _ = st.Close() }()
-	if err := verifyDatabase(ctx, dir.database(), dir.rootKey()); err != nil {
-		return "", err
+	if storage.DatabaseURL == "" {
+		if err := verifyDatabase(ctx, storage.Data.database(), storage.checkKey); err != nil {
+			return "", err
+		}
 	}
 	users, err := identity.New(identity.Config{Store: audited(st), Logger: logger})
 	if err != nil {

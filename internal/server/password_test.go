@@ -11,14 +11,14 @@ import (
 
 func TestResetPassword(t *testing.T) {
 	dir := server.DataDir(t.TempDir())
-	if _, err := server.ResetPassword(t.Context(), dir, "admin"); err == nil || !strings.Contains(err.Error(), "no server database") {
+	if _, err := server.ResetPassword(t.Context(), server.Storage{Data: dir}, "admin"); err == nil || !strings.Contains(err.Error(), "no server database") {
 		t.Errorf("empty directory: %v", err)
 	}
 	startOn(t, dir).Stop()
-	if _, err := server.ResetPassword(t.Context(), dir, "nobody"); err == nil || !strings.Contains(err.Error(), `"nobody"`) {
+	if _, err := server.ResetPassword(t.Context(), server.Storage{Data: dir}, "nobody"); err == nil || !strings.Contains(err.Error(), `"nobody"`) {
 		t.Errorf("unknown user: %v", err)
 	}
-	password, err := server.ResetPassword(t.Context(), dir, "admin")
+	password, err := server.ResetPassword(t.Context(), server.Storage{Data: dir}, "admin")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"errors"
+	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -14,12 +15,25 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
+	"github.com/google/go-cmp/cmp"
+
+	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/backup"
+	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
 
 func newRootKey() string {
 	key := make([]byte, 32)
@@ -128,4 +142,117 @@ func TestPostgresOutage(t *testing.T) {
 			return resp.Status, resp.StatusCode == http.StatusOK
 		})
 	}
+}
+
+func TestPostgresBackupAndRestore(t *testing.T) {
+	db, ctx := services.Postgres(t), t.Context()
+	newDir := func() server.DataDir { return server.DataDir(t.TempDir()) }
+	const stale = "left by the original"
+	st := server.Storage{Data: newDir()}
+	s := startOn(t, st.Data)
+	populate(t, s.Admin)
+	want := readAll(t, s.Admin)
+	s.Stop()
+	line, err := readyLine(t, st)
+	noError(t, err)
+
+	file, lastEntry := filepath.Join(t.TempDir(), "backup"), int64(0)
+	db.Exec("CREATE DATABASE second")
+	for _, url := range []string{db.DSN, db.DSN + " dbname=second", ""} {
+		s = servertest.Start(t, configOn(t, st))
+		var revision int64
+		noError(t, s.Store.Update(ctx, func(tx store.Tx) (err error) {
+			revision = tx.Revision()
+			lastEntry, err = tx.Append("test", "key", nil)
+			return errors.Join(err, tx.Trim("test", "", lastEntry+1))
+		}))
+		s.Stop()
+		if st.DatabaseURL != "" {
+			db.Exec("INSERT INTO blobs VALUES ('lease/leader', 0, 0, $1) ON CONFLICT (name) DO UPDATE SET data = $1", []byte(stale))
+		}
+		_, err := server.Backup(ctx, st, file, "", "test")
+		noError(t, err)
+
+		st = server.Storage{Data: newDir(), DatabaseURL: url}
+		_, err = server.Restore(ctx, st, file, "")
+		noError(t, err)
+		if url != "" { // Another replica has only the root key.
+			st.Data, st.RootKeyFile = newDir(), st.Data.Join("root.key")
+		}
+		if got, err := readyLine(t, st); err != nil || fingerprint.FindString(got) != fingerprint.FindString(line) {
+			t.Errorf("%q: the fingerprint changed: %s, %v", url, got, err)
+		}
+		s = servertest.Start(t, configOn(t, st))
+		if diff := cmp.Diff(want, readAll(t, s.Admin)); diff != "" {
+			t.Errorf("%q: %s", url, diff)
+		}
+		if _, err := s.Store.Watch(ctx, revision, store.Query{Kind: "tenant"}); !errors.Is(err, store.ErrCompacted) {
+			t.Errorf("%q: resuming a watch of the original: %v", url, err)
+		}
+		noError(t, s.Store.View(ctx, func(r store.Reader) error {
+			if lease, _ := r.Blob("lease/leader"); string(lease) == stale {
+				t.Errorf("%q: the lease was copied", url)
+			}
+			rows, err := r.Scan("audit", store.Scan{After: lastEntry - 1, Limit: 1})
+			if len(rows) == 0 || rows[0].ID == lastEntry {
+				t.Errorf("%q: audit rows from the last ID, %d: %v", url, lastEntry, rows)
+			}
+			return err
+		}))
+		s.Stop()
+	}
+
+	db.Exec("CREATE DATABASE third")
+	for want, st := range map[string]server.Storage{
+		"database is not empty": {Data: newDir(), DatabaseURL: db.DSN},
+		"is not the root key":   {Data: newDir(), DatabaseURL: db.DSN + " dbname=third", RootKey: newRootKey()},
+	} {
+		_, err := server.Restore(ctx, st, file, "")
+		if left, _ := os.ReadDir(string(st.Data)); err == nil || !strings.Contains(err.Error(), want) || len(left) > 0 {
+			t.Errorf("got %v and files %v, want %q", err, left, want)
+		}
+	}
+	// A restore that fails at its last statement leaves the database empty.
+	db.Exec("TRUNCATE objects, terms, blobs, entries, claims, log; ALTER TABLE freehold_head ADD CHECK (revision < 0) NOT VALID")
+	if _, err := server.Restore(ctx, server.Storage{Data: newDir(), DatabaseURL: db.DSN}, file, ""); err == nil || db.Count("SELECT count(*) FROM objects") != 0 {
+		t.Errorf("a failed restore left objects: %v", err)
+	}
+}
+
+func TestPostgresResetPassword(t *testing.T) {
+	st := server.Storage{DatabaseURL: services.Postgres(t).DSN, RootKey: newRootKey()}
+	if _, err := server.ResetPassword(t.Context(), st, "admin"); err == nil || !strings.Contains(err.Error(), "no Freehold tables") {
+		t.Errorf("empty database: %v", err)
+	}
+	s := servertest.Start(t, configOn(t, st))
+	password, err := server.ResetPassword(t.Context(), st, "admin")
+	noError(t, err)
+	s.Login(t, "admin", password)
+	wait.Until(t, "the running server ends the old session", func() (string, bool) {
+		_, err := s.Admin.Whoami(t.Context())
+		return fmt.Sprint(err), client.IsUnauthorized(err)
+	})
+}
+
+func TestScheduledBackupRestores(t *testing.T) {
+	config := configOn(t, server.Storage{RootKey: newRootKey()})
+	config.BackupInterval, config.BackupKeep = time.Hour, 1
+	if err := server.Run(t.Context(), config, nil); err == nil || !strings.Contains(err.Error(), "--backup-passphrase-file") {
+		t.Errorf("without a passphrase: %v", err)
+	}
+	config.BackupPassphraseFile = filepath.Join(t.TempDir(), "passphrase")
+	noError(t, os.WriteFile(config.BackupPassphraseFile, []byte("secret\n"), 0o600))
+	servertest.Start(t, config)
+	var files []string
+	wait.Until(t, "a backup is in the blob store", func() (string, bool) {
+		files, _ = filepath.Glob(config.Data.Join("blobs/backups/*.backup"))
+		return fmt.Sprint(files), len(files) == 1
+	})
+	restored := server.Storage{Data: server.DataDir(t.TempDir())}
+	if _, err := server.Restore(t.Context(), restored, files[0], ""); !errors.Is(err, backup.ErrPassphrase) {
+		t.Errorf("the backup is not encrypted: %v", err)
+	}
+	_, err := server.Restore(t.Context(), restored, files[0], "secret")
+	noError(t, err)
+	startOn(t, restored.Data) // The backup has supplied the root key.
 }

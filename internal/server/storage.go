@@ -26,6 +26,8 @@ func (c *Config) storage() Storage {
 	return Storage{Data: c.Data, DatabaseURL: c.DatabaseURL, RootKey: c.RootKey, RootKeyFile: c.RootKeyFile}
 }
 
+func (st Storage) hasGivenKey() bool { return st.RootKey != "" || st.RootKeyFile != "" }
+
 // givenKey returns the root key that the operator has supplied, or nil if it is the one in the data
 // directory.
 func (st Storage) givenKey() (*secrets.Root, error) {
@@ -44,6 +46,32 @@ func (st Storage) givenKey() (*secrets.Root, error) {
 		return nil, errors.New(`--database-url requires FREEHOLD_ROOT_KEY or --root-key-file; for a new installation, generate a key with "openssl rand -base64 32"`)
 	}
 	return nil, nil
+}
+
+// checkKey returns an error unless the root key belongs to the database that r reads.
+func (st Storage) checkKey(r store.Reader) error {
+	switch root, err := st.givenKey(); {
+	case err != nil:
+		return err
+	case root == nil:
+		return secrets.Check(r, st.Data.rootKey())
+	default:
+		return root.Check(r)
+	}
+}
+
+// requireDatabase returns an error unless the installation exists. It creates nothing.
+func (st Storage) requireDatabase(ctx context.Context) error {
+	if _, err := st.givenKey(); err != nil {
+		return err
+	}
+	if st.DatabaseURL == "" {
+		return st.Data.requireDatabase()
+	}
+	if err := postgres.Export(ctx, st.DatabaseURL, func(s sqlstore.Source) error { return s.Inspect(nil, st.checkKey) }); err != nil {
+		return fmt.Errorf("--database-url: %w", err)
+	}
+	return nil
 }
 
 // openStore opens or creates the database.

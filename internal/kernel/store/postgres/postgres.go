@@ -89,7 +89,7 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 	}
 	var revision int64
 	err = db.maintain(ctx, beginWrite, func(c *conn) error {
-		if _, err := migrate(c); err != nil {
+		if err := migrate(c); err != nil {
 			return err
 		}
 		return c.commit()
@@ -209,7 +209,7 @@ const (
 
 // maintain calls f in a transaction on a new connection that has long timeouts.
 func (db *database) maintain(ctx context.Context, begin string, f func(*conn) error) error {
-	c, err := db.connect(ctx, "SET statement_timeout = '110s'; SET idle_in_transaction_session_timeout = '60s';", nil)
+	c, err := db.connect(ctx, "SET statement_timeout = 0; SET idle_in_transaction_session_timeout = '60s';", nil)
 	if err != nil {
 		return err
 	}

@@ -83,9 +83,6 @@ CREATE TABLE facts (
 INSERT INTO facts VALUES ('compacted', 0);
 `}
 
-// ErrNoStore means that the database has never had a store.
-var ErrNoStore = errors.New("the database has no Freehold tables")
-
 // storedVersion returns the schema version, or 0 if there are no tables.
 func storedVersion(c *conn) (int64, error) {
 	// Unlike to_regclass, this sees tables that were created while the transaction waited for a lock.
@@ -114,20 +111,21 @@ func (c *conn) head(sql string) ([]int64, error) {
 	return values, nil
 }
 
-// migrate creates or upgrades the tables in the current transaction, and returns the version that it
-// found. An advisory lock excludes other processes that do the same.
-func migrate(c *conn) (found int64, err error) {
-	if found, err = storedVersion(c); err != nil || found == schemaVersion {
-		return found, err
+// migrate creates or upgrades the tables in the current transaction. An advisory lock excludes other
+// processes that do the same.
+func migrate(c *conn) error {
+	version, err := storedVersion(c)
+	if err != nil || version == schemaVersion {
+		return err
 	}
 	c.later("SELECT pg_advisory_xact_lock(?)", 0x46524844) // "FRHD"
-	if found, err = storedVersion(c); err != nil || found == schemaVersion {
-		return found, err
+	if version, err = storedVersion(c); err != nil || version == schemaVersion {
+		return err
 	}
-	for _, step := range migrations[found:] {
+	for _, step := range migrations[version:] {
 		if err := c.script(step); err != nil {
-			return found, fmt.Errorf("create tables, which needs a database or schema that only Freehold uses: %w", err)
+			return fmt.Errorf("create tables, which needs a database or schema that only Freehold uses: %w", err)
 		}
 	}
-	return found, c.Exec("UPDATE freehold_head SET version = ?", schemaVersion)
+	return c.Exec("UPDATE freehold_head SET version = ?", schemaVersion)
 }

@@ -18,16 +18,7 @@ import (
 // open. It returns [os.ErrNotExist] if there is no store, and an error if the schema version
 // differs.
 func Inspect(ctx context.Context, path string, kinds []store.Kind, f func(store.Reader) error) (err error) {
-	return withReadOnly(ctx, path, "inspect", func(c *conn) error {
-		if err := c.Exec("BEGIN"); err != nil {
-			return err
-		}
-		revision, err := lastRevision(c)
-		if err != nil {
-			return err
-		}
-		return sqlstore.Inspect(c, revision, kinds, f)
-	})
+	return Export(ctx, path, func(s sqlstore.Source) error { return s.Inspect(kinds, f) })
 }
 
 // withReadOnly calls f with a read-only connection, without taking the lock file.

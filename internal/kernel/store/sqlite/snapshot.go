@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
+
+	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
 // Snapshot writes a consistent copy of the store at path to a new file with mode 0600. Another
@@ -19,6 +21,52 @@ func Snapshot(ctx context.Context, path, to string) error {
 		return errors.Join(err, os.Remove(to))
 	}
 	return nil
+}
+
+// Export calls f with a read-only snapshot of the store at path, which another process may have open.
+// It returns [os.ErrNotExist] if there is no store, and an error if the schema version differs.
+func Export(ctx context.Context, path string, f func(sqlstore.Source) error) error {
+	return withReadOnly(ctx, path, "read", func(c *conn) (err error) {
+		s := sqlstore.Source{Conn: c}
+		if err := c.Exec("BEGIN"); err != nil {
+			return err
+		}
+		if s.Revision, err = lastRevision(c); err != nil {
+			return err
+		}
+		if s.LastEntry, err = c.int64("SELECT seq FROM sqlite_sequence WHERE name = 'entries'"); err != nil {
+			return err
+		}
+		return f(s)
+	})
+}
+
+// Import creates a closed store at path, which must not exist, from a snapshot.
+func Import(path string, from sqlstore.Source) (err error) {
+	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	if err := f.Close(); err != nil {
+		return err
+	}
+	c, err := connect(path, writerCacheKiB, false)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.Close()) }()
+	if err := migrate(c, false); err != nil {
+		return err
+	}
+	return c.transact(func() error {
+		if err := from.CopyTo(c); err != nil {
+			return err
+		}
+		return errors.Join(
+			c.Exec("DELETE FROM sqlite_sequence"),
+			c.Exec("INSERT INTO sqlite_sequence (name, seq) VALUES ('log', ?), ('entries', ?)", from.Revision, from.LastEntry),
+		)
+	})
 }
 
 // revisionBump must exceed the number of revisions that a store can issue after a backup, because

@@ -165,17 +165,6 @@ func (db *Store) view(ctx context.Context, f func(*reader) error) error {
 	})
 }
 
-// Inspect calls f with a reader on c, which must see a snapshot at revision.
-func Inspect(c Conn, revision int64, kinds []store.Kind, f func(store.Reader) error) error {
-	set, err := newKindSet(kinds)
-	if err != nil {
-		return err
-	}
-	r := &reader{conn: c, kinds: set, revision: revision}
-	defer func() { r.ended = true }()
-	return f(r)
-}
-
 // Update implements [store.Store].
 func (db *Store) Update(ctx context.Context, f func(store.Tx) error) error {
 	return db.writer.submit(ctx, func(t *tx) error { return f(t) })

@@ -1,0 +1,144 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"freehold.dev/freehold/internal/kernel/blob"
+)
+
+const (
+	// MinInterval is the shortest interval of a schedule, and the delay after a failure.
+	MinInterval = time.Minute
+	// attemptTimeout limits one backup, including its upload.
+	attemptTimeout = time.Hour
+	blobDir        = "backups"
+	// keyLayout formats the time at which a backup started, in UTC, as its blob key.
+	keyLayout = blobDir + "/20060102T150405Z.backup"
+)
+
+// ScheduleConfig configures a [Schedule].
+type ScheduleConfig struct {
+	Blobs    blob.Store
+	Interval time.Duration
+	// Keep is the number of backups to retain, at least 1.
+	Keep int
+	// Take writes a backup to a temporary file and calls upload with it.
+	Take     func(ctx context.Context, upload func(file string) error) error
+	Logger   *slog.Logger
+	Registry prometheus.Registerer
+}
+
+// Schedule keeps recent backups in a blob store. The keys there are its only state, so a restart or
+// a move to another process neither skips nor repeats a backup.
+type Schedule struct {
+	config ScheduleConfig
+	// lastSuccess has no labels. It is a vector so that it can be absent while Run is not running.
+	lastSuccess *prometheus.GaugeVec
+
+	mu     sync.Mutex
+	detail string
+	err    error
+}
+
+const idleDetail = "taken by the leader"
+
+// NewSchedule returns a schedule and registers its metric.
+func NewSchedule(config ScheduleConfig) *Schedule {
+	s := &Schedule{config: config, detail: idleDetail, lastSuccess: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "freehold_backup_last_success_timestamp_seconds",
+		Help: "Start time of the newest scheduled backup in the blob store, or 0 if none is known.",
+	}, nil)}
+	config.Registry.MustRegister(s.lastSuccess)
+	return s
+}
+
+// Run takes a backup whenever the newest is older than the interval, until ctx is done. It may be
+// called again after it returns.
+func (s *Schedule) Run(ctx context.Context) error {
+	s.report("no backup yet", nil)
+	defer s.report(idleDetail, nil)
+	defer s.lastSuccess.Reset()
+	for {
+		newest, err := s.reconcile(ctx)
+		if ctx.Err() != nil {
+			return nil //nolint:nilerr // the error is due to the shutdown
+		}
+		delay := time.Until(newest.Add(s.config.Interval))
+		if err != nil {
+			delay = MinInterval
+			s.lastSuccess.WithLabelValues() // Export 0 if the blob store has never been listed.
+			s.report("", err)
+			s.config.Logger.Error("scheduled backup failed; will retry", "error", err, "after", delay)
+		} else {
+			s.report("newest is "+newest.Format(keyLayout), nil)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(delay):
+		}
+	}
+}
+
+// reconcile takes a backup if one is due, and deletes old ones. It returns the time of the newest.
+func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) {
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	defer cancel()
+	all, err := s.config.Blobs.List(ctx, blobDir)
+	if err != nil {
+		return newest, fmt.Errorf("list backups: %w", err)
+	}
+	now := time.Now().UTC().Truncate(time.Second)
+	var keys []string
+	for _, key := range all {
+		// A backup from the future, due to a wrong clock, must not suspend the schedule.
+		if at, err := time.Parse(keyLayout, key); err == nil && at.Before(now.Add(s.config.Interval)) {
+			keys, newest = append(keys, key), at
+		}
+	}
+	s.lastSuccess.WithLabelValues().Set(float64(max(newest.Unix(), 0)))
+	if !now.Before(newest.Add(s.config.Interval)) {
+		key := now.Format(keyLayout)
+		if err := s.config.Take(ctx, func(file string) error { return s.upload(ctx, key, file) }); err != nil {
+			return newest, fmt.Errorf("take backup %s: %w", key, err)
+		}
+		keys, newest = append(keys, key), now
+		s.lastSuccess.WithLabelValues().Set(float64(now.Unix()))
+		s.config.Logger.Info("took a scheduled backup", "key", key)
+	}
+	for _, key := range keys[:max(0, len(keys)-s.config.Keep)] {
+		if err := s.config.Blobs.Delete(ctx, key); err != nil {
+			return newest, fmt.Errorf("delete old backup %s: %w", key, err)
+		}
+	}
+	return newest, nil
+}
+
+func (s *Schedule) upload(ctx context.Context, key, file string) error {
+	f, err := os.Open(file)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }()
+	return s.config.Blobs.Put(ctx, key, f)
+}
+
+func (s *Schedule) report(detail string, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.detail, s.err = detail, err
+}
+
+// Health returns the error of the last attempt, if it failed.
+func (s *Schedule) Health() (string, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.detail, s.err
+}

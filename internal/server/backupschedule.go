@@ -1,0 +1,53 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"freehold.dev/freehold/internal/backup"
+)
+
+// buildBackups adds the worker that takes scheduled backups. Only one replica may run it at a time.
+func (s *Server) buildBackups(context.Context) error {
+	c := &s.config
+	switch {
+	case c.BackupInterval == 0:
+		return nil
+	case c.BackupInterval < backup.MinInterval:
+		return fmt.Errorf("--backup-interval must be 0 or at least %s", backup.MinInterval)
+	case c.BackupKeep < 1:
+		return errors.New("--backup-keep must be at least 1")
+	case c.BackupPassphraseFile == "":
+		return errors.New("--backup-interval requires --backup-passphrase-file, because a backup contains the root key")
+	}
+	passphrase, err := backup.ReadPassphrase(c.BackupPassphraseFile, nil)
+	if err != nil {
+		return fmt.Errorf("--backup-passphrase-file: %w", err)
+	}
+	blobs, err := c.blobs()
+	if err != nil {
+		return err
+	}
+	schedule := backup.NewSchedule(backup.ScheduleConfig{
+		Blobs: blobs, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
+		Take: func(ctx context.Context, upload func(file string) error) error {
+			// The name is fixed, so that crashes cannot accumulate files.
+			staging := c.Data.Join("backup.tmp")
+			if err := errors.Join(os.RemoveAll(staging), os.Mkdir(staging, 0o700)); err != nil {
+				return err
+			}
+			defer func() { _ = os.RemoveAll(staging) }()
+			file := filepath.Join(staging, "freehold.backup")
+			if _, err := Backup(ctx, c.storage(), file, passphrase, c.Version); err != nil {
+				return err
+			}
+			return upload(file)
+		},
+	})
+	s.addHealthCheck("backups", schedule.Health)
+	s.workers = append(s.workers, schedule.Run)
+	return nil
+}
