@@ -23,8 +23,9 @@ type UserSpec struct {
 // UserStatus is the observed state of a user.
 type UserStatus struct {
 	meta.Readiness
-	LastLogin    *time.Time `json:"lastLogin" doc:"When the user last logged in."`
-	ActiveTokens int        `json:"activeTokens" doc:"The number of unexpired API tokens."`
+	LastLogin    *time.Time  `json:"lastLogin" doc:"When the user last logged in."`
+	ActiveTokens int         `json:"activeTokens" doc:"The number of unexpired API tokens."`
+	SSO          *SSOAccount `json:"sso,omitempty" doc:"Set if the user logs in with single sign-on. Such a user has no password and no API tokens."`
 }
 
 // APITokenSpec is the desired state of an API token.
@@ -75,5 +76,6 @@ type Identity struct {
 	Role      string    `json:"role" enum:"view,edit,admin"`
 	Kind      string    `json:"kind" enum:"session,token" doc:"The kind of credential."`
 	Token     string    `json:"token,omitempty" doc:"The name of the API token, if one was used."`
+	SSO       bool      `json:"sso,omitempty" doc:"Whether the user logs in with single sign-on."`
 	ExpiresAt time.Time `json:"expiresAt"`
 }

@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/cloud/tofu"
+	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/sandbox"
@@ -157,5 +158,14 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	settings.PathFlag(f, "s3-creds", "file that contains ACCESS_KEY:SECRET_KEY for --s3-url")
 	f.String("mesh-prefix", "10.64.0.0/11", "private IPv4 range of the VM mesh, of which each network gets a /20; cannot be changed while VMs exist")
 	settings.PathFlag(f, "agent-binary", "freehold-agent binary that VMs install to become stream nodes (default: the one next to this binary)")
+	f.String("oidc-issuer", "", "issuer URL of an OpenID Connect provider; enables single sign-on")
+	f.String("oidc-client-id", "", "client ID of this server at the provider")
+	settings.PathFlag(f, "oidc-client-secret-file", "file that contains the client secret, or set FREEHOLD_OIDC_CLIENT_SECRET; a public client has none")
+	f.String("oidc-redirect-url", "", "redirect URL that is registered at the provider: https://HOST"+oidc.CallbackPath)
+	f.StringSlice("oidc-roles", nil, "GROUP=ROLE pairs; a user gets the highest matching role, and no access without a match")
+	f.String("oidc-groups-claim", "groups", "claim that lists a user's groups")
+	f.String("oidc-username-claim", "", "claim that new users are named after (default: preferred_username, else a verified email, else sub)")
+	f.StringSlice("oidc-scopes", nil, "scopes to request besides openid (default: those of profile, email and groups that the provider supports)")
+	settings.PathFlag(f, "oidc-ca", "PEM CA bundle for the provider (default: the system's CAs)")
 	f.String("log-level", logLevel, "debug, info, warn or error")
 }

@@ -23,8 +23,8 @@ var (
 	ErrForbidden = errors.New("the caller is no longer an administrator")
 	// ErrCurrentPassword means that a user tried to change their password without knowing it.
 	ErrCurrentPassword = errors.New("the current password is wrong")
-	// ErrLastAdmin means that a change would leave no administrator.
-	ErrLastAdmin = errors.New("cannot delete or demote the last administrator; promote another user first")
+	// ErrLastAdmin means that a change would leave no administrator who has a password.
+	ErrLastAdmin = errors.New("cannot delete or demote the last administrator who has a password; create or promote another one first")
 	// ErrNotSession means that the caller tried to log out with an API token.
 	ErrNotSession = errors.New("an API token cannot be logged out: revoke it instead")
 )
@@ -81,6 +81,8 @@ type Principal struct {
 	// UID distinguishes the user from a deleted user with the same name.
 	UID  string
 	Role Role
+	// SSO is set if the user logs in with single sign-on.
+	SSO  bool
 	Kind CredentialKind
 	// TokenID is the stored name of the session or API token.
 	TokenID   string
@@ -109,18 +111,29 @@ func Kinds() []store.Kind { return []store.Kind{Users.Kind, Tokens.Kind, Session
 // User is a stored user.
 type User = store.Resource[identityv1.UserSpec, identityv1.UserStatus]
 
-// Users accesses stored users, which are indexed by "role".
+// Users accesses stored users.
 var Users = store.Type[identityv1.UserSpec, identityv1.UserStatus]{Kind: store.Kind{
 	Name: "user", Version: 1,
-	Indexes: map[string]func(*store.Object) []string{"role": roleIndex},
+	Indexes: map[string]func(*store.Object) []string{byLocalRole: localRoleIndex, byAccount: accountIndex},
 }}
 
-func roleIndex(o *store.Object) []string {
+// Indexes of users. A user has a local role or an account at an identity provider, never both.
+const byLocalRole, byAccount = "local-role", "account"
+
+func localRoleIndex(o *store.Object) []string {
 	var spec identityv1.UserSpec
-	if err := json.Unmarshal(o.Spec, &spec); err != nil {
+	if err := json.Unmarshal(o.Spec, &spec); err != nil || accountIndex(o) != nil {
 		return nil
 	}
 	return []string{spec.Role}
+}
+
+func accountIndex(o *store.Object) []string {
+	var status identityv1.UserStatus
+	if err := json.Unmarshal(o.Status, &status); err != nil || status.SSO == nil {
+		return nil
+	}
+	return []string{accountKey(*status.SSO)}
 }
 
 // Tokens accesses stored API tokens, which are named "<user>/<name>".

@@ -53,8 +53,11 @@ func (s *Service) authenticate(ctx context.Context, name, password string, from 
 	return user, nil
 }
 
-func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, uid string) error {
-	e := audit.NewEntry(ctx, user)
+func (s *Service) auditSession(ctx context.Context, tx store.Tx, action, user, uid string, detail any) error {
+	e, err := audit.NewEntry(ctx, user).WithDetail(detail)
+	if err != nil {
+		return err
+	}
 	e.Time, e.Action, e.Kind, e.Name, e.UID = s.config.Now().UTC(), action, Users.Kind.Name, user, uid
 	return audit.Append(tx, e)
 }
@@ -76,7 +79,7 @@ func (s *Service) checkPassword(ctx context.Context, name, password string, from
 		return nil, fmt.Errorf("look up user: %w", err)
 	}
 	hash, canMatch := s.decoy, false
-	if user != nil {
+	if user != nil && user.Status.SSO == nil {
 		hash, canMatch = []byte(user.Spec.PasswordHash), true
 	}
 	if len(password) > maxPasswordBytes || password == "" {
@@ -98,15 +101,8 @@ func (s *Service) checkPassword(ctx context.Context, name, password string, from
 }
 
 // createSession fails if the user was replaced or the password changed after it was checked.
-func (s *Service) createSession(ctx context.Context, checked *User) (*identityv1.Session, error) {
-	now := s.config.Now().UTC().Truncate(time.Second)
-	id, hash := newID()
-	session := &Session{
-		Metadata: store.Metadata{Name: checked.Name + "/" + hash[:32], Labels: map[string]string{LabelUser: checked.Name}},
-		Spec:     identityv1.APITokenSpec{ExpiresAt: new(now.Add(SessionTTL)), UserUID: checked.UID, IDHash: hash},
-	}
-	var role string
-	err := s.config.Store.Update(ctx, func(tx store.Tx) error {
+func (s *Service) createSession(ctx context.Context, checked *User) (login *identityv1.Session, err error) {
+	err = s.config.Store.Update(ctx, func(tx store.Tx) error {
 		user, err := Users.Get(tx, checked.Name)
 		if err != nil {
 			return err
@@ -114,19 +110,8 @@ func (s *Service) createSession(ctx context.Context, checked *User) (*identityv1
 		if user.UID != checked.UID || user.Spec.PasswordHash != checked.Spec.PasswordHash || user.Deleting() {
 			return ErrUnauthenticated
 		}
-		role = user.Spec.Role
-		if err := s.pruneSessions(tx, user.Name); err != nil {
-			return err
-		}
-		created := *session
-		if err := Sessions.Create(tx, &created); err != nil {
-			return err
-		}
-		user.Status.LastLogin = &now
-		if err := Users.Update(tx, user); err != nil {
-			return err
-		}
-		return s.auditSession(ctx, tx, "login", user.Name, user.UID)
+		login, err = s.startSession(ctx, tx, user)
+		return err
 	})
 	if errors.Is(err, store.ErrNotFound) || errors.Is(err, ErrUnauthenticated) {
 		return nil, &WrongPasswordError{User: checked.Name}
@@ -134,12 +119,40 @@ func (s *Service) createSession(ctx context.Context, checked *User) (*identityv1
 	if err != nil {
 		return nil, fmt.Errorf("create session: %w", err)
 	}
-	token, err := s.signer.sign(KindSession, session.Name, id, session.Spec)
+	return login, nil
+}
+
+// startSession stores a session for an authenticated user, and records the login.
+func (s *Service) startSession(ctx context.Context, tx store.Tx, user *User) (*identityv1.Session, error) {
+	id, hash := newID()
+	session, err := s.storeSession(tx, user, hash, SessionTTL)
 	if err != nil {
 		return nil, err
 	}
-	return &identityv1.Session{Token: token, ExpiresAt: expiry(session.Spec), User: checked.Name, Role: role}, nil
+	user.Status.LastLogin = new(s.config.Now().UTC().Truncate(time.Second))
+	if err := Users.Update(tx, user); err != nil {
+		return nil, err
+	}
+	if err := s.auditSession(ctx, tx, "login", user.Name, user.UID, loginDetail(user)); err != nil {
+		return nil, err
+	}
+	token, err := s.signer.sign(KindSession, session.Name, id, session.Spec)
+	return &identityv1.Session{Token: token, ExpiresAt: expiry(session.Spec), User: user.Name, Role: user.Spec.Role}, err
 }
+
+func (s *Service) storeSession(tx store.Tx, user *User, hash string, ttl time.Duration) (*Session, error) {
+	if err := s.pruneSessions(tx, user.Name); err != nil {
+		return nil, err
+	}
+	expiresAt := s.config.Now().UTC().Truncate(time.Second).Add(ttl)
+	session := &Session{
+		Metadata: store.Metadata{Name: sessionName(user.Name, hash), Labels: map[string]string{LabelUser: user.Name}},
+		Spec:     identityv1.APITokenSpec{ExpiresAt: &expiresAt, UserUID: user.UID, IDHash: hash},
+	}
+	return session, Sessions.Create(tx, session)
+}
+
+func sessionName(user, hash string) string { return user + "/" + hash[:32] }
 
 // pruneSessions deletes a user's expired sessions, and the oldest ones to make room for a new one.
 func (s *Service) pruneSessions(tx store.Tx, user string) error {
@@ -165,7 +178,7 @@ func (s *Service) Logout(ctx context.Context, p *Principal) error {
 		if err := deleteAll(tx, Sessions.Kind.Name, []string{p.TokenID}); err != nil {
 			return err
 		}
-		return s.auditSession(ctx, tx, "logout", p.User, p.UID)
+		return s.auditSession(ctx, tx, "logout", p.User, p.UID, nil)
 	})
 	if err != nil {
 		return fmt.Errorf("delete session: %w", err)

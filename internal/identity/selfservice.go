@@ -16,6 +16,8 @@ import (
 // return a [*LimitedError].
 func (s *Service) ChangePassword(ctx context.Context, current, password string, from netip.Addr) error {
 	switch path := field.NewPath("newPassword"); {
+	case FromContext(ctx).SSO:
+		return resource.Invalid(field.Forbidden(path, ssoHasNoPassword))
 	case password == "":
 		return resource.Invalid(field.Required(path, ""))
 	case len(password) > maxPasswordBytes:

@@ -66,6 +66,9 @@ func (s *Service) defaultToken(ctx context.Context, c *tokenChange) error {
 	if err != nil {
 		return err
 	}
+	if user.Status.SSO != nil {
+		return ErrSSOToken
+	}
 	expiresAt := cmp.Or(c.New.Spec.ExpiresAt, new(s.config.Now().Add(defaultTokenTTL)))
 	c.New.Spec.ExpiresAt = new(expiresAt.UTC().Truncate(time.Second))
 	c.New.Spec.UserUID = user.UID

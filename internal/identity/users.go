@@ -38,6 +38,7 @@ var userInfo = &resource.Info{
 		{Name: "ROLE", JSONPath: "{.spec.role}"},
 		{Name: "TOKENS", JSONPath: "{.status.activeTokens}"},
 		{Name: "LAST-LOGIN", JSONPath: "{.status.lastLogin}", Format: meta.FormatTime, Default: "never"},
+		{Name: "SSO-ACCOUNT", JSONPath: "{.status.sso.username}", Wide: true},
 	},
 }
 
@@ -101,7 +102,12 @@ func validateUser(c *userChange) (errs field.ErrorList, _ error) {
 	if !Role(in.Role).Valid() {
 		invalid("role", "must be one of view, edit, admin")
 	}
+	sso := c.Old != nil && c.Old.Status.SSO != nil
 	switch cost, err := bcrypt.Cost([]byte(in.PasswordHash)); {
+	case sso && (in.Password != "" || in.PasswordHash != ""):
+		invalid("password", ssoHasNoPassword)
+	case sso && in.Role != c.Old.Spec.Role:
+		invalid("role", "comes from the user's groups at the identity provider; change those, and delete the user to end their sessions")
 	case c.Old == nil && in.Password == "" && in.PasswordHash == "":
 		errs = append(errs, field.Required(field.NewPath("spec", "password"), ""))
 	case len(in.Password) > maxPasswordBytes:
@@ -117,17 +123,17 @@ func validateUser(c *userChange) (errs field.ErrorList, _ error) {
 	return errs, nil
 }
 
-// afterUserWrite ensures that an admin remains, and revokes credentials: all of a deleted user's,
-// and after a password change all sessions except the caller's.
+// afterUserWrite ensures that a local admin remains, and revokes credentials: all of a deleted
+// user's, and after a password change all sessions except the caller's.
 func afterUserWrite(ctx context.Context, c *userChange) error {
 	if c.Old == nil {
 		return nil
 	}
-	admins, err := c.Tx.List(store.Query{Kind: Users.Kind.Name, Index: "role", Value: string(RoleAdmin), Limit: 1})
+	admins, err := c.Tx.List(store.Query{Kind: Users.Kind.Name, Index: byLocalRole, Value: string(RoleAdmin), Limit: 1})
 	switch {
 	case err != nil:
 		return err
-	case admins.Total == 0 && Role(c.Old.Spec.Role) == RoleAdmin:
+	case admins.Total == 0 && Role(c.Old.Spec.Role) == RoleAdmin && c.Old.Status.SSO == nil:
 		return ErrLastAdmin
 	case c.Removed:
 		return errors.Join(deleteCredentials(c.Tx, Tokens.Kind, c.Name, ""), deleteCredentials(c.Tx, Sessions.Kind, c.Name, ""))

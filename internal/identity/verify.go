@@ -55,7 +55,7 @@ func (s *Service) resolve(ctx context.Context, token string) (*Principal, error)
 		if !sameHash(rec.IDHash, hashID(c.ID)) || user.UID != c.UserUID || rec.UserUID != user.UID || user.Deleting() {
 			return ErrUnauthenticated
 		}
-		p.Role, p.ExpiresAt = Role(user.Spec.Role), expiry(rec)
+		p.Role, p.SSO, p.ExpiresAt = Role(user.Spec.Role), user.Status.SSO != nil, expiry(rec)
 		return nil
 	})
 	if errors.Is(err, store.ErrNotFound) || errors.Is(err, ErrUnauthenticated) {

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"net/http"
+	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
@@ -10,6 +11,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/importer"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	identityapi "freehold.dev/freehold/internal/identity/api"
+	"freehold.dev/freehold/internal/identity/oidc"
 	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -20,6 +22,10 @@ import (
 
 // buildAPI registers every route.
 func (s *Server) buildAPI(context.Context) error {
+	identityProvider, err := oidc.New(s.config.OIDC, s.rootKey.Key("freehold oidc flow key"), s.Logger, time.Now)
+	if err != nil {
+		return err
+	}
 	mux := http.NewServeMux()
 	users := identityapi.New(s.Identity)
 	config := rest.Config{
@@ -32,6 +38,7 @@ func (s *Server) buildAPI(context.Context) error {
 	api := rest.New(mux, auditedRequests(resources, s.audit.Record).Configure(config))
 	resources.Register(api, resource.Config{Store: audited(s.Store), Authorize: identityapi.Authorize})
 	users.Register(api)
+	users.RegisterSSO(api, identityProvider)
 	cloudapi.Register(api, cloudapi.Config{
 		Store: audited(s.Store), Secrets: s.applies, Machines: s.cloud.controllers.Access, Caller: identityapi.Caller,
 		MaxCredentialTTL: s.config.MaxKubeconfigTTL,

@@ -20,6 +20,7 @@ import (
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	hubapi "freehold.dev/freehold/internal/hub/api"
+	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/blob"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -65,6 +66,8 @@ type Config struct {
 	BackupInterval       time.Duration `koanf:"backup-interval"`
 	BackupKeep           int           `koanf:"backup-keep"`
 	BackupPassphraseFile string        `koanf:"backup-passphrase-file"`
+
+	OIDC oidc.Config `koanf:",squash"`
 
 	// Version is the release that the server reports.
 	Version string `koanf:"-"`

@@ -89,7 +89,7 @@ func (d Dir) explainExit(req Request, exit *os.ProcessState) {
 }
 
 // serverSecrets lists the variables that the supervisor must not inherit.
-var serverSecrets = []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "PGPASSWORD", "PGSSLPASSWORD"}
+var serverSecrets = []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "FREEHOLD_OIDC_CLIENT_SECRET", "PGPASSWORD", "PGSSLPASSWORD"}
 
 // environment returns the supervisor's environment, without the server's secrets. It also recreates
 // the socket directory, where a killed supervisor may have left sockets.

@@ -11,7 +11,7 @@ import (
 )
 
 func TestSupervisorEnvironment(t *testing.T) {
-	for _, name := range []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL"} {
+	for _, name := range []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "FREEHOLD_OIDC_CLIENT_SECRET"} {
 		t.Setenv(name, "hunter2")
 	}
 	f := Dir(t.TempDir())
@@ -24,7 +24,7 @@ func TestSupervisorEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 	if strings.Contains(strings.Join(env, " "), "hunter2") {
-		t.Error("the environment contains the admin password")
+		t.Error("the environment contains a login secret")
 	}
 	if !slices.Contains(env, plugin.EnvUnixSocketDir+"="+socketDir) {
 		t.Error("the socket directory is not set")

@@ -129,7 +129,7 @@ func (a *API) logout(ctx context.Context, _ *struct{}) (*logoutOutput, error) {
 
 func (a *API) whoami(ctx context.Context, _ *struct{}) (*struct{ Body identityv1.Identity }, error) {
 	p := identity.FromContext(ctx)
-	out := identityv1.Identity{User: p.User, Role: string(p.Role), Kind: string(p.Kind), ExpiresAt: p.ExpiresAt}
+	out := identityv1.Identity{User: p.User, Role: string(p.Role), Kind: string(p.Kind), SSO: p.SSO, ExpiresAt: p.ExpiresAt}
 	if p.Kind == identity.KindToken {
 		_, out.Token, _ = strings.Cut(p.TokenID, "/")
 	}
