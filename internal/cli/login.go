@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
+	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/config"
@@ -24,7 +25,7 @@ const defaultServer = "http://127.0.0.1:8080"
 
 func (a *app) loginCommand() *cobra.Command {
 	var username, name string
-	var fromStdin bool
+	var fromStdin, sso bool
 	cmd := &cobra.Command{
 		Use:   "login [SERVER]",
 		Short: "Log in to a server and save the session as a context",
@@ -32,11 +33,19 @@ func (a *app) loginCommand() *cobra.Command {
 SERVER defaults to that of the current context, or to ` + defaultServer + `.
 
 If no trusted CA signed the server's certificate, its key is pinned. Compare the fingerprint with the
-one that the server prints at startup, or pass that one with --fingerprint.`,
+one that the server prints at startup, or pass that one with --fingerprint.
+
+With --sso, log in at the server's identity provider in a browser on any machine, then paste the code
+that the browser shows. The command waits for ten minutes. It prints the URL, and opens it with
+$BROWSER or the desktop's browser; set BROWSER=none to prevent that.`,
 		Example: "  freehold login https://cloud.example.com:8080 --username admin\n" +
+			"  freehold login https://cloud.example.com --sso\n" +
 			"  printf %s \"$PASSWORD\" | freehold login cloud.example.com:8080 --username ci --password-stdin",
 		Args: cmdutil.MaxArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if sso && (username != "" || fromStdin) {
+				return cmdutil.Usagef("--sso cannot be combined with --username or --password-stdin")
+			}
 			conn, err := a.loginTarget(args)
 			if err != nil {
 				return err
@@ -45,15 +54,21 @@ one that the server prints at startup, or pass that one with --fingerprint.`,
 			if err := a.trust(cmd.Context(), &conn); err != nil {
 				return err
 			}
+			if sso {
+				return a.login(cmd.Context(), conn, a.loginWithSSO)
+			}
 			password, err := a.credentials(&username, fromStdin)
 			if err != nil {
 				return err
 			}
-			return a.login(cmd.Context(), conn, username, password)
+			return a.login(cmd.Context(), conn, func(ctx context.Context, c *client.Client) (*identityv1.Session, error) {
+				return c.Login(ctx, username, password)
+			})
 		},
 	}
 	cmd.Flags().StringVarP(&username, "username", "u", "", "user name")
 	cmd.Flags().BoolVar(&fromStdin, "password-stdin", false, "read the password from standard input")
+	cmd.Flags().BoolVar(&sso, "sso", false, "log in with single sign-on, in a browser")
 	cmd.Flags().StringVar(&name, "name", "", "name of the context; default: the server's host and port")
 	return cmd
 }
@@ -128,12 +143,13 @@ func (a *app) readPassword(fromStdin bool, prompt string) (string, error) {
 	return password, nil
 }
 
-func (a *app) login(ctx context.Context, conn config.Context, username, password string) error {
+// login saves the session that authenticate returns.
+func (a *app) login(ctx context.Context, conn config.Context, authenticate func(context.Context, *client.Client) (*identityv1.Session, error)) error {
 	c, err := a.ClientFor(conn)
 	if err != nil {
 		return err
 	}
-	session, err := c.Login(ctx, username, password)
+	session, err := authenticate(ctx, c)
 	if client.IsUnauthorized(err) {
 		// Do not wrap the error, which would be printed with the advice to log in.
 		return fmt.Errorf("login to %s failed: %s", conn.Server, err.Error())
@@ -141,7 +157,7 @@ func (a *app) login(ctx context.Context, conn config.Context, username, password
 	if err != nil {
 		return err
 	}
-	conn.User, conn.Token = username, session.Token
+	conn.User, conn.Token = session.User, session.Token
 	path, err := config.Path(a.Getenv)
 	if err != nil {
 		return err
@@ -149,7 +165,7 @@ func (a *app) login(ctx context.Context, conn config.Context, username, password
 	if err := config.Save(path, conn); err != nil {
 		return err
 	}
-	a.Printf("Logged in to %s as %s until %s (context %q).\n", conn.Server, username,
+	a.Printf("Logged in to %s as %s until %s (context %q).\n", conn.Server, session.User,
 		session.ExpiresAt.Local().Format(time.DateTime), conn.Name)
 	return nil
 }

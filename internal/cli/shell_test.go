@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"flag"
@@ -36,6 +37,7 @@ type shell struct {
 	home   string
 	env    map[string]string
 	stdin  string
+	input  io.Reader // replaces stdin
 
 	httpClient *http.Client // set in virtual time
 
@@ -119,7 +121,7 @@ func (s *shell) file(name, content string) string {
 func (s *shell) execute(ctx context.Context, stdout, stderr io.Writer, args []string) int {
 	root := &cobra.Command{Use: "freehold"}
 	Attach(root, Options{
-		Version: "test", In: strings.NewReader(s.stdin), Out: stdout, Err: stderr, HTTPClient: s.httpClient,
+		Version: "test", In: cmp.Or[io.Reader](s.input, strings.NewReader(s.stdin)), Out: stdout, Err: stderr, HTTPClient: s.httpClient,
 		Getenv: func(name string) string { return s.env[name] },
 	})
 	root.SetArgs(args)
