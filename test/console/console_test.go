@@ -33,4 +33,6 @@ func TestConsoleInBrowser(t *testing.T) { runBrowser(t, "general.spec.js") }
 
 func TestConsoleEditing(t *testing.T) { runBrowser(t, "editing.spec.js") }
 
+func TestSingleSignOn(t *testing.T) { runBrowser(t, "sso.spec.js") }
+
 func TestConsoleWithRegion(t *testing.T) { runBrowser(t, "region.spec.js") }

@@ -11,6 +11,7 @@ import { CreatePage, KindsPage, ListPage, ObjectPage, SearchPage } from "./pages
 import { TopologyPage } from "./pages/topology.js";
 import { route } from "./router.js";
 import { Search } from "./search.js";
+import { SSOButton, SSOPage } from "./sso.js";
 import { can, session, toasts } from "./store.js";
 import { Card, Empty, Icon, Notice, Page } from "./ui.js";
 
@@ -143,8 +144,7 @@ const brand = html`<a class="brand" href="/"><img src="/static/logo.svg" alt="" 
 
 function Login() {
   const previous = session.get();
-  async function submit(credentials) {
-    const { user, role } = await api.post("/auth/login", credentials);
+  async function enter({ user, role }) {
     if (previous && previous.user !== user) return location.reload();
     await discover();
     session.set({ user, role });
@@ -165,12 +165,12 @@ function Login() {
       attributes: { autocomplete: "current-password" },
     },
   ];
-  return html`<${Form}
-    fields=${fields}
-    submit=${submit}
-    submitLabel="Log in"
-    intro=${previous && "Log in again to continue. Your input is kept."}
-  />`;
+  return html`<${SSOButton} newTab=${!!previous} onLogin=${enter} /><${Form}
+      fields=${fields}
+      submit=${async (credentials) => enter(await api.post("/auth/login", credentials))}
+      submitLabel="Log in"
+      intro=${previous && "Log in again to continue. Your input is kept."}
+    />`;
 }
 
 function logOut() {
@@ -268,5 +268,10 @@ function App() {
   </main>`;
 }
 
+const Root = () =>
+  /^\/ui\/sso(\/callback)?$/.test(route.use().pathname)
+    ? html`<main class="login">${brand}<${SSOPage} /></main>`
+    : html`<${App} />`;
+
 setTheme(localStorage.theme);
-render(html`<${App} />`, document.body.appendChild(Object.assign(document.createElement("div"), { id: "app" })));
+render(html`<${Root} />`, document.body.appendChild(Object.assign(document.createElement("div"), { id: "app" })));

@@ -6,7 +6,7 @@ import { capitalize, cli, label } from "../format.js";
 import { Filters } from "../list.js";
 import { useQuery } from "../live.js";
 import { useParams } from "../router.js";
-import { can, session } from "../store.js";
+import { can } from "../store.js";
 import { Badge, Card, Code, Facts, Loaded, Notice, Page, pageNumber, Pager, Table, time } from "../ui.js";
 
 const roleField = {
@@ -100,15 +100,13 @@ const changePassword = {
 };
 
 export function AccountPage() {
-  const { user, role } = session.use();
-  return html`
-    <${Page} title="Account">
-      <${Card} title="Profile" actions=${html`<${ActionButton} small action=${changePassword} />`}
-        ><${Facts} of=${{ User: user, Role: role }}
-      /><//>
-      <${Tokens} />
-    <//>
+  const profile = ({ user, role, sso }) => html`
+    <${Card} title="Profile" actions=${!sso && html`<${ActionButton} small action=${changePassword} />`}
+      ><${Facts} of=${{ User: user, Role: role, Login: sso ? "Single sign-on" : "Password" }}
+    /><//>
+    ${!sso && html`<${Tokens} />`}
   `;
+  return html`<${Page} title="Account"><${Loaded} query=${useQuery("/auth/whoami")}>${profile}<//><//>`;
 }
 
 const auditColumns = [
@@ -195,16 +193,21 @@ const userForm = {
   equivalent: (v) => cli("create", "user", v.name || "NAME", { role: v.role }),
 };
 
+const accountFacts = (sso) => sso && { "Identity provider": sso.issuer, Account: sso.username, Subject: sso.subject };
+
 export const adminViews = {
   User: {
     New: () => html`<${PageForm} ...${userForm} />`,
     manifest: ({ name, role }) => ({ kind: "User", metadata: { name }, spec: { role, password: "" } }),
     Overview: ({ target, object: { spec, status } }) => html`
-      <${Card} title="User"><${Facts} of=${{ Role: spec.role, "Last login": time(status.lastLogin) ?? "Never" }} /><//>
-      <${Tokens} user=${target.name} />
+      <${Card} title="User"
+        ><${Facts}
+          of=${{ Role: spec.role, "Last login": time(status.lastLogin) ?? "Never", ...accountFacts(status.sso) }}
+      /><//>
+      ${!status.sso && html`<${Tokens} user=${target.name} />`}
     `,
     actions: (target, user) => [
-      {
+      !user.status.sso && {
         label: "Change role",
         visible: true,
         ...patchSpec(
@@ -214,7 +217,7 @@ export const adminViews = {
           (spec) => [{ ...roleField, value: spec.role }],
         ),
       },
-      {
+      !user.status.sso && {
         ...patchSpec(
           target,
           user,
