@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,14 +32,12 @@ type Binary struct {
 	Version string
 }
 
-// Find returns the OpenTofu binary to use: explicit if it is set, otherwise the one on PATH or else
-// the cached build. It returns ErrNoTofu unless a candidate runs and is at least [MinVersion].
+// Find returns the OpenTofu binary to use: explicit if it is set, otherwise the bundled one, the one
+// on PATH or the cached build. It returns ErrNoTofu unless a candidate runs and is at least [MinVersion].
 func Find(ctx context.Context, explicit string) (Binary, error) {
-	candidates := []string{CachedPath()}
-	if explicit != "" {
-		candidates = []string{explicit}
-	} else if p := onPath(); p != "" {
-		candidates = []string{p, CachedPath()}
+	candidates := []string{explicit}
+	if explicit == "" {
+		candidates = slices.DeleteFunc([]string{bundled(), onPath(), CachedPath()}, func(p string) bool { return p == "" })
 	}
 	var tried []string
 	for _, p := range candidates {
@@ -50,6 +49,19 @@ func Find(ctx context.Context, explicit string) (Binary, error) {
 	}
 	return Binary{}, fmt.Errorf(`%w (%s): install OpenTofu %s or later, run "make tofu", or set FREEHOLD_TOFU`,
 		ErrNoTofu, strings.Join(tried, "; "), MinVersion)
+}
+
+// bundled returns the tofu that an archive, package or image installed with this binary, or "".
+func bundled() string {
+	self, err := os.Executable()
+	if err != nil {
+		return ""
+	}
+	path := filepath.Join(filepath.Dir(self), "../libexec/freehold/tofu")
+	if _, err := os.Stat(path); err != nil {
+		return ""
+	}
+	return path
 }
 
 // onPath returns the tofu on PATH, or "". Unlike [exec.LookPath], it accepts relative entries. It
