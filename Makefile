@@ -1,4 +1,5 @@
 # make build             build every binary into bin/
+# make dist              build archives, packages and an image into build/dist; PLATFORMS= selects some
 # make demo              create a tenant on simulated machines, use it, and delete it
 # make demo-region       run VMs and a tenant on two hosts, and drain one; needs root
 # make dev               run a sandbox server until Ctrl-C
@@ -17,6 +18,9 @@ GO_LDFLAGS := -s -w -X main.version=$(VERSION)
 BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
 TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack
 PART       ?= chaos guests talos random fuzz
+PLATFORMS  ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
+DIST       ?= build/dist
+DIST_FLAGS ?= -trimpath
 export CGO_ENABLED ?= 0
 
 # Keep make from expanding the $ in a regular expression.
@@ -24,12 +28,15 @@ override RUN := $(value RUN)
 export RUN
 
 # The binaries are phony because the go command tracks their dependencies.
-.PHONY: build demo demo-region dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
+.PHONY: build dist demo demo-region dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
 
 build: $(BINARIES)
 
 $(BINARIES): bin/%:
 	@tools/build.sh $@ ./cmd/$* -ldflags '$(GO_LDFLAGS)' -o $@
+
+dist:
+	@VERSION='$(VERSION)' GO_LDFLAGS='$(GO_LDFLAGS)' DIST_FLAGS='$(DIST_FLAGS)' tools/dist.sh '$(DIST)' $(PLATFORMS)
 
 $(TOOLS):
 	@tools/need.sh $@ >/dev/null

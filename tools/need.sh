@@ -1,7 +1,7 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab
-# Seven of these are directories: postgres (the server binaries), node-modules, guest, talosim-guest and debian-guest (VM images),
+#   tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab
+# Nine of these are directories: postgres and kubernetes (the server binaries), package-tools, node-modules, guest, talosim-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
 # Built tools are cached by version outside the tree, so they survive "git clean".
 set -eu
@@ -29,6 +29,28 @@ build() {
 		done
 	fi
 	echo "$bin"
+}
+
+# pinned_tofu prints the path of a static build of the pinned OpenTofu.
+pinned_tofu() {
+	build tofu "$(pinned tofu github.com/opentofu/opentofu)" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
+}
+
+# conda PACKAGE=VERSION... prints the binary directory of these conda-forge packages, installing them if necessary.
+conda() {
+	dir=$cache/$(echo "$*" | tr ' =' _-)
+	if [ ! -e "$dir/.installed" ]; then
+		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba, to get $* from conda-forge" >&2; exit 1; }
+		echo "==> Installing $* (once; cached in $dir)" >&2
+		for try in 1 2 3; do
+			rm -rf "$dir"
+			micromamba create -qy -r "$cache/conda" -p "$dir" --override-channels -c conda-forge "$@" >&2 && break
+			[ $try -lt 3 ] || { echo "tools/need.sh: $* could not be installed" >&2; exit 1; }
+			sleep $((try * 5))
+		done
+		touch "$dir/.installed"
+	fi
+	echo "$dir/bin"
 }
 
 # postgres_bin prints the binary directory of the newest installed PostgreSQL, if any.
@@ -202,7 +224,28 @@ tofu)
 		fi
 		echo "Ignoring $found: its version is ${version:-unknown}, and Freehold needs $minimum or later." >&2
 	fi
-	build tofu "$(pinned tofu github.com/opentofu/opentofu)" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
+	pinned_tofu
+	;;
+pinned-tofu)
+	platform=$(go env GOOS)-$(go env GOARCH)
+	[ "$platform" = "$(go env GOHOSTOS)-$(go env GOHOSTARCH)" ] || cache=$cache/$platform
+	pinned_tofu
+	;;
+helm)
+	dir=$(conda kubernetes-helm=4.2.0)
+	echo "$dir/helm"
+	;;
+kubernetes)
+	conda kubernetes-server=1.34.3 etcd=3.4.16
+	;;
+promtool)
+	broker promtool prometheus
+	;;
+package-tools)
+	for need in rpm skopeo umoci systemd-analyze; do
+		command -v $need >/dev/null || install "rpm, skopeo, umoci and systemd" rpm skopeo umoci systemd
+	done
+	dirname "$(command -v skopeo)"
 	;;
 gotestsum)
 	build gotestsum "$(pinned gotestsum gotest.tools/gotestsum)" gotest.tools/gotestsum ""
@@ -276,7 +319,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|kubectl|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -83,6 +83,10 @@ prepare() {
 			[ "$(id -u)" = 0 ] || die "$package needs root"
 			need guest talosim-guest tofu kubectl chromium node-modules
 			;;
+		./test/deploy)
+			[ "$(id -u)" = 0 ] || die "$package needs root"
+			need tofu helm kubernetes promtool package-tools postgres
+			;;
 		./test/talos)
 			[ "$(id -u)" = 0 ] || die "$package needs root"
 			need tofu kubectl talosctl taloslab guest talosim-guest
