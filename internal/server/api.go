@@ -51,7 +51,9 @@ func (s *Server) buildAPI(context.Context) error {
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)
 	auditapi.Register(api, s.Store)
-	summary.Register(api, summary.Config{Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Authorize: identityapi.Authorize})
+	s.metrics.MustRegister(summary.Register(api, summary.Config{
+		Store: s.Store, Sources: append(resources.Summaries(), hubapi.Summaries()...), Logger: s.Logger, Authorize: identityapi.Authorize,
+	}))
 	system.Register(api, s.status)
 	web.Register(api, identityapi.CookieName)
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.

@@ -38,7 +38,7 @@ type entry struct {
 	text string
 }
 
-// index caches the summaries of all objects. Requests update it, so it costs nothing while unused.
+// index caches the summaries of all objects. Requests and scrapes update it, so it costs nothing while unused.
 // It is not safe for concurrent use.
 type index struct {
 	sources  map[string]*Source // by stored kind

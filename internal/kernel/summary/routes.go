@@ -5,12 +5,14 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/client-go/util/jsonpath"
 	kjson "sigs.k8s.io/json"
@@ -27,6 +29,7 @@ const heartbeat = 5 * time.Second
 type Config struct {
 	Store   store.Store
 	Sources []Source
+	Logger  *slog.Logger
 	// Authorize returns an error unless the caller has the given role.
 	Authorize func(context.Context, rest.Access) error
 }
@@ -37,8 +40,9 @@ type server struct {
 	index *index
 }
 
-// Register adds the routes below [meta.SummariesPath].
-func Register(api *rest.API, config Config) {
+// Register adds the routes below [meta.SummariesPath]. It returns a collector of the objects'
+// health, which shares their cache.
+func Register(api *rest.API, config Config) prometheus.Collector {
 	s := &server{Config: config, index: newIndex(config.Sources)}
 	tags := []string{"Summaries"}
 	rest.Register(api, rest.Operation{
@@ -51,6 +55,7 @@ func Register(api *rest.API, config Config) {
 		Summary: "Wait for changes to objects of any kind", Produces: "application/json",
 		Description: `Streams a line such as {"resourceVersion":42} after changes, and an empty line every 5 seconds otherwise.`,
 	}, s.watch)
+	return s
 }
 
 type listInput struct {
