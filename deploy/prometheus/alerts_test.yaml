@@ -1,0 +1,100 @@
+# Run with "promtool test rules". Each case lists all alerts that fire, so it also shows what is quiet.
+rule_files: [alerts.yaml]
+tests:
+  - name: the server goes down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x10 0x30}
+    promql_expr_test:
+      - {expr: &firing 'count by (alertname, severity, instance, component, kind, name) (ALERTS{alertstate="firing"})', eval_time: 14m}
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdDown", severity="critical"}'}
+
+  - name: replicas and components fail
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x30}
+      - {series: 'up{job="freehold", instance="b"}', values: 0x30}
+      - {series: 'up{job="other", instance="c"}', values: 0x30}
+      - {series: 'freehold_component_healthy{job="freehold", instance="a", component="store"}', values: 0x5 1x25}
+      - {series: 'freehold_component_healthy{job="freehold", instance="a", component="certificate"}', values: 0x30}
+      - {series: 'freehold_component_healthy{job="freehold", instance="a", component="audit"}', values: 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdStorageFailing", severity="critical", instance="a", component="store"}'}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdReplicaDown", severity="warning", instance="b"}'}
+          - {value: 1, labels: '{alertname="FreeholdComponentFailing", severity="warning", instance="a", component="certificate"}'}
+
+  - name: server errors rise from 1% to 10%
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x60}
+      - {series: 'freehold_http_requests_total{job="freehold", class="2xx"}', values: 0+90x60}
+      - {series: 'freehold_http_requests_total{job="freehold", class="5xx"}', values: 0+1x30 40+10x29}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 30m}
+    alert_rule_test:
+      - alertname: FreeholdRequestsFailing
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {job: freehold, severity: warning}
+            exp_annotations: {summary: 10% of API requests fail with a server error., description: See the server's log.}
+
+  - name: tenants need attention
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", instance="a", kind="Tenant", name="blocked", health="failing", reason="Blocked"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", instance="b", kind="Tenant", name="blocked", health="failing", reason="Blocked"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="retrying", health="failing", reason="Failed"}', values: 1x8 stale _ 1x8 stale}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="recovered", health="failing", reason="Failed"}', values: 1x5 stale}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="old", health="warning", reason="AuthorityEnds"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Tenant", name="paused", health="warning", reason="Paused"}', values: 1x70}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdChangeBlocked", severity="warning", name="blocked"}'}
+          - {value: 1, labels: '{alertname="FreeholdTenantFailing", severity="critical", name="retrying"}'}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdChangeBlocked", severity="warning", name="blocked"}'}
+          - {value: 1, labels: '{alertname="FreeholdTenantWarning", severity="warning", name="old"}'}
+
+  - name: hosts, rollouts and nodes fail
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Host", name="h1", health="failing", reason="Unreachable"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Host", name="h2", health="warning", reason="Draining"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Rollout", name="bad", health="failing", reason="RolledBack"}', values: 1x70}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Rollout", name="held", health="warning", reason="Paused"}', values: 1x70}
+      - {series: 'freehold_objects{job="freehold", instance="a", kind="Node", health="failing"}', values: 500x70}
+      - {series: 'freehold_objects{job="freehold", instance="b", kind="Node", health="failing"}', values: 500x70}
+      - {series: 'freehold_objects{job="freehold", kind="Machine", health="failing"}', values: 0x70}
+      - {series: 'freehold_objects{job="freehold", kind="Machine", health="healthy"}', values: 9x70}
+      - {series: 'freehold_hub_identity_conflicts{job="freehold", instance="a"}', values: 1x70}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdHostFailing", severity="critical", name="h1"}'}
+          - {value: 1, labels: '{alertname="FreeholdRolloutFailed", severity="warning", name="bad"}'}
+          - {value: 1, labels: '{alertname="FreeholdRolloutPaused", severity="warning", name="held"}'}
+          - {value: 1, labels: '{alertname="FreeholdObjectsFailing", severity="warning", kind="Node"}'}
+          - {value: 1, labels: '{alertname="FreeholdNodeIdentityConflict", severity="warning"}'}
+    alert_rule_test:
+      - alertname: FreeholdObjectsFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: freehold, kind: Node, severity: warning}
+            exp_annotations: {summary: 'Failing objects of the kind Node: 500.', description: 'Run "freehold status", or open the console.'}
