@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -32,7 +33,7 @@ const (
 	hostService = "203.0.113.1:22"
 )
 
-// systemdHost is a stock Debian guest that runs metald as the how-to describes.
+// systemdHost is a stock Debian guest, on which tests follow the how-to guides.
 type systemdHost struct {
 	t     *testing.T
 	outer *host
@@ -67,13 +68,12 @@ func newSystemdHost(t *testing.T) *systemdHost {
 			return
 		}
 		if t.Failed() {
-			out, _ := s.try("journalctl -n 200 -u metald -u 'freehold-*'; tail -n 30 /var/lib/freehold/metald/vms/*/*.log")
+			out, _ := s.try("journalctl -n 200 -u metald -u freehold -u 'freehold-*'; tail -n 30 /var/lib/freehold/metald/vms/*/*.log")
 			t.Log(out)
 		}
 		s.ssh.Close()
 	})
 	s.connect("")
-	s.install()
 	return s
 }
 
@@ -102,37 +102,73 @@ func (s *systemdHost) connect(oldBoot string) {
 	})
 }
 
-func (s *systemdHost) install() {
+func (s *systemdHost) reboot() {
 	s.t.Helper()
-	howTo, err := os.ReadFile("../../docs/how-to/run-a-vm-host.md")
-	if err != nil {
-		s.t.Fatal(err)
-	}
-	script := "mkdir -p /etc/freehold/pki\n"
-	for _, path := range []string{"/etc/freehold/metald.yaml", "/etc/systemd/system/metald.service"} {
-		content := regexp.MustCompile("(?s)# " + path + "\n(.*?)```").FindSubmatch(howTo)
-		if content == nil {
-			s.t.Fatalf("the how-to does not show %s", path)
-		}
-		script += fmt.Sprintf("cat >%s <<'EOF'\n%sEOF\n", path, content[1])
-	}
-	files := http.NewServeMux()
+	boot := s.run("cat /proc/sys/kernel/random/boot_id; systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1 systemctl reboot")
+	s.ssh.Close()
+	s.connect(boot)
+}
+
+// upload copies files into a directory of the host.
+func (s *systemdHost) upload(dir string, files ...string) {
+	s.t.Helper()
+	script, mux := "mkdir -p "+dir+"\n", http.NewServeMux()
 	l := s.outer.region.outside.listen(s.t, net.JoinHostPort(outside4, "0"))
-	for to, from := range map[string]string{
-		"/usr/local/bin/metald": binary(s.t, "metald"), "/usr/local/bin/metald-launch": binary(s.t, "metald-launch"),
-		"/etc/freehold/pki/ca.crt":   filepath.Join(s.outer.base, "pki/ca.crt"),
-		"/etc/freehold/pki/node.crt": filepath.Join(s.outer.base, "pki/node.crt"),
-		"/etc/freehold/pki/node.key": filepath.Join(s.outer.base, "pki/node.key"),
-	} {
-		files.HandleFunc(to, func(w http.ResponseWriter, q *http.Request) { http.ServeFile(w, q, from) })
-		script += fmt.Sprintf("curl -fsS -o %[1]s http://%[2]s%[1]s\n", to, l.Addr())
+	for i, file := range files {
+		mux.HandleFunc(fmt.Sprint("/", i), func(w http.ResponseWriter, q *http.Request) { http.ServeFile(w, q, file) })
+		script += fmt.Sprintf("curl -fsS -o %s/%s http://%s/%d\n", dir, filepath.Base(file), l.Addr(), i)
 	}
-	serve(s.t, l, files)
-	s.run(script + `chmod +x /usr/local/bin/metald*
-		printf 'allow-emulation: true\nmemory-reserve-mib: 256\nstorage-reserve-mib: 0\n' >>/etc/freehold/metald.yaml
+	serve(s.t, l, mux)
+	s.run(script)
+}
+
+// uploadPackages builds a version, and replaces the debs in the working directory with its own.
+func (s *systemdHost) uploadPackages(version string) {
+	s.t.Helper()
+	dir := s.t.TempDir()
+	if out, err := exec.Command("make", "-C", "../..", "dist", "PLATFORMS=linux/amd64", "DIST_FLAGS=", "VERSION="+version, "DIST="+dir).CombinedOutput(); err != nil {
+		s.t.Fatalf("make dist: %v\n%s", err, out)
+	}
+	debs, _ := filepath.Glob(dir + "/*.deb")
+	s.run("rm -f ./*.deb; echo 'APT::Get::Assume-Yes true;' >/etc/apt/apt.conf.d/90yes")
+	s.upload(".", debs...)
+}
+
+// howTo returns the first code block of a guide that contains text, without prompts.
+func howTo(t *testing.T, page, text string) string {
+	t.Helper()
+	content, err := os.ReadFile("../../docs/how-to/" + page + ".md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, block := range regexp.MustCompile("(?ms)^```\\w+\n(.*?)^```$").FindAllSubmatch(content, -1) {
+		if strings.Contains(string(block[1]), text) {
+			return regexp.MustCompile(`(?m)^\$ `).ReplaceAllString(string(block[1]), "")
+		}
+	}
+	t.Fatalf("%s has no code block with %q", page, text)
+	return ""
+}
+
+// installMetald installs the package, with settings for a small emulated host.
+func (s *systemdHost) installMetald() {
+	s.t.Helper()
+	s.t.Log(s.run(howTo(s.t, "run-a-vm-host", "apt-get install") +
+		`printf 'allow-emulation: true\nmemory-reserve-mib: 256\nstorage-reserve-mib: 0\n' >>/etc/freehold/metald.yaml`))
+}
+
+// startMetald runs metald without a server.
+func (s *systemdHost) startMetald() {
+	s.t.Helper()
+	s.uploadPackages("v1.0.0")
+	s.installMetald()
+	pki := filepath.Join(s.outer.base, "pki")
+	s.upload("/etc/freehold/pki", pki+"/ca.crt", pki+"/node.crt", pki+"/node.key")
+	s.run("cat >>/etc/freehold/metald.yaml <<'EOF'\n" + howTo(s.t, "run-a-vm-host", "tls-cert:") + `EOF
 		mkdir /etc/systemd/system/metald.service.d
 		printf '[Service]\nUMask=0027\n' >/etc/systemd/system/metald.service.d/umask.conf
-		systemctl enable --now nftables metald`)
+		systemctl enable --now nftables
+		` + howTo(s.t, "run-a-vm-host", "systemctl enable"))
 	s.t.Log(s.run("metald check --config /etc/freehold/metald.yaml"))
 }
 
@@ -145,7 +181,7 @@ func (s *systemdHost) try(script string) (string, error) {
 		return "", err
 	}
 	defer session.Close()
-	session.Stdin = strings.NewReader(script)
+	session.Stdin = strings.NewReader("{\n" + script + "\n} </dev/null")
 	out, err := session.CombinedOutput("sudo sh -e")
 	if err != nil {
 		err = fmt.Errorf("%s: %w: %s", script, err, out)
@@ -225,6 +261,7 @@ func (s *systemdHost) failures() string {
 
 func TestHostUnderSystemd(t *testing.T) {
 	s := newSystemdHost(t)
+	s.startMetald()
 	spec := s.outer.spec("")
 	spec.CPUMillicores, spec.Image.Cmdline = 900, "quiet"
 	s.until("the VM is accepted", func() error {
@@ -268,9 +305,7 @@ func TestHostUnderSystemd(t *testing.T) {
 	}
 
 	t.Log("host reboot")
-	hostBoot := s.run("cat /proc/sys/kernel/random/boot_id; systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1 systemctl reboot")
-	s.ssh.Close()
-	s.connect(hostBoot)
+	s.reboot()
 	if now := s.waitGuest(); now == boot {
 		t.Errorf("the guest still has the boot ID %s", boot)
 	}

@@ -1,0 +1,164 @@
+//go:build integration
+
+// Package deploy tests the output of "make dist", the Helm chart and the alert rules.
+package deploy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+const (
+	repository = "../.."
+	version    = "v1.2.3-rc.1-4-gabcdef0"
+	password   = "correct horse battery staple"
+)
+
+// shared holds the fixtures that several tests use.
+var shared string
+
+func TestMain(m *testing.M) {
+	var err error
+	if shared, err = os.MkdirTemp("", "fh-deploy-"); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+	defer os.RemoveAll(shared)
+	m.Run()
+}
+
+// buildDist leaves out -trimpath, so that it shares the build cache of "make build".
+var buildDist = sync.OnceValue(func() error {
+	_, err := output(exec.Command("make", "-C", repository, "dist",
+		"PLATFORMS=linux/"+runtime.GOARCH, "DIST_FLAGS=", "VERSION="+version, "DIST="+filepath.Join(shared, "dist")))
+	return err
+})
+
+// artifact returns the path of the one file of "make dist" that matches pattern.
+func artifact(t *testing.T, pattern string) string {
+	t.Helper()
+	check(t, buildDist())
+	found, _ := filepath.Glob(filepath.Join(shared, "dist", pattern))
+	if len(found) != 1 {
+		t.Fatalf("%s matches %q", pattern, found)
+	}
+	return found[0]
+}
+
+// tool returns the path that tools/need.sh printed for name.
+func tool(t *testing.T, name string) string {
+	t.Helper()
+	variable := "FREEHOLD_" + strings.ToUpper(name)
+	path := os.Getenv(variable)
+	if path == "" {
+		t.Fatalf("%s is not set; use make test-integration", variable)
+	}
+	return path
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// output returns the standard output of cmd. An error includes all of its output.
+func output(cmd *exec.Cmd) (string, error) {
+	out, err := cmd.Output()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		err = fmt.Errorf("%s: %w\n%s%s", cmd, err, out, exit.Stderr)
+	}
+	return strings.TrimSpace(string(out)), err
+}
+
+func run(t *testing.T, name string, args ...string) string {
+	t.Helper()
+	out, err := output(exec.CommandContext(t.Context(), name, args...))
+	check(t, err)
+	return out
+}
+
+func contains(t *testing.T, text string, wanted ...string) {
+	t.Helper()
+	for _, want := range wanted {
+		if !strings.Contains(text, want) {
+			t.Errorf("%q is missing from:\n%.4000s", want, text)
+		}
+	}
+}
+
+func readFile(t *testing.T, path ...string) string {
+	t.Helper()
+	content, err := os.ReadFile(filepath.Join(path...))
+	check(t, err)
+	return string(content)
+}
+
+// daemon runs cmd until the test ends, and logs its output if the test fails. stop sends a signal
+// and returns the result of the process.
+func daemon(t *testing.T, cmd *exec.Cmd) (stop func(syscall.Signal) error) {
+	t.Helper()
+	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	check(t, err)
+	defer log.Close()
+	cmd.Stdout, cmd.Stderr = log, log
+	check(t, cmd.Start())
+	result := sync.OnceValue(cmd.Wait)
+	stop = func(signal syscall.Signal) error {
+		ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
+		defer cancel()
+		defer context.AfterFunc(ctx, func() { cmd.Process.Kill() })()
+		cmd.Process.Signal(signal)
+		return result()
+	}
+	t.Cleanup(func() {
+		stop(syscall.SIGKILL)
+		if t.Failed() {
+			text := readFile(t, log.Name())
+			t.Logf("%s:\n%s", cmd.Path, text[max(0, len(text)-3000):])
+		}
+	})
+	return stop
+}
+
+// cli runs the freehold command with a configuration of its own.
+type cli struct {
+	command []string
+	home    string
+}
+
+func (c cli) try(args ...string) (string, error) { return c.input("", args...) }
+
+func (c cli) input(stdin string, args ...string) (string, error) {
+	cmd := exec.Command(c.command[0], append(c.command[1:len(c.command):len(c.command)], args...)...)
+	cmd.Env, cmd.Stdin = []string{"HOME=" + c.home}, strings.NewReader(stdin)
+	return output(cmd)
+}
+
+func (c cli) run(t *testing.T, args ...string) string {
+	t.Helper()
+	out, err := c.try(args...)
+	check(t, err)
+	return out
+}
+
+// login waits for the server and logs in as "admin".
+func (c cli) login(t *testing.T, url, password string) {
+	t.Helper()
+	wait.NoError(t, "admin can log in", func() error {
+		_, err := c.input(password, "login", url, "--username", "admin", "--password-stdin")
+		return err
+	})
+}
