@@ -77,6 +77,21 @@ groups:
         annotations:
           summary: The replica {{ $labels.instance }} cannot be scraped.
           description: Check the service and its log.
+      - alert: FreeholdNoLeader
+        expr: max by (job) (freehold_leader) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: No replica is the leader, so nothing is reconciled.
+          description: Check the database, and the logs of the replicas.
+      # The metric exists only on the leader, if backups are scheduled. Adjust the age to --backup-interval.
+      - alert: FreeholdBackupOverdue
+        expr: time() - max by (job) (freehold_backup_last_success_timestamp_seconds) > 26 * 3600
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: There is no scheduled backup from the last 26 hours.
+          description: Run "freehold status".
       - alert: FreeholdStorageFailing
         expr: freehold_component_healthy{component=~"store|root-key"} == 0
         for: 2m

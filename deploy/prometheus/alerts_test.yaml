@@ -98,3 +98,28 @@ tests:
         exp_alerts:
           - exp_labels: {job: freehold, kind: Node, severity: warning}
             exp_annotations: {summary: 'Failing objects of the kind Node: 500.', description: 'Run "freehold status", or open the console.'}
+
+  - name: the leader changes, and then there is none
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x40}
+      - {series: 'freehold_leader{job="freehold", instance="a"}', values: 1x5 0x35}
+      - {series: 'freehold_leader{job="freehold", instance="b"}', values: 0x7 1x12 0x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m}
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdNoLeader", severity="critical"}'}
+
+  - name: the last backup is 25 hours old at the start
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x100}
+      - {series: 'freehold_backup_last_success_timestamp_seconds{job="freehold", instance="a"}', values: -90000x100}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 60m}
+      - expr: *firing
+        eval_time: 95m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdBackupOverdue", severity="warning"}'}

@@ -31,7 +31,10 @@ func TestAlertRules(t *testing.T) {
 func TestAlertMetricsExist(t *testing.T) {
 	dir, address := t.TempDir(), "127.0.0.1:"+services.Port(t)
 	freehold := cli{command: []string{filepath.Join(tool(t, "bin"), "freehold")}, home: t.TempDir()}
-	server := exec.Command(freehold.command[0], "server", "--data", dir, "--listen", address)
+	passphrase := filepath.Join(t.TempDir(), "passphrase")
+	check(t, os.WriteFile(passphrase, []byte(password), 0o600))
+	server := exec.Command(freehold.command[0], "server", "--data", dir, "--listen", address,
+		"--backup-interval", "6h", "--backup-passphrase-file", passphrase)
 	server.Env = append(os.Environ(), "FREEHOLD_ADMIN_PASSWORD="+password)
 	daemon(t, server)
 	freehold.login(t, "https://"+address, password)

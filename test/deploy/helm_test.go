@@ -132,4 +132,6 @@ extraVolumeMounts: [{name: mirror, mountPath: /mirror}]`)
 			t.Error("the upgrade changed the root key")
 		}
 	})
+
+	t.Run("PostgreSQL", func(t *testing.T) { testPostgreSQL(t, cluster.newRelease(t)) })
 }
