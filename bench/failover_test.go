@@ -17,7 +17,7 @@ import (
 func BenchmarkFailover(b *testing.B) {
 	b.Setenv("FREEHOLD_ROOT_KEY", base64.StdEncoding.EncodeToString(make([]byte, 32)))
 	for b.Loop() {
-		args := []string{"--peer-listen", "127.0.0.1:0", "--database-url", "postgres://freehold@" + services.Postgres(b).Address + "/postgres"}
+		args := []string{"--peer-listen", "127.0.0.1:0", "--database-url", "postgres://freehold@" + services.DurablePostgres(b).Address + "/postgres"}
 		leader, follower := startServer(b, args...), startServer(b, args...)
 		succeeds := func(s *server, method, path, body string) bool {
 			res, err := s.do(b.Context(), method, "/api/v1/nodes"+path, "application/json", []byte(body), s.client)

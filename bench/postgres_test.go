@@ -23,7 +23,7 @@ func BenchmarkPostgresCreates(b *testing.B) {
 	overHTTPS := func(b *testing.B, url string) measurement {
 		b.Setenv("FREEHOLD_DATABASE_URL", url)
 		b.Setenv("FREEHOLD_ROOT_KEY", strings.Repeat("0", 64))
-		s := startServer(b)
+		s := startServer(b, "--peer-listen", "127.0.0.1:0")
 		var next atomic.Int64
 		return drive(writers, func() { s.create(next.Add(1)) })
 	}

@@ -37,8 +37,8 @@ var targets = []target{
 	{"… writes at rest", "Region", "rest-writes", "", "≤", 0},
 	{"… peak memory", "Region", "peak-anon-MiB", "MiB", "≤", 500},
 	{"Console list page with 10,000 objects", "ConsoleList", "page-ms", "ms", "≤", 100},
-	{"Creates on PostgreSQL, against SQLite", "PostgresCreates", "x-sqlite", "×", "≥", 0.5},
-	{"… at a round trip of 1 ms", "PostgresCreates", "x-sqlite-1ms", "×", "", 0},
+	{"Creates over HTTPS on PostgreSQL, against SQLite", "PostgresCreates/https_loopback", "x-sqlite", "×", "≥", 0.5},
+	{"… at a round trip of 1 ms", "PostgresCreates/https_1ms", "x-sqlite", "×", "", 0},
 	{"Leader failover after kill -9", "Failover", "failover-s", "s", "≤", 15},
 	{"… acknowledged writes lost", "Failover", "lost-writes", "", "≤", 0},
 }
@@ -52,7 +52,7 @@ func main() {
 
 // A benchmark's log output can separate its name from its results.
 var (
-	name    = regexp.MustCompile(`^Benchmark(\w+)`)
+	name    = regexp.MustCompile(`^Benchmark([\w/]+)`)
 	results = regexp.MustCompile(`^(Benchmark\S+)?\s*\d+\t`)
 	metric  = regexp.MustCompile(`\t\s*([\d.e+-]+) (\S+)`)
 )

@@ -11,7 +11,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -31,34 +30,12 @@ type cluster struct {
 }
 
 func newCluster(t *testing.T) *cluster {
-	bin, dir := tool(t, "kubernetes"), t.TempDir()
-	start := func(name string, args ...string) {
-		cmd := exec.Command(filepath.Join(bin, name), args...)
-		cmd.Dir = dir
-		daemon(t, cmd)
-	}
-	etcd, port := "http://127.0.0.1:"+services.Port(t), services.Port(t)
-	c := &cluster{kubeconfig: filepath.Join(dir, "kubeconfig")}
-	check(t, os.WriteFile(c.kubeconfig, fmt.Appendf(nil, `current-context: test
-clusters: [{name: test, cluster: {server: "https://127.0.0.1:%s", insecure-skip-tls-verify: true}}]
-users: [{name: test, user: {token: secret}}]
-contexts: [{name: test, context: {cluster: test, user: test}}]`, port), 0o600))
-	check(t, os.WriteFile(filepath.Join(dir, "tokens"), []byte("secret,admin,admin,system:masters\n"), 0o600))
-	run(t, "openssl", "ecparam", "-genkey", "-name", "prime256v1", "-noout", "-out", filepath.Join(dir, "key"))
-
-	start("etcd", "--listen-client-urls="+etcd, "--advertise-client-urls="+etcd, "--listen-peer-urls=http://127.0.0.1:0")
-	start("kube-apiserver", "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir=certs",
-		"--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.0.0.0/24", "--token-auth-file=tokens",
-		"--service-account-issuer=test", "--service-account-key-file=key", "--service-account-signing-key-file=key")
-	config, err := clientcmd.BuildConfigFromFlags("", c.kubeconfig)
+	plane := services.Kubernetes(t, t.TempDir())
+	config, err := clientcmd.BuildConfigFromFlags("", plane.Kubeconfig)
 	check(t, err)
 	config.QPS, config.Timeout = -1, wait.Timeout
-	c.Clientset = kubernetes.NewForConfigOrDie(config)
-	wait.Within(t, 2*time.Minute, "kube-apiserver is ready", func() (string, bool) {
-		err := c.RESTClient().Get().AbsPath("/readyz").Do(t.Context()).Error()
-		return fmt.Sprint(err), err == nil
-	})
-	start("kube-controller-manager", "--kubeconfig="+c.kubeconfig, "--secure-port=0", "--leader-elect=false",
+	c := &cluster{kubernetes.NewForConfigOrDie(config), plane.Kubeconfig}
+	plane.Start("kube-controller-manager", "--kubeconfig="+c.kubeconfig, "--secure-port=0", "--leader-elect=false",
 		"--controllers=deployment,replicaset,statefulset,serviceaccount,garbagecollector")
 	return c
 }

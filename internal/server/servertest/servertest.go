@@ -45,7 +45,7 @@ func Config(t testing.TB) server.Config {
 		t.Fatal("TestMain must call tofutest.Run")
 	}
 	return server.Config{
-		Data: server.DataDir(t.TempDir()), Listen: "127.0.0.1:0", PlainHTTP: true, AdminPassword: Password,
+		Data: server.DataDir(t.TempDir()), Listen: "127.0.0.1:0", PeerListen: "127.0.0.1:0", PlainHTTP: true, AdminPassword: Password,
 		Tofu: tofutest.Double, ApplyDeadline: time.Minute, UnreachableAfter: time.Minute, LogLevel: "error", Version: "v1",
 		Hooks: server.Hooks{NoCloudControllers: true, BcryptCost: bcrypt.MinCost, Linter: lint.InProcess{}},
 	}

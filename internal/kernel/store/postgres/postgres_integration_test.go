@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"strings"
@@ -26,6 +27,10 @@ import (
 
 // backend gives each directory a schema. The processes that the crash test starts inherit the server.
 func backend(t *testing.T, o sqlstore.Options) storetest.Backend {
+	// A random walk takes about a second here, and SQLite's tests cover the code that is shared.
+	if checks := flag.Lookup("rapid.checks"); checks.Value.String() == checks.DefValue {
+		must(t, checks.Value.Set("10"))
+	}
 	const variable = "FREEHOLD_STORETEST_DSN"
 	dsn := os.Getenv(variable)
 	if dsn == "" {
