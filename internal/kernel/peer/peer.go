@@ -123,7 +123,7 @@ func (n *Network) RoundTrip(r *http.Request) (*http.Response, error) {
 	for {
 		leader, deposed, err := n.election.Leader()
 		if err == nil {
-			res, sent, sendErr := n.send(r, leader.Address, deposed)
+			res, sent, sendErr := n.send(deposed, r, leader.Address)
 			if sendErr == nil {
 				return res, nil
 			}
@@ -147,7 +147,7 @@ func (n *Network) RoundTrip(r *http.Request) (*http.Response, error) {
 var errDeposed = errors.New("it is no longer the leader")
 
 // send makes one attempt. sent reports whether there was a connection to write r to.
-func (n *Network) send(r *http.Request, address string, deposed context.Context) (res *http.Response, sent bool, err error) {
+func (n *Network) send(deposed context.Context, r *http.Request, address string) (res *http.Response, sent bool, err error) {
 	ctx, cancel := context.WithCancelCause(r.Context())
 	stop := context.AfterFunc(deposed, func() { cancel(errDeposed) })
 	context.AfterFunc(ctx, func() { stop() })

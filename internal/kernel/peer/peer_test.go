@@ -145,7 +145,7 @@ func TestOtherSecretIsRejected(t *testing.T) {
 	suspicious, reckless := network(t, 2, nil), network(t, 2, nil)
 	reckless.tls.InsecureSkipVerify = true
 	for _, n := range []*Network{suspicious, reckless} {
-		if _, _, err := n.send(httptest.NewRequest("GET", "/", nil), address, t.Context()); err == nil {
+		if _, _, err := n.send(t.Context(), httptest.NewRequest("GET", "/", nil), address); err == nil {
 			t.Error("the request succeeded")
 		}
 	}
