@@ -114,14 +114,6 @@ func (s *Server) buildReplica(ctx context.Context) error {
 	if s.config.S3URL == "" && s.config.BlobDir == "" {
 		s.addHealthCheck("blobs", r.checkLocalBlobs)
 	}
-	s.metrics.MustRegister(prometheus.NewGaugeFunc(
-		prometheus.GaugeOpts{Name: "freehold_leader", Help: "Whether this replica is the leader."},
-		func() float64 {
-			if r.leader.Load() == nil {
-				return 0
-			}
-			return 1
-		}))
 	s.status.Metrics = prometheus.Gatherers{s.metrics, r}
 	s.status.Leader = func(ctx context.Context) []meta.ComponentStatus {
 		components, _ := r.leaderHealth(ctx) // checkLeader reports the error
@@ -203,6 +195,16 @@ func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listen
 		return s.replica.peers.Serve(groupCtx, listener, handler, rest.ServeOptions{Logger: s.Logger, Grace: handoverGrace})
 	})
 	return group.Wait()
+}
+
+func (s *Server) leaderGauge() prometheus.Collector {
+	opts := prometheus.GaugeOpts{Name: "freehold_leader", Help: "Whether this server runs the controllers. A single server always does."}
+	return prometheus.NewGaugeFunc(opts, func() float64 {
+		if s.replica != nil && s.replica.leader.Load() == nil {
+			return 0
+		}
+		return 1
+	})
 }
 
 // Gather implements [prometheus.Gatherer] for the metrics of the current term.

@@ -206,7 +206,7 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 
 	s.metrics = prometheus.NewRegistry()
 	s.metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	s.metrics.MustRegister(s.health)
+	s.metrics.MustRegister(s.health, s.leaderGauge())
 	if s.requests, err = rest.NewMetrics(s.metrics); err != nil {
 		return err
 	}
