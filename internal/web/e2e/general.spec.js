@@ -174,6 +174,7 @@ test("hostile text stays inert", async ({ page, ui, sandbox }) => {
 
 test("users, tokens, passwords and the audit log", async ({ page, ui }) => {
   ui.expectedErrors.push(/status of 400.*users/, /status of 403.*password/);
+  ui.expectedErrors.push(/status of 401/); // a background refresh can be in flight during the logout
   await ui.logIn("/ui/new/users");
   await ui.fill({ Name: "Ada L", Role: "edit", Password: "first password" });
   await ui.click("Create user");
