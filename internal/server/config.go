@@ -195,3 +195,4 @@ func (d DataDir) Join(name string) string { return filepath.Join(string(d), name
 func (d DataDir) database() string { return d.Join(databaseName) }
 func (d DataDir) rootKey() string  { return d.Join("root.key") }
 func (d DataDir) runs() string     { return d.Join("tofu") }
+func (d DataDir) replica() string  { return d.Join("replica") }

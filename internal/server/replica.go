@@ -11,7 +11,6 @@ import (
 	"os"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -19,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/filelock"
 	"freehold.dev/freehold/internal/kernel/lease"
 	"freehold.dev/freehold/internal/kernel/peer"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -50,8 +50,8 @@ const (
 )
 
 // joinReplicas makes s a replica. It must be called before anything uses s.Store.
-func (s *Server) joinReplicas() error {
-	name, err := s.claimReplicaName()
+func (s *Server) joinReplicas(ctx context.Context) error {
+	name, err := s.claimReplicaName(ctx)
 	if err != nil {
 		return err
 	}
@@ -67,14 +67,14 @@ func (s *Server) joinReplicas() error {
 
 // claimReplicaName locks the data directory, and returns the name that is stored in it. The name
 // identifies the directory, because OpenTofu runs belong to their working directories.
-func (s *Server) claimReplicaName() (string, error) {
-	f, err := os.OpenFile(s.config.Data.Join("replica"), os.O_RDWR|os.O_CREATE, 0o600)
+func (s *Server) claimReplicaName(ctx context.Context) (string, error) {
+	f, err := os.OpenFile(s.config.Data.replica(), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return "", fmt.Errorf("--data: %w", err)
 	}
 	s.onClose(f.Close)
-	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
-		return "", fmt.Errorf("--data: lock %s: %w; each replica needs a data directory of its own", f.Name(), err)
+	if err := filelock.Lock(ctx, f); err != nil {
+		return "", fmt.Errorf("--data: %s: %w; each replica needs a data directory of its own", f.Name(), err)
 	}
 	stored, err := io.ReadAll(f)
 	if name := strings.TrimSpace(string(stored)); name != "" || err != nil {

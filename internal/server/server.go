@@ -192,7 +192,7 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 	}
 	s.health.Add(system.Checker{Name: "root-key", Check: s.checkRootKey})
 	if s.config.DatabaseURL != "" {
-		if err := s.joinReplicas(); err != nil {
+		if err := s.joinReplicas(ctx); err != nil {
 			return err
 		}
 	}

@@ -6,13 +6,9 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"time"
 
-	"golang.org/x/sys/unix"
+	"freehold.dev/freehold/internal/kernel/filelock"
 )
-
-// lockTimeout allows a process that was just killed to exit and release its lock.
-const lockTimeout = 3 * time.Second
 
 // lockFile locks the store at path against other processes. It uses a separate file, because
 // closing any descriptor of the database file would drop SQLite's own locks. The kernel releases
@@ -22,9 +18,9 @@ func lockFile(ctx context.Context, path string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := flock(ctx, f); err != nil {
+	if err := filelock.Lock(ctx, f); err != nil {
 		defer func() { _ = f.Close() }()
-		if !errors.Is(err, unix.EWOULDBLOCK) {
+		if !errors.Is(err, filelock.ErrLocked) {
 			return nil, fmt.Errorf("lock %s: %w", f.Name(), err)
 		}
 		holder := "another process"
@@ -37,20 +33,4 @@ func lockFile(ctx context.Context, path string) (*os.File, error) {
 	_ = f.Truncate(0)
 	_, _ = fmt.Fprintln(f, os.Getpid())
 	return f, nil
-}
-
-// flock returns EWOULDBLOCK if the lock is still held after lockTimeout.
-func flock(ctx context.Context, f *os.File) error {
-	deadline := time.Now().Add(lockTimeout)
-	for {
-		err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
-		if !errors.Is(err, unix.EWOULDBLOCK) || time.Now().After(deadline) {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(lockTimeout / 100):
-		}
-	}
 }
