@@ -65,8 +65,20 @@ func (s *Server) checkRootKey(ctx context.Context) (string, error) {
 	return "", nil
 }
 
+// checkNotReplica returns an error if a replica has used the directory. Its SQLite database, if it
+// has one, is then from before the move to PostgreSQL.
+func (d DataDir) checkNotReplica() error {
+	if _, err := os.Stat(d.replica()); err == nil {
+		return fmt.Errorf("%s belongs to an installation on PostgreSQL: set --database-url or FREEHOLD_DATABASE_URL; to use SQLite in it anyway, delete %s", d, d.replica())
+	}
+	return nil
+}
+
 // openStore opens the database. It creates one only in a directory that has never had one.
 func (d DataDir) openStore(ctx context.Context, kinds []store.Kind, logger *slog.Logger) (store.Store, error) {
+	if err := d.checkNotReplica(); err != nil {
+		return nil, err
+	}
 	return sqlite.Open(ctx, d.database(), sqlite.Options{
 		Kinds: kinds, Logger: logger, MustExist: d.used(), Intact: intact, Remedy: restoreRemedy,
 	})
@@ -101,6 +113,9 @@ func verifyDatabase(ctx context.Context, path string, checkKey func(store.Reader
 
 // requireDatabase returns an error if the directory has no database.
 func (d DataDir) requireDatabase() error {
+	if err := d.checkNotReplica(); err != nil {
+		return err
+	}
 	_, err := os.Stat(d.database())
 	switch {
 	case err == nil:

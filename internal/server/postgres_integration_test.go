@@ -234,6 +234,28 @@ func TestPostgresResetPassword(t *testing.T) {
 	})
 }
 
+func TestReplicaDirectoryRefusesSQLite(t *testing.T) {
+	ctx, file := t.Context(), filepath.Join(t.TempDir(), "backup")
+	old := server.Storage{Data: server.DataDir(t.TempDir())}
+	startOn(t, old.Data).Stop()
+	_, err := server.Backup(ctx, old, file, "", "test")
+	noError(t, err)
+	moved := server.Storage{Data: server.DataDir(t.TempDir()), DatabaseURL: services.Postgres(t).DSN, RootKeyFile: old.Data.Join("root.key")}
+	_, err = server.Restore(ctx, moved, file, "")
+	noError(t, err)
+	moved.Data = old.Data
+	servertest.Start(t, configOn(t, moved)).Stop()
+
+	_, backupErr := server.Backup(ctx, old, file, "", "test")
+	_, resetErr := server.ResetPassword(ctx, old, "admin")
+	_, startErr := readyLine(t, old)
+	for name, err := range map[string]error{"backup": backupErr, "reset-password": resetErr, "server": startErr} {
+		if err == nil || !strings.Contains(err.Error(), "set --database-url") {
+			t.Errorf("%s used the outdated SQLite database: %v", name, err)
+		}
+	}
+}
+
 func TestScheduledBackupRestores(t *testing.T) {
 	config := configOn(t, server.Storage{RootKey: newRootKey()})
 	config.BackupInterval, config.BackupKeep = time.Hour, 1
