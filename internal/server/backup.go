@@ -8,12 +8,14 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/lease"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -21,9 +23,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
-
-// leaseBlob records which replica is the leader. It means nothing to a restored installation.
-const leaseBlob = "lease/leader"
 
 // Backup writes a snapshot of an installation to file, encrypted if passphrase is not empty. Servers
 // may be running. version is recorded in the manifest. If the data is damaged, file is left unchanged.
@@ -60,6 +59,19 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	copied := filepath.Join(staging, databaseName)
 	if err := snapshot(ctx, st, DataDir(staging)); err != nil {
 		return nil, fmt.Errorf("%s was not written: %w", file, explainDamage(err))
+	}
+	if st.DatabaseURL != "" {
+		replica, _ := os.ReadFile(dir.replica()) // The command may run on any machine.
+		err := DataDir(staging).edit(ctx, func(tx store.Tx) error {
+			outdated, err := apply.Disown(tx, strings.TrimSpace(string(replica)))
+			for _, uid := range outdated {
+				delete(spooled, uid)
+			}
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
 	}
 	if err := m.Add(databaseName, copied); err != nil {
 		return nil, err
@@ -140,7 +152,7 @@ func exportDatabase(ctx context.Context, url string, root *secrets.Root, to Data
 		if sealed, err = tx.Blob(tlsKeyBlob); err != nil && !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
-		return errors.Join(tx.DeleteBlob(tlsKeyBlob), tx.DeleteBlob(leaseBlob))
+		return errors.Join(tx.DeleteBlob(tlsKeyBlob), lease.Reset(tx))
 	})
 	if err != nil || sealed == nil {
 		return err
@@ -159,15 +171,13 @@ func prepareForPostgres(ctx context.Context, dir DataDir) error {
 		return err
 	}
 	key, err := os.ReadFile(dir.Join("tls.key"))
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
 		return err
 	}
-	return dir.edit(ctx, func(tx store.Tx) error {
-		if err := tx.DeleteBlob(leaseBlob); err != nil || key == nil {
-			return err
-		}
-		return tx.PutBlob(tlsKeyBlob, root.Seal(key, tlsKeyBlob))
-	})
+	return dir.edit(ctx, func(tx store.Tx) error { return tx.PutBlob(tlsKeyBlob, root.Seal(key, tlsKeyBlob)) })
 }
 
 // importDatabase copies the database in dir to the empty PostgreSQL database at url.

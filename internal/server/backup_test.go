@@ -98,6 +98,16 @@ func readAll(t *testing.T, c *client.Client) map[string]any {
 	return out
 }
 
+// spoolState leaves a state in dir, as a run does that cannot reach the server.
+func spoolState(t *testing.T, dir server.DataDir, uid string) {
+	t.Helper()
+	const state = `{"serial":1,"lineage":"l","meta":{"key_provider.pbkdf2.tenant":"e30="},"encrypted_data":"eA==","encryption_version":"v0"}`
+	spool := filepath.Join(dir.Join("tofu"), uid, "runs", "r", "spool")
+	if err := errors.Join(os.MkdirAll(spool, 0o700), os.WriteFile(filepath.Join(spool, "1.tfstate"), []byte(state), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestBackupAndRestore(t *testing.T) {
 	dir := server.DataDir(t.TempDir())
 	s := startOn(t, dir)
@@ -107,7 +117,6 @@ func TestBackupAndRestore(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "it.backup")
 	// Spool an undelivered state for this tenant, and for many deleted ones, which must not hide it.
 	tenant := before["tenant"].(*cloudv1.Tenant)
-	state := `{"serial":1,"lineage":"l","meta":{"key_provider.pbkdf2.tenant":"e30="},"encrypted_data":"eA==","encryption_version":"v0"}`
 	uids := []string{tenant.Metadata.UID}
 	for i := range 50 {
 		uids = append(uids, fmt.Sprintf("00000000-0000-4000-8000-%012d", i))
@@ -116,10 +125,7 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, uid := range uids {
-		spool := filepath.Join(dir.Join("tofu"), uid, "runs", "r", "spool")
-		if err := errors.Join(os.MkdirAll(spool, 0o700), os.WriteFile(filepath.Join(spool, "1.tfstate"), []byte(state), 0o600)); err != nil {
-			t.Fatal(err)
-		}
+		spoolState(t, dir, uid)
 	}
 	m, err := server.Backup(t.Context(), server.Storage{Data: dir}, file, "", "test")
 	if err != nil {

@@ -21,6 +21,7 @@ import (
 
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/backup"
+	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
@@ -217,6 +218,33 @@ func TestPostgresBackupAndRestore(t *testing.T) {
 	if _, err := server.Restore(ctx, server.Storage{Data: newDir(), DatabaseURL: db.DSN}, file, ""); err == nil || db.Count("SELECT count(*) FROM objects") != 0 {
 		t.Errorf("a failed restore left objects: %v", err)
 	}
+}
+
+func TestPostgresBackupKeepsOwnSpooledStates(t *testing.T) {
+	ctx, file := t.Context(), filepath.Join(t.TempDir(), "backup")
+	st := server.Storage{Data: server.DataDir(t.TempDir()), DatabaseURL: services.Postgres(t).DSN, RootKey: newRootKey()}
+	noError(t, os.WriteFile(st.Data.Join("replica"), []byte("a\n"), 0o600))
+	s := servertest.Start(t, configOn(t, st))
+	for _, owner := range []string{"a", "b"} {
+		noError(t, s.Store.Update(ctx, (&apply.Record{UID: "of-" + owner, Owner: owner}).Write))
+		spoolState(t, st.Data, "of-"+owner)
+	}
+	_, err := server.Backup(ctx, st, file, "", "test")
+	noError(t, err)
+
+	restored := server.DataDir(t.TempDir())
+	_, err = server.Restore(ctx, server.Storage{Data: restored}, file, "")
+	noError(t, err)
+	if left, err := apply.Leftovers(restored.Join("tofu")); err != nil || len(left) != 1 || left["of-a"] == nil {
+		t.Errorf("restored states: %v, %v; want only that of the replica's own run", left, err)
+	}
+	noError(t, startOn(t, restored).Store.View(ctx, func(r store.Reader) error {
+		rec, err := apply.ReadRecord(r, "of-a")
+		if err == nil && rec.Owner != "" {
+			t.Errorf("the run still belongs to replica %s, so its state would be quarantined", rec.Owner)
+		}
+		return err
+	}))
 }
 
 func TestPostgresResetPassword(t *testing.T) {

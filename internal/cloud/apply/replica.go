@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"freehold.dev/freehold/internal/cloud/tofu"
@@ -25,6 +26,37 @@ func (s *Service) Lead(ctx context.Context) error {
 		err = errors.Join(err, s.withRecord(ctx, rec.UID, dropQueued))
 	}
 	return err
+}
+
+// Disown removes the owners of all runs from a copy of the database, so that the server that is
+// restored from it settles them. It returns the UIDs of the tenants whose latest run was not started
+// by the named replica; the states that this replica has spooled for them are outdated.
+func Disown(tx store.Tx, replica string) (remote []string, err error) {
+	infos, err := tx.Blobs(blobPrefix)
+	if err != nil {
+		return nil, err
+	}
+	for _, info := range infos {
+		uid, ok := strings.CutSuffix(strings.TrimPrefix(info.Name, blobPrefix), "/record")
+		if !ok {
+			continue
+		}
+		rec, err := ReadRecord(tx, uid)
+		if err != nil {
+			return nil, err
+		}
+		if rec.Owner == "" {
+			continue
+		}
+		if rec.Owner != replica {
+			remote = append(remote, uid)
+		}
+		rec.Owner = ""
+		if err := rec.Write(tx); err != nil {
+			return nil, err
+		}
+	}
+	return remote, nil
 }
 
 // isRemote reports whether another replica started the tenant's latest run.

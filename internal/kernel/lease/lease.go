@@ -60,6 +60,9 @@ func read(r store.Reader) (rec record, raw []byte, err error) {
 	return rec, raw, err
 }
 
+// Reset deletes the lease from a copy of the database, in which its holder has no part.
+func Reset(tx store.Tx) error { return tx.DeleteBlob(blobName) }
+
 func (rec record) write(tx store.Tx) error {
 	raw, err := json.Marshal(rec)
 	if err != nil {
