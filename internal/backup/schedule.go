@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"path"
+	"strings"
 	"sync"
 	"time"
 
@@ -19,14 +21,16 @@ const (
 	// attemptTimeout limits one backup, including its upload.
 	attemptTimeout = time.Hour
 	blobDir        = "backups"
-	// keyLayout formats the time at which a backup started, in UTC, as its blob key.
-	keyLayout = blobDir + "/20060102T150405Z.backup"
+	timeLayout     = "20060102T150405Z"
 )
 
 // ScheduleConfig configures a [Schedule].
 type ScheduleConfig struct {
-	Blobs    blob.Store
-	Interval time.Duration
+	Blobs blob.Store
+	// Installation is part of each key. The schedule ignores the backups of other installations, so
+	// that a server that has lost its data does not delete the backups that it needs.
+	Installation string
+	Interval     time.Duration
 	// Keep is the number of backups to retain, at least 1.
 	Keep int
 	// Take writes a backup to a temporary file and calls upload with it.
@@ -77,7 +81,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 			s.report("", err)
 			s.config.Logger.Error("scheduled backup failed; will retry", "error", err, "after", delay)
 		} else {
-			s.report("newest is "+newest.Format(keyLayout), nil)
+			s.report("newest is "+s.key(newest), nil)
 		}
 		select {
 		case <-ctx.Done():
@@ -98,14 +102,15 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 	now := time.Now().UTC().Truncate(time.Second)
 	var keys []string
 	for _, key := range all {
+		started, _, _ := strings.Cut(path.Base(key), "-")
 		// A backup from the future, due to a wrong clock, must not suspend the schedule.
-		if at, err := time.Parse(keyLayout, key); err == nil && at.Before(now.Add(s.config.Interval)) {
+		if at, err := time.Parse(timeLayout, started); err == nil && key == s.key(at) && at.Before(now.Add(s.config.Interval)) {
 			keys, newest = append(keys, key), at
 		}
 	}
 	s.lastSuccess.WithLabelValues().Set(float64(max(newest.Unix(), 0)))
 	if !now.Before(newest.Add(s.config.Interval)) {
-		key := now.Format(keyLayout)
+		key := s.key(now)
 		if err := s.config.Take(ctx, func(file string) error { return s.upload(ctx, key, file) }); err != nil {
 			return newest, fmt.Errorf("take backup %s: %w", key, err)
 		}
@@ -119,6 +124,11 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 		}
 	}
 	return newest, nil
+}
+
+// key returns the blob key of the backup that started at a time in UTC.
+func (s *Schedule) key(started time.Time) string {
+	return fmt.Sprintf("%s/%s-%s.backup", blobDir, started.Format(timeLayout), s.config.Installation)
 }
 
 func (s *Schedule) upload(ctx context.Context, key, file string) error {

@@ -22,7 +22,7 @@ import (
 func TestSchedule(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		blobs, registry := blob.Dir(t.TempDir()), prometheus.NewRegistry()
-		foreign := []string{"backups/20990101T000000Z.backup", "backups/notes"}
+		foreign := []string{"backups/19990101T000000Z-other.backup", "backups/20990101T000000Z-own.backup", "backups/notes"}
 		for _, key := range foreign {
 			if err := blobs.Put(t.Context(), key, strings.NewReader("")); err != nil {
 				t.Fatal(err)
@@ -30,7 +30,7 @@ func TestSchedule(t *testing.T) {
 		}
 		var failing atomic.Bool
 		s := backup.NewSchedule(backup.ScheduleConfig{
-			Blobs: blobs, Interval: time.Hour, Keep: 2, Logger: slog.New(slog.DiscardHandler), Registry: registry,
+			Blobs: blobs, Installation: "own", Interval: time.Hour, Keep: 2, Logger: slog.New(slog.DiscardHandler), Registry: registry,
 			Take: func(_ context.Context, upload func(string) error) error {
 				if failing.Load() {
 					return errors.New("injected fault")
@@ -48,9 +48,9 @@ func TestSchedule(t *testing.T) {
 			<-time.After(d)
 			synctest.Wait()
 			for i, at := range want {
-				want[i] = "backups/20000101T" + at + "00Z.backup"
+				want[i] = "backups/20000101T" + at + "00Z-own.backup"
 			}
-			if keys, err := blobs.List(ctx, "backups"); err != nil || !slices.Equal(keys, slices.Concat(want, foreign)) {
+			if keys, err := blobs.List(ctx, "backups"); err != nil || !slices.Equal(keys, slices.Concat(foreign[:1], want, foreign[1:])) {
 				t.Errorf("got %v, %v; want %v", keys, err, want)
 			}
 			if _, err := s.Health(); (err != nil) != failing.Load() {

@@ -8,10 +8,12 @@ import (
 	"path/filepath"
 
 	"freehold.dev/freehold/internal/backup"
+	"freehold.dev/freehold/internal/kernel/secrets"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // buildBackups adds the worker that takes scheduled backups. Only one replica may run it at a time.
-func (s *Server) buildBackups(context.Context) error {
+func (s *Server) buildBackups(ctx context.Context) error {
 	c := &s.config
 	switch {
 	case c.BackupInterval == 0:
@@ -31,8 +33,15 @@ func (s *Server) buildBackups(context.Context) error {
 	if err != nil {
 		return err
 	}
+	var installation string
+	if err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		installation, err = secrets.InstallationID(r)
+		return err
+	}); err != nil {
+		return err
+	}
 	schedule := backup.NewSchedule(backup.ScheduleConfig{
-		Blobs: blobs, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
+		Blobs: blobs, Installation: installation, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
 		Take: func(ctx context.Context, upload func(file string) error) error {
 			// The name is fixed, so that crashes cannot accumulate files.
 			staging := c.Data.Join("backup.tmp")

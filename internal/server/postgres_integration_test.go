@@ -292,12 +292,18 @@ func TestScheduledBackupRestores(t *testing.T) {
 	}
 	config.BackupPassphraseFile = filepath.Join(t.TempDir(), "passphrase")
 	noError(t, os.WriteFile(config.BackupPassphraseFile, []byte("secret\n"), 0o600))
-	servertest.Start(t, config)
+	config.BlobDir = t.TempDir()
 	var files []string
-	wait.Until(t, "a backup is in the blob store", func() (string, bool) {
-		files, _ = filepath.Glob(config.Data.Join("blobs/backups/*.backup"))
-		return fmt.Sprint(files), len(files) == 1
-	})
+	// The second server has lost its data. It must not count the first one's backup as its own.
+	for i := range 2 {
+		config.Data = server.DataDir(t.TempDir())
+		s := servertest.Start(t, config)
+		wait.Until(t, "a new backup is in the blob store", func() (string, bool) {
+			files, _ = filepath.Glob(filepath.Join(config.BlobDir, "backups/*.backup"))
+			return fmt.Sprint(files), len(files) == i+1
+		})
+		s.Stop()
+	}
 	restored := server.Storage{Data: server.DataDir(t.TempDir())}
 	if _, err := server.Restore(t.Context(), restored, files[0], ""); !errors.Is(err, backup.ErrPassphrase) {
 		t.Errorf("the backup is not encrypted: %v", err)

@@ -145,6 +145,14 @@ func Check(r store.Reader, path string) error {
 	return err
 }
 
+// InstallationID returns eight hexadecimal digits that identify a database and those restored from
+// it. Two databases with the same root secret have different IDs.
+func InstallationID(r store.Reader) (string, error) {
+	sealed, err := r.Blob(checkBlob) // has a random nonce
+	sum := sha256.Sum256(sealed)
+	return hex.EncodeToString(sum[:4]), err
+}
+
 // readCheck returns the contents of checkBlob, or nil if there is none.
 func readCheck(r store.Reader) ([]byte, error) {
 	sealed, err := r.Blob(checkBlob)
