@@ -8,7 +8,8 @@
 {{- end }}
 {{- $roles := list }}
 {{- range $group, $role := $v.oidc.roles }}
-  {{- $roles = append $roles (printf "%s=%s" $group $role) }}
+  {{- /* The flag is CSV, and an LDAP group name contains commas. */}}
+  {{- $roles = append $roles (printf `"%s=%s"` (replace `"` `""` $group) $role) }}
 {{- end }}
 {{- /* Flags whose value is empty are left out. */}}
 {{- $flags := dict
