@@ -9,7 +9,7 @@ import (
 )
 
 // TestPackagesUnderSystemd installs all packages on one machine as the how-to guides describe, uses
-// them, upgrades them, reboots and removes them.
+// them, upgrades them, reboots, restores a backup and removes them.
 func TestPackagesUnderSystemd(t *testing.T) {
 	s := newSystemdHost(t)
 	eventually := func(what, script string) (out string) {
@@ -87,6 +87,11 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	t.Log("reboot")
 	s.reboot()
 	healthy("v1.0.1")
+
+	t.Log("restore")
+	s.run("freehold create node forgotten\n" + howTo(t, "install", "freehold restore"))
+	healthy("v1.0.1")
+	s.run("! freehold get node forgotten")
 
 	t.Log("removal")
 	s.run(howTo(t, "install", "apt-get remove") + "test -s /var/lib/freehold/server/freehold.db")
