@@ -1,6 +1,7 @@
 package sqlstore
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -20,6 +21,17 @@ type reader struct {
 	ended    bool
 	// ctx is nil in a write transaction, which cannot be canceled.
 	ctx context.Context
+	// rows is nil in a view.
+	rows rowCache
+}
+
+// rowCache holds the rows of the objects that a write transaction has read or written. An update
+// usually reads its object several times, and other updates wait for each query.
+type rowCache map[objectKey]objectRow
+
+type objectRow struct {
+	id   int64
+	data []byte
 }
 
 // canceled returns an error if the view's caller has stopped waiting.
@@ -51,9 +63,17 @@ func (r *reader) load(kindName, name string) (storedRecord, error) {
 	if err != nil {
 		return found, err
 	}
+	key := objectKey{kindName, name}
+	if row, cached := r.rows[key]; cached {
+		found.id = row.id
+		found.record, err = k.decode(bytes.Clone(row.data))
+		return found, err
+	}
 	err = r.conn.Query(func(row Row) (err error) {
 		found.id = row.Int64(0)
-		found.record, err = k.decode(row.Bytes(1))
+		if found.record, err = k.decode(row.Bytes(1)); err == nil && r.rows != nil {
+			r.rows[key] = objectRow{found.id, row.Bytes(1)}
+		}
 		return err
 	}, "SELECT id, data FROM objects WHERE kind = ? AND name = ?", kindName, name)
 	if err == nil && found.object == nil {

@@ -108,6 +108,7 @@ func (t *tx) create(o *store.Object) error {
 		return err
 	}
 	*o = obj
+	t.rows[objectKey{o.Kind, o.Name}] = objectRow{stored.id, data}
 	t.log(change{op: created, record: rec})
 	return nil
 }
@@ -198,6 +199,7 @@ func (t *tx) replace(k *kind, before storedRecord, obj *store.Object) error {
 	if err := t.exec("UPDATE objects SET data = ? WHERE id = ?", data, before.id); err != nil {
 		return err
 	}
+	t.rows[objectKey{obj.Kind, obj.Name}] = objectRow{before.id, data}
 	oldTerms, newTerms := before.terms(), rec.terms()
 	if err := deleteTerms(t.conn, before, without(oldTerms, newTerms)); err != nil {
 		return t.recordErr(err)
@@ -212,6 +214,7 @@ func (t *tx) replace(k *kind, before storedRecord, obj *store.Object) error {
 // remove deletes a stored object. last is the state reported to watchers.
 func (t *tx) remove(k *kind, before storedRecord, last *store.Object) error {
 	rec, _ := k.newRecord(last)
+	delete(t.rows, objectKey{last.Kind, last.Name})
 	if err := t.exec("DELETE FROM objects WHERE id = ?", before.id); err != nil {
 		return err
 	}

@@ -210,8 +210,9 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 			before := c.Writes()
 			defer func() { recovered = c.Writes() > before }()
 		}
+		rows := rowCache{}
 		for size := 0; n < len(batch) && size < maxBatchBytes; n++ {
-			commit, err := w.runRequest(c, batch[n], head.Revision)
+			commit, err := w.runRequest(c, rows, batch[n], head.Revision)
 			if err != nil {
 				return err
 			}
@@ -249,7 +250,7 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 // runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
 // The callback's error is stored in r.err. The returned error is a database error, which aborts the
 // whole transaction.
-func (w *writer) runRequest(conn WriteConn, r *request, revision int64) (*commit, error) {
+func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision int64) (*commit, error) {
 	if r.err = r.ctx.Err(); r.err != nil {
 		return nil, nil
 	}
@@ -260,7 +261,7 @@ func (w *writer) runRequest(conn WriteConn, r *request, revision int64) (*commit
 		return nil, err
 	}
 	t := &tx{
-		reader: reader{conn: conn, kinds: w.kinds, revision: revision},
+		reader: reader{conn: conn, kinds: w.kinds, revision: revision, rows: rows},
 		writer: w,
 		writes: conn,
 		now:    w.now,
@@ -269,6 +270,7 @@ func (w *writer) runRequest(conn WriteConn, r *request, revision int64) (*commit
 	defer func() { t.ended = true }()
 	r.err = w.backend.Observe(w.call(r, t))
 	if r.err != nil && t.dbErr == nil {
+		clear(rows)
 		return nil, conn.Release(false)
 	}
 	c, err := t.finish()

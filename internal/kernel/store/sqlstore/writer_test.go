@@ -106,6 +106,40 @@ func TestBatchIsolatesFailures(t *testing.T) {
 	}
 }
 
+func TestBatchReadsOnlyKeptWrites(t *testing.T) {
+	db, refused := openStopped(t), errors.New("refused")
+	setSpec := func(spec string, result error) func(store.Tx) error {
+		return func(tx store.Tx) error {
+			o, err := tx.Get("tenant", "a")
+			if err != nil {
+				return err
+			}
+			o.Spec = []byte(spec)
+			return errors.Join(tx.Update(o), result)
+		}
+	}
+	var specs []string
+	read := func(tx store.Tx) error {
+		o, err := tx.Get("tenant", "a")
+		if err == nil {
+			specs = append(specs, string(o.Spec))
+			clear(o.Spec) // The caller owns the result.
+		}
+		return err
+	}
+	remove := func(tx store.Tx) error {
+		_, err := tx.Delete("tenant", "a", 0)
+		return err
+	}
+	var batch []*request
+	for _, f := range []func(store.Tx) error{creates("a"), setSpec("1", nil), read, read, setSpec("2", refused), read, read, remove, read} {
+		batch = append(batch, newRequest(t.Context(), f))
+	}
+	if err := db.writer.commit(batch); err != nil || strings.Join(specs, " ") != "1 1 1 1" {
+		t.Errorf("read %q, %v; want the spec 1 four times", specs, err)
+	}
+}
+
 func TestGroupCommit(t *testing.T) {
 	db := openStopped(t)
 	names := []string{"a", "b", "c"}
