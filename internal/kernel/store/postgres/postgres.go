@@ -96,6 +96,8 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 	})
 	if err == nil {
 		err = db.write(ctx, func(c *conn, head *sqlstore.Head) error {
+			c.later("SET LOCAL statement_timeout = 0")
+			c.timeout = maintenanceTimeout
 			changed, err := db.Reindex(c)
 			if revision = head.Revision; changed {
 				head.Layout++
@@ -103,8 +105,8 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 			return err
 		})
 	}
+	db.writer.close() // It has the long timeout.
 	if err != nil {
-		db.writer.close()
 		return nil, fmt.Errorf("open store %s: %w", db, cmp.Or(ctx.Err(), err))
 	}
 	db.readers = make(chan *slot, readers)

@@ -17,7 +17,6 @@ import (
 // tx is one update: a savepoint in the writer's transaction.
 type tx struct {
 	reader
-	writer *writer
 	writes WriteConn
 	now    time.Time
 	// next is the revision that the update gets if it changes an object.
@@ -50,16 +49,6 @@ func (t *tx) insert(table, sql string, args ...any) (int64, error) {
 	return id, t.recordErr(err)
 }
 
-// writableKind returns the named kind, unless another process has indexed it with a different
-// definition. A write would then leave that process's indexes incomplete.
-func (t *tx) writableKind(name string) (*kind, error) {
-	k, err := t.kind(name)
-	if _, stale := t.writer.stale[k]; stale {
-		return nil, fmt.Errorf("%w: another release of Freehold has reindexed kind %q; run the same release on all replicas", store.ErrUnavailable, name)
-	}
-	return k, err
-}
-
 func (t *tx) recordErr(err error) error {
 	if err != nil && t.dbErr == nil {
 		t.dbErr = err
@@ -79,7 +68,7 @@ func (t *tx) create(o *store.Object) error {
 	if err := checkJSON(o); err != nil {
 		return err
 	}
-	k, err := t.writableKind(o.Kind)
+	k, err := t.kind(o.Kind)
 	if err != nil {
 		return err
 	}
@@ -125,7 +114,7 @@ func (t *tx) update(o *store.Object) error {
 	if err := checkJSON(o); err != nil {
 		return err
 	}
-	k, err := t.writableKind(o.Kind)
+	k, err := t.kind(o.Kind)
 	if err != nil {
 		return err
 	}
@@ -169,7 +158,7 @@ func (t *tx) Delete(kind, name string, revision int64) (*store.Object, error) {
 }
 
 func (t *tx) delete(kindName, name string, revision int64) (*store.Object, error) {
-	k, err := t.writableKind(kindName)
+	k, err := t.kind(kindName)
 	if err != nil {
 		return nil, err
 	}

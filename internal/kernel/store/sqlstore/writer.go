@@ -44,8 +44,7 @@ type writer struct {
 	kinds   kindSet
 	feed    *feed
 	logger  *slog.Logger
-	// stale holds the kinds that another process had reindexed as of [Head.Layout] layout.
-	stale  map[*kind]int64
+	// layout is the last [Head.Layout] at which the stored kinds were found to match kinds.
 	layout int64
 	// now is the time of the current batch.
 	now     time.Time
@@ -242,7 +241,11 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 		if err != nil {
 			return err
 		}
-		w.stale, w.layout = stale, head.Layout
+		// Writes would leave the new indexes incomplete, and may be based on reads of removed ones.
+		if len(stale) > 0 {
+			return fmt.Errorf("%w: another release of Freehold has reindexed the database; run the same release on all replicas", store.ErrUnavailable)
+		}
+		w.layout = head.Layout
 	}
 	return w.feed.catchUp(c, w.kinds, w.feed.last(), head.Revision)
 }
@@ -262,7 +265,6 @@ func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, revision 
 	}
 	t := &tx{
 		reader: reader{conn: conn, kinds: w.kinds, revision: revision, rows: rows},
-		writer: w,
 		writes: conn,
 		now:    w.now,
 		next:   revision + 1,

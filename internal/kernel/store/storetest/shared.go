@@ -99,10 +99,16 @@ func testShared(t *testing.T, b Backend) {
 			f.kinds = testedKinds()
 			f.kinds[0].Indexes = map[string]func(*store.Object) []string{"owner": owners}
 			f.another().create(tenant("a"))
-			if err := f.Update(ctx, func(tx store.Tx) error { return tx.Create(tenant("b")) }); !errors.Is(err, store.ErrUnavailable) {
-				t.Errorf("a write that would miss the new index: %v, want ErrUnavailable", err)
+			// The outdated process must not keep a lease, which is a blob, or stay ready.
+			for name, err := range map[string]error{
+				"create":   f.Update(ctx, func(tx store.Tx) error { return tx.Create(tenant("b")) }),
+				"put blob": f.Update(ctx, func(tx store.Tx) error { return tx.PutBlob("b", nil) }),
+				"check":    f.Check(ctx),
+			} {
+				if !errors.Is(err, store.ErrUnavailable) {
+					t.Errorf("%s: %v, want ErrUnavailable", name, err)
+				}
 			}
-			f.create(machine("m"))
 			expect(t, f.names(tenants), "a")
 		},
 	}.run(t, b)
