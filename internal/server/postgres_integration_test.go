@@ -8,6 +8,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -122,7 +123,10 @@ func TestPostgresOutage(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		resp.Body.Close()
+		defer resp.Body.Close()
+		if body, _ := io.ReadAll(resp.Body); path == "/readyz" && regexp.MustCompile(`user=|127\.0\.0\.1`).Match(body) {
+			t.Errorf("the public %s describes the database: %s", path, body)
+		}
 		return resp
 	}
 	paths := []string{"/api/v1/tenants", "/api/v1/nodes", "/readyz"}

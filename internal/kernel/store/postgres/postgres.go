@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
+	"golang.org/x/time/rate"
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
@@ -57,6 +58,8 @@ type database struct {
 	*sqlstore.Store
 	config *pgconn.Config
 	logger *slog.Logger
+	// checkLog limits the log entries of Check.
+	checkLog rate.Sometimes
 	// id identifies the notifications of this handle.
 	id     string
 	writer slot
@@ -135,7 +138,7 @@ func newDatabase(url string) (*database, error) {
 	if len(config.Fallbacks) > 0 && config.Fallbacks[len(config.Fallbacks)-1].Host != config.Host {
 		config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 2*time.Second) // for each host
 	}
-	return &database{config: config, id: rand.Text(), logger: slog.New(slog.DiscardHandler)}, nil
+	return &database{config: config, id: rand.Text(), logger: slog.New(slog.DiscardHandler), checkLog: rate.Sometimes{Interval: time.Minute}}, nil
 }
 
 // String names the database, without credentials.
@@ -273,10 +276,16 @@ func (*database) Maintain() error { return nil }
 
 // Check implements [store.Store]. It takes the writers' lock only after a write has failed.
 func (db *database) Check(ctx context.Context) error {
-	if err := db.View(ctx, func(store.Reader) error { return nil }); err != nil {
+	err := db.View(ctx, func(store.Reader) error { return nil })
+	if err == nil {
+		err = db.CheckWrites(ctx)
+	}
+	if !errors.Is(err, store.ErrUnavailable) {
 		return err
 	}
-	return db.CheckWrites(ctx)
+	// The result is public, and connection errors name the database, its address and its user.
+	db.checkLog.Do(func() { db.logger.Warn("the database is unavailable", "error", err) })
+	return fmt.Errorf("%w; see the server's log", store.ErrUnavailable)
 }
 
 // Close implements [store.Store]. It rejects new updates and views and waits for running ones.
