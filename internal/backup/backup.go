@@ -54,13 +54,22 @@ type File struct {
 	Size   int64  `json:"size"`
 	SHA256 string `json:"sha256"`
 
-	// source is the path that Write reads.
-	source string
+	// open returns the contents.
+	open func() (io.ReadCloser, error)
 }
 
 // Add adds the file at source under name. The file must not change until Write returns.
 func (m *Manifest) Add(name, source string) error {
-	f, err := os.Open(source)
+	return m.add(name, func() (io.ReadCloser, error) { return os.Open(source) })
+}
+
+// AddBytes adds a file with the given contents.
+func (m *Manifest) AddBytes(name string, data []byte) {
+	_ = m.add(name, func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(data)), nil }) // cannot fail
+}
+
+func (m *Manifest) add(name string, open func() (io.ReadCloser, error)) error {
+	f, err := open()
 	if err != nil {
 		return err
 	}
@@ -68,9 +77,9 @@ func (m *Manifest) Add(name, source string) error {
 	sum := sha256.New()
 	size, err := io.Copy(sum, f)
 	if err != nil {
-		return fmt.Errorf("read %s: %w", source, err)
+		return err
 	}
-	m.Files = append(m.Files, File{Name: name, Size: size, SHA256: hex.EncodeToString(sum.Sum(nil)), source: source})
+	m.Files = append(m.Files, File{Name: name, Size: size, SHA256: hex.EncodeToString(sum.Sum(nil)), open: open})
 	return nil
 }
 
@@ -112,7 +121,7 @@ func (m *Manifest) pack(archive *tar.Writer) error {
 		return err
 	}
 	for _, file := range m.Files {
-		f, err := os.Open(file.source)
+		f, err := file.open()
 		if err != nil {
 			return err
 		}

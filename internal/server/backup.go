@@ -13,6 +13,7 @@ import (
 
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/cloud/apply"
+	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/lease"
@@ -56,117 +57,109 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 		return nil, err
 	}
 	m := &backup.Manifest{Program: "freehold " + version, CreatedAt: time.Now().UTC()}
-	copied := filepath.Join(staging, databaseName)
-	if err := snapshot(ctx, st, DataDir(staging)); err != nil {
+	copied := DataDir(staging)
+	if err := snapshot(ctx, st, copied.database()); err != nil {
 		return nil, fmt.Errorf("%s was not written: %w", file, explainDamage(err))
 	}
-	if st.DatabaseURL != "" {
+	// The keys stay in memory, because the destination may be trusted only with an encrypted file.
+	root, err := st.externalKey()
+	if err != nil {
+		return nil, err
+	}
+	if root != nil {
+		m.AddBytes(rootKeyName, root.Export())
+	} else if err := m.Add(rootKeyName, dir.rootKey()); err != nil {
+		return nil, err
+	}
+	if st.DatabaseURL == "" {
+		err = addCertificate(m, dir)
+	} else {
 		replica, _ := os.ReadFile(dir.replica()) // The command may run on any machine.
-		err := DataDir(staging).edit(ctx, func(tx store.Tx) error {
+		err = copied.edit(ctx, func(tx store.Tx) error {
 			outdated, err := apply.Disown(tx, strings.TrimSpace(string(replica)))
 			for _, uid := range outdated {
 				delete(spooled, uid)
 			}
-			return err
+			return errors.Join(err, lease.Reset(tx), moveTLSKey(tx, root, m))
 		})
-		if err != nil {
-			return nil, err
-		}
 	}
-	if err := m.Add(databaseName, copied); err != nil {
-		return nil, err
-	}
-	err = sqlite.Inspect(ctx, copied, kinds(), func(r store.Reader) error {
-		for uid, states := range spooled {
-			known, err := apply.HasRecords(r, uid)
-			if err != nil {
-				return err
-			}
-			if !known {
-				continue // the tenant was deleted
-			}
-			for i, state := range states {
-				staged := filepath.Join(staging, fmt.Sprintf("%s-%d", uid, i))
-				name, err := filepath.Rel(string(dir), state.Path)
-				if err := errors.Join(err, os.WriteFile(staged, state.Body, 0o600)); err != nil {
-					return err
-				}
-				if err := m.Add(filepath.ToSlash(name), staged); err != nil {
-					return err
-				}
-			}
-		}
-		return nil
-	})
 	if err != nil {
 		return nil, err
 	}
-	keys, certificates := dir, dir
-	if st.hasGivenKey() {
-		keys = DataDir(staging)
+	if err := m.Add(databaseName, copied.database()); err != nil {
+		return nil, err
 	}
-	if st.DatabaseURL != "" {
-		certificates = DataDir(staging)
-	}
-	for _, path := range []string{keys.rootKey(), certificates.Join("tls.key"), certificates.Join("tls.crt")} {
-		err := m.Add(filepath.Base(path), path)
-		if errors.Is(err, fs.ErrNotExist) && path != keys.rootKey() {
-			continue // the certificate is not self-signed
-		}
-		if err != nil {
-			return nil, err
-		}
+	if err := sqlite.Inspect(ctx, copied.database(), kinds(), func(r store.Reader) error { return addSpooled(m, r, dir, spooled) }); err != nil {
+		return nil, err
 	}
 	return m, m.Write(file, passphrase)
 }
 
-// snapshot copies the database to the directory to, along with the keys that are not files in the
-// data directory. It verifies an SQLite original, because copying can hide damage, and the copy,
-// because the original may change in between.
-func snapshot(ctx context.Context, st Storage, to DataDir) error {
-	root, err := st.givenKey()
-	if err == nil && root != nil {
-		err = os.WriteFile(to.rootKey(), root.Export(), 0o600)
-	}
-	if err != nil {
-		return err
-	}
+// snapshot copies the database to an SQLite file. It verifies an SQLite original, because copying can
+// hide damage, and the copy, because the original may change in between.
+func snapshot(ctx context.Context, st Storage, to string) (err error) {
 	if st.DatabaseURL != "" {
-		err = exportDatabase(ctx, st.DatabaseURL, root, to)
+		err = postgres.Export(ctx, st.DatabaseURL, func(s sqlstore.Source) error { return sqlite.Import(to, s) })
 	} else if err = verifyDatabase(ctx, st.Data.database(), st.checkKey); err == nil {
-		err = sqlite.Snapshot(ctx, st.Data.database(), to.database())
+		err = sqlite.Snapshot(ctx, st.Data.database(), to)
 	}
 	if err != nil {
 		return err
 	}
-	return verifyDatabase(ctx, to.database(), st.checkKey)
+	return verifyDatabase(ctx, to, st.checkKey)
 }
 
-// exportDatabase converts the PostgreSQL database at url to the files of a data directory.
-func exportDatabase(ctx context.Context, url string, root *secrets.Root, to DataDir) error {
-	if err := postgres.Export(ctx, url, func(s sqlstore.Source) error { return sqlite.Import(to.database(), s) }); err != nil {
-		return err
-	}
-	var sealed []byte
-	err := to.edit(ctx, func(tx store.Tx) (err error) {
-		if sealed, err = tx.Blob(tlsKeyBlob); err != nil && !errors.Is(err, store.ErrNotFound) {
+// addCertificate adds the self-signed certificate in dir, if there is one.
+func addCertificate(m *backup.Manifest, dir DataDir) error {
+	for _, name := range []string{"tls.key", "tls.crt"} {
+		if err := m.Add(name, dir.Join(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
-		return errors.Join(tx.DeleteBlob(tlsKeyBlob), lease.Reset(tx))
-	})
-	if err != nil || sealed == nil {
+	}
+	return nil
+}
+
+// moveTLSKey moves the key that replicas share, if any, from a copy of their database to m.
+func moveTLSKey(tx store.Tx, root *secrets.Root, m *backup.Manifest) error {
+	sealed, err := tx.Blob(tlsKeyBlob)
+	if errors.Is(err, store.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
 		return err
 	}
 	key, err := root.Unseal(sealed, tlsKeyBlob)
 	if err != nil {
 		return fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
 	}
-	return os.WriteFile(to.Join("tls.key"), key, 0o600)
+	m.AddBytes("tls.key", key)
+	return tx.DeleteBlob(tlsKeyBlob)
+}
+
+// addSpooled adds the states in dir whose tenants exist in the database that r reads.
+func addSpooled(m *backup.Manifest, r store.Reader, dir DataDir, spooled map[string][]tofu.Leftover) error {
+	for uid, states := range spooled {
+		known, err := apply.HasRecords(r, uid)
+		if err != nil {
+			return err
+		}
+		if !known {
+			continue
+		}
+		for _, state := range states {
+			name, err := filepath.Rel(string(dir), state.Path)
+			if err != nil {
+				return err
+			}
+			m.AddBytes(filepath.ToSlash(name), state.Body)
+		}
+	}
+	return nil
 }
 
 // prepareForPostgres adds to the database in dir what replicas cannot read from files.
 func prepareForPostgres(ctx context.Context, dir DataDir) error {
-	root, err := Storage{RootKeyFile: dir.rootKey()}.givenKey()
+	root, err := Storage{RootKeyFile: dir.rootKey()}.externalKey()
 	if err != nil {
 		return err
 	}
@@ -228,7 +221,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 	if err := verifyDatabase(ctx, staged.Data.database(), staged.checkKey); err != nil {
 		return nil, fmt.Errorf("restore %s: the backup is unusable; try an earlier one: %w", file, err)
 	}
-	if st.hasGivenKey() {
+	if st.hasExternalKey() {
 		// The operator keeps the key elsewhere, so it is not written to the data directory.
 		if err := sqlite.Inspect(ctx, staged.Data.database(), nil, st.checkKey); err != nil {
 			return nil, fmt.Errorf("restore %s: %w", file, err)
@@ -246,7 +239,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		}
 	}
 	for _, e := range entries {
-		if e.Name() == databaseName || e.Name() == filepath.Base(dir.rootKey()) && st.hasGivenKey() {
+		if e.Name() == databaseName || e.Name() == rootKeyName && st.hasExternalKey() {
 			continue
 		}
 		if err := os.Rename(filepath.Join(staging, e.Name()), dir.Join(e.Name())); err != nil {

@@ -187,12 +187,15 @@ func (c *Config) certificate(logger *slog.Logger) (*pki.ServingCert, error) {
 // DataDir is the path of a server's data directory.
 type DataDir string
 
-const databaseName = "freehold.db"
+const (
+	databaseName = "freehold.db"
+	rootKeyName  = "root.key"
+)
 
 // Join returns the path of name in the directory.
 func (d DataDir) Join(name string) string { return filepath.Join(string(d), name) }
 
 func (d DataDir) database() string { return d.Join(databaseName) }
-func (d DataDir) rootKey() string  { return d.Join("root.key") }
+func (d DataDir) rootKey() string  { return d.Join(rootKeyName) }
 func (d DataDir) runs() string     { return d.Join("tofu") }
 func (d DataDir) replica() string  { return d.Join("replica") }

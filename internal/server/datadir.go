@@ -47,8 +47,8 @@ func (d DataDir) used() bool {
 
 // checkRootKey returns an error if the next start would not find the root secret that is in use.
 func (s *Server) checkRootKey(ctx context.Context) (string, error) {
-	if s.config.storage().hasGivenKey() {
-		root, err := s.config.storage().givenKey()
+	if s.config.storage().hasExternalKey() {
+		root, err := s.config.storage().externalKey()
 		if err == nil && !root.Equal(s.rootKey) {
 			err = errors.New("--root-key-file has changed; the server cannot start again until you put the key back")
 		}

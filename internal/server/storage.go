@@ -26,11 +26,11 @@ func (c *Config) storage() Storage {
 	return Storage{Data: c.Data, DatabaseURL: c.DatabaseURL, RootKey: c.RootKey, RootKeyFile: c.RootKeyFile}
 }
 
-func (st Storage) hasGivenKey() bool { return st.RootKey != "" || st.RootKeyFile != "" }
+func (st Storage) hasExternalKey() bool { return st.RootKey != "" || st.RootKeyFile != "" }
 
-// givenKey returns the root key that the operator has supplied, or nil if it is the one in the data
+// externalKey returns the root key that the operator has supplied, or nil if it is the one in the data
 // directory.
-func (st Storage) givenKey() (*secrets.Root, error) {
+func (st Storage) externalKey() (*secrets.Root, error) {
 	switch {
 	case st.RootKey != "" && st.RootKeyFile != "":
 		return nil, errors.New("FREEHOLD_ROOT_KEY cannot be combined with --root-key-file")
@@ -50,7 +50,7 @@ func (st Storage) givenKey() (*secrets.Root, error) {
 
 // checkKey returns an error unless the root key belongs to the database that r reads.
 func (st Storage) checkKey(r store.Reader) error {
-	switch root, err := st.givenKey(); {
+	switch root, err := st.externalKey(); {
 	case err != nil:
 		return err
 	case root == nil:
@@ -62,7 +62,7 @@ func (st Storage) checkKey(r store.Reader) error {
 
 // requireDatabase returns an error unless the installation exists. It creates nothing.
 func (st Storage) requireDatabase(ctx context.Context) error {
-	if _, err := st.givenKey(); err != nil {
+	if _, err := st.externalKey(); err != nil {
 		return err
 	}
 	if st.DatabaseURL == "" {
@@ -76,7 +76,7 @@ func (st Storage) requireDatabase(ctx context.Context) error {
 
 // openStore opens or creates the database.
 func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slog.Logger) (store.Store, error) {
-	if _, err := st.givenKey(); err != nil {
+	if _, err := st.externalKey(); err != nil {
 		return nil, err
 	}
 	if st.DatabaseURL == "" {
@@ -91,7 +91,7 @@ func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slo
 
 // openRootKey returns the root key of s. A new database is bound to the given key, or to a new one.
 func (st Storage) openRootKey(ctx context.Context, s store.Store) (*secrets.Root, error) {
-	root, err := st.givenKey()
+	root, err := st.externalKey()
 	if err != nil {
 		return nil, err
 	}
