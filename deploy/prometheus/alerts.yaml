@@ -1,4 +1,4 @@
-# Alerts for the conditions that need a person. See docs/how-to/monitor-a-server.md.
+# Alerts for the conditions that require operator action. See docs/how-to/monitor-a-server.md.
 # Every replica reports the same objects, so those rules aggregate over instances.
 groups:
   - name: freehold-objects

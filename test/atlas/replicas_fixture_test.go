@@ -3,7 +3,6 @@
 package atlas
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"crypto/rand"
@@ -122,24 +121,6 @@ func (in *installation) path(name string) string { return filepath.Join(in.dir, 
 
 func (in *installation) natsURL() string {
 	return in.nats[0].Address + "," + in.nats[1].Address + "," + in.nats[2].Address
-}
-
-// spawn starts a binary that logs to a file, and returns the first line of its output.
-func (in *installation) spawn(cmd *exec.Cmd, logPath string) chan string {
-	in.Helper()
-	log, err := os.OpenFile(logPath, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
-	in.must(err)
-	defer log.Close()
-	cmd.Stderr = log
-	out, err := cmd.StdoutPipe()
-	in.must(err)
-	in.must(cmd.Start())
-	first := make(chan string, 1)
-	go func() {
-		line, _ := bufio.NewReader(out).ReadString('\n')
-		first <- line
-	}()
-	return first
 }
 
 // background runs a binary until the test ends, and returns the first line of its output.

@@ -102,15 +102,8 @@ func (s sandbox) command(binary string, args ...string) *exec.Cmd {
 
 func (s sandbox) start() {
 	s.Helper()
-	log, err := os.OpenFile(filepath.Join(s.dir, "server.log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
-	s.must(err)
-	defer log.Close()
 	s.cmd = s.command("freehold", "dev", "--data", filepath.Join(s.dir, "data"), "--machines", "0", "--hosts", fmt.Sprint(len(hosts)))
-	s.cmd.Stderr = log
-	out, err := s.cmd.StdoutPipe()
-	s.must(err)
-	s.must(s.cmd.Start())
-	if !bufio.NewScanner(out).Scan() {
+	if <-s.spawn(s.cmd, filepath.Join(s.dir, "server.log")) == "" {
 		s.Fatal("the sandbox exited before it was ready")
 	}
 	path, err := config.Path(s.getenv)
@@ -120,6 +113,24 @@ func (s sandbox) start() {
 	dev, _ := saved.Get("dev")
 	s.client, err = client.New(client.Config{Server: dev.Server, Token: dev.Token})
 	s.must(err)
+}
+
+// spawn starts a binary that logs to a file, and returns the first line of its output.
+func (s sandbox) spawn(cmd *exec.Cmd, logPath string) chan string {
+	s.Helper()
+	log, err := os.OpenFile(logPath, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	s.must(err)
+	defer log.Close()
+	cmd.Stderr = log
+	out, err := cmd.StdoutPipe()
+	s.must(err)
+	s.must(cmd.Start())
+	first := make(chan string, 1)
+	go func() {
+		line, _ := bufio.NewReader(out).ReadString('\n')
+		first <- line
+	}()
+	return first
 }
 
 // signal ends the server and waits for it.

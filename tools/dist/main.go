@@ -22,7 +22,7 @@ type release struct {
 	// version is the output of "git describe", and date the time of the commit.
 	version string
 	date    time.Time
-	// stage has the binaries in a directory OS-ARCH for each platform. It also takes temporary files.
+	// stage has the binaries in a directory OS-ARCH for each platform. It also holds temporary files.
 	stage, out string
 	sums       map[string][]byte
 }

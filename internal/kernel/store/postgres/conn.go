@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// callTimeout is how long a call waits for a sign of life from the server.
+	// callTimeout is how long a call waits for a response from the server.
 	callTimeout = 5 * time.Second
 	// minBandwidth, in bytes per second, extends the timeout of a large write.
 	minBandwidth = 4 << 20
@@ -84,7 +84,7 @@ func translate(sql string) string {
 	return strings.Join(parts, "")
 }
 
-func (c *conn) enqueue(sql string, args []any, once bool) {
+func (c *conn) appendStatement(sql string, args []any, once bool) {
 	s := statement{sql: sql, once: once, values: make([][]byte, len(args)), types: make([]uint32, len(args))}
 	for i, a := range args {
 		// A nil value would be NULL.
@@ -105,14 +105,14 @@ func (c *conn) enqueue(sql string, args []any, once bool) {
 	c.pending = append(c.pending, s)
 }
 
-// later defers a statement that does not count as a write.
-func (c *conn) later(sql string, args ...any) { c.enqueue(sql, args, false) }
+// queue defers a statement that does not count as a write.
+func (c *conn) queue(sql string, args ...any) { c.appendStatement(sql, args, false) }
 
 // Exec implements [sqlstore.Conn].
 func (c *conn) Exec(sql string, args ...any) error {
 	c.writes++
-	if c.later(sql, args...); len(c.pending) >= maxPending || c.pendingBytes >= maxPendingBytes {
-		c.saveWrites()
+	if c.queue(sql, args...); len(c.pending) >= maxPending || c.pendingBytes >= maxPendingBytes {
+		c.ensureSavepoint()
 		return c.flush(nil)
 	}
 	return c.err
@@ -120,15 +120,15 @@ func (c *conn) Exec(sql string, args ...any) error {
 
 // Query implements [sqlstore.Conn].
 func (c *conn) Query(each func(sqlstore.Row) error, sql string, args ...any) error {
-	c.saveWrites()
-	c.enqueue(sql, args, false)
+	c.ensureSavepoint()
+	c.appendStatement(sql, args, false)
 	return c.flush(each)
 }
 
 // QueryOnce implements [sqlstore.Conn].
 func (c *conn) QueryOnce(each func(sqlstore.Row) error, sql string, args ...any) error {
-	c.saveWrites()
-	c.enqueue(sql, args, true)
+	c.ensureSavepoint()
+	c.appendStatement(sql, args, true)
 	return c.flush(each)
 }
 
@@ -160,8 +160,8 @@ func (c *conn) Savepoint() error {
 	return c.err
 }
 
-// saveWrites puts SAVEPOINT before the first deferred write of the nested transaction, if any.
-func (c *conn) saveWrites() {
+// ensureSavepoint puts SAVEPOINT before the first deferred write of the nested transaction, if any.
+func (c *conn) ensureSavepoint() {
 	if c.savepoint >= 0 && c.savepoint < len(c.pending) {
 		c.pending, c.savepoint = slices.Insert(c.pending, c.savepoint, statement{sql: "SAVEPOINT request"}), savepointSent
 	}
@@ -171,11 +171,11 @@ func (c *conn) saveWrites() {
 func (c *conn) Release(keep bool) error {
 	switch {
 	case c.savepoint == savepointSent && keep:
-		c.later("RELEASE request")
+		c.queue("RELEASE request")
 	case c.savepoint == savepointSent:
 		c.pending = nil
-		c.later("ROLLBACK TO request")
-		c.later("RELEASE request")
+		c.queue("ROLLBACK TO request")
+		c.queue("RELEASE request")
 	case !keep:
 		c.writes -= int64(len(c.pending) - c.savepoint)
 		c.pending = c.pending[:c.savepoint]
@@ -274,8 +274,8 @@ func (c *conn) clearDeadline() {
 
 // commit sends the deferred statements and commits.
 func (c *conn) commit() error {
-	// Prepare first, so that a failure to do so is not taken for a failure of the commit.
-	c.later("COMMIT")
+	// Prepare first, so that a failure to do so is not mistaken for a failure of the commit.
+	c.queue("COMMIT")
 	if c.err != nil {
 		return c.err
 	}
@@ -336,7 +336,7 @@ func classify(err error) error {
 		// The listed classes are connection, rollback, resources, intervention and system errors.
 		return err
 	}
-	if errors.Is(err, context.DeadlineExceeded) { // Callers would take it for their own deadline.
+	if errors.Is(err, context.DeadlineExceeded) { // Callers would mistake it for their own deadline.
 		return fmt.Errorf("%w: %s", store.ErrUnavailable, err.Error())
 	}
 	return fmt.Errorf("%w: %w", store.ErrUnavailable, err)

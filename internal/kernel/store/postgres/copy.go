@@ -48,7 +48,7 @@ func Import(ctx context.Context, url string, from sqlstore.Source) error {
 		if err := migrate(c); err != nil {
 			return err
 		}
-		c.later("SELECT 1 FROM freehold_head FOR UPDATE")
+		c.queue("SELECT 1 FROM freehold_head FOR UPDATE")
 		switch used, err := c.ints(`SELECT 1::bigint WHERE EXISTS (TABLE objects) OR EXISTS (TABLE blobs)
 			OR EXISTS (TABLE entries) OR EXISTS (TABLE claims) OR EXISTS (TABLE log)`); {
 		case err != nil:
@@ -56,11 +56,11 @@ func Import(ctx context.Context, url string, from sqlstore.Source) error {
 		case used != nil:
 			return errors.New("the database is not empty; create a new one")
 		}
-		c.later("DELETE FROM kinds")
+		c.queue("DELETE FROM kinds")
 		if err := from.CopyTo(c); err != nil {
 			return err
 		}
-		c.later("UPDATE freehold_head SET revision = ?, layout = layout + 1, last_object = (SELECT coalesce(max(id), 0) FROM objects), last_entry = ?",
+		c.queue("UPDATE freehold_head SET revision = ?, layout = layout + 1, last_object = (SELECT coalesce(max(id), 0) FROM objects), last_entry = ?",
 			from.Revision, from.LastEntry)
 		return c.commit()
 	})

@@ -99,7 +99,7 @@ func Open(ctx context.Context, url string, options sqlstore.Options) (store.Stor
 	})
 	if err == nil {
 		err = db.write(ctx, func(c *conn, head *sqlstore.Head) error {
-			c.later("SET LOCAL statement_timeout = 0")
+			c.queue("SET LOCAL statement_timeout = 0")
 			c.timeout = maintenanceTimeout
 			changed, err := db.Reindex(c)
 			if revision = head.Revision; changed {
@@ -222,7 +222,7 @@ func (db *database) maintain(ctx context.Context, begin string, f func(*conn) er
 	socket := c.pg.Conn()
 	defer context.AfterFunc(ctx, func() { _ = socket.Close() })()
 	c.timeout = maintenanceTimeout
-	c.later(begin)
+	c.queue(begin)
 	return f(c)
 }
 
@@ -241,7 +241,7 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 	}
 	var revision int64
 	if err := db.begin(ctx, deadline, s, "", func(c *conn) (err error) {
-		c.later(beginRead)
+		c.queue(beginRead)
 		revision, err = c.revision()
 		return err
 	}); err != nil {

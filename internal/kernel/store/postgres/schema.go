@@ -118,7 +118,7 @@ func migrate(c *conn) error {
 	if err != nil || version == schemaVersion {
 		return err
 	}
-	c.later("SELECT pg_advisory_xact_lock(?)", 0x46524844) // "FRHD"
+	c.queue("SELECT pg_advisory_xact_lock(?)", 0x46524844) // "FRHD"
 	if version, err = storedVersion(c); err != nil || version == schemaVersion {
 		return err
 	}

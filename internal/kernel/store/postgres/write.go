@@ -8,7 +8,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
-// writerSettings make a writer look at the holder of the lock twice a second, and end its own session
+// writerSettings make a writer check for a stalled lock holder twice a second, and end its own session
 // if it stops between statements.
 const writerSettings = `
 	SET lock_timeout = '500ms';
@@ -51,7 +51,7 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 	}
 	c.saveHead(head)
 	if head.Revision != revision {
-		c.later("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
+		c.queue("SELECT pg_notify('"+channel+"', encode(?, 'escape'))", db.id)
 	}
 	return c.commit()
 }
@@ -59,7 +59,7 @@ func (db *database) write(ctx context.Context, f func(*conn, *sqlstore.Head) err
 // lock begins a transaction and locks freehold_head. It waits until shortly before c.deadline.
 func (db *database) lock(c *conn) (sqlstore.Head, error) {
 	for {
-		c.later(beginWrite)
+		c.queue(beginWrite)
 		v, err := c.head("SELECT version, revision, time, layout, last_object, last_entry FROM freehold_head FOR UPDATE")
 		if err == nil {
 			c.lastID = map[string]int64{"objects": v[4], "entries": v[5]}
@@ -69,7 +69,7 @@ func (db *database) lock(c *conn) (sqlstore.Head, error) {
 			return sqlstore.Head{}, err
 		}
 		c.rollback()
-		// This fails if the holder has another role. Its own timeouts then have to do.
+		// This fails if the holder has another role. Its session timeouts then apply.
 		if evicted, _ := c.ints(evictSQL); evicted != nil {
 			db.logger.Warn("ended a database session that stalled while it held the store's lock", "pid", evicted[0])
 		}
@@ -78,6 +78,6 @@ func (db *database) lock(c *conn) (sqlstore.Head, error) {
 }
 
 func (c *conn) saveHead(head sqlstore.Head) {
-	c.later("UPDATE freehold_head SET revision = ?, time = ?, layout = ?, last_object = ?, last_entry = ?",
+	c.queue("UPDATE freehold_head SET revision = ?, time = ?, layout = ?, last_object = ?, last_entry = ?",
 		head.Revision, head.Time.UnixMicro(), head.Layout, c.lastID["objects"], c.lastID["entries"])
 }

@@ -25,20 +25,16 @@ import (
 
 // Options configures a store. Zero fields take their defaults.
 type Options struct {
-	Kinds []store.Kind
-	// Logger, if set, receives background errors.
-	Logger *slog.Logger
-	// Automatic compaction retains log entries younger than Keep (default 24h), and at least
-	// KeepEntries of them (default 10,000).
-	Keep        time.Duration
-	KeepEntries int
-	// CompactEvery is the interval of automatic compaction (default 10m).
+	// These six are as in [sqlstore.Options].
+	Kinds        []store.Kind
+	Logger       *slog.Logger
+	Keep         time.Duration
+	KeepEntries  int
 	CompactEvery time.Duration
+	RecentBytes  int
+
 	// Readers is the maximum number of concurrent views (default 4).
 	Readers int
-	// RecentBytes approximately limits the memory that holds recent changes for watchers (default 8
-	// MiB).
-	RecentBytes int
 	// MustExist makes Open fail instead of creating a store. Set it if other files show that there
 	// has been one.
 	MustExist bool
