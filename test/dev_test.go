@@ -17,7 +17,8 @@ type sandbox struct {
 func startSandbox(t *testing.T, home string) *sandbox {
 	t.Helper()
 	s := &sandbox{home: home}
-	s.process = start(t, s.env(), "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0",
+	env := append(s.env(), "FREEHOLD_DATABASE_URL=postgres://127.0.0.1:1/production") // must be ignored
+	s.process = start(t, env, "freehold", "dev", "--data", filepath.Join(home, "data"), "--listen", "127.0.0.1:0",
 		"--machines", "3", "--machine-timing", "fast", "--apply-debounce", "100ms")
 	return s
 }

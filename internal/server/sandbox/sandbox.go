@@ -58,6 +58,8 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	if c.Hosts < 0 || c.Hosts > maxHosts {
 		return fmt.Errorf("--hosts must be between 0 and %d", maxHosts)
 	}
+	// These have no flags here. The environment may have those of a production installation.
+	c.Server.DatabaseURL, c.Server.RootKey, c.Server.RootKeyFile, c.Server.BackupInterval = "", "", "", 0
 	if err := c.Server.Validate(); err != nil {
 		return err
 	}
