@@ -18,7 +18,7 @@ adminPasswordSecret: {name: "", key: password}
 # The data directory. With SQLite it holds all state. With PostgreSQL, each replica has its own, for
 # OpenTofu's working directories. Uninstalling keeps the volumes.
 persistence:
-  size: "" # 20Gi with SQLite, 2Gi with PostgreSQL
+  size: "" # 20Gi, or 2Gi if it holds neither the database nor blobs
   storageClass: ""
   existingClaim: "" # SQLite only
 

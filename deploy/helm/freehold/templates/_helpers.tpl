@@ -25,7 +25,8 @@ storageClassName: {{ quote . }}
 {{- end }}
 resources:
   requests:
-    storage: {{ .Values.persistence.size | default (empty .Values.postgresql.urlSecret.name | ternary "20Gi" "2Gi") }}
+    {{- $small := and .Values.postgresql.urlSecret.name (or .Values.s3.url .Values.blobs.existingClaim) }}
+    storage: {{ .Values.persistence.size | default (empty $small | ternary "20Gi" "2Gi") }}
 {{- end -}}
 
 {{/* Maps each flag that names a secret file to the Secret key that it is mounted from, if any. */}}

@@ -58,7 +58,9 @@ spec:
       # The server would read a Service's FREEHOLD_* variables as settings.
       enableServiceLinks: false
       # A stopping server lets OpenTofu save its state, which takes up to a minute.
-      terminationGracePeriodSeconds: 75
+      terminationGracePeriodSeconds: 80
+      # The pause container then reaps the children of a killed OpenTofu.
+      shareProcessNamespace: true
       securityContext: {{- toYaml $v.podSecurityContext | nindent 8 }}
       {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
       {{- with get $v $key }}
@@ -136,6 +138,11 @@ spec:
             {{- if $v.nats.expose }}
             - {name: nats, containerPort: 4222}
             {{- end }}
+          {{- if and $postgres (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) }}
+          # Keep serving until the Service no longer routes to this pod.
+          lifecycle:
+            preStop: {sleep: {seconds: 5}}
+          {{- end }}
           # An upgrade may migrate the database before the server listens.
           startupProbe:
             httpGet: {path: /healthz, port: api, scheme: {{ $scheme }}}
