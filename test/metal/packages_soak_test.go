@@ -87,6 +87,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	t.Log("reboot")
 	s.reboot()
 	healthy("v1.0.1")
+	s.run("journalctl -b -1 -u freehold-agent | grep 'streams stopped: 2'")
 
 	t.Log("restore")
 	s.run("freehold create node forgotten\n" + howTo(t, "install", "freehold restore"))
