@@ -204,8 +204,9 @@ func (s *systemdHost) until(what string, check func() error) {
 		start := time.Now()
 		err := check()
 		if err != nil {
-			// Leave most of the host's CPU to what it is waiting for.
-			<-time.After(min(3*time.Since(start), 10*time.Second))
+			// Leave most of the host's only CPU to what it is waiting for. Under emulation the CLI
+			// needs 8 seconds to start, as does the config linter, which has a limit of 15.
+			<-time.After(min(3*time.Since(start), 30*time.Second))
 		}
 		return fmt.Sprint(err), err == nil
 	})
