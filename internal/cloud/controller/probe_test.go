@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
+	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/bubble"
@@ -256,5 +257,33 @@ func TestProberResourceUsage(t *testing.T) {
 			}
 			r.untilMachine(m, "reconnected", func(s cloudv1.MachineStatus) bool { return s.Connected && s.LastError == "" })
 		}
+	})
+}
+
+// A server that has just started, or has become the leader, needs seconds to decrypt the secrets.
+func TestStatusStandsWhileSecretsLoad(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		c := r.createCluster("prod", r.machines(3), 1)
+		r.configure(c)
+		r.secrets.publish("prod", c.secrets)
+		stop := r.run(reconcile.New(r.store, nil, nil), newFakeApplier(r, 0), proberName, "status")
+		r.untilTenant("prod", "ready", func(s cloudv1.TenantStatus) bool { return s.Ready })
+		if err := c.w[0].Inject(talosim.Fault{Kind: talosim.NetworkRefuse}); err != nil {
+			t.Fatal(err)
+		}
+		r.untilTenant("prod", "missing a machine", func(s cloudv1.TenantStatus) bool { return s.Machines.Healthy == 2 })
+		stop()
+
+		r.secrets.publish("prod", nil)
+		before := r.revision()
+		r.start()
+		<-time.After(30 * time.Second)
+		if r.revision() != before {
+			t.Errorf("the status changed without an observation: %+v", r.tenant("prod").Status)
+		}
+		r.untilMachine(c.cp[0], "not ready after the grace period", func(s cloudv1.MachineStatus) bool { return !s.Ready })
+		r.secrets.publish("prod", c.secrets)
+		r.untilMachine(c.cp[0], "ready", ready)
 	})
 }

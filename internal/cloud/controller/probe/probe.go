@@ -76,6 +76,10 @@ func (p *Prober) reconcile(ctx context.Context, name string) (time.Duration, err
 	}
 	start := time.Now()
 	out := p.probe(ctx, m, s)
+	if errors.Is(out.err, errNoCredentials) && m.Status.Role != "" && time.Since(s.due) < p.Timing.UnreachableAfter {
+		// The machine was not contacted. Keep its status while a server that has just started loads the secrets.
+		return p.Timing.NextProbe(true, 0), nil
+	}
 	out.installing = p.installing(ctx, m, out.err)
 	if ctx.Err() != nil {
 		return 0, ctx.Err()

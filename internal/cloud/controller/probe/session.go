@@ -73,7 +73,7 @@ func (p *Prober) session(m *cloud.Machine) *session {
 		return s.(*session)
 	}
 	p.forget(m.Name)
-	s := &session{key: keyOf(m), changed: time.Now()}
+	s := &session{key: keyOf(m), changed: time.Now(), due: time.Now()}
 	p.sessions.Store(m.Name, s)
 	return s
 }
