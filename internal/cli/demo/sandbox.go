@@ -46,7 +46,8 @@ func startSandbox(ctx context.Context, dir string, flags []string, getenv func(s
 	s := &sandbox{dir: dir, readyLine: make(chan string, 1), done: make(chan struct{})}
 	// The child must outlive an interrupted step, so only stop terminates it.
 	ctx, s.terminate = context.WithCancel(context.WithoutCancel(ctx))
-	cmd := exec.CommandContext(ctx, self, "dev", "--data", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0", "--log-level", "info")
+	cmd := exec.CommandContext(ctx, self, "dev", "--data", filepath.Join(dir, "data"),
+		"--listen", "127.0.0.1:0", "--nats-listen", "127.0.0.1:0", "--log-level", "info")
 	cmd.Args = append(cmd.Args, flags...)
 	cmd.Stderr = log
 	cmd.Env = append(sandboxEnv(getenv), "TMPDIR="+temporary)
