@@ -41,7 +41,8 @@ func (a *app) trust(ctx context.Context, conn *config.Context) error {
 		return err
 	}
 	if !local && !a.confirmKey(conn.Server, cert) {
-		return fmt.Errorf("%s is not trusted: %w\n  if the server prints this fingerprint at startup, add --fingerprint %s", conn.Server, cert.Untrusted, cert.Fingerprint)
+		return fmt.Errorf("%s is not trusted: %w\n  pass its CA with --certificate-authority FILE or, if the server prints this fingerprint at startup, add --fingerprint %s",
+			conn.Server, cert.Untrusted, cert.Fingerprint)
 	}
 	conn.Fingerprint = cert.Fingerprint
 	a.Notef("Pinned the key of %s: %s.\n", conn.Server, cert.Fingerprint)

@@ -43,7 +43,7 @@ func (st Storage) externalKey() (*secrets.Root, error) {
 		}
 		return secrets.Parse("--root-key-file "+st.RootKeyFile, text)
 	case st.DatabaseURL != "":
-		return nil, errors.New(`--database-url requires FREEHOLD_ROOT_KEY or --root-key-file; for a new installation, generate a key with "openssl rand -base64 32"`)
+		return nil, errors.New(`--database-url requires FREEHOLD_ROOT_KEY or --root-key-file; use the installation's key or, only for a new installation, generate one with "openssl rand -base64 32"`)
 	}
 	return nil, nil
 }

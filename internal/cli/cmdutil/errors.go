@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"freehold.dev/freehold/client"
@@ -69,11 +70,11 @@ func explainConnectError(err error, e *client.ConnectError) []string {
 	var mismatch *client.FingerprintError
 	switch cert := e.Certificate(); {
 	case e.Refused():
-		return []string{
-			"cannot connect to " + e.Server + ": connection refused",
-			"start a local server: freehold dev",
-			"or log in to another: freehold login https://HOST:PORT",
+		refused := "cannot connect to " + e.Server + ": connection refused"
+		if u, err := url.Parse(e.Server); err == nil && !client.IsLoopback(u.Hostname()) {
+			return []string{refused, "check that the server is running, and its port, which is 8080 by default"}
 		}
+		return []string{refused, "start a local server: freehold dev", "or log in to another: freehold login https://HOST:PORT"}
 	case errors.As(err, &mismatch):
 		return []string{
 			"the key of " + e.Server + " does not match the pinned fingerprint",

@@ -45,6 +45,9 @@ func Find(ctx context.Context, explicit string) (Binary, error) {
 		if err == nil {
 			return b, nil
 		}
+		if ctx.Err() != nil {
+			return Binary{}, fmt.Errorf("find OpenTofu: %w", ctx.Err())
+		}
 		tried = append(tried, err.Error())
 	}
 	return Binary{}, fmt.Errorf(`%w (%s): install OpenTofu %s or later, run "make tofu", or set FREEHOLD_TOFU`,

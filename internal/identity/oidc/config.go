@@ -58,8 +58,15 @@ func (c Config) enabled() bool {
 }
 
 func (c Config) validate() error {
-	if c.Issuer == "" || c.ClientID == "" || c.RedirectURL == "" || len(c.Roles) == 0 {
-		return errors.New("single sign-on requires --oidc-issuer, --oidc-client-id, --oidc-redirect-url and --oidc-roles")
+	switch {
+	case c.Issuer == "":
+		return errors.New("single sign-on requires --oidc-issuer")
+	case c.ClientID == "":
+		return errors.New("single sign-on requires --oidc-client-id")
+	case c.RedirectURL == "":
+		return errors.New("single sign-on requires --oidc-redirect-url")
+	case len(c.Roles) == 0:
+		return errors.New("single sign-on requires --oidc-roles")
 	}
 	if _, err := parseURL(c.Issuer); err != nil {
 		return fmt.Errorf("--oidc-issuer: %w", err)

@@ -21,7 +21,7 @@ func TestInvalidSettingsNameTheFlag(t *testing.T) {
 	}
 	for want, edit := range map[string]func(*Config){
 		"requires --oidc-issuer":                            func(c *Config) { c.Issuer = "" },
-		"and --oidc-roles":                                  func(c *Config) { c.Roles = nil },
+		"requires --oidc-roles":                             func(c *Config) { c.Roles = nil },
 		`--oidc-issuer: "id.example" is not of the form`:    func(c *Config) { c.Issuer = "id.example" },
 		`--oidc-issuer: "http://id.example" must use https`: func(c *Config) { c.Issuer = "http://id.example" },
 		"as in https://cloud.example/ui/sso/callback":       func(c *Config) { c.RedirectURL = "https://cloud.example/callback" },

@@ -90,7 +90,7 @@ func New(secret []byte, election Election) (*Network, error) {
 		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			conn, err := dialer.DialContext(ctx, network, address)
 			if err != nil {
-				return nil, fmt.Errorf("%w; check its --peer-address and the firewall", err)
+				return nil, fmt.Errorf("%w; if that replica is running, check its --peer-address and the firewall", err)
 			}
 			return conn, nil
 		},
