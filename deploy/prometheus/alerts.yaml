@@ -69,7 +69,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No Freehold server can be scraped.
-          description: Check the service and its log. An expired API token or a changed certificate also fails the scrape.
+          description: Check the service, its log and /readyz. A PostgreSQL outage, an expired API token or a changed certificate also fails the scrape.
       - alert: FreeholdReplicaDown
         expr: up{job="freehold"} == 0 and on (job) up{job="freehold"} == 1
         for: 15m
