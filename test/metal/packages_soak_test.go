@@ -87,7 +87,9 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	t.Log("reboot")
 	s.reboot()
 	healthy("v1.0.1")
-	s.run("journalctl -b -1 -u freehold-agent | grep 'streams stopped: 2'")
+	if log := s.run("journalctl -b -1 -n 20 -u freehold-agent"); !strings.Contains(log, "streams stopped: 2") {
+		t.Errorf("the shutdown did not drain the streams:\n%s", log)
+	}
 
 	t.Log("restore")
 	s.run("freehold create node forgotten\n" + howTo(t, "install", "freehold restore"))
