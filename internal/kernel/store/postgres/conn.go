@@ -316,10 +316,11 @@ func (c *conn) fail(err error) error {
 
 // SQLSTATE codes.
 const (
-	codeReadOnly          = "25006"
-	codeIdleInTransaction = "25P03"
-	codeDiskFull          = "53100"
-	codeLockTimeout       = "55P03"
+	codeReadOnly           = "25006"
+	codeIdleInTransaction  = "25P03"
+	codeDuplicateStatement = "42P05"
+	codeDiskFull           = "53100"
+	codeLockTimeout        = "55P03"
 )
 
 // classify converts an error of pgconn to a store error.
@@ -329,6 +330,8 @@ func classify(err error) error {
 	case p == nil:
 	case p.Code == codeDiskFull:
 		return fmt.Errorf("%w: %w", store.ErrFull, err)
+	case p.Code == codeDuplicateStatement:
+		return fmt.Errorf("%w; a connection pooler must be in session mode", err)
 	case strings.HasPrefix(p.Code, "XX") && p.Code != "XX000":
 		return fmt.Errorf("%w: %w", store.ErrCorrupt, err)
 	case p.SeverityUnlocalized != "ERROR", p.Code == codeReadOnly, p.Code == codeLockTimeout:

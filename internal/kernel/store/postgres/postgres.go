@@ -14,6 +14,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -135,7 +136,7 @@ func newDatabase(url string) (*database, error) {
 	config.RuntimeParams["application_name"] = cmp.Or(config.RuntimeParams["application_name"], "freehold")
 	// Of several hosts, use the primary. A standby would serve stale views.
 	config.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
-	if len(config.Fallbacks) > 0 && config.Fallbacks[len(config.Fallbacks)-1].Host != config.Host {
+	if slices.ContainsFunc(config.Fallbacks, func(f *pgconn.FallbackConfig) bool { return f.Host != config.Host || f.Port != config.Port }) {
 		config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 2*time.Second) // for each host
 	}
 	return &database{config: config, id: rand.Text(), logger: slog.New(slog.DiscardHandler), checkLog: rate.Sometimes{Interval: time.Minute}}, nil
@@ -152,6 +153,14 @@ func (db *database) connect(ctx context.Context, settings string, notify pgconn.
 	defer cancel()
 	config, generation := db.config.Copy(), db.generation.Load()
 	config.OnNotification = notify
+	// After a timeout, pgconn would dial again to cancel the statement. Canceling a commit that waits
+	// for a synchronous standby makes it visible, although a failover can still lose it.
+	config.DialFunc = func(dialCtx context.Context, network, address string) (net.Conn, error) {
+		if err := ctx.Err(); err != nil { // connect has returned
+			return nil, err
+		}
+		return db.config.DialFunc(dialCtx, network, address)
+	}
 	config.AfterConnect = func(ctx context.Context, pg *pgconn.PgConn) error {
 		return pg.Exec(ctx, sessionSettings+settings).Close()
 	}
@@ -259,11 +268,15 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, int64) error
 	return cmp.Or(f(s.conn, revision), s.err)
 }
 
-// revision returns the highest revision issued so far.
+// revision returns the highest revision issued so far. It fails if the server has become read-only:
+// after a switchover, the old primary may keep running with stale data.
 func (c *conn) revision() (int64, error) {
-	head, err := c.head("SELECT version, revision FROM freehold_head")
+	head, err := c.head("SELECT version, revision, current_setting('default_transaction_read_only')::bool::int::bigint FROM freehold_head")
 	if err != nil {
 		return 0, err
+	}
+	if head[2] != 0 {
+		return 0, c.fail(errors.New("the server has become read-only"))
 	}
 	return head[1], nil
 }

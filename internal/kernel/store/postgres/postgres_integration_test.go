@@ -312,3 +312,45 @@ func TestDatabaseErrors(t *testing.T) {
 		}
 	})
 }
+
+// In a planned switchover, the old primary becomes read-only and keeps running.
+func TestSwitchover(t *testing.T) {
+	t.Parallel()
+	old, promoted := services.Postgres(t), services.Postgres(t)
+	must(t, create(open(t, promoted.DSN), "1"))
+	url := "postgres://freehold@" + old.Address + "," + promoted.Address + "/postgres?sslmode=disable"
+	writer, reader := open(t, url), open(t, url)
+	w := watch(t, reader)
+	must(t, create(writer, "1"))
+	wantEvents(t, w, "1")
+	for range 20 { // Fill the pool.
+		must(t, get(reader, "1"))
+	}
+	old.Exec("ALTER SYSTEM SET default_transaction_read_only = on")
+	old.Exec("SELECT pg_reload_conf()")
+	wait.Until(t, "the old primary is read-only", func() (any, bool) {
+		return nil, old.Count("SELECT current_setting('transaction_read_only')::bool::int") == 1
+	})
+	must(t, create(writer, "2"))
+	for range 20 {
+		must(t, get(reader, "2"))
+	}
+	wantEvents(t, w, "2")
+}
+
+func TestUnreplicatedCommitIsInvisible(t *testing.T) {
+	t.Parallel()
+	db := services.Postgres(t)
+	a, b := open(t, db.DSN), open(t, db.DSN)
+	db.Exec("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+	db.Stop()
+	db.Start()
+	wantError(t, store.ErrOutcomeUnknown, create(a, "1"))
+	wantError(t, store.ErrUnavailable, create(b, "2"))
+	wantError(t, store.ErrNotFound, get(b, "1"))
+
+	db.Exec("ALTER SYSTEM RESET synchronous_standby_names")
+	db.Exec("SELECT pg_reload_conf()")
+	wait.NoError(t, "the store recovers", func() error { return create(a, "2") })
+	must(t, get(b, "1"))
+}
