@@ -129,7 +129,7 @@ func (n *Network) RoundTrip(r *http.Request) (*http.Response, error) {
 			}
 			err = fmt.Errorf("leader %s at %s: %w", leader.Name, leader.Address, sendErr)
 			if sent && r.Method != http.MethodGet {
-				return nil, fmt.Errorf("%w; the request may have taken effect", err)
+				return nil, err
 			}
 		} else if !errors.Is(err, lease.ErrNoLeader) {
 			return nil, err

@@ -121,8 +121,12 @@ func TestWriteWaitsForLeader(t *testing.T) {
 	e.elect(startLeader(t, echo), nil)
 	want(t, result, "200 ", "intact")
 
-	e.elect("", store.ErrUnavailable)
-	want(t, send(t, &e, "POST", "/x", ""), "503 ")
+	for _, cause := range []error{store.ErrUnavailable, io.EOF} {
+		e.elect("", fmt.Errorf("dial db.internal: %w", cause))
+		if got := wait.Receive(t, "the response", send(t, &e, "POST", "/x", "")); !strings.HasPrefix(got, "503 ") || strings.Contains(got, "db.internal") {
+			t.Errorf("got %q, want 503 without the address", got)
+		}
+	}
 }
 
 func TestOnlyReadsAreRepeated(t *testing.T) {

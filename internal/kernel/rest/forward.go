@@ -55,9 +55,16 @@ func (a *API) forward(rt *route, w *response, r *http.Request) {
 		},
 		ErrorHandler: func(_ http.ResponseWriter, _ *http.Request, err error) {
 			_ = control.SetWriteDeadline(time.Now().Add(writeTimeout))
-			p := Unavailable("forward the request to the leader: %s", err)
+			// The caller may be anonymous, and err names the addresses of the leader or the database.
+			p := StoreProblem(err)
+			if p == nil {
+				p = Unavailable("no leader responded; see the server log for request ID %s", req.id)
+				if isMutating(r.Method) {
+					p.Message += "; the request may have taken effect"
+				}
+			}
 			p.Header = http.Header{"Retry-After": {"1"}}
-			req.forwarded = false
+			req.forwarded, req.failure = false, err
 			a.fail(w, r, p)
 		},
 	}

@@ -173,7 +173,7 @@ func StoreProblem(err error) *Problem {
 		return &Problem{Status: http.StatusGone, Reason: ReasonGone,
 			Message: "resourceVersion is too old; restart the watch without resourceVersion"}
 	case errors.Is(err, store.ErrFull):
-		return Unavailable("the server's disk is full: nothing was changed; free space in its data directory and try again")
+		return Unavailable("the database's disk is full: nothing was changed; free space in the data directory of the server, or of PostgreSQL, and try again")
 	case errors.Is(err, store.ErrCorrupt):
 		return Unavailable("the server's database is corrupt or incomplete; its log explains how to restore it")
 	case errors.Is(err, store.ErrClosed):
