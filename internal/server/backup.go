@@ -41,12 +41,7 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
-	// Stage on the destination file system, unless SQLite cannot open a path that long.
-	parent := filepath.Dir(file)
-	if len(parent) > settings.MaxDataDir {
-		parent = string(dir)
-	}
-	staging, err := os.MkdirTemp(parent, ".freehold-backup-*")
+	staging, err := dir.backupStaging(file, passphrase != "")
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
@@ -61,7 +56,7 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if err := snapshot(ctx, st, copied.database()); err != nil {
 		return nil, fmt.Errorf("%s was not written: %w", file, explainDamage(err))
 	}
-	// The keys stay in memory, because the destination may be trusted only with an encrypted file.
+	// The keys stay in memory, so that a crash leaves no copy of them.
 	root, err := st.externalKey()
 	if err != nil {
 		return nil, err
@@ -93,6 +88,20 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 		return nil, err
 	}
 	return m, m.Write(file, passphrase)
+}
+
+// backupStaging creates a directory for the unencrypted snapshot of a backup. It is next to file, unless
+// SQLite cannot open a path that long, or that place may be trusted only with an encrypted file.
+func (d DataDir) backupStaging(file string, encrypted bool) (string, error) {
+	const pattern = ".freehold-backup-*"
+	parent := filepath.Dir(file)
+	if len(parent) <= settings.MaxDataDir && (!encrypted || strings.HasPrefix(file, string(d)+"/")) {
+		return os.MkdirTemp(parent, pattern)
+	}
+	if staging, err := os.MkdirTemp(string(d), pattern); err == nil {
+		return staging, nil
+	}
+	return os.MkdirTemp("", pattern) // The data directory is full, or on another machine.
 }
 
 // snapshot copies the database to an SQLite file. It verifies an SQLite original, because copying can
@@ -192,6 +201,9 @@ func (d DataDir) edit(ctx context.Context, f func(store.Tx) error) error {
 	return errors.Join(s.Update(ctx, f), s.Close())
 }
 
+// restoreStaging matches the directory that an unfinished restore has in the data directory.
+const restoreStaging = ".restore-*"
+
 // Restore verifies and extracts a backup into the data directory, which must be empty or not exist,
 // and into the PostgreSQL database, if any, which must be empty. The root key is written to the data
 // directory, unless st has one, which must then be the backup's.
@@ -208,7 +220,7 @@ func Restore(ctx context.Context, st Storage, file, passphrase string) (*backup.
 		return nil, fmt.Errorf("%s is not empty (it contains %s); set --data to a new or empty directory",
 			string(dir), entries[i].Name())
 	}
-	staging, err := os.MkdirTemp(string(dir), ".restore-*")
+	staging, err := os.MkdirTemp(string(dir), restoreStaging)
 	if err != nil {
 		return nil, err
 	}
