@@ -41,7 +41,16 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
-	staging, err := dir.backupStaging(file, passphrase != "")
+	// Stage on the destination file system, unless it may be trusted only with an encrypted file, or
+	// SQLite cannot open a path that long.
+	parent := filepath.Dir(file)
+	if passphrase != "" && !strings.HasPrefix(file, string(dir)+"/") {
+		parent = os.TempDir()
+	}
+	if len(parent) > settings.MaxDataDir {
+		parent = string(dir)
+	}
+	staging, err := os.MkdirTemp(parent, ".freehold-backup-*")
 	if err != nil {
 		return nil, fmt.Errorf("write backup: %w", err)
 	}
@@ -88,20 +97,6 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 		return nil, err
 	}
 	return m, m.Write(file, passphrase)
-}
-
-// backupStaging creates a directory for the unencrypted snapshot of a backup. It is next to file, unless
-// SQLite cannot open a path that long, or that place may be trusted only with an encrypted file.
-func (d DataDir) backupStaging(file string, encrypted bool) (string, error) {
-	const pattern = ".freehold-backup-*"
-	parent := filepath.Dir(file)
-	if len(parent) <= settings.MaxDataDir && (!encrypted || strings.HasPrefix(file, string(d)+"/")) {
-		return os.MkdirTemp(parent, pattern)
-	}
-	if staging, err := os.MkdirTemp(string(d), pattern); err == nil {
-		return staging, nil
-	}
-	return os.MkdirTemp("", pattern) // The data directory is full, or on another machine.
 }
 
 // snapshot copies the database to an SQLite file. It verifies an SQLite original, because copying can

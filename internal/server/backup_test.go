@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -155,6 +156,27 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 	if _, err := server.Restore(t.Context(), server.Storage{Data: restored}, file, ""); err == nil || !strings.Contains(err.Error(), "is not empty") {
 		t.Errorf("restore into a used directory: %v", err)
+	}
+}
+
+func TestServerRefusesInterruptedRestore(t *testing.T) {
+	config := servertest.Config(t)
+	config.Data = server.DataDir(t.TempDir())
+	if err := os.Mkdir(config.Data.Join(".restore-1"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	err := server.Run(t.Context(), config, func(context.Context, *server.Server) error { return errors.New("it started") })
+	if !strings.Contains(err.Error(), "restore again") {
+		t.Error(err)
+	}
+}
+
+func TestEncryptedBackupIsStagedInTempDir(t *testing.T) {
+	st, file := server.Storage{Data: server.DataDir(t.TempDir())}, filepath.Join(t.TempDir(), "backup")
+	startOn(t, st.Data).Stop()
+	t.Setenv("TMPDIR", "/missing")
+	if _, err := server.Backup(t.Context(), st, file, "passphrase", "test"); err == nil || !strings.Contains(err.Error(), "/missing") {
+		t.Errorf("got %v, want a failure to use TMPDIR", err)
 	}
 }
 

@@ -81,9 +81,6 @@ func TestPostgresFirstStart(t *testing.T) {
 	wantError(server.Storage{DatabaseURL: st.DatabaseURL}, "requires FREEHOLD_ROOT_KEY")
 	wantError(server.Storage{DatabaseURL: st.DatabaseURL, RootKey: "short"}, "FREEHOLD_ROOT_KEY must be 32 bytes")
 	wantError(server.Storage{DatabaseURL: st.DatabaseURL, RootKey: st.RootKey, Data: sqlite}, "holds an installation")
-	interrupted := server.DataDir(t.TempDir())
-	noError(t, os.Mkdir(interrupted.Join(".restore-1"), 0o700))
-	wantError(server.Storage{DatabaseURL: st.DatabaseURL, RootKey: st.RootKey, Data: interrupted}, "restore again")
 
 	lines := make([]string, 3)
 	var group sync.WaitGroup

@@ -7,8 +7,8 @@ import (
 	"log/slog"
 	"os"
 
-	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/fspath"
+	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/postgres"
@@ -80,6 +80,9 @@ func (st Storage) openStore(ctx context.Context, kinds []store.Kind, logger *slo
 	if _, err := st.externalKey(); err != nil {
 		return nil, err
 	}
+	if staged, _ := fspath.Glob(string(st.Data), restoreStaging); len(staged) > 0 {
+		return nil, fmt.Errorf("a restore into %s has not finished: if it was interrupted, empty the directory and restore again", st.Data)
+	}
 	if st.DatabaseURL == "" {
 		return st.Data.openStore(ctx, kinds, logger)
 	}
@@ -104,9 +107,6 @@ func (st Storage) openRootKey(ctx context.Context, s store.Store) (*secrets.Root
 	}
 	if _, err := os.Stat(st.Data.database()); err == nil && st.DatabaseURL != "" {
 		return nil, fmt.Errorf(`--database-url names an empty database, but %s holds an installation: move it with "freehold backup" and "freehold restore --database-url", or set --data to an empty directory`, st.Data)
-	}
-	if staged, _ := fspath.Glob(string(st.Data), restoreStaging); len(staged) > 0 {
-		return nil, fmt.Errorf("a restore into %s has not finished: if it was interrupted, empty the directory and restore again", st.Data)
 	}
 	return root, s.Update(ctx, root.Bind)
 }
