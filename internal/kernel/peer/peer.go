@@ -129,7 +129,7 @@ func (n *Network) RoundTrip(r *http.Request) (*http.Response, error) {
 			}
 			err = fmt.Errorf("leader %s at %s: %w", leader.Name, leader.Address, sendErr)
 			if sent && r.Method != http.MethodGet {
-				return nil, err
+				return nil, fmt.Errorf("%w; %w", err, rest.ErrWriteSent)
 			}
 		} else if !errors.Is(err, lease.ErrNoLeader) {
 			return nil, err

@@ -2,11 +2,14 @@ package rest
 
 import (
 	"context"
+	"errors"
 	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httputil"
 	"time"
+
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 const (
@@ -16,6 +19,9 @@ const (
 
 	drainedReadGrace = 2 * time.Second
 )
+
+// ErrWriteSent is wrapped by an error of [Config].Leader if the leader may have acted on the request.
+var ErrWriteSent = errors.New("the request may have taken effect")
 
 // forward passes a request to [Config].Leader and copies the response, which may be a stream or an
 // upgraded connection. The leader audits and logs the request.
@@ -56,15 +62,16 @@ func (a *API) forward(rt *route, w *response, r *http.Request) {
 		ErrorHandler: func(_ http.ResponseWriter, _ *http.Request, err error) {
 			_ = control.SetWriteDeadline(time.Now().Add(writeTimeout))
 			// The caller may be anonymous, and err names the addresses of the leader or the database.
-			p := StoreProblem(err)
-			if p == nil {
-				p = Unavailable("no leader responded; see the server log for request ID %s", req.id)
-				if isMutating(r.Method) {
-					p.Message += "; the request may have taken effect"
-				}
+			p := Unavailable("no leader responded; see the server log for request ID %s", req.id)
+			if errors.Is(err, ErrWriteSent) {
+				p.Message += "; " + ErrWriteSent.Error()
+			} else if errors.Is(err, store.ErrUnavailable) {
+				p = StoreProblem(store.ErrUnavailable)
 			}
 			p.Header = http.Header{"Retry-After": {"1"}}
-			req.forwarded, req.failure = false, err
+			if req.forwarded = false; ctx.Err() == nil {
+				req.failure = err
+			}
 			a.fail(w, r, p)
 		},
 	}
