@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	hubv1 "freehold.dev/freehold/api/hub"
 	identityv1 "freehold.dev/freehold/api/identity"
@@ -156,7 +157,9 @@ func TestSummaryHealth(t *testing.T) {
 		check("Apply", "1", want)
 	}
 	for reason, health := range map[string]string{"Canceled": "idle", "HostLost": "failing"} {
-		servertest.Put(t, s, atlas.Migrations, "m", func(r *atlas.Migration) { r.Status.Readiness = status("Ready False Failed Stalled True " + reason) })
+		servertest.Put(t, s, atlas.Migrations, "m", func(r *atlas.Migration) {
+			r.Status.Phase, r.Status.Readiness = atlasv1.MigrationFailed, status("Ready False Failed Stalled True "+reason)
+		})
 		check("Migration", "m", health+" "+reason)
 	}
 }
