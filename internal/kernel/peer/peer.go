@@ -156,12 +156,22 @@ func (n *Network) send(deposed context.Context, r *http.Request, address string)
 	if r.Body != nil {
 		r.Body = io.NopCloser(r.Body) // for the next attempt
 	}
-	if res, err = n.transport.RoundTrip(r); err != nil {
+	res, err = n.transport.RoundTrip(r)
+	if err != nil {
 		cancel(nil)
-	} else if upgraded := res.Body; res.StatusCode == http.StatusSwitchingProtocols {
+		return nil, sent, err
+	}
+	if ctx.Err() != nil {
+		// Canceling sends a TLS alert before it closes the socket. The transport can therefore return
+		// what the handler sent in reaction, which may be an empty 200.
+		_ = res.Body.Close()
+		return nil, sent, context.Cause(ctx)
+	}
+	if res.StatusCode == http.StatusSwitchingProtocols {
+		upgraded := res.Body
 		context.AfterFunc(ctx, func() { _ = upgraded.Close() }) // the transport no longer does
 	}
-	return res, sent, err
+	return res, sent, nil
 }
 
 // Get decodes the leader's JSON response to a GET of path. ctx must be canceled afterward.

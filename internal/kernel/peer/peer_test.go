@@ -130,7 +130,7 @@ func TestWriteWaitsForLeader(t *testing.T) {
 }
 
 func TestOnlyReadsAreRepeated(t *testing.T) {
-	for method, response := range map[string][]string{"GET": {"200 "}, "POST": {"503 ", "may have taken effect"}} {
+	for method, response := range map[string][]string{"GET": {"200 example.com"}, "POST": {"503 ", "may have taken effect"}} {
 		var e election
 		received := make(chan struct{})
 		e.elect(startLeader(t, func(_ http.ResponseWriter, r *http.Request) {

@@ -64,6 +64,11 @@ func (a *API) Handle(op Operation, h http.Handler) {
 		a.serve(rt, w, r, func(w *response, r *http.Request) {
 			r.Body = http.MaxBytesReader(w, r.Body, op.MaxBody)
 			h.ServeHTTP(w, r)
+			if w.status == 0 && r.Context().Err() != nil {
+				// net/http would send 200 for a handler that gave up without responding.
+				a.fail(w, r, r.Context().Err())
+				return
+			}
 			if w.status < http.StatusBadRequest {
 				a.notifyAccepted(rt, r)
 			}
