@@ -180,9 +180,40 @@ func TestBootstrapCandidate(t *testing.T) {
 	if m := bootstrapCandidate(s.Snapshot); m != nil {
 		t.Errorf("candidate = %s, want none after one was chosen", m.Name)
 	}
-	s.Record.Bootstrap = ""
+	s.Record.Bootstrap, s.Record.Endpoint = "", ""
 	if m := bootstrapCandidate(s.Snapshot); m != s.At("cp-1") {
 		t.Errorf("candidate = %v, want cp-1", m)
+	}
+}
+
+func TestEtcdIsBootstrappedAtEndpoint(t *testing.T) {
+	const first, second, third = "https://10.0.1.0:6443", "https://10.0.1.1:6443", "https://10.0.1.2:6443"
+	for name, c := range map[string]struct {
+		slots                            []int
+		endpointSlot, derived, specified string
+		wantBootstrap, wantEndpoint      string
+	}{
+		"its VM boots last":           {slots: []int{0, 1, 2}, endpointSlot: "cp-0", wantEndpoint: first},
+		"its VM has booted":           {slots: []int{0, 1, 2}, endpointSlot: "cp-2", wantBootstrap: "cp-2", wantEndpoint: third},
+		"specified as a slow machine": {slots: []int{0, 1, 2}, specified: first},
+		"its VM is created last":      {slots: []int{1, 2}, endpointSlot: "cp-0"},
+		"already derived":             {slots: []int{0, 1, 2}, derived: first, wantEndpoint: first},
+		"its machine was removed":     {slots: []int{0, 1}, derived: third, wantBootstrap: "cp-1", wantEndpoint: second},
+		"specified as a machine":      {slots: []int{0, 1, 2}, specified: third, wantBootstrap: "cp-2"},
+		"specified as a balancer":     {slots: []int{0, 1, 2}, specified: "https://lb:6443", wantBootstrap: "cp-1"},
+		"not chosen yet":              {slots: []int{0, 1, 2}, wantBootstrap: "cp-1", wantEndpoint: second},
+	} {
+		s := clustertest.New().With("cp", cloudv1.RoleControlPlane, 3, c.slots...)
+		if slow := s.At("cp-0"); slow != nil {
+			slow.Status.Connected = false
+		}
+		s.Record.EndpointSlot, s.Record.Endpoint = c.endpointSlot, c.derived
+		s.Tenant.Spec.ControlPlaneEndpoint = c.specified
+		(&allocation{Snapshot: s.Snapshot}).chooseEndpoint(nil)
+		if s.Record.Bootstrap != c.wantBootstrap || s.Record.Endpoint != c.wantEndpoint {
+			t.Errorf("%s: got bootstrap %q and derived endpoint %q, want %q and %q",
+				name, s.Record.Bootstrap, s.Record.Endpoint, c.wantBootstrap, c.wantEndpoint)
+		}
 	}
 }
 

@@ -29,15 +29,29 @@ func (a *allocation) chooseEndpoint(provisioners map[string]provider.Provisioner
 	}
 }
 
-// bootstrapCandidate returns the first connected control-plane machine, or nil if one has already
-// been chosen: bootstrapping a second machine would create a second cluster.
+// bootstrapCandidate returns the machine that should bootstrap etcd. It returns nil if that machine is
+// not ready, or if one has already been chosen: bootstrapping another would create a second cluster.
+//
+// Machines find etcd through the endpoint. A machine that hosts the endpoint must therefore be the
+// first member, even if it boots last. Otherwise the first connected control-plane machine is chosen.
 func bootstrapCandidate(s *cluster.Snapshot) *cloud.Machine {
 	if s.Record.Bootstrap != "" || s.Record.Bootstrapped {
 		return nil
 	}
-	return cluster.Find(s.ControlPlane(), func(m *cloud.Machine) bool {
-		return m.Status.Connected && s.Retained(m) && cluster.InstallProblem(m) == ""
-	})
+	candidates := cluster.Filter(s.ControlPlane(), s.Retained)
+	endpoint := cmp.Or(cloud.SpecifiedEndpoint(s.Tenant), s.Record.Endpoint)
+	hosts := cluster.Filter(candidates, func(m *cloud.Machine) bool { return endpointAt(m) == endpoint })
+	switch {
+	case endpoint != "" && len(hosts) > 0:
+		candidates = hosts
+	case endpoint == "" && s.Record.EndpointSlot != "":
+		candidates = cluster.Filter(candidates, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Record.EndpointSlot })
+	}
+	return cluster.Find(candidates, canBootstrap)
+}
+
+func canBootstrap(m *cloud.Machine) bool {
+	return m.Status.Connected && cluster.InstallProblem(m) == ""
 }
 
 // endpointAt returns the Kubernetes API URL that m has once it is configured, or "" if its address
@@ -52,13 +66,14 @@ func endpointAt(m *cloud.Machine) string {
 
 // endpointSuccessor returns the machine that takes over a derived endpoint whose machine is being
 // removed, or one that was removed from the spec, or nil. After bootstrap, only a machine that has
-// joined the cluster qualifies.
+// joined the cluster qualifies. Until then, the machine that will bootstrap is preferred.
 func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 	undecided := s.Record.EndpointSlot != "" || s.Record.Bootstrap == "" && !s.Record.Bootstrapped
 	if s.Record.Endpoint == "" && undecided || cloud.SpecifiedEndpoint(s.Tenant) != "" {
 		return nil
 	}
-	for _, m := range cluster.Filter(s.ControlPlane(), s.Retained) {
+	retained := cluster.Filter(s.ControlPlane(), s.Retained)
+	for _, m := range retained {
 		switch {
 		case endpointAt(m) == s.Record.Endpoint, m.Status.ConfigDigest != "" && cloud.EndpointAt(cloud.HostOf(m)) == s.Record.Endpoint:
 			return nil
@@ -67,7 +82,11 @@ func endpointSuccessor(s *cluster.Snapshot) (best *cloud.Machine) {
 			best = m
 		}
 	}
-	return best
+	if s.Record.Bootstrapped {
+		return best
+	}
+	chosen := cluster.Find(retained, func(m *cloud.Machine) bool { return cluster.Slot(m) == s.Record.Bootstrap })
+	return cmp.Or(chosen, cluster.Find(retained, canBootstrap), best)
 }
 
 // endpointSlot returns the slot that will host the endpoint when providers create the entire
