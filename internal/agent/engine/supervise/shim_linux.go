@@ -54,7 +54,10 @@ func Main() int {
 	if err != nil || request.Start == nil {
 		return 1
 	}
-	s := &shim{config: *request.Start, outbox: newOutbox(), quit: make(chan struct{}), detached: make(chan struct{}, 1)}
+	s := &shim{
+		config: *request.Start, outbox: newOutbox(),
+		childless: make(chan struct{}), quit: make(chan struct{}), detached: make(chan struct{}, 1),
+	}
 	if err := s.start(); err != nil {
 		e := event{Version: protocolVersion, Failed: err.Error()}
 		var errno syscall.Errno
@@ -68,6 +71,7 @@ func Main() int {
 	go s.serve(listener)
 	go s.awaitQuit(terminated)
 	s.reap()
+	close(s.childless)
 	s.finish()
 	<-s.quit
 	s.outbox.flush()
@@ -80,6 +84,8 @@ type shim struct {
 	pid     int
 	outbox  *outbox
 	readers sync.WaitGroup
+	// childless is closed when the last descendant has been reaped.
+	childless chan struct{}
 	// quit is closed when the shim no longer has to wait for an agent.
 	quit chan struct{}
 	// detached receives when an agent disconnects.
@@ -336,7 +342,7 @@ func (s *shim) stop(grace time.Duration) {
 	_ = syscall.Kill(target, syscall.Signal(s.config.StopSignal))
 }
 
-// kill keeps killing descendants until the shim exits, to catch concurrent forks.
+// kill keeps killing descendants until none is left, to catch concurrent forks.
 func (s *shim) kill() {
 	s.mu.Lock()
 	alreadyKilling := s.killing
@@ -348,9 +354,14 @@ func (s *shim) kill() {
 	go func() {
 		tick := time.NewTicker(10 * time.Millisecond)
 		defer tick.Stop()
-		for ; ; <-tick.C {
+		for {
 			for _, pid := range descendants(os.Getpid()) {
 				_ = syscall.Kill(pid, syscall.SIGKILL)
+			}
+			select {
+			case <-tick.C:
+			case <-s.childless:
+				return
 			}
 		}
 	}()

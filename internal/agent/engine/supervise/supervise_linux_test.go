@@ -150,6 +150,29 @@ func TestOutputAndExitStatus(t *testing.T) {
 	out.untilLine(t, "stderr to err")
 }
 
+// A shim outlives its program until an agent cleans up, and must not keep scanning /proc meanwhile.
+func TestShimIsIdleAfterProgramExits(t *testing.T) {
+	var out lines
+	program := shell(token(t), "echo shim $PPID; exit 1", out.add)
+	program.StopTimeout = time.Nanosecond
+	_, p := start(t, program)
+	done(t, p)
+	file := "/proc/" + out.untilLine(t, "stdout shim") + "/io"
+
+	var previous string
+	var changed time.Time
+	wait.Until(t, "the shim has stopped reading", func() (string, bool) {
+		counters, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if string(counters) != previous {
+			previous, changed = string(counters), time.Now()
+		}
+		return previous, time.Since(changed) > 300*time.Millisecond
+	})
+}
+
 func TestInputAndStatusPipe(t *testing.T) {
 	var out, status lines
 	program := shell(token(t), "cat; echo told >&3", out.add)
