@@ -84,6 +84,12 @@ func TestHowToExample(t *testing.T) {
 		f.touch("tenant", "a")
 	}
 	c.kill()
+	// A message for the dead process would be delivered again only after 30 seconds.
+	js := f.asPublisher()
+	wait.Until(t, "NATS has dropped the pull request", func() (any, bool) {
+		consumer, err := js.Consumer(t.Context(), "freehold", "my-program")
+		return err, err == nil && consumer.CachedInfo().NumWaiting == 0
+	})
 	f.touch("tenant", "b")
 	c = startChild(t, "follow", "nats://"+f.service.Address(), strings.ReplaceAll(validToken, " ", "+"))
 	for !strings.HasSuffix(c.line(t), "ADDED Tenant  b") {

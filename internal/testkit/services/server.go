@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -58,19 +57,20 @@ func serve(t testing.TB, port string, start func() (stop func())) *Server {
 
 const firstPort, portCount = 10000, 20000
 
-var nextPort = func() *atomic.Int32 {
-	var n atomic.Int32
-	n.Store(rand.Int32N(portCount))
-	return &n
-}()
-
 // Port returns an unused port below the ephemeral range, so that no client takes it while its server
-// is stopped.
+// is stopped. Until the test ends, no other call returns that port, even in another process.
 func Port(t testing.TB) string {
 	t.Helper()
+	var config net.ListenConfig
 	for range portCount {
-		port := strconv.Itoa(firstPort + int(nextPort.Add(1))%portCount)
-		if l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:"+port); err == nil {
+		port := strconv.Itoa(firstPort + rand.IntN(portCount))
+		// The name of an abstract socket is unique within the network namespace, like a port.
+		reservation, err := config.Listen(t.Context(), "unix", "@freehold-test-port-"+port)
+		if err != nil {
+			continue
+		}
+		t.Cleanup(func() { reservation.Close() })
+		if l, err := config.Listen(t.Context(), "tcp", "127.0.0.1:"+port); err == nil {
 			l.Close()
 			return port
 		}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/process"
 	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -156,10 +157,5 @@ func (n *node) kill(r engine.Run) {
 
 func freeAddress(t *testing.T) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
+	return net.JoinHostPort("127.0.0.1", services.Port(t))
 }
