@@ -119,7 +119,7 @@ func TestApplyWithoutReboot(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait.NoError(t, "the node's new label", func() error {
-		nodes, err := clientset(t, kc).CoreV1().Nodes().List(timeoutCtx(t), metav1.ListOptions{LabelSelector: "zone=a"})
+		nodes, err := coreClient(t, kc).Nodes().List(timeoutCtx(t), metav1.ListOptions{LabelSelector: "zone=a"})
 		if err == nil && len(nodes.Items) != 1 {
 			err = fmt.Errorf("%d nodes", len(nodes.Items))
 		}

@@ -21,7 +21,7 @@ import (
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 	"google.golang.org/grpc/codes"
-	"k8s.io/client-go/kubernetes"
+	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
 
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -42,8 +42,8 @@ func dialTalos(addr netip.Addr) (net.Conn, error) {
 	return net.DialTimeout("tcp", fmt.Sprintf("%s:%d", addr, talosim.TalosPort), wait.Timeout)
 }
 
-func readyz(t *testing.T, cs *kubernetes.Clientset) error {
-	return cs.Discovery().RESTClient().Get().AbsPath("/readyz").Do(timeoutCtx(t)).Error()
+func readyz(t *testing.T, cs *coreclient.CoreV1Client) error {
+	return cs.RESTClient().Get().AbsPath("/readyz").Do(timeoutCtx(t)).Error()
 }
 
 func TestNetworkRefuseFault(t *testing.T) {
@@ -94,7 +94,7 @@ func TestQuorumLossAndRecovery(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cs := clientset(t, kc)
+	cs := coreClient(t, kc)
 	wait.NoError(t, "readyz", func() error { return readyz(t, cs) })
 	machines[1].Inject(talosim.Fault{Kind: talosim.NetworkRefuse})
 	if err := readyz(t, cs); err != nil {

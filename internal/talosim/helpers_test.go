@@ -20,7 +20,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/client-go/kubernetes"
+	"k8s.io/apimachinery/pkg/version"
+	"k8s.io/client-go/discovery"
+	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
 	"k8s.io/client-go/tools/clientcmd"
 
 	"freehold.dev/freehold/internal/talosim"
@@ -187,17 +189,21 @@ func createCluster(t *testing.T, machines []*talosim.Machine, controlPlanes int)
 	return te
 }
 
-func clientset(t *testing.T, kubeconfig []byte) *kubernetes.Clientset {
+func coreClient(t *testing.T, kubeconfig []byte) *coreclient.CoreV1Client {
 	t.Helper()
 	rest, err := clientcmd.RESTConfigFromKubeConfig(kubeconfig)
 	if err != nil {
 		t.Fatal(err)
 	}
-	cs, err := kubernetes.NewForConfig(rest)
+	cs, err := coreclient.NewForConfig(rest)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return cs
+}
+
+func serverVersion(c *coreclient.CoreV1Client) (*version.Info, error) {
+	return discovery.NewDiscoveryClient(c.RESTClient()).ServerVersion()
 }
 
 func nodeUID(t *testing.T, te *tenant, addr netip.Addr, name string) string {
@@ -206,7 +212,7 @@ func nodeUID(t *testing.T, te *tenant, addr netip.Addr, name string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n, err := clientset(t, kc).CoreV1().Nodes().Get(timeoutCtx(t), name, metav1.GetOptions{})
+	n, err := coreClient(t, kc).Nodes().Get(timeoutCtx(t), name, metav1.GetOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}

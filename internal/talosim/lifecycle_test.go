@@ -88,9 +88,9 @@ func TestClusterLifecycle(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cs := clientset(t, kubeconfig)
+	cs := coreClient(t, kubeconfig)
 	wait.NoError(t, "four ready nodes", func() error {
-		nodes, err := cs.CoreV1().Nodes().List(timeoutCtx(t), metav1.ListOptions{})
+		nodes, err := cs.Nodes().List(timeoutCtx(t), metav1.ListOptions{})
 		if err != nil {
 			return err
 		}
@@ -107,7 +107,7 @@ func TestClusterLifecycle(t *testing.T) {
 		}
 		return nil
 	})
-	if v, err := cs.Discovery().ServerVersion(); err != nil || v.GitVersion != "v1.35.0" {
+	if v, err := serverVersion(cs); err != nil || v.GitVersion != "v1.35.0" {
 		t.Errorf("server version %v, %v", v, err)
 	}
 

@@ -122,17 +122,17 @@ func TestKubernetesUpgrade(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cs := clientset(t, kc)
+	cs := coreClient(t, kc)
 	running := func(want string) error {
-		n, err := cs.CoreV1().Nodes().Get(timeoutCtx(t), m.State().Hostname, metav1.GetOptions{})
+		n, err := cs.Nodes().Get(timeoutCtx(t), m.State().Hostname, metav1.GetOptions{})
 		if err != nil {
 			return err
 		}
-		v, err := cs.Discovery().ServerVersion()
+		v, err := serverVersion(cs)
 		if err != nil {
 			return err
 		}
-		p, err := cs.CoreV1().Pods("kube-system").Get(timeoutCtx(t), "kube-apiserver-"+m.State().Hostname, metav1.GetOptions{})
+		p, err := cs.Pods("kube-system").Get(timeoutCtx(t), "kube-apiserver-"+m.State().Hostname, metav1.GetOptions{})
 		if err != nil {
 			return err
 		}

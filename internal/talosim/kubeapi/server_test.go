@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,21 +15,23 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/client-go/informers"
-	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/discovery"
+	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 type api struct {
-	store     *kubeapi.Store
-	clientset *kubernetes.Clientset
-	user      atomic.Pointer[kubeapi.User]
-	down      atomic.Bool
-	url       string
+	store *kubeapi.Store
+	core  *coreclient.CoreV1Client
+	user  atomic.Pointer[kubeapi.User]
+	down  atomic.Bool
+	url   string
 }
 
 func newAPI(t *testing.T) *api {
@@ -55,13 +58,13 @@ func newAPI(t *testing.T) *api {
 		server.Close()
 	})
 	a.url = server.URL
-	a.clientset = kubernetes.NewForConfigOrDie(&rest.Config{Host: server.URL})
+	a.core = coreclient.NewForConfigOrDie(&rest.Config{Host: server.URL})
 	return a
 }
 
 func TestCRUD(t *testing.T) {
 	a := newAPI(t)
-	cms := a.clientset.CoreV1().ConfigMaps("default")
+	cms := a.core.ConfigMaps("default")
 	cm, err := cms.Create(t.Context(), &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: "a"}, Data: map[string]string{"k": "1"}}, metav1.CreateOptions{})
 	if err != nil || cm.UID == "" || cm.ResourceVersion == "" || cm.CreationTimestamp.IsZero() {
 		t.Fatalf("created %+v, %v", cm, err)
@@ -95,7 +98,7 @@ func TestCRUD(t *testing.T) {
 	if _, err := cms.Get(t.Context(), "a", metav1.GetOptions{}); !apierrors.IsNotFound(err) {
 		t.Errorf("after delete: %v", err)
 	}
-	if _, err := a.clientset.CoreV1().ConfigMaps("nowhere").Create(t.Context(), stale, metav1.CreateOptions{}); !apierrors.IsNotFound(err) {
+	if _, err := a.core.ConfigMaps("nowhere").Create(t.Context(), stale, metav1.CreateOptions{}); !apierrors.IsNotFound(err) {
 		t.Errorf("create in a missing namespace: %v, want NotFound", err)
 	}
 }
@@ -105,7 +108,7 @@ func TestStatusSubresource(t *testing.T) {
 	o := kubeapi.NewObject(kubeapi.Nodes, "", "n1")
 	kubeapi.SetCondition(o, "Ready", "True", "r", "m", time.Now())
 	a.store.Put(kubeapi.Nodes, o)
-	nodes := a.clientset.CoreV1().Nodes()
+	nodes := a.core.Nodes()
 	n, err := nodes.Get(t.Context(), "n1", metav1.GetOptions{})
 	if err != nil {
 		t.Fatal(err)
@@ -124,7 +127,7 @@ func TestStatusSubresource(t *testing.T) {
 
 func TestWatch(t *testing.T) {
 	a := newAPI(t)
-	cms := a.clientset.CoreV1().ConfigMaps("default")
+	cms := a.core.ConfigMaps("default")
 	create := func(name string, labels map[string]string) *corev1.ConfigMap {
 		cm, err := cms.Create(t.Context(), &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: name, Labels: labels}}, metav1.CreateOptions{})
 		if err != nil {
@@ -169,33 +172,29 @@ func TestWatch(t *testing.T) {
 
 func TestInformersSync(t *testing.T) {
 	a := newAPI(t)
-	factory := informers.NewSharedInformerFactory(a.clientset, 0)
-	informer := factory.Core().V1().Namespaces()
-	lister := informer.Lister()
-	informer.Informer()
+	source := cache.NewListWatchFromClient(a.core.RESTClient(), "namespaces", metav1.NamespaceAll, fields.Everything())
+	informer := cache.NewSharedInformer(source, &corev1.Namespace{}, 0)
+	var running sync.WaitGroup
+	defer running.Wait()
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
-	factory.Start(ctx.Done())
-	for typ, ok := range factory.WaitForCacheSync(ctx.Done()) {
-		if !ok {
-			t.Fatalf("%v did not sync", typ)
-		}
+	running.Go(func() { informer.RunWithContext(ctx) })
+	if !cache.WaitForCacheSync(ctx.Done(), informer.HasSynced) {
+		t.Fatal("the informer did not sync")
 	}
-	if _, err := lister.Get("kube-system"); err != nil {
-		t.Error(err)
+	if _, exists, err := informer.GetStore().GetByKey("kube-system"); !exists {
+		t.Errorf("the informer does not have kube-system: %v", err)
 	}
-	cancel()
-	factory.Shutdown()
 }
 
 func TestStorageUnavailable(t *testing.T) {
 	a := newAPI(t)
 	a.down.Store(true)
-	body, err := a.clientset.Discovery().RESTClient().Get().AbsPath("/readyz").DoRaw(t.Context())
+	body, err := a.core.RESTClient().Get().AbsPath("/readyz").DoRaw(t.Context())
 	if err == nil || !strings.Contains(string(body), "[-]etcd failed") {
 		t.Errorf("readyz: %s, %v", body, err)
 	}
-	if _, err := a.clientset.CoreV1().Nodes().List(t.Context(), metav1.ListOptions{}); !apierrors.IsInternalError(err) {
+	if _, err := a.core.Nodes().List(t.Context(), metav1.ListOptions{}); !apierrors.IsInternalError(err) {
 		t.Errorf("list: %v", err)
 	}
 }
@@ -203,14 +202,14 @@ func TestStorageUnavailable(t *testing.T) {
 func TestAuthorization(t *testing.T) {
 	a := newAPI(t)
 	a.user.Store(&kubeapi.User{Name: "somebody"})
-	if _, err := a.clientset.CoreV1().Nodes().List(t.Context(), metav1.ListOptions{}); !apierrors.IsForbidden(err) {
+	if _, err := a.core.Nodes().List(t.Context(), metav1.ListOptions{}); !apierrors.IsForbidden(err) {
 		t.Errorf("list: %v, want Forbidden", err)
 	}
-	if _, err := a.clientset.Discovery().ServerVersion(); err != nil {
+	if _, err := discovery.NewDiscoveryClient(a.core.RESTClient()).ServerVersion(); err != nil {
 		t.Errorf("version: %v", err)
 	}
 	a.user.Store(&kubeapi.User{})
-	if _, err := a.clientset.Discovery().ServerVersion(); !apierrors.IsUnauthorized(err) {
+	if _, err := discovery.NewDiscoveryClient(a.core.RESTClient()).ServerVersion(); !apierrors.IsUnauthorized(err) {
 		t.Errorf("anonymous version request: %v, want Unauthorized", err)
 	}
 }
