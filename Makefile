@@ -3,10 +3,11 @@
 # make demo              create a tenant on simulated machines, use it, and delete it
 # make demo-region       run VMs and a tenant on two hosts, and drain one; needs root
 # make dev               run a sandbox server until Ctrl-C
-# make test              lint, hermetic tests and smoke tests; needs no root
+# make test              lint, hermetic tests and smoke tests; needs no root; RACE=1 adds the race detector
 # make test-integration  tests with real components
 # make test-soak         chaos, slow guests, long random walks and fuzzing; PART= selects some
-# make test-talos        the part of test-soak that runs real Talos in QEMU
+# make soak-parts        list the parts of test-soak
+# make test-talos        the parts of test-soak that run real Talos in QEMU
 # make generate          update the generated files
 # make bench             benchmarks, as ratios to a baseline from the same run, and a table of the targets
 #
@@ -17,18 +18,21 @@ VERSION    ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo u
 GO_LDFLAGS := -s -w -X main.version=$(VERSION)
 BINARIES   := $(addprefix bin/,freehold freehold-agent metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
 TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack
-PART       ?= chaos guests talos random fuzz
+PART       ?= $(shell tools/test.sh --parts)
 PLATFORMS  ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
 DIST       ?= build/dist
-DIST_FLAGS ?= -trimpath
+
+# The binaries, the tests, the linter and the tools share compiled packages only if they use the same
+# settings. -trimpath also shares them between clones. The linker would discard the debug information.
 export CGO_ENABLED ?= 0
+export GOFLAGS := -trimpath -buildvcs=false -gcflags=all=-dwarf=false $(GOFLAGS)
 
 # Keep make from expanding the $ in a regular expression.
 override RUN := $(value RUN)
 export RUN
 
 # The binaries are phony because the go command tracks their dependencies.
-.PHONY: build dist demo demo-region dev test test-integration test-soak test-talos lint vuln generate bench clean guest $(TOOLS) $(BINARIES)
+.PHONY: build dist demo demo-region dev test test-integration test-soak soak-parts test-talos lint lint-scripts vuln generate bench clean guest $(TOOLS) $(BINARIES)
 
 build: $(BINARIES)
 
@@ -36,7 +40,7 @@ $(BINARIES): bin/%:
 	@tools/build.sh $@ ./cmd/$* -ldflags '$(GO_LDFLAGS)' -o $@
 
 dist:
-	@VERSION='$(VERSION)' GO_LDFLAGS='$(GO_LDFLAGS)' DIST_FLAGS='$(DIST_FLAGS)' tools/dist.sh '$(DIST)' $(PLATFORMS)
+	@VERSION='$(VERSION)' GO_LDFLAGS='$(GO_LDFLAGS)' tools/dist.sh '$(DIST)' $(PLATFORMS)
 
 $(TOOLS):
 	@tools/need.sh $@ >/dev/null
@@ -55,18 +59,27 @@ demo dev: bin/freehold
 test: bin/freehold $(if $(PKG)$(RUN),,lint)
 	@tools/test.sh fast
 
-test-integration: build $(if $(PKG)$(RUN),,vuln)
+test-integration: build $(if $(PKG)$(RUN),,lint-scripts vuln)
 	@tools/test.sh integration
 
 test-soak: build
 	@tools/test.sh $(PART)
 
+soak-parts:
+	@tools/test.sh --parts
+
 test-talos: bin/freehold bin/metald bin/metald-launch
-	@tools/test.sh talos
+	@tools/test.sh talos-machines talos-vms
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.
 lint:
-	@linter=$$(tools/need.sh golangci-lint) && echo '==> Linting' && "$$linter" run --allow-parallel-runners
+	@linter=$$(tools/need.sh golangci-lint) && echo '==> Linting' && GOGC=400 GOMEMLIMIT=4GiB "$$linter" run --allow-parallel-runners
+
+lint-scripts:
+	@shellcheck=$$(tools/need.sh shellcheck) && actionlint=$$(tools/need.sh actionlint) && \
+		echo '==> Linting shell scripts and workflows' && \
+		"$$shellcheck" $$(git grep -lE '^#! ?/.*[/ ](ba)?sh$$' -- ':!*.md' ':!*.go') && \
+		"$$actionlint" -shellcheck "$$shellcheck"
 
 vuln:
 	@tools/vuln.sh

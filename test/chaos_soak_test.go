@@ -1,10 +1,12 @@
 //go:build integration && soak
 
+//soak:part chaos
+
 package test
 
 import "testing"
 
-// These are the full-size forms of integration tests. Each saturates the CPU, so none is parallel.
+// These are the full-size forms of shorter tests. Each saturates the CPU, so none is parallel.
 
 func TestChaosLong(t *testing.T) {
 	testChaos(t, 8, 30, 30)

@@ -20,15 +20,6 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestChaos has several users change tenants at random while machines fail, lose power, disks
-// and addresses, and the server is killed. Afterward every tenant must match its spec, no etcd may
-// have lost quorum or data, every change must be audited, and nothing may leak.
-// FREEHOLD_CHAOS="12 40 40" sets the number of tenants, changes per user, and kills.
-func TestChaos(t *testing.T) {
-	t.Parallel()
-	testChaos(t, 3, 6, 4)
-}
-
 func testChaos(t *testing.T, tenants, rounds, crashes int) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)

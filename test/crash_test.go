@@ -14,13 +14,6 @@ import (
 	"time"
 )
 
-// TestRandomServerKills kills the server repeatedly while it creates, scales and deletes tenants.
-// Machines and OpenTofu supervisors keep running, as in a real crash.
-func TestRandomServerKills(t *testing.T) {
-	t.Parallel()
-	testRandomKills(t, 2)
-}
-
 func testRandomKills(t *testing.T, kills int) {
 	seed := uint64(time.Now().UnixNano())
 	t.Logf("seed %d", seed)

@@ -205,13 +205,6 @@ func testFleetConverges(t *testing.T, nodes int) {
 	}
 }
 
-// The server is killed during a bulk change. Every accepted change must converge, each restart must
-// run once, and the agents must not flood the server when it returns.
-func TestFleetSurvivesServerKill(t *testing.T) {
-	t.Parallel()
-	testFleetServerKill(t, 60)
-}
-
 func testFleetServerKill(t *testing.T, nodes int) {
 	c := startFleet(t, nodes)
 	first, second := c.publish("1000"), c.publish("1001")

@@ -3,6 +3,7 @@
 package test
 
 import (
+	"cmp"
 	"context"
 	"net/netip"
 	"os"
@@ -79,7 +80,7 @@ func networkOfMachines(t *testing.T, env []string) string {
 	return netip.PrefixFrom(address, 29).Masked().String()
 }
 
-// cached returns the path of a tool that make built, or "".
+// cached returns the path of a tool that make provided, or "".
 func cached(pattern string) string {
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -99,5 +100,5 @@ func findKubectl() string {
 	if path, err := exec.LookPath("kubectl"); err == nil {
 		return path
 	}
-	return cached("kubectl-*/kubectl")
+	return cmp.Or(cached("kubectl-*/kubectl"), cached("kubernetes-client-*/bin/kubectl"))
 }

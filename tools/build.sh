@@ -5,9 +5,11 @@ set -eu
 label=$1 package=$2
 shift 2
 exec >&2
+# The compiler and the linker finish sooner if they collect garbage less often.
+export GOGC="${GOGC:-400}"
 
 start=$(date +%s)
-shown=0 modules=0 compiled=0 total= erase=
+shown=0 modules=0 compiled=0 total='' erase=''
 [ ! -t 2 ] || erase=$(printf '\r\033[K')
 
 # progress rewrites one line on a terminal, and otherwise prints a line every 30 seconds.

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the release artifacts. Use it through "make dist"; see docs/how-to/install.md.
-#   VERSION=... GO_LDFLAGS=... [DIST_FLAGS=...] tools/dist.sh OUTPUT OS/ARCH...
+#   VERSION=... GO_LDFLAGS=... tools/dist.sh OUTPUT OS/ARCH...
 set -eu
 cd "$(dirname "$0")/.."
 out=$1 stage=build/stage
@@ -31,7 +31,7 @@ for platform; do
 	*) commands=freehold ;;
 	esac
 	for command in $commands; do
-		GOOS=$system GOARCH=$arch tools/build.sh "$command for $platform" "./cmd/$command" ${DIST_FLAGS:-} -ldflags "$GO_LDFLAGS" -o "$dir/"
+		GOOS=$system GOARCH=$arch tools/build.sh "$command for $platform" "./cmd/$command" -ldflags "$GO_LDFLAGS" -o "$dir/"
 	done
 	if [ "$system" = linux ]; then
 		tofu=$(GOOS=linux GOARCH=$arch tools/need.sh pinned-tofu)
@@ -39,5 +39,5 @@ for platform; do
 	fi
 done
 
-(cd tools/dist && ../build.sh "the packager" . -buildvcs=false -o "../../$stage/dist")
+(cd tools/dist && ../build.sh "the packager" . -o "../../$stage/dist")
 "$stage/dist" -version "$VERSION" -date "${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}" -stage "$stage" -out "$out" "$@"

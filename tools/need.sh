@@ -1,9 +1,10 @@
 #!/bin/sh
 # Prints the path of a build or test tool, building or installing it if necessary.
-#   tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab
-# Nine of these are directories: postgres and kubernetes (the server binaries), package-tools, node-modules, guest, talosim-guest and debian-guest (VM images),
+#   tools/need.sh TOOL
+# The tools are listed at the end of this file. Nine of them are directories: postgres and kubernetes
+# (the server binaries), package-tools, node-modules, guest, talosim-guest and debian-guest (VM images),
 # taloslab (Talos and its container images) and openstack (a mirror for --provider-mirror).
-# Built tools are cached by version outside the tree, so they survive "git clean".
+# Tools are cached by version outside the tree, so they survive "git clean".
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -19,8 +20,8 @@ build() {
 	if [ ! -x "$bin" ]; then
 		mkdir -p "$cache/$1-$2"
 		for try in 1 2 3; do
-			if (cd "$root/tools/$1" && CGO_ENABLED=0 GOFLAGS=-buildvcs=false ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
-				-tags "${5:-}" -ldflags "-s -w $4" -o "$bin.$$"); then
+			if (cd "$root/tools/$1" && CGO_ENABLED=0 ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
+				-buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.$$"); then
 				mv "$bin.$$" "$bin"
 				break
 			fi
@@ -29,11 +30,6 @@ build() {
 		done
 	fi
 	echo "$bin"
-}
-
-# pinned_tofu prints the path of a static build of the pinned OpenTofu.
-pinned_tofu() {
-	build tofu "$(pinned tofu github.com/opentofu/opentofu)" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
 }
 
 # conda PACKAGE=VERSION... prints the binary directory of these conda-forge packages, installing them if necessary.
@@ -53,9 +49,29 @@ conda() {
 	echo "$dir/bin"
 }
 
+# prebuilt PACKAGE=VERSION NAME VERSION PACKAGE LDFLAGS [TAGS] is like build, but avoids compiling if
+# micromamba can install that conda-forge package.
+prebuilt() {
+	package=$1
+	shift
+	if [ ! -x "$cache/$1-$2/$1" ] && command -v micromamba >/dev/null; then
+		if dir=$(conda "$package"); then
+			echo "$dir/$1"
+			return
+		fi
+		echo "Building $1 from source instead." >&2
+	fi
+	build "$@"
+}
+
+# with_tofu_source COMMAND... appends the arguments that build the pinned OpenTofu.
+with_tofu_source() {
+	"$@" tofu "$(pinned tofu github.com/opentofu/opentofu)" github.com/opentofu/opentofu/cmd/tofu "-X github.com/opentofu/opentofu/version.dev=no"
+}
+
 # postgres_bin prints the binary directory of the newest installed PostgreSQL, if any.
 postgres_bin() {
-	for bin in $(ls -d /usr/lib/postgresql/*/bin 2>/dev/null | sort -rV) "$(dirname "$(command -v initdb || echo /none/initdb)")"; do
+	for bin in $(printf '%s\n' /usr/lib/postgresql/*/bin | sort -rV) "$(dirname "$(command -v initdb || echo /none/initdb)")"; do
 		if [ -x "$bin/initdb" ] && [ -x "$bin/postgres" ]; then
 			echo "$bin"
 			return
@@ -94,6 +110,7 @@ broker() {
 	if ! command -v "$1" >/dev/null; then
 		if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
 			units="$2.service ${3:-}"
+			# shellcheck disable=SC2086 # This is a list.
 			systemctl -q mask --runtime $units
 			trap 'systemctl -q unmask --runtime $units; systemctl -q disable $units 2>/dev/null || true' EXIT
 		fi
@@ -224,12 +241,14 @@ tofu)
 		fi
 		echo "Ignoring $found: its version is ${version:-unknown}, and Freehold needs $minimum or later." >&2
 	fi
-	pinned_tofu
+	found=$(with_tofu_source prebuilt opentofu=1.11.5)
+	ln -sf "$found" "$cache/tofu" # for a server that is started without make
+	echo "$found"
 	;;
 pinned-tofu)
 	platform=$(go env GOOS)-$(go env GOARCH)
 	[ "$platform" = "$(go env GOHOSTOS)-$(go env GOHOSTARCH)" ] || cache=$cache/$platform
-	pinned_tofu
+	with_tofu_source build
 	;;
 helm)
 	dir=$(conda kubernetes-helm=4.2.0)
@@ -252,13 +271,19 @@ gotestsum)
 	;;
 kubectl)
 	version=$(pinned kubectl k8s.io/kubectl)
-	build kubectl "1.${version#0.}" . "-X k8s.io/component-base/version.gitVersion=v1.${version#0.}"
+	prebuilt kubernetes-client=1.34.3 kubectl "1.${version#0.}" . "-X k8s.io/component-base/version.gitVersion=v1.${version#0.}"
 	;;
 talosctl)
-	build talosctl "$(pinned talosctl github.com/siderolabs/talos)" github.com/siderolabs/talos/cmd/talosctl "" grpcnotrace
+	version=$(pinned talosctl github.com/siderolabs/talos)
+	prebuilt "talosctl=$version" talosctl "$version" github.com/siderolabs/talos/cmd/talosctl "" grpcnotrace
 	;;
 golangci-lint)
+	# The prebuilt 2.12 is unsuitable: its cache reports findings under the paths of another clone.
 	build golangci-lint "$(pinned golangci-lint github.com/golangci/golangci-lint/v2)" github.com/golangci/golangci-lint/v2/cmd/golangci-lint ""
+	;;
+actionlint | shellcheck)
+	dir=$(conda actionlint=1.7.12 shellcheck=0.11.0)
+	echo "$dir/$1"
 	;;
 versitygw)
 	build versitygw "$(pinned versitygw github.com/versity/versitygw)" github.com/versity/versitygw/cmd/versitygw ""
@@ -319,7 +344,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|openstack|chromium|node-modules|qemu|guest|talosim-guest|debian-guest|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -1,6 +1,7 @@
-# Reads the "go test -json" events of a run, including its reruns, and lists the flaky tests.
+# Reads the "go test -json" events of a run, including its reruns, and lists the slowest packages,
+# the slowest tests and the flaky tests.
 # Exits with 1 if a rerun hid a failure: gotestsum repeats only the tests that it saw fail.
-# The environment has TESTS, the selected tests as PACKAGE:NAME, and RUN.
+# The first input lists the selected tests as DIRECTORY:NAME. The environment has MODULE and RUN.
 function field(name) {
 	return match($0, "\"" name "\":\"[^\"]*") ? substr($0, RSTART + length(name) + 4, RLENGTH - length(name) - 4) : ""
 }
@@ -10,29 +11,54 @@ function fail(message) {
 	status = 1
 }
 
+# slowest prints up to limit entries of seconds that took a second or more, in descending order.
+function slowest(title, seconds, limit,    key, top) {
+	for (; limit > 0; limit--) {
+		top = ""
+		for (key in seconds) if (top == "" || seconds[key] > seconds[top]) top = key
+		if (top == "" || seconds[top] < 1) return
+		printf "%s%8.1f s  %s\n", title, seconds[top], top
+		title = ""
+		delete seconds[top]
+	}
+}
+
+NR == FNR {
+	tests[++count] = $0
+	next
+}
+
 /"Action":"(pass|fail|skip)"/ {
 	action = field("Action")
-	package = field("Package")
+	package = "." substr(field("Package"), length(ENVIRON["MODULE"]) + 1)
 	name = field("Test")
+	elapsed = match($0, /"Elapsed":[0-9.]+/) ? substr($0, RSTART + 10, RLENGTH - 10) + 0 : 0
 	if (name == "") {
+		packageSeconds[package] += elapsed
+		packages++
 		if (action == "fail" && !explained[package]) fail(package " crashed, or failed outside its tests")
 		explained[package] = 0
 	} else if (name ~ /\//) {
 		subtests++
+		# The time of a test excludes its parallel subtests.
+		testSeconds[package ":" name] += elapsed
 	} else {
+		testSeconds[package ":" name] += elapsed
 		last[package ":" name] = action
 		if (action == "fail") failed[package ":" name] = explained[package] = 1
 	}
 }
 
 END {
-	count = split(ENVIRON["TESTS"], tests)
+	slowest("Time per package:\n", packageSeconds, packages)
+	slowest("Slowest tests:\n", testSeconds, 20)
 	for (i = 1; i <= count; i++) {
 		test = tests[i]
-		if (!last[test] || failed[test] && last[test] != "pass") fail(test " did not pass")
+		if (test ~ /:Example/ && !last[test]) continue # An example without output is only compiled.
+		if (!last[test] || (failed[test] && last[test] != "pass")) fail(test " did not pass")
 		else if (failed[test]) flaky = flaky "\n    " test
 	}
 	if (ENVIRON["RUN"] ~ /\/./ && !subtests) fail("no subtest matches RUN=" ENVIRON["RUN"])
-	print "Flaky tests:" (flaky ? flaky : " none")
+	if (flaky) print "Flaky tests:" flaky
 	exit status
 }

@@ -1,46 +1,48 @@
 #!/bin/sh
 # Runs one tier of tests, or parts of the soak tier. Use it through make; see CONTRIBUTING.md.
-#   [PKG=...] [RUN=...] [TEST_FLAGS=...] tools/test.sh fast|integration|chaos|guests|talos|random|fuzz...
+#   [PKG=...] [RUN=...] [RACE=0|1] [TEST_FLAGS=...] tools/test.sh fast|integration|PART...
+#   tools/test.sh --parts
+#
+# Lists of packages, files and flags are split at spaces on purpose, and globbing is off.
+# shellcheck disable=SC2046,SC2086
 set -euf
 cd "$(dirname "$0")/.."
-PKG=${PKG:-./...} RUN=${RUN:-} TEST_FLAGS=${TEST_FLAGS:-}
+PKG=${PKG:-./...} RUN=${RUN:-} RACE=${RACE:-} TEST_FLAGS=${TEST_FLAGS:-}
 
 export FREEHOLD_BIN="$PWD/bin" FREEHOLD_NATS_LISTEN=127.0.0.1:0 PATH="$PATH:/usr/sbin:/sbin"
 # By default a race-enabled binary sleeps for a second at exit, and the tests start many.
-export CGO_ENABLED=1 GORACE=atexit_sleep_ms=50
+export GORACE=atexit_sleep_ms=50
 
-# Instrumenting SQLite, cryptography and compression would dominate the run time. The linter runs vet.
-# Do not list a package that uses sync.Map, such as the SQLite driver: the linker may pick its
-# uninstrumented copy of the generic code, and every use of a sync.Map is then reported as a race.
-flags="-count=1 -vet=off -race"
-for pattern in modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory crypto/internal/... \
-	golang.org/x/crypto/... github.com/klauspost/compress/...; do
-	flags="$flags -gcflags=$pattern=-race=false"
-done
+# These packages start first, so that a run does not end with one of them alone on the machine.
+slow_packages="./test ./test/console ./internal/cloud/controller ./test/metal ./test/atlas ./internal/cli ./internal/server ./test/model"
 
 die() {
 	echo "tools/test.sh: $*" >&2
 	exit 1
 }
 
-for part; do
-	case $part in
-	fast | integration | chaos | guests | talos | random | fuzz) ;;
-	*) die "unknown PART \"$part\"; use chaos, guests, talos, random or fuzz" ;;
-	esac
-done
-if echo "$RUN" | grep -q '/[^(]*|'; then
-	die "put the alternatives in RUN in parentheses, as in '(TestA|TestB)/(x|y)'"
-fi
+grep_tests() { grep -r --include='*_test.go' --exclude-dir=node_modules "$@" .; }
 
-# The test files of the selected packages, in all tiers, relative to the root.
-module=$(go list -m)
-files=$(go list -find -tags integration,soak -f '{{range .TestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}{{range .XTestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}' $PKG)
-files=$(printf '%s\n' $files | sed "s|^$module|.|")
+soak_parts() {
+	grep_tests -h '^//soak:part ' | cut -d' ' -f2 | sort -u
+	printf '%s\n' random fuzz
+}
 
-if find . -name '*_test.go' -exec grep -HE '^//go:build .*(integration|soak)' {} + | grep -vE 'build integration( && soak)?$'; then
-	die 'these files are in no tier; use "integration" or "integration && soak"'
-fi
+# check_tiers fails if a test would run in no tier or in no part.
+check_tiers() {
+	if grep_tests -E '^//go:build .*(integration|soak)' | grep -vE 'build integration( && soak)?$'; then
+		die 'these files are in no tier; use "integration" or "integration && soak"'
+	fi
+	for file in $(grep_tests -lxE '//go:build integration && soak|//soak:part.*'); do
+		grep -qx '//go:build integration && soak' "$file" || die "$file has a soak part, but not the soak build tag"
+		if grep -q '^func Test' "$file" && [ "$(grep -cxE '//soak:part [a-z0-9-]+' "$file")" != 1 ]; then
+			die "$file needs one line \"//soak:part NAME\"; see CONTRIBUTING.md"
+		fi
+	done
+}
+
+with_line() { grep -lx "$1" /dev/null $files; }
+untagged() { grep -L "^//go:build integration" /dev/null $files; }
 
 # find_tests KIND FILE... sets $tests to a DIRECTORY:NAME for each function whose name starts with
 # KIND and matches RUN, and $packages to their directories. It fails if there are none.
@@ -49,12 +51,12 @@ find_tests() {
 	shift
 	tests=$(grep -oE "^func ($kind)[[:alnum:]_]*" /dev/null "$@" | sed 's|/[^/]*:func |:|' |
 		RUN=${RUN%%/*} awk -F: '$2 != "TestMain" && $2 ~ ENVIRON["RUN"]')
-	packages=$(echo "$tests" | cut -d: -f1 | uniq)
-	[ -n "$tests" ] && found=yes && echo "==> Running $part tests"
+	[ -n "$tests" ] || return 1
+	found=yes
+	packages=$(echo "$tests" | cut -d: -f1)
+	packages=$(printf '%s\n' $slow_packages $packages | grep -xF "$packages" | awk '!seen[$0]++')
+	echo "==> Running $part tests"
 }
-
-tagged() { grep -lx "//go:build $1" /dev/null $files; }
-untagged() { grep -L "^//go:build integration" /dev/null $files; }
 
 # need TOOL... exports the path of each tool as FREEHOLD_<TOOL>, installing it if necessary.
 need() {
@@ -64,59 +66,77 @@ need() {
 	done
 }
 
+need_root() {
+	[ "$(id -u)" = 0 ] || die "$package needs root; run as root, or select other packages with PKG"
+}
+
 # prepare installs the prerequisites of the tagged tests in $packages.
 prepare() {
 	for package in $packages; do
 		case $package in
-		*metal* | ./tools/guest/*)
-			[ "$(id -u)" = 0 ] || die "$package needs root; run as root, or select other packages with PKG"
-			need guest versitygw
-			if [ "$part:$package" = guests:./test/metal ]; then need debian-guest; fi
-			;;
+		./test/metal | ./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
+		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx ;;
+		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules ;;
+		./test/deploy) need tofu helm promtool ;;
+		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need tofu kubectl postgres nginx openstack ;;
-		./test/atlas)
-			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need guest talosim-guest tofu kubectl postgres nginx
-			if [ "$part" = guests ]; then need debian-guest; fi
-			;;
-		./test/console)
-			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need guest talosim-guest tofu kubectl chromium node-modules
-			;;
-		./test/deploy)
-			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need tofu helm kubernetes promtool package-tools postgres
-			;;
-		./test/talos)
-			[ "$(id -u)" = 0 ] || die "$package needs root"
-			need tofu kubectl talosctl taloslab guest talosim-guest
-			;;
 		./internal/cloud/provider) need tofu openstack ;;
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/talosim) need kubectl talosctl ;;
-		./internal/agent/engine/bento)
-			need postgres versitygw mosquitto redis kfake
-			if [ "$part" = chaos ]; then need rabbitmq mariadb; fi
-			;;
+		./internal/agent/engine/bento) need postgres versitygw mosquitto redis kfake ;;
+		esac
+		case $part:$package in
+		brokers:*) need rabbitmq mariadb ;;
+		guests:./test/metal | migration-guests:* | region:*) need debian-guest ;;
+		tenant-faults:*) need pinned-tofu tofu ;; # tests the version that releases bundle
+		systemd-*) need debian-guest pinned-tofu ;;
+		packaging:./test/deploy) need_root && need kubernetes package-tools pinned-tofu postgres ;;
 		esac
 	done
 }
 
-# run_tagged TAGS TIMEOUT [GOTESTSUM FLAG...] runs $tests, one package at a time. They are selected
-# by name, because a build tag only adds tests to the untagged ones.
-run_tagged() {
-	tags=$1 timeout=$2
+# race_flags prints the flags that enable the race detector.
+#
+# Instrumenting SQLite, cryptography and compression would dominate the run time.
+# Do not list a package that uses sync.Map, such as the SQLite driver: the linker may pick its
+# uninstrumented copy of the generic code, and every use of a sync.Map is then reported as a race.
+race_flags() {
+	echo -race
+	printf -- '-gcflags=%s=-race=false\n' modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory \
+		crypto/internal/... golang.org/x/crypto/... github.com/klauspost/compress/...
+}
+
+# run_tests RACE GOTESTSUM_FLAGS [GO TEST FLAG...] tests $packages, and prints where the time went.
+run_tests() {
+	race=$1 gotestsum_flags=$2
 	shift 2
+	if [ "$race" = 1 ]; then set -- $(race_flags) "$@"; fi
+	need gotestsum
+	# The race detector needs cgo. GOGC speeds up the compiler and the linker, and must not reach the
+	# tests. The linter runs vet.
+	CGO_ENABLED=$race GOGC=400 "$FREEHOLD_GOTESTSUM" --jsonfile "build/$part.json" --packages "$packages" $gotestsum_flags -- \
+		-exec 'env -u GOGC' -count=1 -vet=off "$@" $TEST_FLAGS
+	result=$?
+	echo "$tests" | MODULE=$module awk -f tools/summary.awk - "build/$part.json" && return $result
+}
+
+# run_tagged is like run_tests for tests with a build tag. It selects $tests by name, because a tag
+# only adds tests to the untagged ones.
+run_tagged() {
 	umask 022 # QEMU and PostgreSQL run as other users and must be able to read the fixtures.
 	prepare
-	need gotestsum
 	names=$(echo "$tests" | cut -d: -f2 | paste -sd'|')
-	"$FREEHOLD_GOTESTSUM" --format testname --jsonfile "build/$part.json" --packages "$packages" "$@" -- \
-		$flags -tags "$tags" -p 1 -timeout "$timeout" -run "^($names)\$${RUN#"${RUN%%/*}"}" $TEST_FLAGS
-	result=$?
-	TESTS=$(echo "$tests" | sed "s|^\.|$module|") awk -f tools/summary.awk "build/$part.json" && return $result
+	run_tests "$@" -run "^($names)\$${RUN#"${RUN%%/*}"}"
+}
+
+# format NAME prints the flag for a gotestsum output format, unless TEST_FLAGS asks for all output.
+format() {
+	case " $TEST_FLAGS " in
+	*" -v "*) echo --format=standard-verbose ;;
+	*) echo "--format=$1" ;;
+	esac
 }
 
 run_part() {
@@ -124,29 +144,17 @@ run_part() {
 	fast)
 		find_tests 'Test|Fuzz|Example' $(untagged) || return 0
 		if echo "$packages" | grep -qx ./test; then need tofu; fi
-		go test $flags -short -timeout 10m -run "$RUN" $TEST_FLAGS $packages
+		run_tests "${RACE:-0}" "$(format pkgname)" -short -p $(($(nproc) + 1)) -timeout 10m -run "$RUN"
 		;;
 	integration)
-		find_tests Test $(tagged integration) || return 0
-		run_tagged integration 20m --rerun-fails=1 --rerun-fails-run-root-test --rerun-fails-abort-on-data-race
-		;;
-	chaos)
-		find_tests Test $(tagged 'integration && soak' | grep -vE 'metal|guest|test/talos/') || return 0
-		run_tagged integration,soak 90m
-		;;
-	guests)
-		find_tests Test $(tagged 'integration && soak' | grep -E 'metal|guest') || return 0
-		run_tagged integration,soak 3h
-		;;
-	talos)
-		find_tests Test $(tagged 'integration && soak' | grep test/talos/) || return 0
-		prepare
-		# The test only runs commands, so it needs no race detector. -v shows each step as it ends.
-		CGO_ENABLED=0 go test -v -count=1 -vet=off -tags integration,soak -timeout 3h -exec 'unshare --net' -run "$RUN" $packages $TEST_FLAGS
+		find_tests Test $(with_line '//go:build integration') || return 0
+		# Each package runs one test per CPU. Tests also wait, and three packages keep the CPUs busy.
+		run_tagged "${RACE:-1}" "$(format testname) --rerun-fails=1 --rerun-fails-run-root-test --rerun-fails-abort-on-data-race" \
+			-tags integration -p 3 -timeout 30m
 		;;
 	random)
 		find_tests Test $(untagged | grep -v '^\./test/[^/]*$') || return 0
-		go test $flags -timeout 60m -run "$RUN" $TEST_FLAGS $packages
+		run_tests "${RACE:-1}" "$(format pkgname)" -shuffle=on -timeout 45m -run "$RUN"
 		;;
 	fuzz)
 		find_tests Fuzz $(untagged) || return 0
@@ -158,13 +166,46 @@ run_part() {
 		done
 		return $result
 		;;
+	talos-*)
+		find_tests Test $(with_line "//soak:part $part") || return 0
+		# These tests only run commands, so they need no race detector. The output shows each step as it ends.
+		run_tagged 0 --format=standard-verbose -tags integration,soak -timeout 3h -exec 'env -u GOGC unshare --net'
+		;;
+	*)
+		find_tests Test $(with_line "//soak:part $part") || return 0
+		run_tagged "${RACE:-1}" "$(format testname)" -tags integration,soak -p 1 -timeout 45m
+		;;
 	esac
 }
 
-mkdir -p build
-found= failed=
+if [ "$*" = --parts ]; then
+	soak_parts
+	exit
+fi
 for part; do
+	printf '%s\n' fast integration $(soak_parts) | grep -qxF -e "$part" ||
+		die "unknown PART \"$part\"; use one of:" $(soak_parts)
+done
+case $RACE in
+'' | 0 | 1) ;;
+*) die "RACE must be 0 or 1, not \"$RACE\"" ;;
+esac
+if echo "$RUN" | grep -q '/[^(]*|'; then
+	die "put the alternatives in RUN in parentheses, as in '(TestA|TestB)/(x|y)'"
+fi
+check_tiers
+
+# The test files of the selected packages, in all tiers, relative to the root.
+module=$(go list -m)
+files=$(go list -find -tags integration,soak -f '{{range .TestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}{{range .XTestGoFiles}}{{$.ImportPath}}/{{.}} {{end}}' $PKG)
+files=$(printf '%s\n' $files | sed "s|^$module|.|")
+
+mkdir -p build
+found='' failed=''
+for part; do
+	start=$(date +%s)
 	run_part || failed="$failed $part"
+	[ -z "$tests" ] || echo "==> The $part tests took $(($(date +%s) - start)) s, including builds"
 done
 [ -n "$found" ] || die "no test in \"$*\" matches PKG=$PKG RUN=$RUN; check the spelling and the tier"
 [ -z "$failed" ] || die "failed:$failed"

@@ -138,7 +138,7 @@ func addDatabaseFlags(f *pflag.FlagSet) {
 func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.StringSlice("trusted-proxies", nil, "addresses or CIDR prefixes of reverse proxies whose X-Forwarded-For names the client")
 	settings.PathFlag(f, "config", "YAML file of settings, keyed by flag name")
-	settings.PathFlag(f, "tofu", "path to OpenTofu 1.9 or later (default: the bundled one, else the one on PATH, else the one that make built)")
+	settings.PathFlag(f, "tofu", "path to OpenTofu 1.9 or later (default: the bundled one, else the one on PATH, else the one that make provided)")
 	settings.PathFlag(f, "provider-mirror", "directory of OpenTofu providers to use instead of the registry")
 	settings.PathFlag(f, "provider-defaults", "YAML file of providerConfig defaults, keyed by provider class")
 	f.Duration("apply-debounce", 2*time.Second, "delay between the last change to a tenant and its apply")

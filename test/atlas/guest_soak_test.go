@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part region
+
 package atlas
 
 import (

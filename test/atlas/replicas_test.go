@@ -104,7 +104,7 @@ func (in *installation) wantUnavailable(r *replica) {
 	}
 }
 
-func TestReplicas(t *testing.T) { testReplicas(t, killLeader, restartDatabase) }
+func TestReplicas(t *testing.T) { testReplicas(t, killLeader) }
 
 // testReplicas injects each fault while an apply, a rollout and a live migration are in progress.
 func testReplicas(t *testing.T, faults ...fault) {

@@ -1,4 +1,4 @@
-//go:build integration
+//go:build integration && soak
 
 package deploy
 
@@ -14,18 +14,20 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/client-go/kubernetes"
+	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
+	networkingclient "k8s.io/client-go/kubernetes/typed/networking/v1"
+	policyclient "k8s.io/client-go/kubernetes/typed/policy/v1"
 	"k8s.io/client-go/tools/clientcmd"
 
 	"freehold.dev/freehold/internal/testkit/services"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-const chart = repository + "/deploy/helm/freehold"
-
 // cluster is a Kubernetes control plane without nodes. The tests stand in for the kubelet.
 type cluster struct {
-	*kubernetes.Clientset
+	core       *coreclient.CoreV1Client
+	networking *networkingclient.NetworkingV1Client
+	policy     *policyclient.PolicyV1Client
 	kubeconfig string
 }
 
@@ -34,7 +36,12 @@ func newCluster(t *testing.T) *cluster {
 	config, err := clientcmd.BuildConfigFromFlags("", plane.Kubeconfig)
 	check(t, err)
 	config.QPS, config.Timeout = -1, wait.Timeout
-	c := &cluster{kubernetes.NewForConfigOrDie(config), plane.Kubeconfig}
+	c := &cluster{
+		core:       coreclient.NewForConfigOrDie(config),
+		networking: networkingclient.NewForConfigOrDie(config),
+		policy:     policyclient.NewForConfigOrDie(config),
+		kubeconfig: plane.Kubeconfig,
+	}
 	plane.Start("kube-controller-manager", "--kubeconfig="+c.kubeconfig, "--secure-port=0", "--leader-elect=false",
 		"--controllers=deployment,replicaset,statefulset,serviceaccount,garbagecollector")
 	return c
@@ -50,23 +57,16 @@ type release struct {
 }
 
 func (c *cluster) newRelease(t *testing.T) *release {
-	namespace, err := c.CoreV1().Namespaces().Create(t.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{
+	namespace, err := c.core.Namespaces().Create(t.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{
 		GenerateName: "test-", Labels: map[string]string{"pod-security.kubernetes.io/enforce": "restricted"},
 	}}, metav1.CreateOptions{})
 	check(t, err)
 	// Without it, the first attempts to create a pod fail and back off.
 	wait.NoError(t, "the namespace has a service account", func() error {
-		_, err := c.CoreV1().ServiceAccounts(namespace.Name).Get(t.Context(), "default", metav1.GetOptions{})
+		_, err := c.core.ServiceAccounts(namespace.Name).Get(t.Context(), "default", metav1.GetOptions{})
 		return err
 	})
 	return &release{cluster: c, t: t, namespace: namespace.Name, volumes: map[string]string{}}
-}
-
-// helm runs Helm with values on its standard input.
-func helm(t *testing.T, values string, args ...string) (string, error) {
-	cmd := exec.CommandContext(t.Context(), tool(t, "helm"), args...)
-	cmd.Env, cmd.Stdin = []string{"HOME=" + t.TempDir()}, strings.NewReader(values)
-	return output(cmd)
 }
 
 func (r *release) helm(values string, args ...string) {
@@ -83,13 +83,13 @@ func (r *release) apply(tag, values string) {
 
 func (r *release) createSecret(name string, data map[string]string) {
 	r.t.Helper()
-	_, err := r.CoreV1().Secrets(r.namespace).Create(r.t.Context(), &corev1.Secret{ObjectMeta: metav1.ObjectMeta{Name: name}, StringData: data}, metav1.CreateOptions{})
+	_, err := r.core.Secrets(r.namespace).Create(r.t.Context(), &corev1.Secret{ObjectMeta: metav1.ObjectMeta{Name: name}, StringData: data}, metav1.CreateOptions{})
 	check(r.t, err)
 }
 
 func (r *release) secret(name, key string) string {
 	r.t.Helper()
-	secret, err := r.CoreV1().Secrets(r.namespace).Get(r.t.Context(), name, metav1.GetOptions{})
+	secret, err := r.core.Secrets(r.namespace).Get(r.t.Context(), name, metav1.GetOptions{})
 	check(r.t, err)
 	if len(secret.Data[key]) == 0 {
 		r.t.Fatalf("the Secret %s has no key %s", name, key)
@@ -101,14 +101,14 @@ func (r *release) secret(name, key string) string {
 func (r *release) pods(n int, tag string) (pods []corev1.Pod) {
 	r.t.Helper()
 	wait.Until(r.t, fmt.Sprintf("%d pods have the tag %s", n, tag), func() (string, bool) {
-		list, err := r.CoreV1().Pods(r.namespace).List(r.t.Context(), metav1.ListOptions{})
+		list, err := r.core.Pods(r.namespace).List(r.t.Context(), metav1.ListOptions{})
 		check(r.t, err)
 		pods = list.Items
 		ok := len(pods) == n
 		for _, pod := range pods {
 			ok = ok && pod.Spec.Containers[0].Image == "freehold:"+tag
 		}
-		events, _ := r.CoreV1().Events(r.namespace).List(r.t.Context(), metav1.ListOptions{FieldSelector: "type=Warning"})
+		events, _ := r.core.Events(r.namespace).List(r.t.Context(), metav1.ListOptions{FieldSelector: "type=Warning"})
 		return fmt.Sprint(len(pods), " pods; warnings: ", events), ok
 	})
 	return pods
@@ -148,7 +148,7 @@ func (r *release) volume(volume corev1.Volume, group int) string {
 	check(r.t, os.Chown(dir, 0, group))
 	check(r.t, os.Chmod(dir, 0o775|os.ModeSetgid))
 	if source := volume.PersistentVolumeClaim; source != nil {
-		claim, err := r.CoreV1().PersistentVolumeClaims(r.namespace).Get(r.t.Context(), source.ClaimName, metav1.GetOptions{})
+		claim, err := r.core.PersistentVolumeClaims(r.namespace).Get(r.t.Context(), source.ClaimName, metav1.GetOptions{})
 		check(r.t, err)
 		if claim.DeletionTimestamp != nil {
 			r.t.Fatalf("the claim %s is being deleted", claim.Name)
@@ -182,7 +182,7 @@ func (r *release) probe(pod corev1.Pod, c *container) (url string) {
 		})
 	}
 
-	service, err := r.CoreV1().Services(r.namespace).Get(r.t.Context(), "freehold", metav1.GetOptions{})
+	service, err := r.core.Services(r.namespace).Get(r.t.Context(), "freehold", metav1.GetOptions{})
 	check(r.t, err)
 	labels := maps.Clone(pod.Labels)
 	if maps.Copy(labels, service.Spec.Selector); !maps.Equal(labels, pod.Labels) {

@@ -1,64 +1,22 @@
-//go:build integration
+//go:build integration && soak
+
+//soak:part packaging
 
 package deploy
 
 import (
 	"encoding/base64"
-	"fmt"
 	"path/filepath"
-	"regexp"
 	"syscall"
 	"testing"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// example returns the YAML block of a how-to guide that contains text.
-func example(t *testing.T, page, text string) string {
-	t.Helper()
-	block := regexp.MustCompile("(?s)```yaml\n([^`]*" + regexp.QuoteMeta(text) + "[^`]*)```").FindStringSubmatch(readFile(t, repository, "docs/how-to", page+".md"))
-	if block == nil {
-		t.Fatalf("%s has no example with %q", page, text)
-	}
-	return block[1]
-}
-
-func TestChartRejectsBadValues(t *testing.T) {
-	const postgres = "postgresql.urlSecret.name=db,"
-	for values, want := range map[string]string{
-		"image.tag=":            "set image.repository, and image.tag or image.digest",
-		"replicas=2":            "SQLite supports one replica",
-		postgres + "replicas=2": "set s3.url or blobs.existingClaim",
-		postgres + "persistence.existingClaim=data":      "persistence.existingClaim is for SQLite",
-		postgres + "nats.expose=true":                    "nats.expose needs",
-		"postgresql.rootKeySecret.name=key":              "needs postgresql.urlSecret.name",
-		"s3.url=https://s3/b":                            "s3.credentialsSecret.name must be set",
-		"s3.url=https://s3/b,blobs.existingClaim=blobs":  "cannot be combined",
-		"nats.caSecret.name=ca":                          "need nats.url",
-		"tls.enabled=false,tls.secretName=tls":           "needs tls.enabled",
-		"tls.enabled=false":                              "set trustedProxies",
-		"ingress.enabled=true,ingress.host=a":            "set trustedProxies",
-		"ingress.enabled=true,trustedProxies={10.0.0.1}": "needs ingress.host",
-		"oidc.issuer=https://id":                         "must be set together",
-		"backups.interval=6h":                            "backups would be lost",
-		"backups.interval=6h,blobs.existingClaim=blobs":  "backups.passphraseSecret.name",
-		"oidc.roles.ops=root":                            "/oidc/roles/ops",
-		"replicaCount=3":                                 "replicaCount",
-	} {
-		_, err := helm(t, "", "template", chart, "--set=image.repository=freehold,image.tag=v1", "--set="+values)
-		// The first line is the command.
-		if !regexp.MustCompile("(?s)\n.*" + regexp.QuoteMeta(want)).MatchString(fmt.Sprint(err)) {
-			t.Errorf("%s: got %v, want an error with %q", values, err, want)
-		}
-	}
-}
-
 func TestChart(t *testing.T) {
 	cluster := newCluster(t)
 
 	t.Run("SQLite", func(t *testing.T) {
-		_, err := helm(t, "", "lint", "--strict", chart, "--set=image.repository=freehold,image.tag=v1")
-		check(t, err)
 		r := cluster.newRelease(t)
 		start := func(tag string) (cli, func(syscall.Signal) error) {
 			pod := r.pods(1, tag)[0]
@@ -108,9 +66,9 @@ extraVolumeMounts: [{name: mirror, mountPath: /mirror}]`)
 		daemon(t, c.command(t))
 		_, err := c.cli(t).input(password, "login", r.probe(pod, c), "--username", "admin", "--password-stdin", "--certificate-authority", filepath.Join(dir, "crt"))
 		check(t, err)
-		ingress, err := r.NetworkingV1().Ingresses(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
+		ingress, err := r.networking.Ingresses(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
 		check(t, err)
-		service, err := r.CoreV1().Services(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
+		service, err := r.core.Services(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
 		check(t, err)
 		if backend := ingress.Spec.Rules[0].HTTP.Paths[0].Backend.Service; backend.Name != service.Name || backend.Port.Name != service.Spec.Ports[0].Name {
 			t.Errorf("the Ingress sends to %v, but the Service has %v", backend, service.Spec.Ports)
@@ -121,7 +79,7 @@ extraVolumeMounts: [{name: mirror, mountPath: /mirror}]`)
 		r, values := cluster.newRelease(t), example(t, "run-on-kubernetes", "postgresql:")
 		r.apply("v1", values)
 		r.pods(3, "v1")
-		_, err := r.PolicyV1().PodDisruptionBudgets(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
+		_, err := r.policy.PodDisruptionBudgets(r.namespace).Get(t.Context(), "freehold", metav1.GetOptions{})
 		check(t, err)
 		key := r.secret("freehold-root-key", "root-key")
 		if raw, err := base64.StdEncoding.DecodeString(key); err != nil || len(raw) != 32 {

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"strings"
 	"sync"
@@ -38,10 +39,9 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// buildDist leaves out -trimpath, so that it shares the build cache of "make build".
 var buildDist = sync.OnceValue(func() error {
 	_, err := output(exec.Command("make", "-C", repository, "dist",
-		"PLATFORMS=linux/"+runtime.GOARCH, "DIST_FLAGS=", "VERSION="+version, "DIST="+filepath.Join(shared, "dist")))
+		"PLATFORMS=linux/"+runtime.GOARCH, "VERSION="+version, "DIST="+filepath.Join(shared, "dist")))
 	return err
 })
 
@@ -62,7 +62,7 @@ func tool(t *testing.T, name string) string {
 	variable := "FREEHOLD_" + strings.ToUpper(name)
 	path := os.Getenv(variable)
 	if path == "" {
-		t.Fatalf("%s is not set; use make test-integration", variable)
+		t.Fatalf("%s is not set; run the test through make", variable)
 	}
 	return path
 }
@@ -161,4 +161,14 @@ func (c cli) login(t *testing.T, url, password string) {
 		_, err := c.input(password, "login", url, "--username", "admin", "--password-stdin")
 		return err
 	})
+}
+
+// example returns the YAML block of a how-to guide that contains text.
+func example(t *testing.T, page, text string) string {
+	t.Helper()
+	block := regexp.MustCompile("(?s)```yaml\n([^`]*" + regexp.QuoteMeta(text) + "[^`]*)```").FindStringSubmatch(readFile(t, repository, "docs/how-to", page+".md"))
+	if block == nil {
+		t.Fatalf("%s has no example with %q", page, text)
+	}
+	return block[1]
 }

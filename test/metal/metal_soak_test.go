@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part guests
+
 package metal
 
 import (
@@ -53,8 +55,6 @@ func TestFirewallUpdateKeepsConnections(t *testing.T) {
 		}
 	}
 }
-
-func TestRandomKillsLong(t *testing.T) { runSoak(t, 100, 5) }
 
 // readFull reads all of p, or fails after wait.Timeout.
 func readFull(c net.Conn, p []byte) (int, error) {

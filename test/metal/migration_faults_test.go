@@ -23,16 +23,6 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// The soak tier has every combination.
-func TestMigrationFaultSample(t *testing.T) {
-	t.Parallel()
-	c := newChaos(t)
-	c.interrupt(metalv1.MigrationLive, "sent", killDestination)
-	c.interrupt(metalv1.MigrationLive, "sending", killSource)
-	c.interrupt(metalv1.MigrationLive, "start", cutLink)
-	c.interrupt(metalv1.MigrationCold, "stop", killSource)
-}
-
 // chaos moves one guest back and forth between two hosts while faults are injected.
 type chaos struct {
 	*pair

@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part migration-guests
+
 package metal
 
 import (

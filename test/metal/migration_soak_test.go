@@ -1,12 +1,13 @@
 //go:build integration && soak
 
+//soak:part migration-faults
+
 package metal
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -29,31 +30,6 @@ func (c *chaos) run(t *testing.T, name string, f func()) {
 	defer use(t)
 	if !t.Run(name, func(t *testing.T) { use(t); f() }) {
 		t.FailNow()
-	}
-}
-
-// Subtests are named MODE/STEP/FAULT.
-func TestMigrationFaults(t *testing.T) {
-	faults := []fault{killSource, killDestination, cutLink}
-	ending := []string{"destroy", "halt", "restore", "remove", "unlock"}
-	for mode, steps := range map[metalv1.MigrationMode][]string{
-		cold: {"lock", "snapshot", "copy", "stop", "final-copy", "install", "launch", "start", "ready"},
-		live: {"lock", "snapshot", "copy", "install", "launch", "live", "sending", "sent", "start", "release", "ready"},
-	} {
-		t.Run(string(mode), func(t *testing.T) {
-			t.Parallel()
-			c := newChaos(t)
-			for _, f := range faults {
-				for _, step := range slices.Concat(steps, ending) {
-					c.run(t, step+"/"+f.name, func() { c.interrupt(mode, step, f) })
-				}
-				// These steps need a destination without the image.
-				for _, step := range []string{"image", "import"} {
-					t.Run(step+"/"+f.name, func(t *testing.T) { newChaos(t).interrupt(mode, step, f) })
-				}
-			}
-			c.checkDisk()
-		})
 	}
 }
 
@@ -271,4 +247,14 @@ func TestMigrationAborts(t *testing.T) {
 		})
 	}
 	c.checkDisk()
+}
+
+// TestMigrationFaults has every combination.
+func TestMigrationFaultSample(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	c.interrupt(metalv1.MigrationLive, "sent", killDestination)
+	c.interrupt(metalv1.MigrationLive, "sending", killSource)
+	c.interrupt(metalv1.MigrationLive, "start", cutLink)
+	c.interrupt(metalv1.MigrationCold, "stop", killSource)
 }

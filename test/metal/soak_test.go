@@ -24,12 +24,6 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-// TestRandomKills repeatedly kills metald while VMs are created, updated and deleted, and compares
-// the host and its guests with a model.
-//
-// Set SOAK_SEED to repeat the requests and delays of an earlier run.
-func TestRandomKills(t *testing.T) { runSoak(t, 4, 2) }
-
 func runSoak(t *testing.T, kills, vms int) {
 	t.Helper()
 	s := newSoak(t, vms)

@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part systemd-host
+
 package metal
 
 import (
@@ -126,7 +128,7 @@ func (s *systemdHost) upload(dir string, files ...string) {
 func (s *systemdHost) uploadPackages(version string) {
 	s.t.Helper()
 	dir := s.t.TempDir()
-	if out, err := exec.Command("make", "-C", "../..", "dist", "PLATFORMS=linux/amd64", "DIST_FLAGS=", "VERSION="+version, "DIST="+dir).CombinedOutput(); err != nil {
+	if out, err := exec.Command("make", "-C", "../..", "dist", "PLATFORMS=linux/amd64", "VERSION="+version, "DIST="+dir).CombinedOutput(); err != nil {
 		s.t.Fatalf("make dist: %v\n%s", err, out)
 	}
 	debs, _ := filepath.Glob(dir + "/*.deb")

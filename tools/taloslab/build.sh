@@ -27,6 +27,7 @@ debian=$packages/debian-$(sha256sum <<<"$debian_packages" | cut -c 1-8)
 lib=usr/lib/x86_64-linux-gnu
 
 download() {
+	# shellcheck disable=SC2016 # apt expands the field.
 	local mirror=${DEBIAN_MIRROR:-$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)}
 	if [ ! -d "$debian" ]; then
 		mmdebstrap --quiet --variant=extract --include="$debian_packages" trixie "$work/debian" \
@@ -128,6 +129,7 @@ boot_files() {
 	done
 	(cd "$dir" && find . | bin/busybox cpio -o -H newc >"$staging/initrd" 2>/dev/null)
 	cp "$debian/usr/lib/modules/$release/vmlinuz" "$staging"
+	# shellcheck disable=SC2086 # Word splitting joins the lines.
 	echo -n $cmdline >"$staging/cmdline"
 }
 
@@ -137,6 +139,7 @@ nocloud() {
 	local dir=$staging/nocloud
 	mkdir "$dir"
 	(cd "$staging" && cat initrd && "$debian/usr/bin/busybox" cpio -o -H newc <<<rootfs.squashfs 2>/dev/null) >"$dir/initrd"
+	# shellcheck disable=SC2086 # Word splitting joins the lines.
 	echo -n ${cmdline/=metal/=nocloud} >"$dir/cmdline"
 	truncate -s 4M "$dir/disk.raw"
 	sfdisk --quiet --label gpt "$dir/disk.raw" <<<"start=1MiB, size=1MiB, name=META"

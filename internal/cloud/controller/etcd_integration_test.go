@@ -124,35 +124,6 @@ func (r *env) untilRestored(controlPlanes int) {
 	}
 }
 
-func TestRestoreLostControlPlane(t *testing.T) {
-	for _, n := range []int{1, 3} {
-		t.Run(fmt.Sprint("blank disks/", n), func(t *testing.T) {
-			inVirtualTime(t, 0, func(r *env) {
-				for _, m := range r.snapshottedProd(n, 0) {
-					m.BlankDisk()
-				}
-				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
-				r.requestRestore(false)
-				r.untilRestored(n)
-			})
-		})
-		t.Run(fmt.Sprint("replaced/", n), func(t *testing.T) {
-			inVirtualTime(t, 0, func(r *env) {
-				for _, m := range r.snapshottedProd(n, n) {
-					m.PowerOff()
-				}
-				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
-				r.requestRestore(false)
-				r.untilRestore(cloudv1.RestorePreparing, "--force")
-				for _, m := range r.snapshot("prod").ControlPlane() {
-					r.forceDelete(m)
-				}
-				r.untilRestored(n)
-			})
-		})
-	}
-}
-
 func TestRestoreWipesSurvivors(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		machines := r.snapshottedProd(3, 1)
@@ -168,21 +139,6 @@ func TestRestoreWipesSurvivors(t *testing.T) {
 	})
 }
 
-func TestOldRestoreSparesWorkingCluster(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		machines := r.snapshottedProd(1, 0)
-		r.setPaused(true)
-		r.requestRestore(true)
-		<-time.After(61 * time.Minute)
-		r.setPaused(false)
-		r.untilRestore(cloudv1.RestoreFailed, "more than an hour old")
-		r.until("the tenant is ready", r.settled("prod", 2))
-		if machines[0].State().Resets != 0 {
-			r.Error("the control plane was wiped")
-		}
-	})
-}
-
 func TestRestoreIntoNewGroup(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.snapshottedProd(1, 0)
@@ -195,33 +151,6 @@ func TestRestoreIntoNewGroup(t *testing.T) {
 		r.update(func(tx store.Tx) error { return createGroup(tx, "prod", "new", cloudv1.RoleControlPlane, 1, nil) })
 		r.scale("prod", "w", 1)
 		r.untilRestored(1)
-	})
-}
-
-func TestRestoreWithVIPAndSlowReboot(t *testing.T) {
-	inVirtualTime(t, 0, func(r *env) {
-		machines := r.snapshottedProd(3, 0)
-		vip, err := talosim.FreeAddresses(1)
-		if err != nil {
-			r.Fatal(err)
-		}
-		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ControlPlaneVIP = vip[0].String() })
-		r.until("the endpoint is the VIP", func() bool {
-			s := r.snapshot("prod")
-			return cloud.EndpointOf(s.Tenant) == cloud.EndpointAt(vip[0].String()) && s.Tenant.Status.ObservedInputs == s.Inputs() && r.settled("prod", 4)()
-		})
-		r.requestRestore(true)
-		r.untilRestore(cloudv1.RestoreWiping, "")
-		machines[1].PowerOff()
-		r.until("the machine disconnects", func() bool {
-			return slices.ContainsFunc(r.snapshot("prod").ControlPlane(), cluster.Disconnected)
-		})
-		r.until("it has been down for a while", func() bool {
-			return isTrue(r.snapshot("prod").Tenant.Status.Conditions, cloudv1.ConditionMachinesUnreachable)
-		})
-		r.untilRestore(cloudv1.RestoreWiping, "is rebooting")
-		machines[1].PowerOn()
-		r.untilRestored(3)
 	})
 }
 
@@ -346,41 +275,6 @@ func TestRestoreSparesQuorumRegainedDuringVerification(t *testing.T) {
 	})
 }
 
-func TestRestoreWithWaitingRemoval(t *testing.T) {
-	start := func(r *env) []*talosim.Machine {
-		machines := r.snapshottedProd(3, 0)
-		machines[0].PowerOff()
-		r.untilReported("prod", cloudv1.ConditionMachinesUnreachable, "--force")
-		r.editAndDelete(r.snapshot("prod").At("cp-1"), func(*cloud.Machine) {})
-		r.requestRestore(true)
-		r.untilRestore(cloudv1.RestorePreparing, "is unreachable")
-		<-time.After(time.Minute)
-		if machines[1].State().Resets != 0 {
-			r.Fatal("a member was wiped while the restore could still be canceled")
-		}
-		r.register(2)
-		return machines
-	}
-	t.Run("canceled", func(t *testing.T) {
-		inVirtualTime(t, 0, func(r *env) {
-			machines := start(r)
-			r.delete(cloud.EtcdRestores.Kind.Name, "prod/r")
-			machines[0].PowerOn()
-			r.until("the machine is replaced", func() bool { return machines[1].State().Resets > 0 && r.settled("prod", 4)() })
-			if voters := machines[2].EtcdVoters(); len(voters) != 3 {
-				r.Errorf("etcd has the voters %v, want three", voters)
-			}
-		})
-	})
-	t.Run("without a quorum", func(t *testing.T) {
-		inVirtualTime(t, 0, func(r *env) {
-			start(r)[2].BlankDisk()
-			r.forceDelete(r.snapshot("prod").At("cp-0"))
-			r.untilRestored(3)
-		})
-	})
-}
-
 func TestLastSnapshotOfEndedClusterIsKept(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		r.activeProd(1, 0, 0)
@@ -451,4 +345,33 @@ func TestUpgradeWaitsForSnapshot(t *testing.T) {
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.EtcdSnapshots.SkipBeforeUpgrade = true })
 		r.until("the upgrade is done", r.runs("prod", "1.12.6", "1.35.2", 1))
 	})
+}
+
+func TestRestoreLostControlPlane(t *testing.T) {
+	for _, n := range []int{1, 3} {
+		t.Run(fmt.Sprint("blank disks/", n), func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				for _, m := range r.snapshottedProd(n, 0) {
+					m.BlankDisk()
+				}
+				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
+				r.requestRestore(false)
+				r.untilRestored(n)
+			})
+		})
+		t.Run(fmt.Sprint("replaced/", n), func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				for _, m := range r.snapshottedProd(n, n) {
+					m.PowerOff()
+				}
+				r.untilReported("prod", cloudv1.ConditionEtcdUnhealthy, "freehold restore tenant prod")
+				r.requestRestore(false)
+				r.untilRestore(cloudv1.RestorePreparing, "--force")
+				for _, m := range r.snapshot("prod").ControlPlane() {
+					r.forceDelete(m)
+				}
+				r.untilRestored(n)
+			})
+		})
+	}
 }

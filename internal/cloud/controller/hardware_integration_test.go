@@ -71,28 +71,6 @@ func TestRunIsRepeatedWhenItsMachineMoves(t *testing.T) {
 	})
 }
 
-func TestPowerLossAtEachStage(t *testing.T) {
-	for _, stage := range []string{"installing", "booting", "running", "upgrading", "rebooting", "resetting"} {
-		t.Run(stage, func(t *testing.T) {
-			inVirtualTime(t, 0, func(r *env) {
-				m := r.sim.Machine(r.register(1)[0])
-				if err := m.Inject(talosim.Fault{Kind: talosim.PowerLoss, Stage: stage}); err != nil {
-					r.Fatal(err)
-				}
-				r.createTenant("prod", 1, 0)
-				r.until("prod is active", r.settled("prod", 1))
-				r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
-				r.until("it is upgraded", r.runs("prod", "1.12.7", "1.35.0", 1))
-				r.delete(cloud.Tenants.Kind.Name, "prod")
-				r.until("prod is gone", func() bool { return r.snapshot("prod") == nil && r.idle() })
-				if len(m.Faults()) > 0 {
-					r.Error("the power never failed")
-				}
-			})
-		})
-	}
-}
-
 func TestStoppedRolloutDoesNotHideLostQuorum(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
 		s := r.activeProd(1, 0, 0)

@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part tenants
+
 package controller
 
 import (

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// Version is the OpenTofu release that "make tofu" builds when none is installed.
+	// Version is the OpenTofu release that "make dist" bundles.
 	Version = "1.12.6"
 	// MinVersion is the oldest supported release, the first with "plan -exclude". tools/need.sh
 	// reads it.
@@ -33,7 +33,7 @@ type Binary struct {
 }
 
 // Find returns the OpenTofu binary to use: explicit if it is set, otherwise the bundled one, the one
-// on PATH or the cached build. It returns ErrNoTofu unless a candidate runs and is at least [MinVersion].
+// on PATH or the cached one. It returns ErrNoTofu unless a candidate runs and is at least [MinVersion].
 func Find(ctx context.Context, explicit string) (Binary, error) {
 	candidates := []string{explicit}
 	if explicit == "" {
@@ -78,14 +78,14 @@ func onPath() string {
 	return ""
 }
 
-// CachedPath returns the path of the cached build of [Version].
+// CachedPath returns the path of the link to the binary that "make tofu" installed or built.
 func CachedPath() string {
 	cache := os.Getenv("XDG_CACHE_HOME")
 	if cache == "" {
 		home, _ := os.UserHomeDir()
 		cache = filepath.Join(home, ".cache")
 	}
-	return filepath.Join(cache, "freehold", "tofu-"+Version, "tofu")
+	return filepath.Join(cache, "freehold", "tofu")
 }
 
 func inspect(ctx context.Context, path string) (Binary, error) {

@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part guests
+
 package machine_test
 
 import (

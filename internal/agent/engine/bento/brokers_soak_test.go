@@ -1,5 +1,7 @@
 //go:build integration && soak
 
+//soak:part brokers
+
 package bento_test
 
 import (

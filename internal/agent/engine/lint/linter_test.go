@@ -43,8 +43,8 @@ func buildAndRun(m *testing.M) int {
 	defer os.RemoveAll(dir)
 	child = filepath.Join(dir, "child")
 	// Build without the race detector, whose memory would count against the limit.
-	build := exec.Command("go", "build", "-o", child, "./testdata/child")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false")
+	build := exec.Command("go", "build", "-buildvcs=false", "-ldflags=-s", "-o", child, "./testdata/child")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		fmt.Fprintf(os.Stderr, "build the child: %v\n%s", err, out)
 		return 1

@@ -31,8 +31,8 @@ func Run(m *testing.M) int {
 	defer os.RemoveAll(dir) //nolint:errcheck // temporary directory
 	Double = filepath.Join(dir, "tofu-double")
 	// Build without the race detector: the binary is started hundreds of times.
-	build := exec.CommandContext(context.Background(), "go", "build", "-o", Double, "freehold.dev/freehold/internal/cloud/tofu/tofutest/double")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false")
+	build := exec.CommandContext(context.Background(), "go", "build", "-buildvcs=false", "-o", Double, "freehold.dev/freehold/internal/cloud/tofu/tofutest/double")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		fmt.Fprintf(os.Stderr, "build the OpenTofu test double: %v\n%s", err, out)
 		return 1

@@ -76,9 +76,9 @@ func prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	build := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w", "-o", shared.dir,
+	build := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags", "-s -w", "-o", shared.dir,
 		"freehold.dev/freehold/internal/metal/hypervisor/qemu/qemutest/guest", "freehold.dev/freehold/cmd/metald-launch")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("build guest and launcher: %w: %s", err, out)
 	}
