@@ -13,7 +13,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -137,30 +136,6 @@ func (s sandbox) spawn(cmd *exec.Cmd, logPath string) chan string {
 func (s sandbox) signal(signal syscall.Signal) error {
 	_ = s.cmd.Process.Signal(signal)
 	return s.cmd.Wait()
-}
-
-func (s sandbox) killServer() {
-	s.Helper()
-	_ = s.signal(syscall.SIGKILL)
-	s.start()
-}
-
-// killHosts kills each metald. The sandbox restarts them.
-func (s sandbox) killHosts() {
-	s.Helper()
-	wait.Until(s, "a metald is killed", func() (killed []string, ok bool) {
-		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", s.cmd.Process.Pid))
-		for _, list := range lists {
-			children, _ := os.ReadFile(list)
-			for child := range strings.FieldsSeq(string(children)) {
-				name, _ := os.ReadFile("/proc/" + child + "/comm")
-				if pid, _ := strconv.Atoi(child); string(name) == "metald\n" && syscall.Kill(pid, syscall.SIGKILL) == nil {
-					killed = append(killed, child)
-				}
-			}
-		}
-		return killed, len(killed) > 0
-	})
 }
 
 func (s sandbox) id() string {

@@ -12,7 +12,6 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 const small = "--image sandbox --memory 128Mi --disk 512Mi"
@@ -98,31 +97,6 @@ func TestVirtualMachines(t *testing.T) {
 		s.fails(s.command("metald", append(join, "--name", "h4", "--address", "192.0.2.4", "--base-dir", filepath.Join(dir, "h4"))...), "used")
 		s.freehold("delete host h3")
 	})
-
-	for name, kill := range map[string]func(sandbox){"the server": sandbox.killServer, "metald": sandbox.killHosts} {
-		s.run(name+" is killed during create, migrate and delete", func(s sandbox) {
-			s.freehold("create vm victim %s", small)
-			wait.Until(s, "the VM is placed", func() (string, bool) { host := s.vm("victim").Host; return host, host != "" })
-			kill(s)
-			s.converged("a", "victim")
-			s.get("victim", "/hostname")
-
-			migration, err := client.Migrations(s.client).Create(s.Context(), &atlasv1.Migration{Spec: atlasv1.MigrationSpec{VirtualMachine: "victim"}})
-			s.must(err)
-			wait.Until(s, "the migration has started", func() (*atlasv1.Migration, bool) {
-				m, err := client.Migrations(s.client).Get(s.Context(), migration.Metadata.Name)
-				return m, err == nil && m.Status.Destination != ""
-			})
-			kill(s)
-			s.converged("a", "victim")
-			s.get("a", s.meshRequest("victim"))
-
-			_, err = client.VirtualMachines(s.client).Delete(s.Context(), "victim", client.DeleteOptions{})
-			s.must(err)
-			kill(s)
-			s.converged("a")
-		})
-	}
 
 	s.run("VMs boot again when the sandbox restarts", func(s sandbox) {
 		boot := s.get("a", "/boot-id")

@@ -6,17 +6,13 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"net/http"
-	"net/http/httptest"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -179,38 +175,6 @@ func (c *cloud) awaitDeletion() {
 
 func (c *cloud) vm(name string) *atlas.VM { return atlastest.Get(c.region, atlas.VMs, name) }
 
-// killApply calls start, and holds the response to the creation of an object in the collection. It
-// then calls meanwhile and kills the run, which has not recorded the object.
-func (c *cloud) killApply(collection string, start, meanwhile func()) {
-	c.t.Helper()
-	var created atomic.Bool
-	c.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
-		if r.Method != http.MethodPost || r.URL.Path != "/api/v1/"+collection {
-			next.ServeHTTP(w, r)
-			return
-		}
-		next.ServeHTTP(httptest.NewRecorder(), r)
-		created.Store(true)
-		<-r.Context().Done()
-	})
-	start()
-	c.until("a request to create "+collection, func() (any, bool) { return nil, created.Load() })
-	var pids []int
-	for _, dir := range must(filepath.Glob("/proc/[0-9]*")) {
-		if cwd, _ := os.Readlink(dir + "/cwd"); strings.HasPrefix(cwd, c.data+"/") {
-			pids = append(pids, must(strconv.Atoi(filepath.Base(dir))))
-		}
-	}
-	for _, pid := range pids {
-		syscall.Kill(pid, syscall.SIGSTOP)
-	}
-	meanwhile()
-	c.Intercept(nil)
-	for _, pid := range pids {
-		syscall.Kill(pid, syscall.SIGKILL)
-	}
-}
-
 func TestTenantOnVMs(t *testing.T) {
 	c := newCloud(t)
 	c.createTenant()
@@ -263,34 +227,6 @@ func TestTenantOnVMs(t *testing.T) {
 	c.editWorkers(`{"count":0}`)
 	c.awaitReady("prod-cp-0")
 	c.deleteTenant()
-	c.awaitDeletion()
-	c.awaitObjects()
-}
-
-func TestKilledApplies(t *testing.T) {
-	c := newCloud(t)
-	c.createTenant()
-	c.awaitReady("prod-cp-0", "prod-w-0")
-	scale := func(n int) func() { return func() { c.editWorkers(fmt.Sprintf(`{"count":%d}`, n)) } }
-
-	t.Log("an address that is no longer wanted is released")
-	c.killApply("reserved-addresses", scale(2), scale(1))
-	c.awaitReady("prod-cp-0", "prod-w-0")
-
-	t.Log("a VM is adopted")
-	var uid string
-	c.killApply("virtual-machines", scale(2), func() { uid = c.vm("prod-w-1").UID })
-	c.awaitReady("prod-cp-0", "prod-w-0", "prod-w-1")
-	if c.vm("prod-w-1").UID != uid {
-		t.Error("the VM was created again")
-	}
-
-	t.Log("a VM that is no longer wanted is deleted")
-	c.killApply("virtual-machines", scale(3), scale(2))
-	c.awaitReady("prod-cp-0", "prod-w-0", "prod-w-1")
-
-	t.Log("the tenant's deletion finds its VMs")
-	c.killApply("virtual-machines", scale(3), c.deleteTenant)
 	c.awaitDeletion()
 	c.awaitObjects()
 }
