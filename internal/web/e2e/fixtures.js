@@ -148,7 +148,7 @@ class Console {
 
   expectStatus = (text) => expect(this.page.locator(".page-header .badge")).toHaveText(text);
 
-  /** Checks the accessibility and phone layout of the page, and saves screenshots to build/console. */
+  /** Checks the accessibility and phone layout of the page. With SCREENSHOTS=1, it also saves screenshots. */
   async review(name) {
     const { page } = this;
     await expect(page.getByRole("heading", { level: 1 })).toBeAttached();
@@ -171,7 +171,9 @@ class Console {
         .toEqual([]);
       const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
       expect.soft(overflow, `horizontal overflow of ${name}, ${variant}`).toBeLessThanOrEqual(0);
-      await page.screenshot({ path: `../../build/console/${name}.${variant}.png`, fullPage: true, caret: "initial" });
+      if (process.env.SCREENSHOTS === "1") {
+        await page.screenshot({ path: `../../build/console/${name}.${variant}.png`, fullPage: true, caret: "initial" });
+      }
     }
     await page.emulateMedia({ colorScheme: "light" });
     await page.setViewportSize(desktop);
