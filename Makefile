@@ -25,7 +25,8 @@ DIST       ?= build/dist
 # The binaries, the tests, the linter and the tools share compiled packages only if they use the same
 # settings. -trimpath also shares them between clones. The linker would discard the debug information.
 export CGO_ENABLED ?= 0
-export GOFLAGS := -trimpath -buildvcs=false -gcflags=all=-dwarf=false $(GOFLAGS)
+override GOFLAGS := -trimpath -buildvcs=false -gcflags=all=-dwarf=false $(or $(GOFLAGS),$(shell go env GOFLAGS 2>/dev/null))
+export GOFLAGS
 
 # Keep make from expanding the $ in a regular expression.
 override RUN := $(value RUN)

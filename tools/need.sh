@@ -13,16 +13,26 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/freehold
 # pinned DIR MODULE prints the version in the tool's go.mod, without the "v".
 pinned() { sed -n "s|^\(require \)\{0,1\}[[:space:]]*$2 v\([^ ]*\).*|\2|p" "$root/tools/$1/go.mod" | head -n 1; }
 
+# lock PATH keeps other clones from installing PATH until the calling shell exits.
+lock() {
+	mkdir -p "$(dirname "$1")"
+	exec 9>"$1.lock"
+	flock -n 9 && return
+	echo "Waiting for another process to install $1" >&2
+	flock -w 3600 9 || { echo "tools/need.sh: $1.lock is still locked" >&2; exit 1; }
+}
+
 # build NAME VERSION PACKAGE LDFLAGS [TAGS] prints the cached binary's path. It builds under a
 # temporary name, so an interrupted build leaves no partial binary.
 build() {
 	bin=$cache/$1-$2/$1
+	[ -x "$bin" ] || lock "$bin"
 	if [ ! -x "$bin" ]; then
-		mkdir -p "$cache/$1-$2"
+		rm -f "$bin.partial"
 		for try in 1 2 3; do
 			if (cd "$root/tools/$1" && CGO_ENABLED=0 ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
-				-buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.$$"); then
-				mv "$bin.$$" "$bin"
+				-buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.partial"); then
+				mv "$bin.partial" "$bin"
 				break
 			fi
 			[ $try -lt 3 ] || { echo "tools/need.sh: $1 $2 could not be built" >&2; exit 1; }
@@ -32,15 +42,18 @@ build() {
 	echo "$bin"
 }
 
+conda_prefix() { echo "$cache/$(echo "$*" | tr ' =' _-)"; }
+
 # conda PACKAGE=VERSION... prints the binary directory of these conda-forge packages, installing them if necessary.
 conda() {
-	dir=$cache/$(echo "$*" | tr ' =' _-)
+	dir=$(conda_prefix "$@")
+	[ -e "$dir/.installed" ] || lock "$dir"
 	if [ ! -e "$dir/.installed" ]; then
 		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba, to get $* from conda-forge" >&2; exit 1; }
 		echo "==> Installing $* (once; cached in $dir)" >&2
 		for try in 1 2 3; do
 			rm -rf "$dir"
-			micromamba create -qy -r "$cache/conda" -p "$dir" --override-channels -c conda-forge "$@" >&2 && break
+			timeout --foreground 10m micromamba create -qy -r "$cache/conda" -p "$dir" --override-channels -c conda-forge "$@" >&2 && break
 			[ $try -lt 3 ] || { echo "tools/need.sh: $* could not be installed" >&2; exit 1; }
 			sleep $((try * 5))
 		done
@@ -50,10 +63,15 @@ conda() {
 }
 
 # prebuilt PACKAGE=VERSION NAME VERSION PACKAGE LDFLAGS [TAGS] is like build, but avoids compiling if
-# micromamba can install that conda-forge package.
+# micromamba can install that conda-forge package. An installed package always takes precedence.
 prebuilt() {
 	package=$1
 	shift
+	dir=$(conda_prefix "$package")
+	if [ -e "$dir/.installed" ]; then
+		echo "$dir/bin/$1"
+		return
+	fi
 	if [ ! -x "$cache/$1-$2/$1" ] && command -v micromamba >/dev/null; then
 		if dir=$(conda "$package"); then
 			echo "$dir/$1"
@@ -140,12 +158,12 @@ guest() {
 		grep -E 'backoff/v5|go-diskfs|renameio|netlink |yaml/v4|x/sys' go.mod
 	} | sha256sum | cut -c 1-16)
 	dir=$cache/guest-$key
+	[ -e "$dir/SHA256SUMS" ] || lock "$dir"
 	if [ ! -e "$dir/SHA256SUMS" ]; then
 		for program in apt-get dpkg-deb; do
 			command -v $program >/dev/null || { echo "tools/need.sh: the guest is built from Debian's packages, with $program" >&2; exit 1; }
 		done
 		echo "building the guest for VM tests (once; it goes to $dir)" >&2
-		mkdir -p "$cache"
 		(cd "$root" && PATH=$PATH:/usr/sbin:/sbin go run ./tools/guest/build -o "$dir" -packages "$cache/guest-packages") >&2
 	fi
 	echo "$dir"
@@ -162,6 +180,7 @@ talosim_guest() {
 		for file in $sources /go.mod /tools/guest/talosim.sh; do cat ".$file"; done
 	} | sha256sum | cut -c 1-16)
 	dir=$cache/talosim-guest-$key
+	[ -e "$dir/SHA256SUMS" ] || lock "$dir"
 	if [ ! -e "$dir/SHA256SUMS" ]; then
 		echo "==> Building the guest that simulates Talos (once; cached in $dir)" >&2
 		PATH=$PATH:/usr/sbin:/sbin tools/guest/talosim.sh "$base" "$dir" >&2
@@ -172,10 +191,10 @@ talosim_guest() {
 # debian_guest prints the directory of the stock Debian guest, building it if necessary.
 debian_guest() {
 	dir=$cache/debian-guest-$(sha256sum <"$root/tools/guest/debian.sh" | cut -c 1-16)
+	[ -d "$dir" ] || lock "$dir"
 	if [ ! -d "$dir" ]; then
 		command -v mmdebstrap >/dev/null || install mmdebstrap mmdebstrap
 		echo "==> Building the Debian guest (once; cached in $dir)" >&2
-		mkdir -p "$cache"
 		PATH=$PATH:/usr/sbin:/sbin "$root/tools/guest/debian.sh" "$dir" >&2
 	fi
 	echo "$dir"
@@ -190,6 +209,7 @@ taloslab() {
 	done
 	key=$(cd "$root/tools" && cat taloslab/build.sh taloslab/cryptsetup taloslab/init taloslab/*.toml flannel/go.mod talosctl/go.mod | sha256sum | cut -c 1-16)
 	dir=$cache/taloslab-$key
+	[ -d "$dir" ] || lock "$dir"
 	if [ ! -d "$dir" ]; then
 		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba; the lab's Kubernetes comes from conda-forge" >&2; exit 1; }
 		binaries=$cache/taloslab-packages/bin

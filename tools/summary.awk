@@ -11,6 +11,10 @@ function fail(message) {
 	status = 1
 }
 
+function depth(name,    elements) {
+	return split(name, elements, "/")
+}
+
 # slowest prints up to limit entries of seconds that took a second or more, in descending order.
 function slowest(title, seconds, limit,    key, top) {
 	for (; limit > 0; limit--) {
@@ -28,7 +32,12 @@ NR == FNR {
 	next
 }
 
+/"Action":"(start|run)"/ && field("Test") !~ /^Benchmark/ {
+	unfinished[field("Package") " " field("Test")]++
+}
+
 /"Action":"(pass|fail|skip)"/ {
+	unfinished[field("Package") " " field("Test")]--
 	action = field("Action")
 	package = "." substr(field("Package"), length(ENVIRON["MODULE"]) + 1)
 	name = field("Test")
@@ -39,7 +48,7 @@ NR == FNR {
 		if (action == "fail" && !explained[package]) fail(package " crashed, or failed outside its tests")
 		explained[package] = 0
 	} else if (name ~ /\//) {
-		subtests++
+		if (depth(name) >= depth(ENVIRON["RUN"])) subtests++
 		# The time of a test excludes its parallel subtests.
 		testSeconds[package ":" name] += elapsed
 	} else {
@@ -58,6 +67,7 @@ END {
 		if (!last[test] || (failed[test] && last[test] != "pass")) fail(test " did not pass")
 		else if (failed[test]) flaky = flaky "\n    " test
 	}
+	for (test in unfinished) if (unfinished[test] > 0) fail(test " did not finish")
 	if (ENVIRON["RUN"] ~ /\/./ && !subtests) fail("no subtest matches RUN=" ENVIRON["RUN"])
 	if (flaky) print "Flaky tests:" flaky
 	exit status

@@ -14,7 +14,7 @@ export FREEHOLD_BIN="$PWD/bin" FREEHOLD_NATS_LISTEN=127.0.0.1:0 PATH="$PATH:/usr
 export GORACE=atexit_sleep_ms=50
 
 # These packages start first, so that a run does not end with one of them alone on the machine.
-slow_packages="./test ./test/console ./internal/cloud/controller ./test/metal ./test/atlas ./internal/cli ./internal/server ./test/model"
+slow_packages="./test ./test/console ./internal/cloud/controller ./test/metal ./test/atlas ./internal/tfprovider/atlas ./internal/cli ./internal/server ./test/model"
 
 die() {
 	echo "tools/test.sh: $*" >&2
@@ -30,8 +30,14 @@ soak_parts() {
 
 # check_tiers fails if a test would run in no tier or in no part.
 check_tiers() {
-	if grep_tests -E '^//go:build .*(integration|soak)' | grep -vE 'build integration( && soak)?$'; then
+	if grep_tests -E '^//go:build ' | grep -vE 'build integration( && soak)?$'; then
 		die 'these files are in no tier; use "integration" or "integration && soak"'
+	fi
+	if grep -E '^func (Fuzz|Example)' /dev/null $(grep_tests -l '^//go:build integration'); then
+		die 'fuzz targets and examples run only in files without a build tag'
+	fi
+	if grep_tests -xE '//soak:part (fast|integration|random|fuzz)'; then
+		die 'these soak parts have reserved names; choose others'
 	fi
 	for file in $(grep_tests -lxE '//go:build integration && soak|//soak:part.*'); do
 		grep -qx '//go:build integration && soak' "$file" || die "$file has a soak part, but not the soak build tag"
@@ -90,7 +96,7 @@ prepare() {
 		case $part:$package in
 		brokers:*) need rabbitmq mariadb ;;
 		guests:./test/metal | migration-guests:* | region:*) need debian-guest ;;
-		tenant-faults:*) need pinned-tofu tofu ;; # tests the version that releases bundle
+		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle
 		systemd-*) need debian-guest pinned-tofu ;;
 		packaging:./test/deploy) need_root && need kubernetes package-tools pinned-tofu postgres ;;
 		esac
@@ -123,13 +129,14 @@ run_tests() {
 }
 
 # run_tagged is like run_tests for tests with a build tag. It selects $tests by name, because a tag
-# only adds tests to the untagged ones.
-run_tagged() {
+# only adds tests to the untagged ones. It runs in a subshell, so that neither the tools of a part nor
+# a failure to install them affects the next part.
+run_tagged() (
 	umask 022 # QEMU and PostgreSQL run as other users and must be able to read the fixtures.
 	prepare
 	names=$(echo "$tests" | cut -d: -f2 | paste -sd'|')
 	run_tests "$@" -run "^($names)\$${RUN#"${RUN%%/*}"}"
-}
+)
 
 # format NAME prints the flag for a gotestsum output format, unless TEST_FLAGS asks for all output.
 format() {
