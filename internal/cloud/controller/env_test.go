@@ -40,6 +40,8 @@ type env struct {
 	blobs *hookedBlobs
 	// crash stops the tenant and drain controllers in the middle of their work and starts new ones.
 	crash func()
+	// whileStopped is like crash, but calls f in between. It is set only in virtual time.
+	whileStopped func(f func())
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
 	timeout, sampleInterval time.Duration
 }
@@ -78,6 +80,11 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env)) {
 			applier: applier,
 			blobs:   blobs,
 			crash:   func() { stop(); stop = start() },
+			whileStopped: func(f func()) {
+				stop()
+				f()
+				stop = start()
+			},
 			timeout: virtualTimeout, sampleInterval: 100 * time.Millisecond,
 		})
 	})

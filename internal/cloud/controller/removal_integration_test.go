@@ -3,7 +3,10 @@
 package controller
 
 import (
+	"context"
 	"crypto/tls"
+	"errors"
+	"log/slog"
 	"net/http"
 	"slices"
 	"strings"
@@ -12,7 +15,11 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
+	"freehold.dev/freehold/internal/cloud/controller/allocate"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/removal"
+	"freehold.dev/freehold/internal/cloud/provider"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -280,5 +287,49 @@ func TestBootstrapMachineIsDeletedDuringRollout(t *testing.T) {
 		r.delete(cloud.Machines.Kind.Name, first.Name)
 		r.until("the machine is released", r.unbound(first))
 		r.until("another machine bootstraps etcd", r.settled("prod", 3))
+	})
+}
+
+// crashingStore loses every write once crashed returns true.
+type crashingStore struct {
+	store.Store
+	crashed func() bool
+}
+
+func (s crashingStore) Update(ctx context.Context, f func(store.Tx) error) error {
+	if s.crashed() {
+		return errors.New("the server has crashed")
+	}
+	return s.Store.Update(ctx, f)
+}
+
+func TestRemovalIsNotCanceledAfterLeavingEtcd(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		leaving := r.simulated(r.activeProd(2, 0, 0).At("cp-1"))
+		hasLeft := func() bool { return leaving.State().EtcdMember == "" }
+		prepare := func(db store.Store, clients *access.Cache) {
+			remover := removal.Remover{
+				Store: db, Access: clients, Modules: provider.Default(),
+				Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{}.WithDefaults(),
+			}
+			blockers, err := remover.Prepare(r.Context(), r.snapshot("prod"))
+			if err != nil || len(blockers) != 1 || !hasLeft() {
+				r.Fatalf("got blockers %q, error %v, left etcd = %t; want a removal that stops after leaving", blockers, err, hasLeft())
+			}
+		}
+		r.whileStopped(func() {
+			r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Drain.Disabled = true })
+			r.scale("prod", "cp", 1)
+			policies := allocate.PoliciesOf(r.snapshot("prod"))
+			r.update(func(tx store.Tx) error {
+				_, err := allocate.Run(tx, "prod", provider.Default(), policies)
+				return err
+			})
+			prepare(crashingStore{r.store, hasLeft}, r.access)
+			// The next server's query of etcd times out while it loads the secrets.
+			prepare(r.store, access.NewCache(slowSecrets{r.applier}, r.access.Dialer))
+			r.scale("prod", "cp", 2)
+		})
+		r.until("the machine is back in etcd", func() bool { return !hasLeft() && r.settled("prod", 2)() })
 	})
 }

@@ -73,10 +73,9 @@ func QueryEtcd(ctx context.Context, clients *access.Cache, machines []*cloud.Mac
 	return e
 }
 
-// RemoveMember removes the etcd member of m, unless the remaining members would lose quorum. machines
-// are those to query. If m is among them and healthy, it leaves by itself; otherwise a peer removes it.
-func RemoveMember(ctx context.Context, clients *access.Cache, m *cloud.Machine, machines []*cloud.Machine) error {
-	e := QueryEtcd(ctx, clients, machines)
+// RemoveMember removes the etcd member of m, unless the remaining members would lose quorum.
+// If m was queried and is healthy, it leaves by itself; otherwise a peer removes it.
+func (e Etcd) RemoveMember(ctx context.Context, clients *access.Cache, m *cloud.Machine) error {
 	if blocker := e.QuorumBlocker(m, Remove, false); blocker != "" {
 		return errors.New(blocker)
 	}

@@ -228,5 +228,5 @@ func (j *Joiner) removeFormerMember(ctx context.Context, s *cluster.Snapshot, m 
 	if blocker := disruption.Blocker(s, m, disruption.Remove); blocker != "" {
 		return errors.New(blocker)
 	}
-	return disruption.RemoveMember(ctx, j.Access, m, s.ControlPlane())
+	return disruption.QueryEtcd(ctx, j.Access, s.ControlPlane()).RemoveMember(ctx, j.Access, m)
 }

@@ -25,7 +25,6 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/disruption"
 	"freehold.dev/freehold/internal/cloud/provider"
-	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -135,7 +134,7 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 		if !offline {
 			queried = append(slices.Clone(peers), m)
 		}
-		if err := disruption.RemoveMember(ctx, r.Access, m, queried); err != nil && !clusterEnds(s) {
+		if err := r.removeMember(ctx, s.Tenant, m, queried); err != nil && !clusterEnds(s) {
 			return err
 		}
 		return nil
@@ -145,9 +144,8 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 	}
 	if err := leave(offline); err != nil {
 		// Unlock, because restarting, updating or removing a peer may be what unblocks the removal.
-		_, sent := errors.AsType[*machineapi.Error](err)
 		return errors.Join(err, r.update(ctx, s.Tenant, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
-			e.Started, e.Committed = false, e.Committed || sent
+			e.Started = false
 			return nil
 		}))
 	}
@@ -173,6 +171,23 @@ func (r *Remover) prepareMember(ctx context.Context, s *cluster.Snapshot, entry 
 		return err
 	}
 	return leave(true)
+}
+
+// removeMember takes m out of etcd if the queried machines show that quorum is kept. It commits the
+// removal first: a machine does not rejoin by itself, so canceling after a crash would strand it.
+func (r *Remover) removeMember(ctx context.Context, t *cloud.Tenant, m *cloud.Machine, queried []*cloud.Machine) error {
+	etcd := disruption.QueryEtcd(ctx, r.Access, queried)
+	if blocker := etcd.QuorumBlocker(m, disruption.Remove, false); blocker != "" {
+		return errors.New(blocker)
+	}
+	err := r.update(ctx, t, m, func(_ *cluster.Snapshot, e *apply.Removal) error {
+		e.Committed = true
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("commit the removal: %w", err)
+	}
+	return etcd.RemoveMember(ctx, r.Access, m)
 }
 
 // etcdIsForming reports whether etcd may have members that have not been observed yet. Wiping one of
