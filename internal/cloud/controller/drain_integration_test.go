@@ -3,6 +3,7 @@
 package controller
 
 import (
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -11,7 +12,9 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/controller/drain"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
@@ -211,5 +214,28 @@ func TestDrainIsUndoneInKeptCluster(t *testing.T) {
 		if g.cordoned() || g.disrupted() {
 			g.Errorf("cordoned = %t, disrupted = %t", g.cordoned(), g.disrupted())
 		}
+	})
+}
+
+func TestDrainWaitsForSecrets(t *testing.T) {
+	withGuardedPod(t, 1, 1, "w-0", func(g *guarded) {
+		g.scale("prod", "w", 0)
+		g.untilWaitingFor("guard")
+		g.whileStopped(func() {
+			drainer := &drain.Reconciler{
+				Store: g.store, Access: access.NewCache(slowSecrets{g.applier}, g.access.Dialer),
+				Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{}.WithDefaults(),
+			}
+			for range 3 { // Each pass times out before the secrets are loaded.
+				if _, err := drainer.Reconcile(g.Context(), g.machine.Name); err != nil {
+					g.Fatal(err)
+				}
+			}
+			if d := g.stored().Status.Drain; !d.In(cloudv1.DrainEvicting) {
+				g.Fatalf("the drain ended without contacting Kubernetes: %s", d.Message)
+			}
+		})
+		g.deleteBudget("guard")
+		g.until("the machine is removed", g.settled("prod", 1))
 	})
 }

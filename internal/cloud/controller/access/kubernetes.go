@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -13,12 +14,15 @@ import (
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 )
 
+// ErrNoCredentials means that the Kubernetes API was not contacted, so its health is unknown.
+var ErrNoCredentials = errors.New("no Kubernetes credentials")
+
 // Kubernetes returns an admin client for the tenant's Kubernetes API. If the endpoint is not ready
 // within timeout, it tries the control-plane machines. The caller must close the client.
 func (c *Cache) Kubernetes(ctx context.Context, s *cluster.Snapshot, timeout time.Duration) (*kubeprobe.Client, error) {
 	creds, err := c.Credentials(ctx, s.Tenant.Name)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: %w", ErrNoCredentials, err)
 	}
 	endpoints := []string{cloud.EndpointOf(s.Tenant)}
 	for _, m := range s.ControlPlane() {

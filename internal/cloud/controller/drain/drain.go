@@ -117,10 +117,14 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		}
 		return err
 	})
-	if err == nil {
+	switch {
+	case err == nil:
 		c.failing.Delete(m.Name)
 		message = "waiting for pods " + cluster.Summarize(remaining)
-	} else {
+	case errors.Is(err, access.ErrNoCredentials):
+		// Secrets can be slow to load after a server restart. That is no outage of the Kubernetes API.
+		message = "waiting for the server: " + err.Error()
+	default:
 		// A brief outage must not bypass the budgets. A long one may need this very operation.
 		since, _ := c.failing.LoadOrStore(m.Name, time.Now())
 		if code := kubeprobe.Code(err); code/100 != 4 && time.Since(since.(time.Time)) >= c.Timing.UnreachableAfter/2 {
