@@ -16,14 +16,12 @@ jobs:
     container:
       image: buildpack-deps:bookworm
       options: --privileged --init --shm-size=2g
-    timeout-minutes: 90
+    timeout-minutes: 150 # A release also runs soak parts.
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
-        with:
-          cache: ci
       - run: .ci/run
-      - run: make test-soak PART=packaging
+      - run: make test-soak PART='packaging server-faults tenant-faults'
         if: github.ref_type == 'tag'
       - uses: actions/upload-artifact@v6
         if: ${{ !cancelled() }}

@@ -30,8 +30,6 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
-        with:
-          cache: soak-${{ matrix.part }}
       - run: make test-soak
         env:
           PART: ${{ matrix.part }}

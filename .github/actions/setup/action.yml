@@ -1,9 +1,5 @@
 name: Set up
 description: Installs Go, Node.js and micromamba, and restores the caches. make installs the rest.
-inputs:
-  cache:
-    description: The name of the cache. Jobs that build different things need different names.
-    required: true
 runs:
   using: composite
   steps:
@@ -20,10 +16,11 @@ runs:
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
+    # All jobs share one cache, because the repository's quota has no room for one per soak part.
     - uses: actions/cache@v5
       with:
         path: |
           ~/.cache/freehold
           ~/.cache/go-build
           ~/.cache/golangci-lint
-        key: ${{ inputs.cache }}-${{ hashFiles('go.sum', 'tools/**') }}
+        key: build-${{ hashFiles('go.sum', 'tools/**') }}
