@@ -122,7 +122,8 @@ func (c *Reconciler) evict(ctx context.Context, s *cluster.Snapshot, m *cloud.Ma
 		c.failing.Delete(m.Name)
 		message = "waiting for pods " + cluster.Summarize(remaining)
 	case errors.Is(err, access.ErrNoCredentials):
-		// Secrets can be slow to load after a server restart. That is no outage of the Kubernetes API.
+		// Secrets that are unreadable, or still loading after a restart, are not an outage of the Kubernetes API.
+		c.failing.Delete(m.Name)
 		message = "waiting for the server: " + err.Error()
 	default:
 		// A brief outage must not bypass the budgets. A long one may need this very operation.
