@@ -104,7 +104,7 @@ install() {
 	command -v apt-get >/dev/null && [ "$(id -u)" = 0 ] || { echo "tools/need.sh: install $hint" >&2; exit 1; }
 	echo "installing Debian's $*" >&2
 	for try in 1 2 3; do
-		if { apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends -o Dpkg::Options::=--force-confold "$@"; } >&2; then
+		if { apt-get -qq update && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold "$@"; } >&2; then
 			return
 		fi
 		[ $try -lt 3 ] || { echo "tools/need.sh: $* could not be installed" >&2; exit 1; }

@@ -32,6 +32,7 @@ NR == FNR {
 	next
 }
 
+# A crash leaves tests that started but never ended. Benchmarks never report their end.
 /"Action":"(start|run)"/ && field("Test") !~ /^Benchmark/ {
 	unfinished[field("Package") " " field("Test")]++
 }

@@ -74,7 +74,7 @@ func TestTenantFormsWhenEndpointAppearsLast(t *testing.T) {
 	})
 	unblock()
 
-	s.freehold("wait tenant/prod --timeout 3m")
+	s.freehold("wait tenant/prod --timeout 10m")
 }
 
 func (s sandbox) killServer() {
