@@ -74,7 +74,8 @@ test-talos: bin/freehold bin/metald bin/metald-launch
 
 # The linter includes gofmt and go vet, and reads the tests of all tiers.
 lint:
-	@linter=$$(tools/need.sh golangci-lint) && echo '==> Linting' && GOGC=400 GOMEMLIMIT=4GiB "$$linter" run --allow-parallel-runners
+	@linter=$$(tools/need.sh golangci-lint) && echo '==> Linting (the first run also analyzes all dependencies, which takes minutes)' && \
+		GOGC=400 GOMEMLIMIT=4GiB "$$linter" run --allow-parallel-runners
 
 lint-scripts:
 	@shellcheck=$$(tools/need.sh shellcheck) && actionlint=$$(tools/need.sh actionlint) && \

@@ -49,7 +49,7 @@ conda() {
 	dir=$(conda_prefix "$@")
 	[ -e "$dir/.installed" ] || lock "$dir"
 	if [ ! -e "$dir/.installed" ]; then
-		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba, to get $* from conda-forge" >&2; exit 1; }
+		command -v micromamba >/dev/null || { echo "tools/need.sh: install micromamba to get $* from conda-forge; see CONTRIBUTING.md" >&2; exit 1; }
 		echo "==> Installing $* (once; cached in $dir)" >&2
 		for try in 1 2 3; do
 			rm -rf "$dir"
