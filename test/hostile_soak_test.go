@@ -1,4 +1,6 @@
-//go:build integration
+//go:build integration && soak
+
+//soak:part server-faults
 
 package test
 
@@ -41,7 +43,8 @@ type attack struct {
 }
 
 // TestServerSurvivesHostileInput sends all attacks at once while a normal client keeps working. Most
-// of them come from that client's own address.
+// of them come from that client's own address. The memory target assumes that no other test competes
+// for the CPUs.
 func TestServerSurvivesHostileInput(t *testing.T) {
 	sim := startSim(t, 1)
 	p := startServer(t, t.TempDir())
