@@ -43,8 +43,7 @@ type attack struct {
 }
 
 // TestServerSurvivesHostileInput sends all attacks at once while a normal client keeps working. Most
-// of them come from that client's own address. The memory target assumes that no other test competes
-// for the CPUs.
+// of them come from that client's own address.
 func TestServerSurvivesHostileInput(t *testing.T) {
 	sim := startSim(t, 1)
 	p := startServer(t, t.TempDir())

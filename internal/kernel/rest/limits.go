@@ -28,6 +28,8 @@ const (
 	anonymousMemory, callerMemory = 8 << 20, 24 << 20
 	// requestMemory estimates the goroutine stack and buffers of any request.
 	requestMemory = 20 << 10
+	// maxUnchargedStreams limits the HTTP/2 streams of an anonymous connection that have not reached the limiter.
+	maxUnchargedStreams = 2
 
 	// Decoding multiplies the size of a body. A caller's bodies of more than smallBody bytes are
 	// therefore handled only concurrentBodyBytes at a time.
@@ -67,11 +69,17 @@ func newLimiter() *limiter {
 type connection struct {
 	claim *ratelimit.Claim
 	close func()
+	// closed is closed when close is called.
+	closed chan struct{}
+	// uncharged is a semaphore. A [pacedConn] acquires it for a new stream, and the limiter releases it.
+	uncharged chan struct{}
 
 	// mu guards endIdle, which is set between requests.
 	mu      sync.Mutex
 	endIdle func()
 }
+
+func (c *connection) anonymous() bool { return c.claim.Caller() == waitingForClient }
 
 // connContext implements http.Server.ConnContext.
 func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
@@ -79,7 +87,11 @@ func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
 	if secure, ok := c.(*tls.Conn); ok {
 		socket = secure.NetConn() // closing the TLS connection would wait to send an alert
 	}
-	conn := &connection{close: func() { _ = socket.Close() }}
+	conn := &connection{closed: make(chan struct{}), uncharged: make(chan struct{}, maxUnchargedStreams)}
+	conn.close = sync.OnceFunc(func() {
+		close(conn.closed)
+		_ = socket.Close()
+	})
 	conn.claim = l.connections.Claim(waitingForClient, parseAddr(c.RemoteAddr().String()), 1, func() { go conn.close() })
 	l.open.Store(c, conn)
 	return context.WithValue(ctx, connectionKey, conn)
@@ -87,6 +99,9 @@ func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
 
 // connState implements http.Server.ConnState.
 func (l *limiter) connState(c net.Conn, state http.ConnState) {
+	if paced, ok := c.(*pacedConn); ok {
+		c = paced.Conn
+	}
 	value, ok := l.open.Load(c)
 	if !ok {
 		return
@@ -102,7 +117,7 @@ func (l *limiter) connState(c net.Conn, state http.ConnState) {
 	case state == http.StateClosed || state == http.StateHijacked:
 		l.open.Delete(c)
 		conn.claim.Release()
-	case state == http.StateIdle && conn.claim.Caller() == waitingForClient:
+	case state == http.StateIdle && conn.anonymous():
 		timer := time.AfterFunc(anonymousIdleTimeout, conn.close)
 		conn.endIdle = func() { timer.Stop() }
 	case state == http.StateIdle:
@@ -140,6 +155,10 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 		cancel(TooMany(time.Second, "too many requests are in progress; try again"))
 		go a.interrupt(w, multiplexed, stalled)
 	})
+	select {
+	case <-a.conn.uncharged:
+	default: // The request was not paced.
+	}
 	r = r.WithContext(context.WithValue(ctx, admissionKey, a))
 	r.Body = meteredBody{r.Body, a}
 	defer a.finish()
@@ -166,7 +185,7 @@ func (a *admission) interrupt(w http.ResponseWriter, multiplexed, stalled bool) 
 		return
 	}
 	a.evicted = true
-	if multiplexed && a.conn.claim.Caller() == waitingForClient {
+	if multiplexed && a.conn.anonymous() {
 		a.conn.close() // an anonymous client can open streams faster than the server can reject them
 		return
 	}
@@ -203,6 +222,9 @@ func headerMemory(r *http.Request) int64 {
 		for _, value := range values {
 			size += perValue + len(name) + len(value)
 		}
+	}
+	for name := range r.Trailer {
+		size += perValue + len(name)
 	}
 	return int64(size)
 }

@@ -2,10 +2,12 @@ package rest
 
 import (
 	"context"
+	"crypto/tls"
 	"io"
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -18,11 +20,14 @@ import (
 // limited is the fixture API behind [NewServer], in virtual time.
 type limited struct {
 	t       *testing.T
+	url     string
 	client  *http.Client
 	network memnet.Network
 	// running counts the requests that the server is handling, and waiting those in a handler that
 	// waits for its context.
 	running, waiting atomic.Int64
+	// overload delays requests before they reach the limiter, as a lack of CPU time would.
+	overload sync.WaitGroup
 }
 
 const limitedAddress = "127.0.0.1:80"
@@ -36,7 +41,7 @@ func overBothProtocols(t *testing.T, test func(*testing.T, *limited)) {
 }
 
 func startLimited(t *testing.T, http2 bool) *limited {
-	s := &limited{t: t}
+	s := &limited{t: t, url: "http://" + limitedAddress}
 	api, mux := newFixture(t, nil, nil)
 	block := func(ctx context.Context) (*struct{}, error) {
 		s.waiting.Add(1)
@@ -76,18 +81,23 @@ func startLimited(t *testing.T, http2 bool) *limited {
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.running.Add(1)
 		defer s.running.Add(-1)
+		s.overload.Wait()
 		limits.ServeHTTP(w, r)
 	})
-	server.Protocols = new(http.Protocols)
-	server.Protocols.SetHTTP1(!http2)
-	server.Protocols.SetUnencryptedHTTP2(http2)
 	transport := &http.Transport{
-		DialContext: s.network.Dial, Protocols: server.Protocols, HTTP2: &http.HTTP2Config{MaxReceiveBufferPerStream: 64 << 10},
+		DialContext: s.network.Dial, TLSClientConfig: &tls.Config{InsecureSkipVerify: true},
+		ForceAttemptHTTP2: http2, HTTP2: &http.HTTP2Config{MaxReceiveBufferPerStream: 64 << 10},
 	}
 	s.client = &http.Client{Transport: transport}
 	l, err := s.network.Listen("tcp", limitedAddress)
 	if err != nil {
 		t.Fatal(err)
+	}
+	if http2 {
+		if err := configureTLS(server, selfSignedConfig(t)); err != nil {
+			t.Fatal(err)
+		}
+		s.url, l = "https://"+limitedAddress, tls.NewListener(l, server.TLSConfig)
 	}
 	go server.Serve(l)
 	t.Cleanup(func() {
@@ -100,7 +110,7 @@ func startLimited(t *testing.T, http2 bool) *limited {
 // start sends a request and waits until the server is idle. The channel receives the status code,
 // or 0 for a transport error. The response body is never read.
 func (s *limited) start(ctx context.Context, method, path, as string, body io.Reader) <-chan int {
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+limitedAddress+path, body)
+	req, err := http.NewRequestWithContext(ctx, method, s.url+path, body)
 	if err != nil {
 		s.t.Fatal(err)
 	}

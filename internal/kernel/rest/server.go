@@ -14,6 +14,8 @@ import (
 )
 
 const (
+	// readHeaderTimeout limits the time to receive the headers of a request, or to wait in a [pacedConn].
+	readHeaderTimeout = 10 * time.Second
 	// ReadTimeout limits the time to receive a request, including its body. It does not limit the
 	// handler, so watches and long polls are unaffected.
 	ReadTimeout = 25 * time.Second
@@ -36,7 +38,7 @@ type ServeOptions struct {
 }
 
 // NewServer returns a server for h that limits the time, memory and connections of each client.
-// Most callers should use [Serve].
+// It ignores s.TLS and s.Grace. Most callers should use [Serve].
 func NewServer(h http.Handler, s ServeOptions) *http.Server {
 	logger := cmp.Or(s.Logger, slog.New(slog.DiscardHandler))
 	limits := newLimiter()
@@ -48,10 +50,13 @@ func NewServer(h http.Handler, s ServeOptions) *http.Server {
 					logger.Warn("ignoring X-Forwarded-For from an address that is not in --trusted-proxies", slog.Any("remote", peer))
 				})
 			}
+			if r.Method == http.MethodOptions && r.RequestURI == "*" {
+				limits.serve(w, r, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})) // a proxy's health check
+				return
+			}
 			limits.serve(w, s.TrustedProxies.resolve(r), h)
 		}),
-		TLSConfig:         s.TLS,
-		ReadHeaderTimeout: 10 * time.Second,
+		ReadHeaderTimeout: readHeaderTimeout,
 		ReadTimeout:       ReadTimeout,
 		WriteTimeout:      writeTimeout,
 		IdleTimeout:       2 * time.Minute,
@@ -64,6 +69,8 @@ func NewServer(h http.Handler, s ServeOptions) *http.Server {
 		ConnContext: limits.connContext,
 		ConnState:   limits.connState,
 		ErrorLog:    slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+		// "OPTIONS *" would otherwise bypass the limiter.
+		DisableGeneralOptionsHandler: true,
 	}
 }
 
@@ -86,6 +93,11 @@ func Serve(ctx context.Context, l net.Listener, h http.Handler, s ServeOptions) 
 	defer stopStreams()
 	base := context.WithValue(context.Background(), drainKey, drain)
 	server := NewServer(h, s)
+	if s.TLS != nil {
+		if err := configureTLS(server, s.TLS); err != nil {
+			return errors.Join(err, l.Close())
+		}
+	}
 	server.BaseContext = func(net.Listener) context.Context { return base }
 	failed := make(chan error, 1)
 	go func() {
