@@ -3,8 +3,11 @@
 package controller
 
 import (
+	"context"
 	"log/slog"
+	"net"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -222,11 +225,14 @@ func TestDrainWaitsForSecrets(t *testing.T) {
 		g.scale("prod", "w", 0)
 		g.untilWaitingFor("guard")
 		g.whileStopped(func() {
-			drainer := &drain.Reconciler{
-				Store: g.store, Access: access.NewCache(slowSecrets{g.applier}, g.access.Dialer),
-				Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{}.WithDefaults(),
-			}
-			for range 3 { // Each pass times out before the secrets are loaded.
+			drainer := &drain.Reconciler{Store: g.store, Logger: slog.New(slog.DiscardHandler), Timing: cluster.Timing{}.WithDefaults()}
+			loading := access.NewCache(slowSecrets{g.applier}, g.access.Dialer) // times out in each pass
+			refused := access.NewCache(g.applier, func(context.Context, string, string) (net.Conn, error) {
+				return nil, syscall.ECONNREFUSED
+			})
+			// The time between the two failed connections must not count as an outage either.
+			for _, clients := range []*access.Cache{refused, loading, loading, loading, refused} {
+				drainer.Access = clients
 				if _, err := drainer.Reconcile(g.Context(), g.machine.Name); err != nil {
 					g.Fatal(err)
 				}
