@@ -201,7 +201,7 @@ func (w *watcher) readLog(ctx context.Context) error {
 		if err := r.checkRetained(cursor); err != nil {
 			return err
 		}
-		return r.eachCommit(cursor, limit, func(c *commit) bool {
+		return r.eachCommit(cursor, limit, oldestFirst, func(c *commit) bool {
 			cursor = c.revision
 			if events := w.events(c.changes); len(events) > 0 {
 				batches, room = append(batches, store.Batch{Revision: c.revision, Events: events}), room-c.size
@@ -268,17 +268,20 @@ func (r *reader) Changes(since int64, last int, qs ...store.Query) ([]store.Batc
 	for _, q := range qs {
 		maxBytes = max(maxBytes, q.MaxBytes)
 	}
-	err := r.eachCommit(max(since, r.revision-int64(last)), last, func(c *commit) bool {
-		if events := queries(qs).events(c.changes); len(events) > 0 {
-			batches = append(batches, store.Batch{Revision: c.revision, Events: events})
-			size += batches[len(batches)-1].Size()
+	// Reading backward avoids decoding the commits that do not fit.
+	err := r.eachCommit(max(since, r.revision-int64(last)), last, newestFirst, func(c *commit) bool {
+		batch := store.Batch{Revision: c.revision, Events: queries(qs).events(c.changes)}
+		if len(batch.Events) == 0 {
+			return true
 		}
-		for maxBytes > 0 && size > maxBytes && len(batches) > 1 {
-			size -= batches[0].Size()
-			batches = slices.Delete(batches, 0, 1)
+		size += batch.Size()
+		if maxBytes > 0 && size > maxBytes && len(batches) > 0 {
+			return false
 		}
+		batches = append(batches, batch)
 		return true
 	})
+	slices.Reverse(batches)
 	return batches, err
 }
 
@@ -315,15 +318,20 @@ func (r *reader) compacted() (int64, error) {
 	return revision, nil
 }
 
+// logOrder is an SQL sort direction for revisions.
+type logOrder string
+
+const oldestFirst, newestFirst logOrder = "ASC", "DESC"
+
 // eachCommit calls f for up to limit commits after the given revision, until f returns false.
-func (r *reader) eachCommit(after int64, limit int, f func(*commit) bool) error {
+func (r *reader) eachCommit(after int64, limit int, order logOrder, f func(*commit) bool) error {
 	err := r.conn.Query(func(row Row) error {
 		c, err := r.kinds.decodeCommit(row.Int64(0), row.Bytes(1))
 		if err == nil && !f(c) {
 			return errStopScan
 		}
 		return cmp.Or(err, r.canceled())
-	}, "SELECT revision, changes FROM log WHERE revision > ? ORDER BY revision"+limitSQL, after, max(limit, 0))
+	}, "SELECT revision, changes FROM log WHERE revision > ? ORDER BY revision "+string(order)+limitSQL, after, max(limit, 0))
 	if err != nil && !errors.Is(err, errStopScan) {
 		return fmt.Errorf("read the log after %d: %w", after, err)
 	}

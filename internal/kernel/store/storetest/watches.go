@@ -163,6 +163,10 @@ func testWatches(t *testing.T, b Backend) {
 			expect(t, changes(since, 100, zone), "ADDED m", "DELETED m")
 			expect(t, changes(since, 2, both...), "DELETED m", "ADDED b")
 			expect(t, changes(f.revision(), 100, both...))
+			size := f.create(tenant("c")).Size()
+			f.create(machine("other", "zone", "b"))
+			expect(t, changes(0, 100, store.Query{Kind: "tenant", MaxBytes: 2 * size}), "ADDED b", "ADDED c")
+			expect(t, changes(0, 100, store.Query{Kind: "tenant", MaxBytes: 1}), "ADDED c")
 			f.view(func(r store.Reader) error {
 				if _, err := r.Changes(r.Revision()+1, 100, zone); !errors.Is(err, store.ErrCompacted) {
 					t.Errorf("future revision: %v, want ErrCompacted", err)
