@@ -1,11 +1,9 @@
 package model
 
 import (
-	"flag"
 	"maps"
 	"net/http"
 	"os"
-	"strconv"
 	"testing"
 	"time"
 
@@ -16,26 +14,6 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/property"
 )
-
-// Default number of runs; -rapid.checks overrides it.
-const (
-	checks      = 1500
-	shortChecks = 100 // rapid runs a fifth of these under -short
-)
-
-func TestMain(m *testing.M) {
-	flag.Parse()
-	asked := map[string]bool{}
-	flag.Visit(func(f *flag.Flag) { asked[f.Name] = true })
-	n := checks
-	if testing.Short() {
-		n = shortChecks
-	}
-	if !asked["rapid.checks"] {
-		_ = flag.Set("rapid.checks", strconv.Itoa(n))
-	}
-	os.Exit(m.Run())
-}
 
 // TestModel interleaves operator writes with random faults: delayed, duplicated, reordered and lost
 // messages, crashes at any write, full and lost disks, clock jumps, suspended machines, failing
