@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"testing"
 	"time"
 
@@ -142,14 +143,14 @@ func FuzzPoll(f *testing.F) {
 	fx := newFixture(f)
 	a := fx.online("node-a")
 	bearer := "Bearer " + fx.tokenOf(a)
-	for _, seed := range []string{"0s", "1ns", "-1s", "1h", "x", "%zz", "", "1e9s", "9223372036854775807ns"} {
+	for _, seed := range []string{"0s", "1ns", "-1s", "1h", "x", "%zz", "", "1e9s", "14s&ns", "9223372036854775807ns"} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, wait string) {
-		if d, err := time.ParseDuration(wait); !urlSafe(wait) || err == nil && d > time.Millisecond {
-			return // not a valid URL, or the poll would block
+		if d, err := time.ParseDuration(wait); err == nil && d > time.Millisecond {
+			return // the poll would block
 		}
-		send(t, fx, "GET", "/agent/v1/commands?wait="+wait, bearer, nil)
+		send(t, fx, "GET", "/agent/v1/commands?wait="+url.QueryEscape(wait), bearer, nil)
 	})
 }
 
