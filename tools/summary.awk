@@ -29,6 +29,7 @@ function slowest(title, seconds, limit,    key, top) {
 
 NR == FNR {
 	tests[++count] = $0
+	selected[$0] = 1
 	next
 }
 
@@ -67,6 +68,9 @@ END {
 		if (test ~ /:Example/ && !last[test]) continue # An example without output is only compiled.
 		if (!last[test] || (failed[test] && last[test] != "pass")) fail(test " did not pass")
 		else if (failed[test]) flaky = flaky "\n    " test
+	}
+	for (test in last) {
+		if (!(test in selected)) print "WARNING: " test " ran only because a selected test has the same name; rename one of them"
 	}
 	for (test in unfinished) if (unfinished[test] > 0) fail(test " did not finish")
 	if (ENVIRON["RUN"] ~ /\/./ && !subtests) fail("no subtest matches RUN=" ENVIRON["RUN"])

@@ -54,7 +54,7 @@ func TestMaintenanceMode(t *testing.T) {
 	}
 }
 
-func TestClusterLifecycle(t *testing.T) {
+func TestSimulatedClusterLifecycle(t *testing.T) {
 	sim := newSim(t, "")
 	machines := addMachines(t, sim, 4)
 	te := createCluster(t, machines, 3)

@@ -56,10 +56,10 @@ func backend(t *testing.T, o sqlstore.Options) storetest.Backend {
 	}}
 }
 
-func TestContract(t *testing.T) { storetest.Run(t, backend(t, sqlstore.Options{})) }
+func TestPostgresContract(t *testing.T) { storetest.Run(t, backend(t, sqlstore.Options{})) }
 
 // With a tiny feed, watchers read the log table.
-func TestWatchFromLogTable(t *testing.T) {
+func TestPostgresWatchFromLogTable(t *testing.T) {
 	storetest.RunWatches(t, backend(t, sqlstore.Options{RecentBytes: 1}))
 }
 

@@ -337,7 +337,7 @@ func TestWrongContentLength(t *testing.T) {
 	fx.wantRejected(fx.image("much-more", "/disk", disk), "limit of 8 MiB")
 }
 
-func TestInsufficientCapacity(t *testing.T) {
+func TestImageExceedsCapacity(t *testing.T) {
 	fx := newFixture(t)
 	fx.totalMiB = 4
 	for name, b := range map[string][]byte{"plain": random(5 * mib), "zipped": zstded(t, append(random(3*mib), random(3*mib)...))} {
