@@ -143,14 +143,21 @@ func FuzzPoll(f *testing.F) {
 	fx := newFixture(f)
 	a := fx.online("node-a")
 	bearer := "Bearer " + fx.tokenOf(a)
-	for _, seed := range []string{"0s", "1ns", "-1s", "1h", "x", "%zz", "", "1e9s", "14s&ns", "9223372036854775807ns"} {
+	for _, seed := range []string{"0s", "1ns", "-1s", "1h", "x", "%zz", "", "1e9s", "14s&ns", "0s&wait=x&y", "9223372036854775807ns"} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, wait string) {
-		if d, err := time.ParseDuration(wait); err == nil && d > time.Millisecond {
-			return // the poll would block
+		if !urlSafe(wait) {
+			wait = url.QueryEscape(wait)
 		}
-		send(t, fx, "GET", "/agent/v1/commands?wait="+url.QueryEscape(wait), bearer, nil)
+		// The input can add or repeat parameters. ParseQuery returns the valid ones even if it fails.
+		query, _ := url.ParseQuery("wait=" + wait)
+		for _, value := range query["wait"] {
+			if d, err := time.ParseDuration(value); err == nil && d > time.Millisecond {
+				return // the poll would block
+			}
+		}
+		send(t, fx, "GET", "/agent/v1/commands?wait="+wait, bearer, nil)
 	})
 }
 
