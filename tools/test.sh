@@ -103,22 +103,25 @@ prepare() {
 	done
 }
 
-# race_flags prints the flags that enable the race detector.
-#
-# Instrumenting SQLite, cryptography and compression would dominate the run time.
+# uninstrumented lists the libraries whose instrumentation by the race detector would dominate the run time.
 # Do not list a package that uses sync.Map, such as the SQLite driver: the linker may pick its
 # uninstrumented copy of the generic code, and every use of a sync.Map is then reported as a race.
-race_flags() {
-	echo -race
-	printf -- '-gcflags=%s=-race=false\n' modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory \
-		crypto/internal/... golang.org/x/crypto/... github.com/klauspost/compress/...
-}
+uninstrumented="modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory crypto/internal/...
+	golang.org/x/crypto/argon2 golang.org/x/crypto/blowfish golang.org/x/crypto/chacha20 golang.org/x/crypto/scrypt
+	github.com/klauspost/compress/... github.com/ulikunitz/xz/... go.yaml.in/yaml/... gopkg.in/yaml.v3 regexp"
 
 # run_tests RACE GOTESTSUM_FLAGS [GO TEST FLAG...] tests $packages, and prints where the time went.
 run_tests() {
 	race=$1 gotestsum_flags=$2
 	shift 2
-	if [ "$race" = 1 ]; then set -- $(race_flags) "$@"; fi
+	if [ "$race" = 1 ]; then
+		for pattern in $uninstrumented; do set -- "-gcflags=$pattern=-dwarf=false -race=false" "$@"; done
+		# Only the last -gcflags that matches a package applies to it, so each repeats the Makefile's -dwarf.
+		# Outside the standard library, inlining (off with -l) adds more compile time than it saves run time.
+		# Only this module keeps the checks of unsafe pointers.
+		set -- -race '-gcflags=all=-dwarf=false -d=checkptr=0 -l' '-gcflags=std=-dwarf=false -d=checkptr=0' \
+			"-gcflags=$module/...=-dwarf=false -l" "$@"
+	fi
 	need gotestsum
 	# The race detector needs cgo. GOGC speeds up the compiler and the linker, and must not reach the
 	# tests. The linter runs vet.
