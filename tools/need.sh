@@ -29,9 +29,13 @@ build() {
 	[ -x "$bin" ] || lock "$bin"
 	if [ ! -x "$bin" ]; then
 		rm -f "$bin.partial"
+		# Tools compile faster without inlining. The pattern leaves out the standard library, which is
+		# already compiled, and the linter's slowest analyzers. Releases bundle OpenTofu, so it keeps inlining.
+		gcflags='-gcflags=github.com/...=-dwarf=false -l'
+		[ "$1" != tofu ] || gcflags=''
 		for try in 1 2 3; do
 			if (cd "$root/tools/$1" && CGO_ENABLED=0 ../build.sh "$1 $2 (once; cached in $cache)" "$3" \
-				-buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.partial"); then
+				${gcflags:+"$gcflags"} -buildvcs=false -tags "${5:-}" -ldflags "-s -w $4" -o "$bin.partial"); then
 				mv "$bin.partial" "$bin"
 				break
 			fi
@@ -339,8 +343,11 @@ nginx)
 	command -v nginx
 	;;
 chromium)
-	command -v chromium >/dev/null || install Chromium chromium fonts-inter fonts-dejavu-core
-	command -v chromium
+	# The headless shell needs a quarter less CPU time than the full browser, which also works.
+	if ! command -v chromium-headless-shell >/dev/null && ! command -v chromium >/dev/null; then
+		install Chromium chromium-headless-shell fonts-inter fonts-dejavu-core
+	fi
+	command -v chromium-headless-shell || command -v chromium
 	;;
 node-modules)
 	node_modules
