@@ -118,6 +118,10 @@ func (r *tofuEnv) boots() map[string]string {
 func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	r := newTofuEnv(t, settings{})
 	r.register(3)
+	// The first connected machine hosts the endpoint. Unless that is cp-0, the scale-down also moves it.
+	r.until("all machines are connected", func() bool {
+		return !slices.ContainsFunc(r.unassigned(), func(m *cloud.Machine) bool { return !m.Status.Connected })
+	})
 	r.createTenant("prod", 3, 0)
 	r.until("prod is active", r.settled("prod", 3))
 	formed := r.snapshot("prod")
@@ -140,7 +144,7 @@ func TestControlPlaneShrinksOneMemberAtATime(t *testing.T) {
 	}
 	w := r.snapshot("prod")
 	if cluster.Slot(w.Machines[0]) != "cp-0" || w.Machines[0].Spec.ManagementAddress != bootstrap {
-		t.Errorf("remaining machine = %s, want cp-0", cluster.Slot(w.Machines[0]))
+		t.Errorf("remaining machine = %s at %s, want cp-0 at %s", cluster.Slot(w.Machines[0]), w.Machines[0].Spec.ManagementAddress, bootstrap)
 	}
 	members := disruption.QueryEtcd(t.Context(), r.access, w.Machines).Members
 	if len(members) != 1 {
