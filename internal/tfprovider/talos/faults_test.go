@@ -218,6 +218,11 @@ func TestResumeAfterKill(t *testing.T) {
 			w.write(c.config(t))
 			// Save the secrets first: if the kill lost them, the machines would be unrecoverable.
 			w.run("apply", "-auto-approve", "-no-color", "-target=talos_machine_secrets.this")
+			stateFile := w.dir + "/terraform.tfstate"
+			saved, err := os.ReadFile(stateFile)
+			if err != nil {
+				t.Fatal(err)
+			}
 			cmd := w.command("apply", "-auto-approve", "-no-color", "-input=false")
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
@@ -227,6 +232,13 @@ func TestResumeAfterKill(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = cmd.Wait()
+			// The local backend rewrites its file in place, so a kill can truncate it. The server's
+			// HTTP backend would still have the previous version.
+			if state, _ := os.ReadFile(stateFile); !json.Valid(state) {
+				if err := os.WriteFile(stateFile, saved, 0o600); err != nil {
+					t.Fatal(err)
+				}
+			}
 			w.apply(c.config(t))
 			wantRunning(t, machines...)
 			w.wantNoChanges()
