@@ -95,22 +95,22 @@ func (f *fixture) token(user string) string {
 }
 
 func (f *fixture) getToken(user string) (identityv1.APIToken, error) {
-	return f.svc.Tokens().Read(f.ctx, f.store, resource.Ref{Parent: user, Name: "ci"})
+	return identity.TokenDefinition(f.svc).Read(f.ctx, f.store, resource.Ref{Parent: user, Name: "ci"})
 }
 
 func (f *fixture) demote(name string) error {
 	ref := resource.Ref{Name: name}
-	user, err := f.svc.Users().Read(f.ctx, f.store, ref)
+	user, err := identity.UserDefinition(f.svc).Read(f.ctx, f.store, ref)
 	if err != nil {
 		return err
 	}
 	user.Spec.Role = "view"
-	_, err = f.svc.Users().Update(f.ctx, f.store, resource.Request{Ref: ref}, &user)
+	_, err = identity.UserDefinition(f.svc).Update(f.ctx, f.store, resource.Request{Ref: ref}, &user)
 	return err
 }
 
 func (f *fixture) deleteUser(ctx context.Context, name string) error {
-	_, err := f.svc.Users().Delete(ctx, f.store, resource.Request{Ref: resource.Ref{Name: name}})
+	_, err := identity.UserDefinition(f.svc).Delete(ctx, f.store, resource.Request{Ref: resource.Ref{Name: name}})
 	return err
 }
 
@@ -299,7 +299,7 @@ func TestTokenExpiry(t *testing.T) {
 		t.Errorf("duplicate name: %v", err)
 	}
 	active := func() int {
-		u, err := f.svc.Users().Read(f.ctx, f.store, resource.Ref{Name: "ann"})
+		u, err := identity.UserDefinition(f.svc).Read(f.ctx, f.store, resource.Ref{Name: "ann"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -370,7 +370,7 @@ func TestExternalChangeInvalidatesCache(t *testing.T) {
 		if _, err := other.Verify(f.ctx, token); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := other.Users().Delete(f.ctx, f.store, resource.Request{Ref: resource.Ref{Name: "ann"}}); err != nil {
+		if _, err := identity.UserDefinition(other).Delete(f.ctx, f.store, resource.Request{Ref: resource.Ref{Name: "ann"}}); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()

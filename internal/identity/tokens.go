@@ -26,8 +26,8 @@ const (
 
 type tokenChange = resource.Change[identityv1.APITokenSpec, identityv1.APITokenStatus]
 
-// Tokens defines the APIToken kind. Create tokens with [Service.CreateToken].
-func (s *Service) Tokens() *resource.Definition[identityv1.APITokenSpec, identityv1.APITokenStatus] {
+// TokenDefinition defines the APIToken kind. Create tokens with [Service.CreateToken].
+func TokenDefinition(s *Service) *resource.Definition[identityv1.APITokenSpec, identityv1.APITokenStatus] {
 	return &resource.Definition[identityv1.APITokenSpec, identityv1.APITokenStatus]{
 		Info: &resource.Info{
 			Kind: "APIToken", Singular: "token", Plural: "tokens", ShortNames: []string{"apitoken", "apitokens"},
@@ -117,7 +117,7 @@ func (s *Service) countTokens(r store.Reader, u *identityv1.User) error {
 func (s *Service) CreateToken(ctx context.Context, req resource.Request, in identityv1.APIToken) (*identityv1.CreatedToken, error) {
 	id, hash := newID()
 	in.Spec.IDHash = hash
-	result, err := s.Tokens().Create(ctx, s.config.Store, req, &in)
+	result, err := TokenDefinition(s).Create(ctx, s.config.Store, req, &in)
 	if err != nil {
 		return nil, err
 	}
@@ -130,18 +130,18 @@ func (s *Service) CreateToken(ctx context.Context, req resource.Request, in iden
 
 // ListTokens returns a page of a user's API tokens.
 func (s *Service) ListTokens(ctx context.Context, user string, in rest.ListInput) (meta.List[identityv1.APIToken], error) {
-	return s.Tokens().List(ctx, s.config.Store, user, in)
+	return TokenDefinition(s).List(ctx, s.config.Store, user, in)
 }
 
 // GetToken returns an API token without its secret, or [store.ErrNotFound].
 func (s *Service) GetToken(ctx context.Context, ref resource.Ref) (identityv1.APIToken, error) {
-	return s.Tokens().Read(ctx, s.config.Store, ref)
+	return TokenDefinition(s).Read(ctx, s.config.Store, ref)
 }
 
 // RevokeToken deletes an API token, with immediate effect, and returns it. It returns
 // [store.ErrNotFound] if there is none.
 func (s *Service) RevokeToken(ctx context.Context, req resource.Request) (identityv1.APIToken, error) {
-	result, err := s.Tokens().Delete(ctx, s.config.Store, req)
+	result, err := TokenDefinition(s).Delete(ctx, s.config.Store, req)
 	if err != nil {
 		return identityv1.APIToken{}, err
 	}

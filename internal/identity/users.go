@@ -42,8 +42,8 @@ var userInfo = &resource.Info{
 	},
 }
 
-// Users defines the User kind. Changes affect existing credentials immediately.
-func (s *Service) Users() *resource.Definition[identityv1.UserSpec, identityv1.UserStatus] {
+// UserDefinition defines the User kind. Changes affect existing credentials immediately.
+func UserDefinition(s *Service) *resource.Definition[identityv1.UserSpec, identityv1.UserStatus] {
 	return &resource.Definition[identityv1.UserSpec, identityv1.UserStatus]{
 		Info:         userInfo,
 		Default:      s.defaultUser,
@@ -186,7 +186,7 @@ func requireAdmin(ctx context.Context, r store.Reader) error {
 
 // CreateUser creates a user. It returns [store.ErrExists] if the name is taken.
 func (s *Service) CreateUser(ctx context.Context, name string, role Role, password string) (*User, error) {
-	result, err := s.Users().Create(ctx, s.config.Store, resource.Request{}, &identityv1.User{
+	result, err := UserDefinition(s).Create(ctx, s.config.Store, resource.Request{}, &identityv1.User{
 		Metadata: meta.Metadata{Name: name},
 		Spec:     identityv1.UserSpec{Role: string(role), Password: password},
 	})
@@ -199,11 +199,11 @@ func (s *Service) CreateUser(ctx context.Context, name string, role Role, passwo
 // SetPassword changes a user's password and ends the user's sessions, except the caller's.
 func (s *Service) SetPassword(ctx context.Context, name, password string) error {
 	ref := resource.Ref{Name: name}
-	user, err := s.Users().Read(ctx, s.config.Store, ref)
+	user, err := UserDefinition(s).Read(ctx, s.config.Store, ref)
 	if err != nil {
 		return err
 	}
 	user.Spec.Password = password
-	_, err = s.Users().Update(ctx, s.config.Store, resource.Request{Ref: ref}, &user)
+	_, err = UserDefinition(s).Update(ctx, s.config.Store, resource.Request{Ref: ref}, &user)
 	return err
 }

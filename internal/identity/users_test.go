@@ -151,7 +151,7 @@ func TestInvalidUsers(t *testing.T) {
 		Labels                             map[string]string
 	}
 	create := func(in input) error {
-		_, err := f.svc.Users().Create(f.ctx, f.store, resource.Request{}, &identityv1.User{
+		_, err := identity.UserDefinition(f.svc).Create(f.ctx, f.store, resource.Request{}, &identityv1.User{
 			Metadata: meta.Metadata{Name: in.Name, Labels: in.Labels},
 			Spec:     identityv1.UserSpec{Role: in.Role, Password: in.Password, PasswordHash: in.PasswordHash},
 		})

@@ -38,7 +38,7 @@ func (s *Server) atlasResources() resource.Registry {
 		images.SnapshotDefinition(),
 		addresses.Pools(s.atlas.mesh),
 		addresses.Reserved(),
-		s.admitStreamNodes(vms.Definition(s.atlas.mesh)),
+		admitStreamNodes(s, vms.Definition(s.atlas.mesh)),
 		migrations.Definition(),
 	}
 }

@@ -31,8 +31,8 @@ func (s *Server) resources() resource.Registry {
 		cloudapi.Providers(),
 		applyapi.Applies(),
 		hubapi.Rollouts(s.hub.ledger, s.linter),
-		s.Identity.Users(),
-		s.Identity.Tokens(),
+		identity.UserDefinition(s.Identity),
+		identity.TokenDefinition(s.Identity),
 	}, s.atlasResources(), s.config.Hooks.Resources)
 }
 

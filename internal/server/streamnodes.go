@@ -37,7 +37,8 @@ func (s *Server) buildStreamNodes() error {
 }
 
 // admitStreamNodes extends the validation of new VMs by that of spec.streamNode.
-func (s *Server) admitStreamNodes(d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
+// As a method, it would slow down the build; see [resource.Definition].
+func admitStreamNodes(s *Server, d *resource.Definition[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) resource.Kind {
 	validate := d.Validate
 	d.Validate = func(c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) (field.ErrorList, error) {
 		if errs, err := validate(c); err != nil || len(errs) > 0 || c.Old != nil {

@@ -103,7 +103,7 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	rules := config.Rules
 	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
 	if config.ServeUsers {
-		kinds = append(kinds, users.Users())
+		kinds = append(kinds, identity.UserDefinition(users))
 	}
 	kinds.Register(restAPI, resource.Config{Store: config.Store, Authorize: identityapi.Authorize})
 	api.Register(restAPI, config.Config)

@@ -54,7 +54,7 @@ func newFixture(t testing.TB) *fixture {
 		Authenticate: a.Authenticate, Authorize: api.Authorize, Caller: api.Caller, Problem: api.Problem,
 	})
 	a.Register(f.rest)
-	resource.Registry{f.svc.Users(), f.svc.Tokens()}.Register(f.rest, resource.Config{Store: s, Authorize: api.Authorize})
+	resource.Registry{identity.UserDefinition(f.svc), identity.TokenDefinition(f.svc)}.Register(f.rest, resource.Config{Store: s, Authorize: api.Authorize})
 	return f
 }
 

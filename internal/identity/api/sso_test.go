@@ -137,7 +137,7 @@ func (f *ssoFixture) switchReplica() {
 	}))
 	a.Register(f.rest)
 	a.RegisterSSO(f.rest, provider)
-	resource.Registry{f.svc.Users(), f.svc.Tokens()}.Register(f.rest, resource.Config{Store: f.store, Authorize: api.Authorize})
+	resource.Registry{identity.UserDefinition(f.svc), identity.TokenDefinition(f.svc)}.Register(f.rest, resource.Config{Store: f.store, Authorize: api.Authorize})
 }
 
 func post(step string, body any, cookie string) call {

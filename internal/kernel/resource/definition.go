@@ -19,6 +19,9 @@ import (
 //
 // The hooks that take a [Change] run in the order listed, inside a transaction that may be
 // repeated or rolled back. They must have no effects outside it, and use [Compute] for slow work.
+//
+// Keep Definition out of the method signatures and fields of widely used types. Every package that
+// uses such a type compiles the kind's routes again, which takes about a second.
 type Definition[S, T any] struct {
 	*Info
 
