@@ -317,7 +317,7 @@ func (h *Hypervisor) revokeLaunch(id string) error {
 // Remove deletes the VM's runtime files and cgroup. It returns vm.ErrConflict if the VM is running.
 func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
 	defer h.lockVM(id)()
-	claim, err := launcher.OpenClaim(h.vmDir(id))
+	claim, err := h.awaitClaim(ctx, id)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
@@ -346,6 +346,17 @@ func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
 	}
 	// Remove the lock file last: a retry needs the slot that it records.
 	return claim.RemoveLock()
+}
+
+// awaitClaim retries because a late launcher holds the claim until it sees that its launch was revoked.
+func (h *Hypervisor) awaitClaim(ctx context.Context, id string) (*launcher.Claim, error) {
+	return backoff.Retry(ctx, func() (*launcher.Claim, error) {
+		claim, err := launcher.OpenClaim(h.vmDir(id))
+		if err != nil && !errors.Is(err, launcher.ErrClaimed) {
+			return nil, backoff.Permanent(err)
+		}
+		return claim, err
+	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
 }
 
 // removeCgroup retries because a cgroup stays busy briefly after its last process exits.

@@ -163,3 +163,25 @@ func TestCorruptLockFile(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Between fork and exec, any child of the daemon has a duplicate of the claim's descriptor.
+func TestReleaseWithDuplicateDescriptor(t *testing.T) {
+	dir := t.TempDir()
+	first, err := NewClaim(dir, 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	duplicate, err := unix.Dup(int(first.file.Fd()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unix.Close(duplicate)
+	if err := first.Release(); err != nil {
+		t.Fatal(err)
+	}
+	second, err := OpenClaim(dir)
+	if err != nil {
+		t.Fatalf("OpenClaim after Release: %v", err)
+	}
+	second.Release()
+}

@@ -29,6 +29,8 @@ const (
 var (
 	// ErrHeld means that the VM is running or being launched.
 	ErrHeld = errors.New("the virtual machine's lock is held")
+	// ErrClaimed is the brief kind of ErrHeld: a launcher or a daemon holds the claim.
+	ErrClaimed = fmt.Errorf("%w for a launch or cleanup", ErrHeld)
 	// ErrRevoked means that the launch was canceled before QEMU started.
 	ErrRevoked = errors.New("the launch was revoked")
 )
@@ -84,7 +86,7 @@ func claim(dir string, flags int) (*Claim, error) {
 	}
 	c := &Claim{file: f}
 	if err := c.lock(path); err != nil {
-		return nil, errors.Join(err, f.Close())
+		return nil, errors.Join(err, c.Release())
 	}
 	return c, nil
 }
@@ -123,7 +125,10 @@ func (c *Claim) write() error {
 }
 
 // Release releases the claim.
-func (c *Claim) Release() error { return c.file.Close() }
+func (c *Claim) Release() error {
+	// Closing alone would leave the lock with any child that has been forked but has not yet called exec.
+	return errors.Join(setLock(c.file, unix.F_UNLCK, claimByte), c.file.Close())
+}
 
 // RemoveLock deletes the lock file.
 func (c *Claim) RemoveLock() error { return os.Remove(c.file.Name()) }
@@ -184,7 +189,7 @@ func readHolder(f *os.File) (Holder, error) {
 func setLock(f *os.File, kind int16, at int64) error {
 	err := unix.FcntlFlock(f.Fd(), unix.F_OFD_SETLK, &unix.Flock_t{Type: kind, Whence: io.SeekStart, Start: at, Len: 1})
 	if errors.Is(err, unix.EAGAIN) || errors.Is(err, unix.EACCES) {
-		return ErrHeld
+		return ErrClaimed // The liveness lock is shared, so taking it never conflicts.
 	}
 	return err
 }
