@@ -2,7 +2,6 @@ package qemu
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -12,7 +11,6 @@ import (
 	"github.com/google/uuid"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/storage/qcow2"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -30,9 +28,7 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 	}
 	defer h.lockVM(m.ID)()
 	// An interrupted launch must not start later with the previous hardware.
-	if err := h.revokeLaunch(m.ID); errors.Is(err, launcher.ErrHeld) {
-		return vm.Hardware{}, fmt.Errorf("%w: virtual machine is already running", vm.ErrConflict)
-	} else if err != nil {
+	if err := h.retryClaim(ctx, func() error { return h.revokeLaunch(m.ID) }); err != nil {
 		return vm.Hardware{}, err
 	}
 	hw := m.Hardware

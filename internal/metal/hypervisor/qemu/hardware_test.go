@@ -6,10 +6,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 const testUUID = "6f1c1c1e-3a55-4c0e-9d0a-0123456789ab"
@@ -157,19 +159,22 @@ func TestFirstFirmware(t *testing.T) {
 }
 
 func TestPinHardwareWhileLaunching(t *testing.T) {
-	h := fakeHost(t, func(*Host) {})
-	writeZeros(t, filepath.Join(h.vmDir("a"), logName), 0)
-	claim, err := launcher.NewClaim(h.vmDir("a"), 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); !errors.Is(err, vm.ErrConflict) {
-		t.Errorf("PinHardware with the lock held = %v, want ErrConflict", err)
-	}
-	if err := errors.Join(claim.SetPlan(launcher.Plan{}), claim.Release()); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); err != nil || exists(filepath.Join(h.vmDir("a"), "launch.json")) {
-		t.Errorf("PinHardware did not revoke the pending launch: %v", err)
-	}
+	bubble.Test(t, func(t *testing.T) {
+		h := fakeHost(t, func(*Host) {})
+		writeZeros(t, filepath.Join(h.vmDir("a"), logName), 0)
+		claim, err := launcher.NewClaim(h.vmDir("a"), 1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); !errors.Is(err, vm.ErrConflict) {
+			t.Errorf("PinHardware with the lock held = %v, want ErrConflict", err)
+		}
+		if err := claim.SetPlan(launcher.Plan{}); err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(time.Second, func() { claim.Release() })
+		if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); err != nil || exists(filepath.Join(h.vmDir("a"), "launch.json")) {
+			t.Errorf("PinHardware did not revoke the pending launch: %v", err)
+		}
+	})
 }

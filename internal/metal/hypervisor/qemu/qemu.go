@@ -315,14 +315,15 @@ func (h *Hypervisor) revokeLaunch(id string) error {
 }
 
 // Remove deletes the VM's runtime files and cgroup. It returns vm.ErrConflict if the VM is running.
-func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
+func (h *Hypervisor) Remove(ctx context.Context, id string) error {
 	defer h.lockVM(id)()
-	claim, err := h.awaitClaim(ctx, id)
+	return h.retryClaim(ctx, func() error { return h.remove(ctx, id) })
+}
+
+func (h *Hypervisor) remove(ctx context.Context, id string) (err error) {
+	claim, err := launcher.OpenClaim(h.vmDir(id))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
-	}
-	if errors.Is(err, launcher.ErrHeld) {
-		return fmt.Errorf("%w: virtual machine is running", vm.ErrConflict)
 	}
 	if err != nil {
 		return err
@@ -348,15 +349,21 @@ func (h *Hypervisor) Remove(ctx context.Context, id string) (err error) {
 	return claim.RemoveLock()
 }
 
-// awaitClaim retries because a late launcher holds the claim until it sees that its launch was revoked.
-func (h *Hypervisor) awaitClaim(ctx context.Context, id string) (*launcher.Claim, error) {
-	return backoff.Retry(ctx, func() (*launcher.Claim, error) {
-		claim, err := launcher.OpenClaim(h.vmDir(id))
-		if err != nil && !errors.Is(err, launcher.ErrClaimed) {
-			return nil, backoff.Permanent(err)
+// retryClaim calls f, which claims a VM, again for up to CommandTimeout while the claim is taken: a
+// late launcher holds it until it sees that its launch was revoked. It returns vm.ErrConflict if the
+// VM is running or stays claimed.
+func (h *Hypervisor) retryClaim(ctx context.Context, f func() error) error {
+	_, err := backoff.Retry(ctx, func() (struct{}, error) {
+		err := f()
+		if !errors.Is(err, launcher.ErrClaimed) {
+			err = backoff.Permanent(err)
 		}
-		return claim, err
+		return struct{}{}, err
 	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
+	if errors.Is(err, launcher.ErrHeld) {
+		return fmt.Errorf("%w: virtual machine is running", vm.ErrConflict)
+	}
+	return err
 }
 
 // removeCgroup retries because a cgroup stays busy briefly after its last process exits.
@@ -383,7 +390,7 @@ func (h *Hypervisor) Launch(caller context.Context, m vm.Machine) error {
 	defer h.lockVM(m.ID)()
 	ctx, cancel := context.WithTimeout(caller, h.LaunchTimeout)
 	defer cancel()
-	if err := h.prepare(m); err != nil {
+	if err := h.retryClaim(ctx, func() error { return h.prepare(m) }); err != nil {
 		return err
 	}
 	name := make([]byte, 4)
@@ -466,9 +473,6 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		return err
 	}
 	claim, err := launcher.NewClaim(dir, m.Slot)
-	if errors.Is(err, launcher.ErrHeld) {
-		return fmt.Errorf("%w: virtual machine is already running", vm.ErrConflict)
-	}
 	if err != nil {
 		return err
 	}
