@@ -163,7 +163,7 @@ run_part() {
 			-tags integration -p 3 -timeout 30m
 		;;
 	random)
-		find_tests Test $(untagged | grep -v '^\./test/[^/]*$') || return 0
+		find_tests 'Test|Fuzz|Example' $(untagged | grep -v '^\./test/[^/]*$') || return 0
 		run_tests "${RACE:-1}" "$(format pkgname)" -shuffle=on -timeout 45m -run "$RUN"
 		;;
 	fuzz)
