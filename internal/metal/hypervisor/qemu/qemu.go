@@ -54,8 +54,8 @@ type Config struct {
 	Cgroups *cgroup.Root
 	Logger  *slog.Logger
 
-	// CommandTimeout bounds a QMP command (default 10s). LaunchTimeout bounds a launch, including
-	// the QMP handshake (default 1m).
+	// CommandTimeout bounds a QMP command or the wait for a claim (default 10s). LaunchTimeout bounds
+	// a launch, including the QMP handshake (default 1m).
 	CommandTimeout, LaunchTimeout time.Duration
 }
 
@@ -349,9 +349,9 @@ func (h *Hypervisor) remove(ctx context.Context, id string) (err error) {
 	return claim.RemoveLock()
 }
 
-// retryClaim calls f, which claims a VM, again for up to CommandTimeout while the claim is taken: a
-// late launcher holds it until it sees that its launch was revoked. It returns vm.ErrConflict if the
-// VM is running or stays claimed.
+// retryClaim retries f for up to CommandTimeout while it returns launcher.ErrClaimed, because a
+// revoked launcher holds the claim until it exits. It returns vm.ErrConflict if the VM is running or
+// stays claimed.
 func (h *Hypervisor) retryClaim(ctx context.Context, f func() error) error {
 	_, err := backoff.Retry(ctx, func() (struct{}, error) {
 		err := f()
@@ -361,7 +361,7 @@ func (h *Hypervisor) retryClaim(ctx context.Context, f func() error) error {
 		return struct{}{}, err
 	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
 	if errors.Is(err, launcher.ErrHeld) {
-		return fmt.Errorf("%w: virtual machine is running", vm.ErrConflict)
+		return fmt.Errorf("%w: virtual machine is running or being launched", vm.ErrConflict)
 	}
 	return err
 }

@@ -29,7 +29,7 @@ const (
 var (
 	// ErrHeld means that the VM is running or being launched.
 	ErrHeld = errors.New("the virtual machine's lock is held")
-	// ErrClaimed is the brief kind of ErrHeld: a launcher or a daemon holds the claim.
+	// ErrClaimed means that a launcher or daemon holds the claim, normally briefly. It wraps ErrHeld.
 	ErrClaimed = fmt.Errorf("%w for a launch or cleanup", ErrHeld)
 	// ErrRevoked means that the launch was canceled before QEMU started.
 	ErrRevoked = errors.New("the launch was revoked")
@@ -54,7 +54,7 @@ type Claim struct {
 }
 
 // NewClaim creates the lock file in dir if necessary and claims it. It returns ErrHeld if the VM is
-// running or already claimed.
+// running and ErrClaimed if it is already claimed.
 func NewClaim(dir string, slot int) (*Claim, error) {
 	for {
 		c, err := claim(dir, os.O_CREATE)
@@ -72,8 +72,8 @@ func NewClaim(dir string, slot int) (*Claim, error) {
 	}
 }
 
-// OpenClaim claims an existing lock file. It returns ErrHeld if the file is locked, os.ErrNotExist
-// if it is missing, and ErrRevoked if it was removed concurrently.
+// OpenClaim claims an existing lock file. Besides the errors of NewClaim, it returns os.ErrNotExist
+// if the file is missing, and ErrRevoked if it was removed concurrently.
 func OpenClaim(dir string) (*Claim, error) {
 	return claim(dir, 0)
 }
@@ -189,7 +189,7 @@ func readHolder(f *os.File) (Holder, error) {
 func setLock(f *os.File, kind int16, at int64) error {
 	err := unix.FcntlFlock(f.Fd(), unix.F_OFD_SETLK, &unix.Flock_t{Type: kind, Whence: io.SeekStart, Start: at, Len: 1})
 	if errors.Is(err, unix.EAGAIN) || errors.Is(err, unix.EACCES) {
-		return ErrClaimed // The liveness lock is shared, so taking it never conflicts.
+		return ErrClaimed // Only the claim lock can conflict; the liveness lock is shared.
 	}
 	return err
 }
