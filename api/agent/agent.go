@@ -82,6 +82,7 @@ type StreamReport struct {
 	StreamID             string                  `json:"stream_id"`
 	State                hubv1.State             `json:"state"`
 	Generation           int64                   `json:"generation"`
+	Target               hubv1.StreamTarget      `json:"target,omitzero" doc:"What the node accepted as the generation. A hub restored from a backup may reuse generations."`
 	ConfigVersion        string                  `json:"config_version,omitempty"`
 	ConfigDigest         string                  `json:"config_digest,omitempty" doc:"Digest of the content in use. A hub restored from a backup may reuse config version names."`
 	CompletedActions     []string                `json:"completed_actions,omitempty"`

@@ -80,10 +80,18 @@ type Desired struct {
 	ActionID      string `json:"action_id,omitempty" doc:"The restart that this generation requests, if any."`
 }
 
+// StreamTarget is the desired state that a node has accepted.
+type StreamTarget struct {
+	State         State  `json:"state" doc:"One of running, stopped or absent."`
+	ConfigVersion string `json:"config_version,omitempty" doc:"The config version to run."`
+	ConfigDigest  string `json:"config_digest,omitempty" doc:"Digest of the config version's content."`
+}
+
 // Observed is the state of a stream as last reported by its node.
 type Observed struct {
 	State                State             `json:"state" doc:"One of running, completed, stopped, absent, starting, stopping or failed."`
 	Generation           int64             `json:"generation" doc:"The latest generation that the node has accepted."`
+	Target               StreamTarget      `json:"target,omitzero" doc:"What the node accepted as that generation, if reported."`
 	ConfigVersion        string            `json:"config_version,omitempty" doc:"The config version in use."`
 	ConfigDigest         string            `json:"config_digest,omitempty" doc:"Digest of the content in use, if reported."`
 	CompletedActions     []string          `json:"completed_actions,omitempty" doc:"Recently completed restarts, oldest first."`
@@ -106,7 +114,7 @@ func (o *Observed) Same(p *Observed) bool {
 	if !slices.Equal(o.CompletedActions, p.CompletedActions) || !slices.Equal(o.InterruptedActions, p.InterruptedActions) {
 		return false
 	}
-	if o.HealthyConfigVersion != p.HealthyConfigVersion || !slices.Equal(o.Conditions, p.Conditions) {
+	if o.Target != p.Target || o.HealthyConfigVersion != p.HealthyConfigVersion || !slices.Equal(o.Conditions, p.Conditions) {
 		return false
 	}
 	if o.Failure == nil || p.Failure == nil {

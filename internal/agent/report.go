@@ -75,8 +75,10 @@ func (c *Core) queueAttempts(s *stream) {
 
 // report returns the stream's observed state.
 func (s *stream) report() agentv1.StreamReport {
+	target := &s.saved.Target
 	out := agentv1.StreamReport{
-		StreamID: s.id, State: observed(&s.rec, s.run, s.failures), Generation: s.saved.Target.Generation,
+		StreamID: s.id, State: observed(&s.rec, s.run, s.failures), Generation: target.Generation,
+		Target:               hubv1.StreamTarget{State: target.State, ConfigVersion: target.ConfigVersion, ConfigDigest: target.Digest},
 		CompletedActions:     s.saved.actions(ActionCompleted),
 		InterruptedActions:   s.saved.actions(ActionInterrupted),
 		HealthyConfigVersion: s.rec.HealthyVersion,

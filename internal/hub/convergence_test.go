@@ -118,3 +118,28 @@ func TestSatisfies(t *testing.T) {
 		}
 	}
 }
+
+// Whatever a node reports about its own target, the hub must not attribute it to the intent.
+func TestOtherTargetBlocks(t *testing.T) {
+	targets := []hubv1.StreamTarget{
+		{State: hubv1.StateStopped, ConfigVersion: "cfg-2"},
+		{State: hubv1.StateRunning, ConfigVersion: "cfg-7"},
+		{State: hubv1.StateRunning, ConfigVersion: "cfg-2", ConfigDigest: "sha256:other"},
+	}
+	failures := []*hubv1.Failure{
+		nil,
+		{Class: hubv1.ClassTransient, Code: "config_unavailable"},
+		{Class: hubv1.ClassConfigRejected, Code: "invalid_config"},
+	}
+	for _, target := range targets {
+		for _, failure := range failures {
+			i, o := newIntent(""), observed(hubv1.StateRunning, 4, "cfg-2")
+			o.Target, o.Failure = target, failure
+			i.Observe(noon, o, ReportInfo{})
+			got := Converge(o, i, hubv1.PresenceOnline, noon, Convergence{})
+			if got.State != hubv1.ConvergenceBlocked || got.Reason != hubv1.CodeGenerationConflict {
+				t.Errorf("target %+v, failure %+v: got %+v, want blocked by a conflict", target, failure, got)
+			}
+		}
+	}
+}

@@ -32,7 +32,7 @@ func (i *Intent) unhealthy(o *hubv1.Observed) bool {
 // matches is like Satisfies, but ignores failures. Config versions of absent streams are not
 // compared.
 func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
-	if d == nil || o == nil || o.Generation != d.Generation {
+	if d == nil || o == nil || o.Generation != d.Generation || hasOtherTarget(d, o) {
 		return false
 	}
 	if o.State != d.State && (o.State != hubv1.StateCompleted || d.State != hubv1.StateRunning) {
@@ -42,6 +42,13 @@ func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
 		return false
 	}
 	return d.ActionID == "" || actionDone || slices.Contains(o.CompletedActions, d.ActionID)
+}
+
+// hasOtherTarget reports whether o names a target other than d. Within one generation, that happens
+// only after a restore from a backup.
+func hasOtherTarget(d *hubv1.Desired, o *hubv1.Observed) bool {
+	desired := hubv1.StreamTarget{State: d.State, ConfigVersion: d.ConfigVersion, ConfigDigest: d.ConfigDigest}
+	return o.Target != (hubv1.StreamTarget{}) && o.Target != desired
 }
 
 // sameConfig also compares digests, because a hub restored from a backup reuses version names.
@@ -175,6 +182,10 @@ func (i *Intent) failureCleared(previous, o *hubv1.Observed) bool {
 // blocks the intent, or nil. An observed failure may predate an active attempt, so it counts only
 // after the attempt has ended.
 func (i *Intent) blockingFailure(o *hubv1.Observed) *hubv1.Failure {
+	if hasOtherTarget(&i.Desired, o) {
+		return &hubv1.Failure{Class: hubv1.ClassIncompatible, Code: hubv1.CodeGenerationConflict, Message: fmt.Sprintf(
+			"node has already accepted generation %d with a different spec; set the desired state again", o.Generation)}
+	}
 	// After a conflict, o describes the node's own target and not this intent.
 	if a := i.Attempt; a != nil && failureCode(a.Result) == hubv1.CodeGenerationConflict {
 		return a.Result

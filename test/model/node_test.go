@@ -352,7 +352,12 @@ func (n *node) handleCommands(in agentv1.Commands) {
 
 // handleError mirrors the real agent's handling of error codes.
 func (n *node) handleError(c *call, out *result) {
-	if c.version != "" {
+	switch {
+	case c.version == "":
+	case out.code() == hubv1.CodeNotFound || out.code() == hubv1.CodeForbidden:
+		missing := &hubv1.Failure{Class: hubv1.ClassPermanent, Code: "config_missing", Message: "not available to this node"}
+		n.core.Fetched(ctx, c.version, c.digest, nil, missing)
+	default:
 		n.fetched(c, nil)
 	}
 	switch out.code() {

@@ -254,6 +254,45 @@ func TestRestoreFromBackup(t *testing.T) {
 	}
 }
 
+// A restored hub reuses a generation for the version that the node still runs, while the node waits
+// for a version that was lost. The outcome must not depend on what the node reports first.
+func TestReusedGeneration(t *testing.T) {
+	for _, fetchFirst := range []bool{true, false} {
+		t.Run(fmt.Sprintf("fetchFirst=%v", fetchFirst), func(t *testing.T) {
+			sim := newScenario(t, 1)
+			n := sim.nodes[0]
+			sim.operator.accept(sim.operator.put(n.name, "orders", hubv1.StateRunning, "cfg-1"))
+			sim.converge()
+			sim.hub.snapshot()
+			part := sim.oracle.snapshot()
+			sim.operator.accept(sim.operator.put(n.name, "orders", hubv1.StateRunning, sim.operator.publish(healthy)))
+			n.exchange()
+
+			sim.hub.restore()
+			sim.oracle.restore(part)
+			sim.operator.readAll()
+			sim.operator.accept(sim.operator.put(n.name, "orders", hubv1.StateRunning, "cfg-1"))
+			if fetchFirst {
+				n.settle()
+			}
+			n.exchange() // renews the session
+			n.exchange()
+			if s := sim.stream(n.name, "orders"); s.Convergence == hubv1.ConvergenceInSync {
+				t.Errorf("stream is in_sync although the node has another target: %s", sim.describe(s))
+			}
+			sim.converge()
+			s := sim.stream(n.name, "orders")
+			if s.Convergence != hubv1.ConvergenceBlocked || s.ConvergenceReason != hubv1.CodeGenerationConflict {
+				t.Fatalf("stream should be blocked with generation_conflict: %s", sim.describe(s))
+			}
+
+			sim.operator.accept(sim.operator.put(n.name, "orders", hubv1.StateRunning, "cfg-1"))
+			sim.converge()
+			sim.wantInSync(n.name, "orders", 3)
+		})
+	}
+}
+
 // A restored hub reuses config version names. Running the old content must not count as in sync.
 func TestReusedConfigVersionName(t *testing.T) {
 	for _, behavior := range []string{healthy, rejected, slow} {

@@ -15,7 +15,7 @@ import (
 type reportInput struct{ Body agentv1.Report }
 type reportOutput struct{ Body agentv1.ReportResponse }
 
-// maxReportBody fits about 10,000 streams.
+// maxReportBody allows about 800 bytes for each of maxStreams.
 const maxReportBody = 4 << 20
 
 func (s *service) registerReports() {

@@ -197,14 +197,18 @@ func TestReportValidation(t *testing.T) {
 	a := fx.online("node-a")
 	long := strings.Repeat("x", 1000)
 	for field, change := range map[string]func(*agentv1.Report){
-		"boot_id":                         func(r *agentv1.Report) { r.BootID = long },
-		"boot_seq":                        func(r *agentv1.Report) { r.BootSeq = -1 },
-		"report_seq":                      func(r *agentv1.Report) { r.ReportSeq = 0 },
-		"streams[0].stream_id":            func(r *agentv1.Report) { r.Streams[0].StreamID = "__secret" },
-		"streams[1].stream_id":            func(r *agentv1.Report) { r.Streams[1].StreamID = "a" },
-		"streams[0].state":                func(r *agentv1.Report) { r.Streams[0].State = "sleeping" },
-		"streams[0].generation":           func(r *agentv1.Report) { r.Streams[0].Generation = -4 },
-		"streams[1].generation":           func(r *agentv1.Report) { r.Streams[1].Generation = math.MaxInt64 },
+		"boot_id":                 func(r *agentv1.Report) { r.BootID = long },
+		"boot_seq":                func(r *agentv1.Report) { r.BootSeq = -1 },
+		"report_seq":              func(r *agentv1.Report) { r.ReportSeq = 0 },
+		"streams[0].stream_id":    func(r *agentv1.Report) { r.Streams[0].StreamID = "__secret" },
+		"streams[1].stream_id":    func(r *agentv1.Report) { r.Streams[1].StreamID = "a" },
+		"streams[0].state":        func(r *agentv1.Report) { r.Streams[0].State = "sleeping" },
+		"streams[0].generation":   func(r *agentv1.Report) { r.Streams[0].Generation = -4 },
+		"streams[1].generation":   func(r *agentv1.Report) { r.Streams[1].Generation = math.MaxInt64 },
+		"streams[0].target.state": func(r *agentv1.Report) { r.Streams[0].Target.State = hubv1.StateFailed },
+		"streams[0].target.config_digest": func(r *agentv1.Report) {
+			r.Streams[0].Target = hubv1.StreamTarget{State: hubv1.StateRunning, ConfigDigest: long}
+		},
 		"streams[0].config_version":       func(r *agentv1.Report) { r.Streams[0].ConfigVersion = long },
 		"streams[0].completed_actions":    func(r *agentv1.Report) { r.Streams[0].CompletedActions = make([]string, 1000) },
 		"streams[0].interrupted_actions[": func(r *agentv1.Report) { r.Streams[0].InterruptedActions = []string{"a b"} },

@@ -150,7 +150,16 @@ func (f *fieldErrors) stream(i int, s *agentv1.StreamReport) {
 	if s.Generation < 0 || s.Generation > maxNumber {
 		f.add(field("generation"), "must be 0 to %d", int64(maxNumber))
 	}
-	for _, id := range [][2]string{{"config_version", s.ConfigVersion}, {"config_digest", s.ConfigDigest}, {"healthy_config_version", s.HealthyConfigVersion}} {
+	if s.Target != (hubv1.StreamTarget{}) && !s.Target.State.ValidDesired() {
+		f.add(field("target.state"), "must be running, stopped or absent")
+	}
+	for _, id := range [][2]string{
+		{"config_version", s.ConfigVersion},
+		{"config_digest", s.ConfigDigest},
+		{"target.config_version", s.Target.ConfigVersion},
+		{"target.config_digest", s.Target.ConfigDigest},
+		{"healthy_config_version", s.HealthyConfigVersion},
+	} {
 		if len(id[1]) > maxLabelText || !printable(id[1]) {
 			f.add(field(id[0]), "must be at most %d printable ASCII characters", maxLabelText)
 		}
