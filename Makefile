@@ -80,7 +80,7 @@ lint:
 lint-scripts:
 	@shellcheck=$$(tools/need.sh shellcheck) && actionlint=$$(tools/need.sh actionlint) && \
 		echo '==> Linting shell scripts and workflows' && \
-		"$$shellcheck" $$(git grep -lE '^#! ?/.*[/ ](ba)?sh$$' -- ':!*.md' ':!*.go') && \
+		"$$shellcheck" $$(git grep --untracked -lE '^#! ?/.*[/ ](ba)?sh$$' -- ':!*.md' ':!*.go') && \
 		"$$actionlint" -shellcheck "$$shellcheck"
 
 vuln:

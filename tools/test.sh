@@ -42,7 +42,7 @@ check_tiers() {
 	for file in $(grep_tests -lxE '//go:build integration && soak|//soak:part.*'); do
 		grep -qx '//go:build integration && soak' "$file" || die "$file has a soak part, but not the soak build tag"
 		if grep -q '^func Test' "$file" && [ "$(grep -cxE '//soak:part [a-z0-9-]+' "$file")" != 1 ]; then
-			die "$file needs one line \"//soak:part NAME\"; see CONTRIBUTING.md"
+			die "$file needs one line \"//soak:part NAME\", where NAME has only a-z, 0-9 and -; see CONTRIBUTING.md"
 		fi
 	done
 }
