@@ -38,6 +38,10 @@ NR == FNR {
 	unfinished[field("Package") " " field("Test")]++
 }
 
+/"Output":"signal: / && field("Test") == "" {
+	fail(field("Package") " was killed by a signal")
+}
+
 /"Action":"(pass|fail|skip)"/ {
 	unfinished[field("Package") " " field("Test")]--
 	action = field("Action")
@@ -51,6 +55,8 @@ NR == FNR {
 		explained[package] = 0
 	} else if (name ~ /\//) {
 		if (depth(name) >= depth(ENVIRON["RUN"])) subtests++
+		if (action == "fail") failed[package ":" name] = 1
+		if (action == "skip" && failed[package ":" name]) fail(package ":" name " failed, and was then skipped")
 		# The time of a test excludes its parallel subtests.
 		testSeconds[package ":" name] += elapsed
 	} else {
