@@ -206,6 +206,7 @@ func (c *Core) Stale(bootSeq, reportSeq int64) (newerBoot bool) {
 // StreamStatus is the local status of a stream.
 type StreamStatus struct {
 	agentv1.StreamReport
+	// Target replaces the summary in StreamReport.Target.
 	Target   Target       `json:"target"`
 	Engine   hubv1.Engine `json:"engine,omitempty"`
 	Attempt  *Attempt     `json:"attempt,omitempty"`

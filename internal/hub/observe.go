@@ -45,8 +45,11 @@ func matches(d *hubv1.Desired, o *hubv1.Observed, actionDone bool) bool {
 }
 
 // hasOtherTarget reports whether o names a target other than d. Within one generation, that happens
-// only after a restore from a backup.
+// if the hub has reused the number, typically after a restore from a backup.
 func hasOtherTarget(d *hubv1.Desired, o *hubv1.Observed) bool {
+	if d.State == hubv1.StateAbsent && o.Target.State == hubv1.StateAbsent {
+		return false
+	}
 	desired := hubv1.StreamTarget{State: d.State, ConfigVersion: d.ConfigVersion, ConfigDigest: d.ConfigDigest}
 	return o.Target != (hubv1.StreamTarget{}) && o.Target != desired
 }
@@ -116,6 +119,12 @@ func (i *Intent) observeAhead(now time.Time, o *hubv1.Observed) bool {
 
 // CodeNodeAhead is the failure code for a node that has a newer generation than the hub.
 const CodeNodeAhead = "node_ahead"
+
+// NeedsNewGeneration reports whether a failure code means that the node has already used the intent's
+// generation, so that declaring the same state again resolves it.
+func NeedsNewGeneration(code string) bool {
+	return code == CodeNodeAhead || code == hubv1.CodeGenerationConflict
+}
 
 // observeCurrent handles a node that has accepted the generation but is not in the desired state.
 func (i *Intent) observeCurrent(now time.Time, previous, o *hubv1.Observed, report ReportInfo) bool {
@@ -209,6 +218,9 @@ func (i *Intent) observeBehind(now time.Time, report ReportInfo) bool {
 		i.Retry.Count = 0
 		i.reopen(now)
 	case i.State == hubv1.IntentBlocked && i.Failure != nil && i.Failure.Code == CodeNodeAhead:
+		i.reopen(now)
+	case i.State == hubv1.IntentBlocked && failureCode(i.Failure) == hubv1.CodeGenerationConflict && report.Full:
+		// The node lost the conflicting target along with its state.
 		i.reopen(now)
 	case i.State != hubv1.IntentConverging:
 		return false

@@ -115,6 +115,8 @@ func TestIntentTransitions(t *testing.T) {
 		{name: "starting again after convergence is left to the agent", steps: []step{sent, reports(reached), reports(starting)}, state: hubv1.IntentConverged, attempt: hubv1.AttemptSucceeded},
 		{name: "a conflict outweighs the failure of the node's own target", steps: []step{sent, conflicts, reports(rejected)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "generation_conflict"},
 		{name: "a conflict outlasts a passing match", steps: []step{sent, conflicts, reports(reached), reports(starting)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "generation_conflict"},
+		{name: "a conflict outlasts an older observation", steps: []step{sent, conflicts, reports(older)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptFailed, failure: "generation_conflict"},
+		{name: "state loss after a conflict requeues", steps: []step{sent, conflicts, reportsFully(gone)}, state: hubv1.IntentAccepted, attempt: hubv1.AttemptFailed, due: true},
 		{name: "a node that is ahead blocks", steps: []step{reportsFully(ahead)}, state: hubv1.IntentBlocked, failure: CodeNodeAhead},
 		{name: "node ahead of a converged intent blocks", steps: []step{sent, reports(reached), reportsFully(ahead)}, state: hubv1.IntentBlocked, attempt: hubv1.AttemptSucceeded, failure: CodeNodeAhead},
 		{name: "node no longer ahead requeues", steps: []step{reportsFully(ahead), reportsFully(gone)}, state: hubv1.IntentAccepted, due: true},

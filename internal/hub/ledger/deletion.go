@@ -100,8 +100,8 @@ func (s *stream) removalPending() bool {
 	if s.Spec.Desired == nil || s.Spec.Desired.State != hubv1.StateAbsent {
 		return false
 	}
-	nodeAhead := s.Status.IntentState == hubv1.IntentBlocked && s.Status.Convergence.Reason == hub.CodeNodeAhead
-	return s.Status.IntentState != hubv1.IntentCanceled && !nodeAhead
+	generationUsed := s.Status.IntentState == hubv1.IntentBlocked && hub.NeedsNewGeneration(s.Status.Convergence.Reason)
+	return s.Status.IntentState != hubv1.IntentCanceled && !generationUsed
 }
 
 // removeNode deletes a node and its streams. Its operations remain until they expire.

@@ -305,3 +305,33 @@ func TestStandingEnrollmentExpiresOnlyAfterItsUse(t *testing.T) {
 		}
 	}
 }
+
+// A restored hub declares the removal under a generation that the node has used for another target.
+func TestDeletionWithReusedGeneration(t *testing.T) {
+	for _, state := range []hubv1.State{hubv1.StateAbsent, hubv1.StateRunning} {
+		t.Run(string(state), func(t *testing.T) {
+			fx := newFixture(t)
+			a := fx.online("node-a")
+			fx.declare("node-a", "orders", hubv1.StateRunning)
+			a.work()
+			fx.delete("node-a", false)
+
+			r := a.report(true)
+			s := &r.Streams[0]
+			s.State, s.Generation = state, 2
+			s.Target = hubv1.StreamTarget{State: state, ConfigVersion: "cfg-9"}
+			if _, err := a.send(r); err != nil {
+				t.Fatal(err)
+			}
+			if state == hubv1.StateRunning {
+				if fx.finish("node-a") {
+					t.Fatal("the node was removed while its stream ran")
+				}
+				a.work()
+			}
+			if !fx.finish("node-a") {
+				t.Errorf("the node remains, and its stream is %v", fx.convergence("node-a", "orders"))
+			}
+		})
+	}
+}

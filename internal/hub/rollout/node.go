@@ -50,7 +50,7 @@ func (n *Node) unchangedSince() time.Time {
 func (n *Node) interrupted() bool {
 	c := n.Stream.Status.Convergence
 	return c.State == hubv1.ConvergenceBlocked &&
-		(c.Reason == hubv1.ReasonCanceled || c.Reason == hub.CodeNodeAhead || c.Reason == hub.CodeActionInterrupted)
+		(c.Reason == hubv1.ReasonCanceled || hub.NeedsNewGeneration(c.Reason) || c.Reason == hub.CodeActionInterrupted)
 }
 
 // failure returns the problem of the desired generation, or nil. A stream that is degraded only
