@@ -68,7 +68,8 @@ func (k *kube) nodes(ctx context.Context) (text string, ready int, err error) {
 	return ui.FormatTable(header, rows), ready, nil
 }
 
-// talosVersions returns the address, version and platform of each machine in a talosconfig.
+// talosVersions returns the address, version and platform of each machine in a talosconfig. It uses
+// talosctl's own client library, to show that the file works outside Freehold.
 func talosVersions(ctx context.Context, path string) ([][]string, error) {
 	cfg, err := talosconfig.Open(path)
 	if err != nil {

@@ -21,6 +21,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types/basetypes"
 
 	"freehold.dev/freehold/internal/cloud/talos"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 // defaultTimeout limits each machine operation unless the timeouts attribute overrides it.
@@ -221,7 +222,7 @@ func (r *applyResource) apply(ctx context.Context, plan *applyModel, timeout tim
 	r.failed.set(m, false)
 	result, err := m.apply(ctx, timeout, config, plan.ApplyMode.ValueString())
 	r.failed.set(m, err != nil)
-	redactor := func() *talos.Redactor { return talos.NewRedactor(config, string(m.creds.key)) }
+	redactor := func() *talos.Redactor { return talos.NewRedactor(config, string(m.creds.Key)) }
 	if err != nil {
 		summary, detail := explain(m, applying, err, redactor().Redact)
 		diags.AddError(summary, detail)
@@ -280,11 +281,11 @@ func (r *applyResource) Delete(ctx context.Context, req resource.DeleteRequest, 
 	err := m.reset(ctx, timeout, onDestroy.Graceful.ValueBool(), onDestroy.Reboot.ValueBool())
 	switch {
 	case err == nil:
-	case errors.Is(err, errForeign):
+	case errors.Is(err, machineapi.ErrForeign):
 		resp.Diagnostics.AddWarning(m.node+" belongs to another cluster now",
-			fmt.Sprintf("The machine at %s was not reset, because its certificate is not signed by this cluster's CA. It was removed from the state.", m.address))
+			fmt.Sprintf("The machine at %s was not reset, because its certificate is not signed by this cluster's CA. It was removed from the state.", m.target.Endpoint()))
 	default:
-		redact := talos.NewRedactor([]byte(state.MachineConfiguration.ValueString()), string(m.creds.key)).Redact
+		redact := talos.NewRedactor([]byte(state.MachineConfiguration.ValueString()), string(m.creds.Key)).Redact
 		summary, detail := explain(m, resetting, err, redact)
 		detail += "\n\nIf the machine is permanently gone, remove it with `tofu state rm`."
 		resp.Diagnostics.AddError(summary, detail)

@@ -55,7 +55,7 @@ func (d *clientConfigurationData) Read(ctx context.Context, req datasource.ReadR
 	}
 	endpoints, _ := stringList(m.Endpoints)
 	nodes, _ := stringList(m.Nodes)
-	text, err := talos.WriteTalosconfig(m.ClusterName.ValueString(), endpoints, nodes, creds.ca, creds.cert, creds.key)
+	text, err := talos.WriteTalosconfig(m.ClusterName.ValueString(), endpoints, nodes, creds.CA, creds.Certificate, creds.Key)
 	if err != nil {
 		resp.Diagnostics.AddError("Failed to encode talosconfig", sentence(err))
 		return

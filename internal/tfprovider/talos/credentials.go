@@ -9,6 +9,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	resource "github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/types"
+
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 const (
@@ -48,18 +50,13 @@ func clientConfigurationDataArgument() datasource.SingleNestedAttribute {
 	}
 }
 
-// credentials holds PEM-encoded values.
-type credentials struct {
-	ca, cert, key []byte
-}
-
 // readCredentials decodes client_configuration. Its diagnostics never include the values.
-func readCredentials(object types.Object, diags *diag.Diagnostics) (c credentials, ok bool) {
+func readCredentials(object types.Object, diags *diag.Diagnostics) (c machineapi.Credentials, ok bool) {
 	at := path.Root("client_configuration")
 	if object.IsNull() || object.IsUnknown() {
 		diags.AddAttributeError(at, "Missing client configuration",
 			"Set client_configuration to talos_machine_secrets.<name>.client_configuration.")
-		return credentials{}, false
+		return machineapi.Credentials{}, false
 	}
 	decode := func(name string) []byte {
 		text, _ := object.Attributes()[name].(types.String)
@@ -69,7 +66,7 @@ func readCredentials(object types.Object, diags *diag.Diagnostics) (c credential
 		}
 		return pem
 	}
-	c = credentials{ca: decode("ca_certificate"), cert: decode("client_certificate"), key: decode("client_key")}
+	c = machineapi.Credentials{CA: decode("ca_certificate"), Certificate: decode("client_certificate"), Key: decode("client_key")}
 	return c, !diags.HasError()
 }
 

@@ -2,7 +2,6 @@ package talos
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
@@ -12,8 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
 const maxMessageBytes = 2000
@@ -37,11 +35,15 @@ var (
 func explain(m *machine, op operation, err error, redact func(string) string) (summary, detail string) {
 	activity := op.activity
 	name := m.node
-	if m.forwards {
-		name += " (reached through " + m.address + ")"
+	if m.target.Indirect() {
+		name += " (reached through " + m.target.Endpoint() + ")"
 	}
 	message := func(e error) string {
-		text := redact(strings.TrimSpace(status.Convert(e).Message()))
+		text := e.Error()
+		if callErr, ok := errors.AsType[*machineapi.Error](e); ok {
+			text = callErr.Message // The diagnostic already names the machine and the operation.
+		}
+		text = redact(strings.TrimSpace(text))
 		if len(text) > maxMessageBytes {
 			text = strings.ToValidUTF8(text[:maxMessageBytes], "") + "…"
 		}
@@ -51,50 +53,44 @@ func explain(m *machine, op operation, err error, redact func(string) string) (s
 	var stopped *interruptedError
 	switch {
 	case errors.As(err, &stopped):
-		return "Interrupted at " + name, fmt.Sprintf("The run was stopped while %s. Completed changes are kept; run again to continue.\n\nLast error: %s",
-			activity, message(stopped.last))
+		return "Interrupted at " + name,
+			fmt.Sprintf("The run was stopped while %s. Completed changes are kept; run again to continue.\n\nLast error: %s",
+				activity, message(stopped.last))
 	case isWrongMachine(err):
-		return name + " is not the expected machine", fmt.Sprintf("While %s: %s. It was not modified.\n\nCheck the address and hardware_ids.", activity, message(err))
-	case errors.Is(err, errForeign):
+		return name + " is not the expected machine",
+			fmt.Sprintf("While %s: %s. It was not modified.\n\nCheck the address and hardware_ids.", activity, message(err))
+	case errors.Is(err, machineapi.ErrForeign):
 		return name + " belongs to another cluster", fmt.Sprintf("The machine at %s is already configured, and its certificate is not signed by this "+
 			"cluster's CA. It was not modified.\n\nCheck the address. To use the machine in this cluster, reset it first "+
 			"(talosctl reset --system-labels-to-wipe STATE --system-labels-to-wipe EPHEMERAL --reboot, with the other cluster's talosconfig), "+
-			"or boot it from Talos installation media into maintenance mode.", m.address)
+			"or boot it from Talos installation media into maintenance mode.", m.target.Endpoint())
 	case errors.Is(err, errUnconfigured):
 		return name + " has no configuration", fmt.Sprintf("The machine at %s is in maintenance mode because its configuration could not be applied. "+
-			"See the accompanying error.", m.address)
+			"See the accompanying error.", m.target.Endpoint())
 	case errors.As(err, &timedOut) && errors.Is(timedOut.last, errMaintenance):
 		return name + " has no configuration", fmt.Sprintf("The machine at %s was still in maintenance mode after %s while %s.\n\n"+
-			"Apply its configuration first (talos_machine_configuration_apply), and make this resource depend on it.", m.address, timedOut.after, activity)
-	case errors.As(err, &timedOut) && isResponse(timedOut.last):
+			"Apply its configuration first (talos_machine_configuration_apply), and make this resource depend on it.", m.target.Endpoint(), timedOut.after, activity)
+	case errors.As(err, &timedOut) && errors.Is(timedOut.last, machineapi.ErrRefused):
 		return name + " was not ready in time", fmt.Sprintf("Tried %d times in %s while %s. Last response: %s\n\n"+
 			"Check its console or `talosctl dmesg`, or increase timeouts.", timedOut.attempts, timedOut.after, activity, message(timedOut.last))
 	case errors.As(err, &timedOut):
 		return name + " cannot be reached", fmt.Sprintf("Tried %s %d times in %s while %s. Last error: %s\n\nCheck that %s. To wait longer, increase timeouts.",
-			m.address, timedOut.attempts, timedOut.after, activity, message(timedOut.last), connectionHint(timedOut.last))
-	case status.Code(err) == codes.PermissionDenied, status.Code(err) == codes.Unauthenticated:
+			m.target.Endpoint(), timedOut.attempts, timedOut.after, activity, message(timedOut.last), connectionHint(timedOut.last))
+	case errors.Is(err, machineapi.ErrUnauthorized):
 		return name + " denied access", fmt.Sprintf("While %s, the machine returned: %s\n\nThe client certificate must be valid and have the role os:admin.",
 			activity, message(err))
 	}
 	return name + " " + op.failure, fmt.Sprintf("While %s, the machine returned: %s\n\n%s", activity, message(err), op.remedy)
 }
 
-// isResponse reports whether err came from the machine rather than from a failure to reach it.
-func isResponse(err error) bool {
-	s, ok := status.FromError(err)
-	return ok && s.Code() != codes.Unavailable && s.Code() != codes.DeadlineExceeded && s.Code() != codes.Canceled
-}
-
+// connectionHint completes the sentence "Check that ..." for a failure to connect.
 func connectionHint(err error) string {
 	var dns *net.DNSError
-	text := err.Error()
 	switch {
 	case errors.As(err, &dns):
 		return "the hostname is correct and resolves on this host"
-	case errors.As(err, new(x509.HostnameError)), strings.Contains(text, "certificate is valid for"), strings.Contains(text, "doesn't contain any IP SANs"):
-		return "the machine's certificate includes this address: add it to machine.certSANs in the configuration"
-	case errors.As(err, new(x509.CertificateInvalidError)), strings.Contains(text, "has expired or is not yet valid"):
-		return "the clocks of the machine and this host agree"
+	case errors.Is(err, machineapi.ErrUnauthorized):
+		return "the certificates of the machine and of client_configuration are valid"
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return "the address is correct and Talos has booted"
 	case errors.Is(err, syscall.EHOSTUNREACH), errors.Is(err, syscall.ENETUNREACH):
@@ -114,5 +110,5 @@ func sentence(err error) string {
 
 // redactKey returns a redactor for operations that have no machine configuration.
 func redactKey(m *machine) func(string) string {
-	return strings.NewReplacer(string(m.creds.key), "[secret]").Replace
+	return strings.NewReplacer(string(m.creds.Key), "[secret]").Replace
 }

@@ -27,11 +27,11 @@ func TestUnreachableMachineDoesNotBlockOthers(t *testing.T) {
 			}
 			c := cluster{Slots: []slot{controlPlane(machines[0]), worker(0, machines[1]), worker(1, machines[2])}}
 			// A loaded host may need a longer timeout for the reachable machines.
-			for classifier := 2 * time.Second; applies(machines[0])[0] == 0 || applies(machines[1])[0] == 0; classifier *= 2 {
-				if classifier > time.Minute {
+			for timeout := 2 * time.Second; applies(machines[0])[0] == 0 || applies(machines[1])[0] == 0; timeout *= 2 {
+				if timeout > time.Minute {
 					t.Fatal("an unreachable machine blocked the others")
 				}
-				c.Create = classifier.String()
+				c.Create = timeout.String()
 				out, code := w.tryApply(c.config(t))
 				for _, want := range []string{machines[2].Address().String() + " cannot be reached", ":50000", "Check that", "timeouts"} {
 					if code == 0 || !strings.Contains(out, want) {

@@ -20,8 +20,6 @@ const (
 	confirmations = 3
 )
 
-var errForeign = errors.New("the machine belongs to another cluster")
-
 var errMaintenance = errors.New("the machine is in maintenance mode: it has no configuration yet")
 
 // errUnconfigured means that applying the machine's configuration failed, so waiting is pointless.
@@ -33,18 +31,20 @@ func isWrongMachine(err error) bool { return errors.As(err, new(*machineapi.Wron
 // to fail fast without depending on the configuration of every machine.
 type failedMachines struct{ machines sync.Map }
 
-func (u *failedMachines) key(m *machine) [2]string { return [2]string{m.address, string(m.creds.ca)} }
-
-func (u *failedMachines) set(m *machine, failed bool) {
-	if failed {
-		u.machines.Store(u.key(m), true)
-		return
-	}
-	u.machines.Delete(u.key(m))
+func (f *failedMachines) key(m *machine) [2]string {
+	return [2]string{m.target.Endpoint(), string(m.creds.CA)}
 }
 
-func (u *failedMachines) has(m *machine) bool {
-	_, ok := u.machines.Load(u.key(m))
+func (f *failedMachines) set(m *machine, failed bool) {
+	if failed {
+		f.machines.Store(f.key(m), true)
+		return
+	}
+	f.machines.Delete(f.key(m))
+}
+
+func (f *failedMachines) has(m *machine) bool {
+	_, ok := f.machines.Load(f.key(m))
 	return ok
 }
 
@@ -54,15 +54,15 @@ type timeoutError struct {
 	last     error
 }
 
-func (g *timeoutError) Error() string {
-	return "timed out after " + g.after.String() + ": " + g.last.Error()
+func (e *timeoutError) Error() string {
+	return "timed out after " + e.after.String() + ": " + e.last.Error()
 }
-func (g *timeoutError) Unwrap() error { return g.last }
+func (e *timeoutError) Unwrap() error { return e.last }
 
 type interruptedError struct{ last error }
 
-func (i *interruptedError) Error() string { return "interrupted" }
-func (i *interruptedError) Unwrap() error { return i.last }
+func (e *interruptedError) Error() string { return "interrupted" }
+func (e *interruptedError) Unwrap() error { return e.last }
 
 // retry calls attempt until it succeeds or returns a [backoff.Permanent] error. It returns a
 // *timeoutError after timeout, and an *interruptedError if ctx is done first.
@@ -70,7 +70,8 @@ func retry(ctx context.Context, timeout time.Duration, attempt func(context.Cont
 	bounded, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var last error
-	attempts, permanent := 0, false
+	var attempts int
+	var permanent bool
 	delays := &backoff.ExponentialBackOff{InitialInterval: initialDelay, MaxInterval: maxDelay, Multiplier: 1.6, RandomizationFactor: 0.1}
 	_, err := backoff.Retry(bounded, func() (struct{}, error) {
 		attempts++
@@ -98,29 +99,41 @@ type errorClassifier struct {
 }
 
 // classify marks err as permanent if retrying cannot help, or if the machine keeps returning it.
-func (r *errorClassifier) classify(err error) error {
+func (c *errorClassifier) classify(err error) error {
 	if err == nil {
 		return nil
 	}
-	code := status.Code(err)
-	switch {
-	case errors.Is(err, errForeign), errors.Is(err, errUnconfigured), isWrongMachine(err):
-	case code == codes.InvalidArgument:
+	if status.Code(err) == codes.InvalidArgument {
 		return backoff.Permanent(err)
-	case code == codes.Unknown, code == codes.Internal, code == codes.PermissionDenied, code == codes.Unauthenticated, code == codes.Unimplemented:
-		if _, isStatus := status.FromError(err); !isStatus {
-			r.count = 0
-			return err
-		}
-	default:
-		r.count = 0
+	}
+	if !permanentIfRepeated(err) {
+		c.count = 0
 		return err
 	}
-	if r.last != err.Error() {
-		r.last, r.count = err.Error(), 0
+	if c.last != err.Error() {
+		c.last = err.Error()
+		c.count = 0
 	}
-	if r.count++; r.count >= confirmations {
+	c.count++
+	if c.count >= confirmations {
 		return backoff.Permanent(err)
 	}
 	return err
+}
+
+// permanentIfRepeated reports whether err is usually permanent, but can also occur briefly while a
+// machine changes modes.
+func permanentIfRepeated(err error) bool {
+	if errors.Is(err, machineapi.ErrForeign) || errors.Is(err, errUnconfigured) || isWrongMachine(err) {
+		return true
+	}
+	s, isStatus := status.FromError(err)
+	if !isStatus {
+		return false
+	}
+	switch s.Code() {
+	case codes.Unknown, codes.Internal, codes.PermissionDenied, codes.Unauthenticated, codes.Unimplemented:
+		return true
+	}
+	return false
 }

@@ -2,7 +2,6 @@ package machineapi
 
 import (
 	"context"
-	"net"
 	"reflect"
 	"time"
 
@@ -18,6 +17,52 @@ import (
 
 // UpgradeTimeout limits an upgrade request, which includes pulling the installer image.
 const UpgradeTimeout = 5 * time.Minute
+
+// ApplyMode says when a configuration takes effect.
+type ApplyMode = machinepb.ApplyConfigurationRequest_Mode
+
+const (
+	// ApplyAuto reboots the machine only if the change requires it.
+	ApplyAuto = machinepb.ApplyConfigurationRequest_AUTO
+	// ApplyReboot always reboots the machine.
+	ApplyReboot = machinepb.ApplyConfigurationRequest_REBOOT
+	// ApplyNoReboot fails if the change requires a reboot.
+	ApplyNoReboot = machinepb.ApplyConfigurationRequest_NO_REBOOT
+	// ApplyStaged defers the change until the next reboot.
+	ApplyStaged = machinepb.ApplyConfigurationRequest_STAGED
+)
+
+// ApplyResult is a machine's response to a configuration that it accepts.
+type ApplyResult struct {
+	// Reboots is true if applying the configuration reboots the machine.
+	Reboots bool
+	// Warnings come from validation, and may quote secrets in the configuration.
+	Warnings []string
+}
+
+// Apply sends a configuration in the given mode, and returns once the machine has accepted it. Only
+// ctx limits the call. [Client.Configure] and [Client.Install] choose the mode and timeout themselves.
+func (c *Client) Apply(ctx context.Context, text []byte, mode ApplyMode) (ApplyResult, error) {
+	return c.apply(ctx, &machinepb.ApplyConfigurationRequest{Data: text, Mode: mode})
+}
+
+// ApplyDryRun returns what Apply would return. It changes nothing.
+func (c *Client) ApplyDryRun(ctx context.Context, text []byte, mode ApplyMode) (ApplyResult, error) {
+	return c.apply(ctx, &machinepb.ApplyConfigurationRequest{Data: text, Mode: mode, DryRun: true})
+}
+
+func (c *Client) apply(ctx context.Context, req *machinepb.ApplyConfigurationRequest) (ApplyResult, error) {
+	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, req))
+	if err != nil {
+		return ApplyResult{}, c.classify(ctx, "configure", err)
+	}
+	var result ApplyResult
+	for _, m := range resp.GetMessages() {
+		result.Reboots = result.Reboots || m.GetMode() == ApplyReboot
+		result.Warnings = append(result.Warnings, m.GetWarnings()...)
+	}
+	return result, nil
+}
 
 // ConfigureResult describes the effect of an accepted configuration.
 type ConfigureResult struct {
@@ -46,25 +91,20 @@ func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out C
 	if err != nil {
 		return out, c.classify(ctx, "configure", err)
 	}
-	now, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.ActiveID)
+	current, err := safe.StateGetByID[*configres.MachineConfig](ctx, c.cosi, configres.ActiveID)
 	if err != nil {
 		return out, c.classify(ctx, "configure", err)
 	}
-	out.Cluster = clusterDiffers(now.Provider(), next)
-	req := &machinepb.ApplyConfigurationRequest{Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO, DryRun: dryRun}
-	if host, _, _ := net.SplitHostPort(c.address); talos.MovesMachine(now.Provider(), next, host) {
+	out.Cluster = clusterDiffers(current.Provider(), next)
+	req := &machinepb.ApplyConfigurationRequest{Data: text, Mode: ApplyAuto, DryRun: dryRun}
+	if talos.MovesMachine(current.Provider(), next, hostOf(c.address)) {
 		// Talos would change the address live, but etcd, the API server and the CNI would go on
 		// advertising the one with which they started.
-		req.Mode = machinepb.ApplyConfigurationRequest_REBOOT
+		req.Mode = ApplyReboot
 	}
-	resp, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, req))
-	if err != nil {
-		return out, c.classify(ctx, "configure", err)
-	}
-	for _, m := range resp.GetMessages() {
-		out.Reboots = out.Reboots || m.GetMode() == machinepb.ApplyConfigurationRequest_REBOOT
-	}
-	return out, nil
+	result, err := c.apply(ctx, req)
+	out.Reboots = result.Reboots
+	return out, err
 }
 
 // Install sends a configuration to a machine in maintenance mode. It returns once the machine has
@@ -72,10 +112,8 @@ func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out C
 func (c *Client) Install(ctx context.Context, text []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
 	defer cancel()
-	_, err := client.FilterMessages(c.machine.ApplyConfiguration(ctx, &machinepb.ApplyConfigurationRequest{
-		Data: text, Mode: machinepb.ApplyConfigurationRequest_AUTO,
-	}))
-	return c.classify(ctx, "configure", err)
+	_, err := c.Apply(ctx, text, ApplyAuto)
+	return err
 }
 
 func clusterDiffers(a, b config.Provider) bool {

@@ -63,7 +63,7 @@ func TCP() Dialer { return new(net.Dialer).DialContext }
 // authenticated, so do not send secrets or treat responses as proof of identity. Calls to a
 // configured machine fail with ErrUnauthorized.
 func (d Dialer) DialMaintenance(address string) (*Client, error) {
-	return dial(address, false, &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS12}, d)
+	return dial(address, false, maintenanceTLS(), d)
 }
 
 // DialSecured returns a mutual TLS client for a configured machine.
@@ -89,6 +89,11 @@ func (d Dialer) Once() Dialer {
 	}
 }
 
+// maintenanceTLS accepts any certificate, because an unconfigured machine signs its own.
+func maintenanceTLS() *tls.Config {
+	return &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS12}
+}
+
 func (c Credentials) tls() (*tls.Config, error) {
 	pair, err := tls.X509KeyPair(c.Certificate, c.Key)
 	if err != nil {
@@ -96,7 +101,7 @@ func (c Credentials) tls() (*tls.Config, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(c.CA) {
-		return nil, fmt.Errorf("the Talos CA contains no certificate")
+		return nil, errors.New("the Talos CA contains no certificate")
 	}
 	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12, Time: c.Now}, nil
 }
@@ -106,7 +111,13 @@ func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client,
 	if err != nil {
 		return nil, fmt.Errorf("machine address %q: %w", address, err)
 	}
-	c := &Client{address: a.String(), secured: secured, last: &lastError{}}
+	return newClient(a.String(), secured, t, connect)
+}
+
+// newClient returns a client for an address of the form "host:port".
+func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Client, error) {
+	c := &Client{address: address, secured: secured, last: &lastError{}}
+	var err error
 	c.conn, err = grpc.NewClient("passthrough:///"+c.address,
 		grpc.WithTransportCredentials(recordingCredentials(t, c.last)),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -134,6 +145,9 @@ func dial(address string, secured bool, t *tls.Config, connect Dialer) (*Client,
 
 // Address returns the canonical "host:port".
 func (c *Client) Address() string { return c.address }
+
+// Secured reports whether the client is for a configured machine, not one in maintenance mode.
+func (c *Client) Secured() bool { return c.secured }
 
 // Close cancels all calls and closes the connection. It is idempotent.
 func (c *Client) Close() {

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"google.golang.org/grpc/codes"
@@ -42,6 +43,12 @@ func (e *Error) Error() string {
 
 // Unwrap returns the reason and the underlying error.
 func (e *Error) Unwrap() []error { return []error{e.Reason, e.Err} }
+
+// IsNotControlPlane reports whether [Client.Bootstrap] failed because the machine is a worker. Talos
+// uses the same status code for temporary conditions, so only its message tells them apart.
+func IsNotControlPlane(err error) bool {
+	return client.StatusCode(err) == codes.FailedPrecondition && strings.Contains(statusMessage(err), "control plane")
+}
 
 // classify wraps err in an [*Error]. If ctx was canceled, it returns the cancellation cause
 // instead.

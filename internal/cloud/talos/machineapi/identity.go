@@ -14,7 +14,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// WrongMachineError means that another machine than the expected one has an address. It matches
+// WrongMachineError means that an unexpected machine responded at an address. It matches
 // [ErrUnreachable], because the expected machine was not reached.
 type WrongMachineError struct{ Want, Got cloudv1.Identity }
 
@@ -30,16 +30,15 @@ func (e *WrongMachineError) Unwrap() error { return ErrUnreachable }
 func (c *Client) Verify(ctx context.Context, want cloudv1.Identity) error {
 	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
 	defer cancel()
-	return c.classify(ctx, "verify identity", Verify(ctx, c.cosi, want))
+	return c.classify(ctx, "verify identity", c.verify(ctx, want))
 }
 
-// Verify is like [Client.Verify] for the resource API of any Talos client.
-func Verify(ctx context.Context, resources state.CoreState, want cloudv1.Identity) error {
+func (c *Client) verify(ctx context.Context, want cloudv1.Identity) error {
 	if want.IsZero() {
 		return nil
 	}
 	var h cloudv1.Hardware
-	if err := readIdentity(ctx, resources, &h); err != nil {
+	if err := c.readIdentity(ctx, &h); err != nil {
 		return err
 	}
 	if got := h.Identity(); !want.Matches(got) {
@@ -49,17 +48,17 @@ func Verify(ctx context.Context, resources state.CoreState, want cloudv1.Identit
 }
 
 func (c *Client) readSystem(ctx context.Context, o *Observation) error {
-	return readIdentity(ctx, c.cosi, &o.Hardware)
+	return c.readIdentity(ctx, &o.Hardware)
 }
 
-func readIdentity(ctx context.Context, resources state.CoreState, h *cloudv1.Hardware) error {
-	system, err := safe.StateGetByID[*hardware.SystemInformation](ctx, resources, hardware.SystemInformationID)
+func (c *Client) readIdentity(ctx context.Context, h *cloudv1.Hardware) error {
+	system, err := safe.StateGetByID[*hardware.SystemInformation](ctx, c.cosi, hardware.SystemInformationID)
 	if err == nil {
 		h.UUID = strings.ToLower(system.TypedSpec().UUID)
 	} else if !state.IsNotFoundError(err) { // Some boards have no SMBIOS.
 		return err
 	}
-	links, err := safe.StateListAll[*network.LinkStatus](ctx, resources)
+	links, err := safe.StateListAll[*network.LinkStatus](ctx, c.cosi)
 	if err != nil {
 		return err
 	}
