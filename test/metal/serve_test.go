@@ -79,7 +79,7 @@ func TestHostHowTo(t *testing.T) {
 	}
 	for _, name := range []string{
 		"QEMU", "KVM", "UEFI", "qemu-img", "cgroups", "VM processes", "namespaces", "tap devices", "veth pairs", "nftables", "rate limits",
-		"WireGuard", "uplink .*eth0", "IPv6", "forwarding", "memory", "disk", "CPUs", "credentials +host-1, valid until ",
+		"WireGuard", "uplink .*eth0", "IPv6", "forwarding", "memory", "disk", "CPUs", "base directory", "credentials +host-1, valid until ",
 	} {
 		if !regexp.MustCompile(`(?m)^(ok|warn) +` + name).MatchString(output) {
 			t.Errorf("metald check does not report %s:\n%s", name, output)

@@ -57,6 +57,7 @@ func runChecks(ctx context.Context, cfg Config) (all []checkResult) {
 		all = append(all, checkResult{f.Name, checkStatus(f.Verdict), f.Detail})
 	}
 	all = append(all, checkCapacity(ctx, cfg)...)
+	all = append(all, checkBaseDir(cfg))
 	return append(all, checkCredentials(cfg))
 }
 
@@ -133,6 +134,14 @@ func checkCapacity(ctx context.Context, cfg Config) []checkResult {
 		{"disk", rate(total.StorageMiB), fmt.Sprintf("%d MiB for VMs and images in %s (%d MiB reserved for the host)", total.StorageMiB, cfg.BaseDir, cfg.StorageReserveMiB)},
 		{"CPUs", statusOK, fmt.Sprintf("%d", total.CPUMillicores/1000)},
 	}
+}
+
+func checkBaseDir(cfg Config) checkResult {
+	const name = "base directory"
+	if err := checkFormat(cfg.BaseDir); err != nil {
+		return checkResult{name, statusFail, err.Error()}
+	}
+	return checkResult{name, statusOK, cfg.BaseDir}
 }
 
 func checkCredentials(cfg Config) checkResult {

@@ -102,15 +102,6 @@ func (cfg *Config) ensureBaseDir() error {
 	if err := os.MkdirAll(cfg.BaseDir, 0o711); err != nil {
 		return fmt.Errorf("%s: %w", setting, err)
 	}
-	// Earlier versions created these with the inherited umask.
-	for _, name := range []string{"images", "snapshots", "vms"} {
-		dir := filepath.Join(cfg.BaseDir, name)
-		if info, err := os.Stat(dir); err == nil && info.Mode()&0o011 != 0o011 {
-			if err := os.Chmod(dir, info.Mode()|0o011); err != nil {
-				return fmt.Errorf("%s: %w", setting, err)
-			}
-		}
-	}
 	for dir := cfg.BaseDir; ; dir = filepath.Dir(dir) {
 		info, err := os.Stat(dir)
 		if err != nil {

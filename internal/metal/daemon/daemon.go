@@ -94,6 +94,9 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if err := requireRoot(); err != nil {
 		return err
 	}
+	if err := checkFormat(cfg.BaseDir); err != nil {
+		return err
+	}
 	d := &daemon{cfg: cfg}
 	if d.logger, err = cfg.logger(); err != nil {
 		return err
@@ -159,15 +162,22 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 // openStore opens the database. Startup deletes the VMs and snapshots that it has no record of, so
 // the database must be intact, and must exist if there are any.
 func openStore(ctx context.Context, baseDir string, logger *slog.Logger) (store.Store, error) {
-	vms, _ := os.ReadDir(filepath.Join(baseDir, "vms"))
-	snapshots, _ := os.ReadDir(filepath.Join(baseDir, "snapshots"))
+	if err := ensureFormat(baseDir); err != nil {
+		return nil, err
+	}
 	return sqlite.Open(ctx, databasePath(baseDir), sqlite.Options{
-		Kinds: kinds(), Logger: logger, Verify: true, MustExist: slices.ContainsFunc(slices.Concat(vms, snapshots), isDataDir),
+		Kinds: kinds(), Logger: logger, Verify: true, MustExist: hasVMsOrSnapshots(baseDir),
 		Remedy: "restore the base directory from a backup; or, to give up its VMs, stop them and move the directory away",
 	})
 }
 
-func isDataDir(e os.DirEntry) bool { return e.IsDir() && e.Name() != "lost+found" }
+func hasVMsOrSnapshots(baseDir string) bool {
+	vms, _ := os.ReadDir(filepath.Join(baseDir, "vms"))
+	snapshots, _ := os.ReadDir(filepath.Join(baseDir, "snapshots"))
+	return slices.ContainsFunc(slices.Concat(vms, snapshots), func(e os.DirEntry) bool {
+		return e.IsDir() && e.Name() != "lost+found"
+	})
+}
 
 func requireRoot() error {
 	if os.Geteuid() != 0 {

@@ -31,6 +31,9 @@ func (cfg *Config) PrepareDev() error {
 	if err := requireRoot(); err != nil {
 		return err
 	}
+	if err := checkFormat(cfg.BaseDir); err != nil {
+		return err
+	}
 	if err := cfg.ensureBaseDir(); err != nil {
 		return err
 	}

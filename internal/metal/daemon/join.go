@@ -46,6 +46,9 @@ func Join(ctx context.Context, cfg JoinConfig) (*membership.Membership, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := checkFormat(cfg.BaseDir); err != nil {
+		return nil, err
+	}
 	if err := cfg.ensureBaseDir(); err != nil {
 		return nil, err
 	}

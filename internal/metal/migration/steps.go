@@ -1,9 +1,7 @@
 package migration
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -109,15 +107,13 @@ func (a *attempt) lock(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var e vm.Export
-	decoder := json.NewDecoder(bytes.NewReader(source.VM))
-	decoder.DisallowUnknownFields()
-	if err := decoder.Decode(&e); err != nil {
-		return conflictf("cannot read the source's virtual machine; upgrade metald on this host: %v", err)
+	e, err := vm.ParseExport(source.VM)
+	if err != nil {
+		return err
 	}
 	live := a.record.Status.Live && e.Process != nil
 	if live && e.Hardware == nil {
-		return conflictf("the virtual machine was started by a metald without live migration; restart it, or use mode cold")
+		return conflictf("the source described a running virtual machine without its hardware")
 	}
 	if !live {
 		e.Process = nil

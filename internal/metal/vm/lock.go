@@ -1,7 +1,9 @@
 package vm
 
 import (
+	"bytes"
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -151,8 +153,13 @@ func SetPoweredOff(tx store.Tx, id string) error {
 	return Records.Update(tx, r)
 }
 
+// exportVersion is the version of [Export]. Increment it with any change that another version of
+// metald could misread.
+const exportVersion = 2
+
 // Export is the part of a VM's record that moves to another host.
 type Export struct {
+	Version       int       `json:"version"`
 	UID           string    `json:"uid"`
 	InstalledKeys int64     `json:"installed_keys"`
 	Spec          Desired   `json:"spec"`
@@ -163,13 +170,37 @@ type Export struct {
 
 // ExportOf returns the part of r that moves to another host.
 func ExportOf(r *Record) Export {
-	e := Export{UID: r.UID, InstalledKeys: r.Status.Checkpoint.InstalledKeys, Spec: r.Spec, Hardware: r.Status.Checkpoint.Hardware}
-	e.Spec.Slot, e.Spec.Lock = 0, nil
-	if c := r.Status.Checkpoint.Process; c != nil && r.Status.Checkpoint.StopDeadline == nil &&
-		PowerState(r) != metalv1.StateStopped && r.Status.RestartGeneration >= r.Spec.RestartGeneration {
-		e.Process = &Process{*c, r.Status.RestartGeneration, r.Status.Checkpoint.BootAddresses}
+	cp := r.Status.Checkpoint
+	e := Export{Version: exportVersion, UID: r.UID, InstalledKeys: cp.InstalledKeys, Spec: r.Spec, Hardware: cp.Hardware}
+	// The slot and the lock have no meaning on another host.
+	e.Spec.Slot = 0
+	e.Spec.Lock = nil
+	stopping := cp.StopDeadline != nil || PowerState(r) == metalv1.StateStopped
+	restarting := r.Status.RestartGeneration < r.Spec.RestartGeneration
+	if cp.Process != nil && !stopping && !restarting {
+		e.Process = &Process{Compute: *cp.Process, RestartGeneration: r.Status.RestartGeneration, BootAddresses: cp.BootAddresses}
 	}
 	return e
+}
+
+// ParseExport decodes the Export that another host sent. It returns ErrConflict if the export is
+// malformed, has another version or has unknown fields.
+func ParseExport(data []byte) (Export, error) {
+	header := struct{ Version int }{Version: 1} // version 1 has no version field
+	if err := json.Unmarshal(data, &header); err != nil {
+		return Export{}, conflictf("cannot read the source's virtual machine: %v", err)
+	}
+	if header.Version != exportVersion {
+		return Export{}, conflictf("the source uses migration format %d, but this host supports only format %d; run the same version of metald on both hosts",
+			header.Version, exportVersion)
+	}
+	var e Export
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&e); err != nil {
+		return Export{}, conflictf("cannot read the source's virtual machine; upgrade metald on this host: %v", err)
+	}
+	return e, nil
 }
 
 // ValidateResize validates the fields of a resize that are set.

@@ -70,7 +70,6 @@ func NewManager(cfg ManagerConfig) *Manager {
 // Create stores a new VM. Repeating the request refreshes the stored image URLs and returns the
 // current record. A different request for the same ID returns ErrConflict.
 func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*Record, error) {
-	rawKeys := spec.SSHKeys
 	spec = Canonical(spec, id)
 	errs := append(ValidateID(id, field.NewPath("id")), validateSpec(spec)...)
 	if a := spec.Image.Architecture; a != m.cfg.Architecture && len(errs) == 0 {
@@ -88,7 +87,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VMSpec) (*
 		case errors.Is(err, store.ErrNotFound):
 			r, err = create(tx, id, "", spec)
 		case err == nil:
-			err = repeatCreate(tx, r, spec, rawKeys)
+			err = repeatCreate(tx, r, spec)
 		}
 		return err
 	})
@@ -117,15 +116,13 @@ func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 }
 
 // repeatCreate handles a create request for an existing VM.
-func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec, rawKeys []string) error {
-	untrimmed := spec // as earlier versions fingerprinted it
-	untrimmed.SSHKeys = cloneNonNil(rawKeys)
+func repeatCreate(tx store.Tx, r *Record, spec metalv1.VMSpec) error {
 	switch {
 	case r.Deleting():
 		return conflictf("the virtual machine is being deleted; create it again after the deletion finishes")
 	case r.Spec.Lock != nil:
 		return checkUnlocked(r)
-	case r.Spec.Fingerprint != Fingerprint(spec) && r.Spec.Fingerprint != Fingerprint(untrimmed):
+	case r.Spec.Fingerprint != Fingerprint(spec):
 		return conflictf("a virtual machine with this ID already exists with a different spec; update it through its subresources or delete it first")
 	}
 	r.Spec.Image = spec.Image

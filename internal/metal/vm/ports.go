@@ -165,8 +165,7 @@ type Guest interface {
 	Remove(ctx context.Context, id string) error
 }
 
-// GuestData is the configuration exposed to a guest. Version is the generation it came from. Its
-// digest is stored, so the fields must keep their names and order.
+// GuestData is the configuration exposed to a guest. Version is the generation it came from.
 type GuestData struct {
 	ID       string
 	UID      int
@@ -177,9 +176,9 @@ type GuestData struct {
 	Metadata map[string]string
 	Network  network.GuestConfig
 	// RecordUID distinguishes the VM from an earlier one with its ID, whose disk it may have.
-	RecordUID         string   `json:",omitzero"`
-	SSHKeysGeneration int64    `json:",omitzero"`
-	FormerSSHKeys     []string `json:",omitzero"`
+	RecordUID         string
+	SSHKeysGeneration int64
+	FormerSSHKeys     []string
 }
 
 // Console keeps the serial ports drained.

@@ -81,7 +81,7 @@ type Checkpoint struct {
 	// Process is the allocation of the last observed process, until its exit is recorded.
 	Process *metalv1.Compute `json:"process,omitempty"`
 	// Hardware is stored before each launch, so it describes the current process if there is one.
-	// It is nil until the first launch by a version of metald that pins hardware.
+	// It is nil until the first launch.
 	Hardware *Hardware `json:"hardware,omitempty"`
 	// LaunchedRestart is the restart generation of the last launch, even if that process never
 	// responded.

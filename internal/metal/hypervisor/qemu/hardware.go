@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -41,15 +40,11 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 	return host.repin(hw)
 }
 
-// firstFirmware chooses the firmware of a VM without pinned hardware. A VM that an older metald has
-// launched keeps the firmware that its files show.
+// firstFirmware chooses the firmware for a VM's first launch. If want is empty, it detects the
+// firmware from the disk.
 func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine, want metalv1.Firmware) (vm.Firmware, error) {
-	dir := h.vmDir(m.ID)
-	varsBytes := fileSize(filepath.Join(dir, varsName))
 	switch {
-	case varsBytes > 0:
-		want = metalv1.FirmwareUEFI
-	case m.Boot != metalv1.BootDisk || exists(filepath.Join(dir, logName)):
+	case m.Boot != metalv1.BootDisk:
 		want = metalv1.FirmwareBIOS
 	case want == "":
 		user := qcow2.User{UID: h.UIDBase + m.Slot, GID: h.UIDBase}
@@ -61,12 +56,10 @@ func (h *Hypervisor) firstFirmware(ctx context.Context, host Host, m vm.Machine,
 			return vm.Firmware{}, err
 		}
 	}
-	for _, files := range host.UEFI {
-		if f := files.firmware(); f.Type == want && f.CodeBytes > 0 && f.VarsBytes > 0 && (varsBytes == 0 || f.VarsBytes == varsBytes) {
-			return f, nil
-		}
+	if installed := host.InstalledUEFI(); installed != nil && want == metalv1.FirmwareUEFI {
+		return installed.firmware(), nil
 	}
-	return vm.Firmware{Type: want, VarsBytes: varsBytes}, nil // BIOS, or UEFI that is not installed
+	return vm.Firmware{Type: want}, nil // BIOS, or UEFI that is not installed
 }
 
 // CheckHardware returns a *vm.RejectedError that wraps vm.ErrUnsupportedHardware if this host

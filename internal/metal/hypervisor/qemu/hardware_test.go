@@ -125,19 +125,13 @@ func TestFirstFirmware(t *testing.T) {
 	seen := map[string]bool{}
 	for name, c := range map[string]struct {
 		declared metalv1.Firmware
-		// files are left by an older metald.
-		files  map[string]int64
-		noUEFI bool
-		want   vm.Firmware
-		err    string
+		noUEFI   bool
+		want     vm.Firmware
+		err      string
 	}{
-		"BIOS":              {declared: metalv1.FirmwareBIOS, want: bios},
-		"UEFI":              {declared: metalv1.FirmwareUEFI, want: largeUEFI},
-		"UEFI is missing":   {declared: metalv1.FirmwareUEFI, noUEFI: true, err: "install OVMF"},
-		"booted with BIOS":  {files: map[string]int64{logName: 0}, want: bios},
-		"booted with UEFI":  {files: map[string]int64{logName: 0, varsName: 1024}, want: smallUEFI},
-		"UEFI was removed":  {files: map[string]int64{logName: 0, varsName: 1024}, noUEFI: true, err: "UEFI firmware with 1 KiB"},
-		"UEFI was replaced": {files: map[string]int64{logName: 0, varsName: 3072}, err: "UEFI firmware with 3 KiB"},
+		"BIOS":            {declared: metalv1.FirmwareBIOS, want: bios},
+		"UEFI":            {declared: metalv1.FirmwareUEFI, want: largeUEFI},
+		"UEFI is missing": {declared: metalv1.FirmwareUEFI, noUEFI: true, err: "install OVMF"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := fakeHost(t, func(h *Host) {
@@ -145,9 +139,6 @@ func TestFirstFirmware(t *testing.T) {
 					h.UEFI = h.UEFI[:1]
 				}
 			})
-			for name, size := range c.files {
-				writeZeros(t, filepath.Join(h.vmDir("a"), name), size)
-			}
 			hw, err := h.PinHardware(t.Context(), vm.Machine{ID: "a", Boot: metalv1.BootDisk}, c.declared)
 			wantUnsupported(t, err, c.err)
 			if hw.Firmware != c.want || err == nil && seen[hw.UUID] {
@@ -173,7 +164,10 @@ func TestPinHardwareWhileLaunching(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.AfterFunc(time.Second, func() { claim.Release() })
-		if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); err != nil || exists(filepath.Join(h.vmDir("a"), "launch.json")) {
+		if _, err := h.PinHardware(t.Context(), vm.Machine{ID: "a"}, ""); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := os.Stat(filepath.Join(h.vmDir("a"), "launch.json")); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("PinHardware did not revoke the pending launch: %v", err)
 		}
 	})

@@ -201,11 +201,6 @@ func modTime(path string) time.Time {
 	return info.ModTime()
 }
 
-func exists(path string) bool {
-	_, err := os.Stat(path)
-	return err == nil
-}
-
 // kvmGroups returns the group of /dev/kvm unless the device is world-accessible.
 func kvmGroups() []int {
 	info, err := os.Stat("/dev/kvm")

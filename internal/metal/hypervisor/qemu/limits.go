@@ -26,7 +26,7 @@ func (m *machine) limitDisk(ctx context.Context, limits metalv1.DiskLimits) erro
 		return err
 	}
 	return m.execute(ctx, "block_set_io_throttle", map[string]any{
-		"id": d.Device, "bps": limits.ThroughputMiBps << 20, "iops": limits.IOPS,
+		"id": diskDevice, "bps": limits.ThroughputMiBps << 20, "iops": limits.IOPS,
 		"bps_rd": 0, "bps_wr": 0, "iops_rd": 0, "iops_wr": 0,
 	}, nil)
 }

@@ -267,15 +267,11 @@ func stateOf(status string) (vm.InstanceState, error) {
 // diskDevice is the QOM path of the device that the disk is attached to.
 const diskDevice = "/machine/peripheral/disk/virtio-backend"
 
-// isDisk reports whether a QMP reply names the disk. A microvm, which an older metald may have
-// started, uses the device's ID.
-func isDisk(device string) bool { return device == diskDevice || device == "disk" }
-
 // disk is the active layer of a backing chain.
 type disk struct {
-	Device, Node, Path string
-	Bytes              int64
-	Limits             metalv1.DiskLimits
+	Node, Path string
+	Bytes      int64
+	Limits     metalv1.DiskLimits
 	// Backing lists the backing files, nearest first.
 	Backing []string
 }
@@ -301,8 +297,8 @@ func (m *machine) disk(ctx context.Context) (disk, error) {
 		return disk{}, err
 	}
 	for _, b := range blocks {
-		if isDisk(b.Device) {
-			d := disk{Device: b.Device, Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
+		if b.Device == diskDevice {
+			d := disk{Node: b.Inserted.Node, Path: filename(b.Inserted.File), Bytes: b.Inserted.Image.VirtualSize}
 			d.Limits = metalv1.DiskLimits{ThroughputMiBps: b.Inserted.BPS >> 20, IOPS: b.Inserted.IOPS}
 			for i := b.Inserted.Image.Backing; i != nil; i = i.Backing {
 				d.Backing = append(d.Backing, filename(i.Filename))

@@ -70,7 +70,7 @@ func (m *machine) queryBlockStats(ctx context.Context) (*metalv1.DiskUsage, erro
 		return nil, err
 	}
 	for _, d := range devices {
-		if isDisk(d.Device) {
+		if d.Device == diskDevice {
 			usage := metalv1.DiskUsage(d.Stats)
 			return &usage, nil
 		}
