@@ -35,7 +35,7 @@ const (
 	// revokeTimeout is when to stop trying to revoke a key. The private key is long gone by then.
 	revokeTimeout = 24 * time.Hour
 	// sessionsPrefix names the blobs that mark VMs whose guests may still have a session key.
-	sessionsPrefix = "metal/shells/"
+	sessionsPrefix = "metal/session-keys/"
 )
 
 // openShell logs in as root and returns a handler that serves the shell.

@@ -174,7 +174,7 @@ func (c *Controller) handleFailure(ctx context.Context, r *vm.Record, obs vm.Obs
 		return reconcile.Result{}, errors.Join(err, cause)
 	}
 	if !errors.Is(cause, image.ErrFetching) {
-		c.cfg.Logger.WarnContext(ctx, "VM reconciliation step failed", "vm", r.Name, "step", action.String(), "error", cause, "after", after)
+		c.cfg.Logger.WarnContext(ctx, "VM reconciliation step failed", "vm", r.Name, "step", action.String(), "error", cause, "retry_in", after)
 	}
 	return reconcile.Result{}, reconcile.RetryAfter(after, fmt.Errorf("%s: %w", action, cause))
 }

@@ -154,7 +154,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if d.server.URL != nil {
 		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger) })
 	}
-	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "after", time.Since(start).String())
+	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "startup_time", time.Since(start).String())
 	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })
 	return group.Wait()
 }

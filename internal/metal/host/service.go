@@ -146,7 +146,7 @@ func (s *Service) Run(ctx context.Context) error {
 		next := resyncInterval
 		if err := s.apply(ctx); err != nil && ctx.Err() == nil {
 			next = retryInterval
-			s.Logger.WarnContext(ctx, "failed to apply mesh peers or images", "error", err, "retry", next.String())
+			s.Logger.WarnContext(ctx, "failed to apply mesh peers or images", "error", err, "retry_in", next.String())
 		}
 		select {
 		case <-ctx.Done():

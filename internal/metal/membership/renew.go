@@ -45,7 +45,7 @@ func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Co
 					`to add it again, run "metald join" with a new token`, "error", err)
 			default:
 				wait = backoff.NextBackOff()
-				logger.WarnContext(ctx, "failed to renew the host certificate", "error", err, "retryIn", wait.String())
+				logger.WarnContext(ctx, "failed to renew the host certificate", "error", err, "retry_in", wait.String())
 			}
 		}
 		select {

@@ -66,23 +66,22 @@ type Link struct {
 	Guest     GuestConfig
 }
 
-// GuestConfig is the configuration of the guest's interface. Its field names are stored as JSON
-// keys.
+// GuestConfig is the configuration of the guest's interface. It is stored in the VM's record.
 type GuestConfig struct {
-	MAC string
-	MTU int
+	MAC string `json:"mac"`
+	MTU int    `json:"mtu"`
 	// Addresses are the private addresses, followed by any mesh addresses.
-	Addresses []netip.Prefix
-	Gateways  []netip.Addr
+	Addresses []netip.Prefix `json:"addresses"`
+	Gateways  []netip.Addr   `json:"gateways"`
 	// Routes excludes the default routes.
-	Routes []Route
-	DNS    []netip.Addr
+	Routes []Route      `json:"routes"`
+	DNS    []netip.Addr `json:"dns"`
 }
 
 // Route is a static route in the guest.
 type Route struct {
-	To  netip.Prefix
-	Via netip.Addr
+	To  netip.Prefix `json:"to"`
+	Via netip.Addr   `json:"via"`
 	// Source is the optional preferred source address.
-	Source netip.Addr
+	Source netip.Addr `json:"source"`
 }

@@ -35,7 +35,7 @@ type State struct {
 	Error     *metalv1.Fault  `json:"error"`
 	Frozen    bool            `json:"frozen,omitempty"`
 	// UploadRequests counts calls to Upload.
-	UploadRequests int64     `json:"asked"`
+	UploadRequests int64     `json:"upload_requests"`
 	UsedAt         time.Time `json:"used_at"`
 }
 
@@ -51,33 +51,13 @@ type artifactState struct {
 	Name   string `json:"name"`
 	SHA256 string `json:"sha256"`
 	// SizeBytes is the uncompressed size and StoredSizeBytes the compressed size.
-	SizeBytes       int64         `json:"size_bytes"`
-	StoredSizeBytes int64         `json:"stored_size_bytes"`
-	Upload          *storedUpload `json:"upload"`
-	Parts           []storedPart  `json:"parts"`
+	SizeBytes       int64                   `json:"size_bytes"`
+	StoredSizeBytes int64                   `json:"stored_size_bytes"`
+	Upload          *metalv1.ArtifactUpload `json:"upload"`
+	Parts           []metalv1.ArtifactPart  `json:"parts"`
 	// Completed is set once the server has completed the upload. Upload then has no URLs.
 	Completed bool `json:"completed"`
 }
-
-// The stored forms of an upload and its parts have different JSON keys than the wire types.
-type (
-	storedUpload struct {
-		Name          string         `json:"Name"`
-		UploadID      string         `json:"UploadID"`
-		PartSizeBytes int64          `json:"PartSizeBytes"`
-		Parts         []storedTarget `json:"Parts"`
-		CompleteURL   string         `json:"CompleteURL"`
-	}
-	storedTarget struct {
-		Number int    `json:"Number"`
-		URL    string `json:"URL"`
-	}
-	storedPart struct {
-		Number    int    `json:"Number"`
-		ETag      string `json:"ETag"`
-		SizeBytes int64  `json:"SizeBytes"`
-	}
-)
 
 func (a *artifactState) staged() bool { return a.SHA256 != "" }
 
@@ -89,7 +69,7 @@ func (a *artifactState) uploadedBytes() (sum int64) {
 }
 
 func (a *artifactState) hasPart(number int) bool {
-	return slices.ContainsFunc(a.Parts, func(p storedPart) bool { return p.Number == number })
+	return slices.ContainsFunc(a.Parts, func(p metalv1.ArtifactPart) bool { return p.Number == number })
 }
 
 // reset discards the upload progress.
@@ -112,10 +92,7 @@ func view(r *Record) metalv1.Snapshot {
 	}
 	for _, a := range r.Status.Artifacts {
 		out := metalv1.Artifact{Name: a.Name, SizeBytes: a.SizeBytes, StoredSizeBytes: a.StoredSizeBytes, SHA256: a.SHA256}
-		out.Parts = make([]metalv1.ArtifactPart, len(a.Parts))
-		for i, p := range a.Parts {
-			out.Parts[i] = metalv1.ArtifactPart(p)
-		}
+		out.Parts = append([]metalv1.ArtifactPart{}, a.Parts...)
 		if a.StoredSizeBytes > 0 {
 			out.Progress = float64(a.uploadedBytes()) / float64(a.StoredSizeBytes)
 		}

@@ -5,11 +5,11 @@ import (
 	"testing"
 )
 
-// Uploads in progress must resume after an upgrade, so their stored keys cannot change.
+// The record embeds API types. If their keys change, the base directory needs a new format version.
 func TestStoredArtifactFormat(t *testing.T) {
 	const stored = `{"name":"rootfs","sha256":"ab","size_bytes":9,"stored_size_bytes":8,` +
-		`"upload":{"Name":"rootfs","UploadID":"u","PartSizeBytes":5,"Parts":[{"Number":1,"URL":"p"}],"CompleteURL":"c"},` +
-		`"parts":[{"Number":1,"ETag":"e","SizeBytes":5}],"completed":false}`
+		`"upload":{"name":"rootfs","upload_id":"u","part_size_bytes":5,"parts":[{"number":1,"url":"p"}],"complete_url":"c"},` +
+		`"parts":[{"number":1,"etag":"e","size_bytes":5}],"completed":false}`
 	var a artifactState
 	if err := json.Unmarshal([]byte(stored), &a); err != nil {
 		t.Fatal(err)

@@ -68,13 +68,9 @@ func invalid(format string, args ...any) error {
 // startUpload records the upload targets. An artifact keeps its progress if its upload ID and part
 // size are unchanged.
 func startUpload(st *State, u metalv1.SnapshotUpload) error {
-	targets := map[string]*storedUpload{}
+	targets := map[string]*metalv1.ArtifactUpload{}
 	for _, a := range u.Artifacts {
-		target := &storedUpload{Name: a.Name, UploadID: a.UploadID, PartSizeBytes: a.PartSizeBytes, CompleteURL: a.CompleteURL}
-		for _, p := range a.Parts {
-			target.Parts = append(target.Parts, storedTarget(p))
-		}
-		targets[a.Name] = target
+		targets[a.Name] = &a
 	}
 	if len(targets) != len(st.Artifacts) {
 		return invalid("artifacts: must list exactly the snapshot's %d artifacts", len(st.Artifacts))
@@ -192,8 +188,8 @@ func (s *Store) uploadParts(ctx context.Context, id string, i int, file *os.File
 			return asFault(fmt.Sprintf("part %d of %s", number, a.Name), err)
 		}
 		if err := s.updateState(ctx, id, func(st *State) {
-			parts := append(st.Artifacts[i].Parts, storedPart{Number: number, ETag: etag, SizeBytes: n})
-			slices.SortFunc(parts, func(a, b storedPart) int { return cmp.Compare(a.Number, b.Number) })
+			parts := append(st.Artifacts[i].Parts, metalv1.ArtifactPart{Number: number, ETag: etag, SizeBytes: n})
+			slices.SortFunc(parts, func(a, b metalv1.ArtifactPart) int { return cmp.Compare(a.Number, b.Number) })
 			st.Artifacts[i].Parts = parts
 			st.UsedAt = s.Now().UTC()
 		}); err != nil {

@@ -20,7 +20,7 @@ import (
 
 const (
 	// keysBlob holds the trusted keys. usedTable has a row for each redeemed, unexpired token.
-	keysBlob  = "metal/console-keys"
+	keysBlob  = "metal/trusted-keys"
 	usedTable = "metal-console-tokens"
 	// clockSkew is how far ahead the issuer's clock may be.
 	clockSkew     = 30 * time.Second

@@ -18,36 +18,50 @@ type Action string
 const (
 	DoNothing       Action = ""
 	DoAdmit         Action = "admit" // reserve host capacity
-	DoFetchImage    Action = "fetch the image"
-	DoPinImage      Action = "hold the image" // protect the image from pruning
-	DoCreateDisk    Action = "make the disk"
-	DoGrowDisk      Action = "grow the disk"
-	DoGrowLiveDisk  Action = "grow the disk of the running guest"
-	DoLimitDisk     Action = "set the disk limits"
-	DoAttach        Action = "set up the network"
-	DoDetach        Action = "take the network away"
-	DoLaunch        Action = "start the process"
-	DoUpdateGuest   Action = "tell the guest" // write the seed and update the metadata service
-	DoInstallKeys   Action = "install the SSH keys"
-	DoThaw          Action = "thaw the guest's file systems"
-	DoPowerButton   Action = "press the power button"
-	DoKill          Action = "end the process"
+	DoFetchImage    Action = "fetch-image"
+	DoPinImage      Action = "pin-image" // protect the image from pruning
+	DoCreateDisk    Action = "create-disk"
+	DoGrowDisk      Action = "grow-disk"
+	DoGrowLiveDisk  Action = "grow-live-disk"
+	DoLimitDisk     Action = "limit-disk"
+	DoAttach        Action = "attach"
+	DoDetach        Action = "detach"
+	DoLaunch        Action = "launch"
+	DoUpdateGuest   Action = "update-guest" // write the seed and update the metadata service
+	DoInstallKeys   Action = "install-keys"
+	DoThaw          Action = "thaw"
+	DoPowerButton   Action = "power-button"
+	DoKill          Action = "kill"
 	DoPause         Action = "pause"
 	DoResume        Action = "resume"
-	DoRemoveRuntime Action = "remove the process"
-	DoRemoveNetwork Action = "remove the network"
-	DoRemoveDisk    Action = "remove the disk"
-	DoRemoveRecord  Action = "forget"
+	DoRemoveRuntime Action = "remove-runtime"
+	DoRemoveNetwork Action = "remove-network"
+	DoRemoveDisk    Action = "remove-disk"
+	DoRemoveRecord  Action = "remove-record"
 )
 
-// actionText overrides the stored values that read poorly in messages.
 var actionText = map[Action]string{
-	DoAdmit:        "reserve capacity",
-	DoCreateDisk:   "create the disk",
-	DoDetach:       "detach the network",
-	DoUpdateGuest:  "update the guest data",
-	DoKill:         "kill the process",
-	DoRemoveRecord: "remove the record",
+	DoAdmit:         "reserve capacity",
+	DoFetchImage:    "fetch the image",
+	DoPinImage:      "pin the image",
+	DoCreateDisk:    "create the disk",
+	DoGrowDisk:      "grow the disk",
+	DoGrowLiveDisk:  "grow the disk of the running guest",
+	DoLimitDisk:     "set the disk limits",
+	DoAttach:        "set up the network",
+	DoDetach:        "detach the network",
+	DoLaunch:        "start the process",
+	DoUpdateGuest:   "update the guest data",
+	DoInstallKeys:   "install the SSH keys",
+	DoThaw:          "thaw the guest's file systems",
+	DoPowerButton:   "press the power button",
+	DoKill:          "kill the process",
+	DoPause:         "pause",
+	DoResume:        "resume",
+	DoRemoveRuntime: "remove the process",
+	DoRemoveNetwork: "remove the network",
+	DoRemoveDisk:    "remove the disk",
+	DoRemoveRecord:  "remove the record",
 }
 
 // String returns a verb phrase for logs and error messages.

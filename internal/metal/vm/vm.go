@@ -67,7 +67,7 @@ type Status struct {
 	DiskUsedMiB       int64          `json:"disk_used_mib"`
 	RestartRequired   bool           `json:"restart_required"`
 
-	Checkpoint Checkpoint `json:"memory"`
+	Checkpoint Checkpoint `json:"checkpoint"`
 }
 
 // Checkpoint is controller state that must survive a crash. It is not exposed to clients.
@@ -85,11 +85,11 @@ type Checkpoint struct {
 	Hardware *Hardware `json:"hardware,omitempty"`
 	// LaunchedRestart is the restart generation of the last launch, even if that process never
 	// responded.
-	LaunchedRestart int64 `json:"launched,omitempty"`
+	LaunchedRestart int64 `json:"launched_restart,omitempty"`
 	// StopDeadline is set during a graceful shutdown. The process is killed when it passes.
-	StopDeadline *time.Time `json:"stop,omitempty"`
+	StopDeadline *time.Time `json:"stop_deadline,omitempty"`
 	// PoweredOff is set when the guest powers itself off. It stays off until the mark changes.
-	PoweredOff *PowerMark `json:"off,omitempty"`
+	PoweredOff *PowerMark `json:"powered_off,omitempty"`
 	// HoldApplied is set once the VM has reached the state that its current hold requires.
 	HoldApplied bool `json:"hold_applied,omitempty"`
 	// Failures holds recently failed actions. Decisions copy the map instead of modifying it.
@@ -99,7 +99,7 @@ type Checkpoint struct {
 	Network       *network.GuestConfig `json:"network,omitempty"`
 	NetworkDigest string               `json:"network_digest,omitempty"`
 	// SeedDigest is the digest of the guest data in the seed on disk.
-	SeedDigest string `json:"guest,omitempty"`
+	SeedDigest string `json:"seed_digest,omitempty"`
 	// BootAddresses are the addresses in the seed that the current process started with.
 	BootAddresses []netip.Prefix `json:"boot_addresses,omitempty"`
 	// Frozen is set while the guest's file systems may be frozen.
@@ -119,7 +119,7 @@ type Failure struct {
 	Count   int       `json:"count"`
 	RetryAt time.Time `json:"retry_at"`
 	// Generation is the record's metadata generation at the failure. A new one resets the backoff.
-	Generation int64 `json:"declared"`
+	Generation int64 `json:"generation"`
 }
 
 // Record is a stored VM.

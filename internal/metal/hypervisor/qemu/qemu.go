@@ -87,10 +87,10 @@ func New(c Config) (*Hypervisor, error) {
 	c.CommandTimeout = cmp.Or(c.CommandTimeout, 10*time.Second)
 	c.LaunchTimeout = cmp.Or(c.LaunchTimeout, time.Minute)
 	if c.UIDBase <= 0 {
-		return nil, errors.New("vm_uid_base: must be greater than 0 so that VMs do not run as root")
+		return nil, errors.New("the UID base must be greater than 0 so that VMs do not run as root")
 	}
 	if !filepath.IsAbs(c.BaseDir) {
-		return nil, errors.New("base_dir: must be an absolute path")
+		return nil, errors.New("the base directory must be an absolute path")
 	}
 	for _, name := range []string{"vms", "run"} {
 		if err := os.MkdirAll(filepath.Join(c.BaseDir, name), 0o711); err != nil {
@@ -495,7 +495,7 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		}
 	}
 	p := launcher.Plan{
-		Command: arguments(host.Binary, m, f), UID: uid, GID: h.UIDBase, Groups: host.KVMGroups,
+		Argv: arguments(host.Binary, m, f), UID: uid, GID: h.UIDBase, Groups: host.KVMGroups,
 		Namespace: m.Link.Namespace, Tap: m.Link.Tap,
 	}
 	for _, name := range sockets {

@@ -243,7 +243,7 @@ func (f *fetch) verify(ctx context.Context, name, path, part, served, want strin
 	if plain != want {
 		err = fsutil.StripPath(os.Rename(part, path+originalSuffix))
 	}
-	return fileRecord{Bytes: size, Served: served, Plain: plain}, err
+	return fileRecord{Bytes: size, DownloadSHA256: served, ContentSHA256: plain}, err
 }
 
 // readPrefix returns up to n bytes from the start of file.
@@ -269,7 +269,7 @@ func (f *fetch) storeAsIs(path, part, digest string) (fileRecord, error) {
 	if err := os.Rename(part, path); err != nil {
 		return fileRecord{}, fsutil.StripPath(err)
 	}
-	return fileRecord{Bytes: info.Size(), Served: digest, Plain: digest}, nil
+	return fileRecord{Bytes: info.Size(), DownloadSHA256: digest, ContentSHA256: digest}, nil
 }
 
 // limit returns the maximum size of an artifact in bytes.

@@ -25,7 +25,7 @@ func (l *Library) Export(spec metalv1.ImageSpec) (paths []string) {
 	sources := image.Sources(spec)
 	for _, name := range slices.Sorted(maps.Keys(sources)) {
 		path := filepath.Join(l.dir(spec.Ref), name)
-		if sources[name].SHA256 != e.record.Files[name].Plain {
+		if sources[name].SHA256 != e.record.Files[name].ContentSHA256 {
 			path += originalSuffix
 		}
 		if _, err := os.Stat(path); err == nil {

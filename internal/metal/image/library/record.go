@@ -42,12 +42,15 @@ type record struct {
 // fileRecord describes a verified artifact.
 type fileRecord struct {
 	Bytes int64 `json:"bytes"`
-	// Served is the digest of the download. Plain is the digest of the stored, decompressed file.
-	Served string `json:"served"`
-	Plain  string `json:"plain"`
+	// DownloadSHA256 is the digest of the file as it was served.
+	DownloadSHA256 string `json:"download_sha256"`
+	// ContentSHA256 is the digest of the stored file, which differs if it was decompressed.
+	ContentSHA256 string `json:"content_sha256"`
 }
 
-func (s fileRecord) hasDigest(digest string) bool { return s.Served == digest || s.Plain == digest }
+func (s fileRecord) hasDigest(digest string) bool {
+	return s.DownloadSHA256 == digest || s.ContentSHA256 == digest
+}
 
 func sameDigests(a, b metalv1.ImageSpec) bool {
 	return maps.EqualFunc(image.Sources(a), image.Sources(b), func(x, y metalv1.ImageSource) bool { return x.SHA256 == y.SHA256 })

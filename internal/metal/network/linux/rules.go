@@ -41,6 +41,9 @@ var cloudMetadataPrefixes = []netip.Prefix{
 	netip.MustParsePrefix("168.63.129.16/32"),
 }
 
+// publicAddressMap names the nftables map from veth names to public addresses.
+const publicAddressMap = "public_by_interface"
+
 // hostRules holds the inputs of the host's table.
 type hostRules struct {
 	Prefix  string
@@ -70,7 +73,10 @@ func (h hostRules) build(r *ruleset) {
 	}
 	public := r.set(&nftables.Set{Name: "public", KeyType: nftables.TypeIPAddr, KeyByteOrder: binaryutil.BigEndian}, addresses)
 	// Without the byte order, nft lists the names as empty and cannot load a ruleset that it saved.
-	source := r.set(&nftables.Set{Name: "public_of", IsMap: true, KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian, DataType: nftables.TypeIPAddr}, byInterface)
+	source := r.set(&nftables.Set{
+		Name: publicAddressMap, IsMap: true,
+		KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian, DataType: nftables.TypeIPAddr,
+	}, byInterface)
 
 	// This chain runs after conntrack, but before NAT and before other tables set marks.
 	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRef(*nftables.ChainPriorityMangle-1), nftables.ChainPolicyAccept)
@@ -170,7 +176,7 @@ func (g guestRules) build(r *ruleset) {
 
 // buildAntiSpoofing drops packets whose source MAC or IP address is not the guest's.
 func (g guestRules) buildAntiSpoofing(r *ruleset) {
-	own := r.set(&nftables.Set{Name: "self_made", KeyType: nftables.TypeIP6Addr, KeyByteOrder: binaryutil.BigEndian, Dynamic: true, HasTimeout: true,
+	own := r.set(&nftables.Set{Name: "self_assigned", KeyType: nftables.TypeIP6Addr, KeyByteOrder: binaryutil.BigEndian, Dynamic: true, HasTimeout: true,
 		Timeout: guestAddressTTL, Size: maxGuestAddresses}, nil)
 	c := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, nftables.ChainPolicyAccept)
 	r.rule(c, setMark(0)) // the first half of releasing the interlock

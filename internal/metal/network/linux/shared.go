@@ -412,7 +412,7 @@ func (n *namespace) publicAddresses(table string) (map[string]netip.Addr, error)
 		return nil, err
 	}
 	public := map[string]netip.Addr{}
-	set, err := conn.GetSetByName(&nftables.Table{Name: table, Family: nftables.TableFamilyINet}, "public_of")
+	set, err := conn.GetSetByName(&nftables.Table{Name: table, Family: nftables.TableFamilyINet}, publicAddressMap)
 	if errors.Is(err, os.ErrNotExist) {
 		return public, nil
 	}

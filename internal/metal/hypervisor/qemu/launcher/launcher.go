@@ -30,10 +30,10 @@ const (
 // Plan describes a launch. The launcher reads it after taking the VM lock, so a delayed launcher
 // runs the latest plan or, if that was revoked, nothing.
 type Plan struct {
-	// Command is QEMU's path and arguments.
-	Command []string `json:"command"`
-	UID     int      `json:"uid"`
-	GID     int      `json:"gid"`
+	// Argv is QEMU's path and arguments.
+	Argv []string `json:"argv"`
+	UID  int      `json:"uid"`
+	GID  int      `json:"gid"`
 	// Groups are supplementary group IDs.
 	Groups []int `json:"groups"`
 	// Namespace is the path of the network namespace; if empty, a new one is created. Tap
@@ -41,7 +41,7 @@ type Plan struct {
 	Namespace string `json:"namespace"`
 	Tap       string `json:"tap"`
 	// CgroupProcs are the cgroup.procs files of the cgroups to join.
-	CgroupProcs []string `json:"control_groups"`
+	CgroupProcs []string `json:"cgroup_procs"`
 	// Sockets are the paths of the Unix sockets to listen on.
 	Sockets []string `json:"sockets"`
 }
@@ -138,7 +138,7 @@ func launch(dir string) error {
 	if err := json.Unmarshal(data, &p); err != nil {
 		return fmt.Errorf("plan: %w", err)
 	}
-	if len(p.Command) == 0 || p.UID <= 0 || p.GID <= 0 {
+	if len(p.Argv) == 0 || p.UID <= 0 || p.GID <= 0 {
 		return errors.New("plan: a command and a non-root user and group are required")
 	}
 	for _, path := range p.CgroupProcs {
@@ -170,9 +170,9 @@ func launch(dir string) error {
 		return fmt.Errorf("drop privileges: %w", err)
 	}
 	// Exec closes the claim's descriptor. The liveness lock is inherited.
-	err = unix.Exec(p.Command[0], p.Command, []string{"PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/", "LANG=C"})
+	err = unix.Exec(p.Argv[0], p.Argv, []string{"PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/", "LANG=C"})
 	runtime.KeepAlive(claim)
-	return fmt.Errorf("run %s: %w", p.Command[0], err)
+	return fmt.Errorf("run %s: %w", p.Argv[0], err)
 }
 
 // inheritAs duplicates fd to number without close-on-exec.

@@ -23,7 +23,7 @@ func TestMain(m *testing.M) {
 }
 
 // plan returns a minimal plan that runs command.
-func plan(command ...string) Plan { return Plan{Command: command, UID: 200001, GID: 200000} }
+func plan(command ...string) Plan { return Plan{Argv: command, UID: 200001, GID: 200000} }
 
 // run runs a launcher to completion and returns its output.
 func run(t *testing.T, dir string) (string, error) {
