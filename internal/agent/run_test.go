@@ -1,7 +1,6 @@
 package agent_test
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/agent"
 	"freehold.dev/freehold/internal/agent/engine"
 	"freehold.dev/freehold/internal/agent/hubtest"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -113,25 +113,8 @@ type node struct {
 	t      *testing.T
 	data   string
 	engine *fakeEngine
-	logs   *syncBuffer
+	logs   *testkit.Buffer
 	stop   func() error
-}
-
-type syncBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (s *syncBuffer) Write(p []byte) (int, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.Write(p)
-}
-
-func (s *syncBuffer) String() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.String()
 }
 
 func (n *node) config(h *hubtest.Hub) agent.Config {
@@ -145,7 +128,7 @@ func (n *node) config(h *hubtest.Hub) agent.Config {
 }
 
 func newNode(t *testing.T) *node {
-	return &node{t: t, data: t.TempDir(), logs: &syncBuffer{}}
+	return &node{t: t, data: t.TempDir(), logs: &testkit.Buffer{}}
 }
 
 // start starts the agent with a new engine, as after a reboot, and stops it when the test ends.
@@ -178,7 +161,7 @@ func (n *node) runWith(config agent.Config) {
 // untilRunning waits until the engine runs the stream, and returns the run.
 func (n *node) untilRunning(stream string) (r *fakeRun) {
 	n.t.Helper()
-	wait.Until(n.t, stream+" is running", func() (*syncBuffer, bool) {
+	wait.Until(n.t, stream+" is running", func() (*testkit.Buffer, bool) {
 		r = n.engine.run(stream)
 		return n.logs, r != nil
 	})

@@ -25,18 +25,7 @@ import (
 // open sends a GET request with pairs of header names and values.
 func open(t *testing.T, s *servertest.Server, path string, header ...string) (status int, h http.Header, body io.Reader) {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.URL+path, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for pair := range slices.Chunk(header, 2) {
-		req.Header.Set(pair[0], pair[1])
-	}
-	resp, err := s.HTTPClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = resp.Body.Close() })
+	resp := s.RawClient(t, "").Open(t.Context(), http.MethodGet, path, nil, header...)
 	return resp.StatusCode, resp.Header, resp.Body
 }
 

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -104,15 +103,8 @@ func TestCorruptionIsReported(t *testing.T) {
 
 	s := startOn(t, dir)
 	get := func(path string) (int, string) {
-		req, err := http.NewRequest(http.MethodGet, s.URL+path, nil)
-		check(t, err)
-		req.Header.Set("Authorization", "Bearer "+s.Token)
-		res, err := s.HTTPClient.Do(req)
-		check(t, err)
-		defer res.Body.Close()
-		body, err := io.ReadAll(res.Body)
-		check(t, err)
-		return res.StatusCode, string(body)
+		res := s.RawClient(t, s.Token).Do(http.MethodGet, path, nil)
+		return res.Status, string(res.Body)
 	}
 	wait.Until(t, "the server is not ready", func() (string, bool) {
 		code, body := get("/readyz")

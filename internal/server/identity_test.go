@@ -1,8 +1,6 @@
 package server_test
 
 import (
-	"io"
-	"net/http"
 	"strings"
 	"testing"
 
@@ -41,27 +39,17 @@ func TestIdentityRoutesProtectCredentials(t *testing.T) {
 		{"POST", "auth/logout?dryRun=true", "", 400},
 		{"GET", "audit", "", 200},
 	} {
-		req, err := http.NewRequestWithContext(t.Context(), tt.method, s.URL+"/api/v1/"+tt.path, strings.NewReader(tt.body))
-		if err != nil {
-			t.Fatal(err)
-		}
-		req.Header.Set("Authorization", "Bearer "+session.Token)
-		resp, err := http.DefaultClient.Do(req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		body, err := io.ReadAll(resp.Body)
-		_ = resp.Body.Close()
-		if err != nil || resp.StatusCode != tt.status {
-			t.Errorf("%s %s = %d, %v; want %d: %s", tt.method, tt.path, resp.StatusCode, err, tt.status, body)
+		resp := s.RawClient(t, session.Token).Do(tt.method, "/api/v1/"+tt.path, tt.body)
+		if resp.Status != tt.status {
+			t.Errorf("%s: status %d, want %d: %s", resp.Request, resp.Status, tt.status, resp.Body)
 		}
 		secrets := []string{"hunter2", "$2a$0", "$2a$1", "idHash", "userUid"}
 		if strings.Contains(tt.path, "dryRun") {
 			secrets = append(secrets, "eyJ") // the start of a JWT
 		}
 		for _, secret := range secrets {
-			if strings.Contains(string(body), secret) {
-				t.Errorf("%s %s returned %q: %s", tt.method, tt.path, secret, body)
+			if strings.Contains(string(resp.Body), secret) {
+				t.Errorf("%s %s returned %q: %s", tt.method, tt.path, secret, resp.Body)
 			}
 		}
 	}

@@ -1,9 +1,7 @@
 package server_test
 
 import (
-	"encoding/json"
 	"fmt"
-	"net/http"
 	"strings"
 	"testing"
 
@@ -32,17 +30,8 @@ func TestListsOfLargeObjectsAreSplit(t *testing.T) {
 		t.Fatalf("List returned %d items: %v", len(all.Items), err)
 	}
 
-	req, _ := http.NewRequest("GET", s.URL+"/api/v1/tenants/events", nil)
-	req.Header.Set("Authorization", "Bearer "+s.Token)
-	res, err := s.HTTPClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer res.Body.Close()
 	var recent meta.List[meta.Event[meta.Object]]
-	if err := json.NewDecoder(res.Body).Decode(&recent); err != nil {
-		t.Fatal(err)
-	}
+	s.RawClient(t, s.Token).Do("GET", "/api/v1/tenants/events", nil).Decode(&recent)
 	if n := len(recent.Items); n == count || recent.Items[n-1].Object.Metadata.Name != fmt.Sprintf("t%02d", count-1) {
 		t.Errorf("the recent events are not the newest few: %d of %d", n, count)
 	}

@@ -2,7 +2,6 @@ package server_test
 
 import (
 	"encoding/json"
-	"net/http"
 	"os"
 	"regexp"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/server/servertest"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // route is an operation in the OpenAPI document.
@@ -46,17 +46,8 @@ func routes(t *testing.T) (all []route) {
 // probe sends an empty request for a nonexistent object and returns the status code.
 func (r route) probe(t *testing.T, server, token string) int {
 	t.Helper()
-	req, err := http.NewRequest(r.Method, server+regexp.MustCompile(`{[^}]*}`).ReplaceAllString(r.Path, "x"), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if token != "" {
-		req.Header.Set("Authorization", "Bearer "+token)
-	}
-	res, err := http.DefaultClient.Do(req)
-	if err != nil {
-		t.Fatal(err)
-	}
+	path := regexp.MustCompile(`{[^}]*}`).ReplaceAllString(r.Path, "x")
+	res := apitest.Client{T: t, URL: server, Token: token}.Open(t.Context(), r.Method, path, nil)
 	_ = res.Body.Close()
 	return res.StatusCode
 }

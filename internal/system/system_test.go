@@ -7,7 +7,6 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -20,6 +19,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -38,13 +38,8 @@ func serve(t *testing.T, c Config, as, path string) (int, string) {
 		Authorize: func(context.Context, rest.Access) error { return nil },
 	})
 	Register(a, c)
-	r := httptest.NewRequest(http.MethodGet, path, nil)
-	if as != "" {
-		r.Header.Set("Authorization", as)
-	}
-	w := httptest.NewRecorder()
-	mux.ServeHTTP(w, r)
-	return w.Code, w.Body.String()
+	resp := apitest.Client{T: t, Handler: mux, Token: as}.Do(http.MethodGet, path, nil)
+	return resp.Status, string(resp.Body)
 }
 
 // health has one required and one optional checker, which return the given errors.

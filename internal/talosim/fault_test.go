@@ -6,9 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"net"
-	"net/http"
 	"net/http/httptest"
 	"net/netip"
 	"strings"
@@ -24,6 +22,7 @@ import (
 	coreclient "k8s.io/client-go/kubernetes/typed/core/v1"
 
 	"freehold.dev/freehold/internal/talosim"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -225,20 +224,7 @@ func TestControlAPI(t *testing.T) {
 	defer server.Close()
 	do := func(method, path, body string, want int) string {
 		t.Helper()
-		req, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, strings.NewReader(body))
-		if err != nil {
-			t.Fatal(err)
-		}
-		resp, err := http.DefaultClient.Do(req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer resp.Body.Close()
-		out, _ := io.ReadAll(resp.Body)
-		if resp.StatusCode != want {
-			t.Errorf("%s %s: %s %s, want %d", method, path, resp.Status, out, want)
-		}
-		return string(out)
+		return string(apitest.Client{T: t, URL: server.URL}.Do(method, path, body).Want(want).Body)
 	}
 	at := "/machines/" + m.Address().String()
 	do("POST", at+"/faults", `{"kind":"network-refuse"}`, 200)

@@ -1,5 +1,5 @@
-// Package testkit provides fixtures shared by tests: a manual clock, a temporary store and network
-// namespaces.
+// Package testkit provides fixtures shared by tests: a manual clock, a temporary store, an output
+// buffer and network namespaces.
 package testkit
 
 import (

@@ -1,13 +1,9 @@
 package hosts
 
 import (
-	"bytes"
-	"context"
 	"encoding/json"
 	"fmt"
-	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"net/netip"
 	"path/filepath"
 	"strings"
@@ -25,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -47,13 +44,10 @@ func run(t *testing.T, test func(*testing.T, *fixture)) {
 		f := &fixture{Region: atlastest.NewRegion(t, tokens.Kind), t: t}
 		f.root = must(secrets.Open(t.Context(), f.Store, filepath.Join(t.TempDir(), "root.key")))
 		f.ca = NewCA(f.Store, f.root)
-		allow := func(context.Context, rest.Access) error { return nil }
-		api := rest.New(http.NewServeMux(), rest.Config{
-			Title: "test", Version: "test", Logger: slog.New(slog.DiscardHandler), Authorize: allow,
-			Authenticate: func(r *http.Request) (context.Context, error) { return r.Context(), nil },
-			OnAccepted:   func(rest.Mutation) { f.unaudited++ },
-		})
-		resource.Registry{Definition(), TokenDefinition()}.Register(api, resource.Config{Store: f.Store, Authorize: allow})
+		config := apitest.AllowAll()
+		config.OnAccepted = func(rest.Mutation) { f.unaudited++ }
+		api := rest.New(http.NewServeMux(), config)
+		resource.Registry{Definition(), TokenDefinition()}.Register(api, resource.Config{Store: f.Store, Authorize: config.Authorize})
 		Register(api, f.Store, f.ca, testMesh)
 		f.handler = api.Handler()
 		test(t, f)
@@ -77,17 +71,15 @@ func pass(d time.Duration) {
 func (f *fixture) call(route string, body any, status int, text string) []byte {
 	f.t.Helper()
 	method, path, _ := strings.Cut(route, " ")
-	req := httptest.NewRequestWithContext(f.t.Context(), method, path, bytes.NewReader(must(json.Marshal(body))))
-	req.Header.Set("Content-Type", "application/json")
+	var header []string
 	if method == http.MethodPatch {
-		req.Header.Set("Content-Type", "application/merge-patch+json")
+		header = []string{"Content-Type", apitest.MergePatch}
 	}
-	w := httptest.NewRecorder()
-	f.handler.ServeHTTP(w, req)
-	if w.Code != status || !strings.Contains(strings.ReplaceAll(w.Body.String(), `\"`, `"`), text) {
-		f.t.Fatalf("%s: got %d %s, want %d with %q", route, w.Code, w.Body, status, text)
+	resp := apitest.Client{T: f.t, Handler: f.handler}.Do(method, path, body, header...).Want(status)
+	if !strings.Contains(strings.ReplaceAll(string(resp.Body), `\"`, `"`), text) {
+		f.t.Fatalf("%s: got %s, want %q", route, resp.Body, text)
 	}
-	return w.Body.Bytes()
+	return resp.Body
 }
 
 func decode[V any](data []byte) (v V) {

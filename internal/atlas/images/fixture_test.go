@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"net"
 	"net/http"
 	"os"
@@ -27,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/memnet"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -59,12 +59,9 @@ func newFixture(t *testing.T, listen func(string, string) (net.Listener, error),
 	f.Service = New(Config{Store: f.Store, Blobs: blob.Dir(f.dir), SigningKey: []byte("key"), Connect: f.Connect})
 	f.web.Transport = transport
 	f.start()
-	api := rest.New(http.NewServeMux(), rest.Config{
-		Title: "test", Version: "1", Logger: slog.New(slog.DiscardHandler),
-		Authenticate: func(r *http.Request) (context.Context, error) { return r.Context(), nil },
-		Authorize:    func(context.Context, rest.Access) error { return nil },
-		Caller:       func(context.Context) string { return "user" },
-	})
+	config := apitest.AllowAll()
+	config.Caller = func(context.Context) string { return "user" }
+	api := rest.New(http.NewServeMux(), config)
 	f.Register(api)
 	f.url = f.serve(address, api.Handler())
 	f.api = must(client.New(client.Config{Server: f.url, HTTPClient: f.http}))

@@ -35,13 +35,13 @@ func with(body object, path string, value any) object {
 func TestInvalidInput(t *testing.T) {
 	p := newFixture(t)
 	const tenants, groups, machines = "/api/v1/tenants", "/api/v1/tenants/prod/node-groups", "/api/v1/machines"
-	p.post(tenants, tenantBody("prod")).want(201)
-	p.post(tenants, tenantBody("going")).want(201)
-	p.post("/api/v1/tenants/going/node-groups", groupBody("worker", 1)).want(201)
-	p.delete("/api/v1/tenants/going").want(200)
+	p.post(tenants, tenantBody("prod")).Want(201)
+	p.post(tenants, tenantBody("going")).Want(201)
+	p.post("/api/v1/tenants/going/node-groups", groupBody("worker", 1)).Want(201)
+	p.delete("/api/v1/tenants/going").Want(200)
 	taken := groupBody("worker", 1)
 	taken["spec"].(object)["providerConfig"] = object{"address": "10.0.0.5"}
-	p.post(groups, with(taken, "metadata/name", "taken")).want(201)
+	p.post(groups, with(taken, "metadata/name", "taken")).Want(201)
 	p.machine("10.0.0.6")
 
 	tenant, worker := tenantBody("new"), groupBody("worker", 1)
@@ -141,7 +141,7 @@ func TestInvalidInput(t *testing.T) {
 			q.t = t
 			before := q.revision()
 			reason := map[int]string{400: "BadRequest", 404: "NotFound", 409: "Conflict", 413: "PayloadTooLarge"}[c.status]
-			q.post(c.path, c.body).wantError(c.status, reason, c.fields...)
+			q.post(c.path, c.body).WantFailure(c.status, reason, c.fields...)
 			if now := q.revision(); now != before {
 				t.Errorf("the store was modified: revision went from %d to %d", before, now)
 			}
@@ -151,14 +151,14 @@ func TestInvalidInput(t *testing.T) {
 
 func TestErrorsOmitSecrets(t *testing.T) {
 	p := newFixture(t)
-	a := p.post("/api/v1/tenants", with(tenantBody("new"), "spec/controlPlaneEndpoint", "https://root:hunter2@x:6443")).want(400)
-	if strings.Contains(string(a.body), "hunter2") {
-		t.Errorf("the password is in %s", a.body)
+	a := p.post("/api/v1/tenants", with(tenantBody("new"), "spec/controlPlaneEndpoint", "https://root:hunter2@x:6443")).Want(400)
+	if strings.Contains(string(a.Body), "hunter2") {
+		t.Errorf("the password is in %s", a.Body)
 	}
 	secret := "machine:\n  token: hunter2\n  nonsense: hunter2\n"
-	a = p.post("/api/v1/tenants", with(tenantBody("new"), "spec/configPatches", []object{{"name": "a", "patch": secret}})).want(400)
-	if strings.Contains(string(a.body), "hunter2") {
-		t.Errorf("the secret is in %s", a.body)
+	a = p.post("/api/v1/tenants", with(tenantBody("new"), "spec/configPatches", []object{{"name": "a", "patch": secret}})).Want(400)
+	if strings.Contains(string(a.Body), "hunter2") {
+		t.Errorf("the secret is in %s", a.Body)
 	}
 }
 
@@ -167,33 +167,33 @@ func TestInlinePatches(t *testing.T) {
 	p.post("/api/v1/tenants", with(tenantBody("new"), "spec/configPatches", []object{
 		{"name": "merge", "patch": "machine:\n  sysctls:\n    vm.swappiness: \"1\"\n"},
 		{"name": "operations", "patch": `[{"op":"add","path":"/machine/sysctls/vm.max_map_count","value":"262144"}]`},
-	})).want(201)
+	})).Want(201)
 	p.post("/api/v1/tenants/new/node-groups", with(groupBody("controlplane", 1), "spec/configPatches", []object{
 		{"name": "more", "patch": `[{"op":"replace","path":"/machine/sysctls/vm.max_map_count","value":"1"}]`},
-	})).want(201)
+	})).Want(201)
 	// The tenant's patches cannot be removed, because the node group's patch depends on them.
-	body := p.get("/api/v1/tenants/new").object()
+	body := p.get("/api/v1/tenants/new").Object()
 	body["spec"].(object)["configPatches"] = []object{}
-	p.put("/api/v1/tenants/new", body).wantError(400, "BadRequest", "spec.configPatches")
+	p.put("/api/v1/tenants/new", body).WantFailure(400, "BadRequest", "spec.configPatches")
 }
 
 func TestImmutableFields(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).want(201)
-	p.patch("/api/v1/tenants/prod", object{"spec": object{"kubernetesVersion": "1.34.0", "podNetwork": []string{"10.50.0.0/16"}}}).want(200)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).Want(201)
+	p.patch("/api/v1/tenants/prod", object{"spec": object{"kubernetesVersion": "1.34.0", "podNetwork": []string{"10.50.0.0/16"}}}).Want(200)
 	p.bind(p.machine("10.0.0.9"), "prod", "prod-worker", "worker")
 	p.patch("/api/v1/tenants/prod", object{"spec": object{"kubernetesVersion": "1.33.0", "podNetwork": []string{"10.51.0.0/16"}}}).
-		wantError(400, "BadRequest", "spec.kubernetesVersion", "spec.podNetwork")
-	p.patch("/api/v1/tenants/prod", object{"spec": object{"controlPlaneEndpoint": "https://other:6443"}}).want(200)
+		WantFailure(400, "BadRequest", "spec.kubernetesVersion", "spec.podNetwork")
+	p.patch("/api/v1/tenants/prod", object{"spec": object{"controlPlaneEndpoint": "https://other:6443"}}).Want(200)
 	group := "/api/v1/tenants/prod/node-groups/prod-worker"
-	p.patch(group, object{"spec": object{"talosVersion": "1.9.0"}}).wantError(400, "BadRequest", "spec.talosVersion")
+	p.patch(group, object{"spec": object{"talosVersion": "1.9.0"}}).WantFailure(400, "BadRequest", "spec.talosVersion")
 	p.patch(group, object{"metadata": object{"labels": object{"rezuscloud.io/role": "controlplane"}}}).
-		wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/role]")
+		WantFailure(400, "BadRequest", "metadata.labels[rezuscloud.io/role]")
 	p.patch(group, object{"metadata": object{"labels": object{"rezuscloud.io/role": nil}}}).
-		wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/role]")
-	p.patch(group, object{"spec": object{"count": 4}}).want(200)
-	p.delete("/api/v1/tenants/prod").want(200)
-	p.patch(group, object{"spec": object{"count": 5}}).wantError(400, "BadRequest", "spec")
-	p.patch("/api/v1/tenants/prod", object{"spec": object{"controlPlaneEndpoint": "https://third:6443"}}).wantError(400, "BadRequest", "spec")
+		WantFailure(400, "BadRequest", "metadata.labels[rezuscloud.io/role]")
+	p.patch(group, object{"spec": object{"count": 4}}).Want(200)
+	p.delete("/api/v1/tenants/prod").Want(200)
+	p.patch(group, object{"spec": object{"count": 5}}).WantFailure(400, "BadRequest", "spec")
+	p.patch("/api/v1/tenants/prod", object{"spec": object{"controlPlaneEndpoint": "https://third:6443"}}).WantFailure(400, "BadRequest", "spec")
 }

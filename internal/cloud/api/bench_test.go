@@ -30,7 +30,7 @@ func BenchmarkWrites(b *testing.B) {
 			b.RunParallel(func(pb *testing.PB) {
 				for pb.Next() {
 					r := httptest.NewRequest(http.MethodPost, c.path, bytes.NewBufferString(c.body(n.Add(1))))
-					r.Header.Set("Authorization", "Bearer "+p.tokens["edit"])
+					r.Header.Set("Authorization", "Bearer "+p.Tokens["edit"])
 					w := httptest.NewRecorder()
 					p.handler.ServeHTTP(w, r)
 					if w.Code != http.StatusCreated {

@@ -12,6 +12,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/identity"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // contractCase is a valid and an invalid request for one operation. By default, a PUT sends back
@@ -89,16 +90,16 @@ func TestOperationContracts(t *testing.T) {
 		body := x.body
 		switch op.Method {
 		case http.MethodPut:
-			body = p.get(strings.TrimSuffix(path, "/status")).want(200).object()
+			body = p.get(strings.TrimSuffix(path, "/status")).Want(200).Object()
 		case http.MethodPatch:
 			body = object{"metadata": object{"labels": object{"seen": "yes"}}}
 		}
 		as := identity.Role(op.Extensions["x-access"].(string))
-		send := func(path string, body any) *reply {
+		send := func(path string, body any) *apitest.Response {
 			if op.Method == http.MethodPatch {
-				return p.send(as, op.Method, path, body, "Content-Type", "application/merge-patch+json")
+				return p.As(as).Do(op.Method, path, body, "Content-Type", apitest.MergePatch)
 			}
-			return p.send(as, op.Method, path, body)
+			return p.As(as).Do(op.Method, path, body)
 		}
 		p.checkDocumented(op, send(path, body))
 
@@ -107,14 +108,14 @@ func TestOperationContracts(t *testing.T) {
 			if r.body != nil {
 				body = r.body
 			}
-			send(path+r.query, body).wantError(r.status, r.reason)
+			send(path+r.query, body).WantFailure(r.status, r.reason)
 			continue
 		}
 		nowhere := strings.NewReplacer("{name}", "none", "{ng}", "none", "{patch}", "none", "{id}", "none", "{type}", "none").Replace(op.Path)
 		if o, ok := body.(object); ok && op.Method == http.MethodPut {
 			delete(o["metadata"].(object), "name")
 		}
-		send(nowhere, body).wantError(404, "NotFound")
+		send(nowhere, body).WantFailure(404, "NotFound")
 	}
 	for id, op := range operations {
 		if op.Tags[0] != "Discovery" { // tested in package resource
@@ -137,14 +138,14 @@ func (p *fixture) operations() map[string]*huma.Operation {
 }
 
 // checkDocumented validates a response against the OpenAPI document.
-func (p *fixture) checkDocumented(op *huma.Operation, a *reply) {
+func (p *fixture) checkDocumented(op *huma.Operation, a *apitest.Response) {
 	p.t.Helper()
-	response := op.Responses[strconv.Itoa(a.status)]
-	if a.status >= 300 || response == nil {
-		p.t.Errorf("%s: %d %s", op.OperationID, a.status, a.body)
+	response := op.Responses[strconv.Itoa(a.Status)]
+	if a.Status >= 300 || response == nil {
+		p.t.Errorf("%s: %d %s", op.OperationID, a.Status, a.Body)
 		return
 	}
-	kind, _, _ := strings.Cut(a.header.Get("Content-Type"), ";")
+	kind, _, _ := strings.Cut(a.Header.Get("Content-Type"), ";")
 	content := response.Content[kind]
 	if content == nil {
 		p.t.Errorf("%s: undocumented content type %q", op.OperationID, kind)
@@ -154,7 +155,7 @@ func (p *fixture) checkDocumented(op *huma.Operation, a *reply) {
 		return
 	}
 	var body any
-	if err := json.Unmarshal(a.body, &body); err != nil {
+	if err := json.Unmarshal(a.Body, &body); err != nil {
 		p.t.Errorf("%s: %v", op.OperationID, err)
 		return
 	}
@@ -173,10 +174,10 @@ func TestZeroValuesAccepted(t *testing.T) {
 		"spec":{"kubernetesVersion":"1.35.0","talosVersion":"1.12.6","controlPlaneEndpoint":"","podNetwork":null,"serviceNetwork":null,
 			"plugins":{"cni":{"type":"","version":"","values":""},"csi":{"type":""}},"configPatches":null},
 		"status":{"phase":"","available":false,"ready":false,"apiReady":false,"controlPlaneReady":false,
-			"machines":{"total":0,"healthy":0,"connected":0},"kubernetesVersion":"","talosVersion":""}}`).want(201)
+			"machines":{"total":0,"healthy":0,"connected":0},"kubernetesVersion":"","talosVersion":""}}`).Want(201)
 	p.post("/api/v1/tenants/prod/node-groups", `{"metadata":{"name":"","labels":{"rezuscloud.io/role":"worker"},`+unset+`},
 		"spec":{"count":1,"providerClass":"metal","providerConfig":null,"talosVersion":"","configPatches":null},
-		"status":{"phase":"","ready":false,"machines":{"total":0,"healthy":0,"connected":0}}}`).want(201)
+		"status":{"phase":"","ready":false,"machines":{"total":0,"healthy":0,"connected":0}}}`).Want(201)
 	p.post("/api/v1/tenants/prod/patches", `{"metadata":{"name":"swap","labels":null,`+unset+`},
-		"spec":{"targetRole":"","patch":"machine:\n  sysctls:\n    vm.swappiness: \"1\"\n"}}`).want(201)
+		"spec":{"targetRole":"","patch":"machine:\n  sysctls:\n    vm.swappiness: \"1\"\n"}}`).Want(201)
 }

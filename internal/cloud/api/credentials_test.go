@@ -42,23 +42,23 @@ func TestKubeconfig(t *testing.T) {
 	p := newFixture(t)
 	createCluster(p)
 	path := "/api/v1/tenants/prod/kubeconfig"
-	p.send("edit", "GET", path, nil).wantError(409, "Conflict")
+	p.As("edit").Do("GET", path, nil).WantFailure(409, "Conflict")
 	secrets := p.secrets.apply(t, "prod")
-	a := p.send("edit", "GET", path+"?ttl=1h", nil).want(200)
-	if ct := a.header.Get("Content-Type"); ct != "application/yaml" || a.header.Get("Cache-Control") != "no-store" {
-		t.Errorf("headers %v", a.header)
+	a := p.As("edit").Do("GET", path+"?ttl=1h", nil).Want(200)
+	if ct := a.Header.Get("Content-Type"); ct != "application/yaml" || a.Header.Get("Cache-Control") != "no-store" {
+		t.Errorf("headers %v", a.Header)
 	}
 	var config struct {
 		CurrentContext string `json:"current-context"`
 		Clusters       []struct{ Cluster struct{ Server string } }
 	}
-	if err := yaml.Unmarshal(a.body, &config); err != nil {
+	if err := yaml.Unmarshal(a.Body, &config); err != nil {
 		t.Fatal(err)
 	}
 	if config.CurrentContext != "prod" || config.Clusters[0].Cluster.Server != "https://prod.k8s.example.com:6443" {
 		t.Errorf("%+v", config)
 	}
-	cert := clientCertificate(t, a.body, "client-certificate-data")
+	cert := clientCertificate(t, a.Body, "client-certificate-data")
 	if cert.Subject.CommonName != "freehold:edit-user" || !slices.Equal(cert.Subject.Organization, []string{"system:masters"}) {
 		t.Errorf("subject %s", cert.Subject)
 	}
@@ -70,7 +70,7 @@ func TestKubeconfig(t *testing.T) {
 	if _, err := cert.Verify(x509.VerifyOptions{Roots: roots, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}); err != nil {
 		t.Error(err)
 	}
-	p.send("edit", "GET", path, nil).want(200)
+	p.As("edit").Do("GET", path, nil).Want(200)
 	entries := p.audit()
 	if len(entries) != 2 || entries[0]["action"] != "issue-kubeconfig" || entries[0]["user"] != "edit-user" || entries[0]["name"] != "prod" {
 		t.Errorf("audit %v", entries)
@@ -88,34 +88,34 @@ func TestTalosconfig(t *testing.T) {
 	p := newFixture(t)
 	createCluster(p)
 	p.secrets.apply(t, "prod")
-	a := p.send("edit", "GET", "/api/v1/tenants/prod/talosconfig", nil).want(200)
+	a := p.As("edit").Do("GET", "/api/v1/tenants/prod/talosconfig", nil).Want(200)
 	var config struct {
 		Context  string
 		Contexts map[string]struct{ Endpoints, Nodes []string }
 	}
-	if err := yaml.Unmarshal(a.body, &config); err != nil {
+	if err := yaml.Unmarshal(a.Body, &config); err != nil {
 		t.Fatal(err)
 	}
 	c := config.Contexts["prod"]
 	if config.Context != "prod" || !slices.Equal(c.Endpoints, []string{"10.0.0.1"}) || !slices.Equal(c.Nodes, []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}) {
 		t.Errorf("%+v", config)
 	}
-	if cert := clientCertificate(t, a.body, "crt"); !slices.Equal(cert.Subject.Organization, []string{"os:admin"}) {
+	if cert := clientCertificate(t, a.Body, "crt"); !slices.Equal(cert.Subject.Organization, []string{"os:admin"}) {
 		t.Errorf("subject %s", cert.Subject)
 	}
 }
 
 func TestCredentialErrors(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", with(tenantBody("prod"), "spec/controlPlaneEndpoint", nil)).want(201)
+	p.post("/api/v1/tenants", with(tenantBody("prod"), "spec/controlPlaneEndpoint", nil)).Want(201)
 	p.secrets.apply(t, "prod")
 	for _, what := range []string{"kubeconfig", "talosconfig"} {
 		path := "/api/v1/tenants/prod/" + what
 		for _, ttl := range []string{"x", "-1h", "0", "30s", "9000h", "1"} {
-			p.send("edit", "GET", path+"?ttl="+ttl, nil).wantError(400, "BadRequest", "ttl")
+			p.As("edit").Do("GET", path+"?ttl="+ttl, nil).WantFailure(400, "BadRequest", "ttl")
 		}
-		p.send("edit", "GET", path, nil).wantError(409, "Conflict")
-		p.send("edit", "GET", "/api/v1/tenants/none/"+what, nil).wantError(404, "NotFound")
+		p.As("edit").Do("GET", path, nil).WantFailure(409, "Conflict")
+		p.As("edit").Do("GET", "/api/v1/tenants/none/"+what, nil).WantFailure(404, "NotFound")
 	}
 	// A derived endpoint is sufficient.
 	p.update(func(tx store.Tx) error {
@@ -126,10 +126,10 @@ func TestCredentialErrors(t *testing.T) {
 		tenant.Status.ControlPlaneEndpoint = "https://10.0.0.1:6443"
 		return cloud.Tenants.Update(tx, tenant)
 	})
-	p.send("edit", "GET", "/api/v1/tenants/prod/kubeconfig", nil).want(200)
-	p.delete("/api/v1/tenants/prod").want(200)
+	p.As("edit").Do("GET", "/api/v1/tenants/prod/kubeconfig", nil).Want(200)
+	p.delete("/api/v1/tenants/prod").Want(200)
 	for _, what := range []string{"kubeconfig", "talosconfig"} {
-		p.send("edit", "GET", "/api/v1/tenants/prod/"+what, nil).wantError(409, "Conflict")
+		p.As("edit").Do("GET", "/api/v1/tenants/prod/"+what, nil).WantFailure(409, "Conflict")
 	}
 }
 
@@ -143,11 +143,11 @@ func TestOperationRoles(t *testing.T) {
 		n++
 		path := strings.NewReplacer("{name}", "prod", "{ng}", "prod-worker", "{id}", cp, "{type}", "metal").Replace(op.Path)
 		access := op.Extensions["x-access"].(string)
-		p.send("", op.Method, path, nil).wantError(401, "Unauthorized")
+		p.As("").Do(op.Method, path, nil).WantFailure(401, "Unauthorized")
 		for role := range rank {
-			a := p.send(identity.Role(role), op.Method, path+"?resourceVersion=1", nil)
-			if allowed := a.status != 403 && a.status != 401; allowed != (rank[role] >= rank[access]) {
-				t.Errorf("%s %s requires %s; %s got %d", op.Method, path, access, role, a.status)
+			a := p.As(identity.Role(role)).Do(op.Method, path+"?resourceVersion=1", nil)
+			if allowed := a.Status != 403 && a.Status != 401; allowed != (rank[role] >= rank[access]) {
+				t.Errorf("%s %s requires %s; %s got %d", op.Method, path, access, role, a.Status)
 			}
 		}
 	}
@@ -155,6 +155,6 @@ func TestOperationRoles(t *testing.T) {
 		t.Errorf("only %d operations", n)
 	}
 	for _, what := range []string{"kubeconfig", "talosconfig"} {
-		p.send("view", "GET", "/api/v1/tenants/prod/"+what, nil).wantError(403, "Forbidden")
+		p.As("view").Do("GET", "/api/v1/tenants/prod/"+what, nil).WantFailure(403, "Forbidden")
 	}
 }

@@ -52,9 +52,9 @@ func (n *network) add(spec talosim.MachineSpec) *talosim.Machine {
 func (p *fixture) discover(body object) cloudv1.Discovery {
 	p.t.Helper()
 	var out cloudv1.Discovery
-	a := p.post("/api/v1/machines/discover", body).want(200)
-	if err := json.Unmarshal(a.body, &out); err != nil {
-		p.t.Fatalf("%v: %s", err, a.body)
+	a := p.post("/api/v1/machines/discover", body).Want(200)
+	if err := json.Unmarshal(a.Body, &out); err != nil {
+		p.t.Fatalf("%v: %s", err, a.Body)
 	}
 	return out
 }
@@ -86,7 +86,7 @@ func TestDiscover(t *testing.T) {
 			t.Errorf("machine %+v", d)
 		}
 	}
-	if total := p.get("/api/v1/machines").field("total"); total != 2.0 {
+	if total := p.get("/api/v1/machines").Field("total"); total != 2.0 {
 		t.Errorf("%v machines are registered", total)
 	}
 
@@ -106,7 +106,7 @@ func TestDiscover(t *testing.T) {
 	if got = p.discover(body); len(got.Items) != 2 || got.Items[0].New || got.Items[1].New {
 		t.Errorf("after it moved: %+v", got)
 	}
-	if a := p.get("/api/v1/machines/" + uuid).field("spec.managementAddress"); a != n.at(3).String()+":50000" {
+	if a := p.get("/api/v1/machines/" + uuid).Field("spec.managementAddress"); a != n.at(3).String()+":50000" {
 		t.Errorf("address = %v", a)
 	}
 	p.machine(first.Address().String()) // the old address was released
@@ -121,7 +121,7 @@ func TestDiscover(t *testing.T) {
 func TestDiscoverWatch(t *testing.T) {
 	p, n := newFixture(t), newNetwork(t)
 	m := n.add(talosim.MachineSpec{Address: n.at(2)})
-	resp := p.open(t.Context(), "edit", "POST", "/api/v1/machines/discover?watch=true", object{"cidr": n.cidr.String()})
+	resp := p.As("edit").Open(t.Context(), "POST", "/api/v1/machines/discover?watch=true", object{"cidr": n.cidr.String()})
 	defer resp.Body.Close()
 	var events []cloudv1.DiscoveryEvent
 	for lines := bufio.NewScanner(resp.Body); lines.Scan(); {
@@ -148,8 +148,8 @@ func TestDiscoverWatch(t *testing.T) {
 func TestDiscoverErrors(t *testing.T) {
 	p := newFixture(t)
 	const path = "/api/v1/machines/discover"
-	p.post(path, object{"cidr": "10.0.0.0/8"}).wantError(400, "BadRequest", "cidr")
-	p.post(path, object{}).wantError(400, "BadRequest", "cidr")
-	p.post(path, object{"cidr": "127.0.0.0/30", "labels": object{"rezuscloud.io/tenant": "prod"}}).wantError(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
-	p.send("view", "POST", path, object{"cidr": "127.0.0.0/30"}).wantError(403, "Forbidden")
+	p.post(path, object{"cidr": "10.0.0.0/8"}).WantFailure(400, "BadRequest", "cidr")
+	p.post(path, object{}).WantFailure(400, "BadRequest", "cidr")
+	p.post(path, object{"cidr": "127.0.0.0/30", "labels": object{"rezuscloud.io/tenant": "prod"}}).WantFailure(400, "BadRequest", "metadata.labels[rezuscloud.io/tenant]")
+	p.As("view").Do("POST", path, object{"cidr": "127.0.0.0/30"}).WantFailure(403, "Forbidden")
 }

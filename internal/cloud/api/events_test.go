@@ -1,8 +1,6 @@
 package api_test
 
 import (
-	"bufio"
-	"context"
 	"encoding/json"
 	"fmt"
 	"strconv"
@@ -14,47 +12,13 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
-	"freehold.dev/freehold/internal/testkit/wait"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
-// stream is a watch in progress.
-type stream struct {
-	t      testing.TB
-	lines  chan string
-	closed func()
-}
-
 // watch starts a watch.
-func (p *fixture) watch(path string, header ...string) *stream {
+func (p *fixture) watch(path string, header ...string) *apitest.Watch {
 	p.t.Helper()
-	ctx, cancel := context.WithCancel(p.t.Context())
-	resp := p.open(ctx, "view", "GET", path, nil, header...)
-	if resp.StatusCode != 200 {
-		p.t.Fatalf("%s: %s", path, resp.Status)
-	}
-	s := &stream{t: p.t, lines: make(chan string, 1000), closed: func() { cancel(); resp.Body.Close() }}
-	p.t.Cleanup(s.closed)
-	go func() {
-		defer close(s.lines)
-		r := bufio.NewReader(resp.Body)
-		for {
-			line, err := r.ReadString('\n')
-			if err != nil {
-				return
-			}
-			s.lines <- line
-		}
-	}()
-	return s
-}
-
-func (s *stream) line() string {
-	s.t.Helper()
-	line, ok := strings.CutSuffix(wait.Receive(s.t, "the next line of the watch", s.lines), "\n")
-	if !ok {
-		s.t.Fatal("the stream ended")
-	}
-	return line
+	return p.As("view").Watch(path, formatEvent, header...)
 }
 
 // formatEvent returns "TYPE name", or "TYPE kind/name" if the event has a kind.
@@ -67,78 +31,51 @@ func formatEvent(t testing.TB, text string) string {
 	if err := json.Unmarshal([]byte(text), &e); err != nil {
 		t.Fatalf("%v: %q", err, text)
 	}
-	name, _ := dig(e.Object, "metadata.name").(string)
+	name, _ := apitest.Field(e.Object, "metadata.name").(string)
 	if e.Kind != "" {
 		name = e.Kind + "/" + name
 	}
 	return strings.TrimSpace(e.Type + " " + name)
 }
 
-func (s *stream) expect(want ...string) {
-	s.t.Helper()
-	for _, w := range want {
-		if got := formatEvent(s.t, s.line()); got != w {
-			s.t.Fatalf("got %q, want %q", got, w)
-		}
-	}
-}
-
-// expectSSE reads one message and returns its ID.
-func (s *stream) expectSSE(want string) (id string) {
-	s.t.Helper()
-	var data string
-	for l := s.line(); l != ""; l = s.line() {
-		if v, ok := strings.CutPrefix(l, "data: "); ok {
-			data = v
-		}
-		if v, ok := strings.CutPrefix(l, "id: "); ok {
-			id = v
-		}
-	}
-	if got := formatEvent(s.t, data); got != want {
-		s.t.Fatalf("got %q, want %q", got, want)
-	}
-	return id
-}
-
 func (p *fixture) touch(path string) {
 	p.t.Helper()
-	p.patch(path, object{"metadata": object{"annotations": object{"touched": strconv.FormatInt(p.revision(), 10)}}}).want(200)
+	p.patch(path, object{"metadata": object{"annotations": object{"touched": strconv.FormatInt(p.revision(), 10)}}}).Want(200)
 }
 
 func TestWatchTenant(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.post("/api/v1/tenants", tenantBody("dev")).Want(201)
 	w := p.watch("/api/v1/tenants/prod/events?watch=true")
-	w.expect("ADDED prod")
+	w.Expect("ADDED prod")
 	p.touch("/api/v1/tenants/dev")
-	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).Want(201)
 	p.touch("/api/v1/tenants/prod")
-	w.expect("MODIFIED prod")
-	p.delete("/api/v1/tenants/prod").want(200)
-	w.expect("MODIFIED prod")
-	p.send("admin", "PATCH", "/api/v1/tenants/prod?force=true", object{"metadata": object{"finalizers": nil}}, "Content-Type", "application/merge-patch+json").want(200)
-	w.expect("DELETED prod")
+	w.Expect("MODIFIED prod")
+	p.delete("/api/v1/tenants/prod").Want(200)
+	w.Expect("MODIFIED prod")
+	p.As("admin").Do("PATCH", "/api/v1/tenants/prod?force=true", object{"metadata": object{"finalizers": nil}}, "Content-Type", apitest.MergePatch).Want(200)
+	w.Expect("DELETED prod")
 }
 
 func TestWatchScopeAll(t *testing.T) {
 	p := newFixture(t)
 	_, workers := createCluster(p)
-	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
-	p.post("/api/v1/tenants/dev/node-groups", groupBody("worker", 1)).want(201)
+	p.post("/api/v1/tenants", tenantBody("dev")).Want(201)
+	p.post("/api/v1/tenants/dev/node-groups", groupBody("worker", 1)).Want(201)
 	w := p.watch("/api/v1/tenants/prod/events?watch=true&scope=all&allowWatchBookmarks=true")
-	w.expect("ADDED Tenant/prod", "ADDED NodeGroup/prod-control-plane", "ADDED NodeGroup/prod-worker")
+	w.Expect("ADDED Tenant/prod", "ADDED NodeGroup/prod-control-plane", "ADDED NodeGroup/prod-worker")
 	seen := map[string]bool{}
 	for range 3 {
-		seen[formatEvent(t, w.line())] = true
+		seen[formatEvent(t, w.Next())] = true
 	}
 	if len(seen) != 3 || !seen["ADDED Machine/"+workers[0]] {
 		t.Errorf("machines: %v", seen)
 	}
-	w.expect("BOOKMARK")
+	w.Expect("BOOKMARK")
 	p.touch("/api/v1/tenants/prod/node-groups/prod-worker")
-	w.expect("MODIFIED NodeGroup/prod-worker")
+	w.Expect("MODIFIED NodeGroup/prod-worker")
 	// A machine that leaves the tenant is reported as deleted.
 	p.update(func(tx store.Tx) error {
 		m, err := cloud.Machines.Get(tx, workers[0])
@@ -148,8 +85,8 @@ func TestWatchScopeAll(t *testing.T) {
 		m.Labels = nil
 		return cloud.Machines.Update(tx, m)
 	})
-	w.expect("DELETED Machine/" + workers[0])
-	p.get("/api/v1/tenants/prod/events?watch=true&scope=most").wantError(400, "BadRequest", "scope")
+	w.Expect("DELETED Machine/" + workers[0])
+	p.get("/api/v1/tenants/prod/events?watch=true&scope=most").WantFailure(400, "BadRequest", "scope")
 }
 
 func TestWatchSelectors(t *testing.T) {
@@ -158,30 +95,30 @@ func TestWatchSelectors(t *testing.T) {
 	unassigned := p.machine("10.0.0.9")
 	p.touch("/api/v1/machines/" + unassigned)
 	selected := p.watch("/api/v1/machines/events?watch=true&labelSelector=rack")
-	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": "4"}}}).want(200)
-	selected.expect("ADDED " + unassigned)
-	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": nil}}}).want(200)
-	selected.expect("DELETED " + unassigned)
+	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": "4"}}}).Want(200)
+	selected.Expect("ADDED " + unassigned)
+	p.patch("/api/v1/machines/"+unassigned, object{"metadata": object{"labels": object{"rack": nil}}}).Want(200)
+	selected.Expect("DELETED " + unassigned)
 
 	tenants := p.watch("/api/v1/tenants/events?watch=true")
-	tenants.expect("ADDED prod")
-	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
-	tenants.expect("ADDED dev")
+	tenants.Expect("ADDED prod")
+	p.post("/api/v1/tenants", tenantBody("dev")).Want(201)
+	tenants.Expect("ADDED dev")
 	groups := p.watch("/api/v1/tenants/prod/node-groups/events?watch=true&labelSelector=rezuscloud.io/role%3Dworker")
-	groups.expect("ADDED prod-worker")
+	groups.Expect("ADDED prod-worker")
 	group := p.watch("/api/v1/tenants/prod/node-groups/prod-worker/events?watch=true")
-	group.expect("ADDED prod-worker")
+	group.Expect("ADDED prod-worker")
 	one := p.watch("/api/v1/machines/" + workers[0] + "/events?watch=true")
-	one.expect("ADDED " + workers[0])
+	one.Expect("ADDED " + workers[0])
 	mine := p.watch("/api/v1/tenants/prod/machines/events?watch=true&labelSelector=rezuscloud.io/role%3Dcontrolplane")
-	mine.line()
+	mine.Next()
 	own := p.watch("/api/v1/tenants/prod/machines/" + workers[0] + "/events?watch=true")
-	own.expect("ADDED " + workers[0])
+	own.Expect("ADDED " + workers[0])
 	p.touch("/api/v1/machines/" + workers[0])
-	one.expect("MODIFIED " + workers[0])
-	own.expect("MODIFIED " + workers[0])
+	one.Expect("MODIFIED " + workers[0])
+	own.Expect("MODIFIED " + workers[0])
 	metal := p.watch("/api/v1/providers/metal/events?watch=true")
-	metal.expect("ADDED metal")
+	metal.Expect("ADDED metal")
 
 	for path, status := range map[string]int{
 		"/api/v1/tenants/none/events?watch=true":                    404,
@@ -196,22 +133,22 @@ func TestWatchSelectors(t *testing.T) {
 		"/api/v1/tenants/prod/events?watch=true&resourceVersion=x":  400,
 		"/api/v1/tenants/prod/events?watch=perhaps":                 400,
 	} {
-		if a := p.get(path); a.status != status {
-			t.Errorf("%s: %d, want %d: %s", path, a.status, status, a.body)
+		if a := p.get(path); a.Status != status {
+			t.Errorf("%s: %d, want %d: %s", path, a.Status, status, a.Body)
 		}
 	}
 }
 
 func TestWatchResumesAfterARevision(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	rev := p.get("/api/v1/tenants").field("metadata.resourceVersion").(float64)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	rev := p.get("/api/v1/tenants").Field("metadata.resourceVersion").(float64)
 	p.touch("/api/v1/tenants/prod")
 	w := p.watch(fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", int(rev)))
-	w.expect("MODIFIED prod")
+	w.Expect("MODIFIED prod")
 	p.touch("/api/v1/tenants/prod")
-	w.expect("MODIFIED prod")
-	p.get(fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", p.revision()+1000)).wantError(410, "Gone")
+	w.Expect("MODIFIED prod")
+	p.get(fmt.Sprintf("/api/v1/tenants/prod/events?watch=true&resourceVersion=%d", p.revision()+1000)).WantFailure(410, "Gone")
 
 	for range 20 {
 		p.touch("/api/v1/tenants/prod")
@@ -219,31 +156,31 @@ func TestWatchResumesAfterARevision(t *testing.T) {
 	if err := p.store.Compact(t.Context(), 0, 5); err != nil {
 		t.Fatal(err)
 	}
-	p.get("/api/v1/tenants/prod/events?watch=true&resourceVersion=1").wantError(410, "Gone")
-	p.get("/api/v1/tenants/prod/events?resourceVersion=1").wantError(410, "Gone")
-	if n := p.get("/api/v1/tenants/prod/events").want(200).field("total").(float64); n == 0 {
+	p.get("/api/v1/tenants/prod/events?watch=true&resourceVersion=1").WantFailure(410, "Gone")
+	p.get("/api/v1/tenants/prod/events?resourceVersion=1").WantFailure(410, "Gone")
+	if n := p.get("/api/v1/tenants/prod/events").Want(200).Field("total").(float64); n == 0 {
 		t.Error("retained events are not listed")
 	}
 }
 
 func TestSSEResume(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
 	const path = "/api/v1/tenants/prod/events?watch=true&sse=true"
 	w := p.watch(path)
-	w.expectSSE("ADDED prod")
+	w.ExpectSSE("ADDED prod")
 	p.touch("/api/v1/tenants/prod")
-	id := w.expectSSE("MODIFIED prod")
+	id := w.ExpectSSE("MODIFIED prod")
 	if n, err := strconv.ParseInt(id, 10, 64); err != nil || n != p.revision() {
 		t.Errorf("id %q, want %d", id, p.revision())
 	}
 	p.touch("/api/v1/tenants/prod")
 	// A reconnecting browser repeats its original URL.
 	again := p.watch(path+"&resourceVersion=1", "Last-Event-ID", id)
-	if next := again.expectSSE("MODIFIED prod"); next == id {
+	if next := again.ExpectSSE("MODIFIED prod"); next == id {
 		t.Error("duplicate event")
 	}
-	resp := p.open(t.Context(), "view", "GET", path, nil)
+	resp := p.As("view").Open(t.Context(), "GET", path, nil)
 	defer resp.Body.Close()
 	if ct := resp.Header.Get("Content-Type"); ct != "text/event-stream" {
 		t.Errorf("Content-Type %q", ct)
@@ -266,7 +203,7 @@ func TestSSEInitialStateID(t *testing.T) {
 	at := strconv.FormatInt(p.revision(), 10)
 	w := p.watch("/api/v1/machines/events?watch=true&sse=true")
 	for i := range n {
-		id := w.expectSSE(fmt.Sprintf("ADDED %08d-0000-4000-8000-000000000000", i))
+		id := w.ExpectSSE(fmt.Sprintf("ADDED %08d-0000-4000-8000-000000000000", i))
 		if last := i == n-1; (id != "") != last || last && id != at {
 			t.Fatalf("object %d of %d has the id %q, the revision is %s", i+1, n, id, at)
 		}
@@ -275,15 +212,15 @@ func TestSSEInitialStateID(t *testing.T) {
 
 func TestRecentChangesAreListed(t *testing.T) {
 	p := newFixture(t)
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
 	p.touch("/api/v1/tenants/prod")
 	rev := p.revision()
-	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).want(201)
-	p.post("/api/v1/tenants", tenantBody("dev")).want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).Want(201)
+	p.post("/api/v1/tenants", tenantBody("dev")).Want(201)
 	list := func(query string) (out []string) {
 		t.Helper()
-		a := p.get("/api/v1/tenants/prod/events" + query).want(200)
-		for _, e := range a.field("items").([]any) {
+		a := p.get("/api/v1/tenants/prod/events" + query).Want(200)
+		for _, e := range a.Field("items").([]any) {
 			text, err := json.Marshal(e)
 			if err != nil {
 				t.Fatal(err)

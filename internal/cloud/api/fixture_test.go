@@ -1,21 +1,12 @@
 package api_test
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
-	"io"
-	"log/slog"
 	"net/http"
-	"net/http/httptest"
-	"net/netip"
-	"slices"
-	"strings"
 	"sync"
 	"testing"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
-	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
@@ -26,15 +17,15 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // fixture serves the API over HTTP with the real store, identity service, providers and Talos
 // rules.
 type fixture struct {
+	*apitest.Server
 	t       testing.TB
-	url     string
 	store   store.Store
-	tokens  map[identity.Role]string
 	secrets *fakeSecrets
 	rest    *rest.API
 	handler http.Handler
@@ -79,19 +70,11 @@ type fixtureConfig struct {
 func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	t.Helper()
 	ctx := t.Context()
-	quiet := slog.New(slog.DiscardHandler)
 	st := testkit.Store(t, append(cloud.Kinds(), identity.Kinds()...)...)
-	users, err := identity.New(identity.Config{Store: st, Logger: quiet, BcryptCost: 4})
-	if err != nil {
-		t.Fatal(err)
-	}
-	who := identityapi.New(users)
+	server := apitest.NewServer(t, st)
 	mux := http.NewServeMux()
-	restAPI := rest.New(mux, rest.Config{
-		Title: "Freehold", Version: "test", Prefixes: []string{"/api/v1"}, Logger: quiet,
-		Authenticate: who.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
-	})
-	p := &fixture{t: t, store: st, tokens: map[identity.Role]string{}, secrets: &fakeSecrets{applied: map[string]*talos.Secrets{}}, rest: restAPI, handler: mux}
+	restAPI := rest.New(mux, server.Config)
+	p := &fixture{Server: server, t: t, store: st, secrets: &fakeSecrets{applied: map[string]*talos.Secrets{}}, rest: restAPI, handler: mux}
 	modules := provider.Default()
 	config := fixtureConfig{
 		Config: api.Config{Store: st, Secrets: p.secrets, Caller: identityapi.Caller},
@@ -103,161 +86,42 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	rules := config.Rules
 	kinds := resource.Registry{api.Tenants(rules), api.NodeGroups(rules), api.ConfigPatches(rules), api.Machines(rules), api.Providers()}
 	if config.ServeUsers {
-		kinds = append(kinds, identity.UserDefinition(users))
+		kinds = append(kinds, identity.UserDefinition(server.Users))
 	}
 	kinds.Register(restAPI, resource.Config{Store: config.Store, Authorize: identityapi.Authorize})
 	api.Register(restAPI, config.Config)
 	if err := api.PublishProviders(ctx, st, modules.Objects()); err != nil {
 		t.Fatal(err)
 	}
-	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
-		name := string(role) + "-user"
-		if _, err := users.CreateUser(ctx, name, role, "correct horse battery"); err != nil {
-			t.Fatal(err)
-		}
-		login, err := users.Login(ctx, name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		p.tokens[role] = login.Token
-	}
-	server := httptest.NewServer(mux)
-	t.Cleanup(server.Close)
-	p.url = server.URL
+	server.Start(mux)
 	return p
-}
-
-type reply struct {
-	t      testing.TB
-	what   string
-	status int
-	header http.Header
-	body   []byte
 }
 
 type object = map[string]any
 
-// send makes a request; body is JSON text, or a value to encode.
-func (p *fixture) send(role identity.Role, method, path string, body any, header ...string) *reply {
+func (p *fixture) get(path string) *apitest.Response {
 	p.t.Helper()
-	resp := p.open(p.t.Context(), role, method, path, body, header...)
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	return &reply{t: p.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
+	return p.As("view").Do("GET", path, nil)
 }
 
-func (p *fixture) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
+func (p *fixture) post(path string, body any) *apitest.Response {
 	p.t.Helper()
-	var content io.Reader
-	switch b := body.(type) {
-	case nil:
-	case string:
-		content = strings.NewReader(b)
-	default:
-		data, err := json.Marshal(b)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		content = bytes.NewReader(data)
-	}
-	req, err := http.NewRequestWithContext(ctx, method, p.url+path, content)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	if content != nil {
-		req.Header.Set("Content-Type", "application/json")
-	}
-	if role != "" {
-		req.Header.Set("Authorization", "Bearer "+p.tokens[role])
-	}
-	for i := 0; i < len(header); i += 2 {
-		req.Header.Set(header[i], header[i+1])
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	return resp
+	return p.As("edit").Do("POST", path, body)
 }
 
-func (p *fixture) get(path string) *reply { p.t.Helper(); return p.send("view", "GET", path, nil) }
-func (p *fixture) post(path string, body any) *reply {
+func (p *fixture) put(path string, body any) *apitest.Response {
 	p.t.Helper()
-	return p.send("edit", "POST", path, body)
+	return p.As("edit").Do("PUT", path, body)
 }
-func (p *fixture) put(path string, body any) *reply {
+
+func (p *fixture) patch(path string, body any) *apitest.Response {
 	p.t.Helper()
-	return p.send("edit", "PUT", path, body)
+	return p.As("edit").Do("PATCH", path, body, "Content-Type", apitest.MergePatch)
 }
-func (p *fixture) patch(path string, body any) *reply {
+
+func (p *fixture) delete(path string) *apitest.Response {
 	p.t.Helper()
-	return p.send("edit", "PATCH", path, body, "Content-Type", "application/merge-patch+json")
-}
-func (p *fixture) delete(path string) *reply {
-	p.t.Helper()
-	return p.send("edit", "DELETE", path, nil)
-}
-
-func (a *reply) want(status int) *reply {
-	a.t.Helper()
-	if a.status != status {
-		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
-	}
-	return a
-}
-
-func (a *reply) object() object {
-	a.t.Helper()
-	var o object
-	if err := json.Unmarshal(a.body, &o); err != nil {
-		a.t.Fatalf("%s: %v: %s", a.what, err, a.body)
-	}
-	return o
-}
-
-// field follows a dotted path.
-func (a *reply) field(path string) any { a.t.Helper(); return dig(a.object(), path) }
-
-func dig(v any, path string) any {
-	for _, name := range strings.Split(path, ".") {
-		m, _ := v.(object)
-		v = m[name]
-	}
-	return v
-}
-
-// wantError checks the error envelope and the fields of its causes.
-func (a *reply) wantError(status int, reason string, fields ...string) *reply {
-	a.t.Helper()
-	a.want(status)
-	e := meta.Failure{Details: &meta.FailureDetails{}}
-	d := json.NewDecoder(bytes.NewReader(a.body))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&e); err != nil {
-		a.t.Fatalf("%s: the error envelope: %v: %s", a.what, err, a.body)
-	}
-	if e.Status != "failure" || e.Code != status || e.Reason != reason || e.Message == "" {
-		a.t.Errorf("%s: envelope %s, want reason %s", a.what, a.body, reason)
-	}
-	var got []string
-	for _, c := range e.Details.Causes {
-		got = append(got, c.Field)
-		if c.Message == "" {
-			a.t.Errorf("%s: cause %s has no message", a.what, c.Field)
-		}
-	}
-	for _, f := range fields {
-		if !slices.Contains(got, f) {
-			a.t.Errorf("%s: causes name %q, want %q: %s", a.what, got, f, a.body)
-		}
-	}
-	if len(fields) > 0 && len(got) != len(fields) {
-		a.t.Errorf("%s: causes name %q, want %q", a.what, got, fields)
-	}
-	return a
+	return p.As("edit").Do("DELETE", path, nil)
 }
 
 // revision returns the store's revision, which changes with every write.
@@ -319,5 +183,5 @@ func (p *fixture) bind(id, tenant, group, role string) {
 func (p *fixture) machine(address string) string {
 	p.t.Helper()
 	body := object{"spec": object{"managementAddress": address}}
-	return p.post("/api/v1/machines", body).want(201).field("metadata.name").(string)
+	return p.post("/api/v1/machines", body).Want(201).Field("metadata.name").(string)
 }

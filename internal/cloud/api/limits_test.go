@@ -24,11 +24,11 @@ func TestAliasesAreBudgetedInEveryField(t *testing.T) {
 	aliases := "[&a " + strings.Repeat("x", 100_000) + strings.Repeat(",*a", 40_000) + "]"
 	patch := "- {op: add, path: /machine/certSANs, value: " + aliases + "}"
 	inline := object{"spec": object{"configPatches": []object{{"name": "a", "patch": patch}}}}
-	p.post(patchesOfProd+"?dryRun=true", patchBody("a", "", patch)).wantError(400, "BadRequest", "spec.patch")
-	p.patch(prod, inline).wantError(400, "BadRequest", "spec.configPatches[0].patch")
-	p.patch(prod+"/node-groups/prod-worker", inline).wantError(400, "BadRequest", "spec.configPatches[0].patch")
+	p.post(patchesOfProd+"?dryRun=true", patchBody("a", "", patch)).WantFailure(400, "BadRequest", "spec.patch")
+	p.patch(prod, inline).WantFailure(400, "BadRequest", "spec.configPatches[0].patch")
+	p.patch(prod+"/node-groups/prod-worker", inline).WantFailure(400, "BadRequest", "spec.configPatches[0].patch")
 	p.patch(prod, object{"spec": object{"plugins": object{"cni": object{"type": "cilium", "values": "a: " + aliases}}}}).
-		wantError(400, "BadRequest", "spec.plugins.cni.values")
+		WantFailure(400, "BadRequest", "spec.plugins.cni.values")
 }
 
 func TestDryRunResponseIsBounded(t *testing.T) {
@@ -36,9 +36,9 @@ func TestDryRunResponseIsBounded(t *testing.T) {
 	for i := range 9 {
 		p.bind(p.machine(fmt.Sprint("10.0.1.", i+1)), "prod", "prod-worker", "worker")
 	}
-	a := p.post(patchesOfProd+"?dryRun=true", patchBody("a", "", largePatch(200_000))).want(201)
-	if machines := a.field("dryRun.machines").([]any); len(machines) != 10 || len(a.body) > 1<<20 || !strings.Contains(string(a.body), "diff omitted") {
-		t.Errorf("%d machines in %d bytes", len(machines), len(a.body))
+	a := p.post(patchesOfProd+"?dryRun=true", patchBody("a", "", largePatch(200_000))).Want(201)
+	if machines := a.Field("dryRun.machines").([]any); len(machines) != 10 || len(a.Body) > 1<<20 || !strings.Contains(string(a.Body), "diff omitted") {
+		t.Errorf("%d machines in %d bytes", len(machines), len(a.Body))
 	}
 }
 
@@ -54,9 +54,9 @@ func TestTenantLimits(t *testing.T) {
 		}
 		return nil
 	})
-	p.post(prod+"/node-groups", groupBody("worker", 1)).wantError(409, "Conflict")
-	p.post(patchesOfProd, patchBody("a", "", swappiness(1).Patch)).wantError(409, "Conflict")
-	p.patch(prod+"/node-groups/prod-worker", object{"spec": object{"count": 2}}).want(200)
+	p.post(prod+"/node-groups", groupBody("worker", 1)).WantFailure(409, "Conflict")
+	p.post(patchesOfProd, patchBody("a", "", swappiness(1).Patch)).WantFailure(409, "Conflict")
+	p.patch(prod+"/node-groups/prod-worker", object{"spec": object{"count": 2}}).Want(200)
 }
 
 func TestValidationIsSharedBetweenUsers(t *testing.T) {
@@ -69,14 +69,14 @@ func TestValidationIsSharedBetweenUsers(t *testing.T) {
 		}
 	}}
 	p := newFixture(t, func(c *fixtureConfig) { c.Rules.Talos = rules })
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
 
 	ctx, leave := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	for i := range 10 {
 		r := httptest.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprint(patchesOfProd, "?dryRun=", i%2 == 0),
 			strings.NewReader(`{"metadata":{"name":"a"},"spec":{"patch":"machine: {}"}}`))
-		r.Header.Set("Authorization", "Bearer "+p.tokens["edit"])
+		r.Header.Set("Authorization", "Bearer "+p.Tokens["edit"])
 		r.Header.Set("Content-Type", "application/json")
 		wg.Go(func() {
 			defer func() { _ = recover() }() // the handler aborts once its client has left
@@ -84,7 +84,7 @@ func TestValidationIsSharedBetweenUsers(t *testing.T) {
 		})
 	}
 	wait.Receive(t, "the first check", blocked)
-	p.send("admin", "POST", patchesOfProd, patchBody("b", "worker", swappiness(1).Patch)).want(201)
+	p.As("admin").Do("POST", patchesOfProd, patchBody("b", "worker", swappiness(1).Patch)).Want(201)
 	leave()
 	close(proceed)
 	wg.Wait()

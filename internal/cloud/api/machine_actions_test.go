@@ -36,26 +36,26 @@ func TestRestartIdempotent(t *testing.T) {
 	p := newFixture(t)
 	cp, workers := createCluster(p)
 	path := "/api/v1/tenants/prod/machines/" + cp
-	p.post(path+"/restart", nil).wantError(409, "Conflict") // it has no configuration yet
+	p.post(path+"/restart", nil).WantFailure(409, "Conflict") // it has no configuration yet
 	p.setStatus(cp, func(s *cloudv1.MachineStatus) {
 		s.Role, s.Stage, s.Ready, s.BootID = "controlplane", "ready", true, "boot-1"
 	})
 
-	requested := p.post(path+"/restart", nil).want(202)
-	id := requested.field("spec.restart.id")
-	if id == nil || requested.field("spec.restart.bootId") != "boot-1" || requested.field("spec.restart.finishedAt") != nil {
-		t.Errorf("%s", requested.body)
+	requested := p.post(path+"/restart", nil).Want(202)
+	id := requested.Field("spec.restart.id")
+	if id == nil || requested.Field("spec.restart.bootId") != "boot-1" || requested.Field("spec.restart.finishedAt") != nil {
+		t.Errorf("%s", requested.Body)
 	}
-	if again := p.post(path+"/restart", nil).want(202); again.field("spec.restart.id") != id {
-		t.Errorf("repeated request: %s", again.body)
+	if again := p.post(path+"/restart", nil).Want(202); again.Field("spec.restart.id") != id {
+		t.Errorf("repeated request: %s", again.Body)
 	}
 	// An update preserves the restart.
-	if put := p.put(path, p.get(path).object()).want(200); put.field("spec.restart.id") != id {
-		t.Errorf("sent back: %s", put.body)
+	if put := p.put(path, p.get(path).Object()).Want(200); put.Field("spec.restart.id") != id {
+		t.Errorf("sent back: %s", put.Body)
 	}
 	p.setStatus(cp, func(s *cloudv1.MachineStatus) { s.BootID = "boot-2" })
-	if next := p.post(path+"/restart", nil).want(202); next.field("spec.restart.id") == id || next.field("spec.restart.bootId") != "boot-2" {
-		t.Errorf("request after the reboot: %s", next.body)
+	if next := p.post(path+"/restart", nil).Want(202); next.Field("spec.restart.id") == id || next.Field("spec.restart.bootId") != "boot-2" {
+		t.Errorf("request after the reboot: %s", next.Body)
 	}
 
 	// The last observed boot has already ended, so a new restart must not target it.
@@ -68,17 +68,17 @@ func TestRestartIdempotent(t *testing.T) {
 		m.Spec.Restart.FinishedAt = &at
 		return cloud.Machines.Update(tx, m)
 	})
-	if soon := p.post(path+"/restart", nil).want(202); soon.field("spec.restart.bootId") != nil || soon.field("spec.restart.finishedAt") != nil {
-		t.Errorf("request before the reboot was observed: %s", soon.body)
+	if soon := p.post(path+"/restart", nil).Want(202); soon.Field("spec.restart.bootId") != nil || soon.Field("spec.restart.finishedAt") != nil {
+		t.Errorf("request before the reboot was observed: %s", soon.Body)
 	}
 
 	p.setStatus(cp, func(s *cloudv1.MachineStatus) { s.Stage = cloudv1.StageUpdating })
-	p.post(path+"/restart", nil).wantError(409, "Conflict")
-	p.send("view", "POST", path+"/restart", nil).wantError(403, "Forbidden")
-	p.post("/api/v1/tenants/prod/machines/none/restart", nil).wantError(404, "NotFound")
-	p.post("/api/v1/tenants/none/machines/"+cp+"/restart", nil).wantError(404, "NotFound")
-	p.delete("/api/v1/tenants/prod/machines/" + workers[0]).want(200)
-	p.post("/api/v1/tenants/prod/machines/"+workers[0]+"/restart", nil).wantError(409, "Conflict")
+	p.post(path+"/restart", nil).WantFailure(409, "Conflict")
+	p.As("view").Do("POST", path+"/restart", nil).WantFailure(403, "Forbidden")
+	p.post("/api/v1/tenants/prod/machines/none/restart", nil).WantFailure(404, "NotFound")
+	p.post("/api/v1/tenants/none/machines/"+cp+"/restart", nil).WantFailure(404, "NotFound")
+	p.delete("/api/v1/tenants/prod/machines/" + workers[0]).Want(200)
+	p.post("/api/v1/tenants/prod/machines/"+workers[0]+"/restart", nil).WantFailure(409, "Conflict")
 }
 
 // withMachines lets the API connect to machines.
@@ -91,8 +91,8 @@ func startControlPlane(t *testing.T, p *fixture) (id string, m *talosim.Machine)
 	t.Helper()
 	n := newNetwork(t)
 	m = n.add(talosim.MachineSpec{Address: n.at(1)})
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	p.post("/api/v1/tenants/prod/node-groups", groupBody("controlplane", 1)).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("controlplane", 1)).Want(201)
 	id = p.machine(m.Address().String())
 	p.bind(id, "prod", "prod-control-plane", "controlplane")
 	secrets := p.secrets.apply(t, "prod")
@@ -126,20 +126,20 @@ func TestMachineLogs(t *testing.T) {
 	id, m := startControlPlane(t, p)
 	path := "/api/v1/tenants/prod/machines/" + id + "/logs"
 
-	log := p.get(path + "?tail=2").want(200)
-	if n := strings.Count(string(log.body), "\n"); n != 2 || !strings.HasPrefix(log.header.Get("Content-Type"), "text/plain") {
-		t.Errorf("%s, %d lines: %s", log.header.Get("Content-Type"), n, log.body)
+	log := p.get(path + "?tail=2").Want(200)
+	if n := strings.Count(string(log.Body), "\n"); n != 2 || !strings.HasPrefix(log.Header.Get("Content-Type"), "text/plain") {
+		t.Errorf("%s, %d lines: %s", log.Header.Get("Content-Type"), n, log.Body)
 	}
-	if all := p.get(path + "?service=apid&tail=-1").want(200); !strings.Contains(string(all.body), "started apid") {
-		t.Errorf("apid: %s", all.body)
+	if all := p.get(path + "?service=apid&tail=-1").Want(200); !strings.Contains(string(all.Body), "started apid") {
+		t.Errorf("apid: %s", all.Body)
 	}
-	p.get(path+"?service=nothing").wantError(404, "NotFound")
-	p.get(path+"?tail=-2").wantError(400, "BadRequest", "tail")
-	p.get("/api/v1/tenants/prod/machines/none/logs").wantError(404, "NotFound")
+	p.get(path+"?service=nothing").WantFailure(404, "NotFound")
+	p.get(path+"?tail=-2").WantFailure(400, "BadRequest", "tail")
+	p.get("/api/v1/tenants/prod/machines/none/logs").WantFailure(404, "NotFound")
 
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
-	resp := p.open(ctx, "view", "GET", path+"?follow=true&tail=0", nil)
+	resp := p.As("view").Open(ctx, "GET", path+"?follow=true&tail=0", nil)
 	defer resp.Body.Close()
 	m.PowerCycle()
 	lines := bufio.NewReader(resp.Body)
@@ -150,7 +150,7 @@ func TestMachineLogs(t *testing.T) {
 	if err := m.Inject(talosim.Fault{Kind: talosim.NetworkRefuse}); err != nil {
 		t.Fatal(err)
 	}
-	p.get(path).wantError(503, "ServiceUnavailable")
+	p.get(path).WantFailure(503, "ServiceUnavailable")
 	p.setStatus(id, func(s *cloudv1.MachineStatus) { s.Maintenance = true })
-	p.get(path).wantError(409, "Conflict")
+	p.get(path).WantFailure(409, "Conflict")
 }

@@ -51,7 +51,7 @@ func swappiness(n int) cloudv1.InlinePatch {
 func TestConcurrentChangeRevalidates(t *testing.T) {
 	rules := &hookedRules{TalosRules: api.TalosRules{}}
 	p := newFixture(t, func(c *fixtureConfig) { c.Rules.Talos = rules })
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
 	group := with(groupBody("worker", 1), "spec/configPatches", []object{{"name": "a", "patch": needsSwappiness}})
 	groups := "/api/v1/tenants/prod/node-groups"
 
@@ -62,7 +62,7 @@ func TestConcurrentChangeRevalidates(t *testing.T) {
 			p.setPatches("prod")
 		}
 	}
-	p.post(groups, group).wantError(400, "BadRequest", "spec.configPatches[0].patch")
+	p.post(groups, group).WantFailure(400, "BadRequest", "spec.configPatches[0].patch")
 
 	// The patch is replaced by a compatible one during validation.
 	p.setPatches("prod", swappiness(1))
@@ -71,11 +71,11 @@ func TestConcurrentChangeRevalidates(t *testing.T) {
 			p.setPatches("prod", swappiness(7))
 		}
 	}
-	p.post(groups, group).want(201)
+	p.post(groups, group).Want(201)
 
 	// The request fails if the tenant changes during every attempt.
 	rules.checks, rules.before = 0, func(n int) { p.setPatches("prod", swappiness(100+n)) }
-	p.post(groups, group).wantError(409, "Conflict")
+	p.post(groups, group).WantFailure(409, "Conflict")
 }
 
 func TestUnchangedSpecsAreNotCheckedAgain(t *testing.T) {
@@ -83,10 +83,10 @@ func TestUnchangedSpecsAreNotCheckedAgain(t *testing.T) {
 	p := newFixture(t, func(c *fixtureConfig) { c.Rules.Talos = rules })
 	body := tenantBody("prod")
 	body["spec"].(object)["configPatches"] = []object{{"name": "a", "patch": swappiness(1).Patch}}
-	p.post("/api/v1/tenants", body).want(201)
+	p.post("/api/v1/tenants", body).Want(201)
 	checks := rules.checks
 	p.touch("/api/v1/tenants/prod")
-	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).want(201)
+	p.post("/api/v1/tenants/prod/node-groups", groupBody("worker", 1)).Want(201)
 	if rules.checks != checks {
 		t.Errorf("%d unnecessary checks", rules.checks-checks)
 	}

@@ -7,11 +7,12 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestDiskEncryptionIsDefaultedOnlyAtCreation(t *testing.T) {
 	p := newFixture(t)
-	if got := p.post("/api/v1/tenants", tenantBody("prod")).want(201).field("spec.diskEncryption"); got != "luks2" {
+	if got := p.post("/api/v1/tenants", tenantBody("prod")).Want(201).Field("spec.diskEncryption"); got != "luks2" {
 		t.Errorf("new tenant: %v", got)
 	}
 	for _, stored := range []string{"", "none", "luks2"} {
@@ -23,7 +24,7 @@ func TestDiskEncryptionIsDefaultedOnlyAtCreation(t *testing.T) {
 			tenant.Spec.DiskEncryption = stored
 			return cloud.Tenants.Update(tx, tenant)
 		})
-		if got, _ := p.patch("/api/v1/tenants/prod", object{"spec": object{"diskEncryption": nil}}).want(200).field("spec.diskEncryption").(string); got != stored {
+		if got, _ := p.patch("/api/v1/tenants/prod", object{"spec": object{"diskEncryption": nil}}).Want(200).Field("spec.diskEncryption").(string); got != stored {
 			t.Errorf("an update changed %q to %q", stored, got)
 		}
 	}
@@ -32,21 +33,21 @@ func TestDiskEncryptionIsDefaultedOnlyAtCreation(t *testing.T) {
 func TestMachineSettingsAreValidated(t *testing.T) {
 	p := newFixture(t)
 	const tenant, group = "/api/v1/tenants/prod", "/api/v1/tenants/prod/node-groups/prod-control-plane"
-	p.post("/api/v1/tenants", tenantBody("prod")).want(201)
-	p.post("/api/v1/tenants", tenantBody("other")).want(201)
-	p.post(tenant+"/node-groups", groupBody("controlplane", 3)).want(201)
+	p.post("/api/v1/tenants", tenantBody("prod")).Want(201)
+	p.post("/api/v1/tenants", tenantBody("other")).Want(201)
+	p.post(tenant+"/node-groups", groupBody("controlplane", 3)).Want(201)
 	p.machine("10.0.0.50")
 	spec := func(name string, value any) object { return object{"spec": object{name: value}} }
-	rejected := func(r *reply, field string) {
+	rejected := func(r *apitest.Response, field string) {
 		t.Helper()
-		r.wantError(400, "BadRequest", field)
+		r.WantFailure(400, "BadRequest", field)
 	}
 	first := object{"match": "10.0.0.101", "hostname": "a", "address": "10.0.0.11/24", "nameservers": []string{"10.0.0.1"}}
-	p.patch(group, spec("machines", []object{first})).want(200)
+	p.patch(group, spec("machines", []object{first})).Want(200)
 	for _, vip := range []string{"10.0.0.10/24", "10.0.0.11", "10.0.0.50", "10.0.1.10", "10.96.0.5", "224.0.0.1"} {
 		rejected(p.patch(tenant, spec("controlPlaneVIP", vip)), "spec.controlPlaneVIP")
 	}
-	p.patch(tenant, spec("controlPlaneVIP", "10.0.0.10")).want(200)
+	p.patch(tenant, spec("controlPlaneVIP", "10.0.0.10")).Want(200)
 	rejected(p.patch("/api/v1/tenants/other", spec("controlPlaneVIP", "10.0.0.10")), "spec.controlPlaneVIP")
 	rejected(p.post("/api/v1/machines", spec("managementAddress", "10.0.0.10")), "spec.managementAddress")
 
@@ -86,8 +87,8 @@ func TestMachineSettingsAreValidated(t *testing.T) {
 		return cloud.Machines.Update(tx, m)
 	})
 	first["address"] = "10.0.0.21/24"
-	if r := p.patch(group+"?dryRun=true", spec("machines", []object{first})).want(200); strings.Count(string(r.body), "10.0.0.21/24") != 2 {
-		t.Errorf("the dry run does not show the new address in a diff: %s", r.body)
+	if r := p.patch(group+"?dryRun=true", spec("machines", []object{first})).Want(200); strings.Count(string(r.Body), "10.0.0.21/24") != 2 {
+		t.Errorf("the dry run does not show the new address in a diff: %s", r.Body)
 	}
 	first["hostname"] = "b"
 	rejected(p.patch(group, spec("machines", []object{first})), "spec.machines[0].hostname")

@@ -9,7 +9,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -35,6 +34,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/audit"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -346,23 +346,11 @@ func wantCode(t testing.TB, err error, status int, code string) *protocol.Error 
 // raw sends a request without the client and returns the status and body.
 func (fx *fixture) raw(method, path, token, body string) (int, map[string]any) {
 	fx.t.Helper()
-	r := httptest.NewRequest(method, path, strings.NewReader(body))
-	if token != "" {
-		r.Header.Set("Authorization", "Bearer "+token)
+	resp := apitest.Client{T: fx.t, Handler: fx.handler, Token: token}.Do(method, path, body)
+	if len(resp.Body) == 0 {
+		return resp.Status, nil
 	}
-	rec := httptest.NewRecorder()
-	fx.handler.ServeHTTP(rec, r)
-	b, err := io.ReadAll(rec.Body)
-	if err != nil {
-		fx.t.Fatal(err)
-	}
-	var out map[string]any
-	if len(b) > 0 {
-		if err := json.Unmarshal(b, &out); err != nil {
-			fx.t.Fatalf("%s %s: %v: %s", method, path, err, b)
-		}
-	}
-	return rec.Code, out
+	return resp.Status, resp.Object()
 }
 
 // async runs f in a goroutine and returns a channel for its result.

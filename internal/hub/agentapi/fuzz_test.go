@@ -1,12 +1,9 @@
 package agentapi_test
 
 import (
-	"bytes"
 	"encoding/base64"
 	"encoding/json"
-	"io"
 	"net/http"
-	"net/http/httptest"
 	"net/url"
 	"testing"
 	"time"
@@ -16,34 +13,28 @@ import (
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/agentapi"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // send sends arbitrary bytes, and fails on a server error or a malformed error response.
 func send(t *testing.T, fx *fixture, method, path, authorization string, body []byte) (int, map[string]any) {
 	t.Helper()
-	r := httptest.NewRequestWithContext(t.Context(), method, path, bytes.NewReader(body))
+	var header []string
 	if authorization != "" {
-		r.Header["Authorization"] = []string{authorization}
+		header = []string{"Authorization", authorization}
 	}
-	rec := httptest.NewRecorder()
-	fx.handler.ServeHTTP(rec, r)
-	resp, err := io.ReadAll(rec.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if rec.Code >= 500 {
-		t.Fatalf("%s %s with %q: %d %s", method, path, body, rec.Code, resp)
+	resp := apitest.Client{T: t, Handler: fx.handler}.Do(method, path, body, header...)
+	if resp.Status >= 500 {
+		t.Fatalf("%s %s with %q: %d %s", method, path, body, resp.Status, resp.Body)
 	}
 	var out map[string]any
-	if rec.Code != http.StatusNoContent {
-		if err := json.Unmarshal(resp, &out); err != nil {
-			t.Fatalf("%d %q: %v", rec.Code, resp, err)
-		}
+	if resp.Status != http.StatusNoContent {
+		out = resp.Object()
 	}
-	if rec.Code >= 400 && (out["code"] == "" || out["message"] == "" || out["correlation_id"] == "") {
-		t.Fatalf("%d %s", rec.Code, resp)
+	if resp.Status >= 400 && (out["code"] == "" || out["message"] == "" || out["correlation_id"] == "") {
+		t.Fatalf("%d %s", resp.Status, resp.Body)
 	}
-	return rec.Code, out
+	return resp.Status, out
 }
 
 func FuzzReport(f *testing.F) {

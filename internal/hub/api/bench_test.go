@@ -23,7 +23,7 @@ func BenchmarkSetDesiredState(b *testing.B) {
 		for pb.Next() {
 			i := n.Add(1)
 			path := fmt.Sprintf("/nodes/node-%d/streams/s%d/desired-state", i%nodes, i/nodes%10)
-			fx.put(path, body, "Idempotency-Key", fmt.Sprint(i)).want(202)
+			fx.put(path, body, "Idempotency-Key", fmt.Sprint(i)).Want(202)
 		}
 	})
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "mutations/s")
@@ -41,6 +41,6 @@ func BenchmarkListOperations(b *testing.B) {
 	}
 	b.ResetTimer()
 	for b.Loop() {
-		fx.get("/operations?node_id=node-3").want(200)
+		fx.get("/operations?node_id=node-3").Want(200)
 	}
 }

@@ -1,16 +1,11 @@
 package api_test
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"io"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
-	"net/netip"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -22,13 +17,13 @@ import (
 	"freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/hub/ledger"
 	"freehold.dev/freehold/internal/identity"
-	identityapi "freehold.dev/freehold/internal/identity/api"
 	"freehold.dev/freehold/internal/kernel/audit"
 	auditapi "freehold.dev/freehold/internal/kernel/audit/api"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // live is a fake [api.Live].
@@ -96,14 +91,13 @@ func (f *faultyStore) View(ctx context.Context, do func(store.Reader) error) err
 
 // fixture serves the API over HTTP with a real store, ledger and identity service.
 type fixture struct {
+	*apitest.Server
 	t       testing.TB
-	url     string
 	store   *faultyStore
 	ledger  *ledger.Ledger
 	live    *live
 	clock   *testkit.Clock
 	rest    *rest.API
-	tokens  map[identity.Role]string
 	reports map[string]int64
 }
 
@@ -121,25 +115,19 @@ func newFixtureIn(t testing.TB, dir string, options ...func(*api.Config)) *fixtu
 	if err != nil {
 		t.Fatal(err)
 	}
-	users, err := identity.New(identity.Config{Store: st, Logger: quiet, BcryptCost: 4})
-	if err != nil {
-		t.Fatal(err)
-	}
 	fx := &fixture{
-		t: t, store: &faultyStore{Store: st}, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)),
-		live:   &live{reported: map[string]time.Time{}, metrics: map[string]api.StreamMetrics{}},
-		tokens: map[identity.Role]string{}, reports: map[string]int64{},
+		Server: apitest.NewServer(t, st),
+		t:      t, store: &faultyStore{Store: st}, clock: testkit.NewClock(time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)),
+		live:    &live{reported: map[string]time.Time{}, metrics: map[string]api.StreamMetrics{}},
+		reports: map[string]int64{},
 	}
 	fx.ledger = ledger.New(ledger.Config{Now: fx.clock.Now})
-	auth := identityapi.New(users)
 	recorder := audit.NewRecorder(st, quiet, fx.clock.Now)
 	fx.background(recorder.Run)
 
 	mux := http.NewServeMux()
-	base := rest.Config{
-		Title: "Freehold", Version: "test", Prefixes: []string{"/"}, Logger: quiet,
-		Authenticate: auth.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
-	}
+	base := fx.Config
+	base.Prefixes = []string{"/"}
 	main := rest.New(mux, base)
 	auditapi.Register(main, st)
 	base.Document = main
@@ -155,26 +143,8 @@ func newFixtureIn(t testing.TB, dir string, options ...func(*api.Config)) *fixtu
 		o(&config)
 	}
 	api.Register(fx.rest, config)
-	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
-		fx.addUser(users, role, string(role)+"-user")
-	}
-	server := httptest.NewServer(main.Handler(fx.rest))
-	t.Cleanup(server.Close)
-	fx.url = server.URL
+	fx.Start(main.Handler(fx.rest))
 	return fx
-}
-
-func (fx *fixture) addUser(users *identity.Service, role identity.Role, name string) {
-	fx.t.Helper()
-	ctx := fx.t.Context()
-	if _, err := users.CreateUser(ctx, name, role, "correct horse battery"); err != nil {
-		fx.t.Fatal(err)
-	}
-	login, err := users.Login(ctx, name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
-	if err != nil {
-		fx.t.Fatal(err)
-	}
-	fx.tokens[role] = login.Token
 }
 
 // background runs until the test ends.
@@ -187,164 +157,33 @@ func (fx *fixture) background(run func(context.Context) error) {
 
 type object = map[string]any
 
-type response struct {
-	t      testing.TB
-	what   string
-	status int
-	header http.Header
-	body   []byte
-}
-
-// send makes a request; body is JSON text, or a value to encode.
-func (fx *fixture) send(role identity.Role, method, path string, body any, header ...string) *response {
+// send makes a request as the user with the given role. The prefix /api/v1 is optional.
+func (fx *fixture) send(role identity.Role, method, path string, body any, header ...string) *apitest.Response {
 	fx.t.Helper()
-	resp := fx.open(fx.t.Context(), role, method, path, body, header...)
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	if err != nil {
-		fx.t.Fatal(err)
-	}
-	return &response{t: fx.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}
-}
-
-func (fx *fixture) open(ctx context.Context, role identity.Role, method, path string, body any, header ...string) *http.Response {
-	fx.t.Helper()
-	var content io.Reader
-	switch b := body.(type) {
-	case nil:
-	case string:
-		content = strings.NewReader(b)
-	default:
-		data, err := json.Marshal(b)
-		if err != nil {
-			fx.t.Fatal(err)
-		}
-		content = bytes.NewReader(data)
-	}
 	if !strings.HasPrefix(path, "/api/") {
 		path = "/api/v1" + path
 	}
-	req, err := http.NewRequestWithContext(ctx, method, fx.url+path, content)
-	if err != nil {
-		fx.t.Fatal(err)
-	}
-	if content != nil {
-		req.Header.Set("Content-Type", "application/json")
-	}
-	if role != "" {
-		req.Header.Set("Authorization", "Bearer "+fx.tokens[role])
-	}
-	for i := 0; i < len(header); i += 2 {
-		req.Header.Add(header[i], header[i+1])
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		fx.t.Fatal(err)
-	}
-	return resp
+	return fx.As(role).Do(method, path, body, header...)
 }
 
-func (fx *fixture) get(path string) *response {
+func (fx *fixture) get(path string) *apitest.Response {
 	fx.t.Helper()
 	return fx.send("view", "GET", path, nil)
 }
-func (fx *fixture) post(path string, body any, header ...string) *response {
+
+func (fx *fixture) post(path string, body any, header ...string) *apitest.Response {
 	fx.t.Helper()
 	return fx.send("edit", "POST", path, body, header...)
 }
-func (fx *fixture) put(path string, body any, header ...string) *response {
+
+func (fx *fixture) put(path string, body any, header ...string) *apitest.Response {
 	fx.t.Helper()
 	return fx.send("edit", "PUT", path, body, header...)
 }
-func (fx *fixture) delete(path string, header ...string) *response {
+
+func (fx *fixture) delete(path string, header ...string) *apitest.Response {
 	fx.t.Helper()
 	return fx.send("edit", "DELETE", path, nil, header...)
-}
-
-func (a *response) want(status int) *response {
-	a.t.Helper()
-	if a.status != status {
-		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
-	}
-	return a
-}
-
-func (a *response) object() object {
-	a.t.Helper()
-	var o object
-	if err := json.Unmarshal(a.body, &o); err != nil {
-		a.t.Fatalf("%s: %v: %s", a.what, err, a.body)
-	}
-	return o
-}
-
-// field returns the value at a dotted path. text returns it as a string.
-func (a *response) field(path string) any   { a.t.Helper(); return dig(a.object(), path) }
-func (a *response) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
-
-func dig(v any, path string) any {
-	for _, name := range strings.Split(path, ".") {
-		m, _ := v.(object)
-		v = m[name]
-	}
-	return v
-}
-
-// column lists a field of the items.
-func (a *response) column(path string) []string {
-	a.t.Helper()
-	out := []string{}
-	items, _ := a.field("items").([]any)
-	for _, item := range items {
-		s, _ := dig(item, path).(string)
-		out = append(out, s)
-	}
-	return out
-}
-
-// wantError checks the error response strictly, including the fields named in its details.
-func (a *response) wantError(status int, code string, fields ...string) *response {
-	a.t.Helper()
-	a.want(status)
-	var e struct {
-		Code          string          `json:"code"`
-		Message       string          `json:"message"`
-		CorrelationID string          `json:"correlation_id"`
-		Details       json.RawMessage `json:"details"`
-	}
-	d := json.NewDecoder(bytes.NewReader(a.body))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&e); err != nil {
-		a.t.Fatalf("%s: the problem envelope: %v: %s", a.what, err, a.body)
-	}
-	if e.Code != code || e.Message == "" || e.CorrelationID == "" || e.CorrelationID != a.header.Get("X-Correlation-ID") {
-		a.t.Errorf("%s: %s, want code %s and the correlation id %q", a.what, a.body, code, a.header.Get("X-Correlation-ID"))
-	}
-	if got := a.header.Get("Content-Type"); got != "application/json" {
-		a.t.Errorf("%s: Content-Type %q", a.what, got)
-	}
-	if len(fields) == 0 {
-		return a
-	}
-	var details struct {
-		Fields []struct{ Field, Message string }
-	}
-	if err := json.Unmarshal(e.Details, &details); err != nil {
-		a.t.Fatalf("%s: details %s: %v", a.what, e.Details, err)
-	}
-	var got []string
-	for _, f := range details.Fields {
-		got = append(got, f.Field)
-		if f.Message == "" {
-			a.t.Errorf("%s: error for field %s has no message", a.what, f.Field)
-		}
-	}
-	slices.Sort(got)
-	slices.Sort(fields)
-	if !slices.Equal(got, fields) {
-		a.t.Errorf("%s: details name %q, want %q: %s", a.what, got, fields, a.body)
-	}
-	return a
 }
 
 // update writes to the store directly.
@@ -359,10 +198,10 @@ func (fx *fixture) update(f func(store.Tx) error) {
 func (fx *fixture) config(content string) string {
 	fx.t.Helper()
 	a := fx.post("/config-versions", object{"engine": "process", "content": content})
-	if a.status != 200 {
-		a.want(201)
+	if a.Status != 200 {
+		a.Want(201)
 	}
-	return a.text("config_version")
+	return a.Text("config_version")
 }
 
 var boot = hub.Boot{ID: "boot-1", Seq: 1}
@@ -370,7 +209,7 @@ var boot = hub.Boot{ID: "boot-1", Seq: 1}
 // node registers and enrolls a node, and sends an empty full report.
 func (fx *fixture) node(id string) {
 	fx.t.Helper()
-	token := fx.post("/nodes", object{"node_id": id}).want(201).text("enrolment_token")
+	token := fx.post("/nodes", object{"node_id": id}).Want(201).Text("enrolment_token")
 	fx.update(func(tx store.Tx) error {
 		_, err := fx.ledger.Enroll(tx, &agentv1.EnrollRequest{
 			NodeID: id, EnrollmentToken: token, ProtocolVersion: agentv1.ProtocolVersion, AgentVersion: "1.0", PublicKey: "key-of-" + id,
@@ -426,7 +265,7 @@ func (fx *fixture) converge(id string) {
 }
 
 // run sets a stream's desired state to running.
-func (fx *fixture) run(node, stream, config string) *response {
+func (fx *fixture) run(node, stream, config string) *apitest.Response {
 	fx.t.Helper()
-	return fx.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": config}).want(202)
+	return fx.put("/nodes/"+node+"/streams/"+stream+"/desired-state", object{"state": "running", "config_version": config}).Want(202)
 }

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -26,16 +27,16 @@ func TestMutationsOnFullDisk(t *testing.T) {
 	fx.node("node-a")
 	cfg := fx.config("command: one")
 	fx.run("node-a", "orders", cfg)
-	before := fx.get(orders).field("desired.generation").(float64)
+	before := fx.get(orders).Field("desired.generation").(float64)
 
 	ballast := filepath.Join(dir, "ballast")
 	fill(t, ballast)
 	path, body := orders+"/desired-state", object{"state": "running", "config_version": cfg}
 	accepted := 0
-	var rejected *response
+	var rejected *apitest.Response
 	for rejected == nil && accepted < 10_000 {
 		// The write-ahead log may still have allocated space.
-		if a := fx.put(path, body, "Idempotency-Key", "full"+string(rune('a'+accepted%26))+fx.get(orders).text("intent_id")); a.status == 202 {
+		if a := fx.put(path, body, "Idempotency-Key", "full"+string(rune('a'+accepted%26))+fx.get(orders).Text("intent_id")); a.Status == 202 {
 			accepted++
 		} else {
 			rejected = a
@@ -44,25 +45,25 @@ func TestMutationsOnFullDisk(t *testing.T) {
 	if rejected == nil {
 		t.Fatal("the disk was not filled")
 	}
-	rejected.wantError(503, "repository_unavailable")
-	s := fx.get(orders).want(200)
-	if g := s.field("desired.generation"); g != before+float64(accepted) {
+	rejected.WantHubError(503, "repository_unavailable")
+	s := fx.get(orders).Want(200)
+	if g := s.Field("desired.generation"); g != before+float64(accepted) {
 		t.Errorf("generation %v after %d accepted mutations from %v", g, accepted, before)
 	}
-	if n := fx.get("/operations?page_size=1").field("total"); n != before+float64(accepted) {
-		t.Errorf("%v operations for generation %v", n, s.field("desired.generation"))
+	if n := fx.get("/operations?page_size=1").Field("total"); n != before+float64(accepted) {
+		t.Errorf("%v operations for generation %v", n, s.Field("desired.generation"))
 	}
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
 	wait.Until(t, "a mutation is accepted again", func() ([]byte, bool) {
 		a := fx.put(path, body)
-		return a.body, a.status == 202
+		return a.Body, a.Status == 202
 	})
 	// Rejections are audited once there is space again.
 	wait.Until(t, "the rejection to be audited", func() ([]byte, bool) {
-		a := fx.send("admin", "GET", "/audit?outcome=rejected", nil).want(200)
-		return a.body, a.field("total").(float64) > 0
+		a := fx.send("admin", "GET", "/audit?outcome=rejected", nil).Want(200)
+		return a.Body, a.Field("total").(float64) > 0
 	})
 }
 

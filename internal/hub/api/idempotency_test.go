@@ -12,21 +12,22 @@ import (
 
 	"freehold.dev/freehold/internal/hub/idempotency"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // wantReplay checks that a retry got a byte-identical response.
-func wantReplay(t *testing.T, first, again *response) {
+func wantReplay(t *testing.T, first, again *apitest.Response) {
 	t.Helper()
-	if again.status != first.status || !bytes.Equal(again.body, first.body) {
-		t.Errorf("%s: %d %q, first %d %q", again.what, again.status, again.body, first.status, first.body)
+	if again.Status != first.Status || !bytes.Equal(again.Body, first.Body) {
+		t.Errorf("%s: %d %q, first %d %q", again.Request, again.Status, again.Body, first.Status, first.Body)
 	}
 	for _, name := range []string{"Location", "ETag", "Content-Type", "Content-Length"} {
-		if diff := cmp.Diff(first.header.Values(name), again.header.Values(name)); diff != "" {
-			t.Errorf("%s: %s: %s", again.what, name, diff)
+		if diff := cmp.Diff(first.Header.Values(name), again.Header.Values(name)); diff != "" {
+			t.Errorf("%s: %s: %s", again.Request, name, diff)
 		}
 	}
-	if first.header.Get("Idempotency-Replayed") != "" || again.header.Get("Idempotency-Replayed") != "true" {
-		t.Errorf("%s: Idempotency-Replayed %q, then %q", again.what, first.header.Get("Idempotency-Replayed"), again.header.Get("Idempotency-Replayed"))
+	if first.Header.Get("Idempotency-Replayed") != "" || again.Header.Get("Idempotency-Replayed") != "true" {
+		t.Errorf("%s: Idempotency-Replayed %q, then %q", again.Request, first.Header.Get("Idempotency-Replayed"), again.Header.Get("Idempotency-Replayed"))
 	}
 }
 
@@ -35,37 +36,37 @@ func TestIdempotentReplay(t *testing.T) {
 	fx.node("node-a")
 	cfg := fx.config("command: one")
 	path, body := orders+"/desired-state", object{"state": "running", "config_version": cfg}
-	first := fx.put(path, body, "Idempotency-Key", "k 1 ~!", "If-Match", `"generation-0"`).want(202)
-	fx.put(path, body).want(202)
+	first := fx.put(path, body, "Idempotency-Key", "k 1 ~!", "If-Match", `"generation-0"`).Want(202)
+	fx.put(path, body).Want(202)
 	// The key is checked before If-Match is parsed or evaluated.
 	again := fx.put(path, body, "Idempotency-Key", "k 1 ~!", "If-Match", `"generation-0"`, "X-Correlation-ID", "second")
 	wantReplay(t, first, again)
-	if again.header.Get("X-Correlation-ID") != "second" {
-		t.Errorf("headers %v", again.header)
+	if again.Header.Get("X-Correlation-ID") != "second" {
+		t.Errorf("headers %v", again.Header)
 	}
 	wantReplay(t, first, fx.put(path, body, "Idempotency-Key", "k 1 ~!", "If-Match", "nonsense"))
 	// JSON formatting does not matter.
 	wantReplay(t, first, fx.put(path, ` { "config_version": "`+cfg+`", "state": "running" }`, "Idempotency-Key", "k 1 ~!"))
-	if g := fx.get(orders).field("desired.generation"); g != 2.0 {
+	if g := fx.get(orders).Field("desired.generation"); g != 2.0 {
 		t.Errorf("generation %v", g)
 	}
-	fx.put(path, object{"state": "stopped"}, "Idempotency-Key", "k 1 ~!").wantError(409, "idempotency_key_reused")
+	fx.put(path, object{"state": "stopped"}, "Idempotency-Key", "k 1 ~!").WantHubError(409, "idempotency_key_reused")
 
 	// Keys are scoped by principal, path and method.
-	fx.send("admin", "PUT", "/api/v1"+path, body, "Idempotency-Key", "k 1 ~!").want(202)
-	fx.put("/nodes/node-a/streams/other/desired-state", body, "Idempotency-Key", "k 1 ~!").want(202)
-	if g := fx.get(orders).field("desired.generation"); g != 3.0 {
+	fx.send("admin", "PUT", "/api/v1"+path, body, "Idempotency-Key", "k 1 ~!").Want(202)
+	fx.put("/nodes/node-a/streams/other/desired-state", body, "Idempotency-Key", "k 1 ~!").Want(202)
+	if g := fx.get(orders).Field("desired.generation"); g != 3.0 {
 		t.Errorf("generation %v", g)
 	}
 	// A rejected mutation does not consume its key.
-	fx.put(path, body, "Idempotency-Key", "k2", "If-Match", `"generation-9"`).wantError(412, "generation_conflict")
-	fx.put(path, body, "Idempotency-Key", "k2", "If-Match", `"generation-3"`).want(202)
+	fx.put(path, body, "Idempotency-Key", "k2", "If-Match", `"generation-9"`).WantHubError(412, "generation_conflict")
+	fx.put(path, body, "Idempotency-Key", "k2", "If-Match", `"generation-3"`).Want(202)
 
 	fx.clock.Advance(idempotency.TTL - time.Second)
 	wantReplay(t, first, fx.put(path, body, "Idempotency-Key", "k 1 ~!"))
 	fx.clock.Advance(time.Second)
-	fx.put(path, body, "Idempotency-Key", "k 1 ~!").want(202)
-	if g := fx.get(orders).field("desired.generation"); g != 5.0 {
+	fx.put(path, body, "Idempotency-Key", "k 1 ~!").Want(202)
+	if g := fx.get(orders).Field("desired.generation"); g != 5.0 {
 		t.Errorf("after a day: generation %v", g)
 	}
 }
@@ -74,10 +75,10 @@ func TestAllMutationsAreIdempotent(t *testing.T) {
 	fx := newFixture(t)
 	fx.node("node-a")
 	cfg := fx.config("command: one")
-	own := fx.post("/config-versions", object{"engine": "node", "content": "a"}).text("config_version")
+	own := fx.post("/config-versions", object{"engine": "node", "content": "a"}).Text("config_version")
 	fx.run("node-a", "orders", cfg)
 	fx.converge("node-a")
-	intent := fx.run("node-a", "pending", cfg).text("intent_id")
+	intent := fx.run("node-a", "pending", cfg).Text("intent_id")
 	for i, c := range []struct {
 		method, path string
 		body         any
@@ -97,8 +98,8 @@ func TestAllMutationsAreIdempotent(t *testing.T) {
 	} {
 		key := []string{"Idempotency-Key", strings.Repeat("k", i+1)}
 		first := fx.send("edit", c.method, c.path, c.body, key...)
-		if first.status >= 300 {
-			t.Fatalf("%s: %d %s", first.what, first.status, first.body)
+		if first.Status >= 300 {
+			t.Fatalf("%s: %d %s", first.Request, first.Status, first.Body)
 		}
 		wantReplay(t, first, fx.send("edit", c.method, c.path, c.body, key...))
 	}
@@ -106,7 +107,7 @@ func TestAllMutationsAreIdempotent(t *testing.T) {
 
 func TestStoredResponseIsEncrypted(t *testing.T) {
 	fx := newFixture(t)
-	token := fx.post("/nodes", object{"node_id": "node-b"}, "Idempotency-Key", "k").want(201).text("enrolment_token")
+	token := fx.post("/nodes", object{"node_id": "node-b"}, "Idempotency-Key", "k").Want(201).Text("enrolment_token")
 	if token == "" {
 		t.Fatal("no token")
 	}
@@ -132,17 +133,17 @@ func TestInvalidIdempotencyKeys(t *testing.T) {
 	cfg := fx.config("command: one")
 	path, body := orders+"/desired-state", object{"state": "running", "config_version": cfg}
 	for _, key := range []string{"", strings.Repeat("k", 256), "ké", "a\tb"} {
-		fx.put(path, body, "Idempotency-Key", key).wantError(400, "bad_request", "Idempotency-Key")
+		fx.put(path, body, "Idempotency-Key", key).WantHubError(400, "bad_request", "Idempotency-Key")
 	}
-	fx.put(path, body, "Idempotency-Key", "a", "Idempotency-Key", "b").wantError(400, "bad_request", "Idempotency-Key")
-	fx.put(path, body, "Idempotency-Key", strings.Repeat("k", 255)).want(202)
+	fx.put(path, body, "Idempotency-Key", "a", "Idempotency-Key", "b").WantHubError(400, "bad_request", "Idempotency-Key")
+	fx.put(path, body, "Idempotency-Key", strings.Repeat("k", 255)).Want(202)
 }
 
 func TestConcurrentRetriesApplyOnce(t *testing.T) {
 	fx := newFixture(t)
 	fx.node("node-a")
 	cfg := fx.config("command: one")
-	responses := make([]*response, 8)
+	responses := make([]*apitest.Response, 8)
 	var group sync.WaitGroup
 	for i := range responses {
 		group.Go(func() {
@@ -152,17 +153,17 @@ func TestConcurrentRetriesApplyOnce(t *testing.T) {
 	group.Wait()
 	replayed := 0
 	for _, a := range responses {
-		if a.status != http.StatusAccepted || !bytes.Equal(a.body, responses[0].body) {
-			t.Errorf("%d %s", a.status, a.body)
+		if a.Status != http.StatusAccepted || !bytes.Equal(a.Body, responses[0].Body) {
+			t.Errorf("%d %s", a.Status, a.Body)
 		}
-		if a.header.Get("Idempotency-Replayed") == "true" {
+		if a.Header.Get("Idempotency-Replayed") == "true" {
 			replayed++
 		}
 	}
 	if replayed != len(responses)-1 {
 		t.Errorf("%d of %d were replayed", replayed, len(responses))
 	}
-	if g := fx.get(orders).field("desired.generation"); g != 1.0 {
+	if g := fx.get(orders).Field("desired.generation"); g != 1.0 {
 		t.Errorf("generation %v", g)
 	}
 }

@@ -1,13 +1,11 @@
 package api_test
 
 import (
-	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
@@ -21,6 +19,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 type fixture struct {
@@ -66,23 +65,15 @@ type call struct {
 
 func (f *fixture) do(c call) *http.Response {
 	f.t.Helper()
-	var body io.Reader
-	if c.body != "" {
-		body = strings.NewReader(c.body)
-	}
-	r := httptest.NewRequest(c.method, c.path, body)
+	client := apitest.Client{T: f.t, Handler: f.mux, Token: c.token}
 	if c.tls {
-		r.TLS = &tls.ConnectionState{}
+		client.URL = "https://example.com"
 	}
-	if c.token != "" {
-		r.Header.Set("Authorization", "Bearer "+c.token)
+	var header []string
+	for name, value := range c.header {
+		header = append(header, name, value)
 	}
-	for k, v := range c.header {
-		r.Header.Set(k, v)
-	}
-	w := httptest.NewRecorder()
-	f.mux.ServeHTTP(w, r)
-	return w.Result()
+	return client.Open(f.t.Context(), c.method, c.path, c.body, header...)
 }
 
 // want makes a call, checks its status and returns the decoded body.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
@@ -64,12 +64,9 @@ func newFixture(t *testing.T) *fixture {
 	}}}
 	kinds := resource.Registry{boxes, f.def, secrets}
 	f.store = testkit.Store(t, kinds.StoreKinds()...)
-	allow := func(context.Context, rest.Access) error { return nil }
-	f.api = rest.New(f.mux, rest.Config{
-		Logger: slog.New(slog.DiscardHandler), Authorize: allow,
-		Authenticate: func(r *http.Request) (context.Context, error) { return r.Context(), nil },
-	})
-	kinds.Register(f.api, resource.Config{Store: f.store, Authorize: allow})
+	config := apitest.AllowAll()
+	f.api = rest.New(f.mux, config)
+	kinds.Register(f.api, resource.Config{Store: f.store, Authorize: config.Authorize})
 	f.do(201, "POST", "/api/v1/boxes", `{"metadata":{"name":"a"}}`)
 	return f
 }
@@ -78,20 +75,12 @@ func newFixture(t *testing.T) *fixture {
 // returns the response.
 func (f *fixture) do(status int, method, path, body string, contains ...string) string {
 	f.Helper()
-	r, w := httptest.NewRequest(method, path, strings.NewReader(body)), httptest.NewRecorder()
-	if method == "PATCH" {
-		r.Header.Set("Content-Type", "application/merge-patch+json")
+	var header []string
+	if method == http.MethodPatch {
+		header = []string{"Content-Type", apitest.MergePatch}
 	}
-	f.mux.ServeHTTP(w, r)
-	if w.Code != status {
-		f.Fatalf("%s %s: status %d, want %d: %s", method, path, w.Code, status, w.Body)
-	}
-	for _, want := range contains {
-		if !strings.Contains(w.Body.String(), want) {
-			f.Errorf("%s %s: response lacks %s: %s", method, path, want, w.Body)
-		}
-	}
-	return w.Body.String()
+	resp := apitest.Client{T: f.T, Handler: f.mux}.Do(method, path, body, header...)
+	return string(resp.Want(status).WantBody(contains...).Body)
 }
 
 func TestMetadataValidation(t *testing.T) {

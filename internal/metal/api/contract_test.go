@@ -21,29 +21,30 @@ import (
 	"freehold.dev/freehold/internal/metal/snapshot"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestErrorMapping(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
-	vmFails := func(err error) *response {
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	vmFails := func(err error) *apitest.Response {
 		r.vms.fail = err
 		defer func() { r.vms.fail = nil }()
 		return r.get("/v1/vms/web-1")
 	}
-	snapshotFails := func(err error) *response {
+	snapshotFails := func(err error) *apitest.Response {
 		r.snapshots.fail = err
 		defer func() { r.snapshots.fail = nil }()
 		return r.get("/v1/snapshots/snap-1")
 	}
-	syncFails := func(err error) *response {
+	syncFails := func(err error) *apitest.Response {
 		r.host.fail = err
 		defer func() { r.host.fail = nil }()
 		return r.post("/v1/sync", object{"wireguard_peers": []any{}, "images": []any{}, "trusted_keys": []any{}})
 	}
 	for _, c := range []struct {
-		fails     func(error) *response
+		fails     func(error) *apitest.Response
 		err       error
 		status    int
 		code      string
@@ -75,12 +76,12 @@ func TestErrorMapping(t *testing.T) {
 	} {
 		for _, err := range []error{c.err, fmt.Errorf("wrapped: %w", c.err)} {
 			a := c.fails(err)
-			a.wantError(c.status, c.code, c.retryable)
+			a.WantMetalError(c.status, c.code, c.retryable)
 			if c.status == 500 {
-				if strings.Contains(string(a.body), "pid 4711") {
-					t.Errorf("%s", a.body)
+				if strings.Contains(string(a.Body), "pid 4711") {
+					t.Errorf("%s", a.Body)
 				}
-				if line := r.logs.line(t, a.header.Get("X-Request-ID"), `"status":500`); !strings.Contains(line, "pid 4711") {
+				if line := r.logLine(t, a.Header.Get("X-Request-ID"), `"status":500`); !strings.Contains(line, "pid 4711") {
 					t.Errorf("the cause is not in the log: %s", line)
 				}
 			}
@@ -99,11 +100,11 @@ func TestUnknownRoutes(t *testing.T) {
 		"PUT /v1/migrations/m/source?virtual_machine_id=a", "POST /v1/migrations/m/stop?virtual_machine_id=a",
 	} {
 		method, p, _ := strings.Cut(path, " ")
-		r.send("atlas", r.atlas, method, p, nil).wantError(404, "not_found", false)
+		r.as("atlas", r.atlas).Do(method, p, nil).WantMetalError(404, "not_found", false)
 	}
 	for _, path := range []string{"GET /v1/vms", "GET /v1/migrations/m", "PUT /v1/migrations/m", "POST /v1/migrations/m/abort", "GET /health", "GET /docs"} {
 		method, p, _ := strings.Cut(path, " ")
-		r.send("node", r.coord, method, p, nil).wantError(404, "not_found", false)
+		r.as("node", r.coord).Do(method, p, nil).WantMetalError(404, "not_found", false)
 	}
 }
 
@@ -115,23 +116,23 @@ func TestCorrelationIDs(t *testing.T) {
 			"a": true, "Az09._-": true, strings.Repeat("x", 128): true,
 			"": false, strings.Repeat("x", 129): false, "a b": false, "ä": false, "a,b": false, "<script>": false,
 		} {
-			for _, a := range []*response{
+			for _, a := range []*apitest.Response{
 				r.get("/v1/vms", header, given), r.get("/v1/vms/none", header, given), r.get("/health", header, given),
-				r.get("/nothing", header, given), r.put("/v1/vms/none", "{", header, given), r.send("node", r.coord, "GET", "/v1/none", nil, header, given),
+				r.get("/nothing", header, given), r.put("/v1/vms/none", "{", header, given), r.as("node", r.coord).Do("GET", "/v1/none", nil, header, given),
 			} {
-				got := a.header.Get(header)
+				got := a.Header.Get(header)
 				if !safe.MatchString(got) || (got == given) != keep {
-					t.Errorf("%s %s: sent %q, got %q", a.what, header, given, got)
+					t.Errorf("%s %s: sent %q, got %q", a.Request, header, given, got)
 				}
 			}
 		}
 	}
 	a := r.put("/v1/vms/none", "{", "X-Request-ID", "request-7", "X-Operation-ID", "operation-8")
-	a.wantError(400, "invalid_request", false)
-	if a.text("error.request_id") != "request-7" || a.text("error.operation_id") != "operation-8" {
-		t.Errorf("%s", a.body)
+	a.WantMetalError(400, "invalid_request", false)
+	if a.Text("error.request_id") != "request-7" || a.Text("error.operation_id") != "operation-8" {
+		t.Errorf("%s", a.Body)
 	}
-	r.logs.line(t, `"request_id":"request-7"`, `"operation_id":"operation-8"`, `"user":"atlas"`)
+	r.logLine(t, `"request_id":"request-7"`, `"operation_id":"operation-8"`, `"user":"atlas"`)
 }
 
 func TestClientCertificates(t *testing.T) {
@@ -149,7 +150,7 @@ func TestClientCertificates(t *testing.T) {
 			if c.base == r.coord && path != "/v1/none" {
 				continue
 			}
-			a, err := r.try(c.client, c.base, "GET", path, nil)
+			a, err := r.as(c.client, c.base).Try("GET", path, nil)
 			if (err == nil) != c.ok {
 				t.Errorf("%q to %s%s: %v %v", c.client, c.base, path, a, err)
 			}
@@ -171,12 +172,12 @@ func TestRouterVerifiesCertificate(t *testing.T) {
 	r := newFixture(t)
 	router := api.New(api.Config{AtlasName: "atlas", Logger: discard()}, api.Dependencies{VMs: r.vms}).Handler()
 	coordination := api.NewCoordination(api.Config{Logger: discard()}, api.Dependencies{}).Handler()
-	request := func(h http.Handler, method, path string, state *tls.ConnectionState) *response {
+	request := func(h http.Handler, method, path string, state *tls.ConnectionState) *apitest.Response {
 		req := httptest.NewRequest(method, path, strings.NewReader("{"))
 		req.TLS = state
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, req)
-		return &response{t: t, what: method + " " + path, status: w.Code, header: w.Result().Header, body: w.Body.Bytes()}
+		return &apitest.Response{T: t, Request: method + " " + path, Status: w.Code, Header: w.Result().Header, Body: w.Body.Bytes()}
 	}
 	chain := func(name string) *tls.ConnectionState {
 		return &tls.ConnectionState{VerifiedChains: [][]*certificate{{r.certificate(name)}}}
@@ -184,34 +185,34 @@ func TestRouterVerifiesCertificate(t *testing.T) {
 	unverified := &tls.ConnectionState{PeerCertificates: []*certificate{r.certificate("atlas")}}
 	for _, path := range []string{"GET /v1/vms", "PUT /v1/vms/web-1", "POST /v1/sync", "GET /v1/vms/web-1/console", "GET /v1/nothing", "GET /nothing", "PUT /v1/migrations/a", "GET /v1//x"} {
 		method, p, _ := strings.Cut(path, " ")
-		request(router, method, p, nil).wantError(401, "unauthorized", false)
-		request(router, method, p, unverified).wantError(401, "unauthorized", false)
-		request(router, method, p, chain("node")).wantError(403, "forbidden", false)
-		request(router, method, p, chain("posing")).wantError(403, "forbidden", false)
+		request(router, method, p, nil).WantMetalError(401, "unauthorized", false)
+		request(router, method, p, unverified).WantMetalError(401, "unauthorized", false)
+		request(router, method, p, chain("node")).WantMetalError(403, "forbidden", false)
+		request(router, method, p, chain("posing")).WantMetalError(403, "forbidden", false)
 	}
-	request(router, "GET", "/v1/nothing", chain("atlas")).wantError(404, "not_found", false)
-	request(router, "GET", "/health", nil).want(200)
+	request(router, "GET", "/v1/nothing", chain("atlas")).WantMetalError(404, "not_found", false)
+	request(router, "GET", "/health", nil).Want(200)
 	for _, path := range []string{"PUT /v1/migrations/a/source", "GET /v1/nothing"} {
 		method, p, _ := strings.Cut(path, " ")
-		request(coordination, method, p, nil).wantError(401, "unauthorized", false)
-		request(coordination, method, p, chain("atlas")).wantError(403, "forbidden", false)
+		request(coordination, method, p, nil).WantMetalError(401, "unauthorized", false)
+		request(coordination, method, p, chain("atlas")).WantMetalError(403, "forbidden", false)
 	}
 }
 
 func TestSync(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	r.observe("web-1", func(rec *vm.Record) { rec.Status.State = metalv1.StateRunning })
 	peer := object{"node": "host-2", "public_key": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAE=", "endpoint": "192.0.2.2:51820", "allowed_prefixes": []any{"10.64.1.0/24"}}
 	full := object{"wireguard_peers": []any{peer}, "images": []any{fullSpec()["image"]}, "trusted_keys": []any{}}
-	a := r.post("/v1/sync", full).want(200)
-	if a.number("capacity.total.memory_mib") != 4096 || a.number("capacity.available.virtual_machine_count") != 100 || a.number("capacity.total.cpu_millicores") != 4000 || a.number("capacity.total.storage_mib") != 65536 {
-		t.Errorf("%s", a.body)
+	a := r.post("/v1/sync", full).Want(200)
+	if a.Number("capacity.total.memory_mib") != 4096 || a.Number("capacity.available.virtual_machine_count") != 100 || a.Number("capacity.total.cpu_millicores") != 4000 || a.Number("capacity.total.storage_mib") != 65536 {
+		t.Errorf("%s", a.Body)
 	}
-	if a.text("host.versions.qemu") != "7.2.0" || a.text("host.uptime") != "1m30s" {
-		t.Errorf("%s", a.body)
+	if a.Text("host.versions.qemu") != "7.2.0" || a.Text("host.uptime") != "1m30s" {
+		t.Errorf("%s", a.Body)
 	}
-	first, err := json.Marshal(a.field("virtual_machines").([]any)[0])
+	first, err := json.Marshal(a.Field("virtual_machines").([]any)[0])
 	if err != nil || !strings.Contains(string(first), `"generation":1,"id":"web-1","observed":{`) || !strings.Contains(string(first), `"state":"running"`) {
 		t.Errorf("%s", first)
 	}
@@ -220,73 +221,73 @@ func TestSync(t *testing.T) {
 		t.Errorf("%+v", last)
 	}
 	for _, name := range []string{"wireguard_peers", "images", "trusted_keys"} {
-		r.post("/v1/sync", with(full, name, omit)).wantError(400, "invalid_request", false).mentions(name)
-		r.post("/v1/sync", with(full, name, nil)).wantError(400, "invalid_request", false).mentions(name)
+		r.post("/v1/sync", with(full, name, omit)).WantMetalError(400, "invalid_request", false, name)
+		r.post("/v1/sync", with(full, name, nil)).WantMetalError(400, "invalid_request", false, name)
 	}
-	r.post("/v1/sync", with(full, "wireguard_peers", []any{peer, peer})).wantError(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "wireguard_peers", []any{peer, peer})).WantMetalError(400, "invalid_request", false)
 	key := object{"kid": "k9", "kty": "OKP", "crv": "Ed25519", "x": strings.Repeat("A", 43)}
-	r.post("/v1/sync", with(full, "trusted_keys", []any{key})).want(200)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "x", "B"+strings.Repeat("A", 42))})).wantError(409, "conflict", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{key, key})).wantError(400, "invalid_request", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "kty", "RSA")})).wantError(400, "invalid_request", false)
-	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "d", "private")})).wantError(400, "invalid_request", false).mentions("d")
+	r.post("/v1/sync", with(full, "trusted_keys", []any{key})).Want(200)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "x", "B"+strings.Repeat("A", 42))})).WantMetalError(409, "conflict", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{key, key})).WantMetalError(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "kty", "RSA")})).WantMetalError(400, "invalid_request", false)
+	r.post("/v1/sync", with(full, "trusted_keys", []any{with(key, "d", "private")})).WantMetalError(400, "invalid_request", false, "d")
 }
 
 func TestSnapshots(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
-	a := r.post("/v1/vms/web-1/snapshots", nil).want(201)
-	if a.header.Get("Location") != "/v1/snapshots/snap-1" || a.text("virtual_machine_id") != "web-1" || a.text("status") != "staged" || a.text("expires_at") != "2026-05-03T12:00:00Z" {
-		t.Errorf("%s %v", a.body, a.header)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	a := r.post("/v1/vms/web-1/snapshots", nil).Want(201)
+	if a.Header.Get("Location") != "/v1/snapshots/snap-1" || a.Text("virtual_machine_id") != "web-1" || a.Text("status") != "staged" || a.Text("expires_at") != "2026-05-03T12:00:00Z" {
+		t.Errorf("%s %v", a.Body, a.Header)
 	}
-	if a := r.post("/v1/vms/web-1/snapshots", object{"memory": true}).want(201); len(a.field("artifacts").([]any)) != 2 {
-		t.Errorf("%s", a.body)
+	if a := r.post("/v1/vms/web-1/snapshots", object{"memory": true}).Want(201); len(a.Field("artifacts").([]any)) != 2 {
+		t.Errorf("%s", a.Body)
 	}
-	r.post("/v1/vms/web-1/snapshots", object{"disk": true}).wantError(400, "invalid_request", false).mentions("disk")
-	r.post("/v1/vms/none/snapshots", nil).wantError(404, "not_found", false)
+	r.post("/v1/vms/web-1/snapshots", object{"disk": true}).WantMetalError(400, "invalid_request", false, "disk")
+	r.post("/v1/vms/none/snapshots", nil).WantMetalError(404, "not_found", false)
 	upload := object{"artifacts": []any{object{
 		"name": "rootfs", "upload_id": "u1", "part_size_bytes": 5 << 20, "complete_url": "https://s3.example/complete?sig=1",
 		"parts": []any{object{"number": 1, "url": "https://s3.example/1?sig=1"}},
 	}}}
-	up := r.post("/v1/snapshots/snap-1/upload", upload).want(202)
-	if up.text("status") != "uploading" || strings.Contains(string(up.body), "s3.example") {
-		t.Errorf("%s", up.body)
+	up := r.post("/v1/snapshots/snap-1/upload", upload).Want(202)
+	if up.Text("status") != "uploading" || strings.Contains(string(up.Body), "s3.example") {
+		t.Errorf("%s", up.Body)
 	}
 	if got := r.snapshots.last.Artifacts[0]; got.UploadID != "u1" || got.PartSizeBytes != 5<<20 || got.Parts[0].URL == "" || got.CompleteURL == "" {
 		t.Errorf("%+v", got)
 	}
-	got := r.get("/v1/snapshots/snap-1").want(200).field("artifacts").([]any)[0].(object)
+	got := r.get("/v1/snapshots/snap-1").Want(200).Field("artifacts").([]any)[0].(object)
 	if got["progress"] != 0.5 || got["stored_size_bytes"] != 4096.0 || got["parts"].([]any)[0].(object)["etag"] != `"e1"` {
 		t.Errorf("%v", got)
 	}
-	r.post("/v1/snapshots/snap-1/upload", object{}).wantError(400, "invalid_request", false).mentions("artifacts")
-	r.post("/v1/snapshots/none/upload", upload).wantError(404, "not_found", false)
-	r.delete("/v1/snapshots/none").wantError(404, "not_found", false)
-	if a := r.delete("/v1/snapshots/snap-1").want(204); len(a.body) != 0 {
-		t.Errorf("%s", a.body)
+	r.post("/v1/snapshots/snap-1/upload", object{}).WantMetalError(400, "invalid_request", false, "artifacts")
+	r.post("/v1/snapshots/none/upload", upload).WantMetalError(404, "not_found", false)
+	r.delete("/v1/snapshots/none").WantMetalError(404, "not_found", false)
+	if a := r.delete("/v1/snapshots/snap-1").Want(204); len(a.Body) != 0 {
+		t.Errorf("%s", a.Body)
 	}
-	r.get("/v1/snapshots/snap-1").wantError(404, "not_found", false)
+	r.get("/v1/snapshots/snap-1").WantMetalError(404, "not_found", false)
 }
 
 func TestConsoleRequiresToken(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	path := "/v1/vms/web-1/console"
 	for _, bad := range []string{"", "x.y.z", r.consoleToken("web-1", metalv1.ConsoleTTY) + "x"} {
-		r.get(path, metalv1.ConsoleTokenHeader, bad).wantError(401, "unauthorized", false)
+		r.get(path, metalv1.ConsoleTokenHeader, bad).WantMetalError(401, "unauthorized", false)
 	}
-	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-2", metalv1.ConsoleTTY)).wantError(403, "forbidden", false)
-	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleSSH)).wantError(403, "forbidden", false)
-	r.get(path+"?mode=vnc", metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).wantError(400, "invalid_request", false).mentions("mode")
-	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).wantError(400, "invalid_request", false).mentions("WebSocket")
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-2", metalv1.ConsoleTTY)).WantMetalError(403, "forbidden", false)
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleSSH)).WantMetalError(403, "forbidden", false)
+	r.get(path+"?mode=vnc", metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).WantMetalError(400, "invalid_request", false, "mode")
+	r.get(path, metalv1.ConsoleTokenHeader, r.consoleToken("web-1", metalv1.ConsoleTTY)).WantMetalError(400, "invalid_request", false, "WebSocket")
 	if _, a := r.dial("/v1/vms/none/console", r.consoleToken("none", metalv1.ConsoleTTY)); a != nil {
-		a.wantError(404, "not_found", false)
+		a.WantMetalError(404, "not_found", false)
 	} else {
 		t.Error("opened a console for a missing VM")
 	}
 	r.consoles.fail = vm.ErrConflict
 	if _, a := r.dial(path, r.consoleToken("web-1", metalv1.ConsoleTTY)); a != nil {
-		a.wantError(409, "conflict", false)
+		a.WantMetalError(409, "conflict", false)
 	} else {
 		t.Error("opened a console despite a broker error")
 	}
@@ -295,7 +296,7 @@ func TestConsoleRequiresToken(t *testing.T) {
 		text := r.consoleToken("web-1", mode)
 		conn, a := r.dial(path+query, text)
 		if a != nil {
-			t.Fatalf("%d %s", a.status, a.body)
+			t.Fatalf("%d %s", a.Status, a.Body)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 		defer cancel()
@@ -312,13 +313,13 @@ func TestConsoleRequiresToken(t *testing.T) {
 		if _, a := r.dial(path+query, text); a == nil {
 			t.Error("token was accepted twice")
 		} else {
-			a.wantError(401, "unauthorized", false)
+			a.WantMetalError(401, "unauthorized", false)
 		}
 	}
 }
 
 // dial opens a console. It returns a response only if the request is rejected.
-func (r *fixture) dial(path, text string) (*websocket.Conn, *response) {
+func (r *fixture) dial(path, text string) (*websocket.Conn, *apitest.Response) {
 	r.t.Helper()
 	ctx, cancel := context.WithTimeout(r.t.Context(), wait.Timeout)
 	defer cancel()
@@ -335,24 +336,24 @@ func (r *fixture) dial(path, text string) (*websocket.Conn, *response) {
 		n, _ := resp.Body.Read(buf)
 		body = buf[:n]
 	}
-	return nil, &response{t: r.t, what: "console " + path, status: resp.StatusCode, header: resp.Header, body: body}
+	return nil, &apitest.Response{T: r.t, Request: "console " + path, Status: resp.StatusCode, Header: resp.Header, Body: body}
 }
 
 func TestHealthAndDocumentation(t *testing.T) {
 	r := newFixture(t)
-	if a := r.get("/health").want(200); a.text("status") != "ok" {
-		t.Errorf("%s", a.body)
+	if a := r.get("/health").Want(200); a.Text("status") != "ok" {
+		t.Errorf("%s", a.Body)
 	}
-	doc := r.get("/docs/swagger.json").want(200)
-	if doc.header.Get("Content-Type") != "application/json" || doc.text("openapi") == "" {
-		t.Errorf("%v %.100s", doc.header, doc.body)
+	doc := r.get("/docs/swagger.json").Want(200)
+	if doc.Header.Get("Content-Type") != "application/json" || doc.Text("openapi") == "" {
+		t.Errorf("%v %.100s", doc.Header, doc.Body)
 	}
-	page := r.get("/docs").want(200)
-	if !strings.HasPrefix(page.header.Get("Content-Type"), "text/html") {
-		t.Errorf("%v", page.header)
+	page := r.get("/docs").Want(200)
+	if !strings.HasPrefix(page.Header.Get("Content-Type"), "text/html") {
+		t.Errorf("%v", page.Header)
 	}
-	html := string(page.body)
-	for path, methods := range doc.field("paths").(object) {
+	html := string(page.Body)
+	for path, methods := range doc.Field("paths").(object) {
 		for method, op := range methods.(object) {
 			id := op.(object)["operationId"].(string)
 			if !strings.Contains(html, `id="`+id+`"`) || !strings.Contains(html, path) {

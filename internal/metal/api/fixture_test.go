@@ -1,17 +1,14 @@
 package api_test
 
 import (
-	"bytes"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -31,6 +28,8 @@ import (
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -50,7 +49,7 @@ type fixture struct {
 	usage         fakeUsage
 	key           ed25519.PrivateKey
 	requireGrant  bool
-	logs          *logBuffer
+	logs          *testkit.Buffer
 	mu            sync.Mutex
 	woken         []string
 	clientsByName map[string]*http.Client
@@ -58,7 +57,7 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &logBuffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
+	r := &fixture{t: t, pki: filepath.Join(t.TempDir(), "pki"), logs: &testkit.Buffer{}, guest: &fakeGuest{}, clientsByName: map[string]*http.Client{}}
 	logger := slog.New(slog.NewJSONHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	certificates(t, r.pki)
 	st, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "metald.db"), sqlite.Options{
@@ -181,7 +180,7 @@ func (r *fixture) trust() {
 	r.key = private
 	r.post("/v1/sync", object{"wireguard_peers": []any{}, "images": []any{}, "trusted_keys": []any{object{
 		"kid": "k1", "kty": "OKP", "crv": "Ed25519", "x": base64.RawURLEncoding.EncodeToString(public),
-	}}}).want(200)
+	}}}).Want(200)
 }
 
 func (r *fixture) consoleToken(vmID string, mode metalv1.ConsoleMode) string {
@@ -200,159 +199,30 @@ type (
 	certificate = x509.Certificate
 )
 
-type response struct {
-	t      *testing.T
-	what   string
-	status int
-	header http.Header
-	body   []byte
-}
-
-// send makes a request as the named client; body is JSON text, or a value to encode.
-func (r *fixture) send(client, base, method, path string, body any, header ...string) *response {
+// as returns a client for the API at base that presents the named certificate.
+func (r *fixture) as(name, base string) apitest.Client {
 	r.t.Helper()
-	a, err := r.try(client, base, method, path, body, header...)
-	if err != nil {
-		r.t.Fatalf("%s %s: %v", method, path, err)
-	}
-	return a
+	return apitest.Client{T: r.t, URL: base, HTTP: r.client(name)}
 }
 
-func (r *fixture) try(client, base, method, path string, body any, header ...string) (*response, error) {
+func (r *fixture) get(path string, header ...string) *apitest.Response {
 	r.t.Helper()
-	var content io.Reader
-	switch b := body.(type) {
-	case nil:
-	case string:
-		content = strings.NewReader(b)
-	default:
-		data, err := json.Marshal(b)
-		if err != nil {
-			r.t.Fatal(err)
-		}
-		content = bytes.NewReader(data)
-	}
-	req, err := http.NewRequestWithContext(r.t.Context(), method, base+path, content)
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	if content != nil {
-		req.Header.Set("Content-Type", "application/json")
-	}
-	for i := 0; i < len(header); i += 2 {
-		req.Header.Set(header[i], header[i+1])
-	}
-	resp, err := r.client(client).Do(req)
-	if err != nil {
-		return nil, err
-	}
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return nil, err
-	}
-	return &response{t: r.t, what: method + " " + path, status: resp.StatusCode, header: resp.Header, body: data}, nil
+	return r.as("atlas", r.atlas).Do("GET", path, nil, header...)
 }
 
-func (r *fixture) get(path string, header ...string) *response {
+func (r *fixture) put(path string, body any, header ...string) *apitest.Response {
 	r.t.Helper()
-	return r.send("atlas", r.atlas, "GET", path, nil, header...)
+	return r.as("atlas", r.atlas).Do("PUT", path, body, header...)
 }
-func (r *fixture) put(path string, body any, header ...string) *response {
+
+func (r *fixture) post(path string, body any, header ...string) *apitest.Response {
 	r.t.Helper()
-	return r.send("atlas", r.atlas, "PUT", path, body, header...)
+	return r.as("atlas", r.atlas).Do("POST", path, body, header...)
 }
-func (r *fixture) post(path string, body any, header ...string) *response {
+
+func (r *fixture) delete(path string) *apitest.Response {
 	r.t.Helper()
-	return r.send("atlas", r.atlas, "POST", path, body, header...)
-}
-func (r *fixture) delete(path string) *response {
-	r.t.Helper()
-	return r.send("atlas", r.atlas, "DELETE", path, nil)
-}
-
-func (a *response) want(status int) *response {
-	a.t.Helper()
-	if a.status != status {
-		a.t.Fatalf("%s: status %d, want %d: %s", a.what, a.status, status, a.body)
-	}
-	return a
-}
-
-// wantError checks the status and every field of the error body.
-func (a *response) wantError(status int, code string, retryable bool) *response {
-	a.t.Helper()
-	a.want(status)
-	var f struct {
-		Error *struct {
-			Code        *string `json:"code"`
-			Message     *string `json:"message"`
-			Retryable   *bool   `json:"retryable"`
-			RequestID   *string `json:"request_id"`
-			OperationID *string `json:"operation_id"`
-		} `json:"error"`
-	}
-	d := json.NewDecoder(bytes.NewReader(a.body))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&f); err != nil || f.Error == nil {
-		a.t.Fatalf("%s: the envelope: %v: %s", a.what, err, a.body)
-	}
-	e := f.Error
-	if e.Code == nil || *e.Code != code || e.Message == nil || *e.Message == "" || e.Retryable == nil || *e.Retryable != retryable {
-		a.t.Errorf("%s: %s, want code %s, retryable %v", a.what, a.body, code, retryable)
-	}
-	if e.RequestID == nil || *e.RequestID == "" || *e.RequestID != a.header.Get("X-Request-ID") {
-		a.t.Errorf("%s: request_id in %s, in the header %q", a.what, a.body, a.header.Get("X-Request-ID"))
-	}
-	if e.OperationID == nil || *e.OperationID == "" || *e.OperationID != a.header.Get("X-Operation-ID") {
-		a.t.Errorf("%s: operation_id in %s, in the header %q", a.what, a.body, a.header.Get("X-Operation-ID"))
-	}
-	if got := a.header.Get("Content-Type"); got != "application/json" {
-		a.t.Errorf("%s: Content-Type %q", a.what, got)
-	}
-	return a
-}
-
-// mentions checks that the error message contains each word.
-func (a *response) mentions(words ...string) {
-	a.t.Helper()
-	message := a.text("error.message")
-	for _, w := range words {
-		if !strings.Contains(message, w) {
-			a.t.Errorf("%s: message %q does not contain %q", a.what, message, w)
-		}
-	}
-}
-
-func (a *response) object() object {
-	a.t.Helper()
-	var o object
-	if err := json.Unmarshal(a.body, &o); err != nil {
-		a.t.Fatalf("%s: %v: %s", a.what, err, a.body)
-	}
-	return o
-}
-
-// field follows a dotted path.
-func (a *response) field(path string) any {
-	a.t.Helper()
-	var v any = a.object()
-	for _, name := range strings.Split(path, ".") {
-		m, _ := v.(object)
-		v = m[name]
-	}
-	return v
-}
-
-func (a *response) text(path string) string { a.t.Helper(); s, _ := a.field(path).(string); return s }
-
-// number returns a numeric field, or -1.
-func (a *response) number(path string) int {
-	a.t.Helper()
-	if n, ok := a.field(path).(float64); ok {
-		return int(n)
-	}
-	return -1
+	return r.as("atlas", r.atlas).Do("DELETE", path, nil)
 }
 
 // observe updates a record, as the controller would.
@@ -386,29 +256,11 @@ func (r *fixture) finalize(id string) {
 	}
 }
 
-// logBuffer is a buffer that is safe for concurrent use.
-type logBuffer struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (b *logBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.Write(p)
-}
-
-func (b *logBuffer) text() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.String()
-}
-
-// line waits for a log line that contains all words.
-func (b *logBuffer) line(t *testing.T, words ...string) string {
+// logLine waits for a log line that contains all words.
+func (r *fixture) logLine(t *testing.T, words ...string) string {
 	t.Helper()
 	return wait.Until(t, fmt.Sprintf("a log line contains %q", words), func() (string, bool) {
-		log := b.text()
+		log := r.logs.String()
 		for line := range strings.Lines(log) {
 			if all(words, func(w string) bool { return strings.Contains(line, w) }) {
 				return line, true

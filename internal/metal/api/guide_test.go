@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 const guidePath = "../../../docs/reference/metal-api.md"
@@ -120,7 +121,7 @@ func route(method, path string) string {
 	return method + " " + ids.ReplaceAllString(path, "/$1/{id}")
 }
 
-func (r *fixture) perform(client, base, method, path string, e example) *response {
+func (r *fixture) perform(client, base, method, path string, e example) *apitest.Response {
 	r.t.Helper()
 	for i := 0; i < len(e.header); i += 2 {
 		if e.header[i] == "Upgrade" {
@@ -130,28 +131,28 @@ func (r *fixture) perform(client, base, method, path string, e example) *respons
 				return rejected
 			}
 			_ = conn.CloseNow()
-			return &response{t: r.t, what: e.line, status: http.StatusSwitchingProtocols}
+			return &apitest.Response{T: r.t, Request: e.line, Status: http.StatusSwitchingProtocols}
 		}
 	}
 	var body any
 	if e.body != "" {
 		body = e.body
 	}
-	return r.send(client, base, method, path, body, e.header...)
+	return r.as(client, base).Do(method, path, body, e.header...)
 }
 
-func compare(t *testing.T, what string, got *response, want example) {
+func compare(t *testing.T, what string, got *apitest.Response, want example) {
 	t.Helper()
 	status, text, _ := strings.Cut(want.line, " ")
 	if n, err := strconv.Atoi(status); err != nil || http.StatusText(n) != text {
 		t.Errorf("%s: malformed status line %q", what, want.line)
 	}
-	if fmt.Sprint(got.status) != status {
-		t.Errorf("%s: status %d, the guide says %s: %s", what, got.status, status, got.body)
+	if fmt.Sprint(got.Status) != status {
+		t.Errorf("%s: status %d, the guide says %s: %s", what, got.Status, status, got.Body)
 		return
 	}
 	for i := 0; i < len(want.header); i += 2 {
-		if v := got.header.Get(want.header[i]); v != want.header[i+1] {
+		if v := got.Header.Get(want.header[i]); v != want.header[i+1] {
 			t.Errorf("%s: %s is %q, the guide says %q", what, want.header[i], v, want.header[i+1])
 		}
 	}
@@ -159,8 +160,8 @@ func compare(t *testing.T, what string, got *response, want example) {
 	case "…":
 		return
 	case "":
-		if len(got.body) > 0 {
-			t.Errorf("%s: the guide shows no body, got %s", what, got.body)
+		if len(got.Body) > 0 {
+			t.Errorf("%s: the guide shows no body, got %s", what, got.Body)
 		}
 		return
 	}
@@ -168,7 +169,7 @@ func compare(t *testing.T, what string, got *response, want example) {
 	if err := json.Unmarshal([]byte(want.body), &shown); err != nil {
 		t.Fatalf("%s: parse the guide's response: %v", what, err)
 	}
-	for _, diff := range differences("", shown, any(got.object())) {
+	for _, diff := range differences("", shown, any(got.Object())) {
 		t.Errorf("%s: %s", what, diff)
 	}
 }

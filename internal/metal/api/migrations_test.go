@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 // fakeSender describes every file as 4 KiB and sends nothing.
@@ -57,7 +58,7 @@ func (r *fixture) createWithDisk(id string) {
 	r.t.Helper()
 	spec := fullSpec()
 	delete(spec, "network") // addresses are unique
-	r.put("/v1/vms/"+id, spec).want(202)
+	r.put("/v1/vms/"+id, spec).Want(202)
 	r.observe(id, func(rec *vm.Record) { rec.Status.Checkpoint.HasDisk = true })
 }
 
@@ -95,77 +96,77 @@ func TestCreateMigration(t *testing.T) {
 		"throughput_mibps":   {{"throughput_mibps": -1}},
 	} {
 		for _, c := range changes {
-			r.put("/v1/migrations/m", spec(c)).wantError(400, "invalid_request", false).mentions(field)
+			r.put("/v1/migrations/m", spec(c)).WantMetalError(400, "invalid_request", false, field)
 		}
 	}
-	r.put("/v1/migrations/M", spec(nil)).wantError(400, "invalid_request", false).mentions("id")
-	r.put("/v1/migrations/m", spec(object{"resize": object{"memory_mib": 8192}})).wantError(409, "insufficient_capacity", false)
-	r.put("/v1/migrations/m", spec(object{"virtual_machine_id": "here"})).wantError(409, "conflict", false).mentions("already exists")
+	r.put("/v1/migrations/M", spec(nil)).WantMetalError(400, "invalid_request", false, "id")
+	r.put("/v1/migrations/m", spec(object{"resize": object{"memory_mib": 8192}})).WantMetalError(409, "insufficient_capacity", false)
+	r.put("/v1/migrations/m", spec(object{"virtual_machine_id": "here"})).WantMetalError(409, "conflict", false, "already exists")
 	for _, route := range []string{"GET ", "POST /abort", "POST /finish", "POST /abort?force=true"} {
 		method, path, _ := strings.Cut(route, " ")
-		r.send("atlas", r.atlas, method, "/v1/migrations/m"+path, nil).wantError(404, "not_found", false)
+		r.as("atlas", r.atlas).Do(method, "/v1/migrations/m"+path, nil).WantMetalError(404, "not_found", false)
 	}
 
-	r.put("/v1/migrations/m", spec(nil)).want(202)
-	r.put("/v1/migrations/m", spec(object{"mode": "cold", "grant": "renewed"})).want(202)
-	r.put("/v1/migrations/m", spec(object{"mode": "live"})).wantError(409, "conflict", false)
-	r.put("/v1/migrations/other", spec(nil)).wantError(409, "conflict", false).mentions("migration m ")
-	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("not ready")
-	r.post("/v1/migrations/m/finish?force=true", nil).wantError(409, "conflict", false)
-	r.post("/v1/migrations/m/abort", nil).want(202)
-	r.post("/v1/migrations/m/abort", nil).want(202)
-	r.post("/v1/migrations/m/finish", nil).wantError(409, "conflict", false).mentions("aborted")
+	r.put("/v1/migrations/m", spec(nil)).Want(202)
+	r.put("/v1/migrations/m", spec(object{"mode": "cold", "grant": "renewed"})).Want(202)
+	r.put("/v1/migrations/m", spec(object{"mode": "live"})).WantMetalError(409, "conflict", false)
+	r.put("/v1/migrations/other", spec(nil)).WantMetalError(409, "conflict", false, "migration m ")
+	r.post("/v1/migrations/m/finish", nil).WantMetalError(409, "conflict", false, "not ready")
+	r.post("/v1/migrations/m/finish?force=true", nil).WantMetalError(409, "conflict", false)
+	r.post("/v1/migrations/m/abort", nil).Want(202)
+	r.post("/v1/migrations/m/abort", nil).Want(202)
+	r.post("/v1/migrations/m/finish", nil).WantMetalError(409, "conflict", false, "aborted")
 }
 
 func TestAbortCanKeepWrites(t *testing.T) {
 	r := newFixture(t)
 	for _, id := range []string{"early", "late"} {
-		r.put("/v1/migrations/"+id, object{"virtual_machine_id": id, "source": "https://192.0.2.11:9001"}).want(202)
+		r.put("/v1/migrations/"+id, object{"virtual_machine_id": id, "source": "https://192.0.2.11:9001"}).Want(202)
 	}
 	r.setStep("late", migration.StepReady)
-	r.post("/v1/migrations/early/abort?keep_writes=true", nil).want(202)
-	r.post("/v1/migrations/late/abort?keep_writes=true", nil).wantError(409, "conflict", false).mentions("losing writes")
+	r.post("/v1/migrations/early/abort?keep_writes=true", nil).Want(202)
+	r.post("/v1/migrations/late/abort?keep_writes=true", nil).WantMetalError(409, "conflict", false, "losing writes")
 }
 
 // source calls a coordination route of migration m.
-func (r *fixture) source(client, route, query string, body any) *response {
+func (r *fixture) source(client, route, query string, body any) *apitest.Response {
 	r.t.Helper()
 	method, path, _ := strings.Cut(route, " ")
-	return r.send(client, r.coord, method, "/v1/migrations/m"+path+"?"+query, body)
+	return r.as(client, r.coord).Do(method, "/v1/migrations/m"+path+"?"+query, body)
 }
 
 func TestSourceLock(t *testing.T) {
 	const query = "virtual_machine_id=web-1"
 	r := newFixture(t)
-	r.source("node", "PUT /source", query, nil).wantError(404, "not_found", false)
+	r.source("node", "PUT /source", query, nil).WantMetalError(404, "not_found", false)
 	r.createWithDisk("web-1")
-	r.source("node", "PUT /source", query, nil).want(200)
-	r.source("node", "PUT /source", query, nil).want(200)
+	r.source("node", "PUT /source", query, nil).Want(200)
+	r.source("node", "PUT /source", query, nil).Want(200)
 	for route, body := range map[string]any{
 		"PUT /source": nil, "POST /snapshot": nil, "POST /stream": object{"sequence": 0}, "POST /stop": nil, "POST /start": nil, "POST /destroy": nil, "DELETE ": nil,
 	} {
-		r.source("node", route, "", body).wantError(400, "invalid_request", false).mentions("virtual_machine_id")
-		r.source("node", route, "virtual_machine_id=other", body).wantError(409, "conflict", false)
-		r.source("posing", route, query, body).wantError(403, "forbidden", false)
+		r.source("node", route, "", body).WantMetalError(400, "invalid_request", false, "virtual_machine_id")
+		r.source("node", route, "virtual_machine_id=other", body).WantMetalError(409, "conflict", false)
+		r.source("posing", route, query, body).WantMetalError(403, "forbidden", false)
 	}
-	r.send("node", r.coord, "PUT", "/v1/migrations/second/source?"+query, nil).wantError(409, "conflict", false).mentions("migration m;")
-	r.source("node", "POST /snapshot", query, object{"received_sequence": 3}).wantError(409, "conflict", false).mentions("received_sequence")
-	r.source("node", "POST /stream", query, object{"sequence": 0, "resume_token": "x"}).wantError(400, "invalid_request", false).mentions("resume_token")
-	r.source("node", "POST /destroy", query, nil).wantError(409, "conflict", false)
-	r.put("/v1/vms/web-1", fullSpec()).wantError(409, "conflict", false)
-	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).wantError(409, "conflict", false).mentions("migration m;")
-	r.delete("/v1/vms/web-1").wantError(409, "conflict", false)
+	r.as("node", r.coord).Do("PUT", "/v1/migrations/second/source?"+query, nil).WantMetalError(409, "conflict", false, "migration m;")
+	r.source("node", "POST /snapshot", query, object{"received_sequence": 3}).WantMetalError(409, "conflict", false, "received_sequence")
+	r.source("node", "POST /stream", query, object{"sequence": 0, "resume_token": "x"}).WantMetalError(400, "invalid_request", false, "resume_token")
+	r.source("node", "POST /destroy", query, nil).WantMetalError(409, "conflict", false)
+	r.put("/v1/vms/web-1", fullSpec()).WantMetalError(409, "conflict", false)
+	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).WantMetalError(409, "conflict", false, "migration m;")
+	r.delete("/v1/vms/web-1").WantMetalError(409, "conflict", false)
 
 	// Only an operator can release a stopped source without its destination.
-	r.source("node", "POST /stop", query, nil).wantError(503, "unavailable", true)
-	r.source("node", "DELETE ", query, nil).wantError(409, "conflict", false)
-	r.post("/v1/migrations/m/abort", nil).wantError(404, "not_found", false)
-	r.put("/v1/migrations/m", object{"virtual_machine_id": "other", "source": "https://192.0.2.11:9001"}).want(202)
+	r.source("node", "POST /stop", query, nil).WantMetalError(503, "unavailable", true)
+	r.source("node", "DELETE ", query, nil).WantMetalError(409, "conflict", false)
+	r.post("/v1/migrations/m/abort", nil).WantMetalError(404, "not_found", false)
+	r.put("/v1/migrations/m", object{"virtual_machine_id": "other", "source": "https://192.0.2.11:9001"}).Want(202)
 	r.setStep("m", migration.StepCompleted) // an earlier migration to this host must not hide the source
-	r.post("/v1/migrations/m/abort?force=true", nil).want(202)
-	r.source("node", "POST /destroy", query, nil).wantError(409, "conflict", false)
-	r.source("node", "PUT /source", query, nil).wantError(409, "conflict", false)
-	r.delete("/v1/vms/web-1").want(202)
+	r.post("/v1/migrations/m/abort?force=true", nil).Want(202)
+	r.source("node", "POST /destroy", query, nil).WantMetalError(409, "conflict", false)
+	r.source("node", "PUT /source", query, nil).WantMetalError(409, "conflict", false)
+	r.delete("/v1/vms/web-1").Want(202)
 }
 
 func TestMigrationGrants(t *testing.T) {
@@ -185,7 +186,7 @@ func TestMigrationGrants(t *testing.T) {
 		"", r.consoleToken("web-1", metalv1.ConsoleTTY), sign(untrusted, 0, "m", "web-1", "host-1"), sign(r.key, time.Hour, "m", "web-1", "host-1"),
 		sign(r.key, 0, "other", "web-1", "host-1"), sign(r.key, 0, "m", "other", "host-1"), sign(r.key, 0, "m", "web-1", "other"),
 	} {
-		r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": grant}).wantError(403, "forbidden", false).mentions("grant")
+		r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": grant}).WantMetalError(403, "forbidden", false, "grant")
 	}
-	r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": sign(r.key, 0, "m", "web-1", "host-1")}).want(200)
+	r.source("node", "PUT /source", "virtual_machine_id=web-1", object{"grant": sign(r.key, 0, "m", "web-1", "host-1")}).Want(200)
 }

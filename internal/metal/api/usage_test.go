@@ -40,13 +40,13 @@ func TestListUsage(t *testing.T) {
 	for _, id := range []string{"broken", "off", "web-1"} {
 		spec := fullSpec()
 		delete(spec, "network")
-		r.put("/v1/vms/"+id, spec).want(202)
+		r.put("/v1/vms/"+id, spec).Want(202)
 		barrier.Add(1)
 	}
 	measured := func(path string) (ids string) {
 		t.Helper()
 		var list metalv1.VMList
-		if err := json.Unmarshal(r.get(path).want(200).body, &list); err != nil {
+		if err := json.Unmarshal(r.get(path).Want(200).Body, &list); err != nil {
 			t.Fatal(err)
 		}
 		for _, v := range list.VMs {
@@ -63,5 +63,5 @@ func TestListUsage(t *testing.T) {
 	if ids := measured("/v1/vms?usage=true"); ids != "web-1" {
 		t.Errorf("the list has the usage of %q, want web-1", ids)
 	}
-	r.get("/v1/vms?usage=maybe").wantError(400, "invalid_request", false).mentions("usage")
+	r.get("/v1/vms?usage=maybe").WantMetalError(400, "invalid_request", false, "usage")
 }

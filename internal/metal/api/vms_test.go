@@ -12,24 +12,25 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit/apitest"
 )
 
 func TestCreateIsIdempotent(t *testing.T) {
 	r := newFixture(t)
-	a := r.put("/v1/vms/web-1", fullSpec()).want(202)
-	if a.text("id") != "web-1" || a.number("desired.generation") != 1 || a.number("observed.generation") != 0 || a.text("observed.state") != "created" {
-		t.Errorf("%s", a.body)
+	a := r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	if a.Text("id") != "web-1" || a.Number("desired.generation") != 1 || a.Number("observed.generation") != 0 || a.Text("observed.state") != "created" {
+		t.Errorf("%s", a.Body)
 	}
-	if a.text("image.ref") != "debian-13@1" || a.text("image.digests.kernel") != strings.Repeat("b", 64) || !strings.HasPrefix(a.text("network.mac"), "52:54:00:") {
-		t.Errorf("%s", a.body)
+	if a.Text("image.ref") != "debian-13@1" || a.Text("image.digests.kernel") != strings.Repeat("b", 64) || !strings.HasPrefix(a.Text("network.mac"), "52:54:00:") {
+		t.Errorf("%s", a.Body)
 	}
 	if !slices.Contains(r.woken, "web-1") {
 		t.Error("the reconciler was not woken")
 	}
 	// A request with renewed signatures counts as a repeat.
 	renewed := with(fullSpec(), "image.rootfs.url", "https://images.example/rootfs?signature=2")
-	if again := r.put("/v1/vms/web-1", renewed).want(202); again.number("desired.generation") != 1 {
-		t.Errorf("%s", again.body)
+	if again := r.put("/v1/vms/web-1", renewed).Want(202); again.Number("desired.generation") != 1 {
+		t.Errorf("%s", again.Body)
 	}
 	rec, err := r.vms.Manager.Get(t.Context(), "web-1")
 	if err != nil || rec.Spec.Image.RootFS.URL != "https://images.example/rootfs?signature=2" {
@@ -38,12 +39,12 @@ func TestCreateIsIdempotent(t *testing.T) {
 	for path, v := range map[string]any{
 		"image.rootfs.url": "https://images.example/other?signature=1", "memory_mib": 2048, "user_data": "", "power": "stopped", "network.egress": "none",
 	} {
-		r.put("/v1/vms/web-1", with(fullSpec(), path, v)).wantError(409, "conflict", false)
+		r.put("/v1/vms/web-1", with(fullSpec(), path, v)).WantMetalError(409, "conflict", false)
 	}
 	// The original request still matches after the VM is updated.
-	r.put("/v1/vms/web-1/compute", object{"cpu_millicores": 1000, "memory_mib": 1024}).want(202)
-	if again := r.put("/v1/vms/web-1", fullSpec()).want(202); again.number("desired.cpu_millicores") != 1000 || again.number("desired.generation") != 2 {
-		t.Errorf("%s", again.body)
+	r.put("/v1/vms/web-1/compute", object{"cpu_millicores": 1000, "memory_mib": 1024}).Want(202)
+	if again := r.put("/v1/vms/web-1", fullSpec()).Want(202); again.Number("desired.cpu_millicores") != 1000 || again.Number("desired.generation") != 2 {
+		t.Errorf("%s", again.Body)
 	}
 }
 
@@ -53,39 +54,39 @@ func TestCreateDefaults(t *testing.T) {
 	for _, name := range []string{"hostname", "ssh_keys", "user_data", "metadata", "network", "power", "image.initrd", "image.cmdline", "image.cache_image"} {
 		d = with(d, name, omit)
 	}
-	a := r.put("/v1/vms/small", d).want(202)
-	if a.text("desired.hostname") != "small" || a.text("desired.power") != "running" || a.text("desired.network.egress") != "uplink" {
-		t.Errorf("%s", a.body)
+	a := r.put("/v1/vms/small", d).Want(202)
+	if a.Text("desired.hostname") != "small" || a.Text("desired.power") != "running" || a.Text("desired.network.egress") != "uplink" {
+		t.Errorf("%s", a.Body)
 	}
 	for _, name := range []string{"cpu_millicores", "memory_mib", "disk_mib", "image", "image.ref", "image.architecture", "image.boot", "image.rootfs", "image.rootfs.sha256"} {
-		r.put("/v1/vms/none", with(d, name, omit)).wantError(400, "invalid_request", false).mentions(name)
+		r.put("/v1/vms/none", with(d, name, omit)).WantMetalError(400, "invalid_request", false, name)
 	}
 }
 
 func TestListVMs(t *testing.T) {
 	r := newFixture(t)
-	if a := r.get("/v1/vms").want(200); string(a.body) != "{\"vms\":[]}\n" {
-		t.Errorf("%s", a.body)
+	if a := r.get("/v1/vms").Want(200); string(a.Body) != "{\"vms\":[]}\n" {
+		t.Errorf("%s", a.Body)
 	}
 	plain := with(with(fullSpec(), "network.mesh_ipv4", ""), "network.mesh_ipv6", "")
 	for _, id := range []string{"b", "a", "c"} {
-		r.put("/v1/vms/"+id, plain).want(202)
+		r.put("/v1/vms/"+id, plain).Want(202)
 	}
 	var ids []string
-	for _, v := range r.get("/v1/vms").want(200).field("vms").([]any) {
+	for _, v := range r.get("/v1/vms").Want(200).Field("vms").([]any) {
 		ids = append(ids, v.(object)["id"].(string))
 	}
 	if !slices.Equal(ids, []string{"a", "b", "c"}) {
 		t.Errorf("%v", ids)
 	}
-	if one := r.get("/v1/vms/b").want(200); one.text("id") != "b" {
-		t.Errorf("%s", one.body)
+	if one := r.get("/v1/vms/b").Want(200); one.Text("id") != "b" {
+		t.Errorf("%s", one.Body)
 	}
 }
 
 func TestUpdateGenerations(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	generation := 1
 	for _, c := range []struct {
 		path  string
@@ -104,35 +105,35 @@ func TestUpdateGenerations(t *testing.T) {
 	} {
 		generation++
 		for range 2 { // the second changes nothing
-			a := r.put("/v1/vms/web-1/"+c.path, c.body).want(202)
-			if got := a.field(c.field); c.want != nil && got != c.want {
+			a := r.put("/v1/vms/web-1/"+c.path, c.body).Want(202)
+			if got := a.Field(c.field); c.want != nil && got != c.want {
 				t.Errorf("%s: %s is %v", c.path, c.field, got)
 			}
-			if got := a.number("desired.generation"); got != generation {
+			if got := a.Number("desired.generation"); got != generation {
 				t.Errorf("%s: generation %d, want %d", c.path, got, generation)
 			}
-			if a.number("observed.generation") != 0 {
-				t.Errorf("%s: observed before anything happened: %s", c.path, a.body)
+			if a.Number("observed.generation") != 0 {
+				t.Errorf("%s: observed before anything happened: %s", c.path, a.Body)
 			}
 		}
 	}
-	a := r.post("/v1/vms/web-1/restart", nil).want(202)
-	if again := r.post("/v1/vms/web-1/restart", nil).want(202); a.number("desired.restart_generation") != 1 || again.number("desired.restart_generation") != 2 || again.number("desired.generation") != generation {
-		t.Errorf("%s\n%s", a.body, again.body)
+	a := r.post("/v1/vms/web-1/restart", nil).Want(202)
+	if again := r.post("/v1/vms/web-1/restart", nil).Want(202); a.Number("desired.restart_generation") != 1 || again.Number("desired.restart_generation") != 2 || again.Number("desired.generation") != generation {
+		t.Errorf("%s\n%s", a.Body, again.Body)
 	}
 }
 
 func TestObservedState(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	started := noon
 	r.observe("web-1", func(rec *vm.Record) {
 		rec.Status.State, rec.Status.Phase, rec.Status.Generation = metalv1.StateRunning, metalv1.PhaseReady, 1
 		rec.Status.StartedAt, rec.Status.Addresses, rec.Status.DiskUsedMiB, rec.Status.RestartRequired = &started, []string{"10.64.0.5"}, 77, true
 		rec.Status.Error = &metalv1.Fault{Code: "insufficient_capacity", Message: "insufficient memory"}
 	})
-	a := r.get("/v1/vms/web-1").want(200)
-	got, err := json.Marshal(a.field("observed"))
+	a := r.get("/v1/vms/web-1").Want(200)
+	got, err := json.Marshal(a.Field("observed"))
 	want := `{"addresses":["10.64.0.5"],"disk_used_mib":77,"error":{"code":"insufficient_capacity","message":"insufficient memory"},"generation":1,"phase":"ready","restart_generation":0,"restart_required":true,"ssh_keys_pending":false,"started_at":"2026-05-01T12:00:00Z","state":"running"}`
 	if err != nil || string(got) != want {
 		t.Errorf("%s", got)
@@ -141,7 +142,7 @@ func TestObservedState(t *testing.T) {
 
 func TestGuestUpdateStatusCode(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	r.observe("web-1", func(rec *vm.Record) {
 		rec.Status.State = metalv1.StateRunning
 		rec.Status.Checkpoint.Network = &network.GuestConfig{}
@@ -151,73 +152,73 @@ func TestGuestUpdateStatusCode(t *testing.T) {
 		status  int
 	}{{true, 200}, {false, 202}} {
 		r.guest.applies = c.applies
-		a := r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).want(c.status)
-		if a.field("observed.ssh_keys_pending") != !c.applies {
-			t.Errorf("status %d: %s", c.status, a.body)
+		a := r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}).Want(c.status)
+		if a.Field("observed.ssh_keys_pending") != !c.applies {
+			t.Errorf("status %d: %s", c.status, a.Body)
 		}
-		r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).want(c.status)
+		r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).Want(c.status)
 	}
 }
 
 func TestDeleteVM(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
-	r.delete("/v1/vms/web-1").want(202)
-	r.delete("/v1/vms/web-1").want(202)
-	r.get("/v1/vms/web-1").want(200)
-	r.put("/v1/vms/web-1", fullSpec()).wantError(409, "conflict", false)
-	r.put("/v1/vms/web-1/power", object{"state": "stopped"}).wantError(409, "conflict", false)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
+	r.delete("/v1/vms/web-1").Want(202)
+	r.delete("/v1/vms/web-1").Want(202)
+	r.get("/v1/vms/web-1").Want(200)
+	r.put("/v1/vms/web-1", fullSpec()).WantMetalError(409, "conflict", false)
+	r.put("/v1/vms/web-1/power", object{"state": "stopped"}).WantMetalError(409, "conflict", false)
 	r.finalize("web-1")
-	for _, a := range []*response{
+	for _, a := range []*apitest.Response{
 		r.delete("/v1/vms/web-1"), r.get("/v1/vms/web-1"), r.post("/v1/vms/web-1/restart", nil), r.put("/v1/vms/web-1/power", object{"state": "stopped"}),
 		r.put("/v1/vms/web-1/compute", object{"cpu_millicores": 500, "memory_mib": 512}), r.put("/v1/vms/web-1/disk", object{"disk_mib": 9000}),
 		r.put("/v1/vms/web-1/network", networkObject()), r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": []any{}}),
 		r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}), r.post("/v1/vms/web-1/snapshots", nil),
 	} {
-		a.wantError(404, "not_found", false)
+		a.WantMetalError(404, "not_found", false)
 	}
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 }
 
 func TestCapacityChecks(t *testing.T) {
 	r := newFixture(t)
 	// Create skips the capacity check; the controller reports the shortage later.
-	r.put("/v1/vms/huge", with(with(fullSpec(), "memory_mib", 100_000), "network", omit)).want(202)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/huge", with(with(fullSpec(), "memory_mib", 100_000), "network", omit)).Want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	admit := func(rec *vm.Record) { rec.Status.Checkpoint.Admitted = true }
 	r.observe("web-1", admit)
-	compute := func(cpu, memory int) *response {
+	compute := func(cpu, memory int) *apitest.Response {
 		return r.put("/v1/vms/web-1/compute", object{"cpu_millicores": cpu, "memory_mib": memory})
 	}
-	compute(1000, 4096).want(202) // all of the host's memory
-	compute(1000, 4097).wantError(409, "insufficient_capacity", false).mentions("memory", "4096")
-	compute(32000, 4096).want(202) // CPU is oversubscribed
+	compute(1000, 4096).Want(202) // all of the host's memory
+	compute(1000, 4097).WantMetalError(409, "insufficient_capacity", false, "memory", "4096")
+	compute(32000, 4096).Want(202) // CPU is oversubscribed
 	for _, cpu := range []int{99, 32001, 0, -1} {
-		compute(cpu, 4096).wantError(400, "invalid_request", false).mentions("cpu_millicores")
+		compute(cpu, 4096).WantMetalError(400, "invalid_request", false, "cpu_millicores")
 	}
-	compute(100, 64).want(202)
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65537}).wantError(409, "insufficient_capacity", false).mentions("storage")
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).want(202)
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65535}).wantError(400, "invalid_request", false).mentions("disk_mib")
+	compute(100, 64).Want(202)
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65537}).WantMetalError(409, "insufficient_capacity", false, "storage")
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).Want(202)
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65535}).WantMetalError(400, "invalid_request", false, "disk_mib")
 	// Existing reservations are not checked again, even if the host has shrunk.
 	r.host.total = metalv1.Capacity{MemoryMiB: 10, StorageMiB: 10, VirtualMachineCount: 1}
-	compute(32000, 64).want(202)
-	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).want(202)
-	compute(32000, 65).wantError(409, "insufficient_capacity", false)
+	compute(32000, 64).Want(202)
+	r.put("/v1/vms/web-1/disk", object{"disk_mib": 65536}).Want(202)
+	compute(32000, 65).WantMetalError(409, "insufficient_capacity", false)
 	// Other changes use no capacity.
-	r.put("/v1/vms/web-1/network", networkObject()).want(202)
-	r.put("/v1/vms/web-1/metadata", object{"metadata": object{"a": "b"}}).want(202)
+	r.put("/v1/vms/web-1/network", networkObject()).Want(202)
+	r.put("/v1/vms/web-1/metadata", object{"metadata": object{"a": "b"}}).Want(202)
 }
 
 func TestRestartRequiresRunning(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", with(fullSpec(), "power", "stopped")).want(202)
-	r.post("/v1/vms/web-1/restart", nil).wantError(409, "conflict", false).mentions("stopped")
+	r.put("/v1/vms/web-1", with(fullSpec(), "power", "stopped")).Want(202)
+	r.post("/v1/vms/web-1/restart", nil).WantMetalError(409, "conflict", false, "stopped")
 }
 
 func TestInvalidBodies(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	rule := func(r object) object {
 		return with(networkObject(), "firewall.ingress", []any{object{"protocol": "any", "prefixes": []any{"10.0.0.0/8"}}, r})
 	}
@@ -270,21 +271,21 @@ func TestInvalidBodies(t *testing.T) {
 		{"/network", rule(object{"protocol": "tcp", "prefixes": []any{"10.0.0.1/8"}}), "firewall.ingress[1]"},
 		{"/network", rule(object{"protocol": "tcp", "prefixes": many(50)}), "50"},
 	} {
-		r.put("/v1/vms/web-1"+c.path, c.body).wantError(400, "invalid_request", false).mentions(c.name)
+		r.put("/v1/vms/web-1"+c.path, c.body).WantMetalError(400, "invalid_request", false, c.name)
 	}
-	r.put("/v1/vms/web-1/network", rule(object{"protocol": "tcp", "prefixes": many(48)})).want(202)
+	r.put("/v1/vms/web-1/network", rule(object{"protocol": "tcp", "prefixes": many(48)})).Want(202)
 	for _, id := range []string{"Web", "a_b", strings.Repeat("a", 65), "a.b"} {
-		r.put("/v1/vms/"+id, fullSpec()).wantError(400, "invalid_request", false).mentions("id")
+		r.put("/v1/vms/"+id, fullSpec()).WantMetalError(400, "invalid_request", false, "id")
 	}
-	r.put("/v1/vms/web-1/power", object{"state": "running"}, "Content-Type", "text/plain").wantError(400, "invalid_request", false)
-	if a := r.get("/v1/vms/web-1").want(200); a.number("desired.generation") != 2 {
-		t.Errorf("rejected requests changed the VM: %s", a.body)
+	r.put("/v1/vms/web-1/power", object{"state": "running"}, "Content-Type", "text/plain").WantMetalError(400, "invalid_request", false)
+	if a := r.get("/v1/vms/web-1").Want(200); a.Number("desired.generation") != 2 {
+		t.Errorf("rejected requests changed the VM: %s", a.Body)
 	}
 }
 
 func TestOversizeIs413(t *testing.T) {
 	r := newFixture(t)
-	r.put("/v1/vms/web-1", fullSpec()).want(202)
+	r.put("/v1/vms/web-1", fullSpec()).Want(202)
 	long := strings.Repeat("x", 64<<10)
 	manyKeys := make([]any, 101)
 	for i := range manyKeys {
@@ -300,10 +301,10 @@ func TestOversizeIs413(t *testing.T) {
 		"e":              `{"user_data":"` + strings.Repeat("x", 1<<20) + `"}`,
 		"web-1/power":    `{"state":"` + strings.Repeat("x", 1<<20) + `"}`,
 	} {
-		r.put("/v1/vms/"+path, body).wantError(413, "invalid_request", false)
+		r.put("/v1/vms/"+path, body).WantMetalError(413, "invalid_request", false)
 	}
-	r.put("/v1/vms/big", with(with(with(fullSpec(), "user_data", long), "metadata", object{"k": long[1:]}), "network", omit)).want(202)
-	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": manyKeys[:100]}).want(202)
+	r.put("/v1/vms/big", with(with(with(fullSpec(), "user_data", long), "metadata", object{"k": long[1:]}), "network", omit)).Want(202)
+	r.put("/v1/vms/web-1/ssh-keys", object{"ssh_keys": manyKeys[:100]}).Want(202)
 }
 
 // TestResponsesOmitSecrets puts markers in every private field and searches responses and logs for
@@ -314,7 +315,7 @@ func TestResponsesOmitSecrets(t *testing.T) {
 	for _, file := range []string{"rootfs", "kernel"} {
 		d = with(d, "image."+file+".url", "https://user:SECRET-password@SECRET-host.example/SECRET-path?sig=SECRET-query")
 	}
-	r.put("/v1/vms/web-1", d).want(202)
+	r.put("/v1/vms/web-1", d).Want(202)
 	process := metalv1.Compute{CPUMillicores: 987654, MemoryMiB: 987654}
 	stop := time.Date(2099, 8, 7, 6, 5, 4, 0, time.UTC)
 	r.observe("web-1", func(rec *vm.Record) {
@@ -323,23 +324,23 @@ func TestResponsesOmitSecrets(t *testing.T) {
 		rec.Status.Checkpoint.Network, rec.Status.Checkpoint.NetworkDigest, rec.Status.Checkpoint.SeedDigest = &network.GuestConfig{MAC: "SECRET-mac"}, "SECRET-digest", "SECRET-guest"
 	})
 	responses := map[string]string{}
-	keep := func(a *response) { responses[a.what] = string(a.body) }
-	keep(r.get("/v1/vms").want(200))
-	keep(r.get("/v1/vms/web-1").want(200))
-	keep(r.put("/v1/vms/web-1/power", object{"state": "stopped"}).want(202))
-	keep(r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).want(202))
-	keep(r.put("/v1/vms/web-1", d).wantError(409, "conflict", false))
-	keep(r.put("/v1/vms/web-2", with(d, "image.rootfs.sha256", "x")).wantError(400, "invalid_request", false))
-	keep(r.post("/v1/sync", object{"wireguard_peers": []any{}, "trusted_keys": []any{}, "images": []any{d["image"]}}).want(200))
-	keep(r.post("/v1/vms/web-1/snapshots", nil).want(201))
+	keep := func(a *apitest.Response) { responses[a.Request] = string(a.Body) }
+	keep(r.get("/v1/vms").Want(200))
+	keep(r.get("/v1/vms/web-1").Want(200))
+	keep(r.put("/v1/vms/web-1/power", object{"state": "stopped"}).Want(202))
+	keep(r.put("/v1/vms/web-1/metadata", object{"metadata": object{}}).Want(202))
+	keep(r.put("/v1/vms/web-1", d).WantMetalError(409, "conflict", false))
+	keep(r.put("/v1/vms/web-2", with(d, "image.rootfs.sha256", "x")).WantMetalError(400, "invalid_request", false))
+	keep(r.post("/v1/sync", object{"wireguard_peers": []any{}, "trusted_keys": []any{}, "images": []any{d["image"]}}).Want(200))
+	keep(r.post("/v1/vms/web-1/snapshots", nil).Want(201))
 	keep(r.post("/v1/snapshots/snap-1/upload", object{"artifacts": []any{object{
 		"name": "rootfs", "upload_id": "SECRET-upload", "part_size_bytes": 5 << 20, "complete_url": "https://SECRET",
 		"parts": []any{object{"number": 1, "url": "https://SECRET"}},
-	}}}).want(202))
+	}}}).Want(202))
 	r.vms.fail = errSecret
-	keep(r.get("/v1/vms/web-1").wantError(500, "internal", true))
+	keep(r.get("/v1/vms/web-1").WantMetalError(500, "internal", true))
 	r.vms.fail = fmt.Errorf("reading %w: %w", errSecret, vm.ErrConflict)
-	keep(r.put("/v1/vms/web-3", d).wantError(409, "conflict", false))
+	keep(r.put("/v1/vms/web-3", d).WantMetalError(409, "conflict", false))
 	// Numbers match only as whole words, because random IDs and timestamps can contain their digits.
 	secrets := regexp.MustCompile(`SECRET|://|/var/lib|\b(54321|254321|987654|2099|4711)\b`)
 	for what, body := range responses {
@@ -347,14 +348,14 @@ func TestResponsesOmitSecrets(t *testing.T) {
 			t.Errorf("%s returned %q: %s", what, secret, body)
 		}
 	}
-	r.logs.line(t, "get-vm", `"status":500`)
-	if log := r.logs.text(); strings.Contains(log, "SECRET") || strings.Contains(log, "://") {
+	r.logLine(t, "get-vm", `"status":500`)
+	if log := r.logs.String(); strings.Contains(log, "SECRET") || strings.Contains(log, "://") {
 		t.Errorf("the log has a secret: %s", log)
 	}
 	// Pin the set of response fields, so that exposing a new one is deliberate.
 	var names []string
 	r.vms.fail = nil
-	walk(r.get("/v1/vms/web-1").want(200).object(), "", &names)
+	walk(r.get("/v1/vms/web-1").Want(200).Object(), "", &names)
 	slices.Sort(names)
 	if got := strings.Join(slices.Compact(names), " "); got != shape {
 		t.Errorf("fields %s", got)

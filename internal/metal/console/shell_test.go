@@ -24,6 +24,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/token"
 	"freehold.dev/freehold/internal/metal/vm"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -280,24 +281,6 @@ func TestSweepRevokesLeftoverKeys(t *testing.T) {
 	}
 }
 
-// lockedBuffer is a terminal's output.
-type lockedBuffer struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.Write(p)
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.buf.String()
-}
-
 func TestLocalDelete(t *testing.T) {
 	d := newFixture(t)
 	d.config.DeleteVM = func(_ context.Context, id string, force bool) error {
@@ -348,7 +331,7 @@ func TestLocalConsole(t *testing.T) {
 	d.waitAttached(m)
 	m.print("login: ")
 	in, typed := io.Pipe()
-	out := &lockedBuffer{}
+	out := &testkit.Buffer{}
 	detached := make(chan error, 1)
 	attach := func(id string, mode metalv1.ConsoleMode, in io.Reader, out io.Writer) error {
 		conn, err := metal.OpenLocalConsole(ctx, path, id, mode)
@@ -376,7 +359,7 @@ func TestLocalConsole(t *testing.T) {
 	if err := attach("none", metalv1.ConsoleTTY, strings.NewReader(""), out); err == nil || !strings.Contains(err.Error(), "virtual machine not found") {
 		t.Errorf("%v", err)
 	}
-	shell := &lockedBuffer{}
+	shell := &testkit.Buffer{}
 	if err := attach("a", metalv1.ConsoleSSH, strings.NewReader("exit"), shell); err != nil || !strings.Contains(shell.String(), "pty") || s.logins != 1 {
 		t.Errorf("%v %q", err, shell.String())
 	}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/memnet"
 )
 
@@ -95,6 +96,11 @@ func start(t testing.TB, config server.Config, transport *http.Transport) *Serve
 	}
 	s.Admin, s.Token = s.login(t, "admin", config.AdminPassword)
 	return s
+}
+
+// RawClient returns a client for raw requests with the given token, which may be empty.
+func (s *Server) RawClient(t testing.TB, token string) apitest.Client {
+	return apitest.Client{T: t, URL: s.URL, Token: token, HTTP: s.HTTPClient}
 }
 
 // Login returns a client with a new session of user.

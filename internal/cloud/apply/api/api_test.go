@@ -278,13 +278,13 @@ func TestApplyRoles(t *testing.T) {
 				continue
 			}
 			n++
-			for role, c := range d.clients {
-				status := d.status(c, method, path)
-				if allowed := status != http.StatusForbidden; allowed != (rank[role] >= rank[op.Extensions["x-access"].(string)]) || allowed && status != http.StatusNotFound {
+			for role := range d.server.Tokens {
+				status := d.server.As(role).Do(method, path, "{}").Status
+				if allowed := status != http.StatusForbidden; allowed != (rank[string(role)] >= rank[op.Extensions["x-access"].(string)]) || allowed && status != http.StatusNotFound {
 					t.Errorf("%s %s returned %d to %s", method, path, status, role)
 				}
 			}
-			if status := d.status(nil, method, path); status != http.StatusUnauthorized {
+			if status := d.server.As("").Do(method, path, "{}").Status; status != http.StatusUnauthorized {
 				t.Errorf("%s %s returned %d without credentials", method, path, status)
 			}
 		}
@@ -320,7 +320,7 @@ func TestWatchApplies(t *testing.T) {
 	if want := []meta.ConditionStatus{meta.ConditionFalse, meta.ConditionTrue}; !slices.Equal(seen, want) {
 		t.Errorf("Ready = %v, want %v", seen, want)
 	}
-	if status := d.status(d.clients["view"], http.MethodGet, path+"/"+id+"/events"); status != http.StatusOK {
+	if status := d.server.As("view").Open(t.Context(), http.MethodGet, path+"/"+id+"/events", "{}").StatusCode; status != http.StatusOK {
 		t.Errorf("events of one apply: status %d", status)
 	}
 }

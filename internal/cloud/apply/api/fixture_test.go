@@ -7,13 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/http"
-	"net/http/httptest"
-	"net/netip"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -33,6 +29,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -51,9 +48,8 @@ type fixture struct {
 	store       store.Store
 	applies     *apply.Service
 	resourceDir string
-	url         string
+	server      *apitest.Server
 	clients     map[string]*client.Client // by role
-	tokens      map[*client.Client]string
 	rest        *rest.API
 	uid         string
 
@@ -63,7 +59,7 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	d := &fixture{T: t, resourceDir: t.TempDir(), clients: map[string]*client.Client{}, tokens: map[*client.Client]string{}}
+	d := &fixture{T: t, resourceDir: t.TempDir(), clients: map[string]*client.Client{}}
 	d.store = testkit.Store(t, append(cloud.Kinds(), identity.Kinds()...)...)
 	tenant := &cloud.Tenant{}
 	tenant.Name = "prod"
@@ -73,34 +69,18 @@ func newFixture(t *testing.T) *fixture {
 	d.uid = tenant.UID
 	d.openApplies()
 
-	quiet := slog.New(slog.DiscardHandler)
-	users, err := identity.New(identity.Config{Store: d.store, Logger: quiet, BcryptCost: 4})
-	if err != nil {
-		t.Fatal(err)
-	}
-	who, mux := identityapi.New(users), http.NewServeMux()
-	d.rest = rest.New(mux, rest.Config{
-		Title: "Freehold", Version: "test", Prefixes: []string{"/api/v1"}, Logger: quiet,
-		Authenticate: who.Authenticate, Authorize: identityapi.Authorize, Caller: identityapi.Caller,
-	})
+	d.server = apitest.NewServer(t, d.store)
+	mux := http.NewServeMux()
+	d.rest = rest.New(mux, d.server.Config)
 	api.Register(d.rest, api.Config{Store: d.store, Applies: d.applies, Planner: d, Caller: identityapi.Caller})
 	resource.Registry{api.Applies()}.Register(d.rest, resource.Config{Store: d.store, Authorize: identityapi.Authorize})
-	server := httptest.NewServer(mux)
-	t.Cleanup(server.Close)
-	d.url = server.URL
-	for _, role := range []identity.Role{identity.RoleAdmin, identity.RoleEdit, identity.RoleView} {
-		name := string(role) + "-user"
-		if _, err := users.CreateUser(t.Context(), name, role, "correct horse battery"); err != nil {
-			t.Fatal(err)
-		}
-		login, err := users.Login(t.Context(), name, "correct horse battery", netip.MustParseAddr("127.0.0.1"))
+	d.server.Start(mux)
+	for role, token := range d.server.Tokens {
+		c, err := client.New(client.Config{Server: d.server.URL, Token: token})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if d.clients[string(role)], err = client.New(client.Config{Server: d.url, Token: login.Token}); err != nil {
-			t.Fatal(err)
-		}
-		d.tokens[d.clients[string(role)]] = login.Token
+		d.clients[string(role)] = c
 	}
 	return d
 }
@@ -228,22 +208,4 @@ func (d *fixture) audit() []string {
 		d.Fatal(err)
 	}
 	return out
-}
-
-// status sends an empty object with the credentials of c, if any, and returns the status code.
-func (d *fixture) status(c *client.Client, method, path string) int {
-	d.Helper()
-	req, err := http.NewRequestWithContext(d.Context(), method, d.url+path, strings.NewReader("{}"))
-	if err != nil {
-		d.Fatal(err)
-	}
-	if c != nil {
-		req.Header.Set("Authorization", "Bearer "+d.tokens[c])
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		d.Fatal(err)
-	}
-	defer resp.Body.Close()
-	return resp.StatusCode
 }

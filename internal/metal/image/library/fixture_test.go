@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/image/library"
 	"freehold.dev/freehold/internal/metal/storage"
+	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -40,7 +41,7 @@ type fixture struct {
 	config library.Config
 	pool   *storage.Pool
 	server *server
-	log    *lockedBuffer
+	log    *testkit.Buffer
 
 	mu       sync.Mutex
 	now      time.Time
@@ -61,7 +62,7 @@ func newFixture(t testing.TB) *fixture {
 		t.Fatal(err)
 	}
 	fx := &fixture{
-		t: t, dir: filepath.Join(dir, "images"), server: newServer(t), log: &lockedBuffer{},
+		t: t, dir: filepath.Join(dir, "images"), server: newServer(t), log: &testkit.Buffer{},
 		now: time.Now(), totalMiB: 1 << 20, woken: map[string]int{}, wake: make(chan struct{}, 100),
 	}
 	fx.config = library.Config{
@@ -262,23 +263,6 @@ func (s *server) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 		content = content[half:]
 	}
 	rw.Write(content)
-}
-
-type lockedBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.b.Write(p)
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.b.String()
 }
 
 // random returns random data that, unless it is short, starts with a boot sector.
