@@ -28,7 +28,8 @@ func (c *Client) Apply(ctx context.Context, tenant, id string) (*cloudv1.Apply, 
 
 // ApplyLog copies the text log of an apply to w, following it until the apply ends.
 func (c *Client) ApplyLog(ctx context.Context, tenant, id string, w io.Writer) error {
-	log, err := c.open(ctx, request{method: http.MethodGet, path: appliesPath(tenant) + "/" + url.PathEscape(id) + "/log", header: http.Header{"Accept": {"text/plain"}}})
+	path := appliesPath(tenant) + "/" + url.PathEscape(id) + "/log"
+	log, err := c.http.Open(ctx, request{Method: http.MethodGet, Path: path, Header: http.Header{"Accept": {"text/plain"}}})
 	if err != nil {
 		return err
 	}
@@ -40,12 +41,12 @@ func (c *Client) ApplyLog(ctx context.Context, tenant, id string, w io.Writer) e
 // CancelApply cancels a running or queued apply. The tenant is not applied again until its spec
 // changes or [Client.RequestApply] is called.
 func (c *Client) CancelApply(ctx context.Context, tenant, id string) (*cloudv1.Apply, error) {
-	return call[cloudv1.Apply](ctx, c, request{method: http.MethodDelete, path: appliesPath(tenant) + "/" + url.PathEscape(id)})
+	return call[cloudv1.Apply](ctx, c, request{Method: http.MethodDelete, Path: appliesPath(tenant) + "/" + url.PathEscape(id)})
 }
 
 // RequestApply approves a blocked plan, or retries a failed, canceled or blocked apply now.
 func (c *Client) RequestApply(ctx context.Context, tenant string, in cloudv1.ApplyRequest) (*cloudv1.ApplyRequested, error) {
-	return call[cloudv1.ApplyRequested](ctx, c, request{method: http.MethodPost, path: appliesPath(tenant), body: in})
+	return call[cloudv1.ApplyRequested](ctx, c, request{Method: http.MethodPost, Path: appliesPath(tenant), Body: in})
 }
 
 // planTimeout exceeds the server's own limit for a plan.
@@ -53,7 +54,7 @@ const planTimeout = 6 * time.Minute
 
 // Plan returns the changes that an apply would make.
 func (c *Client) Plan(ctx context.Context, tenant string) (*cloudv1.Plan, error) {
-	return call[cloudv1.Plan](ctx, c, request{method: http.MethodPost, path: tenantPath(tenant) + "/plan", wait: planTimeout})
+	return call[cloudv1.Plan](ctx, c, request{Method: http.MethodPost, Path: tenantPath(tenant) + "/plan", Wait: planTimeout})
 }
 
 // StateVersions returns the retained versions of a tenant's OpenTofu state, newest first.
@@ -63,12 +64,12 @@ func (c *Client) StateVersions(ctx context.Context, tenant string) ([]cloudv1.St
 
 // StateVersion returns one version of a tenant's state, encrypted by OpenTofu.
 func (c *Client) StateVersion(ctx context.Context, tenant string, version int64) ([]byte, error) {
-	return c.raw(ctx, request{method: http.MethodGet, path: statesPath(tenant) + "/" + strconv.FormatInt(version, 10)})
+	return c.readWithRetries(ctx, request{Method: http.MethodGet, Path: statesPath(tenant) + "/" + strconv.FormatInt(version, 10)})
 }
 
 // RestoreState makes an older version of a tenant's state current. The server refuses if the next
 // apply would then destroy resources.
 func (c *Client) RestoreState(ctx context.Context, tenant string, version int64) (*cloudv1.StateVersion, error) {
 	path := statesPath(tenant) + "/" + strconv.FormatInt(version, 10) + "/restore"
-	return call[cloudv1.StateVersion](ctx, c, request{method: http.MethodPost, path: path, wait: planTimeout})
+	return call[cloudv1.StateVersion](ctx, c, request{Method: http.MethodPost, Path: path, Wait: planTimeout})
 }

@@ -25,8 +25,8 @@ func (c *Client) Talosconfig(ctx context.Context, tenant string, o ArtifactOptio
 }
 
 func (c *Client) artifact(ctx context.Context, tenant, name string, o ArtifactOptions) ([]byte, error) {
-	return c.raw(ctx, request{
-		method: http.MethodGet, path: tenantPath(tenant) + "/" + name, query: params{"ttl": positive(o.TTL)},
-		header: http.Header{"Accept": {"application/yaml, */*"}},
+	return c.readWithRetries(ctx, request{
+		Method: http.MethodGet, Path: tenantPath(tenant) + "/" + name, Query: params{"ttl": positive(o.TTL)},
+		Header: http.Header{"Accept": {"application/yaml, */*"}},
 	})
 }

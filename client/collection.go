@@ -96,25 +96,25 @@ func (r Collection[S, T]) DryRun() Collection[S, T] {
 
 // Create creates an object and returns it. If the name is taken, the error satisfies [IsConflict].
 func (r Collection[S, T]) Create(ctx context.Context, in *meta.Resource[S, T]) (*meta.Resource[S, T], error) {
-	return r.write(ctx, request{method: http.MethodPost, path: r.path, body: writable(in)})
+	return r.write(ctx, request{Method: http.MethodPost, Path: r.path, Body: writable(in)})
 }
 
 // Update replaces an object. If its resource version is stale, the error satisfies [IsConflict].
 func (r Collection[S, T]) Update(ctx context.Context, in *meta.Resource[S, T]) (*meta.Resource[S, T], error) {
-	return r.write(ctx, request{method: http.MethodPut, path: r.one(in.Metadata.Name), body: in})
+	return r.write(ctx, request{Method: http.MethodPut, Path: r.one(in.Metadata.Name), Body: in})
 }
 
 // Patch applies a JSON merge patch (RFC 7386) to the named object and returns the result.
 func (r Collection[S, T]) Patch(ctx context.Context, name string, patch []byte) (*meta.Resource[S, T], error) {
 	header := http.Header{"Content-Type": {"application/merge-patch+json"}}
-	return r.write(ctx, request{method: http.MethodPatch, path: r.one(name), header: header, body: json.RawMessage(patch)})
+	return r.write(ctx, request{Method: http.MethodPatch, Path: r.one(name), Header: header, Body: json.RawMessage(patch)})
 }
 
 func (r Collection[S, T]) write(ctx context.Context, req request) (*meta.Resource[S, T], error) {
 	if r.dryRun {
 		query := params{"dryRun": "true"}
-		maps.Copy(query, req.query)
-		req.query = query
+		maps.Copy(query, req.Query)
+		req.Query = query
 	}
 	return call[meta.Resource[S, T]](ctx, r.c, req)
 }
@@ -167,7 +167,7 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 	if o.ScaleDown {
 		q["scaleDown"] = "true"
 	}
-	req := request{method: http.MethodDelete, path: r.one(name), query: q}
+	req := request{Method: http.MethodDelete, Path: r.one(name), Query: q}
 	if o.KeepCluster {
 		// An older server would ignore the parameter and reset the machines.
 		preview, err := r.DryRun().write(ctx, req)

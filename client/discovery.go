@@ -13,8 +13,8 @@ import (
 // Discover scans a network and registers the machines that are in Talos maintenance mode. It calls
 // progress, if not nil, for each event. If ctx is canceled, the machines found so far stay registered.
 func (c *Client) Discover(ctx context.Context, in cloudv1.DiscoveryRequest, progress func(cloudv1.DiscoveryEvent)) (*cloudv1.Discovery, error) {
-	r := request{method: http.MethodPost, path: machinesPath + "/discover", query: params{"watch": "true"}, body: in}
-	body, err := c.open(ctx, r)
+	r := request{Method: http.MethodPost, Path: machinesPath + "/discover", Query: params{"watch": "true"}, Body: in}
+	body, err := c.http.Open(ctx, r)
 	if err != nil {
 		return nil, err
 	}
@@ -26,7 +26,7 @@ func (c *Client) Discover(ctx context.Context, in cloudv1.DiscoveryRequest, prog
 			if errors.Is(err, io.EOF) {
 				return nil, errors.New("the server ended the scan early; try again")
 			}
-			return nil, c.sendError(ctx, err)
+			return nil, c.http.TransportError(ctx, err)
 		}
 		if progress != nil {
 			progress(e)

@@ -1,21 +1,18 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"net/http"
-	"strconv"
 	"strings"
-	"syscall"
 	"time"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client/internal/dial"
+	"freehold.dev/freehold/client/internal/httpapi"
 )
 
 // Error is an error response from the server.
@@ -55,37 +52,9 @@ func (e *Error) Error() string {
 	return text
 }
 
-// ConnectError means that no response was received. The server may still have processed the
-// request.
-type ConnectError struct {
-	Server string
-	Err    error
-}
-
-func (e *ConnectError) Error() string {
-	return fmt.Sprintf("cannot reach the server at %s: %v", e.Server, e.Err)
-}
-
-func (e *ConnectError) Unwrap() error { return e.Err }
-
-// Refused reports whether the connection was refused.
-func (e *ConnectError) Refused() bool { return errors.Is(e.Err, syscall.ECONNREFUSED) }
-
-// Untrusted reports whether the server's certificate failed verification.
-func (e *ConnectError) Untrusted() bool {
-	var verify *tls.CertificateVerificationError
-	var pinned *FingerprintError
-	return errors.As(e.Err, &verify) || errors.As(e.Err, &pinned)
-}
-
-// Certificate returns the certificate that failed verification, or nil if it is unknown.
-func (e *ConnectError) Certificate() *x509.Certificate {
-	var verify *tls.CertificateVerificationError
-	if errors.As(e.Err, &verify) && len(verify.UnverifiedCertificates) > 0 {
-		return verify.UnverifiedCertificates[0]
-	}
-	return nil
-}
+// ConnectError means that no complete response arrived. The server may still have processed the
+// request. The methods Refused and Untrusted identify common causes.
+type ConnectError = httpapi.ConnectError
 
 // FingerprintError means that the server's key does not match the pinned fingerprint.
 type FingerprintError = dial.FingerprintError
@@ -151,25 +120,20 @@ func (e envelope) toError() *Error {
 	return out
 }
 
-func decodeError(r request, resp *http.Response, body []byte) error {
+// decodeError converts an error response from the server at host to an [*Error].
+func decodeError(resp *httpapi.ErrorResponse, host string) error {
+	e := &Error{Message: resp.Summary}
 	var env envelope
-	e := &Error{}
-	if json.Unmarshal(body, &env) == nil && env.Message != "" {
+	if err := json.Unmarshal(resp.Body, &env); err == nil && env.Message != "" {
 		e = env.toError()
-	} else {
-		// The response came from a proxy or another kind of server.
-		e.Message = fmt.Sprintf("%s %s: the server returned %s", r.method, r.path, resp.Status)
-		if strings.Contains(string(body), "HTTP request to an HTTPS server") {
-			e.Message = "the server requires HTTPS; log in to https://" + resp.Request.URL.Host
-		}
+	} else if bytes.Contains(resp.Body, []byte("HTTP request to an HTTPS server")) { // sent by net/http
+		e.Message = "the server requires HTTPS; log in to https://" + host
 	}
 	e.Code = resp.StatusCode
 	if e.Reason == "" {
 		e.Reason = strings.ReplaceAll(http.StatusText(e.Code), " ", "")
 	}
 	e.CorrelationID = cmp.Or(e.CorrelationID, resp.Header.Get(headerCorrelation), resp.Header.Get("X-Request-ID"))
-	if s, err := strconv.Atoi(resp.Header.Get("Retry-After")); err == nil && s > 0 {
-		e.RetryAfter = time.Duration(s) * time.Second
-	}
+	e.RetryAfter = resp.RetryAfter
 	return e
 }

@@ -22,5 +22,5 @@ func EtcdRestores(c *Client, tenant string) Collection[cloudv1.EtcdRestoreSpec, 
 // fails if the download is incomplete. The caller must close the reader.
 func (c *Client) DownloadEtcdSnapshot(ctx context.Context, tenant, name string) (io.ReadCloser, error) {
 	path := EtcdSnapshots(c, tenant).one(name) + "/data"
-	return c.open(ctx, request{method: http.MethodGet, path: path, header: http.Header{"Accept": {"application/octet-stream"}}})
+	return c.http.Open(ctx, request{Method: http.MethodGet, Path: path, Header: http.Header{"Accept": {"application/octet-stream"}}})
 }

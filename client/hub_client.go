@@ -51,7 +51,7 @@ func (o MutationOptions) header() http.Header {
 }
 
 func mutate[R any](ctx context.Context, h Hub, method, path string, body any, o MutationOptions) (*R, error) {
-	return call[R](ctx, h.c, request{method: method, path: path, body: body, header: o.header()})
+	return call[R](ctx, h.c, request{Method: method, Path: path, Body: body, Header: o.header()})
 }
 
 // hubPageSize is the server's maximum page size.

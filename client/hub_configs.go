@@ -16,7 +16,7 @@ func (h Hub) PublishConfig(ctx context.Context, in hubv1.ConfigContent, o Mutati
 
 // ValidateConfig checks a configuration without storing it.
 func (h Hub) ValidateConfig(ctx context.Context, in hubv1.ConfigContent) (*hubv1.ConfigValidation, error) {
-	return call[hubv1.ConfigValidation](ctx, h.c, request{method: http.MethodPost, path: api + "/config-versions/validate", body: in})
+	return call[hubv1.ConfigValidation](ctx, h.c, request{Method: http.MethodPost, Path: api + "/config-versions/validate", Body: in})
 }
 
 // Configs lists config versions without their content, newest first. An empty engine matches all

@@ -41,9 +41,9 @@ func (h Hub) RenewEnrollment(ctx context.Context, node string, ttl time.Duration
 // DeleteNode deletes a node once its streams have stopped. With force, it deletes the node
 // immediately, and the agent stops the streams when it next connects.
 func (h Hub) DeleteNode(ctx context.Context, node string, force bool, o MutationOptions) (*hubv1.NodeDeletion, error) {
-	r := request{method: http.MethodDelete, path: nodePath(node), header: o.header()}
+	r := request{Method: http.MethodDelete, Path: nodePath(node), Header: o.header()}
 	if force {
-		r.query = params{"force": "true"}
+		r.Query = params{"force": "true"}
 	}
 	return call[hubv1.NodeDeletion](ctx, h.c, r)
 }

@@ -57,7 +57,7 @@ type LogOptions struct {
 // Logs fetches a stream's log from its node. See also [IsNodeUnavailable].
 func (h Hub) Logs(ctx context.Context, node, stream string, o LogOptions) (*hubv1.StreamLogs, error) {
 	q := params{"after": positive(o.After), "limit": positive(o.Limit), "wait": positive(o.Wait)}
-	return call[hubv1.StreamLogs](ctx, h.c, request{method: http.MethodGet, path: streamPath(node, stream) + "/logs", query: q, wait: o.Wait})
+	return call[hubv1.StreamLogs](ctx, h.c, request{Method: http.MethodGet, Path: streamPath(node, stream) + "/logs", Query: q, Wait: o.Wait})
 }
 
 // Metrics returns a stream's latest reported metrics.

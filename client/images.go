@@ -11,11 +11,11 @@ import (
 // of r, or -1 if it is unknown. It returns once the server has stored the file. It has no timeout and
 // does not retry; a failed upload stores nothing and can be repeated.
 func (c *Client) UploadImageFile(ctx context.Context, image, file string, r io.Reader, size int64) error {
-	body, err := c.open(ctx, request{
-		method: http.MethodPut, path: "/api/v1/images/" + url.PathEscape(image) + "/files/" + url.PathEscape(file),
+	body, err := c.http.Open(ctx, request{
+		Method: http.MethodPut, Path: "/api/v1/images/" + url.PathEscape(image) + "/files/" + url.PathEscape(file),
 		// Expect lets the server reject the request before the file is sent.
-		header: http.Header{"Content-Type": {"application/octet-stream"}, "Expect": {"100-continue"}},
-		stream: r, size: size,
+		Header: http.Header{"Content-Type": {"application/octet-stream"}, "Expect": {"100-continue"}},
+		Stream: r, Size: size,
 	})
 	if err != nil {
 		return err

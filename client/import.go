@@ -12,6 +12,6 @@ import (
 // would create. It requires the admin role.
 func (c *Client) ImportTenant(ctx context.Context, name string, in cloudv1.ImportRequest, dryRun bool) (*cloudv1.Import, error) {
 	return call[cloudv1.Import](ctx, c, request{
-		method: http.MethodPost, path: tenantPath(name) + "/import", query: params{"dryRun": strconv.FormatBool(dryRun)}, body: in, wait: cloudv1.ImportTimeout,
+		Method: http.MethodPost, Path: tenantPath(name) + "/import", Query: params{"dryRun": strconv.FormatBool(dryRun)}, Body: in, Wait: cloudv1.ImportTimeout,
 	})
 }

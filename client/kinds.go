@@ -24,7 +24,7 @@ func (c *Client) APIResources(ctx context.Context) ([]meta.APIResource, error) {
 
 // Schema decodes the JSON Schema of a kind into out.
 func (c *Client) Schema(ctx context.Context, kind *meta.APIResource, out any) error {
-	return c.do(ctx, request{method: http.MethodGet, path: kind.SchemaPath}, out)
+	return c.do(ctx, request{Method: http.MethodGet, Path: kind.SchemaPath}, out)
 }
 
 // Objects returns the untyped collection at path; see [meta.APIResource.CollectionPath].

@@ -19,7 +19,7 @@ func tenantMachinePath(tenant, id string) string {
 // RestartMachine requests a reboot of a tenant's machine. The outcome appears later in
 // spec.restart, as finishedAt or failedAt.
 func (c *Client) RestartMachine(ctx context.Context, tenant, id string) (*cloudv1.Machine, error) {
-	return call[cloudv1.Machine](ctx, c, request{method: http.MethodPost, path: tenantMachinePath(tenant, id) + "/restart"})
+	return call[cloudv1.Machine](ctx, c, request{Method: http.MethodPost, Path: tenantMachinePath(tenant, id) + "/restart"})
 }
 
 // MachineLogOptions selects part of a machine's logs.
@@ -35,5 +35,5 @@ type MachineLogOptions struct {
 // MachineLog streams a service log from a tenant's machine. The caller must close the reader.
 func (c *Client) MachineLog(ctx context.Context, tenant, id string, o MachineLogOptions) (io.ReadCloser, error) {
 	q := params{"service": o.Service, "tail": strconv.Itoa(max(o.Tail, -1)), "follow": strconv.FormatBool(o.Follow)}
-	return c.open(ctx, request{method: http.MethodGet, path: tenantMachinePath(tenant, id) + "/logs", query: q, header: http.Header{"Accept": {"text/plain"}}})
+	return c.http.Open(ctx, request{Method: http.MethodGet, Path: tenantMachinePath(tenant, id) + "/logs", Query: q, Header: http.Header{"Accept": {"text/plain"}}})
 }

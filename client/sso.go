@@ -57,7 +57,7 @@ func (l *SSOLogin) Finish(ctx context.Context, code string) (*identityv1.Session
 		return nil, fmt.Errorf("the code is for %q, so it was not sent to %s", host, l.client.Server())
 	}
 	in := identityv1.SSOCode{Code: code, Verifier: l.verifier}
-	return call[identityv1.Session](ctx, l.client, request{method: http.MethodPost, path: api + "/auth/sso/redeem", body: in})
+	return call[identityv1.Session](ctx, l.client, request{Method: http.MethodPost, Path: api + "/auth/sso/redeem", Body: in})
 }
 
 // hasHost reports whether host, with an optional port, is that of the client's server.

@@ -26,7 +26,7 @@ type message struct {
 // closes the stream.
 func (c *Client) stream(ctx context.Context, path string, q params, since int64, handle func(message) error) error {
 	maps.Copy(q, params{"watch": "true", "sse": "true", "resourceVersion": positive(since)})
-	r := request{method: http.MethodGet, path: path, query: q, header: http.Header{"Accept": {"text/event-stream"}}}
+	r := request{Method: http.MethodGet, Path: path, Query: q, Header: http.Header{"Accept": {"text/event-stream"}}}
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -35,7 +35,7 @@ func (c *Client) stream(ctx context.Context, path string, q params, since int64,
 	})
 	defer dead.Stop()
 
-	body, err := c.open(ctx, r)
+	body, err := c.http.Open(ctx, r)
 	if err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func (c *Client) stream(ctx context.Context, path string, q params, since int64,
 		case errors.Is(err, io.EOF):
 			return errEnded
 		case err != nil, ctx.Err() != nil:
-			return c.sendError(ctx, err)
+			return c.http.TransportError(ctx, err)
 		}
 		if err := handle(m); err != nil {
 			return err

@@ -233,13 +233,3 @@ func (w *watch[S, T]) report(kind string, item meta.Resource[S, T]) error {
 	}
 	return w.emit(kind, item)
 }
-
-// IsTransient reports whether a failed request may succeed later.
-func IsTransient(err error) bool {
-	var connect *ConnectError
-	if errors.As(err, &connect) {
-		return !connect.Untrusted()
-	}
-	var e *Error
-	return errors.As(err, &e) && (e.Code >= 500 || e.Code == 429)
-}

@@ -2,23 +2,20 @@
 package agent
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/ed25519"
 	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
-	"strconv"
 	"sync/atomic"
 	"time"
 
 	agentv1 "freehold.dev/freehold/api/agent"
 	"freehold.dev/freehold/client/internal/dial"
+	"freehold.dev/freehold/client/internal/httpapi"
 )
 
 // Options configure a [Client].
@@ -44,17 +41,15 @@ type Options struct {
 // Methods return an [*Error] for an error response and a [*ConnectError] if no response arrived.
 // They do not retry.
 type Client struct {
-	base    *url.URL
-	http    *http.Client
-	options Options
-	token   atomic.Pointer[string]
+	anonymous *httpapi.Client // sends no token
+	token     atomic.Pointer[string]
 }
 
 const (
 	pingAfter   = 15 * time.Second
 	pingTimeout = 10 * time.Second
-	// maxResponse leaves room for a 1 MiB config version after JSON escaping.
-	maxResponse = 16 << 20
+	// maxResponseBytes leaves room for a 1 MiB config version after JSON escaping.
+	maxResponseBytes = 16 << 20
 )
 
 // New returns a Client. It reads the CA file but does not contact the server.
@@ -63,10 +58,7 @@ func New(o Options) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	o.UserAgent = cmp.Or(o.UserAgent, "freehold-agent")
-	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
-	c := &Client{base: base, http: o.HTTPClient, options: o}
-	if c.http == nil {
+	if o.HTTPClient == nil {
 		transport, err := dial.Transport(o.CAFile, o.Fingerprint)
 		if err != nil {
 			return nil, err
@@ -74,13 +66,22 @@ func New(o Options) (*Client, error) {
 		transport.ForceAttemptHTTP2 = true
 		transport.HTTP2 = &http.HTTP2Config{SendPingTimeout: pingAfter, PingTimeout: pingTimeout}
 		transport.DisableCompression = true
-		c.http = &http.Client{Transport: transport}
+		o.HTTPClient = &http.Client{Transport: transport}
 	}
-	return c, nil
+	return &Client{anonymous: &httpapi.Client{
+		Server:           base.String(),
+		Peer:             "hub",
+		HTTP:             o.HTTPClient,
+		UserAgent:        cmp.Or(o.UserAgent, "freehold-agent"),
+		Timeout:          cmp.Or(o.Timeout, 30*time.Second),
+		MaxResponseBytes: maxResponseBytes,
+		MaxErrorBytes:    maxResponseBytes,
+		DecodeError:      decodeError,
+	}}, nil
 }
 
 // Server returns the base URL of the hub.
-func (c *Client) Server() string { return c.base.String() }
+func (c *Client) Server() string { return c.anonymous.Server }
 
 // SetSessionToken sets the bearer token for later requests. Enroll and Session call it.
 func (c *Client) SetSessionToken(token string) { c.token.Store(&token) }
@@ -94,13 +95,13 @@ func (c *Client) SessionToken() string {
 }
 
 // Close closes idle connections.
-func (c *Client) Close() { c.http.CloseIdleConnections() }
+func (c *Client) Close() { c.anonymous.HTTP.CloseIdleConnections() }
 
 // Enroll binds the node to its key and starts a session. It can be retried until the enrollment
 // token expires.
 func (c *Client) Enroll(ctx context.Context, in agentv1.EnrollRequest) (*agentv1.EnrollResponse, error) {
-	out := &agentv1.EnrollResponse{}
-	if err := c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/enroll", body: in, public: true}, out); err != nil {
+	out, err := call[agentv1.EnrollResponse](ctx, c.anonymous, post("/agent/v1/enroll", in))
+	if err != nil {
 		return nil, err
 	}
 	c.SetSessionToken(out.SessionToken)
@@ -112,13 +113,13 @@ func (c *Client) Enroll(ctx context.Context, in agentv1.EnrollRequest) (*agentv1
 func (c *Client) Session(ctx context.Context, in agentv1.SessionRequest, key ed25519.PrivateKey) (*agentv1.Session, error) {
 	in.Challenge, in.Signature = "", ""
 	send := func() (*agentv1.Session, error) {
-		out := &agentv1.Session{}
-		return out, c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/session", body: in, public: true}, out)
+		return call[agentv1.Session](ctx, c.anonymous, post("/agent/v1/session", in))
 	}
 	out, err := send()
 	var apiErr *Error
 	if errors.As(err, &apiErr) && apiErr.Code == agentv1.CodeChallenge {
-		if in.Challenge = apiErr.Challenge(); in.Challenge == "" {
+		in.Challenge = apiErr.Challenge()
+		if in.Challenge == "" {
 			return nil, fmt.Errorf("renew session: response has no challenge: %w", err)
 		}
 		in.Signature = base64.StdEncoding.EncodeToString(ed25519.Sign(key, agentv1.SessionStatement(in.NodeID, in.BootID, in.Challenge)))
@@ -131,126 +132,52 @@ func (c *Client) Session(ctx context.Context, in agentv1.SessionRequest, key ed2
 	return out, nil
 }
 
-// Deleted reports whether the hub states that the node of in's refresh credential was deleted. It
-// does not start a session. It returns false if the hub is unreachable or does not know the node.
+// Deleted asks the hub whether the node that owns in.RefreshCredential was deleted. It does not
+// start a session. It returns false if the hub is unreachable or does not know the node.
 func (c *Client) Deleted(ctx context.Context, in agentv1.SessionRequest) bool {
-	err := c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/session", body: in, public: true}, nil)
+	_, err := c.anonymous.Do(ctx, post("/agent/v1/session", in), nil)
 	return HasCode(err, agentv1.CodeNodeDeleted)
 }
 
 // Report sends a report. An [agentv1.CodeStaleReport] error carries an [Error.Cursor].
 func (c *Client) Report(ctx context.Context, in agentv1.Report) (*agentv1.ReportResponse, error) {
-	out := &agentv1.ReportResponse{}
-	if err := c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/reports", body: in}, out); err != nil {
-		return nil, err
-	}
-	return out, nil
+	return call[agentv1.ReportResponse](ctx, c.authenticated(), post("/agent/v1/reports", in))
 }
 
 // Commands waits up to wait for work. The response is empty if there is none.
 func (c *Client) Commands(ctx context.Context, wait time.Duration) (*agentv1.Commands, error) {
-	out := &agentv1.Commands{}
-	query := url.Values{"wait": {wait.String()}}
-	if err := c.do(ctx, call{method: http.MethodGet, path: "/agent/v1/commands", query: query, wait: wait}, out); err != nil {
-		return nil, err
-	}
-	return out, nil
+	r := httpapi.Request{Method: http.MethodGet, Path: "/agent/v1/commands", Query: httpapi.Params{"wait": wait.String()}, Wait: wait}
+	return call[agentv1.Commands](ctx, c.authenticated(), r)
 }
 
 // Config fetches a config version. The caller must verify the digest.
 func (c *Client) Config(ctx context.Context, id string) (*agentv1.ConfigContent, error) {
-	out := &agentv1.ConfigContent{}
-	if err := c.do(ctx, call{method: http.MethodGet, path: "/agent/v1/config-versions/" + url.PathEscape(id)}, out); err != nil {
-		return nil, err
-	}
-	return out, nil
+	r := httpapi.Request{Method: http.MethodGet, Path: "/agent/v1/config-versions/" + url.PathEscape(id)}
+	return call[agentv1.ConfigContent](ctx, c.authenticated(), r)
 }
 
 // SendLogs responds to an [agentv1.Request]. It fails with 404 if the request is no longer pending.
 func (c *Client) SendLogs(ctx context.Context, requestID string, in agentv1.LogResponse) error {
-	return c.do(ctx, call{method: http.MethodPost, path: "/agent/v1/requests/" + url.PathEscape(requestID), body: in}, nil)
+	_, err := c.authenticated().Do(ctx, post("/agent/v1/requests/"+url.PathEscape(requestID), in), nil)
+	return err
 }
 
-type call struct {
-	method, path string
-	query        url.Values
-	body         any
-	// public requests are sent without a session token.
-	public bool
-	wait   time.Duration
+// authenticated returns a client that sends the current session token.
+func (c *Client) authenticated() *httpapi.Client {
+	withToken := *c.anonymous
+	withToken.Token = c.SessionToken()
+	return &withToken
 }
 
-func (c *Client) do(ctx context.Context, in call, out any) error {
-	timed, cancel := context.WithTimeout(ctx, c.options.Timeout+in.wait)
-	defer cancel()
-	req, err := c.request(timed, in)
-	if err != nil {
-		return err
-	}
-	resp, err := c.http.Do(req)
-	if err != nil {
-		return c.connectError(ctx, err)
-	}
-	defer func() { _ = resp.Body.Close() }()
-	data, err := io.ReadAll(io.LimitReader(resp.Body, maxResponse+1))
-	switch {
-	case err != nil:
-		return c.connectError(ctx, err)
-	case len(data) > maxResponse:
-		return fmt.Errorf("%s %s: response exceeds %d bytes", in.method, in.path, maxResponse)
-	case resp.StatusCode >= http.StatusMultipleChoices:
-		return decodeError(in, resp, data)
-	case out == nil:
-		return nil
-	}
-	if err := json.Unmarshal(data, out); err != nil {
-		return fmt.Errorf("%s %s: decode response: %w", in.method, in.path, err)
-	}
-	return nil
+func post(path string, body any) httpapi.Request {
+	return httpapi.Request{Method: http.MethodPost, Path: path, Body: body}
 }
 
-func (c *Client) request(ctx context.Context, in call) (*http.Request, error) {
-	var body io.Reader
-	if in.body != nil {
-		data, err := json.Marshal(in.body)
-		if err != nil {
-			return nil, fmt.Errorf("encode request: %w", err)
-		}
-		body = bytes.NewReader(data)
-	}
-	u := c.base.String() + in.path
-	if len(in.query) > 0 {
-		u += "?" + in.query.Encode()
-	}
-	req, err := http.NewRequestWithContext(ctx, in.method, u, body)
-	if err != nil {
+// call sends r and returns the decoded response.
+func call[R any](ctx context.Context, c *httpapi.Client, r httpapi.Request) (*R, error) {
+	out := new(R)
+	if _, err := c.Do(ctx, r, out); err != nil {
 		return nil, err
 	}
-	if body != nil {
-		req.Header.Set("Content-Type", "application/json")
-	}
-	req.Header.Set("Accept", "application/json")
-	req.Header.Set("User-Agent", c.options.UserAgent)
-	if token := c.SessionToken(); token != "" && !in.public {
-		req.Header.Set("Authorization", "Bearer "+token)
-	}
-	return req, nil
-}
-
-func (c *Client) connectError(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return context.Cause(ctx)
-	}
-	var u *url.Error
-	if errors.As(err, &u) {
-		err = u.Err
-	}
-	return &ConnectError{Server: c.Server(), Err: err}
-}
-
-func retryAfter(h http.Header) time.Duration {
-	if s, err := strconv.Atoi(h.Get("Retry-After")); err == nil && s > 0 {
-		return time.Duration(s) * time.Second
-	}
-	return 0
+	return out, nil
 }

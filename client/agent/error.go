@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,6 +12,7 @@ import (
 	agentv1 "freehold.dev/freehold/api/agent"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/client/internal/dial"
+	"freehold.dev/freehold/client/internal/httpapi"
 )
 
 // Error is an error response from the hub.
@@ -53,33 +53,20 @@ func HasCode(err error, codes ...string) bool {
 // FingerprintError means that the server's certificate does not match the pinned fingerprint.
 type FingerprintError = dial.FingerprintError
 
-// ConnectError means that no response arrived. The hub may still have processed the request.
-type ConnectError struct {
-	Server string
-	Err    error
-}
+// ConnectError means that no complete response arrived. The hub may still have processed the
+// request. The methods Refused and Untrusted identify common causes.
+type ConnectError = httpapi.ConnectError
 
-func (e *ConnectError) Error() string {
-	if e.Untrusted() {
-		return fmt.Sprintf("the certificate of %s is not trusted: %v", e.Server, e.Err)
+func decodeError(resp *httpapi.ErrorResponse) error {
+	if resp.BodyErr != nil {
+		return resp.BodyErr // An agent acts on the code, so do not guess it from the status.
 	}
-	return fmt.Sprintf("cannot reach the hub at %s: %v", e.Server, e.Err)
-}
-
-func (e *ConnectError) Unwrap() error { return e.Err }
-
-// Untrusted reports whether certificate verification failed.
-func (e *ConnectError) Untrusted() bool {
-	var verify *tls.CertificateVerificationError
-	var pinned *FingerprintError
-	return errors.As(e.Err, &verify) || errors.As(e.Err, &pinned)
-}
-
-func decodeError(in call, resp *http.Response, body []byte) error {
-	e := &Error{Status: resp.StatusCode, RetryAfter: retryAfter(resp.Header)}
-	env := hubv1.Problem{Details: &e.Details}
-	if json.Unmarshal(body, &env) == nil && env.Code != "" && env.Message != "" {
-		e.Code, e.Message, e.CorrelationID = env.Code, env.Message, env.CorrelationID
+	e := &Error{Status: resp.StatusCode, RetryAfter: resp.RetryAfter}
+	problem := hubv1.Problem{Details: &e.Details}
+	if err := json.Unmarshal(resp.Body, &problem); err == nil && problem.Code != "" && problem.Message != "" {
+		e.Code = problem.Code
+		e.Message = problem.Message
+		e.CorrelationID = problem.CorrelationID
 		return e
 	}
 	// The response came from a proxy or from a server that is not a hub.
@@ -88,6 +75,6 @@ func decodeError(in call, resp *http.Response, body []byte) error {
 	if e.Code == "" {
 		e.Code = fmt.Sprintf("http_%d", resp.StatusCode)
 	}
-	e.Message = fmt.Sprintf("%s %s: server returned %s", in.method, in.path, resp.Status)
+	e.Message = resp.Summary
 	return e
 }

@@ -5,99 +5,38 @@
 package metal
 
 import (
-	"bytes"
-	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
-	"fmt"
-	"io"
 	"net/http"
 	"strings"
 
-	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/internal/httpapi"
 )
 
 // Client calls one host. It is safe for concurrent use.
 //
-// Methods return an [*Error] if the host rejects a request. They do not retry, and have no timeout
-// other than their context. All except RestartVM, CreateSnapshot and OpenConsole are idempotent.
-type Client struct {
-	server string
-	http   *http.Client
-}
+// Methods return an [*Error] if the host rejects a request and a [*ConnectError] if it does not
+// respond. They do not retry, and have no timeout other than their context. All except RestartVM,
+// CreateSnapshot and OpenConsole are idempotent.
+type Client struct{ http httpapi.Client }
+
+const maxErrorBytes = 1 << 20
 
 // New returns a client for the host at server, such as "https://192.0.2.11:9000". The TLS
 // configuration of httpClient must trust the regional CA and present the Atlas client certificate.
 func New(server string, httpClient *http.Client) *Client {
-	return &Client{server: strings.TrimRight(server, "/"), http: httpClient}
-}
-
-// Error is an error response. If the body is not an API error, Code is empty and Message holds the
-// body's text.
-type Error struct {
-	StatusCode int
-	metalv1.FailureDetail
-}
-
-func (e *Error) Error() string { return fmt.Sprintf("%s (HTTP %d)", e.Message, e.StatusCode) }
-
-// ErrorCode returns the API error code of err, such as [metalv1.CodeNotFound], or "" if it has none.
-func ErrorCode(err error) string {
-	var e *Error
-	if errors.As(err, &e) {
-		return e.Code
-	}
-	return ""
-}
-
-func responseError(resp *http.Response) error {
-	body, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<20)) // the status is useful even without a body
-	var failure metalv1.Failure
-	var fromServer meta.Failure // see Region
-	if json.Unmarshal(body, &fromServer) == nil && fromServer.Reason != "" {
-		failure.Error.Code, failure.Error.Message = fromServer.Reason, fromServer.Message
-		if fromServer.Details != nil {
-			for _, c := range fromServer.Details.Causes {
-				if !strings.Contains(fromServer.Message, c.Message) {
-					failure.Error.Message += "; " + c.Field + ": " + c.Message
-				}
-			}
-		}
-	} else if json.Unmarshal(body, &failure) != nil || failure.Error.Code == "" {
-		failure.Error.Message = cmp.Or(strings.TrimSpace(string(body)), http.StatusText(resp.StatusCode))
-	}
-	return &Error{StatusCode: resp.StatusCode, FailureDetail: failure.Error}
+	return &Client{http: httpapi.Client{
+		Server:        strings.TrimRight(server, "/"),
+		Peer:          "host",
+		HTTP:          httpClient,
+		MaxErrorBytes: maxErrorBytes,
+		DecodeError:   decodeError,
+	}}
 }
 
 // do sends in as JSON and decodes the response into out. Either may be nil.
 func (c *Client) do(ctx context.Context, method, path string, in, out any) (status int, err error) {
-	var body []byte
-	if in != nil {
-		if body, err = json.Marshal(in); err != nil {
-			return 0, err
-		}
-	}
-	req, err := http.NewRequestWithContext(ctx, method, c.server+path, bytes.NewReader(body))
-	if err != nil {
-		return 0, err
-	}
-	req.Header.Set("Content-Type", "application/json")
-	resp, err := c.http.Do(req)
-	if err != nil {
-		return 0, err
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode >= http.StatusMultipleChoices {
-		return 0, responseError(resp)
-	}
-	if out != nil {
-		if err := json.NewDecoder(resp.Body).Decode(out); err != nil {
-			return 0, fmt.Errorf("decode response to %s %s: %w", method, path, err)
-		}
-	}
-	return resp.StatusCode, nil
+	return c.http.Do(ctx, httpapi.Request{Method: method, Path: path, Body: in}, out)
 }
 
 func call[T any](ctx context.Context, c *Client, method, path string, in any) (out *T, err error) {

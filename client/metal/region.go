@@ -39,6 +39,7 @@ func NewRegion(server, caFile, fingerprint string) (*Region, error) {
 	// A redirect must not carry the token elsewhere.
 	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	client := New(u.String(), &http.Client{Transport: transport, CheckRedirect: noRedirects})
+	client.http.Peer = "server"
 	return &Region{URL: u, TLS: transport.TLSClientConfig.Clone(), client: client}, nil
 }
 

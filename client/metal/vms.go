@@ -2,7 +2,6 @@ package metal
 
 import (
 	"context"
-	"fmt"
 	"net"
 	"net/http"
 	"net/url"
@@ -11,6 +10,7 @@ import (
 	"github.com/coder/websocket"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/internal/httpapi"
 )
 
 func vmPath(id string) string { return "/v1/vms/" + url.PathEscape(id) }
@@ -119,19 +119,12 @@ func (c *Client) SetMetadata(ctx context.Context, id string, metadata map[string
 // text message such as {"resize":{"cols":80,"rows":24}} sets the size. The caller must close the
 // connection; ctx covers only the handshake.
 func (c *Client) OpenConsole(ctx context.Context, id string, mode metalv1.ConsoleMode, token string) (*websocket.Conn, error) {
-	target := c.server + vmPath(id) + "/console?mode=" + url.QueryEscape(string(mode))
-	conn, resp, err := websocket.Dial(ctx, target, &websocket.DialOptions{
-		HTTPClient: c.http, HTTPHeader: http.Header{metalv1.ConsoleTokenHeader: {token}},
+	return c.http.OpenWebSocket(ctx, httpapi.Request{
+		Method: http.MethodGet,
+		Path:   vmPath(id) + "/console",
+		Query:  httpapi.Params{"mode": string(mode)},
+		Header: http.Header{metalv1.ConsoleTokenHeader: {token}},
 	})
-	if resp != nil && resp.StatusCode >= http.StatusBadRequest {
-		defer resp.Body.Close()
-		return nil, responseError(resp)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("open console: %w", err)
-	}
-	conn.SetReadLimit(1 << 20)
-	return conn, nil
 }
 
 // OpenLocalConsole is like [Client.OpenConsole], but connects to the console.sock file in metald's

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net"
 	"net/netip"
-	"net/url"
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -64,8 +63,8 @@ func steadyDisk(recorded, measured int64) int64 {
 // failed returns the change to a host's status once it has been failing for the grace period. The
 // message changes only with the reason, because each attempt can fail in different words.
 func failed(err error) func(*atlasv1.HostStatus) {
-	if request, ok := errors.AsType[*url.Error](err); ok {
-		err = request.Err
+	if connect, ok := errors.AsType[*metal.ConnectError](err); ok {
+		err = connect.Err
 	}
 	reason, remedy := reasonUnreachable, "check that metald is running, or delete the host with force if it is dead"
 	_, unverified := errors.AsType[*tls.CertificateVerificationError](err)

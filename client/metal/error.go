@@ -1,0 +1,64 @@
+package metal
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/internal/httpapi"
+)
+
+// Error is an error response. If the body is not an API error, Code is empty and Message holds the
+// body's text.
+type Error struct {
+	StatusCode int
+	metalv1.FailureDetail
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s (HTTP %d)", e.Message, e.StatusCode) }
+
+// ErrorCode returns the API error code of err, such as [metalv1.CodeNotFound], or "" if it has none.
+func ErrorCode(err error) string {
+	var e *Error
+	if errors.As(err, &e) {
+		return e.Code
+	}
+	return ""
+}
+
+// ConnectError means that no complete response arrived. The host may still have processed the
+// request. The methods Refused and Untrusted identify common causes.
+type ConnectError = httpapi.ConnectError
+
+// decodeError accepts the error formats of metald and, for [Region], of the Freehold server.
+func decodeError(resp *httpapi.ErrorResponse) error {
+	var fromServer meta.Failure
+	if err := json.Unmarshal(resp.Body, &fromServer); err == nil && fromServer.Reason != "" {
+		detail := metalv1.FailureDetail{Code: fromServer.Reason, Message: messageWithCauses(fromServer)}
+		return &Error{StatusCode: resp.StatusCode, FailureDetail: detail}
+	}
+	var fromHost metalv1.Failure
+	if err := json.Unmarshal(resp.Body, &fromHost); err != nil || fromHost.Error.Code == "" {
+		fromHost.Error.Message = cmp.Or(strings.TrimSpace(string(resp.Body)), http.StatusText(resp.StatusCode))
+	}
+	return &Error{StatusCode: resp.StatusCode, FailureDetail: fromHost.Error}
+}
+
+// messageWithCauses returns f's message, followed by any causes that it does not already include.
+func messageWithCauses(f meta.Failure) string {
+	if f.Details == nil {
+		return f.Message
+	}
+	parts := []string{f.Message}
+	for _, cause := range f.Details.Causes {
+		if !strings.Contains(f.Message, cause.Message) {
+			parts = append(parts, cause.Field+": "+cause.Message)
+		}
+	}
+	return strings.Join(parts, "; ")
+}
