@@ -253,26 +253,14 @@ func TestListReadsEveryPage(t *testing.T) {
 	}
 }
 
-func TestKeepClusterNeedsServerSupport(t *testing.T) {
+func TestDeleteWithKeepCluster(t *testing.T) {
 	s := servertest.New(t)
 	tenants, keep := client.Tenants(s.Admin), client.DeleteOptions{KeepCluster: true}
 	if _, err := tenants.Create(t.Context(), tenant("prod")); err != nil {
 		t.Fatal(err)
 	}
-	s.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
-		query := r.URL.Query()
-		query.Del("keepCluster")
-		r.URL.RawQuery = query.Encode()
-		next.ServeHTTP(w, r)
-	})
-	if _, err := tenants.Delete(t.Context(), "prod", keep); err == nil {
-		t.Error("a server that ignores keepCluster was accepted")
-	}
-	s.Intercept(nil)
-	if got, err := tenants.Get(t.Context(), "prod"); err != nil || got.Metadata.DeletionTimestamp != nil {
-		t.Fatalf("after the refusal: %+v, %v", got, err)
-	}
-	if got, err := tenants.Delete(t.Context(), "prod", keep); err != nil || got.Metadata.DeletionTimestamp == nil {
+	got, err := tenants.Delete(t.Context(), "prod", keep)
+	if err != nil || got.Metadata.DeletionTimestamp == nil || got.Metadata.Annotations[cloudv1.AnnotationKeepCluster] != "true" {
 		t.Errorf("deletion: %+v, %v", got, err)
 	}
 }

@@ -3,12 +3,10 @@ package client
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
 
-	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
 )
 
@@ -88,7 +86,7 @@ func collect[R any](page func(offset int) (*meta.List[R], error), key func(R) st
 }
 
 // DryRun returns a collection whose writes validate a change and return its result without storing
-// it. Servers that predate [Client.APIResources] execute some of these writes regardless.
+// it.
 func (r Collection[S, T]) DryRun() Collection[S, T] {
 	r.dryRun = true
 	return r
@@ -167,18 +165,7 @@ func (r Collection[S, T]) Delete(ctx context.Context, name string, o DeleteOptio
 	if o.ScaleDown {
 		q["scaleDown"] = "true"
 	}
-	req := request{Method: http.MethodDelete, Path: r.one(name), Query: q}
-	if o.KeepCluster {
-		// An older server would ignore the parameter and reset the machines.
-		preview, err := r.DryRun().write(ctx, req)
-		if err != nil {
-			return nil, err
-		}
-		if preview.Metadata.Annotations[cloudv1.AnnotationKeepCluster] != "true" {
-			return nil, fmt.Errorf("nothing was deleted: the server cannot keep the cluster of %q; upgrade the server first", name)
-		}
-	}
-	return r.write(ctx, req)
+	return r.write(ctx, request{Method: http.MethodDelete, Path: r.one(name), Query: q})
 }
 
 func (r Collection[S, T]) one(name string) string { return r.path + "/" + url.PathEscape(name) }

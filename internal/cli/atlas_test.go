@@ -74,7 +74,7 @@ func onHost(r *atlastest.Region, name string) (*atlastest.Host, string) {
 
 func TestCreateHostToken(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, s *shell) {
-		r := s.run("create", "host-token", "rack-b", "--ttl", "1h", "--label", "rack=b", "--fingerprint", "sha256:"+strings.Repeat("ab", 32))
+		r := s.run("create", "host-token", "rack-b", "--ttl", "1h", "--labels", "rack=b", "--fingerprint", "sha256:"+strings.Repeat("ab", 32))
 		if !regexp.MustCompile(`^metald join --server http://127.0.0.1:8080 --token \w{20,} --fingerprint sha256:(ab)+\n$`).MatchString(r.out) {
 			t.Errorf("%+v", r)
 		}

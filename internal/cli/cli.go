@@ -3,7 +3,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -37,9 +36,6 @@ const (
 
 // errInterrupted means that the user aborted a prompt.
 var errInterrupted = errors.New("interrupted")
-
-// flagAliases maps other names of flags, mostly kubectl's, to their equivalents.
-var flagAliases = map[string]string{"all-namespaces": "all-tenants", "replicas": "count", "label": "labels"}
 
 type app struct{ *resource.Registry }
 
@@ -95,7 +91,7 @@ func Attach(root *cobra.Command, o Options) {
 	group(GroupServer, "Server:", demo.Command(a.Env, Attach))
 	group(GroupOther, "Other:")
 	addCompletion(root)
-	root.AddCommand(a.removedCommands()...)
+	root.AddCommand(a.kubectlConfigCommand())
 }
 
 func (a *app) configureRoot(root *cobra.Command) {
@@ -104,9 +100,7 @@ func (a *app) configureRoot(root *cobra.Command) {
 	root.SetOut(a.Out)
 	root.SetErr(a.Err)
 	withSubcommands(root)
-	root.SetGlobalNormalizationFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		return pflag.NormalizedName(cmp.Or(flagAliases[name], name))
-	})
+	root.SetGlobalNormalizationFunc(normalizeKubectlFlag)
 	root.SetFlagErrorFunc(cmdutil.FlagError)
 	// Hide the connection flags from commands that do not contact a server.
 	root.SetUsageTemplate(strings.Replace(root.UsageTemplate(), "{{if .HasAvailableInheritedFlags}}",

@@ -62,7 +62,7 @@ func TestErrorMessages(t *testing.T) {
 	text := s.transcript("get tenant prod", "kubeconfig prod", "wait tenant/prod --for=active", "wait tenant/prod --for=x=y", "wait tenants",
 		"get tenants -o xml", "apply", "apply -f /no/such/file", "login -u admin", "logout --token x --server http://127.0.0.1:1", "whoami --context nowhere",
 		"get tenants --token stale", "get tenants --server http://127.0.0.1:1", "get tenants --limit x",
-		"stream delete local/orders", "node ls", "applies prod --log", "config publish -f x", "logs prod-worker-0", "cancel prod")
+		"node ls", "logs prod-worker-0", "cancel prod")
 	for _, status := range []int{500, 403} {
 		s.stub("GET /api/v1/auth/whoami", status, `{"message":"injected failure","correlation_id":"req-1"}`)
 		text += s.transcript("whoami")
@@ -120,21 +120,6 @@ func TestOutputFlagAlwaysSelectsFormat(t *testing.T) {
 	for _, cmd := range commands(newRoot()) {
 		if f := cmd.Flags().ShorthandLookup("o"); f != nil && (f.Value.Set("yaml") != nil || f.Value.Set("some-file") == nil) {
 			t.Errorf("%s: -o is not a format", cmd.CommandPath())
-		}
-	}
-}
-
-func TestRemovedCommandsNameReplacement(t *testing.T) {
-	s := newShell(t)
-	for noun, verbs := range replacements {
-		for verb, replacement := range verbs {
-			has(t, s.fails(noun, verb, "x", "--wait"), "'freehold "+replacement+"'")
-			cmd, rest, err := newRoot().Find(strings.Fields(replacement))
-			if err != nil || cmd.HasSubCommands() {
-				t.Errorf("%q is not a command: %v", replacement, err)
-			} else if !cmd.Parent().HasParent() {
-				s.ok("explain", rest[0])
-			}
 		}
 	}
 }

@@ -96,7 +96,7 @@ func describeComponents(d *ui.Description, components []hubv1.ComponentHealth) {
 	d.Table("Components", []string{"PATH", "TYPE", "HEALTH", "MESSAGES", "ERRORS", "LAST ERROR"}, rows)
 }
 
-// streamHistory returns nil if the stream is gone or the server keeps no history.
+// streamHistory returns nil if the stream is gone.
 func streamHistory(ctx context.Context, h client.Hub, node, stream string) ([]hubv1.MetricsPoint, error) {
 	history, err := h.MetricsHistory(ctx, node, stream)
 	if client.IsNotFound(err) {

@@ -119,9 +119,6 @@ func (r *Registry) Kinds(ctx context.Context) ([]*Kind, error) {
 		return nil, err
 	}
 	discovered, err := c.APIResources(ctx)
-	if client.IsNotFound(err) {
-		return nil, fmt.Errorf("the server at %s does not support API discovery and must be upgraded: %w", c.Server(), err)
-	}
 	if err != nil {
 		return nil, err
 	}
