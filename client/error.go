@@ -31,7 +31,8 @@ type Error struct {
 	// Details is the raw details object of the response, or nil.
 	Details json.RawMessage
 
-	lints []hubv1.Lint
+	lints            []hubv1.Lint
+	insufficientRole bool
 }
 
 // Error returns the server's message, followed by any causes that it does not already include.
@@ -83,8 +84,14 @@ func IsGone(err error) bool { return hasCode(err, http.StatusGone) }
 // wrong.
 func IsUnauthorized(err error) bool { return hasCode(err, http.StatusUnauthorized) }
 
-// IsForbidden reports whether the user's role does not permit the request.
+// IsForbidden reports whether the server does not permit the request. See also [IsInsufficientRole].
 func IsForbidden(err error) bool { return hasCode(err, http.StatusForbidden) }
+
+// IsInsufficientRole reports whether the request is forbidden because it requires a higher role.
+func IsInsufficientRole(err error) bool {
+	var e *Error
+	return errors.As(err, &e) && e.insufficientRole
+}
 
 // IsInvalid reports whether the request failed validation; see [Error.Causes].
 func IsInvalid(err error) bool { return hasCode(err, http.StatusBadRequest) }
@@ -135,5 +142,6 @@ func decodeError(resp *httpapi.ErrorResponse, host string) error {
 	}
 	e.CorrelationID = cmp.Or(e.CorrelationID, resp.Header.Get(headerCorrelation), resp.Header.Get("X-Request-ID"))
 	e.RetryAfter = resp.RetryAfter
+	e.insufficientRole = resp.Header.Get("WWW-Authenticate") == meta.InsufficientRoleChallenge
 	return e
 }

@@ -15,6 +15,10 @@ type Failure struct {
 	Details *FailureDetails `json:"details,omitempty"`
 }
 
+// InsufficientRoleChallenge is the WWW-Authenticate header of a 403 response to a request that a
+// higher role could make. See RFC 6750, section 3.1.
+const InsufficientRoleChallenge = `Bearer error="insufficient_scope"`
+
 // FailureDetails lists the validation errors of a request.
 type FailureDetails struct {
 	Causes []Cause `json:"causes"`

@@ -124,6 +124,24 @@ func TestOutputFlagAlwaysSelectsFormat(t *testing.T) {
 	}
 }
 
+func TestInsufficientRoleHint(t *testing.T) {
+	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
+		s.populate()
+		s.stdin = servertest.Password
+		s.ok("create", "user", "editor", "--role", "edit", "--password-stdin")
+		s.env["FREEHOLD_TOKEN"] = strings.TrimSpace(s.ok("create", "token", "editor/test"))
+		const hint = "to see your role"
+		for _, command := range []string{
+			"get users", "delete node local --force", "delete machine " + worker + " --force", "delete tenant prod --keep-cluster",
+		} {
+			has(t, s.fails(strings.Fields(command)...), hint)
+		}
+		if got := s.fails("create", "token", "another"); strings.Contains(got, hint) {
+			t.Errorf("no role lets a token create tokens, but the error is %q", got)
+		}
+	})
+}
+
 func TestStatus(t *testing.T) {
 	withNodes(t, func(t *testing.T, s *shell, _ *testAgent) {
 		s.populate()

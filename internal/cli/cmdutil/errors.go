@@ -58,7 +58,7 @@ func explainAPIError(err error, e *client.Error) []string {
 	switch {
 	case client.IsUnauthorized(e):
 		lines = append(lines, "to log in: freehold login")
-	case client.IsForbidden(e) && strings.Contains(e.Message, "role"):
+	case client.IsInsufficientRole(e):
 		lines = append(lines, "run 'freehold whoami' to see your role; an admin can change it")
 	case e.Code >= http.StatusInternalServerError && e.CorrelationID != "" && !client.IsNodeUnavailable(e):
 		lines = append(lines, "for details, search the server log for request "+e.CorrelationID)

@@ -206,7 +206,7 @@ func (s *service) deleteNode(ctx context.Context, in *nodeDelete) (*response[hub
 		return nil, err
 	}
 	if in.Force && !m.caller.Admin {
-		return nil, rest.Forbidden("forced deletion requires the admin role")
+		return nil, rest.InsufficientRole("forced deletion requires the admin role")
 	}
 	return commit(ctx, m, http.StatusAccepted, func(tx store.Tx) (*change[hubv1.NodeDeletion], error) {
 		n, err := s.Ledger.Node(tx, in.Node)

@@ -44,7 +44,7 @@ func Authorize(ctx context.Context, access rest.Access) error {
 	if p.Role.Allows(needed) {
 		return nil
 	}
-	return rest.Forbidden("user %q has role %q, but this operation requires %q", p.User, p.Role, needed)
+	return rest.InsufficientRole("user %q has role %q, but this operation requires %q", p.User, p.Role, needed)
 }
 
 // Caller returns the name of the authenticated user, or "". It is for [rest.Config].

@@ -133,7 +133,7 @@ func (r routes[S, T]) update(ctx context.Context, ref Ref, in *updateInput[S, T]
 
 func (r routes[S, T]) updateRequest(ctx context.Context, ref Ref, p UpdateParams) (Request, error) {
 	if p.Force && r.Authorize(ctx, rest.Admin) != nil {
-		return Request{}, rest.Forbidden("force requires the admin role")
+		return Request{}, rest.InsufficientRole("force requires the admin role")
 	}
 	req := r.request(ctx, ref, p.DryRunParams)
 	req.Force = p.Force
@@ -184,7 +184,7 @@ func (r routes[S, T]) registerDelete() {
 		}
 		for _, name := range append([]string{FlagForce}, r.AdminDeleteFlags...) {
 			if req.Flags[name] && r.Authorize(ctx, rest.Admin) != nil {
-				return nil, rest.Forbidden("%s requires the admin role", name)
+				return nil, rest.InsufficientRole("%s requires the admin role", name)
 			}
 		}
 		return respond(r.def.Delete(ctx, r.Store, req))

@@ -71,6 +71,14 @@ func Forbidden(format string, args ...any) *Problem {
 	return newProblem(http.StatusForbidden, ReasonForbidden, format, args)
 }
 
+// InsufficientRole returns a 403 problem for a request that a higher role could make.
+func InsufficientRole(format string, args ...any) *Problem {
+	p := Forbidden(format, args...)
+	p.Header = http.Header{}
+	p.Header.Set("WWW-Authenticate", meta.InsufficientRoleChallenge)
+	return p
+}
+
 // NotFound returns a 404 problem.
 func NotFound(format string, args ...any) *Problem {
 	return newProblem(http.StatusNotFound, ReasonNotFound, format, args)
