@@ -169,6 +169,9 @@ linters:
       - path: (_test\.go$|test/|testkit/|^tools/)
         linters: [forbidigo]
         text: use fspath
+      # Examples use fmt.Println and log.Fatal, like those of the standard library.
+      - path: ^client/.*example.*_test\.go$
+        linters: [depguard, forbidigo]
       # Their replacements exist only since Talos 1.13.
       - path: internal/(talosim|cloud/talos/machineapi)/
         linters: [staticcheck]
