@@ -26,7 +26,7 @@ type TenantSpec struct {
 	EtcdSnapshots        EtcdSnapshotPolicy `json:"etcdSnapshots,omitzero" doc:"Automatic etcd snapshots. By default, one is taken before each upgrade."`
 }
 
-// Values of TenantSpec.DiskEncryption. A stored tenant without one encrypts nothing.
+// Values of TenantSpec.DiskEncryption.
 const (
 	DiskEncryptionLUKS2 = "luks2"
 	DiskEncryptionNone  = "none"

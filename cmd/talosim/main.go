@@ -45,7 +45,6 @@ func run(args []string) error {
 	flags.IntVar(&o.machines, "machines", 3, "minimum number of machines, including those restored from --dir")
 	flags.StringVar(&o.addresses, "addresses", "", "comma-separated machine addresses in 127.0.0.0/8 (default: random free addresses)")
 	flags.StringVar(&o.dir, "dir", "", "directory for persistent machine state (default: in memory)")
-	flags.StringVar(&o.dir, "folder", "", "deprecated alias for --dir")
 	flags.StringVar(&o.timing, "timing", "demo", `simulation speed: "demo" or "fast"`)
 	flags.StringVar(&o.control, "control", "127.0.0.1:0", "loopback address of the HTTP control API")
 	flags.BoolVar(&o.verbose, "verbose", false, "log power events to standard error")

@@ -78,7 +78,7 @@ func TestRestartKeepsMachines(t *testing.T) {
 		t.Errorf("list: %+v, %v", list, err)
 	}
 	stop(t, cmd)
-	cmd, second := start(t, "--machines", "3", "--timing", "fast", "--folder", dir)
+	cmd, second := start(t, "--machines", "3", "--timing", "fast", "--dir", dir)
 	if len(second.Machines) != 3 {
 		t.Fatalf("ready after a restart: %+v", second)
 	}

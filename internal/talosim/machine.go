@@ -1,7 +1,6 @@
 package talosim
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -57,7 +56,6 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 		}
 	}
 	m.addr.Store(new(r.Address))
-	r.MAC = cmp.Or(r.MAC, defaultMAC(r.Address))
 	m.ctx, m.cancel = context.WithCancel(s.ctx)
 	m.done = make(chan struct{})
 	return m, nil

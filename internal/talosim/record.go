@@ -97,6 +97,7 @@ func newRecord(spec MachineSpec) (*record, error) {
 			return nil, fmt.Errorf("machine %s: every disk needs a name and a size that is not negative", spec.Address)
 		}
 	}
+	spec.MAC = cmp.Or(spec.MAC, defaultMAC(spec.Address))
 	spec.Cores = cmp.Or(spec.Cores, 4)
 	spec.MemoryMiB = cmp.Or(spec.MemoryMiB, 8192)
 	spec.DiskGiB = cmp.Or(spec.DiskGiB, 64)

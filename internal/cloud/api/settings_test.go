@@ -15,7 +15,7 @@ func TestDiskEncryptionIsDefaultedOnlyAtCreation(t *testing.T) {
 	if got := p.post("/api/v1/tenants", tenantBody("prod")).Want(201).Field("spec.diskEncryption"); got != "luks2" {
 		t.Errorf("new tenant: %v", got)
 	}
-	for _, stored := range []string{"", "none", "luks2"} {
+	for _, stored := range []string{"none", "luks2"} {
 		p.update(func(tx store.Tx) error {
 			tenant, err := cloud.Tenants.Get(tx, "prod")
 			if err != nil {

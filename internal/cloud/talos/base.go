@@ -38,11 +38,6 @@ func basePatches(spec cloudv1.TenantSpec, role cloudv1.Role, cniRevision int) []
 		cluster.Discovery = map[string]any{"registries": map[string]any{"service": map[string]any{"endpoint": d.Endpoint}}}
 	}
 	cni := spec.Plugins.CNI
-	if checkValues(cni.Values) != nil {
-		// Only an earlier release can have stored such values. As a patch, they fail for the same
-		// reason, which is safer than installing the plugin without them.
-		return []string{cloud.TrimHelmValues(cni.Values)}
-	}
 	n := network{PodSubnets: spec.PodNetwork, ServiceSubnets: spec.ServiceNetwork}
 	if cni.Type == cloud.CNINone || cni.Type == cloud.CNICilium {
 		n.CNI = &name{Name: cloud.CNINone}

@@ -25,8 +25,8 @@ const (
 	// maxPatchSize limits the expanded size of all patches of a machine, as charged by yamlbudget,
 	// wherever an API request makes the server render them.
 	maxPatchSize = 1 << 20
-	// MaxConfigSize is the limit everywhere else. It is higher, so that the patches that earlier
-	// releases accepted keep working.
+	// MaxConfigSize is the limit everywhere else. It is higher, because the standalone provider and
+	// running machines can have configurations that the API has not validated.
 	MaxConfigSize = 8 * maxPatchSize
 	// maxPasses limits the work of JSON patches, as a multiple of the size limit. Each patch, and
 	// each operation that reads a value, takes one pass over the configuration.

@@ -154,14 +154,14 @@ func TestPatchBudget(t *testing.T) {
 			t.Errorf("%s: got %.200v, want %q", name, err, c.want)
 		}
 	}
-	// Stored patches and values have a higher limit, but not an infinite one.
+	// Generate has a higher limit, but not an infinite one.
 	in := input(cloudv1.RoleControlPlane)
 	in.Patches = slices.Repeat([]string{large}, 9)
 	if _, err := talos.Generate(in, newSecrets(t)); err != nil {
 		t.Error(err)
 	}
-	in.Patches = talos.BasePatches(cloudv1.TenantSpec{Plugins: cloudv1.Plugins{CNI: cloudv1.CNI{Type: "cilium", Values: "a: " + aliases}}}, in.Role)
+	in.Patches = []string{"machine: {certSANs: " + aliases + "}"}
 	if _, err := talos.Generate(in, newSecrets(t)); err == nil || !strings.Contains(err.Error(), "expands") {
-		t.Errorf("stored Helm values: got %v", err)
+		t.Errorf("above the higher limit: got %v", err)
 	}
 }

@@ -13,7 +13,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/kernel/yamlbudget"
 )
 
 // DefaultCiliumVersion is used when the spec has no version.
@@ -82,13 +81,9 @@ func ciliumValues(overrides string) map[string]any {
 	return values
 }
 
-func checkValues(values string) error {
-	return yamlbudget.Check(cloud.TrimHelmValues(values), MaxConfigSize)
-}
-
 func parseValues(text string) map[string]any {
 	var values map[string]any
-	// Validation has already rejected anything but a mapping.
+	// Validation has already limited the expanded size, and rejected anything but a mapping.
 	_ = yaml.Unmarshal([]byte(cloud.TrimHelmValues(text)), &values)
 	return values
 }
