@@ -64,13 +64,13 @@ func TestOperationContracts(t *testing.T) {
 		{id: "watch-machines", invalid: follow},
 		{id: "get-machine"}, {id: "update-machine"}, {id: "patch-machine"}, {id: "get-machine-config"}, {id: "watch-machine"},
 		{id: "list-tenant-machines"}, {id: "watch-tenant-machines"}, {id: "get-tenant-machine"}, {id: "update-tenant-machine"},
-		{id: "patch-tenant-machine"}, {id: "update-machine-status"}, {id: "get-tenant-machine-config"}, {id: "watch-tenant-machine"},
+		{id: "patch-tenant-machine"}, {id: "update-tenant-machine-status"}, {id: "get-tenant-machine-config"}, {id: "watch-tenant-machine"},
 		{id: "get-machine-log"}, {id: "restart-machine"},
-		{id: "update-any-machine-status"},
+		{id: "update-machine-status"},
 		{id: "list-providers", invalid: limit},
 		{id: "watch-providers", invalid: follow},
 		{id: "get-provider"}, {id: "watch-provider"},
-		{id: "forget-machine", machine: free}, {id: "delete-tenant-machine", machine: worker},
+		{id: "delete-machine", machine: free}, {id: "delete-tenant-machine", machine: worker},
 		{id: "delete-config-patch"}, {id: "delete-node-group"}, {id: "delete-tenant"},
 	}
 

@@ -63,12 +63,7 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 				{Name: "MEMORY-MIB", JSONPath: "{.status.hardware.memoryModules[*].sizeMb}", Format: meta.FormatSum, Wide: true},
 				{Name: "ERROR", JSONPath: "{.status.lastError}", Wide: true},
 			},
-			OperationIDs: strings.NewReplacer(
-				"create-machine", "register-machine",
-				"delete-machine", "forget-machine",
-				"update-machine-status", "update-any-machine-status",
-				"update-tenant-machine-status", "update-machine-status",
-			),
+			OperationIDs: strings.NewReplacer("create-machine", "register-machine"),
 		},
 		GenerateName: func(*machineChange) (string, error) { return uuid.NewString(), nil },
 		Summarize:    summarizeMachine,

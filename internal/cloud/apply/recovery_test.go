@@ -39,7 +39,7 @@ func TestTruncatedStateIsQuarantined(t *testing.T) {
 	if _, err := os.Stat(half); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("truncated state was not moved: %v", err)
 	}
-	aside, err := filepath.Glob(filepath.Join(filepath.Dir(half), "errored.refused-*"))
+	aside, err := filepath.Glob(filepath.Join(filepath.Dir(half), "errored.quarantined-*"))
 	if err != nil || len(aside) != 1 {
 		t.Errorf("quarantined files: %v, %v", aside, err)
 	}

@@ -109,7 +109,7 @@ func (l Leftover) Remove() error { return os.Remove(l.Path) }
 // Quarantine renames the file so that it is ignored but remains available for inspection. It
 // returns the new path.
 func (l Leftover) Quarantine() (string, error) {
-	to := fmt.Sprintf("%s.refused-%d", strings.TrimSuffix(l.Path, ".tfstate"), l.Serial)
+	to := fmt.Sprintf("%s.quarantined-%d", strings.TrimSuffix(l.Path, ".tfstate"), l.Serial)
 	return to, os.Rename(l.Path, to)
 }
 
