@@ -94,7 +94,7 @@ func serve(ctx context.Context, o options) error {
 	go func() { failed <- server.Serve(listener) }()
 	defer server.Close()
 	if err := json.NewEncoder(os.Stdout).Encode(readyLine(sim, listener.Addr())); err != nil {
-		return err
+		return fmt.Errorf("print the machine list: %w", err)
 	}
 	select {
 	case <-ctx.Done():

@@ -59,7 +59,7 @@ func (m *Machine) VIP() netip.Addr {
 	return m.vip
 }
 
-// setVIP reports whether it changed anything.
+// setVIP gives the machine a virtual IP, or none if vip is zero. It reports whether that is a change.
 func (m *Machine) setVIP(vip netip.Addr) bool {
 	m.addrMu.Lock()
 	defer m.addrMu.Unlock()
@@ -71,7 +71,7 @@ func (m *Machine) setVIP(vip netip.Addr) bool {
 	return true
 }
 
-// movePorts requires m.addrMu.
+// movePorts makes the ports listen on the machine's current addresses. m.addrMu must be held.
 func (m *Machine) movePorts() {
 	if err := errors.Join(m.talosPort.setAddresses(m.Address(), m.vip), m.kubePort.setAddresses(m.Address(), m.vip)); err != nil {
 		m.log.Error("failed to move simulated machine", "error", err)
@@ -82,12 +82,15 @@ func (m *Machine) movePorts() {
 // the election needs etcd, a candidate needs a running API server, and the holder keeps the address
 // for as long as it can.
 func (c *cluster) electVIPs() {
-	views, holders := c.views(), map[netip.Addr]*Machine{}
-	quorum, won := c.hasQuorum(views), map[*Machine]netip.Addr{}
+	views := c.views()
+	holders := map[netip.Addr]*Machine{}
+	quorum := c.hasQuorum(views)
+	won := map[*Machine]netip.Addr{}
 	for _, v := range views {
 		cfg, _ := v.session.config()
+		eligible := quorum && v.online && v.etcd != 0 && v.apiserverImage != ""
 		for _, vip := range talos.VirtualIPs(cfg) {
-			candidate := quorum && v.online && v.etcd != 0 && v.apiserverImage != "" && vip.Is4() && vip.IsLoopback()
+			candidate := eligible && vip.Is4() && vip.IsLoopback()
 			if candidate && (holders[vip] == nil || v.m.VIP() == vip) {
 				holders[vip] = v.m
 			}
@@ -96,6 +99,7 @@ func (c *cluster) electVIPs() {
 	for vip, m := range holders {
 		won[m] = vip
 	}
+	// Release all lost addresses first, so that their new holders can listen on them.
 	for _, v := range views {
 		if v.m.VIP() != won[v.m] && v.m.setVIP(netip.Addr{}) {
 			v.session.putNetwork(v.session.nodename())

@@ -210,7 +210,8 @@ func (s *session) route(ctx context.Context, method string) (nodes []string, fan
 		return nil, false, nil
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
-	nodes, fanOut = md["nodes"], len(md["nodes"]) > 0
+	nodes = md["nodes"]
+	fanOut = len(md["nodes"]) > 0
 	if !fanOut {
 		nodes = md["node"]
 		if len(nodes) > 1 {

@@ -90,7 +90,7 @@ func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRe
 	}
 	data, err := cfg.Bytes()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode config: %w", err)
 	}
 	s.cancelRollback()
 	switch decided {
@@ -121,7 +121,10 @@ func (s *session) apply(ctx context.Context, in *machineapi.ApplyConfigurationRe
 
 // decideMode resolves the requested apply mode and returns it with Talos' description of it.
 func decideMode(requested machineapi.ApplyConfigurationRequest_Mode, current, next config.Provider) (machineapi.ApplyConfigurationRequest_Mode, string, error) {
-	const reboot, live = "Applied configuration with a reboot", "Applied configuration without a reboot"
+	const (
+		reboot = "Applied configuration with a reboot"
+		live   = "Applied configuration without a reboot"
+	)
 	switch requested {
 	case machineapi.ApplyConfigurationRequest_TRY, machineapi.ApplyConfigurationRequest_NO_REBOOT:
 		if reason := rebootReason(current, next); reason != "" {
@@ -162,7 +165,8 @@ func rebootReason(current, next config.Provider) string {
 		return "current config is not v1alpha1"
 	}
 	b = b.DeepCopy()
-	b.ConfigDebug, b.ClusterConfig = a.ConfigDebug, a.ClusterConfig
+	b.ConfigDebug = a.ConfigDebug
+	b.ClusterConfig = a.ClusterConfig
 	if a.MachineConfig != nil && b.MachineConfig != nil {
 		copyFields(b.MachineConfig, a.MachineConfig, liveMachineFields)
 		if a.MachineConfig.MachineFeatures != nil && b.MachineConfig.MachineFeatures != nil {

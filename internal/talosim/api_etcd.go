@@ -82,7 +82,9 @@ func (*machineService) EtcdLeaveCluster(ctx context.Context, _ *machineapi.EtcdL
 }
 
 // EtcdForfeitLeadership implements the machine API.
-func (*machineService) EtcdForfeitLeadership(ctx context.Context, _ *machineapi.EtcdForfeitLeadershipRequest) (*machineapi.EtcdForfeitLeadershipResponse, error) {
+func (*machineService) EtcdForfeitLeadership(
+	ctx context.Context, _ *machineapi.EtcdForfeitLeadershipRequest,
+) (*machineapi.EtcdForfeitLeadershipResponse, error) {
 	s, err := controlPlaneSession(ctx, "etcd forfeit leadership")
 	if err != nil {
 		return nil, err

@@ -105,9 +105,10 @@ func (*clusterService) HealthCheck(in *clusterapi.HealthCheckRequest, out grpc.S
 	defer cancel()
 	wanted := append(slices.Clone(in.GetClusterInfo().GetControlPlaneNodes()), in.GetClusterInfo().GetWorkerNodes()...)
 	for _, c := range healthChecks {
-		if err := s.waitHealthy(ctx, c, wanted, func(msg string) error {
+		report := func(msg string) error {
 			return out.Send(&clusterapi.HealthCheckProgress{Message: fmt.Sprintf("waiting for %s: %s", c.name, msg)})
-		}); err != nil {
+		}
+		if err := s.waitHealthy(ctx, c, wanted, report); err != nil {
 			return err
 		}
 	}

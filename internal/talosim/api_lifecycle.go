@@ -73,7 +73,8 @@ func (*machineService) Bootstrap(ctx context.Context, in *machineapi.BootstrapRe
 		return nil, status.Error(codes.AlreadyExists, errDataNotEmpty.Error())
 	}
 	s.m.mu.Lock()
-	s.bootstrapRequested, s.recoverRequested = true, in.GetRecoverEtcd()
+	s.bootstrapRequested = true
+	s.recoverRequested = in.GetRecoverEtcd()
 	s.m.mu.Unlock()
 	s.bootstrapEtcd()
 	return &machineapi.BootstrapResponse{Messages: []*machineapi.Bootstrap{{}}}, nil

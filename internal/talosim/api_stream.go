@@ -144,7 +144,7 @@ func (*machineService) Kubeconfig(_ *emptypb.Empty, out grpc.ServerStreamingServ
 	headerErr := t.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: "kubeconfig", Size: int64(len(data)), ModTime: s.m.now(), Mode: 0o600})
 	_, err = t.Write(data)
 	if err := errors.Join(headerErr, err, t.Close(), z.Close()); err != nil {
-		return err
+		return fmt.Errorf("archive kubeconfig: %w", err)
 	}
 	return sendData(out, b.Bytes())
 }

@@ -63,7 +63,8 @@ func (r *record) applyUserData() {
 		if r.Disk == nil {
 			r.Disk = &disk{TalosVersion: r.TalosVersion, Schematic: r.Schematic}
 		}
-		r.Disk.Config, r.Disk.NodeID = []byte(r.UserData), newNodeID()
+		r.Disk.Config = []byte(r.UserData)
+		r.Disk.NodeID = newNodeID()
 	}
 }
 
@@ -189,9 +190,11 @@ func (s *session) wipe(cmd command) {
 		case cmd.wipeState && cmd.wipeEphemeral:
 			rec.Disk = nil
 		case cmd.wipeState:
-			rec.Disk.Config, rec.Disk.NodeID = nil, ""
+			rec.Disk.Config = nil
+			rec.Disk.NodeID = ""
 		case cmd.wipeEphemeral:
-			rec.Disk.EtcdMember, rec.Disk.EtcdUpload = 0, nil
+			rec.Disk.EtcdMember = 0
+			rec.Disk.EtcdUpload = nil
 		}
 		rec.Off = !cmd.reboot
 	})

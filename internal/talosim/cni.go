@@ -10,7 +10,8 @@ import (
 )
 
 // noCNIMessage is what a kubelet reports until a CNI is installed.
-const noCNIMessage = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error: cni plugin not initialized"
+const noCNIMessage = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady " +
+	"message:Network plugin returns error: cni plugin not initialized"
 
 var cniName = regexp.MustCompile(`cni|flannel|cilium|calico|kube-router`)
 

@@ -52,7 +52,8 @@ func voters(members []member) []member {
 // quorumDependsOn reports whether a cluster with several voters would lose quorum if member id
 // stopped.
 func (c *cluster) quorumDependsOn(id uint64) bool {
-	members, views := c.memberList(), c.views()
+	members := c.memberList()
+	views := c.views()
 	without := slices.DeleteFunc(slices.Clone(views), func(v view) bool { return v.etcd == id })
 	return len(voters(members)) > 1 && majorityUp(members, views) && !majorityUp(members, without)
 }
@@ -252,7 +253,8 @@ func (s *session) etcdService() {
 func (s *session) bootstrapEtcd() {
 	s.m.mu.Lock()
 	_, noImage := s.m.faults[UnknownImage]
-	start, create := s.bootstrapRequested && !noImage, s.cluster.bootstrap
+	start := s.bootstrapRequested && !noImage
+	create := s.cluster.bootstrap
 	if s.recoverRequested {
 		create = s.recoverEtcd
 	}

@@ -80,7 +80,8 @@ func (s *session) recoverEtcd(v view) (uint64, error) {
 	if sum := sha256.Sum256(data); !bytes.Equal(sum[:], upload[len(data):]) {
 		return 0, errors.New("error verifying snapshot: it is missing, or its checksum does not match")
 	}
-	c, m := s.cluster, newMember(v, false)
+	c := s.cluster
+	m := newMember(v, false)
 	c.kube.Restore(data)
 	c.mu.Lock()
 	c.members = []member{m}
@@ -91,7 +92,8 @@ func (s *session) recoverEtcd(v view) (uint64, error) {
 
 // List implements the machine API, but only for the directories that hold etcd's files.
 func (*machineService) List(in *machineapi.ListRequest, out grpc.ServerStreamingServer[machineapi.FileInfo]) error {
-	s, root := sessionFrom(out.Context()), path.Clean(in.GetRoot())
+	s := sessionFrom(out.Context())
+	root := path.Clean(in.GetRoot())
 	names := []string{"."}
 	switch mounted := s.hasService("etcd"); {
 	case mounted && root == path.Dir(constants.EtcdDataPath):

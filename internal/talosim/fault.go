@@ -34,7 +34,7 @@ const (
 	// FailUpgrade fails a Talos upgrade after it is accepted. The machine logs Fault.Reason and
 	// reboots into the old version.
 	FailUpgrade FaultKind = "fail-upgrade"
-	// HangAPIServer keeps an API server that starts from listening. Talos has no probe for that pod,
+	// HangAPIServer prevents a starting API server from listening. Talos has no probe for that pod,
 	// so the machine still reports that it is ready.
 	HangAPIServer FaultKind = "hang-apiserver"
 	// PowerLoss power-cycles the machine the next time that it enters Fault.Stage, and then clears itself.
@@ -42,7 +42,10 @@ const (
 )
 
 // FaultKinds lists every kind of fault.
-var FaultKinds = []FaultKind{SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd, WrongClock, UnknownImage, FailUpgrade, HangAPIServer, PowerLoss}
+var FaultKinds = []FaultKind{
+	SlowBoot, RefuseConfig, NetworkRefuse, NetworkHang, CrashLoop, CorruptEtcd,
+	WrongClock, UnknownImage, FailUpgrade, HangAPIServer, PowerLoss,
+}
 
 // Fault is an injected failure. It lasts until it is cleared or the simulator restarts.
 type Fault struct {

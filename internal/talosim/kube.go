@@ -74,7 +74,7 @@ func adminKubeconfig(cfg config.Provider, now time.Time) ([]byte, error) {
 	cluster := cfg.Cluster()
 	issuer, err := x509.NewCertificateAuthorityFromCertificateAndKey(cluster.IssuingCA())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load Kubernetes CA: %w", err)
 	}
 	admin := cluster.AdminKubeconfig()
 	pair, err := x509.NewKeyPair(issuer,
@@ -84,7 +84,7 @@ func adminKubeconfig(cfg config.Provider, now time.Time) ([]byte, error) {
 		x509.ExtKeyUsage([]stdx509.ExtKeyUsage{stdx509.ExtKeyUsageClientAuth}),
 	)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("issue admin certificate: %w", err)
 	}
 	pem := x509.NewCertificateAndKeyFromKeyPair(pair)
 	user := fmt.Sprintf("%s@%s", admin.CommonName(), cluster.Name())

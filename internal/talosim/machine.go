@@ -120,10 +120,15 @@ func (m *Machine) State() State {
 		st.EtcdMember = fmt.Sprintf("%016x", m.rec.Disk.EtcdMember)
 	}
 	if s := m.session; s != nil {
-		st.Stage, st.Ready, st.BootID, st.Hostname = s.stage.String(), s.ready, s.bootID, s.hostname
+		st.Stage = s.stage.String()
+		st.Ready = s.ready
+		st.BootID = s.bootID
+		st.Hostname = s.hostname
 		if s.cfg != nil && s.cluster != nil {
 			st.Role = s.cfg.Machine().Type().String()
-			st.Cluster, st.ClusterName, st.Endpoint = s.cluster.id, s.cfg.Cluster().Name(), s.cfg.Cluster().Endpoint().String()
+			st.Cluster = s.cluster.id
+			st.ClusterName = s.cfg.Cluster().Name()
+			st.Endpoint = s.cfg.Cluster().Endpoint().String()
 		}
 	}
 	return st

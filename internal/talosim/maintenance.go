@@ -82,7 +82,7 @@ func (s *session) applyMaintenance(ctx context.Context, in *machineapi.ApplyConf
 	}
 	data, err := cfg.Bytes()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode config: %w", err)
 	}
 	s.m.mu.Lock()
 	v := s.m.rec.TalosVersion

@@ -74,7 +74,8 @@ func (s *session) putManifests(cfg config.Provider) {
 // updates or deletes one.
 func (s *session) createManifests() {
 	s.m.mu.Lock()
-	c, running := s.cluster, s.apiserverImage != ""
+	c := s.cluster
+	running := s.apiserverImage != ""
 	s.m.mu.Unlock()
 	if !running {
 		return

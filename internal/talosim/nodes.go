@@ -18,7 +18,8 @@ import (
 // node returns the machine's Node, or false if it is not registered.
 func (s *session) node() (kubeapi.Object, bool) {
 	s.m.mu.Lock()
-	c, name := s.cluster, s.hostname
+	c := s.cluster
+	name := s.hostname
 	s.m.mu.Unlock()
 	if c == nil {
 		return nil, false

@@ -86,7 +86,8 @@ func (p *peers) views(c *cluster) (list []view) {
 		if r.config == nil {
 			continue
 		}
-		state, security := r.last.Machine, r.config.Machine().Security()
+		state := r.last.Machine
+		security := r.config.Machine().Security()
 		m := &Machine{rec: &record{MachineSpec: state.Spec}}
 		v := view{
 			m: m, cluster: c, addr: addr, hostname: state.Hostname, nodeID: state.NodeID, role: r.config.Machine().Type(),
@@ -111,9 +112,11 @@ func (s *session) messageFor(addr netip.Addr) (message, error) {
 	c := s.cluster
 	c.peers.mu.Lock()
 	c.peers.seq++
-	out, to := message{Seq: c.peers.seq}, c.peers.byAddr[addr]
+	out := message{Seq: c.peers.seq}
+	to := c.peers.byAddr[addr]
 	c.peers.mu.Unlock()
-	out.HasConfig, out.Position = to.configVersion, c.kube.Position()
+	out.HasConfig = to.configVersion
+	out.Position = c.kube.Position()
 	out.Members, out.Seen = c.membership()
 	v, _ := s.m.view()
 	cfg, rev := s.config()
@@ -137,14 +140,14 @@ func (s *session) messageFor(addr netip.Addr) (message, error) {
 	return out, err
 }
 
-// receive records a message. It takes over the data before the sender counts toward quorum, so that
-// a machine that was away never serves its old data.
+// receive records a message. It copies the sender's data before counting the sender toward quorum,
+// so that a machine that rejoins never serves stale data.
 func (c *cluster) receive(in message) (err error) {
 	addr := in.Machine.Spec.Address
 	next := c.peers.get(addr)
 	if in.Config != nil && next.configVersion != in.Machine.ConfigVersion {
 		if next.config, err = configloader.NewFromBytes(in.Config); err != nil {
-			return err
+			return fmt.Errorf("parse the config of peer %s: %w", addr, err)
 		}
 		next.configVersion = in.Machine.ConfigVersion
 	}
@@ -155,14 +158,17 @@ func (c *cluster) receive(in message) (err error) {
 	c.mu.Lock()
 	merged := mergeMembers(c.members, c.seen, in.Members, in.Seen)
 	changed := !slices.Equal(merged, c.members)
-	c.members, c.seen = merged, union(c.seen, in.Seen)
+	c.members = merged
+	c.seen = union(c.seen, in.Seen)
 	c.mu.Unlock()
 	if changed {
 		c.save()
 	}
 
-	in.Config, in.Objects = nil, nil
-	next.last, next.lastSeen = in, time.Now()
+	in.Config = nil
+	in.Objects = nil
+	next.last = in
+	next.lastSeen = time.Now()
 	c.peers.mu.Lock()
 	if old := c.peers.byAddr[addr]; old.last.Machine.BootID != in.Machine.BootID || old.last.Seq < in.Seq {
 		changed = changed || old.configVersion != next.configVersion || !reflect.DeepEqual(old.last.Machine, in.Machine)

@@ -59,7 +59,7 @@ func (s *session) exchangeState() {
 		if c.hasQuorum(c.views()) {
 			continue
 		}
-		// The endpoint may be translated. It only reveals the address at which to reach its machine.
+		// The endpoint may be behind NAT, so first ask its machine for its own address.
 		cfg, _ := s.config()
 		start("endpoint", func() {
 			var addr netip.Addr
@@ -93,11 +93,11 @@ func (s *session) exchangeWith(client *http.Client, addr netip.Addr) {
 func (s *session) callPeer(client *http.Client, method, host string, out, in any) error {
 	body, err := json.Marshal(out)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode message for %s: %w", host, err)
 	}
 	req, err := http.NewRequestWithContext(s.ctx, method, "http://"+net.JoinHostPort(host, peerPort), bytes.NewReader(body))
 	if err != nil {
-		return err
+		return fmt.Errorf("build request for %s: %w", host, err)
 	}
 	if method == http.MethodPost {
 		cfg, _ := s.config()

@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	stdx509 "crypto/x509"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"sync"
@@ -23,7 +24,7 @@ func maintenanceTLS(m *Machine) (*tls.Config, error) {
 	now := m.now()
 	ca, err := x509.NewSelfSignedCertificateAuthority(x509.NotBefore(now.Add(-time.Minute)), x509.NotAfter(now.Add(certificateTTL)), x509.Organization("talos"))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create maintenance CA: %w", err)
 	}
 	cert, err := serverCertificate(x509.NewCertificateAndKeyFromCertificateAuthority(ca), now, "maintenance-service.talos.dev",
 		[]string{"maintenance-service.talos.dev"}, []net.IP{m.Address().AsSlice()})
@@ -33,10 +34,12 @@ func maintenanceTLS(m *Machine) (*tls.Config, error) {
 	return &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{*cert}, NextProtos: []string{"h2"}}, nil
 }
 
-func serverCertificate(ca *x509.PEMEncodedCertificateAndKey, now time.Time, name string, dns []string, ips []net.IP, opts ...x509.Option) (*tls.Certificate, error) {
+func serverCertificate(
+	ca *x509.PEMEncodedCertificateAndKey, now time.Time, name string, dns []string, ips []net.IP, opts ...x509.Option,
+) (*tls.Certificate, error) {
 	issuer, err := x509.NewCertificateAuthorityFromCertificateAndKey(ca)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("load the CA for %s: %w", name, err)
 	}
 	pair, err := x509.NewKeyPair(issuer, append([]x509.Option{
 		x509.CommonName(name), x509.DNSNames(dns), x509.IPAddresses(ips),
@@ -45,7 +48,7 @@ func serverCertificate(ca *x509.PEMEncodedCertificateAndKey, now time.Time, name
 		x509.ExtKeyUsage([]stdx509.ExtKeyUsage{stdx509.ExtKeyUsageServerAuth}),
 	}, opts...)...)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("issue a certificate for %s: %w", name, err)
 	}
 	return pair.Certificate, nil
 }
@@ -76,7 +79,10 @@ func (c *certificateCache) get(s *session) (*tls.Certificate, error) {
 		}
 		return nil, err
 	}
-	c.cert, c.rev, c.addr, c.issuedAt = cert, rev, addr, s.m.now()
+	c.cert = cert
+	c.rev = rev
+	c.addr = addr
+	c.issuedAt = s.m.now()
 	return cert, nil
 }
 
@@ -156,7 +162,7 @@ func (s *session) kubeCertificate(cfg config.Provider) (*tls.Certificate, error)
 	ips = append(ips, s.m.Address().AsSlice(), net.IPv4(127, 0, 0, 1))
 	service, err := cluster.Network().APIServerIPs()
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("derive the API server's service addresses: %w", err)
 	}
 	for _, ip := range service {
 		ips = append(ips, ip.AsSlice())

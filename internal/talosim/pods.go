@@ -51,14 +51,19 @@ func podsOf(v view, cfg config.Provider, proxyImage string) []pod {
 // reconcilePods maintains the system pods on ready Nodes and deletes pods that have no Node.
 // An evicted pod is deleted once its kubelet is alive and it has no finalizers.
 func (c *cluster) reconcilePods(views []view, alive map[string]bool, now time.Time) {
-	nodes, cordoned := map[string]bool{}, map[string]bool{}
+	nodes := map[string]bool{}
+	cordoned := map[string]bool{}
 	for _, o := range c.kube.List(kubeapi.Nodes, "") {
-		nodes[o.GetName()], cordoned[o.GetName()] = isReady(o), isCordoned(o)
+		nodes[o.GetName()] = isReady(o)
+		cordoned[o.GetName()] = isCordoned(o)
 	}
-	dns, proxyImage := 0, c.proxyImage()
+	dns := 0
+	proxyImage := c.proxyImage()
 	for _, o := range c.kube.List(kubeapi.Pods, "") {
 		node := kubeapi.String(o, "spec", "nodeName")
-		if _, ok := nodes[node]; !ok || o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0 {
+		_, hasNode := nodes[node]
+		terminated := o.GetDeletionTimestamp() != nil && alive[node] && len(o.GetFinalizers()) == 0
+		if !hasNode || terminated {
 			c.kube.Delete(kubeapi.Pods, o.GetNamespace(), o.GetName())
 		} else if o.GetLabels()["k8s-app"] == "kube-dns" {
 			dns++

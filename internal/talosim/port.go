@@ -190,7 +190,8 @@ func (p *tcpPort) setAddresses(addr, vip netip.Addr) (err error) {
 			err = errors.Join(err, l.openAt(vip, &l.vip))
 		}
 	}
-	p.addr, p.vip = netip.AddrPortFrom(addr, p.addr.Port()), vip
+	p.addr = netip.AddrPortFrom(addr, p.addr.Port())
+	p.vip = vip
 	conns := slices.Collect(maps.Keys(p.conns))
 	p.mu.Unlock()
 	for _, c := range conns {

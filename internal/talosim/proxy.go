@@ -2,6 +2,7 @@ package talosim
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"sync"
 
@@ -63,11 +64,11 @@ func newReply(fullMethod string) (proto.Message, error) {
 	service, method, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service).Append(protoreflect.Name(method)))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("look up method %s: %w", fullMethod, err)
 	}
 	typ, err := protoregistry.GlobalTypes.FindMessageByName(d.(protoreflect.MethodDescriptor).Output().FullName())
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("look up the response type of %s: %w", fullMethod, err)
 	}
 	return typ.New().Interface(), nil
 }
@@ -75,7 +76,8 @@ func newReply(fullMethod string) (proto.Message, error) {
 func setMetadata(m protoreflect.Message, node string, err error) {
 	md := &common.Metadata{Hostname: node}
 	if err != nil {
-		md.Error, md.Status = err.Error(), status.Convert(err).Proto()
+		md.Error = err.Error()
+		md.Status = status.Convert(err).Proto()
 	}
 	if f := m.Descriptor().Fields().ByName("metadata"); f != nil {
 		m.Set(f, protoreflect.ValueOfMessage(md.ProtoReflect()))

@@ -152,7 +152,7 @@ func (d stateDir) save(subdir, name string, v any) error {
 	}
 	data, err := json.Marshal(v)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode %s/%s: %w", subdir, name, err)
 	}
 	return atomicfile.Write(filepath.Join(string(d), subdir, name+".json"), data, 0o600)
 }

@@ -39,7 +39,10 @@ const (
 func (s *session) putHardware() {
 	s.m.mu.Lock()
 	rec := s.m.rec
-	disks, system, schematic, talosVersion := rec.disks(), rec.systemDisk(), rec.schematic(), s.m.versionLocked()
+	disks := rec.disks()
+	system := rec.systemDisk()
+	schematic := rec.schematic()
+	talosVersion := s.m.versionLocked()
 	s.m.mu.Unlock()
 
 	info := hardware.NewSystemInformation(hardware.SystemInformationID)
@@ -62,14 +65,16 @@ func (s *session) putHardware() {
 		s.put(d)
 		if spec.DevPath == system {
 			sd := block.NewSystemDisk(block.NamespaceName, block.SystemDiskID)
-			sd.TypedSpec().DiskID, sd.TypedSpec().DevPath = d.Metadata().ID(), system
+			sd.TypedSpec().DiskID = d.Metadata().ID()
+			sd.TypedSpec().DevPath = system
 			s.put(sd)
 			s.putVolumes(system, spec.Size)
 		}
 	}
 	if schematic != "" {
 		e := runtime.NewExtensionStatus(runtime.NamespaceName, "0")
-		e.TypedSpec().Metadata.Name, e.TypedSpec().Metadata.Version = "schematic", schematic
+		e.TypedSpec().Metadata.Name = "schematic"
+		e.TypedSpec().Metadata.Version = schematic
 		s.put(e)
 	}
 	platform := runtime.NewPlatformMetadataSpec(runtime.NamespaceName, "")
@@ -83,7 +88,11 @@ func (s *session) putHardware() {
 
 // putVolumes publishes the partitions of an installed disk.
 func (s *session) putVolumes(device string, diskSize uint64) {
-	const meta, state, efi = 1 << 20, 100 << 20, 2200 << 20
+	const (
+		meta  = 1 << 20
+		state = 100 << 20
+		efi   = 2200 << 20
+	)
 	for i, p := range []struct {
 		id   string
 		size uint64
@@ -174,7 +183,8 @@ func (s *session) putConfig() {
 	identity.TypedSpec().NodeID = s.nodeID
 	s.put(identity)
 	info := clusterres.NewInfo()
-	info.TypedSpec().ClusterID, info.TypedSpec().ClusterName = cfg.Cluster().ID(), cfg.Cluster().Name()
+	info.TypedSpec().ClusterID = cfg.Cluster().ID()
+	info.TypedSpec().ClusterName = cfg.Cluster().Name()
 	s.put(info)
 }
 
@@ -250,7 +260,9 @@ func (s *session) putNode() {
 // putStaticPods publishes the status of the running control plane pods.
 func (s *session) putStaticPods() {
 	s.m.mu.Lock()
-	cfg, name, apiserver := s.cfg, s.hostname, s.apiserverImage
+	cfg := s.cfg
+	name := s.hostname
+	apiserver := s.apiserverImage
 	s.m.mu.Unlock()
 	if cfg.Machine().Type() != machine.TypeControlPlane {
 		return

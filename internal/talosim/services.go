@@ -105,7 +105,9 @@ func (s *session) setService(id, state, msg string) {
 	}
 	svc.state = state
 	if state != stateRunning {
-		svc.healthy, svc.health, svc.healthAt = false, "", time.Time{}
+		svc.healthy = false
+		svc.health = ""
+		svc.healthAt = time.Time{}
 	}
 	svc.history = append(svc.history, &machineapi.ServiceEvent{Msg: msg, State: state, Ts: timestamppb.New(now)})
 	if len(svc.history) > 10 {
@@ -132,7 +134,9 @@ func (s *session) setHealth(id string, healthy bool, msg string) {
 		s.m.mu.Unlock()
 		return
 	}
-	svc.healthy, svc.health, svc.healthAt = healthy, msg, now
+	svc.healthy = healthy
+	svc.health = msg
+	svc.healthAt = now
 	s.m.mu.Unlock()
 	s.logf("machined", "service[%s](%s): %s", id, stateRunning, msg)
 	s.putService(id)
@@ -184,7 +188,10 @@ func (s *session) stopServices() {
 		}
 	}
 	s.stopping = true
-	s.etcd, s.kubeletImage, s.apiserverImage, s.trustd = 0, "", "", false
+	s.etcd = 0
+	s.kubeletImage = ""
+	s.apiserverImage = ""
+	s.trustd = false
 	s.m.mu.Unlock()
 	slices.Reverse(ids)
 	for _, id := range ids {

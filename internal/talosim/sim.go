@@ -113,7 +113,8 @@ func New(opts Options) (*Sim, error) {
 // Add creates a machine and powers it on. Without user data, it enters maintenance mode after
 // Timing.Boot.
 func (s *Sim) Add(spec MachineSpec) (*Machine, error) {
-	if !spec.Address.Is4() || !spec.Address.IsLoopback() && !s.networked {
+	allowed := spec.Address.IsLoopback() || s.networked
+	if !spec.Address.Is4() || !allowed {
 		return nil, fmt.Errorf("simulated machine address %q must be in 127.0.0.0/8", spec.Address)
 	}
 	r, err := newRecord(spec)
@@ -139,7 +140,7 @@ func (s *Sim) start(r *record, isNew bool) (*Machine, error) {
 	}
 	if isNew {
 		if err := m.save(); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("save machine %s: %w", r.Address, err)
 		}
 	}
 	s.machines[r.Address] = m

@@ -68,8 +68,13 @@ func (s *session) startServices() {
 func (s *session) booted() bool {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
-	return s.stage == runtime.MachineStageBooting && s.apid && s.kubeletImage != "" &&
-		(!s.cfg.Machine().Type().IsControlPlane() || (s.etcd != 0 && s.serviceLocked("etcd").healthy))
+	if s.stage != runtime.MachineStageBooting || !s.apid || s.kubeletImage == "" {
+		return false
+	}
+	if !s.cfg.Machine().Type().IsControlPlane() {
+		return true
+	}
+	return s.etcd != 0 && s.serviceLocked("etcd").healthy
 }
 
 func (s *session) machineType() machine.Type {

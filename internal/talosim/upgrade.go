@@ -2,6 +2,7 @@ package talosim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -52,7 +53,7 @@ func (m *Machine) pullInstaller(ref string) (string, error) {
 	tag, _ := imageTag(ref)
 	v, err := compatibility.ParseTalosVersion(&machineapi.VersionInfo{Tag: tag})
 	if err != nil || !strings.Contains(ref, "installer") {
-		return "", fmt.Errorf(`exec: "/bin/installer": stat /bin/installer: no such file or directory`)
+		return "", errors.New(`exec: "/bin/installer": stat /bin/installer: no such file or directory`)
 	}
 	if err := v.UpgradeableFrom(v); err != nil {
 		return "", fmt.Errorf("failed to pull image %q: failed to resolve reference %[1]q: %[1]s: not found", ref)
@@ -62,7 +63,8 @@ func (m *Machine) pullInstaller(ref string) (string, error) {
 
 // validateForUpgrade returns an error if etcd cannot safely have a member restarted.
 func (c *cluster) validateForUpgrade() error {
-	views, members := c.views(), c.memberList()
+	views := c.views()
+	members := c.memberList()
 	if !c.hasQuorum(views) {
 		return errNoQuorum
 	}
@@ -109,7 +111,10 @@ func (s *session) upgrade(cmd command) {
 // reboot, even if the upgrade failed.
 func (s *session) installStaged() bool {
 	var version, schematic string
-	s.m.updateDisk(func(d *disk) { version, schematic, d.StagedVersion = d.StagedVersion, d.StagedSchematic, "" })
+	s.m.updateDisk(func(d *disk) {
+		version, schematic = d.StagedVersion, d.StagedSchematic
+		d.StagedVersion = ""
+	})
 	if version == "" {
 		return false
 	}
@@ -127,19 +132,19 @@ func (s *session) runInstaller(tag, schematic string) error {
 	}
 	host, err := compatibility.ParseTalosVersion(&machineapi.VersionInfo{Tag: s.m.version()})
 	if err != nil {
-		return err
+		return fmt.Errorf("parse the running version: %w", err)
 	}
 	next, err := compatibility.ParseTalosVersion(&machineapi.VersionInfo{Tag: tag})
 	if err != nil {
-		return err
+		return fmt.Errorf("parse installer version %q: %w", tag, err)
 	}
 	if err := next.UpgradeableFrom(host); err != nil {
 		s.logf("machined", "pre-flight checks failed: %s", err)
-		return fmt.Errorf("task failed: exit code 1")
+		return errors.New("task failed: exit code 1")
 	}
 	if f, broken := s.m.fault(FailUpgrade); broken {
 		s.logf("machined", "installation failed: %s", f.Reason)
-		return fmt.Errorf("task failed: exit code 1")
+		return errors.New("task failed: exit code 1")
 	}
 	s.m.updateDisk(func(d *disk) { d.TalosVersion, d.Schematic = tag, schematic })
 	return nil

@@ -43,7 +43,7 @@ func newDecoder() runtime.Decoder {
 func (s *Server) decode(r *http.Request) (Object, error) {
 	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("read request body: %w", err)
 	}
 	if len(body) > maxBody {
 		return nil, apierrors.NewRequestEntityTooLargeError(fmt.Sprintf("limit is %d", maxBody))

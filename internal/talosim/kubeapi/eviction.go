@@ -25,7 +25,8 @@ func (s *Server) evict(w http.ResponseWriter, r *http.Request, t target) error {
 			return nil, notFound(t)
 		}
 		if uid := String(eviction, "deleteOptions", "preconditions", "uid"); uid != "" && uid != string(pod.GetUID()) {
-			return nil, apierrors.NewConflict(Pods.groupResource(), t.name, fmt.Errorf("the UID in the precondition (%s) does not match the UID in record (%s)", uid, pod.GetUID()))
+			return nil, apierrors.NewConflict(Pods.groupResource(), t.name,
+				fmt.Errorf("the UID in the precondition (%s) does not match the UID in record (%s)", uid, pod.GetUID()))
 		}
 		if isRunning(pod) {
 			if err := s.Store.checkBudgets(pod); err != nil {

@@ -60,7 +60,10 @@ func parseTarget(r *http.Request) (target, bool) {
 	if t.name != "" && t.resource.Namespaced && t.namespace == "" {
 		return t, false
 	}
-	return t, t.subresource == "" || t.subresource == "status" || t.subresource == "eviction" && t.resource == Pods && r.Method == http.MethodPost
+	if t.subresource == "eviction" {
+		return t, t.resource == Pods && r.Method == http.MethodPost
+	}
+	return t, t.subresource == "" || t.subresource == "status"
 }
 
 func (s *Server) resource(w http.ResponseWriter, r *http.Request) {
@@ -222,7 +225,8 @@ func prepareUpdate(t target, old, o Object) error {
 			errors.New("the object has been modified; please apply your changes to the latest version and try again"))
 	}
 	if o.GetName() != t.name {
-		return statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest, "the name of the object (%s) does not match the name on the URL (%s)", o.GetName(), t.name)
+		return statusErrorf(http.StatusBadRequest, metav1.StatusReasonBadRequest,
+			"the name of the object (%s) does not match the name on the URL (%s)", o.GetName(), t.name)
 	}
 	o.SetNamespace(t.namespace)
 	o.SetAPIVersion(t.resource.APIVersion())
@@ -260,7 +264,7 @@ func (s *Server) replace(w http.ResponseWriter, r *http.Request, t target) error
 func (s *Server) patch(w http.ResponseWriter, r *http.Request, t target) error {
 	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody))
 	if err != nil {
-		return err
+		return fmt.Errorf("read request body: %w", err)
 	}
 	typ, _, _ := strings.Cut(r.Header.Get("Content-Type"), ";")
 	code := http.StatusOK
@@ -306,7 +310,8 @@ func applyPatch(t target, typ string, old Object, body []byte) (Object, error) {
 			after, err = strategicpatch.StrategicMergePatch(before, body, t.resource.Type)
 		}
 	default:
-		return nil, statusErrorf(http.StatusUnsupportedMediaType, metav1.StatusReasonUnsupportedMediaType, "the body of the request was in an unknown format - accepted media types include: %s, %s, %s, %s",
+		return nil, statusErrorf(http.StatusUnsupportedMediaType, metav1.StatusReasonUnsupportedMediaType,
+			"the body of the request was in an unknown format - accepted media types include: %s, %s, %s, %s",
 			types.JSONPatchType, types.MergePatchType, types.StrategicMergePatchType, types.ApplyYAMLPatchType)
 	}
 	if err != nil {

@@ -39,12 +39,16 @@ var (
 	Nodes      = &Resource{Version: "v1", Plural: "nodes", Kind: "Node", Short: []string{"no"}, Type: corev1.Node{}}
 	Namespaces = &Resource{Version: "v1", Plural: "namespaces", Kind: "Namespace", Short: []string{"ns"}, Type: corev1.Namespace{}}
 	Pods       = &Resource{Version: "v1", Plural: "pods", Kind: "Pod", Namespaced: true, Short: []string{"po"}, Type: corev1.Pod{}}
-	DaemonSets = &Resource{Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true, Short: []string{"ds"}, Type: appsv1.DaemonSet{}}
+	DaemonSets = &Resource{
+		Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true,
+		Short: []string{"ds"}, Type: appsv1.DaemonSet{},
+	}
 )
 
 // PodDisruptionBudgets limit evictions.
 var PodDisruptionBudgets = &Resource{
-	Group: "policy", Version: "v1", Plural: "poddisruptionbudgets", Kind: "PodDisruptionBudget", Namespaced: true, Short: []string{"pdb"}, Type: policyv1.PodDisruptionBudget{},
+	Group: "policy", Version: "v1", Plural: "poddisruptionbudgets", Kind: "PodDisruptionBudget", Namespaced: true,
+	Short: []string{"pdb"}, Type: policyv1.PodDisruptionBudget{},
 }
 
 var resources = []*Resource{
@@ -55,7 +59,10 @@ var resources = []*Resource{
 	{Version: "v1", Plural: "serviceaccounts", Kind: "ServiceAccount", Namespaced: true, Short: []string{"sa"}, Type: corev1.ServiceAccount{}},
 	{Version: "v1", Plural: "events", Kind: "Event", Namespaced: true, Short: []string{"ev"}, Type: corev1.Event{}},
 	{Version: "v1", Plural: "persistentvolumes", Kind: "PersistentVolume", Short: []string{"pv"}, Type: corev1.PersistentVolume{}},
-	{Version: "v1", Plural: "persistentvolumeclaims", Kind: "PersistentVolumeClaim", Namespaced: true, Short: []string{"pvc"}, Type: corev1.PersistentVolumeClaim{}},
+	{
+		Version: "v1", Plural: "persistentvolumeclaims", Kind: "PersistentVolumeClaim", Namespaced: true,
+		Short: []string{"pvc"}, Type: corev1.PersistentVolumeClaim{},
+	},
 	{Group: "apps", Version: "v1", Plural: "deployments", Kind: "Deployment", Namespaced: true, Short: []string{"deploy"}, Type: appsv1.Deployment{}},
 	DaemonSets,
 	{Group: "apps", Version: "v1", Plural: "statefulsets", Kind: "StatefulSet", Namespaced: true, Short: []string{"sts"}, Type: appsv1.StatefulSet{}},

@@ -112,7 +112,10 @@ func (s *Store) Reset() {
 func (s *Store) Restore(data []byte) {
 	from := NewStore(data, nil)
 	s.mu.Lock()
-	s.objects, s.changes, s.rev, s.tag = from.objects, nil, max(s.rev, from.rev)+1, rand.Uint32()
+	s.objects = from.objects
+	s.changes = nil
+	s.rev = max(s.rev, from.rev) + 1
+	s.tag = rand.Uint32()
 	s.mu.Unlock()
 	s.changed()
 }
@@ -123,7 +126,10 @@ func (s *Store) Replicate(data []byte) {
 	from := NewStore(data, nil)
 	s.mu.Lock()
 	if from.Position().After(Position{s.rev, s.tag}) {
-		s.objects, s.changes, s.rev, s.tag = from.objects, nil, from.rev, from.tag
+		s.objects = from.objects
+		s.changes = nil
+		s.rev = from.rev
+		s.tag = from.tag
 	}
 	s.mu.Unlock()
 	s.changed()
