@@ -49,7 +49,8 @@ func (r *addressResource) Create(ctx context.Context, req resource.CreateRequest
 	if report(&resp.Diagnostics, "Failed to reserve address "+m.Name, err) {
 		return
 	}
-	m.ID, m.Address = types.StringValue(a.Metadata.UID), types.StringValue(a.Spec.Address.String())
+	m.ID = types.StringValue(a.Metadata.UID)
+	m.Address = types.StringValue(a.Spec.Address.String())
 	if m.Pool.IsUnknown() {
 		m.Pool = types.StringValue(a.Spec.AddressPool)
 	}
@@ -70,7 +71,8 @@ func (r *addressResource) Read(ctx context.Context, req resource.ReadRequest, re
 		return
 	}
 	m.refresh(a.Metadata)
-	m.Pool, m.Address = types.StringValue(a.Spec.AddressPool), types.StringValue(a.Spec.Address.String())
+	m.Pool = types.StringValue(a.Spec.AddressPool)
+	m.Address = types.StringValue(a.Spec.Address.String())
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 }
 

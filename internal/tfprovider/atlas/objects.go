@@ -52,7 +52,11 @@ func poll(ctx context.Context, timeout time.Duration, try func(context.Context) 
 
 func retryable(err error) bool {
 	if e, ok := errors.AsType[*client.Error](err); ok {
-		return e.Code == http.StatusTooManyRequests || e.Code >= http.StatusBadGateway && e.Code <= http.StatusGatewayTimeout
+		switch e.Code {
+		case http.StatusTooManyRequests, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
+			return true
+		}
+		return false
 	}
 	if e, ok := errors.AsType[*client.ConnectError](err); ok {
 		return !e.Untrusted()
@@ -93,10 +97,12 @@ func (o objects[S, T]) read(ctx context.Context, r ref) (obj *meta.Resource[S, T
 func (o objects[S, T]) ensure(ctx context.Context, r ref, labels map[string]string, spec S) (obj *meta.Resource[S, T], err error) {
 	in := &meta.Resource[S, T]{Metadata: meta.Metadata{Name: r.name, Labels: labels}, Spec: spec}
 	err = poll(ctx, deleteTimeout, func(ctx context.Context) (err error) {
-		switch obj, err = o.find(ctx, r); {
+		obj, err = o.find(ctx, r)
+		switch {
 		case err != nil:
 		case obj == nil:
-			if obj, err = o.Create(ctx, in); client.IsConflict(err) {
+			obj, err = o.Create(ctx, in)
+			if client.IsConflict(err) {
 				// The request of a killed run may have arrived in the meantime.
 				if own, _ := o.find(ctx, r); own != nil {
 					return pending("%s was created concurrently", r.name)
@@ -130,7 +136,8 @@ func (o objects[S, T]) patch(ctx context.Context, r ref, labels, spec map[string
 	})
 }
 
-// retryIfChanged makes a conflict pending if the object has changed since it was read.
+// retryIfChanged turns a conflict or not-found error into a pendingError, which poll retries, if the
+// object has changed since it was read.
 func (o objects[S, T]) retryIfChanged(ctx context.Context, r ref, read *meta.Resource[S, T], err error) error {
 	if client.IsConflict(err) || client.IsNotFound(err) {
 		if now, _ := o.find(ctx, r); now == nil || now.Metadata.ResourceVersion != read.Metadata.ResourceVersion {

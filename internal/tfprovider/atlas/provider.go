@@ -38,7 +38,8 @@ func New(version string) func() provider.Provider {
 func (p *atlasProvider) UseServer(transport http.RoundTripper) { p.transport = transport }
 
 func (p *atlasProvider) Metadata(_ context.Context, _ provider.MetadataRequest, resp *provider.MetadataResponse) {
-	resp.TypeName, resp.Version = "atlas", p.version
+	resp.TypeName = "atlas"
+	resp.Version = p.version
 }
 
 func (p *atlasProvider) Schema(_ context.Context, _ provider.SchemaRequest, resp *provider.SchemaResponse) {
@@ -60,7 +61,7 @@ func (p *atlasProvider) Configure(ctx context.Context, req provider.ConfigureReq
 		CAFile      types.String `tfsdk:"ca_file"`
 		Fingerprint types.String `tfsdk:"fingerprint"`
 	}
-	if resp.Diagnostics.Append(req.Config.Get(ctx, &m)...); resp.Diagnostics.HasError() {
+	if failed(&resp.Diagnostics, req.Config.Get(ctx, &m)) {
 		return
 	}
 	config := client.Config{

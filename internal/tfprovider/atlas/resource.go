@@ -66,15 +66,21 @@ func (m *baseModel) labelPatch(old baseModel) map[string]any {
 	return patch
 }
 
-// refresh reads the metadata. Labels that others add are not drift, except that an import takes all.
+// refresh updates the ID and the managed labels. It ignores labels that others have added, so that
+// they do not count as drift. An import adopts all labels.
 func (m *baseModel) refresh(from meta.Metadata) {
 	imported := m.ID.IsNull()
 	if imported && len(from.Labels) > 1 {
 		m.Labels = map[string]string{}
 	}
-	maps.DeleteFunc(m.Labels, func(key, _ string) bool { _, ok := from.Labels[key]; return !ok })
+	maps.DeleteFunc(m.Labels, func(key, _ string) bool {
+		_, ok := from.Labels[key]
+		return !ok
+	})
 	for key, value := range from.Labels {
-		if _, managed := m.Labels[key]; managed || imported && key != atlasv1.LabelOwner {
+		_, managed := m.Labels[key]
+		adopted := imported && key != atlasv1.LabelOwner
+		if managed || adopted {
 			m.Labels[key] = value
 		}
 	}

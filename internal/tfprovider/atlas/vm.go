@@ -92,12 +92,17 @@ func (m *vmModel) complete(vm *atlasv1.VirtualMachine) {
 		text, _ := a.MarshalText() // empty for the zero value
 		return types.StringValue(string(text))
 	}
-	m.ID, m.PublicIPv4, m.MeshIPv4 = types.StringValue(vm.Metadata.UID), address(vm.Status.PublicIPv4), address(vm.Status.MeshIPv4)
-	for attribute, value := range map[*types.Int64]int64{&m.CPUMillicores: vm.Spec.CPUMillicores, &m.MemoryMiB: vm.Spec.MemoryMiB, &m.DiskMiB: vm.Spec.DiskMiB} {
+	m.ID = types.StringValue(vm.Metadata.UID)
+	m.PublicIPv4 = address(vm.Status.PublicIPv4)
+	m.MeshIPv4 = address(vm.Status.MeshIPv4)
+	setIfUnknown := func(attribute *types.Int64, value int64) {
 		if attribute.IsUnknown() {
 			*attribute = types.Int64Value(value)
 		}
 	}
+	setIfUnknown(&m.CPUMillicores, vm.Spec.CPUMillicores)
+	setIfUnknown(&m.MemoryMiB, vm.Spec.MemoryMiB)
+	setIfUnknown(&m.DiskMiB, vm.Spec.DiskMiB)
 }
 
 func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
@@ -118,7 +123,8 @@ func (r *vmResource) Create(ctx context.Context, req resource.CreateRequest, res
 // with an error.
 func createVM(ctx context.Context, c *client.Client, r ref, labels map[string]string, spec atlasv1.VirtualMachineSpec) (*atlasv1.VirtualMachine, error) {
 	if n := len(spec.UserData); n > metalv1.MaxUserData {
-		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; in a Talos configuration, replace large inline manifests with extraManifests", n, metalv1.MaxUserData)
+		return nil, fmt.Errorf("the user data has %d bytes, but the limit is %d; "+
+			"in a Talos configuration, replace large inline manifests with extraManifests", n, metalv1.MaxUserData)
 	}
 	vm, err := vms(c).ensure(ctx, r, labels, spec)
 	if err != nil {
@@ -174,9 +180,14 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	m.refresh(vm.Metadata)
 	m.complete(vm)
 	s := vm.Spec
-	m.CPUMillicores, m.MemoryMiB, m.DiskMiB = types.Int64Value(s.CPUMillicores), types.Int64Value(s.MemoryMiB), types.Int64Value(s.DiskMiB)
-	m.Image, m.Network, m.ReservedAddress = types.StringValue(s.Image), types.StringValue(s.Network.Name), types.StringValue(s.Network.ReservedAddress)
-	m.HostSelector, m.PlacementGroup = types.StringValue(s.Placement.HostSelector), types.StringValue(s.Placement.Group)
+	m.CPUMillicores = types.Int64Value(s.CPUMillicores)
+	m.MemoryMiB = types.Int64Value(s.MemoryMiB)
+	m.DiskMiB = types.Int64Value(s.DiskMiB)
+	m.Image = types.StringValue(s.Image)
+	m.Network = types.StringValue(s.Network.Name)
+	m.ReservedAddress = types.StringValue(s.Network.ReservedAddress)
+	m.HostSelector = types.StringValue(s.Placement.HostSelector)
+	m.PlacementGroup = types.StringValue(s.Placement.Group)
 	if m.UserData.IsNull() { // It is immutable, and redacted for some roles.
 		m.UserData = types.StringValue(s.UserData)
 	}

@@ -187,7 +187,10 @@ func (r *applyResource) Create(ctx context.Context, req resource.CreateRequest, 
 	}
 	timeout, diags := plan.Timeouts.Create(ctx, defaultTimeout)
 	resp.Diagnostics.Append(diags...)
-	if resp.Diagnostics.HasError() || !r.apply(ctx, &plan, timeout, &resp.Diagnostics) {
+	if resp.Diagnostics.HasError() {
+		return
+	}
+	if !r.apply(ctx, &plan, timeout, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -205,7 +208,10 @@ func (r *applyResource) Update(ctx context.Context, req resource.UpdateRequest, 
 	}
 	timeout, diags := plan.Timeouts.Update(ctx, defaultTimeout)
 	resp.Diagnostics.Append(diags...)
-	if resp.Diagnostics.HasError() || needsApply(state, plan) && !r.apply(ctx, &plan, timeout, &resp.Diagnostics) {
+	if resp.Diagnostics.HasError() {
+		return
+	}
+	if needsApply(state, plan) && !r.apply(ctx, &plan, timeout, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -283,7 +289,8 @@ func (r *applyResource) Delete(ctx context.Context, req resource.DeleteRequest, 
 	case err == nil:
 	case errors.Is(err, machineapi.ErrForeign):
 		resp.Diagnostics.AddWarning(m.node+" belongs to another cluster now",
-			fmt.Sprintf("The machine at %s was not reset, because its certificate is not signed by this cluster's CA. It was removed from the state.", m.target.Endpoint()))
+			fmt.Sprintf("The machine at %s was not reset, because its certificate is not signed by this cluster's CA. "+
+				"It was removed from the state.", m.target.Endpoint()))
 	default:
 		redact := talos.NewRedactor([]byte(state.MachineConfiguration.ValueString()), string(m.creds.Key)).Redact
 		summary, detail := explain(m, resetting, err, redact)

@@ -60,6 +60,7 @@ func (d *clientConfigurationData) Read(ctx context.Context, req datasource.ReadR
 		resp.Diagnostics.AddError("Failed to encode talosconfig", sentence(err))
 		return
 	}
-	m.ID, m.TalosConfig = m.ClusterName, types.StringValue(string(text))
+	m.ID = m.ClusterName
+	m.TalosConfig = types.StringValue(string(text))
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 }

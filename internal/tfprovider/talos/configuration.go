@@ -55,7 +55,8 @@ func (d *configurationData) Schema(_ context.Context, _ datasource.SchemaRequest
 				Description: "Patches in order: partial documents (strategic merge) or JSON6902 operations, YAML or JSON"},
 			"kubernetes_version": schema.StringAttribute{Optional: true, Description: "Kubernetes version. Default: " + talos.DefaultKubernetesVersion},
 			"talos_version": schema.StringAttribute{Optional: true, Validators: []validator.String{talosVersionValidator{}},
-				Description: "The Talos version whose features are used, such as v1.12 or 1.12.6. A full version also selects the installer. Default: the newest supported"},
+				Description: "The Talos version whose features are used, such as v1.12 or 1.12.6. " +
+					"A full version also selects the installer. Default: the newest supported"},
 			"docs":                  schema.BoolAttribute{Optional: true, Description: "Include field documentation as comments. Default false"},
 			"examples":              schema.BoolAttribute{Optional: true, Description: "Include examples as comments. Default false"},
 			"machine_configuration": schema.StringAttribute{Computed: true, Sensitive: true, Description: "The configuration: YAML documents, secrets included"},

@@ -99,7 +99,8 @@ func (r *kubeconfigResource) ModifyPlan(ctx context.Context, req resource.Modify
 	}
 	before, _ := time.ParseDuration(plan.RenewalDuration.ValueString())
 	if expiresBefore(state.Kubernetes, time.Now().Add(before)) {
-		plan.Raw, plan.Kubernetes = types.StringUnknown(), types.ObjectUnknown(kubernetesTypes)
+		plan.Raw = types.StringUnknown()
+		plan.Kubernetes = types.ObjectUnknown(kubernetesTypes)
 		resp.Diagnostics.Append(resp.Plan.Set(ctx, &plan)...)
 	}
 }
@@ -112,7 +113,10 @@ func (r *kubeconfigResource) Create(ctx context.Context, req resource.CreateRequ
 	}
 	timeout, diags := plan.Timeouts.Create(ctx, defaultTimeout)
 	resp.Diagnostics.Append(diags...)
-	if resp.Diagnostics.HasError() || !plan.fetch(ctx, timeout, &resp.Diagnostics) {
+	if resp.Diagnostics.HasError() {
+		return
+	}
+	if !plan.fetch(ctx, timeout, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -130,13 +134,18 @@ func (k *kubeconfigAttributes) fetch(ctx context.Context, timeout time.Duration,
 		return false
 	}
 	config, err := clientcmd.Load(text)
-	if err != nil || clientcmdapi.MinifyConfig(config) != nil || len(config.Clusters) == 0 || len(config.AuthInfos) == 0 {
+	if err == nil {
+		err = clientcmdapi.MinifyConfig(config)
+	}
+	if err != nil || len(config.Clusters) == 0 || len(config.AuthInfos) == 0 {
 		diags.AddError(m.node+" returned an invalid kubeconfig", "The response is not a kubeconfig with a complete current context.")
 		return false
 	}
 	current := config.Contexts[config.CurrentContext]
-	cluster, user := config.Clusters[current.Cluster], config.AuthInfos[current.AuthInfo]
-	k.ID, k.Raw = types.StringValue(current.Cluster), types.StringValue(string(text))
+	cluster := config.Clusters[current.Cluster]
+	user := config.AuthInfos[current.AuthInfo]
+	k.ID = types.StringValue(current.Cluster)
+	k.Raw = types.StringValue(string(text))
 	k.Kubernetes = types.ObjectValueMust(kubernetesTypes, map[string]attr.Value{
 		"host":               types.StringValue(cluster.Server),
 		"ca_certificate":     encodeBase64(cluster.CertificateAuthorityData),

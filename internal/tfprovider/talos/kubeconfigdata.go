@@ -32,8 +32,9 @@ func (d *kubeconfigData) Schema(ctx context.Context, _ datasource.SchemaRequest,
 			"node":                 schema.StringAttribute{Required: true, Description: "Address of a control-plane machine: host, or host:port"},
 			"endpoint":             schema.StringAttribute{Optional: true, Computed: true, Description: endpointDescription},
 			"client_configuration": clientConfigurationDataArgument(),
-			"wait":                 schema.BoolAttribute{Optional: true, DeprecationMessage: "It has no effect.", Description: "Accepted for compatibility, without effect"},
-			"kubeconfig_raw":       schema.StringAttribute{Computed: true, Sensitive: true, Description: "The kubeconfig, YAML"},
+			"wait": schema.BoolAttribute{Optional: true, DeprecationMessage: "It has no effect.",
+				Description: "Accepted for compatibility, without effect"},
+			"kubeconfig_raw": schema.StringAttribute{Computed: true, Sensitive: true, Description: "The kubeconfig, YAML"},
 			"kubernetes_client_configuration": schema.SingleNestedAttribute{
 				Computed: true, Description: "Connection settings from the kubeconfig, for other providers",
 				Attributes: map[string]schema.Attribute{
@@ -59,7 +60,10 @@ func (d *kubeconfigData) Read(ctx context.Context, req datasource.ReadRequest, r
 	}
 	timeout, diags := m.Timeouts.Read(ctx, defaultTimeout)
 	resp.Diagnostics.Append(diags...)
-	if resp.Diagnostics.HasError() || !m.fetch(ctx, timeout, &resp.Diagnostics) {
+	if resp.Diagnostics.HasError() {
+		return
+	}
+	if !m.fetch(ctx, timeout, &resp.Diagnostics) {
 		return
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)

@@ -31,9 +31,15 @@ var machineSecretsShape = map[string]any{
 		"secret": leaf{description: "The cluster's shared secret", secret: true},
 	},
 	"secrets": map[string]any{
-		"bootstrap_token":             leaf{description: "The token that kubelets join with", secret: true},
-		"secretbox_encryption_secret": leaf{description: "The key that Kubernetes secrets are encrypted with in etcd (Talos 1.3 and later)", secret: true},
-		"aescbc_encryption_secret":    leaf{description: "The key that Kubernetes secrets are encrypted with in etcd (before Talos 1.3)", secret: true, optional: true},
+		"bootstrap_token": leaf{description: "The token that kubelets join with", secret: true},
+		"secretbox_encryption_secret": leaf{
+			description: "The key that Kubernetes secrets are encrypted with in etcd (Talos 1.3 and later)",
+			secret:      true,
+		},
+		"aescbc_encryption_secret": leaf{
+			description: "The key that Kubernetes secrets are encrypted with in etcd (before Talos 1.3)",
+			secret:      true, optional: true,
+		},
 	},
 	"trustdinfo": map[string]any{
 		"token": leaf{description: "The token that workers get their certificates with", secret: true},

@@ -95,8 +95,8 @@ func (r *secretsResource) ModifyPlan(ctx context.Context, req resource.ModifyPla
 		if known(plan.TalosVersion) && known(state.TalosVersion) &&
 			talos.UsesSecretbox(plan.TalosVersion.ValueString()) != talos.UsesSecretbox(state.TalosVersion.ValueString()) {
 			resp.Diagnostics.AddAttributeError(path.Root("talos_version"), "Secrets cannot change their encryption",
-				fmt.Sprintf("The secrets were generated for Talos %s, and Talos 1.3 changed the encryption of Kubernetes secrets. Keep talos_version unchanged on this resource; "+
-					"the machines can still run a newer Talos.", state.TalosVersion.ValueString()))
+				fmt.Sprintf("The secrets were generated for Talos %s, and Talos 1.3 changed the encryption of Kubernetes secrets. "+
+					"Keep talos_version unchanged on this resource; the machines can still run a newer Talos.", state.TalosVersion.ValueString()))
 			return
 		}
 		if expiresBefore(state.ClientConfiguration, r.now().Add(renewBefore)) {
@@ -165,7 +165,8 @@ func (r *secretsResource) Update(ctx context.Context, req resource.UpdateRequest
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	plan.ID, plan.MachineSecrets = state.ID, state.MachineSecrets
+	plan.ID = state.ID
+	plan.MachineSecrets = state.MachineSecrets
 	if plan.ClientConfiguration.IsUnknown() {
 		s, ok := readMachineSecrets(state.MachineSecrets, &resp.Diagnostics)
 		if !ok {
