@@ -9,7 +9,7 @@ import (
 
 // A contract is the minor Talos version, such as "1.11", whose defaults a configuration is generated
 // with. It survives upgrades, because later defaults can conflict with patches or change a running
-// cluster. It is stored only once it can differ from the version in the spec.
+// cluster. It is stored in the status when the version first changes; until then, the spec implies it.
 
 // minorOf returns the contract of a Talos version, or "" if the version is empty or invalid.
 func minorOf(talosVersion string) string {
@@ -29,7 +29,7 @@ func groupContract(t *Tenant, g *NodeGroup) string {
 }
 
 // OlderContract returns the contract of g's machines if it is older than their Talos version, or
-// else "". Machines that were downgraded below their contract cannot use it.
+// else "". A contract that is newer than the version, as after a downgrade, is ignored.
 func OlderContract(t *Tenant, g *NodeGroup) string {
 	contract := groupContract(t, g)
 	kept, errKept := version.ParseGeneric(contract)
@@ -40,15 +40,15 @@ func OlderContract(t *Tenant, g *NodeGroup) string {
 	return contract
 }
 
-// KeepTenantContract stores the contract of old in t, its replacement, if the version changes.
+// KeepTenantContract carries the contract over from old to t if the update changes the minor version.
 func KeepTenantContract(t, old *Tenant) {
 	if minorOf(t.Spec.TalosVersion) != minorOf(old.Spec.TalosVersion) {
 		t.Status.ConfigContract = tenantContract(old)
 	}
 }
 
-// KeepGroupContract stores in g the contract of old if the version changes. If old is nil, g gets
-// the contract of its tenant.
+// KeepGroupContract carries the contract over from old to g if the update changes the Talos version.
+// A new group (old is nil) with its own version gets the tenant's contract, if that is older.
 func KeepGroupContract(t *Tenant, g, old *NodeGroup) {
 	switch {
 	case old == nil && g.Spec.TalosVersion != "":

@@ -29,10 +29,12 @@ func CheckNodeGroupDeletion(g *NodeGroup, tenant *Tenant, others []*NodeGroup, w
 	_, name := SplitName(g.Name)
 	switch {
 	case workerGroup != "":
-		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and worker node group %q depends on it; delete the workers first, or delete the tenant",
+		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and worker node group %q depends on it; "+
+			"delete the workers first, or delete the tenant",
 			ErrRefused, name, tenant.Name, workerGroup)
 	case workers > 0:
-		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and %d of its workers are still being removed; wait for them, or delete the tenant",
+		return fmt.Errorf("%w: %q is the last control-plane node group of tenant %q, and %d of its workers are still being removed; "+
+			"wait for them, or delete the tenant",
 			ErrRefused, name, tenant.Name, workers)
 	}
 	return nil
@@ -53,7 +55,8 @@ func CheckMachineDeletion(m *Machine, tenant *Tenant, siblings []*Machine) error
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; scale the node group up first, or delete the tenant; if the machine is lost, first %s",
+	return fmt.Errorf("%w: machine %s is the only control-plane machine of tenant %q, so deleting it would lose the cluster's data; "+
+		"scale the node group up first, or delete the tenant; if the machine is lost, first %s",
 		ErrRefused, m.Name, tenant.Name, RestoreRemedy(tenant.Name))
 }
 

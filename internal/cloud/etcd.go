@@ -36,10 +36,12 @@ const (
 // TimestampedName returns an unused name of the form "<prefix>-<time>" for a child of a tenant.
 func TimestampedName(r store.Reader, kind store.Kind, tenant, prefix string, now time.Time) string {
 	base := prefix + "-" + now.UTC().Format(timestampLayout)
-	for name, i := base, 2; ; name, i = fmt.Sprintf("%s-%d", base, i), i+1 {
+	name := base
+	for suffix := 2; ; suffix++ {
 		if _, err := r.Get(kind.Name, SubName(tenant, name)); err != nil {
 			return name // Creating the object reports any error other than ErrNotFound.
 		}
+		name = fmt.Sprintf("%s-%d", base, suffix)
 	}
 }
 
@@ -50,20 +52,22 @@ func SnapshotDir(t *Tenant) string { return "etcd/" + t.UID }
 func OwnsSnapshot(t *Tenant, s *EtcdSnapshot) bool { return path.Dir(s.Status.Key) == SnapshotDir(t) }
 
 // NewEtcdSnapshot returns a pending snapshot. Its blob key is fixed before any data is written, so
-// that every blob has an object, and holds what [SnapshotFromKey] needs.
+// that every blob has an object. The key encodes everything that [SnapshotFromKey] needs.
 func NewEtcdSnapshot(t *Tenant, name string, trigger cloudv1.SnapshotTrigger, now time.Time) *EtcdSnapshot {
 	now = now.UTC()
 	s := &EtcdSnapshot{Status: cloudv1.EtcdSnapshotStatus{
 		Phase: cloudv1.SnapshotPending, Trigger: trigger, TakenAt: now,
 		Key: fmt.Sprintf("%s/%s_%s_%s.age", SnapshotDir(t), now.Format(timestampLayout), trigger, name),
 	}}
-	s.Name, s.Finalizers = SubName(t.Name, name), []string{cloudv1.FinalizerSnapshotData}
+	s.Name = SubName(t.Name, name)
+	s.Finalizers = []string{cloudv1.FinalizerSnapshotData}
 	s.Labels = map[string]string{cloudv1.LabelTenant: t.Name}
 	SetProgress(&s.Status.Readiness, false, false, "Pending", "waiting to be taken")
 	return s
 }
 
-// SnapshotFromKey returns the pending snapshot of t that has a blob key, or nil if there can be none.
+// SnapshotFromKey rebuilds a pending snapshot of t from its blob key. It returns nil if key is not
+// one that [NewEtcdSnapshot] generates for t.
 func SnapshotFromKey(t *Tenant, key string) *EtcdSnapshot {
 	parts := strings.Split(strings.TrimSuffix(path.Base(key), ".age"), "_")
 	at, err := time.Parse(timestampLayout, parts[0])
@@ -76,7 +80,8 @@ func SnapshotFromKey(t *Tenant, key string) *EtcdSnapshot {
 	return nil
 }
 
-// SetProgress sets the conditions of a snapshot or restore. A failure is final, and ends waits.
+// SetProgress sets the conditions of a snapshot or restore. A failure is final, so it also sets
+// Stalled, which tells clients to stop waiting.
 func SetProgress(r *meta.Readiness, ready, failed bool, reason, message string) {
 	c := meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse, Reason: reason, Message: message}
 	if ready {
@@ -84,7 +89,8 @@ func SetProgress(r *meta.Readiness, ready, failed bool, reason, message string) 
 	}
 	meta.SetCondition(&r.Conditions, c, time.Now().UTC())
 	if failed {
-		c.Type, c.Status = meta.ConditionStalled, meta.ConditionTrue
+		c.Type = meta.ConditionStalled
+		c.Status = meta.ConditionTrue
 		meta.SetCondition(&r.Conditions, c, time.Now().UTC())
 	}
 }

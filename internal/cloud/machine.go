@@ -37,8 +37,8 @@ func SameAddress(x, y string) bool {
 	return errA == nil && errB == nil && a == b
 }
 
-// IsListedAs reports whether an address in a provider config refers to m. It still does after m has
-// moved, because otherwise a new DHCP lease would get the machine wiped.
+// IsListedAs reports whether an address in a provider config refers to m. Former addresses count
+// too; otherwise a new DHCP lease would remove m from its node group and wipe it.
 func IsListedAs(m *Machine, address string) bool {
 	matches := func(a string) bool { return SameAddress(a, address) }
 	return matches(m.Spec.ManagementAddress) || slices.ContainsFunc(m.Spec.FormerAddresses, matches)
@@ -74,8 +74,8 @@ func MoveAddressClaim(tx store.Tx, machine, from, to string) error {
 	return tx.Claim(ClaimMachineAddress, a.String(), machine)
 }
 
-// MoveMachine stores the address at which the hardware of m was found. Another machine that is
-// registered there gets the previous address of m, which is where it is if the two were swapped.
+// MoveMachine records that m was found at address. If another machine is registered there, the two
+// are assumed to have swapped addresses, and that machine gets the previous address of m.
 func MoveMachine(tx store.Tx, m *Machine, address string) error {
 	from := m.Spec.ManagementAddress
 	to, err := cloudv1.ParseMachineAddress(address)

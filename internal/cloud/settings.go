@@ -72,8 +72,8 @@ func matchEntries(entries []cloudv1.MachineSettings, machines []*Machine) (index
 	return index, unmatched
 }
 
-// staying returns the machines of g that are not being removed.
-func staying(g *NodeGroup, machines []*Machine) []*Machine {
+// activeMembers returns the machines of g that are not being removed.
+func activeMembers(g *NodeGroup, machines []*Machine) []*Machine {
 	_, name := SplitName(g.Name)
 	return slices.DeleteFunc(slices.Clone(machines), func(m *Machine) bool {
 		return m.Labels[cloudv1.LabelNodeGroup] != name || m.Deleting() || m.Status.Stage == cloudv1.StageRemoving
@@ -91,11 +91,11 @@ type Resolution struct {
 	Settings *cloudv1.ResolvedSettings
 
 	entry int    // the index of the machine's entry, or -1
-	field string // of the entry, if that is the cause of Settings.Error
+	field string // the field of that entry that caused Settings.Error, if any
 }
 
 // ResolveSettings returns the settings that the machines of g should have, by machine name. machines
-// are those of the whole tenant. One that is omitted keeps the settings that it has.
+// are those of the whole tenant. A machine that is missing from the result keeps its settings.
 func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Resolution {
 	var vip string
 	if GroupRole(g) == cloudv1.RoleControlPlane {
@@ -104,25 +104,32 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 	if vip == "" && len(g.Spec.Machines) == 0 && !slices.ContainsFunc(machines, func(m *Machine) bool { return m.Status.Settings != nil }) {
 		return nil
 	}
-	members, out := staying(g, machines), map[string]Resolution{}
+	members := activeMembers(g, machines)
+	out := map[string]Resolution{}
 	index, unmatched := matchEntries(g.Spec.Machines, members)
 	for _, m := range members {
 		if m.Status.TalosVersion == "" {
 			continue // It has not been observed yet.
 		}
-		old, r := SettingsOf(m), Resolution{entry: -1}
+		old := SettingsOf(m)
+		r := Resolution{entry: -1}
 		next := cloudv1.ResolvedSettings{VIP: vip}
 		if i, ok := index[m.Name]; ok {
-			next.Entry, r.entry = g.Spec.Machines[i], i
+			next.Entry = g.Spec.Machines[i]
+			r.entry = i
 		} else if configured(m) {
 			next.Entry = old.Entry // A scale-down may remove the entry before the machine.
 		}
-		var problem string
-		if r.field, problem = complete(&next, m); problem == "" {
+		problem := fillDefaults(&next, m)
+		if problem != "" {
+			r.field = "link"
+		} else {
 			r.field, problem = checkUsable(next, t, m, machines)
 		}
-		if r.entry < 0 && !configured(m) && len(unmatched) > max(0, g.Spec.Count-len(members)) {
-			// After a typing error, it would be installed with a hostname that cannot be corrected.
+		openSlots := max(0, g.Spec.Count-len(members))
+		if r.entry < 0 && !configured(m) && len(unmatched) > openSlots {
+			// An unmatched entry may be meant for this machine, but have a typo. Installing the
+			// machine now would give it a default hostname, which cannot be changed later.
 			problem = fmt.Sprintf("it has no entry in the node group's spec.machines, while the entry for %s has no machine; correct or remove that entry",
 				g.Spec.Machines[unmatched[0]].Match)
 		}
@@ -130,7 +137,7 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 			next = old
 			next.Error = problem
 		}
-		if next.Entry.Match+next.VIP+next.Error != "" {
+		if next.Entry.Match != "" || next.VIP != "" || next.Error != "" {
 			r.Settings = &next
 		}
 		out[m.Name] = r
@@ -140,9 +147,11 @@ func ResolveSettings(t *Tenant, g *NodeGroup, machines []*Machine) map[string]Re
 
 var physicalLinkName = regexp.MustCompile(`^(eth\d+|en[ops]\d\w*)$`)
 
-// complete fills in what s leaves open, preferring earlier choices to new observations.
-func complete(s *cloudv1.ResolvedSettings, m *Machine) (field, problem string) {
-	old, e := SettingsOf(m), &s.Entry
+// fillDefaults sets the hostname, gateway and link that the entry in s omits. It prefers the
+// machine's stored settings to new observations. It returns a problem if there is no usable link.
+func fillDefaults(s *cloudv1.ResolvedSettings, m *Machine) (problem string) {
+	old := SettingsOf(m)
+	e := &s.Entry
 	if configured(m) {
 		e.Hostname = cmp.Or(e.Hostname, old.Entry.Hostname)
 	}
@@ -152,45 +161,66 @@ func complete(s *cloudv1.ResolvedSettings, m *Machine) (field, problem string) {
 		}
 	}
 	if e.Address == "" && s.VIP == "" {
-		return "", ""
+		return ""
 	}
-	if s.Link = e.Link; s.Link != "" {
-		var names []string
-		for _, l := range m.Status.Network.Links {
-			names = append(names, l.Name)
-		}
-		// Any other link may be created by a patch.
-		if s.Link != old.Link && physicalLinkName.MatchString(s.Link) && len(names) > 0 && !slices.Contains(names, s.Link) {
-			return "link", fmt.Sprintf("the machine has no link %s, only %s", s.Link, strings.Join(names, ", "))
-		}
-		return "", ""
+	if e.Link != "" {
+		s.Link = e.Link
+		return checkNamedLink(e.Link, m)
 	}
+	return detectLink(s, m)
+}
+
+// checkNamedLink returns a problem if an entry newly names a physical link that m does not have.
+// Other kinds of links are not checked, because a patch may create them.
+func checkNamedLink(link string, m *Machine) (problem string) {
+	if link == SettingsOf(m).Link || !physicalLinkName.MatchString(link) {
+		return ""
+	}
+	var names []string
+	for _, l := range m.Status.Network.Links {
+		names = append(names, l.Name)
+	}
+	if len(names) > 0 && !slices.Contains(names, link) {
+		return fmt.Sprintf("the machine has no link %s, only %s", link, strings.Join(names, ", "))
+	}
+	return ""
+}
+
+// detectLink sets the link of m that will carry the static address or VIP in s.
+func detectLink(s *cloudv1.ResolvedSettings, m *Machine) (problem string) {
+	old := SettingsOf(m)
 	links := slices.DeleteFunc(slices.Clone(m.Status.Network.Links), func(l cloudv1.Link) bool { return len(l.Addresses) == 0 })
-	if old.Link != "" && old.Entry.Link == "" && old.Entry.Address == e.Address && old.VIP == s.VIP &&
-		(old.MAC == "" || slices.Contains(m.Status.Hardware.MACAddresses, old.MAC)) {
+	wasDetected := old.Link != "" && old.Entry.Link == ""
+	sameAddresses := old.Entry.Address == s.Entry.Address && old.VIP == s.VIP
+	stillPresent := old.MAC == "" || slices.Contains(m.Status.Hardware.MACAddresses, old.MAC)
+	if wasDetected && sameAddresses && stillPresent {
 		s.Link, s.MAC = old.Link, old.MAC
 		if i := slices.IndexFunc(links, func(l cloudv1.Link) bool { return l.MAC != "" && l.MAC == old.MAC }); i >= 0 {
 			s.Link = links[i].Name
 		}
-		return "", ""
+		return ""
 	}
 	reaching := func(host string) int {
 		return slices.IndexFunc(links, func(l cloudv1.Link) bool {
 			return slices.ContainsFunc(l.Addresses, func(prefix string) bool { return inNetwork(prefix, host) })
 		})
 	}
-	want := cmp.Or(StaticHost(*e), s.VIP)
+	want := cmp.Or(StaticHost(s.Entry), s.VIP)
 	i := reaching(want)
-	if i < 0 && e.Address != "" {
-		if i = reaching(HostOf(m)); len(links) == 1 {
+	if i < 0 && s.Entry.Address != "" {
+		// The static address is in a new network. Use the only link, or else the management link.
+		if len(links) == 1 {
 			i = 0
+		} else {
+			i = reaching(HostOf(m))
 		}
 	}
 	if i < 0 {
-		return "link", fmt.Sprintf("no link is in the network of %s; correct that address, or set link in the machine's entry in the node group's spec.machines", want)
+		return fmt.Sprintf("no link is in the network of %s; "+
+			"correct that address, or set link in the machine's entry in the node group's spec.machines", want)
 	}
 	s.Link, s.MAC = links[i].Name, links[i].MAC
-	return "", ""
+	return ""
 }
 
 func inNetwork(prefix, host string) bool {
@@ -199,10 +229,26 @@ func inNetwork(prefix, host string) bool {
 	return errPrefix == nil && errHost == nil && p.Contains(a)
 }
 
-// checkUsable returns why m cannot change to s, if there is a reason.
+// usesHostname reports whether m is assigned a hostname, or is configured and runs with it.
+func usesHostname(m *Machine, hostname string) bool {
+	if hostname == SettingsOf(m).Entry.Hostname {
+		return true
+	}
+	return configured(m) && strings.EqualFold(hostname, m.Status.Network.Hostname)
+}
+
+// usesAddress reports whether host is the static, management or an observed address of m.
+func usesAddress(m *Machine, host string) bool {
+	return host == StaticHost(SettingsOf(m).Entry) || host == HostOf(m) || slices.Contains(m.Status.Network.Addresses, host)
+}
+
+// checkUsable returns the field of s that m cannot change to and the reason, or two empty strings.
 func checkUsable(s cloudv1.ResolvedSettings, t *Tenant, m *Machine, machines []*Machine) (field, problem string) {
-	old, hostname, host := SettingsOf(m).Entry, s.Entry.Hostname, StaticHost(s.Entry)
-	renames, moves := hostname != old.Hostname, host != StaticHost(old) && host != HostOf(m)
+	old := SettingsOf(m).Entry
+	hostname := s.Entry.Hostname
+	host := StaticHost(s.Entry)
+	renames := hostname != old.Hostname
+	moves := host != StaticHost(old) && host != HostOf(m)
 	endpoint, _ := parseEndpoint(t.Spec.ControlPlaneEndpoint)
 	switch running := m.Status.Network.Hostname; {
 	case renames && configured(m) && !strings.EqualFold(hostname, running):
@@ -218,12 +264,11 @@ func checkUsable(s cloudv1.ResolvedSettings, t *Tenant, m *Machine, machines []*
 		return "", ""
 	}
 	for _, other := range machines {
-		has := SettingsOf(other).Entry
 		switch {
 		case other.Name == m.Name:
-		case renames && hostname != "" && (hostname == has.Hostname || configured(other) && strings.EqualFold(hostname, other.Status.Network.Hostname)):
+		case renames && hostname != "" && usesHostname(other, hostname):
 			return "hostname", fmt.Sprintf("machine %s still has the hostname %s", other.Name, hostname)
-		case moves && host != "" && (host == StaticHost(has) || host == HostOf(other) || slices.Contains(other.Status.Network.Addresses, host)):
+		case moves && host != "" && usesAddress(other, host):
 			return "address", fmt.Sprintf("machine %s still has the address %s", other.Name, host)
 		}
 	}

@@ -53,8 +53,8 @@ func EndpointOf(t *Tenant) string {
 	return cmp.Or(SpecifiedEndpoint(t), t.Status.ControlPlaneEndpoint)
 }
 
-// IssuerOf returns the issuer of the tenant's service account tokens: its first endpoint. The status
-// still has that endpoint between a change of the spec and the controller's reaction to it.
+// IssuerOf returns the issuer of the tenant's service account tokens: its first endpoint. Until the
+// controller has recorded the issuer, the endpoint in the status is still that first one.
 func IssuerOf(t *Tenant) string {
 	return cmp.Or(t.Status.ServiceAccountIssuer, t.Status.ControlPlaneEndpoint, EndpointOf(t))
 }

@@ -32,7 +32,8 @@ func (c ConfigPatchChange) Validate(rules Rules) (errs field.ErrorList) {
 	switch s.TargetRole {
 	case "", cloudv1.RoleControlPlane, cloudv1.RoleWorker:
 	default:
-		errs = append(errs, field.NotSupported(at.Child("targetRole"), cloudv1.Role(resource.Truncate(string(s.TargetRole))), []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker}))
+		supported := []cloudv1.Role{cloudv1.RoleControlPlane, cloudv1.RoleWorker}
+		errs = append(errs, field.NotSupported(at.Child("targetRole"), cloudv1.Role(resource.Truncate(string(s.TargetRole))), supported))
 	}
 	switch target := at.Child("targetMachine"); {
 	case s.TargetMachine == "":

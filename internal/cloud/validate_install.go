@@ -40,7 +40,8 @@ func validateDiskEncryption(value string, at *field.Path) field.ErrorList {
 // validateInstaller rejects a new Talos version that the installer image of g would not install.
 func validateInstaller(rules Rules, t *Tenant, patches []*ConfigPatch, g *NodeGroup) field.ErrorList {
 	check := groupConfigCheck(t, g)
-	check.Patches, check.Upgrade = Layers(&t.Spec, patches, check.Role, g.Spec.ConfigPatches), true
+	check.Patches = Layers(&t.Spec, patches, check.Role, g.Spec.ConfigPatches)
+	check.Upgrade = true
 	if err := rules.Talos.CheckConfig(check); err != nil {
 		_, name := SplitName(g.Name)
 		return field.ErrorList{field.Invalid(field.NewPath("spec", "talosVersion"), check.TalosVersion, fmt.Sprintf("node group %q: %s", name, truncateError(err)))}

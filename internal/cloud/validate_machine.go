@@ -15,7 +15,8 @@ type MachineChange struct{ New, Old *Machine }
 
 // Validate returns all errors in the spec. An unchanged spec is always valid.
 func (c MachineChange) Validate() field.ErrorList {
-	path, address := field.NewPath("spec", "managementAddress"), c.New.Spec.ManagementAddress
+	path := field.NewPath("spec", "managementAddress")
+	address := c.New.Spec.ManagementAddress
 	switch {
 	case c.Old != nil && address == c.Old.Spec.ManagementAddress:
 		return nil

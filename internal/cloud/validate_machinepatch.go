@@ -9,13 +9,14 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
 
-// checkOf describes the configuration of m, and reports whether m has patches of its own.
-func (s configSources) checkOf(m *Machine) (check ConfigCheck, patched bool) {
+// machineCheck describes the configuration of m, and reports whether m has patches of its own.
+func (s configSources) machineCheck(m *Machine) (check ConfigCheck, patched bool) {
 	g := roleGroup(cloudv1.Role(m.Labels[cloudv1.LabelRole]))
 	if i := slices.IndexFunc(s.groups, func(g *NodeGroup) bool { return g.Name == SubName(s.tenant.Name, m.Labels[cloudv1.LabelNodeGroup]) }); i >= 0 {
 		g = s.groups[i]
 	}
-	check, own := s.check(g), MachinePatches(s.patches, m)
+	check = s.check(g)
+	own := MachinePatches(s.patches, m)
 	check.Patches = append(check.Patches, own...)
 	return check, len(own) > 0
 }
@@ -26,7 +27,7 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 		return nil
 	}
 	for _, m := range machines {
-		if check, patched := s.checkOf(m); patched && !m.Deleting() {
+		if check, patched := s.machineCheck(m); patched && !m.Deleting() {
 			if err := rules.Talos.CheckConfig(check); err != nil {
 				return fmt.Errorf("invalid configuration for machine %s, which has patches of its own: %s", m.Name, truncateError(err))
 			}
@@ -41,19 +42,19 @@ func (s configSources) checkMachineConfigs(rules Rules, machines []*Machine) err
 // checkMachineSettings is like checkSettings for a change to the patches that target m.
 func checkMachineSettings(rules Rules, before, after configSources, m *Machine, machines []*Machine) error {
 	settings := func(s configSources, m *Machine) ConfigSettings {
-		check, _ := s.checkOf(m)
+		check, _ := s.machineCheck(m)
 		return rules.Talos.Settings(check)
 	}
-	was, is := settings(before, m), settings(after, m)
-	for _, name := range slices.Sorted(maps.Keys(is.Fixed)) {
-		if was.Fixed != nil && was.Fixed[name] != is.Fixed[name] {
+	old, next := settings(before, m), settings(after, m)
+	for _, name := range slices.Sorted(maps.Keys(next.Fixed)) {
+		if old.Fixed != nil && old.Fixed[name] != next.Fixed[name] {
 			return fmt.Errorf("%s cannot be changed while the tenant has machines", name)
 		}
 	}
-	for _, a := range slices.SortedFunc(maps.Keys(is.Addresses), netip.Addr.Compare) {
+	for _, a := range slices.SortedFunc(maps.Keys(next.Addresses), netip.Addr.Compare) {
 		for _, other := range machines {
-			if was.Addresses[a] == "" && other.Name != m.Name && settings(after, other).Addresses[a] != "" {
-				return fmt.Errorf("%s gives the address %s to more than one machine", is.Addresses[a], a)
+			if old.Addresses[a] == "" && other.Name != m.Name && settings(after, other).Addresses[a] != "" {
+				return fmt.Errorf("%s gives the address %s to more than one machine", next.Addresses[a], a)
 			}
 		}
 	}

@@ -61,7 +61,9 @@ func validateEntry(e cloudv1.MachineSettings, at *field.Path) (errs field.ErrorL
 		errs = append(errs, field.Invalid(at, resource.Truncate(value), why))
 	}
 	_, errAddress := cloudv1.ParseMachineAddress(e.Match) // A UUID is a valid host name.
-	if mac, _ := net.ParseMAC(e.Match); errAddress != nil && (e.Match == "" || !strings.EqualFold(mac.String(), e.Match)) {
+	mac, _ := net.ParseMAC(e.Match)
+	isMAC := e.Match != "" && strings.EqualFold(mac.String(), e.Match)
+	if errAddress != nil && !isMAC {
 		invalid(at.Child("match"), e.Match, "must be a machine's name, UUID, MAC address or management address")
 	}
 	if e.Hostname != "" && len(validation.IsDNS1123Label(e.Hostname)) > 0 {
@@ -72,7 +74,8 @@ func validateEntry(e cloudv1.MachineSettings, at *field.Path) (errs field.ErrorL
 		invalid(at.Child("address"), e.Address, err.Error())
 	}
 	gateway, _ := netip.ParseAddr(e.Gateway)
-	onLink := address.Contains(gateway) || address.Addr().Is6() && gateway.Is6() && gateway.IsLinkLocalUnicast() && gateway.Zone() == ""
+	linkLocalIPv6 := address.Addr().Is6() && gateway.Is6() && gateway.IsLinkLocalUnicast() && gateway.Zone() == ""
+	onLink := address.Contains(gateway) || linkLocalIPv6
 	if e.Gateway != "" && e.Address == "" {
 		errs = append(errs, field.Forbidden(at.Child("gateway"), "requires address"))
 	} else if e.Gateway != "" && err == nil && (!onLink || gateway == address.Addr()) {
@@ -114,7 +117,7 @@ func (c NodeGroupChange) validateEntries(at *field.Path) (errs field.ErrorList) 
 }
 
 // validateAssignments rejects the entries that the group's running machines cannot change to. A
-// machine without a configuration reports its problem instead, which may resolve itself.
+// problem of an unconfigured machine may be temporary, so it appears in the machine's status instead.
 func (c NodeGroupChange) validateAssignments(at *field.Path) (errs field.ErrorList) {
 	resolved := ResolveSettings(c.Tenant, c.New, c.TenantMachines)
 	for _, m := range c.Machines {
@@ -125,9 +128,9 @@ func (c NodeGroupChange) validateAssignments(at *field.Path) (errs field.ErrorLi
 	return errs
 }
 
-// entryWarnings names the entries that have no machine, although the group has all of its own.
+// entryWarnings warns about entries that match no machine, once the group has reached its count.
 func (c NodeGroupChange) entryWarnings() (out []string) {
-	if members := staying(c.New, c.Machines); len(members) >= c.New.Spec.Count {
+	if members := activeMembers(c.New, c.Machines); len(members) >= c.New.Spec.Count {
 		_, unmatched := matchEntries(c.New.Spec.Machines, members)
 		for _, i := range unmatched[:min(len(unmatched), 3)] {
 			out = append(out, fmt.Sprintf("spec.machines[%d] matches none of the node group's machines", i))
@@ -148,8 +151,11 @@ func (c TenantChange) validateVIP(pods, services network, at *field.Path) field.
 	if _, err := parseHost(vip); err != nil {
 		return invalid(err.Error())
 	}
-	if errs := validateOutside(vip, pods, services, at); errs != nil || c.Old != nil && vip == c.Old.Spec.ControlPlaneVIP {
+	if errs := validateOutside(vip, pods, services, at); errs != nil {
 		return errs
+	}
+	if c.Old != nil && vip == c.Old.Spec.ControlPlaneVIP {
+		return nil
 	}
 	if c.VIPUser != "" {
 		return invalid("is in use by " + c.VIPUser)
@@ -213,16 +219,18 @@ func (s configSources) vipConflicts(g *NodeGroup, patched ConfigSettings) field.
 	return nil
 }
 
-// entryConflicts adds the values that the entries of g use to users.
+// entryConflicts checks the entries of g against the tenant, the group's patches and users, which
+// maps "<field> <value>" to a description of what uses that value. It adds the entries to users.
 func (s configSources) entryConflicts(g *NodeGroup, patched ConfigSettings, users map[string]string) (errs field.ErrorList) {
 	pods, services, _ := parseNetworks(&s.tenant.Spec, field.NewPath("spec"))
 	_, name := SplitName(g.Name)
 	for i, e := range g.Spec.Machines {
-		at, vip := field.NewPath("spec", "machines").Index(i), s.tenant.Spec.ControlPlaneVIP
-		for _, f := range [][2]string{{"match", strings.ToLower(e.Match)}, {"hostname", e.Hostname}, {"address", StaticHost(e)}} {
-			key := f[0] + " " + f[1]
-			if f[1] != "" && users[key] != "" {
-				errs = append(errs, field.Invalid(at.Child(f[0]), f[1], "is also used by "+users[key]))
+		at := field.NewPath("spec", "machines").Index(i)
+		vip := s.tenant.Spec.ControlPlaneVIP
+		for _, f := range []struct{ name, value string }{{"match", strings.ToLower(e.Match)}, {"hostname", e.Hostname}, {"address", StaticHost(e)}} {
+			key := f.name + " " + f.value
+			if f.value != "" && users[key] != "" {
+				errs = append(errs, field.Invalid(at.Child(f.name), f.value, "is also used by "+users[key]))
 			} else {
 				users[key] = fmt.Sprintf("%s of node group %q", at, name)
 			}
@@ -241,7 +249,7 @@ func (s configSources) entryConflicts(g *NodeGroup, patched ConfigSettings, user
 	return errs
 }
 
-// checkMachineSettings is like settingsConflict, for a change to another object than the node group.
+// checkMachineSettings is like settingsConflict, for a change to the tenant or a patch.
 func (s configSources) checkMachineSettings(rules Rules) error {
 	g, errs := s.settingsConflict(rules)
 	if g == nil {

@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -48,10 +49,15 @@ func parseNetworks(spec *cloudv1.TenantSpec, at *field.Path) (pods, services net
 				continue
 			}
 			// Report the field that the user set rather than the default.
-			where, other, what := services.at[i], p, "podNetwork"
+			where := services.at[i]
+			other := p
+			what := "podNetwork"
 			value := s
 			if len(spec.ServiceNetwork) == 0 {
-				where, other, what, value = pods.at[j], s, "the default serviceNetwork", p
+				where = pods.at[j]
+				other = s
+				what = "the default serviceNetwork"
+				value = p
 			} else if len(spec.PodNetwork) == 0 {
 				what = "the default podNetwork"
 			}
@@ -107,13 +113,13 @@ func parseCIDR(s string) (netip.Prefix, error) {
 		return p, fmt.Errorf("must be a network such as %s", DefaultPodNetwork)
 	}
 	if p.Addr().Is4In6() {
-		return p, fmt.Errorf("must not be an IPv4-mapped IPv6 network")
+		return p, errors.New("must not be an IPv4-mapped IPv6 network")
 	}
 	if m := p.Masked(); m != p {
 		return p, fmt.Errorf("has host bits set; use %s", m)
 	}
 	if a := p.Addr(); a.IsMulticast() || a.IsLoopback() || a.IsLinkLocalUnicast() {
-		return p, fmt.Errorf("must not be a multicast, loopback or link-local range")
+		return p, errors.New("must not be a multicast, loopback or link-local range")
 	}
 	return p, nil
 }
@@ -157,19 +163,21 @@ func validateOutside(host string, pods, services network, at *field.Path) field.
 func parseEndpoint(s string) (host string, err error) {
 	u, err := url.Parse(s)
 	if err != nil || u.Opaque != "" {
-		return "", fmt.Errorf("must be a URL such as https://prod.example.com:6443")
+		return "", errors.New("must be a URL such as https://prod.example.com:6443")
 	}
+	hasQuery := u.RawQuery != "" || u.ForceQuery
+	hasFragment := u.Fragment != "" || strings.HasSuffix(s, "#")
 	switch {
 	case u.Scheme != "https":
-		return "", fmt.Errorf("must start with https://")
+		return "", errors.New("must start with https://")
 	case u.User != nil:
-		return "", fmt.Errorf("must not contain a username or password")
+		return "", errors.New("must not contain a username or password")
 	case u.Host == "" || u.Hostname() == "":
-		return "", fmt.Errorf("has no host")
-	case u.Path != "" || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.HasSuffix(s, "#"):
+		return "", errors.New("has no host")
+	case u.Path != "" || hasQuery || hasFragment:
 		return "", fmt.Errorf("must not have a path, query or fragment; use https://%s", u.Host)
 	case strings.HasSuffix(u.Host, ":"):
-		return "", fmt.Errorf("has an empty port")
+		return "", errors.New("has an empty port")
 	}
 	address, err := cloudv1.ParseMachineAddress(net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443")))
 	return address.Host, err

@@ -42,8 +42,8 @@ type NodeGroupChange struct {
 	// Taken maps each canonical address in New to the stored name of another node group that lists
 	// it or owns the machine that has it, if any.
 	Taken map[string]string
-	// InUse maps each IP address that New adds, as a static one or in its providerConfig, to a
-	// description of whatever else has it, if anything does.
+	// InUse maps each IP address in New's providerConfig, and each static address that New adds, to a
+	// description of its current user, or to "" if it is free.
 	InUse map[string]string
 }
 
@@ -56,7 +56,7 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	at := field.NewPath("spec")
 	s := &c.New.Spec
 	errs = append(errs, c.validateCount(at.Child("count"))...)
-	if c.Old == nil && GroupRole(c.New) == cloudv1.RoleControlPlane && c.controlPlaneEnding() {
+	if c.Old == nil && GroupRole(c.New) == cloudv1.RoleControlPlane && c.controlPlaneDeleting() {
 		errs = append(errs, field.Forbidden(at, "the tenant's previous control plane is being deleted; wait until its node groups are gone"))
 	}
 	errs = append(errs, c.validateProvider(rules, at)...)
@@ -97,9 +97,9 @@ func (c NodeGroupChange) Validate(rules Rules) field.ErrorList {
 	return nil
 }
 
-// controlPlaneEnding reports whether the tenant has control-plane machines, all of them in node groups
+// controlPlaneDeleting reports whether the tenant has control-plane machines, all of them in node groups
 // that are being deleted. They may have been wiped, so a new group could not join them.
-func (c NodeGroupChange) controlPlaneEnding() bool {
+func (c NodeGroupChange) controlPlaneDeleting() bool {
 	bound := slices.ContainsFunc(c.TenantMachines, func(m *Machine) bool { return m.Labels[cloudv1.LabelRole] == string(cloudv1.RoleControlPlane) })
 	return bound && !slices.ContainsFunc(c.Others, func(g *NodeGroup) bool { return GroupRole(g) == cloudv1.RoleControlPlane && !g.Deleting() })
 }
@@ -194,7 +194,8 @@ func ConfigAddresses(config json.RawMessage, at *field.Path) ([]cloudv1.MachineA
 	add := func(v any, p *field.Path) {
 		s, _ := v.(string)
 		if a, err := cloudv1.ParseMachineAddress(s); err == nil {
-			addrs, paths = append(addrs, a), append(paths, p)
+			addrs = append(addrs, a)
+			paths = append(paths, p)
 		}
 	}
 	add(named.Address, at.Child("address"))
@@ -234,7 +235,8 @@ func (c NodeGroupChange) validateCount(at *field.Path) field.ErrorList {
 func (c NodeGroupChange) validateProvider(rules Rules, at *field.Path) field.ErrorList {
 	s := &c.New.Spec
 	var errs field.ErrorList
-	class, config := at.Child("providerClass"), at.Child("providerConfig")
+	class := at.Child("providerClass")
+	config := at.Child("providerConfig")
 	if c.Old != nil && s.ProviderClass != c.Old.Spec.ProviderClass {
 		errs = append(errs, field.Forbidden(class, fmt.Sprintf("cannot be changed from %s; create another node group", c.Old.Spec.ProviderClass)))
 	}
@@ -292,7 +294,8 @@ func (c NodeGroupChange) validateTalosVersion(rules Rules, at *field.Path) field
 	if c.Old == nil || v == c.Old.Spec.TalosVersion {
 		return nil
 	}
-	before, after := cmp.Or(c.Old.Spec.TalosVersion, c.Tenant.Spec.TalosVersion), cmp.Or(v, c.Tenant.Spec.TalosVersion)
+	before := cmp.Or(c.Old.Spec.TalosVersion, c.Tenant.Spec.TalosVersion)
+	after := cmp.Or(v, c.Tenant.Spec.TalosVersion)
 	return validateUpgrade(rules.Talos.CheckTalosUpgrade, c.Machines, talosOf, before, after, at)
 }
 

@@ -51,7 +51,8 @@ func checkSettings(rules Rules, before, after configSources, machines []*Machine
 	known := before.sharedAddresses(rules)
 	for _, a := range slices.SortedFunc(maps.Keys(shared), netip.Addr.Compare) {
 		if known[a] == "" {
-			return fmt.Errorf("%s gives the address %s to more than one machine; set it in a node group's spec.machines, or in the configPatches of one with a count of 1", shared[a], a)
+			return fmt.Errorf("%s gives the address %s to more than one machine; "+
+				"set it in a node group's spec.machines, or in the configPatches of one with a count of 1", shared[a], a)
 		}
 	}
 	return nil
@@ -72,16 +73,24 @@ func changedSetting(rules Rules, before, after configSources, g *NodeGroup, mach
 	if slices.Equal(from.Patches, to.Patches) {
 		return "" // The spec's own fields have their own checks.
 	}
-	was, is := rules.Talos.Settings(from).Fixed, rules.Talos.Settings(to).Fixed
-	for _, name := range slices.Sorted(maps.Keys(is)) {
+	oldValues := rules.Talos.Settings(from).Fixed
+	newValues := rules.Talos.Settings(to).Fixed
+	for _, name := range slices.Sorted(maps.Keys(newValues)) {
 		inUse := func(o *NodeGroup) bool {
-			alike := GroupRole(o) == GroupRole(g) || strings.HasPrefix(name, "cluster.network.")
-			return alike && populated(o) && rules.Talos.Settings(before.check(o)).Fixed[name] == is[name]
+			mustAgree := GroupRole(o) == GroupRole(g) || strings.HasPrefix(name, "cluster.network.")
+			return mustAgree && populated(o) && rules.Talos.Settings(before.check(o)).Fixed[name] == newValues[name]
 		}
-		if name == "cluster.network.cni.name" && was[name] == CNINone && before.tenant.Spec.Plugins.CNI.Type != CNICilium {
+		if name == "cluster.network.cni.name" && oldValues[name] == CNINone && before.tenant.Spec.Plugins.CNI.Type != CNICilium {
 			continue // A cluster without a CNI may get one.
 		}
-		if was != nil && was[name] != is[name] && (populated(g) || name != SettingEncryption && !slices.ContainsFunc(before.groups, inUse)) {
+		if oldValues == nil || oldValues[name] == newValues[name] {
+			continue
+		}
+		if populated(g) {
+			return name
+		}
+		// An empty group is free to choose its encryption, which concerns only its own machines.
+		if name != SettingEncryption && !slices.ContainsFunc(before.groups, inUse) {
 			return name
 		}
 	}
@@ -90,14 +99,16 @@ func changedSetting(rules Rules, before, after configSources, g *NodeGroup, mach
 
 // sharedAddresses returns the static addresses that several machines get, with their fields.
 func (s configSources) sharedAddresses(rules Rules) map[netip.Addr]string {
-	shared, users := map[netip.Addr]string{}, map[netip.Addr]int{}
+	shared := map[netip.Addr]string{}
+	users := map[netip.Addr]int{}
 	for _, g := range s.groups {
 		check := s.check(g)
 		if g.Deleting() || len(check.Patches) == 0 {
 			continue
 		}
 		for a, field := range rules.Talos.Settings(check).Addresses {
-			if users[a] += g.Spec.Count; users[a] > 1 {
+			users[a] += g.Spec.Count
+			if users[a] > 1 {
 				shared[a] = field
 			}
 		}

@@ -62,10 +62,11 @@ func (c TenantChange) Validate(rules Rules) (errs field.ErrorList) {
 	errs = append(errs, more...)
 	errs = append(errs, validateEndpoint(s.ControlPlaneEndpoint, pods, services, at.Child("controlPlaneEndpoint"))...)
 	errs = append(errs, c.validateVIP(pods, services, at.Child("controlPlaneVIP"))...)
-	if more = validatePlugins(s.Plugins, at.Child("plugins")); len(more) == 0 {
-		more = c.validateCNIChange(at.Child("plugins", "cni", "type"))
+	if pluginErrs := validatePlugins(s.Plugins, at.Child("plugins")); len(pluginErrs) > 0 {
+		errs = append(errs, pluginErrs...)
+	} else {
+		errs = append(errs, c.validateCNIChange(at.Child("plugins", "cni", "type"))...)
 	}
-	errs = append(errs, more...)
 	errs = append(errs, validateDiscovery(s.ClusterDiscovery, at.Child("clusterDiscovery", "endpoint"))...)
 	errs = append(errs, validatePatches(s.ConfigPatches, rules, at.Child("configPatches"))...)
 	errs = append(errs, validateSnapshotPolicy(s.EtcdSnapshots, at.Child("etcdSnapshots"))...)
@@ -150,15 +151,25 @@ func redactUserinfo(s string) string {
 }
 
 func validateDiscovery(d cloudv1.ClusterDiscovery, at *field.Path) field.ErrorList {
-	switch u, err := url.Parse(d.Endpoint); {
+	switch {
 	case d.Endpoint == "":
 	case d.Disabled:
 		return field.ErrorList{field.Forbidden(at, "cannot be set while discovery is disabled")}
-	case len(d.Endpoint) > maxURLLength || err != nil || u.Scheme != "https" && u.Scheme != "http" || u.Hostname() == "" ||
-		u.User != nil || u.Path != "" && u.Path != "/" || u.RawQuery != "" || u.Fragment != "":
+	case len(d.Endpoint) > maxURLLength || !isOrigin(d.Endpoint):
 		return field.ErrorList{field.Invalid(at, field.OmitValueType{}, "must be a URL without credentials or a path, such as https://discovery.example.com")}
 	}
 	return nil
+}
+
+// isOrigin reports whether text is an HTTP or HTTPS URL with only a host and an optional port.
+func isOrigin(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil || u.Hostname() == "" || u.User != nil {
+		return false
+	}
+	isHTTP := u.Scheme == "https" || u.Scheme == "http"
+	atRoot := u.Path == "" || u.Path == "/"
+	return isHTTP && atRoot && u.RawQuery == "" && u.Fragment == ""
 }
 
 func validatePlugins(p cloudv1.Plugins, at *field.Path) field.ErrorList {
@@ -237,7 +248,7 @@ func (c TenantChange) validateCNIChange(at *field.Path) field.ErrorList {
 		return nil
 	}
 	if c.Old.Spec.Plugins.CNI.Type == CNINone && c.New.Spec.Plugins.CNI.Type == "" {
-		// The default would be installed for good, on top of the CNI that the user has installed.
+		// An empty type means flannel, which would be installed permanently beside the user's own CNI.
 		return field.ErrorList{field.Required(at, "must be none to keep the cluster's own CNI, or else flannel or cilium")}
 	}
 	if before := cmp.Or(c.Old.Spec.Plugins.CNI.Type, CNIFlannel); before != CNINone && before != cmp.Or(c.New.Spec.Plugins.CNI.Type, CNIFlannel) {
@@ -279,7 +290,8 @@ func (c TenantChange) validateConfigs(rules Rules) field.ErrorList {
 	if len(errs) > 0 || c.Old == nil {
 		return errs
 	}
-	before, after := configSources{c.Old, c.Groups, c.Patches}, configSources{c.New, c.Groups, c.Patches}
+	before := configSources{c.Old, c.Groups, c.Patches}
+	after := configSources{c.New, c.Groups, c.Patches}
 	if err := after.checkMachineConfigs(rules, c.Machines); err != nil {
 		return field.ErrorList{field.Invalid(patchesPath, field.OmitValueType{}, err.Error())}
 	}

@@ -23,10 +23,12 @@ func (c TenantChange) validateUpgrades(rules Rules, at *field.Path) field.ErrorL
 				return name == m.Labels[cloudv1.LabelNodeGroup] && g.Spec.TalosVersion != ""
 			})
 		})
-		errs = append(errs, validateUpgrade(rules.Talos.CheckTalosUpgrade, machines, talosOf, old.TalosVersion, s.TalosVersion, at.Child("talosVersion"))...)
+		errs = append(errs, validateUpgrade(rules.Talos.CheckTalosUpgrade, machines, talosOf,
+			old.TalosVersion, s.TalosVersion, at.Child("talosVersion"))...)
 	}
 	if s.KubernetesVersion != old.KubernetesVersion {
-		errs = append(errs, validateUpgrade(rules.Talos.CheckKubernetesUpgrade, c.Machines, kubernetesOf, old.KubernetesVersion, s.KubernetesVersion, at.Child("kubernetesVersion"))...)
+		errs = append(errs, validateUpgrade(rules.Talos.CheckKubernetesUpgrade, c.Machines, kubernetesOf,
+			old.KubernetesVersion, s.KubernetesVersion, at.Child("kubernetesVersion"))...)
 	}
 	return errs
 }
@@ -36,7 +38,10 @@ func kubernetesOf(m *Machine) string { return m.Status.KubernetesVersion }
 
 // validateUpgrade checks the upgrade from each machine's running version. If that is unknown or the
 // machine is being updated, it also checks the upgrade from the previous spec's version.
-func validateUpgrade(check func(from, to string) error, machines []*Machine, version func(*Machine) string, previous, to string, at *field.Path) field.ErrorList {
+func validateUpgrade(
+	check func(from, to string) error, machines []*Machine, version func(*Machine) string,
+	previous, to string, at *field.Path,
+) field.ErrorList {
 	for _, m := range machines {
 		running := version(m)
 		if running != "" && !m.Status.Maintenance {

@@ -55,8 +55,11 @@ func (s *service) registerCredentials(a *rest.API) {
 	})
 }
 
+// credentialGenerator returns a kubeconfig or talosconfig whose certificate is valid for ttl.
+type credentialGenerator func(ctx context.Context, t tenantSnapshot, ttl time.Duration) ([]byte, error)
+
 // issue generates a credential file and returns it once the audit record is stored.
-func (s *service) issue(ctx context.Context, in *credentialInput, format string, generate func(context.Context, tenantSnapshot, time.Duration) ([]byte, error)) (*fileOutput, error) {
+func (s *service) issue(ctx context.Context, in *credentialInput, format string, generate credentialGenerator) (*fileOutput, error) {
 	limit := cmp.Or(s.MaxCredentialTTL, MaxTTL)
 	ttl, err := time.ParseDuration(cmp.Or(in.TTL, min(defaultTTL, limit).String()))
 	if err != nil || ttl < MinTTL || ttl > limit {
@@ -81,8 +84,11 @@ func (s *service) issue(ctx context.Context, in *credentialInput, format string,
 	if err != nil {
 		return nil, err
 	}
-	entry.Time, entry.Action = time.Now().UTC(), "issue-"+format
-	entry.Kind, entry.Name, entry.UID = cloud.Tenants.Kind.Name, in.Name, t.tenant.UID
+	entry.Time = time.Now().UTC()
+	entry.Action = "issue-" + format
+	entry.Kind = cloud.Tenants.Kind.Name
+	entry.Name = in.Name
+	entry.UID = t.tenant.UID
 	if err := s.Store.Update(ctx, func(tx store.Tx) error { return audit.Append(tx, entry) }); err != nil {
 		return nil, err
 	}
@@ -90,7 +96,8 @@ func (s *service) issue(ctx context.Context, in *credentialInput, format string,
 }
 
 func (s *service) kubeconfig(ctx context.Context, t tenantSnapshot, ttl time.Duration) ([]byte, error) {
-	name, endpoint := t.tenant.Name, cloud.EndpointOf(t.tenant)
+	name := t.tenant.Name
+	endpoint := cloud.EndpointOf(t.tenant)
 	if endpoint == "" {
 		return nil, errNoEndpoint(name)
 	}

@@ -33,7 +33,8 @@ func (s *service) registerDiscover(a *rest.API) {
 	rest.Register(a, rest.Operation{
 		Method: http.MethodPost, Path: path, ID: "discover-machines", Access: rest.Edit, Status: http.StatusOK,
 		Summary: "Scan a network and register machines in maintenance mode", Tags: []string{"Machines"},
-		Description: "Probes port 50000 of every address, 256 at a time. Machines with a known address or known hardware are not registered again; one that has moved gets its new address. " +
+		Description: "Probes port 50000 of every address, 256 at a time. " +
+			"Machines with a known address or known hardware are not registered again; one that has moved gets its new address. " +
 			"Canceling the request stops the scan and keeps the machines registered so far.",
 	}, s.discover)
 	schemas := a.OpenAPI().Components.Schemas
@@ -51,7 +52,8 @@ func (s *service) discover(ctx context.Context, in *discoverInput) (*rest.Stream
 		return nil, invalidField("cidr", err.Error())
 	}
 	d := &discoveryRun{service: s, streaming: in.Watch, labels: in.Body.Labels, reported: map[string]bool{}}
-	d.result.Items, d.result.Configured = []cloudv1.Discovered{}, []string{}
+	d.result.Items = []cloudv1.Discovered{}
+	d.result.Configured = []string{}
 	if err := s.machines.ValidateLabels(d.labels); err != nil {
 		return nil, err
 	}
@@ -152,8 +154,7 @@ func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*clou
 		return nil, nil
 	}
 	var found cloudv1.Discovered
-	// ctx also ends when a heartbeat is due, which must not lose a result that was already
-	// received.
+	// ctx also ends whenever a heartbeat is due. Ignore that, or this result would be lost.
 	err := d.service.Store.Update(context.WithoutCancel(ctx), func(tx store.Tx) error {
 		m, isNew, err := d.findOrRegister(tx, seen.Address, seen.Machine)
 		if err != nil {
@@ -177,15 +178,16 @@ func (d *discoveryRun) record(ctx context.Context, seen discovery.Result) (*clou
 	return &found, nil
 }
 
-// findOrRegister returns the machine at an address and reports whether it was newly registered. A
-// machine with known hardware has moved or has several addresses.
+// findOrRegister returns the machine at an address and reports whether it was newly registered. Known
+// hardware at a new address is not registered again: it has moved, or has several addresses.
 func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o *machineapi.Observation) (*cloud.Machine, bool, error) {
 	id := o.Hardware.Identity()
 	occupant, err := machineAt(tx, at.String())
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return nil, false, err
 	}
-	if err == nil && occupant.Status.Hardware.Identity().Matches(id) {
+	occupied := err == nil
+	if occupied && occupant.Status.Hardware.Identity().Matches(id) {
 		return occupant, false, nil
 	}
 	for _, name := range slices.Sorted(maps.Keys(d.known)) {
@@ -200,7 +202,7 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 			return m, false, d.updateAddress(tx, m, at)
 		}
 	}
-	if err == nil {
+	if occupied {
 		return occupant, false, nil // Its status reports the mismatch.
 	}
 	name := uuid.NewString()
@@ -215,9 +217,14 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 		}
 	}
 	m := &cloud.Machine{Status: cloudv1.MachineStatus{Stage: cloudv1.StageInitializing}}
-	m.Name, m.Labels, m.Spec.ManagementAddress = name, maps.Clone(d.labels), at.String()
-	m.Status.Hardware, m.Status.Network, m.Status.TalosVersion = o.Hardware, o.Network, o.TalosVersion
-	m.Status.Connected, m.Status.Maintenance = true, true
+	m.Name = name
+	m.Labels = maps.Clone(d.labels)
+	m.Spec.ManagementAddress = at.String()
+	m.Status.Hardware = o.Hardware
+	m.Status.Network = o.Network
+	m.Status.TalosVersion = o.TalosVersion
+	m.Status.Connected = true
+	m.Status.Maintenance = true
 	if err := cloud.Machines.Create(tx, m); err != nil {
 		return nil, false, err
 	}

@@ -169,8 +169,11 @@ func (s *downloads) downloadSnapshot(ctx context.Context, in *snapshotPath) (*re
 			return rest.Conflict("etcd snapshot %q is not ready", in.ID)
 		}
 		entry := audit.NewEntry(ctx, s.Caller(ctx))
-		entry.Time, entry.Action = time.Now().UTC(), "download-etcd-snapshot"
-		entry.Kind, entry.Name, entry.UID = cloud.EtcdSnapshots.Kind.Name, snapshot.Name, snapshot.UID
+		entry.Time = time.Now().UTC()
+		entry.Action = "download-etcd-snapshot"
+		entry.Kind = cloud.EtcdSnapshots.Kind.Name
+		entry.Name = snapshot.Name
+		entry.UID = snapshot.UID
 		return audit.Append(tx, entry)
 	})
 	if err != nil {

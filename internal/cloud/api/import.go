@@ -58,7 +58,8 @@ func RegisterImport(a *rest.API, im *importer.Importer) {
 func render[S, T any](kind resource.Kind, stored *store.Resource[S, T], dryRun bool) meta.Resource[S, T] {
 	out := kind.(*resource.Definition[S, T]).Render(stored)
 	if dryRun {
-		out.Metadata.UID, out.Metadata.ResourceVersion = "", 0
+		out.Metadata.UID = ""
+		out.Metadata.ResourceVersion = 0
 	}
 	return out
 }

@@ -101,7 +101,10 @@ func (s *service) machineLog(ctx context.Context, in *logInput) (*rest.Stream, e
 		}
 		return nil, err
 	}
-	return rest.TextStream(log.Next, func() { log.Close(); c.Close() }), nil
+	return rest.TextStream(log.Next, func() {
+		log.Close()
+		c.Close()
+	}), nil
 }
 
 func openLog(ctx context.Context, c *machineapi.Client, in *logInput) (*machineapi.Log, error) {

@@ -23,7 +23,9 @@ func (s *service) registerMachineConfig(a *rest.API) {
 	rest.Register(a, op, func(ctx context.Context, in *MachinePath) (*fileOutput, error) {
 		return s.machineConfig(ctx, resource.Ref{Name: in.ID})
 	})
-	op.Path, op.ID, op.Summary = tenantMachinePath+"/config", "get-tenant-machine-config", "Get the configuration of a tenant's machine"
+	op.Path = tenantMachinePath + "/config"
+	op.ID = "get-tenant-machine-config"
+	op.Summary = "Get the configuration of a tenant's machine"
 	rest.Register(a, op, func(ctx context.Context, in *TenantMachinePath) (*fileOutput, error) {
 		return s.machineConfig(ctx, in.ref())
 	})
@@ -54,7 +56,8 @@ func (s *service) machineConfig(ctx context.Context, ref resource.Ref) (*fileOut
 		if group == nil {
 			return rest.NotFound("node group %q not found", m.Labels[cloudv1.LabelNodeGroup])
 		}
-		input, machine = talos.InputOf(t.tenant, t.patches, group), m
+		input = talos.InputOf(t.tenant, t.patches, group)
+		machine = m
 		own = cloud.MachinePatches(t.patches, m)
 		return nil
 	})

@@ -39,8 +39,11 @@ func (v validator) beforeMachineDelete(_ context.Context, c *machineChange) erro
 	if err != nil {
 		return err
 	}
-	// The machines of a deleted group are being removed already, and a restore replaces the data.
-	if g := t.group(m.Labels[cloudv1.LabelNodeGroup]); (g == nil || !g.Deleting()) && !cloud.DiscardsEtcd(restore) {
+	// The last control-plane machine needs no protection if its group is already being deleted, or
+	// if a restore is about to replace the etcd data.
+	group := t.group(m.Labels[cloudv1.LabelNodeGroup])
+	groupDeleting := group != nil && group.Deleting()
+	if !groupDeleting && !cloud.DiscardsEtcd(restore) {
 		if err := cloud.CheckMachineDeletion(&m, t.tenant, t.machines); err != nil {
 			return ConflictIfRefused(err)
 		}

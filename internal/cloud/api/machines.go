@@ -71,11 +71,14 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 		Validate:     validateMachine,
 		BeforeDelete: validator{rules}.beforeMachineDelete,
 		AfterWrite:   afterMachineWrite,
-		// A reset returns a machine to DHCP, and can be confirmed only at its new address.
+		// A reset returns a machine to DHCP. The user may have to enter its new address before the
+		// reset can be confirmed.
 		EditableWhileDeleting: true,
-		// A machine whose configuration disagrees with its disk about encryption does not boot.
+		// Clients must not overwrite these, because the configuration is generated from them. For
+		// example, a machine does not boot if its encryption setting differs from its disk.
 		KeepStatus: func(s *cloudv1.MachineStatus, old cloudv1.MachineStatus) {
-			s.Install, s.Settings = old.Install, old.Settings
+			s.Install = old.Install
+			s.Settings = old.Settings
 		},
 		Derive: func(m *cloudv1.Machine) { m.Spec.Connected = m.Status.Connected },
 	}
@@ -84,7 +87,8 @@ func Machines(rules cloud.Rules) *resource.Definition[cloudv1.MachineSpec, cloud
 func validateMachine(c *machineChange) (field.ErrorList, error) {
 	errs := append(cloud.MachineChange{New: c.New, Old: c.Old}.Validate(), cloud.ValidateInstallDisk(c.New)...)
 	address := c.New.Spec.ManagementAddress
-	if len(errs) > 0 || c.Old != nil && address == c.Old.Spec.ManagementAddress {
+	unchanged := c.Old != nil && address == c.Old.Spec.ManagementAddress
+	if len(errs) > 0 || unchanged {
 		return errs, nil
 	}
 	user, err := vipUser(c.Tx, address)
@@ -100,7 +104,8 @@ func defaultMachine(_ context.Context, c *machineChange) error {
 	if c.Old == nil {
 		c.New.Status.Stage = cloudv1.StageInitializing
 	} else {
-		c.New.Spec.Restart, c.New.Spec.FormerAddresses = c.Old.Spec.Restart, c.Old.Spec.FormerAddresses
+		c.New.Spec.Restart = c.Old.Spec.Restart
+		c.New.Spec.FormerAddresses = c.Old.Spec.FormerAddresses
 		if from, to := c.Old.Spec.ManagementAddress, c.New.Spec.ManagementAddress; from != to && cloud.Assigned(c.Old) {
 			c.New.Spec.ManagementAddress = from
 			cloud.SetAddress(&c.New.Spec, to)

@@ -16,7 +16,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// maxNodeGroups is per tenant. A change to the tenant validates the configuration of each.
+// maxNodeGroups limits the node groups of a tenant, because a change to the tenant validates them all.
 const maxNodeGroups = 100
 
 type nodeGroupChange = resource.Change[cloudv1.NodeGroupSpec, cloudv1.NodeGroupStatus]
@@ -144,7 +144,7 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 	entries := group.Spec.Machines
 	for _, e := range entries[:min(len(entries), cloud.MaxMachineSettings)] {
 		host := cloud.StaticHost(e)
-		if host == "" || old != nil && slices.ContainsFunc(old.Spec.Machines, func(o cloudv1.MachineSettings) bool { return cloud.StaticHost(o) == host }) {
+		if host == "" || assignsHost(old, host) {
 			continue
 		}
 		// Conflicts among the group's own machines are found when their settings are resolved.
@@ -156,6 +156,11 @@ func (t tenantSnapshot) groupChange(r store.Reader, old, group *cloud.NodeGroup)
 	return c, nil
 }
 
+// assignsHost reports whether g, which may be nil, gives host to a machine as its static address.
+func assignsHost(g *cloud.NodeGroup, host string) bool {
+	return g != nil && slices.ContainsFunc(g.Spec.Machines, func(e cloudv1.MachineSettings) bool { return cloud.StaticHost(e) == host })
+}
+
 // vipUser describes the tenant whose VIP is the host of an address, or returns "".
 func vipUser(r store.Reader, address string) (string, error) {
 	tenant, err := cloud.VIPOwner(r, address)
@@ -165,8 +170,8 @@ func vipUser(r store.Reader, address string) (string, error) {
 	return fmt.Sprintf("tenant %q as its control-plane VIP", tenant), nil
 }
 
-// hostUser describes what has an IP address, other than the given node group and its own machines,
-// or returns "".
+// hostUser describes the tenant, node group or machine that uses an IP address, or returns "". It
+// ignores the given node group, and the machines for which own returns true.
 func hostUser(r store.Reader, host, group string, own func(*cloud.Machine) bool) (string, error) {
 	address := cloudv1.MachineAddress{Host: host, Port: cloudv1.DefaultTalosPort}.String()
 	if user, err := vipUser(r, address); user != "" || err != nil {

@@ -78,13 +78,15 @@ func defaultPatch(_ context.Context, c *patchChange) error {
 
 func (v validator) patch(c *patchChange) (field.ErrorList, error) {
 	t, change, err := loadPatchChange(c)
-	alike := slices.DeleteFunc(slices.Clone(change.Others), func(p *cloud.ConfigPatch) bool { return p.Spec.TargetMachine != c.New.Spec.TargetMachine })
+	sameTarget := slices.DeleteFunc(slices.Clone(change.Others), func(p *cloud.ConfigPatch) bool {
+		return p.Spec.TargetMachine != c.New.Spec.TargetMachine
+	})
 	switch {
 	case err != nil:
 		return nil, err
 	case slices.ContainsFunc(change.Others, func(p *cloud.ConfigPatch) bool { return p.Name == c.New.Name }):
 		return nil, rest.Conflict("patch %q already exists", c.Name)
-	case len(alike) >= maxConfigPatches:
+	case len(sameTarget) >= maxConfigPatches:
 		return nil, rest.Conflict("tenant %q has reached the limit of %d config patches; merge some of them", c.Parent, maxConfigPatches)
 	}
 	growth := len(c.New.Spec.Patch)

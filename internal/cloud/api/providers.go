@@ -55,7 +55,8 @@ func PublishProviders(ctx context.Context, st store.Store, modules []*cloud.Prov
 				}
 				continue
 			}
-			p.Spec, p.Status = m.Spec, m.Status
+			p.Spec = m.Spec
+			p.Status = m.Status
 			if err := cloud.Providers.Update(tx, p); err != nil {
 				return err
 			}

@@ -25,8 +25,8 @@ type deferredRules struct {
 	tx *resource.Tx
 }
 
-// keySeed keeps clients from constructing patches with equal keys. The keys hold hashes, because
-// they are computed inside the transaction, for every node group.
+// Cache keys contain hashes instead of patches, because they are built inside the transaction for
+// every node group. keySeed is random, so that clients cannot construct collisions.
 var keySeed = maphash.MakeSeed()
 
 func (d deferredRules) CheckPatch(patch string) error {
@@ -43,7 +43,9 @@ func (d deferredRules) Settings(check cloud.ConfigCheck) cloud.ConfigSettings {
 
 func configKey(check cloud.ConfigCheck) string {
 	short := check
-	short.Patches, short.Spec.ConfigPatches, short.Spec.Plugins.CNI.Values = nil, nil, ""
+	short.Patches = nil
+	short.Spec.ConfigPatches = nil
+	short.Spec.Plugins.CNI.Values = ""
 	key, _ := json.Marshal(short) // Cannot fail: it holds only plain values.
 	for _, text := range append([]string{check.Spec.Plugins.CNI.Values}, check.Patches...) {
 		key = fmt.Append(key, " ", maphash.String(keySeed, text))

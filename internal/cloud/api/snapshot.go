@@ -87,7 +87,8 @@ func without[S, T any](objects []*store.Resource[S, T], obj *store.Resource[S, T
 	return slices.DeleteFunc(slices.Clone(objects), func(o *store.Resource[S, T]) bool { return obj != nil && o.Name == obj.Name })
 }
 
-// snapshotTenant takes the stored name of a tenant, node group or config patch.
+// snapshotTenant loads the tenant that an object belongs to. name is the stored name of a tenant,
+// node group or config patch.
 func snapshotTenant(r store.Reader, name string) (resource.Snapshot, error) {
 	tenant, _ := cloud.SplitName(name)
 	t, err := loadTenant(r, tenant)
@@ -97,12 +98,15 @@ func snapshotTenant(r store.Reader, name string) (resource.Snapshot, error) {
 	return t, err
 }
 
+// inputChange holds the inputs of a machine's configuration before and after a write.
+type inputChange struct{ from, to talos.ConfigInput }
+
 // Diff implements [resource.Snapshot] by comparing the configuration of each existing machine.
 func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*meta.DryRun, error) {
 	before := snapshot.(tenantSnapshot)
 	out := &meta.DryRun{Machines: []meta.MachineDifference{}}
 	var (
-		inputs [2]talos.ConfigInput
+		diffed inputChange // the inputs of diff, which consecutive machines often share
 		diff   string
 		size   int
 	)
@@ -111,32 +115,33 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 			return nil, err
 		}
 		_, name := cloud.SplitName(group.Name)
-		old, machines := before.group(name), t.machinesWith(cloudv1.LabelNodeGroup, name)
+		old := before.group(name)
+		machines := t.machinesWith(cloudv1.LabelNodeGroup, name)
 		if old == nil || len(machines) == 0 {
 			continue
 		}
-		shared := [2]talos.ConfigInput{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
+		shared := inputChange{talos.InputOf(before.tenant, before.patches, old), talos.InputOf(t.tenant, t.patches, group)}
 		resolved := cloud.ResolveSettings(t.tenant, group, t.machines)
 		for _, m := range machines {
 			next := shared
 			if r, ok := resolved[m.Name]; ok && !reflect.DeepEqual(r.Settings, m.Status.Settings) {
 				changed := *m
 				changed.Status.Settings = r.Settings
-				next = [2]talos.ConfigInput{next[0].For(m), next[1].For(&changed)}
+				next = inputChange{next.from.For(m), next.to.For(&changed)}
 			}
-			next[0].Patches = slices.Concat(next[0].Patches, cloud.MachinePatches(before.patches, m))
-			next[1].Patches = slices.Concat(next[1].Patches, cloud.MachinePatches(t.patches, m))
-			if reflect.DeepEqual(next[0], next[1]) {
+			next.from.Patches = slices.Concat(next.from.Patches, cloud.MachinePatches(before.patches, m))
+			next.to.Patches = slices.Concat(next.to.Patches, cloud.MachinePatches(t.patches, m))
+			if reflect.DeepEqual(next.from, next.to) {
 				continue
 			}
-			if !reflect.DeepEqual(next, inputs) {
+			if !reflect.DeepEqual(next, diffed) {
 				err := ctx.Err()
 				if err != nil {
 					return nil, err
 				}
-				inputs = next
-				if diff, err = talos.Diff(next[0], next[1]); err != nil {
-					// The write may be the one that removes a patch that is no longer valid.
+				diffed = next
+				if diff, err = talos.Diff(next.from, next.to); err != nil {
+					// Do not fail: the old configuration may be invalid, and this write may be the fix.
 					diff = fmt.Sprintf("(no diff: %.1000s)\n", err)
 				}
 			}
@@ -145,7 +150,8 @@ func (t tenantSnapshot) Diff(ctx context.Context, snapshot resource.Snapshot) (*
 			}
 			shown := "(diff omitted: the response would be too large)\n"
 			if size+len(diff) <= maxDiffBytes {
-				shown, size = diff, size+len(diff)
+				shown = diff
+				size += len(diff)
 			}
 			out.Machines = append(out.Machines, meta.MachineDifference{Name: m.Name, NodeGroup: name, Diff: shown})
 		}

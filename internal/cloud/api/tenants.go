@@ -84,7 +84,8 @@ func Tenants(rules cloud.Rules) resource.Kind {
 		Snapshot:   snapshotTenant,
 		Redact:     redactTenant,
 		KeepStatus: func(s *cloudv1.TenantStatus, old cloudv1.TenantStatus) {
-			s.ConfigContract, s.CNIRevision = old.ConfigContract, old.CNIRevision
+			s.ConfigContract = old.ConfigContract
+			s.CNIRevision = old.CNIRevision
 			s.ServiceAccountIssuer = old.ServiceAccountIssuer
 		},
 		BeforeDelete: beforeTenantDelete,
@@ -137,7 +138,9 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 		if err := t.checkPatchBytes(patchBytes(c.New.Spec.ConfigPatches) - patchBytes(c.Old.Spec.ConfigPatches)); err != nil {
 			return nil, err
 		}
-		change.Groups, change.Patches, change.Machines = t.groups, t.patches, t.machines
+		change.Groups = t.groups
+		change.Patches = t.patches
+		change.Machines = t.machines
 	}
 	if vip := c.New.Spec.ControlPlaneVIP; vip != "" {
 		var err error
@@ -148,8 +151,8 @@ func (v validator) tenant(c *tenantChange) (field.ErrorList, error) {
 	return change.Validate(v.rulesIn(c.Tx)), nil
 }
 
-// beforeTenantDelete records that the cluster is kept. The first deletion decides, because a
-// teardown that has begun may already have reset machines.
+// beforeTenantDelete records the keepCluster flag. Only the first delete request can set it, because
+// a teardown that has begun may already have reset machines.
 func beforeTenantDelete(_ context.Context, c *tenantChange) error {
 	switch {
 	case !c.Flags[flagKeepCluster] || cloud.KeepsCluster(c.Old):
@@ -179,9 +182,18 @@ func afterTenantWrite(ctx context.Context, c *tenantChange) error {
 // invalidateReady clears the tenant's Ready conditions if c changes what its machines should run.
 // Doing so in the same transaction keeps a client that then waits from seeing a stale Ready.
 func invalidateReady[S, T any](_ context.Context, c *resource.Change[S, T]) error {
-	if c.Old != nil && !c.Removed && c.Old.Generation == c.New.Generation && c.Old.Deleting() == c.New.Deleting() &&
-		c.Old.Annotations[cloudv1.AnnotationReplaceMachines] == c.New.Annotations[cloudv1.AnnotationReplaceMachines] {
+	if !affectsMachines(c) {
 		return nil
 	}
 	return cloud.InvalidateReady(audit.Unrecorded(c.Tx.Tx), cmp.Or(c.Parent, c.Name))
+}
+
+func affectsMachines[S, T any](c *resource.Change[S, T]) bool {
+	if c.Old == nil || c.Removed {
+		return true
+	}
+	specChanged := c.Old.Generation != c.New.Generation
+	deletionStarted := c.Old.Deleting() != c.New.Deleting()
+	replaceChanged := c.Old.Annotations[cloudv1.AnnotationReplaceMachines] != c.New.Annotations[cloudv1.AnnotationReplaceMachines]
+	return specChanged || deletionStarted || replaceChanged
 }

@@ -1,4 +1,5 @@
-// Package etcdarchive keeps etcd snapshots in a blob store, encrypted and verified. It only streams.
+// Package etcdarchive keeps etcd snapshots in a blob store, encrypted and verified. It never holds a
+// whole snapshot in memory.
 package etcdarchive
 
 import (
@@ -38,12 +39,12 @@ func (a *Archive) passphrase(key string) string {
 func (a *Archive) Put(ctx context.Context, key string, snapshot io.Reader) error {
 	recipient, err := age.NewScryptRecipient(a.passphrase(key))
 	if err != nil {
-		return err
+		return fmt.Errorf("derive the key of snapshot %s: %w", key, err)
 	}
 	recipient.SetWorkFactor(workFactor)
 	encrypted, err := age.EncryptReader(&verifier{r: snapshot, hash: sha256.New()}, recipient)
 	if err != nil {
-		return err
+		return fmt.Errorf("encrypt snapshot %s: %w", key, err)
 	}
 	return a.Blobs.Put(ctx, key, encrypted)
 }
@@ -53,7 +54,7 @@ func (a *Archive) Put(ctx context.Context, key string, snapshot io.Reader) error
 func (a *Archive) Open(ctx context.Context, key string) (io.ReadCloser, error) {
 	identity, err := age.NewScryptIdentity(a.passphrase(key))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("derive the key of snapshot %s: %w", key, err)
 	}
 	identity.SetMaxWorkFactor(workFactor)
 	body, err := a.Blobs.Get(ctx, key)

@@ -33,7 +33,8 @@ func Transfer(ctx context.Context, report func(bytes int64) error, f func(ctx co
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	wg.Go(func() {
-		last, movedAt := int64(0), time.Now()
+		last := int64(0)
+		movedAt := time.Now()
 		for {
 			select {
 			case <-ctx.Done():
@@ -41,7 +42,8 @@ func Transfer(ctx context.Context, report func(bytes int64) error, f func(ctx co
 			case <-time.After(reportInterval):
 			}
 			if n := moved.Load(); n != last {
-				last, movedAt = n, time.Now()
+				last = n
+				movedAt = time.Now()
 			}
 			if time.Since(movedAt) >= StallTimeout {
 				cancel(fmt.Errorf("the transfer made no progress for %s", StallTimeout))

@@ -75,8 +75,11 @@ func (im *Importer) Import(ctx context.Context, name string, req cloudv1.ImportR
 		p.pauseForReboots(ctx, s)
 	}
 	err = im.Store.Update(ctx, func(tx store.Tx) error {
-		if err := p.create(tx); err != nil || dryRun {
-			return cmp.Or(err, errRollback)
+		if err := p.create(tx); err != nil {
+			return err
+		}
+		if dryRun {
+			return errRollback
 		}
 		return p.seed(tx, im.States)
 	})
@@ -124,7 +127,8 @@ func (p *Plan) pauseForReboots(ctx context.Context, s *survey) {
 	}
 }
 
-// checkName also rejects the name of a tenant whose finalizers were removed before its cleanup.
+// checkName returns an error if the tenant exists, or if objects remain from an earlier tenant of
+// that name, as they do if its finalizers were removed by hand.
 func checkName(r store.Reader, name string) error {
 	children := cloud.SubName(name, "")
 	for i, q := range []store.Query{
@@ -203,8 +207,9 @@ func (m *Machine) checkAvailable(r store.Reader, registered []*cloud.Machine) er
 	return err
 }
 
-// bind stores m. It takes over an unassigned machine that is registered at the same address, or
-// that has left another one. That is probably the DHCP lease to which a reset returns it.
+// bind stores m. It reuses an unassigned machine that is registered at the same address, or a
+// disconnected one with the same hardware. The latter's address is kept as a former address, because
+// it is probably the DHCP lease that the machine returns to after a reset.
 func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 	defer func() {
 		for _, patch := range m.patches {
@@ -237,8 +242,10 @@ func (m *Machine) bind(tx store.Tx, registered []*cloud.Machine) error {
 	if cloud.Assigned(old) {
 		return refused("%s and another machine of the cluster both match the registered machine %s; delete that first", m.node, old.Name)
 	}
-	old.Labels, old.Annotations = labels.Merge(old.Labels, m.Labels), labels.Merge(old.Annotations, m.Annotations)
-	old.Finalizers, old.Status = append(old.Finalizers, m.Finalizers...), m.Status
+	old.Labels = labels.Merge(old.Labels, m.Labels)
+	old.Annotations = labels.Merge(old.Annotations, m.Annotations)
+	old.Finalizers = append(old.Finalizers, m.Finalizers...)
+	old.Status = m.Status
 	m.Machine = old
 	if !cloud.SameAddress(old.Spec.ManagementAddress, address) {
 		return cloud.MoveMachine(tx, old, address)

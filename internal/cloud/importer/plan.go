@@ -34,7 +34,7 @@ type Plan struct {
 // Machine is a machine of a Plan.
 type Machine struct {
 	*cloud.Machine
-	// Diff leads from the running configuration to the generated one. It has no secrets.
+	// Diff compares the running configuration with the generated one. Secrets are redacted.
 	Diff string
 
 	node      *node
@@ -49,7 +49,8 @@ var kubernetesImages = []string{
 	"machine.kubelet.image", "cluster.apiServer.image", "cluster.controllerManager.image", "cluster.scheduler.image", "cluster.proxy.image",
 }
 
-// newPlan takes the machines of a cluster, control plane first. It does no I/O.
+// newPlan derives a tenant from the machines of a cluster, which must be sorted with the control
+// plane first. It does no I/O.
 func newPlan(name string, nodes []*node) (p *Plan, err error) {
 	p = &Plan{}
 	if p.Tenant, err = tenantOf(name, nodes); err != nil {
@@ -94,7 +95,8 @@ func (p *Plan) pause(n *node, format string, args ...any) {
 // tenantOf returns a tenant with the newest versions that any machine runs.
 func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 	t := &cloud.Tenant{Status: cloudv1.TenantStatus{Phase: cloudv1.PhaseForming}}
-	t.Name, t.Finalizers = name, slices.Clone(cloud.TenantFinalizers)
+	t.Name = name
+	t.Finalizers = slices.Clone(cloud.TenantFinalizers)
 	spec := &t.Spec
 	spec.DiskEncryption = cloudv1.DiskEncryptionNone // Patches keep the encryption that machines have.
 	for _, n := range nodes {
@@ -121,7 +123,8 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 	c := nodes[0].config.Cluster()
 	endpoint := strings.TrimSuffix(c.Endpoint().String(), "/")
 	t.Status.ControlPlaneEndpoint = endpoint
-	// The address of a machine stays out of the spec, so that another takes over when it is removed.
+	// If the endpoint is a machine's own address, leave it out of the spec. The controller can then
+	// move the endpoint when that machine is removed.
 	if !slices.ContainsFunc(nodes, func(n *node) bool { return n.isControlPlane() && cloud.EndpointAt(n.address.Host) == endpoint }) {
 		spec.ControlPlaneEndpoint = endpoint
 	}
@@ -140,7 +143,8 @@ func tenantOf(name string, nodes []*node) (*cloud.Tenant, error) {
 
 func newGroup(t *cloud.Tenant, name string, role cloudv1.Role) *cloud.NodeGroup {
 	g := &cloud.NodeGroup{Spec: cloudv1.NodeGroupSpec{ProviderClass: "metal"}, Status: cloudv1.NodeGroupStatus{Phase: cloudv1.PhaseForming}}
-	g.Name, g.Finalizers = cloud.SubName(t.Name, name), slices.Clone(cloud.NodeGroupFinalizers)
+	g.Name = cloud.SubName(t.Name, name)
+	g.Finalizers = slices.Clone(cloud.NodeGroupFinalizers)
 	g.Labels = map[string]string{cloudv1.LabelTenant: t.Name, cloudv1.LabelRole: string(role)}
 	return g
 }
@@ -162,7 +166,7 @@ func (p *Plan) generate(g *cloud.NodeGroup, patches []string) (text []byte, t tr
 func (p *Plan) chooseContract(n *node) error {
 	running, err := config.ParseContractFromVersion(p.Tenant.Spec.TalosVersion)
 	if err != nil {
-		return err
+		return fmt.Errorf("parse Talos version %q: %w", p.Tenant.Spec.TalosVersion, err)
 	}
 	best, bestSize := "", math.MaxInt
 	for minor := running.Minor; talos.CheckContract(fmt.Sprint("1.", minor)) == nil; minor-- {
@@ -171,7 +175,7 @@ func (p *Plan) chooseContract(n *node) error {
 		}
 		_, base, err := p.generate(newGroup(p.Tenant, "", n.Role), nil)
 		if err != nil {
-			continue // If all fail, the caller's next attempt reports why.
+			continue // If every contract fails, addRole reports the error.
 		}
 		remove, set := edits(base, n.tree)
 		if size := len(fmt.Sprint(remove, set)); size < bestSize {
@@ -221,18 +225,22 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 	return nil
 }
 
-// addMachine adds a machine, and its node group if that is the first with its installer.
+// addMachine adds a machine to the node group for its role and installer, creating it if necessary.
 func (p *Plan) addMachine(n *node, base tree) *Machine {
 	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))} // not "init"
-	m.Name, m.Spec.ManagementAddress, m.Finalizers = uuid.NewString(), n.address.String(), []string{cloudv1.FinalizerTeardown}
+	m.Name = uuid.NewString()
+	m.Spec.ManagementAddress = n.address.String()
+	m.Finalizers = []string{cloudv1.FinalizerTeardown}
 	m.Status = cloudv1.MachineStatus{
 		Connected: true, Stage: n.Stage, Ready: n.Ready, Role: n.Role, TalosVersion: n.TalosVersion, KubernetesVersion: n.KubernetesVersion,
 		ConfigDigest: n.ConfigDigest, Hardware: n.Hardware, Network: n.Network, Schematic: n.Schematic, Platform: n.Platform,
 		SecureBoot: n.SecureBoot, BootID: n.BootID, HadDataDisks: len(talos.SuitableDisks(n.Hardware.BlockDevices)) > 1,
 	}
 	for _, path := range kubernetesImages {
-		switch image, _ := talos.AtVersion(n.tree.text(path), p.Tenant.Spec.KubernetesVersion); {
-		case base.text(path) == "" || image == "" && n.tree.get("cluster.proxy.disabled") == true && path == "cluster.proxy.image":
+		image, _ := talos.AtVersion(n.tree.text(path), p.Tenant.Spec.KubernetesVersion)
+		unusedProxy := path == "cluster.proxy.image" && image == "" && n.tree.get("cluster.proxy.disabled") == true
+		switch {
+		case base.text(path) == "" || unusedProxy:
 		case image == base.text(path) || image == "":
 			m.wanted = m.wanted.with(path, base.text(path))
 		default:
@@ -250,8 +258,10 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 		g := newGroup(p.Tenant, cloud.DefaultGroupName(p.Tenant.Name, n.Role, func(name string) bool {
 			return slices.ContainsFunc(p.Groups, func(g *cloud.NodeGroup) bool { return g.Name == cloud.SubName(p.Tenant.Name, name) })
 		}), n.Role)
-		g.Spec.ConfigPatches, g.Spec.Schematic = patches, n.Schematic.ID
-		i, p.Groups = len(p.Groups), append(p.Groups, g)
+		g.Spec.ConfigPatches = patches
+		g.Spec.Schematic = n.Schematic.ID
+		i = len(p.Groups)
+		p.Groups = append(p.Groups, g)
 	}
 	m.group = p.Groups[i]
 	if m.group.Spec.Schematic != n.Schematic.ID || patches != nil {
@@ -259,7 +269,8 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 	}
 	_, group := cloud.SplitName(m.group.Name)
 	m.Labels = maps.Clone(m.group.Labels)
-	m.Labels[cloudv1.LabelNodeGroup], m.Labels[cloudv1.LabelProvider] = group, m.group.Spec.ProviderClass
+	m.Labels[cloudv1.LabelNodeGroup] = group
+	m.Labels[cloudv1.LabelProvider] = m.group.Spec.ProviderClass
 	m.Annotations = map[string]string{cloudv1.AnnotationSlot: strconv.Itoa(m.group.Spec.Count)}
 	m.group.Spec.Count++
 	p.Machines = append(p.Machines, m)
@@ -270,7 +281,10 @@ func (p *Plan) addMachine(n *node, base tree) *Machine {
 // the image if that needs a patch instead. A standard image is made to match what the machine runs,
 // because "talosctl upgrade" leaves the old one in the configuration.
 func (m *Machine) chooseInstall(base tree, version string) (custom string) {
-	const diskPath, imagePath = "machine.install.disk", "machine.install.image"
+	const (
+		diskPath  = "machine.install.disk"
+		imagePath = "machine.install.image"
+	)
 	install := &cloudv1.Install{}
 	m.Status.Install = install
 	if m.wanted.get("machine.install.diskSelector") == nil {
@@ -280,7 +294,8 @@ func (m *Machine) chooseInstall(base tree, version string) (custom string) {
 				disk = cmp.Or(disk, d.Name)
 			}
 		}
-		if m.wanted = m.wanted.with(diskPath, cmp.Or(disk, base.text(diskPath))); disk != base.text(diskPath) {
+		m.wanted = m.wanted.with(diskPath, cmp.Or(disk, base.text(diskPath)))
+		if disk != base.text(diskPath) {
 			install.Disk = disk
 		}
 	}
@@ -293,7 +308,8 @@ func (m *Machine) chooseInstall(base tree, version string) (custom string) {
 	case running == "" || talos.InstallPolicy{Image: image}.NextSchematic(m.Status.Schematic, false) != "":
 		image = talos.InstallPolicy{}.Installer(m.Status, version)
 	}
-	if m.wanted = m.wanted.with(imagePath, image); image != base.text(imagePath) {
+	m.wanted = m.wanted.with(imagePath, image)
+	if image != base.text(imagePath) {
 		install.Image = image
 	}
 	return ""
@@ -301,7 +317,8 @@ func (m *Machine) chooseInstall(base tree, version string) (custom string) {
 
 // finish adds the patches of m, and compares the result with what it runs.
 func (p *Plan) finish(m *Machine, prefix string) error {
-	n, spec := m.node, p.Tenant.Spec
+	n := m.node
+	spec := p.Tenant.Spec
 	policy, err := talos.InstallPolicyOf(p.Tenant, p.Patches, m.group)
 	if err != nil {
 		return refused("cannot reproduce the configuration of %s: %v", n, err)
@@ -317,7 +334,8 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 	if m.generated, have, err = p.generate(m.group, own); err != nil {
 		return err
 	}
-	if m.Status.ConfigUpToDate = bytes.Equal(m.generated, n.text); !m.Status.ConfigUpToDate {
+	m.Status.ConfigUpToDate = bytes.Equal(m.generated, n.text)
+	if !m.Status.ConfigUpToDate {
 		if m.Diff, err = talos.DiffConfigs(n.text, m.generated); err != nil {
 			return err
 		}
@@ -338,15 +356,19 @@ func (p *Plan) finish(m *Machine, prefix string) error {
 // addPatches adds and returns the config patches that turn from into to.
 func (p *Plan) addPatches(prefix string, spec cloudv1.ConfigPatchSpec, from, to tree) (added []*cloud.ConfigPatch, err error) {
 	remove, set := edits(from, to)
-	for i, docs := range []tree{remove, set} {
-		if len(docs) == 0 {
+	// Patches apply in the order of their names, so the removals come first.
+	for _, part := range []struct {
+		suffix string
+		docs   tree
+	}{{"-removals", remove}, {"-settings", set}} {
+		if len(part.docs) == 0 {
 			continue
 		}
-		if spec.Patch, err = docs.encode(); err != nil {
+		if spec.Patch, err = part.docs.encode(); err != nil {
 			return nil, err
 		}
 		patch := &cloud.ConfigPatch{Spec: spec}
-		patch.Name = cloud.SubName(p.Tenant.Name, prefix+[]string{"-removals", "-settings"}[i]) // They apply by name.
+		patch.Name = cloud.SubName(p.Tenant.Name, prefix+part.suffix)
 		patch.Labels = map[string]string{cloudv1.LabelTenant: p.Tenant.Name}
 		added = append(added, patch)
 	}

@@ -43,12 +43,20 @@ func (n *node) String() string { return fmt.Sprintf("%s (%s)", n.Network.Hostnam
 
 func (n *node) isControlPlane() bool { return n.Role == cloudv1.RoleControlPlane }
 
+func hasMachineAndEndpoint(cfg config.Provider) bool {
+	raw := cfg.RawV1Alpha1()
+	if raw == nil || raw.MachineConfig == nil || raw.ClusterConfig == nil {
+		return false
+	}
+	return raw.ClusterConfig.ControlPlane != nil && raw.ClusterConfig.ControlPlane.Endpoint != nil
+}
+
 func (n *node) setConfig(cfg config.Provider) (err error) {
-	if raw := cfg.RawV1Alpha1(); raw == nil || raw.MachineConfig == nil || raw.ClusterConfig == nil || raw.ClusterConfig.ControlPlane == nil || raw.ClusterConfig.ControlPlane.Endpoint == nil {
+	if !hasMachineAndEndpoint(cfg) {
 		return fmt.Errorf("the configuration of %s has no machine section or no control-plane endpoint", n)
 	}
 	if n.text, err = cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled)); err != nil {
-		return err
+		return fmt.Errorf("encode the configuration of %s: %w", n, err)
 	}
 	n.config = cfg
 	n.tree, err = parseTree(n.text)
@@ -64,7 +72,7 @@ func (n *node) atVirtualIP() bool {
 func (n *node) secrets() (*talos.Secrets, error) {
 	bundle := secrets.NewBundleFromConfig(secrets.NewClock(), n.config)
 	if bundle.Secrets.SecretboxEncryptionSecret != "" {
-		bundle.Secrets.AESCBCEncryptionSecret = "" // A bundle holds one key, so a patch keeps the older.
+		bundle.Secrets.AESCBCEncryptionSecret = "" // A bundle holds only one key; a patch preserves this one.
 	}
 	s, err := talos.FromBundle(bundle)
 	if err != nil {
@@ -107,7 +115,7 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 	if len(s.nodes) == 0 {
 		return refused("no machine in the talosconfig responds: %s", strings.Join(unreachable, "; "))
 	}
-	complete, err := s.followLists(ctx)
+	complete, err := s.addListedMembers(ctx)
 	switch {
 	case err != nil:
 		return err
@@ -133,8 +141,9 @@ func (s *survey) run(ctx context.Context, explicit, hints []string) error {
 	return nil
 }
 
-// followLists adds the machines that the cluster knows. It reports whether a list covered workers.
-func (s *survey) followLists(ctx context.Context) (complete bool, err error) {
+// addListedMembers adds the machines that etcd, Kubernetes and cluster discovery list. complete is false
+// if only etcd's list was available, which omits the workers.
+func (s *survey) addListedMembers(ctx context.Context) (complete bool, err error) {
 	var discovered []member
 	_ = s.call(ctx, s.nodes[0], func(c *machineapi.Client) error { // Discovery is optional.
 		list, err := c.ClusterMembers(ctx)
@@ -162,7 +171,7 @@ func (s *survey) followLists(ctx context.Context) (complete bool, err error) {
 	return len(kubernetes) > 0 || len(discovered) > 1, nil
 }
 
-// etcdMembers also returns the machine that listed them.
+// etcdMembers returns the members of etcd, and the machine that listed them.
 func (s *survey) etcdMembers(ctx context.Context) (members []member, via *node, err error) {
 	err = errors.New("no control-plane machine was found; add one to the nodes")
 	for _, n := range s.nodes {
@@ -190,7 +199,7 @@ func (s *survey) etcdMembers(ctx context.Context) (members []member, via *node, 
 	return nil, nil, refused("the cluster must be bootstrapped and etcd must have quorum: %v", cmp.Or(err, errors.New("etcd has no members")))
 }
 
-// kubernetesNodes returns nil if the Kubernetes API is unavailable.
+// kubernetesNodes returns the cluster's Talos Nodes, or nil if the Kubernetes API is unavailable.
 func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []member) {
 	t := kubeprobe.Target{Dial: s.dialer}
 	bundle, err := via.secrets()
@@ -201,7 +210,8 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 		return nil // Planning reports unusable secrets.
 	}
 	own := net.JoinHostPort(via.address.Host, fmt.Sprint(via.config.Cluster().LocalAPIServerPort()))
-	for _, t.Endpoint = range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
+	for _, endpoint := range []string{via.config.Cluster().Endpoint().String(), "https://" + own} {
+		t.Endpoint = endpoint
 		if members, err = talosNodes(ctx, t); err == nil {
 			return members
 		}
@@ -210,7 +220,7 @@ func (s *survey) kubernetesNodes(ctx context.Context, via *node) (members []memb
 	return nil
 }
 
-// talosNodes lists the Nodes, except those that report another operating system than Talos.
+// talosNodes lists the Nodes, except those that report an operating system other than Talos.
 func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err error) {
 	ctx, cancel := context.WithTimeout(ctx, kubernetesTimeout)
 	defer cancel()
@@ -234,15 +244,17 @@ func talosNodes(ctx context.Context, t kubeprobe.Target) (members []member, err 
 	return members, err
 }
 
-// resolve reads the members that have not been reached at one of their own addresses yet. An
-// endpoint may be a load balancer, but may also be the only route to a machine.
+// resolve reads the members that have not been reached at one of their own addresses yet. If that
+// fails for a member that was already reached another way, such as through a load balancer, resolve
+// keeps that route.
 func (s *survey) resolve(ctx context.Context, members []member) error {
 	nodes, errs := inParallel(members, func(m member) (*node, error) {
 		short, _, _ := strings.Cut(m.name, ".")
 		named := slices.DeleteFunc(slices.Clone(s.nodes), func(n *node) bool { return !strings.EqualFold(n.Network.Hostname, short) })
-		if slices.ContainsFunc(named, func(n *node) bool {
+		reached := slices.ContainsFunc(named, func(n *node) bool {
 			return !n.atVirtualIP() && (n.explicit || slices.Contains(m.addresses, n.address.Host))
-		}) {
+		})
+		if reached {
 			return nil, nil
 		}
 		var cause error
@@ -272,9 +284,21 @@ func (s *survey) add(n *node) {
 	i := slices.IndexFunc(s.nodes, func(o *node) bool { return o.BootID == n.BootID })
 	if i < 0 {
 		s.nodes = append(s.nodes, n)
-	} else if o := s.nodes[i]; o.atVirtualIP() || !o.explicit && !n.atVirtualIP() && !slices.Contains(o.Network.Addresses, o.address.Host) {
+	} else if n.hasBetterAddressThan(s.nodes[i]) {
 		s.nodes[i] = n
 	}
+}
+
+// hasBetterAddressThan compares two routes to the same machine. A virtual IP is always replaced. So
+// is an address that the machine does not own, such as a load balancer's, unless the request names it.
+func (n *node) hasBetterAddressThan(old *node) bool {
+	if old.atVirtualIP() {
+		return true
+	}
+	if old.explicit || n.atVirtualIP() {
+		return false
+	}
+	return !slices.Contains(old.Network.Addresses, old.address.Host)
 }
 
 func (s *survey) read(ctx context.Context, address string) (n *node, err error) {
@@ -297,7 +321,7 @@ func (s *survey) read(ctx context.Context, address string) (n *node, err error) 
 	})
 }
 
-// call runs f on one connection, which leads to the hardware of n if that is known.
+// call runs f on a single connection to n, after verifying its hardware identity if that is known.
 func (s *survey) call(ctx context.Context, n *node, f func(*machineapi.Client) error) error {
 	c, err := s.dialer.Once().DialSecured(n.address.String(), s.creds)
 	if err != nil {
@@ -311,7 +335,8 @@ func (s *survey) call(ctx context.Context, n *node, f func(*machineapi.Client) e
 }
 
 func inParallel[In, Out any](items []In, f func(In) (Out, error)) ([]Out, []error) {
-	results, errs := make([]Out, len(items)), make([]error, len(items))
+	results := make([]Out, len(items))
+	errs := make([]error, len(items))
 	var g errgroup.Group
 	g.SetLimit(maxConcurrentCalls)
 	for i, item := range items {

@@ -43,9 +43,11 @@ func readTalosconfig(text, context string, now time.Time) (creds machineapi.Cred
 	}
 	switch cert := pair.Leaf; {
 	case now.After(cert.NotAfter):
-		return creds, nil, fmt.Errorf("its client certificate expired at %s; generate a new talosconfig from the cluster's secrets", cert.NotAfter.UTC().Format(time.RFC3339))
+		return creds, nil, fmt.Errorf("its client certificate expired at %s; generate a new talosconfig from the cluster's secrets",
+			cert.NotAfter.UTC().Format(time.RFC3339))
 	case !slices.Contains(cert.Subject.Organization, string(role.Admin)):
-		return creds, nil, fmt.Errorf("its client certificate has the roles %.100q, but reading the cluster's secrets requires %s", cert.Subject.Organization, role.Admin)
+		return creds, nil, fmt.Errorf("its client certificate has the roles %.100q, but reading the cluster's secrets requires %s",
+			cert.Subject.Organization, role.Admin)
 	}
 	return machineapi.Credentials{CA: c.CA, Certificate: c.Crt, Key: c.Key}, slices.Concat(c.Nodes, c.Endpoints), nil
 }

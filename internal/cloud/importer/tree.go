@@ -18,7 +18,7 @@ type object = map[string]any
 // tree is a machine configuration as generic documents. The first is the v1alpha1 document.
 type tree []object
 
-// parseTree takes a configuration in its canonical encoding, so that equal settings compare equal.
+// parseTree parses a configuration. text must be canonical, so that equal settings compare equal.
 func parseTree(text []byte) (t tree, err error) {
 	for d := yaml.NewDecoder(bytes.NewReader(text)); ; {
 		var doc object
@@ -37,7 +37,7 @@ func (t tree) encode() (string, error) {
 	e.SetIndent(2)
 	for _, doc := range t {
 		if err := e.Encode(doc); err != nil {
-			return "", err
+			return "", fmt.Errorf("encode config patch: %w", err)
 		}
 	}
 	err := e.Close()
@@ -136,7 +136,7 @@ func editFields(from, to object) (remove, set object) {
 		wantList, _ := want.([]any)
 		switch {
 		case want == nil || reflect.DeepEqual(have, want):
-		case have == nil || wasList && len(haveList) == 0:
+		case have == nil, wasList && len(haveList) == 0:
 			set[key] = want
 		case wasMap && isMap && !slices.Contains(indivisible, key):
 			removed, changed := editFields(haveMap, wantMap)
@@ -149,7 +149,8 @@ func editFields(from, to object) (remove, set object) {
 		case key == "certSANs" && len(wantList) > len(haveList) && reflect.DeepEqual(haveList, wantList[:len(haveList)]):
 			set[key] = wantList[len(haveList):]
 		case wasMap || wasList || isMap || reflect.ValueOf(want).IsZero():
-			remove[key], set[key] = deletion(), want
+			remove[key] = deletion()
+			set[key] = want
 		default:
 			set[key] = want
 		}
@@ -184,13 +185,16 @@ func orNil(doc object) any {
 	return doc
 }
 
-// sharedValue takes as path either the kind of a document, which is shared as a whole or not at
-// all, or a path in the v1alpha1 document with a leading dot.
+// sharedValue returns the parts on which all values agree, and takes the other parts from base. path
+// is a path in the v1alpha1 document, with a leading dot, or else the kind of another document.
+// Other documents are shared as a whole or not at all.
 func sharedValue(path string, base any, values []any) any {
 	first, isMap := values[0].(object)
 	key := path[strings.LastIndexByte(path, '.')+1:]
-	if divisible := path == "" || path[0] == '.' && !slices.Contains(indivisible, key); !isMap || !divisible || len(first) == 0 {
-		if individual(path, values[0]) || slices.ContainsFunc(values, func(v any) bool { return !reflect.DeepEqual(v, values[0]) }) {
+	isField := strings.HasPrefix(path, ".")
+	divisible := path == "" || (isField && !slices.Contains(indivisible, key))
+	if !isMap || !divisible || len(first) == 0 {
+		if machineSpecific(path, values[0]) || slices.ContainsFunc(values, func(v any) bool { return !reflect.DeepEqual(v, values[0]) }) {
 			return base
 		}
 		return values[0]
@@ -216,9 +220,9 @@ func sharedValue(path string, base any, values []any) any {
 	return out
 }
 
-// individual reports whether a value names one machine or its hardware. Agreement cannot show that
-// if a role has a single machine.
-func individual(path string, value any) bool {
+// machineSpecific reports whether a value names one machine or its hardware. Such a value is never
+// shared, even if all machines agree on it, as they do if the role has only one.
+func machineSpecific(path string, value any) bool {
 	switch path {
 	case ".machine.network.hostname", ".machine.install.disk", ".machine.install.image":
 		return value != nil

@@ -66,12 +66,12 @@ func (c *Client) do(ctx context.Context, method, path, contentType string, in, o
 	var body []byte
 	if in != nil {
 		if body, err = json.Marshal(in); err != nil {
-			return err
+			return fmt.Errorf("encode request for %s: %w", path, err)
 		}
 	}
 	req, err := http.NewRequestWithContext(ctx, method, c.endpoint+path, bytes.NewReader(body))
 	if err != nil {
-		return err
+		return fmt.Errorf("build request for %s: %w", path, err)
 	}
 	req.Header.Set("Accept", "application/json")
 	if in != nil {
@@ -83,7 +83,7 @@ func (c *Client) do(ctx context.Context, method, path, contentType string, in, o
 	}
 	defer func() { _ = resp.Body.Close() }()
 	if body, err = io.ReadAll(io.LimitReader(resp.Body, maxResponse)); err != nil {
-		return err
+		return fmt.Errorf("read response from %s: %w", path, err)
 	}
 	if resp.StatusCode/100 != 2 {
 		refused := new(StatusError)
@@ -94,5 +94,8 @@ func (c *Client) do(ctx context.Context, method, path, contentType string, in, o
 	if out == nil {
 		return nil
 	}
-	return json.Unmarshal(body, out)
+	if err := json.Unmarshal(body, out); err != nil {
+		return fmt.Errorf("decode response from %s: %w", path, err)
+	}
+	return nil
 }

@@ -26,10 +26,17 @@ type Toleration struct{ Key, Effect string }
 func (p Pod) Evictable(since time.Time) bool {
 	_, mirror := p.Metadata.Annotations["kubernetes.io/config.mirror"]
 	owner := metav1.GetControllerOf(&p.Metadata)
-	returned := !p.Metadata.CreationTimestamp.Time.Before(since) && slices.ContainsFunc(p.Spec.Tolerations, func(t Toleration) bool {
-		return (t.Key == "" || t.Key == "node.kubernetes.io/unschedulable") && (t.Effect == "" || t.Effect == "NoSchedule")
-	})
-	return !mirror && !returned && p.Status.Phase != "Succeeded" && p.Status.Phase != "Failed" && (owner == nil || owner.Kind != "DaemonSet")
+	daemon := owner != nil && owner.Kind == "DaemonSet"
+	finished := p.Status.Phase == "Succeeded" || p.Status.Phase == "Failed"
+	createdDuringDrain := !p.Metadata.CreationTimestamp.Time.Before(since)
+	rescheduled := createdDuringDrain && slices.ContainsFunc(p.Spec.Tolerations, toleratesCordon)
+	return !mirror && !daemon && !finished && !rescheduled
+}
+
+func toleratesCordon(t Toleration) bool {
+	keyMatches := t.Key == "" || t.Key == "node.kubernetes.io/unschedulable"
+	effectMatches := t.Effect == "" || t.Effect == "NoSchedule"
+	return keyMatches && effectMatches
 }
 
 // Pods returns the pods on a Node.

@@ -101,7 +101,10 @@ func (Atlas) Machine(_ string, attributes json.RawMessage) (Machine, error) {
 // key if it starts with the tenant's name, as by default, and otherwise TENANT--KEY. No two slots of a
 // tenant may have the same name. slot is an expression for the key.
 func atlasName(g Group, slot string) string {
-	const maxPrefix, hashLength = 58, 8 // a name has at most 63 characters
+	const (
+		maxPrefix  = 58 // leaves room for the slot's index in a name of 63 characters
+		hashLength = 8
+	)
 	prefix := g.Name
 	if !strings.HasPrefix(prefix, g.Tenant+"-") || strings.HasPrefix(prefix, g.Tenant+"--") {
 		prefix = g.Tenant + "--" + prefix
@@ -118,7 +121,9 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 	if err := a.decode(g.Config, &c); err != nil {
 		return Fragment{}, err
 	}
-	id, name, network := identifier(g.Name), "${"+atlasName(g, "each.key")+"}", "tenant-"+g.UID
+	id := identifier(g.Name)
+	name := "${" + atlasName(g, "each.key") + "}"
+	network := "tenant-" + g.UID
 	tags := labels.Set{cloudv1.LabelTenant: g.Tenant, cloudv1.LabelNodeGroup: g.Name, cloudv1.LabelRole: string(g.Role)}
 	address := map[string]any{
 		"name": name, "owner": g.UID, "labels": tags,
@@ -161,11 +166,13 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 		keys, _ := json.Marshal(surplus)
 		return fmt.Sprintf("[for k in %s : k if contains(data.atlas_owned.%s.%s, %s)]", keys, id, kind, atlasName(g, "k"))
 	}
-	vms, addresses := found("virtual_machines"), found("reserved_addresses")
+	vms := found("virtual_machines")
+	addresses := found("reserved_addresses")
 	if slices.ContainsFunc(g.Slots, func(s Slot) bool { return s.Prune }) {
 		addresses = vms
 	}
-	vm["for_each"], address["for_each"] = forEach(g.Slots, vms), forEach(g.Slots, addresses)
+	vm["for_each"] = forEach(g.Slots, vms)
+	address["for_each"] = forEach(g.Slots, addresses)
 	if len(surplus) > 0 {
 		f.Data["atlas_owned"] = map[string]any{id: map[string]any{"owner": g.UID}}
 		ids := func(slots string) string {

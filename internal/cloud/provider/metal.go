@@ -22,7 +22,7 @@ type metalConfig struct {
 var metalSchema = func() schema {
 	s := newSchema[metalConfig]("metal",
 		"Existing machines in Talos maintenance mode. If neither address nor addresses is set, unassigned machines are allocated.")
-	// Published only: Validate enforces it on the normalized addresses.
+	// This only documents the rule. Validate enforces it, after normalizing the addresses.
 	s.def.Properties["addresses"].Extensions = map[string]any{"uniqueItems": true}
 	return s
 }()

@@ -104,9 +104,11 @@ func (o OCI) Render(g Group) (Fragment, error) {
 		return Fragment{}, errors.New(remedy)
 	}
 	f := Fragment{Nodes: nodes(g), Data: map[string]map[string]any{}}
-	name, compartment := identifier(g.Name), Literal(c.CompartmentID)
+	name := identifier(g.Name)
+	compartment := Literal(c.CompartmentID)
 
-	image, domain := Literal(c.Image), Literal(c.AvailabilityDomain)
+	image := Literal(c.Image)
+	domain := Literal(c.AvailabilityDomain)
 	if !ocidPattern.MatchString(c.Image) {
 		f.Data["oci_core_images"] = map[string]any{name: map[string]any{
 			"compartment_id": compartment, "display_name": image, "sort_by": "TIMECREATED", "sort_order": "DESC",

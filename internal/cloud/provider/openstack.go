@@ -185,7 +185,10 @@ func (o OpenStack) Render(g Group) (Fragment, error) {
 		server["availability_zone"] = Literal(c.AvailabilityZone)
 	}
 
-	const ports, found = "openstack_networking_port_ids_v2", "openstack_networking_port_v2"
+	const (
+		ports = "openstack_networking_port_ids_v2"
+		found = "openstack_networking_port_v2"
+	)
 	port["for_each"] = forEach(g.Slots, fmt.Sprintf("[for s, p in data.%s.%s : s]", found, name))
 	server["for_each"] = forEach(g.Slots, fmt.Sprintf(`[for s, p in data.%s.%s : s if p.device_id != ""]`, found, name))
 	f.Resources = map[string]map[string]any{

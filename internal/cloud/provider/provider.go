@@ -101,8 +101,8 @@ type Slot struct {
 	Untracked bool
 	// Surplus is true if the machine is no longer wanted. It may be imported, but is never created.
 	Surplus bool
-	// Prune is true if a surplus slot keeps its resources only if it has a machine. An earlier stage
-	// without Prune imports the others, so that this one destroys them.
+	// Prune destroys the other resources of a surplus slot, such as its address, if the slot has no
+	// machine. An earlier stage without Prune must have imported them.
 	Prune bool
 }
 
@@ -205,7 +205,8 @@ func (r *Registry) Warnings(class string, changed bool) []string {
 		out = append(out, fmt.Sprintf("provider class %s is experimental: it has not been tested against the real cloud", class))
 	}
 	if changed {
-		out = append(out, "existing machines are not changed: to replace them, delete them one by one or set the node group's annotation "+cloudv1.AnnotationReplaceMachines+" to true")
+		out = append(out, "existing machines are not changed: "+
+			"to replace them, delete them one by one or set the node group's annotation "+cloudv1.AnnotationReplaceMachines+" to true")
 	}
 	return out
 }

@@ -75,9 +75,9 @@ func forEach(slots []Slot, found string) string {
 	if len(surplus) == 0 {
 		return setOf(wanted)
 	}
-	one, _ := json.Marshal(append([]string{}, wanted...))
-	other, _ := json.Marshal(surplus)
-	return fmt.Sprintf("${toset(concat(%s, [for s in %s : s if contains(%s, s)]))}", one, other, found)
+	wantedList, _ := json.Marshal(append([]string{}, wanted...))
+	surplusList, _ := json.Marshal(surplus)
+	return fmt.Sprintf("${toset(concat(%s, [for s in %s : s if contains(%s, s)]))}", wantedList, surplusList, found)
 }
 
 // importBlock returns an import block for resource. ids is an expression that maps slot keys to

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -18,7 +19,8 @@ type schema struct{ def *huma.Schema }
 // newSchema derives a schema from the huma struct tags of C.
 func newSchema[C any](class, description string) schema {
 	def := huma.SchemaFromType(huma.NewMapRegistry("", huma.DefaultSchemaNamer), reflect.TypeFor[C]())
-	def.Title, def.Description = class, description
+	def.Title = class
+	def.Description = description
 	def.Extensions = map[string]any{"$schema": "https://json-schema.org/draft/2020-12/schema"}
 	for _, p := range def.Properties {
 		p.Nullable = false // huma makes lists nullable.
@@ -38,7 +40,8 @@ func (s schema) withShortStrings() schema {
 		}
 		p.MaxLength = new(255)
 		if p.Pattern == "" {
-			p.Pattern, p.PatternDescription = `^[^\x00-\x1f]*$`, "a single line"
+			p.Pattern = `^[^\x00-\x1f]*$`
+			p.PatternDescription = "a single line"
 		}
 	}
 	s.def.PrecomputeMessages()
@@ -111,7 +114,7 @@ func (s schema) parse(config json.RawMessage, at *field.Path) (map[string]any, f
 func (s schema) decode(config json.RawMessage, into any) error {
 	values, err := decodeObject(config)
 	if err != nil {
-		return err
+		return fmt.Errorf("decode providerConfig: %w", err)
 	}
 	for name, p := range s.def.Properties {
 		if values[name] == nil && p.Default != nil {
@@ -120,7 +123,7 @@ func (s schema) decode(config json.RawMessage, into any) error {
 	}
 	raw, err := json.Marshal(values)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode providerConfig with its defaults: %w", err)
 	}
 	return json.Unmarshal(raw, into)
 }

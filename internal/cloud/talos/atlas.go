@@ -8,8 +8,8 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 )
 
-// meshSubnets selects the mesh address of a VM. Its only other IPv4 address is the one that all
-// guests share. Unlike the mesh prefix, this does not depend on the server's settings.
+// meshSubnets selects the mesh address of a VM by excluding its only other IPv4 address, the one that
+// all guests share. Naming the mesh prefix instead would depend on the server's settings.
 var meshSubnets = []string{"0.0.0.0/0", "!198.18.0.0/30"}
 
 // atlasPatch makes the cluster's components on a VM reach each other over the mesh. The API server

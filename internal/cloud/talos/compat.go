@@ -33,8 +33,10 @@ func checkKinds(cfg config.Provider, talosVersion string) error {
 // disabling the host's DNS also disabled forwarding to it.
 func asValidatedBy(talosVersion string, cfg config.Provider) config.Provider {
 	raw := cfg.RawV1Alpha1()
-	if raw == nil || raw.MachineConfig == nil || raw.MachineConfig.MachineFeatures == nil ||
-		cfg.Machine().Features().HostDNS().Enabled() || !before113(talosVersion) {
+	if raw == nil || raw.MachineConfig == nil || raw.MachineConfig.MachineFeatures == nil {
+		return cfg
+	}
+	if cfg.Machine().Features().HostDNS().Enabled() || !before113(talosVersion) {
 		return cfg
 	}
 	cfg = cfg.Clone()

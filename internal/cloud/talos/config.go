@@ -117,7 +117,8 @@ func load(text []byte) (cfg config.Provider, err error) {
 // applyAll parses all patches before applying any, so that syntax errors are reported first. The
 // patches share a budget of limit bytes.
 func applyAll(cfg config.Provider, texts []string, limit int) (config.Provider, error) {
-	budget, work := yamlbudget.New(limit), &jsonWork{limit: limit}
+	budget := yamlbudget.New(limit)
+	work := &jsonWork{limit: limit}
 	patches := make([]*patch, len(texts))
 	for i, text := range texts {
 		p, err := parsePatch(text, budget)
@@ -236,7 +237,7 @@ func (cloudMode) InContainer() bool     { return false }
 var placeholderSecrets = sync.OnceValues(func() (*secrets.Bundle, error) {
 	bundle, err := secrets.NewBundle(secrets.NewFixedClock(time.Now()), config.TalosVersion1_6)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("generate placeholder secrets: %w", err)
 	}
 	bundle.Secrets.AESCBCEncryptionSecret = bundle.Secrets.SecretboxEncryptionSecret
 	return bundle, nil

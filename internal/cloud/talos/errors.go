@@ -17,15 +17,17 @@ import (
 const (
 	unknownKeys = "unknown keys found during decoding:\n"
 	maxPaths    = 8
-	// maxErrorSize and maxKeySize limit the bytes of an error, and of a key in it.
-	maxErrorSize, maxKeySize = 4 << 10, 128
+	// maxErrorSize limits an error message, in bytes.
+	maxErrorSize = 4 << 10
+	// maxKeySize limits a key that an error quotes, in bytes.
+	maxKeySize = 128
 	// maxQuoting limits what validation errors can quote, as a multiple of the size limit.
 	maxQuoting = 4
 )
 
 // sanitizeError flattens a machinery error into one line. It lists unknown keys by path and drops
-// their values, which may be secret. It omits only whole errors and keys, because a part of a secret
-// would escape redaction.
+// their values, which may be secret. To shorten the text, it drops whole errors and keys and never
+// truncates one, because redaction would not recognize a truncated secret.
 func sanitizeError(err error) error {
 	if err == nil {
 		return nil
@@ -91,13 +93,14 @@ func shortKey(key string) string {
 	return key
 }
 
-// checkQuoting bounds the errors that validating cfg can build. Talos reports each invalid value with
-// the name of what contains it, which is a key above it or a field beside one, such as the name of an
-// interface. Files, manifests and certificates have few values beside them, so they can be long.
+// checkQuoting rejects a configuration whose validation errors could use too much memory. For each
+// invalid value, Talos repeats the name of its container: a key above it, or a field such as the name
+// of an interface. The worst case is therefore the length of a name times the number of values under
+// it. Long files, manifests and certificates pass, because they have few values beside them.
 func checkQuoting(cfg config.Provider, limit int) error {
 	text, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return err
+		return fmt.Errorf("encode machine configuration: %w", err)
 	}
 	var q quoting
 	for decoder := yaml.NewDecoder(bytes.NewReader(text)); q.total <= int64(maxQuoting*limit); {
@@ -105,7 +108,7 @@ func checkQuoting(cfg config.Provider, limit int) error {
 		if err := decoder.Decode(&doc); errors.Is(err, io.EOF) {
 			return nil
 		} else if err != nil {
-			return err
+			return fmt.Errorf("decode machine configuration: %w", err)
 		}
 		q.measure(&doc)
 	}
@@ -139,7 +142,8 @@ func (q *quoting) measure(n *yaml.Node) (nodes int) {
 
 func (q *quoting) charge(key string, length, nodes int) {
 	cost := int64(length) * int64(nodes)
-	if q.total += cost; cost > q.worst {
+	q.total += cost
+	if cost > q.worst {
 		q.worst, q.worstKey = cost, key
 	}
 }

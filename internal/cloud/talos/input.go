@@ -43,14 +43,16 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 // comes last, since a JSON patch may replace all arguments at once, but leaves alone an argument
 // that one of the layers sets.
 func endpointPatches(t *cloud.Tenant, layers []string) []string {
-	apiServer, args := object{}, object{}
+	apiServer := object{}
+	args := object{}
 	if vip := t.Spec.ControlPlaneVIP; vip != "" {
 		apiServer["certSANs"] = []string{vip}
 	}
 	if issuer := cloud.IssuerOf(t); issuer != cloud.EndpointOf(t) {
 		for _, name := range []string{"service-account-issuer", "api-audiences"} {
 			if !slices.ContainsFunc(layers, func(patch string) bool { return strings.Contains(patch, name) }) {
-				args[name], apiServer["extraArgs"] = issuer, args
+				args[name] = issuer
+				apiServer["extraArgs"] = args
 			}
 		}
 	}
@@ -73,7 +75,9 @@ func (in ConfigInput) For(m *cloud.Machine) ConfigInput {
 func (in ConfigInput) WithoutContract() ConfigInput {
 	if in.Contract != "" {
 		installer := fmt.Sprintf(`{"machine":{"install":{"image":%q}}}`, installImage(in.TalosVersion))
-		in.TalosVersion, in.Contract, in.Patches = in.Contract, "", append([]string{installer}, in.Patches...)
+		in.TalosVersion = in.Contract
+		in.Contract = ""
+		in.Patches = append([]string{installer}, in.Patches...)
 	}
 	return in
 }

@@ -69,7 +69,8 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 	if err != nil {
 		return p, err
 	}
-	p.PatchEncrypts, p.network = encryptedVolumes(cfg), networkPolicyOf(cfg, contract)
+	p.PatchEncrypts = encryptedVolumes(cfg)
+	p.network = networkPolicyOf(cfg, contract)
 	if raw := cfg.RawV1Alpha1(); raw != nil && raw.MachineConfig != nil && raw.MachineConfig.MachineInstall != nil {
 		install := raw.MachineConfig.MachineInstall
 		p.DiskSelector = install.InstallDiskSelector != nil
@@ -87,9 +88,11 @@ func PatchedInstall(in ConfigInput) (InstallPolicy, error) {
 // safe choice, it returns the previous one with Error set.
 func (p InstallPolicy) Choose(m *cloud.Machine) cloudv1.Install {
 	disks := m.Status.Hardware.BlockDevices
-	override, source := m.Spec.InstallDisk, "the machine's spec.installDisk"
+	override := m.Spec.InstallDisk
+	source := "the machine's spec.installDisk"
 	if s := m.Status.Settings; override == "" && s != nil {
-		override, source = s.Entry.InstallDisk, "its installDisk in the node group's spec.machines"
+		override = s.Entry.InstallDisk
+		source = "its installDisk in the node group's spec.machines"
 	}
 	disk, problem := p.chooseDisk(override, source, disks)
 	installed := slices.ContainsFunc(disks, func(d cloudv1.BlockDevice) bool { return d.SystemDisk })
@@ -159,7 +162,8 @@ func describeDisks(disks []cloudv1.BlockDevice) string {
 
 // Patches returns the patches that turn the node group's configuration into that of m.
 func (p InstallPolicy) Patches(m *cloud.Machine) (patches []string) {
-	choice, install := cmp.Or(m.Status.Install, &cloudv1.Install{}), map[string]any{}
+	choice := cmp.Or(m.Status.Install, &cloudv1.Install{})
+	install := map[string]any{}
 	if choice.Disk != "" {
 		install["disk"] = choice.Disk
 		if p.DiskSelector {
@@ -212,7 +216,8 @@ func (p InstallPolicy) Installer(s cloudv1.MachineStatus, version string) string
 }
 
 // NextSchematic returns the schematic that a machine running the given one should change to, or "".
-// If the machine was adopted rather than installed, only a change of a patched image counts.
+// A machine that Freehold adopted rather than installed keeps its schematic under a patched image,
+// unless that image's schematic differs from the one in the machine's configuration.
 func (p InstallPolicy) NextSchematic(running cloudv1.Schematic, adopted bool) string {
 	want := p.Schematic
 	if p.Image != "" {

@@ -44,10 +44,12 @@ func (n networkPolicy) patches(s *cloudv1.ResolvedSettings) (patches []string) {
 		return nil
 	}
 	document := func(kind string, fields object) {
-		fields["apiVersion"], fields["kind"] = "v1alpha1", kind
+		fields["apiVersion"] = "v1alpha1"
+		fields["kind"] = kind
 		patches = append(patches, patchOf(fields))
 	}
-	e, network := s.Entry, object{}
+	e := s.Entry
+	network := object{}
 	if e.Hostname != "" && n.hostnameDocument {
 		document("HostnameConfig", object{"auto": "off", "hostname": e.Hostname})
 	} else if e.Hostname != "" {

@@ -170,24 +170,30 @@ func checkOperation(op map[string]any) error {
 		if !ok {
 			return fmt.Errorf("%s is missing", key)
 		}
-		if s, ok := v.(string); key != "value" && (!ok || s != "" && s[0] != '/') {
+		if key != "value" && !isJSONPointer(v) {
 			return fmt.Errorf("%s must be a JSON pointer such as /machine/install/disk", key)
 		}
 	}
 	return nil
 }
 
+func isJSONPointer(v any) bool {
+	s, ok := v.(string)
+	return ok && (s == "" || s[0] == '/')
+}
+
 // jsonWork bounds the size of the configuration while JSON patches change it, and their total work.
 type jsonWork struct{ limit, spent int }
 
-// parse charges for one pass over doc.
+// parse parses doc, and counts that as one pass toward the limit.
 func (w *jsonWork) parse(doc []byte) (*yaml.Node, error) {
 	budget := yamlbudget.New(w.limit)
 	nodes, err := budget.Parse(string(doc))
 	if err != nil {
 		return nil, fmt.Errorf("the patched configuration: %w", err)
 	}
-	if w.spent += budget.Spent(); w.spent > maxPasses*w.limit {
+	w.spent += budget.Spent()
+	if w.spent > maxPasses*w.limit {
 		return nil, errors.New("too many JSON6902 patches, or copy, move and test operations, for a configuration of this size: " +
 			"combine the patches, or use strategic merge patches")
 	}
@@ -270,12 +276,12 @@ func (p *patch) applyJSON(cfg machineryconfig.Provider, work *jsonWork) (machine
 	return container.New(docs...)
 }
 
-// toJSON quotes every string first. The machinery leaves arguments such as "on" unquoted, which the
-// converter would read as booleans.
+// toJSON converts a document to JSON. It quotes every string first, because the machinery leaves
+// arguments such as "on" unquoted, which the converter would read as booleans.
 func toJSON(raw *v1alpha1.Config) ([]byte, error) {
 	var root yaml.Node
 	if err := root.Encode(raw); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode the v1alpha1 document: %w", err)
 	}
 	eachScalar(&root, func(n *yaml.Node) {
 		if n.Tag == "!!str" {
@@ -284,7 +290,7 @@ func toJSON(raw *v1alpha1.Config) ([]byte, error) {
 	})
 	text, err := yaml.Marshal(&root)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("encode the v1alpha1 document: %w", err)
 	}
 	return sigsyaml.YAMLToJSON(text)
 }

@@ -75,7 +75,8 @@ func ciliumValues(overrides string) map[string]any {
 		}},
 	}
 	if replacesKubeProxy(overrides) {
-		values["k8sServiceHost"], values["k8sServicePort"] = "localhost", 7445
+		values["k8sServiceHost"] = "localhost"
+		values["k8sServicePort"] = 7445
 	}
 	overlay(values, parseValues(overrides))
 	return values

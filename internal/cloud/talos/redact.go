@@ -56,7 +56,8 @@ func encodings(secrets []string, minLength int) (all []string) {
 	seen := map[string]bool{"true": true, "false": true}
 	add := func(s string, minLength int) {
 		if len(s) >= minLength && !seen[s] {
-			seen[s], all = true, append(all, s)
+			seen[s] = true
+			all = append(all, s)
 		}
 	}
 	for _, secret := range secrets {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
+	"fmt"
 	"io"
 	"regexp"
 	"slices"
@@ -37,13 +38,13 @@ const (
 )
 
 // redact returns cfg as YAML without its secrets, which it finds by field and then by value.
-func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
-	docs, secrets, _, err := h.redactFields(cfg)
+func (r configRedactor) redact(cfg config.Provider) ([]byte, error) {
+	docs, secrets, _, err := r.redactFields(cfg)
 	if err != nil {
 		return nil, err
 	}
 	values := encodings(secrets, minEmbedded)
-	replacer := replacerOf(values[:min(len(values), maxEmbedded)], h.placeholder)
+	replacer := replacerOf(values[:min(len(values), maxEmbedded)], r.placeholder)
 	var out bytes.Buffer
 	e := yaml.NewEncoder(&out)
 	e.SetIndent(4)
@@ -54,7 +55,7 @@ func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
 			}
 		})
 		if err := e.Encode(doc); err != nil {
-			return nil, err
+			return nil, fmt.Errorf("encode redacted configuration: %w", err)
 		}
 	}
 	err = e.Close()
@@ -63,32 +64,33 @@ func (h configRedactor) redact(cfg config.Provider) ([]byte, error) {
 
 // redactFields returns the documents of cfg with their secret fields replaced, and the secrets,
 // starting with those of the cluster. words are the replaced values that may be ordinary words.
-func (h configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, secrets, words []string, err error) {
+func (r configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, secrets, words []string, err error) {
 	plain, err := cfg.EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return nil, nil, nil, err
+		return nil, nil, nil, fmt.Errorf("encode machine configuration: %w", err)
 	}
 	known, err := cfg.RedactSecrets(redacted).EncodeBytes(encoder.WithComments(encoder.CommentsDisabled))
 	if err != nil {
-		return nil, nil, nil, err
+		return nil, nil, nil, fmt.Errorf("encode redacted configuration: %w", err)
 	}
 	recording := configRedactor{placeholder: func(secret string) string {
 		secrets = append(secrets, secret)
-		return h.placeholder(secret)
+		return r.placeholder(secret)
 	}, word: func(value string) string {
 		words = append(words, value)
-		return h.placeholder(value)
+		return r.placeholder(value)
 	}}
-	a, b := yaml.NewDecoder(bytes.NewReader(plain)), yaml.NewDecoder(bytes.NewReader(known))
+	plainDocs := yaml.NewDecoder(bytes.NewReader(plain))
+	knownDocs := yaml.NewDecoder(bytes.NewReader(known))
 	for {
 		var doc, hidden yaml.Node
-		if err := a.Decode(&doc); errors.Is(err, io.EOF) {
+		if err := plainDocs.Decode(&doc); errors.Is(err, io.EOF) {
 			return docs, secrets, words, nil
 		} else if err != nil {
-			return nil, nil, nil, err
+			return nil, nil, nil, fmt.Errorf("decode machine configuration: %w", err)
 		}
-		if err := b.Decode(&hidden); err != nil {
-			return nil, nil, nil, err
+		if err := knownDocs.Decode(&hidden); err != nil {
+			return nil, nil, nil, fmt.Errorf("decode redacted configuration: %w", err)
 		}
 		for _, pointer := range clusterSecrets {
 			if n := lookup(&doc, splitPointer(pointer)); n != nil {
@@ -101,13 +103,13 @@ func (h configRedactor) redactFields(cfg config.Provider) (docs []*yaml.Node, se
 }
 
 // walk redacts n, the value at parentKey.key. known is the same node as redacted by Talos.
-func (h configRedactor) walk(n, known *yaml.Node, parentKey, key string) {
+func (r configRedactor) walk(n, known *yaml.Node, parentKey, key string) {
 	if isEnvironment(key) && n.Kind != yaml.ScalarNode {
-		h.environment(n)
+		r.environment(n)
 		return
 	}
 	if n.Kind == yaml.ScalarNode {
-		h.scalar(n, known.Value, parentKey, key)
+		r.scalar(n, known.Value, parentKey, key)
 		return
 	}
 	for i, c := range n.Content {
@@ -117,37 +119,37 @@ func (h configRedactor) walk(n, known *yaml.Node, parentKey, key string) {
 		}
 		switch {
 		case n.Kind != yaml.MappingNode:
-			h.walk(c, other, parentKey, key)
+			r.walk(c, other, parentKey, key)
 		case i%2 == 1:
-			h.walk(c, other, key, n.Content[i-1].Value)
+			r.walk(c, other, key, n.Content[i-1].Value)
 		}
 	}
 }
 
-func (h configRedactor) scalar(n *yaml.Node, known, parentKey, key string) {
+func (r configRedactor) scalar(n *yaml.Node, known, parentKey, key string) {
 	const schemeSeparator = "://"
 	switch {
 	case n.Value == "" || n.Tag == "!!null" || n.Tag == "!!bool":
 	case key == "content": // A file may contain anything.
-		n.SetString(h.guess(key, n.Value))
+		n.SetString(r.guess(key, n.Value))
 	case known != n.Value && !strings.Contains(known, schemeSeparator), // URLs are redacted partially, below.
 		isSecret(key), parentKey == "clientIdentity" && key == "key",
 		key == "contents" && containsSecret(n.Value),
 		strings.Contains(n.Value, privateKey):
-		n.SetString(h.placeholder(n.Value))
+		n.SetString(r.placeholder(n.Value))
 	case strings.Contains(n.Value, schemeSeparator):
-		if text := h.redactURLs(n.Value); text != n.Value {
+		if text := r.redactURLs(n.Value); text != n.Value {
 			n.SetString(text)
 		}
 	}
 }
 
 // guess returns the replacement for the value of a variable or file, which may or may not be secret.
-func (h configRedactor) guess(name, value string) string {
-	if h.word != nil && len(value) < minGuessed && !isSecret(name) {
-		return h.word(value)
+func (r configRedactor) guess(name, value string) string {
+	if r.word != nil && len(value) < minGuessed && !isSecret(name) {
+		return r.word(value)
 	}
-	return h.placeholder(value)
+	return r.placeholder(value)
 }
 
 // Credentials embedded in URLs.
@@ -156,11 +158,11 @@ var (
 	queryToken = regexp.MustCompile(`(?i)([?&][\w%.-]*(?:token|secret|password|key|signature|sig|credential)=)([^&\s"']+)()`)
 )
 
-func (h configRedactor) redactURLs(text string) string {
+func (r configRedactor) redactURLs(text string) string {
 	for _, pattern := range []*regexp.Regexp{userInfo, queryToken} {
 		text = pattern.ReplaceAllStringFunc(text, func(found string) string {
 			part := pattern.FindStringSubmatch(found)
-			return part[1] + h.placeholder(part[2]) + part[3]
+			return part[1] + r.placeholder(part[2]) + part[3]
 		})
 	}
 	return text
@@ -174,23 +176,24 @@ func isEnvironment(key string) bool {
 
 // environment redacts values but keeps names. n is a mapping, a list of NAME=VALUE strings or a
 // list of name/value objects.
-func (h configRedactor) environment(n *yaml.Node) {
+func (r configRedactor) environment(n *yaml.Node) {
 	for i, c := range n.Content {
+		isKey := n.Kind == yaml.MappingNode && i%2 == 0
 		switch {
 		case c.Kind == yaml.MappingNode:
 			for j := 1; j < len(c.Content); j += 2 {
 				if v := c.Content[j]; c.Content[j-1].Value == "value" && v.Value != "" {
-					v.SetString(h.guess(cmp.Or(child(c, "name"), c).Value, v.Value))
+					v.SetString(r.guess(cmp.Or(child(c, "name"), c).Value, v.Value))
 				}
 			}
-		case c.Kind != yaml.ScalarNode || c.Value == "" || n.Kind == yaml.MappingNode && i%2 == 0:
+		case c.Kind != yaml.ScalarNode || c.Value == "" || isKey:
 		case n.Kind == yaml.MappingNode:
-			c.SetString(h.guess(n.Content[i-1].Value, c.Value))
+			c.SetString(r.guess(n.Content[i-1].Value, c.Value))
 		default:
 			if name, value, ok := strings.Cut(c.Value, "="); ok && value != "" {
-				c.SetString(name + "=" + h.guess(name, value))
+				c.SetString(name + "=" + r.guess(name, value))
 			} else if !ok {
-				c.SetString(h.guess("", c.Value))
+				c.SetString(r.guess("", c.Value))
 			}
 		}
 	}
@@ -210,7 +213,7 @@ func isSecret(key string) bool {
 }
 
 // containsSecret reports whether manifests contain a Secret or a secret field, or cannot be parsed.
-// Their budget is proportional to their length, so that many small ones cannot add up.
+// The parsing budget is proportional to their length, which bounds the total work for many small ones.
 func containsSecret(manifests string) bool {
 	docs, err := yamlbudget.New(min(maxPatchSize, 512+32*len(manifests))).Parse(manifests)
 	return err != nil || slices.ContainsFunc(docs, func(doc *yaml.Node) bool { return nodeContainsSecret(doc, "") })
@@ -221,8 +224,11 @@ func nodeContainsSecret(n *yaml.Node, key string) bool {
 		return nodeContainsSecret(n.Alias, key)
 	}
 	if n.Kind == yaml.ScalarNode {
-		text := n.Tag == "!!str" && n.Value != ""
-		return text && (isSecret(key) || key == "kind" && n.Value == "Secret" || strings.Contains(n.Value, privateKey))
+		if n.Tag != "!!str" || n.Value == "" {
+			return false
+		}
+		declaresSecret := key == "kind" && n.Value == "Secret"
+		return declaresSecret || isSecret(key) || strings.Contains(n.Value, privateKey)
 	}
 	for i, c := range n.Content {
 		below := key

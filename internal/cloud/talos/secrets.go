@@ -136,7 +136,7 @@ func (s *Secrets) clampTTL(ttl time.Duration, issuer *x509.PEMEncodedCertificate
 	}
 	ca, err := issuer.GetCert()
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("parse the cluster's CA: %w", err)
 	}
 	left := ca.NotAfter.Sub(s.bundle.Clock.Now())
 	if left <= 0 {

@@ -41,9 +41,11 @@ func fixedSettings(cfg config.Provider) map[string]string {
 		"cluster.network.cni.name":       network.CNI().Name(),
 		cloud.SettingEncryption:          strings.Join(encryptedVolumes(cfg), ","),
 	}
-	m, c := new(v1alpha1.MachineConfig), new(v1alpha1.ClusterConfig)
+	m := new(v1alpha1.MachineConfig)
+	c := new(v1alpha1.ClusterConfig)
 	if raw := cfg.RawV1Alpha1(); raw != nil {
-		m, c = cmp.Or(raw.MachineConfig, m), cmp.Or(raw.ClusterConfig, c)
+		m = cmp.Or(raw.MachineConfig, m)
+		c = cmp.Or(raw.ClusterConfig, c)
 	}
 	for field, value := range map[string]any{
 		"machine.type": m.MachineType, "machine.token": m.MachineToken, "machine.ca": m.MachineCA,

@@ -80,12 +80,15 @@ func (s *Secrets) MachineSecrets() MachineSecrets {
 	b := s.bundle
 	pair := func(p *x509.PEMEncodedCertificateAndKey) CertAndKey { return CertAndKey{Cert: p.Crt, Key: p.Key} }
 	var m MachineSecrets
-	m.Cluster.ID, m.Cluster.Secret = b.Cluster.ID, b.Cluster.Secret
+	m.Cluster.ID = b.Cluster.ID
+	m.Cluster.Secret = b.Cluster.Secret
 	m.Secrets.BootstrapToken = b.Secrets.BootstrapToken
 	m.Secrets.SecretboxEncryptionSecret = b.Secrets.SecretboxEncryptionSecret
 	m.Secrets.AESCBCEncryptionSecret = b.Secrets.AESCBCEncryptionSecret
 	m.TrustdInfo.Token = b.TrustdInfo.Token
-	m.Certs.Etcd, m.Certs.K8s, m.Certs.OS = pair(b.Certs.Etcd), pair(b.Certs.K8s), pair(b.Certs.OS)
+	m.Certs.Etcd = pair(b.Certs.Etcd)
+	m.Certs.K8s = pair(b.Certs.K8s)
+	m.Certs.OS = pair(b.Certs.OS)
 	m.Certs.K8sAggregator = pair(b.Certs.K8sAggregator)
 	m.Certs.K8sServiceAccount.Key = b.Certs.K8sServiceAccount.Key
 	return m

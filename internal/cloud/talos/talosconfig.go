@@ -31,7 +31,8 @@ func Talosconfig(s *Secrets, req TalosconfigRequest) ([]byte, error) {
 	roles := role.MakeSet(role.Admin)
 	if len(req.Roles) > 0 {
 		var unknown []string
-		if roles, unknown = role.Parse(req.Roles); len(unknown) > 0 {
+		roles, unknown = role.Parse(req.Roles)
+		if len(unknown) > 0 {
 			return nil, fmt.Errorf("unknown Talos role %s", strings.Join(unknown, ", "))
 		}
 	}

@@ -97,7 +97,13 @@ func Older(a, b string) bool {
 func OlderMinor(a, b string) bool {
 	x, errX := version.ParseSemantic(a)
 	y, errY := version.ParseSemantic(b)
-	return errX == nil && errY == nil && (x.Major() < y.Major() || x.Major() == y.Major() && x.Minor() < y.Minor())
+	if errX != nil || errY != nil {
+		return false
+	}
+	if x.Major() != y.Major() {
+		return x.Major() < y.Major()
+	}
+	return x.Minor() < y.Minor()
 }
 
 // CheckTalosUpgrade returns an error if the change skips a minor version or Talos does not support

@@ -118,7 +118,7 @@ func CheckEndpoint(endpoint string) error {
 		return bad("has no host")
 	case !validHost(u.Hostname()):
 		return bad("has an invalid host")
-	case u.Path != "" && u.Path != "/" || u.RawQuery != "" || u.ForceQuery || u.Fragment != "":
+	case strings.TrimPrefix(u.Path, "/") != "" || u.RawQuery != "" || u.ForceQuery || u.Fragment != "":
 		return bad("has a path, query or fragment")
 	}
 	if _, port, err := net.SplitHostPort(u.Host); err == nil {
@@ -132,7 +132,10 @@ func CheckEndpoint(endpoint string) error {
 var hostName = regexp.MustCompile(`^([a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?)(\.[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?)*\.?$`)
 
 func validHost(host string) bool {
-	return net.ParseIP(host) != nil || len(host) <= 253 && hostName.MatchString(host)
+	if net.ParseIP(host) != nil {
+		return true
+	}
+	return len(host) <= 253 && hostName.MatchString(host)
 }
 
 func truncate(s string, n int) string {

@@ -23,7 +23,8 @@ func (b Binary) Check(ctx context.Context) error {
 // CheckSupervisor returns an error unless the command self runs [RunMain].
 func CheckSupervisor(ctx context.Context, self []string) error {
 	cmd := exec.CommandContext(ctx, self[0], self[1:]...)
-	cmd.Env, cmd.WaitDelay = baseEnv(), time.Second
+	cmd.Env = baseEnv()
+	cmd.WaitDelay = time.Second
 	out, err := cmd.CombinedOutput()
 	if strings.Contains(string(out), supervisorUsage) {
 		return nil

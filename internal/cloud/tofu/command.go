@@ -98,11 +98,14 @@ func (s *supervisor) command(ctx context.Context, args []string, read func(io.Re
 		return 0, err
 	}
 	defer stderr.Close() //nolint:errcheck // in-memory file
-	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = stdout, stderr, []*os.File{s.lock}
+	cmd.Stdout = stdout
+	cmd.Stderr = stderr
+	cmd.ExtraFiles = []*os.File{s.lock}
 	if err := s.start(cmd); err != nil {
 		return 0, err
 	}
-	exited, result := make(chan struct{}), make(chan error, 1)
+	exited := make(chan struct{})
+	result := make(chan error, 1)
 	go func() { result <- read(&followReader{file: stdout, done: exited}) }()
 	err = cmd.Wait()
 	s.mu.Lock()
@@ -129,7 +132,8 @@ type followReader struct {
 }
 
 func (r *followReader) Read(p []byte) (int, error) {
-	for last := false; ; {
+	last := false
+	for {
 		n, err := r.file.ReadAt(p, r.offset)
 		r.offset += int64(n)
 		if n > 0 {
@@ -187,8 +191,10 @@ func (s *supervisor) failure(address, summary, detail string) *Failure {
 	phase := s.progress.Phase
 	s.mu.Unlock()
 	f := newFailure(summary, detail)
-	f.Phase, f.Address = phase, address
-	f.Summary, f.Detail = s.redact.text(f.Summary), s.redact.text(f.Detail)
+	f.Phase = phase
+	f.Address = address
+	f.Summary = s.redact.text(f.Summary)
+	f.Detail = s.redact.text(f.Detail)
 	return f
 }
 

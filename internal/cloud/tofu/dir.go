@@ -85,7 +85,7 @@ type Leftover struct {
 func (d Dir) Leftovers() ([]Leftover, error) {
 	paths, err := fspath.Glob(d.runs(), "*/spool/*.tfstate")
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list spooled states: %w", err)
 	}
 	var out []Leftover
 	for _, p := range append(paths, d.errored()) {
@@ -94,7 +94,7 @@ func (d Dir) Leftovers() ([]Leftover, error) {
 			continue
 		}
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("read leftover state: %w", err)
 		}
 		env, err := ReadEnvelope(body)
 		out = append(out, Leftover{Path: p, Envelope: env, Body: body, Err: err})
@@ -120,7 +120,7 @@ func (d Dir) Prune(keep int) error {
 		if errors.Is(err, os.ErrNotExist) {
 			return nil
 		}
-		return err
+		return fmt.Errorf("list runs: %w", err)
 	}
 	if len(entries) <= keep {
 		return nil
@@ -131,7 +131,7 @@ func (d Dir) Prune(keep int) error {
 			continue
 		}
 		if err := os.RemoveAll(d.run(e.Name())); err != nil {
-			return err
+			return fmt.Errorf("prune run: %w", err)
 		}
 	}
 	return nil
@@ -163,14 +163,15 @@ func readJSON(path string, v any) error {
 // ShareProviders initializes the directory with a symlink to the providers installed in from, which
 // avoids "tofu init". from must outlive any run in the directory.
 func (d Dir) ShareProviders(from Dir) error {
-	source, target := filepath.Join(from.work(), ".terraform"), filepath.Join(d.work(), ".terraform")
+	source := filepath.Join(from.work(), ".terraform")
+	target := filepath.Join(d.work(), ".terraform")
 	if err := os.MkdirAll(target, 0o700); err != nil {
-		return err
+		return fmt.Errorf("create provider directory: %w", err)
 	}
 	providers := filepath.Join(source, "providers")
 	if _, err := os.Stat(providers); err == nil {
 		if err := os.Symlink(providers, filepath.Join(target, "providers")); err != nil {
-			return err
+			return fmt.Errorf("link providers: %w", err)
 		}
 	}
 	for _, name := range []string{".terraform.lock.hcl", ".terraform/terraform.tfstate", ".terraform/freehold-ready"} {
@@ -179,10 +180,10 @@ func (d Dir) ShareProviders(from Dir) error {
 			continue
 		}
 		if err != nil {
-			return err
+			return fmt.Errorf("copy the result of tofu init: %w", err)
 		}
 		if err := replaceFile(filepath.Join(d.work(), name), raw); err != nil {
-			return err
+			return fmt.Errorf("copy the result of tofu init: %w", err)
 		}
 	}
 	return nil

@@ -2,6 +2,7 @@ package tofu
 
 import (
 	"encoding/json"
+	"fmt"
 	"os"
 	"time"
 
@@ -20,7 +21,7 @@ func replaceFile(path string, data []byte) error {
 func writeJSON(path string, v any) error {
 	raw, err := json.Marshal(v)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode %s: %w", path, err)
 	}
 	return atomicfile.Write(path, raw, 0o600)
 }

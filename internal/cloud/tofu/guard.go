@@ -67,5 +67,6 @@ func destructive(actions tfjson.Actions) bool {
 
 func (g Guard) allows(address string, index any) bool {
 	key, _ := index.(string)
-	return g.All || slices.Contains(g.Addresses, address) || key != "" && slices.Contains(g.Slots, key)
+	inRemovedSlot := key != "" && slices.Contains(g.Slots, key)
+	return g.All || inRemovedSlot || slices.Contains(g.Addresses, address)
 }

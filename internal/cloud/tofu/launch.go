@@ -21,12 +21,9 @@ import (
 // ErrBusy if another run is active. The run outlives both ctx and this process; see [Dir.Wait].
 func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 	if err := os.MkdirAll(d.run(req.Run), 0o700); err != nil {
-		return err
+		return fmt.Errorf("create run directory: %w", err)
 	}
-	lock, err := d.lock()
-	for deadline := time.Now().Add(lockTimeout); errors.Is(err, ErrBusy) && time.Now().Before(deadline); lock, err = d.lock() {
-		<-time.After(pollInterval / 5)
-	}
+	lock, err := d.awaitLock()
 	if err != nil {
 		return err
 	}
@@ -38,11 +35,11 @@ func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 	}()
 	raw, err := json.Marshal(req)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode the request of run %s: %w", req.Run, err)
 	}
 	out, err := os.OpenFile(filepath.Join(d.run(req.Run), "stderr"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
-		return err
+		return fmt.Errorf("create the supervisor's error log: %w", err)
 	}
 	defer out.Close() //nolint:errcheck // the supervisor has its own descriptor
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), self[0], append(slices.Clone(self[1:]), string(d), req.Run)...)
@@ -60,7 +57,8 @@ func (d Dir) Start(ctx context.Context, self []string, req Request) error {
 	started = true
 	go func() {
 		defer lock.Close() //nolint:errcheck // held until the outcome is final
-		if _ = cmd.Wait(); cmd.ProcessState != nil {
+		_ = cmd.Wait()
+		if cmd.ProcessState != nil {
 			d.explainExit(req, cmd.ProcessState)
 		}
 	}()
@@ -89,7 +87,9 @@ func (d Dir) explainExit(req Request, exit *os.ProcessState) {
 }
 
 // serverSecrets lists the variables that the supervisor must not inherit.
-var serverSecrets = []string{"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "FREEHOLD_OIDC_CLIENT_SECRET", "PGPASSWORD", "PGSSLPASSWORD"}
+var serverSecrets = []string{
+	"FREEHOLD_ADMIN_PASSWORD", "FREEHOLD_ROOT_KEY", "FREEHOLD_DATABASE_URL", "FREEHOLD_OIDC_CLIENT_SECRET", "PGPASSWORD", "PGSSLPASSWORD",
+}
 
 // environment returns the supervisor's environment, without the server's secrets. It also recreates
 // the socket directory, where a killed supervisor may have left sockets.
@@ -99,10 +99,10 @@ func (d Dir) environment() ([]string, error) {
 		return slices.Contains(serverSecrets, name)
 	})
 	if err := os.RemoveAll(d.sockets()); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("remove stale provider sockets: %w", err)
 	}
 	if err := os.Mkdir(d.sockets(), 0o700); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("create socket directory: %w", err)
 	}
 	return append(env, plugin.EnvUnixSocketDir+"="+socketDir), nil
 }
@@ -110,6 +110,18 @@ func (d Dir) environment() ([]string, error) {
 // lockTimeout is how long Start waits for the lock. It can be held briefly by [Dir.Busy], or by a
 // forked child that has not called exec yet.
 const lockTimeout = 2 * time.Second
+
+// awaitLock is like lock, but retries for up to lockTimeout.
+func (d Dir) awaitLock() (*os.File, error) {
+	deadline := time.Now().Add(lockTimeout)
+	for {
+		lock, err := d.lock()
+		if !errors.Is(err, ErrBusy) || !time.Now().Before(deadline) {
+			return lock, err
+		}
+		<-time.After(pollInterval / 5)
+	}
+}
 
 // pollInterval is how often an active run is polled. A blocking flock cannot be canceled.
 const pollInterval = 50 * time.Millisecond
@@ -130,7 +142,8 @@ func (d Dir) Wait(ctx context.Context, deadline time.Time, grace time.Duration) 
 			if err := d.signal(signals[0]); err != nil {
 				return err
 			}
-			signals, next = signals[1:], time.Now().Add(grace)
+			signals = signals[1:]
+			next = time.Now().Add(grace)
 		}
 		select {
 		case <-ctx.Done():

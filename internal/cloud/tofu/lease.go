@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Lease limits a run to the time for which other replicas of the server leave its tenant alone. The
-// run interrupts itself when half of the lease is left, and is dead before it expires.
+// Lease is the period during which no other replica of the server starts a run for the same tenant.
+// A run interrupts itself when half of its lease is left, and kills tofu before the lease expires.
 type Lease struct {
 	Duration time.Duration `json:"duration"`
 	// Expires is an [Uptime]. [Dir.Renew] replaces it.
@@ -42,11 +42,16 @@ func (s *supervisor) leaseLeft() float64 {
 }
 
 // The fractions of a lease that remain when a run is interrupted, loses its providers and is killed.
-const interruptAt, stopProvidersAt, killAt = 1.0 / 2, 1.0 / 3, 1.0 / 6
+const (
+	interruptAt     = 1.0 / 2
+	stopProvidersAt = 1.0 / 3
+	killAt          = 1.0 / 6
+)
 
 // guardLease ends the run if its lease is not renewed, until ctx is done.
 func (s *supervisor) guardLease(ctx context.Context, signals chan<- os.Signal) {
-	for interrupted := false; ; {
+	interrupted := false
+	for {
 		left := s.leaseLeft()
 		if left <= interruptAt && !interrupted {
 			interrupted = true
@@ -72,8 +77,8 @@ func (s *supervisor) guardLease(ctx context.Context, signals chan<- os.Signal) {
 
 var errLease = errors.New("the server has not renewed the run's lease")
 
-// awaitUpload waits until the server has stored every state. A run on another replica could not read
-// this machine's spool, and would lose what a stage relies on, such as a new cluster's keys.
+// awaitUpload waits until the server has stored every state. Another replica cannot read this
+// host's spool, so a failover would lose what the next stage relies on, such as a new cluster's keys.
 func (s *supervisor) awaitUpload() error {
 	for s.leaseLeft() > interruptAt {
 		s.mu.Lock()

@@ -2,6 +2,7 @@ package tofu
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -35,7 +36,7 @@ func (d Dir) flock(how int) (*os.File, error) {
 	}
 	l, err := os.OpenFile(d.lockPath(), flags, 0o600)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("lock the working directory: %w", err)
 	}
 	if err := unix.Flock(int(l.Fd()), how|unix.LOCK_NB); err != nil {
 		_ = l.Close()
@@ -55,11 +56,11 @@ func (d Dir) holders() ([]int, error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("find the run's processes: %w", err)
 	}
 	procs, err := os.ReadDir("/proc")
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("find the run's processes: %w", err)
 	}
 	var out []int
 	for _, p := range procs {

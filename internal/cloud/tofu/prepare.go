@@ -32,7 +32,7 @@ func cliConfig(mirror string) (string, error) {
 	}
 	mirror, err := fspath.Abs(mirror)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("--provider-mirror: %w", err)
 	}
 	if info, err := os.Stat(mirror); err != nil || !info.IsDir() {
 		return "", fmt.Errorf("--provider-mirror: %s is not a directory", mirror)
@@ -52,7 +52,7 @@ const bareBackend = `{"terraform":{"backend":{"http":{}}}}`
 func Prepare(ctx context.Context, root string, b Binary, mirror string) (template string, err error) {
 	template = Template(root, b)
 	if err := os.MkdirAll(template, 0o700); err != nil {
-		return "", err
+		return "", fmt.Errorf("create OpenTofu template: %w", err)
 	}
 	config, err := cliConfig(mirror)
 	if err != nil {
@@ -62,7 +62,7 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	rc := filepath.Join(root, "tofurc")
 	if current, err := os.ReadFile(rc); err != nil || string(current) != config {
 		if err := atomicfile.Write(rc, []byte(config), 0o600); err != nil {
-			return "", err
+			return "", fmt.Errorf("write OpenTofu CLI configuration: %w", err)
 		}
 	}
 	if initialized(template) {
@@ -70,15 +70,15 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	}
 	// Remove the output of an interrupted init, which tofu would treat as complete.
 	if err := os.RemoveAll(filepath.Dir(backendFile(template))); err != nil {
-		return "", err
+		return "", fmt.Errorf("remove incomplete OpenTofu template: %w", err)
 	}
 	if err := atomicfile.Write(filepath.Join(template, "main.tf.json"), []byte(bareBackend), 0o600); err != nil {
-		return "", err
+		return "", fmt.Errorf("create OpenTofu template: %w", err)
 	}
 	// init queries the backend, so serve an empty one.
 	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("serve a backend for tofu init: %w", err)
 	}
 	empty := rest.NewServer(http.NotFoundHandler(), rest.ServeOptions{})
 	go func() { _ = empty.Serve(l) }()
@@ -95,7 +95,7 @@ func Prepare(ctx context.Context, root string, b Binary, mirror string) (templat
 	}
 	// tofu does not fsync the file, so rewrite it durably.
 	if err := atomicfile.Write(backendFile(template), created, 0o600); err != nil {
-		return "", err
+		return "", fmt.Errorf("sync OpenTofu template: %w", err)
 	}
 	return template, restrictPermissions(template)
 }
@@ -170,11 +170,11 @@ func (s *supervisor) initialize(ctx context.Context, config []byte) error {
 	}
 	raw, err := json.Marshal(n)
 	if err != nil {
-		return err
+		return fmt.Errorf("encode provider requirements: %w", err)
 	}
 	installation, err := os.ReadFile(rcFile(s.req.Template))
 	if err != nil {
-		return err
+		return fmt.Errorf("read OpenTofu CLI configuration: %w", err)
 	}
 	sum := sha256.Sum256(slices.Concat(raw, []byte(s.req.Template), installation))
 	want := hex.EncodeToString(sum[:])
@@ -199,17 +199,17 @@ func (s *supervisor) copyTemplate() error {
 		return nil
 	}
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
-		return err
+		return fmt.Errorf("copy OpenTofu template: %w", err)
 	}
 	if err := os.Remove(filepath.Join(s.dir.work(), ".terraform.lock.hcl")); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
+		return fmt.Errorf("remove stale provider lock file: %w", err)
 	}
 	return replaceFile(file, want)
 }
 
 // SourceAddress qualifies a provider source with OpenTofu's default host and namespace.
 func SourceAddress(source string) string {
-	switch bytes.Count([]byte(source), []byte("/")) {
+	switch strings.Count(source, "/") {
 	case 0:
 		return "registry.opentofu.org/hashicorp/" + source
 	case 1:

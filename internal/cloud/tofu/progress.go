@@ -77,7 +77,8 @@ func (p *Progress) observe(l line, now time.Time) bool {
 		return false
 	case l.Type == "apply_start" && l.Hook != nil:
 		r := p.resource(l.Hook.Resource.Addr, l.Hook.Action)
-		r.State, r.Started = "running", now
+		r.State = "running"
+		r.Started = now
 	case (l.Type == "apply_complete" || l.Type == "apply_errored") && l.Hook != nil:
 		r := p.resource(l.Hook.Resource.Addr, l.Hook.Action)
 		r.State = "done"

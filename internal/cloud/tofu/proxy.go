@@ -191,7 +191,7 @@ func (p *proxy) deliver(ctx context.Context) error {
 
 		body, err := os.ReadFile(path)
 		if err != nil {
-			return err
+			return fmt.Errorf("read spooled state: %w", err)
 		}
 		if err := p.send(ctx, body); err != nil {
 			if errors.Is(err, errRejected) {
@@ -226,20 +226,20 @@ func (p *proxy) send(ctx context.Context, body []byte) error {
 	defer cancel()
 	base, err := os.ReadFile(p.dir.backendURL())
 	if err != nil {
-		return err
+		return fmt.Errorf("look up the state backend: %w", err)
 	}
 	u := fmt.Sprintf("%s/api/v1/tenants/%s/state?ID=%s",
 		strings.TrimSpace(string(base)), url.PathEscape(p.request.Tenant), url.QueryEscape(p.request.Run))
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, u, bytes.NewReader(body))
 	if err != nil {
-		return err
+		return fmt.Errorf("upload state: %w", err)
 	}
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("Content-MD5", ContentMD5(body))
 	req.SetBasicAuth(p.request.Run, p.request.Credential)
 	resp, err := (&http.Client{Transport: direct}).Do(req)
 	if err != nil {
-		return err
+		return fmt.Errorf("upload state: %w", err)
 	}
 	defer resp.Body.Close() //nolint:errcheck // read-only
 	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, 64<<10))

@@ -63,7 +63,8 @@ func serve(ctx context.Context, providers Providers, run *Request) (*providerSer
 	})
 	configs := map[string]reattachConfig{}
 	for source, factory := range providers {
-		ready, closed := make(chan *plugin.ReattachConfig), make(chan struct{})
+		ready := make(chan *plugin.ReattachConfig)
+		closed := make(chan struct{})
 		failed := make(chan error, 1)
 		p := factory()
 		if user, ok := p.(ServerUser); ok {
@@ -94,7 +95,7 @@ func serve(ctx context.Context, providers Providers, run *Request) (*providerSer
 		raw, err := json.Marshal(configs)
 		if err != nil {
 			cancel()
-			return nil, err
+			return nil, fmt.Errorf("encode TF_REATTACH_PROVIDERS: %w", err)
 		}
 		s.reattach = string(raw)
 	}

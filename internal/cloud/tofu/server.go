@@ -1,6 +1,7 @@
 package tofu
 
 import (
+	"fmt"
 	"net/http"
 	"net/url"
 	"os"
@@ -32,7 +33,7 @@ func (t serverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		if r.Body != nil {
 			_ = r.Body.Close()
 		}
-		return nil, err
+		return nil, fmt.Errorf("look up the server's address: %w", err)
 	}
 	r.Host = ""
 	r.SetBasicAuth(t.run.Run, t.run.Credential)

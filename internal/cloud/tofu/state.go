@@ -26,7 +26,9 @@ func ReadEnvelope(body []byte) (Envelope, error) {
 	}
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.DisallowUnknownFields()
-	if d.Decode(&v) != nil || d.More() || len(v.Data) == 0 || len(v.Meta) == 0 || v.Serial == nil {
+	err := d.Decode(&v)
+	complete := len(v.Data) > 0 && len(v.Meta) > 0 && v.Serial != nil
+	if err != nil || d.More() || !complete {
 		return Envelope{}, fmt.Errorf("%w: OpenTofu state encryption must be enforced", ErrNotEncrypted)
 	}
 	return Envelope{Serial: *v.Serial, Lineage: v.Lineage}, nil

@@ -127,25 +127,31 @@ func (s *supervisor) main(ctx context.Context, signals chan os.Signal) error {
 	s.progress.failUnfinished()
 	outcome.Progress = s.progress
 	s.mu.Unlock()
-	outcome.Run, outcome.Started, outcome.Finished = s.run, s.started, time.Now()
-	outcome.Plan, outcome.Changes = s.plan, s.changes
+	outcome.Run = s.run
+	outcome.Started = s.started
+	outcome.Finished = time.Now()
+	outcome.Plan = s.plan
+	outcome.Changes = s.changes
 	return writeJSON(s.dir.outcome(s.run), outcome)
 }
 
 func (s *supervisor) open() error {
 	if err := os.MkdirAll(s.dir.spool(s.run), 0o700); err != nil {
-		return err
+		return fmt.Errorf("create state spool: %w", err)
 	}
 	if err := os.MkdirAll(s.dir.work(), 0o700); err != nil {
-		return err
+		return fmt.Errorf("create working directory: %w", err)
 	}
 	// The PID file lets the server distinguish the supervisor from tofu.
 	if err := replaceFile(filepath.Join(s.dir.run(s.run), "supervisor.json"), []byte(strconv.Itoa(os.Getpid()))); err != nil {
-		return err
+		return fmt.Errorf("write PID file: %w", err)
 	}
 	log, err := os.OpenFile(s.dir.Log(s.run), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
+	if err != nil {
+		return fmt.Errorf("create run log: %w", err)
+	}
 	s.log = log
-	return err
+	return nil
 }
 
 // stages runs the stages in order until one fails or is blocked.
@@ -193,7 +199,7 @@ func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, 
 	}
 	config := filepath.Join(s.dir.work(), "main.tf.json")
 	if err := replaceFile(config, stage.Config); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("write the configuration of stage %s: %w", stage.Name, err)
 	}
 	if err := s.initialize(ctx, stage.Config); err != nil {
 		return nil, err
@@ -207,7 +213,11 @@ func (s *supervisor) stage(ctx context.Context, stage Stage) (blocked []string, 
 	defer os.Remove(plan) //nolint:errcheck // the next plan overwrites it
 	args := []string{"plan", "-json", "-input=false", "-detailed-exitcode", "-lock-timeout=10s", parallelism, "-out=" + plan}
 	var scan planScan
-	code, err := s.tofu(ctx, func(l line) { s.observe(l); scan.observe(l) }, append(args, stage.flags()...)...)
+	observe := func(l line) {
+		s.observe(l)
+		scan.observe(l)
+	}
+	code, err := s.tofu(ctx, observe, append(args, stage.flags()...)...)
 	if err != nil {
 		return nil, err
 	}
@@ -276,7 +286,8 @@ func (s Stage) flags() []string {
 func (s *supervisor) setPhase(phase Phase, stage string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.progress.Phase, s.progress.Updated = phase, time.Now()
+	s.progress.Phase = phase
+	s.progress.Updated = time.Now()
 	if stage != "" {
 		s.progress.Stage = stage
 	}

@@ -131,7 +131,7 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(constants.GRPCMaxMessageSize)),
 		grpc.WithUnaryInterceptor(checkConfigSize),
-		grpc.WithStreamInterceptor(checkConfigSizes),
+		grpc.WithStreamInterceptor(checkStreamedConfigSize),
 		grpc.WithSharedWriteBuffer(true),
 		grpc.WithDisableServiceConfig(),
 	)

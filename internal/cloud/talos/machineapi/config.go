@@ -43,17 +43,23 @@ func digest(p interface {
 	return hex.EncodeToString(sum[:]), nil
 }
 
-// checkConfigSize is an interceptor that checks the configurations in a machine's responses, which
-// the resource client would parse without limits. The machine chooses the type of each resource.
+// checkConfigSize is an interceptor that limits the size of configurations in responses, which the
+// resource client would parse without limits. It checks every response, because a hostile machine can
+// return a configuration whatever type was requested.
 func checkConfigSize(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	if err := invoke(ctx, method, req, reply, cc, opts...); err != nil || slices.Contains(opts, grpc.CallOption(unparsed{})) {
+	if err := invoke(ctx, method, req, reply, cc, opts...); err != nil {
 		return err
+	}
+	if slices.Contains(opts, grpc.CallOption(unparsed{})) {
+		return nil
 	}
 	return checkResource(reply)
 }
 
-// checkConfigSizes is like checkConfigSize for lists and watches.
-func checkConfigSizes(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+// checkStreamedConfigSize is like checkConfigSize for lists and watches.
+func checkStreamedConfigSize(
+	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	stream, err := open(ctx, desc, cc, method, opts...)
 	return checkedStream{stream}, err
 }
@@ -105,7 +111,7 @@ func configMetadata() resource.Metadata {
 	return resource.NewMetadata(configres.NamespaceName, configres.MachineConfigType, configres.ActiveID, resource.VersionUndefined)
 }
 
-// parsedConfig is what an observation takes from the configuration whose encoding has the given hash.
+// parsedConfig caches the fields that an observation takes from a configuration, with its hash.
 type parsedConfig struct {
 	hash [sha256.Size]byte
 	Observation
@@ -123,7 +129,8 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 		return err
 	}
 	encoded := resp.GetResource().GetSpec().GetProtoSpec()
-	parsed, hash := c.config.Load(), sha256.Sum256(encoded)
+	parsed := c.config.Load()
+	hash := sha256.Sum256(encoded)
 	if parsed == nil || parsed.hash != hash {
 		parsed = &parsedConfig{hash: hash}
 		if err := parseConfig(encoded, &parsed.Observation); err != nil {
@@ -131,9 +138,12 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 		}
 		c.config.Store(parsed)
 	}
-	o.ConfigDigest, o.Role = parsed.ConfigDigest, parsed.Role
-	o.Schematic.Installer, o.vips = parsed.Schematic.Installer, parsed.vips
-	o.APIServerVersion, o.KubernetesVersion = parsed.APIServerVersion, parsed.KubernetesVersion
+	o.ConfigDigest = parsed.ConfigDigest
+	o.Role = parsed.Role
+	o.Schematic.Installer = parsed.Schematic.Installer
+	o.vips = parsed.vips
+	o.APIServerVersion = parsed.APIServerVersion
+	o.KubernetesVersion = parsed.KubernetesVersion
 	return nil
 }
 
@@ -144,7 +154,7 @@ func parseConfig(encoded []byte, o *Observation) error {
 	}
 	cfg, err := configloader.NewFromBytes(text)
 	if err != nil {
-		return err
+		return fmt.Errorf("parse the machine's configuration: %w", err)
 	}
 	if o.ConfigDigest, err = digest(cfg); err != nil {
 		return err
@@ -152,7 +162,8 @@ func parseConfig(encoded []byte, o *Observation) error {
 	if cfg.Machine() == nil {
 		return nil
 	}
-	o.Role, o.Schematic.Installer = cloudv1.RoleWorker, cfg.Machine().Install().Image()
+	o.Role = cloudv1.RoleWorker
+	o.Schematic.Installer = cfg.Machine().Install().Image()
 	if t := cfg.Machine().Type(); t == machine.TypeControlPlane || t == machine.TypeInit {
 		o.Role = cloudv1.RoleControlPlane
 		o.APIServerVersion = talos.VersionOf(cfg.Cluster().APIServer().Image())

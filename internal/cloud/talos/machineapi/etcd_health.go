@@ -31,13 +31,24 @@ func (c *Client) EtcdHealth(ctx context.Context) (EtcdHealth, error) {
 	h := EtcdHealth{Problem: "etcd reported no status"}
 	for _, m := range resp.GetMessages() {
 		s := m.GetMemberStatus()
-		h.ID, h.Problem = s.GetMemberId(), etcdProblem(s.GetMemberId(), s.GetLeader(), s.GetIsLearner(), s.GetErrors())
+		h.ID = s.GetMemberId()
+		h.Problem = etcdProblem(s.GetMemberId(), s.GetLeader(), s.GetIsLearner(), s.GetErrors())
 	}
 	if h.Problem == "" {
 		// A member remembers its leader for a while, but this read succeeds only with a quorum.
 		h.Members, err = c.etcdMembers(ctx, true)
 	}
 	return h, err
+}
+
+// isHarmlessAlarm reports whether an error in the status of member id is an alarm that does not stop
+// it from voting. Every member repeats the alarms of all others, and one that is out of space still votes.
+func isHarmlessAlarm(message string, id uint64) bool {
+	if !strings.Contains(message, "alarm:") {
+		return false
+	}
+	own := strings.Contains(message, "memberID:"+strconv.FormatUint(id, 10)+" ")
+	return !own || strings.Contains(message, "NOSPACE")
 }
 
 func etcdProblem(id, leader uint64, learner bool, errs []string) string {
@@ -48,9 +59,7 @@ func etcdProblem(id, leader uint64, learner bool, errs []string) string {
 		return "etcd member has no leader"
 	}
 	for _, e := range errs {
-		// Every member repeats the alarms of all others, and one that is out of space still votes.
-		own := strings.Contains(e, "memberID:"+strconv.FormatUint(id, 10)+" ")
-		if !strings.Contains(e, "alarm:") || own && !strings.Contains(e, "NOSPACE") {
+		if !isHarmlessAlarm(e, id) {
 			return "etcd member reports " + strings.TrimSpace(e)
 		}
 	}

@@ -66,16 +66,22 @@ func (c *Client) EtcdUpload(ctx context.Context, snapshot io.Reader) error {
 	}
 	for {
 		chunk := make([]byte, uploadChunk)
-		n, err := snapshot.Read(chunk)
-		if err != nil && err != io.EOF { //nolint:errorlint // as in io.Copy
-			return err
+		n, readErr := snapshot.Read(chunk)
+		atEnd := readErr == io.EOF //nolint:errorlint // as in io.Copy
+		if readErr != nil && !atEnd {
+			return readErr
 		}
-		// CloseAndRecv returns the reason for a failed Send.
-		if n > 0 && stream.Send(&common.Data{Bytes: chunk[:n]}) != nil || err != nil {
-			_, err := client.FilterMessages(stream.CloseAndRecv())
-			return c.classify(ctx, op, err)
+		if n > 0 {
+			if err := stream.Send(&common.Data{Bytes: chunk[:n]}); err != nil {
+				break // CloseAndRecv returns the cause.
+			}
+		}
+		if atEnd {
+			break
 		}
 	}
+	_, err = client.FilterMessages(stream.CloseAndRecv())
+	return c.classify(ctx, op, err)
 }
 
 // EtcdRecover asks the machine to start a new etcd cluster from the uploaded snapshot. Like
@@ -87,7 +93,7 @@ func (c *Client) EtcdRecover(ctx context.Context) error {
 	return c.classify(ctx, "recover etcd", err)
 }
 
-// EtcdFiles is what a machine's disk holds of etcd.
+// EtcdFiles describes etcd's files on a machine's disk.
 type EtcdFiles struct {
 	// Data reports whether the data directory has any contents.
 	Data bool
@@ -105,7 +111,8 @@ func (c *Client) EtcdFiles(ctx context.Context) (files EtcdFiles, err error) {
 		names, err = c.listDir(ctx, constants.EtcdDataPath)
 		files.Data = len(names) > 0
 	} else if err == nil && !slices.Contains(names, "containerd") {
-		// This may be a directory of the root file system, which says nothing about etcd's data.
+		// A mounted EPHEMERAL partition always has containerd's directory. Without it, the absence of
+		// etcd's directory does not mean that there is no data.
 		return files, errors.New("the EPHEMERAL partition is not mounted")
 	}
 	return files, c.classify(ctx, "list etcd files", err)

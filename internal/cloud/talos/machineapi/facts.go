@@ -137,9 +137,8 @@ func (c *Client) readLinks(ctx context.Context, o *Observation) error {
 	return nil
 }
 
-// keepOwnAddresses drops the virtual IPs that the machine happens to hold, and then everything in
-// the links that is not among the node's addresses, such as the pod network. Of the links
-// without an address, only the physical ones remain.
+// keepOwnAddresses removes virtual IPs from the node's addresses. It then removes every link address
+// that is not a node address, such as those of the pod network, and the virtual links left without one.
 func (o *Observation) keepOwnAddresses() {
 	n := &o.Network
 	n.Addresses = slices.DeleteFunc(n.Addresses, func(a string) bool { return slices.Contains(o.vips, a) })
@@ -151,7 +150,8 @@ func (o *Observation) keepOwnAddresses() {
 	}
 	n.Links = slices.DeleteFunc(n.Links, func(l cloudv1.Link) bool { return len(l.Addresses) == 0 && l.MAC == "" })
 	// Statuses are compared with stored ones, in which an empty list is nil.
-	n.Addresses, n.Links = append([]string(nil), n.Addresses...), append([]cloudv1.Link(nil), n.Links...)
+	n.Addresses = append([]string(nil), n.Addresses...)
+	n.Links = append([]cloudv1.Link(nil), n.Links...)
 }
 
 func (c *Client) readGateways(ctx context.Context, o *Observation) error {

@@ -30,14 +30,16 @@ type Status struct {
 	Maintenance bool
 	// Unmet lists the unmet readiness conditions, such as "services: etcd not healthy".
 	Unmet []string
-	// NodeNotReady is true if the machine would be ready but for its registered Node.
+	// NodeNotReady is true if the only unmet condition is that the machine's registered Node is not ready.
 	NodeNotReady bool
 }
 
-// WithoutCNI returns the status that counts in a cluster that has no CNI, where no Node can be ready.
+// WithoutCNI returns s with the Node's readiness ignored. In a cluster without a CNI, no Node is ready.
 func (s Status) WithoutCNI() Status {
 	if s.NodeNotReady {
-		s.Stage, s.Ready, s.Unmet = cloudv1.StageReady, true, nil
+		s.Stage = cloudv1.StageReady
+		s.Ready = true
+		s.Unmet = nil
 	}
 	return s
 }
@@ -91,7 +93,8 @@ func (c *Client) statusOf(spec runtime.MachineStatusSpec) Status {
 	}
 	switch spec.Stage {
 	case runtime.MachineStageMaintenance:
-		st.Stage, st.Maintenance = cloudv1.StageInitializing, true
+		st.Stage = cloudv1.StageInitializing
+		st.Maintenance = true
 	case runtime.MachineStageInstalling:
 		st.Stage = cloudv1.StageInstalling
 	case runtime.MachineStageRebooting, runtime.MachineStageUpgrading:
@@ -137,9 +140,9 @@ func (c *Client) observe(ctx context.Context, readers ...func(context.Context, *
 	}
 	g, gctx := errgroup.WithContext(ctx)
 	g.SetLimit(4)
-	for _, q := range readers {
+	for _, read := range readers {
 		// Each reader writes different fields.
-		g.Go(panics.Guard(func() error { return ignoreUnsupported(q(gctx, &o)) }))
+		g.Go(panics.Guard(func() error { return ignoreUnsupported(read(gctx, &o)) }))
 	}
 	if err := g.Wait(); err != nil {
 		panics.Resume(err)

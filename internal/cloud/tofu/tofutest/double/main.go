@@ -106,7 +106,10 @@ func (p *command) run(ctx context.Context, args []string) (code int, err error) 
 // attributes are the attribute values of a resource.
 type attributes map[string]any
 
-func (a attributes) text(name string) string { s, _ := a[name].(string); return s }
+func (a attributes) text(name string) string {
+	s, _ := a[name].(string)
+	return s
+}
 
 type state struct {
 	Version   int             `json:"version"`
@@ -266,9 +269,11 @@ func (p *command) emitPlan(changes []change) {
 			add("add")
 			add("remove")
 		}
-		p.emit("planned_change", tofutest.AddressOf(c.Key)+": Plan to "+c.Action, map[string]any{"change": map[string]any{"resource": c.resource(), "action": c.Action}})
+		p.emit("planned_change", tofutest.AddressOf(c.Key)+": Plan to "+c.Action,
+			map[string]any{"change": map[string]any{"resource": c.resource(), "action": c.Action}})
 	}
-	p.emit("change_summary", fmt.Sprintf("Plan: %d to add, %d to change, %d to destroy.", sum["add"], sum["change"], sum["remove"]), map[string]any{"changes": sum})
+	p.emit("change_summary", fmt.Sprintf("Plan: %d to add, %d to change, %d to destroy.", sum["add"], sum["change"], sum["remove"]),
+		map[string]any{"changes": sum})
 }
 
 func (c *change) resource() map[string]any {
@@ -321,7 +326,8 @@ func (p *command) apply(ctx context.Context, files []string) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	things, failed := s.things(), p.execute(ctx, changes)
+	things := s.things()
+	failed := p.execute(ctx, changes)
 	for _, c := range changes {
 		switch {
 		case failed[c.Key]:
@@ -413,7 +419,7 @@ func loadState() (*state, error) {
 	raw, err := io.ReadAll(resp.Body)
 	switch {
 	case err != nil:
-		return nil, err
+		return nil, fmt.Errorf("read the state: %w", err)
 	case resp.StatusCode == http.StatusNotFound:
 		return &state{Version: 4, Lineage: rand.Text(), Resources: []stateResource{}}, nil
 	case resp.StatusCode != http.StatusOK:
@@ -469,7 +475,7 @@ func newCipher() (cipher.AEAD, error) {
 		} `json:"key_provider"`
 	}
 	if err := json.Unmarshal([]byte(os.Getenv("TF_ENCRYPTION")), &v); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("decode TF_ENCRYPTION: %w", err)
 	}
 	key := sha256.Sum256([]byte(v.Providers.PBKDF2.Tenant.Passphrase))
 	block, err := aes.NewCipher(key[:])
@@ -497,7 +503,7 @@ func unseal(raw []byte) ([]byte, error) {
 	}
 	var e envelope
 	if err := json.Unmarshal(raw, &e); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("decode encrypted envelope: %w", err)
 	}
 	plain, err := b.Open(nil, nil, e.Data, nil)
 	if err != nil {
