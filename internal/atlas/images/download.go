@@ -5,59 +5,27 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
-	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // progressInterval is the time between two updates of a download's progress.
 const progressInterval = 2 * time.Second
 
-var (
-	errStalled         = fmt.Errorf("no data for %s", stallTimeout)
-	errMetadataAddress = permanentf("link-local and cloud metadata addresses are not allowed")
-)
-
-// checkAddress rejects a host that is the IP address of a cloud's metadata service, which would hand
-// out the server's credentials. Other private addresses are allowed, because mirrors have them.
-func checkAddress(host string) error {
-	// These services of AWS, Google and Alibaba are not link-local.
-	others := []string{"fd00:ec2::254", "fd20:ce::254", "100.100.100.200"}
-	addr, _ := netip.ParseAddr(host) // a name is checked once it is resolved
-	if addr = addr.Unmap().WithZone(""); addr.IsLinkLocalUnicast() || slices.Contains(others, addr.String()) {
-		return errMetadataAddress
-	}
-	return nil
-}
+var errStalled = fmt.Errorf("no data for %s", stallTimeout)
 
 func newWebClient() *http.Client {
-	dialer := &net.Dialer{Timeout: 10 * time.Second, Control: func(_, address string, _ syscall.RawConn) error {
-		host, _, _ := net.SplitHostPort(address)
-		return checkAddress(host)
-	}}
-	return &http.Client{
-		Transport: &http.Transport{
-			Proxy: http.ProxyFromEnvironment, DialContext: dialer.DialContext, TLSHandshakeTimeout: 10 * time.Second,
-			DisableKeepAlives: true, DisableCompression: true, // the digest covers the bytes as served
-		},
-		CheckRedirect: func(req *http.Request, via []*http.Request) error {
-			req.Header.Del("Referer") // it has the previous URL's query
-			if len(via) >= 10 {
-				return permanentf("too many redirects")
-			}
-			return checkAddress(req.URL.Hostname())
-		},
-	}
+	transport := download.NewTransport(0) // the watchdog of each download also covers the headers
+	transport.DisableKeepAlives = true
+	return download.NewClient(transport)
 }
 
 // download stores one file of img from its URL, and reports its progress in the status. It returns
@@ -94,17 +62,15 @@ func (s *Service) download(ctx context.Context, img *atlas.Image, file string) (
 	req.Header.Set("User-Agent", "freehold")
 	resp, err := s.web.Do(req)
 	if withURL, ok := errors.AsType[*url.Error](err); ok {
-		err = withURL.Err
+		err = withURL.Err // the URL may contain credentials
 	}
 	if err != nil {
 		return err
 	}
 	defer resp.Body.Close()
-	switch code := resp.StatusCode; {
-	case code >= http.StatusInternalServerError, code == http.StatusRequestTimeout, code == http.StatusTooManyRequests:
-		return fmt.Errorf("the response is %d %s", code, http.StatusText(code))
-	case code != http.StatusOK:
-		return permanentf("the response is %d %s", code, http.StatusText(code))
+	switch {
+	case resp.StatusCode != http.StatusOK:
+		return &download.StatusError{Code: resp.StatusCode}
 	case resp.ContentLength > maxBytes(file):
 		return errTooLarge(maxBytes(file))
 	}

@@ -126,17 +126,6 @@ func TestDeletionCancelsDownload(t *testing.T) {
 	})
 }
 
-func TestMetadataAddresses(t *testing.T) {
-	for host, refused := range map[string]bool{
-		"169.254.169.254": true, "fe80::1%eth0": true, "fd00:ec2::254": true, "100.100.100.200": true,
-		"10.0.0.1": false, "127.0.0.1": false, "example.com": false,
-	} {
-		if err := checkAddress(host); isPermanent(err) != refused {
-			t.Errorf("checkAddress(%s) = %v", host, err)
-		}
-	}
-}
-
 // slowReader returns n blocks of 1 MiB, one every few seconds.
 type slowReader struct{ n, left int }
 

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -167,8 +168,10 @@ func validateSource(s *atlasv1.ImageSource, path *field.Path) (errs field.ErrorL
 		errs = append(errs, field.TooLong(path.Child("url"), "", metalv1.MaxImageURL))
 	case err != nil || u.Hostname() == "" || u.Scheme != "http" && u.Scheme != "https":
 		errs = append(errs, field.Invalid(path.Child("url"), field.OmitValueType{}, "must be an absolute http or https URL"))
-	case checkAddress(u.Hostname()) != nil:
-		errs = append(errs, field.Forbidden(path.Child("url"), errMetadataAddress.Error()))
+	default:
+		if err := download.CheckHost(u.Hostname()); err != nil {
+			errs = append(errs, field.Forbidden(path.Child("url"), err.Error()))
+		}
 	}
 	return errs
 }

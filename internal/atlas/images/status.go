@@ -9,6 +9,7 @@ import (
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -46,7 +47,9 @@ type permanentError struct{ error }
 
 func permanentf(format string, args ...any) error { return permanentError{fmt.Errorf(format, args...)} }
 
-func isPermanent(err error) bool { return errors.As(err, new(permanentError)) }
+func isPermanent(err error) bool {
+	return errors.As(err, new(permanentError)) || download.IsPermanent(err)
+}
 
 // current reads obj again. It returns [store.ErrNotFound] if another object has taken its name.
 func current[S, T any](r store.Reader, kind store.Type[S, T], obj *store.Resource[S, T]) (*store.Resource[S, T], error) {

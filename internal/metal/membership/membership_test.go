@@ -138,7 +138,7 @@ func TestPinAppliesOnlyToTheServersOrigin(t *testing.T) {
 	check(t, err)
 	region, err := d.Connect(m)
 	check(t, err)
-	client := &http.Client{Transport: outbound.Origin{URL: region.URL, TLS: region.TLS}.Wrap(outbound.Transport(time.Minute))}
+	client := &http.Client{Transport: outbound.Origin{URL: region.URL, TLS: region.TLS}.Wrap(outbound.UploadTransport(time.Minute))}
 	defer client.CloseIdleConnections()
 	for url, trusted := range map[string]bool{r.Registration.ServerURL: true, s.URL: false, strings.Replace(other.URL, "127.0.0.1", "localhost", 1): false} {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url+"/file", nil)

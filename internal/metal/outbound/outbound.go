@@ -13,30 +13,25 @@ import (
 	"time"
 
 	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/kernel/download"
 )
 
 // ErrStalled is the cancellation cause of a transfer that has stopped making progress.
 var ErrStalled = errors.New("transfer stalled")
 
-// Transport returns a transport that does not decompress responses and that waits up to
-// headerTimeout for response headers.
-func Transport(headerTimeout time.Duration) *http.Transport {
-	return &http.Transport{
-		Proxy:                 http.ProxyFromEnvironment,
-		DialContext:           dial,
-		TLSHandshakeTimeout:   10 * time.Second,
-		ResponseHeaderTimeout: headerTimeout,
-		IdleConnTimeout:       30 * time.Second,
-		DisableCompression:    true,
+// UploadTransport is like [download.NewTransport], but returns the response of a server that rejects
+// a request without reading its body.
+func UploadTransport(headerTimeout time.Duration) *http.Transport {
+	transport := download.NewTransport(headerTimeout)
+	dial := transport.DialContext
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return earlyResponseConn{conn}, nil
 	}
-}
-
-func dial(ctx context.Context, network, address string) (net.Conn, error) {
-	c, err := (&net.Dialer{Timeout: 10 * time.Second}).DialContext(ctx, network, address)
-	if err != nil {
-		return nil, err
-	}
-	return earlyResponseConn{c}, nil
+	return transport
 }
 
 // earlyResponseConn ignores write errors caused by the peer closing the connection. A server that
@@ -55,6 +50,7 @@ func (c earlyResponseConn) Write(p []byte) (int, error) {
 // Reason describes a transport error without the URL or address that its text contains.
 func Reason(ctx context.Context, err error) string {
 	var (
+		refused     *download.RefusedError
 		dns         *net.DNSError
 		timeout     net.Error
 		certificate *tls.CertificateVerificationError
@@ -65,6 +61,8 @@ func Reason(ctx context.Context, err error) string {
 		return "transfer stalled"
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return "unexpected EOF"
+	case errors.As(err, &refused):
+		return refused.Error()
 	case errors.As(err, &dns):
 		return "DNS lookup failed"
 	case errors.Is(err, syscall.ECONNREFUSED):

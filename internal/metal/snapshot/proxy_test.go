@@ -37,7 +37,7 @@ func newProxy(t testing.TB, to string) *proxy {
 	p := &proxy{put: map[string]int{}}
 	forward := &httputil.ReverseProxy{
 		Rewrite:   func(r *httputil.ProxyRequest) { r.SetURL(target) },
-		Transport: outbound.Transport(3 * time.Minute), // passes on early error responses
+		Transport: outbound.UploadTransport(3 * time.Minute), // passes on early error responses
 		ErrorLog:  slog.NewLogLogger(slog.DiscardHandler, slog.LevelError),
 		ModifyResponse: func(r *http.Response) error {
 			p.mu.Lock()

@@ -17,6 +17,7 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/retry"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/image"
@@ -31,19 +32,11 @@ const maxBackoffFactor = 30
 var errRangeMismatch = errors.New("server returned an inconsistent range")
 
 func newClient(c Config) *http.Client {
-	transport := c.Server.Wrap(outbound.Transport(c.StallTimeout))
-	return &http.Client{Transport: transport, CheckRedirect: func(req *http.Request, via []*http.Request) error {
-		// The Referer header would leak the signed URL to the next server.
-		req.Header.Del("Referer")
-		if len(via) >= 10 {
-			return errors.New("too many redirects")
-		}
-		return nil
-	}}
+	return download.NewClient(c.Server.Wrap(download.NewTransport(c.StallTimeout)))
 }
 
-// download is a resumable download of one file.
-type download struct {
+// fileDownload is a resumable download of one file.
+type fileDownload struct {
 	fetch *fetch
 	name  string
 	path  string
@@ -64,21 +57,9 @@ type resumeInfo struct {
 	Total int64 `json:"total"`
 }
 
-// statusError is an unexpected HTTP status.
-type statusError struct{ status int }
-
-func (e *statusError) Error() string {
-	return fmt.Sprintf("server returned %d %s", e.status, http.StatusText(e.status))
-}
-
-// permanent reports whether retrying the request cannot help.
-func (e *statusError) permanent() bool {
-	return e.status < http.StatusInternalServerError && e.status != http.StatusRequestTimeout && e.status != http.StatusTooManyRequests
-}
-
 // run downloads the file and returns its digest. It gives up after Config.MaxAttempts consecutive
 // attempts without progress.
-func (d *download) run(ctx context.Context) (digest string, err error) {
+func (d *fileDownload) run(ctx context.Context) (digest string, err error) {
 	l := d.fetch.library
 	file, err := os.OpenFile(d.path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -98,12 +79,14 @@ func (d *download) run(ctx context.Context) (digest string, err error) {
 		if ctx.Err() != nil {
 			return "", context.Cause(ctx)
 		}
-		var status *statusError
+		var status *download.StatusError
 		switch {
 		case errors.Is(err, image.ErrIntegrity), errors.Is(err, vm.ErrInsufficientCapacity), fsutil.IsFull(err):
 			return "", err
-		case errors.As(err, &status) && status.permanent():
+		case errors.As(err, &status) && download.IsPermanent(status):
 			return "", fmt.Errorf("%w: %w; if the URL is signed, it may have expired", image.ErrUnavailable, status)
+		case download.IsPermanent(err):
+			return "", fmt.Errorf("%w: %s", image.ErrUnavailable, reason(err))
 		case d.offset > furthest:
 			failures, furthest = 0, d.offset
 			delays.Reset()
@@ -127,7 +110,7 @@ func (d *download) run(ctx context.Context) (digest string, err error) {
 }
 
 // load restores the state of a partial download.
-func (d *download) load(file *os.File) error {
+func (d *fileDownload) load(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
 	d.hash, d.offset = sha256.New(), 0
 	data, err := os.ReadFile(d.path + ".json")
@@ -142,7 +125,7 @@ func (d *download) load(file *os.File) error {
 }
 
 // restart discards the data downloaded so far.
-func (d *download) restart(file *os.File) error {
+func (d *fileDownload) restart(file *os.File) error {
 	src, _ := d.fetch.source(d.name)
 	d.hash, d.offset, d.resumed = sha256.New(), 0, false
 	d.info = resumeInfo{SHA256: src.SHA256}
@@ -150,13 +133,13 @@ func (d *download) restart(file *os.File) error {
 }
 
 // discard removes the download.
-func (d *download) discard() {
+func (d *fileDownload) discard() {
 	_ = os.Remove(d.path)
 	_ = os.Remove(d.path + ".json")
 }
 
 // attempt requests the rest of the file and appends it.
-func (d *download) attempt(ctx context.Context, file *os.File) error {
+func (d *fileDownload) attempt(ctx context.Context, file *os.File) error {
 	if d.info.Total > 0 && d.offset == d.info.Total {
 		return file.Sync()
 	}
@@ -206,7 +189,7 @@ func (d *download) attempt(ctx context.Context, file *os.File) error {
 }
 
 // request returns a response body that starts at d.offset.
-func (d *download) request(ctx context.Context, file *os.File) (io.ReadCloser, error) {
+func (d *fileDownload) request(ctx context.Context, file *os.File) (io.ReadCloser, error) {
 	l := d.fetch.library
 	src, _ := d.fetch.source(d.name)
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, src.URL, http.NoBody)
@@ -233,7 +216,7 @@ func (d *download) request(ctx context.Context, file *os.File) (io.ReadCloser, e
 }
 
 // handleHeaders checks the response's status and range, reserves space and saves the resume info.
-func (d *download) handleHeaders(ctx context.Context, file *os.File, resp *http.Response) error {
+func (d *fileDownload) handleHeaders(ctx context.Context, file *os.File, resp *http.Response) error {
 	var total int64
 	switch resp.StatusCode {
 	case http.StatusOK:
@@ -253,7 +236,7 @@ func (d *download) handleHeaders(ctx context.Context, file *os.File, resp *http.
 	case http.StatusRequestedRangeNotSatisfiable:
 		return d.startOver(file)
 	default:
-		return &statusError{resp.StatusCode}
+		return &download.StatusError{Code: resp.StatusCode}
 	}
 	if limit := d.fetch.library.limit(d.name); total > limit {
 		return errTooLarge(limit)
@@ -267,7 +250,7 @@ func (d *download) handleHeaders(ctx context.Context, file *os.File, resp *http.
 	return fsutil.StripPath(writeJSON(filepath.Dir(d.path), filepath.Base(d.path)+".json", d.info, d.fetch.library.GID))
 }
 
-func (d *download) startOver(file *os.File) error {
+func (d *fileDownload) startOver(file *os.File) error {
 	if err := d.restart(file); err != nil {
 		return fsutil.StripPath(err)
 	}
@@ -299,7 +282,7 @@ func parseContentRange(v string) (start, total int64, ok bool) {
 
 // reason describes a download error without its URL.
 func reason(err error) string {
-	var status *statusError
+	var status *download.StatusError
 	switch {
 	case errors.As(err, &status):
 		return status.Error()

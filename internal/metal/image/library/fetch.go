@@ -177,7 +177,7 @@ func (f *fetch) ensureArtifact(ctx context.Context, dir, name string) (fileRecor
 	if err := errors.Join(fsutil.Remove(path+".json"), fsutil.Remove(path+originalSuffix), fsutil.Sync(dir)); err != nil {
 		return fileRecord{}, err
 	}
-	d := &download{fetch: f, name: name, path: path + partSuffix}
+	d := &fileDownload{fetch: f, name: name, path: path + partSuffix}
 	served, err := d.run(ctx)
 	if err != nil {
 		return fileRecord{}, err

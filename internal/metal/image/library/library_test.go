@@ -387,6 +387,16 @@ func TestDownloadUsesRenewedURL(t *testing.T) {
 	}
 }
 
+func TestDownloadRefusesMetadataAddress(t *testing.T) {
+	fx := newFixture(t)
+	spec := fx.image("debian", "/disk", random(1000))
+	spec.RootFS.URL = "http://169.254.169.254/disk?signature=secret"
+	_, err := fx.ensure(spec, "vm")
+	if !errors.Is(err, image.ErrUnavailable) || !strings.Contains(err.Error(), "not allowed") || strings.Contains(err.Error(), "secret") {
+		t.Errorf("got %v, want a refusal without the URL", err)
+	}
+}
+
 func TestPrune(t *testing.T) {
 	fx := newFixture(t)
 	for _, name := range []string{"a", "b", "c", "d", "e"} {

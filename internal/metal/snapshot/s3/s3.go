@@ -15,6 +15,7 @@ import (
 	"regexp"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/metal/outbound"
 )
 
@@ -36,12 +37,11 @@ func (e *Error) Error() string { return e.text }
 
 // Permanent reports whether retrying the request cannot help.
 func (e *Error) Permanent() bool {
-	switch e.Status {
-	case 0, http.StatusRequestTimeout, http.StatusTooManyRequests:
+	if e.Status == 0 || download.RetryableStatus(e.Status) {
 		return false
 	}
 	// A part that was corrupted in transit is worth retrying, like a server error.
-	return e.Status < http.StatusInternalServerError && e.Code != "BadDigest" && e.Code != "IncompleteBody" && e.Code != "RequestTimeout"
+	return e.Code != "BadDigest" && e.Code != "IncompleteBody" && e.Code != "RequestTimeout"
 }
 
 // Part identifies an uploaded part.
@@ -141,7 +141,7 @@ func (c Client) stallTimeout() time.Duration { return cmp.Or(c.StallTimeout, tim
 // newHTTPClient returns a client for one request. It follows only same-origin redirects, so that
 // disk contents cannot be diverted to another server.
 func (c Client) newHTTPClient(timeout time.Duration) *http.Client {
-	transport := outbound.Transport(timeout)
+	transport := outbound.UploadTransport(timeout)
 	transport.DisableKeepAlives = true // parts are large, so connection reuse gains little
 	transport.ExpectContinueTimeout = time.Second
 	return &http.Client{Transport: c.Server.Wrap(transport), CheckRedirect: func(req *http.Request, via []*http.Request) error {
