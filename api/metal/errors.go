@@ -35,8 +35,18 @@ type FailureDetail struct {
 	OperationID string `json:"operation_id"`
 }
 
-// Fault describes an asynchronous failure of a VM or snapshot.
+// Fault describes an asynchronous failure of a VM, snapshot or migration.
 type Fault struct {
-	Code    string `json:"code"`
-	Message string `json:"message"`
+	Code    string      `json:"code"`
+	Message string      `json:"message"`
+	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout" doc:"Refines the code conflict of a migration: the destination cannot provide the VM's virtual hardware, or the live transfer exceeded timeout_seconds."`
 }
+
+// FaultReason distinguishes faults that have the same code but different remedies.
+type FaultReason string
+
+// Reasons for which a migration fails with [CodeConflict]. If it was live, a cold one may succeed.
+const (
+	ReasonUnsupportedHardware FaultReason = "unsupported_hardware"
+	ReasonLiveTimeout         FaultReason = "live_timeout"
+)

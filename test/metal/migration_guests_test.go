@@ -126,7 +126,8 @@ func TestMigrationToIncompatibleHost(t *testing.T) {
 	c.a.start()
 	c.move(guarantees{keepsRunning: true}, func() *host {
 		m := c.b.migrate(c.id, from(c.a, live), metalv1.MigrationFailed)
-		if len(m.Transfers) > 0 || !strings.Contains(m.Error.Message, "lacks CPU features zz-future; machine type pc-q35-99.0") {
+		if len(m.Transfers) > 0 || m.Error.Reason != metalv1.ReasonUnsupportedHardware ||
+			!strings.Contains(m.Error.Message, "lacks CPU features zz-future; machine type pc-q35-99.0") {
 			t.Errorf("want a rejection before any transfer: %s", toJSON(m))
 		}
 		return c.a

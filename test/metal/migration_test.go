@@ -106,8 +106,9 @@ func TestLiveMigration(t *testing.T) {
 	// A migration that cannot finish in time leaves the guest running.
 	slow := from(p.a, metalv1.MigrationLive)
 	slow.ThroughputMiBps, slow.TimeoutSeconds = 2, 2
-	if m := p.b.migrate("slow", slow, metalv1.MigrationFailed); !strings.Contains(m.Error.Message, "timeout_seconds") {
-		t.Errorf("error of a migration that timed out: %s", toJSON(m))
+	timedOut := p.b.migrate("slow", slow, metalv1.MigrationFailed)
+	if timedOut.Error.Reason != metalv1.ReasonLiveTimeout || !strings.Contains(timedOut.Error.Message, "timeout_seconds") {
+		t.Errorf("error of a migration that timed out: %s", toJSON(timedOut))
 	}
 	p.checkOwner(p.a)
 	stopEcho()

@@ -182,7 +182,7 @@ func TestDeletingTheVMRollsBack(t *testing.T) {
 }
 
 func TestOnlyIncompatibilityFallsBackToCold(t *testing.T) {
-	lacks := metalv1.Fault{Code: metalv1.CodeConflict, Message: "this host lacks CPU features avx2"}
+	lacks := metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "this host lacks CPU features avx2"}
 	for _, c := range []struct {
 		mode     string
 		fault    metalv1.Fault
@@ -190,6 +190,8 @@ func TestOnlyIncompatibilityFallsBackToCold(t *testing.T) {
 	}{
 		{"auto", lacks, 2},
 		{"live", lacks, 1},
+		{"auto", metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonLiveTimeout, Message: "too slow"}, 2},
+		{"auto", metalv1.Fault{Code: metalv1.CodeConflict, Message: lacks.Message}, 1},
 		{"auto", metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "transfer failed"}, 1},
 		{"auto", metalv1.Fault{Code: metalv1.CodeConflict, Message: "source: the virtual machine is locked"}, 1},
 	} {

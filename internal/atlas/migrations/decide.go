@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -231,7 +230,7 @@ func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
 		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed before the VM had moved; the VM is lost", status.Source))
 	case canceled != "":
 		fail(status, reasonCanceled, canceled)
-	case s.migration.Spec.Mode == atlasv1.MigrationAuto && requestedMode(s.migration) == metalv1.MigrationLive && incompatible(fault):
+	case shouldRetryCold(s.migration, fault):
 		message := fmt.Sprintf("the guest is rebooted, because host %s cannot take it live: %s", status.Destination, fault.Message)
 		atlas.SetCondition(&status.Readiness, atlasv1.ConditionLive, false, "Incompatible", message)
 		restart(status)
@@ -247,10 +246,12 @@ func restart(s *atlasv1.MigrationStatus) {
 	report(s, atlasv1.MigrationPending, "waiting to start again")
 }
 
-// incompatible reports whether a fault means that the destination cannot provide the virtual hardware
-// of the running guest. The Metal API has no code of its own for that.
-func incompatible(f *metalv1.Fault) bool {
-	return f.Code == metalv1.CodeConflict && (strings.HasPrefix(f.Message, "this host lacks ") || strings.HasSuffix(f.Message, "use mode cold"))
+// shouldRetryCold reports whether m may fall back to a cold migration, and that may avoid the fault.
+func shouldRetryCold(m *atlas.Migration, fault *metalv1.Fault) bool {
+	if m.Spec.Mode != atlasv1.MigrationAuto || requestedMode(m) != metalv1.MigrationLive {
+		return false
+	}
+	return fault.Reason == metalv1.ReasonUnsupportedHardware || fault.Reason == metalv1.ReasonLiveTimeout
 }
 
 // requestedMode returns the mode to request. The destination always moves a stopped VM cold.

@@ -176,7 +176,7 @@ func TestColdMoveIsCanceledIfAMemberFailsDuringTheCopy(t *testing.T) {
 		f.MigrationTime = 5 * time.Second
 		f.editVM("web", inGroup)
 		f.AddVM("peer", "h2", inGroup)
-		f.h2.FailMigrations(&metalv1.Fault{Code: metalv1.CodeConflict, Message: "this host lacks machine type x"})
+		f.h2.FailMigrations(&metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonUnsupportedHardware, Message: "this host lacks machine type x"})
 		f.drain("h1", true)
 		f.awaitDrain("h1", "moving: 1")
 		name := f.migrations()[0].Name

@@ -308,7 +308,7 @@ func view(r *Record) *metalv1.Migration {
 	}
 	switch {
 	case p.Retry != nil && p.Failure != nil:
-		m.Error = &metalv1.Fault{Code: p.Failure.Code, Message: p.Failure.Message + "; rollback: " + p.Retry.Message}
+		m.Error = &metalv1.Fault{Code: p.Failure.Code, Reason: p.Failure.Reason, Message: p.Failure.Message + "; rollback: " + p.Retry.Message}
 	case p.Retry != nil:
 		m.Error = &p.Retry.Fault
 	case p.Step == StepReady:

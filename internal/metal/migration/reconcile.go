@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
 	"time"
@@ -227,6 +228,20 @@ func (d *Destination) reserveHeadroom() error {
 // message that is safe to show to clients.
 var ErrTransfer = errors.New("transfer failed")
 
+// ErrLiveTimeout means that a live transfer did not finish within its timeout. It wraps vm.ErrConflict.
+var ErrLiveTimeout = fmt.Errorf("%w: live transfer timed out", vm.ErrConflict)
+
+// ReasonOf returns the reason to report with a fault that err caused, or "" if there is none.
+func ReasonOf(err error) metalv1.FaultReason {
+	switch {
+	case errors.Is(err, ErrLiveTimeout):
+		return metalv1.ReasonLiveTimeout
+	case errors.Is(err, vm.ErrUnsupportedHardware):
+		return metalv1.ReasonUnsupportedHardware
+	}
+	return ""
+}
+
 // classify returns a fault that is safe to show to clients, and reports whether a retry would fail
 // in the same way.
 func classify(err error) (fault metalv1.Fault, permanent bool) {
@@ -234,7 +249,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 	var invalid *vm.InvalidError
 	switch {
 	case errors.As(err, &remote) && remote.Code != "":
-		return metalv1.Fault{Code: remote.Code, Message: "source: " + remote.Message}, !remote.Retryable
+		return metalv1.Fault{Code: remote.Code, Reason: ReasonOf(err), Message: "source: " + remote.Message}, !remote.Retryable
 	case errors.As(err, &remote):
 		return metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "source: not a metald coordination API"}, false
 	case errors.As(err, &invalid):
@@ -261,7 +276,7 @@ func classify(err error) (fault metalv1.Fault, permanent bool) {
 			if rejected, ok := errors.AsType[*vm.RejectedError](err); ok {
 				err = rejected // without the errors around it, which may have host paths
 			}
-			return metalv1.Fault{Code: known.code, Message: err.Error()}, known.permanent
+			return metalv1.Fault{Code: known.code, Reason: ReasonOf(err), Message: err.Error()}, known.permanent
 		}
 	}
 	return metalv1.Fault{Code: metalv1.CodeInternal, Message: "a migration step failed; the cause is in the destination's log"}, false

@@ -132,7 +132,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 			}
 		})
 		timeout := liveTimeout(req)
-		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: vm.ErrConflict, Message: fmt.Sprintf(
+		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: migration.ErrLiveTimeout, Message: fmt.Sprintf(
 			"the live transfer did not finish within %s; raise timeout_seconds or throughput_mibps, or use mode cold", timeout)})
 		defer cancel()
 		var pausedAt time.Time
@@ -169,11 +169,20 @@ func faultOf(err error) *metalv1.Fault {
 	var rejected *vm.RejectedError
 	switch {
 	case errors.As(err, &rejected):
-		return &metalv1.Fault{Code: metalv1.CodeConflict, Message: rejected.Message}
+		return &metalv1.Fault{Code: metalv1.CodeConflict, Reason: migration.ReasonOf(rejected), Message: rejected.Message}
 	case fsutil.IsFull(err):
 		return &metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: "failed to mirror the disk: a file system is full"}
 	}
 	return &metalv1.Fault{Code: metalv1.CodeUnavailable, Message: "the live transfer was interrupted; see both hosts' logs, and repeat the request to try again"}
+}
+
+// errorOf converts a fault that the source has sent back to an error.
+func errorOf(fault *metalv1.Fault) error {
+	err := &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: fault.Code, Message: fault.Message}}
+	if fault.Reason == metalv1.ReasonLiveTimeout {
+		return fmt.Errorf("%w: %w", migration.ErrLiveTimeout, err)
+	}
+	return err
 }
 
 // ReceiveLive implements [migration.Peer].
@@ -223,7 +232,7 @@ func (l *link) awaitSource(progress func(sent, total int64)) (message, error) {
 			return m, failed("receive the source's heartbeat", err)
 		}
 		if m.Error != nil {
-			return m, &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: m.Error.Code, Message: m.Error.Message}}
+			return m, errorOf(m.Error)
 		}
 		if progress(m.Sent, m.Total); m.Done {
 			return m, nil
